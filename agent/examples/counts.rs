@@ -125,13 +125,12 @@ fn run_counted_steps(folder: &Path, engine: &EngineOptions, context: usize) -> R
         .for_each(|streams| driver.run_step(streams, 1));
     let calls = || std::fs::metadata(label_path.with_file_name("calls")).map(|file| file.len());
     for (streams, tokens) in sizes {
-        let (name, before) = (format!("{streams}x{tokens}"), calls()?);
+        let name = format!("{streams}x{tokens}");
+        let before = calls()?;
         std::fs::write(&label_path, &name)?;
         driver.run_step(streams, tokens);
-        let (weights, positions) = (
-            driver.shards[0].weight_bytes(),
-            driver.lengths[..streams].iter().sum::<usize>(),
-        );
+        let weights = driver.shards[0].weight_bytes();
+        let positions = driver.lengths[..streams].iter().sum::<usize>();
         println!(
             "{}",
             json!({"name": name, "weights": weights, "positions": positions, "calls": [before, calls()?]})

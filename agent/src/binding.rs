@@ -42,9 +42,10 @@ impl CpuRequirement {
         };
         Self {
             threads,
-            processes: match engine.gpus().is_empty() {
-                true => engine.split.max(1),
-                false => 1,
+            processes: if engine.gpus().is_empty() {
+                engine.split.max(1)
+            } else {
+                1
             },
             memory_bytes: files.saturating_add(kv_cache_bytes),
         }
@@ -66,7 +67,8 @@ pub fn exclusive_cpus(
 ) -> Vec<u32> {
     let mut free = configured.to_vec();
     free.retain(|cpu| !taken.contains(cpu));
-    let (threads_per_process, mut cpus) = (requirement.threads_per_process(), Vec::new());
+    let threads_per_process = requirement.threads_per_process();
+    let mut cpus = Vec::new();
     if free.len() < threads_per_process * requirement.processes as usize {
         return cpus;
     }
@@ -111,10 +113,8 @@ pub fn shared_cpus(
         add_load(&mut used, other.threads, other.memory_bytes);
     }
 
-    let (threads, bytes) = (
-        requirement.threads_per_process(),
-        requirement.memory_bytes / u64::from(requirement.processes),
-    );
+    let threads = requirement.threads_per_process();
+    let bytes = requirement.memory_bytes / u64::from(requirement.processes);
     let lists: Vec<Vec<u32>> = (0..requirement.processes)
         .map(|_| reserve_nodes(&mut capacities, threads, bytes))
         .collect();
@@ -151,7 +151,9 @@ fn reserve_nodes(capacities: &mut [NodeCapacity<'_>], threads: usize, bytes: u64
         (is_too_small, capacity.used_threads as usize * 1000 / cpus)
     });
 
-    let (mut cpus, mut free_bytes, mut count) = (Vec::new(), 0_u64, 0);
+    let mut cpus = Vec::new();
+    let mut free_bytes = 0_u64;
+    let mut count = 0;
     while count < chosen.len() && (cpus.len() < threads || free_bytes < bytes) {
         cpus.extend(&chosen[count].node.cpus);
         free_bytes = free_bytes.saturating_add(chosen[count].free_bytes);
@@ -194,7 +196,8 @@ mod tests {
 
     /// Starts workers one after another. Returns the nodes of their processes, as in `0 1+2, 3`.
     fn place(cpus: &[u32], needs: &[CpuRequirement]) -> String {
-        let (mut placed, mut words) = (Vec::<(CpuRequirement, Vec<u32>)>::new(), Vec::new());
+        let mut placed = Vec::<(CpuRequirement, Vec<u32>)>::new();
+        let mut words = Vec::new();
         for requirement in needs {
             let others: Vec<_> = placed.iter().map(|(n, cpus)| (*n, &cpus[..])).collect();
             let cpus = shared_cpus(&server(cpus), &others, *requirement);
@@ -268,7 +271,8 @@ mod tests {
 
     #[test]
     fn configured_cpus_come_from_one_node_if_it_has_enough() {
-        let (nodes, configured) = (server(&[4, 4]), [0, 10, 1, 11, 2, 12]);
+        let nodes = server(&[4, 4]);
+        let configured = [0, 10, 1, 11, 2, 12];
         let own =
             |taken: &[u32], requirement| exclusive_cpus(&nodes, &configured, taken, requirement);
         assert_eq!(own(&[], need(2, 1, 1)), [0, 1]);

@@ -357,7 +357,8 @@ fn sleep_unless_stopped(shared: &GpuMonitorShared, duration: Duration) -> bool {
 /// while the gate is closed.
 fn run_reader(shared: &Arc<GpuMonitorShared>, settings: GpuSettings) {
     let visible_devices = std::env::var("CUDA_VISIBLE_DEVICES").ok();
-    let (mut has_started_xid_threads, mut cursor_saved_at) = (false, Instant::now());
+    let mut has_started_xid_threads = false;
+    let mut cursor_saved_at = Instant::now();
     while !shared.stop.is_cancelled() {
         let Some(permit) = shared.nvml_gate.try_acquire() else {
             sleep_unless_stopped(shared, HANG_CHECK_INTERVAL);
@@ -424,12 +425,14 @@ fn record_call_start(shared: &GpuMonitorShared) {
 
 /// Starts the two threads that wait for Xids.
 fn start_xid_threads(shared: &Arc<GpuMonitorShared>, settings: &GpuSettings) {
-    let (thread_shared, path) = (shared.clone(), settings.nvml.clone());
+    let thread_shared = shared.clone();
+    let path = settings.nvml.clone();
     tasks::thread("gpu-events", move || {
         watch_nvml_events(&thread_shared, path)
     })
     .expect("a thread starts");
-    let (thread_shared, path) = (shared.clone(), settings.kernel_log.clone());
+    let thread_shared = shared.clone();
+    let path = settings.kernel_log.clone();
     tasks::thread("gpu-kernel", move || {
         follow_kernel_log(&thread_shared, path)
     })
@@ -480,7 +483,8 @@ fn read_once(
 
 /// The thread that waits for Xids. It opens NVML for itself, because the reader's calls may hang.
 fn watch_nvml_events(shared: &GpuMonitorShared, path: Option<PathBuf>) {
-    let (mut has_logged, mut logged_gpus) = (false, BTreeSet::new());
+    let mut has_logged = false;
+    let mut logged_gpus = BTreeSet::new();
     while !shared.stop.is_cancelled() {
         let Some(permit) = shared.nvml_gate.try_acquire() else {
             sleep_unless_stopped(shared, HANG_CHECK_INTERVAL);
@@ -526,7 +530,8 @@ fn watch_nvml_events(shared: &GpuMonitorShared, path: Option<PathBuf>) {
 /// The thread that follows the kernel's log. It ends with the process, because a blocking read
 /// cannot be cancelled.
 fn follow_kernel_log(shared: &GpuMonitorShared, path: Option<PathBuf>) {
-    let (mut has_logged, mut since) = (false, shared.log_cursor.start_position());
+    let mut has_logged = false;
+    let mut since = shared.log_cursor.start_position();
     loop {
         let opened = kernel_log::KernelLogReader::open(path.as_deref(), since);
         let reason = match opened {

@@ -246,7 +246,8 @@ fn memory_estimates(footprint: &ModelFootprint) -> Vec<WeightMemoryEstimate> {
 fn tokenizer_status(bundle: Result<TokenizerBundle, izar_text::Error>) -> TokenizerStatus {
     match bundle.and_then(|bundle| ModelTokenizer::new(&bundle)) {
         Ok(tokenizer) => {
-            let (vocabulary, chat_template) = (tokenizer.vocab_size(), tokenizer.supports_chat());
+            let vocabulary = tokenizer.vocab_size();
+            let chat_template = tokenizer.supports_chat();
             TokenizerStatus::Usable {
                 vocabulary,
                 chat_template,

@@ -187,7 +187,8 @@ impl ControllerLink {
         gpu_monitor: GpuMonitor,
     ) -> Self {
         let stop = CancellationToken::new();
-        let (tasks, job_tasks) = (TaskTracker::new(), TaskTracker::new());
+        let tasks = TaskTracker::new();
+        let job_tasks = TaskTracker::new();
         let (session_count_tx, session_count) = watch::channel(0);
         let shared = Arc::new(LinkShared {
             endpoint,

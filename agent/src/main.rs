@@ -218,7 +218,8 @@ fn run_daemon(config: &Path, args: &AgentArgs) -> anyhow::Result<()> {
 fn watch_stdin_end() -> oneshot::Receiver<()> {
     let (tx, rx) = oneshot::channel();
     izar_common::tasks::thread("lifeline", move || {
-        let (mut stdin, mut buffer) = (std::io::stdin().lock(), [0; 256]);
+        let mut stdin = std::io::stdin().lock();
+        let mut buffer = [0; 256];
         while stdin.read(&mut buffer).is_ok_and(|bytes| bytes > 0) {}
         let _ = tx.send(());
     })

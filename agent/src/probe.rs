@@ -188,7 +188,8 @@ mod tests {
     /// Returns the answer of a program that runs `script`, and how many times it ran.
     async fn answer_of(script: &str) -> (DeviceProbeResult, usize) {
         let dir = tempfile::tempdir().unwrap();
-        let (exe, runs) = (dir.path().join("probe"), dir.path().join("runs"));
+        let exe = dir.path().join("probe");
+        let runs = dir.path().join("runs");
         std::fs::write(
             &exe,
             format!(

@@ -468,7 +468,8 @@ fn combine_results(
     order: &GpuRepairOrder,
     results: Vec<GpuRepairResult>,
 ) -> (RepairOutcome, String) {
-    let (mut outcome, mut reasons) = (RepairOutcome::Done, Vec::new());
+    let mut outcome = RepairOutcome::Done;
+    let mut reasons = Vec::new();
     for (gpu, result) in order.gpus.iter().zip(results) {
         let why = match result {
             GpuRepairResult::Repaired => continue,

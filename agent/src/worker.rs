@@ -255,8 +255,8 @@ impl WorkerSupervisor {
                 .iter_mut()
                 .filter(|report| report.state == WorkerState::Ready)
             {
-                (report.state, report.detail) =
-                    (WorkerState::Backoff, AGENT_STOPPING_REASON.to_owned());
+                report.state = WorkerState::Backoff;
+                report.detail = AGENT_STOPPING_REASON.to_owned();
             }
         }
         reports
@@ -438,7 +438,8 @@ impl WorkerSupervisor {
 
 /// Starts and stops workers to match each new assignment, until the agent stops.
 async fn run_reconciler(shared: Arc<WorkerSupervisorShared>) {
-    let (mut assignment, mut paused) = (shared.assignment.subscribe(), shared.paused.subscribe());
+    let mut assignment = shared.assignment.subscribe();
+    let mut paused = shared.paused.subscribe();
     let watchdog = WatchdogHandle::new("workers");
     loop {
         watchdog.begin_work();
@@ -491,7 +492,8 @@ impl WorkerSupervisorShared {
     /// Applies the health of the GPUs to every worker, and reports the result.
     fn apply_gpu_health(&self) {
         if let Some(gpu_monitor) = self.gpu_monitor.get() {
-            let (policy, replicas) = (gpu_monitor.work_share_policy(), self.replicas());
+            let policy = gpu_monitor.work_share_policy();
+            let replicas = self.replicas();
             for entry in replicas.running.values() {
                 entry
                     .replica
@@ -574,8 +576,11 @@ impl WorkerSupervisorShared {
             self.crashes.clone(),
             self.changed.clone(),
         ));
-        let (stop, previous_task) = (self.stop.child_token(), replicas.stopping.remove(&id));
-        let (shared, task_replica, task_stop) = (self.clone(), replica.clone(), stop.clone());
+        let stop = self.stop.child_token();
+        let previous_task = replicas.stopping.remove(&id);
+        let shared = self.clone();
+        let task_replica = replica.clone();
+        let task_stop = stop.clone();
         let task = tokio::spawn(tasks::vital_until_done("replica", async move {
             if let Some(previous_task) = previous_task {
                 let _ = previous_task.await;

@@ -35,7 +35,8 @@ pub async fn list(ActsArgs { limit, actor }: ActsArgs, globals: &GlobalArgs) -> 
     let filter = actor.map_or_else(String::new, |name| {
         format!("&actor={}", percent_encode(name.trim()))
     });
-    let (mut acts, mut next) = (Vec::new(), Some(AuditTrailPosition::END));
+    let mut acts = Vec::new();
+    let mut next = Some(AuditTrailPosition::END);
     while let Some(before) = next.filter(|_| acts.len() < limit) {
         let page: AdminActPage = globals
             .admin()

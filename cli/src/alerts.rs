@@ -47,7 +47,8 @@ pub struct SilenceTargetArgs {
 }
 
 pub async fn run(command: AlertsCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
-    let (admin, json) = (globals.admin(), globals.json);
+    let admin = globals.admin();
+    let json = globals.json;
     match command {
         AlertsCommand::List => show::print(json, &admin.get("/v1/alerts").await?, format_listing),
         AlertsCommand::Rules => {
@@ -134,9 +135,10 @@ fn format_listing(listing: &AlertListing) -> String {
         .iter()
         .map(|silence| alert_row(silence, wall_ms()))
         .collect();
-    let mut text = match rows.is_empty() {
-        true => "There are no alerts.\n".to_owned(),
-        false => show::table(&ALERT_TABLE_HEADERS, &rows),
+    let mut text = if rows.is_empty() {
+        "There are no alerts.\n".to_owned()
+    } else {
+        show::table(&ALERT_TABLE_HEADERS, &rows)
     };
     if !listing.silences.is_empty() {
         let row = |silence: &AlertSilence| {

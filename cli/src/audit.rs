@@ -160,10 +160,13 @@ pub async fn run(mut command: AuditTrailCommand, globals: &GlobalArgs) -> anyhow
             .await?;
     }
     match command {
-        AuditTrailCommand::Search { filter, limit, csv } => match csv {
-            true => search_csv(&filter, limit.unwrap_or(usize::MAX), globals).await,
-            false => search(&filter, limit.unwrap_or(DEFAULT_SEARCH_LIMIT), globals).await,
-        },
+        AuditTrailCommand::Search { filter, limit, csv } => {
+            if csv {
+                search_csv(&filter, limit.unwrap_or(usize::MAX), globals).await
+            } else {
+                search(&filter, limit.unwrap_or(DEFAULT_SEARCH_LIMIT), globals).await
+            }
+        }
         AuditTrailCommand::Tail { filter, cef } => tail(&filter, cef, globals).await,
         AuditTrailCommand::Export(args) => export::run(args, globals).await,
         AuditTrailCommand::Verify { path, key } => export::verify(&path, key, globals.json),
@@ -207,10 +210,8 @@ pub async fn run(mut command: AuditTrailCommand, globals: &GlobalArgs) -> anyhow
             reason,
             since,
         } => {
-            let (path, body) = (
-                format!("/v1/audit/holds/{name}"),
-                json!({"reason": reason, "since": since}),
-            );
+            let path = format!("/v1/audit/holds/{name}");
+            let body = json!({"reason": reason, "since": since});
             let previous_holds = ResourceKind::LEGAL_HOLD.list(&globals.admin()).await;
             let hold: LegalHold = globals.admin().put(&path, &body).await?;
             previous_holds.warn_if_similar(name.as_str());
@@ -335,7 +336,8 @@ impl AuditFilterArgs {
         globals: &GlobalArgs,
         mut on_page: impl FnMut(Vec<AuditSearchEntry>) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let (mut found, mut next) = (0, Some(AuditTrailPosition::END));
+        let mut found = 0;
+        let mut next = Some(AuditTrailPosition::END);
         let mut are_names_confirmed = false;
         while let Some(before) = next.filter(|_| found < limit) {
             let count = (limit - found).min(MAX_AUDIT_PAGE_RECORDS as usize);
@@ -463,7 +465,8 @@ fn csv_row(entry: AuditSearchEntry) -> Vec<String> {
 
 /// Warns if the hold keeps less than `previous`, the hold that had the same name, or if it starts in the future.
 fn warn_if_narrow(hold: &LegalHold, previous: Option<&Value>) {
-    let (name, since) = (&hold.name, show::time(hold.since_ms));
+    let name = &hold.name;
+    let since = show::time(hold.since_ms);
     let previous_since_ms = previous.and_then(|previous| previous["since_ms"].as_u64());
     if let Some(previous_since_ms) = previous_since_ms.filter(|ms| *ms < hold.since_ms) {
         let kept = match previous_since_ms {

@@ -155,7 +155,8 @@ struct CreatedBackupReport {
 }
 
 async fn create_backup(args: CreateBackupArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
-    let (location, admin) = (BackupLocation::parse(&args.to)?, globals.admin());
+    let location = BackupLocation::parse(&args.to)?;
+    let admin = globals.admin();
     let status: ControllerStatus = admin.get("/v1/status").await?;
     if args.if_leader && !is_leader(&status)? {
         let skipped = json!({ "taken": false, "role": status.role });
@@ -382,9 +383,10 @@ async fn record_backup(
 }
 
 fn format_report(report: &CreatedBackupReport) -> String {
-    let verdict = match report.coverage.missing.is_empty() {
-        true => "contains everything acknowledged",
-        false => "INCOMPLETE, with the state",
+    let verdict = if report.coverage.missing.is_empty() {
+        "contains everything acknowledged"
+    } else {
+        "INCOMPLETE, with the state"
     };
     let mut out = format!(
         "{} ({}): {verdict} up to entry {}",

@@ -531,7 +531,8 @@ mod tests {
                 "k",
             )
         };
-        let (first, again) = (all("1"), all("1"));
+        let first = all("1");
+        let again = all("1");
         assert!(first == again && first != all("2"));
         let lengths: std::collections::BTreeSet<usize> = first.iter().map(Vec::len).collect();
         assert!(

@@ -152,7 +152,8 @@ pub async fn run(args: ChatArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
             content: s.as_str().into(),
         })
         .collect();
-    let (max_tokens, temperature) = (args.max_tokens, args.temperature);
+    let max_tokens = args.max_tokens;
+    let temperature = args.temperature;
     let mut session = ChatSession {
         endpoints,
         key,
@@ -365,7 +366,8 @@ impl ChatSession {
             body["stream_options"] = json!({"include_usage": true});
         }
         let body = serde_json::to_vec(&body)?;
-        let (mut scanner, mut tries) = (SseScanner::with_ids(), 0);
+        let mut scanner = SseScanner::with_ids();
+        let mut tries = 0;
         loop {
             let interruption = match self.read_stream(&body, &mut scanner, answer).await {
                 Ok(ChatStreamEnd::Done) => return Ok(()),
@@ -392,7 +394,8 @@ impl ChatSession {
         scanner: &mut SseScanner,
         answer: &mut String,
     ) -> anyhow::Result<ChatStreamEnd> {
-        let (path, key) = ("/v1/chat/completions", Some(self.key.as_str()));
+        let path = "/v1/chat/completions";
+        let key = Some(self.key.as_str());
         let response = self.endpoints[0]
             .send_resuming(scanner.last_id(), Method::POST, path, key, body.to_vec())
             .await?;
@@ -409,7 +412,8 @@ impl ChatSession {
             };
         }
         scanner.clear();
-        let (mut frames, mut end) = (response.into_body(), ChatStreamEnd::Interrupted);
+        let mut frames = response.into_body();
+        let mut end = ChatStreamEnd::Interrupted;
         while let Some(frame) = frames.frame().await {
             let Ok(data) = frame.context("read the answer")?.into_data() else {
                 continue;
@@ -511,7 +515,8 @@ mod tests {
     use super::*;
 
     fn read(events: &[&str]) -> (String, ChatStreamEnd) {
-        let (mut answer, mut end) = (String::new(), ChatStreamEnd::Interrupted);
+        let mut answer = String::new();
+        let mut end = ChatStreamEnd::Interrupted;
         for event in events {
             end.handle_event(event.as_bytes(), &mut answer);
         }

@@ -95,7 +95,8 @@ impl DoctorFinding {
         }
     }
     pub fn warning(check: &str, found: impl Into<String>, fix: impl Into<String>) -> Self {
-        let (found, fix) = (found.into(), Some(fix.into()));
+        let found = found.into();
+        let fix = Some(fix.into());
         Self {
             check: check.to_owned(),
             verdict: DoctorVerdict::Warning,
@@ -145,7 +146,8 @@ pub async fn run_checks(args: &DoctorArgs, globals: &GlobalArgs) -> Vec<DoctorFi
         return cluster::run_checks(&admin).await.0;
     };
     let mut findings = vec![machine::check_clock()];
-    let (has_controller, has_agent) = (args.config.exists(), args.agent_config.exists());
+    let has_controller = args.config.exists();
+    let has_agent = args.agent_config.exists();
     if !has_controller {
         findings.extend(check_without_config(args, socket, has_agent).await);
     }
@@ -216,7 +218,8 @@ async fn check_without_config(
     path: &Path,
     has_agent: bool,
 ) -> Vec<DoctorFinding> {
-    let (admin, config) = (AdminClient::new(path.to_owned()), args.config.display());
+    let admin = AdminClient::new(path.to_owned());
+    let config = args.config.display();
     let socket = path.display();
     if cluster::has_controller_at(path).await {
         let found = format!("{config} does not exist; checking the controller behind {socket}");
@@ -284,7 +287,8 @@ fn format_findings(findings: &[DoctorFinding]) -> String {
             .filter(|finding| finding.verdict == verdict)
             .count()
     };
-    let (failures, warnings) = (count(DoctorVerdict::Failure), count(DoctorVerdict::Warning));
+    let failures = count(DoctorVerdict::Failure);
+    let warnings = count(DoctorVerdict::Warning);
     out + &match (failures, warnings) {
         (0, 0) => format!("all {} checks passed\n", findings.len()),
         _ => format!(

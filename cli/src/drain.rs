@@ -29,11 +29,12 @@ fn format_status(drain: &ControllerDrainStatus) -> String {
         None => "NO controller leads".to_owned(),
     };
     let ControllerDrainStatus { node, running, .. } = drain;
-    match drain.draining {
-        true => format!(
+    if drain.draining {
+        format!(
             "{node} is draining: clients move to other controllers, {leadership}, {running} requests still run here. Stop it when none is left (see izar status), or cancel with izar undrain.\n"
-        ),
-        false => format!("{node} is serving; {leadership}\n"),
+        )
+    } else {
+        format!("{node} is serving; {leadership}\n")
     }
 }
 
@@ -44,10 +45,8 @@ mod tests {
     #[test]
     fn a_drain_says_who_leads_and_what_is_left() {
         let drain = |draining: bool, leader: Option<&str>| {
-            let (node, leader) = (
-                "c1".parse().unwrap(),
-                leader.map(|leader| leader.parse().unwrap()),
-            );
+            let node = "c1".parse().unwrap();
+            let leader = leader.map(|leader| leader.parse().unwrap());
             format_status(&ControllerDrainStatus {
                 node,
                 draining,

@@ -52,13 +52,10 @@ pub async fn erase(
 }
 
 fn format_summary(erased: &UserErasureSummary) -> String {
-    let texts = match erased.audit_texts_remain {
-        true => {
-            "the full texts in the audit trail remain, as do its records, and the project's files and batches"
-        }
-        false => {
-            "the audit records remain, as do the project's files and batches; it has no full texts in the audit trail"
-        }
+    let texts = if erased.audit_texts_remain {
+        "the full texts in the audit trail remain, as do its records, and the project's files and batches"
+    } else {
+        "the audit records remain, as do the project's files and batches; it has no full texts in the audit trail"
     };
     let mut lines = crate::erase::format_outcome(&describe_erased_data(erased), erased.dry_run);
     lines += &format!("{texts}\nconversations in which no stored turn names the user remain\n");

@@ -78,13 +78,12 @@ fn format_summary(deleted: &ErasureSummary) -> String {
 
 /// Formats the line that says what was erased, or would be in a dry run.
 pub fn format_outcome(description: &str, dry_run: bool) -> String {
-    match dry_run {
-        true => format!("would delete {description}\n"),
-        false => {
-            format!(
-                "deleted {description}; `izar contexts erasures` shows when the erasure is complete\n"
-            )
-        }
+    if dry_run {
+        format!("would delete {description}\n")
+    } else {
+        format!(
+            "deleted {description}; `izar contexts erasures` shows when the erasure is complete\n"
+        )
     }
 }
 

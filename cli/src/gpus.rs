@@ -114,8 +114,10 @@ fn format_listing(gpus: &GpuListing) -> String {
         }
     }
     for repair in &gpus.repairs {
-        let (agent, id, action, count) =
-            (&repair.agent, repair.id, repair.action, repair.gpus.len());
+        let agent = &repair.agent;
+        let id = repair.id;
+        let action = repair.action;
+        let count = repair.gpus.len();
         let ago = show::duration(now.saturating_sub(repair.ordered_ms));
         text += &format!(
             "agent {agent} has been repairing {count} of its GPUs for {ago}: {action} (order {id})\n"

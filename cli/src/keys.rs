@@ -234,19 +234,19 @@ pub fn describe_separation(
         mixed_keys,
     }: &DutySeparationStatus,
 ) -> String {
-    let state = match enabled {
-        true => "on",
-        false => {
-            "off: the security role alone can make a key that reads any conversation, and new keys with roles can read their project's data"
-        }
+    let state = if enabled {
+        "on"
+    } else {
+        "off: the security role alone can make a key that reads any conversation, and new keys with roles can read their project's data"
     };
     let keys: Vec<_> = mixed_keys.iter().map(|key| key.as_str()).collect();
-    match keys.is_empty() {
-        true => state.to_owned(),
-        false => format!(
+    if keys.is_empty() {
+        state.to_owned()
+    } else {
+        format!(
             "{state}; keys with both a role and access to data: {}",
             keys.join(", ")
-        ),
+        )
     }
 }
 

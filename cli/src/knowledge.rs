@@ -290,9 +290,10 @@ async fn execute(options: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow:
         } => {
             let options = add::AddDocumentSettings {
                 attributes: collect_attributes(attributes),
-                replace_mode: match replace {
-                    true => add::DocumentReplaceMode::SameName,
-                    false => add::DocumentReplaceMode::Nothing,
+                replace_mode: if replace {
+                    add::DocumentReplaceMode::SameName
+                } else {
+                    add::DocumentReplaceMode::Nothing
                 },
                 lifetime_s: expires_after.map(u64::from),
             };
@@ -329,10 +330,8 @@ async fn execute(options: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow:
             attributes,
             unset,
         } => {
-            let (store, set) = (
-                find_store_id(&api, &name).await?,
-                collect_attributes(attributes),
-            );
+            let store = find_store_id(&api, &name).await?;
+            let set = collect_attributes(attributes);
             attributes::run(&api, &store, &document, set, &unset, as_json).await
         }
         KnowledgeCommand::Withdraw { name, document } => {

@@ -206,9 +206,10 @@ pub async fn explain(request: &str, globals: &GlobalArgs) -> anyhow::Result<()> 
 /// Formats the size of a prompt. For a hosted model it may be an upper bound, because only that model can count its
 /// tokens.
 pub fn format_prompt_tokens(turn: &view::TurnView) -> String {
-    match turn.is_reservation {
-        true => format!("at most {}", turn.prompt_tokens),
-        false => turn.prompt_tokens.to_string(),
+    if turn.is_reservation {
+        format!("at most {}", turn.prompt_tokens)
+    } else {
+        turn.prompt_tokens.to_string()
     }
 }
 
@@ -239,10 +240,12 @@ pub fn format_explanation(explanation: &view::TurnExplanation) -> String {
             ));
             let facts = RequestRoutingFacts::from_parameters(&turn.details.parameters);
             if let Some(version) = &turn.details.filter {
-                let (prompt, answer) = (describe_hits(&turn.details.hits), describe_hits(&turn.answer_hits));
+                let prompt = describe_hits(&turn.details.hits);
+let answer = describe_hits(&turn.answer_hits);
                 lines.push(format!("  word list {}: found {prompt} in the prompt, and {answer} in the answer", show::short_hash(version)));
             } else if facts.guard.is_some() {
-                let (prompt, answer) = (describe_hits(&turn.details.hits), describe_hits(&turn.answer_hits));
+                let prompt = describe_hits(&turn.details.hits);
+let answer = describe_hits(&turn.answer_hits);
                 lines.push(format!("  guard: found {prompt} in the prompt, and {answer} in the answer"));
             }
             lines.extend(facts.route.map(|route| format!("  chosen by route {route}")));
@@ -270,7 +273,8 @@ pub fn format_explanation(explanation: &view::TurnExplanation) -> String {
             lines.push(format!("    and {} more events", trace.more));
         }
         if let Some(drafted) = trace.drafted {
-            let (accepted, rejected) = (drafted.accepted, drafted.rejected);
+            let accepted = drafted.accepted;
+            let rejected = drafted.rejected;
             lines.push(format!(
                 "    draft tokens: {accepted} accepted, {rejected} rejected"
             ));

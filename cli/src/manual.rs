@@ -35,10 +35,8 @@ pub const HELP_COMMAND_GROUPS: [(&str, &str); 8] = [
 
 /// Lists the commands by group, because clap has one heading for all.
 pub fn with_grouped_help(root: Command) -> Command {
-    let (header, literal) = (
-        root.get_styles().get_header(),
-        root.get_styles().get_literal(),
-    );
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
     let names = root.get_subcommands().map(Command::get_name);
     let width = names.map(str::len).max().unwrap_or(0);
 

@@ -135,15 +135,21 @@ pub async fn run(command: ModelsCommand, globals: &GlobalArgs) -> anyhow::Result
                 0 => format!("answers of {name} are limited only by its context\n"),
                 tokens => format!("answers of {name} end after {tokens} tokens\n"),
             });
-            let prompt = exact_prompt.map(|exact| match exact {
-                true => format!("prompts of {name} are exactly the vendor's\n"),
-                false => format!("prompts of {name} are adapted to agents\n"),
+            let prompt = exact_prompt.map(|exact| {
+                if exact {
+                    format!("prompts of {name} are exactly the vendor's\n")
+                } else {
+                    format!("prompts of {name} are adapted to agents\n")
+                }
             });
             let idle = idle_after
                 .map(|seconds| format!("{name} {}\n", deploy::describe_idle_timeout(seconds)));
-            let inputs = truncate_inputs.map(|truncates| match truncates {
-                true => format!("texts that are too long for {name} are cut\n"),
-                false => format!("texts that are too long for {name} are refused\n"),
+            let inputs = truncate_inputs.map(|truncates| {
+                if truncates {
+                    format!("texts that are too long for {name} are cut\n")
+                } else {
+                    format!("texts that are too long for {name} are refused\n")
+                }
             });
             let changes: String = [limit, prompt, idle, inputs, scales]
                 .into_iter()
@@ -204,7 +210,8 @@ pub async fn run(command: ModelsCommand, globals: &GlobalArgs) -> anyhow::Result
             })
             .await;
             show::print(globals.json, &removed, |m| {
-                let (revision, size) = (show::short_hash(&m.revision), show::bytes(m.bytes));
+                let revision = show::short_hash(&m.revision);
+                let size = show::bytes(m.bytes);
                 format!(
                     "{} (revision {revision}) is removed, and so are its files on every controller and agent ({size})\n",
                     m.name

@@ -149,10 +149,8 @@ fn issue_certificate(args: IssueCertificateArgs, as_json: bool) -> anyhow::Resul
         pki::issue_server(&args.dir, node.as_str(), &args.hosts, &out)?;
         args.hosts.join(", ")
     };
-    let (cert, key) = (
-        out.join(format!("{node}.pem")),
-        out.join(format!("{node}.key")),
-    );
+    let cert = out.join(format!("{node}.pem"));
+    let key = out.join(format!("{node}.key"));
     let paths = json!({ "cert": cert, "key": key });
     show::print(as_json, &paths, |_| {
         format!("{subject}: {} and {}\n", cert.display(), key.display())

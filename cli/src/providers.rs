@@ -82,13 +82,13 @@ pub async fn run(command: Option<ProvidersCommand>, globals: &GlobalArgs) -> any
 
 fn provider_row(provider: &ProviderView) -> Vec<String> {
     let list = |names: Vec<String>| show::or_dash((!names.is_empty()).then(|| names.join(", ")));
-    let projects = provider
-        .projects
-        .iter()
-        .map(|permission| match permission.documents {
-            true => format!("{} (with documents)", permission.project),
-            false => permission.project.to_string(),
-        });
+    let projects = provider.projects.iter().map(|permission| {
+        if permission.documents {
+            format!("{} (with documents)", permission.project)
+        } else {
+            permission.project.to_string()
+        }
+    });
     vec![
         provider.name.clone(),
         provider

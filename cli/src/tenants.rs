@@ -260,10 +260,8 @@ async fn remove(kind: &str, name: &str, globals: &GlobalArgs) -> anyhow::Result<
 }
 
 async fn backup(name: &TenantId, to: &str, globals: &GlobalArgs) -> anyhow::Result<()> {
-    let (path, file) = (
-        format!("/v1/tenants/{name}/backup"),
-        tenant::file_name(name, wall_ms()),
-    );
+    let path = format!("/v1/tenants/{name}/backup");
+    let file = tenant::file_name(name, wall_ms());
     let (kept_as, bytes) =
         download(&globals.admin(), &path, &BackupLocation::parse(to)?, &file).await?;
     show::print(

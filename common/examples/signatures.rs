@@ -10,7 +10,9 @@ use izar_common::signature::{CanonicalRequest, SignedRequestParts};
 const BENCH_ITERATIONS: u32 = 200_000;
 
 fn main() {
-    let (key, secret, body) = (MasterKey::generate(), [b's'; 43], [b'x'; 1024]);
+    let key = MasterKey::generate();
+    let secret = [b's'; 43];
+    let body = [b'x'; 1024];
     let canonical = || {
         CanonicalRequest::new(black_box(SignedRequestParts {
             method: "POST",
@@ -21,7 +23,8 @@ fn main() {
             body: &body,
         }))
     };
-    let (sealed, signature) = (key.seal(b"AK", &secret), canonical().sign(&secret));
+    let sealed = key.seal(b"AK", &secret);
+    let signature = canonical().sign(&secret);
 
     let started = Instant::now();
     for _ in 0..BENCH_ITERATIONS {

@@ -318,9 +318,10 @@ impl JobTask {
 
     /// The task that continues a prompt.
     pub fn answer(adapter: Option<ItemId>, images: Vec<DecodedImage>) -> Self {
-        match images.is_empty() {
-            true => adapter.map_or(Self::Answer, Self::Adapted),
-            false => Self::Illustrated(Tagged(JobImages { adapter, images })),
+        if images.is_empty() {
+            adapter.map_or(Self::Answer, Self::Adapted)
+        } else {
+            Self::Illustrated(Tagged(JobImages { adapter, images }))
         }
     }
 

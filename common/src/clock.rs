@@ -68,7 +68,8 @@ impl HybridClock {
     /// Milliseconds for measuring rates. Hybrid time evens out small differences between clocks, but
     /// stands still after it has seen one that is far ahead; then the wall clock is used instead.
     pub fn rate_time_ms(&self) -> u64 {
-        let (hybrid_ms, wall_ms) = (self.now().ms(), self.wall_ms());
+        let hybrid_ms = self.now().ms();
+        let wall_ms = self.wall_ms();
         if hybrid_ms > wall_ms + MAX_STANDSTILL_MS {
             wall_ms
         } else {
@@ -144,7 +145,8 @@ mod tests {
         let ahead = Hlc::from_ms(wall_ms() + 60_000);
         let first = clock.now();
         clock.observe(ahead);
-        let (second, third) = (clock.now(), clock.now());
+        let second = clock.now();
+        let third = clock.now();
         assert!(first < ahead && ahead < second && second < third);
         assert_eq!(ahead.next(5), Hlc(ahead.0 + 1));
     }

@@ -573,7 +573,8 @@ mod tests {
 
     #[test]
     fn turn_ids_sort_by_time_and_round_trip() {
-        let (a, b) = (TurnId::random(1), TurnId::random(2));
+        let a = TurnId::random(1);
+        let b = TurnId::random(2);
         assert!(a < b && (a.ms(), b.ms()) == (1, 2) && a.seed() != b.seed());
         assert_eq!(a.to_string().parse::<TurnId>().unwrap(), a);
         assert!("turn_12".parse::<TurnId>().is_err());

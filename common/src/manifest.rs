@@ -117,9 +117,10 @@ impl Manifest {
     /// models, and cannot read their text bundles, or those of models with vision.
     pub fn level(&self) -> u16 {
         let is_bert = self.architecture.trim_end_matches(CROSS_ENCODER_SUFFIX) == BERT_ARCHITECTURE;
-        match self.is_encoder() && !is_bert || self.has_vision() {
-            true => level::FEATURE_LEVEL_2,
-            false => level::FEATURE_LEVEL_1,
+        if self.is_encoder() && !is_bert || self.has_vision() {
+            level::FEATURE_LEVEL_2
+        } else {
+            level::FEATURE_LEVEL_1
         }
     }
 

@@ -135,7 +135,8 @@ impl PrefixCacheSketch {
     }
     /// The four parts of a block hash serve as bit positions, so it need not be hashed again.
     fn bit_positions(&self, hash: &BlockHash) -> impl Iterator<Item = (usize, u8)> + use<> {
-        let (hash, mask) = (*hash, 8 * self.bits.len() - 1);
+        let hash = *hash;
+        let mask = 8 * self.bits.len() - 1;
         (0..BLOOM_HASH_COUNT).map(move |i| {
             let part =
                 u32::from_le_bytes(*hash[4 * i..].first_chunk().expect("a name has four parts"));
@@ -177,7 +178,8 @@ mod tests {
 
     #[test]
     fn a_name_depends_on_its_tokens_the_preceding_ones_and_the_tenant() {
-        let (a, b) = (BlockHasher::new([1; 16]), BlockHasher::new([2; 16]));
+        let a = BlockHasher::new([1; 16]);
+        let b = BlockHasher::new([2; 16]);
         let name = a.hash_block(a.root(), &[7; PREFIX_BLOCK_TOKENS]);
         assert_eq!(name, a.hash_block(a.root(), &[7; PREFIX_BLOCK_TOKENS]));
         assert_ne!(name, b.hash_block(b.root(), &[7; PREFIX_BLOCK_TOKENS]));
@@ -205,7 +207,8 @@ mod tests {
 
     #[test]
     fn cached_blocks_are_matched_from_the_beginning() {
-        let (held, other) = (names(1, 1, 100), names(2, 1, 100));
+        let held = names(1, 1, 100);
+        let other = names(2, 1, 100);
         let sketch = PrefixCacheSketch::of(held[..60].iter());
         assert_eq!(
             (

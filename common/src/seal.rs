@@ -485,9 +485,8 @@ mod tests {
 
     #[test]
     fn cache_salts_depend_only_on_tenant_and_pepper() {
-        let (pepper, tenant) = (HmacPepper::from_bytes([1; 32]), |name| {
-            TenantId::new(name).unwrap()
-        });
+        let pepper = HmacPepper::from_bytes([1; 32]);
+        let tenant = |name| TenantId::new(name).unwrap();
         assert_eq!(
             pepper.cache_salt(&tenant("bank")),
             HmacPepper::from_bytes([1; 32]).cache_salt(&tenant("bank"))

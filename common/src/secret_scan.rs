@@ -51,8 +51,10 @@ fn secret_at(text: &[u8], at: usize) -> Option<Range<usize>> {
     let bearer = skip_prefix(text, at, BEARER_KEY_PREFIX);
     let start = bearer.or_else(|| skip_prefix(text, at, SECRET_KEY_PREFIX))?;
 
-    let (mut end, mut count) = (start, 0);
-    let (mut has_lower, mut has_upper) = (false, false);
+    let mut end = start;
+    let mut count = 0;
+    let mut has_lower = false;
+    let mut has_upper = false;
     while let Some((byte, next)) = decode_byte(text, end).filter(|(b, _)| b.is_ascii_alphanumeric())
     {
         has_lower |= byte.is_ascii_lowercase();

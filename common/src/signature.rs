@@ -101,10 +101,8 @@ mod tests {
                 nonce: text("nonce"),
                 body: text("body").as_bytes(),
             });
-            let (secret, signature) = (
-                text("secret").as_bytes(),
-                text("signature").parse().unwrap(),
-            );
+            let secret = text("secret").as_bytes();
+            let signature = text("signature").parse().unwrap();
             assert_eq!(canonical.0, text("canonical"));
             assert_eq!(canonical.sign(secret), signature);
             assert!(canonical.verify(secret, &signature));

@@ -138,10 +138,8 @@ fn holder_of_peer(
 
 /// Checks that a node's certificate and CA belong together, without access to its key.
 pub fn check_without_key(files: &Files) -> anyhow::Result<NodeIdentity> {
-    let (chain, roots) = (
-        files::read_certs(&files.cert)?,
-        files::read_roots(&files.ca)?,
-    );
+    let chain = files::read_certs(&files.cert)?;
+    let roots = files::read_roots(&files.ca)?;
     check_issued_by_ca(&files.cert, &chain, &files.ca, &roots)?;
     identity_of(&chain[0]).with_context(|| format!("use {}", files.cert.display()))
 }

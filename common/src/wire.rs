@@ -103,7 +103,8 @@ pub fn encode<M: WireMessage>(message: &M, out: &mut BytesMut) {
     )
     .expect("writing to memory succeeds and our messages have known lengths");
     let payload = &out[start + FRAME_HEADER_BYTES..];
-    let (bytes, crc) = (payload.len(), crc32fast::hash(payload));
+    let bytes = payload.len();
+    let crc = crc32fast::hash(payload);
     assert!(
         bytes <= M::MAX_PAYLOAD_BYTES,
         "message of type {} has {bytes} bytes, its limit is {}",

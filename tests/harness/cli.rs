@@ -148,11 +148,9 @@ impl Admin {
     /// Imports the echo model with its own timing, in milliseconds, and deploys it under the same
     /// name.
     pub fn deploy_echo(&self, name: &str, replicas: usize, first_ms: u64, next_ms: u64) {
-        let (first, next, replicas) = (
-            first_ms.to_string(),
-            next_ms.to_string(),
-            replicas.to_string(),
-        );
+        let first = first_ms.to_string();
+        let next = next_ms.to_string();
+        let replicas = replicas.to_string();
         let import = [
             "models",
             "import",

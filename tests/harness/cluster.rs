@@ -108,7 +108,8 @@ impl Options {
             waiting::DOWNLOAD_LIMIT
         };
         let mark = process::new_mark();
-        let (dir, ready_file) = (folder.path().join("c"), folder.path().join("ready.json"));
+        let dir = folder.path().join("c");
+        let ready_file = folder.path().join("ready.json");
         let output =
             std::fs::File::create(folder.path().join("dev.out")).expect("the folder is ours");
         let mut command = Command::new(crate::binaries::path("izar"));

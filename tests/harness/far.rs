@@ -110,7 +110,8 @@ fn config(dir: &Path, node: &str, relays: &[Relay]) -> String {
         .iter()
         .map(|relay| format!("\"{}\"", relay.address))
         .collect();
-    let (dir, controllers) = (dir.display(), controllers.join(", "));
+    let dir = dir.display();
+    let controllers = controllers.join(", ");
     format!(
         r#"controllers = [{controllers}]
 cluster = "{CLUSTER}"

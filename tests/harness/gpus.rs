@@ -132,17 +132,14 @@ impl RepairHelper {
     /// Listens for an agent's requests. A reset is refused while the agent has the library open;
     /// otherwise it clears the driver's request for one.
     pub fn start(site: &Site, agent: &str) -> Self {
-        let (socket, actions, held) = (
-            site.path(&format!("{agent}.helper")),
-            site.path("actions"),
-            site.path("held"),
-        );
-        let (scenario, open) = (
-            site.path(&format!("{agent}.gpus")),
-            site.path(&format!("{agent}.gpus.open")),
-        );
+        let socket = site.path(&format!("{agent}.helper"));
+        let actions = site.path("actions");
+        let held = site.path("held");
+        let scenario = site.path(&format!("{agent}.gpus"));
+        let open = site.path(&format!("{agent}.gpus.open"));
         let deed = |what: &str| {
-            let (actions, held) = (actions.display(), held.display());
+            let actions = actions.display();
+            let held = held.display();
             format!(
                 "echo begin {what} {agent} >>{actions}\nwhile [ -e {held} ]; do sleep 0.02; done\necho end {what} {agent} >>{actions}\n"
             )
@@ -239,10 +236,8 @@ pub struct Prober {
 
 impl Prober {
     pub fn new(site: &Site, agent: &str) -> Self {
-        let (answer, program) = (
-            site.path(&format!("{agent}.answer")),
-            site.path(&format!("{agent}.probe")),
-        );
+        let answer = site.path(&format!("{agent}.answer"));
+        let program = site.path(&format!("{agent}.probe"));
         let text = format!(
             "read -r said <{0}\necho \"$said\"\n[ \"$said\" = ok ]\n",
             answer.display()

@@ -116,7 +116,8 @@ fn fields(mut bytes: &[u8]) -> Record {
     let mut record = Record::new();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     while let Some(end) = bytes.iter().position(|byte| *byte == b'\n') {
-        let (line, rest) = (&bytes[..end], &bytes[end + 1..]);
+        let line = &bytes[..end];
+        let rest = &bytes[end + 1..];
         if let Some(at) = line.iter().position(|byte| *byte == b'=') {
             record.insert(text(&line[..at]), text(&line[at + 1..]));
             bytes = rest;

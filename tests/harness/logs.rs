@@ -54,10 +54,8 @@ pub fn read(folder: &Path) -> Vec<Line> {
 
 fn parse(file: &str, line: &str) -> Line {
     let mut words = line.splitn(2, ' ');
-    let (time, rest) = (
-        words.next().unwrap_or_default(),
-        words.next().unwrap_or_default().trim_start(),
-    );
+    let time = words.next().unwrap_or_default();
+    let rest = words.next().unwrap_or_default().trim_start();
     let (level, text) = rest.split_once(' ').unwrap_or((rest, ""));
     let logged =
         time.ends_with('Z') && ["ERROR", "WARN", "INFO", "DEBUG", "TRACE"].contains(&level);

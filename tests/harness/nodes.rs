@@ -116,7 +116,8 @@ impl Site {
 
     fn controller_config(&self, node: &str, index: usize) -> String {
         let folder = self.folder.path().display();
-        let (listen, level) = (self.controllers[index].listen.address, self.level);
+        let listen = self.controllers[index].listen.address;
+        let level = self.level;
         let mut text = format!(
             r#"cluster = "{CLUSTER}"
 site = "{SITE}"
@@ -150,7 +151,8 @@ level = "{level}"
 "#
         );
         for (i, place) in self.controllers.iter().enumerate() {
-            let (id, reached) = (i + 1, place.reached);
+            let id = i + 1;
+            let reached = place.reached;
             text +=
                 &format!("\n[[members]]\nid = {id}\nnode = \"c{id}\"\naddress = \"{reached}\"\n");
         }
@@ -165,7 +167,8 @@ level = "{level}"
 
     /// Writes an agent's configuration with certificates from another folder.
     pub fn write_agent_config(&self, node: &str, certificates: &Path) {
-        let (folder, certificates) = (self.folder.path().display(), certificates.display());
+        let folder = self.folder.path().display();
+        let certificates = certificates.display();
         let controllers: Vec<String> = self
             .controllers
             .iter()
@@ -442,10 +445,8 @@ pub fn issue(ca: &Path, role: &str, node: &str, out: &Path) {
 
 /// Like [`issue`], for another cluster.
 pub fn issue_of(cluster: &str, ca: &Path, role: &str, node: &str, out: &Path) {
-    let (ca, out) = (
-        ca.to_str().expect("our paths are UTF-8"),
-        out.to_str().expect("our paths are UTF-8"),
-    );
+    let ca = ca.to_str().expect("our paths are UTF-8");
+    let out = out.to_str().expect("our paths are UTF-8");
     let node_of = [
         "--cluster",
         cluster,
@@ -472,10 +473,8 @@ pub fn issue_of(cluster: &str, ca: &Path, role: &str, node: &str, out: &Path) {
 
 /// Issues a certificate for an API listener.
 pub fn issue_server(ca: &Path, name: &str, out: &Path) {
-    let (ca, out) = (
-        ca.to_str().expect("our paths are UTF-8"),
-        out.to_str().expect("our paths are UTF-8"),
-    );
+    let ca = ca.to_str().expect("our paths are UTF-8");
+    let out = out.to_str().expect("our paths are UTF-8");
     let hosts = ["--host", "127.0.0.1", "--host", "localhost"];
     let mut arguments = vec![
         "pki",

@@ -15,10 +15,8 @@ impl Program {
     pub fn start(mut command: Command) -> Self {
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut child = child.unwrap_or_else(|error| panic!("start {command:?}: {error}"));
-        let (input, output) = (
-            child.stdin.take().expect("piped"),
-            child.stdout.take().expect("piped"),
-        );
+        let input = child.stdin.take().expect("piped");
+        let output = child.stdout.take().expect("piped");
         Self {
             child,
             input,

@@ -33,16 +33,15 @@ impl Store {
             .stdout(Stdio::piped())
             .spawn()
             .expect("the interpreter was just seen to work");
-        let (orders, answers) = (
-            child.stdin.take().expect("piped"),
-            child.stdout.take().expect("piped"),
-        );
+        let orders = child.stdin.take().expect("piped");
+        let answers = child.stdout.take().expect("piped");
         let ca = pki
             .join("ca.pem")
             .to_str()
             .expect("our paths are UTF-8")
             .to_owned();
-        let (key_id, secret) = (String::new(), String::new());
+        let key_id = String::new();
+        let secret = String::new();
         let mut store = Self {
             child,
             orders,
@@ -59,11 +58,9 @@ impl Store {
                 .expect("the store names its user's key")
                 .to_owned()
         };
-        (store.port, store.key_id, store.secret) = (
-            known["port"].as_u64().expect("a port"),
-            text("key_id"),
-            text("secret"),
-        );
+        store.port = known["port"].as_u64().expect("a port");
+        store.key_id = text("key_id");
+        store.secret = text("secret");
         store
     }
 

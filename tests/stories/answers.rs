@@ -89,10 +89,8 @@ fn whole_and_streamed_chats_agree(client: &Client, ids: &mut BTreeSet<String>) -
     assert_eq!(answer["choices"][0]["finish_reason"], "length");
     let usage = &answer["usage"];
     assert_eq!(usage["completion_tokens"], 12);
-    let (prompt, total) = (
-        usage["prompt_tokens"].as_u64().unwrap(),
-        usage["total_tokens"].as_u64().unwrap(),
-    );
+    let prompt = usage["prompt_tokens"].as_u64().unwrap();
+    let total = usage["total_tokens"].as_u64().unwrap();
     assert!(prompt > 0 && total == prompt + 12);
 
     let plain = stream(
@@ -155,7 +153,8 @@ fn stream(client: &Client, path: &str, body: &Value, ids: &mut BTreeSet<String>)
 /// The stop string spans two tokens: no part of it may be returned.
 fn stop_strings_end_an_answer(client: &Client, text: &str, ids: &mut BTreeSet<String>) {
     let words: Vec<&str> = text.split(' ').filter(|word| !word.is_empty()).collect();
-    let (left, right) = (words[3], words[4]);
+    let left = words[3];
+    let right = words[4];
     let stop = format!("{} {}", &left[left.len() - 1..], &right[..1]);
     let before = &text[..text.find(&stop).expect("the stop string is in the text")];
     for streamed in [false, true] {

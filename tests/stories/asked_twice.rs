@@ -55,7 +55,8 @@ fn a_repeated_request_has_one_answer_and_one_record_whatever_dies() {
     cluster.deploy_echo("slow", 2, 5, 15);
     cluster.wait_serving(3, "slow", 2);
     let clients = cluster.clients();
-    let (one, two) = (&clients[0].1, &clients[1].1);
+    let one = &clients[0].1;
+    let two = &clients[1].1;
 
     // At the same time on two controllers, and then once more.
     let (first, second) = std::thread::scope(|scope| {

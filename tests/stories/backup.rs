@@ -203,11 +203,13 @@ fn a_cluster_backed_up_under_load_can_be_restored() {
         turns(&site, 1, "running").contains(&open_id)
     });
 
-    let (ended, answered) = (AtomicBool::new(false), Mutex::new(BTreeSet::new()));
+    let ended = AtomicBool::new(false);
+    let answered = Mutex::new(BTreeSet::new());
     let kept = site.path("kept");
     let (before, taken) = std::thread::scope(|scope| {
         for client in &clients {
-            let (ended, answered) = (&ended, &answered);
+            let ended = &ended;
+            let answered = &answered;
             scope.spawn(move || {
                 while !ended.load(Ordering::Relaxed) {
                     let id = ask(client).unwrap();
@@ -332,10 +334,8 @@ fn a_cluster_that_lost_its_quorum_for_good_continues_from_one_member() {
     let mut site = site();
     let key = site.admin(1).create_key(&[]).unwrap();
     let survivor = follower(&site);
-    let (left, others): (String, Vec<usize>) = (
-        format!("c{survivor}"),
-        (1..=3).filter(|i| *i != survivor).collect(),
-    );
+    let left: String = format!("c{survivor}");
+    let others: Vec<usize> = (1..=3).filter(|i| *i != survivor).collect();
     let client = site.client(survivor, Some(&key));
     until_true("the key to be known", || status_of(&client) == 200);
     let kept: BTreeSet<String> = (0..20).map(|_| ask(&client).unwrap()).collect();
@@ -359,7 +359,8 @@ fn a_cluster_that_lost_its_quorum_for_good_continues_from_one_member() {
     }
     site.kill(&left);
 
-    let (config, to) = (site.config(&left), site.path("kept"));
+    let config = site.config(&left);
+    let to = site.path("kept");
     let recovered = izar(&["recover", "--config", text(&config), "--to", text(&to)]);
     assert!(recovered["last"].as_u64().unwrap() >= known, "{recovered}");
     let said = cli::run("izar", &["recover", "--config", text(&config)]);
@@ -481,7 +482,8 @@ fn damaged_backups_and_those_of_another_key_are_refused_without_side_effects() {
         held.stderr
     );
     site.stop("c1");
-    let (config, whole) = (site.config("c1"), std::fs::read(&file).unwrap());
+    let config = site.config("c1");
+    let whole = std::fs::read(&file).unwrap();
     let fresh = site.path("fresh");
     let refused = |content: &[u8], more: &[&str]| {
         let bad = site.path("bad.izarbak");

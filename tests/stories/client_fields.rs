@@ -89,7 +89,8 @@ fn the_openai_client_sends_other_servers_fields_and_they_work() {
     let client = site.client(1, Some(&key));
 
     let endpoint = format!("https://{}", client.address());
-    let (ca, tokenizer) = (site.pki().join("ca.pem"), golden.join("tokenizer.json"));
+    let ca = site.pki().join("ca.pem");
+    let tokenizer = golden.join("tokenizer.json");
     let arguments = [
         &endpoint,
         ca.to_str().unwrap(),

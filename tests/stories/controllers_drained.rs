@@ -90,7 +90,8 @@ fn ask_on(client: &Client, stop: &AtomicBool, answers: &AtomicUsize) {
 
 /// Runs `act` on a controller while the others constantly get requests, none of which may fail.
 fn under_load(cluster: &Cluster, spared: &str, act: impl FnOnce(&dyn Fn(&str))) -> usize {
-    let (stop, answers) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let answers = AtomicUsize::new(0);
     let clients: Vec<_> = cluster
         .clients()
         .into_iter()

@@ -90,12 +90,15 @@ fn agreed(site: &Site) -> BTreeSet<String> {
 fn wiping_every_controllers_disk_in_turn_under_load_loses_nothing() {
     let _machine = izar_tests::shared();
     let (mut site, key) = site();
-    let (ended, answered) = (AtomicBool::new(false), Mutex::new(BTreeSet::new()));
+    let ended = AtomicBool::new(false);
+    let answered = Mutex::new(BTreeSet::new());
     // A restarted controller listens on another port.
     let clients: [Mutex<Client>; 3] = [1, 2, 3].map(|i| Mutex::new(site.client(i, Some(&key))));
     std::thread::scope(|scope| {
         for client in &clients {
-            let (ended, answered, key) = (&ended, &answered, &key);
+            let ended = &ended;
+            let answered = &answered;
+            let key = &key;
             // Requests that fail while a controller is down were not acknowledged.
             scope.spawn(move || {
                 while !ended.load(Ordering::Relaxed) {
@@ -175,11 +178,13 @@ fn a_controller_that_was_down_for_longer_than_the_log_covers_takes_another_ones_
         .filter(|i| *i != absent)
         .map(|i| site.client(i, Some(&key)))
         .collect();
-    let (ended, answered) = (AtomicBool::new(false), Mutex::new(BTreeSet::from([before])));
+    let ended = AtomicBool::new(false);
+    let answered = Mutex::new(BTreeSet::from([before]));
     std::thread::scope(|scope| {
         let _end = Ending(&ended);
         for client in clients.iter().chain(&clients) {
-            let (ended, answered) = (&ended, &answered);
+            let ended = &ended;
+            let answered = &answered;
             scope.spawn(move || {
                 while !ended.load(Ordering::Relaxed) {
                     if let Ok(id) = ask(client) {

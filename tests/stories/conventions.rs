@@ -69,7 +69,8 @@ fn source(root: &Path, path: &Path) -> Source {
 
 /// Removes the content of string literals and the line comment.
 fn strip(line: &str) -> String {
-    let (mut out, mut in_string) = (String::new(), false);
+    let mut out = String::new();
+    let mut in_string = false;
     let mut characters = line.chars().peekable();
     while let Some(c) = characters.next() {
         match c {

@@ -211,7 +211,8 @@ fn the_doctor_checks_the_other_controllers_and_the_last_backup() {
 
 /// The doctor's output on a server that only has an agent.
 fn doctor_of_agent(site: &Site, agent: &str) -> Value {
-    let (config, none) = (site.config(agent), site.path("no-controller.toml"));
+    let config = site.config(agent);
+    let none = site.path("no-controller.toml");
     let mut tool = Command::new(izar_tests::binaries::path("izar"));
     tool.args([
         "doctor",
@@ -232,7 +233,8 @@ fn the_doctor_checks_an_agents_gpus_on_its_server_and_from_a_controller() {
     let _machine = izar_tests::shared();
     let mut site = Site::new(1, false);
     site.start_controllers();
-    let (helper, broken) = (site.path("a1.helper"), site.path("a2.helper"));
+    let helper = site.path("a1.helper");
+    let broken = site.path("a2.helper");
     let _listener = std::os::unix::net::UnixListener::bind(&helper).unwrap();
     let settings = |helper: &Path, expected: u32| {
         format!("mode = \"act\"\nhelper = {helper:?}\nexpected = {expected}")
@@ -384,7 +386,8 @@ fn the_support_archive_contains_what_is_needed_and_no_secret() {
     });
 
     let to = site.path("bundle.tar.gz");
-    let (config, agent) = (site.config("c1"), site.config("a1"));
+    let config = site.config("c1");
+    let agent = site.config("a1");
     let arguments = [
         "support-bundle",
         "--to",

@@ -65,7 +65,8 @@ fn the_real_openai_client_gets_embeddings_in_either_format() {
     assert!(output.success, "{}\n{}", output.stdout, output.stderr);
     let out: Value = serde_json::from_str(&output.stdout).unwrap();
 
-    let (packed, plain) = (vectors(&out["packed"]), vectors(&out["plain"]));
+    let packed = vectors(&out["packed"]);
+    let plain = vectors(&out["plain"]);
     assert_eq!(packed.len(), 3, "{out}");
     for (packed, plain) in packed.iter().zip(&plain) {
         assert!((cosine(packed, plain) - 1.0).abs() < 1e-6, "{out}");

@@ -278,14 +278,12 @@ fn handshake(frames: &mut Frames) {
         StreamKind::Members => "members",
         StreamKind::Report => "report",
     };
-    let (jobs, peers) = (
-        [StreamKind::Job, StreamKind::Resume, StreamKind::Recall],
-        [
-            StreamKind::RaftUrgent,
-            StreamKind::RaftBulk,
-            StreamKind::Propose,
-        ],
-    );
+    let jobs = [StreamKind::Job, StreamKind::Resume, StreamKind::Recall];
+    let peers = [
+        StreamKind::RaftUrgent,
+        StreamKind::RaftBulk,
+        StreamKind::Propose,
+    ];
     for message in [
         StreamKind::Session,
         StreamKind::WatchedJob,

@@ -334,7 +334,8 @@ fn every_row_of_the_state_matches_its_golden_bytes() {
     let mut golden = Vec::new();
     let mut problems = Vec::new();
     for row in rows.clone() {
-        let (path, bytes) = (file(&row), row.value);
+        let path = file(&row);
+        let bytes = row.value;
         if !path.exists() && std::env::var("IZAR_BLESS").is_ok_and(|v| v == "1") {
             std::fs::create_dir_all(path.parent().expect("it has a folder"))
                 .expect("the folder can be made");

@@ -92,10 +92,8 @@ pub fn serving(site: &Site) -> Vec<String> {
 /// packages. Every answer must be complete and the same as without a fault.
 pub fn while_streams_run(site: &Site, client: &Client, during: impl FnOnce()) {
     let expected = client.post(CHAT, &body(TOKENS, false)).unwrap().content();
-    let (begun, readers) = (
-        AtomicUsize::new(0),
-        openai::readers(&site.pki().join("ca.pem")),
-    );
+    let begun = AtomicUsize::new(0);
+    let readers = openai::readers(&site.pki().join("ca.pem"));
     let begin = || {
         let _ = begun.fetch_add(1, Ordering::Relaxed);
     };
@@ -449,7 +447,8 @@ pub fn every_fault_fences_without_any_client_noticing() {
     admin.wait_ready("slow", 2);
     let client = client(&site);
     let expected = client.post(CHAT, &body(TOKENS, false)).unwrap().content();
-    let (over, streams) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let over = AtomicBool::new(false);
+    let streams = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for _ in 0..STREAMS {
             scope.spawn(|| {

@@ -68,7 +68,8 @@ fn actions(words: &[&str]) -> Vec<String> {
 fn a_gpu_is_reset_once_while_its_streams_continue_elsewhere_and_returns_on_probation() {
     let _machine = izar_tests::shared();
     let (site, servers) = site(3, &["a1", "a2"], ALL);
-    let (admin, (server, helper)) = (site.admin(1), &servers[0]);
+    let admin = site.admin(1);
+    let (server, helper) = &servers[0];
     admin.deploy_echo("slow", 2, 5, 10);
     admin.wait_ready("slow", 2);
     let client = client(&site);
@@ -198,7 +199,8 @@ fn two_faulty_servers_are_repaired_one_after_the_other() {
 fn a_restarted_agent_does_not_repeat_a_started_repair() {
     let _machine = izar_tests::shared();
     let (mut site, servers) = site(1, &["a1"], "");
-    let ((server, helper), admin) = (&servers[0], site.admin(1));
+    let (server, helper) = &servers[0];
+    let admin = site.admin(1);
     helper.hold();
     server.say("gpu1 xid 79");
     // The server ignores the request to restart; the agent dies, as it would in a restart.
@@ -265,7 +267,8 @@ fn after_a_reset_a_gpu_that_computes_wrongly_is_quarantined_and_a_healthy_one_fu
     // time.
     let mut site = Site::new(1, false);
     site.start_controllers();
-    let (helper, prober) = (RepairHelper::start(&site, "a1"), Prober::new(&site, "a1"));
+    let helper = RepairHelper::start(&site, "a1");
+    let prober = Prober::new(&site, "a1");
     let settings = format!(
         "mode = \"act\"\n{ALL}\nhelper = {:?}\nprobe = {:?}\nlimits.probation_minutes = 1",
         helper.socket(),

@@ -44,9 +44,11 @@ fn watch(processes: &BTreeMap<String, u32>) -> BTreeMap<String, f64> {
             .map(|(id, pid)| (id.clone(), time(*pid)))
             .collect()
     };
-    let (begin, before) = (Instant::now(), used());
+    let begin = Instant::now();
+    let before = used();
     std::thread::sleep(WATCH);
-    let (seconds, after) = (begin.elapsed().as_secs_f64(), used());
+    let seconds = begin.elapsed().as_secs_f64();
+    let after = used();
     after
         .iter()
         .map(|(id, time)| (id.clone(), (*time - before[id]).as_secs_f64() / seconds))

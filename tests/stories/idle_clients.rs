@@ -59,7 +59,8 @@ fn idle_clients_keep_their_connection_and_lose_no_call_to_a_drain() {
         let arguments = [&endpoint, ready.ca.to_str().unwrap(), &ready.key, version];
         Program::start(python::program(python::interpreter(), PROGRAM, &arguments))
     };
-    let (stays, drains) = (&cluster.clients()[0].1, &cluster.clients()[1].1);
+    let stays = &cluster.clients()[0].1;
+    let drains = &cluster.clients()[1].1;
     let mut idle = ["HTTP/1.1", "HTTP/2"].map(|version| start(stays, version));
     let ports = idle.each_mut().map(ask);
     let idle_since = Instant::now();

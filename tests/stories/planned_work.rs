@@ -36,7 +36,8 @@ fn deployment(cluster: &Cluster, name: &str) -> anyhow::Result<Value> {
 /// Sends requests to every controller while `during` runs, streamed and not, some through the real
 /// `openai` packages. Every answer must be complete.
 fn under_load(cluster: &Cluster, during: impl FnOnce()) -> usize {
-    let (ended, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let ended = AtomicBool::new(false);
+    let answered = AtomicUsize::new(0);
     let readers = openai::readers(&cluster.ready().ca);
     std::thread::scope(|scope| {
         let asking: Vec<_> = cluster
@@ -50,7 +51,8 @@ fn under_load(cluster: &Cluster, during: impl FnOnce()) -> usize {
                 ]
             })
             .map(|(client, stream, reader)| {
-                let (ended, answered) = (&ended, &answered);
+                let ended = &ended;
+                let answered = &answered;
                 scope.spawn(move || {
                     while !ended.load(Ordering::Relaxed) {
                         if let Some(reader) = reader {
@@ -142,7 +144,8 @@ fn answers_of_a_drained_agent_continue_elsewhere() {
     let _machine = izar_tests::shared();
     let cluster = Options::echo(1, 2).start();
     cluster.deploy_echo("slow", 2, 5, 10);
-    let (client, admin) = (cluster.client(), cluster.admin());
+    let client = cluster.client();
+    let admin = cluster.admin();
     let ask = |stream| body("slow", 80, stream);
     let expected = client.post(CHAT, &ask(false)).unwrap().content();
     let victim = cluster
@@ -150,7 +153,8 @@ fn answers_of_a_drained_agent_continue_elsewhere() {
         .remove(0)
         .agent
         .expect("a worker has an agent");
-    let (begun, readers) = (AtomicUsize::new(0), openai::readers(&cluster.ready().ca));
+    let begun = AtomicUsize::new(0);
+    let readers = openai::readers(&cluster.ready().ca);
     let begin = || {
         let _ = begun.fetch_add(1, Ordering::Relaxed);
     };
@@ -255,7 +259,8 @@ fn answers_of_a_drained_agent_continue_elsewhere() {
 fn unmet_deployments_are_shown_and_names_are_checked() {
     let _machine = izar_tests::shared();
     let cluster = Options::echo(1, 1).start();
-    let (client, admin) = (cluster.client(), cluster.admin());
+    let client = cluster.client();
+    let admin = cluster.admin();
     admin
         .json(&["models", "deploy", "echo", "--name", "big", "--gpus", "3"])
         .unwrap();

@@ -120,7 +120,8 @@ fn the_documented_proxies_forward_streams_immediately_and_avoid_a_drained_contro
     let messages = json!([{ "role": "user", "content": "Count with me." }]);
     let body = json!({ "model": "slow", "messages": messages, "max_tokens": 12, "stream": true });
     let folder = tempfile::tempdir().expect("a temporary folder can be made");
-    let (direct, readers) = (cluster.client(), openai::readers(&cluster.ready().ca));
+    let direct = cluster.client();
+    let readers = openai::readers(&cluster.ready().ca);
     let expected = direct
         .stream(CHAT, &body)
         .unwrap()

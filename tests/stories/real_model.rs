@@ -122,7 +122,8 @@ fn other_commands_find_the_cluster_by_themselves(cluster: &Cluster) {
         answer.success && answer.stdout.contains("Paris"),
         "{answer:?}"
     );
-    let (status, doctor) = (run(&["status"]), run(&["doctor"]));
+    let status = run(&["status"]);
+    let doctor = run(&["doctor"]);
     assert!(
         status.success && status.stdout.contains("smollm2-135m"),
         "{status:?}"

@@ -111,10 +111,8 @@ fn wrong_keys_are_401(client: &Client, admin: &Admin) {
     let created = admin
         .json(&["keys", "create", "--note", "to be revoked"])
         .unwrap();
-    let (key, id) = (
-        created["key"].as_str().unwrap(),
-        created["id"].as_str().unwrap(),
-    );
+    let key = created["key"].as_str().unwrap();
+    let id = created["id"].as_str().unwrap();
     let holder = client.with_key(Some(key));
     assert_eq!(holder.post(CHAT, &body).unwrap().status, 200);
     admin.json(&["keys", "revoke", id]).unwrap();
@@ -165,7 +163,8 @@ fn bad_bodies_are_400_and_name_the_field(client: &Client) {
     for (path, body, field) in &table {
         let response = client.post(path, body).unwrap();
         assert_eq!(response.status, 400, "{body}: {}", response.text());
-        let (error, message) = (response.json()["error"].clone(), response.error_message());
+        let error = response.json()["error"].clone();
+        let message = response.error_message();
         let param = error["param"].as_str().unwrap_or_default();
         assert!(
             param.starts_with(field) && message.contains(field),

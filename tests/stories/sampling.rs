@@ -193,7 +193,8 @@ fn several(out: &Value) {
         (&out["several"], &json!(3)),
         "each choice streams what it is"
     );
-    let (usage, streamed) = (&out["several_usage"], &out["streamed_usage"]);
+    let usage = &out["several_usage"];
+    let streamed = &out["streamed_usage"];
     assert!(
         (3..=24).contains(&usage["completion_tokens"].as_u64().unwrap()),
         "{usage}"

@@ -16,7 +16,8 @@ const CHAT: &str = "/v1/chat/completions";
 /// Files below a folder that contain any of the needles, except sockets.
 fn files_with(folder: &Path, needles: &[&[u8]], found: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(folder).unwrap().flatten() {
-        let (path, kind) = (entry.path(), entry.file_type().unwrap());
+        let path = entry.path();
+        let kind = entry.file_type().unwrap();
         if kind.is_dir() {
             files_with(&path, needles, found);
         } else if kind.is_file() {
@@ -254,14 +255,13 @@ fn changing_the_pepper_keeps_keys_streams_and_repeated_requests_valid() {
     while answer.last_id.is_none() {
         answer.event().unwrap().expect("an event with an id");
     }
-    let (id, rest) = (
-        answer.last_id.clone().unwrap(),
-        answer.transcript().unwrap().text,
-    );
+    let id = answer.last_id.clone().unwrap();
+    let rest = answer.transcript().unwrap().text;
 
     nodes::write_secret(&site.path("new-pepper"));
     let line = |name: &str, file: &str| format!("{name} = \"{}\"\n", site.path(file).display());
-    let (old, new) = (line("pepper", "pepper"), line("pepper", "new-pepper"));
+    let old = line("pepper", "pepper");
+    let new = line("pepper", "new-pepper");
     let accepts = old.clone() + &line("next_pepper", "new-pepper");
     let uses = new.clone() + &line("previous_pepper", "pepper");
     restart_with(&mut site, &old, &accepts);

@@ -41,7 +41,8 @@ pub fn a_worker_far_slower_than_its_peer_is_taken_out_of_service_without_any_err
     admin.wait_ready("slow", 2);
     let key = admin.create_key(&[]).unwrap();
     let client = site.client(1, Some(&key));
-    let (over, answers) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let over = AtomicBool::new(false);
+    let answers = AtomicUsize::new(0);
     let readers = openai::readers(&site.pki().join("ca.pem"));
     let texts: Vec<String> = std::thread::scope(|scope| {
         let ask = |reader: Option<&openai::Reader>| {

@@ -34,7 +34,8 @@ fn tls_1_2_is_refused_and_1_3_works() {
     let address = site.client(1, None).address();
     let ca = site.pki().join("ca.pem");
     let handshake = |version: &str| {
-        let (host, port) = (address.ip().to_string(), address.port().to_string());
+        let host = address.ip().to_string();
+        let port = address.port().to_string();
         python::run(
             Path::new("python3"),
             HANDSHAKE,
@@ -131,7 +132,8 @@ fn a_leaked_certificate_is_refused_by_all_controllers_once_it_is_revoked() {
     site.start("izar-agent", "a1");
     let agent_is = |site: &Site, controller: usize, node: &str| {
         let agents = site.admin(controller).json(&["agents", "list"])?;
-        let (agent, pid) = (&agents["agents"][0], site.pid(node));
+        let agent = &agents["agents"][0];
+        let pid = site.pid(node);
         anyhow::ensure!(
             agent["connected"] == true && agent["pid"] == pid,
             "{agents}"

@@ -89,7 +89,8 @@ fn streams_of_a_killed_controller_continue_on_another_exactly_once() {
         .into_iter()
         .find(|c| c.id == clients[0].0)
         .unwrap();
-    let (through, other) = (&clients[0].1, &clients[1].1);
+    let through = &clients[0].1;
+    let other = &clients[1].1;
     let expected: Vec<Heard> = (1..=2)
         .map(|n| listen(other, n, Heard::default()))
         .collect();
@@ -234,7 +235,8 @@ fn the_load_generator_resumes_streams_by_itself_and_every_answer_is_exact() {
         .iter()
         .map(|(_, client)| format!("https://{}", client.address()))
         .collect();
-    let (endpoints, ca) = (endpoints.join(","), ready.ca.to_str().unwrap());
+    let endpoints = endpoints.join(",");
+    let ca = ready.ca.to_str().unwrap();
     let mut bench = vec![
         "bench",
         "api",

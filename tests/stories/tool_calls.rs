@@ -253,7 +253,8 @@ fn a_client_switches_thinking_off_or_hides_it_and_a_model_that_cannot_think_refu
 /// Reads events with a tool call until the stream ends, or until there are `most`. Returns what they
 /// add to the answer, without the ids, which are different in each answer.
 fn deltas(answer: &mut Answer, most: usize) -> (Vec<Value>, Vec<String>) {
-    let (mut deltas, mut ids) = (Vec::new(), Vec::new());
+    let mut deltas = Vec::new();
+    let mut ids = Vec::new();
     while deltas.len() < most {
         let Some(data) = answer.event().unwrap().filter(|data| data != "[DONE]") else {
             break;

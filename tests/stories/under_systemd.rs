@@ -146,7 +146,8 @@ fn a_loop_that_hangs_starves_the_watchdog() {
 fn certificates_are_reloaded_while_a_stream_runs() {
     let _machine = izar_tests::shared();
     let mut site = Site::new(1, false);
-    let (controller, agent) = (Manager::new(), Manager::new());
+    let controller = Manager::new();
+    let agent = Manager::new();
     site.start_under(&controller, "izar-controller", "c1");
     site.wait_led(1);
     site.write_agent("a1");
@@ -270,7 +271,8 @@ fn a_stopped_agent_finishes_its_answers_and_accepts_no_more() {
 fn keys_and_secrets_come_from_credentials_and_a_missing_one_is_reported_with_a_fix() {
     let _machine = izar_tests::shared();
     let mut site = Site::new(1, false);
-    let (folder, pki) = (site.path("").display().to_string(), site.pki());
+    let folder = site.path("").display().to_string();
+    let pki = site.pki();
     let folder = folder.trim_end_matches('/');
     let secrets =
         format!("[secrets]\npepper = \"{folder}/pepper\"\nmaster_key = \"{folder}/master.key\"\n");

@@ -48,12 +48,15 @@ fn slow_model(agents: usize, replicas: usize) -> Cluster {
 fn while_requests_run(cluster: &Cluster, during: impl FnOnce(&Hold)) {
     let client = cluster.client();
     let expected = whole(&client, TOKENS);
-    let (begun, readers) = (AtomicUsize::new(0), openai::readers(&cluster.ready().ca));
+    let begun = AtomicUsize::new(0);
+    let readers = openai::readers(&cluster.ready().ca);
     std::thread::scope(|scope| {
         let hold = cluster.hold("slow", HELD_AT);
         let mut answers = Vec::new();
         for i in 0..2 * EACH {
-            let (client, begun, reader) = (&client, &begun, readers.get(i));
+            let client = &client;
+            let begun = &begun;
+            let reader = readers.get(i);
             answers.push(scope.spawn(move || {
                 if let Some(reader) = reader {
                     let begin = || {

@@ -48,10 +48,8 @@ fn gqa_step(rows: usize) -> AttentionStepFn {
         head_dim: 128,
         scale: 0.09,
     };
-    let (mut keys, mut values) = (
-        new_kv_cache(shape.block_lens().0),
-        new_kv_cache(shape.block_lens().1),
-    );
+    let mut keys = new_kv_cache(shape.block_lens().0);
+    let mut values = new_kv_cache(shape.block_lens().1);
     let qkv = numbers(rows * (shape.heads + 2) * shape.head_dim, 1);
     let angles = numbers(rows * shape.head_dim / 2, 2);
     let mut out = vec![0.0; rows * shape.heads * shape.head_dim];

@@ -175,7 +175,8 @@ pub fn paged_gqa<T: KvElement>(
     pool::for_each_range(rows * shape.kv_heads, min_heads_per_task, |from, to| {
         let mut key = vec![0.0; shape.head_dim];
         for at in from..to {
-            let (row, head) = (at / shape.kv_heads, at % shape.kv_heads);
+            let row = at / shape.kv_heads;
+            let head = at % shape.kv_heads;
             let slot = input.spans[span_of_row[row]].kv_slot(row);
             // SAFETY: each row of the step has its own queries and its own slot in the KV cache, because the planner
             // never assigns a slot twice. One task handles each KV head of a row.
@@ -193,7 +194,8 @@ pub fn paged_gqa<T: KvElement>(
         shape.kv_heads,
         (MAX_TILE_QUERIES / group_size).max(1),
     );
-    let (keys, values) = (&*keys, &*values);
+    let keys = &*keys;
+    let values = &*values;
     let out = DisjointSlice::new(out);
     let make_tile = |index: usize| {
         let GqaTileRange {
@@ -201,7 +203,8 @@ pub fn paged_gqa<T: KvElement>(
             rows,
             kv_head,
         } = &tiles[index];
-        let (rows, span) = (rows.clone(), &input.spans[*span]);
+        let rows = rows.clone();
+        let span = &input.spans[*span];
         let tile_queries: Vec<HeadQuery<'_>> = rows
             .flat_map(|row| (0..group_size).map(move |g| (row, kv_head * group_size + g)))
             .map(|(row, head)| {
@@ -299,11 +302,10 @@ fn store_kv_head<S: Simd, T: KvElement>(
     values: &DisjointSlice<'_, T>,
 ) {
     let rows = input.qkv.len() / shape.qkv_dim();
-    let (head_dim, rope_pairs) = (shape.head_dim, input.cos.len() / rows);
-    let (cos, sin) = (
-        &input.cos[row * rope_pairs..][..rope_pairs],
-        &input.sin[row * rope_pairs..][..rope_pairs],
-    );
+    let head_dim = shape.head_dim;
+    let rope_pairs = input.cos.len() / rows;
+    let cos = &input.cos[row * rope_pairs..][..rope_pairs];
+    let sin = &input.sin[row * rope_pairs..][..rope_pairs];
     let (q, kv) =
         input.qkv[row * shape.qkv_dim()..][..shape.qkv_dim()].split_at(shape.heads * head_dim);
     let (k, v) = kv.split_at(shape.kv_heads * head_dim);
@@ -390,16 +392,15 @@ mod tests {
         let take =
             |all: Vec<f32>, width: usize| all[range.start * width..range.end * width].to_vec();
         let qkv = take(numbers(ROWS * SHAPE.qkv_dim(), 1), SHAPE.qkv_dim());
-        let (cos, sin) = (
-            take(numbers(ROWS * 12, 2), 12),
-            take(numbers(ROWS * 12, 3), 12),
-        );
+        let cos = take(numbers(ROWS * 12, 2), 12);
+        let sin = take(numbers(ROWS * 12, 3), 12);
         let spans = [SequenceSpan {
             rows: 0..rows,
             start_position: range.start,
             block_table: table(),
         }];
-        let (q_norm, k_norm) = (numbers(24, 4), numbers(24, 5));
+        let q_norm = numbers(24, 4);
+        let k_norm = numbers(24, 5);
         let norms = Some((&q_norm[..], &k_norm[..], 1e-5));
         let input = GqaInput {
             qkv: &qkv,
@@ -426,7 +427,8 @@ mod tests {
         let whole = run(Isa::best(), 0..ROWS, &mut keys, &mut values);
         for isa in isas() {
             // Old numbers in reused blocks must not affect the result.
-            let (mut keys, mut values) = (keys.clone(), values.clone());
+            let mut keys = keys.clone();
+            let mut values = values.clone();
             let pieces = [
                 0..1,
                 1..17,
@@ -474,7 +476,8 @@ mod tests {
         };
         let rows = ROWS;
         let qkv = numbers(rows * 8, 1);
-        let (cos, sin) = (vec![1.0; rows], vec![0.0; rows]);
+        let cos = vec![1.0; rows];
+        let sin = vec![0.0; rows];
         let spans = [SequenceSpan {
             rows: 0..rows,
             start_position: 0,
@@ -519,11 +522,10 @@ mod tests {
             numbers(5 * SHAPE.qkv_dim(), 9),
         ]
         .concat();
-        let (cos, sin) = (
-            numbers(64 * 12, 2)[..25 * 12].to_vec(),
-            numbers(64 * 12, 3)[..25 * 12].to_vec(),
-        );
-        let (q_norm, k_norm) = (numbers(24, 4), numbers(24, 5));
+        let cos = numbers(64 * 12, 2)[..25 * 12].to_vec();
+        let sin = numbers(64 * 12, 3)[..25 * 12].to_vec();
+        let q_norm = numbers(24, 4);
+        let k_norm = numbers(24, 5);
         let spans = [
             SequenceSpan {
                 rows: 0..20,

@@ -30,12 +30,14 @@ pub struct RoutedExpert<'a> {
 /// Adds the weighted results of experts of one shape to `sum`, in their order. Both `x` and `sum` are
 /// `[rows, hidden]`.
 pub fn accumulate(isa: Isa, experts: &[RoutedExpert<'_>], x: &[f32], sum: &mut [f32]) {
-    let (mut first, mut rows) = (0, 0);
+    let mut first = 0;
+    let mut rows = 0;
     for (index, expert) in experts.iter().enumerate() {
         rows += expert.routed_rows.len();
         if rows >= EXPERT_ROWS_PER_THREAD * pool::threads() || index + 1 == experts.len() {
             accumulate_batch(isa, &experts[first..=index], rows, x, sum);
-            (first, rows) = (index + 1, 0);
+            first = index + 1;
+            rows = 0;
         }
     }
 }
@@ -48,13 +50,12 @@ fn accumulate_batch(
     sum: &mut [f32],
 ) {
     let down = &experts[0].down.weights;
-    let (hidden_size, intermediate_size) = (down.outputs(), down.inputs());
+    let hidden_size = down.outputs();
+    let intermediate_size = down.inputs();
     // First the experts' inputs, then their outputs.
     let mut hidden_states = take_buffer(rows * hidden_size);
-    let (mut gate_up, mut activated) = (
-        take_buffer(rows * 2 * intermediate_size),
-        take_buffer(rows * intermediate_size),
-    );
+    let mut gate_up = take_buffer(rows * 2 * intermediate_size);
+    let mut activated = take_buffer(rows * intermediate_size);
 
     let parts = rows_by_expert(experts, &mut hidden_states, hidden_size).zip(rows_by_expert(
         experts,
@@ -128,7 +129,9 @@ mod tests {
 
     #[test]
     fn experts_together_give_the_bits_of_one_row_and_expert_at_a_time() {
-        let (hidden, width, count) = (80, 40, EXPERT_ROWS_PER_THREAD * pool::threads());
+        let hidden = 80;
+        let width = 40;
+        let count = EXPERT_ROWS_PER_THREAD * pool::threads();
         let x = numbers(count * hidden, 1);
         let routed_rows = [1, 2, 3, count, 5, 4].map(|routed_rows| {
             (count - routed_rows..count)
@@ -152,7 +155,8 @@ mod tests {
             };
             let layers = [3, 4, 5, 6, 7, 8]
                 .map(|seed| (layer(2 * width, hidden, seed), layer(hidden, width, seed)));
-            let (mut experts, mut expected) = (Vec::new(), vec![0.0; x.len()]);
+            let mut experts = Vec::new();
+            let mut expected = vec![0.0; x.len()];
             for ((gate_up, down), routed_rows) in layers.iter().zip(&routed_rows) {
                 experts.push(RoutedExpert {
                     gate_up,
@@ -161,7 +165,8 @@ mod tests {
                     routed_rows,
                 });
                 for (row, weight) in routed_rows {
-                    let (isa, mut inner) = (Isa::best(), vec![0.0; width]);
+                    let isa = Isa::best();
+                    let mut inner = vec![0.0; width];
                     let mut both = gate_up.forward(isa, &x[row * hidden..][..hidden], None);
                     rows::clamp_gate_up(&mut both, width, 2.0);
                     rows::swiglu(isa, &both, width, &mut inner);

@@ -148,13 +148,12 @@ pub struct Int16ActivationsView<'a> {
 impl Int16Activations {
     /// Quantizes activations, `[rows, inputs]`.
     pub fn new(isa: Isa, x: &[f32], inputs: usize) -> Self {
-        let (rows, quads, blocks) = (
-            x.len() / inputs,
-            quad_count(inputs),
-            inputs.div_ceil(INT16_QUANT_BLOCK_SIZE),
-        );
+        let rows = x.len() / inputs;
+        let quads = quad_count(inputs);
+        let blocks = inputs.div_ceil(INT16_QUANT_BLOCK_SIZE);
         let mut values = vec![0; rows * quads * 4];
-        let (mut scales, mut corrections) = (vec![0.0; rows * blocks], vec![0; rows * blocks]);
+        let mut scales = vec![0.0; rows * blocks];
+        let mut corrections = vec![0; rows * blocks];
         let parts = (
             DisjointSlice::new(&mut values),
             DisjointSlice::new(&mut scales),
@@ -205,7 +204,8 @@ fn quantize_row(x: &[f32], values: &mut [i16], scales: &mut [f32], corrections: 
         let mut odd = [0_i16; INT16_QUANT_BLOCK_SIZE / 2];
         let (pairs, last) = x.as_chunks::<2>();
         for ((even, odd), [a, b]) in even.iter_mut().zip(&mut odd).zip(pairs) {
-            (*even, *odd) = (round(a * inverse) as i16, round(b * inverse) as i16);
+            *even = round(a * inverse) as i16;
+            *odd = round(b * inverse) as i16;
         }
         if let [last] = last {
             even[pairs.len()] = round(last * inverse) as i16;
@@ -215,7 +215,8 @@ fn quantize_row(x: &[f32], values: &mut [i16], scales: &mut [f32], corrections: 
         for (quad, ([a, c], [b, d])) in quads.iter_mut().zip(halves) {
             *quad = [*a, *c, *b, *d];
         }
-        (scales[block], corrections[block]) = (scale, winograd_correction(&even, &odd));
+        scales[block] = scale;
+        corrections[block] = winograd_correction(&even, &odd);
     }
 }
 
@@ -231,7 +232,8 @@ impl Int16ActivationsView<'_> {
     #[inline(always)]
     #[cfg(target_arch = "x86_64")]
     fn assert_sizes<const M: usize>(&self, weights: &[u8], row: usize) {
-        let (quads, blocks) = (self.quads, self.blocks);
+        let quads = self.quads;
+        let blocks = self.blocks;
         assert!(
             quads.is_multiple_of(2) && blocks == quads.div_ceil(INT16_QUANT_BLOCK_SIZE / 4),
             "blocks cover the quads, which come in twos"
@@ -514,7 +516,8 @@ pub mod x86 {
                                 // One instruction multiplies and adds, so pairs would save nothing.
                                 add_pairs(add_pairs(int_sums[m], a, even), b, odd)
                             } else {
-                                let (a, b) = (_mm512_add_epi16(a, odd), _mm512_add_epi16(b, even));
+                                let a = _mm512_add_epi16(a, odd);
+                                let b = _mm512_add_epi16(b, even);
                                 _mm512_add_epi32(int_sums[m], _mm512_madd_epi16(a, b))
                             };
                         }

@@ -158,7 +158,8 @@ impl Q8ActivationBlock {
     #[inline(always)]
     fn quantize(residual: &mut [f32; QUANT_BLOCK_SIZE]) -> Self {
         let (scale, inverse) = block_scale(residual, 127.0);
-        let (mut values, mut sum) = ([0; QUANT_BLOCK_SIZE], 0_i32);
+        let mut values = [0; QUANT_BLOCK_SIZE];
+        let mut sum = 0_i32;
         for (value, x) in values.iter_mut().zip(residual) {
             let rounded = round(*x * inverse);
             sum = sum.wrapping_add(rounded);

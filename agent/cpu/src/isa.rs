@@ -534,7 +534,8 @@ pub mod x86 {
         }
         #[inline(always)]
         fn pairwise_add(self, x: &[AlignedVector; 2]) -> __m512 {
-            let (a, b) = (self.load(&x[0].0), self.load(&x[1].0));
+            let a = self.load(&x[0].0);
+            let b = self.load(&x[1].0);
             // SAFETY: as above.
             unsafe {
                 let even =
@@ -619,9 +620,10 @@ pub mod x86 {
             // SAFETY: the processor has the instructions where there is an `Avx512`, and VNNI if it
             // says so.
             unsafe {
-                match self.has_vnni {
-                    true => int16::x86::avx512::<M, N, true>(weights, acts, row),
-                    false => int16::x86::avx512::<M, N, false>(weights, acts, row),
+                if self.has_vnni {
+                    int16::x86::avx512::<M, N, true>(weights, acts, row)
+                } else {
+                    int16::x86::avx512::<M, N, false>(weights, acts, row)
                 }
             }
         }

@@ -471,7 +471,8 @@ fn linear_forward(
     isa: Isa,
     layer: &PackedLinear,
 ) -> FlexTensor {
-    let (x, residual) = (make_contiguous(x), residual.map(make_contiguous));
+    let x = make_contiguous(x);
+    let residual = residual.map(make_contiguous);
     let rows = x.layout().shape()[0];
     let out = layer.forward(isa, as_f32_slice(&x), residual.as_ref().map(as_f32_slice));
     std::iter::once(x).chain(residual).for_each(recycle_tensor);
@@ -491,7 +492,8 @@ impl CpuKernels for Flex {
         linear_forward(x, Some(residual), isa, &layer)
     }
     fn rms_norm_rows(x: FlexTensor, weight: FlexTensor, isa: Isa, epsilon: f32) -> FlexTensor {
-        let (x, weight) = (make_contiguous(x), make_contiguous(weight));
+        let x = make_contiguous(x);
+        let weight = make_contiguous(weight);
         let shape = x.layout().shape().to_vec();
         let mut out = take_buffer(as_f32_slice(&x).len());
         rows::rms_norm(
@@ -506,7 +508,8 @@ impl CpuKernels for Flex {
     }
     fn swiglu_rows(gate_up: FlexTensor, isa: Isa) -> FlexTensor {
         let gate_up = make_contiguous(gate_up);
-        let (rows, width) = (gate_up.layout().shape()[0], gate_up.layout().shape()[1] / 2);
+        let rows = gate_up.layout().shape()[0];
+        let width = gate_up.layout().shape()[1] / 2;
         let mut out = take_buffer(rows * width);
         rows::swiglu(isa, as_f32_slice(&gate_up), width, &mut out);
         recycle_tensor(gate_up);
@@ -519,11 +522,9 @@ impl CpuKernels for Flex {
         isa: Isa,
         epsilon: f32,
     ) -> FlexTensor {
-        let (x, weight, bias) = (
-            make_contiguous(x),
-            make_contiguous(weight),
-            make_contiguous(bias),
-        );
+        let x = make_contiguous(x);
+        let weight = make_contiguous(weight);
+        let bias = make_contiguous(bias);
         let shape = x.layout().shape().to_vec();
         let mut out = take_buffer(as_f32_slice(&x).len());
         rows::layer_norm(
@@ -562,11 +563,13 @@ impl CpuKernels for Flex {
     fn rope_rows(x: FlexTensor, args: RopeArgs) -> FlexTensor {
         let x = x.to_contiguous();
         let shape = x.layout().shape().to_vec();
-        let (heads, head_dim) = (shape[1], shape[2]);
+        let heads = shape[1];
+        let head_dim = shape[2];
         let mut out = as_f32_slice(&x).to_vec();
         for (row, out) in out.chunks_exact_mut(heads * head_dim).enumerate() {
             let at = row * head_dim / 2..(row + 1) * head_dim / 2;
-            let (cos, sin) = (&args.step.cos[at.clone()], &args.step.sin[at]);
+            let cos = &args.step.cos[at.clone()];
+            let sin = &args.step.sin[at];
             dispatch!(args.isa, _simd => for head in out.chunks_exact_mut(head_dim) {
                 rows::apply_rope(head, cos, sin, args.interleaved);
             });
@@ -603,17 +606,13 @@ impl CpuKernels for Flex {
         );
         match keys.dtype() {
             DType::F16 => {
-                let (keys, values) = (
-                    aligned_elements(keys.storage_mut::<f16>()),
-                    aligned_elements(values.storage_mut::<f16>()),
-                );
+                let keys = aligned_elements(keys.storage_mut::<f16>());
+                let values = aligned_elements(values.storage_mut::<f16>());
                 attention::paged_gqa(isa, shape, input, keys, values, &mut out);
             }
             _ => {
-                let (keys, values) = (
-                    aligned_elements(keys.storage_mut::<f32>()),
-                    aligned_elements(values.storage_mut::<f32>()),
-                );
+                let keys = aligned_elements(keys.storage_mut::<f32>());
+                let values = aligned_elements(values.storage_mut::<f32>());
                 attention::paged_gqa(isa, shape, input, keys, values, &mut out);
             }
         }
@@ -626,12 +625,14 @@ impl CpuKernels for Flex {
         mut kv_cache: FlexTensor,
         args: MlaArgs,
     ) -> (FlexTensor, FlexTensor) {
-        let (queries, new_kv) = (make_contiguous(queries), make_contiguous(new_kv));
+        let queries = make_contiguous(queries);
+        let new_kv = make_contiguous(new_kv);
         let MlaArgs { isa, shape, step } = args;
         let rows = new_kv.layout().shape()[0];
         let mut out = take_buffer(rows * shape.heads * shape.value_dim);
         assert!(kv_cache.is_unique(), "a cache has one owner");
-        let (q, n) = (as_f32_slice(&queries), as_f32_slice(&new_kv));
+        let q = as_f32_slice(&queries);
+        let n = as_f32_slice(&new_kv);
         match kv_cache.dtype() {
             DType::F16 => {
                 attention::paged_mla(

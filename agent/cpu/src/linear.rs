@@ -60,7 +60,8 @@ pub fn linear(
     epilogue: MatmulEpilogue<'_>,
     out: &mut [f32],
 ) {
-    let (inputs, outputs) = (weights.inputs(), weights.outputs());
+    let inputs = weights.inputs();
+    let outputs = weights.outputs();
     let rows = x.len() / inputs;
     // MoE routers and the like have fewer panels than a server has threads.
     let pieces = pool::threads() / weights.panels();
@@ -106,7 +107,8 @@ pub(super) fn run_matmuls(matmuls: &[PreparedMatmul<'_>]) {
     let min_task_work = MIN_MULTIPLY_ADDS_PER_TASK.max(remaining_work / (16 * threads));
     let mut tasks = Vec::with_capacity(4 * threads);
     for matmul in matmuls.iter().filter(|matmul| matmul.rows > 0) {
-        let (panels, mut from) = (matmul.weights.panels(), 0);
+        let panels = matmul.weights.panels();
+        let mut from = 0;
         while from < panels {
             let count = min_task_work
                 .max(remaining_work / (2 * threads))
@@ -159,7 +161,8 @@ impl<'a> PreparedMatmul<'a> {
         epilogue: MatmulEpilogue<'a>,
         out: &'a mut [f32],
     ) -> Self {
-        let (rows, outputs) = (x.len() / weights.inputs(), weights.outputs());
+        let rows = x.len() / weights.inputs();
+        let outputs = weights.outputs();
         assert_eq!(
             (x.len(), out.len()),
             (rows * weights.inputs(), rows * outputs),
@@ -235,7 +238,8 @@ impl<'a> PreparedMatmul<'a> {
     /// Computes an f32 matmul with split-K: threads compute partial sums over the inputs, which are then added in
     /// order.
     fn run_split_k(&self) {
-        let (inputs, panels) = (self.weights.inputs(), self.weights.panels());
+        let inputs = self.weights.inputs();
+        let panels = self.weights.panels();
         let blocks = inputs.div_ceil(INPUTS_PER_PARTIAL_SUM);
         // `[panels, blocks, rows]`.
         let mut partials = ScratchBuffer::new(panels * blocks * self.rows);
@@ -297,19 +301,15 @@ impl<'a> PreparedMatmul<'a> {
             }
             #[cfg(target_arch = "x86_64")]
             MatmulActivations::Q8Tiles(acts) => {
-                return match self.weights.is_symmetric() {
-                    true => self.compute_tiled_avx2(
+                return if self.weights.is_symmetric() {
+                    self.compute_tiled_avx2(
                         simd,
                         acts,
                         from..to,
                         tiles::int4::<SYMMETRIC_INT4_BLOCK_BYTES>,
-                    ),
-                    false => self.compute_tiled_avx2(
-                        simd,
-                        acts,
-                        from..to,
-                        tiles::int4::<INT4_BLOCK_BYTES>,
-                    ),
+                    )
+                } else {
+                    self.compute_tiled_avx2(simd, acts, from..to, tiles::int4::<INT4_BLOCK_BYTES>)
                 };
             }
             MatmulActivations::Q8(acts) if self.weights.prequantized().is_none() => match self.rows
@@ -376,11 +376,10 @@ impl<'a> PreparedMatmul<'a> {
         let weights = panels.map(|panel| self.weights.panel(panel));
         // SAFETY: `dispatch!` has checked that the processor has the instruction set.
         unsafe {
-            match self.weights.is_symmetric() {
-                true => {
-                    integers::int4::<M, G, SYMMETRIC_INT4_BLOCK_BYTES>(self.isa, weights, acts, row)
-                }
-                false => integers::int4::<M, G, INT4_BLOCK_BYTES>(self.isa, weights, acts, row),
+            if self.weights.is_symmetric() {
+                integers::int4::<M, G, SYMMETRIC_INT4_BLOCK_BYTES>(self.isa, weights, acts, row)
+            } else {
+                integers::int4::<M, G, INT4_BLOCK_BYTES>(self.isa, weights, acts, row)
             }
         }
     }
@@ -422,7 +421,8 @@ impl<'a> PreparedMatmul<'a> {
             && let MatmulActivations::Int16(acts) = &self.acts
         {
             while panels.len() >= 2 {
-                let [a, b] = [panels.start, panels.start + 1];
+                let a = panels.start;
+                let b = panels.start + 1;
                 self.prefetch_output(simd, M, a, row);
                 self.prefetch_output(simd, M, b, row);
                 let weights = [self.weights.panel(a), self.weights.panel(b)];
@@ -441,7 +441,8 @@ impl<'a> PreparedMatmul<'a> {
     #[inline(always)]
     fn compute_tile<S: Simd, const M: usize>(&self, simd: S, panel: usize, row: usize) {
         self.prefetch_output(simd, M, panel, row);
-        let (isa, weights) = (self.isa, self.weights.panel(panel));
+        let isa = self.isa;
+        let weights = self.weights.panel(panel);
         if let Some(layout) = self.weights.prequantized() {
             let sums: [F32Lanes; M] = match &self.acts {
                 // SAFETY: `dispatch!` has checked that the processor has the instruction set.
@@ -497,8 +498,10 @@ impl<'a> PreparedMatmul<'a> {
     /// Adds the terms of each row and the epilogue, and stores the results.
     #[inline(always)]
     fn store<S: Simd>(&self, simd: S, sums: &[F32Lanes], panel: usize, row: usize) {
-        let (outputs, first) = (self.weights.outputs(), panel * LANES);
-        let (first_row, count) = (row / self.terms, LANES.min(outputs - first));
+        let outputs = self.weights.outputs();
+        let first = panel * LANES;
+        let first_row = row / self.terms;
+        let count = LANES.min(outputs - first);
         for (m, terms) in sums.chunks_exact(self.terms).enumerate() {
             let mut sum = simd.load(&terms[0]);
             for term in &terms[1..] {

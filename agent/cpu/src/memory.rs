@@ -216,10 +216,8 @@ pub fn take_buffer(count: usize) -> Vec<f32> {
 
 /// Like [`Vec::resize`], on all threads.
 pub fn parallel_resize<T: Copy + Send + Sync>(vector: &mut Vec<T>, count: usize, value: T) {
-    let (added, chunk_len) = (
-        count.saturating_sub(vector.len()),
-        FILL_BYTES_PER_TASK / size_of::<T>(),
-    );
+    let added = count.saturating_sub(vector.len());
+    let chunk_len = FILL_BYTES_PER_TASK / size_of::<T>();
     if added <= chunk_len {
         return vector.resize(count, value);
     }
@@ -350,7 +348,8 @@ mod tests {
         assert_eq!((small.as_ptr(), small.len()), (at, 10));
         recycle_buffer(small);
         (0..40).for_each(|_| recycle_buffer(vec![1.0; 4]));
-        let (again, new) = (take_buffer(1000), take_buffer(5000));
+        let again = take_buffer(1000);
+        let new = take_buffer(5000);
         assert_eq!((again.as_ptr(), new.len()), (at, 5000));
     }
 

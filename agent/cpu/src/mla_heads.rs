@@ -75,16 +75,17 @@ impl MlaHeadKernels for Flex {
     /// One head's matmul is too small to share, so threads take whole heads.
     fn multiply_heads(x: FlexTensor, isa: Isa, heads: Vec<Arc<PackedLinear>>) -> FlexTensor {
         let x = make_contiguous(x);
-        let (rows, head_dim) = (x.layout().shape()[0], x.layout().shape()[2]);
-        let (inputs, outputs) = (heads[0].weights.inputs(), heads[0].weights.outputs());
+        let rows = x.layout().shape()[0];
+        let head_dim = x.layout().shape()[2];
+        let inputs = heads[0].weights.inputs();
+        let outputs = heads[0].weights.outputs();
         let mut out = take_buffer(rows * heads.len() * outputs);
-        let (x_values, parts, tiles) = (
-            as_f32_slice(&x),
-            DisjointSlice::new(&mut out),
-            rows.div_ceil(MAX_HEAD_ROWS_PER_TASK),
-        );
+        let x_values = as_f32_slice(&x);
+        let parts = DisjointSlice::new(&mut out);
+        let tiles = rows.div_ceil(MAX_HEAD_ROWS_PER_TASK);
         pool::run(heads.len() * tiles, &|task| {
-            let (head, first) = (task / tiles, task % tiles * MAX_HEAD_ROWS_PER_TASK);
+            let head = task / tiles;
+            let first = task % tiles * MAX_HEAD_ROWS_PER_TASK;
             let head_rows = (first..rows.min(first + MAX_HEAD_ROWS_PER_TASK))
                 .map(|row| row * heads.len() + head);
             let mut head_input = Vec::with_capacity(head_rows.len() * inputs);
@@ -115,13 +116,12 @@ impl MlaHeadKernels for Flex {
             value_dim,
             ..
         } = args.shape;
-        let (rows, head_dim) = (queries.layout().shape()[0], queries.layout().shape()[2]);
+        let rows = queries.layout().shape()[0];
+        let head_dim = queries.layout().shape()[2];
         let inputs = [queries, absorbed, kv, norm].map(make_contiguous);
         let [queries, absorbed, kv, norm] = inputs.each_ref().map(as_f32_slice);
-        let (mut joined, mut new_kv) = (
-            take_buffer(rows * heads * key_dim),
-            take_buffer(rows * key_dim),
-        );
+        let mut joined = take_buffer(rows * heads * key_dim);
+        let mut new_kv = take_buffer(rows * key_dim);
         let results = joined
             .chunks_mut(heads * key_dim)
             .zip(new_kv.chunks_mut(key_dim));
@@ -150,7 +150,8 @@ impl MlaJoinArgs {
     fn copy_with_rope(&self, row: usize, from: &[f32], to: &mut [f32]) {
         let pairs = to.len() / 2;
         to.copy_from_slice(&from[from.len() - 2 * pairs..]);
-        let (cos, sin) = (&self.step.cos[row * pairs..], &self.step.sin[row * pairs..]);
+        let cos = &self.step.cos[row * pairs..];
+        let sin = &self.step.sin[row * pairs..];
         rows::apply_rope(to, &cos[..pairs], &sin[..pairs], self.interleaved);
     }
 }

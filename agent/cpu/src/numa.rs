@@ -89,7 +89,8 @@ fn set_policy(mode: c_int, nodes: &[NumaNode]) -> Result<(), Errno> {
 
 /// The calling thread's memory policy.
 fn current_policy() -> Result<c_int, Errno> {
-    let (mut mode, none): (c_int, c_ulong) = (0, 0);
+    let mut mode: c_int = 0;
+    let none: c_ulong = 0;
     // SAFETY: without a mask and an address, Linux writes only the mode.
     let status = unsafe {
         libc::syscall(
@@ -127,7 +128,8 @@ fn parse_id_list(text: &str) -> Option<Vec<u32>> {
     let mut numbers = Vec::new();
     for part in text.trim().split_terminator(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last): (u32, u32) = (first.parse().ok()?, last.parse().ok()?);
+        let first: u32 = first.parse().ok()?;
+        let last: u32 = last.parse().ok()?;
         numbers.extend(first..=last.min(MAX_NODES_OR_CPUS as u32 - 1));
     }
     Some(numbers)

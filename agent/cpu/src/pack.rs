@@ -222,7 +222,8 @@ impl PackedWeights {
             output < self.outputs && out.len() == self.inputs,
             "a row of the weights"
         );
-        let (panel, lane) = (output / LANES, output % LANES);
+        let panel = output / LANES;
+        let lane = output % LANES;
         if let Some(layout) = &self.prequantized {
             return layout.unpack_row(self.panel(panel), lane, out);
         }
@@ -256,7 +257,8 @@ impl PackedWeights {
         output: usize,
         block: usize,
     ) -> ([u8; QUANT_BLOCK_SIZE], f32, f32) {
-        let (panel, lane) = (self.panel(output / LANES), output % LANES);
+        let panel = self.panel(output / LANES);
+        let lane = output % LANES;
         let size = self.format.panel_bytes(QUANT_BLOCK_SIZE, self.symmetric);
         let block = &panel[block * size..][..size];
         if self.format == PackedWeightFormat::Int8 {
@@ -268,9 +270,10 @@ impl PackedWeights {
             );
         }
         let scale = f16_at(block, LANES * QUANT_BLOCK_SIZE / 2 + 2 * lane);
-        let minimum = match self.symmetric {
-            true => -8.0 * scale,
-            false => f16_at(block, LANES * QUANT_BLOCK_SIZE / 2 + 2 * LANES + 2 * lane),
+        let minimum = if self.symmetric {
+            -8.0 * scale
+        } else {
+            f16_at(block, LANES * QUANT_BLOCK_SIZE / 2 + 2 * LANES + 2 * lane)
         };
         let values =
             std::array::from_fn(|k| block[weight_index(k % 16, lane)] >> (k / 16 * 4) & 15);
@@ -382,10 +385,8 @@ fn pack_row(
                 .chunks_exact_mut(INT4_BLOCK_BYTES)
                 .zip(row.chunks_exact(20))
             {
-                let (scale, minimum) = (
-                    f16::from_le_bytes([from[0], from[1]]),
-                    f16::from_le_bytes([from[2], from[3]]),
-                );
+                let scale = f16::from_le_bytes([from[0], from[1]]);
+                let minimum = f16::from_le_bytes([from[2], from[3]]);
                 pack_int4_block(block, lane, scale, Some(minimum), |k| {
                     from[4 + k % 16] >> (k / 16 * 4) & 15
                 });
@@ -483,20 +484,21 @@ struct Int4BlockFit {
 }
 
 fn quantize_int4_with(weights: &[f32], scale: f32, minimum: f32) -> Int4BlockFit {
-    let (scale, minimum) = (f16::from_f32_const(scale), f16::from_f32_const(minimum));
-    let (d, m) = (scale.to_f32_const(), minimum.to_f32_const());
+    let scale = f16::from_f32_const(scale);
+    let minimum = f16::from_f32_const(minimum);
+    let d = scale.to_f32_const();
+    let m = minimum.to_f32_const();
     let inverse = inverse(d);
     // Loading a model spends most of its time here. The errors are added up afterwards, so that this loop
     // can use vectors.
-    let (mut values, mut squares, padded) = (
-        [0; QUANT_BLOCK_SIZE],
-        [0.0; QUANT_BLOCK_SIZE],
-        zero_padded::<QUANT_BLOCK_SIZE>(weights),
-    );
+    let mut values = [0; QUANT_BLOCK_SIZE];
+    let mut squares = [0.0; QUANT_BLOCK_SIZE];
+    let padded = zero_padded::<QUANT_BLOCK_SIZE>(weights);
     for i in 0..QUANT_BLOCK_SIZE {
         let value = round(((padded[i] - m) * inverse).clamp(0.0, 15.0));
         let deviation = value as f32 * d + m - padded[i];
-        (values[i], squares[i]) = (value as u8, deviation * deviation);
+        values[i] = value as u8;
+        squares[i] = deviation * deviation;
     }
     values[weights.len()..].fill(0);
     let squared_error = squares[..weights.len()].iter().sum();
@@ -512,15 +514,16 @@ fn quantize_int4_with(weights: &[f32], scale: f32, minimum: f32) -> Int4BlockFit
 /// not positive.
 fn fit_scale_and_minimum(weights: &[f32], values: &[u8; QUANT_BLOCK_SIZE]) -> Option<(f32, f32)> {
     let count = weights.len() as f32;
-    let (mut x, mut y, mut xx, mut xy) = (0.0_f32, 0.0_f32, 0.0_f32, 0.0_f32);
+    let mut x = 0.0_f32;
+    let mut y = 0.0_f32;
+    let mut xx = 0.0_f32;
+    let mut xy = 0.0_f32;
     for (weight, value) in weights.iter().zip(values) {
         let value = f32::from(*value);
-        (x, y, xx, xy) = (
-            x + value,
-            y + weight,
-            xx + value * value,
-            xy + value * weight,
-        );
+        x = x + value;
+        y = y + weight;
+        xx = xx + value * value;
+        xy = xy + value * weight;
     }
     let spread = count * xx - x * x;
     let slope = (count * xy - x * y) / spread;
@@ -565,7 +568,8 @@ mod tests {
     #[test]
     fn quantized_blocks_of_files_are_used_without_conversion() {
         let nibbles: Vec<u8> = (0..16).map(|i: u8| i.wrapping_mul(37)).collect();
-        let (scale, minimum) = (f16::from_f32(0.37), f16::from_f32(-1.5));
+        let scale = f16::from_f32(0.37);
+        let minimum = f16::from_f32(-1.5);
         let q4_0: Vec<u8> = scale
             .to_le_bytes()
             .into_iter()

@@ -114,9 +114,10 @@ impl PrequantizedLayout {
                 let block = &blocks[index / QUANT_BLOCK_SIZE * self.block_bytes()..];
                 let [scale, offset] =
                     self.run_factors(factors, block, lane, index % QUANT_BLOCK_SIZE);
-                let code = match self.is_fp8() {
-                    true => e4m3(block[index % QUANT_BLOCK_SIZE * LANES + lane]),
-                    false => f32::from(self.code(block, lane, index % QUANT_BLOCK_SIZE)),
+                let code = if self.is_fp8() {
+                    e4m3(block[index % QUANT_BLOCK_SIZE * LANES + lane])
+                } else {
+                    f32::from(self.code(block, lane, index % QUANT_BLOCK_SIZE))
                 };
                 let input = self
                     .input_order

@@ -90,9 +90,10 @@ impl DeltaNetShape {
 
     /// The head whose queries and keys a value head uses.
     pub fn key_head(&self, head: usize) -> usize {
-        match self.sizes.is_tiled {
-            true => (self.first_head + head) % self.sizes.key_heads,
-            false => head / (self.heads / self.sizes.key_heads),
+        if self.sizes.is_tiled {
+            (self.first_head + head) % self.sizes.key_heads
+        } else {
+            head / (self.heads / self.sizes.key_heads)
         }
     }
 }
@@ -140,9 +141,11 @@ pub fn gated_delta_rule(
         .for_each(|sequence| kernel.store_conv_states(sequence, slots));
 
     let mut out = take_buffer(input.gates.len());
-    let (slots, parts) = (DisjointSlice::new(slots), DisjointSlice::new(&mut out));
+    let slots = DisjointSlice::new(slots);
+    let parts = DisjointSlice::new(&mut out);
     pool::run(sequences.len() * shape.heads, &|task| {
-        let (sequence, head) = (&sequences[task / shape.heads], task % shape.heads);
+        let sequence = &sequences[task / shape.heads];
+        let head = task % shape.heads;
         dispatch!(isa, _simd => kernel.compute_head(sequence, head, &convolved, slots, parts));
     });
     recycle_buffer(convolved);
@@ -172,7 +175,8 @@ impl DeltaNetKernel<'_> {
         row: usize,
         back: usize,
     ) -> Option<&'a [f32]> {
-        let (shape, channels) = (self.shape, self.shape.channels());
+        let shape = self.shape;
+        let channels = self.shape.channels();
         let from = match (sequence.rows.start + back).saturating_sub(row) {
             0 => &self.input.qkv[(row - back) * channels..],
             before => {
@@ -318,7 +322,8 @@ impl DeltaNetKernel<'_> {
 
     /// Returns beta (how strongly a token writes to a head's state), and the factor by which the state decays first.
     fn beta_and_decay(&self, row: usize, head: usize) -> [f32; 2] {
-        let (heads, weights) = (self.shape.heads, self.weights);
+        let heads = self.shape.heads;
+        let weights = self.weights;
         let beta_dt = &self.input.beta_dt[2 * row * heads..];
         let dt = softplus(beta_dt[heads + head] + weights.dt_biases[head]);
         [sigmoid(beta_dt[head]), exp(weights.decay_rates[head] * dt)]

@@ -299,13 +299,16 @@ mod tests {
 
     #[test]
     fn every_instruction_set_gives_the_same_bits() {
-        let (x, weight) = (numbers(3 * 100, 1), numbers(100, 2));
+        let x = numbers(3 * 100, 1);
+        let weight = numbers(100, 2);
         let run = |isa| {
-            let (mut normed, mut gated) = (vec![0.0; 300], vec![0.0; 150]);
+            let mut normed = vec![0.0; 300];
+            let mut gated = vec![0.0; 150];
             rms_norm(isa, &x, &weight, 1e-5, &mut normed);
             swiglu(isa, &x, 50, &mut gated);
             normed.extend(gated);
-            let (mut centered, mut smooth) = (vec![0.0; 300], vec![0.0; 300]);
+            let mut centered = vec![0.0; 300];
+            let mut smooth = vec![0.0; 300];
             layer_norm(isa, &x, &weight, &x[..100], 1e-5, &mut centered);
             gelu(isa, &x, &mut smooth);
             normed.extend(centered.into_iter().chain(smooth));
@@ -331,7 +334,8 @@ mod tests {
 
     #[test]
     fn rotations_turn_both_kinds_of_pairs() {
-        let (cos, sin) = ([0.6, 0.0], [0.8, 1.0]);
+        let cos = [0.6, 0.0];
+        let sin = [0.8, 1.0];
         let mut x = [1.0, 2.0, 3.0, 4.0];
         apply_rope(&mut x, &cos, &sin, false);
         assert_close(&x, &[0.6 - 2.4, -4.0, 1.8 + 0.8, 2.0]);

@@ -575,7 +575,8 @@ mod tests {
             Some(1)
         );
         let mut row = vec![0.0; 1000];
-        (row[700], row[900]) = (5.0, 5.0);
+        row[700] = 5.0;
+        row[900] = 5.0;
         assert_eq!(take(&row, &greedy, 0.9), Some(700));
     }
 

@@ -228,17 +228,21 @@ mod tests {
 
     #[test]
     fn both_products_are_right_for_odd_shapes_with_every_instruction_set() {
-        let (m, k, n) = (6, 35, 83);
+        let m = 6;
+        let k = 35;
+        let n = 83;
         // Sums of such small integers are exact.
         let numbers = |count| {
             (0..count)
                 .map(|i| (i * 7 % 11) as f32 - 5.0)
                 .collect::<Vec<_>>()
         };
-        let (a, b) = (numbers(m * k), numbers(k * n));
+        let a = numbers(m * k);
+        let b = numbers(k * n);
         let element = |at: usize| (0..k).map(|i| a[at / n * k + i] * b[i * n + at % n]).sum();
         let expected: Vec<f32> = (0..m * n).map(element).collect();
-        let (a, b) = (MatrixView::new(&a, k), MatrixView::new(&b, n));
+        let a = MatrixView::new(&a, k);
+        let b = MatrixView::new(&b, n);
         for isa in isas() {
             let mut out = vec![0.0; m * n];
             matmul_add(isa, a, b, &mut out, n);

@@ -71,7 +71,8 @@ pub fn attend(
     sinks: Option<&[f32]>,
     out: &mut [f32],
 ) {
-    let (tiles, vectors) = (shape.heads.div_ceil(LANES), shape.key_dim.div_ceil(LANES));
+    let tiles = shape.heads.div_ceil(LANES);
+    let vectors = shape.key_dim.div_ceil(LANES);
     let sizes = keys.counts.iter().map(|count| {
         let panels = count.div_ceil(KEYS_PER_PANEL);
         [
@@ -99,7 +100,9 @@ pub fn attend(
     let out = DisjointSlice::new(out);
     let bands = shape.value_dim.div_ceil(VALUE_BAND_VECTORS * LANES);
     pool::run(rows.len() * bands * tiles, &|task| {
-        let (row, band, tile) = (task / tiles / bands, task / tiles % bands, task % tiles);
+        let row = task / tiles / bands;
+        let band = task / tiles % bands;
+        let tile = task % tiles;
         let sinks = sinks.map_or([f32::NEG_INFINITY; LANES], |sinks| {
             zero_padded(&sinks[tile * LANES..])
         });
@@ -126,15 +129,14 @@ pub fn index_scores(
     keys: SparseKeyLookup<'_, '_>,
     mut out: &mut [f32],
 ) {
-    let (heads, head_dim) = (
-        weights.len() / keys.counts.len(),
-        queries.len() / weights.len(),
-    );
+    let heads = weights.len() / keys.counts.len();
+    let head_dim = queries.len() / weights.len();
     let channels = head_dim.next_multiple_of(LANES);
     let size = heads.div_ceil(LANES) * channels;
     let mut packed_queries = ScratchBuffer::new(keys.counts.len() * size);
     pool::for_each_chunk(&mut packed_queries, LANES, |vector, packed_queries| {
-        let (row, line) = (vector * LANES / size, vector * LANES % size);
+        let row = vector * LANES / size;
+        let line = vector * LANES % size;
         let row_queries = &queries[row * heads * head_dim..][..heads * head_dim];
         let tile = &row_queries[line / channels * LANES * head_dim..];
         pack_queries(tile, head_dim, line % channels, packed_queries);
@@ -281,7 +283,8 @@ impl SparseRowScratch<'_> {
         band: usize,
         sinks: F32Lanes,
     ) -> (ValueBandAccumulators, F32Lanes) {
-        let (tiles, vectors) = (shape.heads.div_ceil(LANES), shape.key_dim.div_ceil(LANES));
+        let tiles = shape.heads.div_ceil(LANES);
+        let vectors = shape.key_dim.div_ceil(LANES);
         let weights = self.weights.as_chunks::<SOFTMAX_VECTORS_PER_PANEL>().0;
         let panels = self.keys.as_chunks::<KEYS_PER_PANEL>().0.chunks(vectors);
         let mut max_score = sinks;
@@ -378,7 +381,8 @@ fn index_panel<S: Simd>(
     panel: &[AlignedVector],
     out: &mut [f32],
 ) {
-    let (mut products, mut sums) = ([ZERO_VECTOR; KEYS_PER_PANEL], [ZERO_VECTOR; KEYS_PER_PANEL]);
+    let mut products = [ZERO_VECTOR; KEYS_PER_PANEL];
+    let mut sums = [ZERO_VECTOR; KEYS_PER_PANEL];
     let products = &mut products[..out.len()];
     for (queries, weights) in queries
         .chunks(panel.len() / KEYS_PER_PANEL * LANES)
@@ -451,7 +455,8 @@ mod tests {
             },
         };
         let own = |width| numbers(rows.end * width, 2).split_off(rows.start * width);
-        let (queries, sinks) = (own(SHAPE.heads * SHAPE.key_dim), numbers(SHAPE.heads, 3));
+        let queries = own(SHAPE.heads * SHAPE.key_dim);
+        let sinks = numbers(SHAPE.heads, 3);
         let mut out = vec![f32::NAN; rows.len() * SHAPE.heads * SHAPE.value_dim];
         attend(isa, SHAPE, Some(&queries), keys, Some(&sinks), &mut out);
         let mut scores = vec![f32::NAN; keys.counts.iter().sum()];

@@ -114,7 +114,8 @@ impl TopKCandidates<'_> {
     #[inline(always)]
     fn without_last_ties(&self, threshold: f32, count: usize) -> Vec<usize> {
         let mut chosen = vec![0; count];
-        let (mut from, mut to) = (self.count, count);
+        let mut from = self.count;
+        let mut to = count;
         while from > to {
             from -= 1;
             if self.values[from] > threshold {
@@ -162,18 +163,23 @@ fn find_threshold(values: &[f32], target_count: RangeInclusive<usize>) -> f32 {
     let keys = values
         .iter()
         .map(|value| mirror((value + 0.0).to_bits().cast_signed()));
-    let (mut low, mut high) = (i32::MAX, i32::MIN);
+    let mut low = i32::MAX;
+    let mut high = i32::MIN;
     for key in keys.clone() {
-        (low, high) = (low.min(key), high.max(key));
+        low = low.min(key);
+        high = high.max(key);
     }
     while low < high {
         let middle = low.wrapping_add_unsigned(high.abs_diff(low).div_ceil(2));
         // The ends move on to the nearest values, so that ties end the search. Distances wrap around.
-        let (mut reaching, mut above, mut below) = (0_u32, u32::MAX, 0);
+        let mut reaching = 0_u32;
+        let mut above = u32::MAX;
+        let mut below = 0;
         for key in keys.clone() {
             let distance = key.wrapping_sub(middle).cast_unsigned();
             reaching += u32::from(key >= middle);
-            (above, below) = (above.min(distance), below.max(distance));
+            above = above.min(distance);
+            below = below.max(distance);
         }
         match reaching as usize {
             count if count > *target_count.end() => low = middle.wrapping_add_unsigned(above),

@@ -245,10 +245,8 @@ impl BatchScheduler {
         self.allocate_decode_blocks();
         let mut block_copies = Vec::new();
         self.admit_waiting(&mut block_copies);
-        let (finished_ids, new_samplers) = (
-            std::mem::take(&mut self.finished_ids),
-            std::mem::take(&mut self.new_samplers),
-        );
+        let finished_ids = std::mem::take(&mut self.finished_ids);
+        let new_samplers = std::mem::take(&mut self.new_samplers);
         let mut step = ScheduledStep {
             finished_ids,
             new_samplers,
@@ -308,11 +306,11 @@ impl BatchScheduler {
             prefill_ranges
                 .push(sequence.computed_tokens()..sequence.computed_tokens() + max_tokens);
         }
-        let mut token_budget = match self.is_encoding_image {
-            true => 0,
-            false => self
-                .budget_policy
-                .prefill_budget(self.workload, &prefill_ranges),
+        let mut token_budget = if self.is_encoding_image {
+            0
+        } else {
+            self.budget_policy
+                .prefill_budget(self.workload, &prefill_ranges)
         };
         if is_catch_up {
             token_budget = token_budget.min(MAX_CATCH_UP_PREFILL_TOKENS);
@@ -327,10 +325,8 @@ impl BatchScheduler {
                 self.workload.add_prefill(start..start + chunk.token_count);
                 self.scheduled.push((sequence.id, start));
                 push_chunk(step, self.block_pool.checkpoints.as_mut(), sequence, chunk);
-                (token_budget, logprob_rows_left) = (
-                    token_budget - chunk.token_count,
-                    logprob_rows_left - chunk.logprob_rows.min(logprob_rows_left),
-                );
+                token_budget = token_budget - chunk.token_count;
+                logprob_rows_left = logprob_rows_left - chunk.logprob_rows.min(logprob_rows_left);
             }
         }
     }
@@ -590,9 +586,10 @@ impl BatchScheduler {
             .iter_mut()
             .for_each(StateCheckpointCache::finish_step);
         self.budget_policy.record_step(self.workload, seconds);
-        self.seconds_since_urgent = match self.is_urgent_only {
-            true => 0.0,
-            false => self.seconds_since_urgent + seconds,
+        self.seconds_since_urgent = if self.is_urgent_only {
+            0.0
+        } else {
+            self.seconds_since_urgent + seconds
         };
         let has_paused_sequences = self.running.len() + self.waiting.len() > self.scheduled.len();
         let (streak_steps, streak_seconds) = self.urgent_streak;
@@ -708,10 +705,8 @@ fn push_chunk(
                 .iter()
                 .map(|request| request.tokens.len())
                 .sum::<usize>();
-        let (tokens, top_logprobs) = (
-            sequence.unsent_prompt_tokens(logprob_rows).to_vec(),
-            sequence.top_logprobs,
-        );
+        let tokens = sequence.unsent_prompt_tokens(logprob_rows).to_vec();
+        let top_logprobs = sequence.top_logprobs;
         step.logprob_requests.push(PromptLogprobsRequest {
             sequence_id: sequence.id,
             first_row,

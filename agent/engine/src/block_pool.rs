@@ -215,9 +215,10 @@ impl KvBlockPool {
             if state.cache_entry.is_some() {
                 self.lru_clock += 1;
                 state.freed_at = self.lru_clock;
-                match state.is_urgent {
-                    true => self.evictable_urgent.insert(self.lru_clock, block),
-                    false => self.evictable.insert(self.lru_clock, block),
+                if state.is_urgent {
+                    self.evictable_urgent.insert(self.lru_clock, block)
+                } else {
+                    self.evictable.insert(self.lru_clock, block)
                 };
             } else {
                 self.empty_blocks.push(block);
@@ -250,7 +251,8 @@ mod tests {
     fn titles(block_hasher: &BlockHasher, count: u32) -> Vec<PrefixCacheEntry> {
         let mut before = block_hasher.root();
         let mut cache_entry = |block| {
-            let (tokens, from) = ([block; BLOCK_TOKENS], before);
+            let tokens = [block; BLOCK_TOKENS];
+            let from = before;
             before = block_hasher.hash_block(from, &tokens);
             PrefixCacheEntry {
                 hash: before,
@@ -263,7 +265,8 @@ mod tests {
 
     #[test]
     fn named_blocks_can_be_shared_even_after_their_release() {
-        let (mut block_pool, block_hasher) = (KvBlockPool::new(2), BlockHasher::new([1; 16]));
+        let mut block_pool = KvBlockPool::new(2);
+        let block_hasher = BlockHasher::new([1; 16]);
         let cache_entry = titles(&block_hasher, 1).remove(0);
         let name = cache_entry.hash;
         let block = block_pool.allocate(&block_hasher).unwrap();
@@ -281,7 +284,8 @@ mod tests {
 
     #[test]
     fn unnamed_blocks_are_taken_first_then_the_longest_unused_from_the_end_of_their_sequence() {
-        let (mut block_pool, block_hasher) = (KvBlockPool::new(4), BlockHasher::new([1; 16]));
+        let mut block_pool = KvBlockPool::new(4);
+        let block_hasher = BlockHasher::new([1; 16]);
         let names = names(&block_hasher, 4);
         let taken: Vec<KvBlockId> = (0..3)
             .map(|_| block_pool.allocate(&block_hasher).unwrap())
@@ -315,14 +319,13 @@ mod tests {
 
     #[test]
     fn a_block_with_the_same_beginning_is_found_until_it_is_reused() {
-        let (mut block_pool, block_hasher) = (KvBlockPool::new(2), BlockHasher::new([1; 16]));
+        let mut block_pool = KvBlockPool::new(2);
+        let block_hasher = BlockHasher::new([1; 16]);
         for last in [5, 9] {
             let block = block_pool.allocate(&block_hasher).unwrap();
             let tokens = std::array::from_fn(|i| if i < 10 { 7 } else { last });
-            let (parent_hash, hash) = (
-                block_hasher.root(),
-                block_hasher.hash_block(block_hasher.root(), &tokens),
-            );
+            let parent_hash = block_hasher.root();
+            let hash = block_hasher.hash_block(block_hasher.root(), &tokens);
             block_pool.cache_block(
                 block,
                 PrefixCacheEntry {
@@ -361,11 +364,9 @@ mod tests {
 
     #[test]
     fn a_block_is_cleared_when_another_tenant_gets_it() {
-        let (mut block_pool, a, b) = (
-            KvBlockPool::new(1),
-            BlockHasher::new([1; 16]),
-            BlockHasher::new([2; 16]),
-        );
+        let mut block_pool = KvBlockPool::new(1);
+        let a = BlockHasher::new([1; 16]);
+        let b = BlockHasher::new([2; 16]);
         for (block_hasher, cleared) in [(&a, 0), (&a, 0), (&b, 1), (&b, 0), (&a, 1)] {
             let block = block_pool.allocate(block_hasher).unwrap();
             assert_eq!(block_pool.take_blocks_to_clear().len(), cleared);

@@ -174,10 +174,8 @@ impl SpeculativeDrafter {
             let started_at = Instant::now();
             let (rows, logits) = self.forward_draft(target, step, &to_extend, depth);
             for (index, row) in to_extend.into_iter().zip(logits.rows()) {
-                let (id, row) = (
-                    &step.sampling_ids[index],
-                    &row[..row.len().min(self.vocab_size)],
-                );
+                let id = &step.sampling_ids[index];
+                let row = &row[..row.len().min(self.vocab_size)];
                 if let Some(draft_token) = samplers[id].pick_draft_token(row, depth as u32) {
                     let sequence = sequence_mut(&mut self.sequences, id);
                     chains[index].probabilities.push(
@@ -250,9 +248,10 @@ impl SpeculativeDrafter {
             draft_seconds: self.draft_seconds,
         };
         let rows = measurement.sequence_count + measurement.proposed_tokens;
-        let baseline_time_share = match rows > 0 && rows == step.batch.tokens.len() {
-            true => self.policy.record_step(measurement),
-            false => 1.0,
+        let baseline_time_share = if rows > 0 && rows == step.batch.tokens.len() {
+            self.policy.record_step(measurement)
+        } else {
+            1.0
         };
         let chains = self.build_chains(&step.sampling_ids, |_| self.max_draft_tokens);
         let total_capacity = MAX_DRAFT_STEP_ROWS.saturating_sub(chains.len());
@@ -399,10 +398,8 @@ impl SpeculativeDrafter {
     ) -> (usize, Logits) {
         let mut batch = ForwardBatch::default();
         for &index in to_extend {
-            let (chunk, sequence) = (
-                &step.batch.chunks[index],
-                &self.sequences[&step.sampling_ids[index]],
-            );
+            let chunk = &step.batch.chunks[index];
+            let sequence = &self.sequences[&step.sampling_ids[index]];
             let (start, tokens) = match (sequence.draft_tokens.last(), &self.proposer) {
                 (Some(last), _) => (chunk.start + depth, std::slice::from_ref(&last.token)),
                 (None, ActiveDraftProposer::Model(draft_model)) => {

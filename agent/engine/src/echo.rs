@@ -131,10 +131,8 @@ impl EchoEngine {
         }
         let prompt_tokens = job.prompt.len() as u32;
         let returned_count = job.answer_tokens().len() as u32;
-        let (echo_len, echo_position) = (
-            job.echoed_len(),
-            job.delivered.len() - job.answer_tokens().len(),
-        );
+        let echo_len = job.echoed_len();
+        let echo_position = job.delivered.len() - job.answer_tokens().len();
         let echo_tokens = job.prompt[job.prompt.len() - (echo_len - echo_position)..].to_vec();
         let max_tokens = job
             .sampling
@@ -148,7 +146,8 @@ impl EchoEngine {
         });
         let (serial, due_at) = self.schedule(now, job_id);
         let top_logprobs = job.sampling.logprobs;
-        let (echo_len, echo_position) = (echo_len as u32, echo_position as u32);
+        let echo_len = echo_len as u32;
+        let echo_position = echo_position as u32;
         let hold_folder = self.hold_folder.as_ref().filter(|_| !is_probe(job));
         let hold_file = hold_folder.map(|folder| folder.join(job.deployment.as_str()));
         let answer = EchoAnswer {
@@ -436,7 +435,8 @@ mod tests {
 
     #[test]
     fn tokens_come_at_their_times_and_not_before() {
-        let (mut echo, start) = (EchoEngine::new(5000, 2000, 100), Instant::now());
+        let mut echo = EchoEngine::new(5000, 2000, 100);
+        let start = Instant::now();
         echo.submit(start, 1, job(&[1, 2], &[], 3));
         assert_eq!(
             echo.next_poll_at(),
@@ -458,7 +458,8 @@ mod tests {
     #[test]
     fn answers_depend_on_prompt_and_position_alone() {
         let answer = |prompt: &[TokenId], delivered: &[TokenId]| {
-            let (mut echo, start) = (EchoEngine::new(0, 0, 100), Instant::now());
+            let mut echo = EchoEngine::new(0, 0, 100);
+            let start = Instant::now();
             echo.submit(start, 1, job(prompt, delivered, 8));
             tokens(&echo.poll(start), 1)
         };
@@ -475,7 +476,8 @@ mod tests {
 
     #[test]
     fn every_token_is_an_event_of_its_own_with_its_position() {
-        let (mut echo, start) = (EchoEngine::new(0, 0, 100), Instant::now());
+        let mut echo = EchoEngine::new(0, 0, 100);
+        let start = Instant::now();
         echo.submit(start, 1, job(&[1], &[], 3));
         let events = echo.poll(start);
         let positions: Vec<u32> = events
@@ -494,7 +496,8 @@ mod tests {
 
     #[test]
     fn long_answers_take_turns_and_a_poll_is_bounded() {
-        let (mut echo, start) = (EchoEngine::new(0, 0, 100_000), Instant::now());
+        let mut echo = EchoEngine::new(0, 0, 100_000);
+        let start = Instant::now();
         (0..2).for_each(|i| echo.submit(start, i, job(&[1], &[], 50_000)));
         let events = echo.poll(start);
         assert!(events.len() < MAX_EVENTS_PER_POLL + MAX_CONSECUTIVE_TOKENS + 1);
@@ -502,7 +505,8 @@ mod tests {
             tokens(&events, 0).len().abs_diff(tokens(&events, 1).len()) <= MAX_CONSECUTIVE_TOKENS
         );
         assert!(echo.next_poll_at().unwrap() <= start);
-        let (mut all, mut polls) = (events.len(), 0);
+        let mut all = events.len();
+        let mut polls = 0;
         while echo.next_poll_at().is_some() && polls < 100 {
             all += echo.poll(start).len();
             polls += 1;
@@ -512,7 +516,8 @@ mod tests {
 
     #[test]
     fn cancelled_answers_fall_silent_and_their_number_may_come_again() {
-        let (mut echo, start) = (EchoEngine::new(1000, 1000, 100), Instant::now());
+        let mut echo = EchoEngine::new(1000, 1000, 100);
+        let start = Instant::now();
         echo.submit(start, 1, job(&[1], &[], 3));
         echo.cancel(1);
         assert_eq!(echo.load().jobs(), 0);
@@ -586,7 +591,8 @@ mod tests {
 
     #[test]
     fn words_are_sure_and_follow_no_grammar() {
-        let (mut echo, start) = (EchoEngine::new(0, 0, 100), Instant::now());
+        let mut echo = EchoEngine::new(0, 0, 100);
+        let start = Instant::now();
         let mut asking = job(&[1], &[], 1);
         asking.sampling.logprobs = Some(5);
         echo.submit(start, 1, asking.clone());
@@ -620,10 +626,12 @@ mod tests {
 
     #[test]
     fn a_scored_prompt_comes_before_its_answer() {
-        let (mut echo, start) = (EchoEngine::new(0, 0, 100), Instant::now());
+        let mut echo = EchoEngine::new(0, 0, 100);
+        let start = Instant::now();
         let scoring = |delivered: &[TokenId], max_tokens| {
             let mut job = job(&[1, 2, 3], delivered, max_tokens);
-            (job.sampling.echo, job.sampling.logprobs) = (true, Some(1));
+            job.sampling.echo = true;
+            job.sampling.logprobs = Some(1);
             job
         };
         echo.submit(start, 1, scoring(&[], 1));
@@ -652,7 +660,8 @@ mod tests {
 
     #[test]
     fn vectors_have_length_1_and_come_one_by_one_after_the_delivered_ones() {
-        let (mut echo, start) = (EchoEngine::new(5000, 2000, 100), Instant::now());
+        let mut echo = EchoEngine::new(5000, 2000, 100);
+        let start = Instant::now();
         let inputs: [&[TokenId]; 3] = [&[1, 2, 3, 4], &[9, 8], &[1, 2, 3, 5]];
         let vectors = |events: &JobEvents, from: u32| {
             let each = (from..)
@@ -686,7 +695,8 @@ mod tests {
 
     #[test]
     fn the_context_bounds_an_answer_and_full_ones_end_at_once() {
-        let (mut echo, start) = (EchoEngine::new(0, 0, 10), Instant::now());
+        let mut echo = EchoEngine::new(0, 0, 10);
+        let start = Instant::now();
         echo.submit(start, 1, job(&[1; 8], &[], 50));
         assert_eq!(echo.poll(start).last(), Some(&(1, done_event(8, 2))));
         echo.submit(start, 2, job(&[1], &[300, 301], 2));

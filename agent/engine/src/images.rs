@@ -213,11 +213,12 @@ impl ImageEncoder {
         loop {
             let started_at = Instant::now();
             if let Poll::Ready(result) = encoding.as_mut().poll(&mut context) {
-                let check_size = |features: ImageFeatures| match features.values.len()
-                    == rows * features.width
-                {
-                    true => Ok(Arc::new(features)),
-                    false => Err("the image was prepared for another model".to_owned()),
+                let check_size = |features: ImageFeatures| {
+                    if features.values.len() == rows * features.width {
+                        Ok(Arc::new(features))
+                    } else {
+                        Err("the image was prepared for another model".to_owned())
+                    }
                 };
                 return Some((key, result.and_then(check_size)));
             }

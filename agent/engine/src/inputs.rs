@@ -159,7 +159,8 @@ impl EmbeddingQueue {
     /// Takes the inputs of the next step; none if there is nothing to compute.
     pub fn schedule(&mut self, limits: EmbeddingStepLimits) -> Vec<Vec<TokenId>> {
         assert!(self.step_job_ids.is_empty(), "one step at a time");
-        let (mut inputs, mut tokens) = (Vec::new(), 0);
+        let mut inputs = Vec::new();
+        let mut tokens = 0;
         for class_queue in &mut self.round_robin {
             while let Some(job_id) = class_queue.front().copied() {
                 let Some(job) = self.jobs.get_mut(&job_id) else {

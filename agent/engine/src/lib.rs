@@ -116,10 +116,8 @@ impl Default for StepProgressTracker {
 
 impl StepProgressTracker {
     fn restart(&mut self, now: Instant) {
-        (self.next_check_at, self.layers_begun) = (
-            now + PROGRESS_CHECK_INTERVAL,
-            LAYER_PROGRESS_COUNTER.load(Relaxed),
-        );
+        self.next_check_at = now + PROGRESS_CHECK_INTERVAL;
+        self.layers_begun = LAYER_PROGRESS_COUNTER.load(Relaxed);
     }
 
     fn check(&mut self, now: Instant) {
@@ -260,9 +258,10 @@ impl LanguageModelEngine {
                 .with_budget_policy(self.budget_policy.clone())
                 .with_checkpoints(max_checkpoints)
                 .with_images(reads_images);
-                self.scheduler = Some(match has_drafter {
-                    true => scheduler.with_drafts(is_recurrent),
-                    false => scheduler,
+                self.scheduler = Some(if has_drafter {
+                    scheduler.with_drafts(is_recurrent)
+                } else {
+                    scheduler
                 });
                 self.state = EngineState::Ready;
             }

@@ -16,7 +16,8 @@ const LIBM_PROBE_COUNT: u16 = 4096;
 /// weights and cache, the operations and the C library. Our kernels give the same bits on every processor; the
 /// results of the reference operations depend on its instruction set.
 pub fn numerics_id(manifest: &Manifest, options: &EngineOptions) -> NumericsId {
-    let (quant, cache) = (options.quant.as_str(), options.cache.as_str());
+    let quant = options.quant.as_str();
+    let cache = options.cache.as_str();
     let uses_tensor_cores =
         options.kernels == KernelBackend::Auto && options.quant != WeightQuantization::F32;
     let operations = match (options.device, options.kernels) {
@@ -62,9 +63,10 @@ pub fn numerics_id(manifest: &Manifest, options: &EngineOptions) -> NumericsId {
             options.quant,
             WeightQuantization::Int4 | WeightQuantization::Int8 | WeightQuantization::Native
         );
-    let operations = match has_int8_activations {
-        true => format!("{operations} bytes"),
-        false => operations,
+    let operations = if has_int8_activations {
+        format!("{operations} bytes")
+    } else {
+        operations
     };
     let revision = manifest.revision().to_string();
     NumericsId::of(&[&revision, quant, cache, &operations, &libm_digest()])
@@ -93,10 +95,8 @@ fn libm_digest() -> String {
 
 #[cfg(target_arch = "x86_64")]
 fn instruction_set() -> &'static str {
-    let (avx512, avx2) = (
-        is_x86_feature_detected!("avx512f"),
-        is_x86_feature_detected!("avx2"),
-    );
+    let avx512 = is_x86_feature_detected!("avx512f");
+    let avx2 = is_x86_feature_detected!("avx2");
     match (avx512, avx2 && is_x86_feature_detected!("fma")) {
         (true, _) => "x86-64 avx512f",
         (_, true) => "x86-64 avx2 fma",

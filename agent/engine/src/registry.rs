@@ -127,9 +127,10 @@ fn start_decoder(
 
 /// Only our kernels on NVIDIA's GPUs keep memory for large chunks.
 fn budget_policy_for(options: &EngineOptions) -> TokenBudgetPolicy {
-    match options.device.is_cuda() && options.kernels != KernelBackend::Reference {
-        true => TokenBudgetPolicy::gpu(),
-        false => TokenBudgetPolicy::cpu(),
+    if options.device.is_cuda() && options.kernels != KernelBackend::Reference {
+        TokenBudgetPolicy::gpu()
+    } else {
+        TokenBudgetPolicy::cpu()
     }
 }
 
@@ -200,8 +201,8 @@ fn load_whisper(
     }
     let options = spec.model_options()?;
     let text_bundle = text_bundle.ok_or_else(|| Error::NoFile(spec.manifest.text.name.clone()))?;
-    let (BundleSpeechSection { speech }, source) =
-        (read_bundle_section(text_bundle)?, spec.open_weights()?);
+    let BundleSpeechSection { speech } = read_bundle_section(text_bundle)?;
+    let source = spec.open_weights()?;
     let shape = source.check_whisper()?;
     let shape = shape.ok_or_else(|| Error::NoFile("config.json of Whisper".into()))?;
     let limits = InputLimits {

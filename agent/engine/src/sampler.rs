@@ -58,9 +58,10 @@ impl From<SamplingFailure> for JobEvent {
         let SamplingFailure {
             reason, retryable, ..
         } = failure;
-        match failure.is_request_fault {
-            true => Self::Refused { reason },
-            false => Self::Failed { reason, retryable },
+        if failure.is_request_fault {
+            Self::Refused { reason }
+        } else {
+            Self::Failed { reason, retryable }
         }
     }
 }
@@ -171,9 +172,10 @@ impl Sampler {
     pub fn sample(&mut self, logits: &[f32]) -> Option<SampledToken> {
         let mask = self.wait_for_grammar_mask()?;
         let sampled = SAMPLER_SCRATCH.with_borrow_mut(|(processed, scratch)| {
-            let row = match self.has_logits_processors(&mask) {
-                true => self.process_logits(logits, &mask, processed),
-                false => logits,
+            let row = if self.has_logits_processors(&mask) {
+                self.process_logits(logits, &mask, processed)
+            } else {
+                logits
             };
             let token = row::sample(row, &self.params, uniform_random(self.rng_key), scratch)?;
             let logprobs = self
@@ -345,7 +347,8 @@ mod tests {
         let mut product = 0.0;
         const N: u32 = 50_000;
         for i in 0..N {
-            let (a, b) = (uniform_random(place(i)), uniform_random(place(i + 1)));
+            let a = uniform_random(place(i));
+            let b = uniform_random(place(i + 1));
             sum += a;
             product += (a - 0.5) * (b - 0.5);
         }
@@ -381,14 +384,15 @@ mod tests {
     #[test]
     fn a_resumed_answer_is_the_same_as_an_uninterrupted_one() {
         let all = |s: &mut SamplingOptions| {
-            (
-                s.repetition_penalty,
-                s.frequency_penalty,
-                s.presence_penalty,
-            ) = (1.3, 0.4, 0.2);
-            (s.top_k, s.min_p, s.top_p) = (50, 0.05, 0.9);
+            s.repetition_penalty = 1.3;
+            s.frequency_penalty = 0.4;
+            s.presence_penalty = 0.2;
+            s.top_k = 50;
+            s.min_p = 0.05;
+            s.top_p = 0.9;
             s.logit_bias = vec![(3, 2.0), (4, -100.0)];
-            (s.min_tokens, s.stop_tokens) = (20, vec![9, 10, 11]);
+            s.min_tokens = 20;
+            s.stop_tokens = vec![9, 10, 11];
             s.bad_words = (0..300).map(|token| vec![token, 299 - token]).collect();
         };
         let whole = tokens(&mut drawer(&[], all), 0, 30);
@@ -421,7 +425,8 @@ mod tests {
     fn a_bias_forces_and_bans() {
         let greedy = |bias: &[(TokenId, f32)]| {
             drawer(&[], |s| {
-                (s.temperature, s.logit_bias) = (0.0, bias.to_vec())
+                s.temperature = 0.0;
+                s.logit_bias = bias.to_vec();
             })
             .sample(&[1.0, 3.0, 2.0])
             .unwrap()
@@ -435,7 +440,10 @@ mod tests {
 
     #[test]
     fn a_frequent_token_gets_rarer() {
-        let mut sampler = drawer(&[], |s| (s.temperature, s.frequency_penalty) = (0.0, 1.0));
+        let mut sampler = drawer(&[], |s| {
+            s.temperature = 0.0;
+            s.frequency_penalty = 1.0;
+        });
         let sampled: Vec<TokenId> = (0..6)
             .map(|_| sampler.sample(&[1.5, 3.2, 2.1]).unwrap().token)
             .collect();
@@ -445,7 +453,9 @@ mod tests {
     #[test]
     fn log_probabilities_come_from_the_unchanged_logits() {
         let mut sampler = drawer(&[], |s| {
-            (s.temperature, s.top_k, s.logprobs) = (0.0, 1, Some(2));
+            s.temperature = 0.0;
+            s.top_k = 1;
+            s.logprobs = Some(2);
             s.logit_bias = vec![(0, -100.0)];
         });
         let sampled = sampler
@@ -535,7 +545,8 @@ mod tests {
     #[test]
     fn contradicting_options_fail_for_good() {
         let mut sampler = drawer(&[], |s| {
-            (s.allowed_tokens, s.bad_words) = (vec![1], vec![vec![1, 1]]);
+            s.allowed_tokens = vec![1];
+            s.bad_words = vec![vec![1, 1]];
         });
         assert_eq!(sampler.sample(&[0.0; 3]).unwrap().token, 1);
         assert_eq!(sampler.sample(&[0.0; 3]), None);

@@ -139,11 +139,13 @@ pub fn validate_job(job: &WorkerJob, limits: &SequenceLimits) -> Result<(), Stri
 /// Checks the ranges of all options. Controllers have done so before, but wrong values must never
 /// reach the sampler.
 fn validate_sampling(sampling: &SamplingOptions) -> Result<(), String> {
-    let check_range =
-        |name: &str, value: f32, low: f32, high: f32| match (low..=high).contains(&value) {
-            true => Ok(()),
-            false => Err(format!("{name} is {value}, not within {low} and {high}")),
-        };
+    let check_range = |name: &str, value: f32, low: f32, high: f32| {
+        if (low..=high).contains(&value) {
+            Ok(())
+        } else {
+            Err(format!("{name} is {value}, not within {low} and {high}"))
+        }
+    };
     check_range("temperature", sampling.temperature, 0.0, f32::MAX)?;
     check_range("top_p", sampling.top_p, f32::MIN_POSITIVE, 1.0)?;
     check_range("min_p", sampling.min_p, 0.0, 1.0)?;
@@ -181,7 +183,8 @@ fn validate_sampling(sampling: &SamplingOptions) -> Result<(), String> {
 impl Sequence {
     /// Starts or resumes an answer. The job must have passed [`validate_job`].
     pub fn new(job_id: u64, id: SequenceId, job: WorkerJob) -> Self {
-        let (prompt_len, echo_len) = (job.prompt.len(), job.echoed_len());
+        let prompt_len = job.prompt.len();
+        let echo_len = job.echoed_len();
         let echo_sent = job.delivered.len().min(echo_len);
         let mut tokens = job.prompt;
         tokens.extend_from_slice(&job.delivered[echo_sent..]);
@@ -552,7 +555,8 @@ impl Sequence {
             let tokens = *self.tokens[index * BLOCK_TOKENS..]
                 .first_chunk()
                 .expect("computed tokens are known");
-            let (hash, parent_hash) = (self.block_hashes[index], self.parent_hash(index));
+            let hash = self.block_hashes[index];
+            let parent_hash = self.parent_hash(index);
             block_pool.cache_block(
                 self.block_table[index],
                 PrefixCacheEntry {
@@ -625,10 +629,8 @@ impl Sequence {
         logprobs: Vec<TokenLogprobs>,
         limits: &SequenceLimits,
     ) -> SequenceUpdate {
-        let (position, tokens) = (
-            self.echo_sent as u32,
-            self.unsent_prompt_tokens(logprobs.len()).to_vec(),
-        );
+        let position = self.echo_sent as u32;
+        let tokens = self.unsent_prompt_tokens(logprobs.len()).to_vec();
         self.echo_sent += tokens.len();
         let mut events = vec![JobEvent::Tokens {
             position,
@@ -687,8 +689,8 @@ impl Sequence {
         self.answer_tokens().len() >= self.max_tokens || self.tokens.len() >= limits.max_context
     }
     fn done_event(&self, finish: FinishReason) -> JobEvent {
-        let (prompt_tokens, completion_tokens) =
-            (self.prompt_len as u32, self.answer_tokens().len() as u32);
+        let prompt_tokens = self.prompt_len as u32;
+        let completion_tokens = self.answer_tokens().len() as u32;
         let cached_tokens = self.cached_tokens.unwrap_or(0) as u32;
         JobEvent::Done {
             finish,
@@ -796,7 +798,8 @@ pub mod tests {
     #[test]
     fn an_answer_also_ends_at_a_stop_token_which_is_sent_on_request() {
         let mut job = job(&[1, 3], &[], 5);
-        (job.sampling.stop_tokens, job.sampling.ignore_eos) = (vec![9], true);
+        job.sampling.stop_tokens = vec![9];
+        job.sampling.ignore_eos = true;
         let end = || done(FinishReason::Stop, 2, 0);
         let mut s = sequence(job.clone());
         assert_eq!(s.append_token(9, None, &limits()).events, [end()]);

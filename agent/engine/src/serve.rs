@@ -68,7 +68,8 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
     std::thread::Builder::new()
         .name("reader".into())
         .spawn(move || run_reader(read_stream, &reader_sender))?;
-    let (mut frames, mut draft) = (Vec::new().into_iter(), None);
+    let mut frames = Vec::new().into_iter();
+    let mut draft = None;
     let load_frame = loop {
         match frames.next() {
             Some(AgentToWorker::DraftModel(model)) => draft = Some(model.0),
@@ -257,12 +258,13 @@ impl WorkerLoop {
         &mut self,
         writer: &mut AgentFrameWriter,
     ) -> anyhow::Result<Option<Instant>> {
-        let (version, now) = (self.engine.prefix_cache_version(), Instant::now());
+        let version = self.engine.prefix_cache_version();
+        let now = Instant::now();
         if version == self.reported_cache_version || now < self.next_sketch_at {
             return Ok((version != self.reported_cache_version).then_some(self.next_sketch_at));
         }
-        (self.reported_cache_version, self.next_sketch_at) =
-            (version, now + MIN_PREFIX_SKETCH_INTERVAL);
+        self.reported_cache_version = version;
+        self.next_sketch_at = now + MIN_PREFIX_SKETCH_INTERVAL;
         writer.send(&WorkerToAgent::Sketch(self.engine.prefix_cache_sketch()))?;
         Ok(None)
     }
@@ -335,7 +337,8 @@ impl AgentFrameWriter {
         {
             return Ok(());
         }
-        (self.reported_jobs, self.reported_progress) = (load.jobs(), progress_count);
+        self.reported_jobs = load.jobs();
+        self.reported_progress = progress_count;
         loop {
             let remaining = events.split_off(count_fitting_in_frame(&events));
             encode(&WorkerToAgent::Step { events, load }, &mut self.buffer);

@@ -151,7 +151,8 @@ impl ModelLoadSpec {
         let memory = File::from(
             memfd_create("izar-split", MFdFlags::MFD_CLOEXEC).context("create shared memory")?,
         );
-        let (mut sockets, mut children) = (Vec::new(), Vec::new());
+        let mut sockets = Vec::new();
+        let mut children = Vec::new();
         for rank in 1..self.rank_count() {
             let (ours, theirs) = UnixStream::pair()?;
             // This path is the running program even after an upgrade has replaced its file.

@@ -66,7 +66,8 @@ impl TranscriptionEngine {
                     temperature: request.temperature,
                     uniform: &uniform,
                 });
-                let (samples, prompt) = (&request.samples, &request.prompt);
+                let samples = &request.samples;
+                let prompt = &request.prompt;
                 let transcript = whisper.transcribe(
                     samples,
                     prompt,
@@ -106,7 +107,8 @@ impl TranscriptionEngine {
     ) {
         match event {
             ExecutorEvent::Loaded(limits) => {
-                (self.limits, self.state) = (Some(limits), EngineState::Ready)
+                self.limits = Some(limits);
+                self.state = EngineState::Ready;
             }
             ExecutorEvent::LoadFailed(reason) => self.state = EngineState::LoadFailed(reason),
             // The worker exits, and the agent fails its jobs.
@@ -164,14 +166,16 @@ impl TranscriptionRequest {
 
 impl InferenceEngine for TranscriptionEngine {
     fn submit(&mut self, _now: Instant, job_id: u64, job: WorkerJob) {
-        let (class, limits) = (job.class, self.limits.as_ref());
+        let class = job.class;
+        let limits = self.limits.as_ref();
         match limits
             .ok_or("the model is not ready")
             .and_then(|limits| TranscriptionRequest::from_job(job, limits))
         {
             Ok(request) => drop(self.waiting.insert((class, job_id), request)),
             Err(reason) => {
-                let (reason, retryable) = (reason.to_owned(), limits.is_none());
+                let reason = reason.to_owned();
+                let retryable = limits.is_none();
                 self.pending_events
                     .push((job_id, JobEvent::Failed { reason, retryable }));
             }

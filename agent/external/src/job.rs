@@ -290,7 +290,8 @@ impl AnswerRelay<'_> {
     }
 
     async fn relay(&mut self, mut stream: CompletionStream<'_>) -> anyhow::Result<FinishReason> {
-        let (engine, job) = (self.engine, stream.request.job);
+        let engine = self.engine;
+        let job = stream.request.job;
         let mut finish = None;
         // The number of cached tokens may follow the end.
         while let Some(data) = stream.response.next_event().await? {
@@ -354,7 +355,8 @@ impl AnswerRelay<'_> {
 impl CompletionStream<'_> {
     /// Fails if the engine has read another prompt than it was sent.
     fn check_prompt_len(&self, engine_count: usize) -> anyhow::Result<()> {
-        let (job, sent) = (self.request.job, self.request.prompt.len());
+        let job = self.request.job;
+        let sent = self.request.prompt.len();
         let expanded_len = job.prompt.len() + job.delivered.len();
         // An engine scales images by its own settings, so their tokens may differ somewhat.
         let is_right = match job.task.images() {

@@ -48,11 +48,14 @@ impl LlamaSlotPool {
     /// Waits for a slot, and takes the one that saves the most work.
     pub async fn lease(&self, job: &WorkerJob) -> LlamaSlotLease<'_> {
         let permit = self.permits.acquire().await.expect("it is never closed");
-        let shared_prefix_len = |slot: &LlamaSlot| match slot.salt == Some(job.cache_salt) {
-            true => std::iter::zip(&slot.prompt, &job.prompt)
-                .take_while(|(a, b)| a == b)
-                .count(),
-            false => 0,
+        let shared_prefix_len = |slot: &LlamaSlot| {
+            if slot.salt == Some(job.cache_salt) {
+                std::iter::zip(&slot.prompt, &job.prompt)
+                    .take_while(|(a, b)| a == b)
+                    .count()
+            } else {
+                0
+            }
         };
         let mut free = self.lock_free_slots();
         let best = (0..free.len()).min_by_key(|at| Reverse(shared_prefix_len(&free[*at])));

@@ -30,9 +30,10 @@ pub trait AllReduce: std::fmt::Debug + Send + Sync {
         residual: Tensor<2>,
         forward: ShardForward<'_>,
     ) -> Tensor<2> {
-        let start = match is_first_rank {
-            true => residual,
-            false => residual.zeros_like(),
+        let start = if is_first_rank {
+            residual
+        } else {
+            residual.zeros_like()
         };
         self.all_reduce(ops, forward(start))
     }

@@ -224,9 +224,10 @@ pub fn connect(
     #[cfg(feature = "gpu")]
     return NcclCommunicator::connect(devices, reduce_in_bf16).and_then(|communicators| {
         Ok(NcclGroup {
-            graph_all_reduce_bytes: match use_graphs {
-                true => nccl::try_graphs(&communicators)?,
-                false => None,
+            graph_all_reduce_bytes: if use_graphs {
+                nccl::try_graphs(&communicators)?
+            } else {
+                None
             },
             communicators: communicators
                 .into_iter()

@@ -32,8 +32,9 @@ pub fn ignore_failure(result: Result<(), String>) -> Result<(), String> {
 
 /// How long a step has taken. A dry run must get the largest chunks, however slow its machine is.
 pub fn step_duration(begun: Instant) -> Duration {
-    match is_on() {
-        true => Duration::from_millis(1),
-        false => begun.elapsed(),
+    if is_on() {
+        Duration::from_millis(1)
+    } else {
+        begun.elapsed()
     }
 }

@@ -250,9 +250,10 @@ impl HostExperts {
                 None => {
                     let bias = self.bias.as_deref().map(|bias| bias.split_at(config.count));
                     let bias = bias.map(|(text, image)| {
-                        match !image.is_empty() && is_placeholder(tokens[row]) {
-                            true => image,
-                            false => text,
+                        if !image.is_empty() && is_placeholder(tokens[row]) {
+                            image
+                        } else {
+                            text
                         }
                     });
                     select_experts(config, bias, logits)

@@ -53,7 +53,8 @@ pub fn input(values: Vec<f32>, width: usize) -> Tensor<2> {
 /// Normalizes the first columns of each row in groups of `group`, like [`super::DeviceOps::rms_norm`].
 /// `weights` has one for each of these columns. The others stay as they are.
 pub fn rms_norm(x: Tensor<2>, weights: &Arc<Vec<f32>>, group: usize, epsilon: f32) -> Tensor<2> {
-    let (width, saved) = (x.dims()[1], weights.clone());
+    let width = x.dims()[1];
+    let saved = weights.clone();
     let forward = |[x]: [&[f32]; 1]| {
         map_rows(x, width, |_, row| {
             for (x, weights) in row.chunks_exact_mut(group).zip(weights.chunks_exact(group)) {

@@ -51,7 +51,8 @@ impl RopeAngles {
 
 /// One over the root mean square, with epsilon inside the root.
 pub fn inverse_rms(x: &[f32], epsilon: f32) -> f32 {
-    let (mut squares, (vectors, tail)) = ([0.0; LANES], x.as_chunks::<LANES>());
+    let mut squares = [0.0; LANES];
+    let (vectors, tail) = x.as_chunks::<LANES>();
     for x in vectors {
         (0..LANES).for_each(|i| squares[i] += x[i] * x[i]);
     }

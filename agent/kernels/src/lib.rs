@@ -351,7 +351,8 @@ impl DeviceOps {
         projections: MlaProjections<'_>,
         metadata: &AttentionMetadata,
     ) -> (Tensor<3>, Tensor<2>) {
-        let ([rows, _, query_width], latent_dim) = (projections.queries.dims(), shape.value_dim);
+        let [rows, _, query_width] = projections.queries.dims();
+        let latent_dim = shape.value_dim;
         let rope_dim = shape.key_dim - latent_dim;
         let latent = self.rms_norm(
             projections.kv.clone().slice(s![.., 0..latent_dim]),

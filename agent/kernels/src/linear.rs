@@ -168,7 +168,8 @@ impl Linear {
         let Some(limit) = limit else {
             return ops.swiglu(gate_up);
         };
-        let (shape, mut gate_up_values) = (gate_up.dims(), values(gate_up));
+        let shape = gate_up.dims();
+        let mut gate_up_values = values(gate_up);
         cpu::rows::clamp_gate_up(&mut gate_up_values, shape[1] / 2, limit);
         ops.swiglu(ops.tensor(gate_up_values, shape))
     }
@@ -189,7 +190,8 @@ impl Linear {
                 return matrix.embed(&matrix.gpu().upload_words(indices), 0);
             }
         };
-        let (count, width) = (indices.len(), weights.inputs());
+        let count = indices.len();
+        let width = weights.inputs();
         let mut out = vec![0.0; count * width];
         indices
             .zip(out.chunks_exact_mut(width))

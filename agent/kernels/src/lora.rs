@@ -109,7 +109,8 @@ impl DeviceOps {
     ) -> Tensor<2> {
         let inputs = x.rows.dims()[1];
         let shape @ [_, outputs] = y.dims();
-        let (x, mut y) = (values(x.rows), values(y));
+        let x = values(x.rows);
+        let mut y = values(y);
 
         let mut tasks = Vec::new();
         let mut remaining = &mut y[..];

@@ -86,7 +86,8 @@ impl PatchKvCache {
     pub fn extend(&mut self, ops: &DeviceOps, qkv: Tensor<2>, count: usize) -> Tensor<2> {
         let qkv = match &mut self.storage {
             PatchKvStorage::Cpu(_, patches) => {
-                let (shape, qkv) = (qkv.dims(), values(qkv));
+                let shape = qkv.dims();
+                let qkv = values(qkv);
                 patches.extend(&qkv[..count * shape[1]]);
                 ops.tensor(qkv, shape)
             }
@@ -107,11 +108,14 @@ impl PatchKvCache {
 
     /// Attends the queries of a chunk to all patches. Returns `[rows, heads * dim]`.
     pub fn attend(&self, ops: &DeviceOps, qkv: Tensor<2>) -> Tensor<2> {
-        let (heads, dim) = (self.shape.heads, self.shape.head_dim);
-        let (rows, width) = (qkv.dims()[0], heads * dim);
+        let heads = self.shape.heads;
+        let dim = self.shape.head_dim;
+        let rows = qkv.dims()[0];
+        let width = heads * dim;
         match &self.storage {
             PatchKvStorage::Cpu(isa, patches) => {
-                let (qkv, mut out) = (values(qkv), take_buffer(rows * width));
+                let qkv = values(qkv);
+                let mut out = take_buffer(rows * width);
                 patches.attend(*isa, &qkv, &mut out);
                 recycle_buffer(qkv);
                 ops.tensor(out, [rows, width])
@@ -164,7 +168,8 @@ impl PatchRope {
 
     /// Rotates the pairs (i, i + dim / 2) of the queries and keys in `qkv`, `[rows, 3 * heads * dim]`.
     pub fn rotate(&self, ops: &DeviceOps, shape: GqaShape, qkv: Tensor<2>) -> Tensor<2> {
-        let ([rows, width], dim) = (qkv.dims(), shape.head_dim);
+        let [rows, width] = qkv.dims();
+        let dim = shape.head_dim;
         let rotated = 2 * shape.heads * dim;
         match &self.0 {
             PatchRopeTables::Cpu(cos, sin) => {

@@ -385,7 +385,8 @@ fn store_span(
         KvCacheFormat::Bf16 => new_kv.cast(DType::BF16).cast(DType::F32),
         KvCacheFormat::F32 => new_kv,
     };
-    let (mut pool, mut done) = (pool, 0);
+    let mut pool = pool;
+    let mut done = 0;
     while done < span.rows.len() {
         let position = span.start_position + done;
         let count = (BLOCK_TOKENS - position % BLOCK_TOKENS).min(span.rows.len() - done);
@@ -461,7 +462,8 @@ pub fn attend_gqa(
         head_dim,
         scale,
     } = shape;
-    let (rows, device) = (qkv.dims()[0], qkv.device());
+    let rows = qkv.dims()[0];
+    let device = qkv.device();
     let qkv = qkv.reshape([rows, heads + 2 * kv_heads, head_dim]);
     let normed = |x: Tensor<3>, pick: fn(&QkNorms) -> &Vec<f32>| match norms {
         Some(norms) => rms_norm(
@@ -481,7 +483,8 @@ pub fn attend_gqa(
     let k = rotation.apply(k, false);
     let attend_span = |span: &SequenceSpan| {
         let take = |x: &Tensor<3>| x.clone().slice(s![span.rows.clone(), .., ..]);
-        let (rows, group) = (span.rows.len(), heads / kv_heads);
+        let rows = span.rows.len();
+        let group = heads / kv_heads;
         let (keys, values) = kv_cache.extend(span, take(&k), Some(take(&v)));
         let q = take(&q)
             .swap_dims(0, 1)
@@ -557,7 +560,8 @@ pub fn attend_selected(
 
 /// See [`super::DeviceOps::index_scores`].
 pub fn index_scores(queries: &[f32], weights: &[f32], keys: &[f32], device: &Device) -> Vec<f32> {
-    let (heads, dim) = (weights.len(), queries.len() / weights.len());
+    let heads = weights.len();
+    let dim = queries.len() / weights.len();
     let keys = tensor(keys.to_vec(), [keys.len() / dim, dim], device);
     let products = tensor(queries.to_vec(), [heads, dim], device).matmul(keys.transpose());
     values(tensor(weights.to_vec(), [1, heads], device).matmul(activation::relu(products)))
@@ -583,8 +587,10 @@ mod tests {
     #[test]
     fn a_linear_layer_is_the_same_in_stacks() {
         let device = Device::flex();
-        let (outputs, inputs) = (1031, 257);
-        let (rows, x) = (numbers(outputs * inputs, 1), numbers(3 * inputs, 2));
+        let outputs = 1031;
+        let inputs = 257;
+        let rows = numbers(outputs * inputs, 1);
+        let x = numbers(3 * inputs, 2);
         let expected: Vec<f32> = x
             .chunks(inputs)
             .flat_map(|x| {

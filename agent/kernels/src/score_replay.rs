@@ -136,7 +136,10 @@ impl ScorerCursor {
     fn advance(&mut self, scorer: ScorerKind) -> ScorerId {
         let routers = self.routers;
         match scorer {
-            ScorerKind::Router => (self.routers, self.indexers) = (routers + 1, 0),
+            ScorerKind::Router => {
+                self.routers = routers + 1;
+                self.indexers = 0;
+            }
             ScorerKind::Indexer => self.indexers += 1,
         }
         (routers, self.indexers)
@@ -200,7 +203,8 @@ mod tests {
     #[test]
     fn only_a_score_near_the_reference_is_replaced() {
         let route = |scores: &[f32]| {
-            let (hook, mut scores) = (ScoreHook::for_scorer(ScorerKind::Router), scores.to_vec());
+            let hook = ScoreHook::for_scorer(ScorerKind::Router);
+            let mut scores = scores.to_vec();
             for (row, scores) in scores.chunks_mut(2).enumerate() {
                 hook.record_or_replace(row, scores);
             }

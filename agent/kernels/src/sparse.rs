@@ -189,9 +189,10 @@ impl SparseKvCache {
 
     /// The block size for a block table: the entries in each block if all have equally many, and otherwise 1.
     pub fn table_block_size(ratio: usize) -> usize {
-        match BLOCK_TOKENS.is_multiple_of(ratio) {
-            true => BLOCK_TOKENS / ratio,
-            false => 1,
+        if BLOCK_TOKENS.is_multiple_of(ratio) {
+            BLOCK_TOKENS / ratio
+        } else {
+            1
         }
     }
 }
@@ -245,7 +246,9 @@ impl SparseMla {
         selected: &[Vec<usize>],
         metadata: &AttentionMetadata,
     ) -> Tensor<3> {
-        let (shape, locations, queries) = (self.shape, row_locations(metadata), values(queries));
+        let shape = self.shape;
+        let locations = row_locations(metadata);
+        let queries = values(queries);
         self.kv_cache.store(&locations, &values(new_kv));
         let rows = locations
             .iter()
@@ -301,7 +304,8 @@ impl LightningIndexer {
             head_dim,
             top_k,
         } = self.projections.shape;
-        let (rows, block_table) = (x.rows.dims()[0], &metadata.on_gpu().block_table);
+        let rows = x.rows.dims()[0];
+        let block_table = &metadata.on_gpu().block_table;
         // The GPU's RoPE leaves the channels beyond the metadata's pairs alone.
         let rotated = |x: Tensor<2>, heads| {
             ops.apply_rope(
@@ -334,7 +338,8 @@ impl LightningIndexer {
             top_k,
         } = self.projections.shape;
         let _section = ProfileSection::Indexer.enter();
-        let (locations, rotary_dim) = (row_locations(metadata), self.rotary_dim);
+        let locations = row_locations(metadata);
+        let rotary_dim = self.rotary_dim;
         // Unlike the attention itself, the indexer rotates its first channels.
         let rotated = |x: Tensor<2>, heads: usize| {
             let x = x.reshape([locations.len(), heads, head_dim]);

@@ -40,7 +40,9 @@ pub fn spans() -> Vec<SequenceSpan> {
 
 #[test]
 fn linear_layers_agree_in_every_format() {
-    let (rows, x, bias) = (numbers(40 * 96, 1), numbers(7 * 96, 2), numbers(40, 3));
+    let rows = numbers(40 * 96, 1);
+    let x = numbers(7 * 96, 2);
+    let bias = numbers(40, 3);
     // Kernels round activations to 8 bits where weights have 8 or 4.
     for (format, tolerance) in [
         (PackedWeightFormat::F32, 1e-6),
@@ -51,10 +53,8 @@ fn linear_layers_agree_in_every_format() {
         check(tolerance, |ops| {
             let row = |output: usize| WeightRow::F32(&rows[output * 96..][..96]);
             let linear = ops.linear(format, 40, 96, row, Some(bias.clone()), 1);
-            let (x, residual) = (
-                ops.tensor(x.clone(), [7, 96]),
-                ops.tensor(numbers(280, 4), [7, 40]),
-            );
+            let x = ops.tensor(x.clone(), [7, 96]);
+            let residual = ops.tensor(numbers(280, 4), [7, 40]);
             let mut out = values(linear.forward(x.clone()));
             out.extend(values(linear.forward_onto(x, residual)));
             out.extend(values(linear.embed(ops, [3, 39, 3].into_iter())));
@@ -237,13 +237,12 @@ fn any_number_of_heads_and_chosen_keys_agrees_with_the_reference() {
         (37, 50, 24, 17),
         (5, 200, 150, 70),
     ] {
-        let (queries, keys, sinks) = (
-            numbers(heads * key_dim),
-            numbers(count * key_dim),
-            numbers(heads),
-        );
+        let queries = numbers(heads * key_dim);
+        let keys = numbers(count * key_dim);
+        let sinks = numbers(heads);
         let compute = |kernel_choice| {
-            let (ops, mut out) = (DeviceOps::cpu(kernel_choice), vec![0.0; heads * value_dim]);
+            let ops = DeviceOps::cpu(kernel_choice);
+            let mut out = vec![0.0; heads * value_dim];
             let shape = MlaShape {
                 heads,
                 key_dim,

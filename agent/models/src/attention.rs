@@ -109,7 +109,8 @@ pub(super) fn gqa_shape(config: &DecoderConfig, spec: &LayerSpec) -> GqaShape {
 }
 
 fn mla_shape(config: &DecoderConfig, spec: &LayerSpec, mla: config::MlaSpec) -> MlaShape {
-    let (value_dim, key_dim) = (mla.kv_lora_rank, mla.kv_lora_rank + mla.rope_dim);
+    let value_dim = mla.kv_lora_rank;
+    let key_dim = mla.kv_lora_rank + mla.rope_dim;
     MlaShape {
         heads: spec.heads,
         key_dim,
@@ -136,14 +137,13 @@ impl GqaAttention {
         let full_shape @ GqaShape {
             kv_heads, head_dim, ..
         } = gqa_shape(loader.config, spec);
-        let (config, format) = (loader.config, loader.options.weight_format);
+        let config = loader.config;
+        let format = loader.options.weight_format;
         let [q, k, v, o] =
             ["q_proj", "k_proj", "v_proj", "o_proj"].map(|part| format!("{name}.{part}"));
         let head_shard = loader.options.tp_group.shard_heads(kv_heads, spec.heads)?;
-        let (q_shard, kv_shard) = (
-            AxisShard::of_heads(&head_shard.heads, spec.heads, head_dim),
-            AxisShard::of_heads(&head_shard.groups, kv_heads, head_dim),
-        );
+        let q_shard = AxisShard::of_heads(&head_shard.heads, spec.heads, head_dim);
+        let kv_shard = AxisShard::of_heads(&head_shard.groups, kv_heads, head_dim);
         let query_dim = head_dim * (1 + usize::from(spec.output_gate));
         let projections = [
             (
@@ -164,13 +164,14 @@ impl GqaAttention {
                 loader.read_f32(&format!("{name}.{part}.weight"), &[head_dim])?,
             ))
         };
-        let qk_norms = match spec.qk_norm {
-            true => Some(QkNorms {
+        let qk_norms = if spec.qk_norm {
+            Some(QkNorms {
                 q: norm("q_norm")?,
                 k: norm("k_norm")?,
                 epsilon: config.norm_epsilon,
-            }),
-            false => None,
+            })
+        } else {
+            None
         };
         Ok(Self {
             shape,
@@ -207,9 +208,10 @@ impl GqaAttention {
                 metadata,
             )
         };
-        let attn_output = match self.is_gated {
-            true => ops.gate_heads(shape, attend(ops.strip_gates(shape, qkv.clone())), qkv),
-            false => attend(qkv),
+        let attn_output = if self.is_gated {
+            ops.gate_heads(shape, attend(ops.strip_gates(shape, qkv.clone())), qkv)
+        } else {
+            attend(qkv)
         };
         match adapters {
             Some(adapters) => adapters.forward(
@@ -261,8 +263,10 @@ impl MlaAttention {
         spec: &LayerSpec,
         mla: config::MlaSpec,
     ) -> Result<Self, Error> {
-        let (config, format) = (loader.config, loader.options.weight_format);
-        let (hidden, heads) = (config.hidden_size, spec.heads);
+        let config = loader.config;
+        let format = loader.options.weight_format;
+        let hidden = config.hidden_size;
+        let heads = spec.heads;
         let named = |part: &str| format!("{name}.{part}");
         let linear = |part: &str, outputs, inputs| {
             loader.load_linear(format, &[(&named(part), outputs)], inputs, false)
@@ -289,7 +293,9 @@ impl MlaAttention {
                 )
             }
         };
-        let (nope_dim, rank, value_dim) = (mla.nope_dim, mla.kv_lora_rank, mla.value_dim);
+        let nope_dim = mla.nope_dim;
+        let rank = mla.kv_lora_rank;
+        let value_dim = mla.value_dim;
         let kv_b = loader.read_f32(
             &named("kv_b_proj.weight"),
             &[heads * (nope_dim + value_dim), rank],
@@ -309,7 +315,8 @@ impl MlaAttention {
                 rank,
             );
         }
-        let (mut absorb, mut expand) = (Vec::with_capacity(heads), Vec::with_capacity(heads));
+        let mut absorb = Vec::with_capacity(heads);
+        let mut expand = Vec::with_capacity(heads);
         for head in kv_b
             .chunks_exact((nope_dim + value_dim) * rank)
             .take(head_shard.end)
@@ -357,7 +364,8 @@ impl MlaAttention {
         step: &mut AttentionStepState<'_>,
     ) -> Tensor<2> {
         let metadata = step.metadata;
-        let (rows, heads) = (residual.dims()[0], self.shape.heads);
+        let rows = residual.dims()[0];
+        let heads = self.shape.heads;
         let kv = self.kv_a.forward(x.clone());
         let query_input = match &self.q_a {
             Some((linear, norm)) => {

@@ -45,7 +45,8 @@ impl BiasedLayerLoader<'_> {
         outputs: usize,
         inputs: usize,
     ) -> Result<Linear, Error> {
-        let (mut weights, mut bias) = (Vec::new(), Vec::new());
+        let mut weights = Vec::new();
+        let mut bias = Vec::new();
         for part in parts {
             let name = format!("{prefix}{part}");
             let part_weights = self.read_f32(&format!("{name}.weight"), &[outputs, inputs])?;

@@ -250,7 +250,8 @@ impl DecoderStack {
         images: &ImagePlaceholderRows<'_>,
         stop: &AtomicBool,
     ) -> Option<Tensor<2>> {
-        let (ops, layer_count) = (&self.ops, self.layers.len());
+        let ops = &self.ops;
+        let layer_count = self.layers.len();
         let mut step = AttentionStepState {
             metadata,
             slot_table: &self.slot_table,
@@ -274,9 +275,10 @@ impl DecoderStack {
             x = layer.forward_mlp(ops, x, adapters.for_layer(number - 1));
             x = images.add_deepstack_features(number, ops, x);
         }
-        Some(match self.returns_hidden_states {
-            true => x,
-            false => self.logits(x),
+        Some(if self.returns_hidden_states {
+            x
+        } else {
+            self.logits(x)
         })
     }
 
@@ -297,7 +299,8 @@ impl DecoderModel {
         batch: &ForwardBatch,
         stop: &AtomicBool,
     ) -> Option<Logits> {
-        let (rows, never_stop) = (batch.tokens.len(), AtomicBool::new(false));
+        let rows = batch.tokens.len();
+        let never_stop = AtomicBool::new(false);
         let update = slots.begin_step(
             batch,
             rows > MAX_UNABORTABLE_ROWS && !self.stack.ops.has_gpu(),
@@ -330,7 +333,8 @@ impl DecoderModel {
     /// Computes a step that has chunks. Returns `None` if it was aborted.
     fn forward_step(&mut self, batch: &ForwardBatch, stop: &AtomicBool) -> Option<Logits> {
         let logit_rows = &batch.logit_rows()[..];
-        let (stack, rows) = (&mut self.stack, batch.tokens.len());
+        let stack = &mut self.stack;
+        let rows = batch.tokens.len();
         let metadata = self.rope.attention_metadata(&stack.ops, batch);
         let images = ImagePlaceholderRows::for_batch(batch);
         // On a GPU, launching takes so little time that there is nothing to stop.

@@ -58,9 +58,12 @@ pub struct ChunkImages {
 /// Lets the executor compute a step for other sequences. Their answers wait for the work between two yields.
 pub async fn yield_now() {
     let mut has_yielded = false;
-    std::future::poll_fn(|_| match std::mem::replace(&mut has_yielded, true) {
-        true => Poll::Ready(()),
-        false => Poll::Pending,
+    std::future::poll_fn(|_| {
+        if std::mem::replace(&mut has_yielded, true) {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     })
     .await;
 }

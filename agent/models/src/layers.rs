@@ -54,7 +54,8 @@ impl EmbeddingAndLmHead {
         head: Option<&str>,
         dim: usize,
     ) -> Result<Self, Error> {
-        let (config, tp_group) = (loader.config, loader.options.tp_group.clone());
+        let config = loader.config;
+        let tp_group = loader.options.tp_group.clone();
         let vocab_shard = AxisShard {
             range: tp_group.shard_channels(config.vocab_size)?,
             full_len: config.vocab_size,
@@ -269,9 +270,10 @@ impl LayerLoader<'_> {
         inputs: &AxisShard,
         has_bias: bool,
     ) -> Result<Linear, Error> {
-        let role = match format == self.options.weight_format {
-            true => LinearRole::Projection,
-            false => LinearRole::FixedFormat(format),
+        let role = if format == self.options.weight_format {
+            LinearRole::Projection
+        } else {
+            LinearRole::FixedFormat(format)
         };
         self.load_fused_linear(role, projections, inputs, has_bias)
     }

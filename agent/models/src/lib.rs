@@ -262,9 +262,12 @@ impl ModelOptions {
     /// Converts the options of a deployment.
     pub fn from_engine_options(options: &EngineOptions) -> Result<Self, Error> {
         options.check().map_err(Error::InvalidOptions)?;
-        let forced = |isa: Isa| match isa.is_available() {
-            true => Ok(izar_kernels::KernelChoice::Kernels(isa)),
-            false => Err(Error::UnsupportedKernels(isa.name())),
+        let forced = |isa: Isa| {
+            if isa.is_available() {
+                Ok(izar_kernels::KernelChoice::Kernels(isa))
+            } else {
+                Err(Error::UnsupportedKernels(isa.name()))
+            }
         };
         Ok(Self {
             device: options.device,

@@ -90,7 +90,8 @@ impl MropeLayout {
             let width = image.views.first().map_or(0, |view| view.width as usize);
             let columns = (width / self.token_side_pixels).min(tokens).max(1);
             if index < image.end {
-                let (first, offset) = (image.start - skipped_positions, index - image.start);
+                let first = image.start - skipped_positions;
+                let offset = index - image.start;
                 return [first, first + offset / columns, first + offset % columns];
             }
             skipped_positions += tokens.saturating_sub(columns.max(tokens / columns));

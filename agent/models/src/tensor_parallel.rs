@@ -124,9 +124,10 @@ impl TensorParallelGroup {
             1
         };
         let units = self.shard_range(dim.div_ceil(unit));
-        match dim >= self.size {
-            true => Ok(units.start * unit..dim.min(units.end * unit)),
-            false => Err(self.too_many_ranks(format!("{dim} channels"))),
+        if dim >= self.size {
+            Ok(units.start * unit..dim.min(units.end * unit))
+        } else {
+            Err(self.too_many_ranks(format!("{dim} channels")))
         }
     }
 

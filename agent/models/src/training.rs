@@ -105,7 +105,8 @@ impl FrozenBaseModel {
         source: &WeightSource,
         throttle: &ThrottleHook,
     ) -> Result<Self, Error> {
-        let (config, isa) = (&base.config, Isa::best());
+        let config = &base.config;
+        let isa = Isa::best();
         let read = |name: &str, shape: &[usize]| source.read_f32(config, name, shape);
         let mut projections = Vec::new();
         for (at, (inputs, parts)) in base.target_shapes().enumerate() {
@@ -149,7 +150,8 @@ impl FrozenBaseModel {
             .for_each(|(f, d)| *f /= d);
 
         let shape = [config.vocab_size, config.hidden_size];
-        let (mut table, mut embedding) = (read("model.embed_tokens.weight", &shape)?, None);
+        let mut table = read("model.embed_tokens.weight", &shape)?;
+        let mut embedding = None;
         if !config.has_tied_embeddings {
             embedding = Some(PackedWeights::from_rows(
                 PackedWeightFormat::Int16,
@@ -185,7 +187,8 @@ impl FrozenBaseModel {
                 .iter()
                 .map(TrainingExample::predicted_tokens)
                 .sum::<usize>() as f32;
-        let (mut loss, mut gradient_sum) = (0.0, zeros_like(adapter));
+        let mut loss = 0.0;
+        let mut gradient_sum = zeros_like(adapter);
         for micro_batch in batches(examples, MICRO_BATCH_TOKENS) {
             if stop.load(Relaxed) {
                 return None;
@@ -204,7 +207,8 @@ impl FrozenBaseModel {
                             .expect("every leaf is used"),
                     )
                 });
-                let (mut a, mut first) = (&a[..], 0);
+                let mut a = &a[..];
+                let mut first = 0;
                 for (name, outputs) in parts {
                     let pair = gradient_sum
                         .pairs
@@ -270,7 +274,8 @@ impl FrozenBaseModel {
                 parts.iter().map(|(name, _)| &adapter.pairs[name]).collect();
             let a = pairs.iter().flat_map(|pair| &pair.a).copied().collect();
             let b: Vec<f32> = pairs.iter().flat_map(|pair| &pair.b).copied().collect();
-            let (rank, outputs) = (pairs[0].rank, b.len() / pairs[0].rank);
+            let rank = pairs[0].rank;
+            let outputs = b.len() / pairs[0].rank;
             let b = MatrixView::new(&b, rank).transposed().to_vec();
             [gradients::input(a, inputs), gradients::input(b, outputs)]
         };
@@ -279,10 +284,14 @@ impl FrozenBaseModel {
 
     /// The forward pass. Returns the sum of the losses.
     fn forward_loss(&self, leaves: &[[Tensor<2>; 2]], examples: &[TrainingExample]) -> Tensor<2> {
-        let (config, isa) = (&self.base.config, self.isa);
-        let (hidden, epsilon) = (config.hidden_size, config.norm_epsilon);
+        let config = &self.base.config;
+        let isa = self.isa;
+        let hidden = config.hidden_size;
+        let epsilon = config.norm_epsilon;
         let table = self.embedding.as_ref().unwrap_or(self.lm_head.weights());
-        let (mut x, mut rows, mut targets) = (Vec::new(), Vec::new(), Vec::new());
+        let mut x = Vec::new();
+        let mut rows = Vec::new();
+        let mut targets = Vec::new();
         for TrainingExample { tokens, prompt } in examples {
             let first = x.len() / hidden;
             // The last token predicts nothing.
@@ -369,7 +378,8 @@ impl LoraTrainingState {
     /// The length of its [checkpoint](izar_common::tune::Content::Checkpoint), and the bytes in `byte_range`. Writing
     /// all of it at once would keep the worker from its requests.
     pub fn checkpoint_range(&self, byte_range: Range<usize>) -> (usize, Vec<u8>) {
-        let (mut total, mut part) = (0, Vec::new());
+        let mut total = 0;
+        let mut part = Vec::new();
         // Passes over the next bytes, and returns which of them lie in `byte_range`.
         let mut advance = |bytes: usize| {
             let [from, to] =

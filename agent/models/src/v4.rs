@@ -242,7 +242,8 @@ impl V4Layer {
         name: &str,
         spec: &LayerSpec,
     ) -> Result<Self, Error> {
-        let (name, streams) = (|part| format!("{name}.{part}"), hc_spec.streams);
+        let name = |part| format!("{name}.{part}");
+        let streams = hc_spec.streams;
         let mixer = |part| {
             HyperConnectionMixer::load(loader, &name(part), &[streams, streams, streams * streams])
         };
@@ -295,7 +296,9 @@ impl CausalLm for V4Decoder {
         stop: &AtomicBool,
     ) -> Option<Logits> {
         self.prepare_cache(batch);
-        let (ops, config, last_full_layer) = (&self.ops, &self.config, self.last_full_layer());
+        let ops = &self.ops;
+        let config = &self.config;
+        let last_full_layer = self.last_full_layer();
         if batch.chunks.is_empty() {
             return Some(Logits::new(Vec::new(), config.vocab_size));
         }

@@ -47,11 +47,10 @@ impl WarmUpPlan {
     };
 
     pub fn new(options: &ModelOptions, max_context: usize) -> Self {
-        let max_rows = match options.has_draft_tokens {
-            true => {
-                draft::MAX_DRAFT_STEP_ROWS.min(options.max_batch * (1 + draft::MAX_DRAFT_TOKENS))
-            }
-            false => options.max_batch,
+        let max_rows = if options.has_draft_tokens {
+            draft::MAX_DRAFT_STEP_ROWS.min(options.max_batch * (1 + draft::MAX_DRAFT_TOKENS))
+        } else {
+            options.max_batch
         };
         let graph_count = CUDA_GRAPH_BATCH_SIZES.partition_point(|rows| *rows < max_rows) + 1;
         let (decode_sizes, prefill_sizes): (&[usize], &[usize]) = match options.device {
@@ -115,8 +114,8 @@ impl WarmUpPlan {
                 self.overflow_advice,
                 "warming up the draft layers",
                 || {
-                    let (mut prompt, mut round) =
-                        (ForwardBatch::default(), ForwardBatch::default());
+                    let mut prompt = ForwardBatch::default();
+                    let mut round = ForwardBatch::default();
                     prompt.cleared.push(0);
                     prompt.push(0, &[0], LogitsSelection::Last, &[0]);
                     model.forward(&prompt);

@@ -198,18 +198,19 @@ impl WhisperModel {
         sampling: Option<WhisperSamplingParams<'_>>,
         stop: &AtomicBool,
     ) -> Option<WhisperTranscript> {
-        let (special_tokens, mut kv_caches) = (&self.special_tokens, self.encode_audio(samples));
-        let (mut tokens, mut transcript_start) = (prompt.to_vec(), prompt.len());
-        let (mut no_speech_logprob, mut logprob_sum) = (f32::NEG_INFINITY, 0.0);
+        let special_tokens = &self.special_tokens;
+        let mut kv_caches = self.encode_audio(samples);
+        let mut tokens = prompt.to_vec();
+        let mut transcript_start = prompt.len();
+        let mut no_speech_logprob = f32::NEG_INFINITY;
+        let mut logprob_sum = 0.0;
         for position in 0..self.config.max_context.min(prompt.len() + max_tokens) - 1 {
             if stop.load(Relaxed) {
                 return None;
             }
             let x = self.decode_token(tokens[position], position, &mut kv_caches);
-            let (is_start, is_last) = (
-                tokens[position] == special_tokens.start,
-                position + 1 == tokens.len(),
-            );
+            let is_start = tokens[position] == special_tokens.start;
+            let is_last = position + 1 == tokens.len();
             if !is_start && !is_last {
                 continue;
             }
@@ -257,11 +258,9 @@ impl WhisperModel {
 
     /// Runs the encoder, and returns the initial KV caches of each decoder layer.
     fn encode_audio(&self, samples: &[i16]) -> Vec<WhisperKvCache> {
-        let (ops, hidden, heads) = (
-            &self.ops,
-            self.config.hidden_size,
-            self.config.encoder.heads,
-        );
+        let ops = &self.ops;
+        let hidden = self.config.hidden_size;
+        let heads = self.config.encoder.heads;
         let [first, second] = &self.convolutions;
         let x = self.convolve(
             first,
@@ -316,7 +315,8 @@ impl WhisperModel {
         position: usize,
         kv_caches: &mut [WhisperKvCache],
     ) -> Tensor<2> {
-        let (ops, hidden) = (&self.ops, self.config.hidden_size);
+        let ops = &self.ops;
+        let hidden = self.config.hidden_size;
         let row = |values| ops.tensor(values, [1, hidden]);
         let x = self
             .token_embedding
@@ -370,7 +370,8 @@ impl BiasedLayerLoader<'_> {
         name: &str,
         intermediate_size: usize,
     ) -> Result<WhisperLayer, Error> {
-        let (attention, hidden) = (format!("{name}.self_attn."), self.hidden_size);
+        let attention = format!("{name}.self_attn.");
+        let hidden = self.hidden_size;
         Ok(WhisperLayer {
             attention_norm: self.load_norm(&format!("{name}.self_attn_layer_norm"))?,
             qkv: self.load_linear(&attention, &["q_proj", "k_proj", "v_proj"], hidden, hidden)?,

@@ -70,7 +70,9 @@ pub fn measure(args: &EmbeddingBenchArgs) -> anyhow::Result<EmbeddingBenchReport
     );
     ensure!(args.rounds > 0, "--rounds 0: nothing would be measured");
     let (tokenizer, mut driver) = start_engine(args)?;
-    let (mut rounds, mut tokens, mut vectors) = (Vec::new(), 0, Vec::new());
+    let mut rounds = Vec::new();
+    let mut tokens = 0;
+    let mut vectors = Vec::new();
     // The first round is not counted: it pays for what is set up at first use.
     for _ in 0..=args.rounds {
         let started = Instant::now();

@@ -258,7 +258,9 @@ pub fn measure_decode_only(
     engine: &EngineArgs,
     quant: WeightQuantization,
 ) -> anyhow::Result<Vec<DecodeThroughput>> {
-    let (prompt, tokens, batch) = (DEFAULT_PROMPT_TOKENS, DEFAULT_DECODE_TOKENS, batch.to_vec());
+    let prompt = DEFAULT_PROMPT_TOKENS;
+    let tokens = DEFAULT_DECODE_TOKENS;
+    let batch = batch.to_vec();
     let args = EngineBenchArgs {
         model: model.path.clone(),
         prompt,
@@ -317,10 +319,8 @@ fn check_args(args: &EngineBenchArgs, model: &LocalModel) -> anyhow::Result<()> 
             (1..=MAX_BENCH_STREAMS).contains(streams),
             "--beside {streams}: use 1 to {MAX_BENCH_STREAMS} streams"
         );
-        let (tokens, context) = (
-            interference::answer_tokens(*streams, args.prompt),
-            max_context(args, model),
-        );
+        let tokens = interference::answer_tokens(*streams, args.prompt);
+        let context = max_context(args, model);
         ensure!(
             args.prompt.min(MAX_BACKGROUND_PROMPT_TOKENS) + tokens <= context,
             "--beside {streams}: answers of up to {tokens} tokens do not fit the context of {context}"
@@ -331,10 +331,8 @@ fn check_args(args: &EngineBenchArgs, model: &LocalModel) -> anyhow::Result<()> 
             (1..=MAX_BENCH_STREAMS).contains(streams),
             "--batch {streams}: use 1 to {MAX_BENCH_STREAMS} streams"
         );
-        let (longest, context) = (
-            args.prompt + answer_tokens(args, *streams),
-            max_context(args, model),
-        );
+        let longest = args.prompt + answer_tokens(args, *streams);
+        let context = max_context(args, model);
         ensure!(
             longest <= context,
             "--batch {streams}: prompts of {} and answers of up to {} tokens do not fit the context of {context}",
@@ -380,8 +378,10 @@ impl EngineBench<'_> {
     }
     fn run_round(&mut self) -> anyhow::Result<BenchRound> {
         let prompt = self.next_prompt();
-        let (ttft_s, ttft_again_s) = (self.measure_ttft(&prompt)?, self.measure_ttft(&prompt)?);
-        let (mut decode, mut last_steps) = (Vec::new(), Vec::new());
+        let ttft_s = self.measure_ttft(&prompt)?;
+        let ttft_again_s = self.measure_ttft(&prompt)?;
+        let mut decode = Vec::new();
+        let mut last_steps = Vec::new();
         for streams in &self.options.batch {
             let (tokens_per_s, step) = self.measure_decode(*streams, &prompt)?;
             decode.push(DecodeThroughput {
@@ -455,8 +455,9 @@ impl EngineBench<'_> {
             ));
         }
         self.drive.await_first_tokens(&jobs)?;
-        let (started, target_tokens, mut counted) =
-            (Instant::now(), streams * self.options.tokens, 0);
+        let started = Instant::now();
+        let target_tokens = streams * self.options.tokens;
+        let mut counted = 0;
         while counted < target_tokens {
             for (_, event) in self.drive.next_events()? {
                 match event {

@@ -54,7 +54,8 @@ pub fn measure(
 
     let started = Instant::now();
     let job = driver.submit(prompt, 1, temperature, EosPolicy::Ignore);
-    let (mut last_token, mut pause_s) = (started, 0.0_f64);
+    let mut last_token = started;
+    let mut pause_s = 0.0_f64;
     loop {
         let events = driver.next_events()?;
         pause_s = pause_s.max(last_token.elapsed().as_secs_f64());

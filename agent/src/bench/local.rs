@@ -75,7 +75,10 @@ impl LocalModel {
             }
             .to_owned(),
         };
-        let (mut parameters, mut stored_bytes, mut embeddings, mut has_lm_head) = (0, 0, 0, false);
+        let mut parameters = 0;
+        let mut stored_bytes = 0;
+        let mut embeddings = 0;
+        let mut has_lm_head = false;
         for entry in source.tensor_summaries() {
             parameters += entry.parameters;
             stored_bytes += entry.bytes;
@@ -193,7 +196,8 @@ mod tests {
         );
         assert_eq!(local.stored_bytes, local.parameters * 4);
         assert!(local.files.iter().any(|f| f.ends_with("model.safetensors")));
-        let (one, two) = (local.synthetic_prompt(1, 20), local.synthetic_prompt(2, 20));
+        let one = local.synthetic_prompt(1, 20);
+        let two = local.synthetic_prompt(2, 20);
         assert_eq!(one, local.synthetic_prompt(1, 20));
         assert!(one[0] != two[0] && one.iter().all(|t| *t < 512));
         assert!(LocalModel::open(Path::new("/nonexistent/m.gguf")).is_err());

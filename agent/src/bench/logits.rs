@@ -68,7 +68,8 @@ impl LogitsRunner {
         tokens: &[TokenId],
         mut on_row: impl FnMut(usize, &[f32]),
     ) -> anyhow::Result<()> {
-        let (length, context) = (tokens.len(), self.max_context);
+        let length = tokens.len();
+        let context = self.max_context;
         anyhow::ensure!(
             length <= context,
             "a text has {length} tokens, the context holds {context}"

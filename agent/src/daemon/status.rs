@@ -19,7 +19,8 @@ pub async fn update_status_line(
     controllers: KnownControllers,
     workers: WorkerSupervisor,
 ) {
-    let (mut changes, mut last_line) = (workers.changes(), String::new());
+    let mut changes = workers.changes();
+    let mut last_line = String::new();
     let mut controller_changes = controllers.subscribe();
     loop {
         changes.mark_unchanged();

@@ -324,7 +324,8 @@ impl GpuFaultHistory {
     /// Records that the GPU was reset or released, so that old incidents no longer count.
     pub fn record_repair(&mut self) {
         self.incidents.clear();
-        (self.recovery_action, self.remap_failed) = (None, None);
+        self.recovery_action = None;
+        self.remap_failed = None;
         self.was_repaired = true;
     }
 

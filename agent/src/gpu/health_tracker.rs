@@ -318,7 +318,8 @@ impl GpuHealthTracker {
         wall_ms: u64,
     ) -> Vec<GpuLogEntry> {
         self.nvml_state = NvmlState::Working;
-        let (mut entries, mut present) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut present = Vec::new();
         for (identity, reading) in readings.into_iter().take(MAX_GPUS_PER_SERVER) {
             let id = identity.id.clone();
             let awaits_assignment = self.generation.is_none();
@@ -641,7 +642,8 @@ impl TrackedGpu {
         let Some(findings) = self.history.evaluate_xid(code, now_ms) else {
             return;
         };
-        (self.last_xid, self.xid_count) = (Some(code), self.xid_count + 1);
+        self.last_xid = Some(code);
+        self.xid_count = self.xid_count + 1;
         if code == super::xid::XID_FELL_OFF_BUS {
             self.record_fell_off_bus(wall_ms);
         }
@@ -782,7 +784,8 @@ impl TrackedGpu {
             self.history.record_repair();
         }
         if after.work_share_percent() > 0 {
-            (self.repair, self.needs_reboot) = (RequiredRepair::None, false);
+            self.repair = RequiredRepair::None;
+            self.needs_reboot = false;
         }
         self.reason = match after {
             GpuState::Healthy => String::new(),
@@ -802,7 +805,8 @@ impl TrackedGpu {
     }
 
     fn status(&self) -> GpuStatus {
-        let (identity, reading) = (self.identity.clone(), &self.reading);
+        let identity = self.identity.clone();
+        let reading = &self.reading;
         GpuStatus {
             id: identity.id,
             index: identity.index,

@@ -205,7 +205,8 @@ pub(super) async fn serve_resume(
         numerics: buffered.numerics,
     });
     let replaying = async {
-        let (mut changes, mut position) = (buffered.subscribe(), 0);
+        let mut changes = buffered.subscribe();
+        let mut position = 0;
         loop {
             changes.mark_unchanged();
             while let Some(mut event) = buffered.event_after(position) {

@@ -52,7 +52,8 @@ impl ImagePixelCache {
         tx: &mut StreamSender,
         rx: &mut StreamReceiver,
     ) -> anyhow::Result<Option<OwnedSemaphorePermit>> {
-        let (salt, images) = (job.cache_salt, job.task.images_mut());
+        let salt = job.cache_salt;
+        let images = job.task.images_mut();
         if images.is_empty() {
             return Ok(None);
         }

@@ -90,9 +90,10 @@ impl AnswerReplayBuffer {
     ) -> Arc<BufferedAnswer> {
         let has_logprobs = job.sampling.logprobs.is_some();
         let is_replayable = job.task.is_answer() && (!has_logprobs || job.delivered.is_empty());
-        let numerics = match job.delivered.is_empty() || job.numerics == numerics {
-            true => numerics,
-            false => Some(NumericsId::NOT_REPRODUCIBLE),
+        let numerics = if job.delivered.is_empty() || job.numerics == numerics {
+            numerics
+        } else {
+            Some(NumericsId::NOT_REPRODUCIBLE)
         };
         let tokens = if is_replayable {
             job.delivered.clone()
@@ -129,7 +130,8 @@ impl AnswerReplayBuffer {
     pub async fn run_expiry(self) {
         loop {
             tokio::time::sleep(TAKEOVER_GRACE_PERIOD).await;
-            let (state, now) = (&mut *self.lock(), Instant::now());
+            let state = &mut *self.lock();
+            let now = Instant::now();
             let is_expired = |_: &TurnChoiceKey, entry: &mut Arc<BufferedAnswer>| {
                 entry
                     .log()
@@ -244,10 +246,13 @@ impl BufferedAnswer {
             }
             // A part of a checkpoint is too large to keep.
             JobEvent::Tuned(_) => {
-                (log.final_event, log.ended_at) =
-                    (Some(JobEvent::Tuned(TuningResponse::Missing)), Some(now))
+                log.final_event = Some(JobEvent::Tuned(TuningResponse::Missing));
+                log.ended_at = Some(now);
             }
-            end => (log.final_event, log.ended_at) = (Some(end.clone()), Some(now)),
+            end => {
+                log.final_event = Some(end.clone());
+                log.ended_at = Some(now);
+            }
         }
         let added = log.bytes - before;
         drop(log);
@@ -285,7 +290,8 @@ impl BufferedAnswer {
             reason: "the job was cancelled".to_owned(),
             retryable: true,
         };
-        let (before, sealed_request) = (log.bytes, std::mem::take(&mut log.sealed_request));
+        let before = log.bytes;
+        let sealed_request = std::mem::take(&mut log.sealed_request);
         let bytes = ANSWER_OVERHEAD_BYTES + sealed_request.len();
         *log = AnswerLog {
             final_event: Some(end),
@@ -366,7 +372,8 @@ mod tests {
 
     #[test]
     fn a_resumed_answer_is_read_from_its_beginning() {
-        let (replay_buffer, now) = (AnswerReplayBuffer::default(), Instant::now());
+        let replay_buffer = AnswerReplayBuffer::default();
+        let now = Instant::now();
         let entry = begin(&replay_buffer, 1, &[5, 6], now);
         replay_buffer.push(&entry, &tokens(2, &[7]), now);
         let found = replay_buffer.find(TurnId(1), 0).unwrap();
@@ -389,11 +396,10 @@ mod tests {
 
     #[test]
     fn answers_are_dropped_after_the_grace_time_or_a_cancellation() {
-        let (replay_buffer, now) = (AnswerReplayBuffer::default(), Instant::now());
-        let (first, second) = (
-            begin(&replay_buffer, 1, &[], now),
-            begin(&replay_buffer, 2, &[], now),
-        );
+        let replay_buffer = AnswerReplayBuffer::default();
+        let now = Instant::now();
+        let first = begin(&replay_buffer, 1, &[], now);
+        let second = begin(&replay_buffer, 2, &[], now);
         replay_buffer.push(
             &first,
             &JobEvent::Failed {
@@ -446,7 +452,8 @@ mod tests {
 
     #[test]
     fn an_answer_begun_with_other_numerics_says_so() {
-        let (replay_buffer, now) = (AnswerReplayBuffer::default(), Instant::now());
+        let replay_buffer = AnswerReplayBuffer::default();
+        let now = Instant::now();
         let begin = |turn, delivered: &[TokenId], by, here| {
             let mut job = WorkerJob {
                 turn: TurnId(turn),
@@ -457,7 +464,8 @@ mod tests {
                 .start_answer(&mut job, &"m.0".parse().unwrap(), here, now)
                 .numerics
         };
-        let (one, two) = (Some(NumericsId(1)), Some(NumericsId(2)));
+        let one = Some(NumericsId(1));
+        let two = Some(NumericsId(2));
         assert_eq!(
             (begin(1, &[], one, two), begin(2, &[5], one, one)),
             (two, one)
@@ -467,7 +475,8 @@ mod tests {
 
     #[test]
     fn without_its_beginning_only_an_answers_capsule_is_kept() {
-        let (replay_buffer, now) = (AnswerReplayBuffer::default(), Instant::now());
+        let replay_buffer = AnswerReplayBuffer::default();
+        let now = Instant::now();
         let mut job = WorkerJob {
             turn: TurnId(1),
             sealed_request: b"sealed".to_vec(),
@@ -485,7 +494,8 @@ mod tests {
 
     #[test]
     fn memory_is_bounded_and_the_oldest_answer_is_dropped_first() {
-        let (replay_buffer, now) = (AnswerReplayBuffer::default(), Instant::now());
+        let replay_buffer = AnswerReplayBuffer::default();
+        let now = Instant::now();
         let entries: Vec<_> = (0..10)
             .map(|turn| begin(&replay_buffer, turn, &[], now))
             .collect();

@@ -107,7 +107,8 @@ fn run_checks(options: &EngineOptions, model: Option<&LocalModel>) -> anyhow::Re
     }
     print_line("cache", options.cache.as_str());
     if let Some(model) = model {
-        let (config, quant) = (&model.config, options.quant);
+        let config = &model.config;
+        let quant = options.quant;
         print_line(
             "model",
             &format!(
@@ -117,7 +118,8 @@ fn run_checks(options: &EngineOptions, model: Option<&LocalModel>) -> anyhow::Re
                 config.hidden_size
             ),
         );
-        let (batch, context) = (options.max_batch, options.max_context);
+        let batch = options.max_batch;
+        let context = options.max_context;
         print_line(
             "limits",
             &format!("--max-batch {batch} --max-context {context}"),

@@ -152,7 +152,8 @@ impl CrashHistory {
     /// The message for controllers, with the crashes that still count.
     pub fn report(&mut self, broken: Vec<WorkerId>, now: Instant) -> WorkerFaultReport {
         self.entries.retain_mut(|entry| {
-            let (age, crash) = (now - entry.crashed_at, &mut entry.crash);
+            let age = now - entry.crashed_at;
+            let crash = &mut entry.crash;
             crash.is_awaited &= age < entry.restart_wait;
             age < Duration::from_millis(CRASH_RETENTION_MS)
                 && (crash.is_awaited || !crash.suspects.is_empty())
@@ -224,7 +225,8 @@ mod tests {
 
     #[test]
     fn a_crash_is_the_servers_fault_if_the_worker_does_not_start_again() {
-        let (mut crashes, now) = (CrashHistory::default(), Instant::now());
+        let mut crashes = CrashHistory::default();
+        let now = Instant::now();
         let worker = "m.0".parse().unwrap();
         crash(&mut crashes, WorkerExitCause::Crashed, 0..1, now);
         crashes.record_restart(&worker);
@@ -238,7 +240,8 @@ mod tests {
     #[test]
     fn any_number_of_crashes_fits_a_frame_and_expires() {
         for suspects in [1, 300] {
-            let (mut crashes, now) = (CrashHistory::default(), Instant::now());
+            let mut crashes = CrashHistory::default();
+            let now = Instant::now();
             for _ in 0..2 * MAX_TOTAL_CRASH_SUSPECTS as u32 / suspects {
                 crash(&mut crashes, WorkerExitCause::Crashed, 0..suspects, now);
             }

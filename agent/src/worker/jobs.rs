@@ -490,7 +490,8 @@ mod tests {
             top: vec![(TokenId::MAX, f32::MIN); 20],
         };
         for token in 0..600 {
-            let (position, tokens) = (token, vec![token]);
+            let position = token;
+            let tokens = vec![token];
             jobs.deliver(vec![(
                 1,
                 JobEvent::Tokens {

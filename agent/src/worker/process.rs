@@ -207,7 +207,8 @@ impl WorkerProcess {
         let bytes: u64 = manifest.files.iter().map(|file| file.bytes).sum();
         let load_timeout =
             BASE_MODEL_LOAD_TIMEOUT + Duration::from_secs(bytes / MIN_LOAD_BYTES_PER_SECOND);
-        let (pid, load_timeout) = (self.pid(), load_timeout.max(self.gpu_timeout));
+        let pid = self.pid();
+        let load_timeout = load_timeout.max(self.gpu_timeout);
         tokio::select! {
             ready = self.wait_until_ready(on_step) => ready,
             reason = until_stopped(pid, || IDLE_LIVENESS_CHECK_INTERVAL) => Err(reason),
@@ -256,7 +257,8 @@ impl WorkerProcess {
         on_sketch: impl Fn(PrefixCacheSketch),
         on_fallback: impl Fn(String),
     ) -> (String, WorkerExitCause) {
-        let (pid, computes_in_steps) = (self.pid, self.computes_in_steps);
+        let pid = self.pid;
+        let computes_in_steps = self.computes_in_steps;
         let earlier_oom_kills = out_of_memory_kills();
         let hang_detector = HangDetector::new(Instant::now(), self.engine.device, self.gpu_timeout);
         let cause = match self.engine.gpus().len() {
@@ -264,7 +266,8 @@ impl WorkerProcess {
             1 => GPU_HANG_REASON_SUFFIXES[0],
             _ => GPU_HANG_REASON_SUFFIXES[1],
         };
-        let (rx, tx) = (&mut self.rx, &mut self.tx);
+        let rx = &mut self.rx;
+        let tx = &mut self.tx;
         let step_count = AtomicU64::new(0);
         let reading = async {
             loop {

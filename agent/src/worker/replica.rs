@@ -179,7 +179,8 @@ impl Replica {
     pub fn report(&self) -> WorkerReport {
         let mut status = self.lock().status.clone();
         if status.work_share.percent == 0 && status.state == WorkerState::Ready {
-            (status.state, status.detail) = (WorkerState::Fenced, status.work_share.reason);
+            status.state = WorkerState::Fenced;
+            status.detail = status.work_share.reason;
         }
         // A backoff can be too short for anybody to see its reason.
         if let (WorkerState::Fetching | WorkerState::Loading, Some(reason)) =
@@ -270,10 +271,8 @@ impl Replica {
         stop: &CancellationToken,
     ) {
         let worker = &self.spec.worker;
-        let (mut backoff, mut failures) = (
-            ExponentialBackoff::new(INITIAL_RESTART_BACKOFF, MAX_RESTART_BACKOFF),
-            0u32,
-        );
+        let mut backoff = ExponentialBackoff::new(INITIAL_RESTART_BACKOFF, MAX_RESTART_BACKOFF);
+        let mut failures = 0u32;
         let mut graph_mode = CudaGraphMode::new(options.allow_cuda_graphs);
         loop {
             let (reason, uptime) = match self
@@ -405,7 +404,8 @@ impl Replica {
             jobs.close("the worker was stopped");
         }
         self.update_status(|status| {
-            (status.state, status.load) = (WorkerState::Backoff, WorkerLoad::default());
+            status.state = WorkerState::Backoff;
+            status.load = WorkerLoad::default();
             status.numerics = None;
             status.detail = "ending".into();
         });
@@ -546,9 +546,12 @@ impl Replica {
             self.record_fallback(&reason);
             // The worker's kernels no longer match the numerics id that it has reported.
             self.update_status(|status| status.numerics = Some(NumericsId::NOT_REPRODUCIBLE));
-            self.update_status(|status| match status.detail.is_empty() {
-                true => status.detail = reason,
-                false => status.detail += &format!("; {reason}"),
+            self.update_status(|status| {
+                if status.detail.is_empty() {
+                    status.detail = reason;
+                } else {
+                    status.detail += &format!("; {reason}");
+                }
             })
         };
         let load_time = ready - started;

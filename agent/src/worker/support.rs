@@ -36,9 +36,10 @@ impl WorkerSupervisor {
             .take(MAX_BUNDLE_WORKERS)
             .map(|(worker, tail)| WorkerLogLines {
                 worker: worker.clone(),
-                lines: match with_engine_output {
-                    true => tail.lines(),
-                    false => tail.shareable_lines(),
+                lines: if with_engine_output {
+                    tail.lines()
+                } else {
+                    tail.shareable_lines()
                 },
             });
         AgentSupportBundle {

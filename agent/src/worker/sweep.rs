@@ -41,7 +41,8 @@ pub(super) async fn try_sweep(
     store: &BlobStore,
     keep: Option<BTreeSet<u64>>,
 ) -> bool {
-    let (assignments, store) = (assignments.clone(), store.clone());
+    let assignments = assignments.clone();
+    let store = store.clone();
     let work = move || {
         let Some(sweep) = store.start_sweep()? else {
             return Ok(None);
@@ -90,10 +91,8 @@ mod tests {
     async fn files_that_no_registered_model_has_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let store = BlobStore::open(dir.path()).unwrap();
-        let (kept, old) = (
-            store.add_bytes(b"kept").unwrap(),
-            store.add_bytes(b"old").unwrap(),
-        );
+        let kept = store.add_bytes(b"kept").unwrap();
+        let old = store.add_bytes(b"old").unwrap();
         let assignment = |applied, files| AgentAssignment {
             generation: AssignmentGeneration {
                 incarnation: 1,

@@ -116,12 +116,13 @@ impl WorkerLogTail {
             .read_until(b'\n', &mut bytes)
         {
             let line = String::from_utf8_lossy(&bytes);
-            let (origin, prefix) = match engine_saw_requests.load(SeqCst) {
-                true => (
+            let (origin, prefix) = if engine_saw_requests.load(SeqCst) {
+                (
                     LogLineOrigin::ExposedEngine,
                     format!("engine{ENGINE_OUTPUT_MARKER}"),
-                ),
-                false => (LogLineOrigin::Worker, String::new()),
+                )
+            } else {
+                (LogLineOrigin::Worker, String::new())
             };
             // The worker has sent its records to the journal itself, with their fields.
             if !(is_under_journald && logging::is_record(&line)) {
@@ -160,7 +161,8 @@ mod tests {
             b"\n\xffend",
         ]
         .concat();
-        let (log_tail, mut output) = (WorkerLogTail::default(), Vec::new());
+        let log_tail = WorkerLogTail::default();
+        let mut output = Vec::new();
         log_tail.capture_output(&input[..], &mut output, false, &false.into());
         assert_eq!(output, input);
         assert_eq!(
@@ -172,7 +174,8 @@ mod tests {
     #[test]
     fn the_journal_gets_no_record_twice() {
         let input = b"2026-11-24T12:00:00.000Z INFO  izar_engine loaded\nNCCL WARN no route\n";
-        let (log_tail, mut output) = (WorkerLogTail::default(), Vec::new());
+        let log_tail = WorkerLogTail::default();
+        let mut output = Vec::new();
         log_tail.capture_output(&input[..], &mut output, true, &false.into());
         assert_eq!(output, b"NCCL WARN no route\n");
         assert_eq!(log_tail.lines().len(), 2);

@@ -38,7 +38,8 @@ impl Place {
         let cluster = ClusterId::new("test").unwrap();
         pki::init(dir.path(), &cluster).unwrap();
         for (role, node) in [(NodeRole::Controller, "c1"), (NodeRole::Agent, "a1")] {
-            let (cluster, site) = (cluster.clone(), "east".parse().unwrap());
+            let cluster = cluster.clone();
+            let site = "east".parse().unwrap();
             let identity = NodeIdentity {
                 cluster,
                 site,

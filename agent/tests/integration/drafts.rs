@@ -149,7 +149,8 @@ fn compare_all(root: &Path, kind: Kind) {
     let mut folders: Vec<_> = folders.map(|entry| entry.unwrap().path()).collect();
     folders
         .retain(|folder| folder.join("golden.json").exists() || folder.join("draft.json").exists());
-    let (mut rejected_after, mut all_accepted) = (BTreeSet::new(), BTreeSet::new());
+    let mut rejected_after = BTreeSet::new();
+    let mut all_accepted = BTreeSet::new();
     for folder in &folders {
         let mut seen = compare(folder, &options(), kind, REQUESTS.div_ceil(folders.len()));
         assert!(seen.cached_tokens > 0, "{folder:?} reused no prefix");
@@ -233,10 +234,8 @@ fn compare(folder: &Path, options: &ModelOptions, kind: Kind, count: usize) -> R
 /// A random adapter, if the model can have one.
 fn adapter(folder: &Path) -> Option<LoadedLora> {
     let base = LoraBaseModel::from_weights(&WeightSource::open(folder).unwrap()).ok()?;
-    let (mut adapter, mut rng) = (
-        LoraTrainingState::new(&base, 2).adapter,
-        StdRng::seed_from_u64(1),
-    );
+    let mut adapter = LoraTrainingState::new(&base, 2).adapter;
+    let mut rng = StdRng::seed_from_u64(1);
     for pair in adapter.pairs.values_mut() {
         pair.b.fill_with(|| rng.random_range(-0.2..0.2));
     }

@@ -293,7 +293,8 @@ fn a_worker_embeds_jobs_side_by_side_and_refuses_to_write_text() {
         engine.poll(Instant::now());
     }
     assert_eq!(*engine.state(), EngineState::Ready);
-    let (now, cases) = (Instant::now(), cases());
+    let now = Instant::now();
+    let cases = cases();
     let job = |task, prompt| WorkerJob {
         turn: TurnId(1),
         choice: 0,
@@ -321,7 +322,8 @@ fn a_worker_embeds_jobs_side_by_side_and_refuses_to_write_text() {
     engine.submit(now, 1, embed(&cases[..4]));
     engine.submit(now, 2, embed(&cases[4..]));
     engine.submit(now, 3, job(JobTask::Answer, vec![1, 2]));
-    let (mut vectors, mut ended) = ([Vec::new(), Vec::new()], 0);
+    let mut vectors = [Vec::new(), Vec::new()];
+    let mut ended = 0;
     while ended < 3 {
         for (number, event) in engine.poll(now) {
             match event {

@@ -51,11 +51,10 @@ fn interleave(rows: &[f32], heads: usize, columns: usize) -> Vec<f32> {
 }
 
 fn names(config: &DecoderConfig) -> Vec<(String, Vec<usize>)> {
-    let (hidden, wide) = (config.hidden_size, config.layers[0].intermediate_size());
-    let (q, kv) = (
-        config.layers[0].heads * config.layers[0].head_dim(),
-        config.layers[0].kv_heads() * config.layers[0].head_dim(),
-    );
+    let hidden = config.hidden_size;
+    let wide = config.layers[0].intermediate_size();
+    let q = config.layers[0].heads * config.layers[0].head_dim();
+    let kv = config.layers[0].kv_heads() * config.layers[0].head_dim();
     let mut all = vec![
         (
             "model.embed_tokens".to_owned(),

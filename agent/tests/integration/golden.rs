@@ -498,7 +498,8 @@ fn a_split_model_has_the_logits_of_a_whole_one_and_the_same_bits_in_every_member
                     .map(|member| member.join().unwrap())
                     .collect()
             });
-            let (name, off) = (folder.display(), distance(&all[0], &whole));
+            let name = folder.display();
+            let off = distance(&all[0], &whole);
             println!("{name} in {size} parts: {off:e}");
             assert!(
                 off <= 1e-5 && all.iter().all(|one| *one == all[0]),

@@ -96,10 +96,8 @@ fn training_and_then_serving_give_the_losses_of_peft() {
         let mut losses = train(&network(name), &mut run, 1..=4);
 
         // The last loss comes from the decoder that answers requests.
-        let (adapter, mut model) = (
-            LoadedLora::new(&base(name), &run.adapter).unwrap(),
-            served(name, PackedWeightFormat::F32),
-        );
+        let adapter = LoadedLora::new(&base(name), &run.adapter).unwrap();
+        let mut model = served(name, PackedWeightFormat::F32);
         let mut each = Vec::new();
         for example in &golden.examples {
             let rows = logits(
@@ -128,7 +126,8 @@ fn training_and_then_serving_give_the_losses_of_peft() {
 
 #[test]
 fn a_run_that_continues_from_a_checkpoint_ends_with_the_same_bits() {
-    let (network, mut run) = (network("llama"), LoraTrainingState::new(&base("llama"), 4));
+    let network = network("llama");
+    let mut run = LoraTrainingState::new(&base("llama"), 4);
     train(&network, &mut run, 1..=2);
     let offsets = (0..run.checkpoint_range(0..0).0).step_by(1001);
     let checkpoint: Vec<u8> = offsets
@@ -148,11 +147,9 @@ fn a_sequence_has_the_same_logits_whatever_adapters_share_its_batch() {
 
 /// Checks a batch with several adapters against its sequences alone, and returns its logits.
 fn mixed_batch(mut model: Box<dyn CausalLm>) -> Vec<f32> {
-    let (network, mut run, examples) = (
-        network("qwen3"),
-        LoraTrainingState::new(&base("qwen3"), 4),
-        golden().examples,
-    );
+    let network = network("qwen3");
+    let mut run = LoraTrainingState::new(&base("qwen3"), 4);
+    let examples = golden().examples;
     let [first, second] = [1, 2].map(|step| {
         train(&network, &mut run, step..=step);
         LoadedLora::new(&base("qwen3"), &run.adapter).unwrap()

@@ -42,7 +42,8 @@ fn manifest(kind: ModelFormat, files: Vec<ManifestFile>) -> Manifest {
         hash: Hash([9; 32]),
         bytes: 0,
     };
-    let (name, architecture) = ("m".into(), "echo".into());
+    let name = "m".into();
+    let architecture = "echo".into();
     Manifest {
         encryption: None,
         name,
@@ -188,7 +189,8 @@ fn lives(pid: u32) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_serves_many_jobs_at_once() {
-    let (agent, model) = (agent(), echo(100));
+    let agent = agent();
+    let model = echo(100);
     agent
         .workers
         .offer_assignment(assignment(1, &[("m.0", model.clone())]));
@@ -224,7 +226,8 @@ async fn a_worker_serves_many_jobs_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_worker_fails_its_jobs_as_retryable_and_comes_back() {
-    let (agent, model) = (agent(), echo(20_000));
+    let agent = agent();
+    let model = echo(20_000);
     agent
         .workers
         .offer_assignment(assignment(1, &[("m.0", model.clone())]));
@@ -257,7 +260,8 @@ async fn a_killed_worker_fails_its_jobs_as_retryable_and_comes_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dropped_job_is_cancelled_in_the_worker() {
-    let (agent, model) = (agent(), echo(20_000));
+    let agent = agent();
+    let model = echo(20_000);
     agent
         .workers
         .offer_assignment(assignment(1, &[("m.0", model.clone())]));
@@ -274,7 +278,9 @@ async fn a_dropped_job_is_cancelled_in_the_worker() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_newer_assignments_count_and_a_changed_one_replaces_the_process() {
-    let (agent, first, second) = (agent(), echo(100), echo(200));
+    let agent = agent();
+    let first = echo(100);
+    let second = echo(200);
     agent
         .workers
         .offer_assignment(assignment(5, &[("m.0", first.clone())]));

@@ -200,9 +200,10 @@ impl AdminClient {
         if status == StatusCode::NOT_FOUND {
             let mut message = error_message(status.as_u16(), &bytes);
             if message.starts_with(&unknown_route) {
-                message += match message.ends_with('/') {
-                    true => "; the name is empty",
-                    false => "; the controller may be older than this command",
+                message += if message.ends_with('/') {
+                    "; the name is empty"
+                } else {
+                    "; the controller may be older than this command"
                 };
             }
             bail!(NotFoundError(message));

@@ -117,7 +117,8 @@ mod tests {
     use super::*;
 
     fn scan(pieces: &[&str]) -> Vec<String> {
-        let (mut scanner, mut seen) = (SseScanner::default(), Vec::new());
+        let mut scanner = SseScanner::default();
+        let mut seen = Vec::new();
         for piece in pieces {
             scanner
                 .push(piece.as_bytes(), |e| {

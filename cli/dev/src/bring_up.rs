@@ -262,7 +262,8 @@ pub async fn wait_for_replicas(
 ) -> anyhow::Result<()> {
     let began = Instant::now();
     let mut timeout = REPLICAS_READY_TIMEOUT;
-    let (mut printed, mut quiet_since) = (String::new(), Instant::now());
+    let mut printed = String::new();
+    let mut quiet_since = Instant::now();
     loop {
         let listing: anyhow::Result<DeploymentList> = admin.get("/v1/deployments").await;
         let current = listing
@@ -297,7 +298,8 @@ pub async fn wait_for_replicas(
         }
         if text != printed && quiet_since.elapsed() > WAIT_NOTICE_DELAY {
             notify(&text);
-            (printed, quiet_since) = (text, Instant::now());
+            printed = text;
+            quiet_since = Instant::now();
         }
         let is_slow = waited > WAIT_NOTICE_DELAY;
         tokio::time::sleep(if is_slow {

@@ -92,7 +92,9 @@ impl ChildDaemons {
         };
         let states = watch::Sender::new(specs.iter().map(state).collect::<Vec<_>>());
         let supervisor = |(index, spec): (usize, DaemonSpec)| {
-            let (role, stop, task) = (spec.role, CancellationToken::new(), TaskTracker::new());
+            let role = spec.role;
+            let stop = CancellationToken::new();
+            let task = TaskTracker::new();
             task.spawn(supervise(
                 index,
                 spec,

@@ -33,7 +33,8 @@ fn link_path() -> anyhow::Result<PathBuf> {
 
 /// Makes the cluster with this ready file the one that other commands find.
 pub(crate) fn register(file: &Path) -> anyhow::Result<()> {
-    let (link, file) = (link_path()?, std::path::absolute(file)?);
+    let link = link_path()?;
+    let file = std::path::absolute(file)?;
     let temp_link = link.with_extension(std::process::id().to_string());
     std::fs::create_dir_all(link.parent().context("find the folder of the link")?)?;
     symlink(file, &temp_link)?;

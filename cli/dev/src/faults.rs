@@ -103,7 +103,8 @@ impl SiteLinkRelay {
         listen_socket: Arc<UdpSocket>,
         target: SocketAddr,
     ) -> io::Result<()> {
-        let (mut queues, mut buffer) = (HashMap::new(), [0; MAX_DATAGRAM_BYTES]);
+        let mut queues = HashMap::new();
+        let mut buffer = [0; MAX_DATAGRAM_BYTES];
         loop {
             let (length, sender) = listen_socket.recv_from(&mut buffer).await?;
             if queues.len() < MAX_RELAY_SENDERS

@@ -194,10 +194,8 @@ impl DevClusterLayout {
 
     /// The daemons to start, controllers first.
     pub fn daemon_specs(&self) -> anyhow::Result<Vec<DaemonSpec>> {
-        let (controller, agent) = (
-            programs::find_sibling("izar-controller")?,
-            programs::find_sibling("izar-agent")?,
-        );
+        let controller = programs::find_sibling("izar-controller")?;
+        let agent = programs::find_sibling("izar-agent")?;
         let spec = |site, id: &str, role, program: &Path, config: &str| DaemonSpec {
             site,
             id: id.to_owned(),
@@ -228,7 +226,8 @@ impl DevClusterLayout {
     }
 
     fn create_certificates(&self) -> anyhow::Result<()> {
-        let (pki, api) = (self.dir.join("pki"), self.dir.join("api"));
+        let pki = self.dir.join("pki");
+        let api = self.dir.join("api");
         let cluster = ClusterId::new(DEV_CLUSTER_NAME)?;
         if !pki.join("ca.pem").exists() {
             pki::init(&pki, &cluster)?;

@@ -35,9 +35,10 @@ impl TransferProgress {
         let (stop, stopped) = mpsc::sync_channel(1);
         let printer = thread::spawn(move || {
             let began = Instant::now();
-            let (interval, line_start, line_end) = match io::stderr().is_terminal() {
-                true => (TERMINAL_PROGRESS_INTERVAL, ANSI_CLEAR_LINE, ""),
-                false => (LOG_PROGRESS_INTERVAL, "", "\n"),
+            let (interval, line_start, line_end) = if io::stderr().is_terminal() {
+                (TERMINAL_PROGRESS_INTERVAL, ANSI_CLEAR_LINE, "")
+            } else {
+                (LOG_PROGRESS_INTERVAL, "", "\n")
             };
             // A closed standard error must not end the transfer.
             while stopped.recv_timeout(interval).is_err() {

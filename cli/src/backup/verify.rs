@@ -69,7 +69,8 @@ pub(super) async fn run(
     };
     let (loaded, bases, missing_segments) =
         source::read_with_progress(file, "verifying", load).await?;
-    let (config, models) = (loaded.state.config_snapshot(), loaded.models());
+    let config = loaded.state.config_snapshot();
+    let models = loaded.models();
     let report = VerifiedBackupReport {
         bases,
         digest: loaded.summary.digest,

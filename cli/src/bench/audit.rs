@@ -45,9 +45,11 @@ pub fn run(args: &AuditBenchArgs, as_json: bool) -> anyhow::Result<()> {
     let parent = args.dir.clone().unwrap_or_else(std::env::temp_dir);
     let folder =
         tempfile::tempdir_in(&parent).with_context(|| format!("use {}", parent.display()))?;
-    let (site, key): (SiteId, _) = ("a".parse()?, AuditKey::new(&MasterKey::generate()));
+    let site: SiteId = "a".parse()?;
+    let key: _ = AuditKey::new(&MasterKey::generate());
     let (store_reader, middle_turn) = write_trail(folder.path(), &site, &key, args.records)?;
-    let (indexes, mut report) = (AuditIndexStore::new(folder.path()), Map::new());
+    let indexes = AuditIndexStore::new(folder.path());
+    let mut report = Map::new();
     let rate =
         |started: Instant| json!((args.records as f64 / started.elapsed().as_secs_f64()) as u64);
 
@@ -71,7 +73,8 @@ pub fn run(args: &AuditBenchArgs, as_json: bool) -> anyhow::Result<()> {
         );
     }
 
-    let (exported, started) = (tempfile::tempdir_in(folder.path())?, Instant::now());
+    let exported = tempfile::tempdir_in(folder.path())?;
+    let started = Instant::now();
     let (reader, writer) = std::io::pipe()?;
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -116,13 +119,15 @@ fn write_trail(
 ) -> anyhow::Result<(StoreReader, TurnId)> {
     let mut store =
         StateStore::open(&folder.join("state"), &folder.join("audit"), site, &[1])?.store;
-    let (mut written, first_ms, mut middle_turn) =
-        (MerkleFrontier::default(), wall_ms() - records, TurnId(0));
+    let mut written = MerkleFrontier::default();
+    let first_ms = wall_ms() - records;
+    let mut middle_turn = TurnId(0);
     let mut signed = MerkleFrontier::default();
     while written.size < records {
         let mut audit = AuditFrameBuffer::default();
         let mut push = |written: &mut MerkleFrontier, what| {
-            let (seq, at) = (written.size + 1, Hlc::from_ms(first_ms + written.size));
+            let seq = written.size + 1;
+            let at = Hlc::from_ms(first_ms + written.size);
             written.push(merkle::leaf_hash(
                 audit
                     .push(&AuditRecord {
@@ -168,7 +173,8 @@ fn turn_events(turn: TurnId, number: u64) -> anyhow::Result<[AuditEvent; 2]> {
         format!("key-{owner}").parse()?
     };
     let project: ProjectId = format!("project-{}", owner % 50).parse()?;
-    let (node, usage) = ("c1".parse()?, TokenUsage::default());
+    let node = "c1".parse()?;
+    let usage = TokenUsage::default();
     let opening = TurnOpening {
         turn,
         tenant: "default".parse()?,
@@ -224,10 +230,8 @@ fn turn_events(turn: TurnId, number: u64) -> anyhow::Result<[AuditEvent; 2]> {
 }
 
 fn benchmark_queries(middle_turn: TurnId) -> anyhow::Result<[(&'static str, AuditSearchQuery); 6]> {
-    let (all, failed) = (
-        AuditSearchQuery::default,
-        Some("5xx".parse().map_err(anyhow::Error::msg)?),
-    );
+    let all = AuditSearchQuery::default;
+    let failed = Some("5xx".parse().map_err(anyhow::Error::msg)?);
     let rare = AuditSearchQuery {
         key: Some("rare".to_owned()),
         ..all()

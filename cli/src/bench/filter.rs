@@ -31,7 +31,8 @@ pub fn run(args: &FilterBenchArgs, as_json: bool) -> anyhow::Result<()> {
     let name = args.text.display();
     let text = std::fs::read_to_string(&args.text).with_context(|| format!("read {name}"))?;
     ensure!(!text.is_empty(), "{name} is empty");
-    let (mut tokens, mut rest) = (Vec::new(), &text[..]);
+    let mut tokens = Vec::new();
+    let mut rest = &text[..];
     while !rest.is_empty() {
         let token;
         (token, rest) = rest.split_at(rest.ceil_char_boundary(APPROX_BYTES_PER_TOKEN));
@@ -47,14 +48,13 @@ pub fn run(args: &FilterBenchArgs, as_json: bool) -> anyhow::Result<()> {
     if list.term_count() > 0 && !list.pii_kind_names().is_empty() {
         lists.push(WordList::parse(&list_source)?.without_pii().into());
     }
-    let (whole, stream) = (
-        measure_seconds(&lists, &[&text])?,
-        measure_seconds(&lists, &tokens)?,
-    );
+    let whole = measure_seconds(&lists, &[&text])?;
+    let stream = measure_seconds(&lists, &tokens)?;
 
     let mb_per_s = text.len() as f64 / whole[0] / 1e6;
     let token_us = stream[0] / tokens.len() as f64 * 1e6;
-    let (terms, hits) = (list.term_count(), findings.hits(&list));
+    let terms = list.term_count();
+    let hits = findings.hits(&list);
     let mut report =
         json!({"terms": terms, "hits": hits, "mb_per_s": mb_per_s, "token_us": token_us});
     let found = filters::describe_hits(&hits);
@@ -62,7 +62,8 @@ pub fn run(args: &FilterBenchArgs, as_json: bool) -> anyhow::Result<()> {
         "{terms} terms: {mb_per_s:.0} MB/s whole, {token_us:.2} µs a token as a stream; found {found}\n"
     );
     if lists.len() > 1 {
-        let (whole, stream) = (whole[1] / whole[0], stream[1] / stream[0]);
+        let whole = whole[1] / whole[0];
+        let stream = stream[1] / stream[0];
         report["speed_with_numbers"] = json!({"whole": whole, "stream": stream});
         lines += &format!("numbers leave {whole:.2} of the speed whole, {stream:.2} as a stream\n");
     }

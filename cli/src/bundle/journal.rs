@@ -36,11 +36,12 @@ pub fn read(archive: &SupportArchive) -> anyhow::Result<String> {
             );
         }
     }
-    match text.is_empty() {
-        true => Err(anyhow!(
+    if text.is_empty() {
+        Err(anyhow!(
             "this user sees no entries of Izar in the journal. {stderr}"
-        )),
-        false => Ok(text),
+        ))
+    } else {
+        Ok(text)
     }
 }
 

@@ -370,7 +370,8 @@ fn evaluate_agents(agents: &[AgentDetail], gpus: &GpuListing, now_ms: u64) -> Ve
         )];
     }
     let evaluate_agent = |agent: &AgentDetail| {
-        let (name, own_version) = (&agent.agent, env!("CARGO_PKG_VERSION"));
+        let name = &agent.agent;
+        let own_version = env!("CARGO_PKG_VERSION");
         match &agent.version {
             _ if !agent.connected => {
                 let found = format!(
@@ -553,11 +554,9 @@ mod tests {
     fn the_previous_pepper_can_go_when_no_key_needs_it() {
         let judged = |peppers: &[PepperGeneration], previous_pepper| {
             let key = |pepper: &PepperGeneration| {
-                let (id, project, status) = (
-                    "k".parse().unwrap(),
-                    "p".parse().unwrap(),
-                    ApiKeyStatus::Active,
-                );
+                let id = "k".parse().unwrap();
+                let project = "p".parse().unwrap();
+                let status = ApiKeyStatus::Active;
                 ApiKeyView {
                     pending_at: None,
                     last_used_ms: None,

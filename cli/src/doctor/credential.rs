@@ -95,11 +95,12 @@ fn evaluate(
     };
     let recreate_hint = |path: &Path| {
         let path = path.display();
-        match encrypted {
-            true => format!(
+        if encrypted {
+            format!(
                 "systemd-creds encrypt --tpm2-pcrs=16 --name={name} KEY {path} (docs/systemd.md)"
-            ),
-            false => format!("run site.yml again, or put the secret at {path} (docs/systemd.md)"),
+            )
+        } else {
+            format!("run site.yml again, or put the secret at {path} (docs/systemd.md)")
         }
     };
     let encrypted_stores = CREDENTIAL_STORE_DIRS
@@ -193,9 +194,12 @@ mod tests {
         elsewhere: ErrorKind,
         opens: CredentialDecryptResult,
     ) -> DoctorFinding {
-        let look = |path: &Path| match there.iter().any(|file| Path::new(file) == path) {
-            true => Ok(()),
-            false => Err(elsewhere.into()),
+        let look = |path: &Path| {
+            if there.iter().any(|file| Path::new(file) == path) {
+                Ok(())
+            } else {
+                Err(elsewhere.into())
+            }
         };
         evaluate("c", "u", name, unit_text, look, |_| opens.clone())
     }

@@ -295,7 +295,8 @@ fn time_fsync(file: &mut File) -> std::io::Result<Duration> {
 
 fn evaluate_latency(mut times: Vec<Duration>) -> DoctorFinding {
     times.sort_unstable();
-    let (median, worst) = (times[times.len() / 2], times[times.len() - 1]);
+    let median = times[times.len() / 2];
+    let worst = times[times.len() - 1];
     let found = format!(
         "an fsync takes {:.1} ms (median), and at most {:.1} ms",
         as_millis_f64(median),

@@ -25,7 +25,8 @@ pub async fn run_checks(admin: &AdminClient, node: &NodeId) -> Vec<DoctorFinding
 }
 
 fn evaluate(alert: &AlertView, node: &NodeId) -> Option<DoctorFinding> {
-    let (rule, subject) = (&alert.name.rule, &alert.name.subject);
+    let rule = &alert.name.rule;
+    let subject = &alert.name.subject;
     let check = match ExternalService::of_rule(rule) {
         _ if alert.status == AlertStatus::Resolved => return None,
         // These have checks of their own on this controller.

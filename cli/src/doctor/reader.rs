@@ -23,9 +23,10 @@ fn evaluate(status: DocumentReaderStatus) -> DoctorFinding {
         "allow the system call seccomp in the controller's unit or container (docs/documents.md)";
     const LANDLOCK_FIX_HINT: &str = "use Linux 5.13 or newer with Landlock enabled, allow its system calls, or remove LibreOffice";
     let SandboxRestrictions { seccomp, landlock } = status.confinement;
-    let office = match status.libreoffice {
-        true => "LibreOffice is installed",
-        false => "without LibreOffice, .doc, .ppt, .rtf and WPS files are refused",
+    let office = if status.libreoffice {
+        "LibreOffice is installed"
+    } else {
+        "without LibreOffice, .doc, .ppt, .rtf and WPS files are refused"
     };
     match (seccomp, landlock) {
         (true, true) => DoctorFinding::ok(

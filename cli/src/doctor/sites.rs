@@ -26,7 +26,8 @@ pub async fn run_checks(admin: &AdminClient) -> Vec<DoctorFinding> {
             )];
         }
     };
-    let (site, lag) = (&report.site, show::duration(report.outgoing.lag_ms));
+    let site = &report.site;
+    let lag = show::duration(report.outgoing.lag_ms);
     let summary = if report.catching_up {
         let fix = format!("connect {site}; if it is gone for good: izar sites declare-lost {site}");
         DoctorFinding::failure(

@@ -215,7 +215,8 @@ impl DocumentUploader<'_> {
             && old["attributes"].is_object()
             && old["attributes"] != self.settings.attributes
         {
-            let (id, attributes) = (json_text(&old["id"]), &old["attributes"]);
+            let id = json_text(&old["id"]);
+            let attributes = &old["attributes"];
             let warning = format!(
                 "{name} has replaced {id} by its name, and keeps its attributes {attributes}; check that they fit"
             );

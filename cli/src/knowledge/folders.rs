@@ -10,9 +10,10 @@ pub fn expand(paths: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for path in paths {
         let before = files.len();
-        match path.is_dir() {
-            true => walk(path, &mut HashSet::new(), &mut files)?,
-            false => files.push(path.clone()),
+        if path.is_dir() {
+            walk(path, &mut HashSet::new(), &mut files)?
+        } else {
+            files.push(path.clone())
         }
         ensure!(
             files.len() > before,

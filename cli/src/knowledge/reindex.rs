@@ -14,7 +14,8 @@ pub async fn run(api: &ApiClient, store: &str, as_json: bool) -> anyhow::Result<
     let store = api.get(&format!("/v1/vector_stores/{store}")).await?;
     let total = store["file_counts"]["total"].as_u64().unwrap_or_default() as usize;
     let mut output = JsonArrayPrinter::new(as_json);
-    let (mut tried, mut failed) = (0, 0);
+    let mut tried = 0;
+    let mut failed = 0;
     let mut pages = api.paginate(&path, "");
     while let Some(documents) = pages.next_page().await? {
         for before in &documents {

@@ -45,7 +45,8 @@ struct RemainingWorkers {
 }
 
 pub async fn run(args: DrainAgentArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
-    let (agent, admin) = (&args.agent, globals.admin());
+    let agent = &args.agent;
+    let admin = globals.admin();
     let standing = Some(Standing::Draining {
         within_ms: args.within.saturating_mul(1_000),
     });

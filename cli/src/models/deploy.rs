@@ -218,9 +218,10 @@ pub fn print_warning(text: &str) {
 /// Says why the last change does not start, and what runs instead.
 pub fn describe_failed_change(view: &DeploymentView) -> Option<String> {
     let failure = view.failed_change.as_ref()?;
-    let consequence = match failure.reverted {
-        true => "the previous settings run until you deploy again",
-        false => "Izar keeps trying",
+    let consequence = if failure.reverted {
+        "the previous settings run until you deploy again"
+    } else {
+        "Izar keeps trying"
     };
     Some(format!(
         "the last change cannot start ({}); {consequence}",

@@ -167,16 +167,15 @@ fn is_weights(name: &str) -> bool {
 /// The size of a local model's weights, if all of them are there.
 fn local_weights_bytes(path: &Path) -> Option<u64> {
     WeightSource::open(path).ok()?;
-    let files = match path.is_dir() {
-        true => {
-            let entries = std::fs::read_dir(path).ok()?.flatten();
-            let names =
-                Vec::from_iter(entries.filter_map(|entry| entry.file_name().into_string().ok()));
-            let weights =
-                hub_files::choose_weight_files(&Vec::from_iter(names.iter().map(String::as_str)));
-            weights.iter().map(|name| path.join(name)).collect()
-        }
-        false => gguf::parts(path).ok()?,
+    let files = if path.is_dir() {
+        let entries = std::fs::read_dir(path).ok()?.flatten();
+        let names =
+            Vec::from_iter(entries.filter_map(|entry| entry.file_name().into_string().ok()));
+        let weights =
+            hub_files::choose_weight_files(&Vec::from_iter(names.iter().map(String::as_str)));
+        weights.iter().map(|name| path.join(name)).collect()
+    } else {
+        gguf::parts(path).ok()?
     };
     files
         .iter()
@@ -234,7 +233,8 @@ fn format_disks(requirement: &DiskRequirement) -> String {
     );
     for disk in &requirement.too_small {
         let [spare, needed] = [disk.spare_bytes, disk.needed_bytes].map(show::bytes);
-        let (role, node) = (disk.role, &disk.node);
+        let role = disk.role;
+        let node = &disk.node;
         text += &format!(
             "The disk of {role} {node} is too small: it has room for {spare} of {needed}.\n"
         );
@@ -243,7 +243,8 @@ fn format_disks(requirement: &DiskRequirement) -> String {
 }
 
 fn format_server(server: &ServerSizing) -> String {
-    let (hardware, layouts) = (&server.hardware, &server.layouts);
+    let hardware = &server.hardware;
+    let layouts = &server.layouts;
     let size = |bytes: u64| match bytes >> 30 {
         0 => format!("{} MiB", bytes.div_ceil(1 << 20)),
         _ => format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)),

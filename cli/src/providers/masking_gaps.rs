@@ -46,9 +46,10 @@ pub async fn find(admin: &AdminClient, only: Option<&str>) -> anyhow::Result<Vec
     let word_lists: WordListSummaries = admin.get("/v1/filters?stale=true").await?;
     let mut descriptions = Vec::new();
     for (project, providers) in providers_by_project {
-        let gap = match word_lists.filters.iter().any(|one| one.project == *project) {
-            true => find_gap(&fetch_word_list(admin, project).await?),
-            false => Some(("text", "it has no word list")),
+        let gap = if word_lists.filters.iter().any(|one| one.project == *project) {
+            find_gap(&fetch_word_list(admin, project).await?)
+        } else {
+            Some(("text", "it has no word list"))
         };
         let providers = providers.join(", ");
         descriptions.extend(gap.map(|(what, cause)| {

@@ -52,7 +52,9 @@ struct SiteTrailVerifier {
 
 pub async fn run(args: SitesAuditArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
     let seq_range = args.first..=args.last.unwrap_or(u64::MAX);
-    let (mut trails, mut conflicts, mut next) = (BTreeMap::new(), Vec::new(), Some(0));
+    let mut trails = BTreeMap::new();
+    let mut conflicts = Vec::new();
+    let mut next = Some(0);
     while let Some(from) = next {
         let page: AuditSegmentPage = globals
             .admin()

@@ -94,7 +94,8 @@ pub async fn run(args: SiteDrillArgs, globals: &GlobalArgs) -> anyhow::Result<()
         return run_lost_row_drill(&admin, globals).await;
     }
     let (endpoint_count, targets) = resolve_load_targets(&args.target, globals).await?;
-    let (results, is_over) = (RefCell::default(), Cell::new(false));
+    let results = RefCell::default();
+    let is_over = Cell::new(false);
 
     let fault = async {
         let fault = inject_fault(&admin, &args, &results).await;
@@ -202,7 +203,8 @@ fn parse_fault_seconds(text: &str) -> Result<u64, String> {
 
 /// Drops the delivery of one row, and reports how long the sites take to repair the difference.
 async fn run_lost_row_drill(admin: &AdminClient, globals: &GlobalArgs) -> anyhow::Result<()> {
-    let (request, began) = (json!({"fault": "row", "seconds": 1}), Instant::now());
+    let request = json!({"fault": "row", "seconds": 1});
+    let began = Instant::now();
     admin.post::<Value>("/v1/sites/drill", &request).await?;
     let DigestComparison { differing, .. } = admin.get("/v1/sites/comparison").await?;
     let repaired = timeout(ROW_REPAIR_TIMEOUT, async {
@@ -271,7 +273,8 @@ async fn run_client(
 ) {
     let mut client = LoadClient::new(targets.clone(), first_endpoint);
     while !is_over.get() {
-        let (sent, mut measurement) = (Instant::now(), AnswerMeasurement::default());
+        let sent = Instant::now();
+        let mut measurement = AnswerMeasurement::default();
         let result = timeout(DRILL_WAIT_TIMEOUT, client.send_next(&mut measurement)).await;
         measurement.is_complete &= matches!(result, Ok(Ok(())));
         if measurement.is_complete && measurement.resume_delays.is_empty() {

@@ -61,9 +61,12 @@ pub fn draw(frame: &mut Frame<'_>, screen: &TopScreenState) {
 
 fn header_lines(screen: &TopScreenState) -> Vec<Line<'static>> {
     let overview = &screen.overview;
-    let status_span = |text: String, is_fine: bool| match is_fine {
-        true => Span::raw(text + "   "),
-        false => Span::raw(text + "   ").red().bold(),
+    let status_span = |text: String, is_fine: bool| {
+        if is_fine {
+            Span::raw(text + "   ")
+        } else {
+            Span::raw(text + "   ").red().bold()
+        }
     };
     let mut first_line = vec![format!("{}/{}   ", overview.cluster, overview.site).bold()];
     first_line.extend(overview.controllers.iter().map(|controller| {

@@ -104,7 +104,8 @@ impl TopScreenState {
     }
 
     fn handle_browse_key(&mut self, code: KeyCode) -> Option<TopKeyAction> {
-        let (tab_index, tab_count) = (self.tab as usize, TopTab::ALL.len());
+        let tab_index = self.tab as usize;
+        let tab_count = TopTab::ALL.len();
         match (code, self.selected_target().cloned()) {
             (KeyCode::Char('q'), _) => return Some(TopKeyAction::Quit),
             (KeyCode::Esc, _) => return self.handle_search_key(code),
@@ -155,7 +156,8 @@ impl TopScreenState {
 
     fn open_tab(&mut self, index: usize) {
         if let Some(tab) = TopTab::ALL.get(index) {
-            (self.tab, self.selected_row) = (*tab, 0);
+            self.tab = *tab;
+            self.selected_row = 0;
             self.table = tab.table(&self.overview);
         }
     }

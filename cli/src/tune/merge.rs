@@ -64,7 +64,8 @@ pub fn run(args: &AdapterMergeArgs, as_json: bool) -> anyhow::Result<()> {
         .iter()
         .map(|path| PeftAdapter::read(path))
         .collect::<anyhow::Result<Vec<_>>>()?;
-    let (initial_adapter, mut inputs) = (untrained_adapter(&folders[0].adapter), Vec::new());
+    let initial_adapter = untrained_adapter(&folders[0].adapter);
+    let mut inputs = Vec::new();
     for (folder, path) in folders.iter().zip(&args.folders) {
         let examples = folder
             .examples
@@ -153,7 +154,8 @@ fn average_clipped_changes(
     clip: f64,
 ) -> (Vec<f64>, Vec<f64>) {
     let total: u64 = inputs.iter().map(|(_, examples)| examples).sum();
-    let (mut mean, mut norms) = (vec![0.0; initial_adapter.weights().count()], Vec::new());
+    let mut mean = vec![0.0; initial_adapter.weights().count()];
+    let mut norms = Vec::new();
     for (adapter, examples) in inputs {
         let both = adapter.weights().zip(initial_adapter.weights());
         let change: Vec<f64> = both
@@ -180,7 +182,8 @@ fn noise_std_dev(sensitivity: f64, epsilon: f64, delta: f64) -> f64 {
 fn add_noise(values: &mut [f64], sigma: f64) {
     let mut random = rand::rng();
     for value in values {
-        let (radius, angle): (f64, f64) = (1.0 - random.random::<f64>(), random.random());
+        let radius: f64 = 1.0 - random.random::<f64>();
+        let angle: f64 = random.random();
         *value += sigma * (-2.0 * radius.ln()).sqrt() * (std::f64::consts::TAU * angle).cos();
     }
 }

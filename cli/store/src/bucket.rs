@@ -158,7 +158,8 @@ impl BackupBucket {
             .get(&self.path(name))
             .await
             .map_err(|error| self.explain(error))?;
-        let (mut body, bucket) = (found.into_stream(), self.clone());
+        let mut body = found.into_stream();
+        let bucket = self.clone();
         let (sender, pieces) = mpsc::channel(MAX_BUFFERED_DOWNLOAD_PIECES);
         tokio::spawn(async move {
             while let Some(piece) = body.next().await {

@@ -38,7 +38,8 @@ const VALUE_TERMINATORS: [char; 8] = [' ', '\t', '\n', ',', ';', '}', ']', ')'];
 pub fn redact(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     // Private keys and open values hide every line until they end.
-    let (mut in_key, mut open) = (false, None);
+    let mut in_key = false;
+    let mut open = None;
     for mut line in text.split_inclusive('\n') {
         if line.contains("-----BEGIN ") && line.contains("PRIVATE KEY") {
             in_key = true;
@@ -92,7 +93,8 @@ fn find_value_end(open: &mut MultilineSecret, text: &str) -> Option<usize> {
         MultilineSecret::NextLine => return Some(text.trim_end().len()),
         MultilineSecret::Brackets(depth) => depth,
     };
-    let (mut quote, mut escaped) = (None, false);
+    let mut quote = None;
+    let mut escaped = false;
     for (at, c) in text.char_indices() {
         match quote {
             Some(_) if escaped => escaped = false,
@@ -238,7 +240,8 @@ fn escape_len(text: &str) -> Option<usize> {
 
 /// Removes user names and passwords from URLs.
 fn redact_url_credentials(line: &str) -> String {
-    let (mut out, mut rest) = (String::with_capacity(line.len()), line);
+    let mut out = String::with_capacity(line.len());
+    let mut rest = line;
     while let Some(at) = rest.find("://") {
         let (before, after) = rest.split_at(at + 3);
         out += before;
@@ -259,7 +262,8 @@ fn redact_url_credentials(line: &str) -> String {
 /// Removes words that are secrets by themselves. With `has_public_hash`, a word of hexadecimal digits is public.
 fn redact_words(text: &str, has_public_hash: bool) -> String {
     let is_word = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-    let (mut out, mut rest) = (String::with_capacity(text.len()), text);
+    let mut out = String::with_capacity(text.len());
+    let mut rest = text;
     let mut follows_bearer = false;
     while let Some(c) = rest.chars().next() {
         if !is_word(c) {

@@ -67,7 +67,8 @@ fn is_numeric(cell: &str) -> bool {
 /// `98.4 MB`, with units in powers of ten.
 pub fn bytes(n: u64) -> String {
     const BYTE_UNITS: [&str; 5] = ["B", "kB", "MB", "GB", "TB"];
-    let (mut value, mut unit) = (n as f64, 0);
+    let mut value = n as f64;
+    let mut unit = 0;
     while value >= 1000.0 && unit + 1 < BYTE_UNITS.len() {
         value /= 1000.0;
         unit += 1;
@@ -101,7 +102,8 @@ pub fn latency(ms: u64) -> String {
 
 /// Unix milliseconds as UTC, `2026-11-24 12:00:00`.
 pub fn time(ms: u64) -> String {
-    let (days, second) = (ms / 86_400_000, ms / 1000 % 86_400);
+    let days = ms / 86_400_000;
+    let second = ms / 1000 % 86_400;
     let (year, month, day) = izar_common::clock::civil_from_days(days as i64);
     format!(
         "{year:04}-{month:02}-{day:02} {:02}:{:02}:{:02}",

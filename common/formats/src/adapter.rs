@@ -169,7 +169,8 @@ fn write_header<'a>(
 
 fn decode_weights(tensor: &CheckpointTensor, data: &[u8]) -> Result<Vec<f32>, Error> {
     let name = &tensor.name;
-    let (words, halves) = (data.as_chunks().0.iter(), data.as_chunks().0.iter());
+    let words = data.as_chunks().0.iter();
+    let halves = data.as_chunks().0.iter();
     let values: Vec<f32> = match tensor.dtype {
         Dtype::F32 => words.map(|word| f32::from_le_bytes(*word)).collect(),
         Dtype::F16 => halves.map(|h| f16::from_le_bytes(*h).into()).collect(),

@@ -43,10 +43,11 @@ pub fn decode_text(bytes: &[u8]) -> io::Result<&str> {
 
 /// Refuses a file that begins like a Git LFS pointer.
 pub(crate) fn refuse_lfs_pointer(beginning: &[u8]) -> io::Result<()> {
-    match beginning.starts_with(LFS_POINTER_PREFIX) {
-        true => Err(io::Error::other(
+    if beginning.starts_with(LFS_POINTER_PREFIX) {
+        Err(io::Error::other(
             "it is a Git LFS pointer, not the file itself; run `git lfs pull` in its folder, or use `izar models pull`",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }

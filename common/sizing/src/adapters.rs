@@ -21,9 +21,10 @@ pub fn adapter_budget(engine: &EngineOptions) -> u64 {
 impl ModelFootprint {
     /// The [`adapter_budget`], or 0 if the model takes no adapters.
     pub fn adapter_bytes(&self, engine: &EngineOptions) -> u64 {
-        match self.config.supports_adapters() {
-            true => adapter_budget(engine),
-            false => 0,
+        if self.config.supports_adapters() {
+            adapter_budget(engine)
+        } else {
+            0
         }
     }
 }

@@ -125,11 +125,12 @@ impl KvCacheSizing {
     pub fn blocks(&self, budget: u64) -> u64 {
         let blocks =
             (budget - self.checkpoints_in_budget(budget) * self.state_bytes) / self.block_bytes;
-        match self.is_on_gpu {
-            true => blocks.min(
+        if self.is_on_gpu {
+            blocks.min(
                 (MAX_GPU_BUFFER_ELEMENTS / (PREFIX_BLOCK_TOKENS * self.max_token_elements)) as u64,
-            ),
-            false => blocks,
+            )
+        } else {
+            blocks
         }
     }
 
@@ -142,19 +143,21 @@ impl KvCacheSizing {
         let bytes = tokens
             .div_ceil(PREFIX_BLOCK_TOKENS as u64)
             .saturating_mul(self.block_bytes);
-        match self.state_bytes > 0 {
-            true => bytes
+        if self.state_bytes > 0 {
+            bytes
                 .div_ceil(3)
                 .saturating_mul(4)
-                .min(bytes.saturating_add(self.max_checkpoint_bytes())),
-            false => bytes,
+                .min(bytes.saturating_add(self.max_checkpoint_bytes()))
+        } else {
+            bytes
         }
     }
 
     fn max_checkpoint_bytes(&self) -> u64 {
-        match self.is_on_gpu && self.recurrent_sequences == 0 {
-            true => MAX_WINDOW_CHECKPOINT_BYTES / self.split,
-            false => u64::MAX,
+        if self.is_on_gpu && self.recurrent_sequences == 0 {
+            MAX_WINDOW_CHECKPOINT_BYTES / self.split
+        } else {
+            u64::MAX
         }
     }
 

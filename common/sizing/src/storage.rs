@@ -140,13 +140,12 @@ impl WeightStoragePolicy {
         // With act-order, a shard of a row has some inputs of every group. On average, half a block pads them.
         let is_ragged = scheme.has_act_order && shard_inputs < inputs && scheme.group_size < inputs;
         let groups = if is_ragged { inputs } else { shard_inputs }.div_ceil(scheme.group_size);
-        let columns = match is_ragged {
-            true => groups * QUANT_BLOCK_SIZE.max(shard_inputs / groups + QUANT_BLOCK_SIZE / 2),
-            false => {
-                shard_inputs
-                    + (groups - 1)
-                        * (scheme.group_size.next_multiple_of(QUANT_BLOCK_SIZE) - scheme.group_size)
-            }
+        let columns = if is_ragged {
+            groups * QUANT_BLOCK_SIZE.max(shard_inputs / groups + QUANT_BLOCK_SIZE / 2)
+        } else {
+            shard_inputs
+                + (groups - 1)
+                    * (scheme.group_size.next_multiple_of(QUANT_BLOCK_SIZE) - scheme.group_size)
         };
 
         if self.on_gpu {

@@ -108,7 +108,8 @@ impl WeightFootprint {
         draft: &DraftLayerConfig,
         formats: &CheckpointFormats<'_>,
     ) -> Self {
-        let (tensors, layer_of) = (draft.tensors(config), |_: &str| Some(draft.layer));
+        let tensors = draft.tensors(config);
+        let layer_of = |_: &str| Some(draft.layer);
         Self::from_tensors(config, formats, self.precision, tensors, layer_of)
     }
 
@@ -266,9 +267,10 @@ impl TensorSharding {
 /// The number of units in the largest shard of a [`TensorSharding`].
 pub fn largest_shard(groups: usize, units: usize, split: usize) -> usize {
     let per_group = units / groups;
-    match groups >= split {
-        true => per_group * groups.div_ceil(split),
-        false => per_group.div_ceil(split / groups),
+    if groups >= split {
+        per_group * groups.div_ceil(split)
+    } else {
+        per_group.div_ceil(split / groups)
     }
 }
 
@@ -387,8 +389,9 @@ fn pattern_literal(pattern: &str) -> String {
 
 /// A GPU has an f32 scale for each row of a tile, and converts tiles that its kernels cannot read.
 fn fp8_bits(tile_width: usize) -> f64 {
-    match tile_width.is_multiple_of(8) {
-        true => 8.0 + 32.0 / tile_width as f64,
-        false => 16.0,
+    if tile_width.is_multiple_of(8) {
+        8.0 + 32.0 / tile_width as f64
+    } else {
+        16.0
     }
 }

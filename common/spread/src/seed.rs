@@ -43,7 +43,8 @@ impl ControllerSeeder {
         tx: StreamSender,
         rx: StreamReceiver,
     ) {
-        let (seeder, connection) = (self.clone(), connection.clone());
+        let seeder = self.clone();
+        let connection = connection.clone();
         bulk::runtime().spawn(tasks::job("piece-request", async move {
             if let Err(error) = seeder.handle_request(&connection, tx, rx).await {
                 log::debug!(agent:% = connection.peer().node, error:%; "a request for pieces ended early");

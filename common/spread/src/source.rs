@@ -104,8 +104,8 @@ impl PieceSource {
         if let Err(PieceSourceError::Damaged) = pulled {
             log::warn!(source:% = self.peer.node, hash:% = download.hash; "a piece of a model file arrived damaged; using other sources");
             // In its own task, because the download may end first.
-            let (connection, damage_report) =
-                (connection.clone(), PieceRequest::Damaged(download.hash));
+            let connection = connection.clone();
+            let damage_report = PieceRequest::Damaged(download.hash);
             tokio::spawn(tasks::job("piece-complaint", async move {
                 send_request(&connection, &damage_report).await
             }));
@@ -182,7 +182,8 @@ async fn pull_piece(
         claimed_at,
     };
     let piece = receive_piece(rx, download.layout.length(index)).await?;
-    let (download, from) = (download.clone(), connection.peer().role);
+    let download = download.clone();
+    let from = connection.peer().role;
     let is_intact = offload_io(move || Ok(download.add_piece(index, &piece, from)))
         .await
         .context("check a piece")?;

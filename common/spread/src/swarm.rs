@@ -124,7 +124,8 @@ impl AgentSwarm {
             return;
         };
         if self.between_agents && session.allowed_files.is_empty() && !files.is_empty() {
-            let (swarm, connection) = (self.clone(), connection.clone());
+            let swarm = self.clone();
+            let connection = connection.clone();
             tokio::spawn(tasks::job("piece-offer", async move {
                 if let Err(error) = swarm.send_offer(&connection).await {
                     log::debug!(error:%; "cannot tell a controller which model files are here");
@@ -167,7 +168,8 @@ impl AgentSwarm {
 
     async fn serve_connection(self: Arc<Self>, connection: PeerConnection) {
         while let Ok((StreamKind::Pieces, tx, rx)) = connection.accept_bi().await {
-            let (swarm, connection) = (self.clone(), connection.clone());
+            let swarm = self.clone();
+            let connection = connection.clone();
             tokio::spawn(tasks::job("piece-request", async move {
                 if let Err(error) = swarm.handle_request(&connection, tx, rx).await {
                     log::debug!(agent:% = connection.peer().node, error:%; "a request for pieces ended early");

@@ -70,10 +70,8 @@ impl Site {
     fn controller(&self, name: &str) -> Node {
         let node = self.node(NodeRole::Controller, name);
         node.store.add_bytes(&self.content).unwrap();
-        let (endpoint, seeder) = (
-            node.endpoint.clone(),
-            ControllerSeeder::new(node.store.clone()),
-        );
+        let endpoint = node.endpoint.clone();
+        let seeder = ControllerSeeder::new(node.store.clone());
         tokio::spawn(async move {
             while let Some(connection) = endpoint.accept().await {
                 let seeder = seeder.clone();
@@ -230,7 +228,8 @@ async fn an_agent_that_sends_damaged_pieces_is_replaced_and_checks_its_copy() {
 #[tokio::test]
 async fn a_damaged_copy_yields_no_list_and_a_damaged_list_is_made_again() {
     let site = Site::new();
-    let (first, second) = (site.controller("c1"), site.controller("c2"));
+    let first = site.controller("c1");
+    let second = site.controller("c2");
     site.write(&first, "", &vec![1; site.content.len()]);
     site.write(&second, "pieces", b"torn");
 

@@ -137,7 +137,8 @@ impl PieceUploader {
         if running.len() >= MAX_UPLOADER_TRACKED_FILES || !running.insert(hash) {
             return;
         }
-        let (store, checking) = (self.store.clone(), self.verifying.clone());
+        let store = self.store.clone();
+        let checking = self.verifying.clone();
         bulk::runtime().spawn(tasks::job("file-check", async move {
             if let Err(error) = store.verify(hash, MIN_FILE_REVERIFY_INTERVAL).await {
                 log::debug!(hash:%, error:%; "cannot check a file that was requested");

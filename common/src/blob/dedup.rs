@@ -51,13 +51,14 @@ impl BlobStore {
 
     /// The hash of a local file, if it equals a stored one.
     fn hash_if_equal(&self, path: &Path, stored: &Hash) -> io::Result<Option<Hash>> {
-        let (file, stored) = (File::open(path)?, self.reader(stored)?);
+        let file = File::open(path)?;
+        let stored = self.reader(stored)?;
         let bytes = file.metadata()?.len();
         if bytes != stored.length()? {
             return Ok(None);
         }
-        let (mut local_piece, mut stored_piece) =
-            (vec![0; IO_PIECE_BYTES], vec![0; IO_PIECE_BYTES]);
+        let mut local_piece = vec![0; IO_PIECE_BYTES];
+        let mut stored_piece = vec![0; IO_PIECE_BYTES];
         let mut hasher = Sha256Hasher::default();
         for offset in (0..bytes).step_by(IO_PIECE_BYTES) {
             let length = (bytes - offset).min(IO_PIECE_BYTES as u64) as usize;

@@ -85,7 +85,8 @@ impl BlobStore {
         self.check_free_space(new_copies().map(uncopied).sum())?;
         admit(new_bytes)?;
 
-        let (mut staged, mut done_bytes) = (Vec::new(), total - new_bytes);
+        let mut staged = Vec::new();
+        let mut done_bytes = total - new_bytes;
         for ((path, (copy, bytes)), stored) in paths.iter().zip(copies).zip(stored) {
             if let Some(hash) = stored {
                 staged.push(StagedBlob::plain(None, hash, bytes));
@@ -229,21 +230,20 @@ fn resume_copy(
     copy: &Path,
     on_progress: &dyn Fn(u64) -> io::Result<()>,
 ) -> io::Result<Hash> {
-    let (mut from, mut to) = (
-        File::open(path)?,
-        File::options()
-            .create(true)
-            .write(true)
-            .truncate(false)
-            .open(copy)?,
-    );
+    let mut from = File::open(path)?;
+    let mut to = File::options()
+        .create(true)
+        .write(true)
+        .truncate(false)
+        .open(copy)?;
     let synced_bytes = to.metadata()?.len().saturating_sub(1) / COPY_SYNC_BYTES * COPY_SYNC_BYTES;
     to.set_len(synced_bytes)?;
     from.seek(SeekFrom::Start(synced_bytes))?;
     to.seek(SeekFrom::Start(synced_bytes))?;
 
-    let (copied, mut digest, mut done) =
-        (File::open(copy)?, digest::Context::new(&digest::SHA256), 0);
+    let copied = File::open(copy)?;
+    let mut digest = digest::Context::new(&digest::SHA256);
+    let mut done = 0;
     loop {
         if done >= synced_bytes {
             // The kernel copies the bytes, or shares their blocks if the file system supports that.
@@ -265,7 +265,8 @@ mod tests {
     #[test]
     fn a_copy_continues_at_its_last_stretch_unless_the_original_has_changed() {
         let dir = tempfile::tempdir().unwrap();
-        let (paths, blobs) = ([dir.path().join("shard")], dir.path().join("blobs"));
+        let paths = [dir.path().join("shard")];
+        let blobs = dir.path().join("blobs");
         let stage = || {
             BlobStore::open(&blobs)
                 .unwrap()

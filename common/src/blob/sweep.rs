@@ -105,10 +105,8 @@ mod tests {
     async fn only_unneeded_files_are_removed_and_none_while_the_store_is_held() {
         let dir = tempfile::tempdir().unwrap();
         let store = BlobStore::open(dir.path()).unwrap();
-        let (kept, old) = (
-            store.add_bytes(b"kept").unwrap(),
-            store.add_bytes(b"old").unwrap(),
-        );
+        let kept = store.add_bytes(b"kept").unwrap();
+        let old = store.add_bytes(b"old").unwrap();
         let half = crate::blob::hash(b"half");
         std::fs::write(store.partial_path(&half), "ha").unwrap();
         std::fs::write(dir.path().join("notes.txt"), "not a blob").unwrap();

@@ -71,7 +71,8 @@ pub async fn fetch(
         return Ok(());
     }
     let disk = |reason| BlobFetchError::Disk { hash, reason };
-    let (path, expected) = (store.partial_path(&hash), file.bytes);
+    let path = store.partial_path(&hash);
+    let expected = file.bytes;
     let target = store.clone();
     let writer = blocking_io(move || {
         target.check_free_space(expected.saturating_sub(target.received_bytes(&hash)))?;

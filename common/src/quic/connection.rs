@@ -81,7 +81,8 @@ impl PeerConnection {
         own_role: NodeRole,
         refusals: Arc<PeerRefusalLog>,
     ) -> Self {
-        let (pending_bi, pending_uni) = (Mutex::default(), Mutex::default());
+        let pending_bi = Mutex::default();
+        let pending_uni = Mutex::default();
         let shared = Arc::new(ConnectionShared {
             quinn,
             peer,

@@ -284,7 +284,8 @@ async fn exchange_hello(
     cluster: &ClusterId,
 ) -> Result<HandshakeResponse, wire::Error> {
     let (tx, rx) = quinn.open_bi().await.map_err(std::io::Error::from)?;
-    let (mut tx, mut rx) = (StreamSender::new(tx), StreamReceiver::new(rx));
+    let mut tx = StreamSender::new(tx);
+    let mut rx = StreamReceiver::new(rx);
     let hello = HandshakeHello {
         schema_min: level::FEATURE_LEVEL_1,
         schema_max: level::NEWEST_FEATURE_LEVEL,
@@ -428,7 +429,8 @@ impl ConnectionAcceptor {
         let accepting = bulk::enter_runtime_if(is_bulk, || incoming.into_future());
         let quinn = accepting.await.map_err(|error| match &error {
             ConnectionError::TransportError(e) if is_tls_alert(e.code) => {
-                let (kind, reason) = (PeerRefusalKind::Certificate, truncate_reason(&e.reason));
+                let kind = PeerRefusalKind::Certificate;
+                let reason = truncate_reason(&e.reason);
                 HandshakeFailure::Refused(HandshakeRefusal {
                     kind,
                     node: None,
@@ -444,7 +446,8 @@ impl ConnectionAcceptor {
             .accept_bi()
             .await
             .map_err(|error| HandshakeFailure::Gone(describe_close(&error)))?;
-        let (mut tx, mut rx) = (StreamSender::new(tx), StreamReceiver::new(rx));
+        let mut tx = StreamSender::new(tx);
+        let mut rx = StreamReceiver::new(rx);
         let node = Some(peer.node.clone());
         let negotiated = match rx.expect::<HandshakeHello>().await {
             Ok(hello) => negotiate(
@@ -520,10 +523,8 @@ fn negotiate(
             "agents do not talk to agents on this port".into(),
         ));
     }
-    let (oldest, newest) = (
-        *schemas.start().max(&hello.schema_min),
-        *schemas.end().min(&hello.schema_max),
-    );
+    let oldest = *schemas.start().max(&hello.schema_min);
+    let newest = *schemas.end().min(&hello.schema_max);
     if oldest > newest {
         let reason = format!(
             "the peer speaks schemas {} to {}, this node {} to {}",

@@ -81,7 +81,8 @@ impl PeerRefusalLog {
             } else {
                 log::Level::Warn
             };
-            let (node, kind_name) = (node.map_or("unknown", NodeId::as_str), kind.name());
+            let node = node.map_or("unknown", NodeId::as_str);
+            let kind_name = kind.name();
             if matches!(
                 kind,
                 PeerRefusalKind::Certificate | PeerRefusalKind::Cluster

@@ -64,7 +64,8 @@ impl ConnectionRegistry {
 
     fn close_if_revoked(&self, connection: &PeerConnection) {
         if self.tls.is_peer_revoked(connection.0.quinn.peer_identity()) {
-            let (role, node) = (connection.peer().role, &connection.peer().node);
+            let role = connection.peer().role;
+            let node = &connection.peer().node;
             log::warn!(role:%, node:%, from:% = connection.remote_addr(); "closed a connection with a revoked certificate");
             connection.close_revoked();
         }

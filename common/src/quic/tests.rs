@@ -37,7 +37,8 @@ struct Pair {
 
 async fn pair(first: &str, second: &str) -> Pair {
     let pki = Pki::new("dev");
-    let (answering, dialling) = (bind(&pki.node(first)), bind(&pki.node(second)));
+    let answering = bind(&pki.node(first));
+    let dialling = bind(&pki.node(second));
     let role = first.parse::<crate::id::NodeIdentity>().unwrap().role;
     let dial = dialling.connect(
         answering.local_addr(),
@@ -71,7 +72,8 @@ async fn raw_hello(
     hello: &HandshakeHello,
 ) -> Result<HandshakeResponse, wire::Error> {
     let (tx, rx) = conn.open_bi().await.unwrap();
-    let (mut tx, mut rx) = (StreamSender::new(tx), StreamReceiver::new(rx));
+    let mut tx = StreamSender::new(tx);
+    let mut rx = StreamReceiver::new(rx);
     tx.send(hello).await?;
     soon(rx.expect()).await
 }
@@ -168,7 +170,8 @@ async fn a_cancelled_stream_is_noticed_on_both_sides() {
 
 #[tokio::test]
 async fn a_node_of_another_ca_is_refused_and_counted() {
-    let (ours, theirs) = (Pki::new("dev"), Pki::new("dev"));
+    let ours = Pki::new("dev");
+    let theirs = Pki::new("dev");
     let controller = bind(&ours.node(C1));
     // It trusts our CA, but presents its own certificate.
     let mut config = ours.node(C2).quic_client().unwrap();
@@ -210,7 +213,8 @@ async fn a_node_of_another_ca_is_refused_and_counted() {
 #[tokio::test]
 async fn the_dialler_refuses_another_role_or_node() {
     let pki = Pki::new("dev");
-    let (controller, other) = (bind(&pki.node(C1)), bind(&pki.node(C2)));
+    let controller = bind(&pki.node(C1));
+    let other = bind(&pki.node(C2));
     let addr = controller.local_addr();
     let name = "c3".parse().unwrap();
     let wrong_node = soon(other.connect(
@@ -242,8 +246,10 @@ async fn the_dialler_refuses_another_role_or_node() {
 #[tokio::test]
 async fn a_node_of_another_site_with_the_same_name_is_refused_whichever_side_dials() {
     let pki = Pki::new("dev");
-    let (east, west) = (pki.node(C1), pki.node("izar://dev/west/controller/c2"));
-    let (here, there) = (bind(&east), bind(&west));
+    let east = pki.node(C1);
+    let west = pki.node("izar://dev/west/controller/c2");
+    let here = bind(&east);
+    let there = bind(&west);
     let name = "c2".parse().unwrap();
     let error = soon(here.connect(
         there.local_addr(),
@@ -395,10 +401,8 @@ async fn a_peer_without_a_common_schema_is_told_why_it_is_refused() {
 #[tokio::test]
 async fn a_refusal_reaches_the_dialling_side_with_its_reason() {
     let pki = Pki::new("dev");
-    let (first, second) = (
-        bind(&pki.node(A1)),
-        bind(&pki.node("izar://dev/local/agent/a2")),
-    );
+    let first = bind(&pki.node(A1));
+    let second = bind(&pki.node("izar://dev/local/agent/a2"));
     let error = soon(second.connect(
         first.local_addr(),
         NodeRole::Agent,
@@ -600,7 +604,8 @@ async fn relay(socket: tokio::net::UdpSocket, target: SocketAddr, blocked: Socke
 #[tokio::test]
 async fn a_fresh_port_gets_around_a_dead_flow_and_closes_with_its_endpoint() {
     let pki = Pki::new("dev");
-    let (answering, dialling) = (bind(&pki.node(C1)), bind(&pki.node(C2)));
+    let answering = bind(&pki.node(C1));
+    let dialling = bind(&pki.node(C2));
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let service = socket.local_addr().unwrap();
     tokio::spawn(relay(socket, answering.local_addr(), dialling.local_addr()));
@@ -626,7 +631,8 @@ async fn a_fresh_port_gets_around_a_dead_flow_and_closes_with_its_endpoint() {
 #[test]
 fn peers_notice_a_restarted_node_at_once() {
     let pki = Pki::new("dev");
-    let (controller, agent) = (pki.node(C1), pki.node(A1));
+    let controller = pki.node(C1);
+    let agent = pki.node(A1);
     let runtime = || {
         tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -634,7 +640,8 @@ fn peers_notice_a_restarted_node_at_once() {
             .build()
             .unwrap()
     };
-    let (first_life, here) = (runtime(), runtime());
+    let first_life = runtime();
+    let here = runtime();
     let answering = first_life.block_on(async { bind(&controller) });
     let addr = answering.local_addr();
     let dialling = here.block_on(async { bind(&agent) });

@@ -137,13 +137,13 @@ impl SealedFile {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         // Chunks are decrypted where they belong; each overwrites the tag of the one before.
-        let (mut plain, mut filled) = (vec![0; (bytes + SEALED_CHUNK_BYTES) as usize], 0);
+        let mut plain = vec![0; (bytes + SEALED_CHUNK_BYTES) as usize];
+        let mut filled = 0;
         while filled < bytes {
-            let (at, rest) = (offset + filled, &mut plain[filled as usize..]);
-            let (length, skipped) = (
-                self.read_chunk(at / PLAIN_CHUNK_BYTES, rest)?,
-                at % PLAIN_CHUNK_BYTES,
-            );
+            let at = offset + filled;
+            let rest = &mut plain[filled as usize..];
+            let length = self.read_chunk(at / PLAIN_CHUNK_BYTES, rest)?;
+            let skipped = at % PLAIN_CHUNK_BYTES;
             if skipped > 0 {
                 rest.copy_within(skipped as usize..length as usize, 0);
             }
@@ -218,7 +218,8 @@ mod tests {
 
     #[test]
     fn every_range_reads_as_it_was_written() {
-        let (key, chunk) = (DataKey::generate(), PLAIN_CHUNK_BYTES);
+        let key = DataKey::generate();
+        let chunk = PLAIN_CHUNK_BYTES;
         let edges = [0, 1, chunk - 1, chunk, chunk + 1, 2 * chunk, 3 * chunk + 7];
         for length in edges {
             let plain: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
@@ -235,7 +236,8 @@ mod tests {
 
     #[test]
     fn a_wrong_key_and_changed_moved_or_missing_chunks_are_refused() {
-        let (key, size) = (DataKey::generate(), SEALED_CHUNK_BYTES as usize);
+        let key = DataKey::generate();
+        let size = SEALED_CHUNK_BYTES as usize;
         let good = sealed(&key, &vec![7; 3 * PLAIN_CHUNK_BYTES as usize]);
         let is_refused = |key, sealed: &[u8]| {
             let read = open(key, sealed).and_then(|file| file.read(0, file.plain_bytes));
@@ -252,7 +254,8 @@ mod tests {
         ] {
             assert!(is_refused(&key, &good[..length]), "{length}");
         }
-        let (mut changed, mut moved) = (good.clone(), good);
+        let mut changed = good.clone();
+        let mut moved = good;
         changed[size] ^= 1;
         moved[SEALED_FILE_HEADER_BYTES..][..2 * size].rotate_left(size);
         assert!(is_refused(&key, &changed) && is_refused(&key, &moved));

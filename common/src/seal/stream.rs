@@ -185,10 +185,8 @@ impl<R: Read> SealedStreamReader<R> {
         let mut length = [0; 4];
         self.read_exact_or_truncated(&mut length)?;
         let length = u32::from_be_bytes(length);
-        let (is_last, length) = (
-            length & LAST_CHUNK_FLAG != 0,
-            (length & !LAST_CHUNK_FLAG) as usize,
-        );
+        let is_last = length & LAST_CHUNK_FLAG != 0;
+        let length = (length & !LAST_CHUNK_FLAG) as usize;
         if length > MAX_STREAM_CHUNK_BYTES {
             return Err(SealedStreamError::Damaged(self.chunk_index).into());
         }
@@ -210,7 +208,9 @@ impl<R: Read> SealedStreamReader<R> {
         );
         opened.map_err(|_| SealedStreamError::Damaged(self.chunk_index))?;
         chunk.truncate(length);
-        (self.plain, self.position, self.has_ended) = (chunk, 0, is_last);
+        self.plain = chunk;
+        self.position = 0;
+        self.has_ended = is_last;
         self.chunk_index += 1;
         Ok(())
     }
@@ -273,7 +273,8 @@ mod tests {
     }
     /// The chunks of a sealed stream.
     fn chunks(sealed: &[u8]) -> Vec<Vec<u8>> {
-        let (mut chunks, mut rest) = (Vec::new(), sealed);
+        let mut chunks = Vec::new();
+        let mut rest = sealed;
         while let Some((length, _)) = rest.split_first_chunk::<4>() {
             let (chunk, after) = rest.split_at(
                 4 + (u32::from_be_bytes(*length) & !LAST_CHUNK_FLAG) as usize + GCM_TAG_BYTES,

@@ -30,7 +30,8 @@ const CA_COMMON_NAME_PREFIX: &str = "izar ca ";
 pub fn init(dir: &Path, cluster: &ClusterId) -> anyhow::Result<()> {
     durable::create_folder(dir, ReadPermission::Any)
         .with_context(|| format!("create the folder {}", dir.display()))?;
-    let (cert_path, key_path) = (dir.join("ca.pem"), dir.join("ca.key"));
+    let cert_path = dir.join("ca.pem");
+    let key_path = dir.join("ca.key");
     for path in [&cert_path, &key_path] {
         ensure!(
             !path.exists(),
@@ -116,15 +117,14 @@ pub fn issue_server(dir: &Path, name: &str, hosts: &[String], out: &Path) -> any
 /// newer one, and revocations depend on that.
 fn base_params(common_name: &str, days: i64) -> CertificateParams {
     let now_s = crate::clock::wall_ms() / 1000;
-    let (today, time) = (
-        (now_s / SECONDS_PER_DAY) as i64,
-        Duration::from_secs(now_s % SECONDS_PER_DAY),
-    );
+    let today = (now_s / SECONDS_PER_DAY) as i64;
+    let time = Duration::from_secs(now_s % SECONDS_PER_DAY);
     let date = |day: i64| {
         rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(day.max(0) as u64 * SECONDS_PER_DAY)
     };
     let mut params = CertificateParams::default();
-    (params.not_before, params.not_after) = (date(today - 1) + time, date(today + days));
+    params.not_before = date(today - 1) + time;
+    params.not_after = date(today + days);
     params.distinguished_name = DistinguishedName::new();
     params
         .distinguished_name
@@ -150,7 +150,8 @@ struct CertificateAuthority {
 
 impl CertificateAuthority {
     fn load(dir: &Path) -> anyhow::Result<Self> {
-        let (cert_path, key_path) = (dir.join("ca.pem"), dir.join("ca.key"));
+        let cert_path = dir.join("ca.pem");
+        let key_path = dir.join("ca.key");
         let pem = std::fs::read_to_string(&cert_path)
             .with_context(|| format!("read the CA's certificate {}", cert_path.display()))?;
         let key_pem =

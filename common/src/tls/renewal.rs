@@ -42,10 +42,8 @@ impl DaemonCertificates {
 
     /// Reads all files again, and uses either all of them or none.
     pub fn reload(&self) -> anyhow::Result<()> {
-        let (keypair, trusted_cas) = (
-            self.node.keypair.load_now()?,
-            self.node.trusted_cas.load_now()?,
-        );
+        let keypair = self.node.keypair.load_now()?;
+        let trusted_cas = self.node.trusted_cas.load_now()?;
         self.node.check_keypair(&keypair, &trusted_cas)?;
         let mut renewed_api = None;
         if let Some(api) = &self.api {
@@ -88,7 +86,8 @@ impl DaemonCertificates {
     /// Each certificate file, and when the first of its certificates in use expires, in Unix
     /// seconds.
     pub fn expiries(&self) -> Vec<(PathBuf, i64)> {
-        let (keypair, trusted_cas) = (&self.node.keypair, &self.node.trusted_cas);
+        let keypair = &self.node.keypair;
+        let trusted_cas = &self.node.trusted_cas;
         let mut expiries = vec![
             (keypair.path().to_owned(), keypair.get().expires),
             (trusted_cas.path().to_owned(), trusted_cas.get().expires),

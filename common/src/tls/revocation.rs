@@ -94,10 +94,8 @@ impl RevocationStore {
             .update_lock
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let (mut revoked, now_s) = (
-            RevocationList::clone(&self.list.load()),
-            (clock::wall_ms() / 1000) as i64,
-        );
+        let mut revoked = RevocationList::clone(&self.list.load());
+        let now_s = (clock::wall_ms() / 1000) as i64;
         let added = revocations
             .into_iter()
             .filter(|revocation| revoked.add(revocation.clone(), now_s))
@@ -213,7 +211,8 @@ mod tests {
 
     #[test]
     fn the_latest_revocation_wins_in_any_order_and_none_is_in_the_future() {
-        let (mut revoked, a1) = (RevocationList::default(), "a1".parse().unwrap());
+        let mut revoked = RevocationList::default();
+        let a1 = "a1".parse().unwrap();
         assert!(revoked.add(revocation("a1", 50), 100));
         assert!(!revoked.add(revocation("a1", 40), 100) && !revoked.add(revocation("a1", 50), 100));
         assert_eq!(revoked.get(NodeRole::Agent, &a1), Some(50));
@@ -231,7 +230,8 @@ mod tests {
     async fn revocations_survive_a_restart() {
         let pki = super::super::tests::Pki::new("dev");
         let uri = "izar://dev/local/agent/a1";
-        let (file, first) = (pki.path("revoked.json"), pki.node(uri));
+        let file = pki.path("revoked.json");
+        let first = pki.node(uri);
         first.persist_revocations(file.clone());
         assert!(first.revoke([revocation("a2", 7)]) && !first.revoke([revocation("a2", 7)]));
         let saved = async {

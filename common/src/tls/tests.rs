@@ -49,7 +49,8 @@ impl Pki {
     }
     /// What a thief has after copying a node's files.
     pub(crate) fn stolen(&self, name: &str) -> NodeTls {
-        let (files, copy) = (self.files(name), self.files(&format!("stolen-{name}")));
+        let files = self.files(name);
+        let copy = self.files(&format!("stolen-{name}"));
         std::fs::copy(&files.cert, &copy.cert).unwrap();
         std::fs::copy(&files.key, &copy.key).unwrap();
         NodeTls::load(&copy).unwrap()
@@ -131,7 +132,8 @@ fn the_dialling_side_refuses_another_role_or_node_by_name() {
 
 #[test]
 fn certificates_of_another_ca_are_refused_by_both_sides() {
-    let (ours, theirs) = (Pki::new("dev"), Pki::new("dev"));
+    let ours = Pki::new("dev");
+    let theirs = Pki::new("dev");
     let controller = ours.node("izar://dev/local/controller/c1");
     let stranger = theirs.node("izar://dev/local/agent/a1");
     // Both CAs have the same name, so only their signatures differ.
@@ -298,10 +300,8 @@ fn keys_are_private_and_readable_ones_are_refused() {
 #[test]
 fn a_key_of_another_certificate_is_refused() {
     let pki = Pki::new("dev");
-    let (a1, a2) = (
-        pki.issue("izar://dev/local/agent/a1"),
-        pki.issue("izar://dev/local/agent/a2"),
-    );
+    let a1 = pki.issue("izar://dev/local/agent/a1");
+    let a2 = pki.issue("izar://dev/local/agent/a2");
     let mixed = Files { key: a2.key, ..a1 };
     let error = format!("{:#}", NodeTls::load(&mixed).unwrap_err());
     assert!(

@@ -305,9 +305,10 @@ impl EngineOptions {
 
     /// Whether two workers run a model in the same way, even if on different GPUs.
     pub fn equals_ignoring_placement(&self, other: &Self) -> bool {
-        let device = match self.device.is_cuda() && other.device.is_cuda() {
-            true => other.device,
-            false => self.device,
+        let device = if self.device.is_cuda() && other.device.is_cuda() {
+            other.device
+        } else {
+            self.device
         };
         let without_placement = |engine: &Self, device| Self {
             device,
@@ -373,7 +374,8 @@ impl EngineOptions {
         if let Some(external) = &self.external {
             return external.check();
         }
-        let (device, kernels) = (self.device, self.kernels);
+        let device = self.device;
+        let kernels = self.kernels;
         let has_gpu_kernels = device != ComputeDevice::Cpu && kernels != KernelBackend::Reference;
         if device != ComputeDevice::Cpu
             && matches!(kernels, KernelBackend::Avx2 | KernelBackend::Avx512)

@@ -85,7 +85,8 @@ fn main() -> anyhow::Result<()> {
             .cycle()
             .take(4 * SECTION_TOKENS)
             .collect();
-        let (mut text_seconds, mut call_seconds) = (0.0, 0.0);
+        let mut text_seconds = 0.0;
+        let mut call_seconds = 0.0;
         for _ in 0..BENCH_ROUNDS {
             let mut reader = tokenizer
                 .answer_parser(&[], &tools)

@@ -199,7 +199,8 @@ impl AnswerParser {
         if let Some(harmony) = &mut self.harmony {
             return harmony.finish(out);
         }
-        let (rest, first_new_part) = (std::mem::take(&mut self.pending), out.len());
+        let rest = std::mem::take(&mut self.pending);
+        let first_new_part = out.len();
         match self.state {
             AnswerParserState::Thinking => emit_reasoning(rest, out),
             AnswerParserState::Start | AnswerParserState::Text => self.emit_text(&rest, out),
@@ -224,8 +225,8 @@ impl AnswerParser {
             AnswerParserState::Start => {
                 let text = self.pending.trim_start();
                 if let Some(rest) = text.strip_prefix(open) {
-                    (self.pending, self.state) =
-                        (rest.to_owned(), AnswerParserState::ThinkingOpened);
+                    self.pending = rest.to_owned();
+                    self.state = AnswerParserState::ThinkingOpened;
                     return true;
                 }
                 // MiniMax M3 writes only the closing tag if it decides not to think.

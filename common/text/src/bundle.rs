@@ -189,17 +189,22 @@ impl TokenizerBundle {
     ) -> Result<Self, Error> {
         let tokenizer = ggml::from_gguf(file, pre_tokenizer)?;
         let token = |key| vocabulary::named_token(file, key, tokenizer.tokens.len());
-        let (bos, eos) = (token("bos")?, token("eos")?);
+        let bos = token("bos")?;
+        let eos = token("eos")?;
         let eos_tokens = vocabulary::eos_tokens(file)?;
         let string = |id: TokenId| tokenizer.tokens[id as usize].clone();
         let has_key = |key: &str| file.value(key).is_some();
-        let add_bos = match has_key("tokenizer.ggml.add_bos_token") {
-            true => file.bool("tokenizer.ggml.add_bos_token")?,
-            false => tokenizer.add_bos && bos.is_some(),
+        let add_bos = if has_key("tokenizer.ggml.add_bos_token") {
+            file.bool("tokenizer.ggml.add_bos_token")?
+        } else {
+            tokenizer.add_bos && bos.is_some()
         };
-        let template = |key: &str| match has_key(key) {
-            true => Ok(Some(file.str(key)?.to_owned())),
-            false => Ok::<_, Error>(None),
+        let template = |key: &str| {
+            if has_key(key) {
+                Ok(Some(file.str(key)?.to_owned()))
+            } else {
+                Ok::<_, Error>(None)
+            }
         };
         Ok(Self {
             bos: bos.map(string),

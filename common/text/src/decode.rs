@@ -41,7 +41,8 @@ impl TokenBytesTable {
         pieces: impl Iterator<Item = Vec<u8>>,
         leading_spaces: LeadingSpaces,
     ) -> Self {
-        let (mut bytes, mut ends) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut ends = Vec::new();
         for piece in pieces {
             bytes.extend(piece);
             ends.push(u32::try_from(bytes.len()).expect("a vocabulary's text is far below 4 GiB"));

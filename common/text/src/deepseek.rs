@@ -81,7 +81,8 @@ impl DeepSeekPromptFormat {
             )
             .map_err(|error| Error::Encode(error.to_string()))
         };
-        let (mut tokens, mut consumed) = (Vec::new(), 0);
+        let mut tokens = Vec::new();
+        let mut consumed = 0;
         for marker in markers {
             // The tokenizers of test models lack the markers, and encode them as plain text.
             if let Some(token) = tokenizer.token_to_id(&text[marker.clone()]) {
@@ -180,7 +181,8 @@ fn numbered_image(number: usize) -> ImageSource {
 
 /// Joins a message's texts and images; both count as parts.
 fn join_parts(message: &ChatMessage) -> Prompt {
-    let (mut parts, mut consumed) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut consumed = 0;
     let offsets = message.attachments.iter().map(|image| Some(image.offset));
     for offset in offsets.chain([None]) {
         let end = offset.unwrap_or(message.content.len());

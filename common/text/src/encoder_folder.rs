@@ -80,9 +80,10 @@ impl TokenizerBundle {
         }
 
         let mut prompts = folder.read_prompts()?;
-        let (dimensions, pooling) = match folder.is_reranker() {
-            true => (1, folder.read_scoring(&tokenizer)?),
-            false => folder.read_pooling(&prompts)?,
+        let (dimensions, pooling) = if folder.is_reranker() {
+            (1, folder.read_scoring(&tokenizer)?)
+        } else {
+            folder.read_pooling(&prompts)?
         };
         if pooling.is_score() && !folder.is_bidirectional() {
             prompts.pair_template = Some(folder.pair_template(&tokenizer_config)?);

@@ -380,7 +380,8 @@ pub(crate) mod tests {
         // The name of the byte F1, which only characters of private use begin with.
         let token = vocabulary.remove("ñ").unwrap();
         vocabulary.insert("zqzq".to_owned(), token);
-        let (tokenizer, rare) = (ModelTokenizer::new(&bundle).unwrap(), "\u{565da}");
+        let tokenizer = ModelTokenizer::new(&bundle).unwrap();
+        let rare = "\u{565da}";
         for grammar in [
             OutputGrammar::Regex(rare.to_owned()),
             choice(&["a", rare]),

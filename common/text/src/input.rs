@@ -21,7 +21,8 @@ impl ModelTokenizer {
 
     /// The text of any tokens, with the names of special ones.
     pub fn decode(self: &Arc<Self>, tokens: &[TokenId]) -> String {
-        let (mut decoder, mut out) = (self.detokenizer(), String::new());
+        let mut decoder = self.detokenizer();
+        let mut out = String::new();
         for token in tokens {
             if self.token_bytes(*token).is_empty() {
                 out.push_str(&decoder.finish());
@@ -36,7 +37,8 @@ impl ModelTokenizer {
 
     /// How many tokens the model expects after every text.
     fn suffix_token_count(&self) -> Result<usize, Error> {
-        let (bare, framed) = (self.encode_fragment("a")?, self.encode("a")?);
+        let bare = self.encode_fragment("a")?;
+        let framed = self.encode("a")?;
         let text = framed
             .windows(bare.len().max(1))
             .rposition(|part| part == bare);

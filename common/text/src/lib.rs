@@ -210,7 +210,8 @@ impl ModelTokenizer {
             _ => None,
         };
         let template = |source: &Option<String>| {
-            let (bos, eos) = (bundle.bos.as_deref(), bundle.eos_text.as_deref());
+            let bos = bundle.bos.as_deref();
+            let eos = bundle.eos_text.as_deref();
             let source = source.as_deref();
             source
                 .map(|source| ChatTemplate::new(source, bos, eos))
@@ -733,9 +734,10 @@ fn check_prefix_length(
     let certain_tokens = words
         .iter()
         .take_while(|word| word.is_some_and(|word| word + PROBE_MARGIN_WORDS <= last));
-    match certain_tokens.count() > max_tokens {
-        true => Err(Error::TooLong { max_tokens }),
-        false => Ok(()),
+    if certain_tokens.count() > max_tokens {
+        Err(Error::TooLong { max_tokens })
+    } else {
+        Ok(())
     }
 }
 

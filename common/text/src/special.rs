@@ -52,7 +52,9 @@ impl SpecialTokenEscaper {
     pub(super) fn new(tokenizer: &Tokenizer, bundle: &TokenizerBundle) -> Self {
         let template = &bundle.templates().collect::<Vec<_>>().join("\n");
         let bos_and_eos = [bundle.bos.as_deref(), bundle.eos_text.as_deref()];
-        let (mut markers, mut texts, mut tokens) = (Vec::new(), Vec::new(), HashSet::new());
+        let mut markers = Vec::new();
+        let mut texts = Vec::new();
+        let mut tokens = HashSet::new();
         for (id, token) in tokenizer.get_added_tokens_decoder() {
             if is_marker(&token, template, bos_and_eos)
                 && !ocr::is_task_token(bundle, &token.content)

@@ -72,9 +72,10 @@ impl StopMatcher {
         let mut text = std::mem::take(&mut self.pending);
         text.push_str(piece);
         if let Some((start, stop)) = self.first_match(&text) {
-            let end = match self.includes_stop_string {
-                true => start + self.stops[stop].len(),
-                false => start,
+            let end = if self.includes_stop_string {
+                start + self.stops[stop].len()
+            } else {
+                start
             };
             text.truncate(end);
             self.matched = Some(stop);

@@ -111,13 +111,15 @@ impl ChatTemplate {
     /// Compiles the template of a reranker, which must show both texts.
     pub(super) fn for_reranker(source: &str) -> Result<Self, Error> {
         let template = Self::compile(source, None, None)?;
-        let [query, document] = ["a first text", "a second text"];
+        let query = "a first text";
+        let document = "a second text";
         let rendered = template.render_pair("", query, document)?;
-        match rendered.contains(query) && rendered.contains(document) {
-            true => Ok(template),
-            false => Err(Error::Template(
+        if rendered.contains(query) && rendered.contains(document) {
+            Ok(template)
+        } else {
+            Err(Error::Template(
                 "a reranker's must show the roles `query` and `document`".into(),
-            )),
+            ))
         }
     }
 
@@ -182,9 +184,10 @@ impl ChatTemplate {
             example_call,
             ..
         } = &self.profile;
-        let mut messages = match capabilities.supports_tool_calls || !has_calls(chat) {
-            true => message::convert_all(&chat.messages, hide, capabilities),
-            false => generic::inline_tool_messages(&chat.messages, hide)?,
+        let mut messages = if capabilities.supports_tool_calls || !has_calls(chat) {
+            message::convert_all(&chat.messages, hide, capabilities)
+        } else {
+            generic::inline_tool_messages(&chat.messages, hide)?
         };
         if !capabilities.supports_tools && !chat.tools.is_empty() {
             generic::describe_tools(
@@ -195,9 +198,10 @@ impl ChatTemplate {
                 hide,
             )?;
         }
-        let continued_text = match chat.continues_last_message {
-            true => Some(continuation::mark_last_message(chat, &mut messages)?),
-            false => None,
+        let continued_text = if chat.continues_last_message {
+            Some(continuation::mark_last_message(chat, &mut messages)?)
+        } else {
+            None
         };
         let tools: &[ChatTool] = if capabilities.supports_tools {
             &chat.tools

@@ -60,7 +60,8 @@ impl DeepSeekOcr2Processor {
             16,
             1..=32,
         )?;
-        let (overview, tile) = (64 * patch, 48 * patch);
+        let overview = 64 * patch;
+        let tile = 48 * patch;
         read_integer(settings, "size.height", 1024, overview..=overview)?;
         read_integer(settings, "tile_size", 768, tile..=tile)?;
         let max_tiles = read_integer(settings, "max_patches", 6, 1..=MAX_TILES)?;
@@ -103,14 +104,16 @@ impl DeepSeekOcr2Processor {
     /// than half of its pixels.
     pub(crate) fn grid(&self, size: ImageSize) -> (u32, u32) {
         let ratio = f64::from(size.width) / f64::from(size.height);
-        let (mut best, mut min_distance) = ((1, 1), f64::INFINITY);
+        let mut best = (1, 1);
+        let mut min_distance = f64::INFINITY;
         for tiles in self.min_tiles..=self.max_tiles {
             let is_filled = 2 * size.pixels() > (tiles * self.tile * self.tile) as usize;
             for columns in (1..=tiles).filter(|columns| tiles.is_multiple_of(*columns)) {
                 let rows = tiles / columns;
                 let distance = (ratio - f64::from(columns) / f64::from(rows)).abs();
                 if distance < min_distance || distance == min_distance && is_filled {
-                    (best, min_distance) = ((columns, rows), distance);
+                    best = (columns, rows);
+                    min_distance = distance;
                 }
             }
         }

@@ -71,9 +71,10 @@ impl DeepSeekV41Processor {
         }
         let patch = f64::from(self.patch);
         let padded = self.pixel_size(sides.map(|side| (side / patch).ceil()));
-        match self.token_count(padded) <= self.max_tokens.into() {
-            true => padded,
-            false => self.pixel_size(self.largest_grid(sides)),
+        if self.token_count(padded) <= self.max_tokens.into() {
+            padded
+        } else {
+            self.pixel_size(self.largest_grid(sides))
         }
     }
 

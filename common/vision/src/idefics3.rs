@@ -30,7 +30,8 @@ pub struct Idefics3Processor {
 
 impl Idefics3Processor {
     pub(crate) fn read(files: &ProcessorConfigFiles) -> Result<Option<Self>, Error> {
-        let (config, settings) = (&files.config, files.settings());
+        let config = &files.config;
+        let settings = files.settings();
         if settings.is_null() {
             return Ok(None);
         }
@@ -71,13 +72,12 @@ impl Idefics3Processor {
         let even = |side: u32| side.next_multiple_of(2).max(1);
         let fitted = with_longer_side(picture.size, self.longest_edge, even);
         let fitted = picture.resize(fitted, self.filter, ResampleRounding::Torch);
-        let grid = match self.splits {
-            true => {
-                let whole_tiles = |side: u32| side.max(1).next_multiple_of(self.tile);
-                let longer = fitted.size.width.max(fitted.size.height);
-                with_longer_side(fitted.size, whole_tiles(longer), whole_tiles)
-            }
-            false => tile,
+        let grid = if self.splits {
+            let whole_tiles = |side: u32| side.max(1).next_multiple_of(self.tile);
+            let longer = fitted.size.width.max(fitted.size.height);
+            with_longer_side(fitted.size, whole_tiles(longer), whole_tiles)
+        } else {
+            tile
         };
         let grid = fitted.resize(grid, self.filter, ResampleRounding::Torch);
         if grid.size == tile {
@@ -109,14 +109,15 @@ impl Idefics3Processor {
 /// a side that is one pixel longer can add a row of tiles.
 fn with_longer_side(size: ImageSize, longer: u32, round: impl Fn(u32) -> u32) -> ImageSize {
     let ratio = f64::from(size.width) / f64::from(size.height);
-    match size.width >= size.height {
-        true => ImageSize {
+    if size.width >= size.height {
+        ImageSize {
             width: longer,
             height: round((f64::from(longer) / ratio) as u32),
-        },
-        false => ImageSize {
+        }
+    } else {
+        ImageSize {
             width: round((f64::from(longer) * ratio) as u32),
             height: longer,
-        },
+        }
     }
 }

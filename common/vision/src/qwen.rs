@@ -28,7 +28,8 @@ pub struct QwenVlProcessor {
 
 impl QwenVlProcessor {
     pub(crate) fn read(files: &ProcessorConfigFiles) -> Result<Option<Self>, Error> {
-        let (config, settings) = (&files.config, files.settings());
+        let config = &files.config;
+        let settings = files.settings();
         if settings.is_null() || config["vision_config"].is_null() {
             return Ok(None);
         }

@@ -225,7 +225,8 @@ impl AlertService {
             let snapshot = snapshots.borrow_and_update().clone();
             let AlertTransitions { fire, resolve } = self.evaluate(&snapshot);
             if self.is_leader() && !(fire.is_empty() && resolve.is_empty()) {
-                let (fired, resolved) = (fire.len(), resolve.len());
+                let fired = fire.len();
+                let resolved = resolve.len();
                 // After a failure, the next evaluation finds the same transitions.
                 if self.propose(AlertCommand::Update { fire, resolve }).await {
                     log::info!(fired, resolved; "alerts changed");
@@ -236,7 +237,8 @@ impl AlertService {
 
     /// Updates the local alert, and returns what must change in the replicated ones.
     fn evaluate(&self, snapshot: &MonitorSnapshot) -> AlertTransitions {
-        let (raft, now_ms) = (&self.deps.raft, wall_ms());
+        let raft = &self.deps.raft;
+        let now_ms = wall_ms();
         let window = Duration::from_secs(self.settings.window_s);
         let recent = snapshot.history.recent(window);
         let (replicated_alerts, last_backup_ms) = raft.state().read(|state| {
@@ -336,7 +338,8 @@ impl AlertService {
         if is_local {
             lock(&self.local_alerts).mark_notified(&receiver.name, &changes);
         } else {
-            let (receiver, alerts) = (receiver.name.clone(), changes);
+            let receiver = receiver.name.clone();
+            let alerts = changes;
             let command = AlertCommand::Notified { receiver, alerts };
             while !self.propose(command.clone()).await {
                 tokio::time::sleep(MONITOR_POLL_INTERVAL / 4).await;

@@ -206,21 +206,17 @@ impl ControlApi {
     /// Serves the socket until `stop` is cancelled. Then it waits for running calls, and removes
     /// the socket's file if it created it.
     pub async fn serve(self: Arc<Self>, listener: AdminSocketListener, stop: CancellationToken) {
-        let (connection_slots, connections) = (
-            Arc::new(Semaphore::new(MAX_ADMIN_CONNECTIONS)),
-            TaskTracker::new(),
-        );
+        let connection_slots = Arc::new(Semaphore::new(MAX_ADMIN_CONNECTIONS));
+        let connections = TaskTracker::new();
         let app = routes::build_router(&self);
         while let Some(Some((stream, permit))) = stop
             .run_until_cancelled(accept(&listener, &connection_slots))
             .await
         {
-            let (control, app, access_policy, stop) = (
-                self.clone(),
-                app.clone(),
-                listener.access_policy.clone(),
-                stop.clone(),
-            );
+            let control = self.clone();
+            let app = app.clone();
+            let access_policy = listener.access_policy.clone();
+            let stop = stop.clone();
             connections.spawn(tasks::job("admin-connection", async move {
                 control
                     .serve_connection(stream, app, access_policy, stop)

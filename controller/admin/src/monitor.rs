@@ -127,7 +127,9 @@ impl SiteMonitor {
         let mut last_tick = Instant::now();
         loop {
             ticks.tick().await;
-            let (local_reading, now, now_ms) = (self.local_reading(), Instant::now(), wall_ms());
+            let local_reading = self.local_reading();
+            let now = Instant::now();
+            let now_ms = wall_ms();
             let others = self.deps.raft.peer_addresses().into_iter();
             let fetches = others.map(|(node, _)| fetch_peer_reading(&self.deps.raft, node));
             let mut controllers: BTreeMap<_, _> =

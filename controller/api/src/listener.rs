@@ -361,11 +361,9 @@ impl ConnectionAcceptor {
             None => stream,
         };
         let service = {
-            let (middleware, request_counts, draining) = (
-                self.middleware.clone(),
-                request_counts.clone(),
-                self.draining.clone(),
-            );
+            let middleware = self.middleware.clone();
+            let request_counts = request_counts.clone();
+            let draining = self.draining.clone();
             let client_handles_goaway = client_handles_goaway.clone();
             let clients = self.clients.clone();
             service_fn(move |mut request: Request<Incoming>| {
@@ -381,11 +379,9 @@ impl ConnectionAcceptor {
                     Ok((address, client_permit)) => (Ok(address), client_permit),
                     Err(refusal) => (Err(refusal), None),
                 };
-                let (middleware, running_request, draining) = (
-                    middleware.clone(),
-                    RunningRequestGuard::new(&request_counts),
-                    draining.clone(),
-                );
+                let middleware = middleware.clone();
+                let running_request = RunningRequestGuard::new(&request_counts);
+                let draining = draining.clone();
                 async move {
                     let mut response = middleware.handle_request(request, client_address).await;
                     if !is_http2 && *draining.borrow() {
@@ -412,7 +408,8 @@ impl ConnectionAcceptor {
         let stream = HeadTimeoutStream::new(stream, request_counts.clone(), header_timeout);
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
 
-        let (mut stop, mut abort) = (pin!(self.stop.cancelled()), pin!(self.abort.cancelled()));
+        let mut stop = pin!(self.stop.cancelled());
+        let mut abort = pin!(self.abort.cancelled());
         let mut is_stopping = false;
 
         // How many requests had been served when the connection was last found idle.
@@ -426,7 +423,8 @@ impl ConnectionAcceptor {
         // The drain may have begun before this connection.
         draining.mark_changed();
         let mut is_closing = false;
-        let (mut quiet_period, mut was_quiet) = (GOAWAY_QUIET_PERIOD, false);
+        let mut quiet_period = GOAWAY_QUIET_PERIOD;
+        let mut was_quiet = false;
         let mut quiet_timer = pin!(tokio::time::sleep(GOAWAY_QUIET_PERIOD));
         let mut busy_timer = pin!(tokio::time::sleep(BUSY_DRAIN_TIMEOUT));
         let mut hyper_sent_goaway = false;

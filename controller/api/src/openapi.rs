@@ -583,9 +583,10 @@ mod tests {
             }
             let refused = |field: &str, value: f64| {
                 let mut request = request.clone();
-                request[field] = match value.fract() == 0.0 {
-                    true => (value as i64).into(),
-                    false => value.into(),
+                request[field] = if value.fract() == 0.0 {
+                    (value as i64).into()
+                } else {
+                    value.into()
                 };
                 let error = dialect.parse_request(request.to_string().as_bytes()).err();
                 error.is_some_and(|error| error.field() == Some(field))

@@ -239,12 +239,13 @@ async fn readyz(
                 .iter()
                 .all(|policy| policy.models.is_none())
     };
-    let mut response = match caller.is_ok_and(may_see_all_models) {
-        true => typed_response(
+    let mut response = if caller.is_ok_and(may_see_all_models) {
+        typed_response(
             "application/json",
             serde_json::to_vec(&readiness).expect("strings are JSON"),
-        ),
-        false => Response::new(Body::empty()),
+        )
+    } else {
+        Response::new(Body::empty())
     };
     if (is_unconfirmed || !readiness.ready) && !readiness.available {
         *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;

@@ -121,7 +121,8 @@ impl ApiServer {
         shutdown
             .run_until_cancelled(self.health.wait_for_startup())
             .await;
-        let (stop, abort) = (CancellationToken::new(), CancellationToken::new());
+        let stop = CancellationToken::new();
+        let abort = CancellationToken::new();
         let acceptor = ConnectionAcceptor::new(
             self.front.clone(),
             self.proxies.clone(),

@@ -168,7 +168,8 @@ async fn list_models(
         }
     }
     for (name, model) in deps.models.list_hosted_routes(&request.caller) {
-        let (context_length, modalities) = (model.settings.context, model.modalities());
+        let context_length = model.settings.context;
+        let modalities = model.modalities();
         listed.push(json!({"model_id": name, "context_length": context_length, "input_modalities": modalities}));
     }
     Ok(json!({"models": listed}))
@@ -204,10 +205,8 @@ async fn export_context(
     struct ContextExportQuery {
         image: Option<usize>,
     }
-    let (id, ContextExportQuery { image }) = (
-        context_id_from_path(&request)?,
-        parse_query(&request.http_head.uri)?,
-    );
+    let id = context_id_from_path(&request)?;
+    let ContextExportQuery { image } = parse_query(&request.http_head.uri)?;
     let chain = deps.contexts.find_chain(&request.caller, id)?;
     let mut memory = deps
         .budget
@@ -218,7 +217,8 @@ async fn export_context(
         return Ok(json!({"context_id": id.to_string(), "image": image}));
     }
 
-    let (mut messages, mut image_numbers) = (Vec::new(), 0_usize..);
+    let mut messages = Vec::new();
+    let mut image_numbers = 0_usize..;
     for (past, exchange) in past_turns.into_iter().zip(&chain) {
         for stored_message in past.messages {
             let mut message = json!({

@@ -40,8 +40,10 @@ pub(super) async fn trace_request(
     request: Request,
     next: Next,
 ) -> Response {
-    let (ctx, headers) = (request_context(request.extensions()), request.headers());
-    let (method, route) = (redact(request.method().as_str()), ctx.metric_labels.route);
+    let ctx = request_context(request.extensions());
+    let headers = request.headers();
+    let method = redact(request.method().as_str());
+    let route = ctx.metric_labels.route;
     let is_api = ctx.metric_labels.dialect != "none";
     let name = || format!("{method} {route}");
     let span = is_api.then(|| traces.start_span(name, headers)).flatten();

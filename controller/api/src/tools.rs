@@ -103,7 +103,9 @@ impl RequestTools {
 /// Counts the values of a JSON text without parsing it. Each value but the first follows a comma, a colon or an opening
 /// bracket.
 fn count_json_values(json: &str) -> usize {
-    let (mut in_string, mut escaped, mut count) = (false, false, 1);
+    let mut in_string = false;
+    let mut escaped = false;
+    let mut count = 1;
     for byte in json.bytes() {
         count += usize::from(!in_string && matches!(byte, b',' | b':' | b'[' | b'{'));
         in_string ^= byte == b'"' && !escaped;

@@ -326,7 +326,8 @@ impl BackupContents {
                 &self.tail_frames[..],
             )?;
         }
-        let (last_seq, counted) = (last_seq.unwrap_or(0), self.state.audit_seq());
+        let last_seq = last_seq.unwrap_or(0);
+        let counted = self.state.audit_seq();
         ensure!(
             last_seq == counted,
             "the audit trail ends at record {last_seq}, but the state counts {counted}"

@@ -65,7 +65,8 @@ impl BackupInventory {
 
     /// Makes the backup incremental, or says why it must be a full one.
     pub fn continue_from(&mut self, base: Self) -> anyhow::Result<()> {
-        let (old, new) = (&base.header, &self.header);
+        let old = &base.header;
+        let new = &self.header;
         // Texts are sealed again while their rows stay the same.
         ensure!(
             old.master_key == new.master_key && base.key_round == self.key_round,

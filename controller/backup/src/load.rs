@@ -139,7 +139,8 @@ pub fn load<R: Read>(
         is_consistent,
         "the state in the backup does not match its fingerprint: take a full backup"
     );
-    let (last_audit_seq, counted) = (verifier.last_audit_seq.unwrap_or(0), state.audit_seq());
+    let last_audit_seq = verifier.last_audit_seq.unwrap_or(0);
+    let counted = state.audit_seq();
     ensure!(
         last_audit_seq == counted,
         "the audit trail in the backup ends at record {last_audit_seq}, but the state counts {counted}: take a full backup"

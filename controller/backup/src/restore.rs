@@ -81,7 +81,9 @@ pub fn restore<R: Read>(
     models_folder: &Path,
     restore_options: RestoreOptions<'_>,
 ) -> anyhow::Result<RestoreReport> {
-    let (reader, key, open_sibling) = (&chain.newest, chain.key, chain.open_sibling);
+    let reader = &chain.newest;
+    let key = chain.key;
+    let open_sibling = chain.open_sibling;
     reader.header.check_site(&options.cluster, &options.site)?;
     let life = restore_options
         .incarnation
@@ -131,7 +133,8 @@ fn write_member<R: Read>(
     restore_options: RestoreOptions<'_>,
     spared_projects: BTreeSet<ProjectId>,
 ) -> anyhow::Result<RestoreReport> {
-    let (key, open_sibling) = (chain.key, chain.open_sibling);
+    let key = chain.key;
+    let open_sibling = chain.open_sibling;
     // The erasures are copied first, because `--keep` may replace a list during a long restore.
     erasures::write_pending(
         restore_options.erasure_lists,
@@ -317,7 +320,8 @@ fn chown_to_owner(dir: &Path, data_dir: &Path) -> anyhow::Result<()> {
     if !nix::unistd::Uid::effective().is_root() || owner.uid() == 0 {
         return Ok(());
     }
-    let (uid, gid) = (Some(owner.uid()), Some(owner.gid()));
+    let uid = Some(owner.uid());
+    let gid = Some(owner.gid());
     if dir != data_dir {
         rebuild::refuse_links(dir)?;
         lchown(dir, uid, gid).with_context(|| format!("change the owner of {}", dir.display()))?;

@@ -131,11 +131,9 @@ mod tests {
         };
         assert!(read(&other, &key, &made[..]).is_err());
 
-        let (cluster, site, west) = (
-            "bank".parse().unwrap(),
-            "east".parse().unwrap(),
-            "west".parse().unwrap(),
-        );
+        let cluster = "bank".parse().unwrap();
+        let site = "east".parse().unwrap();
+        let west = "west".parse().unwrap();
         let name = file_name(&cluster, &site, &sealed);
         let under_later_key = name.replace(AUDIT_SEGMENT_EXTENSION, ".0a.izaraudit");
         assert_eq!(

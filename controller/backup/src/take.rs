@@ -171,11 +171,9 @@ impl PendingBackup {
                 (header, summary, report)
             }
         };
-        let (applied, rows, bytes) = (
-            header.applied,
-            summary.rows,
-            summary.audit_bytes + summary.file_bytes,
-        );
+        let applied = header.applied;
+        let rows = summary.rows;
+        let bytes = summary.audit_bytes + summary.file_bytes;
         log::info!(applied, rows, bytes, models = header.models; "sent a backup");
         Ok((header, report))
     }

@@ -163,7 +163,8 @@ pub fn read(
             "it is damaged, is not an .izartenant file, or belongs to another tenant or master key",
         )
     };
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     while let Some(frame) = next()? {
         if wire::type_of(&frame)? == ErasureRecord::MESSAGE_TYPE {
             sink(TenantRestoreBatch::Wipe(wire::decode(&frame)?.0))?;

@@ -71,11 +71,9 @@ fn backed_up(dir: &Path, weights: bool) -> (ReplicatedState, Vec<u8>) {
 
 /// The same before it is written. One of the model files is damaged if it already exists in `dir`.
 fn lived(dir: &Path, weights: bool) -> (ReplicatedState, BackupContents) {
-    let (path, audit, site) = (
-        dir.join("state.redb"),
-        dir.join("audit"),
-        "east".parse().unwrap(),
-    );
+    let path = dir.join("state.redb");
+    let audit = dir.join("audit");
+    let site = "east".parse().unwrap();
     let OpenedStateStore {
         mut store,
         mut state,
@@ -248,11 +246,9 @@ fn all_restored_members_have_the_same_state_and_a_daemon_can_start_on_it() {
 #[test]
 fn audit_segments_next_to_the_backup_are_restored_and_missing_ones_are_counted() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, audit, site) = (
-        dir.path().join("state.redb"),
-        dir.path().join("audit"),
-        "east".parse().unwrap(),
-    );
+    let path = dir.path().join("state.redb");
+    let audit = dir.path().join("audit");
+    let site = "east".parse().unwrap();
     let OpenedStateStore {
         mut store,
         mut state,

@@ -187,7 +187,8 @@ impl AuditTrail {
     }
 
     async fn run_signer(&self) {
-        let (raft, mut unsigned_since) = (&self.0.raft, None);
+        let raft = &self.0.raft;
+        let mut unsigned_since = None;
         loop {
             tokio::time::sleep(AUDIT_MAINTENANCE_INTERVAL).await;
             let (written, signed) = raft
@@ -211,7 +212,8 @@ impl AuditTrail {
     async fn run_indexer(&self) {
         loop {
             tokio::time::sleep(10 * AUDIT_MAINTENANCE_INTERVAL).await;
-            let (indexes, disk) = (self.indexes(), self.0.raft.disk_reader());
+            let indexes = self.indexes();
+            let disk = self.0.raft.disk_reader();
             let built = spawn_blocking(move || indexes.build_missing(&disk));
             // A search builds the indexes that it lacks, and reports what is wrong.
             if let Ok(Err(error)) = built.await {

@@ -123,7 +123,9 @@ impl ModelCatalog {
             file_statuses,
         }));
         for kind in [ModelPartKind::Tokenizer, ModelPartKind::Files] {
-            let (catalog, config, stop) = (catalog.clone(), config.clone(), stop.clone());
+            let catalog = catalog.clone();
+            let config = config.clone();
+            let stop = stop.clone();
             tasks.spawn(stop.run_until_cancelled_owned(tasks::restarting(
                 "catalog",
                 (catalog, config),

@@ -86,7 +86,8 @@ impl SiteDateTracker {
         let mut observed = self.observe_version();
         let mut comparison = self.compare_clocks().await;
         let mut majority_at = comparison.at;
-        let (mut last_role, mut had_trouble) = (None, false);
+        let mut last_role = None;
+        let mut had_trouble = false;
         loop {
             tokio::time::sleep(CLOCK_JUMP_CHECK_INTERVAL).await;
             let current = self.observe_version();
@@ -156,7 +157,8 @@ impl SiteDateTracker {
 
     /// Asks the other controllers for their clocks, and corrects this one's hybrid clock by them.
     pub async fn compare_clocks(&self) -> ClockComparison {
-        let (own_ms, at) = (wall_ms(), Instant::now());
+        let own_ms = wall_ms();
+        let at = Instant::now();
         let peers = peers::query_members(&self.raft).await;
         let ahead: Vec<i64> = peers.iter().filter_map(|peer| peer.ahead_ms).collect();
 

@@ -73,7 +73,8 @@ pub fn register_metrics(metrics: &ControllerMetrics, raft: &Raft, agents: &Agent
     });
     crate::gpu_metrics::register_metrics(metrics, agents);
     register_agent_down(metrics, raft, agents.clone());
-    let (pool, config) = (agents.clone(), raft.config());
+    let pool = agents.clone();
+    let config = raft.config();
     let help = "Replicas that a deployment should have, but that are not ready.";
     metrics.register_labeled(
         "izar_replicas_missing",
@@ -251,7 +252,8 @@ pub fn register_metrics(metrics: &ControllerMetrics, raft: &Raft, agents: &Agent
 }
 
 fn register_agent_down(metrics: &ControllerMetrics, raft: &Raft, agents: AgentPool) {
-    let (state, config) = (raft.state().clone(), raft.config());
+    let state = raft.state().clone();
+    let config = raft.config();
     let help = "1 for an agent that is disconnected, unless it was cordoned or drained.";
     metrics.register_labeled("izar_agent_down", help, MetricKind::Gauge, move |samples| {
         let config = config.borrow().clone();

@@ -265,7 +265,8 @@ mod tests {
         fleet.connect(&agent, 1);
         let mut report = empty_report();
         let mut status = gpu("gpu-1", GpuState::Cordoned);
-        (status.temperature_c, status.last_xid) = (Some(91), Some(79));
+        status.temperature_c = Some(91);
+        status.last_xid = Some(79);
         report.health.gpus = vec![status];
         fleet.handle_report(&agent, report, 1);
         let read = |name: &str| {

@@ -107,8 +107,8 @@ impl ControllerDrainer {
 
     /// Keeps a leaving controller from leading while another one can.
     pub async fn avoid_leadership(&self) {
-        let (mut leadership, mut lifecycle) =
-            (self.raft.leadership(), self.state.lifecycle.subscribe());
+        let mut leadership = self.raft.leadership();
+        let mut lifecycle = self.state.lifecycle.subscribe();
         loop {
             if lifecycle
                 .wait_for(|lifecycle| *lifecycle != ControllerLifecycle::Serves)
@@ -286,15 +286,12 @@ mod tests {
     #[tokio::test]
     async fn a_drain_is_completed_even_if_its_operator_stops_waiting() {
         for (answer, expected) in [(Serves, Drains), (Drains, Serves)] {
-            let (own, (reply_tx, reply)) = (
-                LocalLifecycleState::default(),
-                tokio::sync::oneshot::channel(),
-            );
-            let (on_begun, asked) = (
-                Arc::new(AtomicBool::new(false)),
-                Arc::new(tokio::sync::Notify::new()),
-            );
-            let (begins, asks) = (on_begun.clone(), asked.clone());
+            let own = LocalLifecycleState::default();
+            let (reply_tx, reply) = tokio::sync::oneshot::channel();
+            let on_begun = Arc::new(AtomicBool::new(false));
+            let asked = Arc::new(tokio::sync::Notify::new());
+            let begins = on_begun.clone();
+            let asks = asked.clone();
             let ask = async move {
                 asks.notify_one();
                 reply.await.unwrap()

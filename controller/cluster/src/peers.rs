@@ -53,7 +53,8 @@ async fn query_peer(
 ) -> PeerControllerStatus {
     let round_trip = async {
         let connection = connecting.await?;
-        let (sent_ms, sent_at) = (wall_ms(), Instant::now());
+        let sent_ms = wall_ms();
+        let sent_at = Instant::now();
         let (_tx, mut rx) = connection.open_bi(StreamKind::About).await.ok()?;
         let report: ControllerSelfReport = rx.expect().await.ok()?;
         let ahead_ms = clock_offset_ms(sent_ms, sent_at.elapsed(), report.now_ms);

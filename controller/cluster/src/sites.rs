@@ -196,7 +196,8 @@ impl PartnerSiteLink {
 
     /// Fetches a model file from any controller of the partner, continuing where an earlier attempt stopped.
     pub async fn fetch_model_file(&self, file: &ManifestFile) -> Result<(), PartnerRequestError> {
-        let (link, mut failure) = (self.link()?, PartnerRequestError::Unreachable);
+        let link = self.link()?;
+        let mut failure = PartnerRequestError::Unreachable;
         for contact in link.contacts.by_node().into_values() {
             match blob::fetch(&contact.connection, file, &link.store, |_| ()).await {
                 Ok(()) => return Ok(()),

@@ -98,9 +98,10 @@ impl FeatureLevelVoter {
     pub async fn set_hold(&self, is_held: bool) -> anyhow::Result<()> {
         let path = self.0.data_dir.join(LEVEL_HOLD_FILE);
         let change = async {
-            let changed = match is_held {
-                true => File::create_new(&path).await.map(drop),
-                false => fs::remove_file(&path).await,
+            let changed = if is_held {
+                File::create_new(&path).await.map(drop)
+            } else {
+                fs::remove_file(&path).await
             };
             match changed {
                 Err(error)
@@ -158,16 +159,18 @@ impl FeatureLevelVoter {
             .unwrap_or(true);
         let config = raft.config().borrow().clone();
         // A restored site does not serve before it has repeated its erasures, and its agents may be gone.
-        let agents = match *former_level > Some(raft.state().read(ReplicatedState::level)) {
-            true => BTreeSet::new(),
-            false => awaited_agents(&agents.fleet(), &config.plan),
+        let agents = if *former_level > Some(raft.state().read(ReplicatedState::level)) {
+            BTreeSet::new()
+        } else {
+            awaited_agents(&agents.fleet(), &config.plan)
         };
         let has_just_restarted =
             raft.origin().incarnation > 1 && started_at.elapsed() < AGENT_RECONNECT_GRACE_PERIOD;
 
-        let level = match is_held || has_just_restarted || !agents.is_empty() {
-            true => raft.state().read(ReplicatedState::level),
-            false => NEWEST_FEATURE_LEVEL,
+        let level = if is_held || has_just_restarted || !agents.is_empty() {
+            raft.state().read(ReplicatedState::level)
+        } else {
+            NEWEST_FEATURE_LEVEL
         };
         self.0
             .blockers

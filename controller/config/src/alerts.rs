@@ -65,7 +65,8 @@ impl Default for AlertSettings {
 impl AlertSettings {
     /// Checks everything except the files. Errors name the key.
     pub fn check(&self) -> anyhow::Result<()> {
-        let (window_s, keep_firing_s) = (self.window_s, self.keep_firing_s);
+        let window_s = self.window_s;
+        let keep_firing_s = self.keep_firing_s;
         ensure!(
             (2..=600).contains(&window_s),
             "alerts.window_s: {window_s} is not in 2..=600"

@@ -48,7 +48,8 @@ pub struct HeldMasterKeyIds {
 
 impl Default for SecretFiles {
     fn default() -> Self {
-        let (pepper, master_key) = ("credential:pepper".into(), "credential:master-key".into());
+        let pepper = "credential:pepper".into();
+        let master_key = "credential:master-key".into();
         Self {
             pepper,
             next_pepper: None,

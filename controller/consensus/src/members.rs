@@ -90,7 +90,8 @@ async fn advance_change(raft: &Raft, membership: &RaftMembership) {
     else {
         return std::future::pending().await;
     };
-    let (node, started_at) = (&member.node, Instant::now());
+    let node = &member.node;
+    let started_at = Instant::now();
     let mut last_warning_at = started_at;
     loop {
         if member.stage == RaftMemberStage::Joining && member.id == raft.id() {

@@ -162,7 +162,8 @@ impl RaftOptions {
         state: &ReplicatedState,
         incarnation: Option<u64>,
     ) -> anyhow::Result<texts::TextWriter> {
-        let (texts_dir, config) = (self.data_dir.join(TEXT_STORE_DIR), state.config_snapshot());
+        let texts_dir = self.data_dir.join(TEXT_STORE_DIR);
+        let config = state.config_snapshot();
         let folder_name = self.storage_folder(state);
         let referenced_texts = state.texts().map(|(tenant, id)| (tenant.clone(), id));
         texts::TextWriter::open(
@@ -286,9 +287,10 @@ impl Raft {
         if needed > FEATURE_LEVEL_1 {
             // This node's own state is enough: the feature level never falls, so every member that applies the command
             // has reached it before.
-            let level = match command.is_local() {
-                true => self.state.read(ReplicatedState::level),
-                false => self.state.read(ReplicatedState::usable_level),
+            let level = if command.is_local() {
+                self.state.read(ReplicatedState::level)
+            } else {
+                self.state.read(ReplicatedState::usable_level)
             };
             if needed > level {
                 return Ok(CommandReply::Rejected(CommandRejection::Level {
@@ -422,9 +424,10 @@ impl Raft {
             let Some(leaderless_since) = leadership.borrow_and_update().leaderless_since else {
                 return true;
             };
-            let wait_timeout = match self.transport.has_majority() {
-                true => LEADER_WAIT_TIMEOUT,
-                false => NO_QUORUM_WAIT_TIMEOUT,
+            let wait_timeout = if self.transport.has_majority() {
+                LEADER_WAIT_TIMEOUT
+            } else {
+                NO_QUORUM_WAIT_TIMEOUT
             };
             if leaderless_since.elapsed() >= wait_timeout {
                 return false;
@@ -646,7 +649,8 @@ impl RaftDriver {
             if let Some(other_life) = message::drop_other_life_messages(&mut messages, self.life)
                 && !std::mem::replace(&mut has_warned, true)
             {
-                let (life, peer_life) = (self.life.max(1), other_life.max(1));
+                let life = self.life.max(1);
+                let peer_life = other_life.max(1);
                 ::log::error!(message_id = events::OTHER_LIFE, peer:%, life, its = peer_life; "ignoring a peer from another life of this cluster");
             }
             let checked = messages

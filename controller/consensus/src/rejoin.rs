@@ -179,7 +179,8 @@ async fn catch_up_from_snapshot(
                 u64::MAX - status.term,
             )
         });
-        let (mut reason, mut failures) = ("no other member answers".to_owned(), Vec::new());
+        let mut reason = "no other member answers".to_owned();
+        let mut failures = Vec::new();
         for (member, _) in started_peers {
             match stage_snapshot_from(options, endpoint, master_key, codec, member).await? {
                 Ok(applied_index) => {
@@ -247,7 +248,8 @@ async fn stage_snapshot_from(
     )? {
         return Ok(Err(SnapshotFetchFailure::NotNewer));
     }
-    let (staging, master_key) = (rebuild::staging_options(options), master_key.clone());
+    let staging = rebuild::staging_options(options);
+    let master_key = master_key.clone();
     let install = move |snapshot_stream| {
         let (state, segments) = (codec.install)(snapshot_stream, &master_key, &staging)?;
         ensure!(
@@ -289,7 +291,8 @@ async fn join_without_data(
     codec: SnapshotCodec,
 ) -> anyhow::Result<()> {
     let mut discovery = MemberDiscovery::new(options)?;
-    let (mut previous_reason, mut logged_reason) = (String::new(), String::new());
+    let mut previous_reason = String::new();
+    let mut logged_reason = String::new();
     loop {
         let options = &discovery.options();
         let peers: Vec<&RaftPeer> = options
@@ -445,7 +448,8 @@ async fn install_leader_snapshot(
             Ok((_, _, other)) => return Ok(Err(format!("it answers {other:?}"))),
             Err(reason) => return Ok(Err(reason)),
         };
-    let (own_options, master_key) = (options.clone(), master_key.clone());
+    let own_options = options.clone();
+    let master_key = master_key.clone();
     let install = move |snapshot_stream| {
         let (state, segments) = (codec.install)(snapshot_stream, &master_key, &own_options)?;
         rebuild::finish_join(&own_options, &state, term, &segments)?;

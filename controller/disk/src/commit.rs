@@ -172,7 +172,8 @@ impl VerifyingCommitReader {
         let Some((key, value)) = found else {
             return Ok(None);
         };
-        let (key, mut value) = (key.value(), value.value());
+        let key = key.value();
+        let mut value = value.value();
         if is_index_key(key) {
             value = strip_checksum(key, value).context("an index entry has changed")?;
         } else {
@@ -229,9 +230,10 @@ impl VerifyingRangeScan<'_> {
     /// Finds the first entry.
     fn seek(&mut self) -> Result<Option<TableEntry>> {
         let commit = self.commit;
-        let (table, table_range) = match is_index_key(&self.range.start) {
-            true => (&commit.indexes, KeyRange::indexes()),
-            false => (&commit.rows, KeyRange::rows()),
+        let (table, table_range) = if is_index_key(&self.range.start) {
+            (&commit.indexes, KeyRange::indexes())
+        } else {
+            (&commit.rows, KeyRange::rows())
         };
         let target = match self.direction {
             ScanDirection::Ascending => &self.range.start[..],
@@ -245,7 +247,8 @@ impl VerifyingRangeScan<'_> {
                 (cursor.prev()?, above)
             }
         };
-        let (below, above) = (commit.verify_entry(below)?, commit.verify_entry(above)?);
+        let below = commit.verify_entry(below)?;
+        let above = commit.verify_entry(above)?;
         let is_enclosed = below.as_ref().is_none_or(|entry| &entry.key[..] < target)
             && above.as_ref().is_none_or(|entry| target <= &entry.key[..]);
         ensure!(is_enclosed, "keys are out of order");

@@ -121,7 +121,8 @@ pub fn digest_closed_store(path: &Path) -> anyhow::Result<Hash> {
     let mut hasher = blob::Sha256Hasher::default();
     for entry in table.iter()? {
         let (key, value) = entry?;
-        let (key, value) = (key.value().to_vec(), value.value().to_vec());
+        let key = key.value().to_vec();
+        let value = value.value().to_vec();
         EncodedRow { key, value }.hash_into(&mut hasher);
     }
     Ok(hasher.finish())
@@ -184,7 +185,8 @@ mod tests {
     #[test]
     fn a_store_created_from_a_state_opens_with_that_state() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, audit_dir) = (dir.path().join("state.redb"), dir.path().join("audit"));
+        let path = dir.path().join("state.redb");
+        let audit_dir = dir.path().join("audit");
         let mut state = ReplicatedState::new("east".parse().unwrap());
         let writes = two_turn_writes(&mut state);
         std::fs::create_dir(&audit_dir).unwrap();

@@ -162,7 +162,8 @@ impl StateStore {
         let (trail_writer, sealed_store) = open()
             .with_context(|| format!("open the audit segments in {}", audit_dir.display()))?;
         let voters = header.voters.clone();
-        let (trail_pins, pending) = (AuditTrailPinCounter::default(), UnflushedChanges::default());
+        let trail_pins = AuditTrailPinCounter::default();
+        let pending = UnflushedChanges::default();
         Ok(OpenedStateStore {
             store: Self {
                 state_db,

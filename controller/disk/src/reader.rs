@@ -192,7 +192,8 @@ mod tests {
     #[test]
     fn a_cut_holds_one_commit_whatever_is_written_later() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, audit) = (dir.path().join("state.redb"), dir.path().join("audit"));
+        let path = dir.path().join("state.redb");
+        let audit = dir.path().join("audit");
         let OpenedStateStore {
             mut store,
             mut state,
@@ -202,7 +203,8 @@ mod tests {
             store.put(write);
         }
         store.flush().unwrap();
-        let (reader, digest) = (store.reader(), state.digest());
+        let reader = store.reader();
+        let digest = state.digest();
         let (trail, snapshot) = reader.audit_trail_and_rows().unwrap();
         store.put(open_turn_write(&mut state, 99));
         store.flush().unwrap();

@@ -185,9 +185,10 @@ impl RowSnapshot {
     }
 
     fn verify_digest(&self, digest: XorRowDigest) -> Result<()> {
-        match IndexVersionStamp::read(self)?.is_some_and(|stamp| stamp.sum == digest) {
-            true => Ok(()),
-            false => Err(anyhow!("rows are missing").context(self.commit.damage_message())),
+        if IndexVersionStamp::read(self)?.is_some_and(|stamp| stamp.sum == digest) {
+            Ok(())
+        } else {
+            Err(anyhow!("rows are missing").context(self.commit.damage_message()))
         }
     }
 }

@@ -165,7 +165,8 @@ fn a_segment_that_lost_bytes_is_refused() {
 #[test]
 fn members_seal_the_same_segments_however_their_writes_were_grouped() {
     let days = [1, 2, 7, 8, 8, 9, 30, 30, 31];
-    let (one, other) = (place(), place());
+    let one = place();
+    let other = place();
     let mut store = one.open().unwrap().store;
     store.put(on_days(1, 1, days));
     store.flush().unwrap();

@@ -120,19 +120,23 @@ impl AuditSegment {
 /// Each block begins with its length, whose highest bit means that it is not compressed.
 /// Source: LZ4 Frame Format Description 1.6.4, "Data Blocks".
 fn decompress_range(file: &File, range: Range<usize>) -> anyhow::Result<Vec<u8>> {
-    let (mut at, mut plain, mut block) = (LZ4_HEADER_BYTES, Vec::new(), Vec::new());
+    let mut at = LZ4_HEADER_BYTES;
+    let mut plain = Vec::new();
+    let mut block = Vec::new();
     for number in 0..range.end.div_ceil(LZ4_BLOCK_BYTES) {
         let mut header = [0; 4];
         file.read_exact_at(&mut header, at)?;
         let header = u32::from_le_bytes(header);
-        let (is_plain, length) = (header >> 31 == 1, (header << 1 >> 1) as usize);
+        let is_plain = header >> 31 == 1;
+        let length = (header << 1 >> 1) as usize;
         ensure!(length <= LZ4_BLOCK_BYTES, "block {number} is damaged");
         if number >= range.start / LZ4_BLOCK_BYTES {
             block.resize(length, 0);
             file.read_exact_at(&mut block, at + 4)?;
-            match is_plain {
-                true => plain.extend_from_slice(&block),
-                false => plain.extend(lz4_flex::decompress(&block, LZ4_BLOCK_BYTES)?),
+            if is_plain {
+                plain.extend_from_slice(&block)
+            } else {
+                plain.extend(lz4_flex::decompress(&block, LZ4_BLOCK_BYTES)?)
             }
         }
         at += 4 + length as u64;
@@ -262,7 +266,8 @@ impl AuditTrailWriter {
     /// Appends records and returns the segments that became full. Everything is on disk when it
     /// returns; the original files of those segments remain until `remove_plain_files`.
     pub fn append(&mut self, frames: &AuditFrameBuffer) -> anyhow::Result<Vec<SealedAuditSegment>> {
-        let (mut newly_sealed, mut unwritten_start) = (Vec::new(), 0);
+        let mut newly_sealed = Vec::new();
+        let mut unwritten_start = 0;
         let frame_bytes = frames.bytes();
         for (record_start, location) in frames.locations() {
             let is_full = self.first_record.is_some_and(|first| {
@@ -298,7 +303,9 @@ impl AuditTrailWriter {
             bytes: self.open_bytes,
         };
         let sealed = seal_segment(self.open_number, &open.read()?, &self.sealed_store)?;
-        (self.open_number, self.open_bytes, self.first_record) = (self.open_number + 1, 0, None);
+        self.open_number = self.open_number + 1;
+        self.open_bytes = 0;
+        self.first_record = None;
         self.file = create_segment_file(&self.dir, self.open_number)?;
         Ok(sealed)
     }

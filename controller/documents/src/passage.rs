@@ -148,9 +148,10 @@ pub fn split<E>(
             missing_lines.retain(|line| !heading.contains(line) && !text.contains(line));
             let is_only_passage = text.len() >= document_bytes;
             emit(Passage {
-                unembedded: match is_only_passage {
-                    true => Vec::new(),
-                    false => subject::identifier_spans(&subject, &text),
+                unembedded: if is_only_passage {
+                    Vec::new()
+                } else {
+                    subject::identifier_spans(&subject, &text)
                 },
                 heading: heading.to_owned(),
                 page: first.page,

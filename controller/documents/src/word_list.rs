@@ -138,12 +138,13 @@ impl NormalizedWordList {
         }
         for term in terms {
             // Quotes keep the term from being read as something else the next time. The filter ignores them.
-            match WordListLine::parse(line.number, term).is_one_term() {
-                true => self.write_line(line.number, term),
-                false => self.write_line(
+            if WordListLine::parse(line.number, term).is_one_term() {
+                self.write_line(line.number, term)
+            } else {
+                self.write_line(
                     line.number,
                     &format!("\"{}\"", term.replace(line::DOUBLE_QUOTES, "")),
-                ),
+                )
             }
         }
         for ambiguity in ambiguities {

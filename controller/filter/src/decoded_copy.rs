@@ -54,9 +54,10 @@ pub fn apply_changes_to_original(original: &str, changed: &str) -> String {
 
     // A guard that rearranges JSON may move an escape out of its string.
     let is_json = |text: &str| serde_json::from_str::<IgnoredAny>(text).is_ok();
-    match is_json(changed) && !is_json(&result) {
-        true => changed.to_owned(),
-        false => result,
+    if is_json(changed) && !is_json(&result) {
+        changed.to_owned()
+    } else {
+        result
     }
 }
 

@@ -79,9 +79,10 @@ struct EscapeBody<'a> {
 
 /// Refuses a text in which the decoder would leave escapes unread.
 pub fn check_escape_depth(text: &str) -> Result<(), EscapesTooDeep> {
-    match find_all(text, &never_literal).any(|(_, escape)| escape.is_too_deep) {
-        true => Err(EscapesTooDeep),
-        false => Ok(()),
+    if find_all(text, &never_literal).any(|(_, escape)| escape.is_too_deep) {
+        Err(EscapesTooDeep)
+    } else {
+        Ok(())
     }
 }
 

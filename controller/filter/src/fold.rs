@@ -35,7 +35,8 @@ type FoldTablePage = [Box<[FoldedChar]>; FOLD_PAGE_CHARS];
 pub fn fold(c: char) -> &'static [FoldedChar] {
     static FOLD_TABLE_PAGES: [OnceLock<Box<FoldTablePage>>; FOLD_PAGE_COUNT] =
         [const { OnceLock::new() }; FOLD_PAGE_COUNT];
-    let (page, index) = (c as usize / FOLD_PAGE_CHARS, c as usize % FOLD_PAGE_CHARS);
+    let page = c as usize / FOLD_PAGE_CHARS;
+    let index = c as usize % FOLD_PAGE_CHARS;
     &FOLD_TABLE_PAGES[page].get_or_init(|| build_page(page))[index]
 }
 

@@ -85,7 +85,8 @@ impl WordList {
         original_lines: &[usize],
     ) -> Result<Self, WordListErrors> {
         Self::check_size(text)?;
-        let (mut builder, mut errors) = (WordListBuilder::default(), Vec::new());
+        let mut builder = WordListBuilder::default();
+        let mut errors = Vec::new();
         for (line_number, line) in (1_usize..).zip(text.trim_start_matches('\u{feff}').lines()) {
             let line_number = original_lines
                 .get(line_number - 1)
@@ -235,7 +236,8 @@ impl WordListBuilder {
     /// Parses a heading without its first bracket.
     fn parse_heading(&mut self, heading: &str) -> Result<WordListSection, String> {
         let (name, rest) = heading.split_once(']').ok_or_else(heading_usage)?;
-        let (name, rest) = (name.trim(), rest.trim());
+        let name = name.trim();
+        let rest = rest.trim();
         if rest.starts_with(['{', '+', '*', '[', '\\']) {
             return Err(format!(
                 "this looks like a regular expression, which a list cannot have; {}",

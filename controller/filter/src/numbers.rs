@@ -167,7 +167,8 @@ impl PiiScanner {
 
     /// Tries the next offset and passes it. Returns `false`, and changes nothing, if it needs more text to decide.
     fn try_next(&mut self, is_end: bool, rules: &[PiiRule], found: &mut Vec<PiiMatch>) -> bool {
-        let (view, at) = (PartialTextView::new(self.text.bytes()), self.next_offset);
+        let view = PartialTextView::new(self.text.bytes());
+        let at = self.next_offset;
         let is_enabled = |kind| rules.iter().any(|(rule_kind, _)| *rule_kind == kind);
         let mut spans = match view.at(at) {
             b'@' => {

@@ -101,9 +101,10 @@ impl PseudonymTable {
                 Some((value, bytes)) => {
                     let is_integer =
                         !value.starts_with('0') && value.bytes().all(|byte| byte.is_ascii_digit());
-                    match *json_state == RestorerJsonState::OutsideString && !is_integer {
-                        true => restored.extend(["\"", value, "\""]),
-                        false => restored.push_str(value),
+                    if *json_state == RestorerJsonState::OutsideString && !is_integer {
+                        restored.extend(["\"", value, "\""])
+                    } else {
+                        restored.push_str(value)
                     }
                     rest = &rest[bytes..];
                 }

@@ -65,17 +65,20 @@ impl TermMatcher {
         mut on_match: impl FnMut(usize, &'a WordListTerm),
     ) -> usize {
         let mut stepper = self.automaton.find_overlapping_stepper();
-        let (mut word_start, mut is_skipping) = (0, false);
+        let mut word_start = 0;
+        let mut is_skipping = false;
         for (index, (letter, continues_word)) in letters.enumerate() {
             if !continues_word {
-                (word_start, is_skipping) = (index, false);
+                word_start = index;
+                is_skipping = false;
             } else if is_skipping {
                 continue;
             } else if (stepper.depth().expect("the depths are cached") as usize)
                 < index - word_start
             {
                 // Only terms that begin inside this word are left.
-                (stepper, is_skipping) = (self.automaton.find_overlapping_stepper(), true);
+                stepper = self.automaton.find_overlapping_stepper();
+                is_skipping = true;
                 continue;
             }
             stepper.consume(letter);

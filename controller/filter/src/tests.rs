@@ -164,7 +164,8 @@ fn reference(terms: &[(Vec<char>, Option<FilterVerdict>)], text: &[char]) -> Str
     let mut found = Vec::new();
     for (term, verdict) in terms {
         for window in places.windows(term.len()) {
-            let (start, end) = (window[0], window[term.len() - 1] + 1);
+            let start = window[0];
+            let end = window[term.len() - 1] + 1;
             let is_equal = window.iter().map(|at| &text[*at]).eq(term);
             if is_equal && !is_in_word(start) && !is_in_word(end) {
                 found.push((start, end, *verdict));
@@ -172,7 +173,8 @@ fn reference(terms: &[(Vec<char>, Option<FilterVerdict>)], text: &[char]) -> Str
         }
     }
 
-    let (mut shown, mut cut) = (text.to_vec(), text.len());
+    let mut shown = text.to_vec();
+    let mut cut = text.len();
     for &(start, end, verdict) in &found {
         let allows =
             |other: &(_, _, Option<_>)| other.2.is_none() && other.0 <= start && end <= other.1;
@@ -191,9 +193,11 @@ fn reference(terms: &[(Vec<char>, Option<FilterVerdict>)], text: &[char]) -> Str
 fn a_hundred_thousand_random_streams_show_what_the_rules_allow() {
     let seed = rand::random();
     println!("seed {seed}");
-    let (mut random, mut blocked) = (StdRng::seed_from_u64(seed), 0);
+    let mut random = StdRng::seed_from_u64(seed);
+    let mut blocked = 0;
     for _ in 0..1000 {
-        let (mut terms, mut written) = (Vec::<(Vec<char>, _)>::new(), String::new());
+        let mut terms = Vec::<(Vec<char>, _)>::new();
+        let mut written = String::new();
         for (heading, verdict) in SECTIONS {
             written += &format!("{heading}\n");
             let wanted = terms.len() + 2;

@@ -377,7 +377,8 @@ impl TextFilter {
 
     /// Appends the text before a position to `output`, with its masks applied.
     fn release(&mut self, until: usize, output: &mut String) {
-        let (base, mut next) = (self.released_bytes, 0);
+        let base = self.released_bytes;
+        let mut next = 0;
         while let Some(mask) = self.masks.pop_front_if(|mask| mask.end <= until) {
             output.push_str(&self.pending[next..mask.start - base]);
             output.push(if mask.is_empty() { '"' } else { '*' });

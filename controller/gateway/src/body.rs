@@ -76,7 +76,8 @@ async fn collect_frames(
     throttle: BodyThrottle<'_>,
 ) -> Result<Bytes, Error> {
     let limit = limits.body_bytes;
-    let (mut first_chunk, mut buffer) = (Bytes::new(), BytesMut::new());
+    let mut first_chunk = Bytes::new();
+    let mut buffer = BytesMut::new();
     let mut started_at = Instant::now();
     loop {
         let received_bytes = first_chunk.len() + buffer.len();
@@ -282,10 +283,8 @@ mod tests {
             ""
         );
         let reservation = memory();
-        let (more, yet_more) = (
-            reservation.new_for_same_key(),
-            reservation.new_for_same_key(),
-        );
+        let more = reservation.new_for_same_key();
+        let yet_more = reservation.new_for_same_key();
         let held = read_all(&mut pieces(3), &limits, reservation, None)
             .await
             .unwrap();
@@ -332,8 +331,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_body_waits_only_for_its_own_tenant() {
-        let (pool, limits) = (ResourcePools::new(2).body_reads, ApiLimits::default());
-        let (busy, other) = (name("busy"), name("other"));
+        let pool = ResourcePools::new(2).body_reads;
+        let limits = ApiLimits::default();
+        let busy = name("busy");
+        let other = name("other");
         let send = async |tenant, kib| {
             let pieces = (0..kib).map(|_| Ok::<_, std::io::Error>(vec![0; 1024]));
             let mut body = Body::from_stream(futures_util::stream::iter(pieces));

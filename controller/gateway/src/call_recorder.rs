@@ -164,12 +164,12 @@ impl ApiCallRecorder {
         }
         // Record only the route if the path was not understood, because it can hold anything, or if it is a stream's,
         // because that lets others read the stream.
-        let path = match response.status().is_success()
-            && !metric_labels.route.starts_with("/v1/streams")
-        {
-            true => self.uri.path(),
-            false => metric_labels.route,
-        };
+        let path =
+            if response.status().is_success() && !metric_labels.route.starts_with("/v1/streams") {
+                self.uri.path()
+            } else {
+                metric_labels.route
+            };
         let request_id = response.headers().get(REQUEST_ID_HEADER);
         // A call that failed authentication gets no routing facts: anybody can send the name of a key pair, and that of
         // a user.
@@ -197,9 +197,10 @@ impl ApiCallRecorder {
     fn intended_model(&self, gateway: &Gateway) -> Option<DeploymentId> {
         let name: DeploymentId = self.notes.model.as_ref()?.parse().ok()?;
         let config = gateway.keys.config();
-        match config.deployment_of_any_site(&name).is_some() || config.routes.contains_key(&name) {
-            true => self.notes.first_refusing_target.clone().or(Some(name)),
-            false => config.aliases.get(&name).cloned(),
+        if config.deployment_of_any_site(&name).is_some() || config.routes.contains_key(&name) {
+            self.notes.first_refusing_target.clone().or(Some(name))
+        } else {
+            config.aliases.get(&name).cloned()
         }
     }
 

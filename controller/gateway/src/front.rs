@@ -58,10 +58,8 @@ impl FrontMiddleware {
     where
         B: HttpBody<Data = Bytes, Error: Into<axum::BoxError>> + Send + Unpin + 'static,
     {
-        let (turn, metric_labels) = (
-            TurnId::random(wall_ms()),
-            (self.metric_labels_for)(request.uri().path()),
-        );
+        let turn = TurnId::random(wall_ms());
+        let metric_labels = (self.metric_labels_for)(request.uri().path());
         let ctx = RequestContext {
             turn,
             arrived_at: Instant::now(),

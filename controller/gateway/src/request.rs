@@ -119,7 +119,8 @@ async fn parse_and_respond(
         intake_permit,
         ..
     } = authorized_request;
-    let (gateway, headers) = (&gateway, &http_head.headers);
+    let gateway = &gateway;
+    let headers = &http_head.headers;
     let dialect = dialect.variant_for_client(headers).unwrap_or(dialect);
     let request = parse_request(dialect, &body).inspect_err(|_| note_invalid_body(&body))?;
     note_user_and_model(request.options.user, &request.model);
@@ -154,10 +155,8 @@ async fn parse_and_respond(
         }
         // A background request's turn opens only after this response, so the key has to be confirmed here.
         raw_request.caller = Box::pin(gateway.keys.confirm_caller(&raw_request.caller)).await?;
-        let (idempotency, is_streaming) = (
-            read_idempotency_hashes(gateway, headers, &raw_request)?,
-            request.options.stream,
-        );
+        let idempotency = read_idempotency_hashes(gateway, headers, &raw_request)?;
+        let is_streaming = request.options.stream;
         gateway
             .quotas
             .count_request(&mut raw_request.caller)
@@ -201,27 +200,24 @@ async fn parse_and_respond(
         .await;
     }
     let idempotency = read_idempotency_hashes(gateway, headers, &raw_request)?;
-    match request.options.max_tokens.is_none() && raw_request.caller.has_quota() {
-        true => {
-            Box::pin(start_turn_within_quota(
-                gateway,
-                raw_request,
-                request,
-                idempotency,
-                intake_permit,
-            ))
-            .await
-        }
-        false => {
-            start_turn(
-                gateway,
-                raw_request,
-                request,
-                idempotency,
-                Some(intake_permit),
-            )
-            .await
-        }
+    if request.options.max_tokens.is_none() && raw_request.caller.has_quota() {
+        Box::pin(start_turn_within_quota(
+            gateway,
+            raw_request,
+            request,
+            idempotency,
+            intake_permit,
+        ))
+        .await
+    } else {
+        start_turn(
+            gateway,
+            raw_request,
+            request,
+            idempotency,
+            Some(intake_permit),
+        )
+        .await
     }
 }
 
@@ -266,7 +262,8 @@ async fn start_turn_within_quota(
     idempotency: Option<IdempotencyHashes>,
     intake_permit: Permit<KeyId>,
 ) -> Result<Response<Body>, Error> {
-    let (mut intake_permit, mut retries) = (Some(intake_permit), 1..MAX_QUOTA_ATTEMPTS);
+    let mut intake_permit = Some(intake_permit);
+    let mut retries = 1..MAX_QUOTA_ATTEMPTS;
     loop {
         let tokens_left_before = gateway.quotas.tokens_left(&raw_request.caller);
         let has_one_prompt = request.prompts.len() == 1;
@@ -300,7 +297,8 @@ async fn acquire_intake_permit(
     caller: &ApiCaller,
     ctx: &RequestContext,
 ) -> Result<Permit<KeyId>, Error> {
-    let (max_concurrent, timeout) = (caller.key.max_concurrent, gateway.limits.body_timeout());
+    let max_concurrent = caller.key.max_concurrent;
+    let timeout = gateway.limits.body_timeout();
     let timeout = ctx
         .urgency
         .deadline
@@ -324,7 +322,8 @@ fn read_idempotency_hashes(
     headers: &HeaderMap,
     raw_request: &RawRequest,
 ) -> Result<Option<IdempotencyHashes>, Error> {
-    let (key_id, route) = (&raw_request.caller.key.id, raw_request.dialect.route());
+    let key_id = &raw_request.caller.key.id;
+    let route = raw_request.dialect.route();
     let hash_with =
         |pepper| idempotency::read_hashes(headers, pepper, key_id, route, &raw_request.body);
     let is_known = |idempotency: &IdempotencyHashes| {
@@ -347,7 +346,9 @@ async fn respond_idempotently(
     idempotency: IdempotencyHashes,
     intake_permit: Option<Permit<KeyId>>,
 ) -> Result<Response<Body>, Error> {
-    let (mut attempt, mut request, mut intake_permit) = (1, request, intake_permit);
+    let mut attempt = 1;
+    let mut request = request;
+    let mut intake_permit = intake_permit;
     loop {
         let idempotency = gateway.turns.skip_failed_hosted_turns(idempotency);
         let claim = match gateway.turns.find_by_idempotency_key(&idempotency) {
@@ -391,10 +392,8 @@ async fn resume_from_sealed_request(
     headers: &HeaderMap,
     call_recorder: &mut ApiCallRecorder,
 ) -> Result<Response<Body>, Error> {
-    let (credential, address) = (
-        RequestCredential::Bearer(headers::api_key(headers)?),
-        client_address(&ctx),
-    );
+    let credential = RequestCredential::Bearer(headers::api_key(headers)?);
+    let address = client_address(&ctx);
     let caller =
         authenticate::authenticate_caller(&gateway.keys, &credential, address, call_recorder)
             .await?;
@@ -477,18 +476,17 @@ async fn admit_and_respond(
     claim: TurnClaim,
     intake_permit: Option<Permit<KeyId>>,
 ) -> Result<Response<Body>, Error> {
-    match gateway.models.is_route(&request.model) {
-        true => {
-            Box::pin(routing::respond(
-                gateway,
-                raw_request,
-                request,
-                claim,
-                intake_permit,
-            ))
-            .await
-        }
-        false => respond_with_model(gateway, raw_request, request, claim, intake_permit).await,
+    if gateway.models.is_route(&request.model) {
+        Box::pin(routing::respond(
+            gateway,
+            raw_request,
+            request,
+            claim,
+            intake_permit,
+        ))
+        .await
+    } else {
+        respond_with_model(gateway, raw_request, request, claim, intake_permit).await
     }
 }
 
@@ -511,7 +509,8 @@ async fn respond_with_model(
         ))
         .await;
     }
-    let (dialect, is_repeated) = (raw_request.dialect, matches!(claim, TurnClaim::Repeat(_)));
+    let dialect = raw_request.dialect;
+    let is_repeated = matches!(claim, TurnClaim::Repeat(_));
     let (admitted, metadata) = admit_request(gateway, raw_request, request, claim).await?;
     drop(intake_permit);
 
@@ -561,11 +560,10 @@ async fn admit_request(
     claim: TurnClaim,
 ) -> Result<(Box<AdmittedRequest>, AnswerMetadata), Error> {
     let is_background = request.options.background;
-    let (is_streaming, include_usage) = (request.options.stream, request.options.include_usage);
-    let (reasoning, echoed_fields) = (
-        request.options.reasoning,
-        request.options.echoed_fields.clone(),
-    );
+    let is_streaming = request.options.stream;
+    let include_usage = request.options.include_usage;
+    let reasoning = request.options.reasoning;
+    let echoed_fields = request.options.echoed_fields.clone();
     if matches!(claim, TurnClaim::Resume(_)) && !is_streaming {
         return Err(Error::invalid(
             "Last-Event-ID",
@@ -582,7 +580,8 @@ async fn admit_request(
     } = raw_request;
     let turn = claim.existing_turn().unwrap_or(ctx.turn);
     let ctx = RequestContext { turn, ..ctx }.or_user(request.options.user);
-    let (key_id, model_name) = (caller.key.id.clone(), request.model.clone());
+    let key_id = caller.key.id.clone();
+    let model_name = request.model.clone();
 
     let passages = match (request.options.retrieval.clone(), &mut request.prompts[0]) {
         (Some(retrieval), Prompt::Chat(chat)) => {
@@ -744,7 +743,8 @@ fn read_event_id_placement(
 pub fn parse_query<T: serde::de::DeserializeOwned>(uri: &http::Uri) -> Result<T, Error> {
     let pairs = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
     serde_path_to_error::deserialize(serde_urlencoded::Deserializer::new(pairs)).map_err(|error| {
-        let (field, cause) = (error.path().to_string(), error.inner());
+        let field = error.path().to_string();
+        let cause = error.inner();
         match field.as_str() {
             "." => Error::Invalid {
                 field: None,

@@ -70,7 +70,8 @@ mod tests {
 
     #[test]
     fn a_capsule_opens_for_its_turn_and_key_alone() {
-        let (key, owner) = (MasterKey::from_bytes([1; 32]), KeyId::new("k").unwrap());
+        let key = MasterKey::from_bytes([1; 32]);
+        let owner = KeyId::new("k").unwrap();
         let sealed = seal(&key, TurnId(1), &owner, ROUTE, b"{}");
         assert_eq!(
             open(&key, TurnId(1), &owner, &sealed),
@@ -96,7 +97,8 @@ mod tests {
 
     #[test]
     fn a_request_that_is_too_long_leaves_a_mark() {
-        let (key, owner) = (MasterKey::from_bytes([1; 32]), KeyId::new("k").unwrap());
+        let key = MasterKey::from_bytes([1; 32]);
+        let owner = KeyId::new("k").unwrap();
         let long = |bytes: usize| {
             let sealed = seal(&key, TurnId(1), &owner, ROUTE, &vec![b'x'; bytes]);
             assert!(sealed.len() <= MAX_SEALED_REQUEST_BYTES);

@@ -89,7 +89,8 @@ fn measure(dir: &Path, requests: u64) -> anyhow::Result<()> {
 
 fn timed<T>(title: &str, work: impl FnOnce() -> T) -> anyhow::Result<T> {
     let cpu_ns = || first_number(&fs::read_to_string("/proc/self/schedstat")?);
-    let (started, before_ns) = (Instant::now(), cpu_ns()?);
+    let started = Instant::now();
+    let before_ns = cpu_ns()?;
     let result = work();
     let cpu_ms = (cpu_ns()? - before_ns) / 1_000_000;
     println!(
@@ -110,7 +111,8 @@ fn first_number(text: &str) -> anyhow::Result<u64> {
 fn write_trail(dir: &Path, requests: u64) -> anyhow::Result<()> {
     let store = blob::BlobStore::open(dir.join("audit"))?;
     let mut random = SmallRng::seed_from_u64(1);
-    let (mut frames, mut listed) = (Vec::new(), Vec::new());
+    let mut frames = Vec::new();
+    let mut listed = Vec::new();
     for i in 0..requests {
         let arrived_ms = SIMULATED_NOW_MS - WEEK_MS + i * WEEK_MS / requests;
         for (seq, (after_ms, what)) in (2 * i + 1..).zip(turn_events(arrived_ms, &mut random)) {
@@ -161,7 +163,8 @@ fn turn_events(arrived_ms: u64, random: &mut SmallRng) -> [(u32, AuditEvent); 2]
     {
         usage.completion_tokens = random.random_range(2..2_000);
         answer_details.answers = vec![Hash(random.random())];
-        (answer_details.first_token_ms, answer_details.total_ms) = (Some(first_token_ms), total_ms);
+        answer_details.first_token_ms = Some(first_token_ms);
+        answer_details.total_ms = total_ms;
     }
     let closing = TurnClosing {
         turn,

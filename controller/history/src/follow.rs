@@ -131,7 +131,8 @@ impl TrafficHistory {
         for segment in &trail[unread..] {
             let number = segment.number();
             if number != self.progress.segment {
-                (self.progress.segment, self.progress.offset) = (number, 0);
+                self.progress.segment = number;
+                self.progress.offset = 0;
             }
             let AuditSegment::Sealed { sealed, .. } = segment else {
                 // Its file is gone if it has just been sealed. The next list of segments has the new one.
@@ -147,7 +148,8 @@ impl TrafficHistory {
                 log::info!(segment = number, error = format!("{error:#}"); "the history of traffic lacks an audit segment");
                 self.progress.gaps.push(number);
             }
-            (self.progress.segment, self.progress.offset) = (number + 1, 0);
+            self.progress.segment = number + 1;
+            self.progress.offset = 0;
             self.is_behind = true;
             return true;
         }

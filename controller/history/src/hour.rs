@@ -64,9 +64,10 @@ impl HourCounters {
     /// the models. Totals stay exact. Returns false if there is nothing to fold.
     pub fn fold(&mut self) -> bool {
         let projects = self.quieter_half(|series| series.project);
-        let models = match projects.is_empty() {
-            true => self.quieter_half(|series| series.model),
-            false => BTreeSet::new(),
+        let models = if projects.is_empty() {
+            self.quieter_half(|series| series.model)
+        } else {
+            BTreeSet::new()
         };
         let others = self.names.len() as InternedNameId;
         self.names.push(OTHERS_GROUP_NAME.to_owned());
@@ -135,7 +136,8 @@ impl HourBuilder {
         model: &str,
         project: &str,
     ) -> impl FnMut(CounterKind, u64) {
-        let (model, project) = (self.intern(model), self.intern(project));
+        let model = self.intern(model);
+        let project = self.intern(project);
         let slot = (ms % HOUR_MS / TIME_SLOT_MS) as u8;
         move |counter_kind, count| {
             if count > 0 {

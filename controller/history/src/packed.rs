@@ -92,7 +92,8 @@ fn write_varint(bytes: &mut Vec<u8>, mut number: u64) {
 }
 
 fn read_varint(rest: &mut &[u8]) -> u64 {
-    let (mut number, mut shift) = (0u64, 0u32);
+    let mut number = 0u64;
+    let mut shift = 0u32;
     while let Some(&byte) = rest.split_off_first() {
         number |= u64::from(byte & 0x7f).wrapping_shl(shift);
         if byte < 0x80 {

@@ -150,7 +150,8 @@ impl TrafficAggregator {
     }
 
     fn top_tables(&self, query: &TrafficQuery) -> (TopTrafficTable, TopTrafficTable) {
-        let (mut models, mut projects) = (HashMap::new(), HashMap::new());
+        let mut models = HashMap::new();
+        let mut projects = HashMap::new();
         for (_, hour) in self.matching_hours(query) {
             count_requests(&mut models, &hour, |series| series.model);
             count_requests(&mut projects, &hour, |series| series.project);

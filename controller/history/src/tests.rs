@@ -63,7 +63,8 @@ impl Records {
             ..
         } = &mut outcome
         {
-            (answer_details.first_token_ms, answer_details.total_ms) = (Some(30), 50);
+            answer_details.first_token_ms = Some(30);
+            answer_details.total_ms = 50;
         }
         let end = closing(&opening, outcome);
         self.push(ms + 10, AuditEvent::TurnOpened { opening });
@@ -113,7 +114,8 @@ fn act(request: &str) -> Box<AdminAct> {
 
 /// A folder with a sealed segment of 400 turns, which is read in several pieces, and an empty open one.
 fn trail(project: &str) -> (tempfile::TempDir, Records, [AuditSegment; 2]) {
-    let (dir, mut records) = (tempfile::tempdir().unwrap(), Records::default());
+    let dir = tempfile::tempdir().unwrap();
+    let mut records = Records::default();
     (0..400).for_each(|i| records.turn(NOW_MS - 24 * HOUR_MS + i * 60_000, project));
     let store = blob::BlobStore::open(dir.path().join("sealed")).unwrap();
     let sealed = izar_disk::seal_segment(1, &records.0, &store).unwrap();
@@ -155,7 +157,8 @@ fn fields_are_found_whatever_the_texts_around_them_say() {
             .map(|_| traps[random.random_range(0..traps.len())])
             .collect();
         let mut opening = opening(random.random());
-        (opening.provisional, opening.details.parameters) = (random.random(), text.clone());
+        opening.provisional = random.random();
+        opening.details.parameters = text.clone();
         let (tokens, total_ms): (u32, u32) = random.random();
         let first_token_ms = random.random_bool(0.5).then(|| random.random::<u32>());
         let outcome = TurnOutcome::Failed {
@@ -171,7 +174,8 @@ fn fields_are_found_whatever_the_texts_around_them_say() {
                 ..AnswerDetails::default()
             }),
         };
-        let (turn, project) = (opening.turn, "default");
+        let turn = opening.turn;
+        let project = "default";
         let opened = TurnOpenedFields {
             turn,
             project,
@@ -271,7 +275,8 @@ fn a_saved_history_goes_on_where_it_was_but_only_with_its_own_trail() {
         .unwrap()
         .unwrap()
         .end() as u64;
-    let (path, file) = (dir.path().join("early"), dir.path().join("saved"));
+    let path = dir.path().join("early");
+    let file = dir.path().join("saved");
     fs::write(&path, &records.0).unwrap();
     let mut history = TrafficHistory::new(name("east"));
     let early = read(
@@ -307,7 +312,8 @@ fn a_saved_history_goes_on_where_it_was_but_only_with_its_own_trail() {
 #[test]
 fn a_missing_segment_is_reported_and_counted_when_it_arrives() {
     let (dir, _, trail) = trail("a");
-    let (here, away) = (dir.path().join("sealed"), dir.path().join("away"));
+    let here = dir.path().join("sealed");
+    let away = dir.path().join("away");
     let mut history = TrafficHistory::new(name("east"));
     for (from, to, expected) in [(&here, &away, (0, false)), (&away, &here, (400, true))] {
         fs::rename(from, to).unwrap();

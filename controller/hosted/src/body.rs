@@ -87,8 +87,10 @@ pub type FieldAdaptations = Vec<(&'static str, &'static str)>;
 impl ProviderRequestBody {
     /// The error is a field that the provider cannot honour while it thinks.
     pub fn new(model: &HostedModel, chat: &HostedChatRequest<'_>) -> Result<Self, &'static str> {
-        let (rules, conversation) = (&model.rules, chat.conversation);
-        let (mut call_ids, mut adaptations) = (ToolCallIdMap::default(), FieldAdaptations::new());
+        let rules = &model.rules;
+        let conversation = chat.conversation;
+        let mut call_ids = ToolCallIdMap::default();
+        let mut adaptations = FieldAdaptations::new();
         let has_tools = !conversation.tools.is_empty()
             || conversation
                 .messages
@@ -236,7 +238,8 @@ fn content_json(message: &ChatMessage) -> Value {
         return message.content.as_str().into();
     }
     let text = |text: &str| (!text.is_empty()).then(|| json!({"type": "text", "text": text}));
-    let (mut parts, mut text_offset) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut text_offset = 0;
     for image in &message.attachments {
         let AttachmentSource::Data(file) = &image.source else {
             unreachable!("uploads were loaded");

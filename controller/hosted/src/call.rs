@@ -60,7 +60,8 @@ impl<'a> ProviderCall<'a> {
             self.response = Some(response);
         }
         let response = self.response.as_mut().expect("it has just arrived");
-        let (status, parser) = (response.status().as_u16(), &mut self.parser);
+        let status = response.status().as_u16();
+        let parser = &mut self.parser;
         if status != 200 {
             while parser.error_body.len() < MAX_ERROR_BODY_BYTES
                 && let Ok(Some(Ok(frame))) =

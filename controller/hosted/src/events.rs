@@ -310,11 +310,10 @@ impl ChatStreamParser {
     /// Returns how many bytes were added. Some providers tell calls apart only by their ids.
     fn add_to_call(&mut self, delta: ToolCallDelta) -> Result<usize, Error> {
         let FunctionCallDelta { name, arguments } = delta.function.unwrap_or_default();
-        let (name, arguments) = (name.unwrap_or_default(), arguments.unwrap_or_default());
-        let (index, id) = (
-            delta.index,
-            non_empty(delta.id).filter(|_| !name.is_empty()),
-        );
+        let name = name.unwrap_or_default();
+        let arguments = arguments.unwrap_or_default();
+        let index = delta.index;
+        let id = non_empty(delta.id).filter(|_| !name.is_empty());
         let mut bytes = arguments.len();
 
         let is_same = |call: &PartialToolCall| {
@@ -389,8 +388,9 @@ mod tests {
     use super::*;
 
     fn read(stream: &[u8], step: usize) -> Result<Vec<(AnswerPartKind, String)>, Error> {
-        let (mut parser, mut chunks, mut pieces) =
-            (ChatStreamParser::default(), stream.chunks(step), Vec::new());
+        let mut parser = ChatStreamParser::default();
+        let mut chunks = stream.chunks(step);
+        let mut pieces = Vec::new();
         loop {
             match parser.next_update()? {
                 Some(update) if update.finish_reason.is_some() => {
@@ -442,7 +442,8 @@ mod tests {
     #[test]
     fn calls_come_whole_however_they_were_split() {
         let part = |index: Option<u32>, id: &str, name: &str, arguments: &str| json!({"tool_calls": [{"index": index, "id": id, "function": {"name": name, "arguments": arguments}}]});
-        let (first, second) = (Some(0), Some(1));
+        let first = Some(0);
+        let second = Some(1);
         let expected = [
             (AnswerPartKind::Call(0), "get"),
             (AnswerPartKind::Arguments(0), "{ }"),

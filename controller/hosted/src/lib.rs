@@ -153,9 +153,10 @@ impl HostedModel {
 
     /// The model's input modalities, for lists of models.
     pub fn modalities(&self) -> &'static [&'static str] {
-        match self.settings.images {
-            true => &["text", "image"],
-            false => &["text"],
+        if self.settings.images {
+            &["text", "image"]
+        } else {
+            &["text"]
         }
     }
 }

@@ -225,7 +225,8 @@ impl HostedModel {
 }
 
 async fn collect_answer(call: &mut ProviderCall<'_>) -> Result<ProbeAnswer, Error> {
-    let (mut answer, mut bytes) = (ProbeAnswer::default(), 0);
+    let mut answer = ProbeAnswer::default();
+    let mut bytes = 0;
     while bytes <= MAX_ANSWER_BYTES_PER_TOKEN * FEATURE_PROBE_MAX_TOKENS as usize {
         let update = call.next_update().await?;
         bytes += update.bytes;

@@ -50,7 +50,8 @@ impl JsonSchemaValidator {
             return None;
         }
 
-        let (mut compiler, mut compiled) = (Compiler::new(), Schemas::new());
+        let mut compiler = Compiler::new();
+        let mut compiled = Schemas::new();
         // The default loader reads files.
         compiler.use_loader(Box::new(SchemeUrlLoader::new()));
         compiler.enable_format_assertions();

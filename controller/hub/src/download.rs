@@ -117,7 +117,8 @@ fn download_file(
     append: &impl Fn(&File, u64, Vec<u8>) -> anyhow::Result<()>,
     back_off: &impl Fn(&TransientError, Duration) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let (mut failures, mut last_progress) = (0, Instant::now());
+    let mut failures = 0;
+    let mut last_progress = Instant::now();
     while offset < file.bytes {
         let attempt = match source {
             FileSource::Memory(content) => {
@@ -128,7 +129,11 @@ fn download_file(
                 .and_then(|input| copy_pieces(input, file, offset, append)),
         };
         match attempt {
-            Ok(reached) => (offset, failures, last_progress) = (reached, 0, Instant::now()),
+            Ok(reached) => {
+                offset = reached;
+                failures = 0;
+                last_progress = Instant::now();
+            }
             Err(error) if last_progress.elapsed() >= repository.retry_timeout => return Err(error),
             Err(error) => {
                 let failed: TransientError = error.downcast()?;

@@ -216,7 +216,8 @@ impl<'a> AdapterSession<'a> {
         total_bytes: usize,
         bytes: Vec<u8>,
     ) -> Result<Option<Hash>, Error> {
-        let (offset, total_bytes) = (offset as u32, total_bytes as u32);
+        let offset = offset as u32;
+        let total_bytes = total_bytes as u32;
         match self
             .call(TuningRequest::Put {
                 name,
@@ -278,7 +279,8 @@ impl<'a> AdapterSession<'a> {
 /// Runs a background step, and then sleeps, so that client requests can use the agent's connection and the Raft log.
 async fn throttle<T>(adapters: &AdapterTransfers, step: impl Future<Output = T>) -> T {
     let applied_index = || *adapters.raft.watch_applied_index().borrow();
-    let (began, index_before) = (Instant::now(), applied_index());
+    let began = Instant::now();
+    let index_before = applied_index();
     let output = step.await;
     let took = began.elapsed();
     tokio::time::sleep(took).await;

@@ -155,7 +155,8 @@ impl InferenceService {
             .await?;
         let (gate_result, pending_exchange) =
             assemble::assemble_prompt(self, &model, &mut request, &mut memory).await?;
-        let (word_list_check, guard_check) = (gate_result.word_list_check, gate_result.guard_check);
+        let word_list_check = gate_result.word_list_check;
+        let guard_check = gate_result.guard_check;
         template_variables::infer_thinking_from_name(&request.model_name, &mut request.options);
         adapt_to_model(&model, &mut request.prompt, &mut request.options)?;
         if request.options.overflow == PromptOverflowPolicy::TrimAll {
@@ -234,9 +235,10 @@ impl InferenceService {
             check_in_vocabulary(&model, field, tokens.last().copied())?;
         }
         let bad_words = word_tokens::bad_word_sequences(&model.tokenizer, &options.bad_words)?;
-        let answer_parser = match !is_chat || options.reasoning == ReasoningPlacement::Inline {
-            true => None,
-            false => grammars::answer_parser(&model, &source_prompt, &prompt, &options),
+        let answer_parser = if !is_chat || options.reasoning == ReasoningPlacement::Inline {
+            None
+        } else {
+            grammars::answer_parser(&model, &source_prompt, &prompt, &options)
         };
         let grammar_builder = grammars::GrammarBuilder {
             inference: self,
@@ -376,7 +378,8 @@ impl InferenceService {
         let field = request.prompt_field;
         let (mut model, prompt, memory) = self.preview_prompt(caller, request).await?;
         model.context_len = u32::MAX;
-        let (prompt, max_prompt_tokens) = (Arc::new(prompt), model.context_len as usize);
+        let prompt = Arc::new(prompt);
+        let max_prompt_tokens = model.context_len as usize;
         let tokens = tokenize(
             self,
             &model,
@@ -515,7 +518,8 @@ fn resolve_sampling(
     grammar: Option<OutputGrammar>,
     max_tokens: u32,
 ) -> SamplingOptions {
-    let (built_in, defaults) = (SamplingOptions::default(), model.sampling_defaults);
+    let built_in = SamplingOptions::default();
+    let defaults = model.sampling_defaults;
     SamplingOptions {
         temperature: options
             .temperature

@@ -98,16 +98,17 @@ pub(crate) async fn record_text(
         turn,
     };
     // A body with images is as large as an upload, so it waits for a permit of the same pool.
-    let _permit = match text.len() > inference.limits.body_bytes {
-        true => Some(
+    let _permit = if text.len() > inference.limits.body_bytes {
+        Some(
             inference
                 .budget
                 .pools
                 .upload_parts
                 .acquire(&caller.tenant)
                 .await?,
-        ),
-        false => None,
+        )
+    } else {
+        None
     };
     // Auditors can read these texts, and must not get a key from them.
     let redacted = offload_if_large(text.len(), || {
@@ -117,9 +118,10 @@ pub(crate) async fn record_text(
     let text = redacted.as_ref().map_or(text, String::as_bytes);
     // Every controller stores the text, so a large body must reserve space. The answer to an admitted request is always
     // recorded.
-    let _storage_reservation = match !is_answer && text.len() > MAX_SMALL_WRITE_BYTES {
-        true => Some(Box::pin(inference.raft.reserve_disk_space(None, text.len())).await?),
-        false => None,
+    let _storage_reservation = if !is_answer && text.len() > MAX_SMALL_WRITE_BYTES {
+        Some(Box::pin(inference.raft.reserve_disk_space(None, text.len())).await?)
+    } else {
+        None
     };
     let recorded = Box::pin(inference.audit.record_text(owner, is_answer, text)).await;
     recorded.map_err(|error| Error::Unavailable {

@@ -149,13 +149,14 @@ impl ApiCaller {
     }
 
     pub(crate) fn check_expiry(&self, now_ms: u64) -> Result<(), Error> {
-        match self
+        if self
             .policies()
             .iter()
             .any(|policy| policy.has_expired(now_ms))
         {
-            true => Err(Error::ExpiredApiKey),
-            false => Ok(()),
+            Err(Error::ExpiredApiKey)
+        } else {
+            Ok(())
         }
     }
 
@@ -196,9 +197,10 @@ pub fn find_key_id<'a>(
 
 /// A site that is catching up cannot know which keys are valid.
 fn check_caught_up(config: &ReplicatedConfig) -> Result<(), CrossSiteRejection> {
-    match config.is_catching_up {
-        true => Err(CrossSiteRejection::CatchingUp),
-        false => Ok(()),
+    if config.is_catching_up {
+        Err(CrossSiteRejection::CatchingUp)
+    } else {
+        Ok(())
     }
 }
 
@@ -240,10 +242,8 @@ pub(super) mod tests {
     }
 
     fn config(pepper: &HmacPepper, status: ApiKeyStatus) -> ReplicatedConfig {
-        let (tenant, project) = (
-            TenantId::new("bank").unwrap(),
-            ProjectId::new("desk").unwrap(),
-        );
+        let tenant = TenantId::new("bank").unwrap();
+        let project = ProjectId::new("desk").unwrap();
         let key = ApiKey {
             tenant: tenant.clone(),
             id: KeyId::new("k1").unwrap(),
@@ -285,7 +285,8 @@ pub(super) mod tests {
         assert_eq!(rehash_command(SECRET, &waiting, &key), None);
         let current = now.clone().with_accepted(None, Some(before));
         assert_eq!(authenticate(SECRET, &current, &config).unwrap().key, key);
-        let (secret_hash, pepper) = (now.keyed_hash(SECRET), now.fingerprint());
+        let secret_hash = now.keyed_hash(SECRET);
+        let pepper = now.fingerprint();
         let rehash = Command::RehashKey {
             key: key.id.clone(),
             secret_hash,

@@ -31,7 +31,9 @@ pub(crate) fn json_bytes(value: &Value) -> usize {
 /// `file_data`, and those in a list named `images`.
 fn bytes_without_files(json: &[u8]) -> usize {
     let file_bytes = || {
-        let (mut bytes, mut previous, mut were_listed) = (0, ["", ""], [false; 2]);
+        let mut bytes = 0;
+        let mut previous = ["", ""];
+        let mut were_listed = [false; 2];
         for piece in str::from_utf8(json).unwrap_or_default().split('"') {
             let head = piece
                 .strip_prefix("data:")
@@ -49,7 +51,8 @@ fn bytes_without_files(json: &[u8]) -> usize {
             if is_url || is_named || is_listed {
                 bytes += piece.len();
             }
-            (previous, were_listed) = ([previous[1], piece], [were_listed[1], is_listed]);
+            previous = [previous[1], piece];
+            were_listed = [were_listed[1], is_listed];
         }
         bytes
     };

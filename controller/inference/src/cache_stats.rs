@@ -17,7 +17,8 @@ pub fn collect_stats(metrics: &ControllerMetrics, cache: &AnswerCache) -> Answer
 
 /// Adds the metrics of the answer cache.
 pub fn register_cache_metrics(metrics: &ControllerMetrics, cache: &AnswerCache) {
-    let (cache_for_size, cache_for_redis) = (cache.clone(), cache.clone());
+    let cache_for_size = cache.clone();
+    let cache_for_redis = cache.clone();
     let help = "Bytes of the answers that are cached in memory.";
     metrics.register_scalar("izar_cache_bytes", help, MetricKind::Gauge, move || {
         cache_for_size.memory_bytes() as f64

@@ -121,7 +121,9 @@ impl FromStr for StreamCursor {
                 .ok_or(InvalidEventId)?;
             u128::from_str_radix(part, 16).map_err(|_| InvalidEventId)
         };
-        let (turn, seal, numerics) = (hex(32)?, hex(16)?, hex(16)?);
+        let turn = hex(32)?;
+        let seal = hex(16)?;
+        let numerics = hex(16)?;
         let counts = parts.next().ok_or(InvalidEventId)?;
         let received_events: Vec<u32> = counts
             .split('.')
@@ -146,12 +148,16 @@ mod tests {
     use super::*;
 
     fn seal(prompt: &[TokenId], seed: u64) -> StreamMac {
-        let (pepper, key) = (HmacPepper::from_bytes([7; 32]), KeyId::new("k").unwrap());
+        let pepper = HmacPepper::from_bytes([7; 32]);
+        let key = KeyId::new("k").unwrap();
         let sampling = &SamplingOptions {
             seed,
             ..SamplingOptions::default()
         };
-        let (turn, key, revision, stops) = (TurnId(5), &key, Hash([1; 32]), &["x".to_owned()]);
+        let turn = TurnId(5);
+        let key = &key;
+        let revision = Hash([1; 32]);
+        let stops = &["x".to_owned()];
         StreamMac::compute(
             &pepper,
             &StreamIdentity {
@@ -176,7 +182,8 @@ mod tests {
     fn an_id_survives_a_round_trip() {
         let mut cursor = StreamCursor::at_start(TurnId(u128::MAX - 3), seal(&[1], 2), 2);
         for numerics in [None, Some(NumericsId(u64::MAX))] {
-            (cursor.numerics, cursor.received_events) = (numerics, vec![0, u32::MAX]);
+            cursor.numerics = numerics;
+            cursor.received_events = vec![0, u32::MAX];
             let mut out = BytesMut::new();
             cursor.write_event_id(&mut out);
             let id = String::from_utf8(out.to_vec()).unwrap();

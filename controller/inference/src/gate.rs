@@ -111,7 +111,8 @@ impl InferenceService {
 
     /// Every controller gives a masked number the same label, so stored turns and resumed streams need no table.
     fn mask_labeler(&self, project: &ProjectId) -> MaskLabeler {
-        let (pepper, project) = (self.pepper.clone(), project.clone());
+        let pepper = self.pepper.clone();
+        let project = project.clone();
         MaskLabeler::new(move |number: &[u8]| {
             let hash =
                 pepper.keyed_hash_of(&[b"label of a number", project.as_str().as_bytes(), number]);

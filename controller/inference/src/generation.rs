@@ -223,7 +223,8 @@ impl ChoiceGeneration {
             } => self.handle_tokens(position, &tokens, logprobs),
             JobEvent::Embeddings { first, vectors } => match self.vectors.push(first, vectors) {
                 Ok(()) => {
-                    (self.retries_without_progress, self.failure_score) = (0, 0);
+                    self.retries_without_progress = 0;
+                    self.failure_score = 0;
                     GenerationStep::default()
                 }
                 Err(reason) => protocol_failure(reason),
@@ -290,7 +291,8 @@ impl ChoiceGeneration {
                     .map(|logprobs| self.scored_token(token, logprobs));
                 self.pending_scored.extend(scored);
                 self.delivered_tokens.push(token);
-                (self.retries_without_progress, self.failure_score) = (0, 0);
+                self.retries_without_progress = 0;
+                self.failure_score = 0;
                 continue;
             }
             self.emit_echo(&mut delta);
@@ -304,7 +306,8 @@ impl ChoiceGeneration {
             }
             self.usage.completion_tokens += 1;
             self.delivered_tokens.push(token);
-            (self.retries_without_progress, self.failure_score) = (0, 0);
+            self.retries_without_progress = 0;
+            self.failure_score = 0;
             let text = self.detokenizer.push(token);
             if self.settings.has_logprobs {
                 self.pending_scored.extend(

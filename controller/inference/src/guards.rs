@@ -188,7 +188,8 @@ impl GuardCheck {
         if bytes == 0 {
             return Ok(GuardVerdict::Passed);
         }
-        let (guards, service) = (&self.services, self.settings.service.as_str());
+        let guards = &self.services;
+        let service = self.settings.service.as_str();
         let mut memory = guards.budget.new_reservation(&self.tenant, &self.key);
         memory.grow(TEXT_COPIES_PER_CHECK * bytes)?;
 
@@ -199,7 +200,8 @@ impl GuardCheck {
         });
         let started_at = Instant::now();
         let request = guards.send_request(service, Some(self.project.clone()), envelope, content);
-        let (response, metrics) = (Box::pin(request).await, &guards.metrics);
+        let response = Box::pin(request).await;
+        let metrics = &guards.metrics;
         metrics
             .guard_seconds
             .with_labels(&[service])
@@ -276,7 +278,8 @@ impl GuardServices {
     ) -> anyhow::Result<GuardResponse> {
         let found = self.services.get(name);
         let (service, health) = found.context(UNKNOWN_GUARD_REASON)?;
-        let (settings, timeout) = (&service.settings, service.timeout());
+        let settings = &service.settings;
+        let timeout = service.timeout();
         envelope["additional_provider_specific_params"] = settings.parameters.clone().into();
 
         let exchange = async {

@@ -49,11 +49,9 @@ pub struct ControllerHealth {
 impl ControllerHealth {
     /// Whether this controller can answer requests, and what is missing if not.
     pub fn readiness(&self) -> ReadinessReport {
-        let (config, fleet, leadership) = (
-            self.config(),
-            self.agents.fleet(),
-            self.leadership.borrow().clone(),
-        );
+        let config = self.config();
+        let fleet = self.agents.fleet();
+        let leadership = self.leadership.borrow().clone();
         let mut readiness = ready::check_readiness(
             &config,
             &fleet,
@@ -74,7 +72,8 @@ impl ControllerHealth {
                     .is_some_and(|model| model.is_ready())
             })
         {
-            (readiness.ready, readiness.available) = (true, true);
+            readiness.ready = true;
+            readiness.available = true;
         }
         if let Some(reason) = self
             .unavailable_reason()

@@ -164,7 +164,8 @@ impl ItemStore {
 
     /// Erases an item, all that it owns, and the stored responses that used any of it.
     pub async fn remove(&self, caller: &ApiCaller, item: ItemId) -> Result<(), Error> {
-        let (key, project) = (caller.key.id.clone(), caller.project.id.clone());
+        let key = caller.key.id.clone();
+        let project = caller.project.id.clone();
         propose_item_command(&self.raft, ItemCommand::Remove { key, project, item }).await
     }
 
@@ -365,38 +366,41 @@ impl<'a> ItemWriter<'a> {
 
     /// Stores the next [`MAX_ITEM_PART_BYTES`] of the content, or its rest.
     pub async fn write(&mut self, plaintext: &[u8]) -> Result<(), Error> {
-        let (items, item) = (self.items, &self.item);
+        let items = self.items;
+        let item = &self.item;
         if self.parts_written > 0 && items.objects.should_store(item) {
             Box::pin(items.objects.put_part(item, self.parts_written, plaintext)).await?;
             self.parts_written += 1;
             return Ok(());
         }
-        let permit = match plaintext.len() > MAX_UNTHROTTLED_PART_BYTES {
-            true => Some(
+        let permit = if plaintext.len() > MAX_UNTHROTTLED_PART_BYTES {
+            Some(
                 items
                     .budget
                     .pools
                     .upload_parts
                     .acquire(&item.tenant)
                     .await?,
-            ),
-            false => None,
+            )
+        } else {
+            None
         };
         let config = items.config();
         let tenant = config
             .tenants
             .get(&item.tenant)
             .ok_or(Error::InvalidApiKey)?;
-        let storage_reservation = match item.kind.ignores_storage_limit() {
-            true => None,
-            false => Some(
+        let storage_reservation = if item.kind.ignores_storage_limit() {
+            None
+        } else {
+            Some(
                 Box::pin(
                     items
                         .raft
                         .reserve_disk_space(Some(&item.tenant), plaintext.len()),
                 )
                 .await?,
-            ),
+            )
         };
         let id = SealedTextId::part(item.id, self.parts_written);
         let sealed = Box::pin(items.keyring.seal(tenant, &id.0, plaintext)).await?;

@@ -106,7 +106,8 @@ impl MemoryBudget {
 
     /// Logs that a request was refused, if that was not logged recently.
     fn log_refusal(&self, used: usize) {
-        let (now, last) = (wall_ms(), self.last_warned_ms.load(Relaxed));
+        let now = wall_ms();
+        let last = self.last_warned_ms.load(Relaxed);
         let is_due = now.saturating_sub(last) >= REFUSAL_LOG_INTERVAL_MS;
         // Of several threads that get here at once, only one wins the exchange.
         if is_due

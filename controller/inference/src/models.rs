@@ -210,9 +210,10 @@ impl ModelResolver {
         let RouteChoice { route, model, .. } = route_choice;
         let is_local = self.config().deployments.contains_key(model)
             || self.hosted_models.get(model).is_none();
-        let mut resolved = match is_local {
-            true => self.resolve(caller, model.as_str())?,
-            false => ResolvedModel::from_hosted(self.resolve_hosted(caller, route, model)?),
+        let mut resolved = if is_local {
+            self.resolve(caller, model.as_str())?
+        } else {
+            ResolvedModel::from_hosted(self.resolve_hosted(caller, route, model)?)
         };
         resolved.route_choice = Some(route_choice.clone());
         Ok(resolved)
@@ -315,9 +316,10 @@ impl ModelResolver {
     }
 
     fn serving_revision(&self, config: &ReplicatedConfig, deployment: &Deployment) -> Hash {
-        match config.rolling_deployments.contains(&deployment.id) {
-            true => self.agents.serving_revision(config, deployment),
-            false => deployment.revision,
+        if config.rolling_deployments.contains(&deployment.id) {
+            self.agents.serving_revision(config, deployment)
+        } else {
+            deployment.revision
         }
     }
 

@@ -82,7 +82,8 @@ pub fn take(message: &mut ChatMessage) -> Vec<MessagePart> {
     boundaries.sort_by_key(|(at, _)| *at);
     boundaries.push((content.len(), None));
 
-    let (mut parts, mut text_start) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut text_start = 0;
     for (at, attachment) in boundaries {
         if at > text_start || keeps_empty {
             parts.push(MessagePart::Text(content[text_start..at].to_owned()));

@@ -397,10 +397,8 @@ mod tests {
         let permits = KeyedSemaphore::new(usize::MAX);
         let held = permits.try_acquire(&"a", 1).unwrap();
         let mut dropped = Box::pin(permits.acquire(&"a", 1, LONG));
-        let (mut second, mut third) = (
-            pin!(permits.acquire(&"a", 1, LONG)),
-            pin!(permits.acquire(&"a", 1, LONG)),
-        );
+        let mut second = pin!(permits.acquire(&"a", 1, LONG));
+        let mut third = pin!(permits.acquire(&"a", 1, LONG));
         assert!(poll!(dropped.as_mut()).is_pending() && poll!(second.as_mut()).is_pending());
         assert!(poll!(third.as_mut()).is_pending());
         drop(dropped);
@@ -461,7 +459,8 @@ mod tests {
     async fn a_task_that_cannot_get_a_permit_in_time_is_refused_at_once() {
         let permits = KeyedSemaphore::new(usize::MAX);
         let held = permits.try_acquire(&"a", 1).unwrap();
-        let (soon, began) = (Duration::from_millis(30), Instant::now());
+        let soon = Duration::from_millis(30);
+        let began = Instant::now();
         assert!(
             permits.acquire(&"a", 1, soon).await.is_err() && began.elapsed() >= soon,
             "without an estimate, it waits"
@@ -501,7 +500,8 @@ mod tests {
 
     #[test]
     fn the_estimate_forgets_a_stall_when_it_is_over() {
-        let (mut owner, quick) = (PermitOwnerState::default(), Duration::from_millis(80));
+        let mut owner = PermitOwnerState::default();
+        let quick = Duration::from_millis(80);
         (0..100).for_each(|_| owner.record_hold_time(LONG));
         assert!(owner.expected_wait(0) > LONG / 2);
         (0..RECENT_HOLD_SAMPLES).for_each(|_| owner.record_hold_time(quick));
@@ -511,10 +511,8 @@ mod tests {
     #[tokio::test]
     async fn a_shared_permit_goes_to_the_owner_that_has_used_the_least() {
         let permits = KeyedSemaphore::new(2);
-        let (one, two) = (
-            permits.try_acquire(&"greedy", 9).unwrap(),
-            permits.try_acquire(&"greedy", 9).unwrap(),
-        );
+        let one = permits.try_acquire(&"greedy", 9).unwrap();
+        let two = permits.try_acquire(&"greedy", 9).unwrap();
         let mut more: Vec<_> = (0..5)
             .map(|_| Box::pin(permits.acquire(&"greedy", 9, LONG)))
             .collect();

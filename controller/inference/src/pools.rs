@@ -178,7 +178,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_tenant_with_many_keys_leaves_a_place_in_every_pool() {
-        let (greedy, other) = (name("greedy"), name("other"));
+        let greedy = name("greedy");
+        let other = name("other");
         for processors in [1, 2, 3, 8, 64] {
             let pools = ResourcePools::new(processors);
             let take = |key| {
@@ -217,7 +218,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn driven_work_blocks_no_other_task_and_has_no_place_while_it_waits() {
         let test = tokio::spawn(async {
-            let (pool, tenant) = (FairSharePool::new(2), name("t"));
+            let pool = FairSharePool::new(2);
+            let tenant = name("t");
             let (send, sent) = tokio::sync::oneshot::channel();
             let waiting = pool.run_blocking_future(&tenant, async { Ok(sent.await.unwrap()) });
             let blocking = pool.run_blocking_future(&tenant, async {

@@ -376,7 +376,10 @@ impl ProvisionalLog {
                 .and_then(|()| file.seek(SeekFrom::Start(0)))
                 .and_then(|_| file.sync_all());
             match cleared {
-                Ok(()) => (state.opening_count, state.deferred_end_count) = (0, 0),
+                Ok(()) => {
+                    state.opening_count = 0;
+                    state.deferred_end_count = 0;
+                }
                 // After a restart, the turns are recorded once more, which has no effect.
                 Err(error) => log::warn!(error:%; "cannot truncate provisional.log"),
             }
@@ -492,7 +495,8 @@ mod tests {
 
     #[test]
     fn the_number_of_turns_and_the_time_without_a_quorum_are_limited() {
-        let (mut state, now) = (ProvisionalLogState::default(), Instant::now());
+        let mut state = ProvisionalLogState::default();
+        let now = Instant::now();
         state.quorum_lost_at = Some(now);
         assert!(
             state

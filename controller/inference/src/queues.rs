@@ -224,11 +224,9 @@ impl RequestQueues {
         revision: Hash,
         request: QueueRequest,
     ) -> EnqueueOutcome {
-        let (revision_queue, now, class) = (
-            self.0.get_or_create(deployment, revision),
-            Instant::now(),
-            request.class,
-        );
+        let revision_queue = self.0.get_or_create(deployment, revision);
+        let now = Instant::now();
+        let class = request.class;
         let deadline = request.deadline;
         let mut state = revision_queue.lock();
         let capacity = self.0.agents.dispatch_capacity(deployment, revision);
@@ -338,7 +336,8 @@ impl RequestQueues {
         refusal: QueueRefusal,
         queue_wait: QueueWait,
     ) -> RefusedQueueRequest {
-        let (reason, class) = (refusal.reason.as_str(), queue_wait.class);
+        let reason = refusal.reason.as_str();
+        let class = queue_wait.class;
         self.0
             .metrics
             .queue_refused
@@ -444,7 +443,8 @@ impl QueuedRequest {
         let outcome = (&mut self.outcome)
             .await
             .expect("the queue sends a verdict before it drops the channel");
-        let (now, ticket) = (Instant::now(), std::mem::take(&mut self.ticket));
+        let now = Instant::now();
+        let ticket = std::mem::take(&mut self.ticket);
         let waited = now - self.enqueued_at;
         let queue_wait = QueueWait {
             waited_ms: waited.as_millis() as u64,
@@ -513,7 +513,8 @@ impl QueuePermit {
         queue_wait: QueueWait,
         dispatched_at: Instant,
     ) -> Self {
-        let (first_token_at, has_moved) = (OnceLock::new(), AtomicBool::new(false));
+        let first_token_at = OnceLock::new();
+        let has_moved = AtomicBool::new(false);
         Self {
             revision_queue,
             queues,
@@ -560,7 +561,8 @@ impl QueuePermit {
 
     /// Ends the request. `usage` is that of the whole answer, or `None` if the request failed.
     pub fn finish(mut self, usage: Option<TokenUsage>) {
-        let (now, class) = (Instant::now(), self.queue_wait.class as usize);
+        let now = Instant::now();
+        let class = self.queue_wait.class as usize;
         let first_token_at = self.first_token_at.get().copied();
         let measurable = first_token_at
             .zip(usage)

@@ -41,7 +41,8 @@ impl ReadinessReport {
     /// The response of a controller whose disk has no room for records.
     pub fn with_full_disk(mut self, config: &ReplicatedConfig, may_log_turns: bool) -> Self {
         let any_prefers_availability = config.projects.values().any(|project| project.available);
-        (self.ready, self.available) = (false, may_log_turns && any_prefers_availability);
+        self.ready = false;
+        self.available = may_log_turns && any_prefers_availability;
         let reason =
             "the audit trail's disk is full; only projects that prefer availability are answered";
         self.reasons.insert(0, reason.to_owned());
@@ -55,7 +56,8 @@ impl ReadinessReport {
 
     /// The response of a controller that no project should use.
     pub fn unavailable(mut self, reason: String) -> Self {
-        (self.ready, self.available) = (false, false);
+        self.ready = false;
+        self.available = false;
         self.reasons.insert(0, reason);
         self
     }
@@ -70,7 +72,8 @@ pub fn check_readiness(
     tokenizer_status: impl Fn(&izar_common::id::Hash) -> ModelPartStatus,
     now_ms: u64,
 ) -> ReadinessReport {
-    let (mut deployments, mut reasons) = (Vec::new(), Vec::new());
+    let mut deployments = Vec::new();
+    let mut reasons = Vec::new();
     if leadership.leader.is_none() {
         reasons.push("no leader is known".to_owned());
     }
@@ -206,7 +209,8 @@ mod tests {
 
     #[test]
     fn a_cluster_without_a_model_or_a_leader_is_not_ready_and_says_why() {
-        let (config, fleet) = (ReplicatedConfig::default(), FleetView::default());
+        let config = ReplicatedConfig::default();
+        let fleet = FleetView::default();
         let readiness = check_readiness(
             &config,
             &fleet,

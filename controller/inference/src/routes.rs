@@ -97,7 +97,9 @@ impl InferenceService {
         let first = all_models.next();
         let has_single_model = all_models.all(|id| Some(id) == first);
 
-        let (mut allowed_hosted, mut deferred_fallback, mut skip_reason) = (Vec::new(), None, None);
+        let mut allowed_hosted = Vec::new();
+        let mut deferred_fallback = None;
+        let mut skip_reason = None;
         for id in route.hosted_models() {
             let is_target = has_single_model || weighted_targets().any(|target_id| target_id == id);
             let is_fallback = route

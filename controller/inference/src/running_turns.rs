@@ -56,7 +56,8 @@ impl RunningTurnEntry {
         worker: &WorkerId,
         why: Option<&RoutingDecision>,
     ) {
-        let (agent, worker) = (agent.clone(), worker.clone());
+        let agent = agent.clone();
+        let worker = worker.clone();
         *self.placement.lock().expect(LOCK_NOT_POISONED) = Some((agent.clone(), worker.clone()));
         self.set_stage(TurnStage::Waiting);
         self.record_event(match why {

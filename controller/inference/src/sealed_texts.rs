@@ -56,8 +56,10 @@ impl SealedTexts {
         ids: Vec<SealedTextId>,
         parse: fn(Vec<u8>) -> Option<T>,
     ) -> Result<Vec<T>, Error> {
-        let (texts, keyring) = (self.raft.texts().clone(), self.keyring.clone());
-        let (tenant, runtime) = (tenant.clone(), tokio::runtime::Handle::current());
+        let texts = self.raft.texts().clone();
+        let keyring = self.keyring.clone();
+        let tenant = tenant.clone();
+        let runtime = tokio::runtime::Handle::current();
         let open = move |id: SealedTextId| {
             let sealed = texts.read(id).unwrap_or_else(|error| {
                 log::error!(error = format!("{error:#}"); "cannot read a stored text");

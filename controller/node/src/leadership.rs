@@ -16,7 +16,8 @@ const NO_LEADER_ERROR_DELAY: Duration = Duration::from_secs(10);
 
 /// Reports changes until the Raft driver ends.
 pub async fn report_changes(mut leadership: watch::Receiver<LeadershipStatus>) {
-    let (mut leaderless_since, mut has_logged_error) = (None, false);
+    let mut leaderless_since = None;
+    let mut has_logged_error = false;
     loop {
         let status = leadership.borrow_and_update().clone();
         service::set_status(&status_line(&status, has_logged_error));
@@ -24,7 +25,8 @@ pub async fn report_changes(mut leadership: watch::Receiver<LeadershipStatus>) {
             if has_logged_error {
                 log::info!(term = status.term; "the cluster has a leader again");
             }
-            (leaderless_since, has_logged_error) = (None, false);
+            leaderless_since = None;
+            has_logged_error = false;
         } else {
             leaderless_since.get_or_insert_with(Instant::now);
         }

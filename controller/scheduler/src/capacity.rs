@@ -79,13 +79,12 @@ mod tests {
     /// `said` is as in the scheduler's tests. Batches have four places, so a worker takes five
     /// jobs.
     fn check(said: &str, ready_replicas: u32, free_slots: u32) {
-        let (config, fleet) = (config("m 2", "m.0@a1 m.1@a2"), fleet(said, 1000));
+        let config = config("m 2", "m.0@a1 m.1@a2");
+        let fleet = fleet(said, 1000);
         let deployment = "m".parse().unwrap();
         let required = JobRequirements::any(&deployment, Hash([1; 32]), 1000);
-        let (urgent_reserve, max_urgent_jobs) = (
-            ready_replicas * URGENT_SLOTS_PER_WORKER,
-            ready_replicas * URGENT_SLOTS_PER_WORKER,
-        );
+        let urgent_reserve = ready_replicas * URGENT_SLOTS_PER_WORKER;
+        let max_urgent_jobs = ready_replicas * URGENT_SLOTS_PER_WORKER;
         assert_eq!(
             dispatch_capacity(&fleet, &config, &required),
             DispatchCapacity {
@@ -108,7 +107,8 @@ mod tests {
 
     #[test]
     fn a_job_leaves_a_slow_worker_only_for_one_with_room_and_the_same_numerics() {
-        let (config, deployment) = (config("m 2", "m.0@a1 m.1@a2"), "m".parse().unwrap());
+        let config = config("m 2", "m.0@a1 m.1@a2");
+        let deployment = "m".parse().unwrap();
         let check = |second: &str, numerics: Option<u64>, expected: bool| {
             let mut fleet = fleet(&format!("a1 m.0 ready 1 0 1\na2 m.1 {second}"), 1000);
             let first = fleet.agents.values_mut().next().unwrap();
@@ -134,8 +134,10 @@ mod tests {
 
     #[test]
     fn jobs_of_other_controllers_take_room_once_two_reports_contain_them() {
-        let (config, mut fleet) = (config("m 1", "m.0@a1"), fleet("a1 m.0 ready 3 1 0", 1000));
-        let (agent, deployment) = ("a1".parse().unwrap(), "m".parse().unwrap());
+        let config = config("m 1", "m.0@a1");
+        let mut fleet = fleet("a1 m.0 ready 3 1 0", 1000);
+        let agent = "a1".parse().unwrap();
+        let deployment = "m".parse().unwrap();
         let required = JobRequirements::any(&deployment, Hash([1; 32]), 1000);
         // Jobs that are counted only once may be our own that have just ended.
         assert_eq!(dispatch_capacity(&fleet, &config, &required).free_slots, 5);

@@ -50,7 +50,8 @@ mod tests {
 
     #[test]
     fn copies_are_spread_once_one_has_finished() {
-        let (mut duplicates, worker) = (DuplicateAffinity::default(), "m.0".parse().unwrap());
+        let mut duplicates = DuplicateAffinity::default();
+        let worker = "m.0".parse().unwrap();
         for work in 0..2 * MAX_TRACKED_LINES as u64 {
             let request = RequestFingerprint { work, body: None };
             duplicates.record_routed(&request, PriorityClass::Batch, &worker);

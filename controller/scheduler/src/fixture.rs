@@ -63,7 +63,8 @@ pub fn config(deployments: &str, plan: &str) -> ReplicatedConfig {
             max_batch: 4,
             ..EngineOptions::default()
         };
-        let (replicas, constraints) = (replicas.parse().unwrap(), PlacementConstraints::default());
+        let replicas = replicas.parse().unwrap();
+        let constraints = PlacementConstraints::default();
         let deployment = Deployment {
             id: id.clone(),
             revision,

@@ -295,7 +295,8 @@ impl FleetView {
     /// Stores an agent's fault report. Later crashes, which jobs have already reported, are kept.
     pub fn handle_faults(&mut self, agent: &NodeId, faults: WorkerFaultReport) {
         if let Some(view) = self.agents.get_mut(agent) {
-            (view.broken_workers, view.last_crash_number) = (faults.broken, faults.last);
+            view.broken_workers = faults.broken;
+            view.last_crash_number = faults.last;
             let later_crashes = self
                 .suspects
                 .crashes_on(agent)
@@ -371,8 +372,9 @@ mod tests {
 
     #[test]
     fn jobs_are_counted_until_they_end() {
-        let (mut fleet, agent, worker) =
-            (FleetView::new(0), name("a1"), WorkerId::new("m.0").unwrap());
+        let mut fleet = FleetView::new(0);
+        let agent = name("a1");
+        let worker = WorkerId::new("m.0").unwrap();
         fleet.begin_job(&agent, &worker);
         assert!(fleet.agents.is_empty(), "an unknown agent has no jobs");
         assert!(fleet.connect(&agent, 1));

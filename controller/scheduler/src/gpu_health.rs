@@ -80,10 +80,8 @@ fn reconcile_gpu(
     // never takes a lighter one.
     let worsened = |current_hold: &GpuRestriction| match gpu.state {
         GpuState::Cordoned if !current_hold.quarantined => {
-            let (repair, standing) = (
-                current_hold.repair.max(gpu.repair),
-                current_hold.standing && gpu.standing,
-            );
+            let repair = current_hold.repair.max(gpu.repair);
+            let standing = current_hold.standing && gpu.standing;
             GpuRestriction {
                 repair,
                 standing,
@@ -207,7 +205,8 @@ mod tests {
                 standing: false,
                 boot: "b".into(),
             });
-            let (gpu, agent) = ("gpu-1".parse().unwrap(), agent.parse().unwrap());
+            let gpu = "gpu-1".parse().unwrap();
+            let agent = agent.parse().unwrap();
             let record = GpuHealthRecord {
                 gpu,
                 agent,
@@ -218,7 +217,8 @@ mod tests {
             };
             config.gpus.insert("gpu-1".parse().unwrap(), record);
         }
-        let (mut fleet, mut report) = (FleetView::new(0), empty_report());
+        let mut fleet = FleetView::new(0);
+        let mut report = empty_report();
         report.generation = AssignmentGeneration {
             incarnation: config.incarnation,
             applied,
@@ -356,8 +356,11 @@ mod tests {
                      state,
                      expected: Option<(RequiredRepair, bool)>| {
             let mut config = config("", "");
-            let (id, agent): (GpuId, NodeId) = ("gpu-1".parse().unwrap(), "a1".parse().unwrap());
-            let (reason, boot, (repair, standing)) = ("old".to_owned(), "b".to_owned(), held);
+            let id: GpuId = "gpu-1".parse().unwrap();
+            let agent: NodeId = "a1".parse().unwrap();
+            let reason = "old".to_owned();
+            let boot = "b".to_owned();
+            let (repair, standing) = held;
             let hold = Some(GpuRestriction {
                 gpu: id.clone(),
                 quarantined: false,
@@ -375,7 +378,8 @@ mod tests {
                 ordered_ms: vec![],
             };
             config.gpus.insert(id, record);
-            let (mut fleet, mut report) = (FleetView::new(0), empty_report());
+            let mut fleet = FleetView::new(0);
+            let mut report = empty_report();
             report.health.gpus = vec![gpu("gpu-1", state)];
             (report.health.gpus[0].repair, report.health.gpus[0].standing) = seen;
             fleet.connect(&agent, 1);
@@ -414,9 +418,12 @@ mod tests {
     fn of_two_agents_that_see_one_gpu_only_one_counts() {
         let said = |first: Option<GpuHealthMode>, connected: bool| {
             let mut config = config("", "");
-            let (id, owner): (GpuId, NodeId) = ("gpu-1".parse().unwrap(), "a1".parse().unwrap());
-            let (boot, reason) = ("b".to_owned(), "old".to_owned());
-            let (repair, standing) = (RequiredRepair::Reset, false);
+            let id: GpuId = "gpu-1".parse().unwrap();
+            let owner: NodeId = "a1".parse().unwrap();
+            let boot = "b".to_owned();
+            let reason = "old".to_owned();
+            let repair = RequiredRepair::Reset;
+            let standing = false;
             let hold = Some(GpuRestriction {
                 gpu: id.clone(),
                 quarantined: false,

@@ -25,10 +25,11 @@ pub fn host_bytes(external: &ExternalEngineSpec, split: u32, file_bytes: u64) ->
     };
     let gpus = f64::from(split);
     let bytes_per_server = file_bytes / u64::from(external.nodes);
-    let weight_bytes = match external.options.contains_key(GPU_EXPERTS_OPTION) {
+    let weight_bytes = if external.options.contains_key(GPU_EXPERTS_OPTION) {
         // Experts are nearly all of such a model, and the CPU's side loads every one.
-        true => bytes_per_server,
-        false => option_bytes("cpu-offload-gb", gpus * BYTES_PER_GIB).min(bytes_per_server),
+        bytes_per_server
+    } else {
+        option_bytes("cpu-offload-gb", gpus * BYTES_PER_GIB).min(bytes_per_server)
     };
     // vLLM's size is for all GPUs together, and SGLang's for each.
     let kv_cache_bytes = option_bytes("kv-offloading-size", BYTES_PER_GIB)

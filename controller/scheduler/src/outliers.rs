@@ -159,7 +159,8 @@ impl OutlierDetector {
         else {
             return false;
         };
-        (record.is_probing, record.last_incident_ms) = (false, now_ms);
+        record.is_probing = false;
+        record.last_incident_ms = now_ms;
         let passed = worker_time.is_some_and(|worker_time| {
             peer_time.is_none_or(|peer_time| {
                 worker_time <= MAX_PROBE_SLOWDOWN * peer_time + PROBE_NOISE_MARGIN
@@ -257,7 +258,8 @@ impl OutlierDetector {
                 actions.push(action);
                 record.record_restart(worker.restarts + 1, now_ms);
             } else if record.has_traffic && now_ms >= next_probe_ms {
-                (record.is_probing, record.has_traffic) = (true, false);
+                record.is_probing = true;
+                record.has_traffic = false;
                 let worker = id.clone();
                 actions.push(OutlierAction::Probe { worker, peer });
             }

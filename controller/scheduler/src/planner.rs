@@ -216,7 +216,9 @@ impl<'a> PlanBuilder<'a> {
 
     /// Removes retired workers that have finished their requests, or have taken too long.
     fn remove_retired(&mut self) {
-        let (config, fleet, times) = (self.config, self.fleet, self.times);
+        let config = self.config;
+        let fleet = self.fleet;
+        let times = self.times;
         let all_workers = self.workers.clone();
         self.workers.to_mut().retain(|id, placement| {
             let Some(since_ms) = placement.retiring_ms else {

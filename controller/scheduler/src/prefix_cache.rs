@@ -184,7 +184,8 @@ mod tests {
 
     #[test]
     fn reported_and_sent_blocks_count_together() {
-        let (mut prefixes, prompt) = (prefixes(), names(1, 10));
+        let mut prefixes = prefixes();
+        let prompt = names(1, 10);
         prefixes.update_sketch(&a1(), &worker(), PrefixCacheSketch::of(prompt[..4].iter()));
         prefixes.record_sent(&worker(), &prompt[4..9], 100);
         assert_eq!(
@@ -203,7 +204,8 @@ mod tests {
 
     #[test]
     fn a_prompt_that_keeps_coming_stays_and_the_memory_is_bounded() {
-        let (mut prefixes, prompt) = (prefixes(), names(1, 3));
+        let mut prefixes = prefixes();
+        let prompt = names(1, 3);
         (0..20).for_each(|i| prefixes.record_sent(&worker(), &prompt, i * SENT_BLOCK_TTL_MS / 4));
         assert_eq!(held(&prefixes, &prompt, 5 * SENT_BLOCK_TTL_MS), 3);
         prefixes.record_sent(

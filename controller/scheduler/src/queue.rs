@@ -338,7 +338,8 @@ impl DeploymentQueue {
         let ticket = entry.ticket;
         self.last_ticket = ticket;
         self.record_contention(now);
-        let (virtual_time, class) = (self.virtual_time, entry.request.class);
+        let virtual_time = self.virtual_time;
+        let class = entry.request.class;
         let account = self.account_mut(&entry.request, now);
         if account.waiting == 0 {
             account.virtual_start = account.virtual_start.max(virtual_time);
@@ -629,7 +630,8 @@ impl DeploymentQueue {
             .accounts
             .entry(request.tenant.clone())
             .or_insert_with(new_account);
-        (account.weight, account.last_seen) = (weight, now);
+        account.weight = weight;
+        account.last_seen = now;
         account
     }
 
@@ -642,7 +644,8 @@ impl DeploymentQueue {
                 .is_none_or(|last| last + TENANT_IDLE_AFTER <= now)
         {
             self.accounts.clear();
-            (self.virtual_time, self.contention_period) = (0.0, self.contention_period + 1);
+            self.virtual_time = 0.0;
+            self.contention_period = self.contention_period + 1;
         }
         self.last_contended = Some(now);
     }
@@ -721,7 +724,8 @@ impl DeploymentQueue {
         capacity: &DispatchCapacity,
         now: Instant,
     ) -> QueueWaitEstimator {
-        let (request, class) = (&entry.request, entry.request.class as usize);
+        let request = &entry.request;
+        let class = entry.request.class as usize;
         let mut slots_free_in_s =
             vec![0.0; capacity.free_slots.saturating_sub(self.unreported_jobs) as usize];
         for running in self.running.values() {

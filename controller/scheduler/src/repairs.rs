@@ -81,7 +81,8 @@ fn end_command(fleet: &FleetView, repair: &OpenGpuRepair, open_ms: u64) -> Optio
         .filter(|view| view.connected);
     let last_repair = view.and_then(|view| view.report.as_ref()?.health.last_repair.as_ref());
     if let Some(ended) = last_repair.filter(|ended| ended.id == repair.id) {
-        let (outcome, reason) = (ended.outcome, ended.reason.clone());
+        let outcome = ended.outcome;
+        let reason = ended.reason.clone();
         return Some(Command::EndRepair {
             id: repair.id,
             outcome,
@@ -236,7 +237,8 @@ mod tests {
             self.config.gpus.get_mut(gpu).unwrap()
         }
         fn fall_sick(&mut self, agent: &str, id: &str, repair: RequiredRepair) {
-            let (reason, boot) = ("Xid 95".to_owned(), String::new());
+            let reason = "Xid 95".to_owned();
+            let boot = String::new();
             let gpu_id: izar_common::id::GpuId = id.parse().unwrap();
             let hold = Some(GpuRestriction {
                 gpu: gpu_id.clone(),
@@ -246,7 +248,9 @@ mod tests {
                 standing: false,
                 boot,
             });
-            let (agent_id, falls_ms, ordered_ms) = (agent.parse().unwrap(), vec![], vec![]);
+            let agent_id = agent.parse().unwrap();
+            let falls_ms = vec![];
+            let ordered_ms = vec![];
             let record = GpuHealthRecord {
                 gpu: gpu_id.clone(),
                 agent: agent_id,

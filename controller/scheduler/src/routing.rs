@@ -93,7 +93,8 @@ pub struct JobRequirements<'a> {
 impl<'a> JobRequirements<'a> {
     /// The requirements of any new job for a deployment.
     pub fn any(deployment: &'a DeploymentId, revision: Hash, now_ms: u64) -> Self {
-        let (class, numerics) = (PriorityClass::default(), None);
+        let class = PriorityClass::default();
+        let numerics = None;
         Self {
             deployment,
             revision,
@@ -145,7 +146,8 @@ pub fn choose_worker(
         return Err(RoutingError::NoDeployment(requirements.deployment.clone()));
     }
     let (suspicion, only_worker) = restrict_worker(fleet, config, requirements)?;
-    let (mut candidates, mut full_count) = (Vec::new(), 0);
+    let mut candidates = Vec::new();
+    let mut full_count = 0;
     for (agent, view, worker) in ready_workers(fleet, config, requirements) {
         if only_worker.is_some_and(|only_worker| *only_worker != worker.worker) {
             continue;
@@ -169,12 +171,14 @@ pub fn choose_worker(
             },
         });
     };
-    let (best_tier, max_cost) = (best.0, best.1 + COST_TOLERANCE_TOKENS);
+    let best_tier = best.0;
+    let max_cost = best.1 + COST_TOLERANCE_TOKENS;
     let tied: Vec<usize> = (0..candidates.len())
         .filter(|i| tier(&candidates[*i].0) == best_tier && candidates[*i].0.cost <= max_cost)
         .collect();
     let (first, second) = pick_two(requirements.seed, tied.len());
-    let (first, second) = (tied[first], tied[second]);
+    let first = tied[first];
+    let second = tied[second];
     let chosen = if is_less_loaded(&candidates[second].0, &candidates[first].0) {
         second
     } else {
@@ -186,7 +190,8 @@ pub fn choose_worker(
         .into_iter()
         .map(|(candidate, ..)| candidate)
         .min_by_key(|candidate| (tier(candidate), candidate.cost));
-    let (agent, worker) = (agent.clone(), chosen.worker.clone());
+    let agent = agent.clone();
+    let worker = chosen.worker.clone();
     Ok(ChosenWorker {
         agent,
         worker,
@@ -372,7 +377,8 @@ fn score_worker(
     if is_full(view, worker, requirements.class) {
         return None;
     }
-    let (jobs, max_batch) = (worker_jobs(view, worker), worker.batch_slots());
+    let jobs = worker_jobs(view, worker);
+    let max_batch = worker.batch_slots();
     let cached_blocks = prefixes.cached_blocks(
         agent,
         &worker.worker,

@@ -65,14 +65,16 @@ fn candidate_options(
     engine: &EngineOptions,
     auto: AutoSizedOptions,
 ) -> Vec<EngineOptions> {
-    let quants = match auto.quant {
-        true => candidate_precisions(footprint, engine, auto.feature_level),
-        false => vec![engine.quant],
+    let quants = if auto.quant {
+        candidate_precisions(footprint, engine, auto.feature_level)
+    } else {
+        vec![engine.quant]
     };
     // More processes do not give a host more memory.
-    let splits = match auto.split && engine.device.is_cuda() {
-        true => 1..=MAX_SPLIT_RANKS,
-        false => engine.split..=engine.split,
+    let splits = if auto.split && engine.device.is_cuda() {
+        1..=MAX_SPLIT_RANKS
+    } else {
+        engine.split..=engine.split
     };
     let candidates = quants.into_iter().flat_map(|quant| {
         splits.clone().map(move |split| EngineOptions {
@@ -179,9 +181,10 @@ pub fn candidate_precisions(
     let best = best_precision(Some(footprint), engine);
     // A few percent are not worth quantizing the weights again.
     let max_bytes = weight_bytes(best) / 10 * 9;
-    let smallest = match footprint.is_moe() && level >= level::FEATURE_LEVEL_3 {
-        true => WeightQuantization::Int4Experts,
-        false => WeightQuantization::Int4,
+    let smallest = if footprint.is_moe() && level >= level::FEATURE_LEVEL_3 {
+        WeightQuantization::Int4Experts
+    } else {
+        WeightQuantization::Int4
     };
     let smaller = [WeightQuantization::F16, WeightQuantization::Int8, smallest]
         .into_iter()

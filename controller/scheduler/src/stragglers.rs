@@ -171,7 +171,8 @@ impl StragglerDetector {
 }
 
 fn is_similar_load(a: f64, b: f64) -> bool {
-    let (a, b) = (a.max(1.0), b.max(1.0));
+    let a = a.max(1.0);
+    let b = b.max(1.0);
     a <= b * MAX_PEER_LOAD_RATIO && b <= a * MAX_PEER_LOAD_RATIO
 }
 
@@ -183,18 +184,18 @@ impl ThroughputHistory {
     }
 
     fn rate(&self, now_ms: u64) -> Option<DecodeRate> {
-        let (mut tokens, mut time, mut jobs, mut measurements) =
-            (0_u64, Duration::ZERO, 0_u64, 0_u32);
+        let mut tokens = 0_u64;
+        let mut time = Duration::ZERO;
+        let mut jobs = 0_u64;
+        let mut measurements = 0_u32;
         for bucket in self.recent_buckets(now_ms) {
             tokens += bucket.tokens;
             time += bucket.capped_time;
             jobs += bucket.jobs_sum;
             measurements += bucket.measurements;
         }
-        let (tokens_per_s, jobs) = (
-            tokens as f64 / time.as_secs_f64(),
-            jobs as f64 / f64::from(measurements),
-        );
+        let tokens_per_s = tokens as f64 / time.as_secs_f64();
+        let jobs = jobs as f64 / f64::from(measurements);
         (measurements > 0 && !time.is_zero()).then_some(DecodeRate {
             tokens_per_s,
             mean_jobs: jobs,

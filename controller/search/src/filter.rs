@@ -97,9 +97,10 @@ impl AttributeIndex {
     fn matching_compound(&self, filters: &[Filter], count: usize, needs_all: bool) -> FixedBitSet {
         let mut allowed = uniform_bitset(count, needs_all);
         for filter in filters {
-            match needs_all {
-                true => allowed &= self.matching_documents(filter, count),
-                false => allowed |= self.matching_documents(filter, count),
+            if needs_all {
+                allowed &= self.matching_documents(filter, count);
+            } else {
+                allowed |= self.matching_documents(filter, count);
             }
         }
         allowed

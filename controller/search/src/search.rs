@@ -191,9 +191,12 @@ fn search_keywords(
         .map(|scope| scope.passage_count)
         .sum::<usize>()
         <= params.max_exact_passages;
-    let threshold = |best: &TopKPassages<()>| match is_exact {
-        true => best.min_score.next_down(),
-        false => best.min_score,
+    let threshold = |best: &TopKPassages<()>| {
+        if is_exact {
+            best.min_score.next_down()
+        } else {
+            best.min_score
+        }
     };
     let mut best = TopKPassages::new(top_k);
     for scope in scopes.iter().filter(|scope| scope.passage_count > 0) {

@@ -280,7 +280,8 @@ fn a_large_index_reads_little_and_finds_what_an_exact_search_finds() {
                 filter: Some(&filter),
                 ..query("", &vector, 0.0)
             };
-            let (hits, expected) = (store.hits(query), exact.hits(query));
+            let hits = store.hits(query);
+            let expected = exact.hits(query);
             assert!(hits.iter().all(|hit| hit.document % 10 < wards.into()));
             same += hits.iter().filter(|hit| expected.contains(hit)).count();
         }
@@ -495,10 +496,8 @@ fn what_another_query_finds_gets_a_score_although_many_passages_rank_above_it() 
         .collect();
     all.push(document(200, &[("velotrin children", vec![0.8, 0.6])]));
     let store = Store::with(&all);
-    let (own, joint) = (
-        query("children", &[1.0, 0.0], 0.4),
-        query("velotrin", &[0.0, 1.0], 0.4),
-    );
+    let own = query("children", &[1.0, 0.0], 0.4);
+    let joint = query("velotrin", &[0.0, 1.0], 0.4);
     let score = |others: &[SearchQuery<'_>]| {
         let hits = store
             .index

@@ -57,8 +57,10 @@ impl BacklogRunner {
 }
 
 async fn run_backlog(runner: Arc<BacklogRunner>) {
-    let (mut applied, mut running) = (runner.raft.watch_applied_index(), BTreeMap::new());
-    let (mut last_seen, mut last_poll) = (None, Instant::now());
+    let mut applied = runner.raft.watch_applied_index();
+    let mut running = BTreeMap::new();
+    let mut last_seen = None;
+    let mut last_poll = Instant::now();
     let slots = Arc::new(TuningSlots::default());
     loop {
         let is_leader = runner.raft.leadership().borrow().is_leader;
@@ -67,7 +69,8 @@ async fn run_backlog(runner: Arc<BacklogRunner>) {
             runner.raft.state().read(ReplicatedState::items_version),
         ));
         if last_seen != current || last_poll.elapsed() >= MAX_POLL_INTERVAL {
-            (last_seen, last_poll) = (current, Instant::now());
+            last_seen = current;
+            last_poll = Instant::now();
             let due = if is_leader {
                 due_items(runner.raft.state())
             } else {

@@ -221,20 +221,20 @@ impl TranscriptionSession {
 
     /// Transcribes the next chunk. Returns `None` after the last one.
     pub async fn next_segments(&mut self) -> Result<Option<Vec<TranscriptSegment>>, Error> {
-        let (first_sample, samples) = (
-            self.next_sample,
-            AUDIO_CHUNK_SAMPLES.min(self.pcm.len() / 2 - self.next_sample),
-        );
+        let first_sample = self.next_sample;
+        let samples = AUDIO_CHUNK_SAMPLES.min(self.pcm.len() / 2 - self.next_sample);
         if first_sample > 0 && samples < MIN_AUDIO_CHUNK_SAMPLES {
             return Ok(None);
         }
         let chunk = self.pcm[2 * first_sample..][..2 * samples].to_vec();
-        let decoded = match self.may_have_speech(&chunk).await? {
-            true => self.decode_with_fallback(&chunk).await?,
-            false => DecodedAudioChunk::default(),
+        let decoded = if self.may_have_speech(&chunk).await? {
+            self.decode_with_fallback(&chunk).await?
+        } else {
+            DecodedAudioChunk::default()
         };
 
-        let (first_timestamp, end) = (self.special_tokens().zero, self.special_tokens().end);
+        let first_timestamp = self.special_tokens().zero;
+        let end = self.special_tokens().end;
         let is_control_token = |token: &&TokenId| (end..first_timestamp).contains(token);
         let (control_tokens, tokens) = decoded
             .tokens
@@ -309,11 +309,10 @@ impl TranscriptionSession {
     ) -> Result<DecodedAudioChunk, Error> {
         let has_begun = std::mem::replace(&mut self.has_begun, true);
         let decode = |ctx| self.decode_chunk(chunk, ctx, temperature, max_tokens);
-        match has_begun {
-            false => decode(self.ctx).await,
-            true => {
-                internal::retry_turn(CHUNK_RETRY_TIMEOUT, || decode(self.ctx.next_turn())).await
-            }
+        if has_begun {
+            internal::retry_turn(CHUNK_RETRY_TIMEOUT, || decode(self.ctx.next_turn())).await
+        } else {
+            decode(self.ctx).await
         }
     }
 
@@ -333,7 +332,8 @@ impl TranscriptionSession {
     ) -> Result<DecodedAudioChunk, Error> {
         let mut memory = self.memory.new_for_same_key();
         memory.grow(memory::TURN_OVERHEAD_BYTES + 2 * chunk.len())?;
-        let (task, caller) = (JobTask::Transcribe(chunk.to_vec()), self.caller.clone());
+        let task = JobTask::Transcribe(chunk.to_vec());
+        let caller = self.caller.clone();
         let mut admitted = AdmittedRequest::with_defaults(
             ctx,
             caller,
@@ -476,7 +476,9 @@ fn split_at_timestamps(
     first_timestamp: TokenId,
     samples: usize,
 ) -> (Vec<TimedTokenSpan<'_>>, usize) {
-    let (mut segments, mut start, mut from) = (Vec::new(), 0, 0);
+    let mut segments = Vec::new();
+    let mut start = 0;
+    let mut from = 0;
     for (at, token) in tokens
         .iter()
         .enumerate()
@@ -486,7 +488,8 @@ fn split_at_timestamps(
         if at > from {
             segments.push((start, time, &tokens[from..at]));
         }
-        (start, from) = (time, at + 1);
+        start = time;
+        from = at + 1;
     }
     let is_closed =
         matches!(tokens, [.., text, time] if *text < first_timestamp && *time >= first_timestamp);

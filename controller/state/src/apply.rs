@@ -102,12 +102,13 @@ impl ReplicatedState {
                 expected: precondition,
                 command,
             } => {
-                match precondition
+                if precondition
                     .iter()
                     .all(|secret| self.is_precondition_met(secret))
                 {
-                    true => self.apply_command(step, proposer, command),
-                    false => Err(CommandRejection::Outdated),
+                    self.apply_command(step, proposer, command)
+                } else {
+                    Err(CommandRejection::Outdated)
                 }
             }
 

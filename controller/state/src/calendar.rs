@@ -80,9 +80,10 @@ pub fn parse_day(text: &str) -> Option<CalendarDay> {
 /// The last date that is not after `number`, which may be day 0 of a month.
 pub(crate) fn last_date_through(number: CalendarDay) -> Option<CalendarDay> {
     let first: Date = format!("{}-01", number.month()).parse().ok()?;
-    match number < to_calendar_day(first) {
-        true => first.yesterday().ok().map(to_calendar_day),
-        false => Some(number),
+    if number < to_calendar_day(first) {
+        first.yesterday().ok().map(to_calendar_day)
+    } else {
+        Some(number)
     }
 }
 

@@ -153,7 +153,8 @@ impl ReplicatedState {
     }
 
     fn dangling_routes(&self) -> Vec<String> {
-        let (config, mut problems) = (&self.config, Vec::new());
+        let config = &self.config;
+        let mut problems = Vec::new();
         for (name, route) in &config.routes {
             if config.deployments.contains_key(name) {
                 problems.push(format!("route {name}: a deployment has the same name"));

@@ -275,7 +275,8 @@ impl ReplicatedState {
         }
         if end == TurnCloseKind::Correction {
             // The turn has released its lock, and perhaps its reservation.
-            let (key, origin) = (opening.key.clone(), opening.origin.clone());
+            let key = opening.key.clone();
+            let origin = opening.origin.clone();
             self.resume_turn(step, id, &key, &origin)?;
         }
         self.close_turn(step, id, outcome.clone(), end)?;

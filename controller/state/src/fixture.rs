@@ -22,8 +22,10 @@ pub fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
 
 pub fn create_key(id: &str) -> Command {
     let secret_hash = izar_common::blob::hash(id.as_bytes());
-    let (project, note) = (name("default"), String::new());
-    let (status, created) = (ApiKeyStatus::Active, Hlc::from_ms(1));
+    let project = name("default");
+    let note = String::new();
+    let status = ApiKeyStatus::Active;
+    let created = Hlc::from_ms(1);
     Command::CreateKey(ApiKey {
         tenant: "default".parse().unwrap(),
         id: name(id),
@@ -104,7 +106,8 @@ pub fn manifest() -> Manifest {
         first_token_us: 0,
         next_token_us: 0,
     };
-    let (files, architecture) = (Vec::new(), "echo".to_owned());
+    let files = Vec::new();
+    let architecture = "echo".to_owned();
     Manifest {
         encryption: None,
         name: "echo".into(),

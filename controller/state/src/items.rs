@@ -349,8 +349,10 @@ impl ReplicatedState {
         if item.kind == ItemKind::BatchResults {
             return Ok(());
         }
-        let (project, key) = (item.project.clone(), item.key.clone());
-        let (kind, owners) = (item.kind.clone(), item.owners.clone());
+        let project = item.project.clone();
+        let key = item.key.clone();
+        let kind = item.kind.clone();
+        let owners = item.owners.clone();
         self.audit(
             step,
             AuditEvent::ItemStored {

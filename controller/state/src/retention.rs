@@ -287,9 +287,10 @@ impl ReplicatedState {
             self.mark_interrupted_turns(step, erasure);
             self.drop_erased_attachments(step, project);
         }
-        match is_swept {
-            true => count + self.begin_sweep(step, erasure),
-            false => count + self.erase_item(step, erasure),
+        if is_swept {
+            count + self.begin_sweep(step, erasure)
+        } else {
+            count + self.erase_item(step, erasure)
         }
     }
 

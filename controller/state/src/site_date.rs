@@ -226,9 +226,10 @@ impl ReplicatedState {
     /// erasure records have expired since. So a restored site hides data by the clock, although it deletes only by the
     /// date.
     pub(crate) fn visibility_cutoff_ms(&self, date: &SiteDate, clock_ms: u64) -> u64 {
-        match date.trusted_life < self.incarnation() {
-            true => date.ms.max(date.to_date_ms(clock_ms)),
-            false => date.now_ms(clock_ms),
+        if date.trusted_life < self.incarnation() {
+            date.ms.max(date.to_date_ms(clock_ms))
+        } else {
+            date.now_ms(clock_ms)
         }
     }
 }

@@ -214,7 +214,8 @@ impl ReplicatedState {
         self.record_displaced_life(step);
         let partner = self.partner_mut()?;
         partner.met.push(life);
-        (partner.trail_acknowledged, partner.trail_received) = (0, 0);
+        partner.trail_acknowledged = 0;
+        partner.trail_received = 0;
         let site = partner.site.clone();
 
         self.abandon_partner_turns(step);
@@ -260,7 +261,8 @@ impl ReplicatedState {
         if partner.site != *site {
             return Err(CrossSiteRejection::OtherPartner(partner.site.clone()));
         }
-        (partner.is_catching_up, partner.is_behind) = (false, true);
+        partner.is_catching_up = false;
+        partner.is_behind = true;
         if !self.is_partner_lost() {
             let loss = SiteLossPeriod {
                 site: site.clone(),

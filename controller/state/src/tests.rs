@@ -665,7 +665,8 @@ fn a_model_can_be_removed_once_nothing_uses_it() {
         deployment: name("m"),
     });
     check(state, Command::RemoveModel(revision), in_use.clone());
-    let (engine, retiring_ms) = (Default::default(), Some(1));
+    let engine = Default::default();
+    let retiring_ms = Some(1);
     let ending = WorkerPlacement {
         deployment: name("m"),
         agent: name("a1"),
@@ -711,8 +712,10 @@ fn the_log_is_never_dropped_beyond_the_entry_that_compacts_it() {
 fn no_command_takes_more_bytes_than_its_weight() {
     let long = "x".repeat(63);
     let worker = |i: u32| {
-        let (engine, retiring_ms) = (Default::default(), Some(u64::MAX));
-        let (deployment, agent) = (name(&"x".repeat(101)), name(&long));
+        let engine = Default::default();
+        let retiring_ms = Some(u64::MAX);
+        let deployment = name(&"x".repeat(101));
+        let agent = name(&long);
         let place = WorkerPlacement {
             deployment,
             agent,

@@ -58,9 +58,10 @@ impl BulkRowTable {
         }
         let sum = &mut group.as_chunks_mut::<8>().0[bucket % BUCKETS_PER_INDEX_ENTRY];
         *sum = (u64::from_be_bytes(*sum) ^ hash).to_be_bytes();
-        match group == [0; 8 * BUCKETS_PER_INDEX_ENTRY] {
-            true => self.unset(key),
-            false => self.set(key, &group),
+        if group == [0; 8 * BUCKETS_PER_INDEX_ENTRY] {
+            self.unset(key)
+        } else {
+            self.set(key, &group)
         }
     }
 

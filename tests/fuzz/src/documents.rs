@@ -92,7 +92,8 @@ fn check(content: &DocumentContent) {
         Ok::<_, ()>(())
     };
     passage::split(&content.paragraphs, size, &|text| text.len() / 4, keep).unwrap();
-    let (split, whole) = (printed(&passages), printed(&content.paragraphs));
+    let split = printed(&passages);
+    let whole = printed(&content.paragraphs);
     if content.paragraphs.iter().all(|one| one.record.is_none()) {
         assert_eq!(split, whole);
     }
@@ -124,7 +125,8 @@ fn assemble(input: &[u8]) -> Vec<u8> {
         let stream = format!("<</Length {}>>stream\n", operators.len());
         objects.push([stream.as_bytes(), operators, b"\nendstream"].concat());
     }
-    let (count, kids) = (kids.len(), kids.join(" "));
+    let count = kids.len();
+    let kids = kids.join(" ");
     let shared = format!("/MediaBox[0 0 595 842]/Resources<</Font<<{FONTS}>>>>");
     objects[1] = format!("<</Type/Pages/Kids[{kids}]/Count {count}{shared}>>").into_bytes();
 

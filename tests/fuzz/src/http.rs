@@ -71,7 +71,8 @@ fn sign(query: &str) -> Hash {
 /// Decodes a query without the library that the server uses.
 fn decoded_pairs(query: &str) -> Vec<[Vec<u8>; 2]> {
     let decode = |text: &str| {
-        let (mut rest, mut bytes) = (text.as_bytes(), Vec::new());
+        let mut rest = text.as_bytes();
+        let mut bytes = Vec::new();
         while let Some(first) = rest.first() {
             let digit = |at| char::from(*rest.get(at)?).to_digit(16);
             let (byte, length) = match (first, digit(1), digit(2)) {
@@ -159,7 +160,8 @@ fn watch(traffic: &[u8], step: usize) -> (Vec<[bool; 2]>, Vec<u8>) {
         .into_iter()
         .chain(parts(traffic).step_by(2))
         .collect();
-    let (incoming, mut sent) = (from_client.concat(), Vec::new());
+    let incoming = from_client.concat();
+    let mut sent = Vec::new();
     let (mut watched, goaway) = goaway::track_streams(Stream {
         incoming: &incoming,
         outgoing: &mut sent,

@@ -60,7 +60,8 @@ fn close_tags(xml: &str) -> String {
 
 /// Gives links to each part whose own are not in the input.
 fn add_links(entries: &mut BTreeMap<String, String>) {
-    let (mut links, mut lists) = (String::new(), Vec::new());
+    let mut links = String::new();
+    let mut lists = Vec::new();
     for (folder, name) in entries.keys().filter_map(|path| path.rsplit_once('/')) {
         links += &format!("<link Id='{name}' Type='{name}' Target='/{folder}/{name}'/>");
         lists.push(format!("{folder}/_rels/{name}.rels"));

@@ -82,8 +82,9 @@ fn words(file: &[u8], text: &str) {
         let mut expected = FilterFindings::default();
         let whole = screen().check(text, &mut expected);
 
-        let (mut screen, mut findings, mut shown) =
-            (screen(), FilterFindings::default(), String::new());
+        let mut screen = screen();
+        let mut findings = FilterFindings::default();
+        let mut shown = String::new();
         for character in text.split_inclusive(|_| true) {
             shown += &screen.push(character, &mut findings);
         }

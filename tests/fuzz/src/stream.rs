@@ -49,7 +49,8 @@ impl AsyncWrite for Stream<'_> {
         _: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let (before, step) = (self.outgoing.len(), self.step);
+        let before = self.outgoing.len();
+        let step = self.step;
         let bytes = slices.iter().flat_map(|slice| slice.iter());
         self.outgoing.extend(bytes.take(step));
         Poll::Ready(Ok(self.outgoing.len() - before))

@@ -102,7 +102,8 @@ fn print_dense(deployment: &str, all: &[Matrix]) {
                 let tile = shape.tile(rows);
                 let tiles = rows.div_ceil(tile) * matrices;
                 let layout = shape.layout(tiles);
-                let (blocks, balance) = (tiles * layout.blocks(), layout.balance(tiles));
+                let blocks = tiles * layout.blocks();
+                let balance = layout.balance(tiles);
                 println!("{deployment}\t{name}\t{bits}\t{rows}\t{tile}\t{blocks}\t{balance}");
             }
         }
@@ -130,7 +131,8 @@ fn print_experts(deployment: &str, hidden: usize, per_token: usize, gpus: usize)
                 let tiles = ((7 * expected / 10).max(1)..=(13 * expected / 10).max(per_token))
                     .min_by(|a, b| layout.balance(*a).total_cmp(&layout.balance(*b)))
                     .expect("the range has the expected count");
-                let (blocks, balance) = (tiles * layout.blocks(), layout.balance(tiles));
+                let blocks = tiles * layout.blocks();
+                let balance = layout.balance(tiles);
                 println!("{deployment}\t{name}\t{bits}\t{rows}\t{tile}\t{blocks}\t{balance}");
             }
         }

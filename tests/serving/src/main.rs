@@ -79,11 +79,13 @@ fn main() -> ExitCode {
         (None, None) => arguments.count.unwrap_or(100),
     };
     let began = Instant::now();
-    let (mut passed, mut failed) = (0, 0);
+    let mut passed = 0;
+    let mut failed = 0;
     for seed in (0..count).map(|nth| first.wrapping_add(nth)) {
-        match passes(seed, &arguments) {
-            true => passed += 1,
-            false => failed += 1,
+        if passes(seed, &arguments) {
+            passed += 1;
+        } else {
+            failed += 1;
         }
         let minutes = began.elapsed().as_secs() / 60;
         if (failed > 0 && !arguments.keep_going)

@@ -103,7 +103,8 @@ fn register(life: u8) -> izar_common::id::NodeId {
 }
 
 pub async fn write_register(controller: &Controller) -> anyhow::Result<()> {
-    let (site, began) = (controller.site, kernel::now());
+    let site = controller.site;
+    let began = kernel::now();
     let (index, write) = {
         let mut ledger = ledger();
         let index = ledger.accesses.len();
@@ -131,7 +132,8 @@ pub async fn write_register(controller: &Controller) -> anyhow::Result<()> {
 }
 
 pub async fn read_register(controller: &Controller) -> anyhow::Result<()> {
-    let (site, began) = (controller.site, kernel::now());
+    let site = controller.site;
+    let began = kernel::now();
     let life = ledger().life_at(site, began);
     controller.raft.read_index().await?;
     let config = controller
@@ -287,16 +289,17 @@ async fn erase(controller: &Controller) -> anyhow::Result<()> {
     let thing = ledger().things[index].clone();
 
     let project = name(thing.owner.name());
-    let command = match thing.is_file {
-        true => Command::Items(items::ItemCommand::Remove {
+    let command = if thing.is_file {
+        Command::Items(items::ItemCommand::Remove {
             key: name(thing.owner.name()),
             project,
             item: ItemId(thing.id),
-        }),
-        false => Command::Erase {
+        })
+    } else {
+        Command::Erase {
             project,
             turn: Some(thing.id),
-        },
+        }
     };
     controller.propose(command).await?;
     ledger().things[index]
@@ -381,15 +384,14 @@ async fn use_key(controller: &Controller) -> anyhow::Result<()> {
         operation: None,
         address: [192, 0, 2, 1].into(),
     };
-    match rand::random_bool(0.3) {
-        true => controller.propose(Command::OpenTurn(opening)).await?,
-        false => {
-            on_behalf_of(
-                Some(authority),
-                controller.propose(Command::ClearCache(None)),
-            )
-            .await?
-        }
+    if rand::random_bool(0.3) {
+        controller.propose(Command::OpenTurn(opening)).await?
+    } else {
+        on_behalf_of(
+            Some(authority),
+            controller.propose(Command::ClearCache(None)),
+        )
+        .await?
     }
 
     let ledger = ledger();

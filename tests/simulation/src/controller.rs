@@ -258,7 +258,8 @@ async fn start(site: usize) -> anyhow::Result<(ControllerNode, Controller)> {
 
 async fn exchange_key_reports(Controller { raft, rotation, .. }: Controller) {
     loop {
-        let (now, own) = (kernel::running_time(), rotation.report());
+        let now = kernel::running_time();
+        let own = rotation.report();
         let members = raft.membership().nodes().into_iter();
         let heard = {
             let mut reports = KEY_REPORTS.lock().expect("a panic ends the history");

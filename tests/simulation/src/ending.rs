@@ -188,7 +188,8 @@ fn compare_sites(world: &World) -> anyhow::Result<()> {
             report.lines.iter().map(|line| format!("{line:?}")),
         ))
     };
-    let (ours, theirs) = (world.call(one, usage)?, world.call(other, usage)?);
+    let ours = world.call(one, usage)?;
+    let theirs = world.call(other, usage)?;
     let lone = ours.symmetric_difference(&theirs).next();
     ensure!(lone.is_none(), "only one site reports {lone:?}");
     if comparison.differing == 0 {
@@ -205,7 +206,8 @@ fn compare_sites(world: &World) -> anyhow::Result<()> {
         };
         Ok(controller.raft.state().read(all))
     };
-    let (ours, theirs) = (world.call(one, names)?, world.call(other, names)?);
+    let ours = world.call(one, names)?;
+    let theirs = world.call(other, names)?;
     let lone: Vec<_> = ours.symmetric_difference(&theirs).collect();
     ensure!(
         comparison.differing <= lone.len() && lone.iter().all(|name| may_outlast(name)),

@@ -231,7 +231,9 @@ impl<'a> Strike<'a> {
 
     /// Returns `None` if the fault is not possible now.
     fn inflict(&mut self, fault: Fault) -> Option<Repair> {
-        let (world, id, lasts) = (self.world, self.id, self.lasts);
+        let world = self.world;
+        let id = self.id;
+        let lasts = self.lasts;
         let machine = world.with(id, |server| server.machine);
         match fault {
             Fault::PowerCut => {
@@ -359,7 +361,8 @@ impl<'a> Strike<'a> {
 
     /// The first strike takes snapshots. Later ones roll a server back, by the steps in the manual.
     fn roll_back(&mut self) -> Option<Repair> {
-        let (world, id) = (self.world, self.id);
+        let world = self.world;
+        let id = self.id;
         let _maintenance = world.maintenance.try_lock().ok()?;
         let members = world.members(self.site);
         (self.is_site_whole() && members.len() >= 2).then_some(())?;

@@ -78,12 +78,13 @@ impl Plan {
     }
 
     fn draw(random: &mut SmallRng) -> Self {
-        let sizes = match random.random_bool(0.65) {
-            true => vec![pick(random, &[1, 2, 3, 3, 3, 3, 3, 3, 3, 4, 5, 5, 6, 7])],
-            false => vec![
+        let sizes = if random.random_bool(0.65) {
+            vec![pick(random, &[1, 2, 3, 3, 3, 3, 3, 3, 3, 4, 5, 5, 6, 7])]
+        } else {
+            vec![
                 pick(random, &[1, 1, 2, 3, 3, 3, 3, 5]),
                 pick(random, &[1, 1, 1, 3, 3]),
-            ],
+            ]
         };
         let load_ms = pick(random, &[0, 0, 0, 0, 0, 0, 1, 1, 20, 100]);
         let first_load = (sizes == [3] && random.random_bool(0.25))

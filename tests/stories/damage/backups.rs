@@ -93,7 +93,9 @@ fn a_damaged_audit_segment_or_backup_of_a_tenant_is_named() {
     until_true("a sealed segment", || {
         !files(&site.data("c1").join("audit/sealed"), "").is_empty()
     });
-    let (admin, kept, config) = (site.admin(1), site.path("kept"), site.config("c1"));
+    let admin = site.admin(1);
+    let kept = site.path("kept");
+    let config = site.config("c1");
     admin.json(&["backup", "--to", text(&kept)]).unwrap();
     admin
         .json(&["tenants", "backup", "default", "--to", text(&kept)])

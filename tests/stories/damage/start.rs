@@ -56,7 +56,9 @@ fn damage_after_a_restore_brings_back_nothing_that_was_erased() {
     let _machine = izar_tests::shared();
     let mut site = Site::new(1, false);
     let stored = Stored::on(&mut site);
-    let (admin, kept, config) = (site.admin(1), site.path("kept"), site.config("c1"));
+    let admin = site.admin(1);
+    let kept = site.path("kept");
+    let config = site.config("c1");
     let before = admin.json(&["backup", "--to", text(&kept)]).unwrap();
     admin.json(&["tenants", "erase", "default"]).unwrap();
     admin.json(&["backup", "--to", text(&kept)]).unwrap();

@@ -367,7 +367,8 @@ pub fn agent(frames: &mut Frames) {
         OutputGrammar::Choice(vec!["ja".into(), "nö".into()]),
         OutputGrammar::Lark("start: \"ä\"".into()),
     ] {
-        let (variant, mut job) = (variant(&grammar), job());
+        let variant = variant(&grammar);
+        let mut job = job();
         job.sampling.grammar = Some(grammar);
         frames.check(
             "submit",
@@ -396,7 +397,8 @@ pub fn agent(frames: &mut Frames) {
         lengths: vec![2, 300],
         delivered: 1,
     });
-    let (run, content) = (ItemId(TurnId(9)), TuningArtifact::Checkpoint);
+    let run = ItemId(TurnId(9));
+    let content = TuningArtifact::Checkpoint;
     let examples = vec![TrainingExample {
         tokens: vec![1, 300],
         prompt: 1,
@@ -448,7 +450,8 @@ pub fn agent(frames: &mut Frames) {
         ),
         ("illustrated", JobTask::answer(Some(run), vec![image])),
     ] {
-        let (worker, job) = (name("echo.1"), WorkerJob { task, ..job() });
+        let worker = name("echo.1");
+        let job = WorkerJob { task, ..job() };
         frames.check("submit", kind, &SubmitJob { worker, job });
     }
     options(frames);

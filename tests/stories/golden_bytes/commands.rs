@@ -293,7 +293,8 @@ pub(super) fn commands(frames: &mut Frames) {
 }
 
 pub fn audit_commands() -> [Command; 8] {
-    let (mut tree, turn) = (MerkleFrontier::default(), job().turn);
+    let mut tree = MerkleFrontier::default();
+    let turn = job().turn;
     tree.push(hash(1));
     let key = AuditKey::new(&MasterKey::from_bytes([1; 32]));
     let checkpoint =
@@ -710,7 +711,9 @@ pub fn item_commands() -> [Command; 4] {
         parts: 2,
         bytes: 300,
     };
-    let (project, id, key) = (item.project.clone(), item.id, item.key.clone());
+    let project = item.project.clone();
+    let id = item.id;
+    let key = item.key.clone();
     let part = items::ItemPart {
         item,
         index: 1,

@@ -116,7 +116,9 @@ pub fn sketch() -> PrefixCacheSketch {
 }
 
 pub fn hold() -> GpuRestriction {
-    let (gpu, reason, boot) = (name("gpu-8a5b"), "Xid 54".into(), "b7".into());
+    let gpu = name("gpu-8a5b");
+    let reason = "Xid 54".into();
+    let boot = "b7".into();
     GpuRestriction {
         gpu,
         quarantined: true,

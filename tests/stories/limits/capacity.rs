@@ -146,7 +146,8 @@ fn agents_are_limited() {
 
 #[test]
 fn the_planner_places_workers_up_to_the_limit_and_the_state_accepts_its_plan() {
-    let (most, agents) = (limit("workers"), 500);
+    let most = limit("workers");
+    let agents = 500;
     let mut config = ReplicatedConfig::default();
     for n in 0..=most {
         let id = format!("m{}", n / agents);

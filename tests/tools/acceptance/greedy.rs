@@ -193,7 +193,8 @@ fn ask(
     let submit =
         |each: &Theirs| driver.submit(&each.prompt, each.answer.len(), 0.0, EosPolicy::Stop);
     let jobs: Vec<u64> = theirs.iter().map(submit).collect();
-    let (mut ours, mut ended) = (vec![Vec::new(); theirs.len()], 0);
+    let mut ours = vec![Vec::new(); theirs.len()];
+    let mut ended = 0;
     while ended < theirs.len() {
         for (number, event) in driver.next_events()? {
             let at = jobs

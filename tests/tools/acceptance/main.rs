@@ -68,7 +68,8 @@ fn run(Arguments { json, command }: Arguments) -> Result<()> {
         Command::Greedy(options) => {
             let report = greedy::measure(&options)?;
             print(json, &report, greedy::Report::text)?;
-            let (failed, all) = (report.failed(), report.answers.len());
+            let failed = report.failed();
+            let all = report.answers.len();
             ensure!(failed == 0, "{failed} of {all} answers differ too much");
             Ok(())
         }

@@ -320,7 +320,8 @@ impl<'a> Draw<'a> {
     }
 
     fn next(&mut self) -> Request {
-        let (options, random) = (self.options, &mut self.random);
+        let options = self.options;
+        let random = &mut self.random;
         // The first key takes `greed` parts, each other key one.
         let part = random.random_range(0.0..options.greed + (self.keys - 1) as f64);
         let key = if part < options.greed {
@@ -415,7 +416,8 @@ async fn overload(options: &Options, target: &Arc<Target>, rate: f64) -> (Vec<Ou
             not_sent += 1;
             continue;
         }
-        let (target, outcomes) = (target.clone(), outcomes.clone());
+        let target = target.clone();
+        let outcomes = outcomes.clone();
         tasks.spawn(async move {
             let outcome = target.send(request).await;
             if at >= warmup {
@@ -431,7 +433,9 @@ async fn overload(options: &Options, target: &Arc<Target>, rate: f64) -> (Vec<Ou
 
 /// Arrival times of independent clients (a Poisson process), `rate` per second on average.
 fn arrivals(rate: f64, end: Duration, seed: u64) -> Vec<Duration> {
-    let (mut random, mut at, mut all) = (StdRng::seed_from_u64(seed), 0.0, Vec::new());
+    let mut random = StdRng::seed_from_u64(seed);
+    let mut at = 0.0;
+    let mut all = Vec::new();
     loop {
         // 1 - u is in (0, 1], so the logarithm is finite.
         at -= (1.0 - random.random::<f64>()).ln() / rate;

@@ -152,7 +152,8 @@ fn read(
     let begun = Instant::now();
     let mut plain = load()?;
     let load_s = begun.elapsed().as_secs_f64();
-    let (mut surprises, mut likeliest) = (0.0, Vec::with_capacity(tokens.len()));
+    let mut surprises = 0.0;
+    let mut likeliest = Vec::with_capacity(tokens.len());
     plain.for_each_logits(tokens, |at, logits| {
         likeliest.push(best(logits));
         surprises += tokens

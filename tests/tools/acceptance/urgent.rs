@@ -228,7 +228,8 @@ impl Load<'_> {
 
     /// Notes which jobs have ended. Returns the number of tokens that batch jobs generated.
     fn take(&mut self, events: JobEvents, measured: &mut [Job]) -> usize {
-        let (now, mut load_tokens) = (Instant::now(), 0);
+        let now = Instant::now();
+        let mut load_tokens = 0;
         for (id, event) in events {
             let job = measured.iter_mut().rev().find(|job| job.id == id);
             match (event, job) {

@@ -32,7 +32,8 @@ enum Action {
 
 /// All allowed faults, each repeated according to its probability.
 fn actions(run: &Run<'_>) -> Vec<Action> {
-    let (faults, kills) = (&run.arguments.faults, run.arguments.kills.is_some());
+    let faults = &run.arguments.faults;
+    let kills = run.arguments.kills.is_some();
     let allowed = |action: &Action| match action {
         Action::KillController => faults.contains(&Fault::Kill) && run.arguments.controllers >= 3,
         Action::KillWorker | Action::KillAgent => faults.contains(&Fault::Kill) && !kills,

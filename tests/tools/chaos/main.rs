@@ -294,7 +294,9 @@ fn run(arguments: &Arguments) -> Result<bool> {
         .map(|(_, client)| client)
         .collect();
     let kinds = kinds::undisturbed(&clients[0], &served, arguments.model != "echo")?;
-    let (tally, stop, begun) = (Mutex::default(), AtomicBool::new(false), Instant::now());
+    let tally = Mutex::default();
+    let stop = AtomicBool::new(false);
+    let begun = Instant::now();
     let run = Run {
         arguments,
         served: &served,

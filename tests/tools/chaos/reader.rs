@@ -59,7 +59,8 @@ pub fn read_stream(clients: &[&Client], body: &Value) -> Result<Recording> {
         confirmed: 0,
         retried: None,
     };
-    let (mut broken, mut tries) = (None, 0);
+    let mut broken = None;
+    let mut tries = 0;
     loop {
         let error = match reader.read(clients[tries % clients.len()], body) {
             Ok(()) => return Ok(reader.recording),
@@ -137,7 +138,8 @@ impl Reader {
         self.recording.at.push(now);
         // A resumed answer begins without an id, so the client's last position stays valid.
         if last_id.is_some() && last_id != self.last_id {
-            (self.last_id, self.confirmed) = (last_id, self.recording.events.len());
+            self.last_id = last_id;
+            self.confirmed = self.recording.events.len();
         }
     }
 }

@@ -77,12 +77,11 @@ impl<'a> Disasters<'a> {
 
     fn lose_site(&mut self) -> Result<()> {
         let lost = self.random.random_range(0..2);
-        let ((admin, client), (other_admin, other)) = (self.pick(lost), self.pick(1 - lost));
+        let (admin, client) = self.pick(lost);
+        let (other_admin, other) = self.pick(1 - lost);
         let [client, other] = [client, other].map(|client| client.with_key(Some(&self.strict)));
-        let (pause, stop) = (
-            Duration::from_millis(self.random.random_range(500..1200)),
-            AtomicBool::new(false),
-        );
+        let pause = Duration::from_millis(self.random.random_range(500..1200));
+        let stop = AtomicBool::new(false);
 
         let attempts = || std::iter::repeat(()).take_while(|()| !stop.load(Relaxed));
         let (stored, revoked) = scope(|scope| {
@@ -115,10 +114,8 @@ impl<'a> Disasters<'a> {
         });
         let killed = Instant::now();
 
-        let (turns, keys) = (
-            izar(&other_admin, "turns list --limit 2000")?,
-            izar(&other_admin, "keys list")?,
-        );
+        let turns = izar(&other_admin, "turns list --limit 2000")?;
+        let keys = izar(&other_admin, "keys list")?;
         let has = |list: &Value, is_it: &dyn Fn(&Value) -> bool| {
             list.as_array().is_some_and(|all| all.iter().any(is_it))
         };
@@ -158,9 +155,11 @@ impl<'a> Disasters<'a> {
     fn partition(&mut self) -> Result<()> {
         let sites = [self.pick(0), self.pick(1)];
         let first = self.random.random_range(0..2);
-        let ((admin, client), (other_admin, _)) = (&sites[first], &sites[1 - first]);
+        let (admin, client) = &sites[first];
+        let (other_admin, _) = &sites[1 - first];
         let limited = admin.create_key(&["--calls-per-day", &QUOTA.to_string()])?;
-        let (doomed, (_, erased)) = (izar(admin, "keys create")?, self.store(client)?);
+        let doomed = izar(admin, "keys create")?;
+        let (_, erased) = self.store(client)?;
         self.heal();
 
         self.set(json!({"cut": true}));
@@ -267,7 +266,8 @@ impl<'a> Disasters<'a> {
     }
 
     fn set(&self, mut faults: Value) {
-        (faults["round_trip_ms"], faults["loss"]) = (json!(50), json!(0.005));
+        faults["round_trip_ms"] = json!(50);
+        faults["loss"] = json!(0.005);
         self.cluster.set_faults(&faults);
     }
 

@@ -76,7 +76,8 @@ impl Tally {
 
     /// Checks a stream that was read to its end.
     pub fn judge(&mut self, kind: &Kind, recording: Recording) {
-        let (got, expected) = (by_choice(&recording.events), by_choice(&kind.expected));
+        let got = by_choice(&recording.events);
+        let expected = by_choice(&kind.expected);
         if got != expected {
             let first = expected.iter().find_map(|(choice, expected)| {
                 let got = got.get(choice).map(Vec::as_slice).unwrap_or_default();

@@ -30,8 +30,10 @@ pub fn bidirectional(isa: Isa, shape: GqaShape, qkv: &[f32], lengths: &[usize], 
         .collect();
     let out = DisjointSlice::new(out);
     pool::run(lengths.len() * shape.heads, &|task| {
-        let (input, head) = (task / shape.heads, task % shape.heads);
-        let (first, count) = (first[input], lengths[input]);
+        let input = task / shape.heads;
+        let head = task % shape.heads;
+        let first = first[input];
+        let count = lengths[input];
         let head_qkv = EncoderHeadQkv::new(&shape, qkv, first, count, head);
         let table: Vec<_> = (0..count.div_ceil(BLOCK_TOKENS) as u32).collect();
         let kv = PagedKvHead {
@@ -78,9 +80,12 @@ struct EncoderHeadQkv {
 
 impl EncoderHeadQkv {
     fn new(shape: &GqaShape, qkv: &[f32], first_row: usize, count: usize, head: usize) -> Self {
-        let (head_dim, padded_value_dim) = (shape.head_dim, shape.padded_value_dim());
-        let (hidden_size, blocks) = (shape.heads * head_dim, count.div_ceil(BLOCK_TOKENS));
-        let (key_block, value_block) = (head_dim * BLOCK_TOKENS, padded_value_dim * BLOCK_TOKENS);
+        let head_dim = shape.head_dim;
+        let padded_value_dim = shape.padded_value_dim();
+        let hidden_size = shape.heads * head_dim;
+        let blocks = count.div_ceil(BLOCK_TOKENS);
+        let key_block = head_dim * BLOCK_TOKENS;
+        let value_block = padded_value_dim * BLOCK_TOKENS;
         let mut queries = Vec::with_capacity(count * head_dim);
         let mut keys = vec![0.0; blocks * key_block];
         let mut values = vec![0.0; blocks * value_block];
@@ -127,7 +132,8 @@ mod tests {
 
     #[test]
     fn every_token_sees_its_whole_input() {
-        let (rows, qkv) = (37, numbers(37 * 180, 1));
+        let rows = 37;
+        let qkv = numbers(37 * 180, 1);
         let out = run(Isa::best(), &qkv, &[rows]);
         let part =
             |row: usize, kind: usize, head: usize| &qkv[row * 180 + kind * 60 + head * 20..][..20];
@@ -149,7 +155,8 @@ mod tests {
 
     #[test]
     fn an_input_gives_the_same_bits_alone_in_a_batch_and_with_every_instruction_set() {
-        let (lengths, qkv) = ([5, 33, 1, 16], numbers(55 * 180, 2));
+        let lengths = [5, 33, 1, 16];
+        let qkv = numbers(55 * 180, 2);
         let all = run(Isa::Portable, &qkv, &lengths);
         for isa in isas() {
             let mut first = 0;

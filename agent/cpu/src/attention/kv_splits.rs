@@ -55,12 +55,14 @@ pub fn attend<'a, T: KvElement>(
     let (long, short): (Vec<_>, Vec<_>) =
         (0..kv_lens.len()).partition(|tile| threads > 1 && kv_lens[*tile] > tokens_per_task);
 
-    let (mut first, mut kv_splits) = (0, 0);
+    let mut first = 0;
+    let mut kv_splits = 0;
     for (at, tile) in long.iter().enumerate() {
         kv_splits += kv_lens[*tile].div_ceil(kv_split_tokens(head_dim));
         if kv_splits >= BATCH_KV_SPLITS_PER_THREAD * threads || at + 1 == long.len() {
             attend_parallel(isa, pool::map(long[first..=at].iter().copied(), make_tile));
-            (first, kv_splits) = (at + 1, 0);
+            first = at + 1;
+            kv_splits = 0;
         }
     }
     pool::run(short.len(), &|at| make_tile(short[at]).attend_serial(isa));
@@ -88,7 +90,8 @@ fn attend_parallel<T: KvElement>(isa: Isa, mut tiles: Vec<GqaTile<'_, T>>) {
     let mut merges = Vec::new();
     for tile in &mut tiles {
         let partials = rest.split_off(..size(tile)).expect("the sizes add up");
-        let (partial_len, record) = (tile.partial_len(), tile.record_len());
+        let partial_len = tile.partial_len();
+        let record = tile.record_len();
         let chunk_len = MIN_PARTIALS_PER_MERGE_TASK.div_ceil(tile.kv_splits());
         let groups = tile.queries.chunks_mut(chunk_len).enumerate();
         merges.extend(groups.map(|(at, queries)| {

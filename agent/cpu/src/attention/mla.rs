@@ -77,7 +77,8 @@ pub fn paged_mla<T: KvElement>(
         rows * shape.heads * shape.value_dim,
         "a result for each row"
     );
-    let (span_of_row, padded_key_dim) = (span_indexes(rows, spans), shape.padded_key_dim());
+    let span_of_row = span_indexes(rows, spans);
+    let padded_key_dim = shape.padded_key_dim();
     for row in 0..rows {
         let (block, token) = spans[span_of_row[row]].kv_slot(row);
         let to = &mut kv_cache[(block * BLOCK_TOKENS + token) * padded_key_dim..][..padded_key_dim];
@@ -153,12 +154,14 @@ impl<T: KvElement> MlaKernel<'_, T> {
                 && group.len() * group_kv_splits(group) > splits_per_task
         });
 
-        let (mut first, mut tasks) = (0, 0);
+        let mut first = 0;
+        let mut tasks = 0;
         for (at, group) in long.iter().enumerate() {
             tasks += group_kv_splits(group);
             if tasks >= BATCH_KV_SPLITS_PER_THREAD * threads || at + 1 == long.len() {
                 self.attend_parallel(&long[first..=at]);
-                (first, tasks) = (at + 1, 0);
+                first = at + 1;
+                tasks = 0;
             }
         }
         pool::run(short.len(), &|at| self.attend_serial(short[at]));
@@ -197,7 +200,8 @@ impl<T: KvElement> MlaKernel<'_, T> {
         let size = |group: &&[MlaTile<'_>]| group_kv_splits(group) * group.len() * record;
         let mut records = ScratchBuffer::new(groups.iter().map(size).sum());
 
-        let (mut queries, mut rest) = (&queries[..], &mut records[..]);
+        let mut queries = &queries[..];
+        let mut rest = &mut records[..];
         let mut tasks = Vec::new();
         for group in groups {
             let queries = queries
@@ -256,7 +260,8 @@ impl<T: KvElement> MlaKernel<'_, T> {
     }
 
     fn kv_split(&self, group: &[MlaTile<'_>], kv_split: usize) -> MlaKvSplit<'_, T> {
-        let (first, padded_key_dim) = (kv_split * MLA_KV_SPLIT_TOKENS, self.shape.padded_key_dim());
+        let first = kv_split * MLA_KV_SPLIT_TOKENS;
+        let padded_key_dim = self.shape.padded_key_dim();
         let count = |tile: &MlaTile<'_>| tile.kv_len.saturating_sub(first).min(MLA_KV_SPLIT_TOKENS);
         let row = |position: usize| {
             let slot = group[0].block_table[position / BLOCK_TOKENS] as usize * BLOCK_TOKENS
@@ -309,7 +314,8 @@ impl OnlineSoftmax {
     #[inline(always)]
     fn merge_stats(&mut self, kv_split: usize, [max_score, weight_sum]: &[AlignedVector; 2]) {
         if kv_split == 0 {
-            (self.max_score, self.weight_sum) = (max_score.0, weight_sum.0);
+            self.max_score = max_score.0;
+            self.weight_sum = weight_sum.0;
             return;
         }
         let [mut old_scale, mut new_scale] = [ZERO_VECTOR.0; 2];
@@ -374,7 +380,8 @@ mod tests {
     /// Computes a sequence in steps with these ends. Its blocks are out of order, and full of `old`.
     fn run<T: KvElement>(isa: Isa, ends: &[usize], old: T) -> Vec<f32> {
         let mut cache = vec![old; BLOCKS * SHAPE.block_len()];
-        let (mut all, mut start_position) = (Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut start_position = 0;
         for &end in ends {
             let queries = rows(&(start_position..end), SHAPE.heads * SHAPE.key_dim);
             let new = rows(&(start_position..end), SHAPE.key_dim);
@@ -425,7 +432,8 @@ mod tests {
         let queries = rows(&(0..ROWS), SHAPE.heads * SHAPE.key_dim);
         let keys = rows(&(0..ROWS), SHAPE.key_dim);
         for (index, query) in queries.chunks(SHAPE.key_dim).enumerate().step_by(11) {
-            let (mut sums, mut total) = ([0.0; SHAPE.value_dim], 0.0);
+            let mut sums = [0.0; SHAPE.value_dim];
+            let mut total = 0.0;
             for key in keys.chunks(SHAPE.key_dim).take(index / SHAPE.heads + 1) {
                 let score: f32 = query.iter().zip(key).map(|(q, k)| q * k).sum();
                 let weight = f64::from(SHAPE.scale * score).exp();

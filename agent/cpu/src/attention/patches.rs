@@ -63,7 +63,8 @@ impl ImagePatchKv {
 
     /// Adds the keys and values of `qkv`, `[rows, 3, heads, head_dim]`.
     pub fn extend(&mut self, qkv: &[f32]) {
-        let (head_dim, first) = (self.shape.head_dim, self.count);
+        let head_dim = self.shape.head_dim;
+        let first = self.count;
         let hidden_size = self.shape.heads * head_dim;
         self.count += qkv.len() / (3 * hidden_size);
         let padded_len = self.count.next_multiple_of(PATCHES_PER_KV_TILE) * head_dim;
@@ -91,12 +92,14 @@ impl ImagePatchKv {
             scale,
             ..
         } = self.shape;
-        let (hidden_size, rows) = (heads * head_dim, out.len() / (heads * head_dim));
+        let hidden_size = heads * head_dim;
+        let rows = out.len() / (heads * head_dim);
         assert_eq!(qkv.len(), 3 * out.len(), "a result for each row");
         let tasks = rows.div_ceil(QUERY_VECTORS_PER_TASK * LANES);
         let out = DisjointSlice::new(out);
         pool::run(heads * tasks, &|task| {
-            let (head, first) = (task / tasks, task % tasks * QUERY_VECTORS_PER_TASK * LANES);
+            let head = task / tasks;
+            let first = task % tasks * QUERY_VECTORS_PER_TASK * LANES;
             let rows = first..rows.min(first + QUERY_VECTORS_PER_TASK * LANES);
             let mut query_tiles: Vec<_> = rows
                 .clone()
@@ -113,7 +116,8 @@ impl ImagePatchKv {
             dispatch!(isa, simd => self.heads[head].attend(simd, head_dim, &mut query_tiles));
 
             for (at, row) in rows.enumerate() {
-                let (tile, lane) = (&query_tiles[at / LANES], at % LANES);
+                let tile = &query_tiles[at / LANES];
+                let lane = at % LANES;
                 let inverse_sum = 1.0 / tile.weight_sum[lane];
                 // SAFETY: a head of a row belongs to one task, and is taken once.
                 let out = unsafe { out.slice_mut(row * hidden_size + head * head_dim, head_dim) };
@@ -171,7 +175,8 @@ impl PatchQueryTile {
                 };
             }
         }
-        let (mut rescale, mut weight_sum) = ([0.0; LANES], self.weight_sum);
+        let mut rescale = [0.0; LANES];
+        let mut weight_sum = self.weight_sum;
         for i in 0..LANES {
             rescale[i] = exp(self.max_score[i] - max_score[i]);
             weight_sum[i] *= rescale[i];
@@ -187,7 +192,8 @@ impl PatchQueryTile {
                 weight_sum[i] += scores[i];
             }
         }
-        (self.max_score, self.weight_sum) = (max_score, weight_sum);
+        self.max_score = max_score;
+        self.weight_sum = weight_sum;
     }
 }
 
@@ -215,7 +221,8 @@ fn matmul_add_rows<S: Simd, const M: usize>(
 ) -> usize {
     let (groups, _) = out.as_chunks_mut::<M>();
     for (group, out) in groups.iter_mut().enumerate() {
-        let (mut rows, mut sums) = ([a; M], [simd.splat(0.0); M]);
+        let mut rows = [a; M];
+        let mut sums = [simd.splat(0.0); M];
         for m in 0..M {
             rows[m] = &a[(group * M + m) * stride..][..b.len()];
             sums[m] = simd.load(&out[m]);
@@ -246,7 +253,8 @@ mod tests {
             head_dim: 23,
             scale: 2.0,
         };
-        let (rows, hidden_size) = (2 * PATCHES_PER_KV_TILE + 11, 46);
+        let rows = 2 * PATCHES_PER_KV_TILE + 11;
+        let hidden_size = 46;
         let qkv = numbers(rows * 3 * hidden_size, 1);
         let run = |isa: Isa, piece: usize| {
             let pieces = qkv.chunks(piece * 3 * hidden_size);

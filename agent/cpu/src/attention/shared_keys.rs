@@ -106,7 +106,8 @@ pub fn finish_scores<S: Simd>(
 /// Turns scores into weights relative to each head's maximum. Returns that maximum, and the sum of the weights.
 #[inline(always)]
 pub fn softmax(scores: &mut [AlignedVector]) -> [AlignedVector; 2] {
-    let (mut max_score, mut sum) = ([f32::NEG_INFINITY; LANES], [0.0; LANES]);
+    let mut max_score = [f32::NEG_INFINITY; LANES];
+    let mut sum = [0.0; LANES];
     for CacheAligned(scores) in scores.iter() {
         update_max(&mut max_score, scores);
     }

@@ -202,7 +202,8 @@ fn attend_tile<S: Simd, T: KvElement>(
     let max_kv_len = queries.iter().map(|q| q.kv_len).max().unwrap_or(0);
     let blocks = max_kv_len.div_ceil(BLOCK_TOKENS);
     // With one more cache line, the rows of scores do not compete for the same sets of the cache.
-    let (score_stride, value_dim) = ((blocks + 1) * BLOCK_TOKENS, kv.padded_value_dim);
+    let score_stride = (blocks + 1) * BLOCK_TOKENS;
+    let value_dim = kv.padded_value_dim;
     let mut scratch = ScratchBuffer::with_floats(queries.len() * (score_stride + value_dim));
     // First scores, then weights, `[queries, score_stride]`; and the weighted sums of values, `[queries, value_dim]`.
     let (scores, sums) = scratch.floats().split_at_mut(queries.len() * score_stride);
@@ -418,7 +419,8 @@ fn accumulate_value_vectors<S: Simd, T: KvElement, const M: usize, const N: usiz
     }
     let mut position = positions.start;
     while position < positions.end {
-        let (values, stride) = (kv.value_block(position / BLOCK_TOKENS), value_dim);
+        let values = kv.value_block(position / BLOCK_TOKENS);
+        let stride = value_dim;
         let end = positions
             .end
             .min((position / BLOCK_TOKENS + 1) * BLOCK_TOKENS);
@@ -427,12 +429,11 @@ fn accumulate_value_vectors<S: Simd, T: KvElement, const M: usize, const N: usiz
             later if later < blocks => kv.value_block(later),
             later => kv.key_block(later.min(kv.block_table.len() - 1)),
         };
-        let (from, count) = (
-            position % BLOCK_TOKENS * stride + at * LANES,
-            end - position,
-        );
+        let from = position % BLOCK_TOKENS * stride + at * LANES;
+        let count = end - position;
         let last = from + (count - 1) * stride + N * LANES;
-        let (values, next) = (&values[from..last], next.as_ptr().wrapping_add(from));
+        let values = &values[from..last];
+        let next = next.as_ptr().wrapping_add(from);
         let mut weights = weights;
         for weights in &mut weights {
             *weights = &weights[position..][..count];

@@ -31,11 +31,9 @@ impl UnpagedKvCache {
     pub fn extend(&mut self, rows: &[f32]) {
         use half::slice::HalfFloatSliceExt;
 
-        let (head_dim, first, hidden_size) = (
-            self.head_dim,
-            self.positions,
-            self.heads.len() * self.head_dim,
-        );
+        let head_dim = self.head_dim;
+        let first = self.positions;
+        let hidden_size = self.heads.len() * self.head_dim;
         self.positions += rows.len() / (2 * hidden_size);
         let padded_len = self.positions.next_multiple_of(BLOCK_TOKENS) * head_dim;
         pool::for_each(&mut self.heads, |head, (keys, values)| {

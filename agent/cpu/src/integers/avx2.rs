@@ -96,7 +96,8 @@ pub unsafe fn int4<D: IntegerDotProduct, const M: usize, const G: usize, const B
             for half in 0..2 {
                 let (scale, minimum) = scale_and_minimum(block, half);
                 for m in 0..M {
-                    let (act, mut int_sums) = (&rows[m][index], int_sums[m][half]);
+                    let act = &rows[m][index];
+                    let mut int_sums = int_sums[m][half];
                     if D::HAS_I16_ACCUMULATORS {
                         int_sums = _mm256_madd_epi16(int_sums, _mm256_set1_epi16(1));
                     }
@@ -240,8 +241,8 @@ mod tests {
     ) {
         // SAFETY: each is 32 bytes of integers.
         unsafe {
-            let (weights, acts): ([W; N], [A; N]) =
-                (transmute_copy(&weights), transmute_copy(&acts));
+            let weights: [W; N] = transmute_copy(&weights);
+            let acts: [A; N] = transmute_copy(&acts);
             let mut sums: [i32; 8] = transmute_copy(sum);
             for (i, (weight, act)) in weights.into_iter().zip(acts).enumerate() {
                 sums[i * 8 / N] += weight.into() * act.into();
@@ -263,15 +264,15 @@ mod tests {
     #[test]
     fn a_model_of_avx_vnni_gives_the_portable_bits() {
         assert!(Isa::Avx2.is_available(), "this test needs AVX2");
-        let (inputs, x) = (3 * QUANT_BLOCK_SIZE, numbers(2 * 3 * QUANT_BLOCK_SIZE, 1));
+        let inputs = 3 * QUANT_BLOCK_SIZE;
+        let x = numbers(2 * 3 * QUANT_BLOCK_SIZE, 1);
         let [four, eight] = [PackedWeightFormat::Int4, PackedWeightFormat::Int8].map(|format| {
             PackedWeights::from_rows(format, &numbers(LANES * inputs, 2), LANES, inputs)
         });
-        let (four, eight) = (four.panel(0).as_chunks().0, eight.panel(0).as_chunks().0);
-        let (narrow, wide) = (
-            quantize_q8(Isa::Avx2, &x, inputs, 1),
-            quantize_q16(Isa::Avx2, &x, inputs),
-        );
+        let four = four.panel(0).as_chunks().0;
+        let eight = eight.panel(0).as_chunks().0;
+        let narrow = quantize_q8(Isa::Avx2, &x, inputs, 1);
+        let wide = quantize_q16(Isa::Avx2, &x, inputs);
         // SAFETY: the processor has AVX2, and the model needs nothing else.
         unsafe {
             assert_eq!(

@@ -35,7 +35,8 @@ unsafe fn int4<const M: usize, const G: usize, const BYTES: usize, const VNNI: b
 ) -> [[F32Lanes; M]; G] {
     // SAFETY: by this function's condition.
     unsafe {
-        let (rows, low) = (rows::<_, M>(acts, panels[0].len()), _mm512_set1_epi8(15));
+        let rows = rows::<_, M>(acts, panels[0].len());
+        let low = _mm512_set1_epi8(15);
         let mut sums = [[_mm512_setzero_ps(); M]; G];
         for index in 0..panels[0].len() {
             for (panel, sums) in panels.iter().zip(&mut sums) {
@@ -54,15 +55,15 @@ unsafe fn int4<const M: usize, const G: usize, const BYTES: usize, const VNNI: b
                 };
                 for m in 0..M {
                     // Two sums, so that one instruction need not wait for the other.
-                    let (act, mut int_sums) = (&rows[m][index], [_mm512_setzero_si512(); 2]);
+                    let act = &rows[m][index];
+                    let mut int_sums = [_mm512_setzero_si512(); 2];
                     for (j, w) in w.iter().enumerate() {
-                        let (sum, act) = (
-                            int_sums[j / 4],
-                            _mm512_set1_epi32(four_bytes(&act.values, j)),
-                        );
-                        int_sums[j / 4] = match VNNI {
-                            true => _mm512_dpbusd_epi32(sum, *w, act),
-                            false => _mm512_add_epi16(sum, _mm512_maddubs_epi16(*w, act)),
+                        let sum = int_sums[j / 4];
+                        let act = _mm512_set1_epi32(four_bytes(&act.values, j));
+                        int_sums[j / 4] = if VNNI {
+                            _mm512_dpbusd_epi32(sum, *w, act)
+                        } else {
+                            _mm512_add_epi16(sum, _mm512_maddubs_epi16(*w, act))
                         };
                     }
                     if !VNNI {
@@ -104,16 +105,16 @@ pub unsafe fn int8<const M: usize, const VNNI: bool>(
         }
         let scale = widen(&block[LANES * QUANT_BLOCK_SIZE..]);
         for m in 0..M {
-            let (act, mut int_sums) = (&rows[m][index], [_mm512_setzero_si512(); 2]);
+            let act = &rows[m][index];
+            let mut int_sums = [_mm512_setzero_si512(); 2];
             for (quad, w) in w.iter().enumerate() {
                 for parity in 0..2 {
                     let pair = _mm512_set1_epi32(four_bytes(&act.values[parity], quad));
-                    int_sums[parity] = match VNNI {
+                    int_sums[parity] = if VNNI {
                         // SAFETY: by this function's condition.
-                        true => unsafe { add_pairs(int_sums[parity], w[parity], pair) },
-                        false => {
-                            _mm512_add_epi32(int_sums[parity], _mm512_madd_epi16(w[parity], pair))
-                        }
+                        unsafe { add_pairs(int_sums[parity], w[parity], pair) }
+                    } else {
+                        _mm512_add_epi32(int_sums[parity], _mm512_madd_epi16(w[parity], pair))
                     };
                 }
             }

@@ -98,10 +98,8 @@ fn split(act: &Q16ActivationBlock) -> [Row; 2] {
     // A low byte of 128 or more counts as negative, so its high byte must be one more.
     let carried = |x| vreinterpretq_s8_s16(vaddq_s16(vreinterpretq_s16_s8(x), vdupq_n_s16(128)));
     for half in 0..2 {
-        let (even, odd) = (
-            load(&act.values[0][half * 8..]),
-            load(&act.values[1][half * 8..]),
-        );
+        let even = load(&act.values[0][half * 8..]);
+        let odd = load(&act.values[1][half * 8..]);
         high[half] = vtrn2q_s8(carried(even), carried(odd));
         low[half] = vtrn1q_s8(even, odd);
     }
@@ -153,21 +151,18 @@ unsafe fn products<const I8MM: bool, const M: usize>(
 #[inline]
 #[target_feature(enable = "neon")]
 unsafe fn matrices(w: &Quarter, [first, second]: &[Row; 2]) -> [int32x4_t; 2] {
-    let (mut left, mut right) = (vdupq_n_s32(0), vdupq_n_s32(0));
+    let mut left = vdupq_n_s32(0);
+    let mut right = vdupq_n_s32(0);
     for eight in 0..4 {
-        let (a, b) = (
-            vreinterpretq_s64_s8(first[eight / 2]),
-            vreinterpretq_s64_s8(second[eight / 2]),
-        );
+        let a = vreinterpretq_s64_s8(first[eight / 2]);
+        let b = vreinterpretq_s64_s8(second[eight / 2]);
         let acts = if eight % 2 == 0 {
             vzip1q_s64(a, b)
         } else {
             vzip2q_s64(a, b)
         };
-        let (a, b) = (
-            vreinterpretq_s32_s8(w[2 * eight]),
-            vreinterpretq_s32_s8(w[2 * eight + 1]),
-        );
+        let a = vreinterpretq_s32_s8(w[2 * eight]);
+        let b = vreinterpretq_s32_s8(w[2 * eight + 1]);
         // SAFETY: uses only registers, and the processor has the instruction.
         unsafe {
             asm!(

@@ -52,7 +52,8 @@ impl SubscaledQ8Block {
         let (scale, inverse) = block_scale(x, MAX_SCALED_ACTIVATION);
         // Four vectors, each with four inputs of both halves. A set is then two neighbouring lanes.
         let mut quads = [[0.0; 8]; 4];
-        let (mut sums, mut peaks) = ([0.0; 8], [0.0; 8]);
+        let mut sums = [0.0; 8];
+        let mut peaks = [0.0; 8];
         for (quad, y) in quads.iter_mut().enumerate() {
             for i in 0..8 {
                 y[i] = x[i / 4 * 16 + quad * 4 + i % 4] * inverse;
@@ -63,7 +64,8 @@ impl SubscaledQ8Block {
             }
         }
 
-        let (mut factors, mut inverses) = ([0.0; 8], [0.0; 8]);
+        let mut factors = [0.0; 8];
+        let mut inverses = [0.0; 8];
         for i in 0..8 {
             let for_pairs = fast_max(peaks[i], peaks[i ^ 1]) * (1.0 / MAX_ACTIVATION_PAIR_SUM);
             let for_set = (sums[i] + sums[i ^ 1]) * (1.0 / MAX_ACTIVATION_SET_SUM);
@@ -71,7 +73,8 @@ impl SubscaledQ8Block {
             inverses[i] = 1.0 / factors[i];
         }
 
-        let (mut values, mut totals) = ([0; QUANT_BLOCK_SIZE], [0_i32; 8]);
+        let mut values = [0; QUANT_BLOCK_SIZE];
+        let mut totals = [0_i32; 8];
         for (quad, y) in quads.iter().enumerate() {
             for i in 0..8 {
                 let value = round(y[i] * inverses[i]);

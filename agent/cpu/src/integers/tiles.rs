@@ -48,7 +48,8 @@ impl<T: Copy + Default + Send + Sync> ActivationTiles<T> {
         inputs: usize,
         quantize: impl Fn([f32; QUANT_BLOCK_SIZE]) -> T + Sync,
     ) -> Self {
-        let (rows, blocks) = (x.len() / inputs, inputs.div_ceil(QUANT_BLOCK_SIZE));
+        let rows = x.len() / inputs;
+        let blocks = inputs.div_ceil(QUANT_BLOCK_SIZE);
         // Tiles have about equally many rows, because a tile with few rows is slow.
         let tile_rows = rows.div_ceil(rows.div_ceil(MAX_TILE_ROWS).max(1)).max(1);
         let mut acts = Vec::new();

@@ -35,7 +35,8 @@ fn bits(x: &[f32]) -> Vec<u32> {
 #[test]
 fn products_are_right_within_the_format() {
     for (outputs, inputs) in [(16, 32), (40, 96), (7, 33), (64, 576), (5, 770)] {
-        let (rows, x) = (numbers(outputs * inputs, 1), numbers(5 * inputs, 2));
+        let rows = numbers(outputs * inputs, 1);
+        let x = numbers(5 * inputs, 2);
         for format in FORMATS {
             let weights = PackedWeights::from_rows(format, &rows, outputs, inputs);
             let out = product(Isa::best(), &x, &weights, MatmulEpilogue::default());
@@ -67,8 +68,10 @@ fn products_are_right_within_the_format() {
 
 #[test]
 fn two_terms_leave_hardly_an_error_and_the_same_bits_everywhere() {
-    let (outputs, inputs) = (33, 96);
-    let (rows, x) = (numbers(outputs * inputs, 1), numbers(11 * inputs, 2));
+    let outputs = 33;
+    let inputs = 96;
+    let rows = numbers(outputs * inputs, 1);
+    let x = numbers(11 * inputs, 2);
     for format in [PackedWeightFormat::Int8, PackedWeightFormat::Int4] {
         let weights = PackedWeights::from_rows(format, &rows, outputs, inputs);
         let exact = PackedWeights::from_rows(
@@ -98,7 +101,8 @@ fn two_terms_leave_hardly_an_error_and_the_same_bits_everywhere() {
 #[test]
 fn every_instruction_set_gives_the_same_bits() {
     for (outputs, inputs) in [(40, 96), (33, 65), (17, 770)] {
-        let (rows, x) = (numbers(outputs * inputs, 3), numbers(11 * inputs, 4));
+        let rows = numbers(outputs * inputs, 3);
+        let x = numbers(11 * inputs, 4);
         for format in FORMATS {
             let weights = PackedWeights::from_rows(format, &rows, outputs, inputs);
             let expected = product(Isa::Portable, &x, &weights, MatmulEpilogue::default());
@@ -115,8 +119,10 @@ fn every_instruction_set_gives_the_same_bits() {
 
 #[test]
 fn a_row_is_the_same_in_any_company() {
-    let (outputs, inputs) = (48, 160);
-    let (rows, x) = (numbers(outputs * inputs, 5), numbers(64 * inputs, 6));
+    let outputs = 48;
+    let inputs = 160;
+    let rows = numbers(outputs * inputs, 5);
+    let x = numbers(64 * inputs, 6);
     for format in FORMATS {
         let weights = PackedWeights::from_rows(format, &rows, outputs, inputs);
         for isa in isas() {
@@ -140,7 +146,8 @@ fn a_row_is_the_same_in_any_company() {
 
 #[test]
 fn weights_without_minima_give_the_same_bits() {
-    let (outputs, inputs) = (33, 96);
+    let outputs = 33;
+    let inputs = 96;
     let bytes: Vec<u8> = (0..outputs * inputs / QUANT_BLOCK_SIZE * 18)
         .map(|i| (i * 37 % 251) as u8)
         .collect();
@@ -181,7 +188,8 @@ fn weights_without_minima_give_the_same_bits() {
 #[test]
 fn bias_and_residual_are_added_in_this_order() {
     let weights = PackedWeights::from_rows(PackedWeightFormat::F32, &[1.0, 2.0], 2, 1);
-    let (bias, residual) = ([1e8, 20.0], [-1e8, 1.0, -1e8, 2.0]);
+    let bias = [1e8, 20.0];
+    let residual = [-1e8, 1.0, -1e8, 2.0];
     let epilogue = MatmulEpilogue {
         bias: Some(&bias),
         residual: Some(&residual),
@@ -228,10 +236,8 @@ fn rounding_is_to_even() {
 #[test]
 fn the_largest_and_smallest_numbers_overflow_no_kernel() {
     // Blocks with the scale 1 whose weights are all 7, or all -128.
-    let (four, eight) = (
-        [&[0, 0x3c][..], &[0xff; 16]].concat(),
-        [&[0, 0x3c][..], &[0x80; 32]].concat(),
-    );
+    let four = [&[0, 0x3c][..], &[0xff; 16]].concat();
+    let eight = [&[0, 0x3c][..], &[0x80; 32]].concat();
     let sizes = [1.0, -1.0, 1e-38, 0.0];
     let x = sizes.map(|size| [size; QUANT_BLOCK_SIZE]).concat();
     for (format, row, weight) in [
@@ -316,12 +322,14 @@ fn integer_products_have_the_same_bits_as_on_x86_64() {
 
 #[test]
 fn narrow_products_have_the_same_bits_on_many_threads() {
-    let (outputs, inputs) = (24, 4130);
+    let outputs = 24;
+    let inputs = 4130;
     for format in FORMATS {
         let weights =
             PackedWeights::from_rows(format, &numbers(outputs * inputs, 1), outputs, inputs);
         for rows in [1, 5, MAX_SPLIT_K_ROWS + 3] {
-            let (x, residual) = (numbers(rows * inputs, 2), numbers(rows * outputs, 3));
+            let x = numbers(rows * inputs, 2);
+            let residual = numbers(rows * outputs, 3);
             let epilogue = MatmulEpilogue {
                 bias: Some(&residual[..outputs]),
                 residual: Some(&residual),

@@ -65,9 +65,10 @@ impl BatchScheduler {
         };
         // Draft tokens borrow the state slots of urgent sequences. None is running, and one that arrives finds them
         // free again.
-        let max_rows = match draft_state.is_recurrent {
-            true => MAX_DRAFT_STEP_ROWS.min(self.max_batch + URGENT_BATCH_SLOTS),
-            false => MAX_DRAFT_STEP_ROWS,
+        let max_rows = if draft_state.is_recurrent {
+            MAX_DRAFT_STEP_ROWS.min(self.max_batch + URGENT_BATCH_SLOTS)
+        } else {
+            MAX_DRAFT_STEP_ROWS
         };
         let is_decoding = self.running.iter().all(|sequence| sequence.is_decoding());
         if !is_decoding || self.has_urgent() || !(1..max_rows).contains(&sequence_count) {
@@ -126,8 +127,10 @@ impl BatchScheduler {
         events: &mut Vec<(u64, JobEvent)>,
     ) {
         let sequence = &mut self.running[running_index];
-        let (job_id, start) = (sequence.job_id, sequence.computed_tokens() - 1);
-        let (mut job_events, mut accepted) = (Vec::new(), 0);
+        let job_id = sequence.job_id;
+        let start = sequence.computed_tokens() - 1;
+        let mut job_events = Vec::new();
+        let mut accepted = 0;
         for (index, (_, sampled)) in sampled.into_iter().enumerate() {
             if index > 0 {
                 sequence.mark_computed(1);

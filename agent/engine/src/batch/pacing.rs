@@ -100,7 +100,9 @@ impl Worker {
     /// Returns whether a job has ended.
     fn step(&mut self, timed: &mut Timed) -> bool {
         let step = self.batcher.schedule().expect("a job runs");
-        let (gpu, mut tokens, mut pairs) = (self.gpu, 0, 0);
+        let gpu = self.gpu;
+        let mut tokens = 0;
+        let mut pairs = 0;
         for chunk in step.batch.chunks.iter().filter(|chunk| chunk.tokens > 1) {
             tokens += chunk.tokens;
             pairs += chunk.tokens * (chunk.start + chunk.tokens / 2);
@@ -284,7 +286,8 @@ fn a_step_with_an_adapter_has_half_the_rows_whoever_uses_it() {
         worker
     };
 
-    let (mut worker, mut timed) = (adapted(PROMPT, 1), Timed::default());
+    let mut worker = adapted(PROMPT, 1);
+    let mut timed = Timed::default();
     while !worker.step(&mut timed) {}
     assert_eq!(timed.chunks, [MAX_GPU_PREFILL_TOKENS / 2; 4]);
     assert_eq!(worker.prompt(PROMPT).chunks, [MAX_GPU_PREFILL_TOKENS; 2]);

@@ -471,7 +471,8 @@ fn endless_urgent_jobs_let_the_others_continue_now_and_then() {
     answer(&mut b, &step, 9);
     b.submit(1, of_class(PriorityClass::Urgent, &[1], 300));
     b.submit(2, of_class(PriorityClass::Interactive, &[4; 100], 2));
-    let (mut steps, mut held) = (Vec::new(), Vec::new());
+    let mut steps = Vec::new();
+    let mut held = Vec::new();
     for _ in 0..3 * (MAX_URGENT_STREAK_STEPS as usize + 1) {
         let step = b.schedule().unwrap();
         let tokens = step.batch.tokens.len();
@@ -539,10 +540,8 @@ fn a_flood_of_less_urgent_jobs_does_not_keep_urgent_ones_out() {
             .take_while(Option::is_none)
             .count()
     };
-    let (batch, interactive) = (
-        flood(PriorityClass::Batch),
-        flood(PriorityClass::Interactive),
-    );
+    let batch = flood(PriorityClass::Batch);
+    let interactive = flood(PriorityClass::Interactive);
     assert_eq!((batch, interactive), (MAX_WAITING_JOBS, MAX_WAITING_JOBS));
     assert_eq!(
         b.submit(9999, of_class(PriorityClass::Urgent, &[1], 1)),
@@ -709,7 +708,8 @@ fn a_broken_engine_fails_running_and_waiting_jobs_as_retryable() {
 /// A job that scores its prompt and wants up to `max_tokens` more tokens.
 fn scoring(prompt: &[TokenId], max_tokens: u32) -> WorkerJob {
     let mut job = job(prompt, &[], max_tokens);
-    (job.sampling.echo, job.sampling.logprobs) = (true, Some(0));
+    job.sampling.echo = true;
+    job.sampling.logprobs = Some(0);
     job
 }
 /// Finishes a step in which the log-probability of each known token is its own number.
@@ -754,7 +754,8 @@ fn every_token_of_a_scored_prompt_is_sent_once_whatever_the_cache_holds() {
         // With a large vocabulary, a step has only a few rows of logits.
         b.limits.vocab_size = MAX_PROMPT_LOGPROB_LOGITS / 30;
         assert_eq!(b.submit(1, scoring(&prompt, max_tokens)), None);
-        let (mut sent, mut done) = (Vec::new(), None);
+        let mut sent = Vec::new();
+        let mut done = None;
         while let Some(step) = b.schedule() {
             assert!(step.batch.logit_rows().len() <= 30);
             for (_, event) in answer_scores(&mut b, &step, 9) {
@@ -872,7 +873,8 @@ fn a_model_with_state_continues_only_from_checkpoints() {
         b.submit(0, job(&prompt.concat(), &[], answer));
         run(&mut b)[0][0].0
     };
-    let (system, question) = (&[5; 40][..], &[6; 30][..]);
+    let system = &[5; 40][..];
+    let question = &[6; 30][..];
     assert_eq!(start(&[system, question], 50), 0);
     assert_eq!(start(&[system, question], 1), 64, "the end of a prompt");
     assert_eq!(

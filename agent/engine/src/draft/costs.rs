@@ -88,7 +88,8 @@ impl ForwardCostModel {
         let total_variance =
             total_variance.max(total_variance.sqrt() * residual.abs() / OUTLIER_THRESHOLD_SIGMAS);
         for (range, span) in spans.into_iter().enumerate() {
-            let (exponent, variance) = (&mut self.exponents[range], &mut self.variances[range]);
+            let exponent = &mut self.exponents[range];
+            let variance = &mut self.variances[range];
             let gain = *variance * span / total_variance;
             *exponent = (*exponent + gain * residual).clamp(0.0, MAX_COST_EXPONENT);
             *variance = (*variance * (1.0 - gain * span) + EXPONENT_DRIFT_VARIANCE)
@@ -107,10 +108,8 @@ impl ForwardCostModel {
     /// Continues the highest measured range, as if each further row took the same time. Otherwise a GPU
     /// would never try steps that the first guess makes seem too long.
     fn extrapolate(&mut self) {
-        let (rows, exponent) = (
-            ROW_RANGE_STARTS[self.highest_range] as f64,
-            self.exponents[self.highest_range],
-        );
+        let rows = ROW_RANGE_STARTS[self.highest_range] as f64;
+        let exponent = self.exponents[self.highest_range];
         let compute_bound_rows = rows * (1.0 / exponent.clamp(0.1, 1.0) - 1.0);
         for (exponent, rows) in self
             .exponents

@@ -71,12 +71,13 @@ impl NgramProposer {
 
     fn index_last_token(&mut self, tokens: &[TokenId]) {
         let NgramMatch { end, length } = self.current_match;
-        self.current_match = match length > 0 && tokens.last() == Some(&tokens[end]) {
-            true => NgramMatch {
+        self.current_match = if length > 0 && tokens.last() == Some(&tokens[end]) {
+            NgramMatch {
                 end: end + 1,
                 length: length + 1,
-            },
-            false => NgramMatch::default(),
+            }
+        } else {
+            NgramMatch::default()
         };
         let mut hash = 0;
         for (ngram_len, token) in

@@ -127,13 +127,13 @@ impl DraftLengthPolicy {
     pub fn record_step(&mut self, step: DecodeStepMeasurement) -> f64 {
         let rows = step.sequence_count + step.proposed_tokens;
         let is_first = self.last_sequence_count == 0;
-        match std::mem::replace(&mut self.last_sequence_count, step.sequence_count)
+        if std::mem::replace(&mut self.last_sequence_count, step.sequence_count)
             == step.sequence_count
         {
-            true => self.target_step_costs.record(rows, step.target_seconds),
-            false => self
-                .target_step_costs
-                .reset_baseline(rows, step.target_seconds),
+            self.target_step_costs.record(rows, step.target_seconds)
+        } else {
+            self.target_step_costs
+                .reset_baseline(rows, step.target_seconds)
         }
         let total_seconds = step.target_seconds + step.draft_seconds;
         let baseline_seconds = step.target_seconds
@@ -229,14 +229,17 @@ impl DraftLengthPolicy {
         candidates.truncate(total_capacity);
 
         // Rows cost unevenly, so a loss does not end the search.
-        let (sequence_count, mut gained_tokens, mut slowdown, mut chosen_count) =
-            (chains.len(), 0.0, 1.0, 0);
+        let sequence_count = chains.len();
+        let mut gained_tokens = 0.0;
+        let mut slowdown = 1.0;
+        let mut chosen_count = 0;
         for (rank, (expected_tokens, _)) in candidates.iter().enumerate() {
             gained_tokens += expected_tokens;
             slowdown *= self.target_step_costs.growth_per_row(sequence_count + rank);
             let gain = gained_tokens - (slowdown - 1.0) * self.step_price(sequence_count);
             if gain > best.gain || self.is_eager {
-                (best.gain, chosen_count) = (gain, rank + 1);
+                best.gain = gain;
+                chosen_count = rank + 1;
             }
         }
         for (_, index) in &candidates[..chosen_count] {
@@ -312,7 +315,8 @@ mod tests {
 
         /// Returns the speed-up over 1,000 steps in which a proposal is accepted with this `chance`.
         fn run(&mut self, sequence_count: usize, chance: f64) -> f64 {
-            let (mut all_tokens, mut all_seconds) = (0, 0.0);
+            let mut all_tokens = 0;
+            let mut all_seconds = 0.0;
             for _ in 0..1000 {
                 let chain = DraftChain {
                     probabilities: Vec::new(),
@@ -320,7 +324,8 @@ mod tests {
                         .probability(&self.acceptance, None),
                     capacity: 15,
                 };
-                let (mut chains, mut draft_seconds) = (vec![chain; sequence_count], 0.0);
+                let mut chains = vec![chain; sequence_count];
+                let mut draft_seconds = 0.0;
                 for depth in 0.. {
                     let open = self.policy.chains_to_extend(&chains, 96, depth);
                     if open.is_empty() {

@@ -90,8 +90,8 @@ impl ModelRunner {
             self.samplers.remove(id);
         }
         self.samplers.extend(std::mem::take(&mut step.new_samplers));
-        let (image_request, has_tokens) =
-            (step.image_to_encode.take(), !step.batch.chunks.is_empty());
+        let image_request = step.image_to_encode.take();
+        let has_tokens = !step.batch.chunks.is_empty();
         let started_at = Instant::now();
         let chunks = step.batch.chunks.iter();
         let mut output = match chunks.map(|chunk| chunk.start + chunk.tokens).sum() {
@@ -213,9 +213,10 @@ fn sample_round(
         )
     };
     let mut sampler_rows: Vec<_> = round.iter().map(take_sampler).collect();
-    let sampled = match logits.is_on_gpu() {
-        true => sampler::sample_on_gpu(logits, &mut sampler_rows),
-        false => sample_on_host(logits, &mut sampler_rows),
+    let sampled = if logits.is_on_gpu() {
+        sampler::sample_on_gpu(logits, &mut sampler_rows)
+    } else {
+        sample_on_host(logits, &mut sampler_rows)
     };
     let mut results = Vec::new();
     for ((request, (sampler, _)), sampled) in round.iter().zip(sampler_rows).zip(sampled) {

@@ -147,7 +147,10 @@ mod tests {
 
     #[test]
     fn nothing_ends_an_answer_before_its_minimum() {
-        let least = |s: &mut SamplingOptions| (s.min_tokens, s.stop_tokens) = (2, vec![3, 3]);
+        let least = |s: &mut SamplingOptions| {
+            s.min_tokens = 2;
+            s.stop_tokens = vec![3, 3];
+        };
         assert_eq!(left(&[0], least), [0, 1, 2, 4]);
         assert_eq!(left(&[0, 0], least), [0, 1, 2, 3, 4, 5]);
         let past_eos = |s: &mut SamplingOptions| {

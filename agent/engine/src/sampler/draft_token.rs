@@ -26,9 +26,10 @@ impl Sampler {
     pub fn pick_draft_token(&self, logits: &[f32], depth: u32) -> Option<DraftToken> {
         let is_greedy = self.params.temperature < row::GREEDY_TEMPERATURE_THRESHOLD;
         let top = SAMPLER_SCRATCH.with_borrow_mut(|(processed, scratch)| {
-            let row = match self.has_logits_processors(&None) {
-                true => self.process_logits(logits, &None, processed),
-                false => logits,
+            let row = if self.has_logits_processors(&None) {
+                self.process_logits(logits, &None, processed)
+            } else {
+                logits
             };
             row::logprobs(
                 row,
@@ -79,10 +80,12 @@ fn filtered_weights(top: &[(TokenId, f32)], params: &SamplingParams) -> Vec<(Tok
 fn likeliest_token(mut weights: Vec<(TokenId, f64)>, point: f64) -> Option<DraftToken> {
     weights.sort_unstable_by_key(|(token, _)| *token);
     let total = total_weight(&weights);
-    let (mut boundary, mut previous_p_above) = (0.0, 0.0);
+    let mut boundary = 0.0;
+    let mut previous_p_above = 0.0;
     let candidates = weights.into_iter().map(|(token, weight)| {
         boundary += weight;
-        let (above, below) = (boundary * (1.0 - point), (total - boundary) * point);
+        let above = boundary * (1.0 - point);
+        let below = (total - boundary) * point;
         let p_above = above.powi(2) / (above.powi(2) + below.powi(2));
         let confidence = p_above - std::mem::replace(&mut previous_p_above, p_above);
         DraftToken { token, confidence }
@@ -109,7 +112,8 @@ mod tests {
         job.sampling.temperature = 0.7;
         let [mut model, mut draft] =
             [(); 2].map(|()| Sampler::new(&job, &[], &GrammarBackend::new(None)).unwrap());
-        let (mut right, mut outcomes) = ([0; 3], [[0; 2]; 2]);
+        let mut right = [0; 3];
+        let mut outcomes = [[0; 2]; 2];
         for position in 0..4000 {
             let keys = (0..20).map(|token| position * 20 + token);
             let logits: Vec<_> = keys.clone().map(|key| 12.0 * noise(key)).collect();

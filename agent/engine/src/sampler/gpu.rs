@@ -23,19 +23,22 @@ pub fn sample_on_gpu(
     pool::for_each(&mut prepared, |_, (sampler_row, params)| {
         *params = sampler_row.0.gpu_params(sampler_row.1, vocab_size)
     });
-    let (mut all_params, mut awaiting_tokens) = (Vec::new(), Vec::new());
+    let mut all_params = Vec::new();
+    let mut awaiting_tokens = Vec::new();
     for ((sampler_row, params), result) in prepared.into_iter().zip(&mut sampled) {
         if let Some(params) = params {
             all_params.push(params);
             awaiting_tokens.push((sampler_row, result));
         }
     }
-    let tokens = match all_params.is_empty() {
-        true => Vec::new(),
-        false => logits.sample_on_gpu(&all_params),
+    let tokens = if all_params.is_empty() {
+        Vec::new()
+    } else {
+        logits.sample_on_gpu(&all_params)
     };
 
-    let (mut rows, mut needing_logits) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut needing_logits = Vec::new();
     for (((sampler, row), result), token) in awaiting_tokens.into_iter().zip(tokens) {
         if token.is_none() || sampler.top_logprobs.is_some() {
             rows.push(*row);
@@ -209,16 +212,21 @@ mod tests {
             check(logits, |sampling| sampling.top_p = 0.3);
             check(logits, |sampling| sampling.top_p = 1e-9);
             check(logits, |sampling| {
-                (sampling.top_k, sampling.min_p, sampling.top_p) = (200, 0.2, 0.9)
+                sampling.top_k = 200;
+                sampling.min_p = 0.2;
+                sampling.top_p = 0.9;
             });
             check(logits, |sampling| {
-                (sampling.temperature, sampling.logprobs) = (0.0, Some(3));
+                sampling.temperature = 0.0;
+                sampling.logprobs = Some(3);
                 sampling.logit_bias = vec![(3, 20.0), (900, 9.0), (5000, 50.0)];
                 sampling.repetition_penalty = 1.3;
-                (sampling.frequency_penalty, sampling.presence_penalty) = (1.5, 0.5);
+                sampling.frequency_penalty = 1.5;
+                sampling.presence_penalty = 0.5;
             });
             check(logits, |sampling| {
-                (sampling.allowed_tokens, sampling.min_tokens) = (vec![7, 40, 41, 1236], 10);
+                sampling.allowed_tokens = vec![7, 40, 41, 1236];
+                sampling.min_tokens = 10;
                 sampling.bad_words = vec![vec![40, 41]];
             });
         }
@@ -253,7 +261,9 @@ mod tests {
     fn a_gpu_never_draws_what_is_no_number_and_says_why_it_has_no_token() {
         let mut logits = vec![f32::NAN; VOCABULARY];
         check(&logits, |_| {});
-        (logits[17], logits[18], logits[1200]) = (-3.0, f32::NEG_INFINITY, -2.5);
+        logits[17] = -3.0;
+        logits[18] = f32::NEG_INFINITY;
+        logits[1200] = -2.5;
         check(&logits, |_| {});
         check(&logits, |sampling| sampling.allowed_tokens = vec![18]);
         logits[600] = f32::INFINITY;

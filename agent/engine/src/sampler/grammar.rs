@@ -248,11 +248,9 @@ impl GrammarConstraint {
         grammar_backend: &GrammarBackend,
     ) -> Result<Self, String> {
         let next_mask = GrammarMaskFuture::default();
-        let (grammar, delivered, promise) = (
-            grammar.clone(),
-            delivered.to_vec(),
-            GrammarMaskPromise(next_mask.clone()),
-        );
+        let grammar = grammar.clone();
+        let delivered = delivered.to_vec();
+        let promise = GrammarMaskPromise(next_mask.clone());
         // If the thread has ended, the dropped promise reports a failure.
         let _ = grammar_backend
             .task_queues()?

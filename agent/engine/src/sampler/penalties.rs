@@ -35,8 +35,9 @@ impl SamplingPenalties {
         if repetition_penalty == 1.0 && frequency_penalty == 0.0 && presence_penalty == 0.0 {
             return None;
         }
-        let (repetition, frequency, presence) =
-            (repetition_penalty, frequency_penalty, presence_penalty);
+        let repetition = repetition_penalty;
+        let frequency = frequency_penalty;
+        let presence = presence_penalty;
         let mut penalties = Self {
             repetition,
             frequency,
@@ -167,11 +168,9 @@ mod tests {
     #[test]
     fn they_come_in_their_order() {
         let all = |s: &mut SamplingOptions| {
-            (
-                s.repetition_penalty,
-                s.frequency_penalty,
-                s.presence_penalty,
-            ) = (2.0, 1.0, 0.25)
+            s.repetition_penalty = 2.0;
+            s.frequency_penalty = 1.0;
+            s.presence_penalty = 0.25;
         };
         check(all, &[4.0; 4], &[2.0, 0.75, -0.25, 4.0]);
     }

@@ -175,7 +175,8 @@ fn a_job_is_answered_token_by_token_and_ends() {
 fn many_jobs_run_at_once_and_every_one_ends() {
     let mut agent = Agent::echo(2000, 100);
     (0..500).for_each(|id| agent.submit(id, &[id as TokenId % 250], 5));
-    let (mut tokens, mut ends) = (0, 0);
+    let mut tokens = 0;
+    let mut ends = 0;
     while ends < 500 {
         let WorkerToAgent::Step { events, .. } = agent.next() else {
             panic!("not a step")
@@ -267,7 +268,8 @@ fn an_unusable_gpu_is_refused_before_any_file_is_read() {
         unreachable!()
     };
     // No machine has that many GPUs.
-    (engine.device, files[2]) = (ComputeDevice::Cuda(999), "/nonexistent".into());
+    engine.device = ComputeDevice::Cuda(999);
+    files[2] = "/nonexistent".into();
     agent.send(&load);
     let WorkerToAgent::Unloadable { reason } = agent.next() else {
         panic!("it was loaded")
@@ -281,7 +283,9 @@ fn a_long_reason_is_cut_to_fit_its_frame() {
     let mut agent = Agent::start();
     let name = "x".repeat(5 << 20);
     let manifest = manifest(ModelFormat::Gguf, "llama", &[&name]);
-    let (files, text, engine) = (vec!["/nonexistent".into()], None, EngineOptions::default());
+    let files = vec!["/nonexistent".into()];
+    let text = None;
+    let engine = EngineOptions::default();
     agent.send(&AgentToWorker::Load {
         key: None,
         manifest,

@@ -50,7 +50,8 @@ pub fn load_shards(spec: &ModelLoadSpec) -> Result<LoadedModel, Error> {
 
     // All GPUs must have the same KV-cache blocks, so the fullest decides.
     let source = WeightSource::from_manifest(&spec.manifest, &spec.files, spec.key.as_ref())?;
-    let (config, mut cache_bytes) = (source.check()?, u64::MAX);
+    let config = source.check()?;
+    let mut cache_bytes = u64::MAX;
     for options in &rank_options {
         izar_models::self_test_device(&config, &source, options)?;
         cache_bytes = cache_bytes.min(memory::kv_cache_budget(&config, &source, options)?);

@@ -67,7 +67,8 @@ impl CpuStepTimeModel {
         } else {
             self.typical_inter_token * adjustment.powi(decodes as i32)
         };
-        let (k, p) = (decodes as f64, prefill_tokens as f64);
+        let k = decodes as f64;
+        let p = prefill_tokens as f64;
         // A much longer step was interrupted by other work on the machine, so only part of its time
         // counts.
         let expected = self.decode_only_seconds(k) + self.seconds_per_prefill_token.max(0.0) * p;
@@ -144,7 +145,8 @@ mod tests {
     /// answer and `c` for each prompt token, with some noise.
     fn learned(time_model: &mut CpuStepTimeModel, [a, b, c]: [f64; 3]) {
         for step in 0..400 {
-            let (decodes, prompt) = (1 + step * 7 % 5, if step % 3 == 0 { 16 } else { 0 });
+            let decodes = 1 + step * 7 % 5;
+            let prompt = if step % 3 == 0 { 16 } else { 0 };
             let noise = 1.0 + (step * 13 % 11) as f64 / 100.0;
             let stall = if step % 50 == 49 { 30.0 } else { 1.0 };
             time_model.record_step(

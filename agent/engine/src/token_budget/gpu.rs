@@ -208,7 +208,8 @@ fn max_prefill_tokens(
     is_fast_enough: impl Fn(StepWorkload) -> bool,
 ) -> usize {
     let fits = |tokens: usize| {
-        let (mut workload, mut remaining) = (decodes, tokens);
+        let mut workload = decodes;
+        let mut remaining = tokens;
         for prefill in prefills {
             let chunk_len = remaining.min(prefill.len());
             workload.add_prefill(prefill.start..prefill.start + chunk_len);
@@ -220,24 +221,28 @@ fn max_prefill_tokens(
     let waiting_tokens: usize = prefills.iter().map(Range::len).sum();
     // The warm-up has met no step with more rows than a chunk. Adapters cannot fuse the gate, which doubles
     // the largest tensor of a row. The allocator's pages would grow with it, beyond what a full GPU has left.
-    let max_rows = match decodes.has_adapters {
-        true => MAX_GPU_PREFILL_TOKENS / 2,
-        false => MAX_GPU_PREFILL_TOKENS,
+    let max_rows = if decodes.has_adapters {
+        MAX_GPU_PREFILL_TOKENS / 2
+    } else {
+        MAX_GPU_PREFILL_TOKENS
     };
     let capacity = max_rows
         .saturating_sub(decodes.decode_count)
         .max(LARGE_CHUNK_TOKENS);
-    let (mut fitting, mut too_many) = (1, waiting_tokens.min(capacity) + 1);
+    let mut fitting = 1;
+    let mut too_many = waiting_tokens.min(capacity) + 1;
     while fitting + 1 < too_many {
         let middle = fitting.midpoint(too_many);
-        match fits(middle) {
-            true => fitting = middle,
-            false => too_many = middle,
+        if fits(middle) {
+            fitting = middle;
+        } else {
+            too_many = middle;
         }
     }
-    match fitting < waiting_tokens && fitting >= LARGE_CHUNK_TOKENS + ROW_PADDING_MULTIPLE {
-        true => fitting - (decodes.decode_count + fitting) % ROW_PADDING_MULTIPLE,
-        false => fitting,
+    if fitting < waiting_tokens && fitting >= LARGE_CHUNK_TOKENS + ROW_PADDING_MULTIPLE {
+        fitting - (decodes.decode_count + fitting) % ROW_PADDING_MULTIPLE
+    } else {
+        fitting
     }
 }
 

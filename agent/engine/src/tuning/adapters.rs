@@ -191,13 +191,13 @@ impl AdapterCache {
 
     /// When to call [`AdapterCache::expire`] and [`AdapterCache::poll`] at the latest.
     pub fn next_poll_at(&self) -> Option<Instant> {
-        match self.has_waiting() {
-            true => self.last_poll.map(|polled| polled + ADAPTER_POLL_INTERVAL),
-            false => self
-                .entries
+        if self.has_waiting() {
+            self.last_poll.map(|polled| polled + ADAPTER_POLL_INTERVAL)
+        } else {
+            self.entries
                 .values()
                 .map(|entry| entry.last_used + ADAPTER_IDLE_TIMEOUT)
-                .min(),
+                .min()
         }
     }
 

@@ -62,11 +62,10 @@ impl TrainingRunStore {
         }
 
         let is_complete = bytes.len() >= part.total;
-        let state = match is_complete {
-            true => {
-                TrainingRunState::Ready(LoraTrainingState::from_checkpoint(base, &bytes)?.into())
-            }
-            false => TrainingRunState::Receiving(bytes),
+        let state = if is_complete {
+            TrainingRunState::Ready(LoraTrainingState::from_checkpoint(base, &bytes)?.into())
+        } else {
+            TrainingRunState::Receiving(bytes)
         };
         self.0.insert(
             name,

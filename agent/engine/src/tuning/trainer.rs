@@ -53,10 +53,11 @@ impl LoraTrainer {
     pub fn submit(&mut self, base: LoraBaseModel, task: TrainingTask) {
         self.abort_flag.store(false, Relaxed);
         let (task_sender, _) = self.channels.get_or_insert_with(|| {
-            let ((task_sender, task_receiver), (send_result, results)) =
-                (sync_channel(1), sync_channel(1));
-            let (spec, wake, is_paused) =
-                (self.spec.clone(), self.wake.clone(), self.is_paused.clone());
+            let (task_sender, task_receiver) = sync_channel(1);
+            let (send_result, results) = sync_channel(1);
+            let spec = self.spec.clone();
+            let wake = self.wake.clone();
+            let is_paused = self.is_paused.clone();
             let throttle: ThrottleHook = Arc::new(move || {
                 while is_paused.load(Relaxed) {
                     std::thread::sleep(TRAINING_PAUSE_POLL_INTERVAL);

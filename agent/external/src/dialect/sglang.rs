@@ -122,11 +122,12 @@ impl EngineDialect for SglangDialect {
     fn parse_properties(&self, description: &Value) -> EngineProperties {
         let count = |name: &str| as_u32(&description[name]).unwrap_or(0);
         // Releases that state `max_req_len` have already subtracted the space for draft tokens.
-        let draft_tokens = match description["max_req_len"].is_null() {
-            true => count("speculative_eagle_topk")
+        let draft_tokens = if description["max_req_len"].is_null() {
+            count("speculative_eagle_topk")
                 .saturating_mul(count("speculative_num_steps"))
-                .max(count("speculative_num_draft_tokens")),
-            false => 0,
+                .max(count("speculative_num_draft_tokens"))
+        } else {
+            0
         };
         let longest_prompt = as_u32(&description["max_req_input_len"]);
         EngineProperties {

@@ -124,7 +124,8 @@ impl GpuKvCache {
         sinks: Tensor<1>,
         sources: &[(&Self, BlockTable)],
     ) -> Tensor<3> {
-        let (rows, queries) = (queries.dims()[0], GpuBuffer::from_tensor(queries));
+        let rows = queries.dims()[0];
+        let queries = GpuBuffer::from_tensor(queries);
         let mut prior = PriorAttentionState {
             lse: GpuBuffer::from_tensor(sinks),
             values: None,
@@ -158,9 +159,10 @@ impl GpuKvCache {
         block_table: &BlockTable,
         prior: Option<&PriorAttentionState>,
     ) -> (GpuBuffer, GpuBuffer) {
-        match self.can_use_flash(shape, block_table.block_size) {
-            true => self.flash_attend(shape, scale, queries, block_table, prior),
-            false => self.attend_portable(shape, scale, queries, block_table, prior),
+        if self.can_use_flash(shape, block_table.block_size) {
+            self.flash_attend(shape, scale, queries, block_table, prior)
+        } else {
+            self.attend_portable(shape, scale, queries, block_table, prior)
         }
     }
 
@@ -172,18 +174,18 @@ impl GpuKvCache {
         block_table: &BlockTable,
         prior: Option<&PriorAttentionState>,
     ) -> (GpuBuffer, GpuBuffer) {
-        let (gpu, total_heads) = (&self.gpu, block_table.rows * shape.heads);
+        let gpu = &self.gpu;
+        let total_heads = block_table.rows * shape.heads;
         let config = AttentionKernelConfig::new(shape, block_table, gpu.warp_size);
-        let (out, lse) = (
-            gpu.empty(total_heads * shape.value_dim),
-            gpu.empty(total_heads),
-        );
-        let (splits, partials) = match config.splits_kv {
-            true => (
+        let out = gpu.empty(total_heads * shape.value_dim);
+        let lse = gpu.empty(total_heads);
+        let (splits, partials) = if config.splits_kv {
+            (
                 KV_SPLITS,
                 gpu.empty(total_heads * KV_SPLITS * (shape.value_dim + 2)),
-            ),
-            false => (1, out.clone()),
+            )
+        } else {
+            (1, out.clone())
         };
         let prior_lse = || prior.map(|prior| prior.lse.arg()).into();
         let prior_values = || {
@@ -265,9 +267,10 @@ impl AttentionKernelConfig {
         let is_aligned = shape.key_dim.is_multiple_of(4) && shape.value_dim.is_multiple_of(4);
         let vector_size = if is_aligned { 4 } else { 1 };
         let thread_vectors = shape.value_dim.div_ceil(vector_size * warp_size);
-        let max_heads = match block_table.rows < min_tiled_rows {
-            true => 1,
-            false => (MAX_THREAD_ACCUMULATORS / (thread_vectors * vector_size)).clamp(1, 8),
+        let max_heads = if block_table.rows < min_tiled_rows {
+            1
+        } else {
+            (MAX_THREAD_ACCUMULATORS / (thread_vectors * vector_size)).clamp(1, 8)
         };
         let group_size = shape.heads / shape.kv_heads;
         Self {

@@ -194,9 +194,12 @@ fn catch_quietly<T>(run: impl FnOnce() -> T) -> std::thread::Result<T> {
     static PANIC_HOOK_ONCE: Once = Once::new();
     PANIC_HOOK_ONCE.call_once(|| {
         let print = std::panic::take_hook();
-        std::panic::set_hook(Box::new(move |panic| match SUPPRESS_PANIC_OUTPUT.get() {
-            true => log::debug!(panic:%; "a kernel failed during its check"),
-            false => print(panic),
+        std::panic::set_hook(Box::new(move |panic| {
+            if SUPPRESS_PANIC_OUTPUT.get() {
+                log::debug!(panic:%; "a kernel failed during its check")
+            } else {
+                print(panic)
+            }
         }));
     });
     let was_quiet = SUPPRESS_PANIC_OUTPUT.replace(true);

@@ -127,14 +127,15 @@ pub fn library_versions() -> String {
                 .result()
                 .is_ok()
     };
-    let nccl = match has_nccl {
-        true => format!(
+    let nccl = if has_nccl {
+        format!(
             "NCCL {}.{}.{}",
             version / 10_000,
             version / 100 % 100,
             version % 100
-        ),
-        false => "no NCCL".to_owned(),
+        )
+    } else {
+        "no NCCL".to_owned()
     };
     format!(
         "driver for CUDA {}, NVRTC {}, {nccl}",
@@ -221,7 +222,9 @@ fn check_versions(index: u16) -> Result<(), Error> {
 
 /// The CUDA versions of the driver and of NVRTC: 12090 is 12.9.
 fn cuda_versions() -> (i32, i32) {
-    let (mut driver, mut major, mut minor) = (0, 0, 0);
+    let mut driver = 0;
+    let mut major = 0;
+    let mut minor = 0;
     // SAFETY: both libraries are loaded, and both functions only write to their arguments.
     unsafe {
         cudarc::driver::sys::cuDriverGetVersion(&mut driver);

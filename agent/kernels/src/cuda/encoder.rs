@@ -90,9 +90,11 @@ impl GpuKvCache {
         x: Tensor<2>,
         segments: impl Iterator<Item = (usize, usize)>,
     ) -> Tensor<2> {
-        let (gpu, rows) = (&self.gpu, x.dims()[0]);
+        let gpu = &self.gpu;
+        let rows = x.dims()[0];
         let mut table = Vec::new();
-        let (mut end, mut max_keys) = (0, 0);
+        let mut end = 0;
+        let mut max_keys = 0;
         for (count, slots) in segments {
             table.extend([slots as u32, (2 * rows + end) as u32].repeat(count));
             end += slots;

@@ -92,7 +92,8 @@ impl GpuExperts {
         let Some([gate_up, down]) = &self.stacks else {
             return residual;
         };
-        let (gpu, [rows, hidden]) = (&self.gpu, residual.dims());
+        let gpu = &self.gpu;
+        let [rows, hidden] = residual.dims();
         let (topk_ids, weights) = self.route(logits, tokens);
         let mut tile_tables = std::collections::HashMap::new();
         let mut matmul = |stack: &GpuMatrix, x: LinearInput, epilogue| {
@@ -145,7 +146,9 @@ impl GpuExperts {
 
     /// Returns the experts of each row in ascending order, and their weights: `[rows, top_k]`.
     fn route(&self, logits: Tensor<2>, tokens: Option<&GpuBuffer>) -> (GpuBuffer, GpuBuffer) {
-        let (gpu, rows, logits) = (&self.gpu, logits.dims()[0], GpuBuffer::from_tensor(logits));
+        let gpu = &self.gpu;
+        let rows = logits.dims()[0];
+        let logits = GpuBuffer::from_tensor(logits);
         let [topk_ids, weights] = [(); 2].map(|()| gpu.empty(rows * self.routing.top_k));
         let tokens = tokens.filter(|_| self.hash_table.is_some() || self.routing.has_image_bias);
         ledger::record_traffic(logits.bytes, 2 * topk_ids.bytes);
@@ -168,7 +171,8 @@ impl GpuExperts {
     /// Returns the table for [`RowMapping::Tiles`], like vLLM's `moe_align_block_size`. It has room for the most tiles
     /// that can occur.
     fn sort_into_tiles(&self, topk_ids: &GpuBuffer, experts: usize, tile_rows: usize) -> GpuBuffer {
-        let (gpu, count) = (&self.gpu, topk_ids.bytes / 4);
+        let gpu = &self.gpu;
+        let count = topk_ids.bytes / 4;
         let table = gpu.empty(count.min(count / tile_rows + experts) * (1 + tile_rows));
         ledger::record_traffic(topk_ids.bytes, table.bytes);
         sort::launch(

@@ -9,7 +9,8 @@ use crate::{GqaShape, ledger};
 impl Gpu {
     /// See [`crate::DeviceOps::strip_gates`].
     pub fn strip_gates(&self, shape: GqaShape, projected: Tensor<2>) -> Tensor<2> {
-        let ([rows, stride], query_width) = (projected.dims(), shape.heads * shape.head_dim);
+        let [rows, stride] = projected.dims();
+        let query_width = shape.heads * shape.head_dim;
         let width = stride - query_width;
         let out = self.empty(rows * width);
         ledger::record_traffic(out.bytes, out.bytes);
@@ -33,7 +34,8 @@ impl Gpu {
         logits: Tensor<2>,
         head_dim: Option<usize>,
     ) -> Tensor<2> {
-        let ([rows, width], stride) = (x.dims(), logits.dims()[1]);
+        let [rows, width] = x.dims();
+        let stride = logits.dims()[1];
         let out = self.empty(rows * width);
         ledger::record_traffic(2 * out.bytes, out.bytes);
         apply_gates::launch(

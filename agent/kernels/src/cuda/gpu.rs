@@ -59,10 +59,8 @@ pub struct GpuBuffer {
 impl Gpu {
     pub fn open(device_name: agent::ComputeDevice, uses_tensor_cores: bool) -> Result<Self, Error> {
         let device = super::open(device_name)?;
-        let (has_f16, has_bf16) = (
-            device.supports_dtype(DType::F16),
-            device.supports_dtype(DType::BF16),
-        );
+        let has_f16 = device.supports_dtype(DType::F16);
+        let has_bf16 = device.supports_dtype(DType::BF16);
         let CubeTensor { client, device, .. } = into_cube_tensor(Tensor::<1>::empty([1], &device));
         let properties = client.properties();
         let warp_size = properties.hardware.plane_size_max;
@@ -168,7 +166,8 @@ impl Gpu {
             bytes as u64 <= limit,
             "a tensor needs {bytes} bytes, but a buffer of this device holds {limit}; use a smaller quant"
         );
-        let (client, bytes) = (&self.client, bytes.next_multiple_of(4).max(4));
+        let client = &self.client;
+        let bytes = bytes.next_multiple_of(4).max(4);
         // CubeCL would search all of its "dedicated" buffers at every other allocation.
         let handle = client.memory_persistent_allocation(bytes, |bytes| client.empty(bytes));
         GpuBuffer { handle, bytes }
@@ -225,7 +224,8 @@ impl Gpu {
         shape: [usize; D],
         dtype: DType,
     ) -> CubeTensor {
-        let (client, device) = (self.client.clone(), self.device.clone());
+        let client = self.client.clone();
+        let device = self.device.clone();
         CubeTensor::new_contiguous(client, device, Shape::from(shape), buffer.handle, dtype)
     }
 

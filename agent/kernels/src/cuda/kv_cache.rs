@@ -140,7 +140,8 @@ impl GpuKvCache {
 
     /// Stores `new_kv`, `[rows, slot_len]`, in the last slot of each row.
     pub fn store(&self, new_kv: Tensor<2>, block_table: &BlockTable) {
-        let (gpu, new_kv) = (&self.gpu, GpuBuffer::from_tensor(new_kv));
+        let gpu = &self.gpu;
+        let new_kv = GpuBuffer::from_tensor(new_kv);
         ledger::record_traffic(new_kv.bytes, new_kv.bytes / 4 * self.dtype.size());
         put::launch(
             &gpu.client,
@@ -164,11 +165,9 @@ impl GpuKvCache {
         metadata: &GpuAttentionMetadata,
     ) -> GpuBuffer {
         let norm_weights = norms.map(|norms| self.norm_weights(norms));
-        let (gpu, rows, qkv) = (
-            &self.gpu,
-            metadata.block_table.rows,
-            GpuBuffer::from_tensor(qkv),
-        );
+        let gpu = &self.gpu;
+        let rows = metadata.block_table.rows;
+        let qkv = GpuBuffer::from_tensor(qkv);
         let queries = gpu.empty(rows * shape.heads * shape.head_dim);
         ledger::record_traffic(
             qkv.bytes,
@@ -250,10 +249,8 @@ impl Gpu {
         metadata: &GpuAttentionMetadata,
     ) -> (Tensor<3>, Tensor<2>) {
         let [rows, heads, query_width] = projections.queries.dims();
-        let (queries, new_kv) = (
-            self.empty(rows * heads * shape.key_dim),
-            self.empty(rows * shape.key_dim),
-        );
+        let queries = self.empty(rows * heads * shape.key_dim);
+        let new_kv = self.empty(rows * shape.key_dim);
         ledger::record_traffic(queries.bytes + new_kv.bytes, queries.bytes + new_kv.bytes);
         join_latent::launch(
             &self.client,

@@ -95,7 +95,8 @@ impl GpuMatrix {
 
     /// Like [`GpuMatrix::embed`], without the check.
     pub(super) fn embed_unchecked(&self, tokens: &GpuBuffer, first: usize) -> Tensor<2> {
-        let (gpu, rows) = (&self.gpu, tokens.bytes / 4);
+        let gpu = &self.gpu;
+        let rows = tokens.bytes / 4;
         let out = gpu.empty(rows * self.inputs);
         let (low, high, skipped_packs) = self.half_args();
         ledger::record_traffic(rows * self.bytes() / self.outputs, out.bytes);
@@ -160,9 +161,10 @@ impl GpuMatrix {
         mapping: RowMapping<'_>,
         epilogue: MatmulEpilogue,
     ) -> Tensor<2> {
-        match kernel.uses_tensor_cores {
-            true => self.matmul_on_tensor_cores(x, mapping, epilogue, kernel.tile_rows, None),
-            false => self.matmul_portable(x, mapping, epilogue),
+        if kernel.uses_tensor_cores {
+            self.matmul_on_tensor_cores(x, mapping, epilogue, kernel.tile_rows, None)
+        } else {
+            self.matmul_portable(x, mapping, epilogue)
         }
     }
 
@@ -172,7 +174,8 @@ impl GpuMatrix {
         mapping: RowMapping<'_>,
         epilogue: MatmulEpilogue,
     ) -> Tensor<2> {
-        let (gpu, [rows, width]) = (&self.gpu, x.rows.dims());
+        let gpu = &self.gpu;
+        let [rows, width] = x.rows.dims();
         assert!(width >= self.inputs, "a row has all inputs");
         let thread_blocks = self
             .outputs
@@ -180,10 +183,8 @@ impl GpuMatrix {
             .div_ceil(OUTPUT_PAIRS_PER_WARP * WARPS_PER_BLOCK);
         let (table, tile_rows, repeats, grid) = match mapping {
             RowMapping::RoundRobin => {
-                let (matrix_rows, tile_rows) = (
-                    rows / self.matrices,
-                    portable_tile_rows(rows / self.matrices),
-                );
+                let matrix_rows = rows / self.matrices;
+                let tile_rows = portable_tile_rows(rows / self.matrices);
                 (
                     None,
                     tile_rows,
@@ -207,10 +208,8 @@ impl GpuMatrix {
         };
         let rows = rows * repeats;
         let (norm_weight, epsilon) = x.norm.unzip();
-        let (x, norm_weight) = (
-            GpuBuffer::from_tensor(x.rows),
-            norm_weight.map(GpuBuffer::from_tensor),
-        );
+        let x = GpuBuffer::from_tensor(x.rows);
+        let norm_weight = norm_weight.map(GpuBuffer::from_tensor);
         let (residual, swiglu_limit, outputs) = epilogue.into_parts(self.outputs);
         let out = gpu.empty(rows * outputs);
         let (first, second, skipped_packs) = self.half_args();

@@ -142,7 +142,8 @@ impl GpuMatrix {
             } else {
                 self.matrices
             };
-        let (gpu, width) = (&self.gpu, fusion.input_stride);
+        let gpu = &self.gpu;
+        let width = fusion.input_stride;
         let outputs = self.outputs / if fusion.has_swiglu { 2 } else { 1 };
         let mut x = seeded_values(rows * width, 1);
         let norm_weight = fusion.has_norm.then(|| seeded_values(width, 2));
@@ -188,9 +189,10 @@ impl GpuMatrix {
                 .into_iter()
                 .chain(required_outputs.iter().copied())
             {
-                let expected = match fusion.has_swiglu {
-                    true => sum(output).swiglu(sum(outputs + output)),
-                    false => sum(output),
+                let expected = if fusion.has_swiglu {
+                    sum(output).swiglu(sum(outputs + output))
+                } else {
+                    sum(output)
                 };
                 let got = f32::from_le_bytes(got.as_chunks().0[output]);
                 if !expected.allows(got) {
@@ -219,14 +221,15 @@ impl GpuMatrix {
         let table = &self
             .gpu
             .upload_words(words.map(|word| word as u32).collect());
-        let mapping = match kernel.has_tile_table {
-            true => RowMapping::Tiles {
+        let mapping = if kernel.has_tile_table {
+            RowMapping::Tiles {
                 table,
                 tile_rows,
                 repeats: 1,
                 mean_rows: 0.0,
-            },
-            false => RowMapping::RoundRobin,
+            }
+        } else {
+            RowMapping::RoundRobin
         };
         GpuBuffer::from_tensor(match whole_columns {
             Some(_) => self.matmul_on_tensor_cores(x, mapping, epilogue, tile_rows, whole_columns),
@@ -236,9 +239,10 @@ impl GpuMatrix {
 
     /// The matrix of a stack that multiplies a row. The two tiles take the first and the last.
     fn matrix_for_row(&self, kernel: MatmulKernel, row: usize) -> usize {
-        match kernel.has_tile_table {
-            true => row / kernel.tile_rows * (self.matrices - 1),
-            false => row % self.matrices,
+        if kernel.has_tile_table {
+            row / kernel.tile_rows * (self.matrices - 1)
+        } else {
+            row % self.matrices
         }
     }
 
@@ -254,7 +258,8 @@ impl GpuMatrix {
 
     /// Reads the weights of one output from the GPU.
     fn read_row(&self, matrix: usize, output: usize) -> Vec<f32> {
-        let (encoding, padded) = (self.encoding, self.row_packs() * WEIGHTS_PER_PACK);
+        let encoding = self.encoding;
+        let padded = self.row_packs() * WEIGHTS_PER_PACK;
         let row = matrix * stored_rows(self.outputs) + output;
         let (part, skipped) = match self.outputs.div_ceil(2) {
             f16_at if self.codes.len() > 1 && output >= f16_at => (1, f16_at),
@@ -301,7 +306,8 @@ impl GpuMatrix {
 
 impl BoundedValue {
     fn dot(weights: &[f32], x: &[f32], tolerance: f64) -> Self {
-        let (mut value, mut squares) = (0.0, 0.0);
+        let mut value = 0.0;
+        let mut squares = 0.0;
         for (weight, x) in weights.iter().zip(x) {
             let term = f64::from(*weight) * f64::from(*x);
             value += term;
@@ -321,10 +327,8 @@ impl BoundedValue {
 
     fn swiglu(self, up_value: Self) -> Self {
         let limit = f64::from(CHECK_SWIGLU_LIMIT);
-        let (gate, up) = (
-            self.value.clamp(f64::MIN, limit),
-            up_value.value.clamp(-limit, limit),
-        );
+        let gate = self.value.clamp(f64::MIN, limit);
+        let up = up_value.value.clamp(-limit, limit);
         let silu = gate / (1.0 + (-gate).exp());
         Self {
             value: silu * up,

@@ -140,9 +140,10 @@ impl GpuMatrix {
         let fits_one_buffer =
             codes.len() as u64 <= gpu.max_buffer_bytes(4).min(MAX_WEIGHT_BUFFER_BYTES);
         let (first, second) = codes.split_at(outputs.div_ceil(2) * row_bytes);
-        let parts = match fits_one_buffer {
-            true => vec![&codes[..]],
-            false => vec![first, second],
+        let parts = if fits_one_buffer {
+            vec![&codes[..]]
+        } else {
+            vec![first, second]
         };
         Self {
             gpu: gpu.clone(),
@@ -352,7 +353,8 @@ pub fn stored_rows(outputs: usize) -> usize {
 
 /// Turns the scales of eight rows, each of `size` bytes, from `[rows, groups]` into `[groups, rows]`.
 fn interleave_scales(scales: &mut [u8], size: usize) {
-    let (rows, groups) = (scales.to_vec(), scales.len() / size / WEIGHTS_PER_PACK);
+    let rows = scales.to_vec();
+    let groups = scales.len() / size / WEIGHTS_PER_PACK;
     for (at, scale) in scales.chunks_exact_mut(size).enumerate() {
         scale.copy_from_slice(
             &rows[(at % WEIGHTS_PER_PACK * groups + at / WEIGHTS_PER_PACK) * size..][..size],

@@ -50,9 +50,10 @@ impl NcclCommunicator {
     /// Connects GPUs of one type, and checks their all-reduce. Returns a communicator for each.
     pub fn connect(devices: &[ComputeDevice], reduce_in_bf16: bool) -> Result<Vec<Self>, Error> {
         let gpus = open_all(devices)?;
-        let dtype = match reduce_in_bf16 && gpus[0].has_bf16 {
-            true => DType::BF16,
-            false => DType::F32,
+        let dtype = if reduce_in_bf16 && gpus[0].has_bf16 {
+            DType::BF16
+        } else {
+            DType::F32
         };
         let members = Arc::new(CommunicatorShared {
             barrier: Barrier::new(gpus.len()),
@@ -81,7 +82,8 @@ impl NcclCommunicator {
     /// The shards lie one after the other, and each rank has zeros in place of the others'. So all-reduces join them,
     /// and only those that lead to rank 0 are needed.
     fn gather(&self, shard: Tensor<2>, columns: Range<usize>, width: usize) -> Tensor<2> {
-        let (gpu, rows) = (self.gpu(), shard.dims()[0]);
+        let gpu = self.gpu();
+        let rows = shard.dims()[0];
         let shards = gpu.empty(rows * width);
         ledger::record_traffic(4 * rows * columns.len(), shards.bytes);
         surround_with_zeros::launch(
@@ -187,9 +189,10 @@ impl NcclCommunicator {
 
     /// What a rank without a partner adds to `sum`. If all have partners, that is never read.
     fn zeros_for(&self, sum: &GpuBuffer) -> GpuBuffer {
-        match self.world_size().is_power_of_two() {
-            true => sum.clone(),
-            false => GpuBuffer::from_tensor(self.gpu().zeros([1, sum.bytes / 4])),
+        if self.world_size().is_power_of_two() {
+            sum.clone()
+        } else {
+            GpuBuffer::from_tensor(self.gpu().zeros([1, sum.bytes / 4]))
         }
     }
 
@@ -315,7 +318,8 @@ fn open_all(devices: &[ComputeDevice]) -> Result<Vec<Gpu>, Error> {
     let mut gpus = Vec::new();
     for device in devices {
         let _step = startup::begin_stage(*device, "opening the card");
-        let (first, other) = (super::gpu_name(devices[0])?, super::gpu_name(*device)?);
+        let first = super::gpu_name(devices[0])?;
+        let other = super::gpu_name(*device)?;
         if other != first {
             let first = format!("{} is {first}", devices[0]);
             return Err(Error::MixedGpus(first, format!("{device} is {other}")));
@@ -327,9 +331,10 @@ fn open_all(devices: &[ComputeDevice]) -> Result<Vec<Gpu>, Error> {
             .expect("the card works");
         gpus.push(gpu);
     }
-    match gpus[0].client.has_device_transport() {
-        true => Ok(gpus),
-        false => Err(Error::NoNccl),
+    if gpus[0].client.has_device_transport() {
+        Ok(gpus)
+    } else {
+        Err(Error::NoNccl)
     }
 }
 

@@ -77,7 +77,8 @@ mod preamble {
     }
 
     pub fn declare<O: Op>(scope: &Scope) {
-        let (context, kind) = (scope.ctx_mut(), O::get_concrete_op_info());
+        let context = scope.ctx_mut();
+        let kind = O::get_concrete_op_info();
         let operation = Operation::new(context, kind, Vec::new(), Vec::new(), Vec::new(), 0);
         operation.insert_at_front(scope.state().module.get_body(context, 0), context);
     }

@@ -107,9 +107,10 @@ impl GpuMatrix {
             let indexes = gpu.upload_words((0..permutation.inputs as u32).collect());
             let matrices = gpu.upload_words((0..self.matrices as u32).collect());
             let permuted = self.launch_permute(permutation, &indexes, Some((&matrices, 0)));
-            match gpu.read(&permuted) == gpu.read(&permutation.sources) {
-                true => Ok(()),
-                false => Err("they are in other places".to_owned()),
+            if gpu.read(&permuted) == gpu.read(&permutation.sources) {
+                Ok(())
+            } else {
+                Err("they are in other places".to_owned())
             }
         };
         if let Err(reason) = gpu.check_once(KernelCheckKey::InputPermutation(self.inputs), check) {

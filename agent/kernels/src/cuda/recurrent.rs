@@ -143,7 +143,8 @@ impl GpuDeltaRule {
         input: DeltaNetProjections<Tensor<2>>,
         slot_table: &GpuStateSlotTable,
     ) -> Tensor<2> {
-        let (gpu, config) = (self.state_slots.gpu(), self.config);
+        let gpu = self.state_slots.gpu();
+        let config = self.config;
         let [rows, width] = input.gates.dims();
         let input = input.map(GpuBuffer::from_tensor);
         let [convolved, readout, out] =

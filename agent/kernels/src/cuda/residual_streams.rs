@@ -108,10 +108,8 @@ impl Gpu {
     ) {
         let [rows, width] = streams.dims();
         let hidden = memory.dims()[1] - width;
-        let (streams, memory) = (
-            self.buffer_for_update(streams),
-            GpuBuffer::from_tensor(memory),
-        );
+        let streams = self.buffer_for_update(streams);
+        let memory = GpuBuffer::from_tensor(memory);
         ledger::record_traffic(streams.bytes + memory.bytes, streams.bytes);
         remember::launch(
             &self.client,

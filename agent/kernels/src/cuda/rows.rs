@@ -57,7 +57,8 @@ impl Gpu {
         metadata: &GpuAttentionMetadata,
         interleaved: bool,
     ) -> Tensor<3> {
-        let (shape @ [rows, heads, dim], x) = (x.dims(), GpuBuffer::from_tensor(x));
+        let shape @ [rows, heads, dim] = x.dims();
+        let x = GpuBuffer::from_tensor(x);
         let out = self.empty(rows * heads * dim);
         ledger::record_traffic(x.bytes, out.bytes);
         rotate::launch(
@@ -76,12 +77,11 @@ impl Gpu {
 
     /// Returns the rows with these indexes, and repeats the last until they fill a bucket.
     pub fn select_rows(&self, x: Tensor<2>, row_indexes: &[usize]) -> Tensor<2> {
-        let (rows, width) = (bucket_rows(row_indexes.len()), x.dims()[1]);
+        let rows = bucket_rows(row_indexes.len());
+        let width = x.dims()[1];
         let index = |row: usize| row_indexes[row.min(row_indexes.len() - 1)] as u32;
-        let (indexes, out) = (
-            self.upload_words((0..rows).map(index).collect()),
-            self.empty(rows * width),
-        );
+        let indexes = self.upload_words((0..rows).map(index).collect());
+        let out = self.empty(rows * width);
         ledger::record_traffic(out.bytes, out.bytes);
         gather::launch(
             &self.client,
@@ -102,7 +102,8 @@ impl Gpu {
 
     /// With a bias, this is a layer norm.
     fn launch_norm(&self, x: LinearInput, bias: Option<GpuBuffer>, dtype: DType) -> GpuBuffer {
-        let ([rows, width], (norm_weight, epsilon)) = (x.rows.dims(), x.norm.unzip());
+        let [rows, width] = x.rows.dims();
+        let (norm_weight, epsilon) = x.norm.unzip();
         let out = self.empty((rows * width * dtype.size()).div_ceil(4));
         ledger::record_traffic(4 * rows * width, out.bytes);
         normalize::launch(

@@ -32,10 +32,8 @@ impl Gpu {
     ) -> Vec<Option<TokenId>> {
         let vocab_size = logits.dims()[1];
         let encoded_params = self.upload_words(encode_params(all_params, vocab_size));
-        let (work, tokens) = (
-            self.empty(all_params.len() * vocab_size),
-            self.empty(all_params.len()),
-        );
+        let work = self.empty(all_params.len() * vocab_size);
+        let tokens = self.empty(all_params.len());
         ledger::record_traffic(work.bytes + encoded_params.bytes, work.bytes);
         // SAFETY: `encode_params` leaves out tokens beyond the vocabulary, and gives each mask its length.
         unsafe {
@@ -81,7 +79,8 @@ fn encode_params(all_params: &[GpuSamplingParams], vocab_size: usize) -> Vec<u32
         let edits_start = words.len() as u32;
         for edit in &params.edits {
             let token = edit.token as usize;
-            let (word, bit) = (mask_start + token / 32, 1 << (token % 32));
+            let word = mask_start + token / 32;
+            let bit = 1 << (token % 32);
             if token < vocab_size && words[word] & bit != 0 {
                 words[word] &= !bit;
                 words.push(edit.token);

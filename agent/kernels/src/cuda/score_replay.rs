@@ -54,7 +54,8 @@ pub(super) fn replace_near_scores(gpu: &Gpu, scorer: ScorerKind, scores: Tensor<
     let Some((expected, stride, tolerance)) = next else {
         return scores;
     };
-    let ([rows, width], scores) = (scores.dims(), GpuBuffer::from_tensor(scores));
+    let [rows, width] = scores.dims();
+    let scores = GpuBuffer::from_tensor(scores);
     replace_near::launch(
         &gpu.client,
         grid(stride.div_ceil(gpu.block_dim().x as usize), rows, 1),

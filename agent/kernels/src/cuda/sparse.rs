@@ -32,17 +32,18 @@ impl GpuKvCache {
         weights: Tensor<2>,
         block_table: &BlockTable,
     ) -> Tensor<2> {
-        let (gpu, heads, max_keys) = (&self.gpu, queries.dims()[1], block_table.max_keys.max(1));
-        let (queries, scores) = (
-            GpuBuffer::from_tensor(queries),
-            gpu.alloc_growing(block_table.rows * max_keys),
-        );
+        let gpu = &self.gpu;
+        let heads = queries.dims()[1];
+        let max_keys = block_table.max_keys.max(1);
+        let queries = GpuBuffer::from_tensor(queries);
+        let scores = gpu.alloc_growing(block_table.rows * max_keys);
         block_table.record_reads(self.slot_len * self.dtype.size());
         ledger::record_traffic(queries.bytes, 0);
         let weights = GpuBuffer::from_tensor(weights);
-        match self.can_score_on_tensor_cores(heads, block_table.block_size) {
-            true => self.score_on_tensor_cores(&queries, &weights, block_table, &scores),
-            false => self.score_portable(&queries, &weights, block_table, &scores),
+        if self.can_score_on_tensor_cores(heads, block_table.block_size) {
+            self.score_on_tensor_cores(&queries, &weights, block_table, &scores)
+        } else {
+            self.score_portable(&queries, &weights, block_table, &scores)
         }
         let scores = gpu.wrap(scores, [block_table.rows, max_keys]);
         #[cfg(feature = "cuda-tests")]
@@ -61,11 +62,9 @@ impl GpuKvCache {
         block_table: &BlockTable,
         scores: &GpuBuffer,
     ) {
-        let (gpu, heads, max_keys) = (
-            &self.gpu,
-            weights.bytes / 4 / block_table.rows,
-            block_table.max_keys.max(1),
-        );
+        let gpu = &self.gpu;
+        let heads = weights.bytes / 4 / block_table.rows;
+        let max_keys = block_table.max_keys.max(1);
         // SAFETY: the block table names only slots of this cache, and no row has more than `max_keys`.
         unsafe {
             score::launch_unchecked(
@@ -149,7 +148,8 @@ impl Gpu {
         candidate_size: usize,
     ) -> BlockTable {
         let count = blocks.min(block_table.max_keys.div_ceil(candidate_size)) * candidate_size;
-        let (width, max_keys) = (scores.dims()[1], count.min(block_table.max_keys));
+        let width = scores.dims()[1];
+        let max_keys = count.min(block_table.max_keys);
         let buffer = self.empty(block_table.rows * (2 + max_keys));
         block_table.record_reads(8);
         ledger::record_traffic(0, buffer.bytes);

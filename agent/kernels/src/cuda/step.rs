@@ -218,9 +218,10 @@ impl GpuStepRunner {
             .memory_persistent_allocation(gpu_inputs, capture)?;
         self.launch(&captured, inputs)?;
         let got = self.run_in_lockstep(|| bits(captured.logits.clone()))?;
-        match self.is_true_on_any_rank(got != expected) {
-            true => Err("its logits differ".to_owned()),
-            false => Ok(captured),
+        if self.is_true_on_any_rank(got != expected) {
+            Err("its logits differ".to_owned())
+        } else {
+            Ok(captured)
         }
     }
 

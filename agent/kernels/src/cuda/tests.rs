@@ -171,7 +171,8 @@ fn every_code_of_the_vendors_formats_has_its_value() {
         ),
     ];
     for (dtype, bytes, mut expected, group_size) in cases {
-        let (outputs, inputs) = (2, expected.len() / 2);
+        let outputs = 2;
+        let inputs = expected.len() / 2;
         let scale = |tile: usize| 0.25 * (1 << (tile % 5)) as f32;
         let scales: Vec<_> = (0..inputs)
             .step_by(group_size.max(1))
@@ -346,15 +347,13 @@ fn latent_attention_agrees() {
 #[test]
 fn attention_has_the_same_bits_with_and_without_splits() {
     let (_turn, ops) = gpu(false);
-    let (gpu, shape) = (
-        ops.gpu().unwrap(),
-        MlaShape {
-            heads: 6,
-            key_dim: 44,
-            value_dim: 44,
-            scale: 0.3,
-        },
-    );
+    let gpu = ops.gpu().unwrap();
+    let shape = MlaShape {
+        heads: 6,
+        key_dim: 44,
+        value_dim: 44,
+        scale: 0.3,
+    };
     let kv_cache = GpuKvCache::from_tensor(gpu, matrix(&ops, [1100, 44], 1));
     let first_row = |rows: usize| {
         let mut lists = vec![vec![0]; rows];
@@ -373,15 +372,13 @@ fn attention_has_the_same_bits_with_and_without_splits() {
 #[test]
 fn attention_over_sinks_a_window_and_entries_agrees() {
     let (_turn, ops) = gpu(false);
-    let (gpu, shape) = (
-        ops.gpu().unwrap(),
-        MlaShape {
-            heads: 3,
-            key_dim: 22,
-            value_dim: 22,
-            scale: 0.4,
-        },
-    );
+    let gpu = ops.gpu().unwrap();
+    let shape = MlaShape {
+        heads: 3,
+        key_dim: 22,
+        value_dim: 22,
+        scale: 0.4,
+    };
     let stored = [numbers(50 * 22, 1), numbers(50 * 22, 2)];
     let lists = [
         vec![vec![4, 5, 6], vec![7]],
@@ -427,7 +424,8 @@ fn attention_over_sinks_a_window_and_entries_agrees() {
 #[test]
 fn the_indexer_scores_like_the_reference_and_ties_go_to_the_lowest_position() {
     let (_turn, ops) = gpu(false);
-    let (gpu, count) = (ops.gpu().unwrap(), 1237);
+    let gpu = ops.gpu().unwrap();
+    let count = 1237;
     for dim in [7, 12] {
         let kv_cache = GpuKvCache::from_tensor(gpu, matrix(&ops, [count, dim], 1));
         let block_table = BlockTable::from_slot_lists(gpu, &[(0..count as u32).collect()]);

@@ -69,7 +69,8 @@ impl GpuKvCache {
         shape: KvCompressionSpec,
         bias: Option<&Tensor<1>>,
     ) -> Tensor<2> {
-        let (gpu, dim) = (&self.gpu, self.slot_len / 2 / shape.groups());
+        let gpu = &self.gpu;
+        let dim = self.slot_len / 2 / shape.groups();
         let out = gpu.empty(block_table.rows * dim);
         ledger::record_traffic(4 * block_table.rows * self.slot_len, out.bytes);
         compress::launch(

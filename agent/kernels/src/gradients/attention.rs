@@ -101,7 +101,9 @@ pub fn attend(
     qkv: Tensor<2>,
     sequences: &Arc<PackedSequences>,
 ) -> Tensor<2> {
-    let (inputs, dim, saved) = (qkv.dims()[1], shape.head_dim, sequences.clone());
+    let inputs = qkv.dims()[1];
+    let dim = shape.head_dim;
+    let saved = sequences.clone();
     let outputs = shape.heads * dim;
     let forward = |[qkv]: [&[f32]; 1]| {
         let qkv = MatrixView::new(qkv, inputs);
@@ -178,12 +180,11 @@ impl<'a> AttentionHead<'a> {
     }
 
     fn forward(&self) -> Vec<f32> {
-        let (dim, mut out) = (self.shape.head_dim, vec![0.0; self.queries.len()]);
+        let dim = self.shape.head_dim;
+        let mut out = vec![0.0; self.queries.len()];
         self.for_each_tile(|rows, weights| {
-            let (weights, values) = (
-                MatrixView::new(weights, rows.end),
-                self.values.rows(0..rows.end),
-            );
+            let weights = MatrixView::new(weights, rows.end);
+            let values = self.values.rows(0..rows.end);
             matmul_add(self.isa, weights, values, &mut out[rows.start * dim..], dim);
         });
         out
@@ -191,13 +192,15 @@ impl<'a> AttentionHead<'a> {
 
     /// Returns the gradients of the rotated queries, of the rotated keys, and of the values.
     fn backward(&self, grad_output: MatrixView<'_>) -> [Vec<f32>; 3] {
-        let (isa, dim) = (self.isa, self.shape.head_dim);
+        let isa = self.isa;
+        let dim = self.shape.head_dim;
         let [mut grad_queries, mut grad_keys, mut grad_values] =
             [(); 3].map(|()| vec![0.0; self.keys.len()]);
         let values = self.values.transposed().to_vec();
         let values = MatrixView::new(&values, self.keys.len() / dim);
         self.for_each_tile(|rows, weights| {
-            let (visible_keys, grad_output) = (rows.end, grad_output.rows(rows.clone()));
+            let visible_keys = rows.end;
+            let grad_output = grad_output.rows(rows.clone());
             matmul_add(
                 isa,
                 MatrixView::new(weights, visible_keys).transposed(),
@@ -223,10 +226,8 @@ impl<'a> AttentionHead<'a> {
                     .zip(weights)
                     .for_each(|(d, p)| *d = p * (*d - mean));
             }
-            let (grad_scores, keys) = (
-                MatrixView::new(&grad_scores, visible_keys),
-                MatrixView::new(&self.keys, dim),
-            );
+            let grad_scores = MatrixView::new(&grad_scores, visible_keys);
+            let keys = MatrixView::new(&self.keys, dim);
             matmul_add(
                 isa,
                 grad_scores,
@@ -243,7 +244,8 @@ impl<'a> AttentionHead<'a> {
 
     /// Passes the softmax weights of a few rows at a time to `visit`, as `[rows, rows.end]`.
     fn for_each_tile(&self, mut visit: impl FnMut(Range<usize>, &[f32])) {
-        let (dim, length) = (self.shape.head_dim, self.keys.len() / self.shape.head_dim);
+        let dim = self.shape.head_dim;
+        let length = self.keys.len() / self.shape.head_dim;
         let keys = MatrixView::new(&self.keys, dim).transposed().to_vec();
         for first in (0..length).step_by(QUERIES_PER_TILE) {
             let visible_keys = length.min(first + QUERIES_PER_TILE);

@@ -106,8 +106,10 @@ pub fn project_with_lora(
     a: Tensor<2>,
     b: Tensor<2>,
 ) -> Tensor<2> {
-    let ([rank, outputs], inputs) = (b.dims(), x.dims()[1]);
-    let (isa, saved) = (projection.frozen.isa, projection.clone());
+    let [rank, outputs] = b.dims();
+    let inputs = x.dims()[1];
+    let isa = projection.frozen.isa;
+    let saved = projection.clone();
     let ranks = move |layer_index: usize| layer_index * rank..(layer_index + 1) * rank;
     let all_ranks = projection.widths.len() * rank;
 
@@ -162,10 +164,8 @@ pub fn project_with_lora(
                             grad_output,
                             MatrixView::new(b, outputs).columns(columns.clone()),
                         );
-                        let (shrunk, grad_shrunk) = (
-                            MatrixView::new(&shrunk, rank),
-                            MatrixView::new(&grad_shrunk, rank),
-                        );
+                        let shrunk = MatrixView::new(&shrunk, rank);
+                        let grad_shrunk = MatrixView::new(&grad_shrunk, rank);
                         matmul_add(isa, grad_shrunk, a, grad_x, inputs);
                         matmul_add(
                             isa,
@@ -205,11 +205,13 @@ fn scaled_dots(isa: Isa, a: MatrixView<'_>, b: MatrixView<'_>) -> Vec<f32> {
 ///
 /// The gradient is computed at once, so that no logits have to be kept.
 pub fn cross_entropy(head: &FrozenLinear, x: Tensor<2>, targets: &[(usize, TokenId)]) -> Tensor<2> {
-    let (width, vocab_size) = (x.dims()[1], head.weights().outputs());
+    let width = x.dims()[1];
+    let vocab_size = head.weights().outputs();
     let gradient = Arc::new(OnceLock::<Vec<f32>>::new());
     let saved = gradient.clone();
     let forward = |[x]: [&[f32]; 1]| {
-        let (mut loss, mut grad_x) = (0.0, vec![0.0; x.len()]);
+        let mut loss = 0.0;
+        let mut grad_x = vec![0.0; x.len()];
         for chunk in targets.chunks(LOGIT_CHUNK_ROWS) {
             let rows = chunk.iter().flat_map(|(row, _)| &x[row * width..][..width]);
             let mut logits = head.forward(&rows.copied().collect::<Vec<_>>());

@@ -15,7 +15,8 @@ const CANDIDATE_BLOCKS_PER_TASK: usize = 128;
 /// earlier one contributes the first half of its channels, and the entry's own group the second.
 /// A token is values, then their gates, each `[groups, dim]`. `entry`, `[dim]`, starts as zeros.
 pub fn compress(shape: KvCompressionSpec, tokens: &[Arc<[f32]>], entry: &mut [f32]) {
-    let (dim, width) = (entry.len(), shape.groups() * entry.len());
+    let dim = entry.len();
+    let width = shape.groups() * entry.len();
     let halves = tokens.iter().enumerate().map(|(index, token)| {
         let from = if index + shape.ratio < tokens.len() {
             0
@@ -24,7 +25,8 @@ pub fn compress(shape: KvCompressionSpec, tokens: &[Arc<[f32]>], entry: &mut [f3
         };
         (&token[from..][..dim], &token[width + from..][..dim])
     });
-    let (mut largest, mut sums) = (vec![f32::NEG_INFINITY; dim], vec![0.0; dim]);
+    let mut largest = vec![f32::NEG_INFINITY; dim];
+    let mut sums = vec![0.0; dim];
     for (_, gates) in halves.clone() {
         largest
             .iter_mut()

@@ -88,7 +88,8 @@ pub fn add_memory(streams: &mut [f32], memory: &[f32], gate: &[f32], epsilon: f3
 
 /// Turns logits into a matrix whose rows and columns add up to about 1.
 fn sinkhorn(logits: &[f32], shape: &HyperConnectionSpec) -> Vec<f32> {
-    let (size, epsilon) = (shape.streams, shape.stream_epsilon);
+    let size = shape.streams;
+    let epsilon = shape.stream_epsilon;
     let mut matrix: Vec<f32> = logits
         .chunks_exact(size)
         .flat_map(softmax)

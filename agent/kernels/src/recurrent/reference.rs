@@ -79,14 +79,17 @@ impl ReferenceDeltaRule {
         state: &mut DeltaRuleState,
         token: DeltaNetProjections<Tensor<2>>,
     ) -> Tensor<2> {
-        let (shape, weights, device) = (self.shape, &self.weights, token.qkv.device());
+        let shape = self.shape;
+        let weights = &self.weights;
+        let device = token.qkv.device();
         let GatedDeltaNetSpec {
             key_heads,
             key_dim,
             value_dim,
             ..
         } = shape.sizes;
-        let (heads, key_channels) = (shape.heads, key_heads * key_dim);
+        let heads = shape.heads;
+        let key_channels = key_heads * key_dim;
 
         state.conv_state =
             Tensor::cat(vec![state.conv_state.clone(), token.qkv], 0).slice(s![1.., ..]);

@@ -74,7 +74,8 @@ impl DeviceOps {
         rows: &[VisibleKeys<'_>],
     ) -> Vec<f32> {
         let _section = ProfileSection::Attention.enter();
-        let (row_width, out_width) = (shape.heads * shape.key_dim, shape.heads * shape.value_dim);
+        let row_width = shape.heads * shape.key_dim;
+        let out_width = shape.heads * shape.value_dim;
         let (mut out, queries) = if out_width == row_width {
             (queries, None)
         } else {

@@ -83,7 +83,8 @@ impl DecoderWithMtp {
             &self.decoder_norm,
             self.decoder.stack.norm_epsilon,
         );
-        let (mut rest, mut previous_hidden) = (&output[..], Vec::with_capacity(output.len()));
+        let mut rest = &output[..];
+        let mut previous_hidden = Vec::with_capacity(output.len());
         for chunk in &batch.chunks {
             let chunk_hidden;
             (chunk_hidden, rest) = rest.split_at(chunk.tokens * hidden_size);
@@ -124,7 +125,8 @@ impl DecoderWithMtp {
         }
         let x = self.forward_attention(batch, previous_hidden);
 
-        let (stack, hidden_size) = (&self.decoder.stack, self.decoder.config.hidden_size);
+        let stack = &self.decoder.stack;
+        let hidden_size = self.decoder.config.hidden_size;
         let mut output = values(self.layer.forward_mlp(&stack.ops, x, None));
         rms_norm(&mut output, &self.output_norm, stack.norm_epsilon);
         let sequences = batch.chunks.iter().map(|chunk| chunk.state.sequence);
@@ -144,10 +146,8 @@ impl DecoderWithMtp {
         let DecoderStack {
             ops, slot_table, ..
         } = &self.decoder.stack;
-        let (metadata, layer) = (
-            self.decoder.rope.attention_metadata(ops, &shifted),
-            &mut self.layer,
-        );
+        let metadata = self.decoder.rope.attention_metadata(ops, &shifted);
+        let layer = &mut self.layer;
         layer.attention.prepare_cache(&shifted, &[]);
         let x = self
             .step_runner
@@ -165,7 +165,8 @@ impl DecoderWithMtp {
 
     /// Returns the layer's input. The placeholders of images count as zeros.
     fn project_input(&self, shifted: &ForwardBatch, mut previous_hidden: Vec<f32>) -> Tensor<2> {
-        let (stack, hidden_size) = (&self.decoder.stack, self.decoder.config.hidden_size);
+        let stack = &self.decoder.stack;
+        let hidden_size = self.decoder.config.hidden_size;
         let ops = &stack.ops;
         let mut embeddings = values(stack.embeddings.embed(ops, &shifted.tokens, None));
         rms_norm(&mut embeddings, &self.embedding_norm, stack.norm_epsilon);
@@ -251,7 +252,8 @@ fn draft_block_changes(batch: &ForwardBatch) -> ForwardBatch {
 /// Returns the draft layer's batch, in which each token is one position earlier, and the block copies that follow its
 /// step.
 fn shift_batch(batch: &ForwardBatch) -> (ForwardBatch, ForwardBatch) {
-    let (mut shifted, mut copies_after) = (ForwardBatch::default(), ForwardBatch::default());
+    let mut shifted = ForwardBatch::default();
+    let mut copies_after = ForwardBatch::default();
     let mut rest = &batch.tokens[..];
     for chunk in &batch.chunks {
         let SequenceChunk { start, blocks, .. } = chunk;

@@ -298,13 +298,14 @@ impl CausalEncoderLayer {
                 hidden_size,
                 spec.qkv_bias,
             )?,
-            qk_norms: match spec.qk_norm {
-                true => Some(QkNorms {
+            qk_norms: if spec.qk_norm {
+                Some(QkNorms {
                     q: head_norm("q")?,
                     k: head_norm("k")?,
                     epsilon,
-                }),
-                false => None,
+                })
+            } else {
+                None
             },
             output: loader.load_linear(format, &[(&o, hidden_size)], q_dim, false)?,
             mlp_norm: loader.load_vector(

@@ -123,9 +123,10 @@ impl LayerLoader<'_> {
                 let is_aligned = |raw: &RawMatrix| {
                     raw.scales.is_empty() || raw.tile[1].is_multiple_of(8) && starts_at(raw.tile[1])
                 };
-                let raw = match dry_run::is_on() {
-                    true => dry_run_weights::read_raw(self.source, &name, shape)?,
-                    false => self.source.read_raw(&name, shape)?,
+                let raw = if dry_run::is_on() {
+                    dry_run_weights::read_raw(self.source, &name, shape)?
+                } else {
+                    self.source.read_raw(&name, shape)?
                 };
                 raw.filter(is_aligned)
                     .map(CheckpointMatrix::Raw)
@@ -270,7 +271,8 @@ impl CheckpointMatrix {
                 }
             }
             Self::Raw(raw) => {
-                let (kept, [height, width]) = (&inputs.range, raw.tile);
+                let kept = &inputs.range;
+                let [height, width] = raw.tile;
                 let at = |input| (index * inputs.full_len + input) * raw.dtype.bits() / 8;
                 let first = index / height * inputs.full_len.div_ceil(width);
                 let scales = first + kept.start / width..first + kept.end.div_ceil(width);

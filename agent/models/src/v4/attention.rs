@@ -113,7 +113,8 @@ impl V4Attention {
         x: Vec<f32>,
         kv_source: Option<&CompressedKvCache>,
     ) -> Vec<f32> {
-        let (ops, epsilon) = (step.ops, step.norm_epsilon);
+        let ops = step.ops;
+        let epsilon = step.norm_epsilon;
         let kv_source = kv_source.filter(|_| self.compress_ratio > 0);
         let keys = self.project_keys(ops, epsilon, &step.rows, &x);
         let histories = step
@@ -152,7 +153,8 @@ impl V4Attention {
         x: &[f32],
         windows: &[&[Arc<[f32]>]],
     ) -> Vec<f32> {
-        let (ops, epsilon) = (step.ops, step.norm_epsilon);
+        let ops = step.ops;
+        let epsilon = step.norm_epsilon;
         let mut visible: Vec<_> = windows.iter().map(|window| window.to_vec()).collect();
         let keys = self.project_keys(ops, epsilon, &step.rows, x);
         for (row, key) in step.rows.iter().zip(keys.chunks_exact(self.shape.key_dim)) {
@@ -239,7 +241,8 @@ impl V4Attention {
         x: &[f32],
         query_latent: &[f32],
     ) {
-        let (ops, shape) = (step.ops, indexer.shape);
+        let ops = step.ops;
+        let shape = indexer.shape;
         let max_selected = self.candidates.map_or(shape.top_k, |spec| {
             shape.top_k.min(spec.top_k_blocks * spec.block_size)
         });
@@ -255,10 +258,8 @@ impl V4Attention {
             return;
         }
         let _section = ProfileSection::Indexer.enter();
-        let (mut queries, weights) = (
-            indexer.query.forward_on_host(ops, query_latent),
-            indexer.head_weights.forward_on_host(ops, x),
-        );
+        let mut queries = indexer.query.forward_on_host(ops, query_latent);
+        let weights = indexer.head_weights.forward_on_host(ops, x);
         let query_dim = shape.heads * shape.head_dim;
         pool::for_each_chunk(&mut queries, query_dim, |row, queries| {
             step.rows[row].angles[1].rotate(queries, shape.head_dim);
@@ -309,7 +310,8 @@ impl V4Attention {
     fn project_output(&self, ops: &DeviceOps, heads: &[f32], rows: usize) -> Vec<f32> {
         let groups = self.output_down.len();
         let group_dim = heads.len() / rows / groups;
-        let (mut buffer, mut projected) = (take_buffer(rows * group_dim), Vec::new());
+        let mut buffer = take_buffer(rows * group_dim);
+        let mut projected = Vec::new();
         for (group, down) in self.output_down.iter().enumerate() {
             pool::for_each_chunk(&mut buffer, group_dim, |row, buffer| {
                 buffer.copy_from_slice(&heads[(row * groups + group) * group_dim..][..group_dim])

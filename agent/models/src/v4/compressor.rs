@@ -59,21 +59,22 @@ impl CompressedKvCache {
         let mut indexer_cache = None;
         if let Some(indexer) = spec.indexer {
             let name = |part| format!("{name}.indexer.{part}");
-            let key_source = match *loader.config.family == DEEPSEEK_V4 {
-                true => IndexerKeySource::Tokens(KvCompressor::load(
+            let key_source = if *loader.config.family == DEEPSEEK_V4 {
+                IndexerKeySource::Tokens(KvCompressor::load(
                     loader,
                     &name("compressor"),
                     compression,
                     indexer.head_dim,
-                )?),
-                false => IndexerKeySource::Entry(
+                )?)
+            } else {
+                IndexerKeySource::Entry(
                     loader.load_projection(
                         &name("wk"),
                         AxisShard::full(indexer.head_dim),
                         AxisShard::full(dim),
                     )?,
                     HostDeviceVector::load(loader, &name("k_norm.weight"), &[indexer.head_dim])?,
-                ),
+                )
             };
             indexer_cache = Some(IndexerKeyCache {
                 key_source,
@@ -153,7 +154,8 @@ impl KvCompressor {
         spec: KvCompressionSpec,
         dim: usize,
     ) -> Result<Self, Error> {
-        let (config, width) = (loader.config, spec.groups() * dim);
+        let config = loader.config;
+        let width = spec.groups() * dim;
         let [values, gates, bias, norm] =
             ["wkv", "wgate", "ape", "norm.weight"].map(|part| format!("{name}.{part}"));
         let projections = &[(&values[..], width), (&gates[..], width)][..spec.ratio.min(2)];
@@ -175,8 +177,10 @@ impl KvCompressor {
 
     /// Returns a normalized entry for each row that ends a group, `[groups, dim]`.
     fn compress(&self, step: &mut V4StepState<'_>, x: &[f32]) -> Vec<f32> {
-        let (ratio, dim) = (self.spec.ratio, self.norm.len());
-        let (lookback_tokens, width) = (self.spec.groups() * ratio, self.spec.groups() * dim);
+        let ratio = self.spec.ratio;
+        let dim = self.norm.len();
+        let lookback_tokens = self.spec.groups() * ratio;
+        let width = self.spec.groups() * dim;
         let mut new = self.projection.forward_on_host(step.ops, x);
         if let Some(bias) = &self.position_bias {
             for (row, new) in step.rows.iter().zip(new.chunks_exact_mut(2 * width)) {

@@ -50,7 +50,8 @@ impl EngramMemory {
         shape: &EngramConfig,
         streams: usize,
     ) -> Result<Self, Error> {
-        let (hidden_size, mut tables) = (loader.config.hidden_size, Vec::new());
+        let hidden_size = loader.config.hidden_size;
+        let mut tables = Vec::new();
         for (hashing, embeddings) in shape.tables.iter().zip(loader.source.ngram_tables(shape)?) {
             let name = |part| format!("layers.{}.engram.{part}", hashing.layer);
             let weight = |part| loader.read_f32(&name(part), &[streams, hidden_size]);
@@ -85,9 +86,12 @@ impl EngramMemory {
         let classes: Vec<_> = step
             .rows
             .iter()
-            .map(|row| match is_placeholder(row.token) {
-                true => IMAGE_TOKEN_CLASS,
-                false => self.token_classes[row.token as usize] as f32,
+            .map(|row| {
+                if is_placeholder(row.token) {
+                    IMAGE_TOKEN_CLASS
+                } else {
+                    self.token_classes[row.token as usize] as f32
+                }
             })
             .collect();
         let histories = step
@@ -164,7 +168,8 @@ impl EngramLookup<'_> {
             .tables
             .iter()
             .position(|table| table.layer == layer)?;
-        let (table, row_ids) = (&tables[index], &self.row_ids[index]);
+        let table = &tables[index];
+        let row_ids = &self.row_ids[index];
         let mut embeddings = vec![0.0; row_ids.len() * config.head_dim];
         if dry_run::is_on() {
             return Some((table, embeddings));

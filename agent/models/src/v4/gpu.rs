@@ -171,8 +171,10 @@ impl V4GpuForward<'_> {
         layer_states: &[V4GpuLayerState],
         engram_inputs: &[Option<(&EngramTable, usize)>],
     ) -> Option<Tensor<2>> {
-        let (model, layout) = (self.model, self.layout);
-        let (ops, last_full_layer) = (&model.ops, model.last_full_layer());
+        let model = self.model;
+        let layout = self.layout;
+        let ops = &model.ops;
+        let last_full_layer = model.last_full_layer();
         let mut kv_source = None;
         for (index, (layer, layer_state)) in model.layers.iter().zip(layer_states).enumerate() {
             LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
@@ -180,7 +182,8 @@ impl V4GpuForward<'_> {
                 let memory = table
                     .projection
                     .forward(self.gpu_inputs.row_floats[at].clone());
-                let (gate, epsilon) = (table.gate.tensor.clone(), model.config.norm_epsilon);
+                let gate = table.gate.tensor.clone();
+                let epsilon = model.config.norm_epsilon;
                 self.gpu
                     .add_memory(&mut self.streams, memory, gate, epsilon);
             }
@@ -247,10 +250,8 @@ impl V4GpuForward<'_> {
     fn tap_stream_mean(&mut self, layers: usize) {
         let V4Decoder { taps, hc_spec, .. } = self.model;
         if taps.as_ref().is_some_and(|taps| taps.has_mean(layers)) {
-            let (streams, weights) = (
-                self.streams.clone(),
-                self.layout.mean_weights(&self.gpu_inputs),
-            );
+            let streams = self.streams.clone();
+            let weights = self.layout.mean_weights(&self.gpu_inputs);
             let mean = self.gpu.read_streams(streams, weights, hc_spec.streams);
             self.tapped.push(mean);
         }
@@ -273,9 +274,10 @@ impl V4GpuForward<'_> {
                     .stream_weights(mixer.projection.forward(normed), terms, hc_spec);
         }
         // In V4.1, a block reads with the weights of the block before it.
-        let weights = match *config.family == DEEPSEEK_V41 {
-            true => previous_weights,
-            false => self.stream_weights.clone(),
+        let weights = if *config.family == DEEPSEEK_V41 {
+            previous_weights
+        } else {
+            self.stream_weights.clone()
         };
         self.gpu
             .read_streams(self.streams.clone(), weights, hc_spec.streams)

@@ -91,10 +91,8 @@ impl V4DraftModule {
         hc_spec: HyperConnectionSpec,
         draft: &DraftLayerConfig,
     ) -> Result<Self, Error> {
-        let (first, last) = (
-            &draft.layer_prefixes[0],
-            &draft.layer_prefixes[draft.layer_prefixes.len() - 1],
-        );
+        let first = &draft.layer_prefixes[0];
+        let last = &draft.layer_prefixes[draft.layer_prefixes.len() - 1];
         let layer = |name: &String| V4Layer::load(loader, hc_spec, name, &draft.layer);
         let layers: Vec<_> = draft
             .layer_prefixes
@@ -214,7 +212,8 @@ impl<T: DraftTargetModel> CausalLm for V4DecoderWithDraft<T> {
             stack, proposer, ..
         } = &mut self.draft;
         if let Some(depth) = batch.draft {
-            let (target, states) = (&self.target, &self.states);
+            let target = &self.target;
+            let states = &self.states;
             let logits = match proposer {
                 V4DraftProposer::NextToken(next) => {
                     next.propose(target, stack, states, batch, depth)
@@ -241,10 +240,12 @@ impl<T: DraftTargetModel> CausalLm for V4DecoderWithDraft<T> {
         let output = self.target.forward_unless_stopped(&widened_batch, stop)?;
 
         let model = self.target.decoder();
-        let (ops, hidden) = (&model.ops, model.config.hidden_size);
+        let ops = &model.ops;
+        let hidden = model.config.hidden_size;
         let mut rows = model.token_rows(&widened_batch);
         rows.retain(|row| row.is_output);
-        let (mut tapped, mut logit_inputs) = (Vec::new(), Vec::new());
+        let mut tapped = Vec::new();
+        let mut logit_inputs = Vec::new();
         for (row, numbers) in rows.iter().zip(output.rows()) {
             let (taps, x) = numbers.split_at(numbers.len() - hidden);
             tapped.extend_from_slice(taps);
@@ -304,7 +305,8 @@ impl DraftTargetModel for V4Decoder {
         stack: &DraftLayerStack,
         input: DraftStackInput<'_>,
     ) -> (Tensor<2>, LinearInput) {
-        let (ops, hidden) = (&self.ops, self.config.hidden_size);
+        let ops = &self.ops;
+        let hidden = self.config.hidden_size;
         let tokens: Vec<_> = input.rows.iter().map(|row| row.token).collect();
         let step = V4StepState {
             ops,

@@ -38,7 +38,8 @@ pub struct ResidualStreams<'a> {
 impl HyperConnectionMixer {
     /// `parts` are the sizes of the outputs that share a scale; the first is the number of streams.
     pub fn load(loader: &LayerLoader<'_>, name: &str, parts: &[usize]) -> Result<Self, Error> {
-        let (outputs, inputs) = (parts.iter().sum(), parts[0] * loader.config.hidden_size);
+        let outputs = parts.iter().sum();
+        let inputs = parts[0] * loader.config.hidden_size;
         let function = loader.read_f32(&format!("{name}_fn"), &[outputs, inputs])?;
         let scales = loader.read_f32(&format!("{name}_scale"), &[parts.len()])?;
         let scales = scales
@@ -114,8 +115,9 @@ impl<'a> ResidualStreams<'a> {
     /// All-reduces this rank's part of a block's result, `[rows, hidden]`, and adds it to the streams.
     pub fn write(&mut self, tp_group: &TensorParallelGroup, mut result: Vec<f32>) {
         tp_group.all_reduce_in_place(&mut result);
-        let (streams, hidden, weights) =
-            (self.hc_spec.streams, self.config.hidden_size, &self.weights);
+        let streams = self.hc_spec.streams;
+        let hidden = self.config.hidden_size;
+        let weights = &self.weights;
         pool::for_each_chunk(&mut self.values, streams * hidden, |row, new| {
             weights[row].write_streams(new, &result[row * hidden..][..hidden]);
         });
@@ -127,7 +129,8 @@ impl<'a> ResidualStreams<'a> {
         let (values, weights): (Vec<_>, _) = kept
             .map(|row| (self.row(row), self.weights[row].clone()))
             .unzip();
-        (self.values, self.weights) = (values.concat(), weights);
+        self.values = values.concat();
+        self.weights = weights;
     }
 
     /// The streams of one row.
@@ -146,10 +149,8 @@ impl<'a> ResidualStreams<'a> {
     }
 
     fn compute_weights(&self, mixer: &HyperConnectionMixer) -> Vec<HyperConnectionWeights> {
-        let (projected, outputs) = (
-            mixer.projection.forward_on_host(self.ops, &self.values),
-            mixer.biases.len(),
-        );
+        let projected = mixer.projection.forward_on_host(self.ops, &self.values);
+        let outputs = mixer.biases.len();
         let mut weights = vec![HyperConnectionWeights::default(); self.weights.len()];
         pool::for_each(&mut weights, |row, weights| {
             let scale = inverse_rms(self.row(row), self.config.norm_epsilon);

@@ -79,9 +79,10 @@ impl DeepSeekOcr2Tower {
         let tokens = crops
             .iter()
             .map(|crop| (VIEW_SIDES_AND_QUERIES[crop.kind].0 / SPATIAL_MERGE_SIZE).pow(2));
-        match tokens.sum::<usize>() + 1 == image.tokens as usize {
-            true => Ok(crops),
-            false => Err(IMAGE_MISMATCH_MESSAGE.to_owned()),
+        if tokens.sum::<usize>() + 1 == image.tokens as usize {
+            Ok(crops)
+        } else {
+            Err(IMAGE_MISMATCH_MESSAGE.to_owned())
         }
     }
 }

@@ -79,8 +79,11 @@ impl DeepSeekV41Tower {
 
     /// Returns `[squares, width]`, row by row.
     async fn encode_squares(&self, view: ImageView<'_>) -> Vec<f32> {
-        let (ops, vit_config, patch) = (&self.vit.ops, &self.config.vit, self.config.patch_size);
-        let (columns, rows) = (view.width / patch, view.height / patch);
+        let ops = &self.vit.ops;
+        let vit_config = &self.config.vit;
+        let patch = self.config.patch_size;
+        let columns = view.width / patch;
+        let rows = view.height / patch;
         let coordinates = |row: usize| [row % columns, row / columns];
         let hidden_states = self.vit.embed(columns * rows, |rows| {
             let mut pixels = Vec::new();
@@ -113,7 +116,8 @@ impl DeepSeekV41Tower {
         let squares = patches
             .unfold(self.config.merge_size, self.config.merge_size, 0)
             .await;
-        let ([up, down], [[width, merged_dim], _]) = (&self.aligner, self.config.aligner_shapes());
+        let [up, down] = &self.aligner;
+        let [[width, merged_dim], _] = self.config.aligner_shapes();
         let aligned = forward_in_chunks(
             ops,
             &squares,
@@ -128,7 +132,8 @@ impl DeepSeekV41Tower {
 impl VisionTower for DeepSeekV41Tower {
     fn encode(self: Arc<Self>, image: DecodedImage) -> ImageEncodingFuture {
         Box::pin(async move {
-            let (view, width) = (self.single_view(&image)?, self.config.text_hidden_size);
+            let view = self.single_view(&image)?;
+            let width = self.config.text_hidden_size;
             let columns = view
                 .width
                 .div_ceil(self.config.patch_size * self.config.merge_size);

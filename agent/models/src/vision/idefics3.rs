@@ -74,28 +74,30 @@ impl Idefics3Tower {
             }
         }
         let tokens = tiles.len() * self.config.vit.max_patches / self.config.merge_size.pow(2);
-        match tokens == image.tokens as usize {
-            true => Ok(tiles),
-            false => Err(IMAGE_MISMATCH_MESSAGE.to_owned()),
+        if tokens == image.tokens as usize {
+            Ok(tiles)
+        } else {
+            Err(IMAGE_MISMATCH_MESSAGE.to_owned())
         }
     }
 
     /// Returns `[tokens of a tile, width]`.
     async fn encode_tile(&self, (view, [left, top]): ImageTile<'_>) -> Vec<f32> {
-        let (ops, patch, merge) = (
-            &self.vit.ops,
-            self.config.patch_size,
-            self.config.merge_size,
-        );
-        let (side, hidden) = (self.config.tile_size / patch, self.config.vit.hidden_size);
+        let ops = &self.vit.ops;
+        let patch = self.config.patch_size;
+        let merge = self.config.merge_size;
+        let side = self.config.tile_size / patch;
+        let hidden = self.config.vit.hidden_size;
         // Attention ignores the order of the patches. In this one, those of a token are neighbours.
         let coordinates = |row: usize| {
-            let (token, inner) = (row / merge.pow(2), row % merge.pow(2));
+            let token = row / merge.pow(2);
+            let inner = row % merge.pow(2);
             let x = token % (side / merge) * merge + inner % merge;
             (x, token / (side / merge) * merge + inner / merge)
         };
         let hidden_states = self.vit.embed(side * side, |rows| {
-            let (mut pixels, mut positions) = (Vec::new(), Vec::new());
+            let mut pixels = Vec::new();
+            let mut positions = Vec::new();
             for (x, y) in rows.map(coordinates) {
                 view.append_patch([left + x * patch, top + y * patch], patch, &mut pixels);
                 positions.extend_from_slice(
@@ -125,7 +127,8 @@ impl Idefics3Tower {
 impl VisionTower for Idefics3Tower {
     fn encode(self: Arc<Self>, image: DecodedImage) -> ImageEncodingFuture {
         Box::pin(async move {
-            let (tiles, side) = (self.tiles(&image)?, self.config.tile_size);
+            let tiles = self.tiles(&image)?;
+            let side = self.config.tile_size;
             let mut encoded: Vec<Vec<f32>> = Vec::new();
             for (index, (view, corner)) in tiles.iter().enumerate() {
                 // Documents and screenshots often have several empty tiles.

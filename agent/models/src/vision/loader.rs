@@ -59,7 +59,8 @@ impl<'a> VisionLayerLoader<'a> {
         has_bias: bool,
     ) -> Result<Linear, Error> {
         let inputs = shape[1..].iter().product();
-        let (mut weights, mut bias) = (Vec::new(), Vec::new());
+        let mut weights = Vec::new();
+        let mut bias = Vec::new();
         for name in names.iter().map(AsRef::as_ref) {
             let part_weights = self
                 .source

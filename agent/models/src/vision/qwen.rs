@@ -42,7 +42,8 @@ impl QwenVisionTower {
         loader: &VisionLayerLoader<'_>,
         shape: &shape::QwenVisionConfig,
     ) -> Result<Self, Error> {
-        let (vit_config, merged_dim) = (&shape.vit, shape.merged_dim());
+        let vit_config = &shape.vit;
+        let merged_dim = shape.merged_dim();
         let merger = |shape::PatchMergerSpec { name, norm_dim }| {
             let linear = |part, outputs| {
                 loader.load_linear(&[format!("{name}.{part}")], &[outputs, merged_dim], true)
@@ -78,10 +79,8 @@ impl QwenVisionTower {
     }
 
     fn single_view<'a>(&self, image: &'a DecodedImage) -> Result<ImageView<'a>, String> {
-        let (patch, token_side) = (
-            self.config.patch_size,
-            self.config.patch_size * self.config.merge_size,
-        );
+        let patch = self.config.patch_size;
+        let token_side = self.config.patch_size * self.config.merge_size;
         match ImageView::all_of(image)?[..] {
             [view @ ImageView { width, height, .. }]
                 if width.is_multiple_of(token_side)
@@ -102,11 +101,13 @@ impl QwenVisionTower {
             merge_size,
             ..
         } = self.config;
-        let (ops, vit_config) = (&self.vit.ops, &self.config.vit);
+        let ops = &self.vit.ops;
+        let vit_config = &self.config.vit;
         let sides @ [columns, rows] = [view.width / patch_size, view.height / patch_size];
         // The patches of a token are neighbours.
         let coordinates = |row: usize| {
-            let (token, inner) = (row / merge_size.pow(2), row % merge_size.pow(2));
+            let token = row / merge_size.pow(2);
+            let inner = row % merge_size.pow(2);
             let x = token % (columns / merge_size) * merge_size + inner % merge_size;
             [
                 x,
@@ -114,7 +115,8 @@ impl QwenVisionTower {
             ]
         };
         let hidden_states = self.vit.embed(columns * rows, |rows| {
-            let (mut pixels, mut positions) = (Vec::new(), Vec::new());
+            let mut pixels = Vec::new();
+            let mut positions = Vec::new();
             for coordinates in rows.map(coordinates) {
                 view.append_patch(
                     coordinates.map(|at| at * patch_size),
@@ -150,7 +152,8 @@ impl QwenVisionTower {
 
     /// Interpolates the position embedding of a patch. The corners of the table lie on those of the view.
     fn interpolate_position(&self, coordinates: [usize; 2], sides: [usize; 2]) -> Vec<f32> {
-        let (side, hidden) = (self.config.position_grid_side, self.config.vit.hidden_size);
+        let side = self.config.position_grid_side;
+        let hidden = self.config.vit.hidden_size;
         let [across, down] = [0, 1].map(|axis| {
             let at = (coordinates[axis] * (side - 1)) as f32 / (sides[axis] - 1).max(1) as f32;
             let before = at as usize;
@@ -176,11 +179,16 @@ impl QwenVisionTower {
         hidden_states: &PatchHiddenStates,
         features: &mut ImageFeatures,
     ) {
-        let (ops, merger) = (&self.vit.ops, &self.mergers[index]);
-        let (merged_dim, width) = (self.config.merged_dim(), self.config.text_hidden_size);
-        let normed = |x, applies_norm| match applies_norm {
-            true => merger.norm.forward(ops, x).into_tensor(),
-            false => x,
+        let ops = &self.vit.ops;
+        let merger = &self.mergers[index];
+        let merged_dim = self.config.merged_dim();
+        let width = self.config.text_hidden_size;
+        let normed = |x, applies_norm| {
+            if applies_norm {
+                merger.norm.forward(ops, x).into_tensor()
+            } else {
+                x
+            }
         };
         let squares = hidden_states
             .read_values(|x| normed(x, merger.normalizes_patches))

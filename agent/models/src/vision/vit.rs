@@ -75,7 +75,8 @@ impl VisionTransformer {
         let work_per_row = hidden * (up + self.config.intermediate_size).max(4 * count + hidden);
         let mut chunks = Vec::new();
         for rows in row_chunks(&self.ops, count, work_per_row) {
-            let (x, rope) = (embed(rows.clone()), None);
+            let x = embed(rows.clone());
+            let rope = None;
             chunks.push(PatchChunk { rows, x, rope });
             yield_now().await;
         }
@@ -148,7 +149,8 @@ impl VitBlock {
         config: &vision::VitConfig,
         index: usize,
     ) -> Result<Self, Error> {
-        let (names, hidden) = (config.names, config.hidden_size);
+        let names = config.names;
+        let hidden = config.hidden_size;
         let norm = |part| {
             loader.load_norm(
                 &names.tensor_name(index, part),

@@ -27,11 +27,9 @@ pub fn sample_next_token(
     logits: &mut [f32],
     sampling: Option<WhisperSamplingParams<'_>>,
 ) -> (TokenId, f32) {
-    let (end, first_timestamp, vocab_size) = (
-        special_tokens.end as usize,
-        special_tokens.zero as usize,
-        logits.len(),
-    );
+    let end = special_tokens.end as usize;
+    let first_timestamp = special_tokens.zero as usize;
+    let vocab_size = logits.len();
     let mut suppress = |from: usize, to: usize| {
         logits[from.min(vocab_size)..to.min(vocab_size)].fill(f32::NEG_INFINITY)
     };

@@ -97,8 +97,9 @@ impl LogMelExtractor {
 
 /// Slaney's mel scale: linear up to 1 kHz, logarithmic above.
 fn mel_to_hertz(mel: f64) -> f64 {
-    match mel < 15.0 {
-        true => mel * 200.0 / 3.0,
-        false => 1000.0 * 6.4_f64.powf((mel - 15.0) / 27.0),
+    if mel < 15.0 {
+        mel * 200.0 / 3.0
+    } else {
+        1000.0 * 6.4_f64.powf((mel - 15.0) / 27.0)
     }
 }

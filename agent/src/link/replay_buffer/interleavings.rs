@@ -119,7 +119,8 @@ impl Given {
 
 /// Performs the acts in order, and compares after each.
 fn check(acts: &[Act]) {
-    let (replay_buffer, mut now) = (AnswerReplayBuffer::default(), Instant::now());
+    let replay_buffer = AnswerReplayBuffer::default();
+    let mut now = Instant::now();
     let mut all: Vec<Given> = Vec::new();
     for act in acts {
         let before: Vec<bool> = all.iter().map(Given::forgotten).collect();
@@ -170,18 +171,20 @@ fn check(acts: &[Act]) {
                 let Some(given) = pick(&mut all, job) else {
                     continue;
                 };
-                let end = match well {
-                    true => JobEvent::Done {
+                let end = if well {
+                    JobEvent::Done {
                         finish: FinishReason::Stop,
                         usage: TokenUsage::default(),
-                    },
-                    false => JobEvent::Failed {
+                    }
+                } else {
+                    JobEvent::Failed {
                         reason: "lost".into(),
                         retryable: true,
-                    },
+                    }
                 };
                 replay_buffer.push(&given.entry, &end, now);
-                (given.end, given.ended) = (Some(end), Some(now));
+                given.end = Some(end);
+                given.ended = Some(now);
             }
             Act::Cancel { job } => {
                 let Some(given) = pick(&mut all, job) else {

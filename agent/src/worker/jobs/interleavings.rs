@@ -124,7 +124,8 @@ fn scores(tokens: &[TokenId]) -> Vec<TokenLogprobs> {
 fn check(acts: &[Act]) {
     let jobs = Arc::new(WorkerJobTable::new(1));
     let mut all: Vec<Model> = Vec::new();
-    let (mut dead, mut expected) = (false, Vec::new());
+    let mut dead = false;
+    let mut expected = Vec::new();
     for act in acts {
         match *act {
             Act::Submit {
@@ -143,7 +144,8 @@ fn check(acts: &[Act]) {
                     continue;
                 };
                 assert!(!dead, "a dead worker takes nothing");
-                let (id, next) = (running.id, delivered as u32);
+                let id = running.id;
+                let next = delivered as u32;
                 expected.push((id, false));
                 let running = Some(running);
                 all.push(Model {
@@ -192,21 +194,22 @@ fn check(acts: &[Act]) {
                 let Some(model) = pick(&mut all, job) else {
                     continue;
                 };
-                let (end, event) = match well {
-                    true => (
+                let (end, event) = if well {
+                    (
                         End::Well,
                         JobEvent::Done {
                             finish: FinishReason::Stop,
                             usage: TokenUsage::default(),
                         },
-                    ),
-                    false => (
+                    )
+                } else {
+                    (
                         End::Failed,
                         JobEvent::Failed {
                             reason: "x".into(),
                             retryable: true,
                         },
-                    ),
+                    )
                 };
                 if model.lives() {
                     model.end = Some(end);
@@ -239,7 +242,8 @@ fn check(acts: &[Act]) {
             Act::Send => compare(&jobs, &mut expected),
             Act::Die => {
                 jobs.close("it died");
-                (dead, expected) = (true, Vec::new());
+                dead = true;
+                expected = Vec::new();
                 all.iter_mut()
                     .filter(|model| model.lives())
                     .for_each(|model| model.end = Some(End::Failed));

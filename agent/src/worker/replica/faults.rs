@@ -121,7 +121,8 @@ impl Replica {
                 self.lock().is_broken = false;
                 jobs.suspend(None);
                 self.update_status(|status| {
-                    (status.state, status.detail) = (WorkerState::Ready, detail)
+                    status.state = WorkerState::Ready;
+                    status.detail = detail;
                 });
             }
             jobs.release_failed_jobs(failed_count);

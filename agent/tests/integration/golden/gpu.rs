@@ -106,8 +106,10 @@ fn tensor_cores_agree_and_have_the_same_bits_in_any_batch() {
     };
     let mut verdicts = Verdicts::default();
     for (folder, golden) in checkpoints() {
-        let (name, mut loaded) = (folder.display(), load(&folder, &options));
-        let (model, prompt) = (loaded.model.as_mut(), &golden.cases.last().unwrap().prompt);
+        let name = folder.display();
+        let mut loaded = load(&folder, &options);
+        let model = loaded.model.as_mut();
+        let prompt = &golden.cases.last().unwrap().prompt;
         let together = step(model, &[(0, 0, &golden.cases[0].prompt), (1, 0, prompt)]).remove(1);
         assert!(alone(model, prompt) == together, "{name}");
         drop(loaded);

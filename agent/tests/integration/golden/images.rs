@@ -68,12 +68,14 @@ fn questions() -> Vec<(PathBuf, Vec<Question>)> {
 
 /// Encodes the parts of a case, and compares the prompt with the reference's.
 fn ask(text: &ModelTokenizer, marker: TokenId, case: Written) -> Question {
-    let (mut message, mut images) = (ChatMessage::new(MessageRole::User, ""), Vec::new());
+    let mut message = ChatMessage::new(MessageRole::User, "");
+    let mut images = Vec::new();
     for part in case.parts {
         match part {
             Part::Text(text) => message.content += &text,
             Part::Picture(width, height) => {
-                let (size, rgb) = (ImageSize { width, height }, draw(width, height));
+                let size = ImageSize { width, height };
+                let rgb = draw(width, height);
                 images.push(
                     text.image_processor()
                         .unwrap()
@@ -189,7 +191,8 @@ fn encode(
 #[test]
 fn features_have_the_same_bits_on_every_processor_and_are_close_in_every_format() {
     for (folder, questions) in questions() {
-        let (name, image) = (folder.display(), &questions[0].1[0]);
+        let name = folder.display();
+        let image = &questions[0].1[0];
         let features = |weight_format, isa| {
             let options = ModelOptions {
                 weight_format,
@@ -214,7 +217,8 @@ fn an_image_for_another_model_is_refused() {
     for (folder, questions) in questions() {
         let options = exact(izar_kernels::KernelChoice::Kernels(Isa::best()));
         let good = &questions[0].1[0];
-        let (width, height) = (7, 1);
+        let width = 7;
+        let height = 1;
         for image in [
             DecodedImage::new(
                 vec![ImageSize { width, height }],

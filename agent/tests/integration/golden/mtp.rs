@@ -52,7 +52,8 @@ impl Sequence {
     ) {
         batch.push(self.length, tokens, wants, &self.blocks);
         let state = &mut batch.chunks.last_mut().unwrap().state;
-        (state.sequence, state.needed_from) = (self.id, needed_from);
+        state.sequence = self.id;
+        state.needed_from = needed_from;
         self.length += tokens.len();
     }
 }
@@ -116,7 +117,8 @@ fn all_rounds(model: &mut dyn CausalLm, reference: &Reference) -> Vec<Vec<Vec<f3
     let mut batch = ForwardBatch::default();
     let mut sequences = Vec::new();
     for (id, round) in (0..).zip(&reference.rounds) {
-        let (mut sequence, text) = (Sequence::new(id), &reference.text[..round.length]);
+        let mut sequence = Sequence::new(id);
+        let text = &reference.text[..round.length];
         sequence.push(&mut batch, text, LogitsSelection::Last, round.length - 1);
         sequences.push(sequence);
     }
@@ -129,7 +131,8 @@ fn check_round(folder: &Path, stride: usize, round: &Round, rows: &[Vec<f32>]) {
     assert!(!rows.is_empty());
     for (depth, (got, expected)) in rows.iter().zip(&round.logits).enumerate() {
         let got: Vec<_> = got.iter().copied().step_by(stride).collect();
-        let (name, off) = (folder.display(), distance(&got, expected));
+        let name = folder.display();
+        let off = distance(&got, expected);
         assert!(
             got.iter().all(|logit| logit.is_finite()) && off <= TOLERANCE,
             "{name} after {} tokens, depth {depth}: {off}",
@@ -157,7 +160,8 @@ fn check_rejections(options: &ModelOptions) {
         };
         let mut plain = load(&folder, &with_drafts).model;
         let mut model = drafting(&folder, options);
-        let (mut sequence, mut states) = (Sequence::new(0), Vec::new());
+        let mut sequence = Sequence::new(0);
+        let mut states = Vec::new();
         let mut sizes = [3, 1, 6, 2, 5].into_iter().cycle();
         for round in &reference.rounds {
             while sequence.length < round.length {
@@ -216,9 +220,11 @@ fn proposals_on_a_gpu_agree_with_the_reference() {
 fn sequences_that_share_blocks_each_get_their_own_proposals() {
     const SHARED: usize = 2 * BLOCK_TOKENS;
     for (folder, reference) in checkpoints_with_draft_layers() {
-        let (mut model, text) = (drafting(&folder, &kernels()), &reference.text);
+        let mut model = drafting(&folder, &kernels());
+        let text = &reference.text;
         let other = [&text[..SHARED], &[5; 20]].concat();
-        let (mut first, mut batch) = (Sequence::new(0), ForwardBatch::default());
+        let mut first = Sequence::new(0);
+        let mut batch = ForwardBatch::default();
         first.push(&mut batch, &other, LogitsSelection::Last, SHARED);
         batch.chunks[0].state.saves = vec![(SHARED, [1; 16])];
         model.forward(&batch);
@@ -278,7 +284,8 @@ fn an_image_in_the_prompt_keeps_the_logits_and_leaves_proposals_finite() {
         }
         let text = &reference.text[..5];
         let prompt = [text, &Vec::from_iter(image.placeholders()), text].concat();
-        let (mut sequence, mut batch) = (Sequence::new(0), ForwardBatch::default());
+        let mut sequence = Sequence::new(0);
+        let mut batch = ForwardBatch::default();
         sequence.push(&mut batch, &prompt, LogitsSelection::Last, prompt.len() - 1);
         batch.chunks[0].images.features = ImageFeatures {
             width: config.hidden_size,

@@ -57,7 +57,9 @@ fn every_pair_of_options_agrees_with_the_reference() {
     let selected = std::env::var("IZAR_PAIRS").unwrap_or_default();
     let mut verdicts = Verdicts::default();
     for [family, weights, cache, rows, gpus] in covering(&folders) {
-        let (quant, rows, (split, graphs)) = (WEIGHTS[weights], ROWS[rows], GPUS[gpus]);
+        let quant = WEIGHTS[weights];
+        let rows = ROWS[rows];
+        let (split, graphs) = GPUS[gpus];
         let folder = &folders[family];
         let heads = WeightSource::open(folder).unwrap().config().unwrap().layers[0].heads;
         let split = split.min(heads as u32);
@@ -138,15 +140,17 @@ fn bound(config: &DecoderConfig, engine: &EngineOptions) -> f32 {
         WeightQuantization::F32 | WeightQuantization::F16
     );
     let has_bf16_sums = engine.split > 1 && engine.quant != WeightQuantization::F32;
-    let bound = match has_bf16_factors || has_bf16_sums || engine.cache == KvCacheDtype::Bf16 {
-        true => 0.08,
-        false => 0.01,
+    let bound = if has_bf16_factors || has_bf16_sums || engine.cache == KvCacheDtype::Bf16 {
+        0.08
+    } else {
+        0.01
     };
     // A recurrent head normalizes its result, which magnifies the error of a small one.
     let is_recurrent = |layer: &LayerSpec| matches!(layer.attention, AttentionSpec::Recurrent(_));
-    match config.layers.iter().any(is_recurrent) {
-        true => 2.0 * bound,
-        false => bound,
+    if config.layers.iter().any(is_recurrent) {
+        2.0 * bound
+    } else {
+        bound
     }
 }
 

@@ -48,7 +48,8 @@ fn the_gguf_twin_agrees_with_the_reference_whole_and_split() {
 fn a_step_that_is_aborted_in_any_layer_leaves_the_state_as_it_was() {
     let (folder, case, options) = checkpoint();
     let mut model = load(&folder, &options).model;
-    let [mut first, mut rest] = [ForwardBatch::default(), ForwardBatch::default()];
+    let mut first = ForwardBatch::default();
+    let mut rest = ForwardBatch::default();
     first.push(0, &case.prompt[..9], LogitsSelection::Nothing, &[0]);
     rest.push(
         9,

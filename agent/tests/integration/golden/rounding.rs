@@ -40,9 +40,10 @@ impl Reference {
         let compute = |tp_group| {
             let options = ModelOptions {
                 // A checkpoint's own formats are exact in f32.
-                weight_format: match options.keeps_native_format {
-                    true => PackedWeightFormat::F32,
-                    false => options.weight_format,
+                weight_format: if options.keeps_native_format {
+                    PackedWeightFormat::F32
+                } else {
+                    options.weight_format
                 },
                 int4_experts: options.int4_experts,
                 tp_group,
@@ -217,10 +218,8 @@ fn a_model_that_reads_one_wrong_token_fails_a_comparison() {
 #[test]
 fn int4_experts_differs_from_int8_only_in_routed_experts() {
     let bytes = |format: PackedWeightFormat, outputs: usize, inputs: usize| {
-        let (ops, zeros) = (
-            DeviceOps::cpu(on_cpu(WeightQuantization::Int8).kernel_choice),
-            vec![0.0; inputs],
-        );
+        let ops = DeviceOps::cpu(on_cpu(WeightQuantization::Int8).kernel_choice);
+        let zeros = vec![0.0; inputs];
         let layer = ops.linear(format, outputs, inputs, |_| WeightRow::F32(&zeros), None, 1);
         layer.bytes()
     };
@@ -257,9 +256,10 @@ fn bounds(folder: &Path, quant: WeightQuantization) -> Vec<(ActivationPrecision,
     let wide = (ActivationPrecision::Int16, 0.004);
     // For a sequence's first token, a recurrent head returns `(q · k) v`, normalized. Where `q · k` is
     // nearly 0, 8 bits can flip that sign, so nothing is bounded. Other families test the same products.
-    match has(|attention| matches!(attention, AttentionSpec::Recurrent(_))) {
-        true => vec![wide],
-        false => vec![wide, (ActivationPrecision::Auto, LARGEST_BOUND)],
+    if has(|attention| matches!(attention, AttentionSpec::Recurrent(_))) {
+        vec![wide]
+    } else {
+        vec![wide, (ActivationPrecision::Auto, LARGEST_BOUND)]
     }
 }
 

@@ -312,15 +312,9 @@ impl LoadClient {
                 break;
             }
         }
-        (
-            measurement.tokens,
-            measurement.status,
-            measurement.is_complete,
-        ) = (
-            self.parser.tokens,
-            self.parser.status,
-            self.parser.is_complete(),
-        );
+        measurement.tokens = self.parser.tokens;
+        measurement.status = self.parser.status;
+        measurement.is_complete = self.parser.is_complete();
         measurement.prompt = self.parser.prompt;
         measurement.digest = self.parser.digest;
         measurement.request_id.clone_from(&self.parser.request_id);
@@ -333,7 +327,8 @@ impl LoadClient {
 
 /// A chat request as bytes.
 pub fn chat_request(endpoint: &ServerEndpoint, key: &str, body: &serde_json::Value) -> Vec<u8> {
-    let (stream, body) = (body["stream"] == true, body.to_string());
+    let stream = body["stream"] == true;
+    let body = body.to_string();
     let ids = if stream {
         "x-izar-event-ids: true\r\n"
     } else {
@@ -394,7 +389,8 @@ mod tests {
         let serving = tokio::spawn(async move {
             let mut asked = Vec::new();
             for answer in answers {
-                let (mut stream, mut buffer) = (listener.accept().await.unwrap().0, vec![0; 4096]);
+                let mut stream = listener.accept().await.unwrap().0;
+                let mut buffer = vec![0; 4096];
                 let length = stream.read(&mut buffer).await.unwrap();
                 asked.push(String::from_utf8_lossy(&buffer[..length]).into_owned());
                 stream.write_all(answer.as_bytes()).await.unwrap();
@@ -439,10 +435,8 @@ mod tests {
             (busy, request()),
             (other, request()),
         ]));
-        let (mut client, mut measurement) = (
-            LoadClient::new(targets.clone(), 0),
-            AnswerMeasurement::default(),
-        );
+        let mut client = LoadClient::new(targets.clone(), 0);
+        let mut measurement = AnswerMeasurement::default();
         client.send_next(&mut measurement).await.unwrap();
         assert_eq!(
             (
@@ -492,8 +486,8 @@ mod tests {
             (gone.clone(), request()),
             (other, request()),
         ]));
-        let (mut client, mut measurement) =
-            (LoadClient::new(targets, 0), AnswerMeasurement::default());
+        let mut client = LoadClient::new(targets, 0);
+        let mut measurement = AnswerMeasurement::default();
         client.send_next(&mut measurement).await.unwrap();
         assert_eq!(
             (

@@ -57,7 +57,8 @@ pub fn own_thread_seconds(name: &str) -> f64 {
 fn parse_stat_seconds(stat: &str) -> Option<f64> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace().skip(11);
-    let (user, system): (f64, f64) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+    let user: f64 = fields.next()?.parse().ok()?;
+    let system: f64 = fields.next()?.parse().ok()?;
     Some((user + system) / CLOCK_TICKS_PER_SECOND)
 }
 

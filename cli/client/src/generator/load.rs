@@ -146,7 +146,9 @@ pub fn run(load: LoadSpec, watched: &[WatchedProcess]) -> anyhow::Result<LoadRes
         .iter()
         .enumerate()
         .map(|(index, queue)| {
-            let (shared, queue, ready) = (shared.clone(), queue.clone(), ready.clone());
+            let shared = shared.clone();
+            let queue = queue.clone();
+            let ready = ready.clone();
             let body = move || run_thread(index, &shared, &queue, &ready);
             std::thread::Builder::new()
                 .name(GENERATOR_THREAD_NAME.to_owned())
@@ -208,7 +210,8 @@ fn watch_cpu(
             - cpu::own_thread_seconds(super::canned_server::SERVER_THREAD_NAME)
     };
     sleep_until(window.warmup_end);
-    let (before, own_before) = (read_watched_cpu(), read_own_cpu());
+    let before = read_watched_cpu();
+    let own_before = read_own_cpu();
     let mut after = None;
     if let Some(end) = window.end {
         sleep_until(end);
@@ -251,7 +254,8 @@ fn start_clock(
     else {
         return Ok(None);
     };
-    let (queues, connections) = (queues.to_vec(), shared.load.connections);
+    let queues = queues.to_vec();
+    let connections = shared.load.connections;
     let mut remaining = match shared.load.until {
         LoadStopCondition::Requests(count) => count,
         LoadStopCondition::Elapsed(_) => u64::MAX,

@@ -102,7 +102,8 @@ impl ResponseParser {
         self.prepare_resume();
         self.scanner.reset();
         self.request_id.clear();
-        (self.tokens, self.digest) = (0, 0);
+        self.tokens = 0;
+        self.digest = 0;
     }
 
     /// Prepares for the rest of the same answer.
@@ -111,14 +112,13 @@ impl ResponseParser {
         self.head.clear();
         self.body.clear();
         self.scanner.clear();
-        (self.status, self.prompt) = (0, PromptTokenCounts::default());
-        (
-            self.is_stream,
-            self.closes_connection,
-            self.is_server_stopping,
-            self.failed,
-            self.ended,
-        ) = (false, false, false, false, false);
+        self.status = 0;
+        self.prompt = PromptTokenCounts::default();
+        self.is_stream = false;
+        self.closes_connection = false;
+        self.is_server_stopping = false;
+        self.failed = false;
+        self.ended = false;
     }
 
     /// The id of the last event, after which the answer can be resumed.
@@ -446,10 +446,8 @@ mod tests {
             "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{whole}",
             whole.len()
         );
-        let (last, with_usage) = (
-            "\"finish_reason\":\"stop\"}]}",
-            format!("data: {{\"choices\":[],{usage}}}\n\n"),
-        );
+        let last = "\"finish_reason\":\"stop\"}]}";
+        let with_usage = format!("data: {{\"choices\":[],{usage}}}\n\n");
         let end = format!("\n\n\r\n{:x}\r\n{with_usage}\r\n", with_usage.len());
         let streamed = streamed().replacen(&format!("{last}\n\n\r\n"), &format!("{last}{end}"), 1);
         for response in [whole, streamed] {

@@ -235,7 +235,8 @@ fn symmetric_kl_divergence(one: &[(String, f32)], other: &[(String, f32)]) -> f6
                 Some((_, found)) => (*found, 0.25),
                 None => (floor.min(*logprob), 0.5),
             };
-            let (p, q) = (f64::from(*logprob), f64::from(counterpart));
+            let p = f64::from(*logprob);
+            let q = f64::from(counterpart);
             sum += weight * (p.exp() - q.exp()) * (p - q);
         }
     }

@@ -61,9 +61,10 @@ pub async fn run(
     let mut seconds_per_token = 0.0;
     let part_started = Instant::now();
     for length in lengths_to_try(requested_lengths, deployment.max_context) {
-        let time_left = match requested_lengths.is_empty() {
-            true => budget.saturating_sub(part_started.elapsed()),
-            false => Duration::MAX,
+        let time_left = if requested_lengths.is_empty() {
+            budget.saturating_sub(part_started.elapsed())
+        } else {
+            Duration::MAX
         };
         let length_started = Instant::now();
         let mut recalled = None;

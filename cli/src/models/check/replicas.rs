@@ -62,9 +62,10 @@ fn compare_replicas(
     max_distance: f64,
     part_result: &mut CheckPartResult,
 ) {
-    let agree = |one: &TextLogprobs, other: &TextLogprobs| match must_be_bit_identical(one, other) {
-        true => Some(one == other),
-        false => {
+    let agree = |one: &TextLogprobs, other: &TextLogprobs| {
+        if must_be_bit_identical(one, other) {
+            Some(one == other)
+        } else {
             PredictionDistance::between(one, other).map(|found| found.distance <= max_distance)
         }
     };

@@ -94,9 +94,10 @@ impl PeftConfig {
                 "`alpha_pattern` has several values for `{layer:.200}`; keep the one that it was trained with"
             )));
         }
-        let divisor = match self.uses_rslora {
-            true => (rank as f32).sqrt(),
-            false => rank as f32,
+        let divisor = if self.uses_rslora {
+            (rank as f32).sqrt()
+        } else {
+            rank as f32
         };
         Ok(alpha / divisor / LORA_SCALE)
     }

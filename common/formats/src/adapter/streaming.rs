@@ -66,9 +66,10 @@ impl AdapterStreamParser {
             let layer = layer_of(&tensor.name)?.to_owned();
             if let Some(other) = self.unpaired.remove(&layer) {
                 let rank = self.shapes[&layer].rank;
-                let (a, b) = match tensor.name.ends_with(LORA_A_SUFFIX) {
-                    true => (values, other),
-                    false => (other, values),
+                let (a, b) = if tensor.name.ends_with(LORA_A_SUFFIX) {
+                    (values, other)
+                } else {
+                    (other, values)
                 };
                 pairs.push((layer, LoraPair { rank, a, b }));
             } else {

@@ -52,10 +52,8 @@ fn a_file_on_disk_gives_the_same_bytes_as_one_in_memory() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("m.gguf");
     std::fs::write(&path, sample(3)).unwrap();
-    let (disk, memory) = (
-        GgufFile::open(&path).unwrap(),
-        GgufFile::from_bytes(sample(3)).unwrap(),
-    );
+    let disk = GgufFile::open(&path).unwrap();
+    let memory = GgufFile::from_bytes(sample(3)).unwrap();
     assert_eq!(
         disk.read_tensor("x").unwrap(),
         memory.read_tensor("x").unwrap()

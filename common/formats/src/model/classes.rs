@@ -16,9 +16,10 @@ pub fn token_classes(json: &[u8]) -> tokenizers::Result<Vec<u32>> {
     let mut classes = HashMap::new();
     let class = |token| {
         let text = tokenizer.decode(&[token], false)?;
-        let key = match text.contains(char::REPLACEMENT_CHARACTER) {
-            true => tokenizer.id_to_token(token).unwrap_or_default(),
-            false => normalize(&text)?,
+        let key = if text.contains(char::REPLACEMENT_CHARACTER) {
+            tokenizer.id_to_token(token).unwrap_or_default()
+        } else {
+            normalize(&text)?
         };
         let next = classes.len() as u32;
         Ok(*classes.entry(key).or_insert(next))

@@ -162,7 +162,8 @@ impl EncoderConfig {
         if let EncoderKind::Causal(causal) = &self.kind {
             return causal.tensors();
         }
-        let (hidden_size, mut list) = (self.hidden_size, TensorSpecList::default());
+        let hidden_size = self.hidden_size;
+        let mut list = TensorSpecList::default();
         let norm = |list: &mut TensorSpecList, name: &str| {
             list.add(format!("{name}.LayerNorm.weight"), &[hidden_size]);
             list.add(format!("{name}.LayerNorm.bias"), &[hidden_size]);

@@ -95,12 +95,13 @@ impl VisionConfig {
             _ => None,
         };
         let is_too_deep = |vision: &Self| vision.vit().layers > MAX_VISION_LAYERS;
-        match vision.as_ref().is_some_and(is_too_deep) {
-            true => Err(keys.error(
+        if vision.as_ref().is_some_and(is_too_deep) {
+            Err(keys.error(
                 "vision_config",
                 &format!("has more than {MAX_VISION_LAYERS} layers"),
-            )),
-            false => Ok(vision),
+            ))
+        } else {
+            Ok(vision)
         }
     }
 
@@ -154,14 +155,16 @@ impl VitConfig {
 
     /// Checks the head size for 2D RoPE: a patch's row and column each rotate half of a head's pairs.
     fn check_rope_dims(&self, keys: &ConfigKeys<'_>, heads_key: &str) -> Result<(), Error> {
-        match self.hidden_size.is_multiple_of(4 * self.heads) {
-            true => Ok(()),
-            false => Err(keys.error(heads_key, "must divide `hidden_size` into multiples of 4")),
+        if self.hidden_size.is_multiple_of(4 * self.heads) {
+            Ok(())
+        } else {
+            Err(keys.error(heads_key, "must divide `hidden_size` into multiples of 4"))
         }
     }
 
     fn list_tensors(&self, list: &mut TensorSpecList) {
-        let (names, hidden_size) = (self.names, self.hidden_size);
+        let names = self.names;
+        let hidden_size = self.hidden_size;
         for index in 0..self.layers {
             let mut add = |parts: &[&str], shape: &[usize], has_bias| {
                 for part in parts {

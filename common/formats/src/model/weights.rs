@@ -507,7 +507,8 @@ impl WeightSource {
         match self {
             Self::Gguf { file, .. } => {
                 let summarize = |t: &gguf::GgufTensor| {
-                    let (name, dtype) = (t.name.clone(), t.ggml_type.to_string());
+                    let name = t.name.clone();
+                    let dtype = t.ggml_type.to_string();
                     TensorSummary {
                         name,
                         dtype,

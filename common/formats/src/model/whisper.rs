@@ -57,9 +57,10 @@ impl WhisperConfig {
                 heads: keys.size(heads_key)?,
                 intermediate_size: keys.size(intermediate_key)?,
             };
-            match hidden_size.is_multiple_of(16 * stack.heads) {
-                true => Ok(stack),
-                false => Err(keys.error(heads_key, "must divide `d_model` into multiples of 16")),
+            if hidden_size.is_multiple_of(16 * stack.heads) {
+                Ok(stack)
+            } else {
+                Err(keys.error(heads_key, "must divide `d_model` into multiples of 16"))
             }
         };
         Ok(Some(Self {
@@ -82,7 +83,8 @@ impl WhisperConfig {
 
     /// Lists every tensor that the model reads.
     pub fn tensors(&self) -> Vec<TensorSpec> {
-        let (hidden_size, mut list) = (self.hidden_size, TensorSpecList::default());
+        let hidden_size = self.hidden_size;
+        let mut list = TensorSpecList::default();
         let mut add = |name: &str, shape: &[usize], has_bias: bool| {
             list.add(format!("model.{name}.weight"), shape);
             if has_bias {

@@ -132,7 +132,8 @@ fn check_no_gaps(tensors: &[CheckpointTensor], data_start: u64, length: u64) -> 
                 tensor.name
             )));
         }
-        (end, previous) = (end + tensor.bytes, &tensor.name);
+        end = end + tensor.bytes;
+        previous = &tensor.name;
     }
     match length - end {
         0 => Ok(()),

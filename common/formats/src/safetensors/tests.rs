@@ -32,7 +32,8 @@ fn refused(bytes: Vec<u8>, words: &str) {
 
 #[test]
 fn files_written_by_the_formats_own_library_are_read() {
-    let (a, b): (Vec<u8>, Vec<u8>) = ((0..16).collect(), (0..6).collect());
+    let a: Vec<u8> = (0..16).collect();
+    let b: Vec<u8> = (0..6).collect();
     let view = |kind, shape, bytes| TensorView::new(kind, shape, bytes).unwrap();
     let tensors = [
         ("a", view(safetensors::Dtype::F32, vec![2, 2], &a)),

@@ -28,14 +28,10 @@ async fn world_at(rate: Option<u64>) -> World {
     let pki = Pki::new("dev");
     let dir = tempfile::tempdir().unwrap();
     let bind = |uri| QuicEndpoint::bind("127.0.0.1:0".parse().unwrap(), &pki.node(uri)).unwrap();
-    let (c1, a1) = (
-        bind("izar://dev/local/controller/c1"),
-        bind("izar://dev/local/agent/a1"),
-    );
-    let (agent, controller) = (
-        BlobStore::open(dir.path().join("agent")).unwrap(),
-        BlobStore::open(dir.path().join("controller")).unwrap(),
-    );
+    let c1 = bind("izar://dev/local/controller/c1");
+    let a1 = bind("izar://dev/local/agent/a1");
+    let agent = BlobStore::open(dir.path().join("agent")).unwrap();
+    let controller = BlobStore::open(dir.path().join("controller")).unwrap();
     let dial = a1.connect(
         c1.local_addr(),
         NodeRole::Controller,
@@ -43,11 +39,9 @@ async fn world_at(rate: Option<u64>) -> World {
         ConnectionProfile::Requests,
     );
     let (conn, answered) = tokio::join!(dial, c1.accept());
-    let (answered, store, asked) = (
-        answered.unwrap(),
-        controller.clone(),
-        std::sync::Arc::new(AtomicU64::new(0)),
-    );
+    let answered = answered.unwrap();
+    let store = controller.clone();
+    let asked = std::sync::Arc::new(AtomicU64::new(0));
     let count = asked.clone();
     tokio::spawn(async move {
         while let Ok((_, tx, rx)) = answered.accept_bi().await {
@@ -225,10 +219,8 @@ async fn two_fetches_of_one_file_send_one_request() {
 
 #[tokio::test]
 async fn a_transfer_is_no_faster_than_its_rate() {
-    let (world, content) = (
-        world_at(Some(5 * IO_PIECE_BYTES as u64)).await,
-        content(3 * IO_PIECE_BYTES),
-    );
+    let world = world_at(Some(5 * IO_PIECE_BYTES as u64)).await;
+    let content = content(3 * IO_PIECE_BYTES);
     world.controller.add_bytes(&content).unwrap();
     let begun = std::time::Instant::now();
     world.fetch(&file(&content)).await.unwrap();

@@ -195,9 +195,10 @@ impl XmlArgumentsParser {
                 name
             }
         };
-        self.types = match is_text {
-            true => vec!["string"],
-            false => allowed_types(&schema["properties"][name], schema),
+        self.types = if is_text {
+            vec!["string"]
+        } else {
+            allowed_types(&schema["properties"][name], schema)
         };
         if self.has_previous {
             out.push_str(", ");

@@ -517,7 +517,8 @@ pub fn parse_json_call(
         further_calls: Some(policy),
         markers,
     };
-    let (mut tool_name, mut early_arguments) = (None, None);
+    let mut tool_name = None;
+    let mut early_arguments = None;
     loop {
         input.skip_blanks();
         let key = input.take_json_string()?;

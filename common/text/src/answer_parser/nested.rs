@@ -55,7 +55,8 @@ fn parse_children<'a>(
 }
 
 fn element_to_json(text: &str, children: &[(&str, String)], types: &[&str]) -> String {
-    let (may_be_array, may_be_object) = (types.contains(&"array"), types.contains(&"object"));
+    let may_be_array = types.contains(&"array");
+    let may_be_object = types.contains(&"object");
     let is_empty_container = text.trim().is_empty() && (may_be_array || may_be_object);
     if children.is_empty() && !is_empty_container {
         return to_json_value(text, types);

@@ -43,7 +43,9 @@ pub fn read<'a>(mut parser: AnswerParser, pieces: impl IntoIterator<Item = &'a s
         parser.push(piece, &mut parts);
     }
     parser.finish(&mut parts);
-    let (mut reasoning, mut text, mut calls) = (String::new(), String::new(), Vec::new());
+    let mut reasoning = String::new();
+    let mut text = String::new();
+    let mut calls = Vec::new();
     for part in parts {
         assert!(!part.text.is_empty());
         match part.kind {
@@ -112,7 +114,8 @@ fn thinking_is_separated_from_the_answer() {
         let with_tools = reader(thinking, Some(ToolCallFormat::Hermes));
         check(&with_tools, answer, reasoning, text, &[]);
     };
-    let (begun, perhaps) = (ThinkingMode::AlreadyOpen, ThinkingMode::Optional);
+    let begun = ThinkingMode::AlreadyOpen;
+    let perhaps = ThinkingMode::Optional;
     check(begun, "Hm.\n</think>\n\nYes.", "Hm.", "Yes.");
     check(perhaps, "<think>\nHm.\n</think>\n\nYes.\n", "Hm.", "Yes.\n");
     check(perhaps, "\n<think>\n\n</think>\n\nYes.", "", "Yes.");

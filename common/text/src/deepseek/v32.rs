@@ -24,7 +24,8 @@ const ASSISTANT_MARKER: &str = "<｜Assistant｜>";
 
 /// `tools` are shown as the client wrote them.
 pub fn render(chat: Conversation, tools: &[ChatTool]) -> Prompt {
-    let (mut out, mut messages) = (Prompt::special(BOS_MARKER), &chat.messages[..]);
+    let mut out = Prompt::special(BOS_MARKER);
+    let mut messages = &chat.messages[..];
     if let [InputMessage::System { content, .. }, rest @ ..] = messages {
         out += content;
         messages = rest;

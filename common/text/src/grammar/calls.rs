@@ -338,9 +338,10 @@ fn write_lark(
     let sequence = |text: &str| lark_sequence(text, style);
     let (thinking_prefix, rules) = thinking::rules(style, options.thinking_budget);
     let mut rules = format!("{rules}{}", thinking::ANY_TEXT_RULE);
-    let further_calls = match allows_several {
-        true => format!("({}call)* ", sequence(layout.between_calls)),
-        false => String::new(),
+    let further_calls = if allows_several {
+        format!("({}call)* ", sequence(layout.between_calls))
+    } else {
+        String::new()
     };
     let calls = format!(
         "{}call {further_calls}{}",

@@ -112,9 +112,12 @@ fn write_alternatives(alternatives: &GbnfAlternatives, names: &HashMap<&str, Str
         GbnfAtom::Rule(name) => format!("{}{repeats}", names[&**name]),
         GbnfAtom::Group(inner) => format!("({}){repeats}", write_alternatives(inner, names)),
     };
-    let sequence = |items: &Vec<GbnfRepeatedAtom>| match items.is_empty() {
-        true => "\"\"".to_owned(),
-        false => items.iter().map(item).collect::<Vec<_>>().join(" "),
+    let sequence = |items: &Vec<GbnfRepeatedAtom>| {
+        if items.is_empty() {
+            "\"\"".to_owned()
+        } else {
+            items.iter().map(item).collect::<Vec<_>>().join(" ")
+        }
     };
     let all: Vec<String> = alternatives.iter().map(sequence).collect();
     all.join(" | ")
@@ -131,7 +134,8 @@ struct GbnfParser<'a> {
 
 impl<'a> GbnfParser<'a> {
     fn parse_rules(mut self) -> Result<Vec<(String, GbnfAlternatives)>, Error> {
-        let (mut rules, mut names) = (Vec::new(), HashSet::new());
+        let mut rules = Vec::new();
+        let mut names = HashSet::new();
         loop {
             self.skip_blanks();
             if self.rest.is_empty() {

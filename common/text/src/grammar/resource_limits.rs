@@ -137,7 +137,8 @@ mod tests {
 
     /// As many rules as fit, each of which `link` writes from its own number and the next.
     fn chain(start: &str, link: impl Fn(usize, usize) -> String, last: &str) -> OutputGrammar {
-        let (mut text, mut count) = (start.to_owned(), 0);
+        let mut text = start.to_owned();
+        let mut count = 0;
         while text.len() < MAX_LARK_BYTES - 200 {
             text += &link(count, count + 1);
             count += 1;
@@ -147,7 +148,8 @@ mod tests {
 
     #[test]
     fn the_longest_chains_of_rules_do_not_overflow_the_stack() {
-        let (open, close) = ("(".repeat(27), ")".repeat(27));
+        let open = "(".repeat(27);
+        let close = ")".repeat(27);
         let rules = |a, b| format!("r{a}:{open}r{b}{close}\n");
         for grammar in [
             chain("root::=r0\n", |a, b| format!("r{a}::=r{b}\n"), "r@::=\"x\""),

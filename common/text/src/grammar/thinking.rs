@@ -106,9 +106,10 @@ fn end_rule(marker: &str, budget: Option<u32>) -> String {
 
 /// What comes between the thinking and the text of an answer.
 pub fn answer_header(style: &AnswerStyle<'_>) -> String {
-    match style.format == ToolCallFormat::Harmony && style.thinking != ThinkingMode::Never {
-        true => lark_sequence("<|channel|>final<|message|>", style),
-        false => String::new(),
+    if style.format == ToolCallFormat::Harmony && style.thinking != ThinkingMode::Never {
+        lark_sequence("<|channel|>final<|message|>", style)
+    } else {
+        String::new()
     }
 }
 

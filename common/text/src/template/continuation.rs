@@ -35,9 +35,10 @@ pub(super) fn mark_last_message(
         .into_iter()
         .flatten()
         .filter(|text| !text.is_empty());
-    let mut texts: Vec<_> = match last_rendered.content.is_empty() {
-        true => thoughts.collect(),
-        false => Vec::new(),
+    let mut texts: Vec<_> = if last_rendered.content.is_empty() {
+        thoughts.collect()
+    } else {
+        Vec::new()
     };
     if texts.is_empty() {
         texts.push(&mut last_rendered.content);

@@ -14,12 +14,13 @@ pub(super) fn environment() -> Environment<'static> {
     environment.set_trim_blocks(true);
     environment.set_lstrip_blocks(true);
     environment.set_unknown_method_callback(call_python_method);
-    environment.set_formatter(
-        |out, state, value| match python::needs_python_formatting(value) {
-            true => Ok(out.write_str(&python::str(value)?)?),
-            false => escape_formatter(out, state, value),
-        },
-    );
+    environment.set_formatter(|out, state, value| {
+        if python::needs_python_formatting(value) {
+            Ok(out.write_str(&python::str(value)?)?)
+        } else {
+            escape_formatter(out, state, value)
+        }
+    });
     environment.add_filter("tojson", |value: &Value, arguments: Rest<Value>| {
         python::to_json(value, &arguments)
     });
@@ -121,11 +122,13 @@ fn indent(
         .unwrap_or(false);
     kwargs.assert_all_used()?;
     let prefix = python::indentation(&width)?;
-    let line =
-        |(index, line): (usize, &str)| match index == 0 && !first || line.is_empty() && !blank {
-            true => line.to_owned(),
-            false => format!("{prefix}{line}"),
-        };
+    let line = |(index, line): (usize, &str)| {
+        if index == 0 && !first || line.is_empty() && !blank {
+            line.to_owned()
+        } else {
+            format!("{prefix}{line}")
+        }
+    };
     Ok(text
         .split('\n')
         .enumerate()

@@ -273,8 +273,11 @@ impl JsonDumpsOptions {
             out.extend([begin, end]);
             return Ok(());
         }
-        let (first, next, last) = (line(depth + 1), line(depth + 1), line(depth));
-        let (begin, end) = (format!("{begin}{first}"), format!("{last}{end}"));
+        let first = line(depth + 1);
+        let next = line(depth + 1);
+        let last = line(depth);
+        let begin = format!("{begin}{first}");
+        let end = format!("{last}{end}");
         write_joined(
             out,
             [&begin, &format!("{}{next}", self.item_separator), &end],

@@ -67,7 +67,8 @@ fn type_of(schema: &Json, indent: &str) -> Option<String> {
 }
 
 fn named_type(kind: &str, schema: &Json, indent: &str) -> Option<String> {
-    let (items, inner) = (&schema["items"], format!("{indent}  "));
+    let items = &schema["items"];
+    let inner = format!("{indent}  ");
     Some(match kind {
         "object" => object_type(schema, indent)?,
         "array" if items.is_null() => "Array<any>".to_owned(),

@@ -31,7 +31,8 @@ fn chat(messages: &[(MessageRole, &str)]) -> Conversation {
                 field: String::new(),
                 source: AttachmentSource::File(String::new()),
             });
-            let (width, height) = (38, 38);
+            let width = 38;
+            let height = 38;
             let pixels = vec![chat.images.len() as u8; 3 * 38 * 38].into();
             let image = DecodedImage::new(vec![ImageSize { width, height }], 9, pixels);
             chat.images.push(image);
@@ -47,9 +48,12 @@ fn shown(tokenizer: &ModelTokenizer, chat: &Conversation) -> Result<String, Erro
     let placeholders = prompt.iter().copied().filter(|t| is_placeholder(*t));
     assert!(placeholders.eq(chat.images.iter().flat_map(DecodedImage::placeholders)));
 
-    let names = prompt.iter().flat_map(|t| match is_placeholder(*t) {
-        true => b"#".to_vec(),
-        false => tokenizer.token_name(*t),
+    let names = prompt.iter().flat_map(|t| {
+        if is_placeholder(*t) {
+            b"#".to_vec()
+        } else {
+            tokenizer.token_name(*t)
+        }
     });
     let image = "<fake_token_around_image><global-img>#########<fake_token_around_image>";
     let names = String::from_utf8(names.collect()).unwrap();
@@ -108,7 +112,8 @@ fn images_that_do_not_fit_the_model_or_their_message_are_refused() {
 
 #[test]
 fn collapsed_images_are_the_markers_that_the_template_wrote() {
-    let (model, chat) = (model(None), chat(&[(MessageRole::User, "▣▣ and ▣?")]));
+    let model = model(None);
+    let chat = chat(&[(MessageRole::User, "▣▣ and ▣?")]);
     let prompt = model.encode_chat(&chat).unwrap();
     let written = "<|bos|>User:<image><image> and <image>?<|eos|>\nAssistant:";
     assert_eq!(
@@ -126,14 +131,13 @@ fn family(name: &str) -> Arc<ModelTokenizer> {
 
 /// The prompt as text, with each image as `HERE`, for a family whose images are placeholders alone.
 fn plainly_shown(tokenizer: &ModelTokenizer, chat: &Conversation) -> Result<String, Error> {
-    let names =
-        tokenizer
-            .encode_chat(chat)?
-            .into_iter()
-            .flat_map(|token| match is_placeholder(token) {
-                true => b"#".to_vec(),
-                false => tokenizer.token_name(token),
-            });
+    let names = tokenizer.encode_chat(chat)?.into_iter().flat_map(|token| {
+        if is_placeholder(token) {
+            b"#".to_vec()
+        } else {
+            tokenizer.token_name(token)
+        }
+    });
     let names = String::from_utf8(names.collect()).unwrap();
     Ok(names.replace("#########", &HERE.to_string()))
 }

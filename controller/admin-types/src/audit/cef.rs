@@ -12,7 +12,8 @@ pub fn format_line(entry: &AuditSearchEntry) -> String {
         Some(400..) => 4,
         _ => 2,
     };
-    let (version, event) = (env!("CARGO_PKG_VERSION"), &entry.event);
+    let version = env!("CARGO_PKG_VERSION");
+    let event = &entry.event;
     let name = event.replace('_', " ");
     let mut line = format!(
         "CEF:0|Izar|Izar|{version}|{event}|{name}|{severity}|rt={}",

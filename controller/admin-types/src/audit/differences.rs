@@ -48,7 +48,8 @@ impl fmt::Display for FieldDifference {
 }
 
 fn between(before: &Value, after: &Value) -> Vec<FieldDifference> {
-    let (before, after) = (&make_readable(before), &make_readable(after));
+    let before = &make_readable(before);
+    let after = &make_readable(after);
     let mut differences = Vec::new();
     match (before, after) {
         (Value::Null, _) | (_, Value::Null) => compare(
@@ -157,9 +158,10 @@ fn skipped_prefix_chars(before: &str, after: &str) -> usize {
         .chars()
         .zip(after.chars())
         .take_while(|(a, b)| a == b);
-    match before.len().max(after.len()) > MAX_EXCERPT_CHARS {
-        true => same.count().saturating_sub(MAX_EXCERPT_CHARS / 2),
-        false => 0,
+    if before.len().max(after.len()) > MAX_EXCERPT_CHARS {
+        same.count().saturating_sub(MAX_EXCERPT_CHARS / 2)
+    } else {
+        0
     }
 }
 

@@ -98,7 +98,8 @@ impl InclusionProof {
     ) -> anyhow::Result<AuditRecord> {
         let signers = CheckpointSigner::all(public_key, endorsed);
         let record: AuditRecord = serde_json::from_str(&self.record).context("read a record")?;
-        let (seq, leaf) = (record.seq, merkle::leaf_hash(self.record.as_bytes()));
+        let seq = record.seq;
+        let leaf = merkle::leaf_hash(self.record.as_bytes());
         ensure!(
             signers
                 .iter()

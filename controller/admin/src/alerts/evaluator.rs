@@ -272,10 +272,8 @@ mod tests {
     fn play_rule(name: &str, step_ms: usize, is_firing: bool, inputs: &str) -> String {
         let rule = ALERT_RULES.iter().find(|rule| rule.name == name).unwrap();
         let mut run = 0;
-        let (mut evaluator, mut known) = (
-            AlertEvaluator::new(vec![rule.clone()], 150, 0),
-            AlertTable::default(),
-        );
+        let mut evaluator = AlertEvaluator::new(vec![rule.clone()], 150, 0);
+        let mut known = AlertTable::default();
         let name = AlertId {
             rule: rule.name.into(),
             subject: "a1/gpu0".into(),

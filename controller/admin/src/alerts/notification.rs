@@ -195,7 +195,8 @@ mod tests {
 
     fn notification(rules: &[&str]) -> AlertNotification {
         let alert = |rule: &&str| {
-            let (rule, subject) = (rule.to_string(), "a1".into());
+            let rule = rule.to_string();
+            let subject = "a1".into();
             Alert::new(AlertId { rule, subject }, "96 %".into(), 1_798_200_000_000)
         };
         AlertNotification {

@@ -522,7 +522,8 @@ fn disk_nearly_full(
     _: &AlertRuleInputs<'_>,
     limit: f64,
 ) -> Option<String> {
-    let (free, size) = (machine.disk_free_bytes, machine.disk_bytes);
+    let free = machine.disk_free_bytes;
+    let size = machine.disk_bytes;
     let is_low = free < MIN_FREE_DISK_BYTES || (free as f64) < limit * size as f64;
     (size > 0 && is_low).then(|| format!("{} / {} MiB", free >> 20, size >> 20))
 }

@@ -55,10 +55,8 @@ impl WebhookSender {
 
     /// Blocks until the server has accepted the notification.
     pub fn send(&self, notification: &AlertNotification) -> anyhow::Result<()> {
-        let (url, body) = (
-            self.signed_url(notification),
-            self.body(notification).to_string(),
-        );
+        let url = self.signed_url(notification);
+        let body = self.body(notification).to_string();
         let signed = self.signed_headers(notification, &body);
         let mut headers = vec![("content-type", "application/json; charset=utf-8")];
         headers.extend(signed.iter().map(|(name, value)| (*name, value.as_str())));
@@ -109,7 +107,8 @@ impl WebhookSender {
         let (WebhookFormat::Json, Some(key)) = (self.format, &self.signing_key) else {
             return Vec::new();
         };
-        let (id, now_s) = (notification.id(), notification.now_ms / 1000);
+        let id = notification.id();
+        let now_s = notification.now_ms / 1000;
         let signature = sign(key, format!("{id}.{now_s}.{body}").as_bytes());
         vec![
             ("webhook-id", id),

@@ -46,10 +46,8 @@ pub(super) async fn list(
         actor,
         ..AuditSearchQuery::default()
     };
-    let (store_reader, indexes) = (
-        control.audit_reader(stale).await?,
-        control.deps.audit.indexes(),
-    );
+    let store_reader = control.audit_reader(stale).await?;
+    let indexes = control.deps.audit.indexes();
     read_blocking(move || {
         let start = before.map_or(AuditScanStart::FROM_NEWEST, AuditScanStart::Before);
         let page = search::find_page(&store_reader, &indexes, &search_query, start, ACTS_PER_PAGE)?;

@@ -67,10 +67,8 @@ pub async fn set_standing(
         })
         .await?;
     log::info!(agent:%, standing:?; "changed the standing of an agent");
-    let (config, fleet) = (
-        control.deps.raft.config().borrow().clone(),
-        control.deps.agents.fleet(),
-    );
+    let config = control.deps.raft.config().borrow().clone();
+    let fleet = control.deps.agents.fleet();
     let view = fleet.agents.get(&agent).cloned().unwrap_or_default();
     Ok(Json(describe::agent(&agent, &view, &config)))
 }

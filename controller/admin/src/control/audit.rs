@@ -165,10 +165,8 @@ pub(super) async fn search_page(
         provider: query.provider,
         guard: query.guard,
     };
-    let (store_reader, indexes) = (
-        control.audit_reader(query.stale).await?,
-        control.deps.audit.indexes(),
-    );
+    let store_reader = control.audit_reader(query.stale).await?;
+    let indexes = control.deps.audit.indexes();
     // Only after catching up are all master keys known.
     search_query.user = user.map(|user| control.deps.audit.user_matcher(user));
     let page = read_blocking(move || {
@@ -189,7 +187,8 @@ pub(super) async fn export(
     } = parse_query(query)?;
     let since_ms = parse_time_field("since", since)?.unwrap_or(0);
     let until_ms = parse_time_field("until", until)?.unwrap_or(u64::MAX);
-    let (audit, state) = (control.deps.audit.clone(), control.deps.raft.state());
+    let audit = control.deps.audit.clone();
+    let state = control.deps.raft.state();
     control
         .try_record_local_act("", "exported the audit trail")
         .await;
@@ -197,10 +196,8 @@ pub(super) async fn export(
         audit.flush_pending().await;
         audit.sign().await?;
     }
-    let (store_reader, site) = (
-        control.audit_reader(stale).await?,
-        state.read(|state| state.site().clone()),
-    );
+    let store_reader = control.audit_reader(stale).await?;
+    let site = state.read(|state| state.site().clone());
     Ok(backup::streaming_response(chunk_pipe::spawn_chunk_writer(
         move |out| {
             Ok(export::send(
@@ -219,7 +216,8 @@ pub(super) async fn prove(
     Extract(control): ControlApiState,
     Path(id): Path<String>,
 ) -> Result<Json<AuditProofBundle>, Error> {
-    let (request, audit) = (explain::parse_request_id(&id)?, &control.deps.audit);
+    let request = explain::parse_request_id(&id)?;
+    let audit = &control.deps.audit;
     audit.sign().await?;
     let entries = control.audit_records_of(request, None).await?;
     let store_reader = control.audit_reader(false).await?;
@@ -246,7 +244,8 @@ pub(super) async fn read_texts(
     Path(id): Path<String>,
 ) -> Result<Json<AuditedTurnTexts>, Error> {
     let request = explain::parse_request_id(&id)?;
-    let (before, after) = (String::new(), "read the texts of a request".to_owned());
+    let before = String::new();
+    let after = "read the texts of a request".to_owned();
     control
         .propose_act(AdminCallEffect::Local { before, after })
         .await?;
@@ -282,7 +281,8 @@ pub(super) async fn digest(
 ) -> Result<Json<AuditDigestResponse>, Error> {
     let AuditDigestQuery { tenant, sha256 } = parse_query(query)?;
     // A digest can confirm a guess about a prompt, so computing it is recorded like reading the prompt.
-    let (before, after) = (String::new(), "computed a digest".to_owned());
+    let before = String::new();
+    let after = "computed a digest".to_owned();
     control
         .propose_act(AdminCallEffect::Local { before, after })
         .await?;
@@ -360,7 +360,8 @@ impl ControlApi {
             event: event.map(str::to_owned),
             ..AuditSearchQuery::default()
         };
-        let (store_reader, indexes) = (self.audit_reader(false).await?, self.deps.audit.indexes());
+        let store_reader = self.audit_reader(false).await?;
+        let indexes = self.deps.audit.indexes();
         let entries = read_blocking(move || {
             let mut entries = Vec::<AuditSearchEntry>::new();
             loop {

@@ -99,10 +99,8 @@ pub async fn create_backup(
         backup
     };
     // Keeps the files of models that are removed while the backup runs.
-    let (blob_store, sweep_block) = (
-        deps.blob_store.clone(),
-        deps.blob_store.block_sweeps().await,
-    );
+    let blob_store = deps.blob_store.clone();
+    let sweep_block = deps.blob_store.block_sweeps().await;
     let on_done = move |header, sent| {
         let mut recent = control.sent_backups.lock().expect(POISONED_LOCK_MESSAGE);
         recent.push_front((header, sent));
@@ -208,15 +206,13 @@ pub async fn get_segment(
             "this controller's copy of {name} is damaged"
         )));
     }
-    let (path, key) = (
-        control
-            .deps
-            .raft
-            .disk_reader()
-            .sealed_store()
-            .path(&sealed.hash),
-        control.deps.master_key.clone(),
-    );
+    let path = control
+        .deps
+        .raft
+        .disk_reader()
+        .sealed_store()
+        .path(&sealed.hash);
+    let key = control.deps.master_key.clone();
     Ok(streaming_response(chunk_pipe::spawn_chunk_writer(
         move |out| segment::write(&sealed, &path, &key, out).map(drop),
     )))

@@ -140,7 +140,8 @@ mod tests {
             status: 200,
             code: None,
         };
-        let (reads, now) = (AuditedReadDeduplicator::default(), Instant::now());
+        let reads = AuditedReadDeduplicator::default();
+        let now = Instant::now();
         assert!(reads.insert_if_new(&from(0), now) && !reads.insert_if_new(&from(0), now));
 
         let later = now + READ_DEDUP_WINDOW;

@@ -96,7 +96,8 @@ pub(super) async fn confirm(
 
 impl ControlApi {
     async fn clock_status(&self, keeps_ages: bool) -> Result<RetentionClockStatus, Error> {
-        let (raft, dates) = (&self.deps.raft, &self.deps.dates);
+        let raft = &self.deps.raft;
+        let dates = &self.deps.dates;
         let clock_ms = dates.compare_clocks().await.majority_ms;
         raft.read_index().await?;
         let state_copy = raft.state().read(ReplicatedState::detached_copy);

@@ -108,7 +108,8 @@ async fn check_membership_change(
 impl ControlApi {
     fn controller_list(&self) -> ControllerList {
         let raft = &self.deps.raft;
-        let (membership, unreachable) = (raft.membership(), raft.unreachable_peers());
+        let membership = raft.membership();
+        let unreachable = raft.unreachable_peers();
         let view = |member: &RaftMember| ControllerView {
             node: member.node.clone(),
             id: member.id,

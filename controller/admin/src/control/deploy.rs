@@ -319,7 +319,8 @@ pub async fn set_alias(
     Path(name): Path<String>,
     body: JsonBody<SetAlias>,
 ) -> Result<Json<SetAliasResponse>, Error> {
-    let (alias, request) = (parse_deployment_name(&name)?, read_json(body).await?);
+    let alias = parse_deployment_name(&name)?;
+    let request = read_json(body).await?;
     let config = control.current_config().await?;
     let old = config
         .aliases

@@ -61,7 +61,8 @@ pub(super) async fn prune(
     Extract(control): ControlApiState,
 ) -> Result<Json<ModelPruneResult>, Error> {
     let config = control.current_config().await?;
-    let (mut controller_bytes, mut importing) = (0, true);
+    let mut controller_bytes = 0;
+    let mut importing = true;
     // The copies of a running import stay.
     if let Ok(_permit) = control.import_slot.try_acquire() {
         let store = control.deps.blob_store.clone();

@@ -243,7 +243,8 @@ async fn pull_and_import(
     let plan = run_on_detached_thread(move || source.fetch_plan()).await?;
     super::pulls::verify_existing_files(&destination.store, plan.files()).await?;
 
-    let (latest, this_download) = (control.latest_download.clone(), download.clone());
+    let latest = control.latest_download.clone();
+    let this_download = download.clone();
     let report = move |progress| this_download.update(&latest, |latest| latest.progress = progress);
     let pull_id = run_on_detached_thread(move || {
         plan.download(&mut destination, report)?;

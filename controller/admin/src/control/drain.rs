@@ -54,7 +54,8 @@ pub async fn drain(
         proposals::parse_json(&body)?
     };
     let before = control.serving_state();
-    let (drainer, health) = (&control.deps.drainer, control.deps.health.clone());
+    let drainer = &control.deps.drainer;
+    let health = control.deps.health.clone();
     let on_begin = move || health.set_draining(true);
     drainer
         .drain(force, on_begin)

@@ -61,8 +61,8 @@ pub async fn explain(
         node: deps.raft.origin().node.clone(),
         trace,
     });
-    let (mut traces, mut unreachable): (Vec<ControllerTrace>, Vec<NodeId>) =
-        (local_trace.into_iter().collect(), Vec::new());
+    let mut traces: Vec<ControllerTrace> = local_trace.into_iter().collect();
+    let mut unreachable: Vec<NodeId> = Vec::new();
     for ((node, _), response) in others.iter().zip(responses) {
         match response {
             Some(trace) => traces.extend(trace.map(|trace| ControllerTrace {
@@ -80,9 +80,10 @@ pub async fn explain(
     }));
     traces.sort_by_key(|entry| entry.trace.started_ms);
     let mut record = deps.raft.state().read(|state| {
-        let site = match state.is_own_turn(&turn) {
-            true => state.site(),
-            false => &state.partner()?.site,
+        let site = if state.is_own_turn(&turn) {
+            state.site()
+        } else {
+            &state.partner()?.site
         };
         Some(TurnView::new(site, state.turn(&turn)?))
     });

@@ -67,10 +67,8 @@ pub(super) async fn show(
     Path(name): Path<String>,
     query: QueryParams<StaleReadQuery>,
 ) -> Result<Json<ProjectWordList>, Error> {
-    let (project, config) = (
-        parse_project_id(&name)?,
-        control.read_config(parse_query(query)?.stale).await?,
-    );
+    let project = parse_project_id(&name)?;
+    let config = control.read_config(parse_query(query)?.stale).await?;
     let filter = config.filters.get(&project).cloned();
     Ok(Json(
         filter.ok_or(CommandRejection::UnknownFilter(project))?,
@@ -82,10 +80,8 @@ pub(super) async fn put(
     Path(name): Path<String>,
     body: JsonBody<PutFilter>,
 ) -> Result<Json<WordListSummary>, Error> {
-    let (project, PutFilter { text }) = (
-        parse_project_id(&name)?,
-        read_json_up_to(body, MAX_WORD_LIST_BODY_BYTES).await?,
-    );
+    let project = parse_project_id(&name)?;
+    let PutFilter { text } = read_json_up_to(body, MAX_WORD_LIST_BODY_BYTES).await?;
     let (normalized, _) = tokio::task::block_in_place(|| parse_word_list(&text))?;
 
     let filter = ProjectWordList::new(project, &normalized.text);

@@ -43,7 +43,8 @@ pub struct Release {
 
 /// The state of every GPU. Pure.
 pub fn build_listing(config: &ReplicatedConfig, fleet: &FleetView) -> GpuListing {
-    let (mut gpus, mut agents) = (Vec::new(), Vec::new());
+    let mut gpus = Vec::new();
+    let mut agents = Vec::new();
     for (agent, view) in &fleet.agents {
         let Some(health) = view.report.as_ref().map(|report| &report.health) else {
             continue;

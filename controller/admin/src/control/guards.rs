@@ -34,7 +34,8 @@ pub(super) async fn put(
     Path(name): Path<String>,
     body: JsonBody<PutGuard>,
 ) -> Result<Json<ProjectGuard>, Error> {
-    let (project, request) = (parse_project_id(&name)?, read_json(body).await?);
+    let project = parse_project_id(&name)?;
+    let request = read_json(body).await?;
     check_service(&control, &request.service)?;
     let guard = ProjectGuardRule {
         service: request.service,

@@ -163,8 +163,9 @@ async fn authenticate_key(
 }
 
 fn key_error(error: izar_inference::error::Error) -> Error {
-    match error.http_spec().status >= 500 {
-        true => Error::Unavailable(error.to_string()),
-        false => Error::Unauthenticated(error.to_string()),
+    if error.http_spec().status >= 500 {
+        Error::Unavailable(error.to_string())
+    } else {
+        Error::Unauthenticated(error.to_string())
     }
 }

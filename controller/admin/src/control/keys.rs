@@ -86,7 +86,8 @@ pub async fn create_key(
             .keys
             .check_shared_pepper()
             .map_err(Error::Conflict)?;
-        let (secret, pepper) = (new_secret(BEARER_KEY_PREFIX), &control.deps.pepper);
+        let secret = new_secret(BEARER_KEY_PREFIX);
+        let pepper = &control.deps.pepper;
         let credential = KeyCredential::Bearer {
             secret_hash: pepper.keyed_hash(&secret),
             pepper: pepper.fingerprint(),
@@ -94,10 +95,8 @@ pub async fn create_key(
         (secret, credential, Policy::default())
     };
     let created_at = control.deps.raft.clock().now();
-    let (config, project) = (
-        control.current_config().await?,
-        parse_project_or_default(request.project.as_deref())?,
-    );
+    let config = control.current_config().await?;
+    let project = parse_project_or_default(request.project.as_deref())?;
     let owning_project = config
         .projects
         .get(&project)
@@ -330,7 +329,8 @@ async fn find_key(control: &ControlApi, name: &str) -> Result<ApiKeyView, Error>
 
 /// Returns a new secret key for a pair, in plain text and sealed.
 fn new_signing_secret(control: &ControlApi, id: &KeyId) -> (String, Vec<u8>) {
-    let (secret, access_key) = (new_secret(SECRET_KEY_PREFIX), keys::access_key(id));
+    let secret = new_secret(SECRET_KEY_PREFIX);
+    let access_key = keys::access_key(id);
     let sealed = control
         .deps
         .master_key
@@ -386,7 +386,8 @@ mod tests {
 
     #[test]
     fn keys_are_long_random_and_recognizable() {
-        let (a, b) = (new_secret(BEARER_KEY_PREFIX), new_secret(BEARER_KEY_PREFIX));
+        let a = new_secret(BEARER_KEY_PREFIX);
+        let b = new_secret(BEARER_KEY_PREFIX);
         assert_ne!(a, b);
         assert_eq!(a.len(), BEARER_KEY_PREFIX.len() + KEY_SECRET_RANDOM_CHARS);
         assert!(

@@ -13,8 +13,10 @@ use super::error::Error;
 
 /// `GET /v1/knowledge`.
 pub async fn list(Extract(control): ControlApiState) -> Result<Json<KnowledgeBaseList>, Error> {
-    let (config, knowledge) = (control.current_config().await?, &control.deps.knowledge);
-    let (mut bases, mut unreadable) = (Vec::new(), Vec::new());
+    let config = control.current_config().await?;
+    let knowledge = &control.deps.knowledge;
+    let mut bases = Vec::new();
+    let mut unreadable = Vec::new();
     for item in knowledge::all_knowledge_bases(knowledge) {
         let project = item.project.clone();
         if unreadable.contains(&project) {

@@ -58,7 +58,8 @@ async fn read_secret_body(body: JsonBody<Leaked>) -> Result<Leaked, Error> {
 
 async fn find_key_by_secret(control: &ControlApi, pasted: &str) -> Result<ApiKeyView, Error> {
     let random = extract_random_part(pasted)?;
-    let (config, pepper) = (control.current_config().await?, &control.deps.pepper);
+    let config = control.current_config().await?;
+    let pepper = &control.deps.pepper;
     let bearer = auth::find_key_id(&format!("{BEARER_KEY_PREFIX}{random}"), pepper, &config);
     if let Some(key) = bearer.and_then(|id| config.keys.get(id)) {
         return Ok(control.key_view(key));

@@ -41,9 +41,10 @@ impl ControlApi {
         };
         for node in &deps.raft.membership().nodes() {
             let reading = snapshot.controllers.get(node).and_then(Option::as_ref);
-            let blockers = match *node == deps.raft.origin().node {
-                true => Some(deps.upgrade.blockers()),
-                false => reading.map(|reading| reading.obstacles.clone()),
+            let blockers = if *node == deps.raft.origin().node {
+                Some(deps.upgrade.blockers())
+            } else {
+                reading.map(|reading| reading.obstacles.clone())
             };
             if blockers.as_ref().is_some_and(|found| found.is_held) {
                 view.held_by.insert(node.clone());

@@ -75,7 +75,8 @@ impl ControlApi {
     pub(super) fn status(&self) -> view::ControllerStatus {
         let deps = &self.deps;
         let leadership = deps.raft.leadership().borrow().clone();
-        let (config, fleet) = (deps.raft.config().borrow().clone(), deps.agents.fleet());
+        let config = deps.raft.config().borrow().clone();
+        let fleet = deps.agents.fleet();
         let summary = |deployment| {
             let described = describe::deployment(deployment, &config, &fleet);
             DeploymentSummary {
@@ -199,10 +200,8 @@ pub async fn deployments(
 pub async fn agents(
     Extract(control): ControlApiState,
 ) -> Json<view::WithOldFieldNames<view::AgentList>> {
-    let (config, fleet) = (
-        control.deps.raft.config().borrow().clone(),
-        control.deps.agents.fleet(),
-    );
+    let config = control.deps.raft.config().borrow().clone();
+    let fleet = control.deps.agents.fleet();
     Json(view::WithOldFieldNames(view::AgentList {
         agents: fleet
             .agents

@@ -74,11 +74,12 @@ pub async fn show(
         });
     let workers = join_all(fetches).await;
     if workers.is_empty() {
-        return Err(Error::NotFound(match config.asleep.contains(deployment) {
-            true => format!(
+        return Err(Error::NotFound(if config.asleep.contains(deployment) {
+            format!(
                 "{name} is asleep and has no workers; its agents' journals have their last lines"
-            ),
-            false => format!("no worker of {name} runs at this site; see izar models list"),
+            )
+        } else {
+            format!("no worker of {name} runs at this site; see izar models list")
         }));
     }
     Ok(Json(WorkerLogList { workers }))

@@ -60,7 +60,8 @@ impl ManualWebsite {
     pub fn url(&self, config: &Config) -> Option<String> {
         // An alert may be about another controller, so this one's origin is best. Installers list the origins
         // in the order of the members.
-        let (members, origins) = (&config.members, &config.console.controllers);
+        let members = &config.members;
+        let origins = &config.console.controllers;
         let position = members
             .iter()
             .position(|member| member.node == config.node)?;

@@ -41,7 +41,8 @@ pub(super) async fn set(
     Path(name): Path<String>,
     body: JsonBody<SetRouteRequest>,
 ) -> Result<Json<RouteView>, Error> {
-    let (name, request) = (parse_deployment_name(&name)?, read_json(body).await?);
+    let name = parse_deployment_name(&name)?;
+    let request = read_json(body).await?;
     let targets = request.targets.into_iter();
     let mut route = ModelRoute {
         targets: targets
@@ -62,7 +63,8 @@ pub(super) async fn set_weights(
     Path(name): Path<String>,
     body: JsonBody<SetWeights>,
 ) -> Result<Json<RouteView>, Error> {
-    let (name, request) = (parse_deployment_name(&name)?, read_json(body).await?);
+    let name = parse_deployment_name(&name)?;
+    let request = read_json(body).await?;
     retry_on_conflict(|| async {
         let mut route = find_route(&*control.current_config().await?, &name)?;
         let precondition = vec![CommandPrecondition::Route(
@@ -88,17 +90,16 @@ pub(super) async fn remove(
     Extract(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Json<RouteView>, Error> {
-    let (name, config) = (
-        parse_deployment_name(&name)?,
-        control.current_config().await?,
-    );
+    let name = parse_deployment_name(&name)?;
+    let config = control.current_config().await?;
     let removed = describe(&control, &config, &recent_traffic(&control), &name)?;
-    let command = match removed.is_alias {
-        true => Command::SetAlias {
+    let command = if removed.is_alias {
+        Command::SetAlias {
             alias: name,
             deployment: None,
-        },
-        false => Command::SetRoute { name, route: None },
+        }
+    } else {
+        Command::SetRoute { name, route: None }
     };
     control.propose(command).await?;
     log::info!(route:% = removed.name; "route removed");

@@ -114,14 +114,16 @@ pub(super) async fn import_and_register(
     {
         control.deps.objects.check_writable()?;
     }
-    let key = match request.encrypt {
-        true => Some(control.deps.keyring.create_model_key().await?),
-        false => None,
+    let key = if request.encrypt {
+        Some(control.deps.keyring.create_model_key().await?)
+    } else {
+        None
     };
     let progress = control.import_progress.clone();
     progress.send_replace(ImportProgress::default());
     let peer_space = control.peer_disk_space().await;
-    let (name, store) = (request.name, control.deps.blob_store.clone());
+    let name = request.name;
+    let store = control.deps.blob_store.clone();
     // Until the model is registered, the store would treat its files as unused and delete them.
     let _sweep_block = store.block_sweeps().await;
     // This copies the whole model. The permit keeps other imports out until the end.

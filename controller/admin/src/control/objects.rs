@@ -20,7 +20,8 @@ const UPLOAD_BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// `GET /v1/objects`. Needs no quorum.
 pub(super) async fn show(Extract(control): ControlApiState) -> Json<ObjectStoreStatus> {
     let objects = &control.deps.objects;
-    let (active, problem) = (objects.is_active(), objects.problem());
+    let active = objects.is_active();
+    let problem = objects.problem();
     let read_only = control.is_drill();
     Json(control.deps.raft.state().read(|state| {
         ObjectStoreStatus {

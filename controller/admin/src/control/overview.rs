@@ -69,7 +69,8 @@ pub(super) async fn overview(
 
 impl ControlApi {
     fn build_overview(&self, filter: &OverviewRowFilter, after_ms: u64) -> DashboardOverview {
-        let (deps, now_ms) = (&self.deps, wall_ms());
+        let deps = &self.deps;
+        let now_ms = wall_ms();
         let snapshot = deps.monitor.snapshots().borrow().clone();
         let config = deps.raft.config().borrow().clone();
         let leader = deps.raft.leadership().borrow().leader.clone();
@@ -168,7 +169,8 @@ impl OverviewRowFilter {
 
 impl From<&MonitorInterval> for TrafficPoint {
     fn from(interval: &MonitorInterval) -> Self {
-        let (traffic, seconds) = (&interval.traffic, interval.length.as_secs_f64().max(0.001));
+        let traffic = &interval.traffic;
+        let seconds = interval.length.as_secs_f64().max(0.001);
         let tenths = |value: f64| ((value * 10.0).round() / 10.0) as f32;
         let first_tokens = traffic.total_first_token_latencies();
         let quantile_ms = |quantile| first_tokens.quantile(quantile).map(|s| tenths(s * 1000.0));

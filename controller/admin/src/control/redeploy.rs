@@ -125,10 +125,9 @@ pub(super) fn check_revision_intended(
     if old.revision == new.revision || !is_named_by_model || has_same_settings {
         return Ok(());
     }
-    let (id, [old_revision, new_revision]) = (
-        &old.id,
-        [old.revision, new.revision].map(|revision| revision.to_string()[..12].to_owned()),
-    );
+    let id = &old.id;
+    let [old_revision, new_revision] =
+        [old.revision, new.revision].map(|revision| revision.to_string()[..12].to_owned());
     Err(Error::Conflict(format!(
         "{id} serves revision {old_revision}, but the newest revision of {model} is {new_revision}. Name the revision to use (izar models deploy {old_revision} --name {id} …), or change only the number of replicas (izar models scale {id} N)"
     )))
@@ -140,7 +139,8 @@ pub fn changed_settings(
     new: &Deployment,
     config: &ReplicatedConfig,
 ) -> Vec<SettingChange> {
-    let (mut old, new) = (flatten_settings(old, config), flatten_settings(new, config));
+    let mut old = flatten_settings(old, config);
+    let new = flatten_settings(new, config);
     let changed = new.into_iter().filter_map(|(setting, to)| {
         let from = old.remove(&setting).unwrap_or_default();
         (from != to).then_some(SettingChange { setting, from, to })
@@ -198,11 +198,9 @@ mod tests {
     use super::*;
 
     fn deployment() -> Deployment {
-        let (id, engine, constraints) = (
-            "m".parse().unwrap(),
-            EngineOptions::default(),
-            PlacementConstraints::default(),
-        );
+        let id = "m".parse().unwrap();
+        let engine = EngineOptions::default();
+        let constraints = PlacementConstraints::default();
         Deployment {
             id,
             revision: Hash([1; 32]),

@@ -58,7 +58,8 @@ pub(super) struct StartDrillResponse {
 }
 
 pub(super) async fn overview(Extract(control): ControlApiState) -> Json<SitesOverview> {
-    let (sites, state) = (&control.deps.sites, control.deps.raft.state());
+    let sites = &control.deps.sites;
+    let state = control.deps.raft.state();
     let statuses = sites
         .query_all::<view::ControllerStatus>(PartnerStatusQuery::Status)
         .await;
@@ -133,7 +134,8 @@ pub(super) async fn start_drill(
     Extract(control): ControlApiState,
     body: JsonBody<StartDrill>,
 ) -> Result<Json<StartDrillResponse>, Error> {
-    let (site, StartDrill { fault, seconds }) = (control.partner_site()?, read_json(body).await?);
+    let site = control.partner_site()?;
+    let StartDrill { fault, seconds } = read_json(body).await?;
     check_range("seconds", seconds, 1, MAX_DRILL_DURATION_S as u32)?;
     control
         .deps
@@ -207,7 +209,8 @@ impl ControlApi {
 }
 
 fn read_segment_page(store_reader: &StoreReader, from: u64) -> anyhow::Result<AuditSegmentPage> {
-    let (trail, mut page) = (store_reader.audit_trail()?, AuditSegmentPage::default());
+    let trail = store_reader.audit_trail()?;
+    let mut page = AuditSegmentPage::default();
     let mut segments = trail
         .segments
         .iter()

@@ -176,9 +176,12 @@ pub(super) fn choose_engine_options(
     auto: AutoSizedOptions,
     must_fit: bool,
 ) -> Result<(EngineOptions, Vec<String>), Error> {
-    let failed = |engine, why: String| match must_fit {
-        true => Err(Error::Conflict(format!("split: {why}"))),
-        false => Ok((engine, vec![why])),
+    let failed = |engine, why: String| {
+        if must_fit {
+            Err(Error::Conflict(format!("split: {why}")))
+        } else {
+            Ok((engine, vec![why]))
+        }
     };
     let mut engine = deployment.engine.clone();
     let footprint = match fleet
@@ -294,9 +297,10 @@ impl DeploymentSizer<'_> {
     fn format_note(&self, choice: &SizingChoice, level: u16) -> Option<String> {
         match (choice.engine.quant, self.footprint.is_moe()) {
             (WeightQuantization::Int4, true) if !self.footprint.is_int4() => {
-                let when = match level < level::FEATURE_LEVEL_3 {
-                    true => ", and needs feature level 3 (see izar level)",
-                    false => "",
+                let when = if level < level::FEATURE_LEVEL_3 {
+                    ", and needs feature level 3 (see izar level)"
+                } else {
+                    ""
                 };
                 Some(format!(
                     "int4 also rounds attention and shared experts to 4 bits; --quant int4-experts keeps them at 8{when}"
@@ -311,7 +315,8 @@ impl DeploymentSizer<'_> {
 
     /// Says what context length remains, if the KV cache does not hold a full one, and what would hold it.
     fn context_note(&self, choice: &SizingChoice) -> Option<String> {
-        let (footprint, engine) = (self.footprint, &choice.engine);
+        let footprint = self.footprint;
+        let engine = &choice.engine;
         let kv_cache = footprint.kv_cache(engine);
         let tokens = kv_cache.tokens(choice.cache_bytes);
         let context = footprint.max_context(engine);

@@ -164,8 +164,8 @@ pub(super) async fn restore_tenant(
 ) -> Result<Json<TenantRestoreResult>, Error> {
     let (tenant, _) = find_tenant(&control, &name).await?;
     let _permit = control.try_acquire_backup_permit()?;
-    let ((chunk_sender, upload), (batch_sender, batches)) =
-        (ChunkReader::channel(), mpsc::channel(1));
+    let (chunk_sender, upload) = ChunkReader::channel();
+    let (batch_sender, batches) = mpsc::channel(1);
     let key = control.deps.master_key.clone();
 
     let receiving = async move {
@@ -249,9 +249,10 @@ async fn import_batches(
                 let chain = state
                     .context(&exchange.project, exchange.link.context, 0)
                     .unwrap_or_default();
-                match chain.iter().any(|stored| stored.turn == exchange.turn) {
-                    true => imported.restored += 1,
-                    false => imported.skipped += 1,
+                if chain.iter().any(|stored| stored.turn == exchange.turn) {
+                    imported.restored += 1;
+                } else {
+                    imported.skipped += 1;
                 }
             }
         });
@@ -259,9 +260,10 @@ async fn import_batches(
     for (project, id) in item_names {
         let state = control.deps.raft.state();
         let counts = imported.items.get_or_insert_default();
-        match state.read(|state| state.item(&project, id).is_some()) {
-            true => counts.restored += 1,
-            false => counts.skipped += 1,
+        if state.read(|state| state.item(&project, id).is_some()) {
+            counts.restored += 1;
+        } else {
+            counts.skipped += 1;
         }
     }
     Ok(imported)

@@ -219,7 +219,8 @@ fn relevant_changes(
     let Some(model) = query.model.as_deref() else {
         return changes;
     };
-    let (weight, quoted) = (format!("targets.{model}"), format!("\"{model}\""));
+    let weight = format!("targets.{model}");
+    let quoted = format!("\"{model}\"");
     let names_model = |change: &ServingChange| {
         change.differences.iter().any(|it| {
             let mut values = it.before.iter().chain(&it.after);

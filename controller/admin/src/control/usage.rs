@@ -80,10 +80,8 @@ pub async fn usage(
         .iter()
         .any(|line| provider_of(&line.model).is_some())
     {
-        let (store_reader, indexes) = (
-            control.audit_reader(query.stale).await?,
-            control.deps.audit.indexes(),
-        );
+        let store_reader = control.audit_reader(query.stale).await?;
+        let indexes = control.deps.audit.indexes();
         let mut lines = std::mem::take(&mut report.lines);
         let mark = move || {
             // A damaged audit trail has its own alert, and must not block a usage report, which billing needs.

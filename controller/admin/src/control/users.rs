@@ -129,7 +129,9 @@ pub(super) async fn erase(
     let mut contexts =
         state.read(|state| state.background_requests_of_user(&project, &digests).len());
     let state_copy = Arc::new(state.read(ReplicatedState::detached_copy));
-    let (mut implied_contexts, mut shared_contexts, mut after) = (Vec::new(), Vec::new(), None);
+    let mut implied_contexts = Vec::new();
+    let mut shared_contexts = Vec::new();
+    let mut after = None;
     while let Some(owned) = user
         .next_context_turns(&control, &state_copy, after)
         .await?
@@ -166,7 +168,8 @@ async fn erase_contexts(
     for chunk in ids.chunks(MAX_CONCURRENT_ERASURES) {
         let mut proposals = Vec::new();
         for id in chunk {
-            let (project, turn) = (project.clone(), Some(id.0));
+            let project = project.clone();
+            let turn = Some(id.0);
             proposals.push(control.propose(Command::Erase { project, turn }));
         }
         for erased in join_all(proposals).await {
@@ -237,7 +240,8 @@ async fn read_turn(
     exchange: &ConversationExchange,
     bytes: &mut usize,
 ) -> Result<UserTurn, ReadError> {
-    let (contexts, items) = (&control.deps.contexts, &control.deps.items);
+    let contexts = &control.deps.contexts;
+    let items = &control.deps.items;
     let stored_exchange = contexts
         .read_exchange(&exchange.tenant, exchange.turn)
         .await?;

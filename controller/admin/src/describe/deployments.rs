@@ -279,7 +279,8 @@ mod tests {
     fn config(places: &[(&str, &str)]) -> ReplicatedConfig {
         let mut config = ReplicatedConfig::default();
         for (worker, agent) in places {
-            let (agent, engine) = (NodeId::new(agent).unwrap(), Default::default());
+            let agent = NodeId::new(agent).unwrap();
+            let engine = Default::default();
             let place = WorkerPlacement {
                 deployment: wanted(1).id,
                 agent,

@@ -249,10 +249,8 @@ impl Piece {
                 attachments.add(message, path, AttachmentKind::Image, source);
             }
             Some("document") => {
-                let (mut location, name) = (
-                    self.source.unwrap_or_default(),
-                    self.title.unwrap_or_default(),
-                );
+                let mut location = self.source.unwrap_or_default();
+                let name = self.title.unwrap_or_default();
                 if let Some(context) = &self.context {
                     parts::push_text(message, context);
                 }

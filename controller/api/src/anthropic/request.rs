@@ -215,7 +215,8 @@ impl Body {
             return Err(Error::invalid(&field, message));
         }
         let schema = schema::parse_schema(&format!("{field}.schema"), format.schema.as_deref())?;
-        (options.grammar, options.format_field) = (Some(schema), Some(field));
+        options.grammar = Some(schema);
+        options.format_field = Some(field);
         Ok(())
     }
 

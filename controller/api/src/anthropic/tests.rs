@@ -34,7 +34,8 @@ fn conversation(more: &str, messages: &str) -> Conversation {
 
 fn check_refused(more: &str, messages: &str, field: &str) {
     let error = parse(more, messages).expect_err(field);
-    let (status, named) = (error.http_spec().status, error.field());
+    let status = error.http_spec().status;
+    let named = error.field();
     assert_eq!((status, named), (400, Some(field)), "{error}");
     assert!(error.to_string().contains(field), "{error}");
 }
@@ -299,7 +300,8 @@ fn a_whole_answer_has_a_block_for_each_kind_of_content() {
 
 /// The events of a streamed answer: their names, and the data of each.
 fn stream(pieces: &[(AnswerPartKind, &str)], ending: &ChoiceEnding) -> Vec<(String, Value)> {
-    let (mut events, mut out) = (AnthropicDialect.event_writer(&head()), BytesMut::new());
+    let mut events = AnthropicDialect.event_writer(&head());
+    let mut out = BytesMut::new();
     events.begin_choice(0, &mut out);
     events.keep_alive(0, &mut out);
     for &(kind, text) in pieces {

@@ -127,7 +127,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for ExpectContinueSocket<S> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (this, before) = (self.get_mut(), buf.filled().len());
+        let this = self.get_mut();
+        let before = buf.filled().len();
         ready!(Pin::new(&mut this.socket).poll_read(cx, buf))?;
         this.incoming
             .scan(&buf.filled()[before..], |kind, _, stream| match kind {

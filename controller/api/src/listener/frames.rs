@@ -45,8 +45,8 @@ impl Http2FrameScanner {
             bytes = &bytes[copied..];
             if self.header_bytes_seen == self.header.len() {
                 let [a, b, c, kind, flags, stream @ ..] = self.header;
-                (self.header_bytes_seen, self.payload_bytes_left) =
-                    (0, u32::from_be_bytes([0, a, b, c]) as usize);
+                self.header_bytes_seen = 0;
+                self.payload_bytes_left = u32::from_be_bytes([0, a, b, c]) as usize;
                 on_frame(kind, flags, u32::from_be_bytes(stream) & (u32::MAX >> 1));
             }
         }
@@ -79,7 +79,8 @@ pub mod tests {
         ]
         .concat();
         for size in 1..=bytes.len() {
-            let (mut frames, mut seen) = (Http2FrameScanner::default(), Vec::new());
+            let mut frames = Http2FrameScanner::default();
+            let mut seen = Vec::new();
             for piece in bytes.chunks(size) {
                 frames.scan(piece, |kind, flags, stream| {
                     seen.push((kind, flags, stream))

@@ -95,7 +95,8 @@ pub fn track_streams<S>(socket: S) -> (StreamTrackingSocket<S>, GoawaySender<S>)
         returned_socket: Mutex::new(None),
     });
     let incoming = Http2FrameScanner::incoming();
-    let (outgoing, open_streams) = (Http2FrameScanner::default(), Vec::new());
+    let outgoing = Http2FrameScanner::default();
+    let open_streams = Vec::new();
     (
         StreamTrackingSocket {
             socket: Some(socket),
@@ -117,7 +118,8 @@ impl<S> StreamTrackingSocket<S> {
     }
 
     fn on_bytes_received(&mut self, bytes: &[u8]) {
-        let (open, last_stream_id) = (&mut self.open_streams, &self.shared.last_stream_id);
+        let open = &mut self.open_streams;
+        let last_stream_id = &self.shared.last_stream_id;
         self.incoming.scan(bytes, |kind, _, stream| match kind {
             HEADERS_FRAME if stream > last_stream_id.load(Relaxed) => {
                 last_stream_id.store(stream, Relaxed);

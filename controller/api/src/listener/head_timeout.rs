@@ -87,7 +87,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for HeadTimeoutStream<S> {
         let started = self.request_counts.started.load(Relaxed);
         if started != self.heads_seen {
             self.heads_seen = started;
-            (self.head_started_at, self.deadline) = (None, None);
+            self.head_started_at = None;
+            self.deadline = None;
         }
         // Bytes that arrive while a request runs belong to its body.
         if self.request_counts.running.load(Relaxed) > 0 {

@@ -36,14 +36,14 @@ struct Server {
 }
 
 fn front(limits: ApiLimits) -> FrontMiddleware {
-    let (limits, metrics, tasks) = (
-        Arc::new(limits),
-        Arc::new(ControllerMetrics::default()),
-        TaskTracker::new(),
-    );
-    let (l, m) = (limits.clone(), metrics.clone());
+    let limits = Arc::new(limits);
+    let metrics = Arc::new(ControllerMetrics::default());
+    let tasks = TaskTracker::new();
+    let l = limits.clone();
+    let m = metrics.clone();
     let echo = move |mut body: Body| {
-        let (limits, metrics) = (l.clone(), m.clone());
+        let limits = l.clone();
+        let metrics = m.clone();
         async move {
             let _running = metrics.running_requests.track();
             match body::read_all(&mut body, &limits, memory::large_test_reservation(), None).await {
@@ -67,7 +67,8 @@ fn front(limits: ApiLimits) -> FrontMiddleware {
 
 async fn serve(limits: ApiLimits) -> Server {
     let middleware = front(limits);
-    let (stop, abort) = (CancellationToken::new(), CancellationToken::new());
+    let stop = CancellationToken::new();
+    let abort = CancellationToken::new();
     let draining = watch::Sender::new(false);
     let acceptor = ConnectionAcceptor::new(
         middleware.clone(),
@@ -440,7 +441,8 @@ async fn stopping_closes_idle_connections_and_lets_running_requests_finish() {
 async fn a_draining_server_still_answers_and_closes_each_connection_after_its_next_response() {
     let server = serve(ApiLimits::default()).await;
     let question = b"POST /v1/models HTTP/1.1\r\nhost: x\r\ncontent-length: 2\r\n\r\nhi";
-    let (mut held, mut kept) = (server.connect().await, server.connect().await);
+    let mut held = server.connect().await;
+    let mut kept = server.connect().await;
     for stream in [&mut held, &mut kept] {
         stream.write_all(question).await.unwrap();
         let answer = until(stream, "hi").await;
@@ -567,7 +569,8 @@ async fn unread_http2_bodies_do_not_block_the_one_that_is_being_read() {
             .fold(0, |number, byte| number << 8 | u64::from(*byte))
     };
     // The windows that the protocol starts with.
-    let (mut stream_window, mut connection_window) = (65_535, 65_535);
+    let mut stream_window = 65_535;
+    let mut connection_window = 65_535;
     while connection_window == 65_535 {
         match client.frame().await {
             (Http2::SETTINGS, _, _, settings) => {
@@ -671,10 +674,8 @@ async fn silent_clients_delay_no_handshake_and_one_address_cannot_take_all_conne
             .accept_connections(HttpListener::https(socket, config)),
     );
 
-    let (client, name) = (
-        tls::https_client_config(&file("ca.pem")).unwrap(),
-        ServerName::from(address.ip()),
-    );
+    let client = tls::https_client_config(&file("ca.pem")).unwrap();
+    let name = ServerName::from(address.ip());
     let mut hello = Vec::new();
     ClientConnection::new(client.clone(), name.clone())
         .unwrap()

@@ -97,7 +97,8 @@ impl OllamaAnswerWriter {
 
     /// Adds what only the last object has. Durations are in nanoseconds, and never 0, since clients divide by them.
     fn add_final_fields(&self, object: &mut Value, usage: TokenUsage) {
-        let (began_ms, now_ms) = (self.head.turn.ms(), wall_ms());
+        let began_ms = self.head.turn.ms();
+        let now_ms = wall_ms();
         let first_ms = self.first_piece_ms.unwrap_or(began_ms);
         let nanoseconds = |from_ms: u64, to_ms: u64| {
             to_ms

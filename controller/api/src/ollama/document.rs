@@ -25,8 +25,8 @@ pub fn route_docs() -> Vec<RouteDoc> {
             .json_response(vec![example], &[])
     };
     let request_shape = JsonShape::of_type::<request::Body>;
-    let (embedding_shape, model_doc) =
-        (JsonShape::of_type::<embed::Fields>, &OLLAMA_FIELD_DOCS[..1]);
+    let embedding_shape = JsonShape::of_type::<embed::Fields>;
+    let model_doc = &OLLAMA_FIELD_DOCS[..1];
     let hello = json!([{"role": "user", "content": "Hello!"}]);
     let mut routes = vec![
         RouteDoc::for_dialect(

@@ -63,15 +63,14 @@ pub async fn show(
 ) -> OllamaHandlerResult {
     let show_request: Wanted = body::parse_json(&request.body)?;
     let name = parse_model_name(show_request.model.or(show_request.name).as_deref())?;
-    let (resolved_model, config) = (
-        deps.models.resolve(&request.caller, &name)?,
-        deps.models.config(),
-    );
+    let resolved_model = deps.models.resolve(&request.caller, &name)?;
+    let config = deps.models.config();
     let model = config.models.get(&resolved_model.revision);
     let model =
         model.ok_or_else(|| models::unknown_model_error(&config, &request.caller, &name))?;
 
-    let (tokenizer, family) = (&resolved_model.tokenizer, &model.manifest.architecture);
+    let tokenizer = &resolved_model.tokenizer;
+    let family = &model.manifest.architecture;
     let abilities = [
         ("completion", tokenizer.generates_text()),
         // Any model with a chat template is shown tools.

@@ -136,12 +136,13 @@ impl Body {
             "",
             &mut options.attached,
         );
-        let messages = match is_blank(&question) {
-            true => Vec::new(),
-            false => [system, question]
+        let messages = if is_blank(&question) {
+            Vec::new()
+        } else {
+            [system, question]
                 .into_iter()
                 .filter(|message| !is_blank(message))
-                .collect(),
+                .collect()
         };
         self.into_request(Prompt::Chat(messages.into()), "prompt", options)
     }

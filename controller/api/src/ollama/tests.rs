@@ -100,10 +100,8 @@ fn what_would_be_lost_is_refused_by_its_field() {
 
 #[test]
 fn a_stream_has_each_call_whole_and_leaves_out_one_that_is_cut() {
-    let (mut events, mut out) = (
-        OllamaChatDialect.event_writer(&AnswerMetadata::example()),
-        BytesMut::new(),
-    );
+    let mut events = OllamaChatDialect.event_writer(&AnswerMetadata::example());
+    let mut out = BytesMut::new();
     for (kind, text) in [
         (AnswerPartKind::Reasoning, "hm"),
         (AnswerPartKind::Call(0), "f"),

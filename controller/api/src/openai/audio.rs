@@ -94,7 +94,8 @@ fn transcript_response(
     segments: &[TranscriptSegment],
 ) -> HandlerResult {
     let text: String = segments.iter().map(|segment| &*segment.text).collect();
-    let (text, seconds) = (text.trim(), transcription.duration_s());
+    let text = text.trim();
+    let seconds = transcription.duration_s();
     let usage = json!({"type": "duration", "seconds": seconds.ceil() as u64});
     let plain = |text: String| Ok(typed_response("text/plain; charset=utf-8", text));
     match format {

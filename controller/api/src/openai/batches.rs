@@ -151,7 +151,8 @@ async fn create(deps: Arc<BatchRouteDeps>, request: AuthorizedRequest) -> Handle
 }
 
 async fn list(deps: Arc<BatchRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
-    let (deps, mut page) = (&deps, PageQuery::from_request(&request)?);
+    let deps = &deps;
+    let mut page = PageQuery::from_request(&request)?;
     // As in OpenAI's API. A batch with its metadata and errors can have 50 KB.
     page.limit = page.limit.map(|limit| limit.min(100));
     let all = objects::ids_in_category(&request, ItemCategory::BatchJob);

@@ -160,9 +160,10 @@ impl<'de> Deserialize<'de> for PromptElement {
                 Err(E::invalid_value(de::Unexpected::Signed(token), &self))
             }
             fn visit_f64<E: de::Error>(self, token: f64) -> Result<PromptElement, E> {
-                match token.fract() == 0.0 && (0.0..=f64::from(TokenId::MAX)).contains(&token) {
-                    true => Ok(PromptElement::Token(token as TokenId)),
-                    false => Err(E::invalid_value(de::Unexpected::Float(token), &self)),
+                if token.fract() == 0.0 && (0.0..=f64::from(TokenId::MAX)).contains(&token) {
+                    Ok(PromptElement::Token(token as TokenId))
+                } else {
+                    Err(E::invalid_value(de::Unexpected::Float(token), &self))
                 }
             }
             fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<PromptElement, A::Error> {
@@ -251,10 +252,8 @@ struct TextChoiceOut<'a> {
 }
 
 fn choice_out((index, choice): (u32, &output::AnswerChoice)) -> TextChoiceOut<'_> {
-    let (logprobs, finish_reason) = (
-        logprobs::to_json(CompletionKind::Completion, &choice.scored_tokens),
-        finish_reason(&choice.ending),
-    );
+    let logprobs = logprobs::to_json(CompletionKind::Completion, &choice.scored_tokens);
+    let finish_reason = finish_reason(&choice.ending);
     TextChoiceOut {
         index,
         text: &choice.text,
@@ -292,10 +291,8 @@ mod tests {
 
     #[test]
     fn one_or_several_prompts_are_accepted_as_text_or_tokens() {
-        let (text, tokens) = (
-            |text: &str| Prompt::Text(text.into()),
-            |tokens: &[TokenId]| Prompt::Tokens(tokens.into()),
-        );
+        let text = |text: &str| Prompt::Text(text.into());
+        let tokens = |tokens: &[TokenId]| Prompt::Tokens(tokens.into());
         check(r#""hi""#, Ok(vec![text("hi")]));
         check(r#"["hi"]"#, Ok(vec![text("hi")]));
         check("[5]", Ok(vec![tokens(&[5])]));

@@ -338,7 +338,8 @@ impl<'de> Visitor<'de> for UnsupportedFieldVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
-        let (mut found, mut index) = (None, 0);
+        let mut found = None;
+        let mut index = 0;
         while let Some(inner) = seq.next_element_seed(self)? {
             found =
                 found.or_else(|| inner.map(|inner| inner.under_parent(format_args!("[{index}]"))));
@@ -457,7 +458,8 @@ mod tests {
         };
         for entry in entries {
             let is_read = matches!(entry.rule, FieldRule::Supported | FieldRule::Nested(_));
-            let (name, field) = (entry.name, fields.get(entry.name));
+            let name = entry.name;
+            let field = fields.get(entry.name);
             assert_eq!(field.is_some(), is_read, "{path}{name}: {:?}", entry.rule);
             if let (FieldRule::Nested(entries), Some(field)) = (&entry.rule, field) {
                 let element = field.array.as_deref().unwrap_or(field);

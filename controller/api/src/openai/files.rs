@@ -77,10 +77,8 @@ pub fn routes(router: Router<Gateway>, deps: Arc<FileRouteDeps>) -> Router<Gatew
 }
 
 async fn create(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
-    let (caller, form) = (
-        &request.caller,
-        MultipartForm::parse(&request.http_head.headers, request.body.clone()).await?,
-    );
+    let caller = &request.caller;
+    let form = MultipartForm::parse(&request.http_head.headers, request.body.clone()).await?;
     let purpose = form.require("purpose")?.to_owned();
     if !FILE_PURPOSES.contains(&&*purpose) {
         return Err(Error::invalid(
@@ -107,10 +105,12 @@ async fn create(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> Handler
         ));
     }
 
-    let (file, is_training) = (form.file.clone(), purpose == TRAINING_PURPOSE);
-    let file_filter = match is_training {
-        true => deps.tuning.training_file_filter(&caller.project.id).await?,
-        false => None,
+    let file = form.file.clone();
+    let is_training = purpose == TRAINING_PURPOSE;
+    let file_filter = if is_training {
+        deps.tuning.training_file_filter(&caller.project.id).await?
+    } else {
+        None
     };
     let memory = deps.budget.new_reservation(&caller.tenant, &caller.key.id);
     let hashing = deps.budget.run_blocking(&caller.key.id, None, move || {
@@ -139,7 +139,9 @@ async fn create(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> Handler
 async fn list(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
     let mut page = PageQuery::from_request(&request)?;
     page.limit.get_or_insert(objects::MAX_PAGE_SIZE);
-    let (page, deps, caller) = (&page, &deps, &request.caller);
+    let page = &page;
+    let deps = &deps;
+    let caller = &request.caller;
     let key = deps.tags.key_id();
     let purpose = page.purpose.as_ref().map(|purpose| {
         deps.tags

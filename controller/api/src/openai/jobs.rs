@@ -130,10 +130,8 @@ pub fn routes(router: Router<Gateway>, deps: Arc<TuningRouteDeps>) -> Router<Gat
 }
 
 async fn create(deps: Arc<TuningRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
-    let (caller, params) = (
-        &request.caller,
-        body::parse_json::<Creation>(&request.body)?,
-    );
+    let caller = &request.caller;
+    let params = body::parse_json::<Creation>(&request.body)?;
     if params.integrations.is_some_and(|all| !all.is_empty()) {
         return Err(Error::unsupported(
             "integrations",
@@ -279,7 +277,8 @@ fn check_suffix(suffix: Option<&str>) -> Result<(), Error> {
 }
 
 async fn list(deps: Arc<TuningRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
-    let (next_ids, deps) = (objects::ids_in_category(&request, ItemCategory::Job), &deps);
+    let next_ids = objects::ids_in_category(&request, ItemCategory::Job);
+    let deps = &deps;
     let filters = &parse_metadata_filters(&request)?;
     let to_object = |item: ProjectItem| async move {
         let job = job_object(deps, &item).await?;
@@ -346,10 +345,8 @@ async fn cancel(deps: Arc<TuningRouteDeps>, request: AuthorizedRequest) -> Handl
 
 /// Lists the events of a job, newest first.
 async fn list_events(deps: Arc<TuningRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
-    let (page, item) = (
-        PageQuery::from_request(&request)?,
-        job_from_path(&deps, &request)?,
-    );
+    let page = PageQuery::from_request(&request)?;
+    let item = job_from_path(&deps, &request)?;
     let log = read_log(&deps, &item).await?;
     let key_id = &request.caller.key.id;
     let memory = (
@@ -371,7 +368,8 @@ async fn import_adapter(
         .streaming_body
         .take()
         .expect("the route is for adapters");
-    let (tuning, caller) = (&deps.tuning, &request.caller);
+    let tuning = &deps.tuning;
+    let caller = &request.caller;
     let mut reader = form::MultipartReader::new(&request.http_head.headers, body)?;
     let mut import = tuning.begin_import(caller).await?;
     let read_fields = |form: &form::MultipartForm| {

@@ -15,7 +15,8 @@ pub async fn show(
     quotas: Arc<QuotaAccounting>,
     AuthorizedRequest { caller, ctx, .. }: AuthorizedRequest,
 ) -> HandlerResult {
-    let (key, project) = (&caller.key, &caller.project);
+    let key = &caller.key;
+    let project = &caller.project;
     let (today, _) = quotas.today(&caller);
     let [key_usage, project_usage] = quotas.usage_on_day(&caller, today.day);
     // The project's usage includes what other keys have used.

@@ -261,10 +261,8 @@ impl PageQuery {
                 )
             })
         };
-        let (after, before) = (
-            parse_cursor("after", &self.after)?,
-            parse_cursor("before", &self.before)?,
-        );
+        let after = parse_cursor("after", &self.after)?;
+        let before = parse_cursor("before", &self.before)?;
         Ok(match self.order {
             Some(SortOrder::Asc) => [after, before],
             _ => [before, after],

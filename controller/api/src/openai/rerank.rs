@@ -343,9 +343,10 @@ fn cosine_similarity(a: &[f32], b: &[f32]) -> f64 {
         pairs.map(|(a, b)| f64::from(*a) * f64::from(*b)).sum()
     };
     let norm_product = (dot(a, a) * dot(b, b)).sqrt();
-    match norm_product > 0.0 {
-        true => (dot(a, b) / norm_product).clamp(-1.0, 1.0),
-        false => 0.0,
+    if norm_product > 0.0 {
+        (dot(a, b) / norm_product).clamp(-1.0, 1.0)
+    } else {
+        0.0
     }
 }
 

@@ -57,7 +57,8 @@ impl ApiDialect for ResponsesDialect {
     }
 
     fn write_answer(&self, metadata: &AnswerMetadata, answer: &CompleteAnswer) -> Vec<u8> {
-        let (choice, mut output) = (&answer.choices[0], ResponseOutputBuilder::new(metadata));
+        let choice = &answer.choices[0];
+        let mut output = ResponseOutputBuilder::new(metadata);
         choice.pieces().for_each(|piece| output.push(piece));
         output.end(&choice.ending);
         let response = output.response_json(Some((&choice.ending, answer.usage)));

@@ -57,7 +57,8 @@ pub fn parse(json: &[u8]) -> Result<VectorRequest, Error> {
         ("documents", fields.documents),
         ("data_2", fields.data_2),
     ])?;
-    let (query_count, document_count) = (queries.len(), documents.len());
+    let query_count = queries.len();
+    let document_count = documents.len();
     if query_count != 1 && query_count != document_count {
         let message = format!(
             "`{query_field}` has {query_count} texts; it must have one, or as many as `{document_field}`, which has {document_count}"
@@ -65,10 +66,8 @@ pub fn parse(json: &[u8]) -> Result<VectorRequest, Error> {
         return Err(Error::invalid(query_field, message));
     }
 
-    let (query_field_name, document_field_name) = (
-        input_paths(query_field, query_count),
-        input_paths(document_field, document_count),
-    );
+    let query_field_name = input_paths(query_field, query_count);
+    let document_field_name = input_paths(document_field, document_count);
     let inputs = EmbeddingRequest {
         model_name: require_model(fields.model)?,
         task: ModelTask::Rankings,

@@ -64,10 +64,8 @@ impl OpenAiChunkWriter {
             CompletionKind::Completion => "text_completion",
         };
         let mut prefix = String::with_capacity(160);
-        let (id, model) = (
-            completion_id(kind, metadata),
-            Value::from(metadata.model.as_str()),
-        );
+        let id = completion_id(kind, metadata);
+        let model = Value::from(metadata.model.as_str());
         let _ = write!(
             prefix,
             r#"data: {{"id":"{id}","object":"{object}","created":{},"model":{model},"choices":["#,
@@ -502,15 +500,11 @@ mod tests {
             );
             String::from_utf8(out.to_vec()).unwrap()
         };
-        let (line, field) = (
-            format!("id: {ID}\ndata: {{"),
-            format!(r#"}}],"event_id":"{ID}","usage":null}}"#),
-        );
-        let (plain, lines, both) = (
-            event(EventIdPlacement::Field),
-            event(EventIdPlacement::Line),
-            event(EventIdPlacement::Both),
-        );
+        let line = format!("id: {ID}\ndata: {{");
+        let field = format!(r#"}}],"event_id":"{ID}","usage":null}}"#);
+        let plain = event(EventIdPlacement::Field);
+        let lines = event(EventIdPlacement::Line);
+        let both = event(EventIdPlacement::Both);
         assert!(
             plain.starts_with("data: {") && plain.contains(&field),
             "{plain}"

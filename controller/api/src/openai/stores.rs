@@ -120,10 +120,8 @@ async fn create(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> 
 }
 
 async fn list(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
-    let (next_ids, deps) = (
-        objects::ids_in_category(&request, ItemCategory::Store),
-        &deps,
-    );
+    let next_ids = objects::ids_in_category(&request, ItemCategory::Store);
+    let deps = &deps;
     let to_object = |item: ProjectItem| async move { store_object(deps, &item).await.map(Some) };
     PageQuery::from_request(&request)?
         .list(
@@ -150,7 +148,8 @@ async fn try_update(
     deps: &VectorStoreRouteDeps,
     request: &AuthorizedRequest,
 ) -> Result<ProjectItem, Error> {
-    let (knowledge, caller) = (&deps.knowledge, &request.caller);
+    let knowledge = &deps.knowledge;
+    let caller = &request.caller;
     let change: Change = body::parse_json(&request.body)?;
     refuse_expiry(change.expires_after)?;
     let mut base = load_knowledge_base(deps, request).await?;
@@ -232,7 +231,8 @@ fn store_from_path(
 
 async fn store_object(deps: &VectorStoreRouteDeps, item: &ProjectItem) -> Result<Value, Error> {
     let base = KnowledgeBase::load(&deps.knowledge, item.clone()).await?;
-    let (settings, needs_reindex) = (&base.settings, base.needs_reindex(&deps.knowledge).await?);
+    let settings = &base.settings;
+    let needs_reindex = base.needs_reindex(&deps.knowledge).await?;
     let totals = knowledge::totals(&deps.knowledge, item);
     let (status, counts) =
         documents::file_counts([totals.in_progress, totals.completed, totals.failed]);

@@ -145,10 +145,8 @@ pub fn json_responses(dialect: &dyn ApiDialect) -> Vec<Value> {
 
 /// A streamed answer.
 pub fn streamed_response(dialect: &dyn ApiDialect) -> String {
-    let (mut events, mut out) = (
-        dialect.event_writer(&minimal_metadata(dialect)),
-        BytesMut::new(),
-    );
+    let mut events = dialect.event_writer(&minimal_metadata(dialect));
+    let mut out = BytesMut::new();
     events.begin_choice(0, &mut out);
     for piece in text_choice().pieces() {
         events.write_piece(0, None, piece, &mut out);

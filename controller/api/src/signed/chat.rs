@@ -171,9 +171,10 @@ fn parse_messages(
         let mut message = ChatMessage::new(role, "");
         for (at, image) in images.into_iter().enumerate() {
             let field = format!("{path}[{at}]");
-            let source = match image.starts_with(FILE_ID_PREFIX) {
-                true => Ok(AttachmentSource::File(image)),
-                false => images::decode_inline(&field, &image),
+            let source = if image.starts_with(FILE_ID_PREFIX) {
+                Ok(AttachmentSource::File(image))
+            } else {
+                images::decode_inline(&field, &image)
             };
             attachments.add(&mut message, field, AttachmentKind::Image, source);
         }
@@ -191,10 +192,8 @@ fn parse_messages(
                 return Err(Error::invalid(field, message));
             }
         };
-        let (images, path) = (
-            message.images.unwrap_or_default(),
-            format!("messages[{at}].images"),
-        );
+        let images = message.images.unwrap_or_default();
+        let path = format!("messages[{at}].images");
         Ok(build_message(role, message.content, images, &path))
     };
     match (prompt, messages) {

@@ -130,7 +130,8 @@ async fn stop_strings_completions_and_the_list_of_models_work() {
             .status,
         404
     );
-    let (alias, deployment) = ("org/Name".parse().unwrap(), Some("echo".parse().unwrap()));
+    let alias = "org/Name".parse().unwrap();
+    let deployment = Some("echo".parse().unwrap());
     assert_eq!(
         world
             .raft

@@ -51,11 +51,9 @@ fn rest(dialect: &dyn ApiDialect, had: u32) -> String {
         calls: true,
         ..FinishReason::Stop.into()
     };
-    let (mut events, mut new, mut old) = (
-        dialect.event_writer(&metadata),
-        BytesMut::new(),
-        BytesMut::new(),
-    );
+    let mut events = dialect.event_writer(&metadata);
+    let mut new = BytesMut::new();
+    let mut old = BytesMut::new();
     events.begin_choice(0, if had > 0 { &mut old } else { &mut new });
     for (number, &(kind, text)) in (1..).zip(&PIECES) {
         let scored_tokens = &[];
@@ -67,9 +65,10 @@ fn rest(dialect: &dyn ApiDialect, had: u32) -> String {
         let id = format!("{:032x}-{:016x}-{:016x}-{number}", 1, 2, 3)
             .parse()
             .unwrap();
-        match number > had {
-            true => events.write_piece(0, Some(&id), piece, &mut new),
-            false => events.write_piece(0, None, piece, &mut old),
+        if number > had {
+            events.write_piece(0, Some(&id), piece, &mut new)
+        } else {
+            events.write_piece(0, None, piece, &mut old)
         }
     }
     events.end_choice(0, None, &ending, &mut new);

@@ -13,7 +13,8 @@ use super::world::{CACHED_TOKENS, KEY, METRICS_TOKEN, Response, World, chat_body
 async fn a_request_with_an_idempotency_key_has_one_turn_and_one_answer() {
     let world = World::start(ApiLimits::default()).await;
     for stream in [false, true] {
-        let (name, options) = (format!("order-{stream}"), json!({"stream": stream}));
+        let name = format!("order-{stream}");
+        let options = json!({"stream": stream});
         let first = world.chat_once(&name, "say", options.clone()).await;
         assert!(
             first.status == 200 && !first.head.contains("idempotent-replayed: "),

@@ -181,7 +181,8 @@ async fn event_ids_show_that_an_answer_continued_with_other_numerics() {
         .iter()
         .map(|id| id.parse::<StreamCursor>().unwrap().numerics)
         .collect();
-    let (one, several) = (Some(NumericsId(1)), Some(NumericsId::NOT_REPRODUCIBLE));
+    let one = Some(NumericsId(1));
+    let several = Some(NumericsId::NOT_REPRODUCIBLE);
     assert_eq!(
         by,
         [one, one, one, several, several, several, several, several]
@@ -229,7 +230,8 @@ async fn a_stream_can_be_resumed_by_its_event_id_alone_but_only_with_the_same_ke
         .await;
     let ids = all.ids();
     let read_on = |id: &str, key: &str| {
-        let (path, key) = (format!("/v1/streams/{id}"), key.to_owned());
+        let path = format!("/v1/streams/{id}");
+        let key = key.to_owned();
         let world = &world;
         async move { world.request("GET", &path, Some(&key), "").await }
     };

@@ -28,7 +28,9 @@ async fn a_tool_call_is_the_same_whole_streamed_moved_and_resumed() {
 
     let options = json!({"tools": tools(), "stream": true});
     let streamed = world.chat("call", options.clone()).await;
-    let (mut id, mut name, mut arguments) = (Vec::new(), String::new(), String::new());
+    let mut id = Vec::new();
+    let mut name = String::new();
+    let mut arguments = String::new();
     for event in streamed.events() {
         let event: Value = serde_json::from_str(event).unwrap_or_default();
         let call = &event["choices"][0]["delta"]["tool_calls"][0];
@@ -52,7 +54,8 @@ async fn a_tool_call_is_the_same_whole_streamed_moved_and_resumed() {
             .chat_once("walk", "call", json!({"tools": tools()}))
             .await
     };
-    let (first, again) = (once().await, once().await);
+    let first = once().await;
+    let again = once().await;
     assert_eq!(
         first.body, again.body,
         "a repeated request gets the same ids"

@@ -161,11 +161,9 @@ impl World {
             dir.path(),
         );
         let agents = AgentPool::start(raft.clone(), store.clone(), keyring.clone());
-        let (tasks, end, shutdown) = (
-            TaskTracker::new(),
-            CancellationToken::new(),
-            CancellationToken::new(),
-        );
+        let tasks = TaskTracker::new();
+        let end = CancellationToken::new();
+        let shutdown = CancellationToken::new();
         let catalog = ModelCatalog::start(
             raft.config(),
             store.clone(),
@@ -252,7 +250,8 @@ impl World {
             stop.cancelled().await;
             listening.drain().await.finish().await;
         });
-        let (go, (cancel, cancelled)) = (Arc::new(Notify::new()), mpsc::channel(16));
+        let go = Arc::new(Notify::new());
+        let (cancel, cancelled) = mpsc::channel(16);
         let numerics = Arc::new(AtomicU64::new(0));
         let tls = node(dir.path(), NodeRole::Agent, "a1");
         let agent = Agent {
@@ -262,7 +261,9 @@ impl World {
             cancel,
         };
         let controller = endpoint.local_addr();
-        let (accept, agent_end, accept_end) = (agents.clone(), end.clone(), end.clone());
+        let accept = agents.clone();
+        let agent_end = end.clone();
+        let accept_end = end.clone();
         tasks.spawn(async move {
             let accepting = async {
                 while let Some(connection) = endpoint.accept().await {
@@ -820,8 +821,8 @@ pub const CACHED_TOKENS: u32 = 4;
 
 fn done(job: &WorkerJob, completion_tokens: u32) -> JobEvent {
     // The first choice fills the cache for the others.
-    let (prompt_tokens, cached_tokens) =
-        (job.prompt.len() as u32, CACHED_TOKENS * (1 + job.choice));
+    let prompt_tokens = job.prompt.len() as u32;
+    let cached_tokens = CACHED_TOKENS * (1 + job.choice);
     let usage = TokenUsage {
         prompt_tokens,
         cached_tokens,

@@ -244,7 +244,8 @@ impl Format0HeadRow {
     /// Encodes the head row of format 1. The log is not migrated, so the row's log indexes are all `applied`.
     fn convert(&self, applied: u64, audit: AuditTrailProgress) -> Vec<u8> {
         let version = Hlc::default();
-        let (config_index, compacted) = (applied, applied);
+        let config_index = applied;
+        let compacted = applied;
         let text_marks = [0_u64; 3];
         encode::<HEAD_ROW_TYPE>((
             self.site.clone(),

@@ -130,10 +130,12 @@ mod tests {
             ("gpu-2", "a1", false),
             ("gpu-3", "a2", true),
         ] {
-            let (gpu, agent): (izar_common::id::GpuId, _) =
-                (gpu.parse().unwrap(), agent.parse().unwrap());
-            let (reason, boot) = ("Xid 54".to_owned(), String::new());
-            let (repair, standing) = (RequiredRepair::Replace, false);
+            let gpu: izar_common::id::GpuId = gpu.parse().unwrap();
+            let agent: _ = agent.parse().unwrap();
+            let reason = "Xid 54".to_owned();
+            let boot = String::new();
+            let repair = RequiredRepair::Replace;
+            let standing = false;
             let hold = held.then(|| GpuRestriction {
                 gpu: gpu.clone(),
                 quarantined: true,

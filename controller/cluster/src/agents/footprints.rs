@@ -71,13 +71,14 @@ pub(super) async fn get_or_read(
         return Ok(footprint);
     }
     let footprint_result =
-        match model.manifest.files.iter().all(|file| {
+        if model.manifest.files.iter().all(|file| {
             shared.blob_store.has(&file.hash) || shared.blob_store.is_remote(&file.hash)
         }) {
-            true => read_footprint(shared, model.clone())
+            read_footprint(shared, model.clone())
                 .await
-                .map_err(|error| UnknownFootprint::Unreadable(format!("{error:#}"))),
-            false => Err(UnknownFootprint::FilesMissing),
+                .map_err(|error| UnknownFootprint::Unreadable(format!("{error:#}")))
+        } else {
+            Err(UnknownFootprint::FilesMissing)
         };
     shared.registry.with_fleet(|fleet| {
         fleet

@@ -152,11 +152,9 @@ impl JobEventStream {
         streams: Option<(StreamSender, StreamReceiver)>,
         injected_event: Option<Result<JobEvent, AgentLostError>>,
     ) -> Self {
-        let (agent, worker, numerics) = (
-            in_flight.agent.clone(),
-            in_flight.worker.clone(),
-            in_flight.numerics,
-        );
+        let agent = in_flight.agent.clone();
+        let worker = in_flight.worker.clone();
+        let numerics = in_flight.numerics;
         let decision = in_flight.decision.take();
         let sent_at = in_flight.sent_at;
         Self {

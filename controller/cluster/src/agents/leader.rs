@@ -37,7 +37,8 @@ type OpenRepairTimes = BTreeMap<u64, Instant>;
 pub(super) async fn run(shared: &AgentPoolShared) {
     let mut leadership = shared.raft.leadership();
     let mut config = shared.raft.config();
-    let (mut leader_since_ms, mut repair_times) = (None, OpenRepairTimes::new());
+    let mut leader_since_ms = None;
+    let mut repair_times = OpenRepairTimes::new();
     let mut rollout_monitor = RolloutMonitor::default();
     loop {
         let is_leader = leadership.borrow_and_update().is_leader;
@@ -93,7 +94,8 @@ pub(super) async fn run(shared: &AgentPoolShared) {
 }
 
 async fn propose_plan(shared: &AgentPoolShared, plan: izar_state::PlacementPlan) {
-    let (version, workers) = (plan.version, plan.workers.len());
+    let version = plan.version;
+    let workers = plan.workers.len();
     match shared
         .raft
         .propose(Command::SetPlan {

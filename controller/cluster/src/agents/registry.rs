@@ -92,7 +92,8 @@ impl AgentRegistryState {
 
 impl AgentRegistry {
     pub fn new(config: watch::Receiver<Arc<ReplicatedConfig>>) -> Self {
-        let (fleet, prefix_index) = (FleetView::new(wall_ms()), PrefixCacheIndex::default());
+        let fleet = FleetView::new(wall_ms());
+        let prefix_index = PrefixCacheIndex::default();
         let state = AgentRegistryState {
             last_clock_ms: fleet.since_ms,
             fleet,
@@ -319,7 +320,8 @@ impl AgentRegistry {
     ) -> Result<(InFlightJobGuard, PeerConnection, CrashSuspicion), RoutingError> {
         let config = self.config.borrow().clone();
         let block_hashes = prefix_block_hashes(job, &config);
-        let (now_ms, mut state) = (wall_ms(), self.lock());
+        let now_ms = wall_ms();
+        let mut state = self.lock();
         let pinned_worker = crash_watch.and_then(|crash_watch| crash_watch.pinned_worker.as_ref());
         let duplicate_worker = crash_watch
             .and_then(|crash_watch| state.duplicates.preferred_worker(&crash_watch.fingerprint));
@@ -378,7 +380,9 @@ impl AgentRegistry {
             || pinned_worker.is_some()
             || state.fleet.agents[&agent].is_ejected(&worker);
         let prefill_tokens = decision.tokens - decision.chosen.cached_tokens;
-        let (registry, decision, sent_at) = (self.clone(), Some(decision), Instant::now());
+        let registry = self.clone();
+        let decision = Some(decision);
+        let sent_at = Instant::now();
         Ok((
             InFlightJobGuard {
                 registry,
@@ -471,7 +475,9 @@ impl AgentRegistry {
             .agents
             .get(&agent)
             .is_some_and(|view| view.is_ejected(&worker));
-        let (registry, decision, sent_at) = (self.clone(), None, Instant::now());
+        let registry = self.clone();
+        let decision = None;
+        let sent_at = Instant::now();
         Some(JobEventStream::running(
             InFlightJobGuard {
                 registry,
@@ -524,7 +530,8 @@ impl AgentRegistry {
         } = location.clone();
         let connection = self.connection(&agent);
         self.lock().fleet.begin_job(&agent, &worker);
-        let (registry, sent_at) = (self.clone(), Instant::now());
+        let registry = self.clone();
+        let sent_at = Instant::now();
         let in_flight = InFlightJobGuard {
             registry,
             agent,

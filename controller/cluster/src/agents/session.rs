@@ -46,8 +46,9 @@ pub(super) async fn serve(agents: &AgentPool, connection: PeerConnection) {
         match accepted {
             Ok((StreamKind::Session, tx, rx)) if !has_session => {
                 has_session = true;
-                let (shared, agent, connection) =
-                    (agents.shared.clone(), agent.clone(), connection.clone());
+                let shared = agents.shared.clone();
+                let agent = agent.clone();
+                let connection = connection.clone();
                 agents
                     .shared
                     .tasks
@@ -56,11 +57,9 @@ pub(super) async fn serve(agents: &AgentPool, connection: PeerConnection) {
                     }));
             }
             Ok((StreamKind::Blob, tx, rx)) => {
-                let (store, blob_permits, agent) = (
-                    agents.shared.blob_store.clone(),
-                    blob_permits.clone(),
-                    agent.clone(),
-                );
+                let store = agents.shared.blob_store.clone();
+                let blob_permits = blob_permits.clone();
+                let agent = agent.clone();
                 agents
                     .shared
                     .tasks
@@ -76,7 +75,8 @@ pub(super) async fn serve(agents: &AgentPool, connection: PeerConnection) {
             }
             Ok((StreamKind::Pieces, tx, rx)) => agents.shared.seed.serve(&connection, tx, rx),
             Ok((StreamKind::ModelKey, tx, rx)) => {
-                let (shared, agent) = (agents.shared.clone(), agent.clone());
+                let shared = agents.shared.clone();
+                let agent = agent.clone();
                 agents.shared.tasks.spawn(tasks::job("model-key", async move {
                     if let Err(error) = keys::serve(&shared, &agent, tx, rx).await {
                         log::debug!(agent:%, error:%; "sending a model's key to an agent failed");
@@ -108,7 +108,8 @@ async fn run_session(
         return connection.close("too many agents");
     }
     log::info!(agent:%; "agent connected");
-    let (message_count, tripwire) = (AtomicU64::new(0), shared.tripwires.arm());
+    let message_count = AtomicU64::new(0);
+    let tripwire = shared.tripwires.arm();
     let serving = async {
         tokio::select! {
             result = read_reports(shared, agent, connection, rx, &message_count) => result,

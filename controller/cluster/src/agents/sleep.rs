@@ -108,9 +108,10 @@ async fn set_asleep(
     if let CommandReply::Rejected(rejection) = reply {
         return Err(rejection.to_string());
     }
-    match asleep {
-        true => log::info!(deployment:%; "unloading an idle deployment"),
-        false => log::info!(deployment:%; "loading an idle deployment for a request"),
+    if asleep {
+        log::info!(deployment:%; "unloading an idle deployment")
+    } else {
+        log::info!(deployment:%; "loading an idle deployment for a request")
     }
     Ok(())
 }

@@ -45,10 +45,8 @@ fn bind(dir: &Path, role: NodeRole, node: &str) -> QuicEndpoint {
         node: node.parse().unwrap(),
     };
     pki::issue(dir, &identity, &["127.0.0.1".to_owned()], dir).unwrap();
-    let (cert, key) = (
-        dir.join(format!("{node}.pem")),
-        dir.join(format!("{node}.key")),
-    );
+    let cert = dir.join(format!("{node}.pem"));
+    let key = dir.join(format!("{node}.key"));
     let tls = NodeTls::load(&Files {
         ca: dir.join("ca.pem"),
         cert,

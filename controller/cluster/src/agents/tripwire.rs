@@ -50,7 +50,8 @@ impl LivenessTripwireServer {
 
     /// Creates a tripwire that an agent can be told about.
     pub fn arm(self: &Arc<Self>) -> AgentLivenessTripwire {
-        let (token, broken) = (rand::random(), Arc::new(Notify::new()));
+        let token = rand::random();
+        let broken = Arc::new(Notify::new());
         self.armed().insert(token, broken.clone());
         AgentLivenessTripwire {
             token,
@@ -77,7 +78,8 @@ impl LivenessTripwireServer {
             if !ConnectionDirection::Incoming.has_capacity_for(&stream) {
                 continue;
             }
-            let (server, stop) = (self.clone(), stop.clone());
+            let server = self.clone();
+            let stop = stop.clone();
             tasks.spawn(tasks::job("tripwire", async move {
                 stop.run_until_cancelled(server.watch_connection(stream))
                     .await;
@@ -123,15 +125,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_broken_tripwire_notifies_its_own_session_only() {
-        let (wires, stop, tasks) = (
-            Arc::new(LivenessTripwireServer::default()),
-            CancellationToken::new(),
-            TaskTracker::new(),
-        );
+        let wires = Arc::new(LivenessTripwireServer::default());
+        let stop = CancellationToken::new();
+        let tasks = TaskTracker::new();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let serving = tokio::spawn(wires.clone().serve(listener, stop.clone(), tasks.clone()));
-        let (ours, other) = (wires.arm(), wires.arm());
+        let ours = wires.arm();
+        let other = wires.arm();
         let mut stranger = TcpStream::connect(address).await.unwrap();
         stranger.write_all(&[7; 16]).await.unwrap();
         let mut stream = TcpStream::connect(address).await.unwrap();

@@ -104,19 +104,20 @@ impl AuditedCallQueue {
             return;
         }
         let copies = calls.iter().cloned();
-        let command =
-            match raft.state().read(ReplicatedState::usable_level) >= level::FEATURE_LEVEL_4 {
-                true => AuditCommand::DescribedCalls {
-                    calls: copies
-                        .map(|(_, call, facts)| (call, Tagged(facts)))
-                        .collect(),
-                    omitted,
-                },
-                false => AuditCommand::Calls {
-                    calls: copies.map(|(_, call, _)| call).collect(),
-                    omitted,
-                },
-            };
+        let command = if raft.state().read(ReplicatedState::usable_level) >= level::FEATURE_LEVEL_4
+        {
+            AuditCommand::DescribedCalls {
+                calls: copies
+                    .map(|(_, call, facts)| (call, Tagged(facts)))
+                    .collect(),
+                omitted,
+            }
+        } else {
+            AuditCommand::Calls {
+                calls: copies.map(|(_, call, _)| call).collect(),
+                omitted,
+            }
+        };
         if raft.propose(Command::Audit(command)).await.is_err() {
             let mut waiting = self.lock();
             waiting.omitted += omitted;

@@ -52,7 +52,8 @@ pub fn add_estimated_tokens(
     scope: &UsageReportScope,
     lines: &mut [UsageLine],
 ) -> anyhow::Result<()> {
-    let (mut sums, mut records) = (BTreeMap::new(), 0);
+    let mut sums = BTreeMap::new();
+    let mut records = 0;
     scan(
         disk,
         indexes,
@@ -69,9 +70,10 @@ pub fn add_estimated_tokens(
                 }
             }
             records += 1;
-            Ok(match records < MAX_ESTIMATE_RECORDS {
-                true => ControlFlow::Continue(()),
-                false => ControlFlow::Break(()),
+            Ok(if records < MAX_ESTIMATE_RECORDS {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
             })
         },
     )?;

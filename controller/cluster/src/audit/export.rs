@@ -180,7 +180,9 @@ pub fn receive(
     folder: &Path,
     has_cef: bool,
 ) -> anyhow::Result<AuditExportManifest> {
-    let (mut trails, mut current_trail, mut line) = (BTreeMap::new(), String::new(), Vec::new());
+    let mut trails = BTreeMap::new();
+    let mut current_trail = String::new();
+    let mut line = Vec::new();
     loop {
         line.clear();
         stream.read_until(b'\n', &mut line)?;
@@ -239,7 +241,8 @@ impl<W: Write> AuditExportWriter<'_, W> {
         let AuditTrailProgress {
             signed, mut copies, ..
         } = trail.audit_progress()?;
-        let (mut signed, mut checkpoints_needed) = (signed.size, None);
+        let mut signed = signed.size;
+        let mut checkpoints_needed = None;
         for segment in &trail.segments {
             if matches!(segment, AuditSegment::Sealed { sealed, .. } if sealed.last_ms < since_ms) {
                 continue;
@@ -260,8 +263,8 @@ impl<W: Write> AuditExportWriter<'_, W> {
                 && !is_misdated(sealed, &trail.segments)
             {
                 // The next checkpoint may have been made before this segment ended, but not the one after it.
-                (signed, checkpoints_needed) =
-                    (signed.min(sealed.last), Some(self.checkpoints_sent + 2));
+                signed = signed.min(sealed.last);
+                checkpoints_needed = Some(self.checkpoints_sent + 2);
             }
         }
 

@@ -32,7 +32,8 @@ pub async fn run(raft: Raft, endpoint: Arc<QuicEndpoint>) {
 
 /// Fetches segments until none is missing. A member that has all of them seals later ones itself.
 async fn fetch_missing_segments(disk: &StoreReader, endpoint: &QuicEndpoint, raft: &Raft) {
-    let (mut backoff, mut has_warned) = (SEGMENT_FETCH_BACKOFF_RANGE.0, false);
+    let mut backoff = SEGMENT_FETCH_BACKOFF_RANGE.0;
+    let mut has_warned = false;
     loop {
         let missing = match disk.missing_segments() {
             Ok(missing) if missing.is_empty() => return,

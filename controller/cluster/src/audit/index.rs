@@ -113,10 +113,8 @@ impl AuditIndexStore {
 impl AuditSegmentIndex {
     fn build(segment: &[u8]) -> Result<Self, audit::Error> {
         let min_block_bytes = segment.len().div_ceil(MAX_INDEX_BLOCKS);
-        let (mut blocks, mut bitmaps) = (
-            Vec::<AuditIndexBlock>::new(),
-            BTreeMap::<AuditIndexKey, u128>::new(),
-        );
+        let mut blocks = Vec::<AuditIndexBlock>::new();
+        let mut bitmaps = BTreeMap::<AuditIndexKey, u128>::new();
         for frame in audit::flattened_frames(segment) {
             let frame = frame?;
             let fields = AuditSearchFields::parse(&frame)?;
@@ -159,7 +157,8 @@ impl AuditSegmentIndex {
     fn candidate_ranges(&self, query: &AuditSearchQuery) -> Vec<Range<usize>> {
         let mut wanted = [&query.site, &query.event, &query.project, &query.key]
             .map(|name| name.as_deref().map(checksum));
-        let (act, empty_name) = (checksum("administered"), checksum(""));
+        let act = checksum("administered");
+        let empty_name = checksum("");
         if query.actor.is_some() {
             wanted[1] = Some(act);
         }

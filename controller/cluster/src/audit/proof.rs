@@ -23,7 +23,8 @@ pub fn prove(
         event: event.map(str::to_owned),
         ..AuditSearchQuery::default()
     };
-    let (mut found, after) = (None, AuditScanStart::After(entry.position));
+    let mut found = None;
+    let after = AuditScanStart::After(entry.position);
     search::scan(
         disk,
         indexes,
@@ -46,7 +47,8 @@ pub fn prove(
         )
     })?;
 
-    let (mut leaves, mut next_seq) = (Vec::new(), checkpoint.last);
+    let mut leaves = Vec::new();
+    let mut next_seq = checkpoint.last;
     search::scan(
         disk,
         indexes,

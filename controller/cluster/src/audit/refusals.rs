@@ -63,7 +63,8 @@ impl PendingRefusalCounts {
         if self.counts.len() >= MAX_PENDING_REFUSAL_GROUPS / 2
             && !self.counts.contains_key(&refusal)
         {
-            (refusal.project, refusal.model) = (None, None);
+            refusal.project = None;
+            refusal.model = None;
         }
         *self.counts.entry(refusal).or_default() += 1;
         if self.counts.len() > MAX_PENDING_REFUSAL_GROUPS {

@@ -66,14 +66,16 @@ pub fn find_page(
     start: AuditScanStart,
     limit: usize,
 ) -> anyhow::Result<AuditSearchPage> {
-    let (mut page, mut bytes) = (AuditSearchPage::default(), 0);
+    let mut page = AuditSearchPage::default();
+    let mut bytes = 0;
     page.end = scan(disk, indexes, query, start, |position, frame| {
         page.records.push(to_search_entry(position, frame)?);
         bytes += frame.bytes.len();
         page.is_full = page.records.len() >= limit || bytes >= MAX_SEARCH_PAGE_BYTES;
-        Ok(match page.is_full {
-            true => ControlFlow::Break(()),
-            false => ControlFlow::Continue(()),
+        Ok(if page.is_full {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
         })
     })?;
     Ok(page)
@@ -94,9 +96,10 @@ pub(super) fn scan(
                 position.segment, position.offset
             )
         };
-        match query.matches_frame(frame).with_context(damaged)? {
-            true => visit(position, frame),
-            false => Ok(ControlFlow::Continue(())),
+        if query.matches_frame(frame).with_context(damaged)? {
+            visit(position, frame)
+        } else {
+            Ok(ControlFlow::Continue(()))
         }
     })
 }
@@ -259,12 +262,10 @@ pub(super) fn to_search_entry(
     position: AuditTrailPosition,
     frame: &AuditFrame<'_>,
 ) -> anyhow::Result<AuditSearchEntry> {
-    let (
-        fields,
-        AuditRecord {
-            seq, what: event, ..
-        },
-    ) = (AuditSearchFields::parse(frame)?, frame.record()?);
+    let fields = AuditSearchFields::parse(frame)?;
+    let AuditRecord {
+        seq, what: event, ..
+    } = frame.record()?;
     let address = match &event {
         AuditEvent::TurnOpened { opening } => opening.details.address,
         AuditEvent::Called { call, .. } => Some(call.address),
@@ -414,9 +415,10 @@ fn format_fields<'a>(fields: impl Iterator<Item = (&'a String, &'a Value)>) -> S
                 .collect::<Vec<_>>()
                 .join(", "),
         };
-        match nested.is_empty() {
-            true => nested,
-            false => format!("({nested})"),
+        if nested.is_empty() {
+            nested
+        } else {
+            format!("({nested})")
         }
     }
     let present = fields

@@ -51,9 +51,10 @@ pub(super) async fn forward(
         problems,
     };
     loop {
-        let failure = match forwarder.is_leader() {
-            true => forwarder.connect_and_send().await.err(),
-            false => None,
+        let failure = if forwarder.is_leader() {
+            forwarder.connect_and_send().await.err()
+        } else {
+            None
         };
         let describe = |error| format!("cannot send audit records to {}: {error:#}", settings.host);
         problems.set_service_outage(
@@ -109,9 +110,11 @@ impl SyslogForwarder<'_> {
         let state = self.raft.state();
         let (site, mut sent) =
             state.read(|state| (state.site().to_string(), state.audit_progress().forwarded));
-        let (mut delivered, mut unconfirmed) = (sent, (sent, Instant::now()));
+        let mut delivered = sent;
+        let mut unconfirmed = (sent, Instant::now());
         while self.is_leader() {
-            let (disk, indexes) = (self.raft.disk_reader(), self.indexes.clone());
+            let disk = self.raft.disk_reader();
+            let indexes = self.indexes.clone();
             let query = AuditSearchQuery {
                 site: Some(site.clone()),
                 ..AuditSearchQuery::default()
@@ -169,7 +172,8 @@ impl SyslogForwarder<'_> {
             SyslogFormat::Json => entry.record.get().to_owned(),
             SyslogFormat::Cef => cef::format_line(entry),
         };
-        let (time, node) = (calendar::format_time(entry.at_ms), &self.raft.origin().node);
+        let time = calendar::format_time(entry.at_ms);
+        let node = &self.raft.origin().node;
         let message = format!(
             "<{SYSLOG_PRIORITY}>1 {time} {node} izar - {} - {body}",
             entry.event

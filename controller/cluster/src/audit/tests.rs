@@ -42,20 +42,19 @@ impl Site {
     /// way to the disk, like someone who can write to it.
     fn new(edit: impl Fn(&mut AuditRecord)) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let (path, audit) = (dir.path().join("state"), dir.path().join("audit"));
+        let path = dir.path().join("state");
+        let audit = dir.path().join("audit");
         let OpenedStateStore { store, state, .. } =
             StateStore::open(&path, &audit, &name("a"), &[1]).unwrap();
         let key = AuditKey::new(&MasterKey::generate());
-        let (mut site, mut random) = (
-            Self {
-                dir,
-                store,
-                state,
-                key,
-                other_signers: Vec::new(),
-            },
-            SmallRng::seed_from_u64(7),
-        );
+        let mut site = Self {
+            dir,
+            store,
+            state,
+            key,
+            other_signers: Vec::new(),
+        };
+        let mut random = SmallRng::seed_from_u64(7);
         for day in 0..20 {
             let call = |_| AuditedApiCall {
                 turn: TurnId(u128::from(day) << 80 | random.random_range(0..100)),
@@ -96,7 +95,8 @@ impl Site {
             at: Hlc::from_ms(day * DAY_MS),
             commands,
         };
-        let (applied, mut audit) = (self.state.apply(seq, &batch), AuditFrameBuffer::default());
+        let applied = self.state.apply(seq, &batch);
+        let mut audit = AuditFrameBuffer::default();
         for mut record in applied.audit.decoded() {
             edit(&mut record);
             audit.push(&record);
@@ -110,7 +110,8 @@ impl Site {
 
     /// All matches, fetched in small pages.
     fn search(&self, query: &AuditSearchQuery, mut start: AuditScanStart) -> Vec<AuditSearchEntry> {
-        let (indexes, mut found) = (AuditIndexStore::new(self.dir.path()), Vec::new());
+        let indexes = AuditIndexStore::new(self.dir.path());
+        let mut found = Vec::new();
         loop {
             let page = search::find_page(&self.store.reader(), &indexes, query, start, 97).unwrap();
             let next = page.next_position();
@@ -128,7 +129,8 @@ impl Site {
     }
 
     fn export_of(&self, period: (u64, u64)) -> tempfile::TempDir {
-        let (folder, mut stream) = (tempfile::tempdir().unwrap(), Vec::new());
+        let folder = tempfile::tempdir().unwrap();
+        let mut stream = Vec::new();
         export::send(
             &self.store.reader(),
             &name("a"),
@@ -211,7 +213,9 @@ fn a_search_finds_exactly_what_reading_everything_finds() {
         assert_eq!(seqs(AuditScanStart::FROM_NEWEST), wanted, "{query:?}");
     };
     for one in all.iter().filter(|entry| entry.key.is_some()).step_by(170) {
-        let (key, project, request) = (one.key.clone(), one.project.clone(), one.request);
+        let key = one.key.clone();
+        let project = one.project.clone();
+        let request = one.request;
         check(
             AuditSearchQuery {
                 key,
@@ -226,11 +230,9 @@ fn a_search_finds_exactly_what_reading_everything_finds() {
             },
             &|entry| entry.request == request,
         );
-        let (since_ms, until_ms, status) = (
-            Some(one.at_ms),
-            Some(one.at_ms + 9 * DAY_MS),
-            "4xx".parse().ok(),
-        );
+        let since_ms = Some(one.at_ms);
+        let until_ms = Some(one.at_ms + 9 * DAY_MS);
+        let status = "4xx".parse().ok();
         check(
             AuditSearchQuery {
                 project,
@@ -253,7 +255,8 @@ fn a_search_finds_exactly_what_reading_everything_finds() {
 fn whatever_is_done_to_an_export_is_found_and_located() {
     let site = Site::new(|_| ());
     let export = site.export();
-    let (folder, file) = (export.path(), export.path().join("a.jsonl"));
+    let folder = export.path();
+    let file = export.path().join("a.jsonl");
     assert_eq!(site.faults(folder), [""; 0]);
 
     let good: Vec<String> = fs::read_to_string(&file)
@@ -409,7 +412,8 @@ fn records_can_be_verified_and_proved_after_older_ones_have_expired() {
     assert_eq!(site.store.expire_audit_segments(1).unwrap(), Some(1));
     assert_eq!(site.faults(site.export().path()), [""; 0]);
 
-    let (disk, indexes) = (site.store.reader(), AuditIndexStore::new(site.dir.path()));
+    let disk = site.store.reader();
+    let indexes = AuditIndexStore::new(site.dir.path());
     let all = site.search(
         &AuditSearchQuery::default(),
         AuditScanStart::After(AuditTrailPosition::default()),

@@ -55,7 +55,8 @@ impl AuditTrail {
         parts: &[AuditedTextPart],
     ) -> anyhow::Result<Option<AuditedTurnTexts>> {
         let config = self.0.raft.config().borrow().clone();
-        let (mut request, mut answers) = (Vec::new(), Vec::<Vec<u8>>::new());
+        let mut request = Vec::new();
+        let mut answers = Vec::<Vec<u8>>::new();
         for text in parts {
             let Some(key) = config.text_keys.get(&text.sealed_with) else {
                 return Ok(None);

@@ -44,9 +44,10 @@ impl TurnSearchFilter {
             expected.as_ref().is_none_or(|value| value == name)
         };
         let arrived_ms = opened.turn.ms();
-        let duration_ms = match opened.is_provisional {
-            true => 0,
-            false => closed_ms.unwrap_or(self.now_ms).saturating_sub(arrived_ms),
+        let duration_ms = if opened.is_provisional {
+            0
+        } else {
+            closed_ms.unwrap_or(self.now_ms).saturating_sub(arrived_ms)
         };
         self.arrived_ms.contains(&arrived_ms)
             && is(&self.model, opened.model)
@@ -105,9 +106,10 @@ pub fn find(
                 found.searched_since_ms = Some(prefix.ms);
             }
             Ok(
-                match found.turns.len() >= limit || found.searched_since_ms.is_some() {
-                    true => ControlFlow::Break(()),
-                    false => ControlFlow::Continue(()),
+                if found.turns.len() >= limit || found.searched_since_ms.is_some() {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
                 },
             )
         },

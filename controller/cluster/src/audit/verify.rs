@@ -136,7 +136,8 @@ impl TrailVerificationReport {
             }
         }
         for pair in trail.runs.windows(2) {
-            let (before, after) = (pair[0].1, pair[1].0);
+            let before = pair[0].1;
+            let after = pair[1].0;
             self.faults.push(format!(
                 "record {after} follows record {before} on the controller"
             ));
@@ -157,7 +158,8 @@ impl TrailVerificationReport {
             leaf_verifier = None;
         }
 
-        let (mut lines, mut line) = (open(&lines)?, Vec::new());
+        let mut lines = open(&lines)?;
+        let mut line = Vec::new();
         let mut checkpoints = CheckpointVerifier {
             may_begin_late: is_copy || trail.beginning.is_some_and(|start| start.unrecorded == 0),
             ..CheckpointVerifier::default()
@@ -185,9 +187,11 @@ impl TrailVerificationReport {
                         .extend(checkpoints.check(json, prefix.seq, signers).err());
                 }
                 if self.records == 1 {
-                    (self.first, self.first_ms) = (prefix.seq, prefix.ms);
+                    self.first = prefix.seq;
+                    self.first_ms = prefix.ms;
                 }
-                (self.last, self.last_ms) = (prefix.seq, prefix.ms);
+                self.last = prefix.seq;
+                self.last_ms = prefix.ms;
             } else {
                 self.faults
                     .push(format!("line {} is not a record", self.records));
@@ -202,7 +206,8 @@ impl TrailVerificationReport {
             self.faults
                 .push(format!("the file ends before record {seq}"));
         }
-        let (reached, required) = (checkpoints.seq_before_pending, trail.signed);
+        let reached = checkpoints.seq_before_pending;
+        let required = trail.signed;
         ensure!(
             reached >= required,
             "no checkpoint signs records {} to {required}",
@@ -266,7 +271,8 @@ impl CheckpointVerifier {
             || self.seq_before_pending + self.pending.len() as u64 != before
         {
             self.pending.clear();
-            (self.seq_before_pending, self.signed_tree) = (before, None);
+            self.seq_before_pending = before;
+            self.signed_tree = None;
         }
         self.pending.push_back(leaf);
     }
@@ -290,11 +296,10 @@ impl CheckpointVerifier {
                 ));
             }
         };
-        let (mut tree, last) = (checkpoint.before, checkpoint.last);
-        let (first, follows) = (
-            tree.size + 1,
-            previous.is_none_or(|previous| previous == tree),
-        );
+        let mut tree = checkpoint.before;
+        let last = checkpoint.last;
+        let first = tree.size + 1;
+        let follows = previous.is_none_or(|previous| previous == tree);
         let is_complete = tree.size >= self.seq_before_pending;
 
         let covered = self

@@ -99,7 +99,8 @@ impl ModelFetchQueue {
             return false;
         };
         progress.remaining.pop_front();
-        (progress.failures, progress.not_before) = (0, None);
+        progress.failures = 0;
+        progress.not_before = None;
         progress.remaining.is_empty()
     }
     /// Records that the model's next file could not be fetched. Returns the number of consecutive

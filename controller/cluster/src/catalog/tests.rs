@@ -63,7 +63,8 @@ impl Site {
         if with_peer {
             let peer = endpoint(&node(self.dir.path(), "c1"));
             peers.push(("c1".parse().unwrap(), peer.local_addr()));
-            let (store, end) = (self.source.clone(), self.end.clone());
+            let store = self.source.clone();
+            let end = self.end.clone();
             self.tasks
                 .spawn(async move { end.run_until_cancelled(serve(peer, store)).await });
         }

@@ -11,7 +11,8 @@ use super::Error;
 /// The SHA-256 that a file should have: from `SHA256SUMS` in its folder, from the metadata of `hf download
 /// --local-dir`, or from its name in Hugging Face's cache. The hub uses SHA-256 only for large files.
 pub fn expected_hash(path: &Path) -> Option<Hash> {
-    let (folder, name) = (path.parent()?, path.file_name()?.to_str()?);
+    let folder = path.parent()?;
+    let name = path.file_name()?.to_str()?;
     let read = |file: &str| String::from_utf8(super::read_config_file(folder, file).ok()?).ok();
     checksums::parse(&read_sums_file(folder))
         .find_map(|(file, hash)| (file == name).then_some(hash))
@@ -32,10 +33,8 @@ pub fn expected_hash(path: &Path) -> Option<Hash> {
 /// Checks the tokenizer, the template and the other small files that `SHA256SUMS` lists. Weights are
 /// checked while they are stored.
 pub fn check_configuration(folder: &Path) -> Result<(), Error> {
-    let (path, listing) = (
-        folder.join(checksums::CHECKSUMS_FILE),
-        read_sums_file(folder),
-    );
+    let path = folder.join(checksums::CHECKSUMS_FILE);
+    let listing = read_sums_file(folder);
     if path.exists() && checksums::parse(&listing).next().is_none() {
         let reason = "it has no readable line in the format of sha256sum; copy it again, or delete it to import without the check".into();
         return Err(Error::Malformed { path, reason });

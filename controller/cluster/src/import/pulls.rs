@@ -40,9 +40,10 @@ pub fn begin(
         "files: the name {} is reserved",
         checksums::CHECKSUMS_FILE
     );
-    match encrypt {
-        true => peer_space.check_unhashed_bytes(checksums::total_bytes(files))?,
-        false => peer_space.check_files(files.iter().map(|file| (file.sha256, file.bytes)))?,
+    if encrypt {
+        peer_space.check_unhashed_bytes(checksums::total_bytes(files))?
+    } else {
+        peer_space.check_files(files.iter().map(|file| (file.sha256, file.bytes)))?
     }
     let list = checksums::format(files);
     let id = blob::hash(list.as_bytes());

@@ -129,7 +129,8 @@ fn shard(case: &Case, change: impl FnOnce(&mut serde_json::Map<String, Value>)) 
         .into_iter()
         .zip([true, false])
     {
-        let (mut entries, mut data) = (serde_json::Map::new(), Vec::new());
+        let mut entries = serde_json::Map::new();
+        let mut data = Vec::new();
         let all = directory
             .as_object()
             .unwrap()

@@ -101,7 +101,8 @@ impl ObjectStore {
 
     /// Replaces the sealed text of a part by a pointer.
     pub(super) async fn move_part(&self, part: &ItemPart, sealed: &[u8]) -> Result<(), Error> {
-        let (item, index) = (&part.item, part.index);
+        let item = &part.item;
+        let index = part.index;
         let text = self
             .keyring
             .open(&item.tenant, &part.text_id().0, sealed)

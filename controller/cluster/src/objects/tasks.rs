@@ -143,7 +143,8 @@ impl ObjectStore {
     /// Returns false while the text waits to be repaired.
     async fn move_text(&self, part: ItemPart) -> Result<bool, Error> {
         self.check_writable()?;
-        let (texts, id) = (self.raft.texts().clone(), part.text_id());
+        let texts = self.raft.texts().clone();
+        let id = part.text_id();
         let Ok(Ok(Some(sealed))) = spawn_blocking(move || texts.read(id)).await else {
             return Ok(false);
         };

@@ -285,7 +285,8 @@ impl PartnerLinkShared {
         &self,
         connection: &PeerConnection,
     ) -> Result<PartnerConnection, PartnerRequestError> {
-        let (polled_at, polled_ms) = (Instant::now(), wall_ms());
+        let polled_at = Instant::now();
+        let polled_ms = wall_ms();
         let PartnerResponse::Standing(status) =
             protocol::send_request(connection, &PartnerRequest::Standing).await?
         else {

@@ -160,7 +160,8 @@ None => vec!["this controller's configuration has no [partner]; add it, or decla
 
 impl PartnerLinkShared {
     fn problems(&self, report: &PartnerSiteReport) -> Vec<String> {
-        let (mut problems, own_version) = (self.contacts.problems(), env!("CARGO_PKG_VERSION"));
+        let mut problems = self.contacts.problems();
+        let own_version = env!("CARGO_PKG_VERSION");
         problems.extend(self.unconfirmed_lives());
         problems.extend(self.own_life_problem());
         let contacts = self.contacts.by_node();

@@ -195,14 +195,15 @@ impl PartnerLinkShared {
         };
         let may_have_audited_texts = shipment.feed != ReplicationFeed::Decisions
             && shipment.trail.len() > MAX_SMALL_WRITE_BYTES;
-        let _reservation = match may_have_audited_texts || shipment.rows.iter().any(is_data) {
-            true => Some(
+        let _reservation = if may_have_audited_texts || shipment.rows.iter().any(is_data) {
+            Some(
                 self.raft
                     .reserve_disk_space(None, shipment.weight())
                     .await
                     .map_err(PartnerRequestError::other)?,
-            ),
-            false => None,
+            )
+        } else {
+            None
         };
         let lives = shipment.lives.reversed();
         propose(&self.raft, SiteCommand::Merge(shipment)).await?;

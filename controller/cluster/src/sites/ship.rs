@@ -115,7 +115,8 @@ impl PartnerLinkShared {
             let (last_record, next) = tokio::join!(self.deliver(shipment), prepare_next);
             let receipt = shipment.to_ack(records, *created_ms, last_record?);
             if let Some(next) = next? {
-                (pending_ack, prepared) = (Some(receipt), next);
+                pending_ack = Some(receipt);
+                prepared = next;
                 continue;
             }
 

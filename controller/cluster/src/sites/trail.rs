@@ -42,7 +42,8 @@ impl OutgoingAuditReader {
             .get_or_insert_with(Instant::now)
             .elapsed()
             > UNREADABLE_SEGMENT_TIMEOUT;
-        let (disk, first) = (raft.disk_reader(), *range.start());
+        let disk = raft.disk_reader();
+        let first = *range.start();
         let (first, segment) =
             spawn_blocking(move || load_segment(&disk, first, may_skip)).await??;
         *self = Self {
@@ -62,7 +63,8 @@ fn load_segment(
     first: u64,
     may_skip: bool,
 ) -> anyhow::Result<(u64, AuditFrameWindow)> {
-    let (trail, mut records) = (disk.audit_trail()?, AuditFrameWindow::default());
+    let trail = disk.audit_trail()?;
+    let mut records = AuditFrameWindow::default();
     let is_too_old = |segment: &&AuditSegment| matches!(segment, AuditSegment::Sealed { sealed, .. } if sealed.last < first.max(sealed.first));
     for segment in trail.segments.iter().filter(|segment| !is_too_old(segment)) {
         let bytes = match segment.read() {

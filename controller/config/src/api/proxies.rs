@@ -70,7 +70,8 @@ impl TryFrom<String> for ProxyNetwork {
         let network = single.or_else(|_| text.parse::<IpNet>()).map_err(|_| {
             anyhow!("`{text}` is not an IP address or a network such as 192.0.2.0/28")
         })?;
-        let (address, truncated) = (network.addr(), network.trunc());
+        let address = network.addr();
+        let truncated = network.trunc();
         ensure!(
             network.prefix_len() > 0,
             "`{text}` would let every client choose its address; list only the proxies"

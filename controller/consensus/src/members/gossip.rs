@@ -45,10 +45,8 @@ pub async fn run(
 }
 
 async fn save_loop(raft: &Raft, options: &RaftOptions) {
-    let (mut membership_watch, file) = (
-        raft.watch_membership(),
-        options.data_dir.join(membership::MEMBERSHIP_FILE),
-    );
+    let mut membership_watch = raft.watch_membership();
+    let file = options.data_dir.join(membership::MEMBERSHIP_FILE);
     loop {
         let membership = membership_watch.borrow_and_update().clone();
         if membership.version > 0

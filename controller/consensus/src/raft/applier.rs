@@ -195,9 +195,10 @@ impl EntryApplier {
             {
                 self.in_flight.complete(batch.seq, result.replies);
             }
-            match write_batch.changes.is_empty() {
-                true => write_batch.changes = result.changes,
-                false => write_batch.changes.extend(result.changes),
+            if write_batch.changes.is_empty() {
+                write_batch.changes = result.changes;
+            } else {
+                write_batch.changes.extend(result.changes)
             }
             text_changes.extend(result.text_changes);
             write_batch.audit.append(result.audit);
@@ -265,7 +266,8 @@ mod tests {
 
     fn entry(index: u64, data: &[u8]) -> Entry {
         let mut entry = Entry::default();
-        (entry.index, entry.data) = (index, data.to_vec().into());
+        entry.index = index;
+        entry.data = data.to_vec().into();
         entry
     }
 

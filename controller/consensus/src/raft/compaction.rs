@@ -45,10 +45,8 @@ pub fn compact_index(
     let max_entries = u64::try_from(entries_within_limit)
         .unwrap_or(MAX_RETAINED_ENTRIES)
         .clamp(4, MAX_RETAINED_ENTRIES);
-    let (reserve, min_step) = (
-        CATCH_UP_ENTRIES.min(max_entries / 2),
-        MIN_COMPACTION_ENTRIES.min(max_entries / 4),
-    );
+    let reserve = CATCH_UP_ENTRIES.min(max_entries / 2);
+    let min_step = MIN_COMPACTION_ENTRIES.min(max_entries / 4);
     let min_match_index = |members: &mut dyn Iterator<Item = &MemberProgress>| {
         members
             .map(|member| member.match_index)

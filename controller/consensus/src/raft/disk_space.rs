@@ -98,7 +98,8 @@ impl Raft {
             self.reports.expedite();
         }
 
-        let (bytes, started_at) = (bytes as u64, Instant::now());
+        let bytes = bytes as u64;
+        let started_at = Instant::now();
         loop {
             self.refresh_free_space(&disks).await;
             let (voter_count, measurements) = self.voter_measurements(|disk| disks.contains(disk));
@@ -139,7 +140,8 @@ impl Raft {
     /// How many more bytes of model files each other voter can take, once it has fetched the registered ones. It will
     /// not fetch the `lost_bytes` of those, which this member lacks too. Leaves out unreachable voters.
     pub async fn peer_space_for_models(&self, lost_bytes: u64) -> Vec<(NodeId, u64)> {
-        let (config_index, started_at) = (self.config.borrow().applied, Instant::now());
+        let config_index = self.config.borrow().applied;
+        let started_at = Instant::now();
         loop {
             let (_, mut measurements) = self.voter_measurements(|disk| *disk == MemberDisk::Models);
             measurements.retain(|(node, _)| *node != self.origin.node);

@@ -70,7 +70,8 @@ impl StateFlusher {
         let mut flush_interval = STATE_FLUSH_INTERVAL;
         let mut idle_timeout = Duration::ZERO;
         // Where the audit trail begins according to the flushed state, and according to this disk's files.
-        let (mut target_trail_start, mut disk_trail_start) = (None, None);
+        let mut target_trail_start = None;
+        let mut disk_trail_start = None;
         loop {
             let first_batch = match flush_queue.recv_timeout(idle_timeout) {
                 Err(RecvTimeoutError::Disconnected) => return,

@@ -249,7 +249,8 @@ impl RaftLogFile {
     /// Replaces the file with a copy of its contents, unless that was done for `through` before. redb keeps compacted
     /// entries in free pages; the copy does not have them.
     pub fn purge(&mut self, through: u64) -> anyhow::Result<()> {
-        let (old_database, purge_mark) = (self.database.load_full(), through.to_be_bytes());
+        let old_database = self.database.load_full();
+        let purge_mark = through.to_be_bytes();
         let old_transaction = old_database.begin_read()?;
         if old_transaction
             .open_table(LOG_META_TABLE)?
@@ -483,10 +484,8 @@ impl RaftLogStorage {
             let entry = self.cache.pop_front().expect("the cache is not empty");
             self.cache_bytes -= message::entry_size(&entry);
         }
-        let (total_entries, compacted_entries) = (
-            self.last_entry.index - self.truncated.index,
-            index - self.truncated.index,
-        );
+        let total_entries = self.last_entry.index - self.truncated.index;
+        let compacted_entries = index - self.truncated.index;
         self.total_bytes -= (u128::from(self.total_bytes) * u128::from(compacted_entries)
             / u128::from(total_entries)) as u64;
         self.truncated = LogPosition { index, term };

@@ -150,7 +150,8 @@ mod tests {
 
     fn job(ready_number: u64, index: u64, commit: u64) -> LogWrite {
         let mut entry = Entry::default();
-        (entry.index, entry.term) = (index, 1);
+        entry.index = index;
+        entry.term = 1;
         let hard_state = Some(HardState {
             commit,
             ..HardState::default()
@@ -180,10 +181,8 @@ mod tests {
             sender.send(log_write).unwrap();
         }
         drop(sender);
-        let (inbox, logged) = (
-            RaftInbox::default(),
-            Arc::new(PersistedCommitIndex::default()),
-        );
+        let inbox = RaftInbox::default();
+        let logged = Arc::new(PersistedCommitIndex::default());
         run(
             opened.file,
             &jobs,

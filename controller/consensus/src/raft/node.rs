@@ -255,9 +255,10 @@ impl RaftNode {
             self.election_throttle
                 .begin_grace_period(2 * self.timeouts.election_ticks);
         }
-        let (inputs, ticks) = match inputs.must_abstain {
-            true => (self.abstain(inputs), 0),
-            false => (inputs, ticks),
+        let (inputs, ticks) = if inputs.must_abstain {
+            (self.abstain(inputs), 0)
+        } else {
+            (inputs, ticks)
         };
         // No timeout can expire before the last tick. That one comes after the messages, so that a
         // heartbeat that has already arrived still counts.
@@ -416,7 +417,8 @@ impl RaftNode {
         if self.raw_node.raft.state != StateRole::Leader {
             return;
         }
-        let (truncated, raft) = (self.raw_node.store().truncated(), &self.raw_node.raft);
+        let truncated = self.raw_node.store().truncated();
+        let raft = &self.raw_node.raft;
         effects
             .messages
             .extend(lagging_followers.into_iter().map(|to| Message {
@@ -510,9 +512,10 @@ impl RaftNode {
         }
         // A single voter is leader before its term is persisted, so its messages must wait too. After a crash it would
         // use that term again, for other entries than a learner has.
-        match self.persisted_ready >= self.last_term_or_vote_ready {
-            true => effects.messages.append(&mut leader_messages),
-            false => messages_after_persist.append(&mut leader_messages),
+        if self.persisted_ready >= self.last_term_or_vote_ready {
+            effects.messages.append(&mut leader_messages)
+        } else {
+            messages_after_persist.append(&mut leader_messages)
         }
         let must_sync = ready.must_sync();
         self.raw_node.mut_store().append(&entries);

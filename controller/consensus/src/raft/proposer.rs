@@ -88,9 +88,10 @@ impl InFlightBatch {
 
     /// When it is sent again, unless the leader changes.
     fn resend_at(&self) -> Instant {
-        match self.is_small() {
-            true => self.last_sent_at + BATCH_RESEND_INTERVAL,
-            false => self.last_sent_at + LARGE_BATCH_RESEND_INTERVAL,
+        if self.is_small() {
+            self.last_sent_at + BATCH_RESEND_INTERVAL
+        } else {
+            self.last_sent_at + LARGE_BATCH_RESEND_INTERVAL
         }
     }
 }
@@ -228,7 +229,9 @@ impl BatchProposer {
 
     /// Puts waiting commands into the next batch and sends it.
     fn send_next_batch(&self, backlog: &mut VecDeque<QueuedProposal>, next_seq: &mut u64) {
-        let (mut commands, mut reply_senders, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut commands = Vec::new();
+        let mut reply_senders = Vec::new();
+        let mut bytes = 0;
         let mut new_membership = None;
         let mut batch_timestamp = None;
         while let Some(QueuedProposal {
@@ -391,7 +394,8 @@ mod tests {
 
     /// How long the next batch waits, if batches of these sizes left `age` ago and are unsettled.
     fn delay(sizes: &[usize], age: Duration) -> Option<Duration> {
-        let (in_flight, first_sent_at) = (InFlightBatches::default(), Instant::now());
+        let in_flight = InFlightBatches::default();
+        let first_sent_at = Instant::now();
         let batches = sizes.iter().map(|size| InFlightBatch {
             frame: vec![0; *size].into(),
             new_membership: None,

@@ -62,10 +62,13 @@ pub fn replay_stopped_member(options: &RaftOptions) -> anyhow::Result<StoppedMem
         path.display()
     );
     let opened = StateStore::open(&path, &dir.join(AUDIT_SEGMENTS_DIR), &options.site, &[])?;
-    let (mut state, audit_segments) = (opened.state, opened.store.reader().audit_trail()?.segments);
+    let mut state = opened.state;
+    let audit_segments = opened.store.reader().audit_trail()?.segments;
     let contents = log::read_after(&dir.join(RAFT_LOG_FILE), state.applied_index())?;
-    let (applied, last_entry) = (state.applied_index(), contents.last_position());
-    let (truncated_index, committed) = (contents.truncated.index, contents.hard_state.commit);
+    let applied = state.applied_index();
+    let last_entry = contents.last_position();
+    let truncated_index = contents.truncated.index;
+    let committed = contents.hard_state.commit;
     ensure!(
         truncated_index <= applied && applied <= last_entry.index,
         "log and state in {} do not fit together: the log holds {}..={}, applied are {applied}",
@@ -158,9 +161,10 @@ pub fn abort_restore(options: &RaftOptions, existed: bool) -> anyhow::Result<()>
     });
     for entry in entries {
         let path = entry.path();
-        let removed = match entry.file_type()?.is_dir() {
-            true => std::fs::remove_dir_all(&path),
-            false => std::fs::remove_file(&path),
+        let removed = if entry.file_type()?.is_dir() {
+            std::fs::remove_dir_all(&path)
+        } else {
+            std::fs::remove_file(&path)
         };
         ignore_not_found(removed).with_context(|| format!("remove {}", path.display()))?;
     }
@@ -404,7 +408,8 @@ pub(crate) fn finish_staging(
 /// Replaces a lagging member's data with the staged snapshot, if that is complete; returns whether it was. If a crash
 /// interrupts this at any step, the next start completes it.
 pub(crate) fn install_staged_snapshot(options: &RaftOptions) -> anyhow::Result<bool> {
-    let (dir, staging) = (&options.data_dir, staging_options(options));
+    let dir = &options.data_dir;
+    let staging = staging_options(options);
     if marker::data_dir_status(&staging)? != DataDirStatus::Initialized {
         return Ok(false);
     }
@@ -455,7 +460,8 @@ fn write_state_and_log(
     segments: &InitialAuditSegments,
 ) -> anyhow::Result<()> {
     let dir: &Path = &options.data_dir;
-    let (audit, blobs) = (dir.join(AUDIT_SEGMENTS_DIR), dir.join(MODEL_BLOBS_DIR));
+    let audit = dir.join(AUDIT_SEGMENTS_DIR);
+    let blobs = dir.join(MODEL_BLOBS_DIR);
     durable::sync_folder(&audit).with_context(|| format!("sync {}", audit.display()))?;
     if blobs.is_dir() {
         durable::sync_folder(&blobs).with_context(|| format!("sync {}", blobs.display()))?;
@@ -555,7 +561,8 @@ mod tests {
             let mut opened = log::RaftLogFile::open(&path).unwrap();
             let entry = |index| {
                 let mut entry = raft::eraftpb::Entry::default();
-                (entry.index, entry.term) = (index, 4);
+                entry.index = index;
+                entry.term = 4;
                 entry
             };
             let hard_state = raft::eraftpb::HardState {

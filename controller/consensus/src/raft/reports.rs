@@ -194,7 +194,8 @@ impl Raft {
 
     /// The reports of the peers that can be reached, and of those whose last start has failed.
     pub fn peer_reports(&self) -> Vec<(NodeId, Arc<PeerReport>)> {
-        let (membership, report_state) = (self.transport.membership(), self.reports.lock_state());
+        let membership = self.transport.membership();
+        let report_state = self.reports.lock_state();
         let valid = report_state
             .peers
             .iter()
@@ -227,10 +228,8 @@ impl Raft {
         let (applied_index, receiver_incarnation) = self
             .state
             .read(|state| (state.applied_index(), last_known_incarnation(state, peer)));
-        let (leads, members_version) = (
-            self.leadership.borrow().is_leader,
-            self.membership().version,
-        );
+        let leads = self.leadership.borrow().is_leader;
+        let members_version = self.membership().version;
         let report_state = self.reports.lock_state();
         PeerReport {
             log_progress: report_state.log_progress,

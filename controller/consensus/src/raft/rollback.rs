@@ -278,7 +278,8 @@ async fn query_all_peers(
     raft: &Raft,
     endpoint: &QuicEndpoint,
 ) -> Result<RecoveryBounds, Vec<NodeId>> {
-    let (membership, origin) = (raft.membership(), raft.origin());
+    let membership = raft.membership();
+    let origin = raft.origin();
     // A joining learner has never voted, or requested a vote.
     let peers: Vec<RaftPeer> = membership
         .iter()

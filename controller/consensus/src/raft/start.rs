@@ -53,10 +53,8 @@ pub struct OpenedDataDir {
 pub fn open(options: &RaftOptions) -> anyhow::Result<OpenedDataDir> {
     marker::claim(options)?;
 
-    let (log_path, state_path) = (
-        options.data_dir.join(RAFT_LOG_FILE),
-        options.data_dir.join(STATE_DATABASE_FILE),
-    );
+    let log_path = options.data_dir.join(RAFT_LOG_FILE);
+    let state_path = options.data_dir.join(STATE_DATABASE_FILE);
     let is_initialized = marker::is_initialized(options)?;
     for path in [&log_path, &state_path] {
         ensure!(
@@ -83,7 +81,8 @@ pub fn open(options: &RaftOptions) -> anyhow::Result<OpenedDataDir> {
     }
     let startup_membership = StartupMembership::open(options, &state.state, &state.voters)?;
     let mut log = log::RaftLogFile::open(&log_path)?;
-    let (applied_index, commit_index) = (state.state.applied_index(), log.hard_state.commit);
+    let applied_index = state.state.applied_index();
+    let commit_index = log.hard_state.commit;
     ensure!(
         log.truncated.index <= applied_index
             && applied_index <= commit_index
@@ -209,11 +208,11 @@ pub fn run(
     };
     let election_floor = rollback_recovery.bounds().unwrap_or_default().floor;
     // A new member cannot have been rolled back, and a single voter has no peer to wait for.
-    let max_report_wait =
-        match log_progress.term > 0 && startup_membership.newest.voters().len() > 1 {
-            true => options.tick_interval * 2 * options.election_ticks as u32,
-            false => Duration::ZERO,
-        };
+    let max_report_wait = if log_progress.term > 0 && startup_membership.newest.voters().len() > 1 {
+        options.tick_interval * 2 * options.election_ticks as u32
+    } else {
+        Duration::ZERO
+    };
     let shared = RaftShared {
         rollback_recovery: Arc::new(rollback_recovery),
         reports: Arc::new(PeerReportExchange::new(
@@ -272,19 +271,15 @@ fn start_threads(
     let persisted_commit = Arc::new(PersistedCommitIndex::default());
     persisted_commit.set(opened_log.hard_state.commit);
 
-    let (own_id, inbox, transport) = (
-        shared.own_id,
-        shared.inbox.clone(),
-        shared.transport.clone(),
-    );
+    let own_id = shared.own_id;
+    let inbox = shared.inbox.clone();
+    let transport = shared.transport.clone();
     let timeouts = RaftTimeouts {
         election_ticks: options.election_ticks,
         heartbeat_ticks: options.heartbeat_ticks,
     };
-    let (log, max_log_bytes) = (
-        log::RaftLogStorage::new(&opened_log, voters),
-        options.max_log_bytes,
-    );
+    let log = log::RaftLogStorage::new(&opened_log, voters);
+    let max_log_bytes = options.max_log_bytes;
     let raft_loop = RaftLoop {
         rollback_recovery: shared.rollback_recovery.clone(),
         reports: shared.reports.clone(),
@@ -409,7 +404,8 @@ fn start_tasks(
     } = outputs;
     // An election never leads to another site life, so this cannot change.
     let life = super::terms::life_of_term(leadership.borrow().term);
-    let (tasks, shutdown_token) = (TaskTracker::new(), CancellationToken::new());
+    let tasks = TaskTracker::new();
+    let shutdown_token = CancellationToken::new();
     let (proposals, proposals_rx) = mpsc::channel(proposer::PROPOSAL_QUEUE_CAPACITY);
     let (read_requests, read_requests_rx) = mpsc::channel(read_index::READ_INDEX_QUEUE_CAPACITY);
     let proposer = BatchProposer {
@@ -442,7 +438,8 @@ fn start_tasks(
         "raft-compaction",
         propose_compactions(compactable_index, proposals.clone(), shutdown_token.clone()),
     ));
-    let (handle_transport, handle_inbox) = (transport.clone(), inbox.clone());
+    let handle_transport = transport.clone();
+    let handle_inbox = inbox.clone();
     let durable = DurableState {
         reader,
         term_reader,

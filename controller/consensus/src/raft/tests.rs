@@ -86,7 +86,8 @@ impl Group {
     }
 
     fn issue(&self, node: &NodeId) {
-        let (cluster, site) = (name("bank"), self.site.clone());
+        let cluster = name("bank");
+        let site = self.site.clone();
         let identity = NodeIdentity {
             cluster,
             site,
@@ -104,11 +105,9 @@ impl Group {
 
     fn tls(&self, node: &NodeId) -> NodeTls {
         let path = |file: String| self.dir.path().join(file);
-        let (ca, cert, key) = (
-            path("ca.pem".into()),
-            path(format!("{node}.pem")),
-            path(format!("{node}.key")),
-        );
+        let ca = path("ca.pem".into());
+        let cert = path(format!("{node}.pem"));
+        let key = path(format!("{node}.key"));
         NodeTls::load(&Files { ca, cert, key }).unwrap()
     }
 
@@ -171,7 +170,8 @@ async fn accept(endpoint: Arc<QuicEndpoint>, driver: Arc<RaftDriver>) {
         let driver = driver.clone();
         tokio::spawn(async move {
             while let Ok((open, stream)) = connection.accept_uni().await {
-                let (driver, peer) = (driver.clone(), connection.peer().node.clone());
+                let driver = driver.clone();
+                let peer = connection.peer().node.clone();
                 tokio::spawn(async move { driver.on_stream(peer, open, stream).await });
             }
         });
@@ -246,9 +246,12 @@ async fn same_digest(members: &[&Running]) -> StateDigest {
 }
 
 fn key(id: &str) -> Command {
-    let (status, created) = (ApiKeyStatus::Active, Hlc::from_ms(1));
+    let status = ApiKeyStatus::Active;
+    let created = Hlc::from_ms(1);
     let secret_hash = izar_common::blob::hash(id.as_bytes());
-    let (project, note, pepper) = (name("default"), String::new(), Hash([0; 32]));
+    let project = name("default");
+    let note = String::new();
+    let pepper = Hash([0; 32]);
     Command::CreateKey(ApiKey {
         tenant: "default".parse().unwrap(),
         id: name(id),
@@ -341,7 +344,8 @@ async fn followers_can_propose_and_all_members_reach_the_same_state() {
     let all = group.start_all().await;
     let members: Vec<&Running> = all.iter().collect();
     let led = leader(&members).await;
-    let (a, b) = (&all[(led + 1) % 3], &all[(led + 2) % 3]);
+    let a = &all[(led + 1) % 3];
+    let b = &all[(led + 2) % 3];
     a.done(key("k")).await;
     a.raft.read_index().await.unwrap();
     tokio::join!(
@@ -374,7 +378,8 @@ async fn a_lost_leader_is_replaced_and_catches_up_when_it_returns() {
     open_turns(&all[(led + 1) % 3], 0..200).await;
     // Other proposals are in progress at a follower while the leader stops.
     let lost = all.remove(led);
-    let (a, b) = (&all[0], &all[1]);
+    let a = &all[0];
+    let b = &all[1];
     tokio::join!(open_turns(a, 200..400), lost.stop());
     leader(&[a, b]).await;
     open_turns(b, 400..500).await;
@@ -406,7 +411,8 @@ async fn leadership_is_handed_over_under_load_and_nothing_is_lost() {
     all[led].done(key("k")).await;
     for round in 0..5 {
         let ids = round * 200..round * 200 + 200;
-        let (from, term) = (&all[led], all[led].raft.leadership().borrow().term);
+        let from = &all[led];
+        let term = all[led].raft.leadership().borrow().term;
         // With a choice, a slow follower would get a rival, and their votes could split. In turn, it
         // is the follower that proposes and the one that does not.
         let successor = [nodes[(led + 1 + round as usize % 2) % 3].clone()];
@@ -500,7 +506,8 @@ async fn a_slow_election_is_awaited_while_a_majority_is_connected() {
     let mut group = Group::new(3).await;
     // Nobody stands for election within the test.
     group.election_ticks = 10_000;
-    let (stays, leaves) = (group.start(0).await, group.start(1).await);
+    let stays = group.start(0).await;
+    let leaves = group.start(1).await;
     let since = stays.raft.leadership().borrow().leaderless_since.unwrap();
     until("a majority is connected", async || {
         stays.raft.transport.has_majority().then_some(())
@@ -646,7 +653,8 @@ async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
     same_digest(&members).await;
 
     // The older version can no longer start, and the error says so.
-    let (last, endpoint) = (all.remove(2), all[0].endpoint.clone());
+    let last = all.remove(2);
+    let endpoint = all[0].endpoint.clone();
     last.stop().await;
     let refused = Raft::start(
         RaftOptions {
@@ -749,7 +757,8 @@ async fn many_commands_are_committed_in_a_row() {
             alone.push(begun.elapsed());
         }
         alone.sort_unstable();
-        let (p50, p99) = (alone[ALONE as usize / 2], alone[ALONE as usize * 99 / 100]);
+        let p50 = alone[ALONE as usize / 2];
+        let p99 = alone[ALONE as usize * 99 / 100];
         println!(
             "{size} member(s): {rate:.0} commands/s with {AT_ONCE} at once; one by one p50 {p50:?}, p99 {p99:?}"
         );

@@ -167,7 +167,8 @@ impl RaftTransport {
 
     /// Whether this member and the peers that it reaches are a majority of the voters.
     pub fn has_majority(&self) -> bool {
-        let (membership, unreachable_peers) = (self.membership(), self.unreachable_peers());
+        let membership = self.membership();
+        let unreachable_peers = self.unreachable_peers();
         let voters = || membership.in_stage(RaftMemberStage::Voting);
         let reached = voters().filter(|voter| {
             unreachable_peers
@@ -359,7 +360,8 @@ impl PeerOutbox {
     /// Takes the messages of the next frame.
     fn take_appends(&self) -> Vec<Message> {
         let mut appends = lock(&self.appends);
-        let (mut frame, mut bytes) = (Vec::new(), 0);
+        let mut frame = Vec::new();
+        let mut bytes = 0;
         while let Some(message) = appends.messages.front() {
             let size = message::message_size(message);
             if !frame.is_empty() && bytes + size > MAX_APPEND_FRAME_BYTES {
@@ -402,7 +404,8 @@ impl PeerOutbox {
             {
                 Ok(connection) => {
                     log::info!(peer:% = node; "connected to a peer");
-                    (backoff, failures) = (RECONNECT_BACKOFF_RANGE.0, 0);
+                    backoff = RECONNECT_BACKOFF_RANGE.0;
+                    failures = 0;
                     self.is_connected.store(true, Ordering::Release);
                     *lock(&self.unreachable_since) = None;
                     self.connection.send_replace(Some(connection.clone()));
@@ -540,7 +543,8 @@ mod tests {
 
     #[test]
     fn only_the_newest_heartbeat_waits() {
-        let (transport, inbox) = (net(true), RaftInbox::default());
+        let transport = net(true);
+        let inbox = RaftInbox::default();
         transport.send(
             (1..=3)
                 .map(|i| message(MessageType::MsgHeartbeat, i, 0))
@@ -554,7 +558,8 @@ mod tests {
     #[test]
     fn heartbeats_that_confirm_reads_do_not_replace_each_other() {
         for kind in [MessageType::MsgHeartbeat, MessageType::MsgHeartbeatResponse] {
-            let (transport, inbox) = (net(true), RaftInbox::default());
+            let transport = net(true);
+            let inbox = RaftInbox::default();
             let confirming = |read: u8| Message {
                 context: vec![read].into(),
                 ..message(kind, 0, 0)
@@ -577,7 +582,8 @@ mod tests {
 
     #[test]
     fn a_full_queue_drops_its_appends_and_tells_raft() {
-        let (transport, inbox) = (net(true), RaftInbox::default());
+        let transport = net(true);
+        let inbox = RaftInbox::default();
         let append = |i| message(MessageType::MsgAppend, i, MAX_OUTBOX_APPEND_BYTES / 3);
         transport.send((1..=2).map(append).collect(), &inbox);
         assert!(
@@ -599,7 +605,8 @@ mod tests {
 
     #[test]
     fn appends_to_a_peer_that_is_away_are_dropped_and_raft_is_told() {
-        let (transport, inbox) = (net(false), RaftInbox::default());
+        let transport = net(false);
+        let inbox = RaftInbox::default();
         transport.send(vec![message(MessageType::MsgAppend, 1, 0)], &inbox);
         assert!(
             inbox

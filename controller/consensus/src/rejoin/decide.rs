@@ -116,8 +116,8 @@ mod tests {
             "-" => PeerStatusResponse::Unreachable,
             "0" => PeerStatusResponse::NoData,
             _ => {
-                let (numbers, requires_snapshot) =
-                    (text.trim_end_matches('!'), text.ends_with('!'));
+                let numbers = text.trim_end_matches('!');
+                let requires_snapshot = text.ends_with('!');
                 let (term, leader) = numbers.split_once('/').unwrap();
                 let leader = (!leader.is_empty()).then(|| node(leader));
                 PeerStatusResponse::Started(PeerRaftStatus {

@@ -148,7 +148,8 @@ impl SnapshotSender {
             .try_acquire_owned()
             .context("it is being sent to another member")?;
         let snapshot = RaftSnapshot::capture(&self.raft, self.raft.disk_reader()).await?;
-        let (raft, applied_index) = (self.raft.clone(), snapshot.audit_trail.applied_index);
+        let raft = self.raft.clone();
+        let applied_index = snapshot.audit_trail.applied_index;
         let term = spawn_blocking(move || raft.term_of(applied_index))
             .await
             .context("read the log")??;

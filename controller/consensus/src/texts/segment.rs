@@ -58,7 +58,8 @@ pub fn record_bytes(text: &SealedText) -> u32 {
 
 /// Adds texts to a file that has `length` bytes, and makes them durable. Length 0 creates the file.
 pub fn append(path: &Path, length: u32, texts: &[SealedText]) -> io::Result<Vec<TextRecordSpan>> {
-    let (mut out, mut spans) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut spans = Vec::new();
     for text in texts {
         let content = [&text.id.0[..], &text.sealed].concat();
         let bytes = record_bytes(text);

@@ -122,7 +122,8 @@ impl Member {
     }
 
     fn settle(&mut self) {
-        let (writer, mut busy) = (self.writer.as_mut().unwrap(), true);
+        let writer = self.writer.as_mut().unwrap();
+        let mut busy = true;
         while busy {
             busy = writer.maintenance_step(&self.config).unwrap();
             writer.flush(&self.config).unwrap();
@@ -268,7 +269,8 @@ fn damage_at_any_position_costs_only_the_records_that_it_touches() {
 
 #[test]
 fn a_second_controller_of_the_same_name_leaves_the_storage_alone() {
-    let (mut live, mut drill) = (Member::new(), Member::new());
+    let mut live = Member::new();
+    let mut drill = Member::new();
     live.set_storage(Some("a"));
     live.put(1);
     drill.config = live.config.clone();

@@ -84,9 +84,10 @@ impl TextWriter {
     ) -> anyhow::Result<Self> {
         let mut writer = Self::new(texts_dir.clone(), folder_name, incarnation)?;
         let is_index_complete = writer.texts.index().is_complete();
-        match is_index_complete {
-            true => writer.load_segments()?,
-            false => writer.load_referenced_texts(referenced_texts)?,
+        if is_index_complete {
+            writer.load_segments()?
+        } else {
+            writer.load_referenced_texts(referenced_texts)?
         }
         writer.texts.index_mut().set_incarnation(incarnation);
         writer.commit_index()?;
@@ -306,9 +307,10 @@ impl TextWriter {
         let mut live = Vec::new();
         let mut stale = Vec::new();
         for record in records {
-            match self.location_of(record.id)? == Some(TextLocation::Stored(id, record.span)) {
-                true => live.push(record),
-                false => stale.push(record),
+            if self.location_of(record.id)? == Some(TextLocation::Stored(id, record.span)) {
+                live.push(record)
+            } else {
+                stale.push(record)
             }
         }
         Ok((live, stale))

@@ -150,9 +150,10 @@ fn a_state_on_disk_equals_one_in_memory_whenever_it_flushes_or_restarts() {
                     .entries(TableKey::row::<ConversationExchange>().prefix_range())
             });
             for _ in 0..40 {
-                let [ours, theirs] = match random.random() {
-                    true => scans.each_mut().map(Iterator::next),
-                    false => scans.each_mut().map(DoubleEndedIterator::next_back),
+                let [ours, theirs] = if random.random() {
+                    scans.each_mut().map(Iterator::next)
+                } else {
+                    scans.each_mut().map(DoubleEndedIterator::next_back)
                 };
                 assert_eq!(ours, theirs);
             }

@@ -86,10 +86,8 @@ impl SampleRateConverter {
         if !(4_000..=384_000).contains(&input_rate) {
             return Err(damaged(format!("it claims {input_rate} samples a second")));
         }
-        let (ratio, filter) = (
-            f64::from(OUTPUT_SAMPLE_RATE_HZ) / f64::from(input_rate),
-            SincInterpolationParameters::default(),
-        );
+        let ratio = f64::from(OUTPUT_SAMPLE_RATE_HZ) / f64::from(input_rate);
+        let filter = SincInterpolationParameters::default();
         let new = || {
             Async::new_sinc(
                 ratio,

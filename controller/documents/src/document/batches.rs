@@ -33,7 +33,8 @@ impl<'a> XmlBatches<'a> {
         };
         let mut open_elements = 0_usize;
         // Where the current batch begins and ends. Everything before it is in the skeleton.
-        let (mut batch_start, mut batch_end) = (0, 0);
+        let mut batch_start = 0;
+        let mut batch_end = 0;
         // The reader restarts after each element that is cut out.
         let mut reader = lenient_reader(xml);
         loop {

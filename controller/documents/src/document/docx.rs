@@ -63,8 +63,12 @@ pub(super) fn read(
     let relationships = package.relationships(&main_path)?;
     let [styles, numbering, footnotes, endnotes] = ["styles", "numbering", "footnotes", "endnotes"]
         .map(|kind| package.read_optional_xml(&relationships, kind));
-    let (styles, numbering, footnotes, endnotes) = (styles?, numbering?, footnotes?, endnotes?);
-    let (styles, numbering) = (parse(&styles)?, parse(&numbering)?);
+    let styles = styles?;
+    let numbering = numbering?;
+    let footnotes = footnotes?;
+    let endnotes = endnotes?;
+    let styles = parse(&styles)?;
+    let numbering = parse(&numbering)?;
     let notes = [parse(&footnotes)?, parse(&endnotes)?];
     let notes = notes.iter().flat_map(|tree| tree.root_element().children());
     let mut reader = DocxReader {
@@ -83,11 +87,10 @@ pub(super) fn read(
     };
 
     // Page headers and footers come first, once each, unless they are only a page number.
-    let (xml, settings) = (
-        package.read_xml(&main_path)?,
-        package.read_optional_xml(&relationships, "settings")?,
-    );
-    let (tree, settings) = (parse(&xml)?, parse(&settings)?);
+    let xml = package.read_xml(&main_path)?;
+    let settings = package.read_optional_xml(&relationships, "settings")?;
+    let tree = parse(&xml)?;
+    let settings = parse(&settings)?;
     let mut blocks = Vec::new();
     let mut seen = HashSet::new();
     for path in

@@ -139,9 +139,10 @@ impl DocumentFormat {
     /// Returns `None` for what may be text.
     pub(crate) fn detect_binary(file: &[u8]) -> Result<Option<Self>, Error> {
         if let Some(format) = detect_open_document(file) {
-            match is_encrypted_open_document(file) {
-                true => Err(Error::Password(format.display_name())),
-                false => Ok(Some(format)),
+            if is_encrypted_open_document(file) {
+                Err(Error::Password(format.display_name()))
+            } else {
+                Ok(Some(format))
             }
         } else if file.starts_with(ZIP_MAGIC) {
             detect_zip(file).map(Some)

@@ -106,7 +106,8 @@ fn split_mbox(file: &[u8]) -> Vec<&[u8]> {
         return vec![file];
     }
     let mut emails = Vec::new();
-    let (mut first, mut next) = (0, 0);
+    let mut first = 0;
+    let mut next = 0;
     for line in file.split_inclusive(|byte| *byte == b'\n') {
         if line.starts_with(MBOX_SEPARATOR) && has_sender_or_subject(&file[next..]) {
             emails.extend(file.get(first..next).filter(|email| !email.is_empty()));

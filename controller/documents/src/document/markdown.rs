@@ -24,7 +24,8 @@ pub(super) fn to_html(source: &str) -> String {
     let events = Parser::new_ext(source, options)
         .into_offset_iter()
         .map(|(event, range)| {
-            let (before, span) = (&source[..range.start], &source[range.clone()]);
+            let before = &source[..range.start];
+            let span = &source[range.clone()];
             match event {
                 Event::Start(Tag::Emphasis) | Event::End(TagEnd::Emphasis)
                     if is_multiplication(before, span) =>

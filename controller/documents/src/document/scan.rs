@@ -131,15 +131,14 @@ fn has_repetition_loop(text: &[char]) -> bool {
 
 /// Leaves out the outer 2 %, where a scanner's lid and the edge of the sheet cast shadows.
 fn is_blank(picture: &DecodedPicture) -> bool {
-    let (width, height) = (picture.size.width as usize, picture.size.height as usize);
+    let width = picture.size.width as usize;
+    let height = picture.size.height as usize;
     let starts = |side: usize| (side / 50..side - side / 50).step_by(INK_TILE_SIDE_PIXELS);
     let mut histogram = [0_usize; 256];
     for top in starts(height) {
         for left in starts(width) {
-            let (rows, columns) = (
-                INK_TILE_SIDE_PIXELS.min(height - top),
-                INK_TILE_SIDE_PIXELS.min(width - left),
-            );
+            let rows = INK_TILE_SIDE_PIXELS.min(height - top);
+            let columns = INK_TILE_SIDE_PIXELS.min(width - left);
             let mut sum = 0;
             for y in top..top + rows {
                 for sample in &picture.rgb[3 * (y * width + left)..][..3 * columns] {

@@ -179,18 +179,15 @@ fn write_script(is_raised: bool, script: &str, next: char, line: &mut String) {
         script
     };
     // People type and search for 1st, [3], CO2 and HbA1c without any sign.
-    let is_plain = match is_raised {
-        true => {
-            matches!(
-                script,
-                "st" | "nd" | "rd" | "th" | "®" | "™" | "*" | "°" | "′"
-            ) || script.starts_with('[')
-        }
-        false => {
-            line.ends_with(char::is_alphabetic)
-                && script.chars().all(char::is_alphanumeric)
-                && !next.is_numeric()
-        }
+    let is_plain = if is_raised {
+        matches!(
+            script,
+            "st" | "nd" | "rd" | "th" | "®" | "™" | "*" | "°" | "′"
+        ) || script.starts_with('[')
+    } else {
+        line.ends_with(char::is_alphabetic)
+            && script.chars().all(char::is_alphanumeric)
+            && !next.is_numeric()
     };
     if is_plain || script.is_empty() {
         return line.push_str(script);

@@ -22,15 +22,14 @@ pub(super) fn join(lines: &[&str]) -> Option<(PiiKind, String)> {
     {
         return None;
     }
-    let is_wrapped = match lines.iter().any(|line| line.contains('@')) {
-        true => is_wrapped_address(lines),
+    let is_wrapped = if lines.iter().any(|line| line.contains('@')) {
+        is_wrapped_address(lines)
+    } else {
         // Digits are equally wide.
-        false => {
-            first.starts_with(|c: char| c.is_ascii_digit())
-                && last.len() <= first.len()
-                && middle.iter().all(|line| line.len() == first.len())
-                && !lines.iter().any(|line| line.contains('.'))
-        }
+        first.starts_with(|c: char| c.is_ascii_digit())
+            && last.len() <= first.len()
+            && middle.iter().all(|line| line.len() == first.len())
+            && !lines.iter().any(|line| line.contains('.'))
     };
     let joined = is_wrapped.then(|| lines.join(if first.contains(' ') { " " } else { "" }))?;
     Some((pii_kind_of(&joined)?, joined))
@@ -63,7 +62,8 @@ fn is_wrapped_address(lines: &[&str]) -> bool {
             .iter()
             .any(|ending| text.ends_with(ending))
     };
-    let (start, last) = (lines[..lines.len() - 1].concat(), lines[lines.len() - 1]);
+    let start = lines[..lines.len() - 1].concat();
+    let last = lines[lines.len() - 1];
     // Letters differ in width, but a line that is cut is about the longest.
     let needs_first = lines[0].contains('@')
         || pii_kind_of(&lines[1..].concat()).is_none()

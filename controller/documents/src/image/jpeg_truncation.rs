@@ -144,7 +144,8 @@ impl<'a> JpegFrameState<'a> {
 fn next_marker<'a>(rest: &mut &'a [u8]) -> (&'a [u8], Option<u8>) {
     let is_marker = |pair: &[u8]| pair[0] == 0xff && !matches!(pair[1], 0 | 0xff);
     let at = rest.windows(2).position(is_marker).unwrap_or(rest.len());
-    let (mut data, marker) = (&rest[..at], rest.get(at + 1).copied());
+    let mut data = &rest[..at];
+    let marker = rest.get(at + 1).copied();
     *rest = rest.get(at + 2..).unwrap_or_default();
     while let [before @ .., 0xff] = data {
         data = before;

@@ -19,7 +19,8 @@ impl DecodedPicture {
     /// Applies an orientation of EXIF or TIFF. Values other than 2 to 8 change nothing.
     pub(super) fn apply_orientation(self, orientation: u8) -> Self {
         let ImageSize { width, height } = self.size;
-        let (right, bottom) = (width as usize - 1, height as usize - 1);
+        let right = width as usize - 1;
+        let bottom = height as usize - 1;
         let transposed = ImageSize {
             width: height,
             height: width,
@@ -71,7 +72,8 @@ impl DecodedPicture {
     }
 
     pub(crate) fn to_png(&self) -> Vec<u8> {
-        let (width, height) = (self.size.width as usize, self.size.height as usize);
+        let width = self.size.width as usize;
+        let height = self.size.height as usize;
         let options = EncoderOptions::new(width, height, ColorSpace::RGB, BitDepth::Eight);
         let mut png = Vec::new();
         PngEncoder::new(&self.rgb, options)

@@ -79,9 +79,10 @@ impl PixelLayout {
             0
         };
         let largest = || picture.rgb.iter().map(|level| level ^ flip).max();
-        match self.bits_per_sample == 16 && matches!(largest(), Some(1..=MAX_12_BIT_LEVEL)) {
-            true => Err(Error::UnusedHighBits),
-            false => Ok(picture),
+        if self.bits_per_sample == 16 && matches!(largest(), Some(1..=MAX_12_BIT_LEVEL)) {
+            Err(Error::UnusedHighBits)
+        } else {
+            Ok(picture)
         }
     }
 

@@ -192,7 +192,8 @@ fn random_damage_causes_no_panic_and_no_wrong_pixel_in_a_png() {
 #[test]
 fn too_many_pixels_are_refused_by_the_header_alone() {
     let side = 20_000_u16;
-    let (big, little) = (side.to_be_bytes(), side.to_le_bytes());
+    let big = side.to_be_bytes();
+    let little = side.to_le_bytes();
     let mut png = patched("L.png", b"IHDR", 4, &[[0; 2], big, [0; 2], big].concat());
     let mut checksum = flate2::Crc::new();
     checksum.update(&png[12..29]);

@@ -100,13 +100,16 @@ impl<'a> TiffDirectory<'a> {
             layout.channels * layout.bits_per_sample,
         )?;
         let chunks = self.chunks(size, &layout)?;
-        let (width, height) = (size.width as usize, size.height as usize);
-        let (chunk_width, chunk_height) = (chunks.size.width as usize, chunks.size.height as usize);
+        let width = size.width as usize;
+        let height = size.height as usize;
+        let chunk_width = chunks.size.width as usize;
+        let chunk_height = chunks.size.height as usize;
         let across = width.div_ceil(chunk_width);
 
         let mut rgb = vec![0; 3 * size.pixels()];
         for index in 0..across * height.div_ceil(chunk_height) {
-            let (left, top) = (index % across * chunk_width, index / across * chunk_height);
+            let left = index % across * chunk_width;
+            let top = index / across * chunk_height;
             let columns = chunk_width.min(width - left);
             let rows = chunk_height.min(height - top);
             let shape = TiffChunkShape {
@@ -180,13 +183,14 @@ impl<'a> TiffDirectory<'a> {
     fn chunks(&mut self, size: ImageSize, layout: &PixelLayout) -> Result<TiffChunks<'a>, Error> {
         let are_tiles = self.tags.get_chunk_type() == ChunkType::Tile;
         let (width, height) = self.tags.chunk_dimensions();
-        let (starts, lengths, height) = match are_tiles {
-            true => (Tag::TileOffsets, Tag::TileByteCounts, height),
-            false => (
+        let (starts, lengths, height) = if are_tiles {
+            (Tag::TileOffsets, Tag::TileByteCounts, height)
+        } else {
+            (
                 Tag::StripOffsets,
                 Tag::StripByteCounts,
                 height.min(size.height),
-            ),
+            )
         };
         let file = self.file;
         let byte_ranges = self
@@ -273,9 +277,12 @@ impl<'a> TiffDirectory<'a> {
         };
         let ratio = resolution(Tag::XResolution)? / resolution(Tag::YResolution)?;
         // A greater difference is a mistake in the tags.
-        let stretch = |length: u32, factor: f64| match (1.1..=4.5).contains(&factor) {
-            true => (f64::from(length) * factor).round() as u32,
-            false => length,
+        let stretch = |length: u32, factor: f64| {
+            if (1.1..=4.5).contains(&factor) {
+                (f64::from(length) * factor).round() as u32
+            } else {
+                length
+            }
         };
         let width = stretch(size.width, ratio.recip());
         ImageFormat::Tiff.check_size((width, stretch(size.height, ratio)), 24)

@@ -43,9 +43,10 @@ impl Passage {
             Some(_) => excerpt::trim_cut_terms(list, &self.heading),
             None => excerpt::trim_cut_terms(list, &without_cut_words(&self.heading, lacks_start)),
         };
-        match lacks_start {
-            true => trim_cut_start(list, &heading).to_owned(),
-            false => heading,
+        if lacks_start {
+            trim_cut_start(list, &heading).to_owned()
+        } else {
+            heading
         }
     }
 }

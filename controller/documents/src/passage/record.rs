@@ -88,13 +88,14 @@ impl RecordIdentity {
         };
         // The first items of a plain list say nothing about the others.
         let is_list = !path.is_empty() && fields::parse(text).all(|field| field.name.is_empty());
-        let identifiers = match is_list {
-            true => Vec::new(),
-            false => fields::choose_identifying(
+        let identifiers = if is_list {
+            Vec::new()
+        } else {
+            fields::choose_identifying(
                 text,
                 max_tokens.saturating_sub(count_tokens(&path)),
                 count_tokens,
-            ),
+            )
         };
         Self { path, identifiers }
     }

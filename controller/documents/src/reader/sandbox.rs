@@ -185,7 +185,8 @@ mod tests {
     /// Runs `confine` on a thread, and returns what the thread can do afterwards.
     fn abilities<T: Send>(confine: impl FnOnce(&Path) -> T + Send) -> (T, Vec<&'static str>) {
         let [data, scratch] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let (key, socket) = (data.path().join("key"), data.path().join("socket"));
+        let key = data.path().join("key");
+        let socket = data.path().join("socket");
         fs::write(&key, "secret").unwrap();
         let _admin = UnixListener::bind(&socket).unwrap();
         let server = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -63,9 +63,10 @@ pub fn find_at(
         MAX_WORD_BYTES => Vec::new(),
         _ => split_joined_numbers(view, start).unwrap_or_default(),
     };
-    match !found.is_empty() && is_in_hash(view, start) {
-        true => Vec::new(),
-        false => found,
+    if !found.is_empty() && is_in_hash(view, start) {
+        Vec::new()
+    } else {
+        found
     }
 }
 
@@ -84,7 +85,9 @@ fn longest_match(
     start: usize,
     is_enabled: &impl Fn(PiiKind) -> bool,
 ) -> Option<PiiSpan> {
-    let (mut groups, mut next, mut found) = (DigitGroups::default(), Some(start), None);
+    let mut groups = DigitGroups::default();
+    let mut next = Some(start);
+    let mut found = None;
     while let Some(end) = next.and_then(|offset| groups.push_group(view, offset)) {
         let fits = |kind: &PiiKind| {
             groups.digit_count >= MIN_PII_DIGITS
@@ -249,7 +252,8 @@ impl DigitGroups {
 
     /// Whether each digit stands alone, and they are not part of a longer row of such digits.
     fn are_spelled_out(&self, view: &PartialTextView<'_>) -> bool {
-        let (first, last) = (self.offsets[0], self.offsets[self.digit_count - 1]);
+        let first = self.offsets[0];
+        let last = self.offsets[self.digit_count - 1];
         let is_single =
             |offset| view.digit_count(offset) == 1 && !view.before(offset).is_ascii_digit();
         let is_in_row = || {
@@ -296,7 +300,8 @@ fn is_date(view: &PartialTextView<'_>, start: usize) -> bool {
     if view.matches_at(start + 4, "年") {
         return view.digit_count(start + 4 + "年".len()) > 0;
     }
-    let (mark, month) = (view.at(start + 4), view.digit_count(start + 5));
+    let mark = view.at(start + 4);
+    let month = view.digit_count(start + 5);
     b"-/.".contains(&mark) && matches!(month, 1 | 2) && view.at(start + 5 + month) == mark
 }
 

@@ -17,7 +17,8 @@ pub fn find_around(view: &PartialTextView<'_>, at: usize) -> Option<Range<usize>
         return None;
     }
 
-    let (mut label, mut end) = (at + 1 + usize::from(is_spaced), None);
+    let mut label = at + 1 + usize::from(is_spaced);
+    let mut end = None;
     for _ in 1..MAX_DOMAIN_LABELS {
         let dot = view.run_end(label, |byte| {
             byte.is_ascii_alphanumeric() || b"-_".contains(&byte)

@@ -64,7 +64,8 @@ impl NormalizedText {
 
     /// Takes all of a text but an incomplete escape.
     pub fn push(&mut self, text: &str, is_end: bool, is_enabled: &impl Fn(PiiKind) -> bool) {
-        let (mut copied, mut next) = (0, 0);
+        let mut copied = 0;
+        let mut next = 0;
         while let Some(skipped) = find_change(&text.as_bytes()[next..]) {
             let at = next + skipped;
             let raw = text[at..].chars().next().expect("a character begins here");
@@ -143,7 +144,9 @@ fn find_change(bytes: &[u8]) -> Option<usize> {
     while let Some(block) = bytes[start..].first_chunk::<18>() {
         let mut marks = [0; 16];
         for (at, mark) in marks.iter_mut().enumerate() {
-            let (a, b, c) = (block[at], block[at + 1], block[at + 2]);
+            let a = block[at];
+            let b = block[at + 1];
+            let c = block[at + 2];
             // `、`, `。` and `，` are too frequent to stop at.
             let stays = (a == 0xe3) & (b == 0x80) & (c.wrapping_sub(0x81) < 2)
                 | (a == 0xef) & (b == 0xbc) & (c == 0x8c);

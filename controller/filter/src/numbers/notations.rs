@@ -102,7 +102,9 @@ fn find_in_csv(
     start: usize,
     is_enabled: &impl Fn(PiiKind) -> bool,
 ) -> Option<PiiSpan> {
-    let (kind, separator, last) = (PiiKind::IdNumber, view.at(start + 1), start + 2 * 17);
+    let kind = PiiKind::IdNumber;
+    let separator = view.at(start + 1);
+    let last = start + 2 * 17;
     let is_box = |offset: usize| {
         view.at(offset).is_ascii_digit()
             && view.at(offset + 1) == separator

@@ -272,7 +272,8 @@ fn random_texts_give_the_same_result_however_they_are_cut() {
             (TextSyntax::Json, &json),
         ] {
             let pieces: Vec<_> = text.split_inclusive(|_| random.random()).collect();
-            let (whole, cut) = (stream(list, syntax, &[text]), stream(list, syntax, &pieces));
+            let whole = stream(list, syntax, &[text]);
+            let cut = stream(list, syntax, &pieces);
             assert_eq!(
                 (cut.0.concat(), &cut.1),
                 (whole.0.concat(), &whole.1),

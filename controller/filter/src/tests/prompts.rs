@@ -165,9 +165,10 @@ fn a_value_that_a_cut_has_split_is_completed_on_both_sides() {
         boxes,
     ] {
         // Only a text without spaces is cut inside a word.
-        let before = match value.contains(' ') {
-            true => "These are all who need a visit this month: ",
-            false => "以下是本月需要随访的全部人员：",
+        let before = if value.contains(' ') {
+            "These are all who need a visit this month: "
+        } else {
+            "以下是本月需要随访的全部人员："
         };
         let text = format!("{before}{value}、其余人员下个月再另行通知。");
         let cuts = value

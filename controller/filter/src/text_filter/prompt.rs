@@ -143,11 +143,11 @@ fn number_placeholder_edit(text: &str, pii: &PiiMatch, table: &mut PseudonymTabl
             || "\"\\,;|\u{fffd}".contains(c)
             || pii.kind != PiiKind::Email && "eE".contains(c)
     };
-    let spelling: &str =
-        match decoded.len() > MAX_KEPT_SPELLING_BYTES || decoded.contains(is_layout) {
-            true => &pii.value,
-            false => &decoded,
-        };
+    let spelling: &str = if decoded.len() > MAX_KEPT_SPELLING_BYTES || decoded.contains(is_layout) {
+        &pii.value
+    } else {
+        &decoded
+    };
     let placeholder = table.issue(Some(pii.kind), &pii.value, spelling);
     let Some(literal) = pii.json_literal.clone() else {
         return (span, placeholder.into());

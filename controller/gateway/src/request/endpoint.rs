@@ -281,15 +281,14 @@ impl ApiEndpoint {
         request: Request<Body>,
     ) -> Result<AuthorizedRequest, Error> {
         let (http_head, mut body) = request.into_parts();
-        let (credential, address) = (
-            self.dialect.read_credential(&http_head.headers)?,
-            client_address(ctx),
-        );
+        let credential = self.dialect.read_credential(&http_head.headers)?;
+        let address = client_address(ctx);
         // Authenticate before reading the body, so that other networks cannot use up the key's permits.
         let mut caller =
             authenticate::authenticate_caller(&gateway.keys, &credential, address, call_recorder)
                 .await?;
-        let (class, deadline_ms) = (caller.project.class, caller.project.deadline_ms);
+        let class = caller.project.class;
+        let deadline_ms = caller.project.deadline_ms;
         ctx.urgency =
             urgency::from_headers(&http_head.headers, class, deadline_ms, ctx.arrived_at)?;
         ctx.user = gateway.read_end_user(&http_head.headers)?;

@@ -102,7 +102,8 @@ pub async fn respond(
     let concurrency = MAX_CONCURRENT_PROMPTS
         .min(key.max_concurrent as usize)
         .max(1);
-    let (dialect, is_streaming) = (raw_request.dialect, request.options.stream);
+    let dialect = raw_request.dialect;
+    let is_streaming = request.options.stream;
 
     let shared = MultiPromptRequest {
         gateway: gateway.clone(),
@@ -217,9 +218,10 @@ async fn joined_response(
             numerics,
         } = answer?;
         let is_first = joined.choices.is_empty();
-        joined.numerics = match is_first || joined.numerics == numerics {
-            true => numerics,
-            false => Some(NumericsId::NOT_REPRODUCIBLE),
+        joined.numerics = if is_first || joined.numerics == numerics {
+            numerics
+        } else {
+            Some(NumericsId::NOT_REPRODUCIBLE)
         };
         memory.grow(choices.iter().map(choice_memory_bytes).sum())?;
         joined.choices.extend(choices);
@@ -323,7 +325,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_prompt_is_retried_while_there_is_no_room_but_not_past_its_deadline() {
-        let (now, mut tries) = (Instant::now(), 0);
+        let now = Instant::now();
+        let mut tries = 0;
         let mut busy_until = |last: u32| {
             tries += 1;
             let busy = Error::TooManyRequests {
@@ -336,7 +339,8 @@ mod tests {
                 Ok(std::mem::take(&mut tries))
             })
         };
-        let (any, later) = (RequestUrgency::default(), now + BUSY_RETRY_TIMEOUT);
+        let any = RequestUrgency::default();
+        let later = now + BUSY_RETRY_TIMEOUT;
         assert_eq!(retry_while_busy(any, later, || busy_until(3)).await, Ok(3));
         assert!(
             retry_while_busy(any, now, || busy_until(3)).await.is_err(),

@@ -147,7 +147,8 @@ impl StoredTurnReader {
         &self,
         status: &BackgroundStatus,
     ) -> Result<(AnswerMetadata, StoredTurnContent, MemoryReservation), Error> {
-        let (gateway, tenant) = (&self.gateway, &self.caller.tenant);
+        let gateway = &self.gateway;
+        let tenant = &self.caller.tenant;
         let mut reservation = gateway.budget.new_reservation(tenant, &self.caller.key.id);
         match status {
             BackgroundStatus::Answered { bytes } => {
@@ -174,10 +175,8 @@ impl StoredTurnReader {
 
     fn into_event_stream(self, metadata: AnswerMetadata, sent_events: u64) -> Body {
         let (events, receiver) = mpsc::channel(16);
-        let (tasks, keep_alive_interval) = (
-            self.gateway.tasks.clone(),
-            self.gateway.limits.stream_keepalive_interval(),
-        );
+        let tasks = self.gateway.tasks.clone();
+        let keep_alive_interval = self.gateway.limits.stream_keepalive_interval();
         tasks.spawn(tasks::job("stored-stream", async move {
             let mut sink = DedupEventSink {
                 sender: events.clone(),

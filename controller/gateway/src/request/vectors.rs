@@ -138,7 +138,8 @@ async fn respond_with_model(
     if let Some(route_choice) = &attempt.route_choice {
         inputs.model_name = route_choice.model.to_string();
     }
-    let (key_id, model_name) = (caller.key.id.clone(), inputs.model_name.clone());
+    let key_id = caller.key.id.clone();
+    let model_name = inputs.model_name.clone();
     let dimensions = inputs.dimensions;
     let audited_body = gateway.inference.audited_body(&caller, body);
     let admitted = gateway

@@ -17,9 +17,10 @@ pub async fn assemble_prompt(
     request: &mut AdmissionRequest,
     memory: &mut MemoryReservation,
 ) -> Result<(GateResult, Option<PendingExchange>), Error> {
-    let purpose = match request.options.is_document_scan {
-        true => TextPurpose::Indexing,
-        false => TextPurpose::Chat(ModelLocation::of(model)),
+    let purpose = if request.options.is_document_scan {
+        TextPurpose::Indexing
+    } else {
+        TextPurpose::Chat(ModelLocation::of(model))
     };
     let gate = inference
         .content_gate(

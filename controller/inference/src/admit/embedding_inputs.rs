@@ -295,7 +295,8 @@ fn tokenize_inputs(
         Some(InputTruncation::Tokens(max_tokens)) => Some(max_tokens as usize),
         Some(InputTruncation::MaxContextReported) | None => None,
     };
-    let (mut all_tokens, mut lengths) = (Vec::new(), Vec::with_capacity(inputs.texts.len()));
+    let mut all_tokens = Vec::new();
+    let mut lengths = Vec::with_capacity(inputs.texts.len());
     let mut omissions = RequestOmissions::default();
     if inputs.instruction().is_some_and(|text| !text.is_empty())
         && !model.tokenizer.accepts_instruction()

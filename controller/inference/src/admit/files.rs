@@ -219,13 +219,15 @@ impl FileAttachmentReader<'_> {
                 .await?;
         let mut text = self.trim_cut_terms(render_paragraphs(&content)?).await?;
         if content.scans.len() > images::MAX_PROMPT_IMAGES {
-            let (pages, max_images) = (content.scans.len(), images::MAX_PROMPT_IMAGES);
+            let pages = content.scans.len();
+            let max_images = images::MAX_PROMPT_IMAGES;
             return Err(unreadable_file(format!(
                 "the file has {pages} scanned pages, and a request may have at most {max_images} images; add it to a knowledge base"
             )));
         }
 
-        let (mut scan_parts, mut omitted_pages) = (Vec::new(), Vec::new());
+        let mut scan_parts = Vec::new();
+        let mut omitted_pages = Vec::new();
         for &page in &content.scans {
             let Some(png) = reader::render_page(&file.content, page, &mut reserve).await? else {
                 continue;
@@ -327,7 +329,9 @@ fn plain_text(name: &str, file: &[u8]) -> Option<String> {
 
 /// Writes paragraphs with their pages and headings.
 fn render_paragraphs(content: &DocumentContent) -> Result<String, Error> {
-    let (mut text, mut page, mut heading) = (String::new(), None, "");
+    let mut text = String::new();
+    let mut page = None;
+    let mut heading = "";
     for paragraph in &content.paragraphs {
         if let Some(number) = paragraph.page.filter(|number| page != Some(*number)) {
             page = Some(number);

@@ -117,11 +117,9 @@ impl GrammarBuilder<'_> {
             response_format,
             thinking_budget,
         };
-        let (source_prompt, prompt, tokenizer) = (
-            self.source_prompt.clone(),
-            self.prompt_token_ids.to_vec(),
-            self.model.tokenizer.clone(),
-        );
+        let source_prompt = self.source_prompt.clone();
+        let prompt = self.prompt_token_ids.to_vec();
+        let tokenizer = self.model.tokenizer.clone();
         let build = move || {
             let built = tokenizer.tool_call_grammar(
                 &prompt,

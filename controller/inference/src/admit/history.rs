@@ -257,7 +257,8 @@ async fn find_link_and_ancestors(
     store: ConversationTarget,
     bytes: usize,
 ) -> Result<(Option<ContextLink>, Vec<ConversationExchange>), Error> {
-    let (caller, turn) = (&request.caller, request.ctx.turn);
+    let caller = &request.caller;
+    let turn = request.ctx.turn;
     let is_new = request.claim.existing_turn().is_none();
     if !is_new
         || !matches!(
@@ -469,10 +470,8 @@ async fn fit_to_context(
         caller: &request.caller,
         pixel_bounds: request.options.pixel_limits,
     };
-    let (required_turns, mut image_memory) = (
-        past.len() - cut_points[cut_points.len() - 1],
-        memory.new_for_same_key(),
-    );
+    let required_turns = past.len() - cut_points[cut_points.len() - 1];
+    let mut image_memory = memory.new_for_same_key();
     let past_images = match model.hosted {
         // A provider gets the files of images, which are loaded later.
         Some(_) => vec![Vec::new(); past.len()],
@@ -580,10 +579,8 @@ mod tests {
 
     #[test]
     fn the_latest_system_message_stays_when_its_turn_is_left_out() {
-        let (system, user) = (
-            |text| ChatMessage::new(MessageRole::System, text),
-            |text| ChatMessage::new(MessageRole::User, text),
-        );
+        let system = |text| ChatMessage::new(MessageRole::System, text);
+        let user = |text| ChatMessage::new(MessageRole::User, text);
         let turns = [
             vec![system("old"), user("a")],
             vec![system("new"), user("b")],

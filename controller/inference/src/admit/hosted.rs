@@ -188,10 +188,8 @@ async fn resolve_references_and_files(
     if !request.options.references.is_empty() {
         references::resolve(inference, request, memory).await?;
     }
-    let (caller, messages) = (
-        &request.caller,
-        &mut expect_chat(&mut request.prompt).messages,
-    );
+    let caller = &request.caller;
+    let messages = &mut expect_chat(&mut request.prompt).messages;
     let file_reader = files::FileAttachmentReader {
         inference,
         caller,
@@ -222,10 +220,8 @@ async fn load_images(
     request: &mut AdmissionRequest,
     memory: &mut MemoryReservation,
 ) -> Result<Vec<Hash>, Error> {
-    let (caller, messages) = (
-        &request.caller,
-        &mut expect_chat(&mut request.prompt).messages,
-    );
+    let caller = &request.caller;
+    let messages = &mut expect_chat(&mut request.prompt).messages;
     images::check_roles_and_count(messages)?;
     let mut digests = Vec::new();
     for message in messages {
@@ -318,10 +314,8 @@ async fn resolve_max_tokens(
     request: &mut AdmissionRequest,
     body: &ProviderRequestBody,
 ) -> u32 {
-    let (max_context, mut limit) = (
-        hosted_model.settings.context,
-        hosted_model.settings.max_answer_tokens,
-    );
+    let max_context = hosted_model.settings.context;
+    let mut limit = hosted_model.settings.max_answer_tokens;
     // Beyond the context, either the provider refuses the prompt, or the setting is too low.
     if hosted_model.rules.max_tokens_must_fit && body.prompt_estimate.tokens() < max_context {
         let remaining = max_context

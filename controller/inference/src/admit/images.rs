@@ -73,7 +73,8 @@ impl ImageAttachmentReader<'_> {
         max_prompt_tokens: usize,
         memory: &mut MemoryReservation,
     ) -> Result<Vec<Vec<DecodedImage>>, Error> {
-        let (mut images_by_turn, mut all_images) = (Vec::new(), new_images.to_vec());
+        let mut images_by_turn = Vec::new();
+        let mut all_images = new_images.to_vec();
         'turns: for turn in past_turns.iter().rev() {
             let mut images = Vec::new();
             for attachment in all_attachments(&turn.messages) {
@@ -199,7 +200,8 @@ impl ImageAttachmentReader<'_> {
         file: &Bytes,
         memory: &mut MemoryReservation,
     ) -> Result<(Hash, DecodedImage), Error> {
-        let (inference, tenant) = (self.inference, &self.caller.tenant);
+        let inference = self.inference;
+        let tenant = &self.caller.tenant;
         let digest = audit_content::file_digest(inference, tenant, file);
         let file = std::future::ready(Ok(file));
         let image = image_cache::get_or_decode(

@@ -41,17 +41,16 @@ pub async fn lowered_max_tokens(
 }
 
 fn share_of_quota(tokens_left: u64, requested: &RequestedTokens<'_>) -> Option<u32> {
-    let (prompt_tokens, choices) = (
-        requested.prompt_tokens as u64,
-        u64::from(requested.options.choice_count),
-    );
+    let prompt_tokens = requested.prompt_tokens as u64;
+    let choices = u64::from(requested.options.choice_count);
     if prompt_tokens + choices * u64::from(requested.max_tokens) <= tokens_left {
         return None;
     }
     // A long prompt may take more than the half, and still leave room for an answer.
-    let answer_tokens = match prompt_tokens <= tokens_left / 4 {
-        true => tokens_left / 2 - prompt_tokens,
-        false => tokens_left.saturating_sub(prompt_tokens) / 2,
+    let answer_tokens = if prompt_tokens <= tokens_left / 4 {
+        tokens_left / 2 - prompt_tokens
+    } else {
+        tokens_left.saturating_sub(prompt_tokens) / 2
     };
     let per_choice = (answer_tokens / choices).min(requested.max_tokens.into()) as u32;
     Some(

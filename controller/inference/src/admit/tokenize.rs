@@ -42,7 +42,8 @@ pub async fn tokenize(
         memory.new_for_same_key(),
         memory::TOKENIZER_BYTES_PER_INPUT_BYTE * bytes_to_encode,
     );
-    let (model, prompt) = (model.clone(), prompt.clone());
+    let model = model.clone();
+    let prompt = prompt.clone();
     let encoded = inference
         .budget
         .run_blocking(key_id, Some(encoding_memory), move || {
@@ -68,9 +69,10 @@ pub fn truncate(
     let kept_tokens = truncation
         .max_tokens
         .unwrap_or(max_context.saturating_sub(1)) as usize;
-    match truncation.keeps_beginning {
-        true => prompt.truncate(kept_tokens),
-        false => drop(prompt.drain(..prompt.len().saturating_sub(kept_tokens))),
+    if truncation.keeps_beginning {
+        prompt.truncate(kept_tokens)
+    } else {
+        drop(prompt.drain(..prompt.len().saturating_sub(kept_tokens)))
     }
     prompt
 }

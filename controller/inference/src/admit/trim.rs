@@ -86,10 +86,13 @@ pub async fn first_fitting_candidate(
     copy_memory.grow(3 * chat_bytes(&full_chat))?;
 
     // A binary search that tries 0 first.
-    let (mut low, mut high, mut probe) = (0, last, 0);
+    let mut low = 0;
+    let mut high = last;
+    let mut probe = 0;
     while low < high {
         let prompt = Arc::new(Prompt::Chat(candidate(probe)));
-        let (field, key_id) = (request.prompt_field, &request.caller.key.id);
+        let field = request.prompt_field;
+        let key_id = &request.caller.key.id;
         match tokenize(
             inference,
             model,
@@ -140,7 +143,8 @@ fn without_ranges(chat: &Conversation, dropped: &[Range<usize>]) -> Conversation
         .iter()
         .for_each(|range| is_dropped[range.clone()].fill(true));
 
-    let (mut messages, mut images) = (Vec::new(), Vec::new());
+    let mut messages = Vec::new();
+    let mut images = Vec::new();
     let mut all_images = chat.images.iter();
     for (message, is_dropped) in chat.messages.iter().zip(is_dropped) {
         let message_images: Vec<_> = all_images

@@ -24,7 +24,8 @@ pub fn bad_word_sequences(
     let mut sequences = Vec::with_capacity(2 * words.len());
     for word in words {
         let word = word.trim_start();
-        let (plain, spaced) = (encode(word)?, encode(&format!(" {word}"))?);
+        let plain = encode(word)?;
+        let spaced = encode(&format!(" {word}"))?;
         // If the space is a token of its own, the rest is the first form again.
         if !spaced.ends_with(&plain) {
             sequences.push(spaced);

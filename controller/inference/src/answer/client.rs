@@ -135,7 +135,8 @@ impl ClientSink {
                         writer.write_piece(choice, Some(&*cursor), piece, out);
                     }
                 })?;
-                (stream.last_write, stream.is_failing_over) = (now, false);
+                stream.last_write = now;
+                stream.is_failing_over = false;
                 stream.send_status();
             }
         }
@@ -294,7 +295,8 @@ impl StreamingSink {
             self.event_counts.len()
         };
         self.has_begun = true;
-        let (writer, cursor) = (self.event_writer.as_mut(), &mut self.cursor);
+        let writer = self.event_writer.as_mut();
+        let cursor = &mut self.cursor;
         self.outlet.write_events(count + begin_events, |out| {
             (0..begin_events as u32).for_each(|choice| writer.begin_choice(choice, out));
             write(writer, cursor, out);

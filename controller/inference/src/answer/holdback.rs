@@ -238,7 +238,8 @@ fn rewrite_record(
     choices: &[AnswerChoice],
     totals: &mut TurnTotals,
 ) -> AnswerPieces {
-    let (mut pieces, mut texts) = (AnswerPieces::default(), Vec::new());
+    let mut pieces = AnswerPieces::default();
+    let mut texts = Vec::new();
     totals.details.answers.clear();
     for choice in choices {
         let mut answer_audit = AuditedAnswer::new(&request.caller);

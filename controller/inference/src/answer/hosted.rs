@@ -93,9 +93,10 @@ pub async fn relay_answer(
         text: String::new(),
     };
     let turn_end = loop {
-        let next_keep_alive = match request.may_fall_back() {
-            true => None,
-            false => client.keep_alive_if_due(Instant::now()),
+        let next_keep_alive = if request.may_fall_back() {
+            None
+        } else {
+            client.keep_alive_if_due(Instant::now())
         };
         tokio::select! {
             biased;
@@ -156,7 +157,8 @@ async fn check_still_allowed(
     hosted_request: &HostedRequest,
 ) -> Result<(), Error> {
     let caller = inference.keys.confirm_caller(&request.caller).await?;
-    let (config, project) = (inference.models.config(), &caller.project.id);
+    let config = inference.models.config();
+    let project = &caller.project.id;
     let route_choice = request
         .model
         .route_choice
@@ -298,7 +300,8 @@ impl HostedRelay<'_> {
         if !is_complete || !constraints.needs_validation(&calls) {
             return Ok(());
         }
-        let (inference, request) = (self.inference, self.request);
+        let inference = self.inference;
+        let request = self.request;
         let text = std::mem::take(&mut self.text);
         let conforms = move || constraints.conforms(&text, &calls);
         match inference
@@ -370,7 +373,8 @@ impl HostedRelay<'_> {
     }
 
     fn totals(&self, usage: TokenUsage) -> TurnTotals {
-        let (inference, request) = (self.inference, self.request);
+        let inference = self.inference;
+        let request = self.request;
         let filter_and_check = self
             .word_filter
             .as_ref()
@@ -402,10 +406,8 @@ impl HostedRelay<'_> {
         {
             return (TokenUsage::default(), 0);
         }
-        let (reserved_prompt, max_tokens) = (
-            self.hosted_request.reserved_prompt_tokens,
-            self.request.job_spec.sampling.max_tokens,
-        );
+        let reserved_prompt = self.hosted_request.reserved_prompt_tokens;
+        let max_tokens = self.request.job_spec.sampling.max_tokens;
         let completion_cap = if estimated_tokens > 0 {
             max_tokens
         } else {
@@ -436,10 +438,8 @@ impl HostedRelay<'_> {
     }
 
     fn record_metrics(&self, usage: TokenUsage) {
-        let (metrics, name) = (
-            &self.inference.metrics,
-            self.hosted_request.model.name.as_str(),
-        );
+        let metrics = &self.inference.metrics;
+        let name = self.hosted_request.model.name.as_str();
         for (kind, tokens) in [
             ("prompt", usage.prompt_tokens),
             ("completion", usage.completion_tokens),

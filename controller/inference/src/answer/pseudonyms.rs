@@ -28,7 +28,8 @@ impl AnswerPseudonymRestorer {
         pieces: Vec<(AnswerPartKind, String)>,
         is_last: bool,
     ) -> Vec<(AnswerPartKind, String)> {
-        let (mut restored, mut calls) = (Vec::new(), Vec::new());
+        let mut restored = Vec::new();
+        let mut calls = Vec::new();
         for (kind, text) in pieces {
             match kind {
                 AnswerPartKind::Reasoning => restored.push((kind, self.reasoning.push(&text))),

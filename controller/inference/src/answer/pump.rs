@@ -196,7 +196,8 @@ impl TokenMetrics {
                         .worker_first_token_seconds
                         .observe(now.into_std() - sent);
                 }
-                (self.has_first_token, self.needs_first_token_trace) = (true, true);
+                self.has_first_token = true;
+                self.needs_first_token_trace = true;
                 if let Some(queue_permit) = &request.resources.queue_permit {
                     queue_permit.record_first_token(now.into_std());
                 }
@@ -207,11 +208,9 @@ impl TokenMetrics {
             self.completion_tokens
                 .add(u64::from(total_tokens - choice.token_count));
         }
-        (
-            choice.token_count,
-            choice.vector_count,
-            choice.last_event_at,
-        ) = (total_tokens, vectors, now);
+        choice.token_count = total_tokens;
+        choice.vector_count = vectors;
+        choice.last_event_at = now;
     }
 }
 
@@ -676,20 +675,21 @@ impl<'a> TokenPump<'a> {
         if let JobTask::Transcribe(_) = self.request.job_spec.task {
             client.set_transcript_tokens(choice_index, choice.generation.delivered_tokens());
         }
-        let ending = match choice
+        let ending = if choice
             .word_filter
             .as_ref()
             .is_some_and(AnswerWordFilter::has_ended)
         {
-            true => ChoiceEnding {
+            ChoiceEnding {
                 filtered: true,
                 ..finish.into()
-            },
-            false => ChoiceEnding {
+            }
+        } else {
+            ChoiceEnding {
                 calls: finish == FinishReason::Stop && choice.generation.has_tool_calls(),
                 stop: choice.generation.stop_string().map(str::to_owned),
                 ..finish.into()
-            },
+            }
         };
         if let Some(cache_writer) = self.cache_writer.take() {
             cache_writer.finish(finish, choice.generation.usage().completion_tokens);
@@ -705,8 +705,9 @@ impl<'a> TokenPump<'a> {
                 .cached_prompt_tokens
                 .with_labels(&[deployment])
                 .add(cached);
-            let (overall_finish, is_inexact, numerics) =
-                (self.overall_finish, self.is_inexact, self.numerics());
+            let overall_finish = self.overall_finish;
+            let is_inexact = self.is_inexact;
+            let numerics = self.numerics();
             return Some(TurnEnd::Finished {
                 last_choice: choice_index,
                 ending,
@@ -762,7 +763,8 @@ impl<'a> TokenPump<'a> {
 
     /// Sends the job of a choice to another worker, to continue after the last token.
     fn fail_over(&mut self, index: usize, attempt: u32, reason: &str) {
-        let (inference, request) = (self.inference, self.request);
+        let inference = self.inference;
+        let request = self.request;
         let choice = &mut self.choices[index];
         if let ChoiceSource::Worker(stream) = &choice.source {
             log::debug!(turn:% = request.ctx.turn, worker:% = stream.worker, reason; "moving a job to another worker");
@@ -789,7 +791,9 @@ impl<'a> TokenPump<'a> {
 
     /// The job for the rest of a choice.
     fn continuation_job(&self, index: usize, attempt: u32) -> WorkerJob {
-        let (inference, request, choice) = (self.inference, self.request, &self.choices[index]);
+        let inference = self.inference;
+        let request = self.request;
+        let choice = &self.choices[index];
         let mut job = build_job(inference, request, choice.index, attempt);
         job.delivered = choice.generation.delivered_tokens().to_vec();
         if let JobTask::Embed(inputs) = &mut job.task {
@@ -830,7 +834,8 @@ impl<'a> TokenPump<'a> {
         }
         if self.choices[index].switch_numerics(stream.numerics) {
             // No worker could continue or repeat such an answer exactly.
-            (self.is_inexact, self.cache_writer) = (true, None);
+            self.is_inexact = true;
+            self.cache_writer = None;
             self.inference.metrics.inexact_moves.add(1);
         }
         client.set_numerics(self.numerics());

@@ -45,7 +45,8 @@ impl InferenceService {
         if !request.is_new_turn() || !needs_quorum(request) {
             return Ok(());
         }
-        let (opening, now) = (build_opening(self, request), self.raft.clock().now());
+        let opening = build_opening(self, request);
+        let now = self.raft.clock().now();
         let mut attempts = 0..MAX_QUOTA_REQUESTS;
         loop {
             match self
@@ -372,16 +373,17 @@ pub(super) async fn append_exchange(
         )
         .await?;
     // Many large turns can have been admitted at once. The disk's reserve is enough for the small ones.
-    let _disk_reservation = match sealed.len() > MAX_SMALL_WRITE_BYTES {
-        true => Some(
+    let _disk_reservation = if sealed.len() > MAX_SMALL_WRITE_BYTES {
+        Some(
             Box::pin(
                 inference
                     .raft
                     .reserve_disk_space(Some(&request.caller.tenant), sealed.len()),
             )
             .await?,
-        ),
-        false => None,
+        )
+    } else {
+        None
     };
     let command = Command::AppendTurn {
         turn,

@@ -114,9 +114,10 @@ async fn attach_to_running(
         {
             return Err(Error::IdempotencyKeyRecorded { turn });
         }
-        let is_running = match super::record::belongs_to_partner(inference, turn) {
-            true => inference.sites.is_serving(&first_turn.opening.origin.node),
-            false => may_be_alive(inference, &first_turn.opening.origin),
+        let is_running = if super::record::belongs_to_partner(inference, turn) {
+            inference.sites.is_serving(&first_turn.opening.origin.node)
+        } else {
+            may_be_alive(inference, &first_turn.opening.origin)
         };
         if !is_running {
             return Ok(FirstAnswer::Abandoned);
@@ -131,13 +132,14 @@ async fn attach_to_running(
 /// Whether the process that runs a turn may still be alive.
 fn may_be_alive(inference: &InferenceService, origin: &ControllerIncarnation) -> bool {
     let this_controller = inference.raft.origin();
-    match origin.node == this_controller.node {
-        true => origin.incarnation == this_controller.incarnation,
-        false => inference
+    if origin.node == this_controller.node {
+        origin.incarnation == this_controller.incarnation
+    } else {
+        inference
             .raft
             .unreachable_peers()
             .iter()
-            .all(|(node, _)| *node != origin.node),
+            .all(|(node, _)| *node != origin.node)
     }
 }
 
@@ -193,10 +195,8 @@ pub(super) async fn ensure_end_recorded(
         }
         tokio::time::sleep(FIRST_TURN_POLL_INTERVAL).await;
     }
-    let (key, origin) = (
-        request.caller.key.id.clone(),
-        inference.raft.origin().clone(),
-    );
+    let key = request.caller.key.id.clone();
+    let origin = inference.raft.origin().clone();
     match inference
         .raft
         .propose(Command::ResumeTurn { turn, key, origin })

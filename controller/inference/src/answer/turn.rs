@@ -250,7 +250,8 @@ impl TurnTask {
             return (error.into(), TurnTotals::default());
         }
         if self.request.answer_guard().is_some() {
-            let (request, client) = (&mut self.request, &mut self.client);
+            let request = &mut self.request;
+            let client = &mut self.client;
             let guarded = holdback::pump_and_check(
                 &self.inference,
                 request,
@@ -505,9 +506,10 @@ fn register_running_turn(
         },
     };
     // A request that only reads what an earlier one computes is not listed: the turn already is.
-    let running_turn = match repeat::is_follower(request) {
-        false => inference.turns.running.register(details),
-        true => running_turns::RunningTurnRegistry::unregistered(details),
+    let running_turn = if repeat::is_follower(request) {
+        running_turns::RunningTurnRegistry::unregistered(details)
+    } else {
+        inference.turns.running.register(details)
     };
     if !request.is_new_turn() {
         running_turn.record_event(TraceEventKind::Resumed);

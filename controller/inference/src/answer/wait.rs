@@ -172,13 +172,15 @@ async fn wait_for_key_permit(
     running_turn: &RunningTurnHandle,
     client: &mut ClientSink,
 ) -> Result<Duration, TurnEnd> {
-    let (key_id, limit) = (&request.caller.key.id, request.caller.key.max_concurrent);
+    let key_id = &request.caller.key.id;
+    let limit = request.caller.key.max_concurrent;
     if let Some(permit) = inference.key_permits.try_acquire(key_id, limit) {
         request.resources.key_permit = Some(permit);
         return Ok(Duration::ZERO);
     }
     running_turn.set_stage(TurnStage::Queued);
-    let (began, urgency) = (Instant::now(), request.ctx.urgency);
+    let began = Instant::now();
+    let urgency = request.ctx.urgency;
     let class_timeout = max_wait(urgency.class);
     let timeout = urgency.deadline.map_or(class_timeout, |deadline| {
         class_timeout.min(deadline - began)
@@ -257,8 +259,8 @@ async fn while_connected<T>(
     client: &mut ClientSink,
     future: impl Future<Output = T>,
 ) -> Result<T, TurnEnd> {
-    let (mut future, mut next_keep_alive) =
-        (pin!(future), Instant::now() + WAITING_KEEP_ALIVE_DELAY);
+    let mut future = pin!(future);
+    let mut next_keep_alive = Instant::now() + WAITING_KEEP_ALIVE_DELAY;
     loop {
         tokio::select! {
             biased;
@@ -275,7 +277,8 @@ async fn while_connected<T>(
 
 /// The request as the queue sees it.
 fn queue_request(request: &AdmittedRequest) -> queue::QueueRequest {
-    let (urgency, caller) = (request.ctx.urgency, &request.caller);
+    let urgency = request.ctx.urgency;
+    let caller = &request.caller;
     let tenant: TenantId = caller.tenant.clone();
     let size = JobSize {
         prompt_tokens: request.job_spec.prompt.len() as u32,

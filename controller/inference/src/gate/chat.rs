@@ -81,7 +81,8 @@ impl ContentGate {
             .as_ref()
             .is_some_and(|masker| masker.word_list_check.stopping_category().is_some())
         {
-            (options.echo, options.logprobs) = (false, None);
+            options.echo = false;
+            options.logprobs = None;
         }
         let Some(guard_check) = &mut self.guard_check else {
             return Ok(());

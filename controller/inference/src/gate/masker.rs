@@ -72,9 +72,10 @@ pub fn mask_texts(
             Ok(outcome.into_replacement(position, &mut withheld_fields))
         })
     };
-    match is_long {
-        true => offload(mask_all)?,
-        false => mask_all()?,
+    if is_long {
+        offload(mask_all)?
+    } else {
+        mask_all()?
     }
     Ok(withheld_fields)
 }

@@ -63,12 +63,13 @@ impl ContentGate {
         let Some(guard_check) = &self.guard_check else {
             return Ok(());
         };
-        let (direction, redactor) = match guard_check.settings.checks_answers {
-            true => (FilterDirection::Output, None),
-            false => (
+        let (direction, redactor) = if guard_check.settings.checks_answers {
+            (FilterDirection::Output, None)
+        } else {
+            (
                 FilterDirection::Input,
                 self.masker.as_ref().map(|masker| masker.guard_redactor()),
-            ),
+            )
         };
         let mut content = GuardContent::from_texts(texts);
         if let GuardVerdict::Blocked { .. } = guard_check

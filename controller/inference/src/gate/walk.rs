@@ -132,9 +132,10 @@ impl<'a> RequestTexts<'a> {
     /// Refuses a prompt of tokens whose text has changed. Tokenizing the new text would lose the special tokens.
     pub fn check_tokens_unchanged(&self) -> Result<(), Error> {
         let is_changed = |item: &TextItem<'_>| matches!(item, TextItem::Tokens { text, decoded } if text != decoded);
-        match self.items.iter().any(is_changed) {
-            true => Err(self.text_required_error("changes")),
-            false => Ok(()),
+        if self.items.iter().any(is_changed) {
+            Err(self.text_required_error("changes"))
+        } else {
+            Ok(())
         }
     }
 
@@ -332,7 +333,8 @@ fn detokenize(
     tokenizer: &Arc<ModelTokenizer>,
     max_bytes: usize,
 ) -> Option<String> {
-    let (mut detokenizer, mut text) = (tokenizer.detokenizer(), String::new());
+    let mut detokenizer = tokenizer.detokenizer();
+    let mut text = String::new();
     offload_if_large(size_of_val(tokens), || {
         tokens.iter().try_for_each(|token| {
             detokenizer.push_to(*token, &mut text);

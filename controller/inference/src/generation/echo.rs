@@ -30,8 +30,9 @@ pub struct DecodedEcho {
 impl DecodedEcho {
     pub fn new(text: &Arc<ModelTokenizer>, echo: &EchoPrompt) -> Self {
         let mut detokenizer = text.detokenizer();
-        let (mut decoded_text, mut offsets, mut char_offset) =
-            (String::new(), Vec::with_capacity(echo.tokens.len()), 0);
+        let mut decoded_text = String::new();
+        let mut offsets = Vec::with_capacity(echo.tokens.len());
+        let mut char_offset = 0;
         // The part of the client's text that is still to be assigned to tokens.
         let mut rest = echo.text.as_ref().map(|text| text.chars());
         for token in &echo.tokens {

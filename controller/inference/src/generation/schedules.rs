@@ -136,7 +136,8 @@ impl Answer {
 
     /// What the client sees if a correct worker sends one token at a time.
     fn undisturbed(&self) -> Seen {
-        let (mut turn, mut seen) = (self.turn(), Seen::default());
+        let mut turn = self.turn();
+        let mut seen = Seen::default();
         let count = self.expected().len();
         for event in (0..count)
             .map(|at| self.give(at, at + 1))
@@ -193,8 +194,11 @@ fn bytes(token: TokenId) -> Vec<u8> {
 /// seen.
 fn check(answer: &Answer, schedule: &[Act]) {
     let expected = answer.undisturbed();
-    let (mut turn, mut seen) = (answer.turn(), Seen::default());
-    let (mut fruitless, mut suspicion, mut placed) = (0, 0, 0);
+    let mut turn = answer.turn();
+    let mut seen = Seen::default();
+    let mut fruitless = 0;
+    let mut suspicion = 0;
+    let mut placed = 0;
     let last = if answer.ignores_limit {
         answer.tokens.len()
     } else {
@@ -254,7 +258,8 @@ fn check(answer: &Answer, schedule: &[Act]) {
             "the next worker continues after the tokens that have arrived"
         );
         if came > 0 {
-            (fruitless, suspicion) = (0, 0);
+            fruitless = 0;
+            suspicion = 0;
         }
         suspicion += match act {
             Act::Die => LOSSES_PER_FAILURE,
@@ -269,7 +274,8 @@ fn check(answer: &Answer, schedule: &[Act]) {
                 return;
             }
             (Act::Die | Act::Lose, Some(JobEnd::Retry { attempt, .. })) => {
-                (fruitless, placed) = (fruitless + 1, placed + 1);
+                fruitless = fruitless + 1;
+                placed = placed + 1;
                 assert!(attempt == placed && fruitless == turn.retries_without_progress());
                 assert!(suspicion < MAX_JOB_ATTEMPTS * LOSSES_PER_FAILURE);
             }

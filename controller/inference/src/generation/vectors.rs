@@ -28,7 +28,8 @@ impl VectorCollector {
 
     /// Adds the vectors of the next inputs. Returns what is wrong with them, if anything is.
     pub fn push(&mut self, first_index: u32, vectors: Vec<Vec<f32>>) -> Result<(), String> {
-        let (received, expected) = (self.received.len(), self.expected);
+        let received = self.received.len();
+        let expected = self.expected;
         if first_index as usize != received || vectors.len() > expected - received {
             return Err(format!(
                 "the worker sent {} vectors from input {first_index}, after {received} of {expected}",
@@ -41,12 +42,14 @@ impl VectorCollector {
 
     /// Checks at the end that none is missing.
     pub fn check_complete(&self) -> Result<(), String> {
-        let (received, expected) = (self.received.len(), self.expected);
-        match received == expected {
-            true => Ok(()),
-            false => Err(format!(
+        let received = self.received.len();
+        let expected = self.expected;
+        if received == expected {
+            Ok(())
+        } else {
+            Err(format!(
                 "the worker ended after {received} of {expected} vectors"
-            )),
+            ))
         }
     }
 }

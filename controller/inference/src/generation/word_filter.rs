@@ -46,10 +46,8 @@ enum JsonStringState {
 impl AnswerWordFilter {
     /// Returns `None` if the word list has not refused the prompt and does not apply to answers.
     pub fn new(word_list_check: &WordListCheck) -> Option<Self> {
-        let (list, refusal) = (
-            &word_list_check.list,
-            word_list_check.stopping_category().cloned(),
-        );
+        let list = &word_list_check.list;
+        let refusal = word_list_check.stopping_category().cloned();
         (refusal.is_some() || list.applies_to(FilterDirection::Output)).then(|| Self {
             list: list.clone(),
             text_filter: TextFilter::new(
@@ -209,7 +207,8 @@ mod tests {
             findings: FilterFindings::default(),
             answer_syntax: TextSyntax::Plain,
         };
-        let (mut step, mut delta) = (GenerationStep::default(), AnswerDelta::default());
+        let mut step = GenerationStep::default();
+        let mut delta = AnswerDelta::default();
         for (kind, text) in pieces {
             step.delta.push_part(*kind, text.to_string(), []);
         }
@@ -250,7 +249,8 @@ mod tests {
 
     #[test]
     fn thinking_and_tool_calls_are_checked_and_keep_their_order() {
-        let (call, arguments) = (AnswerPartKind::Call(0), AnswerPartKind::Arguments(0));
+        let call = AnswerPartKind::Call(0);
+        let arguments = AnswerPartKind::Arguments(0);
         let (shown, has_ended) = check(&[
             (AnswerPartKind::Reasoning, "夜"),
             (AnswerPartKind::Reasoning, "莺 me"),

@@ -97,7 +97,8 @@ impl<'a> GuardContent<'a> {
         texts: impl IntoIterator<Item = &'a mut String>,
         calls: &'a mut [ToolCall],
     ) {
-        let (first_text, first_call) = (self.texts.len(), self.tool_calls.len());
+        let first_text = self.texts.len();
+        let first_call = self.tool_calls.len();
         self.add(texts, calls);
         self.messages.push(GuardMessageSpan {
             role,
@@ -195,14 +196,10 @@ impl GuardResponse {
                 format!("{reason:.MAX_BLOCK_REASON_CHARS$}").replace(char::is_control, " ");
             return Ok(GuardVerdict::Blocked { reason });
         }
-        let (texts, calls) = (
-            array_field(response, "texts")?,
-            array_field(response, "tool_calls")?,
-        );
-        let (tools, messages) = (
-            array_field(response, "tools")?,
-            array_field(response, "structured_messages")?,
-        );
+        let texts = array_field(response, "texts")?;
+        let calls = array_field(response, "tool_calls")?;
+        let tools = array_field(response, "tools")?;
+        let messages = array_field(response, "structured_messages")?;
         let has_no_content = [texts, calls, tools, messages]
             .iter()
             .all(|list| list.is_empty());
@@ -268,7 +265,8 @@ impl<'r> GuardChanges<'r> {
         check_count("tool calls", returned.len(), indexes.len())?;
         let is_json = |text: &str| serde_json::from_str::<IgnoredAny>(text).is_ok();
         for (at, call) in indexes.zip(returned) {
-            let (sent, function) = (&content.tool_calls[at], &call["function"]);
+            let sent = &content.tool_calls[at];
+            let function = &call["function"];
             let name = function["name"].as_str().filter(|name| !name.is_empty());
             let (name, arguments) = name
                 .zip(function["arguments"].as_str())

@@ -76,10 +76,8 @@ mod tests {
 
     #[test]
     fn a_growing_canary_keeps_its_users() {
-        let (before, after) = (
-            drawn(&[("a", 90), ("b", 10)]),
-            drawn(&[("a", 50), ("b", 50)]),
-        );
+        let before = drawn(&[("a", 90), ("b", 10)]);
+        let after = drawn(&[("a", 50), ("b", 50)]);
         assert!(
             before
                 .chars()

@@ -85,7 +85,8 @@ fn broken_workers_restart_one_at_a_time() {
         let view = fleet.agents.values_mut().next().unwrap();
         view.broken_workers = vec![id("m.1")];
         let first = &mut std::sync::Arc::make_mut(view.report.as_mut().unwrap()).workers[0];
-        (first.state, first.restarts) = (state, 1);
+        first.state = state;
+        first.restarts = 1;
         first.numerics = None;
         assert_eq!(outliers.due_actions(&fleet, &config, 60_000).len(), orders);
     }

@@ -233,7 +233,8 @@ impl<'a> PlanBuilder<'a> {
 
     /// Removes the workers that retire, or must move elsewhere.
     fn remove_leaving(&mut self) {
-        let (fleet, times) = (self.fleet, self.times);
+        let fleet = self.fleet;
+        let times = self.times;
         self.remove_where(|placement| {
             placement.retiring_ms.is_some() || is_agent_lost(fleet, times, &placement.agent)
         });

@@ -256,9 +256,10 @@ impl PlanBuilder<'_> {
         let candidates: Vec<PlacementCandidate> = gpu_ranges
             .map(|gpu_range| self.gpu_candidate(&base, view, gpu_range, placements, deployment))
             .collect();
-        match candidates.is_empty() {
-            true => Err(FitError::NoAdjacentGpus(split)),
-            false => Ok(candidates),
+        if candidates.is_empty() {
+            Err(FitError::NoAdjacentGpus(split))
+        } else {
+            Ok(candidates)
         }
     }
 
@@ -318,9 +319,10 @@ impl PlanBuilder<'_> {
         let taken = gpus
             .extract_if(.., |gpu| owner(gpu.cuda_index).is_some())
             .count();
-        match gpus.is_empty() {
-            true => Err(FitError::NoGpuLeft { taken, unhealthy }),
-            false => Ok(gpus),
+        if gpus.is_empty() {
+            Err(FitError::NoGpuLeft { taken, unhealthy })
+        } else {
+            Ok(gpus)
         }
     }
 
@@ -406,13 +408,15 @@ impl PlanBuilder<'_> {
 
     /// The memory that the given workers reserve on a GPU.
     fn reserved_gpu_bytes(&self, workers: &[AgentPlacement<'_>], gpu: u16) -> u64 {
-        let bytes =
-            |WorkerPlacement {
-                 revision, engine, ..
-             }: &WorkerPlacement| match self.fills_gpus(revision, engine) {
-                true => u64::MAX,
-                false => self.needed_gpu_bytes(revision, engine),
-            };
+        let bytes = |WorkerPlacement {
+                         revision, engine, ..
+                     }: &WorkerPlacement| {
+            if self.fills_gpus(revision, engine) {
+                u64::MAX
+            } else {
+                self.needed_gpu_bytes(revision, engine)
+            }
+        };
         placements_on_gpu(workers, gpu)
             .map(bytes)
             .fold(0, u64::saturating_add)

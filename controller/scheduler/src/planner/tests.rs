@@ -95,7 +95,8 @@ fn a_thousand_replicas_get_an_agent_each() {
 #[test]
 fn an_explanation_names_only_the_first_of_many_agents() {
     let names: String = (0..20).map(|number| format!("a{number:02} ")).collect();
-    let (config, fleet) = (config("m 1", ""), agents(&names));
+    let config = config("m 1", "");
+    let fleet = agents(&names);
     let mut deployment = config.deployments.values().next().unwrap().clone();
     deployment.constraints.gpus = 9;
     let why = blocked_reason(&config, &fleet, &deployment).unwrap();
@@ -143,10 +144,8 @@ fn a_retired_worker_ends_when_it_is_idle_and_every_controller_knows() {
         config.plan.workers.get_mut("m.1").unwrap().retiring_ms = Some(NOW - age_ms);
         next(&config, &fleet(said, NOW), TIMES)
     };
-    let (idle, busy) = (
-        "a1 m.0 ready 0 0 0\na2 m.1 ready 0 0 0",
-        "a1 m.0 ready 0 0 0\na2 m.1 ready 1 0 0",
-    );
+    let idle = "a1 m.0 ready 0 0 0\na2 m.1 ready 0 0 0";
+    let busy = "a1 m.0 ready 0 0 0\na2 m.1 ready 1 0 0";
     assert_eq!(at(MIN_RETIRING_TIME_MS - 1, idle), "same");
     assert_eq!(at(MIN_RETIRING_TIME_MS, idle), "m.0@a1");
     assert_eq!(at(RETIRING_TIMEOUT_MS - 1, busy), "same");
@@ -325,7 +324,8 @@ fn constraints_are_kept_and_missing_workers_are_explained() {
     let mut fleet = agents("a1 a2");
     let report = |fleet: &mut FleetView, agent: &str, label: &str, gpus: u32, memory_bytes: u64| {
         let mut report = empty_report();
-        (report.gpus, report.memory_bytes) = (gpus, memory_bytes);
+        report.gpus = gpus;
+        report.memory_bytes = memory_bytes;
         report.labels.insert("rack".into(), label.into());
         fleet.handle_report(&agent.parse().unwrap(), report, NOW);
     };
@@ -369,7 +369,10 @@ fn constraints_are_kept_and_missing_workers_are_explained() {
         "a2: has 921 MiB of free memory of 3072 MiB needed",
     );
     check(
-        &|c| (c.apart, c.gpus) = (true, 1),
+        &|c| {
+            c.apart = true;
+            c.gpus = 1;
+        },
         "m.0@a2",
         "a2: has one already",
     );
@@ -407,7 +410,8 @@ fn a_change_never_leaves_fewer_ready_workers() {
     for _ in 0..200 {
         let mut config = config("m 3", "");
         let mut fleet = agents("a1 a2 a3");
-        let (mut now_ms, mut begun) = (NOW, false);
+        let mut now_ms = NOW;
+        let mut begun = false;
         for step in 0..60 {
             now_ms += 500;
             if begun && step % 20 == 10 {
@@ -536,7 +540,8 @@ fn a_split_model_goes_where_its_gpus_are_healthy_and_share_nvlink() {
     let mut fleet = agents("a1 a2 a3");
     let mut config = config("m 1", "");
     let engine = &mut config.deployments.get_mut("m").unwrap().engine;
-    (engine.device, engine.split) = (ComputeDevice::Cuda(0), 2);
+    engine.device = ComputeDevice::Cuda(0);
+    engine.split = 2;
     for (agent, is_linked, second) in [
         ("a1", false, GpuState::Healthy),
         ("a2", true, GpuState::Cordoned),
@@ -546,7 +551,8 @@ fn a_split_model_goes_where_its_gpus_are_healthy_and_share_nvlink() {
         report.health.mode = GpuHealthMode::Advise;
         report.health.gpus = vec![gpu("gpu-1", GpuState::Healthy), gpu("gpu-2", second)];
         for (index, gpu) in (0..).zip(&mut report.health.gpus) {
-            (gpu.index, gpu.cuda) = (index, Some(index as u16));
+            gpu.index = index;
+            gpu.cuda = Some(index as u16);
             gpu.nvlink.extend(is_linked.then_some(1 - index));
         }
         fleet.handle_report(&agent.parse().unwrap(), report, NOW);
@@ -559,7 +565,8 @@ fn a_cordoned_gpu_gets_no_worker_and_does_not_count_as_free() {
     use izar_common::health::gpu::{GpuHealthMode, GpuState};
     let mut fleet = agents("a1");
     let mut report = empty_report();
-    (report.gpus, report.memory_bytes) = (2, 1 << 40);
+    report.gpus = 2;
+    report.memory_bytes = 1 << 40;
     report.health.gpus = vec![
         gpu("gpu-1", GpuState::Cordoned),
         gpu("gpu-2", GpuState::Healthy),

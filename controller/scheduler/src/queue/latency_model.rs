@@ -72,8 +72,8 @@ impl LatencyModel {
     /// Estimates a job. `load` is the number of jobs on its replica, including itself. Everything is zero before the
     /// first measurement.
     pub fn estimate(&self, size: JobSize, load: f64) -> JobEstimate {
-        let (prompt_tokens, max_tokens) =
-            (f64::from(size.prompt_tokens), f64::from(size.max_tokens));
+        let prompt_tokens = f64::from(size.prompt_tokens);
+        let max_tokens = f64::from(size.max_tokens);
         let used_fraction = &self.used_fractions[magnitude_bucket(size.max_tokens)];
         let answer_tokens = match (used_fraction.count > 0, self.answer_tokens.count > 0) {
             (true, _) => used_fraction.value * max_tokens,
@@ -135,12 +135,12 @@ impl LatencyModel {
     pub fn slowness(&self, size: JobSize, load: f64, measurement: &JobMeasurement) -> f64 {
         let decode_steps =
             f64::from(measurement.answer_tokens) / f64::from(size.choices.max(1)) - 1.0;
-        let decode_s = match decode_steps > 0.0 {
-            true => self
-                .decode
+        let decode_s = if decode_steps > 0.0 {
+            self.decode
                 .predict(load)
-                .map(|step_s| step_s * decode_steps),
-            false => Some(0.0),
+                .map(|step_s| step_s * decode_steps)
+        } else {
+            Some(0.0)
         };
         match (
             self.prefill.predict(f64::from(size.prompt_tokens)),
@@ -183,7 +183,8 @@ struct MovingAverage {
 impl MovingAverage {
     fn learn(&mut self, x: f64) {
         if self.count == 0 {
-            (self.value, self.deviation) = (x, INITIAL_RELATIVE_DEVIATION * x);
+            self.value = x;
+            self.deviation = INITIAL_RELATIVE_DEVIATION * x;
         }
         self.count = self.count.saturating_add(1);
         // The first few values have equal weight.
@@ -220,7 +221,8 @@ impl LinearRegression {
         if self.sum_weights == 0.0 {
             return None;
         }
-        let (mean_x, mean_y) = (self.sum_x / self.sum_weights, self.sum_y / self.sum_weights);
+        let mean_x = self.sum_x / self.sum_weights;
+        let mean_y = self.sum_y / self.sum_weights;
         let variance = self.sum_xx / self.sum_weights - mean_x * mean_x;
         // The values of x are too close to each other for a slope. Assume that y is proportional to
         // x.
@@ -277,8 +279,9 @@ mod tests {
     fn it_learns_the_cost_of_prompts_answers_and_load_separately() {
         let mut model = LatencyModel::default();
         for i in 0..200u32 {
-            let (prompt, answer_tokens, load) =
-                (10 + i * 37 % 300, 2 + i * 13 % 60, f64::from(1 + i % 8));
+            let prompt = 10 + i * 37 % 300;
+            let answer_tokens = 2 + i * 13 % 60;
+            let load = f64::from(1 + i % 8);
             let size = size(prompt, 2 * answer_tokens);
             let uncorrected_s = model.estimate(size, load).uncorrected_s;
             model.learn(

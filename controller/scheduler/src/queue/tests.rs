@@ -102,7 +102,8 @@ fn drain(queue: &mut DeploymentQueue, now: Instant) -> Vec<QueueTicket> {
 
 #[test]
 fn a_request_is_dispatched_at_once_if_there_is_room_and_waits_otherwise() {
-    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
+    let mut queue = DeploymentQueue::default();
+    let now = Instant::now();
     let offer = queue.admit(request(PriorityClass::Interactive, "a"), room(1), now);
     let AdmissionDecision::Dispatched(first) = offer else {
         panic!("{offer:?}")
@@ -128,7 +129,8 @@ fn a_request_is_dispatched_at_once_if_there_is_room_and_waits_otherwise() {
 
 #[test]
 fn the_most_urgent_class_comes_first_and_a_batch_does_not_starve() {
-    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
+    let mut queue = DeploymentQueue::default();
+    let now = Instant::now();
     let batches = many(&mut queue, &request(PriorityClass::Batch, "a"), 3, now);
     let others = many(
         &mut queue,
@@ -147,7 +149,8 @@ fn the_most_urgent_class_comes_first_and_a_batch_does_not_starve() {
 
 #[test]
 fn within_a_tenant_the_earliest_deadline_comes_first() {
-    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
+    let mut queue = DeploymentQueue::default();
+    let now = Instant::now();
     let by = |seconds: u64| QueueRequest {
         deadline: Some(now + 1000 * seconds as u32 * MS),
         ..request(PriorityClass::Interactive, "a")
@@ -164,7 +167,8 @@ fn within_a_tenant_the_earliest_deadline_comes_first() {
 
 #[test]
 fn tenants_share_by_weight_and_idle_time_earns_nothing() {
-    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
+    let mut queue = DeploymentQueue::default();
+    let now = Instant::now();
     many(
         &mut queue,
         &request(PriorityClass::Interactive, "a"),
@@ -193,7 +197,8 @@ fn tenants_share_by_weight_and_idle_time_earns_nothing() {
 
 #[test]
 fn a_tenant_is_charged_for_the_actual_length_of_its_answers() {
-    let (mut queue, now) = (taught(Instant::now()), Instant::now());
+    let mut queue = taught(Instant::now());
+    let now = Instant::now();
     for _ in 0..40 {
         waits(&mut queue, request(PriorityClass::Interactive, "a"), now);
         waits(&mut queue, request(PriorityClass::Interactive, "b"), now);
@@ -254,7 +259,8 @@ fn a_full_queue_refuses_and_says_when_there_is_room() {
 
 #[test]
 fn a_more_urgent_request_displaces_the_same_tenants_newest_batch() {
-    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
+    let mut queue = DeploymentQueue::default();
+    let now = Instant::now();
     let tickets = many(
         &mut queue,
         &request(PriorityClass::Batch, "a"),
@@ -495,7 +501,8 @@ fn an_urgent_request_uses_the_reserve_or_is_refused_at_once() {
 
 #[test]
 fn a_request_that_leaves_frees_its_place_and_gets_no_verdict() {
-    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
+    let mut queue = DeploymentQueue::default();
+    let now = Instant::now();
     let first = waits(&mut queue, request(PriorityClass::Interactive, "a"), now);
     let second = waits(&mut queue, request(PriorityClass::Interactive, "a"), now);
     queue.cancel(first);
@@ -506,7 +513,8 @@ fn a_request_that_leaves_frees_its_place_and_gets_no_verdict() {
 
 #[test]
 fn without_workers_all_waiting_requests_are_refused() {
-    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
+    let mut queue = DeploymentQueue::default();
+    let now = Instant::now();
     let tickets = many(&mut queue, &request(PriorityClass::Batch, "a"), 3, now);
     queue.refuse_all(RefusalReason::NoWorker);
     let verdicts = queue.take_outcomes();
@@ -611,7 +619,8 @@ mod overload {
     }
 
     fn play(plan: &Plan) -> Seen {
-        let (begin, mut dice) = (Instant::now(), Dice(plan.seed | 1));
+        let begin = Instant::now();
+        let mut dice = Dice(plan.seed | 1);
         let at = |seconds: f64| begin + Duration::from_secs_f64(seconds);
         let mut queue = DeploymentQueue::default();
         let mut seen = Seen::default();

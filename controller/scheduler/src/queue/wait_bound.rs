@@ -72,10 +72,8 @@ impl QueueWaitEstimator {
         slots_free_in_s.sort_unstable_by(f64::total_cmp);
         let slots = slots_free_in_s.len().max(1) as f64
             * (1.0 - more_urgent_fraction).max(MIN_CLASS_SLOT_FRACTION);
-        let (seconds_per_token, job_tokens) = (
-            class_totals.seconds / class_totals.tokens.max(1.0),
-            class_totals.tokens / f64::from(class_totals.jobs.max(1)),
-        );
+        let seconds_per_token = class_totals.seconds / class_totals.tokens.max(1.0);
+        let job_tokens = class_totals.tokens / f64::from(class_totals.jobs.max(1));
         Self {
             running_s: slots_free_in_s.iter().sum(),
             slots_free_in_s,
@@ -113,7 +111,8 @@ impl QueueWaitEstimator {
             + competing_tokens * self.seconds_per_token;
         if let Some(batch_job_s) = self.batch_job_s {
             let batch_jobs = jobs / f64::from(DISPATCHES_PER_BATCH_REQUEST - 1) + 1.0;
-            (jobs, seconds) = (jobs + batch_jobs, seconds + batch_jobs * batch_job_s);
+            jobs = jobs + batch_jobs;
+            seconds = seconds + batch_jobs * batch_job_s;
         }
         let work_bound_s = (self.running_s + seconds) / self.slots;
         self.slots_free_in_s

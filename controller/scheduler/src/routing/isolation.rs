@@ -114,9 +114,10 @@ pub(super) fn worker_for_suspect<'a>(
         .filter(|replica| penalty(replica) == min_penalty)
         .collect();
     let chosen = best[(request.work % best.len() as u64) as usize];
-    match chosen.is_ready && spared.iter().all(|replica| replica.is_ready) {
-        true => Ok(&chosen.report.worker),
-        false => Err(no_spare_replica(true)),
+    if chosen.is_ready && spared.iter().all(|replica| replica.is_ready) {
+        Ok(&chosen.report.worker)
+    } else {
+        Err(no_spare_replica(true))
     }
 }
 

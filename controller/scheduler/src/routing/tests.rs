@@ -43,11 +43,13 @@ fn placed(
     held: &str,
     change: impl Fn(&mut JobRequirements<'_>),
 ) -> Result<ChosenWorker, RoutingError> {
-    let (config, mut fleet) = (config(wanted, plan), fleet(said, NOW));
+    let config = config(wanted, plan);
+    let mut fleet = fleet(said, NOW);
     if let Some(view) = fleet.agents.get_mut("late") {
         view.last_report_ms = NOW - REPORT_LATE_AFTER_MS - 1;
     }
-    let (deployment, names) = ("m".parse().unwrap(), names());
+    let deployment = "m".parse().unwrap();
+    let names = names();
     let mut required = JobRequirements {
         known_tokens: TOKENS,
         block_hashes: &names,
@@ -62,7 +64,8 @@ fn placed(
 fn required(wanted: &str, plan: &str, said: &str, avoid: &[&str], seed: u64) -> String {
     let avoid: Vec<WorkerId> = avoid.iter().map(|worker| worker.parse().unwrap()).collect();
     let deployment = "m".parse().unwrap();
-    let (config, mut fleet) = (config(wanted, plan), fleet(said, NOW));
+    let config = config(wanted, plan);
+    let mut fleet = fleet(said, NOW);
     if let Some(view) = fleet.agents.get_mut("late") {
         view.last_report_ms = NOW - REPORT_LATE_AFTER_MS - 1;
     }
@@ -146,7 +149,8 @@ fn an_agent_gets_no_more_jobs_than_it_has_streams() {
 
 /// The first worker's GPU only gives it `share` percent.
 fn with_share(said: &str, share: u8, late_ms: u64) -> Result<String, RoutingError> {
-    let (config, mut fleet) = (config("m 2", "m.0@a1 m.1@a2"), fleet(said, NOW));
+    let config = config("m 2", "m.0@a1 m.1@a2");
+    let mut fleet = fleet(said, NOW);
     let view = fleet.agents.get_mut("a1").unwrap();
     view.last_report_ms = NOW - late_ms;
     let report = view.report.as_mut().map(std::sync::Arc::make_mut).unwrap();
@@ -370,7 +374,8 @@ fn a_retiring_worker_only_continues_answers_that_no_other_can_continue_exactly()
         "no replica of m is ready (1 without an agent)"
     );
     // Who waited for a revision that is wanted no longer.
-    let (config, deployment) = (config("m 1", "m.0@a1-9! m.1@a2"), "m".parse().unwrap());
+    let config = config("m 1", "m.0@a1-9! m.1@a2");
+    let deployment = "m".parse().unwrap();
     let fleet = fleet("a1 m.0 ready 0 0 0 x\na2 m.1 ready 0 0 0", NOW);
     let place = |revision| {
         let required = JobRequirements::any(&deployment, Hash([revision; 32]), NOW);
@@ -407,7 +412,8 @@ fn a_cordoned_agent_gets_a_job_only_if_no_other_can_take_it() {
         .standings
         .insert("a1".parse().unwrap(), izar_state::Standing::Cordoned);
     let place = |said: &str| {
-        let (deployment, revision) = ("m".parse().unwrap(), Hash([1; 32]));
+        let deployment = "m".parse().unwrap();
+        let revision = Hash([1; 32]);
         let required = JobRequirements::any(&deployment, revision, NOW);
         super::choose_worker(
             &fleet(said, NOW),

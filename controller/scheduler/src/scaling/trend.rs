@@ -209,9 +209,10 @@ impl LoadTrend {
 
     fn update_counters(&mut self, sample: LoadSample) {
         let slots = f64::from(sample.slots) / f64::from(sample.ready);
-        self.waiting_s = match sample.jobs > sample.slots {
-            true => (self.waiting_s + 1).min(self.up_after_s),
-            false => self.waiting_s.min(self.up_after_s).saturating_sub(1),
+        self.waiting_s = if sample.jobs > sample.slots {
+            (self.waiting_s + 1).min(self.up_after_s)
+        } else {
+            self.waiting_s.min(self.up_after_s).saturating_sub(1)
         };
         if self.waiting_s == self.up_after_s {
             self.measured_slots = Some(slots);
@@ -220,9 +221,10 @@ impl LoadTrend {
         let remaining_replicas = f64::from(sample.ready.min(sample.desired - 1));
         let max_quiet_jobs =
             remaining_replicas * self.max_jobs_after_drain(self.measured_slots.unwrap_or(slots));
-        self.quiet_s = match self.mean_jobs <= max_quiet_jobs + LOAD_TOLERANCE_JOBS {
-            true => self.quiet_s + 1,
-            false => 0,
+        self.quiet_s = if self.mean_jobs <= max_quiet_jobs + LOAD_TOLERANCE_JOBS {
+            self.quiet_s + 1
+        } else {
+            0
         };
     }
 

@@ -70,9 +70,10 @@ pub fn describe_shortfall(
         }
         None => format!("no server has {} usable GPUs in a row", engine.split),
     };
-    match remedies.is_empty() {
-        true => format!("{missing}; it needs a server with more memory"),
-        false => format!("{missing}; it would fit {}", remedies.join(", or ")),
+    if remedies.is_empty() {
+        format!("{missing}; it needs a server with more memory")
+    } else {
+        format!("{missing}; it would fit {}", remedies.join(", or "))
     }
 }
 

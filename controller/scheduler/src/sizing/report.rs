@@ -171,9 +171,10 @@ fn size_server(
             requests: cache_tokens / request_tokens.next_multiple_of(PREFIX_BLOCK_TOKENS as u64),
         }
     };
-    let quants = match auto.quant {
-        true => candidate_precisions(footprint, &engine, auto.feature_level),
-        false => vec![engine.quant],
+    let quants = if auto.quant {
+        candidate_precisions(footprint, &engine, auto.feature_level)
+    } else {
+        vec![engine.quant]
     };
     let is_shown = |split: &u32| {
         split.is_power_of_two()

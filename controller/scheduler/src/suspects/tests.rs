@@ -21,7 +21,8 @@ fn a1() -> NodeId {
 }
 
 fn place(fleet: &FleetView, work: u64) -> Result<String, RoutingError> {
-    let (deployment, request) = ("m".parse().unwrap(), request(work));
+    let deployment = "m".parse().unwrap();
+    let request = request(work);
     let required = JobRequirements {
         request: Some(&request),
         ..JobRequirements::any(&deployment, Hash([1; 32]), 0)

@@ -94,9 +94,10 @@ impl HasLen for TantivyFileSection {
 impl FileHandle for TantivyFileSection {
     fn read_bytes(&self, range: Range<usize>) -> io::Result<OwnedBytes> {
         let range = self.range.start + range.start..self.range.start + range.end;
-        let bytes = match self.is_cached {
-            true => self.file.read_cached(range)?,
-            false => self.file.read_uncached(range)?.into(),
+        let bytes = if self.is_cached {
+            self.file.read_cached(range)?
+        } else {
+            self.file.read_uncached(range)?.into()
         };
         Ok(OwnedBytes::new(bytes))
     }

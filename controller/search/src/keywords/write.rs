@@ -37,9 +37,10 @@ pub fn build(documents: &[IndexDocument], content: &mut Vec<u8>) -> io::Result<T
             builder.single_segment_index_writer(directory, TANTIVY_WRITER_INITIAL_BYTES)?;
         for document in documents {
             for passage in &document.passages {
-                let text = match document.is_verbatim {
-                    true => segment_chinese(&passage.text),
-                    false => segment_chinese(&fold(&passage.text)),
+                let text = if document.is_verbatim {
+                    segment_chinese(&passage.text)
+                } else {
+                    segment_chinese(&fold(&passage.text))
                 };
                 writer.add_document(doc!(TANTIVY_TEXT_FIELD => text))?;
             }

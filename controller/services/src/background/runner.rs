@@ -29,10 +29,8 @@ const MAX_INTERRUPTIONS: usize = 5;
 
 /// Runs stored requests whenever this controller leads. Dropping the future cancels them on this controller.
 pub async fn run(background_service: Arc<BackgroundService>, admit: AdmitCallback) {
-    let (mut applied, mut running) = (
-        background_service.raft.watch_applied_index(),
-        BTreeMap::new(),
-    );
+    let mut applied = background_service.raft.watch_applied_index();
+    let mut running = BTreeMap::new();
     loop {
         let is_leader = background_service.raft.leadership().borrow().is_leader;
         let due = background_service.raft.state().read(|state| {
@@ -104,7 +102,8 @@ async fn run_with_retries(
             )
             .await
     };
-    let (began, mut interruptions) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut interruptions = 0;
     while background_service.raft.leadership().borrow().is_leader {
         let Err(error) = catch_panic("background-response", attempt()).await else {
             return;

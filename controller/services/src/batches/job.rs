@@ -145,7 +145,9 @@ impl RunningBatch {
     /// A line keeps its permit while it waits for the guard's verdict. So a project with a guard gets half of its
     /// tenant's permits, and all such projects leave a quarter of their tenant's and of the site's permits to others.
     async fn acquire_guard_permits(&self) -> GuardedLinePermits {
-        let (permits, item, lines) = (&self.permits, &self.item, self.max_concurrent_lines());
+        let permits = &self.permits;
+        let item = &self.item;
+        let lines = self.max_concurrent_lines();
         self.service.keys.config().guard_of(&item.project)?;
         Some((
             acquire(

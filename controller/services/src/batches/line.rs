@@ -63,7 +63,9 @@ pub async fn run_with_retries(
     envelope_memory: MemoryReservation,
 ) -> Result<BatchOutputLine, Error> {
     let body = Bytes::from(std::mem::take(&mut request.body));
-    let (mut interruptions, mut shortages, mut earlier_turn_retries) = (0, 0, 0);
+    let mut interruptions = 0;
+    let mut shortages = 0;
+    let mut earlier_turn_retries = 0;
     // Turns that cannot be repeated, and how many nonces such turns have used.
     let mut lost_turns = Vec::new();
     let mut nonce_round = 0;
@@ -353,9 +355,10 @@ async fn build_output_line(
         };
         BatchOutputLine { entry, pieces }
     };
-    match is_long {
-        true => batch.offload(write).await,
-        false => Ok(write()),
+    if is_long {
+        batch.offload(write).await
+    } else {
+        Ok(write())
     }
 }
 

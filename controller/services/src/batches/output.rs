@@ -71,7 +71,8 @@ async fn write_file(
     }
 
     // Every part of an item carries its size and its digest, so those come first.
-    let (mut hasher, mut bytes) = (Sha256Hasher::default(), 0);
+    let mut hasher = Sha256Hasher::default();
+    let mut bytes = 0;
     for &(item, index, select_lines) in &parts {
         let piece = read_lines(batch, item, index, select_lines).await?;
         bytes += piece.len();

@@ -253,7 +253,8 @@ mod tests {
         for seed in 0..300 {
             let mut random = StdRng::seed_from_u64(seed);
             let mut below = |limit: usize| random.random_range(0..limit);
-            let (mut file, mut expected) = (String::new(), Vec::new());
+            let mut file = String::new();
+            let mut expected = Vec::new();
             for index in 0..=below(8) as u16 {
                 let custom_id =
                     format!("{}{index}", ["病历", "a\n\"", "\u{2028}", "😀 "][below(4)]);

@@ -69,7 +69,8 @@ impl SavedBatchResults {
         progress.complete_s = progress.complete_s.or(label.progress.complete_s);
         self.has_result.resize(progress.total, false);
 
-        let (mut ranges, mut at) = (OutputLineRanges::default(), 0);
+        let mut ranges = OutputLineRanges::default();
+        let mut at = 0;
         for entry in &label.entries {
             let range = at..at + entry.bytes;
             at = range.end;

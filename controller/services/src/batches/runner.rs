@@ -244,7 +244,8 @@ async fn start_lines(
                 .wait_for_memory(line::MAX_OUTPUT_ENVELOPE_BYTES)
                 .await?;
             let memory = batch.wait_for_memory(request.body.len()).await?;
-            let (batch, output_lines) = (batch.clone(), output_lines.clone());
+            let batch = batch.clone();
+            let output_lines = output_lines.clone();
             let earlier_turns = earlier_turns.get(&request.index).copied();
             tasks.spawn(tasks::job("batch-line", async move {
                 let _ = output_lines

@@ -91,11 +91,12 @@ impl KnowledgeBase {
         caller: &ApiCaller,
         ctx: &RequestContext,
     ) -> Result<ResolvedModel, Error> {
-        match self.is_empty(knowledge) {
-            true => knowledge
+        if self.is_empty(knowledge) {
+            knowledge
                 .models
-                .resolve(caller, self.settings.model.as_str()),
-            false => self.verified_embedder(knowledge, caller, ctx).await,
+                .resolve(caller, self.settings.model.as_str())
+        } else {
+            self.verified_embedder(knowledge, caller, ctx).await
         }
     }
 
@@ -166,7 +167,8 @@ impl KnowledgeBase {
             .all(|text| *text == self.settings.passage_prefix);
         let keeps_space =
             keeps_prefix && self.is_compatible(knowledge, caller, ctx, &model).await?;
-        let (label, prompts) = (&mut self.settings, model.tokenizer.embedding_prompts());
+        let label = &mut self.settings;
+        let prompts = model.tokenizer.embedding_prompts();
         if !keeps_space {
             label.query_prefix = prompts.query().to_owned();
             label.passage_prefix = change
@@ -186,12 +188,10 @@ impl KnowledgeBase {
         knowledge: &KnowledgeService,
         caller: &ApiCaller,
     ) -> Result<(), Error> {
-        let (items, kind) = (
-            &knowledge.items,
-            ItemKind::Settings {
-                space: self.embedding_space,
-            },
-        );
+        let items = &knowledge.items;
+        let kind = ItemKind::Settings {
+            space: self.embedding_space,
+        };
         items.check_feature_level("model", kind.level())?;
         let item = ordered_after(
             &self.settings_item,
@@ -209,9 +209,10 @@ impl KnowledgeBase {
 
     /// Whether a revision can serve this knowledge base, if that is known without embedding anything.
     pub fn is_served_by(&self, knowledge: &KnowledgeService, revision: Hash) -> Option<bool> {
-        match revision == self.settings.revision || self.is_empty(knowledge) {
-            true => Some(true),
-            false => knowledge.cached_compatibility(&self.item, (self.embedding_space, revision)),
+        if revision == self.settings.revision || self.is_empty(knowledge) {
+            Some(true)
+        } else {
+            knowledge.cached_compatibility(&self.item, (self.embedding_space, revision))
         }
     }
 
@@ -235,7 +236,8 @@ impl KnowledgeBase {
     fn adopt_model(&mut self, model: ResolvedModel, is_new_space: bool) {
         let settings = &mut self.settings;
         settings.dimensions = model.tokenizer.embedding_dimensions();
-        (settings.model, settings.revision) = (model.deployment, model.revision);
+        settings.model = model.deployment;
+        settings.revision = model.revision;
         if is_new_space {
             let name =
                 blob::hash(format!("{} {}", settings.revision, settings.passage_prefix).as_bytes());
@@ -268,7 +270,8 @@ impl KnowledgeBase {
         memory.grow(2 * passages.bytes as usize)?;
         let stored = knowledge.items.read_content(&passages).await?;
         let stored = EmbeddedPassages::from_bytes(&stored).map_err(internal_error)?;
-        let (count, prefix) = (stored.passages().len(), &self.settings.passage_prefix);
+        let count = stored.passages().len();
+        let prefix = &self.settings.passage_prefix;
         let sample = stored.passages().iter().take(MAX_REEMBEDDED_PASSAGES);
         let texts = sample
             .map(|passage| format!("{prefix}{}", passage.embedding_text()))

@@ -127,7 +127,8 @@ fn earlier_questions<'a>(
 
 /// The first sources that fit into half of the model's context.
 fn fit_into_context(found: Vec<PassageSearchHit>, model: &ResolvedModel) -> Vec<PassageSearchHit> {
-    let (mut sources, mut free_tokens) = (Vec::new(), model.context_len as usize / 2);
+    let mut sources = Vec::new();
+    let mut free_tokens = model.context_len as usize / 2;
     for source in found {
         let tokens = count_tokens(
             model,
@@ -144,7 +145,8 @@ fn fit_into_context(found: Vec<PassageSearchHit>, model: &ResolvedModel) -> Vec<
 
 /// All that the model reads of a source.
 fn prompt_text(source: &PassageSearchHit) -> String {
-    let (name, text) = (&source.filename, source.passage.text_with_heading());
+    let name = &source.filename;
+    let text = source.passage.text_with_heading();
     match source.passage.subject.as_deref() {
         None | Some("") => format!("{name}\n{text}"),
         Some(subject) => format!("{name} (document: {subject})\n{text}"),

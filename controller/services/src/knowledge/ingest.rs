@@ -87,8 +87,10 @@ pub async fn ingest(knowledge: &KnowledgeService, document: &ProjectItem) -> Res
         model: base.settings.model.clone(),
     };
     let work = async {
-        let (threads, tenant) = (&knowledge.budget.pools.file_processing, &document.tenant);
-        let (mut base, ctx) = (base, RequestContext::internal(INGEST_AUDIT_ROUTE));
+        let threads = &knowledge.budget.pools.file_processing;
+        let tenant = &document.tenant;
+        let mut base = base;
+        let ctx = RequestContext::internal(INGEST_AUDIT_ROUTE);
         let caller = authorization.authorized_caller(&knowledge.keys)?;
         let model = base
             .embedder_for_documents(knowledge, &caller, &ctx)
@@ -132,10 +134,8 @@ fn passage_size(
     settings: &KnowledgeBaseSettings,
     metadata: &DocumentMetadata,
 ) -> Result<PassageSize, Error> {
-    let (context_len, prefix_tokens) = (
-        model.context_len as usize,
-        count_tokens(model, &settings.passage_prefix),
-    );
+    let context_len = model.context_len as usize;
+    let prefix_tokens = count_tokens(model, &settings.passage_prefix);
     let free_tokens = context_len.saturating_sub(SPECIAL_TOKEN_MARGIN + prefix_tokens);
     let min_tokens = MIN_PASSAGE_TOKENS.min(context_len / 4);
     if prefix_tokens > 0 && free_tokens < min_tokens {
@@ -244,10 +244,8 @@ async fn embed_passages(
     base: &KnowledgeBase,
     passages: Vec<Passage>,
 ) -> Result<EmbeddedPassages, Error> {
-    let (settings, ctx) = (
-        &base.settings,
-        &RequestContext::internal(INGEST_AUDIT_ROUTE),
-    );
+    let settings = &base.settings;
+    let ctx = &RequestContext::internal(INGEST_AUDIT_ROUTE);
     let embed_batch = |batch: Vec<Passage>| async move {
         let text =
             |passage: &Passage| format!("{}{}", settings.passage_prefix, passage.embedding_text());

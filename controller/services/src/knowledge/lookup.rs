@@ -83,15 +83,14 @@ impl KnowledgeBaseSearch<'_> {
         &self,
         index: Arc<SearchIndex>,
     ) -> Result<io::Result<(SearchResults, Vec<SearchResults>)>, Error> {
-        let (queries, filter) = (self.queries.clone(), self.filter.clone());
+        let queries = self.queries.clone();
+        let filter = self.filter.clone();
         let keyword_weight = self
             .retrieval
             .keyword_weight
             .unwrap_or(ranking::DEFAULT_KEYWORD_WEIGHT);
-        let (limit, space) = (
-            self.retrieval.max_passages,
-            self.base.embedding_space.map(|id| id.0.0),
-        );
+        let limit = self.retrieval.max_passages;
+        let space = self.base.embedding_space.map(|id| id.0.0);
         self.offload(move || {
             let texts = Vec::from_iter(queries.iter().map(|(text, _)| with_keywords(text)));
             let pairs = texts.iter().zip(queries.iter());
@@ -103,9 +102,10 @@ impl KnowledgeBaseSearch<'_> {
                 filter: filter.as_deref(),
             }));
             let results = index.search_with_others(&queries[0], &queries[1..])?;
-            match index.embedding_space() == space {
-                true => Ok(results),
-                false => Err(io::Error::other("its model has just changed")),
+            if index.embedding_space() == space {
+                Ok(results)
+            } else {
+                Err(io::Error::other("its model has just changed"))
             }
         })
         .await

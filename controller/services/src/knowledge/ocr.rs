@@ -156,7 +156,8 @@ impl DocumentOcr<'_> {
         caller: ApiCaller,
         png: Vec<u8>,
     ) -> Result<OcrPageResult, Error> {
-        let (knowledge, model) = (self.knowledge, self.authorization.model.as_str());
+        let knowledge = self.knowledge;
+        let model = self.authorization.model.as_str();
         let prompt = match find_vision_model(knowledge, &caller, model)?
             .tokenizer
             .image_processor()

@@ -30,7 +30,8 @@ pub async fn search(
     location: ModelLocation,
 ) -> Result<Vec<PassageSearchHit>, Error> {
     caller.check_request_scopes(ApiOperation::Search, ctx)?;
-    let (mut query, mut earlier) = (query.trim().to_owned(), earlier.to_vec());
+    let mut query = query.trim().to_owned();
+    let mut earlier = earlier.to_vec();
     let gate = knowledge
         .inference
         .content_gate(caller, ctx.turn, None, TextPurpose::Search(location))

@@ -65,12 +65,13 @@ pub async fn withdrawn_copies(
         knowledge.raft.state().read(|state| {
             let tagged = state.tagged_page(&knowledge_base.project, tagger.key_id(), tag, window);
             // Most files have no copy at all.
-            match tagged.iter().all(|id| *id == file.id) {
-                true => Vec::new(),
-                false => window.sparser_page(
+            if tagged.iter().all(|id| *id == file.id) {
+                Vec::new()
+            } else {
+                window.sparser_page(
                     tagged,
                     state.knowledge_base_page(knowledge_base, None, window),
-                ),
+                )
             }
         })
     };

@@ -58,7 +58,9 @@ pub fn tokenize(
     let encoding_bytes = TOKENIZER_BYTES_PER_INPUT_BYTE * file.longest_record_bytes()?;
     memory.grow_for_file(encoding_bytes)?;
 
-    let (end_token, mut examples, mut total_tokens) = (end_of_answer_token(model), Vec::new(), 0);
+    let end_token = end_of_answer_token(model);
+    let mut examples = Vec::new();
+    let mut total_tokens = 0;
     let mut reserved = Ok(());
     let read = file.for_each_record(&mut |mut record| {
         if let Some(file_filter) = &mut file_filter {
@@ -142,9 +144,10 @@ fn tokenize_record(
                 .tokenizer
                 .answer_parser(&prompt, &[])
                 .is_some_and(|parser| parser.current_kind() == AnswerPartKind::Reasoning);
-            let answer = match is_thinking {
-                true => format!("{}\n{THINK_CLOSE_TAG}\n\n{content}", message.reasoning),
-                false => content.clone(),
+            let answer = if is_thinking {
+                format!("{}\n{THINK_CLOSE_TAG}\n\n{content}", message.reasoning)
+            } else {
+                content.clone()
             };
             let tokens = [
                 &prompt[..],

@@ -95,10 +95,8 @@ pub fn check_size(examples: usize, job: &TuningJobSpec) -> Result<(), Error> {
         );
         return Err(Error::invalid("training_file", message));
     }
-    let (total_examples, max_examples) = (
-        examples * job.epochs,
-        MAX_TRAINING_STEPS * MAX_TRAINING_BATCH_SIZE,
-    );
+    let total_examples = examples * job.epochs;
+    let max_examples = MAX_TRAINING_STEPS * MAX_TRAINING_BATCH_SIZE;
     if total_examples > max_examples {
         let message = format!(
             "examples times epochs is {total_examples}, and the limit is {max_examples}; use fewer epochs"

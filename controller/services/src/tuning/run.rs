@@ -306,10 +306,8 @@ impl<'a> TuningJobRunner<'a> {
         completed_steps: usize,
     ) -> Result<(), Error> {
         // The learning rate warms up during the first twentieth of the steps, and then decays to zero.
-        let (number, total) = (
-            completed_steps as f32 + 1.0,
-            self.prepared.plan.step_count() as f32,
-        );
+        let number = completed_steps as f32 + 1.0;
+        let total = self.prepared.plan.step_count() as f32;
         let rate_factor = (20.0 * number / total).min(1.0 - completed_steps as f32 / total);
         let step = TrainingStep {
             run: run.id,
@@ -325,7 +323,8 @@ impl<'a> TuningJobRunner<'a> {
             self.validate(run, completed_steps + 1).await?;
         }
         if completed_steps >= self.furthest_step {
-            (self.furthest_step, self.failures_without_progress) = (completed_steps + 1, 0);
+            self.furthest_step = completed_steps + 1;
+            self.failures_without_progress = 0;
         }
         run.log.steps.push((wall_ms() / 1000, loss));
         check_converges(&run.log.steps)
@@ -435,10 +434,8 @@ fn count_predicted_tokens(examples: &[TrainingExample]) -> f64 {
 }
 
 fn check_converges(steps: &[(u64, f32)]) -> Result<(), Error> {
-    let (first, recent) = (
-        steps[0].1,
-        &steps[steps.len().saturating_sub(DIVERGENCE_WINDOW_STEPS)..],
-    );
+    let first = steps[0].1;
+    let recent = &steps[steps.len().saturating_sub(DIVERGENCE_WINDOW_STEPS)..];
     let mean = recent.iter().map(|(_, loss)| loss).sum::<f32>() / recent.len() as f32;
     if mean.is_finite() && mean <= DIVERGENCE_LOSS_THRESHOLD.max(2.0 * first) {
         return Ok(());

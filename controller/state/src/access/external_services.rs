@@ -69,9 +69,10 @@ impl ReplicatedConfig {
         &mut self,
         project: &ProjectId,
     ) -> Result<&mut ExternalServiceRules, CommandRejection> {
-        match self.projects.contains_key(project) {
-            true => Ok(&mut self.external_services),
-            false => Err(CommandRejection::UnknownProject(project.to_string())),
+        if self.projects.contains_key(project) {
+            Ok(&mut self.external_services)
+        } else {
+            Err(CommandRejection::UnknownProject(project.to_string()))
         }
     }
 }

@@ -42,9 +42,10 @@ impl ProjectWordList {
         if WordList::mentions_verdict(&self.text, FilterVerdict::Pseudonymize) {
             return level::FEATURE_LEVEL_4;
         }
-        match WordList::mentions_pii(&self.text) {
-            true => level::FEATURE_LEVEL_3,
-            false => level::FEATURE_LEVEL_1,
+        if WordList::mentions_pii(&self.text) {
+            level::FEATURE_LEVEL_3
+        } else {
+            level::FEATURE_LEVEL_1
         }
     }
 }

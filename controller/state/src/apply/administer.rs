@@ -28,9 +28,10 @@ impl ReplicatedState {
         now_ms: u64,
         command: &Command,
     ) -> Result<(), CommandRejection> {
-        let allowed = match PlantedBug::SkipsKeyAtCommit.is_planted() {
-            true => Ok(()),
-            false => self.check_authority(authority, now_ms),
+        let allowed = if PlantedBug::SkipsKeyAtCommit.is_planted() {
+            Ok(())
+        } else {
+            self.check_authority(authority, now_ms)
         };
         if let (Ok(()), Some(key)) = (&allowed, &authority.key) {
             self.record_key_use(step, key, step.proposed_at);

@@ -155,7 +155,8 @@ impl ApplyStep {
     }
 
     pub(crate) fn put_text(&mut self, tenant: &TenantId, id: SealedTextId, sealed: &[u8]) {
-        let (tenant, sealed) = (tenant.clone(), Bytes::copy_from_slice(sealed));
+        let tenant = tenant.clone();
+        let sealed = Bytes::copy_from_slice(sealed);
         self.output
             .text_changes
             .push(SealedTextChange::Put(SealedText { tenant, id, sealed }));

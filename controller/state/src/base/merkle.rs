@@ -90,7 +90,8 @@ impl AuditCheckpoint {
         current: &MerkleFrontier,
         key: &AuditKey,
     ) -> Self {
-        let (last, root) = (current.size, current.root());
+        let last = current.size;
+        let root = current.root();
         Self {
             signature: key.sign(&signed_message(site, before.size, last, root)),
             before,
@@ -107,9 +108,12 @@ impl AuditCheckpoint {
     /// Whether a [`MerkleFrontier::inclusion_proof`] leads from the leaf at `index` to the root.
     pub fn includes(&self, leaf: Hash, index: u64, path: &[Hash]) -> bool {
         let siblings = sibling_ranges(index, self.last);
-        let climb = |hash, ((from, _), sibling): (&(u64, u64), &Hash)| match *from > index {
-            true => node_hash(hash, *sibling),
-            false => node_hash(*sibling, hash),
+        let climb = |hash, ((from, _), sibling): (&(u64, u64), &Hash)| {
+            if *from > index {
+                node_hash(hash, *sibling)
+            } else {
+                node_hash(*sibling, hash)
+            }
         };
         index < self.last
             && siblings.len() == path.len()
@@ -135,7 +139,9 @@ fn split_point(from: u64, to: u64) -> u64 {
 
 /// The ranges of leaves under the siblings of a leaf, from the bottom up.
 fn sibling_ranges(index: u64, size: u64) -> Vec<(u64, u64)> {
-    let (mut from, mut to, mut siblings) = (0, size, Vec::new());
+    let mut from = 0;
+    let mut to = size;
+    let mut siblings = Vec::new();
     while to - from > 1 {
         let middle = split_point(from, to);
         if index < middle {
@@ -172,7 +178,8 @@ mod tests {
 
     #[test]
     fn every_leaf_after_a_checkpoint_has_a_proof_that_fits_no_other() {
-        let (site, key) = ("a".parse().unwrap(), AuditKey::new(&MasterKey::generate()));
+        let site = "a".parse().unwrap();
+        let key = AuditKey::new(&MasterKey::generate());
         let leaves: Vec<_> = (0..19).map(|byte| leaf_hash(&[byte])).collect();
         for (before, size) in (1..20).flat_map(|size| (0..size).map(move |before| (before, size))) {
             let now = tree(&leaves[..size]);

@@ -301,7 +301,9 @@ impl fmt::Display for SiteLife {
 
 impl fmt::Display for CalendarDay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (year, month, day) = (self.0 / 10_000, self.0 / 100 % 100, self.0 % 100);
+        let year = self.0 / 10_000;
+        let month = self.0 / 100 % 100;
+        let day = self.0 % 100;
         write!(f, "{year:04}-{month:02}-{day:02}")
     }
 }

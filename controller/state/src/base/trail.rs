@@ -192,10 +192,8 @@ pub fn encode(record: &AuditRecord, out: &mut Vec<u8>) {
         out.extend_from_slice(frames);
     }
     let json = &out[start + FRAME_HEADER_BYTES..];
-    let (length, crc) = (
-        (json.len() as u32).to_be_bytes(),
-        checksum(json).to_be_bytes(),
-    );
+    let length = (json.len() as u32).to_be_bytes();
+    let crc = checksum(json).to_be_bytes();
     out[start..start + 4].copy_from_slice(&length);
     out[start + 4..start + FRAME_HEADER_BYTES].copy_from_slice(&crc);
 }

@@ -392,7 +392,8 @@ mod tests {
 
     #[test]
     fn of_two_changes_to_one_list_only_the_first_counts() {
-        let (mut state, list) = (ReplicatedState::new(name("east")), voters(3));
+        let mut state = ReplicatedState::new(name("east"));
+        let list = voters(3);
         assert_eq!(set(&mut state, list.clone()), CommandReply::Done);
         let removal = |node| {
             list.with_change(&name(node), MembershipChange::Remove)
@@ -412,7 +413,8 @@ mod tests {
 
     #[test]
     fn a_member_that_has_left_has_no_open_turns_and_proposes_nothing() {
-        let (mut state, list) = (ReplicatedState::new(name("east")), voters(3));
+        let mut state = ReplicatedState::new(name("east"));
+        let list = voters(3);
         set(&mut state, list.clone());
         apply(&mut state, vec![create_key("k"), open_turn(1, "k", 1)]);
         assert_eq!(state.open_turn_count(), 1);

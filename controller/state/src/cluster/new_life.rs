@@ -127,9 +127,11 @@ mod tests {
 
     #[test]
     fn every_member_begins_a_new_life_with_the_same_state() {
-        let (mut one, mut other) = (lived(), lived());
-        let (incarnation, applied, audit) =
-            (one.incarnation(), one.applied_index(), one.audit_seq());
+        let mut one = lived();
+        let mut other = lived();
+        let incarnation = one.incarnation();
+        let applied = one.applied_index();
+        let audit = one.audit_seq();
         let new_life = one.begin_life(incarnation + 1);
         assert_eq!(other.begin_life(incarnation + 1), new_life);
         assert_eq!(one.digest(), other.digest());
@@ -189,7 +191,8 @@ mod tests {
     #[test]
     fn open_turns_are_closed_as_abandoned_and_closed_ones_stay() {
         let mut state = lived();
-        let (open, all) = (state.open_turn_count(), state.turns().count());
+        let open = state.open_turn_count();
+        let all = state.turns().count();
         assert!(open > 0 && all > open);
         let new_life = state.begin_life(2);
         assert_eq!(
@@ -207,12 +210,15 @@ mod tests {
     #[test]
     fn orders_for_gpus_end_with_their_life_and_holds_remain() {
         let mut state = lived();
-        let (agent, id): (NodeId, GpuId) = ("a1".parse().unwrap(), "gpu-1".parse().unwrap());
+        let agent: NodeId = "a1".parse().unwrap();
+        let id: GpuId = "gpu-1".parse().unwrap();
         let origin = ControllerIncarnation {
             node: "c1".parse().unwrap(),
             incarnation: state.cluster.proposer_sessions.newest_incarnation() + 1,
         };
-        let (reason, boot, repair) = ("Xid 95".into(), "b".into(), gpu::RequiredRepair::Reset);
+        let reason = "Xid 95".into();
+        let boot = "b".into();
+        let repair = gpu::RequiredRepair::Reset;
         let hold = gpu::GpuRestriction {
             gpu: id.clone(),
             quarantined: false,
@@ -238,7 +244,8 @@ mod tests {
             },
         ];
         for (seq, command) in orders.into_iter().enumerate() {
-            let (origin, seq) = (origin.clone(), seq as u64 + 1);
+            let origin = origin.clone();
+            let seq = seq as u64 + 1;
             let batch = CommandBatch {
                 origin,
                 seq,

@@ -188,13 +188,14 @@ fn of_erasures(command: &retention::ErasureCommand) -> CommandFootprint<'_> {
 fn of_sites(command: &sites::SiteCommand) -> CommandFootprint<'_> {
     match command {
         sites::SiteCommand::Merge(shipment) => {
-            match shipment
+            if shipment
                 .rows
                 .iter()
                 .any(|row| row.erasable_content().is_some())
             {
-                true => with_texts(CommandTexts::Shipped(&shipment.rows)),
-                false => EMPTY_FOOTPRINT,
+                with_texts(CommandTexts::Shipped(&shipment.rows))
+            } else {
+                EMPTY_FOOTPRINT
             }
         }
         sites::SiteCommand::Pair { .. }

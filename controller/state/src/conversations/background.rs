@@ -153,7 +153,8 @@ impl ReplicatedState {
         request: &BackgroundRequest,
         sealed: &[u8],
     ) -> Result<(), CommandRejection> {
-        let (project, unfinished) = (&request.project, &self.background_requests.unfinished);
+        let project = &request.project;
+        let unfinished = &self.background_requests.unfinished;
         self.check_key_active(&request.key)?;
         if self.background_request(project, request.turn).is_some() {
             return Err(CommandRejection::TurnExists(request.turn));

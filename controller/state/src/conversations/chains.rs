@@ -323,7 +323,8 @@ impl ReplicatedState {
 
     /// `sign` is 1 to add the entries of an exchange, and -1 to remove them.
     fn index_exchange(&mut self, exchange: &ConversationExchange, sign: i64) {
-        let (context, turn) = (exchange.link.context.0.0, exchange.turn.0);
+        let context = exchange.link.context.0.0;
+        let turn = exchange.turn.0;
         let cost = ROW_OVERHEAD_BYTES + i64::from(exchange.bytes);
         self.bulk.charge(&exchange.tenant, sign * cost);
         self.bulk.toggle_digest_hash(exchange.digest_contribution());

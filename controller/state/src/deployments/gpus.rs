@@ -143,9 +143,11 @@ impl ReplicatedState {
             {
                 record.index = step.index;
             }
-            let (gpu, agent) = (record.gpu.clone(), record.agent.clone());
+            let gpu = record.gpu.clone();
+            let agent = record.agent.clone();
             if let Some(hold) = &record.hold {
-                let (quarantined, reason) = (hold.quarantined, hold.reason.clone());
+                let quarantined = hold.quarantined;
+                let reason = hold.reason.clone();
                 self.audit(
                     step,
                     AuditEvent::GpuHeld {
@@ -179,8 +181,10 @@ impl ReplicatedState {
         if !by_operator && record.hold.as_ref().is_some_and(|hold| hold.quarantined) {
             return Err(CommandRejection::Quarantined(id.clone()));
         }
-        (record.hold, record.index) = (None, step.index);
-        let (gpu, agent) = (id.clone(), record.agent.clone());
+        record.hold = None;
+        record.index = step.index;
+        let gpu = id.clone();
+        let agent = record.agent.clone();
         self.audit(
             step,
             AuditEvent::GpuReleased {
@@ -234,7 +238,9 @@ mod tests {
             self.hold_since("b", agent, quarantined, fell_ms);
         }
         fn hold_since(&mut self, boot: &str, agent: &str, quarantined: bool, fell_ms: Option<u64>) {
-            let (reason, boot, repair) = ("Xid 79".into(), boot.into(), RequiredRepair::Restart);
+            let reason = "Xid 79".into();
+            let boot = boot.into();
+            let repair = RequiredRepair::Restart;
             let hold = GpuRestriction {
                 gpu: gpu(),
                 quarantined,

@@ -65,9 +65,10 @@ impl ServingOptions {
             scale_down_after_s,
         } = self;
         let scaling = max_replicas.or(*scale_up_after_s).or(*scale_down_after_s);
-        match truncate_inputs.is_some() || scaling.is_some() {
-            true => level::FEATURE_LEVEL_3,
-            false => level::FEATURE_LEVEL_2,
+        if truncate_inputs.is_some() || scaling.is_some() {
+            level::FEATURE_LEVEL_3
+        } else {
+            level::FEATURE_LEVEL_2
         }
     }
 

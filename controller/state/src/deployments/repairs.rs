@@ -207,7 +207,8 @@ impl ReplicatedState {
             .ok_or(CommandRejection::UnknownRepair(id))?;
         let why = truncate_reason(why.to_owned());
         step.delete(&repair);
-        let (agent, recorded_reason) = (repair.agent.clone(), why.clone());
+        let agent = repair.agent.clone();
+        let recorded_reason = why.clone();
         self.audit(
             step,
             AuditEvent::RepairEnded {

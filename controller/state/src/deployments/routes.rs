@@ -59,9 +59,10 @@ impl ModelRoute {
 
     /// The feature level that knows it.
     pub fn level(&self) -> u16 {
-        match self.also_hosted.is_empty() {
-            true => level::FEATURE_LEVEL_3,
-            false => level::FEATURE_LEVEL_4,
+        if self.also_hosted.is_empty() {
+            level::FEATURE_LEVEL_3
+        } else {
+            level::FEATURE_LEVEL_4
         }
     }
 
@@ -93,9 +94,10 @@ impl ModelRoute {
             ));
         }
         if self.targets.is_empty() {
-            return match self.hosted.is_some() && self.fallbacks.is_empty() {
-                true => Ok(()),
-                false => Err("it has no target".into()),
+            return if self.hosted.is_some() && self.fallbacks.is_empty() {
+                Ok(())
+            } else {
+                Err("it has no target".into())
             };
         }
         if self.targets.iter().all(|target| target.weight == 0) {
@@ -274,10 +276,8 @@ impl ReplicatedConfig {
         route: &ModelRoute,
         deployment: &Deployment,
     ) -> Result<(), String> {
-        let (id, kind) = (
-            &deployment.id,
-            self.describe_model_kind(deployment.revision),
-        );
+        let id = &deployment.id;
+        let kind = self.describe_model_kind(deployment.revision);
         if let Some(hosted) = route
             .hosted_models()
             .next()

@@ -49,9 +49,10 @@ impl ReplicatedConfig {
 
     /// The number of workers that a deployment needs now, whatever its load.
     pub fn min_replicas(&self, deployment: &Deployment) -> u32 {
-        match self.asleep.contains(&deployment.id) {
-            true => 0,
-            false => deployment.replicas,
+        if self.asleep.contains(&deployment.id) {
+            0
+        } else {
+            deployment.replicas
         }
     }
 

@@ -37,9 +37,10 @@ impl ProjectItem {
 
     /// The owners that are items. An attachment has none, because its owners are turns.
     pub(super) fn owning_items(&self) -> &[ItemId] {
-        match self.is_attachment() {
-            true => &[],
-            false => &self.owners,
+        if self.is_attachment() {
+            &[]
+        } else {
+            &self.owners
         }
     }
 }

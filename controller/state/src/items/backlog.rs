@@ -44,9 +44,10 @@ impl ReplicatedState {
             |entry| parse_backlog_key(entry).1,
             |key, site| key.name(site.as_str()),
         );
-        let entry_limit = match self.has_pending_erasures() {
-            true => limit.saturating_add(MAX_SKIPPED_HIDDEN_ITEMS),
-            false => usize::MAX,
+        let entry_limit = if self.has_pending_erasures() {
+            limit.saturating_add(MAX_SKIPPED_HIDDEN_ITEMS)
+        } else {
+            usize::MAX
         };
         let mut oldest = Vec::new();
         for site in sites.iter().filter(|site| self.does_work_of(site)) {

@@ -60,9 +60,10 @@ impl ReplicatedState {
         }
         let is_second_stop =
             item.kind == ItemKind::BatchStop && self.parent_has_marker(item, &ItemKind::BatchStop);
-        match is_second_stop || self.parent_has_marker(item, &ItemKind::BatchEnd) {
-            true => Err(CommandRejection::Finished),
-            false => Ok(()),
+        if is_second_stop || self.parent_has_marker(item, &ItemKind::BatchEnd) {
+            Err(CommandRejection::Finished)
+        } else {
+            Ok(())
         }
     }
 

@@ -232,9 +232,10 @@ impl ReplicatedState {
     ) -> Option<SearchableFile> {
         let passages = self.complete_item(project, passages)?;
         let document = self.item(project, *passages.owners.last()?)?;
-        let attributes = match id == document.id {
-            true => None,
-            false => Some(self.complete_item(project, xor_ids(id, document.id))?),
+        let attributes = if id == document.id {
+            None
+        } else {
+            Some(self.complete_item(project, xor_ids(id, document.id))?)
         };
         Some(SearchableFile {
             document,
@@ -306,9 +307,10 @@ impl ReplicatedState {
         }
         let key =
             item_key(SecondaryIndex::KnowledgeBaseFiles, project, knowledge_base).id(file.0.0);
-        match new == KnowledgeFileSummary::default() {
-            true => self.bulk.unset(key),
-            false => self.bulk.set(key, &new.to_value()),
+        if new == KnowledgeFileSummary::default() {
+            self.bulk.unset(key)
+        } else {
+            self.bulk.set(key, &new.to_value())
         }
         for status in DocumentStatus::ALL {
             let [before, now] = [&old, &new].map(|summary| summary.status_counts[status as usize]);

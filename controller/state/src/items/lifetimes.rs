@@ -59,7 +59,8 @@ impl ReplicatedState {
     ) -> Option<ProjectItem> {
         let file = self.stored_item(&name.0, name.1)?;
         let mut tags = self.tags_of(&file)?;
-        let (arrival_ms, lifetime_ms) = (self.arrival_ms(&file)?, tags.lifetime_ms?);
+        let arrival_ms = self.arrival_ms(&file)?;
+        let lifetime_ms = tags.lifetime_ms?;
         if self.is_hidden(&file) {
             // An erasure is under way, which may take many commands.
             tags.expiry = None;

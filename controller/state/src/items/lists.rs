@@ -61,9 +61,10 @@ impl PaginationWindow {
         let Some(&last) = page.last() else {
             return false;
         };
-        match self.is_descending {
-            true => self.below = Some(last),
-            false => self.above = Some(last),
+        if self.is_descending {
+            self.below = Some(last);
+        } else {
+            self.above = Some(last);
         }
         true
     }
@@ -142,9 +143,10 @@ impl ReplicatedState {
             .entries(range)
             .map(|entry| item_id(entry.fields_after(&prefix).id()))
             .filter(|id| previous.replace(*id) != Some(*id));
-        match window.is_descending {
-            true => ids.rev().take(MAX_IDS_PER_PAGE).collect(),
-            false => ids.take(MAX_IDS_PER_PAGE).collect(),
+        if window.is_descending {
+            ids.rev().take(MAX_IDS_PER_PAGE).collect()
+        } else {
+            ids.take(MAX_IDS_PER_PAGE).collect()
         }
     }
 

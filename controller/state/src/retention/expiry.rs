@@ -101,13 +101,14 @@ impl ReplicatedState {
                 self.remove_background_request(step, name);
             }
         }
-        let items = match is_batched {
-            true => take_first(limit, self.expired_items(cutoffs.items_ms)),
+        let items = if is_batched {
+            take_first(limit, self.expired_items(cutoffs.items_ms))
+        } else {
             // Version 0.1.0 takes them in the order of their names.
-            false => take_first(
+            take_first(
                 limit,
                 BTreeSet::from_iter(self.expired_items(cutoffs.items_ms)).into_iter(),
-            ),
+            )
         };
         for name in items {
             self.drop_item(step, &name);

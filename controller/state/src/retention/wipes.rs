@@ -94,9 +94,10 @@ impl ReplicatedState {
 
     fn apply_wipe(&mut self, step: &mut ApplyStep, wipe: &ErasureRecord) {
         let tenant = &wipe.tenant;
-        let projects = match wipe.wipe_scope() == Some(WipeScope::Tenant) {
-            true => self.projects_with_data(tenant),
-            false => BTreeSet::from([wipe.project.clone()]),
+        let projects = if wipe.wipe_scope() == Some(WipeScope::Tenant) {
+            self.projects_with_data(tenant)
+        } else {
+            BTreeSet::from([wipe.project.clone()])
         };
         self.record_erasure(step, wipe);
         self.begin_cache_epoch(step, tenant);

@@ -105,10 +105,11 @@ impl AuditTrailAges {
             return latest_ms.min(segment.last_ms);
         };
         let recorded_ms = segment.last_ms.saturating_add_signed(earlier.skew_ms);
-        match recorded_ms + CLOCK_TOLERANCE_MS >= earlier.ms {
+        if recorded_ms + CLOCK_TOLERANCE_MS >= earlier.ms {
             // The proposer's clock may have been behind by the time between two milestones.
-            true => latest_ms.min(recorded_ms + DAY_MS),
-            false => latest_ms,
+            latest_ms.min(recorded_ms + DAY_MS)
+        } else {
+            latest_ms
         }
     }
 }

@@ -91,9 +91,10 @@ impl SiteDate {
         };
         let is_confirmed =
             has_run_from(self.to_unix_ms(self.ms)) || self.clock_ms.is_some_and(has_run_from);
-        let elapsed_ms = match is_confirmed {
-            true => tick.elapsed_ms,
-            false => tick.elapsed_ms.min(MAX_UNCONFIRMED_ELAPSED_MS),
+        let elapsed_ms = if is_confirmed {
+            tick.elapsed_ms
+        } else {
+            tick.elapsed_ms.min(MAX_UNCONFIRMED_ELAPSED_MS)
         };
 
         let mut next = self.clone();
@@ -133,25 +134,28 @@ impl SiteDate {
 
     /// The current time for a caller with this clock. If the clock is wrong, the result errs on the early side.
     pub fn now_ms(&self, clock_ms: u64) -> u64 {
-        match self.agrees_with_clock(clock_ms) {
-            true => self.to_date_ms(clock_ms),
-            false => self.ms,
+        if self.agrees_with_clock(clock_ms) {
+            self.to_date_ms(clock_ms)
+        } else {
+            self.ms
         }
     }
 
     /// Like `now_ms`, for computing a deadline: the result errs on the late side.
     pub fn deadline_base_ms(&self, clock_ms: u64) -> u64 {
-        match self.agrees_with_clock(clock_ms) {
-            true => self.to_date_ms(clock_ms),
-            false => self.ms + MAX_TICK_INTERVAL_MS,
+        if self.agrees_with_clock(clock_ms) {
+            self.to_date_ms(clock_ms)
+        } else {
+            self.ms + MAX_TICK_INTERVAL_MS
         }
     }
 
     /// Sets a time back, so that what was stored just before a clock jump still lasts for `lifetime_ms`.
     pub fn without_recent_jumps(&self, ms: u64, lifetime_ms: u64) -> u64 {
-        match self.ms < self.lag_since_ms + lifetime_ms {
-            true => ms.saturating_sub(self.lag_ms),
-            false => ms,
+        if self.ms < self.lag_since_ms + lifetime_ms {
+            ms.saturating_sub(self.lag_ms)
+        } else {
+            ms
         }
     }
 
@@ -185,12 +189,13 @@ impl SiteDate {
         }
         // A clock that goes back may undo what was charged as downtime.
         let min_downtime_ms = -self.stopped_ms.cast_signed();
-        let max_downtime_ms = match self.has_gap {
-            true => signed_difference(
+        let max_downtime_ms = if self.has_gap {
+            signed_difference(
                 DOWNTIME_ALLOWANCE_MS + MAX_TICK_INTERVAL_MS,
                 self.stopped_ms,
-            ),
-            false => 0,
+            )
+        } else {
+            0
         };
         let ahead_ms = signed_difference(clock_date_ms, self.ms);
         let downtime_ms = ahead_ms.clamp(min_downtime_ms, max_downtime_ms);

@@ -366,12 +366,12 @@ impl ReplicatedState {
         setting_id: SettingId,
         new: SettingValue,
     ) {
-        let time = match Bug::VersionFromClock.is_planted() {
-            true => step.proposed_at,
-            false => self
-                .site_date
+        let time = if Bug::VersionFromClock.is_planted() {
+            step.proposed_at
+        } else {
+            self.site_date
                 .plausible_time(step.proposed_at)
-                .max(Hlc(self.head.version.0 + 1)),
+                .max(Hlc(self.head.version.0 + 1))
         };
         self.head.version = time;
 

@@ -181,7 +181,8 @@ impl ReplicatedState {
                 .sum::<usize>();
             let is_full = row.is_some() && weight > max_bytes && !shipment.rows.is_empty();
             if is_full || cost >= MAX_ROWS_PER_SHIPMENT {
-                (shipment.through, shipment.reaches_head) = (position - 1, false);
+                shipment.through = position - 1;
+                shipment.reaches_head = false;
                 break;
             }
             shipment.rows.extend(wipes.into_iter().chain(row));
@@ -202,10 +203,11 @@ impl ReplicatedState {
             return 1;
         };
         let turns = self.turn_count_bound(project, *id);
-        match self.is_erasing(project) {
+        if self.is_erasing(project) {
             // Each turn is then looked up among the erasures.
-            true => 1 + turns,
-            false => 1 + turns / TURNS_PER_SHIPPING_COST_UNIT,
+            1 + turns
+        } else {
+            1 + turns / TURNS_PER_SHIPPING_COST_UNIT
         }
     }
 

@@ -130,9 +130,10 @@ fn index_queued(bulk: &mut BulkRowTable, queued: &OutboxEntry, sign: i64) {
     let is_reported = matches!(queued.name, SharedRowId::Erasure(_) | SharedRowId::Text(..));
     bulk.add_to_counter(counter_key(feed, is_reported), sign);
     let key = positions_prefix(feed).number(queued.position);
-    match sign > 0 {
-        true => bulk.set(key, &wire::to_bytes(queued)),
-        false => bulk.unset(key),
+    if sign > 0 {
+        bulk.set(key, &wire::to_bytes(queued))
+    } else {
+        bulk.unset(key)
     }
 }
 

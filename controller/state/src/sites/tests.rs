@@ -71,7 +71,8 @@ type Parcel = (FeedShipment, RangeInclusive<u64>, u64);
 fn no_interleaving_breaks_an_invariant() {
     let number =
         |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
-    let (first, runs) = (number("IZAR_SEED", 0), number("IZAR_RUNS", 24));
+    let first = number("IZAR_SEED", 0);
+    let runs = number("IZAR_RUNS", 24);
     let half = move |parity| {
         let seeds = (first + parity..first + runs).step_by(2);
         seeds
@@ -165,10 +166,8 @@ impl World {
             0..330 => self.deliver()?,
             330..480 => {
                 let feed = ReplicationFeed::ALL[self.random.random_range(0..7) / 3];
-                let (bytes, records) = (
-                    self.random.random_range(0..6000),
-                    self.random.random_range(1..40),
-                );
+                let bytes = self.random.random_range(0..6000);
+                let records = self.random.random_range(1..40);
                 self.ship(at, feed, bytes, records);
             }
             480..520 => self.recognize(at),
@@ -213,7 +212,8 @@ impl World {
     }
 
     fn lose(&mut self, at: usize) {
-        (self.off, self.now_ms) = (Some(at), self.now_ms + 5000);
+        self.off = Some(at);
+        self.now_ms = self.now_ms + 5000;
         self.order(
             1 - at,
             SiteCommand::DeclareLost(self.sites[at].state.site().clone()),
@@ -231,10 +231,8 @@ impl World {
         });
         match (ours, theirs) {
             (None, _) => {
-                let (partner, life) = (
-                    self.sites[1 - at].state.site().clone(),
-                    SiteLife(self.random.random()),
-                );
+                let partner = self.sites[1 - at].state.site().clone();
+                let life = SiteLife(self.random.random());
                 self.order(at, SiteCommand::Pair { partner, life });
             }
             (Some(ours), Some(theirs)) if ours.met.last() != theirs.own_life.as_ref() => {
@@ -290,9 +288,10 @@ impl World {
         let Some(which) = (0..self.wire.len()).choose(&mut self.random) else {
             return Ok(());
         };
-        let (to, message) = match self.random.random_bool(0.15) {
-            true => self.wire[which].clone(),
-            false => self.wire.swap_remove(which),
+        let (to, message) = if self.random.random_bool(0.15) {
+            self.wire[which].clone()
+        } else {
+            self.wire.swap_remove(which)
         };
         if self.is_cut || self.off.is_some() || self.random.random_bool(0.1) {
             return Ok(());
@@ -341,7 +340,8 @@ impl World {
     /// Repairs the link and exchanges everything. Messages in flight stay undelivered.
     fn settle(&mut self) -> Result<()> {
         let late = std::mem::take(&mut self.wire);
-        (self.is_cut, self.off) = (false, None);
+        self.is_cut = false;
+        self.off = None;
         self.is_storage_down = false;
         let mut last_news = 0;
         for round in 0..100 {

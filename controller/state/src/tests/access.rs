@@ -13,7 +13,8 @@ const CONTEXT: ContextId = ContextId(TurnId(1));
 const HOUR_MS: u64 = 3_600_000;
 
 fn limited(policy: Policy) -> ReplicatedState {
-    let (mut state, key) = (state(), name("k"));
+    let mut state = state();
+    let key = name("k");
     check(&mut state, Command::SetPolicy { key, policy }, Ok(()));
     state
 }
@@ -347,7 +348,8 @@ fn a_context_expires_a_day_after_its_last_turn_but_not_during_one() {
 
 #[test]
 fn a_full_context_refuses_the_next_turn_and_keeps_the_others() {
-    let (mut state, mut head) = (state(), None);
+    let mut state = state();
+    let mut head = None;
     for turn in 1..=1000 {
         apply(
             &mut state,

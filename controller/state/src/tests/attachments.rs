@@ -84,7 +84,8 @@ fn expire(state: &mut ReplicatedState, now_ms: u64) {
 }
 
 fn erase(state: &mut ReplicatedState, turn: Option<u128>) {
-    let (project, turn) = (name("default"), turn.map(TurnId));
+    let project = name("default");
+    let turn = turn.map(TurnId);
     check(state, Command::Erase { project, turn }, Ok(()));
 }
 

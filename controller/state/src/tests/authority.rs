@@ -73,7 +73,8 @@ fn a_revoked_administrator_changes_nothing_and_is_recorded_with_its_address() {
     assert_eq!(attempt.address, Some(name("192.0.2.7")));
     assert!(!state.config.keys.contains_key("new"));
 
-    let (before, after) = ("serving".into(), "draining".into());
+    let before = "serving".into();
+    let after = "draining".into();
     assert_eq!(
         act(state, AdminCallEffect::Local { before, after }).refused,
         None

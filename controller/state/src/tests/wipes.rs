@@ -92,7 +92,8 @@ fn a_slow_sweep_shows_what_a_finished_one_leaves() {
     for seed in 0..8 {
         println!("seed {seed}");
         let mut random = SmallRng::seed_from_u64(seed);
-        let [mut slow, mut quick] = [state(), state()];
+        let mut slow = state();
+        let mut quick = state();
         for _ in 0..200 {
             let commands = random_commands(&quick, &mut random);
             assert_eq!(
@@ -167,7 +168,8 @@ fn an_answer_or_an_upload_that_a_wipe_interrupts_is_refused() {
 #[test]
 fn only_the_audited_texts_of_earlier_turns_are_dropped() {
     let state = &mut state();
-    let (earlier, later) = (id(FUTURE_MS), id(1));
+    let earlier = id(FUTURE_MS);
+    let later = id(1);
     apply(
         state,
         vec![

@@ -62,7 +62,8 @@ impl IdempotentTurnQueue {
             && at.ms() + IDEMPOTENCY_TTL_MS <= now.ms()
             && expired.len() < MAX_EVICTIONS_PER_TURN
         {
-            let (order, tenant) = (*order, tenant.clone());
+            let order = *order;
+            let tenant = tenant.clone();
             expired.extend(self.remove(&tenant, order));
         }
         expired

@@ -39,9 +39,10 @@ impl ReplicatedState {
             return;
         }
         let now_ms = self.site_date.plausible_time(step.proposed_at).ms();
-        let at_ms = match at == step.proposed_at {
-            true => now_ms,
-            false => at.ms().min(now_ms),
+        let at_ms = if at == step.proposed_at {
+            now_ms
+        } else {
+            at.ms().min(now_ms)
         };
         let needs_update = match self.last_use(key) {
             // A time in the future came from a wrong clock, and must not hide later uses.

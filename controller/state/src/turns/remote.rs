@@ -91,10 +91,8 @@ impl ReplicatedState {
             }
             AuditEvent::TurnOpened { opening } => {
                 self.record_key_use(step, &opening.key, record.at);
-                let (turn, share) = (
-                    opening.turn,
-                    idempotency::keys_per_tenant(self.config.tenants.len()),
-                );
+                let turn = opening.turn;
+                let share = idempotency::keys_per_tenant(self.config.tenants.len());
                 let forgotten = self
                     .partner_turns
                     .turns

@@ -167,7 +167,8 @@ impl TurnBill {
             }
             TurnOutcome::Abandoned => return self,
         };
-        let (max_tokens, spent) = (self.spent.tokens(), &mut self.spent);
+        let max_tokens = self.spent.tokens();
+        let spent = &mut self.spent;
         spent.prompt_tokens = spent.prompt_tokens.max(usage.prompt_tokens.into());
         spent.completion_tokens = spent.completion_tokens.max(usage.completion_tokens.into());
         spent.reserved_tokens = if is_known {
@@ -213,7 +214,8 @@ impl UsageLedger {
 
     /// Adds `part` to its tally and to the totals, in place of `old`.
     fn replace_usage(&mut self, old: UsageCounts, part: DailyUsageTally) -> &mut DailyUsageTally {
-        let (ledger_day, new) = (self.by_day.entry(part.day).or_default(), part.spent);
+        let ledger_day = self.by_day.entry(part.day).or_default();
+        let new = part.spent;
         let totals = ledger_day.totals.entry(part.life).or_default();
         for account in QuotaAccount::key_and_project(&part.key, &part.project, &part.tenant) {
             totals.entry(account).or_default().replace(old, new);
@@ -375,7 +377,8 @@ impl ReplicatedRow for DailyUsageTally {
     const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
-        let (key, model) = (self.key.as_str().as_bytes(), self.model.as_str().as_bytes());
+        let key = self.key.as_str().as_bytes();
+        let model = self.model.as_str().as_bytes();
         [
             &self.day.0.to_be_bytes(),
             key,

@@ -94,7 +94,8 @@ unsafe fn number_of<T>(
     out: *mut T,
     make: impl FnOnce(u64) -> T,
 ) -> Code {
-    let (now, gpu) = (call(name), number(device));
+    let now = call(name);
+    let gpu = number(device);
     if now.lost.get(&gpu) == Some(&true) {
         return LOST;
     }
@@ -289,7 +290,8 @@ pub unsafe extern "C" fn nvmlDeviceGetMemoryInfo_v2(
     device: nvmlDevice_t,
     out: *mut nvmlMemory_v2_t,
 ) -> Code {
-    let (now, gpu) = (now(), number(device));
+    let now = now();
+    let gpu = number(device);
     let total = now.get(gpu, "total", Some(80 << 30)).unwrap_or(0);
     let used = now.get(gpu, "used", Some(1 << 30)).unwrap_or(0);
     let free = total.saturating_sub(used);
@@ -433,7 +435,8 @@ pub unsafe extern "C" fn nvmlDeviceGetFieldValues(
     count: c_int,
     values: *mut nvmlFieldValue_t,
 ) -> Code {
-    let (now, gpu) = (call("fields"), number(device));
+    let now = call("fields");
+    let gpu = number(device);
     if now.lost.get(&gpu) == Some(&true) {
         return LOST;
     }
@@ -442,7 +445,8 @@ pub unsafe extern "C" fn nvmlDeviceGetFieldValues(
         let field = unsafe { &mut *values.add(at) };
         match now.get(gpu, &format!("field {}", field.fieldId), Some(0)) {
             Some(value) => {
-                (field.nvmlReturn, field.valueType) = (SUCCESS, UNSIGNED_INT);
+                field.nvmlReturn = SUCCESS;
+                field.valueType = UNSIGNED_INT;
                 field.value = nvmlValue_t {
                     uiVal: value as c_uint,
                 };
@@ -501,7 +505,8 @@ pub extern "C" fn nvmlDeviceRegisterEvents(
     types: c_ulonglong,
     _: nvmlEventSet_t,
 ) -> Code {
-    let (now, gpu) = (call("register"), number(device));
+    let now = call("register");
+    let gpu = number(device);
     if now.lost.get(&gpu) == Some(&true) {
         return LOST;
     }

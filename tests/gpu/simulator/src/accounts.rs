@@ -63,9 +63,10 @@ impl Account {
 
 /// The memory that an allocation takes.
 pub fn mapped(bytes: usize) -> usize {
-    match bytes > GRANULE_BYTES / 2 {
-        true => bytes.next_multiple_of(GRANULE_BYTES),
-        false => bytes.next_multiple_of(ALIGNMENT_BYTES),
+    if bytes > GRANULE_BYTES / 2 {
+        bytes.next_multiple_of(GRANULE_BYTES)
+    } else {
+        bytes.next_multiple_of(ALIGNMENT_BYTES)
     }
 }
 

@@ -37,7 +37,8 @@ struct Line {
 
 impl Cache {
     pub fn touch(&mut self, sector: u64, is_store: bool) {
-        let (index, bit) = (self.index(sector / 4), 1 << (sector % 4));
+        let index = self.index(sector / 4);
+        let bit = 1 << (sector % 4);
         let line = &mut self.lines[index];
         let known = if is_store { line.changed } else { line.present };
         self.traffic.moved += u64::from(known & bit == 0);
@@ -54,7 +55,8 @@ impl Cache {
             let (oldest, uses) = self.uses.pop_front().expect("each resident line has a use");
             let line = &mut self.lines[oldest as usize];
             if line.uses == uses {
-                (line.present, line.changed) = (0, 0);
+                line.present = 0;
+                line.changed = 0;
                 self.resident -= 1;
             }
         }

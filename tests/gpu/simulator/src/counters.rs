@@ -38,7 +38,8 @@ impl Counters {
         is_store: bool,
         cache: Option<&mut Cache>,
     ) {
-        let (mut all, mut count) = (*addresses, LANES);
+        let mut all = *addresses;
+        let mut count = LANES;
         if active != Mask::MAX {
             count = lanes(active)
                 .zip(&mut all)
@@ -95,7 +96,8 @@ impl Counters {
                 self.shared += 1;
                 continue;
             }
-            let (mut counts, mut words) = ([0_u8; LANES], [u32::MAX; LANES]);
+            let mut counts = [0_u8; LANES];
+            let mut words = [u32::MAX; LANES];
             for lane in (first..first + width).filter(|lane| has(active, *lane)) {
                 let word = addresses[lane] as u32 / unit as u32;
                 let count = &mut counts[word as usize % width];

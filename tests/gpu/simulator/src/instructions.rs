@@ -122,7 +122,8 @@ impl<'a> Operands<'a, '_> {
     ) -> Result<Action> {
         let [d, a, b] = self.all()?;
         compute(move |warp, _| {
-            let (a, b) = (warp.get(a), warp.get(b));
+            let a = warp.get(a);
+            let b = warp.get(b);
             warp.set(d, |lane| f(a[lane], b[lane]));
             Ok(())
         })
@@ -143,7 +144,9 @@ impl<'a> Operands<'a, '_> {
     ) -> Result<Action> {
         let [d, a, b, c] = self.all()?;
         compute(move |warp, block| {
-            let (a, b, c) = (warp.get(a), warp.get(b), warp.get(c));
+            let a = warp.get(a);
+            let b = warp.get(b);
+            let c = warp.get(c);
             warp.set(d, |lane| f(a[lane], b[lane], c[lane]));
             block.counters.scalar += u64::from(count * warp.active.count_ones());
             Ok(())

@@ -176,7 +176,9 @@ impl<'a> Names<'a> {
 
     /// Finds the labels, and places the variables.
     fn lay_out(&mut self, statements: &[Statement<'a>]) -> Result {
-        let (mut steps, mut parameter_bytes, mut dynamic) = (0, 0, Vec::new());
+        let mut steps = 0;
+        let mut parameter_bytes = 0;
+        let mut dynamic = Vec::new();
         for statement in statements {
             let kernel = &mut self.kernel;
             match statement {

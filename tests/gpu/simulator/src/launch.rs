@@ -73,7 +73,8 @@ impl Launch {
         cache: Option<&mut Cache>,
         is_traced: bool,
     ) -> Result<Counters> {
-        let (kernel, count) = (&*self.kernel, self.threads().div_ceil(LANES));
+        let kernel = &*self.kernel;
+        let count = self.threads().div_ceil(LANES);
         warps.resize_with(count.max(warps.len()), Warp::default);
         let warps = &mut warps[..count];
         warps
@@ -93,17 +94,16 @@ impl Launch {
             is_corrupt: SETTINGS.corrupts(&kernel.name),
             journal: None,
         };
-        let (blocks, seeks_races) = (
-            self.blocks(),
-            !kernel.has_atomics && SETTINGS.count.is_none(),
-        );
+        let blocks = self.blocks();
+        let seeks_races = !kernel.has_atomics && SETTINGS.count.is_none();
         for number in (0..blocks).step_by(stride) {
             let stores = block.counters.stores;
             let place = coordinates(number, self.grid);
             block.is_reversed = number % 2 == 1;
-            let result = match (number == 0 || number == blocks - 1) && seeks_races {
-                true => self.run_both_ways(place, warps, &mut block),
-                false => self.run_block(place, warps, &mut block),
+            let result = if (number == 0 || number == blocks - 1) && seeks_races {
+                self.run_both_ways(place, warps, &mut block)
+            } else {
+                self.run_block(place, warps, &mut block)
             };
             result.map_err(|error| format!("{}, block {place:?}: {error}", kernel.name))?;
             block.counters.blocks += u64::from(block.counters.stores > stores);
@@ -117,7 +117,8 @@ impl Launch {
 
     /// Sets the constants, and the registers of [`crate::kernel::SPECIAL`] that all blocks share.
     fn prepare(&self, index: usize, warp: &mut Warp) {
-        (warp.index, warp.active) = (index, Mask::MAX);
+        warp.index = index;
+        warp.active = Mask::MAX;
         warp.slots.resize(
             self.kernel.slots.max(warp.slots.len()),
             Slot([u32::MAX; LANES]),
@@ -134,10 +135,12 @@ impl Launch {
     }
 
     fn run_both_ways(&self, place: [u32; 3], warps: &mut [Warp], block: &mut Block<'_>) -> Result {
-        let (counters, mut results) = (block.counters, Vec::new());
+        let counters = block.counters;
+        let mut results = Vec::new();
         for is_reversed in [true, false] {
-            (block.is_reversed, block.counters, block.journal) =
-                (is_reversed, counters, Some(Vec::new()));
+            block.is_reversed = is_reversed;
+            block.counters = counters;
+            block.journal = Some(Vec::new());
             self.run_block(place, warps, block)?;
             let journal = block.journal.take().unwrap_or_default();
             let stored = journal
@@ -151,12 +154,13 @@ impl Launch {
                     .try_for_each(|(address, old)| block.global.write(*address, old))?;
             }
         }
-        match results[0] == results[1] {
-            true => Ok(()),
-            false => Err(
+        if results[0] == results[1] {
+            Ok(())
+        } else {
+            Err(
                 "the result depends on the order of the warps or on the layout of wmma fragments"
                     .into(),
-            ),
+            )
         }
     }
 

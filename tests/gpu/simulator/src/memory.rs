@@ -69,9 +69,10 @@ impl Global {
     /// In a dry run, all memory is zero.
     pub fn read(&mut self, address: u64, bytes: usize) -> Result<Vec<u8>> {
         let stored = self.range(address, bytes)?;
-        Ok(match SETTINGS.is_dry {
-            true => vec![0; bytes],
-            false => inverted(stored),
+        Ok(if SETTINGS.is_dry {
+            vec![0; bytes]
+        } else {
+            inverted(stored)
         })
     }
 
@@ -89,7 +90,8 @@ impl Global {
 
     /// The stored bytes, which are inverted.
     pub fn range(&mut self, address: u64, bytes: usize) -> Result<&mut [u8]> {
-        let (region, start) = (self.region(address & !OFFSET)?, (address & OFFSET) as usize);
+        let region = self.region(address & !OFFSET)?;
+        let start = (address & OFFSET) as usize;
         let size = region.len();
         region
             .get_mut(start..start + bytes)
@@ -137,7 +139,8 @@ impl Block<'_> {
             .as_flattened_mut()
             .iter_mut()
             .for_each(|byte| *byte = !*byte);
-        let (mut journal, is_corrupt) = (self.journal.take(), self.is_corrupt);
+        let mut journal = self.journal.take();
+        let is_corrupt = self.is_corrupt;
         self.access(warp, addresses, true, |lane, stored: &mut [u8; N]| {
             let is_global = addresses[lane] & !OFFSET > PARAMETERS;
             if let Some(journal) = journal.as_mut().filter(|_| is_global) {

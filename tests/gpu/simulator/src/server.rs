@@ -126,14 +126,18 @@ impl Server {
         while self.streams[until.stream].done < until.done {
             match self.streams[until.stream].queue[0] {
                 _ if self.cards[card].has_failed => return true,
-                Work::Wait(other) => match self.run(other) {
-                    true => {}
-                    false => return false,
-                },
-                Work::Sum(part) => match self.sum(part.group) {
-                    true => continue,
-                    false => return false,
-                },
+                Work::Wait(other) => {
+                    if !self.run(other) {
+                        return false;
+                    }
+                }
+                Work::Sum(part) => {
+                    if self.sum(part.group) {
+                        continue;
+                    } else {
+                        return false;
+                    }
+                }
                 _ => {}
             }
             let result = match self.take(until.stream) {
@@ -182,7 +186,9 @@ impl Server {
         let (step, cache) = &mut self.counted;
         let counters = launch.count(&mut self.cards[0].memory, &mut self.warps, cache)?;
         let Traffic { moved, needed } = std::mem::take(&mut cache.traffic);
-        let (name, useful, blocks) = (&launch.kernel.name, counters.useful, counters.blocks);
+        let name = &launch.kernel.name;
+        let useful = counters.useful;
+        let blocks = counters.blocks;
         SETTINGS.record(
             "counts",
             format_args!("{step} {name} {counters} {useful} {moved} {needed} {blocks}"),
@@ -204,7 +210,8 @@ impl Server {
             None => {}
         }
         let counters = launch.run(&mut self.cards[card].memory, &mut self.warps)?;
-        let (name, loaded) = (&launch.kernel.name, counters.loaded);
+        let name = &launch.kernel.name;
+        let loaded = counters.loaded;
         SETTINGS.record(
             "launches",
             format_args!("{card} {name} {counters} {loaded}"),

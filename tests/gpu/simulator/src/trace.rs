@@ -13,7 +13,8 @@ pub fn of(mut statements: Vec<Statement<'_>>) -> Option<Vec<Statement<'_>>> {
     });
     all.clone()
         .find(|instruction| instruction.words.contains(&"mma"))?;
-    let (mut needed, mut known) = (HashSet::new(), usize::MAX);
+    let mut needed = HashSet::new();
+    let mut known = usize::MAX;
     while std::mem::replace(&mut known, needed.len()) != needed.len() {
         for instruction in all.clone().rev() {
             let sources = match (is_needed(instruction, &needed), global_address(instruction)) {

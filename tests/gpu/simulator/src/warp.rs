@@ -98,7 +98,8 @@ impl Warp {
 
     #[inline(always)]
     fn write(&mut self, slot: usize, new: Lanes<u32>) {
-        let (old, active) = (&mut self.slots[slot].0, self.active);
+        let old = &mut self.slots[slot].0;
+        let active = self.active;
         match active {
             Mask::MAX => *old = new,
             _ => {

@@ -1,4 +1,4 @@
-//! A controller's view of the agents, and its jobs on them. Follows `roster.rs`, `registry/faults.rs` and `job.rs` in
+//! A controller's view of the agents, and its jobs on them. Follows `registry.rs`, `registry/faults.rs` and `job.rs` in
 //! `controller/cluster/src/agents`.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -17,9 +17,10 @@ use crate::world::SITE_NAMES;
 
 impl Thing {
     pub fn text(&self) -> SealedTextId {
-        match self.is_file {
-            true => SealedTextId::part(ItemId(self.id), 0),
-            false => SealedTextId::exchange(self.id),
+        if self.is_file {
+            SealedTextId::part(ItemId(self.id), 0)
+        } else {
+            SealedTextId::exchange(self.id)
         }
     }
 
@@ -58,9 +59,10 @@ pub async fn read(controller: &Controller, index: usize, look: Look) -> anyhow::
     let what = thing.describe(index);
     let now_ms = controller.raft.clock().now().ms();
     let project = name(thing.owner.name());
-    let is_found = controller.raft.state().read(|state| match thing.is_file {
-        true => state.item(&project, ItemId(thing.id)).is_some(),
-        false => {
+    let is_found = controller.raft.state().read(|state| {
+        if thing.is_file {
+            state.item(&project, ItemId(thing.id)).is_some()
+        } else {
             let turns = state.context(&project, context, now_ms).unwrap_or_default();
             turns.iter().any(|turn| turn.turn == thing.id)
         }
@@ -80,7 +82,8 @@ pub async fn read(controller: &Controller, index: usize, look: Look) -> anyhow::
         ));
     }
 
-    let (texts, id) = (controller.raft.texts().clone(), thing.text());
+    let texts = controller.raft.texts().clone();
+    let id = thing.text();
     let Some(sealed) = blocking(move || texts.read(id)).await.ok().flatten() else {
         // Only a text from the other site may arrive later than its row.
         let promise = ledger().promise_to_keep(index, look);

@@ -680,9 +680,10 @@ impl Draw {
             );
         }
         put(Some(ItemKind::Passages), &[&document]);
-        match random() {
-            true => put(Some(ItemKind::Attributes), &[&document]),
-            false => put(Some(ItemKind::Settings { space: None }), &[&store]),
+        if random() {
+            put(Some(ItemKind::Attributes), &[&document])
+        } else {
+            put(Some(ItemKind::Settings { space: None }), &[&store])
         };
         let is_withdrawn = random();
         put(Some(ItemKind::Withdrawal { is_withdrawn }), &[&document]);
@@ -816,15 +817,16 @@ impl Draw {
             ..RequestRoutingFacts::default()
         };
         let omitted = random_range(0..2);
-        one(Command::Audit(match random() {
-            true => audit::AuditCommand::Calls {
+        one(Command::Audit(if random() {
+            audit::AuditCommand::Calls {
                 calls: vec![call],
                 omitted,
-            },
-            false => audit::AuditCommand::DescribedCalls {
+            }
+        } else {
+            audit::AuditCommand::DescribedCalls {
                 calls: vec![(call, Tagged(facts))],
                 omitted,
-            },
+            }
         }))
     }
 

@@ -77,7 +77,8 @@ impl Kernel {
 
     pub(super) fn send(&mut self, datagram: Datagram) {
         self.absorb(&datagram.bytes);
-        let (from, to) = (*datagram.from.ip(), *datagram.to.ip());
+        let from = *datagram.from.ip();
+        let to = *datagram.to.ip();
         if self.network.cuts.contains(&(from, to)) {
             return;
         }

@@ -48,7 +48,8 @@ impl<T: KvElement> MlaKvSplit<'_, T> {
         );
         let (weights, rest) = scratch.split_at_mut(tiles * MLA_KV_SPLIT_TOKENS);
         let (sums, panel) = rest.split_at_mut(tiles * 2 * KEY_PANEL_TOKENS.max(LANES));
-        let (weights, sums) = (weights.as_chunks_mut().0, sums.as_chunks_mut().0);
+        let weights = weights.as_chunks_mut().0;
+        let sums = sums.as_chunks_mut().0;
 
         dispatch!(self.isa, simd => self.compute_scores(simd, queries, panel.as_chunks_mut().0, sums.as_chunks_mut().0, weights));
         let mut softmaxes = [[ZERO_VECTOR; 2]; MAX_TILES_PER_GROUP];
@@ -77,7 +78,8 @@ impl<T: KvElement> MlaKvSplit<'_, T> {
     ) {
         let vectors = self.shape.padded_key_dim() / LANES;
         // The next rows arrive from memory while these are multiplied.
-        let (mut next_row, mut next_vector) = (KEY_PANEL_TOKENS, 0);
+        let mut next_row = KEY_PANEL_TOKENS;
+        let mut next_vector = 0;
         for (first, rows) in (0..)
             .step_by(KEY_PANEL_TOKENS)
             .zip(self.rows.chunks(KEY_PANEL_TOKENS))
@@ -108,7 +110,8 @@ impl<T: KvElement> MlaKvSplit<'_, T> {
                                 }
                                 next_vector += count;
                                 if next_vector >= vectors {
-                                    (next_row, next_vector) = (next_row + 1, 0);
+                                    next_row = next_row + 1;
+                                    next_vector = 0;
                                 }
                             }
                         },

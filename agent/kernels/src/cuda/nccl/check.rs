@@ -71,7 +71,8 @@ fn on_each_rank<T: Send>(
 impl NcclCommunicator {
     /// All-reduces and gathers integers that are small enough to be exact in bf16.
     fn check_shape(&self, shape @ [rows, width]: [usize; 2]) -> Result<(), String> {
-        let (gpu, count) = (self.gpu(), self.world_size());
+        let gpu = self.gpu();
+        let count = self.world_size();
         let period = 128 / count;
         let term = |rank: usize, at: usize| ((rank + at % 1021) % period + 1) as f32;
         let local: Vec<_> = (0..rows * width).map(|at| term(self.rank, at)).collect();
@@ -100,7 +101,8 @@ impl NcclCommunicator {
     fn measure_graph_memory(&self) -> Option<u64> {
         let free =
             || cuda::memory_stats(self.gpu().device_name).map_or(0, |memory| memory.free_bytes);
-        let (mut graphs, mut used_bytes) = (Vec::new(), Vec::new());
+        let mut graphs = Vec::new();
+        let mut used_bytes = Vec::new();
         for extra_all_reduces in [0, 0, MEASURED_ALL_REDUCES] {
             let before = free();
             graphs.push(self.capture_graph(extra_all_reduces)?);
@@ -115,7 +117,8 @@ impl NcclCommunicator {
     /// Captures, replays and checks a graph with one or more all-reduces and a gather. Its token is the number to
     /// reduce.
     fn capture_graph(&self, extra_all_reduces: u64) -> Option<GpuStepRunner> {
-        let (gpu, shape) = (self.gpu(), [1, 1]);
+        let gpu = self.gpu();
+        let shape = [1, 1];
         let inputs = HostStepInputs {
             tokens: vec![1_f32.to_bits()],
             ..HostStepInputs::default()

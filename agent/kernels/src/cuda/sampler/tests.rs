@@ -84,7 +84,8 @@ fn is_drawn_by_the_cpu(row: &[f32], params: &GpuSamplingParams, token: Option<u3
     };
     [0.0, -ROUNDING, ROUNDING].into_iter().any(|shift| {
         let top_p = params.top_p + shift;
-        let (low, high) = (params.uniform - ROUNDING, params.uniform + ROUNDING);
+        let low = params.uniform - ROUNDING;
+        let high = params.uniform + ROUNDING;
         // At the ends of the distribution are tokens that weigh next to nothing.
         let is_late_enough = low <= 0.0 || on_cpu(top_p, low) <= token;
         is_late_enough && (high >= 1.0 || token <= on_cpu(top_p, high))

@@ -75,11 +75,9 @@ impl GpuKvCache {
         block_table: &BlockTable,
         prior: Option<&PriorAttentionState>,
     ) -> (GpuBuffer, GpuBuffer) {
-        let (gpu, rows, tiling) = (
-            &self.gpu,
-            block_table.rows,
-            shape.flash_tiling(block_table.block_size),
-        );
+        let gpu = &self.gpu;
+        let rows = block_table.rows;
+        let tiling = shape.flash_tiling(block_table.block_size);
         let cache_defines = [
             ("HALF", usize::from(self.dtype == DType::F16)),
             ("VALUE", shape.value_offset),
@@ -105,11 +103,10 @@ impl GpuKvCache {
             .clamp(1, tiling.kv_splits);
         // Long tiles add fewer than `target_tasks` tasks, and filling the last wave adds at most a wave.
         let extra_tasks = (target_tasks + tasks_in(policy.wave_blocks)).min(rows * (kv_splits - 1));
-        let (tasks, partial_slots) = (gpu.alloc_growing(4 * (rows + extra_tasks)), gpu.empty(rows));
-        let (out, lse) = (
-            gpu.empty(rows * shape.heads * shape.value_dim),
-            gpu.empty(rows * shape.heads),
-        );
+        let tasks = gpu.alloc_growing(4 * (rows + extra_tasks));
+        let partial_slots = gpu.empty(rows);
+        let out = gpu.empty(rows * shape.heads * shape.value_dim);
+        let lse = gpu.empty(rows * shape.heads);
         let prior_buffers = [
             prior.map(|prior| &prior.lse),
             prior.and_then(|prior| prior.values.as_ref()),
@@ -125,10 +122,8 @@ impl GpuKvCache {
             scale.to_bits() as usize,
         ];
         // Any buffer stands in for an absent one.
-        let ([prior_lse, prior_values], table) = (
-            prior_buffers.map(|buffer| buffer.unwrap_or(queries)),
-            &block_table.buffer,
-        );
+        let [prior_lse, prior_values] = prior_buffers.map(|buffer| buffer.unwrap_or(queries));
+        let table = &block_table.buffer;
         block_table.record_reads(self.slot_len * self.dtype.size());
         ledger::record_traffic(queries.bytes, out.bytes);
         // SAFETY: the block table names only slots of this cache, no row has more than `max_keys`, and `queries` has

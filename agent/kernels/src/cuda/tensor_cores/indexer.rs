@@ -71,14 +71,16 @@ impl GpuKvCache {
 
     /// Compares with the portable kernel, which `self_test` has compared with the CPU.
     fn check_scores(&self, heads: usize, block_size: usize) -> Result<(), String> {
-        let (gpu, (kv_cache, block_table)) = (&self.gpu, self.seeded_fixture(block_size));
+        let gpu = &self.gpu;
+        let (kv_cache, block_table) = self.seeded_fixture(block_size);
         let numbers = |width, seed| {
             GpuBuffer::from_tensor(gpu.tensor(
                 seeded_values(block_table.rows * width, seed),
                 [block_table.rows, width],
             ))
         };
-        let (queries, weights) = (numbers(heads * self.slot_len, 2), numbers(heads, 3));
+        let queries = numbers(heads * self.slot_len, 2);
+        let weights = numbers(heads, 3);
         let [got, expected] = [Self::score_on_tensor_cores, Self::score_portable].map(|score| {
             let scores = numbers(block_table.max_keys, 4);
             score(&kv_cache, &queries, &weights, &block_table, &scores);

@@ -40,9 +40,10 @@ impl GpuMatrix {
         rows: usize,
         has_tile_table: bool,
     ) -> usize {
-        match has_tile_table {
-            true => self.matmul_shape(true).fitting_tile(rows),
-            false => self.matmul_shape(false).tile(rows),
+        if has_tile_table {
+            self.matmul_shape(true).fitting_tile(rows)
+        } else {
+            self.matmul_shape(false).tile(rows)
         }
     }
 
@@ -64,7 +65,9 @@ impl GpuMatrix {
         tile_rows: usize,
         whole_columns: Option<usize>,
     ) -> Tensor<2> {
-        let (gpu, encoding, [input_rows, width]) = (&self.gpu, self.encoding, x.rows.dims());
+        let gpu = &self.gpu;
+        let encoding = self.encoding;
+        let [input_rows, width] = x.rows.dims();
         assert!(width >= self.inputs, "a row has all inputs");
         let (table, tiles, repeats, mut layout) = match mapping {
             RowMapping::RoundRobin => {
@@ -92,18 +95,15 @@ impl GpuMatrix {
             }
         };
         layout.whole_columns = whole_columns.unwrap_or(layout.whole_columns);
-        let (rows, half) = (input_rows * repeats, self.outputs.div_ceil(2));
+        let rows = input_rows * repeats;
+        let half = self.outputs.div_ceil(2);
         let stages = (self.inputs * encoding.bits()).div_ceil(WEIGHT_BITS_PER_STAGE);
-        let (stored_inputs, padded_inputs) = (
-            self.row_packs() * WEIGHTS_PER_PACK,
-            stages * WEIGHT_BITS_PER_STAGE / encoding.bits(),
-        );
+        let stored_inputs = self.row_packs() * WEIGHTS_PER_PACK;
+        let padded_inputs = stages * WEIGHT_BITS_PER_STAGE / encoding.bits();
 
         let (norm_weight, epsilon) = x.norm.unzip();
-        let (x, norm_weight) = (
-            GpuBuffer::from_tensor(x.rows),
-            norm_weight.map(GpuBuffer::from_tensor),
-        );
+        let x = GpuBuffer::from_tensor(x.rows);
+        let norm_weight = norm_weight.map(GpuBuffer::from_tensor);
         let (residual, swiglu_limit, outputs) = epilogue.into_parts(self.outputs);
         let sizes = {
             let epilogue_flags = [
@@ -166,7 +166,8 @@ impl GpuMatrix {
             residual.as_ref(),
         ]
         .map(|buffer| buffer.unwrap_or(&x));
-        let (first, second) = (&self.codes[0], &self.codes[self.codes.len() - 1]);
+        let first = &self.codes[0];
+        let second = &self.codes[self.codes.len() - 1];
         let parts = padded_inputs
             .div_ceil(4 * THREADS)
             .min(INPUT_CAST_THREAD_BLOCKS.div_ceil(input_rows));

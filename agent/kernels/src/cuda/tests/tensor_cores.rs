@@ -64,7 +64,8 @@ fn coded(
     let scales: Vec<_> = (0..outputs + inputs)
         .map(|at| 0.5_f32.powi(4 + at as i32 % 3))
         .collect();
-    let (length, group_size) = (inputs * encoding.bits() / 8, encoding.group_size());
+    let length = inputs * encoding.bits() / 8;
+    let group_size = encoding.group_size();
     let row = |output: usize| WeightRow::Raw {
         number: dtype,
         bytes: &bytes[output * length..][..length],
@@ -148,13 +149,12 @@ fn one_block_for_all_splits_gives_the_same_bits_as_a_block_for_each() {
 #[test]
 fn a_batch_with_both_whole_and_split_columns_gives_the_bits_of_a_single_row() {
     // Three columns with two splits. For 54 tiles, two of the columns are whole.
-    let (shape @ [outputs, inputs], rows) = ([2 * 128 + 3, 512], 54 * 128 - 5);
+    let shape @ [outputs, inputs] = [2 * 128 + 3, 512];
+    let rows = 54 * 128 - 5;
     let (_turn, ops) = gpu(true);
     let linear = coded(&ops, WeightEncoding::Bf16, shape);
-    let (x, residual) = (
-        matrix(&ops, [rows, inputs], 2),
-        matrix(&ops, [rows, outputs], 3),
-    );
+    let x = matrix(&ops, [rows, inputs], 2);
+    let residual = matrix(&ops, [rows, outputs], 3);
     let all = values(linear.forward_onto(x.clone(), residual.clone()));
     for row in [0, 1000, rows - 1] {
         let own = |all: &Tensor<2>| all.clone().slice(s![row..row + 1, ..]);
@@ -208,15 +208,13 @@ fn attention_has_the_same_bits_alone_and_among_rows_that_fill_the_gpu() {
     for (heads, key_dim, value_dim, count, rows) in [(3, 8, 8, 8_300, 217), (35, 576, 512, 150, 3)]
     {
         compare(2e-3, |ops| {
-            let (gpu, shape) = (
-                ops.gpu().unwrap(),
-                MlaShape {
-                    heads,
-                    key_dim,
-                    value_dim,
-                    scale: 0.1,
-                },
-            );
+            let gpu = ops.gpu().unwrap();
+            let shape = MlaShape {
+                heads,
+                key_dim,
+                value_dim,
+                scale: 0.1,
+            };
             let kv_cache = filled(ops, key_dim);
             let list: Vec<_> = (0..count).map(|key| key * key % 97).collect();
             let first_row = |rows| {
@@ -251,7 +249,8 @@ fn a_prompt_has_the_same_bits_in_any_chunks_and_as_separate_rows() {
             value_dim,
             scale: 24.0 / (key_dim as f32).sqrt(),
         };
-        let (kv_cache, count) = (filled(&ops, key_dim), |row: usize| 240 + row);
+        let kv_cache = filled(&ops, key_dim);
+        let count = |row: usize| 240 + row;
         let list: Vec<_> = (0..count(length).div_ceil(BLOCK_TOKENS))
             .map(|item| item / 3 % 6)
             .collect();
@@ -305,10 +304,8 @@ fn the_indexer_agrees() {
 /// A cache of 97 slots.
 fn filled(ops: &DeviceOps, width: usize) -> GpuKvCache {
     let gpu = ops.gpu().unwrap();
-    let (kv_cache, slots): (_, Vec<_>) = (
-        GpuKvCache::new(gpu, KvCacheFormat::F16, 97, 1, width),
-        (0..97).map(|slot| vec![slot]).collect(),
-    );
+    let kv_cache: _ = GpuKvCache::new(gpu, KvCacheFormat::F16, 97, 1, width);
+    let slots: Vec<_> = (0..97).map(|slot| vec![slot]).collect();
     kv_cache.store(
         ops.tensor(seeded_values(97 * width, 1), [97, width]),
         &BlockTable::from_slot_lists(gpu, &slots),

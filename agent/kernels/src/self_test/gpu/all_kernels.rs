@@ -101,15 +101,13 @@ fn run_attention(ops: &DeviceOps, format: KvCacheFormat) {
     for (key_dim, value_dim) in [(128, 128), (576, 512)] {
         let kv_cache = cuda::GpuKvCache::new(gpu, format, 1, crate::BLOCK_TOKENS, key_dim);
         kv_cache.store(seeded_tensor(ops, [1, key_dim], 1), &block_table);
-        let (shape, queries) = (
-            crate::MlaShape {
-                heads: 16,
-                key_dim,
-                value_dim,
-                scale: 1.0,
-            },
-            seeded_tensor(ops, [1, 16, key_dim], 2),
-        );
+        let shape = crate::MlaShape {
+            heads: 16,
+            key_dim,
+            value_dim,
+            scale: 1.0,
+        };
+        let queries = seeded_tensor(ops, [1, 16, key_dim], 2);
         ops.wait_for(
             kv_cache
                 .attend_mla(shape, queries.clone(), &block_table)
@@ -131,7 +129,8 @@ fn checkpoint_linear(ops: &DeviceOps, dtype: RawDtype) -> Linear {
         _ => numbers.map(|x| (x * 128.0) as i8 as u8 & 0xbf).collect(),
     };
     let group_size = if dtype == RawDtype::E4m3 { 128 } else { 32 };
-    let (scales, length) = (vec![0.0625; inputs / group_size], inputs * dtype.bits() / 8);
+    let scales = vec![0.0625; inputs / group_size];
+    let length = inputs * dtype.bits() / 8;
     let row = |output: usize| WeightRow::Raw {
         number: dtype,
         bytes: &bytes[output * length..][..length],

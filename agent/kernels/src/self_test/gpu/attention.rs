@@ -113,13 +113,12 @@ impl GpuSelfTest<'_> {
             head_dim,
             top_k,
         } = self.layer.indexer.expect("the model has an indexer");
-        let (gpu, count) = (self.gpu, top_k + TEST_SPARSE_KEYS);
+        let gpu = self.gpu;
+        let count = top_k + TEST_SPARSE_KEYS;
         let (cache, stored) = self.seeded_cache(count, head_dim, 1);
         let block_table = BlockTable::contiguous(gpu, count, block_size);
-        let (queries, weights) = (
-            seeded_tensor(self.gpu_ops, [1, heads, head_dim], 2),
-            seeded_tensor(self.gpu_ops, [1, heads], 3),
-        );
+        let queries = seeded_tensor(self.gpu_ops, [1, heads, head_dim], 2);
+        let weights = seeded_tensor(self.gpu_ops, [1, heads], 3);
         let scores = cache.index_scores(queries, weights, &block_table);
         let expected = self.cpu_ops.index_scores(
             &seeded_values(heads * head_dim, 2),
@@ -167,7 +166,8 @@ impl GpuSelfTest<'_> {
                 .take(length.div_ceil(BLOCK_TOKENS))
                 .collect();
             kv_cache.clear_blocks(&block_table);
-            let (mut start, mut results) = (0, Vec::new());
+            let mut start = 0;
+            let mut results = Vec::new();
             for rows in self.row_counts() {
                 let rows = rows.min(length - start);
                 // Jump ahead for the single row, over blocks that are copies of the first.
@@ -179,7 +179,8 @@ impl GpuSelfTest<'_> {
                     kv_cache.copy_blocks(&skipped.step_by(2).collect::<Vec<_>>());
                     start = length - 1;
                 }
-                let (rows, seed) = (rows.max(1), 3 * results.len() as u32 + 3);
+                let rows = rows.max(1);
+                let seed = 3 * results.len() as u32 + 3;
                 let used_blocks = block_table[..(start + rows).div_ceil(BLOCK_TOKENS)].to_vec();
                 let compute = |metadata: &AttentionMetadata, rows| {
                     attend(ops, &mut kv_cache, metadata, rows, seed)
@@ -206,7 +207,8 @@ impl GpuSelfTest<'_> {
 
     /// Checks attention to lists of slots. Windowed attention also `has_window`, and sinks.
     fn check_sparse_attention(&self, has_window: bool) -> SelfTestResult {
-        let (gpu, shape) = (self.gpu, self.mla_shape());
+        let gpu = self.gpu;
+        let shape = self.mla_shape();
         let (entries, stored) = self.seeded_cache(TEST_SPARSE_KEYS, shape.key_dim, 1);
         let (window_cache, window) = self.seeded_cache(TEST_SPARSE_KEYS, shape.key_dim, 4);
         let sinks = has_window.then(|| seeded_values(shape.heads, 5));

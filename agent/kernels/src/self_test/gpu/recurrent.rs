@@ -62,11 +62,9 @@ impl GpuSelfTest<'_> {
     }
 
     pub(super) fn check_gates(&self) -> SelfTestResult {
-        let (heads, kv_heads, head_dim) = (
-            self.layer.heads,
-            self.layer.kv_heads(),
-            self.layer.head_dim(),
-        );
+        let heads = self.layer.heads;
+        let kv_heads = self.layer.kv_heads();
+        let head_dim = self.layer.head_dim();
         let shape = GqaShape {
             heads,
             kv_heads,

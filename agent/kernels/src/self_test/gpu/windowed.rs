@@ -17,12 +17,10 @@ impl GpuSelfTest<'_> {
     /// Expands the residual streams, adds a memory, passes a block, and reads them as at the model's end.
     pub(super) fn check_streams(&self) -> SelfTestResult {
         let shape = &self.shapes.streams.expect("the model has streams");
-        let (gpu, ops, hidden, count) = (
-            self.gpu,
-            self.gpu_ops,
-            self.shapes.hidden_size,
-            shape.streams,
-        );
+        let gpu = self.gpu;
+        let ops = self.gpu_ops;
+        let hidden = self.shapes.hidden_size;
+        let count = shape.streams;
         let width = count * hidden;
         let row_of = |row: usize, width: usize, seed| {
             seeded_values((row + 1) * width, seed).split_off(row * width)
@@ -80,7 +78,8 @@ impl GpuSelfTest<'_> {
 
     /// Checks every [`RopeMode`].
     pub(super) fn check_rope_modes(&self) -> SelfTestResult {
-        let (heads, dim) = (self.layer.heads, self.layer.head_dim());
+        let heads = self.layer.heads;
+        let dim = self.layer.head_dim();
         let frequencies = seeded_values(self.layer.rotary_dim() / 2, 1);
         let angles: [_; TEST_STEP_ROWS] =
             std::array::from_fn(|row| RopeAngles::new(&frequencies, row + 2));
@@ -125,7 +124,8 @@ impl GpuSelfTest<'_> {
             head_dim: dim,
             ..
         } = *self.layer.windowed().expect("the layer has a window");
-        let (count, width) = (shape.groups() * shape.ratio, shape.groups() * dim);
+        let count = shape.groups() * shape.ratio;
+        let width = shape.groups() * dim;
         let list = |row: usize| (0..count as u32).rev().take(row + 1).collect();
         let block_table =
             BlockTable::from_slot_lists(self.gpu, &(0..count).map(list).collect::<Vec<_>>());

@@ -198,10 +198,8 @@ impl V4GpuForward<'_> {
         let angles = &V4GpuStepLayout::angles(&self.gpu_inputs, false);
         let mut keys = attention.key.forward(x.clone());
         self.norm_and_rotate_keys(&mut keys, &attention.key_norm, angles);
-        let (new_keys, tables) = (
-            GpuKvCache::from_tensor(self.gpu, keys),
-            &self.gpu_inputs.block_tables,
-        );
+        let new_keys = GpuKvCache::from_tensor(self.gpu, keys);
+        let tables = &self.gpu_inputs.block_tables;
         let sources = [(&new_keys, tables[0].clone()), (windows, tables[1].clone())];
         let query_latent =
             self.normed_input(attention.query_down.forward(x), &attention.query_norm);
@@ -217,11 +215,14 @@ impl V4GpuForward<'_> {
         angles: &Tensor<2>,
         sources: &[(&GpuKvCache, BlockTable)],
     ) -> Tensor<2> {
-        let (gpu, shape, rows) = (self.gpu, attention.shape, angles.dims()[0]);
+        let gpu = self.gpu;
+        let shape = attention.shape;
+        let rows = angles.dims()[0];
         let mut queries = attention.query_up.forward(query_latent);
-        let mode = match attention.has_head_norm {
-            true => RopeMode::NormThenForward(self.model.config.norm_epsilon, None),
-            false => RopeMode::Forward,
+        let mode = if attention.has_head_norm {
+            RopeMode::NormThenForward(self.model.config.norm_epsilon, None)
+        } else {
+            RopeMode::Forward
         };
         gpu.rope_in_place(&mut queries, shape.key_dim, angles, mode);
         let queries = queries.reshape([rows, shape.heads, shape.key_dim]);

@@ -108,7 +108,8 @@ impl<'a> V4GpuStepLayout<'a> {
             };
             let mut table = HostBlockTable::new(1, lookback.max_tokens());
             for chunk_rows in rows.chunk_by(|a, b| a.chunk_index == b.chunk_index) {
-                let (start, last) = (first(chunk_rows[0]), chunk_rows[chunk_rows.len() - 1]);
+                let start = first(chunk_rows[0]);
+                let last = chunk_rows[chunk_rows.len() - 1];
                 table.push(
                     (start..=last.position)
                         .map(|at| page_tables[last.chunk_index].slot(*lookback, at)),

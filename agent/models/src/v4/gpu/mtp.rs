@@ -50,7 +50,8 @@ impl DraftTargetModel for V4GpuDecoder {
         stack: &DraftLayerStack,
         input: DraftStackInput<'_>,
     ) -> (Tensor<2>, LinearInput) {
-        let (model, no_batch) = (&self.model, ForwardBatch::default());
+        let model = &self.model;
+        let no_batch = ForwardBatch::default();
         let layout = V4GpuStepLayout::for_draft(model, &no_batch);
         let rows: Vec<_> = input.rows.iter().collect();
         let mut inputs = layout.host_inputs(&rows, 0);
@@ -94,7 +95,8 @@ impl DraftTargetModel for V4GpuDecoder {
 
 /// Gives the `rows` of each chunk its own `keys`, whose slots follow those of the chunk before.
 fn consecutive_block_table(rows: &[usize], keys: impl Iterator<Item = usize>) -> HostBlockTable {
-    let (mut table, mut start) = (HostBlockTable::new(1, 0), 0);
+    let mut table = HostBlockTable::new(1, 0);
+    let mut start = 0;
     for (&rows, count) in rows.iter().zip(keys) {
         let end = start + count as u32;
         table.push(start..end, vec![(count, 0); rows]);

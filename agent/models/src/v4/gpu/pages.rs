@@ -176,7 +176,8 @@ mod tests {
         let mut saved = vec![Vec::new(); CHECKPOINTS];
         let mut tokens = 1..;
         for step in 0..200 {
-            let (prompt, checkpoint) = (step % SEQUENCES, step / 5 % CHECKPOINTS);
+            let prompt = step % SEQUENCES;
+            let checkpoint = step / 5 % CHECKPOINTS;
             let name = [checkpoint as u8; 16];
             if step % 5 < 2 && !saved[checkpoint].is_empty() {
                 pool.page_tables

@@ -65,7 +65,8 @@ impl DSparkProposer {
         rows: &[V4TokenRow<'_>],
         tapped: &[f32],
     ) {
-        let (ops, epsilon) = (&model.ops, model.config.norm_epsilon);
+        let ops = &model.ops;
+        let epsilon = model.config.norm_epsilon;
         let mut x = self.projection.forward_on_host(ops, tapped);
         rms_norm(&mut x, &self.norm, epsilon);
         for attention in stack.layers.iter().map(|layer| &layer.attention) {
@@ -114,8 +115,9 @@ impl DSparkProposer {
         batch: &ForwardBatch,
     ) -> DraftBlockLogits {
         let model = target.decoder();
-        let (mut rows, mut first_rows, mut sequence_windows) =
-            (Vec::new(), HashMap::new(), Vec::new());
+        let mut rows = Vec::new();
+        let mut first_rows = HashMap::new();
+        let mut sequence_windows = Vec::new();
         for (index, chunk) in batch.chunks.iter().enumerate() {
             first_rows.insert(chunk.state.sequence, rows.len());
             sequence_windows.push(states.state_before(&chunk.state, chunk.start));

@@ -119,7 +119,8 @@ impl NextTokenProposer {
         let (streams, x) = target.forward_draft(stack, stack_input);
 
         let attention = &stack.layers[0].attention;
-        let (width, streams) = (streams.dims()[1], values(streams));
+        let width = streams.dims()[1];
+        let streams = values(streams);
         let new = streams
             .chunks(width)
             .zip(keys.chunks(attention.shape.key_dim));
@@ -148,7 +149,8 @@ impl NextTokenProposer {
     ) -> Vec<f32> {
         let embeddings = self.embedding_proj.forward(model, model.embed_rows(rows));
         let mut streams = self.streams_proj.forward(model, previous_streams);
-        let (hidden, stream_count) = (model.config.hidden_size, model.hc_spec.streams);
+        let hidden = model.config.hidden_size;
+        let stream_count = model.hc_spec.streams;
         for (index, stream) in streams.chunks_exact_mut(hidden).enumerate() {
             let embedding = &embeddings[index / stream_count * hidden..][..hidden];
             stream.iter_mut().zip(embedding).for_each(|(x, e)| *x += e);

@@ -85,9 +85,11 @@ impl OcrQueryEncoder {
             intermediate_size,
             ..
         } = self.config;
-        let (ops, tokens) = (&self.ops, x.len() / hidden_size);
+        let ops = &self.ops;
+        let tokens = x.len() / hidden_size;
         x.extend(&self.learned_queries[kind]);
-        let (rope, mask) = (self.rope(2 * tokens), self.attention_mask(tokens));
+        let rope = self.rope(2 * tokens);
+        let mask = self.attention_mask(tokens);
         for layer in &self.layers {
             LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
             let qkv = forward_in_chunks(ops, &x, hidden_size, 3 * hidden_size * hidden_size, |x| {
@@ -141,9 +143,12 @@ impl OcrQueryEncoder {
     /// The attention mask, which is added to the scores, `[rows, rows]`.
     fn attention_mask(&self, tokens: usize) -> Tensor<2> {
         let rows = 2 * tokens;
-        let term = |at: usize| match at % rows < tokens || at % rows <= at / rows {
-            true => 0.0,
-            false => f32::MIN,
+        let term = |at: usize| {
+            if at % rows < tokens || at % rows <= at / rows {
+                0.0
+            } else {
+                f32::MIN
+            }
         };
         self.ops
             .tensor((0..rows * rows).map(term).collect(), [rows, rows])
@@ -154,7 +159,8 @@ impl OcrQueryEncoder {
         let OcrQwen2Config {
             heads, kv_heads, ..
         } = self.config;
-        let (rows, dim) = (mask.dims()[0], self.config.head_dim());
+        let rows = mask.dims()[0];
+        let dim = self.config.head_dim();
         let qkv = self.ops.tensor(qkv, [rows, heads + 2 * kv_heads, dim]);
         let rotated = rope.apply(qkv.clone().slice(s![.., ..heads + kv_heads, ..]), false);
         let select_head = |tensor: &Tensor<3>, head: usize| {
@@ -183,7 +189,8 @@ impl OcrQueryLayer {
         config: OcrQwen2Config,
         index: usize,
     ) -> Result<Self, Error> {
-        let (hidden, intermediate) = (config.hidden_size, config.intermediate_size);
+        let hidden = config.hidden_size;
+        let intermediate = config.intermediate_size;
         let name = |part: &str| format!("{QWEN2_TENSOR_PREFIX}.layers.{index}.{part}");
         let norm = |part| loader.load_norm(&name(part), Kind::Rms, hidden, config.norm_epsilon);
         let keys_and_values = ["self_attn.k_proj", "self_attn.v_proj"].map(name);

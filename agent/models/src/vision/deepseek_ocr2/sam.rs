@@ -91,8 +91,10 @@ impl SamEncoder {
 
     /// Returns a row for each token of a crop.
     pub async fn encode(&self, crop: &OcrImageCrop<'_>) -> Vec<f32> {
-        let (ops, vit_config) = (&self.ops, &self.config.vit);
-        let (hidden, mut side) = (vit_config.hidden_size, VIEW_SIDES_AND_QUERIES[crop.kind].0);
+        let ops = &self.ops;
+        let vit_config = &self.config.vit;
+        let hidden = vit_config.hidden_size;
+        let mut side = VIEW_SIDES_AND_QUERIES[crop.kind].0;
         let mut x = self.embed_patches(crop).await;
         for (index, block) in self.blocks.iter().enumerate() {
             LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
@@ -112,11 +114,10 @@ impl SamEncoder {
         }
 
         for (index, (_, shape)) in self.config.convolutions().into_iter().enumerate() {
-            let (norm, [outputs, channels, kernel, _]) = (self.neck_norms.get(index), shape);
-            let (stride, inputs) = (
-                if norm.is_some() { 1 } else { 2 },
-                channels * kernel * kernel,
-            );
+            let norm = self.neck_norms.get(index);
+            let [outputs, channels, kernel, _] = shape;
+            let stride = if norm.is_some() { 1 } else { 2 };
+            let inputs = channels * kernel * kernel;
             let grid = PatchGrid {
                 values: &x,
                 columns: side,
@@ -130,17 +131,16 @@ impl SamEncoder {
                     None => x,
                 }
             });
-            (x, side) = (next.await, side / stride);
+            x = next.await;
+            side = side / stride;
         }
         x
     }
 
     async fn embed_patches(&self, crop: &OcrImageCrop<'_>) -> Vec<f32> {
-        let (side, patch, [left, top]) = (
-            VIEW_SIDES_AND_QUERIES[crop.kind].0,
-            self.config.patch_size,
-            crop.corner,
-        );
+        let side = VIEW_SIDES_AND_QUERIES[crop.kind].0;
+        let patch = self.config.patch_size;
+        let [left, top] = crop.corner;
         let mut pixels = Vec::new();
         for y in 0..side {
             for x in 0..side {
@@ -161,7 +161,9 @@ impl SamEncoder {
 
     /// The attention of a block, before its last projection. `x` and the result are `[patches, hidden]`.
     async fn attend_windows(&self, index: usize, kind: usize, x: &[f32]) -> Vec<f32> {
-        let (ops, block, hidden) = (&self.ops, &self.blocks[index], self.config.vit.hidden_size);
+        let ops = &self.ops;
+        let block = &self.blocks[index];
+        let hidden = self.config.vit.hidden_size;
         let qkv = forward_in_chunks(ops, x, hidden, 3 * hidden * hidden, |x| {
             block.qkv.forward(block.attention_norm.forward(ops, x))
         });
@@ -202,7 +204,8 @@ impl SamEncoder {
 
     /// Returns `[patches of the window, hidden]`.
     async fn attend(&self, window: &SamAttentionWindow<'_>, relative: &Linear) -> Vec<f32> {
-        let (ops, count) = (&self.ops, window.patches.len());
+        let ops = &self.ops;
+        let count = window.patches.len();
         let shape = widened_shape(&self.config, window.side);
         let width = shape.heads * shape.head_dim;
         let chunks: Vec<_> = row_chunks(ops, count, 4 * count * width).collect();
@@ -239,13 +242,15 @@ impl SamEncoder {
         rows: Range<usize>,
         relative: &Linear,
     ) -> Vec<f32> {
-        let (side, hidden) = (window.side, self.config.vit.hidden_size);
+        let side = window.side;
+        let hidden = self.config.vit.hidden_size;
         let GqaShape {
             heads,
             head_dim: wide_dim,
             ..
         } = widened_shape(&self.config, side);
-        let (dim, distances) = (hidden / heads, 2 * side - 1);
+        let dim = hidden / heads;
+        let distances = 2 * side - 1;
         let queries = window.patches[rows.clone()]
             .iter()
             .flat_map(|patch| &patch[..hidden]);
@@ -330,10 +335,8 @@ fn interpolate_positions(positions: &[f32], hidden: usize) -> Vec<f32> {
         x if x < 2.0 => (((x - 5.0) * x + 8.0) * x - 4.0) * -0.5,
         _ => 0.0,
     };
-    let (row, side) = (
-        VIEW_SIDES_AND_QUERIES[OVERVIEW_VIEW_INDEX].0 * hidden,
-        VIEW_SIDES_AND_QUERIES[TILE_VIEW_INDEX].0,
-    );
+    let row = VIEW_SIDES_AND_QUERIES[OVERVIEW_VIEW_INDEX].0 * hidden;
+    let side = VIEW_SIDES_AND_QUERIES[TILE_VIEW_INDEX].0;
     let rows = interpolate_rows(positions, row, side, cubic);
     let rows = rows.chunks_exact(row);
     rows.flat_map(|row| interpolate_rows(row, hidden, side, cubic))

@@ -13,7 +13,8 @@ const CONFIG: &str = r#"{"model_type": "whisper", "d_model": 32, "vocab_size": 1
     "decoder_layers": 2, "decoder_attention_heads": 2, "decoder_ffn_dim": 20}"#;
 
 fn safetensors(shape: &whisper::WhisperConfig) -> Vec<u8> {
-    let (mut header, mut data) = (json!({}), Vec::new());
+    let mut header = json!({});
+    let mut data = Vec::new();
     for (seed, tensor) in (0..).zip(shape.tensors()) {
         let mean = f32::from(tensor.name.ends_with("norm.weight"));
         let start = data.len();

@@ -89,7 +89,8 @@ impl DraftLayerConfig {
 
     /// Lists every tensor that the draft layers load.
     pub fn tensors(&self, config: &DecoderConfig) -> Vec<TensorSpec> {
-        let (mut list, hidden_size) = (TensorSpecList::default(), config.hidden_size);
+        let mut list = TensorSpecList::default();
+        let hidden_size = config.hidden_size;
         let first = &self.layer_prefixes[0];
         let mut add = |name: &str, shape: &[usize]| list.add(format!("{name}.weight"), shape);
         match &self.kind {

@@ -52,7 +52,8 @@ impl EngramConfig {
             bucket_sizes,
             ..
         } = &self.tables[table];
-        let (mut hash, mut offset) = (classes[0] * multipliers[0], 0);
+        let mut hash = classes[0] * multipliers[0];
+        let mut offset = 0;
         let mut rows = Vec::with_capacity(bucket_sizes.len());
         for (back, bucket_sizes) in (1..).zip(bucket_sizes.chunks(self.heads)) {
             hash ^= classes[back] * multipliers[back];

@@ -262,7 +262,8 @@ fn read_yarn(rope: &ConfigKeys<'_>, max_positions: f32, is_mla: bool) -> Result<
         .positive("factor")?
         .unwrap_or(max_positions / original_context);
     let weight = |key| Ok::<_, Error>(rope.number(key)?.filter(|weight| *weight != 0.0));
-    let (mscale, mscale_all_dim) = (weight("mscale")?, weight("mscale_all_dim")?);
+    let mscale = weight("mscale")?;
+    let mscale_all_dim = weight("mscale_all_dim")?;
     let attention_factor = match (mscale, mscale_all_dim) {
         (Some(mscale), Some(mscale_all_dim)) => {
             yarn_mscale(factor, mscale) / yarn_mscale(factor, mscale_all_dim)

@@ -228,9 +228,10 @@ fn read_compressed_tensors(keys: &ConfigKeys<'_>) -> Result<Vec<QuantRule>, Erro
             .map(read_weights_rule)
             .transpose()
     })?;
-    match rules.is_empty() {
-        true => Err(keys.error("config_groups", "describes no quantized weights")),
-        false => Ok(rules),
+    if rules.is_empty() {
+        Err(keys.error("config_groups", "describes no quantized weights"))
+    } else {
+        Ok(rules)
     }
 }
 

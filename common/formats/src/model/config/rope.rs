@@ -111,11 +111,14 @@ impl YarnParams {
             dim as f64 * (f64::from(self.original_context) / angle).ln()
                 / (2.0 * f64::from(theta).ln())
         };
-        let (mut first, mut last) = (pair(self.beta_fast), pair(self.beta_slow));
+        let mut first = pair(self.beta_fast);
+        let mut last = pair(self.beta_slow);
         if self.truncate {
-            (first, last) = (first.floor(), last.ceil());
+            first = first.floor();
+            last = last.ceil();
         }
-        let (first, mut last) = (first.max(0.0), last.min(dim as f64 - 1.0));
+        let first = first.max(0.0);
+        let mut last = last.min(dim as f64 - 1.0);
         if first == last {
             last += 0.001; // avoids a division by zero in the ramp
         }

@@ -154,7 +154,8 @@ impl TensorSpecList {
     /// Adds the tensors of GQA.
     fn add_gqa(&mut self, name: &str, config: &DecoderConfig, layer: &LayerSpec) {
         let head_dim = layer.head_dim();
-        let (width, kv_width) = (layer.heads * head_dim, layer.kv_heads() * head_dim);
+        let width = layer.heads * head_dim;
+        let kv_width = layer.kv_heads() * head_dim;
         for (part, outputs) in [
             ("q_proj", width * (1 + usize::from(layer.output_gate))),
             ("k_proj", kv_width),
@@ -185,7 +186,8 @@ impl TensorSpecList {
         heads: usize,
         spec: &GatedDeltaNetSpec,
     ) {
-        let (conv_dim, values) = (spec.conv_dim(heads), heads * spec.value_dim);
+        let conv_dim = spec.conv_dim(heads);
+        let values = heads * spec.value_dim;
         let mut add = |part: &str, shape: &[usize]| self.add(format!("{name}.{part}"), shape);
         add("in_proj_qkv.weight", &[conv_dim, hidden_size]);
         add("in_proj_z.weight", &[values, hidden_size]);
@@ -199,7 +201,9 @@ impl TensorSpecList {
     }
 
     fn add_mla(&mut self, name: &str, config: &DecoderConfig, layer: &LayerSpec, mla: &MlaSpec) {
-        let (hidden_size, heads, rank) = (config.hidden_size, layer.heads, mla.kv_lora_rank);
+        let hidden_size = config.hidden_size;
+        let heads = layer.heads;
+        let rank = mla.kv_lora_rank;
         let width = heads * mla.query_dim();
         if let Some((indexer, q_lora_rank)) = layer.indexer.zip(mla.q_lora_rank) {
             self.add_indexer(name, config, indexer, q_lora_rank);

@@ -350,8 +350,9 @@ fn the_second_generation_of_deepseek_scores_by_softmax() {
     let gain = 0.0707 * 40_f32.ln() + 1.0;
     assert!((lite.softmax_scale(&lite.layers[0]) - gain * gain / 192_f32.sqrt()).abs() < 1e-6);
     let mut whole = deepseek_v2_lite();
-    (whole["topk_method"], whole["n_group"], whole["topk_group"]) =
-        (json!("group_limited_greedy"), json!(8), json!(3));
+    whole["topk_method"] = json!("group_limited_greedy");
+    whole["n_group"] = json!(8);
+    whole["topk_group"] = json!(3);
     let experts = parse(&whole).unwrap();
     assert_eq!(
         (

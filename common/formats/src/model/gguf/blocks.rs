@@ -151,7 +151,8 @@ fn mxfp4(b: &[u8; 17], out: &mut [f32; 32]) {
 }
 
 fn q4_1(b: &[u8; 20], out: &mut [f32; 32]) {
-    let (scale, minimum) = (f16_at(b, 0), f16_at(b, 2));
+    let scale = f16_at(b, 0);
+    let minimum = f16_at(b, 2);
     for i in 0..16 {
         let byte = b[4 + i];
         out[i] = (byte & 15) as f32 * scale + minimum;
@@ -243,7 +244,8 @@ fn q3_k(b: &[u8], codes: &mut [u8], multipliers: &mut SubBlockMultipliers) -> Gr
 ///
 /// Each half of the bytes contains 128 values: eight sub-blocks share 32 bytes, two side by side.
 fn locate_two_bits(packed: &[u8], sub_block: usize) -> (&[u8], usize) {
-    let (half, inside) = (sub_block / 8, sub_block % 8);
+    let half = sub_block / 8;
+    let inside = sub_block % 8;
     (
         &packed[32 * half + 16 * (inside % 2)..][..16],
         inside / 2 * 2,

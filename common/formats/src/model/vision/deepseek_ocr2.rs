@@ -278,11 +278,9 @@ impl OcrQwen2Config {
     }
 
     fn list_tensors(&self, list: &mut TensorSpecList) {
-        let (hidden_size, intermediate_size, kv_dim) = (
-            self.hidden_size,
-            self.intermediate_size,
-            self.kv_heads * self.head_dim(),
-        );
+        let hidden_size = self.hidden_size;
+        let intermediate_size = self.intermediate_size;
+        let kv_dim = self.kv_heads * self.head_dim();
         let parts: [(_, &[usize], _); 9] = [
             ("input_layernorm", &[hidden_size], false),
             ("self_attn.q_proj", &[hidden_size, hidden_size], true),
@@ -329,9 +327,10 @@ fn read_sam(
         has_mlp_bias: true,
         max_patches: VIEW_SIDES_AND_QUERIES[0].0.pow(2),
     };
-    match vit.hidden_size.is_multiple_of(vit.heads) {
-        true => Ok(vit),
-        false => Err(keys.error(heads_key, &format!("must divide `{hidden_key}`"))),
+    if vit.hidden_size.is_multiple_of(vit.heads) {
+        Ok(vit)
+    } else {
+        Err(keys.error(heads_key, &format!("must divide `{hidden_key}`")))
     }
 }
 

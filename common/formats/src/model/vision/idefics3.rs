@@ -52,7 +52,8 @@ impl Idefics3VisionConfig {
             return Ok(None);
         };
         let size = |key, default| Ok::<_, Error>(keys.optional_size(key)?.unwrap_or(default));
-        let (tile_size, patch_size) = (size("image_size", 224)?, size("patch_size", 32)?);
+        let tile_size = size("image_size", 224)?;
+        let patch_size = size("patch_size", 32)?;
         let merge_size = outer.optional_size("scale_factor")?.unwrap_or(2);
         if !(patch_size..=MAX_TILE_SIDE).contains(&tile_size) {
             let reason = format!("must be from `patch_size` to {MAX_TILE_SIDE}");

@@ -113,7 +113,9 @@ fn a_checkpoint_without_vision_tensors_is_a_language_model() {
 
 #[test]
 fn what_would_be_misread_is_refused_by_name() {
-    let (qwen, v41, ocr2) = ("qwen3-vl", "deepseek-v4.1-vision", "deepseek-ocr2");
+    let qwen = "qwen3-vl";
+    let v41 = "deepseek-v4.1-vision";
+    let ocr2 = "deepseek-ocr2";
     for (model, key, value) in [
         (
             qwen,

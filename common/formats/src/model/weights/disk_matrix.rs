@@ -174,10 +174,8 @@ impl OnDiskMatrix {
             .dtype
             .decode(&self.extent.read_row(0, rows as u64 * self.row_bytes)?);
         if let Some((scales, [height, width])) = &self.scales {
-            let (scales, columns) = (
-                scales.read_all(rows.div_ceil(*height))?,
-                values.len() / rows,
-            );
+            let scales = scales.read_all(rows.div_ceil(*height))?;
+            let columns = values.len() / rows;
             for (row, values) in values.chunks_exact_mut(columns).enumerate() {
                 apply_scales(
                     values,

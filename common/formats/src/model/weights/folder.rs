@@ -171,7 +171,8 @@ impl CheckpointFolder {
     /// Checks that a tensor exists and has the requested shape and a supported format.
     pub fn check(&self, name: &str, shape: &[usize]) -> Result<OnDiskMatrix, Error> {
         let tensor_error = |reason: String| {
-            let (file, tensor) = (self.file_of(name).to_owned(), name.to_owned());
+            let file = self.file_of(name).to_owned();
+            let tensor = name.to_owned();
             Error::Tensor {
                 file,
                 tensor,

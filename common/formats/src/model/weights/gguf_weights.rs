@@ -114,7 +114,8 @@ impl GgufWeights<'_> {
             &[rows, engram.head_dim],
             0,
         )?;
-        let (mut extent, row_bytes) = (self.file.extent(tensor), tensor.bytes / rows as u64);
+        let mut extent = self.file.extent(tensor);
+        let row_bytes = tensor.bytes / rows as u64;
         let mut tables = Vec::new();
         for rows in engram.table_sizes() {
             tables.push(OnDiskMatrix {
@@ -278,7 +279,9 @@ impl GgufWeights<'_> {
                 "belongs to latent attention, which the model does not have".into(),
             ));
         };
-        let (rank, nope, value) = (mla.kv_lora_rank, mla.nope_dim, mla.value_dim);
+        let rank = mla.kv_lora_rank;
+        let nope = mla.nope_dim;
+        let value = mla.value_dim;
         if shape != [heads * (nope + value), rank] {
             return Err(self.tensor_error(k, format!("makes no matrix of shape {shape:?}")));
         }
@@ -298,7 +301,8 @@ impl GgufWeights<'_> {
         shape: &[usize],
     ) -> Result<Vec<f32>, Error> {
         let [keys_shape, values_shape] = self.kv_b_shapes(config, k, shape)?;
-        let ([_, rank, nope], [_, value, _]) = (keys_shape, values_shape);
+        let [_, rank, nope] = keys_shape;
+        let [_, value, _] = values_shape;
         let keys = self.read_by_ggml_name(k, &keys_shape)?;
         let values = self.read_by_ggml_name(v, &values_shape)?;
         let mut out = Vec::with_capacity(keys.len() + values.len());

@@ -73,9 +73,12 @@ impl<'a> PackedQuantMatrix<'a> {
                 tensor_error(checkpoint, &format!("{layer}.{part}"), "is missing".into())
             })
         };
-        let required_if = |is_required: bool, part| match is_required {
-            true => required(part).map(Some),
-            false => Ok(optional(part)),
+        let required_if = |is_required: bool, part| {
+            if is_required {
+                required(part).map(Some)
+            } else {
+                Ok(optional(part))
+            }
         };
         let is_quantized = |tensor: &&CheckpointTensor| match tensor.dtype {
             Dtype::F8_E4M3 => quantization
@@ -295,7 +298,8 @@ impl<'a> PackedQuantMatrix<'a> {
             return Ok(contiguous_groups(self.shape[1], self.rule.tile[1]));
         };
         let groups = to_words(&self.read_bytes(tensor)?);
-        let (count, group_size) = (self.tile_counts()[1], self.rule.tile[1]);
+        let count = self.tile_counts()[1];
+        let group_size = self.rule.tile[1];
         let mut sizes = vec![0; count];
         for group in &groups {
             let reason = match sizes.get_mut(*group as usize) {

@@ -167,7 +167,8 @@ fn end_tokens_come_from_both_json_files() {
 fn the_first_value_that_is_not_finite_is_found_at_any_position() {
     let mut values = vec![f32::MAX; 10_000];
     assert_eq!(find_non_finite(&values), None);
-    (values[9000], values[4097]) = (f32::NAN, f32::NEG_INFINITY);
+    values[9000] = f32::NAN;
+    values[4097] = f32::NEG_INFINITY;
     assert_eq!(find_non_finite(&values), Some(4097));
 }
 
@@ -337,7 +338,8 @@ fn experts_are_read_from_one_tensor() {
 fn latent_key_and_value_projections_are_joined_head_by_head() {
     // Canonical: two heads of two rows of keys and one of values, three columns.
     let canonical: Vec<f32> = (0..18).map(|n| n as f32).collect();
-    let (mut keys, mut values) = (Vec::new(), Vec::new());
+    let mut keys = Vec::new();
+    let mut values = Vec::new();
     for head in canonical.chunks_exact(9) {
         keys.extend((0..3).flat_map(|column| [head[column], head[3 + column]]));
         values.extend_from_slice(&head[6..]);

@@ -68,7 +68,8 @@ fn made(
 fn answer(format: ToolCallFormat, calls: &[(&str, &str)]) -> String {
     let layout = layout_for(format);
     let call = |(name, arguments): &(&str, &str)| {
-        let (before, after) = (layout.before_name, layout.after_name);
+        let before = layout.before_name;
+        let after = layout.after_name;
         format!("{before}{name}{after}{arguments}{}", layout.after_arguments)
     };
     let calls: Vec<String> = calls.iter().map(call).collect();

@@ -106,9 +106,10 @@ impl GbnfBuilder {
                         .to_unicode_class()
                         .ok_or("a class has bytes that are not text")?,
                 };
-                match position.in_json {
-                    true => self.json_class(class),
-                    false => self.add(GbnfRule::Class(class)),
+                if position.in_json {
+                    self.json_class(class)
+                } else {
+                    self.add(GbnfRule::Class(class))
                 }
             }
             HirKind::Capture(group) => self.convert_part(&group.sub, position)?,

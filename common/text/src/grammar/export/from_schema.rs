@@ -171,10 +171,8 @@ impl SchemaConverter<'_> {
     }
 
     fn string_rule(&mut self, schema: &Value) -> Result<GbnfRuleId, String> {
-        let (min, max) = (
-            schema["minLength"].as_u64().unwrap_or(0),
-            schema["maxLength"].as_u64(),
-        );
+        let min = schema["minLength"].as_u64().unwrap_or(0);
+        let max = schema["maxLength"].as_u64();
         let inside = match (schema["pattern"].as_str(), schema["format"].as_str()) {
             (None, None) => self.rules.repeat(self.character, min, max),
             _ if min > 0 => Err(unsupported("minLength")),
@@ -255,12 +253,13 @@ impl SchemaConverter<'_> {
             let member = self.member_rule(key, property)?;
             let present = self.rules.sequence(&[member, later]);
             let after_comma = self.rules.sequence(&[comma, present]);
-            (first, later) = match required.iter().any(|required| required == name) {
-                true => (present, after_comma),
-                false => (
+            (first, later) = if required.iter().any(|required| required == name) {
+                (present, after_comma)
+            } else {
+                (
                     self.rules.choice(&[present, first]),
                     self.rules.choice(&[after_comma, later]),
-                ),
+                )
             };
         }
         let parts = [self.punctuation("{"), first, self.rules.text("}")];

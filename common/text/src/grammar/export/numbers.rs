@@ -45,18 +45,21 @@ pub fn regex(schema: &Value, fractions: bool) -> Result<String, String> {
             options.push(format!("{sign}({}){rest}", range_regex(low, high)));
         }
     };
-    let (low, high) = (min.max(exclusive_min + 1), max.min(exclusive_max - 1));
+    let low = min.max(exclusive_min + 1);
+    let high = max.min(exclusive_max - 1);
     let zeros = if fractions { r"(\.0+)?" } else { "" };
     add("", low.max(0), high, zeros);
     add("-", (-high).max(1), -low, zeros);
     if fractions {
-        let (low, high) = (min.max(exclusive_min), max.min(exclusive_max));
+        let low = min.max(exclusive_min);
+        let high = max.min(exclusive_max);
         add("", low.max(0), high - 1, r"\.0*[1-9][0-9]*");
         add("-", (-high).max(0), -low - 1, r"\.0*[1-9][0-9]*");
     }
-    match options.is_empty() {
-        true => Err("no number lies between `minimum` and `maximum`".to_owned()),
-        false => Ok(options.join("|")),
+    if options.is_empty() {
+        Err("no number lies between `minimum` and `maximum`".to_owned())
+    } else {
+        Ok(options.join("|"))
     }
 }
 

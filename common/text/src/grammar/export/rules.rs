@@ -43,11 +43,12 @@ impl GbnfBuilder {
     }
 
     pub fn check_size(&self) -> Result<(), String> {
-        match self.size > MAX_GBNF_SIZE {
-            true => Err(format!(
+        if self.size > MAX_GBNF_SIZE {
+            Err(format!(
                 "for llama.cpp, it has more than {MAX_GBNF_SIZE} parts; lower its lengths and repetitions"
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 

@@ -130,7 +130,8 @@ impl World {
 
     /// The names of the rules that hold, without `Izar`, each with its subject.
     fn findings(self) -> Vec<String> {
-        let (node, site) = ("c1".parse().unwrap(), "east".parse().unwrap());
+        let node = "c1".parse().unwrap();
+        let site = "east".parse().unwrap();
         let mut snapshot = MonitorSnapshot::default();
         snapshot
             .controllers
@@ -193,10 +194,8 @@ const FAULTS: &[(&str, Fault)] = &[
     }),
     ("RequestCrashesWorkers key7", |w| w.crashes = 3),
     ("ServerAvoided a1", |w| {
-        let (mut fleet, agent) = (
-            fixture::fleet("a1 m.0 ready 0 0 0", NOW_MS),
-            "a1".parse().unwrap(),
-        );
+        let mut fleet = fixture::fleet("a1 m.0 ready 0 0 0", NOW_MS);
+        let agent = "a1".parse().unwrap();
         for restarts in 1..=4 {
             w.report().workers[0].restarts = restarts;
             fleet.handle_report(&agent, w.report().clone(), NOW_MS);
@@ -253,7 +252,8 @@ const FAULTS: &[(&str, Fault)] = &[
     ("PartnerUnreachable west", |w| w.partner.connected = false),
     ("PartnerLags west", |w| w.partner.outgoing.lag_ms = 10_001),
     ("PartnerMissesWithdrawals west", |w| {
-        (w.partner.pending_erasures, w.partner.outgoing.lag_ms) = (1, 10_001)
+        w.partner.pending_erasures = 1;
+        w.partner.outgoing.lag_ms = 10_001;
     }),
     ("PartnerAwaited west", |w| w.partner.catching_up = true),
     ("PartnerClockDiffers west", |w| {
@@ -326,8 +326,10 @@ fn each_rule_finds_its_fault_just_beyond_its_threshold() {
 #[test]
 fn planned_absences_and_stray_errors_raise_no_alert() {
     let mut world = World::new();
-    (world.traffic.answers, world.traffic.errors) = (4, 4);
-    (world.agent.connected, world.partner.connected) = (false, false);
+    world.traffic.answers = 4;
+    world.traffic.errors = 4;
+    world.agent.connected = false;
+    world.partner.connected = false;
     world.config.standings = [("a1".parse().unwrap(), Standing::Cordoned)].into();
     world.partner.declared_lost = true;
     assert_eq!(world.findings(), [""; 0]);

@@ -178,7 +178,8 @@ pub fn parse_method(word: &str, config: &ReplicatedConfig) -> Result<Option<Draf
 
 /// How two tokenizers differ, if they do. Only the meaning of each id matters, because a draft model never reads text.
 fn tokenizer_difference(target: &ModelTokenizer, draft: &ModelTokenizer) -> Option<String> {
-    let (count, draft_count) = (target.vocab_size(), draft.vocab_size());
+    let count = target.vocab_size();
+    let draft_count = draft.vocab_size();
     if count != draft_count {
         return Some(format!("it has {draft_count} tokens, not {count}"));
     }

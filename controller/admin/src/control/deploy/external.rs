@@ -291,8 +291,9 @@ fn unknown_engine(name: &str, fleet: &FleetView) -> Error {
 }
 
 fn refuse_if(is_wrong: bool, why: &str) -> Result<(), Error> {
-    match is_wrong {
-        true => Err(Error::Invalid(why.to_owned())),
-        false => Ok(()),
+    if is_wrong {
+        Err(Error::Invalid(why.to_owned()))
+    } else {
+        Ok(())
     }
 }

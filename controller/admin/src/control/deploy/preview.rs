@@ -86,9 +86,10 @@ pub(super) fn config_after(
     let is_here = sites.is_empty() || state.read(|state| sites.contains(state.site()));
     let mut after = config.clone();
     let id = &deployment.id;
-    let (home, other) = match is_here {
-        true => (&mut after.deployments, &mut after.unserved_deployments),
-        false => (&mut after.unserved_deployments, &mut after.deployments),
+    let (home, other) = if is_here {
+        (&mut after.deployments, &mut after.unserved_deployments)
+    } else {
+        (&mut after.unserved_deployments, &mut after.deployments)
     };
     other.remove(id);
     home.insert(id.clone(), deployment.clone());

@@ -67,7 +67,8 @@ impl JwksCache {
         if let Some(key) = self.find(id) {
             return Ok(key);
         }
-        let (requested_at, mut fetched) = (Instant::now(), self.last_fetch.subscribe());
+        let requested_at = Instant::now();
+        let mut fetched = self.last_fetch.subscribe();
         self.refresh_requested.notify_one();
         let is_current = fetched
             .wait_for(|(began, _)| *began >= requested_at)
@@ -86,7 +87,8 @@ impl JwksCache {
 
     pub async fn keep_fresh(&self, problems: &ProblemRegistry) {
         loop {
-            let (began, fetcher) = (Instant::now(), self.fetcher.clone());
+            let began = Instant::now();
+            let fetcher = self.fetcher.clone();
             let fetched = spawn_blocking(move || fetcher.fetch()).await;
             let fetched = fetched.unwrap_or_else(|panic| Err(panic.into()));
             let stored = fetched.map(|keys| self.keys.store(Arc::new(keys)));

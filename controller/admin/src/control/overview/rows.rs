@@ -111,7 +111,8 @@ pub(super) fn deployments(
         truncate_detail(why.unwrap_or_default().trim_end_matches("; "))
     };
     let row = |deployment: &Deployment| {
-        let (name, ready) = (deployment.id.as_str(), count_ready(deployment, replicas));
+        let name = deployment.id.as_str();
+        let ready = count_ready(deployment, replicas);
         let first_tokens = recent
             .as_ref()
             .and_then(|one| one.traffic.first_token.get(name));
@@ -183,10 +184,8 @@ pub(super) fn agents(
     filter: &OverviewRowFilter,
 ) -> TruncatedTable<AgentRow> {
     let all = fleet.agents.iter().map(|(agent, agent_view)| {
-        let (standing, repair) = (
-            config.standings.get(agent).copied(),
-            config.repair_of(agent),
-        );
+        let standing = config.standings.get(agent).copied();
+        let repair = config.repair_of(agent);
         (
             agent,
             agent_view,
@@ -306,9 +305,12 @@ fn all_gpus(fleet: &FleetView) -> impl Iterator<Item = (&NodeId, &GpuStatus, gpu
             .report
             .iter()
             .flat_map(|report| &report.health.gpus);
-        gpus.map(move |gpu| match agent_view.connected {
-            true => (agent, gpu, gpu.state),
-            false => (agent, gpu, gpu::GpuState::Unknown),
+        gpus.map(move |gpu| {
+            if agent_view.connected {
+                (agent, gpu, gpu.state)
+            } else {
+                (agent, gpu, gpu::GpuState::Unknown)
+            }
         })
     })
 }

@@ -39,7 +39,8 @@ impl ProjectEndUser {
         state_copy: &Arc<ReplicatedState>,
         after: Option<ContextId>,
     ) -> Result<Option<UserContextTurns>, Error> {
-        let (Self { project, digests }, state_copy) = (self.clone(), state_copy.clone());
+        let Self { project, digests } = self.clone();
+        let state_copy = state_copy.clone();
         let find = move || {
             let user_turns = state_copy
                 .contexts_of_user(&project, &digests, after)
@@ -59,7 +60,8 @@ impl ProjectEndUser {
         if let Some(all_turns) = all_turns.filter(|all_turns| all_turns[0].turn != turns[0].turn) {
             first_turn_owner = FirstTurnOwner::Shared;
             if is_only_user(control, &turns, &all_turns).await {
-                (first_turn_owner, turns) = (FirstTurnOwner::Implied, all_turns);
+                first_turn_owner = FirstTurnOwner::Implied;
+                turns = all_turns;
             }
         }
         turns.sort_by_key(|exchange| exchange.turn);

@@ -28,11 +28,9 @@ pub fn route_docs() -> Vec<RouteDoc> {
     let post_route = |path, summary, object, body| {
         object_route(path, summary, object).post_with_body(&JsonShape::of_value(&body), &[], body)
     };
-    let (job, document, batch) = (
-        "fine_tuning.job",
-        "vector_store.file",
-        "vector_store.files_batch",
-    );
+    let job = "fine_tuning.job";
+    let document = "vector_store.file";
+    let batch = "vector_store.files_batch";
     vec![
         object_route(
             "/v1/files",

@@ -64,7 +64,8 @@ struct LoadedConversation {
 
 pub fn routes(router: Router<Gateway>, deps: Arc<ConversationRouteDeps>) -> Router<Gateway> {
     // Routes that change a conversation open a turn, which already counts as a request.
-    let (operation, deps) = (ApiOperation::Chat, &deps);
+    let operation = ApiOperation::Chat;
+    let deps = &deps;
     router
         .route(
             CONVERSATIONS_ROUTE,
@@ -103,9 +104,10 @@ pub fn parse_conversation_id(id: &str) -> Result<TurnId, Error> {
 }
 
 async fn create(deps: Arc<ConversationRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
-    let change: Change = match request.body.is_empty() {
-        true => Change::default(),
-        false => body::parse_json(&request.body)?,
+    let change: Change = if request.body.is_empty() {
+        Change::default()
+    } else {
+        body::parse_json(&request.body)?
     };
     let metadata = change.metadata.clone().unwrap_or_default();
     store_change(&deps, &request, None, change, |_| {
@@ -184,10 +186,8 @@ async fn list_items(deps: Arc<ConversationRouteDeps>, request: AuthorizedRequest
 }
 
 async fn show_item(deps: Arc<ConversationRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
-    let (conversation, id) = (
-        load_conversation(&deps, &request).await?,
-        path_segment(&request, 3),
-    );
+    let conversation = load_conversation(&deps, &request).await?;
+    let id = path_segment(&request, 3);
     let item = conversation
         .items()
         .into_iter()
@@ -251,10 +251,8 @@ async fn load_conversation(
     deps: &ConversationRouteDeps,
     request: &AuthorizedRequest,
 ) -> Result<LoadedConversation, Error> {
-    let (id, caller) = (
-        parse_conversation_id(path_segment(request, 1))?,
-        &request.caller,
-    );
+    let id = parse_conversation_id(path_segment(request, 1))?;
+    let caller = &request.caller;
     let mut memory = deps.budget.new_reservation(&caller.tenant, &caller.key.id);
     let entries = deps.contexts.read_entries(caller, id, &mut memory).await?;
     // Reserve memory for the JSON items that the entries become.

@@ -74,7 +74,8 @@ impl ResponsesEventWriter {
         ending: Option<(&ChoiceEnding, TokenUsage)>,
         out: &mut BytesMut,
     ) {
-        let (sequence, response) = (self.next_sequence_number, self.output.response_json(ending));
+        let sequence = self.next_sequence_number;
+        let response = self.output.response_json(ending);
         self.next_sequence_number += 1;
         let data =
             format!(r#"{{"type":"{name}","sequence_number":{sequence},"response":{response}}}"#);
@@ -86,7 +87,8 @@ impl ResponsesEventWriter {
         let Some((index, item)) = self.output.last_item() else {
             return;
         };
-        let (kind, item_id) = (item.kind, item.id.clone());
+        let kind = item.kind;
+        let item_id = item.id.clone();
         let (item, part) = (
             self.output.item_json(item, false),
             self.output.part_json(item, false),
@@ -148,7 +150,8 @@ impl ResponsesEventWriter {
             data[name] = value;
             data
         };
-        let (text, part) = (item.text.as_str(), self.output.part_json(item, true));
+        let text = item.text.as_str();
+        let part = self.output.part_json(item, true);
         let events = match item.kind {
             AnswerPartKind::Text => {
                 let mut done_data = with_field("content_index", 0.into());
@@ -174,17 +177,18 @@ impl ResponsesEventWriter {
                 events
             }
             AnswerPartKind::Reasoning => {
-                let (number, text_done, part_done) = match self.output.is_summarized() {
-                    true => (
+                let (number, text_done, part_done) = if self.output.is_summarized() {
+                    (
                         "summary_index",
                         "response.reasoning_summary_text.done",
                         "response.reasoning_summary_part.done",
-                    ),
-                    false => (
+                    )
+                } else {
+                    (
                         "content_index",
                         "response.reasoning_text.done",
                         "response.content_part.done",
-                    ),
+                    )
                 };
                 let mut done_data = with_field(number, 0.into());
                 done_data["text"] = text.into();
@@ -225,10 +229,8 @@ impl StreamEventWriter for ResponsesEventWriter {
         self.write_response_event("response.created", None, out);
         self.write_response_event("response.in_progress", None, out);
         if let Some(item) = self.output.file_search_item() {
-            let (item_fields, data) = (
-                json!({"item_id": item["id"], "output_index": 0}),
-                json!({"output_index": 0, "item": item}),
-            );
+            let item_fields = json!({"item_id": item["id"], "output_index": 0});
+            let data = json!({"output_index": 0, "item": item});
             self.write_event(None, "response.output_item.added", &data, out);
             self.write_event(
                 None,

@@ -168,21 +168,21 @@ impl ResponseOutputBuilder {
                 } else {
                     Vec::new()
                 };
-                match self.is_summarized() {
-                    true => json!({"id": id, "type": "reasoning", "summary": parts}),
-                    false => {
-                        json!({"id": id, "type": "reasoning", "summary": [], "content": parts})
-                    }
+                if self.is_summarized() {
+                    json!({"id": id, "type": "reasoning", "summary": parts})
+                } else {
+                    json!({"id": id, "type": "reasoning", "summary": [], "content": parts})
                 }
             }
             AnswerPartKind::Call(_) | AnswerPartKind::Arguments(_) => {
-                let (kind, field, text) = match item.tool.is_custom {
-                    true => (
+                let (kind, field, text) = if item.tool.is_custom {
+                    (
                         "custom_tool_call",
                         "input",
                         tools::unwrap_custom_input(&item.text),
-                    ),
-                    false => ("function_call", "arguments", item.text.clone()),
+                    )
+                } else {
+                    ("function_call", "arguments", item.text.clone())
                 };
                 let mut call = json!({"id": id, "type": kind, "status": status, "call_id": item.call_id, "name": item.tool.name, field: text});
                 if let Some(namespace) = &item.tool.namespace {

@@ -112,7 +112,8 @@ async fn erase(
 /// Responds with 404 to OpenAI's other routes here, such as `compact`. Clients take 404, but not 405, to mean that a
 /// server lacks a route.
 async fn unknown_route(uri: Uri) -> Response<Body> {
-    let (method, path) = ("POST".to_owned(), format!("{:.200}", uri.path()));
+    let method = "POST".to_owned();
+    let path = format!("{:.200}", uri.path());
     ResponsesDialect.error_response(&Error::UnknownRoute { method, path }, false)
 }
 

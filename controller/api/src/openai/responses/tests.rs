@@ -185,7 +185,8 @@ fn what_is_not_supported_is_refused_by_name() {
                 .extend(more.as_object().unwrap().clone()),
         }
         let error = parse(body).expect_err(field);
-        let (status, named) = (error.http_spec().status, error.field());
+        let status = error.http_spec().status;
+        let named = error.field();
         assert_eq!((status, named), (400, Some(field)), "{error}");
         assert!(error.to_string().contains(field), "{error}");
     }
@@ -207,7 +208,8 @@ fn stream(
     pieces: &[(AnswerPartKind, &str)],
     ending: &ChoiceEnding,
 ) -> Vec<Value> {
-    let (mut events, mut out) = (ResponsesDialect.event_writer(metadata), BytesMut::new());
+    let mut events = ResponsesDialect.event_writer(metadata);
+    let mut out = BytesMut::new();
     events.begin_choice(0, &mut out);
     for &(kind, text) in pieces {
         let scored_tokens = &[];
@@ -270,7 +272,8 @@ fn a_whole_response_and_the_last_event_of_a_stream_are_the_same() {
     let events = stream(&metadata, &PIECES, &ending);
     assert_eq!(events.last().unwrap()["response"], whole);
 
-    let (id, call) = (format!("{:032x}", 1), tool_call_id(metadata.turn, 0, 0));
+    let id = format!("{:032x}", 1);
+    let call = tool_call_id(metadata.turn, 0, 0);
     let output = json!([
         {"id": format!("rs_{id}_0"), "type": "reasoning", "summary": [], "content": [{"type": "reasoning_text", "text": "hm"}]},
         {"id": format!("msg_{id}_1"), "type": "message", "status": "completed", "role": "assistant",
@@ -358,10 +361,8 @@ fn an_answer_that_is_cut_ends_as_incomplete() {
 
 #[test]
 fn keep_alives_are_events_that_every_client_knows() {
-    let (mut events, mut out) = (
-        ResponsesDialect.event_writer(&head(json!({"input": "hi"}))),
-        BytesMut::new(),
-    );
+    let mut events = ResponsesDialect.event_writer(&head(json!({"input": "hi"})));
+    let mut out = BytesMut::new();
     events.begin_choice(0, &mut out);
     events.keep_alive(0, &mut out);
     let piece = AnswerPiece {

@@ -222,7 +222,8 @@ async fn try_add_document(
     store: &ProjectItem,
     addition: &ValidatedFileAddition,
 ) -> Result<ProjectItem, Error> {
-    let (knowledge, caller) = (&deps.knowledge, &request.caller);
+    let knowledge = &deps.knowledge;
+    let caller = &request.caller;
     let replaced = addition
         .replaces
         .map(|file| documents_of(knowledge, store, file));

@@ -178,9 +178,10 @@ pub fn numbered_sources(sources: &[PassageSearchHit]) -> Value {
 }
 
 fn passage_text(source: &PassageSearchHit) -> String {
-    match source.is_titled {
-        true => source.passage.text_with_heading(),
-        false => source.passage.text.clone(),
+    if source.is_titled {
+        source.passage.text_with_heading()
+    } else {
+        source.passage.text.clone()
     }
 }
 
@@ -211,7 +212,8 @@ fn result_json(source: &PassageSearchHit) -> Value {
 /// that the model was given, at its end.
 pub fn citations(text: &str, sources: &[PassageSearchHit]) -> Value {
     let mut cited = Vec::new();
-    let (mut char_offset, mut counted_bytes) = (0, 0);
+    let mut char_offset = 0;
+    let mut counted_bytes = 0;
     for (at, _) in text.match_indices('[').filter(|_| !sources.is_empty()) {
         char_offset += text[std::mem::replace(&mut counted_bytes, at)..at]
             .chars()

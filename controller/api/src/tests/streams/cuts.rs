@@ -59,10 +59,8 @@ impl Reader {
             self.events
                 .push((event["choices"][0]["index"].as_u64(), data.to_owned()));
             if let Some(id) = block.lines().find_map(|line| line.strip_prefix("id: ")) {
-                (self.last_id, self.confirmed) = (
-                    Some(id.parse().expect("an id is a cursor")),
-                    self.events.len(),
-                );
+                self.last_id = Some(id.parse().expect("an id is a cursor"));
+                self.confirmed = self.events.len();
             }
         }
     }
@@ -91,10 +89,8 @@ fn serve(fixture: &Fixture, from: Option<&StreamCursor>, order: &[(usize, usize)
     let cursor = from
         .cloned()
         .unwrap_or_else(|| StreamCursor::at_start(TurnId(1), Default::default(), count as u32));
-    let ((tx, _rx), (stream_buffer, body)) = (
-        oneshot::channel(),
-        new_stream_buffer(10_000, memory::large_test_reservation()),
-    );
+    let (tx, _rx) = oneshot::channel();
+    let (stream_buffer, body) = new_stream_buffer(10_000, memory::large_test_reservation());
     let mut client = ClientSink::streaming(
         tx,
         stream_buffer,
@@ -134,7 +130,8 @@ fn serve(fixture: &Fixture, from: Option<&StreamCursor>, order: &[(usize, usize)
         let Some(turn) = &mut turns[choice] else {
             continue;
         };
-        let (at, completion_tokens) = (turn.delivered_tokens().len(), tokens.len() as u32);
+        let at = turn.delivered_tokens().len();
+        let completion_tokens = tokens.len() as u32;
         let event = match take {
             0 if turn.retries_without_progress() == 0 => JobEvent::Failed {
                 reason: "lost".into(),
@@ -177,7 +174,8 @@ fn serve(fixture: &Fixture, from: Option<&StreamCursor>, order: &[(usize, usize)
 }
 
 fn everything(mut body: StreamingBody) -> String {
-    let (mut all, mut cx) = (Vec::new(), Context::from_waker(Waker::noop()));
+    let mut all = Vec::new();
+    let mut cx = Context::from_waker(Waker::noop());
     while let Poll::Ready(Some(frame)) = body.poll_next_unpin(&mut cx) {
         all.extend_from_slice(&frame.unwrap());
     }

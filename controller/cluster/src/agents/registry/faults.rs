@@ -117,7 +117,8 @@ impl AgentRegistry {
         job: &InFlightJobGuard,
         tokens: u32,
     ) -> Option<()> {
-        let (config, worker) = (self.config.borrow().clone(), &job.worker);
+        let config = self.config.borrow().clone();
+        let worker = &job.worker;
         let peers = comparable_workers(&config, worker, config.plan.workers.get(worker)?);
         let state = &mut *self.lock();
         let now_ms = state.now_ms();

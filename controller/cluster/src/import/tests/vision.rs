@@ -44,7 +44,8 @@ fn a_model_with_vision_needs_the_second_level_with_any_engine() {
 
 #[test]
 fn without_a_processor_or_vision_layers_a_model_is_served_as_text() {
-    let (no_processor, no_layers) = (case(), case());
+    let no_processor = case();
+    let no_layers = case();
     std::fs::remove_file(no_processor.file("processor_config.json")).unwrap();
     rename(&no_layers, "vision_model");
     rename(&no_layers, "connector");

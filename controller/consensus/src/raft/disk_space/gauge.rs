@@ -44,11 +44,9 @@ impl Raft {
                     .read(|state| (state.applied_index(), model_files(state))),
                 _ => (*self.durable.flushed_index.borrow(), BTreeMap::new()),
             };
-            let (tracker, disk, texts_dir) = (
-                self.disk_space.clone(),
-                disk.clone(),
-                self.texts.dir().to_owned(),
-            );
+            let tracker = self.disk_space.clone();
+            let disk = disk.clone();
+            let texts_dir = self.texts.dir().to_owned();
             running.push(tasks::spawn_blocking(move || {
                 // Counted first: a file that arrives meanwhile then counts twice rather than never.
                 let store = tracker.settings.get().map(|(store, _)| store);

@@ -115,7 +115,8 @@ impl OpenedRaftLog {
         last_incarnation: u64,
     ) -> anyhow::Result<()> {
         if term > self.hard_state.term {
-            (self.hard_state.term, self.hard_state.vote) = (term, 0);
+            self.hard_state.term = term;
+            self.hard_state.vote = 0;
             self.file.write(&[], Some(&self.hard_state), None)?;
         }
         self.incarnation = self.incarnation.max(last_incarnation + 1);
@@ -263,7 +264,8 @@ mod tests {
             (Ok(8), Ok(7), Ok(2 << 32))
         );
         let mut entry = Entry::default();
-        (entry.index, entry.term) = (8, 2 << 32);
+        entry.index = 8;
+        entry.term = 2 << 32;
         opened.file.write(&[entry.clone()], None, None).unwrap();
         drop((opened, log));
         assert_eq!(read(&path).unwrap().entries, [entry]);

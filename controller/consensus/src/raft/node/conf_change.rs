@@ -58,7 +58,8 @@ impl RaftNode {
         }
         self.membership_version = membership.version;
 
-        let (id, term) = (self.raw_node.raft.id, self.raw_node.raft.term);
+        let id = self.raw_node.raft.id;
+        let term = self.raw_node.raft.term;
         let voters = membership.voters();
         // This node was elected while its removal was in the log. raft-rs would let it go on.
         if !voters.contains(&id) && self.raw_node.raft.state != StateRole::Follower {

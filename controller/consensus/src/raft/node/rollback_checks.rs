@@ -46,7 +46,8 @@ impl RaftNode {
         mut message: Message,
         effects: &mut StepEffects,
     ) -> Option<Message> {
-        let (term, log) = (self.raw_node.raft.term, &self.raw_node.raft.raft_log);
+        let term = self.raw_node.raft.term;
+        let log = &self.raw_node.raft.raft_log;
         // A candidate's last entry, or the entry that precedes an append.
         let message_position = LogPosition {
             index: message.index,

@@ -97,7 +97,9 @@ fn message(kind: MessageType, term: u64) -> Message {
 
 fn append(term: u64, index: u64, commit: u64) -> Message {
     let mut entry = Entry::default();
-    (entry.term, entry.index, entry.data) = (term, index, Bytes::from_static(b"batch"));
+    entry.term = term;
+    entry.index = index;
+    entry.data = Bytes::from_static(b"batch");
     let log_term = if index > 1 { term } else { 0 };
     let entries = vec![entry].into();
     Message {

@@ -120,9 +120,10 @@ impl TextWriter {
                     Some(text) => matches!(index.get(text)?, Some(TextLocation::Missing(_))),
                     None => index.missing_counts().contains_key(&segment.tenant),
                 };
-                match may_be_missing_text {
-                    true => segment.unreadable.push(unreadable),
-                    false => segment.stale.push(unreadable.span),
+                if may_be_missing_text {
+                    segment.unreadable.push(unreadable)
+                } else {
+                    segment.stale.push(unreadable.span)
                 }
             }
 

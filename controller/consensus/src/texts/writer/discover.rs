@@ -113,9 +113,10 @@ impl TextWriter {
         for (tenant, path) in files {
             let id = indexed_segments.remove(&path);
             let id = id.unwrap_or_else(|| self.add_segment(tenant, path));
-            match self.is_published(id) || self.segments[&id].is_unchanged() {
-                true => self.publish(id),
-                false => unread.push(id),
+            if self.is_published(id) || self.segments[&id].is_unchanged() {
+                self.publish(id)
+            } else {
+                unread.push(id)
             }
         }
 

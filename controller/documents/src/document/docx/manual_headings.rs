@@ -14,7 +14,8 @@ pub(super) fn mark_headings(items: Vec<FlowItem>) -> Vec<FlowItem> {
     let mut open_headings: Vec<HeadingStyle> = Vec::new();
     let mut marks = Vec::with_capacity(items.len());
     for (at, item) in items.iter().enumerate() {
-        let (mut level, mut ended_level) = (None, None);
+        let mut level = None;
+        let mut ended_level = None;
         if let FlowItem::Paragraph(paragraph) = item {
             let style = style_of(paragraph);
             let is_heading = match paragraph.heading_level {
@@ -70,7 +71,8 @@ fn is_manual_heading(
     body_style: &HeadingStyle,
     open_headings: &[HeadingStyle],
 ) -> bool {
-    let (text, line_style) = (paragraph.text.trim(), style_of(paragraph));
+    let text = paragraph.text.trim();
+    let line_style = style_of(paragraph);
     let is_like = |item: &&FlowItem| {
         as_body_paragraph(item).is_some_and(|other| line_style.is_like(&style_of(other)))
     };

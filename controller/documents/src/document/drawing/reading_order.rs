@@ -77,7 +77,8 @@ fn split_at_gaps<'a, 'x>(
     let mut shapes = shapes.to_vec();
     sort_along(&mut shapes, axis);
     let mut groups: Vec<Vec<SlideShape<'_, '_>>> = Vec::new();
-    let (mut end, mut widest) = (f64::MIN, 0.0_f64);
+    let mut end = f64::MIN;
+    let mut widest = 0.0_f64;
     for shape in shapes {
         let extent = shape.bounds[axis].clone();
         let margin = SHAPE_MARGIN_FRACTION * (extent.end - extent.start);
@@ -126,7 +127,8 @@ fn sort_along(shapes: &mut [SlideShape<'_, '_>], axis: usize) {
 
 fn shape_bounds(shape: Node<'_, '_>) -> Option<ShapeBounds> {
     let frame = shape.first_descendant("xfrm")?;
-    let (offset, extent) = (frame.child("off")?, frame.child("ext")?);
+    let offset = frame.child("off")?;
+    let extent = frame.child("ext")?;
     let side = |start, length| {
         let start = offset.parse_attr::<i64>(start)? as f64;
         Some(start..start + extent.parse_attr::<u64>(length)? as f64)

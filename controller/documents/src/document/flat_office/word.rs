@@ -137,7 +137,8 @@ impl Word2003Converter {
         xml: &mut String,
     ) -> Result<(), Error> {
         self.note_count += 1;
-        let (kind, id) = (node.name(), self.note_count);
+        let kind = node.name();
+        let id = self.note_count;
         let mut text = String::new();
         self.write_as(node, "content", depth, &mut text)?;
         let notes = match kind {

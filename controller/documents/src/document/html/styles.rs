@@ -90,10 +90,11 @@ impl CssStyleResolver {
     /// The style of the root element. Only its colours count: many pages are hidden until a script has run.
     pub fn root_style(&self, html: ElementRef<'_>) -> ComputedCssStyle {
         let mut style = ComputedCssStyle::default();
-        (style.formatting.colour, style.formatting.background) = (Colour::BLACK, Colour::WHITE);
+        style.formatting.colour = Colour::BLACK;
+        style.formatting.background = Colour::WHITE;
         let computed = self.compute(html, &style);
-        (style.formatting.colour, style.formatting.background) =
-            (computed.formatting.colour, computed.formatting.background);
+        style.formatting.colour = computed.formatting.colour;
+        style.formatting.background = computed.formatting.background;
         style.scope = computed.scope;
         style
     }

@@ -38,7 +38,9 @@ pub(super) fn merge_adjacent(mut headers: &str) -> String {
 
 fn parse_word(text: &str) -> Option<MimeEncodedWord<'_>> {
     let mut parts = text.strip_prefix("=?")?.splitn(4, '?');
-    let (charset, transfer, content) = (parts.next()?, parts.next()?, parts.next()?);
+    let charset = parts.next()?;
+    let transfer = parts.next()?;
+    let content = parts.next()?;
     let rest = parts.next()?.strip_prefix('=')?;
     let bytes = match transfer {
         "B" | "b" => base64_decode(content.as_bytes())?,

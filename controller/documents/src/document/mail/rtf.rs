@@ -122,7 +122,10 @@ impl RtfHtmlExtractor {
         *rest = rest.strip_prefix(b" ").unwrap_or(rest);
         match (word, number) {
             ("fonttbl" | "colortbl" | "stylesheet" | "pntext", _) => self.group.is_skipped = true,
-            ("htmltag", _) => (self.group.is_skipped, self.group.is_html_tag) = (false, true),
+            ("htmltag", _) => {
+                self.group.is_skipped = false;
+                self.group.is_html_tag = true;
+            }
             ("htmlrtf", _) => self.group.is_rtf_only = number != Some(0),
             ("ansicpg", Some(page)) => self.code_page = encoding_of(page),
             ("f", Some(font)) => self.group.font = font,

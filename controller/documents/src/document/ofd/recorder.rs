@@ -177,7 +177,8 @@ impl<'a> OfdPageRecorder<'a> {
         let mut lines = Vec::new();
         // The bounding box of each subpath, and whether it is straight.
         let mut shapes: Vec<(Rect, bool)> = Vec::new();
-        let (mut first, mut last) = (Point::ZERO, Point::ZERO);
+        let mut first = Point::ZERO;
+        let mut last = Point::ZERO;
         for command in words.chunk_by(|_, next| !next.starts_with(char::is_alphabetic)) {
             let end = match command {
                 [_, .., x, y] => parse_number(x)
@@ -196,7 +197,8 @@ impl<'a> OfdPageRecorder<'a> {
                     lines.extend(is_stroked.then(|| Rect::from_points(last, end)));
                 }
                 (_, Some((shape, is_straight))) => {
-                    (*shape, *is_straight) = (shape.union_pt(end), false);
+                    *shape = shape.union_pt(end);
+                    *is_straight = false;
                     self.drawing.curve_count += usize::from(fill != OfdInkShade::None);
                 }
             }

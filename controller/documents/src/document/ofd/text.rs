@@ -25,7 +25,8 @@ pub(super) fn place_glyphs(
     let size = attribute("Size").unwrap_or(0.0);
     let em = size * attribute("HScale").unwrap_or(1.0);
     let direction = |name| Vec2::from_angle(attribute(name).unwrap_or(0.0).to_radians());
-    let (char_direction, read_direction) = (direction("CharDirection"), direction("ReadDirection"));
+    let char_direction = direction("CharDirection");
+    let read_direction = direction("ReadDirection");
     let name = font.and_then(|font| font.attr("FontName")).unwrap_or("");
     let is_bold = attribute("Weight").is_some_and(|weight| weight >= 700.0)
         || font.is_some_and(|font| font.is_set("Bold"))
@@ -82,10 +83,8 @@ pub(super) fn place_glyphs(
 /// `width` points from a character's origin along its baseline, and `height` is its size across the baseline.
 fn place_glyph(transform: Affine, origin: Point, width: Vec2, height: Vec2) -> Option<PageGlyph> {
     let start = transform * origin;
-    let (width, height) = (
-        transform * (origin + width) - start,
-        transform * (origin + height) - start,
-    );
+    let width = transform * (origin + width) - start;
+    let height = transform * (origin + height) - start;
     let size = width.cross(height).abs() / width.length();
     let degrees = (width.atan2().to_degrees().round() as i16).rem_euclid(360);
     let upright = Affine::rotate(-f64::from(degrees).to_radians());

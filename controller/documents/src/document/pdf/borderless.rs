@@ -39,7 +39,8 @@ pub(super) fn take_table(
     let mut table = InMemoryTable::default();
     let mut bottom = area.y0;
     for strip in strips {
-        let (gap, size) = (strip.area.y0 - bottom, strip.pieces[0].size);
+        let gap = strip.area.y0 - bottom;
+        let size = strip.pieces[0].size;
         bottom = strip.area.y1;
         let cells = build_cells(strip.pieces, &columns);
         // The second line of a cell is closer than the next row, or has only words and no first cell.

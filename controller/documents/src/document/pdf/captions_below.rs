@@ -11,7 +11,8 @@ use super::page_flow::{
 
 /// Marks those captions, and doubtful ones, so that they do not become the heading of the next table.
 pub(super) fn mark(pages: &mut [PageLayout]) {
-    let (mut positions, mut roles) = (Vec::new(), Vec::new());
+    let mut positions = Vec::new();
+    let mut roles = Vec::new();
     for (page_index, page) in pages.iter().enumerate() {
         for index in 0..page.elements.len() {
             let role = captioning_role(page, index);

@@ -56,7 +56,8 @@ pub(super) fn are_values<'a>(
     cells: impl Iterator<Item = (CellValueKind, &'a str)> + Clone,
 ) -> bool {
     let count = |kind| cells.clone().filter(|cell| cell.0 == kind).count();
-    let (word_count, cell_count) = (count(CellValueKind::Text), cells.clone().count());
+    let word_count = count(CellValueKind::Text);
+    let cell_count = cells.clone().count();
     if count(CellValueKind::Number) > 0 {
         return 2 * word_count <= cell_count;
     }

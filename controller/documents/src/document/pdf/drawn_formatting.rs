@@ -106,7 +106,8 @@ fn remove_struck_glyphs(glyphs: &mut [PageGlyph], near: &[usize], ruling: &Rulin
 /// TeX hangs a large operator from its top, which would make its upper limit a subscript.
 fn lower_large_operators(glyphs: &mut [PageGlyph]) {
     for index in 1..glyphs.len() {
-        let (before, operator) = (glyphs[index - 1], &mut glyphs[index]);
+        let before = glyphs[index - 1];
+        let operator = &mut glyphs[index];
         if matches!(operator.c, '∑' | '∏' | '∫')
             && (0.6..0.9).contains(&((before.y - operator.y) / operator.size))
         {

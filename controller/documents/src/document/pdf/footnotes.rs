@@ -71,10 +71,12 @@ fn find_numbers(glyphs: &[PageGlyph]) -> (Vec<FootnoteNumber>, Vec<FootnoteNumbe
             && b.c.is_ascii_digit()
             && (a.y - b.y).abs().max((b.x0 - a.x1).abs()) < 0.14 * a.size
     };
-    let (mut marks, mut notes) = (Vec::new(), Vec::new());
+    let mut marks = Vec::new();
+    let mut notes = Vec::new();
     let mut end = 0;
     for digits in glyphs.chunk_by(is_one_number) {
-        let (start, first) = (end, &digits[0]);
+        let start = end;
+        let first = &digits[0];
         end += digits.len();
         if !first.c.is_ascii_digit() || digits.len() > 3 {
             continue;
@@ -113,9 +115,12 @@ fn find_numbers(glyphs: &[PageGlyph]) -> (Vec<FootnoteNumber>, Vec<FootnoteNumbe
 /// Whether a mark follows what usually has an exponent: ten, a bracket, a variable or a unit of length.
 fn is_exponent(glyphs: &[PageGlyph], mark: &FootnoteNumber) -> bool {
     let last = mark.base.c;
-    let is_part = |c: char| match last.is_numeric() {
-        true => c.is_numeric(),
-        false => c.is_alphabetic() && !spans::is_chinese(c),
+    let is_part = |c: char| {
+        if last.is_numeric() {
+            c.is_numeric()
+        } else {
+            c.is_alphabetic() && !spans::is_chinese(c)
+        }
     };
     let mut word = String::new();
     let mut left = mark.base.x1;

@@ -56,10 +56,8 @@ impl TableFragment {
         self.join_split_row(next, header_rows);
 
         for column in 0..self.column_count() {
-            let (above, below) = (
-                self.row_span_at(column, bottom),
-                next.row_span_at(column, header_rows),
-            );
+            let above = self.row_span_at(column, bottom);
+            let below = next.row_span_at(column, header_rows);
             // In a column with gaps, an empty cell may be just that.
             let has_gaps = self.has_empty_cell(column, header_rows..above.start)
                 || next.has_empty_cell(column, below.end..next.table.rows.len());

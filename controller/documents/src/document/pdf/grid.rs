@@ -189,7 +189,8 @@ impl BorderGrid {
     }
 
     fn find_cells(&self, glyphs: &[PageGlyph]) -> Vec<GridCell> {
-        let (width, height) = (self.column_edges.len() - 1, self.row_edges.len() - 1);
+        let width = self.column_edges.len() - 1;
+        let height = self.row_edges.len() - 1;
         let is_drawn = |rules: &[RulingLine], at: f64, side: &[f64]| {
             rules.iter().any(|ruling| {
                 (ruling.at - at).abs() < 1.5 * RULING_TOLERANCE_POINTS

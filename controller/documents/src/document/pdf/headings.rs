@@ -169,7 +169,8 @@ fn body_style(pages: &[PageLayout]) -> HeadingStyle {
 /// The lines of a title are broken where they look best, not at the margin.
 fn join_title_lines(elements: &mut Vec<PageElement>, body: &HeadingStyle) {
     elements.dedup_by(|next, previous| {
-        let (style, next_style) = (style_of(&previous.piece), style_of(&next.piece));
+        let style = style_of(&previous.piece);
+        let next_style = style_of(&next.piece);
         let is_title = previous.role == PageElementRole::Caption(1)
             || (previous.is_text() && style.is_larger(body));
         let gap = next.piece.area.y0 - previous.piece.area.y1;

@@ -25,7 +25,8 @@ fn has_all_rows(stream: &Stream<'_>) -> Option<bool> {
         let value = dict.get::<u32>(abbreviation);
         value.or_else(|| dict.get(key))
     };
-    let (width, height) = (number("Width", "W")?, number("Height", "H")?);
+    let width = number("Width", "W")?;
+    let height = number("Height", "H")?;
     if width as usize * height as usize > MAX_IMAGE_PIXELS || has_corrupt_deflate(stream) {
         return Some(false);
     }

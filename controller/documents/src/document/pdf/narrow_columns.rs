@@ -102,7 +102,8 @@ impl<'a> VerticalPieceIndex<'a> {
                 .partition_point(|order| *order < self.pieces[line].draw_order)
         };
         let follows = |above, below| rank(above) + 1 == rank(below);
-        let (first, last) = (lines[0], lines[lines.len() - 1]);
+        let first = lines[0];
+        let last = lines[lines.len() - 1];
         lines.windows(2).all(|pair| follows(pair[0], pair[1]))
             && !self
                 .adjacent(first, -MAX_LEADING_EM..-0.6)

@@ -125,7 +125,8 @@ impl<'a> NumericTableFinder<'a> {
     fn find_tables(&self, warnings: &mut WarningCollector) -> Vec<LayoutPiece> {
         let mut tables = Vec::new();
         // The lines before `first_free` belong to an earlier table.
-        let (mut first_free, mut next) = (0, 0);
+        let mut first_free = 0;
+        let mut next = 0;
         while let Some(first) = (next..self.lines.len()).find(|at| self.lines[*at].is_data) {
             let start = self.skip_numeric_header(first);
             let body = start..self.end_of_body(start);
@@ -149,7 +150,8 @@ impl<'a> NumericTableFinder<'a> {
         let mut columns = NumericTableColumns::from_body(&self.lines[body.clone()])?;
         let top = self.top_of_header(above.clone(), &body, &columns)?;
         let start = self.end_of_header(top..body.start, &columns);
-        let (header, body) = (&self.lines[top..start], &self.lines[start..body.end]);
+        let header = &self.lines[top..start];
+        let body = &self.lines[start..body.end];
 
         // Tables of words, and texts side by side, are left to the readers that go by drawing order.
         let data_lines = body.iter().filter(|line| line.is_data).count();

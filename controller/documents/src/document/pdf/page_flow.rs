@@ -116,7 +116,8 @@ impl PageBlockWriter {
             ParsedBlock::NextPage(number)
         });
         let start = self.blocks.len();
-        let (mut above, mut below) = (Vec::new(), Vec::new());
+        let mut above = Vec::new();
+        let mut below = Vec::new();
         for (
             index,
             PageElement {
@@ -289,10 +290,8 @@ impl PageLayout {
             return;
         }
 
-        let (start, rest) = (
-            &mut self.elements[last].piece.text,
-            &mut next.elements[first].piece.text,
-        );
+        let start = &mut self.elements[last].piece.text;
+        let rest = &mut next.elements[first].piece.text;
         let mut completed = last_sentence(start);
         spans::append_line(&mut completed, rest);
         spans::append_line(start, &first_sentence(rest));
@@ -305,7 +304,8 @@ fn mark_running_headers(pages: &mut [PageLayout]) {
     let mut last_seen: HashMap<String, PageElementIndex> = HashMap::new();
     for page_index in 0..pages.len() {
         for index in 0..pages[page_index].elements.len() {
-            let (page, element) = (&pages[page_index], &pages[page_index].elements[index]);
+            let page = &pages[page_index];
+            let element = &pages[page_index].elements[index];
             let text = &element.piece.text;
             if !element.is_text() || !page.is_in_margin(&element.piece, WIDE_PAGE_MARGIN_SHARE) {
                 if element.is_text()

@@ -39,7 +39,8 @@ pub(super) fn rasterize_page<'a>(
     max_pixels: f64,
 ) -> Option<DecodedPicture> {
     let (width, height) = page.render_dimensions();
-    let (width, height) = (f64::from(width), f64::from(height));
+    let width = f64::from(width);
+    let height = f64::from(height);
     let scale = (max_pixels / (width * height))
         .sqrt()
         .min(MAX_PIXELS_PER_POINT);
@@ -120,7 +121,8 @@ impl PageRasterizer {
         // Soft edges would leave light seams between strips.
         brush.anti_alias = false;
         if let Some(outline) = to_skia_path(&area.to_path(0.1)) {
-            let (to_device, clip) = (to_skia_transform(props.transform), self.clips.last());
+            let to_device = to_skia_transform(props.transform);
+            let clip = self.clips.last();
             self.pixmap
                 .fill_path(&outline, &brush, skia::FillRule::Winding, to_device, clip);
         }
@@ -174,7 +176,8 @@ impl<'a> Device<'a> for PageRasterizer {
         };
         let colour = skia::Color::from_rgba8(red, green, blue, alpha);
         let brush = self.brush(skia::Shader::SolidColor(colour), props.blend_mode);
-        let (to_device, clip) = (to_skia_transform(props.transform), self.clips.last());
+        let to_device = to_skia_transform(props.transform);
+        let clip = self.clips.last();
         if let DrawMode::Fill(rule) | DrawMode::FillAndStroke(rule, _) = mode {
             self.pixmap
                 .fill_path(&path, &brush, to_skia_fill_rule(*rule), to_device, clip);
@@ -209,7 +212,8 @@ impl<'a> Device<'a> for PageRasterizer {
         let mut mask = skia::Mask::new(self.pixmap.width(), self.pixmap.height())
             .expect("the page has this size");
         if let Some(path) = to_skia_path(&clip.path) {
-            let (rule, to_device) = (to_skia_fill_rule(clip.fill), skia::Transform::identity());
+            let rule = to_skia_fill_rule(clip.fill);
+            let to_device = skia::Transform::identity();
             match self.clips.last() {
                 None => mask.fill_path(&path, rule, false, to_device),
                 Some(outer) => {

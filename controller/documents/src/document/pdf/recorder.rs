@@ -368,10 +368,8 @@ impl GlyphRunGeometry {
     fn of(run: &GlyphRun<'_, '_>, transform: Affine) -> Self {
         let glyphs = run.glyphs();
         let [a, b, c, d, ..] = (transform * glyphs[0].transform()).as_coeffs();
-        let (right, up) = (
-            Vec2::new(a, b) * GLYPH_UNITS_PER_EM,
-            Vec2::new(c, d) * GLYPH_UNITS_PER_EM,
-        );
+        let right = Vec2::new(a, b) * GLYPH_UNITS_PER_EM;
+        let up = Vec2::new(c, d) * GLYPH_UNITS_PER_EM;
         let is_vertical = run.writing_mode() == WritingMode::Vertical;
         let degrees = if is_vertical { -up } else { right }.atan2().to_degrees();
         // The lines of a scan are slightly askew.

@@ -55,7 +55,8 @@ impl PageRulings {
 
     /// Groups the lines that touch each other.
     pub fn connected_groups(&self) -> Vec<Self> {
-        let (mut horizontal, mut vertical) = (self.horizontal.clone(), self.vertical.clone());
+        let mut horizontal = self.horizontal.clone();
+        let mut vertical = self.vertical.clone();
         let mut groups = Vec::new();
         while let Some(first) = vertical.pop() {
             let mut group = Self::default();

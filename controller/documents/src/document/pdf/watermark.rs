@@ -66,7 +66,8 @@ pub(super) fn extract(glyphs: &mut Vec<PageGlyph>) -> Vec<String> {
 
 /// Whether a run is drawn over other text, and is not its shadow. `dark` is sorted from the top.
 fn overlaps_dark_text(run: &[PageGlyph], dark: &[PageGlyph]) -> bool {
-    let (mut crossing, mut identical) = (0, 0);
+    let mut crossing = 0;
+    let mut identical = 0;
     for glyph in run.iter().filter(|glyph| glyph.c != ' ') {
         let max_offset = 0.5 * glyph.size;
         let [start, end] = [-max_offset, max_offset]

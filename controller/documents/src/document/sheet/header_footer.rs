@@ -29,7 +29,8 @@ impl SheetHeaderFooter {
 fn parse_sections(code: &str, warnings: &mut WarningCollector) -> Vec<String> {
     let mut sections = Vec::new();
     let mut text = String::new();
-    let (mut has_field, mut is_struck) = (false, false);
+    let mut has_field = false;
+    let mut is_struck = false;
     // A last `&L` ends the last section.
     let mut rest = code.chars().chain(" &L".chars()).peekable();
     while let Some(c) = rest.next() {
@@ -49,7 +50,8 @@ fn parse_sections(code: &str, warnings: &mut WarningCollector) -> Vec<String> {
                     sections.push(words.join(" "));
                 }
                 text.clear();
-                (has_field, is_struck) = (false, false);
+                has_field = false;
+                is_struck = false;
             }
             // A font, its size, and its colour.
             Some('"') => while rest.next().is_some_and(|c| c != '"') {},

@@ -43,8 +43,10 @@ impl TableCaptions {
         let is_list = cells.iter().filter(|cell| is_title(cell)).count() > MAX_TABLE_TITLES;
         let mut titles = Vec::new();
         self.sections.clear();
-        (self.section_count, self.has_totals) = (0, false);
-        (self.has_plain_sections, self.has_merged_sections) = (false, false);
+        self.section_count = 0;
+        self.has_totals = false;
+        self.has_plain_sections = false;
+        self.has_merged_sections = false;
         for cell in cells {
             if words::is_unit_caption(&cell.text) {
                 self.unit = Some(cell.text);
@@ -85,11 +87,13 @@ impl TableCaptions {
         above: PrecedingRows,
         blocks: &mut Vec<ParsedBlock>,
     ) -> bool {
-        let (next, is_first) = (&rows[0].cells[0], above.is_header);
+        let next = &rows[0].cells[0];
+        let is_first = above.is_header;
         if is_first && let [only] = &cells[..] {
             self.has_plain_sections = !differs_from_record(only, next) && has_more_sections(rows);
         }
-        let (mut is_nested, mut has_doubt) = (false, false);
+        let mut is_nested = false;
+        let mut has_doubt = false;
         for cell in cells {
             let is_record = words::differ_only_in_numbers(&cell.text, &next.text)
                 || cell.text.contains([',', ';', '|']);
@@ -246,7 +250,8 @@ pub(super) fn merge_section_row(row: &mut TableRow, width: usize) {
     };
     let columns = row.columns();
     row.cells.truncate(1);
-    (row.cells[0].text, row.cells[0].columns) = (text, columns);
+    row.cells[0].text = text;
+    row.cells[0].columns = columns;
 }
 
 /// Whether a single-cell row differs from a record that only lacks its values.

@@ -56,7 +56,8 @@ impl<'a> TableBodySample<'a> {
     /// The index of the first row that may be another header.
     pub fn next_header(&self) -> Option<usize> {
         self.0.windows(2).position(|pair| {
-            let (row, next) = (pair[0], Self(vec![pair[1]]));
+            let row = pair[0];
+            let next = Self(vec![pair[1]]);
             let stands_out =
                 (row.is_header && !pair[1].is_header) || (row.is_bold() && !pair[1].is_bold());
             !next.has_values(row) && !has_placeholder(row) && (stands_out || next.contrast(row) > 0)
@@ -74,7 +75,8 @@ impl<'a> TableBodySample<'a> {
 
     /// Whether most texts below a cell have numbers.
     pub fn is_numeric(&self, cell: &TableCell) -> bool {
-        let (mut numbers, mut others) = (0, 0);
+        let mut numbers = 0;
+        let mut others = 0;
         for text in self.texts_below(cell) {
             if has_digit(text) {
                 numbers += 1;
@@ -177,7 +179,8 @@ pub(super) fn is_translation(upper: &TableRow, lower: &TableRow) -> bool {
 
 /// Whether two rows begin with things of one kind, as `甲药` and `乙药`, or `Ward 1` and `Ward 2` are.
 pub(super) fn are_peers(one: &TableRow, other: &TableRow) -> bool {
-    let (one, other) = (one.first_text(), other.first_text());
+    let one = one.first_text();
+    let other = other.first_text();
     let ending = |text: &str| {
         text.chars()
             .last()

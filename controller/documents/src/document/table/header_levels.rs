@@ -62,7 +62,8 @@ fn continues_header(
     body: &TableBodySample<'_>,
     shares_emphasis: bool,
 ) -> bool {
-    let (upper_left, lower_left) = (upper.columns().start, lower.columns().start);
+    let upper_left = upper.columns().start;
+    let lower_left = lower.columns().start;
     // The corner of a header is merged downwards, or filled in only one of its rows.
     let is_merged = upper.first_text() == lower.first_text();
     let has_one_corner = is_merged || upper_left != lower_left;
@@ -83,9 +84,10 @@ fn continues_header(
             evidence::is_numeric_scale(lower) && words::is_known_name(lower.first_text());
         let is_in_corner = has_one_corner && (lower_left >= upper_left || is_named_scale);
         return !is_total
-            && match shares_emphasis {
-                true => subdivides || (lower.is_header && is_in_corner),
-                false => subdivides && is_in_corner && body.0[0].first_text() != lower.first_text(),
+            && if shares_emphasis {
+                subdivides || (lower.is_header && is_in_corner)
+            } else {
+                subdivides && is_in_corner && body.0[0].first_text() != lower.first_text()
             };
     }
     let has_names = || body.contrast(lower) > 0 || evidence::is_mostly_names(lower);

@@ -249,11 +249,9 @@ impl TableWriter {
             }
             None => blocks.push(row_block(self.format_row(rows, warnings)?)),
         }
-        (
-            self.above.is_blank,
-            self.above.is_title,
-            self.above.is_header,
-        ) = (false, false, false);
+        self.above.is_blank = false;
+        self.above.is_title = false;
+        self.above.is_header = false;
         Ok(1)
     }
 
@@ -425,9 +423,10 @@ impl TableWriter {
                 Ok(named.text)
             }
             None => {
-                let text = match labels::has_pairs(row) {
-                    true => row_text::by_label(row, warnings),
-                    false => row_text::by_position(row, &self.column_starts),
+                let text = if labels::has_pairs(row) {
+                    row_text::by_label(row, warnings)
+                } else {
+                    row_text::by_position(row, &self.column_starts)
                 };
                 self.above.headerless_rows += 1;
                 if !labels::is_form_row(row) {

@@ -55,7 +55,8 @@ fn no_field_path_title_or_heading_has_a_part_of_a_value() {
         let fill = |chars: usize| filler.repeat(chars / filler.chars().count());
         for at in 66..100 {
             let long = format!("{}{value} {}", fill(at), fill(40));
-            let (outer, inner) = (fill(25), fill(at));
+            let outer = fill(25);
+            let inner = fill(at);
             for (format, file) in [
                 (
                     DocumentFormat::Json,

@@ -80,7 +80,8 @@ fn files(parts: &[&str]) -> [(DocumentFormat, Vec<u8>); 5] {
 
 #[test]
 fn a_caption_heads_its_own_table_or_none() {
-    let (adults, children) = ("Table 1: Adults", "Table 2: Children");
+    let adults = "Table 1: Adults";
+    let children = "Table 2: Children";
     for (parts, expected) in [
         (&[adults, "200", children, "25"][..], [adults, children]),
         (&["200", adults, "25", children], [adults, children]),

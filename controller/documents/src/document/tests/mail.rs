@@ -86,10 +86,8 @@ fn attachments_are_read_below_their_names() {
         "application/pdf; name=b.pdf",
         &pdf::file(&[&pdf::text(70, 700, "two")], ""),
     );
-    let (logo, photo) = (
-        encoded("image/png", &[0; 100]),
-        encoded("image/png", &[0; 9000]),
-    );
+    let logo = encoded("image/png", &[0; 100]);
+    let photo = encoded("image/png", &[0; 9000]);
     let file = HEADERS.to_owned() + &multipart("mixed", &[&word, &pdf, &logo, &photo, "\r\nlast"]);
     assert_eq!(
         lines(DocumentFormat::Mail, file),

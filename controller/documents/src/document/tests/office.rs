@@ -180,11 +180,9 @@ fn a_slide_is_read_under_its_title() {
 
 #[test]
 fn white_text_is_left_out_only_where_its_background_is_known_to_be_white() {
-    let (hidden, shown, doubtful) = (
-        &["a", "!hidden_text 1"][..],
-        &["ab"][..],
-        &["ab", "!white_text 1"][..],
-    );
+    let hidden = &["a", "!hidden_text 1"][..];
+    let shown = &["ab"][..];
+    let doubtful = &["ab", "!white_text 1"][..];
     let runs = run("", "a")
         + &run(
             "<color val='FFFFFF' rgb='00FFFFFF'/><solidFill><srgbClr val='FFFFFF'/></solidFill>",

@@ -73,7 +73,8 @@ pub fn table(rows: &[Vec<String>], has_borders: bool) -> String {
     let mut page = String::new();
     for (row, cells) in rows.iter().enumerate() {
         for (column, cell) in cells.iter().enumerate() {
-            let (x, y) = (70 + 80 * column, 700 - 18 * row);
+            let x = 70 + 80 * column;
+            let y = 700 - 18 * row;
             page += &text(x + 4, y + 5, cell);
             if has_borders {
                 page += &format!("{x} {y} 80 18 re S ");

@@ -147,7 +147,8 @@ fn every_value_shares_its_passage_with_what_identifies_its_record() {
                     "Velotrin"
                 }
             );
-            let (date, limit) = (format!("2024-03-1{index}"), format!("{}000 mg", index + 1));
+            let date = format!("2024-03-1{index}");
+            let limit = format!("{}000 mg", index + 1);
             let values = [words, vec![date.clone(), limit.clone()]].concat();
             records.push(([(index + 1).to_string(), date, drug, notes, limit], values));
         }
@@ -193,7 +194,8 @@ fn every_value_shares_its_passage_with_what_identifies_its_record() {
 
 #[test]
 fn a_long_question_is_repeated_up_to_a_hundred_characters() {
-    let (question, answer) = ("why ".repeat(60), "Because. ".repeat(200));
+    let question = "why ".repeat(60);
+    let answer = "Because. ".repeat(200);
     let file = format!(r#"{{"id": 7, "question": "{question}", "answer": "{answer}"}}"#);
     let last = passages(DocumentFormat::Json, file.as_bytes(), 400)
         .pop()

@@ -23,7 +23,8 @@ fn answer(text: &str) -> OcrPageResult {
 /// Grainy grey paper with dust and a shadow at its edge, and a line of ink of this length.
 fn sheet(seed: u64, line: usize) -> Vec<u8> {
     let mut random = StdRng::seed_from_u64(seed);
-    let (width, height) = (600, 400);
+    let width = 600;
+    let height = 400;
     let paper = random.random_range(180..240);
     let mut level = |x: usize, y: usize| match (x, y) {
         (..8, _) => 30,

@@ -10,16 +10,15 @@ pub fn is_xml(named_format: DocumentFormat, text: &str) -> Result<bool, Error> {
     };
     let has_root = |name: &str| root.eq_ignore_ascii_case(name);
     let is_declared = text.starts_with("<?xml");
-    let is_html = match has_root("table") {
-        true => ["<td", "<TD", "<th", "<TH"]
+    let is_html = if has_root("table") {
+        ["<td", "<TD", "<th", "<TH"]
             .iter()
-            .any(|cell| text.contains(cell)),
-        false => {
-            markdown::is_tag(root)
-                || ["body", "head", "meta", "main", "article", "form"]
-                    .into_iter()
-                    .any(has_root)
-        }
+            .any(|cell| text.contains(cell))
+    } else {
+        markdown::is_tag(root)
+            || ["body", "head", "meta", "main", "article", "form"]
+                .into_iter()
+                .any(has_root)
     };
     Ok(match named_format {
         _ if has_root("html") => false,

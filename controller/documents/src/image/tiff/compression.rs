@@ -178,9 +178,10 @@ fn decode_jpeg(
     };
     let jpeg = ParsedJpeg::open(&stream)?;
     let size = jpeg.size;
-    let samples = match is_ycbcr {
-        true => jpeg.into_rgb()?,
-        false => jpeg.into_samples()?,
+    let samples = if is_ycbcr {
+        jpeg.into_rgb()?
+    } else {
+        jpeg.into_samples()?
     };
     if size.width as usize != shape.columns || samples.len() != size.pixels() * shape.pixel_bits / 8
     {

@@ -214,7 +214,8 @@ fn a_split_gets_gpus_of_one_type_and_prefers_nvlink() {
 fn a_gpu_is_shared_only_by_workers_whose_caches_have_a_stated_size_and_fit() {
     for device in [ComputeDevice::Cuda(0), ComputeDevice::AnyCuda] {
         let mut cluster = Cluster::new(4, &[&[80]]);
-        (cluster.engine().device, cluster.engine().quant) = (device, WeightQuantization::Int4);
+        cluster.engine().device = device;
+        cluster.engine().quant = WeightQuantization::Int4;
         assert_eq!(cluster.settle(), "a1:0");
         cluster.engine().cache_bytes = 10 * GIB;
         assert_eq!(cluster.settle(), "a1:0 a1:0");
@@ -225,7 +226,8 @@ fn a_gpu_is_shared_only_by_workers_whose_caches_have_a_stated_size_and_fit() {
 fn no_worker_goes_where_cuda_does_not_work() {
     for device in [ComputeDevice::Cuda(0), ComputeDevice::AnyCuda] {
         let mut cluster = Cluster::new(1, &[&[80, 80]]);
-        (cluster.engine().device, cluster.engine().split) = (device, 2);
+        cluster.engine().device = device;
+        cluster.engine().split = 2;
         cluster.a1().cards.as_mut().unwrap().split_problem = Some("no NCCL".into());
         assert!(cluster.blocked().contains("no NCCL"));
         cluster.a1().cards = Some(CudaInventory::unusable("the driver is too old".into()));

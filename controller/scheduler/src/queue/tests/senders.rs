@@ -22,7 +22,8 @@ fn by(deadline: Instant, request: QueueRequest) -> QueueRequest {
 
 #[test]
 fn projects_take_turns_and_then_their_users() {
-    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
+    let mut queue = DeploymentQueue::default();
+    let now = Instant::now();
     let script = many(&mut queue, &from("p", 1), 4, now);
     let user = waits(&mut queue, from("p", 2), now);
     let other = many(&mut queue, &from("q", 1), 2, now);
@@ -37,7 +38,8 @@ fn projects_take_turns_and_then_their_users() {
 #[test]
 fn inventing_users_gains_a_project_nothing() {
     let order = |users: u64| {
-        let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
+        let mut queue = DeploymentQueue::default();
+        let now = Instant::now();
         for number in 0..30 {
             waits(&mut queue, from("p", number % users), now);
         }
@@ -49,7 +51,8 @@ fn inventing_users_gains_a_project_nothing() {
 
 #[test]
 fn explicit_deadlines_keep_their_order_across_projects_and_users() {
-    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
+    let mut queue = DeploymentQueue::default();
+    let now = Instant::now();
     let sent = [
         ("q", 1, 60),
         ("p", 2, 50),
@@ -84,7 +87,8 @@ fn the_backlog_of_a_script_gets_nobody_else_refused() {
 
 #[test]
 fn a_script_that_fills_its_tenants_part_makes_room_for_others() {
-    let (mut queue, now) = (DeploymentQueue::default(), Instant::now());
+    let mut queue = DeploymentQueue::default();
+    let now = Instant::now();
     let mut script = many(&mut queue, &from("p", 1), MAX_WAITING_PER_TENANT, now);
     for other in [from("q", 1), from("p", 2)] {
         waits(&mut queue, other, now);

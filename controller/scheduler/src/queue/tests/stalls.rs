@@ -71,7 +71,8 @@ fn slow_workers_get_requests_refused_only_until_they_are_fast_again() {
 
 #[test]
 fn a_backlog_is_estimated_anew_once_the_workers_are_fast_again() {
-    let (mut queue, mut now) = (DeploymentQueue::default(), Instant::now());
+    let mut queue = DeploymentQueue::default();
+    let mut now = Instant::now();
     wave(&mut queue, &mut now, PriorityClass::Interactive, 1, 5000);
     let chat = request(PriorityClass::Interactive, "a");
     while let AdmissionDecision::Queued { .. } = queue.admit(chat.clone(), room(0), now) {}

@@ -113,10 +113,8 @@ impl KnowledgeService {
             settings_item: self.settings_item(knowledge_base),
             index,
         };
-        let (shared_index, space) = (
-            index.clone(),
-            embedding_space_of(&synchronizer.settings_item).map(|id| id.0.0),
-        );
+        let shared_index = index.clone();
+        let space = embedding_space_of(&synchronizer.settings_item).map(|id| id.0.0);
         spawn_blocking(move || shared_index.set_embedding_space(space))
             .await
             .map_err(internal_error)?;

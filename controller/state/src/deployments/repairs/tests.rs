@@ -45,12 +45,14 @@ impl Site {
         site
     }
     fn propose(&mut self, leader: usize, command: Command) -> CommandReply {
-        (self.index, self.proposed[leader]) = (self.index + 1, self.proposed[leader] + 1);
+        self.index = self.index + 1;
+        self.proposed[leader] = self.proposed[leader] + 1;
         let origin = ControllerIncarnation {
             node: format!("c{leader}").parse().unwrap(),
             incarnation: 1,
         };
-        let (seq, at) = (self.proposed[leader], Hlc::from_ms(self.now_ms));
+        let seq = self.proposed[leader];
+        let at = Hlc::from_ms(self.now_ms);
         let batch = CommandBatch {
             origin,
             seq,
@@ -88,7 +90,9 @@ impl Site {
         );
     }
     fn hold(&mut self, number: usize, quarantined: bool) {
-        let (reason, boot, repair) = ("Xid 95".into(), "b".into(), RequiredRepair::Reset);
+        let reason = "Xid 95".into();
+        let boot = "b".into();
+        let repair = RequiredRepair::Reset;
         let hold = GpuRestriction {
             gpu: gpu(number),
             quarantined,

@@ -24,7 +24,8 @@ impl ReplicatedState {
     /// The documents that a document or a file has replaced, directly or not, newest first.
     pub fn earlier_versions(&self, item: &ProjectItem) -> Vec<ProjectItem> {
         let project = &item.project;
-        let (mut versions, mut visited) = (Vec::new(), BTreeSet::from([item.id]));
+        let mut versions = Vec::new();
+        let mut visited = BTreeSet::from([item.id]);
         let mut successors = vec![item.id];
         while let Some(id) = successors.pop() {
             for replacement in self.replacements(project, id) {

@@ -143,7 +143,8 @@ impl FieldVersionMap {
     ) -> Vec<MergeConflict> {
         let mut conflicts = Vec::new();
         visit_field_pairs(setting, other, &mut |field, pair| {
-            let (ours, theirs) = (self.0.get(field), other_stamps.0.get(field));
+            let ours = self.0.get(field);
+            let theirs = other_stamps.0.get(field);
             if pair.differs() {
                 let [mut kept, mut lost] = pair.values();
                 // Two lives that begin with the same backup can use the same version.
@@ -174,12 +175,15 @@ impl FieldVersionMap {
 /// The fields that a change decides even if it leaves their values as they are.
 fn implied_fields(old: &SettingValue, new: &SettingValue) -> &'static [&'static str] {
     match old {
-        SettingValue::DeploymentFields { is_removed, .. } if old != new => match is_removed {
-            // A new deployment takes nothing from the one that had its name.
-            true => &DEPLOYMENT_FIELDS,
-            // A change to a deployment also says that it is not removed, so a concurrent removal is a conflict.
-            false => &[REMOVED_FIELD],
-        },
+        SettingValue::DeploymentFields { is_removed, .. } if old != new => {
+            if is_removed {
+                // A new deployment takes nothing from the one that had its name.
+                &DEPLOYMENT_FIELDS
+            } else {
+                // A change to a deployment also says that it is not removed, so a concurrent removal is a conflict.
+                &[REMOVED_FIELD]
+            }
+        }
         _ => &[],
     }
 }

@@ -196,7 +196,8 @@ fn a_tenant_that_loses_a_project_name_erases_nothing_of_the_winner() {
         world.apply(at, Command::PutProject(project.clone()));
         world.apply(at, Command::CreateKey(key(id, project)));
         let mut opening = world.opening(at, "p");
-        (opening.tenant, opening.key) = (project.tenant.clone(), name(id));
+        opening.tenant = project.tenant.clone();
+        opening.key = name(id);
         world.begin(at, opening, Command::OpenTurn);
         world.end_turn(at);
     }

@@ -157,7 +157,8 @@ impl World {
         self.check_step()?;
         for at in 0..2 {
             self.sites[at].restart()?;
-            let (site, other) = (&self.sites[at], &self.sites[1 - at]);
+            let site = &self.sites[at];
+            let other = &self.sites[1 - at];
             ensure!(
                 !site.state.is_catching_up() && !site.state.is_partner_lost(),
                 "a site never recovered"

@@ -78,7 +78,9 @@ impl World {
     }
 
     fn change_setting(&mut self, at: usize) -> Option<(Command, Option<Fact>)> {
-        let (config, new, random) = (&self.sites[at].config, self.counter, &mut self.random);
+        let config = &self.sites[at].config;
+        let new = self.counter;
+        let random = &mut self.random;
         let mut tenant = config.tenants["default"].clone();
         let [id, other] = [(); 2].map(|()| name(["m", "n"].choose(random).unwrap()));
         // A site at level 4 can bring a removed deployment back, with the last values that it knows.
@@ -114,7 +116,8 @@ impl World {
             8 => (Command::RemoveModel(manifest().revision()), None),
             9 | 10 => {
                 let mut deployment = deployment(1);
-                (deployment.id, deployment.constraints.gpus) = (id, new);
+                deployment.id = id;
+                deployment.constraints.gpus = new;
                 (Command::Deploy(deployment), deployed)
             }
             11 => (
@@ -192,7 +195,9 @@ impl World {
     }
 
     fn change_key(&mut self, at: usize) -> Option<(Command, Option<Fact>)> {
-        let (config, new, random) = (&self.sites[at].config, self.counter, &mut self.random);
+        let config = &self.sites[at].config;
+        let new = self.counter;
+        let random = &mut self.random;
         let newest = config
             .keys
             .values()
@@ -286,7 +291,9 @@ impl World {
 
     /// A request that begins or continues a conversation.
     pub fn opening(&mut self, at: usize, project: &str) -> TurnOpening {
-        let (now_ms, site, random) = (self.clock_ms(at), &self.sites[at], &mut self.random);
+        let now_ms = self.clock_ms(at);
+        let site = &self.sites[at];
+        let random = &mut self.random;
         let turn = TurnId(u128::from(now_ms) << 80 | u128::from(random.random::<u64>()));
         let alive = site
             .state
@@ -366,7 +373,8 @@ impl World {
     /// Continues a stream of the other site.
     pub fn continue_turn(&mut self, at: usize) {
         if let Some(mut opening) = self.sites[1 - at].running.choose(&mut self.random).cloned() {
-            (opening.origin, opening.terms.nonce) = (self.sites[at].origin(), None);
+            opening.origin = self.sites[at].origin();
+            opening.terms.nonce = None;
             self.begin(at, opening, Command::AdoptTurn);
         }
     }

@@ -181,7 +181,8 @@ fn counts_lists_and_changes_agree_with_a_scan_in_any_order() {
 
 #[test]
 fn a_cursor_that_is_too_old_ahead_or_from_another_history_is_refused() {
-    let [mut state, mut other] = [with_store(), with_store()];
+    let mut state = with_store();
+    let mut other = with_store();
     apply(&mut state, document(10));
     let cursor = state.knowledge_base_totals(&store()).cursor;
     for file in [20, 30, 40] {

@@ -98,9 +98,10 @@ impl ReplicatedState {
 
     /// Moves a few tallies to their sheets if memory is full, but none of `day_in_use`.
     pub(super) fn archive_oldest_tallies(&mut self, step: &mut ApplyStep, day_in_use: CalendarDay) {
-        let capacity = match cfg!(feature = "small-ledger") {
-            true => 8,
-            false => self.ledger.capacity,
+        let capacity = if cfg!(feature = "small-ledger") {
+            8
+        } else {
+            self.ledger.capacity
         };
         for _ in 0..TALLIES_ARCHIVED_PER_INSERT {
             if self.ledger.tally_count() >= capacity

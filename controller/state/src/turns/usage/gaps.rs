@@ -31,7 +31,8 @@ impl ReplicatedState {
             return self.ledger.gaps.dropped_through;
         }
         // Dropping stops as soon as the rest fits, so it leaves memory nearly full.
-        let (ledger_days, count) = (&self.ledger.by_day, self.ledger.tally_count());
+        let ledger_days = &self.ledger.by_day;
+        let count = self.ledger.tally_count();
         if count <= self.ledger.capacity / 2 || ledger_days.len() <= MIN_USAGE_DAYS_IN_MEMORY {
             return None;
         }

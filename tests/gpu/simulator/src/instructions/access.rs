@@ -37,10 +37,8 @@ pub fn compile(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action
         }
         [name @ ("ld" | "st"), ref space @ .., kind] => {
             let is_load = name == "ld";
-            let (address, values) = (
-                Address::of(operands, is_load.into(), space)?,
-                operands.list((!is_load).into())?,
-            );
+            let address = Address::of(operands, is_load.into(), space)?;
+            let values = operands.list((!is_load).into())?;
             with_type!((kind.starts_with('s'), ptx::size_of(kind)?), T => match values.len() {
                 1 => transfer::<T, { size_of::<T>() }>(is_load, address, values),
                 2 => transfer::<T, { 2 * size_of::<T>() }>(is_load, address, values),
@@ -144,13 +142,12 @@ fn atomic<T: Value>(
     combine: fn(T, T) -> T,
 ) -> Result<Action> {
     let first = usize::from(operands.texts.len() == 3);
-    let (result, address, term) = (
-        (first == 1).then(|| operands.one(0)).transpose()?,
-        Address::of(operands, first, space)?,
-        operands.one(first + 1)?,
-    );
+    let result = (first == 1).then(|| operands.one(0)).transpose()?;
+    let address = Address::of(operands, first, space)?;
+    let term = operands.one(first + 1)?;
     compute(move |warp, block| {
-        let (addresses, terms) = (address.get(warp), warp.get(term));
+        let addresses = address.get(warp);
+        let terms = warp.get(term);
         for lane in lanes(warp.active) {
             warp.active = 1 << lane;
             let old = T::decode(u32::from_le_bytes(block.load(warp, &addresses)?[lane]).into());
@@ -166,16 +163,16 @@ fn atomic<T: Value>(
 
 /// Until a wait, the target holds NaN. Bytes beyond the source's size become zeros.
 fn start_copy<const N: usize>(operands: &mut Operands<'_, '_>) -> Result<Action> {
-    let (to, from) = (
-        Address::of(operands, 0, &["shared"])?,
-        Address::of(operands, 1, &[])?,
-    );
+    let to = Address::of(operands, 0, &["shared"])?;
+    let from = Address::of(operands, 1, &[])?;
     if operands.texts.len() > 4 || operands.texts.iter().any(|text| text.starts_with("%p")) {
         return unknown();
     }
     let size = operands.one(operands.texts.len() - 1)?;
     compute(move |warp, block| {
-        let (to, from, sizes) = (to.get(warp), from.get(warp), warp.get::<u32>(size));
+        let to = to.get(warp);
+        let from = from.get(warp);
+        let sizes = warp.get::<u32>(size);
         block.store(warp, &to, [[u8::MAX; N]; LANES])?;
         let mut reading = 0;
         for lane in lanes(warp.active) {
@@ -207,7 +204,8 @@ fn start_copy<const N: usize>(operands: &mut Operands<'_, '_>) -> Result<Action>
 
 /// What a trace keeps of an asynchronous copy.
 fn count_copy(operands: &mut Operands<'_, '_>) -> Result<Action> {
-    let (from, bytes) = (Address::of(operands, 1, &[])?, operands.constant(2)?);
+    let from = Address::of(operands, 1, &[])?;
+    let bytes = operands.constant(2)?;
     let size = operands.one(operands.texts.len() - 1)?;
     compute(move |warp, block| {
         let sizes = warp.get::<u32>(size);

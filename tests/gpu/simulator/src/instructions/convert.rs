@@ -28,8 +28,10 @@ pub fn compile(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action
 
 /// Joins the parts of a value with this many bits, or takes them apart.
 fn repack(bits: usize, operands: &mut Operands<'_, '_>) -> Result<Action> {
-    let (to, from) = (operands.list(0)?, operands.list(1)?);
-    let (to_bits, from_bits) = (bits / to.len(), bits / from.len());
+    let to = operands.list(0)?;
+    let from = operands.list(1)?;
+    let to_bits = bits / to.len();
+    let from_bits = bits / from.len();
     compute(move |warp, _| {
         let mut whole = [0_u64; LANES];
         for (index, part) in from.iter().enumerate() {
@@ -60,7 +62,9 @@ fn compare<T: Value + PartialOrd>(test: &str, operands: &mut Operands<'_, '_>) -
         _ => return unknown(),
     };
     operands.binary(move |a: T, b: T| {
-        let (is_less, is_equal, is_greater) = (a < b, a == b, a > b);
+        let is_less = a < b;
+        let is_equal = a == b;
+        let is_greater = a > b;
         let is_nan = !(is_less | is_equal | is_greater);
         u32::from(less & is_less | equal & is_equal | greater & is_greater | unordered & is_nan)
     })
@@ -99,7 +103,8 @@ fn convert(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action> {
         }
         ["u64", "u32"] => operands.unary(|a: u32| a),
         [to, from] => {
-            let (to, from) = (extend(to)?, extend(from)?);
+            let to = extend(to)?;
+            let from = extend(from)?;
             operands.unary(move |a| to(from(a)))
         }
         _ => unknown(),

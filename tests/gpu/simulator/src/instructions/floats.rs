@@ -49,7 +49,8 @@ pub fn compile(name: &[&str], kind: &str, operands: &mut Operands<'_, '_>) -> Re
 
 /// Rounds towards zero (`rz`), up (`rp`) or down (`rm`).
 pub fn directed(mode: &str) -> impl Fn(f64) -> f32 + use<> {
-    let (is_up, is_down) = (mode == "rp", mode == "rm");
+    let is_up = mode == "rp";
+    let is_down = mode == "rm";
     move |exact| {
         let nearest = exact as f32;
         match is_up || !is_down && exact < 0.0 {

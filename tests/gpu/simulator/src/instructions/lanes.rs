@@ -38,7 +38,8 @@ pub fn compile(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action
 fn vote(operands: &mut Operands<'_, '_>, decide: fn(Mask, Mask) -> u32) -> Result<Action> {
     let [result, predicate, members] = operands.all()?;
     together(members, move |warp, _| {
-        let (yes, active) = (warp.mask(predicate), warp.active);
+        let yes = warp.mask(predicate);
+        let active = warp.active;
         let voters = warp.get::<Mask>(members).map(|members| members & active);
         warp.set(result, |lane| decide(yes & voters[lane], voters[lane]));
         Ok(())
@@ -52,10 +53,13 @@ fn shuffle(
     source: impl Fn(i32, i32, i32, i32) -> (i32, bool) + Send + Sync + 'static,
 ) -> Result<Action> {
     let results = operands.list(0)?;
-    let (value, operand, bounds) = (operands.one(1)?, operands.one(2)?, operands.one(3)?);
+    let value = operands.one(1)?;
+    let operand = operands.one(2)?;
+    let bounds = operands.one(3)?;
     together(operands.one(4)?, move |warp, _| {
-        let (value, operand, bounds): (Lanes<u32>, Lanes<i32>, Lanes<i32>) =
-            (warp.get(value), warp.get(operand), warp.get(bounds));
+        let value: Lanes<u32> = warp.get(value);
+        let operand: Lanes<i32> = warp.get(operand);
+        let bounds: Lanes<i32> = warp.get(bounds);
         let active = warp.active;
         let source = |lane: usize| {
             let segment = bounds[lane] >> 8 & 31;

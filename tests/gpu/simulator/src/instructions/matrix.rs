@@ -100,7 +100,8 @@ pub fn compile(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action
             ref space @ ..,
             kind,
         ] => {
-            let ([m, n, _], factor) = (sizes(shape)?, Factor::of(kind)?);
+            let [m, n, _] = sizes(shape)?;
+            let factor = Factor::of(kind)?;
             let (rows, is_transposed) = if which == "a" {
                 (m, layout == "col")
             } else {
@@ -170,12 +171,10 @@ fn multiply(
         })
     };
     let [a, b] = transposed.unwrap_or_default();
-    let (d, a, b, c) = (
-        fragment(0, m, false)?,
-        fragment(1, m, a)?,
-        fragment(2, n, b)?,
-        fragment(3, m, false)?,
-    );
+    let d = fragment(0, m, false)?;
+    let a = fragment(1, m, a)?;
+    let b = fragment(2, n, b)?;
+    let c = fragment(3, m, false)?;
     if transposed.is_none() && k == 16 {
         return whole_warp(operands, move |warp, block| {
             multiply_16_8_16(
@@ -188,10 +187,8 @@ fn multiply(
         });
     }
     whole_warp(operands, move |warp, block| {
-        let (a, b) = (
-            a.factor(factor, k, warp, block),
-            b.factor(factor, k, warp, block),
-        );
+        let a = a.factor(factor, k, warp, block);
+        let b = b.factor(factor, k, warp, block);
         let mut products = [[0.0; 32]; 32];
         for (row, products) in products[..m].iter_mut().enumerate() {
             *products = (0..k).fold([0.0; 32], |sums, at| {
@@ -219,9 +216,11 @@ fn multiply(
 /// A quicker form for the instruction that takes most of the time.
 fn multiply_16_8_16(warp: &mut Warp, factor: Factor, [d, a, b, c]: [&[Register]; 4]) {
     let tile = |register: Register| {
-        let (words, mut tile) = (&warp.slots[register.slot].0, [[0.0_f32; 8]; 8]);
+        let words = &warp.slots[register.slot].0;
+        let mut tile = [[0.0_f32; 8]; 8];
         let halves = words.map(|word| [word as u16, (word >> 16) as u16]);
-        let (halves, numbers) = (halves.as_flattened(), tile.as_flattened_mut());
+        let halves = halves.as_flattened();
+        let numbers = tile.as_flattened_mut();
         match factor {
             Factor::F16 => halves
                 .reinterpret_cast::<f16>()
@@ -262,7 +261,8 @@ fn load_tiles(
     space: &[&str],
     is_transposed: bool,
 ) -> Result<Action> {
-    let (registers, address) = (operands.list(0)?, Address::of(operands, 1, space)?);
+    let registers = operands.list(0)?;
+    let address = Address::of(operands, 1, space)?;
     whole_warp(operands, move |warp, block| {
         warp.active = Mask::MAX >> (LANES - 8 * registers.len());
         let rows = block.load::<16>(warp, &address.get(warp))?;
@@ -272,11 +272,12 @@ fn load_tiles(
             let element = |row: usize, column: usize| {
                 u32::from(u16::from_le_bytes(tile[row].as_chunks().0[column]))
             };
-            match is_transposed {
-                true => warp.set(*register, |lane| {
+            if is_transposed {
+                warp.set(*register, |lane| {
                     element(lane % 4 * 2, lane / 4) | element(lane % 4 * 2 + 1, lane / 4) << 16
-                }),
-                false => warp.set(*register, |lane| u32::from_le_bytes(words[lane])),
+                })
+            } else {
+                warp.set(*register, |lane| u32::from_le_bytes(words[lane]))
             }
         }
         Ok(())
@@ -288,7 +289,8 @@ impl Fragment {
     fn word_at(&self, tile: usize, block: &Block<'_>) -> impl Fn(usize) -> (usize, usize) + use<> {
         let permutation = 5 * usize::from(self.is_transposed)
             + 10 * usize::from(self.is_opaque && block.is_reversed);
-        let (top, left) = (tile % (self.rows / 8) * 8, tile / (self.rows / 8) * 4);
+        let top = tile % (self.rows / 8) * 8;
+        let left = tile / (self.rows / 8) * 4;
         move |lane| {
             (
                 top + (lane ^ permutation) / 4,
@@ -304,12 +306,14 @@ impl Fragment {
     }
 
     fn factor(&self, factor: Factor, k: usize, warp: &Warp, block: &Block<'_>) -> Columns {
-        let (mut columns, per_word) = ([[0.0; 32]; 16], factor.per_word());
+        let mut columns = [[0.0; 32]; 16];
+        let per_word = factor.per_word();
         for (tile, register) in self.registers[..self.rows * k / per_word / LANES]
             .iter()
             .enumerate()
         {
-            let (place, words) = (self.word_at(tile, block), warp.get::<u32>(*register));
+            let place = self.word_at(tile, block);
+            let words = warp.get::<u32>(*register);
             for half in 0..per_word {
                 let numbers = match factor {
                     Factor::F16 => {
@@ -329,15 +333,14 @@ impl Fragment {
 
     /// A factor has 32 bytes along K. In f16, it has more registers than tiles; they stay unused.
     fn load_factor(&self, place: &Place, warp: &mut Warp, block: &mut Block<'_>) -> Result {
-        let (address, per_word) = (place.locate(warp)?, 4 / place.element_bytes);
+        let address = place.locate(warp)?;
+        let per_word = 4 / place.element_bytes;
         for (tile, register) in self.registers[..self.rows / 4].iter().enumerate() {
             let at = self.word_at(tile, block);
             let addresses = |half| each(|lane| address((at(lane).0, at(lane).1 * per_word + half)));
             if self.is_transposed && per_word == 2 {
-                let (low, high) = (
-                    block.load::<2>(warp, &addresses(0))?,
-                    block.load::<2>(warp, &addresses(1))?,
-                );
+                let low = block.load::<2>(warp, &addresses(0))?;
+                let high = block.load::<2>(warp, &addresses(1))?;
                 warp.set(*register, |lane| {
                     u32::from_le_bytes([low[lane][0], low[lane][1], high[lane][0], high[lane][1]])
                 });
@@ -374,8 +377,10 @@ impl Fragment {
 impl Place {
     /// Returns the address of each row and column.
     fn locate(&self, warp: &Warp) -> Result<impl Fn((usize, usize)) -> u64 + use<>> {
-        let (starts, strides) = (self.address.get(warp), warp.get::<u32>(self.stride));
-        let (start, stride) = (starts[0], strides[0] as usize * self.element_bytes);
+        let starts = self.address.get(warp);
+        let strides = warp.get::<u32>(self.stride);
+        let start = starts[0];
+        let stride = strides[0] as usize * self.element_bytes;
         if starts != [start; LANES] || strides != [strides[0]; LANES] {
             return Err("the lanes name different matrices".into());
         }

@@ -120,7 +120,8 @@ fn read_at(
     into: &mut [u8],
 ) -> Result<isize, Errno> {
     let open = kernel.open_file(file)?;
-    let (inode, at) = (open.inode, offset.unwrap_or(open.offset));
+    let inode = open.inode;
+    let at = offset.unwrap_or(open.offset);
     let count = kernel.here().disk.file(inode)?.content.read(at, into);
     if offset.is_none() {
         kernel.open_file(file)?.offset += count;

@@ -30,7 +30,8 @@ impl GpuKvCache {
         shape: AttentionShape,
         block_size: usize,
     ) -> Result<(), String> {
-        let (gpu, tiling) = (&self.gpu, shape.flash_tiling(block_size));
+        let gpu = &self.gpu;
+        let tiling = shape.flash_tiling(block_size);
         let unscaled_keys =
             (tiling.kv_splits * tiling.chunk_keys).max(MIN_LONG_ROW_KEYS - SHORT_ROW_KEYS);
         let (kv_cache, block_table) = self
@@ -121,17 +122,16 @@ impl GpuKvCache {
         block_size: usize,
         unscaled_keys: Option<usize>,
     ) -> (Self, BlockTable) {
-        let (gpu, items) = (&self.gpu, SHORT_ROW_KEYS.div_ceil(block_size) + 1);
+        let gpu = &self.gpu;
+        let items = SHORT_ROW_KEYS.div_ceil(block_size) + 1;
         let mut numbers = seeded_values(2 * items * block_size * self.slot_len, 1);
         numbers[items * block_size * self.slot_len..]
             .iter_mut()
             .for_each(|x| *x *= LATE_KEY_SCALE);
         let stored = gpu.tensor(numbers, [2 * items * block_size, self.slot_len]);
         let mut kv_cache = Self::from_tensor(gpu, stored.clone());
-        (kv_cache.buffer, kv_cache.dtype) = (
-            gpu.norm_and_cast(LinearInput::from(stored), self.dtype),
-            self.dtype,
-        );
+        kv_cache.buffer = gpu.norm_and_cast(LinearInput::from(stored), self.dtype);
+        kv_cache.dtype = self.dtype;
 
         // Each row's number of keys, and the items of the list that it skips.
         let mut rows = vec![(SHORT_ROW_KEYS, 0), (CHUNK, 1), (CHUNK + 1, 1)];

@@ -43,7 +43,8 @@ impl FlashAttentionTiling {
             .div_ceil(MAX_WARP_KEY_DIM)
             .max(shape.value_dim.div_ceil(MAX_WARP_VALUE_DIM))
             .next_power_of_two();
-        let (group_size, is_sparse) = (shape.heads / shape.kv_heads, shape.kv_block_size == 1);
+        let group_size = shape.heads / shape.kv_heads;
+        let is_sparse = shape.kv_block_size == 1;
         // In sparse attention each row has its own list of keys, so rows cannot share a tile.
         let teams = if team_warps == 4 && (!is_sparse || group_size > 16) {
             2

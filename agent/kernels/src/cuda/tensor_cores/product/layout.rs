@@ -80,9 +80,10 @@ impl MatmulShape {
         smallest
             .with_most_whole_columns(tiles)
             .unwrap_or(SplitKLayout {
-                whole_columns: match smallest.columns * tiles >= SM_COUNT {
-                    true => smallest.columns,
-                    false => smallest.whole_columns,
+                whole_columns: if smallest.columns * tiles >= SM_COUNT {
+                    smallest.columns
+                } else {
+                    smallest.whole_columns
                 },
                 ..smallest
             })

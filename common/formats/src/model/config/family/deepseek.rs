@@ -50,13 +50,15 @@ fn read_v32(reader: &ConfigReader<'_>) -> Result<DecoderArchitecture, Error> {
 
 fn read(reader: &ConfigReader<'_>, version: DeepSeekVersion) -> Result<DecoderArchitecture, Error> {
     let ConfigReader { keys, heads, .. } = *reader;
-    let attention = match reader.is_gguf {
-        true => gguf_attention(keys, heads)?,
-        false => json_attention(keys, version, heads)?,
+    let attention = if reader.is_gguf {
+        gguf_attention(keys, heads)?
+    } else {
+        json_attention(keys, version, heads)?
     };
-    let experts = match reader.is_gguf {
-        true => gguf_experts(keys, version)?,
-        false => json_experts(keys, version)?,
+    let experts = if reader.is_gguf {
+        gguf_experts(keys, version)?
+    } else {
+        json_experts(keys, version)?
     };
     dense_then_moe(reader, attention, experts)
 }
@@ -173,10 +175,8 @@ pub(super) fn json_experts(
 /// Newer files describe the KV cache (one head as wide as the latent vector and the RoPE part) and store the sizes of
 /// the real heads under keys that end in `_mla`. Older files describe the real heads.
 fn gguf_attention(keys: &ConfigKeys<'_>, heads: usize) -> Result<AttentionSpec, Error> {
-    let (kv_lora_rank, rope_dim) = (
-        keys.size("attention.kv_lora_rank")?,
-        keys.size("rope.dimension_count")?,
-    );
+    let kv_lora_rank = keys.size("attention.kv_lora_rank")?;
+    let rope_dim = keys.size("rope.dimension_count")?;
     let query_dim = match keys.optional_size("attention.key_length_mla")? {
         Some(query_dim) => {
             keys.allow_only("attention.head_count_kv", 1)?;

@@ -168,13 +168,13 @@ fn v41_compression(reader: &ConfigReader<'_>) -> Result<Vec<KvCompressionSpec>, 
     let ratios = compression_ratios(reader)?;
     let source_key = reader.key("kv_source_layer_ids", "attention.kv_source_layers");
     let index_key = reader.key("index_source_layer_ids", "attention.indexer.source_layers");
-    let (sources, indexers) = (
-        keys.list(source_key, reader.layers)?,
-        keys.list(index_key, reader.layers)?,
-    );
-    let (mut layers, mut source_ratio) = (Vec::new(), 0);
+    let sources = keys.list(source_key, reader.layers)?;
+    let indexers = keys.list(index_key, reader.layers)?;
+    let mut layers = Vec::new();
+    let mut source_ratio = 0;
     for (index, &ratio) in ratios.iter().enumerate() {
-        let (compresses, selects) = (sources.contains(&index), indexers.contains(&index));
+        let compresses = sources.contains(&index);
+        let selects = indexers.contains(&index);
         if compresses {
             source_ratio = ratio;
         }
@@ -204,12 +204,10 @@ fn candidates(
     reader: &ConfigReader<'_>,
     layers: &[KvCompressionSpec],
 ) -> Result<Option<IndexerCandidateSpec>, Error> {
-    let (keys, key) = (
-        reader.keys,
-        reader.key(
-            "candidate_source_layer_id",
-            "attention.indexer.candidate_source_layer",
-        ),
+    let keys = reader.keys;
+    let key = reader.key(
+        "candidate_source_layer_id",
+        "attention.indexer.candidate_source_layer",
     );
     let top_k_blocks = keys.size_or_zero(reader.key(
         "candidate_topk_blocks",

@@ -87,10 +87,8 @@ pub async fn list_batch_files(
             .or_default()
             .push(document);
     }
-    let (filters, base) = (
-        DocumentListFilters::from_request(&request)?,
-        load_knowledge_base(&deps, &request).await?,
-    );
+    let filters = DocumentListFilters::from_request(&request)?;
+    let base = load_knowledge_base(&deps, &request).await?;
     let next_ids =
         |_: &ReplicatedState, window: &PaginationWindow| window.page(by_file.keys().copied());
     let to_objects =

@@ -91,7 +91,8 @@ impl Bench {
 #[test]
 fn a_change_waits_until_the_previous_one_is_applied_and_learners_do_not_count() {
     let mut leader = leader();
-    let (added, promoted) = (list(1, &[1, 2, 3], &[4]), list(2, &[1, 2, 3, 4], &[]));
+    let added = list(1, &[1, 2, 3], &[4]);
+    let promoted = list(2, &[1, 2, 3, 4], &[]);
     assert!(leader.proposes(added.clone()));
     assert!(leader.commits_with(2, 2));
     assert!(
@@ -133,10 +134,8 @@ fn a_member_campaigns_only_after_it_has_applied_its_changes_even_after_a_restart
     }
     assert!(follower.canvasses().is_empty());
 
-    let (file, copy) = (
-        follower._dir.path().join("raft.redb"),
-        follower._dir.path().join("crashed"),
-    );
+    let file = follower._dir.path().join("raft.redb");
+    let copy = follower._dir.path().join("crashed");
     std::fs::copy(file, &copy).unwrap();
     follower.disk = RaftLogFile::open(&copy).unwrap();
     follower.restart(&[1, 2, 3], None);

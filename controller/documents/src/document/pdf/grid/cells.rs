@@ -39,7 +39,8 @@ impl BorderGrid {
         };
 
         let mut rows = vec![TableRow::default(); self.row_edges.len() - 1];
-        let (mut merged_cells, mut full_columns) = (Vec::new(), Vec::new());
+        let mut merged_cells = Vec::new();
+        let mut full_columns = Vec::new();
         for grid_cell in grid_cells {
             let span = grid_cell.rows.clone();
             if span.len() > 1 {
@@ -149,7 +150,8 @@ fn have_different_columns(one: &TableRow, other: &TableRow) -> bool {
             .map(|cell| cell.columns.end)
             .collect::<Vec<_>>()
     };
-    let (first_ends, second_ends) = (ends(one), ends(other));
+    let first_ends = ends(one);
+    let second_ends = ends(other);
     let shared = first_ends
         .iter()
         .filter(|end| second_ends.binary_search(end).is_ok())
@@ -179,7 +181,8 @@ fn mark_header_rows(rows: &mut [TableRow]) {
         && end - start < MAX_HEADER_ROWS
         && !has_only_label(row)
     {
-        let (corner, first_text) = (&above.cells[0].text, &row.cells[0].text);
+        let corner = &above.cells[0].text;
+        let first_text = &row.cells[0].text;
         let is_divided = |cell: &TableCell| {
             !cell.text.is_empty()
                 && row

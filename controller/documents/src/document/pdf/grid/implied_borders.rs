@@ -27,10 +27,8 @@ impl BorderGrid {
 
         let drawn_count = self.rulings.vertical.len();
         for grid_cell in grid_cells.iter().filter(is_wide) {
-            let (from, to) = (
-                self.row_edges[grid_cell.rows.start],
-                self.row_edges[grid_cell.rows.end],
-            );
+            let from = self.row_edges[grid_cell.rows.start];
+            let to = self.row_edges[grid_cell.rows.end];
             let edges = &self.column_edges[grid_cell.columns.start..=grid_cell.columns.end];
             let [start, end] =
                 [from, to].map(|y| pieces.partition_point(|piece| piece.area.center().y < y));
@@ -130,7 +128,8 @@ impl BorderGrid {
     }
 
     fn add_row_borders(&mut self, borders: Vec<f64>) -> bool {
-        let (from, to) = (self.area().x0, self.area().x1);
+        let from = self.area().x0;
+        let to = self.area().x1;
         self.rulings
             .horizontal
             .extend(borders.iter().map(|&at| RulingLine { at, from, to }));

@@ -53,7 +53,8 @@ impl NumericTableColumns {
 
     /// Whether a chunk begins in the first column, or near it.
     pub fn is_label(&self, chunk: &CellCandidate<'_>) -> bool {
-        let (first, second) = (&self.0[0].x_range, &self.0[1].x_range);
+        let first = &self.0[0].x_range;
+        let second = &self.0[1].x_range;
         chunk.x0 < first.end || chunk.middle() < first.end.midpoint(second.start)
     }
 
@@ -115,7 +116,8 @@ impl NumericTableColumns {
         }
         // A dash in the middle of a column may miss the numbers at its right.
         for index in (1..self.len()).rev() {
-            let (left, right) = (&self.0[index - 1], &self.0[index]);
+            let left = &self.0[index - 1];
+            let right = &self.0[index];
             if self.len() > 2
                 && has_header(left) != has_header(right)
                 && index > 1

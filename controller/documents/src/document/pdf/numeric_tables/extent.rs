@@ -107,7 +107,8 @@ impl NumericTableFinder<'_> {
 
     /// Whether a line has words above most columns, and stands out from the rows before `end`.
     fn begins_header(&self, at: usize, end: usize, reference_row: &TableCandidateLine<'_>) -> bool {
-        let (line, above) = (&self.lines[at], &self.lines[at - 1]);
+        let line = &self.lines[at];
+        let above = &self.lines[at - 1];
         let numbers = || {
             reference_row.chunks[1..]
                 .iter()
@@ -133,7 +134,8 @@ impl NumericTableFinder<'_> {
 
     /// Whether a line without values, right below the last row, still belongs to the table.
     fn ends_row(&self, at: usize, reference_row: &TableCandidateLine<'_>) -> bool {
-        let (line, above) = (&self.lines[at], &self.lines[at - 1]);
+        let line = &self.lines[at];
+        let above = &self.lines[at - 1];
         let first = &line.chunks[0];
         if !shares_columns(line, reference_row) || line.has_labelled_field() {
             return false;
@@ -164,7 +166,8 @@ impl NumericTableFinder<'_> {
         let mut has_headers = top < body.start;
         for at in above.rev() {
             let line = &self.lines[at];
-            let (first, gap) = (&line.chunks[0], self.lines[at + 1].gap_above(line));
+            let first = &line.chunks[0];
+            let gap = self.lines[at + 1].gap_above(line);
             let is_label = columns.is_label(first);
             let has_one_chunk = line.chunks.len() == 1;
             let is_prose = is_label && first.x1 > x_ranges[1].end;
@@ -182,15 +185,14 @@ impl NumericTableFinder<'_> {
                 .any(|at| self.has_rulings_above(at, &x_ranges));
             let is_full = 2 * line.chunks.len() > x_ranges.len() && !line.has_labelled_field();
             if has_headers && !is_full {
-                let is_outside = match self.has_rulings_above(at + 1, &x_ranges) {
-                    true => (has_one_chunk && is_label) || !self.has_rulings_above(at, &x_ranges),
-                    false => {
-                        !is_framed
-                            && (gap > 1.0
-                                || line.has_labelled_field()
-                                || table::is_unit_caption(&first.text)
-                                || (has_one_chunk && is_label))
-                    }
+                let is_outside = if self.has_rulings_above(at + 1, &x_ranges) {
+                    (has_one_chunk && is_label) || !self.has_rulings_above(at, &x_ranges)
+                } else {
+                    !is_framed
+                        && (gap > 1.0
+                            || line.has_labelled_field()
+                            || table::is_unit_caption(&first.text)
+                            || (has_one_chunk && is_label))
                 };
                 if is_outside {
                     break;
@@ -221,7 +223,8 @@ impl NumericTableFinder<'_> {
         let is_ruled_below =
             |at| (at + 1..=header.end).any(|at| self.has_rulings_above(at, &x_ranges[1..]));
         let begins_body = |at: &usize| {
-            let (above, line) = (&self.lines[header.start..*at], &self.lines[*at]);
+            let above = &self.lines[header.start..*at];
+            let line = &self.lines[*at];
             let last = &above[above.len() - 1];
             let is_named = above
                 .iter()

@@ -55,15 +55,14 @@ pub(super) fn find(
         let mut chunks = Vec::new();
         for chunk in &line.chunks {
             let parts = columns.split(chunk);
-            let are_names = match index >= last {
-                true => have_own_columns(&parts, line, columns),
-                false => {
-                    let rulings = finder.rulings_between(line.middle(), line.bottom + line.size);
-                    !rulings
-                        .iter()
-                        .any(|ruling| ruling.overlaps(&chunk.x_range()))
-                        && are_stacked(&parts, &levels)
-                }
+            let are_names = if index >= last {
+                have_own_columns(&parts, line, columns)
+            } else {
+                let rulings = finder.rulings_between(line.middle(), line.bottom + line.size);
+                !rulings
+                    .iter()
+                    .any(|ruling| ruling.overlaps(&chunk.x_range()))
+                    && are_stacked(&parts, &levels)
             };
             chunks.extend(if are_names {
                 parts
@@ -272,10 +271,8 @@ impl HeaderRowBuilder<'_> {
         bounds: &Range<usize>,
     ) -> Option<Range<usize>> {
         let is_centred = |group: &Range<usize>| {
-            let (start, end) = (
-                self.x_ranges[group.start].start,
-                self.x_ranges[group.end - 1].end,
-            );
+            let start = self.x_ranges[group.start].start;
+            let end = self.x_ranges[group.end - 1].end;
             let pitch = (end - start) / group.len() as f64;
             (start.midpoint(end) - chunk.middle()).abs() < 0.3 * pitch
         };

@@ -205,7 +205,8 @@ pub(super) fn are_labelled_fields(chunks: &[CellCandidate<'_>]) -> bool {
 
 fn split_words(piece: &LayoutPiece) -> Vec<PositionedWord<'_>> {
     let mut words = Vec::new();
-    let (mut start, mut x0) = (0, piece.area.x0);
+    let mut start = 0;
+    let mut x0 = piece.area.x0;
     for gap in &piece.word_gaps {
         let text = &piece.text[start..gap.at];
         words.push(PositionedWord {
@@ -213,7 +214,8 @@ fn split_words(piece: &LayoutPiece) -> Vec<PositionedWord<'_>> {
             x0,
             x1: gap.x0,
         });
-        (start, x0) = (gap.at, gap.x1);
+        start = gap.at;
+        x0 = gap.x1;
     }
     let text = &piece.text[start..];
     words.push(PositionedWord {
@@ -232,7 +234,8 @@ fn split_words(piece: &LayoutPiece) -> Vec<PositionedWord<'_>> {
 
 /// Wide numbers in narrow columns are no further apart than words.
 fn are_apart(left: &PositionedWord<'_>, right: &PositionedWord<'_>, size: f64) -> bool {
-    let (before, after) = (left.text.trim_end(), right.text.trim_end());
+    let before = left.text.trim_end();
+    let after = right.text.trim_end();
     if right.x0 - left.x1 > MIN_GUTTER_EM * size {
         return true;
     }

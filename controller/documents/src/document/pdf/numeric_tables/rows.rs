@@ -52,7 +52,9 @@ pub(super) fn find(
 impl BodyRowBuilder<'_> {
     /// Whether a line belongs to the row that begins at `start`.
     fn continues_row(&self, start: usize, at: usize) -> bool {
-        let (row, line, above) = (&self.lines[start..at], &self.lines[at], &self.lines[at - 1]);
+        let row = &self.lines[start..at];
+        let line = &self.lines[at];
+        let above = &self.lines[at - 1];
         if self.has_ruling_above(at) || line.gap_above(above) > MAX_CELL_LINE_GAP_EM {
             return false;
         }
@@ -68,7 +70,8 @@ impl BodyRowBuilder<'_> {
 
     /// Whether a line without values ends the cells of a row.
     fn ends_wrapped_cells(&self, values: &TableCandidateLine<'_>, at: usize) -> bool {
-        let (line, next) = (&self.lines[at], self.lines.get(at + 1));
+        let line = &self.lines[at];
+        let next = self.lines.get(at + 1);
         let first = &line.chunks[0];
         let gap = line.gap_above(&self.lines[at - 1]);
         if next.is_some_and(|next| next.gap_above(line) < gap - 0.15) {
@@ -95,8 +98,10 @@ impl BodyRowBuilder<'_> {
 
     /// Whether a line continues the label that the line above it has begun.
     fn continues_label(&self, at: usize) -> bool {
-        let (line, above) = (&self.lines[at], &self.lines[at - 1]);
-        let (first, label) = (&line.chunks[0], &above.chunks[0]);
+        let line = &self.lines[at];
+        let above = &self.lines[at - 1];
+        let first = &line.chunks[0];
+        let label = &above.chunks[0];
         if above.chunks.len() > 1 || label.text.ends_with([':', '：']) {
             return false;
         }
@@ -104,12 +109,10 @@ impl BodyRowBuilder<'_> {
             || [" and", " or", " of", " the", " for", " in", " to"]
                 .iter()
                 .any(|word| label.text.ends_with(word));
-        match self.columns.is_label(first) {
-            true => {
-                label.piece.is_bold == first.piece.is_bold
-                    && (is_continuation(first) || is_unfinished)
-            }
-            false => line.is_data && self.columns.is_label(label),
+        if self.columns.is_label(first) {
+            label.piece.is_bold == first.piece.is_bold && (is_continuation(first) || is_unfinished)
+        } else {
+            line.is_data && self.columns.is_label(label)
         }
     }
 

@@ -19,7 +19,8 @@ pub(super) struct HeaderCandidate<'a> {
 impl<'a> HeaderCandidate<'a> {
     /// Returns `None` if the first row belongs to a form, or has nothing to name.
     pub fn new(rows: &'a [TableRow], above: PrecedingRows) -> Option<Self> {
-        let (top, emphasis) = (&rows[0], RowEmphasis::of(rows));
+        let top = &rows[0];
+        let emphasis = RowEmphasis::of(rows);
         let has_values = words::has_inline_label(top.first_text())
             && !top.cells.iter().all(labels::ends_with_colon);
         if labels::is_self_labelled(top) && (emphasis.is_none() || has_values) {
@@ -93,7 +94,8 @@ impl<'a> HeaderCandidate<'a> {
     }
 
     pub fn accept(self, evidence: HeaderEvidence) -> RowClassification {
-        let (top, body) = (self.top_row(), &self.body);
+        let top = self.top_row();
+        let body = &self.body;
         let is_plain = self.emphasis.is_none();
         let has_row_label = body.0[0].first_text() == top.first_text()
             || (is_plain && labels::is_first_column_emphasized(top, body))

@@ -50,7 +50,8 @@ fn classify_emphasized(candidate: HeaderCandidate<'_>) -> RowClassification {
 
 /// Classifies a bold row that may begin a form, whose first value is often bold too.
 fn classify_bold_form_row(candidate: &HeaderCandidate<'_>) -> Option<RowClassification> {
-    let (row, body) = (candidate.bottom_row(), &candidate.body);
+    let row = candidate.bottom_row();
+    let body = &candidate.body;
     if row.is_header || candidate.levels.len() > 1 || words::is_corner_label(row.first_text()) {
         return None;
     }
@@ -147,8 +148,10 @@ fn classify_plain(candidate: HeaderCandidate<'_>, expects_header: bool) -> RowCl
 
 /// Whether the content of a plain row and of its columns says that it names them.
 fn is_evident_header(candidate: &HeaderCandidate<'_>, expects_header: bool) -> bool {
-    let (names, body) = (candidate.bottom_row(), &candidate.body);
-    let (contrast, known_names) = (candidate.contrast(), count_known_names(names));
+    let names = candidate.bottom_row();
+    let body = &candidate.body;
+    let contrast = candidate.contrast();
+    let known_names = count_known_names(names);
     if labels::may_alternate(names, body) {
         return expects_header && contrast > 0 && !labels::has_worded_pairs(names);
     }
@@ -166,8 +169,10 @@ fn is_evident_header(candidate: &HeaderCandidate<'_>, expects_header: bool) -> b
 
 /// Of two rows of words above numbers, the first may be details, or the second may be data.
 fn classify_against_rival(candidate: HeaderCandidate<'_>) -> RowClassification {
-    let (names, rival) = (candidate.bottom_row(), candidate.body.0[0]);
-    let (known_names, rival_known) = (count_known_names(names), count_known_names(rival));
+    let names = candidate.bottom_row();
+    let rival = candidate.body.0[0];
+    let known_names = count_known_names(names);
+    let rival_known = count_known_names(rival);
     let has_pairs = labels::has_pairs(names);
     let is_detail = rival.is_header
         || rival.is_bold()

@@ -82,7 +82,8 @@ fn classify_emphasized(candidate: HeaderCandidate<'_>, header: &TableHeader) -> 
 
 /// Whether a bold row of words is more like a header than like a warning among the records.
 fn is_bold_header(candidate: &HeaderCandidate<'_>, follows_break: bool) -> bool {
-    let (names, contrast) = (candidate.bottom_row(), candidate.contrast());
+    let names = candidate.bottom_row();
+    let contrast = candidate.contrast();
     if is_mostly_names(names) || contrast > 1 {
         return true;
     }
@@ -159,7 +160,8 @@ fn has_weak_evidence(
     header: &TableHeader,
     has_names: bool,
 ) -> bool {
-    let (names, contrast) = (candidate.bottom_row(), candidate.contrast());
+    let names = candidate.bottom_row();
+    let contrast = candidate.contrast();
     let PrecedingRows {
         is_blank, is_title, ..
     } = candidate.above;
@@ -180,7 +182,8 @@ fn has_weak_evidence(
 
 /// Whether a row of words has something in common with the records below it.
 fn resembles_record(candidate: &HeaderCandidate<'_>) -> bool {
-    let (names, body) = (candidate.bottom_row(), &candidate.body);
+    let names = candidate.bottom_row();
+    let body = &candidate.body;
     has_placeholder(names)
         || body.repeats_cell_of(names)
         || (candidate.levels.len() == 1 && evidence::are_peers(names, body.0[0]))

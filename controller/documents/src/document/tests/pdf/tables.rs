@@ -67,9 +67,11 @@ fn random_table(random: &mut StdRng) -> (Sheet, Vec<String>) {
         width: random.random_range(58..76),
         page: String::new(),
     };
-    let (span, groups) = (random.random_range(2..=3), 2);
-    let (has_groups, has_units, repeats) =
-        (random.random(), random.random(), random.random::<bool>());
+    let span = random.random_range(2..=3);
+    let groups = 2;
+    let has_groups = random.random();
+    let has_units = random.random();
+    let repeats = random.random::<bool>();
     let columns = 1 + span * groups;
     let top = usize::from(has_groups);
     let head = top + 1 + usize::from(has_units);

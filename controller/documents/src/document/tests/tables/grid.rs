@@ -154,7 +154,8 @@ impl<'a> Grid<'a> {
     fn sheet(&self) -> String {
         let name =
             |row: usize, column: usize| format!("{}{}", char::from(b'A' + column as u8), row + 1);
-        let (mut rows, mut merged) = (String::new(), String::new());
+        let mut rows = String::new();
+        let mut merged = String::new();
         for (row, is_marked) in self.is_marked.iter().enumerate() {
             write!(rows, "<row r='{}'>", row + 1).unwrap();
             for field in self.row(row).filter(|field| !field.text.is_empty()) {
@@ -186,8 +187,10 @@ impl<'a> Grid<'a> {
     fn page(&self) -> String {
         let mut page = String::new();
         for field in &self.fields {
-            let (x, top) = (20 + 90 * field.column, 780 - 18 * field.row);
-            let (width, height) = (90 * field.width, 18 * field.height);
+            let x = 20 + 90 * field.column;
+            let top = 780 - 18 * field.row;
+            let width = 90 * field.width;
+            let height = 18 * field.height;
             // Outlines make a text bold.
             let mode = if field.is_bold || self.is_marked[field.row] {
                 2

@@ -76,9 +76,10 @@ fn read_dspark(keys: &ConfigKeys<'_>, config: &DecoderConfig) -> Result<DraftLay
         return Err(keys.error(TARGET_LAYERS_KEY, "does not name layers in ascending order"));
     }
 
-    let markov_parts = match is_v4 {
-        true => ["markov_w1", "markov_w2"],
-        false => ["embed", "head"],
+    let markov_parts = if is_v4 {
+        ["markov_w1", "markov_w2"]
+    } else {
+        ["embed", "head"]
     };
     Ok(DraftLayerConfig {
         kind: DraftLayerKind::DSpark(DSparkConfig {

@@ -121,11 +121,10 @@ impl TensorSpecList {
     fn add_windowed_attention(&mut self, name: &str, config: &DecoderConfig, spec: &LayerSpec) {
         let attention = spec.windowed().expect("every layer of V4 has a window");
         let compression = &attention.compression;
-        let (hidden_size, head_dim) = (config.hidden_size, spec.head_dim());
-        let (width, ranks) = (
-            spec.heads * head_dim,
-            attention.output_groups * attention.output_lora_rank,
-        );
+        let hidden_size = config.hidden_size;
+        let head_dim = spec.head_dim();
+        let width = spec.heads * head_dim;
+        let ranks = attention.output_groups * attention.output_lora_rank;
         let weight = |part| format!("{name}.{part}.weight");
         self.add(weight("wq_a"), &[attention.q_lora_rank, hidden_size]);
         self.add(weight("q_norm"), &[attention.q_lora_rank]);
