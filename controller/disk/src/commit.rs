@@ -42,8 +42,15 @@ pub struct StateDatabase {
     pub row_key_of: fn(&[u8]) -> Result<Vec<u8>>,
     /// Why the state could not read something that it needed.
     pub read_failure: OnceLock<String>,
-    /// When each commit that is being read was opened, oldest first.
-    pub open_commits: Mutex<Vec<(Instant, Weak<VerifyingCommitReader>)>>,
+    /// The commits that are being read, oldest first.
+    pub open_commits: Mutex<Vec<OpenCommit>>,
+}
+
+/// A commit that is being read, for as long as its reader lives.
+#[derive(Debug)]
+pub struct OpenCommit {
+    opened_at: Instant,
+    reader: Weak<VerifyingCommitReader>,
 }
 
 /// A read transaction on one commit, which verifies every entry that it returns.
@@ -61,9 +68,14 @@ pub struct VerifyingRangeScan<'a> {
     commit: &'a VerifyingCommitReader,
     range: KeyRange,
     direction: ScanDirection,
-    /// The cursor, and the last key that it has passed.
-    cursor: Option<(Cursor<'a, RawBytes, RawBytes>, Bytes)>,
+    position: Option<ScanPosition<'a>>,
     has_ended: bool,
+}
+
+struct ScanPosition<'a> {
+    cursor: Cursor<'a, RawBytes, RawBytes>,
+    /// The last key that the cursor has passed.
+    last_key: Bytes,
 }
 
 /// The value of an index entry as it is stored.
@@ -84,12 +96,12 @@ fn checksum(key: &[u8], value: &[u8]) -> [u8; 4] {
 impl StateDatabase {
     /// Since when the oldest commit is being read.
     pub fn oldest_read_since(&self) -> Option<Instant> {
-        self.open_commits().first().map(|(since, _)| *since)
+        self.open_commits().first().map(|commit| commit.opened_at)
     }
 
-    fn open_commits(&self) -> MutexGuard<'_, Vec<(Instant, Weak<VerifyingCommitReader>)>> {
+    fn open_commits(&self) -> MutexGuard<'_, Vec<OpenCommit>> {
         let mut open_commits = self.open_commits.lock().expect("no panic while it is held");
-        open_commits.retain(|(_, commit)| commit.strong_count() > 0);
+        open_commits.retain(|commit| commit.reader.strong_count() > 0);
         open_commits
     }
 }
@@ -102,8 +114,11 @@ impl VerifyingCommitReader {
             key_gaps: Mutex::default(),
             state_db,
         });
-        let reader = (Instant::now(), Arc::downgrade(&commit));
-        commit.state_db.open_commits().push(reader);
+        let open_commit = OpenCommit {
+            opened_at: Instant::now(),
+            reader: Arc::downgrade(&commit),
+        };
+        commit.state_db.open_commits().push(open_commit);
         Ok(commit)
     }
 
@@ -125,7 +140,7 @@ impl VerifyingCommitReader {
             commit: self,
             range,
             direction,
-            cursor: None,
+            position: None,
         }
     }
 
@@ -210,7 +225,7 @@ impl fmt::Debug for VerifyingCommitReader {
 
 impl VerifyingRangeScan<'_> {
     fn read_next(&mut self) -> Result<Option<TableEntry>> {
-        let Some((cursor, last_key)) = &mut self.cursor else {
+        let Some(ScanPosition { cursor, last_key }) = &mut self.position else {
             return self.seek();
         };
         let found = self.commit.verify_entry(match self.direction {
@@ -255,7 +270,10 @@ impl VerifyingRangeScan<'_> {
 
         let mut neighbours = below.iter().chain(&above);
         if let Some(first) = neighbours.find(|entry| self.range.contains(&entry.key)) {
-            self.cursor = Some((cursor, first.key.clone()));
+            self.position = Some(ScanPosition {
+                cursor,
+                last_key: first.key.clone(),
+            });
             return Ok(Some(first.clone()));
         }
         commit.cache_gap(

@@ -257,7 +257,9 @@ impl StateStore {
             .append(&audit)
             .context("write the audit segment")?;
         self.header.applied = applied_index;
-        (self.header.segment, self.header.segment_bytes) = self.trail_writer.position();
+        let trail_end = self.trail_writer.position();
+        self.header.segment = trail_end.segment;
+        self.header.segment_bytes = trail_end.valid_bytes;
         let index_changes = rows.split_off(&SecondaryIndex::Stamp.key().0);
         let commit = || -> anyhow::Result<()> {
             let transaction = database::begin_write(&self.state_db.database)?;

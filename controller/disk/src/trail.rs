@@ -197,6 +197,12 @@ pub struct AuditTrailWriter {
     first_record: Option<AuditRecordLocation>,
 }
 
+/// The number and the valid length of the open segment.
+pub struct TrailWritePosition {
+    pub segment: u64,
+    pub valid_bytes: u64,
+}
+
 impl AuditTrailWriter {
     /// Makes the files agree with the database: cuts the open segment to its valid length, and
     /// removes the plain files of all others. Earlier ones are sealed; the database never listed
@@ -258,9 +264,11 @@ impl AuditTrailWriter {
         &self.dir
     }
 
-    /// Number and valid length of the open segment.
-    pub fn position(&self) -> (u64, u64) {
-        (self.open_number, self.open_bytes)
+    pub fn position(&self) -> TrailWritePosition {
+        TrailWritePosition {
+            segment: self.open_number,
+            valid_bytes: self.open_bytes,
+        }
     }
 
     /// Appends records and returns the segments that became full. Everything is on disk when it
@@ -303,7 +311,7 @@ impl AuditTrailWriter {
             bytes: self.open_bytes,
         };
         let sealed = seal_segment(self.open_number, &open.read()?, &self.sealed_store)?;
-        self.open_number = self.open_number + 1;
+        self.open_number += 1;
         self.open_bytes = 0;
         self.first_record = None;
         self.file = create_segment_file(&self.dir, self.open_number)?;

@@ -5,7 +5,6 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command as Process;
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
@@ -35,7 +34,7 @@ fn main() -> anyhow::Result<()> {
     write_trail(dir.path(), requests)?;
     for title in ["from the trail alone", "after a restart"] {
         println!("{title}:");
-        let mut process = Process::new(std::env::current_exe()?);
+        let mut process = std::process::Command::new(std::env::current_exe()?);
         process.arg(requests.to_string()).arg(dir.path());
         ensure!(process.status()?.success(), "the measurement failed");
     }

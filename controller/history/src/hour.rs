@@ -43,16 +43,32 @@ pub struct HourCounters {
 pub struct TrafficSeries {
     pub model: InternedNameId,
     pub project: InternedNameId,
-    /// The slot within the hour, what is counted, and the count.
-    pub counters: Vec<(u8, CounterKind, u64)>,
+    pub counters: Vec<SlotCounter>,
+}
+
+/// One count of a series in one time slot.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct SlotCounter {
+    /// The slot within the hour.
+    pub slot: u8,
+    pub kind: CounterKind,
+    pub count: u64,
 }
 
 /// The counters of one hour while counts are added to them.
 #[derive(Default)]
 pub struct HourBuilder {
     names: HashMap<String, InternedNameId>,
-    /// By model, project, slot and kind of counter.
-    counters: BTreeMap<(InternedNameId, InternedNameId, u8, CounterKind), u64>,
+    counters: BTreeMap<CounterKey, u64>,
+}
+
+/// Ordered by model and project first, so the counters of a series are adjacent.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CounterKey {
+    model: InternedNameId,
+    project: InternedNameId,
+    slot: u8,
+    kind: CounterKind,
 }
 
 impl HourCounters {
@@ -109,9 +125,8 @@ impl HourCounters {
 impl TrafficSeries {
     pub fn requests(&self) -> u64 {
         let counters = self.counters.iter();
-        let requests =
-            counters.filter(|(_, counter_kind, _)| *counter_kind == CounterKind::Requests);
-        requests.map(|(_, _, count)| count).sum()
+        let requests = counters.filter(|counter| counter.kind == CounterKind::Requests);
+        requests.map(|counter| counter.count).sum()
     }
 }
 
@@ -139,9 +154,14 @@ impl HourBuilder {
         let model = self.intern(model);
         let project = self.intern(project);
         let slot = (ms % HOUR_MS / TIME_SLOT_MS) as u8;
-        move |counter_kind, count| {
+        move |kind, count| {
             if count > 0 {
-                let key = (model, project, slot, counter_kind);
+                let key = CounterKey {
+                    model,
+                    project,
+                    slot,
+                    kind,
+                };
                 *self.counters.entry(key).or_default() += count;
             }
         }
@@ -151,12 +171,18 @@ impl HourBuilder {
         for series in &hour.series {
             let model = self.intern(hour.name(series.model));
             let project = self.intern(hour.name(series.project));
-            for &(slot, mut counter_kind, count) in &series.counters {
-                if let CounterKind::Refused(code) = &mut counter_kind {
+            for counter in &series.counters {
+                let mut kind = counter.kind;
+                if let CounterKind::Refused(code) = &mut kind {
                     *code = self.intern(hour.name(*code));
                 }
-                let key = (model, project, slot, counter_kind);
-                *self.counters.entry(key).or_default() += count;
+                let key = CounterKey {
+                    model,
+                    project,
+                    slot: counter.slot,
+                    kind,
+                };
+                *self.counters.entry(key).or_default() += counter.count;
             }
         }
     }
@@ -174,8 +200,14 @@ impl HourBuilder {
             names[name as usize] = text;
         }
         let mut series = Vec::<TrafficSeries>::new();
-        for ((model, project, slot, counter_kind), count) in self.counters {
-            let counter = (slot, counter_kind, count);
+        for (key, count) in self.counters {
+            let CounterKey {
+                model,
+                project,
+                slot,
+                kind,
+            } = key;
+            let counter = SlotCounter { slot, kind, count };
             match series.last_mut() {
                 Some(last) if (last.model, last.project) == (model, project) => {
                     last.counters.push(counter)

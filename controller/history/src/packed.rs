@@ -5,7 +5,7 @@
 
 use izar_common::wire::checksum;
 
-use crate::hour::{CounterKind, HourCounters, InternedNameId, TrafficSeries};
+use crate::hour::{CounterKind, HourCounters, InternedNameId, SlotCounter, TrafficSeries};
 
 const CHECKSUM_BYTES: usize = 4;
 
@@ -20,8 +20,8 @@ impl PackedHour {
             write_varint(&mut bytes, series.model.into());
             write_varint(&mut bytes, series.project.into());
             write_varint(&mut bytes, series.counters.len() as u64);
-            for &(slot, counter_kind, count) in &series.counters {
-                let (tag, value) = match counter_kind {
+            for &SlotCounter { slot, kind, count } in &series.counters {
+                let (tag, value) = match kind {
                     CounterKind::Requests => (0, None),
                     CounterKind::Failed => (1, None),
                     CounterKind::Tokens => (2, None),
@@ -69,9 +69,9 @@ impl PackedHour {
     }
 }
 
-fn read_counter(rest: &mut &[u8]) -> (u8, CounterKind, u64) {
+fn read_counter(rest: &mut &[u8]) -> SlotCounter {
     let first = read_varint(rest) as u8;
-    let counter_kind = match first % 8 {
+    let kind = match first % 8 {
         0 => CounterKind::Requests,
         1 => CounterKind::Failed,
         2 => CounterKind::Tokens,
@@ -80,7 +80,11 @@ fn read_counter(rest: &mut &[u8]) -> (u8, CounterKind, u64) {
         5 => CounterKind::FirstTokenMs(read_varint(rest) as u32),
         _ => CounterKind::TokensIn100S(read_varint(rest) as u32),
     };
-    (first / 8, counter_kind, read_varint(rest))
+    SlotCounter {
+        slot: first / 8,
+        kind,
+        count: read_varint(rest),
+    }
 }
 
 fn write_varint(bytes: &mut Vec<u8>, mut number: u64) {
@@ -117,7 +121,7 @@ mod tests {
             let mut random = SmallRng::seed_from_u64(seed);
             let mut number = || random.random::<u64>() >> random.random_range(0..64u32);
             let value = number() as u32;
-            let measures = [
+            let kinds = [
                 CounterKind::Requests,
                 CounterKind::Failed,
                 CounterKind::Tokens,
@@ -129,8 +133,12 @@ mod tests {
             let series = (0..seed % 4).map(|_| TrafficSeries {
                 model: number() as InternedNameId,
                 project: number() as InternedNameId,
-                counters: measures
-                    .map(|it| ((number() % 12) as u8, it, number()))
+                counters: kinds
+                    .map(|kind| SlotCounter {
+                        slot: (number() % 12) as u8,
+                        kind,
+                        count: number(),
+                    })
                     .to_vec(),
             });
             let hour = HourCounters {

@@ -49,8 +49,13 @@ struct TrafficTotals {
 struct TopTrafficTable {
     /// The index into `rows` for each name.
     row_by_name: HashMap<String, usize>,
-    rows: Vec<(String, TrafficTotals)>,
+    rows: Vec<TopTrafficRow>,
     total: usize,
+}
+
+struct TopTrafficRow {
+    name: String,
+    totals: TrafficTotals,
 }
 
 impl TrafficQuery {
@@ -97,9 +102,9 @@ impl TrafficAggregator {
             let step_of_slot: Vec<u64> = slots.map(|ms| ms / step_ms).collect();
             is_folded |= hour.names.iter().any(|name| name == OTHERS_GROUP_NAME);
             for series in &hour.series {
-                for &(slot, counter_kind, count) in &series.counters {
-                    let step = step_of_slot[usize::from(slot)] - first_step;
-                    steps[step as usize].add(&hour, counter_kind, count);
+                for counter in &series.counters {
+                    let step = step_of_slot[usize::from(counter.slot)] - first_step;
+                    steps[step as usize].add(&hour, counter.kind, counter.count);
                 }
             }
             models.add(&hour, |series| series.model);
@@ -174,9 +179,9 @@ impl TrafficAggregator {
                     .is_none_or(|filter_name| *filter_name == names[name as usize])
             };
             series.retain_mut(|entry| {
-                entry
-                    .counters
-                    .retain(|(slot, ..)| query.covers(begin_ms + u64::from(*slot) * TIME_SLOT_MS));
+                entry.counters.retain(|counter| {
+                    query.covers(begin_ms + u64::from(counter.slot) * TIME_SLOT_MS)
+                });
                 !entry.counters.is_empty()
                     && matches(&query.model, entry.model)
                     && matches(&query.project, entry.project)
@@ -194,11 +199,14 @@ impl TopTrafficTable {
         let total = ranked.len();
         let first = ranked.into_iter().take(MAX_REPORT_ROWS);
         let rows: Vec<_> = first
-            .map(|(_, name)| (name, TrafficTotals::default()))
+            .map(|(_, name)| TopTrafficRow {
+                name,
+                totals: TrafficTotals::default(),
+            })
             .collect();
         let row_by_name = rows
             .iter()
-            .map(|(name, _)| name.clone())
+            .map(|row| row.name.clone())
             .zip(0usize..)
             .collect();
         Self {
@@ -216,15 +224,15 @@ impl TopTrafficTable {
             .collect();
         for series in &hour.series {
             if let Some(&row) = row_indexes[name_of(series) as usize] {
-                for &(_, counter_kind, count) in &series.counters {
-                    self.rows[row].1.add(hour, counter_kind, count);
+                for counter in &series.counters {
+                    self.rows[row].totals.add(hour, counter.kind, counter.count);
                 }
             }
         }
     }
 
     fn into_table(self, length_ms: u64) -> TruncatedTable<TrafficShare> {
-        let row = |(name, totals): (String, TrafficTotals)| TrafficShare {
+        let row = |TopTrafficRow { name, totals }| TrafficShare {
             name: Some(name).filter(|name| !name.is_empty()),
             figures: totals.into_stats(length_ms),
         };

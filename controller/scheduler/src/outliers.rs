@@ -30,9 +30,16 @@ const EJECTION_SCORE_THRESHOLD: u32 = 3 * SCORE_PER_FAILURE;
 const MAX_PROBE_SLOWDOWN: u32 = 3;
 const PROBE_NOISE_MARGIN: Duration = Duration::from_millis(20);
 
-/// The first and the longest backoff. The first constant doubles with each strike, and the second with each restart.
-const PROBE_BACKOFF_RANGE_MS: (u64, u64) = (5_000, 30_000);
-const RESTART_BACKOFF_RANGE_MS: (u64, u64) = (60_000, 3_600_000);
+/// Doubles with each strike.
+const PROBE_BACKOFF: ExponentialBackoff = ExponentialBackoff {
+    first_ms: 5_000,
+    max_ms: 30_000,
+};
+/// Doubles with each restart.
+const RESTART_BACKOFF: ExponentialBackoff = ExponentialBackoff {
+    first_ms: 60_000,
+    max_ms: 3_600_000,
+};
 
 /// The time until reports show a restart.
 const RESTART_REPORT_DELAY_MS: u64 = 2_000;
@@ -84,6 +91,11 @@ struct OutlierRecord {
 enum EjectionCause {
     Slow(String),
     Failing,
+}
+
+struct ExponentialBackoff {
+    first_ms: u64,
+    max_ms: u64,
 }
 
 impl OutlierDetector {
@@ -250,7 +262,7 @@ impl OutlierDetector {
                 && now_ms >= record.earliest_restart_ms
                 && !config.plan.workers[id].engine.is_attached();
             let next_probe_ms =
-                record.last_incident_ms + backoff_ms(PROBE_BACKOFF_RANGE_MS, record.strikes - 1);
+                record.last_incident_ms + PROBE_BACKOFF.delay_ms(record.strikes - 1);
             if record.needs_restart
                 && may_restart
                 && let Some(action) = try_restart(&record.agent, worker, cause.reason())
@@ -323,7 +335,7 @@ impl OutlierDetector {
 impl OutlierRecord {
     fn record_restart(&mut self, total_restarts: u32, now_ms: u64) {
         self.known_restarts = Some(total_restarts);
-        self.earliest_restart_ms = now_ms + backoff_ms(RESTART_BACKOFF_RANGE_MS, self.restarts);
+        self.earliest_restart_ms = now_ms + RESTART_BACKOFF.delay_ms(self.restarts);
         self.restarts += 1;
         self.needs_restart = false;
         self.last_incident_ms = now_ms;
@@ -345,8 +357,10 @@ impl EjectionCause {
     }
 }
 
-fn backoff_ms((first_ms, max_ms): (u64, u64), doublings: u32) -> u64 {
-    (first_ms << doublings.min(16)).min(max_ms)
+impl ExponentialBackoff {
+    fn delay_ms(&self, doublings: u32) -> u64 {
+        (self.first_ms << doublings.min(16)).min(self.max_ms)
+    }
 }
 
 fn worker_report<'a>(view: &'a AgentView, id: &WorkerId) -> Option<&'a WorkerReport> {

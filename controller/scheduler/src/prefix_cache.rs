@@ -113,8 +113,14 @@ impl PrefixCacheIndex {
 #[derive(Debug, Default)]
 struct SentBlocks {
     /// Blocks in the order in which they were sent. Only the newest entry of a block counts.
-    queue: VecDeque<(u64, BlockHash)>,
+    queue: VecDeque<SentBlock>,
     last_sent_ms: HashMap<BlockHash, u64>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct SentBlock {
+    sent_ms: u64,
+    block_hash: BlockHash,
 }
 
 impl SentBlocks {
@@ -129,9 +135,15 @@ impl SentBlocks {
                 continue;
             }
             self.last_sent_ms.insert(*block_hash, now_ms);
-            self.queue.push_back((now_ms, *block_hash));
+            self.queue.push_back(SentBlock {
+                sent_ms: now_ms,
+                block_hash: *block_hash,
+            });
         }
-        while let Some((sent_ms, block_hash)) = self.queue.front().copied()
+        while let Some(SentBlock {
+            sent_ms,
+            block_hash,
+        }) = self.queue.front().copied()
             && (self.queue.len() > MAX_SENT_BLOCKS || sent_ms + SENT_BLOCK_TTL_MS < now_ms)
         {
             self.queue.pop_front();
@@ -220,10 +232,8 @@ mod tests {
             ),
             (0, 9)
         );
-        let sent_ms = &prefixes.workers[&worker()].sent;
-        assert!(
-            sent_ms.queue.len() == MAX_SENT_BLOCKS && sent_ms.last_sent_ms.len() == MAX_SENT_BLOCKS
-        );
+        let sent = &prefixes.workers[&worker()].sent;
+        assert!(sent.queue.len() == MAX_SENT_BLOCKS && sent.last_sent_ms.len() == MAX_SENT_BLOCKS);
     }
 
     #[test]

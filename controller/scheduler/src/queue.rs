@@ -209,7 +209,7 @@ impl RunningRequest {
 pub struct DeploymentQueue {
     last_ticket: QueueTicket,
     class_queues: [ClassQueue; 3],
-    positions: HashMap<QueueTicket, (PriorityClass, TenantId, QueueSortKey)>,
+    positions: HashMap<QueueTicket, QueuePosition>,
     /// The latest time at which each request must be dispatched.
     dispatch_deadlines: BTreeSet<(Instant, QueueTicket)>,
     accounts: BTreeMap<TenantId, FairShareAccount>,
@@ -232,6 +232,14 @@ pub struct DeploymentQueue {
     /// Urgent jobs have their own predictor. Other jobs pause for them, so their times say nothing about urgent ones.
     urgent_predictor: LatencyPredictor,
     outcomes: Vec<(QueueTicket, WaitOutcome)>,
+}
+
+/// Where a waiting request is in the class queues.
+#[derive(Debug)]
+struct QueuePosition {
+    class: PriorityClass,
+    tenant: TenantId,
+    key: QueueSortKey,
 }
 
 impl DeploymentQueue {
@@ -345,10 +353,10 @@ impl DeploymentQueue {
             account.virtual_start = account.virtual_start.max(virtual_time);
         }
         account.waiting += 1;
-        self.positions.insert(
-            ticket,
-            (class, entry.request.tenant.clone(), entry.sort_key()),
-        );
+        let tenant = entry.request.tenant.clone();
+        let key = entry.sort_key();
+        self.positions
+            .insert(ticket, QueuePosition { class, tenant, key });
         self.dispatch_deadlines
             .insert((entry.dispatch_deadline, ticket));
         let ahead = PriorityClass::ALL
@@ -470,7 +478,7 @@ impl DeploymentQueue {
             self.record_contention(now);
         }
         while let Some(ticket) = self.next_to_dispatch(&capacity) {
-            let (class, tenant, _) = &self.positions[&ticket];
+            let QueuePosition { class, tenant, .. } = &self.positions[&ticket];
             self.class_queues[*class as usize].advance_round_robin(tenant);
             let entry = self.remove_waiting(ticket);
             self.record_dispatch(ticket, entry.request, entry.estimate, false, &capacity, now);
@@ -535,10 +543,10 @@ impl DeploymentQueue {
 
     /// Removes a request from the queue.
     fn remove_waiting(&mut self, ticket: QueueTicket) -> QueueEntry {
-        let (class, tenant, key) = self
+        let QueuePosition { class, tenant, key } = self
             .positions
             .remove(&ticket)
-            .expect("a waiting entry has a spot");
+            .expect("a waiting entry has a position");
         let entry = self.class_queues[class as usize].remove(&tenant, &key);
         self.dispatch_deadlines
             .remove(&(entry.dispatch_deadline, ticket));
@@ -645,7 +653,7 @@ impl DeploymentQueue {
         {
             self.accounts.clear();
             self.virtual_time = 0.0;
-            self.contention_period = self.contention_period + 1;
+            self.contention_period += 1;
         }
         self.last_contended = Some(now);
     }

@@ -30,6 +30,14 @@ const SERVER_RESTART_TIMEOUT_MS: u64 = REPAIR_START_TIMEOUT_MS + 25 * 60 * 1_000
 /// The backoff between two repairs of the same GPU, during which other GPUs can be repaired.
 const GPU_REPAIR_BACKOFF_MS: u64 = 15 * 60 * 1_000;
 
+/// An order that could be proposed for an agent.
+struct RepairCandidate {
+    /// The time of the last order for any of its GPUs.
+    last_order_ms: u64,
+    agent: NodeId,
+    command: Command,
+}
+
 /// Returns the commands to propose now: first for orders that have ended, then for GPUs that a person must look at, and
 /// at most one new order. `open_ms` returns for how long this leader has known an order. Clocks can differ, and a new
 /// leader may not have a report from the agent yet, so an order times out only if one leader has waited the whole time.
@@ -61,15 +69,15 @@ pub fn due_commands(
                 .into_iter()
                 .filter_map(|(record, _)| quarantine_command(record)),
         );
-        candidates.extend(order_command(agent, &repairable, now_ms));
+        candidates.extend(repair_candidate(agent, &repairable, now_ms));
     }
     if config.has_repair_budget() {
         // The GPU that has waited longest comes first, then by name.
-        candidates.sort_by_key(|(last_ms, _, _)| *last_ms);
+        candidates.sort_by_key(|candidate| candidate.last_order_ms);
         let next = candidates
             .into_iter()
-            .find(|(_, agent, _)| planner::can_drain_agent(config, fleet, agent));
-        commands.extend(next.map(|(_, _, command)| command));
+            .find(|candidate| planner::can_drain_agent(config, fleet, &candidate.agent));
+        commands.extend(next.map(|candidate| candidate.command));
     }
     commands
 }
@@ -140,12 +148,12 @@ fn repairable_gpus<'a>(
     repairable.collect()
 }
 
-/// Returns an order for an agent, and the time of the last order for any of its GPUs.
-fn order_command(
+/// Returns an order for those of an agent's GPUs whose backoff has passed.
+fn repair_candidate(
     agent: &NodeId,
     repairable: &[(&GpuHealthRecord, RepairAction)],
     now_ms: u64,
-) -> Option<(u64, NodeId, Command)> {
+) -> Option<RepairCandidate> {
     let last_ms = |record: &GpuHealthRecord| record.ordered_ms.last().copied();
     let due = |(record, _): &&(&GpuHealthRecord, RepairAction)| {
         last_ms(record).is_none_or(|last_ms| now_ms.abs_diff(last_ms) >= GPU_REPAIR_BACKOFF_MS)
@@ -160,20 +168,20 @@ fn order_command(
             index: record.index,
         })
         .collect();
-    let last_ms = due
+    let last_order_ms = due
         .iter()
         .filter_map(|(record, _)| last_ms(record))
         .max()
         .unwrap_or(0);
-    Some((
-        last_ms,
-        agent.clone(),
-        Command::OrderRepair {
+    Some(RepairCandidate {
+        last_order_ms,
+        agent: agent.clone(),
+        command: Command::OrderRepair {
             agent: agent.clone(),
             action,
             gpus,
         },
-    ))
+    })
 }
 
 /// Quarantines a GPU that has had all its orders and is still unhealthy.

@@ -125,8 +125,17 @@ pub struct ChosenWorker {
 
 /// Workers of a lower tier always come first: exact ones, and among them those that are likely
 /// to work.
-fn tier(candidate: &RoutingCandidate) -> (bool, bool) {
-    (candidate.inexact, candidate.doubtful)
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RoutingTier {
+    inexact: bool,
+    doubtful: bool,
+}
+
+fn tier(candidate: &RoutingCandidate) -> RoutingTier {
+    RoutingTier {
+        inexact: candidate.inexact,
+        doubtful: candidate.doubtful,
+    }
 }
 
 /// Compares the jobs per batch slot, without dividing.
@@ -157,7 +166,7 @@ pub fn choose_worker(
             None => full_count += 1,
         }
     }
-    let Some(best) = candidates
+    let Some((best_tier, best_cost)) = candidates
         .iter()
         .map(|(candidate, ..)| (tier(candidate), candidate.cost))
         .min()
@@ -171,8 +180,7 @@ pub fn choose_worker(
             },
         });
     };
-    let best_tier = best.0;
-    let max_cost = best.1 + COST_TOLERANCE_TOKENS;
+    let max_cost = best_cost + COST_TOLERANCE_TOKENS;
     let tied: Vec<usize> = (0..candidates.len())
         .filter(|i| tier(&candidates[*i].0) == best_tier && candidates[*i].0.cost <= max_cost)
         .collect();

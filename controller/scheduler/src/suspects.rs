@@ -22,8 +22,16 @@ const EARLY_CRASH_OUTPUTS: u32 = 8;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CrashSuspects {
     crashes: BTreeMap<NodeId, Vec<WorkerCrash>>,
-    /// For each digest, its suspects: the agent, the index of the crash, and the index among its suspects.
-    by_digest: BTreeMap<u64, Vec<(NodeId, usize, usize)>>,
+    /// The suspects that have each digest.
+    by_digest: BTreeMap<u64, Vec<SuspectLocation>>,
+}
+
+/// Where a suspect is in [`CrashSuspects::crashes`].
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct SuspectLocation {
+    agent: NodeId,
+    crash_index: usize,
+    suspect_index: usize,
 }
 
 impl CrashSuspects {
@@ -127,9 +135,10 @@ impl CrashSuspects {
         let listed = digests(request).filter_map(|digest| self.by_digest.get(&digest));
         let mut found: Vec<_> = listed.flatten().collect();
         found.sort();
-        found.dedup_by_key(|(agent, crash, _)| (agent, crash));
-        let look_up = |(agent, crash, suspect_index): &(NodeId, usize, usize)| {
-            (&self.crashes[agent][*crash], *suspect_index)
+        found.dedup_by_key(|&mut location| (&location.agent, location.crash_index));
+        let look_up = |location: &SuspectLocation| {
+            let crash = &self.crashes[&location.agent][location.crash_index];
+            (crash, location.suspect_index)
         };
         found.into_iter().map(look_up).collect()
     }
@@ -148,7 +157,11 @@ impl CrashSuspects {
                 for (suspect_index, suspect) in crash.suspects.iter().enumerate() {
                     for digest in digests(&suspect.origin.request) {
                         let entry = self.by_digest.entry(digest).or_default();
-                        entry.push((agent.clone(), crash_index, suspect_index));
+                        entry.push(SuspectLocation {
+                            agent: agent.clone(),
+                            crash_index,
+                            suspect_index,
+                        });
                     }
                 }
             }

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
 use crate::base::names;
-pub use crate::base::names::{ErasureId as Name, ErasureScope};
+pub use crate::base::names::{ErasureId, ErasureScope};
 use crate::base::rows::{self, ReplicatedRow};
 pub(crate) use copies::AppliedWipes;
 pub(crate) use marks::ErasureMark;
@@ -49,7 +49,7 @@ pub struct ErasureRecord {
 }
 
 impl ErasureRecord {
-    pub fn erasure_id(&self) -> Name {
+    pub fn erasure_id(&self) -> ErasureId {
         let scope = self.turn.map_or_else(
             || ErasureScope::All(self.tenant.clone()),
             ErasureScope::Turn,
@@ -77,7 +77,7 @@ impl ReplicatedState {
     }
 
     /// The erasures that can be forgotten, oldest first.
-    pub(crate) fn expired_erasures(&self, now_ms: u64) -> impl Iterator<Item = Name> {
+    pub(crate) fn expired_erasures(&self, now_ms: u64) -> impl Iterator<Item = ErasureId> {
         let extra_ms = self.partner().map_or(0, |_| PARTNER_ERASURE_RETENTION_MS);
         self.erasures_expiring_by(now_ms.saturating_sub(extra_ms))
             .map(|erasure| erasure.erasure_id())

@@ -25,9 +25,9 @@
 //! | [`sites`] | shipping rows to the other site, and merging its rows |
 //!
 //! Above them, [`command`] lists all commands, `apply` dispatches them, and `tables` lists all rows.
-//! [`ReplicatedState`], [`ReplicatedConfig`] and [`AuditEvent`] have a part for each subject, and subjects add their methods to
-//! the first two. `tests/stories/conventions/subjects.rs` checks the order, and lists the few calls
-//! that go against it.
+//! [`ReplicatedState`], [`ReplicatedConfig`] and [`AuditEvent`] have a part for each subject, and subjects add their
+//! methods to the first two. `tests/stories/conventions/subjects.rs` checks the order, and lists the few calls that go
+//! against it.
 #![forbid(unsafe_code)]
 // The order of a hash map differs between members.
 #![deny(clippy::iter_over_hash_type)]
@@ -66,7 +66,7 @@ use izar_common::tls::{Revocation, RevocationList};
 use izar_common::wire::Tagged;
 use izar_common::wire::level::FEATURE_LEVEL_1;
 pub use izar_filter as filter;
-use izar_tables as bulk;
+use izar_tables::BulkRowTable;
 use serde::{Deserialize, Serialize};
 
 use access::filters::ProjectWordList;
@@ -104,7 +104,7 @@ pub struct ReplicatedState {
     head: StateHeadRow,
     /// The stored rows only; [`ReplicatedState::config_snapshot`] adds what is computed from them.
     config: ReplicatedConfig,
-    bulk: bulk::BulkRowTable,
+    bulk: BulkRowTable,
     site_date: site_date::SiteDateState,
     partner: Option<partner::PartnerSite>,
     losses: partner::losses::SiteLossTable,
@@ -181,7 +181,7 @@ impl ReplicatedState {
     }
 
     /// The bulk rows and their indexes, for the store.
-    pub fn bulk_mut(&mut self) -> &mut bulk::BulkRowTable {
+    pub fn bulk_mut(&mut self) -> &mut BulkRowTable {
         &mut self.bulk
     }
 }

@@ -21,7 +21,7 @@ use crate::base::names::{
 };
 use crate::base::rejection::CrossSiteRejection;
 use crate::base::rows::{self, ReplicatedRow};
-use bugs::Bug;
+use bugs::PlantedSiteBug;
 
 /// What this site knows about its partner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -180,8 +180,8 @@ impl ReplicatedState {
         if let Some(partner) = &mut self.partner {
             partner.own_life = partner
                 .own_life
-                .filter(|_| Bug::LifeSurvivesRestore.is_planted());
-            partner.is_catching_up = !Bug::RestoredSiteServes.is_planted();
+                .filter(|_| PlantedSiteBug::LifeSurvivesRestore.is_planted());
+            partner.is_catching_up = !PlantedSiteBug::RestoredSiteServes.is_planted();
             partner.share_from_ms = u64::MAX;
             partner.drill = None;
         }
@@ -196,7 +196,7 @@ impl ReplicatedState {
         &mut self,
         lives: SiteLifePair,
     ) -> Result<&mut PartnerSite, CrossSiteRejection> {
-        if self.lives() != Some(lives) && !Bug::OldLifeAccepted.is_planted() {
+        if self.lives() != Some(lives) && !PlantedSiteBug::OldLifeAccepted.is_planted() {
             return Err(CrossSiteRejection::OtherLife);
         }
         self.partner_mut()

@@ -3,6 +3,7 @@
 use izar_common::blob;
 use izar_common::id::{Hash, SiteId, TenantId};
 use izar_common::wire::{self, WireMessage};
+use izar_tables::{KeyRange, TableKey};
 
 use crate::access::caching::CacheEpoch;
 use crate::access::filters::ProjectWordList;
@@ -15,7 +16,6 @@ use crate::base::rows::{
     self, EncodedRow, Error, FIRST_ROW_WIRE_TYPE, ReplicatedRow, SealedTextRef,
 };
 use crate::base::text::SealedTextId;
-use crate::bulk::{self, KeyRange};
 use crate::cluster::alerts::{Alert, AlertSilence};
 use crate::cluster::dedupe::ProposerSession;
 use crate::cluster::last_backup::LastBackup;
@@ -139,7 +139,7 @@ pub fn is_bulk_row(frame: &[u8]) -> Result<bool, Error> {
 
 /// The keys of all rows that are loaded into memory. Unknown kinds are among them, to be refused.
 pub fn resident_key_ranges() -> impl Iterator<Item = KeyRange> {
-    let unknown = KeyRange::rows().from(bulk::TableKey::new(ROW_KINDS.len() as u8));
+    let unknown = KeyRange::rows().from(TableKey::new(ROW_KINDS.len() as u8));
     let resident = ROW_KINDS.iter().filter(|kind| !kind.is_bulk);
     resident.map(RowKind::key_range).chain([unknown])
 }
@@ -188,7 +188,7 @@ impl RowKind {
     }
 
     fn key_range(&self) -> KeyRange {
-        bulk::TableKey::new((self.wire_type - FIRST_ROW_WIRE_TYPE) as u8).prefix_range()
+        TableKey::new((self.wire_type - FIRST_ROW_WIRE_TYPE) as u8).prefix_range()
     }
 }
 
@@ -197,9 +197,7 @@ fn named_texts<T: ReplicatedRow + 'static>(state: &ReplicatedState) -> TextRefer
         return Box::new(std::iter::empty());
     };
     if T::IS_BULK_ROW {
-        let rows = state
-            .bulk
-            .rows::<T>(bulk::TableKey::row::<T>().prefix_range());
+        let rows = state.bulk.rows::<T>(TableKey::row::<T>().prefix_range());
         return Box::new(rows.map(move |row| text(&row)));
     }
     let mut texts = Vec::new();
@@ -250,9 +248,7 @@ impl ReplicatedState {
                 return Err(Error::NoHead);
             }
             if is_bulk_row(frame)? {
-                state
-                    .bulk
-                    .set(bulk::TableKey(describe_row(frame)?.key), frame);
+                state.bulk.set(TableKey(describe_row(frame)?.key), frame);
             } else {
                 state.load_row(frame)?;
             }

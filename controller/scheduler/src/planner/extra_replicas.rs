@@ -51,7 +51,8 @@ pub fn find_shortage<'a>(
         trial.remove_outdated(deployment);
         let missing = trial.missing_replicas(deployment, config.desired_replicas(deployment));
         let placed = trial.place_workers(deployment, &trial.free_ids(deployment, missing));
-        let is_lasting = placed < missing && !trial.explain_unplaced(deployment, missing).1;
+        let is_lasting =
+            placed < missing && !trial.explain_unplaced(deployment, missing).is_transient;
         is_lasting.then_some((deployment, CapacityShortage::Unplaced))
     })
 }

@@ -29,6 +29,13 @@ pub enum PlacementOutcome {
     Blocked(String),
 }
 
+/// Why a deployment's next worker cannot be placed.
+pub(super) struct UnplacedExplanation {
+    pub reason: String,
+    /// Whether the cause may be transient.
+    pub is_transient: bool,
+}
+
 /// Returns why a deployment's next worker cannot be placed now; `None` if it can, or if none is missing.
 pub fn unplaced_reason(
     config: &ReplicatedConfig,
@@ -38,7 +45,7 @@ pub fn unplaced_reason(
     let builder = PlanBuilder::without_clock(config, fleet);
     let missing = builder.missing_replicas(deployment, config.desired_replicas(deployment));
     (missing > 0 && builder.best_candidate(deployment).is_none())
-        .then(|| builder.explain_unplaced(deployment, missing).0)
+        .then(|| builder.explain_unplaced(deployment, missing).reason)
 }
 
 /// Like [`unplaced_reason`], for replicas of the minimum that waiting will not help: they cannot be placed even when
@@ -130,9 +137,11 @@ impl PlanBuilder<'_> {
         if missing == 0 || self.best_candidate(deployment).is_some() {
             return PlacementOutcome::Placed;
         }
-        match self.explain_unplaced(deployment, missing) {
-            (_, true) => PlacementOutcome::Unknown,
-            (reason, false) => PlacementOutcome::Blocked(reason),
+        let explanation = self.explain_unplaced(deployment, missing);
+        if explanation.is_transient {
+            PlacementOutcome::Unknown
+        } else {
+            PlacementOutcome::Blocked(explanation.reason)
         }
     }
 
@@ -140,18 +149,18 @@ impl PlanBuilder<'_> {
         (desired as usize).saturating_sub(self.conforming_workers(deployment).len())
     }
 
-    /// Returns why the next worker cannot be placed, and whether the cause may be transient.
+    /// Returns why the next worker cannot be placed.
     pub(super) fn explain_unplaced(
         &self,
         deployment: &Deployment,
         missing: usize,
-    ) -> (String, bool) {
+    ) -> UnplacedExplanation {
         let with_count = |reason: String| format!("{missing} without a place: {reason}");
         if let Some(reason) = self.awaited_footprint(deployment) {
-            return (
-                with_count(reason.to_string()),
-                !matches!(reason, UnknownFootprint::Unreadable(_)),
-            );
+            return UnplacedExplanation {
+                reason: with_count(reason.to_string()),
+                is_transient: !matches!(reason, UnknownFootprint::Unreadable(_)),
+            };
         }
         let mut reasons = Vec::new();
         let mut is_transient = false;
@@ -177,6 +186,9 @@ impl PlanBuilder<'_> {
         if reasons.is_empty() {
             reasons.push("no agent is connected".into());
         }
-        (with_count(reasons.join("; ")), is_transient)
+        UnplacedExplanation {
+            reason: with_count(reasons.join("; ")),
+            is_transient,
+        }
     }
 }

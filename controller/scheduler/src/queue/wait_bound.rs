@@ -111,8 +111,8 @@ impl QueueWaitEstimator {
             + competing_tokens * self.seconds_per_token;
         if let Some(batch_job_s) = self.batch_job_s {
             let batch_jobs = jobs / f64::from(DISPATCHES_PER_BATCH_REQUEST - 1) + 1.0;
-            jobs = jobs + batch_jobs;
-            seconds = seconds + batch_jobs * batch_job_s;
+            jobs += batch_jobs;
+            seconds += batch_jobs * batch_job_s;
         }
         let work_bound_s = (self.running_s + seconds) / self.slots;
         self.slots_free_in_s

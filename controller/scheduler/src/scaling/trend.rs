@@ -75,9 +75,15 @@ pub struct LoadTrend {
     loading_s: u64,
     /// Until then, waiting requests may be the backlog that built up during that loading.
     backlog_until_s: u64,
-    /// When the last replica was drained, and the jobs for each one that remained.
-    last_drain: Option<(u64, f64)>,
+    last_drain: Option<ReplicaDrain>,
     cooldown: Option<ScaleDownCooldown>,
+}
+
+/// When a replica was drained, and the jobs for each one that remained.
+#[derive(Debug, Clone, Copy)]
+struct ReplicaDrain {
+    drained_s: u64,
+    jobs_per_replica: f64,
 }
 
 /// Until `until_s`, a drain may leave at most `max_jobs` to each replica.
@@ -248,8 +254,10 @@ impl LoadTrend {
             self.added_s = Some(self.now_s);
         } else {
             // A replica that was preempted from a busy deployment says nothing about the load.
-            self.last_drain =
-                (self.quiet_s > 0).then_some((self.now_s, self.mean_jobs / f64::from(desired)));
+            self.last_drain = (self.quiet_s > 0).then_some(ReplicaDrain {
+                drained_s: self.now_s,
+                jobs_per_replica: self.mean_jobs / f64::from(desired),
+            });
             self.added_s = None;
         }
         self.waiting_s = 0;
@@ -258,14 +266,14 @@ impl LoadTrend {
 
     /// The cooldown that begins if a replica is added now.
     fn next_cooldown(&self) -> Option<ScaleDownCooldown> {
-        let (drained_s, jobs) = self.last_drain?;
+        let drain = self.last_drain?;
         let flap_window_s = u64::max(
             FLAP_WINDOW_QUIET_FACTOR * self.down_after_s,
             FLAP_WINDOW_LOADING_FACTOR * self.loading_s.min(SLOW_MODEL_LOADING_S),
         );
-        (self.now_s - drained_s <= flap_window_s).then_some(ScaleDownCooldown {
+        (self.now_s - drain.drained_s <= flap_window_s).then_some(ScaleDownCooldown {
             until_s: self.now_s + COOLDOWN_DURATION_FACTOR * flap_window_s,
-            max_jobs: COOLDOWN_LOAD_FRACTION * jobs,
+            max_jobs: COOLDOWN_LOAD_FRACTION * drain.jobs_per_replica,
         })
     }
 }

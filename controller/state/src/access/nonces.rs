@@ -30,7 +30,23 @@ const MAX_NONCES: usize = 4_000_000;
 pub(crate) struct RecentNonces {
     by_time: BTreeSet<RequestNonce>,
     /// Each digest with its timestamp, because each site may have accepted the same nonce with a different timestamp.
-    digests: BTreeSet<(u64, u64)>,
+    by_digest: BTreeSet<NonceByDigest>,
+}
+
+/// A nonce that is ordered by its digest first.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct NonceByDigest {
+    digest: u64,
+    signed_ms: u64,
+}
+
+impl From<RequestNonce> for NonceByDigest {
+    fn from(nonce: RequestNonce) -> Self {
+        Self {
+            digest: nonce.digest,
+            signed_ms: nonce.signed_ms,
+        }
+    }
 }
 
 impl RecentNonces {
@@ -40,15 +56,19 @@ impl RecentNonces {
         if nonce.signed_ms + MAX_SIGNATURE_SKEW_MS < at.ms() {
             return Err(CommandRejection::OldNonce { now_ms: at.ms() });
         }
+        let signed_at = |signed_ms| NonceByDigest {
+            digest: nonce.digest,
+            signed_ms,
+        };
         if self
-            .digests
-            .range((nonce.digest, 0)..=(nonce.digest, u64::MAX))
+            .by_digest
+            .range(signed_at(0)..=signed_at(u64::MAX))
             .next()
             .is_some()
         {
             return Err(CommandRejection::UsedNonce);
         }
-        check_capacity(self.digests.len(), MAX_NONCES, "recent nonces")
+        check_capacity(self.by_digest.len(), MAX_NONCES, "recent nonces")
     }
 
     pub fn remember(&mut self, step: &mut ApplyStep, nonce: RequestNonce) {
@@ -92,19 +112,19 @@ impl RecentNonces {
         step.delete(&nonce);
         step.unqueue_for_partner(SharedRowId::Nonce(nonce));
         self.by_time.remove(&nonce);
-        self.digests.remove(&(nonce.digest, nonce.signed_ms));
+        self.by_digest.remove(&NonceByDigest::from(nonce));
     }
 
     fn insert(&mut self, nonce: RequestNonce) {
         self.by_time.insert(nonce);
-        self.digests.insert((nonce.digest, nonce.signed_ms));
+        self.by_digest.insert(NonceByDigest::from(nonce));
     }
 }
 
 impl ReplicatedState {
     /// Whether less than half of the capacity for nonces is used.
     pub fn has_spare_nonce_capacity(&self) -> bool {
-        self.nonces.digests.len() < MAX_NONCES / 2
+        self.nonces.by_digest.len() < MAX_NONCES / 2
     }
 }
 

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use izar_common::clock::Hlc;
 use izar_common::id::TenantId;
-use izar_tables as bulk;
+use izar_tables::{RowJournal, TableKey};
 use serde::{Deserialize, Serialize};
 
 use super::merkle;
@@ -189,15 +189,15 @@ impl ReplicatedState {
     }
 }
 
-impl<T: ReplicatedRow> bulk::RowJournal<T> for ApplyStep {
-    fn record_save(&mut self, item: &T) -> (bulk::TableKey, bytes::Bytes) {
+impl<T: ReplicatedRow> RowJournal<T> for ApplyStep {
+    fn record_save(&mut self, item: &T) -> (TableKey, bytes::Bytes) {
         let EncodedRow { key, value } = EncodedRow::encode(item);
         self.record_change::<T>(key.clone(), Some(value.clone()));
-        (bulk::TableKey(key), value.into())
+        (TableKey(key), value.into())
     }
 
-    fn record_delete(&mut self, item: &T) -> bulk::TableKey {
+    fn record_delete(&mut self, item: &T) -> TableKey {
         self.delete(item);
-        bulk::TableKey(rows::key(item))
+        TableKey(rows::key(item))
     }
 }

@@ -4,6 +4,8 @@
 //! its right edge is kept, and a checkpoint can be checked after older records have expired.
 //! Source: RFC 9162, section 2.1. Checked against the test vectors of Certificate Transparency.
 
+use std::ops::Range;
+
 use izar_common::blob::Sha256Hasher;
 use izar_common::id::{Hash, SiteId};
 use izar_common::seal::audit::{AuditKey, AuditSignature};
@@ -64,7 +66,7 @@ impl MerkleFrontier {
     pub fn inclusion_proof(&self, leaves: &[Hash], index: u64) -> Vec<Hash> {
         let siblings = sibling_ranges(index, self.size + leaves.len() as u64).into_iter();
         siblings
-            .map(|(from, to)| self.subtree_hash(leaves, from, to))
+            .map(|range| self.subtree_hash(leaves, range.start, range.end))
             .collect()
     }
 
@@ -108,8 +110,8 @@ impl AuditCheckpoint {
     /// Whether a [`MerkleFrontier::inclusion_proof`] leads from the leaf at `index` to the root.
     pub fn includes(&self, leaf: Hash, index: u64, path: &[Hash]) -> bool {
         let siblings = sibling_ranges(index, self.last);
-        let climb = |hash, ((from, _), sibling): (&(u64, u64), &Hash)| {
-            if *from > index {
+        let climb = |hash, (range, sibling): (&Range<u64>, &Hash)| {
+            if range.start > index {
                 node_hash(hash, *sibling)
             } else {
                 node_hash(*sibling, hash)
@@ -138,16 +140,18 @@ fn split_point(from: u64, to: u64) -> u64 {
 }
 
 /// The ranges of leaves under the siblings of a leaf, from the bottom up.
-fn sibling_ranges(index: u64, size: u64) -> Vec<(u64, u64)> {
+fn sibling_ranges(index: u64, size: u64) -> Vec<Range<u64>> {
     let mut from = 0;
     let mut to = size;
     let mut siblings = Vec::new();
     while to - from > 1 {
         let middle = split_point(from, to);
         if index < middle {
-            siblings.push((middle, std::mem::replace(&mut to, middle)));
+            siblings.push(middle..to);
+            to = middle;
         } else {
-            siblings.push((std::mem::replace(&mut from, middle), middle));
+            siblings.push(from..middle);
+            from = middle;
         }
     }
     siblings.reverse();

@@ -7,7 +7,7 @@ use crate::access::filters::ProjectWordList;
 use crate::access::keys::ApiKey;
 use crate::base::names::SettingId;
 use crate::items::objects;
-use crate::partner::bugs::Bug;
+use crate::partner::bugs::PlantedSiteBug;
 use crate::sites::merge::SiteSharedRow;
 use crate::{audit, items, retention, sites};
 
@@ -66,7 +66,9 @@ impl Command {
             | Command::AddSecret { key, .. } => with_setting(SettingId::Key(key.clone())),
             Command::PutFilter(ProjectWordList { project, .. })
             | Command::RemoveFilter(project) => with_setting(SettingId::Filter(project.clone())),
-            Command::SetGuard { .. } if Bug::GuardNotShared.is_planted() => EMPTY_FOOTPRINT,
+            Command::SetGuard { .. } if PlantedSiteBug::GuardNotShared.is_planted() => {
+                EMPTY_FOOTPRINT
+            }
             Command::SetGuard { project, .. } => with_setting(SettingId::Guard(project.clone())),
             Command::SetProviderAccess {
                 project, provider, ..

@@ -6,14 +6,14 @@ use std::ops::Bound;
 use std::sync::{Mutex, MutexGuard};
 
 use izar_common::id::{ContextId, ItemId, ProjectId, TenantId, TurnId};
+use izar_tables::sums::{DigestBucket, DigestRowCategory};
+use izar_tables::{KeyRange, SecondaryIndex, TableKey};
 
 use super::ConversationExchange;
 use crate::ReplicatedState;
 use crate::base::journal::ApplyStep;
 use crate::base::names::QualifiedContextId;
 use crate::base::text::SealedTextId;
-use crate::bulk::sums::{DigestBucket, DigestRowCategory};
-use crate::bulk::{KeyRange, SecondaryIndex, TableKey};
 use crate::items::storage::ROW_OVERHEAD_BYTES;
 
 /// Contexts in the cache: about 12 MB if all have the most turns.

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 
 use izar_common::id::{ContextId, ItemId, ProjectId, TurnId};
 use izar_common::wire::level;
+use izar_tables::SecondaryIndex;
 
 use super::ConversationExchange;
 use super::background::BackgroundRequest;
 use crate::ReplicatedState;
 use crate::base::journal::ApplyStep;
 use crate::base::rejection::CommandRejection;
-use crate::bulk::SecondaryIndex;
 use crate::erasures::users::ExchangeSource;
 use crate::erasures::{ErasureMark, ErasureRecord};
 use crate::turns::TurnOpening;

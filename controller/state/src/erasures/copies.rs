@@ -9,7 +9,7 @@ use izar_common::id::{ProjectId, TenantId};
 
 use super::ErasureRecord;
 use crate::ReplicatedState;
-use crate::base::names::ErasureId as Name;
+use crate::base::names::ErasureId;
 
 /// Whom some data belongs to, which decides which wipes apply to it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,7 +21,7 @@ pub(crate) struct DataOwner {
 
 /// The wipes that the source of a copy had applied, with their versions.
 #[derive(Debug, Default)]
-pub(crate) struct AppliedWipes(BTreeMap<Name, u64>);
+pub(crate) struct AppliedWipes(BTreeMap<ErasureId, u64>);
 
 impl AppliedWipes {
     pub(crate) fn new<'a>(wipes: impl IntoIterator<Item = &'a ErasureRecord>) -> Self {

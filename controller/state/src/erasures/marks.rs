@@ -2,13 +2,13 @@
 
 use izar_common::id::{ProjectId, TurnId};
 use izar_common::wire::{WireMessage, level};
+use izar_tables::TableKey;
 use serde::{Deserialize, Serialize};
 
 use super::ErasureRecord;
 use crate::ReplicatedState;
 use crate::base::journal::ApplyStep;
 use crate::base::rows::{self, ReplicatedRow};
-use crate::bulk::TableKey;
 use crate::turns::user::EndUserDigest;
 
 /// The first byte of the id of each kind of mark.

@@ -3,14 +3,14 @@
 use izar_common::blob;
 use izar_common::id::{ItemId, ProjectId, TenantId, TurnId};
 use izar_common::wire::{self, level};
+use izar_tables::sums::{DigestBucket, DigestRowCategory};
+use izar_tables::{SecondaryIndex, TableKey};
 
 use super::{DAY_MS, ERASE_ALL_ITEMS_ID, ErasureRecord};
 use crate::ReplicatedState;
 use crate::base::journal::ApplyStep;
-use crate::base::names::{self, ErasureId as Name, ErasureScope};
+use crate::base::names::{self, ErasureId, ErasureScope};
 use crate::base::rows::ReplicatedRow;
-use crate::bulk::sums::{DigestBucket, DigestRowCategory};
-use crate::bulk::{SecondaryIndex, TableKey};
 
 /// What an erasure counts against its tenant's storage limit, which thereby limits the number of erasures.
 const CHARGED_BYTES_PER_ERASURE: i64 = 200;
@@ -25,7 +25,7 @@ impl ErasureRecord {
         (Self::digest_bucket(&self.erasure_id()), hash)
     }
 
-    pub(crate) fn digest_bucket(erasure_id: &Name) -> DigestBucket {
+    pub(crate) fn digest_bucket(erasure_id: &ErasureId) -> DigestBucket {
         match erasure_id.1 {
             ErasureScope::Turn(turn) => DigestRowCategory::Erasures.bucket(turn.seed()),
             ErasureScope::All(_) => DigestRowCategory::Erasures
@@ -41,7 +41,7 @@ impl ReplicatedState {
             .rows(TableKey::row::<ErasureRecord>().prefix_range())
     }
 
-    pub(crate) fn erasure(&self, (project, scope): &Name) -> Option<ErasureRecord> {
+    pub(crate) fn erasure(&self, (project, scope): &ErasureId) -> Option<ErasureRecord> {
         let prefix = TableKey::row::<ErasureRecord>().name(project.as_str());
         self.bulk.get(&match scope {
             ErasureScope::All(tenant) => prefix.id(0).bytes(tenant.as_str().as_bytes()),
@@ -137,7 +137,7 @@ impl ReplicatedState {
         self.head.last_erasure = step.index;
     }
 
-    pub(crate) fn forget_erasure(&mut self, step: &mut ApplyStep, erasure_id: Name) {
+    pub(crate) fn forget_erasure(&mut self, step: &mut ApplyStep, erasure_id: ErasureId) {
         if let Some(erasure) = self.erasure(&erasure_id) {
             self.bulk.delete(step, &erasure);
             step.unqueue_for_partner(&erasure);

@@ -4,12 +4,12 @@
 
 use izar_common::id::{ItemId, ProjectId, TenantId, TurnId};
 use izar_common::wire::{Tagged, WireMessage};
+use izar_tables::TableKey;
 use serde::{Deserialize, Serialize};
 
 use super::{ERASE_ALL_ITEMS_ID, ErasureMark, ErasureRecord, marks};
 use crate::base::names::ErasureScope;
 use crate::base::rows::{self, ReplicatedRow};
-use crate::bulk::TableKey;
 use crate::{AuditEvent, ReplicatedState};
 
 /// An erasure whose data is not all removed yet.

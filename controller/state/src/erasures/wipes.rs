@@ -10,10 +10,10 @@
 //! each wipe, and is never compared with the time of any stored data.
 
 use izar_common::id::{ProjectId, TenantId};
+use izar_tables::TableKey;
 
 use super::{ErasureRecord, ErasureTarget};
 use crate::ReplicatedState;
-use crate::bulk::TableKey;
 
 /// What a wipe erases. The value is the upper half of the wipe's id, which no timestamp reaches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

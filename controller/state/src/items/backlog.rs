@@ -1,14 +1,22 @@
 //! The work queue of documents and tuning jobs: those that have neither a result nor a failure, by tenant and age.
 
 use izar_common::id::{ItemId, ProjectId, SiteId, TenantId};
+use izar_tables::{SecondaryIndex, TableEntry, TableKey};
 
 use super::index::item_id;
 use super::{ItemCategory, ItemKind, ProjectItem};
 use crate::ReplicatedState;
-use crate::bulk::{SecondaryIndex, TableEntry, TableKey};
 
 /// How many hidden items one read of a backlog skips. Work behind more of them waits until they are dropped.
 const MAX_SKIPPED_HIDDEN_ITEMS: usize = 100;
+
+/// What the key of a backlog entry says.
+struct BacklogKeyFields {
+    tenant: TenantId,
+    site: SiteId,
+    id: ItemId,
+    project: ProjectId,
+}
 
 impl ReplicatedState {
     /// The result of a document or a job, or else its failure.
@@ -26,7 +34,7 @@ impl ReplicatedState {
     pub fn tenants_with_backlog(&self, category: ItemCategory) -> Vec<TenantId> {
         self.distinct_field_values(
             &backlog_prefix(category),
-            |entry| parse_backlog_key(entry).0,
+            |entry| parse_backlog_key(entry).tenant,
             |key, tenant| key.name(tenant.as_str()),
         )
     }
@@ -41,7 +49,7 @@ impl ReplicatedState {
         let tenant_prefix = backlog_prefix(category).name(tenant.as_str());
         let sites = self.distinct_field_values(
             &tenant_prefix,
-            |entry| parse_backlog_key(entry).1,
+            |entry| parse_backlog_key(entry).site,
             |key, site| key.name(site.as_str()),
         );
         let entry_limit = if self.has_pending_erasures() {
@@ -55,8 +63,8 @@ impl ReplicatedState {
                 .bulk
                 .entries(tenant_prefix.clone().name(site.as_str()).prefix_range());
             let items = entries.take(entry_limit).filter_map(|entry| {
-                let (_, _, id, project) = parse_backlog_key(&entry);
-                self.item(&project, id)
+                let fields = parse_backlog_key(&entry);
+                self.item(&fields.project, fields.id)
             });
             oldest.extend(items.take(limit));
         }
@@ -102,13 +110,13 @@ fn backlog_key(item: &ProjectItem) -> TableKey {
         .name(item.project.as_str())
 }
 
-fn parse_backlog_key(entry: &TableEntry) -> (TenantId, SiteId, ItemId, ProjectId) {
+fn parse_backlog_key(entry: &TableEntry) -> BacklogKeyFields {
     let mut fields = entry.fields();
-    let _class = fields.byte();
-    (
-        fields.name(),
-        fields.name(),
-        item_id(fields.id()),
-        fields.name(),
-    )
+    let _category = fields.byte();
+    BacklogKeyFields {
+        tenant: fields.name(),
+        site: fields.name(),
+        id: item_id(fields.id()),
+        project: fields.name(),
+    }
 }

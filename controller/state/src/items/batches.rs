@@ -5,13 +5,13 @@
 //! sites and every restore keep the same ones.
 
 use izar_common::id::{ItemId, ProjectId};
+use izar_tables::SecondaryIndex;
 
 use super::index::{item_key, last_id};
 use super::{ItemCategory, ItemKind, ProjectItem};
 use crate::ReplicatedState;
 use crate::base::journal::ApplyStep;
 use crate::base::rejection::CommandRejection;
-use crate::bulk::SecondaryIndex;
 
 /// The limit on a project's unfinished batches. Each has a task on the leader.
 pub const MAX_UNFINISHED_BATCHES: usize = 100;

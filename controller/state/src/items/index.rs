@@ -6,10 +6,10 @@
 use std::ops::{Bound, RangeBounds};
 
 use izar_common::id::{ItemId, ProjectId, TurnId};
+use izar_tables::{KeyRange, SecondaryIndex, TableEntry, TableKey};
 
 use super::{ItemCategory, ItemPart, ProjectItem, QualifiedItemId};
 use crate::ReplicatedState;
-use crate::bulk::{KeyRange, SecondaryIndex, TableEntry, TableKey};
 
 /// An item that expires, unless its other parts or the turn that it is attached to arrive.
 #[derive(Debug, Default)]

@@ -7,11 +7,11 @@ mod changes;
 mod versions;
 
 use izar_common::id::{ItemId, ProjectId};
+use izar_tables::{SecondaryIndex, TableKey};
 
 use super::index::{self, item_id, item_key, last_id, pack, unpack};
 use super::{ItemCategory, ItemKind, PaginationWindow, ProjectItem};
 use crate::ReplicatedState;
-use crate::bulk::{SecondaryIndex, TableKey};
 pub use changes::{ChangeLogCursor, KnowledgeBaseChange};
 
 /// How far the indexing of a document is.

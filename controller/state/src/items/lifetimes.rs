@@ -4,13 +4,13 @@
 //! file's arrival, by its own date, so no clock can shorten it. The first site to reach the end erases the
 //! file at both.
 
+use izar_tables::SecondaryIndex;
 use serde::{Deserialize, Serialize};
 
 use super::index::item_id;
 use super::{ProjectItem, QualifiedItemId};
 use crate::ReplicatedState;
 use crate::base::journal::ApplyStep;
-use crate::bulk::SecondaryIndex;
 use crate::site_date::CLOCK_TOLERANCE_MS;
 
 /// When a lifetime ends, by this site's date.

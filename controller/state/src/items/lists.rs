@@ -4,11 +4,11 @@ use std::cmp::Ordering;
 use std::ops::{Bound, RangeBounds};
 
 use izar_common::id::{ItemId, ProjectId};
+use izar_tables::{SecondaryIndex, TableKey};
 
 use super::index::{self, item_id, last_id};
 use super::{ItemCategory, ProjectItem};
 use crate::ReplicatedState;
-use crate::bulk::{SecondaryIndex, TableKey};
 
 /// The categories that clients list. Every other item belongs to one of these, or to a turn.
 pub const LISTED_CATEGORIES: [ItemCategory; 5] = [

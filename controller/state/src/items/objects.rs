@@ -13,6 +13,7 @@ use std::fmt;
 use izar_common::id::{Hash, ItemId, ProjectId};
 use izar_common::wire::peer::raw_bytes;
 use izar_common::wire::{Tagged, WireMessage};
+use izar_tables::{SecondaryIndex, TableKey};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -21,7 +22,6 @@ use crate::ReplicatedState;
 use crate::base::journal::ApplyStep;
 use crate::base::rejection::CommandRejection;
 use crate::base::rows::{self, ReplicatedRow};
-use crate::bulk::{SecondaryIndex, TableKey};
 
 /// The random name of a space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use izar_common::id::{Hash, ItemId, ProjectId};
 use izar_common::wire::{Tagged, WireMessage};
+use izar_tables::{SecondaryIndex, TableEntry, TableKey};
 use serde::{Deserialize, Serialize};
 
 use super::index::last_id;
@@ -16,7 +17,6 @@ use super::{ItemKind, PaginationWindow, ProjectItem};
 use crate::ReplicatedState;
 use crate::base::journal::ApplyStep;
 use crate::base::rows::{self, ReplicatedRow};
-use crate::bulk::{SecondaryIndex, TableEntry, TableKey};
 
 /// The digests of a label. They stay at their site, and go with its item.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,10 +5,10 @@ macro_rules! bugs {
     ($($bug:ident,)*) => {
         /// A plausible mistake in replication.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum Bug { $($bug,)* }
+        pub enum PlantedSiteBug { $($bug,)* }
 
         #[cfg(test)]
-        pub const ALL: &[Bug] = &[$(Bug::$bug,)*];
+        pub const ALL: &[PlantedSiteBug] = &[$(PlantedSiteBug::$bug,)*];
     };
 }
 
@@ -38,10 +38,10 @@ bugs! {
 
 #[cfg(test)]
 thread_local! {
-    pub static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
+    pub static PLANTED: std::cell::Cell<Option<PlantedSiteBug>> = const { std::cell::Cell::new(None) };
 }
 
-impl Bug {
+impl PlantedSiteBug {
     #[cfg(test)]
     pub fn is_planted(self) -> bool {
         PLANTED.get() == Some(self)

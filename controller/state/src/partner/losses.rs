@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use izar_common::id::SiteId;
 use izar_common::wire::WireMessage;
 
-use super::bugs::Bug;
+use super::bugs::PlantedSiteBug;
 use crate::base::journal::ApplyStep;
 use crate::base::names::SharedRowId;
 pub use crate::base::names::SiteLossPeriod;
@@ -26,7 +26,8 @@ impl SiteLossTable {
 
     pub(crate) fn was_lost(&self, site: &SiteId, at_ms: u64) -> bool {
         self.0.values().any(|loss| {
-            let had_begun = loss.from_ms < at_ms || Bug::LostShareTakenAtOnce.is_planted();
+            let had_begun =
+                loss.from_ms < at_ms || PlantedSiteBug::LostShareTakenAtOnce.is_planted();
             loss.site == *site
                 && had_begun
                 && loss.until_ms.is_none_or(|until_ms| at_ms <= until_ms)

@@ -6,10 +6,10 @@
 
 use izar_common::id::{ItemId, ProjectId, TurnId};
 use izar_common::wire::{self, Tagged};
+use izar_tables::TableKey;
 
 use crate::base::journal::{ApplyStep, REMOVAL_BATCH_ROWS};
 use crate::base::rows::ReplicatedRow;
-use crate::bulk::TableKey;
 use crate::conversations::ConversationExchange;
 use crate::erasures::sweeps::{ErasureSweepCursor, sweep_key};
 use crate::erasures::{ERASE_ALL_ITEMS_ID, ErasureRecord, ErasureSweep};

@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 
 use izar_common::blob;
 use izar_common::id::{ProjectId, TenantId, TurnId};
+use izar_tables::SecondaryIndex;
 
 use crate::ReplicatedState;
 use crate::base::journal::ApplyStep;
 use crate::base::rejection::CommandRejection;
-use crate::bulk::SecondaryIndex;
 use crate::erasures::ErasureRecord;
 use crate::erasures::sweeps::WipeRoundTarget;
 use crate::erasures::wipes::WipeScope;

@@ -6,12 +6,12 @@
 
 use izar_common::id::{ProjectId, TurnId};
 use izar_common::wire::{Tagged, WireMessage};
+use izar_tables::TableKey;
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
 use crate::base::journal::ApplyStep;
 use crate::base::rows::{self, ReplicatedRow};
-use crate::bulk::TableKey;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ProvisionalDeadline {

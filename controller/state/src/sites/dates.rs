@@ -12,6 +12,12 @@ use crate::base::journal::ApplyStep;
 use crate::conversations::ConversationExchange;
 use crate::site_date::CLOCK_TOLERANCE_MS;
 
+/// A received exchange with its deadline at this site.
+pub(super) struct LocalizedExchange {
+    pub exchange: ConversationExchange,
+    pub has_expired: bool,
+}
+
 impl ReplicatedState {
     /// Puts the deadlines of a shipment into Unix milliseconds, and says what they count from.
     pub fn convert_shipment_deadlines(&self, shipment: &mut FeedShipment, clock_ms: u64) {
@@ -41,16 +47,19 @@ impl ReplicatedState {
         }
     }
 
-    /// Gives a received exchange its deadline at this site. Also returns whether that has passed.
+    /// Gives a received exchange its deadline at this site.
     pub(super) fn localize_deadline(
         &mut self,
         step: &mut ApplyStep,
         theirs: &ConversationExchange,
         from_ms: Option<u64>,
-    ) -> (ConversationExchange, bool) {
+    ) -> LocalizedExchange {
         let mut ours = theirs.clone();
         let Some(date) = &self.site_date.date else {
-            return (ours, theirs.expires_ms <= step.proposed_at.ms());
+            return LocalizedExchange {
+                exchange: ours,
+                has_expired: theirs.expires_ms <= step.proposed_at.ms(),
+            };
         };
         let now_ms = date.now_ms(step.proposed_at.ms());
         ours.expires_ms = match from_ms {
@@ -71,6 +80,9 @@ impl ReplicatedState {
             );
         }
         let has_expired = ours.expires_ms <= now_ms;
-        (ours, has_expired)
+        LocalizedExchange {
+            exchange: ours,
+            has_expired,
+        }
     }
 }

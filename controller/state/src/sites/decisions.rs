@@ -33,7 +33,7 @@ use crate::deployments::models::RegisteredModel;
 use crate::deployments::options::ServingOptions;
 use crate::deployments::routes::ModelRoute;
 use crate::deployments::{Deployment, DeploymentAlias};
-use crate::partner::bugs::Bug;
+use crate::partner::bugs::PlantedSiteBug;
 use fields::{FieldVersion, FieldVersionMap};
 
 /// A decision: a setting and the versions of its fields.
@@ -76,6 +76,12 @@ enum SettingValue {
         is_removed: bool,
     },
     OptionFields(DeploymentId, Tagged<ServingOptions>),
+}
+
+/// What the decision about a model says.
+struct DecidedModel<'a> {
+    model: &'a RegisteredModel,
+    is_removed: bool,
 }
 
 /// One secret of a key pair. The greater value wins a merge.
@@ -256,7 +262,7 @@ impl VersionedSetting {
     pub fn merge(&mut self, other: &Self) -> Vec<MergeConflict> {
         let mut other = other.clone();
         self.align_forms(&mut other);
-        if Bug::KeyMergedWhole.is_planted()
+        if PlantedSiteBug::KeyMergedWhole.is_planted()
             && matches!(other.setting, SettingValue::Key(..))
             && other.latest_version() > self.latest_version()
         {
@@ -266,7 +272,9 @@ impl VersionedSetting {
             .stamps
             .merge(&mut self.setting, &other.setting, &other.stamps);
         for (hash, theirs) in &other.secrets {
-            if self.secrets.get(hash) < Some(theirs) || Bug::RetiredSecretReturns.is_planted() {
+            if self.secrets.get(hash) < Some(theirs)
+                || PlantedSiteBug::RetiredSecretReturns.is_planted()
+            {
                 self.secrets.insert(*hash, theirs.clone());
             }
         }
@@ -366,7 +374,7 @@ impl ReplicatedState {
         setting_id: SettingId,
         new: SettingValue,
     ) {
-        let time = if Bug::VersionFromClock.is_planted() {
+        let time = if PlantedSiteBug::VersionFromClock.is_planted() {
             step.proposed_at
         } else {
             self.site_date
@@ -400,7 +408,7 @@ impl ReplicatedState {
     }
 
     pub(super) fn merge_decision(&mut self, step: &mut ApplyStep, theirs: &VersionedSetting) {
-        if !Bug::MergedVersionIgnored.is_planted() {
+        if !PlantedSiteBug::MergedVersionIgnored.is_planted() {
             self.head.version = self.head.version.max(theirs.latest_version());
         }
         let setting_id = theirs.subject();
@@ -432,7 +440,7 @@ impl ReplicatedState {
             }
             SettingId::Model(revision) => {
                 let registered = config.models.get(revision);
-                let model = registered.or_else(|| Some(self.decided_model(*revision)?.0))?;
+                let model = registered.or_else(|| Some(self.decided_model(*revision)?.model))?;
                 SettingValue::Model {
                     model: model.clone().into(),
                     is_removed: registered.is_none(),
@@ -477,15 +485,17 @@ impl ReplicatedState {
         })
     }
 
-    /// A model, and whether it was removed.
-    fn decided_model(&self, revision: Hash) -> Option<(&RegisteredModel, bool)> {
+    fn decided_model(&self, revision: Hash) -> Option<DecidedModel<'_>> {
         match &self
             .sites
             .decisions
             .get(&SettingId::Model(revision))?
             .setting
         {
-            SettingValue::Model { model, is_removed } => Some((model, *is_removed)),
+            SettingValue::Model { model, is_removed } => Some(DecidedModel {
+                model,
+                is_removed: *is_removed,
+            }),
             _ => None,
         }
     }
@@ -569,7 +579,7 @@ impl ReplicatedState {
             .deployments
             .values()
             .any(|deployment| deployment.uses_revision(revision));
-        if let Some((model, is_removed)) = self.decided_model(revision) {
+        if let Some(DecidedModel { model, is_removed }) = self.decided_model(revision) {
             let model = (is_deployed || !is_removed).then(|| model.clone().into());
             set_config_row(step, &mut self.config.models, revision, model);
         }

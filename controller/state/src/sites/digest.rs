@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::{blob, wire};
 pub use izar_tables::sums::DigestBucket;
+use izar_tables::sums::DigestRowCategory;
 use serde::{Deserialize, Serialize};
 
 use crate::base::journal::ApplyStep;
 use crate::base::names::{CalendarDay, SharedRowId};
 use crate::base::rejection::CrossSiteRejection;
-use crate::bulk::sums::DigestRowCategory;
 use crate::erasures::ErasureRecord;
 use crate::partner::ReplicationFeed;
 use crate::{AuditEvent, ReplicatedState, SharedState};

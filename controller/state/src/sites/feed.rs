@@ -21,7 +21,7 @@ pub use crate::base::names::SharedRowId;
 use crate::base::names::{QualifiedContextId, SiteLifePair};
 use crate::base::rejection::CrossSiteRejection;
 use crate::conversations::head_branch_first;
-use crate::partner::bugs::Bug;
+use crate::partner::bugs::PlantedSiteBug;
 use crate::partner::{FeedProgress, ReplicationFeed};
 use crate::{AuditEvent, ReplicatedState};
 
@@ -108,7 +108,8 @@ impl FeedShipment {
             feed: self.feed,
             through: self.through,
             trail,
-            complete_at_ms: (is_complete || Bug::LagResetEarly.is_planted()).then_some(made_ms),
+            complete_at_ms: (is_complete || PlantedSiteBug::LagResetEarly.is_planted())
+                .then_some(made_ms),
             unread,
         }
     }
@@ -191,7 +192,7 @@ impl ReplicatedState {
 
         // Records never overtake rows, so the acknowledgement of a turn's record covers its conversation.
         let has_trail = feed == ReplicationFeed::Traffic
-            && (shipment.reaches_head || Bug::TrailOvertakesRows.is_planted());
+            && (shipment.reaches_head || PlantedSiteBug::TrailOvertakesRows.is_planted());
         let last = if has_trail { self.audit_seq() } else { 0 };
         Some((shipment, partner.trail_acknowledged + 1..=last))
     }
@@ -305,7 +306,7 @@ impl ReplicatedState {
                 // Even an empty feed has one shipment, which tells the partner that it has everything.
                 head: if is_paged { progress.head + 1 } else { 1 },
                 pending_since_ms: progress.pending_since_ms,
-                received: if Bug::PositionSharedByLives.is_planted() {
+                received: if PlantedSiteBug::PositionSharedByLives.is_planted() {
                     progress.received
                 } else {
                     0
@@ -349,7 +350,7 @@ impl ReplicatedState {
             return Err(CrossSiteRejection::Outdated);
         }
         partner.trail_acknowledged = partner.trail_acknowledged.max(ack.trail);
-        if !ack.unread.is_empty() && !Bug::UnreadTextForgotten.is_planted() {
+        if !ack.unread.is_empty() && !PlantedSiteBug::UnreadTextForgotten.is_planted() {
             let since_ms = partner.feed(ack.feed).pending_since_ms;
             let texts = &mut partner.feeds[ReplicationFeed::Texts as usize];
             texts.pending_since_ms = texts.pending_since_ms.or(since_ms);
@@ -375,7 +376,7 @@ impl ReplicatedState {
         }
         outbox::dequeue_range(&mut self.bulk, step, ack.feed, before, ack.through);
         self.continue_resync(step, ack.feed);
-        if Bug::TombstoneDropped.is_planted() {
+        if PlantedSiteBug::TombstoneDropped.is_planted() {
             let tombstones = self
                 .sites
                 .decisions

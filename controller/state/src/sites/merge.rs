@@ -8,6 +8,7 @@ use std::ops::Bound;
 
 use izar_common::wire::peer::raw_bytes;
 use izar_common::wire::{self, level};
+use izar_tables::TableKey;
 use serde::{Deserialize, Serialize};
 
 use super::decisions::VersionedSetting;
@@ -18,11 +19,10 @@ use crate::base::journal::ApplyStep;
 use crate::base::names::{CalendarDay, QuotaTransfer, RequestNonce, SharedRowId, SiteLossPeriod};
 use crate::base::rejection::CrossSiteRejection;
 use crate::base::text::SealedTextId;
-use crate::bulk::TableKey;
 use crate::conversations::{ConversationExchange, head_branch_first};
 use crate::erasures::ErasureRecord;
 use crate::items::ItemPart;
-use crate::partner::bugs::Bug;
+use crate::partner::bugs::PlantedSiteBug;
 use crate::turns::usage::DailyUsageTally;
 use crate::turns::usage::archive::MonthlyUsageSheet;
 
@@ -282,7 +282,7 @@ impl ReplicatedState {
                 }
                 SiteSharedRow::Exchange(exchange, sealed) => {
                     if !self.merge_exchange(step, exchange, sealed, from_ms)
-                        && !Bug::OrphanDropped.is_planted()
+                        && !PlantedSiteBug::OrphanDropped.is_planted()
                     {
                         incomplete.push(exchange.qualified_context_id());
                     }
@@ -310,12 +310,14 @@ impl ReplicatedState {
         sealed: &[u8],
         from_ms: Option<u64>,
     ) -> bool {
-        let (exchange, has_expired) = &self.localize_deadline(step, exchange, from_ms);
-        let is_erased = self.is_exchange_erased(exchange) && !Bug::ErasedTurnAccepted.is_planted();
+        let localized = self.localize_deadline(step, exchange, from_ms);
+        let exchange = &localized.exchange;
+        let is_erased =
+            self.is_exchange_erased(exchange) && !PlantedSiteBug::ErasedTurnAccepted.is_planted();
 
         self.sweep_before_append(step, exchange);
         let chain = self.chain(&exchange.project, exchange.link.context);
-        if is_erased || (chain.is_empty() && *has_expired) {
+        if is_erased || (chain.is_empty() && localized.has_expired) {
             return true;
         }
         let has_turn = |turn| chain.iter().rev().any(|known| known.turn == turn);

@@ -2,13 +2,13 @@
 //! weeks.
 
 use izar_common::wire::{self, WireMessage};
+use izar_tables::{BulkRowTable, SecondaryIndex, TableKey};
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
 use crate::base::journal::ApplyStep;
 use crate::base::names::SharedRowId;
 use crate::base::rows::{self, ReplicatedRow};
-use crate::bulk::{self, BulkRowTable, SecondaryIndex, TableKey};
 use crate::partner::ReplicationFeed;
 
 /// The name of a changed row, and its position in its feed.
@@ -71,7 +71,7 @@ impl ReplicatedState {
             .prefix_range()
             .after(positions_prefix(feed).number(after));
         let entries = self.bulk.entries(range);
-        entries.map(|entry| bulk::decode(&entry.value))
+        entries.map(|entry| izar_tables::decode(&entry.value))
     }
 
     /// The queued names of one variant of [`SharedRowId`], with which their ids begin.

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use izar_common::wire::{Tagged, WireMessage};
+use izar_tables::TableKey;
 use izar_tables::sums::DigestBucket;
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +15,6 @@ use crate::ReplicatedState;
 use crate::base::journal::ApplyStep;
 use crate::base::names::SharedRowId;
 use crate::base::rows::{self, ReplicatedRow};
-use crate::bulk::TableKey;
 use crate::conversations::{ConversationExchange, head_branch_first};
 use crate::erasures::ErasureRecord;
 use crate::items::ItemPart;
@@ -35,7 +35,10 @@ struct FeedResyncCursor {
 }
 
 /// The key of a row, and the names to send for it.
-type ResyncScanEntry = (Vec<u8>, Vec<SharedRowId>);
+struct ResyncScanEntry {
+    key: Vec<u8>,
+    names: Vec<SharedRowId>,
+}
 
 impl ReplicatedState {
     /// Whether rows that the partner has never had are still to enter a feed.
@@ -101,7 +104,9 @@ impl ReplicatedState {
         };
         let mut rows_read = 0;
         let mut next = None;
-        for (key, names) in self.scan_for_resync(cursor.feed, TableKey(cursor.next.clone())) {
+        for ResyncScanEntry { key, names } in
+            self.scan_for_resync(cursor.feed, TableKey(cursor.next.clone()))
+        {
             if rows_read >= FEED_FILL_PAGE_ROWS {
                 next = Some(key);
                 break;
@@ -130,8 +135,9 @@ impl ReplicatedState {
                 let erasures = self
                     .bulk
                     .rows(TableKey::row::<ErasureRecord>().prefix_range().from(from));
-                Box::new(erasures.map(|sheet: ErasureRecord| {
-                    (rows::key(&sheet), vec![SharedRowId::from(&sheet)])
+                Box::new(erasures.map(|record: ErasureRecord| ResyncScanEntry {
+                    key: rows::key(&record),
+                    names: vec![SharedRowId::from(&record)],
                 }))
             }
             ReplicationFeed::Traffic => {
@@ -140,8 +146,9 @@ impl ReplicatedState {
                         .prefix_range()
                         .from(from.clone()),
                 );
-                let sheets = sheets.map(|sheet: MonthlyUsageSheet| {
-                    (rows::key(&sheet), vec![SharedRowId::from(&sheet)])
+                let sheets = sheets.map(|sheet: MonthlyUsageSheet| ResyncScanEntry {
+                    key: rows::key(&sheet),
+                    names: vec![SharedRowId::from(&sheet)],
                 });
                 let chains = self.chains_in(
                     TableKey::row::<ConversationExchange>()
@@ -150,7 +157,10 @@ impl ReplicatedState {
                 );
                 let chains = chains.map(|chain| {
                     let names = head_branch_first(&chain).map(SharedRowId::from).collect();
-                    (rows::key(&chain[0]), names)
+                    ResyncScanEntry {
+                        key: rows::key(&chain[0]),
+                        names,
+                    }
                 });
                 Box::new(chains.chain(sheets))
             }
@@ -162,7 +172,10 @@ impl ReplicatedState {
                     let name = self
                         .is_part_exported(&part)
                         .then(|| SharedRowId::from(&part));
-                    (rows::key(&part), Vec::from_iter(name))
+                    ResyncScanEntry {
+                        key: rows::key(&part),
+                        names: Vec::from_iter(name),
+                    }
                 }))
             }
         }

@@ -213,7 +213,7 @@ impl World {
 
     fn lose(&mut self, at: usize) {
         self.off = Some(at);
-        self.now_ms = self.now_ms + 5000;
+        self.now_ms += 5000;
         self.order(
             1 - at,
             SiteCommand::DeclareLost(self.sites[at].state.site().clone()),

@@ -11,7 +11,7 @@ use crate::base::journal::ApplyStep;
 use crate::base::names::{SharedRowId, SiteLife};
 use crate::base::rejection::{CommandRejection, CrossSiteRejection};
 use crate::base::trail::{self, AuditRecord};
-use crate::partner::bugs::Bug;
+use crate::partner::bugs::PlantedSiteBug;
 use crate::turns::{TurnOpening, TurnRecord};
 use crate::{AuditEvent, ReplicatedState};
 
@@ -140,7 +140,9 @@ impl ReplicatedState {
         let mut frames = Vec::new();
         for (record, bytes) in decoded {
             let partner = self.partner_mut()?;
-            if record.seq > partner.trail_received || Bug::RecordsCopiedTwice.is_planted() {
+            if record.seq > partner.trail_received
+                || PlantedSiteBug::RecordsCopiedTwice.is_planted()
+            {
                 let first = std::mem::replace(&mut partner.trail_received, record.seq) + 1;
                 // Often, only the site that merges first sees both values.
                 if let AuditEvent::Conflict {

@@ -10,7 +10,7 @@ use crate::ReplicatedState;
 use crate::base::journal::ApplyStep;
 use crate::erasures::AppliedWipes;
 use crate::erasures::copies::DataOwner;
-use crate::partner::bugs::Bug;
+use crate::partner::bugs::PlantedSiteBug;
 use crate::site_date::CLOCK_TOLERANCE_MS;
 use crate::turns::TurnOpening;
 
@@ -77,7 +77,7 @@ impl ReplicatedState {
 
         let mut covered: BTreeSet<_> = shipment.rows.iter().filter_map(DataOwner::of_row).collect();
         covered.retain(|owner| self.is_copy_wiped(owner, &source_wipes));
-        if covered.is_empty() || Bug::WipedCopyAccepted.is_planted() {
+        if covered.is_empty() || PlantedSiteBug::WipedCopyAccepted.is_planted() {
             return Cow::Borrowed(shipment);
         }
         let mut rest = shipment.clone();

@@ -252,7 +252,7 @@ fn thirteen_months_of_daily_use_have_exact_totals() {
                 .count(),
             capacity
         );
-        let stored = state.bulk.entries(crate::bulk::KeyRange::rows());
+        let stored = state.bulk.entries(izar_tables::KeyRange::rows());
         let bytes: usize = stored.map(|row| row.key.len() + row.value.len()).sum();
         println!("the archive has {bytes} bytes");
     });

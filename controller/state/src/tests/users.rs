@@ -1,11 +1,11 @@
 //! Erasures of end users: they cover what was begun before them, and nothing of other users.
 
 use izar_common::wire::level;
+use izar_tables::TableKey;
 
 use super::workload::*;
 use crate::ReplicatedState;
 use crate::base::journal::CommandReply;
-use crate::bulk::TableKey;
 use crate::command::Command;
 use crate::conversations::background::BackgroundRequest;
 use crate::erasures::{ErasureMark, ErasureRecord};

@@ -83,7 +83,7 @@ fn a_wipe_hides_data_from_the_future_at_once_and_spares_later_data_from_the_past
 
     finish_sweeps(state);
     assert_eq!((counts(state), state.texts().count()), ([1, 3], 4));
-    let marks = crate::bulk::TableKey::row::<ErasureMark>().prefix_range();
+    let marks = izar_tables::TableKey::row::<ErasureMark>().prefix_range();
     assert_eq!(state.bulk.entries(marks).count(), 0);
 }
 

@@ -32,19 +32,27 @@ const MAX_EVICTIONS_PER_TURN: usize = 2;
 #[derive(Debug, Default)]
 pub(crate) struct IdempotentTurnQueue {
     by_tenant: BTreeMap<TenantId, BTreeMap<u64, TurnId>>,
-    by_order: BTreeMap<u64, (Hlc, TenantId)>,
+    by_order: BTreeMap<u64, IdempotentTurn>,
+}
+
+#[derive(Debug)]
+struct IdempotentTurn {
+    closed_at: Hlc,
+    tenant: TenantId,
 }
 
 impl IdempotentTurnQueue {
     pub fn len(&self) -> usize {
         self.by_order.len()
     }
-    pub fn insert(&mut self, tenant: &TenantId, order: u64, at: Hlc, turn: TurnId) {
+    pub fn insert(&mut self, tenant: &TenantId, order: u64, closed_at: Hlc, turn: TurnId) {
         self.by_tenant
             .entry(tenant.clone())
             .or_default()
             .insert(order, turn);
-        self.by_order.insert(order, (at, tenant.clone()));
+        let tenant = tenant.clone();
+        self.by_order
+            .insert(order, IdempotentTurn { closed_at, tenant });
     }
     pub fn remove(&mut self, tenant: &TenantId, order: u64) -> Option<TurnId> {
         self.by_order.remove(&order)?;
@@ -58,12 +66,11 @@ impl IdempotentTurnQueue {
     /// Removes turns whose day is over, and returns them.
     pub fn expire(&mut self, now: Hlc) -> Vec<TurnId> {
         let mut expired = Vec::new();
-        while let Some((order, (at, tenant))) = self.by_order.first_key_value()
-            && at.ms() + IDEMPOTENCY_TTL_MS <= now.ms()
+        while let Some((&order, oldest)) = self.by_order.first_key_value()
+            && oldest.closed_at.ms() + IDEMPOTENCY_TTL_MS <= now.ms()
             && expired.len() < MAX_EVICTIONS_PER_TURN
         {
-            let order = *order;
-            let tenant = tenant.clone();
+            let tenant = oldest.tenant.clone();
             expired.extend(self.remove(&tenant, order));
         }
         expired
@@ -90,7 +97,7 @@ impl IdempotentTurnQueue {
             let protected_until_ms = self
                 .by_order
                 .get(&order)
-                .map_or(0, |(at, _)| at.ms() + MIN_IDEMPOTENCY_TTL_MS);
+                .map_or(0, |turn| turn.closed_at.ms() + MIN_IDEMPOTENCY_TTL_MS);
             // A turn that seems to have ended far in the future was closed by a clock that ran
             // ahead. It does not have to stay until then.
             if protected_until_ms > now.ms()

@@ -18,7 +18,7 @@ use crate::base::names::{CalendarDay, QuotaAccount, SharedRowId, SiteLife, SiteL
 pub use crate::base::names::{QuotaTransfer, QuotaTransferId, QuotaTransferRequest, QuotaUnit};
 use crate::base::rejection::{CrossSiteRejection, QuotaExceeded};
 use crate::base::rows::{self, ReplicatedRow};
-use crate::partner::bugs::Bug;
+use crate::partner::bugs::PlantedSiteBug;
 
 /// How long after the start of their day the grants are kept. Turns can be resumed on the next day.
 const QUOTA_GRANT_RETENTION_MS: u64 = 7 * 86_400_000;
@@ -206,7 +206,7 @@ impl ReplicatedState {
         {
             if lives.to == life {
                 left += i128::from(rights.amount);
-            } else if lives.from == life && !Bug::GivenRightsKept.is_planted() {
+            } else if lives.from == life && !PlantedSiteBug::GivenRightsKept.is_planted() {
                 left -= i128::from(rights.amount);
             }
         }
@@ -222,7 +222,7 @@ impl ReplicatedState {
             QuotaAccount::Project(..) => 0,
         };
         if day_began_ms.max(created_ms) < partner.share_from_ms
-            && !Bug::RestoredSiteKeepsShare.is_planted()
+            && !PlantedSiteBug::RestoredSiteKeepsShare.is_planted()
         {
             return Some(0);
         }

@@ -45,8 +45,8 @@ impl Site {
         site
     }
     fn propose(&mut self, leader: usize, command: Command) -> CommandReply {
-        self.index = self.index + 1;
-        self.proposed[leader] = self.proposed[leader] + 1;
+        self.index += 1;
+        self.proposed[leader] += 1;
         let origin = ControllerIncarnation {
             node: format!("c{leader}").parse().unwrap(),
             incarnation: 1,

@@ -5,11 +5,11 @@
 
 use izar_common::blob;
 use izar_common::id::{ItemId, ProjectId};
+use izar_tables::SecondaryIndex;
 use serde::{Deserialize, Serialize};
 
 use super::{SEARCHABLE_FILES_COUNTER, SearchableFile, counter_key};
 use crate::ReplicatedState;
-use crate::bulk::SecondaryIndex;
 use crate::items::ProjectItem;
 use crate::items::index::{item_id, item_key, pack, unpack};
 

@@ -27,6 +27,12 @@ const LEGACY_OPTION_FIELDS: [&str; 7] = [
     "scale_down_after_s",
 ];
 
+/// What the per-field decision about a deployment says.
+struct DecidedDeployment<'a> {
+    deployment: &'a Deployment,
+    is_removed: bool,
+}
+
 impl VersionedSetting {
     /// Gives each field of a deployment, or each option, a version of its own.
     pub(super) fn make_per_field(&mut self) {
@@ -105,7 +111,10 @@ impl ReplicatedState {
     /// The deployments that were removed, and are only served because a route or an alias leads to them.
     pub(crate) fn removed_but_served_deployments(&self) -> impl Iterator<Item = &DeploymentId> {
         let served = self.config.deployments.keys();
-        served.filter(|id| matches!(self.per_field_deployment(id), Some((_, true))))
+        served.filter(|id| {
+            self.per_field_deployment(id)
+                .is_some_and(|decided| decided.is_removed)
+        })
     }
 
     /// Keeps a new deployment from inheriting the options of a removed one with its name.
@@ -119,7 +128,11 @@ impl ReplicatedState {
 
     /// Makes the configuration agree with a per-field deployment, and with what leads to it.
     pub(super) fn reconcile_deployment(&mut self, step: &mut ApplyStep, id: &DeploymentId) {
-        let Some((deployment, is_removed)) = self.per_field_deployment(id) else {
+        let Some(DecidedDeployment {
+            deployment,
+            is_removed,
+        }) = self.per_field_deployment(id)
+        else {
             return;
         };
         let revisions = deployment.revisions();
@@ -159,8 +172,8 @@ impl ReplicatedState {
         );
     }
 
-    /// A deployment whose decision is per-field, and whether it was removed.
-    fn per_field_deployment(&self, id: &DeploymentId) -> Option<(&Deployment, bool)> {
+    /// A deployment whose decision is per-field.
+    fn per_field_deployment(&self, id: &DeploymentId) -> Option<DecidedDeployment<'_>> {
         let decision = self
             .sites
             .decisions
@@ -169,7 +182,10 @@ impl ReplicatedState {
             SettingValue::DeploymentFields {
                 deployment,
                 is_removed,
-            } => Some((deployment, *is_removed)),
+            } => Some(DecidedDeployment {
+                deployment,
+                is_removed: *is_removed,
+            }),
             _ => None,
         }
     }

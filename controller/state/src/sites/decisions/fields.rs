@@ -15,7 +15,7 @@ use crate::access::tenants::{Project, Tenant};
 pub use crate::base::names::MergeConflict;
 use crate::deployments::Deployment;
 use crate::deployments::options::ServingOptions;
-use crate::partner::bugs::Bug;
+use crate::partner::bugs::PlantedSiteBug;
 
 /// The field that holds the hash of a bearer key, or a sealed key. Its value must not appear in the audit trail.
 const CREDENTIAL_FIELD: &str = "credential";
@@ -116,7 +116,7 @@ impl FieldVersionMap {
             // A project's tenant has no default.
             let is_chosen =
                 (field == "tenant" && !self.0.contains_key(field)) || implied.contains(&field);
-            if pair.differs() || is_chosen || Bug::UnchangedFieldsStamped.is_planted() {
+            if pair.differs() || is_chosen || PlantedSiteBug::UnchangedFieldsStamped.is_planted() {
                 let seen = match self.0.get(field) {
                     Some(old) if old.version.site == version.site => old.seen,
                     Some(old) => old.version.time,
@@ -176,7 +176,7 @@ impl FieldVersionMap {
 fn implied_fields(old: &SettingValue, new: &SettingValue) -> &'static [&'static str] {
     match old {
         SettingValue::DeploymentFields { is_removed, .. } if old != new => {
-            if is_removed {
+            if *is_removed {
                 // A new deployment takes nothing from the one that had its name.
                 &DEPLOYMENT_FIELDS
             } else {

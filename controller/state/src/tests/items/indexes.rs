@@ -272,7 +272,7 @@ fn a_file_is_a_candidate_until_it_has_tags_under_the_current_key() {
     for state in [&state, &rebuilt(&state)] {
         assert_eq!(candidates(state), [2, 5]);
         assert!(state.untagged_projects(2).is_empty());
-        let rows = crate::bulk::TableKey::row::<crate::items::tags::LabelTagsRow>().prefix_range();
+        let rows = izar_tables::TableKey::row::<crate::items::tags::LabelTagsRow>().prefix_range();
         assert_eq!(state.bulk.entries(rows).count(), 5);
     }
 }

@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use izar_common::blob;
 use izar_common::id::ProjectId;
 use izar_common::wire::{self, WireMessage};
+use izar_tables::TableKey;
+use izar_tables::sums::{DigestBucket, DigestRowCategory};
 use serde::{Deserialize, Serialize};
 
 use super::{DailyUsageTally, UsageCounts};
@@ -16,8 +18,6 @@ use crate::ReplicatedState;
 use crate::base::journal::ApplyStep;
 use crate::base::names::{CalendarDay, CalendarMonth, MonthlyUsageId, SharedRowId};
 use crate::base::rows::{self, ReplicatedRow};
-use crate::bulk::TableKey;
-use crate::bulk::sums::{DigestBucket, DigestRowCategory};
 
 /// Tallies that are archived for each new one. So an excess shrinks, but no log entry moves a whole day.
 const TALLIES_ARCHIVED_PER_INSERT: usize = 2;
