@@ -61,9 +61,16 @@ pub struct BackupChain<'a, R: Read> {
 struct ChainMerger<S> {
     /// Inherited groups that have not been found yet.
     missing_groups: BTreeSet<DedupGroupId>,
-    /// The open audit segment, by its number and the offset of each slice.
-    slices: BTreeMap<(u64, u64), Vec<u8>>,
+    /// The slices of the open audit segment.
+    slices: BTreeMap<SlicePosition, Vec<u8>>,
     sink: S,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SlicePosition {
+    /// The number of the audit segment.
+    number: u64,
+    offset: u64,
 }
 
 impl<'a, R: Read> BackupChain<'a, R> {
@@ -152,7 +159,7 @@ impl<S: FnMut(ArchiveItem) -> anyhow::Result<()>> ChainMerger<S> {
                 offset,
                 frames,
             } => {
-                self.slices.insert((number, offset), frames);
+                self.slices.insert(SlicePosition { number, offset }, frames);
                 Ok(())
             }
             item => (self.sink)(item),
@@ -161,7 +168,7 @@ impl<S: FnMut(ArchiveItem) -> anyhow::Result<()>> ChainMerger<S> {
 
     fn emit_open_segment(&mut self) -> anyhow::Result<()> {
         let slices = std::mem::take(&mut self.slices);
-        let Some(&(number, _)) = slices.keys().next() else {
+        let Some(&SlicePosition { number, .. }) = slices.keys().next() else {
             return Ok(());
         };
         let bytes = slices.values().map(|slice| slice.len() as u64).sum();

@@ -10,8 +10,8 @@ use std::io::{self, Write};
 use izar_common::blob::{self, Sha256Hasher};
 use izar_common::id::{Hash, TenantId};
 use izar_common::wire;
-use izar_state::base::rows::EncodedRow;
-use izar_state::base::text::{SealedText, SealedTextId};
+use izar_state::base::rows::{EncodedRow, SealedTextRef};
+use izar_state::base::text::SealedText;
 use izar_state::describe_row;
 use izar_state::items::{ItemKind, ItemPart};
 
@@ -39,10 +39,10 @@ pub struct RowTextSource<'a> {
     pub absent: TenantTextCounts,
 }
 
-/// A row, and the tenant, id and size of its text.
+/// A row, and the reference to its text.
 struct RowWithTextRef {
     row: EncodedRow,
-    text: Option<(TenantId, SealedTextId, u32)>,
+    text: Option<SealedTextRef>,
 }
 
 impl<W: Write> DedupGroupWriter<'_, W> {

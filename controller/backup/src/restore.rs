@@ -241,21 +241,29 @@ struct RestoredItemWriter<'a> {
     options: &'a raft::RaftOptions,
     models_folder: &'a Path,
     texts: texts::TextWriter,
-    /// The file that is being written, its partial name, and the name that it gets when it is
-    /// complete.
-    open_file: Option<(File, PathBuf, PathBuf)>,
+    open_file: Option<PartialFile>,
+}
+
+/// A file that is being written.
+struct PartialFile {
+    file: File,
+    partial_path: PathBuf,
+    /// The name that it gets when it is complete.
+    final_path: PathBuf,
 }
 
 impl RestoredItemWriter<'_> {
     fn write_item(&mut self, item: &ArchiveItem) -> anyhow::Result<()> {
         if let ArchiveItem::Piece(piece) = item {
-            let (file, path, _) = self
+            let PartialFile {
+                file, partial_path, ..
+            } = self
                 .open_file
                 .as_mut()
                 .context("a piece without a segment or file")?;
             return file
                 .write_all(piece)
-                .with_context(|| format!("write {}", path.display()));
+                .with_context(|| format!("write {}", partial_path.display()));
         }
         // The verifier has checked the previous file by now.
         self.close()?;
@@ -291,15 +299,25 @@ impl RestoredItemWriter<'_> {
         let _ = fs::remove_file(&partial);
         let file =
             File::create_new(&partial).with_context(|| format!("create {}", partial.display()))?;
-        self.open_file = Some((file, partial, path));
+        self.open_file = Some(PartialFile {
+            file,
+            partial_path: partial,
+            final_path: path,
+        });
         Ok(())
     }
 
     fn close(&mut self) -> anyhow::Result<()> {
-        let Some((_, partial, path)) = self.open_file.take() else {
+        let Some(PartialFile {
+            partial_path,
+            final_path,
+            ..
+        }) = self.open_file.take()
+        else {
             return Ok(());
         };
-        durable::replace(&partial, &path).with_context(|| format!("write {}", path.display()))
+        durable::replace(&partial_path, &final_path)
+            .with_context(|| format!("write {}", final_path.display()))
     }
 }
 

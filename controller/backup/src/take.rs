@@ -28,7 +28,7 @@ use izar_consensus::texts::PinnedTexts;
 pub struct PendingBackup {
     origin: BackupOrigin,
     key: Arc<MasterKey>,
-    cut: AuditTrailSnapshot,
+    audit_trail: AuditTrailSnapshot,
     texts: PinnedTexts,
     snapshot: RowSnapshot,
     chain_options: Option<ChainOptions>,
@@ -87,7 +87,7 @@ impl PendingBackup {
         Self {
             origin,
             key: key.clone(),
-            cut: audit_trail,
+            audit_trail,
             texts,
             snapshot: rows,
             chain_options: None,
@@ -145,7 +145,7 @@ impl PendingBackup {
         let Self {
             origin,
             key,
-            cut: trail,
+            audit_trail,
             texts,
             snapshot,
             chain_options,
@@ -153,7 +153,7 @@ impl PendingBackup {
             has_weights,
             lists_sealed_segments,
         } = self;
-        let contents = BackupContents::from_running_member(trail, snapshot)?
+        let contents = BackupContents::from_running_member(audit_trail, snapshot)?
             .with_texts(texts, tenants)
             .with_model_files_from_store(has_weights, model_store);
         let contents = if lists_sealed_segments {

@@ -27,7 +27,7 @@ fn key() -> MasterKey {
     MasterKey::from_bytes([3; 32])
 }
 
-fn maker() -> BackupOrigin {
+fn backup_origin() -> BackupOrigin {
     BackupOrigin {
         cluster: "bank".parse().unwrap(),
         site: "east".parse().unwrap(),
@@ -62,15 +62,19 @@ fn options(dir: &Path, node: &str) -> RaftOptions {
 /// Creates a store with a model, a key, a closed turn and an open one; returns its state and a
 /// sealed backup.
 fn backed_up(dir: &Path, weights: bool) -> (ReplicatedState, Vec<u8>) {
-    let (state, contents) = lived(dir, weights);
+    let (state, contents) = populated_store(dir, weights);
     let (bytes, ..) = contents
-        .write(&contents.header(&maker(), &key()), &key(), Vec::new())
+        .write(
+            &contents.header(&backup_origin(), &key()),
+            &key(),
+            Vec::new(),
+        )
         .unwrap();
     (state, bytes)
 }
 
 /// The same before it is written. One of the model files is damaged if it already exists in `dir`.
-fn lived(dir: &Path, weights: bool) -> (ReplicatedState, BackupContents) {
+fn populated_store(dir: &Path, weights: bool) -> (ReplicatedState, BackupContents) {
     let path = dir.join("state.redb");
     let audit = dir.join("audit");
     let site = "east".parse().unwrap();
@@ -267,7 +271,7 @@ fn audit_segments_next_to_the_backup_are_restored_and_missing_ones_are_counted()
     let sealed = store.reader().local_segments().unwrap();
     assert_eq!(sealed.len(), 2);
     let contents = contents_of(&store).with_segments_listed();
-    let header = contents.header(&maker(), &key());
+    let header = contents.header(&backup_origin(), &key());
     let (bytes, summary, sent) = contents.write(&header, &key(), Vec::new()).unwrap();
     assert_eq!((header.trail_from, summary.segments), (1, 1));
     assert_eq!(sent.segments.len(), 2);
@@ -315,7 +319,11 @@ fn audit_segments_next_to_the_backup_are_restored_and_missing_ones_are_counted()
         }
         let contents = BackupContents::from_stopped_member(remains);
         let (again, ..) = contents
-            .write(&contents.header(&maker(), &key()), &key(), Vec::new())
+            .write(
+                &contents.header(&backup_origin(), &key()),
+                &key(),
+                Vec::new(),
+            )
             .unwrap();
         let verified = verify(&again, &key()).unwrap();
         let named = if all { 1 } else { 2 };
@@ -393,13 +401,17 @@ fn a_damaged_text_is_left_out_and_reported_and_a_damaged_trail_prevents_the_back
     assert!(verified.coverage.missing[0].starts_with("the tokenizer"));
 
     let dir = tempfile::tempdir().unwrap();
-    let (_, contents) = lived(dir.path(), false);
+    let (_, contents) = populated_store(dir.path(), false);
     let segment = dir.path().join("audit/000000000001.audit");
     let mut frames = fs::read(&segment).unwrap();
     *frames.last_mut().unwrap() ^= 1;
     fs::write(&segment, frames).unwrap();
     let error = contents
-        .write(&contents.header(&maker(), &key()), &key(), Vec::new())
+        .write(
+            &contents.header(&backup_origin(), &key()),
+            &key(),
+            Vec::new(),
+        )
         .unwrap_err();
     assert!(format!("{error:#}").contains("wrong checksum"), "{error:#}");
 }

@@ -15,7 +15,7 @@ use std::io::{Cursor, ErrorKind};
 
 use symphonia::core::codecs::audio::well_known::{CODEC_ID_MP3, CODEC_ID_OPUS};
 use symphonia::core::codecs::audio::{AudioCodecParameters, AudioDecoder};
-use symphonia::core::errors::Error as Fault;
+use symphonia::core::errors::Error as SymphoniaError;
 use symphonia::core::formats::{FormatReader, TrackType};
 use symphonia::core::io::MediaSourceStream;
 use symphonia::core::packet::Packet;
@@ -96,7 +96,7 @@ fn decode_with_symphonia(file: Vec<u8>, downmixer: &mut MonoDownmixer) -> Result
             Default::default(),
         )
         .map_err(|error| match error {
-            Fault::Unsupported(_) if is_wav => Error::Codec,
+            SymphoniaError::Unsupported(_) if is_wav => Error::Codec,
             _ if is_wav => damaged(error),
             _ => Error::Format,
         })?;
@@ -107,9 +107,11 @@ fn decode_with_symphonia(file: Vec<u8>, downmixer: &mut MonoDownmixer) -> Result
             Ok(Some(_)) => {}
             Ok(None) => return Ok(()),
             // The next of several joined Ogg files begins.
-            Err(Fault::ResetRequired) => track = AudioTrack::from_container(&*format)?,
+            Err(SymphoniaError::ResetRequired) => track = AudioTrack::from_container(&*format)?,
             // A program that writes to a pipe cannot put the true length into the header.
-            Err(Fault::IoError(error)) if error.kind() == ErrorKind::UnexpectedEof => return Ok(()),
+            Err(SymphoniaError::IoError(error)) if error.kind() == ErrorKind::UnexpectedEof => {
+                return Ok(());
+            }
             Err(error) => return Err(damaged(error)),
         }
     }

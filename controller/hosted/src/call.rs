@@ -150,7 +150,7 @@ fn build_request(model: &HostedModel, body: Bytes) -> Request<izar_http::Request
         .header(CONTENT_TYPE, "application/json")
         .header(ACCEPT, "text/event-stream");
     if let Some(value) = &model.authorization {
-        request = request.header(model.rules.key_header.0, value);
+        request = request.header(model.rules.key_header, value);
     }
     let body = Full::new(body)
         .map_err(|never| match never {})

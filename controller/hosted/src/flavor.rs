@@ -27,8 +27,10 @@ pub struct ProviderRules {
     pub max_stop_strings: usize,
     /// A code that means a rate limit here, and something else at other providers.
     pub rate_limit_code: Option<&'static str>,
-    /// The header for the key, and what stands before the key in it.
-    pub key_header: (&'static str, &'static str),
+    /// The name of the header for the key.
+    pub key_header: &'static str,
+    /// What stands before the key in that header.
+    pub key_prefix: &'static str,
 }
 
 /// How thinking is turned on and off.
@@ -72,7 +74,8 @@ const OPENAI_RULES: ProviderRules = ProviderRules {
     extra_sampling_fields: &[],
     max_stop_strings: usize::MAX,
     rate_limit_code: None,
-    key_header: ("authorization", "Bearer "),
+    key_header: "authorization",
+    key_prefix: "Bearer ",
 };
 
 const OPENAI_COMPATIBLE_RULES: ProviderRules = ProviderRules {
@@ -87,7 +90,8 @@ impl ProviderRules {
             ProviderFlavor::Openai => OPENAI_RULES,
             ProviderFlavor::Azure => Self {
                 max_stop_strings: 4,
-                key_header: ("api-key", ""),
+                key_header: "api-key",
+                key_prefix: "",
                 ..OPENAI_RULES
             },
             ProviderFlavor::Deepseek => Self {

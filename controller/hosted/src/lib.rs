@@ -127,9 +127,8 @@ impl HostedModel {
         let rules = ProviderRules::for_flavor(settings.flavor);
         let authorization = settings.secret_file.as_deref().map(|file| {
             let secret = read_secret(file).context("secret_file")?;
-            let mut value =
-                HeaderValue::try_from(format!("{}{}", rules.key_header.1, secret.trim()))
-                    .context("secret_file must have one line")?;
+            let mut value = HeaderValue::try_from(format!("{}{}", rules.key_prefix, secret.trim()))
+                .context("secret_file must have one line")?;
             value.set_sensitive(true);
             anyhow::Ok(value)
         });

@@ -21,7 +21,7 @@ use super::directory::{
 use super::replay;
 use izar_backup::archive::ArchiveWriter;
 use izar_backup::format0::site::Format0SiteState;
-use izar_backup::format0::trail::AuditTrailConverter;
+use izar_backup::format0::trail::{AuditTrailConverter, ConvertedSegment};
 use izar_backup::{BACKUP_EXTENSION, BackupHeader};
 use izar_consensus::raft::RaftOptions;
 
@@ -138,7 +138,7 @@ fn write_segments(
     trail: &mut AuditTrailConverter,
     writer: &mut ArchiveWriter<&File>,
 ) -> anyhow::Result<()> {
-    for (number, frames) in trail.complete_segments.drain(..) {
+    for ConvertedSegment { number, frames } in trail.complete_segments.drain(..) {
         writer
             .write_segment(number, frames.bytes().len() as u64, frames.bytes())
             .context("write the export")?;

@@ -8,13 +8,13 @@ use izar_common::health::gpu::{GpuRestriction, RepairAction, RepairOutcome};
 use izar_common::id::{DeploymentId, GpuId, KeyId, NodeId, TurnId};
 use izar_state::audit::{self, AuditEvent};
 use izar_state::cluster::last_backup::LastBackup;
-use izar_state::command::{Command as New, ControllerIncarnation};
+use izar_state::command::{Command, ControllerIncarnation};
 use izar_state::deployments::repairs::GpuRepairTarget;
 use izar_state::turns::{TurnClosing, TurnOpening, TurnOutcome, TurnRecord};
 use izar_state::{ApiKeyStatus, Standing};
 use serde::{Deserialize, Serialize};
 
-use izar_backup::format0::site::{Format0ProposerProgress, Format0SiteState};
+use izar_backup::format0::site::{Format0ProposerProgress, Format0SiteState, Format0TurnEntry};
 use izar_backup::format0::{decode, types};
 
 /// The frame type of a batch.
@@ -102,7 +102,7 @@ impl EntryReplayer<'_> {
             Format0Command::OpenTurn(opening) => self.open_turn(opening.into()),
             Format0Command::CloseTurn(id, outcome) => {
                 let known = self.site.turns.by_id.get(&id);
-                if known.is_some_and(|(turn, _)| turn.opening.origin == self.proposer) {
+                if known.is_some_and(|entry| entry.turn.opening.origin == self.proposer) {
                     self.close_turn(id, outcome.into());
                 }
             }
@@ -116,59 +116,63 @@ impl EntryReplayer<'_> {
             Format0Command::CompactLog(_) => {}
             Format0Command::CreateKey(key) => {
                 if let Some(project) = self.site.config.config_rows().projects.get(&key.project) {
-                    self.apply_config_command(New::CreateKey(key.convert(project.tenant.clone())))?;
+                    self.apply_config_command(Command::CreateKey(
+                        key.convert(project.tenant.clone()),
+                    ))?;
                 }
             }
-            Format0Command::RevokeKey(id) => self.apply_config_command(New::RevokeKey(id))?,
+            Format0Command::RevokeKey(id) => self.apply_config_command(Command::RevokeKey(id))?,
             Format0Command::RegisterModel(manifest) => {
-                self.apply_config_command(New::RegisterModel(manifest.into()))?
+                self.apply_config_command(Command::RegisterModel(manifest.into()))?
             }
             Format0Command::Deploy(deployment) => {
-                self.apply_config_command(New::Deploy(deployment.into()))?
+                self.apply_config_command(Command::Deploy(deployment.into()))?
             }
-            Format0Command::Undeploy(id) => self.apply_config_command(New::Undeploy(id))?,
-            Format0Command::SetPlan(based_on, plan) => self.apply_config_command(New::SetPlan {
-                based_on,
-                plan: plan.into(),
-            })?,
+            Format0Command::Undeploy(id) => self.apply_config_command(Command::Undeploy(id))?,
+            Format0Command::SetPlan(based_on, plan) => {
+                self.apply_config_command(Command::SetPlan {
+                    based_on,
+                    plan: plan.into(),
+                })?
+            }
             Format0Command::PutTenant(tenant) => {
-                self.apply_config_command(New::PutTenant(tenant.into()))?
+                self.apply_config_command(Command::PutTenant(tenant.into()))?
             }
             Format0Command::PutProject(project) => {
-                self.apply_config_command(New::PutProject(project.into()))?
+                self.apply_config_command(Command::PutProject(project.into()))?
             }
             Format0Command::SetAlias(alias, deployment) => {
-                self.apply_config_command(New::SetAlias { alias, deployment })?
+                self.apply_config_command(Command::SetAlias { alias, deployment })?
             }
             Format0Command::SetStanding(agent, standing) => {
-                self.apply_config_command(New::SetStanding { agent, standing })?
+                self.apply_config_command(Command::SetStanding { agent, standing })?
             }
             Format0Command::HoldGpu(agent, hold, fell_ms) => {
-                self.apply_config_command(New::HoldGpu {
+                self.apply_config_command(Command::HoldGpu {
                     agent,
                     hold,
                     fell_ms,
                 })?
             }
             Format0Command::ReleaseGpu(gpu, reason, operator) => {
-                self.apply_config_command(New::ReleaseGpu {
+                self.apply_config_command(Command::ReleaseGpu {
                     gpu,
                     reason,
                     operator,
                 })?
             }
             Format0Command::NoteBackup(backup) => {
-                self.apply_config_command(New::NoteBackup(backup))?
+                self.apply_config_command(Command::NoteBackup(backup))?
             }
             Format0Command::OrderRemedy(agent, action, gpus) => {
-                self.apply_config_command(New::OrderRepair {
+                self.apply_config_command(Command::OrderRepair {
                     agent,
                     action,
                     gpus,
                 })?
             }
             Format0Command::EndRemedy(id, outcome, reason) => {
-                self.apply_config_command(New::EndRepair {
+                self.apply_config_command(Command::EndRepair {
                     id,
                     outcome,
                     reason,
@@ -178,7 +182,7 @@ impl EntryReplayer<'_> {
         Ok(())
     }
 
-    fn apply_config_command(&mut self, command: New) -> anyhow::Result<()> {
+    fn apply_config_command(&mut self, command: Command) -> anyhow::Result<()> {
         let config = &mut self.site.config;
         let frames = config.replay(self.index, self.at, &self.proposer, &command);
         for record in audit::decode(frames.bytes())? {
@@ -213,16 +217,20 @@ impl EntryReplayer<'_> {
     /// Closes a turn if it is open.
     fn close_turn(&mut self, id: TurnId, mut outcome: TurnOutcome) {
         let turns = &mut self.site.turns;
-        let Some((turn, order @ 0)) = turns.by_id.get_mut(&id) else {
+        let Some(Format0TurnEntry {
+            turn,
+            close_order: close_order @ 0,
+        }) = turns.by_id.get_mut(&id)
+        else {
             return;
         };
         if let TurnOutcome::Failed { reason, .. } = &mut outcome {
             reason.truncate(reason.floor_char_boundary(MAX_FAILURE_REASON_BYTES));
         }
         self.site.head.turn_seq += 1;
-        *order = self.site.head.turn_seq;
+        *close_order = self.site.head.turn_seq;
         turn.closed = Some((self.at, outcome.clone()));
-        turns.closed.insert(*order, id);
+        turns.closed.insert(*close_order, id);
         self.events.push(AuditEvent::TurnClosed(TurnClosing {
             turn: id,
             project: turn.opening.project.clone(),
@@ -233,8 +241,8 @@ impl EntryReplayer<'_> {
 
         if turns.closed.len() > MAX_CLOSED_TURNS
             && let Some((_, oldest)) = turns.closed.pop_first()
-            && let Some((forgotten, _)) = turns.by_id.remove(&oldest)
-            && let Some(once) = forgotten.opening.once
+            && let Some(forgotten) = turns.by_id.remove(&oldest)
+            && let Some(once) = forgotten.turn.opening.once
         {
             turns.idempotency_keys.remove(&once.name);
         }
@@ -243,7 +251,7 @@ impl EntryReplayer<'_> {
     fn close_orphans(&mut self, node: &NodeId, before: u64) {
         let turns = self.site.turns.by_id.values();
         let orphans: Vec<_> = turns
-            .map(|(turn, _)| &turn.opening)
+            .map(|entry| &entry.turn.opening)
             .filter(|opening| opening.origin.node == *node && opening.origin.incarnation < before)
             .map(|opening| opening.turn)
             .collect();
@@ -254,13 +262,13 @@ impl EntryReplayer<'_> {
 
     fn resume_turn(&mut self, id: TurnId, key: &KeyId, origin: ControllerIncarnation) {
         let turns = &mut self.site.turns;
-        let Some((turn, order)) = turns.by_id.get_mut(&id) else {
+        let Some(Format0TurnEntry { turn, close_order }) = turns.by_id.get_mut(&id) else {
             return;
         };
         if turn.opening.key != *key || turn.is_finished() {
             return;
         }
-        turns.closed.remove(&std::mem::take(order));
+        turns.closed.remove(&std::mem::take(close_order));
         turn.closed = None;
         turn.opening.origin = origin.clone();
         self.site.head.turn_seq += 1;

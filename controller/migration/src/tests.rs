@@ -114,7 +114,7 @@ fn records_of_remedies_become_records_of_repairs() {
     trail.convert_segment(&record(2, &ended)).unwrap();
     trail.finish();
 
-    let new = trail.complete_segments[0].1.decoded();
+    let new = trail.complete_segments[0].frames.decoded();
     ended["event"] = json!("repair_ended");
     assert_eq!(
         json!(new[0].what),
@@ -155,12 +155,15 @@ fn each_full_segment_is_signed_by_the_first_record_of_the_next() {
     let mut signed = merkle::MerkleFrontier::default();
     for pair in trail.complete_segments.windows(2) {
         let before = signed.clone();
-        for frame in audit::frames(pair[0].1.bytes()) {
+        for frame in audit::frames(pair[0].frames.bytes()) {
             signed.push(merkle::leaf_hash(frame.unwrap().payload()));
         }
         let expected =
             audit::AuditCheckpoint::new(&east(), before, &signed, &AuditKey::new(&key()));
-        let first = audit::frames(pair[1].1.bytes()).next().unwrap().unwrap();
+        let first = audit::frames(pair[1].frames.bytes())
+            .next()
+            .unwrap()
+            .unwrap();
         assert_eq!(
             first.record().unwrap().what,
             AuditEvent::Checkpoint(expected)

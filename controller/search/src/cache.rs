@@ -22,16 +22,24 @@ pub struct SegmentCache {
     files: moka::sync::Cache<u128, Arc<SealedFile>>,
 }
 
-/// A file, a range of it, and what that was parsed into.
-type SegmentCacheKey = (u128, Range<usize>, TypeId);
+#[derive(PartialEq, Eq, Hash)]
+struct SegmentCacheKey {
+    file_id: u128,
+    range: Range<usize>,
+    /// What the range was parsed into.
+    value_type: TypeId,
+}
 
-/// A value with its bytes of memory.
-type SegmentCacheValue = (Arc<dyn Any + Send + Sync>, usize);
+#[derive(Clone)]
+struct SegmentCacheValue {
+    value: Arc<dyn Any + Send + Sync>,
+    memory_bytes: usize,
+}
 
 impl SegmentCache {
     pub fn new(max_bytes: u64) -> Self {
-        let weigh = |_: &SegmentCacheKey, piece: &SegmentCacheValue| {
-            u32::try_from(piece.1 + CACHE_ENTRY_OVERHEAD_BYTES).unwrap_or(u32::MAX)
+        let weigh = |_: &SegmentCacheKey, cached: &SegmentCacheValue| {
+            u32::try_from(cached.memory_bytes + CACHE_ENTRY_OVERHEAD_BYTES).unwrap_or(u32::MAX)
         };
         Self {
             ranges: moka::sync::Cache::builder()
@@ -63,13 +71,21 @@ impl SegmentCache {
         range: Range<usize>,
         load: impl FnOnce() -> io::Result<(T, usize)>,
     ) -> io::Result<Arc<T>> {
-        let key = (file_id, range, TypeId::of::<T>());
-        if let Some((value, _)) = self.ranges.get(&key) {
-            return Ok(value.downcast().expect("the key has the type"));
+        let key = SegmentCacheKey {
+            file_id,
+            range,
+            value_type: TypeId::of::<T>(),
+        };
+        if let Some(cached) = self.ranges.get(&key) {
+            return Ok(cached.value.downcast().expect("the key has the type"));
         }
-        let (value, bytes) = load()?;
+        let (value, memory_bytes) = load()?;
         let value = Arc::new(value);
-        self.ranges.insert(key, (value.clone(), bytes));
+        let cached = SegmentCacheValue {
+            value: value.clone(),
+            memory_bytes,
+        };
+        self.ranges.insert(key, cached);
         Ok(value)
     }
 
@@ -89,7 +105,7 @@ impl SegmentCache {
     pub(crate) fn invalidate(&self, file_id: u128) {
         self.files.invalidate(&file_id);
         self.ranges
-            .invalidate_entries_if(move |key, _| key.0 == file_id)
+            .invalidate_entries_if(move |key, _| key.file_id == file_id)
             .expect("the cache supports closures");
     }
 }

@@ -31,6 +31,13 @@ const GRAPH_SEARCH_COST_FACTOR: usize = 32;
 
 pub struct CentroidGraph(DiskANNIndex<GraphNodeStore>);
 
+/// A centroid, and how near it is to a query.
+#[derive(Clone, Copy)]
+pub struct ScoredCentroid {
+    pub cosine: f32,
+    pub number: u32,
+}
+
 impl CentroidGraph {
     /// Takes at least one record of `record_bytes` bytes, numbered from 0.
     pub fn build(bytes: Vec<u8>, record_bytes: usize) -> io::Result<Self> {
@@ -60,8 +67,12 @@ impl CentroidGraph {
         self.0.provider().records()
     }
 
-    /// Returns from one to `count` cosines with the numbers of their centroids, best first.
-    pub fn nearest(&self, query: VectorRecord<'_>, count: usize) -> io::Result<Vec<(f32, u32)>> {
+    /// Returns from one to `count` centroids, best first.
+    pub fn nearest(
+        &self,
+        query: VectorRecord<'_>,
+        count: usize,
+    ) -> io::Result<Vec<ScoredCentroid>> {
         if !self.is_graph_search_cheaper(count) {
             return Ok(self.nearest_by_scan(query, count));
         }
@@ -81,6 +92,7 @@ impl CentroidGraph {
         Ok(cosines
             .zip(numbers)
             .take(stats.result_count as usize)
+            .map(|(cosine, number)| ScoredCentroid { cosine, number })
             .collect())
     }
 
@@ -103,13 +115,16 @@ impl CentroidGraph {
         (count + SEARCH_BEAM_WIDTH) * GRAPH_SEARCH_COST_FACTOR < self.records().count()
     }
 
-    fn nearest_by_scan(&self, query: VectorRecord<'_>, count: usize) -> Vec<(f32, u32)> {
+    fn nearest_by_scan(&self, query: VectorRecord<'_>, count: usize) -> Vec<ScoredCentroid> {
         let nodes = self.0.provider();
         let scored = self.records().iter();
         let mut scored: Vec<_> = scored
-            .map(|centroid| (nodes.cosine(query, centroid), centroid.number()))
+            .map(|centroid| ScoredCentroid {
+                cosine: nodes.cosine(query, centroid),
+                number: centroid.number(),
+            })
             .collect();
-        let best_first = |a: &(f32, u32), b: &(f32, u32)| b.0.total_cmp(&a.0);
+        let best_first = |a: &ScoredCentroid, b: &ScoredCentroid| b.cosine.total_cmp(&a.cosine);
         if count < scored.len() {
             scored.select_nth_unstable_by(count - 1, best_first);
             scored.truncate(count);
@@ -151,7 +166,7 @@ mod tests {
         for centroid in centroids.records().iter().step_by(3) {
             let query = noisy(0, centroid.vector());
             let nearest = centroids.nearest(VectorRecord(&query), 1).unwrap();
-            found += usize::from(nearest[0].1 == centroid.number());
+            found += usize::from(nearest[0].number == centroid.number());
         }
         assert!(found >= 985, "{found} of 1000");
     }
@@ -173,10 +188,11 @@ mod tests {
         let mut same = 0;
         for query in (0..40).map(record) {
             let exact = built.nearest_by_scan(VectorRecord(&query), 5);
-            for (cosine, number) in read.nearest(VectorRecord(&query), 5).unwrap() {
+            for ScoredCentroid { cosine, number } in read.nearest(VectorRecord(&query), 5).unwrap()
+            {
                 same += exact
                     .iter()
-                    .filter(|one| one.1 == number && (one.0 - cosine).abs() < 1e-5)
+                    .filter(|one| one.number == number && (one.cosine - cosine).abs() < 1e-5)
                     .count();
             }
         }

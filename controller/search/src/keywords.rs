@@ -47,10 +47,16 @@ pub struct KeywordIndex(SealedTantivyDirectory);
 /// The terms of a query, with the BM25 statistics of all segments.
 #[derive(Default)]
 pub struct QueryTerms {
-    /// Each with the number of passages that have it, rarest first.
-    terms: Vec<(Term, u64)>,
+    /// Rarest first.
+    terms: Vec<QueryTerm>,
     total_passages: u64,
     total_tokens: u64,
+}
+
+struct QueryTerm {
+    term: Term,
+    /// The number of passages that have the term.
+    doc_freq: u64,
 }
 
 impl KeywordIndex {
@@ -66,7 +72,7 @@ impl KeywordIndex {
         visit: &mut dyn FnMut(u32, f32) -> f32,
     ) -> io::Result<()> {
         let searcher = self.searcher()?;
-        let words = terms.terms.iter().map(|(term, _)| term.clone());
+        let words = terms.terms.iter().map(|entry| entry.term.clone());
         BooleanQuery::new_multiterms_query(words.collect())
             .weight(EnableScoring::enabled_from_statistics_provider(
                 terms, &searcher,
@@ -123,8 +129,12 @@ impl QueryTerms {
                 *count += visible_passages(&index, term, hidden)?;
             }
         }
-        query_terms.terms = counts.into_iter().filter(|(_, count)| *count > 0).collect();
-        query_terms.terms.sort_by_key(|(_, count)| *count);
+        query_terms.terms = counts
+            .into_iter()
+            .filter(|(_, count)| *count > 0)
+            .map(|(term, doc_freq)| QueryTerm { term, doc_freq })
+            .collect();
+        query_terms.terms.sort_by_key(|entry| entry.doc_freq);
         query_terms.terms.truncate(MAX_QUERY_TERMS);
         Ok(query_terms)
     }
@@ -134,7 +144,11 @@ impl QueryTerms {
     pub fn normalize_score(&self, score: f32) -> f32 {
         let total = self.total_passages as f32;
         let idf = |passages: f32| ((total - passages + 0.5) / (passages + 0.5)).ln_1p();
-        let idf_sum: f32 = self.terms.iter().map(|(_, count)| idf(*count as f32)).sum();
+        let idf_sum: f32 = self
+            .terms
+            .iter()
+            .map(|entry| idf(entry.doc_freq as f32))
+            .sum();
         // At least that of one rare word, so that matching only `the` counts for little.
         (score / idf_sum.max(idf(1.0))).tanh()
     }
@@ -150,8 +164,8 @@ impl Bm25StatisticsProvider for QueryTerms {
     }
 
     fn doc_freq(&self, term: &Term) -> tantivy::Result<u64> {
-        let found = self.terms.iter().find(|(other, _)| other == term);
-        Ok(found.map_or(0, |(_, count)| *count))
+        let found = self.terms.iter().find(|entry| entry.term == *term);
+        Ok(found.map_or(0, |entry| entry.doc_freq))
     }
 }
 

@@ -80,8 +80,8 @@ fn assign_to_centroids(
     let centroids = compute_centroids(rows, previous)?;
     let mut lists = vec![Vec::new(); previous.len()];
     for row in selected_rows {
-        let (_, nearest) = centroids.nearest(rows.get(row), 1)?[0];
-        lists[nearest as usize].push(row);
+        let nearest = centroids.nearest(rows.get(row), 1)?[0];
+        lists[nearest.number as usize].push(row);
     }
     lists.retain(|list| !list.is_empty());
     Ok(lists)

@@ -117,8 +117,8 @@ pub fn run(
     // The highest keyword score that any other passage can have.
     let mut keyword_score_bound = None;
     if query.keyword_weight < 1.0 {
-        for (cosine, passage_id, span) in nearest::search(&scopes, query.vector, top_k, params)? {
-            candidates.insert(passage_id, (cosine, span, None));
+        for passage in nearest::search(&scopes, query.vector, top_k, params)? {
+            candidates.insert(passage.id, (passage.score, passage.value, None));
         }
     }
     if query.keyword_weight > 0.0 {
@@ -128,24 +128,24 @@ pub fn run(
             (true, false) => query.text.to_owned(),
             (true, true) => format!("{}\n{}", query.text, fold(query.text)),
         };
-        let keyword_score = segments
+        let keyword_indexes = segments
             .iter()
             .map(|live| Ok((&live.segment.keyword_index, live.hidden_rows()?)));
-        let terms = QueryTerms::new(&text, &keyword_score.collect::<io::Result<Vec<_>>>()?)?;
+        let terms = QueryTerms::new(&text, &keyword_indexes.collect::<io::Result<Vec<_>>>()?)?;
         let best = search_keywords(&scopes, &terms, top_k, params)?.finish();
         if best.len() >= top_k {
-            let scores = best.iter().map(|(score, ..)| terms.normalize_score(*score));
+            let scores = best
+                .iter()
+                .map(|passage| terms.normalize_score(passage.score));
             keyword_score_bound = scores.reduce(f32::min);
         }
-        for (score, passage_id, ()) in best {
-            let (cosine, span) = match candidates.remove(&passage_id) {
+        for passage in best {
+            let (cosine, span) = match candidates.remove(&passage.id) {
                 Some((cosine, span, _)) => (cosine, span),
-                None => cosine_and_span(passage_id)?,
+                None => cosine_and_span(passage.id)?,
             };
-            candidates.insert(
-                passage_id,
-                (cosine, span, Some(terms.normalize_score(score))),
-            );
+            let keyword_score = terms.normalize_score(passage.score);
+            candidates.insert(passage.id, (cosine, span, Some(keyword_score)));
         }
     }
     for other in others.iter().flat_map(|results| &results.candidates) {

@@ -10,7 +10,7 @@ use izar_disk::MAX_AUDIT_SEGMENT_BYTES;
 use crate::BackupHeader;
 use crate::archive::{ArchiveItem, BackupSummary};
 use crate::format0::site::{self, Format0SiteState};
-use crate::format0::trail::AuditTrailConverter;
+use crate::format0::trail::{AuditTrailConverter, ConvertedSegment};
 
 /// Takes the items of format 0 in order, and produces items of format 1.
 pub struct Format0Converter {
@@ -88,7 +88,7 @@ impl Format0Converter {
     }
 
     fn emit_segments(&mut self, out: &mut VecDeque<ArchiveItem>) {
-        for (number, frames) in self.trail.complete_segments.drain(..) {
+        for ConvertedSegment { number, frames } in self.trail.complete_segments.drain(..) {
             let bytes = frames.bytes().len() as u64;
             out.push_back(ArchiveItem::Segment { number, bytes });
             out.push_back(ArchiveItem::Piece(frames.bytes().to_vec()));

@@ -63,11 +63,16 @@ pub struct Format0ProposerProgress {
 
 #[derive(Default)]
 pub struct Format0TurnTable {
-    /// Each turn with its position in the order of closing, which is 0 while it is open.
-    pub by_id: BTreeMap<TurnId, (TurnRecord, u64)>,
+    pub by_id: BTreeMap<TurnId, Format0TurnEntry>,
     pub closed: BTreeMap<u64, TurnId>,
     /// The idempotency keys in use.
     pub idempotency_keys: BTreeSet<Hash>,
+}
+
+pub struct Format0TurnEntry {
+    pub turn: TurnRecord,
+    /// The turn's position in the order of closing, which is 0 while it is open.
+    pub close_order: u64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -150,8 +155,8 @@ impl Format0SiteState {
         rows.extend(self.config.rows().skip(1).map(|row| row.value));
         // Format 0 did not count usage, so no turn has been charged.
         let billing = (UsageCounts::default(), SiteLife::default(), false);
-        for (turn, order) in self.turns.by_id.into_values() {
-            rows.push(encode::<TURN_ROW_TYPE>((turn, order, billing)));
+        for Format0TurnEntry { turn, close_order } in self.turns.by_id.into_values() {
+            rows.push(encode::<TURN_ROW_TYPE>((turn, close_order, billing)));
         }
         rows.extend(self.proposers.into_iter().map(encode::<PROPOSER_ROW_TYPE>));
 
@@ -236,7 +241,8 @@ impl Format0TurnTable {
         }
         self.idempotency_keys
             .extend(turn.opening.once.map(|once| once.name));
-        self.by_id.insert(id, (turn, close_order));
+        self.by_id
+            .insert(id, Format0TurnEntry { turn, close_order });
     }
 }
 

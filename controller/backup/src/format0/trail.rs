@@ -53,8 +53,14 @@ pub struct AuditTrailConverter {
     open_segment: AuditFrameBuffer,
     /// The number of the last complete segment.
     last_segment_number: u64,
-    /// Complete segments with their numbers. The caller takes them as they appear.
-    pub complete_segments: Vec<(u64, AuditFrameBuffer)>,
+    /// The caller takes them as they appear.
+    pub complete_segments: Vec<ConvertedSegment>,
+}
+
+/// A complete segment of the new trail.
+pub struct ConvertedSegment {
+    pub number: u64,
+    pub frames: AuditFrameBuffer,
 }
 
 #[derive(Deserialize)]
@@ -163,10 +169,10 @@ impl AuditTrailConverter {
 
     fn end_segment(&mut self) {
         self.last_segment_number += 1;
-        self.complete_segments.push((
-            self.last_segment_number,
-            std::mem::take(&mut self.open_segment),
-        ));
+        self.complete_segments.push(ConvertedSegment {
+            number: self.last_segment_number,
+            frames: std::mem::take(&mut self.open_segment),
+        });
     }
 
     fn write_record(&mut self, at: Hlc, what: AuditEvent) {

@@ -70,7 +70,7 @@ impl Site {
             &BackupOrigin {
                 nonce,
                 now_ms,
-                ..maker()
+                ..backup_origin()
             },
             key,
         );

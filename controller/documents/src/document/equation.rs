@@ -5,6 +5,12 @@ use scraper::ElementRef;
 
 use super::package::XmlNodeExt;
 
+struct EquationTerm {
+    text: String,
+    /// A compound term is kept apart from its neighbours: 1½ is not 11/2.
+    is_compound: bool,
+}
+
 /// Converts Office Math (OMML; ECMA-376, part 1, section 22.1).
 pub(super) fn omml_to_text(node: Node<'_, '_>) -> String {
     let part = |name| node.child(name).map(omml_to_text).unwrap_or_default();
@@ -51,10 +57,10 @@ pub(super) fn omml_to_text(node: Node<'_, '_>) -> String {
         "mr" => parts("e").join(", "),
         "eqArr" => parts("e").join("; "),
         "oMathPara" => parts("oMath").join("; "),
-        _ => join_terms(
-            node.children()
-                .map(|child| (omml_to_text(child), child.name() != "r")),
-        ),
+        _ => join_terms(node.children().map(|child| EquationTerm {
+            text: omml_to_text(child),
+            is_compound: child.name() != "r",
+        })),
     }
 }
 
@@ -75,11 +81,13 @@ pub(super) fn mathml_to_text(element: ElementRef<'_>) -> String {
         ("mtable", _) => parts.join("; "),
         ("mtr", _) => parts.join(", "),
         _ => join_terms(
-            parts.into_iter().zip(
-                element
-                    .child_elements()
-                    .map(|child| child.child_elements().next().is_some()),
-            ),
+            parts
+                .into_iter()
+                .zip(element.child_elements())
+                .map(|(text, child)| EquationTerm {
+                    text,
+                    is_compound: child.child_elements().next().is_some(),
+                }),
         ),
     }
 }
@@ -88,19 +96,18 @@ pub(super) fn fraction(numerator: &str, denominator: &str) -> String {
     format!("{}/{}", parenthesize(numerator), parenthesize(denominator))
 }
 
-/// Joins terms. Those marked as compound are kept apart from their neighbours: 1½ is not 11/2.
-fn join_terms(terms: impl Iterator<Item = (String, bool)>) -> String {
+fn join_terms(terms: impl Iterator<Item = EquationTerm>) -> String {
     let mut text = String::new();
     let mut after_compound = false;
-    for (term, is_compound) in terms.filter(|(term, _)| !term.is_empty()) {
-        if (is_compound || after_compound)
+    for term in terms.filter(|term| !term.text.is_empty()) {
+        if (term.is_compound || after_compound)
             && text.ends_with(char::is_alphanumeric)
-            && term.starts_with(char::is_alphanumeric)
+            && term.text.starts_with(char::is_alphanumeric)
         {
             text.push(' ');
         }
-        text += &term;
-        after_compound = is_compound;
+        text += &term.text;
+        after_compound = term.is_compound;
     }
     text
 }

@@ -43,6 +43,13 @@ pub(super) struct HeadingStyle {
     pub level: Option<usize>,
 }
 
+/// What a paragraph contributes to the style of the body text.
+pub(super) struct ParagraphMetrics {
+    pub size: f64,
+    pub is_bold: bool,
+    pub length: usize,
+}
+
 /// What stands around a line.
 pub(super) struct HeadingNeighbours {
     /// How many of the two lines on each side have its style. Such lines are a list, or a table of contents.
@@ -69,14 +76,13 @@ impl HeadingStyle {
         }
     }
 
-    /// The style of most of the text, from the size, weight and length of each paragraph. Notes and tables
-    /// are often smaller, so a larger common style wins.
-    pub fn of_body(paragraphs: impl Iterator<Item = (f64, bool, usize)>) -> Self {
+    /// The style of most of the text. Notes and tables are often smaller, so a larger common style wins.
+    pub fn of_body(paragraphs: impl Iterator<Item = ParagraphMetrics>) -> Self {
         let mut bytes_by_style: BTreeMap<(u64, bool), usize> = BTreeMap::new();
-        for (size, is_bold, length) in paragraphs {
+        for paragraph in paragraphs {
             *bytes_by_style
-                .entry(((2.0 * size).round() as u64, is_bold))
-                .or_default() += length;
+                .entry(((2.0 * paragraph.size).round() as u64, paragraph.is_bold))
+                .or_default() += paragraph.length;
         }
         let max_bytes = bytes_by_style.values().copied().max().unwrap_or(0);
         let is_common = |((_, is_bold), count): &(&(u64, bool), &usize)| {

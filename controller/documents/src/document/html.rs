@@ -27,8 +27,8 @@ struct HtmlReader<'a> {
     /// The paragraph so far, and the number of the list item that it begins.
     line: String,
     list_marker: String,
-    /// The number of the next item of the innermost list, and the step to the one after it.
-    list_counter: (i64, i64),
+    /// Numbers the items of the innermost list.
+    list_counter: ListCounter,
     /// Whether the current cell has text that is not bold.
     cell_has_non_bold_text: bool,
     /// Whether the current paragraph has text that is not bold.
@@ -36,6 +36,12 @@ struct HtmlReader<'a> {
     depth: usize,
     /// How many more levels of quotations get a mark.
     quote_levels_left: usize,
+}
+
+struct ListCounter {
+    /// The number of the next item.
+    next: i64,
+    step: i64,
 }
 
 pub(super) fn read(
@@ -65,7 +71,7 @@ fn read_with_quote_marks(
         items: Vec::new(),
         line: String::new(),
         list_marker: String::new(),
-        list_counter: (1, 1),
+        list_counter: ListCounter { next: 1, step: 1 },
         cell_has_non_bold_text: false,
         line_has_non_bold_text: false,
         depth: 0,
@@ -257,10 +263,8 @@ impl HtmlReader<'_> {
             Some(_) => (list.child_elements().count() as i64, -1),
             None => (1, 1),
         };
-        let outer = std::mem::replace(
-            &mut self.list_counter,
-            (parse_attribute(list, "start").unwrap_or(first), step),
-        );
+        let next = parse_attribute(list, "start").unwrap_or(first);
+        let outer = std::mem::replace(&mut self.list_counter, ListCounter { next, step });
         self.read_children(list, style)?;
         self.list_counter = outer;
         Ok(())
@@ -271,8 +275,8 @@ impl HtmlReader<'_> {
         item: ElementRef<'_>,
         style: &ComputedCssStyle,
     ) -> Result<(), Error> {
-        let value = parse_attribute(item, "value").unwrap_or(self.list_counter.0);
-        self.list_counter.0 = value.saturating_add(self.list_counter.1);
+        let value = parse_attribute(item, "value").unwrap_or(self.list_counter.next);
+        self.list_counter.next = value.saturating_add(self.list_counter.step);
         if let Some(numbering) = &style.list_style {
             self.list_marker += &format!("{}. ", numerals::format_number(value, numbering));
         }

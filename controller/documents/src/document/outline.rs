@@ -29,13 +29,18 @@ pub(super) enum ParsedBlock {
 
 #[derive(Default)]
 pub(super) struct ParagraphBuilder {
-    /// The open headings with their levels, outermost first.
-    open_headings: Vec<(usize, String)>,
+    /// Outermost first.
+    open_headings: Vec<OpenHeading>,
     /// Whether anything has followed the last heading.
     has_body: bool,
     page: Option<u32>,
     paragraphs: Vec<Paragraph>,
     text_bytes: usize,
+}
+
+struct OpenHeading {
+    level: usize,
+    text: String,
 }
 
 /// Puts blocks on one line, for a cell or a note.
@@ -105,11 +110,14 @@ impl ParagraphBuilder {
         let outer = self
             .open_headings
             .iter()
-            .map(|(_, text)| text.chars().count() + 3);
+            .map(|heading| heading.text.chars().count() + 3);
         if outer.sum::<usize>() + text.chars().count() > passage::MAX_PASSAGE_HEADING_CHARS {
             self.repeat_bare_heading()?;
         }
-        self.open_headings.push((level, text.replace('\n', " ")));
+        self.open_headings.push(OpenHeading {
+            level,
+            text: text.replace('\n', " "),
+        });
         self.has_body = false;
         Ok(())
     }
@@ -117,19 +125,19 @@ impl ParagraphBuilder {
     /// Ends the headings of this level and of deeper ones.
     fn end_headings(&mut self, level: usize) -> Result<(), Error> {
         // A heading without anything below it becomes a paragraph, so that it can be found.
-        let is_bare = |(last, _): &mut (usize, String)| *last >= level && !self.has_body;
-        if let Some((_, text)) = self.open_headings.pop_if(is_bare) {
-            self.push_text(text)?;
+        let is_bare = |last: &mut OpenHeading| last.level >= level && !self.has_body;
+        if let Some(heading) = self.open_headings.pop_if(is_bare) {
+            self.push_text(heading.text)?;
         }
-        self.open_headings.retain(|(outer, _)| *outer < level);
+        self.open_headings.retain(|outer| outer.level < level);
         Ok(())
     }
 
     /// Writes the last heading as a paragraph too, if nothing has followed it.
     fn repeat_bare_heading(&mut self) -> Result<(), Error> {
-        if let Some((level, text)) = self.open_headings.pop_if(|_| !self.has_body) {
-            self.push_text(text.clone())?;
-            self.open_headings.push((level, text));
+        if let Some(heading) = self.open_headings.pop_if(|_| !self.has_body) {
+            self.push_text(heading.text.clone())?;
+            self.open_headings.push(heading);
         }
         Ok(())
     }
@@ -153,7 +161,7 @@ impl ParagraphBuilder {
         if text.is_empty() {
             return Ok(());
         }
-        let headings: Vec<&str> = self.open_headings.iter().map(|(_, text)| &**text).collect();
+        let headings: Vec<&str> = self.open_headings.iter().map(|open| &*open.text).collect();
         let heading = headings.join(" > ");
         self.text_bytes += heading.len() + text.len();
         if self.text_bytes > MAX_DOCUMENT_TEXT_BYTES {

@@ -1,10 +1,10 @@
 //! Reads PDFs. hayro interprets the file; the modules here turn what it draws back into text.
 //!
 //! A PDF has no paragraphs, tables or superscripts, only glyphs and lines at positions. `recorder` records
-//! them, `watermark` sets aside what is no content, `drawn_formatting` applies the lines that change a text, `footnotes`
-//! finds footnotes, `spans` joins glyphs, `grid`, `numeric_tables` and `borderless` find tables, and `columns` and
-//! `layout` the order of reading. `page_flow` then joins the pages, with their `headings`. Positions are in
-//! points, from the top left. `raster` makes the picture of a scanned page, if `image_integrity` finds all of its
+//! them, `watermark` sets aside what is no content, `drawn_formatting` applies the lines that change a text,
+//! `footnotes` finds footnotes, `spans` joins glyphs, `grid`, `numeric_tables` and `borderless` find tables, and
+//! `columns` and `layout` the order of reading. `page_flow` then joins the pages, with their `headings`. Positions are
+//! in points, from the top left. `raster` makes the picture of a scanned page, if `image_integrity` finds all of its
 //! data.
 
 mod borderless;

@@ -24,12 +24,30 @@ pub(super) struct WorkbookBlocks {
 pub(super) struct SheetBuilder {
     writer: TableWriter,
     blocks: Vec<ParsedBlock>,
-    /// The last row and column of each merged cell, by its first row and column. They count from 0.
-    merged_ranges: BTreeMap<(u32, u32), (u32, u32)>,
-    /// The merged cells that have begun, by their first column, each with its last row.
-    open_merges: BTreeMap<usize, (u32, TableCell)>,
+    /// The last position of each merged cell, by its first.
+    merged_ranges: BTreeMap<CellPosition, CellPosition>,
+    /// The merged cells that have begun, by their first column.
+    open_merges: BTreeMap<usize, OpenMerge>,
     /// The row after the last one that was hidden or had cells.
     next_row: u32,
+}
+
+/// Rows and columns count from 0.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CellPosition {
+    row: u32,
+    column: u32,
+}
+
+struct OpenMerge {
+    last_row: u32,
+    cell: TableCell,
+}
+
+impl From<(u32, u32)> for CellPosition {
+    fn from((row, column): (u32, u32)) -> Self {
+        Self { row, column }
+    }
 }
 
 impl WorkbookBlocks {
@@ -74,14 +92,15 @@ impl SheetBuilder {
 
     /// Call it before the first row of the area is added.
     pub fn add_merged_range(&mut self, area: Dimensions) {
-        self.merged_ranges.insert(area.start, area.end);
+        self.merged_ranges
+            .insert(area.start.into(), area.end.into());
     }
 
     /// Whether a merged cell that begins here reaches into later rows. It still shows there if its first
     /// row is hidden.
     pub fn spans_later_rows(&self, row: u32, column: u32) -> bool {
-        let end = self.merged_ranges.get(&(row, column));
-        end.is_some_and(|(bottom, _)| *bottom > row)
+        let end = self.merged_ranges.get(&CellPosition { row, column });
+        end.is_some_and(|end| end.row > row)
     }
 
     /// Adds a row. Of a hidden one, only the merged cells count.
@@ -102,12 +121,20 @@ impl SheetBuilder {
         }
         self.next_row = index.saturating_add(1);
 
-        self.open_merges.retain(|_, (bottom, _)| *bottom >= index);
+        self.open_merges.retain(|_, merge| merge.last_row >= index);
         for cell in &mut row.cells {
             let left = cell.columns.start;
-            if let Some((bottom, right)) = self.merged_ranges.remove(&(index, left as u32)) {
-                cell.columns.end = left.max(right as usize) + 1;
-                self.open_merges.insert(left, (bottom, cell.clone()));
+            let start = CellPosition {
+                row: index,
+                column: left as u32,
+            };
+            if let Some(end) = self.merged_ranges.remove(&start) {
+                cell.columns.end = left.max(end.column as usize) + 1;
+                let merge = OpenMerge {
+                    last_row: end.row,
+                    cell: cell.clone(),
+                };
+                self.open_merges.insert(left, merge);
             }
         }
         if is_hidden {
@@ -117,7 +144,7 @@ impl SheetBuilder {
         row.cells
             .retain(|cell| !self.is_in_open_merge(cell.columns.start));
         row.cells
-            .extend(self.open_merges.values().map(|(_, cell)| cell.clone()));
+            .extend(self.open_merges.values().map(|merge| merge.cell.clone()));
         row.cells.sort_by_key(|cell| cell.columns.start);
         self.writer.push(row, &mut self.blocks, warnings)
     }
@@ -129,6 +156,6 @@ impl SheetBuilder {
 
     fn is_in_open_merge(&self, column: usize) -> bool {
         let nearest = self.open_merges.range(..=column).next_back();
-        nearest.is_some_and(|(_, (_, cell))| cell.columns.contains(&column))
+        nearest.is_some_and(|(_, merge)| merge.cell.columns.contains(&column))
     }
 }

@@ -54,29 +54,43 @@ pub(super) struct WarningCollector {
     pub page: Option<u32>,
     /// How deeply the file that is being read is nested in other files.
     pub nesting_depth: usize,
-    counts: BTreeMap<WarningKind, (usize, BTreeSet<u32>)>,
+    tallies: BTreeMap<WarningKind, WarningTally>,
+}
+
+#[derive(Default)]
+struct WarningTally {
+    count: usize,
+    /// For [`WarningKind::UnreadEmails`], the numbers of the emails.
+    pages: BTreeSet<u32>,
+}
+
+struct WarningWording {
+    code: &'static str,
+    /// What the warning counts.
+    counted: &'static str,
+    advice: &'static str,
 }
 
 impl WarningCollector {
     pub fn add(&mut self, kind: WarningKind, count: usize) {
         if count > 0 {
-            let (total, pages) = self.counts.entry(kind).or_default();
-            *total += count;
-            pages.extend(self.page);
+            let tally = self.tallies.entry(kind).or_default();
+            tally.count += count;
+            tally.pages.extend(self.page);
         }
     }
 
     /// Counts the current page, once.
     pub fn add_page(&mut self, kind: WarningKind) {
-        let last = self.counts.get(&kind).and_then(|(_, pages)| pages.last());
+        let last = self.tallies.get(&kind).and_then(|tally| tally.pages.last());
         self.add(kind, usize::from(last != self.page.as_ref()));
     }
 
     /// Counts an email of a mailbox that is left out. `number` counts from 1.
     pub fn skip_email(&mut self, number: u32) {
-        let (total, numbers) = self.counts.entry(WarningKind::UnreadEmails).or_default();
-        *total += 1;
-        numbers.insert(number);
+        let tally = self.tallies.entry(WarningKind::UnreadEmails).or_default();
+        tally.count += 1;
+        tally.pages.insert(number);
     }
 
     /// Counts the characters of a text that is left out, or in doubt.
@@ -86,19 +100,23 @@ impl WarningCollector {
 
     /// Adds the counts of a nested file, but not its page numbers, which are not this file's.
     pub fn merge_nested(&mut self, inner: Self) {
-        for (kind, (count, _)) in inner.counts {
-            self.add(kind, count);
+        for (kind, tally) in inner.tallies {
+            self.add(kind, tally.count);
         }
     }
 
     pub fn count(&self, kind: WarningKind) -> usize {
-        self.counts.get(&kind).map_or(0, |(count, _)| *count)
+        self.tallies.get(&kind).map_or(0, |tally| tally.count)
     }
 
     pub fn into_warnings(self) -> Vec<DocumentWarning> {
         let mut warnings = Vec::new();
-        for (kind, (count, pages)) in self.counts {
-            let (code, counted, advice) = kind.wording();
+        for (kind, WarningTally { count, pages }) in self.tallies {
+            let WarningWording {
+                code,
+                counted,
+                advice,
+            } = kind.wording();
             let listed: Vec<_> = pages
                 .iter()
                 .take(MAX_PAGES_IN_WARNING)
@@ -124,114 +142,131 @@ impl WarningCollector {
 }
 
 impl WarningKind {
-    /// The warning's code, what it counts, and the advice for the user.
-    fn wording(self) -> (&'static str, &'static str, &'static str) {
+    fn wording(self) -> WarningWording {
         const LEFT_OUT_ADVICE: &str = "they are left out";
         match self {
-            Self::DamagedPages => (
-                "damaged_pages",
-                "pages with damaged content or fonts",
-                "text may be missing, so export the file again",
-            ),
-            Self::DamagedScans => (
-                "damaged_scans",
-                "scanned pages that cannot be decoded",
-                "they are left out, so scan them again",
-            ),
-            Self::DamagedParts => (
-                "damaged_parts",
-                "parts of an email that are damaged or cut off",
-                "text may be missing, so save the email again",
-            ),
-            Self::UnreadEmails => (
-                "unread_emails",
-                "emails that are encrypted or cannot be read",
-                "they are left out, so open them in a mail program, and print them to PDFs",
-            ),
-            Self::UnreadPages => (
-                "unread_pages",
-                "scanned pages for which the model's answer was empty, cut off or in a loop",
-                "they are left out, so scan them again, or use a `vision_model` that is larger or has a longer context",
-            ),
-            Self::BlankPages => ("blank_pages", "pages that look blank", LEFT_OUT_ADVICE),
-            Self::ScannedPages => (
-                "pages_without_text",
-                "pages with little or no text",
-                "if they are scans, use a knowledge base that has a `vision_model`, or run the file through OCR",
-            ),
-            Self::UnmappedCharacters => (
-                "unmapped_characters",
-                "characters that their font does not identify",
-                "export the file with other fonts, or run it through OCR",
-            ),
-            Self::UndecodableBytes => (
-                "undecodable_bytes",
-                "bytes that are invalid in the file's encoding",
-                "export it again as UTF-8",
-            ),
-            Self::RightToLeft => (
-                "right_to_left",
-                "characters of right-to-left scripts",
-                "their order may be reversed, so upload the PDF's source instead",
-            ),
-            Self::UnclearLayout => (
-                "unclear_layout",
-                "pages whose columns or tables are unclear",
-                "their lines may be mixed, so upload the PDF's source instead",
-            ),
-            Self::RaisedNumbers => (
-                "raised_numbers",
-                "raised numbers that may be exponents or the marks of notes",
-                "they are stored like exponents, after ^",
-            ),
-            Self::UnclearTableHeaders => (
-                "table_heads",
-                "tables whose first row, or a later one, may or may not name the columns",
-                "check them with `izar knowledge read`, and make each head bold, with a name for every column",
-            ),
-            Self::RepeatedNames => (
-                "repeated_names",
-                "records in which several values have the same name",
-                "check them with `izar knowledge read`, and give each column or field a name of its own",
-            ),
-            Self::WhiteText => (
-                "white_text",
-                "white characters on an unknown background",
-                "they are kept, so delete them if they are meant to be hidden",
-            ),
-            Self::RaggedRows => (
-                "ragged_rows",
-                "rows with more or fewer fields than the others",
-                "check their separators and quotes",
-            ),
-            Self::FormulasWithoutValues => (
-                "formulas_without_values",
-                "formulas without a saved result",
-                "open the file in a spreadsheet program and save it",
-            ),
-            Self::CellFormats => (
-                "cell_formats",
-                "sheets read without their formats",
-                "percentages appear as fractions, and hidden and struck-out cells are included, so save the file as XLSX",
-            ),
-            Self::NumberFormats => (
-                "number_formats",
-                "cells whose number format is not understood",
-                "they are stored as plain values, without the format's unit or scale, so use a simpler format",
-            ),
-            Self::EmbeddedObjects => (
-                "embedded_objects",
-                "embedded files or objects that were not read",
-                "upload them separately",
-            ),
-            Self::Pictures => (
-                "pictures",
-                "pictures that may hold text",
-                "any text in them needs OCR; a `vision_model` reads only pages with little typed text",
-            ),
-            Self::Comments => ("comments", "comments", LEFT_OUT_ADVICE),
-            Self::StruckText => ("struck_text", "struck-out characters", LEFT_OUT_ADVICE),
-            Self::HiddenText => ("hidden_text", "hidden characters", LEFT_OUT_ADVICE),
+            Self::DamagedPages => WarningWording {
+                code: "damaged_pages",
+                counted: "pages with damaged content or fonts",
+                advice: "text may be missing, so export the file again",
+            },
+            Self::DamagedScans => WarningWording {
+                code: "damaged_scans",
+                counted: "scanned pages that cannot be decoded",
+                advice: "they are left out, so scan them again",
+            },
+            Self::DamagedParts => WarningWording {
+                code: "damaged_parts",
+                counted: "parts of an email that are damaged or cut off",
+                advice: "text may be missing, so save the email again",
+            },
+            Self::UnreadEmails => WarningWording {
+                code: "unread_emails",
+                counted: "emails that are encrypted or cannot be read",
+                advice: "they are left out, so open them in a mail program, and print them to PDFs",
+            },
+            Self::UnreadPages => WarningWording {
+                code: "unread_pages",
+                counted: "scanned pages for which the model's answer was empty, cut off or in a loop",
+                advice: "they are left out, so scan them again, or use a `vision_model` \
+                         that is larger or has a longer context",
+            },
+            Self::BlankPages => WarningWording {
+                code: "blank_pages",
+                counted: "pages that look blank",
+                advice: LEFT_OUT_ADVICE,
+            },
+            Self::ScannedPages => WarningWording {
+                code: "pages_without_text",
+                counted: "pages with little or no text",
+                advice: "if they are scans, use a knowledge base that has a `vision_model`, or run the file through OCR",
+            },
+            Self::UnmappedCharacters => WarningWording {
+                code: "unmapped_characters",
+                counted: "characters that their font does not identify",
+                advice: "export the file with other fonts, or run it through OCR",
+            },
+            Self::UndecodableBytes => WarningWording {
+                code: "undecodable_bytes",
+                counted: "bytes that are invalid in the file's encoding",
+                advice: "export it again as UTF-8",
+            },
+            Self::RightToLeft => WarningWording {
+                code: "right_to_left",
+                counted: "characters of right-to-left scripts",
+                advice: "their order may be reversed, so upload the PDF's source instead",
+            },
+            Self::UnclearLayout => WarningWording {
+                code: "unclear_layout",
+                counted: "pages whose columns or tables are unclear",
+                advice: "their lines may be mixed, so upload the PDF's source instead",
+            },
+            Self::RaisedNumbers => WarningWording {
+                code: "raised_numbers",
+                counted: "raised numbers that may be exponents or the marks of notes",
+                advice: "they are stored like exponents, after ^",
+            },
+            Self::UnclearTableHeaders => WarningWording {
+                code: "table_heads",
+                counted: "tables whose first row, or a later one, may or may not name the columns",
+                advice: "check them with `izar knowledge read`, and make each head bold, with a name for every column",
+            },
+            Self::RepeatedNames => WarningWording {
+                code: "repeated_names",
+                counted: "records in which several values have the same name",
+                advice: "check them with `izar knowledge read`, and give each column or field a name of its own",
+            },
+            Self::WhiteText => WarningWording {
+                code: "white_text",
+                counted: "white characters on an unknown background",
+                advice: "they are kept, so delete them if they are meant to be hidden",
+            },
+            Self::RaggedRows => WarningWording {
+                code: "ragged_rows",
+                counted: "rows with more or fewer fields than the others",
+                advice: "check their separators and quotes",
+            },
+            Self::FormulasWithoutValues => WarningWording {
+                code: "formulas_without_values",
+                counted: "formulas without a saved result",
+                advice: "open the file in a spreadsheet program and save it",
+            },
+            Self::CellFormats => WarningWording {
+                code: "cell_formats",
+                counted: "sheets read without their formats",
+                advice: "percentages appear as fractions, and hidden and struck-out cells are included, \
+                         so save the file as XLSX",
+            },
+            Self::NumberFormats => WarningWording {
+                code: "number_formats",
+                counted: "cells whose number format is not understood",
+                advice: "they are stored as plain values, without the format's unit or scale, so use a simpler format",
+            },
+            Self::EmbeddedObjects => WarningWording {
+                code: "embedded_objects",
+                counted: "embedded files or objects that were not read",
+                advice: "upload them separately",
+            },
+            Self::Pictures => WarningWording {
+                code: "pictures",
+                counted: "pictures that may hold text",
+                advice: "any text in them needs OCR; a `vision_model` reads only pages with little typed text",
+            },
+            Self::Comments => WarningWording {
+                code: "comments",
+                counted: "comments",
+                advice: LEFT_OUT_ADVICE,
+            },
+            Self::StruckText => WarningWording {
+                code: "struck_text",
+                counted: "struck-out characters",
+                advice: LEFT_OUT_ADVICE,
+            },
+            Self::HiddenText => WarningWording {
+                code: "hidden_text",
+                counted: "hidden characters",
+                advice: LEFT_OUT_ADVICE,
+            },
         }
     }
 }

@@ -55,6 +55,15 @@ enum SubjectLineKind {
     Body,
 }
 
+/// A line that may become a part of the subject. The best ones sort first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RankedSubjectLine<'a> {
+    kind: SubjectLineKind,
+    /// Lines count from 1. The first heading has 0.
+    position: usize,
+    text: &'a str,
+}
+
 /// Returns the lines in their order. A heading above the whole document is not among them, because every
 /// passage has it anyway.
 pub(super) fn find(paragraphs: &[Paragraph]) -> Vec<&str> {
@@ -116,7 +125,11 @@ pub(super) fn find(paragraphs: &[Paragraph]) -> Vec<&str> {
             && (kind == SubjectLineKind::Identifier
                 || (kind < SubjectLineKind::Quantity && !is_in_section))
         {
-            candidates.push((kind, at + 1, line.text));
+            candidates.push(RankedSubjectLine {
+                kind,
+                position: at + 1,
+                text: line.text,
+            });
         }
     }
     drop_entries(&mut candidates, is_collection);
@@ -125,7 +138,11 @@ pub(super) fn find(paragraphs: &[Paragraph]) -> Vec<&str> {
     let is_only_code =
         || headings().all(|one| one.starts_with(first_heading) || !has_id_number(one));
     if !heads_all && !is_chapter && has_id_number(first_heading) && is_only_code() {
-        candidates.push((SubjectLineKind::Title, 0, first_heading));
+        candidates.push(RankedSubjectLine {
+            kind: SubjectLineKind::Title,
+            position: 0,
+            text: first_heading,
+        });
     }
     keep_best(candidates)
 }
@@ -155,29 +172,29 @@ pub(super) fn identifier_spans(subject: &[&str], text: &str) -> Vec<Range<usize>
 }
 
 /// Drops the lines that may belong to a list, or to the first entry of a collection.
-fn drop_entries(candidates: &mut Vec<(SubjectLineKind, usize, &str)>, is_collection: bool) {
+fn drop_entries(candidates: &mut Vec<RankedSubjectLine<'_>>, is_collection: bool) {
     let titles = candidates
         .iter()
-        .filter(|(kind, ..)| *kind == SubjectLineKind::Title);
+        .filter(|line| line.kind == SubjectLineKind::Title);
     let is_list = titles.count() > MAX_TITLE_LINES;
-    candidates.retain(|(kind, _, text)| match kind {
+    candidates.retain(|line| match line.kind {
         SubjectLineKind::Identifier => true,
-        SubjectLineKind::Title => has_id_number(text) || !(is_collection || is_list),
-        _ => has_id_number(text) || !is_collection,
+        SubjectLineKind::Title => has_id_number(line.text) || !(is_collection || is_list),
+        _ => has_id_number(line.text) || !is_collection,
     });
 }
 
-/// Keeps the best lines that fit. Each comes with its position.
-fn keep_best(mut candidates: Vec<(SubjectLineKind, usize, &str)>) -> Vec<&str> {
+/// Keeps the best lines that fit, and returns them in their order.
+fn keep_best(mut candidates: Vec<RankedSubjectLine<'_>>) -> Vec<&str> {
     candidates.sort();
     let mut free_chars = MAX_SUBJECT_CHARS;
-    candidates.retain(|(.., text)| {
-        let left = free_chars.checked_sub(text.chars().count());
+    candidates.retain(|line| {
+        let left = free_chars.checked_sub(line.text.chars().count());
         free_chars = left.unwrap_or(free_chars);
         left.is_some()
     });
-    candidates.sort_by_key(|(_, at, _)| *at);
-    candidates.into_iter().map(|(.., text)| text).collect()
+    candidates.sort_by_key(|line| line.position);
+    candidates.into_iter().map(|line| line.text).collect()
 }
 
 fn lines(paragraph: &Paragraph) -> impl Iterator<Item = SubjectCandidateLine<'_>> {

@@ -4,7 +4,8 @@
 use std::io;
 use std::ops::Range;
 
-use super::scope::{FilteredSegment, SegmentPassageId, TopKPassages};
+use super::scope::{FilteredSegment, ScoredPassage, TopKPassages};
+use crate::centroids::ScoredCentroid;
 use crate::params::IndexParams;
 use crate::vectors::{QuantizedQueryVector, VECTOR_RECORD_HEADER_BYTES, VectorRecord, quantize};
 
@@ -23,13 +24,13 @@ struct CandidateIvfList<'a> {
     is_reserved: bool,
 }
 
-/// Returns the cosines, ids and spans of the nearest passages.
+/// Returns the nearest passages. The score of each is its cosine, and the value is its span.
 pub fn search(
     scopes: &[FilteredSegment<'_>],
     vector: &[f32],
     top_k: usize,
     params: &IndexParams,
-) -> io::Result<Vec<(f32, SegmentPassageId, Range<u32>)>> {
+) -> io::Result<Vec<ScoredPassage<Range<u32>>>> {
     if scopes
         .iter()
         .any(|scope| scope.segment.meta.record_bytes != VECTOR_RECORD_HEADER_BYTES + vector.len())
@@ -127,17 +128,14 @@ fn candidate_lists<'a>(
             VectorRecord(&query),
             (CANDIDATE_LIST_OVERSAMPLING * share).ceil() as usize,
         )?;
-        lists.extend(
-            nearest
-                .into_iter()
-                .enumerate()
-                .map(|(rank, (cosine, number))| CandidateIvfList {
-                    scope,
-                    span: centroids.records().get(number).span(),
-                    cosine,
-                    is_reserved: (rank as f64) < share / 2.0,
-                }),
-        );
+        lists.extend(nearest.into_iter().enumerate().map(
+            |(rank, ScoredCentroid { cosine, number })| CandidateIvfList {
+                scope,
+                span: centroids.records().get(number).span(),
+                cosine,
+                is_reserved: (rank as f64) < share / 2.0,
+            },
+        ));
     }
     lists.sort_by(|a, b| {
         b.is_reserved

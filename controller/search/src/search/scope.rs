@@ -31,7 +31,13 @@ pub struct TopKPassages<T> {
     /// A lower score is not among them.
     pub min_score: f32,
     top_k: usize,
-    scored: Vec<(f32, SegmentPassageId, T)>,
+    scored: Vec<ScoredPassage<T>>,
+}
+
+pub struct ScoredPassage<T> {
+    pub score: f32,
+    pub id: SegmentPassageId,
+    pub value: T,
 }
 
 impl<'a> FilteredSegment<'a> {
@@ -52,10 +58,7 @@ impl<'a> FilteredSegment<'a> {
                     .matching_documents(filter, documents.len()),
                 None => uniform_bitset(documents.len(), true),
             };
-            for entry in allowed
-                .ones()
-                .map(|segment_number| &documents[segment_number])
-            {
+            for entry in allowed.ones().map(|number| &documents[number]) {
                 if hidden.contains(&entry.id) {
                     continue;
                 }
@@ -101,26 +104,26 @@ impl<T> TopKPassages<T> {
         if score < self.min_score {
             return;
         }
-        let passage_id = SegmentPassageId {
+        let id = SegmentPassageId {
             document: scope.document_of_row(row).id,
             row,
             segment: scope.segment_number,
         };
-        self.scored.push((score, passage_id, value));
+        self.scored.push(ScoredPassage { score, id, value });
         if self.scored.len() > self.top_k + self.top_k / 4 {
             self.trim();
-            self.min_score = self.scored[self.top_k - 1].0;
+            self.min_score = self.scored[self.top_k - 1].score;
         }
     }
 
-    pub fn finish(mut self) -> Vec<(f32, SegmentPassageId, T)> {
+    pub fn finish(mut self) -> Vec<ScoredPassage<T>> {
         self.trim();
         self.scored
     }
 
     fn trim(&mut self) {
         self.scored
-            .sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
+            .sort_by(|a, b| b.score.total_cmp(&a.score).then(a.id.cmp(&b.id)));
         self.scored.truncate(self.top_k);
     }
 }

@@ -1,16 +1,18 @@
 //! Finds the headings that were formatted by hand (bold, larger or numbered) instead of with a heading style.
 
 use crate::document::flow::{FlowItem, FlowParagraph};
-use crate::document::headings::{HeadingNeighbours, HeadingStyle};
+use crate::document::headings::{HeadingNeighbours, HeadingStyle, ParagraphMetrics};
 use crate::document::outline::{MAX_HEADING_TEXT_CHARS, ParsedBlock};
 use crate::document::table;
 
 /// Gives all headings, manual or styled, their levels relative to each other.
 pub(super) fn mark_headings(items: Vec<FlowItem>) -> Vec<FlowItem> {
     let lines = items.iter().filter_map(as_body_paragraph);
-    let body_style = HeadingStyle::of_body(
-        lines.map(|paragraph| (paragraph.font_size, paragraph.is_bold, paragraph.text.len())),
-    );
+    let body_style = HeadingStyle::of_body(lines.map(|paragraph| ParagraphMetrics {
+        size: paragraph.font_size,
+        is_bold: paragraph.is_bold,
+        length: paragraph.text.len(),
+    }));
     let mut open_headings: Vec<HeadingStyle> = Vec::new();
     let mut marks = Vec::with_capacity(items.len());
     for (at, item) in items.iter().enumerate() {

@@ -17,7 +17,13 @@ pub(super) struct DocxNumbering<'a> {
     /// The last number of each level. Lists with the same definition count together.
     counters: HashMap<&'a str, [Option<i64>; MAX_LIST_LEVELS]>,
     /// The levels of lists that have had an item.
-    started_levels: HashSet<(u32, usize)>,
+    started_levels: HashSet<ListLevelId>,
+}
+
+#[derive(PartialEq, Eq, Hash)]
+struct ListLevelId {
+    list_id: u32,
+    level: usize,
 }
 
 impl<'a> DocxNumbering<'a> {
@@ -86,7 +92,11 @@ impl<'a> DocxNumbering<'a> {
             .counters
             .entry(definition.attr("abstractNumId")?)
             .or_default();
-        if self.started_levels.insert((style.list_id?, level)) && start_override(level).is_some() {
+        let level_id = ListLevelId {
+            list_id: style.list_id?,
+            level,
+        };
+        if self.started_levels.insert(level_id) && start_override(level).is_some() {
             counters[level] = None;
         }
         counters[level] = Some(counters[level].map_or(start(level), |last| last.saturating_add(1)));

@@ -13,10 +13,15 @@ pub(super) type CssRuleScope = Rc<[usize]>;
 
 #[derive(Default)]
 pub(super) struct CssRuleIndex {
-    /// Selectors with their declarations, the most specific last.
-    rules: Vec<(Selector, Rc<str>)>,
+    /// The most specific last.
+    rules: Vec<CssRule>,
     by_element_key: HashMap<String, Vec<usize>>,
     by_ancestor_key: HashMap<String, Vec<usize>>,
+}
+
+struct CssRule {
+    selector: Selector,
+    declarations: Rc<str>,
 }
 
 impl CssRuleIndex {
@@ -50,7 +55,10 @@ impl CssRuleIndex {
                 _ => index.by_element_key.entry(element_key),
             };
             list.or_default().push(index.rules.len());
-            index.rules.push((selector, declarations));
+            index.rules.push(CssRule {
+                selector,
+                declarations,
+            });
         }
         index
     }
@@ -75,9 +83,9 @@ impl CssRuleIndex {
         let candidates = with_scope(&self.by_element_key)
             .into_iter()
             .map(|index| &self.rules[index]);
-        let matching = candidates.filter(|(selector, _)| selector.matches(&element));
+        let matching = candidates.filter(|rule| rule.selector.matches(&element));
         (
-            matching.map(|(_, declarations)| &**declarations).collect(),
+            matching.map(|rule| &*rule.declarations).collect(),
             with_scope(&self.by_ancestor_key).into(),
         )
     }

@@ -19,9 +19,13 @@ pub(super) struct EmailBuilder {
     pub subject: String,
     headers: Vec<String>,
     body: Vec<Paragraph>,
-    /// The name and the paragraphs of each attachment.
-    attachments: Vec<(String, Vec<Paragraph>)>,
+    attachments: Vec<EmailAttachment>,
     text_bytes: usize,
+}
+
+struct EmailAttachment {
+    name: String,
+    paragraphs: Vec<Paragraph>,
 }
 
 impl EmailBuilder {
@@ -59,7 +63,10 @@ impl EmailBuilder {
 
     pub fn attach(&mut self, name: &str, blocks: Vec<ParsedBlock>) -> Result<(), Error> {
         let paragraphs = self.count_and_build(blocks)?;
-        self.attachments.push((name.to_owned(), paragraphs));
+        self.attachments.push(EmailAttachment {
+            name: name.to_owned(),
+            paragraphs,
+        });
         Ok(())
     }
 
@@ -81,10 +88,14 @@ impl EmailBuilder {
         text.extend(self.body);
         nested::push_below_headings(&[title], text, blocks);
 
-        for (name, text) in self.attachments {
+        for EmailAttachment { name, paragraphs } in self.attachments {
             let name = if name.is_empty() { "attachment" } else { &name };
             let short = shorten_title(name);
-            nested::push_below_headings(&[title, short.as_deref().unwrap_or(name)], text, blocks);
+            nested::push_below_headings(
+                &[title, short.as_deref().unwrap_or(name)],
+                paragraphs,
+                blocks,
+            );
         }
         Ok(())
     }

@@ -11,22 +11,24 @@ use super::page_flow::{
 
 /// Marks those captions, and doubtful ones, so that they do not become the heading of the next table.
 pub(super) fn mark(pages: &mut [PageLayout]) {
-    let mut positions = Vec::new();
+    let mut positions: Vec<PageElementIndex> = Vec::new();
     let mut roles = Vec::new();
     for (page_index, page) in pages.iter().enumerate() {
         for index in 0..page.elements.len() {
             let role = captioning_role(page, index);
-            let is_new_page = positions.last().is_some_and(|(last, _)| *last < page_index);
+            let is_new_page = positions
+                .last()
+                .is_some_and(|last| last.page_index < page_index);
             let may_continue =
                 is_new_page && role == CaptioningRole::Table && roles.last() == Some(&role);
             if role != CaptioningRole::Skipped && !may_continue {
-                positions.push((page_index, index));
+                positions.push(PageElementIndex { page_index, index });
                 roles.push(role);
             }
         }
     }
     for (member, side) in sides::decide_sides(&roles) {
-        let (page_index, index) = positions[member];
+        let PageElementIndex { page_index, index } = positions[member];
         pages[page_index].elements[index].role = PageElementRole::CaptionBelow {
             is_certain: side != CaptionSide::Unknown,
         };
@@ -42,10 +44,11 @@ pub(super) fn by_table(
     let mut table = None;
     for (page_index, page) in pages.iter().enumerate() {
         for (index, PageElement { piece, role, .. }) in page.elements.iter().enumerate() {
-            if piece.table.is_some() && continued.binary_search(&(page_index, index)).is_err() {
-                table = Some((page_index, index));
+            let position = PageElementIndex { page_index, index };
+            if piece.table.is_some() && continued.binary_search(&position).is_err() {
+                table = Some(position);
             } else if matches!(role, PageElementRole::CaptionBelow { is_certain: true }) {
-                captions.extend(table.map(|position| (position, piece.text.clone())));
+                captions.extend(table.map(|start| (start, piece.text.clone())));
             }
         }
     }

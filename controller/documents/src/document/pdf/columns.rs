@@ -16,22 +16,29 @@ const MIN_PROSE_COLUMN_WIDTH_EM: f64 = 8.0;
 /// The widest gap after a full line of a column, in the same unit.
 const MAX_COLUMN_GUTTER_EM: f64 = 5.0;
 
-/// If the first strips are columns, returns their number, and an x position between the first two columns.
+/// Strips that hold columns of text.
+pub(super) struct ColumnRegion {
+    pub strip_count: usize,
+    /// An x position between the first two columns.
+    pub gutter: f64,
+}
+
+/// Finds the columns with which `strips` begin, if there are any.
 pub(super) fn find(
     strips: &[HorizontalStrip],
     warnings: &mut WarningCollector,
-) -> Option<(usize, f64)> {
+) -> Option<ColumnRegion> {
     let pieces = in_drawing_order(strips);
-    let Some((count, [left, right])) =
+    let Some((strip_count, [left, right])) =
         (1..pieces.len()).find_map(|at| detect_column_jump(strips, &pieces, at))
     else {
-        let (count, gutter) = find_by_gap(strips)?;
+        let region = find_by_gap(strips)?;
         // They were drawn neither column by column nor line by line.
-        let pieces = in_drawing_order(&strips[..count]);
-        if (3..pieces.len()).contains(&count_side_runs(&pieces, gutter)) {
+        let pieces = in_drawing_order(&strips[..region.strip_count]);
+        if (3..pieces.len()).contains(&count_side_runs(&pieces, region.gutter)) {
             warnings.add_page(WarningKind::UnclearLayout);
         }
-        return Some((count, gutter));
+        return Some(region);
     };
     let gutter = right
         .iter()
@@ -60,7 +67,10 @@ pub(super) fn find(
     if is_form {
         None
     } else if has_sentences || is_list || !has_rows {
-        Some((count, gutter))
+        Some(ColumnRegion {
+            strip_count,
+            gutter,
+        })
     } else {
         warnings.add_page(WarningKind::UnclearLayout);
         find_by_gap(strips)
@@ -108,7 +118,7 @@ fn detect_column_jump<'a>(
 }
 
 /// Like [`find`], by a gap that the first strips share.
-pub(super) fn find_by_gap(strips: &[HorizontalStrip]) -> Option<(usize, f64)> {
+pub(super) fn find_by_gap(strips: &[HorizontalStrip]) -> Option<ColumnRegion> {
     let mut columns = Vec::new();
     let mut count = 0;
     for strip in strips {
@@ -125,7 +135,10 @@ pub(super) fn find_by_gap(strips: &[HorizontalStrip]) -> Option<(usize, f64)> {
     }
     let pieces = in_drawing_order(&strips[..count]);
     let pair = columns.windows(2).find(|pair| are_prose(&pieces, pair))?;
-    Some((count, pair[1].start))
+    Some(ColumnRegion {
+        strip_count: count,
+        gutter: pair[1].start,
+    })
 }
 
 fn are_prose(pieces: &[&LayoutPiece], pair: &[Range<f64>]) -> bool {

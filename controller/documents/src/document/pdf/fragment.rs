@@ -10,10 +10,16 @@ use crate::document::wrapped_pii;
 #[derive(Debug, Default)]
 pub(super) struct TableFragment {
     pub table: InMemoryTable,
-    /// The first column and the rows of each cell that is merged downwards.
-    pub row_spans: Vec<(usize, Range<usize>)>,
+    pub row_spans: Vec<RowSpan>,
     /// The columns in which the last row ends with a full line.
     pub full_columns: Vec<usize>,
+}
+
+/// A cell that is merged downwards.
+#[derive(Debug)]
+pub(super) struct RowSpan {
+    pub first_column: usize,
+    pub rows: Range<usize>,
 }
 
 impl From<InMemoryTable> for TableFragment {
@@ -118,8 +124,8 @@ impl TableFragment {
 
     fn row_span_at(&self, column: usize, row: usize) -> Range<usize> {
         let mut merged = self.row_spans.iter();
-        let found = merged.find(|(first, rows)| *first == column && rows.contains(&row));
-        found.map_or(row..row + 1, |(_, rows)| rows.clone())
+        let found = merged.find(|span| span.first_column == column && span.rows.contains(&row));
+        found.map_or(row..row + 1, |span| span.rows.clone())
     }
 
     fn has_empty_cell(&self, column: usize, mut rows: Range<usize>) -> bool {

@@ -9,7 +9,7 @@ use hayro_interpret::hayro_syntax::object::{Array, Dict, ObjectIdentifier};
 use super::page_flow::{PageElement, PageElementRole, PageLayout};
 use super::spans::{self, LayoutPiece};
 use super::{caption, forms};
-use crate::document::headings::{HeadingNeighbours, HeadingStyle, has_number};
+use crate::document::headings::{HeadingNeighbours, HeadingStyle, ParagraphMetrics, has_number};
 use crate::document::outline::MAX_HEADING_TEXT_CHARS;
 
 /// The most bookmarks that are kept with the same letters and page.
@@ -161,7 +161,11 @@ fn body_style(pages: &[PageLayout]) -> HeadingStyle {
             .map(|PageElement { piece, .. }| {
                 let rows = piece.table.iter().flat_map(|fragment| &fragment.table.rows);
                 let length = piece.text.len() + rows.map(|row| row.cells.len()).sum::<usize>();
-                (piece.size, piece.is_bold, length)
+                ParagraphMetrics {
+                    size: piece.size,
+                    is_bold: piece.is_bold,
+                    length,
+                }
             }),
     )
 }

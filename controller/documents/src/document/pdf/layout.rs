@@ -31,10 +31,12 @@ pub(super) fn arrange(
     let mut prose = Vec::new();
     let mut follows_numeric_row = false;
     while !strips.is_empty() {
-        if let Some((count, gutter)) = columns::find(&strips, warnings) {
+        if let Some(region) = columns::find(&strips, warnings) {
             flush_prose(&mut prose, &mut arranged);
-            let pieces = strips.drain(..count).flat_map(|strip| strip.pieces);
-            let (left, right) = pieces.partition(|piece| piece.area.x0 < gutter);
+            let pieces = strips
+                .drain(..region.strip_count)
+                .flat_map(|strip| strip.pieces);
+            let (left, right) = pieces.partition(|piece| piece.area.x0 < region.gutter);
             arranged.extend(arrange(left, rulings, warnings));
             arranged.extend(arrange(right, rulings, warnings));
         } else if prose

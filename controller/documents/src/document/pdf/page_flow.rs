@@ -59,8 +59,13 @@ pub(super) enum PageElementRole {
     },
 }
 
-/// The index of an element's page, and its index on that page.
-pub(super) type PageElementIndex = (usize, usize);
+/// Where an element is in the document. Sorts in reading order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct PageElementIndex {
+    pub page_index: usize,
+    /// The element's index on its page.
+    pub index: usize,
+}
 
 #[derive(Default)]
 struct PageBlockWriter {
@@ -69,9 +74,21 @@ struct PageBlockWriter {
     continued_tables: Vec<PageElementIndex>,
     /// The captions that stand below their tables, by the position of the table.
     captions_below: HashMap<PageElementIndex, String>,
-    /// The captions of the next table, with their levels.
-    captions: Vec<(usize, String)>,
-    last_table: (TableContinuation, Vec<(usize, String)>),
+    /// The captions of the next table.
+    captions: Vec<TableCaption>,
+    last_table: WrittenTable,
+}
+
+struct TableCaption {
+    level: usize,
+    text: String,
+}
+
+/// What a table passes on to the one that continues it.
+#[derive(Default)]
+struct WrittenTable {
+    continuation: TableContinuation,
+    captions: Vec<TableCaption>,
 }
 
 pub(super) fn to_blocks(
@@ -118,20 +135,18 @@ impl PageBlockWriter {
         let start = self.blocks.len();
         let mut above = Vec::new();
         let mut below = Vec::new();
-        for (
-            index,
-            PageElement {
+        for (index, element) in page.elements.into_iter().enumerate() {
+            let PageElement {
                 piece,
                 role,
                 ends_heading,
-            },
-        ) in page.elements.into_iter().enumerate()
-        {
+            } = element;
             self.blocks
                 .extend(ends_heading.map(ParsedBlock::EndHeading));
             match (piece.table, role) {
                 (Some(fragment), _) => {
-                    self.write_table(fragment.table, (page_index, index), warnings)?
+                    let position = PageElementIndex { page_index, index };
+                    self.write_table(fragment.table, position, warnings)?
                 }
                 (None, PageElementRole::Heading(level)) => {
                     self.blocks.push(ParsedBlock::Heading(level, piece.text))
@@ -143,8 +158,8 @@ impl PageBlockWriter {
                             .is_some()
                             .then(|| ParsedBlock::Text(piece.text.clone())),
                     );
-                    self.captions
-                        .push((level, shortened_text.unwrap_or(piece.text)));
+                    let text = shortened_text.unwrap_or(piece.text);
+                    self.captions.push(TableCaption { level, text });
                 }
                 (None, PageElementRole::Artifact) if self.blocks.len() == start => {
                     above.push(ParsedBlock::Text(piece.text))
@@ -177,22 +192,24 @@ impl PageBlockWriter {
     ) -> Result<(), Error> {
         let mut captions = std::mem::take(&mut self.captions);
         if let Some(title) = self.captions_below.remove(&position) {
-            captions.insert(0, (1, shorten_title(&title).unwrap_or(title)));
+            let text = shorten_title(&title).unwrap_or(title);
+            captions.insert(0, TableCaption { level: 1, text });
         }
         if self.continued_tables.binary_search(&position).is_ok() {
-            let (continuation, earlier) = std::mem::take(&mut self.last_table);
-            table.continuation = continuation;
-            let is_kept = |(level, _): &(usize, String)| {
-                captions.iter().all(|(new_level, _)| new_level != level)
-            };
-            let inherited: Vec<_> = earlier.into_iter().filter(is_kept).collect();
+            let earlier = std::mem::take(&mut self.last_table);
+            table.continuation = earlier.continuation;
+            let is_kept = |old: &TableCaption| captions.iter().all(|new| new.level != old.level);
+            let inherited: Vec<_> = earlier.captions.into_iter().filter(is_kept).collect();
             captions.splice(..0, inherited);
         }
         let caption_blocks = captions
             .iter()
-            .map(|(level, text)| ParsedBlock::Caption(*level, text.clone()));
+            .map(|caption| ParsedBlock::Caption(caption.level, caption.text.clone()));
         self.blocks.extend(caption_blocks);
-        self.last_table = (table.write(&mut self.blocks, warnings)?, captions);
+        self.last_table = WrittenTable {
+            continuation: table.write(&mut self.blocks, warnings)?,
+            captions,
+        };
         self.blocks.push(ParsedBlock::EndCaptions);
         Ok(())
     }
@@ -320,9 +337,9 @@ fn mark_running_headers(pages: &mut [PageLayout]) {
             let is_outer =
                 page.is_in_margin(&element.piece, PAGE_MARGIN_SHARE) && !is_chapter(text);
             let key = text.replace(|c: char| is_outer && c.is_ascii_digit(), "");
-            let is_repeated = |&(other_page, other): &PageElementIndex| {
-                let other = &pages[other_page].elements[other].piece;
-                (1..=2).contains(&(page_index - other_page))
+            let is_repeated = |seen: &PageElementIndex| {
+                let other = &pages[seen.page_index].elements[seen.index].piece;
+                (1..=2).contains(&(page_index - seen.page_index))
                     && (other.area.y0 - element.piece.area.y0).abs() < 2.0
                     && !page.stands_alone
                     && (is_outer
@@ -331,14 +348,14 @@ fn mark_running_headers(pages: &mut [PageLayout]) {
                             || text.ends_with(['。', '.'])))
             };
             let earlier = last_seen
-                .insert(key, (page_index, index))
+                .insert(key, PageElementIndex { page_index, index })
                 .filter(is_repeated);
             if earlier.is_some() || is_pagination_note(text) {
                 pages[page_index].elements[index].role = PageElementRole::Artifact;
             }
             // The first may be the heading that the others repeat.
-            if let Some((page_index, index)) = earlier.filter(|_| is_outer) {
-                pages[page_index].elements[index].role = PageElementRole::Artifact;
+            if let Some(first) = earlier.filter(|_| is_outer) {
+                pages[first.page_index].elements[first.index].role = PageElementRole::Artifact;
             }
         }
     }
@@ -380,7 +397,7 @@ fn link_continued_tables(pages: &mut [PageLayout]) -> Vec<PageElementIndex> {
                 && (area.width() / piece.area.width() - 1.0).abs() < 0.2
             {
                 earlier.repair_split_cells(fragment);
-                continued.push((page_index, index));
+                continued.push(PageElementIndex { page_index, index });
             }
             open_table = Some((page_index, piece));
         }

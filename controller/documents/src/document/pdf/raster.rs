@@ -28,8 +28,15 @@ struct PageRasterizer {
     clips: Vec<skia::Mask>,
     /// The opacity and blend mode of each open transparency group, combined with those of the groups around it. They
     /// are applied to the group's objects one by one.
-    groups: Vec<(f32, BlendMode)>,
+    groups: Vec<Compositing>,
     is_damaged: bool,
+}
+
+/// How something is combined with what lies below it.
+#[derive(Clone, Copy)]
+struct Compositing {
+    opacity: f32,
+    blend: BlendMode,
 }
 
 /// `None` if the page has no size, or a picture on it cannot be decoded.
@@ -82,17 +89,23 @@ pub(super) fn rasterize_page<'a>(
 
 impl PageRasterizer {
     /// The opacity and blending of something that is drawn in the open groups.
-    fn apply_groups(&self, opacity: f32, blend: BlendMode) -> (f32, BlendMode) {
-        let (outer_opacity, outer_blend) = self.groups.last().unwrap_or(&(1.0, BlendMode::Normal));
+    fn apply_groups(&self, opacity: f32, blend: BlendMode) -> Compositing {
+        let outer = self.groups.last().unwrap_or(&Compositing {
+            opacity: 1.0,
+            blend: BlendMode::Normal,
+        });
         let blend = match blend {
-            BlendMode::Normal => *outer_blend,
+            BlendMode::Normal => outer.blend,
             mode => mode,
         };
-        (opacity * outer_opacity, blend)
+        Compositing {
+            opacity: opacity * outer.opacity,
+            blend,
+        }
     }
 
     fn brush<'s>(&self, mut shader: skia::Shader<'s>, blend: BlendMode) -> skia::Paint<'s> {
-        let (opacity, blend) = self.apply_groups(1.0, blend);
+        let Compositing { opacity, blend } = self.apply_groups(1.0, blend);
         shader.apply_opacity(opacity);
         skia::Paint {
             shader,
@@ -238,18 +251,15 @@ impl<'a> Device<'a> for PageRasterizer {
     }
 }
 
-/// Joins colours with their mask, which may be finer or coarser, in no more pixels than `shown_size`. Painting would
+/// Joins colours with their mask, which may be finer or coarser, in no more pixels than are shown. Painting would
 /// skip pixels of a larger image, and with them thin strokes.
 fn combine_with_mask(
     colours: DecodedPicture,
     alpha: Option<LumaData>,
-    shown_size: (f64, f64),
+    (shown_width, shown_height): (f64, f64),
 ) -> Option<skia::Pixmap> {
-    let shrink = |picture: DecodedPicture| {
-        picture
-            .shrink(shown_size.0.ceil(), shown_size.1.ceil())
-            .ok()
-    };
+    let shrink =
+        |picture: DecodedPicture| picture.shrink(shown_width.ceil(), shown_height.ceil()).ok();
     let mut colours = shrink(colours)?;
     let mut mask = None;
     if let Some(alpha) = alpha {

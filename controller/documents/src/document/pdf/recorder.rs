@@ -55,10 +55,21 @@ struct PdfPageRecorder<'a, 'pdf> {
     signs: Vec<CheckBoxShape>,
     /// Where white text can be seen.
     coloured_areas: Vec<Rect>,
-    /// Opaque rectangles, each with the number of glyphs that were drawn before it.
-    covers: Vec<(Rect, usize)>,
-    /// For each open marked-content sequence, its first glyph and its `ActualText`.
-    marked_content: Vec<(usize, Option<String>)>,
+    covers: Vec<OpaqueCover>,
+    /// The marked-content sequences that are open.
+    marked_content: Vec<MarkedContentSequence>,
+}
+
+/// An opaque rectangle, which hides what was drawn before it.
+struct OpaqueCover {
+    area: Rect,
+    glyphs_before: usize,
+}
+
+struct MarkedContentSequence {
+    first_glyph: usize,
+    /// Its `ActualText`.
+    actual_text: Option<String>,
 }
 
 pub(super) fn record_page<'a>(
@@ -178,10 +189,10 @@ impl PdfPageRecorder<'_, '_> {
             page_area,
             ..
         } = &mut self.drawing;
-        for (cover, glyphs_before) in &self.covers {
-            for glyph in glyphs.iter_mut().take(*glyphs_before) {
-                glyph.is_removed |=
-                    cover.contains(glyph.centre) && cover.size().min_side() > 0.7 * glyph.size;
+        for cover in &self.covers {
+            for glyph in glyphs.iter_mut().take(cover.glyphs_before) {
+                glyph.is_removed |= cover.area.contains(glyph.centre)
+                    && cover.area.size().min_side() > 0.7 * glyph.size;
             }
         }
         for glyph in glyphs {
@@ -290,7 +301,10 @@ impl<'a> Device<'a> for PdfPageRecorder<'_, '_> {
             path.elements().len() <= 6 && path.area().abs() > 0.99 * path.bounding_box().area();
         // Borders are often painted as a rectangle through a clip of their shape.
         if is_opaque && is_rectangle && self.clip().area() > 1.5 * area.area() {
-            self.covers.push((area, self.drawing.glyphs.len()));
+            self.covers.push(OpaqueCover {
+                area,
+                glyphs_before: self.drawing.glyphs.len(),
+            });
         }
     }
 
@@ -326,11 +340,18 @@ impl<'a> Device<'a> for PdfPageRecorder<'_, '_> {
         let text = properties
             .and_then(|properties| properties.get("ActualText"))
             .map(forms::decode_text);
-        self.marked_content.push((self.drawing.glyphs.len(), text));
+        self.marked_content.push(MarkedContentSequence {
+            first_glyph: self.drawing.glyphs.len(),
+            actual_text: text,
+        });
     }
 
     fn end_marked_content(&mut self) {
-        let Some((start, Some(actual))) = self.marked_content.pop() else {
+        let Some(MarkedContentSequence {
+            first_glyph: start,
+            actual_text: Some(actual),
+        }) = self.marked_content.pop()
+        else {
             return;
         };
         let glyphs = &mut self.drawing.glyphs;

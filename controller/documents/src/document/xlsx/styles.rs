@@ -12,10 +12,15 @@ use crate::document::script::{RunFormatting, ScriptPosition};
 use crate::document::symbols::SymbolFont;
 
 pub(super) struct XlsxStyles {
-    /// The formatting of each cell style (`cellXfs`), with the id of its number format.
-    cell_styles: Vec<(RunFormatting, u32)>,
+    /// The entries of `cellXfs`.
+    cell_styles: Vec<XlsxCellStyle>,
     number_formats: BTreeMap<u32, CellNumberFormat>,
     general_format: CellNumberFormat,
+}
+
+struct XlsxCellStyle {
+    formatting: RunFormatting,
+    number_format_id: u32,
 }
 
 impl XlsxStyles {
@@ -36,7 +41,10 @@ impl XlsxStyles {
                 ..font.copied().unwrap_or_default()
             };
             let id = node.parse_attr("numFmtId").unwrap_or(0);
-            cell_styles.push((formatting, id));
+            cell_styles.push(XlsxCellStyle {
+                formatting,
+                number_format_id: id,
+            });
             number_formats.entry(id).or_insert_with(|| {
                 let code = codes
                     .get(&id)
@@ -54,7 +62,10 @@ impl XlsxStyles {
 
     pub fn get(&self, index: usize) -> (RunFormatting, &CellNumberFormat) {
         match self.cell_styles.get(index) {
-            Some((formatting, id)) => (*formatting, &self.number_formats[id]),
+            Some(style) => (
+                style.formatting,
+                &self.number_formats[&style.number_format_id],
+            ),
             None => (RunFormatting::default(), &self.general_format),
         }
     }

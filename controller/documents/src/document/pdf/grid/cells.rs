@@ -1,12 +1,10 @@
 //! Turns the cells of a grid into table rows, and marks the header rows that merged cells reveal.
 
-use std::ops::Range;
-
 use hayro_interpret::kurbo::Rect;
 use izar_filter::PiiKind;
 
 use super::super::cell_value::{self, CellValueKind};
-use super::super::fragment::TableFragment;
+use super::super::fragment::{RowSpan, TableFragment};
 use super::super::spans::{self, LayoutPiece};
 use super::{BorderGrid, GridCell};
 use crate::document::table::{TableCell, TableRow};
@@ -44,7 +42,10 @@ impl BorderGrid {
         for grid_cell in grid_cells {
             let span = grid_cell.rows.clone();
             if span.len() > 1 {
-                merged_cells.push((grid_cell.columns.start, span.clone()));
+                merged_cells.push(RowSpan {
+                    first_column: grid_cell.columns.start,
+                    rows: span.clone(),
+                });
             }
             let is_open = |line: &LayoutPiece| {
                 self.is_line_full(&grid_cell, line) && !line.text.ends_with(['。', '.'])
@@ -65,9 +66,11 @@ impl BorderGrid {
         let mut start = 0;
         for table_rows in rows.chunk_by(|above, below| !have_different_columns(above, below)) {
             let end = start + table_rows.len();
-            let relative_to_table = |(column, rows): &(usize, Range<usize>)| {
-                (start <= rows.start && rows.end <= end)
-                    .then(|| (*column, rows.start - start..rows.end - start))
+            let relative_to_table = |RowSpan { first_column, rows }: &RowSpan| {
+                (start <= rows.start && rows.end <= end).then(|| RowSpan {
+                    first_column: *first_column,
+                    rows: rows.start - start..rows.end - start,
+                })
             };
             let mut fragment = TableFragment {
                 row_spans: merged_cells.iter().filter_map(relative_to_table).collect(),

@@ -103,14 +103,12 @@ fn classify_plain(candidate: HeaderCandidate<'_>, expects_header: bool) -> RowCl
     let names = candidate.bottom_row();
     let is_first = above.unlabelled_rows == 0;
     if body.has_values(candidate.top_row()) {
-        return match is_first {
-            true if candidate.is_shaded() && evidence::is_numeric_scale(names) => {
-                candidate.accept(HeaderEvidence::Content)
-            }
-            true if candidate.lacks_corner() && !labels::is_form_row(names) => {
-                candidate.accept(HeaderEvidence::Position)
-            }
-            _ => RowClassification::Data,
+        return if is_first && candidate.is_shaded() && evidence::is_numeric_scale(names) {
+            candidate.accept(HeaderEvidence::Content)
+        } else if is_first && candidate.lacks_corner() && !labels::is_form_row(names) {
+            candidate.accept(HeaderEvidence::Position)
+        } else {
+            RowClassification::Data
         };
     }
     if candidate.levels.len() > 1 {

@@ -65,10 +65,13 @@ fn classify_emphasized(candidate: HeaderCandidate<'_>, header: &TableHeader) -> 
     }
     if body.has_numbers(names) || (header.has_usual_number(names) && !evidence::has_years(names)) {
         let is_named = words::is_known_name(names.first_text()) || candidate.lacks_corner();
-        return match is_numeric_scale(names) {
-            true if follows_break && is_named => candidate.accept(HeaderEvidence::Emphasis),
-            true if follows_break || names.cells.len() > 3 => RowClassification::PossibleHeader,
-            _ => RowClassification::Data,
+        let is_scale = is_numeric_scale(names);
+        return if is_scale && follows_break && is_named {
+            candidate.accept(HeaderEvidence::Emphasis)
+        } else if is_scale && (follows_break || names.cells.len() > 3) {
+            RowClassification::PossibleHeader
+        } else {
+            RowClassification::Data
         };
     }
     if resembles_record(&candidate) {
