@@ -30,7 +30,7 @@ use izar_client::admin::{AdminClient, MODEL_IMPORT_TIMEOUT, percent_encode};
 use izar_common::seal::MasterKey;
 use izar_common::wire::level;
 use izar_config::Config;
-use izar_store::location::{BackupLocation, BackupUpload, StoredBackup};
+use izar_store::location::{BackupLocation, BackupUpload, CompletedUpload, StoredBackup};
 use izar_store::ownership::BackupOwnership;
 use izar_store::prune;
 use serde::Serialize;
@@ -187,7 +187,8 @@ async fn create_backup(args: CreateBackupArgs, globals: &GlobalArgs) -> anyhow::
     let upload = location
         .begin_upload(&header.file_name(), header.models)
         .await?;
-    let (kept_as, bytes) = store_download(prefix, &mut download_stream, upload).await?;
+    let CompletedUpload { kept_as, bytes } =
+        store_download(prefix, &mut download_stream, upload).await?;
     let erasures = store_erasures(&admin, &location, &header)
         .await
         .with_context(|| format!("{kept_as} is stored, but the list of erasures is not"))?;
@@ -442,22 +443,18 @@ async fn store_erasures(
     let upload = location
         .begin_upload(&erasure_label::file_name(backup), false)
         .await?;
-    Ok(store_download(
-        erasure_label::encode(backup).into(),
-        &mut download_stream,
-        upload,
-    )
-    .await?
-    .0)
+    let label = erasure_label::encode(backup).into();
+    let stored = store_download(label, &mut download_stream, upload).await?;
+    Ok(stored.kept_as)
 }
 
-/// Stores what the controller sends for `path`. Returns its location and size.
+/// Stores what the controller sends for `path`.
 pub async fn download(
     admin: &AdminClient,
     path: &str,
     location: &BackupLocation,
     name: &str,
-) -> anyhow::Result<(String, u64)> {
+) -> anyhow::Result<CompletedUpload> {
     let mut download_stream = BackupDownload {
         body: admin.download(path).await?,
         next_chunk_timeout: CHUNK_TIMEOUT,
@@ -475,7 +472,7 @@ async fn store_download(
     prefix: Bytes,
     download_stream: &mut BackupDownload,
     mut upload: BackupUpload,
-) -> anyhow::Result<(String, u64)> {
+) -> anyhow::Result<CompletedUpload> {
     let copied = tokio::select! {
         copied = copy_chunks(prefix, download_stream, &mut upload) => copied,
         stopped = wait_for_interrupt() => stopped.and_then(|()| Err(anyhow!("stopped by a signal"))),

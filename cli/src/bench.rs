@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
-use izar_client::generator::client::{self, LoadTargets, RequestPool};
+use izar_client::generator::client::{self, LoadTarget, LoadTargets, RequestPool};
 use izar_client::generator::key_pair::SigningKeyPair;
 use izar_client::generator::load::{self, LoadLoopMode, LoadSpec, LoadStopCondition};
 use izar_client::generator::report::{BenchmarkReport, BenchmarkSettings};
@@ -253,7 +253,7 @@ impl ApiBenchArgs {
         };
         let target = |endpoint: ServerEndpoint| {
             let requests = RequestPool::new(self.build_requests(&endpoint, model, key));
-            (endpoint, requests)
+            LoadTarget { endpoint, requests }
         };
         LoadSpec {
             targets: LoadTargets::new(endpoints.into_iter().map(target).collect())

@@ -143,7 +143,11 @@ pub async fn run(args: ChatArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
     let images = args.images.iter().map(|path| images::read_image_part(path));
     let images = images.collect::<anyhow::Result<Vec<_>>>()?;
     let has_images = !images.is_empty();
-    let (endpoints, key, model) = args.target.resolve(globals, has_images).await?;
+    let ChatTarget {
+        endpoints,
+        key,
+        model,
+    } = args.target.resolve(globals, has_images).await?;
     let messages = args
         .system
         .iter()
@@ -152,14 +156,12 @@ pub async fn run(args: ChatArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
             content: s.as_str().into(),
         })
         .collect();
-    let max_tokens = args.max_tokens;
-    let temperature = args.temperature;
     let mut session = ChatSession {
         endpoints,
         key,
         model,
-        max_tokens,
-        temperature,
+        max_tokens: args.max_tokens,
+        temperature: args.temperature,
         messages,
         images,
         answer_metadata: globals.json.then(|| json!({})),
@@ -170,13 +172,20 @@ pub async fn run(args: ChatArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
     }
 }
 
+/// Where chat requests go, with which key, and to which model.
+pub struct ChatTarget {
+    pub endpoints: Vec<ServerEndpoint>,
+    pub key: String,
+    pub model: String,
+}
+
 impl ChatTargetArgs {
-    /// Returns the endpoints, the key and the model.
+    /// Asks the endpoints for a model if none is named.
     pub async fn resolve(
         &self,
         globals: &GlobalArgs,
         has_images: bool,
-    ) -> anyhow::Result<(Vec<ServerEndpoint>, String, String)> {
+    ) -> anyhow::Result<ChatTarget> {
         let (endpoints, key) = self.connection.resolve(globals)?;
         let model = match &self.model {
             Some(model) => model.clone(),
@@ -190,12 +199,16 @@ impl ChatTargetArgs {
                 .0
             }
         };
-        Ok((endpoints, key, model))
+        Ok(ChatTarget {
+            endpoints,
+            key,
+            model,
+        })
     }
 }
 
-/// Warns if `IZAR_KEY` is set but empty. Otherwise, after a failed `IZAR_KEY=$(…)`, the test of a new key would seem to
-/// pass.
+/// Warns if `IZAR_KEY` is set but empty. Otherwise, after a failed `IZAR_KEY=$(…)`, the test of a new key would seem
+/// to pass.
 fn warn_of_empty_key() {
     if std::env::var_os("IZAR_KEY").is_some_and(|key| key.is_empty()) {
         eprintln!("warning: IZAR_KEY is empty, so the key of izar dev is used");

@@ -234,7 +234,7 @@ pub fn describe_separation(
         mixed_keys,
     }: &DutySeparationStatus,
 ) -> String {
-    let state = if enabled {
+    let state = if *enabled {
         "on"
     } else {
         "off: the security role alone can make a key that reads any conversation, and new keys with roles can read their project's data"

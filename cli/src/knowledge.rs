@@ -8,6 +8,7 @@ mod pairs;
 mod read;
 mod reindex;
 mod remove;
+mod search;
 mod sources;
 mod unused;
 mod withdraw;
@@ -25,6 +26,7 @@ use crate::printable;
 use crate::show;
 use crate::{duration, erase, names};
 use pairs::{AttributeFilterArgs, collect_attributes, parse_pair};
+use search::SearchOptions;
 
 /// How often to ask whether a file is indexed.
 const INDEXING_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -226,13 +228,13 @@ fn explain_missing_permission(error: anyhow::Error) -> anyhow::Error {
     error
 }
 
-async fn execute(options: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow::Result<()> {
+async fn execute(args: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow::Result<()> {
     let as_json = globals.json;
-    if let KnowledgeCommand::Read { file } = &options.command {
+    if let KnowledgeCommand::Read { file } = &args.command {
         return read::run(file, as_json).await;
     }
-    let api = ApiClient::new(&options.connection, globals)?;
-    match options.command {
+    let api = ApiClient::new(&args.connection, globals)?;
+    match args.command {
         KnowledgeCommand::Read { .. } => unreachable!("it needs no API, and has run above"),
         KnowledgeCommand::Create {
             name,
@@ -241,43 +243,13 @@ async fn execute(options: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow:
             passage_prefix,
             vision_model,
         } => {
-            let stores = api.list_all("/v1/vector_stores").await?;
-            ensure!(
-                stores.iter().all(|store| store["name"] != name),
-                "there is already a knowledge base named {name}"
-            );
             let body = json!({
                 "name": name, "model": model, "query_prefix": query_prefix, "passage_prefix": passage_prefix,
                 "vision_model": vision_model,
             });
-            let store = api.post("/v1/vector_stores", &body).await?;
-            names::warn_if_similar("knowledge base", &name, store_names(&stores));
-            show::print(as_json, &store, |store| {
-                format!(
-                    "created {name} ({}), which uses {}\n",
-                    json_text(&store["id"]),
-                    json_text(&store["model"])
-                )
-            })
+            create_store(&api, &name, &body, as_json).await
         }
-        KnowledgeCommand::List { name: None } => {
-            let columns = [
-                ("NAME", "/name"),
-                ("ID", "/id"),
-                ("MODEL", "/model"),
-                ("DOCUMENTS", "/file_counts/completed"),
-            ];
-            let stores = api.list_all("/v1/vector_stores").await?;
-            show::print(as_json, &stores, |all| json_table(all, &columns))?;
-            for store in stores.iter().filter(|store| store["needs_reindex"] == true) {
-                let name = printable::line(&json_text(&store["name"]));
-                eprintln!(
-                    "izar: note: {name} has documents from earlier readers or from an earlier model; run: izar knowledge reindex {}",
-                    json_text(&store["id"])
-                );
-            }
-            Ok(())
-        }
+        KnowledgeCommand::List { name: None } => list_stores(&api, as_json).await,
         KnowledgeCommand::List { name: Some(name) } => {
             list::run(&api, &find_store_id(&api, &name).await?, as_json).await
         }
@@ -379,31 +351,11 @@ async fn execute(options: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow:
             reranker,
             attribute_filter,
         } => {
-            let store = find_store_id(&api, &name).await?;
-            let body = json!({
-                "query": query, "max_num_results": limit, "filters": attribute_filter.search_filter(&api, &store).await,
-                "ranking_options": {"reranker": reranker},
-            });
-            let found = api
-                .post(&format!("/v1/vector_stores/{store}/search"), &body)
-                .await?;
-            warn_if_not_reranked(&found["data"]);
-            show::print(as_json, &found["data"], |found| {
-                let format_hit = |hit: &Value| {
-                    format!(
-                        "{:.2}  {}\n{}\n\n",
-                        hit["score"].as_f64().unwrap_or(0.0),
-                        sources::describe_source(hit),
-                        sources::passage_text(hit)
-                    )
-                };
-                found
-                    .as_array()
-                    .into_iter()
-                    .flatten()
-                    .map(format_hit)
-                    .collect()
-            })
+            let options = SearchOptions {
+                reranker,
+                attribute_filter,
+            };
+            search::run(&api, &name, &query, limit, &options, as_json).await
         }
         KnowledgeCommand::Ask {
             name,
@@ -412,35 +364,11 @@ async fn execute(options: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow:
             reranker,
             attribute_filter,
         } => {
-            let model = match model {
-                Some(model) => model,
-                None => crate::chat::default_model(&api.get("/v1/models").await?)?,
+            let options = SearchOptions {
+                reranker,
+                attribute_filter,
             };
-            let store = find_store_id(&api, &name).await?;
-            let search = json!({
-                "vector_store_ids": [store], "filters": attribute_filter.search_filter(&api, &store).await,
-                "ranking_options": {"reranker": reranker},
-            });
-            let messages = json!([{"role": "user", "content": question}]);
-            let body = json!({"model": model, "messages": messages, "temperature": 0, "file_search": search});
-            let answer = api.post("/v1/chat/completions", &body).await?;
-            warn_if_not_reranked(&answer["sources"]);
-            show::print(as_json, &answer, |answer| {
-                let sources = answer["sources"].as_array().into_iter().flatten();
-                let sources: String = sources
-                    .map(|source| {
-                        format!(
-                            "[{}] {}\n",
-                            source["index"],
-                            sources::describe_source(source)
-                        )
-                    })
-                    .collect();
-                format!(
-                    "{}\n\n{sources}",
-                    json_text(&answer["choices"][0]["message"]["content"])
-                )
-            })
+            search::ask(&api, &name, &question, model, &options, as_json).await
         }
         KnowledgeCommand::Remove {
             name,
@@ -463,6 +391,48 @@ async fn execute(options: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow:
     }
 }
 
+/// Creates a knowledge base, unless there is one with this name.
+async fn create_store(
+    api: &ApiClient,
+    name: &str,
+    body: &Value,
+    as_json: bool,
+) -> anyhow::Result<()> {
+    let stores = api.list_all("/v1/vector_stores").await?;
+    ensure!(
+        stores.iter().all(|store| store["name"] != name),
+        "there is already a knowledge base named {name}"
+    );
+    let store = api.post("/v1/vector_stores", body).await?;
+    names::warn_if_similar("knowledge base", name, store_names(&stores));
+    show::print(as_json, &store, |store| {
+        format!(
+            "created {name} ({}), which uses {}\n",
+            json_text(&store["id"]),
+            json_text(&store["model"])
+        )
+    })
+}
+
+async fn list_stores(api: &ApiClient, as_json: bool) -> anyhow::Result<()> {
+    let columns = [
+        ("NAME", "/name"),
+        ("ID", "/id"),
+        ("MODEL", "/model"),
+        ("DOCUMENTS", "/file_counts/completed"),
+    ];
+    let stores = api.list_all("/v1/vector_stores").await?;
+    show::print(as_json, &stores, |all| json_table(all, &columns))?;
+    for store in stores.iter().filter(|store| store["needs_reindex"] == true) {
+        let name = printable::line(&json_text(&store["name"]));
+        eprintln!(
+            "izar: note: {name} has documents from earlier readers or from an earlier model; run: izar knowledge reindex {}",
+            json_text(&store["id"])
+        );
+    }
+    Ok(())
+}
+
 /// Returns the id of a knowledge base.
 async fn find_store_id(api: &ApiClient, name: &str) -> anyhow::Result<String> {
     let mut stores = api.list_all("/v1/vector_stores").await?;
@@ -483,13 +453,5 @@ fn store_names(stores: &[Value]) -> impl Iterator<Item = &str> {
 fn print_progress(index: usize, count: usize, name: &str, as_json: bool) {
     if count > 1 && !as_json {
         eprintln!("[{}/{count}] {name}", index + 1);
-    }
-}
-
-fn warn_if_not_reranked(hits: &Value) {
-    if hits[0]["reranked"] == false {
-        eprintln!(
-            "warning: the reranker was skipped, because it cannot read this script; deploy one that knows the language"
-        );
     }
 }

@@ -6,7 +6,10 @@ mod drain;
 use clap::Subcommand;
 use izar_admin_types::audit::RequestRoutingFacts;
 use izar_admin_types::trace::TraceEventKind;
-use izar_admin_types::{self as view, Standing, WithOldFieldNames};
+use izar_admin_types::{
+    AgentDetail, AgentList, ReplicaState, RunningTurnList, Standing, TurnExplanation, TurnList,
+    TurnStage, TurnView, WithOldFieldNames, agent_state, calendar,
+};
 use izar_client::admin::{AdminClient, percent_encode};
 use izar_common::clock::wall_ms;
 use serde_json::{Value, json};
@@ -66,7 +69,7 @@ pub enum TurnsCommand {
 pub async fn run_agents(command: AgentsCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
     let (agent, standing, outcome) = match command {
         AgentsCommand::List => {
-            let agents: view::AgentList = globals.admin().get("/v1/agents").await?;
+            let agents: AgentList = globals.admin().get("/v1/agents").await?;
             return show::print(globals.json, &WithOldFieldNames(&agents), |_| {
                 format_agents(&agents)
             });
@@ -94,12 +97,12 @@ pub async fn set_standing(
     agent: &str,
     standing: Option<Standing>,
     admin: &AdminClient,
-) -> anyhow::Result<view::AgentDetail> {
+) -> anyhow::Result<AgentDetail> {
     let path = format!("/v1/agents/{}/standing", percent_encode(agent));
     admin.put(&path, &json!({ "standing": standing })).await
 }
 
-fn format_agents(agents: &view::AgentList) -> String {
+fn format_agents(agents: &AgentList) -> String {
     let now = wall_ms();
     let mut rows = Vec::new();
     for agent in &agents.agents {
@@ -109,7 +112,7 @@ fn format_agents(agents: &view::AgentList) -> String {
         );
         rows.push(vec![
             agent.agent.to_string(),
-            view::agent_state(agent.connected, agent.standing, agent.repair.as_ref()).to_owned(),
+            agent_state(agent.connected, agent.standing, agent.repair.as_ref()).to_owned(),
             show::or_dash(agent.pid),
             agent.jobs.to_string(),
             match (agent.cores, agent.memory_bytes) {
@@ -132,7 +135,7 @@ fn format_agents(agents: &view::AgentList) -> String {
             },
         ]);
         for worker in &agent.workers {
-            let state = view::ReplicaState::from(worker.state).to_string();
+            let state = ReplicaState::from(worker.state).to_string();
             let restarts = match worker.restarts {
                 0 => String::new(),
                 1 => " (1 restart)".to_owned(),
@@ -153,7 +156,7 @@ fn format_agents(agents: &view::AgentList) -> String {
 
 pub async fn run_requests(command: RequestsCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
     let RequestsCommand::List = command;
-    let requests: view::RunningTurnList = globals.admin().get("/v1/requests").await?;
+    let requests: RunningTurnList = globals.admin().get("/v1/requests").await?;
     show::print(globals.json, &requests, |requests| {
         let now = wall_ms();
         let rows: Vec<Vec<String>> = requests
@@ -171,7 +174,7 @@ pub async fn run_requests(command: RequestsCommand, globals: &GlobalArgs) -> any
                             .zip(request.agent.as_ref())
                             .map(|(worker, agent)| format!("{worker} on {agent}")),
                     ),
-                    format!("{:?}", request.state).to_lowercase(),
+                    stage_name(request.state).to_owned(),
                     request.prompt_tokens.to_string(),
                     request.tokens.to_string(),
                     request.moves.to_string(),
@@ -194,9 +197,19 @@ pub async fn run_requests(command: RequestsCommand, globals: &GlobalArgs) -> any
     })
 }
 
+fn stage_name(stage: TurnStage) -> &'static str {
+    match stage {
+        TurnStage::Opening => "opening",
+        TurnStage::Waiting => "waiting",
+        TurnStage::Answering => "answering",
+        TurnStage::Closing => "closing",
+        TurnStage::Queued => "queued",
+    }
+}
+
 /// `izar explain`: what happened to one request, from every controller that was involved.
 pub async fn explain(request: &str, globals: &GlobalArgs) -> anyhow::Result<()> {
-    let explanation: view::TurnExplanation = globals
+    let explanation: TurnExplanation = globals
         .admin()
         .get(&format!("/v1/requests/{}", percent_encode(request)))
         .await?;
@@ -205,7 +218,7 @@ pub async fn explain(request: &str, globals: &GlobalArgs) -> anyhow::Result<()> 
 
 /// Formats the size of a prompt. For a hosted model it may be an upper bound, because only that model can count its
 /// tokens.
-pub fn format_prompt_tokens(turn: &view::TurnView) -> String {
+pub fn format_prompt_tokens(turn: &TurnView) -> String {
     if turn.is_reservation {
         format!("at most {}", turn.prompt_tokens)
     } else {
@@ -213,7 +226,7 @@ pub fn format_prompt_tokens(turn: &view::TurnView) -> String {
     }
 }
 
-pub fn format_explanation(explanation: &view::TurnExplanation) -> String {
+pub fn format_explanation(explanation: &TurnExplanation) -> String {
     let mut lines = vec![format!("request {}", explanation.turn)];
     match &explanation.record {
         None => lines
@@ -241,11 +254,11 @@ pub fn format_explanation(explanation: &view::TurnExplanation) -> String {
             let facts = RequestRoutingFacts::from_parameters(&turn.details.parameters);
             if let Some(version) = &turn.details.filter {
                 let prompt = describe_hits(&turn.details.hits);
-let answer = describe_hits(&turn.answer_hits);
+                let answer = describe_hits(&turn.answer_hits);
                 lines.push(format!("  word list {}: found {prompt} in the prompt, and {answer} in the answer", show::short_hash(version)));
             } else if facts.guard.is_some() {
                 let prompt = describe_hits(&turn.details.hits);
-let answer = describe_hits(&turn.answer_hits);
+                let answer = describe_hits(&turn.answer_hits);
                 lines.push(format!("  guard: found {prompt} in the prompt, and {answer} in the answer"));
             }
             lines.extend(facts.route.map(|route| format!("  chosen by route {route}")));
@@ -350,9 +363,9 @@ pub async fn run_turns(command: TurnsCommand, globals: &GlobalArgs) -> anyhow::R
         filter.query_parameters()
     );
     path.extend(min_duration.map(|ms| format!("&min_duration_ms={ms}")));
-    let turns: view::TurnList = globals.admin().get(&globals.listing_path(&path)).await?;
+    let turns: TurnList = globals.admin().get(&globals.listing_path(&path)).await?;
     if let Some(ms) = turns.searched_since_ms {
-        let time = view::calendar::format_time(ms + 999);
+        let time = calendar::format_time(ms + 999);
         eprintln!("warning: the search ran out of time; for older requests, add --until {time}");
     } else if turns.turns.is_empty() {
         filter.warn_of_no_match(globals).await;

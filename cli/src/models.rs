@@ -246,9 +246,10 @@ fn format_models(models: &ModelList) -> String {
                 model.architecture.clone(),
                 model.context.to_string(),
                 show::bytes(model.bytes),
-                match model.here {
-                    true => "yes".to_owned(),
-                    false => format!("{} %", 100 * model.bytes_here / model.bytes.max(1)),
+                if model.here {
+                    "yes".to_owned()
+                } else {
+                    format!("{} %", 100 * model.bytes_here / model.bytes.max(1))
                 },
                 show::time(model.registered_ms),
             ]

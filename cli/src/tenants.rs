@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
 use izar_admin_types::storage::{RestoredItemCounts, TenantRestoreResult};
-use izar_admin_types::{self as view, Project, Tenant, WithDisplayName};
+use izar_admin_types::{Project, ProjectList, Tenant, TenantList, WithDisplayName};
 use izar_backup::tenant;
 use izar_client::admin::percent_encode;
 use izar_common::chat::PriorityClass;
 use izar_common::clock::wall_ms;
 use izar_common::id::TenantId;
-use izar_store::location::BackupLocation;
+use izar_store::location::{BackupLocation, CompletedUpload};
 use serde_json::{Value, json};
 
 use crate::backup::download;
@@ -227,7 +227,7 @@ pub async fn run_tenants(command: TenantsCommand, globals: &GlobalArgs) -> anyho
         }
         TenantsCommand::Remove { name } => remove("tenant", &name, globals).await,
         TenantsCommand::List => {
-            let tenants: view::TenantList = globals
+            let tenants: TenantList = globals
                 .admin()
                 .get(&globals.listing_path("/v1/tenants"))
                 .await?;
@@ -262,7 +262,7 @@ async fn remove(kind: &str, name: &str, globals: &GlobalArgs) -> anyhow::Result<
 async fn backup(name: &TenantId, to: &str, globals: &GlobalArgs) -> anyhow::Result<()> {
     let path = format!("/v1/tenants/{name}/backup");
     let file = tenant::file_name(name, wall_ms());
-    let (kept_as, bytes) =
+    let CompletedUpload { kept_as, bytes } =
         download(&globals.admin(), &path, &BackupLocation::parse(to)?, &file).await?;
     show::print(
         globals.json,
@@ -419,11 +419,11 @@ pub async fn run_projects(command: ProjectsCommand, globals: &GlobalArgs) -> any
         }
         ProjectsCommand::Remove { name } => remove("project", &name, globals).await,
         ProjectsCommand::List => {
-            let projects: view::ProjectList = globals
+            let projects: ProjectList = globals
                 .admin()
                 .get(&globals.listing_path("/v1/projects"))
                 .await?;
-            let rows = |projects: &view::ProjectList| {
+            let rows = |projects: &ProjectList| {
                 projects
                     .projects
                     .iter()

@@ -54,7 +54,13 @@ pub struct RemoteAdminClient {
     /// An API key with roles, or an OIDC token.
     key: Option<String>,
     ca: PathBuf,
-    connection: Arc<OnceLock<(ServerEndpoint, HttpClient)>>,
+    connection: Arc<OnceLock<RemoteConnection>>,
+}
+
+/// A checked address, and the client that keeps connections to it.
+struct RemoteConnection {
+    endpoint: ServerEndpoint,
+    client: HttpClient,
 }
 
 impl AdminClient {
@@ -309,7 +315,7 @@ impl RemoteAdminClient {
             format!("{address} needs a key with roles (izar keys create --roles); set IZAR_KEY, or put --key before the command")
         })?;
         let bearer = bearer_header(key)?;
-        let (endpoint, client) = match self.connection.get() {
+        let RemoteConnection { endpoint, client } = match self.connection.get() {
             Some(checked) => checked,
             None => {
                 let endpoint = ServerEndpoint::new(address, Some(&self.ca))?.for_uploads();
@@ -318,7 +324,8 @@ impl RemoteAdminClient {
                     "{address} would send the key unencrypted; use https://"
                 );
                 let client = HttpClient::pooled(endpoint.connector.clone());
-                self.connection.get_or_init(|| (endpoint, client))
+                self.connection
+                    .get_or_init(|| RemoteConnection { endpoint, client })
             }
         };
         let request = endpoint.request(&format!("/admin{path}"));

@@ -47,8 +47,13 @@ pub struct SiteLinkRelay {
     pub faults: watch::Receiver<InjectedFaults>,
 }
 
-/// A queue of datagrams, each with the time at which it is to be delivered.
-type DatagramDelayQueue = mpsc::Sender<(Instant, Vec<u8>)>;
+/// Delivers datagrams in order, each at its time.
+type DatagramDelayQueue = mpsc::Sender<DelayedDatagram>;
+
+struct DelayedDatagram {
+    deliver_at: Instant,
+    payload: Vec<u8>,
+}
 
 impl InjectedFaults {
     fn parse(text: &str, sites: &[&str]) -> anyhow::Result<Self> {
@@ -148,7 +153,10 @@ impl SiteLinkRelay {
         if !is_lost {
             let deliver_at =
                 Instant::now() + Duration::from_millis(faults.round_trip_ms.into()) / 2;
-            let _ = queue.try_send((deliver_at, datagram.to_vec()));
+            let _ = queue.try_send(DelayedDatagram {
+                deliver_at,
+                payload: datagram.to_vec(),
+            });
         }
     }
 }
@@ -160,13 +168,17 @@ async fn bind(port: u16) -> io::Result<Arc<UdpSocket>> {
 }
 
 fn spawn_delay_queue(socket: Arc<UdpSocket>, to: SocketAddr) -> DatagramDelayQueue {
-    let (queue, mut in_flight): (DatagramDelayQueue, _) = mpsc::channel(MAX_DATAGRAMS_IN_FLIGHT);
+    let (queue, mut in_flight) = mpsc::channel(MAX_DATAGRAMS_IN_FLIGHT);
     tokio::spawn(async move {
-        while let Some((deliver_at, datagram)) = in_flight.recv().await {
+        while let Some(DelayedDatagram {
+            deliver_at,
+            payload,
+        }) = in_flight.recv().await
+        {
             if deliver_at > Instant::now() {
                 sleep_until(deliver_at).await;
             }
-            let _ = socket.send_to(&datagram, to).await;
+            let _ = socket.send_to(&payload, to).await;
         }
     });
     queue

@@ -57,12 +57,18 @@ pub struct DevClusterSpec {
 pub struct DevClusterLayout {
     pub dir: PathBuf,
     pub controllers: Vec<ControllerAddresses>,
-    /// The site and the name of each agent.
-    pub agents: Vec<(&'static str, String)>,
+    pub agents: Vec<DevNode>,
     pub sites: &'static [&'static str],
     /// The lock and the reserved ports are released when the layout is dropped.
     _lock: File,
     _ports: PortReservations,
+}
+
+/// A controller or an agent, and its site.
+#[derive(Debug, PartialEq, Eq)]
+pub struct DevNode {
+    pub site: &'static str,
+    pub id: String,
 }
 
 /// A controller and its addresses.
@@ -86,13 +92,18 @@ pub struct SiteLinkPorts {
 }
 
 impl DevClusterSpec {
-    /// The site and the name of each node, with `count` at each site.
-    fn nodes(&self, letter: char, count: usize) -> Vec<(&'static str, String)> {
+    /// The nodes of one kind, with `count` at each site.
+    fn nodes(&self, letter: char, count: usize) -> Vec<DevNode> {
         let name = |site, number| match self.sites {
             1 => format!("{letter}{number}"),
             _ => format!("{site}-{letter}{number}"),
         };
-        let of_site = |&site| (1..=count).map(move |number| (site, name(site, number)));
+        let of_site = |&site| {
+            (1..=count).map(move |number| DevNode {
+                site,
+                id: name(site, number),
+            })
+        };
         SITE_NAMES[self.sites - 1]
             .iter()
             .flat_map(of_site)
@@ -213,7 +224,7 @@ impl DevClusterLayout {
                 "controller.toml",
             )
         });
-        let agents = self.agents.iter().map(|(site, id)| {
+        let agents = self.agents.iter().map(|DevNode { site, id }| {
             spec(
                 site,
                 id,
@@ -244,7 +255,7 @@ impl DevClusterLayout {
         for (site, id, role) in nodes.chain(
             self.agents
                 .iter()
-                .map(|(site, id)| (*site, id.as_str(), NodeRole::Agent)),
+                .map(|agent| (agent.site, agent.id.as_str(), NodeRole::Agent)),
         ) {
             if !pki.join(format!("{id}.pem")).exists() {
                 let identity = NodeIdentity {
@@ -292,8 +303,8 @@ impl DevClusterLayout {
             }
             self.write_config(&controller.id, "controller.toml", &text)?;
         }
-        for (site, agent) in &self.agents {
-            self.write_config(agent, "agent.toml", &self.agent_toml(site, agent, spec))?;
+        for DevNode { site, id } in &self.agents {
+            self.write_config(id, "agent.toml", &self.agent_toml(site, id, spec))?;
         }
         Ok(())
     }
@@ -436,7 +447,7 @@ fn choose_ports(
     saved: Option<&SavedClusterPorts>,
 ) -> anyhow::Result<Vec<ControllerAddresses>> {
     let mut controllers = Vec::new();
-    for (i, (site, id)) in spec.nodes('c', spec.controllers).into_iter().enumerate() {
+    for (i, DevNode { site, id }) in spec.nodes('c', spec.controllers).into_iter().enumerate() {
         let earlier = saved.and_then(|s| s.controllers.get(i)).copied();
         let api_port = match spec.api_port {
             Some(0) => ports.reserve_any(PortProtocol::Tcp)?,

@@ -4,11 +4,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use izar_admin_types as view;
+use izar_admin_types::AgentList;
 use izar_client::admin::AdminClient;
 
 use super::children::{ChildDaemons, DaemonProcessState};
-use super::layout::{ControllerAddresses, DevClusterLayout};
+use super::layout::{ControllerAddresses, DevClusterLayout, DevNode};
 use crate::ready_file::{DevClusterProcess, ProcessRole, ReadyFile};
 
 /// How often the list of workers is requested. One small request at a time keeps an idle cluster
@@ -30,13 +30,17 @@ pub async fn keep_updated(
     let mut interval = tokio::time::interval(WORKER_POLL_INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut on_first_write = Some(on_first_write);
-    let mut agents = view::AgentList { agents: Vec::new() };
+    let mut agents = AgentList { agents: Vec::new() };
     loop {
         // If no controller answers, the last list remains. Dead workers are removed from it anyway.
         for site in layout.sites {
             if let Some(listed) = fetch_agents(layout, site).await {
                 agents.agents.retain(|known| {
-                    !layout.agents.contains(&(site, known.agent.to_string()))
+                    let node = DevNode {
+                        site,
+                        id: known.agent.to_string(),
+                    };
+                    !layout.agents.contains(&node)
                         && listed.agents.iter().all(|new| new.agent != known.agent)
                 });
                 agents.agents.extend(listed.agents);
@@ -61,7 +65,7 @@ pub async fn keep_updated(
 }
 
 /// A site's agents, from the first controller that answers.
-async fn fetch_agents(layout: &DevClusterLayout, site: &str) -> Option<view::AgentList> {
+async fn fetch_agents(layout: &DevClusterLayout, site: &str) -> Option<AgentList> {
     for controller in layout.controllers_of(site) {
         let admin = AdminClient::new(controller.admin_socket.clone());
         if let Ok(Ok(agents)) =
@@ -78,7 +82,7 @@ async fn fetch_agents(layout: &DevClusterLayout, site: &str) -> Option<view::Age
 fn list_processes(
     controllers: &[ControllerAddresses],
     states: &[DaemonProcessState],
-    agents: &view::AgentList,
+    agents: &AgentList,
     is_alive: impl Fn(u32) -> bool,
 ) -> Vec<DevClusterProcess> {
     let mut out = Vec::new();
@@ -163,7 +167,7 @@ mod tests {
             // An agent that has restarted since this report.
             agent("a2", 21, json!([worker("echo.2", 32)])),
         ]});
-        let agents: view::AgentList = serde_json::from_value(agents).unwrap();
+        let agents: AgentList = serde_json::from_value(agents).unwrap();
         let states = [
             state("a1", ProcessRole::Agent, Some(20)),
             state("a2", ProcessRole::Agent, Some(22)),

@@ -46,7 +46,7 @@ pub fn run(args: &AuditBenchArgs, as_json: bool) -> anyhow::Result<()> {
     let folder =
         tempfile::tempdir_in(&parent).with_context(|| format!("use {}", parent.display()))?;
     let site: SiteId = "a".parse()?;
-    let key: _ = AuditKey::new(&MasterKey::generate());
+    let key = AuditKey::new(&MasterKey::generate());
     let (store_reader, middle_turn) = write_trail(folder.path(), &site, &key, args.records)?;
     let indexes = AuditIndexStore::new(folder.path());
     let mut report = Map::new();

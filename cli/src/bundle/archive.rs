@@ -16,8 +16,13 @@ const ARCHIVE_ROOT_FOLDER: &str = "izar-support";
 pub struct SupportArchive {
     /// Whether to keep what external engines have printed after their first request.
     pub has_engine_output: bool,
-    files: Vec<(String, String)>,
+    files: Vec<ArchivedFile>,
     missing: Vec<String>,
+}
+
+struct ArchivedFile {
+    name: String,
+    text: String,
 }
 
 impl SupportArchive {
@@ -34,7 +39,10 @@ impl SupportArchive {
             self.note_missing(name, &format!("{error:#}"));
             format!("not available: {error:#}\n")
         });
-        self.files.push((name.to_owned(), redact(&text)));
+        self.files.push(ArchivedFile {
+            name: name.to_owned(),
+            text: redact(&text),
+        });
     }
 
     pub fn add_json(&mut self, name: &str, value: anyhow::Result<Value>) {
@@ -56,7 +64,7 @@ impl SupportArchive {
     }
 
     pub fn file_names(&self) -> Vec<&str> {
-        self.files.iter().map(|(name, _)| name.as_str()).collect()
+        self.files.iter().map(|file| file.name.as_str()).collect()
     }
 
     pub fn missing(&self) -> &[String] {
@@ -71,7 +79,7 @@ impl SupportArchive {
             .mode(0o600)
             .open(path)?;
         let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
-        for (name, text) in &self.files {
+        for ArchivedFile { name, text } in &self.files {
             let mut header = tar::Header::new_gnu();
             header.set_mode(0o600);
             header.set_mtime(wall_ms() / 1000);

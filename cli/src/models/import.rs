@@ -139,12 +139,14 @@ fn import_body(args: &ModelImportArgs, is_remote: bool) -> anyhow::Result<Value>
         });
         return Ok(json!({ "name": name, "echo": echo }));
     };
-    let path = match is_remote {
-        false => resolve_local_path(path)?,
-        true if path.is_absolute() => path.clone(),
-        true => bail!(
+    let path = if !is_remote {
+        resolve_local_path(path)?
+    } else if path.is_absolute() {
+        path.clone()
+    } else {
+        bail!(
             "with --address, give the absolute path on the controller's machine, or use izar models pull"
-        ),
+        )
     };
     let mut body = json!({ "name": name, "path": path, "sha256": args.sha256, "pre_tokenizer": args.pre_tokenizer, "encrypt": args.encrypt });
     // A controller of the first release refuses the field, even if it is null.

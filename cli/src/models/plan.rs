@@ -175,7 +175,7 @@ fn local_weights_bytes(path: &Path) -> Option<u64> {
             hub_files::choose_weight_files(&Vec::from_iter(names.iter().map(String::as_str)));
         weights.iter().map(|name| path.join(name)).collect()
     } else {
-        gguf::parts(path).ok()?
+        gguf::find_shards(path).ok()?
     };
     files
         .iter()

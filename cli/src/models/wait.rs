@@ -24,6 +24,19 @@ const UNPLACED_REPLICA_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a controller or an agent may be away. The planner replaces a lost agent within this time.
 const UNREACHABLE_NODE_TIMEOUT: Duration = Duration::from_secs(75);
 
+/// What keeps a deployment from becoming ready.
+struct Obstacle {
+    reason: String,
+    /// How long it may last.
+    timeout: Duration,
+}
+
+/// Times the present obstacle. It starts again when an obstacle with another timeout follows.
+struct ObstacleTimer {
+    timeout: Duration,
+    since: Instant,
+}
+
 /// Returns the deployment once all replicas of its minimum are ready. Progress goes to standard error.
 pub async fn until_ready(
     admin: &AdminClient,
@@ -31,8 +44,7 @@ pub async fn until_ready(
 ) -> anyhow::Result<DeploymentView> {
     let name = &initial_view.name;
     let mut progress = DeployProgressPrinter::default();
-    // How long the present obstacle may last, and when it began.
-    let mut obstacle_timer = None;
+    let mut obstacle_timer: Option<ObstacleTimer> = None;
     let mut still_serves = false;
     loop {
         let obstacle = match admin.get::<DeploymentList>("/v1/deployments").await {
@@ -56,17 +68,23 @@ pub async fn until_ready(
                     workers.any(|worker| worker.outdated && worker.state == ReplicaState::Ready);
                 find_obstacle(initial_view, &view)
             }
-            Err(error) => Some((format!("{error:#}"), UNREACHABLE_NODE_TIMEOUT)),
+            Err(error) => Some(Obstacle {
+                reason: format!("{error:#}"),
+                timeout: UNREACHABLE_NODE_TIMEOUT,
+            }),
         };
-        obstacle_timer = obstacle_timer.filter(|(current_timeout, _)| {
+        obstacle_timer = obstacle_timer.filter(|timer| {
             obstacle
                 .as_ref()
-                .is_some_and(|(_, timeout)| timeout == current_timeout)
+                .is_some_and(|obstacle| obstacle.timeout == timer.timeout)
         });
-        if let Some((reason, timeout)) = obstacle
+        if let Some(Obstacle { reason, timeout }) = obstacle
             && obstacle_timer
-                .get_or_insert((timeout, Instant::now()))
-                .1
+                .get_or_insert(ObstacleTimer {
+                    timeout,
+                    since: Instant::now(),
+                })
+                .since
                 .elapsed()
                 >= timeout
         {
@@ -87,11 +105,7 @@ fn is_ready(view: &DeploymentView) -> bool {
     view.asleep || (view.ready >= view.wanted && view.workers.iter().all(|worker| !worker.outdated))
 }
 
-/// What keeps a deployment from becoming ready, and how long that may last.
-fn find_obstacle(
-    initial_view: &DeploymentView,
-    view: &DeploymentView,
-) -> Option<(String, Duration)> {
+fn find_obstacle(initial_view: &DeploymentView, view: &DeploymentView) -> Option<Obstacle> {
     let worker =
         |state| replica_parts(view).find(|worker| worker.is_current() && worker.state == state);
     // The first back-offs are shorter than a poll, so count restarts.
@@ -110,15 +124,21 @@ fn find_obstacle(
         .iter()
         .find(|worker| worker.parts().any(|part| has_failed(&part)))
     {
-        Some((
-            Vec::from_iter(failed.parts().map(describe_worker)).join("\n"),
-            Duration::ZERO,
-        ))
+        Some(Obstacle {
+            reason: Vec::from_iter(failed.parts().map(describe_worker)).join("\n"),
+            timeout: Duration::ZERO,
+        })
     } else if !view.blocked.is_empty() {
-        Some((view.blocked.clone(), UNPLACED_REPLICA_TIMEOUT))
+        Some(Obstacle {
+            reason: view.blocked.clone(),
+            timeout: UNPLACED_REPLICA_TIMEOUT,
+        })
     } else {
         let away = worker(ReplicaState::AgentAway).or(worker(ReplicaState::Fenced));
-        away.map(|worker| (describe_worker(worker), UNREACHABLE_NODE_TIMEOUT))
+        away.map(|worker| Obstacle {
+            reason: describe_worker(worker),
+            timeout: UNREACHABLE_NODE_TIMEOUT,
+        })
     }
 }
 

@@ -15,7 +15,7 @@ use izar_admin_types::sites::{DigestComparison, MAX_DRILL_DURATION_S, SitesOverv
 use izar_admin_types::{MAX_CLOSED_TURNS, TurnList};
 use izar_client::admin::AdminClient;
 use izar_client::generator::client::{
-    AnswerMeasurement, LoadClient, LoadTargets, RequestPool, chat_request,
+    AnswerMeasurement, LoadClient, LoadTarget, LoadTargets, RequestPool, chat_request,
 };
 use izar_common::clock::wall_ms;
 use izar_common::id::SiteId;
@@ -23,7 +23,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use crate::chat::ChatTargetArgs;
+use crate::chat::{ChatTarget, ChatTargetArgs};
 use crate::duration::{self, MS_PER_SECOND};
 use crate::{GlobalArgs, show};
 
@@ -175,7 +175,11 @@ async fn resolve_load_targets(
     target: &ChatTargetArgs,
     globals: &GlobalArgs,
 ) -> anyhow::Result<(usize, Arc<LoadTargets>)> {
-    let (endpoints, key, model) = target.resolve(globals, false).await?;
+    let ChatTarget {
+        endpoints,
+        key,
+        model,
+    } = target.resolve(globals, false).await?;
     ensure!(
         endpoints.len() > 1,
         "--endpoint: list the controllers of both sites"
@@ -186,7 +190,10 @@ async fn resolve_load_targets(
     });
     let with_request = |endpoint| {
         let request = chat_request(&endpoint, &key, &body);
-        (endpoint, RequestPool::new(vec![request]))
+        LoadTarget {
+            endpoint,
+            requests: RequestPool::new(vec![request]),
+        }
     };
     Ok((
         endpoints.len(),

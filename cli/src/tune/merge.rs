@@ -95,8 +95,10 @@ pub fn run(args: &AdapterMergeArgs, as_json: bool) -> anyhow::Result<()> {
     let sigma = epsilon.zip(clip).map_or(0.0, |(epsilon, clip)| {
         noise_std_dev(2.0 * clip * largest_share, epsilon, delta)
     });
-    let (mut change, norms) =
-        average_clipped_changes(&initial_adapter, &inputs, clip.unwrap_or(f64::INFINITY));
+    let AveragedChanges {
+        mean: mut change,
+        norms,
+    } = average_clipped_changes(&initial_adapter, &inputs, clip.unwrap_or(f64::INFINITY));
     let noise_to_signal = sigma * (change.len() as f64).sqrt() / l2_norm(&change);
     add_noise(&mut change, sigma);
     let mut adapter = initial_adapter;
@@ -147,12 +149,20 @@ fn untrained_adapter(adapter: &LoraAdapter) -> LoraAdapter {
     }
 }
 
-/// Returns the weighted mean of the clipped changes, and the norm that each had.
+/// What several adapters have learned together.
+struct AveragedChanges {
+    /// The weighted mean of the clipped changes, with one value for each weight.
+    mean: Vec<f64>,
+    /// The norm of each adapter's change before it was clipped.
+    norms: Vec<f64>,
+}
+
+/// Clips each adapter's change, and weights it by its number of examples.
 fn average_clipped_changes(
     initial_adapter: &LoraAdapter,
     inputs: &[(&LoraAdapter, u64)],
     clip: f64,
-) -> (Vec<f64>, Vec<f64>) {
+) -> AveragedChanges {
     let total: u64 = inputs.iter().map(|(_, examples)| examples).sum();
     let mut mean = vec![0.0; initial_adapter.weights().count()];
     let mut norms = Vec::new();
@@ -168,7 +178,7 @@ fn average_clipped_changes(
             .for_each(|(mean, x)| *mean += factor * x);
         norms.push(change_norm);
     }
-    (mean, norms)
+    AveragedChanges { mean, norms }
 }
 
 /// The standard deviation that hides a difference with the norm `sensitivity`. Such noise is ρ-zCDP with
@@ -209,7 +219,7 @@ mod tests {
             )]
             .into(),
         };
-        let (mean, norms) = average_clipped_changes(
+        let AveragedChanges { mean, norms } = average_clipped_changes(
             &with([0.0; 2]),
             &[(&with([1.0, 0.0]), 3), (&with([0.0, 8.0]), 1)],
             2.0,

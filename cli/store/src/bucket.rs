@@ -17,7 +17,7 @@ use object_store::path::Path;
 use object_store::{MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
 use tokio::sync::mpsc;
 
-use super::location::StoredBackup;
+use super::location::{CompletedUpload, StoredBackup};
 
 /// Size of the first parts, without and with weights. One part is in memory at a time.
 const UPLOAD_PART_BYTES: usize = 16 << 20;
@@ -245,8 +245,8 @@ impl BucketUpload {
         Ok(())
     }
 
-    /// Completes the upload. Returns the location and size of the backup.
-    pub async fn finish(&mut self) -> anyhow::Result<(String, u64)> {
+    /// Completes the upload.
+    pub async fn finish(&mut self) -> anyhow::Result<CompletedUpload> {
         if self.buffered_bytes > 0 {
             self.send_part().await?;
         }
@@ -254,7 +254,10 @@ impl BucketUpload {
             .complete()
             .await
             .map_err(|error| self.bucket.explain(error))?;
-        Ok((self.url.clone(), self.bytes))
+        Ok(CompletedUpload {
+            kept_as: self.url.clone(),
+            bytes: self.bytes,
+        })
     }
 
     /// Removes the uploaded parts.

@@ -16,9 +16,10 @@ use tokio::runtime::Handle;
 
 use super::bucket::{self, BackupBucket};
 
-/// The temporary name of an unfinished backup in a folder: a prefix, the number of random letters
-/// and digits, and a suffix.
-const PARTIAL_NAME_PATTERN: (&str, usize, &str) = (".", 6, ".partial");
+/// The temporary name of an unfinished backup in a folder is this prefix, random letters and digits, and a suffix.
+const PARTIAL_NAME_PREFIX: &str = ".";
+const PARTIAL_NAME_RANDOM_CHARS: usize = 6;
+const PARTIAL_NAME_SUFFIX: &str = ".partial";
 /// After this long without a write, an unfinished backup is a leftover of a killed process or a
 /// power failure.
 const ABANDONED_UPLOAD_AGE: Duration = Duration::from_secs(24 * 60 * 60);
@@ -87,12 +88,11 @@ impl BackupLocation {
             .with_context(|| format!("create {}", dir.display()))?;
         remove_abandoned(dir, SystemTime::now());
         let context = || format!("write to {}", dir.display());
-        let (prefix, digits, suffix) = PARTIAL_NAME_PATTERN;
         let mut file = tempfile::Builder::new();
         let file = file
-            .prefix(prefix)
-            .rand_bytes(digits)
-            .suffix(suffix)
+            .prefix(PARTIAL_NAME_PREFIX)
+            .rand_bytes(PARTIAL_NAME_RANDOM_CHARS)
+            .suffix(PARTIAL_NAME_SUFFIX)
             .tempfile_in(dir)
             .with_context(context)?;
         // The lock tells `remove_abandoned` that the file is in use, whatever the clocks say. Some file systems have no
@@ -176,11 +176,12 @@ fn is_locked(path: &Path) -> bool {
 }
 
 fn is_partial(name: &str) -> bool {
-    let (prefix, digits, suffix) = PARTIAL_NAME_PATTERN;
     let middle = name
-        .strip_prefix(prefix)
-        .and_then(|rest| rest.strip_suffix(suffix));
-    middle.is_some_and(|m| m.len() == digits && m.bytes().all(|b| b.is_ascii_alphanumeric()))
+        .strip_prefix(PARTIAL_NAME_PREFIX)
+        .and_then(|rest| rest.strip_suffix(PARTIAL_NAME_SUFFIX));
+    middle.is_some_and(|m| {
+        m.len() == PARTIAL_NAME_RANDOM_CHARS && m.bytes().all(|b| b.is_ascii_alphanumeric())
+    })
 }
 
 fn list_folder(dir: &Path) -> anyhow::Result<Vec<StoredBackup>> {
@@ -219,6 +220,13 @@ pub enum BackupUpload {
     Bucket(Box<bucket::BucketUpload>),
 }
 
+/// Where an upload is stored, and its size.
+pub struct CompletedUpload {
+    /// A path or a URL.
+    pub kept_as: String,
+    pub bytes: u64,
+}
+
 impl BackupUpload {
     pub async fn write(&mut self, piece: Bytes) -> anyhow::Result<()> {
         match self {
@@ -231,8 +239,8 @@ impl BackupUpload {
         }
     }
 
-    /// Completes the backup, or removes it if that fails. Returns its location and size.
-    pub async fn finish(self) -> anyhow::Result<(String, u64)> {
+    /// Completes the backup, or removes it if that fails.
+    pub async fn finish(self) -> anyhow::Result<CompletedUpload> {
         let (file, path, bytes) = match self {
             Self::Folder { file, path, bytes } => (file, path, bytes),
             Self::Bucket(mut upload) => {
@@ -248,7 +256,10 @@ impl BackupUpload {
             durable::sync_parent(&path)
         };
         persist().with_context(|| format!("write {}", path.display()))?;
-        Ok((path.display().to_string(), bytes))
+        Ok(CompletedUpload {
+            kept_as: path.display().to_string(),
+            bytes,
+        })
     }
 
     /// Removes an unfinished backup. Returns `cause`, with a note if something could not be removed.
@@ -279,7 +290,7 @@ pub fn store_blocking<T>(
         on_progress,
     };
     match write(&mut out) {
-        Ok(written) => Ok((runtime.block_on(out.upload.finish())?.0, written)),
+        Ok(written) => Ok((runtime.block_on(out.upload.finish())?.kept_as, written)),
         Err(error) => Err(runtime.block_on(out.upload.abort(error))),
     }
 }

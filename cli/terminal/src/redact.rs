@@ -124,9 +124,9 @@ fn redact_line(line: &str, out: &mut String) -> Option<MultilineSecret> {
             .starts_with(&format!("\"{key}\""))
     });
     let mut rest = &line[..];
-    while let Some((at, name)) = find_secret_name(rest) {
-        *out += &redact_words(&rest[..at], has_public_hash);
-        rest = &rest[at..];
+    while let Some(SecretName { value_start, name }) = find_secret_name(rest) {
+        *out += &redact_words(&rest[..value_start], has_public_hash);
+        rest = &rest[value_start..];
         if name.starts_with("__") && rest.trim().is_empty() {
             *out += REDACTED_PLACEHOLDER;
             return Some(MultilineSecret::NextLine);
@@ -162,8 +162,16 @@ fn redact_line(line: &str, out: &mut String) -> Option<MultilineSecret> {
     None
 }
 
-/// Finds the name of a secret followed by `=` or `:`, or a flag for one. Returns where the value begins, and the name.
-fn find_secret_name(text: &str) -> Option<(usize, String)> {
+/// The name of a secret in a line.
+struct SecretName {
+    /// The byte offset at which the secret's value begins.
+    value_start: usize,
+    /// In lower case, with underscores for dashes.
+    name: String,
+}
+
+/// Finds the name of a secret followed by `=` or `:`, or a flag for one.
+fn find_secret_name(text: &str) -> Option<SecretName> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
     let lower = text.to_ascii_lowercase();
     let mut rest = &lower[..];
@@ -177,7 +185,10 @@ fn find_secret_name(text: &str) -> Option<(usize, String)> {
             let value = after.trim_start_matches(['"', '\'', '\\', ' ', '\t']);
             if value.starts_with(['=', ':']) {
                 let value = value.trim_start_matches(['=', ':', '>', ' ', '\t']);
-                return Some((text.len() - value.len(), name));
+                return Some(SecretName {
+                    value_start: text.len() - value.len(),
+                    name,
+                });
             }
             if name.starts_with("__")
                 && SECRET_NAME_PARTS
@@ -187,7 +198,10 @@ fn find_secret_name(text: &str) -> Option<(usize, String)> {
                 let value = after
                     .trim_start_matches(['"', '\''])
                     .trim_start_matches([',', ' ']);
-                return Some((text.len() - value.len(), name));
+                return Some(SecretName {
+                    value_start: text.len() - value.len(),
+                    name,
+                });
             }
         }
     }

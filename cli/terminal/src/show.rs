@@ -6,18 +6,19 @@ use unicode_width::UnicodeWidthStr;
 
 use crate::printable;
 
+struct ColumnLayout {
+    width: usize,
+    is_right_aligned: bool,
+}
+
 /// A table with two spaces between columns. Numbers are right-aligned, and lines have no trailing
 /// spaces.
 pub fn table(headers: &[&str], rows: &[Vec<String>]) -> String {
-    let escape = |row: &Vec<String>| {
-        row.iter()
-            .map(|cell_width| printable::line(cell_width))
-            .collect()
-    };
+    let escape = |row: &Vec<String>| row.iter().map(|cell| printable::line(cell)).collect();
     let rows: Vec<Vec<String>> = rows.iter().map(escape).collect();
     let cell_width = |row: &'_ Vec<String>, i: usize| row.get(i).map_or(0, |c| width(c));
     let mut out = String::new();
-    let columns: Vec<(usize, bool)> = headers
+    let columns: Vec<ColumnLayout> = headers
         .iter()
         .enumerate()
         .map(|(i, header)| {
@@ -31,7 +32,10 @@ pub fn table(headers: &[&str], rows: &[Vec<String>]) -> String {
                 && rows
                     .iter()
                     .all(|row| row.get(i).is_some_and(|c| is_numeric(c)));
-            (widest, is_numeric_column)
+            ColumnLayout {
+                width: widest,
+                is_right_aligned: is_numeric_column,
+            }
         })
         .collect();
     push_row(&mut out, &columns, headers.iter().copied());
@@ -46,11 +50,11 @@ pub fn width(text: &str) -> usize {
     text.width()
 }
 
-fn push_row<'a>(out: &mut String, columns: &[(usize, bool)], cells: impl Iterator<Item = &'a str>) {
+fn push_row<'a>(out: &mut String, columns: &[ColumnLayout], cells: impl Iterator<Item = &'a str>) {
     let mut text = String::new();
-    for ((widest, is_right_aligned), cell) in columns.iter().zip(cells) {
-        let pad = " ".repeat(widest.saturating_sub(width(cell)));
-        let _ = if *is_right_aligned {
+    for (column, cell) in columns.iter().zip(cells) {
+        let pad = " ".repeat(column.width.saturating_sub(width(cell)));
+        let _ = if column.is_right_aligned {
             write!(text, "{pad}{cell}  ")
         } else {
             write!(text, "{cell}{pad}  ")

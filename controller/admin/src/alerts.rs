@@ -28,7 +28,7 @@ use izar_common::tasks::spawn_blocking;
 use izar_config::alerts::AlertSettings;
 use izar_consensus::raft::Raft;
 use izar_state::calendar::TimeZoneCalendar;
-use izar_state::cluster::alerts::{self as stored, Alert, AlertCommand};
+use izar_state::cluster::alerts::{Alert, AlertCommand, AlertTable};
 use izar_state::command::Command;
 use izar_state::reports;
 
@@ -65,7 +65,7 @@ pub struct AlertService {
     receivers: Vec<Arc<AlertReceiver>>,
     evaluator: Mutex<AlertEvaluator>,
     /// The alert that there is no leader. It cannot be replicated.
-    local_alerts: Mutex<stored::AlertTable>,
+    local_alerts: Mutex<AlertTable>,
 }
 
 /// A mail or webhook destination of notifications.
@@ -311,7 +311,7 @@ impl AlertService {
 
     /// Sends the changes that a receiver has not been notified of yet, and returns the number of alerts.
     async fn notify(&self, receiver: &Arc<AlertReceiver>) -> Result<usize, String> {
-        let due = |alert_table: &stored::AlertTable| -> Vec<Alert> {
+        let due = |alert_table: &AlertTable| -> Vec<Alert> {
             let due = alert_table.pending_for(&receiver.name, wall_ms());
             due.take(MAX_ALERTS_PER_NOTIFICATION).cloned().collect()
         };

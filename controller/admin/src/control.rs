@@ -73,7 +73,7 @@ use hyper::body::Incoming;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use izar_admin_types::{self as view, access};
+use izar_admin_types::{ApiEndpoints, access};
 use izar_cluster::agents::AgentPool;
 use izar_cluster::audit::AuditTrail;
 use izar_cluster::catalog::ModelCatalog;
@@ -158,7 +158,7 @@ pub struct ControlApiDeps {
     /// Connections to other controllers, and the number of refused peers.
     pub quic_endpoint: Arc<quic::QuicEndpoint>,
     /// The addresses of the API.
-    pub api_endpoints: view::ApiEndpoints,
+    pub api_endpoints: ApiEndpoints,
     /// The Unix groups that have each role; `None`: every user of the socket has all roles.
     pub role_groups: Option<Groups>,
 }

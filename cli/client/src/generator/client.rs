@@ -81,9 +81,15 @@ impl RequestPool {
     }
 }
 
+/// An endpoint, and the requests for it.
+pub struct LoadTarget {
+    pub endpoint: ServerEndpoint,
+    pub requests: RequestPool,
+}
+
 /// All endpoints with their requests, and the fingerprints of uninterrupted answers.
 pub struct LoadTargets {
-    endpoints: Vec<(ServerEndpoint, RequestPool)>,
+    endpoints: Vec<LoadTarget>,
     /// For each request: the fingerprint of an uninterrupted answer, or 0 if there is none yet.
     reference_digests: Vec<AtomicU64>,
     key_pair: Option<SigningKeyPair>,
@@ -92,11 +98,11 @@ pub struct LoadTargets {
 impl LoadTargets {
     /// Every endpoint gets the same requests, apart from its host name. Panics if there is no
     /// endpoint.
-    pub fn new(endpoints: Vec<(ServerEndpoint, RequestPool)>) -> Self {
+    pub fn new(endpoints: Vec<LoadTarget>) -> Self {
         let count = endpoints
             .first()
             .expect("at least one endpoint")
-            .1
+            .requests
             .all
             .len();
         Self {
@@ -155,11 +161,11 @@ impl LoadClient {
     /// Connects to the first endpoint that answers, beginning with its own.
     pub async fn connect(&mut self) -> anyhow::Result<()> {
         let endpoints = &self.targets.endpoints;
-        let mut connected = endpoints[self.endpoint_index].0.connect().await;
+        let mut connected = endpoints[self.endpoint_index].endpoint.connect().await;
         for _ in 1..endpoints.len() {
             if connected.is_err() {
                 self.endpoint_index = (self.endpoint_index + 1) % endpoints.len();
-                connected = endpoints[self.endpoint_index].0.connect().await;
+                connected = endpoints[self.endpoint_index].endpoint.connect().await;
             }
         }
         self.connection = Some(connected?);
@@ -173,7 +179,7 @@ impl LoadClient {
         measurement: &mut AnswerMeasurement,
     ) -> Result<(), RequestFailure> {
         let targets = self.targets.clone();
-        let requests = &targets.endpoints[self.endpoint_index].1;
+        let requests = &targets.endpoints[self.endpoint_index].requests;
         measurement.request_index = requests.next_index();
         let first = self
             .send_request(&requests.all[measurement.request_index], measurement)
@@ -237,7 +243,8 @@ impl LoadClient {
             self.endpoint_index = (self.endpoint_index + 1) % targets.endpoints.len();
             self.connection = None;
             tokio::time::sleep(std::mem::replace(&mut backoff, RESUME_RETRY_BACKOFF)).await;
-            let original = &targets.endpoints[self.endpoint_index].1.all[measurement.request_index];
+            let original =
+                &targets.endpoints[self.endpoint_index].requests.all[measurement.request_index];
             result = match self
                 .parser
                 .last_id()
@@ -266,7 +273,7 @@ impl LoadClient {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None => self.targets.endpoints[self.endpoint_index]
-                .0
+                .endpoint
                 .connect()
                 .await
                 .map_err(|_| RequestFailure::Connect)?,
@@ -407,6 +414,13 @@ mod tests {
         )
     }
 
+    fn target(endpoint: ServerEndpoint) -> LoadTarget {
+        LoadTarget {
+            endpoint,
+            requests: request(),
+        }
+    }
+
     fn request() -> RequestPool {
         RequestPool::new(vec![
             b"POST / HTTP/1.1\r\nhost: h\r\ncontent-length: 0\r\n\r\n".to_vec(),
@@ -431,9 +445,9 @@ mod tests {
         ])
         .await;
         let targets = Arc::new(LoadTargets::new(vec![
-            (dying, request()),
-            (busy, request()),
-            (other, request()),
+            target(dying),
+            target(busy),
+            target(other),
         ]));
         let mut client = LoadClient::new(targets.clone(), 0);
         let mut measurement = AnswerMeasurement::default();
@@ -482,10 +496,7 @@ mod tests {
     async fn a_request_without_an_answer_is_repeated_on_another_endpoint() {
         let gone = ServerEndpoint::new("http://127.0.0.1:1", None).unwrap();
         let (other, _) = server(vec![whole(&events(0..2))]).await;
-        let targets = Arc::new(LoadTargets::new(vec![
-            (gone.clone(), request()),
-            (other, request()),
-        ]));
+        let targets = Arc::new(LoadTargets::new(vec![target(gone.clone()), target(other)]));
         let mut client = LoadClient::new(targets, 0);
         let mut measurement = AnswerMeasurement::default();
         client.send_next(&mut measurement).await.unwrap();
@@ -497,7 +508,7 @@ mod tests {
             ),
             (2, 1, 0)
         );
-        let mut alone = LoadClient::new(Arc::new(LoadTargets::new(vec![(gone, request())])), 0);
+        let mut alone = LoadClient::new(Arc::new(LoadTargets::new(vec![target(gone)])), 0);
         assert_eq!(
             alone.send_next(&mut measurement).await,
             Err(RequestFailure::Connect)

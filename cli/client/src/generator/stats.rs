@@ -76,6 +76,14 @@ impl LatencyPercentiles {
     }
 }
 
+/// An answer that was interrupted and resumed.
+#[derive(Debug, Clone, Copy)]
+pub struct ResumedAnswer {
+    request_index: usize,
+    /// The fingerprint of the whole answer.
+    digest: u64,
+}
+
 /// The results of one generator thread, or of all.
 #[derive(Debug, Clone, Default)]
 pub struct LoadStats {
@@ -95,8 +103,8 @@ pub struct LoadStats {
     /// Number of errors, by status or kind of failure.
     pub errors: BTreeMap<String, u64>,
     pub reconnects: u64,
-    /// Resumed answers: index of the request, and fingerprint of the answer.
-    pub resumed: Vec<(usize, u64)>,
+    /// Resumed answers that are not yet compared with uninterrupted ones.
+    pub resumed: Vec<ResumedAnswer>,
     /// From an interruption to the next token.
     pub resume_delays: LatencyHistogram,
     pub resume_counts: ResumedAnswerCounts,
@@ -141,8 +149,10 @@ impl LoadStats {
         self.prompt_tokens += u64::from(measurement.prompt.total);
         self.cached_tokens += u64::from(measurement.prompt.cached);
         if !measurement.resume_delays.is_empty() {
-            self.resumed
-                .push((measurement.request_index, measurement.digest));
+            self.resumed.push(ResumedAnswer {
+                request_index: measurement.request_index,
+                digest: measurement.digest,
+            });
             measurement
                 .resume_delays
                 .iter()
@@ -174,8 +184,8 @@ impl LoadStats {
 
     /// Compares resumed answers with uninterrupted ones.
     pub fn compare_resumed(&mut self, targets: &LoadTargets) {
-        for (request, digest) in self.resumed.drain(..) {
-            match targets.is_exact(request, digest) {
+        for answer in self.resumed.drain(..) {
+            match targets.is_exact(answer.request_index, answer.digest) {
                 Some(true) => self.resume_counts.exact += 1,
                 Some(false) => self.resume_counts.different += 1,
                 None => self.resume_counts.unknown += 1,

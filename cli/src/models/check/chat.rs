@@ -26,6 +26,14 @@ pub struct ChatMeasurements {
     ended: usize,
 }
 
+/// What a short conversation shows about a chat template.
+struct TemplateFacts {
+    /// See [`ChatMeasurements::prompt`].
+    prompt: Option<String>,
+    /// The token with which the template ends an answer.
+    end_token: Option<String>,
+}
+
 #[derive(Debug, PartialEq)]
 enum AnswerEnding {
     Proper {
@@ -45,7 +53,7 @@ pub async fn run(
     reference: Option<&CheckMeasurements>,
 ) -> anyhow::Result<CheckPartResult> {
     let model = deployment.model();
-    let (prompt, end_token) = inspect_template(model).await?;
+    let TemplateFacts { prompt, end_token } = inspect_template(model).await?;
     let mut endings = Vec::new();
     for (question, enable_thinking) in CHAT_QUESTIONS {
         print_progress(deployment, &format!("asking: {question}"));
@@ -78,10 +86,8 @@ pub async fn run(
     ))
 }
 
-/// Returns [`ChatMeasurements::prompt`], and the token with which the chat template ends an answer.
-async fn inspect_template(
-    model: ModelClient<'_>,
-) -> anyhow::Result<(Option<String>, Option<String>)> {
+/// Has the chat template write a short conversation.
+async fn inspect_template(model: ModelClient<'_>) -> anyhow::Result<TemplateFacts> {
     let path = format!(
         "/tokenizer_info?model={}",
         izar_client::admin::percent_encode(model.name)
@@ -109,7 +115,10 @@ async fn inspect_template(
     let end_token = answer_and_next
         .map(|pair| pair[1].clone())
         .filter(|token| is_special_token(token));
-    Ok(((!depends_on_date).then(|| tokens.concat()), end_token))
+    Ok(TemplateFacts {
+        prompt: (!depends_on_date).then(|| tokens.concat()),
+        end_token,
+    })
 }
 
 async fn ask_question(

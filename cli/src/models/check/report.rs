@@ -1,7 +1,7 @@
 //! The result of a check: verdicts for people and scripts, and the file that `--save` writes.
 //!
-//! Saved reports outlive upgrades, so they only gain optional fields. [`REPORT_FORMAT_VERSION`] changes with the built-in
-//! texts and prompts.
+//! Saved reports outlive upgrades, so they only gain optional fields. [`REPORT_FORMAT_VERSION`] changes with the
+//! built-in texts and prompts.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -111,7 +111,10 @@ fn parse_json_object(json: &str) -> anyhow::Result<ComparisonQuestion> {
 }
 
 fn parse_csv(text: &str) -> anyhow::Result<Vec<ComparisonQuestion>> {
-    let (separator, title_rows) = find_header(text)?;
+    let CsvLayout {
+        separator,
+        title_rows,
+    } = find_header(text)?;
     let text = delimited::trim_before_quotes(text, separator);
     let mut records = delimited::parse_records(&text, separator)
         .skip(title_rows)
@@ -154,14 +157,11 @@ fn parse_csv(text: &str) -> anyhow::Result<Vec<ComparisonQuestion>> {
         }
 
         // The parser drops the quotes of `"Hamlet" is by whom?`, and reads on if one is never closed.
-        let is_intact = |cell: &str| match cell.contains('\n') {
-            false if raw_record.contains(cell) => true,
-            _ => {
-                raw_record.contains(&format!(
-                    "\"{}\"",
-                    cell.trim_end_matches(' ').replace('"', "\"\"")
-                )) || raw_record.contains(&format!("\"{}\"", cell.replace('"', "\"\"")))
-            }
+        let is_quoted =
+            |cell: &str| raw_record.contains(&format!("\"{}\"", cell.replace('"', "\"\"")));
+        let is_intact = |cell: &str| {
+            let is_verbatim = !cell.contains('\n') && raw_record.contains(cell);
+            is_verbatim || is_quoted(cell.trim_end_matches(' ')) || is_quoted(cell)
         };
         ensure!(
             record.iter().all(is_intact),
@@ -204,9 +204,15 @@ fn parse_csv(text: &str) -> anyhow::Result<Vec<ComparisonQuestion>> {
     Ok(questions)
 }
 
-/// Returns the separator, and the number of rows above the header. A title may be "Questions" too, so the
-/// row with the most known names wins.
-fn find_header(text: &str) -> anyhow::Result<(u8, usize)> {
+/// How a file of questions is laid out.
+struct CsvLayout {
+    separator: u8,
+    /// The number of rows above the header.
+    title_rows: usize,
+}
+
+/// Finds the header. A title may be "Questions" too, so the row with the most known names wins.
+fn find_header(text: &str) -> anyhow::Result<CsvLayout> {
     let mut candidates = Vec::new();
     for &separator in CSV_SEPARATORS {
         let text = delimited::trim_before_quotes(text, separator);
@@ -234,7 +240,10 @@ fn find_header(text: &str) -> anyhow::Result<(u8, usize)> {
         }
     }
     match candidates.into_iter().max() {
-        Some((_, separator, row)) => Ok((separator, row)),
+        Some((_, separator, title_rows)) => Ok(CsvLayout {
+            separator,
+            title_rows,
+        }),
         None => bail!(
             "it has no column of questions; begin it with the line `question` or `question,expected`"
         ),

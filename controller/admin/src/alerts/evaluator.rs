@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use izar_state::cluster::alerts::{AlertId, AlertTable};
 
-use super::rules::{AlertRule, AlertRuleInputs, RuleFindings, counts_recurrences};
+use super::rules::{AlertRule, AlertRuleInputs, RuleFindings, SubjectProcess, counts_recurrences};
 use super::streak::FailureStreak;
 
 /// The most alerts that fire or resolve in one step, so that a Raft log entry stays small. The others follow later.
@@ -42,10 +42,16 @@ pub struct AlertCondition {
 #[derive(Debug, Default)]
 struct RecurringFailures {
     /// [`RuleFindings::run_ids`] of the last evaluation.
-    run_ids: BTreeMap<(String, String), u64>,
+    run_ids: BTreeMap<SubjectProcess, u64>,
     streaks: BTreeMap<String, FailureStreak>,
-    /// The subjects whose failures recur, each with its number of failures.
-    recurring: Vec<(String, u32)>,
+    recurring: Vec<RecurringSubject>,
+}
+
+/// A subject whose failures recur.
+#[derive(Debug)]
+struct RecurringSubject {
+    subject: String,
+    failures: u32,
 }
 
 /// The alerts that must fire, with their details, and those that must resolve.
@@ -84,7 +90,7 @@ impl AlertEvaluator {
     pub fn recurring_failures(&self) -> Vec<(AlertId, u32)> {
         let mut all = Vec::new();
         for (rule, recurrences) in &self.recurrences {
-            for (subject, failures) in &recurrences.recurring {
+            for RecurringSubject { subject, failures } in &recurrences.recurring {
                 let name = AlertId {
                     rule: rule.clone(),
                     subject: subject.clone(),
@@ -208,7 +214,10 @@ impl RecurringFailures {
 
             let is_recurring = streak.is_recurring(now_ms);
             if is_recurring {
-                self.recurring.push((subject.clone(), streak.failures));
+                self.recurring.push(RecurringSubject {
+                    subject: subject.clone(),
+                    failures: streak.failures,
+                });
             }
             // A worker that loads again may succeed this time, so only its next failure counts.
             let is_failing = if has_no_data {
@@ -227,12 +236,12 @@ impl RecurringFailures {
     }
 
     /// The subjects that have restarted since the last evaluation.
-    fn detect_restarts(&mut self, run_ids: BTreeMap<(String, String), u64>) -> BTreeSet<String> {
+    fn detect_restarts(&mut self, run_ids: BTreeMap<SubjectProcess, u64>) -> BTreeSet<String> {
         let before = std::mem::replace(&mut self.run_ids, run_ids);
         let mut restarted = BTreeSet::new();
         for (process, run_id) in &self.run_ids {
             if *run_id != 0 && before.get(process).is_some_and(|old| old != run_id) {
-                restarted.insert(process.0.clone());
+                restarted.insert(process.subject.clone());
             }
         }
         restarted
@@ -292,9 +301,13 @@ mod tests {
                 _ => {}
             }
             run += u64::from(matches!(input, 'r' | 'l'));
-            findings
-                .run_ids
-                .insert((name.subject.clone(), String::new()), run);
+            findings.run_ids.insert(
+                SubjectProcess {
+                    subject: name.subject.clone(),
+                    process: String::new(),
+                },
+                run,
+            );
             evaluator.update_conditions(vec![(rule.name, findings)], now_ms);
             assert_eq!(evaluator.problems.len(), usize::from(input == '?'));
             let AlertTransitions { fire, resolve } =

@@ -38,11 +38,16 @@ pub struct MailSender {
     min_tls: MinTlsVersion,
     is_implicit_tls: bool,
     hello_name: ClientId,
-    /// The user, and the file with the password, which is read for each login.
-    login: Option<(String, PathBuf)>,
+    login: Option<SmtpLogin>,
     refused_login: Mutex<Option<RefusedLogin>>,
     from: Mailbox,
     to: Vec<Mailbox>,
+}
+
+struct SmtpLogin {
+    user: String,
+    /// It is read for each login.
+    password_file: PathBuf,
 }
 
 /// The last login, if the server refused it.
@@ -66,7 +71,10 @@ impl MailSender {
         let login = match (&settings.user, &settings.password_file) {
             (Some(user), Some(file)) => {
                 read_secret(file)?;
-                Some((user.clone(), file.clone()))
+                Some(SmtpLogin {
+                    user: user.clone(),
+                    password_file: file.clone(),
+                })
             }
             (None, None) => None,
             _ => bail!("set both user and password_file, or neither"),
@@ -136,10 +144,14 @@ impl MailSender {
 
     /// Connects and logs in. A test tries even a password that was just refused.
     fn connect_and_log_in(&self, is_test: bool) -> anyhow::Result<SmtpConnection> {
-        let Some((user, file)) = &self.login else {
+        let Some(SmtpLogin {
+            user,
+            password_file,
+        }) = &self.login
+        else {
             return self.connect();
         };
-        let password = read_secret(file)?;
+        let password = read_secret(password_file)?;
         if let Some(refusal) = &*lock(&self.refused_login)
             && !is_test
             && refusal.password == password

@@ -96,7 +96,21 @@ pub struct RuleFindings {
     pub no_data: BTreeMap<String, Option<&'static str>>,
     /// A number for each subject and process, which changes when the process restarts. It reveals failures between two
     /// evaluations. A change to 0 is a fresh start, not a failure.
-    pub run_ids: BTreeMap<(String, String), u64>,
+    pub run_ids: BTreeMap<SubjectProcess, u64>,
+}
+
+/// One of the processes of a rule's subject.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SubjectProcess {
+    pub subject: String,
+    pub process: String,
+}
+
+/// A GPU as its agent last reported it.
+struct ReportedGpu<'a> {
+    agent: &'a NodeId,
+    gpu: &'a GpuStatus,
+    is_agent_connected: bool,
 }
 
 impl AlertRule {
@@ -152,8 +166,11 @@ impl RuleFindings {
     }
 
     fn add_run_id(&mut self, subject: impl ToString, process: impl ToString, run_id: u64) {
-        self.run_ids
-            .insert((subject.to_string(), process.to_string()), run_id);
+        let key = SubjectProcess {
+            subject: subject.to_string(),
+            process: process.to_string(),
+        };
+        self.run_ids.insert(key, run_id);
     }
 }
 
@@ -169,11 +186,15 @@ impl AlertRuleInputs<'_> {
         agents.filter(|(_, view)| view.connected)
     }
 
-    /// Every GPU as it was last reported, and whether its agent is connected.
-    fn gpus(&self) -> impl Iterator<Item = (&NodeId, &GpuStatus, bool)> {
+    /// Every GPU as it was last reported, even by an agent that is now disconnected.
+    fn gpus(&self) -> impl Iterator<Item = ReportedGpu<'_>> {
         self.snapshot.fleet.agents.iter().flat_map(|(agent, view)| {
             let gpus = view.report.iter().flat_map(|report| &report.health.gpus);
-            gpus.map(move |gpu| (agent, gpu, view.connected))
+            gpus.map(move |gpu| ReportedGpu {
+                agent,
+                gpu,
+                is_agent_connected: view.connected,
+            })
         })
     }
 }
@@ -216,7 +237,8 @@ fn refusing_queue(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindi
 fn busy_gpu(inputs: &AlertRuleInputs<'_>, limit: f64, findings: &mut RuleFindings) {
     const NO_GPU_UTILIZATION_REASON: &str =
         "the driver does not report its utilization; check it with nvidia-smi, or disable the rule";
-    for (agent, gpu, _) in inputs.gpus().filter(|(.., connected)| *connected) {
+    let connected = inputs.gpus().filter(|reported| reported.is_agent_connected);
+    for ReportedGpu { agent, gpu, .. } in connected {
         match gpu.utilization_percent.map(|used| f64::from(used) / 100.0) {
             Some(used) if used > limit => findings.add(gpu_name(agent, gpu), format_percent(used)),
             None if gpu.state == GpuState::Healthy => {
@@ -230,7 +252,8 @@ fn busy_gpu(inputs: &AlertRuleInputs<'_>, limit: f64, findings: &mut RuleFinding
 }
 
 fn gpus_in_state(state: GpuState, inputs: &AlertRuleInputs<'_>, findings: &mut RuleFindings) {
-    for (agent, gpu, _) in inputs.gpus().filter(|(_, gpu, _)| gpu.state == state) {
+    let in_state = inputs.gpus().filter(|reported| reported.gpu.state == state);
+    for ReportedGpu { agent, gpu, .. } in in_state {
         findings.add(gpu_name(agent, gpu), &gpu.reason);
     }
 }

@@ -40,7 +40,12 @@ const MAX_SENT_BACKUP_REPORTS: usize = 8;
 const POISONED_LOCK_MESSAGE: &str = "no panic while the sent backups are held";
 
 /// The last backups that this controller sent, newest first.
-pub(super) type RecentSentBackups = VecDeque<(BackupHeader, SentBackupReport)>;
+pub(super) type RecentSentBackups = VecDeque<SentBackup>;
+
+pub(super) struct SentBackup {
+    header: BackupHeader,
+    report: SentBackupReport,
+}
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -101,9 +106,9 @@ pub async fn create_backup(
     // Keeps the files of models that are removed while the backup runs.
     let blob_store = deps.blob_store.clone();
     let sweep_block = deps.blob_store.block_sweeps().await;
-    let on_done = move |header, sent| {
+    let on_done = move |header, report| {
         let mut recent = control.sent_backups.lock().expect(POISONED_LOCK_MESSAGE);
-        recent.push_front((header, sent));
+        recent.push_front(SentBackup { header, report });
         recent.truncate(MAX_SENT_BACKUP_REPORTS);
         drop((permit, sweep_block));
     };
@@ -117,11 +122,11 @@ pub async fn sent_backup_report(
     Path(nonce): Path<String>,
 ) -> Result<Json<SentBackupReport>, Error> {
     let recent = control.sent_backups.lock().expect(POISONED_LOCK_MESSAGE);
-    let found = recent.iter().find(|(header, _)| header.nonce == nonce);
+    let found = recent.iter().find(|sent| sent.header.nonce == nonce);
     // Not 404, which means that the controller is too old for this route.
     let unknown = || Error::Conflict("this controller has not sent that backup recently".into());
     found
-        .map(|(_, sent)| Json(sent.clone()))
+        .map(|sent| Json(sent.report.clone()))
         .ok_or_else(unknown)
 }
 

@@ -45,11 +45,20 @@ pub(super) struct AuditedReadDeduplicator(Mutex<ReadDedupWindow>);
 #[derive(Default)]
 struct ReadDedupWindow {
     since: Option<Instant>,
-    recorded: HashSet<(Option<KeyId>, IpAddr, String)>,
+    recorded: HashSet<RecordedRead>,
+}
+
+/// What two reads must share to count as equal.
+#[derive(PartialEq, Eq, Hash)]
+struct RecordedRead {
+    key: Option<KeyId>,
+    address: IpAddr,
+    /// The method and the path.
+    request: String,
 }
 
 impl InFlightAdminCall {
-    /// Also adds a [`ActRecordedFlag`] to the request.
+    /// Also adds an [`ActRecordedFlag`] to the request.
     pub fn begin(head: &mut Parts) -> Self {
         let ctx = front::request_context(&head.extensions);
         let act_recorded = ActRecordedFlag::default();
@@ -119,9 +128,11 @@ impl AuditedReadDeduplicator {
             reads.since = Some(now);
             reads.recorded.clear();
         }
-        reads
-            .recorded
-            .insert((call.key.clone(), call.address, call.request.clone()))
+        reads.recorded.insert(RecordedRead {
+            key: call.key.clone(),
+            address: call.address,
+            request: call.request.clone(),
+        })
     }
 }
 

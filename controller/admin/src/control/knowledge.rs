@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::State as Extract;
-use izar_admin_types::knowledge::{self as view, KnowledgeBaseList};
+use izar_admin_types::knowledge::{KnowledgeBaseList, KnowledgeBaseView};
 use izar_inference::models::find_deployment;
 use izar_services::knowledge::{self, KnowledgeBase, KnowledgeService};
 use izar_state::ReplicatedConfig;
@@ -35,11 +35,11 @@ async fn describe(
     knowledge: &KnowledgeService,
     config: &ReplicatedConfig,
     item: ProjectItem,
-) -> Result<view::KnowledgeBaseView, izar_inference::error::Error> {
+) -> Result<KnowledgeBaseView, izar_inference::error::Error> {
     let base = KnowledgeBase::load(knowledge, item).await?;
     let deployed =
         find_deployment(config, base.settings.model.as_str()).map(|revision| revision.revision);
-    Ok(view::KnowledgeBaseView {
+    Ok(KnowledgeBaseView {
         needs_reindex: base.needs_reindex(knowledge).await?,
         documents: knowledge::totals(knowledge, &base.item).searchable,
         is_served: deployed.map_or(Some(false), |revision| {

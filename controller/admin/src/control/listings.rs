@@ -13,7 +13,11 @@ use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State as Extract};
 use izar_admin_types::access::RevokedCertificates;
-use izar_admin_types::{self as view, DeploymentSummary, PeerControllerList};
+use izar_admin_types::{
+    AgentList, ApiKeyList, ApiKeyView, ControllerStatus, DeploymentList, DeploymentSummary,
+    ModelList, ModelView, PeerControllerList, ProjectList, RaftMemberView, RunningTurnList,
+    SnapshotProgress, TenantList, UnreachableMember, WithOldFieldNames,
+};
 use izar_cluster::peers::query_all;
 use izar_common::id::NodeId;
 use izar_state::ReplicatedConfig;
@@ -41,9 +45,9 @@ pub(super) fn parse_query<T>(params: QueryParams<T>) -> Result<T, Error> {
 }
 
 impl ControlApi {
-    pub(super) fn key_view(&self, key: &izar_state::ApiKey) -> view::ApiKeyView {
+    pub(super) fn key_view(&self, key: &izar_state::ApiKey) -> ApiKeyView {
         let last_use = self.deps.raft.state().read(|state| state.last_use(&key.id));
-        view::ApiKeyView::new(key, &self.deps.pepper, last_use)
+        ApiKeyView::new(key, &self.deps.pepper, last_use)
     }
 
     /// The configuration. Unless `stale` is set, this waits until the node has caught up.
@@ -60,19 +64,19 @@ impl ControlApi {
     }
 }
 
-fn unreachable_member((node, duration): (NodeId, Duration)) -> view::UnreachableMember {
-    view::UnreachableMember {
+fn unreachable_member((node, duration): (NodeId, Duration)) -> UnreachableMember {
+    UnreachableMember {
         node,
         for_ms: duration.as_millis() as u64,
     }
 }
 
-pub async fn status(Extract(control): ControlApiState) -> Json<view::ControllerStatus> {
+pub async fn status(Extract(control): ControlApiState) -> Json<ControllerStatus> {
     Json(control.status())
 }
 
 impl ControlApi {
-    pub(super) fn status(&self) -> view::ControllerStatus {
+    pub(super) fn status(&self) -> ControllerStatus {
         let deps = &self.deps;
         let leadership = deps.raft.leadership().borrow().clone();
         let config = deps.raft.config().borrow().clone();
@@ -90,7 +94,7 @@ impl ControlApi {
             .raft
             .state()
             .read(|state| (state.level(), state.programs().clone()));
-        let member = |m: &izar_state::cluster::members::RaftMember| view::RaftMemberView {
+        let member = |m: &izar_state::cluster::members::RaftMember| RaftMemberView {
             program: programs.get(&m.node).cloned(),
             node: m.node.clone(),
             address: m.address.to_string(),
@@ -100,7 +104,7 @@ impl ControlApi {
             ("admin".to_owned(), self.refused_callers.load(Relaxed)),
         ]);
         let snapshot_progress = deps.snapshot_progress.borrow().clone();
-        view::ControllerStatus {
+        ControllerStatus {
             node: deps.raft.origin().node.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             role: describe::raft_role(&leadership).to_owned(),
@@ -134,8 +138,7 @@ impl ControlApi {
                     .read(|state| state.latest_change_time().ms()),
             ),
             last_backup: deps.raft.state().read(|state| state.last_backup().cloned()),
-            sending_state: snapshot_progress
-                .map(|(to, bytes)| view::SnapshotProgress { to, bytes }),
+            sending_state: snapshot_progress.map(|(to, bytes)| SnapshotProgress { to, bytes }),
             refused,
             cache: deps.health.answer_cache_stats(),
             alarms: deps.monitor.alarms(),
@@ -146,11 +149,11 @@ impl ControlApi {
 pub async fn keys(
     Extract(control): ControlApiState,
     query: QueryParams<StaleReadQuery>,
-) -> Result<Json<view::ApiKeyList>, Error> {
+) -> Result<Json<ApiKeyList>, Error> {
     let config = control.read_config(parse_query(query)?.stale).await?;
     let view = |key| control.key_view(key);
     let previous_pepper = control.deps.pepper.has_previous();
-    Ok(Json(view::ApiKeyList {
+    Ok(Json(ApiKeyList {
         keys: config.keys.values().map(view).collect(),
         previous_pepper,
     }))
@@ -169,22 +172,22 @@ pub async fn revocations(
 pub async fn models(
     Extract(control): ControlApiState,
     query: QueryParams<StaleReadQuery>,
-) -> Result<Json<view::ModelList>, Error> {
+) -> Result<Json<ModelList>, Error> {
     let config = control.read_config(parse_query(query)?.stale).await?;
     let store = &control.deps.blob_store;
-    let mut models: Vec<view::ModelView> = config
+    let mut models: Vec<ModelView> = config
         .models
         .values()
         .map(|m| describe::model(m, &config, |hash| store.available_bytes(hash)))
         .collect();
     models.sort_by(|a, b| (&a.name, a.registered_ms).cmp(&(&b.name, b.registered_ms)));
-    Ok(Json(view::ModelList { models }))
+    Ok(Json(ModelList { models }))
 }
 
 pub async fn deployments(
     Extract(control): ControlApiState,
     query: QueryParams<StaleReadQuery>,
-) -> Result<Json<view::DeploymentList>, Error> {
+) -> Result<Json<DeploymentList>, Error> {
     let config = control.read_config(parse_query(query)?.stale).await?;
     let fleet = control.deps.agents.fleet();
     let deployments = config
@@ -193,16 +196,14 @@ pub async fn deployments(
         .chain(config.unserved_deployments.values())
         .map(|d| describe::deployment(d, &config, &fleet))
         .collect();
-    Ok(Json(view::DeploymentList { deployments }))
+    Ok(Json(DeploymentList { deployments }))
 }
 
 /// Agents report to each controller separately, so this needs no quorum.
-pub async fn agents(
-    Extract(control): ControlApiState,
-) -> Json<view::WithOldFieldNames<view::AgentList>> {
+pub async fn agents(Extract(control): ControlApiState) -> Json<WithOldFieldNames<AgentList>> {
     let config = control.deps.raft.config().borrow().clone();
     let fleet = control.deps.agents.fleet();
-    Json(view::WithOldFieldNames(view::AgentList {
+    Json(WithOldFieldNames(AgentList {
         agents: fleet
             .agents
             .iter()
@@ -214,9 +215,9 @@ pub async fn agents(
 pub async fn tenants(
     Extract(control): ControlApiState,
     query: QueryParams<StaleReadQuery>,
-) -> Result<Json<view::TenantList>, Error> {
+) -> Result<Json<TenantList>, Error> {
     let config = control.read_config(parse_query(query)?.stale).await?;
-    Ok(Json(view::TenantList {
+    Ok(Json(TenantList {
         tenants: config
             .tenants
             .values()
@@ -229,9 +230,9 @@ pub async fn tenants(
 pub async fn projects(
     Extract(control): ControlApiState,
     query: QueryParams<StaleReadQuery>,
-) -> Result<Json<view::ProjectList>, Error> {
+) -> Result<Json<ProjectList>, Error> {
     let config = control.read_config(parse_query(query)?.stale).await?;
-    Ok(Json(view::ProjectList {
+    Ok(Json(ProjectList {
         projects: config
             .projects
             .values()
@@ -241,8 +242,8 @@ pub async fn projects(
     }))
 }
 
-pub async fn requests(Extract(control): ControlApiState) -> Json<view::RunningTurnList> {
-    Json(view::RunningTurnList {
+pub async fn requests(Extract(control): ControlApiState) -> Json<RunningTurnList> {
+    Json(RunningTurnList {
         requests: control.deps.turns.list_running(),
     })
 }

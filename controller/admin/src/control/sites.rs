@@ -4,7 +4,7 @@ use std::sync::Weak;
 
 use axum::Json;
 use axum::extract::{Path, State as Extract};
-use izar_admin_types as view;
+use izar_admin_types::ControllerStatus;
 use izar_admin_types::sites::{
     AuditSegmentPage, DigestComparison, MAX_DRILL_DURATION_S, SitesOverview,
 };
@@ -61,7 +61,7 @@ pub(super) async fn overview(Extract(control): ControlApiState) -> Json<SitesOve
     let sites = &control.deps.sites;
     let state = control.deps.raft.state();
     let statuses = sites
-        .query_all::<view::ControllerStatus>(PartnerStatusQuery::Status)
+        .query_all::<ControllerStatus>(PartnerStatusQuery::Status)
         .await;
     Json(SitesOverview {
         site: state.read(|state| state.site().clone()),

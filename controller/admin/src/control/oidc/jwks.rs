@@ -35,8 +35,12 @@ pub struct JwksCache {
     /// JSON Web Keys. Each is parsed when it is needed, because a set may have kinds that we do not know.
     keys: ArcSwap<Vec<Value>>,
     refresh_requested: Notify,
-    /// When the last fetch began, and whether it succeeded.
-    last_fetch: watch::Sender<(Instant, bool)>,
+    last_fetch: watch::Sender<FetchOutcome>,
+}
+
+struct FetchOutcome {
+    began: Instant,
+    has_succeeded: bool,
 }
 
 #[derive(Clone)]
@@ -58,7 +62,10 @@ impl JwksCache {
             keys: ArcSwap::from_pointee(fetcher.load_saved().unwrap_or_default()),
             fetcher,
             refresh_requested: Notify::new(),
-            last_fetch: watch::Sender::new((Instant::now(), true)),
+            last_fetch: watch::Sender::new(FetchOutcome {
+                began: Instant::now(),
+                has_succeeded: true,
+            }),
         })
     }
 
@@ -71,17 +78,19 @@ impl JwksCache {
         let mut fetched = self.last_fetch.subscribe();
         self.refresh_requested.notify_one();
         let is_current = fetched
-            .wait_for(|(began, _)| *began >= requested_at)
+            .wait_for(|last| last.began >= requested_at)
             .await
-            .is_ok_and(|last| last.1);
-        self.find(id).ok_or_else(|| match is_current {
-            true if id.is_none() => {
+            .is_ok_and(|last| last.has_succeeded);
+        self.find(id).ok_or_else(|| {
+            if !is_current {
+                Error::OidcUnavailable
+            } else if id.is_none() {
                 Error::Unauthenticated("the token has no `kid`; have the provider add it".into())
+            } else {
+                Error::Unauthenticated(
+                    "the provider does not list the token's signing key; sign in again".into(),
+                )
             }
-            true => Error::Unauthenticated(
-                "the provider does not list the token's signing key; sign in again".into(),
-            ),
-            false => Error::OidcUnavailable,
         })
     }
 
@@ -92,7 +101,10 @@ impl JwksCache {
             let fetched = spawn_blocking(move || fetcher.fetch()).await;
             let fetched = fetched.unwrap_or_else(|panic| Err(panic.into()));
             let stored = fetched.map(|keys| self.keys.store(Arc::new(keys)));
-            self.last_fetch.send_replace((began, stored.is_ok()));
+            self.last_fetch.send_replace(FetchOutcome {
+                began,
+                has_succeeded: stored.is_ok(),
+            });
             let interval = if stored.is_ok() {
                 JWKS_REFRESH_INTERVAL
             } else {

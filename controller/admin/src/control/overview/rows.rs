@@ -7,7 +7,7 @@ use izar_admin_types::overview::{
     AgentRow, ControllerRow, DeploymentRow, GpuRow, HealthCounts, TruncatedTable, UsageRow,
     WorkerRow,
 };
-use izar_admin_types::{self as view, ReplicaState, ReplicaView};
+use izar_admin_types::{ReplicaState, ReplicaView, agent_state};
 use izar_common::health::WorkerReport;
 use izar_common::health::gpu::{self, GpuStatus};
 use izar_common::id::{DeploymentId, KeyId, NodeId};
@@ -26,6 +26,14 @@ const MAX_ROW_DETAIL_CHARS: usize = 300;
 
 /// The replicas of each deployment.
 pub(super) type ReplicasByDeployment<'a> = BTreeMap<&'a DeploymentId, Vec<ReplicaView>>;
+
+/// A GPU of any agent.
+struct FleetGpu<'a> {
+    agent: &'a NodeId,
+    gpu: &'a GpuStatus,
+    /// Unknown while the agent is disconnected.
+    state: gpu::GpuState,
+}
 
 pub(super) fn group_replicas<'a>(
     config: &'a ReplicatedConfig,
@@ -52,7 +60,7 @@ pub(super) fn health_counts(
     replicas: &ReplicasByDeployment<'_>,
 ) -> HealthCounts {
     let connected = fleet.agents.values().filter(|view| view.connected);
-    let healthy = all_gpus(fleet).filter(|(.., state)| *state == gpu::GpuState::Healthy);
+    let healthy = all_gpus(fleet).filter(|entry| entry.state == gpu::GpuState::Healthy);
     let deployments = || config.deployments.values();
     HealthCounts {
         agents: [connected.count(), fleet.agents.len()],
@@ -189,7 +197,7 @@ pub(super) fn agents(
         (
             agent,
             agent_view,
-            view::agent_state(agent_view.connected, standing, repair),
+            agent_state(agent_view.connected, standing, repair),
         )
     });
     let fault = |agent_view: &AgentView| {
@@ -223,7 +231,7 @@ pub(super) fn agents(
 }
 
 pub(super) fn gpus(fleet: &FleetView, filter: &OverviewRowFilter) -> TruncatedTable<GpuRow> {
-    let row = |(agent, gpu, state): (&NodeId, &GpuStatus, gpu::GpuState)| GpuRow {
+    let row = |FleetGpu { agent, gpu, state }| GpuRow {
         agent: agent.clone(),
         index: gpu.index,
         name: gpu.name.clone(),
@@ -236,8 +244,8 @@ pub(super) fn gpus(fleet: &FleetView, filter: &OverviewRowFilter) -> TruncatedTa
     };
     filter.top_rows(
         all_gpus(fleet)
-            .filter(|(agent, _, state)| filter.matches(&[agent.as_str(), state.as_str()])),
-        |(.., state)| *state == gpu::GpuState::Healthy,
+            .filter(|entry| filter.matches(&[entry.agent.as_str(), entry.state.as_str()])),
+        |entry| entry.state == gpu::GpuState::Healthy,
         row,
     )
 }
@@ -298,19 +306,19 @@ fn count_ready(deployment: &Deployment, replicas: &ReplicasByDeployment<'_>) -> 
         .count() as u32
 }
 
-/// Every GPU with its state, which is unknown while its agent is disconnected.
-fn all_gpus(fleet: &FleetView) -> impl Iterator<Item = (&NodeId, &GpuStatus, gpu::GpuState)> {
+fn all_gpus(fleet: &FleetView) -> impl Iterator<Item = FleetGpu<'_>> {
     fleet.agents.iter().flat_map(|(agent, agent_view)| {
         let gpus = agent_view
             .report
             .iter()
             .flat_map(|report| &report.health.gpus);
         gpus.map(move |gpu| {
-            if agent_view.connected {
-                (agent, gpu, gpu.state)
+            let state = if agent_view.connected {
+                gpu.state
             } else {
-                (agent, gpu, gpu::GpuState::Unknown)
-            }
+                gpu::GpuState::Unknown
+            };
+            FleetGpu { agent, gpu, state }
         })
     })
 }

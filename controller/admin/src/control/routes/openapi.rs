@@ -85,7 +85,7 @@ fn describe_operation(
     }
 
     let name = route.path.replace(['{', '}'], "").replace(['/', '-'], "_");
-    let role = role.map_or("any".to_owned(), |role| format!("{role:?}").to_lowercase());
+    let role = role.map_or("any", AdminRole::as_str);
     let mut operation = json!({
         "tags": ["admin"],
         "operationId": format!("{}_admin{name}", route.method),
