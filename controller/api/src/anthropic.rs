@@ -27,7 +27,7 @@ mod messages;
 pub mod models;
 mod request;
 
-pub use document::route_docs as documented;
+pub use document::route_docs;
 
 /// `false` tells clients not to retry automatically. OpenAI's packages know it as well, because the
 /// same generator writes them.

@@ -9,6 +9,7 @@
 //! connection after its next response, an HTTP/2 connection as soon as GOAWAY cannot cost its client a request (see
 //! `goaway`).
 
+use std::convert::Infallible;
 use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
@@ -19,7 +20,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::{HeaderMap, HeaderValue, Request, header};
+use axum::http::{HeaderMap, HeaderValue, Request, Response, header};
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use hyper::service::service_fn;
@@ -350,7 +351,6 @@ impl ConnectionAcceptor {
         goaway: Option<&GoawaySender<Box<dyn ConnectionIo>>>,
     ) -> bool {
         let is_http2 = goaway.is_some();
-        // Cleared by the first request from a client that loses answers after GOAWAY.
         let client_handles_goaway = Arc::new(AtomicBool::new(true));
         let request_counts = Arc::new(ConnectionRequestCounts::default());
         let pending_streams = is_http2.then(PendingHttp2Streams::default);
@@ -360,43 +360,17 @@ impl ConnectionAcceptor {
             }
             None => stream,
         };
-        let service = {
-            let middleware = self.middleware.clone();
-            let request_counts = request_counts.clone();
-            let draining = self.draining.clone();
-            let client_handles_goaway = client_handles_goaway.clone();
-            let clients = self.clients.clone();
-            service_fn(move |mut request: Request<Incoming>| {
-                if let Some(pending_streams) = &pending_streams {
-                    pending_streams.on_request_delivered(request.headers());
-                }
-                paths::canonicalize(request.uri_mut());
-                if is_http2 && !handles_goaway(request.headers()) {
-                    client_handles_goaway.store(false, Relaxed);
-                }
-                let (client_address, client_permit) = match clients.admit_request(source, &request)
-                {
-                    Ok((address, client_permit)) => (Ok(address), client_permit),
-                    Err(refusal) => (Err(refusal), None),
-                };
-                let middleware = middleware.clone();
-                let running_request = RunningRequestGuard::new(&request_counts);
-                let draining = draining.clone();
-                async move {
-                    let mut response = middleware.handle_request(request, client_address).await;
-                    if !is_http2 && *draining.borrow() {
-                        response
-                            .headers_mut()
-                            .insert(header::CONNECTION, HeaderValue::from_static("close"));
-                    }
-                    Ok::<_, std::convert::Infallible>(response.map(|body| TrackedResponseBody {
-                        body,
-                        _running_request: running_request,
-                        _client_permit: client_permit,
-                    }))
-                }
-            })
+        let handler = ConnectionRequestHandler {
+            source,
+            is_http2,
+            pending_streams,
+            client_handles_goaway: client_handles_goaway.clone(),
+            clients: self.clients.clone(),
+            middleware: self.middleware.clone(),
+            request_counts: request_counts.clone(),
+            draining: self.draining.clone(),
         };
+        let service = service_fn(move |request| handler.handle(request));
         let builder = self.connection_builder.clone();
         let builder = if is_http2 {
             builder.http2_only()
@@ -459,18 +433,22 @@ impl ConnectionAcceptor {
                     }
                 }
                 () = &mut stop, if !is_stopping => {
-                    (is_stopping, is_closing) = (true, is_http2);
-                    (quiet_period, was_quiet) = (GOAWAY_SHORT_QUIET_PERIOD, false);
-                    match is_http2 {
+                    is_stopping = true;
+                    is_closing = is_http2;
+                    quiet_period = GOAWAY_SHORT_QUIET_PERIOD;
+                    was_quiet = false;
+                    if is_http2 {
                         // New requests are accepted for half of the time. The other half is for
                         // answers that still run.
-                        true => busy_timer.as_mut().reset(Instant::now() + self.middleware.limits.shutdown_timeout() / 2),
-                        false => connection.as_mut().graceful_shutdown(),
+                        busy_timer.as_mut().reset(Instant::now() + limits.shutdown_timeout() / 2);
+                    } else {
+                        connection.as_mut().graceful_shutdown();
                     }
                 }
                 () = &mut busy_timer, if is_closing && !hyper_sent_goaway => {
                     if quiet_period == GOAWAY_QUIET_PERIOD {
-                        (quiet_period, was_quiet) = (GOAWAY_SHORT_QUIET_PERIOD, false);
+                        quiet_period = GOAWAY_SHORT_QUIET_PERIOD;
+                        was_quiet = false;
                         busy_timer.as_mut().reset(Instant::now() + BUSY_DRAIN_TIMEOUT);
                     } else {
                         hyper_sent_goaway = true;
@@ -492,6 +470,58 @@ impl ConnectionAcceptor {
                     idle_timer.as_mut().reset(Instant::now() + limits.idle_timeout());
                 }
             }
+        }
+    }
+}
+
+/// Passes the requests of one connection to the middleware.
+struct ConnectionRequestHandler {
+    source: ConnectionSource,
+    is_http2: bool,
+    pending_streams: Option<PendingHttp2Streams>,
+    /// Cleared by the first request from a client that loses answers after GOAWAY.
+    client_handles_goaway: Arc<AtomicBool>,
+    clients: Arc<ClientConnectionLimiter>,
+    middleware: Arc<FrontMiddleware>,
+    request_counts: Arc<ConnectionRequestCounts>,
+    draining: watch::Receiver<bool>,
+}
+
+impl ConnectionRequestHandler {
+    /// Admits and counts a request at once, before the returned future is polled.
+    fn handle(
+        &self,
+        mut request: Request<Incoming>,
+    ) -> impl Future<Output = Result<Response<TrackedResponseBody>, Infallible>> + use<> {
+        if let Some(pending_streams) = &self.pending_streams {
+            pending_streams.on_request_delivered(request.headers());
+        }
+        paths::canonicalize(request.uri_mut());
+        if self.is_http2 && !handles_goaway(request.headers()) {
+            self.client_handles_goaway.store(false, Relaxed);
+        }
+        let (client_address, client_permit) =
+            match self.clients.admit_request(self.source, &request) {
+                Ok((address, client_permit)) => (Ok(address), client_permit),
+                Err(refusal) => (Err(refusal), None),
+            };
+
+        let middleware = self.middleware.clone();
+        let running_request = RunningRequestGuard::new(&self.request_counts);
+        let draining = self.draining.clone();
+        let is_http2 = self.is_http2;
+        async move {
+            let mut response = middleware.handle_request(request, client_address).await;
+            if !is_http2 && *draining.borrow() {
+                response
+                    .headers_mut()
+                    .insert(header::CONNECTION, HeaderValue::from_static("close"));
+            }
+            Ok(response.map(|body| TrackedResponseBody {
+                body,
+                _running_request: running_request,
+                _client_permit: client_permit,
+            }))
         }
     }
 }

@@ -29,7 +29,7 @@ use serde_json::json;
 
 use crate::openai;
 use answer::{OllamaAnswerWriter, OllamaRouteKind};
-pub use document::route_docs as documented;
+pub use document::route_docs;
 
 /// The name of this API in metrics.
 pub const OLLAMA_API_NAME: &str = "ollama";

@@ -30,7 +30,7 @@ use crate::{ApiServerDeps, anthropic};
 pub use batches::endpoints as batch_endpoints;
 pub use chat::OpenAiChatDialect;
 pub use completions::OpenAiCompletionsDialect;
-pub use document::route_docs as documented;
+pub use document::route_docs;
 pub use responses::ResponsesDialect;
 
 mod audio;

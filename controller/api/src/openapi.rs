@@ -120,22 +120,75 @@ pub struct RouteDoc {
     request_body: Option<Value>,
     /// The schema and an example of the response, by media type.
     responses: BTreeMap<&'static str, Value>,
-    /// A status other than 200 that has the same kind of body, and what it means.
-    other_status: Option<(u16, &'static str)>,
+    /// A status other than 200 that has the same kind of body.
+    other_status: Option<StatusDoc>,
     error_set: RouteErrorSet,
     write_error: fn(&Error) -> Response<Body>,
 }
 
+/// An HTTP status of a route, and what it means.
+#[derive(Clone, Copy)]
+struct StatusDoc {
+    status: u16,
+    description: &'static str,
+}
+
 impl RouteDoc {
-    /// Starts the description of a route. Its method is GET, unless `post`, `post_with_body` or `delete` changes it.
-    pub fn new(
+    /// Starts the description of a GET route.
+    pub fn get(
+        path: &'static str,
+        summary: &'static str,
+        error_set: RouteErrorSet,
+        write_error: fn(&Error) -> Response<Body>,
+    ) -> Self {
+        Self::new("get", path, summary, error_set, write_error)
+    }
+
+    /// Starts the description of a POST route.
+    pub fn post(
+        path: &'static str,
+        summary: &'static str,
+        error_set: RouteErrorSet,
+        write_error: fn(&Error) -> Response<Body>,
+    ) -> Self {
+        Self::new("post", path, summary, error_set, write_error)
+    }
+
+    /// Starts the description of a DELETE route.
+    pub fn delete(
+        path: &'static str,
+        summary: &'static str,
+        error_set: RouteErrorSet,
+        write_error: fn(&Error) -> Response<Body>,
+    ) -> Self {
+        Self::new("delete", path, summary, error_set, write_error)
+    }
+
+    /// Starts the description of a dialect's POST route. `field_docs` describe the fields of its responses.
+    pub fn post_for_dialect(
+        dialect: &dyn ApiDialect,
+        summary: &'static str,
+        field_docs: &[FieldDoc],
+        write_error: fn(&Error) -> Response<Body>,
+    ) -> Self {
+        Self::post(
+            dialect.route(),
+            summary,
+            RouteErrorSet::Inference,
+            write_error,
+        )
+        .dialect_responses(dialect, field_docs)
+    }
+
+    fn new(
+        method: &'static str,
         path: &'static str,
         summary: &'static str,
         error_set: RouteErrorSet,
         write_error: fn(&Error) -> Response<Body>,
     ) -> Self {
         Self {
-            method: "get",
+            method,
             path,
             summary,
             api: NO_DIALECT_API_NAME,
@@ -148,59 +201,11 @@ impl RouteDoc {
         }
     }
 
-    /// Describes the route of a dialect. `field_docs` describe the fields of its responses.
-    pub fn for_dialect(
-        dialect: &dyn ApiDialect,
-        summary: &'static str,
-        field_docs: &[FieldDoc],
-        write_error: fn(&Error) -> Response<Body>,
-    ) -> Self {
-        let route = Self::new(
-            dialect.route(),
-            summary,
-            RouteErrorSet::Inference,
-            write_error,
-        );
-        let route = route.json_response(samples::json_responses(dialect), field_docs);
-        let stream_media_type = dialect
-            .stream_media_type()
-            .split(';')
-            .next()
-            .unwrap_or(SSE_MEDIA_TYPE);
+    /// Adds the route's JSON request body.
+    pub fn request_body(self, shape: &JsonShape, field_docs: &[FieldDoc], example: Value) -> Self {
+        let schema = schema::to_schema(shape, field_docs);
         Self {
-            api: dialect.name(),
-            ..route.text_response(stream_media_type, &samples::streamed_response(dialect))
-        }
-    }
-
-    /// Makes it a POST route with this request body.
-    pub fn post_with_body(
-        self,
-        request_body: &JsonShape,
-        field_docs: &[FieldDoc],
-        example: Value,
-    ) -> Self {
-        let request_body = Some(
-            json!({"schema": schema::to_schema(request_body, field_docs), "example": example}),
-        );
-        Self {
-            request_body,
-            ..self.post()
-        }
-    }
-
-    /// Makes it a route for POST.
-    pub fn post(self) -> Self {
-        Self {
-            method: "post",
-            ..self
-        }
-    }
-
-    /// Makes it a route for DELETE.
-    pub fn delete(self) -> Self {
-        Self {
-            method: "delete",
+            request_body: Some(json!({"schema": schema, "example": example})),
             ..self
         }
     }
@@ -221,9 +226,19 @@ impl RouteDoc {
         }
     }
 
-    /// Moves it to another path.
-    pub fn with_path(self, path: &'static str) -> Self {
-        Self { path, ..self }
+    /// Adds a dialect's whole and streamed responses, and makes the route a part of its API. `field_docs` describe the
+    /// fields of the responses.
+    pub fn dialect_responses(self, dialect: &dyn ApiDialect, field_docs: &[FieldDoc]) -> Self {
+        let route = self.json_response(samples::json_responses(dialect), field_docs);
+        let stream_media_type = dialect
+            .stream_media_type()
+            .split(';')
+            .next()
+            .unwrap_or(SSE_MEDIA_TYPE);
+        Self {
+            api: dialect.name(),
+            ..route.text_response(stream_media_type, &samples::streamed_response(dialect))
+        }
     }
 
     /// Adds the route's JSON response. Its schema covers all `examples`.
@@ -264,8 +279,17 @@ impl RouteDoc {
         }
 
         let responses = &mut operation["responses"];
-        for (status, text) in [(200, "The answer.")].into_iter().chain(self.other_status) {
-            responses[status.to_string()] = json!({"description": text, "content": self.responses});
+        let success = StatusDoc {
+            status: 200,
+            description: "The answer.",
+        };
+        for StatusDoc {
+            status,
+            description,
+        } in [success].into_iter().chain(self.other_status)
+        {
+            responses[status.to_string()] =
+                json!({"description": description, "content": self.responses});
         }
         for status in self.errors_by_status().into_keys() {
             let error = format!(
@@ -402,10 +426,13 @@ fn bearer_scheme(description: &str) -> Value {
 
 /// The routes that belong to no API: those for operators and load balancers, and this document.
 pub fn operational_routes(write_error: fn(&Error) -> Response<Body>) -> Vec<RouteDoc> {
-    let get = |path, summary, error_set| RouteDoc::new(path, summary, error_set, write_error);
+    let get = |path, summary, error_set| RouteDoc::get(path, summary, error_set, write_error);
     let health_summary = "Says whether the process is running";
     let health = |path| RouteDoc {
-        other_status: Some((503, "One of the controller's loops hangs.")),
+        other_status: Some(StatusDoc {
+            status: 503,
+            description: "One of the controller's loops hangs.",
+        }),
         ..get(path, health_summary, RouteErrorSet::Never).text_response("text/plain", "ok\n")
     };
     let readiness =
@@ -420,7 +447,10 @@ pub fn operational_routes(write_error: fn(&Error) -> Response<Body>) -> Vec<Rout
         health("/healthz"),
         health("/health"),
         RouteDoc {
-            other_status: Some((503, "The controller cannot generate answers now.")),
+            other_status: Some(StatusDoc {
+                status: 503,
+                description: "The controller cannot generate answers now.",
+            }),
             ..readyz.json_response(vec![readiness, not_ready], &[])
         },
         get("/metrics", "Prometheus metrics", RouteErrorSet::Metrics)

@@ -281,9 +281,9 @@ async fn serve_openapi_document(admin: fn() -> Value) -> Response<Body> {
 /// Every route, for `/openapi.json`.
 pub fn route_docs() -> Vec<openapi::RouteDoc> {
     let mut routes = openapi::operational_routes(write_error);
-    routes.extend(openai::documented());
-    routes.extend(anthropic::documented());
-    routes.extend(ollama::documented());
+    routes.extend(openai::route_docs());
+    routes.extend(anthropic::route_docs());
+    routes.extend(ollama::route_docs());
     routes.extend(signed::route_docs());
     routes
 }

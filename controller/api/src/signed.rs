@@ -352,7 +352,7 @@ fn error_json(error: &Error) -> Vec<u8> {
         data["server_time"] = (now_ms / 1000).into();
     }
     let envelope = SignedApiEnvelope {
-        code: error.signed_api_code().0,
+        code: error.signed_api_code().code,
         message: &error.to_string(),
         data,
     };
@@ -361,7 +361,7 @@ fn error_json(error: &Error) -> Vec<u8> {
 
 fn error_response(error: &Error) -> Response<Body> {
     let mut response = typed_response("application/json", error_json(error));
-    *response.status_mut() = status_code(error.signed_api_code().1);
+    *response.status_mut() = status_code(error.signed_api_code().status);
     if let Some(seconds) = error.http_spec().retry_after_s {
         response
             .headers_mut()

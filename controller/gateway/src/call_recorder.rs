@@ -40,7 +40,8 @@ pub struct ApiCallRecorder {
     uri: Uri,
     ctx: RequestContext,
     tenant: Option<TenantId>,
-    caller: Option<(ProjectId, KeyId)>,
+    project: Option<ProjectId>,
+    key: Option<KeyId>,
     error_code: Option<&'static str>,
     notes: RequestAuditNotes,
 }
@@ -102,7 +103,8 @@ impl ApiCallRecorder {
             uri: uri.clone(),
             ctx,
             tenant: None,
-            caller: None,
+            project: None,
+            key: None,
             error_code: None,
             notes: RequestAuditNotes::default(),
         }
@@ -111,7 +113,8 @@ impl ApiCallRecorder {
     /// Sets the caller's key, which may be a revoked one.
     pub fn set_key(&mut self, key: &ApiKey) {
         self.tenant = Some(key.tenant.clone());
-        self.caller = Some((key.project.clone(), key.id.clone()));
+        self.project = Some(key.project.clone());
+        self.key = Some(key.id.clone());
     }
 
     /// Sets the end user that the request's header names.
@@ -149,7 +152,7 @@ impl ApiCallRecorder {
         {
             gateway.audit.count_refusal(RefusalGroup {
                 minute_ms: turn.ms() - turn.ms() % MS_PER_MINUTE,
-                project: self.caller.as_ref().map(|(project, _)| project.clone()),
+                project: self.project.clone(),
                 model: self.intended_model(gateway),
                 code: code.to_owned(),
                 has_turn,
@@ -175,7 +178,6 @@ impl ApiCallRecorder {
         // a user.
         let is_refusal = self.error_code.is_some() && response.status() != 401;
         let facts = is_refusal.then(|| self.routing_facts(gateway)).flatten();
-        let (project, key) = self.caller.unzip();
         gateway.audit.queue_call(
             self.tenant,
             AuditedApiCall {
@@ -183,8 +185,8 @@ impl ApiCallRecorder {
                     .and_then(|id| id.to_str().ok()?.parse().ok())
                     .unwrap_or(turn),
                 address: client_address(&self.ctx).to_canonical(),
-                project,
-                key,
+                project: self.project,
+                key: self.key,
                 request: format!("{} {:.200}", self.method, redact(path)),
                 status: response.status().as_u16(),
                 code: self.error_code.map(str::to_owned),
@@ -208,7 +210,7 @@ impl ApiCallRecorder {
     /// because a body can hold anything.
     fn routing_facts(&self, gateway: &Gateway) -> Option<RequestRoutingFacts> {
         let tenant = self.tenant.as_ref()?;
-        let (project, _) = self.caller.as_ref()?;
+        let project = self.project.as_ref()?;
         let config = gateway.keys.config();
         let user = self.ctx.or_user(self.notes.user).user;
         let route = self

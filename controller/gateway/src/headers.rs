@@ -52,10 +52,12 @@ pub fn bearer_token(headers: &HeaderMap) -> Result<&str, Error> {
     let text = value.to_str().map_err(|_| Error::InvalidApiKey)?;
     let (scheme, key) = text.split_once(' ').ok_or(Error::MissingApiKey)?;
     let key = key.trim();
-    match scheme.eq_ignore_ascii_case("bearer") && !key.is_empty() {
-        true if key.len() <= MAX_API_KEY_BYTES => Ok(key),
-        true => Err(Error::InvalidApiKey),
-        false => Err(Error::MissingApiKey),
+    if !scheme.eq_ignore_ascii_case("bearer") || key.is_empty() {
+        Err(Error::MissingApiKey)
+    } else if key.len() > MAX_API_KEY_BYTES {
+        Err(Error::InvalidApiKey)
+    } else {
+        Ok(key)
     }
 }
 

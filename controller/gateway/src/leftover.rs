@@ -33,8 +33,14 @@ pub struct ReclaimableBody<B: HttpBody> {
     return_slot: BodyReturnSlot<B>,
 }
 
-/// Holds a body that was dropped before its end, and whether its client still waits for `100 Continue`.
-type BodyReturnSlot<B> = Arc<Mutex<Option<(B, bool)>>>;
+type BodyReturnSlot<B> = Arc<Mutex<Option<ReturnedBody<B>>>>;
+
+/// A body that was dropped before its end.
+struct ReturnedBody<B> {
+    body: B,
+    /// The client still waits for `100 Continue`.
+    expects_continue: bool,
+}
 
 /// Receives the unread part of a [`ReclaimableBody`].
 pub struct LeftoverBody<B> {
@@ -96,8 +102,10 @@ impl<B: HttpBody> Drop for ReclaimableBody<B> {
             *self
                 .return_slot
                 .lock()
-                .expect("no code panics while it holds this lock") =
-                Some((body, self.expects_continue));
+                .expect("no code panics while it holds this lock") = Some(ReturnedBody {
+                body,
+                expects_continue: self.expects_continue,
+            });
         }
     }
 }
@@ -111,10 +119,14 @@ impl<B: HttpBody<Data = Bytes> + Unpin> LeftoverBody<B> {
             .lock()
             .expect("no code panics while it holds this lock")
             .take();
-        let Some((mut body, waits)) = returned else {
+        let Some(ReturnedBody {
+            mut body,
+            expects_continue,
+        }) = returned
+        else {
             return Ok(());
         };
-        if waits {
+        if expects_continue {
             return Err(None);
         }
         if body.size_hint().lower() > MAX_DISCARD_BYTES {

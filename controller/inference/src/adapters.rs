@@ -41,6 +41,13 @@ type TransferDestination = (NodeId, WorkerId, ItemId);
 /// The shared result of sending an item. If the sending task is cancelled, one of the waiting tasks takes over.
 type TransferResult = OnceCell<Result<(), Error>>;
 
+/// A part of a checkpoint, as a worker sends it.
+struct CheckpointPart {
+    /// The size of the whole checkpoint.
+    total_bytes: usize,
+    bytes: Vec<u8>,
+}
+
 /// A series of tuning requests to the same worker.
 pub struct AdapterSession<'a> {
     adapters: &'a AdapterTransfers,
@@ -242,20 +249,21 @@ impl<'a> AdapterSession<'a> {
         item: ProjectItem,
         label: &impl serde::Serialize,
     ) -> Result<(), Error> {
-        let (checkpoint_bytes, mut part) = self.get_part(run, 0).await?;
-        let saved_bytes = checkpoint_bytes
-            / if artifact == TuningArtifact::Adapter {
-                3
-            } else {
-                1
-            };
+        let mut part = self.get_part(run, 0).await?;
+        let saved_bytes = if artifact == TuningArtifact::Adapter {
+            part.total_bytes / 3
+        } else {
+            part.total_bytes
+        };
         let mut writer =
             items::ItemWriter::begin(&self.adapters.items, item, label, saved_bytes).await?;
         for offset in (0..saved_bytes).step_by(MAX_ITEM_PART_BYTES) {
             if offset > 0 {
-                (_, part) = throttle(self.adapters, self.get_part(run, offset)).await?;
+                part = throttle(self.adapters, self.get_part(run, offset)).await?;
             }
-            let bytes = part.get(..MAX_ITEM_PART_BYTES.min(saved_bytes - offset));
+            let bytes = part
+                .bytes
+                .get(..MAX_ITEM_PART_BYTES.min(saved_bytes - offset));
             throttle(
                 self.adapters,
                 writer.write(bytes.ok_or_else(unexpected_response)?),
@@ -265,12 +273,15 @@ impl<'a> AdapterSession<'a> {
         Ok(())
     }
 
-    /// Returns the size of a run's checkpoint, and a part of it.
-    async fn get_part(&mut self, run: ItemId, offset: usize) -> Result<(usize, Vec<u8>), Error> {
+    /// Fetches the part of a run's checkpoint that begins at `offset`.
+    async fn get_part(&mut self, run: ItemId, offset: usize) -> Result<CheckpointPart, Error> {
         const { assert!(izar_common::tune::MAX_ADAPTER_PART_BYTES >= MAX_ITEM_PART_BYTES) };
         let offset = offset as u32;
         match self.call(TuningRequest::Get { run, offset }).await? {
-            TuningResponse::Part { total, bytes } => Ok((total as usize, bytes)),
+            TuningResponse::Part { total, bytes } => Ok(CheckpointPart {
+                total_bytes: total as usize,
+                bytes,
+            }),
             _ => Err(unexpected_response()),
         }
     }

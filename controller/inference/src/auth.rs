@@ -33,10 +33,17 @@ pub struct ApiCaller {
     /// The scopes that were checked for a client's request; `None` for background work, which has a `JobAuthorization`
     /// instead.
     pub grant: Option<AccessGrant>,
-    /// The replica that an administrator has chosen for this request, with its deployment.
-    pub pinned_replica: Option<Box<(DeploymentId, WorkerId)>>,
+    /// The replica that an administrator has chosen for this request.
+    pub pinned_replica: Option<Box<PinnedReplica>>,
     /// The Raft index of the configuration in which the key was found.
     pub(crate) config_index: u64,
+}
+
+/// The only replica of a deployment that may answer a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PinnedReplica {
+    pub deployment: DeploymentId,
+    pub worker: WorkerId,
 }
 
 /// What was checked when a request arrived, so that `keys` can check it again.

@@ -53,13 +53,19 @@ const RESPONSE_EXTRA_BYTES: usize = 64 << 10;
 
 /// The guard services of this controller.
 pub struct GuardServices {
-    services: BTreeMap<String, (GuardServiceClient, GuardHealth)>,
+    services: BTreeMap<String, GuardService>,
     config: watch::Receiver<Arc<ReplicatedConfig>>,
     /// Limits the concurrent checks of each project, so that none takes all of a service. An operator's test has no
     /// project.
     checks_per_project: KeyedSemaphore<Option<ProjectId>>,
     metrics: Arc<ControllerMetrics>,
     budget: Arc<ResourceBudget>,
+}
+
+/// One guard service, and how the last call to it went.
+struct GuardService {
+    client: GuardServiceClient,
+    health: GuardHealth,
 }
 
 /// The project's guard as it applies to one request: to its prompt, and perhaps to its answer.
@@ -181,7 +187,7 @@ impl GuardCheck {
 
     async fn evaluate_copy(
         &self,
-        side: FilterDirection,
+        direction: FilterDirection,
         content: &mut GuardContent<'_>,
     ) -> Result<GuardVerdict, Error> {
         let bytes = content.estimated_bytes();
@@ -193,7 +199,7 @@ impl GuardCheck {
         let mut memory = guards.budget.new_reservation(&self.tenant, &self.key);
         memory.grow(TEXT_COPIES_PER_CHECK * bytes)?;
 
-        let mut envelope = contract::request_envelope(side, self.turn);
+        let mut envelope = contract::request_envelope(direction, self.turn);
         envelope["model"] = json!(self.model);
         envelope["request_data"] = json!({
             "user_api_key_org_id": self.tenant, "user_api_key_team_id": self.project,
@@ -214,7 +220,7 @@ impl GuardCheck {
             Err(_) if self.settings.fails_open => Ok(GuardVerdict::Skipped),
             Err(error) => Err(error),
         };
-        let side = if side == FilterDirection::Input {
+        let direction_name = if direction == FilterDirection::Input {
             "input"
         } else {
             "output"
@@ -222,7 +228,7 @@ impl GuardCheck {
         let verdict_name = verdict.as_ref().map_or("failed", GuardVerdict::name);
         metrics
             .guard_checks
-            .with_labels(&[service, side, verdict_name])
+            .with_labels(&[service, direction_name, verdict_name])
             .add(1);
         verdict.map_err(|error| Error::GuardUnavailable {
             service: service.to_owned(),
@@ -238,7 +244,10 @@ impl GuardServices {
         metrics: Arc<ControllerMetrics>,
         budget: Arc<ResourceBudget>,
     ) -> Self {
-        let with_health = |(name, service)| (name, (service, GuardHealth::default()));
+        let with_health = |(name, client)| {
+            let health = GuardHealth::default();
+            (name, GuardService { client, health })
+        };
         Self {
             services: services.into_iter().map(with_health).collect(),
             config: budget.config.clone(),
@@ -277,9 +286,9 @@ impl GuardServices {
         content: &GuardContent<'_>,
     ) -> anyhow::Result<GuardResponse> {
         let found = self.services.get(name);
-        let (service, health) = found.context(UNKNOWN_GUARD_REASON)?;
-        let settings = &service.settings;
-        let timeout = service.timeout();
+        let GuardService { client, health } = found.context(UNKNOWN_GUARD_REASON)?;
+        let settings = &client.settings;
+        let timeout = client.timeout();
         envelope["additional_provider_specific_params"] = settings.parameters.clone().into();
 
         let exchange = async {
@@ -291,7 +300,7 @@ impl GuardServices {
                 content.to_request_body(envelope)
             });
             let max_response_bytes = MAX_RESPONSE_SIZE_FACTOR * json.len() + RESPONSE_EXTRA_BYTES;
-            let response = service.post(json, max_response_bytes).await?;
+            let response = client.post(json, max_response_bytes).await?;
             offload_if_large(response.len(), || GuardResponse::parse(&response))
         };
         let timeout_error = |_| {

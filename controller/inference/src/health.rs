@@ -81,12 +81,13 @@ impl ControllerHealth {
         {
             return readiness.unavailable(reason);
         }
-        match *self.draining.borrow() {
-            true => readiness.with_draining(),
-            false if self.audit.is_full() => {
-                readiness.with_full_disk(&config, self.provisional_log.may_open_turn())
-            }
-            false => readiness.with_provisional_log(&config, self.provisional_log.may_open_turn()),
+        let draining = self.draining.borrow();
+        if *draining {
+            readiness.with_draining()
+        } else if self.audit.is_full() {
+            readiness.with_full_disk(&config, self.provisional_log.may_open_turn())
+        } else {
+            readiness.with_provisional_log(&config, self.provisional_log.may_open_turn())
         }
     }
 

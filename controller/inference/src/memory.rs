@@ -158,16 +158,24 @@ impl MemoryAccountTable {
     }
 }
 
+/// How many bytes an account and its tenant hold.
+struct AccountUsage {
+    own_bytes: usize,
+    tenant_bytes: usize,
+}
+
 impl MemoryAccount {
-    /// Adds bytes. Returns how many the account and its tenant hold now.
-    fn add(&self, bytes: usize) -> (usize, usize) {
+    /// Adds bytes, and returns the new usage.
+    fn add(&self, bytes: usize) -> AccountUsage {
         let own_bytes = self.used_bytes.fetch_add(bytes, Relaxed) + bytes;
-        (
+        let tenant_bytes = self
+            .tenant
+            .as_ref()
+            .map_or(own_bytes, |tenant| tenant.add(bytes).own_bytes);
+        AccountUsage {
             own_bytes,
-            self.tenant
-                .as_ref()
-                .map_or(own_bytes, |tenant| tenant.add(bytes).0),
-        )
+            tenant_bytes,
+        }
     }
 
     fn sub(&self, bytes: usize) {
@@ -199,13 +207,13 @@ impl MemoryReservation {
     /// Takes more of the budget. If there is not enough left, nothing changes.
     pub fn grow(&mut self, bytes: usize) -> Result<(), MemoryBudgetError> {
         let used_before = self.budget.used_bytes.fetch_add(bytes, Relaxed);
-        let (key_bytes, tenant_bytes) = self.account.add(bytes);
+        let key_usage = self.account.add(bytes);
         self.bytes += bytes;
         let free_bytes = self.budget.limit_bytes.saturating_sub(used_before);
         let error = if bytes > free_bytes {
             self.budget.log_refusal(used_before);
             MemoryBudgetError::ServerFull
-        } else if tenant_bytes > free_bytes || 2 * key_bytes > free_bytes {
+        } else if key_usage.tenant_bytes > free_bytes || 2 * key_usage.own_bytes > free_bytes {
             MemoryBudgetError::ShareFull
         } else {
             return Ok(());

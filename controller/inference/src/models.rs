@@ -540,16 +540,18 @@ pub fn unsuitable_model_error(
         ModelTask::Rankings => ("cannot rank documents", "rankings"),
         ModelTask::Transcripts => ("cannot transcribe speech", "transcripts"),
     };
-    let advice = match suitable.is_empty() {
-        true if caller
+    let limits_models = || {
+        caller
             .policies()
             .iter()
-            .any(|policy| policy.models.is_some()) =>
-        {
-            format!("this key can use no model for {output_name}")
-        }
-        true => format!("no model for {output_name} is deployed"),
-        false => format!("for {output_name}, use {}", suitable.join(" or ")),
+            .any(|policy| policy.models.is_some())
+    };
+    let advice = if !suitable.is_empty() {
+        format!("for {output_name}, use {}", suitable.join(" or "))
+    } else if limits_models() {
+        format!("this key can use no model for {output_name}")
+    } else {
+        format!("no model for {output_name} is deployed")
     };
     Error::invalid("model", format!("the model `{name}` {problem}; {advice}"))
 }

@@ -16,9 +16,14 @@ const MAX_OMISSION_KIND_CHARS: usize = 40;
 /// The omissions of one request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RequestOmissions {
-    /// The field and the kind of each listed omission.
-    listed: Vec<(String, String)>,
+    listed: Vec<Omission>,
     unlisted_count: usize,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Omission {
+    field: String,
+    kind: String,
 }
 
 impl RequestOmissions {
@@ -40,12 +45,15 @@ impl RequestOmissions {
         let same_kind_count = self
             .listed
             .iter()
-            .filter(|(_, other)| *other == kind)
+            .filter(|omission| omission.kind == kind)
             .count();
         if self.listed.len() < MAX_LISTED_OMISSIONS
             && same_kind_count < MAX_LISTED_OMISSIONS_PER_KIND
         {
-            self.listed.push((field.to_owned(), kind));
+            self.listed.push(Omission {
+                field: field.to_owned(),
+                kind,
+            });
         } else {
             self.unlisted_count += 1;
         }
@@ -56,7 +64,7 @@ impl RequestOmissions {
         let listed = self
             .listed
             .iter()
-            .map(|(field, kind)| format!("{field}={kind}"));
+            .map(|Omission { field, kind }| format!("{field}={kind}"));
         let more = (self.unlisted_count > 0).then(|| format!("more={}", self.unlisted_count));
         listed.chain(more).collect()
     }

@@ -39,7 +39,7 @@ use izar_state::turns::TurnRecord;
 use serde::de::IgnoredAny;
 
 use labels::BatchResultsLabel;
-pub use labels::{BatchOutcome, BatchProgress, BatchSpec, BatchStopReason};
+pub use labels::{BatchMarker, BatchOutcome, BatchProgress, BatchSpec, BatchStopReason};
 pub use runner::run;
 
 /// What the id of a batch begins with.
@@ -90,12 +90,12 @@ pub struct BatchLineAttempt {
     pub can_wait: bool,
 }
 
-/// What is stored of a batch. Its stop and its end come with their times, in Unix seconds.
+/// What is stored of a batch.
 pub struct BatchStatus {
     pub spec: BatchSpec,
     pub progress: BatchProgress,
-    pub stop: Option<(u64, BatchStopReason)>,
-    pub end: Option<(u64, BatchOutcome)>,
+    pub stop: Option<BatchMarker<BatchStopReason>>,
+    pub end: Option<BatchMarker<BatchOutcome>>,
 }
 
 impl BatchService {
@@ -172,7 +172,7 @@ impl BatchService {
         let progress = self.progress(batch).await?;
         let stop = labels::read_marker(self, batch, ItemKind::BatchStop).await?;
         let end = labels::read_marker::<BatchOutcome>(self, batch, ItemKind::BatchEnd).await?;
-        let progress = end.as_ref().map_or(progress, |(_, end)| end.progress);
+        let progress = end.as_ref().map_or(progress, |end| end.label.progress);
         Ok(BatchStatus {
             spec,
             progress,

@@ -126,8 +126,12 @@ pub struct TranscriptConfidence {
     pub no_speech_prob: f32,
 }
 
-/// A segment in a chunk: the samples at which it begins and ends, and its text tokens.
-type TimedTokenSpan<'a> = (usize, usize, &'a [TokenId]);
+/// A segment in a chunk. Its samples count from the start of the chunk.
+struct TimedTokenSpan<'a> {
+    start_sample: usize,
+    end_sample: usize,
+    text_tokens: &'a [TokenId],
+}
 
 impl Transcriber {
     pub fn new(handles: &InferenceHandles, agents: AgentPool) -> Arc<Self> {
@@ -244,7 +248,7 @@ impl TranscriptionSession {
         self.next_sample += consumed_samples;
 
         let is_looping = repetition::is_looping(&self.detokenize(tokens));
-        let mut texts: Vec<_> = spans.iter().map(|(.., tokens)| tokens.to_vec()).collect();
+        let mut texts: Vec<_> = spans.iter().map(|span| span.text_tokens.to_vec()).collect();
         if is_looping {
             repetition::remove_repeats(&mut texts, |tokens| self.detokenize(tokens));
         }
@@ -253,18 +257,17 @@ impl TranscriptionSession {
             .into_iter()
             .zip(texts)
             .filter(|(_, tokens)| !tokens.is_empty());
-        let segment =
-            |((start, end, _), tokens): (TimedTokenSpan<'_>, Vec<TokenId>)| TranscriptSegment {
-                start: samples_to_seconds(first_sample + start),
-                end: samples_to_seconds(first_sample + end),
-                text: self.detokenize(&tokens),
-                tokens,
-                seek: first_sample / SAMPLES_PER_MEL_FRAME,
-                temperature: decoded.temperature,
-                compression_ratio,
-                is_looping,
-                confidence: decoded.confidence,
-            };
+        let segment = |(span, tokens): (TimedTokenSpan<'_>, Vec<TokenId>)| TranscriptSegment {
+            start: samples_to_seconds(first_sample + span.start_sample),
+            end: samples_to_seconds(first_sample + span.end_sample),
+            text: self.detokenize(&tokens),
+            tokens,
+            seek: first_sample / SAMPLES_PER_MEL_FRAME,
+            temperature: decoded.temperature,
+            compression_ratio,
+            is_looping,
+            confidence: decoded.confidence,
+        };
         Ok(Some(nonempty.map(segment).collect()))
     }
 
@@ -359,7 +362,7 @@ impl TranscriptionSession {
             .choices
             .remove(0);
         let confidence = choice.scored_tokens.first().and_then(|scored| {
-            let (_, silence) = scored.top_logprobs.first()?;
+            let silence = scored.top_logprobs.first()?.logprob;
             Some(TranscriptConfidence {
                 avg_logprob: scored.logprob?,
                 no_speech_prob: silence.exp(),
@@ -486,19 +489,27 @@ fn split_at_timestamps(
     {
         let time = samples.min((token - first_timestamp) as usize * SAMPLES_PER_TIMESTAMP);
         if at > from {
-            segments.push((start, time, &tokens[from..at]));
+            segments.push(TimedTokenSpan {
+                start_sample: start,
+                end_sample: time,
+                text_tokens: &tokens[from..at],
+            });
         }
         start = time;
         from = at + 1;
     }
     let is_closed =
         matches!(tokens, [.., text, time] if *text < first_timestamp && *time >= first_timestamp);
-    match segments.last() {
+    match segments.last().map(|segment| segment.end_sample) {
         _ if is_closed => (segments, samples),
         // What follows was cut off, and is decoded again with the next chunk.
-        Some(&(_, end, _)) if end > 0 => (segments, end),
+        Some(end) if end > 0 => (segments, end),
         _ => {
-            segments.extend((from < tokens.len()).then(|| (start, samples, &tokens[from..])));
+            segments.extend((from < tokens.len()).then(|| TimedTokenSpan {
+                start_sample: start,
+                end_sample: samples,
+                text_tokens: &tokens[from..],
+            }));
             (segments, samples)
         }
     }
@@ -513,12 +524,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_piece_begins_after_the_last_whole_segment() {
+    fn the_next_chunk_begins_after_the_last_whole_segment() {
         let decoded = |tokens: &[TokenId]| {
             let (segments, done) = split_at_timestamps(tokens, 100, 50 * SAMPLES_PER_TIMESTAMP);
             let ends = segments
                 .iter()
-                .map(|(_, end, _)| end / SAMPLES_PER_TIMESTAMP);
+                .map(|segment| segment.end_sample / SAMPLES_PER_TIMESTAMP);
             (ends.collect::<Vec<_>>(), done / SAMPLES_PER_TIMESTAMP)
         };
         assert_eq!(decoded(&[100, 1, 110, 110, 2, 120]), (vec![10, 20], 50));

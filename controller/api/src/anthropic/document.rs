@@ -59,27 +59,27 @@ const MESSAGES_FIELD_DOCS: &[FieldDoc] = &[
 pub fn route_docs() -> Vec<RouteDoc> {
     let hello = json!([{"role": "user", "content": "Hello!"}]);
     let summary = "Answers a conversation, in Anthropic's format";
-    let messages_route = RouteDoc::for_dialect(&AnthropicDialect, summary, &[], write_error)
-        .post_with_body(
+    let messages_route = RouteDoc::post_for_dialect(&AnthropicDialect, summary, &[], write_error)
+        .request_body(
             &AnthropicDialect::body_shape(),
             MESSAGES_FIELD_DOCS,
             json!({"model": "smollm2-135m", "max_tokens": 50, "messages": hello}),
         );
     let summary = "Counts the tokens of a conversation, in Anthropic's format";
-    let notes: Vec<_> = MESSAGES_FIELD_DOCS
+    let field_docs: Vec<_> = MESSAGES_FIELD_DOCS
         .iter()
         .copied()
-        .filter(|note| note.path != "max_tokens")
+        .filter(|field_doc| field_doc.path != "max_tokens")
         .collect();
-    let count_route = RouteDoc::new(
+    let count_route = RouteDoc::post(
         count::COUNT_TOKENS_ROUTE,
         summary,
         RouteErrorSet::Inference,
         write_error,
     )
-    .post_with_body(
+    .request_body(
         &AnthropicDialect::body_shape(),
-        &notes,
+        &field_docs,
         json!({"model": "smollm2-135m", "messages": hello}),
     )
     .json_response(vec![json!({"input_tokens": 31})], &[]);

@@ -55,12 +55,19 @@ pub struct Piece {
     context: Option<String>,
 }
 
-/// Builds the conversation, and returns whether the answer continues its last message.
+/// The messages of a request, beginning with those of its system prompt.
+pub struct ParsedMessages {
+    pub messages: Vec<ChatMessage>,
+    /// Whether the answer continues the last message.
+    pub continues_last_message: bool,
+}
+
+/// Builds the conversation.
 pub fn read_conversation(
     system: Option<TextOrParts<Piece>>,
     messages: Vec<MessageIn>,
     options: &mut RequestOptions,
-) -> Result<(Vec<ChatMessage>, bool), Error> {
+) -> Result<ParsedMessages, Error> {
     let mut builder = ConversationBuilder::default();
     for mut piece in system_messages(system, &mut options.attached)? {
         if let Some(header) = piece.content.strip_prefix(BILLING_LINE_PREFIX) {
@@ -109,7 +116,10 @@ pub fn read_conversation(
                        (`tool_result`) must follow it";
         return Err(Error::invalid("messages", message));
     }
-    Ok((messages, continues_last_message))
+    Ok(ParsedMessages {
+        messages,
+        continues_last_message,
+    })
 }
 
 /// Adds the blocks of a message. `path` is where they are in the body. A user's own content is added after the tool

@@ -148,15 +148,15 @@ impl Body {
         self.read_thinking(&mut options)?;
         self.read_format(&mut options)?;
         let tools = self.read_tools(&mut options)?;
-        let (messages, continues_last_message) = messages::read_conversation(
+        let parsed = messages::read_conversation(
             self.system,
             self.messages.unwrap_or_default(),
             &mut options,
         )?;
         let conversation = Conversation {
-            messages,
+            messages: parsed.messages,
             tools,
-            continues_last_message,
+            continues_last_message: parsed.continues_last_message,
             ..Conversation::default()
         };
         Ok(InferenceRequest {

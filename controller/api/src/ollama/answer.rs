@@ -26,12 +26,18 @@ pub enum OllamaRouteKind {
 /// Writes one answer, which has one choice.
 pub struct OllamaAnswerWriter {
     route_kind: OllamaRouteKind,
-    head: AnswerMetadata,
-    /// The current tool call with its number. It is sent once it is complete.
-    pending_call: Option<(u32, AnswerToolCall)>,
+    metadata: AnswerMetadata,
+    /// The current tool call. It is sent once it is complete.
+    pending_call: Option<IndexedToolCall>,
     ending: ChoiceEnding,
     /// When the first piece of a stream came, in Unix milliseconds.
     first_piece_ms: Option<u64>,
+}
+
+/// A tool call, and its index among those of the answer.
+struct IndexedToolCall {
+    index: u32,
+    call: AnswerToolCall,
 }
 
 /// The response to a request without a prompt, which says that the model is loaded.
@@ -51,7 +57,7 @@ impl OllamaAnswerWriter {
     pub fn new(route_kind: OllamaRouteKind, metadata: &AnswerMetadata) -> Self {
         Self {
             route_kind,
-            head: metadata.clone(),
+            metadata: metadata.clone(),
             pending_call: None,
             ending: FinishReason::Stop.into(),
             first_piece_ms: None,
@@ -74,8 +80,8 @@ impl OllamaAnswerWriter {
     ) -> Value {
         let mut object = content_json(
             self.route_kind,
-            &self.head.echoed_fields,
-            self.head.created,
+            &self.metadata.echoed_fields,
+            self.metadata.created,
             choice,
         );
         let call_json = |(index, call): (u32, &AnswerToolCall)| {
@@ -85,7 +91,7 @@ impl OllamaAnswerWriter {
             };
             let function = json!({"index": index, "name": call.name, "arguments": arguments});
             Some(
-                json!({"id": output::tool_call_id(self.head.turn, 0, index), "function": function}),
+                json!({"id": output::tool_call_id(self.metadata.turn, 0, index), "function": function}),
             )
         };
         let calls: Vec<_> = calls.filter_map(call_json).collect();
@@ -97,7 +103,7 @@ impl OllamaAnswerWriter {
 
     /// Adds what only the last object has. Durations are in nanoseconds, and never 0, since clients divide by them.
     fn add_final_fields(&self, object: &mut Value, usage: TokenUsage) {
-        let began_ms = self.head.turn.ms();
+        let began_ms = self.metadata.turn.ms();
         let now_ms = wall_ms();
         let first_ms = self.first_piece_ms.unwrap_or(began_ms);
         let nanoseconds = |from_ms: u64, to_ms: u64| {
@@ -131,11 +137,12 @@ impl OllamaAnswerWriter {
     fn write_chunk(
         &self,
         choice: &AnswerChoice,
-        call: Option<(u32, AnswerToolCall)>,
+        call: Option<IndexedToolCall>,
         id: Option<&StreamCursor>,
         out: &mut BytesMut,
     ) {
-        let mut object = self.choice_json(choice, call.iter().map(|(index, call)| (*index, call)));
+        let calls = call.iter().map(|indexed| (indexed.index, &indexed.call));
+        let mut object = self.choice_json(choice, calls);
         if let Some(id) = id {
             let mut text = BytesMut::new();
             id.write_event_id(&mut text);
@@ -162,14 +169,16 @@ impl StreamEventWriter for OllamaAnswerWriter {
         };
         let mut completed_call = None;
         match (piece.kind, &mut self.pending_call) {
-            (AnswerPartKind::Arguments(_), Some((_, call))) => call.arguments.push_str(piece.text),
+            (AnswerPartKind::Arguments(_), Some(pending)) => {
+                pending.call.arguments.push_str(piece.text)
+            }
             (AnswerPartKind::Arguments(_), None) => {}
             (AnswerPartKind::Call(index), _) => {
                 let call = AnswerToolCall {
                     name: piece.text.to_owned(),
                     arguments: String::new(),
                 };
-                completed_call = self.pending_call.replace((index, call));
+                completed_call = self.pending_call.replace(IndexedToolCall { index, call });
             }
             (AnswerPartKind::Text, _) => choice.text = piece.text.to_owned(),
             (AnswerPartKind::Reasoning, _) => choice.reasoning = piece.text.to_owned(),

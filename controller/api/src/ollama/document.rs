@@ -20,8 +20,12 @@ const OLLAMA_FIELD_DOCS: &[FieldDoc] = &[
 
 /// Describes every route of this API.
 pub fn route_docs() -> Vec<RouteDoc> {
-    let json_route = |path, summary, example| {
-        RouteDoc::new(path, summary, RouteErrorSet::Inference, write_error)
+    let get = |path, summary, example| {
+        RouteDoc::get(path, summary, RouteErrorSet::Inference, write_error)
+            .json_response(vec![example], &[])
+    };
+    let post = |path, summary, example| {
+        RouteDoc::post(path, summary, RouteErrorSet::Inference, write_error)
             .json_response(vec![example], &[])
     };
     let request_shape = JsonShape::of_type::<request::Body>;
@@ -29,81 +33,80 @@ pub fn route_docs() -> Vec<RouteDoc> {
     let model_doc = &OLLAMA_FIELD_DOCS[..1];
     let hello = json!([{"role": "user", "content": "Hello!"}]);
     let mut routes = vec![
-        RouteDoc::for_dialect(
+        RouteDoc::post_for_dialect(
             &OllamaChatDialect,
             "Answers a conversation, in Ollama's format",
             &[],
             write_error,
         )
-        .post_with_body(
+        .request_body(
             &request_shape().without_fields(&["prompt", "system", "suffix", "images", "raw"]),
             OLLAMA_FIELD_DOCS,
             json!({"model": "smollm2-135m", "messages": hello}),
         ),
-        RouteDoc::for_dialect(
+        RouteDoc::post_for_dialect(
             &OllamaGenerateDialect,
             "Answers a prompt, in Ollama's format",
             &[],
             write_error,
         )
-        .post_with_body(
+        .request_body(
             &request_shape().without_fields(&["messages", "tools"]),
             OLLAMA_FIELD_DOCS,
             json!({"model": "smollm2-135m", "prompt": "Hello!"}),
         ),
-        json_route(
+        post(
             "/api/embed",
             "Turns texts into vectors, in Ollama's format",
             json!({"embeddings": [[0.25]]}),
         )
-        .post_with_body(
+        .request_body(
             &embedding_shape().without_fields(&["prompt"]),
             model_doc,
             json!({"model": "all-minilm-l6-v2", "input": ["a cat"]}),
         ),
-        json_route(
+        post(
             "/api/embeddings",
             "Turns one text into a vector, in Ollama's older format",
             json!({"embedding": [0.25]}),
         )
-        .post_with_body(
+        .request_body(
             &embedding_shape().without_fields(&["input"]),
             model_doc,
             json!({"model": "all-minilm-l6-v2", "prompt": "a cat"}),
         ),
-        json_route(
+        get(
             "/api/tags",
             "Lists the models, in Ollama's format",
             json!({"models": []}),
         ),
-        json_route(
+        get(
             "/api/ps",
             "Lists the models that can answer now, in Ollama's format",
             json!({"models": []}),
         ),
-        json_route(
+        post(
             "/api/show",
             "Shows a model's abilities and context length",
             json!({"capabilities": ["completion"]}),
         )
-        .post_with_body(
+        .request_body(
             &JsonShape::of_type::<models::Wanted>(),
             &[],
             json!({"model": "smollm2-135m"}),
         ),
-        json_route(
+        get(
             "/api/version",
             "Names the release of Ollama whose API this follows",
             json!({"version": models::OLLAMA_API_VERSION}),
         ),
     ];
     let refused_route = |(path, _)| {
-        json_route(
+        post(
             path,
             "Always refused; the error names the `izar` command to use",
             json!({}),
         )
-        .post()
     };
     routes.extend(MODEL_MANAGEMENT_ROUTES.map(refused_route));
     routes

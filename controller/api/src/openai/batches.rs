@@ -16,7 +16,7 @@ use izar_gateway::{Gateway, body};
 use izar_inference::error::Error;
 use izar_inference::items::{ItemStore, UploadedFileLabel};
 use izar_services::batches::{
-    BatchEndpoints, BatchRoute, BatchService, BatchStatus, BatchStopReason,
+    BatchEndpoints, BatchMarker, BatchRoute, BatchService, BatchStatus, BatchStopReason,
 };
 use izar_services::file_tags::FileTagger;
 use izar_state::access::policy::ApiOperation;
@@ -216,8 +216,8 @@ async fn batch_json(deps: &BatchRouteDeps, item: &ProjectItem) -> Result<Value, 
     let mut object = json!({
         "id": format!("{BATCH_JOB_ID_PREFIX}{}", item.id), "object": "batch", "endpoint": spec.endpoint,
         "input_file_id": file(spec.input), "completion_window": BATCH_COMPLETION_WINDOW, "metadata": spec.metadata,
-        "status": match &stop {
-            Some((_, BatchStopReason::Cancelled)) => "cancelling",
+        "status": match stop.as_ref().map(|stop| &stop.label) {
+            Some(BatchStopReason::Cancelled) => "cancelling",
             _ if progress.began_s.is_none() => "validating",
             None if !progress.is_complete() => "in_progress",
             _ => "finalizing",
@@ -233,10 +233,14 @@ async fn batch_json(deps: &BatchRouteDeps, item: &ProjectItem) -> Result<Value, 
         "output_tokens": tokens.output, "output_tokens_details": {"reasoning_tokens": tokens.reasoning},
         "total_tokens": tokens.input + tokens.output,
     });
-    if let Some((at_s, BatchStopReason::Cancelled)) = stop {
+    if let Some(BatchMarker {
+        at_s,
+        label: BatchStopReason::Cancelled,
+    }) = stop
+    {
         object["cancelling_at"] = at_s.into();
     }
-    let Some((at_s, end)) = end else {
+    let Some(BatchMarker { at_s, label: end }) = end else {
         return Ok(object);
     };
 

@@ -375,36 +375,55 @@ pub fn route_docs() -> Vec<RouteDoc> {
         "calls": 2, "prompt_tokens": 62, "completion_tokens": 40, "reserved_tokens": 0,
     });
     let mut routes = vec![
-        RouteDoc::for_dialect(&OpenAiChatDialect, "Answers a conversation", CHAT_ANSWER_DOCS, write_error).post_with_body(
+        RouteDoc::post_for_dialect(&OpenAiChatDialect, "Answers a conversation", CHAT_ANSWER_DOCS, write_error)
+        .request_body(
             &OpenAiChatDialect::body_shape().without_fields(&["prompt", "suffix", "echo", "best_of"]),
             &[CHAT_FIELD_DOCS, COMMON_FIELD_DOCS].concat(),
             json!({"model": "smollm2-135m", "messages": hello, "max_tokens": 50}),
         ),
-        RouteDoc::for_dialect(
+        RouteDoc::post_for_dialect(
             &OpenAiCompletionsDialect,
             "Continues a text, or scores it",
             COMPLETION_ANSWER_DOCS,
             write_error,
         )
-        .post_with_body(
+        .request_body(
             &OpenAiCompletionsDialect::body_shape().without_fields(&CHAT_ONLY_FIELDS),
             &[COMPLETION_FIELD_DOCS, COMMON_FIELD_DOCS].concat(),
             json!({"model": "smollm2-135m", "prompt": "Once upon a time", "max_tokens": 50}),
         ),
-        RouteDoc::for_dialect(
+        RouteDoc::post_for_dialect(
             &ResponsesDialect,
             "Answers a conversation, in OpenAI's newer format",
             &[],
             write_error,
         )
-        .post_with_body(
+        .request_body(
             &ResponsesDialect::body_shape(),
             RESPONSES_API_FIELD_DOCS,
             json!({"model": "smollm2-135m", "input": "Hello!", "max_output_tokens": 50}),
         ),
-        RouteDoc::for_dialect(&ResponsesDialect, "Shows a stored response; `?stream=true&starting_after=N` streams one that runs in the background", &[], write_error).with_path("/v1/responses/{id}"),
-        RouteDoc::for_dialect(&ResponsesDialect, "Cancels a response that runs in the background", &[], write_error).with_path("/v1/responses/{id}/cancel").post(),
-        RouteDoc::new("/v1/responses/{id}", "Erases a response and all that continue from it", RouteErrorSet::Inference, write_error).json_response(vec![json!({"id": "resp_1", "object": "response", "deleted": true})], &[]).delete(),
+        RouteDoc::get(
+            "/v1/responses/{id}",
+            "Shows a stored response; `?stream=true&starting_after=N` streams one that runs in the background",
+            RouteErrorSet::Inference,
+            write_error,
+        )
+        .dialect_responses(&ResponsesDialect, &[]),
+        RouteDoc::post(
+            "/v1/responses/{id}/cancel",
+            "Cancels a response that runs in the background",
+            RouteErrorSet::Inference,
+            write_error,
+        )
+        .dialect_responses(&ResponsesDialect, &[]),
+        RouteDoc::delete(
+            "/v1/responses/{id}",
+            "Erases a response and all that continue from it",
+            RouteErrorSet::Inference,
+            write_error,
+        )
+        .json_response(vec![json!({"id": "resp_1", "object": "response", "deleted": true})], &[]),
         embeddings::route_doc(write_error),
         super::moderations::route_doc(write_error),
         tokens::tokenize_route_doc(write_error),
@@ -412,23 +431,23 @@ pub fn route_docs() -> Vec<RouteDoc> {
         tokens::tokenizer_info_route_doc(write_error),
         score::route_doc("/v1/score", write_error),
         score::route_doc("/score", write_error),
-        RouteDoc::new("/v1/user/balance", "Says whether today's quota has tokens left, in DeepSeek's form", RouteErrorSet::Inference, write_error)
+        RouteDoc::get("/v1/user/balance", "Says whether today's quota has tokens left, in DeepSeek's form", RouteErrorSet::Inference, write_error)
             .json_response(vec![json!({"is_available": true, "balance_infos": []})], &[]),
         rerank::route_doc("/v1/rerank", write_error),
         rerank::route_doc("/v2/rerank", write_error),
         rerank::route_doc("/rerank", write_error),
-        RouteDoc::new(
+        RouteDoc::get(
             "/v1/usage",
             "Lists the project's usage by day, key and model",
             RouteErrorSet::Inference,
             write_error,
         )
         .json_response(vec![json!({"object": "list", "data": [usage], "incomplete": [gap]})], &[]),
-        RouteDoc::new("/v1/key", "Shows the scopes and quotas of the caller's key and project, and their usage today", RouteErrorSet::Inference, write_error)
+        RouteDoc::get("/v1/key", "Shows the scopes and quotas of the caller's key and project, and their usage today", RouteErrorSet::Inference, write_error)
             .json_response(vec![json!({"object": "key", "id": "key-1", "tenant": "default", "day": "2026-12-24"})], &[]),
-        RouteDoc::new("/v1/models", "Lists the models", RouteErrorSet::ApiKey, write_error)
+        RouteDoc::get("/v1/models", "Lists the models", RouteErrorSet::ApiKey, write_error)
             .json_response(vec![json!({"object": "list", "data": [language_model, model]})], &[]),
-        RouteDoc::new("/v1/models/{id}", "Shows a model", RouteErrorSet::ModelLookup, write_error)
+        RouteDoc::get("/v1/models/{id}", "Shows a model", RouteErrorSet::ModelLookup, write_error)
             .json_response(vec![language_model, model], &[]),
     ];
     routes.extend(objects::route_docs());
@@ -444,11 +463,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_note_is_about_a_field_that_exists() {
+    fn every_field_doc_is_about_a_field_that_exists() {
         let chat = OpenAiChatDialect::body_shape().object.unwrap();
-        for note in [COMMON_FIELD_DOCS, CHAT_FIELD_DOCS, COMPLETION_FIELD_DOCS].concat() {
-            let name = note.path.split(['.', '[']).next().unwrap();
-            assert!(chat.contains_key(name), "{}", note.path);
+        for field_doc in [COMMON_FIELD_DOCS, CHAT_FIELD_DOCS, COMPLETION_FIELD_DOCS].concat() {
+            let name = field_doc.path.split(['.', '[']).next().unwrap();
+            assert!(chat.contains_key(name), "{}", field_doc.path);
         }
     }
 }

@@ -186,13 +186,13 @@ pub fn route_doc(write_error: fn(&Error) -> Response<Body>) -> RouteDoc {
         json!({"object": "list", "data": [data], "model": "all-minilm-l6-v2", "usage": usage})
     };
     let summary = "Turns texts into vectors";
-    RouteDoc::new(
+    RouteDoc::post(
         "/v1/embeddings",
         summary,
         RouteErrorSet::Inference,
         write_error,
     )
-    .post_with_body(
+    .request_body(
         &JsonShape::of_type::<Fields>(),
         EMBEDDING_FIELD_DOCS,
         json!({"model": "all-minilm-l6-v2", "input": ["a cat", "a kitten"]}),

@@ -1,6 +1,6 @@
 //! Log-probabilities of tokens, in OpenAI's two formats: one for chats, one for completions.
 
-use izar_inference::generation::ScoredToken;
+use izar_inference::generation::{ScoredToken, TopLogprob};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -76,7 +76,7 @@ impl<'a> From<&'a ScoredToken> for TokenWithTopLogprobs<'a> {
             top_logprobs: scored
                 .top_logprobs
                 .iter()
-                .map(|(token, logprob)| token_logprob(token, *logprob))
+                .map(|top| token_logprob(&top.token, top.logprob))
                 .collect(),
         }
     }
@@ -106,8 +106,11 @@ fn completion_logprobs(scored_tokens: &[ScoredToken]) -> CompletionLogprobs {
 /// The most probable tokens, and the sampled one if it is not among them.
 fn top_logprobs(scored: &ScoredToken) -> Option<Map<String, Value>> {
     let mut map = Map::new();
-    let sampled = (scored.token.clone(), scored.logprob?);
-    for (token, logprob) in scored.top_logprobs.iter().chain([&sampled]) {
+    let sampled = TopLogprob {
+        token: scored.token.clone(),
+        logprob: scored.logprob?,
+    };
+    for TopLogprob { token, logprob } in scored.top_logprobs.iter().chain([&sampled]) {
         // Several tokens can have the same text. The first one is the most probable.
         map.entry(token_text(token))
             .or_insert_with(|| Value::from(logprob.max(MIN_LOGPROB)));
@@ -122,7 +125,16 @@ mod tests {
     use super::*;
 
     fn scored() -> Vec<ScoredToken> {
-        let top_logprobs = vec![(b" b".to_vec(), -0.5), (b" a".to_vec(), f32::NEG_INFINITY)];
+        let top_logprobs = vec![
+            TopLogprob {
+                token: b" b".to_vec(),
+                logprob: -0.5,
+            },
+            TopLogprob {
+                token: b" a".to_vec(),
+                logprob: f32::NEG_INFINITY,
+            },
+        ];
         let half = ScoredToken {
             token: vec![0xc3],
             logprob: Some(-2.0),

@@ -53,13 +53,13 @@ pub fn route_doc(write_error: fn(&Error) -> Response<Body>) -> RouteDoc {
         response_json(TurnId(1), &[moderation])
     };
     let summary = "Checks texts with the project's word list and guard";
-    RouteDoc::new(
+    RouteDoc::post(
         MODERATIONS_ROUTE,
         summary,
         RouteErrorSet::Inference,
         write_error,
     )
-    .post_with_body(
+    .request_body(
         &JsonShape::of_type::<Moderate>(),
         &[field_doc("input", description).required()],
         json!({"input": "Hello"}),

@@ -197,8 +197,8 @@ pub fn route_doc(path: &'static str, write_error: fn(&Error) -> Response<Body>) 
     let response = json!({"id": "rerank-1", "model": "all-minilm-l6-v2", "usage": usage, "results": [result], "meta": {"tokens": {"input_tokens": 17}}});
     let summary = "Sorts documents by how well they match a query";
     let documents = ["Cats sleep all day.", "Paris is in France."];
-    RouteDoc::new(path, summary, RouteErrorSet::Inference, write_error)
-        .post_with_body(
+    RouteDoc::post(path, summary, RouteErrorSet::Inference, write_error)
+        .request_body(
             &JsonShape::of_type::<Fields>(),
             RERANK_FIELD_DOCS,
             json!({"model": "all-minilm-l6-v2", "query": "What is the capital of France?", "documents": documents}),

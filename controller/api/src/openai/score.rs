@@ -108,13 +108,13 @@ pub fn route_doc(path: &'static str, write_error: fn(&Error) -> Response<Body>) 
         field_doc("text_2", "The documents."),
     ];
     let example = json!({"model": "all-minilm-l6-v2", "text_1": "Where do owls live?", "text_2": ["In trees."]});
-    RouteDoc::new(
+    RouteDoc::post(
         path,
         "Scores pairs of texts",
         RouteErrorSet::Inference,
         write_error,
     )
-    .post_with_body(&JsonShape::of_type::<Fields>(), &field_docs, example)
+    .request_body(&JsonShape::of_type::<Fields>(), &field_docs, example)
     .json_response(
         vec![response_json(&AnswerMetadata::example(), &[0.75])],
         &[],

@@ -84,8 +84,8 @@ pub fn tokenize_route_doc(write_error: fn(&Error) -> Response<Body>) -> RouteDoc
     let with_strs =
         json!({"count": 1, "max_model_len": 2048, "tokens": [28120], "token_strs": ["Hello"]});
     let summary = "Converts a text or a conversation to tokens";
-    RouteDoc::new("/tokenize", summary, RouteErrorSet::Inference, write_error)
-        .post_with_body(
+    RouteDoc::post("/tokenize", summary, RouteErrorSet::Inference, write_error)
+        .request_body(
             &JsonShape::of_type::<Tokenize>(),
             &field_docs,
             json!({"model": "smollm2-135m", "prompt": "Hello"}),
@@ -100,13 +100,13 @@ pub fn detokenize_route_doc(write_error: fn(&Error) -> Response<Body>) -> RouteD
         field_doc("tokens", "Token ids.").required(),
     ];
     let summary = "Converts tokens to text";
-    RouteDoc::new(
+    RouteDoc::post(
         "/detokenize",
         summary,
         RouteErrorSet::Inference,
         write_error,
     )
-    .post_with_body(
+    .request_body(
         &JsonShape::of_type::<Detokenize>(),
         &field_docs,
         json!({"model": "smollm2-135m", "tokens": [28120]}),
@@ -119,7 +119,7 @@ pub fn tokenizer_info_route_doc(write_error: fn(&Error) -> Response<Body>) -> Ro
     const TOKENIZER_INFO_QUERY_DOCS: &[FieldDoc] = &[field_doc("model", MODEL_FIELD_DESCRIPTION)];
     let example = |text: Option<&str>| json!({"bos_token": text, "eos_token": text, "chat_template": text, "model_max_length": 2048});
     let summary = "Shows a model's chat template and the tokens that begin and end a text";
-    RouteDoc::new(
+    RouteDoc::get(
         "/tokenizer_info",
         summary,
         RouteErrorSet::Inference,

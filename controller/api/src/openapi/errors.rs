@@ -162,7 +162,7 @@ mod tests {
     #[test]
     fn every_error_that_clients_can_see_is_documented() {
         let (_, table) = include_str!("../../../inference/src/error.rs")
-            .split_once("pub fn row(&self)")
+            .split_once("pub fn http_spec(&self)")
             .expect("the table of errors");
         let (table, _) = table.split_once("pub fn field(&self)").expect("its end");
         let mut codes: Vec<&str> = table.split('"').skip(1).step_by(2).collect();

@@ -6,7 +6,7 @@ use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::draft::DraftTokenCounts;
 use izar_common::id::{ContextId, DeploymentId, TurnId};
 use izar_gateway::dialect::ApiDialect;
-use izar_inference::generation::ScoredToken;
+use izar_inference::generation::{ScoredToken, TopLogprob};
 use izar_inference::output::{
     AnswerChoice, AnswerMetadata, AnswerToolCall, BackgroundRequestStatus, ChoiceEnding,
     CompleteAnswer, EventIdPlacement,
@@ -81,7 +81,10 @@ fn full_choice() -> AnswerChoice {
     let scored = |text: &str| ScoredToken {
         token: text.into(),
         logprob: Some(-0.25),
-        top_logprobs: vec![(text.into(), -0.25)],
+        top_logprobs: vec![TopLogprob {
+            token: text.into(),
+            logprob: -0.25,
+        }],
         char_offset: 0,
     };
     AnswerChoice {

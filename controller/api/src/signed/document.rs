@@ -70,12 +70,17 @@ const CONTEXT_LIST_QUERY_DOCS: &[FieldDoc] =
 
 /// Describes every route of this API.
 pub fn route_docs() -> Vec<RouteDoc> {
-    let route = |path, summary, data: &[Value]| {
-        let responses = data
-            .iter()
-            .map(|data| json!({"code": 0, "message": "ok", "data": data}));
-        RouteDoc::new(path, summary, RouteErrorSet::Signed, error_response)
-            .json_response(responses.collect(), &[])
+    let get = |path, summary, data: &[Value]| {
+        RouteDoc::get(path, summary, RouteErrorSet::Signed, error_response)
+            .json_response(in_envelopes(data), &[])
+    };
+    let post = |path, summary, data: &[Value]| {
+        RouteDoc::post(path, summary, RouteErrorSet::Signed, error_response)
+            .json_response(in_envelopes(data), &[])
+    };
+    let delete = |path, summary, data: &[Value]| {
+        RouteDoc::delete(path, summary, RouteErrorSet::Signed, error_response)
+            .json_response(in_envelopes(data), &[])
     };
     let usage = json!({"usage": [{
         "day": "2026-12-01", "tenant": "bank", "project": "risk", "key": "key-…", "model": "smollm2-135m",
@@ -97,33 +102,33 @@ pub fn route_docs() -> Vec<RouteDoc> {
         "usage": {"prompt_tokens": 3, "total_tokens": 3},
     });
 
-    let chat = RouteDoc::for_dialect(
+    let chat = RouteDoc::post_for_dialect(
         &SignedChatDialect,
         "Answers a turn of a stored conversation",
         &[],
         error_response,
     );
     vec![
-        chat.signed().post_with_body(
+        chat.signed().request_body(
             &body_shape::<chat::Fields>(),
             CHAT_FIELD_DOCS,
             json!({"model_id": "smollm2-135m", "prompt": "Hello!", "max_tokens": 50}),
         ),
-        route(EMBEDDINGS_ROUTE, "Makes a vector of each text", &[vectors]).post_with_body(
+        post(EMBEDDINGS_ROUTE, "Makes a vector of each text", &[vectors]).request_body(
             &body_shape::<EmbeddingFields>(),
             EMBEDDINGS_FIELD_DOCS,
             json!({"model_id": "embedder", "input": "Hello!"}),
         ),
-        route(
+        get(
             MODELS_ROUTE,
             "Lists the models",
             &[
                 json!({"models": [{"model_id": "smollm2-135m", "context_length": 8192, "input_modalities": ["text"]}]}),
             ],
         ),
-        route(USAGE_ROUTE, "Lists the project's usage", &[usage]).with_query(USAGE_QUERY_DOCS),
-        route(CONTEXT_LIST_ROUTE, "Lists the conversations", &[page, last_page]).with_query(CONTEXT_LIST_QUERY_DOCS),
-        route(
+        get(USAGE_ROUTE, "Lists the project's usage", &[usage]).with_query(USAGE_QUERY_DOCS),
+        get(CONTEXT_LIST_ROUTE, "Lists the conversations", &[page, last_page]).with_query(CONTEXT_LIST_QUERY_DOCS),
+        get(
             CONTEXT_BY_ID_ROUTE,
             "Returns a conversation",
             &[
@@ -132,13 +137,19 @@ pub fn route_docs() -> Vec<RouteDoc> {
             ],
         )
         .with_query(CONTEXT_EXPORT_QUERY_DOCS),
-        route(
+        delete(
             CONTEXT_BY_ID_ROUTE,
             "Erases a conversation",
             &[json!({"context_id": "ctx_…", "deleted": true})],
-        )
-        .delete(),
+        ),
     ]
+}
+
+/// Wraps each example of `data` in the envelope of a successful response.
+fn in_envelopes(data: &[Value]) -> Vec<Value> {
+    data.iter()
+        .map(|data| json!({"code": 0, "message": "ok", "data": data}))
+        .collect()
 }
 
 /// The shape of a request body. This API's clients are told to leave a field out, not to send null.

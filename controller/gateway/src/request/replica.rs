@@ -3,6 +3,7 @@
 //! It needs the system role, because a tenant could use it to overload one replica.
 
 use axum::http::{HeaderName, HeaderValue};
+use izar_inference::auth::PinnedReplica;
 use izar_inference::error::Error;
 use izar_inference::input::InferenceRequest;
 use izar_state::access::keys::AdminRole;
@@ -39,8 +40,10 @@ pub(super) fn pin_request(
     });
     let (worker, placement) =
         found.ok_or_else(|| invalid("names no replica of this model; see `izar models list`"))?;
-    raw_request.caller.pinned_replica =
-        Some(Box::new((placement.deployment.clone(), worker.clone())));
+    raw_request.caller.pinned_replica = Some(Box::new(PinnedReplica {
+        deployment: placement.deployment.clone(),
+        worker: worker.clone(),
+    }));
     // A cached answer may come from another replica.
     raw_request.ctx.may_use_cache = false;
     Ok(())

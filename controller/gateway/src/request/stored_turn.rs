@@ -43,6 +43,13 @@ enum StoredTurnContent {
     Unanswered(Box<BackgroundRequest>, BackgroundRequestStatus),
 }
 
+/// A stored turn, with the memory reservation for its text.
+struct LoadedTurn {
+    metadata: AnswerMetadata,
+    content: StoredTurnContent,
+    memory: MemoryReservation,
+}
+
 /// Reads one stored turn for a caller.
 struct StoredTurnReader {
     gateway: Gateway,
@@ -74,7 +81,11 @@ pub async fn fetch(
         caller,
         turn,
     };
-    let (metadata, content, _memory) = reader.load().await?;
+    let LoadedTurn {
+        metadata,
+        content,
+        memory: _memory,
+    } = reader.load().await?;
     match (skip_events, content) {
         (Some(_), _) if !metadata.background => Err(Error::invalid(
             "stream",
@@ -117,7 +128,7 @@ pub async fn cancel(
         caller,
         turn,
     };
-    if !reader.load().await?.0.background {
+    if !reader.load().await?.metadata.background {
         return Err(Error::invalid(
             "id",
             "only a response that was created with `background` can be cancelled",
@@ -132,7 +143,7 @@ impl StoredTurnReader {
         self.gateway.backgrounds.status(&self.caller, self.turn)
     }
 
-    async fn load(&self) -> Result<(AnswerMetadata, StoredTurnContent, MemoryReservation), Error> {
+    async fn load(&self) -> Result<LoadedTurn, Error> {
         loop {
             let status = self.status().ok_or(Error::UnknownContext)?;
             match self.load_for_status(&status).await {
@@ -143,10 +154,7 @@ impl StoredTurnReader {
         }
     }
 
-    async fn load_for_status(
-        &self,
-        status: &BackgroundStatus,
-    ) -> Result<(AnswerMetadata, StoredTurnContent, MemoryReservation), Error> {
+    async fn load_for_status(&self, status: &BackgroundStatus) -> Result<LoadedTurn, Error> {
         let gateway = &self.gateway;
         let tenant = &self.caller.tenant;
         let mut reservation = gateway.budget.new_reservation(tenant, &self.caller.key.id);
@@ -155,20 +163,20 @@ impl StoredTurnReader {
                 reservation.grow(memory::BODY_COPIES_IN_MEMORY * *bytes as usize)?;
                 let exchange = gateway.contexts.read_exchange(tenant, self.turn).await?;
                 let (metadata, ending, usage) = exchange.receipt.ok_or(Error::UnknownContext)?;
-                Ok((
+                Ok(LoadedTurn {
                     metadata,
-                    StoredTurnContent::Answered(exchange.answer, ending, usage),
-                    reservation,
-                ))
+                    content: StoredTurnContent::Answered(exchange.answer, ending, usage),
+                    memory: reservation,
+                })
             }
             BackgroundStatus::Unanswered(request, progress) => {
                 reservation.grow(memory::BODY_COPIES_IN_MEMORY * request.bytes as usize)?;
                 let metadata = gateway.backgrounds.read_head(request).await?;
-                Ok((
+                Ok(LoadedTurn {
                     metadata,
-                    StoredTurnContent::Unanswered(request.clone(), progress.clone()),
-                    reservation,
-                ))
+                    content: StoredTurnContent::Unanswered(request.clone(), progress.clone()),
+                    memory: reservation,
+                })
             }
         }
     }
@@ -208,7 +216,11 @@ impl StoredTurnReader {
     /// Sends events until the turn has ended.
     async fn send_until_ended(&self, sink: &mut DedupEventSink) -> Result<(), Error> {
         loop {
-            let (metadata, content, _memory) = self.load().await?;
+            let LoadedTurn {
+                metadata,
+                content,
+                memory: _memory,
+            } = self.load().await?;
             let mut event_writer = self.dialect.event_writer(&metadata);
             sink.source_events = 0;
             sink.write(|out| event_writer.begin_choice(0, out)).await;

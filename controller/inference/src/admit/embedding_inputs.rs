@@ -137,7 +137,11 @@ impl InferenceService {
 
         let mut memory = self.budget.new_reservation(&caller.tenant, key_id);
         let bytes = bytes_to_encode(&model, &inputs)?;
-        let (prompt, lengths, omissions) = if bytes <= MAX_INLINE_TOKENIZE_BYTES {
+        let TokenizedInputs {
+            tokens: prompt,
+            lengths,
+            omissions,
+        } = if bytes <= MAX_INLINE_TOKENIZE_BYTES {
             tokenize_inputs(&model, inputs)?
         } else {
             let encoding_memory = (
@@ -283,12 +287,20 @@ fn prepare_rerank_query<'a>(
     Ok(query)
 }
 
-/// Tokenizes the inputs. Returns all tokens, the length of each input, and the truncations that the client did not ask
-/// for.
+/// The inputs of a request as tokens.
+struct TokenizedInputs {
+    /// The tokens of all inputs, one input after another.
+    tokens: Vec<TokenId>,
+    /// How many tokens each input has.
+    lengths: Vec<u32>,
+    /// The truncations that the client did not ask for, and an instruction that the model cannot use.
+    omissions: RequestOmissions,
+}
+
 fn tokenize_inputs(
     model: &ResolvedModel,
     inputs: EmbeddingRequest,
-) -> Result<(Vec<TokenId>, Vec<u32>, RequestOmissions), Error> {
+) -> Result<TokenizedInputs, Error> {
     let max_context = model.context_len as usize;
     let truncate_at = match inputs.truncation {
         Some(InputTruncation::MaxContext) => Some(max_context),
@@ -381,7 +393,11 @@ fn tokenize_inputs(
             return Err(Error::invalid(field(), message));
         }
     }
-    Ok((all_tokens, lengths, omissions))
+    Ok(TokenizedInputs {
+        tokens: all_tokens,
+        lengths,
+        omissions,
+    })
 }
 
 fn tokenize_input(

@@ -312,9 +312,10 @@ async fn find_link_and_ancestors(
             .state()
             .read(|state| state.partner().is_some() && state.turn(&turn).is_none())
     };
-    let link = match is_new || is_unrecorded() {
-        true if !should_store.unwrap_or_else(can_store) => None,
-        true => match check_disk_space(inference, request, bytes).await {
+    let link = if !is_new && !is_unrecorded() {
+        recorded_link(inference, request)?
+    } else if should_store.unwrap_or_else(can_store) {
+        match check_disk_space(inference, request, bytes).await {
             Ok(()) => Some(ContextLink {
                 context,
                 parent,
@@ -322,8 +323,9 @@ async fn find_link_and_ancestors(
             }),
             Err(Error::DiskFull) if should_store.is_none() => None,
             Err(error) => return Err(error),
-        },
-        false => recorded_link(inference, request)?,
+        }
+    } else {
+        None
     };
     let parent = link.map_or(parent, |link| link.parent);
     if is_conversation {

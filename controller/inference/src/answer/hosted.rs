@@ -340,32 +340,32 @@ impl HostedRelay<'_> {
 
     /// Converts a provider's error for the client. It is also logged, because a fall-back may hide it from the client.
     fn report_provider_error(&self, error: izar_hosted::Error) -> Error {
-        use izar_hosted::Error as Cause;
+        use izar_hosted::Error as HostedError;
 
         let model = &self.hosted_request.model;
         let fault = match &error {
             _ if self.received_bytes > 0 => ProviderFault::FailedMidStream,
-            Cause::Filtered => ProviderFault::Filtered,
-            Cause::ContextTooLong => ProviderFault::PromptTooLong {
+            HostedError::Filtered => ProviderFault::Filtered,
+            HostedError::ContextTooLong => ProviderFault::PromptTooLong {
                 max_context: model.settings.context,
                 prompt_tokens: self.hosted_request.estimate.tokens(),
             },
-            Cause::Invalid(field) => ProviderFault::Rejected(*field),
-            Cause::RateLimited(wait_s) => ProviderFault::RateLimited {
+            HostedError::Invalid(field) => ProviderFault::Rejected(*field),
+            HostedError::RateLimited(wait_s) => ProviderFault::RateLimited {
                 retry_after_s: *wait_s,
             },
-            Cause::Unreachable(_)
-            | Cause::Proxy(_)
-            | Cause::Certificate(_)
-            | Cause::WrongKey
-            | Cause::UnknownModel
-            | Cause::Unpaid
-            | Cause::Status(300..400 | 502 | 503 | 529)
-            | Cause::Stream(events::Error::Overloaded) => ProviderFault::Down,
-            Cause::ConnectionClosed(_)
-            | Cause::Status(_)
-            | Cause::IdleTimeout(_)
-            | Cause::Stream(_) => ProviderFault::FailedBeforeOutput,
+            HostedError::Unreachable(_)
+            | HostedError::Proxy(_)
+            | HostedError::Certificate(_)
+            | HostedError::WrongKey
+            | HostedError::UnknownModel
+            | HostedError::Unpaid
+            | HostedError::Status(300..400 | 502 | 503 | 529)
+            | HostedError::Stream(events::Error::Overloaded) => ProviderFault::Down,
+            HostedError::ConnectionClosed(_)
+            | HostedError::Status(_)
+            | HostedError::IdleTimeout(_)
+            | HostedError::Stream(_) => ProviderFault::FailedBeforeOutput,
         };
         let cause = self.provider_call.describe_error(&error);
         log::warn!(turn:% = self.request.ctx.turn, model:% = model.name, cause:%; "a hosted model gave no whole answer");

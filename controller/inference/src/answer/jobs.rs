@@ -96,9 +96,9 @@ pub fn crash_watch<'a>(
         let mut crash_watch = CrashWatch::new(fingerprint, caller.key.id.clone());
         // A request may also use other deployments, such as the one that embeds its question.
         if let Some(replica) = &caller.pinned_replica
-            && replica.0 == model.deployment
+            && replica.deployment == model.deployment
         {
-            crash_watch.pinned_worker = Some(replica.1.clone());
+            crash_watch.pinned_worker = Some(replica.worker.clone());
         }
         crash_watch
     })

@@ -43,19 +43,19 @@ pub struct TurnTask {
     request: Box<AdmittedRequest>,
     client: ClientSink,
     running_turn: RunningTurnHandle,
-    /// Becomes `ThisTask` as soon as this task's opening is committed, or may still be.
-    end_recorder: TurnEndRecorder,
+    /// Becomes `This` as soon as this task's opening is committed, or may still be.
+    recording_task: RecordingTask,
 }
 
 /// Which task records the end of a turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum TurnEndRecorder {
-    ThisTask,
+enum RecordingTask {
+    This,
     /// The task of an earlier request, which runs the same turn; or none, because the turn never
     /// began.
-    EarlierTask,
+    Earlier,
     /// The task that has resumed the turn on this same controller.
-    ResumingTask,
+    Resuming,
 }
 
 impl TurnTask {
@@ -71,7 +71,7 @@ impl TurnTask {
             inference,
             request,
             client,
-            end_recorder: TurnEndRecorder::EarlierTask,
+            recording_task: RecordingTask::Earlier,
         };
 
         let answering = async {
@@ -130,7 +130,7 @@ impl TurnTask {
             inference,
             request,
             client,
-            end_recorder,
+            recording_task,
             ..
         } = self;
         let mut submissions = loop {
@@ -175,7 +175,7 @@ impl TurnTask {
             record::record_opening(inference, request),
             future::join_all(&mut submissions)
         );
-        end_recorder.update(opened)?;
+        recording_task.update(opened)?;
         let job_streams: Result<_, RoutingError> = submissions
             .iter_mut()
             .map(|job| {
@@ -215,7 +215,7 @@ impl TurnTask {
 
     async fn record_opening(&mut self) -> Result<(), Error> {
         let opened = record::record_opening(&self.inference, &self.request).await;
-        self.end_recorder.update(opened)
+        self.recording_task.update(opened)
     }
 
     /// Traces for `izar explain` how long the turn waited, and why it did not open.
@@ -304,8 +304,8 @@ impl TurnTask {
         }
         self.running_turn.set_stage(TurnStage::Closing);
         let closing_started = Instant::now();
-        if self.end_recorder == TurnEndRecorder::ThisTask && !self.running_turn.is_current() {
-            self.end_recorder = TurnEndRecorder::ResumingTask;
+        if self.recording_task == RecordingTask::This && !self.running_turn.is_current() {
+            self.recording_task = RecordingTask::Resuming;
         }
         totals.details.total_ms = self.request.ctx.arrived_at.elapsed().as_millis() as u32;
         let has_output = totals.usage.completion_tokens > 0;
@@ -348,8 +348,8 @@ impl TurnTask {
             closing_started,
         );
 
-        match self.end_recorder {
-            TurnEndRecorder::ThisTask => {
+        match self.recording_task {
+            RecordingTask::This => {
                 inference.metrics.turns.with_labels(&[outcome_label]).add(1);
                 record_filter_metrics(&inference, &request, &totals.details.hits);
                 record_route_metrics(&inference, &request, &outcome, falls_back);
@@ -357,10 +357,10 @@ impl TurnTask {
                     record::record_end(&inference, request.ctx.turn, outcome).await;
                 }
             }
-            TurnEndRecorder::EarlierTask => {
+            RecordingTask::Earlier => {
                 repeat::ensure_end_recorded(&inference, &request, outcome).await
             }
-            TurnEndRecorder::ResumingTask => {}
+            RecordingTask::Resuming => {}
         }
         drop((self.running_turn, request));
         if let Some(unsent) = unsent {
@@ -375,7 +375,7 @@ impl TurnTask {
         turn_end: &mut TurnEnd,
         totals: &mut TurnTotals,
     ) -> bool {
-        let is_recorder = self.end_recorder == TurnEndRecorder::ThisTask;
+        let is_recorder = self.recording_task == RecordingTask::This;
         let Self {
             inference, request, ..
         } = self;
@@ -422,7 +422,7 @@ impl TurnTask {
         {
             return Ok(());
         }
-        if self.end_recorder == TurnEndRecorder::EarlierTask {
+        if self.recording_task == RecordingTask::Earlier {
             Box::pin(repeat::ensure_end_recorded(
                 &self.inference,
                 &self.request,
@@ -434,7 +434,7 @@ impl TurnTask {
     }
 }
 
-impl TurnEndRecorder {
+impl RecordingTask {
     /// Makes this task the recorder if the opening is committed, or may still be.
     fn update(&mut self, opened: Result<(), TurnOpeningError>) -> Result<(), Error> {
         if opened
@@ -442,7 +442,7 @@ impl TurnEndRecorder {
             .err()
             .is_none_or(|failure| failure.may_commit)
         {
-            *self = Self::ThisTask;
+            *self = Self::This;
         }
         opened.map_err(|failure| failure.error)
     }

@@ -156,10 +156,12 @@ impl PromptMasker {
         if !may_stop {
             findings.merge(&separate_findings);
         }
-        match is_stopped {
-            true => MaskOutcome::Stopped,
-            false if masked == text => MaskOutcome::Unchanged,
-            false => MaskOutcome::Changed(masked),
+        if is_stopped {
+            MaskOutcome::Stopped
+        } else if masked == text {
+            MaskOutcome::Unchanged
+        } else {
+            MaskOutcome::Changed(masked)
         }
     }
 

@@ -10,9 +10,17 @@ pub struct ScoredToken {
     /// `None` for the first token of a prompt: there is no context to predict it from.
     pub logprob: Option<f32>,
     /// The most probable tokens at this position, best first.
-    pub top_logprobs: Vec<(Vec<u8>, f32)>,
+    pub top_logprobs: Vec<TopLogprob>,
     /// How many characters of the answer come before it.
     pub char_offset: usize,
+}
+
+/// One of the most probable tokens at a position.
+#[derive(Debug, Clone, PartialEq)]
+pub struct TopLogprob {
+    /// Its bytes, or a special token's name.
+    pub token: Vec<u8>,
+    pub logprob: f32,
 }
 
 /// New text that the client may see. Empty while a character or a possible stop string is

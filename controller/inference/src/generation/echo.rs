@@ -28,8 +28,8 @@ pub struct DecodedEcho {
 }
 
 impl DecodedEcho {
-    pub fn new(text: &Arc<ModelTokenizer>, echo: &EchoPrompt) -> Self {
-        let mut detokenizer = text.detokenizer();
+    pub fn new(tokenizer: &Arc<ModelTokenizer>, echo: &EchoPrompt) -> Self {
+        let mut detokenizer = tokenizer.detokenizer();
         let mut decoded_text = String::new();
         let mut offsets = Vec::with_capacity(echo.tokens.len());
         let mut char_offset = 0;
@@ -38,8 +38,8 @@ impl DecodedEcho {
         for token in &echo.tokens {
             offsets.push(char_offset);
             let mut piece = detokenizer.push(*token);
-            if text.token_bytes(*token).is_empty() {
-                piece = String::from_utf8_lossy(&text.token_name(*token)).into_owned();
+            if tokenizer.token_bytes(*token).is_empty() {
+                piece = String::from_utf8_lossy(&tokenizer.token_name(*token)).into_owned();
                 // The client's text does not contain special tokens that the tokenizer has added,
                 // such as the first one. It does contain those that the client wrote itself.
                 if rest
@@ -74,10 +74,10 @@ mod tests {
 
     fn check(tokens: Vec<TokenId>, text: Option<&str>, shown: &str, offsets: &[usize]) {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/llama");
-        let model =
+        let tokenizer =
             Arc::new(ModelTokenizer::new(&TokenizerBundle::from_folder(&folder).unwrap()).unwrap());
         let decoded_echo = DecodedEcho::new(
-            &model,
+            &tokenizer,
             &EchoPrompt {
                 tokens,
                 text: text.map(str::to_owned),
@@ -92,13 +92,14 @@ mod tests {
     #[test]
     fn a_text_prompt_is_repeated_exactly_and_special_tokens_have_names() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/llama");
-        let model = ModelTokenizer::new(&TokenizerBundle::from_folder(&folder).unwrap()).unwrap();
-        let special = model.eos()[0];
-        let name = String::from_utf8(model.token_name(special)).unwrap();
+        let tokenizer =
+            ModelTokenizer::new(&TokenizerBundle::from_folder(&folder).unwrap()).unwrap();
+        let special = tokenizer.eos()[0];
+        let name = String::from_utf8(tokenizer.token_name(special)).unwrap();
         let count = name.chars().count();
         let letters: Vec<TokenId> = ["a", "b"]
             .iter()
-            .map(|text| *model.encode(text).unwrap().last().unwrap())
+            .map(|text| *tokenizer.encode(text).unwrap().last().unwrap())
             .collect();
         let [a, b] = letters[..] else {
             panic!("two letters")

@@ -71,8 +71,8 @@ impl Seen {
 }
 
 impl Answer {
-    fn turn(&self) -> ChoiceGeneration {
-        thread_local!(static TEXT: Arc<ModelTokenizer> = Arc::new(ModelTokenizer::new(&TokenizerBundle::echo()).unwrap()));
+    fn generation(&self) -> ChoiceGeneration {
+        thread_local!(static TOKENIZER: Arc<ModelTokenizer> = Arc::new(ModelTokenizer::new(&TokenizerBundle::echo()).unwrap()));
         let settings = GenerationSettings {
             stop_strings: self.stops.clone(),
             shown_special_tokens: Default::default(),
@@ -88,7 +88,7 @@ impl Answer {
             hides_reasoning: false,
             single_tool_call: false,
         };
-        ChoiceGeneration::new(TEXT.with(Arc::clone), settings)
+        ChoiceGeneration::new(TOKENIZER.with(Arc::clone), settings)
     }
 
     /// The tokens that a correct worker sends.
@@ -136,16 +136,16 @@ impl Answer {
 
     /// What the client sees if a correct worker sends one token at a time.
     fn undisturbed(&self) -> Seen {
-        let mut turn = self.turn();
+        let mut generation = self.generation();
         let mut seen = Seen::default();
         let count = self.expected().len();
         for event in (0..count)
             .map(|at| self.give(at, at + 1))
             .chain([self.done()])
         {
-            let step = turn.handle_event(event);
+            let step = generation.handle_event(event);
             seen.take(&step.delta);
-            seen.usage = turn.usage();
+            seen.usage = generation.usage();
             match step.end {
                 None => {}
                 Some(JobEnd::Finished(finish)) => {
@@ -194,7 +194,7 @@ fn bytes(token: TokenId) -> Vec<u8> {
 /// seen.
 fn check(answer: &Answer, schedule: &[Act]) {
     let expected = answer.undisturbed();
-    let mut turn = answer.turn();
+    let mut generation = answer.generation();
     let mut seen = Seen::default();
     let mut fruitless = 0;
     let mut suspicion = 0;
@@ -209,7 +209,7 @@ fn check(answer: &Answer, schedule: &[Act]) {
         .copied()
         .chain(std::iter::repeat(Act::Give(1)))
     {
-        let at = turn.delivered_tokens().len();
+        let at = generation.delivered_tokens().len();
         let event = match act {
             Act::Lose => JobEvent::Failed {
                 reason: "unused".into(),
@@ -239,21 +239,21 @@ fn check(answer: &Answer, schedule: &[Act]) {
             Act::Repeat { .. } | Act::Skip(_) | Act::Bare => continue,
         };
         let step = if let Act::Lose = act {
-            turn.handle_agent_lost("lost".into())
+            generation.handle_agent_lost("lost".into())
         } else {
-            turn.handle_event(event)
+            generation.handle_event(event)
         };
         seen.take(&step.delta);
-        seen.usage = turn.usage();
+        seen.usage = generation.usage();
         assert!(
             expected.pieces.starts_with(&seen.pieces),
             "{:?} instead of {:?}",
             seen.pieces,
             expected.pieces
         );
-        let came = turn.delivered_tokens().len() - at;
+        let came = generation.delivered_tokens().len() - at;
         assert_eq!(
-            turn.delivered_tokens(),
+            generation.delivered_tokens(),
             &answer.tokens[..at + came],
             "the next worker continues after the tokens that have arrived"
         );
@@ -274,9 +274,9 @@ fn check(answer: &Answer, schedule: &[Act]) {
                 return;
             }
             (Act::Die | Act::Lose, Some(JobEnd::Retry { attempt, .. })) => {
-                fruitless = fruitless + 1;
-                placed = placed + 1;
-                assert!(attempt == placed && fruitless == turn.retries_without_progress());
+                fruitless += 1;
+                placed += 1;
+                assert!(attempt == placed && fruitless == generation.retries_without_progress());
                 assert!(suspicion < MAX_JOB_ATTEMPTS * LOSSES_PER_FAILURE);
             }
             (

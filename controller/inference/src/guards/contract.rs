@@ -222,19 +222,27 @@ impl GuardResponse {
         if has_new_tools {
             replace_tools(content, tools).context("it returned `tools` that it was not sent")?;
         }
-        Ok(match changes.apply_to(content) || has_new_tools {
-            true => GuardVerdict::Changed,
-            false if response["action"] == "NONE" => GuardVerdict::Passed,
-            false => GuardVerdict::Flagged,
+        Ok(if changes.apply_to(content) || has_new_tools {
+            GuardVerdict::Changed
+        } else if response["action"] == "NONE" {
+            GuardVerdict::Passed
+        } else {
+            GuardVerdict::Flagged
         })
     }
 }
 
-/// Where a response differs from what was sent: texts, and the names and arguments of tool calls, by their indexes.
+/// Where a response differs from what was sent: texts and tool calls, by their indexes.
 #[derive(Default)]
 struct GuardChanges<'r> {
     texts: BTreeMap<usize, &'r str>,
-    calls: BTreeMap<usize, (&'r str, &'r str)>,
+    calls: BTreeMap<usize, ChangedToolCall<'r>>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+struct ChangedToolCall<'r> {
+    name: &'r str,
+    arguments: &'r str,
 }
 
 impl<'r> GuardChanges<'r> {
@@ -277,7 +285,8 @@ impl<'r> GuardChanges<'r> {
             );
             check_call_id(&call["id"], &sent.id)?;
             if name != sent.name || arguments != redact(&sent.arguments) {
-                insert_change(&mut self.calls, at, (name, arguments), "tool_calls")?;
+                let changed = ChangedToolCall { name, arguments };
+                insert_change(&mut self.calls, at, changed, "tool_calls")?;
             }
         }
         Ok(())
@@ -315,9 +324,9 @@ impl<'r> GuardChanges<'r> {
         for (&at, &text) in &self.texts {
             *content.texts[at] = text.to_owned();
         }
-        for (&at, &(name, arguments)) in &self.calls {
-            content.tool_calls[at].name = name.to_owned();
-            content.tool_calls[at].arguments = arguments.to_owned();
+        for (&at, call) in &self.calls {
+            content.tool_calls[at].name = call.name.to_owned();
+            content.tool_calls[at].arguments = call.arguments.to_owned();
         }
         !self.texts.is_empty() || !self.calls.is_empty()
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use futures_util::future;
 
-use super::{GuardServices, UNKNOWN_GUARD_REASON};
+use super::{GuardService, GuardServices, UNKNOWN_GUARD_REASON};
 
 /// A guard that no request has used for this long is probed.
 const GUARD_PROBE_INTERVAL: Duration = Duration::from_secs(10);
@@ -50,7 +50,7 @@ impl GuardServices {
     pub fn outages(&self) -> Vec<(String, String)> {
         let outage = |name: String| {
             let reason = match self.services.get(&name) {
-                Some((_, health)) => health.failure.load_full()?.to_string(),
+                Some(service) => service.health.failure.load_full()?.to_string(),
                 None => UNKNOWN_GUARD_REASON.to_owned(),
             };
             let cause = format!("guard {name} gives no verdict: {reason}");
@@ -69,7 +69,7 @@ impl GuardServices {
     }
 
     async fn probe(&self, name: String) {
-        let Some((service, health)) = self.services.get(&name) else {
+        let Some(GuardService { client, health }) = self.services.get(&name) else {
             return;
         };
         if health.was_called.swap(false, Relaxed) {
@@ -80,7 +80,7 @@ impl GuardServices {
             let _ = self
                 .test_text(&name, &mut GUARD_PROBE_TEXT.to_owned())
                 .await;
-        } else if let Err(error) = service.check_reachable().await {
+        } else if let Err(error) = client.check_reachable().await {
             health.record_result(&name, Some(&error));
         }
         health.was_called.store(false, Relaxed);

@@ -17,11 +17,17 @@ pub enum RouteRefusalKind {
 /// The errors with which the models of a route have refused one request.
 #[derive(Default)]
 pub struct RouteRefusals {
-    tried: Vec<(RouteRefusalKind, Error)>,
+    tried: Vec<ModelRefusal>,
     /// Why a hosted model was not even tried.
     skip_reason: Option<Error>,
     /// The route has only one model, whose refusal is final.
     has_single_model: bool,
+}
+
+/// The refusal of one model.
+struct ModelRefusal {
+    kind: RouteRefusalKind,
+    error: Error,
 }
 
 impl RouteRefusals {
@@ -59,7 +65,10 @@ impl RouteRefusals {
             },
             _ => return None,
         };
-        self.tried.push((kind, error.clone()));
+        self.tried.push(ModelRefusal {
+            kind,
+            error: error.clone(),
+        });
         Some(kind)
     }
 
@@ -72,7 +81,7 @@ impl RouteRefusals {
         let last = self
             .skip_reason
             .as_ref()
-            .or(self.tried.last().map(|(_, error)| error))?;
+            .or(self.tried.last().map(|refusal| &refusal.error))?;
         // A provider's failure says more than "no replica", and may have a wait.
         let provider_error = self
             .errors_of_kind(RouteRefusalKind::Busy)
@@ -126,7 +135,7 @@ impl RouteRefusals {
     ) -> impl DoubleEndedIterator<Item = &Error> {
         self.tried
             .iter()
-            .filter(move |(kind, _)| *kind == wanted_kind)
-            .map(|(_, error)| error)
+            .filter(move |refusal| refusal.kind == wanted_kind)
+            .map(|refusal| &refusal.error)
     }
 }

@@ -51,8 +51,18 @@ pub struct BatchPermits {
     project_throttle: KeyedSemaphore<ProjectId>,
 }
 
+/// The permits that a line holds while it runs.
+pub struct LinePermits {
+    _key: Permit<KeyId>,
+    _guarded: Option<GuardedLinePermits>,
+    _tenant: Permit<TenantId>,
+}
+
 /// The additional permits that a line holds if its project has a guard.
-type GuardedLinePermits = Option<(Permit<ProjectId>, Permit<TenantId>)>;
+struct GuardedLinePermits {
+    _project: Permit<ProjectId>,
+    _tenant: Permit<TenantId>,
+}
 
 impl BatchPermits {
     pub fn new(max_lines: u32) -> Self {
@@ -105,9 +115,7 @@ impl RunningBatch {
 
     /// Waits until another line may run. Clients keep half of the key's concurrent requests and of its
     /// rate, and half of the site's nonces.
-    pub async fn acquire_line_permits(
-        &self,
-    ) -> Result<(Permit<KeyId>, GuardedLinePermits, Permit<TenantId>), Error> {
+    pub async fn acquire_line_permits(&self) -> Result<LinePermits, Error> {
         let caller = self.caller()?;
         let concurrent = caller
             .policies()
@@ -139,30 +147,34 @@ impl RunningBatch {
             self.max_concurrent_lines(),
         )
         .await;
-        Ok((key_permit, guard_permits, tenant_permit))
+        Ok(LinePermits {
+            _key: key_permit,
+            _guarded: guard_permits,
+            _tenant: tenant_permit,
+        })
     }
 
     /// A line keeps its permit while it waits for the guard's verdict. So a project with a guard gets half of its
     /// tenant's permits, and all such projects leave a quarter of their tenant's and of the site's permits to others.
-    async fn acquire_guard_permits(&self) -> GuardedLinePermits {
+    async fn acquire_guard_permits(&self) -> Option<GuardedLinePermits> {
         let permits = &self.permits;
         let item = &self.item;
         let lines = self.max_concurrent_lines();
         self.service.keys.config().guard_of(&item.project)?;
-        Some((
-            acquire(
+        Some(GuardedLinePermits {
+            _project: acquire(
                 &permits.project_guarded_lines,
                 &item.project,
                 lines.div_ceil(2),
             )
             .await,
-            acquire(
+            _tenant: acquire(
                 &permits.tenant_guarded_lines,
                 &item.tenant,
                 three_quarters(lines),
             )
             .await,
-        ))
+        })
     }
 
     /// Reserves memory from the budget of the batch's key.

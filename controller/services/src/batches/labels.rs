@@ -100,6 +100,13 @@ pub struct BatchOutcome {
     pub errors: Option<ItemId>,
 }
 
+/// The stop or the end of a batch.
+pub struct BatchMarker<T> {
+    /// When it was stored, in Unix seconds.
+    pub at_s: u64,
+    pub label: T,
+}
+
 impl BatchProgress {
     pub fn record_result(&mut self, entry: &BatchResultEntry) {
         let Some(tokens) = entry.tokens else {
@@ -145,18 +152,18 @@ impl From<Error> for BatchStopReason {
     }
 }
 
-/// Reads the stop or the end of a batch, with its time in Unix seconds.
+/// Reads the stop or the end of a batch.
 pub async fn read_marker<T: DeserializeOwned + Send + 'static>(
     batches: &BatchService,
     batch: &ProjectItem,
     kind: ItemKind,
-) -> Result<Option<(u64, T)>, Error> {
+) -> Result<Option<BatchMarker<T>>, Error> {
     let state = batches.raft.state();
     let Some(marker) = state.read(|state| state.batch_marker(batch, &kind)) else {
         return Ok(None);
     };
-    Ok(Some((
-        marker.id.0.ms() / 1000,
-        batches.items.read_label(&marker).await?,
-    )))
+    Ok(Some(BatchMarker {
+        at_s: marker.id.0.ms() / 1000,
+        label: batches.items.read_label(&marker).await?,
+    }))
 }

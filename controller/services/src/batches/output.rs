@@ -12,7 +12,7 @@ use super::BATCH_ID_PREFIX;
 use super::buffered_writer::BufferedItemWriter;
 use super::job::RunningBatch;
 use super::labels::{self, BatchOutcome};
-use super::results::{OutputLineRanges, SavedBatchResults};
+use super::results::{OutputLineRanges, ResultSave, SavedBatchResults};
 
 /// The purpose of both files.
 const OUTPUT_FILE_PURPOSE: &str = "batch_output";
@@ -33,7 +33,7 @@ pub async fn finish_batch(batch: &RunningBatch) -> Result<(), Error> {
     let stop = labels::read_marker(service, item, ItemKind::BatchStop).await?;
     let end = BatchOutcome {
         progress: results.progress,
-        stop: stop.map(|(_, stop)| stop),
+        stop: stop.map(|stop| stop.label),
         output,
         errors,
     };
@@ -61,7 +61,7 @@ async fn write_file(
         ..
     } = batch;
     let mut parts = Vec::new();
-    for (item, ranges) in &results.saves {
+    for ResultSave { item, ranges } in &results.saves {
         if !select_lines(ranges).is_empty() {
             parts.extend((1..item.parts).map(|index| (item, index, select_lines(ranges))));
         }

@@ -29,7 +29,13 @@ pub struct SavedBatchResults {
     pub progress: BatchProgress,
     /// For each request, whether it has a result.
     pub has_result: Vec<bool>,
-    pub saves: Vec<(ProjectItem, OutputLineRanges)>,
+    pub saves: Vec<ResultSave>,
+}
+
+/// The item of one save, and where its lines are in the item's content.
+pub struct ResultSave {
+    pub item: ProjectItem,
+    pub ranges: OutputLineRanges,
 }
 
 /// The byte ranges of the output lines and the error lines in the content of a [`ItemKind::BatchResults`].
@@ -57,7 +63,7 @@ impl SavedBatchResults {
             .owned_items(&batch.item, &ItemKind::BatchResults)
         {
             let ranges = results.add_save(&batch.service.items.read_label(&item).await?);
-            results.saves.push((item, ranges));
+            results.saves.push(ResultSave { item, ranges });
         }
         Ok(results)
     }

@@ -121,8 +121,8 @@ async fn attempt(
                 .await?;
         }
     }
-    if let Some((_, stop)) = labels::read_marker(batches, item, ItemKind::BatchStop).await? {
-        match list_unanswered(&batch, &stop).await {
+    if let Some(stop) = labels::read_marker(batches, item, ItemKind::BatchStop).await? {
+        match list_unanswered(&batch, &stop.label).await {
             // Without the input file or without free storage, the client still gets the answers.
             Ok(()) | Err(Error::UnknownItem { .. } | Error::StorageFull { .. }) => {}
             Err(error) => return Err(error),

@@ -19,6 +19,7 @@ use izar_state::items::knowledge_bases::SearchableFile;
 use izar_state::items::{ItemCategory, ItemKind, ProjectItem};
 use izar_state::preconditions::CommandPrecondition;
 
+use super::indexes::ModelCompatibilityKey;
 use super::{
     IngestOutcome, KnowledgeBaseSettings, KnowledgeService, internal_error, reindex, totals,
 };
@@ -212,7 +213,7 @@ impl KnowledgeBase {
         if revision == self.settings.revision || self.is_empty(knowledge) {
             Some(true)
         } else {
-            knowledge.cached_compatibility(&self.item, (self.embedding_space, revision))
+            knowledge.cached_compatibility(&self.item, self.compatibility_key(revision))
         }
     }
 
@@ -256,7 +257,7 @@ impl KnowledgeBase {
         if model.revision == self.settings.revision {
             return Ok(true);
         }
-        let cache_key = (self.embedding_space, model.revision);
+        let cache_key = self.compatibility_key(model.revision);
         if let Some(is_compatible) = knowledge.cached_compatibility(&self.item, cache_key) {
             return Ok(is_compatible);
         }
@@ -287,6 +288,13 @@ impl KnowledgeBase {
             .any(|(stored_vectors, new_vectors)| is_same_direction(stored_vectors, new_vectors));
         knowledge.cache_compatibility(&self.item, cache_key, is_compatible);
         Ok(is_compatible)
+    }
+
+    fn compatibility_key(&self, revision: Hash) -> ModelCompatibilityKey {
+        ModelCompatibilityKey {
+            embedding_space: self.embedding_space,
+            revision,
+        }
     }
 
     /// A small item with passages whose vectors are in the current embedding space.

@@ -71,14 +71,24 @@ struct SearchIndexState {
     /// How far removals have reached the index, even if it cannot be opened or cannot add documents.
     removals_position: Mutex<Option<IndexSyncPosition>>,
     /// The last comparison of a revision with the vectors of an embedding space (`base`).
-    compatibility: Mutex<Option<(ModelCompatibilityKey, bool)>>,
+    compatibility: Mutex<Option<ModelCompatibility>>,
 }
 
-/// An embedding space and a model revision.
-type ModelCompatibilityKey = (Option<ItemId>, Hash);
+/// Whether a model revision reproduces the vectors of an embedding space.
+#[derive(Clone, Copy)]
+struct ModelCompatibility {
+    key: ModelCompatibilityKey,
+    is_compatible: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct ModelCompatibilityKey {
+    pub embedding_space: Option<ItemId>,
+    pub revision: Hash,
+}
 
 impl SearchIndexState {
-    fn compatibility(&self) -> MutexGuard<'_, Option<(ModelCompatibilityKey, bool)>> {
+    fn compatibility(&self) -> MutexGuard<'_, Option<ModelCompatibility>> {
         self.compatibility
             .lock()
             .expect("no panic while it is held")
@@ -135,19 +145,20 @@ impl KnowledgeService {
     pub(super) fn cached_compatibility(
         &self,
         knowledge_base: &ProjectItem,
-        question: ModelCompatibilityKey,
+        key: ModelCompatibilityKey,
     ) -> Option<bool> {
-        let (stored_key, is_compatible) = (*self.index_state(knowledge_base).compatibility())?;
-        (stored_key == question).then_some(is_compatible)
+        let cached = (*self.index_state(knowledge_base).compatibility())?;
+        (cached.key == key).then_some(cached.is_compatible)
     }
 
     pub(super) fn cache_compatibility(
         &self,
         knowledge_base: &ProjectItem,
-        question: ModelCompatibilityKey,
+        key: ModelCompatibilityKey,
         is_compatible: bool,
     ) {
-        *self.index_state(knowledge_base).compatibility() = Some((question, is_compatible));
+        *self.index_state(knowledge_base).compatibility() =
+            Some(ModelCompatibility { key, is_compatible });
     }
 
     fn config(&self) -> Arc<ReplicatedConfig> {

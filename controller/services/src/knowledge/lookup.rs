@@ -32,8 +32,14 @@ pub struct KnowledgeBaseSearch<'a> {
     pub model: ResolvedModel,
     pub retrieval: &'a RetrievalOptions,
     /// The `follow_up::query_texts`, with their vectors.
-    pub queries: Arc<[(String, Vec<f32>)]>,
+    pub queries: Arc<[EmbeddedQuery]>,
     pub filter: Option<Arc<Filter>>,
+}
+
+/// A query text and its vector.
+pub struct EmbeddedQuery {
+    pub text: String,
+    pub vector: Vec<f32>,
 }
 
 /// The best passages, best first.
@@ -44,8 +50,12 @@ pub struct RankedPassages {
     pub best_query: usize,
 }
 
-/// The part of stored passages that was read last, with its item and its index.
-type CachedItemPart = Option<((ItemId, usize), Vec<u8>)>;
+/// The part of stored passages that was read last.
+struct CachedItemPart {
+    item: ItemId,
+    index: usize,
+    bytes: Vec<u8>,
+}
 
 impl RankedPassages {
     pub fn merge(&mut self, other: Self) {
@@ -92,11 +102,11 @@ impl KnowledgeBaseSearch<'_> {
         let limit = self.retrieval.max_passages;
         let space = self.base.embedding_space.map(|id| id.0.0);
         self.offload(move || {
-            let texts = Vec::from_iter(queries.iter().map(|(text, _)| with_keywords(text)));
+            let texts = Vec::from_iter(queries.iter().map(|query| with_keywords(&query.text)));
             let pairs = texts.iter().zip(queries.iter());
-            let queries = Vec::from_iter(pairs.map(|(text, (_, vector))| SearchQuery {
+            let queries = Vec::from_iter(pairs.map(|(text, query)| SearchQuery {
                 text,
-                vector,
+                vector: &query.vector,
                 keyword_weight,
                 limit,
                 filter: filter.as_deref(),
@@ -141,7 +151,7 @@ impl KnowledgeBaseSearch<'_> {
                 .load_sources(results.top_hits(1.0, ranking::SCRIPT_CHECK_PASSAGES), stale)
                 .await?;
             let model = self.model.clone();
-            let text = self.queries[0].0.clone();
+            let text = self.queries[0].text.clone();
             if !self
                 .offload(move || ranking::can_read_script(&model, &text, &samples))
                 .await?
@@ -181,7 +191,7 @@ impl KnowledgeBaseSearch<'_> {
     async fn load_source(
         &self,
         hit: &SearchHit,
-        last_part: &mut CachedItemPart,
+        last_part: &mut Option<CachedItemPart>,
     ) -> Result<PassageSearchHit, Error> {
         let ids = [hit.document, hit.source].map(|id| ItemId(TurnId(id)));
         let find = |state: &ReplicatedState| state.find_searchable(&self.base.item.project, ids);
@@ -213,7 +223,7 @@ impl KnowledgeBaseSearch<'_> {
         &self,
         item: &ProjectItem,
         span: Range<usize>,
-        last_part: &mut CachedItemPart,
+        last_part: &mut Option<CachedItemPart>,
     ) -> Result<Passage, Error> {
         let Some(list) = self.knowledge.inference.word_list(&item.project).await? else {
             return embedded_passages::parse_passage(
@@ -252,12 +262,12 @@ impl KnowledgeBaseSearch<'_> {
         &self,
         item: &ProjectItem,
         span: Range<usize>,
-        last_part: &mut CachedItemPart,
+        last_part: &mut Option<CachedItemPart>,
     ) -> Result<Vec<u8>, Error> {
         let mut bytes = Vec::new();
         for index in span.start / MAX_ITEM_PART_BYTES..span.end.div_ceil(MAX_ITEM_PART_BYTES) {
             let part = match last_part.take() {
-                Some((part_key, part)) if part_key == (item.id, index) => part,
+                Some(cached) if cached.item == item.id && cached.index == index => cached.bytes,
                 _ => {
                     self.knowledge
                         .items
@@ -272,7 +282,11 @@ impl KnowledgeBaseSearch<'_> {
                 part.get(within)
                     .ok_or_else(|| internal_error(embedded_passages::DamagedPassagesError))?,
             );
-            *last_part = Some(((item.id, index), part));
+            *last_part = Some(CachedItemPart {
+                item: item.id,
+                index,
+                bytes: part,
+            });
         }
         Ok(bytes)
     }

@@ -12,7 +12,7 @@ use izar_inference::request_context::RequestContext;
 use izar_state::access::policy::ApiOperation;
 use izar_state::items::ItemKind;
 
-use super::lookup::{KnowledgeBaseSearch, RankedPassages};
+use super::lookup::{EmbeddedQuery, KnowledgeBaseSearch, RankedPassages};
 use super::{KnowledgeBase, KnowledgeService, filter, follow_up, ranking};
 
 /// The longest query, in bytes. An embedding model reads less.
@@ -111,7 +111,12 @@ async fn retrieve(
             base: &base,
             model,
             retrieval,
-            queries: texts.iter().cloned().zip(vectors.await?).collect(),
+            queries: texts
+                .iter()
+                .cloned()
+                .zip(vectors.await?)
+                .map(|(text, vector)| EmbeddedQuery { text, vector })
+                .collect(),
             filter: filter.clone(),
         };
         ranked.merge(Box::pin(base_search.run()).await?);

@@ -2,15 +2,26 @@
 
 use izar_documents::document::DocumentWarning;
 
+/// The pages that a warning names.
+#[derive(Default)]
+struct WarnedPages {
+    pages: Vec<u32>,
+    /// Whether the warning also concerns later pages.
+    has_more: bool,
+}
+
 /// The warnings that may concern a page. Each lists only that page, or none if its pages are not known.
 pub fn for_page(mut warnings: Vec<DocumentWarning>, page: Option<u32>) -> Vec<DocumentWarning> {
     let Some(page) = page else {
         return warnings;
     };
     warnings.retain_mut(|warning| {
-        let (pages, has_more) = match std::mem::take(&mut warning.pages) {
+        let WarnedPages { pages, has_more } = match std::mem::take(&mut warning.pages) {
             pages if pages.is_empty() => pages_in_message(&warning.message).unwrap_or_default(),
-            pages => (pages, false),
+            pages => WarnedPages {
+                pages,
+                has_more: false,
+            },
         };
         if pages.contains(&page) {
             warning.pages.push(page);
@@ -21,11 +32,14 @@ pub fn for_page(mut warnings: Vec<DocumentWarning>, page: Option<u32>) -> Vec<Do
     warnings
 }
 
-/// The pages in a message, and whether later ones follow. Up to version 0.3.0, they were stored only there.
-fn pages_in_message(message: &str) -> Option<(Vec<u32>, bool)> {
+/// The pages in a message. Up to version 0.3.0, they were stored only there.
+fn pages_in_message(message: &str) -> Option<WarnedPages> {
     let (list, _) = message.split_once(" (page")?.1.split_once(')')?;
     let pages = list.split([' ', ',']).filter_map(|word| word.parse().ok());
-    Some((pages.collect(), list.ends_with("and more")))
+    Some(WarnedPages {
+        pages: pages.collect(),
+        has_more: list.ends_with("and more"),
+    })
 }
 
 #[cfg(test)]

@@ -16,7 +16,14 @@ const EVENT_NAME_ORDER: [&str; 9] = [
 
 /// The events so far, each with its sort key.
 #[derive(Default)]
-struct TuningEventList(Vec<(Option<(usize, usize)>, Value)>);
+struct TuningEventList(Vec<(Option<EventSortKey>, Value)>);
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct EventSortKey {
+    step: usize,
+    /// 0 for the event of the step itself; the others follow in `EVENT_NAME_ORDER`.
+    rank: usize,
+}
 
 /// Responds with a page of a job's events.
 pub fn list(job: &ProjectItem, log: &TrainingLog, page: &PageQuery) -> HandlerResult {
@@ -161,11 +168,14 @@ fn step_time(log: &TrainingLog, steps: usize) -> u64 {
 
 /// The sort key of an event. It is derived from the id alone, because the event that a cursor names may be gone: only
 /// the last checkpoint has an event.
-fn sort_key(id: &str) -> Option<(usize, usize)> {
+fn sort_key(id: &str) -> Option<EventSortKey> {
     if let Ok(step) = id.parse() {
-        return Some((step, 0));
+        return Some(EventSortKey { step, rank: 0 });
     }
     let (name, step) = id.split_once('-').unwrap_or((id, "0"));
     let rank = EVENT_NAME_ORDER.iter().position(|known| *known == name)?;
-    Some((step.parse().ok()?, 1 + rank))
+    Some(EventSortKey {
+        step: step.parse().ok()?,
+        rank: 1 + rank,
+    })
 }

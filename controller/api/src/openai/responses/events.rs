@@ -89,11 +89,9 @@ impl ResponsesEventWriter {
         };
         let kind = item.kind;
         let item_id = item.id.clone();
-        let (item, part) = (
-            self.output.item_json(item, false),
-            self.output.part_json(item, false),
-        );
-        let data = json!({"output_index": index, "item": item});
+        let item_json = self.output.item_json(item, false);
+        let part_json = self.output.part_json(item, false);
+        let data = json!({"output_index": index, "item": item_json});
         self.write_event(cursor, "response.output_item.added", &data, out);
         let (name, index_field) = match kind {
             AnswerPartKind::Call(_) | AnswerPartKind::Arguments(_) => return,
@@ -104,7 +102,8 @@ impl ResponsesEventWriter {
                 ("response.content_part.added", "content_index")
             }
         };
-        let data = json!({"item_id": item_id, "output_index": index, index_field: 0, "part": part});
+        let data =
+            json!({"item_id": item_id, "output_index": index, index_field: 0, "part": part_json});
         self.write_event(None, name, &data, out);
     }
 

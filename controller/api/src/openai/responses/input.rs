@@ -220,7 +220,7 @@ fn add_reference(
         );
         return Err(Error::invalid(field, message));
     }
-    let Some((kind, turn, index)) = parse_item_id(&id) else {
+    let Some(OutputItemId { kind, turn, index }) = parse_item_id(&id) else {
         return Err(Error::UnknownItem { id });
     };
     options.references.push(AnswerItemReference {
@@ -233,8 +233,14 @@ fn add_reference(
     Ok(())
 }
 
-/// Parses the id of an output item into its kind, its turn and its index.
-fn parse_item_id(id: &str) -> Option<(AnswerPartKind, TurnId, usize)> {
+/// The parts of an output item's id.
+struct OutputItemId {
+    kind: AnswerPartKind,
+    turn: TurnId,
+    index: usize,
+}
+
+fn parse_item_id(id: &str) -> Option<OutputItemId> {
     let (prefix, rest) = id.split_once('_')?;
     let (turn, index) = rest.split_once('_')?;
     let kind = match prefix {
@@ -246,7 +252,11 @@ fn parse_item_id(id: &str) -> Option<(AnswerPartKind, TurnId, usize)> {
     let turn = u128::from_str_radix(turn, 16)
         .ok()
         .filter(|number| *number > 0)?;
-    Some((kind, TurnId(turn), index.parse().ok()?))
+    Some(OutputItemId {
+        kind,
+        turn: TurnId(turn),
+        index: index.parse().ok()?,
+    })
 }
 
 fn message_from_content(

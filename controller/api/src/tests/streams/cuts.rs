@@ -84,7 +84,7 @@ impl Reader {
 /// Everything that one controller writes, starting where the client is. `order` says which choice
 /// receives tokens next, and how many; 0 means that its worker fails.
 fn serve(fixture: &Fixture, from: Option<&StreamCursor>, order: &[(usize, usize)]) -> String {
-    thread_local!(static TEXT: Arc<ModelTokenizer> = Arc::new(ModelTokenizer::new(&TokenizerBundle::echo()).unwrap()));
+    thread_local!(static TOKENIZER: Arc<ModelTokenizer> = Arc::new(ModelTokenizer::new(&TokenizerBundle::echo()).unwrap()));
     let count = fixture.choices.len();
     let cursor = from
         .cloned()
@@ -101,7 +101,7 @@ fn serve(fixture: &Fixture, from: Option<&StreamCursor>, order: &[(usize, usize)
     let generation = |tokens: &Vec<TokenId>| {
         let max_tokens = tokens.len().max(1) as u32;
         ChoiceGeneration::new(
-            TEXT.with(Arc::clone),
+            TOKENIZER.with(Arc::clone),
             GenerationSettings {
                 shown_special_tokens: Default::default(),
                 stop_strings: fixture.stops.clone(),

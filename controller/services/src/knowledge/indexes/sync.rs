@@ -270,14 +270,14 @@ impl IndexSynchronizer<'_> {
                     knowledge.items.read_content(&file.passages)
                 );
                 match read {
-                    Ok((label, outcome, content)) => {
+                    Ok((metadata, outcome, content)) => {
                         bytes += content.len();
-                        batch.push((
+                        batch.push(LoadedFile {
                             file,
-                            label,
-                            outcome.space == embedding_space_of(&self.settings_item),
+                            metadata,
+                            is_in_space: outcome.space == embedding_space_of(&self.settings_item),
                             content,
-                        ));
+                        });
                     }
                     Err(Error::UnknownItem { .. }) => {}
                     Err(error) => return Err(error),
@@ -286,9 +286,9 @@ impl IndexSynchronizer<'_> {
 
             let index = self.index.clone();
             let storage = self.knowledge.segment_folder(self.knowledge_base);
-            let label: KnowledgeBaseSettings =
+            let settings: KnowledgeBaseSettings =
                 knowledge.items.read_label(&self.settings_item).await?;
-            let dimensions = label.dimensions.map(|count| count as usize);
+            let dimensions = settings.dimensions.map(|count| count as usize);
             offload_io(move || {
                 let documents = batch
                     .into_iter()
@@ -317,10 +317,25 @@ impl IndexSynchronizer<'_> {
     }
 }
 
+/// A file, with all that the index needs of it.
+struct LoadedFile {
+    file: SearchableFile,
+    metadata: DocumentMetadata,
+    /// Whether its vectors are in the current embedding space.
+    is_in_space: bool,
+    /// Its stored passages.
+    content: Vec<u8>,
+}
+
 /// Builds the document for the index. One of another embedding space gets vectors of zeros, so that only its keywords
 /// count.
 fn to_index_document(
-    (file, metadata, is_in_space, content): (SearchableFile, DocumentMetadata, bool, Vec<u8>),
+    LoadedFile {
+        file,
+        metadata,
+        is_in_space,
+        content,
+    }: LoadedFile,
     dimensions: Option<usize>,
 ) -> Result<izar_search::IndexDocument, embedded_passages::DamagedPassagesError> {
     let spans = embedded_passages::passage_spans(&content)?;
