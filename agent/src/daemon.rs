@@ -2,7 +2,7 @@
 //! reverse.
 
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,15 +11,19 @@ use futures_util::future::LocalBoxFuture;
 use izar_common::durable::{self, ReadPermission};
 use izar_common::health::gpu::GpuHealthMode;
 use izar_common::id::{NodeIdentity, NodeRole};
+use izar_common::scrub::ScrubSettings;
+use izar_common::wire::agent::{AgentIncidents, CudaInventory};
 use izar_common::{blob, disk, quic, service, tasks, tls};
 use izar_spread::AgentSwarm;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::config::Config;
-use crate::gpu::GpuMonitor;
+use crate::gpu::{GpuMonitor, GpuSettings};
 use crate::link::{ControllerLink, MachineFacts, MachineMonitors};
 use crate::probe;
 use crate::repairs::GpuRepairExecutor;
+use crate::worker::disk::ModelDiskMonitor;
 use crate::worker::files::ModelFileSources;
 use crate::worker::{WorkerLaunchOptions, WorkerSupervisor, sweep};
 
@@ -49,6 +53,15 @@ pub struct AgentDaemon {
     _background_tasks: JoinSet<()>,
     /// Held so that no second agent uses the same data directory.
     _lock: File,
+}
+
+/// The changing state of the machine, which background tasks update and the link reports.
+struct MachineState {
+    certificates: Arc<tls::DaemonCertificates>,
+    disk_space: Arc<disk::DiskSpaceGauge>,
+    cuda_inventory: watch::Sender<Option<CudaInventory>>,
+    incidents: watch::Sender<AgentIncidents>,
+    model_disk: ModelDiskMonitor,
 }
 
 impl AgentDaemon {
@@ -87,112 +100,36 @@ impl AgentDaemon {
             attached_gpus.collect(),
             &config.data_dir,
         );
-        let options = WorkerLaunchOptions {
-            exe: exe.clone(),
-            threads: config.engine.threads,
-            cpus: config.engine.cpus.map_or_else(Vec::new, |cpus| cpus.0),
-            gpu_timeout: match config.engine.card_timeout_s {
-                Some(seconds) => Duration::from_secs(seconds),
-                None => izar_kernels::startup::timeout()?,
-            },
-            allow_cuda_graphs: match config.engine.card_graphs {
-                Some(are_allowed) => are_allowed,
-                None => izar_kernels::startup::allows_graphs()?,
-            },
-            logical_cores: facts.cores,
-            gpu_count: facts.gpu_count,
-            data_dir: config.data_dir.clone(),
-            external_engines: config.engines,
-            log_level: config.log.level.clone(),
-            kernel_report: config
-                .engine
-                .kernel_report
-                .unwrap_or("/var/log/izar-kernels.txt".into()),
-        };
+        let options = worker_launch_options(&config, &exe, &facts)?;
         let swarm = AgentSwarm::start(&endpoint, store.clone(), config.spread)?;
         let file_sources = ModelFileSources::new(swarm.clone());
         let workers = WorkerSupervisor::start(options, store.clone(), file_sources.clone());
         workers.follow_gpu_health(gpu_monitor.clone());
 
-        // Repair GPUs when the leader orders it, and test those that come back.
-        let probe_program = config.gpu.probe.clone().unwrap_or_else(|| exe.clone());
-        let repair_executor = GpuRepairExecutor::new(
-            gpu_monitor.clone(),
-            workers.clone(),
-            probe_program.clone(),
-            config.gpu.helper.clone(),
-            &config.data_dir,
-        );
-        let mut repair_tasks = JoinSet::new();
-        repair_tasks.spawn(tasks::vital("repairs", repair_executor.run()));
-        if config.gpu.mode != GpuHealthMode::Observe {
-            repair_tasks.spawn(tasks::vital(
-                "gpu-probe",
-                probe::probe_recovered_gpus(gpu_monitor.clone(), probe_program),
-            ));
-        }
+        let repair_tasks =
+            start_repairs(&config.gpu, &config.data_dir, &exe, &gpu_monitor, &workers);
 
         // Connect to the controllers.
         let certificates = Arc::new(tls::DaemonCertificates::new(node_tls, None));
-        let disk_space = Arc::new(disk::DiskSpaceGauge::default());
-        let cuda_inventory = tokio::sync::watch::Sender::new(None);
-        let incidents = tokio::sync::watch::Sender::default();
-        let model_disk = crate::worker::disk::ModelDiskMonitor::default();
+        let machine = MachineState::new(certificates.clone());
         let link = ControllerLink::start(
             endpoint.clone(),
             controllers.clone(),
             workers.clone(),
             file_sources,
             facts,
-            MachineMonitors {
-                certificates: certificates.clone(),
-                disk_space: disk_space.clone(),
-                cuda_inventory: cuda_inventory.subscribe(),
-                incidents: incidents.subscribe(),
-                model_disk: model_disk.clone(),
-            },
+            machine.monitors(),
             gpu_monitor.clone(),
         );
 
-        let mut background_tasks = JoinSet::new();
-        let data_dir = config.data_dir.clone();
-        background_tasks.spawn(tasks::restarting(
-            "certificates",
-            certificates.clone(),
-            |watched_certificates| async move { watched_certificates.watch_expiry().await },
-        ));
-        background_tasks.spawn(tasks::restarting(
-            "disk",
-            (data_dir.clone(), disk_space),
-            |(folder, disk_space)| async move { disk::watch(&folder, &disk_space).await },
-        ));
-        background_tasks.spawn(tasks::restarting(
-            "scrub",
-            (data_dir.clone(), store.clone()),
-            move |(folder, store)| config.scrub.run(folder, store, || async { Vec::new() }),
-        ));
-        background_tasks.spawn(tasks::restarting(
-            "troubles",
-            (data_dir, incidents),
-            |(folder, sender)| crate::incident_report::watch(folder, sender),
-        ));
-        background_tasks.spawn(tasks::restarting(
-            "cards",
-            (exe, gpu_monitor.clone(), workers.clone(), cuda_inventory),
-            |(exe, gpu_monitor, workers, sender)| {
-                crate::cuda_inventory::watch(exe, gpu_monitor, workers, sender)
-            },
-        ));
-        background_tasks.spawn(tasks::restarting(
-            "model-disk",
-            (model_disk, workers.assignments(), store.clone()),
-            |(disk, assignments, store)| disk.watch(assignments, store),
-        ));
-        background_tasks.spawn(tasks::restarting(
-            "model-sweep",
-            (workers.assignments(), store),
-            |(assignments, store)| sweep::run(assignments, store),
-        ));
+        let mut background_tasks = machine.start_background_tasks(
+            &config.data_dir,
+            config.scrub,
+            exe,
+            store,
+            &gpu_monitor,
+            &workers,
+        );
         if service::is_managed() {
             background_tasks.spawn(tasks::restarting(
                 "status",
@@ -256,6 +193,145 @@ impl AgentDaemon {
         self.gpu_monitor.stop();
         tokio::join!(self.swarm.stop(), self.endpoint.close());
     }
+}
+
+impl MachineState {
+    fn new(certificates: Arc<tls::DaemonCertificates>) -> Self {
+        Self {
+            certificates,
+            disk_space: Arc::default(),
+            cuda_inventory: watch::Sender::new(None),
+            incidents: watch::Sender::default(),
+            model_disk: ModelDiskMonitor::default(),
+        }
+    }
+
+    fn monitors(&self) -> MachineMonitors {
+        MachineMonitors {
+            certificates: self.certificates.clone(),
+            disk_space: self.disk_space.clone(),
+            cuda_inventory: self.cuda_inventory.subscribe(),
+            incidents: self.incidents.subscribe(),
+            model_disk: self.model_disk.clone(),
+        }
+    }
+
+    /// Starts the tasks that update this state, and those that look for damaged and unused files.
+    fn start_background_tasks(
+        self,
+        data_dir: &Path,
+        scrub: ScrubSettings,
+        exe: PathBuf,
+        store: blob::BlobStore,
+        gpu_monitor: &GpuMonitor,
+        workers: &WorkerSupervisor,
+    ) -> JoinSet<()> {
+        let mut background_tasks = JoinSet::new();
+        background_tasks.spawn(tasks::restarting(
+            "certificates",
+            self.certificates,
+            |watched_certificates| async move { watched_certificates.watch_expiry().await },
+        ));
+        background_tasks.spawn(tasks::restarting(
+            "disk",
+            (data_dir.to_owned(), self.disk_space),
+            |(folder, disk_space)| async move { disk::watch(&folder, &disk_space).await },
+        ));
+        background_tasks.spawn(tasks::restarting(
+            "scrub",
+            (data_dir.to_owned(), store.clone()),
+            move |(folder, store)| scrub.run(folder, store, || async { Vec::new() }),
+        ));
+        background_tasks.spawn(tasks::restarting(
+            "troubles",
+            (data_dir.to_owned(), self.incidents),
+            |(folder, sender)| crate::incident_report::watch(folder, sender),
+        ));
+        background_tasks.spawn(tasks::restarting(
+            "cards",
+            (
+                exe,
+                gpu_monitor.clone(),
+                workers.clone(),
+                self.cuda_inventory,
+            ),
+            |(exe, gpu_monitor, workers, sender)| {
+                crate::cuda_inventory::watch(exe, gpu_monitor, workers, sender)
+            },
+        ));
+        background_tasks.spawn(tasks::restarting(
+            "model-disk",
+            (self.model_disk, workers.assignments(), store.clone()),
+            |(disk, assignments, store)| disk.watch(assignments, store),
+        ));
+        background_tasks.spawn(tasks::restarting(
+            "model-sweep",
+            (workers.assignments(), store),
+            |(assignments, store)| sweep::run(assignments, store),
+        ));
+        background_tasks
+    }
+}
+
+fn worker_launch_options(
+    config: &Config,
+    exe: &Path,
+    facts: &MachineFacts,
+) -> anyhow::Result<WorkerLaunchOptions> {
+    Ok(WorkerLaunchOptions {
+        exe: exe.to_owned(),
+        threads: config.engine.threads,
+        cpus: config
+            .engine
+            .cpus
+            .clone()
+            .map_or_else(Vec::new, |cpus| cpus.0),
+        gpu_timeout: match config.engine.card_timeout_s {
+            Some(seconds) => Duration::from_secs(seconds),
+            None => izar_kernels::startup::timeout()?,
+        },
+        allow_cuda_graphs: match config.engine.card_graphs {
+            Some(are_allowed) => are_allowed,
+            None => izar_kernels::startup::allows_graphs()?,
+        },
+        logical_cores: facts.cores,
+        gpu_count: facts.gpu_count,
+        data_dir: config.data_dir.clone(),
+        external_engines: config.engines.clone(),
+        log_level: config.log.level.clone(),
+        kernel_report: config
+            .engine
+            .kernel_report
+            .clone()
+            .unwrap_or("/var/log/izar-kernels.txt".into()),
+    })
+}
+
+/// Starts the tasks that repair GPUs when the leader orders it, and test those that come back.
+fn start_repairs(
+    settings: &GpuSettings,
+    data_dir: &Path,
+    exe: &Path,
+    gpu_monitor: &GpuMonitor,
+    workers: &WorkerSupervisor,
+) -> JoinSet<()> {
+    let probe_program = settings.probe.clone().unwrap_or_else(|| exe.to_owned());
+    let repair_executor = GpuRepairExecutor::new(
+        gpu_monitor.clone(),
+        workers.clone(),
+        probe_program.clone(),
+        settings.helper.clone(),
+        data_dir,
+    );
+    let mut repair_tasks = JoinSet::new();
+    repair_tasks.spawn(tasks::vital("repairs", repair_executor.run()));
+    if settings.mode != GpuHealthMode::Observe {
+        repair_tasks.spawn(tasks::vital(
+            "gpu-probe",
+            probe::probe_recovered_gpus(gpu_monitor.clone(), probe_program),
+        ));
+    }
+    repair_tasks
 }
 
 /// Returns why the configured certificates could not be used at a start or a reload, if so. Opens

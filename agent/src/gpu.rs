@@ -38,7 +38,9 @@ pub mod state_machine;
 pub mod work_share;
 pub mod xid;
 
-use health_tracker::{GpuHealthTracker, GpuIdentity, GpuLogEntry, GpuTrackerConfig};
+use health_tracker::{
+    GpuHealthTracker, GpuIdentity, GpuLogEntry, GpuStateTransition, GpuTrackerConfig,
+};
 pub use work_share::{WorkShare, WorkSharePolicy};
 
 /// How long NVML waits for an event before the call is repeated.
@@ -310,23 +312,23 @@ impl GpuMonitorShared {
             reason,
         } in entries
         {
-            match transition {
-                Some((
-                    from,
-                    to @ (GpuState::Healthy
-                    | GpuState::Probation
-                    | GpuState::Resetting
-                    | GpuState::Rebooting),
-                )) => {
+            let Some(GpuStateTransition { from, to }) = transition else {
+                log::warn!(gpu:%, index, reason; "the GPU driver reported an error");
+                continue;
+            };
+            match to {
+                GpuState::Healthy
+                | GpuState::Probation
+                | GpuState::Resetting
+                | GpuState::Rebooting => {
                     log::info!(gpu:%, index, from:%, to:%, reason; "a GPU's state changed");
                 }
-                Some((from, to @ (GpuState::Degraded | GpuState::Unknown))) => {
+                GpuState::Degraded | GpuState::Unknown => {
                     log::warn!(gpu:%, index, from:%, to:%, reason; "a GPU's state changed for the worse")
                 }
-                Some((from, to)) => {
+                _ => {
                     log::warn!(message_id = events::GPU_STOPPED, gpu:%, index, from:%, to:%, reason; "a GPU's state changed for the worse")
                 }
-                None => log::warn!(gpu:%, index, reason; "the GPU driver reported an error"),
             }
         }
     }
@@ -492,7 +494,8 @@ fn watch_nvml_events(shared: &GpuMonitorShared, path: Option<PathBuf>) {
         };
         let result = nvml::open(path.as_deref()).map_err(|error| error.to_string()).and_then(|nvml| {
             let events = nvml::NvmlEventListener::register_all(&nvml)?;
-            for (index, reason) in events.unsupported_gpus.iter().filter(|(index, _)| logged_gpus.insert(*index)) {
+            let unlogged = events.unsupported_gpus.iter().filter(|gpu| logged_gpus.insert(gpu.index));
+            for nvml::UnsupportedGpu { index, reason } in unlogged {
                 log::warn!(index, reason; "a GPU reports no events; relying on its readings and the kernel's log");
             }
             while !shared.stop.is_cancelled() && !shared.nvml_gate.is_closed() {

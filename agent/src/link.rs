@@ -365,7 +365,7 @@ async fn send_reports(
     loop {
         watchdog.begin_work();
         changes.mark_unchanged();
-        let sent = Instant::now();
+        let report_at = Instant::now();
         // Read before the report, so that the report names every worker that has a sketch.
         let sketches = shared.workers.prefix_sketches();
         let fallbacks = shared.workers.kernel_fallbacks();
@@ -378,7 +378,7 @@ async fn send_reports(
         for (worker, sketch) in &sketches {
             if sent_sketches
                 .get(worker)
-                .is_none_or(|sent| !Arc::ptr_eq(sent, sketch))
+                .is_none_or(|sent_sketch| !Arc::ptr_eq(sent_sketch, sketch))
             {
                 tx.send(&AgentToController::Sketch {
                     worker: worker.clone(),
@@ -393,11 +393,11 @@ async fn send_reports(
             sent_faults = Some(faults.clone());
             updates.push(AgentToController::Faults(Tagged(faults)));
         }
-        let workers = shared.workers.thread_allocations();
-        if workers != sent_threads {
-            sent_threads.clone_from(&workers);
+        let threads = shared.workers.thread_allocations();
+        if threads != sent_threads {
+            sent_threads.clone_from(&threads);
             updates.push(AgentToController::Threads(Tagged(WorkerThreadsReport {
-                workers,
+                workers: threads,
             })));
         }
         if *shared.monitors.cuda_inventory.borrow() != sent_inventory {
@@ -416,11 +416,11 @@ async fn send_reports(
             let measured = model_disk.borrow_and_update().clone();
             updates.extend(measured.map(|disk| AgentToController::ModelDisk(Tagged(disk))));
         }
-        let workers = shared.workers.used_since(last_report_at);
-        last_report_at = sent;
-        if !workers.is_empty() {
+        let used_workers = shared.workers.used_since(last_report_at);
+        last_report_at = report_at;
+        if !used_workers.is_empty() {
             updates.push(AgentToController::Used(Tagged(RecentlyUsedWorkers {
-                workers,
+                workers: used_workers,
             })));
         }
         for message in updates {
@@ -434,10 +434,15 @@ async fn send_reports(
             tx.send(&AgentToController::Machine(machine)).await?;
         }
         watchdog.set_deadline(MIN_REPORT_INTERVAL + IDLE_REPORT_INTERVAL);
-        sleep_until(sent + MIN_REPORT_INTERVAL).await;
+        sleep_until(report_at + MIN_REPORT_INTERVAL).await;
+        let interval = if shared.workers.is_busy() {
+            BUSY_REPORT_INTERVAL
+        } else {
+            IDLE_REPORT_INTERVAL
+        };
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return Ok(()) },
-            () = sleep_until(sent + if shared.workers.is_busy() { BUSY_REPORT_INTERVAL } else { IDLE_REPORT_INTERVAL }) => {}
+            () = sleep_until(report_at + interval) => {}
         }
     }
 }

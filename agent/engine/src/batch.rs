@@ -53,7 +53,7 @@ pub const URGENT_BATCH_SLOTS: usize = 4;
 
 const _: () = assert!(
     (URGENT_BATCH_SLOTS as u64) < izar_models::memory::EXTRA_SEQUENCE_SLOTS,
-    "each place needs a slot for its state"
+    "each urgent sequence needs a slot for its state"
 );
 
 /// The longest urgent streak: after this many steps, or seconds, of urgent sequences alone, a catch-up step computes
@@ -84,9 +84,8 @@ pub struct BatchScheduler {
     block_pool: KvBlockPool,
     /// In the order of admission.
     running: Vec<Sequence>,
-    /// By class, then by age. A new sequence has its sampler with it. A preempted one has `None`, because the executor
-    /// keeps the sampler.
-    waiting: VecDeque<(Sequence, Option<Sampler>)>,
+    /// By class, then by age.
+    waiting: VecDeque<WaitingSequence>,
     /// The source blocks of the current step's copies. They stay referenced until the step ends.
     copy_source_blocks: Vec<KvBlockId>,
     /// `None` if the model reads no images.
@@ -101,14 +100,13 @@ pub struct BatchScheduler {
     workload: StepWorkload,
     /// Whether the current step computes only urgent sequences.
     is_urgent_only: bool,
-    /// The number of urgent-only steps since the other sequences were last computed, and their duration in seconds.
-    urgent_streak: (u32, f64),
+    urgent_streak: UrgentStreak,
     /// The duration of all steps since the last urgent-only step.
     seconds_since_urgent: f64,
-    /// The sequences in the current step, each with its number of computed tokens before the step.
-    scheduled: Vec<(SequenceId, usize)>,
+    /// The sequences in the current step.
+    scheduled: Vec<ScheduledSequence>,
     /// Like `scheduled`, for the step that was scheduled ahead. Empty if there is none.
-    scheduled_ahead: Vec<(SequenceId, usize)>,
+    scheduled_ahead: Vec<ScheduledSequence>,
     /// This field and the next two collect what the next [`ScheduledStep`] tells the executor.
     new_samplers: Vec<(SequenceId, Sampler)>,
     new_sequences: Vec<NewDraftSequence>,
@@ -116,6 +114,37 @@ pub struct BatchScheduler {
     /// Whether the executor needs a step even if there is nothing to compute.
     needs_step: bool,
     next_sequence_id: u64,
+}
+
+/// A sequence that waits for a batch slot or for blocks.
+struct WaitingSequence {
+    sequence: Sequence,
+    /// `None` after a preemption, because the executor keeps the sampler.
+    sampler: Option<Sampler>,
+}
+
+/// The urgent-only steps since the other sequences were last computed.
+#[derive(Default)]
+struct UrgentStreak {
+    steps: u32,
+    seconds: f64,
+}
+
+/// A sequence that has a chunk in a step.
+struct ScheduledSequence {
+    id: SequenceId,
+    /// The number of its tokens that were computed before the step.
+    computed_tokens: usize,
+}
+
+impl ScheduledSequence {
+    /// Call it before the tokens of the step are marked as computed.
+    fn new(sequence: &Sequence) -> Self {
+        Self {
+            id: sequence.id,
+            computed_tokens: sequence.computed_tokens(),
+        }
+    }
 }
 
 impl BatchScheduler {
@@ -141,7 +170,7 @@ impl BatchScheduler {
             budget_policy: TokenBudgetPolicy::cpu(),
             workload: StepWorkload::default(),
             is_urgent_only: false,
-            urgent_streak: (0, 0.0),
+            urgent_streak: UrgentStreak::default(),
             seconds_since_urgent: f64::INFINITY,
             scheduled: Vec::new(),
             scheduled_ahead: Vec::new(),
@@ -188,7 +217,10 @@ impl BatchScheduler {
             }
             Err(reason) => return failed(reason, false),
         }
-        if self.waiting.partition_point(|(s, _)| s.class <= job.class) >= MAX_WAITING_JOBS {
+        let jobs_ahead = self
+            .waiting
+            .partition_point(|w| w.sequence.class <= job.class);
+        if jobs_ahead >= MAX_WAITING_JOBS {
             return failed(format!("{MAX_WAITING_JOBS} jobs are already waiting"), true);
         }
         let sampler = match Sampler::new(&job, &self.limits.eos_tokens, &self.grammar_backend) {
@@ -208,8 +240,10 @@ impl BatchScheduler {
         if final_event.is_none() {
             let index = self
                 .waiting
-                .partition_point(|(s, _)| s.class <= sequence.class);
-            self.waiting.insert(index, (sequence, Some(sampler)));
+                .partition_point(|w| w.sequence.class <= sequence.class);
+            let sampler = Some(sampler);
+            self.waiting
+                .insert(index, WaitingSequence { sequence, sampler });
         }
         final_event
     }
@@ -219,8 +253,13 @@ impl BatchScheduler {
     }
     /// Removes a job. There is no event, because nobody waits for the job any more.
     pub fn cancel(&mut self, job_id: u64) {
-        if let Some(index) = self.waiting.iter().position(|(s, _)| s.job_id == job_id) {
-            let (sequence, sampler) = self.waiting.remove(index).expect("it is there");
+        if let Some(index) = self
+            .waiting
+            .iter()
+            .position(|w| w.sequence.job_id == job_id)
+        {
+            let WaitingSequence { sequence, sampler } =
+                self.waiting.remove(index).expect("it is there");
             if sampler.is_none() {
                 self.finished_ids.push(sequence.id);
             }
@@ -245,11 +284,9 @@ impl BatchScheduler {
         self.allocate_decode_blocks();
         let mut block_copies = Vec::new();
         self.admit_waiting(&mut block_copies);
-        let finished_ids = std::mem::take(&mut self.finished_ids);
-        let new_samplers = std::mem::take(&mut self.new_samplers);
         let mut step = ScheduledStep {
-            finished_ids,
-            new_samplers,
+            finished_ids: std::mem::take(&mut self.finished_ids),
+            new_samplers: std::mem::take(&mut self.new_samplers),
             new_sequences: std::mem::take(&mut self.new_sequences),
             image_to_encode: self.schedule_image(block_copies.is_empty()),
             ..ScheduledStep::default()
@@ -285,8 +322,7 @@ impl BatchScheduler {
         self.scheduled.clear();
         for sequence in decodes {
             self.workload.add_decode(sequence.computed_tokens());
-            self.scheduled
-                .push((sequence.id, sequence.computed_tokens()));
+            self.scheduled.push(ScheduledSequence::new(sequence));
             push_chunk(
                 step,
                 self.block_pool.checkpoints.as_mut(),
@@ -323,10 +359,10 @@ impl BatchScheduler {
             if chunk.token_count > 0 {
                 let start = sequence.computed_tokens();
                 self.workload.add_prefill(start..start + chunk.token_count);
-                self.scheduled.push((sequence.id, start));
+                self.scheduled.push(ScheduledSequence::new(sequence));
                 push_chunk(step, self.block_pool.checkpoints.as_mut(), sequence, chunk);
-                token_budget = token_budget - chunk.token_count;
-                logprob_rows_left = logprob_rows_left - chunk.logprob_rows.min(logprob_rows_left);
+                token_budget -= chunk.token_count;
+                logprob_rows_left -= chunk.logprob_rows.min(logprob_rows_left);
             }
         }
     }
@@ -359,9 +395,10 @@ impl BatchScheduler {
         request
     }
     /// Caches the features of an encoded image. If the encoding failed, so do the jobs that wait for it.
-    pub fn finish_image(&mut self, (key, result): ImageEncodeResult) -> Vec<(u64, JobEvent)> {
+    pub fn finish_image(&mut self, encoded: ImageEncodeResult) -> Vec<(u64, JobEvent)> {
+        let ImageEncodeResult { key, features } = encoded;
         let mut events = Vec::new();
-        match (result, &mut self.image_cache) {
+        match (features, &mut self.image_cache) {
             (Ok(features), Some(image_cache)) => image_cache.insert(key, features),
             (Ok(_), None) => unreachable!("only a model with a tower encodes"),
             (Err(reason), _) => {
@@ -418,7 +455,7 @@ impl BatchScheduler {
             chunk.adapter = sequence.adapter.clone();
             chunk.images = sequence.chunk_images(0);
             step.sampling_ids.push(sequence.id);
-            self.scheduled_ahead.push((sequence.id, start));
+            self.scheduled_ahead.push(ScheduledSequence::new(sequence));
         }
         self.attach_cache_changes(&mut step.batch);
         Some(step)
@@ -434,9 +471,9 @@ impl BatchScheduler {
     fn promote_ahead_step(&mut self) {
         self.scheduled = std::mem::take(&mut self.scheduled_ahead);
         self.workload = StepWorkload::default();
-        for (id, computed_tokens) in &self.scheduled {
-            self.workload.add_decode(*computed_tokens);
-            if let Some(sequence) = self.running.iter_mut().find(|s| s.id == *id) {
+        for scheduled in &self.scheduled {
+            self.workload.add_decode(scheduled.computed_tokens);
+            if let Some(sequence) = self.running.iter_mut().find(|s| s.id == scheduled.id) {
                 sequence.mark_computed(1);
                 if let Some(checkpoints) = &mut self.block_pool.checkpoints {
                     sequence.save_checkpoint_after_step(checkpoints);
@@ -446,7 +483,7 @@ impl BatchScheduler {
     }
     /// Returns whether there is an urgent sequence. Urgent ones are first among the waiting.
     fn has_urgent(&self) -> bool {
-        let waiting = self.waiting.front().map(|(sequence, _)| sequence);
+        let waiting = self.waiting.front().map(|w| &w.sequence);
         self.running
             .iter()
             .chain(waiting)
@@ -466,7 +503,7 @@ impl BatchScheduler {
     }
     /// Returns whether the urgent streak is so long that the next step must compute all sequences.
     fn is_catch_up_due(&self) -> bool {
-        let (steps, seconds) = self.urgent_streak;
+        let UrgentStreak { steps, seconds } = self.urgent_streak;
         steps >= MAX_URGENT_STREAK_STEPS || seconds >= MAX_URGENT_STREAK_SECONDS
     }
     /// Gives every sequence in the next step a block for its next token, oldest first. If there are too few blocks,
@@ -493,8 +530,12 @@ impl BatchScheduler {
         victim.free_blocks(&mut self.block_pool);
         let class_start = self
             .waiting
-            .partition_point(|(s, _)| s.class < victim.class);
-        self.waiting.insert(class_start, (victim, None));
+            .partition_point(|w| w.sequence.class < victim.class);
+        let waiting = WaitingSequence {
+            sequence: victim,
+            sampler: None,
+        };
+        self.waiting.insert(class_start, waiting);
         Some(index)
     }
     /// Moves waiting sequences into the batch, in order, while there are batch slots and blocks. Skips sequences that
@@ -510,7 +551,7 @@ impl BatchScheduler {
         let waiting_urgent = |scheduler: &Self| {
             scheduler
                 .waiting
-                .partition_point(|(s, _)| s.class == PriorityClass::Urgent)
+                .partition_point(|w| w.sequence.class == PriorityClass::Urgent)
         };
         while running_urgent(self) < URGENT_BATCH_SLOTS
             && waiting_urgent(self) > 0
@@ -526,7 +567,7 @@ impl BatchScheduler {
     }
     /// Moves one waiting sequence into the batch, if there are blocks for it.
     fn try_admit(&mut self, index: usize, block_copies: &mut Vec<(KvBlockId, KvBlockId)>) -> bool {
-        let sequence = &self.waiting[index].0;
+        let sequence = &self.waiting[index].sequence;
         let is_urgent = sequence.class == PriorityClass::Urgent;
         // An urgent sequence ignores those that are paused: it neither waits for them nor leaves
         // blocks for them.
@@ -541,7 +582,7 @@ impl BatchScheduler {
         }
         // Each running sequence will soon need another block.
         let reserved_blocks = competitors().count();
-        while !self.waiting[index].0.allocate_blocks(
+        while !self.waiting[index].sequence.allocate_blocks(
             &mut self.block_pool,
             reserved_blocks,
             block_copies,
@@ -550,7 +591,8 @@ impl BatchScheduler {
                 return false;
             }
         }
-        let (sequence, sampler) = self.waiting.remove(index).expect("it is there");
+        let WaitingSequence { sequence, sampler } =
+            self.waiting.remove(index).expect("it is there");
         if sampler.is_some() && self.draft_state.is_some() {
             self.new_sequences
                 .push(sequence.to_draft_sequence(&self.limits));
@@ -568,9 +610,9 @@ impl BatchScheduler {
             .for_each(StateCheckpointCache::abort_step);
         self.block_pool
             .free(&std::mem::take(&mut self.copy_source_blocks));
-        for (id, computed_before) in std::mem::take(&mut self.scheduled) {
-            if let Some(sequence) = self.running.iter_mut().find(|s| s.id == id) {
-                sequence.rewind_to(computed_before);
+        for scheduled in std::mem::take(&mut self.scheduled) {
+            if let Some(sequence) = self.running.iter_mut().find(|s| s.id == scheduled.id) {
+                sequence.rewind_to(scheduled.computed_tokens);
             }
         }
     }
@@ -592,17 +634,17 @@ impl BatchScheduler {
             self.seconds_since_urgent + seconds
         };
         let has_paused_sequences = self.running.len() + self.waiting.len() > self.scheduled.len();
-        let (streak_steps, streak_seconds) = self.urgent_streak;
-        self.urgent_streak = if self.is_urgent_only && has_paused_sequences {
-            (streak_steps + 1, streak_seconds + seconds)
+        if self.is_urgent_only && has_paused_sequences {
+            self.urgent_streak.steps += 1;
+            self.urgent_streak.seconds += seconds;
         } else {
-            (0, 0.0)
-        };
+            self.urgent_streak = UrgentStreak::default();
+        }
         self.block_pool
             .free(&std::mem::take(&mut self.copy_source_blocks));
-        for (id, computed_before) in std::mem::take(&mut self.scheduled) {
-            if let Some(sequence) = self.running.iter_mut().find(|s| s.id == id) {
-                sequence.cache_full_blocks(&mut self.block_pool, computed_before);
+        for scheduled in std::mem::take(&mut self.scheduled) {
+            if let Some(sequence) = self.running.iter_mut().find(|s| s.id == scheduled.id) {
+                sequence.cache_full_blocks(&mut self.block_pool, scheduled.computed_tokens);
             }
         }
         let mut events = Vec::with_capacity(sampled.len() + prompt_logprobs.len());
@@ -664,7 +706,7 @@ impl BatchScheduler {
                 },
             )
         };
-        let waiting = self.waiting.drain(..).map(|(sequence, _)| sequence);
+        let waiting = self.waiting.drain(..).map(|w| w.sequence);
         self.running.drain(..).chain(waiting).map(failed).collect()
     }
     /// A number that grows whenever the prefix cache changes.
@@ -693,7 +735,7 @@ fn push_chunk(
     scheduled_chunk: ScheduledChunk,
 ) {
     let ScheduledChunk {
-        token_count: tokens,
+        token_count,
         logits_selection,
         logprob_rows,
         samples_token,
@@ -719,18 +761,18 @@ fn push_chunk(
     }
     step.batch.push(
         sequence.computed_tokens(),
-        &sequence.uncomputed_tokens()[..tokens],
+        &sequence.uncomputed_tokens()[..token_count],
         logits_selection,
         sequence.block_table(),
     );
     let chunk = step.batch.chunks.last_mut().expect("it was just added");
     chunk.adapter = sequence.adapter.clone();
-    chunk.images = sequence.chunk_images(tokens);
+    chunk.images = sequence.chunk_images(token_count);
     chunk.state.sequence = sequence.id.0;
     if let Some(checkpoints) = checkpoints {
-        chunk.state = sequence.plan_checkpoints(tokens, checkpoints);
+        chunk.state = sequence.plan_checkpoints(token_count, checkpoints);
     }
-    sequence.mark_computed(tokens);
+    sequence.mark_computed(token_count);
 }
 
 #[cfg(test)]

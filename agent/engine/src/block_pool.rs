@@ -377,7 +377,8 @@ mod tests {
     proptest! {
         #[test]
         fn blocks_are_never_lost_and_never_handed_out_twice(steps in proptest::collection::vec((0_u8..4, 0_usize..8), 0..200)) {
-            let (mut block_pool, block_hasher) = (KvBlockPool::new(5), BlockHasher::new([1; 16]));
+            let mut block_pool = KvBlockPool::new(5);
+            let block_hasher = BlockHasher::new([1; 16]);
             let titles = titles(&block_hasher, 8);
             let mut held: Vec<KvBlockId> = Vec::new();
             for (act, pick) in steps {

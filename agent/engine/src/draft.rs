@@ -470,7 +470,7 @@ fn sequence_mut<'a>(
 ) -> &'a mut SequenceDraftState {
     sequences
         .get_mut(id)
-        .expect("a sequence was opened before it draws")
+        .expect("a sequence has a sampler before it samples")
 }
 
 /// Whether a draft model that has `prefilled` tokens of a chunk's sequence lacks more than its first forward pass of a

@@ -66,14 +66,22 @@ struct EchoAnswer {
     hold_file: Option<PathBuf>,
 }
 
+/// When an answer's next token or vector is due. Timers are ordered by time, then by serial number.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct AnswerTimer {
+    due_at: Instant,
+    serial: u64,
+    job_id: u64,
+}
+
 /// The engine of the echo model.
 pub struct EchoEngine {
     limits: SequenceLimits,
     first_token_delay: Duration,
     token_interval: Duration,
     answers: HashMap<u64, EchoAnswer>,
-    /// (time, serial, job id) of each answer's next token. Entries of cancelled answers are skipped.
-    timers: BinaryHeap<Reverse<(Instant, u64, u64)>>,
+    /// The timer of each answer's next token. Entries of cancelled answers are skipped.
+    timers: BinaryHeap<Reverse<AnswerTimer>>,
     last_serial: u64,
     /// Events of jobs that ended at their submission, for the next poll.
     pending_events: JobEvents,
@@ -144,7 +152,7 @@ impl EchoEngine {
         let prompt_hash = job.prompt.iter().fold(0, |prompt_hash, token| {
             splitmix64(prompt_hash ^ u64::from(*token))
         });
-        let (serial, due_at) = self.schedule(now, job_id);
+        let AnswerTimer { serial, due_at, .. } = self.schedule(now, job_id);
         let top_logprobs = job.sampling.logprobs;
         let echo_len = echo_len as u32;
         let echo_position = echo_position as u32;
@@ -196,7 +204,7 @@ impl EchoEngine {
         if let Some(refusal) = self.refusal_if_full() {
             return Some(refusal);
         }
-        let (serial, due_at) = self.schedule(now, job_id);
+        let AnswerTimer { serial, due_at, .. } = self.schedule(now, job_id);
         let answer = EchoAnswer {
             serial,
             prompt_tokens,
@@ -223,13 +231,17 @@ impl EchoEngine {
         })
     }
 
-    /// Schedules the first token or vector of a job. Returns its serial number and when it is due.
-    fn schedule(&mut self, now: Instant, job_id: u64) -> (u64, Instant) {
+    /// Schedules the first token or vector of a job.
+    fn schedule(&mut self, now: Instant, job_id: u64) -> AnswerTimer {
         let due_at = now + self.first_token_delay;
         self.last_serial += 1;
-        self.timers
-            .push(Reverse((due_at, self.last_serial, job_id)));
-        (self.last_serial, due_at)
+        let timer = AnswerTimer {
+            due_at,
+            serial: self.last_serial,
+            job_id,
+        };
+        self.timers.push(Reverse(timer));
+        timer
     }
 
     /// Passes the due tokens or vectors of an answer to `emit`. Returns when the next is due, or `None` after the last.
@@ -356,11 +368,12 @@ impl InferenceEngine for EchoEngine {
     fn poll(&mut self, now: Instant) -> JobEvents {
         let mut events = std::mem::take(&mut self.pending_events);
         let until = now + TIMER_GRANULARITY;
-        while let Some(&Reverse((at, serial, job_id))) = self.timers.peek()
-            && at <= until
+        while let Some(&Reverse(timer)) = self.timers.peek()
+            && timer.due_at <= until
             && events.len() < MAX_EVENTS_PER_POLL
         {
             self.timers.pop();
+            let AnswerTimer { serial, job_id, .. } = timer;
             let Some(answer) = self.answers.get_mut(&job_id).filter(|a| a.serial == serial) else {
                 continue;
             };
@@ -368,10 +381,14 @@ impl InferenceEngine for EchoEngine {
                 events.push((job_id, event))
             }) {
                 // A new serial puts it behind other answers that are due at the same time.
-                Some(due) => {
+                Some(due_at) => {
                     self.last_serial += 1;
                     answer.serial = self.last_serial;
-                    self.timers.push(Reverse((due, self.last_serial, job_id)));
+                    self.timers.push(Reverse(AnswerTimer {
+                        due_at,
+                        serial: self.last_serial,
+                        job_id,
+                    }));
                 }
                 None => drop(self.answers.remove(&job_id)),
             }
@@ -381,9 +398,8 @@ impl InferenceEngine for EchoEngine {
     fn next_poll_at(&self) -> Option<Instant> {
         // Linux wakes a sleeping thread about half of `TIMER_GRANULARITY` late (its timer slack), so ask for that much
         // less.
-        self.timers
-            .peek()
-            .map(|Reverse((at, ..))| at.checked_sub(TIMER_GRANULARITY / 2).unwrap_or(*at))
+        let due_at = self.timers.peek().map(|Reverse(timer)| timer.due_at)?;
+        Some(due_at.checked_sub(TIMER_GRANULARITY / 2).unwrap_or(due_at))
     }
     fn state(&self) -> &EngineState {
         &EngineState::Ready

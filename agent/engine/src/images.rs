@@ -35,16 +35,27 @@ pub struct ImageEncodeRequest {
     pub image: DecodedImage,
 }
 
-/// The features of an encoded image, or why there are none.
-pub type ImageEncodeResult = (ImageCacheKey, Result<Arc<ImageFeatures>, String>);
+/// The outcome of an [`ImageEncodeRequest`].
+#[derive(Debug)]
+pub struct ImageEncodeResult {
+    pub key: ImageCacheKey,
+    /// The image's features, or why there are none.
+    pub features: Result<Arc<ImageFeatures>, String>,
+}
 
 /// The images of one sequence.
 #[derive(Debug, Default)]
 pub struct SequenceImages {
     placeholder_ranges: Vec<PlaceholderRange>,
     encode_requests: Vec<ImageEncodeRequest>,
-    /// The features of one image, by its index. They stay here even if the cache drops them.
-    pinned_features: Option<(usize, Arc<ImageFeatures>)>,
+    pinned_features: Option<PinnedFeatures>,
+}
+
+/// The features of one image of a sequence. They stay here even if the cache drops them.
+#[derive(Debug)]
+struct PinnedFeatures {
+    image_index: usize,
+    features: Arc<ImageFeatures>,
 }
 
 /// The features of recent images, the least recently used first.
@@ -111,13 +122,16 @@ impl SequenceImages {
         if self
             .pinned_features
             .as_ref()
-            .is_none_or(|(pinned_index, _)| *pinned_index != index)
+            .is_none_or(|pinned| pinned.image_index != index)
         {
             let features = self
                 .encode_requests
                 .get(index)
                 .and_then(|request| cache.get(request.key));
-            self.pinned_features = features.map(|features| (index, features));
+            self.pinned_features = features.map(|features| PinnedFeatures {
+                image_index: index,
+                features,
+            });
         }
     }
 
@@ -141,12 +155,11 @@ impl SequenceImages {
             places: self.placeholder_ranges.clone(),
             features: ImageFeatures::default(),
         };
-        if let Some((index, ImageFeatures { width, values })) =
-            self.pinned_features.as_ref().map(|(i, f)| (*i, &**f))
-        {
+        if let Some(pinned) = &self.pinned_features {
+            let ImageFeatures { width, values } = &*pinned.features;
             let values_before = |end: usize| {
                 let image_tokens = tokens
-                    .get(self.placeholder_ranges[index].start..end)
+                    .get(self.placeholder_ranges[pinned.image_index].start..end)
                     .unwrap_or_default();
                 width * image_tokens.iter().filter(|t| is_placeholder(**t)).count()
             };
@@ -220,7 +233,8 @@ impl ImageEncoder {
                         Err("the image was prepared for another model".to_owned())
                     }
                 };
-                return Some((key, result.and_then(check_size)));
+                let features = result.and_then(check_size);
+                return Some(ImageEncodeResult { key, features });
             }
             // The next piece would take about as long as this one.
             if abort_flag.load(Relaxed) || Instant::now() + started_at.elapsed() >= deadline {

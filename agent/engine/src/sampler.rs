@@ -16,7 +16,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use izar_common::chat::{JobEvent, SamplingOptions, TokenId, TokenLogprobs, WorkerJob};
-use izar_kernels::cpu::sampler::{self as row, SamplerScratch, SamplingParams};
+use izar_kernels::cpu::sampler::{self as cpu_sampler, SamplerScratch, SamplingParams};
 use izar_text::grammar::TokenMask;
 
 use banned_tokens::BannedTokens;
@@ -110,9 +110,9 @@ pub struct Sampler {
 
 impl fmt::Debug for Sampler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Drawer")
-            .field("shape", &self.params)
-            .field("place", &self.rng_key)
+        f.debug_struct("Sampler")
+            .field("params", &self.params)
+            .field("rng_key", &self.rng_key)
             .finish_non_exhaustive()
     }
 }
@@ -177,10 +177,11 @@ impl Sampler {
             } else {
                 logits
             };
-            let token = row::sample(row, &self.params, uniform_random(self.rng_key), scratch)?;
+            let token =
+                cpu_sampler::sample(row, &self.params, uniform_random(self.rng_key), scratch)?;
             let logprobs = self
                 .top_logprobs
-                .map(|count| row::logprobs(logits, token, usize::from(count), scratch));
+                .map(|count| cpu_sampler::logprobs(logits, token, usize::from(count), scratch));
             Some(SampledToken { token, logprobs })
         });
         match &sampled {
@@ -263,7 +264,7 @@ pub fn token_logprobs(logits: &[f32], token: TokenId, top_count: u8) -> Option<T
     let has_finite_logit = logits.iter().any(|logit| logit.is_finite());
     has_finite_logit.then(|| {
         SAMPLER_SCRATCH.with_borrow_mut(|(_, scratch)| {
-            row::logprobs(logits, token, usize::from(top_count), scratch)
+            cpu_sampler::logprobs(logits, token, usize::from(top_count), scratch)
         })
     })
 }
@@ -311,16 +312,16 @@ mod tests {
     use super::*;
     use crate::sequence::tests::job;
 
-    /// The end token of the drawers here.
+    /// The end token of the samplers here.
     const EOS: TokenId = 7;
 
-    fn drawer(delivered: &[TokenId], change: impl Fn(&mut SamplingOptions)) -> Sampler {
+    fn new_sampler(delivered: &[TokenId], change: impl Fn(&mut SamplingOptions)) -> Sampler {
         let mut job = job(&[1, 2], delivered, 100);
         job.sampling.temperature = 1.0;
         change(&mut job.sampling);
         Sampler::new(&job, &[EOS], &GrammarBackend::new(None)).unwrap()
     }
-    fn place(position: u32) -> RngKey {
+    fn rng_key(position: u32) -> RngKey {
         RngKey {
             seed: 42,
             choice: 0,
@@ -342,13 +343,13 @@ mod tests {
     }
 
     #[test]
-    fn draws_of_neighbouring_places_are_independent() {
+    fn random_numbers_of_neighbouring_positions_are_independent() {
         let mut sum = 0.0;
         let mut product = 0.0;
         const N: u32 = 50_000;
         for i in 0..N {
-            let a = uniform_random(place(i));
-            let b = uniform_random(place(i + 1));
+            let a = uniform_random(rng_key(i));
+            let b = uniform_random(rng_key(i + 1));
             sum += a;
             product += (a - 0.5) * (b - 0.5);
         }
@@ -395,10 +396,10 @@ mod tests {
             s.stop_tokens = vec![9, 10, 11];
             s.bad_words = (0..300).map(|token| vec![token, 299 - token]).collect();
         };
-        let whole = tokens(&mut drawer(&[], all), 0, 30);
+        let whole = tokens(&mut new_sampler(&[], all), 0, 30);
         for cut in [1, 7, 29] {
             assert_eq!(
-                tokens(&mut drawer(&whole[..cut], all), cut as u32, 30),
+                tokens(&mut new_sampler(&whole[..cut], all), cut as u32, 30),
                 whole[cut..],
                 "{cut}"
             );
@@ -416,15 +417,15 @@ mod tests {
             0,
             20,
         );
-        let first = tokens(&mut drawer(&[], |_| ()), 0, 20);
-        let seeded = tokens(&mut drawer(&[], |s| s.seed = 1), 0, 20);
+        let first = tokens(&mut new_sampler(&[], |_| ()), 0, 20);
+        let seeded = tokens(&mut new_sampler(&[], |s| s.seed = 1), 0, 20);
         assert!(first != other && first != seeded && other != seeded);
     }
 
     #[test]
     fn a_bias_forces_and_bans() {
         let greedy = |bias: &[(TokenId, f32)]| {
-            drawer(&[], |s| {
+            new_sampler(&[], |s| {
                 s.temperature = 0.0;
                 s.logit_bias = bias.to_vec();
             })
@@ -440,7 +441,7 @@ mod tests {
 
     #[test]
     fn a_frequent_token_gets_rarer() {
-        let mut sampler = drawer(&[], |s| {
+        let mut sampler = new_sampler(&[], |s| {
             s.temperature = 0.0;
             s.frequency_penalty = 1.0;
         });
@@ -452,7 +453,7 @@ mod tests {
 
     #[test]
     fn log_probabilities_come_from_the_unchanged_logits() {
-        let mut sampler = drawer(&[], |s| {
+        let mut sampler = new_sampler(&[], |s| {
             s.temperature = 0.0;
             s.top_k = 1;
             s.logprobs = Some(2);
@@ -471,7 +472,7 @@ mod tests {
                 && logprobs.top[1].1 == logprobs.logprob
         );
         assert!(
-            self::drawer(&[], |_| ())
+            new_sampler(&[], |_| ())
                 .sample(&[0.0])
                 .unwrap()
                 .logprobs
@@ -481,7 +482,7 @@ mod tests {
 
     #[test]
     fn a_row_without_a_number_fails_as_retryable() {
-        let mut sampler = drawer(&[], |_| ());
+        let mut sampler = new_sampler(&[], |_| ());
         assert_eq!(sampler.sample(&[f32::NAN; 3]), None);
         assert!(sampler.failure().unwrap().retryable);
     }
@@ -544,7 +545,7 @@ mod tests {
 
     #[test]
     fn contradicting_options_fail_for_good() {
-        let mut sampler = drawer(&[], |s| {
+        let mut sampler = new_sampler(&[], |s| {
             s.allowed_tokens = vec![1];
             s.bad_words = vec![vec![1, 1]];
         });
@@ -568,10 +569,10 @@ mod tests {
                 (s.temperature, s.top_k, s.top_p, s.min_p) = (temperature, top_k, top_p, min_p);
                 (s.repetition_penalty, s.seed, s.logprobs) = (repetition, seed, Some(3));
             };
-            let first = drawer(&[5], change).sample(&logits).unwrap();
+            let first = new_sampler(&[5], change).sample(&logits).unwrap();
             let other: Vec<f32> = logits.iter().rev().copied().chain([9.0; 100]).collect();
-            drawer(&[6], change).sample(&other).unwrap();
-            prop_assert_eq!(drawer(&[5], change).sample(&logits).unwrap(), first);
+            new_sampler(&[6], change).sample(&other).unwrap();
+            prop_assert_eq!(new_sampler(&[5], change).sample(&logits).unwrap(), first);
         }
     }
 }

@@ -301,10 +301,9 @@ impl Sequence {
         let uncomputed = self.uncomputed_tokens().len();
         let token_count = token_count.min(self.images.computable_tokens(self.computed_tokens));
         if self.echo_sent == self.echo_len {
-            let (token_count, samples_token) =
-                (token_count.min(uncomputed), token_count >= uncomputed);
+            let samples_token = token_count >= uncomputed;
             return ScheduledChunk {
-                token_count,
+                token_count: token_count.min(uncomputed),
                 logits_selection: if samples_token {
                     LogitsSelection::Last
                 } else {

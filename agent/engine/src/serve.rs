@@ -119,7 +119,8 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
         reported_state: EngineState::Loading,
         reported_cache_version: 0,
         next_sketch_at: Instant::now(),
-        logged_counters: (GpuCounters::default(), Instant::now()),
+        logged_counters: GpuCounters::default(),
+        next_counters_log_at: Instant::now(),
     };
     let mut writer = AgentFrameWriter {
         stream,
@@ -147,7 +148,8 @@ struct WorkerLoop {
     reported_cache_version: u64,
     next_sketch_at: Instant,
     /// The GPU counters when they were last logged, and when they may be logged again.
-    logged_counters: (GpuCounters, Instant),
+    logged_counters: GpuCounters,
+    next_counters_log_at: Instant,
 }
 
 /// The shortest time between two log entries with the GPU counters.
@@ -156,7 +158,7 @@ const MIN_GPU_COUNTERS_LOG_INTERVAL: Duration = Duration::from_secs(60);
 impl WorkerLoop {
     /// Logs the work of a GPU since the last entry, once the worker is idle.
     fn log_gpu_counters(&mut self) {
-        if Instant::now() < self.logged_counters.1 || self.engine.load().jobs() > 0 {
+        if Instant::now() < self.next_counters_log_at || self.engine.load().jobs() > 0 {
             return;
         }
         let total = ledger::total();
@@ -168,10 +170,11 @@ impl WorkerLoop {
             written_bytes,
             syncs,
             ..
-        } = total - self.logged_counters.0;
+        } = total - self.logged_counters;
         if steps > 0 && kernels > 0 {
             log::info!(steps, kernels, launches, read_bytes, written_bytes, syncs; "ledger of the card");
-            self.logged_counters = (total, Instant::now() + MIN_GPU_COUNTERS_LOG_INTERVAL);
+            self.logged_counters = total;
+            self.next_counters_log_at = Instant::now() + MIN_GPU_COUNTERS_LOG_INTERVAL;
         }
     }
 

@@ -74,6 +74,15 @@ impl WireMessage for SplitRankMessage {
     const MAX_PAYLOAD_BYTES: usize = 256 << 20;
 }
 
+/// The processes that rank 0 has started for the other ranks.
+struct SpawnedRanks {
+    /// The group as rank 0 sees it.
+    group: TensorParallelGroup,
+    /// One for each child, in the order of the ranks.
+    sockets: Vec<UnixStream>,
+    children: Vec<Child>,
+}
+
 impl ModelLoadSpec {
     /// The threads of one process.
     pub fn thread_config(&self, rank: usize) -> ThreadPoolConfig {
@@ -128,7 +137,11 @@ impl ModelLoadSpec {
             return gpus::load_shards(self);
         }
         let failed = |error| Error::Split(format!("{error:#}"));
-        let (group, sockets, children) = self.spawn_ranks().map_err(failed)?;
+        let SpawnedRanks {
+            group,
+            sockets,
+            children,
+        } = self.spawn_ranks().map_err(failed)?;
         let loaded = self.load_shard(group)?;
         for socket in &sockets {
             wait_until_loaded(socket).map_err(failed)?;
@@ -147,7 +160,7 @@ impl ModelLoadSpec {
         })
     }
 
-    fn spawn_ranks(&self) -> anyhow::Result<(TensorParallelGroup, Vec<UnixStream>, Vec<Child>)> {
+    fn spawn_ranks(&self) -> anyhow::Result<SpawnedRanks> {
         let memory = File::from(
             memfd_create("izar-split", MFdFlags::MFD_CLOEXEC).context("create shared memory")?,
         );
@@ -176,11 +189,11 @@ impl ModelLoadSpec {
             .iter()
             .map(UnixStream::try_clone)
             .collect::<Result<_, _>>()?;
-        Ok((
-            TensorParallelGroup::new(0, self.rank_count(), memory, group_sockets),
+        Ok(SpawnedRanks {
+            group: TensorParallelGroup::new(0, self.rank_count(), memory, group_sockets),
             sockets,
             children,
-        ))
+        })
     }
 
     fn load_shard(&self, tp_group: TensorParallelGroup) -> Result<LoadedModel, Error> {

@@ -26,11 +26,18 @@ pub struct TranscriptionEngine {
     limits: Option<InputLimits>,
     /// By class and job id. The agent limits how many jobs a worker has.
     waiting: BTreeMap<(PriorityClass, u64), TranscriptionRequest>,
-    /// The current job's id, with its usage so far.
-    running: Option<(u64, TokenUsage)>,
+    running: Option<RunningTranscription>,
     progress: StepProgressTracker,
     /// Events of jobs that ended at their submission, for the next poll.
     pending_events: JobEvents,
+}
+
+/// The job that the executor is computing.
+#[derive(Clone, Copy)]
+struct RunningTranscription {
+    job_id: u64,
+    /// Its usage so far.
+    usage: TokenUsage,
 }
 
 /// One chunk of audio to transcribe.
@@ -45,8 +52,12 @@ struct TranscriptionRequest {
     wants_logprobs: bool,
 }
 
-/// The new tokens of a chunk, with log-probabilities if its job asks for them.
-type TranscriptionOutput = (Vec<TokenId>, Vec<TokenLogprobs>);
+/// The new tokens of a chunk.
+struct TranscriptionOutput {
+    tokens: Vec<TokenId>,
+    /// Empty unless the job asks for them.
+    logprobs: Vec<TokenLogprobs>,
+}
 
 impl TranscriptionEngine {
     /// See [`super::embedder::EmbeddingEngine::start`].
@@ -66,11 +77,9 @@ impl TranscriptionEngine {
                     temperature: request.temperature,
                     uniform: &uniform,
                 });
-                let samples = &request.samples;
-                let prompt = &request.prompt;
                 let transcript = whisper.transcribe(
-                    samples,
-                    prompt,
+                    &request.samples,
+                    &request.prompt,
                     request.max_tokens,
                     sampling,
                     abort_flag,
@@ -85,7 +94,8 @@ impl TranscriptionEngine {
                 } else {
                     0
                 };
-                Some((tokens, vec![transcript.confidence; logprob_count]))
+                let logprobs = vec![transcript.confidence; logprob_count];
+                Some(TranscriptionOutput { tokens, logprobs })
             };
             Ok((compute_step, limits))
         };
@@ -115,10 +125,11 @@ impl TranscriptionEngine {
             ExecutorEvent::Broken(reason) => self.state = EngineState::Broken(reason),
             ExecutorEvent::StepAborted => self.running = None,
             ExecutorEvent::StepFinished {
-                output: (tokens, logprobs),
+                output: TranscriptionOutput { tokens, logprobs },
                 ..
             } => {
-                let (job_id, mut usage) = self.running.take().expect("a step has a job");
+                let RunningTranscription { job_id, mut usage } =
+                    self.running.take().expect("a step has a job");
                 let position = usage.completion_tokens;
                 usage.completion_tokens += tokens.len() as u32;
                 events.push((
@@ -184,7 +195,7 @@ impl InferenceEngine for TranscriptionEngine {
 
     fn cancel(&mut self, job_id: u64) {
         self.waiting.retain(|(_, other), _| *other != job_id);
-        if self.running.is_some_and(|(running, _)| running == job_id) {
+        if self.running.is_some_and(|running| running.job_id == job_id) {
             self.executor.abort_step();
         }
     }
@@ -203,7 +214,7 @@ impl InferenceEngine for TranscriptionEngine {
                 completion_tokens: request.delivered_tokens as u32,
                 ..TokenUsage::default()
             };
-            self.running = Some((job_id, usage));
+            self.running = Some(RunningTranscription { job_id, usage });
             self.executor.submit(request);
         }
         events

@@ -43,11 +43,18 @@ pub struct LoraEngine {
     trainer: LoraTrainer,
     /// The requests that wait for the trainer, with their job ids. The agent limits how many jobs a worker has.
     waiting: VecDeque<(u64, TuningRequest)>,
-    /// The job id and the run of the request that the trainer is computing.
-    training: Option<(u64, Option<ItemId>)>,
+    training: Option<RunningTask>,
     progress: StepProgressTracker,
     /// Events for the next poll.
     pending_events: JobEvents,
+}
+
+/// The request that the trainer is computing.
+#[derive(Clone, Copy)]
+struct RunningTask {
+    job_id: u64,
+    /// The run that goes back to the store afterwards, if the request names one.
+    run_name: Option<ItemId>,
 }
 
 impl LoraEngine {
@@ -148,8 +155,8 @@ impl LoraEngine {
             && let Some((job_id, request)) = self.waiting.pop_front()
         {
             match take_task(&mut self.run_store, base, request) {
-                Some((run, task)) => {
-                    self.training = Some((job_id, run));
+                Some((run_name, task)) => {
+                    self.training = Some(RunningTask { job_id, run_name });
                     self.trainer.submit(base.clone(), task);
                 }
                 None => self
@@ -238,7 +245,7 @@ impl InferenceEngine for LoraEngine {
         self.waiting.retain(|(other_id, _)| *other_id != job_id);
         if self
             .training
-            .is_some_and(|(training, _)| training == job_id)
+            .is_some_and(|training| training.job_id == job_id)
         {
             self.trainer.abort();
         }
@@ -250,7 +257,7 @@ impl InferenceEngine for LoraEngine {
         self.poll_adapters(now);
         let mut events = self.inner.poll(now);
         self.trainer.set_paused(self.inner.load().jobs() > 0);
-        if let Some((job_id, name)) = self.training {
+        if let Some(RunningTask { job_id, run_name }) = self.training {
             // On a busy machine, a step crawls. The agent must not take that for a hang.
             if now >= self.progress.next_check_at
                 && self.inner.load().jobs() == 0
@@ -261,18 +268,16 @@ impl InferenceEngine for LoraEngine {
             self.progress.check(now);
             if let Some(outcome) = self.trainer.poll() {
                 self.training = None;
-                events.push((
-                    job_id,
-                    match outcome {
-                        Ok((run, response)) => {
-                            if let Some((name, run)) = name.zip(run) {
-                                self.run_store.return_run(now, name, run);
-                            }
-                            JobEvent::Tuned(response)
+                let event = match outcome {
+                    Ok(task::TrainingTaskOutput { run, response }) => {
+                        if let Some((name, run)) = run_name.zip(run) {
+                            self.run_store.return_run(now, name, run);
                         }
-                        Err(event) => event,
-                    },
-                ));
+                        JobEvent::Tuned(response)
+                    }
+                    Err(event) => event,
+                };
+                events.push((job_id, event));
             }
         }
         self.start_next_task();

@@ -59,7 +59,7 @@ impl LlamaSlotPool {
         };
         let mut free = self.lock_free_slots();
         let best = (0..free.len()).min_by_key(|at| Reverse(shared_prefix_len(&free[*at])));
-        let mut slot = free.remove(best.expect("each place has a slot"));
+        let mut slot = free.remove(best.expect("each permit has a slot"));
         slot.prompt.clone_from(&job.prompt);
         LlamaSlotLease {
             may_reuse_prompt: slot.salt.take() == Some(job.cache_salt),

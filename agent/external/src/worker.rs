@@ -263,7 +263,8 @@ impl ExternalWorker<'_> {
                     }
                     Some(AgentToWorker::Submit { id, job }) => {
                         let job = pixels.attach_to(job);
-                        let (engine, event_sender) = (engine.clone(), event_sender.clone());
+                        let engine = engine.clone();
+                        let event_sender = event_sender.clone();
                         let answer = async move {
                             let last_event = engine.run_job(id, &job, &event_sender).await;
                             event_sender.send((id, last_event)).await

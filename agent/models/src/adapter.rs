@@ -28,6 +28,20 @@ pub enum LoraTarget {
     Down,
 }
 
+/// The shape of the matmul of a [`LoraTarget`].
+pub struct LoraTargetShape {
+    pub inputs: usize,
+    /// The projections that the matmul fuses, in the order of their outputs.
+    pub projections: Vec<FusedProjection>,
+}
+
+/// One of the projections that a matmul fuses.
+pub struct FusedProjection {
+    /// The name of its tensors, without `.weight` or `.bias`.
+    pub name: String,
+    pub outputs: usize,
+}
+
 /// A model that can have adapters.
 #[derive(Debug, Clone)]
 pub struct LoraBaseModel {
@@ -64,8 +78,8 @@ pub struct LayerAdapters<'a> {
 impl LoraTarget {
     pub const ALL: [Self; 4] = [Self::Qkv, Self::Output, Self::GateUp, Self::Down];
 
-    /// Returns the number of inputs, and the name and the number of outputs of each projection that the matmul fuses.
-    pub fn shape(self, config: &DecoderConfig, layer: usize) -> (usize, Vec<(String, usize)>) {
+    /// Returns the shape of the target's matmul in a layer.
+    pub fn shape(self, config: &DecoderConfig, layer: usize) -> LoraTargetShape {
         let spec = &config.layers[layer];
         let hidden = config.hidden_size;
         let intermediate = spec.intermediate_size();
@@ -84,13 +98,14 @@ impl LoraTarget {
             ),
             Self::Down => (intermediate, "mlp", &[("down", hidden)]),
         };
-        let named = |(part, outputs): &(&str, usize)| {
-            (
-                format!("model.layers.{layer}.{block}.{part}_proj"),
-                *outputs,
-            )
+        let named = |(part, outputs): &(&str, usize)| FusedProjection {
+            name: format!("model.layers.{layer}.{block}.{part}_proj"),
+            outputs: *outputs,
         };
-        (inputs, projections.iter().map(named).collect())
+        LoraTargetShape {
+            inputs,
+            projections: projections.iter().map(named).collect(),
+        }
     }
 
     /// The target's index among the matmuls of all layers.
@@ -138,8 +153,12 @@ impl LoraBaseModel {
         if trained_for.is_some_and(|base| base != self.fingerprint) {
             return mismatch("the weights differ");
         }
-        for (inputs, projections) in self.target_shapes() {
-            for (name, outputs) in projections {
+        for LoraTargetShape {
+            inputs,
+            projections,
+        } in self.target_shapes()
+        {
+            for FusedProjection { name, outputs } in projections {
                 let found = shapes.remove(&name[..]);
                 if let Some(found) = found.filter(|found| *found != [outputs, inputs]) {
                     return mismatch(&format!(
@@ -158,7 +177,7 @@ impl LoraBaseModel {
     }
 
     /// The [`LoraTarget::shape`] of every target, layer by layer.
-    pub fn target_shapes(&self) -> impl Iterator<Item = (usize, Vec<(String, usize)>)> {
+    pub fn target_shapes(&self) -> impl Iterator<Item = LoraTargetShape> {
         (0..self.config.layers.len())
             .flat_map(|layer| LoraTarget::ALL.map(|target| target.shape(&self.config, layer)))
     }
@@ -184,7 +203,7 @@ impl LoadedLora {
     pub fn take_shard(&self, rank: usize) -> Arc<LoraShard> {
         self.lock_shards()
             .remove(&rank)
-            .expect("a share moves once")
+            .expect("a shard moves once")
     }
 
     /// Whether anything else holds the adapter, such as a sequence or a step.

@@ -236,7 +236,7 @@ pub struct MlaAttention {
     spec: config::MlaSpec,
     shape: MlaShape,
     /// Compresses and normalizes the input before the query projection, in models that do so.
-    q_a: Option<(Linear, Tensor<1>)>,
+    q_a: Option<QueryCompression>,
     query: Linear,
     /// The outputs are the latent vector, then the part of the key that gets rotated.
     kv_a: Linear,
@@ -254,6 +254,13 @@ pub struct MlaAttention {
 enum MlaKvCache {
     Dense(Box<KvCache>),
     Sparse(Box<SparseMla>),
+}
+
+/// The first half of MLA's low-rank query projection.
+#[derive(Debug)]
+struct QueryCompression {
+    projection: Linear,
+    norm: Tensor<1>,
 }
 
 impl MlaAttention {
@@ -287,8 +294,9 @@ impl MlaAttention {
             None => (None, query("q_proj", hidden)?),
             Some(rank) => {
                 let norm = loader.load_vector(&named("q_a_layernorm.weight"), rank)?;
+                let projection = linear("q_a_proj", rank, hidden)?;
                 (
-                    Some((linear("q_a_proj", rank, hidden)?, norm)),
+                    Some(QueryCompression { projection, norm }),
                     query("q_b_proj", rank)?,
                 )
             }
@@ -368,8 +376,8 @@ impl MlaAttention {
         let heads = self.shape.heads;
         let kv = self.kv_a.forward(x.clone());
         let query_input = match &self.q_a {
-            Some((linear, norm)) => {
-                ops.normed_input(linear.forward(x.clone()), norm, MLA_NORM_EPSILON)
+            Some(QueryCompression { projection, norm }) => {
+                ops.normed_input(projection.forward(x.clone()), norm, MLA_NORM_EPSILON)
             }
             None => x.clone(),
         };
@@ -408,7 +416,7 @@ impl MlaAttention {
             MlaKvCache::Dense(_) => 0,
             MlaKvCache::Sparse(sparse) => sparse.bytes(),
         };
-        let compress = self.q_a.iter().map(|(linear, _)| linear);
+        let compress = self.q_a.iter().map(|q_a| &q_a.projection);
         let linears = [&self.query, &self.kv_a, &self.output]
             .into_iter()
             .chain(compress);

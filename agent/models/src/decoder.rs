@@ -238,18 +238,26 @@ impl GatedSharedExpert {
     }
 }
 
+/// The rows of a step, one for each token.
+struct StepRows<'a> {
+    count: usize,
+    /// The indexes of the rows whose logits are needed.
+    logit_rows: &'a [usize],
+}
+
 impl DecoderStack {
-    /// Returns the logits of the `logit_rows` of a step with `rows` tokens, whose embeddings are `x`. Returns `None` if
-    /// there are no such rows, or soon after `stop` is set.
+    /// Returns the logits of a step whose embeddings are `x`. Returns `None` if no row needs logits, or soon after
+    /// `stop` is set.
     fn forward(
         &mut self,
         mut x: Tensor<2>,
         metadata: &AttentionMetadata,
-        (logit_rows, rows): (&[usize], usize),
+        step_rows: StepRows<'_>,
         mut adapters: RowAdapters,
         images: &ImagePlaceholderRows<'_>,
         stop: &AtomicBool,
     ) -> Option<Tensor<2>> {
+        let StepRows { count, logit_rows } = step_rows;
         let ops = &self.ops;
         let layer_count = self.layers.len();
         let mut step = AttentionStepState {
@@ -264,7 +272,7 @@ impl DecoderStack {
             LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
             x = layer.forward_attention(ops, x, &mut step, adapters.for_layer(number - 1));
             // After the last attention, nothing depends on rows whose logits are not needed.
-            if number == layer_count && logit_rows.len() < rows {
+            if number == layer_count && logit_rows.len() < count {
                 if logit_rows.is_empty() {
                     ops.wait_for(x);
                     return None;
@@ -356,7 +364,11 @@ impl DecoderModel {
                         .embed(&stack.ops, &batch.tokens, Some(metadata));
                     let x = images.replace_embeddings(&stack.ops, x);
                     let adapters = RowAdapters::for_batch(batch, self.rank);
-                    stack.forward(x, metadata, (logit_rows, rows), adapters, &images, stop)
+                    let step_rows = StepRows {
+                        count: rows,
+                        logit_rows,
+                    };
+                    stack.forward(x, metadata, step_rows, adapters, &images, stop)
                 });
         match logits {
             Some(logits) => Some(Logits::from_tensor(&stack.ops, logits, logit_rows.len())),

@@ -11,9 +11,9 @@
 //! engine samples the next draft token:
 //!
 //! - At depth 0, the chunk starts after the tokens that the model has kept. Its token was sampled for that
-//! position, and is not computed yet.
+//!   position, and is not computed yet.
 //! - At depth `d`, it starts `d` positions later, and its token is the last draft token. Sequences may leave
-//! a round at any depth.
+//!   a round at any depth.
 //!
 //! Such a batch changes neither KV blocks nor states beforehand, and a round may be repeated. Its logits never affect
 //! an answer. Draft layers need the hidden state before a chunk, so with them every model has state.

@@ -12,7 +12,7 @@ use std::sync::atomic::AtomicBool;
 
 use izar_common::chat::TokenId;
 use izar_common::wire::agent::{ActivationPrecision, ComputeDevice};
-use izar_formats::model::encoder::{self as shape, EncoderKind};
+use izar_formats::model::encoder::{EncoderConfig, EncoderKind};
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::PackedWeightFormat;
 use izar_text::{EmbeddingConfig, PoolingMode};
@@ -36,7 +36,7 @@ enum EncoderBackbone {
 impl TextEncoder {
     /// Reads the weights, and computes a few inputs, so that no request pays for what is set up at first use.
     pub fn load(
-        config: shape::EncoderConfig,
+        config: EncoderConfig,
         embedding_config: EmbeddingConfig,
         source: &WeightSource,
         options: &ModelOptions,

@@ -24,7 +24,7 @@ use izar_kernels::gradients::{
 use izar_kernels::{GqaShape, PackedWeightFormat, values};
 
 use super::Error;
-use super::adapter::LoraBaseModel;
+use super::adapter::{FusedProjection, LoraBaseModel, LoraTargetShape};
 
 /// Examples share a micro-batch up to this many tokens. More would take more memory, and hardly less time.
 const MICRO_BATCH_TOKENS: usize = 512;
@@ -73,6 +73,13 @@ pub struct LoraTrainingState {
     moments: [LoraAdapter; 2],
 }
 
+/// A range of the bytes of a training checkpoint.
+pub struct CheckpointPart {
+    /// The length of the whole checkpoint.
+    pub total_len: usize,
+    pub bytes: Vec<u8>,
+}
+
 impl FrozenBaseModel {
     /// About how much memory it takes to train on examples of this length, without the adapter.
     pub fn estimate_memory(base: &LoraBaseModel, tokens: usize) -> TrainingMemoryEstimate {
@@ -85,8 +92,12 @@ impl FrozenBaseModel {
             };
         let mut largest = embedding_elements;
         let mut activations_per_token = 0;
-        for (inputs, parts) in base.target_shapes() {
-            let outputs: usize = parts.iter().map(|(_, outputs)| outputs).sum();
+        for LoraTargetShape {
+            inputs,
+            projections,
+        } in base.target_shapes()
+        {
+            let outputs: usize = projections.iter().map(|part| part.outputs).sum();
             weights += inputs * outputs;
             largest = largest.max(inputs * outputs);
             activations_per_token += inputs + outputs;
@@ -109,10 +120,11 @@ impl FrozenBaseModel {
         let isa = Isa::best();
         let read = |name: &str, shape: &[usize]| source.read_f32(config, name, shape);
         let mut projections = Vec::new();
-        for (at, (inputs, parts)) in base.target_shapes().enumerate() {
+        for (at, shape) in base.target_shapes().enumerate() {
+            let inputs = shape.inputs;
             let mut weights = Vec::new();
             let mut bias = (at % 4 == 0 && config.layers[at / 4].qkv_bias).then(Vec::new);
-            for (name, outputs) in &parts {
+            for FusedProjection { name, outputs } in &shape.projections {
                 weights.extend(read(&format!("{name}.weight"), &[*outputs, inputs])?);
                 if let Some(bias) = &mut bias {
                     bias.extend(read(&format!("{name}.bias"), &[*outputs])?);
@@ -120,7 +132,7 @@ impl FrozenBaseModel {
             }
             projections.push(Arc::new(FrozenProjection {
                 frozen: FrozenLinear::new(isa, &weights, inputs, bias, throttle.clone()),
-                widths: parts.iter().map(|(_, outputs)| *outputs).collect(),
+                widths: shape.projections.iter().map(|part| part.outputs).collect(),
             }));
         }
 
@@ -199,7 +211,7 @@ impl FrozenBaseModel {
             let loss_sum = self.forward_loss(&leaves, micro_batch);
             let mut gradients = loss_sum.backward();
             loss += token_weight * values(loss_sum)[0];
-            for (leaves, (_, parts)) in leaves.into_iter().zip(self.base.target_shapes()) {
+            for (leaves, shape) in leaves.into_iter().zip(self.base.target_shapes()) {
                 let total_outputs = leaves[1].dims()[1];
                 let [a, b] = leaves.map(|leaf| {
                     values(
@@ -209,7 +221,7 @@ impl FrozenBaseModel {
                 });
                 let mut a = &a[..];
                 let mut first = 0;
-                for (name, outputs) in parts {
+                for FusedProjection { name, outputs } in shape.projections {
                     let pair = gradient_sum
                         .pairs
                         .get_mut(&name)
@@ -269,15 +281,21 @@ impl FrozenBaseModel {
     /// The LoRA matrices of each projection as autodiff leaves, in the form that [`gradients::project_with_lora`]
     /// takes.
     fn lora_leaves(&self, adapter: &LoraAdapter) -> Vec<[Tensor<2>; 2]> {
-        let leaves_of = |(inputs, parts): (usize, Vec<(String, usize)>)| {
-            let pairs: Vec<&LoraPair> =
-                parts.iter().map(|(name, _)| &adapter.pairs[name]).collect();
+        let leaves_of = |shape: LoraTargetShape| {
+            let pairs: Vec<&LoraPair> = shape
+                .projections
+                .iter()
+                .map(|part| &adapter.pairs[&part.name])
+                .collect();
             let a = pairs.iter().flat_map(|pair| &pair.a).copied().collect();
             let b: Vec<f32> = pairs.iter().flat_map(|pair| &pair.b).copied().collect();
             let rank = pairs[0].rank;
-            let outputs = b.len() / pairs[0].rank;
+            let outputs = b.len() / rank;
             let b = MatrixView::new(&b, rank).transposed().to_vec();
-            [gradients::input(a, inputs), gradients::input(b, outputs)]
+            [
+                gradients::input(a, shape.inputs),
+                gradients::input(b, outputs),
+            ]
         };
         self.base.target_shapes().map(leaves_of).collect()
     }
@@ -348,10 +366,11 @@ impl FrozenBaseModel {
 impl LoraTrainingState {
     /// About the size of the training state, and of its checkpoint.
     pub fn estimate_bytes(base: &LoraBaseModel, rank: usize) -> usize {
-        let channels_of = |(inputs, parts): (usize, Vec<(String, usize)>)| {
-            parts
+        let channels_of = |shape: LoraTargetShape| {
+            shape
+                .projections
                 .iter()
-                .map(|(_, outputs)| inputs + outputs)
+                .map(|part| shape.inputs + part.outputs)
                 .sum::<usize>()
         };
         3 * size_of::<f32>() * rank * base.target_shapes().map(channels_of).sum::<usize>()
@@ -359,11 +378,15 @@ impl LoraTrainingState {
 
     /// Begins with an adapter that changes nothing, for every projection.
     pub fn new(base: &LoraBaseModel, rank: usize) -> Self {
-        let pairs = base.target_shapes().flat_map(|(inputs, parts)| {
-            parts.into_iter().map(move |(name, outputs)| {
-                let pair = LoraPair::initial(&name, rank, outputs, inputs);
-                (name, pair)
-            })
+        let pairs = base.target_shapes().flat_map(|shape| {
+            let inputs = shape.inputs;
+            shape
+                .projections
+                .into_iter()
+                .map(move |FusedProjection { name, outputs }| {
+                    let pair = LoraPair::initial(&name, rank, outputs, inputs);
+                    (name, pair)
+                })
         });
         let adapter = LoraAdapter {
             base: Some(base.fingerprint),
@@ -375,9 +398,9 @@ impl LoraTrainingState {
         }
     }
 
-    /// The length of its [checkpoint](izar_common::tune::Content::Checkpoint), and the bytes in `byte_range`. Writing
-    /// all of it at once would keep the worker from its requests.
-    pub fn checkpoint_range(&self, byte_range: Range<usize>) -> (usize, Vec<u8>) {
+    /// Returns `byte_range` of its [checkpoint](izar_common::tune::TuningArtifact::Checkpoint). Writing all of it at
+    /// once would keep the worker from its requests.
+    pub fn checkpoint_range(&self, byte_range: Range<usize>) -> CheckpointPart {
         let mut total = 0;
         let mut part = Vec::new();
         // Passes over the next bytes, and returns which of them lie in `byte_range`.
@@ -398,7 +421,10 @@ impl LoraTrainingState {
                 part.extend(&bytes.as_flattened()[range.start % 4..][..range.len()]);
             }
         }
-        (total, part)
+        CheckpointPart {
+            total_len: total,
+            bytes: part,
+        }
     }
 
     pub fn from_checkpoint(base: &LoraBaseModel, bytes: &[u8]) -> Result<Self, String> {

@@ -134,10 +134,17 @@ struct V4TokenRow<'a> {
     angles: [RopeAngles; 2],
     /// The entries that the last indexer has selected; `None` means all.
     selected_entries: Option<Vec<usize>>,
-    /// The blocks of entries that later indexers may select from, and their size; `None` means all.
-    candidates: Option<(Vec<usize>, usize)>,
+    /// The blocks of entries that later indexers may select from; `None` means all.
+    candidates: Option<CandidateBlocks>,
     /// The means of its streams that draft layers read, on a CPU.
     tapped: Vec<f32>,
+}
+
+/// Blocks of compressed KV entries.
+struct CandidateBlocks {
+    indexes: Vec<usize>,
+    /// The number of entries in a block.
+    block_size: usize,
 }
 
 impl V4Decoder {

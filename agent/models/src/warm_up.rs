@@ -33,8 +33,14 @@ pub struct WarmUpPlan {
     overflow_advice: &'static str,
     is_split: bool,
     has_draft_layers: bool,
-    /// The rows of each step. In decoding, all of them have logits.
-    steps: Vec<(usize, LogitsSelection)>,
+    steps: Vec<WarmUpStep>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct WarmUpStep {
+    rows: usize,
+    /// In decoding, all rows have logits.
+    wants: LogitsSelection,
 }
 
 impl WarmUpPlan {
@@ -61,14 +67,16 @@ impl WarmUpPlan {
                 &WARMUP_PREFILL_SIZES,
             ),
         };
-        let decode_sizes = decode_sizes
-            .iter()
-            .map(|rows| (max_context.min(*rows), LogitsSelection::All));
-        let prefill_sizes = prefill_sizes
-            .iter()
-            .map(|rows| (max_context.min(*rows), LogitsSelection::Last));
-        let mut steps: Vec<_> = decode_sizes.chain(prefill_sizes).collect();
-        steps.dedup_by(|(next, _), (kept, _)| next <= kept);
+        let decode_steps = decode_sizes.iter().map(|rows| WarmUpStep {
+            rows: max_context.min(*rows),
+            wants: LogitsSelection::All,
+        });
+        let prefill_steps = prefill_sizes.iter().map(|rows| WarmUpStep {
+            rows: max_context.min(*rows),
+            wants: LogitsSelection::Last,
+        });
+        let mut steps: Vec<_> = decode_steps.chain(prefill_steps).collect();
+        steps.dedup_by(|next, kept| next.rows <= kept.rows);
         Self {
             device: options.device,
             overflow_advice: overflow_advice(options, Some(options.kv_cache_format)),
@@ -84,9 +92,9 @@ impl WarmUpPlan {
         } else {
             ""
         };
-        for &(rows, wants) in &self.steps {
+        for &WarmUpStep { rows, wants } in &self.steps {
             let action = format!("{WARMUP_STAGE_NAME} with a step of size {rows}{action_suffix}");
-            let _step = startup::begin_stage(self.device, &action);
+            let _stage = startup::begin_stage(self.device, &action);
             let block_table: Vec<u32> = (0..rows.div_ceil(BLOCK_TOKENS) as u32).collect();
             let tokens: Vec<_> = (0..rows)
                 .map(|row| (row * WARMUP_TOKEN_STRIDE % vocab_size) as TokenId)
@@ -136,7 +144,7 @@ pub(crate) fn run_once(
     action: &str,
     step: impl FnOnce() -> Vec<f32>,
 ) -> Result<(), Error> {
-    let _step = startup::begin_stage(device, action);
+    let _stage = startup::begin_stage(device, action);
     let numbers = cuda::catch_gpu_errors(step).map_err(Error::Device)?;
     if !numbers.iter().all(|x| x.is_finite()) {
         return Err(Error::NotFinite(overflow_advice));
@@ -184,7 +192,7 @@ mod tests {
                 ..ModelOptions::default()
             };
             let steps = WarmUpPlan::new(&options, context).steps;
-            steps.into_iter().map(|(rows, _)| rows).collect()
+            steps.into_iter().map(|step| step.rows).collect()
         };
         assert_eq!(rows(2, 50), [1, 2, 4, 8, 16, 32, 50]);
         assert_eq!(rows(32, 3), [1, 2, 3]);

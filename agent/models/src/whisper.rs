@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use burn::tensor::Tensor;
 use izar_common::chat::{TokenId, TokenLogprobs};
 use izar_formats::model::weights::WeightSource;
-use izar_formats::model::whisper::{self as shape, WHISPER_ENCODER_POSITIONS, WhisperLayersConfig};
+use izar_formats::model::whisper::{WHISPER_ENCODER_POSITIONS, WhisperConfig, WhisperLayersConfig};
 use izar_kernels::cpu::isa::Isa;
 use izar_kernels::cpu::small_matmul::MatrixView;
 use izar_kernels::{DeviceOps, LayerNorm, Linear, UnpagedKvCache, startup, values};
@@ -47,7 +47,7 @@ pub struct WhisperSamplingParams<'a> {
 /// A loaded model.
 pub struct WhisperModel {
     ops: DeviceOps,
-    config: shape::WhisperConfig,
+    config: WhisperConfig,
     special_tokens: WhisperTokens,
     feature_extractor: LogMelExtractor,
     convolutions: [Linear; 2],
@@ -91,7 +91,7 @@ struct WhisperKvCache {
 impl WhisperModel {
     /// Reads the weights. A GPU is checked first, and warmed up last.
     pub fn load(
-        config: shape::WhisperConfig,
+        config: WhisperConfig,
         special_tokens: WhisperTokens,
         source: &WeightSource,
         options: &ModelOptions,
@@ -123,7 +123,7 @@ impl WhisperModel {
 
     fn load_weights(
         ops: DeviceOps,
-        config: shape::WhisperConfig,
+        config: WhisperConfig,
         special_tokens: WhisperTokens,
         source: &WeightSource,
         options: &ModelOptions,

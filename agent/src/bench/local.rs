@@ -44,7 +44,7 @@ impl LocalModel {
             ModelFormat::Gguf
         };
         let files = match format {
-            ModelFormat::Gguf => gguf::parts(path).with_context(context)?,
+            ModelFormat::Gguf => gguf::find_shards(path).with_context(context)?,
             _ => list_model_files(path).with_context(context)?,
         };
         let file = |path: &PathBuf| ManifestFile {

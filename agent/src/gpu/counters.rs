@@ -11,8 +11,14 @@ const WINDOW_BUCKETS: u64 = 60;
 #[derive(Debug, Clone)]
 pub struct SlidingWindowCounter {
     threshold: ErrorRateThreshold,
-    /// The start of each bucket, and its number of events.
-    buckets: VecDeque<(u64, u64)>,
+    buckets: VecDeque<EventBucket>,
+}
+
+/// The events of one part of the window.
+#[derive(Debug, Clone)]
+struct EventBucket {
+    start_ms: u64,
+    count: u64,
 }
 
 impl SlidingWindowCounter {
@@ -30,17 +36,20 @@ impl SlidingWindowCounter {
         }
         let bucket_ms = (self.threshold.window_ms / WINDOW_BUCKETS).max(1);
         match self.buckets.back_mut() {
-            Some((start_ms, count)) if now_ms.saturating_sub(*start_ms) < bucket_ms => {
-                *count = count.saturating_add(n)
+            Some(bucket) if now_ms.saturating_sub(bucket.start_ms) < bucket_ms => {
+                bucket.count = bucket.count.saturating_add(n)
             }
-            _ => self.buckets.push_back((now_ms, n)),
+            _ => self.buckets.push_back(EventBucket {
+                start_ms: now_ms,
+                count: n,
+            }),
         }
         self.expire_buckets(now_ms);
     }
 
     fn expire_buckets(&mut self, now_ms: u64) {
-        while self.buckets.front().is_some_and(|(start_ms, _)| {
-            now_ms.saturating_sub(*start_ms) >= self.threshold.window_ms
+        while self.buckets.front().is_some_and(|bucket| {
+            now_ms.saturating_sub(bucket.start_ms) >= self.threshold.window_ms
         }) {
             self.buckets.pop_front();
         }
@@ -57,7 +66,7 @@ impl SlidingWindowCounter {
         self.expire_buckets(now_ms);
         self.buckets
             .iter()
-            .fold(0_u64, |sum, (_, n)| sum.saturating_add(*n))
+            .fold(0_u64, |sum, bucket| sum.saturating_add(bucket.count))
     }
 }
 
@@ -100,16 +109,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_window_counts_its_time_span_to_within_a_step(events in prop::collection::vec((0..400_u64, 0..5_u64), 1..120)) {
+        fn a_window_counts_its_time_span_to_within_a_bucket(events in prop::collection::vec((0..400_u64, 0..5_u64), 1..120)) {
             let threshold = ErrorRateThreshold { count: 1, window_ms: 6_000 };
-            let (mut window, mut now, mut seen) = (SlidingWindowCounter::new(threshold), 0, Vec::new());
+            let mut window = SlidingWindowCounter::new(threshold);
+            let mut now = 0;
+            let mut seen = Vec::new();
             for (pause, n) in events {
                 now += pause;
                 window.add(now, n);
                 seen.push((now, n));
                 let within = |span: u64| seen.iter().filter(|(at, _)| now - at < span).map(|(_, n)| n).sum::<u64>();
                 let total = window.total_at_threshold(now).unwrap_or(0);
-                // A step may have started up to one step's length before the events it counts.
+                // A bucket may have started up to one bucket's length before the events it counts.
                 prop_assert!(total <= within(threshold.window_ms) && total >= within(threshold.window_ms - threshold.window_ms / WINDOW_BUCKETS));
                 prop_assert!(window.buckets.len() as u64 <= WINDOW_BUCKETS + 1);
             }

@@ -68,9 +68,16 @@ pub struct GpuTrackerConfig {
 pub struct GpuLogEntry {
     pub gpu: GpuId,
     pub index: u32,
-    /// The old and the new state; `None` if the state did not change.
-    pub transition: Option<(GpuState, GpuState)>,
+    /// `None` if the state did not change.
+    pub transition: Option<GpuStateTransition>,
     pub reason: String,
+}
+
+/// A GPU's old and new state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct GpuStateTransition {
+    pub from: GpuState,
+    pub to: GpuState,
 }
 
 #[derive(Debug)]
@@ -643,7 +650,7 @@ impl TrackedGpu {
             return;
         };
         self.last_xid = Some(code);
-        self.xid_count = self.xid_count + 1;
+        self.xid_count += 1;
         if code == super::xid::XID_FELL_OFF_BUS {
             self.record_fell_off_bus(wall_ms);
         }
@@ -792,10 +799,14 @@ impl TrackedGpu {
             GpuState::Probation => truncate_reason(format!("{why}; before: {}", self.reason)),
             _ => truncate_reason(why.to_owned()),
         };
-        entries.push(self.log_entry(Some((before, after)), self.reason.clone()));
+        let transition = GpuStateTransition {
+            from: before,
+            to: after,
+        };
+        entries.push(self.log_entry(Some(transition), self.reason.clone()));
     }
 
-    fn log_entry(&self, transition: Option<(GpuState, GpuState)>, reason: String) -> GpuLogEntry {
+    fn log_entry(&self, transition: Option<GpuStateTransition>, reason: String) -> GpuLogEntry {
         GpuLogEntry {
             gpu: self.identity.id.clone(),
             index: self.identity.index,

@@ -339,29 +339,33 @@ pub enum NvmlEvent {
 /// The events of all GPUs.
 pub struct NvmlEventListener<'a> {
     set: EventSet<'a>,
-    /// GPUs that report no events, and why.
-    pub unsupported_gpus: Vec<(u32, String)>,
+    pub unsupported_gpus: Vec<UnsupportedGpu>,
+}
+
+/// A GPU that reports no events.
+pub struct UnsupportedGpu {
+    pub index: u32,
+    pub reason: String,
 }
 
 impl<'a> NvmlEventListener<'a> {
     /// Registers for the events of every GPU that supports them. Fails if none does.
     pub fn register_all(nvml: &'a Nvml) -> Result<Self, String> {
         let count = nvml.device_count().map_err(|error| error.to_string())?;
-        let mut unsupported_gpus: Vec<(u32, String)> = Vec::new();
+        let mut unsupported_gpus: Vec<UnsupportedGpu> = Vec::new();
         // If a GPU refuses, the whole set is lost. So start over without that GPU, at most once for
         // each.
         loop {
-            let excluded: BTreeSet<u32> =
-                unsupported_gpus.iter().map(|(index, _)| *index).collect();
+            let excluded: BTreeSet<u32> = unsupported_gpus.iter().map(|gpu| gpu.index).collect();
             if excluded.len() as u32 == count {
                 return Err(unsupported_gpus
                     .pop()
-                    .map_or_else(|| "there is no GPU".to_owned(), |(_, why)| why));
+                    .map_or_else(|| "there is no GPU".to_owned(), |gpu| gpu.reason));
             }
             let set = nvml.create_event_set().map_err(|error| error.to_string())?;
             let mut candidates = (0..count).filter(|index| !excluded.contains(index));
             match candidates.try_fold(set, |set, index| {
-                register(nvml, index, set).map_err(|why| (index, why))
+                register(nvml, index, set).map_err(|reason| UnsupportedGpu { index, reason })
             }) {
                 Ok(set) => {
                     return Ok(Self {

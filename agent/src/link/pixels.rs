@@ -25,9 +25,15 @@ const PIXEL_CACHE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pixels of recent images, and the memory budget for those of current jobs; a handle, cheap to clone.
 #[derive(Clone)]
 pub struct ImagePixelCache {
-    /// By the tenant's salt and the image's id.
-    recent: moka::sync::Cache<([u8; 16], Hash), Bytes>,
+    recent: moka::sync::Cache<PixelCacheKey, Bytes>,
     in_flight_bytes: Arc<Semaphore>,
+}
+
+/// Identifies an image of one tenant.
+#[derive(PartialEq, Eq, Hash)]
+struct PixelCacheKey {
+    tenant_salt: [u8; 16],
+    image_id: Hash,
 }
 
 impl Default for ImagePixelCache {
@@ -52,7 +58,11 @@ impl ImagePixelCache {
         tx: &mut StreamSender,
         rx: &mut StreamReceiver,
     ) -> anyhow::Result<Option<OwnedSemaphorePermit>> {
-        let salt = job.cache_salt;
+        let tenant_salt = job.cache_salt;
+        let cache_key = |image_id| PixelCacheKey {
+            tenant_salt,
+            image_id,
+        };
         let images = job.task.images_mut();
         if images.is_empty() {
             return Ok(None);
@@ -64,7 +74,7 @@ impl ImagePixelCache {
 
         let mut missing = Vec::new();
         for (index, image) in (0..).zip(&mut *images) {
-            match self.recent.get(&(salt, image.id)) {
+            match self.recent.get(&cache_key(image.id)) {
                 Some(pixels) => image.pixels = pixels,
                 None => missing.push(index),
             }
@@ -73,7 +83,8 @@ impl ImagePixelCache {
         for index in missing {
             let image = &mut images[index as usize];
             image.pixels = receive_pixels(rx, image.byte_len()).await?;
-            self.recent.insert((salt, image.id), image.pixels.clone());
+            self.recent
+                .insert(cache_key(image.id), image.pixels.clone());
         }
         Ok(Some(permit))
     }

@@ -53,8 +53,8 @@ struct JobTableState {
     fenced_reason: Option<String>,
     /// Why the worker takes only probes.
     suspended_reason: Option<String>,
-    /// Watched jobs that the worker has failed, with their errors. They count towards `max_jobs`.
-    failed_jobs: Vec<(Arc<JobEventInbox>, JobEvent)>,
+    /// Watched jobs that the worker has failed. They count towards `max_jobs`.
+    failed_jobs: Vec<FailedJob>,
     /// Watched jobs that were cancelled since the worker's last output. A client may give up before a hang is noticed.
     cancelled_suspects: Vec<Arc<JobEventInbox>>,
     /// Counts the outputs for watched jobs.
@@ -64,6 +64,13 @@ struct JobTableState {
     last_id: u64,
     inboxes: HashMap<u64, Arc<JobEventInbox>>,
     outbox: Vec<AgentToWorker>,
+}
+
+/// A job whose error is held back until the worker has been probed.
+#[derive(Debug)]
+struct FailedJob {
+    inbox: Arc<JobEventInbox>,
+    error: JobEvent,
 }
 
 impl WorkerJobTable {
@@ -194,7 +201,10 @@ impl WorkerJobTable {
                     retryable: true, ..
                 } = event
                 {
-                    state.failed_jobs.push((inbox.clone(), event));
+                    state.failed_jobs.push(FailedJob {
+                        inbox: inbox.clone(),
+                        error: event,
+                    });
                     state.inboxes.remove(&id);
                     self.job_failed.notify_one();
                     continue;
@@ -227,7 +237,7 @@ impl WorkerJobTable {
     /// Gives the first `count` failed jobs their errors. Later ones need a probe of their own.
     pub fn release_failed_jobs(&self, count: usize) {
         let failed = &mut self.lock().failed_jobs;
-        for (inbox, error) in failed.drain(..count.min(failed.len())) {
+        for FailedJob { inbox, error } in failed.drain(..count.min(failed.len())) {
             inbox.push(error);
         }
     }
@@ -265,7 +275,7 @@ impl WorkerJobTable {
     ) {
         let state = &mut *self.lock();
         let mut ended = std::mem::take(&mut state.cancelled_suspects);
-        ended.extend(state.failed_jobs.drain(..).map(|(inbox, _)| inbox));
+        ended.extend(state.failed_jobs.drain(..).map(|job| job.inbox));
         for (id, inbox) in state.inboxes.drain() {
             ended.push(inbox);
             state.outbox.push(AgentToWorker::Cancel { id });

@@ -261,7 +261,7 @@ impl WorkerProcess {
         let computes_in_steps = self.computes_in_steps;
         let earlier_oom_kills = out_of_memory_kills();
         let hang_detector = HangDetector::new(Instant::now(), self.engine.device, self.gpu_timeout);
-        let cause = match self.engine.gpus().len() {
+        let hang_reason_suffix = match self.engine.gpus().len() {
             0 => "",
             1 => GPU_HANG_REASON_SUFFIXES[0],
             _ => GPU_HANG_REASON_SUFFIXES[1],
@@ -312,7 +312,7 @@ impl WorkerProcess {
             ended = reading => ended,
             reason = writing => (reason, None),
             reason = until_stopped(pid, || check_interval(jobs)) => return (reason, WorkerExitCause::Terminated),
-            reason = until_hung(jobs, &step_count, hang_detector), if computes_in_steps => return (reason + cause, WorkerExitCause::Crashed),
+            reason = until_hung(jobs, &step_count, hang_detector), if computes_in_steps => return (reason + hang_reason_suffix, WorkerExitCause::Crashed),
         };
         jobs.suspend(Some(&reason));
         let cause = match known_cause {
@@ -325,14 +325,11 @@ impl WorkerProcess {
         };
         // The kernel's OOM killer sends the same signal as an operator.
         let is_out_of_memory = out_of_memory_kills() != earlier_oom_kills;
-        (
-            reason,
-            if is_out_of_memory {
-                WorkerExitCause::Crashed
-            } else {
-                cause
-            },
-        )
+        if is_out_of_memory {
+            (reason, WorkerExitCause::Crashed)
+        } else {
+            (reason, cause)
+        }
     }
 
     /// Closes the socket, waits for the process, and kills it if necessary. Returns its exit status

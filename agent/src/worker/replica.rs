@@ -96,11 +96,23 @@ struct ReplicaState {
 /// Why one run of the worker ended.
 enum WorkerRunOutcome {
     Stopped,
-    /// The worker failed. `uptime` says for how long it had been ready, if at all.
-    Failed {
-        reason: String,
-        uptime: Option<Duration>,
-    },
+    Failed(WorkerFailure),
+}
+
+/// Why a worker failed, and when.
+struct WorkerFailure {
+    reason: String,
+    /// For how long it had been ready, if at all.
+    uptime: Option<Duration>,
+}
+
+impl WorkerFailure {
+    fn without_uptime(reason: String) -> Self {
+        Self {
+            reason,
+            uptime: None,
+        }
+    }
 }
 
 impl Replica {
@@ -275,12 +287,12 @@ impl Replica {
         let mut failures = 0u32;
         let mut graph_mode = CudaGraphMode::new(options.allow_cuda_graphs);
         loop {
-            let (reason, uptime) = match self
+            let WorkerFailure { reason, uptime } = match self
                 .run_once(options, graph_mode, store, file_sources, stop)
                 .await
             {
                 WorkerRunOutcome::Stopped => break,
-                WorkerRunOutcome::Failed { reason, uptime } => (reason, uptime),
+                WorkerRunOutcome::Failed(failure) => failure,
             };
             graph_mode = graph_mode.after_failure(&reason);
             // An attached server refuses connections while it restarts.
@@ -330,10 +342,7 @@ impl Replica {
         file_sources: &ModelFileSources,
         stop: &CancellationToken,
     ) -> WorkerRunOutcome {
-        let failed = |reason| WorkerRunOutcome::Failed {
-            reason,
-            uptime: None,
-        };
+        let failed = |reason| WorkerRunOutcome::Failed(WorkerFailure::without_uptime(reason));
         self.update_status(|status| status.state = WorkerState::Fetching);
         let external = self.spec.engine.external.as_ref();
         // The settings may have changed since the worker was placed.
@@ -388,8 +397,8 @@ impl Replica {
             .collect();
         let failure = tokio::select! {
             failure = stop.run_until_cancelled(self.serve(&mut process, files, draft, graph_mode)) => failure,
-            reason = until_damaged(&manifests, store) => Some((reason, None)),
-            reason = self.until_fenced(), if self.spec.engine.group().is_some() => Some((reason, None)),
+            reason = until_damaged(&manifests, store) => Some(WorkerFailure::without_uptime(reason)),
+            reason = self.until_fenced(), if self.spec.engine.group().is_some() => Some(WorkerFailure::without_uptime(reason)),
         };
         // The worker was stopped or has failed. End its jobs before waiting for the process, so
         // that they continue elsewhere without delay.
@@ -409,17 +418,18 @@ impl Replica {
             status.numerics = None;
             status.detail = "ending".into();
         });
-        let status = process.terminate().await;
-        match failure {
-            None => WorkerRunOutcome::Stopped,
-            Some((reason, uptime)) => WorkerRunOutcome::Failed {
-                reason: match status {
-                    Some(status) => format!("{reason} ({status})"),
-                    None => reason,
-                } + &external.map_or_else(String::new, |_| self.log_tail.failure_excerpt()),
-                uptime,
-            },
+        let exit_status = process.terminate().await;
+        let Some(WorkerFailure { reason, uptime }) = failure else {
+            return WorkerRunOutcome::Stopped;
+        };
+        let mut reason = match exit_status {
+            Some(exit_status) => format!("{reason} ({exit_status})"),
+            None => reason,
+        };
+        if external.is_some() {
+            reason += &self.log_tail.failure_excerpt();
         }
+        WorkerRunOutcome::Failed(WorkerFailure { reason, uptime })
     }
 
     /// Fetches the files and the keys of the model and of its draft model.
@@ -437,15 +447,20 @@ impl Replica {
                     .set(file_sources.fetch_key(self.spec.revision).await?),
             );
         }
-        let Some((revision, manifest)) = self.draft_model() else {
+        let Some((draft_revision, draft_manifest)) = self.draft_model() else {
             return Ok((files, None));
         };
-        let draft_files = file_sources.fetch(manifest, store, on_progress).await?;
-        if manifest.encryption.is_some() && self.draft_key.get().is_none() {
-            drop(self.draft_key.set(file_sources.fetch_key(revision).await?));
+        let draft_files = file_sources
+            .fetch(draft_manifest, store, on_progress)
+            .await?;
+        if draft_manifest.encryption.is_some() && self.draft_key.get().is_none() {
+            drop(
+                self.draft_key
+                    .set(file_sources.fetch_key(draft_revision).await?),
+            );
         }
         let draft = DraftModel {
-            manifest: manifest.clone(),
+            manifest: draft_manifest.clone(),
             files: draft_files.model,
             key: self.draft_key.get().cloned(),
         };
@@ -469,17 +484,16 @@ impl Replica {
         self.lock().status.work_share.reason.clone()
     }
 
-    /// Loads the model and serves jobs until the worker fails. Returns why it failed, and for how
-    /// long it had been ready.
+    /// Loads the model and serves jobs until the worker fails.
     async fn serve(
         &self,
         process: &mut WorkerProcess,
         files: ModelFilePaths,
         draft: Option<DraftModel>,
         graph_mode: CudaGraphMode,
-    ) -> (String, Option<Duration>) {
+    ) -> WorkerFailure {
         let worker = &self.spec.worker;
-        let started = Instant::now();
+        let started_at = Instant::now();
         let engine = EngineOptions {
             threads: self.threads.count,
             ..self.spec.engine.clone()
@@ -505,8 +519,8 @@ impl Replica {
             )
             .await
         {
-            Ok(ready) => ready,
-            Err(reason) => return (reason, None),
+            Ok(report) => report,
+            Err(reason) => return WorkerFailure::without_uptime(reason),
         };
         if let Some(reason) = graph_mode.fallback_reason() {
             log::warn!(worker:%, reason; "the worker falls back to slower kernels");
@@ -516,14 +530,14 @@ impl Replica {
             self.record_fallback(reason);
         }
         self.log_tail.add_note("the worker is ready");
-        let ready = Instant::now();
-        log::info!(worker:%, pid = process.pid(), load_ms = started.elapsed().as_millis() as u64, numerics:%; "worker ready");
+        let ready_at = Instant::now();
+        log::info!(worker:%, pid = process.pid(), load_ms = started_at.elapsed().as_millis() as u64, numerics:%; "worker ready");
         let jobs = Arc::new(WorkerJobTable::new(self.spec.engine.max_batch));
-        let (restart, restart_rx) = oneshot::channel();
+        let (restart_tx, restart_rx) = oneshot::channel();
         self.crashes().record_restart(worker);
         {
             let mut state = self.lock();
-            state.restart_tx = Some(restart);
+            state.restart_tx = Some(restart_tx);
             jobs.fence(
                 (state.status.work_share.percent == 0)
                     .then_some(state.status.work_share.reason.as_str()),
@@ -537,7 +551,7 @@ impl Replica {
             status.numerics = Some(numerics);
             status.detail = remarks.join("; ");
         });
-        let load = |load| self.update_status(|status| status.load = load);
+        let on_load = |load| self.update_status(|status| status.load = load);
         let on_sketch = |sketch| {
             self.lock().prefix_sketch = Some(Arc::new(sketch));
             self.changed.send_replace(());
@@ -554,9 +568,9 @@ impl Replica {
                 }
             })
         };
-        let load_time = ready - started;
+        let load_time = ready_at - started_at;
         let (reason, cause) = tokio::select! {
-            ended = process.relay_jobs(&jobs, load, on_sketch, on_fallback) => ended,
+            ended = process.relay_jobs(&jobs, on_load, on_sketch, on_fallback) => ended,
             reason = self.diagnose_failures(&jobs, load_time) => (reason, WorkerExitCause::Terminated),
             Ok(reason) = restart_rx => (reason, WorkerExitCause::Terminated),
         };
@@ -565,6 +579,9 @@ impl Replica {
             self.record_crash(cause, candidates, load_time)
         });
         jobs.close(&reason);
-        (reason, Some(ready.elapsed()))
+        WorkerFailure {
+            reason,
+            uptime: Some(ready_at.elapsed()),
+        }
     }
 }

@@ -129,9 +129,9 @@ fn a_run_that_continues_from_a_checkpoint_ends_with_the_same_bits() {
     let network = network("llama");
     let mut run = LoraTrainingState::new(&base("llama"), 4);
     train(&network, &mut run, 1..=2);
-    let offsets = (0..run.checkpoint_range(0..0).0).step_by(1001);
+    let offsets = (0..run.checkpoint_range(0..0).total_len).step_by(1001);
     let checkpoint: Vec<u8> = offsets
-        .flat_map(|at| run.checkpoint_range(at..at + 1001).1)
+        .flat_map(|at| run.checkpoint_range(at..at + 1001).bytes)
         .collect();
     assert!(checkpoint.starts_with(&run.adapter.to_bytes()));
     let mut resumed = LoraTrainingState::from_checkpoint(&base("llama"), &checkpoint).unwrap();

@@ -9,7 +9,7 @@ use izar_common::draft::DraftTokenCounts;
 use izar_common::wire::Tagged;
 use izar_models::draft::MAX_DRAFT_STEP_ROWS;
 
-use super::{BatchScheduler, URGENT_BATCH_SLOTS, push_chunk};
+use super::{BatchScheduler, ScheduledSequence, URGENT_BATCH_SLOTS, push_chunk};
 use crate::draft::DraftReport;
 use crate::sequence::SequenceId;
 use crate::step::{DraftCapacity, SamplingResult, ScheduledStep};
@@ -40,7 +40,7 @@ impl BatchScheduler {
     pub fn record_draft_report(&mut self, report: &DraftReport) {
         if let Some(draft_state) = &mut self.draft_state {
             draft_state.wants_capacity = report.wants_capacity;
-            let ids = self.scheduled.iter().map(|(id, _)| *id);
+            let ids = self.scheduled.iter().map(|scheduled| scheduled.id);
             draft_state.proposed_counts = ids.zip(report.proposed_counts.iter().copied()).collect();
         }
     }
@@ -80,8 +80,7 @@ impl BatchScheduler {
         let mut per_chunk = Vec::new();
         for sequence in &mut self.running {
             self.workload.add_decode(sequence.computed_tokens());
-            self.scheduled
-                .push((sequence.id, sequence.computed_tokens()));
+            self.scheduled.push(ScheduledSequence::new(sequence));
             per_chunk.push(sequence.reserve_draft_capacity(
                 &mut self.block_pool,
                 sequence_count,

@@ -299,7 +299,7 @@ fn impossible_jobs_fail_for_good_and_finished_ones_end_at_once() {
 }
 
 #[test]
-fn each_answer_brings_its_drawer_once_and_refused_ones_bring_none() {
+fn each_answer_brings_its_sampler_once_and_refused_ones_bring_none() {
     let mut b = batcher(1);
     b.submit(0, job(&[1], &[], 10));
     let mut structured = job(&[1], &[], 10);
@@ -526,7 +526,7 @@ fn an_urgent_job_takes_blocks_from_the_youngest_of_the_least_urgent() {
         (chunks(&step), jobs(&b)),
         (vec![(0, 100, LogitsSelection::Last)], (2, 1))
     );
-    assert_eq!(b.waiting[0].0.job_id, 0);
+    assert_eq!(b.waiting[0].sequence.job_id, 0);
     answer(&mut b, &step, 9);
     run(&mut b);
 }
@@ -651,7 +651,9 @@ proptest! {
     #[test]
     fn whatever_happens_every_job_ends_and_no_block_is_lost(acts in proptest::collection::vec((0_u8..6, 0_usize..8), 0..300)) {
         let mut b = with_blocks(3, 70);
-        let (mut number, mut ended, mut cancelled) = (0, 0, 0);
+        let mut number = 0;
+        let mut ended = 0;
+        let mut cancelled = 0;
         for (act, pick) in acts {
             match act {
                 0..=2 => {

@@ -36,10 +36,16 @@ const MAX_COST_EXPONENT: f64 = 4.0;
 pub struct ForwardCostModel {
     exponents: [f64; ROW_RANGE_STARTS.len()],
     variances: [f64; ROW_RANGE_STARTS.len()],
-    /// The rows and the seconds of the last step.
-    last_step: Option<(usize, f64)>,
+    last_step: Option<MeasuredStep>,
     /// The highest range that was measured.
     highest_range: usize,
+}
+
+/// The size and the duration of a step.
+#[derive(Debug, Clone, Copy)]
+struct MeasuredStep {
+    rows: usize,
+    seconds: f64,
 }
 
 impl Default for ForwardCostModel {
@@ -57,9 +63,11 @@ impl Default for ForwardCostModel {
 impl ForwardCostModel {
     /// Estimates the duration of a step; 0 before the first.
     pub fn estimate_seconds(&self, rows: usize) -> f64 {
-        self.last_step.map_or(0.0, |(last_rows, seconds)| {
-            let terms = log_spans(last_rows, rows).into_iter().zip(self.exponents);
-            seconds * terms.map(|(span, e)| span * e).sum::<f64>().exp()
+        self.last_step.map_or(0.0, |last_step| {
+            let terms = log_spans(last_step.rows, rows)
+                .into_iter()
+                .zip(self.exponents);
+            last_step.seconds * terms.map(|(span, e)| span * e).sum::<f64>().exp()
         })
     }
 
@@ -71,15 +79,18 @@ impl ForwardCostModel {
 
     /// Records a step that differs from the last one in more than its rows, and so teaches no ratio.
     pub fn reset_baseline(&mut self, rows: usize, seconds: f64) {
-        self.last_step = Some((rows, seconds.max(f64::MIN_POSITIVE)));
+        self.last_step = Some(MeasuredStep {
+            rows,
+            seconds: seconds.max(f64::MIN_POSITIVE),
+        });
     }
 
     pub fn record(&mut self, rows: usize, seconds: f64) {
-        let Some((last_rows, _)) = self.last_step else {
+        let Some(last_step) = self.last_step else {
             return self.reset_baseline(rows, seconds);
         };
         let expected = self.estimate_seconds(rows);
-        let spans = log_spans(last_rows, rows);
+        let spans = log_spans(last_step.rows, rows);
         let terms = spans.iter().zip(self.variances);
         let total_variance =
             MEASUREMENT_NOISE_VARIANCE + terms.map(|(span, v)| span * span * v).sum::<f64>();

@@ -55,11 +55,18 @@ pub struct DraftLengthPolicy {
     target_step_costs: ForwardCostModel,
     /// The number of sequences in the last step.
     last_sequence_count: usize,
-    /// The recent tokens per sequence, and the time that they took, counted in steps without drafting.
-    recent_rate: (f64, f64),
+    recent_rate: RecentTokenRate,
     /// The seconds of exploration that later steps have not paid for yet.
     exploration_debt: f64,
     exploration: Option<DraftExploration>,
+}
+
+/// Sums over recent steps, which decay by [`TOKEN_RATE_DECAY`].
+#[derive(Debug, Default)]
+struct RecentTokenRate {
+    tokens_per_sequence: f64,
+    /// The time that these tokens took, counted in steps without drafting.
+    baseline_steps: f64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -127,9 +134,8 @@ impl DraftLengthPolicy {
     pub fn record_step(&mut self, step: DecodeStepMeasurement) -> f64 {
         let rows = step.sequence_count + step.proposed_tokens;
         let is_first = self.last_sequence_count == 0;
-        if std::mem::replace(&mut self.last_sequence_count, step.sequence_count)
-            == step.sequence_count
-        {
+        let previous_count = std::mem::replace(&mut self.last_sequence_count, step.sequence_count);
+        if previous_count == step.sequence_count {
             self.target_step_costs.record(rows, step.target_seconds)
         } else {
             self.target_step_costs
@@ -140,12 +146,11 @@ impl DraftLengthPolicy {
             * self.target_step_costs.estimate_seconds(step.sequence_count)
             / self.target_step_costs.estimate_seconds(rows);
         let slowdown = (total_seconds / baseline_seconds).max(1.0);
-        let (tokens, time) = self.recent_rate;
         let tokens_per_sequence = step.sampled_tokens as f64 / step.sequence_count as f64;
-        self.recent_rate = (
-            tokens * TOKEN_RATE_DECAY + tokens_per_sequence,
-            time * TOKEN_RATE_DECAY + slowdown,
-        );
+        let rate = &mut self.recent_rate;
+        rate.tokens_per_sequence =
+            rate.tokens_per_sequence * TOKEN_RATE_DECAY + tokens_per_sequence;
+        rate.baseline_steps = rate.baseline_steps * TOKEN_RATE_DECAY + slowdown;
 
         let has_drafted = step.proposed_tokens > 0 || step.draft_seconds > 0.0;
         let has_explored = self.exploration == Some(DraftExploration::WithoutDraft)
@@ -155,10 +160,12 @@ impl DraftLengthPolicy {
                 .max(MIN_EXPLORATION_COST_STEPS * baseline_seconds);
         }
         self.exploration_debt -= EXPLORATION_TIME_SHARE * total_seconds;
-        self.exploration = match has_drafted {
-            _ if self.exploration_debt > 0.0 => None,
-            true => Some(DraftExploration::WithoutDraft),
-            false => Some(DraftExploration::HalfPrice),
+        self.exploration = if self.exploration_debt > 0.0 {
+            None
+        } else if has_drafted {
+            Some(DraftExploration::WithoutDraft)
+        } else {
+            Some(DraftExploration::HalfPrice)
         };
         1.0 / slowdown
     }
@@ -249,8 +256,8 @@ impl DraftLengthPolicy {
     }
 
     fn speedup(&self) -> f64 {
-        let (tokens, time) = self.recent_rate;
-        (tokens / time).max(MIN_DRAFT_SPEEDUP)
+        let rate = &self.recent_rate;
+        (rate.tokens_per_sequence / rate.baseline_steps).max(MIN_DRAFT_SPEEDUP)
     }
 
     /// The tokens that the time of a step without drafting is worth.

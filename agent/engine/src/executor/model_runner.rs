@@ -19,7 +19,7 @@ use crate::step::{
     PromptLogprobsRequest, PromptLogprobsResult, SamplersBySequence, SamplingResult, ScheduledStep,
 };
 
-const MISSING_SAMPLER_MESSAGE: &str = "an answer was opened before it draws";
+const MISSING_SAMPLER_MESSAGE: &str = "a sequence has a sampler before it samples";
 
 /// A language model, and the state that lasts from one step to the next.
 pub struct ModelRunner {
@@ -167,7 +167,7 @@ fn sample_and_verify(
         let draft_tokens = draft_tokens.get(index).map_or(&[][..], Vec::as_slice);
         let last_row = sample_rows
             .nth(draft_tokens.len())
-            .expect("a draw has its rows");
+            .expect("a sequence that samples has its rows");
         round.push(SampleRequest {
             sequence_id: *id,
             row: last_row - draft_tokens.len(),
@@ -275,5 +275,5 @@ fn compute_prompt_logprobs(
 
 fn failure_of(sampler: &Sampler) -> SamplingFailure {
     let failure = sampler.failure();
-    failure.expect("a failed draw has a reason").clone()
+    failure.expect("a failed sampler has a reason").clone()
 }

@@ -7,7 +7,7 @@
 
 use izar_common::chat::TokenId;
 
-use super::{RngKey, SAMPLER_SCRATCH, Sampler, SamplingParams, row, uniform_random};
+use super::{RngKey, SAMPLER_SCRATCH, Sampler, SamplingParams, cpu_sampler, uniform_random};
 
 /// How many of the draft's most probable tokens are considered.
 const DRAFT_TOKEN_CANDIDATES: usize = 32;
@@ -24,14 +24,14 @@ impl Sampler {
     /// Predicts the token that comes `depth` positions after the next one. Grammars are ignored, and penalties count
     /// only the tokens that were sampled.
     pub fn pick_draft_token(&self, logits: &[f32], depth: u32) -> Option<DraftToken> {
-        let is_greedy = self.params.temperature < row::GREEDY_TEMPERATURE_THRESHOLD;
+        let is_greedy = self.params.temperature < cpu_sampler::GREEDY_TEMPERATURE_THRESHOLD;
         let top = SAMPLER_SCRATCH.with_borrow_mut(|(processed, scratch)| {
             let row = if self.has_logits_processors(&None) {
                 self.process_logits(logits, &None, processed)
             } else {
                 logits
             };
-            row::logprobs(
+            cpu_sampler::logprobs(
                 row,
                 0,
                 if is_greedy { 1 } else { DRAFT_TOKEN_CANDIDATES },

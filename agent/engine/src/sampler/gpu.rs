@@ -7,7 +7,7 @@ use izar_common::chat::TokenId;
 use izar_kernels::cpu::pool;
 use izar_kernels::{GpuSamplingParams, LogitEdit, Logits};
 
-use super::{SampledToken, Sampler, apply_token_mask, row, token_logprobs, uniform_random};
+use super::{SampledToken, Sampler, apply_token_mask, cpu_sampler, token_logprobs, uniform_random};
 
 /// Like [`Sampler::sample`], for several samplers, each with its row. The host's part runs in the thread pool.
 pub fn sample_on_gpu(
@@ -21,7 +21,8 @@ pub fn sample_on_gpu(
         .map(|sampler_row| (sampler_row, None))
         .collect();
     pool::for_each(&mut prepared, |_, (sampler_row, params)| {
-        *params = sampler_row.0.gpu_params(sampler_row.1, vocab_size)
+        let (sampler, row) = &mut **sampler_row;
+        *params = sampler.gpu_params(*row, vocab_size)
     });
     let mut all_params = Vec::new();
     let mut awaiting_tokens = Vec::new();
@@ -63,7 +64,7 @@ impl Sampler {
         let params = self.params;
         Some(GpuSamplingParams {
             row,
-            temperature: if params.temperature < row::GREEDY_TEMPERATURE_THRESHOLD {
+            temperature: if params.temperature < cpu_sampler::GREEDY_TEMPERATURE_THRESHOLD {
                 0.0
             } else {
                 params.temperature
@@ -122,17 +123,17 @@ impl Sampler {
             repetition_penalty: 1.0,
             penalty: 0.0,
         };
-        for (token, repetition_penalty, penalty) in self
+        for penalty in self
             .penalties
             .iter()
             .flat_map(|penalties| penalties.per_token())
         {
             edits.insert(
-                token,
+                penalty.token,
                 LogitEdit {
-                    repetition_penalty,
-                    penalty,
-                    ..neutral_edit(token)
+                    repetition_penalty: penalty.repetition,
+                    penalty: penalty.subtracted,
+                    ..neutral_edit(penalty.token)
                 },
             );
         }
@@ -245,9 +246,9 @@ mod tests {
                 job.sampling.logprobs = wanting.contains(&row).then_some(2);
                 Sampler::new(&job, &[], &GrammarBackend::new(None)).unwrap()
             };
-            let mut drawers: Vec<_> = (0..ROWS).map(|row| (sampler(row), row)).collect();
+            let mut sampler_rows: Vec<_> = (0..ROWS).map(|row| (sampler(row), row)).collect();
             let before = ledger::total();
-            let sampled = sample_on_gpu(&logits, &mut drawers);
+            let sampled = sample_on_gpu(&logits, &mut sampler_rows);
             let returned = (ledger::total() - before).returned_bytes as usize;
             assert_eq!(returned, 4 * (ROWS + wanting.len() * VOCABULARY));
 

@@ -23,6 +23,15 @@ struct TokenOccurrences {
     answer_count: u32,
 }
 
+/// What the penalties do to the logit of one token.
+pub struct TokenPenalty {
+    pub token: TokenId,
+    /// Divides a positive logit, and multiplies a negative one.
+    pub repetition: f32,
+    /// What is subtracted after that.
+    pub subtracted: f32,
+}
+
 impl SamplingPenalties {
     /// Counts the tokens of a job. Returns `None` if the job has no penalties.
     pub fn new(job: &WorkerJob) -> Option<Self> {
@@ -80,14 +89,18 @@ impl SamplingPenalties {
         }
     }
 
-    /// Each token with a penalty: its repetition penalty, and what is subtracted after that.
-    pub fn per_token(&self) -> impl Iterator<Item = (TokenId, f32, f32)> {
+    /// The penalty of each token that has one.
+    pub fn per_token(&self) -> impl Iterator<Item = TokenPenalty> {
         self.token_counts.iter().map(|entry| {
             let subtracted = match entry.answer_count {
                 0 => 0.0,
                 count => count as f32 * self.frequency + self.presence,
             };
-            (entry.token, self.repetition, subtracted)
+            TokenPenalty {
+                token: entry.token,
+                repetition: self.repetition,
+                subtracted,
+            }
         })
     }
 

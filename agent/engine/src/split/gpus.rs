@@ -87,7 +87,7 @@ impl CausalLm for GpuSplitLeader {
         for other in &self.other_ranks {
             other
                 .send(shared.clone())
-                .expect("a failed card ends the process");
+                .expect("a failed GPU ends the process");
         }
         self.shard.forward(batch)
     }

@@ -62,8 +62,13 @@ struct WaitingAdapter {
     name: ItemId,
     loader: Box<LoraLoader>,
     first_part: Vec<u8>,
-    /// The jobs that wait for their response, each with its deadline.
-    jobs: Vec<(u64, Instant)>,
+    jobs: Vec<WaitingUploadJob>,
+}
+
+/// A job that has sent the first part of an adapter, and waits for the response.
+struct WaitingUploadJob {
+    id: u64,
+    deadline: Instant,
 }
 
 impl AdapterCache {
@@ -101,7 +106,10 @@ impl AdapterCache {
                 .append_part(now, base.fingerprint, name, part.offset, &part.bytes)
                 .map(Some);
         }
-        let job = (job_id, now + ADAPTER_ADMISSION_TIMEOUT);
+        let job = WaitingUploadJob {
+            id: job_id,
+            deadline: now + ADAPTER_ADMISSION_TIMEOUT,
+        };
         if let Some(waiter) = self.waiting.iter_mut().find(|waiter| waiter.name == name) {
             waiter.jobs.push(job);
             return Ok(None);
@@ -140,7 +148,7 @@ impl AdapterCache {
 
     pub fn cancel(&mut self, job_id: u64) {
         self.waiting.retain_mut(|waiter| {
-            waiter.jobs.retain(|(other, _)| *other != job_id);
+            waiter.jobs.retain(|job| job.id != job_id);
             !waiter.jobs.is_empty()
         });
     }
@@ -180,7 +188,7 @@ impl AdapterCache {
                     Ok(response) => JobEvent::Tuned(response),
                     Err(reason) => JobEvent::Refused { reason },
                 };
-            events.extend(next.jobs.iter().map(|(job_id, _)| (*job_id, event.clone())));
+            events.extend(next.jobs.iter().map(|job| (job.id, event.clone())));
         }
         events
     }
@@ -239,17 +247,17 @@ impl AdapterCache {
         let mut events = JobEvents::new();
         for (position, waiter) in self.waiting.iter_mut().enumerate() {
             let bytes = waiter.loader.max_shard_bytes();
-            waiter.jobs.retain(|(job_id, deadline)| {
+            waiter.jobs.retain(|job| {
                 let reason = if bytes > self.usable_bytes {
                     let mib = (bytes * self.rank_count).div_ceil(1 << 20);
                     format!("the agent does not have {mib} MiB of free memory for the adapter")
-                } else if position >= MAX_WAITING_ADAPTERS || now >= *deadline {
+                } else if position >= MAX_WAITING_ADAPTERS || now >= job.deadline {
                     "other adapters are using all of the worker's memory for adapters".to_owned()
                 } else {
                     return true;
                 };
                 events.push((
-                    *job_id,
+                    job.id,
                     JobEvent::Failed {
                         reason,
                         retryable: true,

@@ -90,10 +90,10 @@ impl TrainingRunStore {
         let Some(TrainingRunState::Ready(run)) = self.touch(now, name) else {
             return TuningResponse::Missing;
         };
-        let (total, bytes) = run.checkpoint_range(offset..offset + MAX_ADAPTER_PART_BYTES);
+        let part = run.checkpoint_range(offset..offset + MAX_ADAPTER_PART_BYTES);
         TuningResponse::Part {
-            total: total as u32,
-            bytes,
+            total: part.total_len as u32,
+            bytes: part.bytes,
         }
     }
 

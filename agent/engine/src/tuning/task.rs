@@ -21,8 +21,15 @@ use crate::split;
 /// must not make a later step fail.
 const MEMORY_MARGIN_DIVISOR: u64 = 8;
 
-/// The response, with the run if the task had one; or the event that ends the job.
-pub type TrainingTaskResult = Result<(Option<LoraTrainingState>, TuningResponse), JobEvent>;
+/// The output of a task, or the event that ends its job.
+pub type TrainingTaskResult = Result<TrainingTaskOutput, JobEvent>;
+
+/// What a task that has succeeded gives back.
+pub struct TrainingTaskOutput {
+    /// The run, if the task had one.
+    pub run: Option<LoraTrainingState>,
+    pub response: TuningResponse,
+}
 
 /// A tuning request, with the run that it names.
 pub enum TrainingTask {
@@ -56,24 +63,30 @@ impl<'a> TrainingTaskRunner<'a> {
     ) -> TrainingTaskResult {
         let cancelled = || failed_event("the step was cancelled".to_owned(), false);
         match task {
-            TrainingTask::Check(query) => Ok((
-                None,
-                TuningResponse::Checked(Tagged(self.check_memory(base, &query)?)),
-            )),
+            TrainingTask::Check(query) => Ok(TrainingTaskOutput {
+                run: None,
+                response: TuningResponse::Checked(Tagged(self.check_memory(base, &query)?)),
+            }),
             TrainingTask::Train(mut run, step) => {
                 let frozen_model = self.load_if_memory_allows(base, &run, &step.examples)?;
                 let computed = frozen_model.gradient(&run.adapter, &step.examples, abort_flag);
                 let (loss, gradient) = computed.ok_or_else(cancelled)?;
                 let is_finite = run.optimizer_step(&gradient, step.number, step.learning_rate);
                 let loss = if is_finite { loss } else { f32::NAN };
-                Ok((Some(run), TuningResponse::Trained { loss }))
+                Ok(TrainingTaskOutput {
+                    run: Some(run),
+                    response: TuningResponse::Trained { loss },
+                })
             }
             TrainingTask::Evaluate(run, examples) => {
                 let frozen_model = self.load_if_memory_allows(base, &run, &examples)?;
                 let loss = frozen_model
                     .evaluate(&run.adapter, &examples, abort_flag)
                     .ok_or_else(cancelled)?;
-                Ok((Some(run), TuningResponse::Trained { loss }))
+                Ok(TrainingTaskOutput {
+                    run: Some(run),
+                    response: TuningResponse::Trained { loss },
+                })
             }
         }
     }

@@ -23,7 +23,19 @@ const FROZEN_MODEL_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const TRAINING_PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A task, with the flag that aborts it.
-type QueuedTrainingTask = (LoraBaseModel, TrainingTask, Arc<AtomicBool>);
+struct QueuedTrainingTask {
+    base: LoraBaseModel,
+    task: TrainingTask,
+    abort_flag: Arc<AtomicBool>,
+}
+
+/// What the kernel reports about a thread.
+struct ThreadActivity {
+    /// How long it has run.
+    cpu_time: Duration,
+    /// Whether it wants to run now.
+    is_runnable: bool,
+}
 
 /// A handle to the training thread, which takes one task at a time.
 pub struct LoraTrainer {
@@ -54,7 +66,7 @@ impl LoraTrainer {
         self.abort_flag.store(false, Relaxed);
         let (task_sender, _) = self.channels.get_or_insert_with(|| {
             let (task_sender, task_receiver) = sync_channel(1);
-            let (send_result, results) = sync_channel(1);
+            let (result_sender, result_receiver) = sync_channel(1);
             let spec = self.spec.clone();
             let wake = self.wake.clone();
             let is_paused = self.is_paused.clone();
@@ -66,7 +78,7 @@ impl LoraTrainer {
             });
             let send_result = move |result| {
                 // If the main thread has ended, nobody needs the result.
-                let _ = send_result.send(result);
+                let _ = result_sender.send(result);
                 wake();
             };
             let thread_id = self.thread_id.clone();
@@ -77,10 +89,14 @@ impl LoraTrainer {
                     run_trainer(&spec, &throttle, &task_receiver, send_result)
                 })
                 .expect("a thread can be started");
-            (task_sender, results)
+            (task_sender, result_receiver)
         });
         task_sender
-            .send((base, task, self.abort_flag.clone()))
+            .send(QueuedTrainingTask {
+                base,
+                task,
+                abort_flag: self.abort_flag.clone(),
+            })
             .expect("the thread catches every panic");
     }
 
@@ -90,13 +106,17 @@ impl LoraTrainer {
     }
 
     pub fn poll(&self) -> Option<TrainingTaskResult> {
-        self.channels.as_ref()?.1.try_recv().ok()
+        let (_, result_receiver) = self.channels.as_ref()?;
+        result_receiver.try_recv().ok()
     }
 
-    /// Whether the thread has wanted a processor since the last call, which was [`PROGRESS_CHECK_INTERVAL`] ago, but had one
-    /// for less than half of that time. Neither a deadlock nor an endless loop looks like this.
+    /// Whether the thread has wanted a processor since the last call, which was [`PROGRESS_CHECK_INTERVAL`] ago, but
+    /// had one for less than half of that time. Neither a deadlock nor an endless loop looks like this.
     pub fn is_starved(&mut self) -> bool {
-        let Some((cpu_time, is_runnable)) = self.thread_id.get().copied().and_then(thread_activity)
+        let Some(ThreadActivity {
+            cpu_time,
+            is_runnable,
+        }) = self.thread_id.get().copied().and_then(thread_activity)
         else {
             return false;
         };
@@ -120,7 +140,11 @@ fn run_trainer(
     let mut runner = TrainingTaskRunner::new(spec, throttle);
     loop {
         match tasks.recv_timeout(FROZEN_MODEL_IDLE_TIMEOUT) {
-            Ok((base, task, abort_flag)) => {
+            Ok(QueuedTrainingTask {
+                base,
+                task,
+                abort_flag,
+            }) => {
                 let outcome = catch_faults(|| runner.run_task(&base, task, &abort_flag));
                 send_result(outcome.unwrap_or_else(|panic| {
                     Err(failed_event(format!("training panicked: {panic}"), false))
@@ -135,10 +159,12 @@ fn run_trainer(
     }
 }
 
-/// How long a thread has run, and whether it wants to run now.
-fn thread_activity(thread: Pid) -> Option<(Duration, bool)> {
+fn thread_activity(thread: Pid) -> Option<ThreadActivity> {
     let read = |file: &str| std::fs::read_to_string(format!("/proc/self/task/{thread}/{file}"));
     let ran_ns = read("schedstat").ok()?.split(' ').next()?.parse().ok()?;
     let is_runnable = read("stat").ok()?.contains(") R ");
-    Some((Duration::from_nanos(ran_ns), is_runnable))
+    Some(ThreadActivity {
+        cpu_time: Duration::from_nanos(ran_ns),
+        is_runnable,
+    })
 }

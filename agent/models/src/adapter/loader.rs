@@ -133,15 +133,15 @@ fn slices_for_rank(
                 LoraTarget::Down => (intermediate, vec![hidden]),
             };
             let mut output_offset = 0;
-            for ((name, _), outputs) in target.shape(config, layer).1.into_iter().zip(output_ranges)
-            {
+            let projections = target.shape(config, layer).projections;
+            for (projection, outputs) in projections.into_iter().zip(output_ranges) {
                 let slice = LoraSlice {
                     matmul_index: target.matmul_index(layer),
                     inputs: inputs.clone(),
                     outputs: outputs.clone(),
                     output_offset,
                 };
-                slices.push((name, slice));
+                slices.push((projection.name, slice));
                 output_offset += outputs.len();
             }
         }

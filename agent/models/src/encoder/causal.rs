@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use burn::tensor::Tensor;
 use izar_common::chat::TokenId;
 use izar_formats::model::config::DecoderConfig;
-use izar_formats::model::encoder as shape;
+use izar_formats::model::encoder::CausalEncoderConfig;
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::self_test::SelfTestShapes;
 use izar_kernels::{
@@ -63,12 +63,12 @@ struct ChunkHiddenStates {
 impl CausalEncoder {
     pub fn load(
         ops: DeviceOps,
-        encoder_config: &shape::CausalEncoderConfig,
+        encoder_config: &CausalEncoderConfig,
         pooling: PoolingMode,
         source: &WeightSource,
         options: &ModelOptions,
     ) -> Result<Self, Error> {
-        let shape::CausalEncoderConfig {
+        let CausalEncoderConfig {
             config,
             prefix,
             head,

@@ -6,8 +6,12 @@ use std::sync::{Mutex, PoisonError};
 use izar_formats::model::Error;
 use izar_formats::model::weights::{RawMatrix, WeightSource};
 
-/// A matrix's name without its numbers, and its shape.
-type MatrixSignature = (String, [usize; 2]);
+/// What the same matrix has in common in all layers and experts.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct MatrixSignature {
+    name_without_numbers: String,
+    shape: [usize; 2],
+}
 
 /// Like [`WeightSource::read_raw`], but returns zeros. Only the first matrix with each signature is read, for its
 /// format.
@@ -23,7 +27,10 @@ pub fn read_raw(
         scales: vec![0.0; raw.scales.len()],
         ..*raw
     };
-    let signature = (name.replace(char::is_numeric, ""), shape);
+    let signature = MatrixSignature {
+        name_without_numbers: name.replace(char::is_numeric, ""),
+        shape,
+    };
     let mut templates = MATRIX_TEMPLATES
         .lock()
         .unwrap_or_else(PoisonError::into_inner);

@@ -17,7 +17,7 @@ use izar_kernels::{DeviceOps, Linear, MlaShape};
 
 use super::compressor::CompressedKvCache;
 use super::vector::HostDeviceVector;
-use super::{V4StepState, V4TokenRow, windowed_spec};
+use super::{CandidateBlocks, V4StepState, V4TokenRow, windowed_spec};
 use crate::Error;
 use crate::layers::{AxisShard, LayerLoader};
 use crate::sparse::load_indexer_projections;
@@ -275,10 +275,11 @@ impl V4Attention {
             let spec = self
                 .candidates
                 .filter(|spec| scores.len() > spec.top_k_blocks * spec.block_size);
-            (
-                selected,
-                spec.map(|spec| (candidate_blocks(scores, spec), spec.block_size)),
-            )
+            let candidates = spec.map(|spec| CandidateBlocks {
+                indexes: candidate_blocks(scores, spec),
+                block_size: spec.block_size,
+            });
+            (selected, candidates)
         });
         for (row, (selected, candidates)) in step.rows.iter_mut().zip(selections) {
             row.selected_entries = Some(selected);
@@ -297,9 +298,9 @@ impl V4Attention {
     /// The entries that a row may select from.
     fn candidate_entries<'a>(&self, row: &'a V4TokenRow<'_>) -> KvEntrySubset<'a> {
         match &row.candidates {
-            Some((indexes, size)) => KvEntrySubset::Blocks {
-                indexes,
-                size: *size,
+            Some(blocks) => KvEntrySubset::Blocks {
+                indexes: &blocks.indexes,
+                size: blocks.block_size,
                 end: self.visible_entry_count(row),
             },
             None => KvEntrySubset::First(self.visible_entry_count(row)),

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use izar_common::image::DecodedImage;
 use izar_formats::model::vision::deepseek_ocr2::{
-    self as shape, SPATIAL_MERGE_SIZE, VIEW_SEPARATOR_TENSOR, VIEW_SIDES_AND_QUERIES,
+    DeepSeekOcr2VisionConfig, SPATIAL_MERGE_SIZE, VIEW_SEPARATOR_TENSOR, VIEW_SIDES_AND_QUERIES,
 };
 
 use super::IMAGE_MISMATCH_MESSAGE;
@@ -45,7 +45,7 @@ struct OcrImageCrop<'a> {
 impl DeepSeekOcr2Tower {
     pub fn load(
         loader: &VisionLayerLoader<'_>,
-        config: &shape::DeepSeekOcr2VisionConfig,
+        config: &DeepSeekOcr2VisionConfig,
     ) -> Result<Self, Error> {
         Ok(Self {
             patch_size: config.patch_size,

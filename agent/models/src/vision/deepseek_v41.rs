@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use izar_common::image::DecodedImage;
 use izar_formats::model::vision::deepseek_v41::{
-    self as shape, ALIGNER_TENSORS, FINAL_NORM_TENSOR, IMAGE_DELIMITER_TENSORS, PATCH_EMBED_TENSOR,
+    ALIGNER_TENSORS, DeepSeekV41VisionConfig, FINAL_NORM_TENSOR, IMAGE_DELIMITER_TENSORS,
+    PATCH_EMBED_TENSOR,
 };
 use izar_kernels::Linear;
 
@@ -20,7 +21,7 @@ use crate::Error;
 use crate::images::{ImageEncodingFuture, ImageFeatures, VisionTower};
 
 pub struct DeepSeekV41Tower {
-    config: shape::DeepSeekV41VisionConfig,
+    config: DeepSeekV41VisionConfig,
     patch_embedding: Linear,
     vit: VisionTransformer,
     final_norm: VisionNorm,
@@ -33,19 +34,19 @@ pub struct DeepSeekV41Tower {
 impl DeepSeekV41Tower {
     pub fn load(
         loader: &VisionLayerLoader<'_>,
-        shape: &shape::DeepSeekV41VisionConfig,
+        config: &DeepSeekV41VisionConfig,
     ) -> Result<Self, Error> {
-        let vit_config = &shape.vit;
+        let vit_config = &config.vit;
         let aligner = |at: usize| {
-            loader.load_linear(&[ALIGNER_TENSORS[at]], &shape.aligner_shapes()[at], true)
+            loader.load_linear(&[ALIGNER_TENSORS[at]], &config.aligner_shapes()[at], true)
         };
         let delimiter =
-            |at: usize| loader.read_f32(IMAGE_DELIMITER_TENSORS[at], &[shape.text_hidden_size]);
+            |at: usize| loader.read_f32(IMAGE_DELIMITER_TENSORS[at], &[config.text_hidden_size]);
         Ok(Self {
-            config: shape.clone(),
+            config: config.clone(),
             patch_embedding: loader.load_linear(
                 &[PATCH_EMBED_TENSOR],
-                &shape.patch_shape(),
+                &config.patch_shape(),
                 true,
             )?,
             vit: VisionTransformer::load(loader, vit_config)?,

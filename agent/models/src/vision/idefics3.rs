@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use izar_common::image::DecodedImage;
 use izar_formats::model::vision::idefics3::{
-    self as shape, FINAL_NORM_TENSOR, PATCH_EMBED_TENSOR, POSITION_EMBED_TENSOR, PROJECTOR_TENSOR,
+    FINAL_NORM_TENSOR, Idefics3VisionConfig, PATCH_EMBED_TENSOR, POSITION_EMBED_TENSOR,
+    PROJECTOR_TENSOR,
 };
 use izar_kernels::Linear;
 
@@ -20,7 +21,7 @@ use crate::Error;
 use crate::images::{ImageEncodingFuture, ImageFeatures, VisionTower};
 
 pub struct Idefics3Tower {
-    config: shape::Idefics3VisionConfig,
+    config: Idefics3VisionConfig,
     patch_embedding: Linear,
     /// `[patches of a tile, hidden]`
     position_embeddings: Vec<f32>,
@@ -30,21 +31,26 @@ pub struct Idefics3Tower {
     weight_bytes: usize,
 }
 
-/// A view, and the top left corner of a tile in it.
-type ImageTile<'a> = (ImageView<'a>, [usize; 2]);
+/// A square part of a view.
+#[derive(Clone, Copy)]
+struct ImageTile<'a> {
+    view: ImageView<'a>,
+    /// The top left corner, as `[x, y]`.
+    corner: [usize; 2],
+}
 
 impl Idefics3Tower {
     pub fn load(
         loader: &VisionLayerLoader<'_>,
-        shape: &shape::Idefics3VisionConfig,
+        config: &Idefics3VisionConfig,
     ) -> Result<Self, Error> {
-        let vit_config = &shape.vit;
+        let vit_config = &config.vit;
         let table_shape = [vit_config.max_patches, vit_config.hidden_size];
         Ok(Self {
-            config: shape.clone(),
+            config: config.clone(),
             patch_embedding: loader.load_linear(
                 &[PATCH_EMBED_TENSOR],
-                &shape.patch_shape(),
+                &config.patch_shape(),
                 true,
             )?,
             position_embeddings: loader
@@ -56,7 +62,11 @@ impl Idefics3Tower {
                 vit_config.hidden_size,
                 vit_config.norm_epsilon,
             )?,
-            projector: loader.load_linear(&[PROJECTOR_TENSOR], &shape.projection_shape(), false)?,
+            projector: loader.load_linear(
+                &[PROJECTOR_TENSOR],
+                &config.projection_shape(),
+                false,
+            )?,
             weight_bytes: loader.loaded_bytes(),
         })
     }
@@ -70,7 +80,10 @@ impl Idefics3Tower {
                 return Err(IMAGE_MISMATCH_MESSAGE.to_owned());
             }
             for y in (0..view.height).step_by(side) {
-                tiles.extend((0..view.width).step_by(side).map(|x| (view, [x, y])));
+                tiles.extend((0..view.width).step_by(side).map(|x| ImageTile {
+                    view,
+                    corner: [x, y],
+                }));
             }
         }
         let tokens = tiles.len() * self.config.vit.max_patches / self.config.merge_size.pow(2);
@@ -82,7 +95,9 @@ impl Idefics3Tower {
     }
 
     /// Returns `[tokens of a tile, width]`.
-    async fn encode_tile(&self, (view, [left, top]): ImageTile<'_>) -> Vec<f32> {
+    async fn encode_tile(&self, tile: ImageTile<'_>) -> Vec<f32> {
+        let view = tile.view;
+        let [left, top] = tile.corner;
         let ops = &self.vit.ops;
         let patch = self.config.patch_size;
         let merge = self.config.merge_size;
@@ -130,16 +145,17 @@ impl VisionTower for Idefics3Tower {
             let tiles = self.tiles(&image)?;
             let side = self.config.tile_size;
             let mut encoded: Vec<Vec<f32>> = Vec::new();
-            for (index, (view, corner)) in tiles.iter().enumerate() {
+            for (index, tile) in tiles.iter().enumerate() {
                 // Documents and screenshots often have several empty tiles.
-                let is_same = |(other, at): &ImageTile<'_>| {
+                let is_same = |other: &ImageTile<'_>| {
                     other
-                        .square_rows(*at, side)
-                        .eq(view.square_rows(*corner, side))
+                        .view
+                        .square_rows(other.corner, side)
+                        .eq(tile.view.square_rows(tile.corner, side))
                 };
                 let features = match tiles[..index].iter().position(is_same) {
                     Some(earlier) => encoded[earlier].clone(),
-                    None => self.encode_tile((*view, *corner)).await,
+                    None => self.encode_tile(*tile).await,
                 };
                 encoded.push(features);
             }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use burn::tensor::Tensor;
 use izar_common::wire::agent::ComputeDevice;
-use izar_formats::model::vision::NormKind as Kind;
+use izar_formats::model::vision::NormKind;
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::{DeviceOps, LayerNorm, Linear, LinearInput, PackedWeightFormat, WeightRow};
 
@@ -92,7 +92,7 @@ impl<'a> VisionLayerLoader<'a> {
     pub fn load_norm(
         &self,
         name: &str,
-        kind: Kind,
+        kind: NormKind,
         dim: usize,
         epsilon: f32,
     ) -> Result<VisionNorm, Error> {
@@ -102,8 +102,8 @@ impl<'a> VisionLayerLoader<'a> {
         };
         let weight = part("weight")?;
         Ok(match kind {
-            Kind::Rms => VisionNorm::Rms(weight.into(), epsilon),
-            Kind::Layer => VisionNorm::Layer(Box::new(LayerNorm {
+            NormKind::Rms => VisionNorm::Rms(weight.into(), epsilon),
+            NormKind::Layer => VisionNorm::Layer(Box::new(LayerNorm {
                 weight,
                 bias: part("bias")?,
                 epsilon,

@@ -7,7 +7,9 @@
 use std::sync::Arc;
 
 use izar_common::image::DecodedImage;
-use izar_formats::model::vision::qwen::{self as shape, PATCH_EMBED_TENSOR, POSITION_EMBED_TENSOR};
+use izar_formats::model::vision::qwen::{
+    PATCH_EMBED_TENSOR, POSITION_EMBED_TENSOR, PatchMergerSpec, QwenVisionConfig,
+};
 use izar_kernels::Linear;
 use izar_kernels::host::add_scaled;
 
@@ -19,7 +21,7 @@ use crate::Error;
 use crate::images::{ImageEncodingFuture, ImageFeatures, VisionTower};
 
 pub struct QwenVisionTower {
-    config: shape::QwenVisionConfig,
+    config: QwenVisionConfig,
     patch_embedding: Linear,
     /// `[side, side, hidden]`
     position_embeddings: Vec<f32>,
@@ -38,13 +40,10 @@ struct PatchMerger {
 }
 
 impl QwenVisionTower {
-    pub fn load(
-        loader: &VisionLayerLoader<'_>,
-        shape: &shape::QwenVisionConfig,
-    ) -> Result<Self, Error> {
-        let vit_config = &shape.vit;
-        let merged_dim = shape.merged_dim();
-        let merger = |shape::PatchMergerSpec { name, norm_dim }| {
+    pub fn load(loader: &VisionLayerLoader<'_>, config: &QwenVisionConfig) -> Result<Self, Error> {
+        let vit_config = &config.vit;
+        let merged_dim = config.merged_dim();
+        let merger = |PatchMergerSpec { name, norm_dim }| {
             let linear = |part, outputs| {
                 loader.load_linear(&[format!("{name}.{part}")], &[outputs, merged_dim], true)
             };
@@ -57,20 +56,20 @@ impl QwenVisionTower {
                 )?,
                 normalizes_patches: norm_dim == vit_config.hidden_size,
                 up: linear("linear_fc1", merged_dim)?,
-                down: linear("linear_fc2", shape.text_hidden_size)?,
+                down: linear("linear_fc2", config.text_hidden_size)?,
             })
         };
-        let mergers = shape.mergers().into_iter().map(merger);
+        let mergers = config.mergers().into_iter().map(merger);
         Ok(Self {
-            config: shape.clone(),
+            config: config.clone(),
             patch_embedding: loader.load_linear(
                 &[PATCH_EMBED_TENSOR],
-                &shape.patch_shape(),
+                &config.patch_shape(),
                 true,
             )?,
             position_embeddings: loader.read_f32(
                 POSITION_EMBED_TENSOR,
-                &[shape.position_grid_side.pow(2), vit_config.hidden_size],
+                &[config.position_grid_side.pow(2), vit_config.hidden_size],
             )?,
             vit: VisionTransformer::load(loader, vit_config)?,
             mergers: mergers.collect::<Result<_, Error>>()?,
@@ -95,7 +94,7 @@ impl QwenVisionTower {
     }
 
     async fn embed_patches(&self, view: ImageView<'_>) -> PatchHiddenStates {
-        let shape::QwenVisionConfig {
+        let QwenVisionConfig {
             patch_size,
             temporal_patch_size,
             merge_size,

@@ -41,6 +41,13 @@ enum Act {
     Die,
 }
 
+/// A frame for the worker, by the id of its job.
+#[derive(Debug, PartialEq, Eq)]
+enum SentFrame {
+    Submit(u64),
+    Cancel(u64),
+}
+
 /// The expected state of a job.
 struct Model {
     id: u64,
@@ -146,7 +153,7 @@ fn check(acts: &[Act]) {
                 assert!(!dead, "a dead worker takes nothing");
                 let id = running.id;
                 let next = delivered as u32;
-                expected.push((id, false));
+                expected.push(SentFrame::Submit(id));
                 let running = Some(running);
                 all.push(Model {
                     id,
@@ -235,7 +242,7 @@ fn check(acts: &[Act]) {
                     continue;
                 };
                 if model.lives() {
-                    expected.push((model.id, true));
+                    expected.push(SentFrame::Cancel(model.id));
                 }
                 model.running = None;
             }
@@ -265,11 +272,11 @@ fn check(acts: &[Act]) {
 
 /// The worker must receive each job once, and one cancellation if the job was dropped before its
 /// end.
-fn compare(jobs: &WorkerJobTable, expected: &mut Vec<(u64, bool)>) {
+fn compare(jobs: &WorkerJobTable, expected: &mut Vec<SentFrame>) {
     let frames = std::mem::take(&mut jobs.lock().outbox);
     let sent = frames.iter().map(|frame| match frame {
-        AgentToWorker::Submit { id, .. } => (*id, false),
-        AgentToWorker::Cancel { id } => (*id, true),
+        AgentToWorker::Submit { id, .. } => SentFrame::Submit(*id),
+        AgentToWorker::Cancel { id } => SentFrame::Cancel(*id),
         other => panic!("{other:?}"),
     });
     assert_eq!(sent.collect::<Vec<_>>(), std::mem::take(expected));

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use burn::tensor::{Tensor, activation, s};
 use izar_formats::model::config::RopeScaling;
-use izar_formats::model::vision::NormKind as Kind;
+use izar_formats::model::vision::NormKind;
 use izar_formats::model::vision::deepseek_ocr2::{
     DeepSeekOcr2VisionConfig, OcrQwen2Config, PROJECTOR_TENSOR, QWEN2_TENSOR_PREFIX,
     SPATIAL_MERGE_SIZE, VIEW_SIDES_AND_QUERIES,
@@ -65,7 +65,7 @@ impl OcrQueryEncoder {
             layers: layers.collect::<Result<_, _>>()?,
             final_norm: loader.load_norm(
                 &format!("{QWEN2_TENSOR_PREFIX}.norm"),
-                Kind::Rms,
+                NormKind::Rms,
                 hidden_size,
                 norm_epsilon,
             )?,
@@ -192,7 +192,7 @@ impl OcrQueryLayer {
         let hidden = config.hidden_size;
         let intermediate = config.intermediate_size;
         let name = |part: &str| format!("{QWEN2_TENSOR_PREFIX}.layers.{index}.{part}");
-        let norm = |part| loader.load_norm(&name(part), Kind::Rms, hidden, config.norm_epsilon);
+        let norm = |part| loader.load_norm(&name(part), NormKind::Rms, hidden, config.norm_epsilon);
         let keys_and_values = ["self_attn.k_proj", "self_attn.v_proj"].map(name);
         Ok(Self {
             attention_norm: norm("input_layernorm")?,

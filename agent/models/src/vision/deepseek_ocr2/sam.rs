@@ -132,7 +132,7 @@ impl SamEncoder {
                 }
             });
             x = next.await;
-            side = side / stride;
+            side /= stride;
         }
         x
     }
