@@ -131,7 +131,7 @@ impl DecodedImage {
 /// Without the pixels, which are a user's data.
 impl fmt::Debug for DecodedImage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Image")
+        f.debug_struct("DecodedImage")
             .field("views", &self.views)
             .field("tokens", &self.tokens)
             .finish_non_exhaustive()

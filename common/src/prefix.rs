@@ -138,8 +138,11 @@ impl PrefixCacheSketch {
         let hash = *hash;
         let mask = 8 * self.bits.len() - 1;
         (0..BLOOM_HASH_COUNT).map(move |i| {
-            let part =
-                u32::from_le_bytes(*hash[4 * i..].first_chunk().expect("a name has four parts"));
+            let part = u32::from_le_bytes(
+                *hash[4 * i..]
+                    .first_chunk()
+                    .expect("a block hash has four parts"),
+            );
             let position = part as usize & mask;
             (position / 8, 1 << (position % 8))
         })

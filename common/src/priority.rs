@@ -5,7 +5,7 @@
 //! threads that it starts inherit it. So never call this on a thread of a shared pool.
 
 use thread_priority::{
-    NormalThreadSchedulePolicy as Policy, ThreadPriority, ThreadSchedulePolicy,
+    NormalThreadSchedulePolicy, ThreadPriority, ThreadSchedulePolicy,
     set_thread_priority_and_policy, thread_native_id,
 };
 
@@ -19,15 +19,18 @@ const NICE_10_PRIORITY: u8 = 22;
 /// Leaves this thread about a tenth of a contended processor, so its work still ends.
 pub fn lower() {
     let nice = NICE_10_PRIORITY.try_into().expect("it is on the scale");
-    set_priority(Policy::Batch, ThreadPriority::Crossplatform(nice));
+    set_priority(
+        NormalThreadSchedulePolicy::Batch,
+        ThreadPriority::Crossplatform(nice),
+    );
 }
 
 /// Runs this thread only while the processor is otherwise idle. Any other thread preempts it at once.
 pub fn lower_to_idle() {
-    set_priority(Policy::Idle, ThreadPriority::Min);
+    set_priority(NormalThreadSchedulePolicy::Idle, ThreadPriority::Min);
 }
 
-fn set_priority(policy: Policy, priority: ThreadPriority) {
+fn set_priority(policy: NormalThreadSchedulePolicy, priority: ThreadPriority) {
     if std::env::var_os(EQUAL_PRIORITY_ENV).is_some() {
         return;
     }

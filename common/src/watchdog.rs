@@ -32,6 +32,19 @@ struct LoopDeadline {
     due_ms: AtomicU64,
 }
 
+/// A [`LoopDeadline`] at the time of a check.
+struct DeadlineSnapshot {
+    name: String,
+    due_ms: u64,
+}
+
+/// A loop that is later than allowed.
+#[derive(Debug, PartialEq, Eq)]
+struct LateLoop {
+    name: String,
+    late_ms: u64,
+}
+
 /// A loop's handle to the watchdog. Dropping it means that the loop has ended, and removes its deadline.
 #[derive(Debug)]
 pub struct WatchdogHandle(Arc<LoopDeadline>);
@@ -111,7 +124,7 @@ pub fn hanging_loops() -> Vec<String> {
         now_ms(),
         millis(*timeout / GRACE_PERIOD_DIVISOR),
     );
-    late.into_iter().map(|(name, _)| name).collect()
+    late.into_iter().map(|late| late.name).collect()
 }
 
 /// Sends heartbeats for the async runtime itself. Runs until it is dropped, and does nothing without a watchdog.
@@ -132,15 +145,15 @@ fn sleep_past_suspension(time: Duration) {
 }
 
 /// Logs each loop once when it starts to hang, and once when it continues.
-fn log_changes(late: &[(String, u64)], hanging: &mut Vec<String>) {
+fn log_changes(late: &[LateLoop], hanging: &mut Vec<String>) {
     hanging.retain(|name| {
-        let is_still_late = late.iter().any(|(other, _)| other == name);
+        let is_still_late = late.iter().any(|other| other.name == *name);
         if !is_still_late {
             log::info!(loop_name = name.as_str(); "a loop continues");
         }
         is_still_late
     });
-    for (name, late_ms) in late {
+    for LateLoop { name, late_ms } in late {
         if !hanging.contains(name) {
             log::error!(message_id = events::WATCHDOG_STARVES, loop_name = name.as_str(), late_ms = *late_ms; "a loop hangs, the watchdog is not fed");
             hanging.push(name.clone());
@@ -149,20 +162,28 @@ fn log_changes(late: &[(String, u64)], hanging: &mut Vec<String>) {
 }
 
 /// The loops that are later than allowed, and by how many milliseconds.
-fn late_loops(deadlines: &[(String, u64)], now_ms: u64, grace_ms: u64) -> Vec<(String, u64)> {
+fn late_loops(deadlines: &[DeadlineSnapshot], now_ms: u64, grace_ms: u64) -> Vec<LateLoop> {
     let overdue = |due: u64| now_ms.checked_sub(due).filter(|late| *late > grace_ms);
     deadlines
         .iter()
-        .filter_map(|(name, due)| Some((name.clone(), overdue(*due)?)))
+        .filter_map(|deadline| {
+            Some(LateLoop {
+                name: deadline.name.clone(),
+                late_ms: overdue(deadline.due_ms)?,
+            })
+        })
         .collect()
 }
 
-fn loop_deadlines() -> Vec<(String, u64)> {
+fn loop_deadlines() -> Vec<DeadlineSnapshot> {
     let mut loops = lock_loops();
     loops.retain(|deadline| deadline.strong_count() > 0);
     let alive = loops.iter().filter_map(Weak::upgrade);
     alive
-        .map(|deadline| (deadline.name.clone(), deadline.due_ms.load(Relaxed)))
+        .map(|deadline| DeadlineSnapshot {
+            name: deadline.name.clone(),
+            due_ms: deadline.due_ms.load(Relaxed),
+        })
         .collect()
 }
 
@@ -183,11 +204,18 @@ fn millis(time: Duration) -> u64 {
 mod tests {
     use super::*;
 
-    fn check(promises: &[(&str, u64)], now_ms: u64, expected: &[(&str, u64)]) {
-        let owned = |list: &[(&str, u64)]| -> Vec<_> {
-            list.iter().map(|(n, ms)| ((*n).to_owned(), *ms)).collect()
+    fn check(deadlines: &[(&str, u64)], now_ms: u64, expected: &[(&str, u64)]) {
+        let snapshot = |&(name, due_ms): &(&str, u64)| DeadlineSnapshot {
+            name: name.to_owned(),
+            due_ms,
         };
-        assert_eq!(late_loops(&owned(promises), now_ms, 100), owned(expected));
+        let late_loop = |&(name, late_ms): &(&str, u64)| LateLoop {
+            name: name.to_owned(),
+            late_ms,
+        };
+        let deadlines: Vec<_> = deadlines.iter().map(snapshot).collect();
+        let expected: Vec<_> = expected.iter().map(late_loop).collect();
+        assert_eq!(late_loops(&deadlines, now_ms, 100), expected);
     }
 
     #[test]
@@ -209,7 +237,7 @@ mod tests {
         let of_ours = || {
             loop_deadlines()
                 .into_iter()
-                .filter(|(name, _)| name == "short-lived")
+                .filter(|deadline| deadline.name == "short-lived")
                 .count()
         };
         assert_eq!(of_ours(), 1);

@@ -138,8 +138,14 @@ pub fn checksum(bytes: &[u8]) -> u32 {
     crc32fast::hash(bytes)
 }
 
+/// What the header of a frame says about its payload.
+struct FrameHeader {
+    length: usize,
+    crc: u32,
+}
+
 /// Checks a header; returns the payload's length and checksum.
-fn check_header<M: WireMessage>(header: &[u8; FRAME_HEADER_BYTES]) -> Result<(usize, u32), Error> {
+fn check_header<M: WireMessage>(header: &[u8; FRAME_HEADER_BYTES]) -> Result<FrameHeader, Error> {
     let u16_at = |i: usize| u16::from_be_bytes([header[i], header[i + 1]]);
     let u32_at =
         |i: usize| u32::from_be_bytes([header[i], header[i + 1], header[i + 2], header[i + 3]]);
@@ -165,7 +171,10 @@ fn check_header<M: WireMessage>(header: &[u8; FRAME_HEADER_BYTES]) -> Result<(us
             limit: M::MAX_PAYLOAD_BYTES,
         });
     }
-    Ok((bytes, u32_at(12)))
+    Ok(FrameHeader {
+        length: bytes,
+        crc: u32_at(12),
+    })
 }
 
 fn decode_payload<M: WireMessage>(payload: &[u8], crc: u32) -> Result<M, Error> {
@@ -196,7 +205,7 @@ pub fn decode<M: WireMessage>(bytes: &[u8]) -> Result<(M, usize), Error> {
     let header = bytes
         .first_chunk::<FRAME_HEADER_BYTES>()
         .ok_or(Error::Truncated)?;
-    let (length, crc) = check_header::<M>(header)?;
+    let FrameHeader { length, crc } = check_header::<M>(header)?;
     let payload = bytes
         .get(FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + length)
         .ok_or(Error::Truncated)?;
@@ -233,7 +242,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         loop {
             let mut reserve_bytes = READ_BUFFER_BYTES;
             if let Some(header) = self.buffer.first_chunk::<FRAME_HEADER_BYTES>() {
-                let (length, crc) = check_header::<M>(header)?;
+                let FrameHeader { length, crc } = check_header::<M>(header)?;
                 if self.buffer.len() >= FRAME_HEADER_BYTES + length {
                     let frame = self.buffer.split_to(FRAME_HEADER_BYTES + length);
                     return decode_payload(&frame[FRAME_HEADER_BYTES..], crc).map(Some);

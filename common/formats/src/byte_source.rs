@@ -75,7 +75,10 @@ impl TensorExtent {
         let offset = self.offset + row * bytes;
         let (file, at, bytes) = match &self.source {
             ByteSource::Plain(file) => (&**file, offset, bytes),
-            ByteSource::Sealed(file) => file.locate(offset),
+            ByteSource::Sealed(file) => {
+                let chunk = file.locate(offset);
+                (chunk.file, chunk.offset, chunk.bytes)
+            }
             ByteSource::Memory(_) | ByteSource::Transposed(_) => return,
         };
         let Some(file) = file.local_file() else {

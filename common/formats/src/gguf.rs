@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use izar_common::seal::DataKey;
 
 use crate::byte_source::{ByteSource, ModelFileLocation, TensorExtent};
-pub use shards::find as parts;
+pub use shards::find_shards;
 pub use types::{GgmlType, GgufValue};
 pub use write::{GgufWriter, quantize_q8_0};
 
@@ -95,7 +95,7 @@ impl GgufFile {
     /// Opens a model and reads everything except the tensors' data. If the model has several files,
     /// `path` may be any of them; the others must be in the same folder.
     pub fn open(path: &Path) -> Result<Self, Error> {
-        Self::open_shards(&shards::find(path)?, None)
+        Self::open_shards(&find_shards(path)?, None)
     }
     /// Opens all shards of a model in order, whatever their names are. `key` decrypts encrypted files.
     pub fn open_shards(

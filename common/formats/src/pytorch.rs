@@ -31,14 +31,16 @@ pub(crate) fn read_tensors(
         let entry = archive.by_name(&format!("{folder}/{name}")).ok()?;
         let start = entry.data_start()?;
         let is_in_file = start.checked_add(entry.size())? <= length;
-        (is_in_file && entry.compression() == CompressionMethod::Stored)
-            .then_some((start, entry.size()))
+        (is_in_file && entry.compression() == CompressionMethod::Stored).then_some(EntryExtent {
+            start,
+            bytes: entry.size(),
+        })
     };
-    if locate("byteorder").is_some_and(|(_, bytes)| bytes != "little".len() as u64) {
+    if locate("byteorder").is_some_and(|entry| entry.bytes != "little".len() as u64) {
         return Err("its numbers are big-endian".into());
     }
-    let (start, bytes) = locate("data.pkl")
-        .filter(|(_, bytes)| *bytes <= MAX_PICKLE_BYTES)
+    let EntryExtent { start, bytes } = locate("data.pkl")
+        .filter(|entry| entry.bytes <= MAX_PICKLE_BYTES)
         .ok_or_else(|| {
             format!("its data.pkl is compressed, or has more than {MAX_PICKLE_BYTES} bytes")
         })?;
@@ -72,11 +74,17 @@ fn is_contiguous<'a>(mut axes: impl Iterator<Item = (&'a u64, &'a u64)>) -> bool
     axes.try_fold(1, next).is_some()
 }
 
+/// Where the data of an uncompressed entry of the archive is in the file.
+struct EntryExtent {
+    start: u64,
+    bytes: u64,
+}
+
 /// Locates a tensor in the file. Returns `None` unless it lies within its storage.
 fn locate_tensor(
     name: &str,
     view: &TensorStorageView<'_>,
-    (start, storage_bytes): (u64, u64),
+    storage: EntryExtent,
 ) -> Option<CheckpointTensor> {
     let element_bytes = view.dtype.bits() / 8;
     let bytes = view
@@ -84,11 +92,11 @@ fn locate_tensor(
         .iter()
         .try_fold(element_bytes, |bytes, size| bytes.checked_mul(*size))?;
     let offset = view.storage_offset.checked_mul(element_bytes)?;
-    (offset.checked_add(bytes)? <= storage_bytes).then(|| CheckpointTensor {
+    (offset.checked_add(bytes)? <= storage.bytes).then(|| CheckpointTensor {
         name: name.to_owned(),
         dtype: view.dtype,
         shape: view.shape.clone(),
-        offset: start + offset,
+        offset: storage.start + offset,
         bytes,
         column_stride: None,
     })

@@ -16,13 +16,19 @@ pub struct LogQueue<T> {
 }
 
 struct LogQueueState<T> {
-    entries: VecDeque<(T, usize)>,
+    entries: VecDeque<QueuedEntry<T>>,
     /// Includes the entry that is being written.
     bytes: usize,
     dropped: u64,
     reported_drops: u64,
     /// A flush has timed out, and the queue has not been empty since.
     is_stalled: bool,
+}
+
+struct QueuedEntry<T> {
+    entry: T,
+    /// What the entry counts towards the queue's limit.
+    bytes: usize,
 }
 
 impl<T> LogQueue<T> {
@@ -49,7 +55,7 @@ impl<T> LogQueue<T> {
             return;
         }
         state.bytes += bytes;
-        state.entries.push_back((entry, bytes));
+        state.entries.push_back(QueuedEntry { entry, bytes });
         drop(state);
         self.not_empty.notify_one();
     }
@@ -61,7 +67,7 @@ impl<T> LogQueue<T> {
             .not_empty
             .wait_while(self.state(), |state| state.entries.is_empty())
             .unwrap_or_else(PoisonError::into_inner);
-        let (entry, bytes) = state.entries.pop_front().expect("it is not empty");
+        let QueuedEntry { entry, bytes } = state.entries.pop_front().expect("it is not empty");
         drop(state);
         write(entry);
 

@@ -48,8 +48,11 @@ pub(super) struct ConnectionShared {
     pending_uni: Mutex<JoinSet<StreamWithFirstFrame<StreamReceiver>>>,
 }
 
-/// A stream and its first frame; `None` if the frame did not arrive in time.
-type StreamWithFirstFrame<S> = (S, Option<Result<StreamKind, wire::Error>>);
+struct StreamWithFirstFrame<S> {
+    stream: S,
+    /// `None` if the frame did not arrive in time.
+    first_frame: Option<Result<StreamKind, wire::Error>>,
+}
 
 /// Whether both ends write to a stream, or only its opener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -214,10 +217,13 @@ impl PeerConnection {
     /// Accepts a stream, ignores one that was abandoned, or closes the connection because of it.
     fn check_incoming<S>(
         &self,
-        (stream, first_frame_result): StreamWithFirstFrame<S>,
+        StreamWithFirstFrame {
+            stream,
+            first_frame,
+        }: StreamWithFirstFrame<S>,
         direction: StreamDirection,
     ) -> Result<Option<(S, StreamKind)>, Error> {
-        match first_frame_result {
+        match first_frame {
             Some(Ok(stream_kind))
                 if allowed_direction(self.0.peer.role, self.0.own_role, stream_kind)
                     == Some(direction) =>
@@ -320,17 +326,23 @@ fn read_first_frame<S: IncomingStream>(
     // Polled once without a real waker; the task below polls again with its own.
     let mut context = Context::from_waker(Waker::noop());
     let polled = pin!(stream.receiver().expect::<StreamKind>()).poll(&mut context);
-    if let Poll::Ready(first_frame_result) = polled {
-        return Some((stream, Some(first_frame_result)));
+    if let Poll::Ready(first_frame) = polled {
+        return Some(StreamWithFirstFrame {
+            stream,
+            first_frame: Some(first_frame),
+        });
     }
     pending.spawn(tasks::job("first-frame", async move {
-        let first_frame_result = timeout(
+        let first_frame = timeout(
             FIRST_FRAME_TIMEOUT,
             stream.receiver().expect::<StreamKind>(),
         )
         .await
         .ok();
-        (stream, first_frame_result)
+        StreamWithFirstFrame {
+            stream,
+            first_frame,
+        }
     }));
     None
 }

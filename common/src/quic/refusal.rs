@@ -51,7 +51,14 @@ impl PeerRefusalKind {
 #[derive(Debug, Default)]
 pub(super) struct PeerRefusalLog {
     count: AtomicU64,
-    logged: Mutex<HashSet<(PeerRefusalKind, IpAddr, Option<NodeId>)>>,
+    logged: Mutex<HashSet<LoggedRefusal>>,
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct LoggedRefusal {
+    kind: PeerRefusalKind,
+    from: IpAddr,
+    node: Option<NodeId>,
 }
 
 impl PeerRefusalLog {
@@ -99,7 +106,11 @@ impl PeerRefusalLog {
         if logged.len() >= MAX_LOGGED_REFUSALS {
             logged.clear();
         }
-        logged.insert((kind, from, node.cloned()))
+        logged.insert(LoggedRefusal {
+            kind,
+            from,
+            node: node.cloned(),
+        })
     }
 }
 

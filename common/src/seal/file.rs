@@ -102,6 +102,14 @@ impl<W: Write> SealedFileWriter<W> {
     }
 }
 
+/// Where a sealed chunk is stored.
+pub struct SealedChunkLocation<'a> {
+    pub file: &'a dyn ReadAt,
+    pub offset: u64,
+    /// The size of a full chunk. The last one may be shorter.
+    pub bytes: u64,
+}
+
 impl SealedFile {
     /// Fails if the key is wrong or the file is truncated.
     pub fn open(file: File, key: &DataKey) -> io::Result<Self> {
@@ -153,10 +161,14 @@ impl SealedFile {
         Ok(plain)
     }
 
-    /// Returns the file, the position of the chunk that holds a plaintext offset, and the size of a sealed chunk.
-    pub fn locate(&self, offset: u64) -> (&dyn ReadAt, u64, u64) {
+    /// Locates the sealed chunk that holds a plaintext offset.
+    pub fn locate(&self, offset: u64) -> SealedChunkLocation<'_> {
         let at = SEALED_FILE_HEADER_BYTES as u64 + offset / PLAIN_CHUNK_BYTES * SEALED_CHUNK_BYTES;
-        (&*self.file, at, SEALED_CHUNK_BYTES)
+        SealedChunkLocation {
+            file: &*self.file,
+            offset: at,
+            bytes: SEALED_CHUNK_BYTES,
+        }
     }
 
     /// Decrypts a chunk to the beginning of `buffer`; returns its length.
@@ -164,7 +176,7 @@ impl SealedFile {
         let length = PLAIN_CHUNK_BYTES.min(self.plain_bytes - chunk_index * PLAIN_CHUNK_BYTES);
         let stored = &mut buffer[..length as usize + GCM_TAG_BYTES];
         self.file
-            .read_range(stored, self.locate(chunk_index * PLAIN_CHUNK_BYTES).1)?;
+            .read_range(stored, self.locate(chunk_index * PLAIN_CHUNK_BYTES).offset)?;
         let nonce = nonce(
             chunk_index,
             chunk_index == last_chunk_index(self.plain_bytes),

@@ -37,8 +37,15 @@ pub(super) struct ReloadableFromFiles<T> {
 
 struct LastFileCheck {
     checked_at: Instant,
-    /// Modification times and sizes of the files in use, or of those that failed to load.
-    file_stamps: Vec<Option<(SystemTime, u64)>>,
+    /// The stamps of the files in use, or of those that failed to load.
+    file_stamps: Vec<Option<FileStamp>>,
+}
+
+/// Tells whether a file has changed, without reading it.
+#[derive(PartialEq, Eq)]
+struct FileStamp {
+    modified: SystemTime,
+    bytes: u64,
 }
 
 impl<T> ReloadableFromFiles<T> {
@@ -104,16 +111,16 @@ impl<T> ReloadableFromFiles<T> {
     }
 
     fn reload_if_changed(&self, last_check: &mut LastFileCheck, min_age: Duration) {
-        let stamp = read_file_stamps(&self.paths);
-        let newest = stamp.iter().flatten().map(|(modified, _)| *modified).max();
+        let stamps = read_file_stamps(&self.paths);
+        let newest = stamps.iter().flatten().map(|stamp| stamp.modified).max();
         // A modification time in the future has no age, so such files are loaded at once.
         let is_too_new = newest
             .and_then(|time| time.elapsed().ok())
             .is_some_and(|age| age < min_age);
-        if stamp == last_check.file_stamps || is_too_new {
+        if stamps == last_check.file_stamps || is_too_new {
             return;
         }
-        last_check.file_stamps = stamp;
+        last_check.file_stamps = stamps;
         let file = self.paths[0].display();
         match (self.load)(&self.paths, Some(&self.value.load())) {
             Ok(value) => {
@@ -129,14 +136,19 @@ impl<T> ReloadableFromFiles<T> {
 
 impl<T> std::fmt::Debug for ReloadableFromFiles<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Renewed").field(&self.paths).finish()
+        f.debug_tuple("ReloadableFromFiles")
+            .field(&self.paths)
+            .finish()
     }
 }
 
-fn read_file_stamps(paths: &[PathBuf]) -> Vec<Option<(SystemTime, u64)>> {
+fn read_file_stamps(paths: &[PathBuf]) -> Vec<Option<FileStamp>> {
     let stamp_of = |path: &PathBuf| {
         let meta = std::fs::metadata(path).ok()?;
-        Some((meta.modified().ok()?, meta.len()))
+        Some(FileStamp {
+            modified: meta.modified().ok()?,
+            bytes: meta.len(),
+        })
     };
     paths.iter().map(stamp_of).collect()
 }

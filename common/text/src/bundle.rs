@@ -253,11 +253,17 @@ impl TokenizerBundle {
         })?;
         let generation = read_json_file(folder, "generation_config.json")?.unwrap_or_default();
         let vision = read_image_processor(folder, &config)?;
-        let (chat_template, tool_template) = match read_text_file(folder, "chat_template.jinja")? {
+        let ChatTemplateSources {
+            chat: chat_template,
+            tool: tool_template,
+        } = match read_text_file(folder, "chat_template.jinja")? {
             Some(template) => {
                 let tool_template_file =
                     format!("additional_chat_templates/{TOOL_TEMPLATE_NAME}.jinja");
-                (Some(template), read_text_file(folder, &tool_template_file)?)
+                ChatTemplateSources {
+                    chat: Some(template),
+                    tool: read_text_file(folder, &tool_template_file)?,
+                }
             }
             // A processor's template knows images; the tokenizer's may not.
             None if vision.is_some() => {
@@ -445,16 +451,26 @@ pub(super) fn read_json_file(folder: &Path, name: &str) -> Result<Option<Value>,
     })
 }
 
-/// The template for chats, and the one for chats with tools if there are several: a text, or a list
-/// of texts with names.
-fn parse_chat_templates(value: &Value) -> Result<(Option<String>, Option<String>), Error> {
+/// The sources of a model's chat templates.
+#[derive(Default)]
+struct ChatTemplateSources {
+    chat: Option<String>,
+    /// The template for chats with tools, if the model has a separate one.
+    tool: Option<String>,
+}
+
+/// Parses `chat_template`: a text, or a list of texts with names.
+fn parse_chat_templates(value: &Value) -> Result<ChatTemplateSources, Error> {
     let malformed = |reason: &str| Error::Malformed {
         name: "tokenizer_config.json".to_owned(),
         reason: format!("`chat_template` is {reason}"),
     };
     match value {
-        Value::Null => Ok((None, None)),
-        Value::String(template) => Ok((Some(template.clone()), None)),
+        Value::Null => Ok(ChatTemplateSources::default()),
+        Value::String(template) => Ok(ChatTemplateSources {
+            chat: Some(template.clone()),
+            tool: None,
+        }),
         Value::Array(all) => {
             let named = |name: &str| {
                 let template = all.iter().find(|template| template["name"] == name)?;
@@ -462,7 +478,10 @@ fn parse_chat_templates(value: &Value) -> Result<(Option<String>, Option<String>
             };
             let default =
                 named("default").ok_or_else(|| malformed("a list without a `default`"))?;
-            Ok((Some(default), named(TOOL_TEMPLATE_NAME)))
+            Ok(ChatTemplateSources {
+                chat: Some(default),
+                tool: named(TOOL_TEMPLATE_NAME),
+            })
         }
         _ => Err(malformed("neither a text nor a list")),
     }

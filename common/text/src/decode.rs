@@ -127,10 +127,15 @@ const WORDPIECE_CLEANUP_RULES: [(&str, &str); 11] = [
 struct DecoderSteps {
     byte_level: Option<HashMap<char, u8>>,
     byte_fallback: bool,
-    replacements: Vec<(String, String)>,
+    replacements: Vec<TextReplacement>,
     /// The prefix of tokens that continue a word (`##`). All others begin one, after a space.
     subword_prefix: Option<String>,
     leading_spaces: LeadingSpaces,
+}
+
+struct TextReplacement {
+    from: String,
+    to: String,
 }
 
 impl DecoderSteps {
@@ -160,12 +165,16 @@ impl DecoderSteps {
             "Fuse" => {}
             "Replace" if decoder["pattern"]["String"].is_string() => {
                 let pattern = decoder["pattern"]["String"].as_str().unwrap_or_default();
-                self.replacements
-                    .push((pattern.to_owned(), text("content").to_owned()));
+                self.replacements.push(TextReplacement {
+                    from: pattern.to_owned(),
+                    to: text("content").to_owned(),
+                });
             }
             "Metaspace" => {
-                self.replacements
-                    .push((text("replacement").to_owned(), " ".to_owned()));
+                self.replacements.push(TextReplacement {
+                    from: text("replacement").to_owned(),
+                    to: " ".to_owned(),
+                });
                 let prefix = text("prepend_scheme") != "never"
                     && decoder["add_prefix_space"] != Value::Bool(false);
                 self.leading_spaces = if prefix {
@@ -178,8 +187,10 @@ impl DecoderSteps {
                 self.subword_prefix = Some(text("prefix").to_owned());
                 self.leading_spaces = LeadingSpaces::StripOne;
                 if decoder["cleanup"] == Value::Bool(true) {
-                    let cleaned =
-                        WORDPIECE_CLEANUP_RULES.map(|(from, to)| (from.to_owned(), to.to_owned()));
+                    let cleaned = WORDPIECE_CLEANUP_RULES.map(|(from, to)| TextReplacement {
+                        from: from.to_owned(),
+                        to: to.to_owned(),
+                    });
                     self.replacements.extend(cleaned);
                 }
             }
@@ -220,7 +231,9 @@ impl DecoderSteps {
         let replaced = self
             .replacements
             .iter()
-            .fold(word, |text, (from, to)| text.replace(from, to));
+            .fold(word, |text, TextReplacement { from, to }| {
+                text.replace(from, to)
+            });
         replaced.into_bytes()
     }
 }

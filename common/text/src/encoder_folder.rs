@@ -32,8 +32,14 @@ const QWEN3_RERANKER_TEMPLATE: &str = "<|im_start|>system\nJudge whether the Doc
 struct EncoderFolder<'a> {
     path: &'a Path,
     config: Value,
-    /// The modules of `modules.json`: the last part of each one's type, and its folder.
-    modules: Vec<(String, String)>,
+    modules: Vec<EncoderModule>,
+}
+
+/// An entry of `modules.json`.
+struct EncoderModule {
+    /// The last part of its type, such as `Pooling`.
+    kind: String,
+    folder: String,
 }
 
 impl TokenizerBundle {
@@ -129,8 +135,11 @@ impl<'a> EncoderFolder<'a> {
 
     /// The path of a module's `config.json`, if the folder has that module.
     fn module_config_path(&self, module_type: &str) -> Option<String> {
-        let (_, folder) = self.modules.iter().find(|(kind, _)| kind == module_type)?;
-        Some(format!("{folder}/{CONFIG_FILE}"))
+        let module = self
+            .modules
+            .iter()
+            .find(|module| module.kind == module_type)?;
+        Some(format!("{}/{CONFIG_FILE}", module.folder))
     }
 
     fn read_required(&self, name: &str) -> Result<Value, Error> {
@@ -156,10 +165,10 @@ impl<'a> EncoderFolder<'a> {
 
     fn refuse_unsupported(&self) -> Result<(), Error> {
         let known = ["Transformer", "Pooling", "Normalize", "LogitScore"];
-        if let Some((kind, _)) = self
+        if let Some(EncoderModule { kind, .. }) = self
             .modules
             .iter()
-            .find(|(kind, _)| !known.contains(&&**kind))
+            .find(|module| !known.contains(&module.kind.as_str()))
         {
             return Err(Error::Unsupported(format!(
                 "the module {kind} in {MODULES_FILE}"
@@ -168,7 +177,7 @@ impl<'a> EncoderFolder<'a> {
         if self
             .modules
             .iter()
-            .filter(|(kind, _)| kind == "Pooling")
+            .filter(|module| module.kind == "Pooling")
             .count()
             > 1
         {
@@ -307,7 +316,7 @@ impl<'a> EncoderFolder<'a> {
 }
 
 /// Reads [`EncoderFolder::modules`]. Rerankers often have none.
-fn read_modules(folder: &Path) -> Result<Vec<(String, String)>, Error> {
+fn read_modules(folder: &Path) -> Result<Vec<EncoderModule>, Error> {
     let text = read_text_file(folder, MODULES_FILE)?.unwrap_or_else(|| "[]".into());
     let modules: Vec<Value> =
         serde_json::from_str(&text).map_err(|error| malformed(MODULES_FILE, &error.to_string()))?;
@@ -315,7 +324,10 @@ fn read_modules(folder: &Path) -> Result<Vec<(String, String)>, Error> {
     let parse_module = |module: &Value| {
         let kind = word(&module["type"])?;
         let kind = kind.rsplit('.').next().unwrap_or_default().to_owned();
-        Some((kind, word(&module["path"])?))
+        Some(EncoderModule {
+            kind,
+            folder: word(&module["path"])?,
+        })
     };
     modules
         .iter()

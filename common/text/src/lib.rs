@@ -157,7 +157,7 @@ struct LoadedTokenizer {
 
 impl fmt::Debug for ModelTokenizer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Text")
+        f.debug_struct("ModelTokenizer")
             .field("vocabulary", &self.vocab_size())
             .field("eos", &self.eos)
             .finish_non_exhaustive()
@@ -209,7 +209,7 @@ impl ModelTokenizer {
             })?),
             _ => None,
         };
-        let template = |source: &Option<String>| {
+        let compile = |source: &Option<String>| {
             let bos = bundle.bos.as_deref();
             let eos = bundle.eos_text.as_deref();
             let source = source.as_deref();
@@ -218,10 +218,8 @@ impl ModelTokenizer {
                 .transpose()
         };
         let escaper = SpecialTokenEscaper::new(&tokenizer, bundle);
-        let (template, tool_template) = (
-            template(&bundle.chat_template)?,
-            template(&bundle.tool_template)?,
-        );
+        let template = compile(&bundle.chat_template)?;
+        let tool_template = compile(&bundle.tool_template)?;
         let call_format = detect_call_format(tool_template.as_ref().or(template.as_ref()), bundle);
         let special_marker = |marker: &'static str| {
             let token = tokenizer.token_to_id(marker)?;
@@ -483,12 +481,14 @@ impl ModelTokenizer {
             .collect();
         let answer_start = String::from_utf8_lossy(&answer_start);
         let [open, close] = model.call_format.thinking_tags();
-        match answer_start.rfind(open) > answer_start.rfind(close) {
-            true => ThinkingMode::AlreadyOpen,
-            // DeepSeek's prompt has already closed the thinking.
-            false if model.deepseek.is_some() => ThinkingMode::Never,
-            false if is_harmony && answer_start.trim_end() != "assistant" => ThinkingMode::Never,
-            false => ThinkingMode::Optional,
+        if answer_start.rfind(open) > answer_start.rfind(close) {
+            ThinkingMode::AlreadyOpen
+        } else if model.deepseek.is_some() || (is_harmony && answer_start.trim_end() != "assistant")
+        {
+            // The prompt has already closed the thinking.
+            ThinkingMode::Never
+        } else {
+            ThinkingMode::Optional
         }
     }
 

@@ -33,8 +33,13 @@ pub struct RerankPair {
 
 struct TokenizedText<'a> {
     text: &'a str,
-    /// Each token with the byte offset at which it begins.
-    tokens: Vec<(TokenId, usize)>,
+    tokens: Vec<PositionedToken>,
+}
+
+struct PositionedToken {
+    id: TokenId,
+    /// The byte offset at which the token begins.
+    start: usize,
 }
 
 impl ModelTokenizer {
@@ -73,7 +78,7 @@ impl ModelTokenizer {
             .resize(markers.max(BERT_PAIR_SPECIAL_TOKENS), separator);
         if markers <= BERT_PAIR_SPECIAL_TOKENS {
             // Workers find BERT's document by the first separator.
-            query.text.tokens.retain(|(token, _)| *token != separator);
+            query.text.tokens.retain(|token| token.id != separator);
         }
         Ok(query)
     }
@@ -146,9 +151,12 @@ impl<'a> TokenizedText<'a> {
             .encode(text, false)
             .map_err(|error| Error::Encode(error.to_string()))?;
         let starts = encoding.get_offsets().iter().map(|(start, _)| *start);
+        let tokens = encoding.get_ids().iter().copied().zip(starts);
         let mut tokenized = Self {
             text,
-            tokens: encoding.get_ids().iter().copied().zip(starts).collect(),
+            tokens: tokens
+                .map(|(id, start)| PositionedToken { id, start })
+                .collect(),
         };
         tokenized.text = tokenized.prefix(max_tokens);
         tokenized.tokens.truncate(max_tokens);
@@ -156,10 +164,7 @@ impl<'a> TokenizedText<'a> {
     }
 
     fn ids(&self, count: usize) -> Vec<TokenId> {
-        self.tokens[..count]
-            .iter()
-            .map(|(token, _)| *token)
-            .collect()
+        self.tokens[..count].iter().map(|token| token.id).collect()
     }
 
     /// The text of the first `count` tokens, in whole characters.
@@ -167,7 +172,7 @@ impl<'a> TokenizedText<'a> {
         let end = self
             .tokens
             .get(count)
-            .map_or(usize::MAX, |(_, start)| *start);
+            .map_or(usize::MAX, |token| token.start);
         &self.text[..self.text.floor_char_boundary(end)]
     }
 }

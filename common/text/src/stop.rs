@@ -27,6 +27,13 @@ pub struct StopMatcher {
     matched: Option<usize>,
 }
 
+/// A stop string in a text.
+struct StopMatch {
+    start: usize,
+    /// Which of the stop strings it is.
+    index: usize,
+}
+
 /// Does not print the answer.
 impl fmt::Debug for StopMatcher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -71,14 +78,14 @@ impl StopMatcher {
         }
         let mut text = std::mem::take(&mut self.pending);
         text.push_str(piece);
-        if let Some((start, stop)) = self.first_match(&text) {
+        if let Some(StopMatch { start, index }) = self.first_match(&text) {
             let end = if self.includes_stop_string {
-                start + self.stops[stop].len()
+                start + self.stops[index].len()
             } else {
                 start
             };
             text.truncate(end);
-            self.matched = Some(stop);
+            self.matched = Some(index);
             return StopMatcherOutput {
                 text,
                 stopped: true,
@@ -115,15 +122,17 @@ impl StopMatcher {
         self.matched.map(|stop| self.stops[stop].as_str())
     }
 
-    /// Where the stop string begins that is complete first, and which one it is.
-    fn first_match(&self, text: &str) -> Option<(usize, usize)> {
+    /// The stop string that is complete first.
+    fn first_match(&self, text: &str) -> Option<StopMatch> {
         let matches = self.stops.iter().enumerate().filter_map(|(i, stop)| {
             // It must not end within the early part.
             let from = text.ceil_char_boundary((self.early_bytes + 1).saturating_sub(stop.len()));
             let start = from + text[from..].find(stop.as_str())?;
             Some((start + stop.len(), start, i))
         });
-        matches.min().map(|(_, start, i)| (start, i))
+        matches
+            .min()
+            .map(|(_, start, index)| StopMatch { start, index })
     }
     /// How many bytes at the end of `text` are the start of a stop string. They begin at a
     /// character boundary, because the stop string does.

@@ -23,7 +23,7 @@ use std::borrow::Cow;
 use izar_common::chat::{ChatTool, Conversation, MessageRole};
 use minijinja::value::Value;
 use minijinja::{Environment, ErrorKind, context};
-use serde_json::Value as Json;
+use serde_json::Value as JsonValue;
 
 use crate::Error;
 use capabilities::ChatTemplateProfile;
@@ -75,17 +75,17 @@ pub(super) fn client_texts(chat: &Conversation) -> Vec<Cow<'_, str>> {
 }
 
 /// Visits all strings in a JSON value, and the keys of its objects.
-fn for_each_string<'a>(value: &'a Json, visit: &mut dyn FnMut(&'a str)) {
+fn for_each_string<'a>(value: &'a JsonValue, visit: &mut dyn FnMut(&'a str)) {
     match value {
-        Json::String(text) => visit(text),
-        Json::Array(items) => items.iter().for_each(|item| for_each_string(item, visit)),
-        Json::Object(fields) => {
+        JsonValue::String(text) => visit(text),
+        JsonValue::Array(items) => items.iter().for_each(|item| for_each_string(item, visit)),
+        JsonValue::Object(fields) => {
             for (key, value) in fields {
                 visit(key);
                 for_each_string(value, visit);
             }
         }
-        Json::Null | Json::Bool(_) | Json::Number(_) => {}
+        JsonValue::Null | JsonValue::Bool(_) | JsonValue::Number(_) => {}
     }
 }
 
@@ -247,7 +247,7 @@ impl ChatTemplate {
         hide: TextEscapeFn<'_>,
         now_ms: u64,
     ) -> Value {
-        let escaped = |value: &Json| Value::from_serialize(map_strings(value, hide));
+        let escaped = |value: &JsonValue| Value::from_serialize(map_strings(value, hide));
         let definitions = tools.iter().map(|tool| map_strings(&tool.definition, hide));
         let declared = self
             .reads_typescript

@@ -40,11 +40,17 @@ pub enum ResampleRounding {
     Pillow,
 }
 
-/// For each pixel of a scaled row or column: the first pixel that it reads, and the weights from there.
+/// A window for each pixel of a scaled row or column.
 struct ResampleWeights {
-    windows: Vec<(usize, Vec<i32>)>,
+    windows: Vec<ResampleWindow<i32>>,
     /// The weights are fixed-point numbers with this many bits after the point.
     fraction_bits: u32,
+}
+
+/// The first pixel that a scaled pixel reads, and the weights from there.
+struct ResampleWindow<W> {
+    first: usize,
+    weights: Vec<W>,
 }
 
 impl<'a> RgbPicture<'a> {
@@ -152,7 +158,7 @@ impl ResampleWeights {
             let mut weights: Vec<f64> = (first..end).map(weight).collect();
             let sum: f64 = weights.iter().sum();
             weights.iter_mut().for_each(|weight| *weight /= sum);
-            (first, weights)
+            ResampleWindow { first, weights }
         };
         let exact: Vec<_> = (0..output_len).map(window).collect();
 
@@ -162,7 +168,7 @@ impl ResampleWeights {
         let fraction_bits = match rounding {
             ResampleRounding::Pillow => MAX_WEIGHT_FRACTION_BITS,
             ResampleRounding::Torch => {
-                let all = exact.iter().flat_map(|(_, weights)| weights);
+                let all = exact.iter().flat_map(|window| &window.weights);
                 let largest = all.copied().fold(0.0, f64::max);
                 let overflows =
                     |fraction_bits: &u32| fixed(largest, fraction_bits + 1) > i16::MAX.into();
@@ -171,11 +177,14 @@ impl ResampleWeights {
                     .unwrap_or(MAX_WEIGHT_FRACTION_BITS)
             }
         };
-        let windows = exact.into_iter().map(|(first, weights)| {
+        let windows = exact.into_iter().map(|ResampleWindow { first, weights }| {
             let weights = weights
                 .into_iter()
                 .map(|weight| fixed(weight, fraction_bits));
-            (first, weights.collect())
+            ResampleWindow {
+                first,
+                weights: weights.collect(),
+            }
         });
         let windows = windows.collect();
         Self {
@@ -188,7 +197,7 @@ impl ResampleWeights {
         let (pixels, _) = rgb.as_chunks::<3>();
         let mut scaled = Vec::with_capacity(rgb.len() / width * self.windows.len());
         for row in pixels.chunks_exact(width) {
-            for (first, weights) in &self.windows {
+            for ResampleWindow { first, weights } in &self.windows {
                 let mut sums = [0; 3];
                 for (pixel, weight) in row[*first..].iter().zip(weights) {
                     for (sum, byte) in sums.iter_mut().zip(pixel) {
@@ -204,7 +213,7 @@ impl ResampleWeights {
     fn scale_columns(&self, rgb: &[u8], width: usize) -> Vec<u8> {
         let mut sums = vec![0; 3 * width];
         let mut scaled = Vec::with_capacity(sums.len() * self.windows.len());
-        for (first, weights) in &self.windows {
+        for ResampleWindow { first, weights } in &self.windows {
             sums.fill(0);
             let rows = rgb[first * sums.len()..].chunks_exact(sums.len());
             for (row, weight) in rows.zip(weights) {

@@ -56,8 +56,9 @@ struct DecodedCodeUnit {
     unit: CodeUnit,
     end: usize,
     depth: u32,
-    /// The mark of the innermost layer, and its end.
-    last_mark: (u8, usize),
+    /// The mark of the innermost layer.
+    last_mark: u8,
+    last_mark_end: usize,
 }
 
 /// Decodes one character. Offsets count from its first byte.
@@ -119,7 +120,7 @@ pub fn decode_at_start(
     let first = decoder.decode_unit(0, MAX_ESCAPE_DEPTH + 1, false);
     decoder.is_literal = &never_literal;
     let character = decoder.decode_character(first.unit, first.end);
-    let (c, bytes) = character.unwrap_or((first.last_mark.0.into(), first.last_mark.1));
+    let (c, bytes) = character.unwrap_or((first.last_mark.into(), first.last_mark_end));
     (is_end || !decoder.view.has_read_past_end()).then_some(DecodedEscape {
         c,
         bytes,
@@ -184,7 +185,8 @@ impl EscapeDecoder<'_> {
             unit: CodeUnit::Byte(raw),
             end: start + 1,
             depth: 0,
-            last_mark: (raw, start + 1),
+            last_mark: raw,
+            last_mark_end: start + 1,
         };
         // After an odd number of backslashes, the outermost JSON is in the middle of an escape.
         let mut is_mid_escape = raw == b'\\';
@@ -222,11 +224,15 @@ impl EscapeDecoder<'_> {
             };
 
             is_mid_escape = !is_mid_escape && first == b'\\' && body.depth == 0;
-            (decoded.depth, run) = match first {
-                b'\\' => (body.depth, run + 1),
-                _ => (body.depth.max(decoded.depth + run.ilog2()) + 1, 1),
-            };
-            decoded.last_mark = (mark, decoded.end);
+            if first == b'\\' {
+                decoded.depth = body.depth;
+                run += 1;
+            } else {
+                decoded.depth = body.depth.max(decoded.depth + run.ilog2()) + 1;
+                run = 1;
+            }
+            decoded.last_mark = mark;
+            decoded.last_mark_end = decoded.end;
             decoded.unit = inner;
             decoded.end = body.end;
         }

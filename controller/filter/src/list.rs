@@ -16,7 +16,7 @@
 use std::collections::{HashMap, HashSet};
 
 use super::numbers::{PiiKind, PiiRule, find_email_addresses};
-use super::terms::{TermMatcher, WordListTerm};
+use super::terms::{CategoryRule, TermMatcher, WordListTerm};
 use super::{FilterDirection, FilterVerdict, WordListCategory, fold};
 
 /// The largest word list: about 40,000 terms. It must fit into one audit record.
@@ -60,8 +60,12 @@ struct WordListBuilder {
     categories: Vec<WordListCategory>,
     section: WordListSection,
     allowed_addresses: HashSet<String>,
-    /// Each term with its line number.
-    terms: Vec<(usize, WordListTerm)>,
+    terms: Vec<ParsedTerm>,
+}
+
+struct ParsedTerm {
+    line_number: usize,
+    term: WordListTerm,
 }
 
 #[derive(Default, Clone, Copy)]
@@ -98,7 +102,10 @@ impl WordList {
         }
         errors.extend(builder.shadowed_term_errors());
 
-        let terms = builder.terms.iter().filter(|(_, term)| term.rule.is_some());
+        let terms = builder
+            .terms
+            .iter()
+            .filter(|parsed| parsed.term.rule.is_some());
         let term_count = terms.count();
         if term_count == 0 && !Self::mentions_pii(text) && errors.is_empty() {
             errors.push("the list has no terms".to_owned());
@@ -215,9 +222,10 @@ impl WordListBuilder {
                 self.allowed_addresses.extend(find_email_addresses(line));
                 None
             }
-            WordListSection::Category(category) => {
-                Some((self.categories[category].verdict, category))
-            }
+            WordListSection::Category(category) => Some(CategoryRule {
+                verdict: self.categories[category].verdict,
+                category,
+            }),
         };
         let letters = fold::folded_letters(line);
         if letters.is_empty() {
@@ -228,8 +236,10 @@ impl WordListBuilder {
                 "a term is limited to {MAX_TERM_LETTERS} letters; put each on its own line"
             ));
         }
-        self.terms
-            .push((line_number, WordListTerm { letters, rule }));
+        self.terms.push(ParsedTerm {
+            line_number,
+            term: WordListTerm { letters, rule },
+        });
         Ok(())
     }
 
@@ -270,16 +280,18 @@ impl WordListBuilder {
 
     /// Describes the terms that could never be found, because they are also allowed.
     fn shadowed_term_errors(&self) -> Vec<String> {
-        let (allowed, terms): (Vec<_>, Vec<_>) =
-            self.terms.iter().partition(|(_, term)| term.rule.is_none());
+        let (allowed, terms): (Vec<_>, Vec<_>) = self
+            .terms
+            .iter()
+            .partition(|parsed| parsed.term.rule.is_none());
         let allowed: HashMap<_, _> = allowed
             .into_iter()
-            .map(|(line, phrase)| (&phrase.letters, line))
+            .map(|phrase| (&phrase.term.letters, phrase.line_number))
             .collect();
-        let error = |(line, term): &(usize, WordListTerm)| {
+        let error = |ParsedTerm { line_number, term }: &ParsedTerm| {
             let other = allowed.get(&term.letters)?;
             Some(format!(
-                "line {line}: this term is allowed in line {other}, so it would never be found; remove one of them"
+                "line {line_number}: this term is allowed in line {other}, so it would never be found; remove one of them"
             ))
         };
         terms.into_iter().filter_map(error).collect()
@@ -291,14 +303,26 @@ impl WordListBuilder {
                 .direction
                 .is_none_or(|only| only == direction)
         };
-        let mut terms: Vec<_> = self.terms.iter().map(|(_, term)| term.clone()).collect();
-        terms.retain(|term| term.rule.is_none_or(|(_, index)| applies(index)));
+        let mut terms: Vec<_> = self
+            .terms
+            .iter()
+            .map(|parsed| parsed.term.clone())
+            .collect();
+        terms.retain(|term| term.rule.is_none_or(|rule| applies(rule.category)));
 
         let mut pii_rules = Vec::new();
         for (index, category) in self.categories.iter().enumerate() {
             if applies(index) {
-                let rule = (category.verdict, index);
-                pii_rules.extend(category.pii_kinds.iter().map(|kind| (*kind, rule)));
+                let rule = CategoryRule {
+                    verdict: category.verdict,
+                    category: index,
+                };
+                pii_rules.extend(
+                    category
+                        .pii_kinds
+                        .iter()
+                        .map(|&kind| PiiRule { kind, rule }),
+                );
             }
         }
         let has_terms = terms.iter().any(|term| term.rule.is_some());

@@ -18,7 +18,9 @@ use std::ops::Range;
 use serde::de::IgnoredAny;
 
 use super::{FilterVerdict, TextSyntax};
+use crate::terms::CategoryRule;
 use crate::view::{MAX_WORD_BYTES, PartialTextView, find_byte, is_word_byte};
+use digits::PiiSpan;
 pub use kind::PiiKind;
 use narrow::NormalizedText;
 
@@ -26,7 +28,11 @@ use narrow::NormalizedText;
 const MAX_LOOKBEHIND_BYTES: usize = 2 * MAX_WORD_BYTES;
 
 /// A kind that a list looks for, with its verdict and category.
-pub type PiiRule = (PiiKind, (FilterVerdict, usize));
+#[derive(Debug, Clone, Copy)]
+pub struct PiiRule {
+    pub kind: PiiKind,
+    pub rule: CategoryRule,
+}
 
 /// A personal number or a mail address in the text.
 #[derive(Debug, Clone)]
@@ -40,7 +46,7 @@ pub struct PiiMatch {
     pub json_literal: Option<Range<usize>>,
     /// The bytes of each letter and digit of the span or the JSON number. One of them may be a whole escape.
     pub letters: Vec<Range<usize>>,
-    pub rule: (FilterVerdict, usize),
+    pub rule: CategoryRule,
 }
 
 impl PiiMatch {
@@ -84,7 +90,11 @@ pub fn pii_begins_in(
 }
 
 fn find_all<const N: usize>(text: &str, kinds: [PiiKind; N]) -> Vec<PiiMatch> {
-    let rules = kinds.map(|kind| (kind, (FilterVerdict::Flag, 0)));
+    let rule = CategoryRule {
+        verdict: FilterVerdict::Flag,
+        category: 0,
+    };
+    let rules = kinds.map(|kind| PiiRule { kind, rule });
     let mut found = Vec::new();
     PiiScanner::new(TextSyntax::Plain).scan(text, true, &rules, &mut found);
     found
@@ -143,7 +153,7 @@ impl PiiScanner {
             self.next_offset -= unused;
             self.last_match_end = self.last_match_end.saturating_sub(unused);
         }
-        let is_enabled = |kind| rules.iter().any(|(rule_kind, _)| *rule_kind == kind);
+        let is_enabled = |kind| rules.iter().any(|rule| rule.kind == kind);
         self.text.push(rest, is_end, &is_enabled);
         while self.skip_to_candidate() && self.try_next(is_end, rules, found) {}
         let view = PartialTextView::new(self.text.bytes());
@@ -169,33 +179,33 @@ impl PiiScanner {
     fn try_next(&mut self, is_end: bool, rules: &[PiiRule], found: &mut Vec<PiiMatch>) -> bool {
         let view = PartialTextView::new(self.text.bytes());
         let at = self.next_offset;
-        let is_enabled = |kind| rules.iter().any(|(rule_kind, _)| *rule_kind == kind);
+        let is_enabled = |kind| rules.iter().any(|rule| rule.kind == kind);
         let mut spans = match view.at(at) {
-            b'@' => {
-                Vec::from_iter(email::find_around(&view, at).map(|span| (PiiKind::Email, span)))
-            }
+            b'@' => Vec::from_iter(
+                email::find_around(&view, at).map(|span| PiiSpan::new(PiiKind::Email, span)),
+            ),
             b'0'..=b'9' if !view.before(at).is_ascii_digit() => {
                 digits::find_at(&view, at, &is_enabled)
             }
             _ => Vec::new(),
         };
-        spans.retain(|(_, span)| span.end > self.last_match_end);
+        spans.retain(|pii| pii.span.end > self.last_match_end);
         let literal = spans
             .first()
-            .and_then(|(_, span)| self.enclosing_json_number(&view, span));
+            .and_then(|pii| self.enclosing_json_number(&view, &pii.span));
         if view.has_read_past_end() && !is_end {
             return false;
         }
 
-        for (kind, span) in spans {
+        for PiiSpan { kind, span } in spans {
             if kind != PiiKind::Email {
                 self.last_match_end = span.end;
             }
             let source = |span: &Range<usize>| {
                 self.text.source_position(span.start)..self.text.source_position(span.end)
             };
-            let matching = rules.iter().filter(|(rule_kind, _)| *rule_kind == kind);
-            found.extend(matching.map(|(_, rule)| {
+            let matching = rules.iter().filter(|rule| rule.kind == kind);
+            found.extend(matching.map(|PiiRule { rule, .. }| {
                 PiiMatch {
                     kind,
                     value: match kind {

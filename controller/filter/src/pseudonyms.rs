@@ -19,10 +19,17 @@ const TERM_PLACEHOLDER_NOUN: &str = "term";
 #[derive(Clone)]
 pub struct PseudonymTable {
     tag: String,
-    /// Each value with its noun. A placeholder's counter is the index plus 1.
-    values: Vec<(&'static str, String)>,
+    /// A placeholder's counter is the index plus 1.
+    values: Vec<PseudonymEntry>,
     /// The counter of each value, by its normalized spelling.
     counters: HashMap<String, usize>,
+}
+
+/// A value, and the noun of its placeholder.
+#[derive(Clone)]
+struct PseudonymEntry {
+    noun: &'static str,
+    value: String,
 }
 
 /// Puts values back into a text that arrives in pieces. It holds back only what may begin a placeholder.
@@ -30,6 +37,13 @@ pub struct PseudonymRestorer {
     table: Arc<PseudonymTable>,
     pending: String,
     json_state: RestorerJsonState,
+}
+
+/// The start of a text, with its values put back.
+struct RestoredPrefix {
+    text: String,
+    /// How many bytes of the input it stands for.
+    consumed_bytes: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,7 +71,7 @@ impl PseudonymTable {
     /// Puts the values back into a whole text.
     pub fn restore(&self, text: &str, syntax: TextSyntax) -> String {
         self.restore_prefix(text, true, &mut RestorerJsonState::new(syntax))
-            .0
+            .text
     }
 
     /// The placeholder of a number, or of a term if there is no `kind`. Its first `spelling` is put back.
@@ -70,27 +84,30 @@ impl PseudonymTable {
         if !self.counters.contains_key(normalized) {
             // In a text that is checked twice, a placeholder can be the local part of a mail address.
             let value = self.restore(spelling, TextSyntax::Plain);
-            self.values.push((
-                kind.map_or(TERM_PLACEHOLDER_NOUN, PiiKind::short_name),
+            self.values.push(PseudonymEntry {
+                noun: kind.map_or(TERM_PLACEHOLDER_NOUN, PiiKind::short_name),
                 value,
-            ));
+            });
             self.counters
                 .insert(normalized.to_owned(), self.values.len());
         }
         let counter = self.counters[normalized];
-        let noun = self.values[counter - 1].0.to_ascii_uppercase();
+        let noun = self.values[counter - 1].noun.to_ascii_uppercase();
         format!("{noun}{counter}{}", self.tag)
     }
 
-    /// Restores as much as is decided, and also returns how many bytes of `text` that was.
+    /// Restores as much as is decided.
     fn restore_prefix(
         &self,
         text: &str,
         is_end: bool,
         json_state: &mut RestorerJsonState,
-    ) -> (String, usize) {
+    ) -> RestoredPrefix {
         if self.is_empty() {
-            return (text.to_owned(), text.len());
+            return RestoredPrefix {
+                text: text.to_owned(),
+                consumed_bytes: text.len(),
+            };
         }
         let mut restored = String::with_capacity(text.len());
         let mut rest = text;
@@ -116,7 +133,10 @@ impl PseudonymTable {
                 }
             }
         }
-        (restored, text.len() - rest.len())
+        RestoredPrefix {
+            text: restored,
+            consumed_bytes: text.len() - rest.len(),
+        }
     }
 
     /// The value and the length of the placeholder that begins a text.
@@ -134,8 +154,8 @@ impl PseudonymTable {
             }
             end = next;
         }
-        let (issued, value) = &self.values[counter.checked_sub(1)?];
-        (*issued == noun).then_some((value.as_str(), match_word(view, end, &self.tag)?))
+        let issued = &self.values[counter.checked_sub(1)?];
+        (issued.noun == noun).then_some((issued.value.as_str(), match_word(view, end, &self.tag)?))
     }
 }
 
@@ -160,11 +180,11 @@ impl PseudonymRestorer {
     }
 
     fn release(&mut self, is_end: bool) -> String {
-        let (restored, bytes) =
-            self.table
-                .restore_prefix(&self.pending, is_end, &mut self.json_state);
-        self.pending.drain(..bytes);
-        restored
+        let restored = self
+            .table
+            .restore_prefix(&self.pending, is_end, &mut self.json_state);
+        self.pending.drain(..restored.consumed_bytes);
+        restored.text
     }
 }
 

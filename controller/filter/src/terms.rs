@@ -12,8 +12,16 @@ use super::FilterVerdict;
 pub struct WordListTerm {
     /// Never empty: daachorse accepts an empty pattern, and then finds no other.
     pub letters: Vec<char>,
-    /// The verdict and its category; `None` for an allowed phrase.
-    pub rule: Option<(FilterVerdict, usize)>,
+    /// `None` for an allowed phrase.
+    pub rule: Option<CategoryRule>,
+}
+
+/// What a match of a term or a number causes. Ordered by verdict first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CategoryRule {
+    pub verdict: FilterVerdict,
+    /// The index of the category in the list.
+    pub category: usize,
 }
 
 pub struct TermMatcher {
@@ -28,7 +36,7 @@ impl WordListTerm {
     /// Whether the term is kept from its reader, and not only flagged or allowed.
     pub fn is_hidden(&self) -> bool {
         self.rule
-            .is_some_and(|(verdict, _)| verdict != FilterVerdict::Flag)
+            .is_some_and(|rule| rule.verdict != FilterVerdict::Flag)
     }
 }
 

@@ -19,7 +19,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::numbers::{PiiMatch, PiiScanner};
-use super::terms::TermMatcher;
+use super::terms::{CategoryRule, TermMatcher};
 use super::{FilterDirection, FilterFindings, FilterVerdict, TextSyntax, WordList, escape};
 pub use cuts::{complete_passage, trim_cut_end, trim_cut_start};
 use folded_text::{EscapeDecoding, FoldedLetter, FoldedText};
@@ -72,8 +72,8 @@ enum TextFilterMode {
 struct CandidateMatch {
     /// The bytes of each letter. Never empty.
     letters: Vec<Range<usize>>,
-    /// The verdict and its category; `None` for an allowed phrase.
-    rule: Option<(FilterVerdict, usize)>,
+    /// `None` for an allowed phrase.
+    rule: Option<CategoryRule>,
     pii: Option<PiiMatch>,
 }
 
@@ -311,8 +311,8 @@ impl TextFilter {
     }
 
     /// Whether a term that ends at a position would be hidden from the client.
-    fn would_hide(&self, end: usize, rule: Option<(FilterVerdict, usize)>) -> bool {
-        rule.is_some_and(|(verdict, _)| verdict != FilterVerdict::Flag) && end > self.allowed_until
+    fn would_hide(&self, end: usize, rule: Option<CategoryRule>) -> bool {
+        rule.is_some_and(|rule| rule.verdict != FilterVerdict::Flag) && end > self.allowed_until
     }
 
     fn evaluate(&mut self, candidate: CandidateMatch, findings: &mut FilterFindings) {
@@ -325,7 +325,7 @@ impl TextFilter {
         {
             return;
         }
-        let Some((verdict, category)) = rule else {
+        let Some(CategoryRule { verdict, category }) = rule else {
             self.allowed_until = span.end;
             return;
         };
@@ -408,7 +408,7 @@ impl CandidateMatch {
     /// At the same position, allowed phrases are evaluated first, and masks before what ends the text. A number comes
     /// before a term, because its mask may begin with a quote.
     fn sort_key(&self) -> impl Ord + use<> {
-        let verdict = self.rule.map(|(verdict, _)| verdict);
+        let verdict = self.rule.map(|rule| rule.verdict);
         let Range { start, end } = covering_span(&self.letters);
         (start, verdict, self.pii.is_none(), self.rule, Reverse(end))
     }

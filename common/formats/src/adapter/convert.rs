@@ -96,7 +96,7 @@ impl AdapterConverter {
         self.header.len() + matrices.map(ScaledLoraMatrix::bytes).sum::<usize>()
     }
 
-    /// The number of parts in the converted file. All but the last have [`PART_BYTES`].
+    /// The number of parts in the converted file. All but the last have [`MAX_ADAPTER_PART_BYTES`].
     pub fn part_count(&self) -> usize {
         self.bytes().div_ceil(MAX_ADAPTER_PART_BYTES)
     }

@@ -34,7 +34,7 @@ impl GgufHeader {
 }
 
 /// Finds all shards of a model, in order, given any one of them. Most models have only one.
-pub fn find(path: &Path) -> Result<Vec<PathBuf>, Error> {
+pub fn find_shards(path: &Path) -> Result<Vec<PathBuf>, Error> {
     let (_, header) = open_shard(path, None)?;
     let count = header.shard_count()?;
     if count == 1 {
@@ -123,16 +123,16 @@ mod tests {
     /// Writes a model in three files. The first contains no tensors, as with `gguf-split
     /// --no-tensor-first-split`.
     fn split(dir: &Path) -> Vec<PathBuf> {
-        let part = |number: u32| {
+        let shard = |number: u32| {
             GgufWriter::default()
                 .key(SHARD_COUNT_KEY, 3_u32)
                 .key(SHARD_INDEX_KEY, number)
                 .key(TENSOR_COUNT_KEY, 2_u32)
         };
         let files = [
-            part(0).key("general.architecture", "llama"),
-            part(1).f32s("a", &[2], &[1.0, 2.0]),
-            part(2).f32s("b", &[1], &[3.0]),
+            shard(0).key("general.architecture", "llama"),
+            shard(1).f32s("a", &[2], &[1.0, 2.0]),
+            shard(2).f32s("b", &[1], &[3.0]),
         ];
         let named = files.into_iter().enumerate().map(|(index, writer)| {
             let path = dir.join(format!("m-{:05}-of-00003.gguf", index + 1));
@@ -155,7 +155,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let paths = split(dir.path());
         for path in &paths {
-            assert_eq!(find(path).unwrap(), paths);
+            assert_eq!(find_shards(path).unwrap(), paths);
             let file = GgufFile::open(path).unwrap();
             assert_eq!(file.str("general.architecture").unwrap(), "llama");
             assert_eq!(
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_wrong_part_is_named() {
+    fn a_missing_or_wrong_shard_is_named() {
         let dir = tempfile::tempdir().unwrap();
         let paths = split(dir.path());
         let other = dir.path().join("other.gguf");

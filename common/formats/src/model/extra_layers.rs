@@ -9,6 +9,13 @@ use super::Error;
 use super::config::tensors::TensorSpec;
 use super::weights::WeightSource;
 
+/// The name of a tensor in a layer: `model.layers.3.norm.weight` has `model.layers.`, 3 and `norm.weight`.
+struct LayerTensorName<'a> {
+    prefix: &'a str,
+    index: usize,
+    suffix: &'a str,
+}
+
 impl WeightSource {
     /// Refuses a checkpoint in which another layer follows the last layer in `specs`.
     pub fn refuse_extra_layers(&self, specs: &[TensorSpec]) -> Result<(), Error> {
@@ -22,13 +29,13 @@ impl WeightSource {
                 .filter_map(|tensor| parse_layer_name(&tensor.name))
         };
         let mut counts = HashMap::new();
-        for (prefix, index, _) in in_layers() {
+        for LayerTensorName { prefix, index, .. } in in_layers() {
             let count = counts.entry(prefix).or_insert(0);
             *count = (index + 1).max(*count);
         }
-        for (prefix, _, part) in in_layers().filter(|(_, index, _)| *index == 0) {
+        for LayerTensorName { prefix, suffix, .. } in in_layers().filter(|name| name.index == 0) {
             let count = counts[prefix];
-            let name = format!("{prefix}{count}.{part}");
+            let name = format!("{prefix}{count}.{suffix}");
             // DeepSeek and GLM number their draft layer like the others.
             if has(&name) && !has(&format!("{prefix}{count}.enorm.weight")) {
                 let reason = format!(
@@ -42,9 +49,12 @@ impl WeightSource {
     }
 }
 
-/// `("model.layers.", 3, "norm.weight")` for `model.layers.3.norm.weight`.
-fn parse_layer_name(name: &str) -> Option<(&str, usize, &str)> {
+fn parse_layer_name(name: &str) -> Option<LayerTensorName<'_>> {
     let (prefix, rest) = name.split_at(name.find(|c: char| c.is_ascii_digit())?);
-    let (index, part) = rest.split_once('.').filter(|_| prefix.ends_with('.'))?;
-    Some((prefix, index.parse().ok()?, part))
+    let (index, suffix) = rest.split_once('.').filter(|_| prefix.ends_with('.'))?;
+    Some(LayerTensorName {
+        prefix,
+        index: index.parse().ok()?,
+        suffix,
+    })
 }

@@ -83,9 +83,9 @@ pub fn locate(canonical: &str) -> Option<GgufTensorRef> {
 
 /// Restores the original row order of a llama query or key projection.
 ///
-/// ggml's converter interleaves the two halves of each head, to form RoPE pairs (0,1), (2,3), …; we rotate pairs (i, i
-/// + head_dim/2), as the original checkpoint does. `rows` has `heads * head_dim` rows of `row_len` items each, which
-/// may be values or the bytes of whole blocks.
+/// ggml's converter interleaves the two halves of each head, to form RoPE pairs (0,1), (2,3), …; we rotate pairs
+/// (i, i + head_dim/2), as the original checkpoint does. `rows` has `heads * head_dim` rows of `row_len` items each,
+/// which may be values or the bytes of whole blocks.
 pub fn uninterleave<T: Copy>(rows: &[T], heads: usize, row_len: usize) -> Vec<T> {
     let head_dim = rows.len() / row_len / heads;
     let mut out = Vec::with_capacity(rows.len());

@@ -109,7 +109,7 @@ impl WeightSource {
             .to_string_lossy()
             .into_owned();
         if !path.is_dir() {
-            let shards = gguf::parts(path).map_err(|source| Error::Gguf {
+            let shards = gguf::find_shards(path).map_err(|source| Error::Gguf {
                 file: name.clone(),
                 source,
             })?;

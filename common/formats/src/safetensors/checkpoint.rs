@@ -28,9 +28,15 @@ pub struct CheckpointFileError {
 /// The shards of a checkpoint, opened and checked.
 #[derive(Debug)]
 pub struct ShardedCheckpoint {
-    shards: Vec<(String, SafetensorsFile)>,
+    shards: Vec<CheckpointShard>,
     /// The position in `shards` of the shard that contains each tensor.
     by_name: HashMap<String, usize>,
+}
+
+#[derive(Debug)]
+struct CheckpointShard {
+    file_name: String,
+    file: SafetensorsFile,
 }
 
 #[derive(Deserialize)]
@@ -102,12 +108,15 @@ impl ShardedCheckpoint {
             if let Some(other) = self.by_name.insert(tensor.name.clone(), self.shards.len()) {
                 let reason = format!(
                     "tensor `{}` is in {} too",
-                    tensor.name, self.shards[other].0
+                    tensor.name, self.shards[other].file_name
                 );
                 return Err(inconsistency(name, reason));
             }
         }
-        self.shards.push((name.to_owned(), file));
+        self.shards.push(CheckpointShard {
+            file_name: name.to_owned(),
+            file,
+        });
         Ok(())
     }
 
@@ -116,7 +125,7 @@ impl ShardedCheckpoint {
             let found = self
                 .by_name
                 .get(&tensor)
-                .map(|&i| self.shards[i].0.as_str());
+                .map(|&i| self.shards[i].file_name.as_str());
             if found == Some(&expected) {
                 continue;
             }
@@ -127,9 +136,9 @@ impl ShardedCheckpoint {
                 ))
             };
             return match found {
-                _ if !self.shards.iter().any(|(name, _)| *name == expected) => mismatch(format!(
-                    "should be in {expected} according to the index, which is missing"
-                )),
+                _ if !self.shards.iter().any(|shard| shard.file_name == expected) => mismatch(
+                    format!("should be in {expected} according to the index, which is missing"),
+                ),
                 Some(found) => mismatch(format!(
                     "should be in {expected} according to the index, but is in {found}"
                 )),
@@ -147,7 +156,7 @@ impl ShardedCheckpoint {
         mut views: impl FnMut(CheckpointTensor) -> Vec<CheckpointTensor>,
     ) -> Self {
         self.by_name.clear();
-        for (index, (_, file)) in self.shards.iter_mut().enumerate() {
+        for (index, CheckpointShard { file, .. }) in self.shards.iter_mut().enumerate() {
             let tensors = file.tensors.drain(..).flat_map(&mut views).collect();
             *file = SafetensorsFile::new(file.source.clone(), tensors);
             let names = file.tensors().map(|tensor| (tensor.name.clone(), index));
@@ -158,7 +167,7 @@ impl ShardedCheckpoint {
 
     /// A tensor, and the name of the file that contains it.
     pub fn tensor(&self, name: &str) -> Option<(&str, &CheckpointTensor)> {
-        let (file_name, file) = &self.shards[*self.by_name.get(name)?];
+        let CheckpointShard { file_name, file } = &self.shards[*self.by_name.get(name)?];
         file.tensor(name).map(|tensor| (file_name.as_str(), tensor))
     }
     /// The file that contains a tensor, for error messages; `*.safetensors` if none does.
@@ -166,13 +175,13 @@ impl ShardedCheckpoint {
         self.tensor(name).map_or("*.safetensors", |(file, _)| file)
     }
     pub(crate) fn extent(&self, tensor: &CheckpointTensor) -> TensorExtent {
-        let (_, file) = &self.shards[self.by_name[&tensor.name]];
-        file.extent(tensor)
+        let shard = &self.shards[self.by_name[&tensor.name]];
+        shard.file.extent(tensor)
     }
 
     /// All tensors, file by file.
     pub fn tensors(&self) -> impl Iterator<Item = &CheckpointTensor> {
-        self.shards.iter().flat_map(|(_, file)| file.tensors())
+        self.shards.iter().flat_map(|shard| shard.file.tensors())
     }
     /// Reads one tensor's bytes.
     pub fn read_tensor(&self, name: &str) -> Result<Vec<u8>, CheckpointFileError> {
@@ -182,7 +191,7 @@ impl ShardedCheckpoint {
                 source: Error::NoTensor(name.to_owned()),
             });
         };
-        let (file_name, file) = &self.shards[index];
+        let CheckpointShard { file_name, file } = &self.shards[index];
         file.read_tensor(name)
             .map_err(|source| CheckpointFileError {
                 file: file_name.clone(),

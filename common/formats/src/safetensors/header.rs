@@ -132,7 +132,7 @@ fn check_no_gaps(tensors: &[CheckpointTensor], data_start: u64, length: u64) -> 
                 tensor.name
             )));
         }
-        end = end + tensor.bytes;
+        end += tensor.bytes;
         previous = &tensor.name;
     }
     match length - end {

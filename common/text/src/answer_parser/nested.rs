@@ -10,7 +10,14 @@ pub const INVOKE_END_TAG: &str = "]<]minimax[>[</invoke>";
 /// Elements below this depth are read as if they stood beside their parent.
 const MAX_ELEMENT_DEPTH: u32 = 64;
 
+/// Yields the name of each tag, and the text after it.
 type XmlTagIterator<'a> = dyn Iterator<Item = (&'a str, &'a str)> + 'a;
+
+struct ChildElement<'a> {
+    name: &'a str,
+    /// The element's value as JSON.
+    json: String,
+}
 
 /// Turns the elements of a call into a JSON object.
 pub fn arguments_to_json(text: &str, schema: &Value) -> String {
@@ -21,13 +28,13 @@ pub fn arguments_to_json(text: &str, schema: &Value) -> String {
     object_to_json(&parse_children(&mut tags, schema, schema, 0))
 }
 
-/// Reads up to the parent's closing tag. Returns names with their values as JSON.
+/// Reads up to the parent's closing tag.
 fn parse_children<'a>(
     tags: &mut XmlTagIterator<'a>,
     schema: &Value,
     root_schema: &Value,
     depth: u32,
-) -> Vec<(&'a str, String)> {
+) -> Vec<ChildElement<'a>> {
     let schemas = reachable_schemas(schema, root_schema);
     let mut children = Vec::new();
     while depth < MAX_ELEMENT_DEPTH
@@ -46,22 +53,20 @@ fn parse_children<'a>(
             .find(|child_schema| child_schema.is_object())
             .unwrap_or(&Value::Null);
         let inner = parse_children(tags, child_schema, root_schema, depth + 1);
-        children.push((
-            name,
-            element_to_json(text, &inner, &allowed_types(child_schema, root_schema)),
-        ));
+        let json = element_to_json(text, &inner, &allowed_types(child_schema, root_schema));
+        children.push(ChildElement { name, json });
     }
     children
 }
 
-fn element_to_json(text: &str, children: &[(&str, String)], types: &[&str]) -> String {
+fn element_to_json(text: &str, children: &[ChildElement<'_>], types: &[&str]) -> String {
     let may_be_array = types.contains(&"array");
     let may_be_object = types.contains(&"object");
     let is_empty_container = text.trim().is_empty() && (may_be_array || may_be_object);
     if children.is_empty() && !is_empty_container {
         return to_json_value(text, types);
     }
-    let has_items = children.iter().all(|(name, _)| *name == "item");
+    let has_items = children.iter().all(|child| child.name == "item");
     let is_array = if may_be_array == may_be_object {
         has_items
     } else {
@@ -70,13 +75,13 @@ fn element_to_json(text: &str, children: &[(&str, String)], types: &[&str]) -> S
     if !is_array {
         return object_to_json(children);
     }
-    let items: Vec<&str> = children.iter().map(|(_, item)| &**item).collect();
+    let items: Vec<&str> = children.iter().map(|child| child.json.as_str()).collect();
     format!("[{}]", items.join(", "))
 }
 
-fn object_to_json(children: &[(&str, String)]) -> String {
+fn object_to_json(children: &[ChildElement<'_>]) -> String {
     let members = children
         .iter()
-        .map(|(name, value)| format!("{}: {value}", Value::from(*name)));
+        .map(|child| format!("{}: {}", Value::from(child.name), child.json));
     format!("{{{}}}", members.collect::<Vec<_>>().join(", "))
 }

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use izar_common::chat::{ChatMessage, MessageRole, ToolCall};
 use minijinja::value::Value;
 use serde::Serialize;
-use serde_json::{Value as Json, json};
+use serde_json::{Value as JsonValue, json};
 
 use super::TextEscapeFn;
 use super::capabilities::{TemplateCapabilities, ToolArgumentsForm};
@@ -38,7 +38,7 @@ pub(super) struct TemplateToolCall<'a> {
 #[derive(Debug, Serialize)]
 struct TemplateCallFunction<'a> {
     name: Cow<'a, str>,
-    arguments: Json,
+    arguments: JsonValue,
 }
 
 impl<'a> TemplateMessage<'a> {
@@ -127,7 +127,11 @@ pub(super) fn convert_without_calls<'a>(
 
 /// The arguments of a call in the form that the template expects. Clients write none as an empty
 /// text. What is no object stays as it is.
-fn convert_arguments(call: &ToolCall, hide: TextEscapeFn<'_>, form: ToolArgumentsForm) -> Json {
+fn convert_arguments(
+    call: &ToolCall,
+    hide: TextEscapeFn<'_>,
+    form: ToolArgumentsForm,
+) -> JsonValue {
     let text = arguments_text(call);
     match form {
         ToolArgumentsForm::Text => hide(text).into(),
@@ -147,11 +151,11 @@ pub(super) fn arguments_text(call: &ToolCall) -> &str {
 }
 
 /// Replaces all strings in a JSON value, and the keys of its objects.
-pub(super) fn map_strings(value: &Json, hide: TextEscapeFn<'_>) -> Json {
+pub(super) fn map_strings(value: &JsonValue, hide: TextEscapeFn<'_>) -> JsonValue {
     match value {
-        Json::String(text) => hide(text).into(),
-        Json::Array(items) => items.iter().map(|item| map_strings(item, hide)).collect(),
-        Json::Object(fields) => fields
+        JsonValue::String(text) => hide(text).into(),
+        JsonValue::Array(items) => items.iter().map(|item| map_strings(item, hide)).collect(),
+        JsonValue::Object(fields) => fields
             .iter()
             .map(|(key, value)| (hide(key).into_owned(), map_strings(value, hide)))
             .collect(),

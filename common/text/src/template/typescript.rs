@@ -4,7 +4,7 @@
 //! Every function returns `None` for a schema that the notation cannot express. The template then shows JSON.
 
 use minijinja::Value;
-use serde_json::Value as Json;
+use serde_json::Value as JsonValue;
 
 use super::python;
 
@@ -12,7 +12,7 @@ use super::python;
 const MAX_TYPESCRIPT_INDENT_SPACES: usize = 32;
 
 /// Declares tools that are given in OpenAI's form.
-pub(super) fn declare_tools(tools: impl Iterator<Item = Json>) -> Option<String> {
+pub(super) fn declare_tools(tools: impl Iterator<Item = JsonValue>) -> Option<String> {
     let mut body = String::new();
     for mut tool in tools {
         tool.sort_all_objects();
@@ -36,8 +36,8 @@ pub(super) fn declare_tools(tools: impl Iterator<Item = Json>) -> Option<String>
         .then(|| format!("# Tools\n\n## functions\nnamespace functions {{\n{body}}}\n"))
 }
 
-fn type_of(schema: &Json, indent: &str) -> Option<String> {
-    let union = |members: &[Json], write: &dyn Fn(&Json) -> Option<String>| {
+fn type_of(schema: &JsonValue, indent: &str) -> Option<String> {
+    let union = |members: &[JsonValue], write: &dyn Fn(&JsonValue) -> Option<String>| {
         Some(
             members
                 .iter()
@@ -48,25 +48,25 @@ fn type_of(schema: &Json, indent: &str) -> Option<String> {
     };
     match ["$ref", "anyOf", "enum", "type"].map(|key| &schema[key]) {
         _ if indent.len() > MAX_TYPESCRIPT_INDENT_SPACES => None,
-        [Json::String(path), ..] => {
+        [JsonValue::String(path), ..] => {
             // Between the brackets of an array, a name with bars would become a marker.
             let name = path.strip_prefix("#/$defs/")?;
             (!name.contains(['|', '/'])).then(|| name.to_owned())
         }
-        [_, Json::Array(members), ..] => union(members, &|member| type_of(member, indent)),
-        [_, _, Json::Array(values), _] => union(values, &|value| match value {
-            Json::String(text) => Some(format!("\"{text}\"")),
+        [_, JsonValue::Array(members), ..] => union(members, &|member| type_of(member, indent)),
+        [_, _, JsonValue::Array(values), _] => union(values, &|value| match value {
+            JsonValue::String(text) => Some(format!("\"{text}\"")),
             other => python_str(other),
         }),
-        [.., Json::Array(kinds)] => union(kinds, &|kind| {
-            named_type(kind.as_str()?, &Json::Null, indent)
+        [.., JsonValue::Array(kinds)] => union(kinds, &|kind| {
+            named_type(kind.as_str()?, &JsonValue::Null, indent)
         }),
-        [.., Json::String(kind)] => named_type(kind, schema, indent),
+        [.., JsonValue::String(kind)] => named_type(kind, schema, indent),
         _ => (*schema == true || schema.as_object()?.is_empty()).then(|| "any".to_owned()),
     }
 }
 
-fn named_type(kind: &str, schema: &Json, indent: &str) -> Option<String> {
+fn named_type(kind: &str, schema: &JsonValue, indent: &str) -> Option<String> {
     let items = &schema["items"];
     let inner = format!("{indent}  ");
     Some(match kind {
@@ -86,18 +86,18 @@ fn named_type(kind: &str, schema: &Json, indent: &str) -> Option<String> {
 }
 
 /// Required properties come first.
-fn object_type(schema: &Json, indent: &str) -> Option<String> {
+fn object_type(schema: &JsonValue, indent: &str) -> Option<String> {
     let inner = format!("{indent}  ");
     let required = schema["required"].as_array().into_iter().flatten();
-    let required: std::collections::HashSet<_> = required.filter_map(Json::as_str).collect();
+    let required: std::collections::HashSet<_> = required.filter_map(JsonValue::as_str).collect();
     let mut properties = Vec::from_iter(schema["properties"].as_object().into_iter().flatten());
     properties.sort_by_key(|(name, _)| !required.contains(name.as_str()));
 
     let mut lines = Vec::new();
     for (name, property) in properties {
         let default = match &property["default"] {
-            Json::Null => None,
-            value @ Json::Bool(_) => python_str(value),
+            JsonValue::Null => None,
+            value @ JsonValue::Bool(_) => python_str(value),
             value => Some(
                 python::to_json(&Value::from_serialize(value), &[])
                     .ok()?
@@ -119,16 +119,16 @@ fn object_type(schema: &Json, indent: &str) -> Option<String> {
         ));
     }
     match &schema["additionalProperties"] {
-        Json::Null if lines.is_empty() => return Some("{}".to_owned()),
-        Json::Null => {}
-        Json::Bool(false) => lines.push(format!("{inner}[k: string]: never")),
+        JsonValue::Null if lines.is_empty() => return Some("{}".to_owned()),
+        JsonValue::Null => {}
+        JsonValue::Bool(false) => lines.push(format!("{inner}[k: string]: never")),
         others => lines.push(format!("{inner}[k: string]: {}", type_of(others, &inner)?)),
     }
     Some(format!("{{\n{}\n{indent}}}", lines.join(",\n")))
 }
 
 /// The lines with a schema's description and its bounds.
-fn comments(schema: &Json, indent: &str) -> String {
+fn comments(schema: &JsonValue, indent: &str) -> String {
     let is_plain = ["$ref", "anyOf", "enum"]
         .iter()
         .all(|key| schema[key].is_null());
@@ -147,7 +147,7 @@ fn comments(schema: &Json, indent: &str) -> String {
     lines
 }
 
-fn description(schema: &Json, indent: &str) -> String {
+fn description(schema: &JsonValue, indent: &str) -> String {
     let text = schema["description"]
         .as_str()
         .filter(|text| !text.is_empty());
@@ -161,7 +161,7 @@ fn description(schema: &Json, indent: &str) -> String {
         .collect()
 }
 
-fn python_str(value: &Json) -> Option<String> {
+fn python_str(value: &JsonValue) -> Option<String> {
     python::str(&Value::from_serialize(value)).ok()
 }
 
@@ -171,7 +171,7 @@ mod tests {
 
     use super::*;
 
-    fn declared(ward: Json) -> Option<String> {
+    fn declared(ward: JsonValue) -> Option<String> {
         let properties =
             json!({"ward": ward, "all": {"type": ["boolean", "null"], "default": false}});
         let parameters = json!({"properties": properties, "required": ["ward"]});

@@ -17,7 +17,11 @@ const MAX_AMOUNT_DIGITS: usize = 14;
 /// The longest gap between groups, as in ` - `.
 const MAX_DIGIT_GAP_BYTES: usize = 3;
 
-pub type PiiSpan = (PiiKind, Range<usize>);
+/// A number or an address, and its offsets in the searched text.
+pub struct PiiSpan {
+    pub kind: PiiKind,
+    pub span: Range<usize>,
+}
 
 /// The groups of digits that have been read from one offset on.
 #[derive(Default)]
@@ -73,7 +77,9 @@ pub fn find_at(
 /// One spelling for all ways to write the same number.
 pub fn normalize(number: &[u8]) -> String {
     let expanded = notations::expand_exponent(&PartialTextView::new(number), 0);
-    let raw = expanded.as_ref().map_or(number, |(digits, _)| digits);
+    let raw = expanded
+        .as_ref()
+        .map_or(number, |expanded| &expanded.digits);
     let digits = raw.iter().filter(|byte| byte.is_ascii_alphanumeric());
     digits
         .map(|byte| char::from(byte.to_ascii_uppercase()))
@@ -99,7 +105,10 @@ fn longest_match(
             let may_be_amount = groups.digit_count <= MAX_AMOUNT_DIGITS
                 || found.is_some() && kind == PiiKind::BankCard;
             if !(may_be_amount && is_amount(view, start..end, kind)) {
-                found = Some((kind, groups.offsets[groups.dialing_prefix_len(kind)]..end));
+                found = Some(PiiSpan::new(
+                    kind,
+                    groups.offsets[groups.dialing_prefix_len(kind)]..end,
+                ));
             }
         }
         next = groups.cross_gap(view, end);
@@ -126,9 +135,15 @@ fn split_joined_numbers(view: &PartialTextView<'_>, start: usize) -> Option<Vec<
     usual_lengths.into_iter().find_map(|(kind, length)| {
         digits.get(..length).filter(|first| kind.is_valid(first))?;
         let mut all = split_joined_numbers(view, start + length.min(count))?;
-        all.insert(0, (kind, start..start + length));
+        all.insert(0, PiiSpan::new(kind, start..start + length));
         Some(all)
     })
+}
+
+impl PiiSpan {
+    pub fn new(kind: PiiKind, span: Range<usize>) -> Self {
+        Self { kind, span }
+    }
 }
 
 impl DigitGroups {

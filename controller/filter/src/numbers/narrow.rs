@@ -16,15 +16,25 @@ pub struct NormalizedText {
     bytes: Vec<u8>,
     /// Offsets in `bytes` with their positions in the whole text: the first, and one after each change. An offset with
     /// invisible characters has an anchor before them and one after them.
-    anchors: Vec<(usize, usize)>,
+    anchors: Vec<SourceAnchor>,
     consumed_bytes: usize,
+}
+
+struct SourceAnchor {
+    /// In the normalized bytes.
+    offset: usize,
+    /// In the whole text.
+    position: usize,
 }
 
 impl NormalizedText {
     pub fn new() -> Self {
         Self {
             bytes: Vec::new(),
-            anchors: vec![(0, 0)],
+            anchors: vec![SourceAnchor {
+                offset: 0,
+                position: 0,
+            }],
             consumed_bytes: 0,
         }
     }
@@ -43,18 +53,25 @@ impl NormalizedText {
         if offset == self.bytes.len() {
             return self.consumed_bytes;
         }
-        let after = self.anchors.partition_point(|(at, _)| *at <= offset);
-        let (at, position) = self.anchors[after - 1];
-        position + (offset - at)
+        let after = self
+            .anchors
+            .partition_point(|anchor| anchor.offset <= offset);
+        let anchor = &self.anchors[after - 1];
+        anchor.position + (offset - anchor.offset)
     }
 
     /// Where the letters and digits among some offsets are in the whole text.
     pub fn letter_spans(&self, offsets: Range<usize>) -> Vec<Range<usize>> {
         let source_span = |offset: usize| {
             let start = self.source_position(offset);
-            let after = self.anchors.partition_point(|(at, _)| *at <= offset);
-            let change = self.anchors.get(after).filter(|(at, _)| *at == offset + 1);
-            start..change.map_or(start + 1, |(_, end)| *end)
+            let after = self
+                .anchors
+                .partition_point(|anchor| anchor.offset <= offset);
+            let change = self
+                .anchors
+                .get(after)
+                .filter(|anchor| anchor.offset == offset + 1);
+            start..change.map_or(start + 1, |anchor| anchor.position)
         };
         offsets
             .filter(|offset| self.bytes[*offset].is_ascii_alphanumeric())
@@ -93,9 +110,14 @@ impl NormalizedText {
 
     /// Drops the first bytes, so that all offsets move.
     pub fn discard_prefix(&mut self, count: usize) {
-        let first = (0, self.source_position(count));
-        self.anchors.retain(|(at, _)| *at > count);
-        self.anchors.iter_mut().for_each(|(at, _)| *at -= count);
+        let first = SourceAnchor {
+            offset: 0,
+            position: self.source_position(count),
+        };
+        self.anchors.retain(|anchor| anchor.offset > count);
+        self.anchors
+            .iter_mut()
+            .for_each(|anchor| anchor.offset -= count);
         self.anchors.insert(0, first);
         self.bytes.drain(..count);
     }
@@ -108,13 +130,21 @@ impl NormalizedText {
     fn push_replacement(&mut self, length: usize, replacement: Option<char>) {
         if let Some(c) = replacement {
             self.bytes.extend(c.encode_utf8(&mut [0; 4]).bytes());
-        } else if matches!(self.anchors[..], [.., (at, _), _] if at == self.bytes.len()) {
+        } else if matches!(&self.anchors[..], [.., anchor, _] if anchor.offset == self.bytes.len())
+        {
             self.anchors.pop();
         } else {
-            self.anchors.push((self.bytes.len(), self.consumed_bytes));
+            self.push_anchor();
         }
         self.consumed_bytes += length;
-        self.anchors.push((self.bytes.len(), self.consumed_bytes));
+        self.push_anchor();
+    }
+
+    fn push_anchor(&mut self) {
+        self.anchors.push(SourceAnchor {
+            offset: self.bytes.len(),
+            position: self.consumed_bytes,
+        });
     }
 }
 

@@ -8,6 +8,13 @@ use crate::view::PartialTextView;
 /// Between the cells of a row: as Izar's readers write them, in Markdown, and pasted from a spreadsheet.
 const CELL_SEPARATORS: [&str; 4] = ["; ", " | ", "|", "\t"];
 
+/// A whole number that is written with an exponent.
+pub struct ExpandedNumber {
+    pub digits: Vec<u8>,
+    /// The offset after its exponent.
+    pub end: usize,
+}
+
 /// The number that begins with the single digit at `start`.
 pub fn find_at(
     view: &PartialTextView<'_>,
@@ -22,8 +29,8 @@ pub fn find_at(
     }
 }
 
-/// The digits of the whole number at `start`, such as `1.3812345678E10`, and its end.
-pub fn expand_exponent(view: &PartialTextView<'_>, start: usize) -> Option<(Vec<u8>, usize)> {
+/// Expands the whole number at `start`, such as `1.3812345678E10`.
+pub fn expand_exponent(view: &PartialTextView<'_>, start: usize) -> Option<ExpandedNumber> {
     let mark = start + 2 + view.digit_count(start + 2);
     if !matches!(view.at(start + 1), b'.' | b',') || !view.matches_at(mark, "e") {
         return None;
@@ -41,7 +48,8 @@ pub fn expand_exponent(view: &PartialTextView<'_>, start: usize) -> Option<(Vec<
     // Programs drop the zeros at the end. With fewer digits it is a measurement, and names nobody.
     let is_precise = (count.min(15).saturating_sub(4)..=count).contains(&digits.len());
     digits.resize(count, b'0');
-    (is_precise && (MIN_PII_DIGITS..=MAX_PII_DIGITS).contains(&count)).then_some((digits, end))
+    (is_precise && (MIN_PII_DIGITS..=MAX_PII_DIGITS).contains(&count))
+        .then_some(ExpandedNumber { digits, end })
 }
 
 fn find_with_exponent(
@@ -49,10 +57,11 @@ fn find_with_exponent(
     start: usize,
     is_enabled: &impl Fn(PiiKind) -> bool,
 ) -> Option<PiiSpan> {
-    let (digits, end) = expand_exponent(view, start)?;
+    let ExpandedNumber { digits, end } = expand_exponent(view, start)?;
     let kind = kind_of(&digits, is_enabled)
         .or_else(|| PiiKind::from_rounded_digits(&digits, is_enabled))?;
-    (kind != PiiKind::Mobile || !is_amount(view, start..end, kind)).then_some((kind, start..end))
+    (kind != PiiKind::Mobile || !is_amount(view, start..end, kind))
+        .then_some(PiiSpan::new(kind, start..end))
 }
 
 fn find_in_boxes(
@@ -79,7 +88,7 @@ fn find_in_boxes(
             && is_enabled(PiiKind::IdNumber)
             && PiiKind::IdNumber.is_valid(&digits)
         {
-            return Some((PiiKind::IdNumber, start..offset + 1));
+            return Some(PiiSpan::new(PiiKind::IdNumber, start..offset + 1));
         }
         if digits.ends_with(b"x") {
             return None;
@@ -92,7 +101,10 @@ fn find_in_boxes(
             && !view.before(offset).is_ascii_digit()
     });
     let kind = kind_of(&digits, is_enabled).filter(|_| !is_in_row)?;
-    Some((kind, start..start + step * (digits.len() - 1) + 1))
+    Some(PiiSpan::new(
+        kind,
+        start..start + step * (digits.len() - 1) + 1,
+    ))
 }
 
 /// Boxes in CSV, which a message carries as it is. Lists of figures look the same, so only an identity number
@@ -120,7 +132,7 @@ fn find_in_csv(
         .step_by(2)
         .map(|offset| view.at(offset).to_ascii_lowercase())
         .collect();
-    (ends && kind.is_valid(&digits)).then_some((kind, start..last + 1))
+    (ends && kind.is_valid(&digits)).then_some(PiiSpan::new(kind, start..last + 1))
 }
 
 fn kind_of(digits: &[u8], is_enabled: &impl Fn(PiiKind) -> bool) -> Option<PiiKind> {

@@ -16,7 +16,19 @@ const MAX_LETTER_GAP_BYTES: usize = 6;
 const MAX_KEPT_SPELLING_BYTES: usize = 256;
 
 /// Some bytes of the text, and what replaces them.
-type TextEdit = (Range<usize>, Cow<'static, str>);
+struct TextEdit {
+    span: Range<usize>,
+    replacement: Cow<'static, str>,
+}
+
+impl TextEdit {
+    fn new(span: Range<usize>, replacement: impl Into<Cow<'static, str>>) -> Self {
+        Self {
+            span,
+            replacement: replacement.into(),
+        }
+    }
+}
 
 impl TextFilter {
     /// Like [`TextFilter::check`], but masked numbers get labels. The verdict `pseudonymize` applies only with
@@ -53,11 +65,11 @@ pub(super) fn rewrite(
     let mut edits = mask_edits(matches, labeler);
     if let Some(pseudonyms) = pseudonyms {
         edits.extend(placeholder_edits(text, matches, &edits, pseudonyms));
-        edits.sort_by_key(|(span, _)| span.start);
+        edits.sort_by_key(|edit| edit.span.start);
     }
     let mut output = String::with_capacity(text.len());
     let mut next = 0;
-    for (span, replacement) in edits {
+    for TextEdit { span, replacement } in edits {
         let span = span.start.max(next)..span.end.max(next);
         output.extend([&text[next..span.start], &replacement]);
         next = span.end;
@@ -72,25 +84,22 @@ fn mask_edits(matches: &[ConfirmedMatch], labeler: &MaskLabeler) -> Vec<TextEdit
         .iter()
         .filter(|confirmed| confirmed.verdict == FilterVerdict::Mask)
     {
-        let edited_until = edits.last().map_or(0, |(span, _)| span.end);
+        let edited_until = edits.last().map_or(0, |edit| edit.span.end);
         let mut rest = confirmed
             .letters
             .iter()
             .filter(|letter| letter.end > edited_until);
         let Some(pii) = &confirmed.pii else {
-            edits.extend(rest.map(|letter| (letter.clone(), "*".into())));
+            edits.extend(rest.map(|letter| TextEdit::new(letter.clone(), "*")));
             continue;
         };
         let Some(first) = rest.next() else { continue };
         let label = labeler.label_for(pii.kind, &pii.value);
         edits.push(match &pii.json_literal {
             Some(literal) if literal.start >= edited_until => {
-                (literal.clone(), format!("\"{label}\"").into())
+                TextEdit::new(literal.clone(), format!("\"{label}\""))
             }
-            _ => (
-                first.start..covering_span(&confirmed.letters).end,
-                label.into(),
-            ),
+            _ => TextEdit::new(first.start..covering_span(&confirmed.letters).end, label),
         });
     }
     edits
@@ -103,17 +112,17 @@ fn placeholder_edits(
     table: &mut PseudonymTable,
 ) -> Vec<TextEdit> {
     let is_masked = |letter: &Range<usize>| {
-        let next = masks.partition_point(|(span, _)| span.end <= letter.start);
+        let next = masks.partition_point(|edit| edit.span.end <= letter.start);
         masks
             .get(next)
-            .is_some_and(|(span, _)| span.start < letter.end)
+            .is_some_and(|edit| edit.span.start < letter.end)
     };
     let mut edits: Vec<TextEdit> = Vec::new();
     for confirmed in matches
         .iter()
         .filter(|confirmed| confirmed.verdict == FilterVerdict::Pseudonymize)
     {
-        let edited_until = edits.last().map_or(0, |(span, _)| span.end);
+        let edited_until = edits.last().map_or(0, |edit| edit.span.end);
         let mut letters = confirmed.letters.clone();
         letters.retain(|letter| letter.start >= edited_until && !is_masked(letter));
         if let Some(pii) = &confirmed.pii
@@ -125,9 +134,9 @@ fn placeholder_edits(
         // A term may span two strings of JSON, or two lines. Each part then gets its own placeholder.
         for part in letters.chunk_by(|a, b| is_inside_value(&text[a.end..b.start])) {
             let value = decode_all(&text[covering_span(part)]);
-            edits.push((
+            edits.push(TextEdit::new(
                 covering_span(part),
-                table.issue(None, &value, &value).into(),
+                table.issue(None, &value, &value),
             ));
         }
     }
@@ -150,11 +159,11 @@ fn number_placeholder_edit(text: &str, pii: &PiiMatch, table: &mut PseudonymTabl
     };
     let placeholder = table.issue(Some(pii.kind), &pii.value, spelling);
     let Some(literal) = pii.json_literal.clone() else {
-        return (span, placeholder.into());
+        return TextEdit::new(span, placeholder);
     };
     let before = &text[literal.start..span.start];
     let after = &text[span.end..literal.end];
-    (literal, format!("\"{before}{placeholder}{after}\"").into())
+    TextEdit::new(literal, format!("\"{before}{placeholder}{after}\""))
 }
 
 fn is_inside_value(gap: &str) -> bool {

@@ -7,10 +7,12 @@
 //! hyper-connections work only together.
 //!
 //! The standard layout reads draft layers as DeepSeek-V3 and Qwen3.5 name them. For others, set
-//! `CheckpointLayout::read_draft` and `list_draft_tensors`, as `deepseek_v4` does; `izar-models` computes them in `decoder/mtp`.
+//! `CheckpointLayout::read_draft` and `list_draft_tensors`, as `deepseek_v4` does; `izar-models` computes them in
+//! `decoder/mtp`.
 //!
-//! If the family formats tool calls or thinking in a new way, follow GLM through `common/text`, from `answer_parser/format.rs`.
-//! Finally, add a small checkpoint to `tests/golden`, and a row to the families in `docs/models.md`.
+//! If the family formats tool calls or thinking in a new way, follow GLM through `common/text`, from
+//! `answer_parser/format.rs`. Finally, add a small checkpoint to `tests/golden`, and a row to the families in
+//! `docs/models.md`.
 
 pub mod deepseek;
 pub mod deepseek_ocr2;

@@ -17,8 +17,15 @@ pub struct OnDiskMatrix {
     pub(super) extent: TensorExtent,
     pub(super) dtype: OnDiskDtype,
     pub(super) row_bytes: u64,
-    /// The scales, and the rows and columns of a tile. Tiles at the edges may be partial.
-    pub(super) scales: Option<(Box<OnDiskMatrix>, [usize; 2])>,
+    pub(super) scales: Option<TileScales>,
+}
+
+/// A scale for each tile of an [`OnDiskMatrix`].
+#[derive(Debug, Clone)]
+pub(super) struct TileScales {
+    pub(super) matrix: Box<OnDiskMatrix>,
+    /// The rows and columns of a tile. Tiles at the edges may be partial.
+    pub(super) tile: [usize; 2],
 }
 
 /// A row-major matrix in its file's own dtype. All of its values are finite.
@@ -124,8 +131,13 @@ impl OnDiskMatrix {
         let mut values = self
             .dtype
             .decode(&self.extent.read_row(row, self.row_bytes)?);
-        if let Some((scales, [height, width])) = &self.scales {
-            apply_scales(&mut values, &scales.read_row(row / *height as u64)?, *width);
+        if let Some(scales) = &self.scales {
+            let [height, width] = scales.tile;
+            apply_scales(
+                &mut values,
+                &scales.matrix.read_row(row / height as u64)?,
+                width,
+            );
         }
         Ok(values)
     }
@@ -133,8 +145,9 @@ impl OnDiskMatrix {
     /// Starts to fetch a row from the disk.
     pub fn prefetch(&self, row: u64) {
         self.extent.prefetch(row, self.row_bytes);
-        if let Some((scales, [height, _])) = &self.scales {
-            scales.prefetch(row / *height as u64);
+        if let Some(scales) = &self.scales {
+            let [height, _] = scales.tile;
+            scales.matrix.prefetch(row / height as u64);
         }
     }
 
@@ -149,7 +162,7 @@ impl OnDiskMatrix {
             _ => return Ok(None),
         };
         let (scales, tile) = match &self.scales {
-            Some((scales, tile)) => (scales.read_all(rows.div_ceil(tile[0]))?, *tile),
+            Some(TileScales { matrix, tile }) => (matrix.read_all(rows.div_ceil(tile[0]))?, *tile),
             None => (Vec::new(), [1, 1]),
         };
         let bytes = self.extent.read_row(0, rows as u64 * self.row_bytes)?;
@@ -173,14 +186,15 @@ impl OnDiskMatrix {
         let mut values = self
             .dtype
             .decode(&self.extent.read_row(0, rows as u64 * self.row_bytes)?);
-        if let Some((scales, [height, width])) = &self.scales {
-            let scales = scales.read_all(rows.div_ceil(*height))?;
+        if let Some(scales) = &self.scales {
+            let [height, width] = scales.tile;
+            let scales = scales.matrix.read_all(rows.div_ceil(height))?;
             let columns = values.len() / rows;
             for (row, values) in values.chunks_exact_mut(columns).enumerate() {
                 apply_scales(
                     values,
-                    &scales[row / height * columns.div_ceil(*width)..],
-                    *width,
+                    &scales[row / height * columns.div_ceil(width)..],
+                    width,
                 );
             }
         }

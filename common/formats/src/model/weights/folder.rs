@@ -7,7 +7,7 @@ use izar_common::seal::DataKey;
 use serde_json::Value;
 
 use super::TensorSummary;
-use super::disk_matrix::{OnDiskDtype, OnDiskMatrix};
+use super::disk_matrix::{OnDiskDtype, OnDiskMatrix, TileScales};
 use super::packed::PackedQuantMatrix;
 use crate::byte_source::{ByteSource, ModelFileLocation};
 use crate::gguf::GgmlType;
@@ -218,7 +218,10 @@ impl CheckpointFolder {
                 format!("{name}_scale_inv")
             };
             let scales = self.check(&name, &[0, 1].map(|axis| shape[axis].div_ceil(tile[axis])))?;
-            Ok((Box::new(scales), tile))
+            Ok(TileScales {
+                matrix: Box::new(scales),
+                tile,
+            })
         };
         Ok(OnDiskMatrix {
             extent: self.checkpoint.extent(tensor),

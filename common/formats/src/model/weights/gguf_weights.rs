@@ -17,6 +17,12 @@ pub(super) struct GgufWeights<'a> {
     pub file: &'a gguf::GgufFile,
 }
 
+/// The layout of a projection whose rows must be reordered. See [`uninterleave`].
+struct RowInterleaving {
+    heads: usize,
+    row_bytes: usize,
+}
+
 impl GgufWeights<'_> {
     fn tensor_error(&self, tensor: &str, reason: String) -> Error {
         Error::Tensor {
@@ -158,14 +164,13 @@ impl GgufWeights<'_> {
         Ok(())
     }
 
-    /// Finds a tensor by its canonical name. If its rows must be reordered, also returns the number
-    /// of heads and the bytes in a row.
+    /// Finds a tensor by its canonical name. If its rows must be reordered, also returns their layout.
     fn locate(
         &self,
         config: &DecoderConfig,
         canonical: &str,
         shape: &[usize],
-    ) -> Result<(GgufTensorRef, Option<(usize, usize)>), Error> {
+    ) -> Result<(GgufTensorRef, Option<RowInterleaving>), Error> {
         let tensor_ref = (config.family.layout.locate_in_gguf)(canonical)
             .unwrap_or_else(|| whole_tensor(canonical));
         let ggml_type = self
@@ -186,7 +191,7 @@ impl GgufWeights<'_> {
         }
         let row_bytes =
             columns / ggml_type.block_elements() as usize * ggml_type.block_bytes() as usize;
-        Ok((tensor_ref, Some((heads, row_bytes))))
+        Ok((tensor_ref, Some(RowInterleaving { heads, row_bytes })))
     }
 
     /// Reads a tensor as it is stored, its rows in canonical order.
@@ -199,7 +204,9 @@ impl GgufWeights<'_> {
         let (tensor_ref, interleaving) = self.locate(config, canonical, shape)?;
         let (ggml_type, bytes) = self.read(&tensor_ref, shape, expert_count(config))?;
         match interleaving {
-            Some((heads, row_bytes)) => Ok((ggml_type, uninterleave(&bytes, heads, row_bytes))),
+            Some(RowInterleaving { heads, row_bytes }) => {
+                Ok((ggml_type, uninterleave(&bytes, heads, row_bytes)))
+            }
             None => Ok((ggml_type, bytes)),
         }
     }
