@@ -78,8 +78,8 @@ type PartStatusByRevision = RwLock<BTreeMap<Hash, ModelPartStatus>>;
 
 impl fmt::Debug for ModelCatalog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Catalog")
-            .field("holdings", &self.model_statuses())
+        f.debug_struct("ModelCatalog")
+            .field("model_statuses", &self.model_statuses())
             .finish_non_exhaustive()
     }
 }

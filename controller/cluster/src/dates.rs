@@ -63,10 +63,26 @@ pub struct ClockComparison {
 /// Since when this process has known a version of the date.
 #[derive(Debug, Clone, Copy)]
 struct ObservedDateVersion {
-    version: Option<(bool, u64)>,
+    version: Option<DateVersion>,
     since: Instant,
     /// Whether this process proposed the version, so that no time has passed unmeasured.
     is_own: bool,
+}
+
+/// Identifies one version of the date.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct DateVersion {
+    /// False while each controller keeps its own date in memory.
+    is_replicated: bool,
+    number: u64,
+}
+
+/// What determines this controller's duties.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct ControllerRole {
+    has_leader: bool,
+    is_leader: bool,
+    feature_level: u16,
 }
 
 impl SiteDateTracker {
@@ -237,7 +253,7 @@ impl SiteDateTracker {
             self.estimate_initial_date(clocks).await?;
             *observed = self.observe_version();
         }
-        let (Some(date), Some((is_replicated, version))) = (self.date(), observed.version) else {
+        let (Some(date), Some(version)) = (self.date(), observed.version) else {
             return Ok(());
         };
         if self.observe_version().version != observed.version {
@@ -245,14 +261,14 @@ impl SiteDateTracker {
         }
         let elapsed = clocks.at.saturating_duration_since(observed.since);
         let tick = ClockTick {
-            version,
+            version: version.number,
             elapsed_ms: elapsed.as_millis() as u64,
             has_gap: !observed.is_own,
             clock_ms: clocks.majority_ms,
         };
         let next = date.after_tick(tick, state.read(ReplicatedState::incarnation));
 
-        if !is_replicated {
+        if !version.is_replicated {
             state.write(|state| state.set_local_date(next.clone()));
             if self.is_leader() && state.read(ReplicatedState::level) >= level::FEATURE_LEVEL_3 {
                 let unrecorded = self.read_trail_outline().await?.first_seq - 1;
@@ -309,8 +325,12 @@ impl SiteDateTracker {
     }
 
     fn observe_version(&self) -> ObservedDateVersion {
-        let version =
-            |state: &ReplicatedState| Some((state.has_replicated_date(), state.date()?.version));
+        let version = |state: &ReplicatedState| {
+            Some(DateVersion {
+                is_replicated: state.has_replicated_date(),
+                number: state.date()?.version,
+            })
+        };
         ObservedDateVersion {
             version: self.raft.state().read(version),
             since: Instant::now(),
@@ -318,23 +338,21 @@ impl SiteDateTracker {
         }
     }
 
-    /// What determines this controller's duties: whether there is a leader, whether it is this one, and the feature
-    /// level.
-    fn role(&self) -> (bool, bool, u16) {
+    fn role(&self) -> ControllerRole {
         let has_leader = self.raft.leadership().borrow().leader.is_some();
-        (
+        ControllerRole {
             has_leader,
-            self.is_leader(),
-            self.raft.state().read(ReplicatedState::level),
-        )
+            is_leader: self.is_leader(),
+            feature_level: self.raft.state().read(ReplicatedState::level),
+        }
     }
 
     fn is_leader(&self) -> bool {
         self.raft.leadership().borrow().is_leader
     }
 
-    async fn propose(&self, order: SiteDateCommand) -> anyhow::Result<()> {
-        self.raft.propose(Command::Ageing(order)).await?;
+    async fn propose(&self, command: SiteDateCommand) -> anyhow::Result<()> {
+        self.raft.propose(Command::Ageing(command)).await?;
         Ok(())
     }
 }

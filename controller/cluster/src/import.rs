@@ -214,7 +214,7 @@ fn import_gguf(
             source,
         },
     };
-    let shards = gguf::parts(path).map_err(gguf_error)?;
+    let shards = gguf::find_shards(path).map_err(gguf_error)?;
     if found.is_some() && shards.len() > 1 {
         return Err(Error::ChecksumOfMany(path.to_owned()));
     }

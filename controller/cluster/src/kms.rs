@@ -73,11 +73,17 @@ struct KeyringShared {
 struct KmsKeyCache {
     /// The data key for new texts, by the label of the key that wraps it.
     current: HashMap<String, WrappedKey>,
-    unwrapped: HashMap<WrappedKey, (DataKey, Instant)>,
+    unwrapped: HashMap<WrappedKey, CachedDataKey>,
     /// A PIN that was refused. An HSM locks its user out after a few attempts.
     wrong_pin: Option<String>,
     /// Why keys have failed at their last use, by label.
     failures: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Clone)]
+struct CachedDataKey {
+    key: DataKey,
+    unwrapped_at: Instant,
 }
 
 /// The header of a text that is sealed through the KMS.
@@ -264,8 +270,8 @@ impl Keyring {
 
     async fn unwrap_cached(&self, label: &str, wrapped: &WrappedKey) -> Result<DataKey, Error> {
         let lookup = || {
-            let (key, since) = self.cache().unwrapped.get(wrapped).cloned()?;
-            (since.elapsed() < DATA_KEY_CACHE_TTL).then_some(key)
+            let cached = self.cache().unwrapped.get(wrapped).cloned()?;
+            (cached.unwrapped_at.elapsed() < DATA_KEY_CACHE_TTL).then_some(cached.key)
         };
         if let Some(key) = lookup() {
             return Ok(key);
@@ -276,9 +282,13 @@ impl Keyring {
             }
             let key = self.unwrap(label, &wrapped.bytes).await?;
             let unwrapped = &mut self.cache().unwrapped;
-            unwrapped.retain(|_, (_, since)| since.elapsed() < DATA_KEY_CACHE_TTL);
+            unwrapped.retain(|_, cached| cached.unwrapped_at.elapsed() < DATA_KEY_CACHE_TTL);
             if unwrapped.len() < MAX_CACHED_DATA_KEYS {
-                unwrapped.insert(wrapped.clone(), (key.clone(), Instant::now()));
+                let cached = CachedDataKey {
+                    key: key.clone(),
+                    unwrapped_at: Instant::now(),
+                };
+                unwrapped.insert(wrapped.clone(), cached);
             }
             Ok(key)
         })

@@ -19,8 +19,8 @@ pub use instruments::{Counter, Gauge, GaugeGuard, Histogram, MetricKind, MetricS
 pub const LONG_LATENCY_BUCKETS: &[f64] = &[
     0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0,
 ];
-/// [`LONG_LATENCY_BUCKETS`] with bounds that are at most 10 % apart from 10 ms to 93 s. Prometheus interpolates within a bucket,
-/// so that is the error of its quantiles.
+/// [`LONG_LATENCY_BUCKETS`] with bounds that are at most 10 % apart from 10 ms to 93 s. Prometheus interpolates
+/// within a bucket, so that is the error of its quantiles.
 static FINE_LATENCY_BUCKETS: LazyLock<Vec<f64>> = LazyLock::new(|| {
     const BUCKET_STEPS_PER_DECADE: [u16; 27] = [
         100, 110, 120, 130, 140, 150, 165, 180, 195, 210, 230, 250, 275, 300, 330, 360, 390, 420,
@@ -316,7 +316,7 @@ impl ControllerMetrics {
 
 impl std::fmt::Debug for ControllerMetrics {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Metrics").finish_non_exhaustive()
+        f.debug_struct("ControllerMetrics").finish_non_exhaustive()
     }
 }
 

@@ -44,8 +44,26 @@ pub struct TextRepairer {
     pub codec: SnapshotCodec,
 }
 
-/// The texts that each member was last asked for, and when, by Raft id.
-type TextFetchHistory = BTreeMap<u64, (MissingTexts, Instant)>;
+/// The last fetch from each member, by Raft id.
+type TextFetchHistory = BTreeMap<u64, TextFetch>;
+
+struct TextFetch {
+    requested: MissingTexts,
+    finished_at: Instant,
+}
+
+struct RepairRoundOutcome {
+    still_missing: MissingTexts,
+    /// Whether every member has responded to a request for all of these texts.
+    all_responded: bool,
+}
+
+impl TextFetch {
+    /// Whether it asked for all of `texts`.
+    fn covers(&self, texts: &MissingTexts) -> bool {
+        texts.keys().all(|id| self.requested.contains_key(id))
+    }
+}
 
 /// How many texts each tenant lacks on this controller, unless they may be in unusable storage.
 pub(crate) fn missing_text_counts(raft: &Raft) -> BTreeMap<TenantId, u64> {
@@ -87,7 +105,10 @@ impl TextRepairer {
             while self.raft.wait_for_flush().await.is_err() {
                 sleep(MIN_REPAIR_BACKOFF).await;
             }
-            let (still_missing, all_responded) = self.repair_round(&mut fetch_history).await;
+            let RepairRoundOutcome {
+                still_missing,
+                all_responded,
+            } = self.repair_round(&mut fetch_history).await;
             if still_missing.is_empty() {
                 fetch_history.clear();
                 reported_count = 0;
@@ -113,24 +134,25 @@ impl TextRepairer {
         }
     }
 
-    /// Fetches from one member after the other. Returns what is still missing, and whether all members have responded.
-    async fn repair_round(&self, fetch_history: &mut TextFetchHistory) -> (MissingTexts, bool) {
+    /// Fetches from one member after the other.
+    async fn repair_round(&self, fetch_history: &mut TextFetchHistory) -> RepairRoundOutcome {
         let mut still_missing = list_missing_texts(&self.raft).await;
         let mut all_responded = true;
         for member in &self.raft.peers() {
-            let was_asked = fetch_history
-                .get(&member.id)
-                .is_some_and(|(requested, at)| {
-                    at.elapsed() < TEXT_REFETCH_INTERVAL
-                        && still_missing.keys().all(|id| requested.contains_key(id))
-                });
+            let was_asked = fetch_history.get(&member.id).is_some_and(|fetch| {
+                fetch.finished_at.elapsed() < TEXT_REFETCH_INTERVAL && fetch.covers(&still_missing)
+            });
             if still_missing.is_empty() || was_asked {
                 continue;
             }
             match self.fetch_from(member, still_missing.clone()).await {
-                Ok(requested) => {
-                    log::info!(from:% = member.node, texts = requested, missing = still_missing.len(); "fetched missing texts");
-                    fetch_history.insert(member.id, (still_missing, Instant::now()));
+                Ok(fetched_count) => {
+                    log::info!(from:% = member.node, texts = fetched_count, missing = still_missing.len(); "fetched missing texts");
+                    let fetch = TextFetch {
+                        requested: still_missing,
+                        finished_at: Instant::now(),
+                    };
+                    fetch_history.insert(member.id, fetch);
                 }
                 Err(error) => {
                     log::debug!(from:% = member.node, error = format!("{error:#}"); "cannot fetch missing texts");
@@ -139,11 +161,14 @@ impl TextRepairer {
             }
             still_missing = list_missing_texts(&self.raft).await;
             // With more texts than one round takes, this member has not been asked for all.
-            all_responded &= fetch_history.get(&member.id).is_some_and(|(requested, _)| {
-                still_missing.keys().all(|id| requested.contains_key(id))
-            });
+            all_responded &= fetch_history
+                .get(&member.id)
+                .is_some_and(|fetch| fetch.covers(&still_missing));
         }
-        (still_missing, all_responded)
+        RepairRoundOutcome {
+            still_missing,
+            all_responded,
+        }
     }
 
     /// Reads a member's snapshot, and passes the missing texts in it to the text writer. Returns their number.

@@ -106,13 +106,13 @@ impl TextStore {
         }
         // The lock keeps the text from being moved or erased while it is read.
         let index = self.index();
-        let Some((segment, path, span)) = self.locate(&index, id)? else {
+        let Some((segment_id, path, span)) = self.locate(&index, id)? else {
             self.repair_signal.notify_one();
             return Ok(None);
         };
         let sealed = segment::read(&path, id, span).inspect_err(|error| {
             if is_corruption(error) {
-                self.damage().suspect_segments.insert(segment);
+                self.damage().suspect_segments.insert(segment_id);
             }
         });
         sealed
@@ -236,11 +236,11 @@ impl TextStore {
         index: &TextIndex,
         id: SealedTextId,
     ) -> anyhow::Result<Option<(TextSegmentId, PathBuf, segment::TextRecordSpan)>> {
-        let Some(TextLocation::Stored(segment, span)) = index.get(id)? else {
+        let Some(TextLocation::Stored(segment_id, span)) = index.get(id)? else {
             return Ok(None);
         };
-        let path = self.segment_paths().get(&segment).cloned();
-        Ok(path.map(|path| (segment, path, span)))
+        let path = self.segment_paths().get(&segment_id).cloned();
+        Ok(path.map(|path| (segment_id, path, span)))
     }
 
     /// All durable entries. The index is not locked between two pages.

@@ -18,7 +18,9 @@ use izar_consensus::raft::{LEADERSHIP_TRANSFER_TIMEOUT, NotReadyReason, Raft};
 use izar_state::cluster::members::RaftMemberStage;
 
 use crate::ClusterServices;
-use policy::{LeadershipTransferPolicy, LocalMemberHealth, VoterFitness};
+use policy::{
+    LeadershipTransferDecision, LeadershipTransferPolicy, LocalMemberHealth, VoterFitness,
+};
 
 /// The time between two checks, and so the unit of the policy's limits.
 const FITNESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,7 +59,7 @@ impl LeadershipTransferLoop {
         loop {
             let (fitness, decision) = policy.check(&self.local_health(), &self.reachable_voters());
             self.raft.report_fitness(fitness);
-            if let Some((reason, candidates)) = decision
+            if let Some(LeadershipTransferDecision { reason, candidates }) = decision
                 && !PlantedBug::UnfitLeaderStays.is_planted()
             {
                 log::warn!(reason:%; "this leader is unfit, and hands over");
@@ -106,7 +108,10 @@ impl LeadershipTransferLoop {
         });
         reports
             .into_iter()
-            .map(|(node, report)| (node, report.fitness))
+            .map(|(node, report)| VoterFitness {
+                node,
+                fitness: report.fitness,
+            })
             .collect()
     }
 }

@@ -111,7 +111,9 @@ impl PeerStreamHandlers {
             tokio::select! {
                 stream = connection.accept_uni() => {
                     let Ok((stream_kind, receiver)) = stream else { return };
-                    let (driver, peer, connection) = (self.driver.clone(), peer.clone(), connection.clone());
+                    let driver = self.driver.clone();
+                    let peer = peer.clone();
+                    let connection = connection.clone();
                     tasks.spawn(tasks::job("peer-stream", async move {
                         if let Some(error) = driver.on_stream(peer, stream_kind, receiver).await {
                             connection.refuse_frame(&error);
@@ -120,7 +122,8 @@ impl PeerStreamHandlers {
                 }
                 stream = connection.accept_bi() => {
                     let Ok((stream_kind, sender, receiver)) = stream else { return };
-                    let (handlers, peer) = (self.clone(), connection.peer().clone());
+                    let handlers = self.clone();
+                    let peer = connection.peer().clone();
                     tasks.spawn(tasks::job("peer-request", async move {
                         let result = match stream_kind {
                             StreamKind::Explain | StreamKind::Reading => (handlers.diagnostics)(stream_kind, sender, receiver).await,

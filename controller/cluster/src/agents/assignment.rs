@@ -131,7 +131,7 @@ mod tests {
             ("gpu-3", "a2", true),
         ] {
             let gpu: izar_common::id::GpuId = gpu.parse().unwrap();
-            let agent: _ = agent.parse().unwrap();
+            let agent = agent.parse().unwrap();
             let reason = "Xid 54".to_owned();
             let boot = String::new();
             let repair = RequiredRepair::Replace;

@@ -37,8 +37,13 @@ struct PendingAuditedCalls {
     omitted: u64,
 }
 
-/// A call with its tenant, which is `None` for a failed attempt to authenticate.
-type PendingAuditedCall = (Option<TenantId>, AuditedApiCall, RequestRoutingFacts);
+#[derive(Debug, Clone)]
+struct PendingAuditedCall {
+    /// `None` for a failed attempt to authenticate.
+    tenant: Option<TenantId>,
+    call: AuditedApiCall,
+    facts: RequestRoutingFacts,
+}
 
 impl PendingAuditedCalls {
     fn push(&mut self, tenant: Option<TenantId>, call: AuditedApiCall, facts: RequestRoutingFacts) {
@@ -54,25 +59,27 @@ impl PendingAuditedCalls {
             }
             *used += 1;
         }
-        self.enqueue(tenant, call, facts);
+        self.enqueue(PendingAuditedCall {
+            tenant,
+            call,
+            facts,
+        });
     }
 
-    fn enqueue(
-        &mut self,
-        tenant: Option<TenantId>,
-        call: AuditedApiCall,
-        facts: RequestRoutingFacts,
-    ) {
+    fn enqueue(&mut self, pending: PendingAuditedCall) {
         let free = MAX_PENDING_CALLS - self.calls.len();
-        let share = if tenant.is_some() {
+        let share = if pending.tenant.is_some() {
             free
         } else {
             free.min(MAX_PENDING_AUTH_FAILURES)
         };
-        let queued = self.count_by_tenant.entry(tenant.clone()).or_default();
+        let queued = self
+            .count_by_tenant
+            .entry(pending.tenant.clone())
+            .or_default();
         if *queued < share {
             *queued += 1;
-            self.calls.push((tenant, call, facts));
+            self.calls.push(pending);
         } else {
             self.omitted += 1;
         }
@@ -108,21 +115,21 @@ impl AuditedCallQueue {
         {
             AuditCommand::DescribedCalls {
                 calls: copies
-                    .map(|(_, call, facts)| (call, Tagged(facts)))
+                    .map(|pending| (pending.call, Tagged(pending.facts)))
                     .collect(),
                 omitted,
             }
         } else {
             AuditCommand::Calls {
-                calls: copies.map(|(_, call, _)| call).collect(),
+                calls: copies.map(|pending| pending.call).collect(),
                 omitted,
             }
         };
         if raft.propose(Command::Audit(command)).await.is_err() {
             let mut waiting = self.lock();
             waiting.omitted += omitted;
-            for (tenant, call, facts) in calls {
-                waiting.enqueue(tenant, call, facts);
+            for pending in calls {
+                waiting.enqueue(pending);
             }
         }
     }

@@ -225,7 +225,7 @@ impl<F: Fn(MetricSampleSink<'_>) + Send + Sync + 'static> Collector for Callback
 
 impl<F> fmt::Debug for CallbackMetric<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Callback").field(&self.name).finish()
+        f.debug_tuple("CallbackMetric").field(&self.name).finish()
     }
 }
 
@@ -236,9 +236,9 @@ mod tests {
     #[test]
     fn a_held_gauge_counts_down_when_dropped() {
         let gauge = Gauge::default();
-        let held = gauge.track();
+        let guard = gauge.track();
         assert_eq!(gauge.get(), 1);
-        drop(held);
+        drop(guard);
         assert_eq!(gauge.get(), 0);
     }
 }

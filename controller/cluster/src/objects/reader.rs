@@ -23,8 +23,15 @@ pub(super) struct RemoteModelFileReader {
     bucket: Arc<S3Bucket>,
     file: ModelFileObject,
     runtime: Handle,
-    /// The offset in the file and the bytes of the last response.
-    window: Mutex<(u64, Bytes)>,
+    window: Mutex<ReadAheadWindow>,
+}
+
+/// The last response of the store.
+#[derive(Debug, Default)]
+struct ReadAheadWindow {
+    /// The offset of `bytes` in the file.
+    start: u64,
+    bytes: Bytes,
 }
 
 pub(super) fn chunk_name(file: &ModelFileObject, number: u64) -> String {
@@ -83,7 +90,7 @@ impl ReadAt for RemoteModelFileReader {
             .window
             .lock()
             .expect("no panic while the window is held");
-        let (start, bytes) = &mut *window;
+        let ReadAheadWindow { start, bytes } = &mut *window;
         while !into.is_empty() {
             let end = *start + bytes.len() as u64;
             if !(*start..end).contains(&offset) {

@@ -70,8 +70,13 @@ pub(super) struct PartnerContactHistory {
     pub last_seen: Option<Instant>,
     /// Rivals that the replicated state does not list yet. That needs a quorum and feature level 3.
     pub unrecorded_rivals: BTreeSet<SiteLife>,
-    /// The latest problem of each activity, and its time.
-    problems: BTreeMap<String, (String, Instant)>,
+    /// The latest problem of each activity.
+    problems: BTreeMap<String, LinkProblem>,
+}
+
+struct LinkProblem {
+    message: String,
+    reported_at: Instant,
 }
 
 impl PartnerConnection {
@@ -126,11 +131,17 @@ impl PartnerConnectionTable {
     /// Records a problem for `izar sites`, and logs it if it is new.
     pub fn report_problem(&self, activity: &str, problem: impl ToString) {
         let problem = problem.to_string();
-        let before = self
-            .history()
-            .problems
-            .insert(activity.to_owned(), (problem.clone(), Instant::now()));
-        if before.is_none_or(|(old, at)| old != problem || at.elapsed() > 10 * LINK_PROBLEM_TTL) {
+        let before = self.history().problems.insert(
+            activity.to_owned(),
+            LinkProblem {
+                message: problem.clone(),
+                reported_at: Instant::now(),
+            },
+        );
+        let is_new = before.is_none_or(|old| {
+            old.message != problem || old.reported_at.elapsed() > 10 * LINK_PROBLEM_TTL
+        });
+        if is_new {
             log::warn!(activity, problem; "problem with the other site");
         }
     }
@@ -140,9 +151,9 @@ impl PartnerConnectionTable {
         let current = history
             .problems
             .iter()
-            .filter(|(_, (_, at))| at.elapsed() < LINK_PROBLEM_TTL);
+            .filter(|(_, problem)| problem.reported_at.elapsed() < LINK_PROBLEM_TTL);
         current
-            .map(|(activity, (problem, _))| format!("{activity}: {problem}"))
+            .map(|(activity, problem)| format!("{activity}: {}", problem.message))
             .collect()
     }
 

@@ -1,6 +1,7 @@
 //! Messages between the controllers of two sites: one request and one response on each stream.
 //!
-//! A later version adds variants, and uses them once [`PartnerControllerStatus::level`] shows that the partner knows them.
+//! A later version adds variants, and uses them once [`PartnerControllerStatus::level`] shows that the partner knows
+//! them.
 
 use std::time::Duration;
 

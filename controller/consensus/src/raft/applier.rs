@@ -43,8 +43,12 @@ pub fn set_apply_observer(observer: fn(&CommandBatch, &[CommandReply])) {
     APPLY_OBSERVER.get_or_init(|| observer);
 }
 
-/// The index of a log entry, and its command batch if it has one.
-type DecodedEntry = (u64, Option<CommandBatch>);
+/// A committed log entry, ready to be applied.
+struct DecodedEntry {
+    index: u64,
+    /// `None` for the empty entry of a new leader.
+    batch: Option<CommandBatch>,
+}
 
 /// The state of the apply thread, and the channels on which it publishes.
 #[derive(Debug)]
@@ -76,13 +80,16 @@ impl EntryApplier {
         while let Ok(entries) = apply_queue.recv() {
             watchdog.begin_work();
             for entries in entries.chunks(MAX_ENTRIES_PER_LOCK) {
-                let decoded = entries
-                    .iter()
-                    .map(|entry| Ok((entry.index, decode_batch(entry)?)));
+                let decoded = entries.iter().map(|entry| {
+                    Ok(DecodedEntry {
+                        index: entry.index,
+                        batch: decode_batch(entry)?,
+                    })
+                });
                 let decoded: Vec<DecodedEntry> = decoded
                     .collect::<anyhow::Result<_>>()
                     .unwrap_or_else(|error| abort_process("apply an entry", &error));
-                for (entry, (index, batch)) in entries.iter().zip(&decoded) {
+                for (entry, DecodedEntry { index, batch }) in entries.iter().zip(&decoded) {
                     self.disk_space
                         .record_applied(*index, entry.data.len() as u64);
                     if batch
@@ -130,7 +137,7 @@ impl EntryApplier {
         let (compact_index, purge_index, trail_start, changed_config, level) =
             self.state.write(|state| {
                 let old_config_index = state.config_index();
-                for (index, batch) in entries {
+                for DecodedEntry { index, batch } in entries {
                     self.audit_trees.record(&state.audit_progress().written);
                     match batch {
                         Some(batch) => results.push((batch, state.apply(*index, batch))),
@@ -176,7 +183,7 @@ impl EntryApplier {
                 fingerprints.other_trail = (!is_same).then(|| signer.clone())
             });
         }
-        let applied_index = last_entry.0;
+        let applied_index = last_entry.index;
         let mut write_batch = StateWriteBatch {
             applied_index,
             changes: Vec::new(),
@@ -222,8 +229,8 @@ impl EntryApplier {
 }
 
 /// The signer and the tree of the audit checkpoint in an entry.
-fn audit_checkpoint_of((_, batch): &DecodedEntry) -> Option<(&NodeId, &MerkleFrontier)> {
-    let batch = batch.as_ref()?;
+fn audit_checkpoint_of(entry: &DecodedEntry) -> Option<(&NodeId, &MerkleFrontier)> {
+    let batch = entry.batch.as_ref()?;
     Some((&batch.origin.node, signed_tree(batch)?))
 }
 
@@ -310,17 +317,21 @@ mod tests {
             commands: vec![report],
         };
         let bytes = wire::to_bytes(&batch);
-        let said = applier.apply(&[(1, Some(batch))]).unwrap_err().to_string();
+        let decoded = DecodedEntry {
+            index: 1,
+            batch: Some(batch),
+        };
+        let message = applier.apply(&[decoded]).unwrap_err().to_string();
         let level = ProgramVersion::current().level;
         let expected =
             format!("is at feature level {level}, and this program (version 0.0.9) knows up to 1");
-        assert!(said.contains(&expected), "{said}");
-        let said = decode_batch(&entry(2, &bytes[..bytes.len() - 1]))
+        assert!(message.contains(&expected), "{message}");
+        let message = decode_batch(&entry(2, &bytes[..bytes.len() - 1]))
             .unwrap_err()
             .to_string();
         assert!(
-            said.contains("entry 2 does not decode") && said.contains("of a later version"),
-            "{said}"
+            message.contains("entry 2 does not decode") && message.contains("of a later version"),
+            "{message}"
         );
     }
 }

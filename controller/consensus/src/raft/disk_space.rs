@@ -75,16 +75,26 @@ pub struct DiskSpaceReservation {
 #[derive(Debug, Default)]
 pub struct DiskSpaceTracker {
     gauge: FreeSpaceCache,
-    /// The store of model files, and the MiB that the audit trail needs.
-    settings: OnceLock<(blob::BlobStore, u64)>,
+    settings: OnceLock<DiskSettings>,
     ledger: Mutex<AppliedBytesLedger>,
     reserved_bytes: AtomicU64,
+}
+
+#[derive(Debug)]
+struct DiskSettings {
+    /// The store of model files.
+    models: blob::BlobStore,
+    /// The free space that the audit trail needs.
+    audit_reserve_mib: u64,
 }
 
 impl Raft {
     /// Sets the store of model files, and the free space below which requests are not audited.
     pub fn configure_disks(&self, models: blob::BlobStore, audit_reserve_mib: u64) {
-        let _ = self.disk_space.settings.set((models, audit_reserve_mib));
+        let _ = self.disk_space.settings.set(DiskSettings {
+            models,
+            audit_reserve_mib,
+        });
     }
 
     /// Reserves disk space for `bytes` on every voter, also in the tenant's own storage. Cancellation-safe.

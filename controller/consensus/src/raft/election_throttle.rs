@@ -21,14 +21,20 @@ pub struct ElectionClockThrottle {
     /// The last tick that is throttled.
     throttled_until: usize,
     halvings: u32,
-    /// The current term, and whether something was committed in it.
-    term: (u64, bool),
+    term: u64,
+    /// Whether something was committed in `term`.
+    term_has_commit: bool,
     /// How many terms in a row have ended without a commit.
     failed_terms: u32,
     /// Before this tick, no heartbeat counts as late.
     grace_until: usize,
-    /// The term and the tick of each peer's last heartbeat or heartbeat response.
-    last_seen: BTreeMap<u64, (u64, usize)>,
+    /// Each peer's last heartbeat or heartbeat response, by Raft id.
+    last_seen: BTreeMap<u64, HeartbeatArrival>,
+}
+
+struct HeartbeatArrival {
+    term: u64,
+    tick: usize,
 }
 
 impl ElectionClockThrottle {
@@ -39,7 +45,8 @@ impl ElectionClockThrottle {
             current_tick: 0,
             throttled_until: 0,
             halvings: 0,
-            term: (0, true),
+            term: 0,
+            term_has_commit: true,
             failed_terms: 0,
             grace_until: 0,
             last_seen: BTreeMap::new(),
@@ -48,10 +55,14 @@ impl ElectionClockThrottle {
 
     /// Records a heartbeat or a heartbeat response.
     pub fn record_heartbeat(&mut self, peer: u64, term: u64) {
-        if let Some((last_term, last_tick)) = self.last_seen.insert(peer, (term, self.current_tick))
-            && last_term == term
-            && last_tick >= self.grace_until
-            && self.current_tick - last_tick > self.max_gap_ticks
+        let arrival = HeartbeatArrival {
+            term,
+            tick: self.current_tick,
+        };
+        if let Some(last) = self.last_seen.insert(peer, arrival)
+            && last.term == term
+            && last.tick >= self.grace_until
+            && self.current_tick - last.tick > self.max_gap_ticks
         {
             self.throttled_until = self.current_tick + ELECTION_THROTTLE_TICKS;
         }
@@ -59,16 +70,17 @@ impl ElectionClockThrottle {
 
     /// Records the current term, and whether an entry of it has just been committed.
     pub fn record_term(&mut self, term: u64, has_new_commit: bool) {
-        if term == self.term.0 {
-            self.term.1 |= has_new_commit;
+        if term == self.term {
+            self.term_has_commit |= has_new_commit;
             return;
         }
-        let (_, has_committed) = std::mem::replace(&mut self.term, (term, has_new_commit));
-        self.failed_terms = if has_committed {
+        self.failed_terms = if self.term_has_commit {
             0
         } else {
             self.failed_terms + 1
         };
+        self.term = term;
+        self.term_has_commit = has_new_commit;
         // One split vote is no sign of overload.
         if self.failed_terms > 1 {
             self.halvings = (self.halvings + u32::from(self.current_tick <= self.throttled_until))

@@ -135,17 +135,23 @@ pub struct RaftNode {
     voter_rank: usize,
     /// See [`StepInputs::election_floor`].
     election_floor: LogPosition,
-    /// A term, and the index through which its leader holds this member's acknowledgements.
-    acknowledged_to_leader: (u64, u64),
+    acknowledged_to_leader: LeaderAcknowledgement,
     /// The highest commit index that a leader has announced, even if this log lacks the entry.
     announced_commit_index: u64,
 }
 
+/// The leader of `term` holds this member's acknowledgements through `index`.
+#[derive(Clone, Copy, Default)]
+struct LeaderAcknowledgement {
+    term: u64,
+    index: u64,
+}
+
 impl std::fmt::Debug for RaftNode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Node")
-            .field("lead", &self.known_leader)
-            .field("applied", &self.applied_index)
+        f.debug_struct("RaftNode")
+            .field("known_leader", &self.known_leader)
+            .field("applied_index", &self.applied_index)
             .finish_non_exhaustive()
     }
 }
@@ -210,7 +216,7 @@ impl RaftNode {
             skipped_last_heartbeat: false,
             membership_version: 0,
             election_floor: LogPosition::default(),
-            acknowledged_to_leader: (0, 0),
+            acknowledged_to_leader: LeaderAcknowledgement::default(),
             announced_commit_index: 0,
             voter_rank: voters.iter().filter(|voter| **voter < id).count(),
         };

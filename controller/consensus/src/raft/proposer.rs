@@ -186,10 +186,13 @@ impl BatchProposer {
                     Err(_) => break,
                 },
                 () = self.in_flight.batch_applied.notified() => {}
-                () = &mut timer, if wake_at.is_some() => match wake_at == next_retry_at {
-                    true => self.expire_and_resend(),
-                    false => linger_until = None,
-                },
+                () = &mut timer, if wake_at.is_some() => {
+                    if wake_at == next_retry_at {
+                        self.expire_and_resend();
+                    } else {
+                        linger_until = None;
+                    }
+                }
                 count = self.proposals.recv_many(&mut arrived, MAX_BATCH_COMMANDS), if backlog.is_empty() || linger_until.is_some() => {
                     if count == 0 {
                         break;

@@ -12,7 +12,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use izar_common::durable;
 use izar_common::id::{Hash, NodeId};
-use izar_disk::{self as store, AuditSegment, InitialAuditSegments, StateStore};
+use izar_disk::{AuditSegment, InitialAuditSegments, StateStore};
 use izar_state::ReplicatedState;
 use izar_state::cluster::new_life::{MAX_TERMS_PER_LIFE, NewSiteLife};
 
@@ -246,7 +246,7 @@ pub fn sealed_segments_dir(options: &RaftOptions) -> std::path::PathBuf {
     options
         .data_dir
         .join(AUDIT_SEGMENTS_DIR)
-        .join(store::SEALED_SEGMENTS_DIR)
+        .join(izar_disk::SEALED_SEGMENTS_DIR)
 }
 
 /// Writes texts into a claimed directory. The daemon moves them to their tenants' storage.
@@ -258,18 +258,18 @@ pub fn text_writer(options: &RaftOptions) -> anyhow::Result<texts::TextWriter> {
 }
 
 /// Writes bulk rows into a claimed directory. Finishing it adds the other rows.
-pub fn row_importer(options: &RaftOptions) -> anyhow::Result<store::RowImporter> {
-    store::RowImporter::create(&options.data_dir.join(STATE_DATABASE_FILE))
+pub fn row_importer(options: &RaftOptions) -> anyhow::Result<izar_disk::RowImporter> {
+    izar_disk::RowImporter::create(&options.data_dir.join(STATE_DATABASE_FILE))
 }
 
 /// The fingerprint of a finished member's rows.
 pub fn row_digest(options: &RaftOptions) -> anyhow::Result<Hash> {
-    store::digest_closed_store(&options.data_dir.join(STATE_DATABASE_FILE))
+    izar_disk::digest_closed_store(&options.data_dir.join(STATE_DATABASE_FILE))
 }
 
 /// The path of a plain audit segment in a member's directory.
 pub fn audit_segment_path(options: &RaftOptions, number: u64) -> std::path::PathBuf {
-    store::audit_segment_path(&options.data_dir.join(AUDIT_SEGMENTS_DIR), number)
+    izar_disk::audit_segment_path(&options.data_dir.join(AUDIT_SEGMENTS_DIR), number)
 }
 
 /// Writes state and log of a claimed member of a new life.
@@ -428,7 +428,7 @@ pub(crate) fn install_staged_snapshot(options: &RaftOptions) -> anyhow::Result<b
     // Existing sealed segments stay; the next start removes those that the new state does not list.
     for folder in [
         Path::new(AUDIT_SEGMENTS_DIR),
-        &Path::new(AUDIT_SEGMENTS_DIR).join(store::SEALED_SEGMENTS_DIR),
+        &Path::new(AUDIT_SEGMENTS_DIR).join(izar_disk::SEALED_SEGMENTS_DIR),
         Path::new(MODEL_BLOBS_DIR),
         Path::new(TEXT_STORE_DIR),
     ] {
@@ -468,7 +468,7 @@ fn write_state_and_log(
     }
     let mut voters: Vec<u64> = options.members.iter().map(|member| member.id).collect();
     voters.sort_unstable();
-    store::create_store(
+    izar_disk::create_store(
         &dir.join(STATE_DATABASE_FILE),
         &audit,
         state,

@@ -118,8 +118,14 @@ struct PeerReportState {
     startup_deadline: Option<Instant>,
     /// Until this is set, this incarnation cannot have sent a proposal.
     has_had_leader: bool,
-    /// The last report of each peer and its arrival time, by Raft id. A peer of an older version has an empty report.
-    peers: BTreeMap<u64, (Instant, Arc<PeerReport>)>,
+    /// The last report of each peer, by Raft id. A peer of an older version has an empty report.
+    peers: BTreeMap<u64, ReceivedReport>,
+}
+
+#[derive(Debug)]
+struct ReceivedReport {
+    received_at: Instant,
+    report: Arc<PeerReport>,
 }
 
 /// Why a peer has sent no report.
@@ -196,13 +202,15 @@ impl Raft {
     pub fn peer_reports(&self) -> Vec<(NodeId, Arc<PeerReport>)> {
         let membership = self.transport.membership();
         let report_state = self.reports.lock_state();
-        let valid = report_state
-            .peers
-            .iter()
-            .filter(|(_, (at, report))| report.has_failed || at.elapsed() < MAX_PEER_REPORT_AGE);
+        let valid = report_state.peers.iter().filter(|(_, last)| {
+            last.report.has_failed || last.received_at.elapsed() < MAX_PEER_REPORT_AGE
+        });
         valid
-            .filter_map(|(peer_id, (_, report))| {
-                Some((membership.by_id(*peer_id)?.node.clone(), report.clone()))
+            .filter_map(|(peer_id, last)| {
+                Some((
+                    membership.by_id(*peer_id)?.node.clone(),
+                    last.report.clone(),
+                ))
             })
             .collect()
     }
@@ -240,7 +248,7 @@ impl Raft {
             receiver_applied_index: report_state
                 .peers
                 .get(&peer_id)
-                .map_or(0, |(_, last)| last.applied),
+                .map_or(0, |last| last.report.applied),
             free_space,
             secrets: report_state.secrets.clone(),
             has_failed: false,
@@ -272,12 +280,14 @@ impl Raft {
             .max(report.log_progress.committed);
 
         let leads = report.leads;
-        if let Some((_, previous)) = report_state.peers.get(&peer_id) {
-            report.applied = report.applied.max(previous.applied);
+        if let Some(previous) = report_state.peers.get(&peer_id) {
+            report.applied = report.applied.max(previous.report.applied);
         }
-        report_state
-            .peers
-            .insert(peer_id, (Instant::now(), Arc::new(report)));
+        let received = ReceivedReport {
+            received_at: Instant::now(),
+            report: Arc::new(report),
+        };
+        report_state.peers.insert(peer_id, received);
         report_state
             .peers
             .retain(|peer_id, _| membership.by_id(*peer_id).is_some());

@@ -11,7 +11,7 @@ use izar_common::seal::MasterKey;
 use izar_common::tasks::spawn_blocking;
 use izar_common::wire::peer::{RejoinRequest, RejoinResponse};
 use izar_state::command::{Command, CommandReply};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::codec::{RaftSnapshot, SnapshotCodec};
@@ -33,6 +33,15 @@ pub struct SnapshotSender {
     /// Only one transfer runs at a time, because each reads the whole state from disk.
     pub transfer_slot: Arc<Semaphore>,
     pub progress: SnapshotSendProgress,
+}
+
+/// A snapshot that is ready to be sent.
+struct PreparedSnapshot {
+    /// The term of its last entry.
+    term: u64,
+    snapshot: RaftSnapshot,
+    /// Holds [`SnapshotSender::transfer_slot`] until the snapshot has been written.
+    permit: OwnedSemaphorePermit,
 }
 
 impl SnapshotSender {
@@ -74,7 +83,11 @@ impl SnapshotSender {
                 .await?;
             }
             RejoinRequest::Snapshot => match self.snapshot_after_readmit(peer).await {
-                Ok((term, snapshot, permit)) => {
+                Ok(PreparedSnapshot {
+                    term,
+                    snapshot,
+                    permit,
+                }) => {
                     tx.send(&RejoinResponse::Snapshot { term }).await?;
                     self.send_snapshot(peer, snapshot, permit, &mut tx).await?;
                     log::info!(peer:%; "sent the state to a member that had lost its data");
@@ -87,7 +100,11 @@ impl SnapshotSender {
                 }
             },
             RejoinRequest::State => match self.snapshot_for_lagging_member().await {
-                Ok((term, snapshot, permit)) => {
+                Ok(PreparedSnapshot {
+                    term,
+                    snapshot,
+                    permit,
+                }) => {
                     tx.send(&RejoinResponse::State {
                         applied: snapshot.audit_trail.applied_index,
                         term,
@@ -113,7 +130,7 @@ impl SnapshotSender {
         &self,
         peer: &NodeId,
         snapshot: RaftSnapshot,
-        permit: impl Send + 'static,
+        permit: OwnedSemaphorePermit,
         tx: &mut StreamSender,
     ) -> anyhow::Result<()> {
         let models = self.models.clone();
@@ -139,9 +156,7 @@ impl SnapshotSender {
 
     /// Takes a snapshot of the state on disk, and reads the term of its last entry. This needs no quorum, because all
     /// of it was committed.
-    async fn snapshot_for_lagging_member(
-        &self,
-    ) -> anyhow::Result<(u64, RaftSnapshot, impl Send + use<>)> {
+    async fn snapshot_for_lagging_member(&self) -> anyhow::Result<PreparedSnapshot> {
         let permit = self
             .transfer_slot
             .clone()
@@ -153,15 +168,16 @@ impl SnapshotSender {
         let term = spawn_blocking(move || raft.term_of(applied_index))
             .await
             .context("read the log")??;
-        Ok((term, snapshot, permit))
+        Ok(PreparedSnapshot {
+            term,
+            snapshot,
+            permit,
+        })
     }
 
     /// Commits a `Readmit` entry, and takes a snapshot at that entry or a later one. All entries since then are of the
     /// returned term.
-    async fn snapshot_after_readmit(
-        &self,
-        peer: &NodeId,
-    ) -> anyhow::Result<(u64, RaftSnapshot, impl Send + use<>)> {
+    async fn snapshot_after_readmit(&self, peer: &NodeId) -> anyhow::Result<PreparedSnapshot> {
         let permit = self
             .transfer_slot
             .clone()
@@ -184,6 +200,10 @@ impl SnapshotSender {
             *self.raft.leadership().borrow() == leadership,
             "it no longer leads"
         );
-        Ok((leadership.term, snapshot, permit))
+        Ok(PreparedSnapshot {
+            term: leadership.term,
+            snapshot,
+            permit,
+        })
     }
 }

@@ -433,11 +433,15 @@ proptest! {
     fn the_files_hold_exactly_the_named_texts_in_the_wanted_folder(
         steps in prop::collection::vec((0..9, any::<bool>(), 0..9_u8), 0..30),
     ) {
-        let (mut member, mut wanted) = (Member::new(), 0);
+        let mut member = Member::new();
+        let mut wanted = 0;
         for (action, is_put, number) in steps {
-            let change = |member: &mut Member| match is_put {
-                true => member.put(number),
-                false => member.erase(number),
+            let change = |member: &mut Member| {
+                if is_put {
+                    member.put(number)
+                } else {
+                    member.erase(number)
+                }
             };
             match action {
                 0..2 => member.put(number),

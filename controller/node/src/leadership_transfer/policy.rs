@@ -34,10 +34,20 @@ const MAX_TRANSFER_BACKOFF_CHECKS: u64 = 160;
 /// The backoff starts over if the last attempt was this many checks ago.
 const TRANSFER_BACKOFF_RESET_CHECKS: u64 = 600;
 
-/// Another voter, and the fitness that it reports. Older versions report none.
-pub type VoterFitness = (NodeId, Option<LeaderFitness>);
+/// Another voter, and the fitness that it reports.
+#[derive(Debug, Clone)]
+pub struct VoterFitness {
+    pub node: NodeId,
+    /// Older versions report none.
+    pub fitness: Option<LeaderFitness>,
+}
+
 /// Why to transfer leadership, and the candidates to choose from.
-pub type LeadershipTransferDecision = (LeadershipTransferReason, Vec<NodeId>);
+#[derive(Debug)]
+pub struct LeadershipTransferDecision {
+    pub reason: LeadershipTransferReason,
+    pub candidates: Vec<NodeId>,
+}
 
 /// What a member observes of itself in one check.
 #[derive(Debug, Clone, Copy, Default)]
@@ -129,7 +139,7 @@ impl LeadershipTransferPolicy {
         // A candidate that reaches fewer members might lose the election, and leave the site without a leader.
         let eligible = peers
             .iter()
-            .filter_map(|(_, fitness)| *fitness)
+            .filter_map(|peer| peer.fitness)
             .filter(|peer| peer.can_lead && peer.missing_peers <= local.unreachable_peers);
         let rank = |peer: &LeaderFitness| (peer.agents, peer.reaches_partner);
         let best = eligible.clone().max_by_key(rank);
@@ -158,10 +168,10 @@ impl LeadershipTransferPolicy {
         };
         let candidates: Vec<_> = peers
             .iter()
-            .filter(|(_, fitness)| *fitness == target_fitness)
-            .map(|(node, _)| node.clone())
+            .filter(|peer| peer.fitness == target_fitness)
+            .map(|peer| peer.node.clone())
             .collect();
-        (!candidates.is_empty()).then_some((reason, candidates))
+        (!candidates.is_empty()).then_some(LeadershipTransferDecision { reason, candidates })
     }
 
     fn lags_beyond(&self, threshold: ApplyLagThreshold) -> bool {
@@ -215,33 +225,38 @@ mod tests {
     use super::*;
 
     /// Runs three members for an hour, with one entry in each check. Member 0 leads first. `trouble` changes
-    /// a member's facts. Returns the check, the reason and the successor of each hand-over.
-    fn hand_overs(
+    /// a member's health. Returns the check, the reason and the successor of each transfer.
+    fn transfers(
         trouble: impl Fn(usize, &mut LocalMemberHealth),
     ) -> Vec<(u64, LeadershipTransferReason, usize)> {
-        let mut judges: [LeadershipTransferPolicy; 3] = Default::default();
-        let mut reports: [VoterFitness; 3] =
-            ["c0", "c1", "c2"].map(|name| (name.parse().unwrap(), Some(LeaderFitness::default())));
+        let mut policies: [LeadershipTransferPolicy; 3] = Default::default();
+        let mut reports: [VoterFitness; 3] = ["c0", "c1", "c2"].map(|name| VoterFitness {
+            node: name.parse().unwrap(),
+            fitness: Some(LeaderFitness::default()),
+        });
         let mut leader = 0;
         let mut found = Vec::new();
         for now in 1..=3_600 {
-            for (member, policy) in judges.iter_mut().enumerate() {
-                let mut facts = LocalMemberHealth {
+            for (member, policy) in policies.iter_mut().enumerate() {
+                let mut health = LocalMemberHealth {
                     is_leader: member == leader,
                     is_serving: true,
                     reachable_agents: 4,
                     reaches_partner: true,
                     ..LocalMemberHealth::default()
                 };
-                facts.progress.commit_index = now;
-                lag(&mut facts, 0);
-                trouble(member, &mut facts);
+                health.progress.commit_index = now;
+                lag(&mut health, 0);
+                trouble(member, &mut health);
                 let mut peers = reports.to_vec();
                 peers.remove(member);
-                let (fitness, decision) = policy.check(&facts, &peers);
-                reports[member].1 = Some(fitness);
-                if let Some((reason, to)) = decision {
-                    leader = reports.iter().position(|it| it.0 == to[0]).unwrap();
+                let (fitness, decision) = policy.check(&health, &peers);
+                reports[member].fitness = Some(fitness);
+                if let Some(LeadershipTransferDecision { reason, candidates }) = decision {
+                    leader = reports
+                        .iter()
+                        .position(|it| it.node == candidates[0])
+                        .unwrap();
                     found.push((now, reason, leader));
                 }
             }
@@ -249,18 +264,18 @@ mod tests {
         found
     }
 
-    fn lag(facts: &mut LocalMemberHealth, checks: u64) {
-        facts.progress.applied_index = facts.progress.commit_index.saturating_sub(checks);
-        facts.progress.flushed_index = facts.progress.applied_index;
+    fn lag(health: &mut LocalMemberHealth, checks: u64) {
+        health.progress.applied_index = health.progress.commit_index.saturating_sub(checks);
+        health.progress.flushed_index = health.progress.applied_index;
     }
 
     #[test]
     fn an_unfit_leader_hands_over_once_to_a_fit_member_and_stays_if_there_is_none() {
         let check = |fault: fn(&mut LocalMemberHealth), at, reason| {
             let of_first = |sick| {
-                hand_overs(|member, facts| {
+                transfers(|member, health| {
                     if member < sick {
-                        fault(facts);
+                        fault(health);
                     }
                 })
             };
@@ -316,46 +331,49 @@ mod tests {
             },
         ];
         for trouble in troubles {
-            assert_eq!(hand_overs(|_, facts| trouble(facts)), []);
+            assert_eq!(transfers(|_, health| trouble(health)), []);
         }
     }
 
     #[test]
     fn a_member_that_drains_or_misses_peers_does_not_take_over() {
-        let found = hand_overs(|member, facts| match member {
-            0 => lag(facts, u64::MAX),
-            1 => facts.is_serving = false,
-            _ => facts.unreachable_peers = 1,
+        let found = transfers(|member, health| match member {
+            0 => lag(health, u64::MAX),
+            1 => health.is_serving = false,
+            _ => health.unreachable_peers = 1,
         });
         assert_eq!(found, []);
     }
 
     #[test]
     fn members_with_different_faults_settle_on_one() {
-        let found = hand_overs(|member, facts| match member {
-            0 => facts.reachable_agents = 0,
-            1 => lag(facts, u64::MAX),
-            _ => facts.reaches_partner = false,
+        let found = transfers(|member, health| match member {
+            0 => health.reachable_agents = 0,
+            1 => lag(health, u64::MAX),
+            _ => health.reaches_partner = false,
         });
         assert_eq!(found, [(11, LeadershipTransferReason::FewerAgents, 2)]);
     }
 
     #[test]
     fn a_fault_that_follows_the_leader_moves_it_ever_more_rarely() {
-        let found = hand_overs(|_, facts| facts.reachable_agents -= usize::from(facts.is_leader));
+        let found = transfers(|_, health| health.reachable_agents -= usize::from(health.is_leader));
         let late = found.iter().filter(|(at, ..)| *at > 1_800).count();
         assert!((1..=12).contains(&late), "{found:?}");
     }
 
     #[test]
     fn only_a_wrong_pepper_hands_over_to_an_older_version() {
-        let peers: [VoterFitness; 1] = [("old".parse().unwrap(), None)];
+        let peers = [VoterFitness {
+            node: "old".parse().unwrap(),
+            fitness: None,
+        }];
         let mut policy = LeadershipTransferPolicy::default();
-        let mut facts = LocalMemberHealth::default();
-        facts.is_leader = true;
-        facts.progress.commit_index = 1;
-        assert!((0..100).all(|_| policy.check(&facts, &peers).1.is_none()));
-        facts.has_pepper_mismatch = true;
-        assert!(policy.check(&facts, &peers).1.is_some());
+        let mut health = LocalMemberHealth::default();
+        health.is_leader = true;
+        health.progress.commit_index = 1;
+        assert!((0..100).all(|_| policy.check(&health, &peers).1.is_none()));
+        health.has_pepper_mismatch = true;
+        assert!(policy.check(&health, &peers).1.is_some());
     }
 }

@@ -49,7 +49,7 @@ impl Raft {
             let texts_dir = self.texts.dir().to_owned();
             running.push(tasks::spawn_blocking(move || {
                 // Counted first: a file that arrives meanwhile then counts twice rather than never.
-                let store = tracker.settings.get().map(|(store, _)| store);
+                let store = tracker.settings.get().map(|settings| &settings.models);
                 let unfetched_bytes = |(hash, bytes): (Hash, u64)| {
                     bytes.saturating_sub(store.map_or(0, |store| store.allocated_bytes(&hash)))
                 };
@@ -122,8 +122,11 @@ fn measure_free_bytes(
 ) -> Option<u64> {
     let settings = tracker.settings.get();
     let (folder, audit_mib) = match disk {
-        MemberDisk::Models => return settings?.0.spare_bytes(),
-        MemberDisk::Data => (texts_dir, settings.map_or(0, |(_, mib)| *mib)),
+        MemberDisk::Models => return settings?.models.spare_bytes(),
+        MemberDisk::Data => (
+            texts_dir,
+            settings.map_or(0, |settings| settings.audit_reserve_mib),
+        ),
         MemberDisk::Storage(path) => (Path::new(path), 0),
     };
     let (free_mib, total_mib) = disk::free_and_total_mib(folder)?;

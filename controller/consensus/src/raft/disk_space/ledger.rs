@@ -11,31 +11,41 @@ const MAX_LEDGER_MARKS: usize = 1 << 16;
 #[derive(Debug, Default)]
 pub struct AppliedBytesLedger {
     total_bytes: u64,
-    /// Log indices, each with the total bytes through it.
-    marks: VecDeque<(u64, u64)>,
+    marks: VecDeque<LedgerMark>,
     /// The total before the first mark.
     bytes_before_marks: u64,
+}
+
+#[derive(Debug)]
+struct LedgerMark {
+    index: u64,
+    /// The size of all entries through `index`.
+    total_bytes: u64,
 }
 
 impl AppliedBytesLedger {
     /// Counts entries, of which `index` is the last.
     pub fn add(&mut self, index: u64, bytes: u64) {
         self.total_bytes += bytes;
-        if self.total_bytes - self.marks.back().map_or(0, |(_, total)| *total)
-            >= LEDGER_MARK_SPACING_BYTES
-        {
-            self.marks.push_back((index, self.total_bytes));
+        let marked_bytes = self.marks.back().map_or(0, |mark| mark.total_bytes);
+        if self.total_bytes - marked_bytes >= LEDGER_MARK_SPACING_BYTES {
+            self.marks.push_back(LedgerMark {
+                index,
+                total_bytes: self.total_bytes,
+            });
         }
         if self.marks.len() > MAX_LEDGER_MARKS
-            && let Some((_, total)) = self.marks.pop_front()
+            && let Some(oldest) = self.marks.pop_front()
         {
-            self.bytes_before_marks = total;
+            self.bytes_before_marks = oldest.total_bytes;
         }
     }
 
     pub fn bytes_after(&self, index: u64) -> u64 {
-        let later = self.marks.partition_point(|(marked, _)| *marked <= index);
-        let bytes_through_index = later.checked_sub(1).map(|position| self.marks[position].1);
+        let later = self.marks.partition_point(|mark| mark.index <= index);
+        let bytes_through_index = later
+            .checked_sub(1)
+            .map(|position| self.marks[position].total_bytes);
         self.total_bytes - bytes_through_index.unwrap_or(self.bytes_before_marks)
     }
 }

@@ -21,15 +21,22 @@ const MAX_FLUSH_QUEUE_BYTES: usize = 64 << 20;
 /// The applier's end.
 #[derive(Debug)]
 pub struct FlushQueueSender {
-    batches: SyncSender<(AppliedBatch, usize)>,
+    batches: SyncSender<QueuedBatch>,
     backlog: Arc<FlushBacklog>,
 }
 
 /// The flusher's end.
 #[derive(Debug)]
 pub struct FlushQueueReceiver {
-    batches: mpsc::Receiver<(AppliedBatch, usize)>,
+    batches: mpsc::Receiver<QueuedBatch>,
     backlog: Arc<FlushBacklog>,
+}
+
+#[derive(Debug)]
+struct QueuedBatch {
+    batch: AppliedBatch,
+    /// What the batch adds to the backlog, in bytes.
+    size: usize,
 }
 
 #[derive(Debug, Default)]
@@ -62,13 +69,15 @@ impl FlushQueueSender {
                 *bytes >= MAX_FLUSH_QUEUE_BYTES
             })
             .expect("no panic while it is held") += size;
-        self.batches.send((batch, size)).map_err(|_| SendError(()))
+        self.batches
+            .send(QueuedBatch { batch, size })
+            .map_err(|_| SendError(()))
     }
 }
 
 impl FlushQueueReceiver {
     pub fn recv_timeout(&self, timeout: Duration) -> Result<AppliedBatch, RecvTimeoutError> {
-        let (batch, size) = self.batches.recv_timeout(timeout)?;
+        let QueuedBatch { batch, size } = self.batches.recv_timeout(timeout)?;
         let mut bytes = self.backlog.bytes();
         if *bytes >= MAX_FLUSH_QUEUE_BYTES {
             self.backlog.space_freed.notify_one();
@@ -102,7 +111,7 @@ mod tests {
 
     use super::*;
 
-    fn lot(bytes: usize) -> AppliedBatch {
+    fn batch_of(bytes: usize) -> AppliedBatch {
         let mut batch = AppliedBatch::default();
         batch.write_batch.changes.push(RowChange {
             log_index: 1,
@@ -114,18 +123,18 @@ mod tests {
     }
 
     #[test]
-    fn many_small_lots_may_wait_but_only_a_few_large_ones() {
+    fn many_small_batches_may_wait_but_only_a_few_large_ones() {
         for (count, bytes) in [
             (FLUSH_QUEUE_CAPACITY, 1 << 10),
             (4, MAX_FLUSH_QUEUE_BYTES / 4),
         ] {
             let (sender, receiver) = flush_queue();
-            (0..count).for_each(|_| sender.send(lot(bytes)).unwrap());
+            (0..count).for_each(|_| sender.send(batch_of(bytes)).unwrap());
 
             let was_drained = AtomicBool::new(false);
             std::thread::scope(|scope| {
                 let one_more = scope.spawn(|| {
-                    sender.send(lot(1)).unwrap();
+                    sender.send(batch_of(1)).unwrap();
                     was_drained.load(SeqCst)
                 });
                 std::thread::sleep(Duration::from_millis(50));

@@ -4,7 +4,7 @@
 
 use raft::eraftpb::{Message, MessageType};
 
-use super::{RaftNode, StepEffects};
+use super::{LeaderAcknowledgement, RaftNode, StepEffects};
 use crate::raft::inbox::StepInputs;
 use crate::raft::log::LogPosition;
 use crate::raft::reports::LogProgress;
@@ -62,7 +62,10 @@ impl RaftNode {
             }
             // A heartbeat's commit index never exceeds what this member has acknowledged to that leader.
             MessageType::MsgHeartbeat if message.commit > 0 => {
-                self.acknowledged_to_leader = (message.term, message.commit);
+                self.acknowledged_to_leader = LeaderAcknowledgement {
+                    term: message.term,
+                    index: message.commit,
+                };
                 if message.term > term || message.commit > log.last_index() {
                     effects.lost_acknowledged_index = Some(message.commit);
                 }
@@ -74,9 +77,9 @@ impl RaftNode {
             }
             MessageType::MsgAppend => {
                 self.announced_commit_index = self.announced_commit_index.max(message.commit);
-                let (acknowledged_term, acknowledged_index) = self.acknowledged_to_leader;
-                if acknowledged_term == message.term
-                    && (log.committed + 1..=acknowledged_index).contains(&message_position.index)
+                let acknowledged = self.acknowledged_to_leader;
+                if acknowledged.term == message.term
+                    && (log.committed + 1..=acknowledged.index).contains(&message_position.index)
                     && !log.match_term(message_position.index, message_position.term)
                 {
                     effects.lost_acknowledged_index = Some(message_position.index);
