@@ -83,18 +83,25 @@ pub struct SequenceSpan {
     pub block_table: Vec<u32>,
 }
 
+/// Where the KV cache stores a token.
+#[derive(Clone, Copy)]
+struct KvSlot {
+    block: usize,
+    /// The token's index in the block.
+    offset: usize,
+}
+
 impl SequenceSpan {
     pub fn positions(&self) -> Range<usize> {
         self.start_position..self.start_position + self.rows.len()
     }
 
-    /// The KV cache block of a row, and the row's offset in that block.
-    fn kv_slot(&self, row: usize) -> (usize, usize) {
+    fn kv_slot(&self, row: usize) -> KvSlot {
         let position = self.start_position + row - self.rows.start;
-        (
-            self.block_table[position / BLOCK_TOKENS] as usize,
-            position % BLOCK_TOKENS,
-        )
+        KvSlot {
+            block: self.block_table[position / BLOCK_TOKENS] as usize,
+            offset: position % BLOCK_TOKENS,
+        }
     }
 }
 
@@ -131,12 +138,19 @@ impl GqaShape {
 pub struct GqaInput<'a> {
     /// `[rows, (heads + 2 * kv_heads) * head_dim]`: queries, keys, values.
     pub qkv: &'a [f32],
-    /// The RMSNorm weights of queries and keys, `[head_dim]`, and their epsilon.
-    pub norms: Option<(&'a [f32], &'a [f32], f32)>,
+    pub norms: Option<QkNormsView<'a>>,
     /// The RoPE cosines and sines of each row's position, `[rows, pairs]`. Later channels are not rotated.
     pub cos: &'a [f32],
     pub sin: &'a [f32],
     pub spans: &'a [SequenceSpan],
+}
+
+/// A borrowed [`crate::QkNorms`]: the RMSNorm weights of queries and keys, each `[head_dim]`.
+#[derive(Debug, Clone, Copy)]
+pub struct QkNormsView<'a> {
+    pub q: &'a [f32],
+    pub k: &'a [f32],
+    pub epsilon: f32,
 }
 
 /// Applies QK norm and RoPE, writes keys and values to the KV cache, and computes GQA. `out` is
@@ -165,11 +179,9 @@ pub fn paged_gqa<T: KvElement>(
     );
     let span_of_row = span_indexes(rows, input.spans);
     let mut queries = memory::take_buffer(rows * out_dim);
-    let parts = (
-        DisjointSlice::new(&mut queries),
-        DisjointSlice::new(keys),
-        DisjointSlice::new(values),
-    );
+    let query_parts = DisjointSlice::new(&mut queries);
+    let key_parts = DisjointSlice::new(keys);
+    let value_parts = DisjointSlice::new(values);
     let group_size = shape.heads / shape.kv_heads;
     let min_heads_per_task = MIN_QKV_ELEMENTS_PER_TASK.div_ceil(shape.qkv_dim() / shape.kv_heads);
     pool::for_each_range(rows * shape.kv_heads, min_heads_per_task, |from, to| {
@@ -181,12 +193,14 @@ pub fn paged_gqa<T: KvElement>(
             // SAFETY: each row of the step has its own queries and its own slot in the KV cache, because the planner
             // never assigns a slot twice. One task handles each KV head of a row.
             let queries = unsafe {
-                parts.0.slice_mut(
+                query_parts.slice_mut(
                     at * group_size * shape.head_dim,
                     group_size * shape.head_dim,
                 )
             };
-            dispatch!(isa, simd => store_kv_head(simd, &shape, &input, (row, head), slot, queries, &mut key, &parts.1, &parts.2));
+            dispatch!(isa, simd => store_kv_head(
+                simd, &shape, &input, row, head, slot, queries, &mut key, &key_parts, &value_parts
+            ));
         }
     });
     let tiles = plan_tiles(
@@ -294,8 +308,9 @@ fn store_kv_head<S: Simd, T: KvElement>(
     simd: S,
     shape: &GqaShape,
     input: &GqaInput<'_>,
-    (row, head): (usize, usize),
-    (block, token): (usize, usize),
+    row: usize,
+    head: usize,
+    KvSlot { block, offset }: KvSlot,
     queries: &mut [f32],
     key: &mut [f32],
     keys: &DisjointSlice<'_, T>,
@@ -312,14 +327,15 @@ fn store_kv_head<S: Simd, T: KvElement>(
 
     let group = q[head * queries.len()..].chunks_exact(head_dim);
     for (from, to) in group.zip(queries.chunks_exact_mut(head_dim)) {
-        norm_and_rope(from, input.norms.map(|n| (n.0, n.2)), cos, sin, to);
+        let query_norm = input.norms.map(|norms| (norms.q, norms.epsilon));
+        norm_and_rope(from, query_norm, cos, sin, to);
         to.iter_mut().for_each(|x| *x *= shape.scale);
     }
-    let key_norm = input.norms.map(|n| (n.1, n.2));
+    let key_norm = input.norms.map(|norms| (norms.k, norms.epsilon));
     norm_and_rope(&k[head * head_dim..][..head_dim], key_norm, cos, sin, key);
     // The keys of a block's tokens are interleaved, so other rows may write between the elements of
     // this one. That is why each element is written separately, and never through a slice.
-    let first = (block * shape.kv_heads + head) * head_dim * BLOCK_TOKENS + token;
+    let first = (block * shape.kv_heads + head) * head_dim * BLOCK_TOKENS + offset;
     for (d, chunk) in key.chunks(LANES).enumerate() {
         let mut lanes = [0.0; LANES];
         lanes[..chunk.len()].copy_from_slice(chunk);
@@ -331,7 +347,7 @@ fn store_kv_head<S: Simd, T: KvElement>(
         }
     }
     let padded_value_dim = shape.padded_value_dim();
-    let first = ((block * shape.kv_heads + head) * BLOCK_TOKENS + token) * padded_value_dim;
+    let first = ((block * shape.kv_heads + head) * BLOCK_TOKENS + offset) * padded_value_dim;
     // SAFETY: only this head of this row writes this range.
     let to = unsafe { values.slice_mut(first, padded_value_dim) };
     store_row(simd, &v[head * head_dim..][..head_dim], to);
@@ -401,7 +417,11 @@ mod tests {
         }];
         let q_norm = numbers(24, 4);
         let k_norm = numbers(24, 5);
-        let norms = Some((&q_norm[..], &k_norm[..], 1e-5));
+        let norms = Some(QkNormsView {
+            q: &q_norm,
+            k: &k_norm,
+            epsilon: 1e-5,
+        });
         let input = GqaInput {
             qkv: &qkv,
             norms,
@@ -538,7 +558,11 @@ mod tests {
                 block_table: vec![3],
             },
         ];
-        let norms = Some((&q_norm[..], &k_norm[..], 1e-5));
+        let norms = Some(QkNormsView {
+            q: &q_norm,
+            k: &k_norm,
+            epsilon: 1e-5,
+        });
         let input = GqaInput {
             qkv: &qkv,
             norms,

@@ -23,8 +23,15 @@ pub struct RoutedExpert<'a> {
     pub down: &'a PackedLinear,
     /// See [`rows::clamp_gate_up`].
     pub swiglu_limit: Option<f32>,
-    /// Each row with its routing weight for this expert.
-    pub routed_rows: &'a [(usize, f32)],
+    pub routed_rows: &'a [RoutedRow],
+}
+
+/// A row that is routed to an expert.
+#[derive(Debug, Clone, Copy)]
+pub struct RoutedRow {
+    pub row: usize,
+    /// The row's routing weight for this expert.
+    pub weight: f32,
 }
 
 /// Adds the weighted results of experts of one shape to `sum`, in their order. Both `x` and `sum` are
@@ -65,8 +72,8 @@ fn accumulate_batch(
     linear::run_matmuls(&pool::map(
         experts.iter().zip(parts),
         |(expert, (input, out))| {
-            for (input, (row, _)) in input.chunks_exact_mut(hidden_size).zip(expert.routed_rows) {
-                input.copy_from_slice(&x[row * hidden_size..][..hidden_size]);
+            for (input, routed) in input.chunks_exact_mut(hidden_size).zip(expert.routed_rows) {
+                input.copy_from_slice(&x[routed.row * hidden_size..][..hidden_size]);
             }
             expert.gate_up.prepare(isa, input, out)
         },
@@ -94,7 +101,9 @@ fn accumulate_batch(
             .max(MIN_COLUMNS_PER_TASK),
         |from, to| {
             let routed_rows = experts.iter().flat_map(|expert| expert.routed_rows);
-            for ((row, weight), y) in routed_rows.zip(hidden_states.chunks_exact(hidden_size)) {
+            for (RoutedRow { row, weight }, y) in
+                routed_rows.zip(hidden_states.chunks_exact(hidden_size))
+            {
                 // SAFETY: each task has its own columns.
                 let sum = unsafe { sum.slice_mut(row * hidden_size + from, to - from) };
                 for (sum, y) in sum.iter_mut().zip(&y[from..to]) {
@@ -117,7 +126,7 @@ fn rows_by_expert<'a>(
     experts.iter().map(move |expert| {
         buffer
             .split_off_mut(..expert.routed_rows.len() * row_len)
-            .expect("each user has a row")
+            .expect("the buffer has room for each routed row")
     })
 }
 
@@ -133,9 +142,10 @@ mod tests {
         let width = 40;
         let count = EXPERT_ROWS_PER_THREAD * pool::threads();
         let x = numbers(count * hidden, 1);
-        let routed_rows = [1, 2, 3, count, 5, 4].map(|routed_rows| {
-            (count - routed_rows..count)
-                .zip(numbers(routed_rows, 2))
+        let routed_rows = [1, 2, 3, count, 5, 4].map(|row_count| {
+            (count - row_count..count)
+                .zip(numbers(row_count, 2))
+                .map(|(row, weight)| RoutedRow { row, weight })
                 .collect::<Vec<_>>()
         });
         for format in [
@@ -164,7 +174,7 @@ mod tests {
                     swiglu_limit: Some(2.0),
                     routed_rows,
                 });
-                for (row, weight) in routed_rows {
+                for RoutedRow { row, weight } in routed_rows {
                     let isa = Isa::best();
                     let mut inner = vec![0.0; width];
                     let mut both = gate_up.forward(isa, &x[row * hidden..][..hidden], None);

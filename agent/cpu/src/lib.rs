@@ -43,7 +43,7 @@ use burn_flex::{FlexTensor, Layout};
 use half::f16;
 use izar_common::wire::agent;
 
-use attention::{GqaInput, GqaShape, KvElement, MlaShape, SequenceSpan};
+use attention::{GqaInput, GqaShape, KvElement, MlaShape, QkNormsView, SequenceSpan};
 use isa::{Isa, dispatch};
 use linear::{MatmulEpilogue, PreparedMatmul};
 use memory::take_buffer;
@@ -208,12 +208,11 @@ pub trait CpuKernels: Backend {
         kv_cache: FloatTensor<Self>,
         args: MlaArgs,
     ) -> (FloatTensor<Self>, FloatTensor<Self>);
-    /// Copies KV cache blocks of `block_len` elements, given as `(from, to)`. Without a source, the block is filled
-    /// with zeros.
+    /// Copies or clears KV cache blocks of `block_len` elements.
     fn copy_kv_blocks(
         kv_cache: FloatTensor<Self>,
         block_len: usize,
-        copies: Vec<(Option<u32>, u32)>,
+        copies: Vec<BlockCopy>,
     ) -> FloatTensor<Self>;
 }
 
@@ -354,18 +353,29 @@ pub fn mla_attention(
 pub struct CpuKvCache {
     keys: Option<Tensor<1>>,
     values: Option<Tensor<1>>,
-    /// The number of elements in a block of keys, and in a block of values.
-    block_lens: (usize, usize),
+    /// The number of elements in a block of keys.
+    key_block_len: usize,
+    /// The number of elements in a block of values.
+    value_block_len: usize,
+}
+
+/// Overwrites one KV cache block.
+#[derive(Debug, Clone, Copy)]
+pub struct BlockCopy {
+    /// `None` fills the block with zeros.
+    from: Option<u32>,
+    to: u32,
 }
 
 impl CpuKvCache {
     pub fn new_gqa(shape: GqaShape, format: KvCacheFormat, blocks: usize, device: &Device) -> Self {
-        let block_lens = shape.block_lens();
+        let (key_block_len, value_block_len) = shape.block_lens();
         let pool = |block_len: usize| Some(zeroed_kv_tensor(format, block_len * blocks, device));
         Self {
-            keys: pool(block_lens.0),
-            values: pool(block_lens.1),
-            block_lens,
+            keys: pool(key_block_len),
+            values: pool(value_block_len),
+            key_block_len,
+            value_block_len,
         }
     }
     pub fn new_mla(shape: MlaShape, format: KvCacheFormat, blocks: usize, device: &Device) -> Self {
@@ -373,19 +383,25 @@ impl CpuKvCache {
         Self {
             keys: Some(zeroed_kv_tensor(format, block_len * blocks, device)),
             values: None,
-            block_lens: (block_len, 0),
+            key_block_len: block_len,
+            value_block_len: 0,
         }
     }
     pub fn clear_blocks(&mut self, blocks: &[u32]) {
-        self.apply_copies(blocks.iter().map(|to| (None, *to)).collect());
+        let copies = blocks.iter().map(|&to| BlockCopy { from: None, to });
+        self.apply_copies(copies.collect());
     }
     pub fn copy_blocks(&mut self, blocks: &[(u32, u32)]) {
-        self.apply_copies(blocks.iter().map(|(from, to)| (Some(*from), *to)).collect());
+        let copies = blocks.iter().map(|&(from, to)| BlockCopy {
+            from: Some(from),
+            to,
+        });
+        self.apply_copies(copies.collect());
     }
-    fn apply_copies(&mut self, copies: Vec<(Option<u32>, u32)>) {
+    fn apply_copies(&mut self, copies: Vec<BlockCopy>) {
         for (pool, block_len) in [
-            (&mut self.keys, self.block_lens.0),
-            (&mut self.values, self.block_lens.1),
+            (&mut self.keys, self.key_block_len),
+            (&mut self.values, self.value_block_len),
         ] {
             *pool = pool.take().map(|pool| {
                 Tensor::from_dispatch(Dispatch::copy_kv_blocks(
@@ -418,7 +434,7 @@ fn zeroed_kv_tensor(format: KvCacheFormat, count: usize, device: &Device) -> Ten
     let (bytes, dtype) = match format {
         KvCacheFormat::F16 => (Bytes::from_elems(memory::zeros::<f16>(count)), DType::F16),
         KvCacheFormat::F32 => (Bytes::from_elems(memory::zeros::<f32>(count)), DType::F32),
-        KvCacheFormat::Bf16 => unreachable!("only cards have caches in bf16"),
+        KvCacheFormat::Bf16 => unreachable!("only GPUs have caches in bf16"),
     };
     Tensor::from_data(
         TensorData::from_bytes(bytes, [count], dtype),
@@ -592,7 +608,11 @@ impl CpuKernels for Flex {
             norms,
             step,
         } = args;
-        let norms = norms.as_ref().map(|n| (&n.q[..], &n.k[..], n.epsilon));
+        let norms = norms.as_ref().map(|norms| QkNormsView {
+            q: &norms.q,
+            k: &norms.k,
+            epsilon: norms.epsilon,
+        });
         let input = GqaInput {
             qkv: as_f32_slice(&qkv),
             norms,
@@ -664,7 +684,7 @@ impl CpuKernels for Flex {
     fn copy_kv_blocks(
         mut kv_cache: FlexTensor,
         block_len: usize,
-        copies: Vec<(Option<u32>, u32)>,
+        copies: Vec<BlockCopy>,
     ) -> FlexTensor {
         assert!(kv_cache.is_unique(), "a cache has one owner");
         match kv_cache.dtype() {
@@ -683,12 +703,8 @@ impl CpuKernels for Flex {
     }
 }
 
-fn copy_or_clear_blocks<T: KvElement>(
-    kv_cache: &mut [T],
-    block_len: usize,
-    copies: &[(Option<u32>, u32)],
-) {
-    for (from, to) in copies {
+fn copy_or_clear_blocks<T: KvElement>(kv_cache: &mut [T], block_len: usize, copies: &[BlockCopy]) {
+    for BlockCopy { from, to } in copies {
         let to = *to as usize * block_len;
         match from {
             Some(from) => kv_cache.copy_within(

@@ -266,7 +266,8 @@ impl<'a> PreparedMatmul<'a> {
             MIN_MULTIPLY_ADDS_PER_TASK.div_ceil(inputs),
             |from, to| {
                 dispatch!(self.isa, simd => for at in from..to {
-                    let (panel, row) = (at / self.rows, at % self.rows);
+                    let panel = at / self.rows;
+                    let row = at % self.rows;
                     let mut sum = simd.splat(0.0);
                     for block in panel * blocks..(panel + 1) * blocks {
                         sum = simd.add(sum, simd.load(&partials[block * self.rows + row].0));
@@ -396,14 +397,14 @@ impl<'a> PreparedMatmul<'a> {
     ) {
         let mut sums = super::memory::CacheAligned([[0.0; LANES]; MAX_TILE_ROWS]);
         for first in panels.clone().step_by(PANELS_PER_ROW_TILE) {
-            for (tile, row, rows) in acts.iter() {
-                let sums = &mut sums.0[..rows];
+            for tile in acts.iter() {
+                let sums = &mut sums.0[..tile.rows];
                 for panel in first..panels.end.min(first + PANELS_PER_ROW_TILE) {
-                    self.prefetch_output(simd, rows, panel, row);
+                    self.prefetch_output(simd, tile.rows, panel, tile.first_row);
                     sums.fill([0.0; LANES]);
                     // SAFETY: `dispatch!` has checked that the processor has AVX2.
-                    unsafe { kernel(self.weights.panel(panel).as_chunks().0, tile, sums) };
-                    self.store(simd, sums, panel, row);
+                    unsafe { kernel(self.weights.panel(panel).as_chunks().0, tile.acts, sums) };
+                    self.store(simd, sums, panel, tile.first_row);
                 }
             }
         }

@@ -45,7 +45,7 @@ pub trait MlaHeadKernels: Backend {
     ) -> (FloatTensor<Self>, FloatTensor<Self>);
 }
 
-/// See `Heads::forward`.
+/// See `PerHeadLinear::forward`.
 pub fn matmul_per_head(isa: Isa, heads: Vec<Arc<PackedLinear>>, x: Tensor<3>) -> Tensor<3> {
     Tensor::from_dispatch(Dispatch::multiply_heads(x.into_dispatch(), isa, heads))
 }

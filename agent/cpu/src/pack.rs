@@ -88,6 +88,14 @@ pub struct PackedWeights {
     memory: HugePageBuffer,
 }
 
+/// One block of an output's weights in int8 or int4.
+pub struct QuantizedBlock {
+    pub values: [u8; QUANT_BLOCK_SIZE],
+    pub scale: f32,
+    /// 0 for int8.
+    pub minimum: f32,
+}
+
 impl PackedWeights {
     /// Packs weights. `row` returns the weights of each output, `inputs` for each. A row that is
     /// not f32 must match `format`.
@@ -240,7 +248,11 @@ impl PackedWeights {
             PackedWeightFormat::Int16 => int16::unpack_row(self.panel(panel), lane, out),
             PackedWeightFormat::Int8 | PackedWeightFormat::Int4 => {
                 for (block, out) in out.chunks_mut(QUANT_BLOCK_SIZE).enumerate() {
-                    let (values, scale, minimum) = self.quantized_block(output, block);
+                    let QuantizedBlock {
+                        values,
+                        scale,
+                        minimum,
+                    } = self.quantized_block(output, block);
                     for (out, value) in out.iter_mut().zip(values) {
                         *out = match self.format {
                             PackedWeightFormat::Int8 => f32::from(value.cast_signed()) * scale,
@@ -251,23 +263,19 @@ impl PackedWeights {
             }
         }
     }
-    /// One block of an output in int8 or int4: its values, its scale and, for int4, its minimum.
-    pub fn quantized_block(
-        &self,
-        output: usize,
-        block: usize,
-    ) -> ([u8; QUANT_BLOCK_SIZE], f32, f32) {
+    /// Unpacks one block of an output. The format must be int8 or int4.
+    pub fn quantized_block(&self, output: usize, block: usize) -> QuantizedBlock {
         let panel = self.panel(output / LANES);
         let lane = output % LANES;
         let size = self.format.panel_bytes(QUANT_BLOCK_SIZE, self.symmetric);
         let block = &panel[block * size..][..size];
         if self.format == PackedWeightFormat::Int8 {
             let values = std::array::from_fn(|k| block[weight_index(k, lane)]);
-            return (
+            return QuantizedBlock {
                 values,
-                f16_at(block, LANES * QUANT_BLOCK_SIZE + 2 * lane),
-                0.0,
-            );
+                scale: f16_at(block, LANES * QUANT_BLOCK_SIZE + 2 * lane),
+                minimum: 0.0,
+            };
         }
         let scale = f16_at(block, LANES * QUANT_BLOCK_SIZE / 2 + 2 * lane);
         let minimum = if self.symmetric {
@@ -277,7 +285,11 @@ impl PackedWeights {
         };
         let values =
             std::array::from_fn(|k| block[weight_index(k % 16, lane)] >> (k / 16 * 4) & 15);
-        (values, scale, minimum)
+        QuantizedBlock {
+            values,
+            scale,
+            minimum,
+        }
     }
     /// Unpacks all weights, `[outputs, inputs]`.
     pub fn unpacked(&self) -> Vec<f32> {
@@ -351,8 +363,8 @@ fn pack_row(
                 .chunks_exact_mut(INT4_BLOCK_BYTES)
                 .zip(row.chunks(QUANT_BLOCK_SIZE))
             {
-                let (scale, minimum, values) = quantize_int4(weights);
-                pack_int4_block(block, lane, scale, Some(minimum), |k| values[k]);
+                let fit = quantize_int4(weights);
+                pack_int4_block(block, lane, fit.scale, Some(fit.minimum), |k| fit.values[k]);
             }
         }
         (PackedWeightFormat::Int4, WeightRow::Q4_0(row)) => {
@@ -456,7 +468,7 @@ const MAX_INT4_FIT_ROUNDS: usize = 4;
 ///
 /// Starts from the extremes. Then it alternates between quantizing and a least-squares fit of scale and minimum, as
 /// long as the squared error falls.
-fn quantize_int4(weights: &[f32]) -> (f16, f16, [u8; QUANT_BLOCK_SIZE]) {
+fn quantize_int4(weights: &[f32]) -> Int4BlockFit {
     let (low, high) = weights
         .iter()
         .fold((f32::MAX, f32::MIN), |(low, high), weight| {
@@ -473,7 +485,7 @@ fn quantize_int4(weights: &[f32]) -> (f16, f16, [u8; QUANT_BLOCK_SIZE]) {
         }
         best = next;
     }
-    (best.scale, best.minimum, best.values)
+    best
 }
 
 struct Int4BlockFit {
@@ -520,10 +532,10 @@ fn fit_scale_and_minimum(weights: &[f32], values: &[u8; QUANT_BLOCK_SIZE]) -> Op
     let mut xy = 0.0_f32;
     for (weight, value) in weights.iter().zip(values) {
         let value = f32::from(*value);
-        x = x + value;
-        y = y + weight;
-        xx = xx + value * value;
-        xy = xy + value * weight;
+        x += value;
+        y += weight;
+        xx += value * value;
+        xy += value * weight;
     }
     let spread = count * xx - x * x;
     let slope = (count * xy - x * y) / spread;

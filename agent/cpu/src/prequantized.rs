@@ -42,6 +42,22 @@ pub struct PrequantizedLayout {
     input_order: Option<Vec<u32>>,
 }
 
+/// The part of a panel that has one header.
+struct PanelSpan<'a> {
+    columns: Range<usize>,
+    header: &'a [u8],
+    blocks: &'a [u8],
+}
+
+/// The position of some bits of a quad's codes in a block.
+#[derive(Clone, Copy)]
+struct BitOffset {
+    /// The offset of their vector, in bytes.
+    offset: usize,
+    /// Their lowest bit in each byte.
+    shift: usize,
+}
+
 impl PrequantizedLayout {
     /// The layout for a result of [`QuantizedMatrix::slice`].
     pub fn new(matrix: &QuantizedMatrix) -> Self {
@@ -108,10 +124,10 @@ impl PrequantizedLayout {
     /// Unpacks the weights of one output to `out`, `[inputs]`.
     pub fn unpack_row(&self, panel: &[u8], lane: usize, out: &mut [f32]) {
         out.fill(0.0);
-        for (span, header, blocks) in self.iter_spans(panel) {
-            let factors = self.header_factors(header, lane);
-            for (index, column) in span.enumerate() {
-                let block = &blocks[index / QUANT_BLOCK_SIZE * self.block_bytes()..];
+        for span in self.iter_spans(panel) {
+            let factors = self.header_factors(span.header, lane);
+            for (index, column) in span.columns.enumerate() {
+                let block = &span.blocks[index / QUANT_BLOCK_SIZE * self.block_bytes()..];
                 let [scale, offset] =
                     self.run_factors(factors, block, lane, index % QUANT_BLOCK_SIZE);
                 let code = if self.is_fp8() {
@@ -171,13 +187,14 @@ impl PrequantizedLayout {
     ) -> [F32Lanes; M] {
         let columns = self.columns();
         let mut sums = [simd.splat(0.0); M];
-        for (span, header, blocks) in self.iter_spans(panel) {
+        for span in self.iter_spans(panel) {
             // The codes are reinterpreted as f16 by shifting their bits, which makes them 256 times too small.
             let scales = simd.load(&std::array::from_fn(|lane| {
-                256.0 * f32::from_bits(u32_at(header, lane))
+                256.0 * f32::from_bits(u32_at(span.header, lane))
             }));
-            let blocks = blocks.as_chunks::<LANES>().0[..span.len()].chunks(QUANT_BLOCK_SIZE);
-            for (first, block) in span.step_by(QUANT_BLOCK_SIZE).zip(blocks) {
+            let blocks =
+                span.blocks.as_chunks::<LANES>().0[..span.columns.len()].chunks(QUANT_BLOCK_SIZE);
+            for (first, block) in span.columns.step_by(QUANT_BLOCK_SIZE).zip(blocks) {
                 let x: [_; M] = std::array::from_fn(|m| &x[m * columns + first..][..block.len()]);
                 let mut partial = [simd.splat(0.0); M];
                 for (k, codes) in block.iter().enumerate() {
@@ -229,12 +246,9 @@ impl PrequantizedLayout {
             + self.runs_per_block() * self.factors_per_output() * LANES
     }
 
-    /// The columns, the header and the blocks of each span.
+    /// Divides a panel into its spans.
     #[inline(always)]
-    fn iter_spans<'a>(
-        &self,
-        mut panel: &'a [u8],
-    ) -> impl Iterator<Item = (Range<usize>, &'a [u8], &'a [u8])> {
+    fn iter_spans<'a>(&self, mut panel: &'a [u8]) -> impl Iterator<Item = PanelSpan<'a>> {
         let header_bytes = self.header_bytes();
         let block_bytes = self.block_bytes();
         self.spans.iter().map(
@@ -244,7 +258,11 @@ impl PrequantizedLayout {
                 let (blocks, rest) =
                     rest.split_at(span.len().div_ceil(QUANT_BLOCK_SIZE) * block_bytes);
                 panel = rest;
-                (span.clone(), header, blocks)
+                PanelSpan {
+                    columns: span.clone(),
+                    header,
+                    blocks,
+                }
             },
         )
     }
@@ -260,13 +278,17 @@ impl PrequantizedLayout {
         padded[..codes.len()].copy_from_slice(codes);
         for quad in 0..QUANT_BLOCK_SIZE / 4 {
             let codes = u32_at(&padded, quad);
-            let [(low, low_shift), (high, high_shift)] = quad_offsets(bits, quad);
-            or_u32_at(&mut block[low..], lane, (codes & 0x0f0f_0f0f) << low_shift);
+            let [low, high] = quad_offsets(bits, quad);
+            or_u32_at(
+                &mut block[low.offset..],
+                lane,
+                (codes & 0x0f0f_0f0f) << low.shift,
+            );
             if bits > 4 {
                 or_u32_at(
-                    &mut block[high..],
+                    &mut block[high.offset..],
                     lane,
-                    (codes >> 4 & 0x0f0f_0f0f) << high_shift,
+                    (codes >> 4 & 0x0f0f_0f0f) << high.shift,
                 );
             }
         }
@@ -276,7 +298,7 @@ impl PrequantizedLayout {
     #[inline(always)]
     fn code(&self, block: &[u8], lane: usize, k: usize) -> u8 {
         let bits = self.scheme.code.bits();
-        let field = |(at, shift): (usize, usize)| block[at + 4 * lane + k % 4] >> shift;
+        let field = |at: BitOffset| block[at.offset + 4 * lane + k % 4] >> at.shift;
         let [low, high] = quad_offsets(bits, k / 4);
         match bits {
             4 => field(low) & 15,
@@ -311,14 +333,20 @@ impl PrequantizedLayout {
     }
 }
 
-/// The offset in a block and the shift of a quad's low nibbles, and those of its remaining bits.
+/// Where a block has a quad's low nibbles, and where it has the remaining bits.
 #[inline(always)]
-fn quad_offsets(bits: usize, quad: usize) -> [(usize, usize); 2] {
+fn quad_offsets(bits: usize, quad: usize) -> [BitOffset; 2] {
     let low = 4 * quad;
     let high = 32 + (bits - 4) * quad;
     [
-        (low / 8 * VECTOR_BYTES, low % 8),
-        (high / 8 * VECTOR_BYTES, high % 8),
+        BitOffset {
+            offset: low / 8 * VECTOR_BYTES,
+            shift: low % 8,
+        },
+        BitOffset {
+            offset: high / 8 * VECTOR_BYTES,
+            shift: high % 8,
+        },
     ]
 }
 

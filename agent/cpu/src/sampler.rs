@@ -24,7 +24,7 @@ const TOP_P_CUTOFF_FACTOR: f32 = 1.0 / 1024.0;
 /// Histogram buckets of weights: 64 for each factor of 2, over 24 factors. All smaller weights are in the last bucket.
 const TOP_P_HISTOGRAM_BUCKETS: usize = 64 * 24;
 
-/// The parameters that shape a distribution, applied in this order. Fields as in `Sampling`.
+/// The parameters that shape a distribution, applied in this order. Fields as in `SamplingOptions`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SamplingParams {
     pub temperature: f32,
@@ -33,9 +33,13 @@ pub struct SamplingParams {
     pub top_p: f32,
 }
 
-/// A token and its logit, or later its weight: its probability relative to the most probable token,
-/// which has weight 1.
-type TokenCandidate = (TokenId, f32);
+/// A token that may be sampled.
+#[derive(Debug, Clone, Copy)]
+struct TokenCandidate {
+    token: TokenId,
+    /// Its logit, or later its weight: its probability relative to the most probable token, which has weight 1.
+    score: f32,
+}
 
 /// Reusable memory, one for each thread that samples.
 #[derive(Debug, Default)]
@@ -113,10 +117,10 @@ fn sample_generic(
         scratch
             .candidates
             .iter_mut()
-            .for_each(|(_, logit)| *logit = softmax.weight(*logit));
+            .for_each(|candidate| candidate.score = softmax.weight(candidate.score));
         scratch
             .candidates
-            .retain(|(_, weight)| *weight > 0.0 && *weight >= params.min_p);
+            .retain(|candidate| candidate.score > 0.0 && candidate.score >= params.min_p);
     } else if params.min_p > 0.0 {
         collect_above(row, &softmax, params.min_p, scratch);
     } else {
@@ -167,7 +171,7 @@ fn logprobs_generic(
         top = scratch
             .candidates
             .iter()
-            .map(|(token, logit)| (*token, logprob(*logit)))
+            .map(|candidate| (candidate.token, logprob(candidate.score)))
             .collect();
     }
     TokenLogprobs {
@@ -310,7 +314,7 @@ fn sample_full_row(row: &[f32], softmax: &UnnormalizedSoftmax, sums: &[f64], at:
         left = f64::INFINITY;
         sums.iter()
             .rposition(|sum| *sum > 0.0)
-            .expect("the heaviest weighs 1")
+            .expect("the most probable token has weight 1")
     });
     let start = span * LOGITS_PER_SPAN;
     let mut token = start;
@@ -348,12 +352,15 @@ fn collect_top_k(row: &[f32], count: usize, scratch: &mut SamplerScratch) {
     };
     candidates.clear();
     for_each_candidate(row, block_maxima, cutoff, |token, logit| {
-        candidates.push((token, logit))
+        candidates.push(TokenCandidate {
+            token,
+            score: logit,
+        })
     });
     if candidates.len() > count {
         candidates.select_nth_unstable_by(count - 1, most_probable_first);
         candidates.truncate(count);
-        candidates.sort_unstable_by_key(|(token, _)| *token);
+        candidates.sort_unstable_by_key(|candidate| candidate.token);
     }
 }
 
@@ -396,7 +403,10 @@ fn collect_above(
         |token, logit| {
             let weight = softmax.weight(logit);
             if weight >= cutoff && weight > 0.0 {
-                candidates.push((token, weight));
+                candidates.push(TokenCandidate {
+                    token,
+                    score: weight,
+                });
             }
         },
     );
@@ -443,7 +453,7 @@ fn truncate_top_p(scratch: &mut SamplerScratch, target_mass: f64) {
     buckets.resize(TOP_P_HISTOGRAM_BUCKETS, 0.0);
     candidates
         .iter()
-        .for_each(|(_, weight)| buckets[bucket_of(*weight)] += f64::from(*weight));
+        .for_each(|candidate| buckets[bucket_of(candidate.score)] += f64::from(candidate.score));
     let mut kept_mass = 0.0;
     let boundary = buckets.iter().position(|mass| {
         let enough = kept_mass + mass >= target_mass;
@@ -457,11 +467,11 @@ fn truncate_top_p(scratch: &mut SamplerScratch, target_mass: f64) {
     boundary_candidates.extend(
         candidates
             .iter()
-            .filter(|(_, weight)| bucket_of(*weight) == boundary),
+            .filter(|candidate| bucket_of(candidate.score) == boundary),
     );
     boundary_candidates.sort_unstable_by(most_probable_first);
-    let enough = boundary_candidates.iter().position(|(_, weight)| {
-        kept_mass += f64::from(*weight);
+    let enough = boundary_candidates.iter().position(|candidate| {
+        kept_mass += f64::from(candidate.score);
         kept_mass >= target_mass
     });
     let Some(last) = enough
@@ -470,35 +480,40 @@ fn truncate_top_p(scratch: &mut SamplerScratch, target_mass: f64) {
     else {
         return;
     };
-    candidates.retain(|candidate| match bucket_of(candidate.1).cmp(&boundary) {
-        Ordering::Less => true,
-        Ordering::Equal => most_probable_first(candidate, &last) != Ordering::Greater,
-        Ordering::Greater => false,
-    });
+    candidates.retain(
+        |candidate| match bucket_of(candidate.score).cmp(&boundary) {
+            Ordering::Less => true,
+            Ordering::Equal => most_probable_first(candidate, &last) != Ordering::Greater,
+            Ordering::Greater => false,
+        },
+    );
 }
 
 fn most_probable_first(a: &TokenCandidate, b: &TokenCandidate) -> Ordering {
-    b.1.total_cmp(&a.1).then(a.0.cmp(&b.0))
+    b.score.total_cmp(&a.score).then(a.token.cmp(&b.token))
 }
 
 fn total_weight(candidates: &[TokenCandidate]) -> f64 {
     candidates
         .iter()
-        .map(|(_, weight)| f64::from(*weight))
+        .map(|candidate| f64::from(candidate.score))
         .sum()
 }
 
 /// Returns the candidate at the point `at` of the cumulative weight, in the candidates' order.
 fn sample_candidates(candidates: &[TokenCandidate], at: f64) -> TokenId {
     let mut left = total_weight(candidates) * at;
-    for (token, weight) in candidates {
-        left -= f64::from(*weight);
+    for candidate in candidates {
+        left -= f64::from(candidate.score);
         if left < 0.0 {
-            return *token;
+            return candidate.token;
         }
     }
     // Because of rounding, the point may lie just past the end.
-    candidates.last().expect("the heaviest is always kept").0
+    candidates
+        .last()
+        .expect("the most probable token is always kept")
+        .token
 }
 
 /// Returns 2 to the power of x, for x ≤ 0, with a relative error below 3e-7. Returns 0 for x below

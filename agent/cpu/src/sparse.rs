@@ -61,8 +61,8 @@ enum GatherSource<'a> {
     QueryTile(&'a [f32]),
 }
 
-/// See `Ops::attend_chosen`. `queries` is `[rows, heads, key_dim]`, and `out` is `[rows, heads, value_dim]`. Without
-/// `queries`, they are in `out`, and the results replace them.
+/// See `DeviceOps::attend_selected`. `queries` is `[rows, heads, key_dim]`, and `out` is `[rows, heads, value_dim]`.
+/// Without `queries`, they are in `out`, and the results replace them.
 pub fn attend(
     isa: Isa,
     shape: MlaShape,

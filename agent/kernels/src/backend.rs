@@ -59,7 +59,7 @@ impl DeviceOps {
                 ComputeBackend::Gpu(cuda::Gpu::open(device_name, tensor_cores)?)
             }
             #[cfg(not(feature = "gpu"))]
-            KernelChoice::Kernels(_) => unreachable!("this build opens no card"),
+            KernelChoice::Kernels(_) => unreachable!("this build opens no GPU"),
         };
         Ok(Self { backend, device })
     }

@@ -89,6 +89,7 @@ use crate::AllReduce;
 pub use {
     self::nccl::NcclCommunicator,
     attention::row_thresholds as attention_thresholds,
+    encoder::VarlenSegment,
     experts::GpuExperts,
     gpu::{Gpu, GpuBuffer, configure},
     inputs::{GpuStepInputs, HostBlockTable, HostStepInputs},

@@ -10,6 +10,7 @@ use izar_common::chat::TokenId;
 use izar_common::image::is_placeholder;
 use izar_formats::model::config::{self, RouterScoring};
 
+use crate::cpu::experts::RoutedRow;
 use crate::cpu::memory::{recycle_buffer, take_buffer};
 use crate::cpu::pool;
 use crate::cpu::scaling::ProfileSection;
@@ -265,8 +266,8 @@ impl HostExperts {
         // For each expert, the rows that use it and their weights.
         let mut assignments = vec![Vec::new(); config.count];
         for (row, chosen) in chosen.into_iter().enumerate() {
-            for (expert, weight) in chosen {
-                assignments[expert].push((row, weight));
+            for SelectedExpert { expert, weight } in chosen {
+                assignments[expert].push(RoutedRow { row, weight });
             }
         }
         self.run_experts(ops, x, hidden, &assignments[self.first_expert..])
@@ -278,7 +279,7 @@ impl HostExperts {
         ops: &DeviceOps,
         x: &[f32],
         hidden: usize,
-        assignments: &[Vec<(usize, f32)>],
+        assignments: &[Vec<RoutedRow>],
     ) -> Vec<f32> {
         let mut sum = take_buffer(x.len());
         pool::for_each_chunk(&mut sum, hidden, |_, sum| sum.fill(0.0));
@@ -303,12 +304,12 @@ impl HostExperts {
         }
         for (expert, assignments) in used {
             let mut expert_input = take_buffer(assignments.len() * hidden);
-            for (expert_input, (row, _)) in expert_input.chunks_exact_mut(hidden).zip(assignments) {
-                expert_input.copy_from_slice(&x[row * hidden..][..hidden]);
+            for (expert_input, routed) in expert_input.chunks_exact_mut(hidden).zip(assignments) {
+                expert_input.copy_from_slice(&x[routed.row * hidden..][..hidden]);
             }
             let y =
                 values(expert.forward(ops, ops.tensor(expert_input, [assignments.len(), hidden])));
-            for ((row, weight), y) in assignments.iter().zip(y.chunks_exact(hidden)) {
+            for (RoutedRow { row, weight }, y) in assignments.iter().zip(y.chunks_exact(hidden)) {
                 sum[row * hidden..][..hidden]
                     .iter_mut()
                     .zip(y)
@@ -320,6 +321,13 @@ impl HostExperts {
     }
 }
 
+/// One of the experts that a token is routed to.
+#[derive(Debug)]
+struct SelectedExpert {
+    expert: usize,
+    weight: f32,
+}
+
 /// Chooses the experts for a token from the router's logits, `[experts]`. Returns them with their
 /// weights, ordered by index.
 ///
@@ -329,14 +337,14 @@ fn select_experts(
     config: &config::MoeSpec,
     bias: Option<&[f32]>,
     logits: &[f32],
-) -> Vec<(usize, f32)> {
+) -> Vec<SelectedExpert> {
     let scores = router_scores(config, logits);
     let mut selection_scores = scores.clone();
     if let Some(bias) = bias {
         selection_scores
             .iter_mut()
             .zip(bias)
-            .for_each(|(rank, bias)| *rank += bias);
+            .for_each(|(score, bias)| *score += bias);
     }
     if config.groups > 1 {
         keep_top_groups(config, &mut selection_scores);
@@ -361,7 +369,7 @@ fn routing_weights(
     config: &config::MoeSpec,
     scores: &[f32],
     mut chosen: Vec<usize>,
-) -> Vec<(usize, f32)> {
+) -> Vec<SelectedExpert> {
     chosen.sort_unstable();
     let total: f32 = chosen.iter().map(|i| scores[*i]).sum();
     let scale = if config.normalized {
@@ -369,7 +377,13 @@ fn routing_weights(
     } else {
         config.scale
     };
-    chosen.into_iter().map(|i| (i, scores[i] * scale)).collect()
+    chosen
+        .into_iter()
+        .map(|expert| SelectedExpert {
+            expert,
+            weight: scores[expert] * scale,
+        })
+        .collect()
 }
 
 /// Excludes the experts outside of the best groups.
@@ -421,11 +435,11 @@ mod tests {
             swiglu_limit: None,
         }
     }
-    fn check(got: Vec<(usize, f32)>, expected: &[(usize, f32)]) {
+    fn check(got: Vec<SelectedExpert>, expected: &[(usize, f32)]) {
         assert_eq!(got.len(), expected.len(), "{got:?}");
-        for (a, b) in got.iter().zip(expected) {
+        for (selected, (expert, weight)) in got.iter().zip(expected) {
             assert!(
-                a.0 == b.0 && (a.1 - b.1).abs() < 1e-6,
+                selected.expert == *expert && (selected.weight - weight).abs() < 1e-6,
                 "{got:?} {expected:?}"
             );
         }
@@ -456,7 +470,10 @@ mod tests {
         let logits = [3.0, 0.0, 2.0, 2.0];
         let chosen = |scoring| {
             let chosen = select_experts(&rule(scoring, 2, 1, false), None, &logits);
-            chosen.into_iter().map(|(i, _)| i).collect::<Vec<_>>()
+            chosen
+                .into_iter()
+                .map(|selected| selected.expert)
+                .collect::<Vec<_>>()
         };
         assert_eq!(
             chosen(RouterScoring::Softmax),

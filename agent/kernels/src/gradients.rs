@@ -118,8 +118,10 @@ pub fn swiglu(isa: Isa, gate_up: Tensor<2>) -> Tensor<2> {
                         for ((gate, up), grad_output) in all {
                             let sigmoid = 1.0 / (1.0 + rows::exp(-*gate));
                             let slope = sigmoid * (1.0 + *gate * (1.0 - sigmoid));
-                            (*gate, *up) =
-                                (grad_output * *up * slope, grad_output * *gate * sigmoid);
+                            let grad_gate = grad_output * *up * slope;
+                            let grad_up = grad_output * *gate * sigmoid;
+                            *gate = grad_gate;
+                            *up = grad_up;
                         }
                     },
                 );

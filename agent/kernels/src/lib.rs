@@ -192,7 +192,10 @@ impl DeviceOps {
             #[cfg(feature = "gpu")]
             ComputeBackend::Gpu(_) => LinearInput {
                 rows: x,
-                norm: Some((weight.clone(), epsilon)),
+                norm: Some(linear::PendingNorm {
+                    weight: weight.clone(),
+                    epsilon,
+                }),
             },
         }
     }
@@ -582,7 +585,7 @@ impl AttentionMetadata {
     #[cfg(feature = "gpu")]
     pub fn on_gpu(&self) -> &cuda::GpuAttentionMetadata {
         let BackendMetadata::Gpu(metadata) = &self.backend else {
-            unreachable!("the step is on the card")
+            unreachable!("the step is on the GPU")
         };
         metadata
     }

@@ -35,8 +35,15 @@ pub enum Linear {
 pub struct LinearInput {
     /// `[rows, inputs]`.
     pub(super) rows: Tensor<2>,
-    /// On a GPU, the weight and the epsilon of a norm that is still to be applied.
-    pub(super) norm: Option<(Tensor<1>, f32)>,
+    /// Only on a GPU.
+    pub(super) norm: Option<PendingNorm>,
+}
+
+/// A norm that is still to be applied to a [`LinearInput`].
+#[derive(Debug, Clone)]
+pub(super) struct PendingNorm {
+    pub weight: Tensor<1>,
+    pub epsilon: f32,
 }
 
 /// A linear layer for each head.
@@ -284,7 +291,7 @@ impl LinearInput {
     /// Returns the rows, with their norm applied.
     pub fn into_tensor(self) -> Tensor<2> {
         match self.norm {
-            Some((weight, epsilon)) => reference::rms_norm(self.rows, &weight, epsilon),
+            Some(norm) => reference::rms_norm(self.rows, &norm.weight, norm.epsilon),
             None => self.rows,
         }
     }
@@ -333,7 +340,8 @@ impl PerHeadLinear {
 }
 
 impl GatedMlp {
-    /// Like [`GatedMlp::forward_onto`], in host memory. Other threads would wait while tensors are made and taken apart.
+    /// Like [`GatedMlp::forward_onto`], in host memory. Other threads would wait while tensors are made and taken
+    /// apart.
     pub(crate) fn forward_onto_host(
         &self,
         ops: &DeviceOps,

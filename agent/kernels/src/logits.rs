@@ -60,7 +60,7 @@ impl Logits {
             if let Some((_, logits)) = &self.gpu {
                 return crate::values(logits.clone());
             }
-            unreachable!("logits are on the host or on a card")
+            unreachable!("logits are on the host or on a GPU")
         });
         values.chunks_exact(self.vocab_size).take(self.rows)
     }
@@ -101,7 +101,7 @@ impl Logits {
         if let Some((gpu, logits)) = &self.gpu {
             return gpu.sample(logits.clone(), all_params);
         }
-        unreachable!("the host draws from its own logits")
+        unreachable!("the host samples from its own logits")
     }
 
     /// Like [`DeviceOps::wait_for`], for logits that nobody will read.

@@ -141,7 +141,11 @@ impl PatchKvCache {
             }
             #[cfg(feature = "gpu")]
             PatchKvStorage::Gpu(kv_cache) => {
-                kv_cache.attend_varlen(self.shape, qkv, [(rows, self.patch_count)].into_iter())
+                let segment = cuda::VarlenSegment {
+                    rows,
+                    slots: self.patch_count,
+                };
+                kv_cache.attend_varlen(self.shape, qkv, [segment].into_iter())
             }
         }
     }

@@ -4,7 +4,7 @@
 //! wrong, without a tolerance. Factors are below 2^3, which is exact in f16 and TF32, too, and sums of 512 products
 //! stay below 2^24 (IEEE 754: binary32 has 24 bits).
 
-use burn::tensor::Device as Tensors;
+use burn::tensor::Device;
 use izar_common::wire::agent::ComputeDevice;
 
 use super::cuda::Error;
@@ -54,7 +54,7 @@ fn matrix_element(at: usize) -> f32 {
 }
 
 /// Multiplies two matrices, and compares the result with integer arithmetic.
-fn check_matmul(device: &Tensors) -> Result<(), String> {
+fn check_matmul(device: &Device) -> Result<(), String> {
     let a: Vec<f32> = (0..PROBE_MATMUL_DIM * PROBE_MATMUL_DIM)
         .map(matrix_element)
         .collect();
@@ -85,7 +85,7 @@ fn check_matmul(device: &Tensors) -> Result<(), String> {
 
 /// Writes a pattern and its complement to the device's memory, lets the device double the numbers,
 /// and reads them back.
-fn check_memory(device: &Tensors, elements: usize) -> Result<(), String> {
+fn check_memory(device: &Device, elements: usize) -> Result<(), String> {
     const MANTISSA_MASK: u32 = (1 << 23) - 1;
     for flip in [0, MANTISSA_MASK] {
         let number = |at: usize| {

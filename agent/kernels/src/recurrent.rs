@@ -118,7 +118,7 @@ impl GatedDeltaRule {
             #[cfg(feature = "gpu")]
             Self::Gpu(delta_rule) => delta_rule.forward(
                 input,
-                slot_table.gpu.as_ref().expect("the step is on the card"),
+                slot_table.gpu.as_ref().expect("the step is on the GPU"),
             ),
         }
     }

@@ -31,9 +31,14 @@ pub(crate) enum ScorerKind {
     Indexer,
 }
 
-/// Identifies a scorer within a step: the routers before it, and its number among the indexers since the last router,
-/// or 0 for a router. A plain count would not do, because a CPU skips V4's indexers while they drop no key.
-pub(crate) type ScorerId = (usize, usize);
+/// Identifies a scorer within a step. A plain count would not do, because a CPU skips V4's indexers while they drop no
+/// key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ScorerId {
+    routers_before: usize,
+    /// Its number among the indexers since the last router, or 0 for a router.
+    indexer: usize,
+}
 
 /// Counts the scorers that a model has run in a step.
 #[derive(Debug, Default)]
@@ -92,7 +97,7 @@ impl ScoreReplay {
         };
         let targets = ReplayTargets {
             by_scorer: scores.0.iter().map(expect).collect(),
-            routers: scores.0.keys().filter(|scorer_id| scorer_id.1 == 0).count(),
+            routers: scores.0.keys().filter(|id| id.indexer == 0).count(),
         };
         Self {
             targets: Arc::new(targets),
@@ -134,15 +139,18 @@ impl ReplayTargets {
 impl ScorerCursor {
     /// Returns the id of the next scorer.
     fn advance(&mut self, scorer: ScorerKind) -> ScorerId {
-        let routers = self.routers;
+        let routers_before = self.routers;
         match scorer {
             ScorerKind::Router => {
-                self.routers = routers + 1;
+                self.routers += 1;
                 self.indexers = 0;
             }
             ScorerKind::Indexer => self.indexers += 1,
         }
-        (routers, self.indexers)
+        ScorerId {
+            routers_before,
+            indexer: self.indexers,
+        }
     }
 }
 

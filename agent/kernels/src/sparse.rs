@@ -88,7 +88,7 @@ impl SparseKvStorage {
             ComputeBackend::Reference | ComputeBackend::Cpu(_) => match format {
                 KvCacheFormat::F16 => Self::F16(zeros(blocks * block_size * width)),
                 KvCacheFormat::F32 => Self::F32(zeros(blocks * block_size * width)),
-                KvCacheFormat::Bf16 => unreachable!("only cards have caches in bf16"),
+                KvCacheFormat::Bf16 => unreachable!("only GPUs have caches in bf16"),
             },
             #[cfg(feature = "gpu")]
             ComputeBackend::Gpu(gpu) => {
@@ -146,7 +146,7 @@ impl SparseKvCache {
                     .for_each(|(slot, row)| numbers[slot * width..][..width].copy_from_slice(row));
             }
             #[cfg(feature = "gpu")]
-            SparseKvStorage::Gpu(_) => unreachable!("a card writes its entries itself"),
+            SparseKvStorage::Gpu(_) => unreachable!("a GPU writes its entries itself"),
         }
     }
 
@@ -176,7 +176,7 @@ impl SparseKvCache {
                 CachedKey::F32(&numbers[slot * self.width..][..self.width])
             }
             #[cfg(feature = "gpu")]
-            SparseKvStorage::Gpu(_) => unreachable!("a card reads its entries itself"),
+            SparseKvStorage::Gpu(_) => unreachable!("a GPU reads its entries itself"),
         }
     }
 

@@ -49,7 +49,7 @@ impl StepRunner {
     /// The runner of a GPU, for a model with inputs of its own.
     #[cfg(feature = "gpu")]
     pub fn on_gpu(&mut self) -> &mut cuda::GpuStepRunner {
-        self.gpu.as_mut().expect("the model is on a card")
+        self.gpu.as_mut().expect("the model is on a GPU")
     }
 
     /// Computes a step and returns its logits, if it has any. The next step may overwrite them.

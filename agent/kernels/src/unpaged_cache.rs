@@ -65,7 +65,11 @@ impl UnpagedKvCache {
             }
             #[cfg(feature = "gpu")]
             UnpagedKvStorage::Gpu(kv_cache, positions) => {
-                kv_cache.attend_varlen(self.shape, row, [(1, *positions)].into_iter())
+                let segment = cuda::VarlenSegment {
+                    rows: 1,
+                    slots: *positions,
+                };
+                kv_cache.attend_varlen(self.shape, row, [segment].into_iter())
             }
         }
     }

@@ -189,9 +189,10 @@ fn merge_kv_split(isa: Isa, queries: &mut [HeadQuery<'_>], kv_split: usize, part
             let old_weight = query.stats.weight_sum * exp(query.stats.max_score - max_score);
             let new_weight = new_stats.weight_sum * exp(new_stats.max_score - max_score);
             let weight_sum = old_weight + new_weight;
-            let (old_weight, new_weight) = (old_weight / weight_sum, new_weight / weight_sum);
+            let old_share = old_weight / weight_sum;
+            let new_share = new_weight / weight_sum;
             for (out, added) in query.out.iter_mut().zip(record) {
-                *out = added.mul_add(new_weight, *out * old_weight);
+                *out = added.mul_add(new_share, *out * old_share);
             }
             query.stats = SoftmaxStats { max_score, weight_sum };
         }

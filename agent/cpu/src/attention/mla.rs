@@ -80,8 +80,9 @@ pub fn paged_mla<T: KvElement>(
     let span_of_row = span_indexes(rows, spans);
     let padded_key_dim = shape.padded_key_dim();
     for row in 0..rows {
-        let (block, token) = spans[span_of_row[row]].kv_slot(row);
-        let to = &mut kv_cache[(block * BLOCK_TOKENS + token) * padded_key_dim..][..padded_key_dim];
+        let slot = spans[span_of_row[row]].kv_slot(row);
+        let to = &mut kv_cache[(slot.block * BLOCK_TOKENS + slot.offset) * padded_key_dim..]
+            [..padded_key_dim];
         dispatch!(isa, simd => store_row(simd, &new_kv[row * shape.key_dim..][..shape.key_dim], to));
     }
 
@@ -237,8 +238,10 @@ impl<T: KvElement> MlaKernel<'_, T> {
             MIN_BANDS_PER_MERGE_TASK / group_kv_splits(groups[0]),
             |from, to| {
                 dispatch!(self.isa, simd => for at in from..to {
-                    let ((tile, records), band) = (&tiles[at / bands], at % bands);
-                    let (mut online_softmax, mut total) = (OnlineSoftmax::default(), [[ZERO_VECTOR; VALUE_BAND_VECTORS]; LANES]);
+                    let (tile, records) = &tiles[at / bands];
+                    let band = at % bands;
+                    let mut online_softmax = OnlineSoftmax::default();
+                    let mut total = [[ZERO_VECTOR; VALUE_BAND_VECTORS]; LANES];
                     for (kv_split, record) in records.clone().take(tile.kv_splits()).enumerate() {
                         online_softmax.merge_stats(kv_split, &record.as_chunks().0[0]);
                         online_softmax.merge_band(simd, &mut total, &record[2..].as_chunks().0.as_chunks().0[band]);

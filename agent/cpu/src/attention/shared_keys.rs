@@ -137,14 +137,14 @@ pub fn accumulate_pv<S: Simd>(
     sums: &mut ValueBandAccumulators,
 ) {
     if const { S::ACCUMULATOR_VECTORS >= LANES } {
-        accumulate_pv_heads::<S, 8, VALUE_BAND_VECTORS>(simd, weights, values, sums, (0, 0));
-        accumulate_pv_heads::<S, 8, VALUE_BAND_VECTORS>(simd, weights, values, sums, (8, 0));
+        accumulate_pv_heads::<S, 8, VALUE_BAND_VECTORS>(simd, weights, values, sums, 0, 0);
+        accumulate_pv_heads::<S, 8, VALUE_BAND_VECTORS>(simd, weights, values, sums, 8, 0);
         return;
     }
     for (at, values) in values.into_iter().enumerate() {
-        accumulate_pv_heads::<S, 6, 1>(simd, weights, [values], sums, (0, at));
-        accumulate_pv_heads::<S, 5, 1>(simd, weights, [values], sums, (6, at));
-        accumulate_pv_heads::<S, 5, 1>(simd, weights, [values], sums, (11, at));
+        accumulate_pv_heads::<S, 6, 1>(simd, weights, [values], sums, 0, at);
+        accumulate_pv_heads::<S, 5, 1>(simd, weights, [values], sums, 6, at);
+        accumulate_pv_heads::<S, 5, 1>(simd, weights, [values], sums, 11, at);
     }
 }
 
@@ -185,7 +185,8 @@ fn accumulate_pv_heads<S: Simd, const M: usize, const N: usize>(
     weights: &[AlignedVector],
     mut values: [&[AlignedVector]; N],
     sums: &mut ValueBandAccumulators,
-    (head, vector): (usize, usize),
+    head: usize,
+    vector: usize,
 ) {
     for values in &mut values {
         *values = &values[..weights.len()];

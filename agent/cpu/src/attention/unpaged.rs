@@ -13,8 +13,16 @@ use super::tile::{HeadQuery, PagedKvHead};
 pub struct UnpagedKvCache {
     head_dim: usize,
     positions: usize,
-    /// For each head, keys `[blocks, head_dim, BLOCK_TOKENS]` and values `[blocks, BLOCK_TOKENS, head_dim]`.
-    heads: Vec<(Vec<f16>, Vec<f16>)>,
+    heads: Vec<HeadKv>,
+}
+
+/// The keys and values of one head.
+#[derive(Debug, Clone, Default)]
+struct HeadKv {
+    /// `[blocks, head_dim, BLOCK_TOKENS]`.
+    keys: Vec<f16>,
+    /// `[blocks, BLOCK_TOKENS, head_dim]`.
+    values: Vec<f16>,
 }
 
 impl UnpagedKvCache {
@@ -23,7 +31,7 @@ impl UnpagedKvCache {
         Self {
             head_dim,
             positions: 0,
-            heads: vec![Default::default(); heads],
+            heads: vec![HeadKv::default(); heads],
         }
     }
 
@@ -33,10 +41,10 @@ impl UnpagedKvCache {
 
         let head_dim = self.head_dim;
         let first = self.positions;
-        let hidden_size = self.heads.len() * self.head_dim;
+        let hidden_size = self.heads.len() * head_dim;
         self.positions += rows.len() / (2 * hidden_size);
         let padded_len = self.positions.next_multiple_of(BLOCK_TOKENS) * head_dim;
-        pool::for_each(&mut self.heads, |head, (keys, values)| {
+        pool::for_each(&mut self.heads, |head, HeadKv { keys, values }| {
             keys.resize(padded_len, f16::ZERO);
             values.resize(padded_len, f16::ZERO);
             let mut key = vec![f16::ZERO; head_dim];
@@ -60,7 +68,7 @@ impl UnpagedKvCache {
         let scaled: Vec<f32> = query.iter().map(|q| q / (head_dim as f32).sqrt()).collect();
         let mut out = vec![0.0; query.len()];
         pool::for_each_chunk(&mut out, head_dim, |head, out| {
-            let (keys, values) = &self.heads[head];
+            let HeadKv { keys, values } = &self.heads[head];
             let kv = PagedKvHead {
                 keys,
                 values,

@@ -41,7 +41,7 @@ pub struct SubscaledQ8Block {
 pub fn quantize_as_q16(isa: Isa, x: &[f32], inputs: usize) -> Vec<Q16ActivationBlock> {
     super::quantize_rows(x, inputs, inputs.div_ceil(QUANT_BLOCK_SIZE), |x, out| {
         dispatch!(isa, _simd => for (out, x) in out.iter_mut().zip(x.chunks(QUANT_BLOCK_SIZE)) {
-            *out = SubscaledQ8Block::quantize(&zero_padded(x)).to_q16();
+            *out = SubscaledQ8Block::quantize(&zero_padded(x)).as_q16();
         })
     })
 }
@@ -98,7 +98,7 @@ impl SubscaledQ8Block {
     }
 
     #[inline(always)]
-    fn to_q16(&self) -> Q16ActivationBlock {
+    fn as_q16(&self) -> Q16ActivationBlock {
         let mut values = [[0; QUANT_BLOCK_SIZE / 2]; 2];
         for (k, value) in self.values.iter().enumerate() {
             values[k % 2][k / 2] = i16::from(*value).wrapping_mul(self.factors[k / 16][k / 2 % 2]);
@@ -141,7 +141,8 @@ mod tests {
             size in prop::sample::select(vec![1e-20_f32, 1.0, 3e38]),
         ) {
             let x = x.map(|x| x * size);
-            let (bytes, wide) = (SubscaledQ8Block::quantize(&x), SubscaledQ8Block::quantize(&x).to_q16());
+            let bytes = SubscaledQ8Block::quantize(&x);
+            let wide = SubscaledQ8Block::quantize(&x).as_q16();
             let mut magnitudes = [[0; 2]; 2];
             for k in 0..QUANT_BLOCK_SIZE {
                 let [own, neighbour] = [k, k ^ 1].map(|k| i32::from(bytes.values[k]));

@@ -22,6 +22,14 @@ pub struct ActivationTiles<T> {
     tile_rows: usize,
 }
 
+/// One tile of [`ActivationTiles`].
+pub struct ActivationTile<'a, T> {
+    /// `[blocks, rows]`.
+    pub acts: &'a [T],
+    pub first_row: usize,
+    pub rows: usize,
+}
+
 /// Quantizes `x`, `[rows, inputs]`, for int4 weights.
 pub fn quantize_q8(x: &[f32], inputs: usize) -> ActivationTiles<Q8ActivationBlock> {
     ActivationTiles::new(
@@ -73,10 +81,13 @@ impl<T: Copy + Default + Send + Sync> ActivationTiles<T> {
         }
     }
 
-    /// Each tile with its first row and its number of rows.
-    pub fn iter(&self) -> impl Iterator<Item = (&[T], usize, usize)> {
+    pub fn iter(&self) -> impl Iterator<Item = ActivationTile<'_, T>> {
         let tiles = self.acts.chunks(self.tile_rows * self.blocks).enumerate();
-        tiles.map(|(index, tile)| (tile, index * self.tile_rows, tile.len() / self.blocks))
+        tiles.map(|(index, tile)| ActivationTile {
+            acts: tile,
+            first_row: index * self.tile_rows,
+            rows: tile.len() / self.blocks,
+        })
     }
 }
 

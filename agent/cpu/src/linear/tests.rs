@@ -316,7 +316,7 @@ fn integer_products_have_the_same_bits_as_on_x86_64() {
     assert_eq!(
         sums,
         [2482632064, 560649471, 1892704006],
-        "if this is intended, raise `izar_kernels::KERNELS`"
+        "if this is intended, raise `izar_kernels::CPU_KERNELS_VERSION`"
     );
 }
 

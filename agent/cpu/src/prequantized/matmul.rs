@@ -3,7 +3,7 @@
 //! It computes as `integers` does for int4, run by run. Codes of 8 bits are multiplied as two nibbles,
 //! because AVX2 would saturate and NEON would take them for signed.
 
-use super::{PrequantizedLayout, VECTOR_BYTES, quad_offsets};
+use super::{PanelSpan, PrequantizedLayout, VECTOR_BYTES, quad_offsets};
 use crate::integers::{Q8ActivationBlock, four_bytes, rows};
 use crate::isa::{F32Lanes, LANES, QUANT_BLOCK_SIZE};
 
@@ -79,10 +79,15 @@ pub unsafe fn matmul_panel<
     // SAFETY: by this function's condition. `load` asserts that `K` has the size of `F32Lanes`.
     unsafe {
         let mut sums = [K::splat(0); M];
-        for (span, header, mut blocks) in layout.iter_spans(panel) {
+        for PanelSpan {
+            columns,
+            header,
+            mut blocks,
+        } in layout.iter_spans(panel)
+        {
             prefetch(header, 2);
             let factors = header_factors::<K>(layout, header);
-            for index in span.start / QUANT_BLOCK_SIZE..span.end.div_ceil(QUANT_BLOCK_SIZE) {
+            for index in columns.start / QUANT_BLOCK_SIZE..columns.end.div_ceil(QUANT_BLOCK_SIZE) {
                 let block;
                 (block, blocks) = blocks.split_at(block_bytes);
                 prefetch(block, BITS + 1);
@@ -170,11 +175,11 @@ unsafe fn integer_sums<K: QuantSimdVector, const M: usize, const BITS: usize, co
         macro_rules! quads {
             ($($count:literal)*) => {$(if const { $count <= RUN / 4 } {
                 let quad = run * RUN / 4 + $count - 1;
-                let [(low, low_shift), (high, high_shift)] = quad_offsets(BITS, quad);
-                let mut weights = load::<K>(&codes[low..]).shift(-(low_shift as i32)).and(K::splat(0x0f0f_0f0f));
+                let [low, high] = quad_offsets(BITS, quad);
+                let mut weights = load::<K>(&codes[low.offset..]).shift(-(low.shift as i32)).and(K::splat(0x0f0f_0f0f));
                 if extra_bits > 0 {
                     let mask = K::splat(((1 << extra_bits) - 1) * 0x1010_1010);
-                    weights = weights.add(load::<K>(&codes[high..]).shift(4 - high_shift as i32).and(mask));
+                    weights = weights.add(load::<K>(&codes[high.offset..]).shift(4 - high.shift as i32).and(mask));
                 }
                 for m in 0..M {
                     let four = K::splat(four_bytes(&acts[m].values, quad).cast_unsigned());

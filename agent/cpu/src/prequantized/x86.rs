@@ -61,9 +61,10 @@ kernel! {
     fn dot(self, codes: Self, acts: Self) {
         let mut sums = self.0;
         for (half, sum) in sums.iter_mut().enumerate() {
-            match VNNI {
-                true => VnniDotProduct::bytes(sum, codes.0[half], acts.0[half]),
-                false => MaddDotProduct::bytes(sum, codes.0[half], acts.0[half]),
+            if VNNI {
+                VnniDotProduct::bytes(sum, codes.0[half], acts.0[half]);
+            } else {
+                MaddDotProduct::bytes(sum, codes.0[half], acts.0[half]);
             }
         }
         Self(sums)
@@ -107,9 +108,10 @@ kernel! {
         }
     }
     fn dot(self, codes: Self, acts: Self) {
-        match VNNI {
-            true => Self(add_quads(self.0, codes.0, acts.0)),
-            false => Self(_mm512_add_epi16(self.0, _mm512_maddubs_epi16(codes.0, acts.0))),
+        if VNNI {
+            Self(add_quads(self.0, codes.0, acts.0))
+        } else {
+            Self(_mm512_add_epi16(self.0, _mm512_maddubs_epi16(codes.0, acts.0)))
         }
     }
     fn total(self) {

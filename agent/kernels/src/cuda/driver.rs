@@ -71,7 +71,8 @@ pub fn open(index: u16) -> Result<Device, Error> {
     check_versions(index)?;
     check_headers(index)?;
     static LOAD_KERNEL_CACHE_ONCE: Once = Once::new();
-    LOAD_KERNEL_CACHE_ONCE.call_once(|| super::compiled::load(&format_version(cuda_versions().1)));
+    LOAD_KERNEL_CACHE_ONCE
+        .call_once(|| super::compiled::load(&format_version(cuda_versions().compiler)));
     Ok(Device::cuda(usize::from(index)))
 }
 
@@ -118,7 +119,7 @@ pub fn memory_stats(index: u16) -> Option<GpuMemoryStats> {
 
 /// The versions of the libraries, once a GPU is open.
 pub fn library_versions() -> String {
-    let (driver, compiler) = cuda_versions();
+    let CudaVersions { driver, compiler } = cuda_versions();
     let mut version = 0;
     // SAFETY: CubeCL has tried to load this library too, and the function only writes to its argument.
     let has_nccl = unsafe {
@@ -209,7 +210,7 @@ fn check_compute_capability(index: u16) -> Result<(), Error> {
 /// Kernels reach the driver as PTX. It accepts none from a newer CUDA than its own, not even from a
 /// newer minor version.
 fn check_versions(index: u16) -> Result<(), Error> {
-    let (driver, compiler) = cuda_versions();
+    let CudaVersions { driver, compiler } = cuda_versions();
     if driver >= compiler {
         return Ok(());
     }
@@ -221,7 +222,12 @@ fn check_versions(index: u16) -> Result<(), Error> {
 }
 
 /// The CUDA versions of the driver and of NVRTC: 12090 is 12.9.
-fn cuda_versions() -> (i32, i32) {
+struct CudaVersions {
+    driver: i32,
+    compiler: i32,
+}
+
+fn cuda_versions() -> CudaVersions {
     let mut driver = 0;
     let mut major = 0;
     let mut minor = 0;
@@ -230,7 +236,10 @@ fn cuda_versions() -> (i32, i32) {
         cudarc::driver::sys::cuDriverGetVersion(&mut driver);
         cudarc::nvrtc::sys::nvrtcVersion(&mut major, &mut minor);
     }
-    (driver, 1000 * major + 10 * minor)
+    CudaVersions {
+        driver,
+        compiler: 1000 * major + 10 * minor,
+    }
 }
 
 fn format_version(version: i32) -> String {

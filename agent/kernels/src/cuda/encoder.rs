@@ -10,6 +10,13 @@ use super::gpu::{Gpu, GpuBuffer, grid};
 use super::kv_cache::{BlockTable, GpuKvCache};
 use crate::{GqaShape, ledger};
 
+/// Consecutive rows that attend to the same slots. Its rows and its slots follow those of the segment before.
+#[derive(Debug, Clone, Copy)]
+pub struct VarlenSegment {
+    pub rows: usize,
+    pub slots: usize,
+}
+
 impl Gpu {
     /// See [`crate::DeviceOps::gelu`].
     pub fn gelu(&self, x: Tensor<2>) -> Tensor<2> {
@@ -36,7 +43,11 @@ impl Gpu {
     ) -> Tensor<2> {
         let kv_cache = GpuKvCache::unpaged(self, shape, qkv.dims()[0]);
         kv_cache.store_from(shape, 0, qkv.clone());
-        kv_cache.attend_varlen(shape, qkv, lengths.iter().map(|length| (*length, *length)))
+        let segments = lengths.iter().map(|&length| VarlenSegment {
+            rows: length,
+            slots: length,
+        });
+        kv_cache.attend_varlen(shape, qkv, segments)
     }
 
     /// Copies `parts` consecutive `[heads, dim]` of each row of `x`, from `first_column` on, to the rows of `out` from
@@ -82,23 +93,22 @@ impl GpuKvCache {
             .interleave_heads(shape, rows, key_column, 2, &self.buffer, first_slot);
     }
 
-    /// Attends the queries with which the rows of `x` begin. Each of the `segments` is a number of rows, and the number
-    /// of slots that they see; both follow those of the segment before.
+    /// Attends the queries with which the rows of `x` begin.
     pub fn attend_varlen(
         &self,
         shape: GqaShape,
         x: Tensor<2>,
-        segments: impl Iterator<Item = (usize, usize)>,
+        segments: impl Iterator<Item = VarlenSegment>,
     ) -> Tensor<2> {
         let gpu = &self.gpu;
         let rows = x.dims()[0];
         let mut table = Vec::new();
         let mut end = 0;
         let mut max_keys = 0;
-        for (count, slots) in segments {
-            table.extend([slots as u32, (2 * rows + end) as u32].repeat(count));
-            end += slots;
-            max_keys = slots.max(max_keys);
+        for segment in segments {
+            table.extend([segment.slots as u32, (2 * rows + end) as u32].repeat(segment.rows));
+            end += segment.slots;
+            max_keys = segment.slots.max(max_keys);
         }
         table.resize(2 * rows, 0);
         table.extend(0..end as u32);

@@ -12,6 +12,7 @@ use super::linear::{MatmulEpilogue, RowMapping};
 use super::matmul_check::MatmulFusion;
 use super::matrix::GpuMatrix;
 use super::nvidia::{claim_registers, converge};
+use super::prequantized::RowExperts;
 use super::rows::WARPS_PER_WIDE_BLOCK;
 use crate::{LinearInput, ledger};
 
@@ -97,7 +98,11 @@ impl GpuExperts {
         let (topk_ids, weights) = self.route(logits, tokens);
         let mut tile_tables = std::collections::HashMap::new();
         let mut matmul = |stack: &GpuMatrix, x: LinearInput, epilogue| {
-            let x = stack.permute_input(x, Some((&topk_ids, self.first_expert)));
+            let experts = RowExperts {
+                topk_ids: &topk_ids,
+                first_expert: self.first_expert,
+            };
+            let x = stack.permute_input(x, Some(experts));
             let repeats = rows * self.routing.top_k / x.rows.dims()[0];
             let rows_per_expert = (rows * self.routing.top_k).div_ceil(self.routing.experts);
             let kernel =

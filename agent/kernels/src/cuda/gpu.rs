@@ -331,5 +331,5 @@ pub fn element_type(dtype: DType) -> ElemType {
 
 fn into_cube_tensor<const D: usize>(tensor: Tensor<D>) -> CubeTensor {
     let primitive = tensor.try_into_primitive::<Cube>();
-    primitive.expect("the tensor is on a card")
+    primitive.expect("the tensor is on a GPU")
 }

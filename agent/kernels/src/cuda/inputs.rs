@@ -47,6 +47,13 @@ pub struct GpuStepInputs {
     buffer: GpuBuffer,
 }
 
+/// Where the parts of a step's inputs begin in their buffer, in words.
+struct InputOffsets {
+    /// Each of the `row_floats`, then each block table.
+    starts: Vec<usize>,
+    lists_start: usize,
+}
+
 impl HostBlockTable {
     /// An item of a list stands for `block_size` consecutive slots. In a CUDA graph, no row has more than `max_keys`
     /// keys.
@@ -82,7 +89,7 @@ impl HostStepInputs {
             .iter()
             .map(|table| table.lists.len())
             .sum();
-        let words = self.offsets().1 + lists;
+        let words = self.offsets().lists_start + lists;
         let gpu_inputs = self.slice_buffer(gpu, gpu.alloc_growing(words), max_keys);
         if !dry_run::is_on() || words <= MAX_DRY_RUN_WORDS {
             self.refill(gpu, &gpu_inputs);
@@ -96,7 +103,7 @@ impl HostStepInputs {
             .block_tables
             .iter()
             .map(|table| table.max_keys / table.block_size + 1);
-        let words = self.offsets().1 + self.padded_rows() * items.sum::<usize>();
+        let words = self.offsets().lists_start + self.padded_rows() * items.sum::<usize>();
         self.slice_buffer(gpu, gpu.alloc_persistent(4 * words), |table| table.max_keys)
     }
 
@@ -116,8 +123,7 @@ impl HostStepInputs {
         bucket_rows(self.tokens.len())
     }
 
-    /// The offset of each of the `row_floats`, then of each block table; and the offset of the lists.
-    fn offsets(&self) -> (Vec<usize>, usize) {
+    fn offsets(&self) -> InputOffsets {
         let size =
             |width: usize| (self.padded_rows() * width).next_multiple_of(INPUT_ALIGNMENT_WORDS);
         let widths = self
@@ -130,17 +136,23 @@ impl HostStepInputs {
             starts.push(end);
             end += size(width);
         }
-        (starts, end)
+        InputOffsets {
+            starts,
+            lists_start: end,
+        }
     }
 
     fn to_words(&self) -> Vec<u32> {
-        let (starts, end) = self.offsets();
+        let InputOffsets {
+            starts,
+            lists_start,
+        } = self.offsets();
         let mut words = self.tokens.clone();
         for (floats, start) in self.row_floats.iter().zip(&starts) {
             words.resize(*start, 0);
             words.extend(floats.iter().map(|number| number.to_bits()));
         }
-        words.resize(end, 0);
+        words.resize(lists_start, 0);
         for (table, start) in self
             .block_tables
             .iter()
@@ -165,7 +177,7 @@ impl HostStepInputs {
         max_keys: impl Fn(&HostBlockTable) -> usize,
     ) -> GpuStepInputs {
         let rows = self.padded_rows();
-        let (starts, _) = self.offsets();
+        let starts = self.offsets().starts;
         let tensor = |(floats, start): (&Vec<f32>, &usize)| {
             let width = floats.len() / self.tokens.len();
             gpu.wrap(buffer.slice(4 * start, 4 * rows * width), [rows, width])

@@ -98,7 +98,7 @@ impl GpuMatrix {
         let gpu = &self.gpu;
         let rows = tokens.bytes / 4;
         let out = gpu.empty(rows * self.inputs);
-        let (low, high, skipped_packs) = self.half_args();
+        let halves = self.half_args();
         ledger::record_traffic(rows * self.bytes() / self.outputs, out.bytes);
         look_up::launch(
             &gpu.client,
@@ -106,15 +106,15 @@ impl GpuMatrix {
             gpu.block_dim(),
             self.encoding.pack_elements(),
             tokens.arg(),
-            low,
-            high,
+            halves.first,
+            halves.second,
             self.scales_arg(),
             out.arg(),
             first,
             self.outputs,
             self.inputs,
             self.row_packs(),
-            skipped_packs,
+            halves.skipped_packs,
             self.encoding,
             self.encoding.element_types(),
         );
@@ -207,12 +207,17 @@ impl GpuMatrix {
             }
         };
         let rows = rows * repeats;
-        let (norm_weight, epsilon) = x.norm.unzip();
+        let epsilon = x.norm.as_ref().map(|norm| norm.epsilon);
+        let norm_weight = x.norm.map(|norm| norm.weight);
         let x = GpuBuffer::from_tensor(x.rows);
         let norm_weight = norm_weight.map(GpuBuffer::from_tensor);
-        let (residual, swiglu_limit, outputs) = epilogue.into_parts(self.outputs);
+        let EpilogueArgs {
+            residual,
+            swiglu_limit,
+            outputs,
+        } = epilogue.into_args(self.outputs);
         let out = gpu.empty(rows * outputs);
-        let (first, second, skipped_packs) = self.half_args();
+        let halves = self.half_args();
         let is_aligned = self.inputs.is_multiple_of(WEIGHTS_PER_PACK) && width.is_multiple_of(4);
 
         let extra_buffers = [&norm_weight, &self.bias, &residual].into_iter().flatten();
@@ -232,8 +237,8 @@ impl GpuMatrix {
                 if is_aligned { 4 } else { 1 },
                 x.arg(),
                 norm_weight.as_ref().map(GpuBuffer::arg).into(),
-                first,
-                second,
+                halves.first,
+                halves.second,
                 self.scales_arg(),
                 table.map(GpuBuffer::arg).into(),
                 self.bias.as_ref().map(GpuBuffer::arg).into(),
@@ -247,7 +252,7 @@ impl GpuMatrix {
                     self.outputs,
                     self.row_packs(),
                     stored_rows(self.outputs),
-                    skipped_packs,
+                    halves.skipped_packs,
                     epsilon.unwrap_or(0.0),
                     swiglu_limit.unwrap_or(0.0),
                 ),
@@ -270,15 +275,34 @@ impl GpuMatrix {
     }
 }
 
+/// A [`MatmulEpilogue`] as a kernel takes it.
+pub(super) struct EpilogueArgs {
+    pub residual: Option<GpuBuffer>,
+    /// `None` unless the epilogue is a SwiGLU.
+    pub swiglu_limit: Option<f32>,
+    /// The width of the result.
+    pub outputs: usize,
+}
+
 impl MatmulEpilogue {
-    /// The residual, the limit if this is a SwiGLU, and the width of the result.
-    pub(super) fn into_parts(self, outputs: usize) -> (Option<GpuBuffer>, Option<f32>, usize) {
+    /// `outputs` is the width of the matmul's own result.
+    pub(super) fn into_args(self, outputs: usize) -> EpilogueArgs {
         match self {
-            Self::None => (None, None, outputs),
-            Self::Residual(residual) => (Some(GpuBuffer::from_tensor(residual)), None, outputs),
-            Self::SwiGlu(swiglu_limit) => {
-                (None, Some(swiglu_limit.unwrap_or(f32::MAX)), outputs / 2)
-            }
+            Self::None => EpilogueArgs {
+                residual: None,
+                swiglu_limit: None,
+                outputs,
+            },
+            Self::Residual(residual) => EpilogueArgs {
+                residual: Some(GpuBuffer::from_tensor(residual)),
+                swiglu_limit: None,
+                outputs,
+            },
+            Self::SwiGlu(swiglu_limit) => EpilogueArgs {
+                residual: None,
+                swiglu_limit: Some(swiglu_limit.unwrap_or(f32::MAX)),
+                outputs: outputs / 2,
+            },
         }
     }
 }

@@ -13,6 +13,7 @@ use super::check::{KernelCheckKey, compare, seeded_values};
 use super::gpu::GpuBuffer;
 use super::linear::{MatmulEpilogue, RowMapping};
 use super::matrix::{GpuMatrix, WEIGHTS_PER_PACK, WeightEncoding, stored_rows};
+use crate::linear::PendingNorm;
 use crate::{LinearInput, host, values};
 
 /// The rows and the outputs in the sample: more than a tile of the tensor cores has.
@@ -152,9 +153,10 @@ impl GpuMatrix {
             .then(|| seeded_values(rows * outputs, 3));
         let input = LinearInput {
             rows: gpu.tensor(x.clone(), [rows, width]),
-            norm: norm_weight
-                .clone()
-                .map(|norm_weight| (gpu.tensor(norm_weight, [width]), CHECK_NORM_EPSILON)),
+            norm: norm_weight.clone().map(|norm_weight| PendingNorm {
+                weight: gpu.tensor(norm_weight, [width]),
+                epsilon: CHECK_NORM_EPSILON,
+            }),
         };
         let epilogue = match residual.clone() {
             Some(residual) => MatmulEpilogue::Residual(gpu.tensor(residual, [rows, outputs])),

@@ -14,7 +14,7 @@ use rayon::prelude::*;
 use super::gpu::{Gpu, GpuBuffer, element_type, grid};
 use super::prequantized::InputPermutation;
 use crate::cpu::isa::QUANT_BLOCK_SIZE;
-use crate::cpu::pack::PackedWeights;
+use crate::cpu::pack::{PackedWeights, QuantizedBlock};
 use crate::{PackedWeightFormat, WeightRow, dry_run};
 
 /// The weights that a thread reads at once.
@@ -37,6 +37,14 @@ pub struct GpuMatrix {
     pub(super) bias: Option<GpuBuffer>,
     /// The input that each column multiplies, unless the columns are in order.
     pub(super) permutation: Option<InputPermutation>,
+}
+
+/// The buffers with the first and the second half of a matrix's outputs, as arguments of a kernel.
+pub(super) struct MatrixHalfArgs {
+    pub first: BufferArg,
+    pub second: BufferArg,
+    /// The packs that the second buffer lacks at its start.
+    pub skipped_packs: usize,
 }
 
 /// Collects matrices of one shape and encoding in one buffer, so that one launch can use them all.
@@ -90,8 +98,8 @@ impl GpuMatrix {
         Self::encode_and_upload(gpu, encoding, [outputs, inputs], &encode_row, bias)
     }
 
-    /// A matrix in [`WeightEncoding::Nibbles`] or [`WeightEncoding::Bytes`]. For each output, `row` fills in a code for each
-    /// input, and a scale and an offset for each group.
+    /// A matrix in [`WeightEncoding::Nibbles`] or [`WeightEncoding::Bytes`]. For each output, `row` fills in a code for
+    /// each input, and a scale and an offset for each group.
     pub fn from_integers(
         gpu: &Gpu,
         encoding: WeightEncoding,
@@ -178,17 +186,20 @@ impl GpuMatrix {
         self.inputs.next_multiple_of(self.encoding.group_size()) / WEIGHTS_PER_PACK
     }
 
-    /// The buffers with the first and the second half of the outputs, and the number of packs that the second one lacks
-    /// at its start. A matrix in one buffer returns that twice.
-    pub(super) fn half_args(&self) -> (BufferArg, BufferArg, usize) {
+    /// A matrix in one buffer returns that buffer for both halves.
+    pub(super) fn half_args(&self) -> MatrixHalfArgs {
         let arg = |part: &GpuBuffer| part.sized_arg(self.encoding.element_types()[0].size());
         match &self.codes[..] {
-            [first, second] => (
-                arg(first),
-                arg(second),
-                self.outputs.div_ceil(2) * self.row_packs(),
-            ),
-            whole => (arg(&whole[0]), arg(&whole[0]), 0),
+            [first, second] => MatrixHalfArgs {
+                first: arg(first),
+                second: arg(second),
+                skipped_packs: self.outputs.div_ceil(2) * self.row_packs(),
+            },
+            whole => MatrixHalfArgs {
+                first: arg(&whole[0]),
+                second: arg(&whole[0]),
+                skipped_packs: 0,
+            },
         }
     }
 
@@ -408,7 +419,11 @@ fn encode_floats(
 /// Copies a row from the CPU's layout, so that both compute with the same integers.
 fn encode_integers(packed: &PackedWeights, output: usize, codes: &mut [u8], scales: &mut [u8]) {
     for block in 0..packed.inputs().div_ceil(QUANT_BLOCK_SIZE) {
-        let (values, scale, minimum) = packed.quantized_block(output, block);
+        let QuantizedBlock {
+            values,
+            scale,
+            minimum,
+        } = packed.quantized_block(output, block);
         let [scale, minimum] = [scale, minimum].map(half::f16::from_f32);
         if packed.format() == PackedWeightFormat::Int8 {
             codes[block * QUANT_BLOCK_SIZE..][..QUANT_BLOCK_SIZE]

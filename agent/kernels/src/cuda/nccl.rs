@@ -35,6 +35,14 @@ pub struct NcclCommunicator {
     shared: Arc<CommunicatorShared>,
 }
 
+/// One round of an all-reduce, as one rank sees it.
+struct ReduceRound {
+    /// Before the round, groups of this many ranks have the same sum; afterwards, groups of twice as many.
+    group_size: usize,
+    /// See [`partners`].
+    ranks: Vec<usize>,
+}
+
 /// The state that all ranks share.
 #[derive(Debug)]
 struct CommunicatorShared {
@@ -109,10 +117,10 @@ impl NcclCommunicator {
             let end = all_columns[ranks.end - 1].end;
             all.slice(4 * rows * start, 4 * rows * (end - start))
         };
-        for (group_size, ranks) in self
+        let rounds = self
             .rounds()
-            .filter(|(group_size, ranks)| ranks[0] % group_size == 0)
-        {
+            .filter(|round| round.ranks[0] % round.group_size == 0);
+        for ReduceRound { group_size, ranks } in rounds {
             let group = ranks[0]..self.world_size().min(ranks[0] + 2 * group_size);
             let [sum, zeros] = [&shards, &zeros].map(|all| slice_of_ranks(all, group.clone()));
             self.reduce_round(&ranks, &sum, &zeros, DType::F32);
@@ -172,8 +180,8 @@ impl NcclCommunicator {
         }
         let zeros = self.zeros_for(&sum);
         self.flush_and_barrier();
-        for (_, ranks) in self.rounds() {
-            self.reduce_round(&ranks, &sum, &zeros, dtype);
+        for round in self.rounds() {
+            self.reduce_round(&round.ranks, &sum, &zeros, dtype);
         }
         self.sync_collectives();
         if dtype != DType::F32 || residual.is_some() {
@@ -196,25 +204,22 @@ impl NcclCommunicator {
         }
     }
 
-    /// The rounds in which this rank takes part, each a group size and its [`partners`]. Before a round, groups of that
-    /// many ranks have the same sum; afterwards, groups of twice as many.
-    fn rounds(&self) -> impl Iterator<Item = (usize, Vec<usize>)> {
+    /// The rounds in which this rank takes part.
+    fn rounds(&self) -> impl Iterator<Item = ReduceRound> {
         let sizes = (0..self.world_size().next_power_of_two().ilog2()).map(|round| 1 << round);
         sizes
-            .map(|group_size| {
-                (
-                    group_size,
-                    partners(self.rank, self.world_size(), group_size),
-                )
+            .map(|group_size| ReduceRound {
+                group_size,
+                ranks: partners(self.rank, self.world_size(), group_size),
             })
-            .filter(|(_, ranks)| ranks.len() > 1)
+            .filter(|round| round.ranks.len() > 1)
     }
 
     /// Lets NCCL allocate for all rounds while no all-reduce is under way.
     fn init_collectives(&self) {
-        for (_, ranks) in self.rounds() {
+        for round in self.rounds() {
             let mut client = self.gpu().client.clone();
-            client.ensure_init_collective(self.device_ids(&ranks));
+            client.ensure_init_collective(self.device_ids(&round.ranks));
         }
     }
 

@@ -18,8 +18,14 @@ pub struct InputPermutation {
     pub(super) inputs: usize,
 }
 
-/// The expert of each row, and the first expert of the stack. With `None`, rows go round-robin to the matrices.
-type RowExperts<'a> = Option<(&'a GpuBuffer, usize)>;
+/// Assigns rows to the matrices of a stack of experts.
+#[derive(Clone, Copy)]
+pub(super) struct RowExperts<'a> {
+    /// The expert of each row.
+    pub topk_ids: &'a GpuBuffer,
+    /// The first expert of the stack.
+    pub first_expert: usize,
+}
 
 impl GpuMatrix {
     /// See [`crate::DeviceOps::linear_from_quantized`].
@@ -96,9 +102,13 @@ impl GpuMatrix {
         }
     }
 
-    /// Permutes the input like the columns of the weights, if they are permuted. With `topk_ids`, that makes a row for
-    /// each pair of a row and an expert.
-    pub(super) fn permute_input(&self, x: LinearInput, topk_ids: RowExperts<'_>) -> LinearInput {
+    /// Permutes the input like the columns of the weights, if they are permuted. With `experts`, that makes a row for
+    /// each pair of a row and an expert. Without, rows go round-robin to the matrices.
+    pub(super) fn permute_input(
+        &self,
+        x: LinearInput,
+        experts: Option<RowExperts<'_>>,
+    ) -> LinearInput {
         let Some(permutation) = &self.permutation else {
             return x;
         };
@@ -106,7 +116,11 @@ impl GpuMatrix {
         let check = || {
             let indexes = gpu.upload_words((0..permutation.inputs as u32).collect());
             let matrices = gpu.upload_words((0..self.matrices as u32).collect());
-            let permuted = self.launch_permute(permutation, &indexes, Some((&matrices, 0)));
+            let each_matrix = RowExperts {
+                topk_ids: &matrices,
+                first_expert: 0,
+            };
+            let permuted = self.launch_permute(permutation, &indexes, Some(each_matrix));
             if gpu.read(&permuted) == gpu.read(&permutation.sources) {
                 Ok(())
             } else {
@@ -121,7 +135,7 @@ impl GpuMatrix {
             Some(_) => gpu.norm_and_cast(x, DType::F32),
             None => GpuBuffer::from_tensor(x.rows),
         };
-        let out = self.launch_permute(permutation, &x, topk_ids);
+        let out = self.launch_permute(permutation, &x, experts);
         let rows = out.bytes / 4 / self.inputs;
         gpu.wrap(out, [rows, self.inputs]).into()
     }
@@ -130,11 +144,11 @@ impl GpuMatrix {
         &self,
         permutation: &InputPermutation,
         x: &GpuBuffer,
-        topk_ids: RowExperts<'_>,
+        experts: Option<RowExperts<'_>>,
     ) -> GpuBuffer {
         let gpu = &self.gpu;
         let input_rows = x.bytes / 4 / permutation.inputs;
-        let rows = topk_ids.map_or(input_rows, |(topk_ids, _)| topk_ids.bytes / 4);
+        let rows = experts.map_or(input_rows, |experts| experts.topk_ids.bytes / 4);
         let out = gpu.empty(rows * self.inputs);
         ledger::record_traffic(x.bytes + out.bytes, out.bytes);
         reorder::launch(
@@ -143,11 +157,11 @@ impl GpuMatrix {
             gpu.block_dim(),
             x.arg(),
             permutation.sources.arg(),
-            // Without `topk_ids`, this argument is ignored.
-            topk_ids.map_or(x, |(topk_ids, _)| topk_ids).arg(),
+            // Without `experts`, this argument is ignored.
+            experts.map_or(x, |experts| experts.topk_ids).arg(),
             out.arg(),
-            u32::from(topk_ids.is_some()),
-            topk_ids.map_or(0, |(_, first)| first),
+            u32::from(experts.is_some()),
+            experts.map_or(0, |experts| experts.first_expert),
             self.matrices,
             rows / input_rows,
             permutation.inputs,

@@ -9,6 +9,7 @@ use super::gpu::{Gpu, GpuBuffer, element_type, grid};
 use super::linear::inverse_rms;
 use super::nvidia::converge;
 use super::step::{GpuAttentionMetadata, bucket_rows};
+use crate::linear::PendingNorm;
 use crate::{LayerNorm, LinearInput, ledger};
 
 impl Gpu {
@@ -44,7 +45,10 @@ impl Gpu {
         let shape = x.dims();
         let input = LinearInput {
             rows: x,
-            norm: Some((norm.weight.clone(), norm.epsilon)),
+            norm: Some(PendingNorm {
+                weight: norm.weight.clone(),
+                epsilon: norm.epsilon,
+            }),
         };
         let bias = GpuBuffer::from_tensor(norm.bias.clone());
         self.wrap(self.launch_norm(input, Some(bias), DType::F32), shape)
@@ -103,7 +107,8 @@ impl Gpu {
     /// With a bias, this is a layer norm.
     fn launch_norm(&self, x: LinearInput, bias: Option<GpuBuffer>, dtype: DType) -> GpuBuffer {
         let [rows, width] = x.rows.dims();
-        let (norm_weight, epsilon) = x.norm.unzip();
+        let epsilon = x.norm.as_ref().map(|norm| norm.epsilon);
+        let norm_weight = x.norm.map(|norm| norm.weight);
         let out = self.empty((rows * width * dtype.size()).div_ceil(4));
         ledger::record_traffic(4 * rows * width, out.bytes);
         normalize::launch(

@@ -26,6 +26,13 @@ struct RankScoreBuffers {
     buffers: Vec<(ScorerId, GpuBuffer)>,
 }
 
+/// The [`ExpectedScores`] of one scorer on a GPU.
+struct GpuExpectedScores {
+    buffer: GpuBuffer,
+    row_stride: usize,
+    tolerance: f32,
+}
+
 /// Gives the GPUs the scores for the next step.
 pub fn prepare(targets: &Arc<ReplayTargets>, rows: &[usize]) {
     let mut replay = lock();
@@ -51,27 +58,31 @@ pub(super) fn replace_near_scores(gpu: &Gpu, scorer: ScorerKind, scores: Tensor<
     let next = lock()
         .as_mut()
         .and_then(|replay| replay.next_scorer(gpu, scorer));
-    let Some((expected, stride, tolerance)) = next else {
+    let Some(expected) = next else {
         return scores;
     };
     let [rows, width] = scores.dims();
     let scores = GpuBuffer::from_tensor(scores);
     replace_near::launch(
         &gpu.client,
-        grid(stride.div_ceil(gpu.block_dim().x as usize), rows, 1),
+        grid(
+            expected.row_stride.div_ceil(gpu.block_dim().x as usize),
+            rows,
+            1,
+        ),
         gpu.block_dim(),
         scores.arg(),
-        expected.arg(),
+        expected.buffer.arg(),
         width,
-        stride,
-        tolerance,
+        expected.row_stride,
+        expected.tolerance,
     );
     gpu.wrap(scores, [rows, width])
 }
 
 impl GpuScoreReplay {
-    /// Returns the buffer of a GPU's next scorer, the stride of its rows, and its tolerance.
-    fn next_scorer(&mut self, gpu: &Gpu, scorer: ScorerKind) -> Option<(GpuBuffer, usize, f32)> {
+    /// Returns what a GPU's next scorer is expected to compute.
+    fn next_scorer(&mut self, gpu: &Gpu, scorer: ScorerKind) -> Option<GpuExpectedScores> {
         let is_this_gpu = |rank: &RankScoreBuffers| rank.gpu.device_name == gpu.device_name;
         if !self.ranks.iter().any(is_this_gpu) {
             self.ranks.push(RankScoreBuffers {
@@ -92,7 +103,11 @@ impl GpuScoreReplay {
             rank.buffers.push((scorer_id, buffer));
         }
         let (_, buffer) = rank.buffers.iter().find(|(id, _)| *id == scorer_id)?;
-        Some((buffer.clone(), row_stride(expected), expected.tolerance))
+        Some(GpuExpectedScores {
+            buffer: buffer.clone(),
+            row_stride: row_stride(expected),
+            tolerance: expected.tolerance,
+        })
     }
 }
 

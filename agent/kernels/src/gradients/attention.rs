@@ -74,7 +74,8 @@ impl PackedSequences {
     /// position into that position's row of a new matrix.
     fn map_heads<T: Send + Sync + Default>(
         &self,
-        (heads, width): (usize, usize),
+        heads: usize,
+        width: usize,
         compute: impl Fn(Range<usize>, usize) -> T + Sync,
         add: impl Fn(&T, usize, usize, &mut [f32]) + Sync,
     ) -> Vec<f32> {
@@ -108,7 +109,8 @@ pub fn attend(
     let forward = |[qkv]: [&[f32]; 1]| {
         let qkv = MatrixView::new(qkv, inputs);
         sequences.map_heads(
-            (shape.heads, outputs),
+            shape.heads,
+            outputs,
             |rows, head| AttentionHead::new(isa, shape, qkv.rows(rows), head, sequences).forward(),
             |output, head, position, out| {
                 out[head * dim..][..dim].copy_from_slice(&output[position * dim..][..dim]);
@@ -133,7 +135,8 @@ pub fn attend(
             gradients
         };
         [saved.map_heads(
-            (shape.heads, inputs),
+            shape.heads,
+            inputs,
             backward,
             |gradients, head, position, grad_input| {
                 for (gradient, column) in gradients.iter().zip(qkv_offsets(shape, head)) {

@@ -36,6 +36,15 @@ struct GpuSelfTest<'a> {
     cpu_ops: DeviceOps,
 }
 
+/// One check of a self-test.
+struct SelfTestCase<'a> {
+    /// What is checked, for messages.
+    subject: &'static str,
+    /// A layer with the shapes to check.
+    layer: &'a LayerSpec,
+    run: SelfTestFn,
+}
+
 /// The error says which number is wrong.
 type SelfTestResult = Result<(), String>;
 
@@ -48,36 +57,41 @@ impl SelfTestShapes {
         device: ComputeDevice,
         gpu_ops: &'a DeviceOps,
     ) -> impl Iterator<Item = Result<(), cuda::Error>> {
-        self.list_checks()
-            .into_iter()
-            .map(move |(subject, layer, run)| {
-                let gpu_ops = &gpu_ops.without_tensor_cores();
-                let check = GpuSelfTest {
-                    shapes: self,
-                    layer,
-                    gpu_ops,
-                    gpu: gpu_ops.gpu().expect("only cards are checked"),
-                    cpu_ops: DeviceOps::cpu(KernelChoice::Kernels(Isa::best())),
-                };
-                let _step = startup::begin_stage(device, &format!("checking {subject}"));
-                let result = catch_kernel_panic(|| {
-                    ignore_failure(run(&check)).map(|()| check.gpu.release_memory())
-                });
-                cuda::save_kernel_cache();
-                let subject = subject.to_owned();
-                result.flatten().map_err(|reason| cuda::Error::CheckFailed {
-                    device,
-                    subject,
-                    reason,
-                })
+        self.list_checks().into_iter().map(move |case| {
+            let gpu_ops = &gpu_ops.without_tensor_cores();
+            let check = GpuSelfTest {
+                shapes: self,
+                layer: case.layer,
+                gpu_ops,
+                gpu: gpu_ops.gpu().expect("only GPUs are checked"),
+                cpu_ops: DeviceOps::cpu(KernelChoice::Kernels(Isa::best())),
+            };
+            let _step = startup::begin_stage(device, &format!("checking {}", case.subject));
+            let result = catch_kernel_panic(|| {
+                ignore_failure((case.run)(&check)).map(|()| check.gpu.release_memory())
+            });
+            cuda::save_kernel_cache();
+            let subject = case.subject.to_owned();
+            result.flatten().map_err(|reason| cuda::Error::CheckFailed {
+                device,
+                subject,
+                reason,
             })
+        })
     }
 
-    /// One check for each distinct shape of a block, with its name and a layer that has that shape.
-    fn list_checks(&self) -> Vec<(&'static str, &LayerSpec, SelfTestFn)> {
-        let mut checks: Vec<(_, _, SelfTestFn)> = Vec::new();
+    /// One check for each distinct shape of a block.
+    fn list_checks(&self) -> Vec<SelfTestCase<'_>> {
+        let mut checks = Vec::new();
+        let mut add = |subject, layer, run: SelfTestFn| {
+            checks.push(SelfTestCase {
+                subject,
+                layer,
+                run,
+            })
+        };
         for layer in self.distinct_layers(|layer| Some(discriminant(&layer.attention))) {
-            checks.push(("a layer", layer, |check| check.check_layer()));
+            add("a layer", layer, |check| check.check_layer());
         }
         let attention = |layer: &LayerSpec| {
             let sizes = [
@@ -89,38 +103,38 @@ impl SelfTestShapes {
             Some((discriminant(&layer.attention), sizes, layer.qk_norm))
         };
         for layer in self.distinct_layers(attention) {
-            let what = match layer.attention {
+            let subject = match layer.attention {
                 config::AttentionSpec::Gqa { .. } => "grouped attention",
                 config::AttentionSpec::Mla(_) => "latent attention",
                 config::AttentionSpec::Windowed(_) => "windowed attention",
                 config::AttentionSpec::Recurrent(_) => "recurrent attention",
             };
-            checks.push((what, layer, |check| check.check_attention()));
+            add(subject, layer, |check| check.check_attention());
         }
         for layer in self.distinct_layers(|layer| layer.output_gate.then_some(())) {
-            checks.push(("the gates", layer, |check| check.check_gates()));
+            add("the gates", layer, |check| check.check_gates());
         }
         for layer in self.distinct_layers(|layer| Some((layer.indexer?, compression_ratio(layer))))
         {
-            checks.push(("the indexer", layer, |check| check.check_indexer()));
+            add("the indexer", layer, |check| check.check_indexer());
         }
         for layer in self.distinct_layers(|layer| layer.windowed()?.candidates) {
-            checks.push(("the candidates", layer, |check| check.check_candidates()));
+            add("the candidates", layer, |check| check.check_candidates());
         }
         for layer in
             self.distinct_layers(|layer| Some(compression_ratio(layer)).filter(|ratio| *ratio > 1))
         {
-            checks.push(("the compressor", layer, |check| check.check_compressor()));
+            add("the compressor", layer, |check| check.check_compressor());
         }
         if self.streams.is_some() {
-            checks.push(("the streams", &self.layers[0], |check| {
+            add("the streams", &self.layers[0], |check| {
                 check.check_streams()
-            }));
+            });
         }
         for layer in self.distinct_layers(|layer| layer.moe().copied()) {
-            checks.push(("the experts", layer, |check| check.check_experts()));
+            add("the experts", layer, |check| check.check_experts());
         }
-        checks.push(("sampling", &self.layers[0], |check| check.check_sampling()));
+        add("sampling", &self.layers[0], |check| check.check_sampling());
         checks
     }
 

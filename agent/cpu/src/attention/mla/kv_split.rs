@@ -110,7 +110,7 @@ impl<T: KvElement> MlaKvSplit<'_, T> {
                                 }
                                 next_vector += count;
                                 if next_vector >= vectors {
-                                    next_row = next_row + 1;
+                                    next_row += 1;
                                     next_vector = 0;
                                 }
                             }

@@ -12,10 +12,10 @@ mod layout;
 
 use burn::tensor::Tensor;
 
-use self::layout::{MATMUL_TILE_OUTPUTS, MatmulShape, busy_tiles};
+use self::layout::{MATMUL_TILE_OUTPUTS, MatmulShape, SplitKLayout, busy_tiles};
 use super::{CudaKernelSource, SM_COUNT};
 use crate::cuda::gpu::{GpuBuffer, grid};
-use crate::cuda::linear::{MatmulEpilogue, RowMapping};
+use crate::cuda::linear::{EpilogueArgs, MatmulEpilogue, RowMapping};
 use crate::cuda::matrix::{GpuMatrix, WEIGHTS_PER_PACK, WeightEncoding, stored_rows};
 use crate::{LinearInput, ledger};
 
@@ -27,6 +27,33 @@ const MAX_INPUT_SUM_WORDS: usize = 8;
 const THREADS: usize = 256;
 /// The thread blocks that prepare the input, if it has enough elements. That many are always balanced.
 const INPUT_CAST_THREAD_BLOCKS: usize = 6 * SM_COUNT;
+
+/// How the rows of a matmul are divided into tiles.
+struct MatmulTiles<'a> {
+    /// See [`RowMapping::Tiles`].
+    table: Option<&'a GpuBuffer>,
+    tiles: usize,
+    /// The rows of the result for each row of the input.
+    repeats: usize,
+    layout: SplitKLayout,
+}
+
+/// What the kernels need to know about one matmul, beyond its matrix.
+#[derive(Clone, Copy)]
+struct MatmulLaunch {
+    rows: usize,
+    input_rows: usize,
+    repeats: usize,
+    /// The stride of the input's rows.
+    width: usize,
+    stages: usize,
+    tile_rows: usize,
+    layout: SplitKLayout,
+    has_tile_table: bool,
+    has_residual: bool,
+    norm_epsilon: Option<f32>,
+    swiglu_limit: Option<f32>,
+}
 
 impl GpuMatrix {
     pub(in crate::cuda) fn can_use_tensor_cores(&self) -> bool {
@@ -69,82 +96,46 @@ impl GpuMatrix {
         let encoding = self.encoding;
         let [input_rows, width] = x.rows.dims();
         assert!(width >= self.inputs, "a row has all inputs");
-        let (table, tiles, repeats, mut layout) = match mapping {
-            RowMapping::RoundRobin => {
-                let tiles = (input_rows / self.matrices).div_ceil(tile_rows) * self.matrices;
-                (None, tiles, 1, self.matmul_shape(false).layout(tiles))
-            }
-            RowMapping::Tiles {
-                table,
-                tile_rows: table_tile_rows,
-                repeats,
-                mean_rows,
-            } => {
-                assert_eq!(table_tile_rows, tile_rows, "the table is for this kernel");
-                let layout = self.matmul_shape(true).layout_for_about(busy_tiles(
-                    self.matrices,
-                    mean_rows,
-                    tile_rows,
-                ));
-                (
-                    Some(table),
-                    table.bytes / 4 / (1 + table_tile_rows),
-                    repeats,
-                    layout,
-                )
-            }
-        };
+        let MatmulTiles {
+            table,
+            tiles,
+            repeats,
+            mut layout,
+        } = self.plan_tiles(mapping, input_rows, tile_rows);
         layout.whole_columns = whole_columns.unwrap_or(layout.whole_columns);
         let rows = input_rows * repeats;
-        let half = self.outputs.div_ceil(2);
         let stages = (self.inputs * encoding.bits()).div_ceil(WEIGHT_BITS_PER_STAGE);
-        let stored_inputs = self.row_packs() * WEIGHTS_PER_PACK;
         let padded_inputs = stages * WEIGHT_BITS_PER_STAGE / encoding.bits();
 
-        let (norm_weight, epsilon) = x.norm.unzip();
+        let norm_epsilon = x.norm.as_ref().map(|norm| norm.epsilon);
+        let norm_weight = x.norm.map(|norm| norm.weight);
         let x = GpuBuffer::from_tensor(x.rows);
         let norm_weight = norm_weight.map(GpuBuffer::from_tensor);
-        let (residual, swiglu_limit, outputs) = epilogue.into_parts(self.outputs);
-        let sizes = {
-            let epilogue_flags = [
-                self.bias.is_some(),
-                residual.is_some(),
-                swiglu_limit.is_some(),
-            ];
-            [
-                &[rows, input_rows, repeats, width, self.inputs, self.outputs][..],
-                &[
-                    self.matrices,
-                    stored_rows(self.outputs),
-                    (self.codes.len() - 1) * half,
-                ],
-                &[
-                    stored_inputs * encoding.bits() / 128,
-                    stored_inputs / encoding.group_size(),
-                    stages,
-                ],
-                &[
-                    layout.k_splits,
-                    tile_rows,
-                    layout.unsplit_columns,
-                    layout.whole_columns,
-                ],
-                &[norm_weight.is_some(), table.is_some()].map(usize::from),
-                &epilogue_flags.map(usize::from),
-                &[epsilon, swiglu_limit].map(|number| number.unwrap_or(0.0).to_bits() as usize),
-            ]
-            .concat()
-        };
+        let EpilogueArgs {
+            residual,
+            swiglu_limit,
+            outputs,
+        } = epilogue.into_args(self.outputs);
+        let sizes = self.kernel_sizes(MatmulLaunch {
+            rows,
+            input_rows,
+            repeats,
+            width,
+            stages,
+            tile_rows,
+            layout,
+            has_tile_table: table.is_some(),
+            has_residual: residual.is_some(),
+            norm_epsilon,
+            swiglu_limit,
+        });
+
         let cast_input = gpu.empty(input_rows * padded_inputs * encoding.bits().max(16) / 32);
-        // The kernel reads the input sums a stage ahead. Only integers have offsets, which need them.
-        let input_sums = match encoding {
-            WeightEncoding::Int8
-            | WeightEncoding::Int4
-            | WeightEncoding::Nibbles(_)
-            | WeightEncoding::Bytes(_) => {
-                gpu.empty(input_rows * (stages + 1) * MAX_INPUT_SUM_WORDS)
-            }
-            _ => cast_input.clone(),
+        // The kernel reads the input sums a stage ahead. Only offsets need them.
+        let input_sums = if has_offsets(encoding) {
+            gpu.empty(input_rows * (stages + 1) * MAX_INPUT_SUM_WORDS)
+        } else {
+            cast_input.clone()
         };
         let out = gpu.empty(rows * outputs);
         let partials = match layout.partial_blocks() {
@@ -168,22 +159,19 @@ impl GpuMatrix {
         .map(|buffer| buffer.unwrap_or(&x));
         let first = &self.codes[0];
         let second = &self.codes[self.codes.len() - 1];
-        let parts = padded_inputs
+        let cast_rows = if repeats == 1 {
+            listed_rows
+        } else {
+            input_rows
+        };
+        let cast_parts = padded_inputs
             .div_ceil(4 * THREADS)
             .min(INPUT_CAST_THREAD_BLOCKS.div_ceil(input_rows));
         // SAFETY: the buffers have these sizes, and a table names only rows of the result and matrices of this stack.
         unsafe {
             kernel_source("factors", THREADS, defines(encoding, 0)).launch(
                 gpu,
-                grid(
-                    if repeats == 1 {
-                        listed_rows
-                    } else {
-                        input_rows
-                    },
-                    parts,
-                    1,
-                ),
+                grid(cast_rows, cast_parts, 1),
                 &[&x, norm_arg, table_arg],
                 &[&cast_input, &input_sums],
                 &sizes,
@@ -223,6 +211,73 @@ impl GpuMatrix {
         gpu.wrap(out, [rows, outputs])
     }
 
+    fn plan_tiles<'a>(
+        &self,
+        mapping: RowMapping<'a>,
+        input_rows: usize,
+        tile_rows: usize,
+    ) -> MatmulTiles<'a> {
+        match mapping {
+            RowMapping::RoundRobin => {
+                let tiles = (input_rows / self.matrices).div_ceil(tile_rows) * self.matrices;
+                MatmulTiles {
+                    table: None,
+                    tiles,
+                    repeats: 1,
+                    layout: self.matmul_shape(false).layout(tiles),
+                }
+            }
+            RowMapping::Tiles {
+                table,
+                tile_rows: table_tile_rows,
+                repeats,
+                mean_rows,
+            } => {
+                assert_eq!(table_tile_rows, tile_rows, "the table is for this kernel");
+                let busy_tiles = busy_tiles(self.matrices, mean_rows, tile_rows);
+                let layout = self.matmul_shape(true).layout_for_about(busy_tiles);
+                MatmulTiles {
+                    table: Some(table),
+                    tiles: table.bytes / 4 / (1 + table_tile_rows),
+                    repeats,
+                    layout,
+                }
+            }
+        }
+    }
+
+    /// The struct of sizes that all kernels of `product.cu` take, field by field.
+    fn kernel_sizes(&self, launch: MatmulLaunch) -> Vec<usize> {
+        let half = self.outputs.div_ceil(2);
+        let stored_inputs = self.row_packs() * WEIGHTS_PER_PACK;
+        let float_bits = |number: Option<f32>| number.unwrap_or(0.0).to_bits() as usize;
+        vec![
+            launch.rows,
+            launch.input_rows,
+            launch.repeats,
+            launch.width,
+            self.inputs,
+            self.outputs,
+            self.matrices,
+            stored_rows(self.outputs),
+            (self.codes.len() - 1) * half,
+            stored_inputs * self.encoding.bits() / 128,
+            stored_inputs / self.encoding.group_size(),
+            launch.stages,
+            launch.layout.k_splits,
+            launch.tile_rows,
+            launch.layout.unsplit_columns,
+            launch.layout.whole_columns,
+            usize::from(launch.norm_epsilon.is_some()),
+            usize::from(launch.has_tile_table),
+            usize::from(self.bias.is_some()),
+            usize::from(launch.has_residual),
+            usize::from(launch.swiglu_limit.is_some()),
+            float_bits(launch.norm_epsilon),
+            float_bits(launch.swiglu_limit),
+        ]
+    }
+
     fn matmul_shape(&self, has_tile_table: bool) -> MatmulShape {
         MatmulShape {
             outputs: self.outputs,
@@ -232,6 +287,17 @@ impl GpuMatrix {
             matrices: if has_tile_table { 1 } else { self.matrices },
         }
     }
+}
+
+/// Only integers have offsets.
+fn has_offsets(encoding: WeightEncoding) -> bool {
+    matches!(
+        encoding,
+        WeightEncoding::Int8
+            | WeightEncoding::Int4
+            | WeightEncoding::Nibbles(_)
+            | WeightEncoding::Bytes(_)
+    )
 }
 
 fn defines(encoding: WeightEncoding, tile_rows: usize) -> Vec<(&'static str, usize)> {

@@ -304,7 +304,7 @@ fn the_indexer_agrees() {
 /// A cache of 97 slots.
 fn filled(ops: &DeviceOps, width: usize) -> GpuKvCache {
     let gpu = ops.gpu().unwrap();
-    let kv_cache: _ = GpuKvCache::new(gpu, KvCacheFormat::F16, 97, 1, width);
+    let kv_cache = GpuKvCache::new(gpu, KvCacheFormat::F16, 97, 1, width);
     let slots: Vec<_> = (0..97).map(|slot| vec![slot]).collect();
     kv_cache.store(
         ops.tensor(seeded_values(97 * width, 1), [97, width]),

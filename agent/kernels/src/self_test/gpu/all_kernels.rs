@@ -96,7 +96,7 @@ fn run_graph(ops: &DeviceOps) {
 
 /// Attention and the indexer check themselves at their first use, here with a single key.
 fn run_attention(ops: &DeviceOps, format: KvCacheFormat) {
-    let gpu = ops.gpu().expect("only cards are checked");
+    let gpu = ops.gpu().expect("only GPUs are checked");
     let block_table = cuda::BlockTable::contiguous(gpu, 1, crate::BLOCK_TOKENS);
     for (key_dim, value_dim) in [(128, 128), (576, 512)] {
         let kv_cache = cuda::GpuKvCache::new(gpu, format, 1, crate::BLOCK_TOKENS, key_dim);

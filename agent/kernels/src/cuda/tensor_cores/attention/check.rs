@@ -21,7 +21,8 @@ const SHORT_ROW_KEYS: usize = CHUNK + 37;
 const CHECKED_SHORT_ROWS: usize = 16;
 /// The fewest keys of the longest row. It has more if no KV split would take a second chunk otherwise.
 const MIN_LONG_ROW_KEYS: usize = 4200;
-/// The last [`SHORT_ROW_KEYS`] keys of the longest row are larger by this factor. Otherwise they would vanish in its average.
+/// The last [`SHORT_ROW_KEYS`] keys of the longest row are larger by this factor. Otherwise they would vanish in its
+/// average.
 const LATE_KEY_SCALE: f32 = 4.0;
 
 impl GpuKvCache {
