@@ -14,8 +14,9 @@ use izar_text::ShownSpecialTokens;
 use izar_text::answer_parser::AnswerParser;
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::TurnClaim;
 use super::hosted::HostedRequest;
-use super::{TurnClaim, check_repeatable};
+use super::identity::check_repeatable;
 use crate::audit_content::AuditedBody;
 use crate::auth::ApiCaller;
 use crate::cacheable::CacheableRequest;

@@ -24,11 +24,9 @@ use izar_state::items::ItemKind;
 use serde_json::Value;
 
 use super::images::{self, all_attachments};
+use super::sampling::resolve_sampling;
 use super::tokenize::chat_bytes;
-use super::{
-    AdmissionRequest, AdmittedRequest, assemble, files, quota_limit, references, resolve_sampling,
-    trim,
-};
+use super::{AdmissionRequest, AdmittedRequest, assemble, files, quota_limit, references, trim};
 use crate::error::Error;
 use crate::gate::GateProof;
 use crate::input::{Prompt, PromptOverflowPolicy, ReasoningPlacement, RequestOptions};

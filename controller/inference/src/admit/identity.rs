@@ -1,0 +1,192 @@
+//! Identifies an answer, so that the answer cache can hold it, a stream can resume it, and a retry can repeat it.
+
+use izar_common::id::Hash;
+use izar_common::seal::HmacPepper;
+
+use super::prompt::TokenizedPrompt;
+use super::sampling::GenerationPlan;
+use super::{AdmissionRequest, TurnClaim};
+use crate::InferenceService;
+use crate::cacheable::{self, CacheableRequest, CachedRequestIdentity};
+use crate::cursor::{self, StreamCursor, StreamMac};
+use crate::error::Error;
+use crate::gate::GateResult;
+use crate::input::ReasoningPlacement;
+use crate::models::ResolvedModel;
+use crate::word_lists::WordListCheck;
+
+/// What an answer is recognized by, in the answer cache and in a stream.
+pub struct AnswerIdentity {
+    /// Set if the request uses the answer cache.
+    pub cacheable: Option<CacheableRequest>,
+    /// The sampling seed, if the answer cache has chosen it.
+    pub cache_seed: Option<u64>,
+    pub cursor: StreamCursor,
+}
+
+/// Settles the seed and the final length in `plan`. Refuses a resumed or repeated request whose answer would differ.
+pub fn identify_answer(
+    inference: &InferenceService,
+    model: &ResolvedModel,
+    request: &mut AdmissionRequest,
+    gate_result: &GateResult,
+    prompt: &TokenizedPrompt,
+    plan: &mut GenerationPlan,
+) -> Result<AnswerIdentity, Error> {
+    let AdmissionRequest {
+        ctx,
+        caller,
+        claim,
+        options,
+        ..
+    } = request;
+    let sampling = &mut plan.sampling;
+    let word_list_check = gate_result.word_list_check.as_ref();
+    let word_list_version = word_list_check.map(|check| check.version);
+    let is_prompt_stopped = word_list_check
+        .and_then(WordListCheck::stopping_category)
+        .is_some();
+    let uses_cache = ctx.may_use_cache
+        && !is_prompt_stopped
+        && plan.quota_max_tokens.is_none()
+        && !options.shows_special_tokens
+        && cacheable::is_cacheable(caller.project.cache, options, sampling);
+    let cacheable = uses_cache.then(|| {
+        let identity = CachedRequestIdentity {
+            tenant: &caller.tenant,
+            revision: model.weights_hash(),
+            engine: &model.engine,
+            filter: word_list_version,
+            prompt: &prompt.token_ids,
+            sampling,
+            seed: options.seed.filter(|_| sampling.temperature > 0.0),
+            stops: &options.stop_strings,
+            echo: options.echo,
+            continues: prompt.is_continued(),
+            is_parsed: plan.answer_parser.is_some(),
+            hides_reasoning: options.reasoning == ReasoningPlacement::Hidden,
+            single_call: !options.parallel_tool_calls,
+        };
+        CacheableRequest::new(&inference.pepper, &identity)
+    });
+    let cache_seed =
+        choose_cache_seed(inference, claim, cacheable.as_ref()).filter(|_| options.seed.is_none());
+    // The default seed is derived from the turn id, so that a repeated request samples the same tokens.
+    sampling.seed = options.seed.or(cache_seed).unwrap_or(ctx.turn.seed());
+
+    let stream_identity = cursor::StreamIdentity {
+        turn: ctx.turn,
+        key: &caller.key.id,
+        revision: model.weights_hash(),
+        prompt: &prompt.token_ids,
+        sampling,
+        stops: &options.stop_strings,
+        echo: options.echo,
+        choices: options.choice_count,
+        inline_reasoning: options.reasoning == ReasoningPlacement::Inline,
+        hides_reasoning: options.reasoning == ReasoningPlacement::Hidden,
+        single_call: !options.parallel_tool_calls,
+        is_held: gate_result
+            .guard_check
+            .as_ref()
+            .is_some_and(|check| check.settings.checks_answers),
+        filter: word_list_version,
+    };
+    let cursor = resolve_cursor(&inference.pepper, &stream_identity, options.stream, claim)?;
+    // The quota's limit is applied after the cursor's MAC is computed, so that the other site can resume the stream
+    // without knowing it.
+    if let Some(quota_max_tokens) = plan.quota_max_tokens {
+        sampling.max_tokens = quota_max_tokens;
+        options.omissions.add("max_tokens", "quota");
+    }
+    check_repeatable(
+        claim,
+        model,
+        word_list_version,
+        prompt.token_ids.len(),
+        sampling.max_tokens,
+    )?;
+
+    Ok(AnswerIdentity {
+        cacheable: cacheable.filter(|_| claim.existing_turn().is_none()),
+        cache_seed,
+        cursor,
+    })
+}
+
+/// The seed that the answer cache chooses. A resumed or repeated turn keeps the seed in its record, whatever the
+/// headers and the project's settings say now.
+fn choose_cache_seed(
+    inference: &InferenceService,
+    claim: &TurnClaim,
+    cacheable: Option<&CacheableRequest>,
+) -> Option<u64> {
+    let recorded = claim.existing_turn().and_then(|id| {
+        let state = inference.raft.state();
+        state.read(|state| Some(state.turn(&id)?.opening.details.cache_seed))
+    });
+    recorded.unwrap_or(cacheable.map(CacheableRequest::seed))
+}
+
+/// Finds where the client is in its stream. Refuses to resume a stream that another request began.
+fn resolve_cursor(
+    pepper: &HmacPepper,
+    identity: &cursor::StreamIdentity<'_>,
+    is_streaming: bool,
+    claim: &TurnClaim,
+) -> Result<StreamCursor, Error> {
+    let TurnClaim::Resume(cursor) = claim else {
+        // Only streams can be resumed, so a non-streaming answer needs no MAC.
+        let mac = if is_streaming {
+            StreamMac::compute(pepper, identity)
+        } else {
+            StreamMac::default()
+        };
+        return Ok(StreamCursor {
+            numerics: claim.required_numerics(),
+            ..StreamCursor::at_start(identity.turn, mac, identity.choices)
+        });
+    };
+    // The stream may have begun under another pepper that is still accepted.
+    let is_same_request = cursor.mac == StreamMac::compute(pepper, identity)
+        || pepper
+            .others()
+            .any(|other_pepper| cursor.mac == StreamMac::compute(other_pepper, identity));
+    if is_same_request && cursor.received_events.len() == identity.choices as usize {
+        Ok(cursor.clone())
+    } else {
+        Err(Error::UnknownStream)
+    }
+}
+
+/// Checks that a repeated request would still get the same answer.
+pub fn check_repeatable(
+    claim: &TurnClaim,
+    model: &ResolvedModel,
+    word_list_version: Option<Hash>,
+    prompt_tokens: usize,
+    max_tokens: u32,
+) -> Result<(), Error> {
+    let TurnClaim::Repeat(first_turn) = claim else {
+        return Ok(());
+    };
+    let opening = &first_turn.opening;
+    let answer_lost = |reason: &str| {
+        Err(Error::AnswerLost {
+            reason: reason.to_owned(),
+        })
+    };
+    if (&opening.deployment, opening.revision) != (&model.deployment, model.revision) {
+        return answer_lost("the deployment has changed to another revision of the model");
+    }
+    // A turn that broke off has no answer to repeat, so it runs again under the current list.
+    if opening.details.filter != word_list_version
+        && (first_turn.closed.is_none() || first_turn.is_finished())
+    {
+        return answer_lost("the project's word list has changed");
+    }
+    if opening.max_tokens != max_tokens || opening.prompt_tokens as usize != prompt_tokens {
+        return answer_lost("the deployment's context length has changed");
+    }
+    Ok(())
+}
