@@ -16,11 +16,11 @@ def in_source(root: Path) -> set[Code]:
 
 
 def of_requests(file: Path) -> set[Code]:
-    """Reads the calls `row(status, type, code, …)` in `Error::row`. Fails on one that it cannot read."""
+    """Reads the calls `spec(status, type, code, …)` in `Error::http_spec`. Fails on one that it cannot read."""
     source = without_tests(file)
     constants = dict(re.findall(r'const (\w+): &str = "(\w+)"', source))
     codes = set()
-    for arguments in re.findall(r"(?<!fn )\brow\(([^)]+)", source):
+    for arguments in re.findall(r"\bspec\(([^)]+)", source):
         status, _, code = (argument.strip() for argument in arguments.split(",")[:3])
         codes.add((code.strip('"') if code.startswith('"') else constants[code], status))
     return codes
@@ -34,11 +34,11 @@ def of_objects(controller: Path) -> set[Code]:
     codes = re.findall(r'\bcode"?: "(\w+)"', source)
 
     # These files pass a code as the first argument of their own functions.
-    helpers = without_tests(batches / "reader.rs") + without_tests(routes / "jobs.rs")
-    codes += re.findall(r'\b(?:fault|give_up|wrong|failed)\(\s*"(\w+)"', helpers)
+    helpers = without_tests(batches / "parser.rs") + without_tests(routes / "jobs.rs")
+    codes += re.findall(r'\b(?:line_error|give_up|field_error|failed)\(\s*"(\w+)"', helpers)
 
     # An unanswered line is named after the status with which its batch stopped.
-    [statuses] = re.findall(r"(?s)impl Stop \{.*?fn status(.*?)\n    \}", source)
+    [statuses] = re.findall(r"(?s)impl BatchStopReason \{.*?fn status(.*?)\n    \}", source)
     codes += [f"batch_{status}" for status in re.findall(r'=> "(\w+)"', statuses)]
     return {(code, "") for code in codes}
 

@@ -65,7 +65,7 @@ def declared():
     for name, labels, maker in re.findall(r'(?s)Family::register\(\s*\w+,\s*"(\w+)".*?&\[(.*?)\],[\s|]*(\w+)', source):
         suffix, kind = ("_total", "counter") if maker == "Counter" else ("", "histogram")
         found[name + suffix] = (kind, set(re.findall(r"\w+", labels)))
-    for name, kind in re.findall(r'(?s)\.numbers?\(\s*"(izar_\w+)".*?Kind::(\w+)', source):
+    for name, kind in re.findall(r'(?s)\.register_(?:scalar|labeled)\(\s*"(izar_\w+)".*?Kind::(\w+)', source):
         found[name] = (kind.lower(), None)
     return found
 

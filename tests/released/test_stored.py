@@ -71,7 +71,7 @@ class Restarted(Unpacked):
         super().setUpClass()
         cls.testbed.start(*CONTROLLERS["a"], "b-c1")
         cls.testbed.wait_for_quorum("a-c1")
-        # The job would keep a core busy; `Unfinished` tests it.
+        # The job would keep a core busy; `CancelTurnOnDrop` tests it.
         cls.testbed.api(cls.keys["research"], f"POST /v1/fine_tuning/jobs/{cls.ids['unfinished job']}/cancel")
         cls.testbed.start("a-agent", "b-agent")
         for node in ("a-c1", "b-c1"):

@@ -76,10 +76,10 @@ fn every_metric_in_an_alert_exists() {
             .unwrap()
             .map(|entry| entry.unwrap().path())
         {
-            match entry.extension().is_some_and(|end| end == "rs") {
-                true => sources += &std::fs::read_to_string(&entry).unwrap(),
-                false if entry.is_dir() => folders.push(entry),
-                false => {}
+            if entry.extension().is_some_and(|end| end == "rs") {
+                sources += &std::fs::read_to_string(&entry).unwrap();
+            } else if entry.is_dir() {
+                folders.push(entry);
             }
         }
     }

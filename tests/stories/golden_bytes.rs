@@ -130,67 +130,68 @@ fn every_message_matches_its_golden_bytes() {
     assert!(frames.problems.is_empty(), "{}", frames.problems.join("\n"));
 }
 
-/// Every `impl Wire` in the daemons' sources, except in tests, is checked above. The exceptions are
+/// Every `impl WireMessage` in the daemons' sources, except in tests, is checked above. The exceptions are
 /// frames that stay on a controller's own disk; rows have their golden bytes in `golden_rows`.
 #[test]
 fn no_message_is_without_golden_bytes() {
     let known = [
-        "Hello",
-        "Welcome",
-        "Open",
-        "Up",
-        "Down",
-        "KeyRequest",
-        "KeyReply",
-        "Submit",
-        "Origin",
-        "Remedy",
-        "Lacking",
-        "Part",
+        "HandshakeHello",
+        "HandshakeResponse",
+        "StreamKind",
+        "AgentToController",
+        "ControllerToAgent",
+        "ModelKeyRequest",
+        "ModelKeyResponse",
+        "SubmitJob",
+        "JobOrigin",
+        "FaultRemedy",
+        "MissingImages",
+        "PixelChunk",
         "JobEvent",
-        "Resume",
-        "Resumed",
-        "Recall",
-        "Recalled",
-        "LogRequest",
-        "LogLines",
-        "SupportRequest",
-        "SupportReply",
-        "ComputedRequest",
-        "ComputedReply",
-        "ToWorker",
-        "FromWorker",
-        "RaftBatch",
-        "Proposal",
+        "ResumeJobRequest",
+        "ResumeJobResponse",
+        "FetchSealedRequest",
+        "SealedRequestResponse",
+        "WorkerLogRequest",
+        "WorkerLogResponse",
+        "SupportBundleRequest",
+        "SupportBundleResponse",
+        "ComputedTokensRequest",
+        "ComputedTokensResponse",
+        "AgentToWorker",
+        "WorkerToAgent",
+        "RaftMessageBatch",
+        "ForwardedProposal",
         "BlobRequest",
-        "ExplainRequest",
-        "ExplainAnswer",
+        "ExplainTurnRequest",
+        "ExplainTurnResponse",
         "RejoinRequest",
-        "RejoinAnswer",
-        "SealedMembers",
-        "About",
-        "ReadingAnswer",
-        "ReportFrame",
-        "BlobAnswer",
-        "Batch",
-        "Request",
-        "Answer",
+        "RejoinResponse",
+        "SealedMemberList",
+        "ControllerSelfReport",
+        "CountersResponse",
+        "PeerReportFrame",
+        "BlobResponse",
+        "CommandBatch",
+        "PieceRequest",
+        "PartnerRequest",
+        "PieceResponse",
+        "PartnerResponse",
         // On disk: rows of the state, the store's head, sealed audit segments, and Raft's log.
-        "Value",
-        "Head",
-        "Sealed",
-        "StoredEntry",
+        "StoreHeader",
+        "SealedAuditSegment",
+        "StoredLogEntry",
         "StoredHardState",
-        "Position",
+        "LogPosition",
         "StoredIncarnation",
         // On disk: turns that will be recorded once there is a quorum again.
-        "Note",
-        "Envelope",
+        "ProvisionalLogEntry",
+        "KmsEnvelopeHeader",
         // On disk, but made again if it cannot be read.
-        "Index",
-        "Saved",
+        "AuditSegmentIndex",
+        "HistoryFileHeader",
     ];
-    let mut unknown = Vec::new();
+    let mut found = BTreeSet::new();
     let mut folders: Vec<PathBuf> = ["common", "controller", "agent"]
         .map(|f| repository().join(f))
         .into();
@@ -210,24 +211,23 @@ fn no_message_is_without_golden_bytes() {
                 .lines()
                 .filter(|_| path.file_name().is_some_and(|name| name != "tests.rs"))
             {
-                let Some(rest) = line.strip_prefix("impl Wire for ") else {
+                let Some(rest) = line.strip_prefix("impl WireMessage for ") else {
                     continue;
                 };
                 let message = rest.split([' ', '{']).next().unwrap_or_default();
-                let is_row = text.contains(&format!("impl Replicated for {message} "));
+                let is_row = text.contains(&format!("impl ReplicatedRow for {message} "));
                 // The processes of a split model are always the same program.
-                if !is_row
-                    && !path.ends_with("agent/engine/src/split.rs")
-                    && !known.contains(&message)
-                {
-                    unknown.push(format!("{message} in {}", path.display()));
+                if !is_row && !path.ends_with("agent/engine/src/split.rs") {
+                    found.insert(message.to_owned());
                 }
             }
         }
     }
+    let known = BTreeSet::from(known.map(str::to_owned));
+    let differing: Vec<_> = found.symmetric_difference(&known).collect();
     assert!(
-        unknown.is_empty(),
-        "messages without golden bytes: {unknown:?}"
+        differing.is_empty(),
+        "messages without golden bytes, or that no longer exist: {differing:?}"
     );
 }
 

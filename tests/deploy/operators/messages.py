@@ -10,18 +10,19 @@ PLACE = re.compile(r"`?\{[^{}]*\}`?")
 SOURCES = {
     "controller/admin/src": "control/**/* alerts alerts/rules",
     "controller/cluster/src": "import import/checksums import/external import/peers",
-    "controller/consensus/src": "raft/room",
+    "controller/consensus/src": "raft/disk_space",
     "controller/filter/src": "list",
     "controller/hub/src": "*",
-    "controller/scheduler/src": "cards fleet paces planner/fit planner/outlook sizing/advice sizing/report",
+    "controller/scheduler/src": "fleet gpu_inventory planner/feasibility planner/fit sizing/advice sizing/report "
+    "stragglers",
     "controller/state/src": "deployments/routes reports",
     "common": "src/engines src/wire/external http/src/error",
-    "agent/src": "gpu/judge gpu/verdict worker/files worker/graphs worker/process worker/replica",
+    "agent/src": "gpu/fault_rules gpu/health_tracker worker/files worker/graphs worker/process worker/replica",
 }
 # Files that only the command line reaches, or whose strings are no messages.
 UNREACHED = {
-    "controller/admin/src/control": "backup clock console controllers disks gpus history manual objects "
-    "oidc/provider peer pulls routes routes/* sites storage visits",
+    "controller/admin/src/control": "backup backup_history call_audit clock console controllers disks gpus manual "
+    "objects oidc/jwks pulls routes routes/* sites socket storage",
     "controller/hub/src": "folder local",
 }
 # The beginnings of other strings that the console never shows as a message.
@@ -33,7 +34,7 @@ UNSHOWN = (
     "computed a digest",
     "test notification",
     "downloading {",
-    "{why}; trying again",
+    "{reason}; trying again",
     "watch of a worker",
     "the provider {cause}",
     "Failures in a row of ",
@@ -41,11 +42,12 @@ UNSHOWN = (
     "Bearer ",
     "blob {",
     "oidc:",
+    "struct ",
 )
 # Strings that are not a sentence until they are put together, each with an example.
 PIECES = {
     "{unit}_per_day: {used} / {limit}": "calls_per_day: 4 / 5; tokens_per_day: 80 / 100",
-    "model: there is no {wanted}; {registered}": "model: there is no x; registered: a, b",
+    "model: there is no {name}; {registered}": "model: there is no x; registered: a, b",
     "registered: {}": "model: there is no x; registered: a",
     "no model is registered": "model: there is no x; no model is registered",
 }

@@ -74,7 +74,8 @@ class Translations(Translated):
         self.assert_explained([{"status": HTTPStatus[name].value, "message": "it went wrong"} for name in statuses])
 
     def test_every_refusal_of_the_state_and_of_a_document(self):
-        for path, name in (("state/src/base/rejection.rs", "Rejection"), ("documents/src/document.rs", "Error")):
+        enums = {"state/src/base/rejection.rs": "CommandRejection", "documents/src/document.rs": "Error"}
+        for path, name in enums.items():
             self.assert_explained([{"message": text} for text in sentences(block(path, f"pub enum {name}"))])
 
     def test_every_warning_about_a_document_or_a_word_list(self):
@@ -94,10 +95,10 @@ class Translations(Translated):
             self.assertEqual([part for part in PLACE.split(sentence) if part.strip(":; ") not in code], [], sentence)
 
     def test_every_audit_event(self):
-        variants = re.findall(r"(?m)^    (\w+)( \{[^}]*)?", block("state/src/lib.rs", "pub enum Event"))
+        variants = re.findall(r"(?m)^    (\w+)( \{[^}]*)?", block("state/src/lib.rs", "pub enum AuditEvent"))
         fields = {re.sub(r"\B(?=[A-Z])", "_", name).lower(): re.findall(r"(\w+): ", body) for name, body in variants}
         # Its JSON has the call's fields in place of `call`.
-        fields["called"] = re.findall(r"pub (\w+): ", block("state/src/audit.rs", "pub struct Call"))
+        fields["called"] = re.findall(r"pub (\w+): ", block("state/src/audit.rs", "pub struct AuditedApiCall"))
         events = exported("zh-CN-events.js", "EVENTS")
         self.assertEqual(set(events), set(fields))
         for event, texts in events.items():

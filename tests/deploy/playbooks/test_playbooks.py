@@ -535,7 +535,7 @@ class Playbooks(unittest.TestCase):
 
     def test_a_site_may_have_as_many_controllers_as_the_product_allows(self):
         source = (ANSIBLE.parent / "controller/state/src/cluster/members.rs").read_text()
-        limit = int(re.search(r"pub const LIMIT: usize = (\d+);", source).group(1))
+        limit = int(re.search(r"pub const MAX_CONTROLLERS: usize = (\d+);", source).group(1))
         release = self.release()
         del release["cluster_address"], release["controller_member"]
         look = {"ansible.builtin.include_role": {"name": "base", "tasks_from": "preflight"}}

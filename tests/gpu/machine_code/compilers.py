@@ -27,7 +27,7 @@ class Kernel:
 
 
 def with_nvrtc(file: str, name: str, constants: Mapping[str, int], sources: Path = SOURCES) -> Kernel:
-    """Compiles a kernel as `Source` in `tensor_cores.rs` does. The constants include THREADS."""
+    """Compiles a kernel as `CudaKernelSource` in `tensor_cores.rs` does. The constants include THREADS."""
     lines = [f"#define NAME {name}_entry", f"#define {name}", f"#define SHARED_BYTES {SHARED_BYTES}u"]
     lines += [f"#define {constant} {value}u" for constant, value in constants.items()]
     lines += [(sources / part).read_text() for part in ("instructions.cu", file)]

@@ -11,7 +11,7 @@ const STATE: &str = "controller/state/src/";
 /// The top-level modules of the state. Each may use only those before it.
 const ORDER: &[&str] = &[
     "base",
-    "ageing",
+    "site_date",
     "partner",
     "access",
     "deployments",
@@ -27,27 +27,33 @@ const ORDER: &[&str] = &[
     "calendar",
     "reports",
     "config",
-    "expected",
+    "preconditions",
     "command",
     "tables",
     "apply",
     "fixture",
 ];
 
-/// What all may take from the state's root: the types that combine the subjects, and two crates. Its
+/// What all may take from the state's root: the types that combine the subjects, and a crate. Its
 /// other names are re-exports, which would hide where an import leads.
-const FROM_ROOT: &[&str] = &["State", "Shared", "Config", "Event", "bulk", "filter"];
+const FROM_ROOT: &[&str] = &[
+    "ReplicatedState",
+    "SharedState",
+    "ReplicatedConfig",
+    "AuditEvent",
+    "filter",
+];
 
 /// Methods of a higher subject that a lower one calls. Before adding one, try to make the call in
 /// `apply` or in the higher subject.
 const UPWARD_CALLS: &[(&str, &str)] = &[
     // A setting that changes as a side effect gets its version for the other site at once.
-    ("access", "decide"),
-    ("audit", "decide"),
-    ("deployments", "decide"),
+    ("access", "record_decision"),
+    ("audit", "record_decision"),
+    ("deployments", "record_decision"),
     // An attachment is kept only if its background request or its exchange is stored.
-    ("items", "background"),
-    ("items", "holding"),
+    ("items", "background_request"),
+    ("items", "chain_containing"),
     // A turn's conversation is checked between its key and its quota.
     ("turns", "check_context"),
 ];
@@ -81,7 +87,7 @@ fn a_subject_of_the_state_imports_only_those_before_it() {
 fn a_subject_of_the_state_calls_upward_only_where_listed() {
     let (root, files): (Vec<_>, Vec<_>) = files(STATE).partition(|file| file.subject == "lib");
     let mut upward = BTreeSet::new();
-    for (kind, variable) in [("State", "state"), ("Config", "config")] {
+    for (kind, variable) in [("ReplicatedState", "state"), ("ReplicatedConfig", "config")] {
         let header = format!("impl {kind} {{");
         let fields = field_owners(&root[0].code, kind);
         let mut methods = BTreeMap::new();

@@ -8,10 +8,10 @@ const EXEMPT: [&str; 3] = ["common/src/tasks.rs", "tests", "interleavings"];
 
 const KINDS: [&str; 5] = [
     "vital",
-    "indispensable",
+    "vital_until_done",
     "restarting",
     "job",
-    "attempt_here",
+    "attempt_blocking",
 ];
 /// A child process, a thread whose panic reaches its caller, and the supervisor's own function.
 const OTHERS: [&str; 3] = ["Process::", "scope.", "tasks::"];
