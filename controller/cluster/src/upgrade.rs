@@ -38,7 +38,6 @@ const UPGRADE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// What keeps one controller from agreeing to the newest level that it knows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[serde(expecting = "struct Obstacles")]
 pub struct UpgradeBlockers {
     pub is_held: bool,
     /// Agents that run an older version, or that have workers and have not connected.

@@ -73,7 +73,6 @@ pub(crate) fn note_refusing_target(model: DeploymentId) {
 pub(crate) fn note_invalid_body(body: &[u8]) {
     #[derive(Default, serde::Deserialize)]
     #[serde(default)]
-    #[serde(expecting = "struct Fields")]
     struct InvalidBodyFields {
         model: String,
         user: Option<String>,

@@ -37,6 +37,7 @@ struct LlamaStreamChunk {
 }
 
 #[derive(Deserialize)]
+#[serde(expecting = "struct Score")]
 struct LlamaTokenLogprob {
     id: TokenId,
     logprob: f32,
@@ -45,6 +46,7 @@ struct LlamaTokenLogprob {
 }
 
 #[derive(Deserialize)]
+#[serde(expecting = "struct Progress")]
 struct LlamaPromptProgress {
     total: usize,
     cache: u32,

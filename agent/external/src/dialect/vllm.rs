@@ -23,6 +23,7 @@ const VLLM_IMAGE_ROUTE: &str = "/inference/v1/generate";
 pub struct VllmDialect;
 
 #[derive(Deserialize)]
+#[serde(expecting = "struct Chunk")]
 struct VllmStreamChunk {
     #[serde(default)]
     choices: Vec<VllmStreamChoice>,
@@ -32,6 +33,7 @@ struct VllmStreamChunk {
 }
 
 #[derive(Deserialize)]
+#[serde(expecting = "struct Choice")]
 struct VllmStreamChoice {
     prompt_token_ids: Option<Vec<IgnoredAny>>,
     token_ids: Option<Vec<TokenId>>,
@@ -51,6 +53,7 @@ struct VllmLogprobs {
 }
 
 #[derive(Deserialize)]
+#[serde(expecting = "struct Score")]
 struct VllmTokenLogprob {
     token_id: TokenId,
     logprob: f32,

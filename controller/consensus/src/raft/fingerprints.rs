@@ -26,7 +26,6 @@ const MAX_RECENT_AUDIT_TREES: usize = 1024;
 /// The digests of one member's state, which it publishes to the others.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[serde(expecting = "struct Fingerprints")]
 pub struct StateFingerprints {
     /// The applied index and the digest of the rows at the last audit checkpoints, oldest first.
     pub checkpoints: VecDeque<(u64, Hash)>,
