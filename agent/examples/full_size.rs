@@ -8,13 +8,13 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, bail};
-use izar_agent::bench::driver::{EngineDriver, EosPolicy};
-use izar_agent::bench::local::LocalModel;
+use izar_agent::bench::driver::{BenchmarkEngineDriver, EosPolicy};
+use izar_agent::bench::local::BenchmarkModelFiles;
 use izar_common::chat::{JobEvent, PriorityClass, TokenId};
 use izar_common::wire::agent::{ComputeDevice, EngineOptions};
 use izar_formats::model::weights::WeightSource;
-use izar_kernels::startup::{self, StartupEvent};
-use izar_kernels::{BLOCK_TOKENS, cuda, dry_run, ledger};
+use izar_kernels::startup::{self, ModelStartupEvent};
+use izar_kernels::{BLOCK_TOKENS, cuda, dry_run, gpu_counters};
 use izar_models::adapter::LoraBaseModel;
 use izar_models::training;
 use serde_json::{Value, json};
@@ -30,8 +30,8 @@ const ADAPTER_RANK: usize = 16;
 const ADAPTER_COUNT: usize = 3;
 
 struct FullSizeDryRun {
-    model: LocalModel,
-    drive: EngineDriver,
+    model: BenchmarkModelFiles,
+    drive: BenchmarkEngineDriver,
     max_batch: usize,
     prompt_count: u64,
 }
@@ -56,15 +56,15 @@ fn run() -> Result<()> {
     dry_run::begin();
     izar_common::logging::init(Some("warn"));
     startup::set_listener(|event| {
-        if let StartupEvent::FellBack(reason) | StartupEvent::Failed(reason) = event {
+        if let ModelStartupEvent::FellBack(reason) | ModelStartupEvent::Failed(reason) = event {
             eprintln!("{reason}");
             cuda::exit::immediately(1);
         }
     });
 
-    let model = LocalModel::open(Path::new(folder))?;
+    let model = BenchmarkModelFiles::open(Path::new(folder))?;
     let mut run = FullSizeDryRun {
-        drive: EngineDriver::start(&model, &engine)?,
+        drive: BenchmarkEngineDriver::start(&model, &engine)?,
         model,
         max_batch: engine.max_batch as usize,
         prompt_count: 0,
@@ -206,7 +206,7 @@ impl FullSizeDryRun {
         let folder = std::env::var("FAKE_FOLDER").context("FAKE_FOLDER")?;
         let totals = std::fs::read_to_string(Path::new(&folder).join("totals"))?;
         let mut line: Value = serde_json::from_str(totals.lines().last().unwrap_or_default())?;
-        let counters = ledger::total();
+        let counters = gpu_counters::total();
         line["name"] = name.into();
         line["steps"] = counters.steps.into();
         line["barriers"] = counters.barriers.into();

@@ -11,12 +11,12 @@ use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::{Context, Result, bail};
-use izar_agent::bench::driver::{EngineDriver, EosPolicy};
-use izar_agent::bench::local::LocalModel;
+use izar_agent::bench::driver::{BenchmarkEngineDriver, EosPolicy};
+use izar_agent::bench::local::BenchmarkModelFiles;
 use izar_common::chat::JobEvent;
 use izar_common::wire::agent::{ComputeDevice, EngineOptions, WeightQuantization};
 use izar_engine::executor::ModelExecutor;
-use izar_engine::sampler::GrammarBackend;
+use izar_engine::sampler::GrammarMaskService;
 use izar_engine::{LanguageModelEngine, split};
 use izar_kernels::cpu::pool::ThreadPoolConfig;
 use izar_kernels::{BLOCK_TOKENS, cuda};
@@ -43,7 +43,7 @@ fn run() -> Result<()> {
         bail!("usage: shared_prefix FOLDER CARDS");
     };
     cuda::check::SKIP_KERNEL_CHECKS.store(true, Relaxed);
-    let model = LocalModel::open(Path::new(folder))?;
+    let model = BenchmarkModelFiles::open(Path::new(folder))?;
     let request = model.load_request(&EngineOptions {
         device: ComputeDevice::Cuda(0),
         quant: WeightQuantization::F16,
@@ -53,12 +53,12 @@ fn run() -> Result<()> {
         cache_bytes: 8 << 20,
         ..EngineOptions::default()
     });
-    let mut driver = EngineDriver::start_with(|wake| {
+    let mut driver = BenchmarkEngineDriver::start_with(|wake| {
         let executor =
             ModelExecutor::start(ThreadPoolConfig::unpinned(1), move || load(&request), wake)?;
         Ok(Box::new(LanguageModelEngine::new(
             executor,
-            GrammarBackend::new(None),
+            GrammarMaskService::new(None),
             1,
         )))
     })?;

@@ -28,11 +28,11 @@ pub enum BenchCommand {
     /// Measure how many texts the engine embeds in a second
     Embeddings(embeddings::EmbeddingBenchArgs),
     #[command(hide = true, disable_help_flag = true)]
-    Quality(forwarding::ForwardedArgs),
+    Quality(forwarding::ForwardedBenchArgs),
     #[command(hide = true, disable_help_flag = true)]
-    Greedy(forwarding::ForwardedArgs),
+    Greedy(forwarding::ForwardedBenchArgs),
     #[command(hide = true, disable_help_flag = true)]
-    Urgent(forwarding::ForwardedArgs),
+    Urgent(forwarding::ForwardedBenchArgs),
 }
 
 /// Runs a measurement and prints the result.

@@ -10,20 +10,20 @@ use izar_kernels::cpu::numa::NumaNode;
 
 /// What a worker needs, in all of its processes together.
 #[derive(Debug, Clone, Copy)]
-pub struct CpuRequirement {
+pub struct WorkerResourceNeeds {
     pub threads: u32,
     pub processes: u32,
     pub memory_bytes: u64,
 }
 
 /// The load on a NUMA node, and its free memory.
-struct NodeCapacity<'a> {
+struct NumaNodeLoad<'a> {
     node: &'a NumaNode,
     used_threads: u32,
     free_bytes: u64,
 }
 
-impl CpuRequirement {
+impl WorkerResourceNeeds {
     /// Uses the size of the model's files as that of its weights, which take less if they are quantized while loading.
     pub fn for_worker(spec: &WorkerSpec, threads: u32) -> Self {
         let engine = &spec.engine;
@@ -63,7 +63,7 @@ pub fn exclusive_cpus(
     nodes: &[NumaNode],
     configured: &[u32],
     taken: &[u32],
-    requirement: CpuRequirement,
+    requirement: WorkerResourceNeeds,
 ) -> Vec<u32> {
     let mut free = configured.to_vec();
     free.retain(|cpu| !taken.contains(cpu));
@@ -93,20 +93,20 @@ pub fn exclusive_cpus(
 /// thread would pin them.
 pub fn shared_cpus(
     nodes: &[NumaNode],
-    others: &[(CpuRequirement, &[u32])],
-    requirement: CpuRequirement,
+    others: &[(WorkerResourceNeeds, &[u32])],
+    requirement: WorkerResourceNeeds,
 ) -> Vec<u32> {
     if nodes.len() < 2 {
         return Vec::new();
     }
-    let capacity = |node| NodeCapacity {
+    let capacity = |node| NumaNodeLoad {
         node,
         used_threads: 0,
         free_bytes: node.memory_bytes,
     };
-    let mut capacities: Vec<NodeCapacity<'_>> = nodes.iter().map(capacity).collect();
+    let mut capacities: Vec<NumaNodeLoad<'_>> = nodes.iter().map(capacity).collect();
     for (other, cpus) in others {
-        let is_used = |capacity: &&mut NodeCapacity<'_>| {
+        let is_used = |capacity: &&mut NumaNodeLoad<'_>| {
             capacity.node.cpus.iter().any(|cpu| cpus.contains(cpu))
         };
         let mut used: Vec<_> = capacities.iter_mut().filter(is_used).collect();
@@ -126,14 +126,18 @@ pub fn shared_cpus(
 }
 
 /// Like [`shared_cpus`], for a worker that may use every core: all nodes, or all `configured` CPUs.
-pub fn all_cpus(nodes: &[NumaNode], configured: &[u32], requirement: CpuRequirement) -> Vec<u32> {
+pub fn all_cpus(
+    nodes: &[NumaNode],
+    configured: &[u32],
+    requirement: WorkerResourceNeeds,
+) -> Vec<u32> {
     if configured.is_empty() {
         // Nodes list hyperthreads, so half of them would seem to hold a thread for each core.
         let threads = nodes.iter().map(|node| node.cpus.len() as u32).sum();
         return shared_cpus(
             nodes,
             &[],
-            CpuRequirement {
+            WorkerResourceNeeds {
                 threads,
                 ..requirement
             },
@@ -143,8 +147,8 @@ pub fn all_cpus(nodes: &[NumaNode], configured: &[u32], requirement: CpuRequirem
 }
 
 /// Occupies one node that can hold a process, else several, the least busy first. Returns their CPUs.
-fn reserve_nodes(capacities: &mut [NodeCapacity<'_>], threads: usize, bytes: u64) -> Vec<u32> {
-    let mut chosen: Vec<&mut NodeCapacity<'_>> = capacities.iter_mut().collect();
+fn reserve_nodes(capacities: &mut [NumaNodeLoad<'_>], threads: usize, bytes: u64) -> Vec<u32> {
+    let mut chosen: Vec<&mut NumaNodeLoad<'_>> = capacities.iter_mut().collect();
     chosen.sort_by_key(|capacity| {
         let cpus = capacity.node.cpus.len();
         let is_too_small = cpus < threads || capacity.free_bytes < bytes;
@@ -164,7 +168,7 @@ fn reserve_nodes(capacities: &mut [NodeCapacity<'_>], threads: usize, bytes: u64
 }
 
 /// Divides threads and memory evenly among some nodes.
-fn add_load(capacities: &mut [&mut NodeCapacity<'_>], threads: u32, bytes: u64) {
+fn add_load(capacities: &mut [&mut NumaNodeLoad<'_>], threads: u32, bytes: u64) {
     let count = capacities.len() as u32;
     for capacity in capacities {
         capacity.used_threads += threads.div_ceil(count);
@@ -186,8 +190,8 @@ mod tests {
         (0..).zip(cpus).map(node).collect()
     }
 
-    fn need(threads: u32, processes: u32, memory_bytes: u64) -> CpuRequirement {
-        CpuRequirement {
+    fn need(threads: u32, processes: u32, memory_bytes: u64) -> WorkerResourceNeeds {
+        WorkerResourceNeeds {
             threads,
             processes,
             memory_bytes,
@@ -195,8 +199,8 @@ mod tests {
     }
 
     /// Starts workers one after another. Returns the nodes of their processes, as in `0 1+2, 3`.
-    fn place(cpus: &[u32], needs: &[CpuRequirement]) -> String {
-        let mut placed = Vec::<(CpuRequirement, Vec<u32>)>::new();
+    fn place(cpus: &[u32], needs: &[WorkerResourceNeeds]) -> String {
+        let mut placed = Vec::<(WorkerResourceNeeds, Vec<u32>)>::new();
         let mut words = Vec::new();
         for requirement in needs {
             let others: Vec<_> = placed.iter().map(|(n, cpus)| (*n, &cpus[..])).collect();

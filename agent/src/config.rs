@@ -21,8 +21,8 @@ use crate::gpu;
 const MAX_CONTROLLERS: usize = 16;
 
 /// Limits for the number of labels, and for each key or value. Every report carries the labels.
-const MAX_LABELS: usize = 32;
-const MAX_LABEL_BYTES: usize = 63;
+const MAX_AGENT_LABELS: usize = 32;
+const MAX_AGENT_LABEL_BYTES: usize = 63;
 
 const MAX_EXTERNAL_ENGINES: usize = 32;
 
@@ -66,7 +66,7 @@ pub struct Config {
     pub log: LogSettings,
     /// How stored files are checked in the background.
     #[serde(default)]
-    pub scrub: izar_common::scrub::ScrubSettings,
+    pub scrub: izar_common::scrub::DiskScrubSettings,
     #[serde(default)]
     pub spread: izar_spread::SpreadSettings,
 }
@@ -215,18 +215,18 @@ impl Config {
             ensure!(address.port() != 0, "controllers: {address} has no port");
         }
         ensure!(
-            self.labels.len() <= MAX_LABELS,
-            "labels: {} labels, at most {MAX_LABELS} are allowed",
+            self.labels.len() <= MAX_AGENT_LABELS,
+            "labels: {} labels, at most {MAX_AGENT_LABELS} are allowed",
             self.labels.len()
         );
         for (key, value) in &self.labels {
             for word in [key, value] {
                 let is_valid = !word.is_empty()
-                    && word.len() <= MAX_LABEL_BYTES
+                    && word.len() <= MAX_AGENT_LABEL_BYTES
                     && !word.contains(|c: char| c.is_control());
                 ensure!(
                     is_valid,
-                    "labels: `{key} = {value:?}` is empty, longer than {MAX_LABEL_BYTES} bytes or not printable"
+                    "labels: `{key} = {value:?}` is empty, longer than {MAX_AGENT_LABEL_BYTES} bytes or not printable"
                 );
             }
         }

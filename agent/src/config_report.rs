@@ -3,7 +3,7 @@
 //! It does not touch the running agent and changes nothing. NVML may hang on a broken GPU, so
 //! callers must set a time limit.
 
-use izar_common::config_check::{AgentConfigReport, GpuConfigReport};
+use izar_common::config_check::{AgentConfigReport, GpuConfigCheckReport};
 use izar_common::id::NodeIdentity;
 
 use crate::config::Config;
@@ -21,7 +21,7 @@ pub fn config_report(config: Config) -> AgentConfigReport {
         .helper
         .clone()
         .unwrap_or_else(|| gpu::REPAIR_HELPER_SOCKET.into());
-    let gpu = GpuConfigReport {
+    let gpu = GpuConfigCheckReport {
         mode: config.gpu.mode,
         expected: config.gpu.expected,
         helper,

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use futures_util::future::LocalBoxFuture;
-use izar_common::durable::{self, ReadPermission};
-use izar_common::health::gpu::GpuHealthMode;
+use izar_common::durable::{self, NewFileReadAccess};
+use izar_common::health::gpu::UnhealthyGpuPolicy;
 use izar_common::id::{NodeIdentity, NodeRole};
-use izar_common::scrub::ScrubSettings;
+use izar_common::scrub::DiskScrubSettings;
 use izar_common::wire::agent::{AgentIncidents, CudaInventory};
 use izar_common::{blob, disk, quic, service, tasks, tls};
 use izar_spread::AgentSwarm;
@@ -38,7 +38,7 @@ const RAFT_LOG_RESERVE_MIB: u64 = 1 << 10;
 
 /// A running agent.
 pub struct AgentDaemon {
-    serving_guard: tasks::ServingGuard,
+    serving_guard: tasks::DaemonServingGuard,
     link: ControllerLink,
     workers: WorkerSupervisor,
     gpu_monitor: GpuMonitor,
@@ -141,7 +141,7 @@ impl AgentDaemon {
         }
         log::info!(agent:% = config.node, controllers = config.controllers.len(); "agent started");
         Ok(Self {
-            serving_guard: tasks::ServingGuard::begin(),
+            serving_guard: tasks::DaemonServingGuard::begin(),
             link,
             workers,
             gpu_monitor,
@@ -220,7 +220,7 @@ impl MachineState {
     fn start_background_tasks(
         self,
         data_dir: &Path,
-        scrub: ScrubSettings,
+        scrub: DiskScrubSettings,
         exe: PathBuf,
         store: blob::BlobStore,
         gpu_monitor: &GpuMonitor,
@@ -324,9 +324,9 @@ fn start_repairs(
         data_dir,
     );
     let mut repair_tasks = JoinSet::new();
-    repair_tasks.spawn(tasks::vital("repairs", repair_executor.run()));
-    if settings.mode != GpuHealthMode::Observe {
-        repair_tasks.spawn(tasks::vital(
+    repair_tasks.spawn(tasks::process_critical("repairs", repair_executor.run()));
+    if settings.mode != UnhealthyGpuPolicy::Observe {
+        repair_tasks.spawn(tasks::process_critical(
             "gpu-probe",
             probe::probe_recovered_gpus(gpu_monitor.clone(), probe_program),
         ));
@@ -370,7 +370,7 @@ fn check_identity(config: &Config, identity: &NodeIdentity) -> anyhow::Result<()
 
 /// Creates the data directory and locks it.
 fn lock_data_dir(data_dir: &Path) -> anyhow::Result<File> {
-    durable::create_folder(data_dir, ReadPermission::Owner)
+    durable::create_folder(data_dir, NewFileReadAccess::Owner)
         .with_context(|| format!("data_dir: create {}", data_dir.display()))?;
     let path = data_dir.join("lock");
     let lock = File::create(&path).with_context(|| format!("data_dir: open {}", path.display()))?;

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use izar_common::clock::wall_ms;
 use izar_common::events;
 use izar_common::health::AssignmentGeneration;
-use izar_common::health::gpu::{GpuHealthMode, GpuRestriction, GpuState, ServerGpuHealth};
+use izar_common::health::gpu::{GpuRestriction, GpuState, ServerGpuHealth, UnhealthyGpuPolicy};
 use izar_common::tasks;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -39,21 +39,21 @@ pub mod work_share;
 pub mod xid;
 
 use health_tracker::{
-    GpuHealthTracker, GpuIdentity, GpuLogEntry, GpuStateTransition, GpuTrackerConfig,
+    GpuHealthChangeNotice, GpuHealthTracker, GpuIdentity, GpuStateTransition, GpuTrackerConfig,
 };
-pub use work_share::{WorkShare, WorkSharePolicy};
+pub use work_share::{GpuHealthWorkLimiter, WorkerCapacityLimit};
 
 /// How long NVML waits for an event before the call is repeated.
 const NVML_EVENT_WAIT_MS: u32 = 1_000;
 
 /// How often to check for calls that hang.
-const HANG_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const NVML_HANG_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How often the position in the kernel's log is saved.
-const LOG_CURSOR_SAVE_INTERVAL: Duration = Duration::from_secs(10);
+const KERNEL_LOG_CURSOR_SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Wait before opening NVML, its events or the kernel's log again.
-const REOPEN_BACKOFF: Duration = Duration::from_secs(10);
+const GPU_MONITOR_REOPEN_BACKOFF: Duration = Duration::from_secs(10);
 
 /// The kernel's id for the current boot of the server.
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
@@ -88,7 +88,7 @@ pub struct GpuSettings {
     pub expected: Option<u32>,
     /// `observe`: health is only reported. `advise` (default): unhealthy GPUs get no work. `act`:
     /// in addition, the agent resets GPUs or restarts the server when the leader orders it.
-    pub mode: GpuHealthMode,
+    pub mode: UnhealthyGpuPolicy,
     /// The socket of the repair helper (`izar-gpu.socket`). Default: `/run/izar/gpu.sock`.
     #[schemars(extend("format" = "path"))]
     pub helper: Option<PathBuf>,
@@ -138,7 +138,7 @@ struct GpuMonitorShared {
     nvml_gate: repair::NvmlGate,
     /// Wakes the reader after an event. Only a reading shows what exactly happened: remapped rows,
     /// memory errors, or the recovery action that the driver asks for.
-    reader_wakeup: ReaderWakeup,
+    reader_wakeup: GpuReaderWakeup,
     stop: CancellationToken,
 }
 
@@ -166,13 +166,13 @@ impl GpuMonitor {
             journal_process: Mutex::default(),
             log_cursor: kernel_log::KernelLogCursor::new(data_dir, boot_id),
             nvml_gate: repair::NvmlGate::default(),
-            reader_wakeup: ReaderWakeup::default(),
+            reader_wakeup: GpuReaderWakeup::default(),
             stop: CancellationToken::new(),
         });
         let reader = shared.clone();
         tasks::thread("gpu-reader", move || run_reader(&reader, settings))
             .expect("a thread starts");
-        tokio::spawn(tasks::vital(
+        tokio::spawn(tasks::process_critical(
             "gpu-health",
             publish_health_periodically(shared.clone()),
         ));
@@ -190,8 +190,8 @@ impl GpuMonitor {
     }
 
     /// What the current health means for the workers.
-    pub fn work_share_policy(&self) -> WorkSharePolicy {
-        WorkSharePolicy::new(self.health(), self.shared.fault_scope)
+    pub fn work_share_policy(&self) -> GpuHealthWorkLimiter {
+        GpuHealthWorkLimiter::new(self.health(), self.shared.fault_scope)
     }
 
     /// Applies the controllers' restrictions on GPUs. Must be called before the assignment that contains them takes
@@ -216,12 +216,12 @@ impl GpuMonitor {
 
 /// Wakes the reader's thread now, or at its next wait.
 #[derive(Debug, Default)]
-struct ReaderWakeup {
+struct GpuReaderWakeup {
     is_notified: Mutex<bool>,
     condvar: Condvar,
 }
 
-impl ReaderWakeup {
+impl GpuReaderWakeup {
     fn notify(&self) {
         *self
             .is_notified
@@ -283,7 +283,7 @@ impl GpuMonitorShared {
     /// Calls a method of the health tracker, logs what it reports, and publishes the health if it has changed.
     fn update_tracker(
         &self,
-        update: impl FnOnce(&mut GpuHealthTracker, u64, u64) -> Vec<GpuLogEntry>,
+        update: impl FnOnce(&mut GpuHealthTracker, u64, u64) -> Vec<GpuHealthChangeNotice>,
     ) {
         let mut tracker = self.lock_tracker();
         let now = self.now_ms();
@@ -305,7 +305,7 @@ impl GpuMonitorShared {
             has_changed
         });
         drop(tracker);
-        for GpuLogEntry {
+        for GpuHealthChangeNotice {
             gpu,
             index,
             transition,
@@ -338,7 +338,7 @@ impl GpuMonitorShared {
 async fn publish_health_periodically(shared: Arc<GpuMonitorShared>) {
     while shared
         .stop
-        .run_until_cancelled(tokio::time::sleep(HANG_CHECK_INTERVAL))
+        .run_until_cancelled(tokio::time::sleep(NVML_HANG_CHECK_INTERVAL))
         .await
         .is_some()
     {
@@ -350,7 +350,7 @@ async fn publish_health_periodically(shared: Arc<GpuMonitorShared>) {
 fn sleep_unless_stopped(shared: &GpuMonitorShared, duration: Duration) -> bool {
     let deadline = Instant::now() + duration;
     while Instant::now() < deadline && !shared.stop.is_cancelled() {
-        thread::sleep(HANG_CHECK_INTERVAL.min(deadline - Instant::now()));
+        thread::sleep(NVML_HANG_CHECK_INTERVAL.min(deadline - Instant::now()));
     }
     !shared.stop.is_cancelled()
 }
@@ -363,7 +363,7 @@ fn run_reader(shared: &Arc<GpuMonitorShared>, settings: GpuSettings) {
     let mut cursor_saved_at = Instant::now();
     while !shared.stop.is_cancelled() {
         let Some(permit) = shared.nvml_gate.try_acquire() else {
-            sleep_unless_stopped(shared, HANG_CHECK_INTERVAL);
+            sleep_unless_stopped(shared, NVML_HANG_CHECK_INTERVAL);
             continue;
         };
         record_call_start(shared);
@@ -381,7 +381,7 @@ fn run_reader(shared: &Arc<GpuMonitorShared>, settings: GpuSettings) {
                     if !std::mem::replace(&mut has_started_xid_threads, true) {
                         start_xid_threads(shared, &settings);
                     }
-                    if cursor_saved_at.elapsed() >= LOG_CURSOR_SAVE_INTERVAL {
+                    if cursor_saved_at.elapsed() >= KERNEL_LOG_CURSOR_SAVE_INTERVAL {
                         shared.save_log_cursor();
                         cursor_saved_at = Instant::now();
                     }
@@ -409,7 +409,7 @@ fn run_reader(shared: &Arc<GpuMonitorShared>, settings: GpuSettings) {
                     Vec::new()
                 });
                 // The driver may still be loading after a boot, or be installed later.
-                if !sleep_unless_stopped(shared, REOPEN_BACKOFF) {
+                if !sleep_unless_stopped(shared, GPU_MONITOR_REOPEN_BACKOFF) {
                     return;
                 }
             }
@@ -489,13 +489,13 @@ fn watch_nvml_events(shared: &GpuMonitorShared, path: Option<PathBuf>) {
     let mut logged_gpus = BTreeSet::new();
     while !shared.stop.is_cancelled() {
         let Some(permit) = shared.nvml_gate.try_acquire() else {
-            sleep_unless_stopped(shared, HANG_CHECK_INTERVAL);
+            sleep_unless_stopped(shared, NVML_HANG_CHECK_INTERVAL);
             continue;
         };
         let result = nvml::open(path.as_deref()).map_err(|error| error.to_string()).and_then(|nvml| {
             let events = nvml::NvmlEventListener::register_all(&nvml)?;
             let unlogged = events.unsupported_gpus.iter().filter(|gpu| logged_gpus.insert(gpu.index));
-            for nvml::UnsupportedGpu { index, reason } in unlogged {
+            for nvml::GpuWithoutEventSupport { index, reason } in unlogged {
                 log::warn!(index, reason; "a GPU reports no events; relying on its readings and the kernel's log");
             }
             while !shared.stop.is_cancelled() && !shared.nvml_gate.is_closed() {
@@ -524,7 +524,7 @@ fn watch_nvml_events(shared: &GpuMonitorShared, path: Option<PathBuf>) {
         {
             log::info!(reason; "NVML reports no events; reading them from the kernel's log");
         }
-        if !sleep_unless_stopped(shared, REOPEN_BACKOFF) {
+        if !sleep_unless_stopped(shared, GPU_MONITOR_REOPEN_BACKOFF) {
             return;
         }
     }
@@ -562,7 +562,7 @@ fn follow_kernel_log(shared: &GpuMonitorShared, path: Option<PathBuf>) {
         if !std::mem::replace(&mut has_logged, true) {
             log::info!(reason; "cannot read the kernel's log; relying on NVML");
         }
-        if !sleep_unless_stopped(shared, REOPEN_BACKOFF) {
+        if !sleep_unless_stopped(shared, GPU_MONITOR_REOPEN_BACKOFF) {
             return;
         }
     }
@@ -574,7 +574,7 @@ mod tests {
 
     #[test]
     fn a_ring_before_the_wait_wakes_it_once() {
-        let bell = ReaderWakeup::default();
+        let bell = GpuReaderWakeup::default();
         bell.notify();
         // This would take an hour if the ring were lost.
         bell.wait(Duration::from_secs(3_600));

@@ -17,7 +17,7 @@ pub async fn watch(data_dir: PathBuf, sender: watch::Sender<AgentIncidents>) {
     loop {
         let data_dir = data_dir.clone();
         let damage = tasks::blocking(move || damage_findings(&data_dir)).await;
-        let panics = incidents::PANIC_INCIDENTS.recent();
+        let panics = incidents::RECENT_TASK_PANICS.recent();
         sender.send_replace(AgentIncidents { panics, damage });
         tokio::time::sleep(INCIDENT_POLL_INTERVAL).await;
     }
@@ -36,7 +36,7 @@ fn damage_findings(data_dir: &Path) -> Vec<String> {
     );
     findings.truncate(MAX_REPORTED_DAMAGE_FINDINGS);
     if findings.is_empty() {
-        return incidents::DAMAGE_INCIDENTS.recent();
+        return incidents::DAMAGE_INCIDENT_LOG.recent();
     }
     findings
 }

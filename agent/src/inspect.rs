@@ -15,7 +15,7 @@ use serde::Serialize;
 
 /// The properties of a model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct ModelSummary {
+pub struct InspectedModelProperties {
     pub architecture: String,
     /// The context length that the model was trained for, in tokens.
     pub context: usize,
@@ -105,7 +105,7 @@ pub fn run(path: &Path, agent_memory_bytes: &[u64], json: bool) -> anyhow::Resul
 }
 
 /// Reads the headers of a GGUF file or a folder.
-pub fn summarize(path: &Path) -> anyhow::Result<ModelSummary> {
+pub fn summarize(path: &Path) -> anyhow::Result<InspectedModelProperties> {
     let context = || format!("inspect {}", path.display());
     let source = WeightSource::open(path).with_context(context)?;
     let architecture = summarize_architecture(&source, path).with_context(context)?;
@@ -127,7 +127,7 @@ pub fn summarize(path: &Path) -> anyhow::Result<ModelSummary> {
         .iter()
         .max_by_key(|(_, t)| t.parameters)
         .map(|(kind, _)| kind.clone());
-    Ok(ModelSummary {
+    Ok(InspectedModelProperties {
         parameters: total.parameters,
         quantization: main_dtype
             .context("there are no tensors")
@@ -140,7 +140,10 @@ pub fn summarize(path: &Path) -> anyhow::Result<ModelSummary> {
 }
 
 /// The summary of a model without its tensors.
-fn summarize_architecture(source: &WeightSource, path: &Path) -> anyhow::Result<ModelSummary> {
+fn summarize_architecture(
+    source: &WeightSource,
+    path: &Path,
+) -> anyhow::Result<InspectedModelProperties> {
     let bundle = match source {
         WeightSource::Gguf { file, .. } => TokenizerBundle::from_gguf(file),
         _ if TokenizerBundle::is_encoder_folder(path).unwrap_or(true) => {
@@ -154,7 +157,7 @@ fn summarize_architecture(source: &WeightSource, path: &Path) -> anyhow::Result<
     };
     if let Some(encoder) = encoder {
         source.refuse_extra_layers(&encoder.tensors())?;
-        return Ok(ModelSummary {
+        return Ok(InspectedModelProperties {
             architecture: encoder.architecture(),
             context: encoder.max_context,
             vocabulary: encoder.vocab_size,
@@ -167,7 +170,7 @@ fn summarize_architecture(source: &WeightSource, path: &Path) -> anyhow::Result<
     }
     if let Some(whisper) = source.check_whisper()? {
         source.refuse_extra_layers(&whisper.tensors())?;
-        return Ok(ModelSummary {
+        return Ok(InspectedModelProperties {
             architecture: izar_common::manifest::WHISPER_ARCHITECTURE.to_owned(),
             context: whisper.max_context,
             vocabulary: whisper.vocab_size,
@@ -190,7 +193,7 @@ fn summarize_architecture(source: &WeightSource, path: &Path) -> anyhow::Result<
         .find(|layer| layer.recurrent().is_none());
     let layer = attention_layer.unwrap_or(&config.layers[0]);
     source.refuse_extra_layers(&config.tensors())?;
-    Ok(ModelSummary {
+    Ok(InspectedModelProperties {
         architecture: config.family.name().to_owned(),
         context: config.max_context,
         vocabulary: config.vocab_size,
@@ -209,8 +212,10 @@ fn summarize_architecture(source: &WeightSource, path: &Path) -> anyhow::Result<
 }
 
 /// A summary of only the tokenizer.
-fn tokenizer_only_summary(bundle: Result<TokenizerBundle, izar_text::Error>) -> ModelSummary {
-    ModelSummary {
+fn tokenizer_only_summary(
+    bundle: Result<TokenizerBundle, izar_text::Error>,
+) -> InspectedModelProperties {
+    InspectedModelProperties {
         architecture: String::new(),
         context: 0,
         vocabulary: 0,
@@ -260,7 +265,7 @@ fn tokenizer_status(bundle: Result<TokenizerBundle, izar_text::Error>) -> Tokeni
     }
 }
 
-fn format_summary(summary: &ModelSummary) -> String {
+fn format_summary(summary: &InspectedModelProperties) -> String {
     let mut out = String::new();
     let mut line = |name: &str, value: String| {
         writeln!(out, "{name:<14}{value}").expect("writing to a string cannot fail")

@@ -22,13 +22,13 @@ use izar_common::tls::DaemonCertificates;
 use izar_common::watchdog::WatchdogHandle;
 use izar_common::wire::agent::{
     AgentIncidents, AgentToController, ControllerToAgent, CudaInventory, KernelFallbacks,
-    RecentlyUsedWorkers, WorkerThreadsReport,
+    WorkerThreadAllocations, WorkersUsedSinceReport,
 };
 use izar_common::wire::handshake::StreamKind;
 use izar_common::wire::logs::{
     SupportBundleRequest, SupportBundleResponse, WorkerLogRequest, WorkerLogResponse,
 };
-use izar_common::wire::{self, Tagged};
+use izar_common::wire::{self, Extensible};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -65,8 +65,8 @@ const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The backoff between attempts to open a tripwire connection (see [`hold_tripwire`]). The maximum is also the connect
 /// timeout.
-const INITIAL_TRIPWIRE_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_TRIPWIRE_BACKOFF: Duration = Duration::from_secs(30);
+const INITIAL_TRIPWIRE_RECONNECT_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_TRIPWIRE_RECONNECT_BACKOFF: Duration = Duration::from_secs(30);
 
 /// NVIDIA's driver has a folder here for each GPU.
 const NVIDIA_PROC_GPUS_DIR: &str = "/proc/driver/nvidia/gpus";
@@ -207,7 +207,7 @@ impl ControllerLink {
             controllers,
             connected_controllers: watch::Sender::default(),
         });
-        tasks.spawn(tasks::vital(
+        tasks.spawn(tasks::process_critical(
             "kept-answers",
             stop.clone()
                 .run_until_cancelled_owned(futures_util::future::join(
@@ -215,7 +215,7 @@ impl ControllerLink {
                     shared.pixel_cache.clone().run_expiry(),
                 )),
         ));
-        tasks.spawn(tasks::vital(
+        tasks.spawn(tasks::process_critical(
             "sessions",
             stop.clone()
                 .run_until_cancelled_owned(maintain_sessions(shared)),
@@ -252,7 +252,7 @@ impl ControllerLink {
 async fn maintain_sessions(shared: Arc<LinkShared>) {
     let dial = |address| {
         // In a task of its own, so that it closes its session when the agent stops.
-        let session_task = shared.tasks.spawn(tasks::vital_until_done(
+        let session_task = shared.tasks.spawn(tasks::process_critical_until_done(
             "session",
             maintain_session(shared.clone(), address),
         ));
@@ -348,7 +348,8 @@ async fn send_reports(
 ) -> std::io::Result<()> {
     let offers = shared.workers.external_engines();
     if !offers.engines.is_empty() && feature_level >= wire::level::FEATURE_LEVEL_2 {
-        tx.send(&AgentToController::Engines(Tagged(offers))).await?;
+        tx.send(&AgentToController::Engines(Extensible(offers)))
+            .await?;
     }
     let mut changes = shared.workers.changes();
     let mut sent_sketches: HashMap<WorkerId, Arc<PrefixCacheSketch>> = HashMap::new();
@@ -391,37 +392,41 @@ async fn send_reports(
         let mut updates = changed_fallbacks(&sent_fallbacks, &fallbacks);
         if sent_faults.as_ref() != Some(&faults) {
             sent_faults = Some(faults.clone());
-            updates.push(AgentToController::Faults(Tagged(faults)));
+            updates.push(AgentToController::Faults(Extensible(faults)));
         }
         let threads = shared.workers.thread_allocations();
         if threads != sent_threads {
             sent_threads.clone_from(&threads);
-            updates.push(AgentToController::Threads(Tagged(WorkerThreadsReport {
-                workers: threads,
-            })));
+            updates.push(AgentToController::Threads(Extensible(
+                WorkerThreadAllocations { workers: threads },
+            )));
         }
         if *shared.monitors.cuda_inventory.borrow() != sent_inventory {
             sent_inventory.clone_from(&shared.monitors.cuda_inventory.borrow());
             updates.extend(
                 sent_inventory
                     .clone()
-                    .map(|gpus| AgentToController::Cards(Tagged(gpus))),
+                    .map(|gpus| AgentToController::Cards(Extensible(gpus))),
             );
         }
         if *shared.monitors.incidents.borrow() != sent_incidents {
             sent_incidents.clone_from(&shared.monitors.incidents.borrow());
-            updates.push(AgentToController::Troubles(Tagged(sent_incidents.clone())));
+            updates.push(AgentToController::Troubles(Extensible(
+                sent_incidents.clone(),
+            )));
         }
         if model_disk.has_changed().unwrap_or(false) {
             let measured = model_disk.borrow_and_update().clone();
-            updates.extend(measured.map(|disk| AgentToController::ModelDisk(Tagged(disk))));
+            updates.extend(measured.map(|disk| AgentToController::ModelDisk(Extensible(disk))));
         }
         let used_workers = shared.workers.used_since(last_report_at);
         last_report_at = report_at;
         if !used_workers.is_empty() {
-            updates.push(AgentToController::Used(Tagged(RecentlyUsedWorkers {
-                workers: used_workers,
-            })));
+            updates.push(AgentToController::Used(Extensible(
+                WorkersUsedSinceReport {
+                    workers: used_workers,
+                },
+            )));
         }
         for message in updates {
             if message.level() <= feature_level {
@@ -456,7 +461,7 @@ fn changed_fallbacks(
         .iter()
         .filter(|(worker, reasons)| sent.get(*worker).map_or(&[][..], Vec::as_slice) != *reasons)
         .map(|(worker, reasons)| {
-            AgentToController::FellBack(Tagged(KernelFallbacks {
+            AgentToController::FellBack(Extensible(KernelFallbacks {
                 worker: worker.clone(),
                 reasons: reasons.clone(),
             }))
@@ -511,26 +516,26 @@ async fn receive_messages(
             }
             ControllerToAgent::Tripwire(token) => {
                 tripwire.abort_all();
-                tripwire.spawn(tasks::job(
+                tripwire.spawn(tasks::reporting_panic(
                     "tripwire",
                     hold_tripwire(shared.workers.clone(), connection.remote_addr(), token),
                 ));
             }
-            ControllerToAgent::Controllers(Tagged(list)) => {
-                let site_life = list.life;
+            ControllerToAgent::Controllers(Extensible(list)) => {
+                let life_number = list.life_number;
                 shared.controllers.learn(list);
                 if removal.is_empty() {
-                    removal.spawn(tasks::job(
+                    removal.spawn(tasks::reporting_panic(
                         "controller-removal",
                         close_when_removed(
                             shared.controllers.clone(),
                             connection.clone(),
-                            site_life,
+                            life_number,
                         ),
                     ));
                 }
             }
-            ControllerToAgent::Prune(Tagged(request)) => drop(
+            ControllerToAgent::Prune(Extensible(request)) => drop(
                 shared
                     .monitors
                     .model_disk
@@ -548,10 +553,10 @@ async fn receive_messages(
 async fn close_when_removed(
     controllers: KnownControllers,
     connection: PeerConnection,
-    site_life: u64,
+    life_number: u64,
 ) {
     let mut controller_changes = controllers.subscribe();
-    while !controllers.is_removed(&connection.peer().node, site_life) {
+    while !controllers.is_removed(&connection.peer().node, life_number) {
         let _ = controller_changes.changed().await;
     }
     connection.close("this controller was removed from its site");
@@ -561,10 +566,16 @@ async fn close_when_removed(
 /// so the controller notices at once. Where a firewall or relay prevents the connection, the
 /// controller notices a second later, by the missing reports.
 async fn hold_tripwire(workers: WorkerSupervisor, controller: SocketAddr, token: [u8; 16]) {
-    let mut backoff = ExponentialBackoff::new(INITIAL_TRIPWIRE_BACKOFF, MAX_TRIPWIRE_BACKOFF);
+    let mut backoff = ExponentialBackoff::new(
+        INITIAL_TRIPWIRE_RECONNECT_BACKOFF,
+        MAX_TRIPWIRE_RECONNECT_BACKOFF,
+    );
     loop {
-        if let Ok(Ok(mut stream)) =
-            tokio::time::timeout(MAX_TRIPWIRE_BACKOFF, TcpStream::connect(controller)).await
+        if let Ok(Ok(mut stream)) = tokio::time::timeout(
+            MAX_TRIPWIRE_RECONNECT_BACKOFF,
+            TcpStream::connect(controller),
+        )
+        .await
             && stream.write_all(&token).await.is_ok()
         {
             // The controller never sends anything. If the read returns, only the connection is
@@ -589,12 +600,14 @@ async fn accept_streams(
                 let serving =
                     job::serve_job(stream_kind, shared.clone(), connection.clone(), tx, rx);
                 let stop = shared.stop.clone();
-                shared.job_tasks.spawn(tasks::job("agent-job", async move {
-                    stop.run_until_cancelled(serving).await
-                }));
+                shared
+                    .job_tasks
+                    .spawn(tasks::reporting_panic("agent-job", async move {
+                        stop.run_until_cancelled(serving).await
+                    }));
             }
             StreamKind::Resume => {
-                shared.tasks.spawn(tasks::job(
+                shared.tasks.spawn(tasks::reporting_panic(
                     "resume",
                     job::serve_resume(shared.replay_buffer.clone(), connection.clone(), tx, rx),
                 ));
@@ -604,7 +617,7 @@ async fn accept_streams(
                 let lines = move |WorkerLogRequest(query)| {
                     WorkerLogResponse(workers.log_lines(&query.worker))
                 };
-                shared.tasks.spawn(tasks::job(
+                shared.tasks.spawn(tasks::reporting_panic(
                     "worker-logs",
                     job::serve_request(connection.clone(), tx, rx, lines),
                 ));
@@ -612,19 +625,24 @@ async fn accept_streams(
             StreamKind::Support => {
                 let workers = shared.workers.clone();
                 let collect = move |SupportBundleRequest(query)| {
-                    SupportBundleResponse(Tagged(workers.support_bundle(query.with_engine_output)))
+                    SupportBundleResponse(Extensible(
+                        workers.support_bundle(query.with_engine_output),
+                    ))
                 };
-                shared.tasks.spawn(tasks::job(
+                shared.tasks.spawn(tasks::reporting_panic(
                     "worker-logs",
                     job::serve_request(connection.clone(), tx, rx, collect),
                 ));
             }
             StreamKind::Remedy => {
-                let serving = job::serve_remedy(shared.workers.clone(), connection.clone(), rx);
-                shared.tasks.spawn(tasks::job("remedy", serving));
+                let serving =
+                    job::serve_restart_or_acquittal(shared.workers.clone(), connection.clone(), rx);
+                shared
+                    .tasks
+                    .spawn(tasks::reporting_panic("remedy", serving));
             }
             StreamKind::Computed => {
-                shared.tasks.spawn(tasks::job(
+                shared.tasks.spawn(tasks::reporting_panic(
                     "computed",
                     job::serve_computed_tokens(
                         shared.token_counts.clone(),
@@ -635,7 +653,7 @@ async fn accept_streams(
                 ));
             }
             StreamKind::Recall => {
-                shared.tasks.spawn(tasks::job(
+                shared.tasks.spawn(tasks::reporting_panic(
                     "recall",
                     job::serve_sealed_request(
                         shared.replay_buffer.clone(),

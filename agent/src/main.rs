@@ -47,11 +47,11 @@ struct AgentArgs {
     #[arg(long, hide = true)]
     print_schemas: bool,
     #[command(subcommand)]
-    command: Option<AgentCommand>,
+    command: Option<AgentSubcommand>,
 }
 
 #[derive(Debug, Subcommand)]
-enum AgentCommand {
+enum AgentSubcommand {
     /// Run one replica. Only the agent starts it; standard input is a socket to the agent.
     #[command(hide = true)]
     Worker {
@@ -83,7 +83,7 @@ enum AgentCommand {
     #[command(hide = true, alias = "remediate")]
     RepairHelper(izar_agent::repair_helper::RepairHelperArgs),
     /// Test a device with questions whose answers are known.
-    Probe(izar_agent::probe::ProbeArgs),
+    Probe(izar_agent::probe::DeviceProbeArgs),
     /// Print the NVIDIA cards that workers can use, or why they cannot, as JSON.
     Cards,
     /// Measure the engine.
@@ -101,24 +101,24 @@ fn run(mut args: AgentArgs) -> anyhow::Result<()> {
     izar_kernels::startup::timeout()?;
     izar_kernels::startup::allows_graphs()?;
     match args.command.take() {
-        Some(AgentCommand::Worker { log_level, .. }) => {
+        Some(AgentSubcommand::Worker { log_level, .. }) => {
             let agent = connect_to_parent(log_level.as_deref())?;
             match std::env::var(izar_external::worker::EXTERNAL_WORKER_SETUP_ENV) {
                 Ok(setup) => izar_external::worker::run(agent, &setup),
                 Err(_) => izar_engine::serve::run(agent),
             }
         }
-        Some(AgentCommand::Reap { worker }) => izar_external::processes::run_reaper(worker),
-        Some(AgentCommand::Shard) => connect_to_parent(None).and_then(izar_engine::split::run),
-        Some(AgentCommand::Inspect {
+        Some(AgentSubcommand::Reap { worker }) => izar_external::processes::run_reaper(worker),
+        Some(AgentSubcommand::Shard) => connect_to_parent(None).and_then(izar_engine::split::run),
+        Some(AgentSubcommand::Inspect {
             path,
             agent_memory,
             json,
         }) => izar_agent::inspect::run(&path, &agent_memory, json),
-        Some(AgentCommand::RepairHelper(args)) => izar_agent::repair_helper::run(&args),
-        Some(AgentCommand::Probe(args)) => izar_agent::probe::run(&args),
-        Some(AgentCommand::Cards) => izar_agent::cuda_inventory::print(),
-        Some(AgentCommand::Bench(command)) => izar_agent::bench::run(command),
+        Some(AgentSubcommand::RepairHelper(args)) => izar_agent::repair_helper::run(&args),
+        Some(AgentSubcommand::Probe(args)) => izar_agent::probe::run(&args),
+        Some(AgentSubcommand::Cards) => izar_agent::cuda_inventory::print(),
+        Some(AgentSubcommand::Bench(command)) => izar_agent::bench::run(command),
         None if args.print_schemas => {
             let schemas = serde_json::json!({"settings": schemars::schema_for!(Config)});
             serde_json::to_writer(std::io::stdout(), &schemas).context("print the schemas")

@@ -35,10 +35,10 @@ const MAX_PROBE_OUTPUT_CHARS: usize = 160;
 
 /// Prefixes of the results that a probe process prints.
 const PROBE_SKIPPED_PREFIX: &str = "skipped: ";
-const PROBE_WRONG_PREFIX: &str = "wrong: ";
+const PROBE_WRONG_RESULT_PREFIX: &str = "wrong: ";
 
 #[derive(Debug, clap::Args)]
-pub struct ProbeArgs {
+pub struct DeviceProbeArgs {
     /// `cpu`, or a card: `cuda:0`.
     #[arg(long)]
     device: ComputeDevice,
@@ -50,7 +50,7 @@ pub struct ProbeArgs {
 }
 
 /// Runs the test in this process and prints the result.
-pub fn run(args: &ProbeArgs) -> anyhow::Result<()> {
+pub fn run(args: &DeviceProbeArgs) -> anyhow::Result<()> {
     if args.kernels {
         return kernels::run(args.device, &args.kernel_args);
     }
@@ -58,7 +58,7 @@ pub fn run(args: &ProbeArgs) -> anyhow::Result<()> {
         DeviceProbeResult::Passed => println!("ok"),
         DeviceProbeResult::Skipped(why) => println!("{PROBE_SKIPPED_PREFIX}{why}"),
         DeviceProbeResult::WrongResult(why) => {
-            println!("{PROBE_WRONG_PREFIX}{why}");
+            println!("{PROBE_WRONG_RESULT_PREFIX}{why}");
             anyhow::bail!("{why}")
         }
         DeviceProbeResult::Unresponsive(why) => anyhow::bail!("{why}"),
@@ -138,7 +138,7 @@ async fn probe_once(
     let result_line = last_line(&output.stdout);
     match (
         result_line.strip_prefix(PROBE_SKIPPED_PREFIX),
-        result_line.strip_prefix(PROBE_WRONG_PREFIX),
+        result_line.strip_prefix(PROBE_WRONG_RESULT_PREFIX),
     ) {
         (_, Some(why)) => {
             DeviceProbeResult::WrongResult(format!("a known answer came out wrong: {why}"))

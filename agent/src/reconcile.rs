@@ -51,7 +51,7 @@ pub fn reconcile(
 pub(crate) mod tests {
     use super::*;
     use izar_common::id::Hash;
-    use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
+    use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
     use izar_common::wire::agent::EngineOptions;
 
     /// Parses words of the form `worker` or `worker/revision`.
@@ -62,7 +62,7 @@ pub(crate) mod tests {
                 worker: worker.parse().unwrap(),
                 deployment: "m".parse().unwrap(),
                 revision: Hash([revision.parse().unwrap(); 32]),
-                manifest: Manifest {
+                manifest: ModelManifest {
                     name: "m".into(),
                     kind: ModelFormat::Echo {
                         first_token_us: 0,

@@ -33,10 +33,10 @@ use nix::sys::socket::{getsockopt, sockopt};
 use nix::unistd::{Pid, User};
 
 /// The longest valid request has 49 bytes.
-const MAX_REQUEST_BYTES: u64 = 128;
+const MAX_REPAIR_REQUEST_BYTES: u64 = 128;
 
 /// How long a caller may take to send its request.
-const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(5);
+const REPAIR_REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// After the response, how many more bytes to read and discard, and how long the caller may take to close the
 /// connection.
@@ -47,7 +47,7 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 const SUBPROCESS_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How long processes may take to end after SIGTERM, before they are killed.
-const PROCESS_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+const REPAIR_SIGTERM_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// A unit that a restart of the server must not take down.
 const CONTROLLER_SYSTEMD_UNIT: &str = "izar-controller.service";
@@ -157,10 +157,10 @@ fn read_authorized_request(
         );
     }
     caller
-        .set_read_timeout(Some(REQUEST_READ_TIMEOUT))
+        .set_read_timeout(Some(REPAIR_REQUEST_READ_TIMEOUT))
         .context("limit the wait for the request")?;
     let mut line = Vec::new();
-    let mut limited = Read::take(&mut *caller, MAX_REQUEST_BYTES);
+    let mut limited = Read::take(&mut *caller, MAX_REPAIR_REQUEST_BYTES);
     let mut byte = [0];
     while limited.read(&mut byte).context("read the request")? == 1 && byte[0] != b'\n' {
         line.push(byte[0]);
@@ -345,8 +345,8 @@ fn parse_pids(listed: &str) -> anyhow::Result<Vec<Pid>> {
 fn terminate_processes(pids: &[Pid]) -> anyhow::Result<usize> {
     let is_alive = |pid: &Pid| kill(*pid, None) != Err(Errno::ESRCH);
     for (signal, timeout) in [
-        (Signal::SIGTERM, PROCESS_EXIT_TIMEOUT),
-        (Signal::SIGKILL, PROCESS_EXIT_TIMEOUT),
+        (Signal::SIGTERM, REPAIR_SIGTERM_GRACE_PERIOD),
+        (Signal::SIGKILL, REPAIR_SIGTERM_GRACE_PERIOD),
     ] {
         for pid in pids.iter().filter(|pid| is_alive(pid)) {
             match kill(*pid, signal) {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use izar_common::clock::wall_ms;
 use izar_common::health::gpu::{
-    GpuHealthMode, GpuRepairOrder, GpuRepairReport, GpuState, RepairAction, RepairOutcome,
+    GpuRepairOrder, GpuRepairOutcome, GpuRepairReport, GpuState, RepairAction, UnhealthyGpuPolicy,
 };
 use izar_common::id::GpuId;
 use izar_common::wire::agent::{AgentAssignment, ComputeDevice};
@@ -37,10 +37,10 @@ mod journal;
 const REPAIR_HELPER_TOTAL_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// How long the workers may take to end. Each is killed after two seconds.
-const WORKER_PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
+const REPAIR_WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long the server may take to shut down for a restart.
-const SERVER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(300);
+const HOST_REBOOT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Carries out the leader's repair orders.
 pub struct GpuRepairExecutor {
@@ -54,40 +54,40 @@ pub struct GpuRepairExecutor {
 
 /// What to do about an order.
 #[derive(Debug, PartialEq, Eq)]
-enum RepairDecision {
+enum RepairOrderNextStep {
     Execute,
     /// The server has restarted since the repair began. Check its GPUs.
     CheckAfterRestart,
     /// The process that began the repair has ended, and the repair helper may still be working.
     WaitForHelper,
-    Report(RepairOutcome, String),
+    Report(GpuRepairOutcome, String),
 }
 
 /// Decides what to do about an order, given the order that was last begun. Pure.
 fn decide(
     order: &GpuRepairOrder,
     last: Option<&RepairJournalEntry>,
-    mode: GpuHealthMode,
+    mode: UnhealthyGpuPolicy,
     boot_id: &str,
     now_ms: u64,
-) -> RepairDecision {
-    let report = |outcome, reason: &str| RepairDecision::Report(outcome, reason.to_owned());
+) -> RepairOrderNextStep {
+    let report = |outcome, reason: &str| RepairOrderNextStep::Report(outcome, reason.to_owned());
     match last {
         Some(last) if last.id == order.id => match &last.ended {
             Some((outcome, reason)) => report(*outcome, reason),
-            None if last.boot != boot_id => RepairDecision::CheckAfterRestart,
-            None => RepairDecision::WaitForHelper,
+            None if last.boot != boot_id => RepairOrderNextStep::CheckAfterRestart,
+            None => RepairOrderNextStep::WaitForHelper,
         },
         Some(last) if last.id > order.id => {
-            report(RepairOutcome::Unknown, "a later order has already begun")
+            report(GpuRepairOutcome::Unknown, "a later order has already begun")
         }
-        _ if mode != GpuHealthMode::Act => {
-            report(RepairOutcome::Failed, "the agent may not act (gpu.mode)")
+        _ if mode != UnhealthyGpuPolicy::Act => {
+            report(GpuRepairOutcome::Failed, "the agent may not act (gpu.mode)")
         }
         _ if now_ms >= order.begin_by_ms => {
-            report(RepairOutcome::Failed, "it could not begin in time")
+            report(GpuRepairOutcome::Failed, "it could not begin in time")
         }
-        _ => RepairDecision::Execute,
+        _ => RepairOrderNextStep::Execute,
     }
 }
 
@@ -151,24 +151,26 @@ impl GpuRepairExecutor {
             Err(error) => {
                 return Some(order_report(
                     order,
-                    RepairOutcome::Failed,
+                    GpuRepairOutcome::Failed,
                     format!("{error:#}"),
                 ));
             }
         };
         match decide(order, last.as_ref(), health.mode, &health.boot, wall_ms()) {
-            RepairDecision::Report(outcome, reason) => Some(order_report(order, outcome, reason)),
-            RepairDecision::CheckAfterRestart => {
+            RepairOrderNextStep::Report(outcome, reason) => {
+                Some(order_report(order, outcome, reason))
+            }
+            RepairOrderNextStep::CheckAfterRestart => {
                 Some(self.finish_repair(order, self.verify_after_reboot(order).await))
             }
-            RepairDecision::WaitForHelper => Some(self.wait_for_helper(order).await),
-            RepairDecision::Execute => {
+            RepairOrderNextStep::WaitForHelper => Some(self.wait_for_helper(order).await),
+            RepairOrderNextStep::Execute => {
                 // Check this first, so that workers are not moved away for nothing.
                 if let Err(why) = self.check_helper_allows(order.action).await {
                     self.gpu_monitor.begin_repair(order);
                     return Some(order_report(
                         order,
-                        RepairOutcome::Failed,
+                        GpuRepairOutcome::Failed,
                         self.fail_all_gpus(order, why),
                     ));
                 }
@@ -177,7 +179,7 @@ impl GpuRepairExecutor {
                 let time_left = Duration::from_millis(order.begin_by_ms.saturating_sub(wall_ms()));
                 tokio::select! {
                     emptied = timeout(time_left, self.until_no_worker_ready()) => if emptied.is_err() {
-                        return Some(order_report(order, RepairOutcome::Failed, "its workers could not be moved elsewhere in time".into()));
+                        return Some(order_report(order, GpuRepairOutcome::Failed, "its workers could not be moved elsewhere in time".into()));
                     },
                     _ = withdrawn => return None,
                 }
@@ -193,13 +195,13 @@ impl GpuRepairExecutor {
         let why = "the agent was restarted during the repair".to_owned();
         if helper::check_socket(&self.helper_socket).is_ok() {
             // If a worker does not end in time, it at least opens no GPU again.
-            let _ = self.workers.pause(WORKER_PAUSE_TIMEOUT).await;
+            let _ = self.workers.pause(REPAIR_WORKER_STOP_TIMEOUT).await;
             if let Err(reason) = helper::send_request(&self.helper_socket, "idle").await {
                 log::warn!(order = order.id, reason; "it is unknown whether the repair still runs");
             }
             self.workers.resume();
         }
-        order_report(order, RepairOutcome::Unknown, why)
+        order_report(order, GpuRepairOutcome::Unknown, why)
     }
 
     /// Fails if the repair helper is not available or would refuse.
@@ -229,11 +231,14 @@ impl GpuRepairExecutor {
         if let Some(gpu) = order.gpus.iter().find(is_uncordoned) {
             return order_report(
                 order,
-                RepairOutcome::Failed,
+                GpuRepairOutcome::Failed,
                 format!("GPU {gpu} is no longer cordoned"),
             );
         }
-        let repair_report = match (self.workers.pause(WORKER_PAUSE_TIMEOUT).await, order.action) {
+        let repair_report = match (
+            self.workers.pause(REPAIR_WORKER_STOP_TIMEOUT).await,
+            order.action,
+        ) {
             (Err(stuck_workers), RepairAction::Reset) => {
                 let stuck_workers: Vec<&str> =
                     stuck_workers.iter().map(|worker| worker.as_str()).collect();
@@ -241,7 +246,7 @@ impl GpuRepairExecutor {
                 let why = format!(
                     "{stuck_workers} cannot be ended (its process may hang in the driver): restart the server"
                 );
-                order_report(order, RepairOutcome::Failed, why)
+                order_report(order, GpuRepairOutcome::Failed, why)
             }
             // A restart also ends workers that hang.
             _ => self.repair(order).await,
@@ -255,7 +260,7 @@ impl GpuRepairExecutor {
         if wall_ms() >= order.begin_by_ms {
             return order_report(
                 order,
-                RepairOutcome::Failed,
+                GpuRepairOutcome::Failed,
                 "its workers did not end in time".into(),
             );
         }
@@ -263,7 +268,7 @@ impl GpuRepairExecutor {
             .journal
             .record_start(order.id, &self.gpu_monitor.health().boot)
         {
-            return order_report(order, RepairOutcome::Failed, format!("{error:#}"));
+            return order_report(order, GpuRepairOutcome::Failed, format!("{error:#}"));
         }
         log::warn!(order = order.id, action:% = order.action, gpus = order.gpus.len(); "GPU repair started");
         self.gpu_monitor.begin_repair(order);
@@ -277,7 +282,7 @@ impl GpuRepairExecutor {
     fn finish_repair(
         &self,
         order: &GpuRepairOrder,
-        (outcome, reason): (RepairOutcome, String),
+        (outcome, reason): (GpuRepairOutcome, String),
     ) -> GpuRepairReport {
         if let Err(error) =
             self.journal
@@ -289,7 +294,7 @@ impl GpuRepairExecutor {
     }
 
     /// Resets GPUs, and checks each one when the monitoring threads read them again.
-    async fn reset_gpus(&self, order: &GpuRepairOrder) -> (RepairOutcome, String) {
+    async fn reset_gpus(&self, order: &GpuRepairOrder) -> (GpuRepairOutcome, String) {
         let resets = self.request_resets(&order.gpus).await;
         let reopened = self.gpu_monitor.reopen_nvml().await;
         let results = order.gpus.iter().zip(resets).map(|(gpu, reset)| {
@@ -374,7 +379,7 @@ impl GpuRepairExecutor {
     }
 
     /// Requests a restart of the server, which ends this process.
-    async fn reboot_server(&self, order: &GpuRepairOrder) -> (RepairOutcome, String) {
+    async fn reboot_server(&self, order: &GpuRepairOrder) -> (GpuRepairOutcome, String) {
         let why = match timeout(
             REPAIR_HELPER_TOTAL_TIMEOUT,
             helper::send_request(&self.helper_socket, "reboot"),
@@ -382,10 +387,10 @@ impl GpuRepairExecutor {
         .await
         {
             Ok(Ok(())) => {
-                tokio::time::sleep(SERVER_SHUTDOWN_TIMEOUT).await;
+                tokio::time::sleep(HOST_REBOOT_SHUTDOWN_TIMEOUT).await;
                 format!(
                     "the server has not restarted within {} s",
-                    SERVER_SHUTDOWN_TIMEOUT.as_secs()
+                    HOST_REBOOT_SHUTDOWN_TIMEOUT.as_secs()
                 )
             }
             Ok(Err(why)) => why,
@@ -394,7 +399,7 @@ impl GpuRepairExecutor {
                 REPAIR_HELPER_TOTAL_TIMEOUT.as_secs()
             ),
         };
-        (RepairOutcome::Failed, self.fail_all_gpus(order, why))
+        (GpuRepairOutcome::Failed, self.fail_all_gpus(order, why))
     }
 
     fn fail_all_gpus(&self, order: &GpuRepairOrder, why: String) -> String {
@@ -406,9 +411,9 @@ impl GpuRepairExecutor {
     }
 
     /// Checks the GPUs after a restart of the server.
-    async fn verify_after_reboot(&self, order: &GpuRepairOrder) -> (RepairOutcome, String) {
+    async fn verify_after_reboot(&self, order: &GpuRepairOrder) -> (GpuRepairOutcome, String) {
         if let Err(why) = self.gpu_monitor.wait_until_read().await {
-            return (RepairOutcome::Failed, why);
+            return (GpuRepairOutcome::Failed, why);
         }
         let check = |gpu| async move {
             match self.gpu_state(gpu) {
@@ -455,7 +460,11 @@ fn current_order(assignments: &watch::Receiver<Option<AgentAssignment>>) -> Opti
     order_of(&assignments.borrow()).cloned()
 }
 
-fn order_report(order: &GpuRepairOrder, outcome: RepairOutcome, reason: String) -> GpuRepairReport {
+fn order_report(
+    order: &GpuRepairOrder,
+    outcome: GpuRepairOutcome,
+    reason: String,
+) -> GpuRepairReport {
     GpuRepairReport {
         id: order.id,
         outcome,
@@ -467,22 +476,22 @@ fn order_report(order: &GpuRepairOrder, outcome: RepairOutcome, reason: String) 
 fn combine_results(
     order: &GpuRepairOrder,
     results: Vec<GpuRepairResult>,
-) -> (RepairOutcome, String) {
-    let mut outcome = RepairOutcome::Done;
+) -> (GpuRepairOutcome, String) {
+    let mut outcome = GpuRepairOutcome::Done;
     let mut reasons = Vec::new();
     for (gpu, result) in order.gpus.iter().zip(results) {
         let why = match result {
             GpuRepairResult::Repaired => continue,
             GpuRepairResult::Failed(why) => {
-                outcome = if outcome == RepairOutcome::Wrong {
+                outcome = if outcome == GpuRepairOutcome::Wrong {
                     outcome
                 } else {
-                    RepairOutcome::Failed
+                    GpuRepairOutcome::Failed
                 };
                 why
             }
             GpuRepairResult::WrongResult(why) => {
-                outcome = RepairOutcome::Wrong;
+                outcome = GpuRepairOutcome::Wrong;
                 why
             }
         };
@@ -508,8 +517,8 @@ mod tests {
     /// Returns the decision about order 7, given the last order: its id, the server's boot at the
     /// time, and its outcome if it ended.
     fn check(
-        last: Option<(u64, &str, Option<RepairOutcome>)>,
-        mode: GpuHealthMode,
+        last: Option<(u64, &str, Option<GpuRepairOutcome>)>,
+        mode: UnhealthyGpuPolicy,
         now_ms: u64,
     ) -> String {
         let last = last.map(|(id, boot, outcome)| {
@@ -521,16 +530,16 @@ mod tests {
             }
         });
         match decide(&order(7), last.as_ref(), mode, "b2", now_ms) {
-            RepairDecision::Execute => "carry out".into(),
-            RepairDecision::CheckAfterRestart => "look".into(),
-            RepairDecision::WaitForHelper => "wait".into(),
-            RepairDecision::Report(outcome, reason) => format!("{outcome}: {reason}"),
+            RepairOrderNextStep::Execute => "carry out".into(),
+            RepairOrderNextStep::CheckAfterRestart => "look".into(),
+            RepairOrderNextStep::WaitForHelper => "wait".into(),
+            RepairOrderNextStep::Report(outcome, reason) => format!("{outcome}: {reason}"),
         }
     }
 
     #[test]
     fn a_repair_never_begins_twice() {
-        let act = |last| check(last, GpuHealthMode::Act, 0);
+        let act = |last| check(last, UnhealthyGpuPolicy::Act, 0);
         assert_eq!(act(None), "carry out");
         assert_eq!(act(Some((6, "b2", None))), "carry out");
         assert_eq!(
@@ -544,32 +553,32 @@ mod tests {
             "a restart of the server resets its GPUs, too"
         );
         assert_eq!(
-            act(Some((7, "b2", Some(RepairOutcome::Done)))),
+            act(Some((7, "b2", Some(GpuRepairOutcome::Done)))),
             "done: so it was"
         );
         assert_eq!(
-            act(Some((8, "b2", Some(RepairOutcome::Done)))),
+            act(Some((8, "b2", Some(GpuRepairOutcome::Done)))),
             "unknown: a later order has already begun"
         );
     }
 
     #[test]
     fn no_repair_begins_without_permission_or_too_late() {
-        for mode in [GpuHealthMode::Observe, GpuHealthMode::Advise] {
+        for mode in [UnhealthyGpuPolicy::Observe, UnhealthyGpuPolicy::Advise] {
             assert_eq!(
                 check(None, mode, 0),
                 "failed: the agent may not act (gpu.mode)"
             );
         }
         assert_eq!(
-            check(None, GpuHealthMode::Act, 1_000),
+            check(None, UnhealthyGpuPolicy::Act, 1_000),
             "failed: it could not begin in time"
         );
         // The result of an earlier repair is reported at any time.
         assert_eq!(
             check(
-                Some((7, "b2", Some(RepairOutcome::Failed))),
-                GpuHealthMode::Advise,
+                Some((7, "b2", Some(GpuRepairOutcome::Failed))),
+                UnhealthyGpuPolicy::Advise,
                 9_000
             ),
             "failed: so it was"
@@ -585,16 +594,16 @@ mod tests {
                 &order(1),
                 vec![GpuRepairResult::Repaired, GpuRepairResult::Repaired]
             ),
-            (RepairOutcome::Done, String::new())
+            (GpuRepairOutcome::Done, String::new())
         );
         assert_eq!(
             combine_results(&order(1), vec![GpuRepairResult::Repaired, no()]),
-            (RepairOutcome::Failed, "gpu-2: in use".into())
+            (GpuRepairOutcome::Failed, "gpu-2: in use".into())
         );
         let both = "gpu-1: 5 for 4; gpu-2: in use";
         assert_eq!(
             combine_results(&order(1), vec![wrong(), no()]),
-            (RepairOutcome::Wrong, both.into())
+            (GpuRepairOutcome::Wrong, both.into())
         );
     }
 }

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use izar_common::manifest::ModelFormat;
-use izar_common::wire::agent::{ComputeDevice, EngineOptions, ThreadAllocation, WorkerSpec};
+use izar_common::wire::agent::{ComputeDevice, EngineOptions, WorkerSpec, WorkerThreadAllotment};
 use izar_kernels::cpu::cores::{
     CLAIMS_FOLDER_ENV_VAR, SHARE_CORES_ENV_VAR, WORKER_THREADS_ENV_VAR,
 };
@@ -25,8 +25,8 @@ pub fn allocate(
     spec: &WorkerSpec,
     assigned: &[WorkerSpec],
     budget: ThreadBudget,
-) -> ThreadAllocation {
-    let fixed = |count: u32| ThreadAllocation {
+) -> WorkerThreadAllotment {
+    let fixed = |count: u32| WorkerThreadAllotment {
         count: count.max(1),
         shared: false,
     };
@@ -48,7 +48,7 @@ pub fn allocate(
             .filter(|other| is_external_on_cpu(&other.engine));
         return fixed(budget.cores / external_workers.count().max(1) as u32);
     }
-    ThreadAllocation {
+    WorkerThreadAllotment {
         count: budget.cores,
         shared: true,
     }
@@ -63,7 +63,7 @@ pub fn is_cpu_bound(spec: &WorkerSpec) -> bool {
 /// The environment that lets a worker claim cores on the agent's `folder`.
 pub fn environment(
     spec: &WorkerSpec,
-    threads: ThreadAllocation,
+    threads: WorkerThreadAllotment,
     folder: &Path,
 ) -> Vec<(&'static str, OsString)> {
     if spec.engine.device != ComputeDevice::Cpu || spec.engine.external.is_some() {

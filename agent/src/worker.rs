@@ -17,9 +17,11 @@ use izar_common::id::{NumericsId, WorkerId};
 use izar_common::prefix::PrefixCacheSketch;
 use izar_common::tasks;
 use izar_common::watchdog::WatchdogHandle;
-use izar_common::wire::agent::{AgentAssignment, ComputeDevice, ThreadAllocation, WorkerSpec};
+use izar_common::wire::agent::{AgentAssignment, ComputeDevice, WorkerSpec, WorkerThreadAllotment};
 use izar_common::wire::external::ExternalEngineOffers;
-use izar_common::wire::faults::{FaultRemedy, JobOrigin, WorkerFaultReport, WorkerLoss};
+use izar_common::wire::faults::{
+    JobRequestIdentity, WorkerFaultCommand, WorkerFaultReport, WorkerLoss,
+};
 use izar_external::settings;
 use izar_kernels::cpu::{cores, numa};
 use tokio::sync::watch;
@@ -27,8 +29,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::binding::{self, CpuRequirement};
-use crate::gpu::{GpuMonitor, WorkShare};
+use crate::binding::{self, WorkerResourceNeeds};
+use crate::gpu::{GpuMonitor, WorkerCapacityLimit};
 use crate::reconcile::{ReconcileAction, reconcile};
 use crate::threads::{self, ThreadBudget};
 
@@ -150,7 +152,10 @@ impl WorkerSupervisor {
             stop: CancellationToken::new(),
             reconciler: Mutex::new(None),
         });
-        let task = tokio::spawn(tasks::vital("workers", run_reconciler(shared.clone())));
+        let task = tokio::spawn(tasks::process_critical(
+            "workers",
+            run_reconciler(shared.clone()),
+        ));
         *shared
             .reconciler
             .lock()
@@ -162,7 +167,7 @@ impl WorkerSupervisor {
     pub fn follow_gpu_health(&self, gpu_monitor: GpuMonitor) {
         let shared = self.shared.clone();
         if shared.gpu_monitor.set(gpu_monitor.clone()).is_ok() {
-            tokio::spawn(tasks::vital("worker-health", async move {
+            tokio::spawn(tasks::process_critical("worker-health", async move {
                 let mut changes = gpu_monitor.changes();
                 let following = async {
                     loop {
@@ -289,7 +294,7 @@ impl WorkerSupervisor {
     }
 
     /// The threads of the workers that compute on CPUs.
-    pub fn thread_allocations(&self) -> BTreeMap<WorkerId, ThreadAllocation> {
+    pub fn thread_allocations(&self) -> BTreeMap<WorkerId, WorkerThreadAllotment> {
         let replicas = self.shared.replicas();
         replicas
             .running
@@ -323,18 +328,18 @@ impl WorkerSupervisor {
 
     /// Like [`WorkerSupervisor::submit`], for a watched job: its request is remembered if the worker crashes.
     /// Cancellation-safe.
-    pub async fn submit_watched(
+    pub async fn submit_crash_watched(
         &self,
         worker: &WorkerId,
         job: WorkerJob,
-        origin: JobOrigin,
+        origin: JobRequestIdentity,
     ) -> Result<RunningJob, WorkerLoss> {
         let jobs = self.jobs_for(worker, &job);
         let jobs = jobs.map_err(|reason| WorkerLoss {
             reason,
             crash: None,
         })?;
-        let running = jobs.submit_watched(job, origin).await;
+        let running = jobs.submit_crash_watched(job, origin).await;
         self.report_now();
         running
     }
@@ -366,10 +371,10 @@ impl WorkerSupervisor {
     }
 
     /// Applies a controller's remedy: clears a suspect request, or restarts a worker.
-    pub fn apply_remedy(&self, remedy: FaultRemedy) {
+    pub fn apply_remedy(&self, remedy: WorkerFaultCommand) {
         match remedy {
-            FaultRemedy::Acquit(request) => self.shared.crashes().clear_suspect(&request),
-            FaultRemedy::Restart(restart) => {
+            WorkerFaultCommand::Acquit(request) => self.shared.crashes().clear_suspect(&request),
+            WorkerFaultCommand::Restart(restart) => {
                 if let Some(entry) = self.shared.replicas().running.get(&restart.worker) {
                     entry.replica.restart(restart.0);
                 }
@@ -520,10 +525,10 @@ impl WorkerSupervisorShared {
             return;
         }
         let AssignmentGeneration {
-            incarnation,
+            life_number,
             applied,
         } = desired.generation;
-        log::info!(workers = desired.workers.len(), changes = actions.len(), incarnation, applied; "assignment changed");
+        log::info!(workers = desired.workers.len(), changes = actions.len(), incarnation = life_number, applied; "assignment changed");
         for action in actions {
             match action {
                 ReconcileAction::Stop(id) => replicas.stop_replica(&id),
@@ -560,14 +565,14 @@ impl WorkerSupervisorShared {
         if cpus.is_empty() && !self.options.cpus.is_empty() {
             log::warn!(worker:% = id, threads = threads.count; "engine.cpus has too few free CPUs for this worker; its threads are not bound");
         }
-        let work_share = self
-            .gpu_monitor
-            .get()
-            .map_or(WorkShare::UNRESTRICTED, |gpu_monitor| {
-                gpu_monitor
-                    .work_share_policy()
-                    .share_for(spec.engine.gpus())
-            });
+        let work_share =
+            self.gpu_monitor
+                .get()
+                .map_or(WorkerCapacityLimit::UNRESTRICTED, |gpu_monitor| {
+                    gpu_monitor
+                        .work_share_policy()
+                        .share_for(spec.engine.gpus())
+                });
         let replica = Arc::new(Replica::new(
             spec,
             threads,
@@ -581,7 +586,7 @@ impl WorkerSupervisorShared {
         let shared = self.clone();
         let task_replica = replica.clone();
         let task_stop = stop.clone();
-        let task = tokio::spawn(tasks::vital_until_done("replica", async move {
+        let task = tokio::spawn(tasks::process_critical_until_done("replica", async move {
             if let Some(previous_task) = previous_task {
                 let _ = previous_task.await;
             }
@@ -621,9 +626,9 @@ impl WorkerSupervisorShared {
         &self,
         replicas: &ReplicaTable,
         spec: &WorkerSpec,
-        threads: ThreadAllocation,
+        threads: WorkerThreadAllotment,
     ) -> Vec<u32> {
-        let requirement = CpuRequirement::for_worker(spec, threads.count);
+        let requirement = WorkerResourceNeeds::for_worker(spec, threads.count);
         if threads.shared {
             let nodes = numa::usable_nodes(self.options.logical_cores);
             return binding::all_cpus(&nodes, &self.options.cpus, requirement);
@@ -645,7 +650,7 @@ impl WorkerSupervisorShared {
         let others: Vec<_> = running
             .map(|other| {
                 (
-                    CpuRequirement::for_worker(&other.spec, other.threads.count),
+                    WorkerResourceNeeds::for_worker(&other.spec, other.threads.count),
                     &other.cpus[..],
                 )
             })

@@ -133,7 +133,7 @@ fn format_listing(listing: &AlertListing) -> String {
     let rows: Vec<_> = listing
         .alerts
         .iter()
-        .map(|silence| alert_row(silence, wall_ms()))
+        .map(|alert| alert_row(alert, wall_ms()))
         .collect();
     let mut text = if rows.is_empty() {
         "There are no alerts.\n".to_owned()

@@ -17,7 +17,7 @@ use crate::GlobalArgs;
 use crate::chat::{ApiConnectionArgs, format_api_error};
 
 /// An HTTP client of the OpenAI-compatible API, authenticated with a project's key.
-pub struct ApiClient {
+pub struct InferenceApiClient {
     endpoints: Vec<ServerEndpoint>,
     key: String,
 }
@@ -35,7 +35,7 @@ pub struct ApiErrorResponse {
 
 /// Reads a list of the API page by page.
 pub struct ListPaginator<'a> {
-    api: &'a ApiClient,
+    api: &'a InferenceApiClient,
     /// The path of the first page. A later page's path adds a cursor to it.
     first_path: String,
     next_path: Option<String>,
@@ -58,7 +58,7 @@ impl ListPaginator<'_> {
     }
 }
 
-impl ApiClient {
+impl InferenceApiClient {
     pub fn new(connection: &ApiConnectionArgs, globals: &GlobalArgs) -> anyhow::Result<Self> {
         let (endpoints, key) = connection.resolve(globals)?;
         Ok(Self { endpoints, key })

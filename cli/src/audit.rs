@@ -27,7 +27,7 @@ const TAIL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const TAIL_INITIAL_RECORDS: usize = 10;
 
 /// How many records a search shows by default.
-const DEFAULT_SEARCH_LIMIT: usize = 50;
+const DEFAULT_AUDIT_SEARCH_LIMIT: usize = 50;
 
 #[derive(Debug, Subcommand)]
 pub enum AuditTrailCommand {
@@ -164,7 +164,12 @@ pub async fn run(mut command: AuditTrailCommand, globals: &GlobalArgs) -> anyhow
             if csv {
                 search_csv(&filter, limit.unwrap_or(usize::MAX), globals).await
             } else {
-                search(&filter, limit.unwrap_or(DEFAULT_SEARCH_LIMIT), globals).await
+                search(
+                    &filter,
+                    limit.unwrap_or(DEFAULT_AUDIT_SEARCH_LIMIT),
+                    globals,
+                )
+                .await
             }
         }
         AuditTrailCommand::Tail { filter, cef } => tail(&filter, cef, globals).await,
@@ -249,7 +254,7 @@ async fn search(
         Ok(())
     };
     filter.for_each_page(limit, globals, collect_page).await?;
-    const SEARCH_TABLE_HEADERS: [&str; 7] = [
+    const AUDIT_SEARCH_TABLE_HEADERS: [&str; 7] = [
         "TIME (UTC)",
         "EVENT",
         "REQUEST",
@@ -260,7 +265,7 @@ async fn search(
     ];
     show::print(globals.json, &json!({"records": records}), |_| {
         show::table(
-            &SEARCH_TABLE_HEADERS,
+            &AUDIT_SEARCH_TABLE_HEADERS,
             &records.iter().map(table_row).collect::<Vec<_>>(),
         )
     })?;

@@ -23,7 +23,7 @@ use http_body_util::BodyExt;
 use hyper::body::{Bytes, Incoming};
 use izar_admin_types::ControllerStatus;
 use izar_admin_types::storage::{
-    AuditSegmentNames, BackupCoverage, Kept, LastBackup, SentBackupReport,
+    AuditSegmentNames, BackupGaps, Kept, LastBackup, SentBackupReport,
 };
 use izar_backup::{BackupHeader, NEWEST_FORMAT_VERSION, erasure_label, lineage};
 use izar_client::admin::{AdminClient, MODEL_IMPORT_TIMEOUT, percent_encode};
@@ -31,7 +31,7 @@ use izar_common::seal::MasterKey;
 use izar_common::wire::level;
 use izar_config::Config;
 use izar_store::location::{BackupLocation, BackupUpload, CompletedUpload, StoredBackup};
-use izar_store::ownership::BackupOwnership;
+use izar_store::ownership::BackupsByOwnership;
 use izar_store::prune;
 use serde::Serialize;
 use serde_json::json;
@@ -42,7 +42,7 @@ use progress::TransferProgress;
 pub use verify::{format_models, missing_segments_warning};
 
 /// The timeout for the next chunk, which the controller reads from its disk.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+const BACKUP_CHUNK_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for the first chunk of a backup with weights: version 0.1.0 first reads all of them to find damaged
 /// files.
 const WEIGHTS_FIRST_CHUNK_TIMEOUT: Duration = MODEL_IMPORT_TIMEOUT;
@@ -151,7 +151,7 @@ struct CreatedBackupReport {
     /// The backups of other histories that remain in the same location.
     foreign: BTreeSet<String>,
     #[serde(flatten)]
-    coverage: BackupCoverage,
+    coverage: BackupGaps,
 }
 
 async fn create_backup(args: CreateBackupArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
@@ -171,7 +171,7 @@ async fn create_backup(args: CreateBackupArgs, globals: &GlobalArgs) -> anyhow::
         next_chunk_timeout: if args.with_models {
             WEIGHTS_FIRST_CHUNK_TIMEOUT
         } else {
-            CHUNK_TIMEOUT
+            BACKUP_CHUNK_READ_TIMEOUT
         },
     };
     let (header, prefix) = download_stream.read_header().await?;
@@ -248,12 +248,12 @@ async fn remove_replaced(
             if let Some(recorded) = &mut lineage.recorded {
                 recorded.names.insert(header.file_name());
             }
-            BackupOwnership::by_lineage(backups, &lineage)
+            BackupsByOwnership::by_lineage(backups, &lineage)
         }
         None if args.remove_foreign => {
             bail!("--remove-foreign needs a controller of version 0.3.0 or later")
         }
-        None => BackupOwnership::by_headers(backups, header),
+        None => BackupsByOwnership::by_headers(backups, header),
     };
     report.foreign = ownership.foreign.clone();
     if args.remove_foreign {
@@ -317,7 +317,7 @@ async fn backup_request_path(
             "&seen={}",
             history::highest_serial(&lineage, &backups).unwrap_or(0)
         );
-        let ownership = BackupOwnership::by_lineage(backups, &lineage);
+        let ownership = BackupsByOwnership::by_lineage(backups, &lineage);
         backups = ownership.all;
         backups.retain(|backup| !ownership.foreign.contains(&backup.name));
     }
@@ -353,7 +353,7 @@ fn base_candidates(
         ))
     });
     let mut usable: Vec<_> = usable.collect();
-    usable.sort_by_key(|(header, _)| (header.incarnation, header.applied));
+    usable.sort_by_key(|(header, _)| (header.life_number, header.applied));
     let newest: BTreeMap<_, _> = usable
         .into_iter()
         .map(|(header, base)| ((&header.cluster, &header.site), base))
@@ -438,7 +438,7 @@ async fn store_erasures(
 ) -> anyhow::Result<String> {
     let mut download_stream = BackupDownload {
         body: admin.download("/v1/backup/erasures").await?,
-        next_chunk_timeout: CHUNK_TIMEOUT,
+        next_chunk_timeout: BACKUP_CHUNK_READ_TIMEOUT,
     };
     let upload = location
         .begin_upload(&erasure_label::file_name(backup), false)
@@ -457,7 +457,7 @@ pub async fn download(
 ) -> anyhow::Result<CompletedUpload> {
     let mut download_stream = BackupDownload {
         body: admin.download(path).await?,
-        next_chunk_timeout: CHUNK_TIMEOUT,
+        next_chunk_timeout: BACKUP_CHUNK_READ_TIMEOUT,
     };
     store_download(
         Bytes::new(),
@@ -497,7 +497,7 @@ impl BackupDownload {
             let frame = tokio::time::timeout(self.next_chunk_timeout, self.body.frame())
                 .await
                 .context("the controller sent nothing for too long")?;
-            self.next_chunk_timeout = CHUNK_TIMEOUT;
+            self.next_chunk_timeout = BACKUP_CHUNK_READ_TIMEOUT;
             let Some(frame) = frame else { return Ok(None) };
             // Other frames, such as trailers, are ignored.
             if let Ok(chunk) = frame

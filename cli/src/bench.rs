@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
-use izar_client::generator::client::{self, LoadTarget, LoadTargets, RequestPool};
-use izar_client::generator::key_pair::SigningKeyPair;
-use izar_client::generator::load::{self, LoadLoopMode, LoadSpec, LoadStopCondition};
+use izar_client::generator::client::{self, LoadTestTarget, LoadTestTargets, PreEncodedRequests};
+use izar_client::generator::key_pair::HmacAccessKeyPair;
+use izar_client::generator::load::{self, LoadLoopMode, LoadStopCondition, LoadTestSpec};
 use izar_client::generator::report::{BenchmarkReport, BenchmarkSettings};
 use izar_client::generator::schedule::ArrivalDistribution;
 use izar_client::generator::{canned_server, cpu};
@@ -236,7 +236,7 @@ impl ApiBenchArgs {
         primary_endpoints: usize,
         model: &str,
         key: &str,
-    ) -> LoadSpec {
+    ) -> LoadTestSpec {
         let until = match self.requests {
             Some(requests) => LoadStopCondition::Requests(requests),
             None => {
@@ -252,12 +252,12 @@ impl ApiBenchArgs {
             None => LoadLoopMode::Closed,
         };
         let target = |endpoint: ServerEndpoint| {
-            let requests = RequestPool::new(self.build_requests(&endpoint, model, key));
-            LoadTarget { endpoint, requests }
+            let requests = PreEncodedRequests::new(self.build_requests(&endpoint, model, key));
+            LoadTestTarget { endpoint, requests }
         };
-        LoadSpec {
-            targets: LoadTargets::new(endpoints.into_iter().map(target).collect())
-                .signed_by(SigningKeyPair::parse(key))
+        LoadTestSpec {
+            targets: LoadTestTargets::new(endpoints.into_iter().map(target).collect())
+                .signed_by(HmacAccessKeyPair::parse(key))
                 .into(),
             primary_endpoints,
             connections: self.connections(),
@@ -410,7 +410,7 @@ fn measure_endpoints(args: &ApiBenchArgs) -> anyhow::Result<BenchmarkReport> {
         "--key: the key contains spaces or special characters"
     );
     ensure!(
-        !args.stream || SigningKeyPair::parse(&key).is_none(),
+        !args.stream || HmacAccessKeyPair::parse(&key).is_none(),
         "--stream: only whole answers can be measured with a key pair"
     );
     let model = args

@@ -22,7 +22,7 @@ use crate::doctor::{self, DoctorArgs};
 use crate::{GlobalArgs, printable, show};
 use archive::SupportArchive;
 
-const ENGINE_OUTPUT_WARNING: &str =
+const BUNDLE_ENGINE_OUTPUT_WARNING: &str =
     "This bundle has the output of external engines, which may quote prompts and answers.\n";
 const CONTROLLER_STOPPED_NOTE: &str = "The controller is stopped. Listings and metrics are missing, because asking for them would start it.\n";
 
@@ -41,7 +41,7 @@ pub struct SupportBundleArgs {
 
 pub async fn run(args: SupportBundleArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
     let warning = if args.engine_output {
-        ENGINE_OUTPUT_WARNING
+        BUNDLE_ENGINE_OUTPUT_WARNING
     } else {
         ""
     };

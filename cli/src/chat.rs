@@ -27,7 +27,7 @@ use izar_dev::ready_file::ReadyFile;
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// How many times all endpoints are tried, and the backoff between two rounds. An election takes less than a second.
-const MAX_RETRY_ROUNDS: usize = 20;
+const MAX_CHAT_RESUME_ROUNDS: usize = 20;
 const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 
 /// How to reach the API.
@@ -392,7 +392,9 @@ impl ChatSession {
             self.endpoints.rotate_left(1);
             if tries % self.endpoints.len() == 0 {
                 // Before the first event, there is nothing to resume. The user can repeat the question.
-                if scanner.last_id().is_none() || tries == MAX_RETRY_ROUNDS * self.endpoints.len() {
+                if scanner.last_id().is_none()
+                    || tries == MAX_CHAT_RESUME_ROUNDS * self.endpoints.len()
+                {
                     return Err(interruption);
                 }
                 tokio::time::sleep(RETRY_BACKOFF).await;

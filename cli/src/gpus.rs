@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use izar_admin_types::WithOldFieldNames;
 use izar_admin_types::gpus::{GpuHealthRecord, GpuListing, ReleasedGpu};
 use izar_common::clock::wall_ms;
-use izar_common::health::gpu::{GpuHealthMode, RequiredRepair};
+use izar_common::health::gpu::{RequiredRepair, UnhealthyGpuPolicy};
 use serde_json::json;
 
 use crate::{GlobalArgs, show};
@@ -102,7 +102,7 @@ fn format_listing(gpus: &GpuListing) -> String {
             " (disconnected)"
         };
         if !server.fault.is_empty() {
-            let consequence = if server.mode == GpuHealthMode::Observe {
+            let consequence = if server.mode == UnhealthyGpuPolicy::Observe {
                 "has a fault, but GPU problems are only observed"
             } else {
                 "gets no work"

@@ -5,9 +5,9 @@ use std::cmp::Reverse;
 use clap::Args;
 use izar_admin_types::audit::differences;
 use izar_admin_types::history::{
-    ServingChange, ServingChangeKind, TrafficReport, TrafficShare, TrafficStats,
+    ServingChange, ServingChangeTarget, TrafficBreakdownRow, TrafficReport, TrafficStats,
 };
-use izar_admin_types::overview::TruncatedTable;
+use izar_admin_types::overview::TableRowsWithTotal;
 use izar_client::admin::percent_encode;
 
 use crate::names::warn_if_unknown;
@@ -143,8 +143,8 @@ fn format_steps(report: &TrafficReport) -> String {
     )
 }
 
-fn format_shares(header: &str, table: &TruncatedTable<TrafficShare>) -> String {
-    let share_row = |share: &TrafficShare| {
+fn format_shares(header: &str, table: &TableRowsWithTotal<TrafficBreakdownRow>) -> String {
+    let share_row = |share: &TrafficBreakdownRow| {
         let name = share.name.as_deref().unwrap_or("(unknown)");
         stats_row(name.to_owned(), &share.figures)
     };
@@ -187,8 +187,8 @@ fn format_refusal_causes(total: &TrafficStats) -> String {
 
 fn change_row(change: &ServingChange) -> Vec<String> {
     let kind = match change.kind {
-        ServingChangeKind::Deployment => "deployment",
-        ServingChangeKind::Route => "route",
+        ServingChangeTarget::Deployment => "deployment",
+        ServingChangeTarget::Route => "route",
     };
     vec![
         show::time(change.at_ms),

@@ -7,7 +7,7 @@ use clap::Subcommand;
 use izar_admin_types::access::DutySeparationStatus;
 use izar_admin_types::{ApiKeyList, ApiKeyStatus, ApiKeyView, CreatedApiKey, Policy};
 use izar_client::admin::{AdminClient, percent_encode};
-use izar_common::seal::PepperGeneration;
+use izar_common::seal::PepperRotationSlot;
 use serde_json::json;
 
 use crate::names::ResourceKind;
@@ -69,7 +69,7 @@ pub enum KeysCommand {
         id: String,
     },
     /// Withdraw the older secret key of a key pair
-    Retire(KeyTargetArgs),
+    Retire(DestructiveKeyArgs),
     /// List keys, without their secrets
     List,
     /// Show the key that a secret belongs to
@@ -90,12 +90,12 @@ pub enum KeysCommand {
     },
     /// Remove a revoked key from the list; the records of its requests remain
     #[command(visible_alias = "delete")]
-    Remove(KeyTargetArgs),
+    Remove(DestructiveKeyArgs),
 }
 
 /// The key of a command that cannot be undone.
 #[derive(Debug, clap::Args)]
-pub struct KeyTargetArgs {
+pub struct DestructiveKeyArgs {
     /// Key id or access key, as shown by `izar keys list`
     id: String,
     /// Only show the key that would be affected
@@ -178,9 +178,9 @@ pub async fn run(command: KeysCommand, globals: &GlobalArgs) -> anyhow::Result<(
             let key = ApiKeyRef::from_argument(&secret)?.find(&admin).await?;
             show::print(globals.json, &key, format_key)
         }
-        KeysCommand::Retire(KeyTargetArgs { id, dry_run })
+        KeysCommand::Retire(DestructiveKeyArgs { id, dry_run })
         | KeysCommand::Revoke { id, dry_run, .. }
-        | KeysCommand::Remove(KeyTargetArgs { id, dry_run })
+        | KeysCommand::Remove(DestructiveKeyArgs { id, dry_run })
             if dry_run =>
         {
             let key = ApiKeyRef::from_argument(&id)?.find(&admin).await?;
@@ -188,7 +188,7 @@ pub async fn run(command: KeysCommand, globals: &GlobalArgs) -> anyhow::Result<(
                 format!("{}\nNothing was changed.\n", format_key(key))
             })
         }
-        KeysCommand::Retire(KeyTargetArgs { id, .. }) => {
+        KeysCommand::Retire(DestructiveKeyArgs { id, .. }) => {
             let view: ApiKeyView = admin.post(&path(&id, "retire"), &json!({})).await?;
             show::print(globals.json, &view, |v| {
                 format!(
@@ -216,7 +216,7 @@ pub async fn run(command: KeysCommand, globals: &GlobalArgs) -> anyhow::Result<(
             );
             Ok(())
         }
-        KeysCommand::Remove(KeyTargetArgs { id, .. }) => {
+        KeysCommand::Remove(DestructiveKeyArgs { id, .. }) => {
             let view: ApiKeyView = admin
                 .delete(&format!("/v1/keys/{}", percent_encode(&id)))
                 .await?;
@@ -331,10 +331,10 @@ fn format_keys(keys: &[ApiKeyView]) -> String {
                 key.max_concurrent.to_string(),
                 show::time(key.created_ms),
                 match key.pepper {
-                    PepperGeneration::Current => "",
-                    PepperGeneration::Next => "next",
-                    PepperGeneration::Previous => "previous",
-                    PepperGeneration::Unknown => "unknown",
+                    PepperRotationSlot::Current => "",
+                    PepperRotationSlot::Next => "next",
+                    PepperRotationSlot::Previous => "previous",
+                    PepperRotationSlot::Unknown => "unknown",
                 }
                 .to_owned(),
                 key.roles

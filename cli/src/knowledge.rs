@@ -20,7 +20,7 @@ use anyhow::{bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use crate::api::{ApiClient, ApiErrorResponse, json_table, json_text};
+use crate::api::{ApiErrorResponse, InferenceApiClient, json_table, json_text};
 use crate::chat::ApiConnectionArgs;
 use crate::printable;
 use crate::show;
@@ -233,7 +233,7 @@ async fn execute(args: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow::Re
     if let KnowledgeCommand::Read { file } = &args.command {
         return read::run(file, as_json).await;
     }
-    let api = ApiClient::new(&args.connection, globals)?;
+    let api = InferenceApiClient::new(&args.connection, globals)?;
     match args.command {
         KnowledgeCommand::Read { .. } => unreachable!("it needs no API, and has run above"),
         KnowledgeCommand::Create {
@@ -393,7 +393,7 @@ async fn execute(args: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow::Re
 
 /// Creates a knowledge base, unless there is one with this name.
 async fn create_store(
-    api: &ApiClient,
+    api: &InferenceApiClient,
     name: &str,
     body: &Value,
     as_json: bool,
@@ -414,7 +414,7 @@ async fn create_store(
     })
 }
 
-async fn list_stores(api: &ApiClient, as_json: bool) -> anyhow::Result<()> {
+async fn list_stores(api: &InferenceApiClient, as_json: bool) -> anyhow::Result<()> {
     let columns = [
         ("NAME", "/name"),
         ("ID", "/id"),
@@ -434,7 +434,7 @@ async fn list_stores(api: &ApiClient, as_json: bool) -> anyhow::Result<()> {
 }
 
 /// Returns the id of a knowledge base.
-async fn find_store_id(api: &ApiClient, name: &str) -> anyhow::Result<String> {
+async fn find_store_id(api: &InferenceApiClient, name: &str) -> anyhow::Result<String> {
     let mut stores = api.list_all("/v1/vector_stores").await?;
     let hint = printable::line(&names::did_you_mean(name, store_names(&stores)));
     stores.retain(|store| store["name"] == name || store["id"] == name);

@@ -67,7 +67,7 @@ pub enum TurnsCommand {
 }
 
 pub async fn run_agents(command: AgentsCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
-    let (agent, standing, outcome) = match command {
+    let (agent, cordon_state, outcome) = match command {
         AgentsCommand::List => {
             let agents: AgentList = globals.admin().get("/v1/agents").await?;
             return show::print(globals.json, &WithOldFieldNames(&agents), |_| {
@@ -87,19 +87,19 @@ pub async fn run_agents(command: AgentsCommand, globals: &GlobalArgs) -> anyhow:
         AgentsCommand::Uncordon { agent } => (agent, None, "is back in normal service"),
         AgentsCommand::Drain(args) => return drain::run(args, globals).await,
     };
-    let detail = set_standing(&agent, standing, &globals.admin()).await?;
+    let detail = set_cordon_state(&agent, cordon_state, &globals.admin()).await?;
     show::print(globals.json, &WithOldFieldNames(&detail), |_| {
         format!("agent {agent} {outcome}\n")
     })
 }
 
-pub async fn set_standing(
+pub async fn set_cordon_state(
     agent: &str,
-    standing: Option<Standing>,
+    cordon_state: Option<Standing>,
     admin: &AdminClient,
 ) -> anyhow::Result<AgentDetail> {
     let path = format!("/v1/agents/{}/standing", percent_encode(agent));
-    admin.put(&path, &json!({ "standing": standing })).await
+    admin.put(&path, &json!({ "standing": cordon_state })).await
 }
 
 fn format_agents(agents: &AgentList) -> String {

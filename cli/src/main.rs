@@ -110,7 +110,7 @@ enum TopLevelCommand {
     Usage(usage::UsageArgs),
     /// List and erase stored conversations
     #[command(subcommand)]
-    Contexts(usage::ContextsCommand),
+    Contexts(usage::ConversationsCommand),
     /// Show your name and roles as an administrator
     Whoami,
     /// List what administrators changed, newest first; needs the audit role
@@ -171,7 +171,7 @@ enum TopLevelCommand {
     /// Show the object store, or adopt its objects after a restore
     Objects {
         #[command(subcommand)]
-        command: Option<objects::ObjectsCommand>,
+        command: Option<objects::ObjectStoreCommand>,
     },
     /// Show the feature level, hold it during an upgrade, or release it
     Level {

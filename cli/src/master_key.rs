@@ -1,7 +1,8 @@
 //! `izar master-key`: shows the progress of the master key's rotation, and what to do next.
 
 use izar_admin_types::master_key::{
-    KeyRotationStage, KeyRotationStatus, MasterKeyHolder, ResealingPass, ResealingProgress,
+    ControllerMasterKeyStatus, KeyRotationStage, KeyRotationStatus, ResealingProgress,
+    ResealingStage,
 };
 
 use crate::{GlobalArgs, show};
@@ -78,7 +79,7 @@ fn all_have_next_key(status: &KeyRotationStatus) -> bool {
     first.is_some() && keys.all(|key| key == first)
 }
 
-fn controller_row(controller: &MasterKeyHolder) -> Vec<String> {
+fn controller_row(controller: &ControllerMasterKeyStatus) -> Vec<String> {
     let mut row = vec![controller.site.to_string(), controller.node.to_string()];
     row.extend(match &controller.report {
         Some(report) => [
@@ -94,10 +95,10 @@ fn controller_row(controller: &MasterKeyHolder) -> Vec<String> {
 
 fn format_progress(resealing: &ResealingProgress) -> String {
     let pass = match resealing.pass {
-        ResealingPass::First => "resealing",
-        ResealingPass::Waiting => "waiting for the others",
-        ResealingPass::Checking => "checking",
-        ResealingPass::Done => "done",
+        ResealingStage::First => "resealing",
+        ResealingStage::Waiting => "waiting for the others",
+        ResealingStage::Checking => "checking",
+        ResealingStage::Done => "done",
     };
     let mut text = format!(
         "{pass}: {} of {} texts read, {} resealed",

@@ -32,7 +32,7 @@ pub struct MigrateArgs {
 
 #[derive(Serialize)]
 #[serde(tag = "result", rename_all = "snake_case")]
-enum MigrationOutcome {
+enum DataDirMigrationOutcome {
     /// There was nothing of format 0.
     Unchanged,
     Exported {
@@ -59,14 +59,14 @@ pub fn run(args: &MigrateArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
     })
 }
 
-fn convert(args: &MigrateArgs, config: &Config) -> anyhow::Result<MigrationOutcome> {
+fn convert(args: &MigrateArgs, config: &Config) -> anyhow::Result<DataDirMigrationOutcome> {
     let options = &RaftOptions::new(config);
     ensure!(
         data_dir_status(options)? != DataDirStatus::Empty,
         "it has no data of a controller"
     );
     if !izar_migration::is_needed(options)? {
-        return Ok(MigrationOutcome::Unchanged);
+        return Ok(DataDirMigrationOutcome::Unchanged);
     }
     let key = args.key.load()?;
     // The old data cannot reveal a wrong master key, but that key would sign the audit trail. So compare it with the
@@ -80,24 +80,26 @@ fn convert(args: &MigrateArgs, config: &Config) -> anyhow::Result<MigrationOutco
     if let Some(folder) = &args.to {
         let file = izar_migration::export(options, &key, folder, wall_ms())?;
         let (header, _) = BackupHeader::read(&mut File::open(&file)?)?;
-        return Ok(MigrationOutcome::Exported {
+        return Ok(DataDirMigrationOutcome::Exported {
             file,
             term: header.term,
             entry: header.applied,
         });
     }
     let restored = izar_migration::install(options, &key, args.from.as_deref(), wall_ms())?;
-    Ok(restored.map_or(MigrationOutcome::Completed, |restored| {
-        MigrationOutcome::Migrated {
-            keys: restored.keys,
-            models: restored.models.len(),
-            records: restored.records,
-            digest: restored.digest,
-        }
-    }))
+    Ok(
+        restored.map_or(DataDirMigrationOutcome::Completed, |restored| {
+            DataDirMigrationOutcome::Migrated {
+                keys: restored.keys,
+                models: restored.models.len(),
+                records: restored.records,
+                digest: restored.digest,
+            }
+        }),
+    )
 }
 
-impl MigrationOutcome {
+impl DataDirMigrationOutcome {
     fn describe(&self, dir: &Path, retention_days: u64) -> String {
         let next = format!(
             "The old files are in {}.\n\

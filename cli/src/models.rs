@@ -19,7 +19,7 @@ use anyhow::Context;
 use clap::Subcommand;
 use izar_admin_types::{DeploymentList, ModelList, ModelView, SamplingDefaultsView};
 use izar_client::admin::{AdminClient, percent_encode};
-use izar_common::wire::agent::ThreadAllocation;
+use izar_common::wire::agent::WorkerThreadAllotment;
 use serde_json::{Value, json};
 
 use crate::names::ResourceKind;
@@ -66,7 +66,7 @@ pub enum ModelsCommand {
     /// Check that a deployment computes its model correctly, by itself or against a reference
     Check(check::ModelCheckArgs),
     /// Ask two models your own questions, and compare their answers
-    Compare(compare::CompareArgs),
+    Compare(compare::ModelCompareArgs),
     /// Show the last lines that a deployment's workers have logged, and why they restarted
     Logs(logs::WorkerLogsArgs),
     /// Remove a deployment
@@ -269,12 +269,14 @@ fn format_models(models: &ModelList) -> String {
     )
 }
 
-fn format_threads(threads: Option<ThreadAllocation>) -> String {
+fn format_threads(threads: Option<WorkerThreadAllotment>) -> String {
     match threads {
         None => String::new(),
-        Some(ThreadAllocation { count: 1, .. }) => ", 1 thread".to_owned(),
-        Some(ThreadAllocation { count, shared }) if shared => format!(", up to {count} threads"),
-        Some(ThreadAllocation { count, .. }) => format!(", {count} threads"),
+        Some(WorkerThreadAllotment { count: 1, .. }) => ", 1 thread".to_owned(),
+        Some(WorkerThreadAllotment { count, shared }) if shared => {
+            format!(", up to {count} threads")
+        }
+        Some(WorkerThreadAllotment { count, .. }) => format!(", {count} threads"),
     }
 }
 

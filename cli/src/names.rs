@@ -12,7 +12,7 @@ pub use similar::did_you_mean;
 
 /// The words before an unknown name in a controller's refusal, and what the name may stand for. Refusals
 /// have only a text, and reading it also works with older controllers.
-const UNKNOWN_NAME_PATTERNS: [(&str, &[ResourceKind]); 14] = [
+const UNKNOWN_RESOURCE_ERROR_PATTERNS: [(&str, &[ResourceKind]); 14] = [
     (
         "model: there is no ",
         &[ResourceKind::MODEL, ResourceKind::DEPLOYMENT],
@@ -41,10 +41,12 @@ const UNKNOWN_NAME_PATTERNS: [(&str, &[ResourceKind]); 14] = [
 /// Adds "did you mean" to an error about an unknown name.
 pub async fn with_hint(error: anyhow::Error, globals: &GlobalArgs) -> anyhow::Error {
     let refusal = error.root_cause().to_string();
-    let unknown_names = UNKNOWN_NAME_PATTERNS.iter().filter_map(|(words, kinds)| {
-        let (_, rest) = refusal.split_once(words)?;
-        Some((rest.split([';', ' ']).next()?, *kinds))
-    });
+    let unknown_names = UNKNOWN_RESOURCE_ERROR_PATTERNS
+        .iter()
+        .filter_map(|(words, kinds)| {
+            let (_, rest) = refusal.split_once(words)?;
+            Some((rest.split([';', ' ']).next()?, *kinds))
+        });
     // An unknown project has no guard, word list or permission either.
     let unknown_project = refusal
         .strip_prefix("project ")

@@ -1,7 +1,7 @@
 //! `izar objects`: shows the object store, and adopts its objects after a restore.
 
 use clap::Subcommand;
-use izar_admin_types::storage::{AdoptObjectsRequest, ObjectStoreStatus};
+use izar_admin_types::storage::{ObjectStoreStatus, RestoreObjectAdoptionRequest};
 
 use crate::{GlobalArgs, show};
 
@@ -11,7 +11,7 @@ pub const VERSIONED_BUCKET_FIX: &str =
     "suspend its versioning, and delete the old versions; see docs/object-store.md";
 
 #[derive(Debug, Subcommand)]
-pub enum ObjectsCommand {
+pub enum ObjectStoreCommand {
     /// Let a restored site delete its earlier objects; never on a copy of a site that is still in use
     Adopt {
         /// Also accept that objects which the store lacks are gone for good
@@ -20,13 +20,13 @@ pub enum ObjectsCommand {
     },
 }
 
-pub async fn run(command: Option<ObjectsCommand>, globals: &GlobalArgs) -> anyhow::Result<()> {
+pub async fn run(command: Option<ObjectStoreCommand>, globals: &GlobalArgs) -> anyhow::Result<()> {
     let admin = globals.admin();
     let store: ObjectStoreStatus = match command {
         None => admin.get("/v1/objects").await?,
-        Some(ObjectsCommand::Adopt { lost }) => {
+        Some(ObjectStoreCommand::Adopt { lost }) => {
             admin
-                .post("/v1/objects/adopt", &AdoptObjectsRequest { lost })
+                .post("/v1/objects/adopt", &RestoreObjectAdoptionRequest { lost })
                 .await?
         }
     };

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use izar_admin_types::storage::BackupCoverage;
+use izar_admin_types::storage::BackupGaps;
 use izar_backup::chain::{BackupChain, SiblingFileOpener};
 use izar_backup::contents::{BackupContents, BackupOrigin};
 use izar_backup::restore::{RestoreOptions, RestoreReport, restore as restore_member};
@@ -87,7 +87,7 @@ pub async fn restore(args: RestoreArgs, globals: &GlobalArgs) -> anyhow::Result<
             ensure!(args.without_erasures, locked);
         }
         let restore_options = RestoreOptions {
-            incarnation: args.incarnation,
+            life_number: args.incarnation,
             erasure_lists: &erasure_lists.usable,
             without_erasures: args.without_erasures,
             is_drill: args.drill,
@@ -110,7 +110,7 @@ fn format_restore_report(report: &RestoreReport, node: &str) -> String {
     let mut out = format!(
         "{node} is ready for life {} of the cluster, with the state of {}, in {}\n\
          {} keys, {} turns ({} were open and are closed as abandoned), {} audit records; state {}, which must be the same on every member\n",
-        report.incarnation,
+        report.life_number,
         show::time(report.taken_ms),
         report.data_dir.display(),
         report.keys,
@@ -135,7 +135,7 @@ fn format_restore_report(report: &RestoreReport, node: &str) -> String {
     out += "This replaces the site. To test a backup while the real site runs, do not start this copy: restore with --drill.\n";
     out += &format!(
         "If the site has had a life {} before, do not start this copy either: restore with a higher --incarnation.\n",
-        report.incarnation
+        report.life_number
     );
     out += "Restore the other members from the same file, then start all of them.\n";
     if report.coverage.omits_objects() {
@@ -157,14 +157,14 @@ struct RecoveryReport {
     kept_as: Option<String>,
     /// What had to be left out of the backup.
     #[serde(flatten)]
-    coverage: BackupCoverage,
+    coverage: BackupGaps,
 }
 
 pub async fn recover(args: RecoverArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
     let config = Config::load_with_data_dir(&args.key.config, args.data_dir)?;
     ensure!(
         args.to.is_none() || !config.is_drill(),
-        drill::DRILL_REFUSAL_MESSAGE
+        drill::DRILL_COPY_REFUSAL_MESSAGE
     );
     let options = RaftOptions::new(&config);
     let data_dir_text = options.data_dir.display().to_string();
@@ -183,7 +183,7 @@ pub async fn recover(args: RecoverArgs, globals: &GlobalArgs) -> anyhow::Result<
         .metadata()
         .map_or(0, |meta| meta.len());
     let mut kept_as = None;
-    let mut coverage = BackupCoverage::default();
+    let mut coverage = BackupGaps::default();
     if let Some(to) = &args.to {
         let key = args.key.load()?;
         let origin = BackupOrigin {
@@ -310,7 +310,7 @@ mod tests {
             undecided: 3,
             provisional_bytes: 5,
             kept_as: None,
-            coverage: BackupCoverage::default(),
+            coverage: BackupGaps::default(),
         });
         for part in [
             "up to entry 12",

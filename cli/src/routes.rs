@@ -67,7 +67,7 @@ pub async fn run(command: Option<RoutesCommand>, globals: &GlobalArgs) -> anyhow
                     deployment: only.parse()?,
                     weight: 1,
                 }],
-                routes => parse_weighted_targets(routes)?,
+                weighted => parse_weighted_targets(weighted)?,
             };
             let request = SetRouteRequest {
                 targets,

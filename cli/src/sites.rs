@@ -7,7 +7,7 @@ use anyhow::ensure;
 use clap::{Args, Subcommand};
 use izar_admin_types::ControllerStatus;
 use izar_admin_types::sites::{
-    DigestComparison, PartnerSiteReport, ReplicationBacklog, SitesOverview,
+    PartnerSiteReport, ReplicationBacklog, SiteDigestComparison, SitesOverview,
 };
 use izar_client::admin::percent_encode;
 use izar_common::id::SiteId;
@@ -50,11 +50,11 @@ pub async fn run(args: SitesArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
             format_overview,
         ),
         Some(SitesCommand::Compare) => {
-            let comparison: DigestComparison = admin.get("/v1/sites/comparison").await?;
+            let comparison: SiteDigestComparison = admin.get("/v1/sites/comparison").await?;
             show::print(
                 globals.json,
                 &comparison,
-                |DigestComparison {
+                |SiteDigestComparison {
                      differing,
                      unsettled,
                  }| {

@@ -1,7 +1,7 @@
 //! `izar status`: the state of the cluster, as one controller sees it.
 
 use izar_admin_types::{
-    AnswerCacheStats, ControllerStatus, MAX_ENTRIES_PER_LIFE, MAX_TERMS_PER_LIFE,
+    AnswerCacheStats, ControllerStatus, MAX_RAFT_TERMS_PER_LIFE, RAFT_INDEXES_PER_LIFE,
 };
 
 use crate::{GlobalArgs, show};
@@ -21,10 +21,10 @@ fn format_status(status: &ControllerStatus) -> String {
     let mut out = format!(
         "{} {leader}; life {}, term {}, applied {}; members {}; version {}, {}\napi {}",
         status.node,
-        status.incarnation,
+        status.life_number,
         // Each life has its own range of numbers.
-        status.term % MAX_TERMS_PER_LIFE,
-        status.applied % MAX_ENTRIES_PER_LIFE,
+        status.term % MAX_RAFT_TERMS_PER_LIFE,
+        status.applied % RAFT_INDEXES_PER_LIFE,
         members.join(" "),
         status.version,
         format_feature_level(status),

@@ -20,7 +20,7 @@ use crate::duration::{MS_PER_HOUR, parse_units};
 use crate::names::ResourceKind;
 use crate::{GlobalArgs, erase, policy, show};
 
-/// The values of `--replicated`, in the order of `ReplicationMode`.
+/// The values of `--replicated`, in the order of `PartnerReplicationMode`.
 const REPLICATION_MODE_NAMES: [&str; 3] = ["async", "available", "strict"];
 /// The values of `--cache`, in the order of `AnswerCacheMode`.
 const ANSWER_CACHE_MODE_NAMES: [&str; 3] = ["off", "repeatable", "all"];

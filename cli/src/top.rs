@@ -123,8 +123,8 @@ async fn perform_call(admin: &AdminClient, call: screen::TopAdminCall) -> Option
                 .await;
             explained.map(|explained| Some(listings::format_explanation(&explained)))
         }
-        screen::TopAdminCall::SetStanding(agent, standing) => {
-            let result = listings::set_standing(agent.as_str(), standing, admin).await;
+        screen::TopAdminCall::SetStanding(agent, cordon_state) => {
+            let result = listings::set_cordon_state(agent.as_str(), cordon_state, admin).await;
             result.map(|_| None)
         }
     };

@@ -12,16 +12,16 @@ use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use crate::api::{ApiClient, ApiErrorResponse, json_table, json_text};
+use crate::api::{ApiErrorResponse, InferenceApiClient, json_table, json_text};
 use crate::chat::ApiConnectionArgs;
 use crate::{erase, show};
 use follow::follow;
 
 const TUNING_JOBS_PATH: &str = "/v1/fine_tuning/jobs";
-const ADAPTERS_PATH: &str = "/v1/fine_tuning/adapters";
+const ADAPTERS_API_PATH: &str = "/v1/fine_tuning/adapters";
 
 /// The fields of a job that name files.
-const JOB_FILE_FIELDS: [&str; 2] = ["training_file", "validation_file"];
+const TUNING_FILE_ID_FIELDS: [&str; 2] = ["training_file", "validation_file"];
 
 #[derive(Debug, Args)]
 pub struct TuneArgs {
@@ -118,7 +118,7 @@ struct TuningJobArgs {
 
 pub async fn run(args: TuneArgs, globals: &crate::GlobalArgs) -> anyhow::Result<()> {
     let as_json = globals.json;
-    let api = || ApiClient::new(&args.access, globals);
+    let api = || InferenceApiClient::new(&args.access, globals);
     match args.command {
         TuneCommand::Create(job_args) => self::create_job(&api()?, job_args, as_json).await,
         TuneCommand::List => {
@@ -145,7 +145,7 @@ pub async fn run(args: TuneArgs, globals: &crate::GlobalArgs) -> anyhow::Result<
             ];
             show::print(
                 as_json,
-                &api()?.list_all(ADAPTERS_PATH).await?,
+                &api()?.list_all(ADAPTERS_API_PATH).await?,
                 |adapters| json_table(adapters, &columns),
             )
         }
@@ -226,12 +226,16 @@ fn check_removable(job: &Value, jobs: &[Value], keep_data: bool) -> anyhow::Resu
 
 fn is_used_by_other_job(file: &str, job: &Value, jobs: &[Value]) -> bool {
     let mut others = jobs.iter().filter(|other| *other != job);
-    others.any(|other| JOB_FILE_FIELDS.iter().any(|field| other[*field] == file))
+    others.any(|other| {
+        TUNING_FILE_ID_FIELDS
+            .iter()
+            .any(|field| other[*field] == file)
+    })
 }
 
 /// Deletes the files of a job, unless another one of `jobs` uses them.
-async fn remove_files(api: &ApiClient, job: &Value, jobs: &[Value]) -> anyhow::Result<()> {
-    for field in JOB_FILE_FIELDS {
+async fn remove_files(api: &InferenceApiClient, job: &Value, jobs: &[Value]) -> anyhow::Result<()> {
+    for field in TUNING_FILE_ID_FIELDS {
         let Some(file) = job[field].as_str() else {
             continue;
         };
@@ -250,7 +254,11 @@ async fn remove_files(api: &ApiClient, job: &Value, jobs: &[Value]) -> anyhow::R
     Ok(())
 }
 
-async fn create_job(api: &ApiClient, job_args: TuningJobArgs, as_json: bool) -> anyhow::Result<()> {
+async fn create_job(
+    api: &InferenceApiClient,
+    job_args: TuningJobArgs,
+    as_json: bool,
+) -> anyhow::Result<()> {
     let hyperparameters = json!({
         "n_epochs": job_args.epochs, "batch_size": job_args.batch_size, "rank": job_args.rank,
         "learning_rate_multiplier": job_args.learning_rate_multiplier,
@@ -260,7 +268,7 @@ async fn create_job(api: &ApiClient, job_args: TuningJobArgs, as_json: bool) -> 
     });
     let create = async {
         let paths = std::iter::once(&job_args.data).chain(&job_args.validation_data);
-        for (field, path) in JOB_FILE_FIELDS.into_iter().zip(paths) {
+        for (field, path) in TUNING_FILE_ID_FIELDS.into_iter().zip(paths) {
             let file = api.upload(path, "fine-tune").await;
             body[field] = file.with_context(|| path.display().to_string())?.into();
         }
@@ -268,7 +276,7 @@ async fn create_job(api: &ApiClient, job_args: TuningJobArgs, as_json: bool) -> 
     };
     let job: anyhow::Result<Value> = create.await;
     if job.is_err() {
-        for file in JOB_FILE_FIELDS
+        for file in TUNING_FILE_ID_FIELDS
             .map(|field| body[field].as_str())
             .into_iter()
             .flatten()

@@ -6,8 +6,8 @@ use anyhow::ensure;
 use clap::{Args, Subcommand};
 use izar_admin_types::storage::ErasureProgress;
 use izar_admin_types::{
-    ApiKeyList, ContextListPage, ContextSummary, DailyQuotaUsage, QuotaList, UsageReport,
-    access_key,
+    ApiKeyList, ConversationListEntry, ConversationListPage, DailyQuotaUsage, QuotaList,
+    UsageReport, access_key,
 };
 use izar_client::admin::percent_encode;
 use serde_json::json;
@@ -47,7 +47,7 @@ pub struct UsageArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum ContextsCommand {
+pub enum ConversationsCommand {
     /// List a project's conversations, oldest first, without their texts
     List {
         /// Name of the project
@@ -204,11 +204,14 @@ async fn show_quotas(args: UsageArgs, globals: &GlobalArgs) -> anyhow::Result<()
     })
 }
 
-pub async fn run_contexts(command: ContextsCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
+pub async fn run_contexts(
+    command: ConversationsCommand,
+    globals: &GlobalArgs,
+) -> anyhow::Result<()> {
     let path =
         |project: &str, query| format!("/v1/projects/{}/contexts?{query}", percent_encode(project));
     match command {
-        ContextsCommand::List { project, after } => {
+        ConversationsCommand::List { project, after } => {
             let path = globals.listing_path(&path(&project, query_string(&[("after", after)])));
             show::print(
                 globals.json,
@@ -216,17 +219,17 @@ pub async fn run_contexts(command: ContextsCommand, globals: &GlobalArgs) -> any
                 format_context_page,
             )
         }
-        ContextsCommand::Export { project, user } => {
+        ConversationsCommand::Export { project, user } => {
             end_users::export(&project, &user, globals).await
         }
-        ContextsCommand::Remove {
+        ConversationsCommand::Remove {
             project,
             user: Some(user),
             dry_run,
             consent: confirmation,
             ..
         } => end_users::erase(&project, &user, dry_run, confirmation, globals).await,
-        ContextsCommand::Remove {
+        ConversationsCommand::Remove {
             project,
             context,
             dry_run,
@@ -247,7 +250,7 @@ pub async fn run_contexts(command: ContextsCommand, globals: &GlobalArgs) -> any
             )
             .await
         }
-        ContextsCommand::Erasures => show::print(
+        ConversationsCommand::Erasures => show::print(
             globals.json,
             &globals.admin().get("/v1/erasures").await?,
             format_erasure_progress,
@@ -277,8 +280,8 @@ fn format_erasure_progress(progress: &ErasureProgress) -> String {
     format!("{line}\n")
 }
 
-fn format_context_page(page: &ContextListPage) -> String {
-    let row = |context: &ContextSummary| {
+fn format_context_page(page: &ConversationListPage) -> String {
+    let row = |context: &ConversationListEntry| {
         vec![
             context.context_id.clone(),
             context.turns.to_string(),

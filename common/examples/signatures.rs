@@ -5,7 +5,7 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use izar_common::seal::MasterKey;
-use izar_common::signature::{CanonicalRequest, SignedRequestParts};
+use izar_common::signature::{CanonicalStringToSign, SignedRequestParts};
 
 const BENCH_ITERATIONS: u32 = 200_000;
 
@@ -14,7 +14,7 @@ fn main() {
     let secret = [b's'; 43];
     let body = [b'x'; 1024];
     let canonical = || {
-        CanonicalRequest::new(black_box(SignedRequestParts {
+        CanonicalStringToSign::new(black_box(SignedRequestParts {
             method: "POST",
             path: "/api/v1/chat/complete",
             query: "",

@@ -27,12 +27,12 @@ mod staging;
 mod sweep;
 mod transfer;
 
-pub use check::{BlobLoss, list_damaged};
+pub use check::{DamagedOrMissingBlob, list_damaged};
 pub use reader::RemoteBlobStore;
 pub use space::models_folder;
-pub use sparse::SparseBlob;
+pub use sparse::RandomAccessBlobWriter;
 pub use staging::{ImportProgress, StagedBlob};
-pub use sweep::{BlobSweep, SweepBlocker, SweepStats};
+pub use sweep::{BlobSweep, BlobSweepPauseGuard, BlobSweepStats};
 pub use transfer::{BlobFetchError, fetch, serve, serve_from_either, serve_throttled};
 
 /// How much of a file is read at once: large enough for sequential disk speed, small enough for
@@ -40,7 +40,7 @@ pub use transfer::{BlobFetchError, fetch, serve, serve_from_either, serve_thrott
 const IO_PIECE_BYTES: usize = 512 << 10;
 /// The most files that one store serves at the same time. Each transfer holds a piece in memory and keeps the disk
 /// busy. Further requests wait; their number is bounded by the streams that peers may open.
-const MAX_CONCURRENT_SENDS: usize = 16;
+const MAX_CONCURRENT_BLOB_SENDS: usize = 16;
 
 /// SHA-256.
 pub fn hash(bytes: &[u8]) -> Hash {
@@ -107,11 +107,11 @@ struct BlobStoreShared {
     /// One lock for each file that is being fetched, so that two fetches do not write the same
     /// partial file.
     fetch_locks: Mutex<HashMap<Hash, Weak<tokio::sync::Mutex<()>>>>,
-    /// A [`SweepBlocker`] takes this lock shared while files are added or read. A sweep takes it exclusively.
+    /// A [`BlobSweepPauseGuard`] takes this lock shared while files are added or read. A sweep takes it exclusively.
     sweep_lock: Arc<tokio::sync::RwLock<()>>,
     /// The files that this process has found intact.
     intact_files: Mutex<HashMap<Hash, check::LastIntactCheck>>,
-    loss_events: broadcast::Sender<BlobLoss>,
+    loss_events: broadcast::Sender<DamagedOrMissingBlob>,
     remote: OnceLock<Weak<dyn RemoteBlobStore>>,
 }
 
@@ -122,7 +122,7 @@ impl BlobStore {
     }
 
     fn with_reserve(dir: PathBuf, reserve_mib: u64) -> anyhow::Result<Self> {
-        durable::create_folder(&dir, durable::ReadPermission::Any)
+        durable::create_folder(&dir, durable::NewFileReadAccess::Any)
             .with_context(|| format!("create the blob folder {}", dir.display()))?;
         let listing = std::fs::read_dir(&dir)
             .with_context(|| format!("list the blob folder {}", dir.display()))?;
@@ -132,7 +132,7 @@ impl BlobStore {
                 let _ = std::fs::remove_file(entry.path());
             }
         }
-        let send_permits = Semaphore::new(MAX_CONCURRENT_SENDS);
+        let send_permits = Semaphore::new(MAX_CONCURRENT_BLOB_SENDS);
         let shared = BlobStoreShared {
             dir,
             reserve_mib,
@@ -140,7 +140,7 @@ impl BlobStore {
             fetch_locks: Mutex::default(),
             sweep_lock: Arc::default(),
             intact_files: Mutex::default(),
-            loss_events: broadcast::Sender::new(check::MAX_QUEUED_LOSSES),
+            loss_events: broadcast::Sender::new(check::MAX_QUEUED_BLOB_LOSS_EVENTS),
             remote: OnceLock::new(),
         };
         Ok(Self(Arc::new(shared)))

@@ -10,9 +10,9 @@ use serde_json::Value;
 
 use crate::draft::DraftTokenCounts;
 use crate::id::{DeploymentId, Hash, ItemId, NumericsId, TurnId};
-use crate::image::{DecodedImage, JobImages, MessageAttachment};
+use crate::image::{JobImages, MessageAttachment, PreprocessedImage};
 use crate::tune;
-use crate::wire::Tagged;
+use crate::wire::Extensible;
 use crate::wire::peer::raw_bytes;
 
 /// A token's id in its model's vocabulary.
@@ -102,7 +102,7 @@ pub enum ToolChoice {
 pub struct Conversation {
     pub messages: Vec<ChatMessage>,
     /// The decoded image of each attachment, over all messages in order.
-    pub images: Vec<DecodedImage>,
+    pub images: Vec<PreprocessedImage>,
     /// The tools described in the prompt; none if the model must not call any.
     pub tools: Vec<ChatTool>,
     /// Variables of the template that the client sets, such as `enable_thinking`.
@@ -110,7 +110,7 @@ pub struct Conversation {
     /// The answer continues the last message, which is the assistant's.
     pub continues_last_message: bool,
     /// The form that the answer must have. Some prompts describe it.
-    pub format: Option<OutputGrammar>,
+    pub output_grammar: Option<OutputGrammar>,
 }
 
 impl From<Vec<ChatMessage>> for Conversation {
@@ -305,9 +305,9 @@ pub enum JobTask {
     /// piece: `logprob` is the transcript's mean, and `top` has the model's token for silence.
     Transcribe(#[serde(with = "raw_bytes")] Vec<u8>),
     /// It ignores the prompt, and returns [`JobEvent::Tuned`].
-    Tune(tune::TuningRequest),
+    Tune(tune::FineTuningWorkerRequest),
     /// Like `Answer` or `Adapted`, for a prompt with the placeholders of images. From feature level 2 on.
-    Illustrated(Tagged<JobImages>),
+    Illustrated(Extensible<JobImages>),
 }
 
 impl JobTask {
@@ -317,11 +317,11 @@ impl JobTask {
     }
 
     /// The task that continues a prompt.
-    pub fn answer(adapter: Option<ItemId>, images: Vec<DecodedImage>) -> Self {
+    pub fn answer(adapter: Option<ItemId>, images: Vec<PreprocessedImage>) -> Self {
         if images.is_empty() {
             adapter.map_or(Self::Answer, Self::Adapted)
         } else {
-            Self::Illustrated(Tagged(JobImages { adapter, images }))
+            Self::Illustrated(Extensible(JobImages { adapter, images }))
         }
     }
 
@@ -333,16 +333,16 @@ impl JobTask {
         }
     }
 
-    pub fn images(&self) -> &[DecodedImage] {
+    pub fn images(&self) -> &[PreprocessedImage] {
         match self {
             Self::Illustrated(task) => &task.images,
             _ => &[],
         }
     }
 
-    pub fn images_mut(&mut self) -> &mut [DecodedImage] {
+    pub fn images_mut(&mut self) -> &mut [PreprocessedImage] {
         match self {
-            Self::Illustrated(Tagged(task)) => &mut task.images,
+            Self::Illustrated(Extensible(task)) => &mut task.images,
             _ => &mut [],
         }
     }
@@ -489,10 +489,7 @@ pub enum JobEvent {
         usage: TokenUsage,
     },
     /// The job could not start or finish. `retryable`: it may succeed on another worker or later.
-    Failed {
-        reason: String,
-        retryable: bool,
-    },
+    Failed { reason: String, retryable: bool },
     /// The vectors of the next inputs. `first` is the index of the first one in the request.
     Embeddings {
         first: u32,
@@ -500,16 +497,16 @@ pub enum JobEvent {
         vectors: Vec<Vec<f32>>,
     },
     /// No worker can answer, because the request contradicts itself or asks for too much.
-    Refused {
-        reason: String,
-    },
+    Refused { reason: String },
+    /// The response to a tuning job. For any other job it is `TuningResponse::Missing`: the worker lacks the job's
+    /// adapter.
     Tuned(tune::TuningResponse),
     /// How many more draft tokens were accepted and rejected. It precedes those tokens, and is sent only if the
     /// deployment uses speculative decoding.
-    Drafted(Tagged<DraftTokenCounts>),
+    Drafted(Extensible<DraftTokenCounts>),
     /// The job's worker is gone. The agent sends this only for watched jobs; for them, `Failed` means that the worker
     /// still works.
-    Lost(Box<Tagged<crate::wire::faults::WorkerLoss>>),
+    Lost(Box<Extensible<crate::wire::faults::WorkerLoss>>),
 }
 
 impl JobEvent {

@@ -41,7 +41,7 @@ impl fmt::Display for Hlc {
 /// would freeze everybody's time until the others have caught up.
 const MAX_CLOCK_SKEW_MS: u64 = 5 * 60_000;
 /// How long [`HybridClock::rate_time_ms`] can stand still.
-const MAX_STANDSTILL_MS: u64 = 5_000;
+const MAX_RATE_CLOCK_STANDSTILL_MS: u64 = 5_000;
 
 /// A node's hybrid clock.
 #[derive(Debug, Default)]
@@ -70,7 +70,7 @@ impl HybridClock {
     pub fn rate_time_ms(&self) -> u64 {
         let hybrid_ms = self.now().ms();
         let wall_ms = self.wall_ms();
-        if hybrid_ms > wall_ms + MAX_STANDSTILL_MS {
+        if hybrid_ms > wall_ms + MAX_RATE_CLOCK_STANDSTILL_MS {
             wall_ms
         } else {
             hybrid_ms

@@ -81,7 +81,7 @@ pub fn parse<T: DeserializeOwned>(path: &Path, text: &str) -> Result<T, Error> {
 }
 
 /// The prefix that refers to a credential instead of a file.
-const CREDENTIAL_PREFIX: &str = "credential:";
+const SYSTEMD_CREDENTIAL_PREFIX: &str = "credential:";
 
 /// Resolves a file that a configuration names: relative paths start at the configuration's folder,
 /// and `credential:NAME` at the credentials folder. Without that folder the name stays as it is,
@@ -97,7 +97,7 @@ pub fn resolve_path(base: &Path, file: &Path, credentials_dir: Option<&Path>) ->
 /// The name of the credential that a path refers to, if it does.
 pub fn credential_name(file: &Path) -> Option<&str> {
     file.to_str()?
-        .strip_prefix(CREDENTIAL_PREFIX)
+        .strip_prefix(SYSTEMD_CREDENTIAL_PREFIX)
         .filter(|name| !name.is_empty() && !name.contains('/'))
 }
 

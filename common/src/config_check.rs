@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::health::gpu::GpuHealthMode;
+use crate::health::gpu::UnhealthyGpuPolicy;
 
 /// The result of checking an agent's configuration. Fields are never renamed; new ones may be added.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -22,12 +22,12 @@ pub struct AgentConfigReport {
     /// Why the agent could not start with these certificates, as far as the calling user may read
     /// them.
     pub unusable: Option<String>,
-    pub gpu: GpuConfigReport,
+    pub gpu: GpuConfigCheckReport,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct GpuConfigReport {
-    pub mode: GpuHealthMode,
+pub struct GpuConfigCheckReport {
+    pub mode: UnhealthyGpuPolicy,
     pub expected: Option<u32>,
     pub helper: PathBuf,
     /// How many GPUs the library reports; 0 if it is not installed.

@@ -45,7 +45,7 @@ impl KnownControllers {
     /// Adopts a controller's list, unless a newer one is known.
     pub fn learn(&self, list: ControllerAddressList) {
         self.newest_list.send_if_modified(|newest| {
-            let is_newer = (list.life, list.version) > (newest.life, newest.version);
+            let is_newer = (list.life_number, list.version) > (newest.life_number, newest.version);
             if is_newer {
                 *newest = list;
             }
@@ -56,7 +56,7 @@ impl KnownControllers {
     /// The most recent list, or `None` if the site still has the controllers that it began with.
     pub fn changed_list(&self) -> Option<ControllerAddressList> {
         let newest = self.newest_list.borrow();
-        let best = match newest.life {
+        let best = match newest.life_number {
             0 => &*self.saved_list,
             _ => &*newest,
         };
@@ -71,10 +71,12 @@ impl KnownControllers {
         }
     }
 
-    /// Whether a controller that belongs to `life` has been removed.
-    pub fn is_removed(&self, node: &NodeId, life: u64) -> bool {
+    /// Whether a controller that belongs to the life with `life_number` has been removed.
+    pub fn is_removed(&self, node: &NodeId, life_number: u64) -> bool {
         let newest = self.newest_list.borrow();
-        newest.life == life && newest.version > 0 && !newest.addresses.contains_key(node)
+        newest.life_number == life_number
+            && newest.version > 0
+            && !newest.addresses.contains_key(node)
     }
 
     /// Signals each newer list.
@@ -101,9 +103,9 @@ impl KnownControllers {
         let mut saved = ControllerAddressList::clone(&self.saved_list);
         loop {
             for address in self.addresses_to_dial() {
-                dialled
-                    .entry(address)
-                    .or_insert_with(|| tasks.spawn(tasks::vital_until_done("dial", dial(address))));
+                dialled.entry(address).or_insert_with(|| {
+                    tasks.spawn(tasks::process_critical_until_done("dial", dial(address)))
+                });
             }
             let list = self.changed_list().unwrap_or_default();
             if list != saved {

@@ -20,8 +20,8 @@ const TARGET_OPEN_FILE_LIMIT: u64 = 65_536;
 /// Each of the two reserves has a fifth of the limit, up to this many.
 const MAX_RESERVED_DESCRIPTORS: u64 = 2_048;
 /// How long storage waits for a descriptor: 20 s, which is less than the watchdog's limit.
-const MAX_OPEN_RETRIES: u32 = 1_000;
-const OPEN_RETRY_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_FD_EXHAUSTION_RETRIES: u32 = 1_000;
+const OUT_OF_DESCRIPTORS_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Who has opened a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,9 +70,11 @@ pub fn open_file_limit() -> u64 {
 /// Repeats `open` while no descriptor is free, and blocks meanwhile. For storage, whose errors end the
 /// process: a burst of reads can use up even the reserve, and so can other processes.
 pub fn retry_open<T>(mut open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    for _ in 0..MAX_OPEN_RETRIES {
+    for _ in 0..MAX_FD_EXHAUSTION_RETRIES {
         match open() {
-            Err(error) if is_out_of_descriptors(&error) => std::thread::sleep(OPEN_RETRY_BACKOFF),
+            Err(error) if is_out_of_descriptors(&error) => {
+                std::thread::sleep(OUT_OF_DESCRIPTORS_BACKOFF)
+            }
             result => return result,
         }
     }

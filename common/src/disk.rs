@@ -16,10 +16,10 @@ use crate::tasks::spawn_blocking;
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A disk is nearly full below this much free space, or below a fiftieth of its size. That fraction is capped at
-/// `MAX_DISK_RESERVE_MIB`, which is plenty for any disk.
+/// `MAX_LOW_DISK_WARNING_MIB`, which is plenty for any disk.
 const MIN_DISK_RESERVE_MIB: u64 = 1 << 10;
 const DISK_RESERVE_DIVISOR: u64 = 50;
-const MAX_DISK_RESERVE_MIB: u64 = 20 << 10;
+const MAX_LOW_DISK_WARNING_MIB: u64 = 20 << 10;
 
 /// Free and total space of a disk at the last check; both 0 before the first.
 #[derive(Debug, Default)]
@@ -77,7 +77,7 @@ pub fn is_nearly_full(free_mib: u64, total_mib: u64) -> bool {
 pub fn reserve_mib(total_mib: u64) -> u64 {
     // On a very small disk, `MIN_DISK_RESERVE_MIB` may exceed the total size.
     let min_mib = MIN_DISK_RESERVE_MIB.min(total_mib / 10);
-    min_mib.max((total_mib / DISK_RESERVE_DIVISOR).min(MAX_DISK_RESERVE_MIB))
+    min_mib.max((total_mib / DISK_RESERVE_DIVISOR).min(MAX_LOW_DISK_WARNING_MIB))
 }
 
 #[cfg(test)]

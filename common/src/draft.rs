@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::id::Hash;
-use crate::manifest::Manifest;
+use crate::manifest::ModelManifest;
 use crate::seal::DataKey;
 
 /// What proposes the tokens that a model then checks in one step.
@@ -23,14 +23,14 @@ pub enum DraftMethod {
     Model {
         revision: Hash,
         /// Only in an assignment.
-        manifest: Option<Box<Manifest>>,
+        manifest: Option<Box<ModelManifest>>,
     },
 }
 
 /// A draft model on its worker's server.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DraftModel {
-    pub manifest: Manifest,
+    pub manifest: ModelManifest,
     /// The paths of the manifest's files, in the same order.
     pub files: Vec<PathBuf>,
     pub key: Option<DataKey>,

@@ -13,7 +13,7 @@ use crate::tasks::spawn_blocking;
 
 /// Who may read a new file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReadPermission {
+pub enum NewFileReadAccess {
     Owner,
     /// Whoever the process's umask allows.
     Any,
@@ -23,16 +23,16 @@ pub enum ReadPermission {
 pub async fn save_json(path: &Path, value: &impl serde::Serialize) -> io::Result<()> {
     let path = path.to_owned();
     let json = serde_json::to_vec_pretty(value)?;
-    spawn_blocking(move || write(&path, &json, ReadPermission::Any)).await?
+    spawn_blocking(move || write(&path, &json, NewFileReadAccess::Any)).await?
 }
 
 /// Creates or replaces a file that has one writer at a time.
 ///
 /// A crash may leave `NAME.new`. Its name is fixed, so that the next write removes it: it may hold a key.
-pub fn write(path: &Path, content: &[u8], permission: ReadPermission) -> io::Result<()> {
+pub fn write(path: &Path, content: &[u8], permission: NewFileReadAccess) -> io::Result<()> {
     let mode = match permission {
-        ReadPermission::Owner => 0o600,
-        ReadPermission::Any => 0o666,
+        NewFileReadAccess::Owner => 0o600,
+        NewFileReadAccess::Any => 0o666,
     };
     let partial = path.with_added_extension("new");
     let _ = fs::remove_file(&partial);
@@ -63,10 +63,10 @@ pub fn replace(new: &Path, path: &Path) -> io::Result<()> {
 
 /// Creates a folder and its missing ancestors, and syncs their directory entries. Otherwise a power cut could lose a
 /// folder with all the synced files in it.
-pub fn create_folder(folder: &Path, permission: ReadPermission) -> io::Result<()> {
+pub fn create_folder(folder: &Path, permission: NewFileReadAccess) -> io::Result<()> {
     let mode = match permission {
-        ReadPermission::Owner => 0o700,
-        ReadPermission::Any => 0o777,
+        NewFileReadAccess::Owner => 0o700,
+        NewFileReadAccess::Any => 0o777,
     };
     let is_missing = |ancestor: &&Path| !ancestor.as_os_str().is_empty() && !ancestor.exists();
     let missing: Vec<_> = folder.ancestors().take_while(is_missing).collect();
@@ -98,9 +98,9 @@ mod tests {
     fn a_private_file_keeps_nothing_of_the_old_one_or_of_a_crash() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("node.key");
-        write(&path, b"a longer old content", ReadPermission::Any).unwrap();
+        write(&path, b"a longer old content", NewFileReadAccess::Any).unwrap();
         fs::write(folder.path().join("node.key.new"), "left by a crash").unwrap();
-        write(&path, b"new", ReadPermission::Owner).unwrap();
+        write(&path, b"new", NewFileReadAccess::Owner).unwrap();
 
         assert_eq!(fs::read(&path).unwrap(), b"new");
         assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
@@ -113,7 +113,7 @@ mod tests {
         let path = folder.path().join("taken");
         fs::create_dir(&path).unwrap();
 
-        let error = write(&path, b"new", ReadPermission::Any).unwrap_err();
+        let error = write(&path, b"new", NewFileReadAccess::Any).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::IsADirectory);
         assert_eq!(fs::read_dir(&folder).unwrap().count(), 1);
     }
@@ -122,9 +122,9 @@ mod tests {
     fn a_reader_of_the_old_file_sees_none_of_the_new() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("list.json");
-        write(&path, b"old", ReadPermission::Any).unwrap();
+        write(&path, b"old", NewFileReadAccess::Any).unwrap();
         let reader = File::open(&path).unwrap();
-        write(&path, b"new", ReadPermission::Any).unwrap();
+        write(&path, b"new", NewFileReadAccess::Any).unwrap();
 
         assert_eq!(io::read_to_string(reader).unwrap(), "old");
     }

@@ -4,13 +4,13 @@
 //! Such text always ends the message, and follows one of the markers below. Released agents write the same markers.
 
 /// Precedes each line of an engine's output that follows the reason of a failure.
-pub const ENGINE_OUTPUT_MARKER: &str = " | ";
+pub const ENGINE_LOG_LINE_MARKER: &str = " | ";
 /// Precedes the three digits of an engine's status, and its error.
-pub const ENGINE_ERROR_MARKER: &str = "the engine answered ";
+pub const ENGINE_ERROR_QUOTE_PREFIX: &str = "the engine answered ";
 /// Precedes an engine's name, and why it has refused a request.
 pub const ENGINE_REFUSAL_MARKER: &str = "the model runs on ";
 /// The parser of an engine's replies quotes a text that it did not expect.
-const PARSE_ERROR_MARKER: &str = "invalid type: string";
+const ENGINE_PARSE_ERROR_MARKER: &str = "invalid type: string";
 
 /// Returns the message without an engine's text, or `None` if it has none.
 pub fn strip(message: &str) -> Option<String> {
@@ -19,15 +19,15 @@ pub fn strip(message: &str) -> Option<String> {
         Some(at + message[at..].find(':')?)
     };
     let ends = [
-        ENGINE_ERROR_MARKER,
+        ENGINE_ERROR_QUOTE_PREFIX,
         ENGINE_REFUSAL_MARKER,
-        PARSE_ERROR_MARKER,
+        ENGINE_PARSE_ERROR_MARKER,
     ]
     .map(before_colon);
     let end = ends
         .into_iter()
         .flatten()
-        .chain(message.find(ENGINE_OUTPUT_MARKER))
+        .chain(message.find(ENGINE_LOG_LINE_MARKER))
         .min()?;
     Some(format!("{} (engine output left out)", &message[..end]))
 }

@@ -5,7 +5,7 @@
 
 /// What computes a model's jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EngineKind {
+pub enum ModelEngineKind {
     /// Made-up words and vectors, without weights.
     Echo,
     Decoder,
@@ -31,7 +31,7 @@ pub struct EngineCapabilities {
     pub drafts: bool,
 }
 
-impl EngineKind {
+impl ModelEngineKind {
     pub fn capabilities(self) -> EngineCapabilities {
         let none = |model_label| EngineCapabilities {
             model_label,

@@ -34,9 +34,9 @@ pub const GPU_SERVER_FAULT: &str = "5d2f7d0b93c14b7f9b0fd0a51c8e6e37";
 pub const GPU_REPAIR_FAILED: &str = "6fe50d1c2db24f5d9f7f3c6ed1fd9aa2";
 /// A controller that lost its data waits for the others before it joins.
 pub const JOIN_WAITS: &str = "a4c91f6e27d84d0c9c3f5b8e1d607a28";
-/// A controller from another incarnation of this cluster connects to this one.
+/// A controller from another life of this cluster connects to this one.
 pub const OTHER_LIFE: &str = "bc16fb9e46584802b1d18b463cf9c045";
-/// A task has panicked, or a vital one has ended.
+/// A task has panicked, or a process-critical one has ended.
 pub const TASK_FAILED: &str = "3f8c1d7e52a94b06a7d4e9b1c60f2a85";
 
 /// Every event's name and id.

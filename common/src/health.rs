@@ -17,7 +17,8 @@ pub mod gpu;
 )]
 #[schemars(rename = "common.health.Generation")]
 pub struct AssignmentGeneration {
-    pub incarnation: u64,
+    #[serde(rename = "incarnation")]
+    pub life_number: u64,
     pub applied: u64,
 }
 

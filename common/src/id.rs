@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 /// The longest name of a node, site, tenant or project. DNS labels have the same limit, so names
 /// fit anywhere.
-pub const MAX_NAME_BYTES: usize = 63;
+pub const MAX_ID_NAME_BYTES: usize = 63;
 
 /// The longest name of a deployment or worker: Hugging Face's limit for a model, plus a worker's
 /// number.
@@ -48,7 +48,7 @@ fn check_name(text: &str) -> Result<(), Error> {
     let has_valid_bytes = text
         .bytes()
         .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b"._-".contains(&b));
-    if starts_validly && has_valid_bytes && text.len() <= MAX_NAME_BYTES {
+    if starts_validly && has_valid_bytes && text.len() <= MAX_ID_NAME_BYTES {
         Ok(())
     } else {
         Err(Error::Name(text.to_owned()))
@@ -140,7 +140,7 @@ names! {
     ProjectId;
     /// Names a key without revealing it.
     #[schemars(rename = "common.id.KeyId")]
-    KeyId;
+    ApiKeyId;
     /// A legal hold on the audit trail.
     #[schemars(rename = "common.id.HoldId")]
     LegalHoldId;

@@ -1,6 +1,6 @@
 //! Images in a request, on their way to a model. This module does no I/O.
 //!
-//! A controller decodes an [`MessageAttachment`] into an [`DecodedImage`]: pixels in the sizes that the model reads. In
+//! A controller decodes an [`MessageAttachment`] into an [`PreprocessedImage`]: pixels in the sizes that the model reads. In
 //! the prompt, the image becomes placeholders, which are tokens beyond every vocabulary and follow from
 //! its hash. So whatever compares prompts, such as the prefix cache and the answer cache, tells two
 //! images apart without knowing about images.
@@ -47,7 +47,7 @@ pub struct ImageSize {
 
 /// An image as one model reads it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DecodedImage {
+pub struct PreprocessedImage {
     /// The hash of the other fields.
     pub id: Hash,
     /// The sizes to which the whole image was scaled, such as a large one that is cut into tiles and
@@ -66,7 +66,7 @@ pub struct DecodedImage {
 pub struct JobImages {
     /// As in `JobTask::Adapted`.
     pub adapter: Option<ItemId>,
-    pub images: Vec<DecodedImage>,
+    pub images: Vec<PreprocessedImage>,
 }
 
 /// Whether a token of a prompt stands for a part of an image.
@@ -80,7 +80,7 @@ impl ImageSize {
     }
 }
 
-impl DecodedImage {
+impl PreprocessedImage {
     pub fn new(views: Vec<ImageSize>, tokens: u32, pixels: Bytes) -> Self {
         let mut hash = Context::new(&SHA256);
         hash.update(&tokens.to_le_bytes());
@@ -129,9 +129,9 @@ impl DecodedImage {
 }
 
 /// Without the pixels, which are a user's data.
-impl fmt::Debug for DecodedImage {
+impl fmt::Debug for PreprocessedImage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DecodedImage")
+        f.debug_struct("PreprocessedImage")
             .field("views", &self.views)
             .field("tokens", &self.tokens)
             .finish_non_exhaustive()
@@ -142,10 +142,10 @@ impl fmt::Debug for DecodedImage {
 mod tests {
     use super::*;
 
-    fn image(width: u32, height: u32, last_byte: u8) -> DecodedImage {
+    fn image(width: u32, height: u32, last_byte: u8) -> PreprocessedImage {
         let mut pixels = vec![255; 3 * (width * height) as usize];
         pixels[3 * (width * height) as usize - 1] = last_byte;
-        DecodedImage::new(vec![ImageSize { width, height }], 20, pixels.into())
+        PreprocessedImage::new(vec![ImageSize { width, height }], 20, pixels.into())
     }
 
     #[test]

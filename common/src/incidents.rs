@@ -11,19 +11,19 @@ use std::time::{Duration, Instant};
 /// How long an incident is reported after it last happened. Several scrapes of metrics fit in.
 const INCIDENT_RETENTION: Duration = Duration::from_secs(15 * 60);
 /// The most incidents of one kind that are kept. A failed disk has one for every file.
-const MAX_INCIDENTS: usize = 16;
+const MAX_INCIDENTS_PER_KIND: usize = 16;
 
 /// Tasks that have panicked.
-pub static PANIC_INCIDENTS: RecentIncidents = RecentIncidents::new();
+pub static RECENT_TASK_PANICS: RecentIncidents = RecentIncidents::new();
 /// Damage that any read has found.
-pub static DAMAGE_INCIDENTS: RecentIncidents = RecentIncidents::new();
+pub static DAMAGE_INCIDENT_LOG: RecentIncidents = RecentIncidents::new();
 
 /// Messages for operators, each with the time at which it was last recorded.
 pub struct RecentIncidents(Mutex<BTreeMap<String, Instant>>);
 
 /// Records that a stored file is damaged.
 pub fn record_damage(path: &Path) {
-    DAMAGE_INCIDENTS.record(format!("damage was found in {}", path.display()));
+    DAMAGE_INCIDENT_LOG.record(format!("damage was found in {}", path.display()));
 }
 
 impl RecentIncidents {
@@ -35,7 +35,7 @@ impl RecentIncidents {
     pub fn record(&self, message: String) {
         let now = Instant::now();
         let mut incidents = self.lock_and_expire(now);
-        if incidents.len() >= MAX_INCIDENTS && !incidents.contains_key(&message) {
+        if incidents.len() >= MAX_INCIDENTS_PER_KIND && !incidents.contains_key(&message) {
             incidents.pop_last();
         }
         incidents.insert(message, now);
@@ -65,7 +65,7 @@ mod tests {
     fn incidents_are_limited_in_number_and_age_and_include_the_newest() {
         let incidents = RecentIncidents::new();
         (0..100).for_each(|number| incidents.record(number.to_string()));
-        assert_eq!(incidents.recent().len(), MAX_INCIDENTS);
+        assert_eq!(incidents.recent().len(), MAX_INCIDENTS_PER_KIND);
         assert!(incidents.recent().contains(&"99".to_owned()));
         assert!(
             incidents

@@ -58,7 +58,7 @@ pub const LOG_TO_JOURNAL_ENV: &str = "IZAR_LOG_TO_JOURNAL";
 const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 static WARNING_HOOK: OnceLock<fn(&Record<'_>)> = OnceLock::new();
-static LOG_QUEUE: LogQueue<QueuedLogEntry> = LogQueue::new();
+static LOG_QUEUE: LogQueue<QueuedLogOutput> = LogQueue::new();
 /// Whether standard error goes through the queue, as the journal's records always do.
 static IS_STDERR_QUEUED: AtomicBool = AtomicBool::new(false);
 
@@ -69,7 +69,7 @@ pub struct NonBlockingStderr;
 impl io::Write for NonBlockingStderr {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if IS_STDERR_QUEUED.load(Relaxed) {
-            LOG_QUEUE.push(QueuedLogEntry::Text(bytes.to_vec()), bytes.len());
+            LOG_QUEUE.push(QueuedLogOutput::Text(bytes.to_vec()), bytes.len());
         } else {
             io::stderr().write_all(bytes)?;
         }
@@ -151,7 +151,7 @@ pub fn is_record(line: &str) -> bool {
         .is_some_and(|(time, _)| time.parse::<Timestamp>().is_ok())
 }
 
-enum QueuedLogEntry {
+enum QueuedLogOutput {
     Text(Vec<u8>),
     Record(OwnedLogRecord),
 }
@@ -184,7 +184,7 @@ impl Log for ProcessLogger {
             if redacted != line {
                 owned.redact(&redacted);
             }
-            LOG_QUEUE.push(QueuedLogEntry::Record(owned), line.len());
+            LOG_QUEUE.push(QueuedLogOutput::Record(owned), line.len());
         }
         if self.writes_stderr {
             let _ = NonBlockingStderr.write_all(redacted.as_bytes());
@@ -202,8 +202,8 @@ fn write_queued(journal: Option<&JournalLog>) {
         let dropped = LOG_QUEUE.write_next(|entry| {
             // If logging itself fails, there is nowhere to report it.
             let _ = match entry {
-                QueuedLogEntry::Text(bytes) => io::stderr().write_all(&bytes),
-                QueuedLogEntry::Record(record) => {
+                QueuedLogOutput::Text(bytes) => io::stderr().write_all(&bytes),
+                QueuedLogOutput::Record(record) => {
                     journal.map_or(Ok(()), |journal| record.send(journal))
                 }
             };

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::engines::EngineKind;
+use crate::engines::ModelEngineKind;
 use crate::id::Hash;
 use crate::seal::WrappedKey;
 use crate::wire::level;
@@ -14,10 +14,10 @@ pub const XLM_ROBERTA_ARCHITECTURE: &str = "xlm-roberta";
 
 /// In manifests, these follow the architecture of a model that ranks documents, and of one that makes
 /// embeddings although its architecture alone does not say how.
-pub const CROSS_ENCODER_SUFFIX: &str = "-cross-encoder";
-pub const EMBEDDING_SUFFIX: &str = "-embedding";
+pub const CROSS_ENCODER_ARCHITECTURE_SUFFIX: &str = "-cross-encoder";
+pub const EMBEDDING_ARCHITECTURE_SUFFIX: &str = "-embedding";
 /// This follows the architecture of a language model that was imported with its vision layers.
-pub const VISION_SUFFIX: &str = "-vision";
+pub const VISION_ARCHITECTURE_SUFFIX: &str = "-vision";
 
 /// The name of the architecture, `model_type` in `config.json`.
 pub const WHISPER_ARCHITECTURE: &str = "whisper";
@@ -47,9 +47,9 @@ pub enum ModelFormat {
 }
 
 /// One complete, immutable revision of a model, identified by its hash (see
-/// [`Manifest::revision`]).
+/// [`ModelManifest::revision`]).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Manifest {
+pub struct ModelManifest {
     /// The name it was imported under. Importing again under the same name adds a revision.
     pub name: String,
     pub kind: ModelFormat,
@@ -67,18 +67,20 @@ pub struct Manifest {
     pub encryption: Option<WrappedKey>,
 }
 
-impl Manifest {
+impl ModelManifest {
     /// The engine that runs the model.
-    pub fn engine(&self) -> EngineKind {
+    pub fn engine(&self) -> ModelEngineKind {
         match (&self.architecture[..], &self.kind) {
-            _ if self.imported_for().is_some() => EngineKind::External,
-            (BERT_ARCHITECTURE | XLM_ROBERTA_ARCHITECTURE, _) => EngineKind::Encoder,
-            (name, _) if name.ends_with(EMBEDDING_SUFFIX) || self.is_cross_encoder() => {
-                EngineKind::Encoder
+            _ if self.imported_for().is_some() => ModelEngineKind::External,
+            (BERT_ARCHITECTURE | XLM_ROBERTA_ARCHITECTURE, _) => ModelEngineKind::Encoder,
+            (name, _)
+                if name.ends_with(EMBEDDING_ARCHITECTURE_SUFFIX) || self.is_cross_encoder() =>
+            {
+                ModelEngineKind::Encoder
             }
-            (WHISPER_ARCHITECTURE, _) => EngineKind::Speech,
-            (_, ModelFormat::Echo { .. }) => EngineKind::Echo,
-            (_, ModelFormat::Gguf | ModelFormat::Safetensors) => EngineKind::Decoder,
+            (WHISPER_ARCHITECTURE, _) => ModelEngineKind::Speech,
+            (_, ModelFormat::Echo { .. }) => ModelEngineKind::Echo,
+            (_, ModelFormat::Gguf | ModelFormat::Safetensors) => ModelEngineKind::Decoder,
         }
     }
 
@@ -90,7 +92,7 @@ impl Manifest {
     /// Whether the model only makes embeddings or rankings. The echo model also writes text, so it
     /// does not count.
     pub fn is_encoder(&self) -> bool {
-        self.engine() == EngineKind::Encoder
+        self.engine() == ModelEngineKind::Encoder
     }
 
     /// Whether the model transcribes speech.
@@ -105,18 +107,22 @@ impl Manifest {
 
     /// Whether the model only ranks documents.
     pub fn is_cross_encoder(&self) -> bool {
-        self.architecture.ends_with(CROSS_ENCODER_SUFFIX)
+        self.architecture
+            .ends_with(CROSS_ENCODER_ARCHITECTURE_SUFFIX)
     }
 
     /// Whether the model reads images.
     pub fn has_vision(&self) -> bool {
-        self.architecture.ends_with(VISION_SUFFIX)
+        self.architecture.ends_with(VISION_ARCHITECTURE_SUFFIX)
     }
 
     /// The feature level that registering the model needs. Version 0.1.0 would mistake newer encoders for language
     /// models, and cannot read their text bundles, or those of models with vision.
     pub fn level(&self) -> u16 {
-        let is_bert = self.architecture.trim_end_matches(CROSS_ENCODER_SUFFIX) == BERT_ARCHITECTURE;
+        let is_bert = self
+            .architecture
+            .trim_end_matches(CROSS_ENCODER_ARCHITECTURE_SUFFIX)
+            == BERT_ARCHITECTURE;
         if self.is_encoder() && !is_bert || self.has_vision() {
             level::FEATURE_LEVEL_2
         } else {

@@ -68,7 +68,7 @@ impl BlockHasher {
 /// The largest sketch in bytes, which bounds what an agent sends each second. It is enough for
 /// 65,536 blocks (a million tokens) at the error rate that [`PrefixCacheSketch`] states. With twice as many
 /// blocks, one query in six is a false positive.
-pub const MAX_SKETCH_BYTES: usize = 64 << 10;
+pub const MAX_PREFIX_SKETCH_BYTES: usize = 64 << 10;
 
 /// The least number of bits for each block while the sketch is below its limit; its size is the
 /// next power of two.
@@ -92,8 +92,8 @@ pub struct PrefixCacheSketch {
 
 /// The bytes have a size that no sketch has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a sketch of {0} bytes: a power of two up to {MAX_SKETCH_BYTES}, or none")]
-pub struct SketchSizeError(usize);
+#[error("a sketch of {0} bytes: a power of two up to {MAX_PREFIX_SKETCH_BYTES}, or none")]
+pub struct PrefixSketchSizeError(usize);
 
 impl PrefixCacheSketch {
     /// Creates a sketch of these block hashes.
@@ -104,7 +104,7 @@ impl PrefixCacheSketch {
         let bytes = (hashes.len() * MIN_BLOOM_BITS_PER_BLOCK)
             .div_ceil(8)
             .next_power_of_two()
-            .min(MAX_SKETCH_BYTES);
+            .min(MAX_PREFIX_SKETCH_BYTES);
         let mut sketch = Self {
             bits: vec![0; bytes],
         };
@@ -150,14 +150,14 @@ impl PrefixCacheSketch {
 }
 
 impl TryFrom<Vec<u8>> for PrefixCacheSketch {
-    type Error = SketchSizeError;
-    fn try_from(bits: Vec<u8>) -> Result<Self, SketchSizeError> {
-        let is_valid =
-            bits.is_empty() || bits.len().is_power_of_two() && bits.len() <= MAX_SKETCH_BYTES;
+    type Error = PrefixSketchSizeError;
+    fn try_from(bits: Vec<u8>) -> Result<Self, PrefixSketchSizeError> {
+        let is_valid = bits.is_empty()
+            || bits.len().is_power_of_two() && bits.len() <= MAX_PREFIX_SKETCH_BYTES;
         if is_valid {
             Ok(Self { bits })
         } else {
-            Err(SketchSizeError(bits.len()))
+            Err(PrefixSketchSizeError(bits.len()))
         }
     }
 }
@@ -255,8 +255,8 @@ mod tests {
         for (blocks, bytes, range) in [
             (1024, 1024, 0.02..0.03),
             (1025, 2048, 0.001..0.005),
-            (65_536, MAX_SKETCH_BYTES, 0.02..0.03),
-            (131_072, MAX_SKETCH_BYTES, 0.14..0.18),
+            (65_536, MAX_PREFIX_SKETCH_BYTES, 0.02..0.03),
+            (131_072, MAX_PREFIX_SKETCH_BYTES, 0.14..0.18),
         ] {
             let (size, rate) = wrong(blocks);
             assert!(
@@ -278,10 +278,10 @@ mod tests {
             PrefixCacheSketch::try_from(Vec::new()),
             Ok(PrefixCacheSketch::default())
         );
-        for size in [3, 12, 2 * MAX_SKETCH_BYTES] {
+        for size in [3, 12, 2 * MAX_PREFIX_SKETCH_BYTES] {
             assert_eq!(
                 PrefixCacheSketch::try_from(vec![0; size]),
-                Err(SketchSizeError(size))
+                Err(PrefixSketchSizeError(size))
             );
         }
         assert!(

@@ -2,9 +2,9 @@
 //! it.
 
 use crate::chat::{EmbeddingInputs, JobTask, PriorityClass, SamplingOptions, TokenId, WorkerJob};
-use crate::engines::EngineKind;
+use crate::engines::ModelEngineKind;
 use crate::id::{DeploymentId, Hash, TurnId};
-use crate::manifest::Manifest;
+use crate::manifest::ModelManifest;
 
 /// Every vocabulary has these tokens.
 const PROBE_PROMPT: [TokenId; 4] = [10, 11, 12, 13];
@@ -16,13 +16,15 @@ const PROBE_AUDIO_BYTES: usize = 3_200;
 pub fn job(
     deployment: &DeploymentId,
     revision: Hash,
-    manifest: &Manifest,
+    manifest: &ModelManifest,
     max_tokens: u32,
 ) -> WorkerJob {
     let task = match manifest.engine() {
-        EngineKind::Echo | EngineKind::Decoder | EngineKind::External => JobTask::Answer,
-        EngineKind::Speech => JobTask::Transcribe(vec![0; PROBE_AUDIO_BYTES]),
-        EngineKind::Encoder => JobTask::Embed(EmbeddingInputs {
+        ModelEngineKind::Echo | ModelEngineKind::Decoder | ModelEngineKind::External => {
+            JobTask::Answer
+        }
+        ModelEngineKind::Speech => JobTask::Transcribe(vec![0; PROBE_AUDIO_BYTES]),
+        ModelEngineKind::Encoder => JobTask::Embed(EmbeddingInputs {
             lengths: vec![PROBE_PROMPT.len() as u32],
             delivered: 0,
         }),

@@ -35,14 +35,14 @@ impl ReadAt for File {
 
 /// Reads a file in order, from an offset to its end.
 #[derive(Debug)]
-pub struct SequentialReader {
+pub struct SequentialFileReader {
     file: Arc<dyn ReadAt>,
     offset: u64,
     /// The length of the whole file.
     pub length: u64,
 }
 
-impl SequentialReader {
+impl SequentialFileReader {
     pub fn new(file: Arc<dyn ReadAt>, offset: u64) -> io::Result<Self> {
         let length = file.length()?;
         Ok(Self {
@@ -53,7 +53,7 @@ impl SequentialReader {
     }
 }
 
-impl io::Read for SequentialReader {
+impl io::Read for SequentialFileReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = (self.length - self.offset).min(buffer.len() as u64);
         self.file

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use crate::blob::BlobStore;
 use crate::clock::wall_ms;
-use crate::durable::{self, ReadPermission};
+use crate::durable::{self, NewFileReadAccess};
 use crate::id::Hash;
 use crate::tasks::spawn_blocking;
 
@@ -22,14 +22,14 @@ const SCRUB_REPORT_FILE: &str = "scrub.json";
 /// The first pass waits this long after a start, to leave the disk to loading models.
 const SCRUB_STARTUP_DELAY: Duration = Duration::from_secs(600);
 /// The most errors that a report lists. A failed disk has one for every file.
-const MAX_SCRUB_ERRORS: usize = 20;
+const MAX_REPORTED_SCRUB_ERRORS: usize = 20;
 
 /// The table `[scrub]` of both daemons.
 #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 #[serde(expecting = "struct Settings")]
 #[schemars(rename = "Settings")]
-pub struct ScrubSettings {
+pub struct DiskScrubSettings {
     /// Seconds from the end of one pass to the next. Default 86,400, at least 1.
     pub pause_s: NonZeroU32,
     /// How fast a pass reads at most. Default 32, at least 1.
@@ -48,7 +48,7 @@ pub struct ScrubReport {
     pub errors: Vec<String>,
 }
 
-impl Default for ScrubSettings {
+impl Default for DiskScrubSettings {
     fn default() -> Self {
         Self {
             pause_s: NonZeroU32::new(86_400).expect("not zero"),
@@ -57,7 +57,7 @@ impl Default for ScrubSettings {
     }
 }
 
-impl ScrubSettings {
+impl DiskScrubSettings {
     /// Scrubs the model files for ever. `scrub_others` scrubs what else the node stores, and returns its errors.
     /// Cancellation-safe.
     pub async fn run<F: Future<Output = Vec<String>>>(
@@ -80,7 +80,7 @@ impl ScrubSettings {
 
             report.errors = scrub_others().await;
             report.errors.extend(self.run_pass(&models).await);
-            report.errors.truncate(MAX_SCRUB_ERRORS);
+            report.errors.truncate(MAX_REPORTED_SCRUB_ERRORS);
             report.finished_ms = Some(wall_ms());
             for error in &report.errors {
                 log::error!(error:%; "the scrub cannot read a stored file; see docs/damage.md");
@@ -130,7 +130,7 @@ impl ScrubReport {
     async fn write(&self, data_dir: &Path) -> io::Result<()> {
         let json = serde_json::to_vec(self)?;
         let path = data_dir.join(SCRUB_REPORT_FILE);
-        spawn_blocking(move || durable::write(&path, &json, ReadPermission::Any)).await?
+        spawn_blocking(move || durable::write(&path, &json, NewFileReadAccess::Any)).await?
     }
 }
 
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn a_pass_keeps_its_rate_and_its_schedule_across_restarts() {
-        let settings = ScrubSettings::default();
+        let settings = DiskScrubSettings::default();
         assert_eq!(settings.throttle_delay(64 << 20), Duration::from_secs(2));
         let now_ms = 1 << 40;
         let pause_s = |finished_ms| {

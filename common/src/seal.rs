@@ -162,7 +162,7 @@ pub struct HmacPepper {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "common.seal.Under")]
-pub enum PepperGeneration {
+pub enum PepperRotationSlot {
     Current,
     Next,
     Previous,
@@ -227,17 +227,17 @@ impl HmacPepper {
         self.fingerprint
     }
     /// Which of the accepted peppers has this fingerprint.
-    pub fn generation_of(&self, fingerprint: Hash) -> PepperGeneration {
+    pub fn generation_of(&self, fingerprint: Hash) -> PepperRotationSlot {
         let matches = |pepper: &Option<Box<Self>>| {
             pepper
                 .as_ref()
                 .is_some_and(|pepper| pepper.fingerprint == fingerprint)
         };
         match () {
-            () if self.fingerprint == fingerprint => PepperGeneration::Current,
-            () if matches(&self.next) => PepperGeneration::Next,
-            () if matches(&self.previous) => PepperGeneration::Previous,
-            () => PepperGeneration::Unknown,
+            () if self.fingerprint == fingerprint => PepperRotationSlot::Current,
+            () if matches(&self.next) => PepperRotationSlot::Next,
+            () if matches(&self.previous) => PepperRotationSlot::Previous,
+            () => PepperRotationSlot::Unknown,
         }
     }
     /// Creates a random pepper.
@@ -532,10 +532,10 @@ mod tests {
         assert_eq!(
             under,
             [
-                PepperGeneration::Current,
-                PepperGeneration::Next,
-                PepperGeneration::Previous,
-                PepperGeneration::Unknown
+                PepperRotationSlot::Current,
+                PepperRotationSlot::Next,
+                PepperRotationSlot::Previous,
+                PepperRotationSlot::Unknown
             ]
         );
         let hashes: Vec<Hash> = current

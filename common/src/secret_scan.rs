@@ -13,9 +13,9 @@ pub const BEARER_KEY_PREFIX: &str = "sk-izar-";
 pub const SECRET_KEY_PREFIX: &str = "SK_";
 
 /// The fewest of a bearer key's 40 random characters that count as a secret.
-const MIN_BEARER_KEY_CHARS: usize = 12;
+const SECRET_SCAN_MIN_KEY_CHARS: usize = 12;
 /// The same for the secret key of a pair. Its prefix also ends words such as `RISK_`, so it needs more characters.
-const MIN_SECRET_KEY_CHARS: usize = 36;
+const MIN_DETECTED_SECRET_KEY_CHARS: usize = 36;
 
 const REDACTION_MARKER: &str = "(redacted)";
 
@@ -63,9 +63,9 @@ fn secret_at(text: &[u8], at: usize) -> Option<Range<usize>> {
         end = next;
     }
     let is_secret = match bearer {
-        Some(_) => count >= MIN_BEARER_KEY_CHARS,
+        Some(_) => count >= SECRET_SCAN_MIN_KEY_CHARS,
         // Hashes and UUIDs, as in `TASK_9f86…`, have letters of one case.
-        None => count >= MIN_SECRET_KEY_CHARS && has_lower && has_upper,
+        None => count >= MIN_DETECTED_SECRET_KEY_CHARS && has_lower && has_upper,
     };
     is_secret.then_some(start..end)
 }

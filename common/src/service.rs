@@ -20,17 +20,17 @@ use crate::{events, tasks, watchdog};
 
 /// How much more time a slow start or stop requests at once; it asks again well before that time is
 /// over.
-const TIMEOUT_EXTENSION: Duration = Duration::from_secs(15);
-const TIMEOUT_EXTENSION_INTERVAL: Duration = Duration::from_secs(5);
+const SYSTEMD_TIMEOUT_EXTENSION: Duration = Duration::from_secs(15);
+const SYSTEMD_TIMEOUT_EXTENSION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a start or stop may keep requesting more time. Reading a large state takes minutes, and
 /// the longest drain is shorter. Anything longer hangs, and the service manager should end it.
-const MAX_EXTENDED_TIMEOUT: Duration = Duration::from_secs(600);
+const MAX_START_STOP_DURATION: Duration = Duration::from_secs(600);
 
 /// How often the running start or stop may still request more time; 0 if none runs.
-static TIMEOUT_EXTENSIONS_LEFT: AtomicU64 = AtomicU64::new(0);
+static SYSTEMD_TIMEOUT_EXTENSIONS_LEFT: AtomicU64 = AtomicU64::new(0);
 const MAX_TIMEOUT_EXTENSIONS: u64 =
-    MAX_EXTENDED_TIMEOUT.as_secs() / TIMEOUT_EXTENSION_INTERVAL.as_secs();
+    MAX_START_STOP_DURATION.as_secs() / SYSTEMD_TIMEOUT_EXTENSION_INTERVAL.as_secs();
 
 /// The watchdog timeout without a service manager. The systemd units set the same.
 const DEFAULT_WATCHDOG_TIMEOUT: Duration = Duration::from_secs(30);
@@ -82,29 +82,29 @@ pub fn notify_stopping(status: &str) {
 pub async fn with_extended_timeout<T>(work: impl Future<Output = T>) -> T {
     let mut extension_task = JoinSet::new();
     if is_managed() {
-        TIMEOUT_EXTENSIONS_LEFT.store(MAX_TIMEOUT_EXTENSIONS, Relaxed);
-        extension_task.spawn(tasks::job("start-timeout", async {
-            while TIMEOUT_EXTENSIONS_LEFT
+        SYSTEMD_TIMEOUT_EXTENSIONS_LEFT.store(MAX_TIMEOUT_EXTENSIONS, Relaxed);
+        extension_task.spawn(tasks::reporting_panic("start-timeout", async {
+            while SYSTEMD_TIMEOUT_EXTENSIONS_LEFT
                 .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
                 .is_ok()
             {
                 notify(&[NotifyState::ExtendTimeoutUsec(
-                    TIMEOUT_EXTENSION.as_micros() as u32,
+                    SYSTEMD_TIMEOUT_EXTENSION.as_micros() as u32,
                 )]);
-                tokio::time::sleep(TIMEOUT_EXTENSION_INTERVAL).await;
+                tokio::time::sleep(SYSTEMD_TIMEOUT_EXTENSION_INTERVAL).await;
             }
         }));
     }
     let output = work.await;
     extension_task.abort_all();
-    TIMEOUT_EXTENSIONS_LEFT.store(0, Relaxed);
+    SYSTEMD_TIMEOUT_EXTENSIONS_LEFT.store(0, Relaxed);
     output
 }
 
 /// Shows the progress of a slow start, and renews its timeout. Does nothing once the start has ended.
 pub fn report_progress(line: &str) {
-    if TIMEOUT_EXTENSIONS_LEFT.load(Relaxed) > 0 {
-        TIMEOUT_EXTENSIONS_LEFT.store(MAX_TIMEOUT_EXTENSIONS, Relaxed);
+    if SYSTEMD_TIMEOUT_EXTENSIONS_LEFT.load(Relaxed) > 0 {
+        SYSTEMD_TIMEOUT_EXTENSIONS_LEFT.store(MAX_TIMEOUT_EXTENSIONS, Relaxed);
         set_status(line);
     }
 }
@@ -120,7 +120,10 @@ pub fn start_watchdog() {
     } else {
         watchdog::start(DEFAULT_WATCHDOG_TIMEOUT, || {});
     }
-    tokio::spawn(tasks::vital("runtime", watchdog::watch_runtime()));
+    tokio::spawn(tasks::process_critical(
+        "runtime",
+        watchdog::watch_runtime(),
+    ));
 }
 
 /// Takes the Unix socket that systemd bound for this process, if there is one; more than one is a

@@ -30,9 +30,9 @@ pub struct SignedRequestParts<'a> {
 
 /// The text that is signed.
 #[derive(Debug)]
-pub struct CanonicalRequest(String);
+pub struct CanonicalStringToSign(String);
 
-impl CanonicalRequest {
+impl CanonicalStringToSign {
     /// Joins the parts, one on each line.
     pub fn new(parts: SignedRequestParts<'_>) -> Self {
         let query = canonical_query(parts.query);
@@ -93,7 +93,7 @@ mod tests {
         let vectors = include_str!("../../tests/golden/signatures.json");
         for vector in serde_json::from_str::<Vec<serde_json::Value>>(vectors).unwrap() {
             let text = |name: &str| vector[name].as_str().unwrap();
-            let canonical = CanonicalRequest::new(SignedRequestParts {
+            let canonical = CanonicalStringToSign::new(SignedRequestParts {
                 method: text("method"),
                 path: text("path"),
                 query: text("query"),

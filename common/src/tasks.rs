@@ -2,9 +2,9 @@
 //!
 //! | kind | for | after a panic |
 //! | --- | --- | --- |
-//! | [`vital`], [`thread`] | what the daemon cannot work without | the process ends, and systemd starts it again |
+//! | [`process_critical`], [`thread`] | what the daemon cannot work without | the process ends, and systemd starts it again |
 //! | [`restarting`] | every other loop | it starts again after a delay |
-//! | [`job`], [`attempt`] | one request, connection or document | that job fails |
+//! | [`reporting_panic`], [`catching_panic`] | one request, connection or document | only that work fails |
 //!
 //! Every panic is logged, and one that the process survives raises an alert. These functions wrap a
 //! future instead of spawning it, because its component knows when to stop it and in which order. A
@@ -27,46 +27,46 @@ use tokio::time::{Instant, sleep};
 use crate::{events, incidents};
 
 /// The backoff before a loop restarts. It doubles while the loop keeps failing.
-const MIN_RESTART_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(60);
+const MIN_TASK_RESTART_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_TASK_RESTART_BACKOFF: Duration = Duration::from_secs(60);
 
 /// For tests: a task panics when it finds a file with its name in this folder, and removes the file.
 static PLANTED_PANICS_DIR: LazyLock<Option<PathBuf>> =
     LazyLock::new(|| std::env::var_os("IZAR_TEST_PANICS").map(PathBuf::from));
 
-static IS_SERVING: AtomicBool = AtomicBool::new(false);
+static IS_DAEMON_SERVING: AtomicBool = AtomicBool::new(false);
 
 /// A job has panicked. The panic's message is left out, because it may quote a user's text.
 #[derive(Debug, thiserror::Error)]
 #[error("internal error; the server's log has the details")]
 pub struct TaskPanicked;
 
-/// A daemon holds this until it begins to stop. Meanwhile, no vital task may return.
-pub struct ServingGuard(());
+/// A daemon holds this until it begins to stop. Meanwhile, no process-critical task may return.
+pub struct DaemonServingGuard(());
 
-impl ServingGuard {
+impl DaemonServingGuard {
     pub fn begin() -> Self {
-        IS_SERVING.store(true, SeqCst);
+        IS_DAEMON_SERVING.store(true, SeqCst);
         Self(())
     }
 }
 
-impl Drop for ServingGuard {
+impl Drop for DaemonServingGuard {
     fn drop(&mut self) {
-        IS_SERVING.store(false, SeqCst);
+        IS_DAEMON_SERVING.store(false, SeqCst);
     }
 }
 
 /// Ends the process if `work` panics, or returns while the daemon serves. Its owner may drop it.
-pub async fn vital(name: &'static str, work: impl Future) {
-    vital_until_done(name, work).await;
-    if IS_SERVING.load(SeqCst) {
+pub async fn process_critical(name: &'static str, work: impl Future) {
+    process_critical_until_done(name, work).await;
+    if IS_DAEMON_SERVING.load(SeqCst) {
         abort_process(name, "it returned");
     }
 }
 
-/// Like [`vital`], for work that has a regular end, such as watching one worker.
-pub async fn vital_until_done(name: &'static str, work: impl Future) {
+/// Like [`process_critical`], for work that has a regular end, such as watching one worker.
+pub async fn process_critical_until_done(name: &'static str, work: impl Future) {
     if catch_future_panic(name, work).await.is_err() {
         abort_process(name, "it panicked");
     }
@@ -105,7 +105,7 @@ pub async fn restarting<P: Clone, F: Future>(name: &'static str, deps: P, start:
 }
 
 /// Reports a panic of `work`, and passes it on to whoever joins the task.
-pub fn job<F: Future>(name: &'static str, work: F) -> impl Future<Output = F::Output> {
+pub fn reporting_panic<F: Future>(name: &'static str, work: F) -> impl Future<Output = F::Output> {
     // No `async` block, which would hold a second copy of a large future.
     let mut work = Box::pin(work);
     poll_fn(move |context| {
@@ -115,7 +115,7 @@ pub fn job<F: Future>(name: &'static str, work: F) -> impl Future<Output = F::Ou
 }
 
 /// Reports a panic of `work`, and returns it as an error, so that the caller can record the failure.
-pub fn attempt<F: Future>(
+pub fn catching_panic<F: Future>(
     name: &'static str,
     work: F,
 ) -> impl Future<Output = Result<F::Output, TaskPanicked>> {
@@ -125,8 +125,8 @@ pub fn attempt<F: Future>(
     })
 }
 
-/// [`attempt`] for work that blocks its thread.
-pub fn attempt_blocking<T>(
+/// [`catching_panic`] for work that blocks its thread.
+pub fn catching_panic_blocking<T>(
     name: &'static str,
     work: impl FnOnce() -> T,
 ) -> Result<T, TaskPanicked> {
@@ -197,15 +197,15 @@ fn is_poisoned(panic: &PanicPayload) -> bool {
 }
 
 fn next_backoff(last: Duration, ran_for: Duration) -> Duration {
-    if ran_for > MAX_RESTART_BACKOFF {
-        return MIN_RESTART_BACKOFF;
+    if ran_for > MAX_TASK_RESTART_BACKOFF {
+        return MIN_TASK_RESTART_BACKOFF;
     }
-    (2 * last).clamp(MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF)
+    (2 * last).clamp(MIN_TASK_RESTART_BACKOFF, MAX_TASK_RESTART_BACKOFF)
 }
 
 fn report_panic(task: &str) -> TaskPanicked {
     log::error!(message_id = events::TASK_FAILED, task; "a task panicked; the process continues");
-    incidents::PANIC_INCIDENTS.record(format!("the task {task} panicked"));
+    incidents::RECENT_TASK_PANICS.record(format!("the task {task} panicked"));
     TaskPanicked
 }
 
@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     fn was_reported(name: &str) -> bool {
-        incidents::PANIC_INCIDENTS
+        incidents::RECENT_TASK_PANICS
             .recent()
             .contains(&format!("the task {name} panicked"))
     }
@@ -254,10 +254,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_vital_task_may_return_only_when_the_daemon_stops() {
-        vital("stopping", async {}).await;
+        process_critical("stopping", async {}).await;
         let serving = async {
-            let _serving = ServingGuard::begin();
-            vital("serving", async {}).await;
+            let _serving = DaemonServingGuard::begin();
+            process_critical("serving", async {}).await;
         };
         assert!(aborts(serving).await);
     }
@@ -269,7 +269,7 @@ mod tests {
             let _held = lock.lock().expect("no panic while it is held");
             panic!("a bug");
         });
-        assert!(aborts(tokio::time::timeout(MAX_RESTART_BACKOFF, poisoning)).await);
+        assert!(aborts(tokio::time::timeout(MAX_TASK_RESTART_BACKOFF, poisoning)).await);
     }
 
     #[tokio::test]
@@ -295,13 +295,13 @@ mod tests {
     async fn a_panic_fails_its_job_also_from_another_thread() {
         let bug = || blocking::<()>(|| panic!("a bug"));
         assert!(
-            tokio::spawn(job("joined", bug()))
+            tokio::spawn(reporting_panic("joined", bug()))
                 .await
                 .unwrap_err()
                 .is_panic()
         );
-        assert!(attempt("attempted", bug()).await.is_err());
-        assert_eq!(attempt("sound", async { 7 }).await.unwrap(), 7);
+        assert!(catching_panic("attempted", bug()).await.is_err());
+        assert_eq!(catching_panic("sound", async { 7 }).await.unwrap(), 7);
         assert_eq!(
             ["joined", "attempted", "sound"].map(was_reported),
             [true, true, false]

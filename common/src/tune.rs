@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::chat::TokenId;
 use crate::id::{Hash, ItemId};
 use crate::wire::peer::raw_bytes;
-use crate::wire::{Tagged, level};
+use crate::wire::{Extensible, level};
 
 /// The most bytes in one request or response.
 pub const MAX_ADAPTER_PART_BYTES: usize = 1 << 20;
@@ -21,11 +21,11 @@ pub const MAX_LORA_RANK: usize = 128;
 
 /// A job that gets exactly one [`TuningResponse`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum TuningRequest {
+pub enum FineTuningWorkerRequest {
     /// Uploads a part of an adapter or a checkpoint that has `total` bytes. Parts must come in order.
     Put {
         name: ItemId,
-        content: TuningArtifact,
+        content: TuningUploadKind,
         offset: u32,
         total: u32,
         #[serde(with = "raw_bytes")]
@@ -36,15 +36,15 @@ pub enum TuningRequest {
         run: ItemId,
         offset: u32,
     },
-    Train(TrainingStep),
+    Train(TrainingStepRequest),
     /// Asks whether the worker has the memory for all steps of a job. If so, it loads the frozen weights.
-    Check(Tagged<TrainingMemoryQuery>),
-    Evaluate(Tagged<EvaluationBatch>),
+    Check(Extensible<TrainingMemoryQuery>),
+    Evaluate(Extensible<LossEvaluationBatch>),
 }
 
 /// What is sent to a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TuningArtifact {
+pub enum TuningUploadKind {
     /// An adapter to serve.
     Adapter,
     /// A run to continue: three adapters of the same shape, one after the other. They are the weights,
@@ -54,7 +54,7 @@ pub enum TuningArtifact {
 
 /// One update of an adapter.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct TrainingStep {
+pub struct TrainingStepRequest {
     pub run: ItemId,
     /// Counts from 1. The first step creates the run.
     pub number: u32,
@@ -83,7 +83,7 @@ pub struct TrainingMemoryFit {
 
 /// Examples whose loss is measured. Nothing is learned from them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EvaluationBatch {
+pub struct LossEvaluationBatch {
     /// `None` stands for the base model.
     pub run: Option<ItemId>,
     pub examples: Vec<TrainingExample>,
@@ -97,7 +97,7 @@ pub struct TrainingExample {
     pub prompt: u32,
 }
 
-/// The result of an [`TuningRequest`].
+/// The result of an [`FineTuningWorkerRequest`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum TuningResponse {
     /// The worker does not have the adapter or the run. This also ends a job that names an adapter.
@@ -110,13 +110,13 @@ pub enum TuningResponse {
         bytes: Vec<u8>,
     },
     /// The mean cross-entropy of the predicted tokens before the update, in nats. This also answers an
-    /// [`EvaluationBatch`].
+    /// [`LossEvaluationBatch`].
     Trained { loss: f32 },
     /// Answers a [`TrainingMemoryQuery`].
-    Checked(Tagged<TrainingMemoryFit>),
+    Checked(Extensible<TrainingMemoryFit>),
 }
 
-impl TuningRequest {
+impl FineTuningWorkerRequest {
     /// The feature level that this request needs.
     pub fn level(&self) -> u16 {
         match self {

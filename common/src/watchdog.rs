@@ -14,26 +14,26 @@ use crate::{events, tasks};
 /// Divisors of the watchdog's timeout. They give how often the loops are checked, how late a loop may be before it
 /// counts as hanging (under load everything is late), and how often idle loops send a heartbeat.
 const CHECKS_PER_WATCHDOG_TIMEOUT: u32 = 6;
-const GRACE_PERIOD_DIVISOR: u32 = 3;
+const WATCHDOG_GRACE_PERIOD_DIVISOR: u32 = 3;
 const HEARTBEATS_PER_WATCHDOG_TIMEOUT: u32 = 12;
 
 /// The deadline of a loop that waits for others.
 const NO_DEADLINE: u64 = u64::MAX;
 
 static START_TIME: LazyLock<Instant> = LazyLock::new(Instant::now);
-static WATCHED_LOOPS: Mutex<Vec<Weak<LoopDeadline>>> = Mutex::new(Vec::new());
+static WATCHED_LOOPS: Mutex<Vec<Weak<WatchdogLoopDeadline>>> = Mutex::new(Vec::new());
 /// The watchdog's timeout, once there is a watchdog.
 static WATCHDOG_TIMEOUT: OnceLock<Duration> = OnceLock::new();
 
 #[derive(Debug)]
-struct LoopDeadline {
+struct WatchdogLoopDeadline {
     name: String,
     /// When the loop's next heartbeat is due, in milliseconds since the process started.
     due_ms: AtomicU64,
 }
 
-/// A [`LoopDeadline`] at the time of a check.
-struct DeadlineSnapshot {
+/// A [`WatchdogLoopDeadline`] at the time of a check.
+struct WatchdogDeadlineSnapshot {
     name: String,
     due_ms: u64,
 }
@@ -47,12 +47,12 @@ struct LateLoop {
 
 /// A loop's handle to the watchdog. Dropping it means that the loop has ended, and removes its deadline.
 #[derive(Debug)]
-pub struct WatchdogHandle(Arc<LoopDeadline>);
+pub struct WatchdogHandle(Arc<WatchdogLoopDeadline>);
 
 impl WatchdogHandle {
     /// Creates a handle. The loop has no deadline at first.
     pub fn new(name: impl Into<String>) -> Self {
-        let deadline = Arc::new(LoopDeadline {
+        let deadline = Arc::new(WatchdogLoopDeadline {
             name: name.into(),
             due_ms: AtomicU64::new(NO_DEADLINE),
         });
@@ -102,7 +102,7 @@ pub fn start(timeout: Duration, on_healthy: impl Fn() + Send + 'static) {
             let late = late_loops(
                 &loop_deadlines(),
                 now_ms(),
-                millis(timeout / GRACE_PERIOD_DIVISOR),
+                millis(timeout / WATCHDOG_GRACE_PERIOD_DIVISOR),
             );
             log_changes(&late, &mut hanging);
             if late.is_empty() {
@@ -122,7 +122,7 @@ pub fn hanging_loops() -> Vec<String> {
     let late = late_loops(
         &loop_deadlines(),
         now_ms(),
-        millis(*timeout / GRACE_PERIOD_DIVISOR),
+        millis(*timeout / WATCHDOG_GRACE_PERIOD_DIVISOR),
     );
     late.into_iter().map(|late| late.name).collect()
 }
@@ -162,7 +162,7 @@ fn log_changes(late: &[LateLoop], hanging: &mut Vec<String>) {
 }
 
 /// The loops that are later than allowed, and by how many milliseconds.
-fn late_loops(deadlines: &[DeadlineSnapshot], now_ms: u64, grace_ms: u64) -> Vec<LateLoop> {
+fn late_loops(deadlines: &[WatchdogDeadlineSnapshot], now_ms: u64, grace_ms: u64) -> Vec<LateLoop> {
     let overdue = |due: u64| now_ms.checked_sub(due).filter(|late| *late > grace_ms);
     deadlines
         .iter()
@@ -175,19 +175,19 @@ fn late_loops(deadlines: &[DeadlineSnapshot], now_ms: u64, grace_ms: u64) -> Vec
         .collect()
 }
 
-fn loop_deadlines() -> Vec<DeadlineSnapshot> {
+fn loop_deadlines() -> Vec<WatchdogDeadlineSnapshot> {
     let mut loops = lock_loops();
     loops.retain(|deadline| deadline.strong_count() > 0);
     let alive = loops.iter().filter_map(Weak::upgrade);
     alive
-        .map(|deadline| DeadlineSnapshot {
+        .map(|deadline| WatchdogDeadlineSnapshot {
             name: deadline.name.clone(),
             due_ms: deadline.due_ms.load(Relaxed),
         })
         .collect()
 }
 
-fn lock_loops() -> MutexGuard<'static, Vec<Weak<LoopDeadline>>> {
+fn lock_loops() -> MutexGuard<'static, Vec<Weak<WatchdogLoopDeadline>>> {
     // No panic can leave the list half changed.
     WATCHED_LOOPS.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     fn check(deadlines: &[(&str, u64)], now_ms: u64, expected: &[(&str, u64)]) {
-        let snapshot = |&(name, due_ms): &(&str, u64)| DeadlineSnapshot {
+        let snapshot = |&(name, due_ms): &(&str, u64)| WatchdogDeadlineSnapshot {
             name: name.to_owned(),
             due_ms,
         };

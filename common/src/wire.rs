@@ -7,7 +7,7 @@
 //! The payload must be consumed completely, since bincode silently ignores trailing bytes. No
 //! message type is recursive or contains collections of zero-sized items. Released structs are frozen: a
 //! new form is a new variant, so old golden bytes still decode. New structs are wrapped in
-//! [`Tagged`], which lets them gain fields. Only this file uses bincode.
+//! [`Extensible`], which lets them gain fields. Only this file uses bincode.
 
 use bytes::{BufMut, BytesMut};
 use serde::Serialize;
@@ -16,6 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 pub mod agent;
 pub mod computed_tokens;
+mod extensible;
 pub mod external;
 pub mod faults;
 pub mod handshake;
@@ -23,10 +24,9 @@ pub mod level;
 pub mod logs;
 pub mod peer;
 pub mod pixels;
-mod tagged;
 pub mod worker;
 
-pub use tagged::Tagged;
+pub use extensible::Extensible;
 
 /// The schema number in every frame's header. It never changes: released versions refuse any other, and stored rows
 /// must encode to the same bytes for ever. What a peer understands is its [`level`].
@@ -36,7 +36,7 @@ const FRAME_MAGIC: u16 = 0x49_5a;
 const FRAME_HEADER_BYTES: usize = 16;
 /// Buffer for one read: large enough for many small frames, small enough to keep for each idle
 /// stream.
-const READ_BUFFER_BYTES: usize = 4 << 10;
+const FRAME_READ_BUFFER_BYTES: usize = 4 << 10;
 
 /// A message that may be sent to another process.
 pub trait WireMessage: Serialize + DeserializeOwned {
@@ -240,7 +240,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Reads the next message, or `None` at a clean end.
     pub async fn next<M: WireMessage>(&mut self) -> Result<Option<M>, Error> {
         loop {
-            let mut reserve_bytes = READ_BUFFER_BYTES;
+            let mut reserve_bytes = FRAME_READ_BUFFER_BYTES;
             if let Some(header) = self.buffer.first_chunk::<FRAME_HEADER_BYTES>() {
                 let FrameHeader { length, crc } = check_header::<M>(header)?;
                 if self.buffer.len() >= FRAME_HEADER_BYTES + length {
@@ -396,7 +396,7 @@ mod tests {
         assert!(reader.next::<Note>().await.unwrap().is_none());
         let reads = reader.get_mut().1;
         assert!(
-            reads <= 2 + bytes.len() / (READ_BUFFER_BYTES / 2),
+            reads <= 2 + bytes.len() / (FRAME_READ_BUFFER_BYTES / 2),
             "{reads} reads of {} bytes",
             bytes.len()
         );

@@ -17,14 +17,14 @@ use izar_cluster::problems::ProblemRegistry;
 use izar_cluster::traces::RequestTracer;
 use izar_common::{quic, service, tasks, tls};
 use izar_config::Config;
-use izar_inference::health::ControllerHealth;
+use izar_inference::health::ControllerReadinessService;
 use izar_node::{BackgroundTasks, ControllerNode, ShutdownReason};
 
 use credentials::ControllerCredentials;
 pub use credentials::check_files;
-use operations::OperatorComponents;
+use operations::AdminAndMonitoringComponents;
 use ports::BoundApiPorts;
-use requests::RequestComponents;
+use requests::RequestPathServices;
 
 mod credentials;
 mod machine_metrics;
@@ -42,12 +42,12 @@ const DRAIN_TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
 
 /// A running controller.
 pub struct ControllerDaemon {
-    serving_guard: tasks::ServingGuard,
+    serving_guard: tasks::DaemonServingGuard,
     /// Tasks that serve requests. They end first, so that turns can still be closed.
     serving_tasks: BackgroundTasks,
     drain_timeout: Duration,
     node: ControllerNode,
-    health: Arc<ControllerHealth>,
+    health: Arc<ControllerReadinessService>,
     certificates: Arc<tls::DaemonCertificates>,
     traces: RequestTracer,
 }
@@ -97,17 +97,17 @@ impl ControllerDaemon {
         };
         let manual = ManualWebsite::load();
         let node = ControllerNode::start(&config, parts).await?;
-        let requests = RequestComponents::start(&config, &node)?;
+        let requests = RequestPathServices::start(&config, &node)?;
         let server = requests.build_server(&config, &traces)?;
         let https_settings = api_tls.server_config()?;
         let certificates = Arc::new(tls::DaemonCertificates::new(node_tls, Some(api_tls)));
-        let parts = operations::OperatorDeps {
+        let parts = operations::AdminAndMonitoringDeps {
             config: &config,
             node: &node,
             requests: &requests,
             certificates: &certificates,
         };
-        let operations = OperatorComponents::start(parts);
+        let operations = AdminAndMonitoringComponents::start(parts);
         node.serve_peers(&config, operations.peer_handler());
 
         // Before listening, so that clients use the other site meanwhile.
@@ -152,7 +152,7 @@ impl ControllerDaemon {
         endpoints.write(&config.data_dir)?;
         log::info!(node:% = config.node, api:% = endpoints.api, quic:% = endpoints.quic; "controller is serving");
         Ok(Self {
-            serving_guard: tasks::ServingGuard::begin(),
+            serving_guard: tasks::DaemonServingGuard::begin(),
             serving_tasks,
             drain_timeout: MIN_DRAIN_TIMEOUT
                 .max(config.limits.shutdown_timeout() + DRAIN_TIMEOUT_MARGIN),

@@ -27,7 +27,7 @@ fn diverge(site: &Site, node: &str) {
         incarnation: 1,
     };
     let mut stray = batch(&origin, vec![Command::Readmit { node: name("c8") }]);
-    stray.at = state.latest_change_time();
+    stray.proposed_at = state.latest_change_time();
     let result = state.apply(applied_index + 1, &stray);
     store.put(StateWriteBatch {
         applied_index,

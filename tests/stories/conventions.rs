@@ -233,7 +233,7 @@ fn each_library_has_one_home() {
         ("rcgen", &["common/src/tls"]),
         ("x509_parser", &["common/src/tls"]),
         ("bincode", &["common/src/wire"]),
-        ("ciborium", &["common/src/wire/tagged"]),
+        ("ciborium", &["common/src/wire/extensible"]),
         ("crc32fast", &["common/src/wire"]),
         (
             "tokenizers",

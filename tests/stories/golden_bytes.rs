@@ -14,9 +14,9 @@ use izar_common::id::ClusterId;
 use izar_common::seal::WrappedKey;
 use izar_common::wire::handshake::{HandshakeHello, HandshakeResponse, StreamKind};
 use izar_common::wire::peer::{
-    BlobRequest, BlobResponse, ControllerLifecycle, ControllerSelfReport, CountersResponse,
-    ExplainTurnRequest, ExplainTurnResponse, ForwardedProposal, RaftEntry, RaftMessage,
-    RaftMessageBatch, RejoinRequest, RejoinResponse,
+    BlobRequest, BlobResponse, ControllerCountersResponse, ControllerLifecycle,
+    ControllerSelfReport, ExplainTurnRequest, ExplainTurnResponse, ForwardedProposal, RaftEntry,
+    RaftMessage, RaftMessageBatch, RejoinRequest, RejoinResponse,
 };
 use izar_common::wire::{self, WireMessage};
 use izar_tests::binaries::repository;
@@ -143,15 +143,15 @@ fn no_message_is_without_golden_bytes() {
         "ModelKeyRequest",
         "ModelKeyResponse",
         "SubmitJob",
-        "JobOrigin",
-        "FaultRemedy",
+        "JobRequestIdentity",
+        "WorkerFaultCommand",
         "MissingImages",
         "PixelChunk",
         "JobEvent",
         "ResumeJobRequest",
         "ResumeJobResponse",
-        "FetchSealedRequest",
-        "SealedRequestResponse",
+        "SealedRequestLookup",
+        "FetchSealedRequestResponse",
         "WorkerLogRequest",
         "WorkerLogResponse",
         "SupportBundleRequest",
@@ -167,9 +167,9 @@ fn no_message_is_without_golden_bytes() {
         "ExplainTurnResponse",
         "RejoinRequest",
         "RejoinResponse",
-        "SealedMemberList",
+        "SealedRaftMemberList",
         "ControllerSelfReport",
-        "CountersResponse",
+        "ControllerCountersResponse",
         "PeerReportFrame",
         "BlobResponse",
         "CommandBatch",
@@ -185,7 +185,7 @@ fn no_message_is_without_golden_bytes() {
         "LogPosition",
         "StoredIncarnation",
         // On disk: turns that will be recorded once there is a quorum again.
-        "ProvisionalLogEntry",
+        "NoQuorumTurnEntry",
         "KmsEnvelopeHeader",
         // On disk, but made again if it cannot be read.
         "AuditSegmentIndex",
@@ -314,9 +314,9 @@ fn peer(frames: &mut Frames) {
     frames.check(
         "sealed-members",
         "plain",
-        &wire::peer::SealedMemberList(vec![7; 40]),
+        &wire::peer::SealedRaftMemberList(vec![7; 40]),
     );
-    let reading = CountersResponse(r#"{"running":3}"#.into());
+    let reading = ControllerCountersResponse(r#"{"running":3}"#.into());
     frames.check("reading-answer", "plain", &reading);
     let report = izar_consensus::raft::reports::PeerReportFrame(r#"{"applied":3}"#.into());
     frames.check("report-frame", "plain", &report);

@@ -190,8 +190,8 @@ pub fn paged_gqa<T: KvElement>(
             let row = at / shape.kv_heads;
             let head = at % shape.kv_heads;
             let slot = input.spans[span_of_row[row]].kv_slot(row);
-            // SAFETY: each row of the step has its own queries and its own slot in the KV cache, because the planner
-            // never assigns a slot twice. One task handles each KV head of a row.
+            // SAFETY: each row of the step has its own queries and its own slot in the KV cache, because the batch
+            // scheduler never assigns a slot twice. One task handles each KV head of a row.
             let queries = unsafe {
                 query_parts.slice_mut(
                     at * group_size * shape.head_dim,

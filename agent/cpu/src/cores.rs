@@ -29,7 +29,7 @@ pub const SHARE_CORES_ENV_VAR: &str = "IZAR_CORES_SHARED";
 
 /// The length of each worker's lock range, which exceeds its number of threads. A worker that shares the cores locks
 /// the whole range.
-const LOCK_BYTES_PER_WORKER: i64 = 1 << 16;
+const CORE_CLAIM_LOCK_RANGE_BYTES: i64 = 1 << 16;
 
 static CORE_CLAIMS: LazyLock<Option<CoreClaimTable>> =
     LazyLock::new(CoreClaimTable::from_environment);
@@ -102,15 +102,15 @@ impl CoreClaimTable {
         Some(Self {
             folder: folder.ok()?,
             process_group: getpgrp().as_raw().into(),
-            threads: threads.clamp(1, LOCK_BYTES_PER_WORKER as usize - 1),
+            threads: threads.clamp(1, CORE_CLAIM_LOCK_RANGE_BYTES as usize - 1),
             is_shared: std::env::var(SHARE_CORES_ENV_VAR).is_ok_and(|value| value == "1"),
         })
     }
 
     fn set_lock(&self, kind: libc::c_int) {
-        let start = self.process_group * LOCK_BYTES_PER_WORKER;
+        let start = self.process_group * CORE_CLAIM_LOCK_RANGE_BYTES;
         let length = if self.is_shared {
-            LOCK_BYTES_PER_WORKER
+            CORE_CLAIM_LOCK_RANGE_BYTES
         } else {
             self.threads as i64
         };
@@ -133,10 +133,10 @@ impl CoreClaimTable {
         // The remainder of the division goes to the workers with the lowest process group ids.
         let mut higher_ids = 0;
         for other in &others {
-            if other.l_len == LOCK_BYTES_PER_WORKER {
+            if other.l_len == CORE_CLAIM_LOCK_RANGE_BYTES {
                 sharing += 1;
                 higher_ids +=
-                    usize::from(other.l_start > self.process_group * LOCK_BYTES_PER_WORKER);
+                    usize::from(other.l_start > self.process_group * CORE_CLAIM_LOCK_RANGE_BYTES);
             } else {
                 free = free.saturating_sub(other.l_len as usize);
             }
@@ -148,8 +148,8 @@ impl CoreClaimTable {
     /// sides of it.
     fn other_claims(&self) -> Vec<libc::flock> {
         let mut ranges = vec![
-            0..self.process_group * LOCK_BYTES_PER_WORKER,
-            (self.process_group + 1) * LOCK_BYTES_PER_WORKER..i64::MAX,
+            0..self.process_group * CORE_CLAIM_LOCK_RANGE_BYTES,
+            (self.process_group + 1) * CORE_CLAIM_LOCK_RANGE_BYTES..i64::MAX,
         ];
         let mut claims = Vec::new();
         while let Some(range) = ranges.pop() {

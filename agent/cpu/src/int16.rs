@@ -24,7 +24,7 @@ const INT16_QUANT_BLOCK_SIZE: usize = 384;
 const MAX_INT16_QUANT_VALUE: f32 = 2364.0;
 
 /// The size of a quad, four inputs, in a panel of weights.
-const INT16_QUAD_BYTES: usize = LANES * 4 * 2;
+const INT16_PANEL_QUAD_BYTES: usize = LANES * 4 * 2;
 
 /// The number of quads for some inputs. It is even, because a kernel computes two at once.
 fn quad_count(inputs: usize) -> usize {
@@ -33,19 +33,20 @@ fn quad_count(inputs: usize) -> usize {
 
 /// The size of a panel of weights.
 pub fn panel_bytes(inputs: usize) -> usize {
-    quad_count(inputs) * INT16_QUAD_BYTES + inputs.div_ceil(INT16_QUANT_BLOCK_SIZE) * LANES * 8
+    quad_count(inputs) * INT16_PANEL_QUAD_BYTES
+        + inputs.div_ceil(INT16_QUANT_BLOCK_SIZE) * LANES * 8
 }
 
 /// The byte offset in a panel of the weight for an input and an output.
 fn weight_offset(input: usize, lane: usize) -> usize {
-    let half = (input + 1) % 2 * INT16_QUAD_BYTES / 2;
-    input / 4 * INT16_QUAD_BYTES + half + lane * 4 + input % 4 / 2 * 2
+    let half = (input + 1) % 2 * INT16_PANEL_QUAD_BYTES / 2;
+    input / 4 * INT16_PANEL_QUAD_BYTES + half + lane * 4 + input % 4 / 2 * 2
 }
 
 /// Quantizes the weights of an output, and writes them to its lane in a panel.
 pub fn pack_row(panel: &mut [u8], lane: usize, row: &[f32]) {
     let blocks = row.len().div_ceil(INT16_QUANT_BLOCK_SIZE);
-    let scales = quad_count(row.len()) * INT16_QUAD_BYTES;
+    let scales = quad_count(row.len()) * INT16_PANEL_QUAD_BYTES;
     for (block, weights) in row.chunks(INT16_QUANT_BLOCK_SIZE).enumerate() {
         let (scale, inverse) = block_scale(max_abs(weights));
         // Of the even and of the odd inputs.
@@ -66,7 +67,7 @@ pub fn pack_row(panel: &mut [u8], lane: usize, row: &[f32]) {
 
 /// Unpacks the weights of one output.
 pub fn unpack_row(panel: &[u8], lane: usize, out: &mut [f32]) {
-    let scales = quad_count(out.len()) * INT16_QUAD_BYTES;
+    let scales = quad_count(out.len()) * INT16_PANEL_QUAD_BYTES;
     for (block, out) in out.chunks_mut(INT16_QUANT_BLOCK_SIZE).enumerate() {
         let scale = f32_at(panel, scales + (block * LANES + lane) * 4);
         for (i, out) in out.iter_mut().enumerate() {
@@ -239,7 +240,7 @@ impl Int16ActivationsView<'_> {
             "blocks cover the quads, which come in twos"
         );
         assert!(
-            weights.len() >= quads * INT16_QUAD_BYTES + blocks * LANES * 8,
+            weights.len() >= quads * INT16_PANEL_QUAD_BYTES + blocks * LANES * 8,
             "weights hold the quads"
         );
         assert!(
@@ -262,7 +263,7 @@ pub fn portable<const M: usize>(
     let mut out = [[0.0; LANES]; M];
     for block in 0..acts.blocks {
         let quads = acts.quads_of(block);
-        let at = acts.quads * INT16_QUAD_BYTES + block * LANES * 4;
+        let at = acts.quads * INT16_PANEL_QUAD_BYTES + block * LANES * 4;
         let scale = |lane: usize| f32_at(weights, at + lane * 4);
         for (m, out) in out.iter_mut().enumerate() {
             let act_scale = acts.scales[(row + m) * acts.blocks + block];
@@ -272,8 +273,8 @@ pub fn portable<const M: usize>(
                     let first = ((row + m) * acts.quads + quad) * 4;
                     let [a0, a2, a1, a3] =
                         std::array::from_fn(|i| i32::from(acts.values[first + i]));
-                    let odd = quad * INT16_QUAD_BYTES + lane * 4;
-                    let even = odd + INT16_QUAD_BYTES / 2;
+                    let odd = quad * INT16_PANEL_QUAD_BYTES + lane * 4;
+                    let even = odd + INT16_PANEL_QUAD_BYTES / 2;
                     sum += a0 * number(even) + a2 * number(even + 2);
                     sum += a1 * number(odd) + a3 * number(odd + 2);
                 }
@@ -313,7 +314,7 @@ pub mod x86 {
                 let quads = acts.quads_of(block);
                 let scales = weights
                     .as_ptr()
-                    .add(acts.quads * INT16_QUAD_BYTES + block * LANES * 4);
+                    .add(acts.quads * INT16_PANEL_QUAD_BYTES + block * LANES * 4);
                 let corrections = scales.add(acts.blocks * LANES * 4);
                 let block_index = |m: usize| (row + m) * acts.blocks + block;
                 let mut int_sums: [[__m256i; 2]; M] = std::array::from_fn(|m| {
@@ -324,7 +325,7 @@ pub mod x86 {
                         _mm256_add_epi32(act_correction, _mm256_loadu_si256(weight_corrections))
                     })
                 });
-                let first = weights.as_ptr().add(quads.start * INT16_QUAD_BYTES);
+                let first = weights.as_ptr().add(quads.start * INT16_PANEL_QUAD_BYTES);
                 let rows: [*const i16; M] = std::array::from_fn(|m| {
                     let at = ((row + m) * acts.quads + quads.start) * 4;
                     acts.values.as_ptr().add(at)
@@ -334,7 +335,7 @@ pub mod x86 {
                     accumulate_four_rows(first, rows, quads.len(), int_sums);
                 } else {
                     for quad in 0..quads.len() {
-                        let w = first.add(quad * INT16_QUAD_BYTES);
+                        let w = first.add(quad * INT16_PANEL_QUAD_BYTES);
                         let w: [__m256i; 4] =
                             std::array::from_fn(|i| _mm256_loadu_si256(w.add(i * 32).cast()));
                         for (int_sums, row) in int_sums.iter_mut().zip(rows) {
@@ -487,7 +488,7 @@ pub mod x86 {
         // in `weights` or in a row of `acts`.
         unsafe {
             for block in 0..acts.blocks {
-                let scales = acts.quads * INT16_QUAD_BYTES + block * LANES * 4;
+                let scales = acts.quads * INT16_PANEL_QUAD_BYTES + block * LANES * 4;
                 let corrections = scales + acts.blocks * LANES * 4;
                 let block_index = |m: usize| (row + m) * acts.blocks + block;
                 let mut int_sums = [[_mm512_setzero_si512(); M]; N];
@@ -509,7 +510,7 @@ pub mod x86 {
                         let a = _mm512_set1_epi32(row.read_unaligned());
                         let b = _mm512_set1_epi32(row.add(1).read_unaligned());
                         for (int_sums, weights) in int_sums.iter_mut().zip(weights) {
-                            let w = weights.as_ptr().add(quad * INT16_QUAD_BYTES);
+                            let w = weights.as_ptr().add(quad * INT16_PANEL_QUAD_BYTES);
                             let odd = _mm512_loadu_si512(w.cast());
                             let even = _mm512_loadu_si512(w.add(64).cast());
                             int_sums[m] = if VNNI {

@@ -18,7 +18,7 @@ pub(super) mod subscaled;
 #[cfg(target_arch = "x86_64")]
 pub(super) mod tiles;
 
-use super::isa::{F32Lanes, INT8_BLOCK_BYTES, Isa, LANES, QUANT_BLOCK_SIZE, dispatch};
+use super::isa::{F32Lanes, INT8_PANEL_BLOCK_BYTES, Isa, LANES, QUANT_BLOCK_SIZE, dispatch};
 use super::pool::{self, DisjointSlice};
 use super::rounding::{round, zero_padded};
 
@@ -121,7 +121,7 @@ pub unsafe fn int8<const M: usize>(
     acts: &[Q16ActivationBlock],
     row: usize,
 ) -> [F32Lanes; M] {
-    let weights = weights.as_chunks::<INT8_BLOCK_BYTES>().0;
+    let weights = weights.as_chunks::<INT8_PANEL_BLOCK_BYTES>().0;
     let acts = &acts[row * weights.len()..];
     // SAFETY: by this function's condition.
     unsafe {

@@ -9,7 +9,7 @@
 use half::f16;
 
 use super::int16::{self, Int16ActivationsView};
-use super::memory::AlignedVector;
+use super::memory::CacheAlignedF32Lanes;
 
 /// The lanes of a SIMD vector, and the number of outputs in a panel of packed weights.
 pub const LANES: usize = 16;
@@ -27,7 +27,7 @@ pub const INT4_BLOCK_BYTES: usize = LANES * QUANT_BLOCK_SIZE / 2 + 2 * LANES * 2
 pub const SYMMETRIC_INT4_BLOCK_BYTES: usize = LANES * QUANT_BLOCK_SIZE / 2 + LANES * 2;
 
 /// The size of a quantized block in a panel of int8 weights: values, scales.
-pub const INT8_BLOCK_BYTES: usize = LANES * QUANT_BLOCK_SIZE + LANES * 2;
+pub const INT8_PANEL_BLOCK_BYTES: usize = LANES * QUANT_BLOCK_SIZE + LANES * 2;
 
 /// Returns the index in a block of the weight for input `k` and output `lane`.
 pub(super) fn weight_index(k: usize, lane: usize) -> usize {
@@ -217,7 +217,7 @@ pub trait Simd: Copy {
 
     /// The sums of neighbouring lanes: those of the first vector, then those of the second.
     #[inline(always)]
-    fn pairwise_add(self, x: &[AlignedVector; 2]) -> Self::RegisterVector {
+    fn pairwise_add(self, x: &[CacheAlignedF32Lanes; 2]) -> Self::RegisterVector {
         let number = |at: usize| x[at / LANES].0[at % LANES];
         self.load(&std::array::from_fn(|i| number(2 * i) + number(2 * i + 1)))
     }
@@ -429,7 +429,7 @@ pub mod x86 {
             }
         }
         #[inline(always)]
-        fn pairwise_add(self, x: &[AlignedVector; 2]) -> [__m256; 2] {
+        fn pairwise_add(self, x: &[CacheAlignedF32Lanes; 2]) -> [__m256; 2] {
             let mut out = self.splat(0.0);
             for (out, x) in out.iter_mut().zip(x) {
                 let [low, high] = self.load(&x.0);
@@ -533,7 +533,7 @@ pub mod x86 {
             unsafe { _mm512_castpd_ps(_mm512_set1_pd(x.as_ptr().cast::<f64>().read_unaligned())) }
         }
         #[inline(always)]
-        fn pairwise_add(self, x: &[AlignedVector; 2]) -> __m512 {
+        fn pairwise_add(self, x: &[CacheAlignedF32Lanes; 2]) -> __m512 {
             let a = self.load(&x[0].0);
             let b = self.load(&x[1].0);
             // SAFETY: as above.

@@ -167,7 +167,7 @@ pub struct RopeArgs {
 
 /// The operations that are added to Burn's backend.
 #[backend_extension(Flex)]
-pub trait CpuKernels: Backend {
+pub trait CpuBackendExtension: Backend {
     fn packed_linear(x: FloatTensor<Self>, isa: Isa, layer: Arc<PackedLinear>)
     -> FloatTensor<Self>;
     fn packed_linear_residual(
@@ -424,13 +424,13 @@ pub fn with_isa<T>(isa: Isa, work: impl FnOnce() -> T) -> T {
 fn aligned_elements<T>(storage: &mut [T]) -> &mut [T] {
     let skipped = storage
         .as_ptr()
-        .align_offset(align_of::<memory::AlignedVector>());
+        .align_offset(align_of::<memory::CacheAlignedF32Lanes>());
     &mut storage[skipped..]
 }
 
 /// Creates a KV cache tensor whose [`aligned_elements`] are at least `count` zeros, on huge pages if possible.
 fn zeroed_kv_tensor(format: KvCacheFormat, count: usize, device: &Device) -> Tensor<1> {
-    let count = count + align_of::<memory::AlignedVector>() / format.bytes();
+    let count = count + align_of::<memory::CacheAlignedF32Lanes>() / format.bytes();
     let (bytes, dtype) = match format {
         KvCacheFormat::F16 => (Bytes::from_elems(memory::zeros::<f16>(count)), DType::F16),
         KvCacheFormat::F32 => (Bytes::from_elems(memory::zeros::<f32>(count)), DType::F32),
@@ -495,7 +495,7 @@ fn linear_forward(
     tensor_from_vec(out, vec![rows, layer.weights.outputs()])
 }
 
-impl CpuKernels for Flex {
+impl CpuBackendExtension for Flex {
     fn packed_linear(x: FlexTensor, isa: Isa, layer: Arc<PackedLinear>) -> FlexTensor {
         linear_forward(x, None, isa, &layer)
     }

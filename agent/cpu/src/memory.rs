@@ -31,7 +31,7 @@ const CACHE_LINE_BYTES: usize = 64;
 pub struct CacheAligned<T>(pub T);
 
 /// A vector that fills a cache line.
-pub type AlignedVector = CacheAligned<F32Lanes>;
+pub type CacheAlignedF32Lanes = CacheAligned<F32Lanes>;
 
 /// Memory that consists of whole huge pages, unless it is [`HugePageArena::exact`].
 #[derive(Debug)]
@@ -132,8 +132,11 @@ impl DerefMut for HugePageBuffer {
 
 /// Allocates a buffer from the current arena, or from a new one if it is full. Only its buffers keep an arena alive.
 fn bump_allocate(bytes: usize) -> (Arc<HugePageArena>, usize) {
-    static CURRENT_ARENA: Mutex<(Weak<HugePageArena>, usize)> = Mutex::new((Weak::new(), 0));
-    let mut current = CURRENT_ARENA.lock().unwrap_or_else(PoisonError::into_inner);
+    static CURRENT_HUGE_PAGE_ARENA: Mutex<(Weak<HugePageArena>, usize)> =
+        Mutex::new((Weak::new(), 0));
+    let mut current = CURRENT_HUGE_PAGE_ARENA
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
     let arena = current
         .0
         .upgrade()
@@ -186,15 +189,15 @@ const FILL_BYTES_PER_TASK: usize = 64 << 10;
 
 /// Memory for the duration of one operation, with arbitrary values. Its thread reuses it for the next one.
 pub struct ScratchBuffer {
-    vectors: Vec<AlignedVector>,
+    vectors: Vec<CacheAlignedF32Lanes>,
     count: usize,
 }
 
 thread_local! {
     /// Holds as many scratch buffers as were in use at the same time.
-    static FREE_SCRATCH_BUFFERS: RefCell<Vec<Vec<AlignedVector>>> = const { RefCell::new(Vec::new()) };
+    static FREE_SCRATCH_BUFFERS: RefCell<Vec<Vec<CacheAlignedF32Lanes>>> = const { RefCell::new(Vec::new()) };
     static FREE_BUFFERS: RefCell<Vec<Vec<f32>>> = const { RefCell::new(Vec::new()) };
-    static REUSE_BUDGET_BYTES: Cell<usize> = const { Cell::new(0) };
+    static BUFFER_REUSE_BUDGET_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Returns a buffer of `count` arbitrary values, reusing a free one if possible. The caller must write all of them.
@@ -254,20 +257,20 @@ impl ScratchBuffer {
     }
 
     pub fn floats(&mut self) -> &mut [f32] {
-        // SAFETY: an `AlignedVector` consists of its floats, without padding.
+        // SAFETY: an `CacheAlignedF32Lanes` consists of its floats, without padding.
         unsafe { std::slice::from_raw_parts_mut(self.as_mut_ptr().cast(), self.count * LANES) }
     }
 }
 
 impl Deref for ScratchBuffer {
-    type Target = [AlignedVector];
-    fn deref(&self) -> &[AlignedVector] {
+    type Target = [CacheAlignedF32Lanes];
+    fn deref(&self) -> &[CacheAlignedF32Lanes] {
         &self.vectors[..self.count]
     }
 }
 
 impl DerefMut for ScratchBuffer {
-    fn deref_mut(&mut self) -> &mut [AlignedVector] {
+    fn deref_mut(&mut self) -> &mut [CacheAlignedF32Lanes] {
         &mut self.vectors[..self.count]
     }
 }
@@ -283,7 +286,7 @@ pub fn recycle_buffer(buffer: Vec<f32>) {
     FREE_BUFFERS.with_borrow_mut(|free_buffers| {
         free_buffers.push(buffer);
         while free_buffers.len() > MAX_FREE_BUFFERS
-            && bytes_of(free_buffers) > REUSE_BUDGET_BYTES.get()
+            && bytes_of(free_buffers) > BUFFER_REUSE_BUDGET_BYTES.get()
         {
             let smallest = (0..free_buffers.len()).min_by_key(|at| free_buffers[*at].capacity());
             free_buffers.swap_remove(smallest.expect("there are spares"));
@@ -294,7 +297,7 @@ pub fn recycle_buffer(buffer: Vec<f32>) {
 /// Drops this thread's free buffers, and lets it keep any number of them from now on, up to `bytes` in all. A training
 /// pass frees hundreds, and the next one needs them again.
 pub fn set_reuse_budget(bytes: usize) {
-    REUSE_BUDGET_BYTES.set(bytes);
+    BUFFER_REUSE_BUDGET_BYTES.set(bytes);
     FREE_BUFFERS.take();
 }
 

@@ -30,7 +30,7 @@ pub struct MlaJoinArgs {
 }
 
 #[backend_extension(Flex)]
-pub trait MlaHeadKernels: Backend {
+pub trait MlaHeadBackendOps: Backend {
     fn multiply_heads(
         x: FloatTensor<Self>,
         isa: Isa,
@@ -71,7 +71,7 @@ pub fn join(
     )
 }
 
-impl MlaHeadKernels for Flex {
+impl MlaHeadBackendOps for Flex {
     /// One head's matmul is too small to share, so threads take whole heads.
     fn multiply_heads(x: FlexTensor, isa: Isa, heads: Vec<Arc<PackedLinear>>) -> FlexTensor {
         let x = make_contiguous(x);

@@ -69,11 +69,13 @@ pub(super) fn bind_memory(nodes: &[NumaNode], cpus: &[u32]) -> Result<(), Errno>
 }
 
 fn set_policy(mode: c_int, nodes: &[NumaNode]) -> Result<(), Errno> {
-    const BITS: usize = c_ulong::BITS as usize;
+    const BITS_PER_MASK_WORD: usize = c_ulong::BITS as usize;
 
-    let mut mask: [c_ulong; MAX_NODES_OR_CPUS / BITS] = [0; _];
+    let mut mask: [c_ulong; MAX_NODES_OR_CPUS / BITS_PER_MASK_WORD] = [0; _];
     for node in nodes.iter().map(|node| node.id as usize) {
-        *mask.get_mut(node / BITS).ok_or(Errno::EINVAL)? |= 1 << (node % BITS);
+        *mask
+            .get_mut(node / BITS_PER_MASK_WORD)
+            .ok_or(Errno::EINVAL)? |= 1 << (node % BITS_PER_MASK_WORD);
     }
     // SAFETY: Linux reads one bit less than it is told, which is the whole mask.
     let status = unsafe {

@@ -18,7 +18,7 @@ use izar_formats::model::quantized::QuantizedMatrix;
 use izar_formats::model::weights::RawDtype;
 
 use super::isa::{
-    F32Lanes, INT4_BLOCK_BYTES, INT8_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE,
+    F32Lanes, INT4_BLOCK_BYTES, INT8_PANEL_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE,
     SYMMETRIC_INT4_BLOCK_BYTES, f16_at, weight_index,
 };
 use super::memory::HugePageBuffer;
@@ -45,7 +45,7 @@ impl PackedWeightFormat {
             Self::F32 => inputs * LANES * 4,
             Self::F16 => inputs * LANES * 2,
             Self::Int16 => int16::panel_bytes(inputs),
-            Self::Int8 => blocks * INT8_BLOCK_BYTES,
+            Self::Int8 => blocks * INT8_PANEL_BLOCK_BYTES,
             Self::Int4 if symmetric => blocks * SYMMETRIC_INT4_BLOCK_BYTES,
             Self::Int4 => blocks * INT4_BLOCK_BYTES,
         }
@@ -351,7 +351,7 @@ fn pack_row(
         (PackedWeightFormat::Int8, WeightRow::F32(row)) => {
             assert_eq!(row.len(), inputs, "a row has a weight for each input");
             for (block, weights) in panel
-                .chunks_exact_mut(INT8_BLOCK_BYTES)
+                .chunks_exact_mut(INT8_PANEL_BLOCK_BYTES)
                 .zip(row.chunks(QUANT_BLOCK_SIZE))
             {
                 pack_int8_block(block, lane, weights);
@@ -411,7 +411,7 @@ fn pack_row(
                 "a row has a weight for each input"
             );
             for (block, from) in panel
-                .chunks_exact_mut(INT8_BLOCK_BYTES)
+                .chunks_exact_mut(INT8_PANEL_BLOCK_BYTES)
                 .zip(row.chunks_exact(34))
             {
                 (0..QUANT_BLOCK_SIZE).for_each(|k| block[weight_index(k, lane)] = from[2 + k]);

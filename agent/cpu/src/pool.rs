@@ -33,7 +33,7 @@ const SPINS_BEFORE_YIELD: u32 = 200;
 
 /// After [`SPINS_BEFORE_YIELD`] yields as well, the caller of the idle-priority pool sleeps for this long. A thread
 /// that was interrupted within a task only moves to a core on which nothing runs.
-const IDLE_POOL_SLEEP: Duration = Duration::from_micros(20);
+const IDLE_PRIORITY_WAIT_SLEEP: Duration = Duration::from_micros(20);
 
 /// How often a busy pool checks for other busy workers, which takes a few microseconds.
 const CORE_SHARE_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -350,7 +350,7 @@ impl ThreadPool {
         while shared.finished_tasks.load(Ordering::Acquire) < operation.tasks {
             waits += 1;
             if waits > 2 * SPINS_BEFORE_YIELD && USES_IDLE_POOL.get() {
-                std::thread::sleep(IDLE_POOL_SLEEP)
+                std::thread::sleep(IDLE_PRIORITY_WAIT_SLEEP)
             } else if waits > SPINS_BEFORE_YIELD {
                 std::thread::yield_now()
             } else {

@@ -43,7 +43,7 @@ pub struct PrequantizedLayout {
 }
 
 /// The part of a panel that has one header.
-struct PanelSpan<'a> {
+struct PanelQuantGroup<'a> {
     columns: Range<usize>,
     header: &'a [u8],
     blocks: &'a [u8],
@@ -248,7 +248,7 @@ impl PrequantizedLayout {
 
     /// Divides a panel into its spans.
     #[inline(always)]
-    fn iter_spans<'a>(&self, mut panel: &'a [u8]) -> impl Iterator<Item = PanelSpan<'a>> {
+    fn iter_spans<'a>(&self, mut panel: &'a [u8]) -> impl Iterator<Item = PanelQuantGroup<'a>> {
         let header_bytes = self.header_bytes();
         let block_bytes = self.block_bytes();
         self.spans.iter().map(
@@ -258,7 +258,7 @@ impl PrequantizedLayout {
                 let (blocks, rest) =
                     rest.split_at(span.len().div_ceil(QUANT_BLOCK_SIZE) * block_bytes);
                 panel = rest;
-                PanelSpan {
+                PanelQuantGroup {
                     columns: span.clone(),
                     header,
                     blocks,

@@ -18,9 +18,9 @@ const LOGITS_PER_SPAN: usize = 256;
 /// A lower temperature counts as 0, because dividing by it would overflow.
 pub const GREEDY_TEMPERATURE_THRESHOLD: f32 = 1e-5;
 /// The search for the candidates of `top_p` starts with weights of at least `TOP_P_INITIAL_CUTOFF`. If that is not
-/// enough, it repeats with the cutoff multiplied by `TOP_P_CUTOFF_FACTOR`.
+/// enough, it repeats with the cutoff multiplied by `TOP_P_CUTOFF_SHRINK_FACTOR`.
 const TOP_P_INITIAL_CUTOFF: f32 = 1.0 / 32.0;
-const TOP_P_CUTOFF_FACTOR: f32 = 1.0 / 1024.0;
+const TOP_P_CUTOFF_SHRINK_FACTOR: f32 = 1.0 / 1024.0;
 /// Histogram buckets of weights: 64 for each factor of 2, over 24 factors. All smaller weights are in the last bucket.
 const TOP_P_HISTOGRAM_BUCKETS: usize = 64 * 24;
 
@@ -110,7 +110,7 @@ fn sample_generic(
     if params.temperature < GREEDY_TEMPERATURE_THRESHOLD || max_logit == f32::INFINITY {
         return Some(argmax(row, max_logit, &scratch.block_maxima));
     }
-    let softmax = UnnormalizedSoftmax::new(max_logit, params.temperature);
+    let softmax = LogitToWeightConverter::new(max_logit, params.temperature);
     let has_top_k = params.top_k > 0 && (params.top_k as usize) < row.len();
     if has_top_k {
         collect_top_k(row, params.top_k as usize, scratch);
@@ -154,7 +154,7 @@ fn logprobs_generic(
             top: Vec::new(),
         };
     }
-    let softmax = UnnormalizedSoftmax::new(max_logit, 1.0);
+    let softmax = LogitToWeightConverter::new(max_logit, 1.0);
     softmax.sum_spans(row, &mut scratch.span_sums);
     let log_sum_exp = f64::from(max_logit) + scratch.span_sums.iter().sum::<f64>().ln();
     let logprob = |logit: f32| {
@@ -240,13 +240,13 @@ fn argmax(row: &[f32], max_logit: f32, maxima: &[f32]) -> TokenId {
 }
 
 /// Converts logits to weights: the numerators of the softmax.
-struct UnnormalizedSoftmax {
+struct LogitToWeightConverter {
     max_logit: f32,
     /// log2(e) / temperature.
     scale: f32,
 }
 
-impl UnnormalizedSoftmax {
+impl LogitToWeightConverter {
     #[inline(always)]
     fn new(max_logit: f32, temperature: f32) -> Self {
         Self {
@@ -299,7 +299,12 @@ impl UnnormalizedSoftmax {
 }
 
 /// Returns the token at the point `at` of the whole cumulative distribution.
-fn sample_full_row(row: &[f32], softmax: &UnnormalizedSoftmax, sums: &[f64], at: f64) -> TokenId {
+fn sample_full_row(
+    row: &[f32],
+    softmax: &LogitToWeightConverter,
+    sums: &[f64],
+    at: f64,
+) -> TokenId {
     let mut left = sums.iter().sum::<f64>() * at;
     let inside = sums.iter().position(|sum| {
         let inside = left < *sum;
@@ -386,7 +391,7 @@ fn for_each_candidate(
 #[inline(always)]
 fn collect_above(
     row: &[f32],
-    softmax: &UnnormalizedSoftmax,
+    softmax: &LogitToWeightConverter,
     cutoff: f32,
     scratch: &mut SamplerScratch,
 ) {
@@ -415,7 +420,7 @@ fn collect_above(
 /// Collects the most probable candidates, lowering the cutoff until their sum reaches `target_mass`.
 fn collect_top_p(
     row: &[f32],
-    softmax: &UnnormalizedSoftmax,
+    softmax: &LogitToWeightConverter,
     target_mass: f64,
     scratch: &mut SamplerScratch,
 ) {
@@ -425,8 +430,8 @@ fn collect_top_p(
         if cutoff == 0.0 || total_weight(&scratch.candidates) >= target_mass {
             return;
         }
-        cutoff = if cutoff > f32::MIN_POSITIVE / TOP_P_CUTOFF_FACTOR {
-            cutoff * TOP_P_CUTOFF_FACTOR
+        cutoff = if cutoff > f32::MIN_POSITIVE / TOP_P_CUTOFF_SHRINK_FACTOR {
+            cutoff * TOP_P_CUTOFF_SHRINK_FACTOR
         } else {
             0.0
         };
@@ -810,7 +815,7 @@ mod tests {
         if params.top_k > 0 {
             all.truncate(params.top_k as usize);
         }
-        let softmax = UnnormalizedSoftmax::new(all[0].1, params.temperature);
+        let softmax = LogitToWeightConverter::new(all[0].1, params.temperature);
         let mut all: Vec<(usize, f64)> = all
             .into_iter()
             .map(|(t, l)| (t, f64::from(softmax.weight(l))))
@@ -867,7 +872,7 @@ mod tests {
             let last = take(&row, &params, 1.0).unwrap() as usize;
             prop_assert!(tokens.contains(&first) && tokens.contains(&last));
             if params.top_k > 0 || params.min_p > 0.0 || params.top_p < 1.0 {
-                let softmax = UnnormalizedSoftmax::new(row.iter().copied().fold(f32::NEG_INFINITY, f32::max), params.temperature);
+                let softmax = LogitToWeightConverter::new(row.iter().copied().fold(f32::NEG_INFINITY, f32::max), params.temperature);
                 let beyond: f32 = tokens.iter().filter(|t| **t > last).map(|t| softmax.weight(row[*t])).sum();
                 prop_assert!(first == tokens[0] && beyond < 1e-12, "{} {} {:?}", first, last, tokens);
             }

@@ -13,10 +13,10 @@ use nix::libc;
 
 /// Reading the CPU clock takes as long as a small task. Laps shorter than this use the wall clock instead: if the
 /// thread had been descheduled, the lap would be longer.
-const MIN_CPU_CLOCK_LAP: Duration = Duration::from_micros(300);
+const MIN_LAP_FOR_CPU_CLOCK: Duration = Duration::from_micros(300);
 
 /// The preallocated capacity for the laps of a step, so that recording one allocates nothing.
-const TRACE_CAPACITY_LAPS: usize = 1 << 16;
+const PREALLOCATED_SCALING_TRACE_LAPS: usize = 1 << 16;
 
 /// A section of a step that is reported on its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,14 +43,14 @@ pub struct ThreadPoolOverhead {
 
 /// The recorded times of some work, in order.
 #[derive(Debug)]
-pub struct ScalingTrace {
+pub struct ThreadScalingTrace {
     threads: usize,
     laps: Vec<TraceLap>,
 }
 
 /// Serial work on the caller's thread, or one parallel operation.
 #[derive(Debug, Clone, Copy)]
-pub struct SimulatedPhase {
+pub struct ThreadScalingPhase {
     pub section: Option<ProfileSection>,
     /// 0 for serial work.
     pub tasks: usize,
@@ -76,29 +76,29 @@ struct TraceRecorder {
 }
 
 thread_local! {
-    static SIMULATED_THREADS: Cell<Option<usize>> = const { Cell::new(None) };
+    static SCALING_TRACE_SIMULATED_THREADS: Cell<Option<usize>> = const { Cell::new(None) };
     static TRACE_RECORDER: RefCell<Option<TraceRecorder>> = const { RefCell::new(None) };
 }
 
 /// Runs `work` on this thread, divided as for a pool of `threads`.
-pub fn record<T>(threads: usize, work: impl FnOnce() -> T) -> (T, ScalingTrace) {
-    SIMULATED_THREADS.set(Some(threads));
+pub fn record<T>(threads: usize, work: impl FnOnce() -> T) -> (T, ThreadScalingTrace) {
+    SCALING_TRACE_SIMULATED_THREADS.set(Some(threads));
     TRACE_RECORDER.set(Some(TraceRecorder {
-        laps: Vec::with_capacity(TRACE_CAPACITY_LAPS),
+        laps: Vec::with_capacity(PREALLOCATED_SCALING_TRACE_LAPS),
         section: None,
         cpu: cpu_time(),
         wall: Instant::now(),
     }));
     let result = work();
     record_lap(false);
-    SIMULATED_THREADS.set(None);
+    SCALING_TRACE_SIMULATED_THREADS.set(None);
     let laps = TRACE_RECORDER.take().expect("recordings do not nest").laps;
-    (result, ScalingTrace { threads, laps })
+    (result, ThreadScalingTrace { threads, laps })
 }
 
 /// The number of threads to plan for, while this thread records.
 pub(crate) fn simulated_threads() -> Option<usize> {
-    SIMULATED_THREADS.get()
+    SCALING_TRACE_SIMULATED_THREADS.get()
 }
 
 /// Runs and records an operation.
@@ -124,7 +124,7 @@ impl Drop for ProfileSectionGuard {
     }
 }
 
-impl ScalingTrace {
+impl ThreadScalingTrace {
     /// Keeps the shorter time of each lap, since a busy machine only adds to them. If `rerun` was divided into
     /// different tasks, as happens after allocating memory, it replaces this trace.
     pub fn merge_rerun(&mut self, mut rerun: Self) {
@@ -138,10 +138,10 @@ impl ScalingTrace {
     }
 
     /// Simulates the run on all threads. As in the thread pool, each task goes to the first thread that is free.
-    pub fn simulate(&self, overhead: ThreadPoolOverhead) -> Vec<SimulatedPhase> {
+    pub fn simulate(&self, overhead: ThreadPoolOverhead) -> Vec<ThreadScalingPhase> {
         let phase = |laps: &[TraceLap]| {
             let serial_time = laps.iter().map(|lap| lap.time).sum();
-            let mut phase = SimulatedPhase {
+            let mut phase = ThreadScalingPhase {
                 section: laps[0].section,
                 tasks: 0,
                 serial_time,
@@ -176,7 +176,7 @@ fn record_lap(is_task: bool) {
     TRACE_RECORDER.with_borrow_mut(|recorder| {
         let Some(recorder) = recorder else { return };
         let mut time = recorder.wall.elapsed();
-        if time < MIN_CPU_CLOCK_LAP {
+        if time < MIN_LAP_FOR_CPU_CLOCK {
             recorder.cpu += time;
         } else {
             let cpu = cpu_time();

@@ -7,12 +7,12 @@
 use half::f16;
 
 use super::attention::shared_keys::{
-    VALUE_BAND_VECTORS, ValueBandAccumulators, ZERO_VECTOR, accumulate_pv, accumulate_qk,
-    finish_scores, pack_queries, softmax, update_max, write_normalized,
+    ATTENTION_VALUE_VECTORS_PER_PASS, ValueBandAccumulators, ZERO_VECTOR, accumulate_pv,
+    accumulate_qk, finish_scores, pack_queries, softmax, update_max, write_normalized,
 };
 use super::attention::{KvElement, MlaShape};
 use super::isa::{F32Lanes, Isa, LANES, Simd, dispatch};
-use super::memory::{AlignedVector, ScratchBuffer};
+use super::memory::{CacheAlignedF32Lanes, ScratchBuffer};
 use super::pool::{self, DisjointSlice};
 use super::rounding::zero_padded;
 use super::rows::exp;
@@ -21,7 +21,7 @@ use super::rows::exp;
 const KEYS_PER_PANEL: usize = 48;
 
 /// The vectors that one tile has for each panel: its weights, followed by the result of their [`softmax`].
-const SOFTMAX_VECTORS_PER_PANEL: usize = KEYS_PER_PANEL + 2;
+const SOFTMAX_SCRATCH_VECTORS_PER_PANEL: usize = KEYS_PER_PANEL + 2;
 
 /// Vectors of channels that a task gathers, if there are fewer panels than threads.
 const VECTORS_PER_GATHER_TASK: usize = 8;
@@ -31,32 +31,32 @@ const MAX_KEYS_PER_INDEXER_TASK: usize = 16 * KEYS_PER_PANEL;
 
 /// A key in the element type of the KV cache.
 #[derive(Debug, Clone, Copy)]
-pub enum CachedKey<'a> {
+pub enum AttentionKeySlice<'a> {
     F16(&'a [f16]),
     F32(&'a [f32]),
 }
 
 /// The keys of some rows.
 #[derive(Clone, Copy)]
-pub struct SparseKeyLookup<'a, 'b> {
+pub struct SparseAttentionKeyAccessor<'a, 'b> {
     /// How many each row has.
     pub counts: &'b [usize],
     /// Returns a key by its row and its index in that row.
-    pub get: &'b (dyn Fn(usize, usize) -> CachedKey<'a> + Sync),
+    pub get: &'b (dyn Fn(usize, usize) -> AttentionKeySlice<'a> + Sync),
 }
 
 /// One row's memory in [`attend`].
 struct SparseRowScratch<'a> {
     /// `[tiles, channels]`.
-    queries: &'a mut [AlignedVector],
+    queries: &'a mut [CacheAlignedF32Lanes],
     /// `[panels, vectors, KEYS_PER_PANEL]`.
-    keys: &'a mut [AlignedVector],
-    /// `[panels, tiles, SOFTMAX_VECTORS_PER_PANEL]`.
-    weights: &'a mut [AlignedVector],
+    keys: &'a mut [CacheAlignedF32Lanes],
+    /// `[panels, tiles, SOFTMAX_SCRATCH_VECTORS_PER_PANEL]`.
+    weights: &'a mut [CacheAlignedF32Lanes],
 }
 
 /// What a task of the first stage reads: a panel of keys or a tile of queries.
-enum GatherSource<'a> {
+enum SparseAttentionGatherTask<'a> {
     KeyPanel { row: usize, panel: usize },
     QueryTile(&'a [f32]),
 }
@@ -67,7 +67,7 @@ pub fn attend(
     isa: Isa,
     shape: MlaShape,
     queries: Option<&[f32]>,
-    keys: SparseKeyLookup<'_, '_>,
+    keys: SparseAttentionKeyAccessor<'_, '_>,
     sinks: Option<&[f32]>,
     out: &mut [f32],
 ) {
@@ -78,7 +78,7 @@ pub fn attend(
         [
             tiles * vectors * LANES,
             panels * vectors * KEYS_PER_PANEL,
-            panels * tiles * SOFTMAX_VECTORS_PER_PANEL,
+            panels * tiles * SOFTMAX_SCRATCH_VECTORS_PER_PANEL,
         ]
     });
     let mut scratch = ScratchBuffer::new(sizes.clone().flatten().sum());
@@ -98,7 +98,9 @@ pub fn attend(
     compute_weights(isa, shape, keys.counts, &mut rows);
 
     let out = DisjointSlice::new(out);
-    let bands = shape.value_dim.div_ceil(VALUE_BAND_VECTORS * LANES);
+    let bands = shape
+        .value_dim
+        .div_ceil(ATTENTION_VALUE_VECTORS_PER_PASS * LANES);
     pool::run(rows.len() * bands * tiles, &|task| {
         let row = task / tiles / bands;
         let band = task / tiles % bands;
@@ -106,8 +108,8 @@ pub fn attend(
         let sinks = sinks.map_or([f32::NEG_INFINITY; LANES], |sinks| {
             zero_padded(&sinks[tile * LANES..])
         });
-        let first = band * VALUE_BAND_VECTORS * LANES;
-        let count = (shape.value_dim - first).min(VALUE_BAND_VECTORS * LANES);
+        let first = band * ATTENTION_VALUE_VECTORS_PER_PASS * LANES;
+        let count = (shape.value_dim - first).min(ATTENTION_VALUE_VECTORS_PER_PASS * LANES);
         let heads = tile * LANES..shape.heads.min((tile + 1) * LANES);
         // SAFETY: a band of a head belongs to one task.
         let out = heads.map(|head| unsafe {
@@ -126,7 +128,7 @@ pub fn index_scores(
     isa: Isa,
     queries: &[f32],
     weights: &[f32],
-    keys: SparseKeyLookup<'_, '_>,
+    keys: SparseAttentionKeyAccessor<'_, '_>,
     mut out: &mut [f32],
 ) {
     let heads = weights.len() / keys.counts.len();
@@ -178,14 +180,14 @@ pub fn index_scores(
     });
 }
 
-impl SparseKeyLookup<'_, '_> {
+impl SparseAttentionKeyAccessor<'_, '_> {
     /// The keys of a row in f32, `[count, key_dim]`.
     pub fn to_f32(&self, row: usize) -> Vec<f32> {
         let mut all = Vec::new();
         for key in 0..self.counts[row] {
             match (self.get)(row, key) {
-                CachedKey::F16(key) => all.extend(key.iter().map(|x| x.to_f32())),
-                CachedKey::F32(key) => all.extend(key),
+                AttentionKeySlice::F16(key) => all.extend(key.iter().map(|x| x.to_f32())),
+                AttentionKeySlice::F32(key) => all.extend(key),
             }
         }
         all
@@ -197,7 +199,7 @@ fn gather_all(
     isa: Isa,
     shape: MlaShape,
     queries: &[f32],
-    keys: SparseKeyLookup<'_, '_>,
+    keys: SparseAttentionKeyAccessor<'_, '_>,
     rows: &mut [SparseRowScratch<'_>],
 ) {
     let vectors = shape.key_dim.div_ceil(LANES);
@@ -221,25 +223,31 @@ fn gather_all(
             .enumerate()
         {
             let bands = lines.chunks_mut(band * KEYS_PER_PANEL).enumerate();
-            tasks.extend(
-                bands.map(|(at, lines)| (GatherSource::KeyPanel { row, panel }, at, lines)),
-            );
+            tasks.extend(bands.map(|(at, lines)| {
+                (
+                    SparseAttentionGatherTask::KeyPanel { row, panel },
+                    at,
+                    lines,
+                )
+            }));
         }
         let tiles = queries.chunks(LANES * shape.key_dim);
         for (tile, lines) in tiles.zip(scratch.queries.chunks_mut(vectors * LANES)) {
             let bands = lines.chunks_mut(band * LANES).enumerate();
-            tasks.extend(bands.map(|(at, lines)| (GatherSource::QueryTile(tile), at, lines)));
+            tasks.extend(
+                bands.map(|(at, lines)| (SparseAttentionGatherTask::QueryTile(tile), at, lines)),
+            );
         }
     }
     pool::for_each(&mut tasks, |_, (source, at, lines)| {
         let channel = *at * band * LANES;
         match *source {
-            GatherSource::KeyPanel { row, panel } => {
+            SparseAttentionGatherTask::KeyPanel { row, panel } => {
                 let key_range =
                     panel * KEYS_PER_PANEL..keys.counts[row].min((panel + 1) * KEYS_PER_PANEL);
                 gather_keys(isa, keys, row, key_range, channel, lines);
             }
-            GatherSource::QueryTile(tile) => {
+            SparseAttentionGatherTask::QueryTile(tile) => {
                 pack_queries(tile, shape.key_dim, channel, lines);
             }
         }
@@ -251,11 +259,11 @@ fn compute_weights(isa: Isa, shape: MlaShape, counts: &[usize], rows: &mut [Spar
     let vectors = shape.key_dim.div_ceil(LANES);
     let mut tasks = Vec::with_capacity(
         rows.iter()
-            .map(|row| row.weights.len() / SOFTMAX_VECTORS_PER_PANEL)
+            .map(|row| row.weights.len() / SOFTMAX_SCRATCH_VECTORS_PER_PANEL)
             .sum(),
     );
     for (row, count) in rows.iter_mut().zip(counts) {
-        let mut weights = row.weights.chunks_mut(SOFTMAX_VECTORS_PER_PANEL);
+        let mut weights = row.weights.chunks_mut(SOFTMAX_SCRATCH_VECTORS_PER_PANEL);
         for (panel, keys) in row.keys.chunks(vectors * KEYS_PER_PANEL).enumerate() {
             let count = KEYS_PER_PANEL.min(count - panel * KEYS_PER_PANEL);
             let tiles = row.queries.chunks(vectors * LANES).zip(&mut weights);
@@ -285,7 +293,10 @@ impl SparseRowScratch<'_> {
     ) -> (ValueBandAccumulators, F32Lanes) {
         let tiles = shape.heads.div_ceil(LANES);
         let vectors = shape.key_dim.div_ceil(LANES);
-        let weights = self.weights.as_chunks::<SOFTMAX_VECTORS_PER_PANEL>().0;
+        let weights = self
+            .weights
+            .as_chunks::<SOFTMAX_SCRATCH_VECTORS_PER_PANEL>()
+            .0;
         let panels = self.keys.as_chunks::<KEYS_PER_PANEL>().0.chunks(vectors);
         let mut max_score = sinks;
         for panel in 0..panels.len() {
@@ -299,7 +310,7 @@ impl SparseRowScratch<'_> {
         for head in 0..LANES {
             weight_sum[head] = exp(sinks[head] - max_score[head]);
         }
-        let mut sums = [[ZERO_VECTOR; VALUE_BAND_VECTORS]; LANES];
+        let mut sums = [[ZERO_VECTOR; ATTENTION_VALUE_VECTORS_PER_PASS]; LANES];
         let mut scaled = [ZERO_VECTOR; KEYS_PER_PANEL];
         for (panel, keys) in panels.enumerate() {
             let [weights @ .., panel_max, panel_sum] = &weights[panel * tiles + tile];
@@ -316,7 +327,7 @@ impl SparseRowScratch<'_> {
             }
             // The last vector stands in for a missing one.
             let values = std::array::from_fn(|at| {
-                &keys[(band * VALUE_BAND_VECTORS + at).min(vectors - 1)][..]
+                &keys[(band * ATTENTION_VALUE_VECTORS_PER_PASS + at).min(vectors - 1)][..]
             });
             accumulate_pv(simd, scaled, values, &mut sums);
         }
@@ -327,19 +338,19 @@ impl SparseRowScratch<'_> {
 /// Fills a panel, or its vectors from a `channel` on, with some keys of a row.
 fn gather_keys(
     isa: Isa,
-    keys: SparseKeyLookup<'_, '_>,
+    keys: SparseAttentionKeyAccessor<'_, '_>,
     row: usize,
     key_range: std::ops::Range<usize>,
     channel: usize,
-    panel: &mut [AlignedVector],
+    panel: &mut [CacheAlignedF32Lanes],
 ) {
     let panel = panel.as_chunks_mut::<KEYS_PER_PANEL>().0;
-    let mut cached_keys = [CachedKey::F32(&[]); KEYS_PER_PANEL];
+    let mut cached_keys = [AttentionKeySlice::F32(&[]); KEYS_PER_PANEL];
     let cached_keys = &mut cached_keys[..key_range.len()];
     dispatch!(isa, simd => {
         for (key, number) in cached_keys.iter_mut().zip(key_range) {
             *key = (keys.get)(row, number);
-            if let CachedKey::F16(key) = key {
+            if let AttentionKeySlice::F16(key) = key {
                 for at in (0..panel.len().min(VECTORS_PER_GATHER_TASK)).step_by(2) {
                     simd.prefetch_l1(key.as_ptr().wrapping_add(channel + at * LANES));
                 }
@@ -347,8 +358,8 @@ fn gather_keys(
         }
         for (column, key) in cached_keys.iter().enumerate() {
             match key {
-                CachedKey::F16(key) => widen_key(simd, &key[channel..], column, panel),
-                CachedKey::F32(key) => widen_key(simd, &key[channel..], column, panel),
+                AttentionKeySlice::F16(key) => widen_key(simd, &key[channel..], column, panel),
+                AttentionKeySlice::F32(key) => widen_key(simd, &key[channel..], column, panel),
             }
         }
     });
@@ -359,7 +370,7 @@ fn widen_key<S: Simd, T: KvElement>(
     simd: S,
     key: &[T],
     column: usize,
-    panel: &mut [[AlignedVector; KEYS_PER_PANEL]],
+    panel: &mut [[CacheAlignedF32Lanes; KEYS_PER_PANEL]],
 ) {
     let (vectors, tail) = key.as_chunks();
     for (vector, lines) in vectors.iter().zip(&mut *panel) {
@@ -376,9 +387,9 @@ fn widen_key<S: Simd, T: KvElement>(
 fn index_panel<S: Simd>(
     simd: S,
     isa: Isa,
-    queries: &[AlignedVector],
+    queries: &[CacheAlignedF32Lanes],
     weights: &[f32],
-    panel: &[AlignedVector],
+    panel: &[CacheAlignedF32Lanes],
     out: &mut [f32],
 ) {
     let mut products = [ZERO_VECTOR; KEYS_PER_PANEL];
@@ -413,10 +424,10 @@ fn index_panel<S: Simd>(
 /// Multiplies a tile of queries by the first keys of a panel.
 fn compute_scores(
     isa: Isa,
-    queries: &[AlignedVector],
-    panel: &[AlignedVector],
+    queries: &[CacheAlignedF32Lanes],
+    panel: &[CacheAlignedF32Lanes],
     factor: f32,
-    out: &mut [AlignedVector],
+    out: &mut [CacheAlignedF32Lanes],
 ) {
     dispatch!(isa, simd => {
         let mut sums = [[ZERO_VECTOR; 2]; KEYS_PER_PANEL];
@@ -444,13 +455,13 @@ mod tests {
     fn run(isa: Isa, rows: std::ops::Range<usize>) -> [Vec<f32>; 2] {
         let wide = numbers(200 * SHAPE.key_dim, 1);
         let narrow: Vec<_> = wide.iter().map(|x| f16::from_f32(*x)).collect();
-        let keys = SparseKeyLookup {
+        let keys = SparseAttentionKeyAccessor {
             counts: &COUNTS[rows.clone()],
             get: &|row, key| {
                 let at = (rows.start + row + key) * SHAPE.key_dim;
                 match key {
-                    ..5 => CachedKey::F32(&wide[at..][..SHAPE.key_dim]),
-                    _ => CachedKey::F16(&narrow[at..][..SHAPE.key_dim]),
+                    ..5 => AttentionKeySlice::F32(&wide[at..][..SHAPE.key_dim]),
+                    _ => AttentionKeySlice::F16(&narrow[at..][..SHAPE.key_dim]),
                 }
             },
         };

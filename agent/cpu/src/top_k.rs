@@ -14,7 +14,7 @@ const TOP_K_SAMPLE_SIZE: usize = 256;
 
 /// Added to indexes, which are stored in the bits of floats. They would otherwise be subnormal numbers, and slow down a
 /// kernel that later multiplies unused lanes of the same memory.
-const INDEX_DENORMAL_BIAS: u32 = 1 << 30;
+const TOP_K_INDEX_BIAS: u32 = 1 << 30;
 
 /// The remaining scores, and the bits of their indexes. Both slices have space for one vector beyond all scores.
 struct TopKCandidates<'a> {
@@ -53,8 +53,7 @@ pub fn largest_indexes(isa: Isa, values: &[f32], count: usize) -> Vec<usize> {
 impl TopKCandidates<'_> {
     #[inline(always)]
     fn collect_above<S: Simd>(&mut self, simd: S, values: &[f32], threshold: f32) {
-        let mut indexes: [u32; LANES] =
-            std::array::from_fn(|lane| INDEX_DENORMAL_BIAS + lane as u32);
+        let mut indexes: [u32; LANES] = std::array::from_fn(|lane| TOP_K_INDEX_BIAS + lane as u32);
         let (vectors, tail) = values.as_chunks();
         for vector in vectors {
             self.push(
@@ -74,7 +73,7 @@ impl TopKCandidates<'_> {
     fn collect_all(&mut self, values: &[f32]) {
         for (at, value) in values.iter().enumerate() {
             self.values[at] = value.max(f32::NEG_INFINITY);
-            self.indexes[at] = f32::from_bits(INDEX_DENORMAL_BIAS + at as u32);
+            self.indexes[at] = f32::from_bits(TOP_K_INDEX_BIAS + at as u32);
         }
         self.count = values.len();
     }
@@ -120,11 +119,11 @@ impl TopKCandidates<'_> {
             from -= 1;
             if self.values[from] > threshold {
                 to -= 1;
-                chosen[to] = (self.indexes[from].to_bits() - INDEX_DENORMAL_BIAS) as usize;
+                chosen[to] = (self.indexes[from].to_bits() - TOP_K_INDEX_BIAS) as usize;
             }
         }
         for (chosen, index) in chosen[..to].iter_mut().zip(&*self.indexes) {
-            *chosen = (index.to_bits() - INDEX_DENORMAL_BIAS) as usize;
+            *chosen = (index.to_bits() - TOP_K_INDEX_BIAS) as usize;
         }
         chosen
     }

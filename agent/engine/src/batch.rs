@@ -32,7 +32,7 @@ use izar_models::{ForwardBatch, LogitsSelection};
 use super::block_pool::{KvBlockId, KvBlockPool};
 use super::checkpoints::StateCheckpointCache;
 use super::images::{self, ImageEncodeResult, SequenceImages};
-use super::sampler::{self, GrammarBackend, Sampler, SamplingFailure};
+use super::sampler::{self, GrammarMaskService, Sampler, SamplingFailure};
 use super::sequence::{
     self, NewDraftSequence, ScheduledChunk, Sequence, SequenceId, SequenceLimits, SequenceUpdate,
 };
@@ -56,20 +56,20 @@ const _: () = assert!(
     "each urgent sequence needs a slot for its state"
 );
 
-/// The longest urgent streak: after this many steps, or seconds, of urgent sequences alone, a catch-up step computes
-/// all sequences. An urgent answer of eight tokens takes eight steps, at most a fifth of a second if it is to be in
-/// time, so a few urgent answers never reach this limit. To someone reading along, a pause of a second looks like a
-/// hiccup.
+/// The longest urgent streak: after this many steps, or seconds, of urgent sequences alone, an anti-starvation step
+/// computes all sequences. An urgent answer of eight tokens takes eight steps, at most a fifth of a second if it is to
+/// be in time, so a few urgent answers never reach this limit. To someone reading along, a pause of a second looks like
+/// a hiccup.
 pub const MAX_URGENT_STREAK_STEPS: u32 = 32;
 pub const MAX_URGENT_STREAK_SECONDS: f64 = 1.0;
 
-/// The most prefill tokens in the catch-up step that ends an urgent streak. That step is never aborted, so that other
-/// sequences cannot starve. A new urgent job has to wait for its end, so it must be short.
-const MAX_CATCH_UP_PREFILL_TOKENS: usize = 64;
+/// The most prefill tokens in the anti-starvation step that ends an urgent streak. That step is never aborted, so that
+/// other sequences cannot starve. A new urgent job has to wait for its end, so it must be short.
+const MAX_ANTI_STARVATION_PREFILL_TOKENS: usize = 64;
 
 /// After an urgent job, another is expected for this many seconds of computing. Short steps are less
 /// efficient, so a single urgent job must not cause them for ever.
-const EXPECT_URGENT_JOB_SECONDS: f64 = 60.0;
+const URGENT_JOB_ANTICIPATION_SECONDS: f64 = 60.0;
 
 /// The most rows of logits that a step computes for prompt log-probabilities, and the most logits in all these rows
 /// together. All of them are in memory at the same time: 32 MiB.
@@ -80,7 +80,7 @@ const MAX_PROMPT_LOGPROB_LOGITS: usize = 8 << 20;
 pub struct BatchScheduler {
     limits: SequenceLimits,
     max_batch: usize,
-    grammar_backend: GrammarBackend,
+    grammar_backend: GrammarMaskService,
     block_pool: KvBlockPool,
     /// In the order of admission.
     running: Vec<Sequence>,
@@ -92,7 +92,7 @@ pub struct BatchScheduler {
     image_cache: Option<images::ImageFeatureCache>,
     /// The image that the executor has begun to encode, and whether the current step continues it.
     encoding_image: Option<images::ImageCacheKey>,
-    is_encoding_image: bool,
+    step_encodes_image: bool,
     /// `None` if the engine does not draft.
     draft_state: Option<DraftSchedulingState>,
     budget_policy: TokenBudgetPolicy,
@@ -109,7 +109,7 @@ pub struct BatchScheduler {
     scheduled_ahead: Vec<ScheduledSequence>,
     /// This field and the next two collect what the next [`ScheduledStep`] tells the executor.
     new_samplers: Vec<(SequenceId, Sampler)>,
-    new_sequences: Vec<NewDraftSequence>,
+    new_draft_sequences: Vec<NewDraftSequence>,
     finished_ids: Vec<SequenceId>,
     /// Whether the executor needs a step even if there is nothing to compute.
     needs_step: bool,
@@ -153,7 +153,7 @@ impl BatchScheduler {
         limits: SequenceLimits,
         max_batch: usize,
         block_count: usize,
-        grammar_backend: GrammarBackend,
+        grammar_backend: GrammarMaskService,
     ) -> Self {
         Self {
             limits,
@@ -165,7 +165,7 @@ impl BatchScheduler {
             copy_source_blocks: Vec::new(),
             image_cache: None,
             encoding_image: None,
-            is_encoding_image: false,
+            step_encodes_image: false,
             draft_state: None,
             budget_policy: TokenBudgetPolicy::cpu(),
             workload: StepWorkload::default(),
@@ -175,15 +175,15 @@ impl BatchScheduler {
             scheduled: Vec::new(),
             scheduled_ahead: Vec::new(),
             new_samplers: Vec::new(),
-            new_sequences: Vec::new(),
+            new_draft_sequences: Vec::new(),
             finished_ids: Vec::new(),
             needs_step: false,
             next_sequence_id: 0,
         }
     }
     /// Sets how many state checkpoints are kept, if the model has state outside of the KV cache.
-    pub fn with_checkpoints(mut self, max_checkpoints: Option<usize>) -> Self {
-        self.block_pool.checkpoints = max_checkpoints.map(StateCheckpointCache::new);
+    pub fn with_checkpoints(mut self, max_state_checkpoints: Option<usize>) -> Self {
+        self.block_pool.checkpoints = max_state_checkpoints.map(StateCheckpointCache::new);
         self
     }
     /// Sets the policy for the token budget of prefill. By default, it is that of a CPU.
@@ -279,23 +279,23 @@ impl BatchScheduler {
     /// Schedules the next step, if there is anything to do. Before the next call, pass the results to
     /// [`BatchScheduler::finish_step`], or call [`BatchScheduler::abort_step`] if the step was aborted.
     pub fn schedule(&mut self) -> Option<ScheduledStep> {
-        let is_catch_up = self.is_catch_up_due();
-        self.is_urgent_only = self.has_urgent() && !is_catch_up;
+        let is_anti_starvation = self.is_anti_starvation_due();
+        self.is_urgent_only = self.has_urgent() && !is_anti_starvation;
         self.allocate_decode_blocks();
         let mut block_copies = Vec::new();
         self.admit_waiting(&mut block_copies);
         let mut step = ScheduledStep {
             finished_ids: std::mem::take(&mut self.finished_ids),
             new_samplers: std::mem::take(&mut self.new_samplers),
-            new_sequences: std::mem::take(&mut self.new_sequences),
+            new_draft_sequences: std::mem::take(&mut self.new_draft_sequences),
             image_to_encode: self.schedule_image(block_copies.is_empty()),
             ..ScheduledStep::default()
         };
         if !self.try_schedule_draft_step(&mut step) {
-            self.schedule_chunks(&mut step, is_catch_up);
+            self.schedule_chunks(&mut step, is_anti_starvation);
         }
         self.copy_source_blocks = block_copies.iter().map(|(source, _)| *source).collect();
-        step.batch.copied = block_copies;
+        step.batch.block_copies = block_copies;
         // A step without chunks does not reach the model.
         if !step.batch.chunks.is_empty() {
             self.attach_cache_changes(&mut step.batch);
@@ -305,7 +305,7 @@ impl BatchScheduler {
         (has_work || needs_step || !step.finished_ids.is_empty()).then_some(step)
     }
     /// Fills an empty step with the next token of each decoding sequence, and then with prefill chunks.
-    fn schedule_chunks(&mut self, step: &mut ScheduledStep, is_catch_up: bool) {
+    fn schedule_chunks(&mut self, step: &mut ScheduledStep, is_anti_starvation: bool) {
         let is_urgent_only = self.is_urgent_only;
         let eligible = self
             .running
@@ -315,7 +315,7 @@ impl BatchScheduler {
             eligible.partition(|s| s.uncomputed_tokens().len() > 1);
         prefills.sort_by_key(|s| s.class);
         self.workload = StepWorkload {
-            is_atypical: is_urgent_only || self.is_encoding_image,
+            is_urgent_or_image_step: is_urgent_only || self.step_encodes_image,
             has_adapters: prefills.iter().chain(&decodes).any(|s| s.adapter.is_some()),
             ..StepWorkload::default()
         };
@@ -342,16 +342,16 @@ impl BatchScheduler {
             prefill_ranges
                 .push(sequence.computed_tokens()..sequence.computed_tokens() + max_tokens);
         }
-        let mut token_budget = if self.is_encoding_image {
+        let mut token_budget = if self.step_encodes_image {
             0
         } else {
             self.budget_policy
                 .prefill_budget(self.workload, &prefill_ranges)
         };
-        if is_catch_up {
-            token_budget = token_budget.min(MAX_CATCH_UP_PREFILL_TOKENS);
+        if is_anti_starvation {
+            token_budget = token_budget.min(MAX_ANTI_STARVATION_PREFILL_TOKENS);
         }
-        if !is_urgent_only && self.seconds_since_urgent < EXPECT_URGENT_JOB_SECONDS {
+        if !is_urgent_only && self.seconds_since_urgent < URGENT_JOB_ANTICIPATION_SECONDS {
             token_budget = token_budget.min(self.budget_policy.abortable_budget());
         }
         for sequence in prefills {
@@ -380,14 +380,14 @@ impl BatchScheduler {
             s.uncomputed_tokens().len() > 1
                 && s.images.blocking_image(s.computed_tokens()).is_none()
         });
-        let is_due = may_encode && !(has_prefills && self.is_encoding_image);
+        let is_due = may_encode && !(has_prefills && self.step_encodes_image);
         let needed_images =
             eligible.filter_map(|s| Some((s.class, s.images.blocking_image(s.computed_tokens())?)));
         // Another image would discard the work on the one that was begun.
         let next = needed_images
             .min_by_key(|(class, request)| (Some(request.key) != self.encoding_image, *class));
         let request = next.filter(|_| is_due).map(|(_, request)| request.clone());
-        self.is_encoding_image = request.is_some();
+        self.step_encodes_image = request.is_some();
         self.encoding_image = request
             .as_ref()
             .map(|request| request.key)
@@ -462,9 +462,9 @@ impl BatchScheduler {
     }
     /// Tells the model which blocks to clear and which states to change before a step.
     fn attach_cache_changes(&mut self, batch: &mut ForwardBatch) {
-        batch.cleared = self.block_pool.take_blocks_to_clear();
+        batch.blocks_to_clear = self.block_pool.take_blocks_to_clear();
         if let Some(checkpoints) = &mut self.block_pool.checkpoints {
-            batch.states = checkpoints.take_changes();
+            batch.state_changes = checkpoints.take_changes();
         }
     }
     /// Makes the step that was scheduled ahead the current one, now that its tokens are known.
@@ -497,12 +497,12 @@ impl BatchScheduler {
             .as_ref()
             .is_some_and(StateCheckpointCache::depends_on_current_step);
         !self.is_urgent_only
-            && !self.is_catch_up_due()
+            && !self.is_anti_starvation_due()
             && self.scheduled_ahead.is_empty()
             && !has_pending_checkpoint
     }
     /// Returns whether the urgent streak is so long that the next step must compute all sequences.
-    fn is_catch_up_due(&self) -> bool {
+    fn is_anti_starvation_due(&self) -> bool {
         let UrgentStreak { steps, seconds } = self.urgent_streak;
         steps >= MAX_URGENT_STREAK_STEPS || seconds >= MAX_URGENT_STREAK_SECONDS
     }
@@ -520,11 +520,11 @@ impl BatchScheduler {
             }
         }
     }
-    /// Preempts the youngest of the least urgent sequences, but none more urgent than `most_urgent_class`. Returns the
+    /// Preempts the youngest of the least urgent sequences, but none more urgent than `most_urgent_victim_class`. Returns the
     /// index that it had in `running`. It is recomputed later, with the same tokens.
-    fn preempt(&mut self, most_urgent_class: PriorityClass) -> Option<usize> {
-        let candidates =
-            (0..self.running.len()).filter(|index| self.running[*index].class >= most_urgent_class);
+    fn preempt(&mut self, most_urgent_victim_class: PriorityClass) -> Option<usize> {
+        let candidates = (0..self.running.len())
+            .filter(|index| self.running[*index].class >= most_urgent_victim_class);
         let index = candidates.max_by_key(|index| (self.running[*index].class, *index))?;
         let mut victim = self.running.remove(index);
         victim.free_blocks(&mut self.block_pool);
@@ -594,7 +594,7 @@ impl BatchScheduler {
         let WaitingSequence { sequence, sampler } =
             self.waiting.remove(index).expect("it is there");
         if sampler.is_some() && self.draft_state.is_some() {
-            self.new_sequences
+            self.new_draft_sequences
                 .push(sequence.to_draft_sequence(&self.limits));
         }
         self.new_samplers

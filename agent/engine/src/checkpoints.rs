@@ -10,25 +10,25 @@
 use std::collections::HashMap;
 
 use izar_common::prefix::BlockHash;
-use izar_models::state::StateChange;
+use izar_models::state::SequenceStateChange;
 
 /// The state checkpoints that the model holds. Each is identified by the hash of the block that it follows.
 #[derive(Debug, Default)]
 pub struct StateCheckpointCache {
-    max_checkpoints: usize,
+    max_state_checkpoints: usize,
     /// When each checkpoint was last used, by `lru_clock`.
     last_used: HashMap<BlockHash, u64>,
     lru_clock: u64,
     /// The checkpoints that the current step saves.
     pending_saves: Vec<BlockHash>,
     /// What the model must do before the next step.
-    pending_changes: Vec<StateChange>,
+    pending_changes: Vec<SequenceStateChange>,
 }
 
 impl StateCheckpointCache {
-    pub fn new(max_checkpoints: usize) -> Self {
+    pub fn new(max_state_checkpoints: usize) -> Self {
         Self {
-            max_checkpoints,
+            max_state_checkpoints,
             ..Self::default()
         }
     }
@@ -44,11 +44,12 @@ impl StateCheckpointCache {
     pub fn restore(&mut self, sequence_id: u64, hash: BlockHash) {
         self.touch(hash);
         self.pending_changes
-            .push(StateChange::Restore(sequence_id, hash));
+            .push(SequenceStateChange::Restore(sequence_id, hash));
     }
 
     pub fn end_sequence(&mut self, sequence_id: u64) {
-        self.pending_changes.push(StateChange::End(sequence_id));
+        self.pending_changes
+            .push(SequenceStateChange::End(sequence_id));
     }
 
     /// Returns whether the next step shall save this checkpoint. The checkpoint `replaces` is evicted.
@@ -68,7 +69,7 @@ impl StateCheckpointCache {
         if self.reserve_slot(hash, replaces) {
             self.touch(hash);
             self.pending_changes
-                .push(StateChange::Save(sequence_id, hash));
+                .push(SequenceStateChange::Save(sequence_id, hash));
         }
     }
 
@@ -83,25 +84,25 @@ impl StateCheckpointCache {
         if self.reserve_slot(hash, replaces) {
             self.touch(hash);
             self.pending_changes
-                .push(StateChange::SaveAt(sequence_id, length, hash));
+                .push(SequenceStateChange::SaveAt(sequence_id, length, hash));
         }
     }
 
     /// Drops what a sequence has computed beyond `length` tokens.
     pub fn truncate(&mut self, sequence_id: u64, length: usize) {
         self.pending_changes
-            .push(StateChange::Keep(sequence_id, length));
+            .push(SequenceStateChange::Keep(sequence_id, length));
     }
 
     /// Whether [`StateCheckpointCache::save_after_step`] depends on the current step, which then must not be aborted.
     pub fn depends_on_current_step(&self) -> bool {
         self.pending_changes
             .iter()
-            .any(|change| matches!(change, StateChange::Save(..)))
+            .any(|change| matches!(change, SequenceStateChange::Save(..)))
     }
 
     /// Returns what the model must do before the next step.
-    pub fn take_changes(&mut self) -> Vec<StateChange> {
+    pub fn take_changes(&mut self) -> Vec<SequenceStateChange> {
         std::mem::take(&mut self.pending_changes)
     }
 
@@ -127,10 +128,12 @@ impl StateCheckpointCache {
             self.touch(hash);
             return false;
         }
-        if self.pending_saves.contains(&hash) || self.pending_saves.len() >= self.max_checkpoints {
+        if self.pending_saves.contains(&hash)
+            || self.pending_saves.len() >= self.max_state_checkpoints
+        {
             return false;
         }
-        if self.last_used.len() + self.pending_saves.len() >= self.max_checkpoints
+        if self.last_used.len() + self.pending_saves.len() >= self.max_state_checkpoints
             && let Some((oldest, _)) = self
                 .last_used
                 .iter()
@@ -148,7 +151,7 @@ impl StateCheckpointCache {
 
     fn evict(&mut self, hash: BlockHash) {
         if self.last_used.remove(&hash).is_some() {
-            self.pending_changes.push(StateChange::Forget(hash));
+            self.pending_changes.push(SequenceStateChange::Forget(hash));
         }
     }
 }

@@ -3,7 +3,7 @@
 //! The target model samples from each row as it would have anyway, and goes on to the next row only if it has sampled
 //! the draft token. Its results do not depend on the batch, so no draft token can change an answer.
 //!
-//! The batch scheduler only reserves [`DraftCapacity`] in a step, when a [`DraftReport`] has asked for it. The
+//! The batch scheduler only reserves [`StepDraftTokenBudget`] in a step, when a [`DraftSchedulerFeedback`] has asked for it. The
 //! executor's [`SpeculativeDrafter`] fills as much of it as the `policy` finds worthwhile. See also
 //! `izar_models::draft`.
 
@@ -19,13 +19,13 @@ use std::time::Instant;
 
 use izar_common::chat::TokenId;
 use izar_kernels::{BLOCK_TOKENS, Logits};
-use izar_models::draft::{MAX_DRAFT_STEP_ROWS, MAX_DRAFT_TOKENS};
+use izar_models::draft::{MAX_DRAFT_TOKENS, MAX_SPECULATIVE_STEP_ROWS};
 use izar_models::{CausalLm, ForwardBatch, LoadedModel, LogitsSelection, SequenceChunk};
 
 use crate::sampler::DraftToken;
 pub use crate::sequence::NewDraftSequence;
 use crate::sequence::SequenceId;
-pub use crate::step::DraftCapacity;
+pub use crate::step::StepDraftTokenBudget;
 use crate::step::{SamplersBySequence, SamplingResult, ScheduledStep};
 use acceptance::AcceptanceEstimator;
 use model::DraftModelRunner;
@@ -56,11 +56,11 @@ pub enum DraftProposer {
 
 /// What the batch scheduler must know about the drafting in a step.
 #[derive(Debug, Clone, PartialEq)]
-pub struct DraftReport {
+pub struct DraftSchedulerFeedback {
     /// The number of draft tokens in each chunk, if the step had draft capacity.
     pub proposed_counts: Vec<usize>,
     /// The share of the step's time that it would have taken without drafting.
-    pub baseline_time_share: f64,
+    pub time_share_without_drafts: f64,
     /// Whether the next step should have draft capacity. Such a step cannot be scheduled ahead on a GPU.
     pub wants_capacity: bool,
 }
@@ -150,7 +150,7 @@ impl SpeculativeDrafter {
         for id in &step.finished_ids {
             self.sequences.remove(id);
         }
-        for new_sequence in std::mem::take(&mut step.new_sequences) {
+        for new_sequence in std::mem::take(&mut step.new_draft_sequences) {
             self.add_sequence(new_sequence);
         }
         if let ActiveDraftProposer::Model(draft_model) = &mut self.proposer {
@@ -214,7 +214,7 @@ impl SpeculativeDrafter {
         draft_tokens: &[Vec<TokenId>],
         sampled: &[SamplingResult],
         target_seconds: f64,
-    ) -> DraftReport {
+    ) -> DraftSchedulerFeedback {
         if self
             .sequences
             .values()
@@ -248,22 +248,22 @@ impl SpeculativeDrafter {
             draft_seconds: self.draft_seconds,
         };
         let rows = measurement.sequence_count + measurement.proposed_tokens;
-        let baseline_time_share = if rows > 0 && rows == step.batch.tokens.len() {
+        let time_share_without_drafts = if rows > 0 && rows == step.batch.tokens.len() {
             self.policy.record_step(measurement)
         } else {
             1.0
         };
         let chains = self.build_chains(&step.sampling_ids, |_| self.max_draft_tokens);
-        let total_capacity = MAX_DRAFT_STEP_ROWS.saturating_sub(chains.len());
+        let total_capacity = MAX_SPECULATIVE_STEP_ROWS.saturating_sub(chains.len());
         let wants_capacity = !self.chains_to_extend(&chains, total_capacity, 0).is_empty()
             || self
                 .policy
                 .choose_lengths(&chains, total_capacity)
                 .iter()
                 .any(|count| *count > 0);
-        DraftReport {
+        DraftSchedulerFeedback {
             proposed_counts,
-            baseline_time_share,
+            time_share_without_drafts,
             wants_capacity,
         }
     }
@@ -416,7 +416,7 @@ impl SpeculativeDrafter {
             ActiveDraftProposer::Model(draft_model) => draft_model.forward(batch),
             _ => {
                 apply_cache_changes(target, &mut step.batch);
-                batch.draft = Some(depth);
+                batch.draft_depth = Some(depth);
                 target.forward(&batch)
             }
         };
@@ -476,7 +476,7 @@ fn sequence_mut<'a>(
 /// Whether a draft model that has `prefilled` tokens of a chunk's sequence lacks more than its first forward pass of a
 /// step can compute on the way: a few tokens, in blocks that no other chunk uses.
 fn is_behind(chunks: &[SequenceChunk], index: usize, prefilled: usize) -> bool {
-    let next_block = |index: usize| chunks[index].blocks.get(prefilled / BLOCK_TOKENS);
+    let next_block = |index: usize| chunks[index].block_table.get(prefilled / BLOCK_TOKENS);
     let mut others = (0..chunks.len()).filter(|other| *other != index);
     chunks[index].start - prefilled > BLOCK_TOKENS
         || others.any(|other| next_block(other) == next_block(index))
@@ -485,9 +485,9 @@ fn is_behind(chunks: &[SequenceChunk], index: usize, prefilled: usize) -> bool {
 /// Makes the target model apply a step's changes to blocks and states, which its draft layers depend on.
 fn apply_cache_changes(target: &mut dyn CausalLm, batch: &mut ForwardBatch) {
     let changes = ForwardBatch {
-        cleared: std::mem::take(&mut batch.cleared),
-        copied: std::mem::take(&mut batch.copied),
-        states: std::mem::take(&mut batch.states),
+        blocks_to_clear: std::mem::take(&mut batch.blocks_to_clear),
+        block_copies: std::mem::take(&mut batch.block_copies),
+        state_changes: std::mem::take(&mut batch.state_changes),
         ..ForwardBatch::default()
     };
     if changes != ForwardBatch::default() {
@@ -501,11 +501,11 @@ fn append_draft_tokens(batch: &mut ForwardBatch, draft_tokens: &[Vec<TokenId>]) 
     for ((chunk, token), draft_tokens) in batch.chunks.iter_mut().zip(tokens).zip(draft_tokens) {
         batch.tokens.push(token);
         batch.tokens.extend(draft_tokens);
-        chunk.tokens += draft_tokens.len();
-        chunk.wants = LogitsSelection::All;
-        chunk.state.tentative = draft_tokens.len();
+        chunk.token_count += draft_tokens.len();
+        chunk.logits_selection = LogitsSelection::All;
+        chunk.state.draft_token_count = draft_tokens.len();
         chunk
-            .blocks
-            .truncate((chunk.start + chunk.tokens).div_ceil(BLOCK_TOKENS));
+            .block_table
+            .truncate((chunk.start + chunk.token_count).div_ceil(BLOCK_TOKENS));
     }
 }

@@ -23,24 +23,24 @@ use izar_common::probe::is_probe;
 
 use crate::sampler::splitmix64;
 use crate::sequence::{self, SequenceLimits};
-use crate::{EngineState, InferenceEngine, JobEvents, inputs};
+use crate::{EngineLifecycle, InferenceEngine, JobEventList, inputs};
 
 /// Most answers at once, counting cancelled ones until their next token would be due. Far more than
 /// any benchmark needs; further jobs are refused as retryable.
-const MAX_RUNNING_ANSWERS: usize = 1 << 16;
+const MAX_RUNNING_ECHO_ANSWERS: usize = 1 << 16;
 
 /// Tokens that are due within this time are returned together. A step costs several tens of
 /// microseconds in system calls, and no test measures less than 200 µs.
-const TIMER_GRANULARITY: Duration = Duration::from_micros(100);
+const ECHO_TOKEN_COALESCING_WINDOW: Duration = Duration::from_micros(100);
 
 /// Most events in a poll, so that a frame stays far below its limit. The rest follow immediately.
-const MAX_EVENTS_PER_POLL: usize = 8192;
+const MAX_ECHO_EVENTS_PER_POLL: usize = 8192;
 
 /// The most tokens that an answer returns in a row before other answers are served.
-const MAX_CONSECUTIVE_TOKENS: usize = 64;
+const MAX_ECHO_BURST_TOKENS: usize = 64;
 
 /// How often a held answer checks whether it may continue.
-const ECHO_HOLD_POLL_INTERVAL: Duration = Duration::from_millis(25);
+const PAUSED_ECHO_ANSWER_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 struct EchoAnswer {
     /// Distinguishes this answer from an earlier one with the same job id.
@@ -68,7 +68,7 @@ struct EchoAnswer {
 
 /// When an answer's next token or vector is due. Timers are ordered by time, then by serial number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct AnswerTimer {
+struct EchoOutputTimer {
     due_at: Instant,
     serial: u64,
     job_id: u64,
@@ -81,10 +81,10 @@ pub struct EchoEngine {
     token_interval: Duration,
     answers: HashMap<u64, EchoAnswer>,
     /// The timer of each answer's next token. Entries of cancelled answers are skipped.
-    timers: BinaryHeap<Reverse<AnswerTimer>>,
+    timers: BinaryHeap<Reverse<EchoOutputTimer>>,
     last_serial: u64,
     /// Events of jobs that ended at their submission, for the next poll.
-    pending_events: JobEvents,
+    pending_events: JobEventList,
     hold_folder: Option<PathBuf>,
 }
 
@@ -152,7 +152,7 @@ impl EchoEngine {
         let prompt_hash = job.prompt.iter().fold(0, |prompt_hash, token| {
             splitmix64(prompt_hash ^ u64::from(*token))
         });
-        let AnswerTimer { serial, due_at, .. } = self.schedule(now, job_id);
+        let EchoOutputTimer { serial, due_at, .. } = self.schedule(now, job_id);
         let top_logprobs = job.sampling.logprobs;
         let echo_len = echo_len as u32;
         let echo_position = echo_position as u32;
@@ -184,7 +184,7 @@ impl EchoEngine {
         job: &WorkerJob,
         delivered: u32,
     ) -> Option<JobEvent> {
-        let limits = inputs::InputLimits {
+        let limits = inputs::EmbeddingInputLimits {
             max_context: self.limits.max_context,
             vocab_size: self.limits.vocab_size,
         };
@@ -204,7 +204,7 @@ impl EchoEngine {
         if let Some(refusal) = self.refusal_if_full() {
             return Some(refusal);
         }
-        let AnswerTimer { serial, due_at, .. } = self.schedule(now, job_id);
+        let EchoOutputTimer { serial, due_at, .. } = self.schedule(now, job_id);
         let answer = EchoAnswer {
             serial,
             prompt_tokens,
@@ -225,17 +225,17 @@ impl EchoEngine {
 
     /// Returns the refusal of a further job if too many are running.
     fn refusal_if_full(&self) -> Option<JobEvent> {
-        (self.timers.len() >= MAX_RUNNING_ANSWERS).then(|| JobEvent::Failed {
-            reason: format!("{MAX_RUNNING_ANSWERS} answers are already running"),
+        (self.timers.len() >= MAX_RUNNING_ECHO_ANSWERS).then(|| JobEvent::Failed {
+            reason: format!("{MAX_RUNNING_ECHO_ANSWERS} answers are already running"),
             retryable: true,
         })
     }
 
     /// Schedules the first token or vector of a job.
-    fn schedule(&mut self, now: Instant, job_id: u64) -> AnswerTimer {
+    fn schedule(&mut self, now: Instant, job_id: u64) -> EchoOutputTimer {
         let due_at = now + self.first_token_delay;
         self.last_serial += 1;
-        let timer = AnswerTimer {
+        let timer = EchoOutputTimer {
             due_at,
             serial: self.last_serial,
             job_id,
@@ -252,7 +252,7 @@ impl EchoEngine {
         mut emit: impl FnMut(JobEvent),
     ) -> Option<Instant> {
         let held_at = answer.hold_file.as_deref().and_then(read_hold);
-        for _ in 0..MAX_CONSECUTIVE_TOKENS {
+        for _ in 0..MAX_ECHO_BURST_TOKENS {
             if answer.due_at > until {
                 break;
             }
@@ -291,7 +291,7 @@ impl EchoEngine {
                 return None;
             }
             if held_at.is_some_and(|tokens| answer.returned_count >= tokens) {
-                answer.due_at = until + ECHO_HOLD_POLL_INTERVAL;
+                answer.due_at = until + PAUSED_ECHO_ANSWER_POLL_INTERVAL;
                 break;
             }
             let token = word_at(answer.prompt_hash, answer.returned_count);
@@ -365,15 +365,15 @@ impl InferenceEngine for EchoEngine {
     fn cancel(&mut self, job_id: u64) {
         self.answers.remove(&job_id);
     }
-    fn poll(&mut self, now: Instant) -> JobEvents {
+    fn poll(&mut self, now: Instant) -> JobEventList {
         let mut events = std::mem::take(&mut self.pending_events);
-        let until = now + TIMER_GRANULARITY;
+        let until = now + ECHO_TOKEN_COALESCING_WINDOW;
         while let Some(&Reverse(timer)) = self.timers.peek()
             && timer.due_at <= until
-            && events.len() < MAX_EVENTS_PER_POLL
+            && events.len() < MAX_ECHO_EVENTS_PER_POLL
         {
             self.timers.pop();
-            let AnswerTimer { serial, job_id, .. } = timer;
+            let EchoOutputTimer { serial, job_id, .. } = timer;
             let Some(answer) = self.answers.get_mut(&job_id).filter(|a| a.serial == serial) else {
                 continue;
             };
@@ -384,7 +384,7 @@ impl InferenceEngine for EchoEngine {
                 Some(due_at) => {
                     self.last_serial += 1;
                     answer.serial = self.last_serial;
-                    self.timers.push(Reverse(AnswerTimer {
+                    self.timers.push(Reverse(EchoOutputTimer {
                         due_at,
                         serial: self.last_serial,
                         job_id,
@@ -396,13 +396,17 @@ impl InferenceEngine for EchoEngine {
         events
     }
     fn next_poll_at(&self) -> Option<Instant> {
-        // Linux wakes a sleeping thread about half of `TIMER_GRANULARITY` late (its timer slack), so ask for that much
+        // Linux wakes a sleeping thread about half of `ECHO_TOKEN_COALESCING_WINDOW` late (its timer slack), so ask for that much
         // less.
         let due_at = self.timers.peek().map(|Reverse(timer)| timer.due_at)?;
-        Some(due_at.checked_sub(TIMER_GRANULARITY / 2).unwrap_or(due_at))
+        Some(
+            due_at
+                .checked_sub(ECHO_TOKEN_COALESCING_WINDOW / 2)
+                .unwrap_or(due_at),
+        )
     }
-    fn state(&self) -> &EngineState {
-        &EngineState::Ready
+    fn state(&self) -> &EngineLifecycle {
+        &EngineLifecycle::Ready
     }
     fn load(&self) -> WorkerLoad {
         WorkerLoad {
@@ -431,7 +435,7 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    fn tokens(events: &JobEvents, job_id: u64) -> Vec<TokenId> {
+    fn tokens(events: &JobEventList, job_id: u64) -> Vec<TokenId> {
         let of = events.iter().filter(|(n, _)| *n == job_id);
         of.filter_map(|(_, e)| {
             if let JobEvent::Tokens { tokens, .. } = e {
@@ -442,7 +446,7 @@ mod tests {
         })
         .collect()
     }
-    fn ended(events: &JobEvents) -> usize {
+    fn ended(events: &JobEventList) -> usize {
         events
             .iter()
             .filter(|(_, e)| matches!(e, JobEvent::Done { .. }))
@@ -456,13 +460,13 @@ mod tests {
         echo.submit(start, 1, job(&[1, 2], &[], 3));
         assert_eq!(
             echo.next_poll_at(),
-            Some(start + 5 * MS - TIMER_GRANULARITY / 2)
+            Some(start + 5 * MS - ECHO_TOKEN_COALESCING_WINDOW / 2)
         );
         assert_eq!(echo.poll(start + 4 * MS), []);
         assert_eq!(tokens(&echo.poll(start + 5 * MS), 1).len(), 1);
         assert_eq!(
             echo.next_poll_at(),
-            Some(start + 7 * MS - TIMER_GRANULARITY / 2)
+            Some(start + 7 * MS - ECHO_TOKEN_COALESCING_WINDOW / 2)
         );
         let rest = echo.poll(start + 20 * MS);
         assert_eq!(
@@ -516,9 +520,9 @@ mod tests {
         let start = Instant::now();
         (0..2).for_each(|i| echo.submit(start, i, job(&[1], &[], 50_000)));
         let events = echo.poll(start);
-        assert!(events.len() < MAX_EVENTS_PER_POLL + MAX_CONSECUTIVE_TOKENS + 1);
+        assert!(events.len() < MAX_ECHO_EVENTS_PER_POLL + MAX_ECHO_BURST_TOKENS + 1);
         assert!(
-            tokens(&events, 0).len().abs_diff(tokens(&events, 1).len()) <= MAX_CONSECUTIVE_TOKENS
+            tokens(&events, 0).len().abs_diff(tokens(&events, 1).len()) <= MAX_ECHO_BURST_TOKENS
         );
         assert!(echo.next_poll_at().unwrap() <= start);
         let mut all = events.len();
@@ -679,7 +683,7 @@ mod tests {
         let mut echo = EchoEngine::new(5000, 2000, 100);
         let start = Instant::now();
         let inputs: [&[TokenId]; 3] = [&[1, 2, 3, 4], &[9, 8], &[1, 2, 3, 5]];
-        let vectors = |events: &JobEvents, from: u32| {
+        let vectors = |events: &JobEventList, from: u32| {
             let each = (from..)
                 .zip(events)
                 .map_while(|(at, (_, event))| match event {

@@ -11,27 +11,27 @@ use izar_models::Error;
 use izar_models::encoder::TextEncoder;
 
 use super::executor::{ExecutorEvent, ModelExecutor};
-use super::inputs::{EmbeddingQueue, EmbeddingStepLimits, InputLimits};
-use super::{EngineState, InferenceEngine, JobEvents, StepProgressTracker};
+use super::inputs::{EmbeddingInputLimits, EmbeddingQueue, EmbeddingStepLimits};
+use super::{EngineLifecycle, InferenceEngine, JobEventList, StepProgressTracker};
 
 /// The most tokens of a step. More would not be faster, because their activations would no longer
 /// fit into the processor's caches, and other jobs would wait longer.
 const MAX_EMBEDDING_STEP_TOKENS: usize = 512;
 
 /// The most bytes of a step's vectors, far below the limit of a frame.
-const MAX_STEP_VECTOR_BYTES: usize = 1 << 20;
+const MAX_EMBEDDING_BYTES_PER_STEP: usize = 1 << 20;
 
 /// What the engine must know about a loaded embedding model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EmbeddingModelProperties {
-    pub limits: InputLimits,
+    pub limits: EmbeddingInputLimits,
     pub dimensions: usize,
 }
 
 /// An engine for an embedding model.
 pub struct EmbeddingEngine {
     executor: ModelExecutor<Vec<Vec<TokenId>>, EmbeddingModelProperties, Vec<Vec<f32>>>,
-    state: EngineState,
+    state: EngineLifecycle,
     /// `None` until the model is loaded.
     properties: Option<EmbeddingModelProperties>,
     queue: EmbeddingQueue,
@@ -41,7 +41,7 @@ pub struct EmbeddingEngine {
     /// On a CPU, the step of a long input takes minutes.
     progress: StepProgressTracker,
     /// Events of jobs that ended at their submission, for the next poll.
-    pending_events: JobEvents,
+    pending_events: JobEventList,
 }
 
 impl EmbeddingEngine {
@@ -63,7 +63,7 @@ impl EmbeddingEngine {
         };
         Ok(Self {
             executor: ModelExecutor::spawn(threads, load, wake)?,
-            state: EngineState::Loading,
+            state: EngineLifecycle::Loading,
             properties: None,
             queue: EmbeddingQueue::default(),
             max_batch,
@@ -76,14 +76,14 @@ impl EmbeddingEngine {
     fn handle_executor_event(
         &mut self,
         event: ExecutorEvent<EmbeddingModelProperties, Vec<Vec<f32>>>,
-        events: &mut JobEvents,
+        events: &mut JobEventList,
     ) {
         match event {
             ExecutorEvent::Loaded(properties) => {
                 self.properties = Some(properties);
-                self.state = EngineState::Ready;
+                self.state = EngineLifecycle::Ready;
             }
-            ExecutorEvent::LoadFailed(reason) => self.state = EngineState::LoadFailed(reason),
+            ExecutorEvent::LoadFailed(reason) => self.state = EngineLifecycle::LoadFailed(reason),
             ExecutorEvent::StepFinished { output, .. } => {
                 self.is_step_running = false;
                 self.progress.count += 1;
@@ -97,7 +97,7 @@ impl EmbeddingEngine {
                 self.is_step_running = false;
                 let job_reason = "the engine failed and is being restarted";
                 events.extend(self.queue.fail_all(job_reason));
-                self.state = EngineState::Broken(reason);
+                self.state = EngineLifecycle::Broken(reason);
             }
         }
     }
@@ -106,7 +106,7 @@ impl EmbeddingEngine {
 impl InferenceEngine for EmbeddingEngine {
     fn submit(&mut self, _now: Instant, job_id: u64, job: WorkerJob) {
         let final_event = match (&self.properties, &self.state) {
-            (Some(properties), EngineState::Ready) => {
+            (Some(properties), EngineLifecycle::Ready) => {
                 self.queue.submit(job_id, &job, &properties.limits)
             }
             _ => Some(JobEvent::Failed {
@@ -123,18 +123,18 @@ impl InferenceEngine for EmbeddingEngine {
             self.executor.abort_step();
         }
     }
-    fn poll(&mut self, now: Instant) -> JobEvents {
+    fn poll(&mut self, now: Instant) -> JobEventList {
         self.progress.check(now);
         let mut events = std::mem::take(&mut self.pending_events);
         while let Some(event) = self.executor.poll() {
             self.handle_executor_event(event, &mut events);
         }
-        if let (Some(properties), EngineState::Ready, false) =
+        if let (Some(properties), EngineLifecycle::Ready, false) =
             (&self.properties, &self.state, self.is_step_running)
         {
             let inputs = self.queue.schedule(EmbeddingStepLimits {
                 max_tokens: MAX_EMBEDDING_STEP_TOKENS,
-                max_inputs: MAX_STEP_VECTOR_BYTES / (4 * properties.dimensions),
+                max_inputs: MAX_EMBEDDING_BYTES_PER_STEP / (4 * properties.dimensions),
             });
             if !inputs.is_empty() {
                 self.executor.submit(inputs);
@@ -146,7 +146,7 @@ impl InferenceEngine for EmbeddingEngine {
     fn next_poll_at(&self) -> Option<Instant> {
         self.is_step_running.then_some(self.progress.next_check_at)
     }
-    fn state(&self) -> &EngineState {
+    fn state(&self) -> &EngineLifecycle {
         &self.state
     }
     fn load(&self) -> WorkerLoad {

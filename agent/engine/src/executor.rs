@@ -16,11 +16,11 @@ use std::time::Instant;
 use izar_common::chat::TokenId;
 use izar_kernels::cpu::cores;
 use izar_kernels::cpu::pool::{self, ThreadPoolConfig};
-use izar_kernels::cuda::{panic_message, refusals};
+use izar_kernels::cuda::{launch_errors, panic_message};
 use izar_kernels::dry_run;
 use izar_models::{Error, LoadedModel};
 
-use super::draft::{DraftReport, DraftSetup};
+use super::draft::{DraftSchedulerFeedback, DraftSetup};
 use super::images::ImageEncodeResult;
 pub use super::step::SamplersBySequence;
 use super::step::{PromptLogprobsResult, SamplingResult, ScheduledStep};
@@ -32,10 +32,10 @@ const MAX_QUEUED_STEPS: usize = 2;
 /// The most events that wait for the main thread: of the load, of two steps, and of a failure.
 const MAX_QUEUED_EXECUTOR_EVENTS: usize = 4;
 
-/// What the executor reports. `F` holds the properties of a loaded model, and `R` the output of a step.
+/// What the executor reports. `P` holds the properties of a loaded model, and `R` the output of a step.
 #[derive(Debug, PartialEq)]
-pub enum ExecutorEvent<F = LanguageModelProperties, R = StepOutput> {
-    Loaded(F),
+pub enum ExecutorEvent<P = LanguageModelProperties, R = StepOutput> {
+    Loaded(P),
     LoadFailed(String),
     /// The output of a step, and its duration.
     StepFinished {
@@ -54,7 +54,7 @@ pub struct LanguageModelProperties {
     pub vocab_size: usize,
     pub eos_tokens: Vec<TokenId>,
     pub kv_blocks: usize,
-    pub max_checkpoints: Option<usize>,
+    pub max_state_checkpoints: Option<usize>,
     pub weight_bytes: usize,
     pub can_schedule_ahead: bool,
     pub reads_images: bool,
@@ -69,14 +69,14 @@ pub struct StepOutput {
     /// One for each of the step's `sampling_ids`, then one more for each accepted draft token.
     pub sampled: Vec<SamplingResult>,
     pub encoded_image: Option<ImageEncodeResult>,
-    pub draft_report: Option<DraftReport>,
+    pub draft_report: Option<DraftSchedulerFeedback>,
 }
 
 /// A handle to the executor's thread, which ends after its current step when the handle is dropped. `S` is a step; for
 /// the others see [`ExecutorEvent`].
-pub struct ModelExecutor<S = ScheduledStep, F = LanguageModelProperties, R = StepOutput> {
+pub struct ModelExecutor<S = ScheduledStep, P = LanguageModelProperties, R = StepOutput> {
     step_sender: SyncSender<S>,
-    events: Receiver<ExecutorEvent<F, R>>,
+    events: Receiver<ExecutorEvent<P, R>>,
     /// Set to abort the current step.
     abort_flag: Arc<AtomicBool>,
 }
@@ -109,21 +109,21 @@ impl ModelExecutor {
     }
 }
 
-impl<S, F, R> ModelExecutor<S, F, R>
+impl<S, P, R> ModelExecutor<S, P, R>
 where
     S: Send + 'static,
-    F: Send + 'static,
+    P: Send + 'static,
     R: Send + 'static,
 {
     /// Starts the thread. `load` returns the model as a function that computes a step, or returns `None` soon after its
     /// second argument is set. The thread calls `wake` after each event.
     pub fn spawn<C: FnMut(S, &AtomicBool) -> Option<R> + Send + 'static>(
         threads: ThreadPoolConfig,
-        load: impl FnOnce() -> Result<(C, F), Error> + Send + 'static,
+        load: impl FnOnce() -> Result<(C, P), Error> + Send + 'static,
         wake: impl Fn() + Send + 'static,
     ) -> anyhow::Result<Self> {
         let (step_sender, step_receiver) = sync_channel(MAX_QUEUED_STEPS);
-        let (send_event, events) = sync_channel(MAX_QUEUED_EXECUTOR_EVENTS);
+        let (event_sender, events) = sync_channel(MAX_QUEUED_EXECUTOR_EVENTS);
         pool::start(&threads);
         let abort_flag = Arc::new(AtomicBool::new(false));
         let thread_abort_flag = abort_flag.clone();
@@ -131,7 +131,7 @@ where
             let send_event = |event| {
                 // If the main thread has ended, nobody needs the event, and this thread ends when no more steps can
                 // come.
-                let _ = send_event.send(event);
+                let _ = event_sender.send(event);
                 wake();
             };
             if let Err(last_event) = run_executor(
@@ -164,19 +164,19 @@ where
         self.abort_flag.store(true, Relaxed);
     }
     /// Returns the next event, if there is one.
-    pub fn poll(&self) -> Option<ExecutorEvent<F, R>> {
+    pub fn poll(&self) -> Option<ExecutorEvent<P, R>> {
         self.events.try_recv().ok()
     }
 }
 
 /// Loads the model and computes steps until the handle is dropped. An error is the last event to report.
-fn run_executor<S: Send, F: Send, R: Send, C: FnMut(S, &AtomicBool) -> Option<R> + Send>(
+fn run_executor<S: Send, P: Send, R: Send, C: FnMut(S, &AtomicBool) -> Option<R> + Send>(
     threads: &ThreadPoolConfig,
-    load: impl FnOnce() -> Result<(C, F), Error> + Send,
+    load: impl FnOnce() -> Result<(C, P), Error> + Send,
     steps: &Receiver<S>,
     abort_flag: &AtomicBool,
-    send_event: &impl Fn(ExecutorEvent<F, R>),
-) -> Result<(), ExecutorEvent<F, R>> {
+    send_event: &impl Fn(ExecutorEvent<P, R>),
+) -> Result<(), ExecutorEvent<P, R>> {
     // This thread belongs to the pool, so that a step starts at once, without waking another
     // thread.
     threads.bind(0);
@@ -194,7 +194,7 @@ fn run_executor<S: Send, F: Send, R: Send, C: FnMut(S, &AtomicBool) -> Option<R>
         loaded.map_err(|panic| ExecutorEvent::LoadFailed(format!("loading panicked: {panic}")))?;
     let (mut compute_step, properties) = loaded
         .map_err(|error| ExecutorEvent::LoadFailed(format!("{:#}", anyhow::Error::new(error))))?;
-    refusals::check().map_err(|error| ExecutorEvent::LoadFailed(error.to_string()))?;
+    launch_errors::check().map_err(|error| ExecutorEvent::LoadFailed(error.to_string()))?;
     send_event(ExecutorEvent::Loaded(properties));
     while let Ok(step) = steps.recv() {
         let started_at = Instant::now();
@@ -215,7 +215,7 @@ fn run_executor<S: Send, F: Send, R: Send, C: FnMut(S, &AtomicBool) -> Option<R>
 /// Runs a closure and turns a panic, or work that a GPU has refused, into its message.
 pub(super) fn catch_faults<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     let result = catch_panic(run)?;
-    refusals::check().map_err(|error| error.to_string())?;
+    launch_errors::check().map_err(|error| error.to_string())?;
     Ok(result)
 }
 

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use izar_common::chat::{TokenId, WorkerJob};
 use izar_common::id::Hash;
-use izar_common::image::{DecodedImage, is_placeholder};
+use izar_common::image::{PreprocessedImage, is_placeholder};
 use izar_models::images::{
     ChunkImages, IMAGE_FEATURE_CACHE_BYTES, ImageEncodingFuture, ImageFeatures, PlaceholderRange,
     VisionTower,
@@ -32,7 +32,7 @@ pub struct ImageCacheKey {
 #[derive(Debug, Clone)]
 pub struct ImageEncodeRequest {
     pub key: ImageCacheKey,
-    pub image: DecodedImage,
+    pub image: PreprocessedImage,
 }
 
 /// The outcome of an [`ImageEncodeRequest`].

@@ -10,12 +10,12 @@ use izar_common::chat::{
     TokenUsage, WorkerJob,
 };
 
-use super::JobEvents;
+use super::JobEventList;
 use super::sampler::SamplingFailure;
 
 /// The limits for every input of a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct InputLimits {
+pub struct EmbeddingInputLimits {
     /// The most tokens of an input.
     pub max_context: usize,
     pub vocab_size: usize,
@@ -25,7 +25,7 @@ pub struct InputLimits {
 /// this model could run; the client sees the message.
 pub fn remaining_inputs(
     job: &WorkerJob,
-    limits: &InputLimits,
+    limits: &EmbeddingInputLimits,
 ) -> Result<Vec<Vec<TokenId>>, String> {
     let JobTask::Embed(EmbeddingInputs { delivered, .. }) = &job.task else {
         return Err("the model makes embeddings; it writes no text".into());
@@ -107,7 +107,7 @@ impl EmbeddingQueue {
         &mut self,
         job_id: u64,
         job: &WorkerJob,
-        limits: &InputLimits,
+        limits: &EmbeddingInputLimits,
     ) -> Option<JobEvent> {
         let inputs = match remaining_inputs(job, limits) {
             Ok(inputs) => VecDeque::from(inputs),
@@ -186,7 +186,7 @@ impl EmbeddingQueue {
     }
 
     /// Returns the events of a step from its vectors.
-    pub fn finish_step(&mut self, vectors: Vec<Vec<f32>>) -> JobEvents {
+    pub fn finish_step(&mut self, vectors: Vec<Vec<f32>>) -> JobEventList {
         let mut vectors_by_job = BTreeMap::<u64, Vec<Vec<f32>>>::new();
         for (job_id, vector) in self.step_job_ids.drain(..).zip(vectors) {
             vectors_by_job.entry(job_id).or_default().push(vector);
@@ -213,7 +213,7 @@ impl EmbeddingQueue {
     }
 
     /// Fails all jobs as retryable.
-    pub fn fail_all(&mut self, reason: &str) -> JobEvents {
+    pub fn fail_all(&mut self, reason: &str) -> JobEventList {
         let failed = |(job_id, _)| {
             let failed = JobEvent::Failed {
                 reason: reason.to_owned(),
@@ -241,7 +241,7 @@ pub mod tests {
         }
     }
 
-    const LIMITS: InputLimits = InputLimits {
+    const LIMITS: EmbeddingInputLimits = EmbeddingInputLimits {
         max_context: 3,
         vocab_size: 10,
     };

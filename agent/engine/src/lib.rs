@@ -5,7 +5,7 @@
 //! and polls for it. On a GPU, it submits the next step in the meantime.
 //!
 //! [`LanguageModelEngine`] is the engine for language models, and [`embedder::EmbeddingEngine`] the one for embeddings.
-//! [`tuning::LoraEngine`] adds adapters to the first, and [`transcriber::TranscriptionEngine`] is for speech. [`echo`]
+//! [`tuning::LoraCapableEngine`] adds adapters to the first, and [`transcriber::TranscriptionEngine`] is for speech. [`echo`]
 //! is an engine without a model, which returns made-up words and vectors at fixed times. [`registry`] chooses among
 //! them. [`draft`] lets one step of a language model sample several tokens.
 //!
@@ -50,16 +50,16 @@ use izar_models::adapter::LoadedLora;
 
 use batch::BatchScheduler;
 use executor::{ExecutorEvent, LanguageModelProperties, ModelExecutor, StepOutput};
-use sampler::GrammarBackend;
+use sampler::GrammarMaskService;
 use sequence::SequenceLimits;
 use token_budget::TokenBudgetPolicy;
 
 /// How often a long step reports progress: well within the 5 s after which a worker can count as hung.
-const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const LONG_STEP_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of an engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum EngineState {
+pub enum EngineLifecycle {
     Loading,
     Ready,
     /// The model cannot be loaded, for this reason.
@@ -69,7 +69,7 @@ pub enum EngineState {
 }
 
 /// Events in order, each with the id that the agent gave its job.
-pub type JobEvents = Vec<(u64, JobEvent)>;
+pub type JobEventList = Vec<(u64, JobEvent)>;
 
 /// Runs jobs from submission to their end.
 ///
@@ -78,10 +78,10 @@ pub type JobEvents = Vec<(u64, JobEvent)>;
 pub trait InferenceEngine {
     fn submit(&mut self, now: Instant, job_id: u64, job: WorkerJob);
     fn cancel(&mut self, job_id: u64);
-    fn poll(&mut self, now: Instant) -> JobEvents;
+    fn poll(&mut self, now: Instant) -> JobEventList;
     /// Returns when to poll next even if nothing else happens.
     fn next_poll_at(&self) -> Option<Instant>;
-    fn state(&self) -> &EngineState;
+    fn state(&self) -> &EngineLifecycle;
     fn load(&self) -> WorkerLoad;
     /// Returns a number that grows whenever the prefix cache changes; always 0 without one.
     fn prefix_cache_version(&self) -> u64;
@@ -116,7 +116,7 @@ impl Default for StepProgressTracker {
 
 impl StepProgressTracker {
     fn restart(&mut self, now: Instant) {
-        self.next_check_at = now + PROGRESS_CHECK_INTERVAL;
+        self.next_check_at = now + LONG_STEP_HEARTBEAT_INTERVAL;
         self.layers_begun = LAYER_PROGRESS_COUNTER.load(Relaxed);
     }
 
@@ -131,10 +131,10 @@ impl StepProgressTracker {
 /// An engine for a language model.
 pub struct LanguageModelEngine {
     executor: ModelExecutor,
-    state: EngineState,
+    state: EngineLifecycle,
     /// `None` until the model is loaded.
     scheduler: Option<BatchScheduler>,
-    grammar_backend: GrammarBackend,
+    grammar_backend: GrammarMaskService,
     max_batch: usize,
     /// For the scheduler.
     budget_policy: TokenBudgetPolicy,
@@ -144,15 +144,19 @@ pub struct LanguageModelEngine {
     steps_in_flight: usize,
     progress: StepProgressTracker,
     /// Events of jobs that ended at their submission, for the next poll.
-    pending_events: JobEvents,
+    pending_events: JobEventList,
 }
 
 impl LanguageModelEngine {
     /// Takes an executor that is loading its model.
-    pub fn new(executor: ModelExecutor, grammar_backend: GrammarBackend, max_batch: usize) -> Self {
+    pub fn new(
+        executor: ModelExecutor,
+        grammar_backend: GrammarMaskService,
+        max_batch: usize,
+    ) -> Self {
         Self {
             executor,
-            state: EngineState::Loading,
+            state: EngineLifecycle::Loading,
             scheduler: None,
             grammar_backend,
             max_batch,
@@ -180,7 +184,7 @@ impl LanguageModelEngine {
     ) {
         let is_urgent = job.class == PriorityClass::Urgent;
         let final_event = match (&mut self.scheduler, &self.state) {
-            (Some(scheduler), EngineState::Ready) => {
+            (Some(scheduler), EngineLifecycle::Ready) => {
                 let final_event = scheduler.submit_with_adapter(job_id, job, adapter);
                 if is_urgent
                     && final_event.is_none()
@@ -209,7 +213,7 @@ impl LanguageModelEngine {
 
     /// Submits the next step, unless it was scheduled ahead, and if possible the one after it.
     fn submit_steps(&mut self, now: Instant) {
-        let (Some(scheduler), EngineState::Ready) = (&mut self.scheduler, &self.state) else {
+        let (Some(scheduler), EngineLifecycle::Ready) = (&mut self.scheduler, &self.state) else {
             return;
         };
         self.progress.restart(now);
@@ -228,14 +232,14 @@ impl LanguageModelEngine {
         }
     }
 
-    fn handle_executor_event(&mut self, event: ExecutorEvent, events: &mut JobEvents) {
+    fn handle_executor_event(&mut self, event: ExecutorEvent, events: &mut JobEventList) {
         match event {
             ExecutorEvent::Loaded(LanguageModelProperties {
                 max_context,
                 vocab_size,
                 eos_tokens,
                 kv_blocks,
-                max_checkpoints,
+                max_state_checkpoints,
                 weight_bytes,
                 can_schedule_ahead,
                 reads_images,
@@ -256,16 +260,16 @@ impl LanguageModelEngine {
                     self.grammar_backend.clone(),
                 )
                 .with_budget_policy(self.budget_policy.clone())
-                .with_checkpoints(max_checkpoints)
+                .with_checkpoints(max_state_checkpoints)
                 .with_images(reads_images);
                 self.scheduler = Some(if has_drafter {
                     scheduler.with_drafts(is_recurrent)
                 } else {
                     scheduler
                 });
-                self.state = EngineState::Ready;
+                self.state = EngineLifecycle::Ready;
             }
-            ExecutorEvent::LoadFailed(reason) => self.state = EngineState::LoadFailed(reason),
+            ExecutorEvent::LoadFailed(reason) => self.state = EngineLifecycle::LoadFailed(reason),
             ExecutorEvent::StepFinished {
                 output:
                     StepOutput {
@@ -282,7 +286,7 @@ impl LanguageModelEngine {
                 if let Some(draft_report) = draft_report {
                     scheduler.record_draft_report(&draft_report);
                     // The token budget for prefill is based on the time of steps without draft tokens.
-                    seconds *= draft_report.baseline_time_share;
+                    seconds *= draft_report.time_share_without_drafts;
                 }
                 events.extend(scheduler.finish_step(prompt_logprobs, sampled, seconds));
                 events.extend(
@@ -304,7 +308,7 @@ impl LanguageModelEngine {
                 if let Some(scheduler) = &mut self.scheduler {
                     events.extend(scheduler.fail_all("the engine failed and is being restarted"));
                 }
-                self.state = EngineState::Broken(reason);
+                self.state = EngineLifecycle::Broken(reason);
             }
         }
     }
@@ -320,7 +324,7 @@ impl InferenceEngine for LanguageModelEngine {
             scheduler.cancel(job_id);
         }
     }
-    fn poll(&mut self, now: Instant) -> JobEvents {
+    fn poll(&mut self, now: Instant) -> JobEventList {
         if self.steps_in_flight > 0 {
             self.progress.check(now);
         }
@@ -338,7 +342,7 @@ impl InferenceEngine for LanguageModelEngine {
     fn next_poll_at(&self) -> Option<Instant> {
         (self.steps_in_flight > 0).then_some(self.progress.next_check_at)
     }
-    fn state(&self) -> &EngineState {
+    fn state(&self) -> &EngineLifecycle {
         &self.state
     }
     fn load(&self) -> WorkerLoad {
@@ -409,7 +413,7 @@ mod tests {
                 wake,
             )
             .unwrap(),
-            GrammarBackend::new(None),
+            GrammarMaskService::new(None),
             4,
         );
         wait(&mut engine, &woken);
@@ -418,10 +422,10 @@ mod tests {
     fn counter() -> (LanguageModelEngine, Receiver<()>) {
         counter_that(false)
     }
-    fn counter_that(plans_ahead: bool) -> (LanguageModelEngine, Receiver<()>) {
+    fn counter_that(can_schedule_ahead: bool) -> (LanguageModelEngine, Receiver<()>) {
         start(move || {
             Ok(LoadedModel {
-                max_checkpoints: None,
+                max_state_checkpoints: None,
                 model: Box::new(Counter),
                 vision_tower: None,
                 max_context: 100,
@@ -431,12 +435,12 @@ mod tests {
                 warm_up: WarmUpPlan::NONE,
                 max_draft_tokens: 0,
                 is_recurrent: false,
-                plans_ahead,
+                can_schedule_ahead,
             })
         })
     }
     /// Waits for the next outcome, then polls.
-    fn wait(engine: &mut LanguageModelEngine, woken: &Receiver<()>) -> JobEvents {
+    fn wait(engine: &mut LanguageModelEngine, woken: &Receiver<()>) -> JobEventList {
         woken.recv_timeout(LIMIT).expect("an outcome in time");
         engine.poll(Instant::now())
     }
@@ -444,7 +448,7 @@ mod tests {
     #[test]
     fn jobs_that_come_during_a_step_join_the_next() {
         let (mut engine, woken) = counter();
-        assert_eq!(*engine.state(), EngineState::Ready);
+        assert_eq!(*engine.state(), EngineLifecycle::Ready);
         let now = Instant::now();
         engine.submit(now, 1, job(&[5], &[], 50));
         assert_eq!(engine.poll(now), []);
@@ -516,7 +520,7 @@ mod tests {
         );
         assert_eq!(
             *engine.state(),
-            EngineState::Broken("a kernel broke".into())
+            EngineLifecycle::Broken("a kernel broke".into())
         );
         engine.submit(Instant::now(), 9, job(&[1], &[], 1));
         assert!(matches!(
@@ -566,12 +570,12 @@ mod tests {
         let missing = start(|| Err(izar_formats::model::Error::NoFile("x".into()).into()));
         assert_eq!(
             state(missing),
-            EngineState::LoadFailed("the model has no file `x`".into())
+            EngineLifecycle::LoadFailed("the model has no file `x`".into())
         );
         let broken = start(|| panic!("no device"));
         assert_eq!(
             state(broken),
-            EngineState::LoadFailed("loading panicked: no device".into())
+            EngineLifecycle::LoadFailed("loading panicked: no device".into())
         );
     }
 
@@ -596,11 +600,11 @@ mod tests {
                 vocab_size: 16,
                 eos_tokens: Vec::new(),
                 kv_blocks: 64,
-                max_checkpoints: None,
+                max_state_checkpoints: None,
                 warm_up: WarmUpPlan::NONE,
                 max_draft_tokens: 0,
                 is_recurrent: false,
-                plans_ahead: false,
+                can_schedule_ahead: false,
             })
         });
         engine.submit(Instant::now(), 1, job(&[5], &[], 1));

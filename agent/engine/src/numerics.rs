@@ -4,7 +4,7 @@ use std::hint::black_box;
 
 use izar_common::blob;
 use izar_common::id::NumericsId;
-use izar_common::manifest::{Manifest, ModelFormat};
+use izar_common::manifest::{ModelFormat, ModelManifest};
 use izar_common::wire::agent::{
     ActivationPrecision, ComputeDevice, EngineOptions, KernelBackend, WeightQuantization,
 };
@@ -15,7 +15,7 @@ const LIBM_PROBE_COUNT: u16 = 4096;
 /// Returns the id of everything that affects results to the last bit: the revision, the formats of
 /// weights and cache, the operations and the C library. Our kernels give the same bits on every processor; the
 /// results of the reference operations depend on its instruction set.
-pub fn numerics_id(manifest: &Manifest, options: &EngineOptions) -> NumericsId {
+pub fn numerics_id(manifest: &ModelManifest, options: &EngineOptions) -> NumericsId {
     let quant = options.quant.as_str();
     let cache = options.cache.as_str();
     let uses_tensor_cores =

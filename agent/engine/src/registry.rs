@@ -1,9 +1,9 @@
 //! The table of engines: how each kind is started.
 //!
 //! A new engine is a file beside this one that implements [`InferenceEngine`], a kind with its capabilities in
-//! `izar_common::engines`, and a line in [`start`]. `Manifest::engine` in `common/src/manifest.rs` says
+//! `izar_common::engines`, and a line in [`start`]. `ModelManifest::engine` in `common/src/manifest.rs` says
 //! which models it runs. The compiler then asks for its default precision in `izar-admin`. It does not
-//! ask about memory: for an engine with a cache, see where the controller names `EngineKind::Decoder`.
+//! ask about memory: for an engine with a cache, see where the controller names `ModelEngineKind::Decoder`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 use izar_common::chat::TokenId;
 use izar_common::draft::DraftMethod;
-use izar_common::engines::EngineKind;
+use izar_common::engines::ModelEngineKind;
 use izar_common::manifest::ModelFormat;
 use izar_common::wire::agent::{EngineOptions, KernelBackend};
 use izar_formats::model::Error;
-use izar_kernels::startup::{self, StartupEvent};
+use izar_kernels::startup::{self, ModelStartupEvent};
 use izar_models::LoadedModel;
 use izar_models::encoder::TextEncoder;
 use izar_models::whisper::WhisperModel;
@@ -25,11 +25,11 @@ use crate::draft::{DraftProposer, DraftSetup};
 use crate::echo::EchoEngine;
 use crate::embedder::{EmbeddingEngine, EmbeddingModelProperties};
 use crate::executor::ModelExecutor;
-use crate::inputs::InputLimits;
-use crate::sampler::GrammarBackend;
+use crate::inputs::EmbeddingInputLimits;
+use crate::sampler::GrammarMaskService;
 use crate::token_budget::TokenBudgetPolicy;
 use crate::transcriber::TranscriptionEngine;
-use crate::tuning::LoraEngine;
+use crate::tuning::LoraCapableEngine;
 use crate::{InferenceEngine, LanguageModelEngine, split};
 
 /// An environment variable for tests: an echo worker is slower by this factor, from 1 to 1000, like
@@ -38,14 +38,14 @@ const ECHO_SLOWDOWN_ENV: &str = "IZAR_ECHO_SLOWDOWN";
 
 /// An environment variable for tests: an echo worker reports a fall-back with this reason, like a GPU that failed a
 /// check.
-const ECHO_FALL_BACK_ENV: &str = "IZAR_ECHO_FALL_BACK";
+const ECHO_FAKE_GPU_FALLBACK_ENV: &str = "IZAR_ECHO_FALL_BACK";
 
 /// An environment variable for tests: a folder whose files hold the answers of echo workers. See
 /// [`EchoEngine::with_holds`].
-const ECHO_HOLD_ENV: &str = "IZAR_ECHO_HOLD";
+const ECHO_HOLD_FOLDER_ENV: &str = "IZAR_ECHO_HOLD";
 
 /// An environment variable for tests: a worker with a draft proposes all the tokens that it can, whatever they cost.
-const EAGER_DRAFT_ENV: &str = "IZAR_EAGER_DRAFT";
+const FORCE_FULL_DRAFTS_ENV: &str = "IZAR_EAGER_DRAFT";
 
 /// What an engine calls whenever there is something to poll.
 pub type WakeCallback = Arc<dyn Fn() + Send + Sync>;
@@ -59,11 +59,11 @@ pub fn start(
     wake: WakeCallback,
 ) -> EngineStartResult {
     let started = match spec.manifest.engine() {
-        EngineKind::Echo => start_echo(&spec),
-        EngineKind::Decoder => start_decoder(spec, text_bundle, wake),
-        EngineKind::Encoder => start_encoder(spec, text_bundle, wake),
-        EngineKind::Speech => start_speech(spec, text_bundle, wake),
-        EngineKind::External => bail!("the model was imported for an external engine"),
+        ModelEngineKind::Echo => start_echo(&spec),
+        ModelEngineKind::Decoder => start_decoder(spec, text_bundle, wake),
+        ModelEngineKind::Encoder => start_encoder(spec, text_bundle, wake),
+        ModelEngineKind::Speech => start_speech(spec, text_bundle, wake),
+        ModelEngineKind::External => bail!("the model was imported for an external engine"),
     };
     started.context("start the engine")
 }
@@ -80,8 +80,8 @@ fn start_echo(spec: &split::ModelLoadSpec) -> EngineStartResult {
         0 => spec.manifest.context,
         requested => requested.min(spec.manifest.context),
     };
-    if let Ok(reason) = std::env::var(ECHO_FALL_BACK_ENV) {
-        startup::report(StartupEvent::FellBack(reason));
+    if let Ok(reason) = std::env::var(ECHO_FAKE_GPU_FALLBACK_ENV) {
+        startup::report(ModelStartupEvent::FellBack(reason));
     }
     let slowdown_factor = parse_slowdown(std::env::var(ECHO_SLOWDOWN_ENV).ok().as_deref());
     let echo = EchoEngine::new(
@@ -89,7 +89,7 @@ fn start_echo(spec: &split::ModelLoadSpec) -> EngineStartResult {
         next_token_us.saturating_mul(slowdown_factor),
         context as usize,
     );
-    let hold_folder = std::env::var_os(ECHO_HOLD_ENV).map(PathBuf::from);
+    let hold_folder = std::env::var_os(ECHO_HOLD_FOLDER_ENV).map(PathBuf::from);
     Ok(Box::new(echo.with_holds(hold_folder)))
 }
 
@@ -98,7 +98,7 @@ fn start_decoder(
     text_bundle: Option<PathBuf>,
     wake: WakeCallback,
 ) -> EngineStartResult {
-    let mut grammar_backend = GrammarBackend::new(text_bundle.clone());
+    let mut grammar_backend = GrammarMaskService::new(text_bundle.clone());
     if spec.engine.device.is_cuda() {
         grammar_backend = grammar_backend.with_threads(spec.thread_config(0).count);
     }
@@ -122,7 +122,7 @@ fn start_decoder(
         engine_spec.engine.max_batch as usize,
     );
     let lm = lm.with_budget_policy(budget_policy_for(&engine_spec.engine));
-    Ok(Box::new(LoraEngine::new(lm, engine_spec, wake)))
+    Ok(Box::new(LoraCapableEngine::new(lm, engine_spec, wake)))
 }
 
 /// Only our kernels on NVIDIA's GPUs keep memory for large chunks.
@@ -154,7 +154,7 @@ fn load_draft_setup(
         ),
         (Some(DraftMethod::Model { .. }), None) => return missing("the agent sent no draft model"),
     };
-    let is_eager = std::env::var_os(EAGER_DRAFT_ENV).is_some();
+    let is_eager = std::env::var_os(FORCE_FULL_DRAFTS_ENV).is_some();
     Ok(Some(DraftSetup { proposer, is_eager }))
 }
 
@@ -194,18 +194,18 @@ fn parse_slowdown(value: Option<&str>) -> u64 {
 fn load_whisper(
     spec: &split::ModelLoadSpec,
     text_bundle: Option<&Path>,
-) -> Result<(WhisperModel, InputLimits), izar_models::Error> {
+) -> Result<(WhisperModel, EmbeddingInputLimits), izar_models::Error> {
     #[derive(serde::Deserialize)]
-    struct BundleSpeechSection {
+    struct TokenizerBundleSpeechSection {
         speech: WhisperTokens,
     }
     let options = spec.model_options()?;
     let text_bundle = text_bundle.ok_or_else(|| Error::NoFile(spec.manifest.text.name.clone()))?;
-    let BundleSpeechSection { speech } = read_bundle_section(text_bundle)?;
+    let TokenizerBundleSpeechSection { speech } = read_bundle_section(text_bundle)?;
     let source = spec.open_weights()?;
     let shape = source.check_whisper()?;
     let shape = shape.ok_or_else(|| Error::NoFile("config.json of Whisper".into()))?;
-    let limits = InputLimits {
+    let limits = EmbeddingInputLimits {
         max_context: shape.max_context,
         vocab_size: shape.vocab_size,
     };
@@ -221,13 +221,13 @@ fn load_encoder(
     text_bundle: Option<&Path>,
 ) -> Result<(TextEncoder, EmbeddingModelProperties), izar_models::Error> {
     #[derive(serde::Deserialize)]
-    struct BundleEmbeddingSection {
+    struct TextBundleEmbeddingConfig {
         embedding: EmbeddingConfig,
     }
     let mut options = spec.model_options()?;
     let manifest = &spec.manifest;
     let text_bundle = text_bundle.ok_or_else(|| Error::NoFile(manifest.text.name.clone()))?;
-    let BundleEmbeddingSection { embedding } = read_bundle_section(text_bundle)?;
+    let TextBundleEmbeddingConfig { embedding } = read_bundle_section(text_bundle)?;
     let source = spec.open_weights()?;
     let shape = embedding.check_weights(&source)?;
     let context = match spec.engine.max_context {
@@ -236,7 +236,7 @@ fn load_encoder(
     };
     options.max_context = shape.max_context.min(context as usize);
     let properties = EmbeddingModelProperties {
-        limits: InputLimits {
+        limits: EmbeddingInputLimits {
             max_context: options.max_context,
             vocab_size: shape.vocab_size,
         },
@@ -251,10 +251,10 @@ fn load_encoder(
 /// Reads the EOS tokens of a text bundle. The model's own files often name fewer.
 fn read_eos_tokens(text_bundle: &Path) -> Result<Vec<TokenId>, Error> {
     #[derive(serde::Deserialize)]
-    struct BundleEosSection {
+    struct TextBundleEosTokens {
         eos: Vec<TokenId>,
     }
-    read_bundle_section(text_bundle).map(|BundleEosSection { eos }| eos)
+    read_bundle_section(text_bundle).map(|TextBundleEosTokens { eos }| eos)
 }
 
 /// Reads some fields of a text bundle.

@@ -22,8 +22,8 @@ use izar_text::grammar::TokenMask;
 use banned_tokens::BannedTokens;
 pub use draft_token::DraftToken;
 pub use gpu::sample_on_gpu;
-pub use grammar::GrammarBackend;
 use grammar::GrammarConstraint;
+pub use grammar::GrammarMaskService;
 use penalties::SamplingPenalties;
 
 /// Determines the random number with which one token is sampled.
@@ -118,8 +118,8 @@ impl fmt::Debug for Sampler {
 }
 
 thread_local! {
-    /// Memory that this thread reuses for every token: a copy of the logits, and what the sampling kernel needs. Never
-    /// borrowed while waiting.
+    /// Memory that this thread reuses for every token: a copy of the logits, and what the sampling kernel needs. It is
+    /// never borrowed while the thread waits for a grammar's mask.
     static SAMPLER_SCRATCH: RefCell<(Vec<f32>, SamplerScratch)> = RefCell::default();
 }
 
@@ -129,7 +129,7 @@ impl Sampler {
     pub fn new(
         job: &WorkerJob,
         eos_tokens: &[TokenId],
-        grammar_backend: &GrammarBackend,
+        grammar_backend: &GrammarMaskService,
     ) -> Result<Self, String> {
         let SamplingOptions {
             temperature,
@@ -319,7 +319,7 @@ mod tests {
         let mut job = job(&[1, 2], delivered, 100);
         job.sampling.temperature = 1.0;
         change(&mut job.sampling);
-        Sampler::new(&job, &[EOS], &GrammarBackend::new(None)).unwrap()
+        Sampler::new(&job, &[EOS], &GrammarMaskService::new(None)).unwrap()
     }
     fn rng_key(position: u32) -> RngKey {
         RngKey {
@@ -413,7 +413,7 @@ mod tests {
         other.sampling.temperature = 1.0;
         other.choice = 1;
         let other = tokens(
-            &mut Sampler::new(&other, &[], &GrammarBackend::new(None)).unwrap(),
+            &mut Sampler::new(&other, &[], &GrammarMaskService::new(None)).unwrap(),
             0,
             20,
         );

@@ -15,7 +15,7 @@ use izar_models::LogitsSelection;
 use izar_models::adapter::LoadedLora;
 use izar_models::draft::MAX_DRAFT_TOKENS;
 use izar_models::images::ChunkImages;
-use izar_models::state::ChunkStateUse;
+use izar_models::state::ChunkSequenceStatePlan;
 
 use super::block_pool::{KvBlockId, KvBlockPool, PrefixCacheEntry};
 use super::checkpoints::StateCheckpointCache;
@@ -23,7 +23,7 @@ use super::images::SequenceImages;
 
 /// A prompt ends with up to this many tokens that the conversation's next prompt does not repeat: chat templates open
 /// the answer's thinking, and drop it from the history.
-const MAX_GENERATION_PROMPT_TOKENS: usize = 5;
+const MAX_GENERATION_PROMPT_SUFFIX_TOKENS: usize = 5;
 
 /// Identifies a sequence between the batch scheduler and the executor; never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -360,7 +360,7 @@ impl Sequence {
     /// At least one token is left to compute, because the next one is sampled from its logits.
     pub fn allocate_blocks(
         &mut self,
-        kv_blocks: &mut KvBlockPool,
+        block_pool: &mut KvBlockPool,
         reserved_blocks: usize,
         block_copies: &mut Vec<(KvBlockId, KvBlockId)>,
     ) -> bool {
@@ -368,9 +368,9 @@ impl Sequence {
         let hashes = &self.block_hashes[..reusable_tokens / BLOCK_TOKENS];
         let cached_blocks = hashes
             .iter()
-            .take_while(|hash| kv_blocks.is_cached(**hash))
+            .take_while(|hash| block_pool.is_cached(**hash))
             .count();
-        let shared_blocks = kv_blocks
+        let shared_blocks = block_pool
             .checkpoints
             .as_ref()
             .map_or(cached_blocks, |checkpoints| {
@@ -378,43 +378,44 @@ impl Sequence {
             });
         let history_blocks = self
             .prompt_len
-            .saturating_sub(MAX_GENERATION_PROMPT_TOKENS)
+            .saturating_sub(MAX_GENERATION_PROMPT_SUFFIX_TOKENS)
             .min(reusable_tokens)
             / BLOCK_TOKENS;
         self.checkpoint_positions =
-            [cached_blocks, history_blocks, hashes.len()].map(|kv_blocks| kv_blocks * BLOCK_TOKENS);
+            [cached_blocks, history_blocks, hashes.len()].map(|blocks| blocks * BLOCK_TOKENS);
         self.checkpoint_positions.sort_unstable();
         self.block_table.extend(
             hashes[..shared_blocks]
                 .iter()
-                .filter_map(|hash| kv_blocks.acquire_cached(*hash)),
+                .filter_map(|hash| block_pool.acquire_cached(*hash)),
         );
         // Keep a reference to a partly matching block until it is copied, so that it is not evicted.
         let next_block_tokens = &self.tokens
             [shared_blocks * BLOCK_TOKENS..reusable_tokens.min((shared_blocks + 1) * BLOCK_TOKENS)];
-        let partial_match = kv_blocks
+        let partial_match = block_pool
             .find_partial_match(self.parent_hash(shared_blocks), next_block_tokens)
-            // A copy needs a chunk in the same step, which an image may have to wait for.
+            // A block is copied only in a step that has a chunk of this sequence. If the next tokens belong to an
+            // image, that chunk may have to wait until the image is encoded, so nothing is copied.
             .filter(|_| {
-                kv_blocks.checkpoints.is_none()
+                block_pool.checkpoints.is_none()
                     && !next_block_tokens.iter().any(|t| is_placeholder(*t))
             });
         let partial_match = partial_match.and_then(|(hash, matching_tokens)| {
-            Some((kv_blocks.acquire_cached(hash)?, matching_tokens))
+            Some((block_pool.acquire_cached(hash)?, matching_tokens))
         });
         let new_blocks = self.tokens.len().div_ceil(BLOCK_TOKENS) - shared_blocks;
-        if kv_blocks.free_count() < new_blocks + reserved_blocks {
-            self.free_blocks(kv_blocks);
-            kv_blocks.free(&Vec::from_iter(partial_match.map(|(block, _)| block)));
+        if block_pool.free_count() < new_blocks + reserved_blocks {
+            self.free_blocks(block_pool);
+            block_pool.free(&Vec::from_iter(partial_match.map(|(block, _)| block)));
             return false;
         }
         self.block_table.extend((0..new_blocks).map(|_| {
-            kv_blocks
+            block_pool
                 .allocate(&self.block_hasher)
                 .expect("enough are there")
         }));
         self.computed_tokens = shared_blocks * BLOCK_TOKENS;
-        if let Some(checkpoints) = &mut kv_blocks.checkpoints
+        if let Some(checkpoints) = &mut block_pool.checkpoints
             && shared_blocks > 0
         {
             checkpoints.restore(self.id.0, self.block_hashes[shared_blocks - 1]);
@@ -432,7 +433,7 @@ impl Sequence {
         &mut self,
         token_count: usize,
         checkpoints: &mut StateCheckpointCache,
-    ) -> ChunkStateUse {
+    ) -> ChunkSequenceStatePlan {
         self.update_block_hashes();
         let end = self.computed_tokens + token_count;
         let positions = self
@@ -441,7 +442,7 @@ impl Sequence {
             .filter(|position| *position > self.computed_tokens);
         let block_boundary =
             Some(end).filter(|end| *end == self.tokens.len() && end.is_multiple_of(BLOCK_TOKENS));
-        let mut saves = Vec::new();
+        let mut checkpoints_to_save = Vec::new();
         for at in positions
             .clone()
             .filter(|position| *position <= end)
@@ -449,14 +450,14 @@ impl Sequence {
         {
             let hash = self.parent_hash(at / BLOCK_TOKENS);
             if checkpoints.try_save(hash, self.replaced_checkpoint(at)) {
-                saves.push((at, hash));
+                checkpoints_to_save.push((at, hash));
             }
         }
-        ChunkStateUse {
+        ChunkSequenceStatePlan {
             sequence: self.id.0,
-            saves,
+            checkpoints_to_save,
             needed_from: positions.fold(self.max_reusable_tokens(), usize::min),
-            tentative: 0,
+            draft_token_count: 0,
         }
     }
 

@@ -18,17 +18,17 @@ use izar_common::chat::JobEvent;
 use izar_common::health::WorkerLoad;
 use izar_common::id::NumericsId;
 use izar_common::tune::TuningResponse;
-use izar_common::wire::pixels::PixelBuffer;
+use izar_common::wire::pixels::ReceivedJobPixels;
 use izar_common::wire::worker::{
-    AgentToWorker, MAX_REASON_CHARS, ModelQualityWarning, STARTUP_REPORTS_ENV, WORKER_WARNINGS_ENV,
-    WorkerToAgent,
+    AGENT_ACCEPTS_WARNINGS_ENV, AgentToWorker, MAX_FAILURE_REASON_CHARS, ModelQualityWarning,
+    STARTUP_REPORTS_ENV, WorkerToAgent,
 };
-use izar_common::wire::{self, Tagged, encode};
-use izar_kernels::ledger::{self, GpuCounters};
-use izar_kernels::startup::{self, StartupEvent};
+use izar_common::wire::{self, Extensible, encode};
+use izar_kernels::gpu_counters::{self, GpuCounters};
+use izar_kernels::startup::{self, ModelStartupEvent};
 
 use crate::numerics::numerics_id;
-use crate::{EngineState, InferenceEngine, JobEvents, registry, split};
+use crate::{EngineLifecycle, InferenceEngine, JobEventList, registry, split};
 
 /// The most inputs that wait for the main thread. If the channel is full, the reader stops reading, and eventually the
 /// agent stops sending.
@@ -52,7 +52,7 @@ enum WorkerLoopInput {
     Frames(Vec<AgentToWorker>),
     /// The executor has finished something.
     Wake,
-    Startup(StartupEvent),
+    Startup(ModelStartupEvent),
     /// The agent closed the socket, or sent something that is not a frame.
     AgentDisconnected(Result<(), wire::Error>),
 }
@@ -86,8 +86,8 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
     let AgentToWorker::Load {
         manifest,
         files,
-        text,
-        engine,
+        text_bundle,
+        engine_options,
         cpus,
         key,
     } = load_frame
@@ -95,8 +95,11 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
         bail!("the first frame is not a load")
     };
     // This may ask a GPU for its name, so it waits until the GPU is open.
-    let deployed = (manifest.clone(), engine.clone());
-    let numerics = Box::new(move || numerics_id(&deployed.0, &deployed.1));
+    let numerics = {
+        let manifest = manifest.clone();
+        let engine_options = engine_options.clone();
+        Box::new(move || numerics_id(&manifest, &engine_options))
+    };
     let startup_sender = input_sender.clone();
     startup::set_listener(move |event| drop(startup_sender.send(WorkerLoopInput::Startup(event))));
     let wake = move || {
@@ -107,16 +110,16 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
         manifest,
         files,
         key,
-        engine,
+        engine: engine_options,
         cpus,
         draft,
     };
-    let engine = registry::start(model, text, Arc::new(wake))?;
+    let engine = registry::start(model, text_bundle, Arc::new(wake))?;
     let mut worker = WorkerLoop {
         engine,
-        pixels: PixelBuffer::default(),
+        pixels: ReceivedJobPixels::default(),
         numerics,
-        reported_state: EngineState::Loading,
+        reported_state: EngineLifecycle::Loading,
         reported_cache_version: 0,
         next_sketch_at: Instant::now(),
         logged_counters: GpuCounters::default(),
@@ -140,10 +143,10 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
 /// The state of the main loop.
 struct WorkerLoop {
     engine: Box<dyn InferenceEngine>,
-    pixels: PixelBuffer,
+    pixels: ReceivedJobPixels,
     numerics: Box<dyn Fn() -> NumericsId>,
     /// The state that was last reported to the agent.
-    reported_state: EngineState,
+    reported_state: EngineLifecycle,
     /// The version of the prefix cache in the last sketch, and when the next sketch may be sent.
     reported_cache_version: u64,
     next_sketch_at: Instant,
@@ -161,7 +164,7 @@ impl WorkerLoop {
         if Instant::now() < self.next_counters_log_at || self.engine.load().jobs() > 0 {
             return;
         }
-        let total = ledger::total();
+        let total = gpu_counters::total();
         let GpuCounters {
             steps,
             kernels,
@@ -187,7 +190,7 @@ impl WorkerLoop {
             let events = self.engine.poll(Instant::now());
             // Warming up can count as progress, but the agent refuses a step before `Ready`.
             let progress_count = match self.reported_state {
-                EngineState::Loading => 0,
+                EngineLifecycle::Loading => 0,
                 _ => self.engine.progress_count(),
             };
             writer.send_events(events, self.engine.load(), progress_count)?;
@@ -240,18 +243,18 @@ impl WorkerLoop {
         }
         self.reported_state = state.clone();
         match &self.reported_state {
-            EngineState::Loading => {}
-            EngineState::Ready => writer.send(&WorkerToAgent::Ready {
+            EngineLifecycle::Loading => {}
+            EngineLifecycle::Ready => writer.send(&WorkerToAgent::Ready {
                 numerics: (self.numerics)(),
             })?,
-            EngineState::LoadFailed(reason) => {
+            EngineLifecycle::LoadFailed(reason) => {
                 // Cut to a limit, because the reason may quote a file.
                 writer.send(&WorkerToAgent::Unloadable {
-                    reason: reason.chars().take(MAX_REASON_CHARS).collect(),
+                    reason: reason.chars().take(MAX_FAILURE_REASON_CHARS).collect(),
                 })?;
                 return Ok(false);
             }
-            EngineState::Broken(reason) => bail!("the engine broke: {reason}"),
+            EngineLifecycle::Broken(reason) => bail!("the engine broke: {reason}"),
         }
         Ok(true)
     }
@@ -299,7 +302,7 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
 }
 
 /// How many of the events, from the first, fit into a frame; at least one.
-fn count_fitting_in_frame(events: &JobEvents) -> usize {
+fn count_fitting_in_frame(events: &JobEventList) -> usize {
     let mut bytes = 0;
     let first_excess = events.iter().position(|(_, event)| {
         bytes += TOKEN_EVENT_BYTES;
@@ -330,7 +333,7 @@ impl AgentFrameWriter {
     /// silence for a hang.
     fn send_events(
         &mut self,
-        mut events: JobEvents,
+        mut events: JobEventList,
         load: WorkerLoad,
         progress_count: u64,
     ) -> anyhow::Result<()> {
@@ -352,26 +355,26 @@ impl AgentFrameWriter {
         }
     }
     /// Logs a start-up event, and reports it to an agent that has asked for them. Fails if the worker must exit.
-    fn report_startup(&mut self, event: StartupEvent) -> anyhow::Result<()> {
+    fn report_startup(&mut self, event: ModelStartupEvent) -> anyhow::Result<()> {
         let message = match event {
-            StartupEvent::Began(step) => WorkerToAgent::Starting { step },
-            StartupEvent::Ended(step, took) => {
+            ModelStartupEvent::Began(step) => WorkerToAgent::Starting { step },
+            ModelStartupEvent::Ended(step, took) => {
                 log::debug!(step, took_ms = took.as_millis() as u64; "a step of starting up ended");
                 return Ok(());
             }
-            StartupEvent::FellBack(reason) => {
+            ModelStartupEvent::FellBack(reason) => {
                 log::warn!(reason; "the worker falls back to slower kernels");
                 WorkerToAgent::FellBack { reason }
             }
-            StartupEvent::Warning(reason) => {
+            ModelStartupEvent::Warning(reason) => {
                 log::warn!(reason; "the model may answer worse than it should");
-                if std::env::var_os(WORKER_WARNINGS_ENV).is_none() {
+                if std::env::var_os(AGENT_ACCEPTS_WARNINGS_ENV).is_none() {
                     return Ok(());
                 }
-                WorkerToAgent::Warning(Tagged(ModelQualityWarning { reason }))
+                WorkerToAgent::Warning(Extensible(ModelQualityWarning { reason }))
             }
-            StartupEvent::Failed(reason) => {
-                let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
+            ModelStartupEvent::Failed(reason) => {
+                let reason: String = reason.chars().take(MAX_FAILURE_REASON_CHARS).collect();
                 self.send(&WorkerToAgent::Unloadable {
                     reason: reason.clone(),
                 })?;

@@ -19,13 +19,13 @@ use std::time::Duration;
 
 use anyhow::Context;
 use izar_common::draft::DraftModel;
-use izar_common::manifest::Manifest;
+use izar_common::manifest::ModelManifest;
 use izar_common::seal::DataKey;
 use izar_common::wire::agent::{ComputeDevice, EngineOptions};
 use izar_common::wire::{self, WireMessage};
 use izar_kernels::Logits;
 use izar_kernels::cpu::pool::{self, ThreadPoolConfig};
-use izar_kernels::startup::{self, StartupEvent};
+use izar_kernels::startup::{self, ModelStartupEvent};
 use izar_models::tensor_parallel::TensorParallelGroup;
 use izar_models::{CausalLm, Error, ForwardBatch, LoadedModel, ModelOptions, draft};
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -38,7 +38,7 @@ const CHILD_DEATH_EXIT_DELAY: Duration = Duration::from_millis(100);
 /// What all processes of a worker load.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ModelLoadSpec {
-    pub manifest: Manifest,
+    pub manifest: ModelManifest,
     pub files: Vec<PathBuf>,
     pub key: Option<DataKey>,
     pub engine: EngineOptions,
@@ -66,7 +66,7 @@ enum SplitRankMessage {
 struct ProcessSplitLeader {
     shard: Box<dyn CausalLm>,
     sockets: Arc<[UnixStream]>,
-    adapters: adapters::SentAdapterTable,
+    adapters: adapters::AdaptersSentToRanks,
 }
 
 impl WireMessage for SplitRankMessage {
@@ -153,7 +153,7 @@ impl ModelLoadSpec {
         Ok(LoadedModel {
             model: Box::new(ProcessSplitLeader {
                 shard: loaded.model,
-                adapters: adapters::SentAdapterTable::default(),
+                adapters: adapters::AdaptersSentToRanks::default(),
                 sockets,
             }),
             ..loaded
@@ -264,7 +264,7 @@ pub fn run(socket: UnixStream) -> anyhow::Result<()> {
 
     let leader = socket.try_clone()?;
     startup::set_listener(move |event| {
-        if let StartupEvent::Warning(reason) = event {
+        if let ModelStartupEvent::Warning(reason) = event {
             // If the worker has ended, so does this process.
             let _ = send(&leader, &SplitRankMessage::Warning(reason));
         }
@@ -303,7 +303,9 @@ pub fn run(socket: UnixStream) -> anyhow::Result<()> {
 fn wait_until_loaded(socket: &UnixStream) -> anyhow::Result<()> {
     loop {
         match receive(socket).context("a process died while loading")? {
-            SplitRankMessage::Warning(reason) => startup::report(StartupEvent::Warning(reason)),
+            SplitRankMessage::Warning(reason) => {
+                startup::report(ModelStartupEvent::Warning(reason))
+            }
             SplitRankMessage::Loaded(Err(reason)) => anyhow::bail!(reason),
             _ => return Ok(()),
         }

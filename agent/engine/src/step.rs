@@ -19,10 +19,10 @@ pub struct ScheduledStep {
     /// The samplers of the sequences that join the batch for the first time.
     pub new_samplers: Vec<(SequenceId, Sampler)>,
     /// The tokens of those sequences, if the engine drafts.
-    pub new_sequences: Vec<NewDraftSequence>,
+    pub new_draft_sequences: Vec<NewDraftSequence>,
     pub batch: ForwardBatch,
     /// Set if the executor may append draft tokens to the chunks.
-    pub draft_capacity: Option<DraftCapacity>,
+    pub draft_capacity: Option<StepDraftTokenBudget>,
     /// The sequences that sample a token from the last logits of their chunk, in the order of the chunks.
     pub sampling_ids: Vec<SequenceId>,
     /// What the other rows of logits are for, in the order of the rows.
@@ -41,16 +41,17 @@ impl ScheduledStep {
         for (id, (token, chunk)) in self.sampling_ids.iter().zip(rows) {
             match last_tokens.get(id) {
                 Some(sampled) => *token = *sampled,
-                None => chunk.wants = LogitsSelection::Nothing,
+                None => chunk.logits_selection = LogitsSelection::Nothing,
             }
         }
         self.sampling_ids.retain(|id| last_tokens.contains_key(id));
     }
 }
 
-/// How many draft tokens a step may have. Each of its chunks has one token, and the blocks for its draft tokens.
+/// How many draft tokens a step may have. Each chunk of such a step has one token so far, and its block table already
+/// includes the KV blocks for that chunk's draft tokens.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DraftCapacity {
+pub struct StepDraftTokenBudget {
     pub per_chunk: Vec<usize>,
     pub total: usize,
 }

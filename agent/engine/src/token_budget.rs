@@ -14,7 +14,7 @@ pub const MIN_PREFILL_TOKENS: usize = 4;
 
 /// With more prefills than this in the batch, steps may be longer in proportion. Then all steps are long, so readers
 /// see no difference between them, and larger chunks are computed faster.
-const PREFILL_BACKLOG_THRESHOLD: f64 = 4.0;
+const LONGER_STEP_PREFILL_COUNT: f64 = 4.0;
 
 /// The rule for a device's prefill token budget, with the step times that it has measured.
 #[derive(Debug, Clone)]
@@ -36,7 +36,7 @@ pub struct StepWorkload {
     pub max_sequence_len: usize,
     /// Whether the step computes only urgent sequences, or also encodes an image. Then it says nothing
     /// about the usual time between two tokens.
-    pub is_atypical: bool,
+    pub is_urgent_or_image_step: bool,
     /// Whether any of its sequences has an adapter.
     pub has_adapters: bool,
 }
@@ -53,7 +53,7 @@ impl TokenBudgetPolicy {
     /// Returns how many prefill tokens may join a step that has only its `decodes` so far. `prefills` are the positions
     /// that each prompt could compute, in the order in which they are scheduled.
     pub fn prefill_budget(&self, decodes: StepWorkload, prefills: &[Range<usize>]) -> usize {
-        let limits_token_latency = decodes.decode_count > 0 && !decodes.is_atypical;
+        let limits_token_latency = decodes.decode_count > 0 && !decodes.is_urgent_or_image_step;
         match self {
             Self::Cpu(time_model) if limits_token_latency => {
                 time_model.budget_with_decodes(decodes.decode_count, prefills.len())
@@ -78,7 +78,7 @@ impl TokenBudgetPolicy {
     /// Records the duration of a step.
     pub fn record_step(&mut self, workload: StepWorkload, seconds: f64) {
         match self {
-            Self::Cpu(_) if workload.is_atypical => {}
+            Self::Cpu(_) if workload.is_urgent_or_image_step => {}
             Self::Cpu(time_model) => {
                 time_model.record_step(workload.decode_count, workload.prefill_tokens, seconds)
             }

@@ -15,21 +15,21 @@ use izar_models::Error;
 use izar_models::whisper::{WhisperModel, WhisperSamplingParams};
 
 use super::executor::{ExecutorEvent, ModelExecutor};
-use super::inputs::InputLimits;
+use super::inputs::EmbeddingInputLimits;
 use super::sampler::splitmix64;
-use super::{EngineState, InferenceEngine, JobEvents, StepProgressTracker};
+use super::{EngineLifecycle, InferenceEngine, JobEventList, StepProgressTracker};
 
 /// An engine for a speech model.
 pub struct TranscriptionEngine {
-    executor: ModelExecutor<TranscriptionRequest, InputLimits, TranscriptionOutput>,
-    state: EngineState,
-    limits: Option<InputLimits>,
+    executor: ModelExecutor<TranscriptionRequest, EmbeddingInputLimits, TranscriptionOutput>,
+    state: EngineLifecycle,
+    limits: Option<EmbeddingInputLimits>,
     /// By class and job id. The agent limits how many jobs a worker has.
     waiting: BTreeMap<(PriorityClass, u64), TranscriptionRequest>,
     running: Option<RunningTranscription>,
     progress: StepProgressTracker,
     /// Events of jobs that ended at their submission, for the next poll.
-    pending_events: JobEvents,
+    pending_events: JobEventList,
 }
 
 /// The job that the executor is computing.
@@ -63,7 +63,7 @@ impl TranscriptionEngine {
     /// See [`super::embedder::EmbeddingEngine::start`].
     pub fn start(
         threads: ThreadPoolConfig,
-        load: impl FnOnce() -> Result<(WhisperModel, InputLimits), Error> + Send + 'static,
+        load: impl FnOnce() -> Result<(WhisperModel, EmbeddingInputLimits), Error> + Send + 'static,
         wake: impl Fn() + Send + 'static,
     ) -> anyhow::Result<Self> {
         let load = move || {
@@ -101,7 +101,7 @@ impl TranscriptionEngine {
         };
         Ok(Self {
             executor: ModelExecutor::spawn(threads, load, wake)?,
-            state: EngineState::Loading,
+            state: EngineLifecycle::Loading,
             limits: None,
             waiting: BTreeMap::new(),
             running: None,
@@ -112,17 +112,17 @@ impl TranscriptionEngine {
 
     fn handle_executor_event(
         &mut self,
-        event: ExecutorEvent<InputLimits, TranscriptionOutput>,
-        events: &mut JobEvents,
+        event: ExecutorEvent<EmbeddingInputLimits, TranscriptionOutput>,
+        events: &mut JobEventList,
     ) {
         match event {
             ExecutorEvent::Loaded(limits) => {
                 self.limits = Some(limits);
-                self.state = EngineState::Ready;
+                self.state = EngineLifecycle::Ready;
             }
-            ExecutorEvent::LoadFailed(reason) => self.state = EngineState::LoadFailed(reason),
+            ExecutorEvent::LoadFailed(reason) => self.state = EngineLifecycle::LoadFailed(reason),
             // The worker exits, and the agent fails its jobs.
-            ExecutorEvent::Broken(reason) => self.state = EngineState::Broken(reason),
+            ExecutorEvent::Broken(reason) => self.state = EngineLifecycle::Broken(reason),
             ExecutorEvent::StepAborted => self.running = None,
             ExecutorEvent::StepFinished {
                 output: TranscriptionOutput { tokens, logprobs },
@@ -153,7 +153,7 @@ impl TranscriptionEngine {
 }
 
 impl TranscriptionRequest {
-    fn from_job(job: WorkerJob, limits: &InputLimits) -> Result<Self, &'static str> {
+    fn from_job(job: WorkerJob, limits: &EmbeddingInputLimits) -> Result<Self, &'static str> {
         let JobTask::Transcribe(audio) = &job.task else {
             return Err("the model only transcribes speech");
         };
@@ -200,7 +200,7 @@ impl InferenceEngine for TranscriptionEngine {
         }
     }
 
-    fn poll(&mut self, now: Instant) -> JobEvents {
+    fn poll(&mut self, now: Instant) -> JobEventList {
         self.progress.check(now);
         let mut events = std::mem::take(&mut self.pending_events);
         while let Some(event) = self.executor.poll() {
@@ -224,7 +224,7 @@ impl InferenceEngine for TranscriptionEngine {
         self.running.map(|_| self.progress.next_check_at)
     }
 
-    fn state(&self) -> &EngineState {
+    fn state(&self) -> &EngineLifecycle {
         &self.state
     }
 

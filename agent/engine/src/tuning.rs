@@ -20,20 +20,22 @@ use izar_common::health::WorkerLoad;
 use izar_common::id::ItemId;
 use izar_common::prefix::PrefixCacheSketch;
 use izar_common::tune::{
-    MAX_ADAPTER_BYTES, MAX_LORA_RANK, TrainingExample, TuningArtifact, TuningRequest,
-    TuningResponse,
+    FineTuningWorkerRequest, MAX_ADAPTER_BYTES, MAX_LORA_RANK, TrainingExample, TuningResponse,
+    TuningUploadKind,
 };
 use izar_kernels::LoraWeights;
 use izar_models::adapter::LoraBaseModel;
 use izar_models::training::LoraTrainingState;
 
-use super::{EngineState, InferenceEngine, JobEvents, LanguageModelEngine, StepProgressTracker};
+use super::{
+    EngineLifecycle, InferenceEngine, JobEventList, LanguageModelEngine, StepProgressTracker,
+};
 use crate::split;
 use run_store::TrainingRunStore;
 use trainer::LoraTrainer;
 
 /// An engine for a language model and its adapters.
-pub struct LoraEngine {
+pub struct LoraCapableEngine {
     inner: LanguageModelEngine,
     spec: split::ModelLoadSpec,
     /// Read at the first use.
@@ -42,22 +44,22 @@ pub struct LoraEngine {
     run_store: TrainingRunStore,
     trainer: LoraTrainer,
     /// The requests that wait for the trainer, with their job ids. The agent limits how many jobs a worker has.
-    waiting: VecDeque<(u64, TuningRequest)>,
-    training: Option<RunningTask>,
+    waiting: VecDeque<(u64, FineTuningWorkerRequest)>,
+    training: Option<RunningTrainingTask>,
     progress: StepProgressTracker,
     /// Events for the next poll.
-    pending_events: JobEvents,
+    pending_events: JobEventList,
 }
 
 /// The request that the trainer is computing.
 #[derive(Clone, Copy)]
-struct RunningTask {
+struct RunningTrainingTask {
     job_id: u64,
     /// The run that goes back to the store afterwards, if the request names one.
     run_name: Option<ItemId>,
 }
 
-impl LoraEngine {
+impl LoraCapableEngine {
     /// `inner` serves the model of `spec`. `wake` is called whenever there is something to poll.
     pub fn new(
         inner: LanguageModelEngine,
@@ -84,7 +86,7 @@ impl LoraEngine {
         &mut self,
         now: Instant,
         job_id: u64,
-        request: TuningRequest,
+        request: FineTuningWorkerRequest,
     ) -> Result<Option<TuningResponse>, String> {
         let base = match &mut self.base_model {
             Some(base) => base,
@@ -98,7 +100,7 @@ impl LoraEngine {
             }
         };
         match request {
-            TuningRequest::Put {
+            FineTuningWorkerRequest::Put {
                 name,
                 content,
                 offset,
@@ -110,7 +112,7 @@ impl LoraEngine {
                     total: total as usize,
                     bytes,
                 };
-                if content == TuningArtifact::Checkpoint {
+                if content == TuningUploadKind::Checkpoint {
                     return self
                         .run_store
                         .put_checkpoint_part(now, base, name, part)
@@ -123,12 +125,13 @@ impl LoraEngine {
                 }
                 self.adapters.put_part(now, base, job_id, name, part)
             }
-            TuningRequest::Get { run, offset } => Ok(Some(self.run_store.read_checkpoint_part(
-                now,
-                run,
-                offset as usize,
-            ))),
-            TuningRequest::Train(_) | TuningRequest::Check(_) | TuningRequest::Evaluate(_) => {
+            FineTuningWorkerRequest::Get { run, offset } => Ok(Some(
+                self.run_store
+                    .read_checkpoint_part(now, run, offset as usize),
+            )),
+            FineTuningWorkerRequest::Train(_)
+            | FineTuningWorkerRequest::Check(_)
+            | FineTuningWorkerRequest::Evaluate(_) => {
                 validate_request(&request, base)?;
                 self.waiting.push_back((job_id, request));
                 Ok(None)
@@ -156,7 +159,7 @@ impl LoraEngine {
         {
             match take_task(&mut self.run_store, base, request) {
                 Some((run_name, task)) => {
-                    self.training = Some(RunningTask { job_id, run_name });
+                    self.training = Some(RunningTrainingTask { job_id, run_name });
                     self.trainer.submit(base.clone(), task);
                 }
                 None => self
@@ -171,17 +174,19 @@ impl LoraEngine {
 fn take_task(
     run_store: &mut TrainingRunStore,
     base: &LoraBaseModel,
-    request: TuningRequest,
-) -> Option<(Option<ItemId>, task::TrainingTask)> {
+    request: FineTuningWorkerRequest,
+) -> Option<(Option<ItemId>, task::TuningWorkerRequest)> {
     match request {
-        TuningRequest::Check(query) => Some((None, task::TrainingTask::Check(query.0))),
-        TuningRequest::Train(step) => {
+        FineTuningWorkerRequest::Check(query) => {
+            Some((None, task::TuningWorkerRequest::Check(query.0)))
+        }
+        FineTuningWorkerRequest::Train(step) => {
             let new_run =
                 || (step.number == 1).then(|| LoraTrainingState::new(base, step.rank as usize));
             let run = run_store.take_run(step.run).or_else(new_run)?;
-            Some((Some(step.run), task::TrainingTask::Train(run, step)))
+            Some((Some(step.run), task::TuningWorkerRequest::Train(run, step)))
         }
-        TuningRequest::Evaluate(evaluation) => {
+        FineTuningWorkerRequest::Evaluate(evaluation) => {
             let run = match evaluation.run {
                 Some(name) => run_store.take_run(name)?,
                 // A new adapter changes nothing.
@@ -189,15 +194,15 @@ fn take_task(
             };
             Some((
                 evaluation.run,
-                task::TrainingTask::Evaluate(run, evaluation.0.examples),
+                task::TuningWorkerRequest::Evaluate(run, evaluation.0.examples),
             ))
         }
-        TuningRequest::Put { .. } | TuningRequest::Get { .. } => None,
+        FineTuningWorkerRequest::Put { .. } | FineTuningWorkerRequest::Get { .. } => None,
     }
 }
 
 /// Controllers have checked the examples, but wrong ones must never reach the kernels.
-fn validate_request(request: &TuningRequest, base: &LoraBaseModel) -> Result<(), String> {
+fn validate_request(request: &FineTuningWorkerRequest, base: &LoraBaseModel) -> Result<(), String> {
     let is_valid = |example: &TrainingExample| {
         let mut tokens = example.tokens.iter();
         (1..example.tokens.len()).contains(&(example.prompt as usize))
@@ -206,10 +211,10 @@ fn validate_request(request: &TuningRequest, base: &LoraBaseModel) -> Result<(),
     let are_valid =
         |examples: &[TrainingExample]| !examples.is_empty() && examples.iter().all(is_valid);
     let (rank, has_valid_examples) = match request {
-        TuningRequest::Check(query) => (query.rank as usize, true),
-        TuningRequest::Train(step) => (step.rank as usize, are_valid(&step.examples)),
-        TuningRequest::Evaluate(evaluation) => (1, are_valid(&evaluation.examples)),
-        TuningRequest::Put { .. } | TuningRequest::Get { .. } => return Ok(()),
+        FineTuningWorkerRequest::Check(query) => (query.rank as usize, true),
+        FineTuningWorkerRequest::Train(step) => (step.rank as usize, are_valid(&step.examples)),
+        FineTuningWorkerRequest::Evaluate(evaluation) => (1, are_valid(&evaluation.examples)),
+        FineTuningWorkerRequest::Put { .. } | FineTuningWorkerRequest::Get { .. } => return Ok(()),
     };
     if LoraTrainingState::estimate_bytes(base, rank) > MAX_ADAPTER_BYTES {
         return Err("a checkpoint would be larger than 1 GiB; use a lower rank".to_owned());
@@ -221,7 +226,7 @@ fn validate_request(request: &TuningRequest, base: &LoraBaseModel) -> Result<(),
     }
 }
 
-impl InferenceEngine for LoraEngine {
+impl InferenceEngine for LoraCapableEngine {
     fn submit(&mut self, now: Instant, job_id: u64, job: WorkerJob) {
         let event = match job.task {
             JobTask::Tune(request) => match self.handle_tuning_request(now, job_id, request) {
@@ -253,11 +258,11 @@ impl InferenceEngine for LoraEngine {
         self.inner.cancel(job_id);
     }
 
-    fn poll(&mut self, now: Instant) -> JobEvents {
+    fn poll(&mut self, now: Instant) -> JobEventList {
         self.poll_adapters(now);
         let mut events = self.inner.poll(now);
         self.trainer.set_paused(self.inner.load().jobs() > 0);
-        if let Some(RunningTask { job_id, run_name }) = self.training {
+        if let Some(RunningTrainingTask { job_id, run_name }) = self.training {
             // On a busy machine, a step crawls. The agent must not take that for a hang.
             if now >= self.progress.next_check_at
                 && self.inner.load().jobs() == 0
@@ -299,7 +304,7 @@ impl InferenceEngine for LoraEngine {
         .min()
     }
 
-    fn state(&self) -> &EngineState {
+    fn state(&self) -> &EngineLifecycle {
         self.inner.state()
     }
 

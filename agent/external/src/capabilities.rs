@@ -10,7 +10,7 @@ use izar_common::chat::{
 };
 use izar_common::id::{DeploymentId, Hash, TurnId};
 use izar_common::image::{AttachmentSource, ImageSize, JobImages, MessageAttachment};
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_common::wire::external::ExternalEngineKind;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -20,7 +20,7 @@ use crate::http::{EngineApiError, EngineClient};
 use crate::job::{GrammarSupport, RunningEngine};
 
 /// Words that no two tokenizers number alike, and that no model writes by chance.
-const TRIAL_TEXT: &str = "The hospital opens today";
+const CAPABILITY_TRIAL_TEXT: &str = "The hospital opens today";
 /// The side of the grey square that is tried as an image.
 const TRIAL_IMAGE_SIDE_PIXELS: u32 = 224;
 
@@ -62,10 +62,10 @@ pub async fn served_model_name(
 pub async fn check_tokenizer(engine: &RunningEngine) -> anyhow::Result<()> {
     let body = match engine.kind {
         ExternalEngineKind::LlamaCpp => {
-            json!({ "model": engine.model_name, "content": TRIAL_TEXT })
+            json!({ "model": engine.model_name, "content": CAPABILITY_TRIAL_TEXT })
         }
         ExternalEngineKind::Vllm | ExternalEngineKind::Sglang => {
-            json!({ "model": engine.model_name, "prompt": TRIAL_TEXT, "add_special_tokens": false })
+            json!({ "model": engine.model_name, "prompt": CAPABILITY_TRIAL_TEXT, "add_special_tokens": false })
         }
     };
     let Some(response) = call_if_present(&engine.client, "/tokenize", Some(&body)).await? else {
@@ -75,7 +75,7 @@ pub async fn check_tokenizer(engine: &RunningEngine) -> anyhow::Result<()> {
     let tokens = response["tokens"].as_array().into_iter().flatten();
     let tokens = tokens.filter_map(|token| Some(token.as_u64()? as TokenId));
     ensure!(
-        detokenize(engine, tokens).ends_with(TRIAL_TEXT),
+        detokenize(engine, tokens).ends_with(CAPABILITY_TRIAL_TEXT),
         "the server has another tokenizer; import the model that it serves"
     );
     Ok(())
@@ -100,7 +100,7 @@ pub async fn run_trials(engine: &mut RunningEngine) -> anyhow::Result<()> {
         engine.image_refusal = try_image(engine).await.err().map(|why| match engine.kind {
             ExternalEngineKind::Vllm => format!(
                 "it takes no images ({why:#}); start it with {}, and upgrade it if it lacks that flag",
-                dialect::VLLM_IMAGE_FLAG
+                dialect::VLLM_IMAGE_INPUT_FLAG
             ),
             _ => format!("it takes no images ({why:#})"),
         });
@@ -144,9 +144,12 @@ async fn detect_grammar_support(engine: &RunningEngine) -> GrammarSupport {
     ))
 }
 
-/// Demands [`TRIAL_TEXT`] through a grammar, after a prompt that ends with `last_token`.
+/// Demands [`CAPABILITY_TRIAL_TEXT`] through a grammar, after a prompt that ends with `last_token`.
 async fn try_grammar(engine: &RunningEngine, last_token: Option<TokenId>) -> anyhow::Result<()> {
-    let expected_text = detokenize(engine, engine.tokenizer.encode_fragment(TRIAL_TEXT)?);
+    let expected_text = detokenize(
+        engine,
+        engine.tokenizer.encode_fragment(CAPABILITY_TRIAL_TEXT)?,
+    );
     let mut job = trial_job(engine.tokenizer.encode("The")?)?;
     job.prompt.extend(last_token);
     job.sampling.max_tokens = expected_text.len() as u32 + 1;
@@ -164,7 +167,7 @@ async fn try_image(engine: &RunningEngine) -> anyhow::Result<()> {
         .image_processor()
         .context("the model reads only text")?;
     let images = vec![processor.preprocess(size, &vec![128; 3 * size.pixels()])?];
-    let mut message = ChatMessage::new(MessageRole::User, TRIAL_TEXT);
+    let mut message = ChatMessage::new(MessageRole::User, CAPABILITY_TRIAL_TEXT);
     message.attachments.push(MessageAttachment {
         offset: 0,
         field: String::new(),
@@ -175,7 +178,7 @@ async fn try_image(engine: &RunningEngine) -> anyhow::Result<()> {
         ..vec![message].into()
     };
     let mut job = trial_job(engine.tokenizer.encode_chat(&chat)?)?;
-    job.task = JobTask::Illustrated(Tagged(JobImages {
+    job.task = JobTask::Illustrated(Extensible(JobImages {
         adapter: None,
         images,
     }));

@@ -12,7 +12,7 @@ use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use izar_common::chat::{FinishReason, OutputGrammar, TokenId, TokenLogprobs, WorkerJob};
-use izar_common::image::{DecodedImage, ImageSize};
+use izar_common::image::{ImageSize, PreprocessedImage};
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::external::ExternalEngineKind;
 use izar_text::ModelTokenizer;
@@ -22,7 +22,7 @@ use tokio::process::Command;
 use crate::http::{EngineApiError, EngineClient};
 
 /// What vLLM needs for images, in the releases that take them beside token ids.
-pub const VLLM_IMAGE_FLAG: &str = "--enable-scale-out";
+pub const VLLM_IMAGE_INPUT_FLAG: &str = "--enable-scale-out";
 
 /// The flags and the HTTP API of one kind of engine.
 pub trait EngineDialect: Sync {
@@ -201,7 +201,7 @@ pub fn grammar_refusal(grammar: &OutputGrammar, why: &str) -> anyhow::Error {
 }
 
 /// The largest view of an image as a PPM file, so that an engine never decodes what a user has sent.
-fn data_url(image: &DecodedImage) -> Option<String> {
+fn data_url(image: &PreprocessedImage) -> Option<String> {
     let (ImageSize { width, height }, pixels) =
         image.view_pixels().max_by_key(|(size, _)| size.pixels())?;
     let file = [format!("P6 {width} {height} 255\n").as_bytes(), pixels].concat();

@@ -9,7 +9,7 @@ use std::os::fd::IntoRawFd;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use izar_common::manifest::{Manifest, ModelFormat};
+use izar_common::manifest::{ModelFormat, ModelManifest};
 use izar_common::seal::DataKey;
 use izar_common::seal::file::SealedFile;
 use izar_text::TokenizerBundle;
@@ -20,7 +20,7 @@ const DECRYPT_CHUNK_BYTES: u64 = 8 << 20;
 
 /// A model in the agent's store.
 pub struct StoredModelFiles {
-    pub manifest: Manifest,
+    pub manifest: ModelManifest,
     pub files: Vec<PathBuf>,
     pub key: Option<DataKey>,
     pub bundle: TokenizerBundle,

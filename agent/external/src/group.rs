@@ -16,19 +16,19 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
-const MEMBER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
+const GROUP_MEMBER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// A restart takes minutes, so a short outage of the network must not cause one.
 const MEMBER_SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the first worker sends in place of a heartbeat until all members have connected.
-const HEARTBEAT_WAIT_BYTE: u8 = 0;
-const HEARTBEAT_RUN_BYTE: u8 = 1;
+const WAITING_FOR_MEMBERS_BYTE: u8 = 0;
+const GROUP_HEARTBEAT_RUN_BYTE: u8 = 1;
 
 /// Connections to other members, by what they are called in errors.
 #[derive(Default)]
-pub struct GroupMemberConnections(BTreeMap<String, TcpStream>);
+pub struct EngineGroupConnections(BTreeMap<String, TcpStream>);
 
-impl GroupMemberConnections {
+impl EngineGroupConnections {
     /// Returns when all members have connected.
     pub async fn rendezvous(group: &MultiNodeGroup, revision: Hash) -> anyhow::Result<Self> {
         // A worker of an earlier plan may still be calling the same port.
@@ -44,7 +44,7 @@ impl GroupMemberConnections {
             loop {
                 match join(group, greeting(group.rank)).await {
                     Ok(stream) => return Ok(Self([(group.head.ip().to_string(), stream)].into())),
-                    Err(_) => sleep(MEMBER_HEARTBEAT_INTERVAL).await,
+                    Err(_) => sleep(GROUP_MEMBER_HEARTBEAT_INTERVAL).await,
                 }
             }
         }
@@ -57,11 +57,12 @@ impl GroupMemberConnections {
         })?;
         let mut members = BTreeMap::new();
         while members.len() < group.members.len() {
-            if let Ok(accepted) = timeout(MEMBER_HEARTBEAT_INTERVAL, listener.accept()).await {
+            if let Ok(accepted) = timeout(GROUP_MEMBER_HEARTBEAT_INTERVAL, listener.accept()).await
+            {
                 let (mut stream, _) = accepted?;
                 let mut received_greeting = [0; 32];
                 let _ = timeout(
-                    4 * MEMBER_HEARTBEAT_INTERVAL,
+                    4 * GROUP_MEMBER_HEARTBEAT_INTERVAL,
                     stream.read_exact(&mut received_greeting),
                 )
                 .await;
@@ -71,7 +72,7 @@ impl GroupMemberConnections {
                 members.extend(member.map(|(_, (agent, _))| (agent.to_string(), stream)));
             }
             for (agent, mut stream) in std::mem::take(&mut members) {
-                if stream.write_u8(HEARTBEAT_WAIT_BYTE).await.is_ok() {
+                if stream.write_u8(WAITING_FOR_MEMBERS_BYTE).await.is_ok() {
                     members.insert(agent, stream);
                 }
             }
@@ -97,14 +98,14 @@ impl GroupMemberConnections {
 async fn join(group: &MultiNodeGroup, greeting: [u8; 32]) -> anyhow::Result<TcpStream> {
     let mut stream = timeout(MEMBER_SILENCE_TIMEOUT, TcpStream::connect(group.head)).await??;
     stream.write_all(&greeting).await?;
-    while timeout(MEMBER_SILENCE_TIMEOUT, stream.read_u8()).await?? != HEARTBEAT_RUN_BYTE {}
+    while timeout(MEMBER_SILENCE_TIMEOUT, stream.read_u8()).await?? != GROUP_HEARTBEAT_RUN_BYTE {}
     Ok(stream)
 }
 
 async fn exchange_heartbeats(mut stream: TcpStream) -> anyhow::Result<Infallible> {
     loop {
-        stream.write_u8(HEARTBEAT_RUN_BYTE).await?;
+        stream.write_u8(GROUP_HEARTBEAT_RUN_BYTE).await?;
         timeout(MEMBER_SILENCE_TIMEOUT, stream.read_u8()).await??;
-        sleep(MEMBER_HEARTBEAT_INTERVAL).await;
+        sleep(GROUP_MEMBER_HEARTBEAT_INTERVAL).await;
     }
 }

@@ -40,7 +40,7 @@ pub struct EngineResponse {
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{}{status}: {message:.300}",
-    izar_common::engine_quotes::ENGINE_ERROR_MARKER
+    izar_common::engine_quotes::ENGINE_ERROR_QUOTE_PREFIX
 )]
 pub struct EngineApiError {
     pub status: u64,

@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use crate::dialect::{self, CompletionEvent, CompletionRequest, EngineProperties};
 use crate::http::{EngineApiError, EngineClient, EngineResponse};
 use crate::slots::{LlamaSlotLease, LlamaSlotPool};
-use crate::thinking::ThinkingRequestPlan;
+use crate::thinking::SeparateThinkingRequestPlan;
 
 /// An external engine that takes requests.
 pub struct RunningEngine {
@@ -101,7 +101,7 @@ impl RunningEngine {
             if job.sampling.echo {
                 return answer.run_with_prompt_logprobs(job).await;
             }
-            if let Some(thinking) = ThinkingRequestPlan::for_job(job, self) {
+            if let Some(thinking) = SeparateThinkingRequestPlan::for_job(job, self) {
                 return thinking.run(job, &mut answer).await;
             }
             self.check_grammar_applies(job)?;

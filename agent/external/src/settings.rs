@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_common::wire::external::{ExternalEngineKind, ExternalEngineOffer, ExternalEngineOffers};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -50,7 +50,7 @@ pub struct Settings {
 }
 
 /// The most GPUs of a server.
-const MAX_GPUS_PER_SERVER: u32 = 64;
+const MAX_GPUS_PER_HOST: u32 = 64;
 const DEFAULT_GROUP_PORT: u16 = 29_500;
 pub(crate) const DEFAULT_HANG_TIMEOUT_S: u32 = 120;
 
@@ -86,9 +86,9 @@ impl Settings {
             );
         }
         ensure!(
-            self.cards.iter().all(|gpu| *gpu < MAX_GPUS_PER_SERVER),
+            self.cards.iter().all(|gpu| *gpu < MAX_GPUS_PER_HOST),
             "cards: use 0 to {}",
-            MAX_GPUS_PER_SERVER - 1
+            MAX_GPUS_PER_HOST - 1
         );
         for option in self.options.iter().flatten() {
             let is_word = option
@@ -140,7 +140,7 @@ impl Settings {
 pub fn offers(engines: &BTreeMap<String, Settings>) -> ExternalEngineOffers {
     let offers = engines
         .iter()
-        .map(|(name, settings)| (name.clone(), Tagged(settings.offer())));
+        .map(|(name, settings)| (name.clone(), Extensible(settings.offer())));
     ExternalEngineOffers {
         engines: offers.collect(),
     }

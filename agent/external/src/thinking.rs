@@ -16,13 +16,13 @@ const FORCE_TOKEN_LOGIT_BIAS: f32 = 100.0;
 const THINKING_CLOSE_LOOKBACK_TOKENS: usize = 3;
 
 /// How to divide one answer into requests for its thinking and for the rest.
-pub struct ThinkingRequestPlan {
+pub struct SeparateThinkingRequestPlan {
     parts: ThinkingGrammarParts,
     open_tokens: Vec<TokenId>,
     close_token: TokenId,
 }
 
-impl ThinkingRequestPlan {
+impl SeparateThinkingRequestPlan {
     /// `None` if the engine can take the job as a whole.
     pub fn for_job(job: &WorkerJob, engine: &RunningEngine) -> Option<Self> {
         let parts = ThinkingGrammarParts::from_grammar(job.sampling.grammar.as_ref()?)?;

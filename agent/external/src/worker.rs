@@ -12,8 +12,8 @@ use izar_common::health::WorkerLoad;
 use izar_common::id::NumericsId;
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::external::ExternalEngineKind;
-use izar_common::wire::pixels::PixelBuffer;
-use izar_common::wire::worker::{AgentToWorker, MAX_REASON_CHARS, WorkerToAgent};
+use izar_common::wire::pixels::ReceivedJobPixels;
+use izar_common::wire::worker::{AgentToWorker, MAX_FAILURE_REASON_CHARS, WorkerToAgent};
 use izar_common::wire::{FrameReader, FrameWriter};
 use izar_text::ModelTokenizer;
 use izar_text::grammar::GrammarCompiler;
@@ -24,10 +24,10 @@ use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::dialect::{EngineLaunchConfig, EngineProperties, VLLM_IMAGE_FLAG};
+use crate::dialect::{EngineLaunchConfig, EngineProperties, VLLM_IMAGE_INPUT_FLAG};
 use crate::exit_cause::EngineExitCause;
 use crate::files::StoredModelFiles;
-use crate::group::GroupMemberConnections;
+use crate::group::EngineGroupConnections;
 use crate::http::EngineClient;
 use crate::job::{GrammarSupport, RunningEngine};
 use crate::settings::{DEFAULT_HANG_TIMEOUT_S, Settings};
@@ -97,7 +97,7 @@ async fn serve(stream: UnixStream, setup: &ExternalWorkerSetup) -> anyhow::Resul
     };
     let reason = format!("{error:#}")
         .chars()
-        .take(MAX_REASON_CHARS)
+        .take(MAX_FAILURE_REASON_CHARS)
         .collect();
     Ok(worker
         .agent
@@ -110,8 +110,8 @@ impl ExternalWorker<'_> {
         let Some(AgentToWorker::Load {
             manifest,
             files,
-            text: Some(text_bundle),
-            engine: options,
+            text_bundle: Some(text_bundle),
+            engine_options: options,
             key,
             ..
         }) = self.inbox.recv().await
@@ -186,7 +186,7 @@ impl ExternalWorker<'_> {
         let folder = private_folder.join("model");
         let model = tokio::task::spawn_blocking(move || model.link_into(&folder)).await??;
 
-        let mut members = GroupMemberConnections::default();
+        let mut members = EngineGroupConnections::default();
         if let Some(group) = options.group() {
             self.report_starting(format!(
                 "waiting for all {} servers to meet at {}",
@@ -194,7 +194,7 @@ impl ExternalWorker<'_> {
                 group.head
             ))
             .await?;
-            members = GroupMemberConnections::rendezvous(group, revision).await?;
+            members = EngineGroupConnections::rendezvous(group, revision).await?;
         }
 
         self.report_starting(format!("starting {}", settings.kind))
@@ -205,7 +205,7 @@ impl ExternalWorker<'_> {
             .map_or("127.0.0.1".into(), |address| address.to_string());
         let needs_image_flag = settings.kind == ExternalEngineKind::Vllm
             && tokenizer.image_processor().is_some()
-            && launch::supports_flag(settings, VLLM_IMAGE_FLAG).await?;
+            && launch::supports_flag(settings, VLLM_IMAGE_INPUT_FLAG).await?;
         let (child, client) = launch::start(
             settings,
             &EngineLaunchConfig {
@@ -250,7 +250,7 @@ impl ExternalWorker<'_> {
             .await?;
         let (event_sender, mut event_receiver) = mpsc::channel(WORKER_CHANNEL_CAPACITY);
         let mut jobs = HashMap::new();
-        let mut pixels = PixelBuffer::default();
+        let mut pixels = ReceivedJobPixels::default();
         let mut tick = interval(Duration::from_millis(HANG_CHECK_INTERVAL_MS.into()));
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

@@ -23,7 +23,7 @@ pub trait AllReduce: std::fmt::Debug + Send + Sync {
     }
 
     /// All-reduces the output of `forward`, and adds the `residual` once. `is_first_rank` is true on exactly one rank.
-    fn all_reduce_onto(
+    fn all_reduce_add_residual(
         &self,
         ops: &DeviceOps,
         is_first_rank: bool,

@@ -39,6 +39,7 @@ mod gpu;
 mod inputs;
 #[cfg(feature = "gpu")]
 mod kv_cache;
+pub mod launch_errors;
 #[cfg(feature = "gpu")]
 mod linear;
 #[cfg(feature = "gpu")]
@@ -57,7 +58,6 @@ mod prequantized;
 mod radix;
 #[cfg(feature = "gpu")]
 mod recurrent;
-pub mod refusals;
 #[cfg(feature = "gpu")]
 mod residual_streams;
 #[cfg(feature = "gpu")]
@@ -98,7 +98,7 @@ pub use {
     matrix::{GpuMatrix, MatrixStackBuilder, WeightEncoding},
     recurrent::{GpuDeltaRule, GpuStateSlotTable},
     step::{GpuAttentionMetadata, GpuStepRunner, bucket_rows},
-    windowed::RopeMode,
+    windowed::InPlaceRopeOp,
 };
 
 /// Whether this build can use NVIDIA GPUs.
@@ -288,7 +288,7 @@ pub fn set_environment() {
 /// Whether a GPU of this process has stopped using its tensor cores, which changes its results.
 pub fn has_fallen_back() -> bool {
     #[cfg(feature = "gpu")]
-    return check::TENSOR_CORES_DISABLED.load(std::sync::atomic::Ordering::Relaxed);
+    return check::ARE_TENSOR_CORES_DISABLED.load(std::sync::atomic::Ordering::Relaxed);
     #[cfg(not(feature = "gpu"))]
     false
 }
@@ -307,7 +307,7 @@ pub fn catch_gpu_errors<T>(step: impl FnOnce() -> T) -> Result<T, Error> {
             .downcast::<Error>()
             .unwrap_or_else(|other| resume_unwind(other))
     })?;
-    refusals::check().map(|()| result)
+    launch_errors::check().map(|()| result)
 }
 
 /// The message of a panic, which is how the faults of a device appear.

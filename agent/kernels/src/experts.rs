@@ -17,7 +17,7 @@ use crate::cpu::scaling::ProfileSection;
 #[cfg(feature = "gpu")]
 use crate::cuda;
 use crate::host::{add_scaled, sigmoid, softmax, top_k_indexes};
-use crate::score_replay::{ScoreHook, ScorerKind};
+use crate::score_replay::{ScoreReplayHook, TopKScorerKind};
 use crate::{ComputeBackend, DeviceOps, GatedMlp, Linear, LinearInput, cpu, values};
 
 /// The router, the routed experts and the shared expert of a layer.
@@ -44,14 +44,14 @@ pub struct MoeRouter {
 
 #[derive(Debug)]
 enum RoutedExperts {
-    Host(HostExperts),
+    Host(HostRoutedExperts),
     #[cfg(feature = "gpu")]
     Gpu(Box<cuda::GpuExperts>),
 }
 
 /// Routed experts whose routing runs on the host.
 #[derive(Debug)]
-struct HostExperts {
+struct HostRoutedExperts {
     config: config::MoeSpec,
     bias: Option<Vec<f32>>,
     hash_table: Option<Vec<u32>>,
@@ -71,7 +71,7 @@ impl MoeLayer {
         shared: Option<GatedMlp>,
         make_error: impl Fn(&dyn Display) -> E,
     ) -> Result<Self, E> {
-        let host_experts = HostExperts {
+        let host_experts = HostRoutedExperts {
             config: router.config,
             bias: router.bias,
             hash_table: router.hash_table,
@@ -86,7 +86,12 @@ impl MoeLayer {
     }
 
     /// Computes the block and adds it to `residual`. Both `x` and `residual` are `[rows, hidden]`.
-    pub fn forward_onto(&self, ops: &DeviceOps, x: LinearInput, residual: Tensor<2>) -> Tensor<2> {
+    pub fn forward_add_residual(
+        &self,
+        ops: &DeviceOps,
+        x: LinearInput,
+        residual: Tensor<2>,
+    ) -> Tensor<2> {
         let _section = ProfileSection::Experts.enter();
         match &self.routed {
             RoutedExperts::Host(host_experts) => {
@@ -108,10 +113,14 @@ impl MoeLayer {
             }
             #[cfg(feature = "gpu")]
             RoutedExperts::Gpu(experts) => {
-                let sum =
-                    experts.forward_onto(x.clone(), self.router.forward(x.clone()), None, residual);
+                let sum = experts.forward_add_residual(
+                    x.clone(),
+                    self.router.forward(x.clone()),
+                    None,
+                    residual,
+                );
                 match &self.shared {
-                    Some(shared) => shared.forward_onto(ops, x, sum),
+                    Some(shared) => shared.forward_add_residual(ops, x, sum),
                     None => sum,
                 }
             }
@@ -157,12 +166,12 @@ impl MoeLayer {
             Some(shared) => shared.forward(ops, x.clone()),
             None => self.router.on_gpu().gpu().zeros(x.rows.dims()),
         };
-        experts.forward_onto(x.clone(), self.router.forward(x), Some(tokens), shared)
+        experts.forward_add_residual(x.clone(), self.router.forward(x), Some(tokens), shared)
     }
 
     fn add_shared_expert(&self, ops: &DeviceOps, x: &[f32], residual: Vec<f32>) -> Vec<f32> {
         match &self.shared {
-            Some(shared) => shared.forward_onto_host(ops, x, residual),
+            Some(shared) => shared.forward_add_residual_on_host(ops, x, residual),
             None => residual,
         }
     }
@@ -184,15 +193,17 @@ impl RoutedExperts {
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
     fn load<E>(
         ops: &DeviceOps,
-        host_experts: HostExperts,
+        host_experts: HostRoutedExperts,
         experts: impl ExactSizeIterator<Item = Result<GatedMlp, E>>,
         make_error: impl Fn(&dyn Display) -> E,
     ) -> Result<Self, E> {
         match &ops.backend {
-            ComputeBackend::Reference | ComputeBackend::Cpu(_) => Ok(Self::Host(HostExperts {
-                experts: experts.collect::<Result<_, _>>()?,
-                ..host_experts
-            })),
+            ComputeBackend::Reference | ComputeBackend::Cpu(_) => {
+                Ok(Self::Host(HostRoutedExperts {
+                    experts: experts.collect::<Result<_, _>>()?,
+                    ..host_experts
+                }))
+            }
             #[cfg(feature = "gpu")]
             ComputeBackend::Gpu(gpu) => {
                 let mut swiglu_limit = None;
@@ -223,7 +234,7 @@ impl RoutedExperts {
     }
 }
 
-impl HostExperts {
+impl HostRoutedExperts {
     /// The weighted sum of each row's experts. Only a layer with a hash table or two biases needs the `tokens`.
     fn route_and_sum(
         &self,
@@ -233,7 +244,7 @@ impl HostExperts {
         tokens: &[TokenId],
     ) -> Vec<f32> {
         let config = &self.config;
-        let hook = ScoreHook::for_scorer(ScorerKind::Router);
+        let hook = ScoreReplayHook::for_scorer(TopKScorerKind::Router);
         let hidden = x.len() * config.count / logits.len();
         let rows = logits.chunks_exact_mut(config.count).enumerate();
         let chosen = pool::map(rows, |(row, logits)| {

@@ -24,12 +24,12 @@ use super::cpu::{as_f32_slice, make_contiguous, pool, recycle_tensor, rows, tens
 use super::host::{add_scaled, inverse_rms};
 pub use attention::{PackedSequences, attend};
 pub use projection::{
-    FrozenLinear, FrozenProjection, LOGIT_CHUNK_ROWS, ThrottleHook, cross_entropy,
+    FrozenLinear, FrozenProjection, LOGIT_CHUNK_ROWS, TrainingThrottleHook, cross_entropy,
     project_with_lora,
 };
 
 /// The rows in one task of the thread pool.
-const ROWS_PER_TASK: usize = 16;
+const GRADIENT_ROWS_PER_POOL_TASK: usize = 16;
 
 /// Returns the gradient of each input, from the inputs and the gradient of the result.
 type BackwardFn<const N: usize> = dyn Fn([&[f32]; N], &[f32]) -> [Vec<f32>; N] + Send + Sync;
@@ -142,11 +142,17 @@ fn map_rows(x: &[f32], width: usize, change: impl Fn(usize, &mut [f32]) + Sync) 
 /// Lets `write` fill each row of a new matrix, on all threads.
 fn make_rows(rows: usize, width: usize, write: impl Fn(usize, &mut [f32]) + Sync) -> Vec<f32> {
     let mut out = take_buffer(rows * width);
-    pool::for_each_chunk(&mut out, ROWS_PER_TASK * width, |task, chunk| {
-        for (row, out) in (task * ROWS_PER_TASK..).zip(chunk.chunks_exact_mut(width)) {
-            write(row, out);
-        }
-    });
+    pool::for_each_chunk(
+        &mut out,
+        GRADIENT_ROWS_PER_POOL_TASK * width,
+        |task, chunk| {
+            for (row, out) in
+                (task * GRADIENT_ROWS_PER_POOL_TASK..).zip(chunk.chunks_exact_mut(width))
+            {
+                write(row, out);
+            }
+        },
+    );
     out
 }
 

@@ -16,9 +16,9 @@ pub mod cuda;
 pub mod dry_run;
 pub mod experts;
 mod gates;
+pub mod gpu_counters;
 pub mod gradients;
 pub mod host;
-pub mod ledger;
 mod linear;
 mod logits;
 mod lora;
@@ -47,7 +47,7 @@ pub use cpu::attention::{BLOCK_TOKENS, GqaShape, MlaShape, SequenceSpan};
 use cpu::isa::Isa;
 use cpu::pack::PackedWeights;
 pub use cpu::pack::{PackedWeightFormat, WeightRow};
-use cpu::sparse::{CachedKey, SparseKeyLookup};
+use cpu::sparse::{AttentionKeySlice, SparseAttentionKeyAccessor};
 pub use cpu::{KvCacheFormat, QkNorms};
 pub use izar_cpu as cpu;
 pub use linear::{GatedMlp, Linear, LinearInput, PerHeadLinear};
@@ -55,7 +55,7 @@ pub use logits::Logits;
 pub use lora::LoraWeights;
 pub use reference::{tensor, values};
 pub use sampling::{GpuSamplingParams, LogitEdit};
-pub use steps::StepRunner;
+pub use steps::GraphStepRunner;
 pub use unpaged_cache::UnpagedKvCache;
 
 /// The version of the CPU's kernels, part of the numerics id. Increase it with every change that affects
@@ -289,11 +289,11 @@ impl DeviceOps {
             ComputeBackend::Reference => {
                 let cos = self.tensor(cos.clone(), shape);
                 let sin = self.tensor(sin.clone(), shape);
-                BackendMetadata::Reference(reference::ReferenceRope::new(cos, sin))
+                BackendAttentionMetadata::Reference(reference::ReferenceRope::new(cos, sin))
             }
-            ComputeBackend::Cpu(_) => BackendMetadata::Host,
+            ComputeBackend::Cpu(_) => BackendAttentionMetadata::Host,
             #[cfg(feature = "gpu")]
-            ComputeBackend::Gpu(_) => BackendMetadata::Host,
+            ComputeBackend::Gpu(_) => BackendAttentionMetadata::Host,
         };
         AttentionMetadata {
             step: Arc::new(cpu::StepPositions { spans, cos, sin }),
@@ -322,7 +322,7 @@ impl DeviceOps {
     pub fn prepare_mla(
         &self,
         shape: MlaShape,
-        projections: MlaProjections<'_>,
+        projections: MlaProjectedInputs<'_>,
         metadata: &AttentionMetadata,
     ) -> (Tensor<3>, Tensor<2>) {
         match &self.backend {
@@ -351,7 +351,7 @@ impl DeviceOps {
     fn prepare_mla_unfused(
         &self,
         shape: MlaShape,
-        projections: MlaProjections<'_>,
+        projections: MlaProjectedInputs<'_>,
         metadata: &AttentionMetadata,
     ) -> (Tensor<3>, Tensor<2>) {
         let [rows, _, query_width] = projections.queries.dims();
@@ -488,9 +488,9 @@ impl DeviceOps {
         sinks: Option<&[f32]>,
         out: &mut [f32],
     ) {
-        let keys = SparseKeyLookup {
+        let keys = SparseAttentionKeyAccessor {
             counts: &[keys.len()],
-            get: &|_, key| CachedKey::F32(keys[key]),
+            get: &|_, key| AttentionKeySlice::F32(keys[key]),
         };
         self.attend_rows(shape, Some(queries), keys, sinks, out);
     }
@@ -500,9 +500,9 @@ impl DeviceOps {
     pub fn index_scores(&self, queries: &[f32], weights: &[f32], keys: &[f32]) -> Vec<f32> {
         let dim = queries.len() / weights.len();
         let mut scores = vec![0.0; keys.len() / dim];
-        let keys = SparseKeyLookup {
+        let keys = SparseAttentionKeyAccessor {
             counts: &[scores.len()],
-            get: &|_, key| CachedKey::F32(&keys[key * dim..][..dim]),
+            get: &|_, key| AttentionKeySlice::F32(&keys[key * dim..][..dim]),
         };
         self.score_rows(queries, weights, keys, &mut scores);
         scores
@@ -545,7 +545,7 @@ pub struct LayerNorm {
 }
 
 /// The projections that MLA starts from.
-pub struct MlaProjections<'a> {
+pub struct MlaProjectedInputs<'a> {
     /// `[rows, heads, dim]`. The last channels of each head are rotated.
     pub queries: Tensor<3>,
     /// The queries' other channels, absorbed into the latent space, `[rows, heads, value_dim]`.
@@ -563,14 +563,14 @@ pub struct MlaProjections<'a> {
 #[derive(Debug, Clone)]
 pub struct AttentionMetadata {
     step: Arc<cpu::StepPositions>,
-    backend: BackendMetadata,
+    backend: BackendAttentionMetadata,
 }
 
 /// What a backend has made of a step's positions and angles.
 #[derive(Debug, Clone)]
 #[allow(clippy::large_enum_variant, reason = "a step has only one")]
-enum BackendMetadata {
-    /// Nothing: the CPU's kernels read them in place, and a GPU gets its copy in [`StepRunner::run`].
+enum BackendAttentionMetadata {
+    /// Nothing: the CPU's kernels read them in place, and a GPU gets its copy in [`GraphStepRunner::run`].
     Host,
     Reference(reference::ReferenceRope),
     #[cfg(feature = "gpu")]
@@ -581,17 +581,17 @@ impl AttentionMetadata {
     pub fn spans(&self) -> &[SequenceSpan] {
         &self.step.spans
     }
-    /// The step's copy on the GPU, which [`cuda::StepRunner`] has made.
+    /// The step's copy on the GPU, which [`cuda::GraphStepRunner`] has made.
     #[cfg(feature = "gpu")]
     pub fn on_gpu(&self) -> &cuda::GpuAttentionMetadata {
-        let BackendMetadata::Gpu(metadata) = &self.backend else {
+        let BackendAttentionMetadata::Gpu(metadata) = &self.backend else {
             unreachable!("the step is on the GPU")
         };
         metadata
     }
 
     fn rotation(&self) -> &reference::ReferenceRope {
-        let BackendMetadata::Reference(rotation) = &self.backend else {
+        let BackendAttentionMetadata::Reference(rotation) = &self.backend else {
             unreachable!("a model has plans of its own backend")
         };
         rotation

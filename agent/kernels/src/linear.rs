@@ -80,9 +80,9 @@ impl Linear {
         device: &Device,
     ) -> Self {
         let layout = if *device == Device::flex() {
-            reference::WeightStackLayout::per_thread(rayon::current_num_threads())
+            reference::LinearWeightLayout::per_thread(rayon::current_num_threads())
         } else {
-            reference::WeightStackLayout::single_matrix()
+            reference::LinearWeightLayout::single_matrix()
         };
         let linear = reference::ReferenceLinear::new(
             &packed.unpacked(),
@@ -154,7 +154,7 @@ impl Linear {
     }
 
     /// Applies the layer and adds the result to `residual`, `[rows, outputs]`.
-    pub fn forward_onto(&self, x: Tensor<2>, residual: Tensor<2>) -> Tensor<2> {
+    pub fn forward_add_residual(&self, x: Tensor<2>, residual: Tensor<2>) -> Tensor<2> {
         match self {
             Self::Cpu { isa, layer } => cpu::linear(*isa, x, Some(residual), layer),
             Self::Reference { linear, .. } => linear.forward(x) + residual,
@@ -207,7 +207,7 @@ impl Linear {
     }
 
     /// Like [`Linear::embed`], for a table that has only the tokens in `vocab_shard`. Others get zeros. Within
-    /// [`super::StepRunner::run`], pass the `metadata`: it has a GPU's copy of the tokens. A GPU adds rows until they
+    /// [`super::GraphStepRunner::run`], pass the `metadata`: it has a GPU's copy of the tokens. A GPU adds rows until they
     /// fill a bucket.
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
     pub fn embed_tokens(
@@ -340,9 +340,9 @@ impl PerHeadLinear {
 }
 
 impl GatedMlp {
-    /// Like [`GatedMlp::forward_onto`], in host memory. Other threads would wait while tensors are made and taken
+    /// Like [`GatedMlp::forward_add_residual`], in host memory. Other threads would wait while tensors are made and taken
     /// apart.
-    pub(crate) fn forward_onto_host(
+    pub(crate) fn forward_add_residual_on_host(
         &self,
         ops: &DeviceOps,
         x: &[f32],
@@ -351,7 +351,7 @@ impl GatedMlp {
         let hidden = self.gate_up.inputs();
         let Linear::Cpu { isa, layer: down } = &self.down else {
             let [x, residual] = [x.to_vec(), residual].map(|rows| ops.padded_tensor(rows, hidden));
-            return values(self.forward_onto(ops, x.into(), residual));
+            return values(self.forward_add_residual(ops, x.into(), residual));
         };
         let width = down.weights.inputs();
         let mut gate_up_values = self.gate_up.forward_on_host(ops, x);
@@ -371,8 +371,14 @@ impl GatedMlp {
         self.down.forward(self.activate(ops, x.into()))
     }
     /// Computes the block and adds it to `residual`.
-    pub fn forward_onto(&self, ops: &DeviceOps, x: LinearInput, residual: Tensor<2>) -> Tensor<2> {
-        self.down.forward_onto(self.activate(ops, x), residual)
+    pub fn forward_add_residual(
+        &self,
+        ops: &DeviceOps,
+        x: LinearInput,
+        residual: Tensor<2>,
+    ) -> Tensor<2> {
+        self.down
+            .forward_add_residual(self.activate(ops, x), residual)
     }
 
     pub fn bytes(&self) -> usize {

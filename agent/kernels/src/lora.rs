@@ -12,7 +12,7 @@ use crate::cpu::small_matmul::{MatrixView, matmul_add, matmul_transposed};
 use crate::{ComputeBackend, DeviceOps, LinearInput, values};
 
 /// The most rows in one task of the thread pool.
-const MAX_TASK_ROWS: usize = 8;
+const MAX_LORA_ROWS_PER_TASK: usize = 8;
 
 /// An environment variable for tests: a smaller budget for adapters, in bytes.
 const ADAPTER_BUDGET_ENV_VAR: &str = "IZAR_ADAPTER_BYTES";
@@ -118,8 +118,10 @@ impl DeviceOps {
             let segment_out = remaining
                 .split_off_mut(rows.start * outputs..)
                 .expect("each row has a result");
-            let x = x[rows.start * inputs..rows.end * inputs].chunks(MAX_TASK_ROWS * inputs);
-            let out = segment_out[..rows.len() * outputs].chunks_mut(MAX_TASK_ROWS * outputs);
+            let x =
+                x[rows.start * inputs..rows.end * inputs].chunks(MAX_LORA_ROWS_PER_TASK * inputs);
+            let out =
+                segment_out[..rows.len() * outputs].chunks_mut(MAX_LORA_ROWS_PER_TASK * outputs);
             tasks.extend(
                 x.zip(out)
                     .map(|(x, out)| (*loras, MatrixView::new(x, inputs), out)),

@@ -123,8 +123,8 @@ impl PatchKvCache {
             PatchKvStorage::Reference(chunks) => {
                 let split_heads = |x: Tensor<2>, first: usize| {
                     let rows = x.dims()[0];
-                    let split_heads = x.slice(s![.., first..first + width]);
-                    split_heads.reshape([rows, heads, dim])
+                    let part = x.slice(s![.., first..first + width]);
+                    part.reshape([rows, heads, dim])
                 };
                 let keys_values = Tensor::cat(chunks.clone(), 0);
                 let queries = split_heads(qkv, 0)

@@ -22,7 +22,7 @@ pub fn tensor<const D: usize>(values: Vec<f32>, shape: [usize; D], device: &Devi
 pub fn values<const D: usize>(tensor: Tensor<D>) -> Vec<f32> {
     #[cfg(feature = "gpu")]
     if tensor.device() != Device::flex() {
-        super::ledger::record_sync(4 * tensor.shape().num_elements());
+        super::gpu_counters::record_sync(4 * tensor.shape().num_elements());
     }
     tensor
         .into_data()
@@ -32,13 +32,13 @@ pub fn values<const D: usize>(tensor: Tensor<D>) -> Vec<f32> {
 
 /// The layout of a layer's weights.
 #[derive(Debug, Clone, Copy)]
-pub struct WeightStackLayout {
+pub struct LinearWeightLayout {
     max_stacks: usize,
     /// Outputs in a block; `None` puts all outputs into one.
     block_outputs: Option<usize>,
 }
 
-impl WeightStackLayout {
+impl LinearWeightLayout {
     /// Blocks, with a stack of them for each thread of a CPU.
     pub fn per_thread(threads: usize) -> Self {
         Self {
@@ -81,7 +81,7 @@ impl ReferenceLinear {
         rows: &[f32],
         outputs: usize,
         inputs: usize,
-        layout: WeightStackLayout,
+        layout: LinearWeightLayout,
         device: &Device,
     ) -> Self {
         assert_eq!(rows.len(), outputs * inputs, "weights fill their shape");
@@ -599,9 +599,9 @@ mod tests {
             })
             .collect();
         for (shape, stacks) in [
-            (WeightStackLayout::per_thread(1), 1),
-            (WeightStackLayout::per_thread(3), 3),
-            (WeightStackLayout::single_matrix(), 1),
+            (LinearWeightLayout::per_thread(1), 1),
+            (LinearWeightLayout::per_thread(3), 3),
+            (LinearWeightLayout::single_matrix(), 1),
         ] {
             let linear = ReferenceLinear::new(&rows, outputs, inputs, shape, &device);
             assert_eq!(linear.stacks.len(), stacks);
@@ -626,7 +626,7 @@ mod tests {
             &[1.0, 2.0],
             2,
             1,
-            WeightStackLayout::single_matrix(),
+            LinearWeightLayout::single_matrix(),
             &device,
         )
         .with_bias(vec![10.0, 20.0], &device);

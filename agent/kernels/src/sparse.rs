@@ -12,7 +12,7 @@ use izar_formats::model::config;
 
 use crate::cpu::memory::zeros;
 use crate::cpu::scaling::ProfileSection;
-use crate::cpu::sparse::CachedKey;
+use crate::cpu::sparse::AttentionKeySlice;
 #[cfg(feature = "gpu")]
 use crate::cuda;
 use crate::host::top_k_indexes;
@@ -114,15 +114,19 @@ impl SparseKvCache {
     }
 
     /// Clears and copies blocks before a step.
-    pub fn prepare_blocks(&mut self, cleared: &[u32], copied: &[(u32, u32)]) {
+    pub fn prepare_blocks(&mut self, blocks_to_clear: &[u32], block_copies: &[(u32, u32)]) {
         let size = BLOCK_TOKENS.div_ceil(self.ratio) * self.width;
         match &mut self.storage {
-            SparseKvStorage::F16(numbers) => clear_and_copy_blocks(numbers, size, cleared, copied),
-            SparseKvStorage::F32(numbers) => clear_and_copy_blocks(numbers, size, cleared, copied),
+            SparseKvStorage::F16(numbers) => {
+                clear_and_copy_blocks(numbers, size, blocks_to_clear, block_copies)
+            }
+            SparseKvStorage::F32(numbers) => {
+                clear_and_copy_blocks(numbers, size, blocks_to_clear, block_copies)
+            }
             #[cfg(feature = "gpu")]
             SparseKvStorage::Gpu(kv_cache) => {
-                kv_cache.clear_blocks(cleared);
-                kv_cache.copy_blocks(copied);
+                kv_cache.clear_blocks(blocks_to_clear);
+                kv_cache.copy_blocks(block_copies);
             }
         }
     }
@@ -160,7 +164,7 @@ impl SparseKvCache {
     }
 
     /// An entry of the sequence with this `block_table`. Not on a GPU.
-    fn get(&self, block_table: &[u32], entry: usize) -> CachedKey<'_> {
+    fn get(&self, block_table: &[u32], entry: usize) -> AttentionKeySlice<'_> {
         // With a constant ratio there are no divisions, which take a third as long as scoring the entry.
         let slot = match self.ratio {
             1 => Self::slot(1, block_table, entry),
@@ -170,10 +174,10 @@ impl SparseKvCache {
         };
         match &self.storage {
             SparseKvStorage::F16(numbers) => {
-                CachedKey::F16(&numbers[slot * self.width..][..self.width])
+                AttentionKeySlice::F16(&numbers[slot * self.width..][..self.width])
             }
             SparseKvStorage::F32(numbers) => {
-                CachedKey::F32(&numbers[slot * self.width..][..self.width])
+                AttentionKeySlice::F32(&numbers[slot * self.width..][..self.width])
             }
             #[cfg(feature = "gpu")]
             SparseKvStorage::Gpu(_) => unreachable!("a GPU reads its entries itself"),
@@ -204,11 +208,13 @@ impl IndexerProjections {
 }
 
 impl SparseMla {
-    pub fn prepare_blocks(&mut self, cleared: &[u32], copied: &[(u32, u32)]) {
+    pub fn prepare_blocks(&mut self, blocks_to_clear: &[u32], block_copies: &[(u32, u32)]) {
         if let Some(indexer) = &mut self.indexer {
-            indexer.key_cache.prepare_blocks(cleared, copied);
+            indexer
+                .key_cache
+                .prepare_blocks(blocks_to_clear, block_copies);
         }
-        self.kv_cache.prepare_blocks(cleared, copied);
+        self.kv_cache.prepare_blocks(blocks_to_clear, block_copies);
     }
 
     /// Like [`DeviceOps::attend_mla`], for the positions that the indexer selects. Its `inputs` are the layer's own,
@@ -220,12 +226,15 @@ impl SparseMla {
         queries: Tensor<3>,
         new_kv: Tensor<2>,
         metadata: &AttentionMetadata,
-        selection: &mut Option<TopKPositions>,
+        top_k_positions: &mut Option<TopKPositions>,
     ) -> Tensor<3> {
         if let Some(indexer) = &mut self.indexer {
-            *selection = Some(indexer.select(ops, inputs, metadata));
+            *top_k_positions = Some(indexer.select(ops, inputs, metadata));
         }
-        match selection.as_ref().expect("the first layer has an indexer") {
+        match top_k_positions
+            .as_ref()
+            .expect("the first layer has an indexer")
+        {
             TopKPositions::Host(selected) => {
                 self.attend_on_host(ops, queries, new_kv, selected, metadata)
             }
@@ -395,14 +404,14 @@ fn row_locations(metadata: &AttentionMetadata) -> Vec<(&[u32], usize)> {
 fn clear_and_copy_blocks<T: Copy + Default>(
     numbers: &mut [T],
     block_len: usize,
-    cleared: &[u32],
-    copied: &[(u32, u32)],
+    blocks_to_clear: &[u32],
+    block_copies: &[(u32, u32)],
 ) {
     let block_range = |block: &u32| *block as usize * block_len..(*block as usize + 1) * block_len;
-    cleared
+    blocks_to_clear
         .iter()
         .for_each(|block| numbers[block_range(block)].fill(T::default()));
-    copied
+    block_copies
         .iter()
         .for_each(|(from, to)| numbers.copy_within(block_range(from), block_range(to).start));
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use izar_common::wire::agent::ComputeDevice;
 
 /// The environment variable with the timeout in seconds. An agent sets it for its workers.
-pub const GPU_TIMEOUT_ENV_VAR: &str = "IZAR_CARD_TIMEOUT_S";
+pub const STARTUP_STAGE_TIMEOUT_ENV: &str = "IZAR_CARD_TIMEOUT_S";
 
 /// The environment variable that turns CUDA graphs off with 0. An agent sets it for its workers.
 pub const CUDA_GRAPHS_ENV_VAR: &str = "IZAR_CARD_GRAPHS";
@@ -32,13 +32,13 @@ pub const STARTUP_TIMEOUT_RANGE_S: std::ops::RangeInclusive<u64> = 1..=86_400;
 /// A matrix may take this many timeouts to reach the GPU: one core converts the largest in minutes.
 const WEIGHT_UPLOAD_TIMEOUT_FACTOR: u32 = 10;
 
-type StartupListener = Box<dyn Fn(StartupEvent) + Send>;
+type GpuStartupEventCallback = Box<dyn Fn(ModelStartupEvent) + Send>;
 
-static STARTUP_LISTENER: Mutex<Option<StartupListener>> = Mutex::new(None);
+static GPU_STARTUP_LISTENER: Mutex<Option<GpuStartupEventCallback>> = Mutex::new(None);
 static WEIGHT_UPLOAD_COUNT: AtomicU64 = AtomicU64::new(0);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StartupEvent {
+pub enum ModelStartupEvent {
     Began(String),
     Ended(String, Duration),
     /// A fast path has failed its check, and a slower one replaces it.
@@ -57,15 +57,15 @@ pub struct StartupStageGuard {
 }
 
 /// Sends the events of this process to `listener`.
-pub fn set_listener(listener: impl Fn(StartupEvent) + Send + 'static) {
-    *STARTUP_LISTENER
+pub fn set_listener(listener: impl Fn(ModelStartupEvent) + Send + 'static) {
+    *GPU_STARTUP_LISTENER
         .lock()
         .unwrap_or_else(PoisonError::into_inner) = Some(Box::new(listener));
 }
 
 /// The timeout that the environment sets, or the default.
 pub fn timeout() -> anyhow::Result<Duration> {
-    let Some(text) = std::env::var_os(GPU_TIMEOUT_ENV_VAR) else {
+    let Some(text) = std::env::var_os(STARTUP_STAGE_TIMEOUT_ENV) else {
         return Ok(DEFAULT_STARTUP_STAGE_TIMEOUT);
     };
     match text.to_string_lossy().parse() {
@@ -73,7 +73,7 @@ pub fn timeout() -> anyhow::Result<Duration> {
             Ok(Duration::from_secs(seconds))
         }
         _ => anyhow::bail!(
-            "{GPU_TIMEOUT_ENV_VAR}: {text:?} is not a number of seconds from 1 to {}",
+            "{STARTUP_STAGE_TIMEOUT_ENV}: {text:?} is not a number of seconds from 1 to {}",
             STARTUP_TIMEOUT_RANGE_S.end()
         ),
     }
@@ -113,16 +113,16 @@ pub fn record_upload() {
     WEIGHT_UPLOAD_COUNT.fetch_add(1, Relaxed);
 }
 
-pub fn report(event: StartupEvent) {
-    let listener = STARTUP_LISTENER
+pub fn report(event: ModelStartupEvent) {
+    let listener = GPU_STARTUP_LISTENER
         .lock()
         .unwrap_or_else(PoisonError::into_inner);
     match (&*listener, event) {
         (Some(listener), event) => listener(event),
-        (None, StartupEvent::Began(_) | StartupEvent::Ended(..)) => {}
-        (None, StartupEvent::FellBack(reason)) => eprintln!("izar-agent: {reason}"),
-        (None, StartupEvent::Warning(reason)) => eprintln!("izar-agent: warning: {reason}"),
-        (None, StartupEvent::Failed(reason)) => {
+        (None, ModelStartupEvent::Began(_) | ModelStartupEvent::Ended(..)) => {}
+        (None, ModelStartupEvent::FellBack(reason)) => eprintln!("izar-agent: {reason}"),
+        (None, ModelStartupEvent::Warning(reason)) => eprintln!("izar-agent: warning: {reason}"),
+        (None, ModelStartupEvent::Failed(reason)) => {
             eprintln!("izar-agent: {reason}");
             crate::cuda::exit::immediately(1);
         }
@@ -145,10 +145,10 @@ fn begin_with_watchdog(
         ComputeDevice::Wgpu => Duration::MAX,
     };
     let name = format!("{device}: {action}");
-    report(StartupEvent::Began(name.clone()));
+    report(ModelStartupEvent::Began(name.clone()));
     let timeout_message = format!(
         "{name} {STAGE_TIMEOUT_MESSAGE} {} s; look for a fault with `nvidia-smi`, or raise \
-         engine.card_timeout_s ({GPU_TIMEOUT_ENV_VAR})",
+         engine.card_timeout_s ({STARTUP_STAGE_TIMEOUT_ENV})",
         limit.as_secs()
     );
     let (watcher, ended) = sync_channel(0);
@@ -156,7 +156,7 @@ fn begin_with_watchdog(
         let mut last_progress = progress();
         while ended.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
             if std::mem::replace(&mut last_progress, progress()) == last_progress {
-                return report(StartupEvent::Failed(timeout_message));
+                return report(ModelStartupEvent::Failed(timeout_message));
             }
         }
     });
@@ -170,6 +170,6 @@ fn begin_with_watchdog(
 impl Drop for StartupStageGuard {
     fn drop(&mut self) {
         let name = std::mem::take(&mut self.name);
-        report(StartupEvent::Ended(name, self.begun.elapsed()));
+        report(ModelStartupEvent::Ended(name, self.begun.elapsed()));
     }
 }

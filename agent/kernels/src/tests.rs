@@ -56,7 +56,7 @@ fn linear_layers_agree_in_every_format() {
             let x = ops.tensor(x.clone(), [7, 96]);
             let residual = ops.tensor(numbers(280, 4), [7, 40]);
             let mut out = values(linear.forward(x.clone()));
-            out.extend(values(linear.forward_onto(x, residual)));
+            out.extend(values(linear.forward_add_residual(x, residual)));
             out.extend(values(linear.embed(ops, [3, 39, 3].into_iter())));
             out
         });

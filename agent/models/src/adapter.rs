@@ -32,11 +32,11 @@ pub enum LoraTarget {
 pub struct LoraTargetShape {
     pub inputs: usize,
     /// The projections that the matmul fuses, in the order of their outputs.
-    pub projections: Vec<FusedProjection>,
+    pub projections: Vec<FusedMatmulPart>,
 }
 
 /// One of the projections that a matmul fuses.
-pub struct FusedProjection {
+pub struct FusedMatmulPart {
     /// The name of its tensors, without `.weight` or `.bias`.
     pub name: String,
     pub outputs: usize,
@@ -98,7 +98,7 @@ impl LoraTarget {
             ),
             Self::Down => (intermediate, "mlp", &[("down", hidden)]),
         };
-        let named = |(part, outputs): &(&str, usize)| FusedProjection {
+        let named = |(part, outputs): &(&str, usize)| FusedMatmulPart {
             name: format!("model.layers.{layer}.{block}.{part}_proj"),
             outputs: *outputs,
         };
@@ -158,7 +158,7 @@ impl LoraBaseModel {
             projections,
         } in self.target_shapes()
         {
-            for FusedProjection { name, outputs } in projections {
+            for FusedMatmulPart { name, outputs } in projections {
                 let found = shapes.remove(&name[..]);
                 if let Some(found) = found.filter(|found| *found != [outputs, inputs]) {
                     return mismatch(&format!(
@@ -266,7 +266,7 @@ impl RowAdapters {
                 .adapter
                 .as_ref()
                 .map(|lora| lora.lock_shards()[&rank].clone());
-            rows.extend(std::iter::repeat_n(shard, chunk.tokens));
+            rows.extend(std::iter::repeat_n(shard, chunk.token_count));
         }
         Self(rows)
     }
@@ -289,8 +289,8 @@ impl RowAdapters {
 }
 
 impl LayerAdapters<'_> {
-    /// Like [`GatedMlp::forward_onto`]. Models that can have adapters have no `swiglu_limit`.
-    pub fn forward_mlp_onto(
+    /// Like [`GatedMlp::forward_add_residual`]. Models that can have adapters have no `swiglu_limit`.
+    pub fn forward_mlp_add_residual(
         self,
         ops: &DeviceOps,
         mlp: &GatedMlp,
@@ -307,7 +307,7 @@ impl LayerAdapters<'_> {
         )
     }
 
-    /// Like [`Linear::forward`], or [`Linear::forward_onto`] if there is a `residual`.
+    /// Like [`Linear::forward`], or [`Linear::forward_add_residual`] if there is a `residual`.
     pub fn forward(
         self,
         ops: &DeviceOps,
@@ -317,7 +317,7 @@ impl LayerAdapters<'_> {
         residual: Option<Tensor<2>>,
     ) -> Tensor<2> {
         let base_output = match residual {
-            Some(residual) => linear.forward_onto(x.clone().into_tensor(), residual),
+            Some(residual) => linear.forward_add_residual(x.clone().into_tensor(), residual),
             None => linear.forward(x.clone()),
         };
         let mut segments = Vec::new();

@@ -8,8 +8,8 @@ use izar_formats::model::config::{self, DecoderConfig, LayerSpec};
 use izar_kernels::recurrent::StateSlotTable;
 use izar_kernels::sparse::{SparseMla, TopKPositions};
 use izar_kernels::{
-    AttentionMetadata, DeviceOps, GqaShape, KvCache, Linear, LinearInput, MlaProjections, MlaShape,
-    PerHeadLinear, QkNorms,
+    AttentionMetadata, DeviceOps, GqaShape, KvCache, Linear, LinearInput, MlaProjectedInputs,
+    MlaShape, PerHeadLinear, QkNorms,
 };
 
 use super::adapter::{LayerAdapters, LoraTarget};
@@ -34,7 +34,7 @@ pub struct AttentionStepState<'a> {
     pub metadata: &'a AttentionMetadata,
     pub slot_table: &'a StateSlotTable,
     /// The top-k positions that the last indexer has selected.
-    pub selection: Option<TopKPositions>,
+    pub top_k_positions: Option<TopKPositions>,
 }
 
 impl DecoderAttention {
@@ -52,6 +52,7 @@ impl DecoderAttention {
                 Self::Recurrent(DeltaNetAttention::load(loader, &name, spec.heads, sizes)?.into())
             }
             config::AttentionSpec::Windowed(_) => {
+                // Only models with hyper-connections have it, and `v4` loads those instead of this decoder.
                 unreachable!("windowed attention comes with hyper-connections")
             }
         })
@@ -64,17 +65,17 @@ impl DecoderAttention {
             Self::Mla(attention) => match &mut attention.kv_cache {
                 MlaKvCache::Dense(kv_cache) => kv_cache,
                 MlaKvCache::Sparse(sparse) => {
-                    return sparse.prepare_blocks(&batch.cleared, &batch.copied);
+                    return sparse.prepare_blocks(&batch.blocks_to_clear, &batch.block_copies);
                 }
             },
         };
-        kv_cache.clear_blocks(&batch.cleared);
-        kv_cache.copy_blocks(&batch.copied);
+        kv_cache.clear_blocks(&batch.blocks_to_clear);
+        kv_cache.copy_blocks(&batch.block_copies);
     }
 
     /// Computes attention and adds the result to `residual`. Both `x` and `residual` are `[rows,
     /// hidden]`.
-    pub fn forward_onto(
+    pub fn forward_add_residual(
         &mut self,
         ops: &DeviceOps,
         x: LinearInput,
@@ -84,10 +85,12 @@ impl DecoderAttention {
     ) -> Tensor<2> {
         match self {
             Self::Gqa(attention) => {
-                attention.forward_onto(ops, x, residual, step.metadata, adapters)
+                attention.forward_add_residual(ops, x, residual, step.metadata, adapters)
             }
-            Self::Mla(attention) => attention.forward_onto(ops, x, residual, step),
-            Self::Recurrent(attention) => attention.forward_onto(ops, x, residual, step.slot_table),
+            Self::Mla(attention) => attention.forward_add_residual(ops, x, residual, step),
+            Self::Recurrent(attention) => {
+                attention.forward_add_residual(ops, x, residual, step.slot_table)
+            }
         }
     }
     pub fn weight_bytes(&self) -> usize {
@@ -186,7 +189,7 @@ impl GqaAttention {
             ),
         })
     }
-    fn forward_onto(
+    fn forward_add_residual(
         &mut self,
         ops: &DeviceOps,
         x: LinearInput,
@@ -221,7 +224,7 @@ impl GqaAttention {
                 attn_output.into(),
                 Some(residual),
             ),
-            None => self.output.forward_onto(attn_output, residual),
+            None => self.output.forward_add_residual(attn_output, residual),
         }
     }
 }
@@ -364,7 +367,7 @@ impl MlaAttention {
             )?,
         })
     }
-    fn forward_onto(
+    fn forward_add_residual(
         &mut self,
         ops: &DeviceOps,
         x: LinearInput,
@@ -383,7 +386,7 @@ impl MlaAttention {
         };
         let queries = self.query.forward(query_input.clone());
         let queries = queries.reshape([rows, heads, self.spec.query_dim()]);
-        let projections = MlaProjections {
+        let projections = MlaProjectedInputs {
             absorbed: self.k_absorb.forward(queries.clone(), self.spec.nope_dim),
             queries,
             kv,
@@ -402,11 +405,11 @@ impl MlaAttention {
                 queries,
                 new_kv,
                 metadata,
-                &mut step.selection,
+                &mut step.top_k_positions,
             ),
         };
         let attn_output = self.v_up.forward(attn_output, self.shape.value_dim);
-        self.output.forward_onto(
+        self.output.forward_add_residual(
             attn_output.reshape([rows, heads * self.spec.value_dim]),
             residual,
         )

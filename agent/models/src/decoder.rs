@@ -14,8 +14,8 @@ use izar_formats::model::config::{self, DecoderConfig, LayerSpec};
 use izar_kernels::experts::MoeLayer;
 use izar_kernels::recurrent::{RecurrentStateSlots, StateSlotTable};
 use izar_kernels::{
-    AttentionMetadata, DeviceOps, GatedMlp, Linear, LinearInput, Logits, PackedWeightFormat,
-    StepRunner,
+    AttentionMetadata, DeviceOps, GatedMlp, GraphStepRunner, Linear, LinearInput, Logits,
+    PackedWeightFormat,
 };
 use rayon::prelude::*;
 
@@ -53,7 +53,7 @@ struct DecoderLayer {
     attention: DecoderAttention,
     mlp_norm: Tensor<1>,
     feed_forward: FeedForwardBlock,
-    gated_expert: Option<GatedSharedExpert>,
+    gated_shared_expert: Option<GatedSharedExpert>,
 }
 
 /// A loaded decoder and the KV cache of its sequences.
@@ -61,7 +61,7 @@ struct DecoderModel {
     config: DecoderConfig,
     rope: RotaryEmbedding,
     stack: DecoderStack,
-    step_runner: StepRunner,
+    step_runner: GraphStepRunner,
     /// Its tensor-parallel rank.
     rank: usize,
     /// Only with recurrent layers.
@@ -89,6 +89,7 @@ pub fn load(
         Some((draft, draft::DraftLayerKind::Mtp(tensor_names))) => {
             Box::new(mtp::DecoderWithMtp::load(loader, draft, tensor_names)?)
         }
+        // Only models with hyper-connections have other kinds, and `v4` loads those instead of this decoder.
         Some(_) => unreachable!("other draft layers come with hyper-connections"),
     })
 }
@@ -146,7 +147,7 @@ impl DecoderLayer {
                     loader.load_dense_mlp(&mlp, *intermediate_size, None)?,
                 ),
             },
-            gated_expert: spec
+            gated_shared_expert: spec
                 .gated_expert_size
                 .map(|intermediate_size| GatedSharedExpert::load(loader, &mlp, intermediate_size))
                 .transpose()?,
@@ -162,8 +163,9 @@ impl DecoderLayer {
         adapters: Option<LayerAdapters<'_>>,
     ) -> Tensor<2> {
         let normed = ops.normed_input(x.clone(), &self.attention_norm, self.norm_epsilon);
-        self.tp_group.all_reduce_onto(ops, x, |x| {
-            self.attention.forward_onto(ops, normed, x, step, adapters)
+        self.tp_group.all_reduce_add_residual(ops, x, |x| {
+            self.attention
+                .forward_add_residual(ops, normed, x, step, adapters)
         })
     }
 
@@ -176,17 +178,17 @@ impl DecoderLayer {
     ) -> Tensor<2> {
         let normed = ops.normed_input(x.clone(), &self.mlp_norm, self.norm_epsilon);
         self.tp_group
-            .all_reduce_onto(ops, x, |x| match &self.feed_forward {
+            .all_reduce_add_residual(ops, x, |x| match &self.feed_forward {
                 FeedForwardBlock::Dense(mlp) => match adapters {
-                    Some(adapters) => adapters.forward_mlp_onto(ops, mlp, normed, x),
-                    None => mlp.forward_onto(ops, normed, x),
+                    Some(adapters) => adapters.forward_mlp_add_residual(ops, mlp, normed, x),
+                    None => mlp.forward_add_residual(ops, normed, x),
                 },
                 FeedForwardBlock::Moe(experts) => {
-                    let x = match &self.gated_expert {
-                        Some(expert) => expert.forward_onto(ops, normed.clone(), x),
+                    let x = match &self.gated_shared_expert {
+                        Some(expert) => expert.forward_add_residual(ops, normed.clone(), x),
                         None => x,
                     };
-                    experts.forward_onto(ops, normed, x)
+                    experts.forward_add_residual(ops, normed, x)
                 }
             })
     }
@@ -197,7 +199,7 @@ impl DecoderLayer {
             FeedForwardBlock::Moe(experts) => experts.bytes(),
         };
         let gated = self
-            .gated_expert
+            .gated_shared_expert
             .as_ref()
             .map_or(0, GatedSharedExpert::weight_bytes);
         self.attention.weight_bytes() + feed_forward + gated
@@ -226,11 +228,16 @@ impl GatedSharedExpert {
         })
     }
 
-    fn forward_onto(&self, ops: &DeviceOps, x: LinearInput, residual: Tensor<2>) -> Tensor<2> {
+    fn forward_add_residual(
+        &self,
+        ops: &DeviceOps,
+        x: LinearInput,
+        residual: Tensor<2>,
+    ) -> Tensor<2> {
         // The down projection is linear, so the gate can scale its input instead of its output.
         let activated = self.mlp.gate_up.forward_swiglu(ops, x.clone(), None);
         let weighted = ops.gate_rows(activated, self.gate.forward(x));
-        self.mlp.down.forward_onto(weighted, residual)
+        self.mlp.down.forward_add_residual(weighted, residual)
     }
 
     fn weight_bytes(&self) -> usize {
@@ -247,7 +254,7 @@ struct StepRows<'a> {
 
 impl DecoderStack {
     /// Returns the logits of a step whose embeddings are `x`. Returns `None` if no row needs logits, or soon after
-    /// `stop` is set.
+    /// `abort_flag` is set.
     fn forward(
         &mut self,
         mut x: Tensor<2>,
@@ -255,7 +262,7 @@ impl DecoderStack {
         step_rows: StepRows<'_>,
         mut adapters: RowAdapters,
         images: &ImagePlaceholderRows<'_>,
-        stop: &AtomicBool,
+        abort_flag: &AtomicBool,
     ) -> Option<Tensor<2>> {
         let StepRows { count, logit_rows } = step_rows;
         let ops = &self.ops;
@@ -263,10 +270,10 @@ impl DecoderStack {
         let mut step = AttentionStepState {
             metadata,
             slot_table: &self.slot_table,
-            selection: None,
+            top_k_positions: None,
         };
         for (number, layer) in (1..).zip(&mut self.layers) {
-            if stop.load(Relaxed) {
+            if abort_flag.load(Relaxed) {
                 return None;
             }
             LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
@@ -305,7 +312,7 @@ impl DecoderModel {
         &mut self,
         slots: &mut StateSlotAllocator,
         batch: &ForwardBatch,
-        stop: &AtomicBool,
+        abort_flag: &AtomicBool,
     ) -> Option<Logits> {
         let rows = batch.tokens.len();
         let never_stop = AtomicBool::new(false);
@@ -315,9 +322,9 @@ impl DecoderModel {
         );
         let must_capture =
             batch.logit_rows().len() == rows && self.step_runner.would_capture_graph(rows);
-        let mut step = |chunk_slots: &[RecurrentStateSlots], stop| {
+        let mut step = |chunk_slots: &[RecurrentStateSlots], abort_flag| {
             self.stack.slot_table.set(chunk_slots, rows);
-            self.forward_step(batch, stop)
+            self.forward_step(batch, abort_flag)
         };
         if must_capture && !update.is_repeatable() {
             // Capturing a CUDA graph repeats the step, so it must not touch the states.
@@ -326,7 +333,7 @@ impl DecoderModel {
         let logits = step(
             &update.chunk_slots,
             if update.is_repeatable() {
-                stop
+                abort_flag
             } else {
                 &never_stop
             },
@@ -339,7 +346,7 @@ impl DecoderModel {
     }
 
     /// Computes a step that has chunks. Returns `None` if it was aborted.
-    fn forward_step(&mut self, batch: &ForwardBatch, stop: &AtomicBool) -> Option<Logits> {
+    fn forward_step(&mut self, batch: &ForwardBatch, abort_flag: &AtomicBool) -> Option<Logits> {
         let logit_rows = &batch.logit_rows()[..];
         let stack = &mut self.stack;
         let rows = batch.tokens.len();
@@ -347,10 +354,10 @@ impl DecoderModel {
         let images = ImagePlaceholderRows::for_batch(batch);
         // On a GPU, launching takes so little time that there is nothing to stop.
         let never_stop = AtomicBool::new(false);
-        let stop = if stack.ops.has_gpu() {
+        let abort_flag = if stack.ops.has_gpu() {
             &never_stop
         } else {
-            stop
+            abort_flag
         };
         // A CUDA graph would keep the adapters and images of the step that it has captured.
         let can_use_graph = logit_rows.len() == rows
@@ -368,29 +375,31 @@ impl DecoderModel {
                         count: rows,
                         logit_rows,
                     };
-                    stack.forward(x, metadata, step_rows, adapters, &images, stop)
+                    stack.forward(x, metadata, step_rows, adapters, &images, abort_flag)
                 });
         match logits {
             Some(logits) => Some(Logits::from_tensor(&stack.ops, logits, logit_rows.len())),
-            None => (!stop.load(Relaxed)).then(|| Logits::new(Vec::new(), self.config.vocab_size)),
+            None => {
+                (!abort_flag.load(Relaxed)).then(|| Logits::new(Vec::new(), self.config.vocab_size))
+            }
         }
     }
 }
 
 impl CausalLm for DecoderModel {
     fn forward(&mut self, batch: &ForwardBatch) -> Logits {
-        self.forward_unless_stopped(batch, &AtomicBool::new(false))
+        self.forward_abortable(batch, &AtomicBool::new(false))
             .expect("it is never stopped")
     }
-    fn forward_unless_stopped(
+    fn forward_abortable(
         &mut self,
         batch: &ForwardBatch,
-        stop: &AtomicBool,
+        abort_flag: &AtomicBool,
     ) -> Option<Logits> {
         let slot_copies = self
             .state_slots
             .as_mut()
-            .map(|slots| slots.apply(&batch.states));
+            .map(|slots| slots.apply(&batch.state_changes));
         for layer in &mut self.stack.layers {
             layer
                 .attention
@@ -400,9 +409,9 @@ impl CausalLm for DecoderModel {
             return Some(Logits::new(Vec::new(), self.config.vocab_size));
         }
         let Some(mut slots) = self.state_slots.take() else {
-            return self.forward_step(batch, stop);
+            return self.forward_step(batch, abort_flag);
         };
-        let logits = self.forward_recurrent(&mut slots, batch, stop);
+        let logits = self.forward_recurrent(&mut slots, batch, abort_flag);
         self.state_slots = Some(slots);
         logits
     }

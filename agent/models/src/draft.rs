@@ -2,12 +2,12 @@
 //!
 //! **Verifying.** The draft tokens follow a sequence's next token in an ordinary chunk that asks for all logits.
 //! Rejected ones stay in the KV cache until later tokens overwrite them. For what a model keeps outside of the KV
-//! cache, the chunk says how many tokens are [`tentative`](crate::state::ChunkStateUse::tentative), and a later
-//! [`Keep`](crate::state::StateChange::Keep) says how many remain.
+//! cache, the chunk has a [`draft_token_count`](crate::state::ChunkSequenceStatePlan::draft_token_count), and a later
+//! [`Keep`](crate::state::SequenceStateChange::Keep) says how many remain.
 //!
 //! **Proposing.** With [`ModelOptions::loads_draft_layers`](crate::ModelOptions::loads_draft_layers), a model loads its
 //! checkpoint's draft layers, and fills their KV cache in every ordinary step. A *round* of proposals is a series of
-//! batches with [`ForwardBatch::draft`] 0, 1, 2, … Each chunk has one token and gets one row of logits, from which the
+//! batches with [`ForwardBatch::draft_depth`] 0, 1, 2, … Each chunk has one token and gets one row of logits, from which the
 //! engine samples the next draft token:
 //!
 //! - At depth 0, the chunk starts after the tokens that the model has kept. Its token was sampled for that
@@ -32,7 +32,7 @@ use crate::{Error, ForwardBatch, LoadedModel, LogitsSelection, ModelOptions, Seq
 pub const MAX_DRAFT_TOKENS: usize = BLOCK_TOKENS - 1;
 
 /// The most rows in a step with draft tokens, which is the size of the largest CUDA graph.
-pub const MAX_DRAFT_STEP_ROWS: usize = 128;
+pub const MAX_SPECULATIVE_STEP_ROWS: usize = 128;
 
 impl ForwardBatch {
     /// Adds tokens for the sequence of another batch's chunk.
@@ -41,9 +41,9 @@ impl ForwardBatch {
         chunk: &SequenceChunk,
         start: usize,
         tokens: &[TokenId],
-        wants: LogitsSelection,
+        logits_selection: LogitsSelection,
     ) {
-        self.push(start, tokens, wants, &chunk.blocks);
+        self.push(start, tokens, logits_selection, &chunk.block_table);
         let added = self.chunks.last_mut().expect("it was just added");
         added.state.sequence = chunk.state.sequence;
         added.images.places.clone_from(&chunk.images.places);

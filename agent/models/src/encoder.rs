@@ -19,7 +19,7 @@ use izar_text::{EmbeddingConfig, PoolingMode};
 
 use super::{Error, MAX_ENCODER_STEP_ROWS, ModelOptions, memory, warm_up};
 use bert::BertModel;
-use causal::CausalEncoder;
+use causal::CausalLmEncoder;
 
 /// A loaded embedding model or reranker.
 pub struct TextEncoder {
@@ -30,7 +30,7 @@ pub struct TextEncoder {
 
 enum EncoderBackbone {
     Bert(Box<BertModel>),
-    Causal(Box<CausalEncoder>),
+    Causal(Box<CausalLmEncoder>),
 }
 
 impl TextEncoder {
@@ -66,7 +66,7 @@ impl TextEncoder {
         let pooling = embedding_config.pooling;
         let backbone = match &config.kind {
             EncoderKind::Causal(causal) => EncoderBackbone::Causal(
-                CausalEncoder::load(ops, causal, pooling, source, &options)?.into(),
+                CausalLmEncoder::load(ops, causal, pooling, source, &options)?.into(),
             ),
             _ => EncoderBackbone::Bert(
                 BertModel::load(ops, &config, pooling, source, &options)?.into(),
@@ -102,15 +102,15 @@ impl TextEncoder {
             .expect("it is never stopped")
     }
 
-    /// Like `embed`, but returns `None` soon after `stop` is set.
+    /// Like `embed`, but returns `None` soon after `abort_flag` is set.
     pub fn embed_unless_stopped(
         &mut self,
         inputs: &[&[TokenId]],
-        stop: &AtomicBool,
+        abort_flag: &AtomicBool,
     ) -> Option<Vec<Vec<f32>>> {
         let hidden_states = match &mut self.backbone {
-            EncoderBackbone::Bert(bert) => bert.hidden_states(inputs, stop)?,
-            EncoderBackbone::Causal(causal) => causal.hidden_states(inputs, stop)?,
+            EncoderBackbone::Bert(bert) => bert.hidden_states(inputs, abort_flag)?,
+            EncoderBackbone::Causal(causal) => causal.hidden_states(inputs, abort_flag)?,
         };
         let mut rest = &hidden_states[..];
         let embed_one = |input: &&[TokenId]| {

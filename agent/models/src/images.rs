@@ -12,7 +12,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
 
-use izar_common::image::{DecodedImage, ImageSize};
+use izar_common::image::{ImageSize, PreprocessedImage};
 pub use izar_sizing::IMAGE_FEATURE_CACHE_BYTES;
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ pub(crate) use rows::ImagePlaceholderRows;
 /// A vision encoder with its projection into the decoder.
 pub trait VisionTower: Send + Sync {
     /// The result depends on the image alone, to the last bit.
-    fn encode(self: Arc<Self>, image: DecodedImage) -> ImageEncodingFuture;
+    fn encode(self: Arc<Self>, image: PreprocessedImage) -> ImageEncodingFuture;
     /// The memory of the weights, in bytes.
     fn weight_bytes(&self) -> usize;
 }

@@ -13,8 +13,8 @@ use izar_formats::model::config::DecoderConfig;
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::sparse::SparseKvCache;
 use izar_kernels::{
-    AttentionMetadata, DeviceOps, GatedMlp, Linear, LinearInput, PackedWeightFormat, StepRunner,
-    WeightRow, dry_run,
+    AttentionMetadata, DeviceOps, GatedMlp, GraphStepRunner, Linear, LinearInput,
+    PackedWeightFormat, WeightRow, dry_run,
 };
 use izar_sizing::WeightStoragePolicy;
 
@@ -104,8 +104,16 @@ impl EmbeddingAndLmHead {
     }
 
     /// Like [`EmbeddingAndLmHead::logits`], added to the [`EmbeddingAndLmHead::shard_logits`] of another head.
-    pub fn logits_onto(&self, ops: &DeviceOps, x: Tensor<2>, shard_logits: Tensor<2>) -> Tensor<2> {
-        self.gather_logits(ops, self.output_layer().forward_onto(x, shard_logits))
+    pub fn logits_add_shard(
+        &self,
+        ops: &DeviceOps,
+        x: Tensor<2>,
+        shard_logits: Tensor<2>,
+    ) -> Tensor<2> {
+        self.gather_logits(
+            ops,
+            self.output_layer().forward_add_residual(x, shard_logits),
+        )
     }
 
     pub fn weight_bytes(&self) -> usize {
@@ -194,9 +202,9 @@ impl LayerLoader<'_> {
     }
 
     /// Creates the runner of the model's steps, which may capture CUDA graphs.
-    pub fn new_step_runner(&self) -> StepRunner {
+    pub fn new_step_runner(&self) -> GraphStepRunner {
         let graph_context = self.options.uses_cuda_graphs.then_some(self.max_context);
-        StepRunner::new(
+        GraphStepRunner::new(
             &self.ops,
             graph_context,
             self.options.tp_group.communicator(),

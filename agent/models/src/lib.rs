@@ -1,10 +1,10 @@
 //! The interface of a language model to the engine, and how a model is loaded.
 //!
 //! A step is a ragged batch: prefill chunks and the single tokens of decoding sequences are computed together. Each
-//! chunk has a block table with the KV blocks that hold its sequence. The planner owns these tables; a model knows only
-//! blocks, not sequences. `izar_formats::model` reads the model files. Encoders, which make embeddings, have neither a
-//! KV cache nor this interface: see [`encoder`]. Nor has [`whisper`], which transcribes speech. [`adapter`] serves LoRA
-//! adapters, and [`training`] trains them.
+//! chunk has a block table with the KV blocks that hold its sequence. The batch scheduler owns these tables; a model
+//! knows only blocks, not sequences. `izar_formats::model` reads the model files. Encoders, which make embeddings, have
+//! neither a KV cache nor this interface: see [`encoder`]. Nor has [`whisper`], which transcribes speech. [`adapter`]
+//! serves LoRA adapters, and [`training`] trains them.
 //!
 //! A language model is a list of layer specifications, which its family reads from the checkpoint
 //! (`izar_formats::model::config::family`). [`decoder`] computes the lists on one residual
@@ -43,7 +43,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use izar_common::chat::TokenId;
-use izar_common::manifest::{Manifest, ModelFormat, VISION_SUFFIX};
+use izar_common::manifest::{ModelFormat, ModelManifest, VISION_ARCHITECTURE_SUFFIX};
 use izar_common::seal::DataKey;
 use izar_common::wire::agent::{
     ActivationPrecision, ComputeDevice, DEFAULT_KV_CACHE_BYTES, EngineOptions, KernelBackend,
@@ -62,7 +62,7 @@ use serde::{Deserialize, Serialize};
 
 use images::{ChunkImages, VisionTower};
 use layers::LayerLoader;
-use state::{ChunkStateUse, StateChange};
+use state::{ChunkSequenceStatePlan, SequenceStateChange};
 use tensor_parallel::TensorParallelGroup;
 pub use warm_up::WarmUpPlan;
 
@@ -90,12 +90,15 @@ pub struct SequenceChunk {
     /// How many tokens of the sequence are already in the KV cache.
     pub start: usize,
     /// How many of the batch's tokens belong to this chunk; at least 1.
-    pub tokens: usize,
-    pub wants: LogitsSelection,
+    #[serde(rename = "tokens")]
+    pub token_count: usize,
+    #[serde(rename = "wants")]
+    pub logits_selection: LogitsSelection,
     /// The block table: the KV blocks of positions 0, 16, 32, … up to the last token. No other chunk uses the blocks
     /// that this one writes.
-    pub blocks: Vec<u32>,
-    pub state: ChunkStateUse,
+    #[serde(rename = "blocks")]
+    pub block_table: Vec<u32>,
+    pub state: ChunkSequenceStatePlan,
     pub images: ChunkImages,
     /// The ranks of a split model get the adapter apart from the batch, and only once.
     #[serde(skip)]
@@ -106,37 +109,44 @@ pub struct SequenceChunk {
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct ForwardBatch {
     /// Blocks to clear, because they pass to another tenant.
-    pub cleared: Vec<u32>,
+    #[serde(rename = "cleared")]
+    pub blocks_to_clear: Vec<u32>,
     /// Blocks to copy, as `(from, to)`, after the clearing.
-    pub copied: Vec<(u32, u32)>,
-    pub states: Vec<StateChange>,
+    #[serde(rename = "copied")]
+    pub block_copies: Vec<(u32, u32)>,
+    /// Changes to the per-sequence states outside of the KV cache, applied before the step.
+    #[serde(rename = "states")]
+    pub state_changes: Vec<SequenceStateChange>,
     pub tokens: Vec<TokenId>,
     pub chunks: Vec<SequenceChunk>,
-    /// Set in a batch for the draft layers alone: its depth in their round. See [`draft`].
-    pub draft: Option<usize>,
+    /// Set in a batch that runs only the draft layers, to propose one more draft token for each chunk: the number of
+    /// draft tokens that were proposed before it, from 0. See [`draft`].
+    #[serde(rename = "draft")]
+    pub draft_depth: Option<usize>,
 }
 
 impl ForwardBatch {
-    /// Adds the next tokens of a sequence. Its first block identifies its state.
+    /// Adds the next tokens of a sequence. `state.sequence` defaults to the number of its first block; the engine
+    /// replaces that with the sequence's id.
     pub fn push(
         &mut self,
         start: usize,
         tokens: &[TokenId],
-        wants: LogitsSelection,
-        blocks: &[u32],
+        logits_selection: LogitsSelection,
+        block_table: &[u32],
     ) {
         assert!(!tokens.is_empty(), "a chunk has tokens");
-        let blocks = blocks[..(start + tokens.len()).div_ceil(BLOCK_TOKENS)].to_vec();
+        let block_table = block_table[..(start + tokens.len()).div_ceil(BLOCK_TOKENS)].to_vec();
         self.tokens.extend_from_slice(tokens);
         self.chunks.push(SequenceChunk {
             start,
-            tokens: tokens.len(),
-            wants,
-            state: ChunkStateUse {
-                sequence: blocks[0].into(),
-                ..ChunkStateUse::default()
+            token_count: tokens.len(),
+            logits_selection,
+            state: ChunkSequenceStatePlan {
+                sequence: block_table[0].into(),
+                ..ChunkSequenceStatePlan::default()
             },
-            blocks,
+            block_table,
             images: ChunkImages::default(),
             adapter: None,
         });
@@ -145,11 +155,11 @@ impl ForwardBatch {
     pub fn spans(&self) -> Vec<SequenceSpan> {
         let mut rows = 0;
         let span = |chunk: &SequenceChunk| {
-            rows += chunk.tokens;
+            rows += chunk.token_count;
             izar_kernels::sequence_span(
-                rows - chunk.tokens..rows,
+                rows - chunk.token_count..rows,
                 chunk.start,
-                chunk.blocks.clone(),
+                chunk.block_table.clone(),
             )
         };
         self.chunks.iter().map(span).collect()
@@ -161,8 +171,8 @@ impl ForwardBatch {
         let mut end = 0;
         for chunk in &self.chunks {
             let start = end;
-            end += chunk.tokens;
-            match chunk.wants {
+            end += chunk.token_count;
+            match chunk.logits_selection {
                 LogitsSelection::Nothing => {}
                 LogitsSelection::Last => rows.push(end - 1),
                 LogitsSelection::All => rows.extend(start..end),
@@ -177,17 +187,17 @@ pub trait CausalLm: Send {
     /// Computes a step: clears and copies KV blocks, adds each chunk's tokens to the KV cache, and returns the
     /// requested logits.
     ///
-    /// Panics if a block does not exist, which would be a bug in the planner.
+    /// Panics if a block does not exist, which would be a bug in the batch scheduler.
     fn forward(&mut self, batch: &ForwardBatch) -> Logits;
-    /// Like `forward`, but returns `None` soon after `stop` is set. Blocks have then been cleared
-    /// and copied. Other writes to the cache are incomplete, and computing the same tokens again
-    /// repairs them. Models that cannot stop may ignore `stop`.
-    fn forward_unless_stopped(
+    /// Like `forward`, but returns `None` soon after `abort_flag` is set. Blocks have then been cleared and copied.
+    /// Other writes to the cache are incomplete, and computing the same tokens again repairs them. Models that cannot
+    /// abort may ignore `abort_flag`.
+    fn forward_abortable(
         &mut self,
         batch: &ForwardBatch,
-        stop: &AtomicBool,
+        abort_flag: &AtomicBool,
     ) -> Option<Logits> {
-        let _ = stop;
+        let _ = abort_flag;
         Some(self.forward(batch))
     }
     /// Frees what other processes hold of the adapters that were dropped. A step does that too.
@@ -318,7 +328,7 @@ impl ModelOptions {
     }
 }
 
-/// A loaded model, and what the planner must know about it.
+/// A loaded model, and what the batch scheduler must know about it.
 pub struct LoadedModel {
     pub model: Box<dyn CausalLm>,
     /// Set if the model reads images.
@@ -331,14 +341,14 @@ pub struct LoadedModel {
     /// The number of blocks in the KV cache.
     pub kv_blocks: usize,
     /// How many state checkpoints fit into the cache's memory, if the model has state.
-    pub max_checkpoints: Option<usize>,
+    pub max_state_checkpoints: Option<usize>,
     pub warm_up: WarmUpPlan,
-    /// Whether the next step is planned while one runs. That keeps a GPU busy, but a new job may wait
-    /// one step longer, which is too long on a CPU.
-    pub plans_ahead: bool,
+    /// Whether the next step is scheduled while one runs. That keeps a GPU busy, but a new job may wait one step
+    /// longer, which is too long on a CPU.
+    pub can_schedule_ahead: bool,
     /// The most tokens that its draft layers propose in a round; 0 if none are loaded.
     pub max_draft_tokens: usize,
-    /// Whether each tentative token takes the state slot of a sequence.
+    /// Whether each draft token takes the state slot of a sequence.
     pub is_recurrent: bool,
 }
 
@@ -385,7 +395,7 @@ pub enum Error {
 /// Loads a model. `files` are the paths of the manifest's files, in the same order. Not for the
 /// echo model, which has none.
 pub fn load(
-    manifest: &Manifest,
+    manifest: &ModelManifest,
     files: &[PathBuf],
     key: Option<&DataKey>,
     options: &ModelOptions,
@@ -407,7 +417,9 @@ pub fn load(
         ModelFormat::Gguf => config.family.ggml_name(),
         ModelFormat::Safetensors | ModelFormat::Echo { .. } => config.family.name(),
     };
-    let suffix = source.check_vision()?.map_or("", |_| VISION_SUFFIX);
+    let suffix = source
+        .check_vision()?
+        .map_or("", |_| VISION_ARCHITECTURE_SUFFIX);
     let architecture = format!("{architecture}{suffix}");
     if manifest.architecture != architecture {
         return mismatch("architecture", &manifest.architecture, &architecture);
@@ -500,7 +512,7 @@ pub fn build(
     let memory::KvCacheCapacity {
         max_context,
         kv_blocks,
-        max_checkpoints,
+        max_state_checkpoints,
         state_slots,
     } = memory::kv_cache_capacity(config, source, options, &ops)?;
     let vision = source
@@ -526,7 +538,7 @@ pub fn build(
     let draft_layers = draft_layers.as_ref();
     let model = match config.residual {
         ResidualKind::HyperConnections(shape) => {
-            v4::load(&loader, shape, max_checkpoints, draft_layers)?
+            v4::load(&loader, shape, max_state_checkpoints, draft_layers)?
         }
         ResidualKind::Single => decoder::load(&loader, draft_layers)?,
     };
@@ -534,14 +546,14 @@ pub fn build(
     Ok(LoadedModel {
         model,
         vision_tower,
-        max_checkpoints: (config.state_bytes().is_some() || draft_layers.is_some())
-            .then_some(max_checkpoints),
+        max_state_checkpoints: (config.state_bytes().is_some() || draft_layers.is_some())
+            .then_some(max_state_checkpoints),
         max_context,
         vocab_size: config.vocab_size,
         eos_tokens: Vec::new(),
         kv_blocks,
         warm_up: WarmUpPlan::new(options, max_context),
-        plans_ahead: options.device != ComputeDevice::Cpu,
+        can_schedule_ahead: options.device != ComputeDevice::Cpu,
         max_draft_tokens: draft_layers.map_or(0, |draft_layers| {
             draft_layers.max_tokens().min(draft::MAX_DRAFT_TOKENS)
         }),
@@ -562,7 +574,7 @@ mod tests {
         batch.push(0, &[7, 8], LogitsSelection::Last, &[4]);
         assert_eq!(batch.logit_rows(), [3, 4, 5, 7]);
         assert_eq!(
-            batch.chunks[1].blocks,
+            batch.chunks[1].block_table,
             [1, 2],
             "the table ends with the tokens"
         );

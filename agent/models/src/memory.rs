@@ -1,8 +1,8 @@
 //! How large a worker's KV cache can be. `izar_sizing` knows that before any weight is read, so a model that cannot fit
 //! is refused at once.
 //!
-//! On a GPU, the cache takes what the weights and the steps leave of the memory that the driver reports as
-//! free. It never grows: when it is full, the planner preempts.
+//! On a GPU, the cache takes what the weights and the steps leave of the memory that the driver reports as free. It
+//! never grows: when it is full, the batch scheduler preempts.
 
 use izar_common::draft::DraftMethod;
 use izar_common::wire::agent::{
@@ -28,7 +28,7 @@ pub struct KvCacheCapacity {
     /// The most tokens of a sequence.
     pub max_context: usize,
     pub kv_blocks: usize,
-    pub max_checkpoints: usize,
+    pub max_state_checkpoints: usize,
     /// The number of recurrent states, for sequences and checkpoints together.
     pub state_slots: usize,
 }
@@ -76,7 +76,7 @@ pub(super) fn kv_cache_capacity(
     Ok(KvCacheCapacity {
         max_context,
         kv_blocks,
-        max_checkpoints: sizing.state_checkpoints(budget) as usize,
+        max_state_checkpoints: sizing.state_checkpoints(budget) as usize,
         state_slots: sizing.state_slots(budget) as usize,
     })
 }

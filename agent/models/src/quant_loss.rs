@@ -8,19 +8,19 @@
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use izar_kernels::cpu::pack::PackedWeights;
-use izar_kernels::startup::{self, StartupEvent};
+use izar_kernels::startup::{self, ModelStartupEvent};
 use izar_kernels::{DeviceOps, PackedWeightFormat, dry_run};
 
 /// The rows of a matrix from which its loss is estimated.
-const SAMPLED_WEIGHT_ROWS: usize = 32;
+const QUANT_LOSS_SAMPLE_ROWS: usize = 32;
 
 /// A prime that spreads the sampled rows over a matrix, and over the channels of its heads.
-const SAMPLED_ROW_STRIDE: usize = 1_000_003;
+const QUANT_LOSS_ROW_STRIDE: usize = 1_000_003;
 
 /// The largest losses without a warning. An ordinary matrix loses 0.6% in int8, and 8% in int4;
 /// the worst of SmolLM2-135M loses three times as much.
-const MAX_QUANT_LOSS: f64 = 0.04;
-const MAX_INT4_QUANT_LOSS: f64 = 0.35;
+const QUANT_LOSS_WARNING_THRESHOLD: f64 = 0.04;
+const INT4_LOSS_WARNING_THRESHOLD: f64 = 0.35;
 
 /// The most warnings of a process. A large model has tens of thousands of matrices.
 const MAX_QUANT_WARNINGS: usize = 8;
@@ -28,7 +28,7 @@ const MAX_QUANT_WARNINGS: usize = 8;
 static QUANT_WARNING_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 /// Some rows of a matrix.
-struct WeightSample {
+struct SampledWeightRows {
     /// `[rows, inputs]`.
     weights: Vec<f32>,
     inputs: usize,
@@ -48,7 +48,7 @@ pub(crate) fn check(
     if is_exact || dry_run::is_on() || QUANT_WARNING_COUNT.load(Relaxed) >= MAX_QUANT_WARNINGS {
         return;
     }
-    let sample = WeightSample::from_matrix(weights, inputs);
+    let sample = SampledWeightRows::from_matrix(weights, inputs);
     if sample.excessive_loss(format, None).is_none() {
         return;
     }
@@ -67,7 +67,7 @@ pub(crate) fn check(
     };
     let format = format!("{format:?}").to_lowercase();
     QUANT_WARNING_COUNT.fetch_add(1, Relaxed);
-    startup::report(StartupEvent::Warning(format!(
+    startup::report(ModelStartupEvent::Warning(format!(
         "rounding to {format} changes the results of {name} by about {:.0}%: deploy with --quant {remedy}",
         100.0 * loss
     )));
@@ -86,11 +86,11 @@ pub(crate) fn check_with_uniform_inputs(
     });
 }
 
-impl WeightSample {
+impl SampledWeightRows {
     fn from_matrix(weights: &[f32], inputs: usize) -> Self {
         let outputs = weights.len() / inputs;
-        let row = |index| &weights[index * SAMPLED_ROW_STRIDE % outputs * inputs..][..inputs];
-        let rows: Vec<_> = (0..SAMPLED_WEIGHT_ROWS.min(outputs)).map(row).collect();
+        let row = |index| &weights[index * QUANT_LOSS_ROW_STRIDE % outputs * inputs..][..inputs];
+        let rows: Vec<_> = (0..QUANT_LOSS_SAMPLE_ROWS.min(outputs)).map(row).collect();
         Self {
             weights: rows.concat(),
             inputs,
@@ -117,9 +117,9 @@ impl WeightSample {
         // An overflow gives NaN, which `min` replaces.
         let loss = f64::sqrt(squared_error / squared_total).min(1.0);
         let limit = if format == PackedWeightFormat::Int4 {
-            MAX_INT4_QUANT_LOSS
+            INT4_LOSS_WARNING_THRESHOLD
         } else {
-            MAX_QUANT_LOSS
+            QUANT_LOSS_WARNING_THRESHOLD
         };
         (squared_total > 0.0 && loss > limit).then_some(loss)
     }

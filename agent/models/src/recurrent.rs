@@ -93,7 +93,7 @@ impl DeltaNetAttention {
     }
 
     /// Computes the layer and adds it to `residual`.
-    pub fn forward_onto(
+    pub fn forward_add_residual(
         &mut self,
         ops: &DeviceOps,
         x: LinearInput,
@@ -106,7 +106,7 @@ impl DeltaNetAttention {
             beta_dt: self.beta_dt.forward(x),
         };
         self.output
-            .forward_onto(self.delta_rule.forward(ops, input, slot_table), residual)
+            .forward_add_residual(self.delta_rule.forward(ops, input, slot_table), residual)
     }
 
     pub fn weight_bytes(&self) -> usize {

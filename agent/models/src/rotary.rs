@@ -65,7 +65,7 @@ impl RotaryEmbedding {
         };
         let mut angles = Vec::new();
         for chunk in &batch.chunks {
-            for index in chunk.start..chunk.start + chunk.tokens {
+            for index in chunk.start..chunk.start + chunk.token_count {
                 let positions = mrope.positions(&chunk.images.places, index);
                 let pairs = mrope.axes.iter().zip(&self.frequencies);
                 angles.extend(pairs.map(|(axis, f)| positions[*axis] as f32 * f));

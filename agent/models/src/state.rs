@@ -12,28 +12,31 @@ use serde::{Deserialize, Serialize};
 
 /// What a chunk does with its sequence's state. Models without state ignore it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChunkStateUse {
+pub struct ChunkSequenceStatePlan {
     pub sequence: u64,
     /// Checkpoints to save, each after this many tokens of the sequence.
-    pub saves: Vec<(usize, BlockHash)>,
+    #[serde(rename = "saves")]
+    pub checkpoints_to_save: Vec<(usize, BlockHash)>,
     /// No logits and no checkpoint are needed before this position, in this chunk or a later one.
     pub needed_from: usize,
     /// How many of the chunk's last tokens are draft tokens. Such a chunk saves no checkpoint, and a
-    /// [`StateChange::Keep`] or [`StateChange::End`] follows it.
-    pub tentative: usize,
+    /// [`SequenceStateChange::Keep`] or [`SequenceStateChange::End`] follows it.
+    #[serde(rename = "tentative")]
+    pub draft_token_count: usize,
 }
 
-impl ChunkStateUse {
-    /// The lengths, ascending, at which a chunk that ends at `end` keeps a state besides its last.
+impl ChunkSequenceStatePlan {
+    /// The lengths, ascending, at which a chunk that ends at `end` keeps a snapshot of the state besides its last: one
+    /// for each checkpoint, and one before each draft token, for a rollback.
     pub fn snapshot_lengths(&self, end: usize) -> impl Iterator<Item = usize> {
-        let saves = self.saves.iter().map(|(length, _)| *length);
-        saves.chain(end - self.tentative..end)
+        let checkpoints_to_save = self.checkpoints_to_save.iter().map(|(length, _)| *length);
+        checkpoints_to_save.chain(end - self.draft_token_count..end)
     }
 }
 
 /// A change to the states before a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StateChange {
+pub enum SequenceStateChange {
     /// A sequence continues from a checkpoint.
     Restore(u64, BlockHash),
     /// A sequence's state becomes a checkpoint.
@@ -49,46 +52,46 @@ pub enum StateChange {
 
 /// The states of running sequences, and the checkpoints. A sequence starts with the default `S`.
 #[derive(Debug, Default)]
-pub struct SequenceStates<S> {
+pub struct SequenceStateStore<S> {
     running: HashMap<u64, Arc<S>>,
-    /// The states before each tentative token of a sequence, by their lengths.
+    /// The states before each draft token of a sequence, by their lengths.
     rollbacks: HashMap<u64, HashMap<usize, Arc<S>>>,
     checkpoints: HashMap<BlockHash, Arc<S>>,
 }
 
-impl<S: Default> SequenceStates<S> {
+impl<S: Default> SequenceStateStore<S> {
     /// Panics if a checkpoint is missing, which would be a bug in the engine.
-    pub fn apply(&mut self, changes: &[StateChange]) {
+    pub fn apply(&mut self, changes: &[SequenceStateChange]) {
         for change in changes {
             match *change {
-                StateChange::Restore(sequence, name) => {
+                SequenceStateChange::Restore(sequence, name) => {
                     self.running
                         .insert(sequence, self.checkpoints[&name].clone());
                 }
-                StateChange::Save(sequence, name) => {
+                SequenceStateChange::Save(sequence, name) => {
                     self.checkpoints
                         .insert(name, self.running[&sequence].clone());
                 }
-                StateChange::SaveAt(sequence, length, name) => {
+                SequenceStateChange::SaveAt(sequence, length, name) => {
                     self.checkpoints
                         .insert(name, self.state_at(sequence, length));
                 }
-                StateChange::Keep(sequence, length) => {
+                SequenceStateChange::Keep(sequence, length) => {
                     self.running
                         .insert(sequence, self.state_at(sequence, length));
                     self.rollbacks.remove(&sequence);
                 }
-                StateChange::End(sequence) => {
+                SequenceStateChange::End(sequence) => {
                     self.running.remove(&sequence);
                     self.rollbacks.remove(&sequence);
                 }
-                StateChange::Forget(name) => drop(self.checkpoints.remove(&name)),
+                SequenceStateChange::Forget(name) => drop(self.checkpoints.remove(&name)),
             }
         }
     }
 
     /// The state before a chunk that begins at the position `start`.
-    pub fn state_before(&self, chunk: &ChunkStateUse, start: usize) -> Arc<S> {
+    pub fn state_before(&self, chunk: &ChunkSequenceStatePlan, start: usize) -> Arc<S> {
         match start {
             0 => Arc::default(),
             _ => self.running[&chunk.sequence].clone(),
@@ -96,15 +99,21 @@ impl<S: Default> SequenceStates<S> {
     }
 
     /// Stores the state after a chunk that ends at `end`, and a snapshot for each of its
-    /// [`ChunkStateUse::snapshot_lengths`].
-    pub fn commit(&mut self, chunk: &ChunkStateUse, end: usize, after: S, snapshots: Vec<S>) {
+    /// [`ChunkSequenceStatePlan::snapshot_lengths`].
+    pub fn commit(
+        &mut self,
+        chunk: &ChunkSequenceStatePlan,
+        end: usize,
+        after: S,
+        snapshots: Vec<S>,
+    ) {
         self.running.insert(chunk.sequence, after.into());
         let mut snapshots = snapshots.into_iter().map(Arc::new);
-        for ((_, name), state) in chunk.saves.iter().zip(&mut snapshots) {
+        for ((_, name), state) in chunk.checkpoints_to_save.iter().zip(&mut snapshots) {
             self.checkpoints.insert(*name, state);
         }
-        if chunk.tentative > 0 {
-            let lengths = end - chunk.tentative..end;
+        if chunk.draft_token_count > 0 {
+            let lengths = end - chunk.draft_token_count..end;
             self.rollbacks
                 .insert(chunk.sequence, lengths.zip(snapshots).collect());
         }

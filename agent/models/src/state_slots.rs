@@ -10,7 +10,7 @@ use izar_common::prefix::BlockHash;
 use izar_kernels::recurrent::RecurrentStateSlots;
 
 use super::ForwardBatch;
-use super::state::StateChange;
+use super::state::SequenceStateChange;
 
 /// The slots of one model. A slot has the same number in every layer.
 #[derive(Debug)]
@@ -23,14 +23,14 @@ pub struct StateSlotAllocator {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum StateSlotOwner {
     Sequence(u64),
-    /// A sequence at this length, before one of its tentative tokens.
+    /// A sequence at this length, before one of its draft tokens.
     Rollback(u64, usize),
     Checkpoint(BlockHash),
 }
 
 /// The slots that a step uses.
 #[derive(Debug, Default)]
-pub struct StateSlotUpdate {
+pub struct StepStateSlotAssignment {
     /// One for each chunk.
     pub chunk_slots: Vec<RecurrentStateSlots>,
     /// The slots that were free, each with the owner that gets it if the step completes.
@@ -47,45 +47,46 @@ impl StateSlotAllocator {
 
     /// Returns the slots to copy, as `(from, to)`, in order. Panics if a state is missing, which would
     /// be a bug in the engine.
-    pub fn apply(&mut self, changes: &[StateChange]) -> Vec<(u32, u32)> {
+    pub fn apply(&mut self, changes: &[SequenceStateChange]) -> Vec<(u32, u32)> {
         use StateSlotOwner::{Checkpoint, Rollback, Sequence};
         let mut copies = Vec::new();
         for change in changes {
             match *change {
-                StateChange::Restore(id, name) => {
+                SequenceStateChange::Restore(id, name) => {
                     copies.push(self.copy(Checkpoint(name), Sequence(id)))
                 }
-                StateChange::Save(id, name) => {
+                SequenceStateChange::Save(id, name) => {
                     copies.push(self.copy(Sequence(id), Checkpoint(name)))
                 }
-                StateChange::SaveAt(id, length, name) => {
+                SequenceStateChange::SaveAt(id, length, name) => {
                     let from =
                         Some(Rollback(id, length)).filter(|at| self.slot_by_owner.contains_key(at));
                     copies.push(self.copy(from.unwrap_or(Sequence(id)), Checkpoint(name)))
                 }
-                StateChange::Keep(id, length) => {
+                SequenceStateChange::Keep(id, length) => {
                     if let Some(slot) = self.slot_by_owner.remove(&Rollback(id, length)) {
                         self.free
                             .extend(self.slot_by_owner.insert(Sequence(id), slot));
                     }
                     self.release_rollbacks(id);
                 }
-                StateChange::End(id) => {
+                SequenceStateChange::End(id) => {
                     self.release(Sequence(id));
                     self.release_rollbacks(id);
                 }
-                StateChange::Forget(name) => self.release(Checkpoint(name)),
+                SequenceStateChange::Forget(name) => self.release(Checkpoint(name)),
             }
         }
         copies
     }
 
     /// Plans a step. If it `may_abort`, it leaves the old states intact if possible.
-    pub fn begin_step(&mut self, batch: &ForwardBatch, may_abort: bool) -> StateSlotUpdate {
+    pub fn begin_step(&mut self, batch: &ForwardBatch, may_abort: bool) -> StepStateSlotAssignment {
         let states = batch.chunks.iter().map(|chunk| &chunk.state);
-        let slots_written = states.map(|state| 1 + state.saves.len() + state.tentative);
+        let slots_written =
+            states.map(|state| 1 + state.checkpoints_to_save.len() + state.draft_token_count);
         let is_in_place = !may_abort || slots_written.sum::<usize>() > self.free.len();
-        let mut update = StateSlotUpdate::default();
+        let mut update = StepStateSlotAssignment::default();
         let mut first_row = 0;
         for chunk in &batch.chunks {
             let sequence = StateSlotOwner::Sequence(chunk.state.sequence);
@@ -98,10 +99,11 @@ impl StateSlotAllocator {
             let write_slot = current_slot
                 .filter(|_| is_in_place)
                 .unwrap_or_else(|| allocate(sequence));
-            let end = chunk.start + chunk.tokens;
-            let saves = chunk.state.saves.iter();
-            let saves = saves.map(|&(length, name)| (length, StateSlotOwner::Checkpoint(name)));
-            let rollbacks = (end - chunk.state.tentative..end).map(|length| {
+            let end = chunk.start + chunk.token_count;
+            let checkpoints_to_save = chunk.state.checkpoints_to_save.iter();
+            let checkpoints_to_save = checkpoints_to_save
+                .map(|&(length, name)| (length, StateSlotOwner::Checkpoint(name)));
+            let rollbacks = (end - chunk.state.draft_token_count..end).map(|length| {
                 (
                     length,
                     StateSlotOwner::Rollback(chunk.state.sequence, length),
@@ -111,25 +113,25 @@ impl StateSlotAllocator {
                 (first_row + length - chunk.start - 1, allocate(owner))
             };
             update.chunk_slots.push(RecurrentStateSlots {
-                rows: first_row..first_row + chunk.tokens,
+                rows: first_row..first_row + chunk.token_count,
                 read_slot: (chunk.start > 0)
                     .then(|| current_slot.expect("a sequence that has begun has a state")),
                 write_slot,
-                checkpoints: saves.chain(rollbacks).map(save).collect(),
+                checkpoints: checkpoints_to_save.chain(rollbacks).map(save).collect(),
             });
-            first_row += chunk.tokens;
+            first_row += chunk.token_count;
         }
         update
     }
 
-    pub fn commit(&mut self, update: StateSlotUpdate) {
+    pub fn commit(&mut self, update: StepStateSlotAssignment) {
         for (owner, slot) in update.allocated {
             self.free.extend(self.slot_by_owner.insert(owner, slot));
         }
     }
 
-    /// Only for a step that [`StateSlotUpdate::is_repeatable`].
-    pub fn abort(&mut self, update: StateSlotUpdate) {
+    /// Only for a step that [`StepStateSlotAssignment::is_repeatable`].
+    pub fn abort(&mut self, update: StepStateSlotAssignment) {
         self.free
             .extend(update.allocated.iter().map(|(_, slot)| slot));
     }
@@ -158,7 +160,7 @@ impl StateSlotAllocator {
     }
 }
 
-impl StateSlotUpdate {
+impl StepStateSlotAssignment {
     /// Whether the step overwrites no state that it reads.
     pub fn is_repeatable(&self) -> bool {
         self.chunk_slots

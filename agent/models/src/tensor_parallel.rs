@@ -163,16 +163,19 @@ impl TensorParallelGroup {
     }
 
     /// Adds the all-reduced result of a block to `residual`. `block` adds this rank's partial result to its argument.
-    pub fn all_reduce_onto(
+    pub fn all_reduce_add_residual(
         &self,
         ops: &DeviceOps,
         residual: Tensor<2>,
         block: impl FnOnce(Tensor<2>) -> Tensor<2>,
     ) -> Tensor<2> {
         match &self.communicator {
-            Some(communicator) => {
-                communicator.all_reduce_onto(ops, self.is_first_rank(), residual, Box::new(block))
-            }
+            Some(communicator) => communicator.all_reduce_add_residual(
+                ops,
+                self.is_first_rank(),
+                residual,
+                Box::new(block),
+            ),
             None => block(residual),
         }
     }

@@ -19,12 +19,12 @@ use izar_kernels::cpu::memory;
 use izar_kernels::cpu::pack::PackedWeights;
 use izar_kernels::cpu::small_matmul::MatrixView;
 use izar_kernels::gradients::{
-    self, FrozenLinear, FrozenProjection, PackedSequences, ThrottleHook,
+    self, FrozenLinear, FrozenProjection, PackedSequences, TrainingThrottleHook,
 };
 use izar_kernels::{GqaShape, PackedWeightFormat, values};
 
 use super::Error;
-use super::adapter::{FusedProjection, LoraBaseModel, LoraTargetShape};
+use super::adapter::{FusedMatmulPart, LoraBaseModel, LoraTargetShape};
 
 /// Examples share a micro-batch up to this many tokens. More would take more memory, and hardly less time.
 const MICRO_BATCH_TOKENS: usize = 512;
@@ -40,7 +40,7 @@ pub struct FrozenBaseModel {
     rope_frequencies: Vec<f32>,
     /// `None` if it is tied to the LM head.
     embedding: Option<PackedWeights>,
-    layer_norms: Vec<LayerNormWeights>,
+    layer_norms: Vec<DecoderLayerNorms>,
     /// In the order of [`LoraBaseModel::target_shapes`].
     projections: Vec<Arc<FrozenProjection>>,
     final_norm: Arc<Vec<f32>>,
@@ -58,7 +58,7 @@ pub struct TrainingMemoryEstimate {
 }
 
 /// The weights of a layer's norms.
-struct LayerNormWeights {
+struct DecoderLayerNorms {
     attention: Arc<Vec<f32>>,
     /// The QK norms: the weights of all query heads, then of all key heads.
     qk: Option<Arc<Vec<f32>>>,
@@ -74,7 +74,7 @@ pub struct LoraTrainingState {
 }
 
 /// A range of the bytes of a training checkpoint.
-pub struct CheckpointPart {
+pub struct TrainingCheckpointChunk {
     /// The length of the whole checkpoint.
     pub total_len: usize,
     pub bytes: Vec<u8>,
@@ -114,7 +114,7 @@ impl FrozenBaseModel {
     pub fn load(
         base: LoraBaseModel,
         source: &WeightSource,
-        throttle: &ThrottleHook,
+        throttle: &TrainingThrottleHook,
     ) -> Result<Self, Error> {
         let config = &base.config;
         let isa = Isa::best();
@@ -124,7 +124,7 @@ impl FrozenBaseModel {
             let inputs = shape.inputs;
             let mut weights = Vec::new();
             let mut bias = (at % 4 == 0 && config.layers[at / 4].qkv_bias).then(Vec::new);
-            for FusedProjection { name, outputs } in &shape.projections {
+            for FusedMatmulPart { name, outputs } in &shape.projections {
                 weights.extend(read(&format!("{name}.weight"), &[*outputs, inputs])?);
                 if let Some(bias) = &mut bias {
                     bias.extend(read(&format!("{name}.bias"), &[*outputs])?);
@@ -145,7 +145,7 @@ impl FrozenBaseModel {
                 let keys = norm("self_attn.k_norm", spec.head_dim())?.repeat(spec.kv_heads());
                 Ok::<_, Error>(Arc::new([queries, keys].concat()))
             };
-            layer_norms.push(LayerNormWeights {
+            layer_norms.push(DecoderLayerNorms {
                 attention: norm("input_layernorm", config.hidden_size)?.into(),
                 qk: spec.qk_norm.then(heads).transpose()?,
                 mlp: norm("post_attention_layernorm", config.hidden_size)?.into(),
@@ -187,12 +187,12 @@ impl FrozenBaseModel {
     }
 
     /// Returns the mean loss of the examples' predicted tokens, and its gradient in the shape of the
-    /// adapter. Each example must have such a token. Returns `None` soon after `stop` is set.
+    /// adapter. Each example must have such a token. Returns `None` soon after `abort_flag` is set.
     pub fn gradient(
         &self,
         adapter: &LoraAdapter,
         examples: &[TrainingExample],
-        stop: &AtomicBool,
+        abort_flag: &AtomicBool,
     ) -> Option<(f32, LoraAdapter)> {
         let token_weight = 1.0
             / examples
@@ -202,7 +202,7 @@ impl FrozenBaseModel {
         let mut loss = 0.0;
         let mut gradient_sum = zeros_like(adapter);
         for micro_batch in batches(examples, MICRO_BATCH_TOKENS) {
-            if stop.load(Relaxed) {
+            if abort_flag.load(Relaxed) {
                 return None;
             }
             self.reuse_memory(micro_batch.iter().map(|example| example.tokens.len()).sum());
@@ -221,7 +221,7 @@ impl FrozenBaseModel {
                 });
                 let mut a = &a[..];
                 let mut first = 0;
-                for FusedProjection { name, outputs } in shape.projections {
+                for FusedMatmulPart { name, outputs } in shape.projections {
                     let pair = gradient_sum
                         .pairs
                         .get_mut(&name)
@@ -249,12 +249,12 @@ impl FrozenBaseModel {
         &self,
         adapter: &LoraAdapter,
         examples: &[TrainingExample],
-        stop: &AtomicBool,
+        abort_flag: &AtomicBool,
     ) -> Option<f32> {
         let leaves = self.lora_leaves(adapter);
         let mut sum = 0.0;
         for micro_batch in batches(examples, MICRO_BATCH_TOKENS) {
-            if stop.load(Relaxed) {
+            if abort_flag.load(Relaxed) {
                 return None;
             }
             sum += values(self.forward_loss(&leaves, micro_batch))[0];
@@ -383,7 +383,7 @@ impl LoraTrainingState {
             shape
                 .projections
                 .into_iter()
-                .map(move |FusedProjection { name, outputs }| {
+                .map(move |FusedMatmulPart { name, outputs }| {
                     let pair = LoraPair::initial(&name, rank, outputs, inputs);
                     (name, pair)
                 })
@@ -398,9 +398,9 @@ impl LoraTrainingState {
         }
     }
 
-    /// Returns `byte_range` of its [checkpoint](izar_common::tune::TuningArtifact::Checkpoint). Writing all of it at
+    /// Returns `byte_range` of its [checkpoint](izar_common::tune::TuningUploadKind::Checkpoint). Writing all of it at
     /// once would keep the worker from its requests.
-    pub fn checkpoint_range(&self, byte_range: Range<usize>) -> CheckpointPart {
+    pub fn checkpoint_range(&self, byte_range: Range<usize>) -> TrainingCheckpointChunk {
         let mut total = 0;
         let mut part = Vec::new();
         // Passes over the next bytes, and returns which of them lie in `byte_range`.
@@ -421,7 +421,7 @@ impl LoraTrainingState {
                 part.extend(&bytes.as_flattened()[range.start % 4..][..range.len()]);
             }
         }
-        CheckpointPart {
+        TrainingCheckpointChunk {
             total_len: total,
             bytes: part,
         }

@@ -49,7 +49,7 @@ use rayon::prelude::*;
 
 use super::images::ImagePlaceholderRows;
 use super::layers::{EmbeddingAndLmHead, LayerLoader};
-use super::state::SequenceStates;
+use super::state::SequenceStateStore;
 use super::tensor_parallel::TensorParallelGroup;
 use super::{
     CausalLm, Error, ForwardBatch, LAYER_PROGRESS_COUNTER, LogitsSelection, SequenceChunk, experts,
@@ -60,7 +60,7 @@ use engram::EngramMemory;
 use mtp::{HiddenStateTaps, V4DecoderWithDraft};
 use streams::{HyperConnectionMixer, ResidualStreams};
 use vector::HostDeviceVector;
-use windows::{SequenceWindows, StepWindowUpdate};
+use windows::{SequenceLookbackRows, StepWindowUpdate};
 
 /// Reads the weights, and allocates the KV cache. A GPU also needs memory for this many state `checkpoints`.
 #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
@@ -96,17 +96,17 @@ struct V4Decoder {
     /// For layers with only a sliding window, and for the others.
     rope_frequencies: [Vec<f32>; 2],
     embeddings: EmbeddingAndLmHead,
-    layers: Vec<V4Layer>,
+    layers: Vec<V4DecoderLayer>,
     engram: Option<EngramMemory>,
     /// Combines the residual streams after the last layer. V4.1 has none.
     final_mixer: Option<HyperConnectionMixer>,
     final_norm: HostDeviceVector,
-    windows: SequenceStates<SequenceWindows>,
+    windows: SequenceStateStore<SequenceLookbackRows>,
     /// Only with draft layers.
     taps: Option<HiddenStateTaps>,
 }
 
-struct V4Layer {
+struct V4DecoderLayer {
     /// For the attention, then for the experts.
     mixers: [HyperConnectionMixer; 2],
     norms: [HostDeviceVector; 2],
@@ -135,13 +135,13 @@ struct V4TokenRow<'a> {
     /// The entries that the last indexer has selected; `None` means all.
     selected_entries: Option<Vec<usize>>,
     /// The blocks of entries that later indexers may select from; `None` means all.
-    candidates: Option<CandidateBlocks>,
+    candidates: Option<IndexerCandidateBlocks>,
     /// The means of its streams that draft layers read, on a CPU.
     tapped: Vec<f32>,
 }
 
 /// Blocks of compressed KV entries.
-struct CandidateBlocks {
+struct IndexerCandidateBlocks {
     indexes: Vec<usize>,
     /// The number of entries in a block.
     block_size: usize,
@@ -155,7 +155,7 @@ impl V4Decoder {
     ) -> Result<Self, Error> {
         let config = loader.config;
         let layer =
-            |(index, spec)| V4Layer::load(loader, hc_spec, &format!("layers.{index}"), spec);
+            |(index, spec)| V4DecoderLayer::load(loader, hc_spec, &format!("layers.{index}"), spec);
         let layers = config.layers.par_iter().enumerate().map(layer);
         let has_mixer = *config.family == DEEPSEEK_V4;
         Ok(Self {
@@ -175,14 +175,14 @@ impl V4Decoder {
                 .then(|| HyperConnectionMixer::load(loader, "hc_head", &[hc_spec.streams]))
                 .transpose()?,
             final_norm: HostDeviceVector::load(loader, "norm.weight", &[config.hidden_size])?,
-            windows: SequenceStates::default(),
+            windows: SequenceStateStore::default(),
             taps,
         })
     }
 
     /// Applies the changes to states and KV blocks that precede a step.
     fn prepare_cache(&mut self, batch: &ForwardBatch) {
-        self.windows.apply(&batch.states);
+        self.windows.apply(&batch.state_changes);
         for compressed in self
             .layers
             .iter_mut()
@@ -195,9 +195,9 @@ impl V4Decoder {
     fn token_rows<'a>(&self, batch: &'a ForwardBatch) -> Vec<V4TokenRow<'a>> {
         let mut rows = Vec::with_capacity(batch.tokens.len());
         for (index, chunk) in batch.chunks.iter().enumerate() {
-            for position in chunk.start..chunk.start + chunk.tokens {
+            for position in chunk.start..chunk.start + chunk.token_count {
                 rows.push(V4TokenRow {
-                    block_table: &chunk.blocks,
+                    block_table: &chunk.block_table,
                     is_output: match self.taps {
                         Some(_) => position >= chunk.state.needed_from,
                         None => needs_logits(chunk, position),
@@ -242,7 +242,7 @@ impl V4Decoder {
     }
 }
 
-impl V4Layer {
+impl V4DecoderLayer {
     fn load(
         loader: &LayerLoader<'_>,
         hc_spec: HyperConnectionSpec,
@@ -293,14 +293,14 @@ impl V4StepState<'_> {
 
 impl CausalLm for V4Decoder {
     fn forward(&mut self, batch: &ForwardBatch) -> Logits {
-        self.forward_unless_stopped(batch, &AtomicBool::new(false))
+        self.forward_abortable(batch, &AtomicBool::new(false))
             .expect("it is never stopped")
     }
 
-    fn forward_unless_stopped(
+    fn forward_abortable(
         &mut self,
         batch: &ForwardBatch,
-        stop: &AtomicBool,
+        abort_flag: &AtomicBool,
     ) -> Option<Logits> {
         self.prepare_cache(batch);
         let ops = &self.ops;
@@ -325,7 +325,7 @@ impl CausalLm for V4Decoder {
 
         let mut kv_source = None;
         for (index, layer) in self.layers.iter_mut().enumerate() {
-            if stop.load(Relaxed) {
+            if abort_flag.load(Relaxed) {
                 return None;
             }
             LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
@@ -382,15 +382,19 @@ impl CausalLm for V4Decoder {
     fn weight_bytes(&self) -> usize {
         self.embeddings.weight_bytes()
             + self.engram.as_ref().map_or(0, EngramMemory::weight_bytes)
-            + self.layers.iter().map(V4Layer::weight_bytes).sum::<usize>()
+            + self
+                .layers
+                .iter()
+                .map(V4DecoderLayer::weight_bytes)
+                .sum::<usize>()
     }
 }
 
 /// Whether the logits of a position in the chunk are needed.
 fn needs_logits(chunk: &SequenceChunk, position: usize) -> bool {
-    match chunk.wants {
+    match chunk.logits_selection {
         LogitsSelection::Nothing => false,
-        LogitsSelection::Last => position + 1 == chunk.start + chunk.tokens,
+        LogitsSelection::Last => position + 1 == chunk.start + chunk.token_count,
         LogitsSelection::All => true,
     }
 }

@@ -33,7 +33,7 @@ const GPU_MULTIPLY_ADDS_PER_YIELD: usize = 256 * CPU_MULTIPLY_ADDS_PER_YIELD;
 const MIN_VISION_CHUNK_ROWS: usize = 32;
 
 /// A tower's error for views that its own image processor does not make.
-const IMAGE_MISMATCH_MESSAGE: &str = "the image was prepared for another model";
+const WRONG_IMAGE_PROCESSOR_MESSAGE: &str = "the image was prepared for another model";
 
 pub(crate) fn load(
     vision: &VisionConfig,

@@ -10,7 +10,7 @@ use izar_sizing::{CUDA_GRAPH_BATCH_SIZES, MAX_GPU_PREFILL_TOKENS};
 
 use super::{CausalLm, Error, ForwardBatch, LogitsSelection, ModelOptions, draft};
 
-/// The sizes of prefill chunks, up to the largest that the planner makes.
+/// The sizes of prefill chunks, up to the largest that the batch scheduler makes.
 const WARMUP_PREFILL_SIZES: [usize; 10] = [
     4,
     8,
@@ -40,7 +40,7 @@ pub struct WarmUpPlan {
 struct WarmUpStep {
     rows: usize,
     /// In decoding, all rows have logits.
-    wants: LogitsSelection,
+    logits_selection: LogitsSelection,
 }
 
 impl WarmUpPlan {
@@ -54,7 +54,7 @@ impl WarmUpPlan {
 
     pub fn new(options: &ModelOptions, max_context: usize) -> Self {
         let max_rows = if options.has_draft_tokens {
-            draft::MAX_DRAFT_STEP_ROWS.min(options.max_batch * (1 + draft::MAX_DRAFT_TOKENS))
+            draft::MAX_SPECULATIVE_STEP_ROWS.min(options.max_batch * (1 + draft::MAX_DRAFT_TOKENS))
         } else {
             options.max_batch
         };
@@ -69,11 +69,11 @@ impl WarmUpPlan {
         };
         let decode_steps = decode_sizes.iter().map(|rows| WarmUpStep {
             rows: max_context.min(*rows),
-            wants: LogitsSelection::All,
+            logits_selection: LogitsSelection::All,
         });
         let prefill_steps = prefill_sizes.iter().map(|rows| WarmUpStep {
             rows: max_context.min(*rows),
-            wants: LogitsSelection::Last,
+            logits_selection: LogitsSelection::Last,
         });
         let mut steps: Vec<_> = decode_steps.chain(prefill_steps).collect();
         steps.dedup_by(|next, kept| next.rows <= kept.rows);
@@ -92,7 +92,11 @@ impl WarmUpPlan {
         } else {
             ""
         };
-        for &WarmUpStep { rows, wants } in &self.steps {
+        for &WarmUpStep {
+            rows,
+            logits_selection,
+        } in &self.steps
+        {
             let action = format!("{WARMUP_STAGE_NAME} with a step of size {rows}{action_suffix}");
             let _stage = startup::begin_stage(self.device, &action);
             let block_table: Vec<u32> = (0..rows.div_ceil(BLOCK_TOKENS) as u32).collect();
@@ -100,10 +104,10 @@ impl WarmUpPlan {
                 .map(|row| (row * WARMUP_TOKEN_STRIDE % vocab_size) as TokenId)
                 .collect();
             let mut batch = ForwardBatch {
-                cleared: block_table.clone(),
+                blocks_to_clear: block_table.clone(),
                 ..ForwardBatch::default()
             };
-            batch.push(0, &tokens, wants, &block_table);
+            batch.push(0, &tokens, logits_selection, &block_table);
             let step = || {
                 model
                     .forward(&batch)
@@ -124,10 +128,10 @@ impl WarmUpPlan {
                 || {
                     let mut prompt = ForwardBatch::default();
                     let mut round = ForwardBatch::default();
-                    prompt.cleared.push(0);
+                    prompt.blocks_to_clear.push(0);
                     prompt.push(0, &[0], LogitsSelection::Last, &[0]);
                     model.forward(&prompt);
-                    round.draft = Some(0);
+                    round.draft_depth = Some(0);
                     round.push(1, &[0], LogitsSelection::Last, &[0]);
                     model.forward(&round).rows().flatten().copied().collect()
                 },

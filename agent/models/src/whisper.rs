@@ -24,9 +24,9 @@ use super::{Error, LAYER_PROGRESS_COUNTER, ModelOptions, memory, warm_up};
 use mel::LogMelExtractor;
 
 /// An audio chunk counts as silent if the no-speech token has more than this probability, and the mean log-probability
-/// of its transcript is below [`LOW_LOGPROB_THRESHOLD`]. Both are the values of OpenAI's implementation.
+/// of its transcript is below [`SILENCE_MEAN_LOGPROB_THRESHOLD`]. Both are the values of OpenAI's implementation.
 const NO_SPEECH_THRESHOLD: f32 = 0.6;
-const LOW_LOGPROB_THRESHOLD: f32 = -1.0;
+const SILENCE_MEAN_LOGPROB_THRESHOLD: f32 = -1.0;
 
 /// The transcript of one audio chunk.
 pub struct WhisperTranscript {
@@ -187,7 +187,7 @@ impl WhisperModel {
     }
 
     /// Continues a prompt with the transcript of at most 30 s of audio, greedily unless `sampling` is set. If the
-    /// prompt lacks the language, the result begins with it. Returns `None` soon after `stop` is set.
+    /// prompt lacks the language, the result begins with it. Returns `None` soon after `abort_flag` is set.
     ///
     /// The prompt has 1 to `max_context` tokens, all of the vocabulary.
     pub fn transcribe(
@@ -196,7 +196,7 @@ impl WhisperModel {
         prompt: &[TokenId],
         max_tokens: usize,
         sampling: Option<WhisperSamplingParams<'_>>,
-        stop: &AtomicBool,
+        abort_flag: &AtomicBool,
     ) -> Option<WhisperTranscript> {
         let special_tokens = &self.special_tokens;
         let mut kv_caches = self.encode_audio(samples);
@@ -205,7 +205,7 @@ impl WhisperModel {
         let mut no_speech_logprob = f32::NEG_INFINITY;
         let mut logprob_sum = 0.0;
         for position in 0..self.config.max_context.min(prompt.len() + max_tokens) - 1 {
-            if stop.load(Relaxed) {
+            if abort_flag.load(Relaxed) {
                 return None;
             }
             let x = self.decode_token(tokens[position], position, &mut kv_caches);
@@ -240,7 +240,9 @@ impl WhisperModel {
             }
         }
         let mean_logprob = logprob_sum / (tokens.len() - transcript_start + 1) as f32;
-        if no_speech_logprob.exp() > NO_SPEECH_THRESHOLD && mean_logprob < LOW_LOGPROB_THRESHOLD {
+        if no_speech_logprob.exp() > NO_SPEECH_THRESHOLD
+            && mean_logprob < SILENCE_MEAN_LOGPROB_THRESHOLD
+        {
             tokens.clear();
         }
         Some(WhisperTranscript {
@@ -275,7 +277,7 @@ impl WhisperModel {
             let qkv = layer
                 .qkv
                 .forward(ops.layer_norm(x.clone(), &layer.attention_norm));
-            x = layer.output.forward_onto(
+            x = layer.output.forward_add_residual(
                 ops.encoder_attention(mha_shape(hidden, heads), qkv, &lengths),
                 x,
             );
@@ -329,12 +331,12 @@ impl WhisperModel {
             kv_cache.self_attention.extend(qkv.clone());
             x = layer
                 .output
-                .forward_onto(kv_cache.self_attention.attend(ops, qkv), x);
+                .forward_add_residual(kv_cache.self_attention.attend(ops, qkv), x);
 
             let query = cross.query.forward(ops.layer_norm(x.clone(), &cross.norm));
             x = cross
                 .output
-                .forward_onto(kv_cache.cross_attention.attend(ops, query), x);
+                .forward_add_residual(kv_cache.cross_attention.attend(ops, query), x);
             x = layer.forward_mlp(ops, x);
         }
         ops.layer_norm(x, &self.decoder_norm)
@@ -345,7 +347,7 @@ impl WhisperLayer {
     fn forward_mlp(&self, ops: &DeviceOps, x: Tensor<2>) -> Tensor<2> {
         LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
         let activated = ops.gelu(self.up.forward(ops.layer_norm(x.clone(), &self.mlp_norm)));
-        self.down.forward_onto(activated, x)
+        self.down.forward_add_residual(activated, x)
     }
 }
 

@@ -8,11 +8,11 @@ use izar_common::wire::agent::{
 use izar_kernels::cpu::isa::Isa;
 
 /// The largest KV cache, in MiB: more than any machine has.
-const MAX_KV_CACHE_MIB: u64 = 1 << 24;
+const MAX_BENCH_KV_CACHE_MIB: u64 = 1 << 24;
 
 /// How an engine runs its model, regardless of the format of the weights.
 #[derive(Debug, Clone, Args)]
-pub struct EngineArgs {
+pub struct BenchEngineArgs {
     /// Number of threads [default: all cores]
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     pub threads: u32,
@@ -29,7 +29,7 @@ pub struct EngineArgs {
     #[arg(long, default_value = "f16")]
     pub cache_type: KvCacheDtype,
     /// Memory for keys and values in MiB [default: 512, or what is left of a card]
-    #[arg(long, default_value_t = 0, hide_default_value = true, value_parser = clap::value_parser!(u64).range(..=MAX_KV_CACHE_MIB))]
+    #[arg(long, default_value_t = 0, hide_default_value = true, value_parser = clap::value_parser!(u64).range(..=MAX_BENCH_KV_CACHE_MIB))]
     pub cache_mb: u64,
     /// Maximum number of tokens in prompt and answer together [default: the model's own limit, or
     /// what fits into the cache]
@@ -40,7 +40,7 @@ pub struct EngineArgs {
     pub split: u32,
 }
 
-impl EngineArgs {
+impl BenchEngineArgs {
     /// Returns the options for an engine with this many streams.
     pub fn engine_options(&self, quant: WeightQuantization, streams: usize) -> EngineOptions {
         EngineOptions {

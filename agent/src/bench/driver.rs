@@ -10,15 +10,17 @@ use izar_common::chat::{
 };
 use izar_common::health::WorkerLoad;
 use izar_common::id::{DeploymentId, Hash, ItemId, TurnId};
-use izar_common::tune::{MAX_ADAPTER_PART_BYTES, TuningArtifact, TuningRequest, TuningResponse};
+use izar_common::tune::{
+    FineTuningWorkerRequest, MAX_ADAPTER_PART_BYTES, TuningResponse, TuningUploadKind,
+};
 use izar_common::wire::agent::EngineOptions;
 use izar_engine::registry;
-use izar_engine::{EngineState, InferenceEngine, JobEvents};
+use izar_engine::{EngineLifecycle, InferenceEngine, JobEventList};
 
-use super::local::LocalModel;
+use super::local::BenchmarkModelFiles;
 
 /// How long to wait for an event. Even a large model on a slow machine needs far less for a step.
-const EVENT_TIMEOUT: Duration = Duration::from_secs(600);
+const BENCH_ENGINE_EVENT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long to wait for a model to load. The largest have 700 GB.
 const MODEL_LOAD_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
@@ -37,7 +39,7 @@ pub enum EosPolicy {
 pub type WakeCallback = Box<dyn Fn() + Send + Sync>;
 
 /// Drives an engine from a synchronous benchmark, and numbers its jobs.
-pub struct EngineDriver {
+pub struct BenchmarkEngineDriver {
     engine: Box<dyn InferenceEngine>,
     wakeups: Receiver<()>,
     last_job_id: u64,
@@ -46,9 +48,9 @@ pub struct EngineDriver {
     adapter: Option<ItemId>,
 }
 
-impl EngineDriver {
+impl BenchmarkEngineDriver {
     /// Starts the engine for a language model and waits until it is ready.
-    pub fn start(model: &LocalModel, options: &EngineOptions) -> anyhow::Result<Self> {
+    pub fn start(model: &BenchmarkModelFiles, options: &EngineOptions) -> anyhow::Result<Self> {
         Self::start_with(|wake| registry::start(model.load_request(options), None, wake.into()))
     }
 
@@ -68,7 +70,7 @@ impl EngineDriver {
             top_p: 1.0,
             adapter: None,
         };
-        while *driver.engine.state() != EngineState::Ready {
+        while *driver.engine.state() != EngineLifecycle::Ready {
             driver
                 .wait_for_wakeup(MODEL_LOAD_TIMEOUT)
                 .context("wait for the model")?;
@@ -98,7 +100,7 @@ impl EngineDriver {
             eos_policy,
         )
     }
-    /// Like [`EngineDriver::submit`], for a job of another class.
+    /// Like [`BenchmarkEngineDriver::submit`], for a job of another class.
     pub fn submit_with_class(
         &mut self,
         class: PriorityClass,
@@ -123,9 +125,9 @@ impl EngineDriver {
     pub fn load_adapter(&mut self, file: &[u8]) -> anyhow::Result<()> {
         let name = ItemId(TurnId(self.last_job_id.into()));
         for (index, part) in file.chunks(MAX_ADAPTER_PART_BYTES).enumerate() {
-            let task = JobTask::Tune(TuningRequest::Put {
+            let task = JobTask::Tune(FineTuningWorkerRequest::Put {
                 name,
-                content: TuningArtifact::Adapter,
+                content: TuningUploadKind::Adapter,
                 offset: (index * MAX_ADAPTER_PART_BYTES) as u32,
                 total: file.len() as u32,
                 bytes: part.to_vec(),
@@ -202,7 +204,7 @@ impl EngineDriver {
     }
 
     /// Returns the next events, or none if the deadline passes first.
-    pub fn next_events_until(&mut self, deadline: Option<Instant>) -> anyhow::Result<JobEvents> {
+    pub fn next_events_until(&mut self, deadline: Option<Instant>) -> anyhow::Result<JobEventList> {
         let Some(deadline) = deadline else {
             return self.next_events();
         };
@@ -212,8 +214,9 @@ impl EngineDriver {
             if !events.is_empty() || remaining.is_zero() {
                 return Ok(events);
             }
-            if let Err(RecvTimeoutError::Disconnected) =
-                self.wakeups.recv_timeout(remaining.min(EVENT_TIMEOUT))
+            if let Err(RecvTimeoutError::Disconnected) = self
+                .wakeups
+                .recv_timeout(remaining.min(BENCH_ENGINE_EVENT_TIMEOUT))
             {
                 bail!("the executor ended");
             }
@@ -222,13 +225,13 @@ impl EngineDriver {
 
     /// Returns the next events, at least one. A failed job is an error, because benchmarks submit
     /// only valid jobs.
-    pub fn next_events(&mut self) -> anyhow::Result<JobEvents> {
+    pub fn next_events(&mut self) -> anyhow::Result<JobEventList> {
         loop {
             let events = self.poll()?;
             if !events.is_empty() {
                 return Ok(events);
             }
-            self.wait_for_wakeup(EVENT_TIMEOUT)?;
+            self.wait_for_wakeup(BENCH_ENGINE_EVENT_TIMEOUT)?;
         }
     }
 
@@ -247,15 +250,17 @@ impl EngineDriver {
         self.poll()?;
         // Steps with cancelled jobs may still be running.
         while self.engine.load().jobs() > 0 || self.engine.next_poll_at().is_some() {
-            self.wait_for_wakeup(EVENT_TIMEOUT)?;
+            self.wait_for_wakeup(BENCH_ENGINE_EVENT_TIMEOUT)?;
             self.poll()?;
         }
         Ok(())
     }
 
-    fn poll(&mut self) -> anyhow::Result<JobEvents> {
+    fn poll(&mut self) -> anyhow::Result<JobEventList> {
         let events = self.engine.poll(Instant::now());
-        if let EngineState::LoadFailed(reason) | EngineState::Broken(reason) = self.engine.state() {
+        if let EngineLifecycle::LoadFailed(reason) | EngineLifecycle::Broken(reason) =
+            self.engine.state()
+        {
             bail!("{reason}");
         }
         for (_, event) in &events {

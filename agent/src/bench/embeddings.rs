@@ -9,15 +9,15 @@ use clap::Args;
 use izar_common::chat::{JobEvent, MAX_EMBEDDING_INPUTS};
 use izar_common::wire::agent::WeightQuantization;
 use izar_engine::embedder::{EmbeddingEngine, EmbeddingModelProperties};
-use izar_engine::inputs::InputLimits;
+use izar_engine::inputs::EmbeddingInputLimits;
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::cpu::pool::ThreadPoolConfig;
 use izar_models::encoder::TextEncoder;
 use izar_text::{ModelTokenizer, TokenizerBundle};
 use serde::Serialize;
 
-use super::arguments::EngineArgs;
-use super::driver::EngineDriver;
+use super::arguments::BenchEngineArgs;
+use super::driver::BenchmarkEngineDriver;
 use super::median;
 
 /// What to measure.
@@ -36,7 +36,7 @@ pub struct EmbeddingBenchArgs {
     #[arg(long, default_value = "int16")]
     pub quant: WeightQuantization,
     #[command(flatten)]
-    pub engine: EngineArgs,
+    pub engine: BenchEngineArgs,
     /// Print JSON, with the vectors, instead of a table
     #[arg(long)]
     pub json: bool,
@@ -99,7 +99,9 @@ pub fn measure(args: &EmbeddingBenchArgs) -> anyhow::Result<EmbeddingBenchReport
 }
 
 /// Reads the tokenizer and starts the engine.
-fn start_engine(options: &EmbeddingBenchArgs) -> anyhow::Result<(ModelTokenizer, EngineDriver)> {
+fn start_engine(
+    options: &EmbeddingBenchArgs,
+) -> anyhow::Result<(ModelTokenizer, BenchmarkEngineDriver)> {
     let context = || format!("open the model {}", options.model.display());
     let bundle = TokenizerBundle::from_encoder_folder(&options.model).with_context(context)?;
     let tokenizer = ModelTokenizer::new(&bundle).with_context(context)?;
@@ -110,7 +112,7 @@ fn start_engine(options: &EmbeddingBenchArgs) -> anyhow::Result<(ModelTokenizer,
         &options.engine.engine_options(options.quant, 1),
     )?;
     let facts = EmbeddingModelProperties {
-        limits: InputLimits {
+        limits: EmbeddingInputLimits {
             max_context: embedding.context.map_or(shape.max_context, |limit| {
                 shape.max_context.min(limit as usize)
             }),
@@ -125,13 +127,13 @@ fn start_engine(options: &EmbeddingBenchArgs) -> anyhow::Result<(ModelTokenizer,
             facts,
         ))
     };
-    let driver = EngineDriver::start_with(|wake| {
+    let driver = BenchmarkEngineDriver::start_with(|wake| {
         Ok(Box::new(EmbeddingEngine::start(threads, 1, load, wake)?))
     })?;
     Ok((tokenizer, driver))
 }
 
-fn embed(driver: &mut EngineDriver, inputs: &[Vec<u32>]) -> anyhow::Result<Vec<Vec<f32>>> {
+fn embed(driver: &mut BenchmarkEngineDriver, inputs: &[Vec<u32>]) -> anyhow::Result<Vec<Vec<f32>>> {
     driver.submit_embeddings(inputs);
     let mut embeddings = Vec::with_capacity(inputs.len());
     while embeddings.len() < inputs.len() {

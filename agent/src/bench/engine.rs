@@ -17,19 +17,19 @@ use izar_common::wire::agent::{ComputeDevice, KvCacheDtype, WeightQuantization};
 use izar_engine::token_budget;
 use izar_kernels::cpu::machine;
 use izar_kernels::cuda;
-use izar_kernels::ledger::{self, GpuCounters};
+use izar_kernels::gpu_counters::{self, GpuCounters};
 use serde::Serialize;
 
-use super::arguments::EngineArgs;
-use super::driver::{EngineDriver, EosPolicy};
-use super::interference::{self, MAX_BACKGROUND_PROMPT_TOKENS, PrefillInterference};
+use super::arguments::BenchEngineArgs;
+use super::driver::{BenchmarkEngineDriver, EosPolicy};
+use super::interference::{self, MAX_BENCH_BACKGROUND_PROMPT_TOKENS, PrefillInterference};
 use super::ledger::DecodeStepCost;
-use super::local::LocalModel;
+use super::local::BenchmarkModelFiles;
 use super::median;
 
 /// The default numbers of prompt tokens, and of tokens that each stream generates.
-const DEFAULT_PROMPT_TOKENS: usize = 128;
-const DEFAULT_DECODE_TOKENS: usize = 64;
+const DEFAULT_BENCH_PROMPT_TOKENS: usize = 128;
+const DEFAULT_BENCH_DECODE_TOKENS: usize = 64;
 
 /// The longest prompt that warms up a CPU: one full step.
 const MAX_CPU_WARM_UP_TOKENS: usize = 512;
@@ -47,13 +47,13 @@ pub struct EngineBenchArgs {
     #[arg(long)]
     pub model: PathBuf,
     /// Number of prompt tokens
-    #[arg(long, default_value_t = DEFAULT_PROMPT_TOKENS)]
+    #[arg(long, default_value_t = DEFAULT_BENCH_PROMPT_TOKENS)]
     pub prompt: usize,
     /// Numbers of parallel streams
     #[arg(long, value_delimiter = ',', default_value = "1,8,32")]
     pub batch: Vec<usize>,
     /// Tokens that each stream generates
-    #[arg(long, default_value_t = DEFAULT_DECODE_TOKENS)]
+    #[arg(long, default_value_t = DEFAULT_BENCH_DECODE_TOKENS)]
     pub tokens: usize,
     /// Number of rounds; the result is their median
     #[arg(long, default_value_t = 3)]
@@ -74,7 +74,7 @@ pub struct EngineBenchArgs {
     #[arg(long, default_value = "int4")]
     pub quant: WeightQuantization,
     #[command(flatten)]
-    pub engine: EngineArgs,
+    pub engine: BenchEngineArgs,
     /// Also print the ledger of a decode step on a card: kernels, bytes and waits
     #[arg(long)]
     pub ledger: bool,
@@ -150,7 +150,7 @@ pub struct BenchRound {
 
 /// Runs the benchmark.
 pub fn measure(args: &EngineBenchArgs) -> anyhow::Result<EngineBenchReport> {
-    let model = LocalModel::open(&args.model)?;
+    let model = BenchmarkModelFiles::open(&args.model)?;
     check_args(args, &model)?;
     let streams = args
         .batch
@@ -162,7 +162,7 @@ pub fn measure(args: &EngineBenchArgs) -> anyhow::Result<EngineBenchReport> {
     let streams = with_prompt.fold(streams, usize::max);
     let started = Instant::now();
     let engine = args.engine.engine_options(args.quant, streams);
-    let mut driver = EngineDriver::start(&model, &engine)?;
+    let mut driver = BenchmarkEngineDriver::start(&model, &engine)?;
     let load_s = started.elapsed().as_secs_f64();
     driver.top_p = args.top_p;
     let (resident_loaded_bytes, _) = machine::resident_bytes()?;
@@ -253,13 +253,13 @@ pub fn measure(args: &EngineBenchArgs) -> anyhow::Result<EngineBenchReport> {
 
 /// Measures only decoding, once.
 pub fn measure_decode_only(
-    model: &LocalModel,
+    model: &BenchmarkModelFiles,
     batch: &[usize],
-    engine: &EngineArgs,
+    engine: &BenchEngineArgs,
     quant: WeightQuantization,
 ) -> anyhow::Result<Vec<DecodeThroughput>> {
-    let prompt = DEFAULT_PROMPT_TOKENS;
-    let tokens = DEFAULT_DECODE_TOKENS;
+    let prompt = DEFAULT_BENCH_PROMPT_TOKENS;
+    let tokens = DEFAULT_BENCH_DECODE_TOKENS;
     let batch = batch.to_vec();
     let args = EngineBenchArgs {
         model: model.path.clone(),
@@ -283,7 +283,7 @@ pub fn measure_decode_only(
         .copied()
         .max()
         .context("no number of streams")?;
-    let mut driver = EngineDriver::start(model, &engine.engine_options(quant, streams))?;
+    let mut driver = BenchmarkEngineDriver::start(model, &engine.engine_options(quant, streams))?;
     let mut bench = EngineBench {
         options: &args,
         model,
@@ -294,7 +294,7 @@ pub fn measure_decode_only(
     Ok(bench.run_round()?.decode)
 }
 
-fn check_args(args: &EngineBenchArgs, model: &LocalModel) -> anyhow::Result<()> {
+fn check_args(args: &EngineBenchArgs, model: &BenchmarkModelFiles) -> anyhow::Result<()> {
     ensure!(
         (1..=MAX_BENCH_ROUNDS).contains(&args.rounds),
         "--rounds {}: use 1 to {MAX_BENCH_ROUNDS}",
@@ -322,7 +322,7 @@ fn check_args(args: &EngineBenchArgs, model: &LocalModel) -> anyhow::Result<()> 
         let tokens = interference::answer_tokens(*streams, args.prompt);
         let context = max_context(args, model);
         ensure!(
-            args.prompt.min(MAX_BACKGROUND_PROMPT_TOKENS) + tokens <= context,
+            args.prompt.min(MAX_BENCH_BACKGROUND_PROMPT_TOKENS) + tokens <= context,
             "--beside {streams}: answers of up to {tokens} tokens do not fit the context of {context}"
         );
     }
@@ -343,7 +343,7 @@ fn check_args(args: &EngineBenchArgs, model: &LocalModel) -> anyhow::Result<()> 
     Ok(())
 }
 
-fn max_context(args: &EngineBenchArgs, model: &LocalModel) -> usize {
+fn max_context(args: &EngineBenchArgs, model: &BenchmarkModelFiles) -> usize {
     match args.engine.max_context as usize {
         0 => model.config.max_context,
         requested => requested.min(model.config.max_context),
@@ -359,8 +359,8 @@ fn answer_tokens(args: &EngineBenchArgs, streams: usize) -> usize {
 
 struct EngineBench<'a> {
     options: &'a EngineBenchArgs,
-    model: &'a LocalModel,
-    drive: &'a mut EngineDriver,
+    model: &'a BenchmarkModelFiles,
+    drive: &'a mut BenchmarkEngineDriver,
     /// How many prompts have been created.
     prompt_count: u64,
 }
@@ -422,7 +422,7 @@ impl EngineBench<'_> {
     fn measure_interference(&mut self, streams: usize) -> anyhow::Result<PrefillInterference> {
         let mut background_prompts: Vec<_> = (0..streams).map(|_| self.next_prompt()).collect();
         for other in &mut background_prompts {
-            other.truncate(MAX_BACKGROUND_PROMPT_TOKENS);
+            other.truncate(MAX_BENCH_BACKGROUND_PROMPT_TOKENS);
         }
         let prompt = self.next_prompt();
         interference::measure(
@@ -469,7 +469,7 @@ impl EngineBench<'_> {
             }
         }
         let rate = counted as f64 / started.elapsed().as_secs_f64();
-        let step = ledger::last_step();
+        let step = gpu_counters::last_step();
         jobs.into_iter().for_each(|job| self.drive.cancel(job));
         self.drive.wait_until_idle()?;
         Ok((rate, step))
@@ -627,7 +627,7 @@ mod tests {
         let mut args = options(&["--batch", "1", "--quant", "f32"]);
         args.model.set_file_name("deepseek-v2-lite");
         let report = measure(&args).unwrap();
-        let config = LocalModel::open(&args.model).unwrap().config;
+        let config = BenchmarkModelFiles::open(&args.model).unwrap().config;
         let mut unused = if config.has_tied_embeddings {
             0
         } else {

@@ -9,13 +9,13 @@ use clap::Args;
 
 /// The arguments of the measurement.
 #[derive(Debug, Args)]
-pub struct ForwardedArgs {
+pub struct ForwardedBenchArgs {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     arguments: Vec<OsString>,
 }
 
 /// Replaces this process with `acceptance NAME`.
-pub fn run(name: &str, args: ForwardedArgs) -> anyhow::Result<()> {
+pub fn run(name: &str, args: ForwardedBenchArgs) -> anyhow::Result<()> {
     let this_program = std::env::current_exe().context("find this program")?;
     let program = this_program.with_file_name("acceptance");
     ensure!(

@@ -8,13 +8,13 @@ use izar_common::chat::{JobEvent, TokenId};
 use izar_engine::token_budget;
 use serde::Serialize;
 
-use super::driver::{EngineDriver, EosPolicy};
+use super::driver::{BenchmarkEngineDriver, EosPolicy};
 
 /// The longest prompt of a running answer.
-pub const MAX_BACKGROUND_PROMPT_TOKENS: usize = 128;
+pub const MAX_BENCH_BACKGROUND_PROMPT_TOKENS: usize = 128;
 
 /// Tokens that an answer gets from steps that were planned before the new prompt arrived, plus its first token.
-const SPARE_ANSWER_TOKENS: usize = 4;
+const INTERFERENCE_BENCH_EXTRA_TOKENS: usize = 4;
 
 /// The latency of a new prompt, and the stall that it causes in `streams` running answers.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -28,14 +28,14 @@ pub struct PrefillInterference {
 /// Returns how long the running answers must be to outlast their own prefill and that of a prompt of `prompt_tokens`.
 pub fn answer_tokens(streams: usize, prompt_tokens: usize) -> usize {
     let steps = |tokens: usize| tokens.div_ceil(token_budget::MIN_PREFILL_TOKENS);
-    (streams - 1) * steps(prompt_tokens.min(MAX_BACKGROUND_PROMPT_TOKENS))
+    (streams - 1) * steps(prompt_tokens.min(MAX_BENCH_BACKGROUND_PROMPT_TOKENS))
         + steps(prompt_tokens)
-        + SPARE_ANSWER_TOKENS
+        + INTERFERENCE_BENCH_EXTRA_TOKENS
 }
 
 /// Starts an answer for each of `background_prompts`, and then submits `prompt`.
 pub fn measure(
-    driver: &mut EngineDriver,
+    driver: &mut BenchmarkEngineDriver,
     background_prompts: &[Vec<TokenId>],
     prompt: &[TokenId],
     temperature: f32,

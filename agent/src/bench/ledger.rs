@@ -2,7 +2,7 @@
 //! minimum.
 
 use izar_formats::model::config::DecoderConfig;
-use izar_kernels::ledger::GpuCounters;
+use izar_kernels::gpu_counters::GpuCounters;
 use izar_sizing::KvCacheSizing;
 use serde::Serialize;
 

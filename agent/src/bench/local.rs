@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use izar_common::chat::TokenId;
 use izar_common::id::Hash;
-use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
+use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
 use izar_common::wire::agent::EngineOptions;
 use izar_engine::split;
 use izar_formats::gguf;
@@ -17,9 +17,9 @@ use izar_text::{ModelTokenizer, TokenizerBundle};
 
 /// A GGUF file, or a folder in Hugging Face's format.
 #[derive(Debug, Clone)]
-pub struct LocalModel {
+pub struct BenchmarkModelFiles {
     pub path: PathBuf,
-    pub manifest: Manifest,
+    pub manifest: ModelManifest,
     /// The paths of the manifest's files.
     pub files: Vec<PathBuf>,
     pub config: DecoderConfig,
@@ -32,7 +32,7 @@ pub struct LocalModel {
     pub stored_bytes: u64,
 }
 
-impl LocalModel {
+impl BenchmarkModelFiles {
     /// Reads a model's headers.
     pub fn open(path: &Path) -> anyhow::Result<Self> {
         let context = || format!("open the model {}", path.display());
@@ -56,7 +56,7 @@ impl LocalModel {
             hash: Hash([0; 32]),
             bytes: 0,
         };
-        let manifest = Manifest {
+        let manifest = ModelManifest {
             encryption: None,
             name: "bench".into(),
             kind: format,
@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn a_folder_is_described_and_its_prompts_differ() {
         let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/llama");
-        let local = LocalModel::open(Path::new(folder)).unwrap();
+        let local = BenchmarkModelFiles::open(Path::new(folder)).unwrap();
         assert_eq!(
             (local.manifest.kind.clone(), local.manifest.vocabulary),
             (ModelFormat::Safetensors, 512)
@@ -200,6 +200,6 @@ mod tests {
         let two = local.synthetic_prompt(2, 20);
         assert_eq!(one, local.synthetic_prompt(1, 20));
         assert!(one[0] != two[0] && one.iter().all(|t| *t < 512));
-        assert!(LocalModel::open(Path::new("/nonexistent/m.gguf")).is_err());
+        assert!(BenchmarkModelFiles::open(Path::new("/nonexistent/m.gguf")).is_err());
     }
 }

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use crate::worker::WorkerSupervisor;
 
 /// The line changes at most this often: workers change with every step.
-const MIN_STATUS_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_SYSTEMD_STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Updates the line until the agent stops.
 pub async fn update_status_line(
@@ -33,7 +33,7 @@ pub async fn update_status_line(
             service::set_status(&line);
             last_line = line;
         }
-        tokio::time::sleep(MIN_STATUS_INTERVAL).await;
+        tokio::time::sleep(MIN_SYSTEMD_STATUS_INTERVAL).await;
         let changed = tokio::select! {
             changed = sessions.changed() => changed,
             changed = changes.changed() => changed,

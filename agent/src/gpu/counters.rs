@@ -2,27 +2,27 @@
 
 use std::collections::VecDeque;
 
-use super::limits::ErrorRateThreshold;
+use super::limits::GpuErrorRateThreshold;
 
 /// A window is divided into this many buckets, which bounds its memory: whole buckets expire.
-const WINDOW_BUCKETS: u64 = 60;
+const ERROR_RATE_WINDOW_BUCKETS: u64 = 60;
 
 /// Counts events within the time span of a threshold.
 #[derive(Debug, Clone)]
 pub struct SlidingWindowCounter {
-    threshold: ErrorRateThreshold,
-    buckets: VecDeque<EventBucket>,
+    threshold: GpuErrorRateThreshold,
+    buckets: VecDeque<SlidingWindowBucket>,
 }
 
 /// The events of one part of the window.
 #[derive(Debug, Clone)]
-struct EventBucket {
+struct SlidingWindowBucket {
     start_ms: u64,
     count: u64,
 }
 
 impl SlidingWindowCounter {
-    pub fn new(threshold: ErrorRateThreshold) -> Self {
+    pub fn new(threshold: GpuErrorRateThreshold) -> Self {
         Self {
             threshold,
             buckets: VecDeque::new(),
@@ -34,12 +34,12 @@ impl SlidingWindowCounter {
         if n == 0 {
             return;
         }
-        let bucket_ms = (self.threshold.window_ms / WINDOW_BUCKETS).max(1);
+        let bucket_ms = (self.threshold.window_ms / ERROR_RATE_WINDOW_BUCKETS).max(1);
         match self.buckets.back_mut() {
             Some(bucket) if now_ms.saturating_sub(bucket.start_ms) < bucket_ms => {
                 bucket.count = bucket.count.saturating_add(n)
             }
-            _ => self.buckets.push_back(EventBucket {
+            _ => self.buckets.push_back(SlidingWindowBucket {
                 start_ms: now_ms,
                 count: n,
             }),
@@ -110,7 +110,7 @@ mod tests {
     proptest! {
         #[test]
         fn a_window_counts_its_time_span_to_within_a_bucket(events in prop::collection::vec((0..400_u64, 0..5_u64), 1..120)) {
-            let threshold = ErrorRateThreshold { count: 1, window_ms: 6_000 };
+            let threshold = GpuErrorRateThreshold { count: 1, window_ms: 6_000 };
             let mut window = SlidingWindowCounter::new(threshold);
             let mut now = 0;
             let mut seen = Vec::new();
@@ -121,8 +121,8 @@ mod tests {
                 let within = |span: u64| seen.iter().filter(|(at, _)| now - at < span).map(|(_, n)| n).sum::<u64>();
                 let total = window.total_at_threshold(now).unwrap_or(0);
                 // A bucket may have started up to one bucket's length before the events it counts.
-                prop_assert!(total <= within(threshold.window_ms) && total >= within(threshold.window_ms - threshold.window_ms / WINDOW_BUCKETS));
-                prop_assert!(window.buckets.len() as u64 <= WINDOW_BUCKETS + 1);
+                prop_assert!(total <= within(threshold.window_ms) && total >= within(threshold.window_ms - threshold.window_ms / ERROR_RATE_WINDOW_BUCKETS));
+                prop_assert!(window.buckets.len() as u64 <= ERROR_RATE_WINDOW_BUCKETS + 1);
             }
         }
     }

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 
 use izar_common::health::AssignmentGeneration;
 use izar_common::health::gpu::{
-    GpuHealthMode, GpuRepairOrder, GpuRepairReport, GpuRestriction, GpuState, GpuStatus,
-    MAX_GPUS_PER_SERVER, RepairAction, RequiredRepair, ServerGpuHealth, truncate_reason,
+    GpuRepairOrder, GpuRepairReport, GpuRestriction, GpuState, GpuStatus, MAX_GPUS_PER_SERVER,
+    RepairAction, RequiredRepair, ServerGpuHealth, UnhealthyGpuPolicy, truncate_reason,
 };
 use izar_common::id::GpuId;
 
@@ -54,7 +54,7 @@ pub enum GpuRepairResult {
 /// Settings that never change while the agent runs.
 #[derive(Debug, Clone)]
 pub struct GpuTrackerConfig {
-    pub mode: GpuHealthMode,
+    pub mode: UnhealthyGpuPolicy,
     pub fault_scope: GpuFaultScope,
     /// How many GPUs the server must have; `None` accepts any number.
     pub expected_gpus: Option<u32>,
@@ -65,7 +65,7 @@ pub struct GpuTrackerConfig {
 
 /// A change of a GPU's state, or a driver's error, for the caller to log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GpuLogEntry {
+pub struct GpuHealthChangeNotice {
     pub gpu: GpuId,
     pub index: u32,
     /// `None` if the state did not change.
@@ -198,7 +198,7 @@ impl GpuHealthTracker {
         order: &GpuRepairOrder,
         now_ms: u64,
         wall_ms: u64,
-    ) -> Vec<GpuLogEntry> {
+    ) -> Vec<GpuHealthChangeNotice> {
         let event = match order.action {
             RepairAction::Reset => GpuHealthEvent::Resetting,
             RepairAction::Restart => GpuHealthEvent::Rebooting,
@@ -229,7 +229,7 @@ impl GpuHealthTracker {
         result: GpuRepairResult,
         now_ms: u64,
         wall_ms: u64,
-    ) -> Vec<GpuLogEntry> {
+    ) -> Vec<GpuHealthChangeNotice> {
         let mut entries = Vec::new();
         let Some(gpu) = self.gpus.get_mut(id) else {
             return entries;
@@ -286,7 +286,7 @@ impl GpuHealthTracker {
         why: &str,
         now_ms: u64,
         wall_ms: u64,
-    ) -> Vec<GpuLogEntry> {
+    ) -> Vec<GpuHealthChangeNotice> {
         let mut entries = Vec::new();
         if let Some(gpu) = self.gpus.get_mut(id) {
             let finding = GpuHealthFinding::HardFault {
@@ -323,7 +323,7 @@ impl GpuHealthTracker {
         readings: Vec<(GpuIdentity, GpuReading)>,
         now_ms: u64,
         wall_ms: u64,
-    ) -> Vec<GpuLogEntry> {
+    ) -> Vec<GpuHealthChangeNotice> {
         self.nvml_state = NvmlState::Working;
         let mut entries = Vec::new();
         let mut present = Vec::new();
@@ -378,7 +378,7 @@ impl GpuHealthTracker {
         code: u32,
         now_ms: u64,
         wall_ms: u64,
-    ) -> Vec<GpuLogEntry> {
+    ) -> Vec<GpuHealthChangeNotice> {
         let mut entries = Vec::new();
         if let Some(gpu) = self.gpus.get_mut(id) {
             gpu.handle_xid(code, now_ms, wall_ms, &mut entries);
@@ -413,7 +413,7 @@ impl GpuHealthTracker {
         restrictions: &[GpuRestriction],
         now_ms: u64,
         wall_ms: u64,
-    ) -> Vec<GpuLogEntry> {
+    ) -> Vec<GpuHealthChangeNotice> {
         let mut entries = Vec::new();
         if Some(generation) < self.generation {
             return entries;
@@ -593,7 +593,7 @@ impl TrackedGpu {
         reading: GpuReading,
         now_ms: u64,
         wall_ms: u64,
-        entries: &mut Vec<GpuLogEntry>,
+        entries: &mut Vec<GpuHealthChangeNotice>,
     ) {
         if reading.lost && !self.reading.lost {
             self.record_fell_off_bus(wall_ms);
@@ -645,7 +645,13 @@ impl TrackedGpu {
         }
     }
 
-    fn handle_xid(&mut self, code: u32, now_ms: u64, wall_ms: u64, entries: &mut Vec<GpuLogEntry>) {
+    fn handle_xid(
+        &mut self,
+        code: u32,
+        now_ms: u64,
+        wall_ms: u64,
+        entries: &mut Vec<GpuHealthChangeNotice>,
+    ) {
         let Some(findings) = self.history.evaluate_xid(code, now_ms) else {
             return;
         };
@@ -669,7 +675,7 @@ impl TrackedGpu {
         findings: Vec<GpuHealthFinding>,
         now_ms: u64,
         wall_ms: u64,
-        entries: &mut Vec<GpuLogEntry>,
+        entries: &mut Vec<GpuHealthChangeNotice>,
     ) {
         let before = self.state;
         for finding in findings {
@@ -718,7 +724,7 @@ impl TrackedGpu {
         boot_id: &str,
         now_ms: u64,
         wall_ms: u64,
-        entries: &mut Vec<GpuLogEntry>,
+        entries: &mut Vec<GpuHealthChangeNotice>,
     ) {
         self.is_fault_unacknowledged = false;
         self.needs_reboot |=
@@ -771,7 +777,7 @@ impl TrackedGpu {
         why: &str,
         now_ms: u64,
         wall_ms: u64,
-        entries: &mut Vec<GpuLogEntry>,
+        entries: &mut Vec<GpuHealthChangeNotice>,
     ) {
         let after = next_state(
             self.state,
@@ -806,8 +812,12 @@ impl TrackedGpu {
         entries.push(self.log_entry(Some(transition), self.reason.clone()));
     }
 
-    fn log_entry(&self, transition: Option<GpuStateTransition>, reason: String) -> GpuLogEntry {
-        GpuLogEntry {
+    fn log_entry(
+        &self,
+        transition: Option<GpuStateTransition>,
+        reason: String,
+    ) -> GpuHealthChangeNotice {
+        GpuHealthChangeNotice {
             gpu: self.identity.id.clone(),
             index: self.identity.index,
             transition,

@@ -14,7 +14,7 @@ pub const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// `count` events within `window_ms` are too many.
 #[derive(Debug, Clone, Copy)]
-pub struct ErrorRateThreshold {
+pub struct GpuErrorRateThreshold {
     pub count: u64,
     pub window_ms: u64,
 }
@@ -75,38 +75,38 @@ impl GpuHealthLimits {
     /// Fails with the first limit that is out of its range. 0 would always be reached, and very
     /// high values never.
     pub fn check(&self) -> Result<(), String> {
-        const MAX_THRESHOLD_COUNT: u64 = 1_000_000;
+        const MAX_CONFIGURABLE_GPU_ERROR_COUNT: u64 = 1_000_000;
         let ranges = [
             (
                 "corrected_per_hour",
                 self.corrected_per_hour,
-                1..=MAX_THRESHOLD_COUNT,
+                1..=MAX_CONFIGURABLE_GPU_ERROR_COUNT,
             ),
             (
                 "pcie_replays_per_minute",
                 self.pcie_replays_per_minute,
-                1..=MAX_THRESHOLD_COUNT,
+                1..=MAX_CONFIGURABLE_GPU_ERROR_COUNT,
             ),
             (
                 "nvlink_errors_per_10_s",
                 self.nvlink_errors_per_10_s,
-                1..=MAX_THRESHOLD_COUNT,
+                1..=MAX_CONFIGURABLE_GPU_ERROR_COUNT,
             ),
             (
                 "slowdowns_per_10_minutes",
                 self.slowdowns_per_10_minutes,
-                1..=MAX_THRESHOLD_COUNT,
+                1..=MAX_CONFIGURABLE_GPU_ERROR_COUNT,
             ),
             ("slow_minutes_of_10", self.slow_minutes_of_10, 1..=9),
             (
                 "program_errors_per_hour",
                 self.program_errors_per_hour,
-                1..=MAX_THRESHOLD_COUNT,
+                1..=MAX_CONFIGURABLE_GPU_ERROR_COUNT,
             ),
             (
                 "many_corrected_per_day",
                 self.many_corrected_per_day,
-                1..=MAX_THRESHOLD_COUNT,
+                1..=MAX_CONFIGURABLE_GPU_ERROR_COUNT,
             ),
             ("hot_celsius", u64::from(self.hot_celsius), 40..=120),
             ("hot_minutes", self.hot_minutes, 1..=60),
@@ -126,45 +126,45 @@ impl GpuHealthLimits {
         ))
     }
 
-    pub(super) fn corrected_errors(&self) -> ErrorRateThreshold {
-        ErrorRateThreshold {
+    pub(super) fn corrected_errors(&self) -> GpuErrorRateThreshold {
+        GpuErrorRateThreshold {
             count: self.corrected_per_hour,
             window_ms: HOUR_MS,
         }
     }
-    pub(super) fn pcie_replays(&self) -> ErrorRateThreshold {
-        ErrorRateThreshold {
+    pub(super) fn pcie_replays(&self) -> GpuErrorRateThreshold {
+        GpuErrorRateThreshold {
             count: self.pcie_replays_per_minute,
             window_ms: MINUTE_MS,
         }
     }
-    pub(super) fn nvlink_errors(&self) -> ErrorRateThreshold {
-        ErrorRateThreshold {
+    pub(super) fn nvlink_errors(&self) -> GpuErrorRateThreshold {
+        GpuErrorRateThreshold {
             count: self.nvlink_errors_per_10_s,
             window_ms: 10 * SECOND_MS,
         }
     }
-    pub(super) fn slowdowns(&self) -> ErrorRateThreshold {
-        ErrorRateThreshold {
+    pub(super) fn slowdowns(&self) -> GpuErrorRateThreshold {
+        GpuErrorRateThreshold {
             count: self.slowdowns_per_10_minutes,
             window_ms: 10 * MINUTE_MS,
         }
     }
     /// The time spent throttled. Its `count` is in milliseconds.
-    pub(super) fn throttled_time(&self) -> ErrorRateThreshold {
-        ErrorRateThreshold {
+    pub(super) fn throttled_time(&self) -> GpuErrorRateThreshold {
+        GpuErrorRateThreshold {
             count: self.slow_minutes_of_10 * MINUTE_MS,
             window_ms: 10 * MINUTE_MS,
         }
     }
-    pub(super) fn program_errors(&self) -> ErrorRateThreshold {
-        ErrorRateThreshold {
+    pub(super) fn program_errors(&self) -> GpuErrorRateThreshold {
+        GpuErrorRateThreshold {
             count: self.program_errors_per_hour,
             window_ms: HOUR_MS,
         }
     }
-    pub(super) fn high_sbe_rate_xids(&self) -> ErrorRateThreshold {
-        ErrorRateThreshold {
+    pub(super) fn high_sbe_rate_xids(&self) -> GpuErrorRateThreshold {
+        GpuErrorRateThreshold {
             count: self.many_corrected_per_day,
             window_ms: DAY_MS,
         }

@@ -107,11 +107,11 @@ pub fn driver_version(nvml: &Nvml) -> String {
 }
 
 /// Collects the results of calls, and records errors that concern the whole GPU.
-struct ReadingBuilder {
+struct GpuReadingBuilder {
     reading: GpuReading,
 }
 
-impl ReadingBuilder {
+impl GpuReadingBuilder {
     fn value_of<T>(&mut self, result: Result<T, NvmlError>) -> Option<T> {
         match result {
             Ok(value) => return Some(value),
@@ -225,7 +225,7 @@ fn identify(device: &Device<'_>, index: u32, count: u32, uuid: &str) -> Option<N
 }
 
 fn read_device(device: &Device<'_>, is_ours: &impl Fn(u32) -> bool) -> GpuReading {
-    let mut builder = ReadingBuilder {
+    let mut builder = GpuReadingBuilder {
         reading: GpuReading::default(),
     };
     let temperature_c = builder.value_of(device.temperature(TemperatureSensor::Gpu));
@@ -285,7 +285,7 @@ fn read_device(device: &Device<'_>, is_ours: &impl Fn(u32) -> bool) -> GpuReadin
 }
 
 /// Sums the checksum errors of all links; `None` without links.
-fn nvlink_crc_errors(device: &Device<'_>, builder: &mut ReadingBuilder) -> Option<u64> {
+fn nvlink_crc_errors(device: &Device<'_>, builder: &mut GpuReadingBuilder) -> Option<u64> {
     let mut total = None;
     for link in 0..MAX_NVLINKS_PER_GPU {
         let link = device.link_wrapper_for(link);
@@ -302,7 +302,7 @@ fn nvlink_crc_errors(device: &Device<'_>, builder: &mut ReadingBuilder) -> Optio
 /// Reads the values of fields; `None` for each that the driver does not know.
 fn read_fields<const N: usize>(
     device: &Device<'_>,
-    builder: &mut ReadingBuilder,
+    builder: &mut GpuReadingBuilder,
     ids: [u32; N],
 ) -> [Option<u64>; N] {
     let samples = builder
@@ -339,11 +339,11 @@ pub enum NvmlEvent {
 /// The events of all GPUs.
 pub struct NvmlEventListener<'a> {
     set: EventSet<'a>,
-    pub unsupported_gpus: Vec<UnsupportedGpu>,
+    pub unsupported_gpus: Vec<GpuWithoutEventSupport>,
 }
 
 /// A GPU that reports no events.
-pub struct UnsupportedGpu {
+pub struct GpuWithoutEventSupport {
     pub index: u32,
     pub reason: String,
 }
@@ -352,7 +352,7 @@ impl<'a> NvmlEventListener<'a> {
     /// Registers for the events of every GPU that supports them. Fails if none does.
     pub fn register_all(nvml: &'a Nvml) -> Result<Self, String> {
         let count = nvml.device_count().map_err(|error| error.to_string())?;
-        let mut unsupported_gpus: Vec<UnsupportedGpu> = Vec::new();
+        let mut unsupported_gpus: Vec<GpuWithoutEventSupport> = Vec::new();
         // If a GPU refuses, the whole set is lost. So start over without that GPU, at most once for
         // each.
         loop {
@@ -365,7 +365,8 @@ impl<'a> NvmlEventListener<'a> {
             let set = nvml.create_event_set().map_err(|error| error.to_string())?;
             let mut candidates = (0..count).filter(|index| !excluded.contains(index));
             match candidates.try_fold(set, |set, index| {
-                register(nvml, index, set).map_err(|reason| UnsupportedGpu { index, reason })
+                register(nvml, index, set)
+                    .map_err(|reason| GpuWithoutEventSupport { index, reason })
             }) {
                 Ok(set) => {
                     return Ok(Self {

@@ -23,7 +23,7 @@ const NVML_RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 const GPU_REREAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long to wait for clean readings after a repair, and how often to check.
-const CLEAN_READINGS_TIMEOUT: Duration = Duration::from_secs(20);
+const POST_REPAIR_CLEAN_READINGS_TIMEOUT: Duration = Duration::from_secs(20);
 const CLEAN_READINGS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Counts the threads that may have NVML open, and keeps others out while closed.
@@ -42,7 +42,7 @@ impl NvmlGate {
     pub fn try_acquire(&self) -> Option<NvmlPermit<'_>> {
         // Count this thread before checking the gate. Otherwise a repair that closes it in between could miss the
         // thread.
-        self.permit_count.send_modify(|permit| *permit += 1);
+        self.permit_count.send_modify(|count| *count += 1);
         let permit = NvmlPermit(&self.permit_count);
         (!self.is_closed()).then_some(permit)
     }
@@ -103,7 +103,7 @@ impl GpuMonitor {
 
     /// Waits until several readings in a row have shown nothing wrong with a GPU.
     pub async fn wait_until_clean(&self, gpu: &GpuId) -> Result<(), String> {
-        let deadline = Instant::now() + CLEAN_READINGS_TIMEOUT;
+        let deadline = Instant::now() + POST_REPAIR_CLEAN_READINGS_TIMEOUT;
         while !self.shared.lock_tracker().is_clean(gpu) {
             if Instant::now() >= deadline {
                 return Err("its readings still show a fault".to_owned());

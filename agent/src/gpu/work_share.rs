@@ -3,27 +3,27 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use izar_common::health::gpu::{GpuHealthMode, ServerGpuHealth};
+use izar_common::health::gpu::{ServerGpuHealth, UnhealthyGpuPolicy};
 
 use super::GpuFaultScope;
 
 /// Derives the work share of single workers from the GPUs' health at one moment.
 #[derive(Debug, Clone)]
-pub struct WorkSharePolicy {
+pub struct GpuHealthWorkLimiter {
     health: Arc<ServerGpuHealth>,
     fault_scope: GpuFaultScope,
 }
 
 /// How much work a worker may get.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WorkShare {
+pub struct WorkerCapacityLimit {
     /// Percent of its normal work. At 0 its running jobs move to other workers.
     pub percent: u8,
     /// Why it is less than 100; else empty.
     pub reason: String,
 }
 
-impl WorkShare {
+impl WorkerCapacityLimit {
     /// No restriction.
     pub const UNRESTRICTED: Self = Self {
         percent: 100,
@@ -31,7 +31,7 @@ impl WorkShare {
     };
 }
 
-impl WorkSharePolicy {
+impl GpuHealthWorkLimiter {
     pub fn new(health: Arc<ServerGpuHealth>, fault_scope: GpuFaultScope) -> Self {
         Self {
             health,
@@ -40,13 +40,13 @@ impl WorkSharePolicy {
     }
 
     /// Returns how much work a worker on these GPUs may get; see `EngineOptions::gpus`.
-    pub fn share_for(&self, gpus: Range<u16>) -> WorkShare {
+    pub fn share_for(&self, gpus: Range<u16>) -> WorkerCapacityLimit {
         let health = &self.health;
-        if health.mode == GpuHealthMode::Observe {
-            return WorkShare::UNRESTRICTED;
+        if health.mode == UnhealthyGpuPolicy::Observe {
+            return WorkerCapacityLimit::UNRESTRICTED;
         }
         if !health.fault.is_empty() {
-            return WorkShare {
+            return WorkerCapacityLimit {
                 percent: 0,
                 reason: health.fault.clone(),
             };
@@ -61,12 +61,12 @@ impl WorkSharePolicy {
             .filter(|gpu| affects_worker(gpu.cuda))
             .min_by_key(|gpu| gpu.state.work_share_percent());
         match worst {
-            Some(gpu) if gpu.state.work_share_percent() < 100 => WorkShare {
+            Some(gpu) if gpu.state.work_share_percent() < 100 => WorkerCapacityLimit {
                 percent: gpu.state.work_share_percent(),
                 reason: format!("GPU {} is {}: {}", gpu.index, gpu.state, gpu.reason),
             },
             // If no GPU matches the device, the worker itself reports that it cannot open it.
-            _ => WorkShare::UNRESTRICTED,
+            _ => WorkerCapacityLimit::UNRESTRICTED,
         }
     }
 }
@@ -109,7 +109,7 @@ mod tests {
     }
 
     fn fit(
-        mode: GpuHealthMode,
+        mode: UnhealthyGpuPolicy,
         guards: GpuFaultScope,
         fault: &str,
         states: [GpuState; 2],
@@ -122,15 +122,23 @@ mod tests {
             gpus,
             ..ServerGpuHealth::default()
         };
-        let WorkShare { percent, reason } =
-            WorkSharePolicy::new(health.into(), guards).share_for(worker_gpus);
+        let WorkerCapacityLimit { percent, reason } =
+            GpuHealthWorkLimiter::new(health.into(), guards).share_for(worker_gpus);
         (percent, reason)
     }
 
     #[test]
     fn a_gpus_health_affects_the_workers_on_it() {
         let states = [GpuState::Cordoned, GpuState::Degraded];
-        let of = |gpus| fit(GpuHealthMode::Advise, GpuFaultScope::Own, "", states, gpus);
+        let of = |gpus| {
+            fit(
+                UnhealthyGpuPolicy::Advise,
+                GpuFaultScope::Own,
+                "",
+                states,
+                gpus,
+            )
+        };
         assert_eq!(of(0..1), (0, "GPU 0 is cordoned: Xid 95".into()));
         assert_eq!(of(1..2).0, 50);
         assert_eq!(of(1..3).0, 50, "the worst of a split model's cards counts");
@@ -142,7 +150,14 @@ mod tests {
     fn or_all_workers_if_configured() {
         let states = [GpuState::Probation, GpuState::Degraded];
         assert_eq!(
-            fit(GpuHealthMode::Advise, GpuFaultScope::All, "", states, 0..0).0,
+            fit(
+                UnhealthyGpuPolicy::Advise,
+                GpuFaultScope::All,
+                "",
+                states,
+                0..0
+            )
+            .0,
             25
         );
     }
@@ -152,7 +167,7 @@ mod tests {
         let states = [GpuState::Healthy, GpuState::Cordoned];
         assert_eq!(
             fit(
-                GpuHealthMode::Advise,
+                UnhealthyGpuPolicy::Advise,
                 GpuFaultScope::Own,
                 "hangs",
                 states,
@@ -162,7 +177,7 @@ mod tests {
         );
         assert_eq!(
             fit(
-                GpuHealthMode::Observe,
+                UnhealthyGpuPolicy::Observe,
                 GpuFaultScope::All,
                 "hangs",
                 states,

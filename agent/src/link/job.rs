@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use izar_common::chat::JobEvent;
 use izar_common::quic::{self, PeerConnection, StreamReceiver, StreamSender};
 use izar_common::wire::agent::{
-    FetchSealedRequest, ResumeJobRequest, ResumeJobResponse, SealedRequestResponse, SubmitJob,
+    FetchSealedRequestResponse, ResumeJobRequest, ResumeJobResponse, SealedRequestLookup, SubmitJob,
 };
 use izar_common::wire::computed_tokens::{ComputedTokensRequest, ComputedTokensResponse};
-use izar_common::wire::faults::JobOrigin;
+use izar_common::wire::faults::JobRequestIdentity;
 use izar_common::wire::handshake::StreamKind;
-use izar_common::wire::{self, Tagged, WireMessage};
+use izar_common::wire::{self, Extensible, WireMessage};
 
 use super::LinkShared;
 use super::replay_buffer::{AnswerReplayBuffer, TAKEOVER_GRACE_PERIOD};
@@ -21,7 +21,7 @@ use crate::worker::{RunningJob, WorkerSupervisor};
 
 /// How long the job itself, and then its images, may take to arrive. The largest jobs are a few
 /// megabytes, and their images 256 MiB.
-const REQUEST_RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
+const JOB_RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long to wait until the controller has received the end of an answer. Otherwise a stopping
 /// agent could close the connection too early.
@@ -46,22 +46,18 @@ pub(super) async fn serve_job(
         pixel_cache,
         ..
     } = &*shared;
-    let (SubmitJob { worker, mut job }, origin) = match tokio::time::timeout(
-        REQUEST_RECEIVE_TIMEOUT,
-        receive_job(stream_kind, &mut rx),
-    )
-    .await
-    {
-        Ok(Ok(submit)) => submit,
-        Ok(Err(error)) => {
-            connection.refuse_frame(&error);
-            return quic::reset(&mut tx);
-        }
-        Err(_) => return quic::reset(&mut tx),
-    };
+    let (SubmitJob { worker, mut job }, origin) =
+        match tokio::time::timeout(JOB_RECEIVE_TIMEOUT, receive_job(stream_kind, &mut rx)).await {
+            Ok(Ok(submit)) => submit,
+            Ok(Err(error)) => {
+                connection.refuse_frame(&error);
+                return quic::reset(&mut tx);
+            }
+            Err(_) => return quic::reset(&mut tx),
+        };
     let mut token_counter = token_counts.start_counting(job.turn, job.choice, job.delivered.len());
     let fetching = pixel_cache.fetch(&mut job, &mut tx, &mut rx);
-    let Ok(fetched) = tokio::time::timeout(REQUEST_RECEIVE_TIMEOUT, fetching).await else {
+    let Ok(fetched) = tokio::time::timeout(JOB_RECEIVE_TIMEOUT, fetching).await else {
         return quic::reset(&mut tx);
     };
     let buffered =
@@ -75,10 +71,10 @@ pub(super) async fn serve_job(
         (Ok(_memory), None) => workers.submit(&worker, job).map_err(failure),
         (Ok(_memory), Some(origin)) => tokio::select! {
             biased;
-            result = workers.submit_watched(&worker, job, origin) => {
-                result.map_err(|loss| JobEvent::Lost(Box::new(Tagged(loss))))
+            result = workers.submit_crash_watched(&worker, job, origin) => {
+                result.map_err(|loss| JobEvent::Lost(Box::new(Extensible(loss))))
             }
-            () = until_abandoned(&mut tx, &mut rx) => return replay_buffer.discard_answer(&buffered, Instant::now()),
+            () = until_cancelled(&mut tx, &mut rx) => return replay_buffer.discard_answer(&buffered, Instant::now()),
         },
     };
     let job = match submitted {
@@ -129,7 +125,7 @@ pub(super) async fn serve_job(
 async fn receive_job(
     stream_kind: StreamKind,
     rx: &mut StreamReceiver,
-) -> Result<(SubmitJob, Option<JobOrigin>), wire::Error> {
+) -> Result<(SubmitJob, Option<JobRequestIdentity>), wire::Error> {
     let submit = rx.expect().await?;
     match stream_kind {
         StreamKind::WatchedJob => Ok((submit, Some(rx.expect().await?))),
@@ -150,7 +146,7 @@ async fn forward_events(
         let mut next = Some(tokio::select! {
             biased;
             event = job.next_event() => event,
-            () = until_abandoned(tx, rx) => return Ok(false),
+            () = until_cancelled(tx, rx) => return Ok(false),
         });
         let mut is_last = false;
         while let Some(event) = next {
@@ -181,19 +177,15 @@ pub(super) async fn serve_resume(
     mut tx: StreamSender,
     mut rx: StreamReceiver,
 ) {
-    let ResumeJobRequest { turn, choice } = match tokio::time::timeout(
-        REQUEST_RECEIVE_TIMEOUT,
-        rx.expect::<ResumeJobRequest>(),
-    )
-    .await
-    {
-        Ok(Ok(resume)) => resume,
-        Ok(Err(error)) => {
-            connection.refuse_frame(&error);
-            return quic::reset(&mut tx);
-        }
-        Err(_) => return quic::reset(&mut tx),
-    };
+    let ResumeJobRequest { turn, choice } =
+        match tokio::time::timeout(JOB_RECEIVE_TIMEOUT, rx.expect::<ResumeJobRequest>()).await {
+            Ok(Ok(resume)) => resume,
+            Ok(Err(error)) => {
+                connection.refuse_frame(&error);
+                return quic::reset(&mut tx);
+            }
+            Err(_) => return quic::reset(&mut tx),
+        };
     let Some(buffered) = replay_buffer.find(turn, choice) else {
         if tx.send(&ResumeJobResponse::Missing).await.is_ok() {
             quic::finish(&mut tx);
@@ -246,21 +238,22 @@ pub(super) async fn serve_sealed_request(
     tx: StreamSender,
     rx: StreamReceiver,
 ) {
-    serve_request(connection, tx, rx, |FetchSealedRequest { turn }| {
-        SealedRequestResponse {
+    serve_request(connection, tx, rx, |SealedRequestLookup { turn }| {
+        FetchSealedRequestResponse {
             sealed_request: replay_buffer.sealed_request(turn),
         }
     })
     .await;
 }
 
-/// Serves a stream with one remedy for a worker's fault. It has no response.
-pub(super) async fn serve_remedy(
+/// Serves a stream with one `WorkerFaultCommand`: restart a worker, or clear a request of the suspicion of crashing
+/// one. It has no response.
+pub(super) async fn serve_restart_or_acquittal(
     workers: WorkerSupervisor,
     connection: PeerConnection,
     mut rx: StreamReceiver,
 ) {
-    match tokio::time::timeout(REQUEST_RECEIVE_TIMEOUT, rx.expect()).await {
+    match tokio::time::timeout(JOB_RECEIVE_TIMEOUT, rx.expect()).await {
         Ok(Ok(remedy)) => workers.apply_remedy(remedy),
         Ok(Err(error)) => connection.refuse_frame(&error),
         Err(_) => {}
@@ -275,7 +268,7 @@ pub(super) async fn serve_computed_tokens(
     rx: StreamReceiver,
 ) {
     serve_request(connection, tx, rx, |ComputedTokensRequest(query)| {
-        ComputedTokensResponse(Tagged(
+        ComputedTokensResponse(Extensible(
             token_counts.computed_tokens(&query.turns, Instant::now()),
         ))
     })
@@ -289,7 +282,7 @@ pub(super) async fn serve_request<Q: WireMessage, A: WireMessage>(
     mut rx: StreamReceiver,
     respond: impl FnOnce(Q) -> A,
 ) {
-    let request = match tokio::time::timeout(REQUEST_RECEIVE_TIMEOUT, rx.expect()).await {
+    let request = match tokio::time::timeout(JOB_RECEIVE_TIMEOUT, rx.expect()).await {
         Ok(Ok(request)) => request,
         Ok(Err(error)) => {
             connection.refuse_frame(&error);
@@ -304,7 +297,7 @@ pub(super) async fn serve_request<Q: WireMessage, A: WireMessage>(
 
 /// Resolves when the controller no longer wants the job: it stopped our stream, reset its own, or
 /// is gone. A controller that has only finished its own stream is still waiting for the answer.
-async fn until_abandoned(tx: &mut StreamSender, rx: &mut StreamReceiver) {
+async fn until_cancelled(tx: &mut StreamSender, rx: &mut StreamReceiver) {
     let reset = async {
         if let Ok(None) = rx.next::<SubmitJob>().await {
             std::future::pending::<()>().await;

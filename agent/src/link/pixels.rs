@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use izar_common::chat::WorkerJob;
 use izar_common::id::Hash;
-use izar_common::image::{DecodedImage, MAX_JOB_PIXEL_BYTES};
+use izar_common::image::{MAX_JOB_PIXEL_BYTES, PreprocessedImage};
 use izar_common::quic::{StreamReceiver, StreamSender};
 use izar_common::wire::pixels::{MissingImages, PixelChunk};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -97,10 +97,10 @@ impl ImagePixelCache {
         }
     }
 
-    fn reserve_memory(&self, images: &[DecodedImage]) -> Option<OwnedSemaphorePermit> {
+    fn reserve_memory(&self, images: &[PreprocessedImage]) -> Option<OwnedSemaphorePermit> {
         let bytes = images
             .iter()
-            .map(DecodedImage::byte_len)
+            .map(PreprocessedImage::byte_len)
             .fold(0, usize::saturating_add);
         let bytes = u32::try_from(bytes).ok()?;
         self.in_flight_bytes

@@ -23,7 +23,7 @@ pub const TAKEOVER_GRACE_PERIOD: Duration = Duration::from_secs(30);
 const MAX_REPLAY_BUFFER_BYTES: usize = 64 << 20;
 
 /// Memory of an entry without its tokens.
-const ANSWER_OVERHEAD_BYTES: usize = 1000;
+const BUFFERED_ANSWER_OVERHEAD_BYTES: usize = 1000;
 
 /// Memory of a token's log-probability without its alternatives, which take 8 bytes each.
 const LOGPROB_OVERHEAD_BYTES: usize = 32;
@@ -39,15 +39,15 @@ pub struct AnswerReplayBuffer(Arc<Mutex<ReplayBufferState>>);
 
 #[derive(Debug, Default)]
 struct ReplayBufferState {
-    entries: BTreeMap<TurnChoiceKey, Arc<BufferedAnswer>>,
+    entries: BTreeMap<TurnChoiceKey, Arc<ReplayBufferAnswer>>,
     /// Oldest first. Some entries may already have been replaced.
-    eviction_order: VecDeque<(TurnChoiceKey, Arc<BufferedAnswer>)>,
+    eviction_order: VecDeque<(TurnChoiceKey, Arc<ReplayBufferAnswer>)>,
     bytes: usize,
 }
 
 /// The answer of one job.
 #[derive(Debug)]
-pub struct BufferedAnswer {
+pub struct ReplayBufferAnswer {
     pub worker: WorkerId,
     /// The numerics id of the whole answer; [`NumericsId::NOT_REPRODUCIBLE`] if another worker with a
     /// different id computed the beginning.
@@ -55,13 +55,13 @@ pub struct BufferedAnswer {
     has_logprobs: bool,
     /// Whether the answer is known from its beginning.
     is_replayable: bool,
-    log: Mutex<AnswerLog>,
+    log: Mutex<BufferedAnswerContent>,
     /// Notified of every change.
     changed: watch::Sender<()>,
 }
 
 #[derive(Debug, Default)]
-struct AnswerLog {
+struct BufferedAnswerContent {
     tokens: Vec<TokenId>,
     logprobs: Vec<TokenLogprobs>,
     final_event: Option<JobEvent>,
@@ -87,7 +87,7 @@ impl AnswerReplayBuffer {
         worker: &WorkerId,
         numerics: Option<NumericsId>,
         now: Instant,
-    ) -> Arc<BufferedAnswer> {
+    ) -> Arc<ReplayBufferAnswer> {
         let has_logprobs = job.sampling.logprobs.is_some();
         let is_replayable = job.task.is_answer() && (!has_logprobs || job.delivered.is_empty());
         let numerics = if job.delivered.is_empty() || job.numerics == numerics {
@@ -101,14 +101,14 @@ impl AnswerReplayBuffer {
             Vec::new()
         };
         let sealed_request = std::mem::take(&mut job.sealed_request);
-        let bytes = ANSWER_OVERHEAD_BYTES + 4 * tokens.len() + sealed_request.len();
-        let log = AnswerLog {
+        let bytes = BUFFERED_ANSWER_OVERHEAD_BYTES + 4 * tokens.len() + sealed_request.len();
+        let log = BufferedAnswerContent {
             tokens,
             sealed_request,
             bytes,
-            ..AnswerLog::default()
+            ..BufferedAnswerContent::default()
         };
-        let entry = Arc::new(BufferedAnswer {
+        let entry = Arc::new(ReplayBufferAnswer {
             worker: worker.clone(),
             numerics,
             has_logprobs,
@@ -132,7 +132,7 @@ impl AnswerReplayBuffer {
             tokio::time::sleep(TAKEOVER_GRACE_PERIOD).await;
             let state = &mut *self.lock();
             let now = Instant::now();
-            let is_expired = |_: &TurnChoiceKey, entry: &mut Arc<BufferedAnswer>| {
+            let is_expired = |_: &TurnChoiceKey, entry: &mut Arc<ReplayBufferAnswer>| {
                 entry
                     .log()
                     .ended_at
@@ -149,7 +149,7 @@ impl AnswerReplayBuffer {
 
     /// Finds a job's answer. Returns `None` if the job failed, because then the turn needs a new
     /// job.
-    pub fn find(&self, turn: TurnId, choice: u32) -> Option<Arc<BufferedAnswer>> {
+    pub fn find(&self, turn: TurnId, choice: u32) -> Option<Arc<ReplayBufferAnswer>> {
         let entry = self.lock().entries.get(&(turn, choice)).cloned()?;
         let has_failed = matches!(
             entry.log().final_event,
@@ -161,7 +161,7 @@ impl AnswerReplayBuffer {
     /// Returns the sealed request of a turn, even if its answers are not buffered.
     pub fn sealed_request(&self, turn: TurnId) -> Option<Vec<u8>> {
         let state = self.lock();
-        let sealed_request = |entry: &Arc<BufferedAnswer>| {
+        let sealed_request = |entry: &Arc<ReplayBufferAnswer>| {
             Some(entry.log().sealed_request.clone())
                 .filter(|sealed_request| !sealed_request.is_empty())
         };
@@ -172,7 +172,7 @@ impl AnswerReplayBuffer {
     }
 
     /// Adds an event to an answer, unless the answer was dropped.
-    pub fn push(&self, entry: &BufferedAnswer, event: &JobEvent, now: Instant) {
+    pub fn push(&self, entry: &ReplayBufferAnswer, event: &JobEvent, now: Instant) {
         // `bytes` must match what `evict` subtracts later, so both happen under this lock.
         let mut state = self.lock();
         state.bytes += entry.append(event, now);
@@ -184,7 +184,7 @@ impl AnswerReplayBuffer {
     /// Drops an answer that is no longer wanted; a controller that is reading it sees a failed job. The sealed request
     /// stays for [`TAKEOVER_GRACE_PERIOD`], because a client with a broken connection looks like one that left for
     /// good.
-    pub fn discard_answer(&self, entry: &BufferedAnswer, now: Instant) {
+    pub fn discard_answer(&self, entry: &ReplayBufferAnswer, now: Instant) {
         let mut state = self.lock();
         state.bytes -= entry.cancel(now);
     }
@@ -218,8 +218,8 @@ impl ReplayBufferState {
     }
 }
 
-impl BufferedAnswer {
-    fn log(&self) -> MutexGuard<'_, AnswerLog> {
+impl ReplayBufferAnswer {
+    fn log(&self) -> MutexGuard<'_, BufferedAnswerContent> {
         self.log.lock().expect("no panic while the lock is held")
     }
 
@@ -269,10 +269,10 @@ impl BufferedAnswer {
         };
         let dropped = std::mem::replace(
             &mut *log,
-            AnswerLog {
+            BufferedAnswerContent {
                 final_event: Some(end),
                 is_dropped: true,
-                ..AnswerLog::default()
+                ..BufferedAnswerContent::default()
             },
         );
         drop(log);
@@ -292,14 +292,14 @@ impl BufferedAnswer {
         };
         let before = log.bytes;
         let sealed_request = std::mem::take(&mut log.sealed_request);
-        let bytes = ANSWER_OVERHEAD_BYTES + sealed_request.len();
-        *log = AnswerLog {
+        let bytes = BUFFERED_ANSWER_OVERHEAD_BYTES + sealed_request.len();
+        *log = BufferedAnswerContent {
             final_event: Some(end),
             ended_at: Some(now),
             sealed_request,
             bytes,
             is_dropped: true,
-            ..AnswerLog::default()
+            ..BufferedAnswerContent::default()
         };
         drop(log);
         self.changed.send_replace(());
@@ -355,7 +355,7 @@ mod tests {
         turn: u128,
         delivered: &[TokenId],
         now: Instant,
-    ) -> Arc<BufferedAnswer> {
+    ) -> Arc<ReplayBufferAnswer> {
         let mut job = WorkerJob {
             turn: TurnId(turn),
             sealed_request: b"sealed".to_vec(),
@@ -489,7 +489,10 @@ mod tests {
             replay_buffer.find(TurnId(1), 0).is_none()
                 && replay_buffer.sealed_request(TurnId(1)).is_some()
         );
-        assert_eq!(replay_buffer.lock().bytes, ANSWER_OVERHEAD_BYTES + 6);
+        assert_eq!(
+            replay_buffer.lock().bytes,
+            BUFFERED_ANSWER_OVERHEAD_BYTES + 6
+        );
     }
 
     #[test]

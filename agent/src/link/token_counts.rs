@@ -13,7 +13,7 @@ use std::time::Instant;
 use izar_common::chat::JobEvent;
 use izar_common::id::TurnId;
 use izar_common::wire::computed_tokens::{
-    ACTIVE_TURN_GRACE_PERIOD, ComputedTokenCounts, MAX_TURNS_PER_QUERY,
+    ACTIVE_TURN_GRACE_PERIOD, ComputedTokenCounts, MAX_COMPUTED_TOKENS_QUERY_TURNS,
 };
 
 /// Ended jobs that are remembered: 4 MiB, or twenty minutes at a hundred jobs a second.
@@ -21,7 +21,7 @@ const MAX_REMEMBERED_JOBS: usize = 1 << 17;
 
 /// The token counts of this agent's running and recent jobs; a handle, cheap to clone.
 #[derive(Debug, Clone)]
-pub struct JobTokenCounts(Arc<Mutex<TokenCountsState>>);
+pub struct JobTokenCounts(Arc<Mutex<JobTokenCountsState>>);
 
 /// Counts one job's tokens until it is dropped.
 pub struct JobTokenCounter {
@@ -35,17 +35,17 @@ pub struct JobTokenCounter {
 
 /// Times are milliseconds since `started`.
 #[derive(Debug)]
-struct TokenCountsState {
+struct JobTokenCountsState {
     started: Instant,
     /// The counts are complete for all jobs whose stream ended after this time.
     complete_since_ms: u64,
     /// The number of each turn's running jobs.
     running_jobs: BTreeMap<TurnId, u32>,
-    ended_jobs: VecDeque<EndedJobTokens>,
+    ended_jobs: VecDeque<EndedJobTokenCount>,
 }
 
 #[derive(Debug)]
-struct EndedJobTokens {
+struct EndedJobTokenCount {
     turn: TurnId,
     choice: u32,
     tokens: u32,
@@ -54,7 +54,7 @@ struct EndedJobTokens {
 
 impl JobTokenCounts {
     pub fn new(now: Instant) -> Self {
-        Self(Arc::new(Mutex::new(TokenCountsState {
+        Self(Arc::new(Mutex::new(JobTokenCountsState {
             started: now,
             complete_since_ms: 0,
             running_jobs: BTreeMap::new(),
@@ -76,7 +76,11 @@ impl JobTokenCounts {
 
     /// Returns what is known about some turns.
     pub fn computed_tokens(&self, turns: &[TurnId], now: Instant) -> ComputedTokenCounts {
-        let requested: BTreeSet<_> = turns.iter().take(MAX_TURNS_PER_QUERY).copied().collect();
+        let requested: BTreeSet<_> = turns
+            .iter()
+            .take(MAX_COMPUTED_TOKENS_QUERY_TURNS)
+            .copied()
+            .collect();
         let state = self.lock();
         let now_ms = state.elapsed_ms(now);
         let mut active = requested.clone();
@@ -104,7 +108,7 @@ impl JobTokenCounts {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, TokenCountsState> {
+    fn lock(&self) -> MutexGuard<'_, JobTokenCountsState> {
         self.0.lock().expect("no panic while the lock is held")
     }
 }
@@ -134,7 +138,7 @@ impl Drop for JobTokenCounter {
             state.complete_since_ms = state.complete_since_ms.max(oldest.detached_ms);
         }
         let detached_ms = state.elapsed_ms(self.detached_at.unwrap_or_else(Instant::now));
-        state.ended_jobs.push_back(EndedJobTokens {
+        state.ended_jobs.push_back(EndedJobTokenCount {
             turn: self.turn,
             choice: self.choice,
             tokens: self.tokens.load(Relaxed),
@@ -143,7 +147,7 @@ impl Drop for JobTokenCounter {
     }
 }
 
-impl TokenCountsState {
+impl JobTokenCountsState {
     fn elapsed_ms(&self, at: Instant) -> u64 {
         (at - self.started).as_millis() as u64
     }

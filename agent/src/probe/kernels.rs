@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use anyhow::ensure;
 use izar_common::wire::agent::{ComputeDevice, EngineOptions, KvCacheDtype, WeightQuantization};
 use izar_kernels::cuda;
-use izar_kernels::startup::{self, StartupEvent};
+use izar_kernels::startup::{self, ModelStartupEvent};
 
-use crate::bench::local::LocalModel;
+use crate::bench::local::BenchmarkModelFiles;
 
-static FAILED_CHECK_COUNT: AtomicUsize = AtomicUsize::new(0);
+static FAILED_KERNEL_CHECK_COUNT: AtomicUsize = AtomicUsize::new(0);
 static KERNEL_FALLBACK_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 #[derive(Debug, clap::Args)]
@@ -63,7 +63,11 @@ pub fn run(device: ComputeDevice, args: &KernelProbeArgs) -> anyhow::Result<()> 
         ..EngineOptions::default()
     };
     options.check().map_err(anyhow::Error::msg)?;
-    let model = args.model.as_deref().map(LocalModel::open).transpose()?;
+    let model = args
+        .model
+        .as_deref()
+        .map(BenchmarkModelFiles::open)
+        .transpose()?;
     izar_common::logging::init(Some("warn"));
     startup::set_listener(print_event);
 
@@ -82,20 +86,20 @@ pub fn run(device: ComputeDevice, args: &KernelProbeArgs) -> anyhow::Result<()> 
         Err(panic) => print_failure(&cuda::panic_message(panic.as_ref())),
     }
     let result = match (
-        FAILED_CHECK_COUNT.load(Relaxed),
+        FAILED_KERNEL_CHECK_COUNT.load(Relaxed),
         KERNEL_FALLBACK_COUNT.load(Relaxed),
     ) {
         (0, 0) => Ok("all checks passed"),
         (0, _) => Err("a worker would serve, but with slower kernels"),
-        _ => Err(WORKER_WOULD_REFUSE_MESSAGE),
+        _ => Err(KERNEL_PROBE_FAILURE_MESSAGE),
     };
     print_line("result", result.unwrap_or_else(|text| text));
     result.map(drop).map_err(anyhow::Error::msg)
 }
 
-const WORKER_WOULD_REFUSE_MESSAGE: &str = "a worker would refuse to serve";
+const KERNEL_PROBE_FAILURE_MESSAGE: &str = "a worker would refuse to serve";
 
-fn run_checks(options: &EngineOptions, model: Option<&LocalModel>) -> anyhow::Result<()> {
+fn run_checks(options: &EngineOptions, model: Option<&BenchmarkModelFiles>) -> anyhow::Result<()> {
     let devices: Vec<_> = match options.device {
         ComputeDevice::Cuda(_) => options.gpus().map(ComputeDevice::Cuda).collect(),
         other => vec![other],
@@ -148,27 +152,27 @@ fn run_checks(options: &EngineOptions, model: Option<&LocalModel>) -> anyhow::Re
     Ok(())
 }
 
-fn print_event(event: StartupEvent) {
+fn print_event(event: ModelStartupEvent) {
     match event {
-        StartupEvent::Began(_) => {}
-        StartupEvent::Ended(step, took) => {
+        ModelStartupEvent::Began(_) => {}
+        ModelStartupEvent::Ended(step, took) => {
             print_line(&format!("{:.2} s", took.as_secs_f64()), &step)
         }
-        StartupEvent::FellBack(reason) => {
+        ModelStartupEvent::FellBack(reason) => {
             KERNEL_FALLBACK_COUNT.fetch_add(1, Relaxed);
             print_line("SLOWER", &reason);
         }
-        StartupEvent::Warning(reason) => print_line("WARNING", &reason),
-        StartupEvent::Failed(reason) => {
+        ModelStartupEvent::Warning(reason) => print_line("WARNING", &reason),
+        ModelStartupEvent::Failed(reason) => {
             print_failure(&reason);
-            print_line("result", WORKER_WOULD_REFUSE_MESSAGE);
+            print_line("result", KERNEL_PROBE_FAILURE_MESSAGE);
             cuda::exit::immediately(1);
         }
     }
 }
 
 fn print_failure(reason: &str) {
-    FAILED_CHECK_COUNT.fetch_add(1, Relaxed);
+    FAILED_KERNEL_CHECK_COUNT.fetch_add(1, Relaxed);
     print_line("FAILED", reason);
 }
 

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 const HELPER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(130);
 
 /// A response includes the output of a failed program.
-const MAX_HELPER_RESPONSE_BYTES: u64 = 4096;
+const MAX_REPAIR_RESPONSE_BYTES: u64 = 4096;
 
 /// Returns a GPU's UUID in the driver's spelling.
 pub fn driver_uuid(gpu: &GpuId) -> String {
@@ -39,7 +39,7 @@ pub async fn send_request(socket: &Path, request: &str) -> Result<(), String> {
         stream.write_all(format!("{request}\n").as_bytes()).await?;
         let mut response = Vec::new();
         stream
-            .take(MAX_HELPER_RESPONSE_BYTES)
+            .take(MAX_REPAIR_RESPONSE_BYTES)
             .read_to_end(&mut response)
             .await?;
         Ok::<_, std::io::Error>(String::from_utf8_lossy(&response).trim().to_owned())

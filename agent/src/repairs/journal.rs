@@ -8,8 +8,8 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use izar_common::durable::{self, ReadPermission};
-use izar_common::health::gpu::RepairOutcome;
+use izar_common::durable::{self, NewFileReadAccess};
+use izar_common::health::gpu::GpuRepairOutcome;
 use serde::{Deserialize, Serialize};
 
 /// The last order that was begun.
@@ -19,7 +19,7 @@ pub struct RepairJournalEntry {
     /// The server's boot in which it began.
     pub boot: String,
     /// Its outcome and the reason, once it has ended.
-    pub ended: Option<(RepairOutcome, String)>,
+    pub ended: Option<(GpuRepairOutcome, String)>,
 }
 
 /// Reads and writes the file.
@@ -64,7 +64,7 @@ impl RepairJournal {
         &self,
         id: u64,
         boot: &str,
-        outcome: RepairOutcome,
+        outcome: GpuRepairOutcome,
         reason: &str,
     ) -> anyhow::Result<()> {
         self.write(&RepairJournalEntry {
@@ -77,7 +77,7 @@ impl RepairJournal {
     fn write(&self, entry: &RepairJournalEntry) -> anyhow::Result<()> {
         let path = self.path();
         let bytes = serde_json::to_vec(entry).context("write an order as JSON")?;
-        durable::write(&path, &bytes, ReadPermission::Any)
+        durable::write(&path, &bytes, NewFileReadAccess::Any)
             .with_context(|| format!("write {}", path.display()))
     }
 }
@@ -103,9 +103,9 @@ mod tests {
             Some(entry.clone())
         );
         RepairJournal::new(dir.path())
-            .record_end(7, "b1", RepairOutcome::Failed, "in use")
+            .record_end(7, "b1", GpuRepairOutcome::Failed, "in use")
             .unwrap();
-        let ended = Some((RepairOutcome::Failed, "in use".to_owned()));
+        let ended = Some((GpuRepairOutcome::Failed, "in use".to_owned()));
         assert_eq!(
             RepairJournal::new(dir.path()).last_entry().unwrap(),
             Some(RepairJournalEntry { ended, ..entry })

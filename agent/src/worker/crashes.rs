@@ -6,10 +6,11 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use izar_common::id::WorkerId;
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_common::wire::agent::WorkerSpec;
 use izar_common::wire::faults::{
-    CRASH_RETENTION_MS, RequestFingerprint, SuspectRequest, WorkerCrash, WorkerFaultReport,
+    CRASH_SUSPICION_WINDOW_MS, RequestRetryFingerprint, SuspectRequest, WorkerCrash,
+    WorkerFaultReport,
 };
 
 /// Limits for the suspects of one crash, and of all together, so that they fit into a frame. The oldest crashes are
@@ -19,11 +20,11 @@ const MAX_TOTAL_CRASH_SUSPECTS: usize = 2_048;
 
 /// A crashed worker is expected back within this many times its model's load time, but gets at least the minimum.
 const RESTART_WAIT_LOAD_TIME_FACTOR: u32 = 3;
-const MIN_RESTART_WAIT: Duration = Duration::from_secs(45);
+const MIN_WORKER_RECOVERY_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// After this many failed starts, the fault is the server's. One may fail because the crashed process still held
 /// the GPU's memory.
-const FAILED_STARTS_TO_BLAME_SERVER: u32 = 2;
+const FAILED_STARTS_TO_BLAME_HOST: u32 = 2;
 
 /// Why a worker has ended, as far as its requests are concerned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,7 +105,8 @@ impl CrashHistory {
         self.entries.push_back(CrashRecord {
             crash: crash.clone(),
             crashed_at: now,
-            restart_wait: MIN_RESTART_WAIT.max(RESTART_WAIT_LOAD_TIME_FACTOR * load_time),
+            restart_wait: MIN_WORKER_RECOVERY_TIMEOUT
+                .max(RESTART_WAIT_LOAD_TIME_FACTOR * load_time),
             failed_starts: Some(0),
         });
         let size = |entry: &CrashRecord| entry.crash.suspects.len().max(1);
@@ -135,7 +137,7 @@ impl CrashHistory {
             entry.failed_starts = entry.failed_starts.map(|count| count + 1);
         }
         self.entries
-            .retain(|entry| entry.failed_starts < Some(FAILED_STARTS_TO_BLAME_SERVER));
+            .retain(|entry| entry.failed_starts < Some(FAILED_STARTS_TO_BLAME_HOST));
     }
 
     /// Forgets the crash from which the worker has not returned, because no request has caused it.
@@ -143,7 +145,7 @@ impl CrashHistory {
         self.entries.retain(|entry| !entry.awaits_restart(worker));
     }
 
-    pub fn clear_suspect(&mut self, request: &RequestFingerprint) {
+    pub fn clear_suspect(&mut self, request: &RequestRetryFingerprint) {
         for entry in &mut self.entries {
             entry.crash.clear_suspect(request);
         }
@@ -155,13 +157,13 @@ impl CrashHistory {
             let age = now - entry.crashed_at;
             let crash = &mut entry.crash;
             crash.is_awaited &= age < entry.restart_wait;
-            age < Duration::from_millis(CRASH_RETENTION_MS)
+            age < Duration::from_millis(CRASH_SUSPICION_WINDOW_MS)
                 && (crash.is_awaited || !crash.suspects.is_empty())
         });
         let crashes = self.entries.iter().map(|entry| entry.crash.clone());
         WorkerFaultReport {
             last: self.last_number,
-            crashes: crashes.map(Tagged).collect(),
+            crashes: crashes.map(Extensible).collect(),
             broken,
         }
     }
@@ -175,7 +177,7 @@ impl CrashRecord {
 
 #[cfg(test)]
 mod tests {
-    use izar_common::wire::faults::{CrashSuspicion, JobOrigin};
+    use izar_common::wire::faults::{CrashSuspicionLevel, JobRequestIdentity};
     use izar_common::wire::{self, WireMessage, agent::AgentToController};
 
     use super::*;
@@ -189,13 +191,13 @@ mod tests {
     ) -> usize {
         let suspect = |outputs| {
             let work = u64::MAX - u64::from(outputs);
-            let origin = JobOrigin {
-                request: RequestFingerprint {
+            let origin = JobRequestIdentity {
+                request: RequestRetryFingerprint {
                     work,
                     body: Some(work),
                 },
                 key: "k".repeat(60).parse().unwrap(),
-                suspicion: CrashSuspicion::LastChance,
+                suspicion: CrashSuspicionLevel::LastChance,
             };
             SuspectRequest { origin, outputs }
         };
@@ -245,9 +247,9 @@ mod tests {
             for _ in 0..2 * MAX_TOTAL_CRASH_SUSPECTS as u32 / suspects {
                 crash(&mut crashes, WorkerExitCause::Crashed, 0..suspects, now);
             }
-            let message = AgentToController::Faults(Tagged(crashes.report(Vec::new(), now)));
+            let message = AgentToController::Faults(Extensible(crashes.report(Vec::new(), now)));
             assert!(wire::to_bytes(&message).len() < AgentToController::MAX_PAYLOAD_BYTES * 2 / 3);
-            let later = now + Duration::from_millis(CRASH_RETENTION_MS);
+            let later = now + Duration::from_millis(CRASH_SUSPICION_WINDOW_MS);
             assert_eq!(crashes.report(Vec::new(), later).crashes, []);
         }
     }

@@ -9,11 +9,11 @@ const WORKER_PROBE_BACKOFF_MS: [u64; 5] = [100, 1_500, 2_000, 5_000, 10_000];
 
 /// How long a worker that has jobs may take for a probe. Beyond that it is busy or hangs, which the hang detector finds
 /// out.
-pub const WORKER_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+pub const WORKER_HEALTH_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Counts the failed probes after a failed job.
 #[derive(Debug, Default)]
-pub struct WorkerDiagnosis {
+pub struct FailedProbeCounter {
     failed_probes: usize,
 }
 
@@ -27,7 +27,7 @@ pub enum WorkerProbeOutcome {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DiagnosisAction {
+pub enum WorkerDiagnosisAction {
     /// The worker works. Its failed jobs get their errors, and it takes new ones.
     Resume,
     /// Nothing changes, and the worker is probed again.
@@ -38,18 +38,18 @@ pub enum DiagnosisAction {
     MarkBroken,
 }
 
-impl WorkerDiagnosis {
-    pub fn next_action(&mut self, outcome: WorkerProbeOutcome) -> DiagnosisAction {
+impl FailedProbeCounter {
+    pub fn next_action(&mut self, outcome: WorkerProbeOutcome) -> WorkerDiagnosisAction {
         if outcome == WorkerProbeOutcome::Answered
             || (outcome == WorkerProbeOutcome::TimedOut && self.failed_probes < 2)
         {
-            return DiagnosisAction::Resume;
+            return WorkerDiagnosisAction::Resume;
         }
         self.failed_probes += 1;
         match self.failed_probes {
-            2 => DiagnosisAction::Suspend,
-            3 => DiagnosisAction::MarkBroken,
-            _ => DiagnosisAction::ProbeAgain,
+            2 => WorkerDiagnosisAction::Suspend,
+            3 => WorkerDiagnosisAction::MarkBroken,
+            _ => WorkerDiagnosisAction::ProbeAgain,
         }
     }
 
@@ -63,12 +63,12 @@ impl WorkerDiagnosis {
 
 #[cfg(test)]
 mod tests {
-    use super::DiagnosisAction::*;
+    use super::WorkerDiagnosisAction::*;
     use super::WorkerProbeOutcome::*;
     use super::*;
 
-    fn steps<const N: usize>(probes: [WorkerProbeOutcome; N]) -> [DiagnosisAction; N] {
-        let mut diagnosis = WorkerDiagnosis::default();
+    fn steps<const N: usize>(probes: [WorkerProbeOutcome; N]) -> [WorkerDiagnosisAction; N] {
+        let mut diagnosis = FailedProbeCounter::default();
         probes.map(|outcome| diagnosis.next_action(outcome))
     }
 

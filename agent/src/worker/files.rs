@@ -11,9 +11,9 @@ use std::time::Duration;
 use anyhow::Context;
 use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, TryStreamExt};
-use izar_common::blob::{self, BlobFetchError, BlobLoss, BlobStore};
+use izar_common::blob::{self, BlobFetchError, BlobStore, DamagedOrMissingBlob};
 use izar_common::id::Hash;
-use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
+use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
 use izar_common::quic::PeerConnection;
 use izar_common::seal::DataKey;
 use izar_common::wire::agent::{ModelKeyRequest, ModelKeyResponse};
@@ -26,7 +26,7 @@ use tokio::sync::Semaphore;
 const MAX_CONCURRENT_WHOLE_FETCHES: usize = 1;
 /// How many files of a model are requested at once. Controllers hash the later ones while the first
 /// ones arrive.
-const MAX_CONCURRENT_FILE_REQUESTS: usize = 6;
+const MAX_CONCURRENT_MODEL_FILE_FETCHES: usize = 6;
 /// How many files of a model are hashed at once, each on a thread: enough for a fast disk.
 const MAX_CONCURRENT_FILE_CHECKS: usize = 8;
 /// A model up to this size is hashed at every load, which takes about a second. Of a larger one, only
@@ -110,14 +110,14 @@ async fn check_free_space(files: &[&ManifestFile], store: &BlobStore) -> Result<
 }
 
 /// Returns the reason to stop a worker, once a file of its models is found to be damaged.
-pub async fn until_damaged(manifests: &[&Manifest], store: &BlobStore) -> String {
+pub async fn until_damaged(manifests: &[&ModelManifest], store: &BlobStore) -> String {
     let files: Vec<_> = manifests
         .iter()
         .flat_map(|model| model.all_files())
         .collect();
     let mut losses = store.subscribe_losses();
     loop {
-        if let Ok(BlobLoss::Damaged(hash)) = losses.recv().await
+        if let Ok(DamagedOrMissingBlob::Damaged(hash)) = losses.recv().await
             && let Some(file) = files.iter().find(|file| file.hash == hash)
         {
             return format!("{} is damaged", file.name);
@@ -160,7 +160,7 @@ impl ModelFileSources {
     /// Reports progress as text. If the future is dropped, files fetched so far are kept.
     pub async fn fetch(
         &self,
-        manifest: &Manifest,
+        manifest: &ModelManifest,
         store: &BlobStore,
         progress: impl Fn(String) + Sync,
     ) -> Result<ModelFilePaths, Error> {
@@ -214,7 +214,7 @@ impl ModelFileSources {
         report: &(dyn Fn(String) + Sync),
     ) -> Result<(), Error> {
         let fetcher = &self.swarm.clone().map(ModelFileFetcher::new);
-        let request_permits = &Semaphore::new(MAX_CONCURRENT_FILE_REQUESTS);
+        let request_permits = &Semaphore::new(MAX_CONCURRENT_MODEL_FILE_FETCHES);
         let progress = &FetchProgress::new(files, report);
         let fetches = (0..files.len()).map(|index| async move {
             let _permit = request_permits.acquire().await;
@@ -327,7 +327,7 @@ impl<'a> FetchProgress<'a> {
 }
 
 /// Verifies the hashes of a model's files. Damaged ones are moved away, so that they count as missing.
-async fn verify_files(manifest: &Manifest, store: &BlobStore) -> Result<(), Error> {
+async fn verify_files(manifest: &ModelManifest, store: &BlobStore) -> Result<(), Error> {
     let bytes: u64 = manifest.all_files().map(|file| file.bytes).sum();
     let max_age = if bytes <= MAX_ALWAYS_HASHED_MODEL_BYTES {
         Duration::ZERO

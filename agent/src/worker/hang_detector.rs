@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use izar_common::wire::agent::ComputeDevice;
 
 /// How many recent steps count: a second's worth or more.
-const STEP_HISTORY_LEN: usize = 64;
+const HANG_DETECTION_WINDOW_STEPS: usize = 64;
 
 /// A silence this many times as long as the longest step is not caused by load.
 const HANG_TIMEOUT_STEP_FACTOR: u32 = 20;
@@ -45,7 +45,7 @@ impl HangDetector {
             ComputeDevice::Wgpu => (MAX_HANG_TIMEOUT, MAX_HANG_TIMEOUT),
         };
         Self {
-            step_times: VecDeque::with_capacity(STEP_HISTORY_LEN),
+            step_times: VecDeque::with_capacity(HANG_DETECTION_WINDOW_STEPS),
             last_check: now,
             silence: Duration::ZERO,
             min_timeout,
@@ -65,7 +65,7 @@ impl HangDetector {
         }
         let silence = std::mem::take(&mut self.silence);
         if is_busy {
-            if self.step_times.len() == STEP_HISTORY_LEN {
+            if self.step_times.len() == HANG_DETECTION_WINDOW_STEPS {
                 self.step_times.pop_front();
             }
             self.step_times.push_back(silence);

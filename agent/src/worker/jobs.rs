@@ -1,9 +1,9 @@
 //! The jobs of one worker process: an outbox for frames to the worker, and an inbox for each job's
 //! events.
 //!
-//! A slow reader blocks nothing here. When the worker dies, every job fails at once. A watched job is one whose request
-//! is remembered if the worker crashes. If the worker fails such a job, the job gets its error only once a probe has
-//! shown that the worker still works.
+//! A slow reader blocks nothing here. When the worker dies, every job fails at once. A crash-watched job ("watched"
+//! below) comes with a [`JobRequestIdentity`], so that its request is reported as a suspect if the worker crashes. If
+//! the worker fails such a job, the job gets its error only once a probe has shown that the worker still works.
 
 mod inbox;
 
@@ -11,9 +11,9 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use izar_common::chat::{JobEvent, WorkerJob};
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_common::wire::faults::{
-    CrashSuspicion, JobOrigin, SuspectRequest, WorkerCrash, WorkerLoss,
+    CrashSuspicionLevel, JobRequestIdentity, SuspectRequest, WorkerCrash, WorkerLoss,
 };
 use izar_common::wire::worker::AgentToWorker;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -27,10 +27,10 @@ pub const MAX_JOBS_PER_BATCH_SLOT: usize = 32;
 /// The limit of frames that wait for the worker to read them. It reads after every step, so a worker this far behind is
 /// stuck, and new jobs are refused as retryable. Cancellations may exceed the limit: there is at most one for each
 /// accepted job.
-const MAX_OUTBOX_FRAMES: usize = 256;
+const MAX_WORKER_OUTBOX_FRAMES: usize = 256;
 
 /// Cancelled jobs that are kept as suspects.
-const MAX_CANCELLED_SUSPECTS: usize = 8;
+const MAX_CANCELLED_CRASH_SUSPECTS: usize = 8;
 
 /// The jobs of one worker process, by ids that start at 1 for each process.
 #[derive(Debug)]
@@ -41,7 +41,8 @@ pub struct WorkerJobTable {
     /// Notified when the worker has failed a watched job.
     job_failed: Notify,
     max_jobs: usize,
-    /// Isolates suspects from each other: a bystander takes one of `max_jobs` permits, and any other suspect takes all.
+    /// Isolates requests that are suspected of an earlier crash. A weak suspect ([`CrashSuspicionLevel::Bystander`])
+    /// takes one of `max_jobs` permits. A stronger suspect takes all, and so runs beside no other suspect.
     isolation_permits: Arc<Semaphore>,
 }
 
@@ -49,12 +50,12 @@ pub struct WorkerJobTable {
 struct JobTableState {
     /// Why the worker will never take jobs again.
     closed_reason: Option<String>,
-    /// Why the worker takes no jobs for now.
+    /// Why the worker takes no jobs for now. Its running jobs were failed.
     fenced_reason: Option<String>,
-    /// Why the worker takes only probes.
-    suspended_reason: Option<String>,
+    /// Why the worker takes only health probes for now. Its running jobs continue.
+    probes_only_reason: Option<String>,
     /// Watched jobs that the worker has failed. They count towards `max_jobs`.
-    failed_jobs: Vec<FailedJob>,
+    failed_jobs: Vec<DeferredJobFailure>,
     /// Watched jobs that were cancelled since the worker's last output. A client may give up before a hang is noticed.
     cancelled_suspects: Vec<Arc<JobEventInbox>>,
     /// Counts the outputs for watched jobs.
@@ -68,7 +69,7 @@ struct JobTableState {
 
 /// A job whose error is held back until the worker has been probed.
 #[derive(Debug)]
-struct FailedJob {
+struct DeferredJobFailure {
     inbox: Arc<JobEventInbox>,
     error: JobEvent,
 }
@@ -95,17 +96,17 @@ impl WorkerJobTable {
         self.admit(job, None)
     }
 
-    /// Like [`WorkerJobTable::submit`], for a watched job. A suspect first waits for those that it must not run beside.
-    /// Cancellation-safe.
-    pub async fn submit_watched(
+    /// Like [`WorkerJobTable::submit`], for a crash-watched job. A suspect first waits for those that it must not run
+    /// beside. Cancellation-safe.
+    pub async fn submit_crash_watched(
         self: &Arc<Self>,
         job: WorkerJob,
-        origin: JobOrigin,
+        origin: JobRequestIdentity,
     ) -> Result<RunningJob, WorkerLoss> {
         let permits = match origin.suspicion {
-            CrashSuspicion::None => 0,
-            CrashSuspicion::Bystander => 1,
-            CrashSuspicion::Likely | CrashSuspicion::LastChance => self.max_jobs as u32,
+            CrashSuspicionLevel::None => 0,
+            CrashSuspicionLevel::Bystander => 1,
+            CrashSuspicionLevel::Likely | CrashSuspicionLevel::LastChance => self.max_jobs as u32,
         };
         let mut isolation_permit = None;
         if permits > 0 {
@@ -118,7 +119,7 @@ impl WorkerJobTable {
         }
         let mut running = self.admit(job, Some(origin)).map_err(|reason| WorkerLoss {
             reason,
-            crash: self.lock().crash.clone().map(Tagged),
+            crash: self.lock().crash.clone().map(Extensible),
         })?;
         running.isolation_permit = isolation_permit;
         Ok(running)
@@ -132,20 +133,20 @@ impl WorkerJobTable {
     fn admit(
         self: &Arc<Self>,
         job: WorkerJob,
-        origin: Option<JobOrigin>,
+        origin: Option<JobRequestIdentity>,
     ) -> Result<RunningJob, String> {
         let state = self.lock();
-        let paused_reason = state
+        let temporary_reason = state
             .fenced_reason
             .as_ref()
-            .or(state.suspended_reason.as_ref());
-        if let Some(reason) = state.closed_reason.as_ref().or(paused_reason) {
+            .or(state.probes_only_reason.as_ref());
+        if let Some(reason) = state.closed_reason.as_ref().or(temporary_reason) {
             return Err(reason.clone());
         }
         if state.inboxes.len() + state.failed_jobs.len() >= self.max_jobs {
             return Err(format!("the worker has {} jobs already", self.max_jobs));
         }
-        if state.outbox.len() >= MAX_OUTBOX_FRAMES {
+        if state.outbox.len() >= MAX_WORKER_OUTBOX_FRAMES {
             return Err("the worker takes no jobs at the moment".into());
         }
         Ok(self.enqueue(state, job, origin))
@@ -155,7 +156,7 @@ impl WorkerJobTable {
         self: &Arc<Self>,
         mut state: MutexGuard<'_, JobTableState>,
         job: WorkerJob,
-        origin: Option<JobOrigin>,
+        origin: Option<JobRequestIdentity>,
     ) -> RunningJob {
         let inbox = Arc::new(JobEventInbox::new(&job, origin));
         state.last_id += 1;
@@ -201,7 +202,7 @@ impl WorkerJobTable {
                     retryable: true, ..
                 } = event
                 {
-                    state.failed_jobs.push(FailedJob {
+                    state.failed_jobs.push(DeferredJobFailure {
                         inbox: inbox.clone(),
                         error: event,
                     });
@@ -237,7 +238,7 @@ impl WorkerJobTable {
     /// Gives the first `count` failed jobs their errors. Later ones need a probe of their own.
     pub fn release_failed_jobs(&self, count: usize) {
         let failed = &mut self.lock().failed_jobs;
-        for FailedJob { inbox, error } in failed.drain(..count.min(failed.len())) {
+        for DeferredJobFailure { inbox, error } in failed.drain(..count.min(failed.len())) {
             inbox.push(error);
         }
     }
@@ -247,7 +248,7 @@ impl WorkerJobTable {
         self.lock()
             .closed_reason
             .get_or_insert_with(|| reason.to_owned());
-        self.evict(reason, |_| None);
+        self.fail_all(reason, |_| None);
         self.lock().outbox.clear();
     }
 
@@ -256,19 +257,19 @@ impl WorkerJobTable {
     pub fn fence(&self, reason: Option<&str>) {
         self.lock().fenced_reason = reason.map(str::to_owned);
         if let Some(reason) = reason {
-            self.evict(reason, |_| None);
+            self.fail_all(reason, |_| None);
         }
     }
 
     /// Like [`WorkerJobTable::fence`], but the running jobs stay.
-    pub fn suspend(&self, reason: Option<&str>) {
+    pub fn set_probes_only(&self, reason: Option<&str>) {
         let mut state = self.lock();
-        state.suspended_reason = reason.map(str::to_owned);
+        state.probes_only_reason = reason.map(str::to_owned);
         state.crash = None;
     }
 
     /// Ends every job, so that it continues elsewhere. `blame` gets the watched ones, and returns their crash.
-    pub fn evict(
+    pub fn fail_all(
         &self,
         reason: &str,
         blame: impl FnOnce(Vec<SuspectRequest>) -> Option<WorkerCrash>,
@@ -292,8 +293,8 @@ impl WorkerJobTable {
             let reason = reason.to_owned();
             inbox.push(match inbox.origin {
                 Some(_) => {
-                    let crash = state.crash.clone().map(Tagged);
-                    JobEvent::Lost(Box::new(Tagged(WorkerLoss { reason, crash })))
+                    let crash = state.crash.clone().map(Extensible);
+                    JobEvent::Lost(Box::new(Extensible(WorkerLoss { reason, crash })))
                 }
                 None => JobEvent::Failed {
                     reason,
@@ -311,7 +312,7 @@ impl WorkerJobTable {
             let is_unanswered = inbox
                 .to_suspect()
                 .is_some_and(|suspect| suspect.outputs == 0);
-            if is_unanswered && state.cancelled_suspects.len() < MAX_CANCELLED_SUSPECTS {
+            if is_unanswered && state.cancelled_suspects.len() < MAX_CANCELLED_CRASH_SUSPECTS {
                 state.cancelled_suspects.push(inbox);
             }
             state.outbox.push(AgentToWorker::Cancel { id });
@@ -631,14 +632,14 @@ mod tests {
             "the worker has 32 jobs already"
         );
         drop(running);
-        while jobs.lock().outbox.len() < MAX_OUTBOX_FRAMES {
+        while jobs.lock().outbox.len() < MAX_WORKER_OUTBOX_FRAMES {
             drop(jobs.submit(job(1, 0)).unwrap());
         }
         assert_eq!(
             jobs.submit(job(1, 0)).unwrap_err(),
             "the worker takes no jobs at the moment"
         );
-        assert_eq!(jobs.take_outgoing().await.len(), MAX_OUTBOX_FRAMES);
+        assert_eq!(jobs.take_outgoing().await.len(), MAX_WORKER_OUTBOX_FRAMES);
         assert!(jobs.submit(job(1, 0)).is_ok());
     }
 }

@@ -18,21 +18,21 @@ use izar_common::draft::DraftModel;
 use izar_common::health::WorkerLoad;
 use izar_common::id::{NumericsId, WorkerId};
 use izar_common::logging;
-use izar_common::manifest::{Manifest, ModelFormat};
+use izar_common::manifest::{ModelFormat, ModelManifest};
 use izar_common::prefix::PrefixCacheSketch;
 use izar_common::seal::DataKey;
 use izar_common::tasks::spawn_blocking;
 use izar_common::watchdog::WatchdogHandle;
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::worker::{
-    AgentToWorker, STARTUP_REPORTS_ENV, WORKER_WARNINGS_ENV, WorkerToAgent,
+    AGENT_ACCEPTS_WARNINGS_ENV, AgentToWorker, STARTUP_REPORTS_ENV, WorkerToAgent,
 };
-use izar_common::wire::{FrameReader, FrameWriter, Tagged, pixels};
+use izar_common::wire::{Extensible, FrameReader, FrameWriter, pixels};
 use izar_external::exit_cause::EngineExitCause;
 use izar_external::processes::{ENGINE_SHUTDOWN_GRACE, is_stopped, terminate_group, was_signalled};
 use izar_external::settings::Settings;
 use izar_external::worker::{EXTERNAL_WORKER_SETUP_ENV, ExternalWorkerSetup};
-use izar_kernels::startup::GPU_TIMEOUT_ENV_VAR;
+use izar_kernels::startup::STARTUP_STAGE_TIMEOUT_ENV;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use tempfile::TempDir;
@@ -119,8 +119,8 @@ impl WorkerProcess {
         command.env("CUDA_DEVICE_ORDER", "PCI_BUS_ID");
         command
             .env(STARTUP_REPORTS_ENV, "1")
-            .env(WORKER_WARNINGS_ENV, "1");
-        command.env(GPU_TIMEOUT_ENV_VAR, gpu_timeout.as_secs().to_string());
+            .env(AGENT_ACCEPTS_WARNINGS_ENV, "1");
+        command.env(STARTUP_STAGE_TIMEOUT_ENV, gpu_timeout.as_secs().to_string());
         command.envs(environment);
         if logging::is_under_journald() {
             command.env(logging::LOG_TO_JOURNAL_ENV, "1");
@@ -172,33 +172,34 @@ impl WorkerProcess {
 
     /// Makes the next [`WorkerProcess::load`] load a draft model too.
     pub fn add_draft_model(&mut self, draft: DraftModel) {
-        self.tx.enqueue(&AgentToWorker::DraftModel(Tagged(draft)));
+        self.tx
+            .enqueue(&AgentToWorker::DraftModel(Extensible(draft)));
     }
 
     /// Makes the worker load its model. Fails with the reason if it cannot. Calls `on_step` when a
     /// step of starting up begins.
     pub async fn load(
         &mut self,
-        manifest: &Manifest,
+        manifest: &ModelManifest,
         files: ModelFilePaths,
         key: Option<DataKey>,
-        engine: EngineOptions,
+        engine_options: EngineOptions,
         cpus: Vec<u32>,
         on_step: impl Fn(String),
     ) -> Result<WorkerStartupReport, String> {
         self.computes_in_steps =
-            engine.external.is_none() && !matches!(manifest.kind, ModelFormat::Echo { .. });
-        self.engine = engine.clone();
+            engine_options.external.is_none() && !matches!(manifest.kind, ModelFormat::Echo { .. });
+        self.engine = engine_options.clone();
         // These engines also get requests that this agent does not see.
-        let is_follower = engine.group().is_some_and(|group| group.rank > 0);
+        let is_follower = engine_options.group().is_some_and(|group| group.rank > 0);
         self.engine_saw_requests
-            .store(is_follower || engine.is_attached(), SeqCst);
+            .store(is_follower || engine_options.is_attached(), SeqCst);
         let load = AgentToWorker::Load {
             manifest: manifest.clone(),
             files: files.model,
-            text: files.tokenizer_bundle,
+            text_bundle: files.tokenizer_bundle,
             key,
-            engine,
+            engine_options,
             cpus,
         };
         if let Err(error) = self.tx.send(&load).await {
@@ -314,7 +315,7 @@ impl WorkerProcess {
             reason = until_stopped(pid, || check_interval(jobs)) => return (reason, WorkerExitCause::Terminated),
             reason = until_hung(jobs, &step_count, hang_detector), if computes_in_steps => return (reason + hang_reason_suffix, WorkerExitCause::Crashed),
         };
-        jobs.suspend(Some(&reason));
+        jobs.set_probes_only(Some(&reason));
         let cause = match known_cause {
             Some(cause) => cause,
             None => match tokio::time::timeout(WORKER_EXIT_TIMEOUT, self.child.wait()).await {
@@ -482,7 +483,7 @@ mod tests {
             hash: Hash([0; 32]),
             bytes: 0,
         };
-        let manifest = Manifest {
+        let manifest = ModelManifest {
             name: "m".into(),
             kind: ModelFormat::Gguf,
             files: Vec::new(),

@@ -12,10 +12,10 @@ use izar_common::draft::{DraftMethod, DraftModel};
 use izar_common::events;
 use izar_common::health::{WorkerLoad, WorkerReport, WorkerState};
 use izar_common::id::{Hash, NumericsId};
-use izar_common::manifest::Manifest;
+use izar_common::manifest::ModelManifest;
 use izar_common::prefix::PrefixCacheSketch;
 use izar_common::seal::DataKey;
-use izar_common::wire::agent::{EngineOptions, ThreadAllocation, WorkerSpec};
+use izar_common::wire::agent::{EngineOptions, WorkerSpec, WorkerThreadAllotment};
 use izar_external::settings::offers;
 use izar_kernels::startup::CUDA_GRAPHS_ENV_VAR;
 use tokio::sync::{oneshot, watch};
@@ -29,7 +29,7 @@ use super::jobs::WorkerJobTable;
 use super::process::{WorkerProcess, WorkerStartupReport};
 use super::tail::WorkerLogTail;
 use crate::backoff::ExponentialBackoff;
-use crate::gpu::WorkShare;
+use crate::gpu::WorkerCapacityLimit;
 use crate::threads;
 
 /// The backoff before a restart: short after a single crash, long for a worker that keeps crashing.
@@ -52,7 +52,7 @@ const MAX_REPORTED_KERNEL_FALLBACKS: usize = 64;
 pub struct Replica {
     pub spec: WorkerSpec,
     /// The number of engine threads, and the CPUs they are bound to, if any.
-    pub threads: ThreadAllocation,
+    pub threads: WorkerThreadAllotment,
     pub cpus: Vec<u32>,
     /// The key of an encrypted model. It is kept, so that a restart does not depend on the KMS.
     key: OnceLock<DataKey>,
@@ -76,7 +76,7 @@ struct ReplicaStatus {
     /// Why its last process ended.
     last_failure: Option<String>,
     /// How much work the health of its GPU allows.
-    work_share: WorkShare,
+    work_share: WorkerCapacityLimit,
 }
 
 struct ReplicaState {
@@ -118,9 +118,9 @@ impl WorkerFailure {
 impl Replica {
     pub fn new(
         spec: WorkerSpec,
-        threads: ThreadAllocation,
+        threads: WorkerThreadAllotment,
         cpus: Vec<u32>,
-        work_share: WorkShare,
+        work_share: WorkerCapacityLimit,
         crashes: Arc<Mutex<CrashHistory>>,
         changed: watch::Sender<()>,
     ) -> Self {
@@ -237,7 +237,7 @@ impl Replica {
 
     /// Sets how much work the worker may get. At a share of 0 its jobs fail at once, so that they
     /// continue on another worker.
-    pub fn set_work_share(&self, work_share: WorkShare) {
+    pub fn set_work_share(&self, work_share: WorkerCapacityLimit) {
         let mut state = self.lock();
         if state.status.work_share == work_share {
             return;
@@ -435,7 +435,7 @@ impl Replica {
     /// Fetches the files and the keys of the model and of its draft model.
     async fn fetch(
         &self,
-        manifest: &Manifest,
+        manifest: &ModelManifest,
         store: &BlobStore,
         file_sources: &ModelFileSources,
     ) -> Result<(ModelFilePaths, Option<DraftModel>), files::Error> {
@@ -467,7 +467,7 @@ impl Replica {
         Ok((files, Some(draft)))
     }
 
-    fn draft_model(&self) -> Option<(Hash, &Manifest)> {
+    fn draft_model(&self) -> Option<(Hash, &ModelManifest)> {
         match self.spec.engine.draft.as_ref()? {
             DraftMethod::Model { revision, manifest } => Some((*revision, manifest.as_deref()?)),
             DraftMethod::Ngram | DraftMethod::Mtp => None,
@@ -574,8 +574,8 @@ impl Replica {
             reason = self.diagnose_failures(&jobs, load_time) => (reason, WorkerExitCause::Terminated),
             Ok(reason) = restart_rx => (reason, WorkerExitCause::Terminated),
         };
-        jobs.suspend(Some(&reason));
-        jobs.evict(&reason, |candidates| {
+        jobs.set_probes_only(Some(&reason));
+        jobs.fail_all(&reason, |candidates| {
             self.record_crash(cause, candidates, load_time)
         });
         jobs.close(&reason);

@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::Path;
 
 use izar_common::wire::logs::{
-    AgentSupportBundle, MAX_BUNDLE_WORKERS, MAX_KERNEL_REPORT_BYTES, WorkerLogLines,
+    AgentSupportBundle, MAX_BUNDLE_WORKERS, MAX_GPU_KERNEL_REPORT_BYTES, WorkerLogLines,
 };
 
 use super::WorkerSupervisor;
@@ -53,7 +53,7 @@ impl WorkerSupervisor {
 fn read_kernel_report(path: &Path) -> std::io::Result<String> {
     let mut bytes = Vec::new();
     File::open(path)?
-        .take(MAX_KERNEL_REPORT_BYTES as u64)
+        .take(MAX_GPU_KERNEL_REPORT_BYTES as u64)
         .read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }

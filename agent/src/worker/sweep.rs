@@ -13,7 +13,7 @@ use izar_common::wire::agent::AgentAssignment;
 use tokio::sync::watch;
 
 /// Wait between attempts while files are being fetched.
-const SWEEP_RETRY_BACKOFF: Duration = Duration::from_secs(2);
+const MODEL_SWEEP_RETRY_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Sweeps after the start and whenever the set of registered files changes.
 pub async fn run(mut assignments: watch::Receiver<Option<AgentAssignment>>, store: BlobStore) {
@@ -25,7 +25,7 @@ pub async fn run(mut assignments: watch::Receiver<Option<AgentAssignment>>, stor
             .map(|assignment| assignment.files.clone());
         if newest.is_some() && newest != swept_files {
             while !try_sweep(&assignments, &store, None).await {
-                tokio::time::sleep(SWEEP_RETRY_BACKOFF).await;
+                tokio::time::sleep(MODEL_SWEEP_RETRY_BACKOFF).await;
             }
             swept_files = newest;
         }
@@ -95,7 +95,7 @@ mod tests {
         let old = store.add_bytes(b"old").unwrap();
         let assignment = |applied, files| AgentAssignment {
             generation: AssignmentGeneration {
-                incarnation: 1,
+                life_number: 1,
                 applied,
             },
             workers: Vec::new(),

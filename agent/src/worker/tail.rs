@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use izar_common::clock::wall_ms;
-use izar_common::engine_quotes::{self, ENGINE_OUTPUT_MARKER};
+use izar_common::engine_quotes::{self, ENGINE_LOG_LINE_MARKER};
 use izar_common::logging;
 use izar_common::tasks;
 use izar_common::wire::logs::{MAX_LOG_LINE_BYTES, MAX_WORKER_LOG_LINES};
@@ -94,7 +94,7 @@ impl WorkerLogTail {
         // Engines begin their lines with times and process ids.
         let line_end = |line: &&String| {
             format!(
-                "{ENGINE_OUTPUT_MARKER}{}",
+                "{ENGINE_LOG_LINE_MARKER}{}",
                 &line[line
                     .ceil_char_boundary(line.len().saturating_sub(FAILURE_EXCERPT_LINE_BYTES))..]
             )
@@ -119,7 +119,7 @@ impl WorkerLogTail {
             let (origin, prefix) = if engine_saw_requests.load(SeqCst) {
                 (
                     LogLineOrigin::ExposedEngine,
-                    format!("engine{ENGINE_OUTPUT_MARKER}"),
+                    format!("engine{ENGINE_LOG_LINE_MARKER}"),
                 )
             } else {
                 (LogLineOrigin::Worker, String::new())

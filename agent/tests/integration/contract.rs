@@ -16,8 +16,8 @@ use izar_common::chat::{
 };
 use izar_common::id::{DeploymentId, Hash, TurnId};
 use izar_engine::executor::ModelExecutor;
-use izar_engine::sampler::GrammarBackend;
-use izar_engine::{EngineState, InferenceEngine, JobEvents, LanguageModelEngine};
+use izar_engine::sampler::GrammarMaskService;
+use izar_engine::{EngineLifecycle, InferenceEngine, JobEventList, LanguageModelEngine};
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::cpu::isa::Isa;
 use izar_kernels::cpu::pool::ThreadPoolConfig;
@@ -78,7 +78,7 @@ fn bits(rows: impl Iterator<Item = impl AsRef<[f32]>>) -> Vec<Vec<u32>> {
 fn alone(model: &mut dyn CausalLm, tokens: &[TokenId]) -> Vec<Vec<u32>> {
     let blocks: Vec<u32> = (0..tokens.len().div_ceil(BLOCK_TOKENS) as u32).collect();
     let mut batch = ForwardBatch {
-        cleared: blocks.clone(),
+        blocks_to_clear: blocks.clone(),
         ..ForwardBatch::default()
     };
     batch.push(0, tokens, LogitsSelection::All, &blocks);
@@ -165,7 +165,7 @@ fn check_logits(
     // Continue in a copy of the second block after 9 of its tokens. The rest of the block must not
     // matter.
     let mut batch = ForwardBatch {
-        copied: vec![(27, 40)],
+        block_copies: vec![(27, 40)],
         ..ForwardBatch::default()
     };
     batch.push(
@@ -199,7 +199,7 @@ impl Running {
             say.send(()).expect("the test waits")
         })
         .unwrap();
-        let engine = LanguageModelEngine::new(executor, GrammarBackend::new(None), max_batch);
+        let engine = LanguageModelEngine::new(executor, GrammarMaskService::new(None), max_batch);
         let mut running = Self {
             engine,
             woken,
@@ -208,7 +208,7 @@ impl Running {
             ended: 0,
         };
         running.step();
-        assert_eq!(*running.engine.state(), EngineState::Ready);
+        assert_eq!(*running.engine.state(), EngineLifecycle::Ready);
         running
     }
     fn submit(&mut self, number: u64, job: WorkerJob) {
@@ -224,7 +224,7 @@ impl Running {
         self.woken.recv_timeout(LIMIT).expect("an outcome in time");
         self.poll();
     }
-    fn take(&mut self, events: JobEvents) {
+    fn take(&mut self, events: JobEventList) {
         for (number, event) in events {
             match event {
                 JobEvent::Tokens {

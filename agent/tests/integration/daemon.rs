@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use izar_common::health::{AssignmentGeneration, WorkerState};
 use izar_common::id::{ClusterId, Hash, NodeIdentity, NodeRole};
-use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
+use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
 use izar_common::quic::{PeerConnection, QuicEndpoint, StreamReceiver, StreamSender};
 use izar_common::tls::{Files, NodeTls, pki};
 use izar_common::wire::agent::{
@@ -129,7 +129,7 @@ struct Session {
 }
 
 fn echo() -> AgentAssignment {
-    let manifest = Manifest {
+    let manifest = ModelManifest {
         name: "m".into(),
         kind: ModelFormat::Echo {
             first_token_us: 100,
@@ -155,7 +155,7 @@ fn echo() -> AgentAssignment {
     };
     AgentAssignment {
         generation: AssignmentGeneration {
-            incarnation: 1,
+            life_number: 1,
             applied: 1,
         },
         workers: vec![worker],

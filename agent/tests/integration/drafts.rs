@@ -16,8 +16,8 @@ use izar_common::chat::{
 use izar_common::id::{DeploymentId, Hash, TurnId};
 use izar_engine::draft::{DraftProposer, DraftSetup};
 use izar_engine::executor::ModelExecutor;
-use izar_engine::sampler::GrammarBackend;
-use izar_engine::{EngineState, InferenceEngine, LanguageModelEngine};
+use izar_engine::sampler::GrammarMaskService;
+use izar_engine::{EngineLifecycle, InferenceEngine, LanguageModelEngine};
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::PackedWeightFormat;
 use izar_kernels::cpu::pool::ThreadPoolConfig;
@@ -175,7 +175,7 @@ fn compare(folder: &Path, options: &ModelOptions, kind: Kind, count: usize) -> R
         &TokenizerBundle::from_folder(&golden("llama")).unwrap(),
     )
     .unwrap();
-    let grammar_backend = GrammarBackend::new(Some(text.path().to_owned()));
+    let grammar_backend = GrammarMaskService::new(Some(text.path().to_owned()));
     let adapter = adapter(folder).filter(|_| options.device == ModelOptions::default().device);
 
     // Later requests continue earlier ones, and so the blocks and checkpoints that drafting has left.
@@ -309,7 +309,7 @@ impl Running {
         folder: &Path,
         options: &ModelOptions,
         kind: Option<Kind>,
-        grammar_backend: &GrammarBackend,
+        grammar_backend: &GrammarMaskService,
     ) -> Self {
         let (say, woken) = sync_channel(16);
         let folder = folder.to_owned();
@@ -337,7 +337,7 @@ impl Running {
             let loaded = LoadedModel {
                 kv_blocks: BLOCKS,
                 eos_tokens: vec![EOS],
-                plans_ahead: kind.is_some(),
+                can_schedule_ahead: kind.is_some(),
                 ..load(&folder, &options)
             };
             Ok((loaded, draft_setup))
@@ -355,7 +355,7 @@ impl Running {
             cached_tokens: 0,
         };
         running.step();
-        assert_eq!(*running.engine.state(), EngineState::Ready);
+        assert_eq!(*running.engine.state(), EngineLifecycle::Ready);
         running
     }
 
@@ -373,7 +373,8 @@ impl Running {
 
     /// Waits for the next outcome, if one will come.
     fn step(&mut self) {
-        if self.engine.next_poll_at().is_some() || *self.engine.state() == EngineState::Loading {
+        if self.engine.next_poll_at().is_some() || *self.engine.state() == EngineLifecycle::Loading
+        {
             self.woken.recv_timeout(LIMIT).expect("an outcome in time");
         }
         self.poll();

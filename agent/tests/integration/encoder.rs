@@ -13,9 +13,9 @@ use izar_common::chat::{
     EmbeddingInputs, JobEvent, JobTask, PriorityClass, SamplingOptions, TokenId, WorkerJob,
 };
 use izar_common::id::{DeploymentId, Hash, TurnId};
-use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
+use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
 use izar_common::wire::agent::{EngineOptions, WeightQuantization};
-use izar_engine::EngineState;
+use izar_engine::EngineLifecycle;
 use izar_engine::{registry, split};
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::PackedWeightFormat;
@@ -243,14 +243,14 @@ fn a_cross_encoder_cuts_and_scores_pairs_like_transformers() {
     }
 }
 
-fn manifest(folder: &Path) -> (Manifest, Vec<PathBuf>) {
+fn manifest(folder: &Path) -> (ModelManifest, Vec<PathBuf>) {
     let file = |name: &str| ManifestFile {
         name: name.into(),
         hash: Hash([0; 32]),
         bytes: 0,
     };
     let names = ["config.json", "model.safetensors"];
-    let manifest = Manifest {
+    let manifest = ModelManifest {
         name: "tiny".into(),
         kind: ModelFormat::Safetensors,
         files: names.map(file).into(),
@@ -288,11 +288,11 @@ fn a_worker_embeds_jobs_side_by_side_and_refuses_to_write_text() {
         cpus: Vec::new(),
     };
     let mut engine = registry::start(model, bundle, Arc::new(wake)).unwrap();
-    while *engine.state() == EngineState::Loading {
+    while *engine.state() == EngineLifecycle::Loading {
         woken.recv_timeout(LIMIT).expect("the model loads in time");
         engine.poll(Instant::now());
     }
-    assert_eq!(*engine.state(), EngineState::Ready);
+    assert_eq!(*engine.state(), EngineLifecycle::Ready);
     let now = Instant::now();
     let cases = cases();
     let job = |task, prompt| WorkerJob {

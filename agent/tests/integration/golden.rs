@@ -28,8 +28,8 @@ use izar_common::chat::{
 };
 use izar_common::id::{DeploymentId, Hash, TurnId};
 use izar_engine::executor::ModelExecutor;
-use izar_engine::sampler::GrammarBackend;
-use izar_engine::{EngineState, InferenceEngine, LanguageModelEngine};
+use izar_engine::sampler::GrammarMaskService;
+use izar_engine::{EngineLifecycle, InferenceEngine, LanguageModelEngine};
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::cpu::isa::Isa;
 use izar_kernels::cpu::pool::ThreadPoolConfig;
@@ -271,14 +271,14 @@ fn answers_with(
         Ok(LoadedModel {
             kv_blocks: loaded.kv_blocks.min(blocks),
             // As on a GPU, but not for the answers alone that the others are compared with.
-            plans_ahead: max_batch > 1,
+            can_schedule_ahead: max_batch > 1,
             ..loaded
         })
     };
     // The test may have ended before the last wake-up.
     let wake = move || say.send(()).unwrap_or_default();
     let executor = ModelExecutor::start(ThreadPoolConfig::unpinned(1), load, wake).unwrap();
-    let mut engine = LanguageModelEngine::new(executor, GrammarBackend::new(None), max_batch);
+    let mut engine = LanguageModelEngine::new(executor, GrammarMaskService::new(None), max_batch);
     let until = Instant::now() + LIMIT;
     let wait = |engine: &mut LanguageModelEngine| {
         woken
@@ -286,10 +286,10 @@ fn answers_with(
             .expect("an outcome in time");
         engine.poll(Instant::now())
     };
-    while *engine.state() == EngineState::Loading {
+    while *engine.state() == EngineLifecycle::Loading {
         wait(&mut engine);
     }
-    assert_eq!(*engine.state(), EngineState::Ready);
+    assert_eq!(*engine.state(), EngineLifecycle::Ready);
     let mut given = vec![(Vec::new(), Vec::new()); jobs.len()];
     let mut left = jobs.len();
     (0..)

@@ -13,7 +13,7 @@ use izar_common::blob::{self, BlobStore};
 use izar_common::chat::JobEvent;
 use izar_common::health::{AgentReport, AssignmentGeneration, WorkerState};
 use izar_common::id::{ClusterId, Hash, NodeIdentity, NodeRole};
-use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
+use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
 use izar_common::quic::{self, PeerConnection, QuicEndpoint, StreamReceiver, StreamSender};
 use izar_common::tls::{DaemonCertificates, Files, NodeTls, pki};
 use izar_common::wire::agent::{
@@ -152,7 +152,7 @@ impl Session {
         };
         within(what, reading).await
     }
-    async fn assign(&mut self, applied: u64, manifests: &[&Manifest]) {
+    async fn assign(&mut self, applied: u64, manifests: &[&ModelManifest]) {
         let workers = manifests
             .iter()
             .enumerate()
@@ -164,7 +164,7 @@ impl Session {
                 engine: EngineOptions::default(),
             });
         let generation = AssignmentGeneration {
-            incarnation: 1,
+            life_number: 1,
             applied,
         };
         self.tx
@@ -181,7 +181,7 @@ impl Session {
     async fn submit(
         &self,
         worker: &str,
-        manifest: &Manifest,
+        manifest: &ModelManifest,
         max_tokens: u32,
     ) -> (StreamSender, StreamReceiver) {
         let job = job(manifest, max_tokens);
@@ -196,13 +196,13 @@ impl Session {
     }
 }
 
-fn echo(next_token_us: u64) -> Manifest {
+fn echo(next_token_us: u64) -> ModelManifest {
     let text = ManifestFile {
         name: "text.json".into(),
         hash: Hash([9; 32]),
         bytes: 0,
     };
-    Manifest {
+    ModelManifest {
         name: "m".into(),
         kind: ModelFormat::Echo {
             first_token_us: 100,

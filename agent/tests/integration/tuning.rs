@@ -7,7 +7,7 @@ use std::sync::Arc;
 use izar_common::tune::TrainingExample;
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::PackedWeightFormat;
-use izar_kernels::gradients::ThrottleHook;
+use izar_kernels::gradients::TrainingThrottleHook;
 use izar_models::adapter::{LoadedLora, LoraBaseModel};
 use izar_models::training::{FrozenBaseModel, LoraTrainingState};
 use izar_models::{CausalLm, ForwardBatch, LogitsSelection, ModelOptions};
@@ -34,7 +34,7 @@ fn base(name: &str) -> LoraBaseModel {
 }
 
 fn network(name: &str) -> FrozenBaseModel {
-    let pause: ThrottleHook = Arc::new(|| ());
+    let pause: TrainingThrottleHook = Arc::new(|| ());
     FrozenBaseModel::load(
         base(name),
         &WeightSource::open(&path(name)).unwrap(),

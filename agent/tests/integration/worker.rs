@@ -11,7 +11,7 @@ use izar_common::chat::{
 };
 use izar_common::health::{AssignmentGeneration, WorkerReport, WorkerState};
 use izar_common::id::{Hash, TurnId, WorkerId};
-use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
+use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
 use izar_common::wire::agent::{AgentAssignment, EngineOptions, WorkerSpec};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -36,7 +36,7 @@ fn options() -> WorkerLaunchOptions {
     }
 }
 
-fn manifest(kind: ModelFormat, files: Vec<ManifestFile>) -> Manifest {
+fn manifest(kind: ModelFormat, files: Vec<ManifestFile>) -> ModelManifest {
     let text = ManifestFile {
         name: "text.json".into(),
         hash: Hash([9; 32]),
@@ -44,7 +44,7 @@ fn manifest(kind: ModelFormat, files: Vec<ManifestFile>) -> Manifest {
     };
     let name = "m".into();
     let architecture = "echo".into();
-    Manifest {
+    ModelManifest {
         encryption: None,
         name,
         kind,
@@ -56,7 +56,7 @@ fn manifest(kind: ModelFormat, files: Vec<ManifestFile>) -> Manifest {
     }
 }
 
-fn echo(next_token_us: u64) -> Manifest {
+fn echo(next_token_us: u64) -> ModelManifest {
     manifest(
         ModelFormat::Echo {
             first_token_us: 100,
@@ -66,8 +66,8 @@ fn echo(next_token_us: u64) -> Manifest {
     )
 }
 
-fn assignment(applied: u64, workers: &[(&str, Manifest)]) -> AgentAssignment {
-    let spec = |(worker, manifest): &(&str, Manifest)| WorkerSpec {
+fn assignment(applied: u64, workers: &[(&str, ModelManifest)]) -> AgentAssignment {
+    let spec = |(worker, manifest): &(&str, ModelManifest)| WorkerSpec {
         worker: worker.parse().unwrap(),
         deployment: "m".parse().unwrap(),
         revision: manifest.revision(),
@@ -77,7 +77,7 @@ fn assignment(applied: u64, workers: &[(&str, Manifest)]) -> AgentAssignment {
     let workers = workers.iter().map(spec).collect();
     AgentAssignment {
         generation: AssignmentGeneration {
-            incarnation: 1,
+            life_number: 1,
             applied,
         },
         workers,
@@ -88,7 +88,7 @@ fn assignment(applied: u64, workers: &[(&str, Manifest)]) -> AgentAssignment {
 }
 
 /// A job for a replica of the model.
-pub fn job(manifest: &Manifest, max_tokens: u32) -> WorkerJob {
+pub fn job(manifest: &ModelManifest, max_tokens: u32) -> WorkerJob {
     let sampling = SamplingOptions {
         temperature: 0.0,
         seed: 1,

@@ -28,7 +28,7 @@ const ADMIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub const MODEL_IMPORT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Largest response. 10,000 turns take about 4 MiB.
-const MAX_RESPONSE_BYTES: usize = 64 << 20;
+const MAX_ADMIN_RESPONSE_BYTES: usize = 64 << 20;
 
 /// The message of a response with status 404.
 #[derive(Debug)]
@@ -54,11 +54,11 @@ pub struct RemoteAdminClient {
     /// An API key with roles, or an OIDC token.
     key: Option<String>,
     ca: PathBuf,
-    connection: Arc<OnceLock<RemoteConnection>>,
+    connection: Arc<OnceLock<RemoteAdminConnection>>,
 }
 
 /// A checked address, and the client that keeps connections to it.
-struct RemoteConnection {
+struct RemoteAdminConnection {
     endpoint: ServerEndpoint,
     client: HttpClient,
 }
@@ -315,7 +315,7 @@ impl RemoteAdminClient {
             format!("{address} needs a key with roles (izar keys create --roles); set IZAR_KEY, or put --key before the command")
         })?;
         let bearer = bearer_header(key)?;
-        let RemoteConnection { endpoint, client } = match self.connection.get() {
+        let RemoteAdminConnection { endpoint, client } = match self.connection.get() {
             Some(checked) => checked,
             None => {
                 let endpoint = ServerEndpoint::new(address, Some(&self.ca))?.for_uploads();
@@ -325,7 +325,7 @@ impl RemoteAdminClient {
                 );
                 let client = HttpClient::pooled(endpoint.connector.clone());
                 self.connection
-                    .get_or_init(|| RemoteConnection { endpoint, client })
+                    .get_or_init(|| RemoteAdminConnection { endpoint, client })
             }
         };
         let request = endpoint.request(&format!("/admin{path}"));
@@ -346,7 +346,7 @@ async fn with_timeout<T>(
 }
 
 async fn read_body(response: Response<Incoming>) -> anyhow::Result<Bytes> {
-    let body = izar_http::read_body(response.into_body(), MAX_RESPONSE_BYTES).await;
+    let body = izar_http::read_body(response.into_body(), MAX_ADMIN_RESPONSE_BYTES).await;
     body.map_err(|error| anyhow!("read the controller's answer: {error}"))
 }
 

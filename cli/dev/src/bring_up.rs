@@ -38,7 +38,7 @@ const LOADING_GRACE_PERIOD: Duration = Duration::from_secs(60);
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(30);
 
 /// The time between two polls once a start is slow, because the starting daemons need the processor.
-const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const SLOW_STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// After this time without progress, the reason is printed.
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(10);
@@ -303,7 +303,7 @@ pub async fn wait_for_replicas(
         }
         let is_slow = waited > WAIT_NOTICE_DELAY;
         tokio::time::sleep(if is_slow {
-            SLOW_POLL_INTERVAL
+            SLOW_STARTUP_POLL_INTERVAL
         } else {
             FAST_POLL_INTERVAL
         })

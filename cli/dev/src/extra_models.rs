@@ -15,7 +15,7 @@ use super::hub_model::CachedHubModel;
 use super::layout::DevClusterLayout;
 
 /// A model beside the first one.
-pub struct ExtraModel {
+pub struct ExtraModelDownload {
     name: &'static str,
     purpose: &'static str,
     repository: &'static str,
@@ -23,14 +23,14 @@ pub struct ExtraModel {
     weights_sha256: &'static str,
 }
 
-pub const ENCODER_MODELS: [ExtraModel; 2] = [
-    ExtraModel {
+pub const ENCODER_MODELS: [ExtraModelDownload; 2] = [
+    ExtraModelDownload {
         name: "all-minilm-l6-v2",
         purpose: "embeddings",
         repository: "sentence-transformers/all-MiniLM-L6-v2",
         weights_sha256: "53aa51172d142c89d9012cce15ae4d6cc0ca6895895114379cacb4fab128d9db",
     },
-    ExtraModel {
+    ExtraModelDownload {
         name: "ms-marco-reranker",
         purpose: "rankings",
         repository: "cross-encoder/ms-marco-MiniLM-L6-v2",
@@ -38,14 +38,14 @@ pub const ENCODER_MODELS: [ExtraModel; 2] = [
     },
 ];
 
-pub const SPEECH_MODELS: [ExtraModel; 1] = [ExtraModel {
+pub const SPEECH_MODELS: [ExtraModelDownload; 1] = [ExtraModelDownload {
     name: "whisper-base",
     purpose: "transcriptions",
     repository: "openai/whisper-base",
     weights_sha256: "07cadb9f25677c8d50df603e66a98fbd842cce45047139baeb16e6219a1e807b",
 }];
 
-pub const VISION_MODELS: [ExtraModel; 1] = [ExtraModel {
+pub const VISION_MODELS: [ExtraModelDownload; 1] = [ExtraModelDownload {
     name: "smolvlm-256m",
     purpose: "images",
     repository: "HuggingFaceTB/SmolVLM-256M-Instruct",
@@ -53,8 +53,8 @@ pub const VISION_MODELS: [ExtraModel; 1] = [ExtraModel {
 }];
 
 /// Serves the models, and prints one line for each when it is ready or cannot be served.
-pub async fn serve(layout: &DevClusterLayout, models: &[ExtraModel], json: bool) {
-    for extra @ ExtraModel { name, purpose, .. } in models {
+pub async fn serve(layout: &DevClusterLayout, models: &[ExtraModelDownload], json: bool) {
+    for extra @ ExtraModelDownload { name, purpose, .. } in models {
         match deploy(layout, extra).await {
             Ok(()) if json => eprintln!("{name} is ready, for {purpose}."),
             Ok(()) => println!("{name} is ready, for {purpose}."),
@@ -63,7 +63,7 @@ pub async fn serve(layout: &DevClusterLayout, models: &[ExtraModel], json: bool)
     }
 }
 
-async fn deploy(layout: &DevClusterLayout, extra: &ExtraModel) -> anyhow::Result<()> {
+async fn deploy(layout: &DevClusterLayout, extra: &ExtraModelDownload) -> anyhow::Result<()> {
     let name = extra.name;
     let hub_model = CachedHubModel::pinned(extra.repository, extra.weights_sha256);
     hub_model

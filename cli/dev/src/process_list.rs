@@ -13,10 +13,10 @@ use crate::ready_file::{DevClusterProcess, ProcessRole, ReadyFile};
 
 /// How often the list of workers is requested. One small request at a time keeps an idle cluster
 /// idle.
-const WORKER_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const WORKER_LIST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Longest wait for one controller's response before the next controller is tried.
-const AGENT_LIST_TIMEOUT: Duration = Duration::from_secs(2);
+const AGENT_LIST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Writes the file, calls `on_first_write` once, and then writes the file after every change. Returns only on an error.
 pub async fn keep_updated(
@@ -27,7 +27,7 @@ pub async fn keep_updated(
     on_first_write: impl FnOnce(&ReadyFile) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut states = children.states();
-    let mut interval = tokio::time::interval(WORKER_POLL_INTERVAL);
+    let mut interval = tokio::time::interval(WORKER_LIST_POLL_INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut on_first_write = Some(on_first_write);
     let mut agents = AgentList { agents: Vec::new() };
@@ -69,7 +69,7 @@ async fn fetch_agents(layout: &DevClusterLayout, site: &str) -> Option<AgentList
     for controller in layout.controllers_of(site) {
         let admin = AdminClient::new(controller.admin_socket.clone());
         if let Ok(Ok(agents)) =
-            tokio::time::timeout(AGENT_LIST_TIMEOUT, admin.get("/v1/agents")).await
+            tokio::time::timeout(AGENT_LIST_REQUEST_TIMEOUT, admin.get("/v1/agents")).await
         {
             return Some(agents);
         }

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use izar_common::durable::{self, ReadPermission};
+use izar_common::durable::{self, NewFileReadAccess};
 use serde::{Deserialize, Serialize};
 
 /// The file's content. It holds a key, so it is written with mode 0600.
@@ -93,7 +93,7 @@ impl ReadyFile {
 
 /// Atomically writes a file that only its owner may read.
 pub(crate) fn write_private(path: &Path, content: &[u8]) -> anyhow::Result<()> {
-    durable::write(path, content, ReadPermission::Owner)
+    durable::write(path, content, NewFileReadAccess::Owner)
         .with_context(|| format!("write {}", path.display()))
 }
 

@@ -8,7 +8,7 @@ use clap::Args;
 use futures_util::TryStreamExt;
 use http_body_util::BodyExt;
 use izar_admin_types::audit::proof::AuditProofBundle;
-use izar_cluster::audit::export::{self, ExportedAuditTrail};
+use izar_cluster::audit::export::{self, AuditExportManifestEntry};
 use izar_cluster::audit::verify::{self, ExportVerificationReport, TrailVerificationReport};
 use izar_common::id::Hash;
 use serde_json::json;
@@ -57,11 +57,13 @@ pub async fn run(
     let manifest = tokio::task::spawn_blocking(receive).await?;
     let manifest = manifest.with_context(|| format!("the export in {name} is incomplete"))?;
     show::print(globals.json, &manifest, |manifest| {
-        let describe =
-            |(trail, ExportedAuditTrail { runs, .. }): (&String, &ExportedAuditTrail)| {
-                let records: u64 = runs.iter().map(|(first, last)| last + 1 - first).sum();
-                format!("wrote {records} records to {name}/{trail}.jsonl\n")
-            };
+        let describe = |(trail, AuditExportManifestEntry { runs, .. }): (
+            &String,
+            &AuditExportManifestEntry,
+        )| {
+            let records: u64 = runs.iter().map(|(first, last)| last + 1 - first).sum();
+            format!("wrote {records} records to {name}/{trail}.jsonl\n")
+        };
         manifest.trails.iter().map(describe).collect()
     })
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
-use izar_admin_types::storage::{BackupCoverage, SentBackupReport};
+use izar_admin_types::storage::{BackupGaps, SentBackupReport};
 use izar_backup::BackupHeader;
 use izar_client::admin::AdminClient;
 use izar_store::location::BackupLocation;
@@ -13,7 +13,7 @@ pub async fn fetch_coverage(
     admin: &AdminClient,
     header: &BackupHeader,
     location: &BackupLocation,
-) -> anyhow::Result<BackupCoverage> {
+) -> anyhow::Result<BackupGaps> {
     if let Some(sent) = admin
         .get_if_known::<SentBackupReport>(&format!("/v1/backup/sent/{}", header.nonce))
         .await?
@@ -24,7 +24,7 @@ pub async fn fetch_coverage(
         return check_stored_segments(sent, location).await;
     }
     eprintln!("this controller is too old to report missing texts; run izar backup verify");
-    let mut coverage = BackupCoverage::default();
+    let mut coverage = BackupGaps::default();
     if header.damaged_files > 0 {
         coverage
             .missing
@@ -37,7 +37,7 @@ pub async fn fetch_coverage(
 pub async fn check_stored_segments(
     sent: SentBackupReport,
     location: &BackupLocation,
-) -> anyhow::Result<BackupCoverage> {
+) -> anyhow::Result<BackupGaps> {
     let stored_names: BTreeSet<_> = location.names().await?.into_iter().collect();
     let mut coverage = sent.coverage;
     coverage.missing.extend(
@@ -49,7 +49,7 @@ pub async fn check_stored_segments(
 }
 
 /// Formats a line for each thing that is not in the backup.
-pub fn format_gaps(coverage: &BackupCoverage) -> String {
+pub fn format_gaps(coverage: &BackupGaps) -> String {
     let omitted = coverage
         .omitted
         .iter()
@@ -62,7 +62,7 @@ pub fn format_gaps(coverage: &BackupCoverage) -> String {
 }
 
 /// Fails if the backup lacks something that it is meant to hold.
-pub fn ensure_complete(coverage: &BackupCoverage) -> anyhow::Result<()> {
+pub fn ensure_complete(coverage: &BackupGaps) -> anyhow::Result<()> {
     ensure!(
         coverage.missing.is_empty(),
         "the backup is incomplete: it lacks {}; see docs/backup.md",

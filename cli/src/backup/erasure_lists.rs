@@ -16,14 +16,14 @@ use izar_store::location::BackupLocation;
 
 /// The lists of erasures that are stored next to a backup.
 #[derive(Default)]
-pub struct ErasureListSelection {
+pub struct UsableErasureLists {
     /// The lists that the given master keys should open, the backup's own first.
     pub usable: Vec<ErasureListFile>,
     /// An error message, if one of the backup's own lists needs another master key.
     pub missing_key_message: Option<String>,
 }
 
-impl ErasureListSelection {
+impl UsableErasureLists {
     pub fn has_own(&self) -> bool {
         self.usable.iter().any(|list| list.is_own_history)
     }
@@ -35,7 +35,7 @@ pub fn select(
     backup: &BackupHeader,
     key: &MasterKey,
     open_sibling: SiblingFileOpener<'_>,
-) -> anyhow::Result<ErasureListSelection> {
+) -> anyhow::Result<UsableErasureLists> {
     let runtime = tokio::runtime::Handle::current();
     let location = BackupLocation::parse(file.rfind('/').map_or("./", |slash| &file[..=slash]))?;
     let stored = runtime.block_on(location.list()).unwrap_or_default();
@@ -43,7 +43,7 @@ pub fn select(
         || std::iter::once(backup).chain(stored.iter().flat_map(|candidate| &candidate.header));
     let ancestry = BackupAncestry::new(backup, headers());
 
-    let mut lists = ErasureListSelection::default();
+    let mut lists = UsableErasureLists::default();
     let mut covered = BTreeSet::new();
     for (parsed, name) in candidates(runtime.block_on(location.names())?, backup) {
         let origin_header = match parsed.history {
@@ -67,7 +67,7 @@ pub fn select(
             is_own_history,
         };
 
-        let is_required = is_own_history && covered.insert((parsed.history, parsed.life));
+        let is_required = is_own_history && covered.insert((parsed.history, parsed.life_number));
         if !is_required {
             match erasures::verify(std::slice::from_ref(&list), key, open_sibling) {
                 Ok(_) => lists.usable.push(list),
@@ -103,7 +103,7 @@ fn candidates(files: Vec<String>, backup: &BackupHeader) -> Vec<(ErasureListName
     lists.retain(|(name, _)| {
         // Without an id, any later list may be the newest of the backup's history.
         let may_be_newest = name.history.is_none() && name.position() >= backup.position();
-        covered.insert((name.history, name.life)) || may_be_newest
+        covered.insert((name.history, name.life_number)) || may_be_newest
     });
     lists
 }

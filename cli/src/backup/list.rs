@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use izar_backup::lineage::SiteLineage;
 use izar_store::location::{BackupLocation, StoredBackup};
-use izar_store::ownership::BackupOwnership;
+use izar_store::ownership::BackupsByOwnership;
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::timeout;
@@ -14,7 +14,7 @@ use super::history;
 use crate::{GlobalArgs, show};
 
 /// How long to wait for a controller. The list must also work when the cluster is gone.
-const LINEAGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const CLUSTER_LINEAGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const BACKUP_TABLE_HEADERS: [&str; 9] = [
     "BACKUP",
     "TAKEN (UTC)",
@@ -44,7 +44,7 @@ pub(super) async fn run(to: &str, globals: &GlobalArgs) -> anyhow::Result<()> {
     let mut backups = BackupLocation::parse(to)?.list().await?;
     backups.sort_by_key(|stored| stored.header.as_ref().map_or(0, |header| header.taken_ms));
     let response = timeout(
-        LINEAGE_REQUEST_TIMEOUT,
+        CLUSTER_LINEAGE_REQUEST_TIMEOUT,
         history::fetch_lineage(&globals.admin(), &backups),
     )
     .await;
@@ -96,9 +96,9 @@ fn find_foreign(backups: &[StoredBackup], lineage: Option<&SiteLineage>) -> BTre
     }
     let ownerships = latest.into_values().map(|latest| match lineage {
         Some(lineage) if lineage.is_same_site(latest) => {
-            BackupOwnership::by_lineage(backups.to_vec(), lineage)
+            BackupsByOwnership::by_lineage(backups.to_vec(), lineage)
         }
-        _ => BackupOwnership::by_headers(backups.to_vec(), latest),
+        _ => BackupsByOwnership::by_headers(backups.to_vec(), latest),
     });
     ownerships.flat_map(|ownership| ownership.foreign).collect()
 }
@@ -121,7 +121,7 @@ fn table_row(entry: &BackupListEntry<'_>) -> Vec<String> {
         name.to_owned(),
         show::time(header.taken_ms),
         format!("{}/{}", header.cluster, header.site),
-        header.incarnation.to_string(),
+        header.life_number.to_string(),
         header.applied.to_string(),
         size,
         if header.models { "with weights" } else { "-" }.to_owned(),

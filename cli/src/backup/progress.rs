@@ -15,22 +15,22 @@ const ANSI_CLEAR_LINE: &str = "\r\x1b[K";
 
 /// Prints a transfer's progress from its own thread, until it is dropped.
 pub struct TransferProgress {
-    pub counter: ByteCounter,
+    pub counter: TransferredBytesCounter,
     stop: mpsc::SyncSender<()>,
     printer: Option<JoinHandle<()>>,
 }
 
 /// Counts the bytes that were transferred so far. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct ByteCounter(Arc<AtomicU64>);
+pub struct TransferredBytesCounter(Arc<AtomicU64>);
 
 /// A reader that counts its bytes.
-pub struct CountingReader<R>(pub R, pub ByteCounter);
+pub struct CountingReader<R>(pub R, pub TransferredBytesCounter);
 
 impl TransferProgress {
     /// Starts printing. `label` begins each line.
     pub fn start(label: &'static str) -> Self {
-        let counter = ByteCounter::default();
+        let counter = TransferredBytesCounter::default();
         let bytes = counter.0.clone();
         let (stop, stopped) = mpsc::sync_channel(1);
         let printer = thread::spawn(move || {
@@ -68,7 +68,7 @@ impl Drop for TransferProgress {
     }
 }
 
-impl ByteCounter {
+impl TransferredBytesCounter {
     pub fn add(&self, bytes: usize) {
         self.0.fetch_add(bytes as u64, Relaxed);
     }

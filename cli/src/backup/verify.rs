@@ -1,7 +1,7 @@
 //! `izar backup verify`: reads a backup and the files next to it, and says what they hold and lack.
 
 use anyhow::Context;
-use izar_admin_types::storage::BackupCoverage;
+use izar_admin_types::storage::BackupGaps;
 use izar_backup::chain::{BackupChain, SiblingFileOpener};
 use izar_backup::load::{ReferencedModel, verify};
 use izar_backup::{BackupHeader, erasures, segment};
@@ -28,7 +28,7 @@ struct VerifiedBackupReport {
     deployments: Vec<String>,
     models: Vec<ReferencedModel>,
     #[serde(flatten)]
-    coverage: BackupCoverage,
+    coverage: BackupGaps,
 }
 
 pub(super) async fn run(
@@ -100,7 +100,7 @@ fn format_report(report: &VerifiedBackupReport) -> String {
          {} keys, {} turns ({} open), {} audit records, deployments: {}\n",
         header.cluster,
         header.site,
-        header.incarnation,
+        header.life_number,
         header.applied,
         show::time(header.taken_ms),
         header.node,

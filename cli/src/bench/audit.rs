@@ -12,7 +12,7 @@ use izar_cluster::audit::search::{self, AuditScanStart, AuditSearchQuery};
 use izar_cluster::audit::{export, verify};
 use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::clock::{Hlc, wall_ms};
-use izar_common::id::{Hash, KeyId, ProjectId, SiteId, TurnId};
+use izar_common::id::{ApiKeyId, Hash, ProjectId, SiteId, TurnId};
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
 use izar_consensus::store::{StateStore, StateWriteBatch, StoreReader};
@@ -27,7 +27,7 @@ use serde_json::{Map, json};
 use crate::show;
 
 /// Turns between two checkpoints. One of them belongs to a rare key, and one fails.
-const TURNS_PER_CHECKPOINT: u64 = 5_000;
+const BENCH_TURNS_PER_AUDIT_CHECKPOINT: u64 = 5_000;
 const SIMULATED_API_KEYS: u64 = 1_000;
 const SEARCH_PAGE_RECORDS: usize = 100;
 
@@ -139,7 +139,7 @@ fn write_trail(
                     .payload(),
             ));
         };
-        for number in 0..TURNS_PER_CHECKPOINT {
+        for number in 0..BENCH_TURNS_PER_AUDIT_CHECKPOINT {
             let turn = TurnId::random(first_ms + written.size);
             if written.size <= records / 2 {
                 middle_turn = turn;
@@ -167,7 +167,7 @@ fn write_trail(
 
 fn turn_events(turn: TurnId, number: u64) -> anyhow::Result<[AuditEvent; 2]> {
     let owner = rand::random_range(0..SIMULATED_API_KEYS);
-    let key: KeyId = if number == 0 {
+    let key: ApiKeyId = if number == 0 {
         "rare".parse()?
     } else {
         format!("key-{owner}").parse()?
@@ -189,9 +189,9 @@ fn turn_events(turn: TurnId, number: u64) -> anyhow::Result<[AuditEvent; 2]> {
             node,
             incarnation: 1,
         },
-        once: None,
+        idempotency: None,
         provisional: false,
-        terms: AdmissionTerms::default(),
+        admission_terms: AdmissionTerms::default(),
         details: Box::new(RequestDetails {
             address: Some([192, 0, 2, owner as u8].into()),
             route: "/v1/chat/completions".to_owned(),
@@ -201,7 +201,7 @@ fn turn_events(turn: TurnId, number: u64) -> anyhow::Result<[AuditEvent; 2]> {
         }),
     };
     let answer_details = Box::new(AnswerDetails {
-        answers: vec![Hash(rand::random())],
+        answer_digests: vec![Hash(rand::random())],
         total_ms: rand::random_range(1..9_000),
         agents: vec!["a1".parse()?],
         ..AnswerDetails::default()
@@ -213,7 +213,7 @@ fn turn_events(turn: TurnId, number: u64) -> anyhow::Result<[AuditEvent; 2]> {
             usage,
             inexact: false,
             numerics: None,
-            course: answer_details,
+            details: answer_details,
         },
     };
     let closing = TurnClosing {

@@ -15,8 +15,8 @@ use crate::{filters, show};
 /// About the length of a token.
 const APPROX_BYTES_PER_TOKEN: usize = 4;
 /// The lists are measured in alternating rounds, so that a busy machine slows them alike.
-const MEASUREMENT_ROUNDS: usize = 20;
-const ROUND_CPU_SECONDS: f64 = 0.05;
+const FILTER_BENCH_ROUNDS: usize = 20;
+const FILTER_BENCH_ROUND_CPU_SECONDS: f64 = 0.05;
 
 #[derive(Debug, Args)]
 pub struct FilterBenchArgs {
@@ -41,7 +41,7 @@ pub fn run(args: &FilterBenchArgs, as_json: bool) -> anyhow::Result<()> {
 
     let findings = run_filter(&list, &[&text]);
     ensure!(
-        findings.stopping_category(&list).is_none(),
+        findings.rejecting_category(&list).is_none(),
         "the list blocks or refuses this text before its end; measure with `mask`"
     );
     let mut lists = vec![list.clone()];
@@ -75,10 +75,10 @@ fn measure_seconds(lists: &[Arc<WordList>], pieces: &[&str]) -> anyhow::Result<V
     let mut totals = vec![(0.0, 0.0); lists.len()];
     // Reading the clock takes longer than checking a short text.
     let repeats = (64_usize << 10).div_ceil(pieces.iter().map(|piece| piece.len()).sum());
-    for _ in 0..MEASUREMENT_ROUNDS {
+    for _ in 0..FILTER_BENCH_ROUNDS {
         for (list, (seconds, checks)) in lists.iter().zip(&mut totals) {
             let started = cpu_seconds()?;
-            while cpu_seconds()? - started < ROUND_CPU_SECONDS {
+            while cpu_seconds()? - started < FILTER_BENCH_ROUND_CPU_SECONDS {
                 (0..repeats).for_each(|_| drop(run_filter(list, pieces)));
                 *checks += repeats as f64;
             }

@@ -11,16 +11,16 @@ use izar_terminal::redact::redact;
 use serde_json::Value;
 
 /// Folder in the archive that holds all files.
-const ARCHIVE_ROOT_FOLDER: &str = "izar-support";
+const SUPPORT_BUNDLE_ROOT_FOLDER: &str = "izar-support";
 
 pub struct SupportArchive {
     /// Whether to keep what external engines have printed after their first request.
     pub has_engine_output: bool,
-    files: Vec<ArchivedFile>,
+    files: Vec<SupportBundleFile>,
     missing: Vec<String>,
 }
 
-struct ArchivedFile {
+struct SupportBundleFile {
     name: String,
     text: String,
 }
@@ -39,7 +39,7 @@ impl SupportArchive {
             self.note_missing(name, &format!("{error:#}"));
             format!("not available: {error:#}\n")
         });
-        self.files.push(ArchivedFile {
+        self.files.push(SupportBundleFile {
             name: name.to_owned(),
             text: redact(&text),
         });
@@ -79,14 +79,14 @@ impl SupportArchive {
             .mode(0o600)
             .open(path)?;
         let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
-        for ArchivedFile { name, text } in &self.files {
+        for SupportBundleFile { name, text } in &self.files {
             let mut header = tar::Header::new_gnu();
             header.set_mode(0o600);
             header.set_mtime(wall_ms() / 1000);
             header.set_size(text.len() as u64);
             archive.append_data(
                 &mut header,
-                format!("{ARCHIVE_ROOT_FOLDER}/{name}"),
+                format!("{SUPPORT_BUNDLE_ROOT_FOLDER}/{name}"),
                 text.as_bytes(),
             )?;
         }

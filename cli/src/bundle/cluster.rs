@@ -10,11 +10,11 @@ use super::archive::SupportArchive;
 use crate::printable;
 
 /// Only the newest failed and abandoned requests are explained.
-const MAX_EXPLAINED_REQUESTS: usize = 20;
+const MAX_BUNDLED_FAILED_REQUESTS: usize = 20;
 /// Agents are queried concurrently, because one that does not respond takes seconds.
 const MAX_CONCURRENT_AGENT_REQUESTS: usize = 8;
 
-const BUNDLED_LISTING_PATHS: [(&str, &str); 11] = [
+const SUPPORT_BUNDLE_API_PATHS: [(&str, &str); 11] = [
     ("status", "/v1/status"),
     ("alerts", "/v1/alerts"),
     ("agents", "/v1/agents?stale=true"),
@@ -30,7 +30,7 @@ const BUNDLED_LISTING_PATHS: [(&str, &str); 11] = [
 ];
 
 pub async fn collect(admin: &AdminClient, archive: &mut SupportArchive) {
-    for (name, path) in BUNDLED_LISTING_PATHS {
+    for (name, path) in SUPPORT_BUNDLE_API_PATHS {
         let mut response = admin.get::<Value>(path).await;
         match (name, &mut response) {
             ("changes", Ok(changes)) => redact_changes(changes, archive),
@@ -145,7 +145,7 @@ fn failed_turn_ids(turns: &Value) -> Vec<String> {
         .filter(has_failed);
     turns
         .filter_map(|turn| turn["turn"].as_str().map(str::to_owned))
-        .take(MAX_EXPLAINED_REQUESTS)
+        .take(MAX_BUNDLED_FAILED_REQUESTS)
         .collect()
 }
 

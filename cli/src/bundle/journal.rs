@@ -11,7 +11,7 @@ use crate::show;
 /// Covers some hours of a quiet node.
 const MAX_JOURNAL_LINES: usize = 5000;
 /// The prefixes of fields that say where a record came from, not what happened.
-const JOURNAL_METADATA_PREFIXES: [&str; 7] = [
+const JOURNALD_METADATA_FIELD_PREFIXES: [&str; 7] = [
     "_", "CODE_", "SYSLOG_", "MESSAGE", "PRIORITY", "TARGET", "TID",
 ];
 
@@ -65,7 +65,7 @@ fn format_entry(entry: &str, archive: &SupportArchive) -> Option<String> {
         field("_PID")
     );
     for (name, value) in &fields {
-        if !JOURNAL_METADATA_PREFIXES
+        if !JOURNALD_METADATA_FIELD_PREFIXES
             .iter()
             .any(|prefix| name.starts_with(prefix))
         {

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use izar_common::config::credential_name;
-use izar_common::config_check::{AgentConfigReport, GpuConfigReport};
-use izar_common::health::gpu::GpuHealthMode;
+use izar_common::config_check::{AgentConfigReport, GpuConfigCheckReport};
+use izar_common::health::gpu::UnhealthyGpuPolicy;
 use izar_common::tls;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::process::Command;
@@ -27,7 +27,7 @@ const CHECK_CONFIG_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_STDERR_LINES: usize = 4;
 /// How long a controller may take to respond to a probe, and how often the probe is sent, because packets can be lost.
 const CONTROLLER_PROBE_TIMEOUT: Duration = Duration::from_millis(700);
-const MAX_PROBE_ATTEMPTS: usize = 3;
+const MAX_CONTROLLER_PROBE_ATTEMPTS: usize = 3;
 /// A QUIC packet with an unknown version: a long header, the version, two ids of 8 bytes, and
 /// padding to the size of a first packet. A QUIC server answers with the versions that it supports
 /// (RFC 9000, section 6).
@@ -38,20 +38,20 @@ const QUIC_CONNECTION_ID_BYTES: u8 = 8;
 
 /// Runs every check for an agent.
 pub async fn run_checks(config: &Path) -> Vec<DoctorFinding> {
-    const CHECK_NAME: &str = "agent configuration";
+    const AGENT_CONFIG_CHECK_NAME: &str = "agent configuration";
     let report = match run_check_config(config).await {
         Ok(report) => report,
         Err(error) => {
             let fix = "correct the file, or install izar-agent next to izar; izar-agent --check-config repeats this check";
             return vec![DoctorFinding::failure(
-                CHECK_NAME,
+                AGENT_CONFIG_CHECK_NAME,
                 format!("{error:#}"),
                 fix,
             )];
         }
     };
     let mut findings = vec![DoctorFinding::ok(
-        CHECK_NAME,
+        AGENT_CONFIG_CHECK_NAME,
         format!("{} is valid", config.display()),
     )];
     findings.push(check_certificate(&report));
@@ -202,7 +202,7 @@ fn evaluate_reachability(
 
 /// Whether a QUIC server answers at an address. This needs no certificate and opens no connection.
 async fn probe_quic(address: SocketAddr) -> bool {
-    for _ in 0..MAX_PROBE_ATTEMPTS {
+    for _ in 0..MAX_CONTROLLER_PROBE_ATTEMPTS {
         if let Ok(Ok(true)) = timeout(CONTROLLER_PROBE_TIMEOUT, send_quic_probe(address)).await {
             return true;
         }
@@ -233,7 +233,7 @@ async fn send_quic_probe(address: SocketAddr) -> std::io::Result<bool> {
 }
 
 /// Compares the number of GPUs with the expected one.
-fn check_gpu_count(gpu: &GpuConfigReport) -> Option<DoctorFinding> {
+fn check_gpu_count(gpu: &GpuConfigCheckReport) -> Option<DoctorFinding> {
     const CHECK_NAME: &str = "gpu count";
     let fix = "look for the missing GPU with nvidia-smi and dmesg, or correct gpu.expected (docs/gpus.md)";
     match (gpu.expected, gpu.found, &gpu.reason) {
@@ -256,20 +256,23 @@ fn check_gpu_count(gpu: &GpuConfigReport) -> Option<DoctorFinding> {
 }
 
 /// An agent in mode `act` needs the repair helper, for which systemd listens on a socket.
-fn check_repair_helper(gpu: &GpuConfigReport) -> Option<DoctorFinding> {
-    const CHECK_NAME: &str = "gpu repair";
-    if gpu.mode != GpuHealthMode::Act {
+fn check_repair_helper(gpu: &GpuConfigCheckReport) -> Option<DoctorFinding> {
+    const GPU_REPAIR_CHECK_NAME: &str = "gpu repair";
+    if gpu.mode != UnhealthyGpuPolicy::Act {
         return None;
     }
     let path = gpu.helper.display();
     let is_socket = std::fs::metadata(&gpu.helper).is_ok_and(|meta| meta.file_type().is_socket());
     if is_socket {
-        return Some(DoctorFinding::ok(CHECK_NAME, format!("{path} exists")));
+        return Some(DoctorFinding::ok(
+            GPU_REPAIR_CHECK_NAME,
+            format!("{path} exists"),
+        ));
     }
     let fix = "agent_gpu_repair: true in the inventory and playbooks/site.yml, or systemctl enable --now izar-gpu.socket; \
                 or gpu.mode = \"advise\"";
     Some(DoctorFinding::failure(
-        CHECK_NAME,
+        GPU_REPAIR_CHECK_NAME,
         format!("gpu.mode is act, but {path} is not a socket, so no GPU can be repaired"),
         fix,
     ))
@@ -280,9 +283,13 @@ mod tests {
     use super::super::DoctorVerdict;
     use super::*;
 
-    fn gpu(mode: GpuHealthMode, expected: Option<u32>, found: Option<u32>) -> GpuConfigReport {
+    fn gpu(
+        mode: UnhealthyGpuPolicy,
+        expected: Option<u32>,
+        found: Option<u32>,
+    ) -> GpuConfigCheckReport {
         let reason = found.is_none().then(|| "driver not loaded".to_owned());
-        GpuConfigReport {
+        GpuConfigCheckReport {
             mode,
             expected,
             helper: "/nowhere/gpu.sock".into(),
@@ -294,7 +301,7 @@ mod tests {
     #[test]
     fn missing_gpus_and_a_broken_library_are_failures() {
         let judged = |expected, found| {
-            check_gpu_count(&gpu(GpuHealthMode::Advise, expected, found))
+            check_gpu_count(&gpu(UnhealthyGpuPolicy::Advise, expected, found))
                 .map(|finding| finding.verdict)
         };
         assert_eq!(judged(Some(8), Some(7)), Some(DoctorVerdict::Failure));
@@ -309,7 +316,7 @@ mod tests {
     #[test]
     fn only_agents_that_repair_gpus_need_the_helper() {
         let dir = tempfile::tempdir().unwrap();
-        let mut act = gpu(GpuHealthMode::Act, None, Some(1));
+        let mut act = gpu(UnhealthyGpuPolicy::Act, None, Some(1));
         let found = check_repair_helper(&act).unwrap();
         assert!(
             found.verdict == DoctorVerdict::Failure
@@ -329,7 +336,7 @@ mod tests {
             DoctorVerdict::Ok
         );
         assert_eq!(
-            check_repair_helper(&gpu(GpuHealthMode::Advise, None, Some(1))),
+            check_repair_helper(&gpu(UnhealthyGpuPolicy::Advise, None, Some(1))),
             None
         );
     }

@@ -6,14 +6,14 @@ use std::path::Path;
 
 use izar_admin_types::gpus::{GpuListing, GpuListingRow};
 use izar_admin_types::{
-    AgentDetail, AgentList, ApiKeyList, ApiKeyStatus, ControllerStatus, MAX_TERMS_PER_LIFE,
+    AgentDetail, AgentList, ApiKeyList, ApiKeyStatus, ControllerStatus, MAX_RAFT_TERMS_PER_LIFE,
     PeerControllerList, PeerControllerStatus, Standing,
 };
 use izar_client::admin::AdminClient;
 use izar_common::clock::wall_ms;
 use izar_common::health::gpu::GpuState;
 use izar_common::id::NodeId;
-use izar_common::seal::PepperGeneration;
+use izar_common::seal::PepperRotationSlot;
 use tokio::net::UnixStream;
 
 use super::machine::{CERT_EXPIRY_WARNING_DAYS, CERTIFICATE_FIX_HINT};
@@ -181,7 +181,7 @@ fn evaluate_status(status: &ControllerStatus, now_ms: u64) -> Vec<DoctorFinding>
         )
     }];
     findings.push(match &status.leader {
-        Some(leader) => DoctorFinding::ok("quorum", format!("{leader} is the leader in term {}", status.term % MAX_TERMS_PER_LIFE)),
+        Some(leader) => DoctorFinding::ok("quorum", format!("{leader} is the leader in term {}", status.term % MAX_RAFT_TERMS_PER_LIFE)),
         None => {
             let fix = "a majority of the members must be running and connected to each other. Start those that are down; if they are lost for good, see docs/backup.md";
             DoctorFinding::failure("quorum", "no leader: nothing can be changed or recorded", fix)
@@ -257,12 +257,12 @@ fn evaluate_backup(status: &ControllerStatus, now_ms: u64) -> DoctorFinding {
 
 /// Compares another controller with this one, which runs version `own_version`.
 fn evaluate_peer(peer: &PeerControllerStatus, own_version: &str) -> DoctorFinding {
-    const CHECK_NAME: &str = "peer";
+    const PEER_CHECK_NAME: &str = "peer";
     let node = &peer.node;
     let (Some(version), Some(ahead_ms)) = (&peer.version, peer.ahead_ms) else {
         let fix = "check whether it is running, whether a firewall blocks UDP between the two nodes, and whether it runs a very old version";
         return DoctorFinding::warning(
-            CHECK_NAME,
+            PEER_CHECK_NAME,
             format!("{node} does not report its version and clock"),
             fix,
         );
@@ -276,7 +276,7 @@ fn evaluate_peer(peer: &PeerControllerStatus, own_version: &str) -> DoctorFindin
     if ahead_ms.unsigned_abs() > MAX_CLOCK_SKEW_MS {
         let fix = "compare the clocks of the controllers, and synchronize them with NTP";
         return DoctorFinding::warning(
-            CHECK_NAME,
+            PEER_CHECK_NAME,
             format!("the clock of {node} is {clock} of this controller"),
             fix,
         );
@@ -284,13 +284,13 @@ fn evaluate_peer(peer: &PeerControllerStatus, own_version: &str) -> DoctorFindin
     if version != own_version {
         let fix = "an upgrade is running or was interrupted. Run playbooks/upgrade.yml to finish it, or restart the older node (docs/upgrading.md)";
         return DoctorFinding::warning(
-            CHECK_NAME,
+            PEER_CHECK_NAME,
             format!("{node} is running version {version}, this controller {own_version}"),
             fix,
         );
     }
     DoctorFinding::ok(
-        CHECK_NAME,
+        PEER_CHECK_NAME,
         format!("{node} is running version {version}; its clock is {clock}"),
     )
 }
@@ -306,7 +306,7 @@ fn evaluate_keys(
     let active = || keys.iter().filter(|key| key.status == ApiKeyStatus::Active);
     let count_with_pepper = |pepper| active().filter(|key| key.pepper == pepper).count();
     let mut findings = Vec::new();
-    let unknown = count_with_pepper(PepperGeneration::Unknown);
+    let unknown = count_with_pepper(PepperRotationSlot::Unknown);
     if unknown > 0 {
         let found = format!(
             "{unknown} keys do not work, because this controller does not have the pepper that they were created with"
@@ -314,7 +314,7 @@ fn evaluate_keys(
         let fix = "set secrets.previous_pepper to that pepper, or create new keys and revoke the old ones (izar keys list)";
         findings.push(DoctorFinding::failure(CHECK_NAME, found, fix));
     }
-    match count_with_pepper(PepperGeneration::Previous) {
+    match count_with_pepper(PepperRotationSlot::Previous) {
         0 if *previous_pepper => {
             findings.push(DoctorFinding::ok(
                 CHECK_NAME,
@@ -420,8 +420,8 @@ fn evaluate_agents(agents: &[AgentDetail], gpus: &GpuListing, now_ms: u64) -> Ve
                         DoctorFinding::warning("agent", found, CERTIFICATE_FIX_HINT)
                     }
                     _ => match agent.standing {
-                        Some(standing) => {
-                            let word = match standing {
+                        Some(cordon_state) => {
+                            let word = match cordon_state {
                                 Standing::Cordoned => "cordoned",
                                 Standing::Draining { .. } => "draining",
                             };
@@ -552,8 +552,8 @@ mod tests {
 
     #[test]
     fn the_previous_pepper_can_go_when_no_key_needs_it() {
-        let judged = |peppers: &[PepperGeneration], previous_pepper| {
-            let key = |pepper: &PepperGeneration| {
+        let judged = |peppers: &[PepperRotationSlot], previous_pepper| {
+            let key = |pepper: &PepperRotationSlot| {
                 let id = "k".parse().unwrap();
                 let project = "p".parse().unwrap();
                 let status = ApiKeyStatus::Active;
@@ -583,20 +583,20 @@ mod tests {
                 .map(|finding| finding.verdict)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(judged(&[PepperGeneration::Current], false), []);
+        assert_eq!(judged(&[PepperRotationSlot::Current], false), []);
         assert_eq!(
             judged(
-                &[PepperGeneration::Current, PepperGeneration::Previous],
+                &[PepperRotationSlot::Current, PepperRotationSlot::Previous],
                 true
             ),
             [DoctorVerdict::Warning]
         );
         assert_eq!(
-            judged(&[PepperGeneration::Current], true),
+            judged(&[PepperRotationSlot::Current], true),
             [DoctorVerdict::Ok]
         );
         assert_eq!(
-            judged(&[PepperGeneration::Unknown], false),
+            judged(&[PepperRotationSlot::Unknown], false),
             [DoctorVerdict::Failure]
         );
     }

@@ -81,7 +81,7 @@ fn evaluate(
     let Some(unit_text) = unit_text else {
         return not_checked(&format!("this machine has no unit {unit}"));
     };
-    let Some(CredentialSource { file, encrypted }) = find_source(unit_text, name) else {
+    let Some(SystemdCredentialSource { file, encrypted }) = find_source(unit_text, name) else {
         if unit_text.contains("SetCredential") || unit_text.contains("ImportCredential") {
             return not_checked("the unit sets or imports credentials");
         }
@@ -146,13 +146,13 @@ fn evaluate(
 }
 
 /// Where a unit gets a credential from.
-struct CredentialSource {
+struct SystemdCredentialSource {
     file: PathBuf,
     encrypted: bool,
 }
 
 /// Finds the unit's last line about a credential, which overrides earlier ones.
-fn find_source(unit_text: &str, name: &str) -> Option<CredentialSource> {
+fn find_source(unit_text: &str, name: &str) -> Option<SystemdCredentialSource> {
     let mut loaded = None;
     // Before systemd 247, the unit names a folder of plain files itself.
     let mut in_folder = None;
@@ -161,7 +161,7 @@ fn find_source(unit_text: &str, name: &str) -> Option<CredentialSource> {
         .filter_map(|line| line.trim().split_once('='))
     {
         let encrypted = key == "LoadCredentialEncrypted";
-        let source = |file| Some(CredentialSource { file, encrypted });
+        let source = |file| Some(SystemdCredentialSource { file, encrypted });
         if encrypted || key == "LoadCredential" {
             match value.split_once(':').unwrap_or((value, value)) {
                 ("", _) => loaded = None,

@@ -13,9 +13,9 @@ use tokio::time::timeout;
 
 use super::DoctorFinding;
 
-const UNIT_LIMITS_SCRIPT: &str = include_str!("../../../ansible/roles/base/files/limits");
+const SYSTEMD_LIMITS_CHECK_SCRIPT: &str = include_str!("../../../ansible/roles/base/files/limits");
 /// Longer than the script waits for its transient unit.
-const LIMITS_SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
+const SYSTEMD_LIMITS_CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Checks those of `daemons` whose units are installed.
 pub async fn run_checks(daemons: &[&str]) -> Vec<DoctorFinding> {
@@ -33,11 +33,11 @@ pub async fn run_checks(daemons: &[&str]) -> Vec<DoctorFinding> {
 
 async fn run_script(daemons: &[&str]) -> anyhow::Result<Vec<DoctorFinding>> {
     let mut bash = Command::new("bash");
-    bash.args(["-c", UNIT_LIMITS_SCRIPT, "limits"])
+    bash.args(["-c", SYSTEMD_LIMITS_CHECK_SCRIPT, "limits"])
         .args(daemons)
         .stdin(Stdio::null())
         .kill_on_drop(true);
-    let output = timeout(LIMITS_SCRIPT_TIMEOUT, bash.output())
+    let output = timeout(SYSTEMD_LIMITS_CHECK_TIMEOUT, bash.output())
         .await
         .context("wait for systemd")?
         .context("run bash")?;

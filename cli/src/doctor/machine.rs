@@ -32,7 +32,7 @@ pub const CERT_EXPIRY_WARNING_DAYS: i64 = 30;
 /// How to renew a certificate.
 pub const CERTIFICATE_FIX_HINT: &str = "issue a new certificate (izar pki issue, or your own CA). If its key is a file, reload the daemon. If the key is a systemd credential and has changed, encrypt the new key and restart the daemons one at a time (playbooks/rotate_certs.yml does this)";
 /// How to fix a full disk.
-const DATA_DISK_FIX_HINT: &str =
+const FULL_DATA_DISK_HINT: &str =
     "free some space, or move data_dir to a larger disk; a controller with a full disk stops";
 pub const MODELS_DISK_FIX_HINT: &str = "remove unused models, or move models_dir to a larger disk";
 /// Open files that a controller needs under load, for clients, peers and files.
@@ -80,7 +80,7 @@ pub fn run_controller_checks(
         );
     }
     findings.push(check_metrics_token(config.api.metrics_token_sha256));
-    findings.push(check_disk_space(&config.data_dir, DATA_DISK_FIX_HINT));
+    findings.push(check_disk_space(&config.data_dir, FULL_DATA_DISK_HINT));
     findings.extend(
         config
             .models_dir
@@ -170,15 +170,25 @@ pub fn check_certificate_dates(check: &str, files: [&PathBuf; 2]) -> DoctorFindi
 }
 
 fn check_api_certificate(config: &Config) -> DoctorFinding {
-    const CHECK_NAME: &str = "api certificate";
+    const API_CERTIFICATE_CHECK_NAME: &str = "api certificate";
     if credential_name(&config.api.key).is_some() {
-        return check_validity(CHECK_NAME, &config.api.cert, CERTIFICATE_FIX_HINT);
+        return check_validity(
+            API_CERTIFICATE_CHECK_NAME,
+            &config.api.cert,
+            CERTIFICATE_FIX_HINT,
+        );
     }
     match tls::https_server_config(&config.api.cert, &config.api.key) {
-        Ok(_) => check_validity(CHECK_NAME, &config.api.cert, CERTIFICATE_FIX_HINT),
-        Err(error) => {
-            DoctorFinding::failure(CHECK_NAME, format!("{error:#}"), CERTIFICATE_FIX_HINT)
-        }
+        Ok(_) => check_validity(
+            API_CERTIFICATE_CHECK_NAME,
+            &config.api.cert,
+            CERTIFICATE_FIX_HINT,
+        ),
+        Err(error) => DoctorFinding::failure(
+            API_CERTIFICATE_CHECK_NAME,
+            format!("{error:#}"),
+            CERTIFICATE_FIX_HINT,
+        ),
     }
 }
 
@@ -349,22 +359,23 @@ fn check_ports(config: &Config) -> Vec<DoctorFinding> {
 }
 
 fn check_open_files(pid: u32) -> DoctorFinding {
-    const CHECK_NAME: &str = "open files";
+    const OPEN_FILES_CHECK_NAME: &str = "open files";
     let limits = std::fs::read_to_string(format!("/proc/{pid}/limits")).unwrap_or_default();
     match parse_open_files_limit(&limits) {
         Some(limit) if limit < MIN_OPEN_FILES_LIMIT => {
             let fix = format!("set LimitNOFILE={MIN_OPEN_FILES_LIMIT} in the unit, or ulimit -n");
             DoctorFinding::warning(
-                CHECK_NAME,
+                OPEN_FILES_CHECK_NAME,
                 format!("the controller may open {limit} files"),
                 fix,
             )
         }
-        Some(limit) => {
-            DoctorFinding::ok(CHECK_NAME, format!("the controller may open {limit} files"))
-        }
+        Some(limit) => DoctorFinding::ok(
+            OPEN_FILES_CHECK_NAME,
+            format!("the controller may open {limit} files"),
+        ),
         None => DoctorFinding::warning(
-            CHECK_NAME,
+            OPEN_FILES_CHECK_NAME,
             format!("cannot read /proc/{pid}/limits"),
             "run this as root",
         ),
@@ -412,7 +423,7 @@ fn evaluate_clock_sync(ntp_property: Option<&str>) -> DoctorFinding {
 
 /// Whether the NVIDIA devices can be opened.
 pub fn check_gpu_devices(dev: &Path) -> Vec<DoctorFinding> {
-    const CHECK_NAME: &str = "gpu";
+    const GPU_DEVICES_CHECK_NAME: &str = "gpu";
     let is_gpu_device = |name: &str| {
         name.strip_prefix("nvidia")
             .is_some_and(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit()))
@@ -425,7 +436,7 @@ pub fn check_gpu_devices(dev: &Path) -> Vec<DoctorFinding> {
     let mut names: Vec<String> = names.filter(|name| is_gpu_device(name)).collect();
     if names.is_empty() {
         return vec![DoctorFinding::ok(
-            CHECK_NAME,
+            GPU_DEVICES_CHECK_NAME,
             "no NVIDIA device; this agent uses the CPU",
         )];
     }
@@ -434,10 +445,17 @@ pub fn check_gpu_devices(dev: &Path) -> Vec<DoctorFinding> {
     let finding = |name: String| {
         let path = dev.join(name);
         match File::options().read(true).write(true).open(&path) {
-            Ok(_) => DoctorFinding::ok(CHECK_NAME, format!("{} can be opened", path.display())),
+            Ok(_) => DoctorFinding::ok(
+                GPU_DEVICES_CHECK_NAME,
+                format!("{} can be opened", path.display()),
+            ),
             Err(error) => {
                 let fix = "see nvidia-smi and dmesg. The agent's user must be in the device's group, and the unit needs DeviceAllow=";
-                DoctorFinding::failure(CHECK_NAME, format!("{}: {error}", path.display()), fix)
+                DoctorFinding::failure(
+                    GPU_DEVICES_CHECK_NAME,
+                    format!("{}: {error}", path.display()),
+                    fix,
+                )
             }
         }
     };

@@ -4,7 +4,7 @@
 //! external services, and a crash loop looks healthy between its crashes.
 
 use izar_admin_types::alerts::{
-    AlertListing, AlertSeverity, AlertStatus, AlertView, ExternalService,
+    AlertListing, AlertSeverity, AlertStatus, AlertView, ExternalServiceKind,
 };
 use izar_client::admin::AdminClient;
 use izar_common::id::NodeId;
@@ -27,10 +27,12 @@ pub async fn run_checks(admin: &AdminClient, node: &NodeId) -> Vec<DoctorFinding
 fn evaluate(alert: &AlertView, node: &NodeId) -> Option<DoctorFinding> {
     let rule = &alert.name.rule;
     let subject = &alert.name.subject;
-    let check = match ExternalService::of_rule(rule) {
+    let check = match ExternalServiceKind::of_rule(rule) {
         _ if alert.status == AlertStatus::Resolved => return None,
         // These have checks of their own on this controller.
-        Some(ExternalService::Kms | ExternalService::ObjectStore) if subject == node.as_str() => {
+        Some(ExternalServiceKind::Kms | ExternalServiceKind::ObjectStore)
+            if subject == node.as_str() =>
+        {
             return None;
         }
         Some(kind) => kind.name().replace('_', " "),

@@ -7,7 +7,7 @@ use super::DoctorFinding;
 use crate::show;
 
 /// The threshold of the alert `IzarPartnerLags`.
-const MAX_PARTNER_LAG_MS: u64 = 10_000;
+const PARTNER_LAG_WARNING_MS: u64 = 10_000;
 const CHECK_NAME: &str = "other site";
 const PARTNER_SITE_FIX_HINT: &str = "see izar sites at both sites, and docs/sites.md";
 
@@ -46,7 +46,7 @@ pub async fn run_checks(admin: &AdminClient) -> Vec<DoctorFinding> {
             format!("{site} is {state}; this site is serving alone"),
             PARTNER_SITE_FIX_HINT,
         )
-    } else if report.outgoing.lag_ms > MAX_PARTNER_LAG_MS {
+    } else if report.outgoing.lag_ms > PARTNER_LAG_WARNING_MS {
         DoctorFinding::warning(
             CHECK_NAME,
             format!("{site} is up to {lag} behind"),

@@ -7,13 +7,13 @@ use izar_documents::word_list;
 
 use super::DoctorFinding;
 
-const CHECK_NAME: &str = "word list";
+const WORD_LIST_CHECK_NAME: &str = "word list";
 
 pub async fn run_checks(admin: &AdminClient) -> Vec<DoctorFinding> {
     find_ambiguous_lines(admin).await.unwrap_or_else(|error| {
         let fix = "to check word lists, run this with the security role";
         vec![DoctorFinding::warning(
-            CHECK_NAME,
+            WORD_LIST_CHECK_NAME,
             format!("{error:#}"),
             fix,
         )]
@@ -41,7 +41,7 @@ async fn find_ambiguous_lines(admin: &AdminClient) -> anyhow::Result<Vec<DoctorF
             let fix = format!(
                 "set it again and read the warnings: izar filters show {project} > list.txt && izar filters set {project} list.txt"
             );
-            findings.push(DoctorFinding::warning(CHECK_NAME, found, fix));
+            findings.push(DoctorFinding::warning(WORD_LIST_CHECK_NAME, found, fix));
         }
     }
     Ok(findings)

@@ -12,11 +12,11 @@ use serde_json::{Value, json};
 
 use super::list::{self, JsonArrayPrinter};
 use super::{INDEXING_POLL_INTERVAL, explain_missing_permission, folders, print_progress, read};
-use crate::api::{ApiClient, json_text};
+use crate::api::{InferenceApiClient, json_text};
 use crate::{printable, show};
 
 /// How many documents with the same name or content are compared, to tell the user about a duplicate.
-const MAX_DUPLICATE_CANDIDATES: usize = 20;
+const MAX_DUPLICATE_DOCUMENT_CANDIDATES: usize = 20;
 
 /// How files are added.
 pub struct AddDocumentSettings {
@@ -35,7 +35,7 @@ pub enum DocumentReplaceMode {
 
 /// Adds files to one knowledge base.
 struct DocumentUploader<'a> {
-    api: &'a ApiClient,
+    api: &'a InferenceApiClient,
     /// The API path of the knowledge base's documents.
     documents_path: String,
     settings: AddDocumentSettings,
@@ -43,7 +43,7 @@ struct DocumentUploader<'a> {
 
 /// A file that fails does not stop the others.
 pub async fn run(
-    api: &ApiClient,
+    api: &InferenceApiClient,
     store_id: &str,
     paths: &[PathBuf],
     settings: AddDocumentSettings,
@@ -249,7 +249,7 @@ impl DocumentUploader<'_> {
         let page = self
             .api
             .get(&format!(
-                "{}?limit={MAX_DUPLICATE_CANDIDATES}{filter}",
+                "{}?limit={MAX_DUPLICATE_DOCUMENT_CANDIDATES}{filter}",
                 self.documents_path
             ))
             .await?;

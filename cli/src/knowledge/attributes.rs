@@ -4,14 +4,14 @@ use anyhow::ensure;
 use serde_json::{Value, json};
 
 use super::list;
-use crate::api::{ApiClient, ApiErrorResponse, json_text};
+use crate::api::{ApiErrorResponse, InferenceApiClient, json_text};
 use crate::{printable, show};
 
 /// How often the change is tried, if others change the same document at the same time.
 const MAX_UPDATE_ATTEMPTS: usize = 64;
 
 pub async fn run(
-    api: &ApiClient,
+    api: &InferenceApiClient,
     store_id: &str,
     name: &str,
     set: Value,
@@ -38,7 +38,7 @@ pub async fn run(
 }
 
 async fn try_change(
-    api: &ApiClient,
+    api: &InferenceApiClient,
     store_id: &str,
     name: &str,
     set: &Value,

@@ -5,7 +5,7 @@ use izar_common::blob;
 use serde_json::Value;
 
 use super::read;
-use crate::api::{ApiClient, ApiErrorResponse, json_table, json_text};
+use crate::api::{ApiErrorResponse, InferenceApiClient, json_table, json_text};
 use crate::show;
 
 const DOCUMENT_TABLE_COLUMNS: [(&str, &str); 4] = [
@@ -22,7 +22,7 @@ pub struct JsonArrayPrinter {
 }
 
 /// `izar knowledge list NAME`.
-pub async fn run(api: &ApiClient, store_id: &str, as_json: bool) -> anyhow::Result<()> {
+pub async fn run(api: &InferenceApiClient, store_id: &str, as_json: bool) -> anyhow::Result<()> {
     let mut output = JsonArrayPrinter::new(as_json);
     let mut pages = api.paginate(&format!("/v1/vector_stores/{store_id}/files"), "");
     let mut printed_headers = 0;
@@ -54,7 +54,11 @@ pub fn filename_filter(name: &str) -> String {
 }
 
 /// Finds the documents that have this name or id. `path` is the API path of a knowledge base's documents.
-pub async fn find_documents(api: &ApiClient, path: &str, name: &str) -> anyhow::Result<Vec<Value>> {
+pub async fn find_documents(
+    api: &InferenceApiClient,
+    path: &str,
+    name: &str,
+) -> anyhow::Result<Vec<Value>> {
     let mut matches = Vec::from_iter(find_by_id(api, path, name).await?);
     let mut pages = api.paginate(path, &filename_filter(name));
     while let Some(mut documents) = pages.next_page().await? {
@@ -66,7 +70,7 @@ pub async fn find_documents(api: &ApiClient, path: &str, name: &str) -> anyhow::
 
 /// Like `find_documents`, but fails unless there is exactly one.
 pub async fn find_one_document(
-    api: &ApiClient,
+    api: &InferenceApiClient,
     store_id: &str,
     name: &str,
 ) -> anyhow::Result<Value> {
@@ -86,7 +90,11 @@ pub fn at_most_one(mut documents: Vec<Value>) -> anyhow::Result<Option<Value>> {
     Ok(documents.pop())
 }
 
-async fn find_by_id(api: &ApiClient, path: &str, id: &str) -> anyhow::Result<Option<Value>> {
+async fn find_by_id(
+    api: &InferenceApiClient,
+    path: &str,
+    id: &str,
+) -> anyhow::Result<Option<Value>> {
     let digits = id.strip_prefix("file-");
     if !digits.is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit())) {
         return Ok(None);

@@ -6,7 +6,7 @@ use clap::Args;
 use izar_documents::attribute;
 use serde_json::{Value, json};
 
-use crate::api::ApiClient;
+use crate::api::InferenceApiClient;
 use crate::printable;
 
 #[derive(Debug, Args)]
@@ -19,7 +19,7 @@ pub struct AttributeFilterArgs {
 impl AttributeFilterArgs {
     /// Builds the filter of a search. Warns of a condition that matches no document, because a typo in it would let
     /// through what it should leave out.
-    pub async fn search_filter(&self, api: &ApiClient, store_id: &str) -> Value {
+    pub async fn search_filter(&self, api: &InferenceApiClient, store_id: &str) -> Value {
         for (key, value) in &self.conditions {
             let key = key.strip_suffix('!').unwrap_or(key);
             // A key that may only search cannot list the documents.
@@ -88,7 +88,7 @@ pub fn parse_pair(text: &str) -> Result<(String, String), &'static str> {
 }
 
 async fn is_attribute_used(
-    api: &ApiClient,
+    api: &InferenceApiClient,
     store_id: &str,
     key: &str,
     value: &str,

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use izar_documents::document::{DocumentContent, ScanPolicy};
+use izar_documents::document::{DocumentContent, ScannedPagePolicy};
 use izar_documents::reader;
 use serde_json::Value;
 
@@ -45,9 +45,12 @@ async fn read_file(file: &Path) -> anyhow::Result<DocumentContent> {
         bytes.len() as u64 <= MAX_DOCUMENT_FILE_BYTES,
         "the file has more than 512 MiB; split it"
     );
-    reader::read_document(&file.to_string_lossy(), ScanPolicy::Omit, &bytes, |_| {
-        anyhow::Ok(())
-    })
+    reader::read_document(
+        &file.to_string_lossy(),
+        ScannedPagePolicy::Omit,
+        &bytes,
+        |_| anyhow::Ok(()),
+    )
     .await
 }
 

@@ -5,11 +5,11 @@ use serde_json::{Value, json};
 
 use super::list::JsonArrayPrinter;
 use super::{INDEXING_POLL_INTERVAL, print_progress};
-use crate::api::{ApiClient, json_text};
+use crate::api::{InferenceApiClient, json_text};
 use crate::{printable, show};
 
 /// A file that fails does not stop the others.
-pub async fn run(api: &ApiClient, store: &str, as_json: bool) -> anyhow::Result<()> {
+pub async fn run(api: &InferenceApiClient, store: &str, as_json: bool) -> anyhow::Result<()> {
     let path = format!("/v1/vector_stores/{store}/files");
     let store = api.get(&format!("/v1/vector_stores/{store}")).await?;
     let total = store["file_counts"]["total"].as_u64().unwrap_or_default() as usize;
@@ -50,7 +50,7 @@ pub async fn run(api: &ApiClient, store: &str, as_json: bool) -> anyhow::Result<
     Ok(())
 }
 
-async fn reindex_document(api: &ApiClient, path: &str) -> anyhow::Result<Value> {
+async fn reindex_document(api: &InferenceApiClient, path: &str) -> anyhow::Result<Value> {
     let mut document = api.post(&format!("{path}/reindex"), &json!({})).await?;
     while document["reindexing"]["status"] == "in_progress" {
         tokio::time::sleep(INDEXING_POLL_INTERVAL).await;

@@ -8,14 +8,14 @@ use serde_json::Value;
 
 use super::list::{self, JsonArrayPrinter};
 use super::pairs::{AttributeFilterArgs, json_interpretations, listing_filters};
-use crate::api::{ApiClient, json_text};
+use crate::api::{InferenceApiClient, json_text};
 use crate::{erase, printable, show};
 
 /// How many files the confirmation prompt names.
 const MAX_FILES_IN_CONFIRMATION: usize = 100;
 
 pub async fn run(
-    api: &ApiClient,
+    api: &InferenceApiClient,
     store_id: &str,
     files: &[String],
     attribute_filter: &AttributeFilterArgs,
@@ -74,7 +74,7 @@ pub async fn run(
 
 /// The names of the files to remove, by their ids.
 async fn select_files(
-    api: &ApiClient,
+    api: &InferenceApiClient,
     path: &str,
     files: &[String],
     attribute_filter: &AttributeFilterArgs,
@@ -114,7 +114,7 @@ async fn select_files(
 /// The listings for any one condition contain all such documents. The conditions are paged round-robin, so the rarest
 /// one ends the search.
 async fn visit_candidates(
-    api: &ApiClient,
+    api: &InferenceApiClient,
     path: &str,
     attribute_filter: &AttributeFilterArgs,
     mut visit: impl FnMut(&Value),

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::pairs::AttributeFilterArgs;
 use super::{find_store_id, sources};
-use crate::api::{ApiClient, json_text};
+use crate::api::{InferenceApiClient, json_text};
 use crate::show;
 
 /// Which documents are searched, and how the passages are sorted.
@@ -15,7 +15,7 @@ pub struct SearchOptions {
 
 /// Prints the passages of the knowledge base `name` that fit `query` best.
 pub async fn run(
-    api: &ApiClient,
+    api: &InferenceApiClient,
     name: &str,
     query: &str,
     limit: u32,
@@ -52,7 +52,7 @@ pub async fn run(
 
 /// Prints a model's answer from the knowledge base `name`, and its sources.
 pub async fn ask(
-    api: &ApiClient,
+    api: &InferenceApiClient,
     name: &str,
     question: &str,
     model: Option<String>,

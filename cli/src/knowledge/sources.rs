@@ -9,12 +9,12 @@ use anyhow::Context;
 use serde_json::Value;
 
 use super::list;
-use crate::api::{ApiClient, json_text};
+use crate::api::{InferenceApiClient, json_text};
 use crate::{printable, show};
 
 /// `izar knowledge download`. The caller names the file, because a document's own name may be any path.
 pub async fn download(
-    api: &ApiClient,
+    api: &InferenceApiClient,
     store_id: &str,
     name: &str,
     file: &Path,

@@ -5,7 +5,7 @@
 
 use anyhow::ensure;
 
-use crate::api::{ApiClient, json_table, json_text};
+use crate::api::{InferenceApiClient, json_table, json_text};
 use crate::{erase, show};
 
 const UNUSED_FILE_TABLE_COLUMNS: [(&str, &str); 3] =
@@ -13,7 +13,7 @@ const UNUSED_FILE_TABLE_COLUMNS: [(&str, &str); 3] =
 
 /// Lists the unused files, and with `erasing` also erases them.
 pub async fn run(
-    api: &ApiClient,
+    api: &InferenceApiClient,
     erasing: Option<erase::ConfirmationArgs>,
     as_json: bool,
 ) -> anyhow::Result<()> {

@@ -4,11 +4,11 @@ use anyhow::ensure;
 use serde_json::{Value, json};
 
 use super::list;
-use crate::api::{ApiClient, json_text};
+use crate::api::{InferenceApiClient, json_text};
 use crate::{printable, show};
 
 pub async fn withdraw(
-    api: &ApiClient,
+    api: &InferenceApiClient,
     store_id: &str,
     name: &str,
     as_json: bool,
@@ -23,7 +23,7 @@ pub async fn withdraw(
 }
 
 pub async fn reinstate(
-    api: &ApiClient,
+    api: &InferenceApiClient,
     store_id: &str,
     name: &str,
     as_json: bool,
@@ -33,7 +33,7 @@ pub async fn reinstate(
 }
 
 async fn post_action(
-    api: &ApiClient,
+    api: &InferenceApiClient,
     store_id: &str,
     name: &str,
     action: &str,
@@ -62,7 +62,7 @@ fn print_outcome(outcome: &str, document: &Value, as_json: bool) -> anyhow::Resu
 }
 
 /// Names the documents with the same name and size that searches still find, in any base of the project.
-async fn warn_of_copies(api: &ApiClient, document: &Value) -> anyhow::Result<()> {
+async fn warn_of_copies(api: &InferenceApiClient, document: &Value) -> anyhow::Result<()> {
     let name_filter = list::filename_filter(&json_text(&document["filename"]));
     let filters = format!(
         "{name_filter}&file_bytes={}&filter=completed",

@@ -7,14 +7,14 @@ use izar_admin_types::{AgentList, DeploymentList, Standing, WithOldFieldNames};
 use izar_client::admin::percent_encode;
 use serde_json::Value;
 
-use super::set_standing;
+use super::set_cordon_state;
 use crate::duration::{MS_PER_SECOND, parse_units};
 use crate::{GlobalArgs, show};
 
 /// How often the progress is checked.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait by default while a worker fits nowhere else. An agent that restarts is back by then.
-const NO_CAPACITY_TIMEOUT: Duration = Duration::from_secs(60);
+const DRAIN_NO_CAPACITY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
 pub struct DrainAgentArgs {
@@ -38,7 +38,7 @@ pub struct DrainAgentArgs {
 
 /// Why workers are still on a draining agent.
 #[derive(Default)]
-struct RemainingWorkers {
+struct DrainDelayReasons {
     reasons: Vec<String>,
     /// Some worker has a replacement, so waiting helps.
     is_moving: bool,
@@ -47,10 +47,10 @@ struct RemainingWorkers {
 pub async fn run(args: DrainAgentArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
     let agent = &args.agent;
     let admin = globals.admin();
-    let standing = Some(Standing::Draining {
+    let cordon_state = Some(Standing::Draining {
         within_ms: args.within.saturating_mul(1_000),
     });
-    let mut detail = set_standing(agent, standing, &admin).await?;
+    let mut detail = set_cordon_state(agent, cordon_state, &admin).await?;
     if args.no_wait {
         return show::print(globals.json, &WithOldFieldNames(&detail), |_| {
             format!("agent {agent} is being drained\n")
@@ -89,7 +89,7 @@ pub async fn run(args: DrainAgentArgs, globals: &GlobalArgs) -> anyhow::Result<(
             .find(|detail| detail.agent.as_str() == agent);
         detail = found.with_context(|| format!("agent {agent} is no longer known"))?;
         ensure!(
-            detail.standing == standing,
+            detail.standing == cordon_state,
             "the drain of agent {agent} was cancelled"
         );
     }
@@ -105,13 +105,13 @@ impl DrainAgentArgs {
         match self.timeout {
             Some(timeout) => waited.as_secs() >= timeout,
             None if self.force => stuck.as_secs() > self.within,
-            None => stuck >= NO_CAPACITY_TIMEOUT,
+            None => stuck >= DRAIN_NO_CAPACITY_TIMEOUT,
         }
     }
 }
 
-fn remaining_workers(agent: &str, deployments: &DeploymentList) -> RemainingWorkers {
-    let mut remaining = RemainingWorkers::default();
+fn remaining_workers(agent: &str, deployments: &DeploymentList) -> DrainDelayReasons {
+    let mut remaining = DrainDelayReasons::default();
     for deployment in &deployments.deployments {
         for worker in deployment
             .workers

@@ -1,7 +1,7 @@
 //! `izar models check`: whether a running deployment computes its model correctly.
 //!
 //! A misread setting or a damaged tensor leaves answers fluent, so each part of the check measures something that such
-//! a fault changes. The parts collect [`CheckMeasurements`], which can be saved as the reference of a later check.
+//! a fault changes. The parts collect [`ModelCheckMeasurements`], which can be saved as the reference of a later check.
 
 mod chat;
 mod deployment;
@@ -21,12 +21,13 @@ use clap::Args;
 use izar_terminal::printable;
 
 use super::evaluation;
-use crate::api::ApiClient;
+use crate::api::InferenceApiClient;
 use crate::chat::ApiConnectionArgs;
 use crate::{GlobalArgs, show};
 use deployment::DeploymentUnderTest;
 use report::{
-    CheckMeasurements, CheckPartResult, ModelCheckPart, ModelCheckReport, ModelCheckVerdict,
+    ModelCheckMeasurements, ModelCheckPart, ModelCheckPartResult, ModelCheckReport,
+    ModelCheckVerdict,
 };
 use scores::EvaluationText;
 
@@ -83,10 +84,10 @@ pub async fn run(args: ModelCheckArgs, globals: &GlobalArgs) -> anyhow::Result<(
         }
     }
 
-    let api = ApiClient::new(&args.access, globals)?;
+    let api = InferenceApiClient::new(&args.access, globals)?;
     let deployment = DeploymentUnderTest::find(&api, &args.name, globals).await?;
     recall::check_lengths(&args.lengths, deployment.max_context)?;
-    let measurements = CheckMeasurements::prepare(&deployment, &texts).await?;
+    let measurements = ModelCheckMeasurements::prepare(&deployment, &texts).await?;
 
     let reference = match (against, saved) {
         (None, _) => None,
@@ -98,7 +99,8 @@ pub async fn run(args: ModelCheckArgs, globals: &GlobalArgs) -> anyhow::Result<(
             let other_deployment = DeploymentUnderTest::find(&api, name, globals).await;
             let other_deployment =
                 other_deployment.with_context(|| format!("--against: there is no file {name}"))?;
-            let other_measurements = CheckMeasurements::prepare(&other_deployment, &texts).await?;
+            let other_measurements =
+                ModelCheckMeasurements::prepare(&other_deployment, &texts).await?;
             measurements.check_comparable(&other_measurements, name)?;
             let parts = [
                 ModelCheckPart::Perplexity,
@@ -168,11 +170,11 @@ impl ModelCheckArgs {
 /// Runs the parts one after the other. A part whose request fails does not stop the others.
 async fn run_parts(
     deployment: &DeploymentUnderTest<'_>,
-    mut measurements: CheckMeasurements,
-    reference: Option<&CheckMeasurements>,
+    mut measurements: ModelCheckMeasurements,
+    reference: Option<&ModelCheckMeasurements>,
     parts: &[ModelCheckPart],
     args: &ModelCheckArgs,
-) -> (ModelCheckReport, CheckMeasurements) {
+) -> (ModelCheckReport, ModelCheckMeasurements) {
     let budget = Duration::from_secs(args.budget.into());
     let max_distance = args.max_distance;
     let mut findings = Vec::new();
@@ -202,7 +204,7 @@ async fn run_parts(
                 Ok(distance::evaluate(&measurements, reference, max_distance))
             }
         };
-        let part_result = result.unwrap_or_else(|error| CheckPartResult::from_error(&error));
+        let part_result = result.unwrap_or_else(|error| ModelCheckPartResult::from_error(&error));
         print_progress(deployment, &format!("{part}: {}", part_result.verdict));
         findings.push((part, part_result));
     }

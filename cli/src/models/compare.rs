@@ -18,19 +18,19 @@ use izar_terminal::printable;
 use serde::Serialize;
 use serde_json::json;
 
-use super::evaluation::{self, ModelClient};
-use crate::api::{ApiClient, ApiErrorResponse};
+use super::evaluation::{self, ModelEvaluationClient};
+use crate::api::{ApiErrorResponse, InferenceApiClient};
 use crate::chat::ApiConnectionArgs;
 use crate::{GlobalArgs, show};
 use questions::ComparisonQuestion;
 use rules::AnswerMatchRule;
-use summary::ComparisonSummary;
+use summary::ModelComparisonSummary;
 
 const MAX_QUESTIONS_FILE_MIB: u64 = 64;
 const PROGRESS_PRINT_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
-pub struct CompareArgs {
+pub struct ModelCompareArgs {
     /// A deployment, an adapter or a route
     a: String,
     /// The one to compare it with
@@ -73,16 +73,16 @@ struct GradedAnswer {
     answer_tokens: u64,
 }
 
-pub async fn run(args: CompareArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+pub async fn run(args: ModelCompareArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
     let file = args.questions.as_path();
     let questions = questions::parse(&evaluation::read_text(file, MAX_QUESTIONS_FILE_MIB)?);
     let questions = questions.with_context(|| format!("read {}", file.display()))?;
     if let Some(path) = &args.csv {
         evaluation::check_output_path(path, &[file])?;
     }
-    let api = ApiClient::new(&args.access, globals)?;
-    let a = ModelClient::new(&api, &args.a);
-    let b = ModelClient::new(&api, &args.b);
+    let api = InferenceApiClient::new(&args.access, globals)?;
+    let a = ModelEvaluationClient::new(&api, &args.a);
+    let b = ModelEvaluationClient::new(&api, &args.b);
     a.fetch_listing().await?;
     b.fetch_listing().await?;
     if questions
@@ -97,13 +97,13 @@ pub async fn run(args: CompareArgs, globals: &GlobalArgs) -> anyhow::Result<()> 
         ask_all(a, &questions, &args).await?,
         ask_all(b, &questions, &args).await?,
     ];
-    let summary = ComparisonSummary::new([a.name, b.name], questions, answers);
+    let summary = ModelComparisonSummary::new([a.name, b.name], questions, answers);
     // A full disk must not lose the result of a long run.
     let save_result = args
         .csv
         .as_deref()
         .map(|path| evaluation::save(path, &summary.csv()?));
-    show::print(globals.json, &summary, ComparisonSummary::to_text)?;
+    show::print(globals.json, &summary, ModelComparisonSummary::to_text)?;
     save_result.transpose()?;
     ensure!(
         summary.left_out == 0,
@@ -114,9 +114,9 @@ pub async fn run(args: CompareArgs, globals: &GlobalArgs) -> anyhow::Result<()> 
 }
 
 async fn ask_all(
-    model: ModelClient<'_>,
+    model: ModelEvaluationClient<'_>,
     questions: &[ComparisonQuestion],
-    args: &CompareArgs,
+    args: &ModelCompareArgs,
 ) -> anyhow::Result<Vec<GradedAnswer>> {
     let name = printable::line(model.name);
     let plural = if questions.len() == 1 { "" } else { "s" };
@@ -130,7 +130,7 @@ async fn ask_all(
     while let Some(result) = pending.next().await {
         let is_denied = |refused: &ApiErrorResponse| matches!(refused.status, 401 | 403);
         answers.push(match result {
-            Ok(result) => result,
+            Ok(answer) => answer,
             Err(error)
                 if answers.is_empty()
                     && error
@@ -164,9 +164,9 @@ async fn ask_all(
 }
 
 async fn ask_and_grade(
-    model: ModelClient<'_>,
+    model: ModelEvaluationClient<'_>,
     question: &ComparisonQuestion,
-    args: &CompareArgs,
+    args: &ModelCompareArgs,
 ) -> anyhow::Result<GradedAnswer> {
     let system = question.system.as_ref().or(args.system.as_ref());
     let mut messages =

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use izar_client::admin::percent_encode;
-use izar_common::durable::{self, ReadPermission};
+use izar_common::durable::{self, NewFileReadAccess};
 use izar_documents::encoding::{self, DecodedText};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::api::{ApiClient, ApiErrorResponse};
+use crate::api::{ApiErrorResponse, InferenceApiClient};
 
 /// A long prompt can take hours on a CPU.
 const EVALUATION_REQUEST_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
@@ -24,8 +24,8 @@ const INITIAL_RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Sends requests to one language model through the API.
 #[derive(Clone, Copy)]
-pub struct ModelClient<'a> {
-    pub api: &'a ApiClient,
+pub struct ModelEvaluationClient<'a> {
+    pub api: &'a InferenceApiClient,
     pub name: &'a str,
     /// The only replica that may answer.
     pub replica: Option<&'a str>,
@@ -61,10 +61,10 @@ pub struct ModelAnswer {
 /// The server cannot give what was asked for, through no fault of the model.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct CannotEvaluate(pub String);
+pub struct EvaluationUnavailableError(pub String);
 
-impl<'a> ModelClient<'a> {
-    pub fn new(api: &'a ApiClient, name: &'a str) -> Self {
+impl<'a> ModelEvaluationClient<'a> {
+    pub fn new(api: &'a InferenceApiClient, name: &'a str) -> Self {
         Self {
             api,
             name,
@@ -138,7 +138,9 @@ impl<'a> ModelClient<'a> {
             .context("the answer is incomplete")?;
         ensure!(
             finish_reason != "content_filter",
-            CannotEvaluate("the project's word list or guard has stopped the answer".into())
+            EvaluationUnavailableError(
+                "the project's word list or guard has stopped the answer".into()
+            )
         );
         ensure!(
             matches!(finish_reason, "stop" | "length"),
@@ -202,6 +204,6 @@ pub fn check_output_path(path: &Path, inputs: &[&Path]) -> anyhow::Result<()> {
 /// Only the owner can read the file, because it quotes the operator's texts.
 pub fn save(path: &Path, content: &str) -> anyhow::Result<()> {
     let path = std::path::absolute(path)?;
-    durable::write(&path, content.as_bytes(), ReadPermission::Owner)
+    durable::write(&path, content.as_bytes(), NewFileReadAccess::Owner)
         .with_context(|| format!("write {}", path.display()))
 }

@@ -13,8 +13,10 @@ use izar_formats::{gguf, hub_files};
 use izar_hub::HubModelRef;
 use izar_scheduler::disks::{DiskRequirement, ModelDiskSpace};
 use izar_scheduler::sizing::USABLE_HOST_MEMORY_PERCENT;
-use izar_scheduler::sizing::hardware::ServerHardware;
-use izar_scheduler::sizing::report::{ReplicaLayout, ServerSizing, SizingInputs, SizingReport};
+use izar_scheduler::sizing::hardware::ServerDeviceGroup;
+use izar_scheduler::sizing::report::{
+    ReplicaLayout, ServerLayoutOptions, SizingReport, SizingReportOptions,
+};
 use izar_sizing::ModelFootprint;
 use serde_json::Value;
 
@@ -32,7 +34,7 @@ pub struct ModelPlanArgs {
     model: String,
     /// The GPUs of one server, such as 8xA100-80GB; files then need no cluster [default: the connected servers]
     #[arg(long)]
-    gpus: Option<ServerHardware>,
+    gpus: Option<ServerDeviceGroup>,
     /// Show only this weight format [default: the best, and each smaller one]
     #[arg(long)]
     quant: Option<WeightQuantization>,
@@ -130,7 +132,7 @@ async fn compute_sizing(
             .await
             .with_context(|| format!("without a cluster, {GPUS_FLAG_HINT}"))?,
     };
-    let inputs = SizingInputs {
+    let inputs = SizingReportOptions {
         quant: args.quant,
         max_context: args.max_context,
         max_batch: args.max_batch,
@@ -184,7 +186,7 @@ fn local_weights_bytes(path: &Path) -> Option<u64> {
 }
 
 /// The kinds of servers that are connected.
-pub async fn fetch_server_hardware(globals: &GlobalArgs) -> anyhow::Result<Vec<ServerHardware>> {
+pub async fn fetch_server_hardware(globals: &GlobalArgs) -> anyhow::Result<Vec<ServerDeviceGroup>> {
     Ok(serde_json::from_value(
         fetch_hardware_listing(globals).await?["servers"].take(),
     )?)
@@ -242,7 +244,7 @@ fn format_disks(requirement: &DiskRequirement) -> String {
     text
 }
 
-fn format_server(server: &ServerSizing) -> String {
+fn format_server(server: &ServerLayoutOptions) -> String {
     let hardware = &server.hardware;
     let layouts = &server.layouts;
     let size = |bytes: u64| match bytes >> 30 {

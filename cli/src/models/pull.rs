@@ -4,15 +4,15 @@ use std::path::PathBuf;
 
 use anyhow::{Context, anyhow, ensure};
 use clap::Args;
-use izar_admin_types::ModelPullSession;
+use izar_admin_types::ModelPullUploadSession;
 use izar_client::admin::{AdminClient, MODEL_IMPORT_TIMEOUT, percent_encode};
 use izar_common::id::{Hash, NodeId};
 use izar_common::wire::agent::WeightQuantization;
 use izar_hub::{
     DownloadDestination, DownloadFolder, DownloadPlan, File, HubModelRef, ModelPullOptions,
 };
-use izar_scheduler::sizing::hardware::ServerHardware;
-use izar_scheduler::sizing::report::{SizingInputs, SizingReport};
+use izar_scheduler::sizing::hardware::ServerDeviceGroup;
+use izar_scheduler::sizing::report::{SizingReport, SizingReportOptions};
 use izar_sizing::ModelFootprint;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
@@ -55,7 +55,7 @@ pub struct ModelPullArgs {
 }
 
 /// A controller as the destination of a download. It checks the hashes when it imports.
-struct ControllerDestination {
+struct ControllerDownloadDestination {
     admin: AdminClient,
     runtime: Handle,
     name: String,
@@ -102,7 +102,7 @@ pub async fn run(args: ModelPullArgs, globals: &GlobalArgs) -> anyhow::Result<()
             "{model} fits on no connected agent, even at 4 bits; `izar models plan {model}` shows what it needs, and --force downloads it anyway"
         );
     }
-    let controller = ControllerDestination {
+    let controller = ControllerDownloadDestination {
         admin: admin.clone(),
         runtime: Handle::current(),
         name: name.to_owned(),
@@ -117,14 +117,14 @@ pub async fn run(args: ModelPullArgs, globals: &GlobalArgs) -> anyhow::Result<()
 }
 
 /// Whether any server could run the model, if nothing else ran there.
-fn fits_any_server(footprint: &ModelFootprint, servers: &[ServerHardware]) -> bool {
+fn fits_any_server(footprint: &ModelFootprint, servers: &[ServerDeviceGroup]) -> bool {
     // A plan shows int4 for a mixture of experts only on request.
     [None, Some(WeightQuantization::Int4)]
         .into_iter()
         .any(|quant| {
-            let inputs = SizingInputs {
+            let inputs = SizingReportOptions {
                 quant,
-                ..SizingInputs::default()
+                ..SizingReportOptions::default()
             };
             let report = SizingReport::new(footprint, servers.to_vec(), inputs);
             let servers = report.expect("no context is demanded").servers;
@@ -146,14 +146,14 @@ async fn download<D: DownloadDestination + Send + 'static>(
     .await?
 }
 
-impl DownloadDestination for ControllerDestination {
+impl DownloadDestination for ControllerDownloadDestination {
     fn begin(&mut self, files: &[File]) -> anyhow::Result<Vec<u64>> {
         let request = json!({ "name": self.name, "files": files, "encrypt": self.encrypt });
         // The controller may have to read the files that it already has.
         let call = self
             .admin
             .post_with_timeout("/v1/pulls", &request, MODEL_IMPORT_TIMEOUT);
-        let session: ModelPullSession = self.runtime.block_on(call)?;
+        let session: ModelPullUploadSession = self.runtime.block_on(call)?;
         self.pull_id = Some(session.id);
         Ok(session.received)
     }

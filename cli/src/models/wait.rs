@@ -25,14 +25,14 @@ const UNPLACED_REPLICA_TIMEOUT: Duration = Duration::from_secs(5);
 const UNREACHABLE_NODE_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// What keeps a deployment from becoming ready.
-struct Obstacle {
+struct DeploymentReadinessObstacle {
     reason: String,
     /// How long it may last.
     timeout: Duration,
 }
 
 /// Times the present obstacle. It starts again when an obstacle with another timeout follows.
-struct ObstacleTimer {
+struct DeploymentObstacleTimer {
     timeout: Duration,
     since: Instant,
 }
@@ -44,7 +44,7 @@ pub async fn until_ready(
 ) -> anyhow::Result<DeploymentView> {
     let name = &initial_view.name;
     let mut progress = DeployProgressPrinter::default();
-    let mut obstacle_timer: Option<ObstacleTimer> = None;
+    let mut obstacle_timer: Option<DeploymentObstacleTimer> = None;
     let mut still_serves = false;
     loop {
         let obstacle = match admin.get::<DeploymentList>("/v1/deployments").await {
@@ -68,7 +68,7 @@ pub async fn until_ready(
                     workers.any(|worker| worker.outdated && worker.state == ReplicaState::Ready);
                 find_obstacle(initial_view, &view)
             }
-            Err(error) => Some(Obstacle {
+            Err(error) => Some(DeploymentReadinessObstacle {
                 reason: format!("{error:#}"),
                 timeout: UNREACHABLE_NODE_TIMEOUT,
             }),
@@ -78,9 +78,9 @@ pub async fn until_ready(
                 .as_ref()
                 .is_some_and(|obstacle| obstacle.timeout == timer.timeout)
         });
-        if let Some(Obstacle { reason, timeout }) = obstacle
+        if let Some(DeploymentReadinessObstacle { reason, timeout }) = obstacle
             && obstacle_timer
-                .get_or_insert(ObstacleTimer {
+                .get_or_insert(DeploymentObstacleTimer {
                     timeout,
                     since: Instant::now(),
                 })
@@ -105,7 +105,10 @@ fn is_ready(view: &DeploymentView) -> bool {
     view.asleep || (view.ready >= view.wanted && view.workers.iter().all(|worker| !worker.outdated))
 }
 
-fn find_obstacle(initial_view: &DeploymentView, view: &DeploymentView) -> Option<Obstacle> {
+fn find_obstacle(
+    initial_view: &DeploymentView,
+    view: &DeploymentView,
+) -> Option<DeploymentReadinessObstacle> {
     let worker =
         |state| replica_parts(view).find(|worker| worker.is_current() && worker.state == state);
     // The first back-offs are shorter than a poll, so count restarts.
@@ -124,18 +127,18 @@ fn find_obstacle(initial_view: &DeploymentView, view: &DeploymentView) -> Option
         .iter()
         .find(|worker| worker.parts().any(|part| has_failed(&part)))
     {
-        Some(Obstacle {
+        Some(DeploymentReadinessObstacle {
             reason: Vec::from_iter(failed.parts().map(describe_worker)).join("\n"),
             timeout: Duration::ZERO,
         })
     } else if !view.blocked.is_empty() {
-        Some(Obstacle {
+        Some(DeploymentReadinessObstacle {
             reason: view.blocked.clone(),
             timeout: UNPLACED_REPLICA_TIMEOUT,
         })
     } else {
         let away = worker(ReplicaState::AgentAway).or(worker(ReplicaState::Fenced));
-        away.map(|worker| Obstacle {
+        away.map(|worker| DeploymentReadinessObstacle {
             reason: describe_worker(worker),
             timeout: UNREACHABLE_NODE_TIMEOUT,
         })

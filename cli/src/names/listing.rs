@@ -19,7 +19,7 @@ pub struct ResourceKind {
 }
 
 /// The rows of a listing; `None` if it could not be read.
-pub struct ResourceListing {
+pub struct FetchedResourceRows {
     kind: ResourceKind,
     rows: Option<Vec<Value>>,
 }
@@ -44,7 +44,7 @@ impl ResourceKind {
 }
 
 impl ResourceKind {
-    pub async fn list(self, admin: &AdminClient) -> ResourceListing {
+    pub async fn list(self, admin: &AdminClient) -> FetchedResourceRows {
         let listing = admin.get(&format!("/v1/{}?stale=true", self.path)).await;
         let rows = |mut listing: Value| {
             listing
@@ -52,7 +52,7 @@ impl ResourceKind {
                 .as_array_mut()
                 .map(std::mem::take)
         };
-        ResourceListing {
+        FetchedResourceRows {
             kind: self,
             rows: listing.ok().and_then(rows),
         }
@@ -84,7 +84,7 @@ impl ResourceKind {
     }
 }
 
-impl ResourceListing {
+impl FetchedResourceRows {
     pub fn was_read(&self) -> bool {
         self.rows.is_some()
     }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use clap::Args;
 use izar_admin_types::audit::{AuditEvent, AuditRecord};
-use izar_admin_types::sites::{AuditRecordRun, AuditSegmentPage};
+use izar_admin_types::sites::{AuditRecordPage, AuditRecordRun};
 use izar_common::blob::Sha256Hasher;
 use izar_common::id::Hash;
 use serde::Serialize;
@@ -56,7 +56,7 @@ pub async fn run(args: SitesAuditArgs, globals: &GlobalArgs) -> anyhow::Result<(
     let mut conflicts = Vec::new();
     let mut next = Some(0);
     while let Some(from) = next {
-        let page: AuditSegmentPage = globals
+        let page: AuditRecordPage = globals
             .admin()
             .get(&globals.listing_path(&format!("/v1/sites/audit?from={from}")))
             .await?;

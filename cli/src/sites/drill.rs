@@ -11,11 +11,12 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use futures_util::future;
 use izar_admin_types::access::AdminIdentity;
-use izar_admin_types::sites::{DigestComparison, MAX_DRILL_DURATION_S, SitesOverview};
-use izar_admin_types::{MAX_CLOSED_TURNS, TurnList};
+use izar_admin_types::sites::{MAX_DRILL_DURATION_S, SiteDigestComparison, SitesOverview};
+use izar_admin_types::{MAX_RETAINED_CLOSED_TURNS, TurnList};
 use izar_client::admin::AdminClient;
 use izar_client::generator::client::{
-    AnswerMeasurement, LoadClient, LoadTarget, LoadTargets, RequestPool, chat_request,
+    AnswerMeasurement, LoadClient, LoadTestTarget, LoadTestTargets, PreEncodedRequests,
+    chat_request,
 };
 use izar_common::clock::wall_ms;
 use izar_common::id::SiteId;
@@ -28,13 +29,13 @@ use crate::duration::{self, MS_PER_SECOND};
 use crate::{GlobalArgs, show};
 
 /// Load before the fault, which also collects undisturbed answers.
-const WARM_UP_DURATION: Duration = Duration::from_secs(2);
+const DRILL_WARM_UP_DURATION: Duration = Duration::from_secs(2);
 /// Pause between two requests of a client, so that the controllers remember all turns of a drill.
 const DRILL_REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 /// Longest wait for an answer, and for the sites to agree.
 const DRILL_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Several rounds of comparisons at the default `compare_s`.
-const ROW_REPAIR_TIMEOUT: Duration = Duration::from_secs(600);
+const DRILL_ROW_REPAIR_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Args)]
 pub struct SiteDrillArgs {
@@ -174,7 +175,7 @@ pub async fn run(args: SiteDrillArgs, globals: &GlobalArgs) -> anyhow::Result<()
 async fn resolve_load_targets(
     target: &ChatTargetArgs,
     globals: &GlobalArgs,
-) -> anyhow::Result<(usize, Arc<LoadTargets>)> {
+) -> anyhow::Result<(usize, Arc<LoadTestTargets>)> {
     let ChatTarget {
         endpoints,
         key,
@@ -190,14 +191,14 @@ async fn resolve_load_targets(
     });
     let with_request = |endpoint| {
         let request = chat_request(&endpoint, &key, &body);
-        LoadTarget {
+        LoadTestTarget {
             endpoint,
-            requests: RequestPool::new(vec![request]),
+            requests: PreEncodedRequests::new(vec![request]),
         }
     };
     Ok((
         endpoints.len(),
-        LoadTargets::new(endpoints.into_iter().map(with_request).collect()).into(),
+        LoadTestTargets::new(endpoints.into_iter().map(with_request).collect()).into(),
     ))
 }
 
@@ -213,11 +214,11 @@ async fn run_lost_row_drill(admin: &AdminClient, globals: &GlobalArgs) -> anyhow
     let request = json!({"fault": "row", "seconds": 1});
     let began = Instant::now();
     admin.post::<Value>("/v1/sites/drill", &request).await?;
-    let DigestComparison { differing, .. } = admin.get("/v1/sites/comparison").await?;
-    let repaired = timeout(ROW_REPAIR_TIMEOUT, async {
+    let SiteDigestComparison { differing, .. } = admin.get("/v1/sites/comparison").await?;
+    let repaired = timeout(DRILL_ROW_REPAIR_TIMEOUT, async {
         // A comparison reads all shared rows.
         while admin
-            .get::<DigestComparison>("/v1/sites/comparison")
+            .get::<SiteDigestComparison>("/v1/sites/comparison")
             .await?
             .differing
             > 0
@@ -248,7 +249,7 @@ async fn inject_fault(
     results: &RefCell<Vec<DrillRequestResult>>,
 ) -> anyhow::Result<(Instant, BTreeSet<String>)> {
     while results.borrow().is_empty() {
-        sleep(WARM_UP_DURATION).await;
+        sleep(DRILL_WARM_UP_DURATION).await;
     }
     ensure!(
         results
@@ -273,7 +274,7 @@ async fn inject_fault(
 
 /// Runs one client, which begins at the endpoint with the index `first_endpoint`.
 async fn run_client(
-    targets: &Arc<LoadTargets>,
+    targets: &Arc<LoadTestTargets>,
     first_endpoint: usize,
     results: &RefCell<Vec<DrillRequestResult>>,
     is_over: &Cell<bool>,
@@ -317,7 +318,7 @@ async fn wait_for_convergence(admin: &AdminClient) {
         Some(
             is_current
                 && admin
-                    .get::<DigestComparison>("/v1/sites/comparison")
+                    .get::<SiteDigestComparison>("/v1/sites/comparison")
                     .await
                     .ok()?
                     .differing
@@ -334,7 +335,7 @@ async fn fetch_recorded_turns(
     accepts_outcome: fn(&str) -> bool,
 ) -> anyhow::Result<BTreeSet<String>> {
     let TurnList { turns, .. } = admin
-        .get(&format!("/v1/turns?limit={MAX_CLOSED_TURNS}"))
+        .get(&format!("/v1/turns?limit={MAX_RETAINED_CLOSED_TURNS}"))
         .await?;
     Ok(turns
         .iter()

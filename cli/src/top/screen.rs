@@ -8,7 +8,7 @@ use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use super::tables::{TopRowTarget, TopTab, TopTable};
 
 /// How long running answers may take to finish in a drain, as in `izar agents drain`.
-const DRAINING_STANDING: Standing = Standing::Draining { within_ms: 30_000 };
+const AGENT_STANDING_FOR_DRAIN: Standing = Standing::Draining { within_ms: 30_000 };
 /// The rows that Page Up and Page Down move.
 const PAGE_SCROLL_ROWS: isize = 10;
 
@@ -126,15 +126,17 @@ impl TopScreenState {
                 self.mode = TopInputMode::Reading(self.table.describe_row(self.selected_row)?, 0);
             }
             (KeyCode::Char(letter), Some(TopRowTarget::Agent(agent))) => {
-                let (verb, standing) = match letter {
+                let (verb, cordon_state) = match letter {
                     'c' => ("Cordon", Some(Standing::Cordoned)),
-                    'd' => ("Drain", Some(DRAINING_STANDING)),
+                    'd' => ("Drain", Some(AGENT_STANDING_FOR_DRAIN)),
                     'u' => ("Uncordon", None),
                     _ => return None,
                 };
                 let question = format!("{verb} agent {agent}?");
-                self.mode =
-                    TopInputMode::Confirming(question, TopAdminCall::SetStanding(agent, standing));
+                self.mode = TopInputMode::Confirming(
+                    question,
+                    TopAdminCall::SetStanding(agent, cordon_state),
+                );
             }
             _ => {}
         }

@@ -2,7 +2,7 @@
 
 use izar_admin_types::ReplicaState;
 use izar_admin_types::alerts::AlertStatus;
-use izar_admin_types::overview::{DashboardOverview, TruncatedTable};
+use izar_admin_types::overview::{DashboardOverview, TableRowsWithTotal};
 use izar_common::health::gpu;
 use izar_common::id::{NodeId, TurnId};
 
@@ -96,7 +96,7 @@ impl TopTable {
     }
 
     fn from_truncated<T>(
-        table: &TruncatedTable<T>,
+        table: &TableRowsWithTotal<T>,
         headers: &'static [&'static str],
         row: impl Fn(&T) -> TopTableRow,
     ) -> Self {

@@ -7,7 +7,7 @@ use anyhow::bail;
 use serde_json::Value;
 
 use super::{TUNING_JOBS_PATH, format_adapter_ready};
-use crate::api::{ApiClient, ApiErrorResponse, json_text};
+use crate::api::{ApiErrorResponse, InferenceApiClient, json_text};
 use crate::show;
 
 /// How often the job's progress is polled, and for how long the API may be unreachable meanwhile.
@@ -15,10 +15,10 @@ const JOB_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const API_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often the estimated finish is shown.
-const FINISH_ESTIMATE_INTERVAL: Duration = Duration::from_secs(60);
+const ETA_DISPLAY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Prints new events to standard error. A controller may fail meanwhile.
-pub async fn follow(api: &ApiClient, id: &str, as_json: bool) -> anyhow::Result<()> {
+pub async fn follow(api: &InferenceApiClient, id: &str, as_json: bool) -> anyhow::Result<()> {
     let mut shown_event_ids = HashSet::new();
     let mut last_response = Instant::now();
     let mut next_estimate = Instant::now();
@@ -52,7 +52,7 @@ pub async fn follow(api: &ApiClient, id: &str, as_json: bool) -> anyhow::Result<
                     estimated_finish(&job).filter(|_| last_response >= next_estimate)
                 {
                     eprintln!("Estimated finish: {time} UTC");
-                    next_estimate = last_response + FINISH_ESTIMATE_INTERVAL;
+                    next_estimate = last_response + ETA_DISPLAY_INTERVAL;
                 }
                 match &*json_text(&job["status"]) {
                     "succeeded" => {
@@ -79,7 +79,7 @@ pub fn estimated_finish(job: &Value) -> Option<String> {
 /// The events back to one that was shown, newest first. Beyond the first page, steps that have only a
 /// training loss are left out.
 async fn fetch_new_events(
-    api: &ApiClient,
+    api: &InferenceApiClient,
     id: &str,
     shown_event_ids: &HashSet<String>,
 ) -> anyhow::Result<Vec<Value>> {

@@ -95,7 +95,7 @@ pub fn run(args: &AdapterMergeArgs, as_json: bool) -> anyhow::Result<()> {
     let sigma = epsilon.zip(clip).map_or(0.0, |(epsilon, clip)| {
         noise_std_dev(2.0 * clip * largest_share, epsilon, delta)
     });
-    let AveragedChanges {
+    let AveragedAdapterDeltas {
         mean: mut change,
         norms,
     } = average_clipped_changes(&initial_adapter, &inputs, clip.unwrap_or(f64::INFINITY));
@@ -150,7 +150,7 @@ fn untrained_adapter(adapter: &LoraAdapter) -> LoraAdapter {
 }
 
 /// What several adapters have learned together.
-struct AveragedChanges {
+struct AveragedAdapterDeltas {
     /// The weighted mean of the clipped changes, with one value for each weight.
     mean: Vec<f64>,
     /// The norm of each adapter's change before it was clipped.
@@ -162,7 +162,7 @@ fn average_clipped_changes(
     initial_adapter: &LoraAdapter,
     inputs: &[(&LoraAdapter, u64)],
     clip: f64,
-) -> AveragedChanges {
+) -> AveragedAdapterDeltas {
     let total: u64 = inputs.iter().map(|(_, examples)| examples).sum();
     let mut mean = vec![0.0; initial_adapter.weights().count()];
     let mut norms = Vec::new();
@@ -178,7 +178,7 @@ fn average_clipped_changes(
             .for_each(|(mean, x)| *mean += factor * x);
         norms.push(change_norm);
     }
-    AveragedChanges { mean, norms }
+    AveragedAdapterDeltas { mean, norms }
 }
 
 /// The standard deviation that hides a difference with the norm `sensitivity`. Such noise is ρ-zCDP with
@@ -219,7 +219,7 @@ mod tests {
             )]
             .into(),
         };
-        let AveragedChanges { mean, norms } = average_clipped_changes(
+        let AveragedAdapterDeltas { mean, norms } = average_clipped_changes(
             &with([0.0; 2]),
             &[(&with([1.0, 0.0]), 3), (&with([0.0, 8.0]), 1)],
             2.0,

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-use izar_common::durable::{self, ReadPermission};
+use izar_common::durable::{self, NewFileReadAccess};
 use izar_formats::adapter::convert::AdapterConverter;
 use izar_formats::adapter::peft_config::PeftConfig;
 use izar_formats::adapter::{LORA_SCALE, LoraAdapter};
@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 pub const ADAPTER_WEIGHTS_FILE: &str = "adapter_model.safetensors";
 /// What trainers write if they are told not to use safetensors.
-const PYTORCH_WEIGHTS_FILE: &str = "adapter_model.bin";
+const PYTORCH_ADAPTER_WEIGHTS_FILE: &str = "adapter_model.bin";
 const ADAPTER_CONFIG_FILE: &str = "adapter_config.json";
 
 /// Our own file: how many examples the adapter has seen, and how it was merged.
@@ -106,7 +106,7 @@ impl<'a> PeftFolderWriter<'a> {
                 (ADAPTER_PROVENANCE_FILE, &provenance),
             ] {
                 let text = format!("{json:#}\n");
-                durable::write(&folder.join(name), text.as_bytes(), ReadPermission::Any)?;
+                durable::write(&folder.join(name), text.as_bytes(), NewFileReadAccess::Any)?;
             }
             durable::replace(folder, self.path)
         };
@@ -149,9 +149,9 @@ fn open_files(path: &Path) -> anyhow::Result<(AdapterConverter, PeftConfig)> {
     let config = izar_documents::encoding::decode(&config).context(ADAPTER_CONFIG_FILE)?;
     let settings = PeftConfig::parse(&config.text)?;
 
-    let mut converter = if has(PYTORCH_WEIGHTS_FILE) && !has(ADAPTER_WEIGHTS_FILE) {
-        AdapterConverter::open_pytorch(&path.join(PYTORCH_WEIGHTS_FILE))
-            .context(PYTORCH_WEIGHTS_FILE)?
+    let mut converter = if has(PYTORCH_ADAPTER_WEIGHTS_FILE) && !has(ADAPTER_WEIGHTS_FILE) {
+        AdapterConverter::open_pytorch(&path.join(PYTORCH_ADAPTER_WEIGHTS_FILE))
+            .context(PYTORCH_ADAPTER_WEIGHTS_FILE)?
     } else {
         AdapterConverter::open(path.join(ADAPTER_WEIGHTS_FILE), None)
             .context(ADAPTER_WEIGHTS_FILE)?

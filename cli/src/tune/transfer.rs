@@ -9,13 +9,13 @@ use http_body_util::BodyExt;
 use izar_terminal::printable;
 use serde_json::Value;
 
-use super::ADAPTERS_PATH;
+use super::ADAPTERS_API_PATH;
 use super::peft::{self, PeftFolderWriter};
-use crate::api::{ApiClient, ApiErrorResponse, json_text};
+use crate::api::{ApiErrorResponse, InferenceApiClient, json_text};
 
 /// Imports a folder, and returns the new model.
 pub async fn import(
-    api: &ApiClient,
+    api: &InferenceApiClient,
     folder: &Path,
     model: &str,
     suffix: &str,
@@ -43,7 +43,7 @@ pub async fn import(
     });
     let imported = api
         .post_multipart_stream(
-            ADAPTERS_PATH,
+            ADAPTERS_API_PATH,
             &fields,
             peft::ADAPTER_WEIGHTS_FILE,
             bytes,
@@ -58,15 +58,15 @@ pub async fn import(
 }
 
 /// Writes an adapter to a new folder, and returns its model.
-pub async fn export(api: &ApiClient, adapter: &str, path: &Path) -> anyhow::Result<Value> {
+pub async fn export(api: &InferenceApiClient, adapter: &str, path: &Path) -> anyhow::Result<Value> {
     let mut content = api
-        .stream(&format!("{ADAPTERS_PATH}/{adapter}/content"))
+        .stream(&format!("{ADAPTERS_API_PATH}/{adapter}/content"))
         .await?;
     let model = match api.get(&format!("/v1/models/{adapter}")).await {
         Ok(model) => model,
         // Its base model may be undeployed. Older controllers have no list.
         Err(error) => {
-            let adapters = api.list_all(ADAPTERS_PATH).await.unwrap_or_default();
+            let adapters = api.list_all(ADAPTERS_API_PATH).await.unwrap_or_default();
             adapters
                 .into_iter()
                 .find(|one| one["id"] == adapter)

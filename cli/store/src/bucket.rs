@@ -25,7 +25,7 @@ const LARGE_UPLOAD_PART_BYTES: usize = 128 << 20;
 /// Most parts that a store accepts.
 const MAX_UPLOAD_PARTS: usize = 10_000;
 /// How many headers are read at a time when backups are listed.
-const MAX_CONCURRENT_HEADER_READS: usize = 8;
+const MAX_CONCURRENT_BACKUP_HEADER_READS: usize = 8;
 /// Downloaded pieces that wait for the reader of a backup. Each has about 100 KB.
 const MAX_BUFFERED_DOWNLOAD_PIECES: usize = 16;
 /// How often a failing request is repeated. If that is not enough, there is another backup an hour later.
@@ -98,7 +98,7 @@ impl BackupBucket {
             .filter(|object| object.location.as_ref().ends_with(BACKUP_EXTENSION));
         stream::iter(backups)
             .map(|object| self.read_header(object))
-            .buffered(MAX_CONCURRENT_HEADER_READS)
+            .buffered(MAX_CONCURRENT_BACKUP_HEADER_READS)
             .try_collect()
             .await
     }

@@ -17,12 +17,12 @@ use tokio::runtime::Handle;
 use super::bucket::{self, BackupBucket};
 
 /// The temporary name of an unfinished backup in a folder is this prefix, random letters and digits, and a suffix.
-const PARTIAL_NAME_PREFIX: &str = ".";
+const PARTIAL_BACKUP_NAME_PREFIX: &str = ".";
 const PARTIAL_NAME_RANDOM_CHARS: usize = 6;
 const PARTIAL_NAME_SUFFIX: &str = ".partial";
 /// After this long without a write, an unfinished backup is a leftover of a killed process or a
 /// power failure.
-const ABANDONED_UPLOAD_AGE: Duration = Duration::from_secs(24 * 60 * 60);
+const ABANDONED_PARTIAL_BACKUP_AGE: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// A location for backups.
 #[derive(Debug)]
@@ -84,13 +84,13 @@ impl BackupLocation {
                 )));
             }
         };
-        durable::create_folder(dir, durable::ReadPermission::Any)
+        durable::create_folder(dir, durable::NewFileReadAccess::Any)
             .with_context(|| format!("create {}", dir.display()))?;
         remove_abandoned(dir, SystemTime::now());
         let context = || format!("write to {}", dir.display());
         let mut file = tempfile::Builder::new();
         let file = file
-            .prefix(PARTIAL_NAME_PREFIX)
+            .prefix(PARTIAL_BACKUP_NAME_PREFIX)
             .rand_bytes(PARTIAL_NAME_RANDOM_CHARS)
             .suffix(PARTIAL_NAME_SUFFIX)
             .tempfile_in(dir)
@@ -155,7 +155,7 @@ fn remove_abandoned(dir: &Path, now: SystemTime) {
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let is_old = |modified| {
             now.duration_since(modified)
-                .is_ok_and(|age| age > ABANDONED_UPLOAD_AGE)
+                .is_ok_and(|age| age > ABANDONED_PARTIAL_BACKUP_AGE)
         };
         // This does not follow symbolic links.
         let is_abandoned = entry
@@ -177,7 +177,7 @@ fn is_locked(path: &Path) -> bool {
 
 fn is_partial(name: &str) -> bool {
     let middle = name
-        .strip_prefix(PARTIAL_NAME_PREFIX)
+        .strip_prefix(PARTIAL_BACKUP_NAME_PREFIX)
         .and_then(|rest| rest.strip_suffix(PARTIAL_NAME_SUFFIX));
     middle.is_some_and(|m| {
         m.len() == PARTIAL_NAME_RANDOM_CHARS && m.bytes().all(|b| b.is_ascii_alphanumeric())
@@ -405,7 +405,10 @@ mod tests {
             assert!(dir.path().join(name).exists(), "{name}");
         }
 
-        remove_abandoned(dir.path(), SystemTime::now() + 365 * ABANDONED_UPLOAD_AGE);
+        remove_abandoned(
+            dir.path(),
+            SystemTime::now() + 365 * ABANDONED_PARTIAL_BACKUP_AGE,
+        );
         assert!(
             file.path().exists(),
             "a wrong clock spares a running backup"

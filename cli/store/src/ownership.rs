@@ -10,7 +10,7 @@ use crate::location::StoredBackup;
 /// The backups in a location, as one site sees them. Backups of other sites, damaged ones, and those that cannot be
 /// classified are neither its own nor foreign, so nothing removes them.
 #[derive(Debug, Default)]
-pub struct BackupOwnership {
+pub struct BackupsByOwnership {
     pub all: Vec<StoredBackup>,
     /// The names of the backups from the site's past.
     pub own: BTreeSet<String>,
@@ -18,7 +18,7 @@ pub struct BackupOwnership {
     pub foreign: BTreeSet<String>,
 }
 
-impl BackupOwnership {
+impl BackupsByOwnership {
     /// Classifies by what a running site knows.
     pub fn by_lineage(all: Vec<StoredBackup>, lineage: &SiteLineage) -> Self {
         Self::new(all, |header, _| {

@@ -7,13 +7,13 @@ use izar_backup::lineage::BackupAncestry;
 use izar_backup::{BackupHeader, segment};
 
 use super::location::{BackupLocation, StoredBackup};
-use super::ownership::BackupOwnership;
+use super::ownership::BackupsByOwnership;
 
 /// Removes the site's outdated backups of the same kind as the one just created, and audit segments that
 /// no backup needs. Returns their names. Also removes the lists of erasures that the new one replaces.
 pub async fn run(
     location: &BackupLocation,
-    ownership: &BackupOwnership,
+    ownership: &BackupsByOwnership,
     latest: &BackupHeader,
     keep: usize,
 ) -> anyhow::Result<Vec<String>> {
@@ -39,7 +39,7 @@ pub async fn run(
 ///
 /// A list stays if it continues one of the site's own backups, because their restore applies it.
 pub fn foreign_files(
-    ownership: &BackupOwnership,
+    ownership: &BackupsByOwnership,
     latest: &BackupHeader,
     files: Vec<String>,
     segments: &[String],
@@ -81,7 +81,7 @@ pub fn foreign_files(
 /// Names of the site's earlier erasure lists from the life of `latest`. `remaining` are the backups that remain.
 fn replaced_erasure_lists<'a>(
     files: &'a [String],
-    ownership: &BackupOwnership,
+    ownership: &BackupsByOwnership,
     remaining: &[BackupHeader],
     latest: &BackupHeader,
 ) -> Vec<&'a String> {
@@ -98,7 +98,7 @@ fn replaced_erasure_lists<'a>(
                 Some(_) => name.history == latest.history_id(),
                 None => unnamed.contains(*file),
             };
-            is_own && name.life == latest.incarnation && name.applied < latest.applied
+            is_own && name.life_number == latest.life_number && name.applied < latest.applied
         })
     };
     files.iter().filter(is_replaced).collect()
@@ -133,7 +133,7 @@ fn unneeded_segments(
 /// The bases of the remaining backups stay too. The newest come first, so an interruption breaks no chain. If `latest`
 /// is incremental, nothing has read its bases, so the newest other complete chain also stays.
 fn outdated_backups(
-    ownership: &BackupOwnership,
+    ownership: &BackupsByOwnership,
     latest: &BackupHeader,
     keep: usize,
 ) -> Vec<String> {
@@ -143,7 +143,7 @@ fn outdated_backups(
         .iter()
         .filter_map(|backup| Some((backup.header.as_ref()?, backup)));
     let mut newest_first: Vec<_> = with_header.collect();
-    newest_first.sort_by_key(|(h, _)| std::cmp::Reverse((h.incarnation, h.applied, h.taken_ms)));
+    newest_first.sort_by_key(|(h, _)| std::cmp::Reverse((h.life_number, h.applied, h.taken_ms)));
 
     let latest_entry = newest_first.iter().find(|(header, _)| *header == latest);
     let latest_full = latest_entry.and_then(|(_, backup)| full_backup_name(backup, stored));
@@ -177,7 +177,7 @@ fn outdated_backups(
 /// Whether the site of `latest` inherited a backup from a history that continued without it, or that another copy
 /// continues too. That other copy may be the real site.
 fn is_shared(backup: &BackupHeader, latest: &BackupHeader, foreign: &[&BackupHeader]) -> bool {
-    let is_inherited = backup.incarnation != latest.incarnation
+    let is_inherited = backup.life_number != latest.life_number
         || (backup.history.is_some() && backup.history_id() != latest.history_id());
     is_inherited
         && foreign
@@ -194,7 +194,7 @@ fn full_backup_name(newest: &StoredBackup, all: &[StoredBackup]) -> Option<Strin
 #[cfg(test)]
 mod tests {
     use izar_backup::lineage::{AuditedBackups, SiteLineage};
-    use izar_backup::{SiteHistory, SiteHistoryId};
+    use izar_backup::{SiteBackupLineage, SiteHistoryId};
 
     use super::*;
 
@@ -203,7 +203,7 @@ mod tests {
         all: &[StoredBackup],
         recorded: &[StoredBackup],
         latest: &BackupHeader,
-    ) -> BackupOwnership {
+    ) -> BackupsByOwnership {
         let headers = recorded.iter().flat_map(|backup| &backup.header);
         let lineage = SiteLineage {
             cluster: latest.cluster.clone(),
@@ -214,7 +214,7 @@ mod tests {
                 restored: Vec::new(),
             }),
         };
-        BackupOwnership::by_lineage(all.to_vec(), &lineage)
+        BackupsByOwnership::by_lineage(all.to_vec(), &lineage)
     }
 
     fn outdated(all: Vec<StoredBackup>, latest: &BackupHeader, keep: usize) -> Vec<String> {
@@ -224,9 +224,9 @@ mod tests {
     /// A backup whose number is its last entry.
     fn named(id: u64, applied: u64, ancestors: &[(SiteHistoryId, u64)]) -> StoredBackup {
         let mut backup = stored("east", applied);
-        backup.header.as_mut().unwrap().history = Some(SiteHistory {
+        backup.header.as_mut().unwrap().history = Some(SiteBackupLineage {
             id: SiteHistoryId(id),
-            life: 1,
+            life_number: 1,
             serial: applied,
             ancestors: ancestors.to_vec(),
             unnamed_until: 5,
@@ -240,7 +240,7 @@ mod tests {
             cluster: "bank".parse().unwrap(),
             site: site.parse().unwrap(),
             node: "c1".parse().unwrap(),
-            incarnation: 1,
+            life_number: 1,
             applied,
             taken_ms: 1,
             version: "0".into(),
@@ -411,7 +411,7 @@ mod tests {
         ] {
             assert!(outdated(vec![stored("east", 2), other], &latest, 1).is_empty());
         }
-        let later = change(&|h| h.incarnation = 2);
+        let later = change(&|h| h.life_number = 2);
         assert_eq!(
             outdated(vec![stored("east", 2), later], &latest, 1),
             ["east1"]

@@ -19,20 +19,20 @@ const SECRET_NAME_PARTS: [&str; 8] = [
 ];
 /// Beginnings of paths. Other values with a slash may be secrets, because one in 64 base64 texts
 /// begins with one.
-const PUBLIC_PATH_PREFIXES: [&str; 12] = [
+const UNREDACTED_FILE_PATH_PREFIXES: [&str; 12] = [
     "/etc/", "/var/", "/run/", "/srv/", "/opt/", "/usr/", "/home/", "/root/", "/tmp/", "/mnt/",
     "/data/", "/dev/",
 ];
 /// The prefix of Izar's API keys.
 const API_KEY_PREFIX: &str = "sk-izar-";
 /// A number after a name that contains this is a count, such as `prompt_tokens`.
-const TOKEN_COUNT_NAME_PART: &str = "token";
+const UNREDACTED_COUNT_NAME_SUBSTRING: &str = "token";
 /// JSON keys in listings whose values are public hashes.
 const PUBLIC_HASH_JSON_KEYS: [&str; 3] = ["revision", "hash", "digest"];
 /// Number of digits in a key file.
 const KEY_FILE_HEX_DIGITS: usize = 64;
 /// Characters that end a value without quotes.
-const VALUE_TERMINATORS: [char; 8] = [' ', '\t', '\n', ',', ';', '}', ']', ')'];
+const UNQUOTED_SECRET_TERMINATORS: [char; 8] = [' ', '\t', '\n', ',', ';', '}', ']', ')'];
 
 /// Returns the text without anything that looks like a secret.
 pub fn redact(text: &str) -> String {
@@ -63,7 +63,7 @@ pub fn redact(text: &str) -> String {
 }
 
 /// A value that spans several lines.
-enum MultilineSecret {
+enum MultilineRedactionState {
     Quotes(&'static str),
     /// Number of open brackets.
     Brackets(usize),
@@ -71,7 +71,7 @@ enum MultilineSecret {
     NextLine,
 }
 
-impl MultilineSecret {
+impl MultilineRedactionState {
     /// Detects the beginning of such a value, and returns its length.
     fn detect_start(value: &str) -> Option<(Self, usize)> {
         let quotes = ["\"\"\"", "'''"]
@@ -87,11 +87,13 @@ impl MultilineSecret {
 }
 
 /// Where a value from an earlier line ends.
-fn find_value_end(open: &mut MultilineSecret, text: &str) -> Option<usize> {
+fn find_value_end(open: &mut MultilineRedactionState, text: &str) -> Option<usize> {
     let depth = match open {
-        MultilineSecret::Quotes(quotes) => return text.find(*quotes).map(|at| at + quotes.len()),
-        MultilineSecret::NextLine => return Some(text.trim_end().len()),
-        MultilineSecret::Brackets(depth) => depth,
+        MultilineRedactionState::Quotes(quotes) => {
+            return text.find(*quotes).map(|at| at + quotes.len());
+        }
+        MultilineRedactionState::NextLine => return Some(text.trim_end().len()),
+        MultilineRedactionState::Brackets(depth) => depth,
     };
     let mut quote = None;
     let mut escaped = false;
@@ -116,7 +118,7 @@ fn find_value_end(open: &mut MultilineSecret, text: &str) -> Option<usize> {
 }
 
 /// Adds the public part of a line to `out`. Returns a value that continues on the next line.
-fn redact_line(line: &str, out: &mut String) -> Option<MultilineSecret> {
+fn redact_line(line: &str, out: &mut String) -> Option<MultilineRedactionState> {
     let line = redact_url_credentials(line);
     let has_public_hash = PUBLIC_HASH_JSON_KEYS.iter().any(|key| {
         line.trim_start()
@@ -124,14 +126,14 @@ fn redact_line(line: &str, out: &mut String) -> Option<MultilineSecret> {
             .starts_with(&format!("\"{key}\""))
     });
     let mut rest = &line[..];
-    while let Some(SecretName { value_start, name }) = find_secret_name(rest) {
+    while let Some(SecretFieldMatch { value_start, name }) = find_secret_name(rest) {
         *out += &redact_words(&rest[..value_start], has_public_hash);
         rest = &rest[value_start..];
         if name.starts_with("__") && rest.trim().is_empty() {
             *out += REDACTED_PLACEHOLDER;
-            return Some(MultilineSecret::NextLine);
+            return Some(MultilineRedactionState::NextLine);
         }
-        if let Some((mut open, opener_len)) = MultilineSecret::detect_start(rest) {
+        if let Some((mut open, opener_len)) = MultilineRedactionState::detect_start(rest) {
             *out += REDACTED_PLACEHOLDER;
             match find_value_end(&mut open, &rest[opener_len..]) {
                 Some(at) => rest = &rest[opener_len + at..],
@@ -142,7 +144,7 @@ fn redact_line(line: &str, out: &mut String) -> Option<MultilineSecret> {
         let quote = rest.chars().next().filter(|c| ['"', '\''].contains(c));
         let value = match quote {
             Some(quote) => quoted_prefix(rest, quote),
-            None => Some(&rest[..rest.find(VALUE_TERMINATORS).unwrap_or(rest.len())]),
+            None => Some(&rest[..rest.find(UNQUOTED_SECRET_TERMINATORS).unwrap_or(rest.len())]),
         };
         match value {
             Some(value) if is_public(value, &name) => *out += value,
@@ -163,7 +165,7 @@ fn redact_line(line: &str, out: &mut String) -> Option<MultilineSecret> {
 }
 
 /// The name of a secret in a line.
-struct SecretName {
+struct SecretFieldMatch {
     /// The byte offset at which the secret's value begins.
     value_start: usize,
     /// In lower case, with underscores for dashes.
@@ -171,7 +173,7 @@ struct SecretName {
 }
 
 /// Finds the name of a secret followed by `=` or `:`, or a flag for one.
-fn find_secret_name(text: &str) -> Option<SecretName> {
+fn find_secret_name(text: &str) -> Option<SecretFieldMatch> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
     let lower = text.to_ascii_lowercase();
     let mut rest = &lower[..];
@@ -185,7 +187,7 @@ fn find_secret_name(text: &str) -> Option<SecretName> {
             let value = after.trim_start_matches(['"', '\'', '\\', ' ', '\t']);
             if value.starts_with(['=', ':']) {
                 let value = value.trim_start_matches(['=', ':', '>', ' ', '\t']);
-                return Some(SecretName {
+                return Some(SecretFieldMatch {
                     value_start: text.len() - value.len(),
                     name,
                 });
@@ -198,7 +200,7 @@ fn find_secret_name(text: &str) -> Option<SecretName> {
                 let value = after
                     .trim_start_matches(['"', '\''])
                     .trim_start_matches([',', ' ']);
-                return Some(SecretName {
+                return Some(SecretFieldMatch {
                     value_start: text.len() - value.len(),
                     name,
                 });
@@ -219,7 +221,8 @@ fn quoted_prefix(text: &str, quote: char) -> Option<&str> {
             c if c == quote => {
                 let (value, after) = text.split_at(at + 1);
                 // In a shell, text right after the quotes belongs to the value.
-                return (after.is_empty() || after.starts_with(VALUE_TERMINATORS)).then_some(value);
+                return (after.is_empty() || after.starts_with(UNQUOTED_SECRET_TERMINATORS))
+                    .then_some(value);
             }
             _ => {}
         }
@@ -230,13 +233,13 @@ fn quoted_prefix(text: &str, quote: char) -> Option<&str> {
 /// Values that are not secret: paths, counts, and empty values in JSON.
 fn is_public(value: &str, name: &str) -> bool {
     let bare = value.trim_matches(['"', '\'']);
-    let is_count = name.contains(TOKEN_COUNT_NAME_PART) && value.parse::<f64>().is_ok();
+    let is_count = name.contains(UNREDACTED_COUNT_NAME_SUBSTRING) && value.parse::<f64>().is_ok();
     is_count || is_path(bare) || ["null", "true", "false", ""].contains(&bare)
 }
 
 fn is_path(value: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
-    PUBLIC_PATH_PREFIXES
+    UNREDACTED_FILE_PATH_PREFIXES
         .iter()
         .any(|root| value.starts_with(root))
         && value.chars().all(plain)

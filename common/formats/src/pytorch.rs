@@ -10,7 +10,7 @@ use zip::{CompressionMethod, ZipArchive};
 
 use crate::byte_source::ByteSource;
 use crate::tensor::CheckpointTensor;
-use pickle::TensorStorageView;
+use pickle::PytorchTensorView;
 
 /// The largest `data.pkl`. A tensor takes about 150 bytes.
 const MAX_PICKLE_BYTES: u64 = 4 << 20;
@@ -31,7 +31,7 @@ pub(crate) fn read_tensors(
         let entry = archive.by_name(&format!("{folder}/{name}")).ok()?;
         let start = entry.data_start()?;
         let is_in_file = start.checked_add(entry.size())? <= length;
-        (is_in_file && entry.compression() == CompressionMethod::Stored).then_some(EntryExtent {
+        (is_in_file && entry.compression() == CompressionMethod::Stored).then_some(ZipEntryExtent {
             start,
             bytes: entry.size(),
         })
@@ -39,7 +39,7 @@ pub(crate) fn read_tensors(
     if locate("byteorder").is_some_and(|entry| entry.bytes != "little".len() as u64) {
         return Err("its numbers are big-endian".into());
     }
-    let EntryExtent { start, bytes } = locate("data.pkl")
+    let ZipEntryExtent { start, bytes } = locate("data.pkl")
         .filter(|entry| entry.bytes <= MAX_PICKLE_BYTES)
         .ok_or_else(|| {
             format!("its data.pkl is compressed, or has more than {MAX_PICKLE_BYTES} bytes")
@@ -75,7 +75,7 @@ fn is_contiguous<'a>(mut axes: impl Iterator<Item = (&'a u64, &'a u64)>) -> bool
 }
 
 /// Where the data of an uncompressed entry of the archive is in the file.
-struct EntryExtent {
+struct ZipEntryExtent {
     start: u64,
     bytes: u64,
 }
@@ -83,8 +83,8 @@ struct EntryExtent {
 /// Locates a tensor in the file. Returns `None` unless it lies within its storage.
 fn locate_tensor(
     name: &str,
-    view: &TensorStorageView<'_>,
-    storage: EntryExtent,
+    view: &PytorchTensorView<'_>,
+    storage: ZipEntryExtent,
 ) -> Option<CheckpointTensor> {
     let element_bytes = view.dtype.bits() / 8;
     let bytes = view

@@ -117,7 +117,7 @@ fn wait_on_runtime<T: Send + 'static>(
         CallTimeout::Deadline(deadline) => (deadline, "timeout: global"),
     };
     let (sender, receiver) = std::sync::mpsc::sync_channel(1);
-    let task = HTTP_CLIENT_RUNTIME.spawn(tasks::job("http-request", async move {
+    let task = HTTP_CLIENT_RUNTIME.spawn(tasks::reporting_panic("http-request", async move {
         let _ = sender.send(work.await);
     }));
     let result = receiver.recv_timeout(deadline.saturating_duration_since(Instant::now()));

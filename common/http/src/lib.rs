@@ -84,7 +84,10 @@ impl HttpClient {
     /// Sends a request with an absolute URL. Only connecting has a timeout. Dropping this future, or
     /// an unfinished body, closes the connection.
     pub async fn send(&self, request: Request<RequestBody>) -> Result<Response<Incoming>, Error> {
-        let task = HTTP_CLIENT_RUNTIME.spawn(tasks::job("http-request", self.0.request(request)));
+        let task = HTTP_CLIENT_RUNTIME.spawn(tasks::reporting_panic(
+            "http-request",
+            self.0.request(request),
+        ));
         match AbortOnDropHandle::new(task).await {
             Ok(response) => Ok(response?),
             Err(panic) => std::panic::resume_unwind(panic.into_panic()),

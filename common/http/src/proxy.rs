@@ -32,15 +32,15 @@ pub struct HttpProxy {
 impl HttpProxy {
     /// Parses `[SCHEME://][USER:PASSWORD@]HOST[:PORT]`. `NO_PROXY` does not apply.
     pub fn new(address: &str) -> anyhow::Result<Self> {
-        const INVALID_URL_MESSAGE: &str = "invalid proxy url";
+        const INVALID_PROXY_URL_MESSAGE: &str = "invalid proxy url";
         let uri = address.parse::<Uri>().ok();
         let uri = uri
             .filter(|uri| uri.host().is_some())
-            .context(INVALID_URL_MESSAGE)?;
+            .context(INVALID_PROXY_URL_MESSAGE)?;
         let is_socks = match &*uri.scheme_str().unwrap_or("http").to_ascii_lowercase() {
             "http" | "https" => false,
             "socks" | "socks4" | "socks4a" | "socks5" | "socks5h" => true,
-            _ => bail!(INVALID_URL_MESSAGE),
+            _ => bail!(INVALID_PROXY_URL_MESSAGE),
         };
         Ok(Self {
             is_socks,

@@ -24,7 +24,7 @@ const MAX_WINDOW_CHECKPOINT_BYTES: u64 = 4 << 30;
 const CPU_SIMD_LANES: usize = 16;
 
 /// A GPU's kernels index a layer's KV cache with 32-bit integers.
-const MAX_GPU_BUFFER_ELEMENTS: usize = 1 << 31;
+const MAX_LAYER_KV_CACHE_ELEMENTS: usize = 1 << 31;
 
 /// The sizes of the KV cache in one process or GPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -127,7 +127,8 @@ impl KvCacheSizing {
             (budget - self.checkpoints_in_budget(budget) * self.state_bytes) / self.block_bytes;
         if self.is_on_gpu {
             blocks.min(
-                (MAX_GPU_BUFFER_ELEMENTS / (PREFIX_BLOCK_TOKENS * self.max_token_elements)) as u64,
+                (MAX_LAYER_KV_CACHE_ELEMENTS / (PREFIX_BLOCK_TOKENS * self.max_token_elements))
+                    as u64,
             )
         } else {
             blocks

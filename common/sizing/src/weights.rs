@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use izar_common::wire::agent::{ComputeDevice, WeightQuantization};
 use izar_formats::model::config::draft::DraftLayerConfig;
-use izar_formats::model::config::quantization::{QuantMethod, QuantRule, QuantizationConfig};
+use izar_formats::model::config::quantization::{
+    DeclaredQuantFormat, QuantMethod, QuantizationConfig,
+};
 use izar_formats::model::config::{AttentionSpec, DecoderConfig, LayerSpec, TensorSpec};
 use izar_formats::model::quantized::{GroupScaleFormat, QuantScheme};
 use izar_formats::model::weights::{TensorSummary, WeightSource};
@@ -26,7 +28,7 @@ const UNQUANTIZED_TENSOR_SUFFIXES: [&str; 4] = [
 const QUANT_GROUP_SIZE: usize = 32;
 
 /// The CPU's kernels pad a matrix to a multiple of this many outputs.
-const CPU_OUTPUT_ALIGNMENT: usize = 16;
+const CPU_MATRIX_ROW_PADDING_MULTIPLE: usize = 16;
 
 /// Bits of a weight in memory, with its share of the scales.
 pub const INT16_BITS_PER_WEIGHT: f64 = 16.25;
@@ -37,14 +39,14 @@ const FP4_BITS_PER_WEIGHT: f64 = 4.25;
 pub struct WeightFootprint {
     pub precision: CheckpointPrecision,
     /// How many matrices there are of each kind.
-    matrices: BTreeMap<MatrixFootprint, u64>,
+    matrices: BTreeMap<MatrixSizingSpec, u64>,
     /// Routers, norms and the like stay in f32, and every rank has them.
     other_bytes: u64,
 }
 
 /// Everything that decides the memory of a matrix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct MatrixFootprint {
+struct MatrixSizingSpec {
     role: MatrixRole,
     sharding: TensorSharding,
     outputs: usize,
@@ -85,7 +87,7 @@ pub enum CheckpointFormats<'a> {
         expert_bits: f64,
         tile_width: Option<usize>,
         /// How layers are quantized, unless they are `ignored`.
-        rule: Option<QuantRule>,
+        rule: Option<DeclaredQuantFormat>,
         ignored: HashSet<String>,
     },
 }
@@ -134,7 +136,7 @@ impl WeightFootprint {
                     .any(|end| name.ends_with(end));
             match tensor.shape[..] {
                 [outputs, inputs] if is_projection => {
-                    let matrix = MatrixFootprint {
+                    let matrix = MatrixSizingSpec {
                         role: MatrixRole::of(name),
                         sharding: TensorSharding::of(layer_of(name), name, outputs, inputs),
                         outputs,
@@ -172,7 +174,7 @@ impl WeightFootprint {
     }
 }
 
-impl MatrixFootprint {
+impl MatrixSizingSpec {
     /// The memory of the largest of `split` shards.
     fn bits(self, storage: WeightStoragePolicy, split: usize) -> f64 {
         let Self { role, inputs, .. } = self;
@@ -182,7 +184,9 @@ impl MatrixFootprint {
             _ => storage,
         };
         let share = self.sharding.largest_share(split);
-        let rows = self.outputs.next_multiple_of(CPU_OUTPUT_ALIGNMENT) as f64;
+        let rows = self
+            .outputs
+            .next_multiple_of(CPU_MATRIX_ROW_PADDING_MULTIPLE) as f64;
         let kept_scheme = self
             .scheme
             .filter(|scheme| storage.keeps_scheme(*scheme, inputs));

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 
-use izar_common::blob::SparseBlob;
+use izar_common::blob::RandomAccessBlobWriter;
 use izar_common::id::{Hash, NodeRole};
 use tokio::sync::watch;
 
@@ -42,7 +42,7 @@ pub struct DownloadProgress {
 pub struct FileDownload {
     pub hash: Hash,
     pub layout: PieceLayout,
-    pub file: SparseBlob,
+    pub file: RandomAccessBlobWriter,
     pub picker: Mutex<PiecePicker>,
     pub progress: watch::Sender<DownloadProgress>,
     /// Whether another agent has got a damaged piece from here.
@@ -55,7 +55,7 @@ impl FileDownload {
         hash: Hash,
         layout: PieceLayout,
         piece_hashes: PieceHashList,
-        file: SparseBlob,
+        file: RandomAccessBlobWriter,
     ) -> Self {
         Self {
             hash,

@@ -29,7 +29,7 @@ const INITIAL_PEER_SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_PEER_SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a source is left alone if it lacks the file, and if it sent a damaged piece.
 const MISSING_FILE_BACKOFF: Duration = Duration::from_millis(500);
-const DAMAGED_PIECE_BACKOFF: Duration = Duration::from_secs(600);
+const DAMAGED_PIECE_SOURCE_BACKOFF: Duration = Duration::from_secs(600);
 /// A fetch fails if no piece arrives for this long.
 const DOWNLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -133,7 +133,7 @@ impl ModelFileFetcher {
         progress: &(dyn Fn(u64) + Sync),
     ) -> Result<DownloadedBytes, Error> {
         let mut download_progress = download.progress.subscribe();
-        let mut pulls = ActivePulls::default();
+        let mut pulls = ActivePiecePulls::default();
         let mut searches = JoinSet::new();
         let mut search_interval = INITIAL_PEER_SEARCH_INTERVAL;
         let mut next_search = Instant::now();
@@ -168,7 +168,7 @@ impl ModelFileFetcher {
         }
     }
 
-    fn pull_from_controllers(&self, download: &Arc<FileDownload>, pulls: &mut ActivePulls) {
+    fn pull_from_controllers(&self, download: &Arc<FileDownload>, pulls: &mut ActivePiecePulls) {
         for session in self.swarm.controller_sessions() {
             let source = self.source(peer_of(&session), NodeRole::Controller);
             pulls.start(source, download, Some(session));
@@ -182,7 +182,7 @@ impl ModelFileFetcher {
         }
         for session in self.swarm.controller_sessions() {
             let request = PieceRequest::Locate(download.hash);
-            searches.spawn(tasks::job("piece-search", async move {
+            searches.spawn(tasks::reporting_panic("piece-search", async move {
                 let Ok(PieceResponse::Peers(mut peers)) = send_request(&session, &request).await
                 else {
                     return Vec::new();
@@ -210,14 +210,14 @@ impl ModelFileFetcher {
 
 /// The running pulls of one file, one for each source. Dropping this stops them.
 #[derive(Default)]
-struct ActivePulls {
+struct ActivePiecePulls {
     tasks: JoinSet<(SwarmPeer, Result<(), PieceSourceError>)>,
     active: HashMap<SwarmPeer, NodeRole>,
     backoff_until: HashMap<SwarmPeer, Instant>,
     last_failure: Option<String>,
 }
 
-impl ActivePulls {
+impl ActivePiecePulls {
     /// Starts to pull, unless the source is in use, has failed recently or is one too many.
     fn start(
         &mut self,
@@ -242,8 +242,10 @@ impl ActivePulls {
         self.active.insert(peer.clone(), source.role);
         let download = download.clone();
         let pull = async move { (peer, source.pull(&download, session).await) };
-        self.tasks
-            .spawn_on(tasks::job("piece-download", pull), bulk::runtime());
+        self.tasks.spawn_on(
+            tasks::reporting_panic("piece-download", pull),
+            bulk::runtime(),
+        );
     }
 
     fn handle_result(&mut self, peer: SwarmPeer, result: Result<(), PieceSourceError>) {
@@ -253,7 +255,7 @@ impl ActivePulls {
         };
         let backoff = match failure {
             PieceSourceError::Missing => MISSING_FILE_BACKOFF,
-            PieceSourceError::Damaged => DAMAGED_PIECE_BACKOFF,
+            PieceSourceError::Damaged => DAMAGED_PIECE_SOURCE_BACKOFF,
             PieceSourceError::Connection(_) if role == Some(NodeRole::Controller) => {
                 MAX_PEER_SEARCH_INTERVAL
             }

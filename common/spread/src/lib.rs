@@ -44,7 +44,7 @@ async fn offload_io<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     bulk::runtime()
-        .spawn_blocking(|| izar_common::tasks::attempt_blocking("piece-file", work))
+        .spawn_blocking(|| izar_common::tasks::catching_panic_blocking("piece-file", work))
         .await?
         .map_err(std::io::Error::other)?
 }

@@ -81,22 +81,25 @@ impl PieceHashStore {
         file: CompleteFile,
     ) -> watch::Receiver<Option<Arc<PieceResponse>>> {
         let (done, result) = watch::channel(None);
-        bulk::runtime().spawn(tasks::vital_until_done("piece-list", async move {
-            let response = match self.clone().load_or_compute(hash, file).await {
-                Ok(list) => list,
-                Err(error) => {
-                    // Moves a damaged copy away, so that the controller fetches it again.
-                    let store = self.store.clone();
-                    tokio::spawn(tasks::job("file-check", async move {
-                        store.verify(hash, Duration::ZERO).await
-                    }));
-                    PieceResponse::Failed(error.to_string())
-                }
-            };
-            done.send_replace(Some(Arc::new(response)));
-            sleep(HASH_LIST_CACHE_TTL).await;
-            lock(&self.recent).remove(&hash);
-        }));
+        bulk::runtime().spawn(tasks::process_critical_until_done(
+            "piece-list",
+            async move {
+                let response = match self.clone().load_or_compute(hash, file).await {
+                    Ok(list) => list,
+                    Err(error) => {
+                        // Moves a damaged copy away, so that the controller fetches it again.
+                        let store = self.store.clone();
+                        tokio::spawn(tasks::reporting_panic("file-check", async move {
+                            store.verify(hash, Duration::ZERO).await
+                        }));
+                        PieceResponse::Failed(error.to_string())
+                    }
+                };
+                done.send_replace(Some(Arc::new(response)));
+                sleep(HASH_LIST_CACHE_TTL).await;
+                lock(&self.recent).remove(&hash);
+            },
+        ));
         result
     }
 

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 /// A source chooses among the first missing pieces: enough for a hundred agents to get different
 /// ones, and few enough to be in the page cache when they are passed on.
-pub const REQUEST_WINDOW_PIECES: usize = 256;
+pub const PIECE_CANDIDATE_WINDOW: usize = 256;
 /// At the end of a file, a piece that takes this long is also requested from another source (endgame mode).
-const ENDGAME_PIECE_TIMEOUT: Duration = Duration::from_secs(2);
+const ENDGAME_DUPLICATE_REQUEST_DELAY: Duration = Duration::from_secs(2);
 
 /// The missing pieces, each with the time when a source began to send it.
 pub struct PiecePicker(BTreeMap<u32, Option<Instant>>);
@@ -22,17 +22,21 @@ impl PiecePicker {
         self.0
             .iter()
             .filter(|(_, since)| {
-                since.is_none_or(|since| is_endgame && now >= since + ENDGAME_PIECE_TIMEOUT)
+                since.is_none_or(|since| {
+                    is_endgame && now >= since + ENDGAME_DUPLICATE_REQUEST_DELAY
+                })
             })
             .map(|(index, _)| *index)
-            .take(REQUEST_WINDOW_PIECES)
+            .take(PIECE_CANDIDATE_WINDOW)
             .collect()
     }
 
     /// Notes that a piece begins to arrive. Returns false if it is not needed from this source.
     pub fn claim(&mut self, index: u32, now: Instant) -> bool {
         match self.0.get_mut(&index) {
-            Some(since) if since.is_none_or(|since| now >= since + ENDGAME_PIECE_TIMEOUT) => {
+            Some(since)
+                if since.is_none_or(|since| now >= since + ENDGAME_DUPLICATE_REQUEST_DELAY) =>
+            {
                 *since = Some(now);
                 true
             }
@@ -60,7 +64,7 @@ mod tests {
     #[test]
     fn a_piece_is_requested_twice_only_if_it_is_late_and_no_other_is_left() {
         let start = Instant::now();
-        let late = start + ENDGAME_PIECE_TIMEOUT;
+        let late = start + ENDGAME_DUPLICATE_REQUEST_DELAY;
         let mut picker = PiecePicker::new(0..2);
         assert!(picker.claim(0, start) && !picker.claim(0, start) && !picker.claim(2, start));
         assert_eq!(picker.pieces_to_request(late), [1]);

@@ -8,7 +8,7 @@ use izar_common::id::{Hash, NodeId};
 use izar_common::quic::{PeerConnection, StreamReceiver, StreamSender};
 use izar_common::wire::handshake::StreamKind;
 use izar_common::wire::peer::raw_bytes;
-use izar_common::wire::{Tagged, WireMessage};
+use izar_common::wire::{Extensible, WireMessage};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -20,7 +20,7 @@ pub(crate) const MAX_TRACKED_FILES_PER_AGENT: usize = 8192;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PieceRequest {
     /// To a controller, at the start of a session. Answered by `Noted`.
-    Offer(Tagged<FileOffer>),
+    Offer(Extensible<AgentSharedFiles>),
     /// To a controller: which agents have pieces of this file? The asking one will have some, too.
     Locate(Hash),
     /// To a controller: the hashes of a file's pieces. Answered by `List` or `Hashing`.
@@ -39,7 +39,7 @@ impl WireMessage for PieceRequest {
 
 /// What an agent passes on to others.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileOffer {
+pub struct AgentSharedFiles {
     /// Its UDP port, at the address that its session comes from.
     pub port: u16,
     /// [`Hash::short`] of each file.
@@ -49,7 +49,7 @@ pub struct FileOffer {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PieceResponse {
     Noted,
-    Peers(Vec<Tagged<SwarmPeer>>),
+    Peers(Vec<Extensible<SwarmPeer>>),
     /// The hash of the file, and then that of each piece.
     List(#[serde(with = "raw_bytes")] Vec<u8>),
     /// The list is not ready. The number grows for as long as the controller makes progress.

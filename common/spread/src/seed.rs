@@ -45,7 +45,7 @@ impl ControllerSeeder {
     ) {
         let seeder = self.clone();
         let connection = connection.clone();
-        bulk::runtime().spawn(tasks::job("piece-request", async move {
+        bulk::runtime().spawn(tasks::reporting_panic("piece-request", async move {
             if let Err(error) = seeder.handle_request(&connection, tx, rx).await {
                 log::debug!(agent:% = connection.peer().node, error:%; "a request for pieces ended early");
             }

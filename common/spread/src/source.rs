@@ -106,7 +106,7 @@ impl PieceSource {
             // In its own task, because the download may end first.
             let connection = connection.clone();
             let damage_report = PieceRequest::Damaged(download.hash);
-            tokio::spawn(tasks::job("piece-complaint", async move {
+            tokio::spawn(tasks::reporting_panic("piece-complaint", async move {
                 send_request(&connection, &damage_report).await
             }));
         }

@@ -15,7 +15,7 @@ use izar_common::id::Hash;
 use izar_common::quic::{PeerConnection, QuicEndpoint, StreamReceiver, StreamSender, bulk};
 use izar_common::tasks;
 use izar_common::wire::handshake::StreamKind;
-use izar_common::wire::{Tagged, level};
+use izar_common::wire::{Extensible, level};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::sync::Semaphore;
@@ -23,8 +23,8 @@ use tokio::time::timeout;
 
 use crate::download::FileDownload;
 use crate::protocol::{
-    FileOffer, MAX_TRACKED_FILES_PER_AGENT, PieceRequest, PieceResponse, STREAM_STALL_TIMEOUT,
-    send_request, send_response,
+    AgentSharedFiles, MAX_TRACKED_FILES_PER_AGENT, PieceRequest, PieceResponse,
+    STREAM_STALL_TIMEOUT, send_request, send_response,
 };
 use crate::upload::PieceUploader;
 use crate::{lock, offload_io};
@@ -90,14 +90,17 @@ impl AgentSwarm {
             sessions: Mutex::default(),
         });
         let serving = swarm.clone();
-        bulk::runtime().spawn(tasks::vital_until_done("piece-listener", async move {
-            while let Some(connection) = serving.endpoint.accept().await {
-                tokio::spawn(tasks::job(
-                    "piece-connection",
-                    serving.clone().serve_connection(connection),
-                ));
-            }
-        }));
+        bulk::runtime().spawn(tasks::process_critical_until_done(
+            "piece-listener",
+            async move {
+                while let Some(connection) = serving.endpoint.accept().await {
+                    tokio::spawn(tasks::reporting_panic(
+                        "piece-connection",
+                        serving.clone().serve_connection(connection),
+                    ));
+                }
+            },
+        ));
         Ok(swarm)
     }
 
@@ -126,7 +129,7 @@ impl AgentSwarm {
         if self.between_agents && session.allowed_files.is_empty() && !files.is_empty() {
             let swarm = self.clone();
             let connection = connection.clone();
-            tokio::spawn(tasks::job("piece-offer", async move {
+            tokio::spawn(tasks::reporting_panic("piece-offer", async move {
                 if let Err(error) = swarm.send_offer(&connection).await {
                     log::debug!(error:%; "cannot tell a controller which model files are here");
                 }
@@ -150,18 +153,18 @@ impl AgentSwarm {
     }
 
     /// Passes on the pieces of a download until the result is dropped.
-    pub(crate) fn share(&self, download: &Arc<FileDownload>) -> DownloadShareGuard<'_> {
+    pub(crate) fn share(&self, download: &Arc<FileDownload>) -> DownloadSeedingGuard<'_> {
         lock(&self.downloads).insert(download.hash, download.clone());
-        DownloadShareGuard(self, download.hash)
+        DownloadSeedingGuard(self, download.hash)
     }
 
     async fn send_offer(&self, session: &PeerConnection) -> anyhow::Result<()> {
         let store = self.store.clone();
-        let offer = FileOffer {
+        let offer = AgentSharedFiles {
             port: self.endpoint.local_addr().port(),
             files: offload_io(move || list_files(&store)).await?,
         };
-        send_request(session, &PieceRequest::Offer(Tagged(offer)))
+        send_request(session, &PieceRequest::Offer(Extensible(offer)))
             .await
             .map(drop)
     }
@@ -170,7 +173,7 @@ impl AgentSwarm {
         while let Ok((StreamKind::Pieces, tx, rx)) = connection.accept_bi().await {
             let swarm = self.clone();
             let connection = connection.clone();
-            tokio::spawn(tasks::job("piece-request", async move {
+            tokio::spawn(tasks::reporting_panic("piece-request", async move {
                 if let Err(error) = swarm.handle_request(&connection, tx, rx).await {
                     log::debug!(agent:% = connection.peer().node, error:%; "a request for pieces ended early");
                 }
@@ -225,9 +228,9 @@ impl ControllerSession {
 }
 
 /// Keeps a download available to other agents until it is dropped.
-pub(crate) struct DownloadShareGuard<'a>(&'a AgentSwarm, Hash);
+pub(crate) struct DownloadSeedingGuard<'a>(&'a AgentSwarm, Hash);
 
-impl Drop for DownloadShareGuard<'_> {
+impl Drop for DownloadSeedingGuard<'_> {
     fn drop(&mut self) {
         lock(&self.0.downloads).remove(&self.1);
     }

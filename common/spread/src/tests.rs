@@ -9,11 +9,11 @@ use izar_common::id::{NodeIdentity, NodeRole};
 use izar_common::manifest::ManifestFile;
 use izar_common::quic::{ConnectionProfile, PeerConnection, QuicEndpoint};
 use izar_common::tls::{self, NodeTls, Revocation, pki};
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use crate::protocol::{FileOffer, PieceRequest, PieceResponse, send_request};
+use crate::protocol::{AgentSharedFiles, PieceRequest, PieceResponse, send_request};
 use crate::{
     AgentSwarm, ControllerSeeder, DownloadedBytes, Error, ModelFileFetcher, SpreadSettings,
 };
@@ -172,7 +172,7 @@ impl Site {
         let files = vec![self.file.hash.short()];
         send_request(
             &session,
-            &PieceRequest::Offer(Tagged(FileOffer { port, files })),
+            &PieceRequest::Offer(Extensible(AgentSharedFiles { port, files })),
         )
         .await
         .unwrap();

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 
 use izar_common::id::{Hash, NodeId};
 use izar_common::quic::PeerConnection;
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use rand::seq::IteratorRandom;
 
-use crate::protocol::{FileOffer, MAX_TRACKED_FILES_PER_AGENT, SwarmPeer};
+use crate::protocol::{AgentSharedFiles, MAX_TRACKED_FILES_PER_AGENT, SwarmPeer};
 
 /// The agents in a response are chosen at random.
 const MAX_PEERS_PER_RESPONSE: usize = 16;
@@ -24,7 +24,7 @@ struct TrackedAgent {
 }
 
 impl PeerTracker {
-    pub fn record_offer(&mut self, session: &PeerConnection, offer: FileOffer) {
+    pub fn record_offer(&mut self, session: &PeerConnection, offer: AgentSharedFiles) {
         let agent = TrackedAgent {
             session: session.clone(),
             // Not an address that the agent names, so that it cannot direct others to a third host.
@@ -39,7 +39,7 @@ impl PeerTracker {
     }
 
     /// Returns other agents with a file, and counts the requester among them from now on.
-    pub fn locate(&mut self, requester: &NodeId, hash: Hash) -> Vec<Tagged<SwarmPeer>> {
+    pub fn locate(&mut self, requester: &NodeId, hash: Hash) -> Vec<Extensible<SwarmPeer>> {
         self.0
             .retain(|_, agent| agent.session.close_reason().is_none());
         if let Some(agent) = self.0.get_mut(requester) {
@@ -52,7 +52,7 @@ impl PeerTracker {
             .iter()
             .filter(|(node, agent)| *node != requester && agent.files.contains(&hash.short()))
             .map(|(node, agent)| {
-                Tagged(SwarmPeer {
+                Extensible(SwarmPeer {
                     node: node.clone(),
                     address: agent.address,
                 })

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::complete_file::CompleteFile;
 use crate::download::FileDownload;
-use crate::picker::REQUEST_WINDOW_PIECES;
+use crate::picker::PIECE_CANDIDATE_WINDOW;
 use crate::pieces::PieceLayout;
 use crate::protocol::{PieceRequest, PieceResponse, STREAM_STALL_TIMEOUT, send_response};
 use crate::{lock, offload_io};
@@ -72,7 +72,7 @@ impl PieceUploader {
         rx: StreamReceiver,
     ) -> anyhow::Result<()> {
         ensure!(
-            requested.len() <= REQUEST_WINDOW_PIECES,
+            requested.len() <= PIECE_CANDIDATE_WINDOW,
             "too many pieces are requested"
         );
         let file = match download {
@@ -139,7 +139,7 @@ impl PieceUploader {
         }
         let store = self.store.clone();
         let checking = self.verifying.clone();
-        bulk::runtime().spawn(tasks::job("file-check", async move {
+        bulk::runtime().spawn(tasks::reporting_panic("file-check", async move {
             if let Err(error) = store.verify(hash, MIN_FILE_REVERIFY_INTERVAL).await {
                 log::debug!(hash:%, error:%; "cannot check a file that was requested");
             }

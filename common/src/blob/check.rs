@@ -20,13 +20,13 @@ use crate::id::Hash;
 
 pub(super) const DAMAGED_SUFFIX: &str = ".damaged";
 /// The most loss events that wait for a busy subscriber. A missed loss is reported again when the file is needed.
-pub(super) const MAX_QUEUED_LOSSES: usize = 1024;
+pub(super) const MAX_QUEUED_BLOB_LOSS_EVENTS: usize = 1024;
 /// How much is hashed in one blocking call. A check can be cancelled between two calls.
 const HASH_STEP_BYTES: u64 = 8 << 20;
 
 /// A file that a check did not find intact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BlobLoss {
+pub enum DamagedOrMissingBlob {
     Damaged(Hash),
     Missing(Hash),
 }
@@ -53,7 +53,7 @@ impl BlobStore {
     pub async fn verify(&self, hash: Hash, max_age: Duration) -> io::Result<bool> {
         let store = self.clone();
         if !blocking_io(move || store.path(&hash).try_exists()).await? {
-            let _ = self.0.loss_events.send(BlobLoss::Missing(hash));
+            let _ = self.0.loss_events.send(DamagedOrMissingBlob::Missing(hash));
             return Ok(false);
         }
         // Several workers of one model wait for one check.
@@ -90,7 +90,7 @@ impl BlobStore {
     }
 
     /// Subscribes to the losses that checks find from now on.
-    pub fn subscribe_losses(&self) -> broadcast::Receiver<BlobLoss> {
+    pub fn subscribe_losses(&self) -> broadcast::Receiver<DamagedOrMissingBlob> {
         self.0.loss_events.subscribe()
     }
 
@@ -134,7 +134,7 @@ impl BlobStore {
             std::fs::rename(&path, self.damaged_path(&hash))?;
             log::warn!(path:% = path.display(); "a stored file is damaged; it is set aside until an intact copy arrives");
             crate::incidents::record_damage(&path);
-            let _ = self.0.loss_events.send(BlobLoss::Damaged(hash));
+            let _ = self.0.loss_events.send(DamagedOrMissingBlob::Damaged(hash));
         }
         Ok(())
     }
@@ -149,9 +149,9 @@ async fn hash_in_steps(mut file: File, throttle: impl Fn(u64) -> Duration) -> io
         });
         let bytes;
         (file, hasher, bytes) = step.await?;
-        let throttle = throttle(bytes);
-        if !throttle.is_zero() {
-            tokio::time::sleep(throttle).await;
+        let pause = throttle(bytes);
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
         }
         if bytes < HASH_STEP_BYTES {
             return Ok(hasher.finish());
@@ -172,7 +172,7 @@ mod tests {
         let mut losses = store.subscribe_losses();
         std::fs::write(store.path(&hash), "cut").unwrap();
         assert!(!store.verify(hash, Duration::MAX).await.unwrap());
-        assert_eq!(losses.try_recv(), Ok(BlobLoss::Damaged(hash)));
+        assert_eq!(losses.try_recv(), Ok(DamagedOrMissingBlob::Damaged(hash)));
         assert_eq!(std::fs::read(store.damaged_path(&hash)).unwrap(), b"cut");
 
         store.add_bytes(&content).unwrap();

@@ -19,7 +19,7 @@ use crate::id::{Hash, NodeIdentity};
 /// Free space for the state, texts and the audit trail, in addition to the Raft log.
 const DISK_MARGIN_MIB: u64 = 1 << 10;
 /// On a small disk, the log and the margin together get at most the disk's size divided by this.
-const SMALL_DISK_DIVISOR: u64 = 4;
+const SMALL_DISK_RESERVE_DIVISOR: u64 = 4;
 
 /// The folder of a node's model files. Each node has its own subfolder in `models_dir`, because a store deletes the
 /// files that its node does not need.
@@ -53,7 +53,7 @@ impl BlobStore {
         })?;
         let reserve_mib = log_mib
             .saturating_add(DISK_MARGIN_MIB)
-            .min(total_mib / SMALL_DISK_DIVISOR)
+            .min(total_mib / SMALL_DISK_RESERVE_DIVISOR)
             + disk::reserve_mib(total_mib);
         Self::with_reserve(dir, reserve_mib.saturating_add(extra_mib))
     }

@@ -15,7 +15,7 @@ pub(super) const PIECE_LIST_SUFFIX: &str = ".pieces";
 
 /// A partial file that is written by offset. Nobody else fetches the file while this exists. All methods block on disk
 /// I/O.
-pub struct SparseBlob {
+pub struct RandomAccessBlobWriter {
     store: BlobStore,
     hash: Hash,
     file: File,
@@ -24,7 +24,11 @@ pub struct SparseBlob {
 
 impl BlobStore {
     /// Waits for other fetches of a file, and opens what they left. `None` if the file is complete.
-    pub async fn open_sparse(&self, hash: Hash, bytes: u64) -> io::Result<Option<SparseBlob>> {
+    pub async fn open_sparse(
+        &self,
+        hash: Hash,
+        bytes: u64,
+    ) -> io::Result<Option<RandomAccessBlobWriter>> {
         let fetch_guard = self.fetch_lock(&hash).lock_owned().await;
         let store = self.clone();
         blocking_io(move || {
@@ -43,7 +47,7 @@ impl BlobStore {
             if file.metadata()?.len() > bytes {
                 file.set_len(bytes)?;
             }
-            Ok(Some(SparseBlob {
+            Ok(Some(RandomAccessBlobWriter {
                 store,
                 hash,
                 file,
@@ -59,7 +63,7 @@ impl BlobStore {
     }
 }
 
-impl SparseBlob {
+impl RandomAccessBlobWriter {
     pub fn read(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         self.file.read_exact_at(buffer, offset)
     }

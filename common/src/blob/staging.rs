@@ -56,7 +56,7 @@ impl BlobStore {
     /// Copies and hashes the files that the store lacks, and encrypts them if there is a key. Before the first
     /// byte, `admit` gets their size, and may refuse.
     ///
-    /// Blocks on disk I/O. Only one call may run at a time, and the caller must have a [`super::SweepBlocker`].
+    /// Blocks on disk I/O. Only one call may run at a time, and the caller must have a [`super::BlobSweepPauseGuard`].
     pub fn stage(
         &self,
         paths: &[PathBuf],

@@ -1,6 +1,6 @@
 //! Garbage collection: removes files that nobody needs any more, but never one that is being added or read.
 //!
-//! Whoever adds files before they are registered as needed has a [`SweepBlocker`] meanwhile. A sweep first lists the
+//! Whoever adds files before they are registered as needed has a [`BlobSweepPauseGuard`] meanwhile. A sweep first lists the
 //! existing files and only then asks which are needed, so files that are added during a sweep are safe.
 
 use std::io;
@@ -14,11 +14,11 @@ use crate::id::Hash;
 
 /// No file is removed while this exists.
 #[derive(Debug)]
-pub struct SweepBlocker {
+pub struct BlobSweepPauseGuard {
     _read_guard: OwnedRwLockReadGuard<()>,
 }
 
-/// The files that were in a store when a sweep began. Nobody gets a [`SweepBlocker`] while it exists.
+/// The files that were in a store when a sweep began. Nobody gets a [`BlobSweepPauseGuard`] while it exists.
 #[derive(Debug)]
 pub struct BlobSweep {
     store: BlobStore,
@@ -28,15 +28,15 @@ pub struct BlobSweep {
 
 /// What a sweep removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct SweepStats {
+pub struct BlobSweepStats {
     pub files: u64,
     pub bytes: u64,
 }
 
 impl BlobStore {
     /// Keeps every file until the returned guard is dropped.
-    pub async fn block_sweeps(&self) -> SweepBlocker {
-        SweepBlocker {
+    pub async fn block_sweeps(&self) -> BlobSweepPauseGuard {
+        BlobSweepPauseGuard {
             _read_guard: self.0.sweep_lock.clone().read_owned().await,
         }
     }
@@ -74,8 +74,8 @@ pub(super) const PARTIAL_SUFFIX: &str = ".partial";
 
 impl BlobSweep {
     /// Removes every file of the sweep that is not `needed`. Blocks on disk I/O.
-    pub fn keep_only(self, needed: impl Fn(&Hash) -> bool) -> io::Result<SweepStats> {
-        let mut removed = SweepStats::default();
+    pub fn keep_only(self, needed: impl Fn(&Hash) -> bool) -> io::Result<BlobSweepStats> {
+        let mut removed = BlobSweepStats::default();
         for hash in self.hashes.iter().filter(|hash| !needed(hash)) {
             for path in [
                 self.store.path(hash),
@@ -121,7 +121,7 @@ mod tests {
         let sweep = store.start_sweep().unwrap().unwrap();
         let late = store.add_bytes(b"came during the sweep").unwrap();
         let removed = sweep.keep_only(|hash| *hash == kept).unwrap();
-        assert_eq!(removed, SweepStats { files: 2, bytes: 5 });
+        assert_eq!(removed, BlobSweepStats { files: 2, bytes: 5 });
         assert!(
             store.has(&kept)
                 && store.has(&late)

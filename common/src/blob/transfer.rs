@@ -18,7 +18,7 @@ use super::{BlobStore, IO_PIECE_BYTES, digest_to_hash, hash_reader};
 use crate::id::Hash;
 use crate::manifest;
 use crate::quic::{self, PeerConnection, StreamReceiver, StreamSender};
-use crate::read_at::SequentialReader;
+use crate::read_at::SequentialFileReader;
 use crate::tasks;
 use crate::tasks::spawn_blocking;
 use crate::wire;
@@ -26,13 +26,13 @@ use crate::wire::handshake::StreamKind;
 use crate::wire::peer::{BlobRequest, BlobResponse};
 
 /// The longest time without any progress. It covers a busy disk, or the wait for a send permit.
-const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+const BLOB_TRANSFER_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pieces between the network and the disk: enough to keep both busy.
-const MAX_PIECES_IN_FLIGHT: usize = 4;
+const BLOB_PIECE_QUEUE_CAPACITY: usize = 4;
 /// Lower than the connection's other streams: a model may take a minute, a token must not.
 const BLOB_STREAM_PRIORITY: i32 = -1;
 /// A file that is sent to many peers is checked only once in this time.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
+const SERVED_BLOB_REVERIFY_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Why a file could not be fetched.
 #[derive(Debug, thiserror::Error)]
@@ -83,7 +83,7 @@ pub async fn fetch(
     let mut received_bytes = writer.bytes;
     progress(received_bytes);
 
-    let (pieces, queue) = mpsc::channel::<Bytes>(MAX_PIECES_IN_FLIGHT);
+    let (pieces, queue) = mpsc::channel::<Bytes>(BLOB_PIECE_QUEUE_CAPACITY);
     let target = store.clone();
     let write_task = spawn_blocking(move || writer.write_pieces(queue, &target));
     // If everything has arrived and only the check is missing, there is nothing to request.
@@ -147,7 +147,7 @@ async fn receive(
             })?;
         Ok::<_, String>((response, rx))
     };
-    let (response, rx) = match timeout(STALL_TIMEOUT, request).await {
+    let (response, rx) = match timeout(BLOB_TRANSFER_STALL_TIMEOUT, request).await {
         Ok(result) => result.map_err(interrupted)?,
         Err(_) => return Err(interrupted("no answer".into())),
     };
@@ -170,7 +170,7 @@ async fn receive(
         while remaining > 0 && piece.len() < IO_PIECE_BYTES {
             piece.reserve(IO_PIECE_BYTES - piece.len());
             let mut limited = (&mut stream).take(remaining);
-            match timeout(STALL_TIMEOUT, limited.read_buf(&mut piece)).await {
+            match timeout(BLOB_TRANSFER_STALL_TIMEOUT, limited.read_buf(&mut piece)).await {
                 Ok(Ok(0)) => failed = Some("the stream ended".to_owned()),
                 Ok(Ok(count)) => remaining -= count as u64,
                 Ok(Err(error)) => failed = Some(error.to_string()),
@@ -287,7 +287,7 @@ async fn handle_request(
     tx: StreamSender,
     mut rx: StreamReceiver,
 ) -> anyhow::Result<()> {
-    let request: BlobRequest = timeout(STALL_TIMEOUT, rx.expect()).await??;
+    let request: BlobRequest = timeout(BLOB_TRANSFER_STALL_TIMEOUT, rx.expect()).await??;
     let store = if stores[1].has(&request.hash) {
         stores[1]
     } else {
@@ -299,8 +299,8 @@ async fn handle_request(
     // The peer checks what it receives, but does not report back, so this node verifies its own copy. A check before
     // sending would make the peer wait too long, and one in this task would delay a shutdown.
     let store = store.clone();
-    tokio::spawn(tasks::job("file-check", async move {
-        if let Err(error) = store.verify(hash, RECHECK_INTERVAL).await {
+    tokio::spawn(tasks::reporting_panic("file-check", async move {
+        if let Err(error) = store.verify(hash, SERVED_BLOB_REVERIFY_INTERVAL).await {
             log::debug!(hash:%, error:%; "cannot check a file that was requested");
         }
     }));
@@ -321,7 +321,7 @@ async fn send(
         .expect("the semaphore is never closed");
     let source = store.clone();
     let opened = blocking_io(move || {
-        let file = SequentialReader::new(source.reader(&request.hash)?, request.offset)?;
+        let file = SequentialFileReader::new(source.reader(&request.hash)?, request.offset)?;
         let bytes = file.length;
         Ok((file, bytes))
     })
@@ -349,7 +349,7 @@ async fn send(
 
 async fn send_rest(
     tx: &mut StreamSender,
-    mut file: SequentialReader,
+    mut file: SequentialFileReader,
     bytes_per_s: Option<u64>,
 ) -> anyhow::Result<()> {
     loop {
@@ -370,8 +370,12 @@ async fn send_rest(
             started + Duration::from_secs_f64(piece.len() as f64 / bytes_per_s as f64)
         });
         // A piece may leave in parts as the peer's window allows. On any usable link, the whole piece takes less than
-        // `STALL_TIMEOUT`.
-        timeout(STALL_TIMEOUT, tx.get_mut().write_chunk(piece.into())).await??;
+        // `BLOB_TRANSFER_STALL_TIMEOUT`.
+        timeout(
+            BLOB_TRANSFER_STALL_TIMEOUT,
+            tx.get_mut().write_chunk(piece.into()),
+        )
+        .await??;
         if let Some(due) = due {
             tokio::time::sleep_until(due).await;
         }

@@ -17,12 +17,12 @@ use crate::id::GpuId;
 pub const MAX_GPUS_PER_SERVER: usize = 64;
 
 /// The longest reason in bytes, so that 64 GPUs fit into a report.
-pub const MAX_REASON_BYTES: usize = 240;
+pub const MAX_GPU_HEALTH_REASON_BYTES: usize = 240;
 
 /// Truncates a reason to the length that a report allows.
 pub fn truncate_reason(mut text: String) -> String {
-    if text.len() > MAX_REASON_BYTES {
-        let end = (0..=MAX_REASON_BYTES)
+    if text.len() > MAX_GPU_HEALTH_REASON_BYTES {
+        let end = (0..=MAX_GPU_HEALTH_REASON_BYTES)
             .rev()
             .find(|end| text.is_char_boundary(*end))
             .unwrap_or(0);
@@ -133,7 +133,7 @@ impl fmt::Display for RequiredRepair {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "common.health.gpu.Mode")]
-pub enum GpuHealthMode {
+pub enum UnhealthyGpuPolicy {
     /// It is only reported.
     Observe,
     /// It gets no work, and operators are told how to repair it.
@@ -188,7 +188,7 @@ pub struct GpuRepairOrder {
 /// How a repair ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum RepairOutcome {
+pub enum GpuRepairOutcome {
     /// It was carried out, and its GPUs are healthy.
     Done,
     /// It was not carried out, or did not help.
@@ -201,7 +201,7 @@ pub enum RepairOutcome {
     Late,
 }
 
-impl RepairOutcome {
+impl GpuRepairOutcome {
     pub const ALL: [Self; 5] = [
         Self::Done,
         Self::Failed,
@@ -221,7 +221,7 @@ impl RepairOutcome {
     }
 }
 
-impl fmt::Display for RepairOutcome {
+impl fmt::Display for GpuRepairOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.as_str())
     }
@@ -231,7 +231,7 @@ impl fmt::Display for RepairOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GpuRepairReport {
     pub id: u64,
-    pub outcome: RepairOutcome,
+    pub outcome: GpuRepairOutcome,
     /// What went wrong, for people; empty if nothing did.
     pub reason: String,
 }
@@ -313,7 +313,7 @@ impl GpuStatus {
 /// The health of all GPUs of a server.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ServerGpuHealth {
-    pub mode: GpuHealthMode,
+    pub mode: UnhealthyGpuPolicy,
     /// Why the server as a whole is faulty; empty if it is not.
     pub fault: String,
     /// Identifies the server's current boot. If a GPU was cordoned during an earlier boot, it has been reset since.
@@ -327,7 +327,7 @@ pub struct ServerGpuHealth {
 impl ServerGpuHealth {
     /// Why the server must get no work at all; `None` if it may.
     pub fn blocking_fault(&self) -> Option<&str> {
-        (self.mode != GpuHealthMode::Observe && !self.fault.is_empty())
+        (self.mode != UnhealthyGpuPolicy::Observe && !self.fault.is_empty())
             .then_some(self.fault.as_str())
     }
 
@@ -386,15 +386,15 @@ mod tests {
             ..ServerGpuHealth::default()
         };
         assert_eq!(health.blocking_fault(), Some("2 GPUs of 4"));
-        health.mode = GpuHealthMode::Observe;
+        health.mode = UnhealthyGpuPolicy::Observe;
         assert_eq!(health.blocking_fault(), None);
     }
 
     #[test]
     fn a_long_reason_is_truncated_between_characters() {
-        let cut = truncate_reason("ä".repeat(MAX_REASON_BYTES));
+        let cut = truncate_reason("ä".repeat(MAX_GPU_HEALTH_REASON_BYTES));
         assert!(
-            cut.len() <= MAX_REASON_BYTES && cut.chars().all(|c| c == 'ä'),
+            cut.len() <= MAX_GPU_HEALTH_REASON_BYTES && cut.chars().all(|c| c == 'ä'),
             "{cut}"
         );
         assert_eq!(truncate_reason("short".into()), "short");

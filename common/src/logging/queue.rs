@@ -7,7 +7,7 @@ use std::time::Duration;
 /// Bytes of text that may wait: about 25,000 usual lines.
 const MAX_QUEUED_LOG_BYTES: usize = 4 << 20;
 /// An entry counts as at least this much, so that empty lines have a limit too.
-const MIN_LOG_ENTRY_BYTES: usize = 128;
+const MIN_LOG_ENTRY_COST_BYTES: usize = 128;
 
 pub struct LogQueue<T> {
     state: Mutex<LogQueueState<T>>,
@@ -16,7 +16,7 @@ pub struct LogQueue<T> {
 }
 
 struct LogQueueState<T> {
-    entries: VecDeque<QueuedEntry<T>>,
+    entries: VecDeque<SizedLogQueueEntry<T>>,
     /// Includes the entry that is being written.
     bytes: usize,
     dropped: u64,
@@ -25,7 +25,7 @@ struct LogQueueState<T> {
     is_stalled: bool,
 }
 
-struct QueuedEntry<T> {
+struct SizedLogQueueEntry<T> {
     entry: T,
     /// What the entry counts towards the queue's limit.
     bytes: usize,
@@ -48,14 +48,14 @@ impl<T> LogQueue<T> {
 
     /// Never waits for the writer.
     pub fn push(&self, entry: T, bytes: usize) {
-        let bytes = bytes.max(MIN_LOG_ENTRY_BYTES);
+        let bytes = bytes.max(MIN_LOG_ENTRY_COST_BYTES);
         let mut state = self.state();
         if state.bytes + bytes > MAX_QUEUED_LOG_BYTES {
             state.dropped += 1;
             return;
         }
         state.bytes += bytes;
-        state.entries.push_back(QueuedEntry { entry, bytes });
+        state.entries.push_back(SizedLogQueueEntry { entry, bytes });
         drop(state);
         self.not_empty.notify_one();
     }
@@ -67,7 +67,8 @@ impl<T> LogQueue<T> {
             .not_empty
             .wait_while(self.state(), |state| state.entries.is_empty())
             .unwrap_or_else(PoisonError::into_inner);
-        let QueuedEntry { entry, bytes } = state.entries.pop_front().expect("it is not empty");
+        let SizedLogQueueEntry { entry, bytes } =
+            state.entries.pop_front().expect("it is not empty");
         drop(state);
         write(entry);
 

@@ -13,11 +13,11 @@ use tokio::runtime::{Builder, Handle, Runtime};
 
 const BULK_CONNECTION_ID_PREFIX: &[u8] = b"bulk";
 /// Bulk transfers encrypt and send on a quarter of the cores, up to this many threads.
-const MAX_BULK_THREADS: usize = 8;
+const MAX_BULK_TRANSFER_THREADS: usize = 8;
 /// The most time that packets should spend in queues.
-const TARGET_QUEUE_DELAY: Duration = Duration::from_millis(5);
+const BULK_TARGET_PACKET_DELAY: Duration = Duration::from_millis(5);
 /// How often the window is adjusted, unless a round trip takes longer.
-const WINDOW_ADJUST_INTERVAL: Duration = Duration::from_millis(20);
+const SEND_WINDOW_ADJUST_INTERVAL: Duration = Duration::from_millis(20);
 /// Limits of unacknowledged bytes. The lower one keeps a transfer going on a link that others fill.
 const MIN_SEND_WINDOW_BYTES: u64 = 16 << 10;
 const MAX_SEND_WINDOW_BYTES: u64 = 16 << 20;
@@ -27,7 +27,7 @@ pub fn runtime() -> &'static Handle {
     static BULK_RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Builder::new_multi_thread()
-            .worker_threads((cores / 4).clamp(1, MAX_BULK_THREADS))
+            .worker_threads((cores / 4).clamp(1, MAX_BULK_TRANSFER_THREADS))
             .thread_name("bulk")
             .on_thread_start(crate::priority::lower)
             .enable_all()
@@ -58,7 +58,7 @@ pub(super) async fn adjust_send_window(connection: quinn::Connection) {
     let mut sent_bytes = 0;
     while connection.close_reason().is_none() {
         connection.set_send_window(window);
-        tokio::time::sleep(connection.rtt().max(WINDOW_ADJUST_INTERVAL)).await;
+        tokio::time::sleep(connection.rtt().max(SEND_WINDOW_ADJUST_INTERVAL)).await;
 
         let stats = connection.stats();
         min_rtt = min_rtt.min(stats.path.rtt);
@@ -70,9 +70,9 @@ pub(super) async fn adjust_send_window(connection: quinn::Connection) {
     }
 }
 
-/// The window with which a round trip would take `TARGET_QUEUE_DELAY` longer than the shortest one.
+/// The window with which a round trip would take `BULK_TARGET_PACKET_DELAY` longer than the shortest one.
 fn next_window(window: u64, min_rtt: Duration, rtt: Duration) -> u64 {
-    let factor = (min_rtt + TARGET_QUEUE_DELAY).div_duration_f64(rtt);
+    let factor = (min_rtt + BULK_TARGET_PACKET_DELAY).div_duration_f64(rtt);
     ((window as f64 * factor.clamp(0.5, 2.0)) as u64)
         .clamp(MIN_SEND_WINDOW_BYTES, MAX_SEND_WINDOW_BYTES)
 }
@@ -89,7 +89,7 @@ mod tests {
             for first in [MIN_SEND_WINDOW_BYTES, MAX_SEND_WINDOW_BYTES] {
                 let window = (0..50).fold(first, |now, _| next_window(now, base, rtt(now)));
                 let queued = rtt(window) - base;
-                assert!(queued > Duration::ZERO && queued < 2 * TARGET_QUEUE_DELAY);
+                assert!(queued > Duration::ZERO && queued < 2 * BULK_TARGET_PACKET_DELAY);
             }
         }
     }

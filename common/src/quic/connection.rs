@@ -34,9 +34,9 @@ static NEXT_CONNECTION_ID: AtomicUsize = AtomicUsize::new(0);
 /// A connection to a node whose identity was checked. Cheap to clone; it closes when the last clone
 /// and the last stream are dropped.
 #[derive(Clone)]
-pub struct PeerConnection(pub(super) Arc<ConnectionShared>);
+pub struct PeerConnection(pub(super) Arc<QuicConnectionShared>);
 
-pub(super) struct ConnectionShared {
+pub(super) struct QuicConnectionShared {
     pub(super) quinn: quinn::Connection,
     pub(super) peer: NodeIdentity,
     id: usize,
@@ -56,7 +56,7 @@ struct StreamWithFirstFrame<S> {
 
 /// Whether both ends write to a stream, or only its opener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum StreamDirection {
+enum QuicStreamDirectionality {
     Bidirectional,
     Unidirectional,
 }
@@ -86,7 +86,7 @@ impl PeerConnection {
     ) -> Self {
         let pending_bi = Mutex::default();
         let pending_uni = Mutex::default();
-        let shared = Arc::new(ConnectionShared {
+        let shared = Arc::new(QuicConnectionShared {
             quinn,
             peer,
             id: NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed),
@@ -97,7 +97,7 @@ impl PeerConnection {
             pending_uni,
         });
         let rtt_watch = round_trips::close_if_above(Arc::downgrade(&shared), round_trips::MAX_RTT);
-        tokio::spawn(tasks::job("round-trips", rtt_watch));
+        tokio::spawn(tasks::reporting_panic("round-trips", rtt_watch));
         Self(shared)
     }
 
@@ -126,7 +126,7 @@ impl PeerConnection {
         &self,
         stream_kind: StreamKind,
     ) -> Result<(StreamSender, StreamReceiver), Error> {
-        self.check_may_open(stream_kind, StreamDirection::Bidirectional)?;
+        self.check_may_open(stream_kind, QuicStreamDirectionality::Bidirectional)?;
         let (tx, rx) = timeout(OPEN_STREAM_TIMEOUT, self.0.quinn.open_bi())
             .await
             .map_err(|_| Error::Busy)?
@@ -146,7 +146,7 @@ impl PeerConnection {
 
     /// Opens a stream that only this side writes to. Waits while the peer allows no more streams.
     pub async fn open_uni(&self, stream_kind: StreamKind) -> Result<StreamSender, Error> {
-        self.check_may_open(stream_kind, StreamDirection::Unidirectional)?;
+        self.check_may_open(stream_kind, QuicStreamDirectionality::Unidirectional)?;
         let tx = timeout(OPEN_STREAM_TIMEOUT, self.0.quinn.open_uni())
             .await
             .map_err(|_| Error::Busy)?
@@ -161,7 +161,7 @@ impl PeerConnection {
     fn check_may_open(
         &self,
         stream_kind: StreamKind,
-        direction: StreamDirection,
+        direction: QuicStreamDirectionality,
     ) -> Result<(), Error> {
         let allowed =
             allowed_direction(self.0.own_role, self.0.peer.role, stream_kind) == Some(direction);
@@ -188,7 +188,7 @@ impl PeerConnection {
             };
             if let Some(arrived) = arrived
                 && let Some(((tx, rx), stream_kind)) =
-                    self.check_incoming(arrived, StreamDirection::Bidirectional)?
+                    self.check_incoming(arrived, QuicStreamDirectionality::Bidirectional)?
             {
                 return Ok((stream_kind, tx, rx));
             }
@@ -207,7 +207,7 @@ impl PeerConnection {
             };
             if let Some(arrived) = arrived
                 && let Some((rx, stream_kind)) =
-                    self.check_incoming(arrived, StreamDirection::Unidirectional)?
+                    self.check_incoming(arrived, QuicStreamDirectionality::Unidirectional)?
             {
                 return Ok((stream_kind, rx));
             }
@@ -221,7 +221,7 @@ impl PeerConnection {
             stream,
             first_frame,
         }: StreamWithFirstFrame<S>,
-        direction: StreamDirection,
+        direction: QuicStreamDirectionality,
     ) -> Result<Option<(S, StreamKind)>, Error> {
         match first_frame {
             Some(Ok(stream_kind))
@@ -332,7 +332,7 @@ fn read_first_frame<S: IncomingStream>(
             first_frame: Some(first_frame),
         });
     }
-    pending.spawn(tasks::job("first-frame", async move {
+    pending.spawn(tasks::reporting_panic("first-frame", async move {
         let first_frame = timeout(
             FIRST_FRAME_TIMEOUT,
             stream.receiver().expect::<StreamKind>(),
@@ -352,13 +352,15 @@ fn allowed_direction(
     opener: NodeRole,
     other: NodeRole,
     stream_kind: StreamKind,
-) -> Option<StreamDirection> {
+) -> Option<QuicStreamDirectionality> {
     use NodeRole::{Agent, Controller};
     match (opener, other, stream_kind) {
         (Agent, Controller, StreamKind::Session | StreamKind::Blob | StreamKind::ModelKey) => {
-            Some(StreamDirection::Bidirectional)
+            Some(QuicStreamDirectionality::Bidirectional)
         }
-        (Agent, Controller | Agent, StreamKind::Pieces) => Some(StreamDirection::Bidirectional),
+        (Agent, Controller | Agent, StreamKind::Pieces) => {
+            Some(QuicStreamDirectionality::Bidirectional)
+        }
         (
             Controller,
             Agent,
@@ -380,12 +382,12 @@ fn allowed_direction(
             | StreamKind::Reading
             | StreamKind::Members
             | StreamKind::Report,
-        ) => Some(StreamDirection::Bidirectional),
+        ) => Some(QuicStreamDirectionality::Bidirectional),
         (
             Controller,
             Controller,
             StreamKind::RaftUrgent | StreamKind::RaftBulk | StreamKind::Propose,
-        ) => Some(StreamDirection::Unidirectional),
+        ) => Some(QuicStreamDirectionality::Unidirectional),
         _ => None,
     }
 }

@@ -33,14 +33,14 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// hundred nodes; if too many connect at once, the rest is refused and retries.
 const MAX_CONCURRENT_HANDSHAKES: usize = 64;
 /// The most connections that wait for `accept`.
-const ACCEPT_BACKLOG: usize = 16;
+const QUIC_ACCEPT_QUEUE_CAPACITY: usize = 16;
 /// How long to wait for a refusal to reach the peer before the connection is closed.
 const REFUSAL_SEND_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for the last packets when an endpoint closes.
 const ENDPOINT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest reason that is sent or logged. It must fit into `HandshakeResponse`, and a peer's text may be
 /// long.
-const MAX_REASON_CHARS: usize = 200;
+const MAX_HANDSHAKE_REASON_CHARS: usize = 200;
 /// QUIC requires a server name. It is never sent; the identity in the certificate is checked
 /// instead.
 const PLACEHOLDER_SERVER_NAME: &str = "izar.invalid";
@@ -50,9 +50,9 @@ const PLACEHOLDER_SERVER_NAME: &str = "izar.invalid";
 /// When the last clone is dropped, no more connections are accepted. Existing ones stay open until
 /// they are dropped or `close` is called.
 #[derive(Clone)]
-pub struct QuicEndpoint(Arc<EndpointShared>);
+pub struct QuicEndpoint(Arc<QuicEndpointShared>);
 
-struct EndpointShared {
+struct QuicEndpointShared {
     ports: std::sync::Mutex<SourcePortPool>,
     tls: NodeTls,
     local_addr: SocketAddr,
@@ -62,7 +62,7 @@ struct EndpointShared {
     accept_task: AbortHandle,
 }
 
-impl Drop for EndpointShared {
+impl Drop for QuicEndpointShared {
     fn drop(&mut self) {
         self.accept_task.abort();
     }
@@ -102,20 +102,20 @@ impl QuicEndpoint {
             .with_context(|| format!("use the UDP address {addr}"))?;
         let local_addr = quinn.local_addr().context("ask for the bound address")?;
         let refusals = Arc::new(PeerRefusalLog::default());
-        let (accept_sender, accept_queue) = mpsc::channel(ACCEPT_BACKLOG);
+        let (accept_sender, accept_queue) = mpsc::channel(QUIC_ACCEPT_QUEUE_CAPACITY);
         let acceptor = ConnectionAcceptor {
             own_identity: tls.identity().clone(),
             between_agents,
             refusals: refusals.clone(),
             registry: registry.clone(),
         };
-        let accept_task = tokio::spawn(tasks::vital_until_done(
+        let accept_task = tokio::spawn(tasks::process_critical_until_done(
             "quic-listener",
             accept_loop(quinn.clone(), Arc::new(acceptor), accept_sender),
         ))
         .abort_handle();
         let accept_queue = Mutex::new(accept_queue);
-        Ok(Self(Arc::new(EndpointShared {
+        Ok(Self(Arc::new(QuicEndpointShared {
             ports: SourcePortPool::new(quinn, settings::endpoint(tls)).into(),
             tls: tls.clone(),
             local_addr,
@@ -332,7 +332,7 @@ pub(super) fn describe_close(error: &ConnectionError) -> String {
 }
 
 fn truncate_reason(text: &str) -> String {
-    text.chars().take(MAX_REASON_CHARS).collect()
+    text.chars().take(MAX_HANDSHAKE_REASON_CHARS).collect()
 }
 
 /// Handles each incoming connection in its own task, so that slow peers delay nobody.
@@ -359,7 +359,7 @@ async fn accept_loop(
             let _ = incoming.retry();
             continue;
         }
-        tokio::spawn(tasks::job(
+        tokio::spawn(tasks::reporting_panic(
             "handshake",
             acceptor
                 .clone()
@@ -473,7 +473,7 @@ impl ConnectionAcceptor {
                     .map_err(|error| HandshakeFailure::Gone(error.to_string()))?;
                 super::finish(&mut tx);
                 if is_bulk {
-                    bulk::runtime().spawn(tasks::job(
+                    bulk::runtime().spawn(tasks::reporting_panic(
                         "bulk-pacing",
                         bulk::adjust_send_window(quinn.clone()),
                     ));

@@ -19,22 +19,22 @@ use super::settings;
 
 /// After this time without a response, the next dial uses another port. It is shorter than a dial's timeout, and long
 /// enough for two retransmissions.
-const PORT_SWITCH_TIMEOUT: Duration = Duration::from_millis(1_500);
+const DIAL_PORT_SWITCH_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The port choice for an address expires if it is not dialled for this long. Linux forgets a flow by then.
-const PORT_CHOICE_TTL: Duration = Duration::from_secs(180);
+const DIAL_SOURCE_PORT_TTL: Duration = Duration::from_secs(180);
 /// The most ephemeral ports, each with a descriptor and up to 3 MiB of buffers. That is several for each controller of
 /// a site. Further dials use the listening port.
-const MAX_EPHEMERAL_PORTS: usize = 32;
+const MAX_OPEN_EPHEMERAL_PORTS: usize = 32;
 /// The most addresses that are remembered. Further ones are dialled from the listening port.
-const MAX_TRACKED_ADDRESSES: usize = 256;
+const MAX_REMEMBERED_DIAL_ADDRESSES: usize = 256;
 
 /// A socket that can dial.
-pub(super) type SourcePort = Arc<quinn::Endpoint>;
+pub(super) type QuicDialEndpoint = Arc<quinn::Endpoint>;
 
 /// The listening port of an endpoint, and the ephemeral ones, which accept no connections.
 pub(super) struct SourcePortPool {
-    listening: SourcePort,
-    ephemeral: Vec<SourcePort>,
+    listening: QuicDialEndpoint,
+    ephemeral: Vec<QuicDialEndpoint>,
     /// The addresses that have not responded yet, or have responded on an ephemeral port.
     choices: BTreeMap<SocketAddr, SourcePortChoice>,
     config: quinn::EndpointConfig,
@@ -44,7 +44,7 @@ pub(super) struct SourcePortPool {
 }
 
 struct SourcePortChoice {
-    port: SourcePort,
+    port: QuicDialEndpoint,
     /// The first dial from this port since the last response.
     silent_since: Option<Instant>,
     last_dial: Instant,
@@ -63,19 +63,19 @@ impl SourcePortPool {
     }
 
     /// Returns the port for a dial that starts now.
-    pub(super) fn choose(&mut self, peer: SocketAddr, now: Instant) -> SourcePort {
+    pub(super) fn choose(&mut self, peer: SocketAddr, now: Instant) -> QuicDialEndpoint {
         self.release_unused(now);
 
         let (port, silent_since) = match self.choices.remove(&peer) {
             None => (self.listening.clone(), now),
             Some(choice) => match choice.silent_since {
-                Some(since) if now - since >= PORT_SWITCH_TIMEOUT => {
+                Some(since) if now - since >= DIAL_PORT_SWITCH_TIMEOUT => {
                     (self.alternative_to(&choice.port), now)
                 }
                 since => (choice.port, since.unwrap_or(now)),
             },
         };
-        if self.choices.len() < MAX_TRACKED_ADDRESSES {
+        if self.choices.len() < MAX_REMEMBERED_DIAL_ADDRESSES {
             let choice = SourcePortChoice {
                 port: port.clone(),
                 silent_since: Some(silent_since),
@@ -87,7 +87,7 @@ impl SourcePortPool {
     }
 
     /// Records that a dial from this port got a response, even if that was a refusal.
-    pub(super) fn record_response(&mut self, peer: SocketAddr, port: SourcePort) {
+    pub(super) fn record_response(&mut self, peer: SocketAddr, port: QuicDialEndpoint) {
         if Arc::ptr_eq(&port, &self.listening) {
             self.choices.remove(&peer);
         } else if let Some(choice) = self.choices.get_mut(&peer) {
@@ -97,7 +97,7 @@ impl SourcePortPool {
     }
 
     /// Returns all ports, for the caller to close. No more are opened.
-    pub(super) fn stop(&mut self) -> Vec<SourcePort> {
+    pub(super) fn stop(&mut self) -> Vec<QuicDialEndpoint> {
         self.is_closed = true;
         let mut ports = self.ephemeral.clone();
         ports.push(self.listening.clone());
@@ -106,13 +106,13 @@ impl SourcePortPool {
 
     fn release_unused(&mut self, now: Instant) {
         self.choices
-            .retain(|_, choice| now - choice.last_dial < PORT_CHOICE_TTL);
+            .retain(|_, choice| now - choice.last_dial < DIAL_SOURCE_PORT_TTL);
         self.ephemeral
             .retain(|port| Arc::strong_count(port) > 1 || port.open_connections() > 0);
     }
 
-    fn alternative_to(&mut self, silent: &SourcePort) -> SourcePort {
-        let may_open = !self.is_closed && self.ephemeral.len() < MAX_EPHEMERAL_PORTS;
+    fn alternative_to(&mut self, silent: &QuicDialEndpoint) -> QuicDialEndpoint {
+        let may_open = !self.is_closed && self.ephemeral.len() < MAX_OPEN_EPHEMERAL_PORTS;
         if may_open && Arc::ptr_eq(silent, &self.listening) {
             match self.open_ephemeral() {
                 Ok(port) => return port,
@@ -122,7 +122,7 @@ impl SourcePortPool {
         self.listening.clone()
     }
 
-    fn open_ephemeral(&mut self) -> std::io::Result<SourcePort> {
+    fn open_ephemeral(&mut self) -> std::io::Result<QuicDialEndpoint> {
         // Firewalls know this node by the address that it listens on.
         let mut address = self.listening.local_addr()?;
         address.set_port(0);
@@ -157,9 +157,9 @@ mod tests {
         let start = Instant::now();
         let mut chosen = Vec::new();
         for turn in 0..4 {
-            let now = start + PORT_SWITCH_TIMEOUT * turn;
+            let now = start + DIAL_PORT_SWITCH_TIMEOUT * turn;
             let port = ports.choose(address(1), now);
-            let concurrent = ports.choose(address(1), now + PORT_SWITCH_TIMEOUT / 2);
+            let concurrent = ports.choose(address(1), now + DIAL_PORT_SWITCH_TIMEOUT / 2);
             assert!(Arc::ptr_eq(&port, &concurrent));
             assert_eq!(Arc::ptr_eq(&port, &ports.listening), turn % 2 == 0);
             assert_eq!(port.local_addr().unwrap().ip(), address(0).ip());
@@ -174,9 +174,9 @@ mod tests {
             let mut ports = ports();
             let start = Instant::now();
             let tried =
-                [start, start + PORT_SWITCH_TIMEOUT].map(|now| ports.choose(address(1), now));
+                [start, start + DIAL_PORT_SWITCH_TIMEOUT].map(|now| ports.choose(address(1), now));
             ports.record_response(address(1), tried[turn].clone());
-            let later = ports.choose(address(1), start + PORT_SWITCH_TIMEOUT * 10);
+            let later = ports.choose(address(1), start + DIAL_PORT_SWITCH_TIMEOUT * 10);
             assert!(Arc::ptr_eq(&later, &tried[turn]));
         }
     }
@@ -185,15 +185,18 @@ mod tests {
     async fn ports_and_addresses_are_limited_and_released() {
         let mut ports = ports();
         let start = Instant::now();
-        for now in [start, start + PORT_SWITCH_TIMEOUT] {
-            for peer in 0..=MAX_TRACKED_ADDRESSES {
+        for now in [start, start + DIAL_PORT_SWITCH_TIMEOUT] {
+            for peer in 0..=MAX_REMEMBERED_DIAL_ADDRESSES {
                 ports.choose(address(peer), now);
             }
         }
-        assert_eq!(ports.ephemeral.len(), MAX_EPHEMERAL_PORTS);
-        assert_eq!(ports.choices.len(), MAX_TRACKED_ADDRESSES);
+        assert_eq!(ports.ephemeral.len(), MAX_OPEN_EPHEMERAL_PORTS);
+        assert_eq!(ports.choices.len(), MAX_REMEMBERED_DIAL_ADDRESSES);
 
-        ports.choose(address(1), start + PORT_SWITCH_TIMEOUT + PORT_CHOICE_TTL);
+        ports.choose(
+            address(1),
+            start + DIAL_PORT_SWITCH_TIMEOUT + DIAL_SOURCE_PORT_TTL,
+        );
         assert_eq!((ports.ephemeral.len(), ports.choices.len()), (0, 1));
     }
 
@@ -203,7 +206,7 @@ mod tests {
         let start = Instant::now();
         ports.choose(address(1), start);
         ports.stop();
-        ports.choose(address(1), start + PORT_SWITCH_TIMEOUT);
+        ports.choose(address(1), start + DIAL_PORT_SWITCH_TIMEOUT);
         assert!(ports.ephemeral.is_empty());
     }
 }

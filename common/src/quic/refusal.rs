@@ -11,7 +11,7 @@ use crate::id::NodeId;
 /// How many reasons and addresses are remembered as logged. When the set is full it is cleared, so
 /// that a flood from many addresses writes a bounded number of lines and new problems are still
 /// logged.
-const MAX_LOGGED_REFUSALS: usize = 1024;
+const MAX_REFUSAL_LOG_DEDUP_ENTRIES: usize = 1024;
 
 /// Why a peer was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -103,7 +103,7 @@ impl PeerRefusalLog {
 
     fn is_new(&self, kind: PeerRefusalKind, from: IpAddr, node: Option<&NodeId>) -> bool {
         let mut logged = self.logged.lock().expect("no panic while the set is held");
-        if logged.len() >= MAX_LOGGED_REFUSALS {
+        if logged.len() >= MAX_REFUSAL_LOG_DEDUP_ENTRIES {
             logged.clear();
         }
         logged.insert(LoggedRefusal {
@@ -145,9 +145,9 @@ mod tests {
     #[test]
     fn the_memory_of_logged_refusals_is_bounded() {
         let refusals = PeerRefusalLog::default();
-        for i in 0..3 * MAX_LOGGED_REFUSALS as u32 {
+        for i in 0..3 * MAX_REFUSAL_LOG_DEDUP_ENTRIES as u32 {
             assert!(refusals.is_new(PeerRefusalKind::Slow, IpAddr::V4(i.into()), None));
         }
-        assert!(refusals.logged.lock().unwrap().len() <= MAX_LOGGED_REFUSALS);
+        assert!(refusals.logged.lock().unwrap().len() <= MAX_REFUSAL_LOG_DEDUP_ENTRIES);
     }
 }

@@ -2,14 +2,14 @@
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use super::connection::{ConnectionShared, PeerConnection};
+use super::connection::{PeerConnection, QuicConnectionShared};
 use crate::id::{NodeId, NodeRole};
 use crate::tls::NodeTls;
 
 /// All open connections of an endpoint, and the revocations to check them against.
 pub(super) struct ConnectionRegistry {
     tls: NodeTls,
-    connections: Mutex<Vec<Weak<ConnectionShared>>>,
+    connections: Mutex<Vec<Weak<QuicConnectionShared>>>,
 }
 
 impl ConnectionRegistry {

@@ -9,7 +9,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use super::close_code;
-use super::connection::ConnectionShared;
+use super::connection::QuicConnectionShared;
 
 /// The shortest idle timeout. A path that is really this slow could not keep a connection.
 pub(super) const MAX_RTT: Duration = Duration::from_secs(3);
@@ -18,7 +18,7 @@ const RTT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Closes the connection once its round-trip time exceeds `max_rtt`. Ends with the connection, and does not keep it
 /// open.
-pub(super) async fn close_if_above(connection: Weak<ConnectionShared>, max_rtt: Duration) {
+pub(super) async fn close_if_above(connection: Weak<QuicConnectionShared>, max_rtt: Duration) {
     loop {
         tokio::time::sleep(RTT_CHECK_INTERVAL).await;
         let open = connection.upgrade();

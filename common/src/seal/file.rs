@@ -21,7 +21,7 @@ const SEALED_FILE_HEADER_BYTES: usize = SEALED_FILE_MAGIC.len() + 16;
 /// Small enough to decrypt one for a single row of a table, large enough that system calls do not count.
 const PLAIN_CHUNK_BYTES: u64 = 32 << 10;
 const SEALED_CHUNK_BYTES: u64 = PLAIN_CHUNK_BYTES + GCM_TAG_BYTES as u64;
-const KEY_DERIVATION_LABEL: &str = "file";
+const FILE_KEY_DERIVATION_LABEL: &str = "file";
 
 /// A sealed file that is open for reading.
 #[derive(Debug)]
@@ -65,7 +65,7 @@ impl<W: Write> SealedFileWriter<W> {
         out.write_all(&header)?;
         Ok(Self {
             out,
-            key: key.cipher().stream_key(KEY_DERIVATION_LABEL, &header),
+            key: key.cipher().stream_key(FILE_KEY_DERIVATION_LABEL, &header),
             chunk: Vec::new(),
             chunk_index: 0,
         })
@@ -124,7 +124,7 @@ impl SealedFile {
             .length()?
             .saturating_sub(SEALED_FILE_HEADER_BYTES as u64);
         let sealed = Self {
-            key: key.cipher().stream_key(KEY_DERIVATION_LABEL, &header),
+            key: key.cipher().stream_key(FILE_KEY_DERIVATION_LABEL, &header),
             plain_bytes: stored
                 .saturating_sub(stored.div_ceil(SEALED_CHUNK_BYTES) * GCM_TAG_BYTES as u64),
             file,

@@ -17,7 +17,7 @@ use ring::{aead, hmac};
 use super::{GCM_TAG_BYTES, MasterKey, nonce_of};
 
 /// The most plain bytes in a chunk.
-pub const MAX_STREAM_CHUNK_BYTES: usize = 1 << 20;
+pub const MAX_SEALED_CHUNK_PLAINTEXT_BYTES: usize = 1 << 20;
 const LAST_CHUNK_FLAG: u32 = 1 << 31;
 
 /// Why a stream does not open. It is the inner error of an `io::Error`.
@@ -58,7 +58,7 @@ impl MasterKey {
         SealedStreamWriter {
             key: self.stream_key(purpose, header),
             chunk_index: 0,
-            plain: Vec::with_capacity(MAX_STREAM_CHUNK_BYTES),
+            plain: Vec::with_capacity(MAX_SEALED_CHUNK_PLAINTEXT_BYTES),
             out,
         }
     }
@@ -153,10 +153,12 @@ impl<W: Write> SealedStreamWriter<W> {
 
 impl<W: Write> Write for SealedStreamWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.plain.len() == MAX_STREAM_CHUNK_BYTES {
+        if self.plain.len() == MAX_SEALED_CHUNK_PLAINTEXT_BYTES {
             self.write_chunk(false)?;
         }
-        let count = bytes.len().min(MAX_STREAM_CHUNK_BYTES - self.plain.len());
+        let count = bytes
+            .len()
+            .min(MAX_SEALED_CHUNK_PLAINTEXT_BYTES - self.plain.len());
         self.plain.extend_from_slice(&bytes[..count]);
         Ok(count)
     }
@@ -187,7 +189,7 @@ impl<R: Read> SealedStreamReader<R> {
         let length = u32::from_be_bytes(length);
         let is_last = length & LAST_CHUNK_FLAG != 0;
         let length = (length & !LAST_CHUNK_FLAG) as usize;
-        if length > MAX_STREAM_CHUNK_BYTES {
+        if length > MAX_SEALED_CHUNK_PLAINTEXT_BYTES {
             return Err(SealedStreamError::Damaged(self.chunk_index).into());
         }
         let mut chunk = std::mem::take(&mut self.plain);
@@ -290,10 +292,10 @@ mod tests {
         for length in [
             0,
             1,
-            MAX_STREAM_CHUNK_BYTES - 1,
-            MAX_STREAM_CHUNK_BYTES,
-            MAX_STREAM_CHUNK_BYTES + 1,
-            3 * MAX_STREAM_CHUNK_BYTES,
+            MAX_SEALED_CHUNK_PLAINTEXT_BYTES - 1,
+            MAX_SEALED_CHUNK_PLAINTEXT_BYTES,
+            MAX_SEALED_CHUNK_PLAINTEXT_BYTES + 1,
+            3 * MAX_SEALED_CHUNK_PLAINTEXT_BYTES,
         ] {
             let plain: Vec<u8> = (0..length).map(|i| (i * 31 / 8) as u8).collect();
             assert!(open(&seal(&plain)).unwrap() == plain, "{length} bytes");
@@ -302,7 +304,7 @@ mod tests {
 
     #[test]
     fn swapped_repeated_missing_and_truncated_chunks_are_detected() {
-        let whole = chunks(&seal(&vec![5; 3 * MAX_STREAM_CHUNK_BYTES + 9]));
+        let whole = chunks(&seal(&vec![5; 3 * MAX_SEALED_CHUNK_PLAINTEXT_BYTES + 9]));
         let [a, b, c, d] = &whole[..] else {
             panic!("{} chunks", whole.len())
         };

@@ -22,7 +22,7 @@ use crate::seal::read_private;
 
 /// The shortest interval between checks. A replaced certificate takes effect soon, and many
 /// handshakes cost only one `stat` in this time.
-const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const CERTIFICATE_RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Files younger than this wait for the next check, because a certificate and its key are not
 /// written in one step.
 const MIN_RELOAD_FILE_AGE: Duration = Duration::from_secs(2);
@@ -32,10 +32,10 @@ pub(super) struct ReloadableFromFiles<T> {
     paths: Vec<PathBuf>,
     load: fn(&[PathBuf], Option<&T>) -> anyhow::Result<T>,
     value: ArcSwap<T>,
-    last_check: Mutex<LastFileCheck>,
+    last_check: Mutex<LastTlsReloadCheck>,
 }
 
-struct LastFileCheck {
+struct LastTlsReloadCheck {
     checked_at: Instant,
     /// The stamps of the files in use, or of those that failed to load.
     file_stamps: Vec<Option<FileStamp>>,
@@ -54,7 +54,7 @@ impl<T> ReloadableFromFiles<T> {
         paths: Vec<PathBuf>,
         load: fn(&[PathBuf], Option<&T>) -> anyhow::Result<T>,
     ) -> anyhow::Result<Self> {
-        let last_check = LastFileCheck {
+        let last_check = LastTlsReloadCheck {
             checked_at: Instant::now(),
             file_stamps: read_file_stamps(&paths),
         };
@@ -71,7 +71,7 @@ impl<T> ReloadableFromFiles<T> {
     pub(super) fn get(&self) -> Arc<T> {
         // If another thread is checking the files, the current value is good enough.
         if let Ok(mut last_check) = self.last_check.try_lock()
-            && last_check.checked_at.elapsed() >= RELOAD_CHECK_INTERVAL
+            && last_check.checked_at.elapsed() >= CERTIFICATE_RELOAD_CHECK_INTERVAL
         {
             last_check.checked_at = Instant::now();
             self.reload_if_changed(&mut last_check, MIN_RELOAD_FILE_AGE);
@@ -87,7 +87,7 @@ impl<T> ReloadableFromFiles<T> {
             .last_check
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        *last_check = LastFileCheck {
+        *last_check = LastTlsReloadCheck {
             checked_at: Instant::now(),
             file_stamps: read_file_stamps(&self.paths),
         };
@@ -110,7 +110,7 @@ impl<T> ReloadableFromFiles<T> {
         self.reload_if_changed(&mut self.last_check.lock().unwrap(), Duration::ZERO);
     }
 
-    fn reload_if_changed(&self, last_check: &mut LastFileCheck, min_age: Duration) {
+    fn reload_if_changed(&self, last_check: &mut LastTlsReloadCheck, min_age: Duration) {
         let stamps = read_file_stamps(&self.paths);
         let newest = stamps.iter().flatten().map(|stamp| stamp.modified).max();
         // A modification time in the future has no age, so such files are loaded at once.

@@ -13,7 +13,7 @@ use rcgen::{
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
-use crate::durable::{self, ReadPermission};
+use crate::durable::{self, NewFileReadAccess};
 use crate::id::{ClusterId, NodeIdentity};
 use crate::seal::{create_private, read_private};
 
@@ -28,7 +28,7 @@ const CA_COMMON_NAME_PREFIX: &str = "izar ca ";
 /// Creates a CA for a cluster: `ca.pem`, and `ca.key`, which only its owner may read. Never
 /// overwrites either.
 pub fn init(dir: &Path, cluster: &ClusterId) -> anyhow::Result<()> {
-    durable::create_folder(dir, ReadPermission::Any)
+    durable::create_folder(dir, NewFileReadAccess::Any)
         .with_context(|| format!("create the folder {}", dir.display()))?;
     let cert_path = dir.join("ca.pem");
     let key_path = dir.join("ca.key");
@@ -172,7 +172,7 @@ impl CertificateAuthority {
         let cert = params
             .signed_by(&key, &self.issuer)
             .context("sign a certificate")?;
-        durable::create_folder(out, ReadPermission::Any)
+        durable::create_folder(out, NewFileReadAccess::Any)
             .with_context(|| format!("create the folder {}", out.display()))?;
         // The key is written first. A daemon that checks the files in between finds that they do
         // not match, and checks again later.
@@ -196,9 +196,9 @@ fn cluster_of(pem: &str) -> Option<String> {
 fn replace_file(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     let is_key = path.extension().is_some_and(|extension| extension == "key");
     let permission = if is_key {
-        ReadPermission::Owner
+        NewFileReadAccess::Owner
     } else {
-        ReadPermission::Any
+        NewFileReadAccess::Any
     };
     durable::write(path, content, permission).with_context(|| format!("write {}", path.display()))
 }

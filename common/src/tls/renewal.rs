@@ -15,7 +15,7 @@ use crate::{clock, events};
 
 /// How often the expiry dates are checked, and how many days before expiry the warnings begin:
 /// renewal needs people, and people take holidays.
-const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+const CERTIFICATE_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const EXPIRY_WARNING_DAYS: i64 = 30;
 
 /// From this many days before expiry, the warning is an error.
@@ -77,7 +77,7 @@ impl DaemonCertificates {
                 }
             }
             tokio::select! {
-                () = tokio::time::sleep(EXPIRY_CHECK_INTERVAL) => {}
+                () = tokio::time::sleep(CERTIFICATE_EXPIRY_CHECK_INTERVAL) => {}
                 () = self.renewed.notified() => {}
             }
         }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{CertificateHolder, NodeTls, check_issued_by_ca, holder_of};
 use crate::clock;
-use crate::durable::{self, ReadPermission};
+use crate::durable::{self, NewFileReadAccess};
 use crate::id::{NodeId, NodeRole};
 use crate::tasks::spawn_blocking;
 
@@ -126,7 +126,7 @@ impl RevocationStore {
 
 fn write_list(file: &Path, revoked: &RevocationList) -> anyhow::Result<()> {
     let json = serde_json::to_vec(&revoked.iter().collect::<Vec<_>>())?;
-    Ok(durable::write(file, &json, ReadPermission::Any)?)
+    Ok(durable::write(file, &json, NewFileReadAccess::Any)?)
 }
 
 impl NodeTls {

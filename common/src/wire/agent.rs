@@ -11,13 +11,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::external::{ExternalEngineOffers, ExternalEngineSpec, MultiNodeGroup};
-use super::{Tagged, WireMessage, level};
+use super::{Extensible, WireMessage, level};
 use crate::chat::{JobEvent, MAX_SEALED_REQUEST_BYTES, WorkerJob};
 use crate::draft::DraftMethod;
 use crate::health::gpu::{GpuRepairOrder, GpuRestriction};
 use crate::health::{AgentReport, AssignmentGeneration, MachineStatus};
 use crate::id::{DeploymentId, Hash, NumericsId, TurnId, WorkerId};
-use crate::manifest::{Manifest, ManifestFile};
+use crate::manifest::{ManifestFile, ModelManifest};
 use crate::prefix::PrefixCacheSketch;
 use crate::seal::DataKey;
 use crate::tls::Revocation;
@@ -37,20 +37,20 @@ pub enum AgentToController {
     /// minute.
     Machine(MachineStatus),
     /// Sent after a report that names the worker, and again when it changes.
-    FellBack(Tagged<KernelFallbacks>),
+    FellBack(Extensible<KernelFallbacks>),
     /// Sent once it is known, and again when it changes.
-    Cards(Tagged<CudaInventory>),
+    Cards(Extensible<CudaInventory>),
     /// Sent after a report. Reports alone miss the jobs that begin and end between two of them.
-    Used(Tagged<RecentlyUsedWorkers>),
+    Used(Extensible<WorkersUsedSinceReport>),
     /// Sent before the first report, if the agent has external engines.
-    Engines(Tagged<ExternalEngineOffers>),
+    Engines(Extensible<ExternalEngineOffers>),
     /// Sent when it changes.
-    Troubles(Tagged<AgentIncidents>),
+    Troubles(Extensible<AgentIncidents>),
     /// Sent when it changes.
-    ModelDisk(Tagged<ModelDiskUsage>),
-    Faults(Tagged<super::faults::WorkerFaultReport>),
+    ModelDisk(Extensible<ModelDiskUsage>),
+    Faults(Extensible<super::faults::WorkerFaultReport>),
     /// Sent when it changes.
-    Threads(Tagged<WorkerThreadsReport>),
+    Threads(Extensible<WorkerThreadAllocations>),
 }
 impl WireMessage for AgentToController {
     const MESSAGE_TYPE: u16 = 16;
@@ -105,14 +105,14 @@ impl ModelDiskUsage {
 
 /// The threads of an agent's workers that compute on CPUs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WorkerThreadsReport {
-    pub workers: BTreeMap<WorkerId, ThreadAllocation>,
+pub struct WorkerThreadAllocations {
+    pub workers: BTreeMap<WorkerId, WorkerThreadAllotment>,
 }
 
 /// The threads that compute for a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Threads")]
-pub struct ThreadAllocation {
+pub struct WorkerThreadAllotment {
     pub count: u32,
     /// It uses fewer while other workers of its agent are busy.
     pub shared: bool,
@@ -157,7 +157,7 @@ impl CudaInventory {
 
 /// The workers that were given a job since the last such message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecentlyUsedWorkers {
+pub struct WorkersUsedSinceReport {
     pub workers: Vec<WorkerId>,
 }
 
@@ -172,9 +172,9 @@ pub enum ControllerToAgent {
     /// after each change.
     Revoked(Vec<Revocation>),
     /// The site's controllers. Sent on every session, and after each change. Level 2.
-    Controllers(Tagged<super::peer::ControllerAddressList>),
+    Controllers(Extensible<super::peer::ControllerAddressList>),
     /// An operator wants unused model files deleted. Level 3.
-    Prune(Tagged<PruneModelFiles>),
+    Prune(Extensible<PruneModelFiles>),
 }
 impl WireMessage for ControllerToAgent {
     const MESSAGE_TYPE: u16 = 17;
@@ -227,7 +227,7 @@ pub struct WorkerSpec {
     pub worker: WorkerId,
     pub deployment: DeploymentId,
     pub revision: Hash,
-    pub manifest: Manifest,
+    pub manifest: ModelManifest,
     pub engine: EngineOptions,
 }
 
@@ -591,21 +591,21 @@ impl WireMessage for ResumeJobResponse {
 
 /// The first frame of a stream that asks for the request of another controller's turn.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FetchSealedRequest {
+pub struct SealedRequestLookup {
     pub turn: TurnId,
 }
-impl WireMessage for FetchSealedRequest {
+impl WireMessage for SealedRequestLookup {
     const MESSAGE_TYPE: u16 = 24;
     const MAX_PAYLOAD_BYTES: usize = 64;
 }
 
 /// The response, and the stream's only frame: the sealed request of the turn's jobs, if the agent has one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SealedRequestResponse {
+pub struct FetchSealedRequestResponse {
     #[serde(rename = "capsule")]
     pub sealed_request: Option<Vec<u8>>,
 }
-impl WireMessage for SealedRequestResponse {
+impl WireMessage for FetchSealedRequestResponse {
     const MESSAGE_TYPE: u16 = 25;
     const MAX_PAYLOAD_BYTES: usize = MAX_SEALED_REQUEST_BYTES + 64;
 }

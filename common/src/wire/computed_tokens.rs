@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Tagged, WireMessage};
+use super::{Extensible, WireMessage};
 use crate::id::TurnId;
 
 /// The most turns in one request.
-pub const MAX_TURNS_PER_QUERY: usize = 512;
+pub const MAX_COMPUTED_TOKENS_QUERY_TURNS: usize = 512;
 
 /// An agent reports a turn as active for this long after it last had a job's stream, because the turn's controller may
 /// be moving the job to another worker.
 pub const ACTIVE_TURN_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ComputedTokensRequest(pub Tagged<ComputedTokensQuery>);
+pub struct ComputedTokensRequest(pub Extensible<ComputedTokensQuery>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComputedTokensQuery {
@@ -24,7 +24,7 @@ pub struct ComputedTokensQuery {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ComputedTokensResponse(pub Tagged<ComputedTokenCounts>);
+pub struct ComputedTokensResponse(pub Extensible<ComputedTokenCounts>);
 
 /// What one agent knows about the requested turns.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,7 +39,7 @@ pub struct ComputedTokenCounts {
 
 impl WireMessage for ComputedTokensRequest {
     const MESSAGE_TYPE: u16 = 40;
-    const MAX_PAYLOAD_BYTES: usize = MAX_TURNS_PER_QUERY * 64;
+    const MAX_PAYLOAD_BYTES: usize = MAX_COMPUTED_TOKENS_QUERY_TURNS * 64;
 }
 
 impl WireMessage for ComputedTokensResponse {

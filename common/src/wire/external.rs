@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Tagged;
+use super::Extensible;
 use crate::chat::SamplingOptions;
 use crate::id::NodeId;
 
@@ -35,7 +35,7 @@ pub enum ExternalEngineKind {
 /// The engines of an agent, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExternalEngineOffers {
-    pub engines: BTreeMap<String, Tagged<ExternalEngineOffer>>,
+    pub engines: BTreeMap<String, Extensible<ExternalEngineOffer>>,
 }
 
 /// One engine of an agent.
@@ -66,7 +66,7 @@ pub struct ExternalEngineSpec {
     pub nodes: u32,
     /// Set by the planner, if there are several.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub group: Option<Tagged<MultiNodeGroup>>,
+    pub group: Option<Extensible<MultiNodeGroup>>,
 }
 
 /// A replica on several servers.

@@ -6,39 +6,39 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Tagged, WireMessage};
+use super::{Extensible, WireMessage};
 use crate::chat::{JobTask, SamplingOptions, TokenId};
-use crate::id::{DeploymentId, Hash, KeyId, ProjectId, WorkerId};
+use crate::id::{ApiKeyId, DeploymentId, Hash, ProjectId, WorkerId};
 use crate::seal::HmacPepper;
 
 /// How long a crash counts against its suspects. A large model must be able to load three times in it.
-pub const CRASH_RETENTION_MS: u64 = 30 * 60_000;
+pub const CRASH_SUSPICION_WINDOW_MS: u64 = 30 * 60_000;
 
 /// Identifies a request across its retries, by keyed digests that differ between projects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RequestFingerprint {
+pub struct RequestRetryFingerprint {
     /// The digest of what one deployment's workers get, whichever API dialect the request used.
     pub work: u64,
     /// The digest of the body, if it names a route, because each of a route's models gets other tokens.
     pub body: Option<u64>,
 }
 
-/// The request behind a job. Follows `SubmitJob` on a `StreamKind::WatchedJob`. Every job has one, so it is not
-/// [`Tagged`].
+/// The request behind a job. Follows `SubmitJob` on a `StreamKind::WatchedJob`, and makes the job crash-watched. Every
+/// job has one, so it is not [`Extensible`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobOrigin {
-    pub request: RequestFingerprint,
-    pub key: KeyId,
-    pub suspicion: CrashSuspicion,
+pub struct JobRequestIdentity {
+    pub request: RequestRetryFingerprint,
+    pub key: ApiKeyId,
+    pub suspicion: CrashSuspicionLevel,
 }
-impl WireMessage for JobOrigin {
+impl WireMessage for JobRequestIdentity {
     const MESSAGE_TYPE: u16 = 42;
     const MAX_PAYLOAD_BYTES: usize = 1 << 10;
 }
 
 /// How strongly a request is suspected of crashing workers, at the time when it is placed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum CrashSuspicion {
+pub enum CrashSuspicionLevel {
     #[default]
     None,
     /// The request had run for a while when a worker crashed. It may run beside other bystanders.
@@ -55,7 +55,7 @@ pub struct WorkerFaultReport {
     /// The number of the last crash, even if that no longer counts.
     pub last: u64,
     /// The oldest first.
-    pub crashes: Vec<Tagged<WorkerCrash>>,
+    pub crashes: Vec<Extensible<WorkerCrash>>,
     /// Workers that have failed their probes, and are queued for a restart.
     pub broken: Vec<WorkerId>,
 }
@@ -75,7 +75,7 @@ pub struct WorkerCrash {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SuspectRequest {
-    pub origin: JobOrigin,
+    pub origin: JobRequestIdentity,
     /// Tokens or vectors that the request had received from this worker.
     pub outputs: u32,
 }
@@ -85,17 +85,17 @@ pub struct SuspectRequest {
 pub struct WorkerLoss {
     pub reason: String,
     /// The controller must know this before it places the job again, which is sooner than the next [`WorkerFaultReport`].
-    pub crash: Option<Tagged<WorkerCrash>>,
+    pub crash: Option<Extensible<WorkerCrash>>,
 }
 
 /// From a controller: the only frame of an `StreamKind::Remedy`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FaultRemedy {
-    Restart(Tagged<RestartWorker>),
+pub enum WorkerFaultCommand {
+    Restart(Extensible<RestartWorker>),
     /// The request has finished, so it has caused no crash.
-    Acquit(RequestFingerprint),
+    Acquit(RequestRetryFingerprint),
 }
-impl WireMessage for FaultRemedy {
+impl WireMessage for WorkerFaultCommand {
     const MESSAGE_TYPE: u16 = 43;
     const MAX_PAYLOAD_BYTES: usize = 8 << 10;
 }
@@ -108,7 +108,7 @@ pub struct RestartWorker {
     pub reason: String,
 }
 
-impl RequestFingerprint {
+impl RequestRetryFingerprint {
     /// Leaves out the seed and the answer's length, which Izar may choose anew for each retry.
     pub fn new(
         pepper: &HmacPepper,
@@ -136,12 +136,12 @@ impl RequestFingerprint {
 }
 
 impl WorkerCrash {
-    pub fn find_suspect(&self, request: &RequestFingerprint) -> Option<&SuspectRequest> {
+    pub fn find_suspect(&self, request: &RequestRetryFingerprint) -> Option<&SuspectRequest> {
         let mut suspects = self.suspects.iter();
         suspects.find(|suspect| suspect.origin.request.matches(request))
     }
 
-    pub fn clear_suspect(&mut self, request: &RequestFingerprint) {
+    pub fn clear_suspect(&mut self, request: &RequestRetryFingerprint) {
         self.suspects
             .retain(|suspect| !suspect.origin.request.matches(request));
     }

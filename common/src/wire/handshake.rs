@@ -57,8 +57,8 @@ pub enum StreamKind {
     /// Controller to controller, bidirectional: what happened to a request on that controller
     /// (`wire::peer`).
     Explain,
-    /// Controller to agent, bidirectional: the request of another controller's turn
-    /// (`wire::agent`).
+    /// Controller to agent, bidirectional: fetches the sealed request of another controller's turn
+    /// (`SealedRequestLookup` in `wire::agent`).
     Recall,
     /// Controller to controller, bidirectional: a member that lost its data asks for the group's
     /// (`wire::peer`).

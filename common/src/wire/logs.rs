@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Tagged, WireMessage};
+use super::{Extensible, WireMessage};
 use crate::id::WorkerId;
 
 /// How many lines an agent keeps for each worker, and how much of each.
@@ -11,10 +11,10 @@ pub const MAX_WORKER_LOG_LINES: usize = 200;
 pub const MAX_LOG_LINE_BYTES: usize = 2048;
 /// How many workers' lines, and how much of the kernels' report, an agent adds to a bundle.
 pub const MAX_BUNDLE_WORKERS: usize = 32;
-pub const MAX_KERNEL_REPORT_BYTES: usize = 512 << 10;
+pub const MAX_GPU_KERNEL_REPORT_BYTES: usize = 512 << 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WorkerLogRequest(pub Tagged<WorkerLogQuery>);
+pub struct WorkerLogRequest(pub Extensible<WorkerLogQuery>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerLogQuery {
@@ -26,7 +26,7 @@ pub struct WorkerLogQuery {
 pub struct WorkerLogResponse(pub Vec<String>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SupportBundleRequest(pub Tagged<SupportBundleOptions>);
+pub struct SupportBundleRequest(pub Extensible<SupportBundleOptions>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SupportBundleOptions {
@@ -35,7 +35,7 @@ pub struct SupportBundleOptions {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SupportBundleResponse(pub Tagged<AgentSupportBundle>);
+pub struct SupportBundleResponse(pub Extensible<AgentSupportBundle>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentSupportBundle {
@@ -61,7 +61,7 @@ impl WireMessage for SupportBundleResponse {
     const MESSAGE_TYPE: u16 = 39;
     const MAX_PAYLOAD_BYTES: usize =
         MAX_BUNDLE_WORKERS * MAX_WORKER_LOG_LINES * (MAX_LOG_LINE_BYTES + 64)
-            + 4 * MAX_KERNEL_REPORT_BYTES;
+            + 4 * MAX_GPU_KERNEL_REPORT_BYTES;
 }
 
 impl WireMessage for WorkerLogRequest {

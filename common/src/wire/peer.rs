@@ -61,7 +61,7 @@ pub struct RaftMessage {
     pub priority: i64,
 }
 
-/// Mirrors `eraftpb::QueuedLogEntry`.
+/// Mirrors `eraftpb::QueuedLogOutput`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RaftEntry {
     /// 0 normal, 1 and 2 membership.
@@ -177,8 +177,8 @@ impl WireMessage for RejoinResponse {
 
 /// The newest list of members that a controller knows, as JSON under the master key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SealedMemberList(#[serde(with = "raw_bytes")] pub Vec<u8>);
-impl WireMessage for SealedMemberList {
+pub struct SealedRaftMemberList(#[serde(with = "raw_bytes")] pub Vec<u8>);
+impl WireMessage for SealedRaftMemberList {
     const MESSAGE_TYPE: u16 = 63;
     const MAX_PAYLOAD_BYTES: usize = 16 << 10;
 }
@@ -186,8 +186,9 @@ impl WireMessage for SealedMemberList {
 /// The controllers of a site, for its agents or the other site.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControllerAddressList {
-    /// The life of the site, from 1.
-    pub life: u64,
+    /// The number of the site's life, from 1.
+    #[serde(rename = "life")]
+    pub life_number: u64,
     /// Counts the changes in that life. While it is 0, only configured addresses are used.
     pub version: u64,
     pub addresses: BTreeMap<NodeId, SocketAddr>,
@@ -223,8 +224,8 @@ impl WireMessage for ControllerSelfReport {
 /// A controller's counters as JSON, so that versions can add some (`admin/monitor`). Opening the
 /// stream is the request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CountersResponse(pub String);
-impl WireMessage for CountersResponse {
+pub struct ControllerCountersResponse(pub String);
+impl WireMessage for ControllerCountersResponse {
     const MESSAGE_TYPE: u16 = 57;
     /// 1,024 deployments and as many targets of routes, of at most 12 KiB each, and the errors of receivers.
     const MAX_PAYLOAD_BYTES: usize = 32 << 20;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::WireMessage;
 use super::peer::raw_bytes;
 use crate::chat::WorkerJob;
-use crate::image::DecodedImage;
+use crate::image::PreprocessedImage;
 
 /// The most bytes in one frame.
 const MAX_PIXEL_CHUNK_BYTES: usize = 256 << 10;
@@ -32,17 +32,17 @@ impl WireMessage for PixelChunk {
 
 /// The pixels that a worker has received for its next job.
 #[derive(Debug, Default)]
-pub struct PixelBuffer(Vec<u8>);
+pub struct ReceivedJobPixels(Vec<u8>);
 
 /// Cuts the pixels of one image into frames.
-pub fn chunks(image: &DecodedImage) -> impl Iterator<Item = PixelChunk> {
+pub fn chunks(image: &PreprocessedImage) -> impl Iterator<Item = PixelChunk> {
     image
         .pixels
         .chunks(MAX_PIXEL_CHUNK_BYTES)
         .map(|chunk| PixelChunk(chunk.to_vec()))
 }
 
-impl PixelBuffer {
+impl ReceivedJobPixels {
     pub fn push(&mut self, chunk: PixelChunk) {
         self.0.extend(chunk.0);
     }

@@ -6,36 +6,38 @@ use serde::{Deserialize, Serialize};
 
 use super::agent::EngineOptions;
 use super::pixels::PixelChunk;
-use super::{Tagged, WireMessage};
+use super::{Extensible, WireMessage};
 use crate::chat::{JobEvent, WorkerJob};
 use crate::draft::DraftModel;
 use crate::health::WorkerLoad;
 use crate::id::NumericsId;
-use crate::manifest::Manifest;
+use crate::manifest::ModelManifest;
 use crate::prefix::PrefixCacheSketch;
 use crate::seal::DataKey;
 
 /// The most characters of a reason that are sent, far below the frames' limits.
-pub const MAX_REASON_CHARS: usize = 1000;
+pub const MAX_FAILURE_REASON_CHARS: usize = 1000;
 
 /// An agent sets this environment variable if it understands `Starting` and `FellBack`. After an
 /// upgrade, an older agent can start a newer worker.
 pub const STARTUP_REPORTS_ENV: &str = "IZAR_WORKER_REPORTS";
 
 /// The same for `Warning`.
-pub const WORKER_WARNINGS_ENV: &str = "IZAR_WORKER_WARNINGS";
+pub const AGENT_ACCEPTS_WARNINGS_ENV: &str = "IZAR_WORKER_WARNINGS";
 
 /// From the agent. The first frame is `Load`; the worker exits when the stream ends.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum AgentToWorker {
-    /// `files`: the paths of the manifest's `files`, in the same order. `text`: the path of its
-    /// text bundle, if it has one. `cpus`: the CPU that each thread is pinned to, or none to let
-    /// them run anywhere. `key`: set if the files are encrypted.
+    /// `files`: the paths of the manifest's `files`, in the same order. `text_bundle`: the path of its text bundle
+    /// (tokenizer and chat template), if it has one. `cpus`: the CPU that each thread is pinned to, or none to let them
+    /// run anywhere. `key`: set if the files are encrypted.
     Load {
-        manifest: Manifest,
+        manifest: ModelManifest,
         files: Vec<PathBuf>,
-        text: Option<PathBuf>,
-        engine: EngineOptions,
+        #[serde(rename = "text")]
+        text_bundle: Option<PathBuf>,
+        #[serde(rename = "engine")]
+        engine_options: EngineOptions,
         cpus: Vec<u32>,
         key: Option<DataKey>,
     },
@@ -50,7 +52,7 @@ pub enum AgentToWorker {
     /// A part of the images of the next job.
     Pixels(PixelChunk),
     /// Comes before `Load`, if its options name a draft model.
-    DraftModel(Tagged<DraftModel>),
+    DraftModel(Extensible<DraftModel>),
 }
 impl WireMessage for AgentToWorker {
     const MESSAGE_TYPE: u16 = 32;
@@ -62,7 +64,7 @@ impl WireMessage for AgentToWorker {
 pub enum WorkerToAgent {
     /// The model is loaded and warmed up; `numerics` identifies how it computes.
     Ready { numerics: NumericsId },
-    /// The model cannot be loaded, and the process exits. The reason has at most [`MAX_REASON_CHARS`]
+    /// The model cannot be loaded, and the process exits. The reason has at most [`MAX_FAILURE_REASON_CHARS`]
     /// characters.
     Unloadable { reason: String },
     /// The results of one step for all jobs, and the load after it.
@@ -76,8 +78,8 @@ pub enum WorkerToAgent {
     Starting { step: String },
     /// A fast path has failed its check, and a slower one replaces it. See [`STARTUP_REPORTS_ENV`].
     FellBack { reason: String },
-    /// Comes before `Ready`. See [`WORKER_WARNINGS_ENV`].
-    Warning(Tagged<ModelQualityWarning>),
+    /// Comes before `Ready`. See [`AGENT_ACCEPTS_WARNINGS_ENV`].
+    Warning(Extensible<ModelQualityWarning>),
 }
 impl WireMessage for WorkerToAgent {
     const MESSAGE_TYPE: u16 = 33;

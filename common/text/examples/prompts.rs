@@ -42,7 +42,7 @@ impl From<ChatInput> for Conversation {
             definition,
         };
         Self {
-            format: None,
+            output_grammar: None,
             messages: chat.messages,
             tools: chat.tools.into_iter().map(tool).collect(),
             template_variables: chat.variables,

@@ -61,7 +61,7 @@ pub enum ThinkingMode {
 }
 
 /// Special tokens that separate the parts of an answer, with their texts. All others add no text.
-pub type SpecialMarkers = Arc<[(TokenId, &'static str)]>;
+pub type AnswerDelimiterTokens = Arc<[(TokenId, &'static str)]>;
 
 /// Parses one answer into reasoning, content and tool calls.
 #[derive(Debug, Clone)]
@@ -74,7 +74,7 @@ pub struct AnswerParser {
     call_parser: Option<ToolCallParser>,
     /// The answer must consist of calls, so other text can only be the beginning of one.
     only_calls: bool,
-    markers: SpecialMarkers,
+    markers: AnswerDelimiterTokens,
     format: ToolCallFormat,
     /// Parses the whole answer instead, if it consists of Harmony messages (gpt-oss).
     harmony: Option<HarmonyParser>,
@@ -130,7 +130,7 @@ impl AnswerParser {
         mut self,
         format: ToolCallFormat,
         tools: &[ChatTool],
-        markers: SpecialMarkers,
+        markers: AnswerDelimiterTokens,
     ) -> Self {
         if let Some(harmony) = &mut self.harmony {
             harmony.tools = tools.iter().map(|tool| tool.name.clone()).collect();
@@ -163,7 +163,7 @@ impl AnswerParser {
     }
 
     /// The special tokens whose texts the parser needs.
-    pub fn markers(&self) -> &SpecialMarkers {
+    pub fn markers(&self) -> &AnswerDelimiterTokens {
         &self.markers
     }
 

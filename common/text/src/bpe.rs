@@ -12,7 +12,7 @@ use crate::Error;
 use crate::ggml::{TokenizerComponents, malformed};
 
 /// The metadata key that names the rule.
-const PRE_TOKENIZER_KEY: &str = "tokenizer.ggml.pre";
+const GGUF_PRE_TOKENIZER_KEY: &str = "tokenizer.ggml.pre";
 
 /// The supported rules, by the names that an operator may choose.
 const PRE_TOKENIZER_NAMES: [&str; 14] = [
@@ -46,14 +46,14 @@ pub(super) fn read_components(
         Some(name) => PreTokenizerRule::by_name(name)
             .ok_or_else(|| unknown(format!("there is no pre-tokenizer `{name}`")))?,
         // Converters write `default` if they do not know the model; older ones write nothing.
-        None if file.value(PRE_TOKENIZER_KEY).is_none() => {
-            return Err(unknown(format!("`{PRE_TOKENIZER_KEY}` is missing")));
+        None if file.value(GGUF_PRE_TOKENIZER_KEY).is_none() => {
+            return Err(unknown(format!("`{GGUF_PRE_TOKENIZER_KEY}` is missing")));
         }
         None => {
-            let name = file.str(PRE_TOKENIZER_KEY)?;
+            let name = file.str(GGUF_PRE_TOKENIZER_KEY)?;
             PreTokenizerRule::by_name(name).ok_or_else(|| {
                 unknown(format!(
-                    "`{PRE_TOKENIZER_KEY}` is `{name}`, which is not supported"
+                    "`{GGUF_PRE_TOKENIZER_KEY}` is `{name}`, which is not supported"
                 ))
             })?
         }
@@ -293,7 +293,7 @@ mod tests {
             let writer =
                 izar_formats::gguf::GgufWriter::default().key("tokenizer.ggml.merges", ["a b"]);
             let writer = if let Some(pre) = pre {
-                writer.key(PRE_TOKENIZER_KEY, pre)
+                writer.key(GGUF_PRE_TOKENIZER_KEY, pre)
             } else {
                 writer
             };

@@ -18,7 +18,7 @@ use crate::{DeepSeekPromptFormat, Error, WhisperTokens, ggml, tiktoken};
 /// The name of the template for conversations with tools, where a model has several.
 const TOOL_TEMPLATE_NAME: &str = "tool_use";
 /// The largest file that is read from a folder. The largest known `tokenizer.json` has 33 MB.
-const MAX_FILE_BYTES: u64 = 64 << 20;
+const MAX_TOKENIZER_FILE_BYTES: u64 = 64 << 20;
 
 /// A model's tokenizer, chat template, and BOS and EOS tokens. Its JSON is the file that a manifest calls `text`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -60,6 +60,7 @@ pub struct TokenizerBundle {
 
 /// Sampling defaults that a model's authors recommend. They are stored here and not in the
 /// manifest, because the replicated state contains no floats.
+// The default sampling parameters of a model. Errors about a bundle quote the name of this type.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Defaults {
@@ -78,7 +79,7 @@ pub struct Defaults {
 impl Defaults {
     /// For models whose authors recommend nothing. At the API's default temperature of 1, small
     /// models ramble.
-    pub const CONSERVATIVE: Self = Self {
+    pub const CONSERVATIVE_SAMPLING: Self = Self {
         temperature: Some(0.6),
         top_p: Some(0.9),
         top_k: None,
@@ -101,7 +102,7 @@ impl Defaults {
         } else {
             Self {
                 repetition_penalty: self.repetition_penalty,
-                ..Self::CONSERVATIVE
+                ..Self::CONSERVATIVE_SAMPLING
             }
         }
     }
@@ -421,13 +422,13 @@ pub(super) fn read_text_file(folder: &Path, name: &str) -> Result<Option<String>
         Err(error) => return Err(failed(error)),
     };
     let mut bytes = Vec::new();
-    file.take(MAX_FILE_BYTES + 1)
+    file.take(MAX_TOKENIZER_FILE_BYTES + 1)
         .read_to_end(&mut bytes)
         .map_err(failed)?;
-    if bytes.len() as u64 > MAX_FILE_BYTES {
+    if bytes.len() as u64 > MAX_TOKENIZER_FILE_BYTES {
         return Err(Error::Malformed {
             name: name.to_owned(),
-            reason: format!("it is larger than {MAX_FILE_BYTES} bytes"),
+            reason: format!("it is larger than {MAX_TOKENIZER_FILE_BYTES} bytes"),
         });
     }
     Ok(Some(
@@ -654,7 +655,7 @@ mod tests {
         assert_eq!(read(all), Ok(expected));
         assert_eq!(
             read(json!({"do_sample": true})),
-            Ok(Defaults::CONSERVATIVE),
+            Ok(Defaults::CONSERVATIVE_SAMPLING),
             "the makers recommend nothing"
         );
         for (wrong, key) in [

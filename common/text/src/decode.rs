@@ -13,7 +13,7 @@ use std::sync::Arc;
 use izar_common::chat::TokenId;
 use serde_json::Value;
 
-use crate::answer_parser::SpecialMarkers;
+use crate::answer_parser::AnswerDelimiterTokens;
 use crate::{Error, ModelTokenizer};
 
 /// The largest supported vocabulary; the largest known ones have 260,000 tokens.
@@ -273,7 +273,7 @@ pub struct Detokenizer {
     /// Whether a leading space may still come.
     leading_spaces: LeadingSpaces,
     /// Special tokens that add their names.
-    markers: SpecialMarkers,
+    markers: AnswerDelimiterTokens,
     shown_special: ShownSpecialTokens,
 }
 
@@ -293,12 +293,12 @@ impl Detokenizer {
             tokenizer,
             pending: Vec::new(),
             leading_spaces,
-            markers: SpecialMarkers::default(),
+            markers: AnswerDelimiterTokens::default(),
             shown_special: ShownSpecialTokens::None,
         }
     }
     /// Also shows these special tokens.
-    pub fn with_markers(mut self, markers: &SpecialMarkers) -> Self {
+    pub fn with_markers(mut self, markers: &AnswerDelimiterTokens) -> Self {
         self.markers = markers.clone();
         self
     }
@@ -395,7 +395,7 @@ mod tests {
     fn text(pieces: Vec<Vec<u8>>, leading: LeadingSpaces) -> Arc<ModelTokenizer> {
         let token_table = TokenBytesTable::from_pieces(pieces.into_iter(), leading);
         Arc::new(ModelTokenizer {
-            prompt_format: crate::PromptFormat {
+            prompt_format: crate::PromptTemplateAndTokens {
                 bos: None,
                 eos: None,
                 chat_template: None,

@@ -29,8 +29,10 @@ use crate::{Error, check_prefix_length, probe_prefix, special};
 const THINKING_VARIABLE: &str = "thinking";
 const EFFORT_VARIABLE: &str = "reasoning_effort";
 
-static V4_ENCODER: LazyLock<DeepseekV4Encoding> = LazyLock::new(DeepseekV4Encoding::new);
-static V41_ENCODER: LazyLock<DeepseekV41Encoding> = LazyLock::new(DeepseekV41Encoding::new);
+static DEEPSEEK_V4_CHAT_ENCODER: LazyLock<DeepseekV4Encoding> =
+    LazyLock::new(DeepseekV4Encoding::new);
+static DEEPSEEK_V41_PROMPT_ENCODER: LazyLock<DeepseekV41Encoding> =
+    LazyLock::new(DeepseekV41Encoding::new);
 static EMPTY_ADDED_VOCABULARY: LazyLock<AddedVocabulary> = LazyLock::new(AddedVocabulary::new);
 
 /// A prompt format that replaces the chat template.
@@ -100,8 +102,8 @@ impl DeepSeekPromptFormat {
         let conversation = to_vendor_conversation(chat)?;
         let rendered = match self {
             Self::V32 => return Ok(v32::render(conversation, &chat.tools).into_parts()),
-            Self::V4 => V4_ENCODER.render_conversation(&conversation),
-            Self::V41 => V41_ENCODER.render_conversation(&conversation),
+            Self::V4 => DEEPSEEK_V4_CHAT_ENCODER.render_conversation(&conversation),
+            Self::V41 => DEEPSEEK_V41_PROMPT_ENCODER.render_conversation(&conversation),
         };
         let mut images = rendered.image_sources.iter().zip(0..);
         if !images.all(|(image, number)| *image == numbered_image(number)) {
@@ -160,7 +162,7 @@ fn to_vendor_conversation(chat: &Conversation) -> Result<vendor::Conversation, E
         // A grammar enforces a required call, which also works after thinking.
         tool_choice: ToolChoice::Auto,
         reasoning_effort: Some(effort),
-        response_format: match &chat.format {
+        response_format: match &chat.output_grammar {
             Some(OutputGrammar::JsonObject) => ResponseFormat::JsonObject,
             Some(OutputGrammar::JsonSchema(schema)) => serde_json::from_str(schema)
                 .map(ResponseFormat::JsonSchema)

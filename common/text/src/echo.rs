@@ -8,9 +8,9 @@ use crate::decode::{LeadingSpaces, TokenBytesTable};
 /// The first token that is a word; lower ones are bytes.
 pub const FIRST_WORD_TOKEN: TokenId = 256;
 
-/// The words of answers; token `FIRST_WORD_TOKEN + i` decodes to a space and `ANSWER_WORDS[i]`.
+/// The words of answers; token `FIRST_WORD_TOKEN + i` decodes to a space and `ECHO_VOCABULARY_WORDS[i]`.
 #[rustfmt::skip]
-pub const ANSWER_WORDS: [&str; 256] = [
+pub const ECHO_VOCABULARY_WORDS: [&str; 256] = [
     "the", "of", "and", "to", "in", "is", "you", "that", "it", "he", "was", "for", "on", "are", "as", "with",
     "his", "they", "at", "be", "this", "have", "from", "or", "one", "had", "by", "word", "but", "not", "what", "all",
     "were", "we", "when", "your", "can", "said", "there", "use", "an", "each", "which", "she", "do", "how", "their", "if",
@@ -33,7 +33,7 @@ pub const ANSWER_WORDS: [&str; 256] = [
 pub const EMBEDDING_DIMENSIONS: u32 = 16;
 
 /// The total number of tokens.
-pub const VOCAB_SIZE: u32 = FIRST_WORD_TOKEN + ANSWER_WORDS.len() as u32;
+pub const VOCAB_SIZE: u32 = FIRST_WORD_TOKEN + ECHO_VOCABULARY_WORDS.len() as u32;
 
 /// A prompt's bytes.
 pub fn encode(text: &str) -> Vec<TokenId> {
@@ -61,7 +61,7 @@ pub(super) fn token_table() -> TokenBytesTable {
     let bytes = (0..=u8::MAX).map(|byte| vec![byte]);
     TokenBytesTable::from_pieces(
         bytes.chain(
-            ANSWER_WORDS
+            ECHO_VOCABULARY_WORDS
                 .iter()
                 .map(|word| format!(" {word}").into_bytes()),
         ),
@@ -79,11 +79,11 @@ mod tests {
     #[test]
     fn words_are_distinct_and_plain() {
         assert_eq!(
-            ANSWER_WORDS.iter().collect::<HashSet<_>>().len(),
-            ANSWER_WORDS.len()
+            ECHO_VOCABULARY_WORDS.iter().collect::<HashSet<_>>().len(),
+            ECHO_VOCABULARY_WORDS.len()
         );
         assert!(
-            ANSWER_WORDS
+            ECHO_VOCABULARY_WORDS
                 .iter()
                 .all(|w| w.bytes().all(|b| b.is_ascii_lowercase()))
         );

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::bundle::{find_token_id, read_json_file, read_text_file};
 use crate::{EmbeddingConfig, EmbeddingPrompts, Error, PoolingMode, TokenizerBundle, wordpiece};
 
-const CONFIG_FILE: &str = "config.json";
+const MODEL_CONFIG_FILE: &str = "config.json";
 const MODULES_FILE: &str = "modules.json";
 const SENTENCE_CONFIG_FILE: &str = "sentence_bert_config.json";
 const LEGACY_SENTENCE_CONFIG_FILE: &str = "sentence_xlm-roberta_config.json";
@@ -29,7 +29,7 @@ const QWEN3_RERANKER_TEMPLATE: &str = "<|im_start|>system\nJudge whether the Doc
     <|im_start|>assistant\n<think>\n\n</think>{{ '\n\n' }}";
 
 /// A folder with the files that several decisions depend on.
-struct EncoderFolder<'a> {
+struct SentenceTransformersFolder<'a> {
     path: &'a Path,
     config: Value,
     modules: Vec<EncoderModule>,
@@ -45,7 +45,7 @@ struct EncoderModule {
 impl TokenizerBundle {
     /// Whether a folder holds an embedder or a reranker. Some have the `config.json` of a language model.
     pub fn is_encoder_folder(path: &Path) -> Result<bool, Error> {
-        let folder = EncoderFolder::open(path)?;
+        let folder = SentenceTransformersFolder::open(path)?;
         Ok(folder.is_bidirectional()
             || folder.module_config_path("Pooling").is_some()
             || folder.is_reranker())
@@ -53,7 +53,7 @@ impl TokenizerBundle {
 
     /// Reads the bundle of an embedder or a reranker.
     pub fn from_encoder_folder(path: &Path) -> Result<Self, Error> {
-        let folder = EncoderFolder::open(path)?;
+        let folder = SentenceTransformersFolder::open(path)?;
         folder.refuse_unsupported()?;
         let tokenizer_config = read_json_file(path, TOKENIZER_CONFIG_FILE)?.unwrap_or_default();
         let mut tokenizer = match read_json_file(path, TOKENIZER_FILE)? {
@@ -116,12 +116,13 @@ impl TokenizerBundle {
     }
 }
 
-impl<'a> EncoderFolder<'a> {
+impl<'a> SentenceTransformersFolder<'a> {
     fn open(path: &'a Path) -> Result<Self, Error> {
         Ok(Self {
             path,
-            config: read_json_file(path, CONFIG_FILE)?
-                .ok_or(Error::Missing { name: CONFIG_FILE })?,
+            config: read_json_file(path, MODEL_CONFIG_FILE)?.ok_or(Error::Missing {
+                name: MODEL_CONFIG_FILE,
+            })?,
             modules: read_modules(path)?,
         })
     }
@@ -139,7 +140,7 @@ impl<'a> EncoderFolder<'a> {
             .modules
             .iter()
             .find(|module| module.kind == module_type)?;
-        Some(format!("{}/{CONFIG_FILE}", module.folder))
+        Some(format!("{}/{MODEL_CONFIG_FILE}", module.folder))
     }
 
     fn read_required(&self, name: &str) -> Result<Value, Error> {
@@ -188,7 +189,7 @@ impl<'a> EncoderFolder<'a> {
         // Such code usually lets each token see the later ones.
         if !self.is_bidirectional() && !self.config["auto_map"]["AutoModel"].is_null() {
             return Err(Error::Unsupported(format!(
-                "an encoder with code of its own (`auto_map` in {CONFIG_FILE})"
+                "an encoder with code of its own (`auto_map` in {MODEL_CONFIG_FILE})"
             )));
         }
         Ok(())
@@ -315,7 +316,7 @@ impl<'a> EncoderFolder<'a> {
     }
 }
 
-/// Reads [`EncoderFolder::modules`]. Rerankers often have none.
+/// Reads [`SentenceTransformersFolder::modules`]. Rerankers often have none.
 fn read_modules(folder: &Path) -> Result<Vec<EncoderModule>, Error> {
     let text = read_text_file(folder, MODULES_FILE)?.unwrap_or_else(|| "[]".into());
     let modules: Vec<Value> =
@@ -403,7 +404,7 @@ mod tests {
             ),
             (TOKENIZER_CONFIG_FILE, json!({"model_max_length": 512})),
             (TOKENIZER_FILE, json!({})),
-            (CONFIG_FILE, json!({"model_type": "bert"})),
+            (MODEL_CONFIG_FILE, json!({"model_type": "bert"})),
         ] {
             change(name, &mut value);
             std::fs::write(folder.path().join(name), value.to_string()).unwrap();

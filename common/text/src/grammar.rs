@@ -26,7 +26,7 @@ use llguidance::{JsonCompileOptions, ParserFactory, regex_to_lark};
 use serde_json::{Value, json};
 
 use crate::ModelTokenizer;
-pub use calls::{ToolCallGrammar, ToolCallOptions};
+pub use calls::{ToolCallGrammar, ToolCallGrammarOptions};
 pub use thinking::ThinkingGrammarParts;
 
 /// The longest JSON schema in bytes: far more than people write by hand, and it still compiles
@@ -54,9 +54,9 @@ const MAX_MASK_PARSER_ITEMS: usize = 50_000;
 const JSON_WHITESPACE_REGEX: &str = r"[\x20\x0A\x0D\x09]{1,40}";
 /// How many bytes of an answer [`check`] writes: past the first bracket, where an object's
 /// properties begin.
-const TRIAL_ANSWER_BYTES: usize = 4;
+const GRAMMAR_CHECK_ANSWER_BYTES: usize = 4;
 /// The most characters of the compiler's reason that clients see.
-const MAX_ERROR_REASON_CHARS: usize = 400;
+const MAX_GRAMMAR_ERROR_CHARS: usize = 400;
 
 /// Why a grammar cannot be enforced.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -177,7 +177,7 @@ pub fn check(grammar: &OutputGrammar) -> Result<(), Error> {
     let compiler = BYTE_LEVEL_COMPILER
         .get_or_init(|| GrammarCompiler::from_token_env(ApproximateTokEnv::single_byte_env()));
     let mut matcher = compiler.as_ref().map_err(Clone::clone)?.compile(grammar)?;
-    for _ in 0..TRIAL_ANSWER_BYTES {
+    for _ in 0..GRAMMAR_CHECK_ANSWER_BYTES {
         let mask = matcher.compute_mask()?;
         let Some(byte) = (0..=TokenId::from(u8::MAX)).find(|byte| mask.contains(*byte)) else {
             break;
@@ -294,7 +294,7 @@ fn shorten_reason(reason: &str) -> String {
         .replace("<non-verbose/>", "")
         .trim()
         .chars()
-        .take(MAX_ERROR_REASON_CHARS)
+        .take(MAX_GRAMMAR_ERROR_CHARS)
         .collect()
 }
 
@@ -358,8 +358,10 @@ pub(crate) mod tests {
     }
 
     /// A model without tokens for its markers.
-    pub fn spelled(thinking: crate::answer_parser::ThinkingMode) -> style::AnswerStyle<'static> {
-        style::AnswerStyle {
+    pub fn spelled(
+        thinking: crate::answer_parser::ThinkingMode,
+    ) -> style::ToolAndThinkingSyntax<'static> {
+        style::ToolAndThinkingSyntax {
             format: crate::answer_parser::ToolCallFormat::Hermes,
             thinking,
             find_marker: &|_| None,

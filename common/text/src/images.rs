@@ -9,7 +9,7 @@
 //! shows where it ends up.
 
 use izar_common::chat::{Conversation, TokenId};
-use izar_common::image::{DecodedImage, is_placeholder};
+use izar_common::image::{PreprocessedImage, is_placeholder};
 use izar_vision::ImageProcessor;
 use tokenizers::Tokenizer;
 
@@ -17,7 +17,7 @@ use crate::special::{self, SpecialTokenEscaper};
 use crate::{Error, template};
 
 /// How a model's prompts show images.
-pub(super) struct ImagePrompter {
+pub(super) struct ImagePromptFormat {
     pub processor: ImageProcessor,
     pub image_token: TokenId,
 }
@@ -34,7 +34,7 @@ pub(super) fn count(chat: &Conversation) -> usize {
     messages.map(|message| message.attachments.len()).sum()
 }
 
-impl ImagePrompter {
+impl ImagePromptFormat {
     pub(super) fn new(
         processor: &ImageProcessor,
         tokenizer: &Tokenizer,
@@ -104,7 +104,7 @@ impl ImagePrompter {
         &self,
         tokenizer: &Tokenizer,
         mut prompt: &[TokenId],
-        images: &[DecodedImage],
+        images: &[PreprocessedImage],
     ) -> Option<Vec<TokenId>> {
         let first = |tokens: &[TokenId]| tokens.iter().copied().position(is_placeholder);
         let mut tokens = Vec::new();
@@ -123,7 +123,7 @@ impl ImagePrompter {
     fn image_tokens(
         &self,
         tokenizer: &Tokenizer,
-        image: &DecodedImage,
+        image: &PreprocessedImage,
     ) -> Result<Vec<TokenId>, Error> {
         let encoding = tokenizer.encode_fast(self.processor.expand_marker(image), false);
         let encoding = encoding.map_err(|e| Error::Encode(e.to_string()))?;

@@ -32,17 +32,17 @@ use std::fmt;
 use std::sync::Arc;
 
 use izar_common::chat::{ChatTool, Conversation, OutputGrammar, TokenId};
-use izar_common::image::DecodedImage;
+use izar_common::image::PreprocessedImage;
 use izar_formats::gguf;
 
-use answer_parser::{AnswerParser, SpecialMarkers, ThinkingMode, ToolCallFormat, harmony};
+use answer_parser::{AnswerDelimiterTokens, AnswerParser, ThinkingMode, ToolCallFormat, harmony};
 pub use bundle::{Defaults, TokenizerBundle};
 use decode::TokenBytesTable;
 pub use decode::{Detokenizer, ShownSpecialTokens};
 pub use deepseek::DeepSeekPromptFormat;
 pub use embedding::{EmbeddingConfig, EmbeddingPrompts, PoolingMode};
-use grammar::style::{AnswerStyle, MarkerToken};
-use images::{ImageMarkedChat, ImagePrompter};
+use grammar::style::{MarkerToken, ToolAndThinkingSyntax};
+use images::{ImageMarkedChat, ImagePromptFormat};
 pub use izar_vision::ImageProcessor;
 pub use pair::{RerankPair, RerankQuery};
 use special::SpecialTokenEscaper;
@@ -105,9 +105,9 @@ impl From<gguf::Error> for Error {
 /// out. English has 4 to 5 bytes per token, source code fewer.
 pub const LONG_TEXT_BYTES_PER_TOKEN: usize = 8;
 /// The length of that prefix, in bytes per allowed token.
-const PROBE_BYTES_PER_TOKEN: usize = 6;
+const LENGTH_PROBE_BYTES_PER_TOKEN: usize = 6;
 /// Words at the end of that prefix, which may be tokenized differently in the whole text.
-const PROBE_MARGIN_WORDS: u32 = 8;
+const LENGTH_PROBE_MARGIN_WORDS: u32 = 8;
 
 /// A model's tokenizer and chat template. Immutable and shared by all requests; about 20 MB for a vocabulary of 50,000.
 pub struct ModelTokenizer {
@@ -116,12 +116,12 @@ pub struct ModelTokenizer {
     eos: Vec<TokenId>,
     sampling_defaults: Defaults,
     embedding_prompts: EmbeddingPrompts,
-    prompt_format: PromptFormat,
+    prompt_format: PromptTemplateAndTokens,
 }
 
 /// What a client needs to write whole prompts itself.
 #[derive(Debug)]
-pub struct PromptFormat {
+pub struct PromptTemplateAndTokens {
     pub bos: Option<String>,
     pub eos: Option<String>,
     pub chat_template: Option<String>,
@@ -149,10 +149,10 @@ struct LoadedTokenizer {
     /// How the model writes tool calls.
     call_format: ToolCallFormat,
     /// The markers of that format that are special tokens.
-    markers: SpecialMarkers,
+    markers: AnswerDelimiterTokens,
     embedding: Option<EmbeddingConfig>,
     speech: Option<WhisperTokens>,
-    vision: Option<ImagePrompter>,
+    vision: Option<ImagePromptFormat>,
 }
 
 impl fmt::Debug for ModelTokenizer {
@@ -169,7 +169,7 @@ impl ModelTokenizer {
     /// milliseconds.
     pub fn new(bundle: &TokenizerBundle) -> Result<Self, Error> {
         let embedding_prompts = bundle.prompts.clone().unwrap_or_default();
-        let prompt_format = PromptFormat {
+        let prompt_format = PromptTemplateAndTokens {
             bos: bundle.bos.clone(),
             eos: bundle.eos_text.clone(),
             chat_template: bundle.chat_template.clone(),
@@ -238,7 +238,8 @@ impl ModelTokenizer {
             .filter(|marker| thinks || call_format.markers().contains(marker));
         let markers = markers.filter_map(special_marker).collect();
         let vision = bundle.vision.as_ref();
-        let vision = vision.map(|processor| ImagePrompter::new(processor, &tokenizer, &escaper));
+        let vision =
+            vision.map(|processor| ImagePromptFormat::new(processor, &tokenizer, &escaper));
         let backend = TokenizerBackend::Model(Box::new(LoadedTokenizer {
             tokenizer,
             template,
@@ -365,7 +366,7 @@ impl ModelTokenizer {
     pub fn collapse_images(
         &self,
         prompt: &[TokenId],
-        images: &[DecodedImage],
+        images: &[PreprocessedImage],
     ) -> Option<Vec<TokenId>> {
         let TokenizerBackend::Model(model) = &self.backend else {
             return None;
@@ -379,7 +380,7 @@ impl ModelTokenizer {
     pub fn answer_parser(&self, prompt: &[TokenId], tools: &[ChatTool]) -> Option<AnswerParser> {
         let thinking = self.thinking_mode(prompt);
         let (format, markers) = match &self.backend {
-            TokenizerBackend::Echo => (ToolCallFormat::Hermes, &SpecialMarkers::default()),
+            TokenizerBackend::Echo => (ToolCallFormat::Hermes, &AnswerDelimiterTokens::default()),
             TokenizerBackend::Model(model) => (model.call_format, &model.markers),
         };
         let new_parser = || AnswerParser::for_format(format, thinking, markers);
@@ -398,7 +399,7 @@ impl ModelTokenizer {
         &self,
         prompt: &[TokenId],
         tools: &[ChatTool],
-        options: &grammar::ToolCallOptions,
+        options: &grammar::ToolCallGrammarOptions,
     ) -> Result<grammar::ToolCallGrammar, grammar::Error> {
         if matches!(self.backend, TokenizerBackend::Echo) {
             return Err(grammar::Error::NoEosToken);
@@ -443,12 +444,16 @@ impl ModelTokenizer {
         })
     }
 
-    fn with_style<T>(&self, prompt: &[TokenId], build: impl FnOnce(&AnswerStyle<'_>) -> T) -> T {
+    fn with_style<T>(
+        &self,
+        prompt: &[TokenId],
+        build: impl FnOnce(&ToolAndThinkingSyntax<'_>) -> T,
+    ) -> T {
         let model = match &self.backend {
             TokenizerBackend::Echo => None,
             TokenizerBackend::Model(model) => Some(model),
         };
-        build(&AnswerStyle {
+        build(&ToolAndThinkingSyntax {
             format: model.map(|model| model.call_format).unwrap_or_default(),
             thinking: self.thinking_mode(prompt),
             find_marker: &|marker| {
@@ -599,7 +604,7 @@ impl ModelTokenizer {
         &self.embedding_prompts
     }
 
-    pub fn prompt_format(&self) -> &PromptFormat {
+    pub fn prompt_format(&self) -> &PromptTemplateAndTokens {
         &self.prompt_format
     }
 
@@ -644,7 +649,7 @@ impl LoadedTokenizer {
     fn apply_template(
         &self,
         chat: &Conversation,
-        vision: Option<&ImagePrompter>,
+        vision: Option<&ImagePromptFormat>,
         now_ms: u64,
         max_tokens: usize,
     ) -> Result<Vec<TokenId>, Error> {
@@ -712,7 +717,8 @@ fn detect_call_format(template: Option<&ChatTemplate>, bundle: &TokenizerBundle)
 /// The prefix to encode first, if the text is probably longer than `max_tokens`.
 fn probe_prefix(text: &str, max_tokens: usize) -> Option<&str> {
     let is_long = text.len() / LONG_TEXT_BYTES_PER_TOKEN > max_tokens;
-    is_long.then(|| &text[..text.floor_char_boundary(PROBE_BYTES_PER_TOKEN * max_tokens + 64)])
+    is_long
+        .then(|| &text[..text.floor_char_boundary(LENGTH_PROBE_BYTES_PER_TOKEN * max_tokens + 64)])
 }
 
 /// Refuses a text if its `prefix` alone has too many tokens. Tokenizers split text into words from left to right and
@@ -733,7 +739,7 @@ fn check_prefix_length(
     let last = words.last().copied().flatten().unwrap_or(0);
     let certain_tokens = words
         .iter()
-        .take_while(|word| word.is_some_and(|word| word + PROBE_MARGIN_WORDS <= last));
+        .take_while(|word| word.is_some_and(|word| word + LENGTH_PROBE_MARGIN_WORDS <= last));
     if certain_tokens.count() > max_tokens {
         Err(Error::TooLong { max_tokens })
     } else {

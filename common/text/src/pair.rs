@@ -12,7 +12,7 @@ use crate::{Error, LoadedTokenizer, ModelTokenizer, PoolingMode, TokenizerBacken
 const BERT_PAIR_SPECIAL_TOKENS: usize = 3;
 
 /// In a template, the ends of both texts can merge with their neighbours, which saves about this many tokens.
-const PAIR_MERGE_SLACK_TOKENS: usize = 4;
+const RERANK_PAIR_SLACK_TOKENS: usize = 4;
 
 /// A query that is ready to be paired with documents.
 pub struct RerankQuery<'a> {
@@ -101,7 +101,7 @@ impl RerankQuery<'_> {
         let document = TokenizedText::new(self.model, document, max_document_tokens)?;
         let lengths = [self.text.tokens.len(), document.tokens.len()];
         let mut budget =
-            (max_tokens + PAIR_MERGE_SLACK_TOKENS).saturating_sub(self.empty_pair.len());
+            (max_tokens + RERANK_PAIR_SLACK_TOKENS).saturating_sub(self.empty_pair.len());
         loop {
             let kept_lengths @ [query_tokens, document_tokens] = longest_first(lengths, budget);
             let tokens = match (&self.model.pair_template, &self.empty_pair[..]) {

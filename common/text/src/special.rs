@@ -24,7 +24,7 @@ pub(super) const FIRST_STAND_IN_CHAR: char = '\u{f0000}';
 const LAST_STAND_IN_CHAR: char = '\u{10fffd}';
 
 /// The longest text, in bytes, that a template is expected to search for in messages.
-const MAX_UNESCAPED_LITERAL_BYTES: usize = 100;
+const MAX_TEMPLATE_SEARCH_STRING_BYTES: usize = 100;
 
 /// Characters inside the brackets of markers that hardly occur in ordinary text.
 const MARKER_BAR_CHARS: [char; 2] = ['|', '｜'];
@@ -107,7 +107,7 @@ impl SpecialTokenEscaper {
                     .map(from)
                     .collect::<Vec<_>>()
             })
-            .filter(|text| text.len() <= MAX_UNESCAPED_LITERAL_BYTES)
+            .filter(|text| text.len() <= MAX_TEMPLATE_SEARCH_STRING_BYTES)
             .filter(|text| {
                 !markers
                     .iter()

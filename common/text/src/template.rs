@@ -37,7 +37,7 @@ const MAX_RENDER_STEPS: u64 = 20_000_000;
 const MAX_PROBE_RENDER_STEPS: u64 = 200_000;
 
 /// Escapes the special tokens in a client's text before a template sees it.
-pub(super) type TextEscapeFn<'h> = &'h dyn for<'a> Fn(&'a str) -> Cow<'a, str>;
+pub(super) type SpecialTokenEscapeFn<'h> = &'h dyn for<'a> Fn(&'a str) -> Cow<'a, str>;
 
 /// A compiled template.
 pub(super) struct ChatTemplate {
@@ -175,7 +175,7 @@ impl ChatTemplate {
     pub(super) fn render(
         &self,
         chat: &Conversation,
-        hide: TextEscapeFn<'_>,
+        hide: SpecialTokenEscapeFn<'_>,
         images: &[char],
         now_ms: u64,
     ) -> Result<String, Error> {
@@ -244,7 +244,7 @@ impl ChatTemplate {
         messages: Value,
         tools: &[ChatTool],
         chat: &Conversation,
-        hide: TextEscapeFn<'_>,
+        hide: SpecialTokenEscapeFn<'_>,
         now_ms: u64,
     ) -> Value {
         let escaped = |value: &JsonValue| Value::from_serialize(map_strings(value, hide));

@@ -3,7 +3,7 @@
 //!
 //! The views are the grid, if any, and then that overview. A last token ends the image.
 
-use izar_common::image::{DecodedImage, ImageSize};
+use izar_common::image::{ImageSize, PreprocessedImage};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -74,7 +74,7 @@ impl DeepSeekOcr2Processor {
         })
     }
 
-    pub(crate) fn preprocess(&self, picture: RgbPicture<'_>) -> DecodedImage {
+    pub(crate) fn preprocess(&self, picture: RgbPicture<'_>) -> PreprocessedImage {
         let resize = |width, height| {
             picture.resize(
                 ImageSize { width, height },

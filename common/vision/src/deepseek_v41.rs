@@ -3,7 +3,7 @@
 //! Its tokens are a start token, then each row of merged patches with a newline token, then an end token. All are
 //! placeholders. The settings are in `config.json`, and the arithmetic is the vendor's.
 
-use izar_common::image::{DecodedImage, ImageSize};
+use izar_common::image::{ImageSize, PreprocessedImage};
 use serde::{Deserialize, Serialize};
 
 use crate::settings::{read_integer, setting_error};
@@ -48,7 +48,7 @@ impl DeepSeekV41Processor {
         }))
     }
 
-    pub(crate) fn preprocess(&self, picture: RgbPicture<'_>) -> DecodedImage {
+    pub(crate) fn preprocess(&self, picture: RgbPicture<'_>) -> PreprocessedImage {
         let canvas = self.canvas(picture.size);
         let [width, height] = [picture.size.width, picture.size.height].map(f64::from);
         let round = |side: f64| (side.round_ties_even() as u32).max(1);

@@ -2,7 +2,7 @@
 //!
 //! The views are the grid and then that overview. A grid of one tile has no overview.
 
-use izar_common::image::{DecodedImage, ImageSize};
+use izar_common::image::{ImageSize, PreprocessedImage};
 use serde::{Deserialize, Serialize};
 
 use crate::settings::{read_integer, setting_error};
@@ -64,7 +64,7 @@ impl Idefics3Processor {
         }))
     }
 
-    pub(crate) fn preprocess(&self, picture: RgbPicture<'_>) -> DecodedImage {
+    pub(crate) fn preprocess(&self, picture: RgbPicture<'_>) -> PreprocessedImage {
         let tile = ImageSize {
             width: self.tile,
             height: self.tile,
@@ -89,7 +89,7 @@ impl Idefics3Processor {
         RgbPicture::join_views(&[&grid, &overview], (tiles + 1) * self.tokens_per_tile)
     }
 
-    pub(crate) fn expand_marker(&self, image: &DecodedImage) -> String {
+    pub(crate) fn expand_marker(&self, image: &PreprocessedImage) -> String {
         let tile = IMAGE_MARKER.repeat(self.tokens_per_tile as usize);
         let mut text = String::new();
         if let [grid, _] = image.views[..] {

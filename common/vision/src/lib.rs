@@ -12,7 +12,7 @@ mod picture;
 mod qwen;
 mod settings;
 
-use izar_common::image::{DecodedImage, ImageSize};
+use izar_common::image::{ImageSize, PreprocessedImage};
 use serde::{Deserialize, Serialize};
 
 pub use deepseek_ocr2::DeepSeekOcr2Processor;
@@ -67,7 +67,7 @@ impl ImageProcessor {
     }
 
     /// Resizes an upright image. `rgb` has its rows, with a byte each for red, green and blue.
-    pub fn preprocess(&self, size: ImageSize, rgb: &[u8]) -> Result<DecodedImage, Error> {
+    pub fn preprocess(&self, size: ImageSize, rgb: &[u8]) -> Result<PreprocessedImage, Error> {
         let picture = RgbPicture::new(size, rgb)?;
         match self {
             Self::Idefics3(family) => Ok(family.preprocess(picture)),
@@ -97,7 +97,7 @@ impl ImageProcessor {
 
     /// The text that replaces the marker of a preprocessed image. It has a marker for each placeholder, and begins and
     /// ends with a special token, so it can be tokenized by itself.
-    pub fn expand_marker(&self, image: &DecodedImage) -> String {
+    pub fn expand_marker(&self, image: &PreprocessedImage) -> String {
         match self {
             Self::Idefics3(family) => family.expand_marker(image),
             _ => self.marker().repeat(image.tokens as usize),

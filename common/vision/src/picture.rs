@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::f64::consts::PI;
 
-use izar_common::image::{DecodedImage, ImageSize};
+use izar_common::image::{ImageSize, PreprocessedImage};
 use serde::{Deserialize, Serialize};
 
 use crate::{Error, MAX_IMAGE_SIDE_PIXELS};
@@ -107,10 +107,10 @@ impl<'a> RgbPicture<'a> {
     }
 
     /// The image that consists of these views.
-    pub(crate) fn join_views(views: &[&RgbPicture<'_>], tokens: u32) -> DecodedImage {
+    pub(crate) fn join_views(views: &[&RgbPicture<'_>], tokens: u32) -> PreprocessedImage {
         let sizes = views.iter().map(|view| view.size).collect();
         let pixels: Vec<&[u8]> = views.iter().map(|view| &*view.rgb).collect();
-        DecodedImage::new(sizes, tokens, pixels.concat().into())
+        PreprocessedImage::new(sizes, tokens, pixels.concat().into())
     }
 }
 

@@ -1,6 +1,6 @@
 //! Qwen3-VL and Qwen3.5: an image keeps about its size, rounded to whole squares of one token each (`smart_resize`).
 
-use izar_common::image::{DecodedImage, ImageSize};
+use izar_common::image::{ImageSize, PreprocessedImage};
 use serde::{Deserialize, Serialize};
 
 use crate::settings::read_integer;
@@ -54,7 +54,7 @@ impl QwenVlProcessor {
         }))
     }
 
-    pub(crate) fn preprocess(&self, picture: RgbPicture<'_>) -> Result<DecodedImage, Error> {
+    pub(crate) fn preprocess(&self, picture: RgbPicture<'_>) -> Result<PreprocessedImage, Error> {
         let size @ ImageSize { width, height } = picture.size;
         if width.max(height) > MAX_ASPECT_RATIO * width.min(height) {
             let reason =

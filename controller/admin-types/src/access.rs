@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use izar_common::id::KeyId;
+use izar_common::id::ApiKeyId;
 use izar_common::tls::Revocation;
 pub use izar_state::access::keys::AdminRole;
 use schemars::JsonSchema;
@@ -23,7 +23,7 @@ pub struct AdminIdentity {
 pub struct DutySeparationStatus {
     pub enabled: bool,
     /// Active keys that have both a role and access to their project's data.
-    pub mixed_keys: Vec<KeyId>,
+    pub mixed_keys: Vec<ApiKeyId>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use izar_common::health::{AssignmentGeneration, MachineStatus, WorkerReport};
 use izar_common::id::{NodeId, WorkerId};
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_common::wire::external::ExternalEngineOffer;
 pub use izar_state::Standing;
 use izar_state::deployments::repairs::OpenGpuRepair;
@@ -42,10 +42,11 @@ pub struct AgentDetail {
     pub workers: Vec<WorkerReport>,
     /// Why workers use slower kernels.
     #[serde(default)]
-    pub fall_backs: BTreeMap<WorkerId, Vec<String>>,
+    #[serde(rename = "fall_backs")]
+    pub kernel_fallbacks: BTreeMap<WorkerId, Vec<String>>,
     /// Its external engines.
     #[serde(default)]
-    pub engines: BTreeMap<String, Tagged<ExternalEngineOffer>>,
+    pub engines: BTreeMap<String, Extensible<ExternalEngineOffer>>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -66,10 +67,10 @@ pub struct AgentSummary {
 /// The state of an agent in one word.
 pub fn agent_state(
     connected: bool,
-    standing: Option<Standing>,
+    cordon_state: Option<Standing>,
     repair: Option<&OpenGpuRepair>,
 ) -> &'static str {
-    match (connected, standing) {
+    match (connected, cordon_state) {
         (false, _) => "disconnected",
         (true, None) if repair.is_some() => "repairing",
         (true, None) => "connected",

@@ -136,7 +136,7 @@ impl ControllerAlarm {
 
 /// A kind of external service that controllers call. Each has an alert rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ExternalService {
+pub enum ExternalServiceKind {
     Guard,
     Provider,
     Syslog,
@@ -148,7 +148,7 @@ pub enum ExternalService {
     Kms,
 }
 
-impl ExternalService {
+impl ExternalServiceKind {
     /// The kind that an alert rule is about.
     pub fn of_rule(rule: &str) -> Option<Self> {
         Some(match rule {

@@ -86,7 +86,7 @@ pub struct AuditSearchEntry {
     pub is_reservation: bool,
     /// What an administrator's act has changed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub differences: Vec<differences::FieldDifference>,
+    pub differences: Vec<differences::AuditedFieldChange>,
     /// Exactly as it is stored and signed.
     pub record: Box<RawValue>,
 }

@@ -4,8 +4,8 @@ use izar_common::health::WorkerState;
 use izar_common::id::{DeploymentId, Hash, NodeId, NumericsId, WorkerId};
 use izar_common::manifest::ModelFormat;
 use izar_common::wire::agent::{
-    ActivationPrecision, ComputeDevice, KernelBackend, KvCacheDtype, ThreadAllocation,
-    WeightQuantization,
+    ActivationPrecision, ComputeDevice, KernelBackend, KvCacheDtype, WeightQuantization,
+    WorkerThreadAllotment,
 };
 use izar_common::wire::external::ExternalEngineSpec;
 use izar_state::PlacementConstraints;
@@ -54,7 +54,7 @@ pub struct ModelList {
 /// A pull that can receive bytes.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.import.pulls.Begun")]
-pub struct ModelPullSession {
+pub struct ModelPullUploadSession {
     pub id: Hash,
     /// How many bytes of each file are here.
     pub received: Vec<u64>,
@@ -68,7 +68,7 @@ pub struct ModelPruneResult {
     pub controller_bytes: u64,
     /// An import is running there, so nothing was deleted.
     pub importing: bool,
-    pub agents: Vec<AgentPruneResult>,
+    pub agents: Vec<AgentFilePruneResult>,
     /// Revisions that no deployment uses. Their files stay on the controllers until they are removed.
     pub undeployed: Vec<Hash>,
 }
@@ -76,7 +76,7 @@ pub struct ModelPruneResult {
 /// What one agent has deleted.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.deployments.PrunedAgent")]
-pub struct AgentPruneResult {
+pub struct AgentFilePruneResult {
     pub agent: NodeId,
     pub freed_bytes: u64,
     /// Why it may still have unused files.
@@ -274,7 +274,7 @@ pub struct ReplicaView {
     pub numerics: Option<NumericsId>,
     /// Present if it computes on CPUs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub threads: Option<ThreadAllocation>,
+    pub threads: Option<WorkerThreadAllotment>,
     /// Why it is not ready. May be empty.
     pub detail: String,
     /// Its parts on further servers.

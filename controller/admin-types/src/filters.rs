@@ -52,7 +52,7 @@ impl WordListTestResult {
         let mut passed =
             TextFilter::new(list.clone(), direction, TextSyntax::Plain).check(text, &mut findings);
         let stop = findings
-            .stopping_category(list)
+            .rejecting_category(list)
             .map(|category| category.verdict);
         // No part of a prompt that is stopped reaches the model.
         if stop.is_some() && direction == FilterDirection::Input {

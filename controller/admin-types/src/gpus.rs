@@ -1,6 +1,6 @@
 //! The GPUs of a site, and their repairs.
 
-use izar_common::health::gpu::{GpuHealthMode, GpuStatus};
+use izar_common::health::gpu::{GpuStatus, UnhealthyGpuPolicy};
 use izar_common::id::{GpuId, NodeId};
 pub use izar_state::GpuHealthRecord;
 use izar_state::deployments::repairs::OpenGpuRepair;
@@ -39,7 +39,7 @@ pub struct GpuServerStatus {
     pub agent: NodeId,
     pub connected: bool,
     pub last_report_ms: u64,
-    pub mode: GpuHealthMode,
+    pub mode: UnhealthyGpuPolicy,
     /// Why the agent gets no work at all. Empty if it does.
     pub fault: String,
     pub driver: String,

@@ -6,8 +6,8 @@ use izar_common::id::SiteId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::audit::differences::FieldDifference;
-use crate::overview::TruncatedTable;
+use crate::audit::differences::AuditedFieldChange;
+use crate::overview::TableRowsWithTotal;
 
 /// The name under which quiet projects or models are counted together when the history is full.
 pub const OTHERS_GROUP_NAME: &str = "(others)";
@@ -23,8 +23,8 @@ pub struct TrafficReport {
     /// Oldest first. The first and the last one may be shorter than `step_ms`.
     pub steps: Vec<TrafficInterval>,
     /// The 100 busiest of each.
-    pub models: TruncatedTable<TrafficShare>,
-    pub projects: TruncatedTable<TrafficShare>,
+    pub models: TableRowsWithTotal<TrafficBreakdownRow>,
+    pub projects: TableRowsWithTotal<TrafficBreakdownRow>,
     /// Newest first.
     pub changes: Vec<ServingChange>,
     /// False if this controller is still reading the audit trail, or lacks a part of it.
@@ -46,7 +46,7 @@ pub struct TrafficInterval {
 /// The requests of one model or project.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Share")]
-pub struct TrafficShare {
+pub struct TrafficBreakdownRow {
     /// `None` for requests that were refused before it was known.
     pub name: Option<String>,
     #[serde(flatten)]
@@ -93,18 +93,18 @@ pub struct ServingChange {
     pub at_ms: u64,
     /// Where it was made.
     pub site: SiteId,
-    pub kind: ServingChangeKind,
+    pub kind: ServingChangeTarget,
     pub name: String,
     /// The administrator; `None` for autoscaling.
     pub actor: Option<String>,
-    pub differences: Vec<FieldDifference>,
+    pub differences: Vec<AuditedFieldChange>,
 }
 
 /// What was changed. An alias counts as a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "ChangeKind")]
-pub enum ServingChangeKind {
+pub enum ServingChangeTarget {
     Deployment,
     Route,
 }

@@ -35,8 +35,8 @@ pub mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use izar_common::id::{DeploymentId, Hash, KeyId, NodeId, ProjectId, SiteId, TenantId};
-use izar_common::seal::{HmacPepper, PepperGeneration};
+use izar_common::id::{ApiKeyId, DeploymentId, Hash, NodeId, ProjectId, SiteId, TenantId};
+use izar_common::seal::{HmacPepper, PepperRotationSlot};
 use izar_common::wire::peer::ControllerLifecycle;
 use izar_state::ApiKey;
 pub use izar_state::access::keys::access_key;
@@ -44,9 +44,10 @@ use izar_state::access::keys::{AdminRole, KeyCredential};
 pub use izar_state::access::policy::Policy;
 use izar_state::cluster::last_backup::LastBackup;
 use izar_state::cluster::level::ProgramVersion;
-pub use izar_state::cluster::new_life::{MAX_ENTRIES_PER_LIFE, MAX_TERMS_PER_LIFE};
+pub use izar_state::cluster::new_life::{MAX_RAFT_TERMS_PER_LIFE, RAFT_INDEXES_PER_LIFE};
 pub use izar_state::reports::{
-    ContextListPage, ContextSummary, DailyQuotaUsage, UsageGap, UsageGapReason, UsageLine,
+    ConversationListEntry, ConversationListPage, DailyQuotaUsage, UsageGap, UsageGapReason,
+    UsageLine,
 };
 use izar_state::turns::last_use::ApiKeyLastUse;
 pub use izar_state::{ApiKeyStatus, Project, Tenant};
@@ -55,15 +56,15 @@ use serde::{Deserialize, Serialize};
 
 pub use agents::{AgentDetail, AgentList, AgentSummary, Standing, agent_state};
 pub use deployments::{
-    AgentPruneResult, AutoscalingView, DeployResult, DeploymentList, DeploymentPlan,
-    DeploymentView, FailedDeploymentChange, ModelList, ModelPruneResult, ModelPullSession,
+    AgentFilePruneResult, AutoscalingView, DeployResult, DeploymentList, DeploymentPlan,
+    DeploymentView, FailedDeploymentChange, ModelList, ModelPruneResult, ModelPullUploadSession,
     ModelView, ReplicaState, ReplicaView, SamplingDefaultsView, ServingOptions, SettingChange,
     SplitSetting,
 };
 pub use old_names::WithOldFieldNames;
 pub use requests::{
-    ControllerTrace, MAX_CLOSED_TURNS, RunningTurnList, RunningTurnView, TurnExplanation, TurnList,
-    TurnStage, TurnView,
+    ControllerTrace, MAX_RETAINED_CLOSED_TURNS, RunningTurnList, RunningTurnView, TurnExplanation,
+    TurnList, TurnStage, TurnView,
 };
 
 /// `GET /v1/status`. Also works without a quorum; then `leader` is null.
@@ -80,7 +81,8 @@ pub struct ControllerStatus {
     pub applied: u64,
     /// The number of the cluster's life, which starts at 1 and grows with every restore.
     #[serde(default)]
-    pub incarnation: u64,
+    #[serde(rename = "incarnation")]
+    pub life_number: u64,
     /// This controller is an isolated copy, made by `izar restore --drill`.
     #[serde(default)]
     pub drill: bool,
@@ -212,14 +214,14 @@ pub struct DeploymentSummary {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.KeyView")]
 pub struct ApiKeyView {
-    pub id: KeyId,
+    pub id: ApiKeyId,
     pub project: ProjectId,
     pub status: ApiKeyStatus,
     pub max_concurrent: u32,
     pub created_ms: u64,
     pub note: String,
     /// The pepper that its hash was made with. Key pairs need none, and show `current`.
-    pub pepper: PepperGeneration,
+    pub pepper: PepperRotationSlot,
     /// Set for key pairs.
     pub access_key: Option<String>,
     /// How many secrets are valid: two during a rotation.
@@ -333,7 +335,7 @@ impl ApiKeyView {
         let (pepper, access_key, secrets) = match &key.credential {
             KeyCredential::Bearer { pepper: name, .. } => (pepper.generation_of(*name), None, 1),
             KeyCredential::Pair { secrets } => (
-                PepperGeneration::Current,
+                PepperRotationSlot::Current,
                 Some(access_key(&key.id)),
                 secrets.len(),
             ),

@@ -23,7 +23,7 @@ pub struct MasterKeyReport {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.rotation.rules.Resealing")]
 pub struct ResealingProgress {
-    pub pass: ResealingPass,
+    pub pass: ResealingStage,
     /// Texts on this controller.
     pub total: u64,
     /// Texts that this pass has read.
@@ -42,7 +42,7 @@ pub struct ResealingProgress {
 )]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "cluster.rotation.rules.Pass")]
-pub enum ResealingPass {
+pub enum ResealingStage {
     #[default]
     First,
     Waiting,
@@ -53,7 +53,7 @@ pub enum ResealingPass {
 /// A controller of either site.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.rotation.rules.Holder")]
-pub struct MasterKeyHolder {
+pub struct ControllerMasterKeyStatus {
     pub site: SiteId,
     pub node: NodeId,
     /// Absent if it did not answer.
@@ -69,7 +69,7 @@ pub struct KeyRotationStatus {
     pub stage: KeyRotationStage,
     /// What keeps any step from being taken.
     pub obstacle: Option<String>,
-    pub controllers: Vec<MasterKeyHolder>,
+    pub controllers: Vec<ControllerMasterKeyStatus>,
 }
 
 /// The steps of a replacement.
@@ -104,7 +104,7 @@ impl MasterKeyReport {
 
 impl KeyRotationStatus {
     /// Whether all controllers of both sites use one key, and are at least this far.
-    pub fn have_reached(&self, pass: ResealingPass) -> bool {
+    pub fn have_reached(&self, pass: ResealingStage) -> bool {
         let has_reached = |report: &MasterKeyReport| {
             report.needs_only_current()
                 || report

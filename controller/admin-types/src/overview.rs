@@ -22,22 +22,22 @@ pub struct DashboardOverview {
     pub leader: Option<NodeId>,
     pub controllers: Vec<ControllerRow>,
     pub partner: Option<PartnerSiteReport>,
-    pub counts: HealthCounts,
+    pub counts: HealthyAndTotalCounts,
     /// The last ten seconds; `None` right after the start.
     pub current: Option<TrafficPoint>,
     /// The last ten minutes, oldest first.
     pub points: Vec<TrafficPoint>,
-    pub deployments: TruncatedTable<DeploymentRow>,
-    pub workers: TruncatedTable<WorkerRow>,
-    pub agents: TruncatedTable<AgentRow>,
-    pub gpus: TruncatedTable<GpuRow>,
+    pub deployments: TableRowsWithTotal<DeploymentRow>,
+    pub workers: TableRowsWithTotal<WorkerRow>,
+    pub agents: TableRowsWithTotal<AgentRow>,
+    pub gpus: TableRowsWithTotal<GpuRow>,
     /// Today's, in each tenant's time zone.
-    pub usage: TruncatedTable<UsageRow>,
-    pub requests: TruncatedTable<TurnView>,
-    pub alerts: TruncatedTable<AlertView>,
+    pub usage: TableRowsWithTotal<UsageRow>,
+    pub requests: TableRowsWithTotal<TurnView>,
+    pub alerts: TableRowsWithTotal<AlertView>,
     /// The number of alerts that fire and are not silenced.
     pub firing: usize,
-    pub silences: TruncatedTable<AlertSilence>,
+    pub silences: TableRowsWithTotal<AlertSilence>,
     pub receivers: Vec<String>,
     pub problems: Vec<String>,
 }
@@ -45,7 +45,7 @@ pub struct DashboardOverview {
 /// The first rows of a table.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
-pub struct TruncatedTable<T> {
+pub struct TableRowsWithTotal<T> {
     pub rows: Vec<T>,
     /// The number of all rows that match.
     pub total: usize,
@@ -73,7 +73,7 @@ pub struct TrafficPoint {
 /// For each kind of thing: how many are fine, and how many there are or should be.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.overview.Counts")]
-pub struct HealthCounts {
+pub struct HealthyAndTotalCounts {
     pub agents: [usize; 2],
     pub workers: [usize; 2],
     pub gpus: [usize; 2],

@@ -2,9 +2,9 @@
 
 use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::clock::Hlc;
-use izar_common::id::{DeploymentId, Hash, KeyId, NodeId, ProjectId, SiteId, TurnId, WorkerId};
+use izar_common::id::{ApiKeyId, DeploymentId, Hash, NodeId, ProjectId, SiteId, TurnId, WorkerId};
 use izar_state::filter::CategoryHit;
-pub use izar_state::turns::MAX_CLOSED_TURNS;
+pub use izar_state::turns::MAX_RETAINED_CLOSED_TURNS;
 use izar_state::turns::{RequestDetails, TurnOutcome, TurnRecord};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -23,7 +23,7 @@ pub struct RunningTurnList {
 #[schemars(rename = "inference.running.Running")]
 pub struct RunningTurnView {
     pub turn: TurnId,
-    pub key: KeyId,
+    pub key: ApiKeyId,
     pub deployment: DeploymentId,
     pub stream: bool,
     pub agent: Option<NodeId>,
@@ -85,7 +85,7 @@ pub struct ControllerTrace {
 pub struct TurnView {
     pub turn: TurnId,
     pub project: ProjectId,
-    pub key: KeyId,
+    pub key: ApiKeyId,
     pub deployment: DeploymentId,
     pub revision: Hash,
     pub stream: bool,
@@ -217,9 +217,9 @@ mod tests {
                     node,
                     incarnation: 1,
                 },
-                once: None,
+                idempotency: None,
                 provisional: false,
-                terms: Default::default(),
+                admission_terms: Default::default(),
                 details: Default::default(),
             },
             opened: Hlc::from_ms(11_535),

@@ -1,6 +1,6 @@
 //! The two sites, and pages of their audit trails.
 
-use izar_common::id::{KeyId, SiteId};
+use izar_common::id::{ApiKeyId, SiteId};
 use izar_state::audit;
 pub use izar_state::sites::feed::ReplicationBacklog;
 use schemars::JsonSchema;
@@ -35,7 +35,7 @@ pub struct PartnerSiteReport {
     pub outgoing: ReplicationBacklog,
     /// What this site lacks; `None` without any contact since this controller started.
     pub incoming: Option<ReplicationBacklog>,
-    pub pending_revocations: Vec<KeyId>,
+    pub pending_revocations: Vec<ApiKeyId>,
     pub pending_erasures: usize,
     pub conflicts: u64,
     pub repairs: u64,
@@ -47,7 +47,7 @@ pub struct PartnerSiteReport {
 /// The result of comparing digests, in buckets.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.sites.report.Comparison")]
-pub struct DigestComparison {
+pub struct SiteDigestComparison {
     pub differing: usize,
     /// Not compared, because rows are in flight.
     pub unsettled: usize,
@@ -56,7 +56,7 @@ pub struct DigestComparison {
 /// `GET /v1/sites/audit`: the audit records in one segment, with their checksums verified.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.sites.Page")]
-pub struct AuditSegmentPage {
+pub struct AuditRecordPage {
     pub runs: Vec<AuditRecordRun>,
     /// The value of `from` for the next page, if there is one.
     pub next: Option<u64>,
@@ -72,11 +72,11 @@ pub struct AuditRecordRun {
     pub lines: String,
 }
 
-impl AuditSegmentPage {
+impl AuditRecordPage {
     pub fn push(
         &mut self,
         life: Option<String>,
-        frame: audit::AuditFrame<'_>,
+        frame: audit::AuditRecordFrame<'_>,
     ) -> anyhow::Result<()> {
         let lines = format!("{}\n", std::str::from_utf8(frame.payload())?);
         match self.runs.iter_mut().find(|run| run.life == life) {

@@ -58,7 +58,7 @@ pub struct ObjectStoreStatus {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "admin_types.storage.Adoption")]
 #[serde(expecting = "struct Adoption")]
-pub struct AdoptObjectsRequest {
+pub struct RestoreObjectAdoptionRequest {
     /// Folders that the store lacks are gone for good.
     #[serde(default)]
     pub lost: bool,
@@ -131,7 +131,7 @@ pub struct DamageReport {
 #[schemars(rename = "consensus.backup.coverage.Sent")]
 pub struct SentBackupReport {
     #[serde(flatten)]
-    pub coverage: BackupCoverage,
+    pub coverage: BackupGaps,
     /// The files of audit segments that must be next to it.
     pub segments: Vec<String>,
     /// Why it is a full backup although a base was named.
@@ -142,14 +142,14 @@ pub struct SentBackupReport {
 /// What is not in a backup, in phrases for operators.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "consensus.backup.coverage.Coverage")]
-pub struct BackupCoverage {
+pub struct BackupGaps {
     /// What it is meant to hold. Any of this makes it incomplete.
     pub missing: Vec<String>,
     /// What it leaves out by design.
     pub omitted: Vec<String>,
 }
 
-impl BackupCoverage {
+impl BackupGaps {
     /// The phrase for what stays in the object store.
     pub const OMITTED_OBJECTS_PHRASE: &str =
         "the content of uploaded files in the object store; izar tenants backup includes it";

@@ -4,19 +4,19 @@ use std::fmt;
 
 use izar_common::chat::PriorityClass;
 use izar_common::draft::DraftTokenCounts;
-use izar_common::id::{KeyId, NodeId, TurnId, WorkerId};
+use izar_common::id::{ApiKeyId, NodeId, TurnId, WorkerId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// How many events of a request are kept. Further ones are only counted.
-pub const MAX_TRACE_EVENTS: usize = 64;
+pub const MAX_REQUEST_TRACE_EVENTS: usize = 64;
 
 /// Everything that happened to one request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "inference.trace.Trace")]
 pub struct RequestTrace {
     pub turn: TurnId,
-    pub key: KeyId,
+    pub key: ApiKeyId,
     /// The deployment, or the name that the client sent if the request was refused early.
     pub model: String,
     /// Unix time in milliseconds.
@@ -90,10 +90,12 @@ pub enum TraceEventKind {
 #[schemars(rename = "scheduler.routing.Decision")]
 pub struct RoutingDecision {
     /// Tokens that were already known: the prompt, and the delivered part of the answer.
-    pub tokens: u32,
+    #[serde(rename = "tokens")]
+    pub known_tokens: u32,
     pub chosen: RoutingCandidate,
     /// The best of the other workers, if another one could have taken the job.
-    pub other: Option<RoutingCandidate>,
+    #[serde(rename = "other")]
+    pub runner_up: Option<RoutingCandidate>,
     /// Number of workers that could have taken the job.
     pub candidates: u32,
 }
@@ -113,7 +115,8 @@ pub struct RoutingCandidate {
     /// Whether its tokens may differ from those that an uninterrupted answer would have had.
     pub inexact: bool,
     /// Whether it failed this job before, its agent is late or gets no new work, or it is retiring.
-    pub doubtful: bool,
+    #[serde(rename = "doubtful")]
+    pub is_last_resort: bool,
 }
 
 impl fmt::Display for RoutingDecision {
@@ -121,11 +124,11 @@ impl fmt::Display for RoutingDecision {
         write!(
             f,
             "{}, best of {}",
-            self.chosen.describe(self.tokens),
+            self.chosen.describe(self.known_tokens),
             self.candidates
         )?;
-        self.other.as_ref().map_or(Ok(()), |other| {
-            write!(f, "; then {}", other.describe(self.tokens))
+        self.runner_up.as_ref().map_or(Ok(()), |runner_up| {
+            write!(f, "; then {}", runner_up.describe(self.known_tokens))
         })
     }
 }
@@ -144,13 +147,13 @@ impl RoutingCandidate {
         } else {
             ""
         };
-        let doubtful = if self.doubtful {
+        let last_resort_note = if self.is_last_resort {
             ", late, leaving or after a failure"
         } else {
             ""
         };
         format!(
-            "{worker} ({cached_tokens} of {tokens} tokens cached, {jobs} jobs for {max_batch} places{inexact}{doubtful})"
+            "{worker} ({cached_tokens} of {tokens} tokens cached, {jobs} jobs for {max_batch} places{inexact}{last_resort_note})"
         )
     }
 }

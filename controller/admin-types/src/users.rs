@@ -11,14 +11,15 @@ use serde_json::Value;
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "UserTurns")]
 pub struct UserTurnPage {
-    pub turns: Vec<UserTurn>,
+    pub turns: Vec<ExportedUserTurn>,
     /// The value of `after` for the next page, if there may be one.
     pub next: Option<String>,
 }
 
 /// What was said in one turn, followed by the answer.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct UserTurn {
+#[schemars(rename = "UserTurn")]
+pub struct ExportedUserTurn {
     pub context: String,
     pub request: TurnId,
     pub parent: Option<TurnId>,

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures_util::future;
-use izar_admin_types::alerts::{self, ExternalService};
+use izar_admin_types::alerts::{self, ExternalServiceKind};
 use izar_cluster::metrics::{ControllerMetrics, MetricKind};
 use izar_cluster::problems::ProblemRegistry;
 use izar_cluster::sites::PartnerSiteLink;
@@ -26,13 +26,13 @@ use izar_common::clock::wall_ms;
 use izar_common::id::{ClusterId, NodeId, SiteId};
 use izar_common::tasks::spawn_blocking;
 use izar_config::alerts::AlertSettings;
-use izar_consensus::raft::Raft;
-use izar_state::calendar::TimeZoneCalendar;
+use izar_consensus::raft::RaftHandle;
+use izar_state::calendar::ZonedDayCache;
 use izar_state::cluster::alerts::{Alert, AlertCommand, AlertTable};
 use izar_state::command::Command;
 use izar_state::reports;
 
-use crate::monitor::{MONITOR_POLL_INTERVAL, MonitorSnapshot, SiteMonitor};
+use crate::monitor::{MONITOR_POLL_INTERVAL, SiteHealthSnapshot, SiteMonitor};
 use evaluator::{AlertEvaluator, AlertTransitions};
 use notification::{AlertNotification, MAX_ALERTS_PER_NOTIFICATION};
 use rules::{AlertRuleInputs, NO_LEADER_RULE};
@@ -48,8 +48,8 @@ const MIN_NOTIFICATION_INTERVAL: Duration = Duration::from_secs(4);
 
 /// What an [`AlertService`] is built from.
 pub struct AlertServiceDeps {
-    pub raft: Raft,
-    pub sites: PartnerSiteLink,
+    pub raft: RaftHandle,
+    pub partner_link: PartnerSiteLink,
     pub monitor: SiteMonitor,
     pub problems: ProblemRegistry,
     pub cluster: ClusterId,
@@ -236,7 +236,7 @@ impl AlertService {
     }
 
     /// Updates the local alert, and returns what must change in the replicated ones.
-    fn evaluate(&self, snapshot: &MonitorSnapshot) -> AlertTransitions {
+    fn evaluate(&self, snapshot: &SiteHealthSnapshot) -> AlertTransitions {
         let raft = &self.deps.raft;
         let now_ms = wall_ms();
         let window = Duration::from_secs(self.settings.window_s);
@@ -248,13 +248,13 @@ impl AlertService {
         let config = raft.config().borrow().clone();
         let has_leader = raft.leadership().borrow().leader.is_some();
         let term = raft.leadership().borrow().term;
-        let partner = self.deps.sites.report_without_problems();
+        let partner = self.deps.partner_link.report_without_problems();
         let conflicts: Vec<_> = raft
             .state()
             .read(|state| state.recent_conflicts().cloned().collect());
         let quotas = raft
             .state()
-            .read(|state| reports::list_quotas(state, &TimeZoneCalendar::default(), now_ms));
+            .read(|state| reports::list_quotas(state, &ZonedDayCache::default(), now_ms));
 
         let mut evaluator = lock(&self.evaluator);
         evaluator.evaluate_rules(&AlertRuleInputs {
@@ -295,7 +295,7 @@ impl AlertService {
             let describe = |error| format!("cannot notify {}: {error}", receiver.name);
             let problem = result.as_ref().err().map(describe);
             self.deps.problems.set_service_outage(
-                ExternalService::AlertReceiver,
+                ExternalServiceKind::AlertReceiver,
                 &receiver.name,
                 problem,
             );
@@ -387,7 +387,7 @@ impl AlertService {
         proposed.await.is_ok()
     }
 
-    fn snapshot(&self) -> Arc<MonitorSnapshot> {
+    fn snapshot(&self) -> Arc<SiteHealthSnapshot> {
         self.deps.monitor.snapshots().borrow().clone()
     }
 }

@@ -74,7 +74,7 @@ use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use izar_admin_types::{ApiEndpoints, access};
-use izar_cluster::agents::AgentPool;
+use izar_cluster::agents::AgentConnectionPool;
 use izar_cluster::audit::AuditTrail;
 use izar_cluster::catalog::ModelCatalog;
 use izar_cluster::kms::Keyring;
@@ -83,22 +83,22 @@ use izar_cluster::metrics::ControllerMetrics;
 use izar_cluster::objects::ObjectStore;
 use izar_cluster::rotation::MasterKeyRotation;
 use izar_cluster::sites::PartnerSiteLink;
-use izar_cluster::upgrade::FeatureLevelVoter;
+use izar_cluster::upgrade::UpgradeAgreementReporter;
 use izar_common::id::ClusterId;
 use izar_common::seal::{HmacPepper, MasterKey};
 use izar_common::tasks::spawn_blocking;
 use izar_common::{blob, quic, tasks};
 use izar_config::admin::Groups;
-use izar_consensus::raft::Raft;
-use izar_inference::contexts::ContextStore;
-use izar_inference::guards::GuardServices;
-use izar_inference::health::ControllerHealth;
-use izar_inference::items::ItemStore;
+use izar_consensus::raft::RaftHandle;
+use izar_inference::contexts::ConversationStore;
+use izar_inference::guards::GuardServiceRegistry;
+use izar_inference::health::ControllerReadinessService;
+use izar_inference::items::ProjectItemStore;
 use izar_inference::keys::KeyAuthenticator;
 use izar_inference::models::ModelResolver;
-use izar_inference::turns::TurnLookup;
+use izar_inference::turns::TurnFinder;
 use izar_services::knowledge::KnowledgeService;
-use izar_state::calendar::TimeZoneCalendar;
+use izar_state::calendar::ZonedDayCache;
 use tokio::net::UnixStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -124,26 +124,26 @@ const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(200);
 
 /// What a [`ControlApi`] is built from.
 pub struct ControlApiDeps {
-    pub raft: Raft,
+    pub raft: RaftHandle,
     pub dates: izar_cluster::dates::SiteDateTracker,
-    pub sites: PartnerSiteLink,
-    pub agents: AgentPool,
-    pub health: Arc<ControllerHealth>,
-    pub guards: Arc<GuardServices>,
+    pub partner_link: PartnerSiteLink,
+    pub agents: AgentConnectionPool,
+    pub health: Arc<ControllerReadinessService>,
+    pub guards: Arc<GuardServiceRegistry>,
     pub keys: Arc<KeyAuthenticator>,
-    pub turns: Arc<TurnLookup>,
+    pub turns: Arc<TurnFinder>,
     pub models: Arc<ModelResolver>,
-    pub contexts: Arc<ContextStore>,
-    pub items: Arc<ItemStore>,
+    pub contexts: Arc<ConversationStore>,
+    pub items: Arc<ProjectItemStore>,
     pub catalog: ModelCatalog,
     pub objects: Arc<ObjectStore>,
     pub metrics: Arc<ControllerMetrics>,
-    pub knowledge: KnowledgeService,
+    pub knowledge_service: KnowledgeService,
     pub audit: AuditTrail,
     pub keyring: Keyring,
     pub rotation: MasterKeyRotation,
     pub monitor: SiteMonitor,
-    pub upgrade: FeatureLevelVoter,
+    pub upgrade: UpgradeAgreementReporter,
     pub alerts: Arc<AlertService>,
     pub data_dir: std::path::PathBuf,
     /// Storage for imported files.
@@ -171,14 +171,14 @@ pub struct ControlApi {
     /// Allows one import at a time, because each reads and writes whole models.
     import_slot: Arc<Semaphore>,
     import_progress: tokio::sync::watch::Sender<izar_common::blob::ImportProgress>,
-    latest_download: download::LatestDownload,
+    latest_download: download::LatestModelDownloadWatch,
     /// Allows one backup at a time, because each reads everything on the disk.
     backup_slot: Arc<Semaphore>,
     sent_backups: std::sync::Mutex<backup::RecentSentBackups>,
     /// Number of refused callers.
     refused_callers: AtomicU64,
     recent_reads: call_audit::AuditedReadDeduplicator,
-    calendar: TimeZoneCalendar,
+    calendar: ZonedDayCache,
 }
 
 type ControlApiState = axum::extract::State<Arc<ControlApi>>;
@@ -194,12 +194,15 @@ impl ControlApi {
             sent_backups: Default::default(),
             refused_callers: AtomicU64::new(0),
             recent_reads: Default::default(),
-            calendar: TimeZoneCalendar::default(),
+            calendar: ZonedDayCache::default(),
         });
         let weak_control = Arc::downgrade(&control);
-        control.deps.sites.set_query_handler(Box::new(move |query| {
-            sites::handle_partner_query(&weak_control, query)
-        }));
+        control
+            .deps
+            .partner_link
+            .set_query_handler(Box::new(move |query| {
+                sites::handle_partner_query(&weak_control, query)
+            }));
         control
     }
 
@@ -217,7 +220,7 @@ impl ControlApi {
             let app = app.clone();
             let access_policy = listener.access_policy.clone();
             let stop = stop.clone();
-            connections.spawn(tasks::job("admin-connection", async move {
+            connections.spawn(tasks::reporting_panic("admin-connection", async move {
                 control
                     .serve_connection(stream, app, access_policy, stop)
                     .await;

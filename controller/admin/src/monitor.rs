@@ -1,6 +1,6 @@
 //! Watches the whole site: every controller reads the counters of all controllers, and keeps the last minutes.
 //!
-//! Alerts, the console and `izar top` all use the same [`MonitorSnapshot`]. It is soft state. Every controller
+//! Alerts, the console and `izar top` all use the same [`SiteHealthSnapshot`]. It is soft state. Every controller
 //! has its own, so a new leader needs no time to collect one, and it is there without a quorum.
 
 pub mod comparison;
@@ -15,23 +15,23 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future;
-use izar_admin_types::alerts::{ControllerAlarm, ExternalService};
+use izar_admin_types::alerts::{ControllerAlarm, ExternalServiceKind};
 use izar_admin_types::master_key::MasterKeyReport;
-use izar_cluster::agents::AgentPool;
+use izar_cluster::agents::AgentConnectionPool;
 use izar_cluster::metrics::ControllerMetrics;
 use izar_cluster::objects::ObjectStore;
 use izar_cluster::problems::{ProblemRegistry, RaisedAlarms, ServiceOutage};
 use izar_cluster::rotation::MasterKeyRotation;
-use izar_cluster::upgrade::{FeatureLevelVoter, UpgradeBlockers};
+use izar_cluster::upgrade::{UpgradeAgreementReporter, UpgradeBlockers};
 use izar_common::clock::wall_ms;
 use izar_common::health::MachineStatus;
 use izar_common::id::NodeId;
 use izar_common::quic::{self, StreamSender};
 use izar_common::wire::handshake::StreamKind;
-use izar_common::wire::peer::CountersResponse;
+use izar_common::wire::peer::ControllerCountersResponse;
 use izar_common::{disk, tls};
-use izar_consensus::raft::{Raft, StateFingerprints};
-use izar_inference::health::ControllerHealth;
+use izar_consensus::raft::{RaftHandle, StateDigests};
+use izar_inference::health::ControllerReadinessService;
 use izar_scheduler::fleet::FleetView;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -42,7 +42,7 @@ use history::{RecentTrafficHistory, TrafficCounters};
 /// The time between two snapshots.
 pub const MONITOR_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// A controller that takes longer to respond is missing from that snapshot.
-const PEER_READING_TIMEOUT: Duration = Duration::from_millis(1500);
+const PEER_HEALTH_FETCH_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The counters and the health that one controller reports about itself.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -68,7 +68,8 @@ pub struct ControllerHealthReading {
     pub object_store: Option<String>,
     /// What keeps it from agreeing to a higher feature level.
     pub obstacles: UpgradeBlockers,
-    pub fingerprints: StateFingerprints,
+    #[serde(rename = "fingerprints")]
+    pub state_digests: StateDigests,
     pub master_key: Option<MasterKeyReport>,
     /// The latest erasure that its search indexes have carried out. Version 0.1.0 stores none.
     pub indexes_purged: Option<u64>,
@@ -76,7 +77,7 @@ pub struct ControllerHealthReading {
 
 /// The site at one moment.
 #[derive(Debug, Clone, Default)]
-pub struct MonitorSnapshot {
+pub struct SiteHealthSnapshot {
     /// Every member; `None` if it did not respond.
     pub controllers: BTreeMap<NodeId, Option<ControllerHealthReading>>,
     pub fleet: FleetView,
@@ -85,9 +86,9 @@ pub struct MonitorSnapshot {
 
 /// What a [`SiteMonitor`] is built from, and reads.
 pub struct SiteMonitorDeps {
-    pub raft: Raft,
-    pub agents: AgentPool,
-    pub health: Arc<ControllerHealth>,
+    pub raft: RaftHandle,
+    pub agents: AgentConnectionPool,
+    pub health: Arc<ControllerReadinessService>,
     pub objects: Arc<ObjectStore>,
     pub metrics: Arc<ControllerMetrics>,
     /// The log index of the latest erasure of which nothing is left in this controller's search indexes.
@@ -96,7 +97,7 @@ pub struct SiteMonitorDeps {
     pub disk: Arc<disk::DiskSpaceGauge>,
     pub clock_ahead_ms: Arc<AtomicU64>,
     pub problems: ProblemRegistry,
-    pub upgrade: FeatureLevelVoter,
+    pub upgrade: UpgradeAgreementReporter,
     pub rotation: MasterKeyRotation,
 }
 
@@ -104,7 +105,7 @@ pub struct SiteMonitorDeps {
 #[derive(Clone)]
 pub struct SiteMonitor {
     deps: Arc<SiteMonitorDeps>,
-    snapshots: watch::Sender<Arc<MonitorSnapshot>>,
+    snapshots: watch::Sender<Arc<SiteHealthSnapshot>>,
 }
 
 impl SiteMonitor {
@@ -116,7 +117,7 @@ impl SiteMonitor {
     }
 
     /// The newest snapshot, and those that follow.
-    pub fn snapshots(&self) -> watch::Receiver<Arc<MonitorSnapshot>> {
+    pub fn snapshots(&self) -> watch::Receiver<Arc<SiteHealthSnapshot>> {
         self.snapshots.subscribe()
     }
 
@@ -146,7 +147,7 @@ impl SiteMonitor {
             let mut history = before.history.clone();
             history.add(now_ms, now - last_tick, &before.controllers, &controllers);
             last_tick = now;
-            let snapshot = MonitorSnapshot {
+            let snapshot = SiteHealthSnapshot {
                 controllers,
                 fleet: self.deps.agents.fleet(),
                 history,
@@ -169,7 +170,7 @@ impl SiteMonitor {
     /// Sends this controller's reading to another controller.
     pub async fn serve_peer(&self, mut tx: StreamSender) -> anyhow::Result<()> {
         let json = serde_json::to_string(&self.local_reading())?;
-        tx.send(&CountersResponse(json)).await?;
+        tx.send(&ControllerCountersResponse(json)).await?;
         quic::finish(&mut tx);
         Ok(())
     }
@@ -197,7 +198,7 @@ impl SiteMonitor {
             outages: deps.problems.outages(),
             object_store: deps.objects.problem(),
             obstacles: deps.upgrade.blockers(),
-            fingerprints: deps.raft.fingerprints(),
+            state_digests: deps.raft.state_digests(),
             master_key: Some(deps.rotation.report()),
             indexes_purged: Some(deps.indexes_purged.load(Relaxed)),
         }
@@ -206,22 +207,24 @@ impl SiteMonitor {
 
 impl ControllerHealthReading {
     /// The external services of one kind that this controller cannot use.
-    pub fn outages_of(&self, kind: ExternalService) -> Vec<ServiceOutage> {
+    pub fn outages_of(&self, kind: ExternalServiceKind) -> Vec<ServiceOutage> {
         if !self.outages.is_empty() {
             let all = self.outages.iter();
             return all.filter(|one| one.kind == kind.name()).cloned().collect();
         }
         // Versions before 0.4.0 report only these two.
         let cause = match kind {
-            ExternalService::ObjectStore => self.object_store.clone(),
-            ExternalService::Kms => self.alarms.get(ControllerAlarm::KmsFailing.name()).cloned(),
+            ExternalServiceKind::ObjectStore => self.object_store.clone(),
+            ExternalServiceKind::Kms => {
+                self.alarms.get(ControllerAlarm::KmsFailing.name()).cloned()
+            }
             _ => None,
         };
         Vec::from_iter(cause.map(|cause| ServiceOutage::new(kind, String::new(), cause)))
     }
 }
 
-impl MonitorSnapshot {
+impl SiteHealthSnapshot {
     /// The controllers that responded.
     pub fn readings(&self) -> impl Iterator<Item = (&NodeId, &ControllerHealthReading)> {
         let all = self.controllers.iter();
@@ -230,18 +233,18 @@ impl MonitorSnapshot {
 }
 
 async fn fetch_peer_reading(
-    raft: &Raft,
+    raft: &RaftHandle,
     node: NodeId,
 ) -> (NodeId, Option<ControllerHealthReading>) {
     let fetching = async {
         let connection = raft.connection_to(&node).await?;
         let (mut tx, mut rx) = connection.open_bi(StreamKind::Reading).await.ok()?;
         quic::finish(&mut tx);
-        let CountersResponse(json) = rx.expect().await.ok()?;
+        let ControllerCountersResponse(json) = rx.expect().await.ok()?;
         let mut reading: ControllerHealthReading = serde_json::from_str(&json).ok()?;
         reading.traffic.estimate_missing_latencies();
         Some(reading)
     };
-    let reading = tokio::time::timeout(PEER_READING_TIMEOUT, fetching).await;
+    let reading = tokio::time::timeout(PEER_HEALTH_FETCH_TIMEOUT, fetching).await;
     (node, reading.ok().flatten())
 }

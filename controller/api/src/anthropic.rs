@@ -18,7 +18,7 @@ use izar_inference::output::{
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::openapi::JsonShape;
+use crate::openapi::OpenApiFieldTypes;
 
 pub mod count;
 mod document;
@@ -41,8 +41,8 @@ pub struct AnthropicDialect;
 
 impl AnthropicDialect {
     /// The fields that it reads, for `/openapi.json`.
-    pub fn body_shape() -> JsonShape {
-        JsonShape::of_type::<request::Body>()
+    pub fn body_shape() -> OpenApiFieldTypes {
+        OpenApiFieldTypes::of_type::<request::Body>()
     }
 }
 
@@ -51,7 +51,7 @@ impl ApiDialect for AnthropicDialect {
         ANTHROPIC_API_NAME
     }
 
-    fn route(&self) -> &'static str {
+    fn path(&self) -> &'static str {
         "/v1/messages"
     }
 
@@ -149,7 +149,7 @@ fn error_message(error: &Error) -> String {
 }
 
 /// Fields that Anthropic's schema requires in a message's `usage`, and for which Izar has no values.
-const NULL_USAGE_FIELDS: [&str; 5] = [
+const ALWAYS_NULL_USAGE_FIELDS: [&str; 5] = [
     "cache_creation",
     "inference_geo",
     "output_tokens_details",
@@ -201,7 +201,7 @@ impl<'a> AnthropicMessageOut<'a> {
         usage: TokenUsage,
     ) -> Self {
         let mut usage = usage_json(usage);
-        for field in NULL_USAGE_FIELDS {
+        for field in ALWAYS_NULL_USAGE_FIELDS {
             usage[field] = Value::Null;
         }
         Self {
@@ -211,7 +211,7 @@ impl<'a> AnthropicMessageOut<'a> {
             model: metadata.model.as_str(),
             content,
             stop_reason: ending.map(stop_reason),
-            stop_sequence: ending.and_then(|ending| ending.stop.as_deref()),
+            stop_sequence: ending.and_then(|ending| ending.stop_string.as_deref()),
             stop_details: (),
             container: (),
             usage,
@@ -262,11 +262,11 @@ fn thinking_signature(metadata: &AnswerMetadata) -> String {
 }
 
 fn stop_reason(ending: &ChoiceEnding) -> &'static str {
-    match (ending.finish, &ending.stop) {
+    match (ending.finish, &ending.stop_string) {
         _ if ending.filtered => "refusal",
         (FinishReason::Length, _) => "max_tokens",
         (FinishReason::Stop, Some(_)) => "stop_sequence",
-        (FinishReason::Stop, None) if ending.calls => "tool_use",
+        (FinishReason::Stop, None) if ending.has_tool_calls => "tool_use",
         (FinishReason::Stop, None) => "end_turn",
     }
 }

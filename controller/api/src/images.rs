@@ -9,7 +9,7 @@ use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use izar_common::chat::ChatMessage;
 use izar_common::image::AttachmentSource;
-use izar_inference::attachments::{AttachmentKind, RequestAttachments};
+use izar_inference::attachments::{AttachmentKind, AttachmentKindsAndErrors};
 use izar_inference::error::Error;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -23,7 +23,7 @@ const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
 );
 
 /// What clients write in place of base64's own characters: its URL-safe form, and a URL's escapes.
-const BASE64_REPLACEMENTS: [(&str, &str); 8] = [
+const BASE64_URL_NORMALIZATIONS: [(&str, &str); 8] = [
     ("-", "+"),
     ("_", "/"),
     ("%2B", "+"),
@@ -37,7 +37,7 @@ const BASE64_REPLACEMENTS: [(&str, &str); 8] = [
 /// OpenAI's `image_url` or Anthropic's `source`: an object, or only the URL.
 #[derive(Debug, Default, JsonSchema)]
 #[schemars(schema_with = "crate::openapi::object_or::<String>")]
-pub struct AttachmentLocation(Fields);
+pub struct AttachmentSourceFields(Fields);
 
 #[derive(Debug, Default, Deserialize)]
 struct Fields {
@@ -62,7 +62,7 @@ pub struct FileIn {
     pub filename: Option<String>,
 }
 
-impl AttachmentLocation {
+impl AttachmentSourceFields {
     /// The texts of one of Anthropic's documents, if it has them instead of a file.
     pub fn take_texts(&mut self, field: &str) -> Result<Option<Vec<String>>, Error> {
         let Self(fields) = self;
@@ -87,9 +87,9 @@ impl FileIn {
         self,
         message: &mut ChatMessage,
         field: String,
-        attachments: &mut RequestAttachments,
+        attachments: &mut AttachmentKindsAndErrors,
     ) {
-        let location = AttachmentLocation(Fields {
+        let location = AttachmentSourceFields(Fields {
             data: self.file_data,
             url: self.file_url,
             ..Fields::default()
@@ -112,10 +112,10 @@ pub fn is_image(part_type: &str) -> bool {
 /// Reads the content of the part at `field`. Some dialects have `file_id` beside the location.
 pub fn read_source(
     field: &str,
-    location: Option<AttachmentLocation>,
+    location: Option<AttachmentSourceFields>,
     file_id: Option<String>,
 ) -> Result<AttachmentSource, Error> {
-    let AttachmentLocation(fields) = location.unwrap_or_default();
+    let AttachmentSourceFields(fields) = location.unwrap_or_default();
     let is_present = |text: &String| !text.is_empty();
     let data = fields
         .data
@@ -177,7 +177,7 @@ fn is_data_url(text: &str) -> bool {
 /// and without them the bits would shift.
 fn normalize_base64(encoded: &str) -> String {
     let joined: String = encoded.lines().map(str::trim).collect();
-    BASE64_REPLACEMENTS
+    BASE64_URL_NORMALIZATIONS
         .iter()
         .fold(joined, |text, (variant, standard)| {
             text.replace(variant, standard)
@@ -190,7 +190,7 @@ fn invalid_field_error(field: &str, reason: &str) -> Error {
 
 /// Written by hand, because the errors of an untagged enum would not name the path of the invalid
 /// value.
-impl<'de> Deserialize<'de> for AttachmentLocation {
+impl<'de> Deserialize<'de> for AttachmentSourceFields {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct UrlOrObjectVisitor;
         impl<'de> Visitor<'de> for UrlOrObjectVisitor {

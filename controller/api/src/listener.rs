@@ -30,7 +30,7 @@ use izar_common::descriptors::ConnectionDirection;
 use izar_common::tasks;
 use izar_config::api::proxies::TrustedProxies;
 use izar_config::limits::ApiLimits;
-use izar_gateway::front::FrontMiddleware;
+use izar_gateway::middleware::RequestMiddleware;
 use izar_inference::permits::Permit;
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -75,13 +75,13 @@ const MAX_HTTP2_WINDOW_BYTES: u32 = i32::MAX as u32;
 
 /// While the controller drains, an HTTP/2 connection gets GOAWAY after this long without a request,
 /// unless its client handles GOAWAY well. Python's clients do not reuse a connection after 5 s.
-const GOAWAY_QUIET_PERIOD: Duration = Duration::from_secs(6);
-/// The quiet period for a connection that was busy for `BUSY_DRAIN_TIMEOUT`, and when the daemon stops.
-const GOAWAY_SHORT_QUIET_PERIOD: Duration = Duration::from_millis(300);
-/// How long a client that never pauses for `GOAWAY_QUIET_PERIOD` may stay on a draining controller. If it does
-/// not even pause for `GOAWAY_SHORT_QUIET_PERIOD`, it gets GOAWAY after twice this time, in the middle of its
+const IDLE_TIME_BEFORE_GOAWAY: Duration = Duration::from_secs(6);
+/// The idle time for a connection that was busy for `BUSY_CLIENT_GOAWAY_DELAY`, and when the daemon stops.
+const SHORT_IDLE_TIME_BEFORE_GOAWAY: Duration = Duration::from_millis(300);
+/// How long a client that never pauses for `IDLE_TIME_BEFORE_GOAWAY` may stay on a draining controller. If it does
+/// not even pause for `SHORT_IDLE_TIME_BEFORE_GOAWAY`, it gets GOAWAY after twice this time, in the middle of its
 /// answers.
-const BUSY_DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
+const BUSY_CLIENT_GOAWAY_DELAY: Duration = Duration::from_secs(300);
 /// How long a connection stays half open after GOAWAY, so that the client can notice it.
 const GOAWAY_LINGER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection stays half open after GOAWAY once the daemon stops.
@@ -126,7 +126,7 @@ impl HttpListener {
 
 /// Accepts connections and serves them. All listeners of a gateway share one acceptor, because they share the limits.
 pub struct ConnectionAcceptor {
-    middleware: Arc<FrontMiddleware>,
+    middleware: Arc<RequestMiddleware>,
     connection_builder: auto::Builder<TokioExecutor>,
     connection_permits: Arc<Semaphore>,
     clients: Arc<ClientConnectionLimiter>,
@@ -143,7 +143,7 @@ pub struct ConnectionAcceptor {
 
 impl ConnectionAcceptor {
     pub fn new(
-        middleware: FrontMiddleware,
+        middleware: RequestMiddleware,
         proxies: TrustedProxies,
         draining: watch::Receiver<bool>,
         stop: CancellationToken,
@@ -207,10 +207,11 @@ impl ConnectionAcceptor {
                 }
                 _ => None,
             };
-            self.tasks.spawn(tasks::job("connection", async move {
-                let _permits = (connection_permit, client_permit);
-                acceptor.handle_connection(stream, source, tls).await;
-            }));
+            self.tasks
+                .spawn(tasks::reporting_panic("connection", async move {
+                    let _permits = (connection_permit, client_permit);
+                    acceptor.handle_connection(stream, source, tls).await;
+                }));
         }
     }
 
@@ -387,20 +388,21 @@ impl ConnectionAcceptor {
         let mut is_stopping = false;
 
         // How many requests had been served when the connection was last found idle.
-        let mut count_when_idle = None;
+        let mut requests_at_idle = None;
         let mut idle_timer = pin!(tokio::time::sleep(limits.idle_timeout()));
 
-        // The remaining variables are for HTTP/2. While `is_closing`, the connection gets GOAWAY once it has been quiet
-        // for `quiet_period`. hyper can also send GOAWAY itself, but then the client may lose requests (see `goaway`):
-        // this is done at once for clients that handle it well, and as a last resort for those that are always busy.
+        // The remaining variables are for HTTP/2. While `is_closing`, the connection gets GOAWAY once it has had no
+        // request for `idle_before_goaway`. hyper can also send GOAWAY itself, but then the client may lose requests
+        // (see `goaway`): this is done at once for clients that handle it well, and as a last resort for those that are
+        // always busy.
         let mut draining = self.draining.clone();
         // The drain may have begun before this connection.
         draining.mark_changed();
         let mut is_closing = false;
-        let mut quiet_period = GOAWAY_QUIET_PERIOD;
+        let mut idle_before_goaway = IDLE_TIME_BEFORE_GOAWAY;
         let mut was_quiet = false;
-        let mut quiet_timer = pin!(tokio::time::sleep(GOAWAY_QUIET_PERIOD));
-        let mut busy_timer = pin!(tokio::time::sleep(BUSY_DRAIN_TIMEOUT));
+        let mut quiet_timer = pin!(tokio::time::sleep(IDLE_TIME_BEFORE_GOAWAY));
+        let mut busy_timer = pin!(tokio::time::sleep(BUSY_CLIENT_GOAWAY_DELAY));
         let mut hyper_sent_goaway = false;
         loop {
             tokio::select! {
@@ -418,14 +420,14 @@ impl ConnectionAcceptor {
                 () = poll_fn(|cx| {
                     let is_quiet = goaway.is_some_and(|goaway| goaway.is_quiet() && (is_stopping || goaway.has_seen_request()));
                     if is_quiet && !was_quiet {
-                        quiet_timer.as_mut().reset(Instant::now() + quiet_period);
+                        quiet_timer.as_mut().reset(Instant::now() + idle_before_goaway);
                     }
                     was_quiet = is_quiet;
                     if is_quiet { quiet_timer.as_mut().poll(cx) } else { Poll::Pending }
                 }), if is_closing => return true,
                 Ok(()) = draining.changed(), if is_http2 && !is_stopping => {
                     is_closing = *draining.borrow_and_update();
-                    busy_timer.as_mut().reset(Instant::now() + BUSY_DRAIN_TIMEOUT);
+                    busy_timer.as_mut().reset(Instant::now() + BUSY_CLIENT_GOAWAY_DELAY);
                     let is_goaway_safe = client_handles_goaway.load(Relaxed) && goaway.is_some_and(GoawaySender::has_seen_request);
                     if is_closing && is_goaway_safe && !hyper_sent_goaway {
                         hyper_sent_goaway = true;
@@ -435,7 +437,7 @@ impl ConnectionAcceptor {
                 () = &mut stop, if !is_stopping => {
                     is_stopping = true;
                     is_closing = is_http2;
-                    quiet_period = GOAWAY_SHORT_QUIET_PERIOD;
+                    idle_before_goaway = SHORT_IDLE_TIME_BEFORE_GOAWAY;
                     was_quiet = false;
                     if is_http2 {
                         // New requests are accepted for half of the time. The other half is for
@@ -446,10 +448,10 @@ impl ConnectionAcceptor {
                     }
                 }
                 () = &mut busy_timer, if is_closing && !hyper_sent_goaway => {
-                    if quiet_period == GOAWAY_QUIET_PERIOD {
-                        quiet_period = GOAWAY_SHORT_QUIET_PERIOD;
+                    if idle_before_goaway == IDLE_TIME_BEFORE_GOAWAY {
+                        idle_before_goaway = SHORT_IDLE_TIME_BEFORE_GOAWAY;
                         was_quiet = false;
-                        busy_timer.as_mut().reset(Instant::now() + BUSY_DRAIN_TIMEOUT);
+                        busy_timer.as_mut().reset(Instant::now() + BUSY_CLIENT_GOAWAY_DELAY);
                     } else {
                         hyper_sent_goaway = true;
                         connection.as_mut().graceful_shutdown();
@@ -459,8 +461,8 @@ impl ConnectionAcceptor {
                 () = &mut idle_timer, if !is_stopping => {
                     // Closes a connection that was already idle the last time, if no request has
                     // come since.
-                    let previous_count = std::mem::replace(&mut count_when_idle, request_counts.count_if_idle());
-                    if count_when_idle.is_some() && count_when_idle == previous_count {
+                    let requests_at_previous_idle = std::mem::replace(&mut requests_at_idle, request_counts.count_if_idle());
+                    if requests_at_idle.is_some() && requests_at_idle == requests_at_previous_idle {
                         if is_http2 {
                             return true;
                         }
@@ -482,7 +484,7 @@ struct ConnectionRequestHandler {
     /// Cleared by the first request from a client that loses answers after GOAWAY.
     client_handles_goaway: Arc<AtomicBool>,
     clients: Arc<ClientConnectionLimiter>,
-    middleware: Arc<FrontMiddleware>,
+    middleware: Arc<RequestMiddleware>,
     request_counts: Arc<ConnectionRequestCounts>,
     draining: watch::Receiver<bool>,
 }
@@ -597,13 +599,13 @@ impl HttpBody for TrackedResponseBody {
 #[derive(Debug)]
 struct WriteTimeoutStream {
     stream: TcpStream,
-    write_timeout: Duration,
+    write_stall_timeout: Duration,
     /// Set while a write is blocked.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
 impl WriteTimeoutStream {
-    fn new(stream: TcpStream, write_timeout: Duration) -> std::io::Result<Self> {
+    fn new(stream: TcpStream, write_stall_timeout: Duration) -> std::io::Result<Self> {
         // Events are small. Nagle's algorithm would hold them back until earlier ones are
         // acknowledged.
         stream.set_nodelay(true)?;
@@ -613,12 +615,12 @@ impl WriteTimeoutStream {
         setsockopt(&stream, sockopt::TcpKeepCount, &TCP_KEEPALIVE_PROBES)?;
         Ok(Self {
             stream,
-            write_timeout,
+            write_stall_timeout,
             deadline: None,
         })
     }
 
-    /// Passes on the result of a write, or fails if writes have been blocked for `write_timeout`.
+    /// Passes on the result of a write, or fails if writes have been blocked for `write_stall_timeout`.
     fn apply_timeout<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -628,10 +630,10 @@ impl WriteTimeoutStream {
             self.deadline = None;
             return written;
         }
-        let stall = self.write_timeout;
+        let write_stall_timeout = self.write_stall_timeout;
         let deadline = self
             .deadline
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep(stall)));
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep(write_stall_timeout)));
         ready!(deadline.as_mut().poll(cx));
         Poll::Ready(Err(std::io::ErrorKind::TimedOut.into()))
     }

@@ -18,13 +18,13 @@ use axum::body::Body;
 use axum::http::Response;
 use axum::routing::{any, get, post};
 use izar_gateway::dialect::ApiDialect;
-use izar_gateway::request::{ApiEndpoint, AuthorizedRequest, vectors};
+use izar_gateway::request::{AuthorizedRequest, AuthorizingRouteHandler, vectors};
 use izar_gateway::{Gateway, body};
 use izar_inference::InferenceHandles;
 use izar_inference::error::Error;
 use izar_inference::input::InferenceRequest;
 use izar_inference::output::{AnswerMetadata, CompleteAnswer, StreamEventWriter};
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::policy::ApiOperationScope;
 use serde_json::json;
 
 use crate::openai;
@@ -37,7 +37,7 @@ pub const OLLAMA_API_NAME: &str = "ollama";
 /// A stream has a line of JSON for each event.
 const NDJSON_MEDIA_TYPE: &str = "application/x-ndjson";
 
-const OLLAMA_EMBEDDING_ROUTES: [(&str, vectors::VectorRequestParser); 2] = [
+const OLLAMA_EMBEDDING_ROUTES: [(&str, vectors::EmbedOrRerankParser); 2] = [
     ("/api/embed", embed::parse_embed),
     ("/api/embeddings", embed::parse_single),
 ];
@@ -65,7 +65,7 @@ impl ApiDialect for OllamaChatDialect {
         OLLAMA_API_NAME
     }
 
-    fn route(&self) -> &'static str {
+    fn path(&self) -> &'static str {
         "/api/chat"
     }
 
@@ -99,13 +99,13 @@ impl ApiDialect for OllamaGenerateDialect {
         OLLAMA_API_NAME
     }
 
-    fn route(&self) -> &'static str {
+    fn path(&self) -> &'static str {
         "/api/generate"
     }
 
     /// With `raw`, the client writes the whole prompt.
-    fn operation(&self) -> ApiOperation {
-        ApiOperation::Completions
+    fn operation(&self) -> ApiOperationScope {
+        ApiOperationScope::Completions
     }
 
     fn parse_request(&self, body: &[u8]) -> Result<InferenceRequest, Error> {
@@ -152,38 +152,39 @@ pub fn routes(handles: &InferenceHandles) -> Router<Gateway> {
         models: handles.models.clone(),
         health: handles.health.clone(),
     });
-    let listing = |endpoint: ApiEndpoint| endpoint.available_without_quorum().rate_limited();
+    let listing =
+        |endpoint: AuthorizingRouteHandler| endpoint.available_without_quorum().rate_limited();
     let mut router = Router::new()
         .route(
             "/api/tags",
-            get(listing(ApiEndpoint::new(
+            get(listing(AuthorizingRouteHandler::new(
                 &OllamaChatDialect,
-                ApiOperation::Models,
+                ApiOperationScope::Models,
                 models,
                 models::list_all,
             ))),
         )
         .route(
             "/api/ps",
-            get(listing(ApiEndpoint::new(
+            get(listing(AuthorizingRouteHandler::new(
                 &OllamaChatDialect,
-                ApiOperation::Models,
+                ApiOperationScope::Models,
                 models,
                 models::list_ready,
             ))),
         )
         .route(
             "/api/show",
-            post(listing(ApiEndpoint::new(
+            post(listing(AuthorizingRouteHandler::new(
                 &OllamaChatDialect,
-                ApiOperation::Models,
+                ApiOperationScope::Models,
                 models,
                 models::show,
             ))),
         )
         .route(
             "/api/version",
-            get(listing(ApiEndpoint::new(
+            get(listing(AuthorizingRouteHandler::new(
                 &OllamaChatDialect,
                 None,
                 models,
@@ -195,8 +196,12 @@ pub fn routes(handles: &InferenceHandles) -> Router<Gateway> {
         router = router.route(
             route,
             post(
-                ApiEndpoint::with_gateway(&OllamaChatDialect, ApiOperation::Embeddings, handler)
-                    .confirmed_by_turn_commit(),
+                AuthorizingRouteHandler::with_gateway(
+                    &OllamaChatDialect,
+                    ApiOperationScope::Embeddings,
+                    handler,
+                )
+                .without_catch_up(),
             ),
         );
     }
@@ -211,7 +216,7 @@ pub fn routes(handles: &InferenceHandles) -> Router<Gateway> {
         };
         router = router.route(
             route,
-            any(listing(ApiEndpoint::with_gateway(
+            any(listing(AuthorizingRouteHandler::with_gateway(
                 &OllamaChatDialect,
                 None,
                 handler,

@@ -16,13 +16,13 @@ use axum::routing::{get, post};
 use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::id::NumericsId;
 use izar_gateway::Gateway;
-use izar_gateway::request::vectors::{self, VectorRequestParser};
-use izar_gateway::request::{ApiEndpoint, AuthorizedRequest, parse_query};
+use izar_gateway::request::vectors::{self, EmbedOrRerankParser};
+use izar_gateway::request::{AuthorizedRequest, AuthorizingRouteHandler, parse_query};
 use izar_inference::InferenceHandles;
 use izar_inference::error::Error;
 use izar_inference::output::ChoiceEnding;
 use izar_inference::quota::QuotaAccounting;
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::policy::ApiOperationScope;
 use serde::Serialize;
 
 use crate::{ApiServerDeps, anthropic};
@@ -72,7 +72,7 @@ pub enum CompletionKind {
 
 /// The routes of embeddings and rankings, with their parsers. vLLM serves rankings at all three paths; Cohere's clients
 /// use `/v2`.
-const VECTOR_ROUTES: [(&str, VectorRequestParser); 6] = [
+const EMBEDDING_AND_RERANK_ROUTES: [(&str, EmbedOrRerankParser); 6] = [
     ("/v1/embeddings", embeddings::parse_request),
     ("/v1/rerank", rerank::parse),
     ("/rerank", rerank::parse),
@@ -82,7 +82,7 @@ const VECTOR_ROUTES: [(&str, VectorRequestParser); 6] = [
 ];
 
 /// The other paths of this API that have their own label in metrics.
-const OTHER_LABELED_PATHS: [&str; 8] = [
+const EXTRA_METRIC_LABEL_PATHS: [&str; 8] = [
     moderations::MODERATIONS_ROUTE,
     "/v1/key",
     "/v1/usage",
@@ -107,10 +107,10 @@ const LABELED_PATH_PREFIXES: [&str; 8] = [
 
 /// The route label in metrics for a path, unless it belongs to a dialect.
 pub fn route_label(path: &str) -> Option<&'static str> {
-    let mut routes = VECTOR_ROUTES
+    let mut routes = EMBEDDING_AND_RERANK_ROUTES
         .iter()
         .map(|(route, _)| *route)
-        .chain(OTHER_LABELED_PATHS);
+        .chain(EXTRA_METRIC_LABEL_PATHS);
     routes.find(|route| *route == path).or_else(|| {
         LABELED_PATH_PREFIXES
             .into_iter()
@@ -133,13 +133,17 @@ pub fn routes(handles: &InferenceHandles, server_deps: &ApiServerDeps) -> Router
         stored_object_routes(handles, server_deps),
         &server_deps.transcriber,
     );
-    for (route, parse) in VECTOR_ROUTES {
+    for (route, parse) in EMBEDDING_AND_RERANK_ROUTES {
         let handler = move |gateway, request| vectors::respond(gateway, request, parse);
         router = router.route(
             route,
             post(
-                ApiEndpoint::with_gateway(&OpenAiChatDialect, ApiOperation::Embeddings, handler)
-                    .confirmed_by_turn_commit(),
+                AuthorizingRouteHandler::with_gateway(
+                    &OpenAiChatDialect,
+                    ApiOperationScope::Embeddings,
+                    handler,
+                )
+                .without_catch_up(),
             ),
         );
     }
@@ -147,9 +151,9 @@ pub fn routes(handles: &InferenceHandles, server_deps: &ApiServerDeps) -> Router
         .route(
             moderations::MODERATIONS_ROUTE,
             post(
-                ApiEndpoint::new(
+                AuthorizingRouteHandler::new(
                     &OpenAiChatDialect,
-                    ApiOperation::Chat,
+                    ApiOperationScope::Chat,
                     &handles.inference,
                     moderations::create,
                 )
@@ -160,9 +164,9 @@ pub fn routes(handles: &InferenceHandles, server_deps: &ApiServerDeps) -> Router
         .route(
             "/tokenize",
             post(
-                ApiEndpoint::new(
+                AuthorizingRouteHandler::new(
                     &OpenAiChatDialect,
-                    ApiOperation::Models,
+                    ApiOperationScope::Models,
                     &token_deps,
                     tokens::tokenize,
                 )
@@ -174,9 +178,9 @@ pub fn routes(handles: &InferenceHandles, server_deps: &ApiServerDeps) -> Router
         .route(
             "/detokenize",
             post(
-                ApiEndpoint::new(
+                AuthorizingRouteHandler::new(
                     &OpenAiChatDialect,
-                    ApiOperation::Models,
+                    ApiOperationScope::Models,
                     &token_deps,
                     tokens::detokenize,
                 )
@@ -186,9 +190,9 @@ pub fn routes(handles: &InferenceHandles, server_deps: &ApiServerDeps) -> Router
         )
         .route(
             "/tokenizer_info",
-            get(ApiEndpoint::new(
+            get(AuthorizingRouteHandler::new(
                 &OpenAiChatDialect,
-                ApiOperation::Models,
+                ApiOperationScope::Models,
                 &token_deps,
                 tokens::tokenizer_info,
             )
@@ -197,25 +201,28 @@ pub fn routes(handles: &InferenceHandles, server_deps: &ApiServerDeps) -> Router
         )
         .route(
             "/v1/user/balance",
-            get(
-                ApiEndpoint::new(&OpenAiChatDialect, None, &handles.quotas, key::balance)
-                    .available_without_quorum()
-                    .rate_limited(),
-            ),
+            get(AuthorizingRouteHandler::new(
+                &OpenAiChatDialect,
+                None,
+                &handles.quotas,
+                key::balance,
+            )
+            .available_without_quorum()
+            .rate_limited()),
         )
         .route(
             "/v1/key",
             get(
-                ApiEndpoint::new(&OpenAiChatDialect, None, &handles.quotas, key::show)
+                AuthorizingRouteHandler::new(&OpenAiChatDialect, None, &handles.quotas, key::show)
                     .available_without_quorum()
                     .rate_limited(),
             ),
         )
         .route(
             "/v1/usage",
-            get(ApiEndpoint::new(
+            get(AuthorizingRouteHandler::new(
                 &OpenAiChatDialect,
-                ApiOperation::Usage,
+                ApiOperationScope::Usage,
                 &handles.quotas,
                 list_usage,
             )
@@ -223,9 +230,9 @@ pub fn routes(handles: &InferenceHandles, server_deps: &ApiServerDeps) -> Router
         )
         .route(
             "/v1/models",
-            get(ApiEndpoint::new(
+            get(AuthorizingRouteHandler::new(
                 &OpenAiChatDialect,
-                ApiOperation::Models,
+                ApiOperationScope::Models,
                 &model_deps,
                 list_models,
             )
@@ -235,9 +242,9 @@ pub fn routes(handles: &InferenceHandles, server_deps: &ApiServerDeps) -> Router
         // A model's name may contain slashes, either plain or encoded as `%2F`.
         .route(
             "/v1/models/{*id}",
-            get(ApiEndpoint::new(
+            get(AuthorizingRouteHandler::new(
                 &OpenAiChatDialect,
-                ApiOperation::Models,
+                ApiOperationScope::Models,
                 &model_deps,
                 show_model,
             )
@@ -267,7 +274,7 @@ fn stored_object_routes(
         items: handles.items.clone(),
         budget: handles.budget.clone(),
         tags: server_deps.tags.clone(),
-        knowledge: server_deps.knowledge.clone(),
+        knowledge_service: server_deps.knowledge_service.clone(),
     });
     let job_deps = Arc::new(jobs::TuningRouteDeps {
         items: handles.items.clone(),
@@ -404,7 +411,7 @@ fn system_fingerprint(numerics: NumericsId) -> String {
 fn finish_reason(ending: &ChoiceEnding) -> &'static str {
     match ending.finish {
         _ if ending.filtered => "content_filter",
-        FinishReason::Stop if ending.calls => "tool_calls",
+        FinishReason::Stop if ending.has_tool_calls => "tool_calls",
         FinishReason::Stop => "stop",
         FinishReason::Length => "length",
     }

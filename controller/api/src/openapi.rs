@@ -17,8 +17,8 @@ use izar_inference::error::Error;
 use izar_state::access::tenants::MAX_DEADLINE_MS;
 use serde_json::{Value, json};
 
-pub use schema::{FieldConstraint, FieldDoc, NO_UPPER_LIMIT, field_doc};
-pub use shape::{JsonShape, object_or};
+pub use schema::{FieldDoc, NO_UPPER_LIMIT, OpenApiFieldConstraint, field_doc};
+pub use shape::{OpenApiFieldTypes, object_or};
 
 mod errors;
 mod samples;
@@ -26,7 +26,7 @@ mod schema;
 mod shape;
 
 /// The API name of routes that belong to no dialect.
-const NO_DIALECT_API_NAME: &str = "izar";
+const NATIVE_ROUTES_API_NAME: &str = "izar";
 
 const JSON_MEDIA_TYPE: &str = "application/json";
 const SSE_MEDIA_TYPE: &str = "text/event-stream";
@@ -61,12 +61,12 @@ const URGENCY_HEADER_DOCS: &[FieldDoc] = &[
         "X-Izar-Deadline-Ms",
         "The milliseconds within which you need the whole answer. If that is impossible, the request is refused at once.",
     )
-    .constrained(&[FieldConstraint::Range(1.0, MAX_DEADLINE_MS as f64)]),
+    .constrained(&[OpenApiFieldConstraint::Range(1.0, MAX_DEADLINE_MS as f64)]),
     field_doc(
         "X-Izar-Class",
         "How urgent the request is, up to what its project allows.",
     )
-    .constrained(&[FieldConstraint::OneOf(&["urgent", "interactive", "batch"])]),
+    .constrained(&[OpenApiFieldConstraint::OneOf(&["urgent", "interactive", "batch"])]),
 ];
 
 /// Further headers that the routes of dialects read.
@@ -79,7 +79,7 @@ const DIALECT_HEADER_DOCS: &[FieldDoc] = &[
         "Idempotency-Key",
         "Makes the request safe to repeat: the same key and body get the same answer.",
     )
-    .constrained(&[FieldConstraint::StringLength(1, 255)]),
+    .constrained(&[OpenApiFieldConstraint::StringLength(1, 255)]),
     field_doc(
         "Last-Event-ID",
         "Resumes a stream after the event with this id.",
@@ -88,7 +88,7 @@ const DIALECT_HEADER_DOCS: &[FieldDoc] = &[
         "X-Izar-Event-Ids",
         "`true` also sends the ids of events as `id:` lines, as browsers' `EventSource` expects them.",
     )
-    .constrained(&[FieldConstraint::OneOf(&["true", "false"])]),
+    .constrained(&[OpenApiFieldConstraint::OneOf(&["true", "false"])]),
 ];
 
 /// The set of errors that a route can respond with.
@@ -172,7 +172,7 @@ impl RouteDoc {
         write_error: fn(&Error) -> Response<Body>,
     ) -> Self {
         Self::post(
-            dialect.route(),
+            dialect.path(),
             summary,
             RouteErrorSet::Inference,
             write_error,
@@ -191,7 +191,7 @@ impl RouteDoc {
             method,
             path,
             summary,
-            api: NO_DIALECT_API_NAME,
+            api: NATIVE_ROUTES_API_NAME,
             query_params: &[],
             request_body: None,
             responses: BTreeMap::new(),
@@ -202,7 +202,12 @@ impl RouteDoc {
     }
 
     /// Adds the route's JSON request body.
-    pub fn request_body(self, shape: &JsonShape, field_docs: &[FieldDoc], example: Value) -> Self {
+    pub fn request_body(
+        self,
+        shape: &OpenApiFieldTypes,
+        field_docs: &[FieldDoc],
+        example: Value,
+    ) -> Self {
         let schema = schema::to_schema(shape, field_docs);
         Self {
             request_body: Some(json!({"schema": schema, "example": example})),
@@ -243,9 +248,9 @@ impl RouteDoc {
 
     /// Adds the route's JSON response. Its schema covers all `examples`.
     pub fn json_response(mut self, examples: Vec<Value>, field_docs: &[FieldDoc]) -> Self {
-        let shapes = examples.iter().map(JsonShape::of_value);
+        let shapes = examples.iter().map(OpenApiFieldTypes::of_value);
         let shape = shapes
-            .reduce(JsonShape::union)
+            .reduce(OpenApiFieldTypes::union)
             .expect("there is an example");
         let example = examples.into_iter().next().expect("there is an example");
         let schema = schema::to_schema(&shape, field_docs);
@@ -328,7 +333,7 @@ impl RouteDoc {
                 .map(|field_doc| parameter_object(field_doc, "query")),
         );
         if self.request_body.is_some() {
-            let dialect_headers = if self.api == NO_DIALECT_API_NAME {
+            let dialect_headers = if self.api == NATIVE_ROUTES_API_NAME {
                 &[]
             } else {
                 DIALECT_HEADER_DOCS
@@ -351,7 +356,7 @@ impl RouteDoc {
     fn error_component_name(&self, status: u16) -> String {
         match self.api {
             _ if self.error_set == RouteErrorSet::Signed => format!("signed_{status}"),
-            NO_DIALECT_API_NAME => format!("{}_{status}", self.operation_id()),
+            NATIVE_ROUTES_API_NAME => format!("{}_{status}", self.operation_id()),
             api => format!("{api}_{status}"),
         }
     }
@@ -377,8 +382,8 @@ impl RouteDoc {
         let examples: Vec<_> = errors.iter().map(to_json).collect();
         let shape = examples
             .iter()
-            .map(JsonShape::of_value)
-            .reduce(JsonShape::union);
+            .map(OpenApiFieldTypes::of_value)
+            .reduce(OpenApiFieldTypes::union);
         let schema = schema::to_schema(&shape.unwrap_or_default(), &[]);
         let codes: Vec<_> = errors.iter().map(|error| error.http_spec().code).collect();
         let examples = codes.iter().zip(examples);
@@ -400,11 +405,11 @@ impl RouteDoc {
 }
 
 fn parameter_object(field_doc: &FieldDoc, location: &str) -> Value {
-    let is_number = matches!(field_doc.constraints, [FieldConstraint::Range(..)]);
-    let shape = JsonShape {
+    let is_number = matches!(field_doc.constraints, [OpenApiFieldConstraint::Range(..)]);
+    let shape = OpenApiFieldTypes {
         integer: is_number,
         string: !is_number,
-        ..JsonShape::default()
+        ..OpenApiFieldTypes::default()
     };
     let value = FieldDoc {
         path: "",
@@ -605,10 +610,10 @@ mod tests {
         let document = written();
         let mut checked = 0;
         for dialect in DIALECTS {
-            let body = &document["paths"][dialect.route()]["post"]["requestBody"]["content"]
+            let body = &document["paths"][dialect.path()]["post"]["requestBody"]["content"]
                 [JSON_MEDIA_TYPE];
             let mut request = body["example"].clone();
-            if dialect.route().ends_with("chat/completions") {
+            if dialect.path().ends_with("chat/completions") {
                 request["logprobs"] = true.into();
             }
             let refused = |field: &str, value: f64| {
@@ -622,7 +627,7 @@ mod tests {
                 error.is_some_and(|error| error.field() == Some(field))
             };
             for (field, schema) in body["schema"]["properties"].as_object().unwrap() {
-                let route = dialect.route();
+                let route = dialect.path();
                 for (limit, beyond) in [("minimum", -1.0), ("maximum", 1.0)] {
                     let Some(limit) = schema[limit].as_f64() else {
                         continue;

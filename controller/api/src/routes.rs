@@ -13,15 +13,15 @@ use izar_cluster::metrics::ControllerMetrics;
 use izar_common::watchdog;
 use izar_gateway::access::HttpAccessRules;
 use izar_gateway::dialect::ApiDialect;
-use izar_gateway::request::{self, ApiEndpoint};
+use izar_gateway::request::{self, AuthorizingRouteHandler};
 use izar_gateway::response::typed_response;
-use izar_gateway::{Gateway, front, headers};
+use izar_gateway::{Gateway, headers, middleware};
 use izar_inference::error::Error;
-use izar_inference::health::ControllerHealth;
+use izar_inference::health::ControllerReadinessService;
 use izar_inference::keys::KeyAuthenticator;
 use izar_inference::request_context::RequestMetricLabels;
 use izar_inference::{InferenceHandles, auth};
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::policy::ApiOperationScope;
 use serde_json::Value;
 
 use crate::{ApiServerDeps, anthropic, ollama, openai, openapi, signed, spans};
@@ -73,9 +73,9 @@ pub fn router(handles: &InferenceHandles, server_deps: &ApiServerDeps) -> Router
         .route(
             anthropic::count::COUNT_TOKENS_ROUTE,
             post(
-                ApiEndpoint::new(
+                AuthorizingRouteHandler::new(
                     &anthropic::AnthropicDialect,
-                    ApiOperation::Chat,
+                    ApiOperationScope::Chat,
                     &handles.inference,
                     anthropic::count::count_tokens,
                 )
@@ -88,7 +88,10 @@ pub fn router(handles: &InferenceHandles, server_deps: &ApiServerDeps) -> Router
         .merge(ollama::routes(handles))
         .merge(signed::routes(signed_deps));
     for dialect in DIALECTS.iter().copied() {
-        router = router.route(dialect.route(), post(ApiEndpoint::for_dialect(dialect)));
+        router = router.route(
+            dialect.path(),
+            post(AuthorizingRouteHandler::for_dialect(dialect)),
+        );
     }
     let mut router = with_fallbacks(router.with_state(gateway.clone()));
     if traces.is_enabled() {
@@ -107,7 +110,7 @@ pub fn router(handles: &InferenceHandles, server_deps: &ApiServerDeps) -> Router
 /// Finds the dialect that takes requests at a path.
 pub fn dialect_at(route: &str) -> Option<&'static dyn ApiDialect> {
     let mut dialects = DIALECTS.iter().copied();
-    dialects.find(|dialect| dialect.route() == route)
+    dialects.find(|dialect| dialect.path() == route)
 }
 
 /// The labels of a path in metrics.
@@ -115,7 +118,7 @@ pub fn metric_label(path: &str) -> RequestMetricLabels {
     if let Some(dialect) = dialect_at(path) {
         return RequestMetricLabels {
             dialect: dialect.name(),
-            route: dialect.route(),
+            route: dialect.path(),
         };
     }
     if let Some(route) = openai::route_label(path) {
@@ -123,7 +126,7 @@ pub fn metric_label(path: &str) -> RequestMetricLabels {
         return RequestMetricLabels { dialect, route };
     }
     if let Some(route) = signed::route_label(path) {
-        let dialect = signed::DIALECT_LABEL;
+        let dialect = signed::SIGNED_API_METRIC_LABEL;
         return RequestMetricLabels { dialect, route };
     }
     if let Some(route) = ollama::route_label(path) {
@@ -215,7 +218,7 @@ async fn healthz() -> (StatusCode, String) {
 /// Without an API key, only the status is returned, which is enough for load balancers. With a key,
 /// the body lists the deployments and what is missing.
 async fn readyz(
-    State((keys, health)): State<(Arc<KeyAuthenticator>, Arc<ControllerHealth>)>,
+    State((keys, health)): State<(Arc<KeyAuthenticator>, Arc<ControllerReadinessService>)>,
     request: Request,
 ) -> Response<Body> {
     let mut is_unconfirmed = false;
@@ -225,13 +228,13 @@ async fn readyz(
         is_unconfirmed = was_starting && !matches!(caught_up, Ok(Ok(_)));
     }
     let readiness = health.readiness();
-    let ctx = front::request_context(request.extensions());
+    let ctx = middleware::request_context(request.extensions());
     let caller =
         headers::bearer_token(request.headers()).and_then(|secret| keys.authenticate(secret));
     // The body names every deployment.
     let may_see_all_models = |caller: auth::ApiCaller| {
         caller
-            .check_request_scopes(ApiOperation::Models, &ctx)
+            .check_request_scopes(ApiOperationScope::Models, &ctx)
             .is_ok()
             && (!is_unconfirmed || caller.project.available)
             && caller

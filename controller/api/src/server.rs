@@ -10,12 +10,12 @@ use izar_common::tasks;
 use izar_config::api::proxies::TrustedProxies;
 use izar_gateway::Gateway;
 use izar_gateway::access::HttpAccessRules;
-use izar_gateway::front::FrontMiddleware;
-use izar_inference::health::ControllerHealth;
-use izar_inference::turns::TurnLookup;
+use izar_gateway::middleware::RequestMiddleware;
+use izar_inference::health::ControllerReadinessService;
+use izar_inference::turns::TurnFinder;
 use izar_inference::{InferenceHandles, InferenceService};
 use izar_services::batches::BatchService;
-use izar_services::file_tags::FileTagger;
+use izar_services::file_tags::FileLookupTagIndexer;
 use izar_services::knowledge::KnowledgeService;
 use izar_services::speech::Transcriber;
 use izar_services::tuning::TuningService;
@@ -42,8 +42,8 @@ pub struct ApiServerDeps {
     /// Writes the admin API's part of `/openapi.json`.
     pub admin_document: fn() -> serde_json::Value,
     pub metrics: Arc<ControllerMetrics>,
-    pub tags: Arc<FileTagger>,
-    pub knowledge: KnowledgeService,
+    pub tags: Arc<FileLookupTagIndexer>,
+    pub knowledge_service: KnowledgeService,
     pub tuning: Arc<TuningService>,
     pub transcriber: Arc<Transcriber>,
     pub batches: Arc<BatchService>,
@@ -54,10 +54,10 @@ pub struct ApiServer {
     access: HttpAccessRules,
     proxies: TrustedProxies,
     inference: Arc<InferenceService>,
-    health: Arc<ControllerHealth>,
-    turns: Arc<TurnLookup>,
-    interrupt: CancellationToken,
-    front: FrontMiddleware,
+    health: Arc<ControllerReadinessService>,
+    turns: Arc<TurnFinder>,
+    abort: CancellationToken,
+    front: RequestMiddleware,
 }
 
 /// A server that accepts connections.
@@ -82,7 +82,7 @@ pub struct ClosingApiServer {
 
 impl ApiServer {
     pub fn new(handles: &InferenceHandles, server_deps: ApiServerDeps) -> Self {
-        let middleware = FrontMiddleware {
+        let middleware = RequestMiddleware {
             router: router(handles, &server_deps),
             metric_labels_for: metric_label,
             error_response: front_error_response,
@@ -96,7 +96,7 @@ impl ApiServer {
             inference: handles.inference.clone(),
             health: handles.health.clone(),
             turns: handles.turns.clone(),
-            interrupt: handles.interrupt.clone(),
+            abort: handles.abort.clone(),
             front: middleware,
         }
     }
@@ -132,7 +132,7 @@ impl ApiServer {
         );
         let listener_tasks = TaskTracker::new();
         if let Some((socket, config)) = https {
-            listener_tasks.spawn(tasks::vital(
+            listener_tasks.spawn(tasks::process_critical(
                 "https-listener",
                 acceptor
                     .clone()
@@ -141,7 +141,7 @@ impl ApiServer {
         }
         match plaintext.map(HttpListener::plain) {
             None => {}
-            Some(Ok(Ok(listener))) => drop(listener_tasks.spawn(tasks::vital(
+            Some(Ok(Ok(listener))) => drop(listener_tasks.spawn(tasks::process_critical(
                 "plaintext-listener",
                 acceptor.clone().accept_connections(listener),
             ))),
@@ -151,7 +151,7 @@ impl ApiServer {
             }
         }
         let dispatch_task = self.inference.clone().run_background_loops();
-        let dispatch_task = tokio::spawn(tasks::vital(
+        let dispatch_task = tokio::spawn(tasks::process_critical(
             "dispatch",
             abort.clone().run_until_cancelled_owned(dispatch_task),
         ));
@@ -207,7 +207,7 @@ impl ClosingApiServer {
             .is_err()
         {
             log::warn!(running = server.turns.list_running().len(); "interrupting requests that are still running");
-            server.interrupt.cancel();
+            server.abort.cancel();
             let _ = tokio::time::timeout(INTERRUPT_GRACE_PERIOD, wait_until_idle()).await;
         }
         abort.cancel();

@@ -14,29 +14,29 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use izar_common::chat::MAX_EMBEDDING_INPUTS;
 use izar_common::id::ContextId;
 use izar_documents::image::check_start;
-use izar_gateway::request::vectors::{self, VectorRequest};
-use izar_gateway::request::{ApiEndpoint, AuthorizedRequest, parse_query};
+use izar_gateway::request::vectors::{self, ParsedEmbedOrRerankBody};
+use izar_gateway::request::{AuthorizedRequest, AuthorizingRouteHandler, parse_query};
 use izar_gateway::response::{status_code, typed_response};
 use izar_gateway::{Gateway, body};
-use izar_inference::admit::embedding_inputs::{EmbeddingRequest, InputTruncation};
+use izar_inference::admit::embedding_inputs::{EmbedOrRerankRequest, EmbeddingInputTruncation};
 use izar_inference::admit::images::{all_attachments, attachment_item_id};
-use izar_inference::budget::ResourceBudget;
-use izar_inference::contexts::{ContextStore, PastTurn};
+use izar_inference::budget::MemoryAndThreadBudget;
+use izar_inference::contexts::{ConversationStore, PastTurn};
 use izar_inference::error::Error;
 use izar_inference::input::Prompt;
-use izar_inference::items::ItemStore;
+use izar_inference::items::ProjectItemStore;
 use izar_inference::memory::{BODY_COPIES_IN_MEMORY, MemoryReservation};
 use izar_inference::models::{self, ModelResolver, ModelTask};
 use izar_inference::offload::offload_if_large;
 use izar_inference::output::AnswerMetadata;
 use izar_inference::quota::QuotaAccounting;
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::policy::ApiOperationScope;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::content::TextOrParts;
-use crate::user_field::EndUserField;
+use crate::user_field::EndUserFieldValue;
 pub use chat::SignedChatDialect;
 pub use document::route_docs;
 
@@ -44,25 +44,25 @@ mod chat;
 mod document;
 
 /// The name of this API in metrics.
-pub const DIALECT_LABEL: &str = "signed";
+pub const SIGNED_API_METRIC_LABEL: &str = "signed";
 
 const EMBEDDINGS_ROUTE: &str = "/api/v1/embeddings";
 const MODELS_ROUTE: &str = "/api/v1/models";
 const USAGE_ROUTE: &str = "/api/v1/usage";
-const CONTEXT_LIST_ROUTE: &str = "/api/v1/contexts";
+const CONVERSATION_LIST_ROUTE: &str = "/api/v1/contexts";
 const CONTEXT_BY_ID_ROUTE: &str = "/api/v1/contexts/{id}";
 
 /// The dependencies of the signed API's routes.
 pub struct SignedRouteDeps {
-    pub contexts: Arc<ContextStore>,
-    pub items: Arc<ItemStore>,
+    pub contexts: Arc<ConversationStore>,
+    pub items: Arc<ProjectItemStore>,
     pub models: Arc<ModelResolver>,
     pub quotas: Arc<QuotaAccounting>,
-    pub budget: Arc<ResourceBudget>,
+    pub budget: Arc<MemoryAndThreadBudget>,
 }
 
 #[derive(Serialize)]
-struct SignedApiEnvelope<'a, T> {
+struct SignedApiResponseEnvelope<'a, T> {
     code: u32,
     message: &'a str,
     data: T,
@@ -77,7 +77,7 @@ pub fn route_label(path: &str) -> Option<&'static str> {
         EMBEDDINGS_ROUTE,
         MODELS_ROUTE,
         USAGE_ROUTE,
-        CONTEXT_LIST_ROUTE,
+        CONVERSATION_LIST_ROUTE,
     ]
     .into_iter();
     Some(routes.find(|route| *route == path).unwrap_or("other"))
@@ -90,27 +90,35 @@ pub fn routes(deps: Arc<SignedRouteDeps>) -> Router<Gateway> {
         .route(
             EMBEDDINGS_ROUTE,
             post(
-                ApiEndpoint::with_gateway(&SignedChatDialect, ApiOperation::Embeddings, embed)
-                    .confirmed_by_turn_commit(),
+                AuthorizingRouteHandler::with_gateway(
+                    &SignedChatDialect,
+                    ApiOperationScope::Embeddings,
+                    embed,
+                )
+                .without_catch_up(),
             ),
         )
         .route(
             MODELS_ROUTE,
             get(endpoint_without_turn(
                 &deps,
-                ApiOperation::Models,
+                ApiOperationScope::Models,
                 list_models,
             )),
         )
         .route(
             USAGE_ROUTE,
-            get(endpoint_without_turn(&deps, ApiOperation::Usage, usage)),
-        )
-        .route(
-            CONTEXT_LIST_ROUTE,
             get(endpoint_without_turn(
                 &deps,
-                ApiOperation::Chat,
+                ApiOperationScope::Usage,
+                usage,
+            )),
+        )
+        .route(
+            CONVERSATION_LIST_ROUTE,
+            get(endpoint_without_turn(
+                &deps,
+                ApiOperationScope::Chat,
                 list_contexts,
             )),
         )
@@ -118,12 +126,12 @@ pub fn routes(deps: Arc<SignedRouteDeps>) -> Router<Gateway> {
             CONTEXT_BY_ID_ROUTE,
             get(endpoint_without_turn(
                 &deps,
-                ApiOperation::Chat,
+                ApiOperationScope::Chat,
                 export_context,
             ))
             .delete(endpoint_without_turn(
                 &deps,
-                ApiOperation::Chat,
+                ApiOperationScope::Chat,
                 delete_context,
             )),
         )
@@ -132,13 +140,13 @@ pub fn routes(deps: Arc<SignedRouteDeps>) -> Router<Gateway> {
 /// An endpoint that opens no turn. `handler` returns the `data` field of its response.
 fn endpoint_without_turn<F>(
     deps: &Arc<SignedRouteDeps>,
-    operation: ApiOperation,
+    operation: ApiOperationScope,
     handler: fn(Arc<SignedRouteDeps>, AuthorizedRequest) -> F,
-) -> ApiEndpoint
+) -> AuthorizingRouteHandler
 where
     F: Future<Output = Result<Value, Error>> + Send + 'static,
 {
-    ApiEndpoint::new(
+    AuthorizingRouteHandler::new(
         &SignedChatDialect,
         operation,
         deps,
@@ -285,13 +293,13 @@ struct EmbeddingFields {
     model_id: String,
     input: TextOrParts<String>,
     dimensions: Option<u32>,
-    user: Option<EndUserField>,
+    user: Option<EndUserFieldValue>,
     truncate_prompt_tokens: Option<i64>,
 }
 
-fn parse_embeddings_request(json: &[u8]) -> Result<VectorRequest, Error> {
+fn parse_embeddings_request(json: &[u8]) -> Result<ParsedEmbedOrRerankBody, Error> {
     #[derive(Serialize)]
-    struct SignedEmbeddingsPayload<'a> {
+    struct SignedEmbeddingsResponsePayload<'a> {
         embeddings: Vec<Vec<f32>>,
         model_id: &'a str,
         usage: Value,
@@ -299,7 +307,7 @@ fn parse_embeddings_request(json: &[u8]) -> Result<VectorRequest, Error> {
     }
 
     let fields: EmbeddingFields = body::parse_json(json)?;
-    let user = fields.user.and_then(EndUserField::name_hash);
+    let user = fields.user.and_then(EndUserFieldValue::name_hash);
     let texts = match fields.input {
         TextOrParts::Text(text) => vec![text],
         TextOrParts::Parts(texts) => texts,
@@ -308,7 +316,7 @@ fn parse_embeddings_request(json: &[u8]) -> Result<VectorRequest, Error> {
         let message = format!("`input` must contain 1 to {MAX_EMBEDDING_INPUTS} non-empty strings");
         return Err(Error::invalid("input", message));
     }
-    let inputs = EmbeddingRequest {
+    let inputs = EmbedOrRerankRequest {
         model_name: fields.model_id,
         task: ModelTask::Embeddings,
         prefix: Default::default(),
@@ -318,19 +326,19 @@ fn parse_embeddings_request(json: &[u8]) -> Result<VectorRequest, Error> {
         field_of: Box::new(|at| format!("input[{at}]")),
         truncation: fields
             .truncate_prompt_tokens
-            .map(|max_tokens| InputTruncation::parse(max_tokens.into()))
+            .map(|max_tokens| EmbeddingInputTruncation::parse(max_tokens.into()))
             .transpose()?,
         dimensions: fields.dimensions,
     };
     let write_response = Box::new(|metadata: &AnswerMetadata, embeddings| {
-        success_json(SignedEmbeddingsPayload {
+        success_json(SignedEmbeddingsResponsePayload {
             embeddings,
             model_id: metadata.model.as_str(),
             usage: json!({"prompt_tokens": metadata.prompt_tokens, "total_tokens": metadata.prompt_tokens}),
             request_id: metadata.turn.to_string(),
         })
     });
-    Ok(VectorRequest {
+    Ok(ParsedEmbedOrRerankBody {
         inputs,
         write_response,
         user,
@@ -338,7 +346,7 @@ fn parse_embeddings_request(json: &[u8]) -> Result<VectorRequest, Error> {
 }
 
 fn success_json(data: impl Serialize) -> Vec<u8> {
-    let envelope = SignedApiEnvelope {
+    let envelope = SignedApiResponseEnvelope {
         code: 0,
         message: "ok",
         data,
@@ -351,7 +359,7 @@ fn error_json(error: &Error) -> Vec<u8> {
     if let Error::ClockSkew { now_ms } = error {
         data["server_time"] = (now_ms / 1000).into();
     }
-    let envelope = SignedApiEnvelope {
+    let envelope = SignedApiResponseEnvelope {
         code: error.signed_api_code().code,
         message: &error.to_string(),
         data,

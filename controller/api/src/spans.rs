@@ -15,19 +15,19 @@ use izar_admin_types::trace::{RequestTrace, TraceEventKind};
 use izar_cluster::traces::{self, RequestTraceSpan, RequestTracer, TRACEPARENT_HEADER};
 use izar_common::id::{NodeId, TurnId, WorkerId};
 use izar_common::secret_scan::redact;
-use izar_gateway::front::{REQUEST_ID_HEADER, StreamedResponseMarker, request_context};
-use izar_inference::turns::TurnLookup;
+use izar_gateway::middleware::{REQUEST_ID_HEADER, StreamedResponseMarker, request_context};
+use izar_inference::turns::TurnFinder;
 
 /// Completes a span when the response is over, or the client has left.
 struct RequestSpanGuard {
     span: RequestTraceSpan,
-    turns: Arc<TurnLookup>,
+    turns: Arc<TurnFinder>,
     turn: TurnId,
 }
 
 /// A phase of a request. Times are milliseconds since the request's start.
 #[derive(Debug, PartialEq, Eq)]
-struct RequestPhase {
+struct RequestPhaseSpan {
     name: &'static str,
     start_ms: u64,
     /// `None` if it lasted until the end.
@@ -36,7 +36,7 @@ struct RequestPhase {
 }
 
 pub(super) async fn trace_request(
-    State((turns, traces)): State<(Arc<TurnLookup>, RequestTracer)>,
+    State((turns, traces)): State<(Arc<TurnFinder>, RequestTracer)>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -56,7 +56,7 @@ pub(super) async fn trace_request(
     let guard = span.filter(RequestTraceSpan::is_sampled).map(|span| {
         span.set_attribute("http.request.method", method.to_string());
         span.set_attribute("http.route", route);
-        let turn = ctx.turn;
+        let turn = ctx.turn_id;
         RequestSpanGuard { span, turns, turn }
     });
     let mut response = next.run(request).await;
@@ -133,21 +133,21 @@ impl Drop for RequestSpanGuard {
 }
 
 /// The phases of a request. If it has several choices, these are the phases of the first one.
-fn request_phases(trace: &RequestTrace) -> Vec<RequestPhase> {
+fn request_phases(trace: &RequestTrace) -> Vec<RequestPhaseSpan> {
     let worker_attributes = |agent: &NodeId, worker: &WorkerId| {
         vec![
             ("izar.agent", agent.to_string()),
             ("izar.worker", worker.to_string()),
         ]
     };
-    let mut phases: Vec<RequestPhase> = Vec::new();
+    let mut phases: Vec<RequestPhaseSpan> = Vec::new();
     let mut has_tokens = false;
     for event in &trace.events {
         let next = match &event.what {
             TraceEventKind::Waited {
                 class, waited_ms, ..
             } => {
-                phases.push(RequestPhase {
+                phases.push(RequestPhaseSpan {
                     name: "queue",
                     start_ms: event.at_ms.saturating_sub(*waited_ms),
                     end_ms: Some(event.at_ms),
@@ -181,7 +181,7 @@ fn request_phases(trace: &RequestTrace) -> Vec<RequestPhase> {
         if let Some(last) = phases.last_mut() {
             last.end_ms.get_or_insert(event.at_ms);
         }
-        phases.extend(next.map(|(name, attributes)| RequestPhase {
+        phases.extend(next.map(|(name, attributes)| RequestPhaseSpan {
             name,
             start_ms: event.at_ms,
             end_ms: None,

@@ -9,29 +9,29 @@ use serde::de::{self, Deserialize, Deserializer, Visitor};
 /// A name, or a whole number, which stands for its digits.
 #[derive(Debug, Clone, Copy, JsonSchema)]
 #[schemars(schema_with = "string_or_integer_schema")]
-pub struct EndUserField(Option<EndUserNameHash>);
+pub struct EndUserFieldValue(Option<EndUserNameHash>);
 
-impl EndUserField {
+impl EndUserFieldValue {
     pub fn name_hash(self) -> Option<EndUserNameHash> {
         self.0
     }
 }
 
-impl<'de> Deserialize<'de> for EndUserField {
+impl<'de> Deserialize<'de> for EndUserFieldValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct EndUserFieldVisitor;
         impl Visitor<'_> for EndUserFieldVisitor {
-            type Value = EndUserField;
+            type Value = EndUserFieldValue;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a string")
             }
-            fn visit_str<E: de::Error>(self, name: &str) -> Result<EndUserField, E> {
-                parse(name).map(EndUserField).map_err(E::custom)
+            fn visit_str<E: de::Error>(self, name: &str) -> Result<EndUserFieldValue, E> {
+                parse(name).map(EndUserFieldValue).map_err(E::custom)
             }
-            fn visit_u64<E: de::Error>(self, number: u64) -> Result<EndUserField, E> {
+            fn visit_u64<E: de::Error>(self, number: u64) -> Result<EndUserFieldValue, E> {
                 self.visit_str(&number.to_string())
             }
-            fn visit_i64<E: de::Error>(self, number: i64) -> Result<EndUserField, E> {
+            fn visit_i64<E: de::Error>(self, number: i64) -> Result<EndUserFieldValue, E> {
                 self.visit_str(&number.to_string())
             }
         }

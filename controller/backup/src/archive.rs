@@ -33,18 +33,18 @@ use serde::{Deserialize, Serialize};
 
 use super::format0::convert::Format0Converter;
 use super::{
-    BACKUP_KEY_PURPOSE, BACKUP_MAGIC, BackupHeader, HEARTBEAT_INTERVAL, MAX_HEADER_BYTES,
-    NEWEST_FORMAT_VERSION, is_zero,
+    BACKUP_KEY_PURPOSE, BACKUP_MAGIC, BACKUP_STREAM_HEARTBEAT_INTERVAL, BackupHeader,
+    MAX_HEADER_BYTES, NEWEST_FORMAT_VERSION, is_zero,
 };
 
 const ROW_TAG: u8 = 1;
 const SEGMENT_TAG: u8 = 2;
 const FILE_TAG: u8 = 3;
-const LISTED_SEGMENT_TAG: u8 = 4;
-const TEXT_TAG: u8 = 5;
-const GROUP_TAG: u8 = 6;
+const AUDIT_SEGMENT_REFERENCE_TAG: u8 = 4;
+const SEALED_TEXT_TAG: u8 = 5;
+const DEDUP_GROUP_TAG: u8 = 6;
 const INHERITED_GROUP_TAG: u8 = 7;
-const SEGMENT_SLICE_TAG: u8 = 8;
+const AUDIT_SEGMENT_SLICE_TAG: u8 = 8;
 const END_TAG: u8 = 9;
 
 /// Longest row; the state has the same limit.
@@ -75,7 +75,7 @@ pub struct BackupSummary {
 
 /// One item of a backup, or a piece of the segment or file that was announced last.
 #[derive(Debug, PartialEq, Eq)]
-pub enum ArchiveItem {
+pub enum BackupArchiveEntry {
     Row(Vec<u8>),
     Text(SealedText),
     Segment {
@@ -140,7 +140,7 @@ impl<W: Write> ArchiveWriter<W> {
 
     /// Sends something if the receiver has waited for some time. Call it often.
     pub fn keep_alive(&mut self) -> io::Result<()> {
-        if self.last_heartbeat.elapsed() >= HEARTBEAT_INTERVAL {
+        if self.last_heartbeat.elapsed() >= BACKUP_STREAM_HEARTBEAT_INTERVAL {
             self.out.heartbeat()?;
             self.last_heartbeat = Instant::now();
         }
@@ -148,7 +148,7 @@ impl<W: Write> ArchiveWriter<W> {
     }
 
     pub fn begin_group(&mut self, id: DedupGroupId) -> io::Result<()> {
-        self.out.write_all(&[GROUP_TAG])?;
+        self.out.write_all(&[DEDUP_GROUP_TAG])?;
         self.out.write_all(&id)
     }
 
@@ -166,7 +166,7 @@ impl<W: Write> ArchiveWriter<W> {
         frames: &[u8],
     ) -> io::Result<()> {
         self.summary.audit_bytes += frames.len() as u64;
-        self.out.write_all(&[SEGMENT_SLICE_TAG])?;
+        self.out.write_all(&[AUDIT_SEGMENT_SLICE_TAG])?;
         self.out.write_all(&number.to_be_bytes())?;
         self.out.write_all(&offset.to_be_bytes())?;
         self.write_length_prefixed(frames)
@@ -184,7 +184,7 @@ impl<W: Write> ArchiveWriter<W> {
     }
 
     pub fn write_text(&mut self, text: &SealedText) -> io::Result<()> {
-        self.out.write_all(&[TEXT_TAG])?;
+        self.out.write_all(&[SEALED_TEXT_TAG])?;
         self.write_length_prefixed(text.tenant.as_str().as_bytes())?;
         self.out.write_all(&text.id.0)?;
         self.write_length_prefixed(&text.sealed)
@@ -207,7 +207,7 @@ impl<W: Write> ArchiveWriter<W> {
     /// Lists a segment that is not in the backup.
     pub fn write_listed_segment(&mut self, sealed: &SealedAuditSegment) -> io::Result<()> {
         let frame = wire::to_bytes(sealed);
-        self.out.write_all(&[LISTED_SEGMENT_TAG])?;
+        self.out.write_all(&[AUDIT_SEGMENT_REFERENCE_TAG])?;
         self.write_length_prefixed(&frame)
     }
 
@@ -249,7 +249,7 @@ pub struct ArchiveReader<R: Read> {
     /// Set if the backup has format 0.
     converter: Option<Format0Converter>,
     /// Items that were read or converted, but not returned yet.
-    ready_items: VecDeque<ArchiveItem>,
+    ready_items: VecDeque<BackupArchiveEntry>,
 }
 
 impl<R: Read> ArchiveReader<R> {
@@ -284,7 +284,7 @@ impl<R: Read> ArchiveReader<R> {
     }
 
     /// Reads the next item; `None` at the end of a complete backup.
-    pub fn next_item(&mut self) -> anyhow::Result<Option<ArchiveItem>> {
+    pub fn next_item(&mut self) -> anyhow::Result<Option<BackupArchiveEntry>> {
         while self.ready_items.is_empty()
             && let Some(item) = self.read_item().context(UNUSABLE_BACKUP_MESSAGE)?
         {
@@ -293,7 +293,7 @@ impl<R: Read> ArchiveReader<R> {
         Ok(self.ready_items.pop_front())
     }
 
-    fn enqueue(&mut self, item: ArchiveItem) -> anyhow::Result<()> {
+    fn enqueue(&mut self, item: BackupArchiveEntry) -> anyhow::Result<()> {
         match &mut self.converter {
             Some(converter) => converter
                 .convert_item(item, &mut self.ready_items)
@@ -303,12 +303,12 @@ impl<R: Read> ArchiveReader<R> {
         Ok(())
     }
 
-    fn read_item(&mut self) -> anyhow::Result<Option<ArchiveItem>> {
+    fn read_item(&mut self) -> anyhow::Result<Option<BackupArchiveEntry>> {
         if self.remaining_bytes > 0 {
             let piece =
                 self.read_bytes(self.remaining_bytes.min(READ_PIECE_BYTES as u64) as usize)?;
             self.remaining_bytes -= piece.len() as u64;
-            return Ok(Some(ArchiveItem::Piece(piece)));
+            return Ok(Some(BackupArchiveEntry::Piece(piece)));
         }
         if self.has_ended {
             ensure!(
@@ -319,8 +319,8 @@ impl<R: Read> ArchiveReader<R> {
         }
         let [tag] = self.read_array()?;
         Ok(Some(match tag {
-            ROW_TAG => ArchiveItem::Row(self.read_length_prefixed(MAX_ROW_BYTES)?),
-            TEXT_TAG => ArchiveItem::Text(SealedText {
+            ROW_TAG => BackupArchiveEntry::Row(self.read_length_prefixed(MAX_ROW_BYTES)?),
+            SEALED_TEXT_TAG => BackupArchiveEntry::Text(SealedText {
                 tenant: String::from_utf8(self.read_length_prefixed(MAX_ROW_BYTES)?)?.parse()?,
                 id: SealedTextId(self.read_array()?),
                 sealed: self.read_length_prefixed(MAX_ROW_BYTES)?.into(),
@@ -328,33 +328,33 @@ impl<R: Read> ArchiveReader<R> {
             SEGMENT_TAG => {
                 let number = u64::from_be_bytes(self.read_array()?);
                 self.remaining_bytes = u64::from_be_bytes(self.read_array()?);
-                ArchiveItem::Segment {
+                BackupArchiveEntry::Segment {
                     number,
                     bytes: self.remaining_bytes,
                 }
             }
-            LISTED_SEGMENT_TAG => {
+            AUDIT_SEGMENT_REFERENCE_TAG => {
                 let frame = self.read_length_prefixed(2 * SealedAuditSegment::MAX_PAYLOAD_BYTES)?;
-                ArchiveItem::ListedSegment(wire::decode::<SealedAuditSegment>(&frame)?.0)
+                BackupArchiveEntry::ListedSegment(wire::decode::<SealedAuditSegment>(&frame)?.0)
             }
             FILE_TAG => {
                 let hash = Hash(self.read_array()?);
                 self.remaining_bytes = u64::from_be_bytes(self.read_array()?);
-                ArchiveItem::File {
+                BackupArchiveEntry::File {
                     hash,
                     bytes: self.remaining_bytes,
                 }
             }
-            GROUP_TAG => ArchiveItem::Group(self.read_array()?),
-            INHERITED_GROUP_TAG => ArchiveItem::InheritedGroup(self.read_array()?),
-            SEGMENT_SLICE_TAG => ArchiveItem::SegmentSlice {
+            DEDUP_GROUP_TAG => BackupArchiveEntry::Group(self.read_array()?),
+            INHERITED_GROUP_TAG => BackupArchiveEntry::InheritedGroup(self.read_array()?),
+            AUDIT_SEGMENT_SLICE_TAG => BackupArchiveEntry::SegmentSlice {
                 number: u64::from_be_bytes(self.read_array()?),
                 offset: u64::from_be_bytes(self.read_array()?),
                 frames: self.read_length_prefixed(READ_PIECE_BYTES)?,
             },
             END_TAG => {
                 self.has_ended = true;
-                ArchiveItem::End(
+                BackupArchiveEntry::End(
                     serde_json::from_slice(&self.read_length_prefixed(MAX_SUMMARY_BYTES)?)
                         .context("its last item")?,
                 )

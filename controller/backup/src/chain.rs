@@ -10,7 +10,7 @@ use std::io::Read;
 use anyhow::{Context, bail, ensure};
 use izar_common::seal::MasterKey;
 
-use super::archive::{ArchiveItem, ArchiveReader, DedupGroupId};
+use super::archive::{ArchiveReader, BackupArchiveEntry, DedupGroupId};
 use super::{BackupHeader, BaseBackupRef};
 
 /// The most backups in a chain, including the full one. A restore reads all of them.
@@ -62,12 +62,12 @@ struct ChainMerger<S> {
     /// Inherited groups that have not been found yet.
     missing_groups: BTreeSet<DedupGroupId>,
     /// The slices of the open audit segment.
-    slices: BTreeMap<SlicePosition, Vec<u8>>,
+    slices: BTreeMap<AuditSegmentSlicePosition, Vec<u8>>,
     sink: S,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct SlicePosition {
+struct AuditSegmentSlicePosition {
     /// The number of the audit segment.
     number: u64,
     offset: u64,
@@ -95,7 +95,7 @@ impl<'a, R: Read> BackupChain<'a, R> {
     /// Passes the items of a full backup to `sink`: no groups and no slices.
     pub fn read(
         mut self,
-        sink: impl FnMut(ArchiveItem) -> anyhow::Result<()>,
+        sink: impl FnMut(BackupArchiveEntry) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let mut merger = ChainMerger {
             missing_groups: BTreeSet::new(),
@@ -105,11 +105,11 @@ impl<'a, R: Read> BackupChain<'a, R> {
         let mut summary = None;
         while let Some(item) = self.newest.next_item()? {
             match item {
-                ArchiveItem::Group(_) => {}
-                ArchiveItem::InheritedGroup(id) => {
+                BackupArchiveEntry::Group(_) => {}
+                BackupArchiveEntry::InheritedGroup(id) => {
                     merger.missing_groups.insert(id);
                 }
-                ArchiveItem::End(last) => summary = Some(last),
+                BackupArchiveEntry::End(last) => summary = Some(last),
                 item => merger.handle_item(item)?,
             }
         }
@@ -127,22 +127,22 @@ impl<'a, R: Read> BackupChain<'a, R> {
             merger.missing_groups.len()
         );
         merger.emit_open_segment()?;
-        merger.handle_item(ArchiveItem::End(
+        merger.handle_item(BackupArchiveEntry::End(
             summary.context("the backup is incomplete")?,
         ))
     }
 }
 
-impl<S: FnMut(ArchiveItem) -> anyhow::Result<()>> ChainMerger<S> {
+impl<S: FnMut(BackupArchiveEntry) -> anyhow::Result<()>> ChainMerger<S> {
     fn read_base(&mut self, mut base: ArchiveReader<impl Read>) -> anyhow::Result<()> {
         let mut is_wanted = false;
         while let Some(item) = base.next_item()? {
             match item {
-                ArchiveItem::Group(id) => is_wanted = self.missing_groups.remove(&id),
-                ArchiveItem::InheritedGroup(_)
-                | ArchiveItem::Segment { .. }
-                | ArchiveItem::ListedSegment(_)
-                | ArchiveItem::End(_) => {
+                BackupArchiveEntry::Group(id) => is_wanted = self.missing_groups.remove(&id),
+                BackupArchiveEntry::InheritedGroup(_)
+                | BackupArchiveEntry::Segment { .. }
+                | BackupArchiveEntry::ListedSegment(_)
+                | BackupArchiveEntry::End(_) => {
                     is_wanted = false;
                 }
                 item if is_wanted => self.handle_item(item)?,
@@ -152,14 +152,15 @@ impl<S: FnMut(ArchiveItem) -> anyhow::Result<()>> ChainMerger<S> {
         Ok(())
     }
 
-    fn handle_item(&mut self, item: ArchiveItem) -> anyhow::Result<()> {
+    fn handle_item(&mut self, item: BackupArchiveEntry) -> anyhow::Result<()> {
         match item {
-            ArchiveItem::SegmentSlice {
+            BackupArchiveEntry::SegmentSlice {
                 number,
                 offset,
                 frames,
             } => {
-                self.slices.insert(SlicePosition { number, offset }, frames);
+                self.slices
+                    .insert(AuditSegmentSlicePosition { number, offset }, frames);
                 Ok(())
             }
             item => (self.sink)(item),
@@ -168,13 +169,13 @@ impl<S: FnMut(ArchiveItem) -> anyhow::Result<()>> ChainMerger<S> {
 
     fn emit_open_segment(&mut self) -> anyhow::Result<()> {
         let slices = std::mem::take(&mut self.slices);
-        let Some(&SlicePosition { number, .. }) = slices.keys().next() else {
+        let Some(&AuditSegmentSlicePosition { number, .. }) = slices.keys().next() else {
             return Ok(());
         };
         let bytes = slices.values().map(|slice| slice.len() as u64).sum();
-        self.handle_item(ArchiveItem::Segment { number, bytes })?;
+        self.handle_item(BackupArchiveEntry::Segment { number, bytes })?;
         slices
             .into_values()
-            .try_for_each(|slice| self.handle_item(ArchiveItem::Piece(slice)))
+            .try_for_each(|slice| self.handle_item(BackupArchiveEntry::Piece(slice)))
     }
 }

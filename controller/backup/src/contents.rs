@@ -11,17 +11,19 @@ use izar_admin_types::storage::SentBackupReport;
 use izar_common::blob;
 use izar_common::id::{ClusterId, Hash, NodeId, SiteId, TenantId};
 use izar_common::seal::MasterKey;
-use izar_disk::{AuditSegment, AuditTrailPin, AuditTrailSnapshot, RowSnapshot, SealedAuditSegment};
+use izar_disk::{
+    AuditSegment, AuditTrailPin, AuditTrailSnapshot, DatabaseReadSnapshot, SealedAuditSegment,
+};
 use izar_state::{ReplicatedState, audit};
 
 use super::archive::{ArchiveWriter, BackupSummary};
-use super::coverage::{self, TenantTextCounts};
+use super::coverage::{self, TextCountsByTenant};
 use super::groups::{DedupGroupWriter, RowTextSource};
 use super::inventory::BackupInventory;
 use super::models::BackupModelFiles;
-use super::{BackupHeader, PLAIN_FORMAT_VERSION, segment};
+use super::{BACKWARD_COMPATIBLE_FORMAT_VERSION, BackupHeader, segment};
 use izar_consensus::raft::rebuild::StoppedMemberState;
-use izar_consensus::texts::PinnedTexts;
+use izar_consensus::texts::PinnedTextReader;
 
 /// The cluster, site and controller that a backup comes from, and its time.
 #[derive(Debug, Clone)]
@@ -47,8 +49,8 @@ pub enum IncludedTenants {
 pub struct BackupContents {
     /// If there is a `snapshot`, this holds only the outline of the state, and the rows are read from the snapshot.
     state: ReplicatedState,
-    snapshot: Option<RowSnapshot>,
-    texts: PinnedTexts,
+    snapshot: Option<DatabaseReadSnapshot>,
+    texts: PinnedTextReader,
     tenants: IncludedTenants,
     segments: Vec<AuditSegment>,
     /// Audit frames that are in no segment yet. They are written as one more segment.
@@ -64,12 +66,12 @@ impl BackupContents {
     /// The contents of a running member.
     pub(crate) fn from_running_member(
         trail: AuditTrailSnapshot,
-        snapshot: RowSnapshot,
+        snapshot: DatabaseReadSnapshot,
     ) -> anyhow::Result<Self> {
         Ok(Self {
             state: snapshot.load_outline().context("read the state's rows")?,
             snapshot: Some(snapshot),
-            texts: PinnedTexts::default(),
+            texts: PinnedTextReader::default(),
             tenants: IncludedTenants::All,
             segments: trail.segments,
             tail_frames: Vec::new(),
@@ -83,7 +85,7 @@ impl BackupContents {
     pub fn from_stopped_member(remains: StoppedMemberState) -> Self {
         let StoppedMemberState {
             state,
-            texts,
+            text_store,
             audit_segments,
             audit_tail,
             ..
@@ -91,7 +93,7 @@ impl BackupContents {
         Self {
             state,
             snapshot: None,
-            texts: texts.pin(),
+            texts: text_store.pin(),
             tenants: IncludedTenants::All,
             segments: audit_segments,
             tail_frames: audit_tail,
@@ -102,7 +104,7 @@ impl BackupContents {
     }
 
     /// Adds the texts of a running member.
-    pub fn with_texts(self, texts: PinnedTexts, tenants: IncludedTenants) -> Self {
+    pub fn with_texts(self, texts: PinnedTextReader, tenants: IncludedTenants) -> Self {
         Self {
             texts,
             tenants,
@@ -155,11 +157,11 @@ impl BackupContents {
             nonce,
         } = origin.clone();
         BackupHeader {
-            format: PLAIN_FORMAT_VERSION,
+            format: BACKWARD_COMPATIBLE_FORMAT_VERSION,
             cluster,
             site,
             node,
-            incarnation: self.state.incarnation(),
+            life_number: self.state.life_number(),
             applied: self.state.applied_index(),
             term: 0,
             taken_ms: now_ms,
@@ -259,7 +261,7 @@ impl BackupContents {
     fn write_rows(
         &self,
         group_writer: &mut DedupGroupWriter<'_, impl Write>,
-    ) -> anyhow::Result<(Hash, TenantTextCounts)> {
+    ) -> anyhow::Result<(Hash, TextCountsByTenant)> {
         let config = self.state.config_snapshot();
         let is_included = |tenant: &TenantId| {
             let tenant = config.tenants.get(tenant);
@@ -270,7 +272,7 @@ impl BackupContents {
             texts: &self.texts,
             is_included: &is_included,
             has_pointers: !self.state.spaces().is_empty(),
-            absent: TenantTextCounts::default(),
+            absent: TextCountsByTenant::default(),
         };
         let digest = match &self.snapshot {
             Some(snapshot) => group_writer.write_rows(snapshot.rows(), &mut source)?,

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use izar_admin_types::storage::BackupCoverage;
+use izar_admin_types::storage::BackupGaps;
 use izar_common::id::{Hash, TenantId};
 use izar_state::ReplicatedState;
 
@@ -13,9 +13,9 @@ use super::archive::BackupSummary;
 
 /// A number of texts for each tenant.
 #[derive(Debug, Default)]
-pub struct TenantTextCounts(BTreeMap<TenantId, i64>);
+pub struct TextCountsByTenant(BTreeMap<TenantId, i64>);
 
-impl TenantTextCounts {
+impl TextCountsByTenant {
     pub fn add(&mut self, tenant: &TenantId, count: i64) {
         *self.0.entry(tenant.clone()).or_default() += count;
     }
@@ -31,9 +31,9 @@ pub fn compute(
     state: &ReplicatedState,
     header: &BackupHeader,
     summary: &BackupSummary,
-    absent: &TenantTextCounts,
+    absent: &TextCountsByTenant,
     has_file: impl Fn(&Hash) -> bool,
-) -> BackupCoverage {
+) -> BackupGaps {
     let config = state.config_snapshot();
     let mut missing = Vec::new();
     let mut omitted = Vec::new();
@@ -51,7 +51,7 @@ pub fn compute(
     }
 
     if !state.spaces().is_empty() {
-        omitted.push(BackupCoverage::OMITTED_OBJECTS_PHRASE.to_owned());
+        omitted.push(BackupGaps::OMITTED_OBJECTS_PHRASE.to_owned());
     }
 
     for (revision, manifest) in state.manifests() {
@@ -92,5 +92,5 @@ pub fn compute(
             );
         }
     }
-    BackupCoverage { missing, omitted }
+    BackupGaps { missing, omitted }
 }

@@ -21,7 +21,7 @@ const ERASURE_LIST_EXTENSION: &str = ".izarerased";
 /// The parsed file name of a list of erasures. Within a history and a life, a later list replaces the earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ErasureListName {
-    pub life: u64,
+    pub life_number: u64,
     pub applied: u64,
     pub history: Option<SiteHistoryId>,
 }
@@ -34,7 +34,7 @@ impl ErasureListName {
             .strip_suffix(ERASURE_LIST_EXTENSION)?
             .splitn(3, '.');
         Some(Self {
-            life: parts.next()?.parse().ok()?,
+            life_number: parts.next()?.parse().ok()?,
             applied: parts.next()?.parse().ok()?,
             history: match parts.next() {
                 Some(digits) => Some(digits.to_owned().try_into().ok()?),
@@ -45,17 +45,19 @@ impl ErasureListName {
 
     /// As [`BackupHeader::position`].
     pub fn position(&self) -> (u64, u64) {
-        (self.life, self.applied)
+        (self.life_number, self.applied)
     }
 }
 
 /// The name of the list that is made with a backup.
 pub fn file_name(backup: &BackupHeader) -> String {
     let BackupHeader { cluster, site, .. } = backup;
-    let (life, applied) = backup.position();
+    let (life_number, applied) = backup.position();
     match backup.history_id() {
-        Some(id) => format!("{cluster}-{site}.{life}.{applied}.{id}{ERASURE_LIST_EXTENSION}"),
-        None => format!("{cluster}-{site}.{life}.{applied}{ERASURE_LIST_EXTENSION}"),
+        Some(id) => {
+            format!("{cluster}-{site}.{life_number}.{applied}.{id}{ERASURE_LIST_EXTENSION}")
+        }
+        None => format!("{cluster}-{site}.{life_number}.{applied}{ERASURE_LIST_EXTENSION}"),
     }
 }
 

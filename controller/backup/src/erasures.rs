@@ -21,7 +21,7 @@ use izar_state::erasures::ErasureRecord;
 
 use super::chain::SiblingFileOpener;
 use super::{erasure_label, sealed_records};
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 
 /// The file in a restored data directory with the erasures that are still to be proposed: a JSON
 /// array with one on each line, or with all on one line if version 0.1.0 wrote it.
@@ -138,7 +138,7 @@ fn read_lists(
 /// Checks the pending erasures that a restore has left in a data directory. The returned future proposes them, and
 /// waits for a quorum as long as it takes.
 pub fn propose_pending(
-    raft: Raft,
+    raft: RaftHandle,
     data_dir: &Path,
 ) -> anyhow::Result<impl Future<Output = ()> + use<>> {
     let path = data_dir.join(PENDING_ERASURES_FILE);
@@ -213,7 +213,7 @@ fn read_pending(
 }
 
 /// Proposes a command until it is applied.
-pub(super) async fn propose_until_applied(raft: &Raft, command: Command) {
+pub(super) async fn propose_until_applied(raft: &RaftHandle, command: Command) {
     let mut has_warned = false;
     loop {
         match raft.propose(command.clone()).await {

@@ -13,16 +13,16 @@ use izar_common::wire;
 use izar_state::base::rows::{EncodedRow, SealedTextRef};
 use izar_state::base::text::SealedText;
 use izar_state::describe_row;
-use izar_state::items::{ItemKind, ItemPart};
+use izar_state::items::{ItemKind, ProjectItemPart};
 
 use super::archive::{ArchiveWriter, DedupGroupId};
-use super::coverage::TenantTextCounts;
+use super::coverage::TextCountsByTenant;
 use super::inventory::BackupInventory;
-use izar_consensus::texts::PinnedTexts;
+use izar_consensus::texts::PinnedTextReader;
 
 /// A run of rows is in memory until it ends, so it ends at this size at the latest. Its texts do not count.
 const MAX_ROW_RUN_BYTES: usize = 2 << 20;
-const SEGMENT_SLICE_BYTES: usize = 32 << 10;
+const AUDIT_SEGMENT_SLICE_BYTES: usize = 32 << 10;
 
 /// Writes the groups of a backup. Without an inventory it writes format 1, which has no groups.
 pub struct DedupGroupWriter<'a, W: Write> {
@@ -32,11 +32,11 @@ pub struct DedupGroupWriter<'a, W: Write> {
 
 /// Where the texts of rows come from, and which of them were not written.
 pub struct RowTextSource<'a> {
-    pub texts: &'a PinnedTexts,
+    pub texts: &'a PinnedTextReader,
     pub is_included: &'a dyn Fn(&TenantId) -> bool,
     /// Whether the texts of uploaded files may be pointers into an object store.
     pub has_pointers: bool,
-    pub absent: TenantTextCounts,
+    pub absent: TextCountsByTenant,
 }
 
 /// A row, and the reference to its text.
@@ -140,8 +140,8 @@ impl<W: Write> DedupGroupWriter<'_, W> {
                 .writer
                 .write_segment(number, frames.len() as u64, frames);
         }
-        for (index, slice) in frames.chunks(SEGMENT_SLICE_BYTES).enumerate() {
-            let offset = (index * SEGMENT_SLICE_BYTES) as u64;
+        for (index, slice) in frames.chunks(AUDIT_SEGMENT_SLICE_BYTES).enumerate() {
+            let offset = (index * AUDIT_SEGMENT_SLICE_BYTES) as u64;
             let hash =
                 blob::hash(&[&number.to_be_bytes()[..], &offset.to_be_bytes(), slice].concat());
             if !self.try_inherit(&hash, 0)? {
@@ -192,7 +192,7 @@ fn ends_run(RowWithTextRef { row, text }: &RowWithTextRef, group_bytes: u64) -> 
 }
 
 fn is_part_of_file(row: &EncodedRow) -> bool {
-    wire::decode::<ItemPart>(&row.value)
+    wire::decode::<ProjectItemPart>(&row.value)
         .is_ok_and(|(part, _)| matches!(part.item.kind, ItemKind::File { .. }))
 }
 

@@ -17,12 +17,12 @@ use super::{BackupHeader, BaseBackupRef, chain, sealed_records};
 const INVENTORY_FOLDER: &str = "inventories";
 const INVENTORY_KEY_PURPOSE: &str = "backup inventory";
 /// The inventories that are kept: enough for a daily backup to one location between hourly ones to another.
-const MAX_INVENTORY_FILES: usize = 32;
-/// A full backup is split into about this many groups, unless they would be smaller than [`MIN_GROUP_BYTES`].
-const TARGET_GROUP_COUNT: u64 = 1 << 18;
-const MIN_GROUP_BYTES: u64 = 16 << 10;
+const MAX_RETAINED_INVENTORIES: usize = 32;
+/// A full backup is split into about this many groups, unless they would be smaller than [`MIN_DEDUP_GROUP_BYTES`].
+const TARGET_DEDUP_GROUP_COUNT: u64 = 1 << 18;
+const MIN_DEDUP_GROUP_BYTES: u64 = 16 << 10;
 /// The most group ids in an inventory, 16 MiB. Further groups are stored again by every backup.
-const MAX_INVENTORY_GROUPS: usize = 1 << 20;
+const MAX_INVENTORY_DEDUP_GROUPS: usize = 1 << 20;
 const GROUP_IDS_PER_RECORD: usize = 4096;
 /// A chain ends after this time, because erased data stays in its files until all are removed.
 const MAX_CHAIN_AGE_DAYS: u64 = 7;
@@ -52,7 +52,7 @@ impl BackupInventory {
     /// Starts the inventory of a full backup of about `bytes`.
     pub fn new(header: BackupHeader, bytes: u64) -> Self {
         Self {
-            group_bytes: (bytes / TARGET_GROUP_COUNT).max(MIN_GROUP_BYTES),
+            group_bytes: (bytes / TARGET_DEDUP_GROUP_COUNT).max(MIN_DEDUP_GROUP_BYTES),
             length: 1,
             key_round: None,
             chain_bytes: 0,
@@ -73,7 +73,7 @@ impl BackupInventory {
             "the master key was replaced"
         );
         ensure!(
-            old.incarnation == new.incarnation,
+            old.life_number == new.life_number,
             "the cluster was restored"
         );
         ensure!(
@@ -109,7 +109,7 @@ impl BackupInventory {
 
     /// Records that the backup has a complete group.
     pub fn add(&mut self, id: DedupGroupId) {
-        if self.group_ids.len() < MAX_INVENTORY_GROUPS {
+        if self.group_ids.len() < MAX_INVENTORY_DEDUP_GROUPS {
             self.group_ids.push(id);
         }
     }
@@ -156,7 +156,7 @@ impl BackupInventory {
             files.push((entry.metadata()?.modified()?, entry.path()));
         }
         files.sort_unstable();
-        for (_, old) in files.iter().rev().skip(MAX_INVENTORY_FILES - 1) {
+        for (_, old) in files.iter().rev().skip(MAX_RETAINED_INVENTORIES - 1) {
             fs::remove_file(old)?;
         }
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use izar_common::id::{ClusterId, NodeId, SiteId};
-pub use izar_state::cluster::histories::{SiteHistory, SiteHistoryId};
+pub use izar_state::cluster::histories::{SiteBackupLineage, SiteHistoryId};
 use serde::{Deserialize, Serialize};
 
 pub mod archive;
@@ -45,11 +45,11 @@ pub mod tenant;
 
 const BACKUP_MAGIC: &[u8; 8] = b"izar.bak";
 /// The file format that version 0.1.0 reads too.
-const PLAIN_FORMAT_VERSION: u32 = 1;
+const BACKWARD_COMPATIBLE_FORMAT_VERSION: u32 = 1;
 /// The newest file format. It has groups, so it can be a part of a chain.
 pub const NEWEST_FORMAT_VERSION: u32 = 2;
 /// The longest time that a busy writer sends nothing. Receivers wait for at least 30 s.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+const BACKUP_STREAM_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Derives the key of the stream from the master key for this purpose.
 const BACKUP_KEY_PURPOSE: &str = "backup";
 /// Longest header that is accepted; a real one has about 500 bytes.
@@ -66,7 +66,8 @@ pub struct BackupHeader {
     /// The controller that made it.
     pub node: NodeId,
     /// The life of the cluster that it belongs to.
-    pub incarnation: u64,
+    #[serde(rename = "incarnation")]
+    pub life_number: u64,
     /// Index of the last entry in it.
     pub applied: u64,
     /// Term of that entry, in an export of `izar migrate`; otherwise 0.
@@ -95,7 +96,7 @@ pub struct BackupHeader {
     pub base: Option<BaseBackupRef>,
     /// The history that it belongs to; `None` before feature level 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub history: Option<SiteHistory>,
+    pub history: Option<SiteBackupLineage>,
 }
 
 /// The backup from which an incremental one inherits.
@@ -186,7 +187,7 @@ impl BackupHeader {
 
     /// The backup's life and its last log entry, which order the backups of one history.
     pub fn position(&self) -> (u64, u64) {
-        (self.incarnation, self.applied)
+        (self.life_number, self.applied)
     }
 
     pub fn history_id(&self) -> Option<SiteHistoryId> {

@@ -9,7 +9,7 @@ use izar_common::id::{ClusterId, SiteId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{BackupHeader, SiteHistory};
+use super::{BackupHeader, SiteBackupLineage};
 
 /// `GET /v1/backup/history`: what a site knows about its past.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -18,7 +18,7 @@ pub struct SiteLineage {
     pub cluster: ClusterId,
     pub site: SiteId,
     /// `None` before its first backup at feature level 3.
-    pub history: Option<SiteHistory>,
+    pub history: Option<SiteBackupLineage>,
     /// `None` if the audit trail was not searched.
     pub recorded: Option<AuditedBackups>,
 }

@@ -7,21 +7,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
 use anyhow::{Context, ensure};
-use izar_admin_types::storage::BackupCoverage;
+use izar_admin_types::storage::BackupGaps;
 use izar_common::blob::Sha256Hasher;
 use izar_common::id::Hash;
 use izar_common::wire::{self, WireMessage};
-use izar_disk::{InitialAuditSegments, MAX_AUDIT_SEGMENT_BYTES};
+use izar_disk::{InitialAuditSegments, MAX_ACCEPTED_AUDIT_SEGMENT_BYTES};
 use izar_state::access::nonces::RequestNonce;
 use izar_state::base::rows::EncodedRow;
-use izar_state::{ReplicatedState, RowDescription, describe_row};
+use izar_state::{ReplicatedState, StoredRowMetadata, describe_row};
 use serde::{Deserialize, Serialize};
 
 use super::BackupHeader;
-use super::archive::{ArchiveItem, BackupSummary};
+use super::archive::{BackupArchiveEntry, BackupSummary};
 use super::chain::BackupChain;
 use super::contents::{check_listed_sequence, check_segment_sequence};
-use super::coverage::{self, TenantTextCounts};
+use super::coverage::{self, TextCountsByTenant};
 
 /// A backup that was read completely and is intact.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub struct VerifiedBackup {
     /// The model files in it.
     pub model_files: BTreeSet<Hash>,
     /// What the backup lacks. The files next to the backup are not considered.
-    pub coverage: BackupCoverage,
+    pub coverage: BackupGaps,
 }
 
 /// A model that the state in the backup refers to.
@@ -55,8 +55,8 @@ pub struct ReferencedModel {
 impl VerifiedBackup {
     /// The models that the state refers to.
     pub fn models(&self) -> Vec<ReferencedModel> {
-        let needed =
-            |(revision, manifest): (&Hash, &izar_common::manifest::Manifest)| ReferencedModel {
+        let needed = |(revision, manifest): (&Hash, &izar_common::manifest::ModelManifest)| {
+            ReferencedModel {
                 name: manifest.name.clone(),
                 revision: *revision,
                 bytes: manifest.all_files().map(|file| file.bytes).sum(),
@@ -65,14 +65,15 @@ impl VerifiedBackup {
                     .files
                     .iter()
                     .all(|file| self.model_files.contains(&file.hash)),
-            };
+            }
+        };
         self.state.manifests().map(needed).collect()
     }
 }
 
 /// The segment or file that is being read.
 #[derive(Default)]
-enum StreamedItem {
+enum BackupEntryInProgress {
     #[default]
     None,
     Segment {
@@ -93,8 +94,8 @@ struct BackupVerifier {
     /// The rows of `VerifiedBackup::state`, by key.
     resident_rows: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The texts that rows refer to, minus those that have arrived.
-    absent_texts: TenantTextCounts,
-    current: StreamedItem,
+    absent_texts: TextCountsByTenant,
+    current: BackupEntryInProgress,
     segments: InitialAuditSegments,
     last_audit_seq: Option<u64>,
     model_files: BTreeSet<Hash>,
@@ -105,13 +106,13 @@ struct BackupVerifier {
 pub fn load<R: Read>(
     chain: BackupChain<'_, R>,
     mut on_bulk_row: impl FnMut(EncodedRow) -> anyhow::Result<()>,
-    mut on_item: impl FnMut(&ArchiveItem) -> anyhow::Result<()>,
+    mut on_item: impl FnMut(&BackupArchiveEntry) -> anyhow::Result<()>,
 ) -> anyhow::Result<VerifiedBackup> {
     let header = chain.newest.header.clone();
     let mut verifier = BackupVerifier::default();
     let mut end = None;
     chain.read(|item| match item {
-        ArchiveItem::Row(value) => {
+        BackupArchiveEntry::Row(value) => {
             let row = verifier
                 .handle_row(value, &header)
                 .context("read the state's rows")?;
@@ -134,7 +135,7 @@ pub fn load<R: Read>(
         Some(_) => verifier.rows == summary.rows,
         None => verifier.fingerprint.finish() == summary.digest,
     };
-    let is_consistent = has_rows && state.incarnation() == header.incarnation;
+    let is_consistent = has_rows && state.life_number() == header.life_number;
     ensure!(
         is_consistent,
         "the state in the backup does not match its fingerprint: take a full backup"
@@ -175,7 +176,7 @@ impl BackupVerifier {
         value: Vec<u8>,
         header: &BackupHeader,
     ) -> anyhow::Result<Option<EncodedRow>> {
-        let RowDescription { key, is_bulk, text } = describe_row(&value)?;
+        let StoredRowMetadata { key, is_bulk, text } = describe_row(&value)?;
         let row = EncodedRow { key, value };
         if row.key == [0] {
             // The head row comes first. It refuses a later feature level with a clear error, before rows of that level
@@ -195,34 +196,34 @@ impl BackupVerifier {
         Ok(None)
     }
 
-    fn handle_item(&mut self, item: &ArchiveItem) -> anyhow::Result<Option<BackupSummary>> {
-        if let ArchiveItem::Piece(piece) = item {
+    fn handle_item(&mut self, item: &BackupArchiveEntry) -> anyhow::Result<Option<BackupSummary>> {
+        if let BackupArchiveEntry::Piece(piece) = item {
             match &mut self.current {
-                StreamedItem::None => anyhow::bail!("a piece without a segment or file"),
-                StreamedItem::Segment { bytes, .. } => bytes.extend_from_slice(piece),
-                StreamedItem::File { hasher, .. } => hasher.update(piece),
+                BackupEntryInProgress::None => anyhow::bail!("a piece without a segment or file"),
+                BackupEntryInProgress::Segment { bytes, .. } => bytes.extend_from_slice(piece),
+                BackupEntryInProgress::File { hasher, .. } => hasher.update(piece),
             }
             return Ok(None);
         }
         self.finish_current()?;
         match item {
-            ArchiveItem::Text(text) => self.absent_texts.add(&text.tenant, -1),
-            ArchiveItem::Segment { number, bytes } => {
+            BackupArchiveEntry::Text(text) => self.absent_texts.add(&text.tenant, -1),
+            BackupArchiveEntry::Segment { number, bytes } => {
                 ensure!(
                     *number > self.segments.open_number,
                     "audit segment {number} follows {}",
                     self.segments.open_number
                 );
                 ensure!(
-                    *bytes <= MAX_AUDIT_SEGMENT_BYTES,
-                    "an audit segment has {bytes} bytes, but the limit is {MAX_AUDIT_SEGMENT_BYTES}"
+                    *bytes <= MAX_ACCEPTED_AUDIT_SEGMENT_BYTES,
+                    "an audit segment has {bytes} bytes, but the limit is {MAX_ACCEPTED_AUDIT_SEGMENT_BYTES}"
                 );
-                self.current = StreamedItem::Segment {
+                self.current = BackupEntryInProgress::Segment {
                     number: *number,
                     bytes: Vec::new(),
                 };
             }
-            ArchiveItem::ListedSegment(sealed) => {
+            BackupArchiveEntry::ListedSegment(sealed) => {
                 let before = self.segments.open_number;
                 ensure!(
                     sealed.number > before,
@@ -233,17 +234,19 @@ impl BackupVerifier {
                 self.segments.open_number = sealed.number;
                 self.segments.sealed.push(sealed.clone());
             }
-            ArchiveItem::File { hash, .. } => {
-                self.current = StreamedItem::File {
+            BackupArchiveEntry::File { hash, .. } => {
+                self.current = BackupEntryInProgress::File {
                     hash: *hash,
                     hasher: Box::default(),
                 }
             }
-            ArchiveItem::End(summary) => return Ok(Some(summary.clone())),
-            ArchiveItem::Row(_) | ArchiveItem::Piece(_) => unreachable!("taken above"),
-            ArchiveItem::Group(_)
-            | ArchiveItem::InheritedGroup(_)
-            | ArchiveItem::SegmentSlice { .. } => {
+            BackupArchiveEntry::End(summary) => return Ok(Some(summary.clone())),
+            BackupArchiveEntry::Row(_) | BackupArchiveEntry::Piece(_) => {
+                unreachable!("taken above")
+            }
+            BackupArchiveEntry::Group(_)
+            | BackupArchiveEntry::InheritedGroup(_)
+            | BackupArchiveEntry::SegmentSlice { .. } => {
                 unreachable!("the chain resolves groups")
             }
         }
@@ -251,14 +254,14 @@ impl BackupVerifier {
     }
 
     fn finish_current(&mut self) -> anyhow::Result<()> {
-        match std::mem::replace(&mut self.current, StreamedItem::None) {
-            StreamedItem::None => {}
-            StreamedItem::Segment { number, bytes } => {
+        match std::mem::replace(&mut self.current, BackupEntryInProgress::None) {
+            BackupEntryInProgress::None => {}
+            BackupEntryInProgress::Segment { number, bytes } => {
                 self.last_audit_seq = check_segment_sequence(self.last_audit_seq, &bytes)
                     .with_context(|| format!("audit segment {number}"))?;
                 self.segments.open_number = number;
             }
-            StreamedItem::File { hash, hasher } => {
+            BackupEntryInProgress::File { hash, hasher } => {
                 ensure!(
                     hasher.finish() == hash,
                     "the content of the model file {hash} does not match its name"

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use anyhow::Context;
 use izar_common::blob::{BlobStore, Sha256Hasher};
 use izar_common::id::Hash;
-use izar_common::read_at::SequentialReader;
+use izar_common::read_at::SequentialFileReader;
 use izar_state::ReplicatedState;
 
 use super::groups::DedupGroupWriter;
 
 /// This many bytes of model files are checked before the header is sent, which counts damaged files. The rest is
 /// checked while the backup is written, and heartbeats keep the receiver waiting.
-const MAX_PRECHECK_BYTES: u64 = 64 << 20;
+const MAX_PRECHECKED_MODEL_BYTES: u64 = 64 << 20;
 const HASH_BUFFER_BYTES: usize = 256 << 10;
 
 /// The files that this controller has, by hash.
@@ -35,10 +35,10 @@ enum ModelFileSource {
 }
 
 impl ModelFileSource {
-    fn open(&self, hash: &Hash) -> io::Result<SequentialReader> {
+    fn open(&self, hash: &Hash) -> io::Result<SequentialFileReader> {
         match self {
-            Self::Disk(path) => SequentialReader::new(Arc::new(File::open(path)?), 0),
-            Self::ObjectStore(store) => SequentialReader::new(store.reader(hash)?, 0),
+            Self::Disk(path) => SequentialFileReader::new(Arc::new(File::open(path)?), 0),
+            Self::ObjectStore(store) => SequentialFileReader::new(store.reader(hash)?, 0),
         }
     }
 
@@ -80,7 +80,7 @@ impl BackupModelFiles {
             }
             total_bytes += bytes;
             let source = ModelFileSource::Disk(path);
-            if total_bytes > MAX_PRECHECK_BYTES
+            if total_bytes > MAX_PRECHECKED_MODEL_BYTES
                 || matches!(is_intact(&source, &hash, || Ok(())), Ok(true))
             {
                 found.sources.insert(hash, source);

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::BackupHeader;
 use super::erasures::{propose_until_applied, read_if_present};
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 
 pub(super) const RESTORE_RECEIPT_FILE: &str = "restored.json";
 
@@ -47,7 +47,7 @@ impl RestoreReceipt {
 }
 
 /// Records the receipt of a data directory in the audit trail, if there is one. Waits for a quorum as long as it takes.
-pub async fn record(raft: Raft, data_dir: PathBuf) -> anyhow::Result<()> {
+pub async fn record(raft: RaftHandle, data_dir: PathBuf) -> anyhow::Result<()> {
     let path = data_dir.join(RESTORE_RECEIPT_FILE);
     let Some(json) = read_if_present(&path)? else {
         return Ok(());

@@ -12,7 +12,7 @@ use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use izar_admin_types::storage::BackupCoverage;
+use izar_admin_types::storage::BackupGaps;
 use izar_common::blob;
 use izar_common::durable;
 use izar_common::id::{Hash, ProjectId};
@@ -24,7 +24,7 @@ use izar_state::base::text::SealedTextChange;
 use izar_state::cluster::new_life::MAX_LIFE_NUMBER;
 use serde::{Deserialize, Serialize};
 
-use super::archive::ArchiveItem;
+use super::archive::BackupArchiveEntry;
 use super::chain::{BackupChain, SiblingFileOpener};
 use super::erasures::{self, ErasureListFile};
 use super::load::{ReferencedModel, VerifiedBackup, load};
@@ -37,7 +37,8 @@ use izar_consensus::texts;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreReport {
     pub data_dir: PathBuf,
-    pub incarnation: u64,
+    #[serde(rename = "incarnation")]
+    pub life_number: u64,
     pub applied: u64,
     /// When the backup was made. Anything later is lost.
     pub taken_ms: u64,
@@ -59,14 +60,14 @@ pub struct RestoreReport {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub spared_projects: BTreeSet<ProjectId>,
     #[serde(flatten)]
-    pub coverage: BackupCoverage,
+    pub coverage: BackupGaps,
 }
 
 /// How to restore a member.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RestoreOptions<'a> {
     /// The number of the new life; `None` means the one after the backup's.
-    pub incarnation: Option<u64>,
+    pub life_number: Option<u64>,
     /// The lists next to the backup, whose erasures the member repeats before it serves.
     pub erasure_lists: &'a [ErasureListFile],
     /// Whether to continue if none of the lists is from the backup's own history.
@@ -85,17 +86,17 @@ pub fn restore<R: Read>(
     let key = chain.key;
     let open_sibling = chain.open_sibling;
     reader.header.check_site(&options.cluster, &options.site)?;
-    let life = restore_options
-        .incarnation
-        .unwrap_or(reader.header.incarnation + 1);
+    let life_number = restore_options
+        .life_number
+        .unwrap_or(reader.header.life_number + 1);
     ensure!(
-        life > reader.header.incarnation,
-        "--incarnation: {life} is not above the backup's own, {}",
-        reader.header.incarnation
+        life_number > reader.header.life_number,
+        "--incarnation: {life_number} is not above the backup's own, {}",
+        reader.header.life_number
     );
     ensure!(
-        life <= MAX_LIFE_NUMBER,
-        "--incarnation: {life} is above {MAX_LIFE_NUMBER}: take the next number after the last life's"
+        life_number <= MAX_LIFE_NUMBER,
+        "--incarnation: {life_number} is above {MAX_LIFE_NUMBER}: take the next number after the last life's"
     );
     ensure!(
         restore_options
@@ -114,7 +115,7 @@ pub fn restore<R: Read>(
         chain,
         options,
         models_folder,
-        life,
+        life_number,
         restore_options,
         spared_projects,
     )
@@ -129,7 +130,7 @@ fn write_member<R: Read>(
     chain: BackupChain<'_, R>,
     options: &raft::RaftOptions,
     models_folder: &Path,
-    life: u64,
+    life_number: u64,
     restore_options: RestoreOptions<'_>,
     spared_projects: BTreeSet<ProjectId>,
 ) -> anyhow::Result<RestoreReport> {
@@ -156,7 +157,7 @@ fn write_member<R: Read>(
     } else if let Some(partner) = &options.partner {
         verified.state.expect_partner(partner);
     }
-    let new_life = verified.state.begin_life(life);
+    let new_life = verified.state.begin_life(life_number);
     let models = verified.models();
     let segments = InitialAuditSegments {
         open_number: verified.segments.open_number + 1,
@@ -175,7 +176,7 @@ fn write_member<R: Read>(
     let state = &verified.state;
     Ok(RestoreReport {
         data_dir: options.data_dir.clone(),
-        incarnation: state.incarnation(),
+        life_number: state.life_number(),
         applied: state.applied_index(),
         taken_ms: verified.header.taken_ms,
         abandoned: new_life.abandoned_turns,
@@ -197,7 +198,7 @@ pub(crate) fn unpack<R: Read>(
     options: &raft::RaftOptions,
     models_folder: &Path,
 ) -> anyhow::Result<VerifiedBackup> {
-    let mut item_writer = RestoredItemWriter {
+    let mut item_writer = RestoredFileWriter {
         options,
         models_folder,
         texts: rebuild::text_writer(options)?,
@@ -237,10 +238,10 @@ fn restore_listed_segments(
 }
 
 /// Writes texts, audit segments and model files as they arrive.
-struct RestoredItemWriter<'a> {
+struct RestoredFileWriter<'a> {
     options: &'a raft::RaftOptions,
     models_folder: &'a Path,
-    texts: texts::TextWriter,
+    texts: texts::SealedTextStoreWriter,
     open_file: Option<PartialFile>,
 }
 
@@ -252,9 +253,9 @@ struct PartialFile {
     final_path: PathBuf,
 }
 
-impl RestoredItemWriter<'_> {
-    fn write_item(&mut self, item: &ArchiveItem) -> anyhow::Result<()> {
-        if let ArchiveItem::Piece(piece) = item {
+impl RestoredFileWriter<'_> {
+    fn write_item(&mut self, item: &BackupArchiveEntry) -> anyhow::Result<()> {
+        if let BackupArchiveEntry::Piece(piece) = item {
             let PartialFile {
                 file, partial_path, ..
             } = self
@@ -268,17 +269,17 @@ impl RestoredItemWriter<'_> {
         // The verifier has checked the previous file by now.
         self.close()?;
         match item {
-            ArchiveItem::Text(text) => {
+            BackupArchiveEntry::Text(text) => {
                 self.texts.apply(SealedTextChange::Put(text.clone()))?;
                 if self.texts.needs_flush() {
                     self.texts.flush(&ReplicatedConfig::default())?;
                 }
                 Ok(())
             }
-            ArchiveItem::Segment { number, .. } => {
+            BackupArchiveEntry::Segment { number, .. } => {
                 self.create(rebuild::audit_segment_path(self.options, *number))
             }
-            ArchiveItem::File { hash, .. } => {
+            BackupArchiveEntry::File { hash, .. } => {
                 let blobs = self.models_folder;
                 match fs::create_dir(blobs) {
                     Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {

@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use izar_common::seal::MasterKey;
 use izar_common::seal::stream::{SealedStreamReader, SealedStreamWriter};
 
-use super::HEARTBEAT_INTERVAL;
+use super::BACKUP_STREAM_HEARTBEAT_INTERVAL;
 
 /// The longest record; no log entry can hold more.
 const MAX_RECORD_BYTES: usize = 8 << 20;
@@ -39,7 +39,7 @@ impl<W: Write> SealedRecordWriter<W> {
 
     /// Sends something if the receiver has waited for some time. Call it often.
     pub fn keep_alive(&mut self) -> io::Result<()> {
-        if self.last_heartbeat.elapsed() >= HEARTBEAT_INTERVAL {
+        if self.last_heartbeat.elapsed() >= BACKUP_STREAM_HEARTBEAT_INTERVAL {
             self.out.heartbeat()?;
             self.last_heartbeat = Instant::now();
         }

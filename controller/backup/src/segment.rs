@@ -21,7 +21,7 @@ use super::BackupHeader;
 /// The extension of a segment's file name.
 const AUDIT_SEGMENT_EXTENSION: &str = ".izaraudit";
 /// Derives the key of the stream from the master key for this purpose.
-const SEGMENT_KEY_PURPOSE: &str = "audit segment";
+const AUDIT_SEGMENT_KEY_PURPOSE: &str = "audit segment";
 
 /// The name of a segment's file. Within a cluster and site, names sort by number.
 pub fn file_name(cluster: &ClusterId, site: &SiteId, sealed: &SealedAuditSegment) -> String {
@@ -76,7 +76,7 @@ pub fn write<W: Write>(
     key: &MasterKey,
     out: W,
 ) -> anyhow::Result<W> {
-    let mut out = key.seal_stream(SEGMENT_KEY_PURPOSE, &sealed.hash.0, out);
+    let mut out = key.seal_stream(AUDIT_SEGMENT_KEY_PURPOSE, &sealed.hash.0, out);
     let file = File::open(path).with_context(|| format!("open {}", path.display()))?;
     io::copy(&mut file.take(sealed.bytes), &mut out)?;
     Ok(out.finish()?)
@@ -89,7 +89,7 @@ pub fn read(
     input: impl Read,
 ) -> anyhow::Result<Vec<u8>> {
     let mut file = Vec::new();
-    let decrypted = key.open_stream(SEGMENT_KEY_PURPOSE, &sealed.hash.0, input);
+    let decrypted = key.open_stream(AUDIT_SEGMENT_KEY_PURPOSE, &sealed.hash.0, input);
     decrypted
         .take(sealed.bytes + 1)
         .read_to_end(&mut file)

@@ -9,14 +9,14 @@ use anyhow::ensure;
 use izar_common::blob;
 use izar_common::id::ClusterId;
 use izar_common::seal::MasterKey;
-use izar_consensus::chunk_pipe::{ChunkReader, ChunkWriter};
+use izar_consensus::chunk_pipe::{BlockingChannelReader, BlockingChannelWriter};
 use izar_consensus::raft::{RaftOptions, rebuild};
 use izar_consensus::rejoin::{RaftSnapshot, SnapshotCodec};
 use izar_disk::InitialAuditSegments;
 use izar_state::ReplicatedState;
 use izar_state::base::text::SealedText;
 
-use crate::archive::{ArchiveItem, ArchiveReader};
+use crate::archive::{ArchiveReader, BackupArchiveEntry};
 use crate::chain::{self, BackupChain};
 use crate::restore::unpack;
 use crate::take::PendingBackup;
@@ -33,14 +33,14 @@ fn write(
     cluster: &ClusterId,
     key: &Arc<MasterKey>,
     files: &blob::BlobStore,
-    out: &mut ChunkWriter,
+    out: &mut BlockingChannelWriter,
 ) -> anyhow::Result<()> {
     let backup = PendingBackup::new(snapshot, cluster, key, false).with_segments_listed();
     backup.write(files, out).map(drop)
 }
 
 fn install(
-    input: ChunkReader,
+    input: BlockingChannelReader,
     key: &MasterKey,
     options: &RaftOptions,
 ) -> anyhow::Result<(ReplicatedState, InitialAuditSegments)> {
@@ -58,13 +58,13 @@ fn install(
 }
 
 fn read_texts(
-    input: ChunkReader,
+    input: BlockingChannelReader,
     key: &MasterKey,
     on_text: &mut dyn FnMut(SealedText) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut reader = ArchiveReader::open(input, key)?;
     while let Some(item) = reader.next_item()? {
-        if let ArchiveItem::Text(text) = item {
+        if let BackupArchiveEntry::Text(text) = item {
             on_text(text)?;
         }
     }

@@ -12,26 +12,26 @@ use izar_common::clock::wall_ms;
 use izar_common::id::ClusterId;
 use izar_common::seal::MasterKey;
 use izar_common::wire::level;
-use izar_consensus::chunk_pipe::{ChunkWriter, spawn_chunk_writer};
+use izar_consensus::chunk_pipe::{BlockingChannelWriter, spawn_chunk_writer};
 use izar_consensus::rejoin::RaftSnapshot;
-use izar_disk::{AuditTrailSnapshot, RowSnapshot, StoreReader};
+use izar_disk::{AuditTrailSnapshot, DatabaseReadSnapshot, StoreReader};
 use tokio::sync::mpsc;
 
 use super::archive::BackupSummary;
 use super::contents::{BackupContents, BackupOrigin, IncludedTenants};
 use super::inventory::BackupInventory;
 use super::{BackupHeader, NEWEST_FORMAT_VERSION};
-use izar_consensus::raft::Raft;
-use izar_consensus::texts::PinnedTexts;
+use izar_consensus::raft::RaftHandle;
+use izar_consensus::texts::PinnedTextReader;
 
 /// A backup of a running member that is prepared, but not written yet.
 pub struct PendingBackup {
     origin: BackupOrigin,
     key: Arc<MasterKey>,
     audit_trail: AuditTrailSnapshot,
-    texts: PinnedTexts,
-    snapshot: RowSnapshot,
-    chain_options: Option<ChainOptions>,
+    texts: PinnedTextReader,
+    snapshot: DatabaseReadSnapshot,
+    chain_options: Option<IncrementalBackupOptions>,
     tenants: IncludedTenants,
     /// Whether to include the weights of models.
     has_weights: bool,
@@ -40,7 +40,7 @@ pub struct PendingBackup {
 }
 
 /// What a backup needs to become a part of a chain.
-pub struct ChainOptions {
+pub struct IncrementalBackupOptions {
     /// Where the inventories are.
     pub data_dir: PathBuf,
     /// The nonces of backups to inherit from, separated by commas. `None` requests a full backup.
@@ -50,7 +50,7 @@ pub struct ChainOptions {
 impl PendingBackup {
     /// Prepares a backup of what a running member has on disk now.
     pub async fn prepare(
-        raft: &Raft,
+        raft: &RaftHandle,
         disk: StoreReader,
         cluster: &ClusterId,
         key: &Arc<MasterKey>,
@@ -107,7 +107,7 @@ impl PendingBackup {
     }
 
     /// Includes only the texts of these tenants, read through a pin that is older than the state on disk.
-    pub fn with_tenants(self, tenants: IncludedTenants, texts: PinnedTexts) -> Self {
+    pub fn with_tenants(self, tenants: IncludedTenants, texts: PinnedTextReader) -> Self {
         Self {
             tenants,
             texts,
@@ -116,7 +116,7 @@ impl PendingBackup {
     }
 
     /// Writes format 2, unless the site can still roll back to a version that does not read it.
-    pub fn with_chain_options(self, chain_options: Option<ChainOptions>) -> Self {
+    pub fn with_chain_options(self, chain_options: Option<IncrementalBackupOptions>) -> Self {
         Self {
             chain_options,
             ..self
@@ -140,7 +140,7 @@ impl PendingBackup {
     pub(crate) fn write(
         self,
         model_store: &blob::BlobStore,
-        out: &mut ChunkWriter,
+        out: &mut BlockingChannelWriter,
     ) -> anyhow::Result<(BackupHeader, SentBackupReport)> {
         let Self {
             origin,
@@ -179,7 +179,7 @@ impl PendingBackup {
     }
 }
 
-impl ChainOptions {
+impl IncrementalBackupOptions {
     /// Writes an incremental backup if the base allows it, and otherwise a full one.
     pub(super) fn write(
         &self,

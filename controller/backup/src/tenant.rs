@@ -16,22 +16,22 @@ use izar_state::ReplicatedState;
 use izar_state::base::text::SealedTextId;
 use izar_state::conversations::{ConversationExchange, head_branch_first};
 use izar_state::erasures::ErasureRecord;
-use izar_state::items::{ItemKind, ItemPart};
+use izar_state::items::{ItemKind, ProjectItemPart};
 
 use super::{file_name_timestamp, sealed_records};
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 
 /// What one command restores, with the sealed texts.
 pub enum TenantRestoreBatch {
     /// A wipe restores nothing, but the commands that follow must carry it.
     Wipe(ErasureRecord),
     Exchanges(Vec<(ConversationExchange, Vec<u8>)>),
-    ItemPart(Box<ItemPart>, Vec<u8>),
+    ItemPart(Box<ProjectItemPart>, Vec<u8>),
 }
 
 /// A batch has at most this many exchanges and bytes, unless one exchange alone is larger.
-const MAX_BATCH_EXCHANGES: usize = 500;
-const MAX_BATCH_BYTES: usize = 512 << 10;
+const MAX_EXCHANGES_PER_RESTORE_BATCH: usize = 500;
+const MAX_RESTORE_BATCH_BYTES: usize = 512 << 10;
 
 /// The extension of the file name of a tenant's backup.
 pub const TENANT_BACKUP_EXTENSION: &str = ".izartenant";
@@ -50,11 +50,11 @@ pub fn file_name(tenant: &TenantId, now_ms: u64) -> String {
 ///
 /// `full_text` adds what a part has in the object store.
 pub fn write(
-    raft: &Raft,
+    raft: &RaftHandle,
     tenant: &TenantId,
     projects: &[ProjectId],
     key: &MasterKey,
-    full_text: impl Fn(&ItemPart, Bytes) -> anyhow::Result<Bytes>,
+    full_text: impl Fn(&ProjectItemPart, Bytes) -> anyhow::Result<Bytes>,
     out: impl Write,
 ) -> anyhow::Result<()> {
     let mut records = sealed_records::SealedRecordWriter::begin(out, key, &key_purpose(tenant))?;
@@ -95,7 +95,7 @@ pub fn write(
 }
 
 fn write_context(
-    raft: &Raft,
+    raft: &RaftHandle,
     chain: &[ConversationExchange],
     records: &mut sealed_records::SealedRecordWriter<impl Write>,
 ) -> anyhow::Result<()> {
@@ -105,7 +105,10 @@ fn write_context(
         .state()
         .read(|state| state.context_expiry_unix_ms(head));
     for exchange in head_branch_first(chain).cloned() {
-        let Some(sealed) = raft.texts().read(SealedTextId::exchange(exchange.turn))? else {
+        let Some(sealed) = raft
+            .text_store()
+            .read(SealedTextId::exchange(exchange.turn))?
+        else {
             let current_exchanges = raft.state().read(|state| {
                 state
                     .context(&exchange.project, context, 0)
@@ -129,13 +132,13 @@ fn write_context(
 }
 
 fn write_part(
-    raft: &Raft,
-    part: &ItemPart,
-    full_text: impl Fn(&ItemPart, Bytes) -> anyhow::Result<Bytes>,
+    raft: &RaftHandle,
+    part: &ProjectItemPart,
+    full_text: impl Fn(&ProjectItemPart, Bytes) -> anyhow::Result<Bytes>,
     records: &mut sealed_records::SealedRecordWriter<impl Write>,
 ) -> anyhow::Result<()> {
     let (project, id) = part.item.qualified_id();
-    let stored = raft.texts().read(part.text_id())?.with_context(|| {
+    let stored = raft.text_store().read(part.text_id())?.with_context(|| {
         format!("this controller is missing part of item {id}; use another controller, or restore or delete that item")
     });
     let was_removed = || {
@@ -171,7 +174,7 @@ pub fn read(
             continue;
         }
         let sealed = next()?.context("its last text is missing")?;
-        if wire::type_of(&frame)? == ItemPart::MESSAGE_TYPE {
+        if wire::type_of(&frame)? == ProjectItemPart::MESSAGE_TYPE {
             // An image can only be restored after its exchange.
             if !batch.is_empty() {
                 sink(TenantRestoreBatch::Exchanges(std::mem::take(&mut batch)))?;
@@ -182,8 +185,8 @@ pub fn read(
             ))?;
             continue;
         }
-        if batch.len() == MAX_BATCH_EXCHANGES
-            || (bytes > 0 && bytes + sealed.len() > MAX_BATCH_BYTES)
+        if batch.len() == MAX_EXCHANGES_PER_RESTORE_BATCH
+            || (bytes > 0 && bytes + sealed.len() > MAX_RESTORE_BATCH_BYTES)
         {
             sink(TenantRestoreBatch::Exchanges(std::mem::take(&mut batch)))?;
             bytes = 0;

@@ -53,7 +53,7 @@ fn options(dir: &Path, node: &str) -> RaftOptions {
         tick_interval: Duration::from_millis(20),
         election_ticks: 10,
         heartbeat_ticks: 2,
-        program: ProgramVersion::current(),
+        program_version: ProgramVersion::current(),
         max_log_bytes: 1 << 30,
         audit_retention_ms: u64::MAX,
     }
@@ -132,7 +132,7 @@ fn restored_with(
                 options,
                 &blobs,
                 RestoreOptions {
-                    incarnation: life,
+                    life_number: life,
                     without_erasures: true,
                     ..RestoreOptions::default()
                 },
@@ -220,8 +220,8 @@ fn all_restored_members_have_the_same_state_and_a_daemon_can_start_on_it() {
     });
     assert_eq!(one.1.state.digest(), other.1.state.digest());
     assert_eq!(
-        (one.0.digest, one.0.incarnation, one.0.abandoned),
-        (other.0.digest, state.incarnation() + 1, 1)
+        (one.0.digest, one.0.life_number, one.0.abandoned),
+        (other.0.digest, state.life_number() + 1, 1)
     );
     assert_eq!(
         one.0.records,

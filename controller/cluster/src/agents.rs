@@ -13,12 +13,12 @@ use std::time::Duration;
 use izar_common::blob::BlobStore;
 use izar_common::chat::WorkerJob;
 use izar_common::clock::wall_ms;
-use izar_common::health::gpu::{RepairAction, RepairOutcome};
+use izar_common::health::gpu::{GpuRepairOutcome, RepairAction};
 use izar_common::id::{DeploymentId, Hash, NodeId, TurnId, WorkerId};
 use izar_common::quic::PeerConnection;
 use izar_common::tasks;
-use izar_consensus::raft::Raft;
-use izar_scheduler::fleet::{FleetView, UnknownFootprint};
+use izar_consensus::raft::RaftHandle;
+use izar_scheduler::fleet::{FleetView, UnknownFootprintReason};
 use izar_scheduler::queue::DispatchCapacity;
 use izar_sizing::ModelFootprint;
 use izar_spread::ControllerSeeder;
@@ -47,27 +47,29 @@ mod tripwire;
 
 pub use izar_scheduler::routing::RoutingError;
 
-pub use job::{AgentLostError, CrashWatch, JobEventStream, JobLocation};
+pub use job::{CrashWatch, JobEventStream, JobLocation, JobLostError};
 use registry::AgentRegistry;
-use tripwire::LivenessTripwireServer;
+use tripwire::AgentDeathDetector;
 
 /// A handle that accepts the connections of agents and sends jobs to their workers.
 #[derive(Clone)]
-pub struct AgentPool {
+pub struct AgentConnectionPool {
     shared: Arc<AgentPoolShared>,
 }
 
 struct AgentPoolShared {
-    raft: Raft,
+    raft: RaftHandle,
     blob_store: BlobStore,
-    seed: Arc<ControllerSeeder>,
+    /// Sends model files to agents.
+    seeder: Arc<ControllerSeeder>,
     keyring: Keyring,
     registry: Arc<AgentRegistry>,
-    tripwires: Arc<LivenessTripwireServer>,
+    /// Accepts the TCP connections (tripwires) that break the moment an agent's process dies.
+    liveness_server: Arc<AgentDeathDetector>,
     /// The number of sessions that were closed because their agent seemed to have failed.
     presumed_dead_count: AtomicU64,
     /// GPU repairs that ended while this controller led.
-    repair_counts: Mutex<BTreeMap<(RepairAction, RepairOutcome), u64>>,
+    repair_counts: Mutex<BTreeMap<(RepairAction, GpuRepairOutcome), u64>>,
     /// Marked as changed when an operator asks to prune the agents' disks.
     prune_signal: tokio::sync::watch::Sender<()>,
     queued_deployments: OnceLock<scaling::QueuedDeploymentsFn>,
@@ -76,7 +78,7 @@ struct AgentPoolShared {
 }
 
 impl AgentPoolShared {
-    fn count_repair(&self, action: RepairAction, outcome: RepairOutcome) {
+    fn count_repair(&self, action: RepairAction, outcome: GpuRepairOutcome) {
         let mut counts = self
             .repair_counts
             .lock()
@@ -85,19 +87,19 @@ impl AgentPoolShared {
     }
 }
 
-impl AgentPool {
+impl AgentConnectionPool {
     /// Starts the background loops. Planning only has an effect while this controller leads. `blob_store` has the model
     /// files that agents fetch.
-    pub fn start(raft: Raft, blob_store: BlobStore, keyring: Keyring) -> Self {
+    pub fn start(raft: RaftHandle, blob_store: BlobStore, keyring: Keyring) -> Self {
         let registry = Arc::new(AgentRegistry::new(raft.config()));
-        let tripwires = Arc::new(LivenessTripwireServer::default());
+        let liveness_server = Arc::new(AgentDeathDetector::default());
         let shared = AgentPoolShared {
             raft,
-            seed: ControllerSeeder::new(blob_store.clone()),
+            seeder: ControllerSeeder::new(blob_store.clone()),
             blob_store,
             keyring,
             registry,
-            tripwires,
+            liveness_server,
             presumed_dead_count: AtomicU64::new(0),
             repair_counts: Mutex::default(),
             prune_signal: Default::default(),
@@ -109,7 +111,7 @@ impl AgentPool {
             shared: Arc::new(shared),
         };
         let shared = agents.shared.clone();
-        agents.shared.tasks.spawn(tasks::vital("agents", async move {
+        agents.shared.tasks.spawn(tasks::process_critical("agents", async move {
             tokio::select! {
                 () = tasks::restarting("planner", (), |()| leader::run(&shared)) => {}
                 () = tasks::restarting("footprints", (), |()| footprints::run(&shared)) => {}
@@ -126,12 +128,14 @@ impl AgentPool {
     /// agents reach this controller.
     pub fn serve_tripwires(&self, listener: TcpListener) {
         let shared = &self.shared;
-        let serving =
-            shared
-                .tripwires
-                .clone()
-                .serve(listener, shared.stop.clone(), shared.tasks.clone());
-        shared.tasks.spawn(tasks::vital("tripwires", serving));
+        let serving = shared.liveness_server.clone().serve(
+            listener,
+            shared.stop.clone(),
+            shared.tasks.clone(),
+        );
+        shared
+            .tasks
+            .spawn(tasks::process_critical("tripwires", serving));
     }
 
     /// Serves an accepted connection of an agent until it ends. A second connection of the same
@@ -184,16 +188,16 @@ impl AgentPool {
         self.shared.registry.with_fleet(evaluate).map(drop)
     }
 
-    /// Records that `worker` has finished a request on which `failed_workers` had failed.
+    /// Records that `worker` has finished a request on which `failed_live_workers` had failed.
     pub fn record_finished(
         &self,
         crash_watch: &CrashWatch,
         worker: &WorkerId,
-        failed_workers: &[WorkerId],
+        failed_live_workers: &[WorkerId],
     ) {
         self.shared
             .registry
-            .record_finished(&crash_watch.fingerprint, worker, failed_workers);
+            .record_finished(&crash_watch.fingerprint, worker, failed_live_workers);
     }
 
     /// Returns how many jobs the workers of a deployment can take.
@@ -207,8 +211,8 @@ impl AgentPool {
     }
 
     /// Reads the answer of a job that another controller started, if an agent still has it.
-    pub async fn attach(&self, turn: TurnId, choice: u32) -> Option<JobEventStream> {
-        self.shared.registry.attach(turn, choice).await
+    pub async fn resume_job(&self, turn: TurnId, choice: u32) -> Option<JobEventStream> {
+        self.shared.registry.resume_job(turn, choice).await
     }
 
     /// Returns the sealed request of a turn that another controller started, if an agent still has
@@ -223,7 +227,7 @@ impl AgentPool {
     }
 
     /// GPU repairs that ended while this controller led.
-    pub fn repair_counts(&self) -> BTreeMap<(RepairAction, RepairOutcome), u64> {
+    pub fn repair_counts(&self) -> BTreeMap<(RepairAction, GpuRepairOutcome), u64> {
         self.shared
             .repair_counts
             .lock()
@@ -252,7 +256,7 @@ impl AgentPool {
     pub async fn footprint(
         &self,
         model: &RegisteredModel,
-    ) -> Result<Arc<ModelFootprint>, UnknownFootprint> {
+    ) -> Result<Arc<ModelFootprint>, UnknownFootprintReason> {
         footprints::get_or_read(&self.shared, model).await
     }
 

@@ -32,7 +32,7 @@ use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
 use izar_common::tasks::spawn_blocking;
 use izar_config::audit::AuditSettings;
-use izar_consensus::raft::{Raft, Unavailable};
+use izar_consensus::raft::{RaftHandle, RaftUnavailableError};
 use izar_history::TrafficHistory;
 use izar_state::audit::refusals::RefusalGroup;
 use izar_state::audit::{AuditCheckpoint, AuditCommand, AuditedApiCall};
@@ -58,7 +58,7 @@ const DISK_RESERVE_DIVISOR: u64 = 20;
 pub struct AuditTrail(Arc<AuditTrailShared>);
 
 struct AuditTrailShared {
-    raft: Raft,
+    raft: RaftHandle,
     key: AuditKey,
     master_key: MasterKey,
     keyring: Keyring,
@@ -71,7 +71,7 @@ struct AuditTrailShared {
 }
 
 impl AuditTrail {
-    pub fn new(raft: Raft, master: &MasterKey, keyring: Keyring, data_dir: &Path) -> Self {
+    pub fn new(raft: RaftHandle, master: &MasterKey, keyring: Keyring, data_dir: &Path) -> Self {
         Self(Arc::new(AuditTrailShared {
             raft,
             key: AuditKey::new(master),
@@ -127,7 +127,7 @@ impl AuditTrail {
         };
         let record_calls = async {
             loop {
-                tokio::time::sleep(calls::CALL_FLUSH_INTERVAL).await;
+                tokio::time::sleep(calls::AUDITED_CALL_FLUSH_INTERVAL).await;
                 if self.may_record() {
                     self.0.calls.flush(&self.0.raft).await;
                 }
@@ -165,7 +165,7 @@ impl AuditTrail {
     }
 
     /// Returns once every record that was committed before the call is signed.
-    pub async fn sign(&self) -> Result<(), Unavailable> {
+    pub async fn sign(&self) -> Result<(), RaftUnavailableError> {
         let raft = &self.0.raft;
         raft.read_index().await?;
         let target_seq = raft.state().read(|state| state.audit_seq());

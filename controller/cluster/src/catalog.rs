@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::sites::PartnerSiteLink;
-use fetch_queue::{ModelFetchQueue, NextFetchAction};
+use fetch_queue::{ModelFetchQueue, NextModelFetchAction};
 
 /// Failed attempts at a file before a warning is logged. They take about a second and a half, in
 /// which a peer may be starting.
@@ -41,7 +41,7 @@ const FETCH_FAILURES_BEFORE_WARNING: u32 = 3;
 /// Whether one part of a model is on this controller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ModelPartStatus {
+pub enum ModelPartFetchStatus {
     /// It is still being fetched or read.
     Missing,
     Here,
@@ -53,9 +53,9 @@ pub enum ModelPartStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LocalModelStatus {
     /// Whether this controller can encode prompts for it.
-    pub text: ModelPartStatus,
+    pub text: ModelPartFetchStatus,
     /// Whether agents can fetch the model's files from this controller.
-    pub files: ModelPartStatus,
+    pub files: ModelPartFetchStatus,
 }
 
 /// A handle to the catalog. Cheap to clone.
@@ -70,11 +70,11 @@ struct ModelCatalogShared {
     partner: Option<PartnerSiteLink>,
     tokenizers: RwLock<HashMap<Hash, Arc<ModelTokenizer>>>,
     /// The status of each part. Only the task that fetches the part changes it.
-    tokenizer_statuses: PartStatusByRevision,
-    file_statuses: PartStatusByRevision,
+    tokenizer_statuses: ModelPartStatusMap,
+    file_statuses: ModelPartStatusMap,
 }
 
-type PartStatusByRevision = RwLock<BTreeMap<Hash, ModelPartStatus>>;
+type ModelPartStatusMap = RwLock<BTreeMap<Hash, ModelPartFetchStatus>>;
 
 impl fmt::Debug for ModelCatalog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -86,7 +86,7 @@ impl fmt::Debug for ModelCatalog {
 
 /// The part of the models that a fetch queue is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ModelPartKind {
+enum ModelFetchQueueKind {
     Tokenizer,
     Files,
 }
@@ -122,7 +122,7 @@ impl ModelCatalog {
             tokenizer_statuses,
             file_statuses,
         }));
-        for kind in [ModelPartKind::Tokenizer, ModelPartKind::Files] {
+        for kind in [ModelFetchQueueKind::Tokenizer, ModelFetchQueueKind::Files] {
             let catalog = catalog.clone();
             let config = config.clone();
             let stop = stop.clone();
@@ -146,9 +146,9 @@ impl ModelCatalog {
     }
 
     /// Whether the tokenizer of a revision is loaded, or why not. A loaded tokenizer outlasts the loss of its file.
-    pub fn tokenizer_status(&self, revision: &Hash) -> ModelPartStatus {
+    pub fn tokenizer_status(&self, revision: &Hash) -> ModelPartFetchStatus {
         if self.tokenizer(revision).is_some() {
-            return ModelPartStatus::Here;
+            return ModelPartFetchStatus::Here;
         }
         let statuses = self
             .0
@@ -158,25 +158,25 @@ impl ModelCatalog {
         statuses
             .get(revision)
             .cloned()
-            .unwrap_or(ModelPartStatus::Missing)
+            .unwrap_or(ModelPartFetchStatus::Missing)
     }
 
     /// What this controller has of each registered model, for operators.
     pub fn model_statuses(&self) -> BTreeMap<Hash, LocalModelStatus> {
         let files = self
-            .statuses(ModelPartKind::Files)
+            .statuses(ModelFetchQueueKind::Files)
             .read()
             .expect("no panic while parts are held")
             .clone();
         let tokenizer_statuses = self
-            .statuses(ModelPartKind::Tokenizer)
+            .statuses(ModelFetchQueueKind::Tokenizer)
             .read()
             .expect("no panic while parts are held");
-        let model_status = |(revision, tokenizer): (&Hash, &ModelPartStatus)| {
+        let model_status = |(revision, tokenizer): (&Hash, &ModelPartFetchStatus)| {
             let files = files
                 .get(revision)
                 .cloned()
-                .unwrap_or(ModelPartStatus::Missing);
+                .unwrap_or(ModelPartFetchStatus::Missing);
             (
                 *revision,
                 LocalModelStatus {
@@ -187,23 +187,27 @@ impl ModelCatalog {
         };
         tokenizer_statuses.iter().map(model_status).collect()
     }
-    fn statuses(&self, kind: ModelPartKind) -> &PartStatusByRevision {
+    fn statuses(&self, kind: ModelFetchQueueKind) -> &ModelPartStatusMap {
         match kind {
-            ModelPartKind::Tokenizer => &self.0.tokenizer_statuses,
-            ModelPartKind::Files => &self.0.file_statuses,
+            ModelFetchQueueKind::Tokenizer => &self.0.tokenizer_statuses,
+            ModelFetchQueueKind::Files => &self.0.file_statuses,
         }
     }
 
     /// Fetches one file after the other, until the configuration's sender is gone.
-    async fn run(self, kind: ModelPartKind, mut config: watch::Receiver<Arc<ReplicatedConfig>>) {
+    async fn run(
+        self,
+        kind: ModelFetchQueueKind,
+        mut config: watch::Receiver<Arc<ReplicatedConfig>>,
+    ) {
         let mut queue = ModelFetchQueue::default();
         let mut losses = self.0.store.subscribe_losses();
         loop {
             let current = config.borrow_and_update().clone();
             self.sync_models(kind, &current, &mut queue);
             match queue.next_action(Instant::now()) {
-                NextFetchAction::Fetch { revision, file } => {
-                    let is_needed = kind == ModelPartKind::Tokenizer
+                NextModelFetchAction::Fetch { revision, file } => {
+                    let is_needed = kind == ModelFetchQueueKind::Tokenizer
                         || current
                             .deployments
                             .values()
@@ -211,14 +215,14 @@ impl ModelCatalog {
                     self.fetch_next_file(kind, &mut queue, revision, &file, is_needed)
                         .await
                 }
-                NextFetchAction::WaitUntil(when) => {
+                NextModelFetchAction::WaitUntil(when) => {
                     tokio::select! {
                         changed = config.changed() => if changed.is_err() { return },
                         () = tokio::time::sleep_until(when) => {}
                         Ok(loss) = losses.recv() => self.requeue_lost_file(kind, &current, &mut queue, loss),
                     }
                 }
-                NextFetchAction::Idle => {
+                NextModelFetchAction::Idle => {
                     tokio::select! {
                         changed = config.changed() => if changed.is_err() { return },
                         loss = losses.recv() => if let Ok(loss) = loss {
@@ -233,18 +237,18 @@ impl ModelCatalog {
     /// Adds newly registered models and drops removed ones.
     fn sync_models(
         &self,
-        kind: ModelPartKind,
+        kind: ModelFetchQueueKind,
         config: &ReplicatedConfig,
         queue: &mut ModelFetchQueue,
     ) {
         let files = config.models.iter().map(|(revision, model)| match kind {
-            ModelPartKind::Tokenizer => (*revision, vec![model.manifest.text.clone()]),
-            ModelPartKind::Files => (*revision, model.manifest.files.clone()),
+            ModelFetchQueueKind::Tokenizer => (*revision, vec![model.manifest.text.clone()]),
+            ModelFetchQueueKind::Files => (*revision, model.manifest.files.clone()),
         });
         if !queue.sync_models(files.collect()) {
             return;
         }
-        if kind == ModelPartKind::Tokenizer {
+        if kind == ModelFetchQueueKind::Tokenizer {
             let mut tokenizers = self
                 .0
                 .tokenizers
@@ -260,41 +264,42 @@ impl ModelCatalog {
         for revision in config.models.keys() {
             statuses
                 .entry(*revision)
-                .or_insert(ModelPartStatus::Missing);
+                .or_insert(ModelPartFetchStatus::Missing);
         }
         for revision in queue.complete_models() {
-            statuses.insert(revision, ModelPartStatus::Here);
+            statuses.insert(revision, ModelPartFetchStatus::Here);
         }
     }
 
     /// Queues a lost file for every model that has it.
     fn requeue_lost_file(
         &self,
-        kind: ModelPartKind,
+        kind: ModelFetchQueueKind,
         config: &ReplicatedConfig,
         queue: &mut ModelFetchQueue,
-        loss: blob::BlobLoss,
+        loss: blob::DamagedOrMissingBlob,
     ) {
-        let (blob::BlobLoss::Damaged(hash) | blob::BlobLoss::Missing(hash)) = loss;
+        let (blob::DamagedOrMissingBlob::Damaged(hash) | blob::DamagedOrMissingBlob::Missing(hash)) =
+            loss;
         for (revision, model) in &config.models {
             let files = match kind {
-                ModelPartKind::Tokenizer => std::slice::from_ref(&model.manifest.text),
-                ModelPartKind::Files => &model.manifest.files[..],
+                ModelFetchQueueKind::Tokenizer => std::slice::from_ref(&model.manifest.text),
+                ModelFetchQueueKind::Files => &model.manifest.files[..],
             };
             if let Some(file) = files.iter().find(|file| file.hash == hash)
                 && queue.requeue(revision, file)
             {
-                self.set_status(kind, *revision, ModelPartStatus::Missing);
+                self.set_status(kind, *revision, ModelPartFetchStatus::Missing);
             }
         }
     }
 
     /// Whether such files go to the object store.
-    fn uses_object_store(&self, kind: ModelPartKind) -> bool {
-        kind == ModelPartKind::Files && self.0.store.moves_files_to_remote()
+    fn uses_object_store(&self, kind: ModelFetchQueueKind) -> bool {
+        kind == ModelFetchQueueKind::Files && self.0.store.moves_files_to_remote()
     }
 
-    fn set_status(&self, kind: ModelPartKind, revision: Hash, status: ModelPartStatus) {
+    fn set_status(&self, kind: ModelFetchQueueKind, revision: Hash, status: ModelPartFetchStatus) {
         self.statuses(kind)
             .write()
             .expect("no panic while parts are held")
@@ -303,42 +308,43 @@ impl ModelCatalog {
 
     async fn fetch_next_file(
         &self,
-        kind: ModelPartKind,
+        kind: ModelFetchQueueKind,
         queue: &mut ModelFetchQueue,
         revision: Hash,
         file: &ManifestFile,
         is_needed: bool,
     ) {
         let result = match self.ensure_stored(kind, file, is_needed).await {
-            Ok(()) if kind == ModelPartKind::Tokenizer => self.load_tokenizer(revision, file).await,
+            Ok(()) if kind == ModelFetchQueueKind::Tokenizer => {
+                self.load_tokenizer(revision, file).await
+            }
             other => other,
         };
         match result {
             Ok(()) => {
                 if queue.record_success(&revision) {
-                    self.set_status(kind, revision, ModelPartStatus::Here);
+                    self.set_status(kind, revision, ModelPartFetchStatus::Here);
                     log::debug!(revision:%, file = file.name; "a model part is complete");
                 }
             }
             Err(ModelFileError::Unavailable(reason)) => {
                 // With two sites, other controllers wait for the leader's copy, however long it takes.
-                let is_expected = self.uses_object_store(kind)
-                    || self
-                        .0
-                        .partner
-                        .as_ref()
-                        .is_some_and(|sites| !is_needed || !sites.may_fetch_files());
+                let is_expected =
+                    self.uses_object_store(kind)
+                        || self.0.partner.as_ref().is_some_and(|partner_link| {
+                            !is_needed || !partner_link.may_fetch_files()
+                        });
                 if queue.record_failure(&revision, Instant::now()) == FETCH_FAILURES_BEFORE_WARNING
                     && !is_expected
                 {
                     log::warn!(revision:%, file = file.name, reason; "model file cannot be fetched yet");
                 }
-                self.set_status(kind, revision, ModelPartStatus::Failed(reason));
+                self.set_status(kind, revision, ModelPartFetchStatus::Failed(reason));
             }
             Err(ModelFileError::Unusable(reason)) => {
                 queue.give_up(&revision);
                 log::error!(revision:%, file = file.name, reason; "model text is unusable");
-                self.set_status(kind, revision, ModelPartStatus::Failed(reason));
+                self.set_status(kind, revision, ModelPartFetchStatus::Failed(reason));
             }
         }
     }
@@ -346,7 +352,7 @@ impl ModelCatalog {
     /// Makes sure that a file is in the store, asking one peer after the other for it.
     async fn ensure_stored(
         &self,
-        kind: ModelPartKind,
+        kind: ModelFetchQueueKind,
         file: &ManifestFile,
         is_needed: bool,
     ) -> Result<(), ModelFileError> {
@@ -365,11 +371,11 @@ impl ModelCatalog {
                 Err(reason) => reasons.push(format!("{node}: {reason}")),
             }
         }
-        if let Some(sites) = &self.0.partner
+        if let Some(partner_link) = &self.0.partner
             && is_needed
-            && sites.may_fetch_files()
+            && partner_link.may_fetch_files()
         {
-            match sites.fetch_model_file(file).await {
+            match partner_link.fetch_model_file(file).await {
                 Ok(()) => return Ok(()),
                 Err(failure) => reasons.push(failure.to_string()),
             }

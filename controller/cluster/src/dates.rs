@@ -14,14 +14,14 @@ use std::time::{Duration, Instant};
 
 use izar_common::clock::wall_ms;
 use izar_common::planted_bugs::PlantedBug;
-use izar_common::wire::{Tagged, level};
-use izar_consensus::raft::Raft;
+use izar_common::wire::{Extensible, level};
+use izar_consensus::raft::RaftHandle;
 use izar_state::ReplicatedState;
 use izar_state::calendar::format_time;
 use izar_state::command::Command;
 use izar_state::site_date::{
-    CLOCK_TOLERANCE_MS, ClockTick, DOWNTIME_ALLOWANCE_MS, MAX_TICK_INTERVAL_MS, SiteDate,
-    SiteDateCommand,
+    CLOCK_TOLERANCE_MS, DAILY_DOWNTIME_ALLOWANCE_MS, MAX_TICK_INTERVAL_MS, ReplicatedSiteClock,
+    SiteDateCommand, SiteDateTick,
 };
 
 use crate::peers;
@@ -39,7 +39,7 @@ const CLOCK_AGREEMENT_TOLERANCE_MS: u64 = 60_000;
 /// A handle to the site's date. Cheap to clone.
 #[derive(Clone)]
 pub struct SiteDateTracker {
-    raft: Raft,
+    raft: RaftHandle,
     /// How long audit records are kept.
     audit_retention_ms: u64,
     ahead_ms: Arc<AtomicU64>,
@@ -62,8 +62,8 @@ pub struct ClockComparison {
 
 /// Since when this process has known a version of the date.
 #[derive(Debug, Clone, Copy)]
-struct ObservedDateVersion {
-    version: Option<DateVersion>,
+struct ObservedSiteDateVersion {
+    version: Option<SiteDateVersion>,
     since: Instant,
     /// Whether this process proposed the version, so that no time has passed unmeasured.
     is_own: bool,
@@ -71,7 +71,7 @@ struct ObservedDateVersion {
 
 /// Identifies one version of the date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct DateVersion {
+struct SiteDateVersion {
     /// False while each controller keeps its own date in memory.
     is_replicated: bool,
     number: u64,
@@ -79,7 +79,7 @@ struct DateVersion {
 
 /// What determines this controller's duties.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct ControllerRole {
+struct LeadershipAndFeatureLevel {
     has_leader: bool,
     is_leader: bool,
     feature_level: u16,
@@ -87,7 +87,7 @@ struct ControllerRole {
 
 impl SiteDateTracker {
     /// Keeps in `ahead_ms` how far the fastest other clock is ahead of this one.
-    pub fn new(raft: Raft, audit_retention_ms: u64, ahead_ms: Arc<AtomicU64>) -> Self {
+    pub fn new(raft: RaftHandle, audit_retention_ms: u64, ahead_ms: Arc<AtomicU64>) -> Self {
         Self {
             raft,
             audit_retention_ms,
@@ -216,11 +216,11 @@ impl SiteDateTracker {
         comparison
     }
 
-    pub fn date(&self) -> Option<SiteDate> {
+    pub fn date(&self) -> Option<ReplicatedSiteClock> {
         self.raft.state().read(|state| state.date().cloned())
     }
 
-    fn is_comparison_due(&self, last: &ClockComparison, observed: ObservedDateVersion) -> bool {
+    fn is_comparison_due(&self, last: &ClockComparison, observed: ObservedSiteDateVersion) -> bool {
         let waited = last.at.elapsed();
         if waited >= CLOCK_COMPARISON_INTERVAL || last.has_jumped_since() {
             return true;
@@ -231,7 +231,7 @@ impl SiteDateTracker {
             let Some(date) = state.date().filter(|date| date.agrees_with_clock(clock_ms)) else {
                 return false;
             };
-            let present = SiteDate {
+            let present = ReplicatedSiteClock {
                 ms: date.now_ms(clock_ms),
                 ..date.clone()
             };
@@ -246,7 +246,7 @@ impl SiteDateTracker {
     async fn advance(
         &self,
         clocks: &ClockComparison,
-        observed: &mut ObservedDateVersion,
+        observed: &mut ObservedSiteDateVersion,
     ) -> anyhow::Result<()> {
         let state = self.raft.state();
         if self.date().is_none() {
@@ -260,31 +260,32 @@ impl SiteDateTracker {
             return Ok(());
         }
         let elapsed = clocks.at.saturating_duration_since(observed.since);
-        let tick = ClockTick {
+        let tick = SiteDateTick {
             version: version.number,
             elapsed_ms: elapsed.as_millis() as u64,
             has_gap: !observed.is_own,
             clock_ms: clocks.majority_ms,
         };
-        let next = date.after_tick(tick, state.read(ReplicatedState::incarnation));
+        let next = date.after_tick(tick, state.read(ReplicatedState::life_number));
 
         if !version.is_replicated {
             state.write(|state| state.set_local_date(next.clone()));
             if self.is_leader() && state.read(ReplicatedState::level) >= level::FEATURE_LEVEL_3 {
                 let unrecorded = self.read_trail_outline().await?.first_seq - 1;
-                let date = Tagged(next.clone());
+                let date = Extensible(next.clone());
                 self.propose(SiteDateCommand::Begin { date, unrecorded })
                     .await?;
             }
         } else if self.is_leader() && self.should_propose_tick(&date, tick, &next) {
-            self.propose(SiteDateCommand::Tick(Tagged(tick))).await?;
+            self.propose(SiteDateCommand::Tick(Extensible(tick)))
+                .await?;
         } else {
             return Ok(());
         }
 
         let current = self.observe_version();
         if self.date().as_ref() == Some(&next) {
-            *observed = ObservedDateVersion {
+            *observed = ObservedSiteDateVersion {
                 since: clocks.at,
                 is_own: true,
                 ..current
@@ -293,7 +294,12 @@ impl SiteDateTracker {
         self.expire_audit_segments(&next).await
     }
 
-    fn should_propose_tick(&self, date: &SiteDate, tick: ClockTick, next: &SiteDate) -> bool {
+    fn should_propose_tick(
+        &self,
+        date: &ReplicatedSiteClock,
+        tick: SiteDateTick,
+        next: &ReplicatedSiteClock,
+    ) -> bool {
         let expected_ms = date.clock_ms.map_or(0, |ms| ms + tick.elapsed_ms);
         let clock_ms = self.raft.clock().now().ms();
         let has_expired = |state: &ReplicatedState| state.has_expired_at(Some(next), clock_ms);
@@ -316,31 +322,31 @@ impl SiteDateTracker {
         let deadline_ms = deadlines.min().unwrap_or(u64::MAX);
         let written = oldest_data.map(|(written_ms, _)| written_ms);
         let written_ms = written.filter(|ms| *ms < deadline_ms).max();
-        let date = SiteDate::initial(
+        let date = ReplicatedSiteClock::initial(
             written_ms.map_or(clock_ms, |ms| ms.min(clock_ms)),
-            deadline_ms.saturating_add(DOWNTIME_ALLOWANCE_MS),
+            deadline_ms.saturating_add(DAILY_DOWNTIME_ALLOWANCE_MS),
         );
         self.raft.state().write(|state| state.set_local_date(date));
         Ok(())
     }
 
-    fn observe_version(&self) -> ObservedDateVersion {
+    fn observe_version(&self) -> ObservedSiteDateVersion {
         let version = |state: &ReplicatedState| {
-            Some(DateVersion {
+            Some(SiteDateVersion {
                 is_replicated: state.has_replicated_date(),
                 number: state.date()?.version,
             })
         };
-        ObservedDateVersion {
+        ObservedSiteDateVersion {
             version: self.raft.state().read(version),
             since: Instant::now(),
             is_own: false,
         }
     }
 
-    fn role(&self) -> ControllerRole {
+    fn role(&self) -> LeadershipAndFeatureLevel {
         let has_leader = self.raft.leadership().borrow().leader.is_some();
-        ControllerRole {
+        LeadershipAndFeatureLevel {
             has_leader,
             is_leader: self.is_leader(),
             feature_level: self.raft.state().read(ReplicatedState::level),

@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::health::{WorkerReport, WorkerState};
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 use izar_scheduler::fleet::FleetView;
 use izar_scheduler::planner::ready_replica_counts;
 use izar_state::{Deployment, ReplicatedConfig, ReplicatedState};
 
-use crate::agents::AgentPool;
+use crate::agents::AgentConnectionPool;
 use crate::gpu_metrics;
 use crate::metrics::{ControllerMetrics, MetricKind, MetricSampleSink};
 
@@ -18,7 +18,7 @@ use crate::metrics::{ControllerMetrics, MetricKind, MetricSampleSink};
 /// Calls spell out each metric's name and kind, because tests/manual/test_metrics.py reads them from the source.
 struct FleetMetrics<'a> {
     metrics: &'a ControllerMetrics,
-    agents: &'a AgentPool,
+    agents: &'a AgentConnectionPool,
 }
 
 impl FleetMetrics<'_> {
@@ -39,7 +39,11 @@ impl FleetMetrics<'_> {
 }
 
 /// Adds the gauges and counters of Raft and the agents. The page lists them in this order.
-pub fn register_metrics(metrics: &ControllerMetrics, raft: &Raft, agents: &AgentPool) {
+pub fn register_metrics(
+    metrics: &ControllerMetrics,
+    raft: &RaftHandle,
+    agents: &AgentConnectionPool,
+) {
     let fleet_metrics = FleetMetrics { metrics, agents };
     register_leadership(metrics, raft);
     register_replicated_state(metrics, raft);
@@ -53,7 +57,7 @@ pub fn register_metrics(metrics: &ControllerMetrics, raft: &Raft, agents: &Agent
     register_worker_states(&fleet_metrics);
 }
 
-fn register_leadership(metrics: &ControllerMetrics, raft: &Raft) {
+fn register_leadership(metrics: &ControllerMetrics, raft: &RaftHandle) {
     let leadership = raft.leadership();
     let help = "1 if this controller is the leader.";
     metrics.register_scalar("izar_raft_leader", help, MetricKind::Gauge, move || {
@@ -67,7 +71,7 @@ fn register_leadership(metrics: &ControllerMetrics, raft: &Raft) {
     });
 }
 
-fn register_replicated_state(metrics: &ControllerMetrics, raft: &Raft) {
+fn register_replicated_state(metrics: &ControllerMetrics, raft: &RaftHandle) {
     let state = raft.state().clone();
     metrics.register_scalar(
         "izar_raft_applied_index",
@@ -99,7 +103,7 @@ fn last_backup_seconds(state: &ReplicatedState) -> f64 {
         .map_or(0.0, |backup| backup.taken_ms as f64 / 1000.0)
 }
 
-fn register_agent_faults(metrics: &ControllerMetrics, agents: &AgentPool) {
+fn register_agent_faults(metrics: &ControllerMetrics, agents: &AgentConnectionPool) {
     let pool = agents.clone();
     metrics.register_scalar(
         "izar_agents_given_up_total",
@@ -117,7 +121,11 @@ fn register_agent_faults(metrics: &ControllerMetrics, agents: &AgentPool) {
     });
 }
 
-fn register_agent_down(metrics: &ControllerMetrics, raft: &Raft, agents: &AgentPool) {
+fn register_agent_down(
+    metrics: &ControllerMetrics,
+    raft: &RaftHandle,
+    agents: &AgentConnectionPool,
+) {
     let agents = agents.clone();
     let state = raft.state().clone();
     let config = raft.config();
@@ -141,13 +149,17 @@ fn register_agent_down(metrics: &ControllerMetrics, raft: &Raft, agents: &AgentP
         );
         for agent in names.iter().map(String::as_str) {
             let is_connected = fleet.agents.get(agent).is_some_and(|view| view.connected);
-            let is_down = !is_connected && !config.standings.contains_key(agent);
+            let is_down = !is_connected && !config.cordon_states.contains_key(agent);
             samples(&[("agent", agent)], is_down.into());
         }
     });
 }
 
-fn register_missing_replicas(metrics: &ControllerMetrics, raft: &Raft, agents: &AgentPool) {
+fn register_missing_replicas(
+    metrics: &ControllerMetrics,
+    raft: &RaftHandle,
+    agents: &AgentConnectionPool,
+) {
     let agents = agents.clone();
     let config = raft.config();
     metrics.register_labeled(
@@ -164,7 +176,7 @@ fn register_missing_replicas(metrics: &ControllerMetrics, raft: &Raft, agents: &
     );
 }
 
-fn register_deployments(metrics: &ControllerMetrics, raft: &Raft) {
+fn register_deployments(metrics: &ControllerMetrics, raft: &RaftHandle) {
     let gauge = |name, help, read: fn(&ReplicatedConfig, &Deployment) -> u32| {
         let config = raft.config();
         metrics.register_labeled(name, help, MetricKind::Gauge, move |samples| {

@@ -4,10 +4,12 @@
 //! Covers the agents that are connected to this controller. A value that the driver does not
 //! provide has no sample.
 
-use izar_common::health::gpu::{GpuState, GpuStatus, RepairAction, RepairOutcome, ServerGpuHealth};
+use izar_common::health::gpu::{
+    GpuRepairOutcome, GpuState, GpuStatus, RepairAction, ServerGpuHealth,
+};
 use izar_scheduler::fleet::FleetView;
 
-use crate::agents::AgentPool;
+use crate::agents::AgentConnectionPool;
 use crate::metrics::{ControllerMetrics, MetricKind, MetricSampleSink};
 
 type GpuMetricFn = fn(&GpuStatus) -> Option<f64>;
@@ -139,7 +141,7 @@ fn connected_servers(fleet: &FleetView) -> impl Iterator<Item = (&str, &ServerGp
 }
 
 /// Registers all GPU metrics.
-pub fn register_metrics(metrics: &ControllerMetrics, agents: &AgentPool) {
+pub fn register_metrics(metrics: &ControllerMetrics, agents: &AgentConnectionPool) {
     for (name, help, kind, read_value) in GPU_METRICS {
         let agents = agents.clone();
         metrics.register_labeled(name, help, kind, move |samples| {
@@ -186,7 +188,7 @@ pub fn register_metrics(metrics: &ControllerMetrics, agents: &AgentPool) {
 /// Registers the metrics of GPU repairs: how they ended, and those under way.
 fn register_repair_metrics(
     metrics: &ControllerMetrics,
-    agents: &AgentPool,
+    agents: &AgentConnectionPool,
     [total, open]: [&'static str; 2],
 ) {
     let pool = agents.clone();
@@ -194,7 +196,7 @@ fn register_repair_metrics(
     metrics.register_labeled(total, help, MetricKind::Counter, move |samples| {
         let ended = pool.repair_counts();
         for action in RepairAction::ALL {
-            for outcome in RepairOutcome::ALL {
+            for outcome in GpuRepairOutcome::ALL {
                 let count = ended.get(&(action, outcome)).copied().unwrap_or(0);
                 samples(
                     &[("verb", action.as_str()), ("outcome", outcome.as_str())],

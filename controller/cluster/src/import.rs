@@ -18,8 +18,8 @@ use izar_common::blob;
 use izar_common::chat::{ChatMessage, MAX_EMBEDDING_DIMENSIONS, MessageRole};
 use izar_common::id::{self, DeploymentId, Hash};
 use izar_common::manifest::{
-    BERT_ARCHITECTURE, EMBEDDING_SUFFIX, Manifest, ManifestFile, ModelFormat, VISION_SUFFIX,
-    WHISPER_ARCHITECTURE,
+    BERT_ARCHITECTURE, EMBEDDING_ARCHITECTURE_SUFFIX, ManifestFile, ModelFormat, ModelManifest,
+    VISION_ARCHITECTURE_SUFFIX, WHISPER_ARCHITECTURE,
 };
 use izar_common::seal::{DataKey, WrappedKey};
 use izar_formats::model::config::DecoderConfig;
@@ -120,7 +120,7 @@ pub fn import(
     name: &str,
     options: &ModelImportOptions,
     store: &blob::BlobStore,
-) -> Result<Manifest, Error> {
+) -> Result<ModelManifest, Error> {
     DeploymentId::new(name)?;
     import_files(path, name, options, store).map_err(|error| match error {
         Error::Store { .. } => error,
@@ -135,7 +135,7 @@ fn import_files(
     name: &str,
     options: &ModelImportOptions,
     store: &blob::BlobStore,
-) -> Result<Manifest, Error> {
+) -> Result<ModelManifest, Error> {
     let gguf = izar_hub::find_gguf(path);
     let path = gguf.as_deref().unwrap_or(path);
     let attributes = std::fs::metadata(path).map_err(|source| Error::Read {
@@ -154,7 +154,7 @@ fn import_files(
         import_gguf(path, name, options, store)
     };
     let encryption = options.key.as_ref().map(|(_, wrapped)| wrapped.clone());
-    Ok(Manifest {
+    Ok(ModelManifest {
         encryption,
         ..manifest?
     })
@@ -166,9 +166,9 @@ pub fn import_echo(
     first_token_us: u64,
     next_token_us: u64,
     store: &blob::BlobStore,
-) -> Result<Manifest, Error> {
+) -> Result<ModelManifest, Error> {
     DeploymentId::new(name)?;
-    Ok(Manifest {
+    Ok(ModelManifest {
         name: name.to_owned(),
         kind: ModelFormat::Echo {
             first_token_us,
@@ -188,7 +188,7 @@ fn import_gguf(
     name: &str,
     options: &ModelImportOptions,
     store: &blob::BlobStore,
-) -> Result<Manifest, Error> {
+) -> Result<ModelManifest, Error> {
     let hash = |path: &PathBuf| match blob::hash_file(path) {
         Ok((hash, _)) => Ok(hash),
         Err(source) => Err(Error::Read {
@@ -257,7 +257,7 @@ fn import_folder(
     name: &str,
     options: &ModelImportOptions,
     store: &blob::BlobStore,
-) -> Result<Manifest, Error> {
+) -> Result<ModelManifest, Error> {
     checksums::check_configuration(folder)?;
     if let Some(engine) = &options.engine {
         return external::import_folder(folder, name, engine, options, store);
@@ -425,8 +425,8 @@ impl ImportedModelShape {
         if architecture == BERT_ARCHITECTURE
             && (bundle.prompts.is_some() || embedding.pooling == PoolingMode::Last)
         {
-            // See `Manifest::level`.
-            architecture += EMBEDDING_SUFFIX;
+            // See `ModelManifest::level`.
+            architecture += EMBEDDING_ARCHITECTURE_SUFFIX;
         }
         let context = encoder.max_context as u32;
         Ok(Self {
@@ -455,15 +455,19 @@ fn build_manifest(
     bundle: &TokenizerBundle,
     shape: ImportedModelShape,
     store: &blob::BlobStore,
-) -> Result<Manifest, Error> {
-    Ok(Manifest {
+) -> Result<ModelManifest, Error> {
+    Ok(ModelManifest {
         name: name.to_owned(),
         kind,
         files,
         text: store_tokenizer(path, bundle, store)?,
         context: shape.max_context,
         vocabulary: shape.vocab_size,
-        architecture: shape.architecture + bundle.vision.as_ref().map_or("", |_| VISION_SUFFIX),
+        architecture: shape.architecture
+            + bundle
+                .vision
+                .as_ref()
+                .map_or("", |_| VISION_ARCHITECTURE_SUFFIX),
         encryption: None,
     })
 }

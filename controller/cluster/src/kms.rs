@@ -62,7 +62,7 @@ pub struct Keyring(Arc<KeyringShared>);
 struct KeyringShared {
     master_key: Arc<MasterKey>,
     /// The state says which mechanisms the other controllers can unwrap.
-    kms: Option<(Settings, izar_state::SharedState)>,
+    kms: Option<(Settings, izar_state::SharedReplicatedState)>,
     problems: ProblemRegistry,
     /// One call at a time, so that requests which need the same key ask for it once.
     call_permit: Semaphore,
@@ -134,7 +134,7 @@ fn reseal(
 impl Keyring {
     pub fn new(
         master_key: Arc<MasterKey>,
-        kms: Option<(Settings, izar_state::SharedState)>,
+        kms: Option<(Settings, izar_state::SharedReplicatedState)>,
         problems: ProblemRegistry,
     ) -> Self {
         Self(Arc::new(KeyringShared {
@@ -332,7 +332,8 @@ impl Keyring {
         let (settings, state) = self.kms()?;
         ensure!(
             settings.mechanism == KeyWrapMechanism::AesGcm
-                || state.read(ReplicatedState::usable_level) >= wire::level::FEATURE_LEVEL_2,
+                || state.read(ReplicatedState::shared_feature_level)
+                    >= wire::level::FEATURE_LEVEL_2,
             "this kms.mechanism needs feature level 2; `izar level` shows what it waits for"
         );
         Ok(WrappedKey {
@@ -408,7 +409,7 @@ impl Keyring {
         }
     }
 
-    fn kms(&self) -> anyhow::Result<&(Settings, izar_state::SharedState)> {
+    fn kms(&self) -> anyhow::Result<&(Settings, izar_state::SharedReplicatedState)> {
         let kms = self.0.kms.as_ref();
         kms.context("this controller's configuration has no [kms] table")
     }

@@ -13,7 +13,7 @@ use izar_common::id::NodeId;
 use izar_common::quic::QuicEndpoint;
 use izar_common::tasks;
 use izar_common::wire::peer::ControllerLifecycle;
-use izar_consensus::raft::{LEADERSHIP_TRANSFER_TIMEOUT, Raft};
+use izar_consensus::raft::{LEADERSHIP_TRANSFER_TIMEOUT, RaftHandle};
 use tokio::sync::{Mutex, watch};
 
 use crate::peers;
@@ -28,7 +28,7 @@ type PeerLifecycles = Vec<(NodeId, Option<ControllerLifecycle>)>;
 #[derive(Debug, Clone)]
 pub struct ControllerDrainer {
     state: LocalLifecycleState,
-    raft: Raft,
+    raft: RaftHandle,
     endpoint: Arc<QuicEndpoint>,
 }
 
@@ -40,7 +40,7 @@ pub struct ControllerDrainer {
 pub struct LastServingControllerError(String);
 
 impl ControllerDrainer {
-    pub fn new(raft: Raft, endpoint: Arc<QuicEndpoint>) -> Self {
+    pub fn new(raft: RaftHandle, endpoint: Arc<QuicEndpoint>) -> Self {
         Self {
             state: LocalLifecycleState::default(),
             raft,
@@ -189,7 +189,7 @@ impl LocalLifecycleState {
             on_begun();
             Ok(())
         };
-        tokio::spawn(tasks::job("drain", decide))
+        tokio::spawn(tasks::reporting_panic("drain", decide))
             .await
             .expect("the decision does not panic")
     }

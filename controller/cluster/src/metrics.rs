@@ -22,12 +22,12 @@ pub const LONG_LATENCY_BUCKETS: &[f64] = &[
 /// [`LONG_LATENCY_BUCKETS`] with bounds that are at most 10 % apart from 10 ms to 93 s. Prometheus interpolates
 /// within a bucket, so that is the error of its quantiles.
 static FINE_LATENCY_BUCKETS: LazyLock<Vec<f64>> = LazyLock::new(|| {
-    const BUCKET_STEPS_PER_DECADE: [u16; 27] = [
+    const HISTOGRAM_BOUNDS_IN_DECADE: [u16; 27] = [
         100, 110, 120, 130, 140, 150, 165, 180, 195, 210, 230, 250, 275, 300, 330, 360, 390, 420,
         460, 500, 550, 600, 660, 720, 790, 860, 930,
     ];
     let decades = [1e4, 1e3, 1e2, 1e1]
-        .map(|divisor| BUCKET_STEPS_PER_DECADE.map(|step| f64::from(step) / divisor));
+        .map(|divisor| HISTOGRAM_BOUNDS_IN_DECADE.map(|step| f64::from(step) / divisor));
     let mut bounds = [LONG_LATENCY_BUCKETS, decades.as_flattened()].concat();
     bounds.sort_by(f64::total_cmp);
     bounds.dedup();

@@ -16,10 +16,10 @@ use std::sync::Arc;
 
 use izar_common::blob;
 use izar_common::wire::level;
-use izar_consensus::raft::{Raft, Unavailable};
+use izar_consensus::raft::{RaftHandle, RaftUnavailableError};
 use izar_state::ReplicatedState;
 use izar_state::command::{Command, CommandRejection, CommandReply};
-use izar_state::items::objects::{ObjectSpaceId, ObjectStoreCommand, ObjectTaskQueue};
+use izar_state::items::objects::{ObjectSpaceId, ObjectStoreCommand, ObjectStoreTaskKind};
 use tokio::sync::OnceCell;
 
 use crate::audit::AuditTrail;
@@ -29,7 +29,7 @@ pub use client::build_client;
 use health::ObjectStoreHealth;
 
 /// Parts of at most 1 MiB that may wait on the controllers' disks for their move to the store.
-const MAX_PARTS_AWAITING_UPLOAD: u64 = 1024;
+const MAX_S3_UPLOAD_BACKLOG_PARTS: u64 = 1024;
 
 /// Why an object cannot be stored or read.
 #[derive(Debug, thiserror::Error)]
@@ -39,7 +39,7 @@ pub enum Error {
     #[error(transparent)]
     Key(#[from] kms::Error),
     #[error(transparent)]
-    Unavailable(#[from] Unavailable),
+    Unavailable(#[from] RaftUnavailableError),
     #[error(transparent)]
     Rejected(#[from] CommandRejection),
 }
@@ -48,7 +48,7 @@ pub enum Error {
 pub struct ObjectStore {
     /// `None` without `[objects]`.
     bucket: Option<Arc<S3Bucket>>,
-    raft: Raft,
+    raft: RaftHandle,
     keyring: Keyring,
     audit: AuditTrail,
     health: ObjectStoreHealth,
@@ -61,7 +61,7 @@ impl ObjectStore {
     /// From now on, `models` also serves the files that are in the bucket.
     pub fn new(
         bucket: Option<S3Bucket>,
-        raft: Raft,
+        raft: RaftHandle,
         keyring: Keyring,
         audit: AuditTrail,
         models: &blob::BlobStore,
@@ -103,13 +103,18 @@ impl ObjectStore {
         self.bucket
             .as_ref()
             .is_some_and(|bucket| !bucket.settings.is_read_only)
-            && self.raft.state().read(ReplicatedState::usable_level) >= level::FEATURE_LEVEL_2
+            && self
+                .raft
+                .state()
+                .read(ReplicatedState::shared_feature_level)
+                >= level::FEATURE_LEVEL_2
     }
 
     /// Whether the other site and tenants' restores must wait, so that their files do not fill the disks.
     pub fn has_upload_backlog(&self) -> bool {
-        let waiting = |state: &ReplicatedState| state.count_object_tasks(ObjectTaskQueue::Moves);
-        self.is_active() && self.raft.state().read(waiting) >= MAX_PARTS_AWAITING_UPLOAD
+        let waiting =
+            |state: &ReplicatedState| state.count_object_tasks(ObjectStoreTaskKind::Moves);
+        self.is_active() && self.raft.state().read(waiting) >= MAX_S3_UPLOAD_BACKLOG_PARTS
     }
 
     /// Prepares the command that makes this life the owner of all spaces. Those that are not in the bucket are an

@@ -14,7 +14,7 @@ use izar_http::{CaBundle, ClientConnector, ClientTls, ConnectionRoute, HttpProxy
 use url::Url;
 
 /// The largest response body that is read.
-const MAX_RESPONSE_BYTES: u64 = 1 << 20;
+const MAX_OUTBOUND_CALL_RESPONSE_BYTES: u64 = 1 << 20;
 /// The most redirects that a GET follows.
 const MAX_REDIRECTS: usize = 10;
 
@@ -118,10 +118,11 @@ impl OutboundHttpClient {
 
 fn read_body(body: BlockingBodyReader) -> anyhow::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    body.take(MAX_RESPONSE_BYTES + 1).read_to_end(&mut bytes)?;
+    body.take(MAX_OUTBOUND_CALL_RESPONSE_BYTES + 1)
+        .read_to_end(&mut bytes)?;
     ensure!(
-        bytes.len() as u64 <= MAX_RESPONSE_BYTES,
-        "the response body is larger than request limit: {MAX_RESPONSE_BYTES}"
+        bytes.len() as u64 <= MAX_OUTBOUND_CALL_RESPONSE_BYTES,
+        "the response body is larger than request limit: {MAX_OUTBOUND_CALL_RESPONSE_BYTES}"
     );
     Ok(bytes)
 }
@@ -192,8 +193,8 @@ mod tests {
                 let (status, bytes) = match head[0].split(' ').nth(1).unwrap() {
                     "/moved" => ("302 Found\r\nlocation: full", 0),
                     "/circle" => ("302 Found\r\nlocation: /circle", 0),
-                    "/full" => ("200 OK", MAX_RESPONSE_BYTES),
-                    "/large" => ("200 OK", MAX_RESPONSE_BYTES + 1),
+                    "/full" => ("200 OK", MAX_OUTBOUND_CALL_RESPONSE_BYTES),
+                    "/large" => ("200 OK", MAX_OUTBOUND_CALL_RESPONSE_BYTES + 1),
                     _ => ("404 Not Found", 0),
                 };
                 let body = "x".repeat(bytes as usize);
@@ -203,7 +204,10 @@ mod tests {
 
         let mut client = OutboundHttpClient::plain(Duration::from_secs(30));
         let moved = format!("{base}/moved");
-        assert_eq!(client.get(&moved).unwrap().len() as u64, MAX_RESPONSE_BYTES);
+        assert_eq!(
+            client.get(&moved).unwrap().len() as u64,
+            MAX_OUTBOUND_CALL_RESPONSE_BYTES
+        );
         assert_eq!(client.post(&moved, &[], b"").unwrap().status, 302);
         for (path, expected) in [("circle", "too many"), ("large", "limit"), ("none", "404")] {
             let error = client.get(&format!("{base}/{path}")).unwrap_err();

@@ -13,7 +13,7 @@ use izar_common::id::{NodeId, NodeRole};
 use izar_common::quic::{self, ConnectionProfile, PeerConnection, StreamSender};
 use izar_common::wire::handshake::StreamKind;
 use izar_common::wire::peer::{ControllerLifecycle, ControllerSelfReport};
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 
 /// Longest wait for another controller, because an operator is waiting, too.
 const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -37,7 +37,7 @@ pub async fn query_all(
 }
 
 /// Like [`query_all`], for the other members, over Raft's connections.
-pub async fn query_members(raft: &Raft) -> Vec<PeerControllerStatus> {
+pub async fn query_members(raft: &RaftHandle) -> Vec<PeerControllerStatus> {
     let others = raft.peer_addresses();
     let mut queries = Vec::new();
     for (node, _) in &others {

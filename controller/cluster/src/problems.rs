@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use izar_admin_types::alerts::{ControllerAlarm, ExternalService};
+use izar_admin_types::alerts::{ControllerAlarm, ExternalServiceKind};
 use serde::{Deserialize, Serialize};
 
 /// The alarms that are raised, with their causes. By name, because another version may know more.
@@ -16,7 +16,7 @@ pub type RaisedAlarms = BTreeMap<String, String>;
 /// An external service that this controller cannot use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceOutage {
-    /// A [`ExternalService::name`], because another version may know more.
+    /// A [`ExternalServiceKind::name`], because another version may know more.
     pub kind: String,
     /// Distinguishes the service from others of its kind.
     pub name: String,
@@ -32,20 +32,20 @@ pub struct ProblemRegistry(Arc<Mutex<ProblemRegistryState>>);
 struct ProblemRegistryState {
     problems: BTreeMap<String, String>,
     alarm_sources: Vec<(ControllerAlarm, AlarmCausesFn)>,
-    outages: BTreeMap<(ExternalService, String), String>,
-    outage_sources: Vec<(ExternalService, ServiceOutagesFn)>,
+    outages: BTreeMap<(ExternalServiceKind, String), String>,
+    outage_sources: Vec<(ExternalServiceKind, ServiceOutagesFn)>,
 }
 
 type AlarmCausesFn = Arc<dyn Fn() -> Vec<String> + Send + Sync>;
 type ServiceOutagesFn = Arc<dyn Fn() -> Vec<(String, String)> + Send + Sync>;
 
 /// Causes that are listed for each source. A failed disk has one for every file.
-const MAX_CAUSES_PER_SOURCE: usize = 8;
+const MAX_CAUSES_PER_ALARM_SOURCE: usize = 8;
 /// Outages that are listed for each kind. A failed KMS has one for every tenant.
 const MAX_OUTAGES_PER_KIND: usize = 64;
 
 impl ServiceOutage {
-    pub fn new(kind: ExternalService, name: String, cause: String) -> Self {
+    pub fn new(kind: ExternalServiceKind, name: String, cause: String) -> Self {
         Self {
             kind: kind.name().to_owned(),
             name,
@@ -56,7 +56,12 @@ impl ServiceOutage {
 
 impl ProblemRegistry {
     /// Records the result of the last call to an external service. Only changes are logged.
-    pub fn set_service_outage(&self, kind: ExternalService, name: &str, problem: Option<String>) {
+    pub fn set_service_outage(
+        &self,
+        kind: ExternalServiceKind,
+        name: &str,
+        problem: Option<String>,
+    ) {
         let key = (kind, name.to_owned());
         let outages = &mut self.lock().outages;
         match problem {
@@ -73,7 +78,7 @@ impl ProblemRegistry {
     /// must not block.
     pub fn add_outage_source<C: IntoIterator<Item = (String, String)>>(
         &self,
-        kind: ExternalService,
+        kind: ExternalServiceKind,
         list_down: impl Fn() -> C + Send + Sync + 'static,
     ) {
         let source = move || Vec::from_iter(list_down());
@@ -137,7 +142,12 @@ impl ProblemRegistry {
         alarm: ControllerAlarm,
         causes: impl Fn() -> C + Send + Sync + 'static,
     ) {
-        let source = move || causes().into_iter().take(MAX_CAUSES_PER_SOURCE).collect();
+        let source = move || {
+            causes()
+                .into_iter()
+                .take(MAX_CAUSES_PER_ALARM_SOURCE)
+                .collect()
+        };
         self.lock().alarm_sources.push((alarm, Arc::new(source)));
     }
 
@@ -188,13 +198,13 @@ mod tests {
     #[test]
     fn many_outages_of_one_kind_hide_no_other() {
         let problems = ProblemRegistry::default();
-        problems.add_outage_source(ExternalService::Guard, || {
+        problems.add_outage_source(ExternalServiceKind::Guard, || {
             (0..1000).map(|number| (format!("g{number}"), "late".to_owned()))
         });
-        problems.set_service_outage(ExternalService::Kms, "models", Some("locked".into()));
+        problems.set_service_outage(ExternalServiceKind::Kms, "models", Some("locked".into()));
         assert_eq!(problems.list()[MAX_OUTAGES_PER_KIND..], ["locked"]);
 
-        problems.set_service_outage(ExternalService::Kms, "models", None);
+        problems.set_service_outage(ExternalServiceKind::Kms, "models", None);
         assert_eq!(problems.outages().len(), MAX_OUTAGES_PER_KIND);
     }
 }

@@ -17,13 +17,13 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use futures_util::future::BoxFuture;
-use izar_admin_types::master_key::{KeyRotationStatus, MasterKeyHolder, MasterKeyReport};
+use izar_admin_types::master_key::{ControllerMasterKeyStatus, KeyRotationStatus, MasterKeyReport};
 use izar_common::id::NodeId;
 use izar_common::seal::MasterKey;
 use izar_common::tasks::spawn_blocking;
-use izar_common::wire::{Tagged, level};
+use izar_common::wire::{Extensible, level};
 use izar_config::secrets::HeldMasterKeyIds;
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 use izar_state::ReplicatedState;
 use izar_state::cluster::master_keys::MasterKeyFingerprints;
 use izar_state::command::{Command, CommandReply};
@@ -44,8 +44,8 @@ pub type ResealIndexesFn = Box<dyn Fn() -> BoxFuture<'static, anyhow::Result<u64
 
 /// What key rotation needs from the rest of the controller.
 pub struct KeyRotationDeps {
-    pub raft: Raft,
-    pub sites: PartnerSiteLink,
+    pub raft: RaftHandle,
+    pub partner_link: PartnerSiteLink,
     pub master_key: Arc<MasterKey>,
     pub fingerprints: HeldMasterKeyIds,
     pub keyring: Keyring,
@@ -87,13 +87,13 @@ impl MasterKeyRotation {
     }
 
     /// The controllers of this site. Empty until they have been asked once.
-    pub fn site_key_holders(&self) -> Vec<MasterKeyHolder> {
+    pub fn site_key_holders(&self) -> Vec<ControllerMasterKeyStatus> {
         let site = self.deps.raft.state().read(|state| state.site().clone());
         let mut members = self.member_reports.borrow().clone();
         if let Some(own) = members.get_mut(&self.deps.raft.origin().node) {
             *own = Some(self.report());
         }
-        let holder = |(node, report)| MasterKeyHolder {
+        let holder = |(node, report)| ControllerMasterKeyStatus {
             site: site.clone(),
             node,
             report,
@@ -106,8 +106,8 @@ impl MasterKeyRotation {
         let (usable_level, partner) = self.deps.raft.state().read(|state| {
             let partner = state.partner().filter(|_| !state.is_partner_lost());
             (
-                state.usable_level(),
-                partner.map(|other| other.site.clone()),
+                state.shared_feature_level(),
+                partner.map(|partner| partner.site.clone()),
             )
         });
         let mut controllers = self.site_key_holders();
@@ -119,11 +119,11 @@ impl MasterKeyRotation {
         } else if let Some(partner) = partner {
             let responses = self
                 .deps
-                .sites
-                .query_all::<Vec<MasterKeyHolder>>(PartnerStatusQuery::MasterKey)
+                .partner_link
+                .query_all::<Vec<ControllerMasterKeyStatus>>(PartnerStatusQuery::MasterKey)
                 .await;
-            let count_reports = |holders: &Vec<MasterKeyHolder>| {
-                holders.iter().flat_map(|other| &other.report).count()
+            let count_reports = |holders: &Vec<ControllerMasterKeyStatus>| {
+                holders.iter().flat_map(|holder| &holder.report).count()
             };
             match responses
                 .into_iter()
@@ -213,7 +213,7 @@ impl MasterKeyRotation {
             raft, fingerprints, ..
         } = &*self.deps;
         let keys = self.master_keys();
-        if raft.state().read(ReplicatedState::usable_level) < level::FEATURE_LEVEL_2 {
+        if raft.state().read(ReplicatedState::shared_feature_level) < level::FEATURE_LEVEL_2 {
             return Ok(());
         }
         let status = self.status().await;
@@ -226,7 +226,7 @@ impl MasterKeyRotation {
                 .run_blocking(|deps| Ok(secrets::reseal(deps).stale))
                 .await?;
             for batch in stale.chunks(MAX_SECRETS_PER_COMMAND) {
-                let batch = batch.iter().cloned().map(Tagged).collect();
+                let batch = batch.iter().cloned().map(Extensible).collect();
                 self.propose(Command::ResealSecrets(batch)).await?;
             }
             if !stale.is_empty() {
@@ -245,7 +245,7 @@ impl MasterKeyRotation {
                 .set_problem("master key", (!opens_data).then(|| problem.to_owned()));
             ensure!(opens_data, problem);
         }
-        self.propose(Command::UpdateMasterKeys(Tagged(update)))
+        self.propose(Command::UpdateMasterKeys(Extensible(update)))
             .await
     }
 

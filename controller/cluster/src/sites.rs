@@ -27,26 +27,26 @@ use izar_common::seal::{HmacPepper, MasterKey};
 use izar_common::tls::NodeTls;
 use izar_common::{blob, quic, tasks};
 use izar_config::partner::Settings;
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 use izar_state::command::{Command, CommandRejection, CommandReply};
 use izar_state::sites::SiteCommand;
 use serde::de::DeserializeOwned;
 
 use crate::objects::ObjectStore;
-use contacts::PartnerConnectionTable;
+use contacts::PartnerSiteConnections;
 use protocol::{PartnerRequest, PartnerRequestError, PartnerResponse, PartnerStatusQuery};
 
 /// A handle to the link. Cheap to clone.
 #[derive(Clone)]
 pub struct PartnerSiteLink {
-    raft: Raft,
+    raft: RaftHandle,
     /// `None` without `[partner]`.
     link: Option<Arc<PartnerLinkShared>>,
 }
 
 /// What the link needs from the rest of the controller.
 pub struct PartnerLinkDeps<'a> {
-    pub raft: Raft,
+    pub raft: RaftHandle,
     pub store: blob::BlobStore,
     pub objects: Arc<ObjectStore>,
     pub pepper: Arc<HmacPepper>,
@@ -61,12 +61,12 @@ type PartnerQueryHandler = Box<dyn Fn(PartnerStatusQuery) -> serde_json::Value +
 struct PartnerLinkShared {
     settings: Settings,
     endpoint: quic::QuicEndpoint,
-    raft: Raft,
+    raft: RaftHandle,
     store: blob::BlobStore,
     objects: Arc<ObjectStore>,
     pepper: Arc<HmacPepper>,
     master_key: Arc<MasterKey>,
-    contacts: PartnerConnectionTable,
+    contacts: PartnerSiteConnections,
     /// Where the partner's controllers are.
     controllers: KnownControllers,
     query_handler: OnceLock<PartnerQueryHandler>,
@@ -74,7 +74,7 @@ struct PartnerLinkShared {
 
 impl PartnerSiteLink {
     /// The handle of a controller without `[partner]`.
-    pub fn without_partner(raft: Raft) -> Self {
+    pub fn without_partner(raft: RaftHandle) -> Self {
         Self { raft, link: None }
     }
 
@@ -104,7 +104,7 @@ impl PartnerSiteLink {
             objects,
             pepper,
             master_key,
-            contacts: PartnerConnectionTable::default(),
+            contacts: PartnerSiteConnections::default(),
             query_handler: OnceLock::new(),
         };
         Ok(Self {
@@ -213,7 +213,7 @@ impl PartnerSiteLink {
 }
 
 /// Proposes a command, and waits until this controller has applied it.
-async fn propose(raft: &Raft, command: SiteCommand) -> Result<(), PartnerRequestError> {
+async fn propose(raft: &RaftHandle, command: SiteCommand) -> Result<(), PartnerRequestError> {
     match raft
         .propose(Command::Sites(command))
         .await

@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
-use izar_admin_types::alerts::ExternalService;
+use izar_admin_types::alerts::ExternalServiceKind;
 use izar_common::tasks::spawn_blocking;
 use izar_config::traces::Settings;
 use opentelemetry::propagation::TextMapPropagator;
@@ -32,7 +32,7 @@ pub const TRACEPARENT_HEADER: HeaderName = HeaderName::from_static("traceparent"
 /// The longest wait for the collector, also when the controller stops.
 const TRACE_EXPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a collector that has failed is tried.
-const COLLECTOR_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+const TRACE_COLLECTOR_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Starts spans; by default, none are exported. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -126,11 +126,11 @@ impl RequestTracer {
             return std::future::pending().await;
         };
         loop {
-            tokio::time::sleep(COLLECTOR_RETRY_INTERVAL).await;
+            tokio::time::sleep(TRACE_COLLECTOR_RETRY_INTERVAL).await;
             let outages = collector.problems.outages();
             if outages
                 .iter()
-                .any(|outage| outage.kind == ExternalService::TraceCollector.name())
+                .any(|outage| outage.kind == ExternalServiceKind::TraceCollector.name())
             {
                 let collector = collector.clone();
                 let headers = [("content-type", "application/x-protobuf")];
@@ -231,7 +231,7 @@ impl TraceCollectorClient {
             )
         };
         self.problems.set_service_outage(
-            ExternalService::TraceCollector,
+            ExternalServiceKind::TraceCollector,
             "collector",
             reason.map(describe),
         );

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use izar_backup::erasures;
 use izar_common::id::NodeId;
-use izar_consensus::raft::{self, Raft, Unavailable};
+use izar_consensus::raft::{self, RaftHandle, RaftUnavailableError};
 use izar_scheduler::fleet::FleetView;
 use izar_state::cluster::level::{NEWEST_FEATURE_LEVEL, ProgramVersion};
 use izar_state::command::Command;
@@ -24,10 +24,10 @@ use serde::{Deserialize, Serialize};
 use tokio::fs::{self, File};
 use tokio::sync::{Mutex, watch};
 
-use crate::agents::AgentPool;
+use crate::agents::AgentConnectionPool;
 
 /// While this file exists in a controller's data directory, the level does not rise.
-pub const LEVEL_HOLD_FILE: &str = "hold-level";
+pub const FEATURE_LEVEL_HOLD_FILE: &str = "hold-level";
 
 /// How long agents get to connect after a restart. Those without workers are in no plan, so nothing
 /// else shows that they exist. An agent dials at least every four seconds.
@@ -46,11 +46,11 @@ pub struct UpgradeBlockers {
 
 /// A handle to this controller's part in an upgrade. Cheap to clone.
 #[derive(Clone)]
-pub struct FeatureLevelVoter(Arc<FeatureLevelVoterShared>);
+pub struct UpgradeAgreementReporter(Arc<FeatureLevelVoterShared>);
 
 struct FeatureLevelVoterShared {
-    raft: Raft,
-    agents: AgentPool,
+    raft: RaftHandle,
+    agents: AgentConnectionPool,
     data_dir: PathBuf,
     started_at: Instant,
     /// The level that the site had reached after the backup that it was restored from, if its erasures need it.
@@ -61,8 +61,8 @@ struct FeatureLevelVoterShared {
     reported: Mutex<Option<ProgramVersion>>,
 }
 
-impl FeatureLevelVoter {
-    pub fn new(options: &raft::RaftOptions, raft: Raft, agents: AgentPool) -> Self {
+impl UpgradeAgreementReporter {
+    pub fn new(options: &raft::RaftOptions, raft: RaftHandle, agents: AgentConnectionPool) -> Self {
         Self(Arc::new(FeatureLevelVoterShared {
             raft,
             agents,
@@ -93,9 +93,9 @@ impl FeatureLevelVoter {
         }
     }
 
-    /// Creates or removes the hold, durably. It takes effect with the next [`FeatureLevelVoter::report_level`].
+    /// Creates or removes the hold, durably. It takes effect with the next [`UpgradeAgreementReporter::report_level`].
     pub async fn set_hold(&self, is_held: bool) -> anyhow::Result<()> {
-        let path = self.0.data_dir.join(LEVEL_HOLD_FILE);
+        let path = self.0.data_dir.join(FEATURE_LEVEL_HOLD_FILE);
         let change = async {
             let changed = if is_held {
                 File::create_new(&path).await.map(drop)
@@ -117,7 +117,7 @@ impl FeatureLevelVoter {
     }
 
     /// Returns once the group knows the level that this controller agrees to now.
-    pub async fn report_level(&self) -> Result<(), Unavailable> {
+    pub async fn report_level(&self) -> Result<(), RaftUnavailableError> {
         let raft = &self.0.raft;
         let mut reported = self.0.reported.lock().await;
         let stored = || {
@@ -153,7 +153,7 @@ impl FeatureLevelVoter {
             ..
         } = &*self.0;
         // In doubt, the level counts as held, because a rise cannot be undone.
-        let is_held = fs::try_exists(data_dir.join(LEVEL_HOLD_FILE))
+        let is_held = fs::try_exists(data_dir.join(FEATURE_LEVEL_HOLD_FILE))
             .await
             .unwrap_or(true);
         let config = raft.config().borrow().clone();

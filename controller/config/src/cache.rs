@@ -12,7 +12,7 @@ use serde::Deserialize;
 use url::Url;
 
 /// The longest time that an entry can be kept: 30 days.
-const MAX_CACHE_TTL_S: u64 = 30 * 86_400;
+const MAX_ANSWER_CACHE_TTL_S: u64 = 30 * 86_400;
 
 /// The table `[cache]`. Each project decides whether it uses the cache.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
@@ -46,8 +46,8 @@ impl Default for AnswerCacheSettings {
 impl AnswerCacheSettings {
     pub fn check(&self) -> anyhow::Result<()> {
         ensure!(
-            (1..=MAX_CACHE_TTL_S).contains(&self.max_age_s),
-            "cache.max_age_s: use 1 to {MAX_CACHE_TTL_S}"
+            (1..=MAX_ANSWER_CACHE_TTL_S).contains(&self.max_age_s),
+            "cache.max_age_s: use 1 to {MAX_ANSWER_CACHE_TTL_S}"
         );
         match &self.redis {
             Some(url) => check_redis_url(url).context("cache.redis"),

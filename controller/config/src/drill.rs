@@ -12,7 +12,7 @@ const DRILL_MARKER_CONTENT: &[u8] =
     b"izar restore --drill made this copy. Do not remove this file.\n";
 
 /// Why a copy refuses a command.
-pub const DRILL_REFUSAL_MESSAGE: &str = "this controller is a copy for a drill, so it writes no backups and changes no \
+pub const DRILL_COPY_REFUSAL_MESSAGE: &str = "this controller is a copy for a drill, so it writes no backups and changes no \
     objects; use the real site, or restore again without --drill";
 
 /// Whether a data directory belongs to a drill.

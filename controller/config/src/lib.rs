@@ -102,7 +102,7 @@ pub struct Config {
     pub log: LogSettings,
     /// How stored files are checked in the background.
     #[serde(default)]
-    pub scrub: izar_common::scrub::ScrubSettings,
+    pub scrub: izar_common::scrub::DiskScrubSettings,
     #[serde(default)]
     pub console: console::ConsoleSettings,
     #[serde(default)]

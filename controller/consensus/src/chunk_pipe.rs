@@ -8,16 +8,16 @@ use izar_common::tasks::spawn_blocking;
 use tokio::sync::mpsc;
 
 /// Chunks that wait for a slow receiver, at most a megabyte each.
-const MAX_QUEUED_CHUNKS: usize = 4;
+const CHUNK_PIPE_CAPACITY: usize = 4;
 
 /// Runs `write` on a blocking thread, and returns the receiver of the chunks that it writes. The stream is complete
 /// only if it ends with an empty chunk.
 pub fn spawn_chunk_writer(
-    write: impl FnOnce(&mut ChunkWriter) -> anyhow::Result<()> + Send + 'static,
+    write: impl FnOnce(&mut BlockingChannelWriter) -> anyhow::Result<()> + Send + 'static,
 ) -> mpsc::Receiver<io::Result<Bytes>> {
-    let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
+    let (sender, receiver) = mpsc::channel(CHUNK_PIPE_CAPACITY);
     spawn_blocking(move || {
-        let mut out = ChunkWriter(sender);
+        let mut out = BlockingChannelWriter(sender);
         let written = write(&mut out).and_then(|()| Ok(out.send(Bytes::new())?));
         if let Err(error) = written {
             log::warn!(error = format!("{error:#}"); "a backup or an export was interrupted");
@@ -31,9 +31,9 @@ pub fn spawn_chunk_writer(
 }
 
 /// A blocking `Write` into the queue of chunks.
-pub struct ChunkWriter(mpsc::Sender<io::Result<Bytes>>);
+pub struct BlockingChannelWriter(mpsc::Sender<io::Result<Bytes>>);
 
-impl ChunkWriter {
+impl BlockingChannelWriter {
     fn send(&self, chunk: Bytes) -> io::Result<()> {
         self.0
             .blocking_send(Ok(chunk))
@@ -41,7 +41,7 @@ impl ChunkWriter {
     }
 }
 
-impl Write for ChunkWriter {
+impl Write for BlockingChannelWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if !bytes.is_empty() {
             self.send(Bytes::copy_from_slice(bytes))?;
@@ -54,14 +54,14 @@ impl Write for ChunkWriter {
 }
 
 /// A blocking `Read` from the queue of chunks. It ends when the queue closes.
-pub struct ChunkReader {
+pub struct BlockingChannelReader {
     chunks: mpsc::Receiver<Bytes>,
     current_chunk: Bytes,
 }
 
-impl ChunkReader {
+impl BlockingChannelReader {
     pub fn channel() -> (mpsc::Sender<Bytes>, Self) {
-        let (sender, chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        let (sender, chunks) = mpsc::channel(CHUNK_PIPE_CAPACITY);
         (
             sender,
             Self {
@@ -72,7 +72,7 @@ impl ChunkReader {
     }
 }
 
-impl io::Read for ChunkReader {
+impl io::Read for BlockingChannelReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.current_chunk.is_empty() {
             let Some(next) = self.chunks.blocking_recv() else {

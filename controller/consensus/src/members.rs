@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use izar_common::durable;
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_state::audit::acts::AdminCall;
 use izar_state::cluster::members::{RaftMemberStage, RaftMembership};
 use izar_state::command::{AdminCallEffect, Command, CommandReply};
 use tokio::time::sleep;
 
-use crate::raft::{Raft, RaftOptions, membership};
+use crate::raft::{RaftHandle, RaftOptions, membership};
 
 /// While this file is in the data directory, the controller does not start.
 const REMOVAL_MARKER_FILE: &str = "removed";
@@ -30,7 +30,7 @@ const LEAVER_STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const LEARNER_WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Takes this controller's steps in every membership change. Cancellation-safe.
-pub async fn complete_changes(raft: Raft) {
+pub async fn complete_changes(raft: RaftHandle) {
     let mut membership_watch = raft.watch_membership();
     loop {
         let membership = membership_watch.borrow_and_update().clone();
@@ -42,7 +42,7 @@ pub async fn complete_changes(raft: Raft) {
 }
 
 /// Resolves when this controller was removed and may stop. Cancellation-safe.
-pub async fn wait_until_removed(raft: &Raft) {
+pub async fn wait_until_removed(raft: &RaftHandle) {
     let mut membership_watch = raft.watch_membership();
     loop {
         let membership = membership_watch.borrow_and_update().clone();
@@ -83,7 +83,7 @@ pub(crate) fn ensure_not_removed(options: &RaftOptions) -> anyhow::Result<()> {
 
 /// Proposes the next membership whenever that is due: promotes this learner, or removes a member that has left. Never
 /// returns.
-async fn advance_change(raft: &Raft, membership: &RaftMembership) {
+async fn advance_change(raft: &RaftHandle, membership: &RaftMembership) {
     let Some(member) = membership
         .iter()
         .find(|member| member.stage != RaftMemberStage::Voting)
@@ -123,12 +123,12 @@ async fn advance_change(raft: &Raft, membership: &RaftMembership) {
 }
 
 /// Proposes a membership, with a record in the audit trail.
-async fn propose_membership(raft: &Raft, membership: RaftMembership, event: String) {
+async fn propose_membership(raft: &RaftHandle, membership: RaftMembership, event: String) {
     let call = AdminCall {
         actor: format!("controller:{}", raft.origin().node),
         request: event,
     };
-    let effect = AdminCallEffect::Change(Box::new(Command::SetMembers(Tagged(membership))));
+    let effect = AdminCallEffect::Change(Box::new(Command::SetMembers(Extensible(membership))));
     let reply = raft.propose(Command::Administer { call, effect }).await;
     if reply != Ok(CommandReply::Done) {
         log::debug!(reply:?; "could not complete a change of controllers yet");

@@ -1,4 +1,4 @@
-//! Raft, on top of raft-rs: a handle to propose commands and to read the state, and the driver behind it.
+//! Raft, on top of raft-rs: a handle to propose commands and to read the state, and the server behind it.
 //!
 //! One command takes this path:
 //!
@@ -39,7 +39,6 @@ mod compaction;
 mod compaction_holds;
 pub mod disk_space;
 mod election_throttle;
-mod fingerprints;
 mod flusher;
 mod health;
 mod inbox;
@@ -58,6 +57,7 @@ pub mod rebuild;
 pub mod reports;
 mod rollback;
 mod start;
+mod state_digests;
 pub mod terms;
 mod transport;
 
@@ -69,10 +69,9 @@ use izar_state::command::{
 };
 use izar_state::{ReplicatedConfig, ReplicatedState};
 
-use crate::texts::{self, TextStore};
+use crate::texts::{self, SealedTextStore};
 pub use applier::set_apply_observer;
 pub use caller::on_behalf_of;
-pub use fingerprints::StateFingerprints;
 pub use health::{ApplyProgress, NotReadyReason};
 use inbox::RaftInbox;
 pub use log::LogPosition;
@@ -80,6 +79,7 @@ pub use log::{LogContents, read as read_log};
 pub use marker::{DataDirStatus, data_dir_status};
 use proposer::QueuedProposal;
 pub use rollback::DiskRollbackRecovery;
+pub use state_digests::StateDigests;
 use transport::RaftTransport;
 
 /// Raft's log in the data directory.
@@ -98,13 +98,13 @@ pub struct RaftOptions {
     pub cluster: ClusterId,
     pub site: SiteId,
     pub node: NodeId,
-    /// The members in the configuration, this node among them. [`Raft::membership`] has the current ones.
+    /// The members in the configuration, this node among them. [`RaftHandle::membership`] has the current ones.
     pub members: Vec<RaftPeer>,
     pub tick_interval: Duration,
     pub election_ticks: usize,
     pub heartbeat_ticks: usize,
     /// This member's program. It stops if the group's feature level is higher than it knows.
-    pub program: ProgramVersion,
+    pub program_version: ProgramVersion,
     /// Bytes of the log that are retained for an unreachable member.
     pub max_log_bytes: u64,
     /// How long audit records are kept at least, in milliseconds.
@@ -133,17 +133,18 @@ impl RaftOptions {
             tick_interval: Duration::from_millis(config.raft.tick_ms),
             election_ticks: config.raft.election_ticks,
             heartbeat_ticks: config.raft.heartbeat_ticks,
-            program: ProgramVersion::current(),
+            program_version: ProgramVersion::current(),
             max_log_bytes: config.raft.log_mib << 20,
             audit_retention_ms: config.audit.retention_days * 86_400_000,
             partner: config.partner.as_ref().map(|partner| partner.site.clone()),
         }
     }
 
-    /// The name of this controller's folder in a tenant's storage. With the life in it, no restore erases
-    /// texts that are newer than its backup.
+    /// The name of this controller's folder in a tenant's storage. It contains the life number, so a restored
+    /// controller gets a new folder, and does not erase the texts that were stored after its backup.
     ///
-    /// A drill gets an absolute path in its data directory, which replaces any storage that it is joined to.
+    /// A copy for a restore drill (`izar restore --drill`) must not touch the tenants' real storage. It gets an
+    /// absolute path in its data directory, which `Path::join` puts in place of the storage's path.
     pub fn storage_folder(&self, state: &ReplicatedState) -> String {
         if izar_config::drill::is_marked(&self.data_dir) {
             let drill_storage = std::path::absolute(self.data_dir.join("storage"));
@@ -152,8 +153,8 @@ impl RaftOptions {
                 .display()
                 .to_string();
         }
-        let life = state.incarnation();
-        format!("{}-{}-{}.{life}", self.cluster, self.site, self.node)
+        let life_number = state.life_number();
+        format!("{}-{}-{}.{life_number}", self.cluster, self.site, self.node)
     }
 
     /// Opens this member's text store. `state` says which texts exist.
@@ -161,12 +162,12 @@ impl RaftOptions {
         &self,
         state: &ReplicatedState,
         incarnation: Option<u64>,
-    ) -> anyhow::Result<texts::TextWriter> {
+    ) -> anyhow::Result<texts::SealedTextStoreWriter> {
         let texts_dir = self.data_dir.join(TEXT_STORE_DIR);
         let config = state.config_snapshot();
         let folder_name = self.storage_folder(state);
         let referenced_texts = state.texts().map(|(tenant, id)| (tenant.clone(), id));
-        texts::TextWriter::open(
+        texts::SealedTextStoreWriter::open(
             texts_dir,
             folder_name,
             incarnation,
@@ -199,38 +200,38 @@ pub struct LeadershipStatus {
 /// A proposal or a read index got no quorum in time. The caller may try again; a proposal may still take effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
-pub struct Unavailable {
+pub struct RaftUnavailableError {
     pub reason: String,
 }
 
 /// A handle to the replicated state. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Raft {
+pub struct RaftHandle {
     proposals: mpsc::Sender<QueuedProposal>,
     read_requests: mpsc::Sender<oneshot::Sender<()>>,
     config: watch::Receiver<Arc<ReplicatedConfig>>,
     leadership: watch::Receiver<LeadershipStatus>,
-    state: izar_state::SharedState,
+    state: izar_state::SharedReplicatedState,
     applied_index: watch::Receiver<u64>,
-    texts: TextStore,
+    text_store: SealedTextStore,
     audit_tail: Arc<audit_tail::AuditTail>,
-    durable: DurableState,
-    fingerprints: watch::Receiver<StateFingerprints>,
+    durable: FlushedStateReader,
+    state_digests: watch::Receiver<StateDigests>,
     needs_snapshot: watch::Receiver<bool>,
     origin: ControllerIncarnation,
     clock: Arc<HybridClock>,
     transport: Arc<transport::RaftTransport>,
-    in_flight: Arc<proposer::InFlightBatches>,
-    health: Arc<health::HealthFlags>,
+    in_flight: Arc<proposer::InFlightProposalBatches>,
+    health: Arc<health::RaftReadinessFlags>,
     rollback_recovery: Arc<DiskRollbackRecovery>,
-    reports: Arc<reports::PeerReportExchange>,
+    peer_reports: Arc<reports::PeerReportExchange>,
     disk_space: Arc<disk_space::DiskSpaceTracker>,
     inbox: Arc<RaftInbox>,
 }
 
 /// Read access to the flushed state, for snapshots and backups.
 #[derive(Debug, Clone)]
-struct DurableState {
+struct FlushedStateReader {
     reader: StoreReader,
     term_reader: log::LogTermReader,
     /// The applied index of the state on disk.
@@ -238,10 +239,10 @@ struct DurableState {
 }
 
 /// How long a reader waits for the state on disk, which is normally a tenth of a second behind the state in memory.
-const FLUSH_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+const STATE_FLUSH_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long an election takes at most when a follower campaigns at once, as after a leadership transfer. A leader that
-/// has lost its followers gives up after this time.
+/// How long `transfer_leadership` waits for a new leader to become known. An election takes at most this long when a
+/// follower campaigns at once, as after a leadership transfer.
 const TRANSFER_ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long callers wait for a leader while a majority is connected. With split votes or slow disks, an
 /// election takes several rounds.
@@ -258,24 +259,24 @@ const QUORUM_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this time, the leadership transfer is tried again, possibly to another follower. It is far longer than an
 /// election takes when the transferee campaigns at once.
-const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const LEADERSHIP_TRANSFER_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Raft {
+impl RaftHandle {
     /// Opens the data directory and joins the group. Must be called within a tokio runtime.
     pub fn start(
         options: RaftOptions,
         endpoint: Arc<QuicEndpoint>,
         clock: Arc<HybridClock>,
-    ) -> anyhow::Result<(Self, RaftDriver)> {
+    ) -> anyhow::Result<(Self, RaftServer)> {
         let data_dir = start::open(&options)?;
         Ok(start::run(&options, data_dir, &endpoint, clock))
     }
 
     /// Proposes a command; returns its reply once this node has applied it.
     ///
-    /// `Unavailable` does not mean that nothing happened: a leader may have received the command and may still commit
+    /// `RaftUnavailableError` does not mean that nothing happened: a leader may have received the command and may still commit
     /// it, once. The same is true if this future is dropped.
-    pub async fn propose(&self, command: Command) -> Result<CommandReply, Unavailable> {
+    pub async fn propose(&self, command: Command) -> Result<CommandReply, RaftUnavailableError> {
         if command.estimated_bytes() > proposer::MAX_COMMAND_BYTES {
             let limit = proposer::MAX_COMMAND_BYTES as u64;
             return Ok(CommandReply::Rejected(CommandRejection::Full {
@@ -287,10 +288,10 @@ impl Raft {
         if needed > FEATURE_LEVEL_1 {
             // This node's own state is enough: the feature level never falls, so every member that applies the command
             // has reached it before.
-            let level = if command.is_local() {
+            let level = if command.is_site_local() {
                 self.state.read(ReplicatedState::level)
             } else {
-                self.state.read(ReplicatedState::usable_level)
+                self.state.read(ReplicatedState::shared_feature_level)
             };
             if needed > level {
                 return Ok(CommandReply::Rejected(CommandRejection::Level {
@@ -307,33 +308,33 @@ impl Raft {
     }
 
     /// Proposes `Expire` with a timestamp that the caller has checked, so that a clock jump cannot come between.
-    pub async fn propose_expire(&self, at: Hlc) -> Result<CommandReply, Unavailable> {
+    pub async fn propose_expire(&self, at: Hlc) -> Result<CommandReply, RaftUnavailableError> {
         proposer::propose(&self.proposals, Command::Expire, Some(at)).await
     }
 
     /// Makes the next read linearizable: returns once this node has applied everything that was committed when this was
     /// called.
-    pub async fn read_index(&self) -> Result<(), Unavailable> {
+    pub async fn read_index(&self) -> Result<(), RaftUnavailableError> {
         read_index::wait_until_applied(&self.read_requests).await
     }
 
     /// Does a read index, and waits until this node has flushed the state up to it. Returns a reader of the state on
     /// disk.
-    pub async fn wait_for_flush(&self) -> Result<StoreReader, Unavailable> {
+    pub async fn wait_for_flush(&self) -> Result<StoreReader, RaftUnavailableError> {
         self.read_index().await?;
         let applied_index = self.state.applied();
         let mut flushed_index = self.durable.flushed_index.clone();
         let caught_up = tokio::time::timeout(
-            FLUSH_WAIT_TIMEOUT,
+            STATE_FLUSH_WAIT_TIMEOUT,
             flushed_index.wait_for(|flushed_index| *flushed_index >= applied_index),
         )
         .await;
         match caught_up {
             Ok(Ok(_)) => Ok(self.durable.reader.clone()),
-            Ok(Err(_)) => Err(Unavailable {
+            Ok(Err(_)) => Err(RaftUnavailableError {
                 reason: "this controller is stopping".into(),
             }),
-            Err(_) => Err(Unavailable {
+            Err(_) => Err(RaftUnavailableError {
                 reason: "this controller's disk is far behind".into(),
             }),
         }
@@ -392,7 +393,7 @@ impl Raft {
             while leadership.borrow_and_update().is_leader && !candidates.is_empty() {
                 self.inbox.request_leadership_transfer(candidates.clone());
                 let _ = tokio::time::timeout(
-                    TRANSFER_RETRY_INTERVAL,
+                    LEADERSHIP_TRANSFER_RETRY_INTERVAL,
                     leadership.wait_for(|status| !status.is_leader),
                 )
                 .await;
@@ -449,7 +450,7 @@ impl Raft {
         self.leadership.clone()
     }
     /// The state machine, for readers.
-    pub fn state(&self) -> &izar_state::SharedState {
+    pub fn state(&self) -> &izar_state::SharedReplicatedState {
         &self.state
     }
     /// Watches the applied index.
@@ -458,13 +459,13 @@ impl Raft {
     }
 
     /// The digests that other members compare their state with.
-    pub fn fingerprints(&self) -> StateFingerprints {
-        self.fingerprints.borrow().clone()
+    pub fn state_digests(&self) -> StateDigests {
+        self.state_digests.borrow().clone()
     }
 
     /// The store of the texts that the state references.
-    pub fn texts(&self) -> &TextStore {
-        &self.texts
+    pub fn text_store(&self) -> &SealedTextStore {
+        &self.text_store
     }
 
     /// The newest audit records, for the other site.
@@ -528,7 +529,7 @@ impl Raft {
         let is_alone = |own_membership: Arc<RaftMembership>| {
             own_membership.version == 0
                 && own_membership.members.len() == 1
-                && own_membership.life == membership.life
+                && own_membership.life_number == membership.life_number
         };
         if membership.version > 0 && self.complete_membership().is_some_and(is_alone) {
             return ::log::error!(
@@ -565,7 +566,7 @@ impl Raft {
 }
 
 /// Marks the data directory as this node's. Refuses a directory of another cluster, site or node,
-/// or of a newer version, and leaves it untouched. `Raft::start` does the same; call this to write
+/// or of a newer version, and leaves it untouched. `RaftHandle::start` does the same; call this to write
 /// into the directory before.
 pub fn claim_data_dir(options: &RaftOptions) -> anyhow::Result<()> {
     marker::claim(options)
@@ -579,12 +580,13 @@ fn abort_process(operation: &str, error: &anyhow::Error) -> ! {
     std::process::abort()
 }
 
-/// The driver behind the handle. The code that accepts connections passes it the Raft streams.
+/// Reads the Raft streams that the code accepting connections passes to it, and owns the threads behind the handle. The
+/// `Ready` loop is in `raft_loop`.
 #[derive(Debug)]
-pub struct RaftDriver {
+pub struct RaftServer {
     own_id: u64,
-    /// The site life that this member's terms belong to.
-    life: u64,
+    /// The number of the site's life that this member's terms belong to.
+    life_number: u64,
     inbox: Arc<RaftInbox>,
     transport: Arc<RaftTransport>,
     tasks: TaskTracker,
@@ -592,7 +594,7 @@ pub struct RaftDriver {
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-impl RaftDriver {
+impl RaftServer {
     /// Reads a peer's Raft stream until it ends or this node stops. Do not call it for other
     /// streams.
     ///
@@ -646,19 +648,20 @@ impl RaftDriver {
     ) -> anyhow::Result<()> {
         let mut has_warned = false;
         while let Some(RaftMessageBatch(mut messages)) = stream.next().await? {
-            if let Some(other_life) = message::drop_other_life_messages(&mut messages, self.life)
+            if let Some(other_life_number) =
+                message::drop_other_life_messages(&mut messages, self.life_number)
                 && !std::mem::replace(&mut has_warned, true)
             {
-                let life = self.life.max(1);
-                let peer_life = other_life.max(1);
-                ::log::error!(message_id = events::OTHER_LIFE, peer:%, life, its = peer_life; "ignoring a peer from another life of this cluster");
+                let life_number = self.life_number.max(1);
+                let peer_life_number = other_life_number.max(1);
+                ::log::error!(message_id = events::OTHER_LIFE, peer:%, life = life_number, its = peer_life_number; "ignoring a peer from another life of this cluster");
             }
             let checked = messages
                 .into_iter()
                 .map(|message| message::from_wire(message, peer_id, self.own_id));
             let messages = checked.collect::<Result<Vec<_>, _>>()?;
             match stream_kind {
-                StreamKind::RaftUrgent => self.inbox.push_urgent(messages),
+                StreamKind::RaftUrgent => self.inbox.push_control(messages),
                 _ => self.inbox.push_appends(messages).await,
             }
         }
@@ -697,7 +700,7 @@ impl RaftDriver {
         Ok(())
     }
 
-    /// Stops the driver: waiting callers get `Unavailable`, log and state are flushed, and the threads end.
+    /// Stops Raft: waiting callers get `RaftUnavailableError`, log and state are flushed, and the threads end.
     pub async fn shutdown(&self) {
         self.shutdown_token.cancel();
         self.tasks.close();

@@ -50,9 +50,9 @@ use izar_common::wire::peer::{RejoinRequest, RejoinResponse};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use crate::chunk_pipe::ChunkReader;
+use crate::chunk_pipe::BlockingChannelReader;
 use crate::members::{self, gossip::MemberDiscovery};
-use crate::raft::terms::life_of_term;
+use crate::raft::terms::life_number_of_term;
 use crate::raft::{self, DataDirStatus, LogPosition, RaftPeer, rebuild};
 pub use codec::{RaftSnapshot, SnapshotCodec};
 use decide::{
@@ -82,7 +82,7 @@ const SNAPSHOT_OPEN_TIMEOUT: Duration = Duration::from_secs(90);
 /// How often a member that receives a snapshot renews the others' compaction holds.
 const COMPACTION_HOLD_RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// The same while it opens its files. An ordinary start is over before the first renewal.
-const STARTUP_HOLD_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
+const STARTUP_COMPACTION_HOLD_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Installs a snapshot if this member needs one before it starts. Waits as long as necessary.
 pub async fn install_snapshot_if_needed(
@@ -127,9 +127,9 @@ pub fn hold_peer_compaction(
     let mut renewals = JoinSet::new();
     for member in peers {
         let endpoint = endpoint.clone();
-        renewals.spawn(tasks::job("log-hold", async move {
+        renewals.spawn(tasks::reporting_panic("log-hold", async move {
             loop {
-                sleep(STARTUP_HOLD_RENEWAL_INTERVAL).await;
+                sleep(STARTUP_COMPACTION_HOLD_RENEWAL_INTERVAL).await;
                 query_status(&endpoint, &member).await;
             }
         }));
@@ -188,8 +188,8 @@ async fn catch_up_from_snapshot(
                     break;
                 }
                 Err(failure) => {
-                    if let SnapshotFetchFailure::Refused(failure) = &failure {
-                        reason = format!("{} did not give its state: {failure}", member.node);
+                    if let SnapshotFetchFailure::Refused(refusal) = &failure {
+                        reason = format!("{} did not give its state: {refusal}", member.node);
                     }
                     failures.push(failure);
                 }
@@ -236,7 +236,7 @@ async fn stage_snapshot_from(
         other => return refused(format!("it answers {other:?}")),
     };
     let vote_state = rebuild::read_vote_state(options)?;
-    if vote_state.term > 0 && life_of_term(term) != life_of_term(vote_state.term) {
+    if vote_state.term > 0 && life_number_of_term(term) != life_number_of_term(vote_state.term) {
         return refused("it belongs to another life of this cluster".into());
     }
     if !rebuild::lacks_entry(
@@ -269,7 +269,7 @@ pub(crate) async fn read_peer_snapshot(
     endpoint: &QuicEndpoint,
     from: &RaftPeer,
     min_index: u64,
-    read: impl FnOnce(ChunkReader) -> anyhow::Result<u64> + Send + 'static,
+    read: impl FnOnce(BlockingChannelReader) -> anyhow::Result<u64> + Send + 'static,
 ) -> anyhow::Result<u64> {
     let opened = request_snapshot(endpoint, from, RejoinRequest::State).await;
     let (_connection, rx, response) = opened.map_err(anyhow::Error::msg)?;
@@ -483,7 +483,7 @@ async fn receive_and_renew_holds(
     endpoint: &QuicEndpoint,
     rx: StreamReceiver,
     from: &NodeId,
-    install: impl FnOnce(ChunkReader) -> anyhow::Result<u64> + Send + 'static,
+    install: impl FnOnce(BlockingChannelReader) -> anyhow::Result<u64> + Send + 'static,
 ) -> anyhow::Result<Result<u64, String>> {
     let mut receiving = std::pin::pin!(receive_snapshot(rx, from, install));
     loop {
@@ -512,7 +512,7 @@ async fn serve_status_before_start(endpoint: &QuicEndpoint, term: u64) -> Infall
             pending().await
         };
         if connection.peer().role == NodeRole::Controller {
-            connections.spawn(tasks::job("rejoin-answer", async move {
+            connections.spawn(tasks::reporting_panic("rejoin-answer", async move {
                 while let Ok((stream_kind, mut tx, _rx)) = connection.accept_bi().await {
                     if stream_kind == StreamKind::Rejoin {
                         let status = RejoinResponse::Standing {

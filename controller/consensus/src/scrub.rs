@@ -8,12 +8,12 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use izar_admin_types::storage::DamageReport;
 use izar_common::blob;
-use izar_common::scrub::{ScrubReport, ScrubSettings};
+use izar_common::scrub::{DiskScrubSettings, ScrubReport};
 use izar_common::tasks::spawn_blocking;
 use izar_disk::{AuditSegment, StoreReader};
 use izar_state::audit;
 
-use crate::raft::Raft;
+use crate::raft::RaftHandle;
 use crate::{text_repair, texts};
 
 /// Texts that are read between two pauses.
@@ -22,7 +22,7 @@ const SCRUB_BATCH_TEXTS: usize = 64;
 const SCRUB_BATCH_ROWS: usize = 2000;
 
 /// Scrubs everything but the model files once, and returns the errors. Cancellation-safe.
-pub async fn run_pass(raft: Raft, settings: ScrubSettings) -> Vec<String> {
+pub async fn run_pass(raft: RaftHandle, settings: DiskScrubSettings) -> Vec<String> {
     let mut errors = settings.run_pass(raft.disk_reader().sealed_store()).await;
     let results = [
         scrub_texts(&raft, settings).await,
@@ -40,13 +40,13 @@ pub async fn run_pass(raft: Raft, settings: ScrubSettings) -> Vec<String> {
 
 /// Collects the damage that the scrub and all other reads have found.
 pub async fn collect_damage(
-    raft: Raft,
+    raft: RaftHandle,
     data_dir: PathBuf,
     models: blob::BlobStore,
 ) -> anyhow::Result<DamageReport> {
     let collect = move || {
         let reader = raft.disk_reader();
-        let mut files = raft.texts().damaged_files();
+        let mut files = raft.text_store().damaged_files();
         for dir in [
             data_dir.as_path(),
             models.dir(),
@@ -69,14 +69,14 @@ pub async fn collect_damage(
 }
 
 /// Reads every text. Returns the last error that the text repair does not deal with.
-async fn scrub_texts(raft: &Raft, settings: ScrubSettings) -> anyhow::Result<()> {
+async fn scrub_texts(raft: &RaftHandle, settings: DiskScrubSettings) -> anyhow::Result<()> {
     let mut after = None;
     let mut result = Ok(());
     loop {
-        let texts = raft.texts().clone();
+        let text_store = raft.text_store().clone();
         let read = move || {
-            let ids = texts.list_ids(after, SCRUB_BATCH_TEXTS)?;
-            let size = |id: &_| anyhow::Ok(texts.read(*id)?.map_or(0, |sealed| sealed.len()));
+            let ids = text_store.list_ids(after, SCRUB_BATCH_TEXTS)?;
+            let size = |id: &_| anyhow::Ok(text_store.read(*id)?.map_or(0, |sealed| sealed.len()));
             anyhow::Ok((
                 ids.last().copied(),
                 ids.iter().map(size).collect::<Vec<_>>(),
@@ -99,7 +99,7 @@ async fn scrub_texts(raft: &Raft, settings: ScrubSettings) -> anyhow::Result<()>
 }
 
 /// Checks the rows, most of which no start reads.
-async fn scrub_rows(raft: &Raft, settings: ScrubSettings) -> anyhow::Result<()> {
+async fn scrub_rows(raft: &RaftHandle, settings: DiskScrubSettings) -> anyhow::Result<()> {
     let mut after = Vec::new();
     loop {
         let reader = raft.disk_reader();

@@ -15,20 +15,20 @@ use izar_common::tasks;
 use izar_state::base::text::SealedTextId;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::chunk_pipe::ChunkReader;
-use crate::raft::{Raft, RaftPeer};
+use crate::chunk_pipe::BlockingChannelReader;
+use crate::raft::{RaftHandle, RaftPeer};
 use crate::rejoin::{self, SnapshotCodec};
-use crate::texts::TextStore;
+use crate::texts::SealedTextStore;
 
 /// The backoff between two repair rounds. It doubles while texts stay missing.
-const MIN_REPAIR_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_REPAIR_BACKOFF: Duration = Duration::from_secs(60);
+const MIN_TEXT_REPAIR_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_TEXT_REPAIR_BACKOFF: Duration = Duration::from_secs(60);
 /// When a member is asked again for texts that it did not have.
 const TEXT_REFETCH_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 /// How long the state flushers, here and on other members, normally need to catch up.
 const FLUSHER_CATCH_UP_DELAY: Duration = Duration::from_millis(250);
 /// The text writer gets repaired texts in batches of this size.
-const REPAIR_BATCH_BYTES: usize = 16 << 20;
+const TEXT_REPAIR_BATCH_BYTES: usize = 16 << 20;
 /// Missing texts that one round asks for. Their ids take about 100 bytes each.
 const MAX_TEXTS_PER_REPAIR: u64 = 250_000;
 
@@ -38,16 +38,16 @@ type MissingTexts = BTreeMap<SealedTextId, TenantId>;
 /// The task that fetches missing texts from other members.
 #[derive(Clone)]
 pub struct TextRepairer {
-    pub raft: Raft,
+    pub raft: RaftHandle,
     pub endpoint: Arc<QuicEndpoint>,
     pub master_key: Arc<MasterKey>,
     pub codec: SnapshotCodec,
 }
 
 /// The last fetch from each member, by Raft id.
-type TextFetchHistory = BTreeMap<u64, TextFetch>;
+type LastTextFetchByMember = BTreeMap<u64, FinishedTextFetch>;
 
-struct TextFetch {
+struct FinishedTextFetch {
     requested: MissingTexts,
     finished_at: Instant,
 }
@@ -58,7 +58,7 @@ struct RepairRoundOutcome {
     all_responded: bool,
 }
 
-impl TextFetch {
+impl FinishedTextFetch {
     /// Whether it asked for all of `texts`.
     fn covers(&self, texts: &MissingTexts) -> bool {
         texts.keys().all(|id| self.requested.contains_key(id))
@@ -66,25 +66,25 @@ impl TextFetch {
 }
 
 /// How many texts each tenant lacks on this controller, unless they may be in unusable storage.
-pub(crate) fn missing_text_counts(raft: &Raft) -> BTreeMap<TenantId, u64> {
+pub(crate) fn missing_text_counts(raft: &RaftHandle) -> BTreeMap<TenantId, u64> {
     let config = raft.config().borrow().clone();
     let has_storage = |tenant: &TenantId| {
         let tenant = config.tenants.get(tenant);
         tenant.is_some_and(|tenant| tenant.storage.is_some())
     };
-    let mut counts = raft.texts().missing_counts();
-    counts.retain(|tenant, _| !(raft.texts().is_impaired() && has_storage(tenant)));
+    let mut counts = raft.text_store().missing_counts();
+    counts.retain(|tenant, _| !(raft.text_store().is_impaired() && has_storage(tenant)));
     counts
 }
 
 /// The first `MAX_TEXTS_PER_REPAIR` of the texts that `missing_text_counts` counts.
-async fn list_missing_texts(raft: &Raft) -> MissingTexts {
+async fn list_missing_texts(raft: &RaftHandle) -> MissingTexts {
     let raft = raft.clone();
     let search = move || {
         let counts = missing_text_counts(&raft);
         let limit = counts.values().sum::<u64>().min(MAX_TEXTS_PER_REPAIR);
         let found = raft
-            .texts()
+            .text_store()
             .list_missing(&counts.into_keys().collect(), limit as usize);
         found.unwrap_or_else(|error| {
             log::error!(error:%; "cannot read the index of texts; restart the controller");
@@ -97,13 +97,13 @@ async fn list_missing_texts(raft: &Raft) -> MissingTexts {
 impl TextRepairer {
     /// Repairs after the start, and whenever a read finds a text missing. Cancellation-safe.
     pub async fn run(self) {
-        let mut fetch_history = TextFetchHistory::new();
-        let mut backoff = MIN_REPAIR_BACKOFF;
+        let mut fetch_history = LastTextFetchByMember::new();
+        let mut backoff = MIN_TEXT_REPAIR_BACKOFF;
         let mut reported_count = 0;
         loop {
             // After a crash, the state references erased texts until the log has been replayed.
             while self.raft.wait_for_flush().await.is_err() {
-                sleep(MIN_REPAIR_BACKOFF).await;
+                sleep(MIN_TEXT_REPAIR_BACKOFF).await;
             }
             let RepairRoundOutcome {
                 still_missing,
@@ -112,9 +112,9 @@ impl TextRepairer {
             if still_missing.is_empty() {
                 fetch_history.clear();
                 reported_count = 0;
-                backoff = MIN_REPAIR_BACKOFF;
+                backoff = MIN_TEXT_REPAIR_BACKOFF;
             } else if still_missing.len() > reported_count
-                && (all_responded || backoff == MAX_REPAIR_BACKOFF)
+                && (all_responded || backoff == MAX_TEXT_REPAIR_BACKOFF)
             {
                 reported_count = still_missing.len();
                 let tenants: BTreeSet<_> = still_missing.values().map(TenantId::as_str).collect();
@@ -122,12 +122,12 @@ impl TextRepairer {
             }
 
             sleep(backoff).await;
-            let text_missing = self.raft.texts().repair_signal.notified();
+            let text_missing = self.raft.text_store().repair_signal.notified();
             if still_missing.is_empty() {
                 text_missing.await;
                 continue;
             }
-            backoff = (2 * backoff).min(MAX_REPAIR_BACKOFF);
+            backoff = (2 * backoff).min(MAX_TEXT_REPAIR_BACKOFF);
             if all_responded {
                 let _ = timeout(TEXT_REFETCH_INTERVAL, text_missing).await;
             }
@@ -135,7 +135,7 @@ impl TextRepairer {
     }
 
     /// Fetches from one member after the other.
-    async fn repair_round(&self, fetch_history: &mut TextFetchHistory) -> RepairRoundOutcome {
+    async fn repair_round(&self, fetch_history: &mut LastTextFetchByMember) -> RepairRoundOutcome {
         let mut still_missing = list_missing_texts(&self.raft).await;
         let mut all_responded = true;
         for member in &self.raft.peers() {
@@ -148,7 +148,7 @@ impl TextRepairer {
             match self.fetch_from(member, still_missing.clone()).await {
                 Ok(fetched_count) => {
                     log::info!(from:% = member.node, texts = fetched_count, missing = still_missing.len(); "fetched missing texts");
-                    let fetch = TextFetch {
+                    let fetch = FinishedTextFetch {
                         requested: still_missing,
                         finished_at: Instant::now(),
                     };
@@ -180,7 +180,7 @@ impl TextRepairer {
         let applied_index = self.raft.state().applied();
         sleep(FLUSHER_CATCH_UP_DELAY).await;
 
-        let text_store = self.raft.texts().clone();
+        let text_store = self.raft.text_store().clone();
         let key = self.master_key.clone();
         let codec = self.codec;
         rejoin::read_peer_snapshot(
@@ -197,11 +197,11 @@ impl TextRepairer {
 
 /// Stores the missing texts of a snapshot in batches, and counts them. Blocks.
 fn store_missing_texts(
-    snapshot_stream: ChunkReader,
+    snapshot_stream: BlockingChannelReader,
     key: &MasterKey,
     codec: SnapshotCodec,
     missing_texts: &MissingTexts,
-    text_store: &TextStore,
+    text_store: &SealedTextStore,
 ) -> anyhow::Result<u64> {
     let mut batch = Vec::new();
     let mut bytes = 0;
@@ -212,7 +212,7 @@ fn store_missing_texts(
             bytes += text.sealed.len();
             batch.push(text);
         }
-        if bytes >= REPAIR_BATCH_BYTES {
+        if bytes >= TEXT_REPAIR_BATCH_BYTES {
             text_store.replace(std::mem::take(&mut batch))?;
             bytes = 0;
         }

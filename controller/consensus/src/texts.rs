@@ -31,15 +31,15 @@ use tokio::sync::Notify;
 pub use folders::check_storage;
 pub(crate) use index::TEXT_INDEX_FILE as INDEX_FILE;
 use index::{TextIndex, TextLocation, TextSegmentId};
-pub use pin::PinnedTexts;
-pub use writer::TextWriter;
+pub use pin::PinnedTextReader;
+pub use writer::SealedTextStoreWriter;
 
 /// Entries of the index that are read under one lock.
 const TEXT_INDEX_PAGE_ENTRIES: usize = 4096;
 
 /// A handle that reads texts. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct TextStore {
+pub struct SealedTextStore {
     /// Texts that are applied but not yet on disk. The flusher's queue limits them.
     staged: Arc<Mutex<HashMap<SealedTextId, Bytes>>>,
     index: Arc<RwLock<TextIndex>>,
@@ -49,14 +49,14 @@ pub struct TextStore {
     is_storage_impaired: Arc<AtomicBool>,
     texts_dir: Arc<PathBuf>,
     pins: Arc<Mutex<Vec<Weak<Mutex<pin::ErasedTextCopies>>>>>,
-    damage: Arc<Mutex<TextDamageState>>,
+    damage: Arc<Mutex<TextSegmentDamageState>>,
     /// Wakes `text_repair` when a text may be missing.
     pub(crate) repair_signal: Arc<Notify>,
 }
 
 /// What readers and the writer report to each other about damaged segments.
 #[derive(Debug, Default)]
-struct TextDamageState {
+struct TextSegmentDamageState {
     /// Segments in which a read has failed, until the writer takes them.
     suspect_segments: BTreeSet<TextSegmentId>,
     /// Files whose unreadable bytes are being kept.
@@ -82,10 +82,10 @@ pub fn is_corruption(error: &std::io::Error) -> bool {
     )
 }
 
-impl TextStore {
+impl SealedTextStore {
     fn new(home: PathBuf, index: TextIndex) -> (Self, Receiver<TextReplacement>) {
         let (replacements, receiver) = sync_channel(1);
-        let texts = Self {
+        let text_store = Self {
             staged: Arc::default(),
             index: Arc::new(RwLock::new(index)),
             segment_paths: Arc::default(),
@@ -96,7 +96,7 @@ impl TextStore {
             damage: Arc::default(),
             repair_signal: Arc::default(),
         };
-        (texts, receiver)
+        (text_store, receiver)
     }
 
     /// Reads a text; `None` if this controller does not have it. Blocks on the disk.
@@ -215,7 +215,7 @@ impl TextStore {
         self.damage().damaged_files.clone()
     }
 
-    /// Makes new texts readable until the [`TextWriter`] has stored them.
+    /// Makes new texts readable until the [`SealedTextStoreWriter`] has stored them.
     pub fn stage(&self, changes: &[SealedTextChange]) {
         for change in changes {
             if let SealedTextChange::Put(text) = change {
@@ -263,7 +263,7 @@ impl TextStore {
             .expect("no panic while the paths are held")
     }
 
-    fn damage(&self) -> MutexGuard<'_, TextDamageState> {
+    fn damage(&self) -> MutexGuard<'_, TextSegmentDamageState> {
         self.damage
             .lock()
             .expect("no panic while the damage is held")

@@ -17,7 +17,8 @@ use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use izar_common::wire;
 use izar_tables::{
-    CommitReader, KeyRange, ScanDirection, TableEntry, TableEntryIter, TableKey, is_index_key,
+    DatabaseSnapshotReader, EncodedTableKey, KeyRange, ScanDirection, TableEntry, TableEntryIter,
+    is_index_key,
 };
 use redb::{
     AccessGuard, Cursor, Database, ReadOnlyTable, ReadTransaction, ReadableTable, TableDefinition,
@@ -29,7 +30,7 @@ pub const SECONDARY_INDEX_TABLE: TableDefinition<'_, &[u8], &[u8]> =
     TableDefinition::new("derived");
 
 /// Key gaps that are cached: a few for each busy project.
-const MAX_CACHED_KEY_GAPS: usize = 4096;
+const MAX_CACHED_EMPTY_KEY_RANGES: usize = 4096;
 
 type RawBytes = &'static [u8];
 
@@ -43,12 +44,12 @@ pub struct StateDatabase {
     /// Why the state could not read something that it needed.
     pub read_failure: OnceLock<String>,
     /// The commits that are being read, oldest first.
-    pub open_commits: Mutex<Vec<OpenCommit>>,
+    pub open_commits: Mutex<Vec<OpenReadTransaction>>,
 }
 
 /// A commit that is being read, for as long as its reader lives.
 #[derive(Debug)]
-pub struct OpenCommit {
+pub struct OpenReadTransaction {
     opened_at: Instant,
     reader: Weak<VerifyingCommitReader>,
 }
@@ -99,7 +100,7 @@ impl StateDatabase {
         self.open_commits().first().map(|commit| commit.opened_at)
     }
 
-    fn open_commits(&self) -> MutexGuard<'_, Vec<OpenCommit>> {
+    fn open_commits(&self) -> MutexGuard<'_, Vec<OpenReadTransaction>> {
         let mut open_commits = self.open_commits.lock().expect("no panic while it is held");
         open_commits.retain(|commit| commit.reader.strong_count() > 0);
         open_commits
@@ -114,7 +115,7 @@ impl VerifyingCommitReader {
             key_gaps: Mutex::default(),
             state_db,
         });
-        let open_commit = OpenCommit {
+        let open_commit = OpenReadTransaction {
             opened_at: Instant::now(),
             reader: Arc::downgrade(&commit),
         };
@@ -122,7 +123,7 @@ impl VerifyingCommitReader {
         Ok(commit)
     }
 
-    pub fn get(&self, key: &TableKey) -> Result<Option<Bytes>> {
+    pub fn get(&self, key: &EncodedTableKey) -> Result<Option<Bytes>> {
         let range = KeyRange {
             start: key.0.clone(),
             end: [&key.0[..], &[0]].concat(),
@@ -174,7 +175,7 @@ impl VerifyingCommitReader {
 
     fn cache_gap(&self, low: Bytes, high: Bytes) {
         let mut gaps = self.key_gaps();
-        if gaps.len() >= MAX_CACHED_KEY_GAPS {
+        if gaps.len() >= MAX_CACHED_EMPTY_KEY_RANGES {
             gaps.clear();
         }
         gaps.insert(low, high);
@@ -204,8 +205,8 @@ impl VerifyingCommitReader {
     }
 }
 
-impl CommitReader for VerifyingCommitReader {
-    fn value(&self, key: &TableKey) -> Option<Bytes> {
+impl DatabaseSnapshotReader for VerifyingCommitReader {
+    fn value(&self, key: &EncodedTableKey) -> Option<Bytes> {
         self.unwrap_or_poison(self.get(key))
     }
 

@@ -44,8 +44,8 @@ pub use import::{
 };
 pub use izar_state::StateWriteBatch;
 pub use reader::{AuditTrailSnapshot, StoreReader};
-pub use snapshot::{ReferencedText, RowSnapshot};
-pub use trail::{AuditSegment, MAX_AUDIT_SEGMENT_BYTES, SealedAuditSegment, seal_segment};
+pub use snapshot::{DatabaseReadSnapshot, RowTextReference};
+pub use trail::{AuditSegment, MAX_ACCEPTED_AUDIT_SEGMENT_BYTES, SealedAuditSegment, seal_segment};
 
 const STORE_META_TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 /// Sealed audit segments by their numbers.
@@ -140,7 +140,8 @@ impl StateStore {
                 read_failure: Default::default(),
                 open_commits: Default::default(),
             });
-            let mut state = RowSnapshot::latest(&state_db)?.load_state_for(site.clone())?;
+            let mut state =
+                DatabaseReadSnapshot::latest(&state_db)?.load_state_for(site.clone())?;
             let row_digest = reindex::index_remaining_rows(&state_db, &mut state, stamp)?;
             Ok((state_db, header, state, row_digest))
         };
@@ -191,8 +192,8 @@ impl StateStore {
     }
 
     /// The rows of the newest commit.
-    pub fn row_snapshot(&self) -> anyhow::Result<RowSnapshot> {
-        RowSnapshot::latest(&self.state_db)
+    pub fn row_snapshot(&self) -> anyhow::Result<DatabaseReadSnapshot> {
+        DatabaseReadSnapshot::latest(&self.state_db)
     }
 
     /// How many times less often than a small store this one should flush. Commits cost more in a large

@@ -14,7 +14,7 @@ use redb::{ReadableDatabase, ReadableTable};
 use super::commit::StateDatabase;
 use super::trail::{read_first_location, segment_path};
 use super::{
-    AuditSegment, AuditTrailPin, AuditTrailPinCounter, ROWS_TABLE, RowSnapshot,
+    AuditSegment, AuditTrailPin, AuditTrailPinCounter, DatabaseReadSnapshot, ROWS_TABLE,
     SEALED_SEGMENTS_TABLE, STORE_HEADER_KEY, STORE_META_TABLE, SealedAuditSegment, StoreHeader,
 };
 
@@ -103,12 +103,14 @@ impl StoreReader {
     }
 
     /// The rows of the newest commit.
-    pub fn row_snapshot(&self) -> anyhow::Result<RowSnapshot> {
-        RowSnapshot::latest(&self.state_db)
+    pub fn row_snapshot(&self) -> anyhow::Result<DatabaseReadSnapshot> {
+        DatabaseReadSnapshot::latest(&self.state_db)
     }
 
     /// The audit trail and the rows of the same commit.
-    pub fn audit_trail_and_rows(&self) -> anyhow::Result<(AuditTrailSnapshot, RowSnapshot)> {
+    pub fn audit_trail_and_rows(
+        &self,
+    ) -> anyhow::Result<(AuditTrailSnapshot, DatabaseReadSnapshot)> {
         let pin = self.trail_pins.pin();
         let transaction = self.state_db.database.begin_read()?;
         let read = || -> anyhow::Result<(StoreHeader, Option<Vec<u8>>, Vec<SealedAuditSegment>)> {
@@ -140,7 +142,7 @@ impl StoreReader {
         };
         Ok((
             trail,
-            RowSnapshot::from_transaction(&self.state_db, &transaction)?,
+            DatabaseReadSnapshot::from_transaction(&self.state_db, &transaction)?,
         ))
     }
 

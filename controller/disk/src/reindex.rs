@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use izar_common::service;
 use izar_state::ReplicatedState;
-use izar_tables::{INDEX_LAYOUT_VERSION, KeyRange, SecondaryIndex, TableKey};
+use izar_tables::{EncodedTableKey, INDEX_LAYOUT_VERSION, KeyRange, SecondaryIndex};
 use redb::{Database, ReadableDatabase, ReadableTableMetadata, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +19,7 @@ use super::commit::{
     ROWS_TABLE, SECONDARY_INDEX_TABLE, StateDatabase, strip_checksum, with_checksum,
 };
 use super::row_digest::XorRowDigest;
-use super::{RowSnapshot, database};
+use super::{DatabaseReadSnapshot, database};
 
 /// Rows in one transaction. Batches double from the minimum to the maximum, which takes a few MiB.
 const MIN_REINDEX_BATCH_ROWS: u64 = if cfg!(test) { 8 } else { 500 };
@@ -48,7 +48,7 @@ impl IndexVersionStamp {
         }
     }
 
-    pub fn read(snapshot: &RowSnapshot) -> Result<Option<Self>> {
+    pub fn read(snapshot: &DatabaseReadSnapshot) -> Result<Option<Self>> {
         let json = snapshot.commit.get(&SecondaryIndex::Stamp.key())?;
         Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
     }
@@ -118,8 +118,8 @@ pub(super) fn index_remaining_rows(
             ));
         }
 
-        let snapshot = RowSnapshot::latest(state_db)?;
-        let mut rest = snapshot.scan(KeyRange::rows().from(TableKey(resume_key)));
+        let snapshot = DatabaseReadSnapshot::latest(state_db)?;
+        let mut rest = snapshot.scan(KeyRange::rows().from(EncodedTableKey(resume_key)));
         let batch_rows = indexed_rows.clamp(MIN_REINDEX_BATCH_ROWS, MAX_REINDEX_BATCH_ROWS);
         for row in rest.by_ref().take(batch_rows as usize) {
             let row = row?;
@@ -137,7 +137,7 @@ pub(super) fn index_remaining_rows(
             state.bulk_mut().finish_log_entry(stamp.applied),
         )?;
         transaction.commit()?;
-        RowSnapshot::latest(state_db)?.rebase_state(state);
+        DatabaseReadSnapshot::latest(state_db)?.drop_flushed_changes(state);
     }
     Ok(stamp.sum)
 }

@@ -12,9 +12,9 @@ use izar_state::base::rows::{self, EncodedRow};
 use izar_state::base::text::SealedTextId;
 use izar_state::conversations::ConversationExchange;
 use izar_state::conversations::background::BackgroundRequest;
-use izar_state::items::ItemPart;
+use izar_state::items::ProjectItemPart;
 use izar_state::{ReplicatedState, StateDigest};
-use izar_tables::{KeyRange, ScanDirection, TableKey};
+use izar_tables::{EncodedTableKey, KeyRange, ScanDirection};
 use redb::{ReadTransaction, ReadableDatabase};
 
 use super::commit::{StateDatabase, VerifyingCommitReader};
@@ -24,21 +24,21 @@ use super::{STORE_HEADER_KEY, STORE_META_TABLE, StoreHeader};
 
 /// Cheap to take and to clone. It keeps the database open. Its methods block on the disk.
 #[derive(Debug, Clone)]
-pub struct RowSnapshot {
+pub struct DatabaseReadSnapshot {
     pub(super) commit: Arc<VerifyingCommitReader>,
     applied_index: u64,
 }
 
 /// A text that a row references.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReferencedText {
+pub struct RowTextReference {
     /// The key of that row.
     pub row_key: Vec<u8>,
     pub tenant: TenantId,
     pub id: SealedTextId,
 }
 
-impl RowSnapshot {
+impl DatabaseReadSnapshot {
     pub(super) fn latest(state_db: &Arc<StateDatabase>) -> Result<Self> {
         Self::from_transaction(state_db, &state_db.database.begin_read()?)
     }
@@ -89,23 +89,23 @@ impl RowSnapshot {
     }
 
     /// The texts of the rows whose keys follow `after`, in the order of those keys.
-    pub fn texts(&self, after: &[u8]) -> impl Iterator<Item = Result<ReferencedText>> + use<'_> {
-        let from = TableKey(after.to_vec()).bytes(&[0]);
+    pub fn texts(&self, after: &[u8]) -> impl Iterator<Item = Result<RowTextReference>> + use<'_> {
+        let from = EncodedTableKey(after.to_vec()).bytes(&[0]);
         let kinds = [
-            TableKey::row::<ConversationExchange>(),
-            TableKey::row::<BackgroundRequest>(),
-            TableKey::row::<ItemPart>(),
+            EncodedTableKey::row::<ConversationExchange>(),
+            EncodedTableKey::row::<BackgroundRequest>(),
+            EncodedTableKey::row::<ProjectItemPart>(),
         ];
         let ranges = kinds.map(|kind| kind.prefix_range().from(from.clone()));
         let rows = ranges.into_iter().flat_map(|range| self.scan(range));
-        rows.map(|row_key| {
+        rows.map(|row| {
             let EncodedRow {
                 key: row_key,
                 value,
-            } = row_key?;
+            } = row?;
             let text = izar_state::describe_row(&value)?.text;
             let (tenant, id, _) = text.context("the row names no text")?;
-            Ok(ReferencedText {
+            Ok(RowTextReference {
                 row_key,
                 tenant,
                 id,
@@ -116,7 +116,7 @@ impl RowSnapshot {
     /// Checks up to `limit` rows and index entries whose keys follow `after`. Returns the last key and
     /// the bytes that it read, or `None` at the end.
     pub fn verify_page(&self, after: &[u8], limit: usize) -> Result<Option<(Vec<u8>, u64)>> {
-        let from = TableKey(after.to_vec()).bytes(&[0]);
+        let from = EncodedTableKey(after.to_vec()).bytes(&[0]);
         let ranges = [KeyRange::rows(), KeyRange::indexes()].map(|range| range.from(from.clone()));
         let mut last = None;
         let mut bytes = 0;
@@ -147,7 +147,7 @@ impl RowSnapshot {
 
     /// Makes the state of the same store read from this commit, and free the changes in memory that the commit
     /// contains.
-    pub fn rebase_state(&self, state: &mut ReplicatedState) {
+    pub fn drop_flushed_changes(&self, state: &mut ReplicatedState) {
         state
             .bulk_mut()
             .advance_to_commit(self.commit.clone(), self.applied_index);
@@ -165,7 +165,7 @@ impl RowSnapshot {
         self.state_head_row()?;
         let mut state =
             ReplicatedState::from_rows(site, self.applied_index, std::iter::empty::<&[u8]>())?;
-        self.rebase_state(&mut state);
+        self.drop_flushed_changes(&mut state);
         for row in ranges.flat_map(|range| self.scan(range)) {
             state.load_row(&row?.value)?;
         }
@@ -180,7 +180,7 @@ impl RowSnapshot {
     fn state_head_row(&self) -> Result<izar_state::base::head::StateHeadRow> {
         let frame = self
             .commit
-            .get(&TableKey::row::<izar_state::base::head::StateHeadRow>())?;
+            .get(&EncodedTableKey::row::<izar_state::base::head::StateHeadRow>())?;
         Ok(wire::decode(&frame.ok_or(rows::Error::NoHead)?)?.0)
     }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use izar_common::clock::Hlc;
-use izar_common::id::KeyId;
+use izar_common::id::ApiKeyId;
 use izar_state::audit::{self, AuditEvent, AuditRecord};
 use izar_state::fixture::{open_turn_write, two_turn_writes};
 
@@ -52,7 +52,7 @@ fn on_days(applied_index: u64, first: u64, days: impl IntoIterator<Item = u64>) 
     let mut audit = AuditFrameBuffer::default();
     for (seq, day) in (first..).zip(days) {
         let what = AuditEvent::KeyRevoked {
-            key: KeyId::new("k").unwrap(),
+            key: ApiKeyId::new("k").unwrap(),
         };
         audit.push(&AuditRecord {
             site: "east".parse().unwrap(),

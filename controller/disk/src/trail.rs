@@ -28,7 +28,7 @@ const SEAL_SEGMENT_AT_BYTES: u64 = 16 << 20;
 const SEAL_SEGMENT_AFTER_MS: u64 = 7 * 86_400_000;
 /// Longest segment that is accepted: far above `SEAL_SEGMENT_AT_BYTES`, because a rebuilt member's last
 /// segment also holds what was only in its log.
-pub const MAX_AUDIT_SEGMENT_BYTES: u64 = 1 << 30;
+pub const MAX_ACCEPTED_AUDIT_SEGMENT_BYTES: u64 = 1 << 30;
 /// Sealed files are LZ4 frames with independent blocks of this plain size, after a header of this size.
 const LZ4_BLOCK_BYTES: usize = 64 << 10;
 const LZ4_HEADER_BYTES: u64 = 7;
@@ -97,7 +97,7 @@ impl AuditSegment {
             file.seek(SeekFrom::Start(offset))?;
             return Ok(Box::new(file.take(bytes.saturating_sub(offset))));
         }
-        let mut frames = FrameDecoder::new(file).take(MAX_AUDIT_SEGMENT_BYTES);
+        let mut frames = FrameDecoder::new(file).take(MAX_ACCEPTED_AUDIT_SEGMENT_BYTES);
         std::io::copy(&mut frames.by_ref().take(offset), &mut std::io::sink())?;
         Ok(Box::new(frames))
     }
@@ -149,11 +149,11 @@ fn decompress_range(file: &File, range: Range<usize>) -> anyhow::Result<Vec<u8>>
 
 fn decompress_file(path: &Path, out: &mut Vec<u8>) -> anyhow::Result<()> {
     let length = FrameDecoder::new(File::open(path)?)
-        .take(MAX_AUDIT_SEGMENT_BYTES + 1)
+        .take(MAX_ACCEPTED_AUDIT_SEGMENT_BYTES + 1)
         .read_to_end(out)? as u64;
     ensure!(
-        length <= MAX_AUDIT_SEGMENT_BYTES,
-        "it is longer than {MAX_AUDIT_SEGMENT_BYTES} bytes"
+        length <= MAX_ACCEPTED_AUDIT_SEGMENT_BYTES,
+        "it is longer than {MAX_ACCEPTED_AUDIT_SEGMENT_BYTES} bytes"
     );
     Ok(())
 }

@@ -21,7 +21,7 @@ use symphonia::core::io::MediaSourceStream;
 use symphonia::core::packet::Packet;
 use symphonia::core::units::Duration;
 
-use container::SingleRecording;
+use container::RecordingInConcatenatedFile;
 use mono::MonoDownmixer;
 use opus::OpusTrackDecoder;
 pub use silence::may_have_speech;
@@ -76,10 +76,12 @@ fn decode_samples(mut file: &[u8]) -> Result<Vec<i16>, Error> {
     let mut downmixer = MonoDownmixer::default();
     while !file.is_empty() {
         match container::take_recording(&mut file)? {
-            SingleRecording::Gsm { rate, blocks } => {
+            RecordingInConcatenatedFile::Gsm { rate, blocks } => {
                 gsm::decode(blocks, |frame| downmixer.push(rate, 1, frame))?
             }
-            SingleRecording::Other(recording) => decode_with_symphonia(recording, &mut downmixer)?,
+            RecordingInConcatenatedFile::Other(recording) => {
+                decode_with_symphonia(recording, &mut downmixer)?
+            }
         }
     }
     downmixer.finish()

@@ -64,9 +64,9 @@ use serde::{Deserialize, Serialize};
 use crate::image;
 pub use format::DocumentFormat;
 pub(crate) use headings::has_number;
-use outline::{ParagraphBuilder, ParsedBlock};
+use outline::{ParagraphOutlineBuilder, ParsedBlock};
 pub use plain::delimited;
-pub use record::RecordMarker;
+pub use record::RecordPartAnnotation;
 pub use warnings::DocumentWarning;
 use warnings::WarningCollector;
 
@@ -86,7 +86,7 @@ pub struct DocumentContent {
 
 /// What happens to scanned pages and image files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ScanPolicy {
+pub enum ScannedPagePolicy {
     /// They are left out with a warning. A file that has nothing else is refused.
     Omit,
     /// They are listed in [`DocumentContent::scans`].
@@ -105,7 +105,7 @@ pub struct Paragraph {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub read_by: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub record: Option<RecordMarker>,
+    pub record: Option<RecordPartAnnotation>,
     /// Only for a passage: its document's title and identifying lines, as far as it lacks them. It may be
     /// empty. Passages of earlier editions have `None`, and their file's name does not count either.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -166,7 +166,7 @@ pub enum Error {
 /// Reads a file. `format_hint` is the format that its name suggests, which counts only where the content is ambiguous.
 pub fn read(
     format_hint: DocumentFormat,
-    scan_policy: ScanPolicy,
+    scan_policy: ScannedPagePolicy,
     file: &[u8],
 ) -> Result<DocumentContent, Error> {
     let mut scanned_pages = Vec::new();
@@ -213,14 +213,16 @@ impl DocumentContent {
 
 fn read_blocks(
     format_hint: DocumentFormat,
-    scan_policy: ScanPolicy,
+    scan_policy: ScannedPagePolicy,
     file: &[u8],
     scanned_pages: &mut Vec<u32>,
     warnings: &mut WarningCollector,
 ) -> Result<Vec<ParsedBlock>, Error> {
     match DocumentFormat::detect_binary(file)? {
         Some(DocumentFormat::Pdf) => pdf::read(file, scan_policy, scanned_pages, warnings),
-        Some(DocumentFormat::Image) if scan_policy == ScanPolicy::Omit => Err(Error::Picture),
+        Some(DocumentFormat::Image) if scan_policy == ScannedPagePolicy::Omit => {
+            Err(Error::Picture)
+        }
         Some(DocumentFormat::Image) => {
             scanned_pages.extend(1..=image::count_pages(file)?);
             Ok(Vec::new())
@@ -270,7 +272,7 @@ fn read_text_blocks(
 }
 
 fn build_paragraphs(blocks: Vec<ParsedBlock>) -> Result<Vec<Paragraph>, Error> {
-    let mut builder = ParagraphBuilder::default();
+    let mut builder = ParagraphOutlineBuilder::default();
     for block in blocks {
         builder.push(block)?;
     }

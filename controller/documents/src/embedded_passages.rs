@@ -14,7 +14,7 @@ use crate::passage::Passage;
 pub const MAX_NEIGHBOUR_PASSAGE_BYTES: usize = 96 << 10;
 
 /// The lines that name a document's subject are within this much text at its start.
-const DOCUMENT_OPENING_BYTES: usize = 12 << 10;
+const DOCUMENT_SUBJECT_SCAN_BYTES: usize = 12 << 10;
 
 /// The passages of a document with their vectors.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -102,7 +102,7 @@ pub fn next_passage(bytes: &[u8]) -> Option<Passage> {
 pub fn opening_text(bytes: &[u8]) -> String {
     let mut text = String::new();
     let mut at = size_of::<u32>();
-    while text.len() < DOCUMENT_OPENING_BYTES && matches!(bytes.get(at), Some(b'[' | b',')) {
+    while text.len() < DOCUMENT_SUBJECT_SCAN_BYTES && matches!(bytes.get(at), Some(b'[' | b',')) {
         let mut rest =
             serde_json::Deserializer::from_slice(&bytes[at + 1..]).into_iter::<Passage>();
         let Some(Ok(passage)) = rest.next() else {

@@ -17,7 +17,7 @@ use encoding_rs::{
 const ENCODING_SAMPLE_BYTES: usize = 64 << 10;
 
 /// Up to this many characters beyond ASCII, Chinese cannot be told from Korean or Japanese, and wins.
-const MAX_AMBIGUOUS_CJK_CHARS: usize = 12;
+const MAX_CHARS_ASSUMED_CHINESE: usize = 12;
 
 /// `€ … ‘ ’ “ ” – —`, the no-break space and `£ ° ± ² ³ µ ½ ×` in Windows-1252. With the next letter,
 /// as in `µg`, each is also a Chinese character.
@@ -173,10 +173,10 @@ fn is_mostly_utf8(bytes: &[u8]) -> bool {
 /// A few words in GBK can be valid UTF-8: `夜莺` is then `ҹݺ`. Such letters are rare in real text.
 fn is_gbk_by_chance(file: &[u8]) -> bool {
     let non_ascii = file.iter().copied().filter(|byte| !byte.is_ascii());
-    let non_ascii: Vec<u8> = non_ascii.take(2 * MAX_AMBIGUOUS_CJK_CHARS + 1).collect();
+    let non_ascii: Vec<u8> = non_ascii.take(2 * MAX_CHARS_ASSUMED_CHINESE + 1).collect();
     let as_utf8 = String::from_utf8_lossy(&non_ascii);
     let is_rare = |c| matches!(u32::from(c), 0x220..=0x2af | 0x340..=0x385 | 0x3d0..=0x3ff | 0x460..=0x52f | 0x590..=0x5cf | 0x6d6..=0x7ff);
-    (4..=2 * MAX_AMBIGUOUS_CJK_CHARS).contains(&non_ascii.len())
+    (4..=2 * MAX_CHARS_ASSUMED_CHINESE).contains(&non_ascii.len())
         && matching_share(as_utf8.chars(), is_rare) >= 0.5
         && DecodedText::from_bytes(GBK, file).undecodable_bytes == 0
 }
@@ -241,7 +241,7 @@ fn guess_encoding(sample: &[u8], tld: Option<&[u8]>) -> &'static Encoding {
             continue;
         }
         let is_short_chinese = encoding == GBK
-            && non_ascii().count() <= MAX_AMBIGUOUS_CJK_CHARS
+            && non_ascii().count() <= MAX_CHARS_ASSUMED_CHINESE
             && matching_share(non_ascii(), is_common_chinese) >= 0.5;
         let repaired = match decoded.undecodable_bytes {
             0 => Cow::Borrowed(sample),

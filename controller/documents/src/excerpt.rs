@@ -10,7 +10,7 @@ use std::sync::Arc;
 use izar_filter::{WordList, find_pii, trim_cut_end, trim_cut_start};
 
 /// Marks a cut if it begins or ends a line, or ends a field or a step of a path.
-pub(crate) const CUT_MARK: char = '…';
+pub(crate) const TRUNCATION_MARK: char = '…';
 
 /// How far from a cut a number or an address may begin or end, even in wide digits with spaces between them.
 const PII_SEARCH_RADIUS_BYTES: usize = 192;
@@ -18,7 +18,7 @@ const PII_SEARCH_RADIUS_BYTES: usize = 192;
 /// Removes what may be a part of a listed term from each marked cut.
 pub fn trim_cut_terms(list: &Arc<WordList>, text: &str) -> String {
     let mut trimmed = String::with_capacity(text.len());
-    let mut parts = text.split(CUT_MARK).peekable();
+    let mut parts = text.split(TRUNCATION_MARK).peekable();
     let mut follows_cut = false;
     while let Some(mut part) = parts.next() {
         let is_line_empty = part.ends_with('\n') || (part.is_empty() && trimmed.is_empty());
@@ -34,19 +34,19 @@ pub fn trim_cut_terms(list: &Arc<WordList>, text: &str) -> String {
             part = trim_cut_end(list, part);
         }
         trimmed.push_str(part);
-        trimmed.push(CUT_MARK);
+        trimmed.push(TRUNCATION_MARK);
     }
     trimmed
 }
 
 /// The text before byte `end`, followed by the cut mark.
 pub(crate) fn cut_after(text: &str, end: usize) -> String {
-    format!("{}{CUT_MARK}", &text[..pii_span_at(text, end).start])
+    format!("{}{TRUNCATION_MARK}", &text[..pii_span_at(text, end).start])
 }
 
 /// The cut mark, followed by the text from byte `start`.
 pub(crate) fn cut_before(text: &str, start: usize) -> String {
-    format!("{CUT_MARK}{}", &text[pii_span_at(text, start).end..])
+    format!("{TRUNCATION_MARK}{}", &text[pii_span_at(text, start).end..])
 }
 
 /// The start of a text, within `max_chars` and `max_tokens`, without a mark. It ends with a clause or a word if it can.

@@ -5,27 +5,27 @@
 
 use std::ops::Range;
 
-use crate::excerpt::{CUT_MARK, prefix_within};
+use crate::excerpt::{TRUNCATION_MARK, prefix_within};
 
 /// The most characters of one identifying field, and of all of them.
 const MAX_IDENTIFYING_FIELD_CHARS: usize = 100;
-pub(crate) const MAX_RECORD_IDENTITY_CHARS: usize = 160;
+pub(crate) const MAX_IDENTIFYING_FIELDS_CHARS: usize = 160;
 
 /// This many fields at a record's start may identify it, whatever their names.
-const LEADING_IDENTITY_FIELDS: usize = 4;
+const LEADING_RECORD_ID_FIELDS: usize = 4;
 
 /// A longer text before a colon is not a field name.
-const MAX_FIELD_NAME_BYTES: usize = 200;
+const MAX_RECORD_FIELD_NAME_BYTES: usize = 200;
 
 /// The endings of field names that say what a record is about.
 #[rustfmt::skip]
-const TOPIC_FIELD_ENDINGS: &[&str] = &[
+const RECORD_TOPIC_FIELD_ENDINGS: &[&str] = &[
     "title", "question", "subject", "drug", "product", "item", "标题", "问题", "主题", "药品", "产品", "项目",
 ];
 
 /// The endings of field names that say whose record it is.
 #[rustfmt::skip]
-const PARTY_FIELD_ENDINGS: &[&str] = &[
+const RECORD_OWNER_FIELD_ENDINGS: &[&str] = &[
     "name", "patient", "customer", "client", "borrower", "holder", "employee", "branch", "company", "名",
     "名称", "患者", "病人", "客户", "借款人", "申请人", "网点", "支行", "分行", "机构",
 ];
@@ -36,7 +36,7 @@ const ID_FIELD_ENDINGS: &[&str] = &[
     "id", "no", "number", "code", "ref", "reference", "case", "account", "contract", "policy", "号", "码",
 ];
 
-pub(crate) struct RecordField<'a> {
+pub(crate) struct RecordTextField<'a> {
     /// Without the separator after it.
     pub span: Range<usize>,
     /// May be empty.
@@ -45,13 +45,13 @@ pub(crate) struct RecordField<'a> {
 }
 
 /// A field that identifies its record.
-pub(crate) struct IdentifyingField {
+pub(crate) struct RecordIdentifyingField {
     /// Where it is in the record, or as much of it as is repeated.
     pub span: Range<usize>,
     pub text: String,
 }
 
-pub(crate) fn parse(text: &str) -> impl Iterator<Item = RecordField<'_>> {
+pub(crate) fn parse(text: &str) -> impl Iterator<Item = RecordTextField<'_>> {
     let mut parts = text.split("; ").peekable();
     let mut next = 0;
     std::iter::from_fn(move || {
@@ -64,7 +64,7 @@ pub(crate) fn parse(text: &str) -> impl Iterator<Item = RecordField<'_>> {
         next = span.end + 2;
         let value = &text[span.start + name.map_or(0, |name| name.len() + 2)..span.end];
         let name = name.unwrap_or("");
-        Some(RecordField { span, name, value })
+        Some(RecordTextField { span, name, value })
     })
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn choose_identifying(
     text: &str,
     mut max_tokens: usize,
     count_tokens: &dyn Fn(&str) -> usize,
-) -> Vec<IdentifyingField> {
+) -> Vec<RecordIdentifyingField> {
     let filled = || parse(text).filter(|field| !field.value.is_empty());
     let worded = || filled().filter(|field| has_words(field.value));
     let subjects = worded().filter(|field| is_subject_name(field.name));
@@ -84,11 +84,11 @@ pub(crate) fn choose_identifying(
         .take(2)
         .chain(worded().take(1))
         .chain(numbers.take(2))
-        .chain(filled().take(LEADING_IDENTITY_FIELDS));
+        .chain(filled().take(LEADING_RECORD_ID_FIELDS));
 
-    let mut chosen: Vec<IdentifyingField> = Vec::new();
-    let mut chars_left = MAX_RECORD_IDENTITY_CHARS;
-    for RecordField { mut span, .. } in candidates {
+    let mut chosen: Vec<RecordIdentifyingField> = Vec::new();
+    let mut chars_left = MAX_IDENTIFYING_FIELDS_CHARS;
+    for RecordTextField { mut span, .. } in candidates {
         if chosen.iter().any(|field| field.span.start == span.start) {
             continue;
         }
@@ -107,13 +107,13 @@ pub(crate) fn choose_identifying(
                 count_tokens,
             );
             span.end = span.start + start.len();
-            format!("{start}{CUT_MARK}")
+            format!("{start}{TRUNCATION_MARK}")
         } else {
             continue;
         };
         max_tokens = max_tokens.saturating_sub(count_tokens(&text) + 1);
         chars_left = chars_left.saturating_sub(text.chars().count());
-        chosen.push(IdentifyingField { span, text });
+        chosen.push(RecordIdentifyingField { span, text });
     }
     chosen.sort_by_key(|field| field.span.start);
     chosen
@@ -121,16 +121,19 @@ pub(crate) fn choose_identifying(
 
 /// Whether a field of this name says who or what its record is about.
 pub(crate) fn is_subject_name(name: &str) -> bool {
-    TOPIC_FIELD_ENDINGS
+    RECORD_TOPIC_FIELD_ENDINGS
         .iter()
-        .chain(PARTY_FIELD_ENDINGS)
+        .chain(RECORD_OWNER_FIELD_ENDINGS)
         .any(|ending| ends_with_ignoring_case(name, ending))
 }
 
 /// Whether a field's name says who, as `Patient name` does and `Drug name` does not.
 pub(crate) fn is_party_name(name: &str) -> bool {
     let name = name.to_lowercase();
-    is_subject_name(&name) && !TOPIC_FIELD_ENDINGS.iter().any(|topic| name.contains(topic))
+    is_subject_name(&name)
+        && !RECORD_TOPIC_FIELD_ENDINGS
+            .iter()
+            .any(|topic| name.contains(topic))
 }
 
 pub(crate) fn is_id_name(name: &str) -> bool {
@@ -151,11 +154,12 @@ fn ends_with_ignoring_case(name: &str, ending: &str) -> bool {
 
 /// Whether a value is more than a number, a date or a code.
 fn has_words(value: &str) -> bool {
-    let start = &value[..value.floor_char_boundary(MAX_FIELD_NAME_BYTES)];
+    let start = &value[..value.floor_char_boundary(MAX_RECORD_FIELD_NAME_BYTES)];
     start.matches(char::is_alphabetic).count() > start.matches(char::is_numeric).count()
 }
 
 fn name_of(part: &str) -> Option<&str> {
-    let (name, _) = part[..part.floor_char_boundary(MAX_FIELD_NAME_BYTES)].split_once(": ")?;
+    let (name, _) =
+        part[..part.floor_char_boundary(MAX_RECORD_FIELD_NAME_BYTES)].split_once(": ")?;
     (!name.contains('。')).then_some(name)
 }

@@ -14,7 +14,7 @@ mod keywords;
 mod record;
 mod subject;
 
-use crate::document::{Paragraph, RecordMarker};
+use crate::document::{Paragraph, RecordPartAnnotation};
 use crate::excerpt::pii_span_at;
 pub use file_name::words as name_words;
 pub use keywords::with_keywords;
@@ -38,7 +38,7 @@ pub struct PassageSize {
 }
 
 /// A part of a paragraph that is not cut any further.
-struct ParagraphPiece<'a> {
+struct UnsplittableParagraphPiece<'a> {
     /// Includes the space that follows it.
     text: &'a str,
     tokens: usize,
@@ -47,7 +47,7 @@ struct ParagraphPiece<'a> {
 
 /// The pieces of the passage that is being filled.
 struct PassageWindow<'a> {
-    pieces: Vec<ParagraphPiece<'a>>,
+    pieces: Vec<UnsplittableParagraphPiece<'a>>,
     tokens: usize,
     max_tokens: usize,
     overlap: usize,
@@ -157,7 +157,7 @@ pub fn split<E>(
                 page: first.page,
                 read_by: first.read_by.clone(),
                 text,
-                record: (!lead.is_empty()).then_some(RecordMarker {
+                record: (!lead.is_empty()).then_some(RecordPartAnnotation {
                     lead: lead.len() as u32,
                     starts_passage: false,
                 }),
@@ -199,7 +199,7 @@ fn split_section<'a, E>(
             && let tokens = count_tokens(text).max(1)
             && tokens <= max_tokens
         {
-            push(ParagraphPiece {
+            push(UnsplittableParagraphPiece {
                 text,
                 tokens,
                 ends_paragraph: true,
@@ -219,14 +219,14 @@ fn cut_into_pieces<'a, E>(
     text: &'a str,
     max_tokens: usize,
     count_tokens: &dyn Fn(&str) -> usize,
-    emit: &mut dyn FnMut(ParagraphPiece<'a>) -> Result<(), E>,
+    emit: &mut dyn FnMut(UnsplittableParagraphPiece<'a>) -> Result<(), E>,
 ) -> Result<(), E> {
     let tokens = (text.len() <= MAX_BYTES_PER_TOKEN * max_tokens).then(|| count_tokens(text));
     let middle = text
         .floor_char_boundary(text.len() / 2)
         .max(text.ceil_char_boundary(1));
     if let Some(tokens) = tokens.filter(|tokens| *tokens <= max_tokens || middle == text.len()) {
-        return emit(ParagraphPiece {
+        return emit(UnsplittableParagraphPiece {
             text,
             tokens: tokens.max(1),
             ends_paragraph: false,
@@ -268,7 +268,7 @@ fn sentence_ends(text: &str) -> impl Iterator<Item = usize> {
 
 impl<'a> PassageWindow<'a> {
     /// Adds a piece. If that begins a new passage, returns the text of the previous one.
-    fn push(&mut self, piece: ParagraphPiece<'a>) -> Option<String> {
+    fn push(&mut self, piece: UnsplittableParagraphPiece<'a>) -> Option<String> {
         let full = (self.tokens + piece.tokens > self.max_tokens).then(|| self.text());
         if full.is_some() {
             // The next passage must still have room for its first new piece.

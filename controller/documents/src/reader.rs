@@ -17,7 +17,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
-use izar_common::image::DecodedImage;
+use izar_common::image::PreprocessedImage;
 use izar_common::tasks::spawn_blocking;
 use izar_vision::ImageProcessor;
 use nix::sys::signal::{Signal, killpg};
@@ -27,7 +27,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
 use crate::document::scan::OcrTranscript;
-use crate::document::{DocumentContent, DocumentFormat, ScanPolicy};
+use crate::document::{DocumentContent, DocumentFormat, ScannedPagePolicy};
 pub use process::main;
 pub use sandbox::SandboxStatus;
 
@@ -77,7 +77,7 @@ pub struct ReaderCapabilities {
 /// The argument of a process, as JSON.
 #[derive(Serialize, Deserialize)]
 enum ReaderTask {
-    Document(DocumentFormat, ScanPolicy, Option<LibreOfficePaths>),
+    Document(DocumentFormat, ScannedPagePolicy, Option<LibreOfficePaths>),
     Page(u32),
     Transcript,
     Image(ImageProcessor),
@@ -105,7 +105,7 @@ impl Drop for KillGroupOnDrop {
 /// Refuses a document whose start shows that it cannot be read. It is quick, and starts no process.
 pub fn check_start(
     named_format: DocumentFormat,
-    scan_policy: ScanPolicy,
+    scan_policy: ScannedPagePolicy,
     start: &[u8],
 ) -> Result<(), crate::document::Error> {
     named_format.check_start(scan_policy, start, || {
@@ -116,7 +116,7 @@ pub fn check_start(
 /// Reads a document. `reserve` is called before memory is allocated for its paragraphs.
 pub async fn read_document<E: From<Error>>(
     name: &str,
-    scan_policy: ScanPolicy,
+    scan_policy: ScannedPagePolicy,
     file: &[u8],
     reserve: impl FnMut(usize) -> Result<(), E>,
 ) -> Result<DocumentContent, E> {
@@ -171,7 +171,7 @@ pub async fn decode_image<E: From<Error>>(
     file: &[u8],
     processor: &ImageProcessor,
     reserve: impl FnMut(usize) -> Result<(), E>,
-) -> Result<DecodedImage, E> {
+) -> Result<PreprocessedImage, E> {
     crate::image::check_start(file).map_err(|error| Error::BadFile(error.to_string()))?;
     let output = run_process(ReaderTask::Image(processor.clone()), file, reserve).await?;
     Ok(parse_blocking(move || parse_image(output.into())).await?)
@@ -273,11 +273,11 @@ async fn parse_blocking<T: Send + 'static>(
 
 /// The output is a line of JSON with the views and the number of tokens, and then the pixels. The id is
 /// computed here: with that of another image, a subverted process could reach into the caches.
-fn parse_image(output: Bytes) -> std::io::Result<DecodedImage> {
+fn parse_image(output: Bytes) -> std::io::Result<PreprocessedImage> {
     let end = output.iter().position(|byte| *byte == b'\n');
     let end = end.ok_or(std::io::ErrorKind::InvalidData)?;
     let (views, tokens) = serde_json::from_slice(&output[..end])?;
-    let image = DecodedImage::new(views, tokens, output.slice(end + 1..));
+    let image = PreprocessedImage::new(views, tokens, output.slice(end + 1..));
     if image.byte_len() != image.pixels.len() {
         return Err(std::io::ErrorKind::InvalidData.into());
     }

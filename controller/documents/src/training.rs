@@ -18,7 +18,7 @@ pub use record::{TrainingMessage, TrainingRecord, TrainingRole};
 const MAX_TRAINING_RECORD_BYTES: usize = 1 << 20;
 
 /// The text of a training file.
-pub struct TrainingFile<'a>(Cow<'a, str>);
+pub struct TrainingFileText<'a>(Cow<'a, str>);
 
 /// What is wrong with a training file.
 #[derive(Debug, thiserror::Error)]
@@ -29,7 +29,7 @@ pub enum Error {
     Line { line: usize, reason: String },
 }
 
-impl<'a> TrainingFile<'a> {
+impl<'a> TrainingFileText<'a> {
     /// Decodes a file. `reserve` is called before memory is allocated for that; UTF-8 needs none.
     pub fn new<E: From<Error>>(
         bytes: &'a [u8],

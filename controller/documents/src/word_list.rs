@@ -11,7 +11,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::encoding;
-use line::WordListLine;
+use line::ParsedWordListLine;
 
 /// The lines that a warning names. Others are only counted.
 const MAX_LINES_PER_WARNING: usize = 5;
@@ -23,12 +23,12 @@ pub struct NormalizedWordList {
     pub text: String,
     /// For each line of `text`, the number of the line that it comes from.
     pub source_lines: Vec<usize>,
-    ambiguities: BTreeMap<WordListAmbiguity, BTreeSet<usize>>,
+    ambiguities: BTreeMap<WordListLineAmbiguity, BTreeSet<usize>>,
 }
 
 /// Why a line is probably not one term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum WordListAmbiguity {
+enum WordListLineAmbiguity {
     Heading,
     Comment,
     Numbering,
@@ -60,9 +60,9 @@ pub fn decode(file: &[u8]) -> Result<String, encoding::Error> {
 /// Rewrites a list. It does not check it: that is the filter's job.
 pub fn normalize(original: &str) -> NormalizedWordList {
     let original_lines = original.trim_start_matches('\u{feff}').lines();
-    let lines: Vec<WordListLine<'_>> = (1..)
+    let lines: Vec<ParsedWordListLine<'_>> = (1..)
         .zip(original_lines.clone())
-        .map(|(number, text)| WordListLine::parse(number, text))
+        .map(|(number, text)| ParsedWordListLine::parse(number, text))
         .collect();
     let mut normalized = NormalizedWordList::default();
     for section in lines.chunk_by(|_, next| next.heading.is_none()) {
@@ -84,7 +84,7 @@ pub fn normalize(original: &str) -> NormalizedWordList {
 impl NormalizedWordList {
     /// Says what was guessed, for the person who sets the list. It quotes no term.
     pub fn warnings(&self) -> Vec<String> {
-        let describe = |(ambiguity, lines): (&WordListAmbiguity, _)| {
+        let describe = |(ambiguity, lines): (&WordListLineAmbiguity, _)| {
             format!(
                 "{}: {}; {}",
                 format_line_numbers(lines),
@@ -97,13 +97,18 @@ impl NormalizedWordList {
 
     /// Names the ambiguous lines of a list that is in force as it was written. It quotes no term.
     pub fn describe_ambiguities(&self) -> Vec<String> {
-        let describe = |(ambiguity, lines): (&WordListAmbiguity, _)| {
+        let describe = |(ambiguity, lines): (&WordListLineAmbiguity, _)| {
             format!("{}: {}", format_line_numbers(lines), ambiguity.cause())
         };
         self.ambiguities.iter().map(describe).collect()
     }
 
-    fn add_line(&mut self, line: &WordListLine<'_>, column: Option<usize>, is_allow_section: bool) {
+    fn add_line(
+        &mut self,
+        line: &ParsedWordListLine<'_>,
+        column: Option<usize>,
+        is_allow_section: bool,
+    ) {
         let mut ambiguities = line.ambiguities.clone();
         let filled: Vec<&str> = line.filled_cells().collect();
         let cell = column.and_then(|column| Some((column, *line.cells.get(column)?)));
@@ -111,26 +116,26 @@ impl NormalizedWordList {
             _ if filled.len() < 2 && ambiguities.is_empty() => Vec::new(),
             _ if filled.len() < 2 => filled.clone(),
             Some((column, cell)) => {
-                ambiguities.push(WordListAmbiguity::Columns(column));
+                ambiguities.push(WordListLineAmbiguity::Columns(column));
                 vec![cell]
             }
             // Its parts would allow more than the whole.
             None if is_allow_section => {
-                ambiguities.push(WordListAmbiguity::Phrase);
+                ambiguities.push(WordListLineAmbiguity::Phrase);
                 vec![line.content]
             }
             None => {
-                ambiguities.push(WordListAmbiguity::Separators);
+                ambiguities.push(WordListLineAmbiguity::Separators);
                 filled.clone()
             }
         };
         let checked_terms = if terms.is_empty() { &filled } else { &terms };
         if !checked_terms.is_empty() && line::looks_like_regex(line.content) {
-            ambiguities.push(WordListAmbiguity::Regex);
+            ambiguities.push(WordListLineAmbiguity::Regex);
         } else if checked_terms.iter().any(|term| line::names_pii_kinds(term)) {
-            ambiguities.push(WordListAmbiguity::PiiKindName);
+            ambiguities.push(WordListLineAmbiguity::PiiKindName);
         } else if checked_terms.iter().any(|term| line::is_ambiguous(term)) {
-            ambiguities.push(WordListAmbiguity::Phrase);
+            ambiguities.push(WordListLineAmbiguity::Phrase);
         }
 
         if terms.is_empty() {
@@ -138,7 +143,7 @@ impl NormalizedWordList {
         }
         for term in terms {
             // Quotes keep the term from being read as something else the next time. The filter ignores them.
-            if WordListLine::parse(line.number, term).is_one_term() {
+            if ParsedWordListLine::parse(line.number, term).is_one_term() {
                 self.write_line(line.number, term)
             } else {
                 self.write_line(
@@ -161,7 +166,7 @@ impl NormalizedWordList {
     }
 }
 
-impl WordListAmbiguity {
+impl WordListLineAmbiguity {
     fn cause(self) -> &'static str {
         match self {
             Self::Heading => "a heading with full-width brackets or in quotes",
@@ -188,8 +193,8 @@ impl WordListAmbiguity {
 }
 
 /// If a section is a table, returns its first column that holds neither numbering nor labels.
-fn term_column(section: &[WordListLine<'_>]) -> Option<usize> {
-    let rows: Vec<&WordListLine<'_>> = section
+fn term_column(section: &[ParsedWordListLine<'_>]) -> Option<usize> {
+    let rows: Vec<&ParsedWordListLine<'_>> = section
         .iter()
         .filter(|line| line.filled_cells().count() > 1)
         .collect();

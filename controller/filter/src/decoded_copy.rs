@@ -10,7 +10,7 @@ use std::ops::Range;
 use serde::de::IgnoredAny;
 
 use crate::numbers::pii_begins_in;
-use crate::view::PartialTextView;
+use crate::view::ZeroPaddedPartialText;
 use crate::{PiiKind, escape};
 
 /// After a change, two texts agree again where they share this many bytes.
@@ -134,7 +134,7 @@ fn json_safe_escapes(text: &str) -> impl Iterator<Item = (Range<usize>, char)> {
 }
 
 /// A guard gets only the decoded text, so `year=2024` and `id=A017` must not lose their beginnings.
-fn is_literal_text(view: &PartialTextView<'_>, mark: u8, body: Range<usize>) -> bool {
+fn is_literal_text(view: &ZeroPaddedPartialText<'_>, mark: u8, body: Range<usize>) -> bool {
     mark == b'=' && view.at(body.start) < b'C'
         || pii_begins_in(view, body, &|kind| kind != PiiKind::Email)
 }

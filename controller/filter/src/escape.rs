@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use web_atoms::NAMED_ENTITIES;
 
-use crate::view::{PartialTextView, find_byte};
+use crate::view::{ZeroPaddedPartialText, find_byte};
 
 /// The most layers of escapes that one character may have.
 pub const MAX_ESCAPE_DEPTH: u32 = 8;
@@ -40,7 +40,8 @@ pub struct DecodedEscape {
 }
 
 /// Whether the body after a mark is literal text that only looks like an escape, as in `LIKE '%4111111111111111%'`.
-pub type LiteralTextPredicate<'a> = &'a dyn Fn(&PartialTextView<'_>, u8, Range<usize>) -> bool;
+pub type EscapeLookalikePredicate<'a> =
+    &'a dyn Fn(&ZeroPaddedPartialText<'_>, u8, Range<usize>) -> bool;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CodeUnit {
@@ -63,13 +64,13 @@ struct DecodedCodeUnit {
 
 /// Decodes one character. Offsets count from its first byte.
 struct EscapeDecoder<'a> {
-    view: PartialTextView<'a>,
-    is_literal: LiteralTextPredicate<'a>,
+    view: ZeroPaddedPartialText<'a>,
+    is_literal: EscapeLookalikePredicate<'a>,
     is_too_deep: Cell<bool>,
 }
 
 /// What follows a mark, while it is read.
-struct EscapeBody<'a> {
+struct EscapeSequenceReader<'a> {
     decoder: &'a EscapeDecoder<'a>,
     end: usize,
     /// The depth of its most deeply escaped character.
@@ -90,7 +91,7 @@ pub fn check_escape_depth(text: &str) -> Result<(), EscapesTooDeep> {
 /// The escapes of a whole text, with their positions.
 pub fn find_all<'a>(
     text: &'a str,
-    is_literal: LiteralTextPredicate<'a>,
+    is_literal: EscapeLookalikePredicate<'a>,
 ) -> impl Iterator<Item = (usize, DecodedEscape)> + 'a {
     let mut next = 0;
     std::iter::from_fn(move || {
@@ -110,10 +111,10 @@ pub fn find_all<'a>(
 pub fn decode_at_start(
     text: &str,
     is_end: bool,
-    is_literal: LiteralTextPredicate<'_>,
+    is_literal: EscapeLookalikePredicate<'_>,
 ) -> Option<DecodedEscape> {
     let mut decoder = EscapeDecoder {
-        view: PartialTextView::new(text.as_bytes()),
+        view: ZeroPaddedPartialText::new(text.as_bytes()),
         is_literal,
         is_too_deep: Cell::new(false),
     };
@@ -129,7 +130,7 @@ pub fn decode_at_start(
     })
 }
 
-pub fn never_literal(_: &PartialTextView<'_>, _: u8, _: Range<usize>) -> bool {
+pub fn never_literal(_: &ZeroPaddedPartialText<'_>, _: u8, _: Range<usize>) -> bool {
     false
 }
 
@@ -204,7 +205,7 @@ impl EscapeDecoder<'_> {
                 self.is_too_deep.set(true);
                 break;
             }
-            let mut body = EscapeBody {
+            let mut body = EscapeSequenceReader {
                 decoder: self,
                 end: decoded.end,
                 depth: 0,
@@ -260,7 +261,7 @@ impl EscapeDecoder<'_> {
     }
 }
 
-impl EscapeBody<'_> {
+impl EscapeSequenceReader<'_> {
     /// Decodes the body that follows `mark`. Its `first` character has been taken.
     fn decode(&mut self, mark: u8, first: u8) -> Option<CodeUnit> {
         let digit = char::from(first).to_digit(16);

@@ -97,7 +97,7 @@ pub struct FilterFindings {
 
 impl FilterFindings {
     /// The category that has blocked or refused the text, if any.
-    pub fn stopping_category<'a>(&self, list: &'a WordList) -> Option<&'a WordListCategory> {
+    pub fn rejecting_category<'a>(&self, list: &'a WordList) -> Option<&'a WordListCategory> {
         self.stopped_by.map(|category| &list.categories()[category])
     }
 

@@ -58,7 +58,7 @@ pub struct WordListErrors(Vec<String>);
 #[derive(Default)]
 struct WordListBuilder {
     categories: Vec<WordListCategory>,
-    section: WordListSection,
+    section: CurrentWordListSection,
     allowed_addresses: HashSet<String>,
     terms: Vec<ParsedTerm>,
 }
@@ -69,7 +69,7 @@ struct ParsedTerm {
 }
 
 #[derive(Default, Clone, Copy)]
-enum WordListSection {
+enum CurrentWordListSection {
     #[default]
     Missing,
     /// The section's heading has an error, which is reported once.
@@ -207,22 +207,22 @@ impl WordListBuilder {
             return Ok(());
         }
         if let Some(heading) = line.strip_prefix('[') {
-            self.section = WordListSection::Invalid;
+            self.section = CurrentWordListSection::Invalid;
             self.section = self.parse_heading(heading)?;
             return Ok(());
         }
 
         let rule = match self.section {
-            WordListSection::Missing => {
-                self.section = WordListSection::Invalid;
+            CurrentWordListSection::Missing => {
+                self.section = CurrentWordListSection::Invalid;
                 return Err("terms need a heading, such as `[secrets] block`".to_owned());
             }
-            WordListSection::Invalid => return Ok(()),
-            WordListSection::Allow => {
+            CurrentWordListSection::Invalid => return Ok(()),
+            CurrentWordListSection::Allow => {
                 self.allowed_addresses.extend(find_email_addresses(line));
                 None
             }
-            WordListSection::Category(category) => Some(CategoryRule {
+            CurrentWordListSection::Category(category) => Some(CategoryRule {
                 verdict: self.categories[category].verdict,
                 category,
             }),
@@ -244,7 +244,7 @@ impl WordListBuilder {
     }
 
     /// Parses a heading without its first bracket.
-    fn parse_heading(&mut self, heading: &str) -> Result<WordListSection, String> {
+    fn parse_heading(&mut self, heading: &str) -> Result<CurrentWordListSection, String> {
         let (name, rest) = heading.split_once(']').ok_or_else(heading_usage)?;
         let name = name.trim();
         let rest = rest.trim();
@@ -256,7 +256,7 @@ impl WordListBuilder {
         }
         if name == ALLOW_SECTION_NAME {
             return match rest {
-                "" => Ok(WordListSection::Allow),
+                "" => Ok(CurrentWordListSection::Allow),
                 _ => Err("`[allow]` has no verdict".to_owned()),
             };
         }
@@ -275,7 +275,7 @@ impl WordListBuilder {
             return Err(format!("there is already a category `{name}`"));
         }
         self.categories.push(parse_category(name, rest)?);
-        Ok(WordListSection::Category(self.categories.len() - 1))
+        Ok(CurrentWordListSection::Category(self.categories.len() - 1))
     }
 
     /// Describes the terms that could never be found, because they are also allowed.

@@ -1,7 +1,7 @@
 //! Finds personal numbers and mail addresses (PII) in a text that arrives in pieces.
 //!
 //! `narrow` normalizes the text so that each digit has one spelling. `digits` and `email` say what stands at an offset
-//! in it, and `kind` knows the check digits. They read through a `PartialTextView`, which notices a read beyond the
+//! in it, and `kind` knows the check digits. They read through a `ZeroPaddedPartialText`, which notices a read beyond the
 //! text so far. That offset is then tried again with the next piece, so the result is the same however the text is cut.
 
 mod amount;
@@ -19,10 +19,10 @@ use serde::de::IgnoredAny;
 
 use super::{FilterVerdict, TextSyntax};
 use crate::terms::CategoryRule;
-use crate::view::{MAX_WORD_BYTES, PartialTextView, find_byte, is_word_byte};
+use crate::view::{MAX_WORD_BYTES, ZeroPaddedPartialText, find_byte, is_word_byte};
 use digits::PiiSpan;
 pub use kind::PiiKind;
-use narrow::NormalizedText;
+use narrow::AsciiFoldedText;
 
 /// No rule looks further back.
 const MAX_LOOKBEHIND_BYTES: usize = 2 * MAX_WORD_BYTES;
@@ -71,7 +71,7 @@ pub fn find_email_addresses(text: &str) -> impl Iterator<Item = String> {
 
 /// Whether a number or an address begins in `body`, if that is read literally and not as an escape.
 pub fn pii_begins_in(
-    view: &PartialTextView<'_>,
+    view: &ZeroPaddedPartialText<'_>,
     body: Range<usize>,
     is_enabled: &impl Fn(PiiKind) -> bool,
 ) -> bool {
@@ -102,7 +102,7 @@ fn find_all<const N: usize>(text: &str, kinds: [PiiKind; N]) -> Vec<PiiMatch> {
 
 /// Searches one text for personal numbers and mail addresses. Offsets count the bytes of the normalized `text`.
 pub struct PiiScanner {
-    text: NormalizedText,
+    text: AsciiFoldedText,
     /// The first offset that has not been tried.
     next_offset: usize,
     /// The end of the last number. Some of its groups may look like another.
@@ -123,7 +123,7 @@ enum ScannerJsonState {
 impl PiiScanner {
     pub fn new(syntax: TextSyntax) -> Self {
         Self {
-            text: NormalizedText::new(),
+            text: AsciiFoldedText::new(),
             next_offset: 0,
             last_match_end: 0,
             json_state: match syntax {
@@ -156,7 +156,7 @@ impl PiiScanner {
         let is_enabled = |kind| rules.iter().any(|rule| rule.kind == kind);
         self.text.push(rest, is_end, &is_enabled);
         while self.skip_to_candidate() && self.try_next(is_end, rules, found) {}
-        let view = PartialTextView::new(self.text.bytes());
+        let view = ZeroPaddedPartialText::new(self.text.bytes());
         self.text
             .source_position(email::local_part_before(&view, self.next_offset).start)
     }
@@ -177,7 +177,7 @@ impl PiiScanner {
 
     /// Tries the next offset and passes it. Returns `false`, and changes nothing, if it needs more text to decide.
     fn try_next(&mut self, is_end: bool, rules: &[PiiRule], found: &mut Vec<PiiMatch>) -> bool {
-        let view = PartialTextView::new(self.text.bytes());
+        let view = ZeroPaddedPartialText::new(self.text.bytes());
         let at = self.next_offset;
         let is_enabled = |kind| rules.iter().any(|rule| rule.kind == kind);
         let mut spans = match view.at(at) {
@@ -237,7 +237,7 @@ impl PiiScanner {
     /// The JSON number that contains `span`, with its sign, fraction and exponent.
     fn enclosing_json_number(
         &self,
-        view: &PartialTextView<'_>,
+        view: &ZeroPaddedPartialText<'_>,
         span: &Range<usize>,
     ) -> Option<Range<usize>> {
         if matches!(

@@ -8,11 +8,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::labels::encode_as_consonants;
-use crate::view::PartialTextView;
+use crate::view::ZeroPaddedPartialText;
 use crate::{PiiKind, TextSyntax};
 
 /// 34 bits.
-const PLACEHOLDER_TAG_LETTERS: usize = 8;
+const PLACEHOLDER_TAG_LENGTH: usize = 8;
 const TERM_PLACEHOLDER_NOUN: &str = "term";
 
 /// The values behind the placeholders of one request. The request's size limits their number.
@@ -40,7 +40,7 @@ pub struct PseudonymRestorer {
 }
 
 /// The start of a text, with its values put back.
-struct RestoredPrefix {
+struct DepseudonymizedPrefix {
     text: String,
     /// How many bytes of the input it stands for.
     consumed_bytes: usize,
@@ -58,7 +58,7 @@ impl PseudonymTable {
     /// `random` must be fresh for each request.
     pub fn new(random: u64) -> Self {
         Self {
-            tag: encode_as_consonants(random.into(), PLACEHOLDER_TAG_LETTERS).to_ascii_lowercase(),
+            tag: encode_as_consonants(random.into(), PLACEHOLDER_TAG_LENGTH).to_ascii_lowercase(),
             values: Vec::new(),
             counters: HashMap::new(),
         }
@@ -102,9 +102,9 @@ impl PseudonymTable {
         text: &str,
         is_end: bool,
         json_state: &mut RestorerJsonState,
-    ) -> RestoredPrefix {
+    ) -> DepseudonymizedPrefix {
         if self.is_empty() {
-            return RestoredPrefix {
+            return DepseudonymizedPrefix {
                 text: text.to_owned(),
                 consumed_bytes: text.len(),
             };
@@ -112,7 +112,7 @@ impl PseudonymTable {
         let mut restored = String::with_capacity(text.len());
         let mut rest = text;
         while let Some(c) = rest.chars().next() {
-            let view = PartialTextView::new(rest.as_bytes());
+            let view = ZeroPaddedPartialText::new(rest.as_bytes());
             let may_begin = c.is_ascii() && *json_state != RestorerJsonState::AfterBackslash;
             match may_begin.then(|| self.parse_placeholder(&view)).flatten() {
                 Some((value, bytes)) => {
@@ -133,14 +133,14 @@ impl PseudonymTable {
                 }
             }
         }
-        RestoredPrefix {
+        DepseudonymizedPrefix {
             text: restored,
             consumed_bytes: text.len() - rest.len(),
         }
     }
 
     /// The value and the length of the placeholder that begins a text.
-    fn parse_placeholder(&self, view: &PartialTextView<'_>) -> Option<(&str, usize)> {
+    fn parse_placeholder(&self, view: &ZeroPaddedPartialText<'_>) -> Option<(&str, usize)> {
         let mut nouns = PiiKind::ALL
             .into_iter()
             .map(PiiKind::short_name)
@@ -207,7 +207,7 @@ impl RestorerJsonState {
 }
 
 /// The end of `word`, if it stands at `start` in either case. Models change the case of names and addresses.
-fn match_word(view: &PartialTextView<'_>, start: usize, word: &str) -> Option<usize> {
+fn match_word(view: &ZeroPaddedPartialText<'_>, start: usize, word: &str) -> Option<usize> {
     word.bytes().try_fold(start, |at, expected| {
         let (found, end) = unescaped_byte_at(view, at)?;
         found.eq_ignore_ascii_case(&expected).then_some(end)
@@ -215,7 +215,7 @@ fn match_word(view: &PartialTextView<'_>, start: usize, word: &str) -> Option<us
 }
 
 /// The byte at an offset, and its end. JSON may write any letter as an escape.
-fn unescaped_byte_at(view: &PartialTextView<'_>, at: usize) -> Option<(u8, usize)> {
+fn unescaped_byte_at(view: &ZeroPaddedPartialText<'_>, at: usize) -> Option<(u8, usize)> {
     if !view.matches_at(at, r"\u00") {
         return Some((view.at(at), at + 1));
     }

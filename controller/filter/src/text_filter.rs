@@ -40,7 +40,7 @@ pub struct TextFilter {
     raw: FoldedText,
     /// The decoded form of the text, only while it differs from `raw`.
     decoded: Option<FoldedText>,
-    mode: TextFilterMode,
+    mode: MatchHandlingMode,
     /// The matches that the modes for whole texts collect.
     collected: Vec<ConfirmedMatch>,
     /// Terms that end here or earlier are inside an allowed phrase.
@@ -57,7 +57,7 @@ pub struct TextFilter {
 
 /// What happens to the values that are found.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum TextFilterMode {
+enum MatchHandlingMode {
     /// Masked values become stars at once.
     Stream,
     /// Masked values are collected, for a prompt that stays on site.
@@ -97,7 +97,7 @@ impl TextFilter {
             released_bytes: 0,
             raw: FoldedText::default(),
             decoded: None,
-            mode: TextFilterMode::Stream,
+            mode: MatchHandlingMode::Stream,
             collected: Vec::new(),
             allowed_until: 0,
             masks: VecDeque::new(),
@@ -158,7 +158,7 @@ impl TextFilter {
     /// Returns a whole text as it is, up to any stop, and its values in the order in which they begin.
     fn collect(
         mut self,
-        mode: TextFilterMode,
+        mode: MatchHandlingMode,
         text: &str,
         findings: &mut FilterFindings,
     ) -> (String, Vec<ConfirmedMatch>) {
@@ -330,7 +330,10 @@ impl TextFilter {
             return;
         };
         if verdict == FilterVerdict::Pseudonymize
-            && matches!(self.mode, TextFilterMode::Stream | TextFilterMode::OnSite)
+            && matches!(
+                self.mode,
+                MatchHandlingMode::Stream | MatchHandlingMode::OnSite
+            )
         {
             return;
         }
@@ -342,10 +345,12 @@ impl TextFilter {
         }
         match verdict {
             FilterVerdict::Flag => {}
-            FilterVerdict::Block | FilterVerdict::Refuse if self.mode != TextFilterMode::Locate => {
+            FilterVerdict::Block | FilterVerdict::Refuse
+                if self.mode != MatchHandlingMode::Locate =>
+            {
                 findings.stopped_by = Some(category)
             }
-            FilterVerdict::Mask if self.mode == TextFilterMode::Stream => {
+            FilterVerdict::Mask if self.mode == MatchHandlingMode::Stream => {
                 self.mask(&letters, pii.and_then(|pii| pii.json_literal))
             }
             FilterVerdict::Block

@@ -7,12 +7,12 @@ use std::ops::Range;
 pub const MAX_WORD_BYTES: usize = 64;
 
 /// The part of a text that has arrived so far. Bytes before and after it read as zeros.
-pub struct PartialTextView<'a> {
+pub struct ZeroPaddedPartialText<'a> {
     bytes: &'a [u8],
     has_read_past_end: Cell<bool>,
 }
 
-impl<'a> PartialTextView<'a> {
+impl<'a> ZeroPaddedPartialText<'a> {
     pub fn new(bytes: &'a [u8]) -> Self {
         Self {
             bytes,

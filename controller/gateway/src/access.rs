@@ -9,8 +9,8 @@ use izar_common::id::Hash;
 use izar_inference::error::Error;
 use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
 
-use crate::front::REQUEST_ID_HEADER;
 use crate::headers;
+use crate::middleware::REQUEST_ID_HEADER;
 
 /// How long a browser may cache the response to a preflight request.
 const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(600);
@@ -65,7 +65,7 @@ impl HttpAccessRules {
             "x-izar-cache",
             "x-izar-audit",
             "x-izar-usage",
-            crate::headers::OMITTED_HEADER,
+            crate::headers::OMITTED_REQUEST_PARTS_HEADER,
         ]
         .map(HeaderName::from_static);
         let exposed_headers = exposed_headers

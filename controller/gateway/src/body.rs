@@ -22,23 +22,23 @@ use crate::surrogate;
 pub use streaming::StreamingRequestBody;
 
 /// Initial capacity for a body of several chunks, whatever length its head announces.
-const INITIAL_CAPACITY_BYTES: usize = 16 << 10;
+const INITIAL_BODY_BUFFER_BYTES: usize = 16 << 10;
 /// Once this much has arrived, the buffer grows to the whole length that the head announces.
 const PREALLOCATE_AFTER_BYTES: usize = 1 << 20;
 /// The minimum transfer rate does not apply for this long. Most bodies arrive together with their heads.
 const MIN_RATE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// How much of a body is read before it is throttled again. Copying it into new pages takes about 0.2 ms.
-const THROTTLE_STEP_BYTES: usize = 128 << 10;
+const BODY_BYTES_BETWEEN_THROTTLES: usize = 128 << 10;
 
 /// The pool that throttles a large body, and the tenant that sends it.
-pub type BodyThrottle<'a> = Option<(&'a FairSharePool, &'a TenantId)>;
+pub type BodyThrottlePool<'a> = Option<(&'a FairSharePool, &'a TenantId)>;
 
 /// Reads a whole body. Its memory stays reserved for as long as any of its bytes are kept.
 pub async fn read_all(
     body: &mut Body,
     limits: &ApiLimits,
     mut reservation: MemoryReservation,
-    throttle: BodyThrottle<'_>,
+    throttle: BodyThrottlePool<'_>,
 ) -> Result<Bytes, Error> {
     check_announced_length(body, limits)?;
     let bytes = collect_frames(body, limits, &mut reservation, throttle).await?;
@@ -73,7 +73,7 @@ async fn collect_frames(
     body: &mut Body,
     limits: &ApiLimits,
     reservation: &mut MemoryReservation,
-    throttle: BodyThrottle<'_>,
+    throttle: BodyThrottlePool<'_>,
 ) -> Result<Bytes, Error> {
     let limit = limits.body_bytes;
     let mut first_chunk = Bytes::new();
@@ -104,7 +104,7 @@ async fn collect_frames(
             continue;
         }
         if buffer.is_empty() {
-            buffer.reserve(INITIAL_CAPACITY_BYTES);
+            buffer.reserve(INITIAL_BODY_BUFFER_BYTES);
             buffer.extend_from_slice(&std::mem::take(&mut first_chunk));
         }
         // Growing by doubling would leave as much memory again with the allocator. Pages take no memory until they are
@@ -114,9 +114,10 @@ async fn collect_frames(
         }
         buffer.extend_from_slice(&data);
 
-        if let Some((pool, tenant)) = throttle
-            .filter(|_| buffer.len() / THROTTLE_STEP_BYTES > received_bytes / THROTTLE_STEP_BYTES)
-        {
+        if let Some((pool, tenant)) = throttle.filter(|_| {
+            buffer.len() / BODY_BYTES_BETWEEN_THROTTLES
+                > received_bytes / BODY_BYTES_BETWEEN_THROTTLES
+        }) {
             let paused_at = Instant::now();
             pool.throttle(tenant).await?;
             // The pause does not count against the client.

@@ -5,7 +5,7 @@ use std::pin::Pin;
 
 use axum::body::Body;
 use axum::http::{Method, Response, Uri};
-use izar_common::id::{DeploymentId, KeyId, MAX_MODEL_NAME_BYTES, ProjectId, TenantId};
+use izar_common::id::{ApiKeyId, DeploymentId, MAX_MODEL_NAME_BYTES, ProjectId, TenantId};
 use izar_common::secret_scan::redact;
 use izar_inference::end_user::EndUserNameHash;
 use izar_inference::error::Error;
@@ -17,12 +17,12 @@ use izar_state::audit::refusals::RefusalGroup;
 use izar_state::turns::facts::{RequestRoutingFacts, provider_of};
 
 use crate::Gateway;
-use crate::front::{REQUEST_ID_HEADER, client_address};
+use crate::middleware::{REQUEST_ID_HEADER, client_address};
 
 const MS_PER_MINUTE: u64 = 60_000;
 
 tokio::task_local! {
-    static AUDIT_NOTES: Cell<RequestAuditNotes>;
+    static CURRENT_REQUEST_AUDIT_NOTES: Cell<RequestAuditNotes>;
 }
 
 /// The user and the model that a request names, noted for the audit trail in case it is refused.
@@ -41,17 +41,17 @@ pub struct ApiCallRecorder {
     ctx: RequestContext,
     tenant: Option<TenantId>,
     project: Option<ProjectId>,
-    key: Option<KeyId>,
+    key: Option<ApiKeyId>,
     error_code: Option<&'static str>,
     notes: RequestAuditNotes,
 }
 
 /// Notes the user and the model of a body for the call that [`ApiCallRecorder::run_handler`] runs, in case it is
 /// refused.
-pub(crate) fn note_user_and_model(user: Option<EndUserNameHash>, model: &str) {
+pub(crate) fn note_user_and_model_for_audit(user: Option<EndUserNameHash>, model: &str) {
     let model = (model.len() <= MAX_MODEL_NAME_BYTES).then(|| model.to_owned());
     // The lines of a batch are not API calls, so they have no notes.
-    let _ = AUDIT_NOTES.try_with(|notes| {
+    let _ = CURRENT_REQUEST_AUDIT_NOTES.try_with(|notes| {
         notes.set(RequestAuditNotes {
             user,
             model,
@@ -61,19 +61,19 @@ pub(crate) fn note_user_and_model(user: Option<EndUserNameHash>, model: &str) {
 }
 
 /// Notes that a model of the call's route has refused it.
-pub(crate) fn note_refusing_target(model: DeploymentId) {
-    let _ = AUDIT_NOTES.try_with(|cell| {
+pub(crate) fn note_refusing_target_for_audit(model: DeploymentId) {
+    let _ = CURRENT_REQUEST_AUDIT_NOTES.try_with(|cell| {
         let mut notes = cell.take();
         notes.first_refusing_target.get_or_insert(model);
         cell.set(notes);
     });
 }
 
-/// Like [`note_user_and_model`], for a body that its dialect has refused, as far as it is JSON with the usual fields.
-pub(crate) fn note_invalid_body(body: &[u8]) {
+/// Like [`note_user_and_model_for_audit`], for a body that its dialect has refused, as far as it is JSON with the usual fields.
+pub(crate) fn note_invalid_body_for_audit(body: &[u8]) {
     #[derive(Default, serde::Deserialize)]
     #[serde(default)]
-    struct InvalidBodyFields {
+    struct RefusedBodyAuditFields {
         model: String,
         user: Option<String>,
         safety_identifier: Option<String>,
@@ -85,14 +85,14 @@ pub(crate) fn note_invalid_body(body: &[u8]) {
     }
 
     let parsed = offload_if_large(body.len(), || serde_json::from_slice(body));
-    let fields: InvalidBodyFields = parsed.unwrap_or_default();
+    let fields: RefusedBodyAuditFields = parsed.unwrap_or_default();
     let names = [
         fields.user,
         fields.safety_identifier,
         fields.metadata.and_then(|metadata| metadata.user_id),
     ];
     let user = names.iter().flatten().find_map(|name| name.parse().ok());
-    note_user_and_model(user, &fields.model);
+    note_user_and_model_for_audit(user, &fields.model);
 }
 
 impl ApiCallRecorder {
@@ -121,14 +121,16 @@ impl ApiCallRecorder {
         self.ctx.user = user;
     }
 
-    /// Runs the call's handler, and keeps what that passes to [`note_user_and_model`].
+    /// Runs the call's handler, and keeps what that passes to [`note_user_and_model_for_audit`].
     pub async fn run_handler<F: Future>(&mut self, handler: Pin<&mut F>) -> F::Output {
         let collecting_notes = async {
             let output = handler.await;
-            self.notes = AUDIT_NOTES.with(Cell::take);
+            self.notes = CURRENT_REQUEST_AUDIT_NOTES.with(Cell::take);
             output
         };
-        AUDIT_NOTES.scope(Cell::default(), collecting_notes).await
+        CURRENT_REQUEST_AUDIT_NOTES
+            .scope(Cell::default(), collecting_notes)
+            .await
     }
 
     pub fn set_error(&mut self, error: &Error) {
@@ -139,18 +141,18 @@ impl ApiCallRecorder {
     /// response says so.
     pub fn finish(self, gateway: &Gateway, response: &mut Response<Body>) {
         let RequestContext {
-            turn,
+            turn_id,
             metric_labels,
             ..
         } = self.ctx;
-        let is_provisional = gateway.turns.is_provisional(turn);
-        let has_turn = is_provisional || gateway.turns.is_recorded(turn);
+        let is_provisional = gateway.turns.is_provisional(turn_id);
+        let has_turn = is_provisional || gateway.turns.is_recorded(turn_id);
         // A turn that ends in a server error has failed, which its own record says.
         if let Some(code) = self.error_code
             && !(has_turn && response.status().is_server_error())
         {
             gateway.audit.count_refusal(RefusalGroup {
-                minute_ms: turn.ms() - turn.ms() % MS_PER_MINUTE,
+                minute_ms: turn_id.ms() - turn_id.ms() % MS_PER_MINUTE,
                 project: self.project.clone(),
                 model: self.intended_model(gateway),
                 code: code.to_owned(),
@@ -182,7 +184,7 @@ impl ApiCallRecorder {
             AuditedApiCall {
                 turn: request_id
                     .and_then(|id| id.to_str().ok()?.parse().ok())
-                    .unwrap_or(turn),
+                    .unwrap_or(turn_id),
                 address: client_address(&self.ctx).to_canonical(),
                 project: self.project,
                 key: self.key,

@@ -13,9 +13,9 @@ use axum::http::{HeaderMap, Response};
 use izar_inference::error::Error;
 use izar_inference::input::InferenceRequest;
 use izar_inference::output::{
-    AnswerMetadata, BackgroundRequestStatus, CompleteAnswer, StreamEventWriter,
+    AnswerMetadata, CompleteAnswer, StreamEventWriter, UnansweredBackgroundStatus,
 };
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::policy::ApiOperationScope;
 
 use crate::headers;
 use crate::response::SSE_MEDIA_TYPE;
@@ -28,11 +28,11 @@ pub trait ApiDialect: Sync {
 
     /// The path that takes its requests (with POST). It also identifies the dialect in sealed
     /// requests.
-    fn route(&self) -> &'static str;
+    fn path(&self) -> &'static str;
 
     /// The scope that its requests need.
-    fn operation(&self) -> ApiOperation {
-        ApiOperation::Chat
+    fn operation(&self) -> ApiOperationScope {
+        ApiOperationScope::Chat
     }
 
     /// Finds the API key or the signature in the headers of a request.
@@ -52,11 +52,11 @@ pub trait ApiDialect: Sync {
     fn write_answer(&self, metadata: &AnswerMetadata, answer: &CompleteAnswer) -> Vec<u8>;
 
     /// Writes the status of a background request that has no answer. Only a dialect that sets
-    /// [`RequestOptions::background`] needs this.
+    /// [`GenerationOptions::background`] needs this.
     fn write_background_status(
         &self,
-        _head: &AnswerMetadata,
-        _progress: &BackgroundRequestStatus,
+        _metadata: &AnswerMetadata,
+        _background_status: &UnansweredBackgroundStatus,
     ) -> Vec<u8> {
         Vec::new()
     }

@@ -24,10 +24,10 @@ const MAX_FILENAME_BYTES: usize = 512;
 const MAX_DISPOSITION_BYTES: usize = 8 << 10;
 
 /// How much of a body that is already in memory is parsed at a time.
-const PARSE_CHUNK_BYTES: usize = 1 << 20;
+const FORM_PARSE_CHUNK_BYTES: usize = 1 << 20;
 
 /// How much of a streaming body is parsed at a time. The parser takes up to three chunks for each field.
-const STREAMING_CHUNK_BYTES: usize = 32 << 10;
+const STREAMED_FORM_CHUNK_BYTES: usize = 32 << 10;
 /// How much of a streaming body may be anything but the file. The parser buffers each header until its end.
 const MAX_FORM_OVERHEAD_BYTES: usize = 8 << 20;
 
@@ -62,7 +62,7 @@ impl MultipartReader {
                 if bytes_read > file_bytes.load(Relaxed) + MAX_FORM_OVERHEAD_BYTES {
                     return Err(invalid_form_error("too much of it is not the file"));
                 }
-                let Some(chunk) = body.next_chunk(STREAMING_CHUNK_BYTES).await? else {
+                let Some(chunk) = body.next_chunk(STREAMED_FORM_CHUNK_BYTES).await? else {
                     return Ok(None);
                 };
                 let bytes_read = bytes_read + chunk.len();
@@ -165,16 +165,17 @@ impl MultipartForm {
     pub async fn parse(headers: &HeaderMap, body: Bytes) -> Result<Self, Error> {
         let mut file = Vec::with_capacity(body.len());
         // The parser copies all input that is ready, so it gets one chunk at a time.
-        let chunks = stream::iter((0..body.len()).step_by(PARSE_CHUNK_BYTES)).then(move |at| {
-            let chunk = body.slice(at..body.len().min(at + PARSE_CHUNK_BYTES));
-            async move {
-                // The parser fails if its input ends while it waits for the first boundary.
-                if at > 0 {
-                    tokio::task::yield_now().await;
+        let chunks =
+            stream::iter((0..body.len()).step_by(FORM_PARSE_CHUNK_BYTES)).then(move |at| {
+                let chunk = body.slice(at..body.len().min(at + FORM_PARSE_CHUNK_BYTES));
+                async move {
+                    // The parser fails if its input ends while it waits for the first boundary.
+                    if at > 0 {
+                        tokio::task::yield_now().await;
+                    }
+                    Ok::<_, Error>(chunk)
                 }
-                Ok::<_, Error>(chunk)
-            }
-        });
+            });
         let mut reader = MultipartReader::from_chunks(headers, chunks)?;
         while let Some(chunk) = reader.next_file_chunk().await? {
             file.extend_from_slice(&chunk);

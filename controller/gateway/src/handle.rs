@@ -7,19 +7,19 @@ use axum::body::Body;
 use axum::http::Response;
 use izar_cluster::audit::AuditTrail;
 use izar_cluster::metrics::ControllerMetrics;
-use izar_common::id::KeyId;
+use izar_common::id::ApiKeyId;
 use izar_common::seal::{HmacPepper, MasterKey};
 use izar_config::limits::ApiLimits;
-use izar_inference::budget::ResourceBudget;
-use izar_inference::contexts::ContextStore;
+use izar_inference::budget::MemoryAndThreadBudget;
+use izar_inference::contexts::ConversationStore;
 use izar_inference::error::Error;
 use izar_inference::keys::KeyAuthenticator;
 use izar_inference::models::ModelResolver;
 use izar_inference::permits::KeyedSemaphore;
 use izar_inference::quota::QuotaAccounting;
-use izar_inference::turns::TurnLookup;
+use izar_inference::turns::TurnFinder;
 use izar_inference::{InferenceHandles, InferenceService};
-use izar_services::background::BackgroundService;
+use izar_services::background::BackgroundRequestService;
 use izar_services::knowledge::KnowledgeService;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -33,8 +33,8 @@ pub struct Gateway(Arc<GatewayShared>);
 
 /// What the gateway needs besides the handles of the inference API.
 pub struct GatewayDeps {
-    pub knowledge: KnowledgeService,
-    pub backgrounds: Arc<BackgroundService>,
+    pub knowledge_service: KnowledgeService,
+    pub background_service: Arc<BackgroundRequestService>,
     pub audit: AuditTrail,
     /// The header that names the end user.
     pub user_header: Option<String>,
@@ -51,24 +51,24 @@ pub struct GatewayShared {
     pub(crate) keys: Arc<KeyAuthenticator>,
     pub(crate) quotas: Arc<QuotaAccounting>,
     pub(crate) models: Arc<ModelResolver>,
-    pub(crate) turns: Arc<TurnLookup>,
-    pub(crate) contexts: Arc<ContextStore>,
-    pub(crate) budget: Arc<ResourceBudget>,
+    pub(crate) turns: Arc<TurnFinder>,
+    pub(crate) contexts: Arc<ConversationStore>,
+    pub(crate) budget: Arc<MemoryAndThreadBudget>,
     pub(crate) limits: Arc<ApiLimits>,
     pub(crate) tasks: TaskTracker,
-    pub(crate) interrupt: CancellationToken,
-    pub(crate) knowledge: KnowledgeService,
-    pub(crate) backgrounds: Arc<BackgroundService>,
+    pub(crate) abort: CancellationToken,
+    pub(crate) knowledge_service: KnowledgeService,
+    pub(crate) background_service: Arc<BackgroundRequestService>,
     pub(crate) audit: AuditTrail,
     pub(crate) user_header: Option<String>,
     pub(crate) metrics: Arc<ControllerMetrics>,
     pub(crate) pepper: Arc<HmacPepper>,
-    /// Opens the secrets of key pairs.
+    /// Decrypts the HMAC secrets of the API keys that sign their requests.
     pub(crate) master_key: Arc<MasterKey>,
     /// Encrypts the requests that agents keep.
     pub(crate) sealed_request_key: MasterKey,
     /// Limits how many requests of a key are being read and admitted at once.
-    pub(crate) intake_permits: KeyedSemaphore<KeyId>,
+    pub(crate) intake_permits: KeyedSemaphore<ApiKeyId>,
     dialects: &'static [&'static dyn ApiDialect],
 }
 
@@ -94,9 +94,9 @@ impl Gateway {
             budget: handles.budget.clone(),
             limits: handles.limits.clone(),
             tasks: handles.tasks.clone(),
-            interrupt: handles.interrupt.clone(),
-            knowledge: deps.knowledge,
-            backgrounds: deps.backgrounds,
+            abort: handles.abort.clone(),
+            knowledge_service: deps.knowledge_service,
+            background_service: deps.background_service,
             audit: deps.audit,
             user_header: deps.user_header,
             metrics: deps.metrics,
@@ -109,7 +109,7 @@ impl Gateway {
     /// Finds the dialect of a stored or sealed request.
     pub(crate) fn dialect_for_route(&self, route: &str) -> Option<&'static dyn ApiDialect> {
         let mut dialects = self.dialects.iter().copied();
-        dialects.find(|dialect| dialect.route() == route)
+        dialects.find(|dialect| dialect.path() == route)
     }
 
     /// Counts a refusal and writes its error response, for a request that belongs to no dialect.

@@ -4,12 +4,12 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use izar_inference::auth::ApiCaller;
 use izar_inference::cacheable::CacheableRequest;
 use izar_inference::error::Error;
-use izar_inference::omissions::RequestOmissions;
+use izar_inference::omissions::OmittedRequestFields;
 use izar_inference::quota::QuotaAccounting;
 use izar_state::calendar::ZonedDay;
 
 /// Names what was left out of a request.
-pub const OMITTED_HEADER: &str = "x-izar-omitted";
+pub const OMITTED_REQUEST_PARTS_HEADER: &str = "x-izar-omitted";
 
 /// `hit` or `miss`, in the response to a request that uses the cache.
 const CACHE_RESULT_HEADER: HeaderName = HeaderName::from_static("x-izar-cache");
@@ -94,12 +94,12 @@ pub fn write_quotas(quotas: &QuotaAccounting, caller: &ApiCaller, headers: &mut 
     }
 }
 
-pub fn write_omitted(omissions: &RequestOmissions, headers: &mut HeaderMap) {
+pub fn write_omitted(omissions: &OmittedRequestFields, headers: &mut HeaderMap) {
     let entries = omissions.entries();
     if !entries.is_empty()
         && let Ok(value) = HeaderValue::try_from(entries.join(", "))
     {
-        headers.insert(HeaderName::from_static(OMITTED_HEADER), value);
+        headers.insert(HeaderName::from_static(OMITTED_REQUEST_PARTS_HEADER), value);
     }
 }
 

@@ -4,7 +4,7 @@
 //! the request. Pure.
 
 use axum::http::{HeaderMap, HeaderName};
-use izar_common::id::KeyId;
+use izar_common::id::ApiKeyId;
 use izar_common::seal::HmacPepper;
 use izar_inference::error::Error;
 use izar_state::turns::IdempotencyHashes;
@@ -18,7 +18,7 @@ const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;
 pub fn read_hashes(
     headers: &HeaderMap,
     pepper: &HmacPepper,
-    owner: &KeyId,
+    owner: &ApiKeyId,
     route: &str,
     body: &[u8],
 ) -> Result<Option<IdempotencyHashes>, Error> {
@@ -35,7 +35,7 @@ pub fn read_hashes(
         return Err(Error::invalid("Idempotency-Key", message));
     }
     Ok(Some(IdempotencyHashes {
-        name: pepper.keyed_hash_of(&[
+        key_hash: pepper.keyed_hash_of(&[
             b"idempotency key",
             owner.as_str().as_bytes(),
             value.as_bytes(),
@@ -60,7 +60,7 @@ mod tests {
         read_hashes(
             &headers,
             &HmacPepper::from_bytes([1; 32]),
-            &KeyId::new(owner).unwrap(),
+            &ApiKeyId::new(owner).unwrap(),
             route,
             body.as_bytes(),
         )
@@ -72,11 +72,11 @@ mod tests {
         assert_eq!(once("a", "k", CHAT, "{}").unwrap(), Some(first));
         for (key, owner) in [("b", "k"), ("a", "l")] {
             let other = once(key, owner, CHAT, "{}").unwrap().unwrap();
-            assert!(other.name != first.name && other.request == first.request);
+            assert!(other.key_hash != first.key_hash && other.request == first.request);
         }
         for (route, body) in [("/v1/completions", "{}"), (CHAT, "{ }")] {
             let other = once("a", "k", route, body).unwrap().unwrap();
-            assert!(other.name == first.name && other.request != first.request);
+            assert!(other.key_hash == first.key_hash && other.request != first.request);
         }
     }
 
@@ -91,7 +91,7 @@ mod tests {
         let none = read_hashes(
             &headers,
             &HmacPepper::from_bytes([1; 32]),
-            &KeyId::new("k").unwrap(),
+            &ApiKeyId::new("k").unwrap(),
             CHAT,
             b"",
         );
@@ -101,7 +101,7 @@ mod tests {
         let two = read_hashes(
             &headers,
             &HmacPepper::from_bytes([1; 32]),
-            &KeyId::new("k").unwrap(),
+            &ApiKeyId::new("k").unwrap(),
             CHAT,
             b"",
         );

@@ -1,4 +1,4 @@
-//! The path that every HTTP request takes: the middleware in `front` gives it an id, and `request` authenticates it,
+//! The path that every HTTP request takes: the middleware in `middleware` gives it an id, and `request` authenticates it,
 //! reads its body, calls the inference API and responds.
 //!
 //! Uses `izar-services`, `izar-inference` and what is below them. It knows dialects only as
@@ -10,17 +10,17 @@ pub mod body;
 mod call_recorder;
 pub mod dialect;
 pub mod form;
-pub mod front;
 mod handle;
 pub mod headers;
 mod idempotency;
-mod leftover;
+pub mod middleware;
 pub mod misplaced_keys;
 pub mod request;
 pub mod response;
 mod sealed_request;
 pub mod signature;
 mod surrogate;
+mod unread_body;
 mod urgency;
 mod user_header;
 

@@ -3,7 +3,7 @@
 //! Every dialect takes the same path: authenticate the caller, read the body, parse it once, find the turn that the
 //! request belongs to, admit it, answer it. Only the first and the last steps depend on the dialect ([`ApiDialect`]).
 //!
-//! A new chat goes from [`ApiEndpoint`] through `parse_and_respond`, `start_turn`, `admit_and_respond` and
+//! A new chat goes from [`AuthorizingRouteHandler`] through `parse_and_respond`, `start_turn`, `admit_and_respond` and
 //! `respond_with_model` to `admit_request`.
 
 use std::collections::BTreeSet;
@@ -15,11 +15,11 @@ use axum::http::{self, HeaderMap, HeaderName, HeaderValue, Response};
 use bytes::Bytes;
 use izar_common::chat::MAX_SEALED_REQUEST_BYTES;
 use izar_common::clock::wall_ms;
-use izar_common::id::{ItemId, KeyId, TurnId};
+use izar_common::id::{ApiKeyId, ItemId, TurnId};
 use izar_common::seal::MasterKey;
 use izar_inference::admit::images::{all_attachments, attachment_item_id};
-use izar_inference::admit::{AdmissionRequest, AdmittedRequest, TurnClaim};
-use izar_inference::auth::{AccessGrant, ApiCaller};
+use izar_inference::admit::{AdmissionRequest, AdmittedRequest, NewOrExistingTurn};
+use izar_inference::auth::{ApiCaller, CheckedRequestAccess};
 use izar_inference::cursor::StreamCursor;
 use izar_inference::error::Error;
 use izar_inference::input::{InferenceRequest, Prompt};
@@ -32,21 +32,25 @@ use izar_services::knowledge;
 use izar_state::turns::{IdempotencyHashes, TurnRecord};
 use tokio::time::Instant;
 
-use crate::call_recorder::{ApiCallRecorder, note_invalid_body, note_user_and_model};
+use crate::call_recorder::{
+    ApiCallRecorder, note_invalid_body_for_audit, note_user_and_model_for_audit,
+};
 use crate::dialect::{ApiDialect, RequestCredential};
-use crate::front::{REQUEST_ID_HEADER, StreamedResponseMarker, client_address, request_context};
+use crate::middleware::{
+    REQUEST_ID_HEADER, StreamedResponseMarker, client_address, request_context,
+};
 use crate::response::{self, EventStreamBody, json_response};
-use crate::sealed_request::{self, SealedRequestContent};
+use crate::sealed_request::{self, UnsealedRequest};
 use crate::{Gateway, headers, idempotency};
-pub use endpoint::{ApiEndpoint, AuthorizedRequest};
+pub use endpoint::{AuthorizedRequest, AuthorizingRouteHandler};
 
 mod authenticate;
 pub mod background;
 pub mod batch_line;
 mod endpoint;
+mod model_fallback;
 mod multi_prompt;
 mod replica;
-mod routing;
 pub mod stored_turn;
 pub mod vectors;
 
@@ -54,9 +58,9 @@ pub mod vectors;
 /// stream was cut off.
 const LAST_EVENT_ID_HEADER: HeaderName = HeaderName::from_static("last-event-id");
 /// `true`: the client wants event ids as `id:` lines instead of in the JSON.
-const EVENT_IDS_HEADER: HeaderName = HeaderName::from_static("x-izar-event-ids");
-/// Marks an answer whose provider has not reported its usage.
-const ESTIMATED_USAGE_HEADER: HeaderName = HeaderName::from_static("x-izar-usage");
+const SSE_ID_LINES_REQUEST_HEADER: HeaderName = HeaderName::from_static("x-izar-event-ids");
+/// Has the value `estimated` on an answer whose provider has not reported its usage.
+const USAGE_HEADER: HeaderName = HeaderName::from_static("x-izar-usage");
 /// Marks the answer to a repeated request.
 const IDEMPOTENT_REPLAYED_HEADER: HeaderName = HeaderName::from_static("idempotent-replayed");
 
@@ -68,13 +72,13 @@ const MAX_IDEMPOTENCY_ATTEMPTS: usize = 3;
 const MAX_QUOTA_ATTEMPTS: usize = 8;
 
 /// Why a stream cannot be resumed by its id alone.
-const REQUEST_NOT_KEPT_REASON: &str = "no agent has the request any more (agents keep it for 30 s after the end of the answer, or after the loss of the controller), or another API key sent it";
-const REQUEST_TOO_LONG_REASON: &str = "the request was too long to be kept";
+const RESUME_REQUEST_GONE_REASON: &str = "no agent has the request any more (agents keep it for 30 s after the end of the answer, or after the loss of the controller), or another API key sent it";
+const TOO_LONG_TO_RESUME_REASON: &str = "the request was too long to be kept";
 
 /// An authorized request with its unparsed body. It accompanies the parsed request, because admission audits and seals
 /// the body, and retries parse it again.
 #[derive(Clone)]
-struct RawRequest {
+struct RequestEnvelope {
     dialect: &'static dyn ApiDialect,
     ctx: RequestContext,
     event_id_placement: EventIdPlacement,
@@ -96,7 +100,7 @@ pub async fn resume_stream(
         resume_from_sealed_request(&gateway, ctx, &event_id, &parts.headers, &mut call_recorder)
             .await;
     let mut response = result.unwrap_or_else(|error| {
-        let error = gateway.keys.retryable_if_wrong_secret(error);
+        let error = gateway.keys.retryable_if_misconfigured(error);
         call_recorder.set_error(&error);
         gateway.refuse(&error)
     });
@@ -122,10 +126,11 @@ async fn parse_and_respond(
     let gateway = &gateway;
     let headers = &http_head.headers;
     let dialect = dialect.variant_for_client(headers).unwrap_or(dialect);
-    let request = parse_request(dialect, &body).inspect_err(|_| note_invalid_body(&body))?;
-    note_user_and_model(request.options.user, &request.model);
+    let request =
+        parse_request(dialect, &body).inspect_err(|_| note_invalid_body_for_audit(&body))?;
+    note_user_and_model_for_audit(request.options.user, &request.model);
 
-    let mut raw_request = RawRequest {
+    let mut envelope = RequestEnvelope {
         dialect,
         ctx,
         event_id_placement,
@@ -133,17 +138,12 @@ async fn parse_and_respond(
         body,
     };
     if let Some(replica_name) = headers.get(replica::REPLICA_HEADER) {
-        replica::pin_request(gateway, replica_name, &request, &mut raw_request)?;
+        replica::pin_request(gateway, replica_name, &request, &mut envelope)?;
     }
     if request.prompts.is_empty() {
-        raw_request.caller = Box::pin(gateway.keys.confirm_caller(&raw_request.caller)).await?;
-        gateway
-            .quotas
-            .count_request(&mut raw_request.caller)
-            .await?;
-        gateway
-            .models
-            .resolve(&raw_request.caller, &request.model)?;
+        envelope.caller = Box::pin(gateway.keys.confirm_caller(&envelope.caller)).await?;
+        gateway.quotas.count_request(&mut envelope.caller).await?;
+        gateway.models.resolve(&envelope.caller, &request.model)?;
         return Ok(json_response(dialect.write_no_prompt_response(&request)));
     }
     if request.options.background {
@@ -154,21 +154,13 @@ async fn parse_and_respond(
             ));
         }
         // A background request's turn opens only after this response, so the key has to be confirmed here.
-        raw_request.caller = Box::pin(gateway.keys.confirm_caller(&raw_request.caller)).await?;
-        let idempotency = read_idempotency_hashes(gateway, headers, &raw_request)?;
+        envelope.caller = Box::pin(gateway.keys.confirm_caller(&envelope.caller)).await?;
+        let idempotency = read_idempotency_hashes(gateway, headers, &envelope)?;
         let is_streaming = request.options.stream;
-        gateway
-            .quotas
-            .count_request(&mut raw_request.caller)
-            .await?;
-        let caller = raw_request.caller.clone();
-        let (turn, omissions) = Box::pin(background::submit(
-            gateway,
-            raw_request,
-            request,
-            idempotency,
-        ))
-        .await?;
+        gateway.quotas.count_request(&mut envelope.caller).await?;
+        let caller = envelope.caller.clone();
+        let (turn, omissions) =
+            Box::pin(background::submit(gateway, envelope, request, idempotency)).await?;
         drop(intake_permit);
         let skip_events = is_streaming.then_some(0);
         let mut response = Box::pin(stored_turn::fetch(
@@ -186,54 +178,44 @@ async fn parse_and_respond(
         return Ok(response);
     }
     if let Some(cursor) = read_resume_cursor(headers)? {
-        gateway
-            .quotas
-            .count_request(&mut raw_request.caller)
-            .await?;
+        gateway.quotas.count_request(&mut envelope.caller).await?;
         return admit_and_respond(
             gateway,
-            raw_request,
+            envelope,
             request,
-            TurnClaim::Resume(cursor),
+            NewOrExistingTurn::Resume(cursor),
             Some(intake_permit),
         )
         .await;
     }
-    let idempotency = read_idempotency_hashes(gateway, headers, &raw_request)?;
-    if request.options.max_tokens.is_none() && raw_request.caller.has_quota() {
+    let idempotency = read_idempotency_hashes(gateway, headers, &envelope)?;
+    if request.options.max_tokens.is_none() && envelope.caller.has_quota() {
         Box::pin(start_turn_within_quota(
             gateway,
-            raw_request,
+            envelope,
             request,
             idempotency,
             intake_permit,
         ))
         .await
     } else {
-        start_turn(
-            gateway,
-            raw_request,
-            request,
-            idempotency,
-            Some(intake_permit),
-        )
-        .await
+        start_turn(gateway, envelope, request, idempotency, Some(intake_permit)).await
     }
 }
 
 /// Starts a new turn, or repeats the earlier one that has the same `Idempotency-Key`.
 async fn start_turn(
     gateway: &Gateway,
-    raw_request: RawRequest,
+    envelope: RequestEnvelope,
     request: Box<InferenceRequest>,
     idempotency: Option<IdempotencyHashes>,
-    intake_permit: Option<Permit<KeyId>>,
+    intake_permit: Option<Permit<ApiKeyId>>,
 ) -> Result<Response<Body>, Error> {
     match idempotency {
         Some(idempotency) => {
             Box::pin(respond_idempotently(
                 gateway,
-                raw_request,
+                envelope,
                 request,
                 idempotency,
                 intake_permit,
@@ -243,9 +225,9 @@ async fn start_turn(
         None => {
             admit_and_respond(
                 gateway,
-                raw_request,
+                envelope,
                 request,
-                TurnClaim::New { idempotency: None },
+                NewOrExistingTurn::New { idempotency: None },
                 intake_permit,
             )
             .await
@@ -257,19 +239,19 @@ async fn start_turn(
 /// first, this one is admitted again, and gets a lower limit.
 async fn start_turn_within_quota(
     gateway: &Gateway,
-    mut raw_request: RawRequest,
+    mut envelope: RequestEnvelope,
     mut request: Box<InferenceRequest>,
     idempotency: Option<IdempotencyHashes>,
-    intake_permit: Permit<KeyId>,
+    intake_permit: Permit<ApiKeyId>,
 ) -> Result<Response<Body>, Error> {
     let mut intake_permit = Some(intake_permit);
     let mut retries = 1..MAX_QUOTA_ATTEMPTS;
     loop {
-        let tokens_left_before = gateway.quotas.tokens_left(&raw_request.caller);
+        let tokens_left_before = gateway.quotas.tokens_left(&envelope.caller);
         let has_one_prompt = request.prompts.len() == 1;
         match start_turn(
             gateway,
-            raw_request.clone(),
+            envelope.clone(),
             request,
             idempotency,
             intake_permit.take(),
@@ -278,12 +260,12 @@ async fn start_turn_within_quota(
         {
             Err(Error::RateLimited { .. } | Error::QuotaExhausted { .. })
                 if has_one_prompt
-                    && gateway.quotas.tokens_left(&raw_request.caller) < tokens_left_before
+                    && gateway.quotas.tokens_left(&envelope.caller) < tokens_left_before
                     && retries.next().is_some() =>
             {
                 // A worker may have begun the refused turn.
-                raw_request.ctx.turn = TurnId::random(wall_ms());
-                request = parse_request(raw_request.dialect, &raw_request.body)?;
+                envelope.ctx.turn_id = TurnId::random(wall_ms());
+                request = parse_request(envelope.dialect, &envelope.body)?;
             }
             result => return result,
         }
@@ -296,7 +278,7 @@ async fn acquire_intake_permit(
     gateway: &Gateway,
     caller: &ApiCaller,
     ctx: &RequestContext,
-) -> Result<Permit<KeyId>, Error> {
+) -> Result<Permit<ApiKeyId>, Error> {
     let max_concurrent = caller.key.max_concurrent;
     let timeout = gateway.limits.body_timeout();
     let timeout = ctx
@@ -320,12 +302,12 @@ fn parse_request(dialect: &dyn ApiDialect, body: &[u8]) -> Result<Box<InferenceR
 fn read_idempotency_hashes(
     gateway: &Gateway,
     headers: &HeaderMap,
-    raw_request: &RawRequest,
+    envelope: &RequestEnvelope,
 ) -> Result<Option<IdempotencyHashes>, Error> {
-    let key_id = &raw_request.caller.key.id;
-    let route = raw_request.dialect.route();
+    let key_id = &envelope.caller.key.id;
+    let route = envelope.dialect.path();
     let hash_with =
-        |pepper| idempotency::read_hashes(headers, pepper, key_id, route, &raw_request.body);
+        |pepper| idempotency::read_hashes(headers, pepper, key_id, route, &envelope.body);
     let is_known = |idempotency: &IdempotencyHashes| {
         gateway.turns.find_by_idempotency_key(idempotency).is_some()
     };
@@ -341,43 +323,40 @@ fn read_idempotency_hashes(
 /// received that. If this is the first one, it runs normally.
 async fn respond_idempotently(
     gateway: &Gateway,
-    mut raw_request: RawRequest,
+    mut envelope: RequestEnvelope,
     request: Box<InferenceRequest>,
     idempotency: IdempotencyHashes,
-    intake_permit: Option<Permit<KeyId>>,
+    intake_permit: Option<Permit<ApiKeyId>>,
 ) -> Result<Response<Body>, Error> {
     let mut attempt = 1;
     let mut request = request;
     let mut intake_permit = intake_permit;
     loop {
         let idempotency = gateway.turns.skip_failed_hosted_turns(idempotency);
-        let claim = match gateway.turns.find_by_idempotency_key(&idempotency) {
-            None => TurnClaim::New {
+        let turn_kind = match gateway.turns.find_by_idempotency_key(&idempotency) {
+            None => NewOrExistingTurn::New {
                 idempotency: Some(idempotency),
             },
-            Some(first_turn) if first_turn.opening.once == Some(idempotency) => {
-                TurnClaim::Repeat(Box::new(first_turn))
+            Some(first_turn) if first_turn.opening.idempotency == Some(idempotency) => {
+                NewOrExistingTurn::Repeat(Box::new(first_turn))
             }
             Some(_) => return Err(Error::IdempotencyMismatch),
         };
-        if claim.existing_turn().is_some() {
-            gateway
-                .quotas
-                .count_request(&mut raw_request.caller)
-                .await?;
+        if turn_kind.existing_turn().is_some() {
+            gateway.quotas.count_request(&mut envelope.caller).await?;
         }
         match admit_and_respond(
             gateway,
-            raw_request.clone(),
+            envelope.clone(),
             request,
-            claim,
+            turn_kind,
             intake_permit.take(),
         )
         .await
         {
             Err(Error::IdempotencyKeyRecorded { .. }) if attempt < MAX_IDEMPOTENCY_ATTEMPTS => {
                 attempt += 1;
-                request = parse_request(raw_request.dialect, &raw_request.body)?;
+                request = parse_request(envelope.dialect, &envelope.body)?;
             }
             result => return result,
         }
@@ -430,25 +409,23 @@ async fn resume_from_sealed_request(
         })
     };
     let (dialect, body) = match sealed.and_then(open) {
-        Some(SealedRequestContent::Request { route, body }) => {
-            (gateway.dialect_for_route(&route), body)
-        }
-        Some(SealedRequestContent::TooLong) => {
+        Some(UnsealedRequest::Request { route, body }) => (gateway.dialect_for_route(&route), body),
+        Some(UnsealedRequest::TooLong) => {
             return Err(Error::SealedRequestUnavailable {
-                reason: REQUEST_TOO_LONG_REASON,
+                reason: TOO_LONG_TO_RESUME_REASON,
             });
         }
         None => {
             return Err(Error::SealedRequestUnavailable {
-                reason: REQUEST_NOT_KEPT_REASON,
+                reason: RESUME_REQUEST_GONE_REASON,
             });
         }
     };
     let dialect = dialect.ok_or(Error::SealedRequestUnavailable {
-        reason: REQUEST_NOT_KEPT_REASON,
+        reason: RESUME_REQUEST_GONE_REASON,
     })?;
     let dialect = dialect.variant_for_client(headers).unwrap_or(dialect);
-    let grant = AccessGrant {
+    let grant = CheckedRequestAccess {
         operation: Some(dialect.operation()),
         address,
         secret_index: None,
@@ -456,62 +433,59 @@ async fn resume_from_sealed_request(
     caller.authorize(grant, wall_ms())?;
     gateway.quotas.count_request(&mut caller).await?;
     let request = parse_request(dialect, &body)?;
-    let raw_request = RawRequest {
+    let envelope = RequestEnvelope {
         dialect,
         ctx,
         event_id_placement,
         caller,
         body,
     };
-    let claim = TurnClaim::Resume(cursor);
-    admit_and_respond(gateway, raw_request, request, claim, Some(intake_permit)).await
+    let turn_kind = NewOrExistingTurn::Resume(cursor);
+    admit_and_respond(gateway, envelope, request, turn_kind, Some(intake_permit)).await
 }
 
 /// Admits a parsed request and responds with its answer. If it names a route, the route's models are tried in order.
 /// `intake_permit` is released as soon as the request is admitted.
 async fn admit_and_respond(
     gateway: &Gateway,
-    raw_request: RawRequest,
+    envelope: RequestEnvelope,
     request: Box<InferenceRequest>,
-    claim: TurnClaim,
-    intake_permit: Option<Permit<KeyId>>,
+    turn_kind: NewOrExistingTurn,
+    intake_permit: Option<Permit<ApiKeyId>>,
 ) -> Result<Response<Body>, Error> {
     if gateway.models.is_route(&request.model) {
-        Box::pin(routing::respond(
+        Box::pin(model_fallback::respond(
             gateway,
-            raw_request,
+            envelope,
             request,
-            claim,
+            turn_kind,
             intake_permit,
         ))
         .await
     } else {
-        respond_with_model(gateway, raw_request, request, claim, intake_permit).await
+        respond_with_model(gateway, envelope, request, turn_kind, intake_permit).await
     }
 }
 
 /// Like [`admit_and_respond`], once it is settled which model answers.
 async fn respond_with_model(
     gateway: &Gateway,
-    raw_request: RawRequest,
+    envelope: RequestEnvelope,
     request: Box<InferenceRequest>,
-    claim: TurnClaim,
-    intake_permit: Option<Permit<KeyId>>,
+    turn_kind: NewOrExistingTurn,
+    intake_permit: Option<Permit<ApiKeyId>>,
 ) -> Result<Response<Body>, Error> {
     if request.prompts.len() > 1 {
         // Each prompt waits for its own permit.
         drop(intake_permit);
         return Box::pin(multi_prompt::respond(
-            gateway,
-            raw_request,
-            *request,
-            &claim,
+            gateway, envelope, *request, &turn_kind,
         ))
         .await;
     }
-    let dialect = raw_request.dialect;
-    let is_repeated = matches!(claim, TurnClaim::Repeat(_));
-    let (admitted, metadata) = admit_request(gateway, raw_request, request, claim).await?;
+    let dialect = envelope.dialect;
+    let is_repeated = matches!(turn_kind, NewOrExistingTurn::Repeat(_));
+    let (admitted, metadata) = admit_request(gateway, envelope, request, turn_kind).await?;
     drop(intake_permit);
 
     let cacheable = admitted.delivery.cacheable.clone();
@@ -532,10 +506,9 @@ async fn respond_with_model(
         let answer = gateway.inference.answer(admitted).await?;
         let mut response = json_response(dialect.write_answer(&metadata, &answer));
         if answer.usage.is_estimate {
-            response.headers_mut().insert(
-                ESTIMATED_USAGE_HEADER,
-                HeaderValue::from_static("estimated"),
-            );
+            response
+                .headers_mut()
+                .insert(USAGE_HEADER, HeaderValue::from_static("estimated"));
         }
         response
     };
@@ -555,31 +528,31 @@ async fn respond_with_model(
 /// that a stream can be resumed.
 async fn admit_request(
     gateway: &Gateway,
-    raw_request: RawRequest,
+    envelope: RequestEnvelope,
     mut request: Box<InferenceRequest>,
-    claim: TurnClaim,
+    turn_kind: NewOrExistingTurn,
 ) -> Result<(Box<AdmittedRequest>, AnswerMetadata), Error> {
     let is_background = request.options.background;
     let is_streaming = request.options.stream;
     let include_usage = request.options.include_usage;
     let reasoning = request.options.reasoning;
     let echoed_fields = request.options.echoed_fields.clone();
-    if matches!(claim, TurnClaim::Resume(_)) && !is_streaming {
+    if matches!(turn_kind, NewOrExistingTurn::Resume(_)) && !is_streaming {
         return Err(Error::invalid(
             "Last-Event-ID",
             "Last-Event-ID resumes a stream, but `stream` is not true",
         ));
     }
 
-    let RawRequest {
+    let RequestEnvelope {
         dialect,
         ctx,
         event_id_placement,
         caller,
         body,
-    } = raw_request;
-    let turn = claim.existing_turn().unwrap_or(ctx.turn);
-    let ctx = RequestContext { turn, ..ctx }.or_user(request.options.user);
+    } = envelope;
+    let turn_id = turn_kind.existing_turn().unwrap_or(ctx.turn_id);
+    let ctx = RequestContext { turn_id, ..ctx }.or_user(request.options.user);
     let key_id = caller.key.id.clone();
     let model_name = request.model.clone();
 
@@ -591,7 +564,7 @@ async fn admit_request(
                 request.options.route_choice.as_ref(),
             )?;
             let passages = knowledge::add_retrieved_passages(
-                &gateway.knowledge,
+                &gateway.knowledge_service,
                 &caller,
                 &ctx,
                 model,
@@ -603,7 +576,7 @@ async fn admit_request(
         }
         _ => None,
     };
-    let source_items = checked_source_items(gateway, &claim, &request, passages.as_deref())?;
+    let source_items = checked_source_items(gateway, &turn_kind, &request, passages.as_deref())?;
     let admission_request = AdmissionRequest {
         audited_body: gateway.inference.audited_body(&caller, &body),
         ctx,
@@ -612,7 +585,7 @@ async fn admit_request(
         prompt: request.prompts.remove(0),
         prompt_field: request.prompt_field,
         options: request.options,
-        claim,
+        turn_kind,
     };
     let mut admitted = gateway
         .inference
@@ -624,10 +597,10 @@ async fn admit_request(
                 .record_refusal(&ctx, &key_id, &model_name, error)
         })?;
     if is_streaming && !is_background {
-        let route = dialect.route();
+        let route = dialect.path();
         admitted.attach_sealed_request(sealed_request::seal(
             &gateway.sealed_request_key,
-            turn,
+            turn_id,
             &key_id,
             route,
             &body,
@@ -637,14 +610,14 @@ async fn admit_request(
     admitted.resources.memory.grow(echoed_fields.len())?;
     admitted.record.source_items.extend(source_items);
     let metadata = AnswerMetadata {
-        turn,
+        turn: turn_id,
         background: is_background,
         context: admitted
             .record
             .pending_exchange
             .as_ref()
             .map(|pending_exchange| pending_exchange.link.context),
-        created: turn.ms() / 1000,
+        created: turn_id.ms() / 1000,
         model: admitted.model.name().clone(),
         prompt_tokens: admitted.job_spec.prompt.len() as u32,
         include_usage,
@@ -661,7 +634,7 @@ async fn admit_request(
         .as_mut()
         .filter(|pending_exchange| pending_exchange.link.branches)
     {
-        pending_exchange.head = Some(metadata.clone());
+        pending_exchange.metadata = Some(metadata.clone());
     }
     Ok((admitted, metadata))
 }
@@ -669,7 +642,7 @@ async fn admit_request(
 /// Returns the items whose passages are in a prompt. Fails if a repeated or resumed turn had retrieved other items.
 fn checked_source_items(
     gateway: &Gateway,
-    claim: &TurnClaim,
+    turn_kind: &NewOrExistingTurn,
     request: &InferenceRequest,
     passages: Option<&RetrievedPassages>,
 ) -> Result<BTreeSet<ItemId>, Error> {
@@ -696,10 +669,12 @@ fn checked_source_items(
             .filter(|id| !attached_items.contains(id))
             .eq(source_items.difference(&attached_items))
     };
-    let existing_turn = claim.existing_turn().and_then(|id| gateway.turns.find(id));
+    let existing_turn = turn_kind
+        .existing_turn()
+        .and_then(|id| gateway.turns.find(id));
     let is_changed = existing_turn.as_ref().is_some_and(has_other_sources);
-    match claim {
-        TurnClaim::Resume(_) if is_changed => Err(Error::UnknownStream),
+    match turn_kind {
+        NewOrExistingTurn::Resume(_) if is_changed => Err(Error::UnknownStream),
         _ if is_changed => Err(Error::AnswerLost {
             reason: "the knowledge base has changed".to_owned(),
         }),
@@ -726,7 +701,10 @@ fn read_event_id_placement(
     headers: &HeaderMap,
     is_resuming: bool,
 ) -> Result<EventIdPlacement, Error> {
-    match headers.get(EVENT_IDS_HEADER).map(HeaderValue::as_bytes) {
+    match headers
+        .get(SSE_ID_LINES_REQUEST_HEADER)
+        .map(HeaderValue::as_bytes)
+    {
         Some(b"true") => Ok(EventIdPlacement::Line),
         None | Some(b"false") if is_resuming || headers.contains_key(LAST_EVENT_ID_HEADER) => {
             Ok(EventIdPlacement::Both)

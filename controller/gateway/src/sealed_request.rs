@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use izar_common::chat::MAX_SEALED_REQUEST_BYTES;
-use izar_common::id::{KeyId, TurnId};
+use izar_common::id::{ApiKeyId, TurnId};
 use izar_common::seal::MasterKey;
 
 /// How much longer encryption makes the content, at most.
@@ -15,7 +15,7 @@ const MAX_SEAL_OVERHEAD_BYTES: usize = 64;
 
 /// The decrypted content of a sealed request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SealedRequestContent {
+pub enum UnsealedRequest {
     /// The route identifies the request's dialect.
     Request { route: String, body: Bytes },
     /// The request was too long to be kept.
@@ -24,7 +24,7 @@ pub enum SealedRequestContent {
 
 /// Seals a request: the length of its route, the route, the body. A request that is too long is replaced by empty
 /// content, so that its client learns the reason.
-pub fn seal(key: &MasterKey, turn: TurnId, owner: &KeyId, route: &str, body: &[u8]) -> Vec<u8> {
+pub fn seal(key: &MasterKey, turn: TurnId, owner: &ApiKeyId, route: &str, body: &[u8]) -> Vec<u8> {
     let route_len = u8::try_from(route.len()).expect("routes are short constants");
     let content_len = 1 + route.len() + body.len();
     if content_len + MAX_SEAL_OVERHEAD_BYTES > MAX_SEALED_REQUEST_BYTES {
@@ -38,22 +38,22 @@ pub fn seal(key: &MasterKey, turn: TurnId, owner: &KeyId, route: &str, body: &[u
 pub fn open(
     key: &MasterKey,
     turn: TurnId,
-    owner: &KeyId,
+    owner: &ApiKeyId,
     sealed: &[u8],
-) -> Option<SealedRequestContent> {
+) -> Option<UnsealedRequest> {
     let content = Bytes::from(key.open(&associated_data(turn, owner), sealed).ok()?);
     let Some(route_len) = content.first() else {
-        return Some(SealedRequestContent::TooLong);
+        return Some(UnsealedRequest::TooLong);
     };
     let route_end = 1 + usize::from(*route_len);
     let route = std::str::from_utf8(content.get(1..route_end)?)
         .ok()?
         .to_owned();
     let body = content.slice(route_end..);
-    Some(SealedRequestContent::Request { route, body })
+    Some(UnsealedRequest::Request { route, body })
 }
 
-fn associated_data(turn: TurnId, owner: &KeyId) -> Vec<u8> {
+fn associated_data(turn: TurnId, owner: &ApiKeyId) -> Vec<u8> {
     [
         b"stream",
         turn.0.to_be_bytes().as_slice(),
@@ -71,18 +71,18 @@ mod tests {
     #[test]
     fn a_capsule_opens_for_its_turn_and_key_alone() {
         let key = MasterKey::from_bytes([1; 32]);
-        let owner = KeyId::new("k").unwrap();
+        let owner = ApiKeyId::new("k").unwrap();
         let sealed = seal(&key, TurnId(1), &owner, ROUTE, b"{}");
         assert_eq!(
             open(&key, TurnId(1), &owner, &sealed),
-            Some(SealedRequestContent::Request {
+            Some(UnsealedRequest::Request {
                 route: ROUTE.into(),
                 body: Bytes::from_static(b"{}")
             })
         );
         assert_eq!(open(&key, TurnId(2), &owner, &sealed), None);
         assert_eq!(
-            open(&key, TurnId(1), &KeyId::new("l").unwrap(), &sealed),
+            open(&key, TurnId(1), &ApiKeyId::new("l").unwrap(), &sealed),
             None
         );
         assert_eq!(
@@ -98,11 +98,11 @@ mod tests {
     #[test]
     fn a_request_that_is_too_long_leaves_a_mark() {
         let key = MasterKey::from_bytes([1; 32]);
-        let owner = KeyId::new("k").unwrap();
+        let owner = ApiKeyId::new("k").unwrap();
         let long = |bytes: usize| {
             let sealed = seal(&key, TurnId(1), &owner, ROUTE, &vec![b'x'; bytes]);
             assert!(sealed.len() <= MAX_SEALED_REQUEST_BYTES);
-            open(&key, TurnId(1), &owner, &sealed).unwrap() == SealedRequestContent::TooLong
+            open(&key, TurnId(1), &owner, &sealed).unwrap() == UnsealedRequest::TooLong
         };
         assert!(
             long(MAX_SEALED_REQUEST_BYTES)

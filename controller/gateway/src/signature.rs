@@ -7,9 +7,9 @@ use std::ops::RangeInclusive;
 
 use axum::http::{HeaderMap, request};
 use izar_common::blob;
-use izar_common::id::{Hash, KeyId};
+use izar_common::id::{ApiKeyId, Hash};
 use izar_common::seal::MasterKey;
-use izar_common::signature::{CanonicalRequest, SignedRequestParts};
+use izar_common::signature::{CanonicalStringToSign, SignedRequestParts};
 use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
 use izar_state::access::keys;
@@ -61,7 +61,7 @@ impl<'a> RequestSignature<'a> {
     }
 
     /// The key that the request names.
-    pub fn key_id(&self) -> Option<KeyId> {
+    pub fn key_id(&self) -> Option<ApiKeyId> {
         keys::id_of_access_key(self.access_key)
     }
 
@@ -98,7 +98,7 @@ impl<'a> RequestSignature<'a> {
         let KeyCredential::Pair { secrets } = &caller.key.credential else {
             return Err(Error::InvalidApiKey);
         };
-        let canonical = CanonicalRequest::new(SignedRequestParts {
+        let canonical = CanonicalStringToSign::new(SignedRequestParts {
             method: http_head.method.as_str(),
             path: http_head.uri.path(),
             query: http_head.uri.query().unwrap_or_default(),

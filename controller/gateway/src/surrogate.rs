@@ -9,7 +9,7 @@ use std::fmt;
 /// The length of an escaped UTF-16 code unit, such as `\ud83d`, in bytes.
 const UTF16_ESCAPE_BYTES: usize = 6;
 /// The parser notices the mistake at most this many bytes after the beginning of the unit.
-const ERROR_LOOKBACK_BYTES: usize = 2 * UTF16_ESCAPE_BYTES + 1;
+const LONE_SURROGATE_LOOKBACK_BYTES: usize = 2 * UTF16_ESCAPE_BYTES + 1;
 
 /// Half of a surrogate pair, and its position. Line and column count from 1.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,7 +48,9 @@ pub fn find_lone(body: &[u8], error: &serde_json::Error) -> Option<LoneSurrogate
         }
     };
     let end = line_start + error.column();
-    let at = (end.saturating_sub(ERROR_LOOKBACK_BYTES).max(line_start)..=end)
+    let at = (end
+        .saturating_sub(LONE_SURROGATE_LOOKBACK_BYTES)
+        .max(line_start)..=end)
         .find(|at| is_lone_surrogate(body, *at))?;
     Some(LoneSurrogate {
         code_unit: escaped_unit_at(body, at)?,

@@ -12,7 +12,7 @@ use izar_common::blob;
 use izar_common::clock::Hlc;
 use izar_common::id::Hash;
 use izar_disk::{AuditSegment, SealedAuditSegment};
-use izar_history::{TrafficHistory, TrafficQuery, WEEK_MS};
+use izar_history::{HISTORY_RETENTION_MS, TrafficHistory, TrafficQuery};
 use izar_state::audit::{self, AuditEvent, AuditRecord};
 use izar_state::command::Command;
 use izar_state::fixture::{self, name};
@@ -113,7 +113,8 @@ fn write_trail(dir: &Path, requests: u64) -> anyhow::Result<()> {
     let mut frames = Vec::new();
     let mut listed = Vec::new();
     for i in 0..requests {
-        let arrived_ms = SIMULATED_NOW_MS - WEEK_MS + i * WEEK_MS / requests;
+        let arrived_ms =
+            SIMULATED_NOW_MS - HISTORY_RETENTION_MS + i * HISTORY_RETENTION_MS / requests;
         for (seq, (after_ms, what)) in (2 * i + 1..).zip(turn_events(arrived_ms, &mut random)) {
             let at = Hlc::from_ms(arrived_ms + u64::from(after_ms));
             audit::encode(
@@ -156,12 +157,12 @@ fn turn_events(arrived_ms: u64, random: &mut SmallRng) -> [(u32, AuditEvent); 2]
     let total_ms = first_token_ms + random.random_range(1_000..60_000u32);
     if let TurnOutcome::Finished {
         usage,
-        course: answer_details,
+        details: answer_details,
         ..
     } = &mut outcome
     {
         usage.completion_tokens = random.random_range(2..2_000);
-        answer_details.answers = vec![Hash(random.random())];
+        answer_details.answer_digests = vec![Hash(random.random())];
         answer_details.first_token_ms = Some(first_token_ms);
         answer_details.total_ms = total_ms;
     }

@@ -8,40 +8,40 @@ use std::collections::{BTreeMap, VecDeque};
 use izar_admin_types::history::ServingChange;
 use izar_common::id::TurnId;
 use izar_state::audit::refusals::RefusalCounts;
-use izar_state::audit::{AuditEvent, AuditFrame, AuditRecordPrefix};
+use izar_state::audit::{AuditEvent, AuditRecordFrame, AuditRecordPrefix};
 use izar_state::turns::MAX_OPEN_TURNS;
 use serde::{Deserialize, Serialize};
 
 use crate::distribution::bucket_midpoint;
 use crate::fields::{TurnClosedFields, TurnOpenedFields};
-use crate::hour::{CounterKind, HOUR_MS, HourBuilder};
+use crate::hour::{CounterKind, HOUR_MS, HourCountersBuilder};
 use crate::packed::PackedHour;
-use crate::{WEEK_MS, changes};
+use crate::{HISTORY_RETENTION_MS, changes};
 
 /// The hours that are kept: a week, and some for records from a wrong clock.
-const MAX_HOURS: usize = (WEEK_MS / HOUR_MS) as usize + 4;
+const MAX_RETAINED_HOURS: usize = (HISTORY_RETENTION_MS / HOUR_MS) as usize + 4;
 /// The most memory that the packed hours take together. Beyond that, the largest ones are folded.
-const MAX_PACKED_BYTES: usize = 36 << 20;
+const MAX_PACKED_HOURS_MEMORY_BYTES: usize = 36 << 20;
 /// The most new counters that are collected before they are packed, which rewrites their hours.
 const MAX_PENDING_COUNTERS: usize = 50_000;
 /// The changes that are kept. Automatic ones are dropped first.
 pub const MAX_SERVING_CHANGES: usize = 1_000;
 /// How many ids of the latest refusal counts are kept to drop duplicates. They cover minutes, and a duplicate follows
 /// within seconds.
-const MAX_REFUSAL_IDS: usize = 1_000;
+const MAX_REFUSAL_COUNT_DEDUP_IDS: usize = 1_000;
 
 /// The traffic counters and the changes that have been collected from the trail.
 #[derive(Default)]
 pub struct TrafficAggregator {
     /// By the hours since 1970. They lack the counts in `pending` until [`TrafficAggregator::flush`].
     pub hours: BTreeMap<u64, PackedHour>,
-    pending: BTreeMap<u64, HourBuilder>,
-    pub metadata: AggregatorMetadata,
+    pending: BTreeMap<u64, HourCountersBuilder>,
+    pub metadata: OpenTurnsAndChanges,
 }
 
 /// What the aggregator holds besides its hourly counters.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct AggregatorMetadata {
+pub struct OpenTurnsAndChanges {
     /// Oldest first.
     pub changes: VecDeque<ServingChange>,
     /// The model of each open turn, which the record of its end lacks.
@@ -51,7 +51,7 @@ pub struct AggregatorMetadata {
 
 impl TrafficAggregator {
     /// Counts the traffic of `site`. Changes count from both sites, because they share their deployments.
-    pub fn add(&mut self, site: &str, frame: &AuditFrame<'_>) -> Option<()> {
+    pub fn add(&mut self, site: &str, frame: &AuditRecordFrame<'_>) -> Option<()> {
         let json = frame.payload();
         let prefix = AuditRecordPrefix::parse(json)?;
         match prefix.event {
@@ -71,8 +71,12 @@ impl TrafficAggregator {
     }
 
     pub fn flush_if_due(&mut self, now_ms: u64) {
-        let counters: usize = self.pending.values().map(HourBuilder::counter_count).sum();
-        if counters > MAX_PENDING_COUNTERS || self.pending.len() > MAX_HOURS {
+        let counters: usize = self
+            .pending
+            .values()
+            .map(HourCountersBuilder::counter_count)
+            .sum();
+        if counters > MAX_PENDING_COUNTERS || self.pending.len() > MAX_RETAINED_HOURS {
             self.flush(now_ms);
         }
     }
@@ -89,10 +93,10 @@ impl TrafficAggregator {
         // An hour is dropped only in favour of another, so a clock jump cannot empty the history.
         let mut numbers: Vec<u64> = self.hours.keys().copied().collect();
         numbers.sort_by_key(|number| number.abs_diff(now_ms / HOUR_MS));
-        for number in numbers.iter().skip(MAX_HOURS) {
+        for number in numbers.iter().skip(MAX_RETAINED_HOURS) {
             self.hours.remove(number);
         }
-        self.shrink_to(MAX_PACKED_BYTES);
+        self.shrink_to(MAX_PACKED_HOURS_MEMORY_BYTES);
     }
 
     pub fn shrink_to(&mut self, max_bytes: usize) {
@@ -159,7 +163,7 @@ impl TrafficAggregator {
             return;
         }
         ids.push_front(refusals.id);
-        ids.truncate(MAX_REFUSAL_IDS);
+        ids.truncate(MAX_REFUSAL_COUNT_DEDUP_IDS);
 
         for counted in refusals.counts {
             let kind = counted.of;
@@ -178,15 +182,16 @@ impl TrafficAggregator {
     fn add_change(&mut self, change: ServingChange) {
         let changes = &mut self.metadata.changes;
         if changes.len() == MAX_SERVING_CHANGES {
-            let is_dropped_first =
-                |old: &ServingChange| old.actor.is_none() || old.at_ms + WEEK_MS < change.at_ms;
+            let is_dropped_first = |old: &ServingChange| {
+                old.actor.is_none() || old.at_ms + HISTORY_RETENTION_MS < change.at_ms
+            };
             let index = changes.iter().position(is_dropped_first);
             changes.remove(index.unwrap_or(0));
         }
         changes.push_back(change);
     }
 
-    fn pending_hour(&mut self, ms: u64) -> &mut HourBuilder {
+    fn pending_hour(&mut self, ms: u64) -> &mut HourCountersBuilder {
         self.pending.entry(ms / HOUR_MS).or_default()
     }
 }

@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use izar_admin_types::audit::differences::{self, FieldDifference};
-use izar_admin_types::history::{ServingChange, ServingChangeKind};
+use izar_admin_types::audit::differences::{self, AuditedFieldChange};
+use izar_admin_types::history::{ServingChange, ServingChangeTarget};
 use izar_state::audit::acts::AdminAct;
 use izar_state::audit::{AuditEvent, AuditRecord};
 use percent_encoding::percent_decode_str;
@@ -24,13 +24,15 @@ pub(crate) fn from_record(record: AuditRecord) -> Option<ServingChange> {
     let (kind, name, actor, differences) = match record.what {
         AuditEvent::Administered { act } if act.refused.is_none() => {
             let (kind, name) = match path_segments(&act)[..] {
-                ["deployments", name, ..] => (ServingChangeKind::Deployment, percent_decode(name)),
+                ["deployments", name, ..] => {
+                    (ServingChangeTarget::Deployment, percent_decode(name))
+                }
                 ["deployments"] => (
-                    ServingChangeKind::Deployment,
+                    ServingChangeTarget::Deployment,
                     string_field(&act, "id").unwrap_or("").into(),
                 ),
                 ["routes" | "aliases", name, ..] => {
-                    (ServingChangeKind::Route, percent_decode(name))
+                    (ServingChangeTarget::Route, percent_decode(name))
                 }
                 _ => return None,
             };
@@ -43,13 +45,13 @@ pub(crate) fn from_record(record: AuditRecord) -> Option<ServingChange> {
             to,
             ..
         } => {
-            let replicas = FieldDifference {
+            let replicas = AuditedFieldChange {
                 field: "replicas".to_owned(),
                 before: Some(from.to_string()),
                 after: Some(to.to_string()),
             };
             (
-                ServingChangeKind::Deployment,
+                ServingChangeTarget::Deployment,
                 deployment.into(),
                 None,
                 vec![replicas],

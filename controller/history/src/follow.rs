@@ -13,16 +13,16 @@ use izar_common::durable;
 use izar_common::id::SiteId;
 use izar_common::wire::{self, WireMessage};
 use izar_disk::AuditSegment;
-use izar_state::audit::{self, AuditFrame};
+use izar_state::audit::{self, AuditRecordFrame};
 use serde::{Deserialize, Serialize};
 
-use crate::aggregator::{AggregatorMetadata, TrafficAggregator};
+use crate::aggregator::{OpenTurnsAndChanges, TrafficAggregator};
 use crate::hour::HOUR_MS;
 use crate::packed::PackedHour;
-use crate::{TrafficQuery, WEEK_MS};
+use crate::{HISTORY_RETENTION_MS, TrafficQuery};
 
 /// How much of a segment is read at a time.
-const READ_PIECE_BYTES: u64 = 256 << 10;
+const AUDIT_READ_CHUNK_BYTES: u64 = 256 << 10;
 /// Raise it when the file's layout or the way of counting changes.
 const HISTORY_FILE_VERSION: u32 = 1;
 
@@ -54,7 +54,7 @@ struct TrailReadProgress {
 struct HistoryFileHeader {
     version: u32,
     progress: TrailReadProgress,
-    notes: AggregatorMetadata,
+    notes: OpenTurnsAndChanges,
     hours: Vec<u64>,
 }
 impl WireMessage for HistoryFileHeader {
@@ -208,13 +208,13 @@ impl TrafficHistory {
 fn for_each_piece(
     segment: &AuditSegment,
     mut offset: usize,
-    mut visit: impl FnMut(usize, &[AuditFrame<'_>]),
+    mut visit: impl FnMut(usize, &[AuditRecordFrame<'_>]),
 ) -> anyhow::Result<()> {
     let mut reader = segment.reader(offset as u64)?;
     let mut piece = Vec::new();
     while reader
         .by_ref()
-        .take(READ_PIECE_BYTES)
+        .take(AUDIT_READ_CHUNK_BYTES)
         .read_to_end(&mut piece)?
         > 0
     {
@@ -225,7 +225,7 @@ fn for_each_piece(
             }
         }
         visit(offset, &frames);
-        let used = frames.last().map_or(0, AuditFrame::end);
+        let used = frames.last().map_or(0, AuditRecordFrame::end);
         offset += used;
         piece.drain(..used);
     }
@@ -242,7 +242,7 @@ fn find_segment(trail: &[AuditSegment], number: u64) -> Option<&AuditSegment> {
 }
 
 fn is_expired(ms: u64, now_ms: u64) -> bool {
-    ms + WEEK_MS + HOUR_MS < now_ms
+    ms + HISTORY_RETENTION_MS + HOUR_MS < now_ms
 }
 
 fn read_frame(file: &mut File) -> anyhow::Result<Vec<u8>> {

@@ -43,12 +43,12 @@ pub struct HourCounters {
 pub struct TrafficSeries {
     pub model: InternedNameId,
     pub project: InternedNameId,
-    pub counters: Vec<SlotCounter>,
+    pub counters: Vec<TimeSlotCount>,
 }
 
 /// One count of a series in one time slot.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct SlotCounter {
+pub struct TimeSlotCount {
     /// The slot within the hour.
     pub slot: u8,
     pub kind: CounterKind,
@@ -57,7 +57,7 @@ pub struct SlotCounter {
 
 /// The counters of one hour while counts are added to them.
 #[derive(Default)]
-pub struct HourBuilder {
+pub struct HourCountersBuilder {
     names: HashMap<String, InternedNameId>,
     counters: BTreeMap<CounterKey, u64>,
 }
@@ -95,7 +95,7 @@ impl HourCounters {
                 series.model = others;
             }
         }
-        let mut builder = HourBuilder::default();
+        let mut builder = HourCountersBuilder::default();
         builder.merge(self);
         *self = builder.into_hour();
         !(projects.is_empty() && models.is_empty())
@@ -130,7 +130,7 @@ impl TrafficSeries {
     }
 }
 
-impl HourBuilder {
+impl HourCountersBuilder {
     pub fn counter_count(&self) -> usize {
         self.counters.len()
     }
@@ -207,7 +207,7 @@ impl HourBuilder {
                 slot,
                 kind,
             } = key;
-            let counter = SlotCounter { slot, kind, count };
+            let counter = TimeSlotCount { slot, kind, count };
             match series.last_mut() {
                 Some(last) if (last.model, last.project) == (model, project) => {
                     last.counters.push(counter)

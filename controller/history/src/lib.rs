@@ -22,4 +22,4 @@ pub use follow::TrafficHistory;
 pub use report::TrafficQuery;
 
 /// How far back the history goes.
-pub const WEEK_MS: u64 = 7 * 24 * hour::HOUR_MS;
+pub const HISTORY_RETENTION_MS: u64 = 7 * 24 * hour::HOUR_MS;

@@ -5,7 +5,7 @@
 
 use izar_common::wire::checksum;
 
-use crate::hour::{CounterKind, HourCounters, InternedNameId, SlotCounter, TrafficSeries};
+use crate::hour::{CounterKind, HourCounters, InternedNameId, TimeSlotCount, TrafficSeries};
 
 const CHECKSUM_BYTES: usize = 4;
 
@@ -20,7 +20,7 @@ impl PackedHour {
             write_varint(&mut bytes, series.model.into());
             write_varint(&mut bytes, series.project.into());
             write_varint(&mut bytes, series.counters.len() as u64);
-            for &SlotCounter { slot, kind, count } in &series.counters {
+            for &TimeSlotCount { slot, kind, count } in &series.counters {
                 let (tag, value) = match kind {
                     CounterKind::Requests => (0, None),
                     CounterKind::Failed => (1, None),
@@ -69,7 +69,7 @@ impl PackedHour {
     }
 }
 
-fn read_counter(rest: &mut &[u8]) -> SlotCounter {
+fn read_counter(rest: &mut &[u8]) -> TimeSlotCount {
     let first = read_varint(rest) as u8;
     let kind = match first % 8 {
         0 => CounterKind::Requests,
@@ -80,7 +80,7 @@ fn read_counter(rest: &mut &[u8]) -> SlotCounter {
         5 => CounterKind::FirstTokenMs(read_varint(rest) as u32),
         _ => CounterKind::TokensIn100S(read_varint(rest) as u32),
     };
-    SlotCounter {
+    TimeSlotCount {
         slot: first / 8,
         kind,
         count: read_varint(rest),
@@ -134,7 +134,7 @@ mod tests {
                 model: number() as InternedNameId,
                 project: number() as InternedNameId,
                 counters: kinds
-                    .map(|kind| SlotCounter {
+                    .map(|kind| TimeSlotCount {
                         slot: (number() % 12) as u8,
                         kind,
                         count: number(),

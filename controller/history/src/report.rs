@@ -4,12 +4,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
 use izar_admin_types::history::{
-    OTHERS_GROUP_NAME, ServingChange, ServingChangeKind, TrafficInterval, TrafficReport,
-    TrafficShare, TrafficStats,
+    OTHERS_GROUP_NAME, ServingChange, ServingChangeTarget, TrafficBreakdownRow, TrafficInterval,
+    TrafficReport, TrafficStats,
 };
-use izar_admin_types::overview::TruncatedTable;
+use izar_admin_types::overview::TableRowsWithTotal;
 
-use crate::WEEK_MS;
+use crate::HISTORY_RETENTION_MS;
 use crate::aggregator::TrafficAggregator;
 use crate::distribution::ValueHistogram;
 use crate::hour::{
@@ -17,9 +17,9 @@ use crate::hour::{
 };
 
 /// The lengths of a step, in slots: from five minutes to a day.
-const STEP_LENGTHS_IN_SLOTS: [u64; 8] = [1, 3, 6, 12, 36, 72, 144, 288];
+const REPORT_RESOLUTIONS_IN_SLOTS: [u64; 8] = [1, 3, 6, 12, 36, 72, 144, 288];
 /// The busiest models and projects that a report lists. Each takes up to 11 KiB while it is made.
-const MAX_REPORT_ROWS: usize = 100;
+const MAX_TOP_TRAFFIC_ROWS: usize = 100;
 
 /// Which requests a report is about.
 #[derive(Debug, Clone)]
@@ -61,7 +61,9 @@ struct TopTrafficRow {
 impl TrafficQuery {
     /// Widens the period to whole slots, within the last week.
     fn aligned(&self, now_ms: u64) -> Self {
-        let since_ms = self.since_ms.clamp(now_ms.saturating_sub(WEEK_MS), now_ms);
+        let since_ms = self
+            .since_ms
+            .clamp(now_ms.saturating_sub(HISTORY_RETENTION_MS), now_ms);
         let since_ms = since_ms - since_ms % TIME_SLOT_MS;
         let until_ms = self.until_ms.clamp(since_ms, now_ms + 1);
         Self {
@@ -85,10 +87,11 @@ impl TrafficAggregator {
     ) -> TrafficReport {
         let query = original_query.aligned(now_ms);
         let slots = ((query.until_ms - query.since_ms) / TIME_SLOT_MS).saturating_sub(1);
-        let fitting = STEP_LENGTHS_IN_SLOTS
+        let fitting = REPORT_RESOLUTIONS_IN_SLOTS
             .into_iter()
             .find(|step| step * query.steps >= slots);
-        let step_ms = fitting.unwrap_or(STEP_LENGTHS_IN_SLOTS[STEP_LENGTHS_IN_SLOTS.len() - 1])
+        let step_ms = fitting
+            .unwrap_or(REPORT_RESOLUTIONS_IN_SLOTS[REPORT_RESOLUTIONS_IN_SLOTS.len() - 1])
             * TIME_SLOT_MS;
         let first_step = query.since_ms / step_ms;
         let numbers = first_step..query.until_ms.div_ceil(step_ms);
@@ -145,7 +148,7 @@ impl TrafficAggregator {
                 .model
                 .as_ref()
                 .is_some_and(|model| *model != change.name);
-            query.covers(change.at_ms) && (change.kind == ServingChangeKind::Route || !is_other)
+            query.covers(change.at_ms) && (change.kind == ServingChangeTarget::Route || !is_other)
         };
         let newest_first = self.metadata.changes.iter().rev();
         let mut changes: Vec<ServingChange> = newest_first.filter(is_wanted).cloned().collect();
@@ -197,7 +200,7 @@ impl TopTrafficTable {
         let mut ranked: Vec<_> = ranked.collect();
         ranked.sort();
         let total = ranked.len();
-        let first = ranked.into_iter().take(MAX_REPORT_ROWS);
+        let first = ranked.into_iter().take(MAX_TOP_TRAFFIC_ROWS);
         let rows: Vec<_> = first
             .map(|(_, name)| TopTrafficRow {
                 name,
@@ -231,12 +234,12 @@ impl TopTrafficTable {
         }
     }
 
-    fn into_table(self, length_ms: u64) -> TruncatedTable<TrafficShare> {
-        let row = |TopTrafficRow { name, totals }| TrafficShare {
+    fn into_table(self, length_ms: u64) -> TableRowsWithTotal<TrafficBreakdownRow> {
+        let row = |TopTrafficRow { name, totals }| TrafficBreakdownRow {
             name: Some(name).filter(|name| !name.is_empty()),
             figures: totals.into_stats(length_ms),
         };
-        TruncatedTable {
+        TableRowsWithTotal {
             rows: self.rows.into_iter().map(row).collect(),
             total: self.total,
         }

@@ -22,7 +22,7 @@ use crate::aggregator::{MAX_SERVING_CHANGES, TrafficAggregator};
 use crate::changes::project_of;
 use crate::fields::{TurnClosedFields, TurnOpenedFields};
 use crate::hour::HOUR_MS;
-use crate::{TrafficHistory, TrafficQuery, WEEK_MS};
+use crate::{HISTORY_RETENTION_MS, TrafficHistory, TrafficQuery};
 
 const NOW_MS: u64 = 500_000 * HOUR_MS + 1_000;
 const ALL: TrafficQuery = TrafficQuery {
@@ -59,7 +59,7 @@ impl Records {
             unreachable!()
         };
         if let TurnOutcome::Finished {
-            course: answer_details,
+            details: answer_details,
             ..
         } = &mut outcome
         {
@@ -168,7 +168,7 @@ fn fields_are_found_whatever_the_texts_around_them_say() {
                 completion_tokens: tokens,
                 ..TokenUsage::default()
             },
-            course: Box::new(AnswerDetails {
+            details: Box::new(AnswerDetails {
                 first_token_ms,
                 total_ms,
                 ..AnswerDetails::default()
@@ -327,7 +327,7 @@ fn a_clock_that_was_ahead_loses_nothing() {
     let (_dir, _, trail) = trail("a");
     let mut history = TrafficHistory::new(name("east"));
     for (weeks, requests) in [(50, 0), (0, 400), (50, 0), (0, 400)] {
-        let report = read(&mut history, &trail, NOW_MS + weeks * WEEK_MS);
+        let report = read(&mut history, &trail, NOW_MS + weeks * HISTORY_RETENTION_MS);
         assert_eq!(report.total.requests, requests);
     }
 }

@@ -85,7 +85,7 @@ impl<'a> ProviderCall<'a> {
                     return Ok(update);
                 }
                 Ok(None) => {}
-                Err(events::Error::ErrorEvent) => {
+                Err(events::Error::ProviderFailed) => {
                     return Err(parse_refusal(parser).classify(
                         &self.model.rules,
                         status,

@@ -48,7 +48,7 @@ pub enum Error {
     #[error("sent something other than a chat's stream of events")]
     Unreadable,
     #[error("ended its stream with an error")]
-    ErrorEvent,
+    ProviderFailed,
     #[error("broke the answer off, because it is overloaded")]
     Overloaded,
     #[error("sent a tool call without a name, or whose arguments are no JSON object")]
@@ -77,7 +77,7 @@ pub struct ChatStreamParser {
     reported_usage: TokenUsage,
     /// The tokens of the answer that have arrived since the last usage report.
     unreported_tokens: TokenEstimate,
-    /// The event behind [`Error::ErrorEvent`]. It can quote the prompt.
+    /// The event behind [`Error::ProviderFailed`]. It can quote the prompt.
     pub error_body: Vec<u8>,
 }
 
@@ -163,7 +163,7 @@ impl ChatStreamParser {
         while let Some(line) = self.next_line()? {
             if let Some(error) = line.strip_prefix(b"error:") {
                 self.error_body = error.to_vec();
-                return Err(Error::ErrorEvent);
+                return Err(Error::ProviderFailed);
             }
             let Some(data) = line.strip_prefix(b"data:") else {
                 let ignored: [&[u8]; 4] = [b":", b"event:", b"id:", b"retry:"];
@@ -217,7 +217,7 @@ impl ChatStreamParser {
         ];
         let update = if is_error {
             self.error_body = json.to_vec();
-            Err(Error::ErrorEvent)
+            Err(Error::ProviderFailed)
         } else {
             choice.map_or_else(
                 || Ok(AnswerUpdate::default()),
@@ -298,7 +298,7 @@ impl ChatStreamParser {
                         .iter()
                         .any(|word| other.contains(word)) =>
                 {
-                    return Err(Error::ErrorEvent);
+                    return Err(Error::ProviderFailed);
                 }
                 // Servers have many names for an ordinary end.
                 _ => ProviderFinishReason::Stop,

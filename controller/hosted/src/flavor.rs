@@ -6,7 +6,7 @@ use izar_config::providers::ProviderFlavor;
 
 /// What a provider expects of a request.
 #[derive(Debug, Clone, Copy)]
-pub struct ProviderRules {
+pub struct ProviderRequestQuirks {
     /// The field for the answer's token limit.
     pub max_tokens_field: &'static str,
     /// The provider refuses a limit that exceeds the rest of the context.
@@ -61,7 +61,7 @@ pub enum JsonSchemaSupport {
     InPrompt,
 }
 
-const OPENAI_RULES: ProviderRules = ProviderRules {
+const OPENAI_RULES: ProviderRequestQuirks = ProviderRequestQuirks {
     max_tokens_field: "max_completion_tokens",
     max_tokens_must_fit: false,
     thinking_switch: ThinkingSwitchStyle::ReasoningEffort,
@@ -78,13 +78,13 @@ const OPENAI_RULES: ProviderRules = ProviderRules {
     key_prefix: "Bearer ",
 };
 
-const OPENAI_COMPATIBLE_RULES: ProviderRules = ProviderRules {
+const OPENAI_COMPATIBLE_RULES: ProviderRequestQuirks = ProviderRequestQuirks {
     max_tokens_field: "max_tokens",
     reasoning_history: ReasoningHistoryPolicy::IfKnown,
     ..OPENAI_RULES
 };
 
-impl ProviderRules {
+impl ProviderRequestQuirks {
     pub fn for_flavor(flavor: ProviderFlavor) -> Self {
         match flavor {
             ProviderFlavor::Openai => OPENAI_RULES,

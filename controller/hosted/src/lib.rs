@@ -27,7 +27,7 @@ use izar_config::providers::{PROXY_DISABLED_VALUE, Settings, model_name};
 use izar_http::{ClientConnector, ConnectionRoute, HttpProxy};
 
 pub use call::ProviderCall;
-use flavor::ProviderRules;
+use flavor::ProviderRequestQuirks;
 
 /// The hosted models in this controller's settings, by their names in routes.
 #[derive(Clone, Default)]
@@ -38,7 +38,7 @@ pub struct HostedModel {
     pub name: DeploymentId,
     pub provider: String,
     pub settings: Settings,
-    pub rules: ProviderRules,
+    pub rules: ProviderRequestQuirks,
     /// The provider's name for the model.
     provider_model_id: String,
     uri: Uri,
@@ -124,7 +124,7 @@ impl HostedModelRegistry {
 impl HostedModel {
     fn new(provider: &str, id: &str, settings: &Settings) -> anyhow::Result<Self> {
         let url = format!("{}/chat/completions", settings.url.trim_end_matches('/'));
-        let rules = ProviderRules::for_flavor(settings.flavor);
+        let rules = ProviderRequestQuirks::for_flavor(settings.flavor);
         let authorization = settings.secret_file.as_deref().map(|file| {
             let secret = read_secret(file).context("secret_file")?;
             let mut value = HeaderValue::try_from(format!("{}{}", rules.key_prefix, secret.trim()))

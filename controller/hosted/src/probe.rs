@@ -13,7 +13,9 @@ use izar_common::image::{AttachmentSource, MessageAttachment};
 use izar_text::answer_parser::AnswerPartKind;
 use serde_json::{Value, json};
 
-use crate::body::{HostedChatRequest, ProviderRequestBody, ResponseFormat, ThinkingOptions};
+use crate::body::{
+    HostedChatRequest, ProviderRequestBody, ProviderResponseFormat, ThinkingOptions,
+};
 use crate::events::{self, MAX_ANSWER_BYTES_PER_TOKEN};
 use crate::flavor::ThinkingSwitchStyle;
 use crate::schema::JsonSchemaValidator;
@@ -28,7 +30,7 @@ const PROBE_TIMEOUT_MS: u32 = 60_000;
 const PROBE_IMAGE_BASE64: &str = "iVBORw0KGgoAAAANSUhEUgAAAEAAAABACAIAAAAlC+aJAAAAIklEQVR42u3BAQ0AAADCoPdPbQ8HFAAAAAAAAAAAAAAA8G4wQAAB7OHIlwAAAABJRU5ErkJggg==";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ProbeKind {
+enum ProviderCapabilityProbe {
     Plain,
     Tools,
     ForcedTool,
@@ -59,7 +61,7 @@ impl HostedModel {
     /// Probes the model for ever.
     pub async fn run_probes(&self, interval: Duration) {
         loop {
-            let result = match self.send_probe(ProbeKind::Plain).await {
+            let result = match self.send_probe(ProviderCapabilityProbe::Plain).await {
                 // A rate-limited provider is only busy, and tells every caller so at once.
                 Ok(_) | Err((Error::RateLimited(_), _)) => Ok(()),
                 Err((error, cause)) => {
@@ -80,7 +82,7 @@ impl HostedModel {
 
     /// Finds out whether the model answers, and what it supports.
     pub async fn run_provider_test(&self) -> ProviderTestResult {
-        let basic_result = self.send_probe(ProbeKind::Plain).await;
+        let basic_result = self.send_probe(ProviderCapabilityProbe::Plain).await;
         let (passed, failed) = basic_result
             .as_ref()
             .map_or_else(|(error, _)| failed_check(error), |_| (3, ""));
@@ -93,11 +95,11 @@ impl HostedModel {
                 let problem = "it reports none, so bills are estimates";
                 checks.push(("usage", (!answer.has_usage).then(|| problem.to_owned())));
                 for (check, kind) in [
-                    ("tools", ProbeKind::Tools),
-                    ("forced tool", ProbeKind::ForcedTool),
-                    ("schema", ProbeKind::Schema),
-                    ("thinking", ProbeKind::Thinking),
-                    ("images", ProbeKind::Image),
+                    ("tools", ProviderCapabilityProbe::Tools),
+                    ("forced tool", ProviderCapabilityProbe::ForcedTool),
+                    ("schema", ProviderCapabilityProbe::Schema),
+                    ("thinking", ProviderCapabilityProbe::Thinking),
+                    ("images", ProviderCapabilityProbe::Image),
                 ] {
                     checks.push((check, self.feature_problem(kind).await));
                 }
@@ -115,8 +117,8 @@ impl HostedModel {
     }
 
     /// Probes a feature, and returns why it does not work.
-    async fn feature_problem(&self, kind: ProbeKind) -> Option<String> {
-        if kind == ProbeKind::Image && !self.settings.images {
+    async fn feature_problem(&self, kind: ProviderCapabilityProbe) -> Option<String> {
+        if kind == ProviderCapabilityProbe::Image && !self.settings.images {
             return Some("they are off in its settings".to_owned());
         }
         let answer = match self.send_probe(kind).await {
@@ -128,20 +130,31 @@ impl HostedModel {
                 .is_some_and(|schema| schema.accepts(&answer.text))
         };
         let problem = match kind {
-            ProbeKind::Tools | ProbeKind::ForcedTool if !answer.has_tool_call => {
+            ProviderCapabilityProbe::Tools | ProviderCapabilityProbe::ForcedTool
+                if !answer.has_tool_call =>
+            {
                 "the model called no tool"
             }
-            ProbeKind::Schema if !conforms() => "the answer did not conform to the schema",
-            ProbeKind::Thinking if !answer.has_reasoning => "the model showed no thinking",
+            ProviderCapabilityProbe::Schema if !conforms() => {
+                "the answer did not conform to the schema"
+            }
+            ProviderCapabilityProbe::Thinking if !answer.has_reasoning => {
+                "the model showed no thinking"
+            }
             _ => return None,
         };
         Some(problem.to_owned())
     }
 
     /// Sends one probe. An error comes with its description.
-    async fn send_probe(&self, kind: ProbeKind) -> Result<ProbeAnswer, (Error, String)> {
+    async fn send_probe(
+        &self,
+        kind: ProviderCapabilityProbe,
+    ) -> Result<ProbeAnswer, (Error, String)> {
         let max_tokens = match kind {
-            ProbeKind::Plain | ProbeKind::Image => BASIC_PROBE_MAX_TOKENS,
+            ProviderCapabilityProbe::Plain | ProviderCapabilityProbe::Image => {
+                BASIC_PROBE_MAX_TOKENS
+            }
             _ => FEATURE_PROBE_MAX_TOKENS,
         };
         let body = self.probe_body(kind);
@@ -162,21 +175,25 @@ impl HostedModel {
         }
     }
 
-    fn probe_body(&self, kind: ProbeKind) -> ProviderRequestBody {
+    fn probe_body(&self, kind: ProviderCapabilityProbe) -> ProviderRequestBody {
         let text = match kind {
-            ProbeKind::Plain | ProbeKind::Image => "Say OK.",
-            ProbeKind::Tools | ProbeKind::ForcedTool => "Use the tool to get the weather in Paris.",
-            ProbeKind::Schema | ProbeKind::Thinking => "What is the capital of France?",
+            ProviderCapabilityProbe::Plain | ProviderCapabilityProbe::Image => "Say OK.",
+            ProviderCapabilityProbe::Tools | ProviderCapabilityProbe::ForcedTool => {
+                "Use the tool to get the weather in Paris."
+            }
+            ProviderCapabilityProbe::Schema | ProviderCapabilityProbe::Thinking => {
+                "What is the capital of France?"
+            }
         };
         let mut conversation = Conversation::from(vec![ChatMessage::new(MessageRole::User, text)]);
-        if let ProbeKind::Tools | ProbeKind::ForcedTool = kind {
+        if let ProviderCapabilityProbe::Tools | ProviderCapabilityProbe::ForcedTool = kind {
             let function = json!({"name": "weather", "description": "Gets a city's weather", "parameters": city_schema()});
             conversation.tools.push(ChatTool {
                 name: "weather".into(),
                 definition: json!({"function": function}),
             });
         }
-        if kind == ProbeKind::Image {
+        if kind == ProviderCapabilityProbe::Image {
             let file = BASE64_STANDARD
                 .decode(PROBE_IMAGE_BASE64)
                 .expect("it is built in");
@@ -189,22 +206,24 @@ impl HostedModel {
                 });
         }
         let is_on = match kind {
-            ProbeKind::Thinking => Some(true),
+            ProviderCapabilityProbe::Thinking => Some(true),
             // Some models refuse the switch, and that must not fail their probe.
-            ProbeKind::Plain => None,
+            ProviderCapabilityProbe::Plain => None,
             _ => (self.rules.thinking_switch != ThinkingSwitchStyle::ReasoningEffort)
                 .then_some(false),
         };
         let chat = HostedChatRequest {
             conversation: &conversation,
             tool_choice: &match kind {
-                ProbeKind::ForcedTool => ToolChoice::Named("weather".into()),
+                ProviderCapabilityProbe::ForcedTool => ToolChoice::Named("weather".into()),
                 _ => ToolChoice::Auto,
             },
             parallel_calls: true,
-            format: (kind == ProbeKind::Schema).then(|| ResponseFormat::JsonSchema {
-                schema: city_schema(),
-                is_strict: true,
+            format: (kind == ProviderCapabilityProbe::Schema).then(|| {
+                ProviderResponseFormat::JsonSchema {
+                    schema: city_schema(),
+                    is_strict: true,
+                }
             }),
             stops: &[],
             temperature: None,

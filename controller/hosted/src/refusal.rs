@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use hyper::HeaderMap;
 use serde_json::Value;
 
-use crate::flavor::ProviderRules;
+use crate::flavor::ProviderRequestQuirks;
 use crate::{Error, body};
 
 /// The wait after a rate limit that names none, and the longest wait that is accepted.
@@ -17,7 +17,7 @@ const MAX_RETRY_AFTER_S: u32 = 3_600;
 /// The longest code or request id that is kept.
 const MAX_ERROR_IDENTIFIER_BYTES: usize = 80;
 /// A word of this length that also stands in the request counts as a quotation.
-const MIN_QUOTED_WORD_BYTES: usize = 6;
+const MIN_ECHOED_REQUEST_WORD_BYTES: usize = 6;
 
 const REQUEST_ID_HEADERS: [&str; 5] = [
     "x-request-id",
@@ -118,7 +118,7 @@ impl ProviderRefusal {
     /// Classifies the refusal. `status` is 200 for an error within a stream.
     pub fn classify(
         &self,
-        rules: &ProviderRules,
+        rules: &ProviderRequestQuirks,
         status: u16,
         headers: &HeaderMap,
         now: SystemTime,
@@ -198,7 +198,7 @@ impl ProviderRefusal {
             .into_iter()
             .any(has_word);
         match status {
-            200 => crate::events::Error::ErrorEvent.into(),
+            200 => crate::events::Error::ProviderFailed.into(),
             400 | 422
                 if self.param == "model"
                     || (field.is_none() && has_word("model") && is_missing) =>
@@ -214,7 +214,7 @@ impl ProviderRefusal {
     }
 }
 
-fn classify_code(rules: &ProviderRules, code: &str) -> Option<Error> {
+fn classify_code(rules: &ProviderRequestQuirks, code: &str) -> Option<Error> {
     if rules.rate_limit_code == Some(code) {
         return Some(Error::RateLimited(DEFAULT_RETRY_AFTER_S));
     }
@@ -241,7 +241,7 @@ fn retry_after_s(headers: &HeaderMap, now: SystemTime) -> Option<u32> {
 fn is_safe_identifier(text: &str, private_texts: &[&str]) -> bool {
     let words = || text.split(['-', '_', '.']);
     let mut distinctive_words = words()
-        .filter(|word| word.len() >= MIN_QUOTED_WORD_BYTES)
+        .filter(|word| word.len() >= MIN_ECHOED_REQUEST_WORD_BYTES)
         .chain([text]);
     (1..=MAX_ERROR_IDENTIFIER_BYTES).contains(&text.len())
         && words().all(|word| word.bytes().all(|byte| byte.is_ascii_alphanumeric()))
@@ -274,7 +274,7 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(name, value.parse().unwrap());
             let cause = ProviderRefusal::parse(b"").classify(
-                &ProviderRules::for_flavor(ProviderFlavor::Azure),
+                &ProviderRequestQuirks::for_flavor(ProviderFlavor::Azure),
                 429,
                 &headers,
                 SystemTime::UNIX_EPOCH,
@@ -292,7 +292,7 @@ mod tests {
             let body = json!({"error": error, "request_id": text}).to_string().into_bytes();
             for body in [&body[..], &body[..cut.index(body.len())]] {
                 let (refusal, headers) = (ProviderRefusal::parse(body), HeaderMap::new());
-                let cause = refusal.classify(&ProviderRules::for_flavor(ProviderFlavor::Bailian), status, &headers, SystemTime::UNIX_EPOCH);
+                let cause = refusal.classify(&ProviderRequestQuirks::for_flavor(ProviderFlavor::Bailian), status, &headers, SystemTime::UNIX_EPOCH);
                 prop_assert!(!cause.to_string().contains(&text));
                 prop_assert_eq!(refusal.support_reference(&headers, &[&text]), "");
             }

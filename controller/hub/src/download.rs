@@ -73,11 +73,11 @@ pub fn download_files(
         Ok(())
     };
 
-    let back_off = |failed: &TransientError, back_off: Duration| {
+    let back_off = |failed: &TransientError, delay: Duration| {
         // The advice after the cause is for the last failure.
         let cause = failed.reason.split("; ").next().unwrap_or_default();
-        destination.report_backoff(cause, back_off);
-        let end = Instant::now() + back_off;
+        destination.report_backoff(cause, delay);
+        let end = Instant::now() + delay;
         while Instant::now() < end {
             ensure!(failure.get().is_none(), "another file has failed");
             ensure!(!destination.is_cancelled(), "it was cancelled");

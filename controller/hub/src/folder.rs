@@ -36,14 +36,14 @@ impl DownloadFolder {
 
     /// Reserves the folder for these files.
     fn claim(&mut self, files: &[File]) -> anyhow::Result<()> {
-        const FOLDER_IN_USE_MESSAGE: &str =
+        const FOLDER_HOLDS_OTHER_MODEL_MESSAGE: &str =
             "it holds another model or revision; empty it, or use another folder";
         fs::create_dir_all(&self.dir)?;
         let path = self.dir.join(checksums::CHECKSUMS_FILE);
         let mut entries = fs::read_dir(&self.dir)?.flatten();
         let has_model = entries.any(|entry| is_model_file(&entry.file_name().to_string_lossy()));
         if !path.exists() {
-            ensure!(!has_model, FOLDER_IN_USE_MESSAGE);
+            ensure!(!has_model, FOLDER_HOLDS_OTHER_MODEL_MESSAGE);
             // A refused pull leaves the folder free for a smaller model.
             self.check_free_space(checksums::total_bytes(files))?;
         }
@@ -56,7 +56,10 @@ impl DownloadFolder {
             lock.write_all(list.as_bytes())?;
             lock.sync_all()?;
         }
-        ensure!(fs::read(&path)? == list.as_bytes(), FOLDER_IN_USE_MESSAGE);
+        ensure!(
+            fs::read(&path)? == list.as_bytes(),
+            FOLDER_HOLDS_OTHER_MODEL_MESSAGE
+        );
         Ok(())
     }
 

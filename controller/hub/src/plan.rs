@@ -58,7 +58,7 @@ pub struct ModelPullOptions {
 }
 
 /// Keeps the bytes that a parser reads, and distinguishes a broken connection from a broken file.
-struct RecordingReader<R> {
+struct ByteCapturingReader<R> {
     input: R,
     recorded: Vec<u8>,
     failure: Option<io::Error>,
@@ -292,7 +292,7 @@ fn check_checkpoint(folder: &Path) -> anyhow::Result<Option<ModelFootprint>> {
 
 /// Reads a file of `bytes` until its header has ended.
 fn read_gguf_header(input: impl Read, bytes: u64) -> anyhow::Result<Vec<u8>> {
-    let mut recorder = RecordingReader {
+    let mut recorder = ByteCapturingReader {
         input: input.take(MAX_IN_MEMORY_FILE_BYTES),
         recorded: Vec::new(),
         failure: None,
@@ -309,7 +309,7 @@ fn read_gguf_header(input: impl Read, bytes: u64) -> anyhow::Result<Vec<u8>> {
     Ok(recorder.recorded)
 }
 
-impl<R: Read> Read for RecordingReader<R> {
+impl<R: Read> Read for ByteCapturingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self
             .input

@@ -4,52 +4,52 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use izar_cluster::agents::{AgentLostError, AgentPool, CrashWatch, JobLocation};
+use izar_cluster::agents::{AgentConnectionPool, CrashWatch, JobLocation, JobLostError};
 use izar_common::chat::{JobEvent, JobTask, PriorityClass, SamplingOptions, WorkerJob};
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, ItemId, NodeId, TurnId, WorkerId};
-use izar_common::tune::{TuningArtifact, TuningRequest, TuningResponse};
-use izar_common::wire::faults::RequestFingerprint;
-use izar_consensus::raft::Raft;
+use izar_common::tune::{FineTuningWorkerRequest, TuningResponse, TuningUploadKind};
+use izar_common::wire::faults::RequestRetryFingerprint;
+use izar_consensus::raft::RaftHandle;
 use izar_state::items::{MAX_ITEM_PART_BYTES, ProjectItem};
 use tokio::sync::OnceCell;
 
 use crate::error::Error;
-use crate::items::{self, ItemStore};
+use crate::items::{self, ProjectItemStore};
 use crate::models::ResolvedModel;
 
 /// While client requests arrive, each step of saving is followed by a sleep of this many times its duration, up to
-/// `MAX_SAVE_THROTTLE`. A request then meets at most one step, and the requests that the step delayed can catch up.
-const SAVE_THROTTLE_FACTOR: u32 = 9;
-const MAX_SAVE_THROTTLE: Duration = Duration::from_millis(200);
+/// `MAX_ADAPTER_SAVE_SLEEP`. A request then meets at most one step, and the requests that the step delayed can catch up.
+const ADAPTER_SAVE_SLEEP_FACTOR: u32 = 9;
+const MAX_ADAPTER_SAVE_SLEEP: Duration = Duration::from_millis(200);
 
 /// The reason with which agents of version 0.3.0 and before refuse every tuning request for a split model.
 const SPLIT_UNSUPPORTED_REASON: &str = "adapters need a deployment that is not split";
 
-/// What a [`AdapterSession`] needs to move adapters between workers and storage.
+/// What a [`TuningWorkerSession`] needs to move adapters between workers and storage.
 pub struct AdapterTransfers {
-    pub(crate) raft: Raft,
-    pub(crate) agents: AgentPool,
-    pub(crate) items: Arc<ItemStore>,
+    pub(crate) raft: RaftHandle,
+    pub(crate) agents: AgentConnectionPool,
+    pub(crate) items: Arc<ProjectItemStore>,
     /// The transfers in flight: at most one for each running request or job.
-    pub(crate) in_flight: Mutex<HashMap<TransferDestination, Weak<TransferResult>>>,
+    pub(crate) in_flight: Mutex<HashMap<AdapterTransferDestination, Weak<SharedAdapterTransfer>>>,
 }
 
 /// A worker, and the name under which it stores the adapter or checkpoint.
-type TransferDestination = (NodeId, WorkerId, ItemId);
+type AdapterTransferDestination = (NodeId, WorkerId, ItemId);
 
 /// The shared result of sending an item. If the sending task is cancelled, one of the waiting tasks takes over.
-type TransferResult = OnceCell<Result<(), Error>>;
+type SharedAdapterTransfer = OnceCell<Result<(), Error>>;
 
 /// A part of a checkpoint, as a worker sends it.
-struct CheckpointPart {
+struct TuningCheckpointPart {
     /// The size of the whole checkpoint.
     total_bytes: usize,
     bytes: Vec<u8>,
 }
 
 /// A series of tuning requests to the same worker.
-pub struct AdapterSession<'a> {
+pub struct TuningWorkerSession<'a> {
     adapters: &'a AdapterTransfers,
     model: &'a ResolvedModel,
     /// `None` until the scheduler has chosen the worker.
@@ -61,7 +61,7 @@ pub struct AdapterSession<'a> {
 
 impl AdapterTransfers {
     /// The workers whose agents are too old for a tuning request.
-    pub fn workers_too_old_for(&self, request: &TuningRequest) -> Vec<WorkerId> {
+    pub fn workers_too_old_for(&self, request: &FineTuningWorkerRequest) -> Vec<WorkerId> {
         let fleet = self.agents.fleet();
         let old_agents = fleet
             .agents
@@ -74,7 +74,7 @@ impl AdapterTransfers {
     }
 
     /// Joins the running transfer to a destination, or adds one.
-    fn join_transfer(&self, destination: TransferDestination) -> Arc<TransferResult> {
+    fn join_transfer(&self, destination: AdapterTransferDestination) -> Arc<SharedAdapterTransfer> {
         let mut in_flight = self
             .in_flight
             .lock()
@@ -89,7 +89,7 @@ impl AdapterTransfers {
     }
 }
 
-impl<'a> AdapterSession<'a> {
+impl<'a> TuningWorkerSession<'a> {
     pub fn new(
         adapters: &'a AdapterTransfers,
         model: &'a ResolvedModel,
@@ -108,7 +108,7 @@ impl<'a> AdapterSession<'a> {
     /// another.
     pub fn for_job(mut self, job: &ProjectItem) -> Self {
         // The low half of an id is random.
-        let fingerprint = RequestFingerprint {
+        let fingerprint = RequestRetryFingerprint {
             work: job.id.0.0 as u64,
             body: None,
         };
@@ -117,7 +117,10 @@ impl<'a> AdapterSession<'a> {
     }
 
     /// Sends a tuning request. If the worker has failed or lost the adapter, the error is [`Error::Interrupted`].
-    pub async fn call(&mut self, request: TuningRequest) -> Result<TuningResponse, Error> {
+    pub async fn call(
+        &mut self,
+        request: FineTuningWorkerRequest,
+    ) -> Result<TuningResponse, Error> {
         let job = WorkerJob {
             turn: TurnId::random(wall_ms()),
             choice: 0,
@@ -169,7 +172,7 @@ impl<'a> AdapterSession<'a> {
                 reason,
                 retryable: false,
             }) => Err(Error::Failed { reason }),
-            Ok(JobEvent::Failed { reason, .. }) | Err(AgentLostError(reason)) => {
+            Ok(JobEvent::Failed { reason, .. }) | Err(JobLostError(reason)) => {
                 Err(interrupted(&reason))
             }
             Ok(_) => Err(unexpected_response()),
@@ -181,7 +184,7 @@ impl<'a> AdapterSession<'a> {
     pub async fn send_item(
         &mut self,
         name: ItemId,
-        artifact: TuningArtifact,
+        artifact: TuningUploadKind,
         item: &ProjectItem,
     ) -> Result<(), Error> {
         let transfer = match self.location.clone() {
@@ -197,7 +200,7 @@ impl<'a> AdapterSession<'a> {
     async fn send_parts(
         &mut self,
         name: ItemId,
-        artifact: TuningArtifact,
+        artifact: TuningUploadKind,
         item: &ProjectItem,
     ) -> Result<(), Error> {
         for index in 1..item.parts {
@@ -218,7 +221,7 @@ impl<'a> AdapterSession<'a> {
     pub async fn put_part(
         &mut self,
         name: ItemId,
-        artifact: TuningArtifact,
+        artifact: TuningUploadKind,
         offset: usize,
         total_bytes: usize,
         bytes: Vec<u8>,
@@ -226,7 +229,7 @@ impl<'a> AdapterSession<'a> {
         let offset = offset as u32;
         let total_bytes = total_bytes as u32;
         match self
-            .call(TuningRequest::Put {
+            .call(FineTuningWorkerRequest::Put {
                 name,
                 content: artifact,
                 offset,
@@ -245,18 +248,18 @@ impl<'a> AdapterSession<'a> {
     pub async fn save(
         &mut self,
         run: ItemId,
-        artifact: TuningArtifact,
+        artifact: TuningUploadKind,
         item: ProjectItem,
         label: &impl serde::Serialize,
     ) -> Result<(), Error> {
         let mut part = self.get_part(run, 0).await?;
-        let saved_bytes = if artifact == TuningArtifact::Adapter {
+        let saved_bytes = if artifact == TuningUploadKind::Adapter {
             part.total_bytes / 3
         } else {
             part.total_bytes
         };
         let mut writer =
-            items::ItemWriter::begin(&self.adapters.items, item, label, saved_bytes).await?;
+            items::ProjectItemWriter::begin(&self.adapters.items, item, label, saved_bytes).await?;
         for offset in (0..saved_bytes).step_by(MAX_ITEM_PART_BYTES) {
             if offset > 0 {
                 part = throttle(self.adapters, self.get_part(run, offset)).await?;
@@ -274,11 +277,18 @@ impl<'a> AdapterSession<'a> {
     }
 
     /// Fetches the part of a run's checkpoint that begins at `offset`.
-    async fn get_part(&mut self, run: ItemId, offset: usize) -> Result<CheckpointPart, Error> {
+    async fn get_part(
+        &mut self,
+        run: ItemId,
+        offset: usize,
+    ) -> Result<TuningCheckpointPart, Error> {
         const { assert!(izar_common::tune::MAX_ADAPTER_PART_BYTES >= MAX_ITEM_PART_BYTES) };
         let offset = offset as u32;
-        match self.call(TuningRequest::Get { run, offset }).await? {
-            TuningResponse::Part { total, bytes } => Ok(CheckpointPart {
+        match self
+            .call(FineTuningWorkerRequest::Get { run, offset })
+            .await?
+        {
+            TuningResponse::Part { total, bytes } => Ok(TuningCheckpointPart {
                 total_bytes: total as usize,
                 bytes,
             }),
@@ -297,7 +307,7 @@ async fn throttle<T>(adapters: &AdapterTransfers, step: impl Future<Output = T>)
     tokio::time::sleep(took).await;
     // The step itself writes at most one log entry, so more entries mean that requests are arriving.
     if applied_index() > index_before + 1 {
-        let delay = MAX_SAVE_THROTTLE.min(SAVE_THROTTLE_FACTOR * took);
+        let delay = MAX_ADAPTER_SAVE_SLEEP.min(ADAPTER_SAVE_SLEEP_FACTOR * took);
         tokio::time::sleep(delay.saturating_sub(took)).await;
     }
     output

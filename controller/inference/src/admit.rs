@@ -1,7 +1,7 @@
 //! Admission: decides whether a request may run, with every check that needs no worker and leaves no record.
 //!
-//! [`Inference::admit`] is a list of steps. Each one refuses the request with an error that names the field, or adds
-//! its part to the [`AdmittedRequest`]. To add a limit or a permission for single requests, add a step there.
+//! [`InferenceService::admit`] is a list of steps. Each one refuses the request with an error that names the field, or
+//! adds its part to the [`AdmittedRequest`]. To add a limit or a permission for single requests, add a step there.
 //! Everything that a request has to wait for comes later, in `answer::wait`.
 
 mod adapt;
@@ -29,22 +29,22 @@ use izar_common::chat::JobTask;
 use izar_common::id::{ItemId, NumericsId, TurnId};
 use izar_state::turns::{IdempotencyHashes, TurnOutcome, TurnRecord};
 
-use crate::audit_content::AuditedBody;
+use crate::audit_content::AuditedRequestBody;
 use crate::auth::ApiCaller;
 use crate::cursor::StreamCursor;
 use crate::error::Error;
 use crate::generation::EchoPrompt;
-use crate::input::{InferenceRequest, Prompt, ReasoningPlacement, RequestOptions};
+use crate::input::{GenerationOptions, InferenceRequest, Prompt, ReasoningPlacement};
 use crate::memory::MemoryReservation;
 use crate::models::{self, ModelTask, ResolvedModel};
 use crate::request_context::RequestContext;
 use crate::{InferenceService, template_variables};
 pub use admitted_request::{
-    AdmittedRequest, DeliveryOptions, RequestResources, TurnRecordInputs, WorkerJobSpec,
+    AdmittedRequest, AnswerDeliveryOptions, RequestResources, TurnRecordInputs, WorkerJobSpec,
 };
 use assemble::assemble_prompt;
-use identity::identify_answer;
-use images::ImageSources;
+use identity::resolve_seed_and_identity;
+use images::TurnImageProvenance;
 use prompt::{adapt_to_model, tokenize_prompt};
 pub(crate) use sampling::fit_tokens_to_context;
 use sampling::plan_generation;
@@ -61,14 +61,14 @@ pub struct AdmissionRequest {
     pub prompt: Prompt,
     /// The field that held the prompt, for errors.
     pub prompt_field: &'static str,
-    pub options: RequestOptions,
-    pub claim: TurnClaim,
-    pub audited_body: AuditedBody,
+    pub options: GenerationOptions,
+    pub turn_kind: NewOrExistingTurn,
+    pub audited_body: AuditedRequestBody,
 }
 
 /// Which turn a request belongs to: a new one, or one that it resumes or repeats.
 #[derive(Debug, Clone)]
-pub enum TurnClaim {
+pub enum NewOrExistingTurn {
     /// A new turn. `idempotency` is set if the client may repeat the request and wants only one answer.
     New {
         idempotency: Option<IdempotencyHashes>,
@@ -79,20 +79,20 @@ pub enum TurnClaim {
     Repeat(Box<TurnRecord>),
 }
 
-impl TurnClaim {
+impl NewOrExistingTurn {
     /// The turn, if it exists already.
     pub fn existing_turn(&self) -> Option<TurnId> {
         match self {
-            TurnClaim::New { .. } => None,
-            TurnClaim::Resume(cursor) => Some(cursor.turn),
-            TurnClaim::Repeat(first_turn) => Some(first_turn.opening.turn),
+            NewOrExistingTurn::New { .. } => None,
+            NewOrExistingTurn::Resume(cursor) => Some(cursor.turn),
+            NewOrExistingTurn::Repeat(first_turn) => Some(first_turn.opening.turn),
         }
     }
 
     /// The numerics id of the finished answer that must be repeated.
     fn required_numerics(&self) -> Option<NumericsId> {
         match self {
-            TurnClaim::Repeat(first_turn) => match first_turn.closed {
+            NewOrExistingTurn::Repeat(first_turn) => match first_turn.closed {
                 Some((_, TurnOutcome::Finished { numerics, .. })) => numerics,
                 _ => None,
             },
@@ -104,17 +104,17 @@ impl TurnClaim {
     pub fn is_idempotent(&self) -> bool {
         matches!(
             self,
-            TurnClaim::New {
+            NewOrExistingTurn::New {
                 idempotency: Some(_)
-            } | TurnClaim::Repeat(_)
+            } | NewOrExistingTurn::Repeat(_)
         )
     }
 }
 
 /// The sources of what a request has attached, for the record of its turn.
-struct AttachmentSources {
+struct AttachmentProvenance {
     uploaded_files: BTreeSet<ItemId>,
-    images: ImageSources,
+    images: TurnImageProvenance,
 }
 
 impl InferenceService {
@@ -136,12 +136,19 @@ impl InferenceService {
         let (gate_result, pending_exchange) =
             assemble_prompt(self, &model, &mut request, &mut memory).await?;
         let prompt = tokenize_prompt(self, &model, &mut request, &mut memory).await?;
-        let mut plan = plan_generation(self, &model, &mut request, &prompt, &mut memory).await?;
-        let identity =
-            identify_answer(self, &model, &mut request, &gate_result, &prompt, &mut plan)?;
+        let mut generation_plan =
+            plan_generation(self, &model, &mut request, &prompt, &mut memory).await?;
+        let identity = resolve_seed_and_identity(
+            self,
+            &model,
+            &mut request,
+            &gate_result,
+            &prompt,
+            &mut generation_plan,
+        )?;
 
         let options = request.options;
-        let delivery = DeliveryOptions {
+        let delivery = AnswerDeliveryOptions {
             stream: options.stream,
             cursor: identity.cursor,
             shown_special_tokens: word_tokens::shown_special_tokens(&model.tokenizer, &options),
@@ -151,7 +158,7 @@ impl InferenceService {
                 tokens: prompt.token_ids.clone(),
                 text: prompt.echo_text,
             }),
-            answer_parser: plan.answer_parser,
+            answer_parser: generation_plan.answer_parser,
             hides_reasoning: options.reasoning == ReasoningPlacement::Hidden,
             single_tool_call: !options.parallel_tool_calls,
             word_list_check: gate_result.word_list_check,
@@ -162,8 +169,8 @@ impl InferenceService {
         let job_spec = WorkerJobSpec {
             task: JobTask::answer(model.adapter_id(), prompt.images),
             prompt: prompt.token_ids,
-            sampling: plan.sampling,
-            choices: options.choice_count,
+            sampling: generation_plan.sampling,
+            choice_count: options.choice_count,
             sealed_request: Vec::new(),
             hosted_request: None,
         };
@@ -180,12 +187,12 @@ impl InferenceService {
             ctx: request.ctx,
             caller: request.caller,
             model,
-            claim: request.claim,
+            turn_kind: request.turn_kind,
             job_spec,
             resources: RequestResources::new(memory),
             delivery,
             record,
-            _checked: gate_result.proof,
+            _gate_proof: gate_result.gate_proof,
         }))
     }
 
@@ -265,7 +272,7 @@ impl InferenceService {
         model: &ResolvedModel,
         request: &mut AdmissionRequest,
         memory: &mut MemoryReservation,
-    ) -> Result<AttachmentSources, Error> {
+    ) -> Result<AttachmentProvenance, Error> {
         if !request.options.references.is_empty() {
             Box::pin(references::resolve(self, request, memory)).await?;
         }
@@ -284,9 +291,9 @@ impl InferenceService {
         model: &ResolvedModel,
         caller: &ApiCaller,
         prompt: &mut Prompt,
-        options: &mut RequestOptions,
+        options: &mut GenerationOptions,
         memory: &mut MemoryReservation,
-    ) -> Result<AttachmentSources, Error> {
+    ) -> Result<AttachmentProvenance, Error> {
         let uploaded_files = if let Prompt::Chat(chat) = prompt {
             let file_reader = files::FileAttachmentReader {
                 inference: self,
@@ -304,10 +311,10 @@ impl InferenceService {
             inference: self,
             model,
             caller,
-            pixel_bounds: options.pixel_limits,
+            pixel_limits: options.pixel_limits,
         };
         let images = image_reader.read(prompt, options, memory).await?;
-        Ok(AttachmentSources {
+        Ok(AttachmentProvenance {
             uploaded_files,
             images,
         })

@@ -26,7 +26,7 @@ use tokio::sync::oneshot;
 use crate::InferenceService;
 use crate::admit::AdmittedRequest;
 use crate::error::Error;
-use crate::output::{CompleteAnswer, MAX_NON_TEXT_EVENTS, StreamEventWriter};
+use crate::output::{CompleteAnswer, NON_TEXT_EVENTS_PER_CHOICE, StreamEventWriter};
 use crate::stream_buffer::{StreamingBody, new_stream_buffer};
 use client::ClientSink;
 use turn::TurnTask;
@@ -38,8 +38,8 @@ impl InferenceService {
         request: Box<AdmittedRequest>,
     ) -> Result<CompleteAnswer, Error> {
         let (sender, answer) = oneshot::channel();
-        let client = ClientSink::non_streaming(sender, request.job_spec.choices);
-        self.tasks.spawn(tasks::job(
+        let client = ClientSink::non_streaming(sender, request.job_spec.choice_count);
+        self.tasks.spawn(tasks::reporting_panic(
             "turn",
             TurnTask::run(self.clone(), request, client),
         ));
@@ -60,10 +60,10 @@ impl InferenceService {
             .hosted_request
             .as_ref()
             .map_or(1, |_| izar_hosted::events::MAX_ANSWER_BYTES_PER_TOKEN);
-        let events_per_choice =
-            events_per_token * request.job_spec.sampling.max_tokens as usize + MAX_NON_TEXT_EVENTS;
+        let events_per_choice = events_per_token * request.job_spec.sampling.max_tokens as usize
+            + NON_TEXT_EVENTS_PER_CHOICE;
         let (stream_buffer, body) = new_stream_buffer(
-            request.job_spec.choices as usize * events_per_choice,
+            request.job_spec.choice_count as usize * events_per_choice,
             request.resources.memory.new_for_same_key(),
         );
         let keep_alive_interval = self.limits.stream_keepalive_interval();
@@ -74,7 +74,7 @@ impl InferenceService {
             request.delivery.cursor.clone(),
             keep_alive_interval,
         );
-        self.tasks.spawn(tasks::job(
+        self.tasks.spawn(tasks::reporting_panic(
             "turn",
             TurnTask::run(self.clone(), request, client),
         ));

@@ -12,11 +12,11 @@ use izar_common::chat::{ChatMessage, MessageRole};
 use izar_common::image::{AttachmentSource, MessageAttachment};
 
 use crate::error::Error;
-use crate::omissions::RequestOmissions;
+use crate::omissions::OmittedRequestFields;
 
 /// The kinds and errors of a request's attachments, by their fields. An attachment that is not listed is an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RequestAttachments {
+pub struct AttachmentKindsAndErrors {
     kinds: HashMap<String, AttachmentKind>,
     /// Why an attachment has no content.
     errors: HashMap<String, Error>,
@@ -34,12 +34,12 @@ pub enum AttachmentKind {
 
 /// Why an attachment is left out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OmissionReason {
+pub enum AttachmentOmissionReason {
     Unsupported,
     Unreadable,
 }
 
-impl RequestAttachments {
+impl AttachmentKindsAndErrors {
     /// Adds an attachment at the end of a message.
     pub fn add(
         &mut self,
@@ -132,15 +132,17 @@ pub fn required_messages(messages: &[ChatMessage]) -> Vec<bool> {
 pub fn omission_note(
     attachment: &MessageAttachment,
     media_type: &str,
-    reason: OmissionReason,
-    omissions: &mut RequestOmissions,
+    reason: AttachmentOmissionReason,
+    omissions: &mut OmittedRequestFields,
 ) -> String {
     omissions.add(&attachment.field, media_type);
     match reason {
-        OmissionReason::Unsupported => {
+        AttachmentOmissionReason::Unsupported => {
             format!("[{media_type} omitted: this model reads only text]")
         }
-        OmissionReason::Unreadable => format!("[{media_type} omitted: it cannot be read]"),
+        AttachmentOmissionReason::Unreadable => {
+            format!("[{media_type} omitted: it cannot be read]")
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use izar_common::blob::{self, Sha256Hasher};
 use izar_common::chat::SamplingOptions;
 use izar_common::id::{Hash, TenantId, TurnId};
 use izar_common::secret_scan;
-use izar_consensus::raft::disk_space::MAX_SMALL_WRITE_BYTES;
+use izar_consensus::raft::disk_space::DISK_RESERVATION_THRESHOLD_BYTES;
 use serde_json::{Value, json};
 
 use crate::InferenceService;
@@ -21,7 +21,7 @@ use crate::output::AnswerChoice;
 
 /// A request's body as the audit trail records it.
 #[derive(Debug, Clone)]
-pub struct AuditedBody {
+pub struct AuditedRequestBody {
     pub digest: Hash,
     /// Set if the project keeps full texts.
     pub text: Option<Bytes>,
@@ -36,8 +36,8 @@ pub struct AuditedAnswer {
 
 impl InferenceService {
     /// What the audit trail may keep of a request's body.
-    pub fn audited_body(&self, caller: &ApiCaller, body: &Bytes) -> AuditedBody {
-        AuditedBody {
+    pub fn audited_body(&self, caller: &ApiCaller, body: &Bytes) -> AuditedRequestBody {
+        AuditedRequestBody {
             digest: self.audit.key().digest(&caller.tenant, blob::hash(body)),
             text: caller.project.audit_texts.then(|| body.clone()),
         }
@@ -84,8 +84,9 @@ pub(crate) fn file_digest(inference: &InferenceService, tenant: &TenantId, file:
     inference.audit.key().digest(tenant, sha256)
 }
 
-/// Records the text of a request's body or of its answer, and returns once it is in the audit trail.
-pub(crate) async fn record_text(
+/// Records the text of a request's body, or with `is_answer` that of its answer, and returns once it is in the audit
+/// trail.
+pub(crate) async fn record_audit_text(
     inference: &InferenceService,
     caller: &ApiCaller,
     turn: TurnId,
@@ -118,7 +119,7 @@ pub(crate) async fn record_text(
     let text = redacted.as_ref().map_or(text, String::as_bytes);
     // Every controller stores the text, so a large body must reserve space. The answer to an admitted request is always
     // recorded.
-    let _storage_reservation = if !is_answer && text.len() > MAX_SMALL_WRITE_BYTES {
+    let _storage_reservation = if !is_answer && text.len() > DISK_RESERVATION_THRESHOLD_BYTES {
         Some(Box::pin(inference.raft.reserve_disk_space(None, text.len())).await?)
     } else {
         None

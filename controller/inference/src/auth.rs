@@ -5,12 +5,12 @@
 use std::net::IpAddr;
 
 use izar_common::clock::wall_ms;
-use izar_common::id::{DeploymentId, KeyId, TenantId, WorkerId};
-use izar_common::seal::{HmacPepper, PepperGeneration};
+use izar_common::id::{ApiKeyId, DeploymentId, TenantId, WorkerId};
+use izar_common::seal::{HmacPepper, PepperRotationSlot};
 use izar_state::access::nonces::RequestNonce;
-use izar_state::access::policy::{ApiOperation, Policy};
+use izar_state::access::policy::{ApiOperationScope, Policy};
 use izar_state::command::Command;
-use izar_state::sites::{CrossSiteRejection, ReplicationMode};
+use izar_state::sites::{CrossSiteRejection, PartnerReplicationMode};
 use izar_state::{ApiKey, ApiKeyStatus, KeyCredential, Project, ReplicatedConfig};
 
 use crate::error::Error;
@@ -27,12 +27,12 @@ pub struct ApiCaller {
     /// The tenant's time zone.
     pub time_zone: String,
     /// Whether the tenant's stored turns wait for the other site.
-    pub stored_turn_replication: ReplicationMode,
+    pub stored_turn_replication: PartnerReplicationMode,
     /// The nonce of a signed request or of a line of a batch, until it is used up.
     pub nonce: Option<RequestNonce>,
-    /// The scopes that were checked for a client's request; `None` for background work, which has a `JobAuthorization`
+    /// The scopes that were checked for a client's request; `None` for background work, which has a `BackgroundJobAuthorization`
     /// instead.
-    pub grant: Option<AccessGrant>,
+    pub grant: Option<CheckedRequestAccess>,
     /// The replica that an administrator has chosen for this request.
     pub pinned_replica: Option<Box<PinnedReplica>>,
     /// The Raft index of the configuration in which the key was found.
@@ -48,9 +48,9 @@ pub struct PinnedReplica {
 
 /// What was checked when a request arrived, so that `keys` can check it again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AccessGrant {
+pub struct CheckedRequestAccess {
     /// `None`: any valid key may call.
-    pub operation: Option<ApiOperation>,
+    pub operation: Option<ApiOperationScope>,
     pub address: IpAddr,
     /// Which of a key pair's secrets signed the request.
     pub secret_index: Option<usize>,
@@ -58,7 +58,7 @@ pub struct AccessGrant {
 
 impl ApiCaller {
     /// The caller with this key, if the key is active.
-    pub fn from_key_id(id: &KeyId, config: &ReplicatedConfig) -> Result<Self, Error> {
+    pub fn from_key_id(id: &ApiKeyId, config: &ReplicatedConfig) -> Result<Self, Error> {
         check_caught_up(config)?;
         let key = config
             .keys
@@ -95,14 +95,14 @@ impl ApiCaller {
     }
 
     /// Whether both its key and its project allow an operation.
-    pub fn is_allowed(&self, operation: ApiOperation) -> bool {
+    pub fn is_allowed(&self, operation: ApiOperationScope) -> bool {
         self.policies()
             .iter()
             .all(|policy| policy.allows(operation))
     }
 
     /// Checks the scopes that a request needs, and remembers them.
-    pub fn authorize(&mut self, grant: AccessGrant, now_ms: u64) -> Result<(), Error> {
+    pub fn authorize(&mut self, grant: CheckedRequestAccess, now_ms: u64) -> Result<(), Error> {
         self.grant = Some(grant);
         match grant.operation {
             Some(operation) => self.check_scopes(operation, grant.address, now_ms),
@@ -113,7 +113,7 @@ impl ApiCaller {
     /// Checks every scope but that of models, which is checked when the model is resolved.
     pub fn check_scopes(
         &self,
-        operation: ApiOperation,
+        operation: ApiOperationScope,
         address: IpAddr,
         now_ms: u64,
     ) -> Result<(), Error> {
@@ -124,7 +124,7 @@ impl ApiCaller {
     /// Like [`ApiCaller::check_scopes`], for a request that may be an internal one.
     pub fn check_request_scopes(
         &self,
-        operation: ApiOperation,
+        operation: ApiOperationScope,
         ctx: &RequestContext,
     ) -> Result<(), Error> {
         match ctx.address {
@@ -136,7 +136,7 @@ impl ApiCaller {
     /// Like [`ApiCaller::check_scopes`], for work that has no connection.
     pub fn check_background_scopes(
         &self,
-        operation: ApiOperation,
+        operation: ApiOperationScope,
         now_ms: u64,
     ) -> Result<(), Error> {
         self.check_expiry(now_ms)?;
@@ -197,7 +197,7 @@ pub fn find_key_id<'a>(
     secret: &str,
     pepper: &HmacPepper,
     config: &'a ReplicatedConfig,
-) -> Option<&'a KeyId> {
+) -> Option<&'a ApiKeyId> {
     let find = |pepper: &HmacPepper| config.keys.id_by_hash(&pepper.keyed_hash(secret));
     pepper.accepted().find_map(find)
 }
@@ -221,7 +221,7 @@ pub fn rehash_command(secret: &str, pepper: &HmacPepper, key: &ApiKey) -> Option
     else {
         return None;
     };
-    if pepper.generation_of(pepper_fingerprint) != PepperGeneration::Previous {
+    if pepper.generation_of(pepper_fingerprint) != PepperRotationSlot::Previous {
         return None;
     }
     let secret_hash = pepper.keyed_hash(secret);
@@ -253,7 +253,7 @@ pub(super) mod tests {
         let project = ProjectId::new("desk").unwrap();
         let key = ApiKey {
             tenant: tenant.clone(),
-            id: KeyId::new("k1").unwrap(),
+            id: ApiKeyId::new("k1").unwrap(),
             project: project.clone(),
             credential: KeyCredential::Bearer {
                 secret_hash: pepper.keyed_hash(SECRET),

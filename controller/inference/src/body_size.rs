@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::offload::offload_if_large;
 
 /// Roughly what brackets, quotes and spaces add to each value of a tool's schema.
-const JSON_VALUE_OVERHEAD_BYTES: usize = 8;
+const SERIALIZED_JSON_PUNCTUATION_BYTES: usize = 8;
 
 /// Whether JSON has at most `limit` bytes apart from its images. Only that rest can take far more memory
 /// than its size when it is parsed.
@@ -24,7 +24,7 @@ pub(crate) fn json_bytes(value: &Value) -> usize {
             .map(|(name, value)| name.len() + json_bytes(value))
             .sum(),
     };
-    JSON_VALUE_OVERHEAD_BYTES + inside
+    SERIALIZED_JSON_PUNCTUATION_BYTES + inside
 }
 
 /// The size of JSON without its images and files: data URLs in base64, strings that are named `data` or

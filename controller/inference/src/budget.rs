@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use izar_common::id::{KeyId, TenantId};
+use izar_common::id::{ApiKeyId, TenantId};
 use izar_common::tasks::spawn_blocking;
 use izar_state::ReplicatedConfig;
 use tokio::sync::watch;
@@ -12,19 +12,19 @@ use crate::memory::{MemoryBudget, MemoryReservation};
 use crate::pools::ResourcePools;
 
 /// The memory and the threads of a controller, shared fairly among tenants.
-pub struct ResourceBudget {
+pub struct MemoryAndThreadBudget {
     pub(crate) config: watch::Receiver<Arc<ReplicatedConfig>>,
     pub(crate) memory: Arc<MemoryBudget>,
     pub pools: ResourcePools,
 }
 
-impl ResourceBudget {
+impl MemoryAndThreadBudget {
     /// Runs CPU-heavy work for an API key on a separate thread, once one is free. No tenant can use all threads.
     /// Returns `None` if the work panicked. `memory` stays reserved until the work ends, even if the client has left by
     /// then.
     pub async fn run_blocking<T: Send + 'static>(
         &self,
-        key: &KeyId,
+        key: &ApiKeyId,
         memory: Option<(MemoryReservation, usize)>,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<Option<T>, Error> {
@@ -48,7 +48,7 @@ impl ResourceBudget {
     }
 
     /// Opens an empty memory reservation against a key's share.
-    pub fn new_reservation(&self, tenant: &TenantId, key_id: &KeyId) -> MemoryReservation {
+    pub fn new_reservation(&self, tenant: &TenantId, key_id: &ApiKeyId) -> MemoryReservation {
         self.memory.new_reservation(tenant, key_id)
     }
 

@@ -11,11 +11,11 @@ use izar_common::wire::agent::EngineOptions;
 use izar_state::access::caching::AnswerCacheMode;
 use serde::Serialize;
 
-use crate::input::RequestOptions;
+use crate::input::GenerationOptions;
 
 /// Everything that determines an answer's tokens, and the token at which it ends.
 #[derive(Debug, Clone, Serialize)]
-pub struct CachedRequestIdentity<'a> {
+pub struct AnswerCacheKeyInputs<'a> {
     pub tenant: &'a TenantId,
     pub revision: Hash,
     /// Its options decide how weights are quantized.
@@ -38,7 +38,7 @@ pub struct CachedRequestIdentity<'a> {
 /// A request that uses the answer cache: the hash that identifies it there, and whether it was a hit.
 #[derive(Debug, Clone)]
 pub struct CacheableRequest {
-    /// The keyed hash of its [`CachedRequestIdentity`].
+    /// The keyed hash of its [`AnswerCacheKeyInputs`].
     pub request_hash: Hash,
     /// The turn's task sets it before the response begins.
     is_hit: Arc<AtomicBool>,
@@ -47,7 +47,7 @@ pub struct CacheableRequest {
 /// Whether a project caches the answer to a request. An entry holds the tokens of one choice and nothing else.
 pub fn is_cacheable(
     caching: AnswerCacheMode,
-    options: &RequestOptions,
+    options: &GenerationOptions,
     sampling: &SamplingOptions,
 ) -> bool {
     let is_enabled = match caching {
@@ -59,7 +59,7 @@ pub fn is_cacheable(
 }
 
 impl CacheableRequest {
-    pub fn new(pepper: &HmacPepper, identity: &CachedRequestIdentity<'_>) -> Self {
+    pub fn new(pepper: &HmacPepper, identity: &AnswerCacheKeyInputs<'_>) -> Self {
         let json = serde_json::to_vec(identity).expect("numbers, strings and hashes are JSON");
         Self {
             request_hash: pepper.keyed_hash_of(&[b"cached request", &json]),
@@ -140,7 +140,7 @@ mod tests {
             .flat_map(|s| (0..1 << 12).map(move |bits| (s, bits)))
         {
             let bit = |place: usize| bits >> place & 1 == 1;
-            let identity = CachedRequestIdentity {
+            let identity = AnswerCacheKeyInputs {
                 tenant: &tenants[usize::from(bit(0))],
                 revision: Hash([bit(1).into(); 32]),
                 engine: &engines[usize::from(bit(2))],

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use izar_common::chat::{ChatMessage, MessageRole, TokenUsage, ToolCall};
 use izar_common::clock::wall_ms;
 use izar_common::id::{ContextId, ProjectId, TenantId, TurnId};
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 use izar_state::base::text::SealedTextId;
 use izar_state::command::{Command, CommandReply};
 use izar_state::conversations::{ContextLink, ConversationExchange};
@@ -19,21 +19,21 @@ use izar_text::answer_parser::AnswerPartKind;
 use serde::{Deserialize, Serialize};
 
 use crate::auth::ApiCaller;
-use crate::budget::ResourceBudget;
+use crate::budget::MemoryAndThreadBudget;
 use crate::error::Error;
 use crate::generation::AnswerPiece;
 use crate::memory::MemoryReservation;
 use crate::output::{AnswerChoice, AnswerMetadata, ChoiceEnding, tool_call_id};
-use crate::sealed_texts::SealedTexts;
+use crate::sealed_texts::StoredTextCipher;
 
 /// A turn that is added to a context if it finishes.
 #[derive(Debug)]
-pub struct PendingExchange {
+pub struct PendingConversationExchange {
     pub link: ContextLink,
     /// What the client says in this turn.
     pub messages: Vec<ChatMessage>,
     /// Set if the client can fetch the answer again.
-    pub head: Option<AnswerMetadata>,
+    pub metadata: Option<AnswerMetadata>,
     /// Whether it is an entry of a conversation (`entries`).
     pub is_conversation_entry: bool,
 }
@@ -53,7 +53,7 @@ pub struct StoredExchange {
     images: Vec<images::StoredImageRef>,
     /// Set if it belongs to a conversation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub entry: Option<entries::ConversationEntry>,
+    pub entry: Option<entries::ConversationMetadataUpdate>,
 }
 
 /// An earlier turn: what the client said, followed by the answer.
@@ -63,17 +63,17 @@ pub struct PastTurn {
     pub messages: Vec<ChatMessage>,
 }
 
-impl PendingExchange {
+impl PendingConversationExchange {
     /// Adds a piece to what is stored of the answer. The pieces of a background request stay apart, so
     /// that its events can be replayed.
     pub fn collect_piece(&self, answer: &mut AnswerPieces, piece: AnswerPiece<'_>) {
         let is_replayed = self
-            .head
+            .metadata
             .as_ref()
             .is_some_and(|metadata| metadata.background);
         match answer.0.last_mut() {
             // No client could fetch this reasoning again.
-            _ if self.head.is_none() && piece.kind == AnswerPartKind::Reasoning => {}
+            _ if self.metadata.is_none() && piece.kind == AnswerPartKind::Reasoning => {}
             Some((kind, text)) if *kind == piece.kind && !is_replayed => text.push_str(piece.text),
             _ => answer.0.push((piece.kind, piece.text.to_owned())),
         }
@@ -89,11 +89,13 @@ impl PendingExchange {
         StoredExchange {
             messages: self.messages,
             answer,
-            receipt: self.head.map(|metadata| (metadata, ending.clone(), usage)),
+            receipt: self
+                .metadata
+                .map(|metadata| (metadata, ending.clone(), usage)),
             images: Vec::new(),
             entry: self
                 .is_conversation_entry
-                .then(entries::ConversationEntry::default),
+                .then(entries::ConversationMetadataUpdate::default),
         }
     }
 }
@@ -147,13 +149,13 @@ impl StoredExchange {
 }
 
 /// Finds, reads and erases stored conversations.
-pub struct ContextStore {
-    pub(crate) raft: Raft,
-    pub(crate) texts: Arc<SealedTexts>,
-    pub(crate) budget: Arc<ResourceBudget>,
+pub struct ConversationStore {
+    pub(crate) raft: RaftHandle,
+    pub(crate) texts: Arc<StoredTextCipher>,
+    pub(crate) budget: Arc<MemoryAndThreadBudget>,
 }
 
-impl ContextStore {
+impl ConversationStore {
     /// Finds a context of the caller's project, as far as this controller has applied the log.
     pub fn find_chain(
         &self,
@@ -283,7 +285,7 @@ impl ContextStore {
         &self,
         caller: &ApiCaller,
         after: Option<ContextId>,
-    ) -> Result<reports::ContextListPage, Error> {
+    ) -> Result<reports::ConversationListPage, Error> {
         let snapshot = self.raft.state().read(ReplicatedState::detached_copy);
         let project = caller.project.id.clone();
         let list = move || reports::list_contexts(&snapshot, &project, after);

@@ -22,7 +22,7 @@ pub struct ConversationBuilder {
 
 /// A tool result belongs to a call that is not in the conversation.
 #[derive(Debug, PartialEq, Eq)]
-pub struct UnknownToolCallError;
+pub struct OrphanToolResultError;
 
 impl ConversationBuilder {
     /// Begins a conversation that continues a stored one.
@@ -72,9 +72,9 @@ impl ConversationBuilder {
         &mut self,
         call_id: String,
         result: ChatMessage,
-    ) -> Result<(), UnknownToolCallError> {
+    ) -> Result<(), OrphanToolResultError> {
         if !self.has_stored_history && !self.call_ids.contains(&call_id) {
-            return Err(UnknownToolCallError);
+            return Err(OrphanToolResultError);
         }
         self.messages.push(ChatMessage {
             call_id: Some(call_id),
@@ -157,6 +157,6 @@ mod tests {
         let mut builder = ConversationBuilder::default();
         builder.add_tool_call(call("1"));
         let refused = builder.add_tool_result("2".into(), result("x"));
-        assert_eq!(refused, Err(UnknownToolCallError));
+        assert_eq!(refused, Err(OrphanToolResultError));
     }
 }

@@ -12,7 +12,7 @@ use std::str::FromStr;
 
 use bytes::BytesMut;
 use izar_common::chat::{SamplingOptions, TokenId};
-use izar_common::id::{Hash, KeyId, NumericsId, TurnId};
+use izar_common::id::{ApiKeyId, Hash, NumericsId, TurnId};
 use izar_common::seal::HmacPepper;
 use serde::Serialize;
 
@@ -24,17 +24,20 @@ const MAX_CHOICES: usize = 8;
 
 /// A keyed hash that proves that an event id belongs to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct StreamMac(u64);
+pub struct StreamCursorMac(u64);
 
 /// A turn and everything that determines its answer.
 #[derive(Debug, Serialize)]
 pub struct StreamIdentity<'a> {
     pub turn: TurnId,
-    pub key: &'a KeyId,
-    pub revision: Hash,
+    pub key: &'a ApiKeyId,
+    /// Identifies the model's revision together with the adapter, if any.
+    #[serde(rename = "revision")]
+    pub weights_hash: Hash,
     pub prompt: &'a [TokenId],
     pub sampling: &'a SamplingOptions,
-    pub stops: &'a [String],
+    #[serde(rename = "stops")]
+    pub stop_strings: &'a [String],
     pub echo: bool,
     pub choices: u32,
     /// These decide how the answer is divided into events. Left out if false, as in requests of
@@ -44,15 +47,19 @@ pub struct StreamIdentity<'a> {
     #[serde(skip_serializing_if = "Not::not")]
     pub hides_reasoning: bool,
     #[serde(skip_serializing_if = "Not::not")]
-    pub single_call: bool,
+    #[serde(rename = "single_call")]
+    pub single_tool_call: bool,
+    /// Whether the answer is held back until the guard service has checked it.
     #[serde(skip_serializing_if = "Not::not")]
-    pub is_held: bool,
+    #[serde(rename = "is_held")]
+    pub is_held_for_guard: bool,
     /// The version of the word list.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub filter: Option<Hash>,
+    #[serde(rename = "filter")]
+    pub word_list_version: Option<Hash>,
 }
 
-impl StreamMac {
+impl StreamCursorMac {
     /// Computes the MAC of a request.
     pub fn compute(pepper: &HmacPepper, identity: &StreamIdentity<'_>) -> Self {
         let identity =
@@ -69,7 +76,7 @@ impl StreamMac {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamCursor {
     pub turn: TurnId,
-    pub mac: StreamMac,
+    pub mac: StreamCursorMac,
     /// Identifies what computes the answer, once that is known.
     pub numerics: Option<NumericsId>,
     /// How many events of each choice the client has received. Only events with text and the last
@@ -83,7 +90,7 @@ pub struct InvalidEventId;
 
 impl StreamCursor {
     /// The beginning of a stream.
-    pub fn at_start(turn: TurnId, mac: StreamMac, choices: u32) -> Self {
+    pub fn at_start(turn: TurnId, mac: StreamCursorMac, choices: u32) -> Self {
         Self {
             turn,
             mac,
@@ -136,7 +143,7 @@ impl FromStr for StreamCursor {
         let numerics = (numerics != 0).then_some(NumericsId(numerics as u64));
         Ok(Self {
             turn: TurnId(turn),
-            mac: StreamMac(seal as u64),
+            mac: StreamCursorMac(seal as u64),
             numerics,
             received_events,
         })
@@ -147,33 +154,33 @@ impl FromStr for StreamCursor {
 mod tests {
     use super::*;
 
-    fn seal(prompt: &[TokenId], seed: u64) -> StreamMac {
+    fn seal(prompt: &[TokenId], seed: u64) -> StreamCursorMac {
         let pepper = HmacPepper::from_bytes([7; 32]);
-        let key = KeyId::new("k").unwrap();
+        let key = ApiKeyId::new("k").unwrap();
         let sampling = &SamplingOptions {
             seed,
             ..SamplingOptions::default()
         };
         let turn = TurnId(5);
         let key = &key;
-        let revision = Hash([1; 32]);
-        let stops = &["x".to_owned()];
-        StreamMac::compute(
+        let weights_hash = Hash([1; 32]);
+        let stop_strings = &["x".to_owned()];
+        StreamCursorMac::compute(
             &pepper,
             &StreamIdentity {
                 turn,
                 key,
-                revision,
+                weights_hash,
                 prompt,
                 sampling,
-                stops,
+                stop_strings,
                 echo: false,
                 choices: 2,
                 inline_reasoning: false,
                 hides_reasoning: false,
-                single_call: false,
-                is_held: false,
-                filter: None,
+                single_tool_call: false,
+                is_held_for_guard: false,
+                word_list_version: None,
             },
         )
     }

@@ -8,7 +8,7 @@ use izar_cluster::{kms, objects};
 use izar_common::chat::PriorityClass;
 use izar_common::id::{DeploymentId, TurnId};
 use izar_common::tasks;
-use izar_consensus::raft::Unavailable;
+use izar_consensus::raft::RaftUnavailableError;
 use izar_documents::{reader, training};
 use izar_formats::adapter;
 use izar_scheduler::routing::RoutingError;
@@ -16,7 +16,7 @@ use izar_state::command::CommandRejection;
 use izar_state::sites::CrossSiteRejection;
 
 use crate::memory::MemoryBudgetError;
-use crate::permits::PermitTimeout;
+use crate::permits::PermitTimeoutError;
 
 /// A message lists at most this many models.
 const MAX_LISTED_MODELS: usize = 50;
@@ -291,7 +291,7 @@ pub async fn catch_panic<T>(
     name: &'static str,
     work: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
-    tasks::attempt(name, work).await?
+    tasks::catching_panic(name, work).await?
 }
 
 fn describe_models(models: &[String]) -> String {
@@ -322,7 +322,7 @@ pub struct HttpErrorSpec {
 
 /// How clients of the signed API see an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SignedApiCode {
+pub struct SignedApiErrorCode {
     /// The `code` in the envelope.
     pub code: u32,
     /// The HTTP status that goes with it.
@@ -370,7 +370,7 @@ impl Error {
     }
 
     /// The error for a key that is at its limit of concurrent requests.
-    pub fn too_many_requests(limit: u32, busy: PermitTimeout) -> Self {
+    pub fn too_many_requests(limit: u32, busy: PermitTimeoutError) -> Self {
         Self::TooManyRequests {
             limit,
             retry_after_s: busy.retry_after.as_secs() as u32,
@@ -395,8 +395,8 @@ impl Error {
     }
 
     /// The error's code in the signed API, and the status that goes with that code.
-    pub fn signed_api_code(&self) -> SignedApiCode {
-        let signed = |code, status| SignedApiCode { code, status };
+    pub fn signed_api_code(&self) -> SignedApiErrorCode {
+        let signed = |code, status| SignedApiErrorCode { code, status };
         let spec = self.http_spec();
         let code = match (self, spec.status) {
             (Error::DeadlineUnreachable { .. }, _) => return signed(50003, 504),
@@ -687,8 +687,8 @@ impl From<RoutingError> for Error {
     }
 }
 
-impl From<Unavailable> for Error {
-    fn from(Unavailable { reason }: Unavailable) -> Self {
+impl From<RaftUnavailableError> for Error {
+    fn from(RaftUnavailableError { reason }: RaftUnavailableError) -> Self {
         Error::Unavailable { reason }
     }
 }

@@ -3,8 +3,8 @@
 //!
 //! `walk` lists the texts of a request, and `purpose` says which checks apply to them. Both are exhaustive, so a new
 //! field or purpose does not compile until it is classified. Admission, a provider's request body and a stored entry
-//! each need a [`GateProof`], which only this module can make. Answers are checked later, with the word list and the
-//! guard that [`GateResult`] carries.
+//! each need a [`ContentCheckProof`], which only this module can make. Answers are checked later, with the word list and the
+//! guard that [`ContentGateResult`] carries.
 
 mod chat;
 mod guard_input;
@@ -23,36 +23,36 @@ use izar_state::filter::{FilterVerdict, MaskLabeler, PseudonymTable};
 use izar_text::ModelTokenizer;
 
 use crate::InferenceService;
-use crate::admit::embedding_inputs::EmbeddingRequest;
+use crate::admit::embedding_inputs::EmbedOrRerankRequest;
 use crate::auth::ApiCaller;
 use crate::error::Error;
 use crate::guards::GuardCheck;
 use crate::word_lists::WordListCheck;
 use masker::PromptMasker;
 pub use moderation::ModerationResult;
-use purpose::{GateRules, GuardCheckScope, WordListRule};
-pub use purpose::{ModelLocation, TextPurpose};
-pub use training::{TrainingFileFilter, TrainingFileFindings};
-use walk::RequestTexts;
+use purpose::{ContentGateRules, GuardCheckScope, WordListEnforcementMode};
+pub use purpose::{GatedTextPurpose, ModelLocation};
+pub use training::{TrainingFileFilter, TrainingFileFilterHits};
+use walk::RequestTextsToCheck;
 
 /// The omission kind of a text that the project's rules keep from the model.
-const WITHHELD_OMISSION_KIND: &str = "content_filter";
+const CONTENT_FILTER_OMISSION_KIND: &str = "content_filter";
 
 /// The word list and the guard that apply to the texts of one request.
-pub struct ContentGate {
-    rules: GateRules,
+pub struct RequestContentGate {
+    rules: ContentGateRules,
     masker: Option<Box<PromptMasker>>,
     guard_check: Option<Box<GuardCheck>>,
 }
 
 /// Proves that the texts of a request have been through the gate.
 #[derive(Debug, Clone, Copy)]
-pub struct GateProof(());
+pub struct ContentCheckProof(());
 
 /// What the gate has found in a prompt, and the checks that its answer needs. A prompt that was stopped is still
 /// admitted, so that its turn is recorded.
-pub(crate) struct GateResult {
-    pub proof: GateProof,
+pub(crate) struct ContentGateResult {
+    pub gate_proof: ContentCheckProof,
     pub word_list_check: Option<WordListCheck>,
     pub guard_check: Option<Box<GuardCheck>>,
     /// Set if personal data in the prompt was replaced by placeholders.
@@ -66,8 +66,8 @@ impl InferenceService {
         caller: &ApiCaller,
         turn: TurnId,
         model: Option<&str>,
-        purpose: TextPurpose,
-    ) -> Result<ContentGate, Error> {
+        purpose: GatedTextPurpose,
+    ) -> Result<RequestContentGate, Error> {
         let rules = purpose.rules();
         let guard_check = match rules.guard {
             GuardCheckScope::Off => None,
@@ -85,7 +85,7 @@ impl InferenceService {
             .await?;
         let masker = word_list_check
             .map(|check| PromptMasker::new(check, self.mask_labeler(project), rules.location));
-        Ok(ContentGate {
+        Ok(RequestContentGate {
             rules,
             masker,
             guard_check,
@@ -95,13 +95,13 @@ impl InferenceService {
     async fn begin_word_list_check(
         &self,
         project: &ProjectId,
-        rules: GateRules,
+        rules: ContentGateRules,
         is_guarded: bool,
     ) -> Result<Option<WordListCheck>, Error> {
         match rules.word_list {
-            WordListRule::Off => Ok(None),
-            WordListRule::GuardCopyOnly if !is_guarded => Ok(None),
-            WordListRule::GuardCopyOnly | WordListRule::Enforced => {
+            WordListEnforcementMode::Off => Ok(None),
+            WordListEnforcementMode::GuardCopyOnly if !is_guarded => Ok(None),
+            WordListEnforcementMode::GuardCopyOnly | WordListEnforcementMode::Enforced => {
                 self.word_lists
                     .begin_check(&self.keys.config(), project)
                     .await
@@ -121,17 +121,17 @@ impl InferenceService {
     }
 }
 
-impl ContentGate {
+impl RequestContentGate {
     /// Checks and rewrites texts that are not a turn's prompt. Fails if the word list or the guard stops them.
     pub async fn check_texts(
         mut self,
         field: &'static str,
         texts: Vec<&mut String>,
-    ) -> Result<GateProof, Error> {
+    ) -> Result<ContentCheckProof, Error> {
         if !self.has_no_checks() {
-            Box::pin(self.run_checks(RequestTexts::from_strings(field, texts))).await?;
+            Box::pin(self.run_checks(RequestTextsToCheck::from_strings(field, texts))).await?;
         }
-        Ok(self.into_result_unless_stopped()?.proof)
+        Ok(self.into_result_unless_stopped()?.gate_proof)
     }
 
     /// Checks and rewrites messages that are stored without an answer. Fails if the word list or the guard stops them.
@@ -139,9 +139,9 @@ impl ContentGate {
         mut self,
         field: &'static str,
         messages: &mut [ChatMessage],
-    ) -> Result<GateResult, Error> {
+    ) -> Result<ContentGateResult, Error> {
         if !self.has_no_checks() {
-            Box::pin(self.run_checks(RequestTexts::from_messages(field, messages))).await?;
+            Box::pin(self.run_checks(RequestTextsToCheck::from_messages(field, messages))).await?;
         }
         self.into_result_unless_stopped()
     }
@@ -149,11 +149,11 @@ impl ContentGate {
     /// Checks and rewrites the inputs of embeddings and rankings.
     pub(crate) async fn check_inputs(
         mut self,
-        inputs: &mut EmbeddingRequest,
+        inputs: &mut EmbedOrRerankRequest,
         tokenizer: &Arc<ModelTokenizer>,
-    ) -> Result<GateResult, Error> {
+    ) -> Result<ContentGateResult, Error> {
         if !self.has_no_checks() {
-            Box::pin(self.run_checks(RequestTexts::from_inputs(inputs, tokenizer)?)).await?;
+            Box::pin(self.run_checks(RequestTextsToCheck::from_inputs(inputs, tokenizer)?)).await?;
         }
         Ok(self.into_result())
     }
@@ -168,19 +168,22 @@ impl ContentGate {
     }
 
     /// Applies the word list and then the guard. Returns the request's fields from which something was withheld.
-    async fn run_checks(&mut self, mut texts: RequestTexts<'_>) -> Result<Vec<String>, Error> {
-        let is_enforced = self.rules.word_list == WordListRule::Enforced;
+    async fn run_checks(
+        &mut self,
+        mut texts: RequestTextsToCheck<'_>,
+    ) -> Result<Vec<String>, Error> {
+        let is_enforced = self.rules.word_list == WordListEnforcementMode::Enforced;
         let enforced_masker = self.masker.as_deref_mut().filter(|_| is_enforced);
         let withheld_fields = masker::mask_texts(enforced_masker, &mut texts)?;
 
         // A prompt that the word list only refuses can be stored and reach the model in a later turn, so the guard must
         // still check it.
-        let stopping_category = self
+        let rejecting_category = self
             .masker
             .as_ref()
-            .and_then(|masker| masker.word_list_check.stopping_category());
-        if stopping_category.is_some_and(|stopping_category| {
-            stopping_category.verdict == FilterVerdict::Block || !self.rules.stores_refusals
+            .and_then(|masker| masker.word_list_check.rejecting_category());
+        if rejecting_category.is_some_and(|rejecting_category| {
+            rejecting_category.verdict == FilterVerdict::Block || !self.rules.stores_refusals
         }) {
             self.guard_check = None;
         }
@@ -188,21 +191,21 @@ impl ContentGate {
             let redactor = self.masker.as_ref().map(|masker| masker.guard_redactor());
             Box::pin(guard_input::run_guard(guard_check, redactor, &mut texts)).await?;
         }
-        if stopping_category.is_none() {
+        if rejecting_category.is_none() {
             texts.check_tokens_unchanged()?;
         }
         Ok(withheld_fields)
     }
 
-    fn into_result(self) -> GateResult {
+    fn into_result(self) -> ContentGateResult {
         let enforced_masker = self
             .masker
-            .filter(|_| self.rules.word_list == WordListRule::Enforced);
+            .filter(|_| self.rules.word_list == WordListEnforcementMode::Enforced);
         let (word_list_check, pseudonyms) = enforced_masker
             .map(|masker| (masker.word_list_check, masker.pseudonyms))
             .unzip();
-        GateResult {
-            proof: GateProof(()),
+        ContentGateResult {
+            gate_proof: ContentCheckProof(()),
             word_list_check,
             guard_check: self.guard_check,
             pseudonyms: pseudonyms
@@ -212,14 +215,14 @@ impl ContentGate {
         }
     }
 
-    fn into_result_unless_stopped(self) -> Result<GateResult, Error> {
+    fn into_result_unless_stopped(self) -> Result<ContentGateResult, Error> {
         let gate_result = self.into_result();
-        if let Some(stopping_category) = gate_result
+        if let Some(rejecting_category) = gate_result
             .word_list_check
             .as_ref()
-            .and_then(WordListCheck::stopping_category)
+            .and_then(WordListCheck::rejecting_category)
         {
-            let category = stopping_category.name.clone();
+            let category = rejecting_category.name.clone();
             return Err(Error::BlockedByWordList { category });
         }
         let blocked_error = gate_result

@@ -31,11 +31,11 @@ pub const MAX_JOB_ATTEMPTS: u32 = 3;
 
 /// How many lost agents or workers count as one failure that a worker reports. A loss alone says little about the job,
 /// and `izar_scheduler::suspects` limits the crashes that it may have caused.
-pub const LOSSES_PER_FAILURE: u32 = 3;
+pub const WORKER_LOSSES_PER_JOB_FAILURE: u32 = 3;
 
 /// The result of one event from a worker.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct GenerationStep {
+pub struct GenerationOutput {
     /// New text for the client.
     pub delta: AnswerDelta,
     pub end: Option<JobEnd>,
@@ -63,7 +63,7 @@ pub enum JobEnd {
 
 /// The options that decide how tokens become the text of an answer.
 #[derive(Debug, Clone)]
-pub struct GenerationSettings {
+pub struct OutputProcessingSettings {
     pub stop_strings: Vec<String>,
     pub shown_special_tokens: ShownSpecialTokens,
     /// Whether the answer includes the stop string that ends it.
@@ -93,24 +93,25 @@ pub struct GenerationSettings {
 #[derive(Debug)]
 pub struct ChoiceGeneration {
     tokenizer: Arc<ModelTokenizer>,
-    settings: GenerationSettings,
+    settings: OutputProcessingSettings,
     detokenizer: Detokenizer,
     stop_matcher: StopMatcher,
     usage: TokenUsage,
     /// How many tokens of the prompt came from the worker's prefix cache. Known once the worker has ended the answer.
     cached_tokens: Option<u32>,
-    /// The tokens that have arrived.
-    delivered_tokens: Vec<TokenId>,
+    /// The tokens that have arrived from workers; the client may not have them yet. After a failover, the new job gets
+    /// them as `WorkerJob::delivered`.
+    tokens_from_workers: Vec<TokenId>,
     attempt: u32,
     /// Retries since the last token arrived.
     retries_without_progress: u32,
     /// Evidence since the last token that the job itself causes the failures. A lost agent counts 1, a failed worker
-    /// `LOSSES_PER_FAILURE`.
+    /// `WORKER_LOSSES_PER_JOB_FAILURE`.
     failure_score: u32,
     /// Tokens with log-probabilities whose text has not been emitted yet.
-    pending_scored: Vec<ScoredToken>,
+    pending_logprobs: Vec<ScoredToken>,
     /// How many characters were decoded, and how many of them were emitted. Only counted to know which of
-    /// `pending_scored` to emit.
+    /// `pending_logprobs` to emit.
     decoded_chars: usize,
     emitted_chars: usize,
     /// The echoed prompt, until it is emitted. It is emitted in one piece, so that the events are the same whichever
@@ -124,7 +125,7 @@ pub struct ChoiceGeneration {
 }
 
 impl ChoiceGeneration {
-    pub fn new(tokenizer: Arc<ModelTokenizer>, settings: GenerationSettings) -> Self {
+    pub fn new(tokenizer: Arc<ModelTokenizer>, settings: OutputProcessingSettings) -> Self {
         let pending_echo = settings
             .echo
             .as_ref()
@@ -162,11 +163,11 @@ impl ChoiceGeneration {
             cached_tokens: None,
             vectors: VectorCollector::new(settings.vector_count),
             settings,
-            delivered_tokens: Vec::new(),
+            tokens_from_workers: Vec::new(),
             attempt: 0,
             retries_without_progress: 0,
             failure_score: 0,
-            pending_scored: Vec::from_iter(first_token),
+            pending_logprobs: Vec::from_iter(first_token),
             decoded_chars: 0,
             emitted_chars: 0,
             has_tool_calls: false,
@@ -174,7 +175,7 @@ impl ChoiceGeneration {
     }
 
     /// Forgets the answer so far, but not its failures.
-    pub fn restart(&mut self, settings: GenerationSettings) {
+    pub fn restart(&mut self, settings: OutputProcessingSettings) {
         *self = Self {
             attempt: self.attempt,
             retries_without_progress: self.retries_without_progress,
@@ -194,8 +195,8 @@ impl ChoiceGeneration {
     }
 
     /// The tokens that have arrived. A retried job continues after them.
-    pub fn delivered_tokens(&self) -> &[TokenId] {
-        &self.delivered_tokens
+    pub fn tokens_from_workers(&self) -> &[TokenId] {
+        &self.tokens_from_workers
     }
 
     /// Retries since the last token arrived.
@@ -214,7 +215,7 @@ impl ChoiceGeneration {
     }
 
     /// Handles the next event of the job. Must not be called again after an `end` other than [`JobEnd::Retry`].
-    pub fn handle_event(&mut self, event: JobEvent) -> GenerationStep {
+    pub fn handle_event(&mut self, event: JobEvent) -> GenerationOutput {
         match event {
             JobEvent::Tokens {
                 position,
@@ -225,7 +226,7 @@ impl ChoiceGeneration {
                 Ok(()) => {
                     self.retries_without_progress = 0;
                     self.failure_score = 0;
-                    GenerationStep::default()
+                    GenerationOutput::default()
                 }
                 Err(reason) => protocol_failure(reason),
             },
@@ -233,30 +234,30 @@ impl ChoiceGeneration {
                 Ok(()) => self.handle_done(finish, usage),
                 Err(reason) => protocol_failure(reason),
             },
-            JobEvent::Failed { reason, retryable } => GenerationStep {
-                end: Some(self.retry_or_fail(reason, retryable, LOSSES_PER_FAILURE)),
-                ..GenerationStep::default()
+            JobEvent::Failed { reason, retryable } => GenerationOutput {
+                end: Some(self.retry_or_fail(reason, retryable, WORKER_LOSSES_PER_JOB_FAILURE)),
+                ..GenerationOutput::default()
             },
             JobEvent::Drafted(drafted) => {
                 self.usage.drafted += *drafted;
-                GenerationStep::default()
+                GenerationOutput::default()
             }
-            JobEvent::Lost(loss) => self.handle_agent_lost(loss.0.reason),
+            JobEvent::Lost(loss) => self.handle_job_lost(loss.0.reason),
             JobEvent::Tuned(_) => {
                 protocol_failure("the worker does not keep the adapter".to_owned())
             }
-            JobEvent::Refused { reason } => GenerationStep {
+            JobEvent::Refused { reason } => GenerationOutput {
                 end: Some(JobEnd::Refused { reason }),
-                ..GenerationStep::default()
+                ..GenerationOutput::default()
             },
         }
     }
 
     /// Handles the loss of the job's agent.
-    pub fn handle_agent_lost(&mut self, reason: String) -> GenerationStep {
-        GenerationStep {
+    pub fn handle_job_lost(&mut self, reason: String) -> GenerationOutput {
+        GenerationOutput {
             end: Some(self.retry_or_fail(reason, true, 1)),
-            ..GenerationStep::default()
+            ..GenerationOutput::default()
         }
     }
 
@@ -265,11 +266,11 @@ impl ChoiceGeneration {
         position: u32,
         tokens: &[TokenId],
         logprobs: Vec<TokenLogprobs>,
-    ) -> GenerationStep {
-        if position as usize != self.delivered_tokens.len() {
+    ) -> GenerationOutput {
+        if position as usize != self.tokens_from_workers.len() {
             let reason = format!(
                 "the worker sent tokens for position {position}, but {} was expected",
-                self.delivered_tokens.len()
+                self.tokens_from_workers.len()
             );
             return protocol_failure(reason);
         }
@@ -285,12 +286,12 @@ impl ChoiceGeneration {
         let mut delta = AnswerDelta::default();
         for &token in tokens {
             // The tokens of an echoed prompt are kept until all of them are here.
-            if self.delivered_tokens.len() < self.echo_token_count {
+            if self.tokens_from_workers.len() < self.echo_token_count {
                 let scored = logprobs
                     .next()
                     .map(|logprobs| self.scored_token(token, logprobs));
-                self.pending_scored.extend(scored);
-                self.delivered_tokens.push(token);
+                self.pending_logprobs.extend(scored);
+                self.tokens_from_workers.push(token);
                 self.retries_without_progress = 0;
                 self.failure_score = 0;
                 continue;
@@ -299,18 +300,18 @@ impl ChoiceGeneration {
             // Workers stop at `max_tokens` by themselves. This is for one that does not.
             if self.usage.completion_tokens >= self.settings.max_tokens {
                 let finish_reason = self.flush(&mut delta, FinishReason::Length);
-                return GenerationStep {
+                return GenerationOutput {
                     delta,
                     end: Some(JobEnd::Finished(finish_reason)),
                 };
             }
             self.usage.completion_tokens += 1;
-            self.delivered_tokens.push(token);
+            self.tokens_from_workers.push(token);
             self.retries_without_progress = 0;
             self.failure_score = 0;
             let text = self.detokenizer.push(token);
             if self.settings.has_logprobs {
-                self.pending_scored.extend(
+                self.pending_logprobs.extend(
                     logprobs
                         .next()
                         .map(|logprobs| self.scored_token(token, logprobs)),
@@ -318,7 +319,7 @@ impl ChoiceGeneration {
                 self.decoded_chars += text.chars().count();
             }
             if self.parse_and_emit(&mut delta, text) {
-                return GenerationStep {
+                return GenerationOutput {
                     delta,
                     end: Some(JobEnd::Finished(FinishReason::Stop)),
                 };
@@ -327,12 +328,12 @@ impl ChoiceGeneration {
                 self.usage.reasoning_tokens += 1;
             }
         }
-        GenerationStep { delta, end: None }
+        GenerationOutput { delta, end: None }
     }
 
     /// Emits the echoed prompt, once all of its tokens have arrived.
     fn emit_echo(&mut self, delta: &mut AnswerDelta) {
-        if self.delivered_tokens.len() < self.echo_token_count {
+        if self.tokens_from_workers.len() < self.echo_token_count {
             return;
         }
         if let Some(DecodedEcho {
@@ -343,7 +344,7 @@ impl ChoiceGeneration {
             self.detokenizer =
                 detokenizer.with_special_tokens(self.settings.shown_special_tokens.clone());
             self.emitted_chars = self.decoded_chars;
-            delta.push_text(text, self.pending_scored.drain(..));
+            delta.push_text(text, self.pending_logprobs.drain(..));
         }
     }
 
@@ -408,12 +409,12 @@ impl ChoiceGeneration {
         self.emitted_chars += text.chars().count();
         // The markers between the parts of an answer are never emitted, so their tokens belong to the next piece.
         let token_count = if self.settings.answer_parser.is_some() {
-            self.pending_scored.len()
+            self.pending_logprobs.len()
         } else {
-            self.pending_scored
+            self.pending_logprobs
                 .partition_point(|scored| scored.char_offset < self.emitted_chars)
         };
-        delta.push_part(kind, text, self.pending_scored.drain(..token_count));
+        delta.push_part(kind, text, self.pending_logprobs.drain(..token_count));
     }
 
     fn scored_token(&self, token: TokenId, logprobs: TokenLogprobs) -> ScoredToken {
@@ -430,7 +431,7 @@ impl ChoiceGeneration {
         let offset = self
             .pending_echo
             .as_ref()
-            .and_then(|decoded_echo| decoded_echo.offsets.get(self.delivered_tokens.len() + 1));
+            .and_then(|decoded_echo| decoded_echo.offsets.get(self.tokens_from_workers.len() + 1));
         ScoredToken {
             token: token_name(token),
             logprob: Some(logprobs.logprob),
@@ -439,14 +440,14 @@ impl ChoiceGeneration {
         }
     }
 
-    fn handle_done(&mut self, finish_reason: FinishReason, usage: TokenUsage) -> GenerationStep {
+    fn handle_done(&mut self, finish_reason: FinishReason, usage: TokenUsage) -> GenerationOutput {
         // The worker also counts the end-of-text token, which it may not have sent.
         self.usage.completion_tokens = self.usage.completion_tokens.max(usage.completion_tokens);
         self.cached_tokens = Some(usage.cached_tokens.min(self.settings.prompt_tokens));
         let mut delta = AnswerDelta::default();
         self.emit_echo(&mut delta);
         let final_reason = self.flush(&mut delta, finish_reason);
-        GenerationStep {
+        GenerationOutput {
             delta,
             end: Some(JobEnd::Finished(final_reason)),
         }
@@ -465,13 +466,13 @@ impl ChoiceGeneration {
                 return FinishReason::Stop;
             }
         }
-        delta.push_text(self.stop_matcher.finish(), self.pending_scored.drain(..));
+        delta.push_text(self.stop_matcher.finish(), self.pending_logprobs.drain(..));
         finish_reason
     }
 
     fn retry_or_fail(&mut self, reason: String, retryable: bool, failure_weight: u32) -> JobEnd {
         self.failure_score += failure_weight;
-        if !retryable || self.failure_score >= MAX_JOB_ATTEMPTS * LOSSES_PER_FAILURE {
+        if !retryable || self.failure_score >= MAX_JOB_ATTEMPTS * WORKER_LOSSES_PER_JOB_FAILURE {
             return JobEnd::Failed { reason, retryable };
         }
         self.attempt += 1;
@@ -484,13 +485,13 @@ impl ChoiceGeneration {
 }
 
 /// Fails an answer whose worker has violated the protocol. It is not retried, because another worker would do the same.
-fn protocol_failure(reason: String) -> GenerationStep {
-    GenerationStep {
+fn protocol_failure(reason: String) -> GenerationOutput {
+    GenerationOutput {
         end: Some(JobEnd::Failed {
             reason,
             retryable: false,
         }),
-        ..GenerationStep::default()
+        ..GenerationOutput::default()
     }
 }
 

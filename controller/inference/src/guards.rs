@@ -16,7 +16,7 @@ use anyhow::{Context, anyhow};
 use izar_cluster::guards::GuardServiceClient;
 use izar_cluster::metrics::ControllerMetrics;
 use izar_common::clock::wall_ms;
-use izar_common::id::{KeyId, ProjectId, TenantId, TurnId};
+use izar_common::id::{ApiKeyId, ProjectId, TenantId, TurnId};
 use izar_state::ReplicatedConfig;
 use izar_state::access::external_services::ProjectGuardRule;
 use izar_state::filter::{self, CategoryHit, FilterDirection};
@@ -25,14 +25,14 @@ use tokio::sync::watch;
 
 use crate::InferenceService;
 use crate::auth::ApiCaller;
-use crate::budget::ResourceBudget;
+use crate::budget::MemoryAndThreadBudget;
 use crate::error::Error;
 use crate::offload::offload_if_large;
 use crate::permits::KeyedSemaphore;
 use contract::GuardResponse;
 pub use contract::GuardVerdict;
 pub(crate) use contract::{GuardContent, json_strings_mut};
-pub(crate) use copy::GuardCopyRedactor;
+pub(crate) use copy::GuardWordListRedactor;
 use copy::OriginalGuardContent;
 use health::GuardHealth;
 
@@ -40,26 +40,26 @@ use health::GuardHealth;
 pub(crate) const GUARD_CATEGORY_PREFIX: &str = "guard:";
 
 /// The reason why a guard that a project names cannot be called.
-const UNKNOWN_GUARD_REASON: &str = "it is not in this controller's settings";
+const GUARD_NOT_CONFIGURED_MESSAGE: &str = "it is not in this controller's settings";
 
 /// How many copies of a text a check needs memory for. It is sent twice, alone and in its message, and may come back as
 /// often.
-const TEXT_COPIES_PER_CHECK: usize = 4;
+const TEXT_COPIES_PER_GUARD_CHECK: usize = 4;
 
 /// A guard's response may be this many times as long as its request, because many libraries escape all but ASCII, and
-/// have `RESPONSE_EXTRA_BYTES` more.
-const MAX_RESPONSE_SIZE_FACTOR: usize = 4;
-const RESPONSE_EXTRA_BYTES: usize = 64 << 10;
+/// have `GUARD_RESPONSE_SLACK_BYTES` more.
+const MAX_GUARD_RESPONSE_FACTOR: usize = 4;
+const GUARD_RESPONSE_SLACK_BYTES: usize = 64 << 10;
 
 /// The guard services of this controller.
-pub struct GuardServices {
+pub struct GuardServiceRegistry {
     services: BTreeMap<String, GuardService>,
     config: watch::Receiver<Arc<ReplicatedConfig>>,
     /// Limits the concurrent checks of each project, so that none takes all of a service. An operator's test has no
     /// project.
     checks_per_project: KeyedSemaphore<Option<ProjectId>>,
     metrics: Arc<ControllerMetrics>,
-    budget: Arc<ResourceBudget>,
+    budget: Arc<MemoryAndThreadBudget>,
 }
 
 /// One guard service, and how the last call to it went.
@@ -70,11 +70,11 @@ struct GuardService {
 
 /// The project's guard as it applies to one request: to its prompt, and perhaps to its answer.
 pub struct GuardCheck {
-    services: Arc<GuardServices>,
+    services: Arc<GuardServiceRegistry>,
     pub(crate) settings: ProjectGuardRule,
     tenant: TenantId,
     project: ProjectId,
-    key: KeyId,
+    key: ApiKeyId,
     turn: TurnId,
     model: Option<String>,
     /// The guard's verdict on the prompt.
@@ -156,7 +156,7 @@ impl GuardCheck {
     pub(crate) async fn evaluate(
         &self,
         direction: FilterDirection,
-        redactor: Option<GuardCopyRedactor>,
+        redactor: Option<GuardWordListRedactor>,
         content: &mut GuardContent<'_>,
     ) -> Result<GuardVerdict, Error> {
         let bytes = content.estimated_bytes();
@@ -197,7 +197,7 @@ impl GuardCheck {
         let guards = &self.services;
         let service = self.settings.service.as_str();
         let mut memory = guards.budget.new_reservation(&self.tenant, &self.key);
-        memory.grow(TEXT_COPIES_PER_CHECK * bytes)?;
+        memory.grow(TEXT_COPIES_PER_GUARD_CHECK * bytes)?;
 
         let mut envelope = contract::request_envelope(direction, self.turn);
         envelope["model"] = json!(self.model);
@@ -238,11 +238,11 @@ impl GuardCheck {
     }
 }
 
-impl GuardServices {
+impl GuardServiceRegistry {
     pub(crate) fn new(
         services: BTreeMap<String, GuardServiceClient>,
         metrics: Arc<ControllerMetrics>,
-        budget: Arc<ResourceBudget>,
+        budget: Arc<MemoryAndThreadBudget>,
     ) -> Self {
         let with_health = |(name, client)| {
             let health = GuardHealth::default();
@@ -286,7 +286,7 @@ impl GuardServices {
         content: &GuardContent<'_>,
     ) -> anyhow::Result<GuardResponse> {
         let found = self.services.get(name);
-        let GuardService { client, health } = found.context(UNKNOWN_GUARD_REASON)?;
+        let GuardService { client, health } = found.context(GUARD_NOT_CONFIGURED_MESSAGE)?;
         let settings = &client.settings;
         let timeout = client.timeout();
         envelope["additional_provider_specific_params"] = settings.parameters.clone().into();
@@ -299,7 +299,8 @@ impl GuardServices {
             let json = offload_if_large(content.estimated_bytes(), || {
                 content.to_request_body(envelope)
             });
-            let max_response_bytes = MAX_RESPONSE_SIZE_FACTOR * json.len() + RESPONSE_EXTRA_BYTES;
+            let max_response_bytes =
+                MAX_GUARD_RESPONSE_FACTOR * json.len() + GUARD_RESPONSE_SLACK_BYTES;
             let response = client.post(json, max_response_bytes).await?;
             offload_if_large(response.len(), || GuardResponse::parse(&response))
         };

@@ -2,65 +2,65 @@
 
 use std::sync::Arc;
 
-use izar_cluster::agents::AgentPool;
+use izar_cluster::agents::AgentConnectionPool;
 use izar_cluster::audit::AuditTrail;
 use izar_cluster::metrics::ControllerMetrics;
 use izar_cluster::sites::PartnerSiteLink;
-use izar_common::id::{KeyId, ProjectId};
+use izar_common::id::{ApiKeyId, ProjectId};
 use izar_common::seal::HmacPepper;
 use izar_config::limits::ApiLimits;
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 use izar_state::filter::WordList;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::adapters::AdapterTransfers;
-use crate::budget::ResourceBudget;
+use crate::budget::MemoryAndThreadBudget;
 use crate::cache::AnswerCache;
-use crate::contexts::ContextStore;
+use crate::contexts::ConversationStore;
 use crate::error::Error;
-use crate::guards::GuardServices;
-use crate::items::ItemStore;
+use crate::guards::GuardServiceRegistry;
+use crate::items::ProjectItemStore;
 use crate::keys::KeyAuthenticator;
 use crate::models::ModelResolver;
 use crate::permits::KeyedSemaphore;
-use crate::provisional::ProvisionalLog;
+use crate::provisional::NoQuorumTurnLog;
 use crate::queues::RequestQueues;
 use crate::quota::QuotaAccounting;
-use crate::sealed_texts::SealedTexts;
-use crate::turns::TurnLookup;
+use crate::sealed_texts::StoredTextCipher;
+use crate::turns::TurnFinder;
 use crate::{image_cache, word_lists};
 
 /// Admits and answers requests. Its fields are what the steps of a turn need, and never leave this crate.
 pub struct InferenceService {
-    pub(crate) raft: Raft,
-    pub(crate) sites: PartnerSiteLink,
-    pub(crate) agents: AgentPool,
+    pub(crate) raft: RaftHandle,
+    pub(crate) partner_link: PartnerSiteLink,
+    pub(crate) agents: AgentConnectionPool,
     pub(crate) audit: AuditTrail,
     pub(crate) metrics: Arc<ControllerMetrics>,
     pub(crate) pepper: Arc<HmacPepper>,
-    pub(crate) provisional_log: ProvisionalLog,
+    pub(crate) provisional_log: NoQuorumTurnLog,
     pub(crate) answer_cache: AnswerCache,
 
     pub(crate) adapters: Arc<AdapterTransfers>,
-    pub(crate) budget: Arc<ResourceBudget>,
-    pub(crate) contexts: Arc<ContextStore>,
-    pub(crate) guards: Arc<GuardServices>,
-    pub(crate) items: Arc<ItemStore>,
+    pub(crate) budget: Arc<MemoryAndThreadBudget>,
+    pub(crate) contexts: Arc<ConversationStore>,
+    pub(crate) guards: Arc<GuardServiceRegistry>,
+    pub(crate) items: Arc<ProjectItemStore>,
     pub(crate) keys: Arc<KeyAuthenticator>,
     pub(crate) models: Arc<ModelResolver>,
     pub(crate) quotas: Arc<QuotaAccounting>,
-    pub(crate) sealed_texts: Arc<SealedTexts>,
-    pub(crate) turns: Arc<TurnLookup>,
+    pub(crate) sealed_texts: Arc<StoredTextCipher>,
+    pub(crate) turns: Arc<TurnFinder>,
     pub(crate) limits: Arc<ApiLimits>,
     pub(crate) tasks: TaskTracker,
-    pub(crate) interrupt: CancellationToken,
+    pub(crate) abort: CancellationToken,
 
     pub(crate) word_lists: word_lists::WordListCache,
     pub(crate) decoded_images: Arc<image_cache::DecodedImageCache>,
     pub(crate) queues: RequestQueues,
-    pub(crate) key_permits: KeyedSemaphore<KeyId>,
+    pub(crate) key_permits: KeyedSemaphore<ApiKeyId>,
     pub(crate) controller_permits: Arc<Semaphore>,
 }
 

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use izar_admin_types::AnswerCacheStats;
-use izar_cluster::agents::AgentPool;
+use izar_cluster::agents::AgentConnectionPool;
 use izar_cluster::audit::AuditTrail;
 use izar_cluster::catalog::ModelCatalog;
 use izar_cluster::metrics::ControllerMetrics;
 use izar_common::clock::wall_ms;
-use izar_consensus::raft::{LeadershipStatus, Raft};
+use izar_consensus::raft::{LeadershipStatus, RaftHandle};
 use izar_state::ReplicatedConfig;
 use tokio::sync::watch;
 
 use crate::cache::AnswerCache;
 use crate::cache_stats;
 use crate::keys::KeyAuthenticator;
-use crate::provisional::ProvisionalLog;
+use crate::provisional::NoQuorumTurnLog;
 use crate::queues::RequestQueues;
 use crate::ready::{self, ReadinessReport};
 
@@ -26,18 +26,18 @@ use crate::ready::{self, ReadinessReport};
 const STARTUP_READINESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often it checks its readiness during that wait.
-const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const STARTUP_READINESS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Reports readiness and load, and drains the controller.
-pub struct ControllerHealth {
-    pub(crate) raft: Raft,
+pub struct ControllerReadinessService {
+    pub(crate) raft: RaftHandle,
     pub(crate) config: watch::Receiver<Arc<ReplicatedConfig>>,
     pub(crate) leadership: watch::Receiver<LeadershipStatus>,
-    pub(crate) agents: AgentPool,
+    pub(crate) agents: AgentConnectionPool,
     pub(crate) catalog: ModelCatalog,
     pub(crate) hosted_models: izar_hosted::HostedModelRegistry,
     pub(crate) audit: AuditTrail,
-    pub(crate) provisional_log: ProvisionalLog,
+    pub(crate) provisional_log: NoQuorumTurnLog,
     pub(crate) keys: Arc<KeyAuthenticator>,
     pub(crate) queues: RequestQueues,
     pub(crate) answer_cache: AnswerCache,
@@ -46,7 +46,7 @@ pub struct ControllerHealth {
     pub(crate) draining: watch::Sender<bool>,
 }
 
-impl ControllerHealth {
+impl ControllerReadinessService {
     /// Whether this controller can answer requests, and what is missing if not.
     pub fn readiness(&self) -> ReadinessReport {
         let config = self.config();
@@ -98,7 +98,7 @@ impl ControllerHealth {
             return rollback_recovery.alert_message();
         }
         self.keys
-            .wrong_secret()
+            .misconfiguration()
             .or_else(|| self.raft.not_ready_reason().map(|why| why.to_string()))
     }
 
@@ -127,7 +127,7 @@ impl ControllerHealth {
                 &self.leadership.borrow().clone(),
             ) || self.raft.not_ready_reason().is_some()
             {
-                tokio::time::sleep(STARTUP_POLL_INTERVAL).await;
+                tokio::time::sleep(STARTUP_READINESS_POLL_INTERVAL).await;
             }
         };
         let _ = tokio::time::timeout(STARTUP_READINESS_TIMEOUT, settled).await;

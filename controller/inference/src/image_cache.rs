@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use izar_common::id::{Hash, TenantId};
-use izar_common::image::DecodedImage;
+use izar_common::image::PreprocessedImage;
 use izar_documents::reader;
 use izar_text::ImageProcessor;
 use moka::policy::EvictionPolicy;
@@ -20,12 +20,12 @@ const IMAGE_CACHE_MEMORY_DIVISOR: usize = 4;
 /// Roughly what the key of an entry and its bookkeeping take in memory.
 const IMAGE_ENTRY_OVERHEAD_BYTES: usize = 512;
 /// How long an image is kept after its last use.
-const IMAGE_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+const CACHED_IMAGE_IDLE_TTL: Duration = Duration::from_secs(600);
 /// How often old and erased images are dropped.
 const IMAGE_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The decoded images of all tenants.
-pub struct DecodedImageCache(moka::sync::Cache<ImageCacheKey, DecodedImage>);
+pub struct DecodedImageCache(moka::sync::Cache<ImageCacheKey, PreprocessedImage>);
 
 #[derive(PartialEq, Eq, Hash)]
 struct ImageCacheKey {
@@ -34,18 +34,18 @@ struct ImageCacheKey {
     epoch: String,
     revision: Hash,
     digest: Hash,
-    pixel_bounds: ImagePixelLimits,
+    pixel_limits: ImagePixelLimits,
 }
 
 impl DecodedImageCache {
     pub fn new(memory_bytes: usize) -> Self {
         let cache = moka::sync::Cache::builder()
             .max_capacity((memory_bytes / IMAGE_CACHE_MEMORY_DIVISOR) as u64)
-            .weigher(|_, image: &DecodedImage| {
+            .weigher(|_, image: &PreprocessedImage| {
                 (IMAGE_ENTRY_OVERHEAD_BYTES + image.pixels.len()) as u32
             })
             .eviction_policy(EvictionPolicy::lru())
-            .time_to_idle(IMAGE_IDLE_TIMEOUT);
+            .time_to_idle(CACHED_IMAGE_IDLE_TTL);
         Self(cache.build())
     }
 
@@ -58,18 +58,18 @@ impl DecodedImageCache {
 /// decoded. A bad file is an error about `field`.
 pub async fn get_or_decode<F: AsRef<[u8]>>(
     inference: &InferenceService,
-    (model, pixel_bounds): (&ResolvedModel, ImagePixelLimits),
+    (model, pixel_limits): (&ResolvedModel, ImagePixelLimits),
     tenant: &TenantId,
     (field, digest): (&str, Hash),
     file: impl Future<Output = Result<F, Error>>,
     memory: &mut MemoryReservation,
-) -> Result<DecodedImage, Error> {
+) -> Result<PreprocessedImage, Error> {
     let key = ImageCacheKey {
         tenant: tenant.clone(),
         epoch: cache_epoch(inference, tenant),
         revision: model.revision,
         digest,
-        pixel_bounds,
+        pixel_limits,
     };
     let cache = &inference.decoded_images.0;
     let mut cached = cache.get(&key);
@@ -84,7 +84,7 @@ pub async fn get_or_decode<F: AsRef<[u8]>>(
         None => {
             let image = decode(
                 model,
-                pixel_bounds,
+                pixel_limits,
                 field,
                 file.await?.as_ref(),
                 memory.new_for_same_key(),
@@ -114,18 +114,18 @@ pub async fn run_sweeper(inference: &InferenceService) {
 
 async fn decode(
     model: &ResolvedModel,
-    pixel_bounds: ImagePixelLimits,
+    pixel_limits: ImagePixelLimits,
     field: &str,
     file: &[u8],
     mut memory: MemoryReservation,
-) -> Result<DecodedImage, Error> {
+) -> Result<PreprocessedImage, Error> {
     let invalid = |reason: String| Error::invalid(field, format!("`{field}`: {reason}"));
     let processor = model.tokenizer.image_processor();
     let processor = processor.ok_or_else(|| invalid("the model reads only text".to_owned()))?;
     izar_documents::image::check_start(file).map_err(|error| invalid(error.to_string()))?;
 
     let reserve = |bytes| memory.grow(bytes).map_err(Error::from);
-    match reader::decode_image(file, &with_pixel_bounds(processor, pixel_bounds)?, reserve).await {
+    match reader::decode_image(file, &with_pixel_bounds(processor, pixel_limits)?, reserve).await {
         Err(Error::Invalid { message, .. }) => Err(invalid(message)),
         decoded => decoded,
     }
@@ -134,17 +134,17 @@ async fn decode(
 /// Applies a client's pixel bounds, within the model's own maximum.
 fn with_pixel_bounds(
     processor: &ImageProcessor,
-    pixel_bounds: ImagePixelLimits,
+    pixel_limits: ImagePixelLimits,
 ) -> Result<ImageProcessor, Error> {
     let mut processor = processor.clone();
     match &mut processor {
-        _ if pixel_bounds == ImagePixelLimits::default() => {}
+        _ if pixel_limits == ImagePixelLimits::default() => {}
         ImageProcessor::Qwen(qwen) => {
-            qwen.max_pixels = pixel_bounds
+            qwen.max_pixels = pixel_limits
                 .max_pixels
                 .unwrap_or(u32::MAX)
                 .min(qwen.max_pixels);
-            qwen.min_pixels = pixel_bounds
+            qwen.min_pixels = pixel_limits
                 .min_pixels
                 .unwrap_or(qwen.min_pixels)
                 .min(qwen.max_pixels);

@@ -11,10 +11,10 @@ use izar_text::answer_parser::AnswerPartKind;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::attachments::RequestAttachments;
+use crate::attachments::AttachmentKindsAndErrors;
 use crate::end_user::EndUserNameHash;
 use crate::error::Error;
-use crate::omissions::RequestOmissions;
+use crate::omissions::OmittedRequestFields;
 use crate::routes::RouteChoice;
 
 /// A chat or completion request, as a dialect (the adapter for one client API) has parsed it.
@@ -26,7 +26,7 @@ pub struct InferenceRequest {
     pub prompts: Vec<Prompt>,
     /// The field that held the prompts, for errors.
     pub prompt_field: &'static str,
-    pub options: RequestOptions,
+    pub options: GenerationOptions,
 }
 
 /// What the model is given.
@@ -82,7 +82,7 @@ pub struct ImagePixelLimits {
 /// How a prompt is to be answered. All ranges are checked. `None` means the default: of the
 /// deployment where it has one, else of `izar_common::chat::SamplingOptions`.
 #[derive(Debug, Clone, PartialEq)]
-pub struct RequestOptions {
+pub struct GenerationOptions {
     /// The end user that the body names. Records use `RequestContext::user` instead.
     pub user: Option<EndUserNameHash>,
     pub temperature: Option<f32>,
@@ -114,10 +114,10 @@ pub struct RequestOptions {
     /// Where each tool is in the body, by its name.
     pub tool_paths: HashMap<String, String>,
     /// What has been left out of the request so far.
-    pub omissions: RequestOmissions,
+    pub omissions: OmittedRequestFields,
     /// The findings in each passage that was withheld, with the version of the word list. No dialect sets it.
     pub withheld_findings: Vec<(Hash, FilterFindings)>,
-    pub attached: RequestAttachments,
+    pub attachments: AttachmentKindsAndErrors,
     /// The text after the answer, for a model that fills in the middle. Usually empty.
     pub suffix: String,
     /// The most tokens of thinking.
@@ -149,9 +149,9 @@ pub struct RequestOptions {
     pub parallel_tool_calls: bool,
     /// What the client sets in the chat template. `admit` adds it to the conversation once it knows
     /// the model.
-    pub template_variables: Vec<TemplateVariable>,
+    pub template_variables: Vec<ChatTemplateVariable>,
     /// Like `template_variables`, but ignored if the model cannot follow them.
-    pub template_hints: Vec<TemplateVariable>,
+    pub template_hints: Vec<ChatTemplateVariable>,
     pub reasoning: ReasoningPlacement,
     /// Fields of the request that the response repeats, in the dialect's own form. Usually empty.
     pub echoed_fields: Arc<str>,
@@ -175,7 +175,7 @@ pub struct RequestOptions {
 }
 
 /// The options of a request that sets none.
-impl Default for RequestOptions {
+impl Default for GenerationOptions {
     fn default() -> Self {
         Self {
             user: None,
@@ -198,9 +198,9 @@ impl Default for RequestOptions {
             format_field: None,
             schema_field: "function.parameters",
             tool_paths: HashMap::new(),
-            omissions: RequestOmissions::default(),
+            omissions: OmittedRequestFields::default(),
             withheld_findings: Vec::new(),
-            attached: RequestAttachments::default(),
+            attachments: AttachmentKindsAndErrors::default(),
             suffix: String::new(),
             thinking_budget: None,
             references: Vec::new(),
@@ -302,7 +302,7 @@ pub enum ConversationTarget {
 
 /// A variable of a chat template.
 #[derive(Debug, Clone, PartialEq)]
-pub struct TemplateVariable {
+pub struct ChatTemplateVariable {
     /// `enable_thinking` and `reasoning_effort` work with every model that can think, whatever its
     /// template calls them.
     pub name: String,

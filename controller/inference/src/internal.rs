@@ -7,11 +7,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::InferenceService;
-use crate::admit::embedding_inputs::{self, EmbeddingRequest, InputTruncation};
-use crate::audit_content::AuditedBody;
+use crate::admit::embedding_inputs::{self, EmbedOrRerankRequest, EmbeddingInputTruncation};
+use crate::audit_content::AuditedRequestBody;
 use crate::auth::ApiCaller;
 use crate::error::Error;
-use crate::gate::TextPurpose;
+use crate::gate::GatedTextPurpose;
 use crate::input::Prompt;
 use crate::models::ModelTask;
 use crate::request_context::RequestContext;
@@ -39,11 +39,11 @@ impl InferenceService {
         texts: Vec<String>,
     ) -> Result<Vec<Vec<f32>>, Error> {
         // A copy in the audit trail would outlive the document.
-        let audited_body = AuditedBody {
+        let audited_body = AuditedRequestBody {
             text: None,
             ..self.audited_body(caller, &texts.concat().into())
         };
-        let inputs = EmbeddingRequest {
+        let inputs = EmbedOrRerankRequest {
             model_name: model.to_owned(),
             task,
             // A knowledge base has prefixes of its own.
@@ -52,12 +52,12 @@ impl InferenceService {
             texts: texts.into_iter().map(Prompt::Text).collect(),
             query_count: usize::from(task == ModelTask::Rankings),
             field_of: Box::new(|_| "query".to_owned()),
-            truncation: Some(InputTruncation::MaxContext),
+            truncation: Some(EmbeddingInputTruncation::MaxContext),
             dimensions: None,
         };
         let admitted = self
             .admit_embeddings_for(
-                TextPurpose::Indexing,
+                GatedTextPurpose::Indexing,
                 ctx.next_turn(),
                 caller.clone(),
                 inputs,

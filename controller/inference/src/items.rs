@@ -12,12 +12,12 @@ use izar_common::clock::wall_ms;
 use izar_common::id::{DeploymentId, Hash, ItemId, ProjectId, SiteId, TenantId};
 use izar_common::image::{AttachmentSource, MessageAttachment};
 use izar_common::tasks;
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 use izar_state::base::text::SealedTextId;
 use izar_state::command::{Command, CommandRejection, CommandReply};
 use izar_state::items::{
-    ItemCategory, ItemCommand, ItemKind, ItemPart, MAX_ITEM_PART_BYTES, PaginationWindow,
-    ProjectItem,
+    ItemCategory, ItemCommand, ItemKind, MAX_ITEM_PART_BYTES, PaginationWindow, ProjectItem,
+    ProjectItemPart,
 };
 use izar_state::preconditions::{CommandPrecondition, MAX_ATTEMPTS_ON_CONFLICT};
 use izar_state::{ReplicatedConfig, ReplicatedState};
@@ -27,22 +27,22 @@ use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
 use crate::auth::ApiCaller;
-use crate::budget::ResourceBudget;
+use crate::budget::MemoryAndThreadBudget;
 use crate::error::Error;
-use crate::sealed_texts::SealedTexts;
+use crate::sealed_texts::StoredTextCipher;
 
 /// What the id of an uploaded file begins with.
 pub const FILE_ID_PREFIX: &str = "file-";
 
 /// A larger part waits for its tenant's share of the Raft log.
-const MAX_UNTHROTTLED_PART_BYTES: usize = 64 << 10;
+const ITEM_PART_THROTTLE_THRESHOLD_BYTES: usize = 64 << 10;
 /// While other tenants are active, such a part is followed by a pause of this many times its commit time. A request
 /// commits twice, and would otherwise wait behind a part both times.
-const UPLOAD_THROTTLE_FACTOR: u32 = 4;
+const UPLOAD_PAUSE_TO_COMMIT_RATIO: u32 = 4;
 /// Limits that pause, to keep an upload moving on a slow disk.
 const MAX_UPLOAD_THROTTLE_DELAY: Duration = Duration::from_millis(100);
 /// How long the last part of a cancelled upload may take to reach the leader. A later one expires.
-const LATE_PART_GRACE_PERIOD: Duration = Duration::from_secs(1);
+const CANCELLED_UPLOAD_CLEANUP_DELAY: Duration = Duration::from_secs(1);
 /// A tenant is active if one of this many newest turns is its own, and began within a second.
 const TENANT_ACTIVITY_WINDOW_TURNS: usize = 64;
 
@@ -58,7 +58,7 @@ pub struct UploadedFileLabel {
 
 /// The label of a [`ItemKind::Failure`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum JobFailureLabel {
+pub enum StoredJobFailureReason {
     Cancelled,
     /// Something is wrong with the file or the settings.
     Invalid(String),
@@ -79,7 +79,7 @@ pub fn ordered_after(previous: &ProjectItem, new: ProjectItem) -> ProjectItem {
     ProjectItem { id, ..new }
 }
 
-/// Runs `attempt`, which reads and then calls [`ItemStore::put_if_unchanged`], until no other change comes in between.
+/// Runs `attempt`, which reads and then calls [`ProjectItemStore::put_if_unchanged`], until no other change comes in between.
 pub async fn retry_on_conflict<T, F: Future<Output = Result<T, Error>>>(
     attempt: impl Fn() -> F,
 ) -> Result<T, Error> {
@@ -93,19 +93,19 @@ pub async fn retry_on_conflict<T, F: Future<Output = Result<T, Error>>>(
 }
 
 /// Stores, finds, reads and erases items.
-pub struct ItemStore {
-    pub(crate) raft: Raft,
-    pub(crate) sites: PartnerSiteLink,
+pub struct ProjectItemStore {
+    pub(crate) raft: RaftHandle,
+    pub(crate) partner_link: PartnerSiteLink,
     pub(crate) config: watch::Receiver<Arc<ReplicatedConfig>>,
     pub(crate) keyring: Keyring,
     pub(crate) audit: AuditTrail,
     pub(crate) objects: Arc<ObjectStore>,
-    pub(crate) sealed_texts: Arc<SealedTexts>,
-    pub(crate) budget: Arc<ResourceBudget>,
+    pub(crate) sealed_texts: Arc<StoredTextCipher>,
+    pub(crate) budget: Arc<MemoryAndThreadBudget>,
     pub(crate) tasks: TaskTracker,
 }
 
-impl ItemStore {
+impl ProjectItemStore {
     /// Creates the descriptor of a new item in the caller's project. Nothing is stored yet.
     pub fn new_item(&self, caller: &ApiCaller, kind: ItemKind, owners: Vec<ItemId>) -> ProjectItem {
         ProjectItem {
@@ -139,7 +139,7 @@ impl ItemStore {
         label: &impl Serialize,
         content: &[u8],
     ) -> Result<ProjectItem, Error> {
-        let mut writer = ItemWriter::begin(self, item, label, content.len()).await?;
+        let mut writer = ProjectItemWriter::begin(self, item, label, content.len()).await?;
         for part in content.chunks(MAX_ITEM_PART_BYTES) {
             writer.write(part).await?;
         }
@@ -149,17 +149,18 @@ impl ItemStore {
     /// Stores an item that has only a label, unless the state from which the label was computed has changed.
     pub async fn put_if_unchanged(
         &self,
-        precondition: Vec<CommandPrecondition>,
+        preconditions: Vec<CommandPrecondition>,
         item: ProjectItem,
         label: &impl Serialize,
     ) -> Result<ProjectItem, Error> {
-        let writer = ItemWriter::begin_if_unchanged(self, precondition, item, label, 0).await?;
+        let writer =
+            ProjectItemWriter::begin_if_unchanged(self, preconditions, item, label, 0).await?;
         Ok(writer.item.clone())
     }
 
     /// See [`PartnerSiteLink::confirm_item`].
     pub async fn confirm_replication(&self, item: &ProjectItem) -> Option<SiteId> {
-        self.sites.confirm_item(item).await
+        self.partner_link.confirm_item(item).await
     }
 
     /// Erases an item, all that it owns, and the stored responses that used any of it.
@@ -268,7 +269,10 @@ impl ItemStore {
 
     /// Refuses a field while a controller of either site may lack a feature level.
     pub fn check_feature_level(&self, field: &str, needed: u16) -> Result<(), Error> {
-        let level = self.raft.state().read(ReplicatedState::usable_level);
+        let level = self
+            .raft
+            .state()
+            .read(ReplicatedState::shared_feature_level);
         if level < needed {
             let reason = CommandRejection::Level { needed, level }.to_string();
             return Err(Error::unsupported(field, &reason));
@@ -313,8 +317,8 @@ impl ItemStore {
 
 /// Stores an item part by part. If it is dropped before the last one, the others are removed; without a
 /// quorum, they expire later.
-pub struct ItemWriter<'a> {
-    items: &'a ItemStore,
+pub struct ProjectItemWriter<'a> {
+    items: &'a ProjectItemStore,
     item: ProjectItem,
     parts_written: u16,
     /// Set while a part of the content is being committed.
@@ -323,10 +327,10 @@ pub struct ItemWriter<'a> {
     preconditions: Vec<CommandPrecondition>,
 }
 
-impl<'a> ItemWriter<'a> {
+impl<'a> ProjectItemWriter<'a> {
     /// Stores the label of an item whose content has `bytes`.
     pub async fn begin(
-        items: &'a ItemStore,
+        items: &'a ProjectItemStore,
         item: ProjectItem,
         label: &impl Serialize,
         bytes: usize,
@@ -335,7 +339,7 @@ impl<'a> ItemWriter<'a> {
     }
 
     async fn begin_if_unchanged(
-        items: &'a ItemStore,
+        items: &'a ProjectItemStore,
         preconditions: Vec<CommandPrecondition>,
         mut item: ProjectItem,
         label: &impl Serialize,
@@ -373,7 +377,7 @@ impl<'a> ItemWriter<'a> {
             self.parts_written += 1;
             return Ok(());
         }
-        let permit = if plaintext.len() > MAX_UNTHROTTLED_PART_BYTES {
+        let permit = if plaintext.len() > ITEM_PART_THROTTLE_THRESHOLD_BYTES {
             Some(
                 items
                     .budget
@@ -404,16 +408,19 @@ impl<'a> ItemWriter<'a> {
         };
         let id = SealedTextId::part(item.id, self.parts_written);
         let sealed = Box::pin(items.keyring.seal(tenant, &id.0, plaintext)).await?;
-        let part = ItemPart {
+        let part = ProjectItemPart {
             item: item.clone(),
             index: self.parts_written,
             bytes: sealed.len() as u32,
             at_ms: 0,
         };
-        let level = items.raft.state().read(ReplicatedState::usable_level);
-        let precondition = std::mem::take(&mut self.preconditions);
+        let level = items
+            .raft
+            .state()
+            .read(ReplicatedState::shared_feature_level);
+        let preconditions = std::mem::take(&mut self.preconditions);
         let command =
-            Command::Items(ItemCommand::Put(part, sealed)).with_preconditions(precondition, level);
+            Command::Items(ItemCommand::Put(part, sealed)).with_preconditions(preconditions, level);
         let started_at = Instant::now();
         self.is_proposing = self.parts_written > 0;
         let proposed = propose(&items.raft, command).await;
@@ -426,7 +433,8 @@ impl<'a> ItemWriter<'a> {
             && items.has_other_active_tenants(&item.tenant)
         {
             tokio::time::sleep(
-                (UPLOAD_THROTTLE_FACTOR * started_at.elapsed()).min(MAX_UPLOAD_THROTTLE_DELAY),
+                (UPLOAD_PAUSE_TO_COMMIT_RATIO * started_at.elapsed())
+                    .min(MAX_UPLOAD_THROTTLE_DELAY),
             )
             .await;
         }
@@ -434,7 +442,7 @@ impl<'a> ItemWriter<'a> {
     }
 }
 
-impl Drop for ItemWriter<'_> {
+impl Drop for ProjectItemWriter<'_> {
     fn drop(&mut self) {
         if self.parts_written < self.item.parts {
             let raft = self.items.raft.clone();
@@ -442,11 +450,11 @@ impl Drop for ItemWriter<'_> {
             let is_proposing = self.is_proposing;
             self.items
                 .tasks
-                .spawn(tasks::job("abandoned-upload", async move {
+                .spawn(tasks::reporting_panic("abandoned-upload", async move {
                     if is_proposing {
                         // This command may overtake the part on its way to the leader, so it is proposed twice.
                         let _ = propose_item_command(&raft, abandon.clone()).await;
-                        tokio::time::sleep(LATE_PART_GRACE_PERIOD).await;
+                        tokio::time::sleep(CANCELLED_UPLOAD_CLEANUP_DELAY).await;
                     }
                     propose_item_command(&raft, abandon).await
                 }));
@@ -454,11 +462,11 @@ impl Drop for ItemWriter<'_> {
     }
 }
 
-async fn propose_item_command(raft: &Raft, command: ItemCommand) -> Result<(), Error> {
+async fn propose_item_command(raft: &RaftHandle, command: ItemCommand) -> Result<(), Error> {
     propose(raft, Command::Items(command)).await
 }
 
-async fn propose(raft: &Raft, command: Command) -> Result<(), Error> {
+async fn propose(raft: &RaftHandle, command: Command) -> Result<(), Error> {
     match raft.propose(command).await? {
         CommandReply::Done => Ok(()),
         CommandReply::Rejected(rejection) => Err(rejection.into()),

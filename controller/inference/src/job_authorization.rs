@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use izar_common::clock::wall_ms;
-use izar_common::id::{DeploymentId, KeyId};
-use izar_state::access::policy::ApiOperation;
+use izar_common::id::{ApiKeyId, DeploymentId};
+use izar_state::access::policy::ApiOperationScope;
 
 use crate::auth::ApiCaller;
 use crate::error::Error;
@@ -15,13 +15,13 @@ use crate::models;
 const KEY_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The key, operation and model that a background job was started with.
-pub struct JobAuthorization {
-    pub key: KeyId,
-    pub operation: ApiOperation,
+pub struct BackgroundJobAuthorization {
+    pub key: ApiKeyId,
+    pub operation: ApiOperationScope,
     pub model: DeploymentId,
 }
 
-impl JobAuthorization {
+impl BackgroundJobAuthorization {
     /// The caller, unless the key is revoked, has expired, or has lost the operation or the model.
     pub fn authorized_caller(&self, keys: &KeyAuthenticator) -> Result<ApiCaller, Error> {
         let config = keys.config();

@@ -12,11 +12,11 @@ use std::time::Instant;
 
 use izar_cluster::kms::Keyring;
 use izar_common::clock::wall_ms;
-use izar_common::id::KeyId;
+use izar_common::id::ApiKeyId;
 use izar_common::seal::HmacPepper;
 use izar_common::tasks;
 pub use izar_consensus::raft::on_behalf_of;
-use izar_consensus::raft::{LeadershipStatus, Raft};
+use izar_consensus::raft::{LeadershipStatus, RaftHandle};
 use izar_state::{ApiKey, ReplicatedConfig};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::task::TaskTracker;
@@ -31,20 +31,20 @@ const MAX_CONCURRENT_KEY_REHASHES: usize = 4;
 
 /// Authenticates callers, and checks that they may still act.
 pub struct KeyAuthenticator {
-    raft: Raft,
+    raft: RaftHandle,
     leadership: watch::Receiver<LeadershipStatus>,
     pepper: Arc<HmacPepper>,
     keyring: Keyring,
     tasks: TaskTracker,
     pub(crate) config: watch::Receiver<Arc<ReplicatedConfig>>,
     started_at: Instant,
-    wrong_secret: watch::Sender<Option<String>>,
+    misconfiguration: watch::Sender<Option<String>>,
     rehash_permits: Arc<Semaphore>,
 }
 
 impl KeyAuthenticator {
     pub(crate) fn new(
-        raft: Raft,
+        raft: RaftHandle,
         pepper: Arc<HmacPepper>,
         keyring: Keyring,
         tasks: TaskTracker,
@@ -57,7 +57,7 @@ impl KeyAuthenticator {
             keyring,
             tasks,
             started_at: Instant::now(),
-            wrong_secret: watch::Sender::default(),
+            misconfiguration: watch::Sender::default(),
             rehash_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_KEY_REHASHES)),
         }
     }
@@ -68,7 +68,7 @@ impl KeyAuthenticator {
     }
 
     /// The caller with the key of this id, as far as this controller knows.
-    pub fn caller_by_key_id(&self, key: &KeyId) -> Result<ApiCaller, Error> {
+    pub fn caller_by_key_id(&self, key: &ApiKeyId) -> Result<ApiCaller, Error> {
         ApiCaller::from_key_id(key, &self.config())
     }
 
@@ -83,15 +83,15 @@ impl KeyAuthenticator {
     pub fn find_valid_key(&self, secret: &str, address: IpAddr) -> Result<ApiKey, Error> {
         let caller = self
             .authenticate(secret)
-            .map_err(|error| self.retryable_if_wrong_secret(error))?;
+            .map_err(|error| self.retryable_if_misconfigured(error))?;
         caller.check_validity(address, wall_ms())?;
-        self.rehash(secret, &caller.key);
+        self.upgrade_key_hash(secret, &caller.key);
         Ok(caller.key)
     }
 
     /// Stores a key's hash under the current pepper, in the background. If that fails, the next
     /// request with the key tries again.
-    pub fn rehash(&self, secret: &str, key: &ApiKey) {
+    pub fn upgrade_key_hash(&self, secret: &str, key: &ApiKey) {
         let Some(command) = auth::rehash_command(secret, &self.pepper, key) else {
             return;
         };
@@ -99,7 +99,7 @@ impl KeyAuthenticator {
             return;
         };
         let raft = self.raft.clone();
-        self.tasks.spawn(tasks::job("key-rehash", async move {
+        self.tasks.spawn(tasks::reporting_panic("key-rehash", async move {
             if let Err(unavailable) = raft.propose(command).await {
                 log::debug!(reason = unavailable.reason; "cannot move a key to the current pepper yet");
             }

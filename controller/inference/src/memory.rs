@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use izar_common::clock::wall_ms;
 use izar_common::events;
-use izar_common::id::{KeyId, TenantId};
+use izar_common::id::{ApiKeyId, TenantId};
 
 /// What a turn needs besides its tokens: tasks, the stream to the agent, the first buffer of its
 /// answer.
@@ -36,11 +36,11 @@ pub const BYTES_PER_ANSWER_TOKEN: usize = 4;
 pub const BYTES_PER_LOGPROBS_TOKEN: usize = 512;
 
 /// The share of the budget that one document or training file may take: a little less than a key's third.
-const MAX_FILE_BUDGET_PERCENT: usize = 30;
+const MAX_FILE_MEMORY_PERCENT: usize = 30;
 
 /// Work on files leaves the budget divided by this to the requests of its own key, including those that it needs to
 /// finish.
-const REQUEST_HEADROOM_DIVISOR: usize = 64;
+const FILE_WORK_HEADROOM_DIVISOR: usize = 64;
 
 /// Refusals can come by the thousand, so they are logged at most once in this time.
 const REFUSAL_LOG_INTERVAL_MS: u64 = 60_000;
@@ -60,7 +60,7 @@ pub struct MemoryBudget {
 
 #[derive(Debug, Default)]
 struct MemoryAccountTable {
-    keys: HashMap<KeyId, Arc<MemoryAccount>>,
+    keys: HashMap<ApiKeyId, Arc<MemoryAccount>>,
     tenants: HashMap<TenantId, Arc<MemoryAccount>>,
     /// When there are this many keys, idle ones are removed.
     sweep_threshold: usize,
@@ -121,7 +121,11 @@ impl MemoryBudget {
     }
 
     /// Creates an empty reservation for a request of a key.
-    pub fn new_reservation(self: &Arc<Self>, tenant: &TenantId, key: &KeyId) -> MemoryReservation {
+    pub fn new_reservation(
+        self: &Arc<Self>,
+        tenant: &TenantId,
+        key: &ApiKeyId,
+    ) -> MemoryReservation {
         let mut accounts = self
             .accounts
             .lock()
@@ -136,7 +140,7 @@ impl MemoryBudget {
 }
 
 impl MemoryAccountTable {
-    fn get_or_insert(&mut self, tenant: &TenantId, key: &KeyId) -> Arc<MemoryAccount> {
+    fn get_or_insert(&mut self, tenant: &TenantId, key: &ApiKeyId) -> Arc<MemoryAccount> {
         if let Some(account) = self.keys.get(key) {
             return account.clone();
         }
@@ -159,20 +163,20 @@ impl MemoryAccountTable {
 }
 
 /// How many bytes an account and its tenant hold.
-struct AccountUsage {
+struct AccountMemoryUsage {
     own_bytes: usize,
     tenant_bytes: usize,
 }
 
 impl MemoryAccount {
     /// Adds bytes, and returns the new usage.
-    fn add(&self, bytes: usize) -> AccountUsage {
+    fn add(&self, bytes: usize) -> AccountMemoryUsage {
         let own_bytes = self.used_bytes.fetch_add(bytes, Relaxed) + bytes;
         let tenant_bytes = self
             .tenant
             .as_ref()
             .map_or(own_bytes, |tenant| tenant.add(bytes).own_bytes);
-        AccountUsage {
+        AccountMemoryUsage {
             own_bytes,
             tenant_bytes,
         }
@@ -224,7 +228,7 @@ impl MemoryReservation {
 
     /// Like [`MemoryReservation::grow`], for long work on a file. It leaves headroom for the key's requests.
     pub fn grow_for_file(&mut self, bytes: usize) -> Result<(), MemoryBudgetError> {
-        let max_bytes = self.budget.limit_bytes / 100 * MAX_FILE_BUDGET_PERCENT;
+        let max_bytes = self.budget.limit_bytes / 100 * MAX_FILE_MEMORY_PERCENT;
         if self.bytes + bytes > max_bytes {
             return Err(MemoryBudgetError::FileTooLarge {
                 max_mib: max_bytes >> 20,
@@ -233,7 +237,7 @@ impl MemoryReservation {
         self.grow(bytes)?;
         let headroom = self
             .new_for_same_key()
-            .grow(self.budget.limit_bytes / REQUEST_HEADROOM_DIVISOR);
+            .grow(self.budget.limit_bytes / FILE_WORK_HEADROOM_DIVISOR);
         headroom.inspect_err(|_| self.shrink(bytes))
     }
 

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::{Arc, LazyLock};
 
-use izar_cluster::agents::AgentPool;
+use izar_cluster::agents::AgentConnectionPool;
 use izar_cluster::catalog::ModelCatalog;
 use izar_common::blob;
 use izar_common::id::{DeploymentId, Hash, ItemId, ProjectId};
-use izar_common::manifest::Manifest;
+use izar_common::manifest::ModelManifest;
 use izar_common::wire::agent::EngineOptions;
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 use izar_state::deployments::routes::ModelRoute;
 use izar_state::items::{self, ProjectItem};
 use izar_state::turns::facts::NO_MODEL_REVISION;
@@ -43,8 +43,8 @@ pub struct ResolvedModel {
     pub context_len: u32,
     /// The operator's limit for an answer.
     pub max_answer_tokens: Option<u32>,
-    /// The operator wants the vendor's prompts unchanged.
-    pub exact_prompt: bool,
+    /// The operator wants the vendor's prompts unchanged (the option `exact_prompt`).
+    pub skips_prompt_adaptation: bool,
     /// The operator wants inputs truncated if they are too long to embed.
     pub truncates_inputs: bool,
     pub vocab_size: u32,
@@ -66,7 +66,7 @@ impl ResolvedModel {
             engine: EngineOptions::default(),
             context_len: model.settings.context,
             max_answer_tokens: Some(model.settings.max_answer_tokens),
-            exact_prompt: true,
+            skips_prompt_adaptation: true,
             truncates_inputs: false,
             vocab_size: 0,
             tokenizer: BYTE_TOKENIZER.clone(),
@@ -118,9 +118,9 @@ pub fn adapter_name(id: ItemId, suffix: Option<&str>) -> DeploymentId {
 
 /// Resolves model names to deployments, adapters and hosted models.
 pub struct ModelResolver {
-    pub(crate) raft: Raft,
+    pub(crate) raft: RaftHandle,
     pub(crate) config: watch::Receiver<Arc<ReplicatedConfig>>,
-    pub(crate) agents: AgentPool,
+    pub(crate) agents: AgentConnectionPool,
     pub(crate) catalog: ModelCatalog,
     pub(crate) hosted_models: izar_hosted::HostedModelRegistry,
 }
@@ -183,7 +183,7 @@ impl ModelResolver {
             engine: deployment.engine.clone(),
             context_len: context_len(registered_model, deployment),
             max_answer_tokens: options.max_answer_tokens,
-            exact_prompt: options.exact_prompt == Some(true),
+            skips_prompt_adaptation: options.exact_prompt == Some(true),
             truncates_inputs: options.truncate_inputs == Some(true),
             vocab_size: registered_model.manifest.vocabulary,
             sampling_defaults: sampling::merge_defaults(
@@ -455,7 +455,7 @@ pub enum ModelTask {
 }
 
 impl ModelTask {
-    fn is_supported_by(self, manifest: &Manifest) -> bool {
+    fn is_supported_by(self, manifest: &ModelManifest) -> bool {
         match self {
             ModelTask::Text => manifest.is_language_model(),
             ModelTask::Transcripts => manifest.is_speech(),
@@ -596,7 +596,7 @@ mod tests {
             first_token_us: 0,
             next_token_us: 0,
         };
-        let manifest = Manifest {
+        let manifest = ModelManifest {
             name: "echo".into(),
             kind,
             files: Vec::new(),

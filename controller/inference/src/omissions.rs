@@ -5,7 +5,7 @@
 //! its kind, never by its content. Pure.
 
 /// The most omissions that are named; others are counted. Proxies allow about 4 KB for all headers.
-const MAX_LISTED_OMISSIONS: usize = 24;
+const MAX_REPORTED_REQUEST_OMISSIONS: usize = 24;
 
 /// The most of one kind, so that the images of a long session leave room for the others.
 const MAX_LISTED_OMISSIONS_PER_KIND: usize = 8;
@@ -15,18 +15,18 @@ const MAX_OMISSION_KIND_CHARS: usize = 40;
 
 /// The omissions of one request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RequestOmissions {
-    listed: Vec<Omission>,
+pub struct OmittedRequestFields {
+    listed: Vec<OmittedRequestField>,
     unlisted_count: usize,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Omission {
+struct OmittedRequestField {
     field: String,
     kind: String,
 }
 
-impl RequestOmissions {
+impl OmittedRequestFields {
     /// Adds an omission. `field` is a path of Izar's own field names and indexes, never a client's text.
     pub fn add(&mut self, field: &str, kind: &str) {
         let sanitize = |c: char| {
@@ -47,10 +47,10 @@ impl RequestOmissions {
             .iter()
             .filter(|omission| omission.kind == kind)
             .count();
-        if self.listed.len() < MAX_LISTED_OMISSIONS
+        if self.listed.len() < MAX_REPORTED_REQUEST_OMISSIONS
             && same_kind_count < MAX_LISTED_OMISSIONS_PER_KIND
         {
-            self.listed.push(Omission {
+            self.listed.push(OmittedRequestField {
                 field: field.to_owned(),
                 kind,
             });
@@ -64,7 +64,7 @@ impl RequestOmissions {
         let listed = self
             .listed
             .iter()
-            .map(|Omission { field, kind }| format!("{field}={kind}"));
+            .map(|OmittedRequestField { field, kind }| format!("{field}={kind}"));
         let more = (self.unlisted_count > 0).then(|| format!("more={}", self.unlisted_count));
         listed.chain(more).collect()
     }
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn the_header_is_short_and_plain_whatever_the_client_sends() {
-        let mut omissions = RequestOmissions::default();
+        let mut omissions = OmittedRequestFields::default();
         assert!(omissions.entries().is_empty());
 
         (0..100).for_each(|_| omissions.add("input[0]", "image"));
@@ -87,7 +87,7 @@ mod tests {
             header.matches("=image").count(),
             MAX_LISTED_OMISSIONS_PER_KIND
         );
-        assert_eq!(header.matches(',').count(), MAX_LISTED_OMISSIONS);
+        assert_eq!(header.matches(',').count(), MAX_REPORTED_REQUEST_OMISSIONS);
         assert!(
             header.ends_with(", more=176") && header.len() < 2048,
             "{header}"

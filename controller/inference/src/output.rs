@@ -7,7 +7,7 @@ use izar_common::chat::{FinishReason, TokenId, TokenUsage};
 use izar_common::id::{ContextId, DeploymentId, ItemId, NumericsId, TurnId};
 use izar_documents::document::DocumentWarning;
 use izar_documents::passage::Passage;
-use izar_state::conversations::background::BackgroundStopReason;
+use izar_state::conversations::background::BackgroundRequestStopReason;
 use izar_text::answer_parser::AnswerPartKind;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -182,9 +182,11 @@ pub fn tool_call_id(turn: TurnId, choice: u32, index: u32) -> String {
 pub struct ChoiceEnding {
     pub finish: FinishReason,
     /// The model waits for the results of the tools that it called.
-    pub calls: bool,
+    #[serde(rename = "calls")]
+    pub has_tool_calls: bool,
     /// The stop string that ended it, if one did.
-    pub stop: Option<String>,
+    #[serde(rename = "stop")]
+    pub stop_string: Option<String>,
     /// The project's word list has ended it.
     pub filtered: bool,
 }
@@ -193,8 +195,8 @@ impl From<FinishReason> for ChoiceEnding {
     fn from(finish: FinishReason) -> Self {
         Self {
             finish,
-            calls: false,
-            stop: None,
+            has_tool_calls: false,
+            stop_string: None,
             filtered: false,
         }
     }
@@ -240,7 +242,7 @@ pub trait StreamEventWriter: Send + Sync {
 
 /// Events that one choice can have in addition to those with text: its beginning and end, usage,
 /// the end of the answer, an error, a keep-alive.
-pub const MAX_NON_TEXT_EVENTS: usize = 8;
+pub const NON_TEXT_EVENTS_PER_CHOICE: usize = 8;
 
 /// Where a client expects the ids of events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -284,10 +286,10 @@ pub struct PassageSearchHit {
 
 /// Why a background request has no answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum BackgroundRequestStatus {
+pub enum UnansweredBackgroundStatus {
     Queued,
     Running,
-    Stopped(BackgroundStopReason),
+    Stopped(BackgroundRequestStopReason),
 }
 
 #[cfg(test)]

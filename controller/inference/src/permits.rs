@@ -16,12 +16,12 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 /// How many tasks of one owner may wait. Each one costs a connection and memory.
-const MAX_WAITERS_PER_OWNER: usize = 1024;
+const MAX_PERMIT_WAITERS_PER_OWNER: usize = 1024;
 /// The longest `retry_after`. Estimates beyond it would be guesses.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
 /// A permit is not expected to be held for longer than the longest of this many recent ones. So the estimate forgets a
 /// stall as soon as it is over.
-const RECENT_HOLD_SAMPLES: usize = 4;
+const PERMIT_HOLD_TIME_SAMPLES: usize = 4;
 
 /// A fair semaphore with a limit for each owner. It only keeps owners that have a permit or wait for one. Cheap to
 /// clone.
@@ -30,7 +30,7 @@ pub struct KeyedSemaphore<K: Eq + Hash + Clone>(Arc<Mutex<KeyedSemaphoreState<K>
 
 #[derive(Debug)]
 struct KeyedSemaphoreState<K> {
-    owners: HashMap<K, PermitOwnerState>,
+    owners: HashMap<K, PerOwnerSemaphoreState>,
     /// How many permits are left for all owners together.
     free_permits: usize,
     /// The last ticket that was given out.
@@ -39,7 +39,7 @@ struct KeyedSemaphoreState<K> {
 
 /// The permits of one owner, and the tasks that wait for one.
 #[derive(Debug, Default)]
-struct PermitOwnerState {
+struct PerOwnerSemaphoreState {
     /// How many permits are in use.
     in_use: u32,
     /// The owner's limit, as given by the newest call.
@@ -53,7 +53,7 @@ struct PermitOwnerState {
     /// A moving average of how long permits are held; `None` until the first one is returned.
     mean_hold_time: Option<Duration>,
     /// How long the last permits were held; the next one replaces the time at `oldest_index`.
-    recent_hold_times: [Duration; RECENT_HOLD_SAMPLES],
+    recent_hold_times: [Duration; PERMIT_HOLD_TIME_SAMPLES],
     oldest_index: usize,
     /// How long permits were held, all added up.
     total_hold_time: Duration,
@@ -71,7 +71,7 @@ struct PermitWaiter {
 
 /// No permit was free in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PermitTimeout {
+pub struct PermitTimeoutError {
     pub retry_after: Duration,
 }
 
@@ -89,7 +89,7 @@ impl<K: Eq + Hash + Clone> Clone for KeyedSemaphore<K> {
     }
 }
 
-impl PermitOwnerState {
+impl PerOwnerSemaphoreState {
     fn is_below_limit(&self) -> bool {
         self.in_use < self.limit
     }
@@ -109,7 +109,7 @@ impl PermitOwnerState {
     fn record_hold_time(&mut self, hold_time: Duration) {
         self.total_hold_time += hold_time;
         self.recent_hold_times[self.oldest_index] = hold_time;
-        self.oldest_index = (self.oldest_index + 1) % RECENT_HOLD_SAMPLES;
+        self.oldest_index = (self.oldest_index + 1) % PERMIT_HOLD_TIME_SAMPLES;
 
         let mean = self
             .mean_hold_time
@@ -126,9 +126,10 @@ impl<K: Eq + Hash + Clone> KeyedSemaphoreState<K> {
     /// Gives free permits to waiting tasks.
     fn grant_free_permits(&mut self) {
         while self.free_permits > 0 {
-            let eligible =
-                |owner: &&mut PermitOwnerState| !owner.waiters.is_empty() && owner.is_below_limit();
-            let priority = |owner: &&mut PermitOwnerState| {
+            let eligible = |owner: &&mut PerOwnerSemaphoreState| {
+                !owner.waiters.is_empty() && owner.is_below_limit()
+            };
+            let priority = |owner: &&mut PerOwnerSemaphoreState| {
                 (
                     owner.total_hold_time,
                     owner.waiters.front().map(|waiter| waiter.ticket),
@@ -147,9 +148,9 @@ impl<K: Eq + Hash + Clone> KeyedSemaphoreState<K> {
     }
 }
 
-/// Gives a permit to the owner's first waiting task. If the task has just stopped waiting, `PendingPermit::drop`
+/// Gives a permit to the owner's first waiting task. If the task has just stopped waiting, `PermitQueueTicket::drop`
 /// returns the permit.
-fn grant_to_first_waiter(owner: &mut PermitOwnerState, free: &mut usize) {
+fn grant_to_first_waiter(owner: &mut PerOwnerSemaphoreState, free: &mut usize) {
     let Some(waiter) = owner.waiters.pop_front() else {
         return;
     };
@@ -182,7 +183,7 @@ impl<K: Eq + Hash + Clone> KeyedSemaphore<K> {
             return None;
         }
         if !owners.contains_key(key) {
-            owners.insert(key.clone(), PermitOwnerState::default());
+            owners.insert(key.clone(), PerOwnerSemaphoreState::default());
         }
         let owner = owners.get_mut(key).expect("inserted above if missing");
         owner.limit = limit;
@@ -205,7 +206,7 @@ impl<K: Eq + Hash + Clone> KeyedSemaphore<K> {
         key: &K,
         limit: u32,
         timeout: Duration,
-    ) -> Result<Permit<K>, PermitTimeout> {
+    ) -> Result<Permit<K>, PermitTimeoutError> {
         self.acquire_for_user(key, None, limit, timeout).await
     }
 
@@ -216,7 +217,7 @@ impl<K: Eq + Hash + Clone> KeyedSemaphore<K> {
         user: Option<u64>,
         limit: u32,
         timeout: Duration,
-    ) -> Result<Permit<K>, PermitTimeout> {
+    ) -> Result<Permit<K>, PermitTimeoutError> {
         if let Some(permit) = self.try_acquire(key, limit) {
             return Ok(permit);
         }
@@ -230,9 +231,9 @@ impl<K: Eq + Hash + Clone> KeyedSemaphore<K> {
             let round = owner.next_round(user);
             let ahead = owner.waiters.partition_point(|other| other.round <= round);
             let expected_wait = owner.expected_wait(ahead);
-            if limit == 0 || ahead >= MAX_WAITERS_PER_OWNER || expected_wait > timeout {
+            if limit == 0 || ahead >= MAX_PERMIT_WAITERS_PER_OWNER || expected_wait > timeout {
                 state.remove_if_idle(key);
-                return Err(PermitTimeout {
+                return Err(PermitTimeoutError {
                     retry_after: retry_after(expected_wait.saturating_sub(timeout)),
                 });
             }
@@ -246,7 +247,7 @@ impl<K: Eq + Hash + Clone> KeyedSemaphore<K> {
                     grant,
                 },
             );
-            if owner.waiters.len() > MAX_WAITERS_PER_OWNER
+            if owner.waiters.len() > MAX_PERMIT_WAITERS_PER_OWNER
                 && let Some(last) = owner.waiters.pop_back()
             {
                 // Dropping its channel refuses the displaced task.
@@ -255,7 +256,7 @@ impl<K: Eq + Hash + Clone> KeyedSemaphore<K> {
             // A permit may have become free since `try_acquire`.
             state.grant_free_permits();
             (
-                PendingPermit {
+                PermitQueueTicket {
                     key,
                     ticket,
                     semaphore: self,
@@ -265,7 +266,7 @@ impl<K: Eq + Hash + Clone> KeyedSemaphore<K> {
         };
         match tokio::time::timeout(timeout, granted).await {
             Ok(Ok(())) => Ok(pending.take_permit()),
-            _ => Err(PermitTimeout {
+            _ => Err(PermitTimeoutError {
                 retry_after: retry_after(Duration::ZERO),
             }),
         }
@@ -311,13 +312,13 @@ impl<K: Eq + Hash + Clone> KeyedSemaphoreState<K> {
 }
 
 /// A task's entry in its owner's queue. The ticket is 0 once the task has its permit.
-struct PendingPermit<'a, K: Eq + Hash + Clone> {
+struct PermitQueueTicket<'a, K: Eq + Hash + Clone> {
     key: &'a K,
     ticket: u64,
     semaphore: &'a KeyedSemaphore<K>,
 }
 
-impl<K: Eq + Hash + Clone> PendingPermit<'_, K> {
+impl<K: Eq + Hash + Clone> PermitQueueTicket<'_, K> {
     fn take_permit(&mut self) -> Permit<K> {
         self.ticket = 0;
         Permit {
@@ -328,7 +329,7 @@ impl<K: Eq + Hash + Clone> PendingPermit<'_, K> {
     }
 }
 
-impl<K: Eq + Hash + Clone> Drop for PendingPermit<'_, K> {
+impl<K: Eq + Hash + Clone> Drop for PermitQueueTicket<'_, K> {
     fn drop(&mut self) {
         if self.ticket == 0 {
             return;
@@ -432,7 +433,7 @@ mod tests {
                     round: 0,
                     grant,
                 });
-            let stopped = PendingPermit {
+            let stopped = PermitQueueTicket {
                 key: &"a",
                 ticket: u64::MAX,
                 semaphore: &permits,
@@ -472,7 +473,7 @@ mod tests {
         assert!(permits.acquire(&"a", 0, LONG).await.is_err());
 
         let held_of_b = permits.try_acquire(&"b", 1).unwrap();
-        let mut owner: Vec<_> = (0..MAX_WAITERS_PER_OWNER)
+        let mut owner: Vec<_> = (0..MAX_PERMIT_WAITERS_PER_OWNER)
             .map(|_| Box::pin(permits.acquire(&"b", 1, LONG)))
             .collect();
         for waits in &mut owner {
@@ -500,11 +501,11 @@ mod tests {
 
     #[test]
     fn the_estimate_forgets_a_stall_when_it_is_over() {
-        let mut owner = PermitOwnerState::default();
+        let mut owner = PerOwnerSemaphoreState::default();
         let quick = Duration::from_millis(80);
         (0..100).for_each(|_| owner.record_hold_time(LONG));
         assert!(owner.expected_wait(0) > LONG / 2);
-        (0..RECENT_HOLD_SAMPLES).for_each(|_| owner.record_hold_time(quick));
+        (0..PERMIT_HOLD_TIME_SAMPLES).for_each(|_| owner.record_hold_time(quick));
         assert_eq!(owner.expected_wait(0), quick);
     }
 

@@ -8,9 +8,9 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use izar_common::id::{KeyId, TenantId};
+use izar_common::id::{ApiKeyId, TenantId};
 use izar_common::tasks::spawn_blocking;
-use izar_scheduler::queue::MAX_BATCH_WAIT;
+use izar_scheduler::queue::MAX_BATCH_CLASS_WAIT;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::error::Error;
@@ -34,7 +34,7 @@ const MAX_UPLOAD_PARTS_IN_FLIGHT: usize = 2;
 pub struct ResourcePools {
     /// Threads for what a request waits for: tokenizing, grammars, searching.
     preprocessing: FairSharePool,
-    preprocessing_by_key: KeyedSemaphore<KeyId>,
+    preprocessing_by_key: KeyedSemaphore<ApiKeyId>,
     max_preprocessing_per_key: u32,
     /// Threads for the handlers of requests with large bodies.
     pub large_body_handlers: FairSharePool,
@@ -80,11 +80,13 @@ impl ResourcePools {
     pub async fn acquire_preprocessing(
         &self,
         tenant: &TenantId,
-        key: &KeyId,
-    ) -> Result<(Permit<TenantId>, Permit<KeyId>), Error> {
-        let key_permit =
-            self.preprocessing_by_key
-                .acquire(key, self.max_preprocessing_per_key, MAX_BATCH_WAIT);
+        key: &ApiKeyId,
+    ) -> Result<(Permit<TenantId>, Permit<ApiKeyId>), Error> {
+        let key_permit = self.preprocessing_by_key.acquire(
+            key,
+            self.max_preprocessing_per_key,
+            MAX_BATCH_CLASS_WAIT,
+        );
         let key_permit = key_permit.await.map_err(|_| Error::Overloaded)?;
         Ok((self.preprocessing.acquire(tenant).await?, key_permit))
     }
@@ -103,7 +105,7 @@ impl FairSharePool {
     pub async fn acquire(&self, tenant: &TenantId) -> Result<Permit<TenantId>, Error> {
         let permit = self
             .permits
-            .acquire(tenant, self.max_per_tenant, MAX_BATCH_WAIT)
+            .acquire(tenant, self.max_per_tenant, MAX_BATCH_CLASS_WAIT)
             .await;
         permit.map_err(|_| Error::Overloaded)
     }
@@ -225,7 +227,7 @@ mod tests {
             let blocking = pool.run_blocking_future(&tenant, async {
                 let (answer, answered) = std::sync::mpsc::sync_channel(1);
                 tokio::spawn(async move { answer.send(7) });
-                Ok(send.send(answered.recv_timeout(MAX_BATCH_WAIT / 10)))
+                Ok(send.send(answered.recv_timeout(MAX_BATCH_CLASS_WAIT / 10)))
             });
             tokio::join!(waiting, blocking).0
         });

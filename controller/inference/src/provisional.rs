@@ -25,7 +25,7 @@ use anyhow::Context;
 use izar_common::id::TurnId;
 use izar_common::tasks::spawn_blocking;
 use izar_common::wire::{self, WireMessage};
-use izar_consensus::raft::{Raft, Unavailable};
+use izar_consensus::raft::{RaftHandle, RaftUnavailableError};
 use izar_state::command::{Command, CommandRejection, CommandReply};
 use izar_state::turns::{TurnOpening, TurnOutcome};
 use serde::{Deserialize, Serialize};
@@ -36,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 /// The file in the data directory.
 const PROVISIONAL_LOG_FILE: &str = "provisional.log";
 /// How many turns can be opened without a quorum. This keeps the file below 10 MiB.
-const MAX_PROVISIONAL_TURNS: usize = 10_000;
+const MAX_TURNS_WITHOUT_QUORUM: usize = 10_000;
 /// How many ends of normally opened turns can be logged; far more than can run here at once.
 const MAX_DEFERRED_TURN_ENDS: usize = 10_000;
 /// How long requests are answered without a quorum. This covers short interruptions. For longer
@@ -44,11 +44,11 @@ const MAX_DEFERRED_TURN_ENDS: usize = 10_000;
 /// here.
 const MAX_TIME_WITHOUT_QUORUM: Duration = Duration::from_secs(300);
 /// Pause between attempts to record.
-const RECORD_RETRY_BACKOFF: Duration = Duration::from_millis(500);
+const TURN_RECORDING_RETRY_BACKOFF: Duration = Duration::from_millis(500);
 
 /// One entry of the file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-enum ProvisionalLogEntry {
+enum NoQuorumTurnEntry {
     Opened(Box<TurnOpening>),
     /// The end of a turn whose opening is in this file, too.
     Closed {
@@ -62,15 +62,15 @@ enum ProvisionalLogEntry {
     },
 }
 
-impl WireMessage for ProvisionalLogEntry {
+impl WireMessage for NoQuorumTurnEntry {
     const MESSAGE_TYPE: u16 = 71;
     const MAX_PAYLOAD_BYTES: usize = 16 << 10;
 }
 
 /// Why a request cannot be answered without a quorum.
 #[derive(Debug, thiserror::Error)]
-pub enum ProvisionalTurnRefusal {
-    #[error("{MAX_PROVISIONAL_TURNS} turns are waiting to be recorded, which is the limit")]
+pub enum NoQuorumRefusalReason {
+    #[error("{MAX_TURNS_WITHOUT_QUORUM} turns are waiting to be recorded, which is the limit")]
     TooManyTurns,
     #[error("there has been no quorum for {} s, which is the limit", MAX_TIME_WITHOUT_QUORUM.as_secs())]
     NoQuorumTooLong,
@@ -89,7 +89,7 @@ struct UnrecordedTurn {
 
 /// The turns that are waiting to be recorded, and what is in the file.
 #[derive(Debug, Default)]
-struct ProvisionalLogState {
+struct NoQuorumTurnLogState {
     turns: BTreeMap<TurnId, UnrecordedTurn>,
     /// How many openings the file has, including those that are recorded by now.
     opening_count: usize,
@@ -99,17 +99,15 @@ struct ProvisionalLogState {
     quorum_lost_at: Option<Instant>,
 }
 
-impl ProvisionalLogState {
+impl NoQuorumTurnLogState {
     /// Restores the entries of an earlier process. Turns without an end were interrupted when it stopped.
-    fn restore(entries: Vec<ProvisionalLogEntry>) -> Self {
+    fn restore(entries: Vec<NoQuorumTurnEntry>) -> Self {
         let mut state = Self::default();
         for entry in entries {
             match entry {
-                ProvisionalLogEntry::Opened(opening) => state.add_opening(*opening),
-                ProvisionalLogEntry::Closed { turn, outcome } => state.set_outcome(turn, outcome),
-                ProvisionalLogEntry::Ended { turn, outcome } => {
-                    state.add_deferred_end(turn, outcome)
-                }
+                NoQuorumTurnEntry::Opened(opening) => state.add_opening(*opening),
+                NoQuorumTurnEntry::Closed { turn, outcome } => state.set_outcome(turn, outcome),
+                NoQuorumTurnEntry::Ended { turn, outcome } => state.add_deferred_end(turn, outcome),
             }
         }
         for unrecorded in state.turns.values_mut() {
@@ -119,15 +117,15 @@ impl ProvisionalLogState {
     }
 
     /// Checks whether another turn may be opened without a quorum.
-    fn check_may_open(&self, now: Instant) -> Result<(), ProvisionalTurnRefusal> {
+    fn check_may_open(&self, now: Instant) -> Result<(), NoQuorumRefusalReason> {
         if self
             .quorum_lost_at
             .is_some_and(|lost_at| lost_at + MAX_TIME_WITHOUT_QUORUM <= now)
         {
-            return Err(ProvisionalTurnRefusal::NoQuorumTooLong);
+            return Err(NoQuorumRefusalReason::NoQuorumTooLong);
         }
-        if self.opening_count >= MAX_PROVISIONAL_TURNS {
-            Err(ProvisionalTurnRefusal::TooManyTurns)
+        if self.opening_count >= MAX_TURNS_WITHOUT_QUORUM {
+            Err(NoQuorumRefusalReason::TooManyTurns)
         } else {
             Ok(())
         }
@@ -164,11 +162,11 @@ impl ProvisionalLogState {
 
 /// A handle to the log of turns that are not in the replicated state yet. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct ProvisionalLog(Arc<ProvisionalLogShared>);
+pub struct NoQuorumTurnLog(Arc<ProvisionalLogShared>);
 
 #[derive(Debug)]
 struct ProvisionalLogShared {
-    state: Mutex<ProvisionalLogState>,
+    state: Mutex<NoQuorumTurnLogState>,
     /// Locked while an entry is written, and while the file is truncated.
     file: Mutex<File>,
     /// Wakes `run` when there is something new to record.
@@ -178,17 +176,17 @@ struct ProvisionalLogShared {
 /// Why a lock of this file cannot be poisoned.
 const LOCK_NOT_POISONED: &str = "no code panics while it holds this lock";
 
-impl ProvisionalLog {
+impl NoQuorumTurnLog {
     /// Opens the log in the data directory.
     pub fn open(data_dir: &Path) -> anyhow::Result<Self> {
         let path = data_dir.join(PROVISIONAL_LOG_FILE);
-        let read = || -> std::io::Result<(File, Vec<ProvisionalLogEntry>)> {
+        let read = || -> std::io::Result<(File, Vec<NoQuorumTurnEntry>)> {
             let entries = salvage::read_and_repair(&path)?;
             let file = File::options().append(true).create(true).open(&path)?;
             Ok((file, entries))
         };
         let (file, entries) = read().with_context(|| format!("open {}", path.display()))?;
-        let state = ProvisionalLogState::restore(entries);
+        let state = NoQuorumTurnLogState::restore(entries);
         if !state.turns.is_empty() {
             log::info!(turns = state.turns.len(); "found turns from before the restart that must still be recorded");
         }
@@ -199,7 +197,7 @@ impl ProvisionalLog {
         })))
     }
 
-    fn state(&self) -> MutexGuard<'_, ProvisionalLogState> {
+    fn state(&self) -> MutexGuard<'_, NoQuorumTurnLogState> {
         self.0.state.lock().expect(LOCK_NOT_POISONED)
     }
 
@@ -214,18 +212,18 @@ impl ProvisionalLog {
     }
 
     /// Logs that a turn begins. Returns once the entry is on disk.
-    pub async fn open_turn(&self, opening: TurnOpening) -> Result<(), ProvisionalTurnRefusal> {
+    pub async fn open_turn(&self, opening: TurnOpening) -> Result<(), NoQuorumRefusalReason> {
         self.state().check_may_open(Instant::now())?;
-        self.append(ProvisionalLogEntry::Opened(opening.into())).await.map_err(|error| {
+        self.append(NoQuorumTurnEntry::Opened(opening.into())).await.map_err(|error| {
             log::error!(error = format!("{error:#}"); "cannot write the opening of a turn to provisional.log");
-            ProvisionalTurnRefusal::WriteFailed
+            NoQuorumRefusalReason::WriteFailed
         })
     }
 
     /// Logs the end of a turn that was opened here.
     pub async fn close_turn(&self, turn: TurnId, outcome: TurnOutcome) {
         if let Err(error) = self
-            .append(ProvisionalLogEntry::Closed { turn, outcome })
+            .append(NoQuorumTurnEntry::Closed { turn, outcome })
             .await
         {
             log::error!(turn:%, error = format!("{error:#}"); "cannot write the end of a turn to provisional.log");
@@ -240,7 +238,7 @@ impl ProvisionalLog {
             return false;
         }
         let written = self
-            .append(ProvisionalLogEntry::Ended { turn, outcome })
+            .append(NoQuorumTurnEntry::Ended { turn, outcome })
             .await;
         if let Err(error) = &written {
             log::error!(turn:%, error = format!("{error:#}"); "cannot write the end of a turn to provisional.log");
@@ -249,7 +247,7 @@ impl ProvisionalLog {
         written.is_ok()
     }
 
-    async fn append(&self, entry: ProvisionalLogEntry) -> anyhow::Result<()> {
+    async fn append(&self, entry: NoQuorumTurnEntry) -> anyhow::Result<()> {
         let this = self.clone();
         let write = move || {
             let mut file = this.0.file.lock().expect(LOCK_NOT_POISONED);
@@ -267,16 +265,16 @@ impl ProvisionalLog {
             // The file is still locked, so that the state in memory always agrees with it. The end of a turn that was
             // opened here is kept in memory even if it could not be written.
             match entry {
-                ProvisionalLogEntry::Opened(opening) if written.is_ok() => {
+                NoQuorumTurnEntry::Opened(opening) if written.is_ok() => {
                     this.state().add_opening(*opening)
                 }
-                ProvisionalLogEntry::Closed { turn, outcome } => {
+                NoQuorumTurnEntry::Closed { turn, outcome } => {
                     this.state().set_outcome(turn, outcome)
                 }
-                ProvisionalLogEntry::Ended { turn, outcome } if written.is_ok() => {
+                NoQuorumTurnEntry::Ended { turn, outcome } if written.is_ok() => {
                     this.state().add_deferred_end(turn, outcome)
                 }
-                ProvisionalLogEntry::Opened(_) | ProvisionalLogEntry::Ended { .. } => {}
+                NoQuorumTurnEntry::Opened(_) | NoQuorumTurnEntry::Ended { .. } => {}
             }
             written.context("append to provisional.log")
         };
@@ -288,7 +286,7 @@ impl ProvisionalLog {
     /// Records logged turns whenever there is a quorum and the disk is not full, until `shutdown` is cancelled.
     pub async fn run(
         self,
-        raft: Raft,
+        raft: RaftHandle,
         mut is_full: watch::Receiver<bool>,
         shutdown: CancellationToken,
     ) {
@@ -303,7 +301,7 @@ impl ProvisionalLog {
                     changed = leadership.changed() => if changed.is_err() { return },
                     Ok(()) = is_full.changed() => {}
                     () = self.0.appended.notified() => {}
-                    () = tokio::time::sleep(RECORD_RETRY_BACKOFF), if failed => {}
+                    () = tokio::time::sleep(TURN_RECORDING_RETRY_BACKOFF), if failed => {}
                 }
             }
         };
@@ -321,7 +319,7 @@ impl ProvisionalLog {
     }
 
     /// Proposes all logged turns to Raft. An error means that there is no quorum after all.
-    async fn record_all(&self, raft: &Raft) -> Result<(), Unavailable> {
+    async fn record_all(&self, raft: &RaftHandle) -> Result<(), RaftUnavailableError> {
         let unrecorded: Vec<(TurnId, UnrecordedTurn)> = self
             .state()
             .turns
@@ -411,9 +409,9 @@ mod tests {
                 node: "c1".parse().unwrap(),
                 incarnation: 1,
             },
-            once: None,
+            idempotency: None,
             provisional: true,
-            terms: Default::default(),
+            admission_terms: Default::default(),
             details: Default::default(),
         }
     }
@@ -421,14 +419,14 @@ mod tests {
     fn cancelled() -> TurnOutcome {
         TurnOutcome::Cancelled {
             usage: TokenUsage::default(),
-            course: Box::default(),
+            details: Box::default(),
         }
     }
 
     #[tokio::test]
     async fn notes_survive_a_restart_and_an_incomplete_one_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        let first = ProvisionalLog::open(dir.path()).unwrap();
+        let first = NoQuorumTurnLog::open(dir.path()).unwrap();
         for turn in 1..=3 {
             first.open_turn(opening(turn)).await.unwrap();
         }
@@ -438,10 +436,10 @@ mod tests {
         let path = dir.path().join(PROVISIONAL_LOG_FILE);
         let mut bytes = std::fs::read(&path).unwrap();
         bytes.extend_from_slice(
-            &wire::to_bytes(&ProvisionalLogEntry::Opened(opening(4).into()))[..20],
+            &wire::to_bytes(&NoQuorumTurnEntry::Opened(opening(4).into()))[..20],
         );
         std::fs::write(&path, bytes).unwrap();
-        let second = ProvisionalLog::open(dir.path()).unwrap();
+        let second = NoQuorumTurnLog::open(dir.path()).unwrap();
         let ends: Vec<_> = second
             .state()
             .turns
@@ -454,7 +452,7 @@ mod tests {
         );
         second.open_turn(opening(6)).await.unwrap();
         assert!(
-            ProvisionalLog::open(dir.path())
+            NoQuorumTurnLog::open(dir.path())
                 .unwrap()
                 .contains(TurnId(6)),
             "notes after an incomplete one are read"
@@ -464,7 +462,7 @@ mod tests {
         assert_eq!(std::fs::metadata(&path).unwrap().len(), 0);
         second.open_turn(opening(5)).await.unwrap();
         assert!(
-            ProvisionalLog::open(dir.path())
+            NoQuorumTurnLog::open(dir.path())
                 .unwrap()
                 .contains(TurnId(5)),
             "notes after a truncation are read"
@@ -474,10 +472,10 @@ mod tests {
     #[tokio::test]
     async fn the_end_of_a_turn_that_was_opened_with_a_quorum_survives_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let first = ProvisionalLog::open(dir.path()).unwrap();
+        let first = NoQuorumTurnLog::open(dir.path()).unwrap();
         assert!(first.try_defer_end(TurnId(7), cancelled()).await);
         drop(first);
-        let second = ProvisionalLog::open(dir.path()).unwrap();
+        let second = NoQuorumTurnLog::open(dir.path()).unwrap();
         assert_eq!(
             second.state().turns[&TurnId(7)],
             UnrecordedTurn {
@@ -495,7 +493,7 @@ mod tests {
 
     #[test]
     fn the_number_of_turns_and_the_time_without_a_quorum_are_limited() {
-        let mut state = ProvisionalLogState::default();
+        let mut state = NoQuorumTurnLogState::default();
         let now = Instant::now();
         state.quorum_lost_at = Some(now);
         assert!(
@@ -505,12 +503,12 @@ mod tests {
         );
         assert!(matches!(
             state.check_may_open(now + MAX_TIME_WITHOUT_QUORUM),
-            Err(ProvisionalTurnRefusal::NoQuorumTooLong)
+            Err(NoQuorumRefusalReason::NoQuorumTooLong)
         ));
-        (0..MAX_PROVISIONAL_TURNS as u128).for_each(|turn| state.add_opening(opening(turn)));
+        (0..MAX_TURNS_WITHOUT_QUORUM as u128).for_each(|turn| state.add_opening(opening(turn)));
         assert!(matches!(
             state.check_may_open(now),
-            Err(ProvisionalTurnRefusal::TooManyTurns)
+            Err(NoQuorumRefusalReason::TooManyTurns)
         ));
         state.turns.clear();
         assert!(
@@ -521,9 +519,8 @@ mod tests {
 
     #[test]
     fn a_damaged_note_is_kept_and_costs_no_other() {
-        let entries = [0, 1, 2].map(|turn| {
-            wire::to_bytes(&ProvisionalLogEntry::Opened(opening(turn).into())).to_vec()
-        });
+        let entries = [0, 1, 2]
+            .map(|turn| wire::to_bytes(&NoQuorumTurnEntry::Opened(opening(turn).into())).to_vec());
         // The magic, the schema, the length and the payload.
         for (victim, at) in (0..3).flat_map(|victim| [0, 5, 10, 30].map(|at| (victim, at))) {
             let dir = tempfile::tempdir().unwrap();
@@ -531,7 +528,7 @@ mod tests {
             entries[victim][at] ^= 3;
             std::fs::write(dir.path().join(PROVISIONAL_LOG_FILE), entries.concat()).unwrap();
             for _restart in 0..2 {
-                let opened = ProvisionalLog::open(dir.path()).unwrap();
+                let opened = NoQuorumTurnLog::open(dir.path()).unwrap();
                 assert!(
                     (0..3).all(|turn| opened.contains(TurnId(turn as u128)) == (turn != victim))
                 );

@@ -5,7 +5,7 @@
 //! channel. A single task sends the outcomes: whenever a job has ended, an agent has reported, or a request has run out
 //! of time.
 //!
-//! A request is represented by a [`QueuedRequest`] and later by a [`QueuePermit`]. Dropping either removes the request
+//! A request is represented by a [`QueuedRequest`] and later by a [`WorkerDispatchPermit`]. Dropping either removes the request
 //! from its queue. No lock is held across an await.
 
 use std::collections::HashMap;
@@ -14,14 +14,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
-use izar_cluster::agents::AgentPool;
+use izar_cluster::agents::AgentConnectionPool;
 use izar_cluster::metrics::{ControllerMetrics, Counter, Histogram, MetricKind};
 use izar_common::chat::{PriorityClass, TokenUsage};
 use izar_common::id::{DeploymentId, Hash};
 use izar_scheduler::queue::latency_model::JobMeasurement;
 use izar_scheduler::queue::{
-    AdmissionDecision, DeploymentQueue, MAX_WAITING_PER_TENANT, QueueRefusal, QueueRequest,
-    QueueTicket, RefusalReason, WaitOutcome,
+    DeploymentQueue, EnqueueDecision, MAX_WAITING_PER_TENANT, QueueRefusal, QueueRefusalReason,
+    QueueRequest, QueueTicket, WaitOutcome,
 };
 use serde::Serialize;
 use tokio::sync::{Notify, oneshot};
@@ -39,8 +39,10 @@ pub struct QueueWait {
     /// How many requests of its class or of more urgent ones were waiting when it arrived.
     pub ahead: u32,
     pub waited_ms: u64,
-    /// Why it was refused: `queue_full`, `tenant_full`, `displaced`, `queue_wait` or `deadline`.
-    pub refused: Option<&'static str>,
+    /// Why it was refused, from `QueueRefusalReason::as_str`: `queue_full`, `tenant_full`, `displaced`, `wait`,
+    /// `deadline` or `nobody`.
+    #[serde(rename = "refused")]
+    pub refusal_reason: Option<&'static str>,
     /// If it was refused: how long the answer was expected to take, including the wait.
     pub expected_ms: Option<u64>,
 }
@@ -57,9 +59,9 @@ impl QueueWait {
 pub struct RequestQueues(Arc<RequestQueuesShared>);
 
 struct RequestQueuesShared {
-    agents: AgentPool,
+    agents: AgentConnectionPool,
     metrics: Arc<ControllerMetrics>,
-    queues: Mutex<HashMap<(DeploymentId, Hash), Arc<RevisionQueue>>>,
+    queues: Mutex<HashMap<(DeploymentId, Hash), Arc<RevisionRequestQueue>>>,
     /// Wakes the task that dispatches waiting requests.
     wake_dispatcher: Notify,
     /// How long a deployment may be without replicas before its waiting requests are refused.
@@ -67,10 +69,10 @@ struct RequestQueuesShared {
 }
 
 /// The queue of one revision of a deployment, with its waiters and its metrics.
-struct RevisionQueue {
+struct RevisionRequestQueue {
     deployment: DeploymentId,
     revision: Hash,
-    state: Mutex<RevisionQueueState>,
+    state: Mutex<RevisionRequestQueueState>,
     /// How long requests waited, by class.
     wait_histograms: [Histogram; 3],
     /// Deadlines that were met and missed, by class.
@@ -79,7 +81,7 @@ struct RevisionQueue {
 }
 
 #[derive(Default)]
-struct RevisionQueueState {
+struct RevisionRequestQueueState {
     queue: DeploymentQueue,
     waiters: HashMap<QueueTicket, oneshot::Sender<WaitOutcome>>,
     /// When the deployment lost its last replica.
@@ -88,7 +90,7 @@ struct RevisionQueueState {
 
 /// What happens to a request that enters a queue.
 pub enum EnqueueOutcome {
-    Dispatched(QueuePermit),
+    Dispatched(WorkerDispatchPermit),
     Queued(QueuedRequest),
     Refused(RefusedQueueRequest),
 }
@@ -100,7 +102,7 @@ pub struct RefusedQueueRequest {
     pub queue_wait: QueueWait,
 }
 
-impl RevisionQueue {
+impl RevisionRequestQueue {
     fn new(metrics: &ControllerMetrics, deployment: &DeploymentId, revision: Hash) -> Self {
         let name = deployment.as_str();
         let deadlines = |outcome| {
@@ -124,14 +126,14 @@ impl RevisionQueue {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, RevisionQueueState> {
+    fn lock(&self) -> MutexGuard<'_, RevisionRequestQueueState> {
         self.state
             .lock()
             .expect("no code panics while it holds this lock")
     }
 }
 
-impl RevisionQueueState {
+impl RevisionRequestQueueState {
     /// Sends new outcomes to the requests that wait for them.
     fn send_outcomes(&mut self) {
         for (ticket, outcome) in self.queue.take_outcomes() {
@@ -148,7 +150,7 @@ impl RevisionQueueState {
 impl RequestQueues {
     /// `replica_wait_timeout`: how long a deployment may be without replicas before its waiting requests are refused.
     pub fn new(
-        agents: AgentPool,
+        agents: AgentConnectionPool,
         metrics: Arc<ControllerMetrics>,
         replica_wait_timeout: Duration,
     ) -> Self {
@@ -236,7 +238,7 @@ impl RequestQueues {
         };
         let new_permit = |ticket| {
             revision_queue.wait_histograms[class as usize].observe(Duration::ZERO);
-            QueuePermit::new(
+            WorkerDispatchPermit::new(
                 revision_queue.clone(),
                 self.clone(),
                 ticket,
@@ -246,21 +248,21 @@ impl RequestQueues {
             )
         };
         if capacity.ready_replicas == 0 {
-            // The scheduler will say why there is no replica.
+            // Do not queue: `choose_worker` fails later, with an error that says why there is no replica.
             drop(state);
             return EnqueueOutcome::Dispatched(new_permit(None));
         }
-        match state.queue.admit(request, capacity, now) {
-            AdmissionDecision::Dispatched(ticket) => {
+        match state.queue.try_enqueue(request, capacity, now) {
+            EnqueueDecision::Dispatched(ticket) => {
                 drop(state);
                 EnqueueOutcome::Dispatched(new_permit(Some(ticket)))
             }
-            AdmissionDecision::Refused(refusal) => {
+            EnqueueDecision::Refused(refusal) => {
                 // It displaced no other request, so there are no outcomes to send.
                 drop(state);
                 EnqueueOutcome::Refused(self.refuse(&revision_queue, refusal, queue_wait))
             }
-            AdmissionDecision::Queued { ticket, ahead } => {
+            EnqueueDecision::Queued { ticket, ahead } => {
                 let (sender, outcome) = oneshot::channel();
                 state.waiters.insert(ticket, sender);
                 // It may have displaced another request, or there may be capacity for it after all.
@@ -310,7 +312,11 @@ impl RequestQueues {
         Some(next_deadline.max(now) + Duration::from_millis(1))
     }
 
-    fn dispatch_queue(&self, revision_queue: &RevisionQueue, now: Instant) -> Option<Instant> {
+    fn dispatch_queue(
+        &self,
+        revision_queue: &RevisionRequestQueue,
+        now: Instant,
+    ) -> Option<Instant> {
         let mut state = revision_queue.lock();
         if state.queue.is_empty() {
             state.no_replica_since = None;
@@ -323,7 +329,7 @@ impl RequestQueues {
         if capacity.ready_replicas > 0 {
             state.no_replica_since = None;
         } else if now >= *state.no_replica_since.get_or_insert(now) + self.0.replica_wait_timeout {
-            state.queue.refuse_all(RefusalReason::NoWorker);
+            state.queue.refuse_all(QueueRefusalReason::NoWorker);
         }
         state.queue.dispatch_waiting(capacity, now);
         state.send_outcomes();
@@ -332,7 +338,7 @@ impl RequestQueues {
 
     fn refuse(
         &self,
-        revision_queue: &RevisionQueue,
+        revision_queue: &RevisionRequestQueue,
         refusal: QueueRefusal,
         queue_wait: QueueWait,
     ) -> RefusedQueueRequest {
@@ -348,7 +354,7 @@ impl RequestQueues {
         RefusedQueueRequest {
             error,
             queue_wait: QueueWait {
-                refused: Some(reason),
+                refusal_reason: Some(reason),
                 expected_ms: Some(expected_ms),
                 ..queue_wait
             },
@@ -358,7 +364,11 @@ impl RequestQueues {
 
 impl RequestQueuesShared {
     /// Finds the queue of a deployment's revision, or creates it.
-    fn get_or_create(&self, deployment: &DeploymentId, revision: Hash) -> Arc<RevisionQueue> {
+    fn get_or_create(
+        &self,
+        deployment: &DeploymentId,
+        revision: Hash,
+    ) -> Arc<RevisionRequestQueue> {
         let mut revision_queues = self
             .queues
             .lock()
@@ -370,12 +380,16 @@ impl RequestQueuesShared {
         if revision_queues.len() >= IDLE_QUEUE_SWEEP_THRESHOLD {
             revision_queues.retain(|_, revision_queue| !revision_queue.lock().queue.is_idle());
         }
-        let revision_queue = Arc::new(RevisionQueue::new(&self.metrics, deployment, revision));
+        let revision_queue = Arc::new(RevisionRequestQueue::new(
+            &self.metrics,
+            deployment,
+            revision,
+        ));
         revision_queues.insert(id, revision_queue.clone());
         revision_queue
     }
 
-    fn all_queues(&self) -> Vec<Arc<RevisionQueue>> {
+    fn all_queues(&self) -> Vec<Arc<RevisionRequestQueue>> {
         self.queues
             .lock()
             .expect("no code panics while it holds this lock")
@@ -393,27 +407,27 @@ fn refusal_error(
 ) -> Error {
     let retry_after_s = refusal.retry_after.as_secs() as u32;
     let reason = match refusal.reason {
-        RefusalReason::Deadline => {
+        QueueRefusalReason::Deadline => {
             return Error::DeadlineUnreachable {
                 expected_ms,
                 retry_after_s,
             };
         }
-        RefusalReason::NoWorker => {
+        QueueRefusalReason::NoWorker => {
             return Error::NoReplica {
                 reason: format!("no replica of {deployment} is ready any more"),
             };
         }
-        RefusalReason::QueueFull => format!("the queue of {deployment} is full"),
-        RefusalReason::TenantFull => {
+        QueueRefusalReason::QueueFull => format!("the queue of {deployment} is full"),
+        QueueRefusalReason::TenantFull => {
             format!(
                 "this tenant already has {MAX_WAITING_PER_TENANT} requests waiting for {deployment}"
             )
         }
-        RefusalReason::Displaced => format!(
+        QueueRefusalReason::Displaced => format!(
             "the queue of {deployment} is full, and this tenant, project or user has more than its share of it"
         ),
-        RefusalReason::WaitTooLong => {
+        QueueRefusalReason::WaitTooLong => {
             format!(
                 "{deployment} is busy, and the wait would be too long for a request of class {class}"
             )
@@ -427,7 +441,7 @@ fn refusal_error(
 
 /// A waiting request. Dropping this removes the request from its queue.
 pub struct QueuedRequest {
-    revision_queue: Arc<RevisionQueue>,
+    revision_queue: Arc<RevisionRequestQueue>,
     queues: RequestQueues,
     ticket: QueueTicket,
     outcome: oneshot::Receiver<WaitOutcome>,
@@ -439,7 +453,7 @@ pub struct QueuedRequest {
 impl QueuedRequest {
     /// Waits until the request is dispatched or refused. Cancellation-safe. Must not be called again after it has
     /// returned.
-    pub async fn wait_for_dispatch(&mut self) -> Result<QueuePermit, RefusedQueueRequest> {
+    pub async fn wait_for_dispatch(&mut self) -> Result<WorkerDispatchPermit, RefusedQueueRequest> {
         let outcome = (&mut self.outcome)
             .await
             .expect("the queue sends a verdict before it drops the channel");
@@ -453,7 +467,7 @@ impl QueuedRequest {
         match outcome {
             WaitOutcome::Dispatched => {
                 self.revision_queue.wait_histograms[queue_wait.class as usize].observe(waited);
-                Ok(QueuePermit::new(
+                Ok(WorkerDispatchPermit::new(
                     self.revision_queue.clone(),
                     self.queues.clone(),
                     Some(ticket),
@@ -489,8 +503,8 @@ impl Drop for QueuedRequest {
 
 /// A request's permission to run on a worker. Dropping it tells the queue that the request has
 /// ended.
-pub struct QueuePermit {
-    revision_queue: Arc<RevisionQueue>,
+pub struct WorkerDispatchPermit {
+    revision_queue: Arc<RevisionRequestQueue>,
     queues: RequestQueues,
     /// `None`: the deployment had no replicas, so the request is not in its queue.
     ticket: Option<QueueTicket>,
@@ -500,13 +514,13 @@ pub struct QueuePermit {
     /// When its first token arrived.
     first_token_at: OnceLock<Instant>,
     /// At least one of its jobs had to move to another worker.
-    has_moved: AtomicBool,
+    has_failed_over: AtomicBool,
     queue_wait: QueueWait,
 }
 
-impl QueuePermit {
+impl WorkerDispatchPermit {
     fn new(
-        revision_queue: Arc<RevisionQueue>,
+        revision_queue: Arc<RevisionRequestQueue>,
         queues: RequestQueues,
         ticket: Option<QueueTicket>,
         deadline: Option<Instant>,
@@ -514,7 +528,7 @@ impl QueuePermit {
         dispatched_at: Instant,
     ) -> Self {
         let first_token_at = OnceLock::new();
-        let has_moved = AtomicBool::new(false);
+        let has_failed_over = AtomicBool::new(false);
         Self {
             revision_queue,
             queues,
@@ -522,7 +536,7 @@ impl QueuePermit {
             deadline,
             dispatched_at,
             first_token_at,
-            has_moved,
+            has_failed_over,
             queue_wait,
         }
     }
@@ -542,10 +556,13 @@ impl QueuePermit {
                     .map_or(retry_until, |deadline| deadline.min(retry_until))
     }
 
-    /// Tells the queue that the scheduler has counted the request's jobs as load of their workers.
-    pub fn mark_placed(&self) {
+    /// Tells the queue that the request's jobs were routed, and now count as load of their workers.
+    pub fn mark_counted_as_load(&self) {
         if let Some(ticket) = self.ticket {
-            self.revision_queue.lock().queue.mark_reported(ticket);
+            self.revision_queue
+                .lock()
+                .queue
+                .mark_counted_as_load(ticket);
         }
     }
 
@@ -554,9 +571,9 @@ impl QueuePermit {
         let _ = self.first_token_at.set(now);
     }
 
-    /// Notes that a job moved to another worker. The queue then does not learn from its timing.
-    pub fn mark_moved(&self) {
-        self.has_moved.store(true, Relaxed);
+    /// Notes a failover: a job was sent to another worker. The queue then does not learn from its timing.
+    pub fn mark_failover(&self) {
+        self.has_failed_over.store(true, Relaxed);
     }
 
     /// Ends the request. `usage` is that of the whole answer, or `None` if the request failed.
@@ -566,7 +583,7 @@ impl QueuePermit {
         let first_token_at = self.first_token_at.get().copied();
         let measurable = first_token_at
             .zip(usage)
-            .filter(|_| !self.has_moved.load(Relaxed));
+            .filter(|_| !self.has_failed_over.load(Relaxed));
         self.release(measurable.map(|(first_token_at, usage)| JobMeasurement {
             answer_tokens: usage.completion_tokens,
             first_token_time: first_token_at - self.dispatched_at,
@@ -596,7 +613,7 @@ impl QueuePermit {
     }
 }
 
-impl Drop for QueuePermit {
+impl Drop for WorkerDispatchPermit {
     fn drop(&mut self) {
         self.release(None);
     }

@@ -1,20 +1,20 @@
 //! Counts requests that have no turn, uses up nonces, and shows clients their quotas and usage.
 //! `state/turns/quota` enforces them.
 
-use izar_consensus::raft::Raft;
-use izar_state::calendar::{TimeZoneCalendar, ZonedDay};
+use izar_consensus::raft::RaftHandle;
+use izar_state::calendar::{ZonedDay, ZonedDayCache};
 use izar_state::command::{Command, CommandRejection, CommandReply};
-use izar_state::reports::{self, UsagePeriod, UsageReport};
+use izar_state::reports::{self, UsageReport, UsageReportRange};
 use izar_state::turns::quota::QuotaExceeded;
-use izar_state::turns::usage::{CalendarDay, QuotaAccount, UsageCounts};
+use izar_state::turns::usage::{CalendarDay, QuotaAccountId, UsageCounts};
 
 use crate::auth::ApiCaller;
 use crate::error::Error;
 
 /// Counts requests, and reports what callers have used.
 pub struct QuotaAccounting {
-    pub(crate) raft: Raft,
-    pub(crate) calendar: TimeZoneCalendar,
+    pub(crate) raft: RaftHandle,
+    pub(crate) calendar: ZonedDayCache,
 }
 
 impl QuotaAccounting {
@@ -43,7 +43,7 @@ impl QuotaAccounting {
     pub fn usage_report(
         &self,
         caller: &ApiCaller,
-        period: UsagePeriod,
+        period: UsageReportRange,
     ) -> Result<UsageReport, Error> {
         let now_ms = self.raft.clock().now().ms();
         let report =
@@ -55,7 +55,7 @@ impl QuotaAccounting {
     /// What the caller's key and its project have used on a day.
     pub fn usage_on_day(&self, caller: &ApiCaller, day: CalendarDay) -> [UsageCounts; 2] {
         let accounts =
-            QuotaAccount::key_and_project(&caller.key.id, &caller.project.id, &caller.tenant);
+            QuotaAccountId::key_and_project(&caller.key.id, &caller.project.id, &caller.tenant);
         self.raft
             .state()
             .read(|state| accounts.map(|account| state.account_usage(&account, day)))
@@ -84,7 +84,7 @@ impl QuotaAccounting {
         }
         let raft = &self.raft;
         let now = raft.clock().now();
-        let request = izar_state::turns::quota::RateLimitedCall {
+        let request = izar_state::turns::quota::TurnlessRateLimitCharge {
             key: caller.key.id.clone(),
             nonce: caller.nonce.take(),
             rate_ms: raft.clock().rate_time_ms(),

@@ -1,6 +1,6 @@
 //! Whether this controller can answer requests, and what is missing if not: for `/readyz`.
 
-use izar_cluster::catalog::ModelPartStatus;
+use izar_cluster::catalog::ModelPartFetchStatus;
 use izar_consensus::raft::LeadershipStatus;
 use izar_scheduler::fleet::FleetView;
 use izar_scheduler::prefix_cache::PrefixCacheIndex;
@@ -69,7 +69,7 @@ pub fn check_readiness(
     config: &ReplicatedConfig,
     fleet: &FleetView,
     leadership: &LeadershipStatus,
-    tokenizer_status: impl Fn(&izar_common::id::Hash) -> ModelPartStatus,
+    tokenizer_status: impl Fn(&izar_common::id::Hash) -> ModelPartFetchStatus,
     now_ms: u64,
 ) -> ReadinessReport {
     let mut deployments = Vec::new();
@@ -88,7 +88,7 @@ pub fn check_readiness(
             reasons.push(reason);
             continue;
         }
-        let required = routing::JobRequirements::any(&deployment.id, revision, now_ms);
+        let required = routing::JobRoutingRequirements::any(&deployment.id, revision, now_ms);
         // The contents of caches do not affect readiness.
         match routing::choose_worker(fleet, &PrefixCacheIndex::default(), config, &required) {
             // Full replicas are busy, not broken.
@@ -136,11 +136,11 @@ pub fn has_finished_startup(
     config.plan.workers.is_empty() || (leadership.leader.is_some() && planned.all(is_ready))
 }
 
-fn missing_tokenizer_reason(deployment: &str, status: ModelPartStatus) -> Option<String> {
+fn missing_tokenizer_reason(deployment: &str, status: ModelPartFetchStatus) -> Option<String> {
     let cause = match status {
-        ModelPartStatus::Here => return None,
-        ModelPartStatus::Missing => String::new(),
-        ModelPartStatus::Failed(reason) => format!(": {reason}"),
+        ModelPartFetchStatus::Here => return None,
+        ModelPartFetchStatus::Missing => String::new(),
+        ModelPartFetchStatus::Failed(reason) => format!(": {reason}"),
     };
     Some(format!(
         "this controller has not received the tokenizer of {deployment} yet{cause}"
@@ -169,7 +169,13 @@ mod tests {
         let settled = |fleet: &FleetView, leadership: &LeadershipStatus| {
             has_finished_startup(
                 &planned,
-                &check_readiness(&planned, fleet, leadership, |_| ModelPartStatus::Here, 0),
+                &check_readiness(
+                    &planned,
+                    fleet,
+                    leadership,
+                    |_| ModelPartFetchStatus::Here,
+                    0,
+                ),
                 leadership,
             )
         };
@@ -185,7 +191,7 @@ mod tests {
             &none,
             &FleetView::default(),
             &led(),
-            |_| ModelPartStatus::Here,
+            |_| ModelPartFetchStatus::Here,
             0,
         );
         assert!(
@@ -198,7 +204,7 @@ mod tests {
     fn a_tokenizer_that_cannot_be_fetched_is_named_with_the_cause() {
         let config = izar_scheduler::fixture::config("m 1", "m.0@a1");
         let fleet = izar_scheduler::fixture::fleet("a1 m.0 ready 0 0 0", 0);
-        let failed = ModelPartStatus::Failed("the disk is full".to_owned());
+        let failed = ModelPartFetchStatus::Failed("the disk is full".to_owned());
         let readiness = check_readiness(&config, &fleet, &led(), |_| failed.clone(), 0);
         assert!(!readiness.ready);
         assert_eq!(
@@ -215,7 +221,7 @@ mod tests {
             &config,
             &fleet,
             &LeadershipStatus::default(),
-            |_| ModelPartStatus::Here,
+            |_| ModelPartFetchStatus::Here,
             0,
         );
         assert!(!readiness.ready);
@@ -224,7 +230,8 @@ mod tests {
             ["no leader is known", "no model is deployed"]
         );
         assert!(
-            !super::check_readiness(&config, &fleet, &led(), |_| ModelPartStatus::Here, 0).ready
+            !super::check_readiness(&config, &fleet, &led(), |_| ModelPartFetchStatus::Here, 0)
+                .ready
         );
         let well = ReadinessReport {
             ready: true,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use izar_common::chat::PriorityClass;
 use izar_common::clock::wall_ms;
 use izar_common::id::TurnId;
-use izar_scheduler::queue::URGENT_ANSWER_TIMEOUT;
+use izar_scheduler::queue::URGENT_CLASS_ANSWER_TIMEOUT;
 use tokio::time::Instant;
 
 use crate::end_user::EndUserNameHash;
@@ -14,7 +14,8 @@ use crate::end_user::EndUserNameHash;
 /// Where a request comes from, and how urgent it is.
 #[derive(Debug, Clone, Copy)]
 pub struct RequestContext {
-    pub turn: TurnId,
+    /// The request's id. It becomes the id of its turn, if the request opens one.
+    pub turn_id: TurnId,
     /// When it arrived.
     pub arrived_at: Instant,
     /// The client, or the proxy in front of it. `None` for an internal request.
@@ -46,7 +47,7 @@ impl RequestContext {
     /// A request that no client waits for. The audit trail shows `route` as the endpoint that started it.
     pub fn internal(route: &'static str) -> Self {
         Self {
-            turn: TurnId::random(wall_ms()),
+            turn_id: TurnId::random(wall_ms()),
             arrived_at: Instant::now(),
             address: None,
             metric_labels: RequestMetricLabels {
@@ -74,7 +75,7 @@ impl RequestContext {
     /// Another turn on behalf of the same request.
     pub fn next_turn(&self) -> Self {
         Self {
-            turn: TurnId::random(wall_ms()),
+            turn_id: TurnId::random(wall_ms()),
             arrived_at: Instant::now(),
             ..*self
         }
@@ -87,6 +88,7 @@ impl RequestUrgency {
         let misses_deadline = self
             .deadline
             .is_some_and(|deadline| Instant::now() + wait >= deadline);
-        misses_deadline || (self.class == PriorityClass::Urgent && wait >= URGENT_ANSWER_TIMEOUT)
+        misses_deadline
+            || (self.class == PriorityClass::Urgent && wait >= URGENT_CLASS_ANSWER_TIMEOUT)
     }
 }

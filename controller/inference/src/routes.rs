@@ -17,14 +17,14 @@ use izar_state::deployments::routes::ModelRoute;
 use izar_state::turns::TurnOpening;
 
 use crate::InferenceService;
-use crate::admit::embedding_inputs::EmbeddingRequest;
-use crate::admit::{TurnClaim, hosted};
+use crate::admit::embedding_inputs::EmbedOrRerankRequest;
+use crate::admit::{NewOrExistingTurn, hosted};
 use crate::auth::ApiCaller;
 use crate::error::{Error, ProviderFault};
 use crate::input::InferenceRequest;
 use crate::models::{self, ModelResolver, ModelTask};
 use crate::request_context::RequestContext;
-use refusals::{RouteRefusalKind, RouteRefusals};
+use refusals::{ModelFallbackReason, ModelRouteRefusals};
 
 /// The model that a route has chosen for one attempt of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub struct RouteCandidates<'a> {
     other_targets: Vec<DeploymentId>,
     /// A hosted fall-back that a batch does not use yet.
     deferred_fallback: Option<DeploymentId>,
-    refusals: RouteRefusals,
+    refusals: ModelRouteRefusals,
 }
 
 impl InferenceService {
@@ -54,22 +54,22 @@ impl InferenceService {
         ctx: &RequestContext,
         caller: &ApiCaller,
         request: &InferenceRequest,
-        claim: &TurnClaim,
+        turn_kind: &NewOrExistingTurn,
     ) -> Result<Option<RouteCandidates<'_>>, Error> {
         let config = self.models.config();
         let Some((name, route)) = config.routes.get_key_value(request.model.as_str()) else {
             return Ok(None);
         };
         models::check_scope(&config, caller, name.as_str())?;
-        if let Some(first) = self.original_opening(caller, claim).await {
+        if let Some(first) = self.original_opening(caller, turn_kind).await {
             if first.provider().is_some() {
-                hosted::check_claim(&first.deployment, claim)?;
+                hosted::check_claim(&first.deployment, turn_kind)?;
             }
             return RouteCandidates::new(
                 self,
                 name,
                 vec![first.deployment],
-                RouteRefusals::default(),
+                ModelRouteRefusals::default(),
             )
             .map(Some);
         }
@@ -83,7 +83,7 @@ impl InferenceService {
                 &model,
                 &request.prompts,
                 &request.options,
-                claim,
+                turn_kind,
             )
         };
         let weighted_targets = || {
@@ -129,7 +129,7 @@ impl InferenceService {
             self,
             name,
             models,
-            RouteRefusals::new(skip_reason, has_single_model),
+            ModelRouteRefusals::new(skip_reason, has_single_model),
         )?;
         Ok(Some(RouteCandidates {
             other_targets,
@@ -144,7 +144,7 @@ impl InferenceService {
         &self,
         ctx: &RequestContext,
         caller: &ApiCaller,
-        inputs: &EmbeddingRequest,
+        inputs: &EmbedOrRerankRequest,
         earlier_model: Option<&DeploymentId>,
     ) -> Result<Option<RouteCandidates<'_>>, Error> {
         let config = self.models.config();
@@ -172,18 +172,22 @@ impl InferenceService {
             self,
             name,
             models,
-            RouteRefusals::new(hosted_only_chats_error(route), false),
+            ModelRouteRefusals::new(hosted_only_chats_error(route), false),
         )
         .map(Some)
     }
 
     /// The opening of a turn that is repeated or resumed. The other site may have been lost before it could send it;
     /// then the seal in the event id shows which model it was.
-    async fn original_opening(&self, caller: &ApiCaller, claim: &TurnClaim) -> Option<TurnOpening> {
-        let opening = match claim {
-            TurnClaim::New { .. } => return None,
-            TurnClaim::Repeat(first) => first.opening.clone(),
-            TurnClaim::Resume(cursor) => {
+    async fn original_opening(
+        &self,
+        caller: &ApiCaller,
+        turn_kind: &NewOrExistingTurn,
+    ) -> Option<TurnOpening> {
+        let opening = match turn_kind {
+            NewOrExistingTurn::New { .. } => return None,
+            NewOrExistingTurn::Repeat(first) => first.opening.clone(),
+            NewOrExistingTurn::Resume(cursor) => {
                 // Without a quorum, it is refused later.
                 let _ = self.raft.read_index().await;
                 self.turns.find(cursor.turn)?.opening
@@ -225,7 +229,7 @@ impl<'a> RouteCandidates<'a> {
         inference: &'a InferenceService,
         route: &DeploymentId,
         models: Vec<DeploymentId>,
-        refusals: RouteRefusals,
+        refusals: ModelRouteRefusals,
     ) -> Result<Self, Error> {
         if models.is_empty() {
             return Err(refusals
@@ -303,7 +307,7 @@ impl<'a> RouteCandidates<'a> {
             return Err(error);
         };
         // The other targets do not stand in for one that is only busy.
-        if kind == RouteRefusalKind::MissingFeature && !self.refusals.has_busy_model() {
+        if kind == ModelFallbackReason::MissingFeature && !self.refusals.has_busy_model() {
             self.models.extend(self.other_targets.drain(..));
         }
         if self.models.len() > 1 {
@@ -330,7 +334,7 @@ impl RouteChoice {
 
 /// Whether a hosted turn that fails in this way leaves its request to a fall-back.
 pub(crate) fn allows_fallback(error: &Error) -> bool {
-    error.provider_fault().is_some() && RouteRefusals::default().record(error, true).is_some()
+    error.provider_fault().is_some() && ModelRouteRefusals::default().record(error, true).is_some()
 }
 
 pub(crate) fn not_ready_error(deployment: &DeploymentId) -> Error {

@@ -13,7 +13,7 @@ use izar_admin_types::trace::{RequestTrace, RoutingDecision, TraceEventKind};
 use izar_admin_types::{RunningTurnView, TurnStage};
 use izar_common::clock::wall_ms;
 use izar_common::draft::DraftTokenCounts;
-use izar_common::id::{DeploymentId, KeyId, NodeId, TurnId, WorkerId};
+use izar_common::id::{ApiKeyId, DeploymentId, NodeId, TurnId, WorkerId};
 
 use crate::trace::{self, RecentTraces, RequestTraceBuilder};
 
@@ -21,7 +21,7 @@ use crate::trace::{self, RecentTraces, RequestTraceBuilder};
 #[derive(Debug, Clone)]
 pub struct RunningTurnDetails {
     pub turn: TurnId,
-    pub key: KeyId,
+    pub key: ApiKeyId,
     pub deployment: DeploymentId,
     pub stream: bool,
     pub prompt_tokens: u32,
@@ -223,7 +223,7 @@ impl RunningTurnRegistry {
     pub fn record_refusal(
         &self,
         turn: TurnId,
-        key: &KeyId,
+        key: &ApiKeyId,
         model: &str,
         at_ms: u64,
         code: &str,
@@ -291,7 +291,7 @@ mod tests {
     fn details(turn: u128, started_ms: u64) -> RunningTurnDetails {
         RunningTurnDetails {
             turn: TurnId(turn),
-            key: KeyId::new("k").unwrap(),
+            key: ApiKeyId::new("k").unwrap(),
             deployment: DeploymentId::new("m").unwrap(),
             stream: true,
             prompt_tokens: 3,
@@ -340,7 +340,7 @@ mod tests {
         assert!(list.explain(TurnId(3)).is_none());
         list.record_refusal(
             TurnId(3),
-            &KeyId::new("k").unwrap(),
+            &ApiKeyId::new("k").unwrap(),
             "gpt",
             4,
             "replicas_full",

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use izar_cluster::kms::Keyring;
 use izar_common::id::TenantId;
 use izar_common::tasks::spawn_blocking;
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 use izar_state::ReplicatedConfig;
 use izar_state::base::text::SealedTextId;
 use serde::Serialize;
@@ -17,13 +17,13 @@ use tokio::sync::watch;
 use crate::error::Error;
 
 /// Encrypts and decrypts the stored texts of all tenants.
-pub struct SealedTexts {
-    pub(crate) raft: Raft,
+pub struct StoredTextCipher {
+    pub(crate) raft: RaftHandle,
     pub(crate) config: watch::Receiver<Arc<ReplicatedConfig>>,
     pub(crate) keyring: Keyring,
 }
 
-impl SealedTexts {
+impl StoredTextCipher {
     /// Encrypts a text.
     pub async fn seal(
         &self,
@@ -56,7 +56,7 @@ impl SealedTexts {
         ids: Vec<SealedTextId>,
         parse: fn(Vec<u8>) -> Option<T>,
     ) -> Result<Vec<T>, Error> {
-        let texts = self.raft.texts().clone();
+        let texts = self.raft.text_store().clone();
         let keyring = self.keyring.clone();
         let tenant = tenant.clone();
         let runtime = tokio::runtime::Handle::current();

@@ -17,15 +17,16 @@ use futures_util::Stream;
 use crate::memory::MemoryReservation;
 
 /// Initial capacity of the buffer, enough for an answer of about 16 tokens.
-const INITIAL_BUFFER_BYTES: usize = 4 << 10;
+const INITIAL_STREAM_BUFFER_BYTES: usize = 4 << 10;
 
 /// Why a body ends early.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StreamClosedError {
     #[error("the client left")]
     ClientLeft,
+    /// This side has ended the stream: the client read too slowly, or the turn panicked.
     #[error("the client read too slowly")]
-    ClientTooSlow,
+    Aborted,
 }
 
 #[derive(Debug)]
@@ -46,7 +47,7 @@ struct StreamBufferState {
 impl StreamBufferState {
     /// Disconnects the client and frees the buffer.
     fn disconnect(&mut self) {
-        self.closed = Some(StreamClosedError::ClientTooSlow);
+        self.closed = Some(StreamClosedError::Aborted);
         self.buffer = BytesMut::new();
         self.reservation.clear();
     }
@@ -64,8 +65,8 @@ fn lock(shared: &SharedStreamBufferState) -> MutexGuard<'_, StreamBufferState> {
 pub fn new_stream_buffer(
     max_events: usize,
     reservation: MemoryReservation,
-) -> (StreamBuffer, StreamingBody) {
-    let buffer = BytesMut::with_capacity(INITIAL_BUFFER_BYTES);
+) -> (StreamBufferWriter, StreamingBody) {
+    let buffer = BytesMut::with_capacity(INITIAL_STREAM_BUFFER_BYTES);
     let state = StreamBufferState {
         buffer,
         reservation,
@@ -77,7 +78,7 @@ pub fn new_stream_buffer(
     };
     let shared = Arc::new(Mutex::new(state));
     (
-        StreamBuffer {
+        StreamBufferWriter {
             shared: shared.clone(),
             max_events,
         },
@@ -87,12 +88,12 @@ pub fn new_stream_buffer(
 
 /// The end of the buffer that the turn writes events to.
 #[derive(Debug)]
-pub struct StreamBuffer {
+pub struct StreamBufferWriter {
     shared: SharedStreamBufferState,
     max_events: usize,
 }
 
-impl StreamBuffer {
+impl StreamBufferWriter {
     /// Adds one event, which `write` appends to the buffer. If the buffer is full, the client is
     /// disconnected.
     pub fn write_event(
@@ -115,7 +116,7 @@ impl StreamBuffer {
             }
             let mut is_full = state.event_count + count > self.max_events;
             if !is_full {
-                let covered_bytes = state.buffer.len().max(INITIAL_BUFFER_BYTES);
+                let covered_bytes = state.buffer.len().max(INITIAL_STREAM_BUFFER_BYTES);
                 write(&mut state.buffer);
                 state.event_count += count;
                 let added_bytes = state.buffer.len().saturating_sub(covered_bytes);
@@ -127,7 +128,7 @@ impl StreamBuffer {
             (
                 state.reader_waker.take(),
                 if is_full {
-                    Err(StreamClosedError::ClientTooSlow)
+                    Err(StreamClosedError::Aborted)
                 } else {
                     Ok(())
                 },
@@ -207,11 +208,11 @@ impl StreamBuffer {
 
 /// If a turn panics, it drops this without calling `end`. The body then ends with an error, so that
 /// the client does not mistake the answer for complete.
-impl Drop for StreamBuffer {
+impl Drop for StreamBufferWriter {
     fn drop(&mut self) {
         let mut state = lock(&self.shared);
         if !state.has_ended && state.closed.is_none() {
-            state.closed = Some(StreamClosedError::ClientTooSlow);
+            state.closed = Some(StreamClosedError::Aborted);
         }
         if let Some(reader) = state.reader_waker.take() {
             reader.wake();
@@ -291,18 +292,20 @@ mod tests {
     use bytes::BufMut;
     use futures_util::StreamExt;
 
-    use super::{INITIAL_BUFFER_BYTES, StreamBuffer, StreamClosedError, StreamingBody};
+    use super::{
+        INITIAL_STREAM_BUFFER_BYTES, StreamBufferWriter, StreamClosedError, StreamingBody,
+    };
     use crate::memory;
 
     /// An outlet with memory for `bytes` beyond the initial capacity.
-    fn outlet_within(limit: usize, bytes: usize) -> (StreamBuffer, StreamingBody) {
+    fn outlet_within(limit: usize, bytes: usize) -> (StreamBufferWriter, StreamingBody) {
         super::new_stream_buffer(limit, memory::test_reservation(bytes))
     }
-    fn outlet(limit: usize) -> (StreamBuffer, StreamingBody) {
+    fn outlet(limit: usize) -> (StreamBufferWriter, StreamingBody) {
         outlet_within(limit, 0)
     }
 
-    fn put(stream_buffer: &mut StreamBuffer, text: &str) -> Result<(), StreamClosedError> {
+    fn put(stream_buffer: &mut StreamBufferWriter, text: &str) -> Result<(), StreamClosedError> {
         stream_buffer.write_event(|buffer| buffer.put_slice(text.as_bytes()))
     }
 
@@ -334,36 +337,30 @@ mod tests {
         put(&mut stream_buffer, "b").unwrap();
         assert_eq!(
             put(&mut stream_buffer, "c"),
-            Err(StreamClosedError::ClientTooSlow)
+            Err(StreamClosedError::Aborted)
         );
         assert_eq!(
             stream_buffer.wait_until_closed().await,
-            StreamClosedError::ClientTooSlow
+            StreamClosedError::Aborted
         );
-        assert_eq!(
-            body.next().await,
-            Some(Err(StreamClosedError::ClientTooSlow))
-        );
+        assert_eq!(body.next().await, Some(Err(StreamClosedError::Aborted)));
     }
 
     #[tokio::test]
     async fn a_slow_client_is_disconnected_when_the_memory_budget_is_used_up() {
         let (mut stream_buffer, mut body) = outlet_within(100, 10);
-        put(&mut stream_buffer, &"x".repeat(INITIAL_BUFFER_BYTES)).unwrap();
+        put(&mut stream_buffer, &"x".repeat(INITIAL_STREAM_BUFFER_BYTES)).unwrap();
         put(&mut stream_buffer, "0123456789").unwrap();
         assert_eq!(
             body.next().await.unwrap().unwrap().len(),
-            INITIAL_BUFFER_BYTES + 10
+            INITIAL_STREAM_BUFFER_BYTES + 10
         );
-        put(&mut stream_buffer, &"x".repeat(INITIAL_BUFFER_BYTES)).unwrap();
+        put(&mut stream_buffer, &"x".repeat(INITIAL_STREAM_BUFFER_BYTES)).unwrap();
         assert_eq!(
             put(&mut stream_buffer, "01234567890"),
-            Err(StreamClosedError::ClientTooSlow)
+            Err(StreamClosedError::Aborted)
         );
-        assert_eq!(
-            body.next().await,
-            Some(Err(StreamClosedError::ClientTooSlow))
-        );
+        assert_eq!(body.next().await, Some(Err(StreamClosedError::Aborted)));
     }
 
     #[tokio::test]
@@ -383,10 +380,7 @@ mod tests {
         put(&mut stream_buffer, "rest").unwrap();
         stream_buffer.end();
         stream_buffer.drain(Duration::from_millis(10)).await;
-        assert_eq!(
-            body.next().await,
-            Some(Err(StreamClosedError::ClientTooSlow))
-        );
+        assert_eq!(body.next().await, Some(Err(StreamClosedError::Aborted)));
     }
 
     #[tokio::test]
@@ -403,9 +397,6 @@ mod tests {
     async fn an_answer_without_an_end_breaks_off_with_an_error() {
         let (stream_buffer, mut body) = outlet(2);
         drop(stream_buffer);
-        assert_eq!(
-            body.next().await,
-            Some(Err(StreamClosedError::ClientTooSlow))
-        );
+        assert_eq!(body.next().await, Some(Err(StreamClosedError::Aborted)));
     }
 }

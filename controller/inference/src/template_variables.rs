@@ -7,7 +7,7 @@
 use serde_json::{Map, Value};
 
 use crate::error::Error;
-use crate::input::{RequestOptions, TemplateVariable};
+use crate::input::{ChatTemplateVariable, GenerationOptions};
 
 /// The names of the switch for thinking.
 pub const THINKING_SWITCH_NAMES: [&str; 2] = ["enable_thinking", "thinking"];
@@ -15,13 +15,13 @@ pub const REASONING_EFFORT_VARIABLE: &str = "reasoning_effort";
 
 /// In DeepSeek's API, two model names choose whether one model thinks. They do so here too, unless the request says
 /// otherwise.
-pub fn infer_thinking_from_name(model: &str, options: &mut RequestOptions) {
+pub fn infer_thinking_from_name(model: &str, options: &mut GenerationOptions) {
     let thinks = match model {
         "deepseek-chat" => false,
         "deepseek-reasoner" => true,
         _ => return,
     };
-    let is_about_thinking = |variable: &TemplateVariable| {
+    let is_about_thinking = |variable: &ChatTemplateVariable| {
         variable.name == REASONING_EFFORT_VARIABLE
             || THINKING_SWITCH_NAMES.contains(&&*variable.name)
     };
@@ -31,7 +31,7 @@ pub fn infer_thinking_from_name(model: &str, options: &mut RequestOptions) {
         .chain(&options.template_hints)
         .any(is_about_thinking)
     {
-        options.template_hints.push(TemplateVariable {
+        options.template_hints.push(ChatTemplateVariable {
             name: THINKING_SWITCH_NAMES[0].to_owned(),
             value: thinks.into(),
             field: "model".to_owned(),
@@ -42,7 +42,7 @@ pub fn infer_thinking_from_name(model: &str, options: &mut RequestOptions) {
 /// Translates a client's variables into those of a template. `template_uses`: whether the template uses a variable.
 /// `thinks_by_default`: whether the model writes what it thinks, unless it is told otherwise.
 pub fn translate(
-    variables: Vec<TemplateVariable>,
+    variables: Vec<ChatTemplateVariable>,
     template_uses: impl Fn(&str) -> bool,
     thinks_by_default: bool,
 ) -> Result<Map<String, Value>, Error> {
@@ -55,7 +55,7 @@ pub fn translate(
         .find(|name| template_uses(name));
     let can_think =
         thinks_by_default || switch.is_some() || template_uses(REASONING_EFFORT_VARIABLE);
-    for TemplateVariable { name, value, field } in variables {
+    for ChatTemplateVariable { name, value, field } in variables {
         let refuse = |detail: &str| {
             Err(Error::Unsupported {
                 field: field.clone(),
@@ -103,7 +103,7 @@ mod tests {
 
     /// Settles one variable for a template that knows `known`.
     fn settled(known: &[&str], thinks: bool, name: &str, value: Value) -> Result<Value, String> {
-        let variable = TemplateVariable {
+        let variable = ChatTemplateVariable {
             name: name.to_owned(),
             value,
             field: format!("kwargs.{name}"),

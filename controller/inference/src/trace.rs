@@ -7,9 +7,9 @@
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
-use izar_admin_types::trace::{MAX_TRACE_EVENTS, RequestTrace, TraceEvent, TraceEventKind};
+use izar_admin_types::trace::{MAX_REQUEST_TRACE_EVENTS, RequestTrace, TraceEvent, TraceEventKind};
 use izar_common::draft::DraftTokenCounts;
-use izar_common::id::{KeyId, TurnId};
+use izar_common::id::{ApiKeyId, TurnId};
 
 /// How many finished or refused requests can still be explained: half a minute under full load,
 /// days in a quiet office. The oldest is dropped first.
@@ -30,7 +30,7 @@ pub struct RequestTraceBuilder {
 impl RequestTraceBuilder {
     pub fn push(&mut self, at_ms: u64, kind: TraceEventKind) {
         // The end is always kept, because it matters most.
-        if self.events.len() < MAX_TRACE_EVENTS
+        if self.events.len() < MAX_REQUEST_TRACE_EVENTS
             || matches!(
                 kind,
                 TraceEventKind::Ended { .. } | TraceEventKind::Refused { .. }
@@ -45,7 +45,7 @@ impl RequestTraceBuilder {
     pub fn to_trace(
         &self,
         turn: TurnId,
-        key: KeyId,
+        key: ApiKeyId,
         model: String,
         started_ms: u64,
         running: bool,
@@ -138,7 +138,10 @@ mod tests {
             },
         );
         let trace = events.to_trace(TurnId(1), "k".parse().unwrap(), "m".into(), 0, false);
-        assert_eq!((trace.events.len(), trace.more), (MAX_TRACE_EVENTS + 1, 36));
+        assert_eq!(
+            (trace.events.len(), trace.more),
+            (MAX_REQUEST_TRACE_EVENTS + 1, 36)
+        );
         assert!(matches!(
             trace.events.last().unwrap().what,
             TraceEventKind::Ended { tokens: 3, .. }

@@ -2,29 +2,29 @@
 
 use izar_admin_types::RunningTurnView;
 use izar_admin_types::trace::RequestTrace;
-use izar_cluster::agents::AgentPool;
+use izar_cluster::agents::AgentConnectionPool;
 use izar_common::blob;
-use izar_common::id::{KeyId, TurnId};
-use izar_consensus::raft::Raft;
+use izar_common::id::{ApiKeyId, TurnId};
+use izar_consensus::raft::RaftHandle;
 use izar_state::turns::{IdempotencyHashes, TurnRecord};
 
 use crate::error::Error;
-use crate::provisional::ProvisionalLog;
+use crate::provisional::NoQuorumTurnLog;
 use crate::request_context::RequestContext;
 use crate::running_turns;
 
 /// The most retries with one idempotency key, each of which makes the next one longer to find.
-const MAX_HOSTED_RETRIES: usize = 100;
+const MAX_HOSTED_IDEMPOTENT_RETRIES: usize = 100;
 
 /// Looks turns up. It neither opens nor closes one.
-pub struct TurnLookup {
-    pub(crate) raft: Raft,
-    pub(crate) agents: AgentPool,
-    pub(crate) provisional_log: ProvisionalLog,
+pub struct TurnFinder {
+    pub(crate) raft: RaftHandle,
+    pub(crate) agents: AgentConnectionPool,
+    pub(crate) provisional_log: NoQuorumTurnLog,
     pub(crate) running: running_turns::RunningTurnRegistry,
 }
 
-impl TurnLookup {
+impl TurnFinder {
     /// The record of a turn, as far as this controller has applied the log.
     pub fn find(&self, turn: TurnId) -> Option<TurnRecord> {
         self.raft.state().read(|state| state.turn(&turn).cloned())
@@ -32,9 +32,11 @@ impl TurnLookup {
 
     /// The first turn with the same idempotency key.
     pub fn find_by_idempotency_key(&self, idempotency: &IdempotencyHashes) -> Option<TurnRecord> {
-        self.raft
-            .state()
-            .read(|state| state.turn_by_idempotency_key(&idempotency.name).cloned())
+        self.raft.state().read(|state| {
+            state
+                .turn_by_idempotency_key(&idempotency.key_hash)
+                .cloned()
+        })
     }
 
     /// A hosted turn that ended without an answer cannot run again. Its retry is a new turn, under an idempotency key
@@ -46,10 +48,12 @@ impl TurnLookup {
         let has_failed = |turn: &TurnRecord| {
             turn.opening.provider().is_some() && turn.closed.is_some() && !turn.is_finished()
         };
-        for _ in 0..MAX_HOSTED_RETRIES {
+        for _ in 0..MAX_HOSTED_IDEMPOTENT_RETRIES {
             match self.find_by_idempotency_key(&idempotency) {
-                Some(turn) if turn.opening.once == Some(idempotency) && has_failed(&turn) => {
-                    idempotency.name = blob::hash(&idempotency.name.0)
+                Some(turn)
+                    if turn.opening.idempotency == Some(idempotency) && has_failed(&turn) =>
+                {
+                    idempotency.key_hash = blob::hash(&idempotency.key_hash.0)
                 }
                 _ => break,
             }
@@ -83,10 +87,10 @@ impl TurnLookup {
     }
 
     /// Keeps the reason why a request was not admitted, for [`Self::explain`].
-    pub fn record_refusal(&self, ctx: &RequestContext, key: &KeyId, model: &str, error: &Error) {
+    pub fn record_refusal(&self, ctx: &RequestContext, key: &ApiKeyId, model: &str, error: &Error) {
         let at_ms = ctx.arrived_at.elapsed().as_millis() as u64;
         self.running.record_refusal(
-            ctx.turn,
+            ctx.turn_id,
             key,
             model,
             at_ms,

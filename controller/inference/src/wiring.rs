@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use izar_cluster::agents::AgentPool;
+use izar_cluster::agents::AgentConnectionPool;
 use izar_cluster::audit::AuditTrail;
 use izar_cluster::catalog::ModelCatalog;
 use izar_cluster::kms::Keyring;
@@ -12,36 +12,36 @@ use izar_cluster::objects::ObjectStore;
 use izar_cluster::sites::PartnerSiteLink;
 use izar_common::seal::HmacPepper;
 use izar_config::limits::ApiLimits;
-use izar_consensus::raft::Raft;
-use izar_state::calendar::TimeZoneCalendar;
+use izar_consensus::raft::RaftHandle;
+use izar_state::calendar::ZonedDayCache;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::adapters::AdapterTransfers;
-use crate::budget::ResourceBudget;
+use crate::budget::MemoryAndThreadBudget;
 use crate::cache::AnswerCache;
-use crate::contexts::ContextStore;
-use crate::guards::GuardServices;
-use crate::health::ControllerHealth;
-use crate::items::ItemStore;
+use crate::contexts::ConversationStore;
+use crate::guards::GuardServiceRegistry;
+use crate::health::ControllerReadinessService;
+use crate::items::ProjectItemStore;
 use crate::keys::KeyAuthenticator;
 use crate::memory::MemoryBudget;
 use crate::models::ModelResolver;
 use crate::permits::KeyedSemaphore;
 use crate::pools::ResourcePools;
-use crate::provisional::ProvisionalLog;
+use crate::provisional::NoQuorumTurnLog;
 use crate::queues::RequestQueues;
 use crate::quota::QuotaAccounting;
-use crate::sealed_texts::SealedTexts;
-use crate::turns::TurnLookup;
+use crate::sealed_texts::StoredTextCipher;
+use crate::turns::TurnFinder;
 use crate::{InferenceService, cache_stats, image_cache, running_turns, word_lists};
 
 /// The parts of the controller from which this crate's handles are built.
 pub struct InferenceDeps {
-    pub raft: Raft,
-    pub sites: PartnerSiteLink,
-    pub agents: AgentPool,
+    pub raft: RaftHandle,
+    pub partner_link: PartnerSiteLink,
+    pub agents: AgentConnectionPool,
     pub catalog: ModelCatalog,
     pub hosted_models: izar_hosted::HostedModelRegistry,
     pub objects: Arc<ObjectStore>,
@@ -51,36 +51,36 @@ pub struct InferenceDeps {
     pub metrics: Arc<ControllerMetrics>,
     pub pepper: Arc<HmacPepper>,
     pub keyring: Keyring,
-    pub provisional_log: ProvisionalLog,
+    pub provisional_log: NoQuorumTurnLog,
 }
 
 /// One handle for each subject. It exists only while the controller starts: a service or a group of routes keeps the
 /// handles that it needs, never this struct. No handle gives out any of the [`InferenceDeps`].
 pub struct InferenceHandles {
     pub inference: Arc<InferenceService>,
-    pub health: Arc<ControllerHealth>,
+    pub health: Arc<ControllerReadinessService>,
     pub adapters: Arc<AdapterTransfers>,
-    pub budget: Arc<ResourceBudget>,
-    pub contexts: Arc<ContextStore>,
-    pub guards: Arc<GuardServices>,
-    pub items: Arc<ItemStore>,
+    pub budget: Arc<MemoryAndThreadBudget>,
+    pub contexts: Arc<ConversationStore>,
+    pub guards: Arc<GuardServiceRegistry>,
+    pub items: Arc<ProjectItemStore>,
     pub keys: Arc<KeyAuthenticator>,
     pub models: Arc<ModelResolver>,
     pub quotas: Arc<QuotaAccounting>,
-    pub sealed_texts: Arc<SealedTexts>,
-    pub turns: Arc<TurnLookup>,
+    pub sealed_texts: Arc<StoredTextCipher>,
+    pub turns: Arc<TurnFinder>,
     pub limits: Arc<ApiLimits>,
     /// The tasks of turns, and others that outlive a response.
     pub tasks: TaskTracker,
-    /// Cancelled to interrupt those tasks.
-    pub interrupt: CancellationToken,
+    /// Cancelled to abort those tasks when the controller shuts down. Their turns fail with `Error::ShuttingDown`.
+    pub abort: CancellationToken,
 }
 
 impl InferenceHandles {
     pub fn new(deps: InferenceDeps, limits: ApiLimits) -> Self {
         let InferenceDeps {
             raft,
-            sites,
+            partner_link,
             agents,
             catalog,
             hosted_models,
@@ -95,7 +95,7 @@ impl InferenceHandles {
         } = deps;
         let limits = Arc::new(limits);
         let tasks = TaskTracker::new();
-        let interrupt = CancellationToken::new();
+        let abort = CancellationToken::new();
         let memory = MemoryBudget::new(limits.memory_bytes);
         let decoded_images = Arc::new(image_cache::DecodedImageCache::new(limits.memory_bytes));
         cache_stats::register_cache_metrics(&metrics, &answer_cache);
@@ -107,20 +107,24 @@ impl InferenceHandles {
         );
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
 
-        let budget = Arc::new(ResourceBudget {
+        let budget = Arc::new(MemoryAndThreadBudget {
             config: raft.config(),
             memory,
             pools: ResourcePools::new(processors),
         });
-        let guards = Arc::new(GuardServices::new(guards, metrics.clone(), budget.clone()));
-        let sealed_texts = Arc::new(SealedTexts {
+        let guards = Arc::new(GuardServiceRegistry::new(
+            guards,
+            metrics.clone(),
+            budget.clone(),
+        ));
+        let sealed_texts = Arc::new(StoredTextCipher {
             raft: raft.clone(),
             config: raft.config(),
             keyring: keyring.clone(),
         });
-        let items = Arc::new(ItemStore {
+        let items = Arc::new(ProjectItemStore {
             raft: raft.clone(),
-            sites: sites.clone(),
+            partner_link: partner_link.clone(),
             config: raft.config(),
             keyring: keyring.clone(),
             audit: audit.clone(),
@@ -129,7 +133,7 @@ impl InferenceHandles {
             tasks: tasks.clone(),
             objects,
         });
-        let contexts = Arc::new(ContextStore {
+        let contexts = Arc::new(ConversationStore {
             raft: raft.clone(),
             texts: sealed_texts.clone(),
             budget: budget.clone(),
@@ -149,7 +153,7 @@ impl InferenceHandles {
         ));
         let quotas = Arc::new(QuotaAccounting {
             raft: raft.clone(),
-            calendar: TimeZoneCalendar::default(),
+            calendar: ZonedDayCache::default(),
         });
         let models = Arc::new(ModelResolver {
             raft: raft.clone(),
@@ -158,13 +162,13 @@ impl InferenceHandles {
             catalog: catalog.clone(),
             hosted_models: hosted_models.clone(),
         });
-        let turns = Arc::new(TurnLookup {
+        let turns = Arc::new(TurnFinder {
             raft: raft.clone(),
             agents: agents.clone(),
             provisional_log: provisional_log.clone(),
             running: running_turns::RunningTurnRegistry::default(),
         });
-        let health = Arc::new(ControllerHealth {
+        let health = Arc::new(ControllerReadinessService {
             raft: raft.clone(),
             config: raft.config(),
             leadership: raft.leadership(),
@@ -182,7 +186,7 @@ impl InferenceHandles {
 
         let inference = Arc::new(InferenceService {
             raft,
-            sites,
+            partner_link,
             agents,
             audit,
             metrics,
@@ -201,7 +205,7 @@ impl InferenceHandles {
             turns: turns.clone(),
             limits: limits.clone(),
             tasks: tasks.clone(),
-            interrupt: interrupt.clone(),
+            abort: abort.clone(),
             word_lists: word_lists::WordListCache::default(),
             decoded_images,
             queues,
@@ -223,7 +227,7 @@ impl InferenceHandles {
             turns,
             limits,
             tasks,
-            interrupt,
+            abort,
         }
     }
 }

@@ -68,8 +68,8 @@ impl WordListCache {
 
 impl WordListCheck {
     /// The category that has blocked or refused the prompt, if any.
-    pub fn stopping_category(&self) -> Option<&WordListCategory> {
-        self.findings.stopping_category(&self.list)
+    pub fn rejecting_category(&self) -> Option<&WordListCategory> {
+        self.findings.rejecting_category(&self.list)
     }
 
     pub fn hits(&self) -> Vec<CategoryHit> {

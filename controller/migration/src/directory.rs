@@ -19,29 +19,29 @@ use izar_backup::format0::{decode, site};
 use izar_consensus::raft::{self, DataDirStatus, RaftOptions};
 
 /// The names in a data directory, in both formats.
-pub const STATE_FILE: &str = "state.redb";
+pub const STATE_DATABASE_FILE: &str = "state.redb";
 pub const RAFT_LOG_FILE: &str = "raft.redb";
 pub const AUDIT_FOLDER: &str = "audit";
 pub const BLOBS_FOLDER: &str = "blobs";
 pub const PROVISIONAL_LOG_FILE: &str = "provisional.log";
 
-const ROWS_TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
+const FORMAT0_STATE_ROWS_TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 const META_TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
-/// The frame type of [`Format0StoredPosition`].
-const STORED_POSITION_FRAME_TYPE: u16 = 66;
+/// The frame type of [`Format0StatePosition`].
+const STATE_POSITION_FRAME_TYPE: u16 = 66;
 /// redb's cache. Each database is read once.
 const REDB_CACHE_BYTES: usize = 16 << 20;
 
 /// What a stopped member of format 0 has stored.
-pub struct Format0MemberData {
-    pub position: Format0StoredPosition,
+pub struct Format0MemberContents {
+    pub position: Format0StatePosition,
     pub rows: Vec<Vec<u8>>,
     pub log: raft::LogContents,
 }
 
 /// The log entry that the stored rows have reached, and the valid end of the audit trail.
 #[derive(Serialize, Deserialize)]
-pub struct Format0StoredPosition {
+pub struct Format0StatePosition {
     pub applied: u64,
     voters: Vec<u64>,
     /// The last audit segment, and how much of it is valid.
@@ -83,7 +83,7 @@ pub fn is_needed(options: &RaftOptions) -> anyhow::Result<bool> {
     // Only later formats have this folder, so their state need not be copied at every start.
     let is_later_format = dir.join(AUDIT_FOLDER).join(SEALED_SEGMENTS_DIR).exists();
     if is_later_format
-        || !dir.join(STATE_FILE).exists()
+        || !dir.join(STATE_DATABASE_FILE).exists()
         || raft::data_dir_status(options)? != DataDirStatus::Initialized
     {
         return Ok(false);
@@ -95,20 +95,20 @@ pub fn is_needed(options: &RaftOptions) -> anyhow::Result<bool> {
             dir.display()
         )
     };
-    let (_, rows) = read_state(&dir.join(STATE_FILE)).with_context(in_doubt)?;
+    let (_, rows) = read_state(&dir.join(STATE_DATABASE_FILE)).with_context(in_doubt)?;
     let old_rows = rows.iter().filter(|row| site::is_format0_row(row)).count();
     ensure!(
         old_rows == 0 || old_rows == rows.len(),
-        "{}: {STATE_FILE} has rows of two formats",
+        "{}: {STATE_DATABASE_FILE} has rows of two formats",
         in_doubt()
     );
     Ok(old_rows > 0)
 }
 
-impl Format0MemberData {
+impl Format0MemberContents {
     pub fn read(options: &RaftOptions) -> anyhow::Result<Self> {
         let dir = &options.data_dir;
-        let (position, rows) = read_state(&dir.join(STATE_FILE))?;
+        let (position, rows) = read_state(&dir.join(STATE_DATABASE_FILE))?;
         let log = with_database_copy(&dir.join(RAFT_LOG_FILE), |database, copy| {
             drop(database);
             raft::read_log(copy)
@@ -116,7 +116,7 @@ impl Format0MemberData {
 
         ensure!(
             (log.truncated.index..=log.last_position().index).contains(&position.applied),
-            "{RAFT_LOG_FILE} and {STATE_FILE} in {} do not fit together",
+            "{RAFT_LOG_FILE} and {STATE_DATABASE_FILE} in {} do not fit together",
             dir.display()
         );
         let mut configured: Vec<_> = options.members.iter().map(|member| member.id).collect();
@@ -139,14 +139,14 @@ pub fn sync_folder(folder: &Path) -> anyhow::Result<()> {
     durable::sync_folder(folder).with_context(|| format!("sync {}", folder.display()))
 }
 
-fn read_state(path: &Path) -> anyhow::Result<(Format0StoredPosition, Vec<Vec<u8>>)> {
+fn read_state(path: &Path) -> anyhow::Result<(Format0StatePosition, Vec<Vec<u8>>)> {
     with_database_copy(path, |database, _| {
         let transaction = database.begin_read()?;
         let head = transaction.open_table(META_TABLE)?.get("head")?;
         let position =
-            decode::<STORED_POSITION_FRAME_TYPE, _>(head.context("it has no head")?.value())?;
+            decode::<STATE_POSITION_FRAME_TYPE, _>(head.context("it has no head")?.value())?;
         let mut rows = Vec::new();
-        for row in transaction.open_table(ROWS_TABLE)?.iter()? {
+        for row in transaction.open_table(FORMAT0_STATE_ROWS_TABLE)?.iter()? {
             rows.push(row?.1.value().to_vec());
         }
         Ok((position, rows))

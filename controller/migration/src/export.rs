@@ -16,7 +16,7 @@ use izar_state::ReplicatedState;
 use tempfile::NamedTempFile;
 
 use super::directory::{
-    AUDIT_FOLDER, BLOBS_FOLDER, Format0MemberData, Format0StoredPosition, RAFT_LOG_FILE,
+    AUDIT_FOLDER, BLOBS_FOLDER, Format0MemberContents, Format0StatePosition, RAFT_LOG_FILE,
 };
 use super::replay;
 use izar_backup::archive::ArchiveWriter;
@@ -32,7 +32,7 @@ pub fn export(
     folder: &Path,
     now_ms: u64,
 ) -> anyhow::Result<PathBuf> {
-    let member = Format0MemberData::read(options)?;
+    let member = Format0MemberContents::read(options)?;
     let site = Format0SiteState::load(&options.site, &member.rows)?;
     let last = member.log.last_position();
     let header = BackupHeader {
@@ -40,7 +40,7 @@ pub fn export(
         cluster: options.cluster.clone(),
         site: options.site.clone(),
         node: options.node.clone(),
-        incarnation: site.head.incarnation,
+        life_number: site.head.incarnation,
         applied: last.index,
         term: last.term,
         taken_ms: now_ms,
@@ -55,7 +55,7 @@ pub fn export(
         nonce: format!("{:032x}", rand::random::<u128>()),
     };
 
-    let file = durable::create_folder(folder, durable::ReadPermission::Any)
+    let file = durable::create_folder(folder, durable::NewFileReadAccess::Any)
         .and_then(|()| NamedTempFile::new_in(folder))
         .with_context(|| format!("create a file in {}", folder.display()))?;
     let mut writer = ArchiveWriter::begin(file.as_file(), &header, key)?;
@@ -80,7 +80,7 @@ pub fn export_path(folder: &Path, node: &str) -> PathBuf {
 /// Writes the stored audit records, then those of the rest of the log. Returns the state after it.
 fn write_trail(
     dir: &Path,
-    member: &Format0MemberData,
+    member: &Format0MemberContents,
     mut site: Format0SiteState,
     mut trail: AuditTrailConverter,
     writer: &mut ArchiveWriter<&File>,
@@ -120,7 +120,7 @@ fn write_trail(
 fn read_segment(
     path: &Path,
     number: u64,
-    position: &Format0StoredPosition,
+    position: &Format0StatePosition,
 ) -> anyhow::Result<Vec<u8>> {
     let mut segment = fs::read(path)?;
     if number == position.segment {

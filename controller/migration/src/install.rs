@@ -14,8 +14,8 @@ use izar_common::durable;
 use izar_common::seal::MasterKey;
 
 use super::directory::{
-    AUDIT_FOLDER, BLOBS_FOLDER, Format0MemberData, PROVISIONAL_LOG_FILE, RAFT_LOG_FILE, STATE_FILE,
-    sync_folder,
+    AUDIT_FOLDER, BLOBS_FOLDER, Format0MemberContents, PROVISIONAL_LOG_FILE, RAFT_LOG_FILE,
+    STATE_DATABASE_FILE, sync_folder,
 };
 use super::export::{export, export_path};
 use super::provisional;
@@ -139,7 +139,7 @@ fn choose_export(options: &RaftOptions, from: &Path) -> anyhow::Result<PathBuf> 
     }
 
     let ((term, index), file) = newest;
-    let own_last_entry = Format0MemberData::read(options)?.log.last_position();
+    let own_last_entry = Format0MemberContents::read(options)?.log.last_position();
     ensure!(
         (own_last_entry.term, own_last_entry.index) <= (term, index),
         "{} ends at entry {index} of term {term}, but this controller has entry {} of term {}; stop all controllers, export each again, and use the newest export",
@@ -175,7 +175,7 @@ fn swap_files(dir: &Path) -> anyhow::Result<()> {
 
     // The state goes first, because the old release does not start without its own.
     for name in [
-        STATE_FILE,
+        STATE_DATABASE_FILE,
         RAFT_LOG_FILE,
         AUDIT_FOLDER,
         PROVISIONAL_LOG_FILE,

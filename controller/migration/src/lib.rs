@@ -31,7 +31,7 @@ use izar_state::command::Command;
 pub use directory::{ensure_migrated, is_needed};
 pub use export::export;
 pub use install::{ORIGINAL_FILES_FOLDER, install};
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 use izar_state::access::keys::FORMAT0_PEPPER_ID;
 
 /// The wait before a key's pepper is proposed again.
@@ -39,7 +39,7 @@ const PROPOSE_RETRY_BACKOFF: Duration = Duration::from_millis(500);
 
 /// Records which pepper the migrated keys have, so that they survive a later change of the pepper.
 /// Cancellation-safe.
-pub async fn record_pepper_id(raft: Raft, pepper: Arc<HmacPepper>) {
+pub async fn record_pepper_id(raft: RaftHandle, pepper: Arc<HmacPepper>) {
     let previous = pepper.others().last().filter(|_| pepper.has_previous());
     let pepper_id = previous.unwrap_or(&pepper).fingerprint();
     let config = raft.config();

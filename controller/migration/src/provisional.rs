@@ -10,20 +10,20 @@ use serde::{Deserialize, Serialize};
 use izar_backup::format0::{TypedFrame, encode, types};
 
 /// The frame type of a record in the file.
-const PROVISIONAL_FRAME_TYPE: u16 = 71;
+const PROVISIONAL_LOG_FRAME_TYPE: u16 = 71;
 /// Where a frame's checksum begins. Its payload follows the checksum.
 const FRAME_CHECKSUM_OFFSET: usize = 12;
 
 /// A record of the file, in either format.
 #[derive(Serialize, Deserialize)]
-enum ProvisionalRecord<Begin, End> {
+enum NoQuorumTurnRecord<Begin, End> {
     Opened(Begin),
     Closed(TurnId, End),
 }
 
 type Format0ProvisionalFrame = TypedFrame<
-    PROVISIONAL_FRAME_TYPE,
-    ProvisionalRecord<types::Format0TurnOpening, types::Format0TurnOutcome>,
+    PROVISIONAL_LOG_FRAME_TYPE,
+    NoQuorumTurnRecord<types::Format0TurnOpening, types::Format0TurnOutcome>,
 >;
 
 /// Returns the file in format 1. Drops only a torn end, which was never acknowledged.
@@ -40,12 +40,12 @@ pub fn convert(old: &[u8]) -> anyhow::Result<Vec<u8>> {
                 "the note at byte {offset} is damaged ({error}); give a copy of the file to your auditor, and truncate it to {offset} bytes"
             ),
         };
-        new.extend(encode::<PROVISIONAL_FRAME_TYPE>(match record {
-            ProvisionalRecord::Opened(opening) => {
-                ProvisionalRecord::Opened(TurnOpening::from(opening))
+        new.extend(encode::<PROVISIONAL_LOG_FRAME_TYPE>(match record {
+            NoQuorumTurnRecord::Opened(opening) => {
+                NoQuorumTurnRecord::Opened(TurnOpening::from(opening))
             }
-            ProvisionalRecord::Closed(turn, outcome) => {
-                ProvisionalRecord::Closed(turn, TurnOutcome::from(outcome))
+            NoQuorumTurnRecord::Closed(turn, outcome) => {
+                NoQuorumTurnRecord::Closed(turn, TurnOutcome::from(outcome))
             }
         }));
         offset += length;

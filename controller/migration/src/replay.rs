@@ -4,8 +4,8 @@
 //! for turns have changed, and the old ones are here: a request must be recorded as it was answered.
 
 use izar_common::clock::Hlc;
-use izar_common::health::gpu::{GpuRestriction, RepairAction, RepairOutcome};
-use izar_common::id::{DeploymentId, GpuId, KeyId, NodeId, TurnId};
+use izar_common::health::gpu::{GpuRepairOutcome, GpuRestriction, RepairAction};
+use izar_common::id::{ApiKeyId, DeploymentId, GpuId, NodeId, TurnId};
 use izar_state::audit::{self, AuditEvent};
 use izar_state::cluster::last_backup::LastBackup;
 use izar_state::command::{Command, ControllerIncarnation};
@@ -14,16 +14,16 @@ use izar_state::turns::{TurnClosing, TurnOpening, TurnOutcome, TurnRecord};
 use izar_state::{ApiKeyStatus, Standing};
 use serde::{Deserialize, Serialize};
 
-use izar_backup::format0::site::{Format0ProposerProgress, Format0SiteState, Format0TurnEntry};
+use izar_backup::format0::site::{Format0ProposalDedupState, Format0SiteState, Format0TurnEntry};
 use izar_backup::format0::{decode, types};
 
 /// The frame type of a batch.
-const BATCH_FRAME_TYPE: u16 = 64;
+const COMMAND_BATCH_FRAME_TYPE: u16 = 64;
 /// The limits of format 0. They decide which commands took effect.
-const MAX_OPEN_TURNS: usize = 100_000;
-const MAX_CLOSED_TURNS: usize = 20_000;
+const FORMAT0_MAX_OPEN_TURNS: usize = 100_000;
+const FORMAT0_MAX_CLOSED_TURNS: usize = 20_000;
 const MAX_FAILURE_REASON_BYTES: usize = 512;
-const MAX_UNSETTLED_BATCHES: usize = 4_096;
+const MAX_DEDUP_WINDOW_BATCHES: usize = 4_096;
 const READMIT_INCARNATION_GAP: u64 = 1_024;
 
 #[derive(Serialize, Deserialize)]
@@ -39,7 +39,7 @@ struct Format0CommandBatch {
 #[derive(Serialize, Deserialize)]
 enum Format0Command {
     CreateKey(types::Format0ApiKey),
-    RevokeKey(KeyId),
+    RevokeKey(ApiKeyId),
     RegisterModel(types::Format0Manifest),
     Deploy(types::Format0Deployment),
     Undeploy(DeploymentId),
@@ -48,7 +48,7 @@ enum Format0Command {
     CloseTurn(TurnId, types::Format0TurnOutcome),
     CloseOrphans(NodeId, u64),
     CompactLog(u64),
-    ResumeTurn(TurnId, KeyId, ControllerIncarnation),
+    ResumeTurn(TurnId, ApiKeyId, ControllerIncarnation),
     PutTenant(types::Format0Tenant),
     PutProject(types::Format0Project),
     SetAlias(DeploymentId, Option<DeploymentId>),
@@ -58,7 +58,7 @@ enum Format0Command {
     Readmit(NodeId),
     NoteBackup(LastBackup),
     OrderRemedy(NodeId, RepairAction, Vec<GpuRepairTarget>),
-    EndRemedy(u64, RepairOutcome, String),
+    EndRemedy(u64, GpuRepairOutcome, String),
 }
 
 /// Applies the commands of one log entry, and collects their audit events.
@@ -76,7 +76,7 @@ pub fn apply(
     index: u64,
     entry: &[u8],
 ) -> anyhow::Result<(Hlc, Vec<AuditEvent>)> {
-    let batch: Format0CommandBatch = decode::<BATCH_FRAME_TYPE, _>(entry)?;
+    let batch: Format0CommandBatch = decode::<COMMAND_BATCH_FRAME_TYPE, _>(entry)?;
     let progress = site.proposers.entry(batch.origin.node.clone()).or_default();
     if !record_if_new(progress, &batch) {
         return Ok((batch.at, Vec::new()));
@@ -144,8 +144,11 @@ impl EntryReplayer<'_> {
             Format0Command::SetAlias(alias, deployment) => {
                 self.apply_config_command(Command::SetAlias { alias, deployment })?
             }
-            Format0Command::SetStanding(agent, standing) => {
-                self.apply_config_command(Command::SetStanding { agent, standing })?
+            Format0Command::SetStanding(agent, cordon_state) => {
+                self.apply_config_command(Command::SetStanding {
+                    agent,
+                    standing: cordon_state,
+                })?
             }
             Format0Command::HoldGpu(agent, hold, fell_ms) => {
                 self.apply_config_command(Command::HoldGpu {
@@ -198,9 +201,12 @@ impl EntryReplayer<'_> {
             key.is_some_and(|key| key.status == ApiKeyStatus::Active || opening.provisional);
         let is_repeated = turns.by_id.contains_key(&opening.turn)
             || opening
-                .once
-                .is_some_and(|once| turns.idempotency_keys.contains(&once.name));
-        if !is_allowed || is_repeated || turns.by_id.len() - turns.closed.len() >= MAX_OPEN_TURNS {
+                .idempotency
+                .is_some_and(|idempotency| turns.idempotency_keys.contains(&idempotency.key_hash));
+        if !is_allowed
+            || is_repeated
+            || turns.by_id.len() - turns.closed.len() >= FORMAT0_MAX_OPEN_TURNS
+        {
             return;
         }
 
@@ -239,12 +245,12 @@ impl EntryReplayer<'_> {
             outcome,
         }));
 
-        if turns.closed.len() > MAX_CLOSED_TURNS
+        if turns.closed.len() > FORMAT0_MAX_CLOSED_TURNS
             && let Some((_, oldest)) = turns.closed.pop_first()
             && let Some(forgotten) = turns.by_id.remove(&oldest)
-            && let Some(once) = forgotten.turn.opening.once
+            && let Some(idempotency) = forgotten.turn.opening.idempotency
         {
-            turns.idempotency_keys.remove(&once.name);
+            turns.idempotency_keys.remove(&idempotency.key_hash);
         }
     }
 
@@ -260,7 +266,7 @@ impl EntryReplayer<'_> {
         }
     }
 
-    fn resume_turn(&mut self, id: TurnId, key: &KeyId, origin: ControllerIncarnation) {
+    fn resume_turn(&mut self, id: TurnId, key: &ApiKeyId, origin: ControllerIncarnation) {
         let turns = &mut self.site.turns;
         let Some(Format0TurnEntry { turn, close_order }) = turns.by_id.get_mut(&id) else {
             return;
@@ -281,7 +287,7 @@ impl EntryReplayer<'_> {
 
 /// Records that a batch was applied. Returns false if it is a duplicate, or comes from an earlier start of its
 /// proposer.
-fn record_if_new(progress: &mut Format0ProposerProgress, batch: &Format0CommandBatch) -> bool {
+fn record_if_new(progress: &mut Format0ProposalDedupState, batch: &Format0CommandBatch) -> bool {
     if batch.origin.incarnation < progress.incarnation {
         return false;
     }
@@ -293,7 +299,7 @@ fn record_if_new(progress: &mut Format0ProposerProgress, batch: &Format0CommandB
         progress.applied = progress.applied.split_off(&batch.floor);
     }
     let is_new = batch.seq >= progress.floor && progress.applied.insert(batch.seq);
-    if progress.applied.len() > MAX_UNSETTLED_BATCHES
+    if progress.applied.len() > MAX_DEDUP_WINDOW_BATCHES
         && let Some(oldest) = progress.applied.pop_first()
     {
         progress.floor = oldest + 1;
@@ -301,9 +307,9 @@ fn record_if_new(progress: &mut Format0ProposerProgress, batch: &Format0CommandB
     is_new
 }
 
-fn reset_progress(progress: &mut Format0ProposerProgress, incarnation: u64) {
-    *progress = Format0ProposerProgress {
+fn reset_progress(progress: &mut Format0ProposalDedupState, incarnation: u64) {
+    *progress = Format0ProposalDedupState {
         incarnation,
-        ..Format0ProposerProgress::default()
+        ..Format0ProposalDedupState::default()
     };
 }

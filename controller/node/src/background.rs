@@ -18,7 +18,7 @@ impl BackgroundTasks {
             .shutdown_token
             .clone()
             .run_until_cancelled_owned(Box::pin(work));
-        self.tasks.spawn(tasks::vital(name, work));
+        self.tasks.spawn(tasks::process_critical(name, work));
     }
 
     /// Starts a loop that begins again, with a new clone of `deps`, after a panic.

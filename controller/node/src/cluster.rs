@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
-use izar_admin_types::alerts::{ControllerAlarm, ExternalService};
-use izar_cluster::agents::AgentPool;
+use izar_admin_types::alerts::{ControllerAlarm, ExternalServiceKind};
+use izar_cluster::agents::AgentConnectionPool;
 use izar_cluster::audit::AuditTrail;
 use izar_cluster::kms::Keyring;
 use izar_cluster::lifecycle::ControllerDrainer;
 use izar_cluster::objects::{ObjectStore, S3Bucket};
 use izar_cluster::problems::ProblemRegistry;
 use izar_cluster::sites::{self, PartnerSiteLink};
-use izar_cluster::upgrade::FeatureLevelVoter;
+use izar_cluster::upgrade::UpgradeAgreementReporter;
 use izar_common::tls::NodeTls;
 use izar_config::Config;
 use tokio::net::TcpListener;
@@ -24,9 +24,9 @@ pub struct ClusterServices {
     pub keyring: Keyring,
     pub audit: AuditTrail,
     pub objects: Arc<ObjectStore>,
-    pub sites: PartnerSiteLink,
-    pub agents: AgentPool,
-    pub upgrade: FeatureLevelVoter,
+    pub partner_link: PartnerSiteLink,
+    pub agents: AgentConnectionPool,
+    pub upgrade: UpgradeAgreementReporter,
     pub leaving: ControllerDrainer,
 }
 
@@ -57,14 +57,14 @@ impl ClusterServices {
             |(objects, models)| objects.run(models),
         );
         let watched_objects = objects.clone();
-        problems.add_outage_source(ExternalService::ObjectStore, move || {
+        problems.add_outage_source(ExternalServiceKind::ObjectStore, move || {
             watched_objects
                 .problem()
                 .map(|cause| ("objects".to_owned(), cause))
         });
 
-        let sites = start_sites(config, member, tls, &objects, background)?;
-        let watched_sites = sites.clone();
+        let partner_link = start_sites(config, member, tls, &objects, background)?;
+        let watched_sites = partner_link.clone();
         problems.add_alarm_source(ControllerAlarm::PartnerLifeUnconfirmed, move || {
             watched_sites.unconfirmed_lives()
         });
@@ -74,9 +74,9 @@ impl ClusterServices {
             |(audit, settings, problems)| audit.run(settings, problems),
         );
 
-        let agents = AgentPool::start(raft.clone(), models.clone(), keyring.clone());
-        let upgrade = FeatureLevelVoter::new(&member.options, raft.clone(), agents.clone());
-        background.spawn_restarting("upgrade", upgrade.clone(), FeatureLevelVoter::run);
+        let agents = AgentConnectionPool::start(raft.clone(), models.clone(), keyring.clone());
+        let upgrade = UpgradeAgreementReporter::new(&member.options, raft.clone(), agents.clone());
+        background.spawn_restarting("upgrade", upgrade.clone(), UpgradeAgreementReporter::run);
         let address = member.endpoint.local_addr();
         match TcpListener::bind(address).await {
             Ok(listener) => agents.serve_tripwires(listener),
@@ -90,7 +90,7 @@ impl ClusterServices {
             keyring,
             audit,
             objects,
-            sites,
+            partner_link,
             agents,
             upgrade,
             leaving: ControllerDrainer::new(raft.clone(), member.endpoint.clone()),
@@ -136,7 +136,7 @@ fn start_sites(
         tls,
         data_dir: &config.data_dir,
     };
-    let sites = PartnerSiteLink::bind(settings, deps)?;
-    background.spawn_vital("partner", sites.clone().run());
-    Ok(sites)
+    let partner_link = PartnerSiteLink::bind(settings, deps)?;
+    background.spawn_vital("partner", partner_link.clone().run());
+    Ok(partner_link)
 }

@@ -5,18 +5,18 @@ use std::time::{Duration, Instant};
 
 use izar_admin_types::storage;
 use izar_common::{blob, incidents};
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 use izar_consensus::scrub;
 use tokio::sync::watch;
 
 const DAMAGE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Missing data is reported after this long without progress. A member that was just restored or replaced lacks data
 /// too, until it has fetched it.
-const FETCH_STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const MISSING_DATA_ALARM_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub struct StorageDamageMonitor {
-    pub raft: Raft,
+    pub raft: RaftHandle,
     pub data_dir: PathBuf,
     pub models: blob::BlobStore,
     pub latest_findings: watch::Sender<Vec<String>>,
@@ -27,7 +27,7 @@ impl StorageDamageMonitor {
     pub fn findings(&self) -> Vec<String> {
         let found = self.latest_findings.borrow().clone();
         if found.is_empty() {
-            return incidents::DAMAGE_INCIDENTS.recent();
+            return incidents::DAMAGE_INCIDENT_LOG.recent();
         }
         found
     }
@@ -49,7 +49,7 @@ impl StorageDamageMonitor {
                         last_progress = Instant::now();
                     }
                     last_missing = missing;
-                    describe(damage, last_progress.elapsed() >= FETCH_STALL_TIMEOUT)
+                    describe(damage, last_progress.elapsed() >= MISSING_DATA_ALARM_DELAY)
                 }
                 Err(error) => vec![format!("{error:#}")],
             };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use izar_common::clock::Hlc;
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 use tokio::time::sleep;
 
 /// How often the leader checks for something to remove.
@@ -15,7 +15,7 @@ const BUSY_EXPIRY_BATCH_PAUSE: Duration = Duration::from_millis(10);
 /// Batches that may wait for the disk. With more, a slow disk would fill the queue that requests need.
 const MAX_UNFLUSHED_EXPIRY_BATCHES: usize = 64;
 
-pub async fn run(raft: Raft) {
+pub async fn run(raft: RaftHandle) {
     loop {
         sleep(EXPIRY_POLL_INTERVAL).await;
         let now = raft.clock().now();
@@ -44,7 +44,7 @@ pub async fn run(raft: Raft) {
 
 /// The timestamp for the next `Expire`, if this controller is the leader and there was something to remove at
 /// `round_start`.
-fn next_expiry_time(raft: &Raft, round_start: Hlc) -> Option<Hlc> {
+fn next_expiry_time(raft: &RaftHandle, round_start: Hlc) -> Option<Hlc> {
     let is_leader = raft.leadership().borrow().is_leader;
     let mut at = raft.clock().now();
     raft.state().read(|state| {

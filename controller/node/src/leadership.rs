@@ -12,9 +12,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 /// An election takes less than a second, and the restart of a controller a few seconds.
-const NO_LEADER_ERROR_DELAY: Duration = Duration::from_secs(10);
+const LOG_NO_LEADER_ERROR_AFTER: Duration = Duration::from_secs(10);
 
-/// Reports changes until the Raft driver ends.
+/// Reports changes until Raft stops.
 pub async fn report_changes(mut leadership: watch::Receiver<LeadershipStatus>) {
     let mut leaderless_since = None;
     let mut has_logged_error = false;
@@ -32,12 +32,12 @@ pub async fn report_changes(mut leadership: watch::Receiver<LeadershipStatus>) {
         }
         let error_at = leaderless_since
             .filter(|_| !has_logged_error)
-            .map(|leaderless_since| leaderless_since + NO_LEADER_ERROR_DELAY);
+            .map(|leaderless_since| leaderless_since + LOG_NO_LEADER_ERROR_AFTER);
         tokio::select! {
             changed = leadership.changed() => if changed.is_err() { return },
             () = sleep_until(error_at.unwrap_or_else(Instant::now)), if error_at.is_some() => {
                 has_logged_error = true;
-                log::error!(message_id = events::NO_QUORUM, seconds = NO_LEADER_ERROR_DELAY.as_secs(); "no leader; the cluster cannot commit changes");
+                log::error!(message_id = events::NO_QUORUM, seconds = LOG_NO_LEADER_ERROR_AFTER.as_secs(); "no leader; the cluster cannot commit changes");
             }
         }
     }

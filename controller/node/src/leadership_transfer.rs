@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use izar_cluster::agents::AgentPool;
+use izar_cluster::agents::AgentConnectionPool;
 use izar_cluster::lifecycle::ControllerDrainer;
 use izar_cluster::sites::PartnerSiteLink;
 use izar_common::planted_bugs::PlantedBug;
 use izar_common::wire::peer::ControllerLifecycle;
-use izar_consensus::raft::{LEADERSHIP_TRANSFER_TIMEOUT, NotReadyReason, Raft};
+use izar_consensus::raft::{LEADERSHIP_TRANSFER_TIMEOUT, NotReadyReason, RaftHandle};
 use izar_state::cluster::members::RaftMemberStage;
 
 use crate::ClusterServices;
@@ -23,26 +23,26 @@ use policy::{
 };
 
 /// The time between two checks, and so the unit of the policy's limits.
-const FITNESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const LEADER_FITNESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// An agent counts for this long after its last report, so one that only reconnects is never missed.
 const MAX_AGENT_REPORT_AGE: Duration = Duration::from_secs(5);
 
 /// A handle to the loop that checks this member's fitness and transfers leadership. Cheap to clone.
 #[derive(Clone)]
 pub struct LeadershipTransferLoop {
-    raft: Raft,
-    agents: AgentPool,
-    sites: PartnerSiteLink,
+    raft: RaftHandle,
+    agents: AgentConnectionPool,
+    partner_link: PartnerSiteLink,
     leaving: ControllerDrainer,
     has_pepper_mismatch: Arc<AtomicBool>,
 }
 
 impl LeadershipTransferLoop {
-    pub(crate) fn new(raft: Raft, cluster: &ClusterServices) -> Self {
+    pub(crate) fn new(raft: RaftHandle, cluster: &ClusterServices) -> Self {
         Self {
             raft,
             agents: cluster.agents.clone(),
-            sites: cluster.sites.clone(),
+            partner_link: cluster.partner_link.clone(),
             leaving: cluster.leaving.clone(),
             has_pepper_mismatch: Arc::default(),
         }
@@ -67,7 +67,7 @@ impl LeadershipTransferLoop {
                     .transfer_leadership(LEADERSHIP_TRANSFER_TIMEOUT, &candidates)
                     .await;
             }
-            tokio::time::sleep(FITNESS_CHECK_INTERVAL).await;
+            tokio::time::sleep(LEADER_FITNESS_CHECK_INTERVAL).await;
         }
     }
 
@@ -88,7 +88,7 @@ impl LeadershipTransferLoop {
             has_pepper_mismatch: self.has_pepper_mismatch.load(Relaxed),
             progress: raft.apply_progress(),
             reachable_agents: self.agents.count_recently_seen(MAX_AGENT_REPORT_AGE),
-            reaches_partner: self.sites.can_reach_partner(),
+            reaches_partner: self.partner_link.can_reach_partner(),
             unreachable_peers: raft.unreachable_peers().len(),
         }
     }

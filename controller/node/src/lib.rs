@@ -137,7 +137,7 @@ impl ControllerNode {
         let member = &self.member;
         let rotation = MasterKeyRotation::new(rotation::KeyRotationDeps {
             raft: member.raft.clone(),
-            sites: self.cluster.sites.clone(),
+            partner_link: self.cluster.partner_link.clone(),
             master_key: member.keys.master_key.clone(),
             fingerprints: member.keys.configured_keys.clone(),
             keyring: self.cluster.keyring.clone(),
@@ -163,7 +163,7 @@ impl ControllerNode {
     /// Waits until this site has caught up with the other one. Returns early if this member must restart first.
     pub async fn catch_up_with_partner(&self) {
         tokio::select! {
-            () = self.cluster.sites.catch_up() => {}
+            () = self.cluster.partner_link.catch_up() => {}
             _ = self.wait_for_forced_shutdown() => {}
         }
     }
@@ -199,9 +199,9 @@ impl ControllerNode {
 
         let _ = tokio::time::timeout(FINAL_AUDIT_TIMEOUT, cluster.audit.flush_pending()).await;
         cluster.agents.stop().await;
-        member.driver.shutdown().await;
+        member.raft_server.shutdown().await;
         self.background.shutdown_token.cancel();
-        tokio::join!(member.endpoint.close(), cluster.sites.close());
+        tokio::join!(member.endpoint.close(), cluster.partner_link.close());
         self.background.join().await;
         self.problems.close();
 

@@ -10,7 +10,7 @@ use izar_cluster::rotation::rules;
 use izar_common::clock::HybridClock;
 use izar_common::{blob, quic};
 use izar_config::Config;
-use izar_consensus::raft::{self, Raft, RaftOptions, reports};
+use izar_consensus::raft::{self, RaftHandle, RaftOptions, reports};
 use izar_consensus::text_repair::TextRepairer;
 use izar_consensus::{members, rejoin, scrub};
 use izar_state::command::Command;
@@ -26,8 +26,8 @@ pub struct LocalRaftMember {
     pub options: raft::RaftOptions,
     pub keys: ClusterSecrets,
     pub endpoint: Arc<quic::QuicEndpoint>,
-    pub raft: Raft,
-    pub driver: Arc<raft::RaftDriver>,
+    pub raft: RaftHandle,
+    pub raft_server: Arc<raft::RaftServer>,
     /// The files of models.
     pub models: blob::BlobStore,
 }
@@ -57,14 +57,14 @@ impl LocalRaftMember {
 
         let compaction_holds = rejoin::hold_peer_compaction(&options, &endpoint)?;
         let clock = Arc::new(HybridClock::default());
-        let (raft, driver) = Raft::start(options.clone(), endpoint.clone(), clock)?;
+        let (raft, raft_server) = RaftHandle::start(options.clone(), endpoint.clone(), clock)?;
         // A controller without data can have any keys.
         let key_check = raft.state().read(|state| {
             (state.applied_index() > 0)
                 .then(|| rules::check_configured_keys(&keys.configured_keys, state.master_keys()))
         });
         if let Some(Err(refusal)) = key_check {
-            driver.shutdown().await;
+            raft_server.shutdown().await;
             reports::report_failed_start(&options, &endpoint, keys.fingerprints()).await;
             return Err(refusal);
         }
@@ -76,7 +76,7 @@ impl LocalRaftMember {
             keys,
             endpoint,
             raft,
-            driver: Arc::new(driver),
+            raft_server: Arc::new(raft_server),
             models,
         })
     }
@@ -174,7 +174,7 @@ fn refuse_revoked_certificates(
 }
 
 /// Closes, as abandoned, the turns that earlier runs of this controller left open.
-async fn close_orphaned_turns(raft: Raft) {
+async fn close_orphaned_turns(raft: RaftHandle) {
     let origin = raft.origin().clone();
     let command = Command::CloseOrphans {
         node: origin.node,

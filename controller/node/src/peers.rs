@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use izar_cluster::agents::AgentPool;
+use izar_cluster::agents::AgentConnectionPool;
 use izar_cluster::lifecycle::ControllerDrainer;
 use izar_cluster::peers;
 use izar_common::id::NodeRole;
@@ -34,7 +34,7 @@ impl ControllerNode {
     pub fn serve_peers(&self, config: &Config, diagnostics: DiagnosticStreamHandler) {
         let member = &self.member;
         let handlers = PeerStreamHandlers {
-            driver: member.driver.clone(),
+            raft_server: member.raft_server.clone(),
             models: member.models.clone(),
             sealed_audit_segments: member.raft.disk_reader().sealed_store().clone(),
             diagnostics,
@@ -58,14 +58,14 @@ impl ControllerNode {
         );
         self.background
             .tasks
-            .spawn(tasks::vital("peer-listener", accepting));
+            .spawn(tasks::process_critical("peer-listener", accepting));
     }
 }
 
 /// Accepts connections from other controllers and agents until `shutdown_token` is cancelled.
 async fn accept_connections(
     endpoint: Arc<quic::QuicEndpoint>,
-    agents: AgentPool,
+    agents: AgentConnectionPool,
     handlers: PeerStreamHandlers,
     is_drill: bool,
     shutdown_token: CancellationToken,
@@ -75,13 +75,13 @@ async fn accept_connections(
         match connection.peer().role {
             NodeRole::Agent => {
                 let agents = agents.clone();
-                connections.spawn(tasks::job("agent-connection", async move {
+                connections.spawn(tasks::reporting_panic("agent-connection", async move {
                     agents.serve(connection).await
                 }));
             }
             NodeRole::Controller if is_drill => connection.close("this is a copy for a drill"),
             NodeRole::Controller => {
-                connections.spawn(tasks::job(
+                connections.spawn(tasks::reporting_panic(
                     "peer-connection",
                     handlers.clone().serve(connection, connections.clone()),
                 ));
@@ -95,7 +95,7 @@ async fn accept_connections(
 /// The handlers of everything that other controllers may request.
 #[derive(Clone)]
 struct PeerStreamHandlers {
-    driver: Arc<raft::RaftDriver>,
+    raft_server: Arc<raft::RaftServer>,
     models: blob::BlobStore,
     sealed_audit_segments: blob::BlobStore,
     diagnostics: DiagnosticStreamHandler,
@@ -104,18 +104,18 @@ struct PeerStreamHandlers {
 }
 
 impl PeerStreamHandlers {
-    /// Serves another controller: Raft messages go to the driver, files come from the stores.
+    /// Serves another controller: Raft messages go to the Raft server, files come from the stores.
     async fn serve(self, connection: quic::PeerConnection, tasks: TaskTracker) {
         let peer = connection.peer().node.clone();
         loop {
             tokio::select! {
                 stream = connection.accept_uni() => {
                     let Ok((stream_kind, receiver)) = stream else { return };
-                    let driver = self.driver.clone();
+                    let raft_server = self.raft_server.clone();
                     let peer = peer.clone();
                     let connection = connection.clone();
-                    tasks.spawn(tasks::job("peer-stream", async move {
-                        if let Some(error) = driver.on_stream(peer, stream_kind, receiver).await {
+                    tasks.spawn(tasks::reporting_panic("peer-stream", async move {
+                        if let Some(error) = raft_server.on_stream(peer, stream_kind, receiver).await {
                             connection.refuse_frame(&error);
                         }
                     }));
@@ -124,7 +124,7 @@ impl PeerStreamHandlers {
                     let Ok((stream_kind, sender, receiver)) = stream else { return };
                     let handlers = self.clone();
                     let peer = connection.peer().clone();
-                    tasks.spawn(tasks::job("peer-request", async move {
+                    tasks.spawn(tasks::reporting_panic("peer-request", async move {
                         let result = match stream_kind {
                             StreamKind::Explain | StreamKind::Reading => (handlers.diagnostics)(stream_kind, sender, receiver).await,
                             StreamKind::Rejoin => handlers.snapshot_sender.serve(&peer, sender, receiver).await,

@@ -9,7 +9,7 @@ use izar_state::ReplicatedConfig;
 
 use crate::fleet::{AgentView, FleetView};
 use crate::queue::DispatchCapacity;
-use crate::routing::{self, JobRequirements, MAX_JOBS_PER_AGENT};
+use crate::routing::{self, JobRoutingRequirements, MAX_JOBS_PER_AGENT};
 
 /// Urgent jobs that a worker may have besides a full batch. It reserves as many batch slots for them; more urgent jobs
 /// would delay each other.
@@ -26,7 +26,7 @@ fn prefetch_jobs(max_batch: u32) -> u32 {
 pub fn dispatch_capacity(
     fleet: &FleetView,
     config: &ReplicatedConfig,
-    requirements: &JobRequirements<'_>,
+    requirements: &JobRoutingRequirements<'_>,
 ) -> DispatchCapacity {
     let [mut healthy, mut ejected] = [DispatchCapacity::default(); 2];
     for (_, view, worker) in routing::ready_workers(fleet, config, requirements) {
@@ -61,7 +61,7 @@ fn free_slots(view: &AgentView, worker: &WorkerReport) -> u32 {
 pub fn can_continue_elsewhere(
     fleet: &FleetView,
     config: &ReplicatedConfig,
-    requirements: &JobRequirements<'_>,
+    requirements: &JobRoutingRequirements<'_>,
 ) -> bool {
     routing::ready_workers(fleet, config, requirements).any(|(_, view, worker)| {
         let is_exact = requirements.numerics.is_none() || requirements.numerics == worker.numerics;
@@ -82,7 +82,7 @@ mod tests {
         let config = config("m 2", "m.0@a1 m.1@a2");
         let fleet = fleet(said, 1000);
         let deployment = "m".parse().unwrap();
-        let required = JobRequirements::any(&deployment, Hash([1; 32]), 1000);
+        let required = JobRoutingRequirements::any(&deployment, Hash([1; 32]), 1000);
         let urgent_reserve = ready_replicas * URGENT_SLOTS_PER_WORKER;
         let max_urgent_jobs = ready_replicas * URGENT_SLOTS_PER_WORKER;
         assert_eq!(
@@ -116,9 +116,9 @@ mod tests {
                 .slow_workers
                 .insert("m.0".parse().unwrap(), String::new());
             let numerics = numerics.map(NumericsId);
-            let required = JobRequirements {
+            let required = JobRoutingRequirements {
                 numerics,
-                ..JobRequirements::any(&deployment, Hash([1; 32]), 1000)
+                ..JobRoutingRequirements::any(&deployment, Hash([1; 32]), 1000)
             };
             let found = can_continue_elsewhere(&fleet, &config, &required);
             assert_eq!(found, expected, "{second} {numerics:?}");
@@ -138,7 +138,7 @@ mod tests {
         let mut fleet = fleet("a1 m.0 ready 3 1 0", 1000);
         let agent = "a1".parse().unwrap();
         let deployment = "m".parse().unwrap();
-        let required = JobRequirements::any(&deployment, Hash([1; 32]), 1000);
+        let required = JobRoutingRequirements::any(&deployment, Hash([1; 32]), 1000);
         // Jobs that are counted only once may be our own that have just ended.
         assert_eq!(dispatch_capacity(&fleet, &config, &required).free_slots, 5);
         let report = fleet.agents[&agent].report.as_deref().cloned().unwrap();

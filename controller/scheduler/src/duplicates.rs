@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 use izar_common::chat::PriorityClass;
 use izar_common::id::WorkerId;
-use izar_common::wire::faults::RequestFingerprint;
+use izar_common::wire::faults::RequestRetryFingerprint;
 
 /// Far more batch lines than run at a time. At this limit, all are forgotten.
-const MAX_TRACKED_LINES: usize = 8_192;
+const MAX_TRACKED_BATCH_LINES: usize = 8_192;
 
 /// The worker that got the first of each recent set of identical batch lines, or `None` once one of them has finished.
 #[derive(Debug, Default)]
@@ -18,26 +18,26 @@ pub struct DuplicateAffinity(BTreeMap<u64, Option<WorkerId>>);
 
 impl DuplicateAffinity {
     /// The worker that a request should join.
-    pub fn preferred_worker(&self, request: &RequestFingerprint) -> Option<WorkerId> {
+    pub fn preferred_worker(&self, request: &RequestRetryFingerprint) -> Option<WorkerId> {
         self.0.get(&request.work)?.clone()
     }
 
     pub fn record_routed(
         &mut self,
-        request: &RequestFingerprint,
+        request: &RequestRetryFingerprint,
         class: PriorityClass,
         worker: &WorkerId,
     ) {
         if class != PriorityClass::Batch || self.0.contains_key(&request.work) {
             return;
         }
-        if self.0.len() == MAX_TRACKED_LINES {
+        if self.0.len() == MAX_TRACKED_BATCH_LINES {
             self.0.clear();
         }
         self.0.insert(request.work, Some(worker.clone()));
     }
 
-    pub fn record_finished(&mut self, request: &RequestFingerprint) {
+    pub fn record_finished(&mut self, request: &RequestRetryFingerprint) {
         if let Some(worker) = self.0.get_mut(&request.work) {
             *worker = None;
         }
@@ -52,8 +52,8 @@ mod tests {
     fn copies_are_spread_once_one_has_finished() {
         let mut duplicates = DuplicateAffinity::default();
         let worker = "m.0".parse().unwrap();
-        for work in 0..2 * MAX_TRACKED_LINES as u64 {
-            let request = RequestFingerprint { work, body: None };
+        for work in 0..2 * MAX_TRACKED_BATCH_LINES as u64 {
+            let request = RequestRetryFingerprint { work, body: None };
             duplicates.record_routed(&request, PriorityClass::Batch, &worker);
             assert_eq!(
                 duplicates.preferred_worker(&request).as_ref(),
@@ -62,7 +62,7 @@ mod tests {
             duplicates.record_finished(&request);
             duplicates.record_routed(&request, PriorityClass::Batch, &worker);
             assert_eq!(duplicates.preferred_worker(&request), None);
-            assert!(duplicates.0.len() <= MAX_TRACKED_LINES);
+            assert!(duplicates.0.len() <= MAX_TRACKED_BATCH_LINES);
         }
     }
 }

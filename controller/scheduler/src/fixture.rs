@@ -6,10 +6,10 @@ use izar_common::health::{
     AgentReport, AssignmentGeneration, WorkerLoad, WorkerReport, WorkerState,
 };
 use izar_common::id::{DeploymentId, Hash, NodeId, NumericsId, WorkerId};
-use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
+use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::faults::{
-    CrashSuspicion, JobOrigin, RequestFingerprint, SuspectRequest, WorkerCrash,
+    CrashSuspicionLevel, JobRequestIdentity, RequestRetryFingerprint, SuspectRequest, WorkerCrash,
 };
 use izar_state::{
     Deployment, PlacementConstraints, RegisteredModel, ReplicatedConfig, WorkerPlacement,
@@ -23,7 +23,7 @@ use crate::fleet::FleetView;
 pub fn config(deployments: &str, plan: &str) -> ReplicatedConfig {
     let mut config = ReplicatedConfig {
         applied: 7,
-        incarnation: 3,
+        life_number: 3,
         ..ReplicatedConfig::default()
     };
     let revision = Hash([1; 32]);
@@ -32,7 +32,7 @@ pub fn config(deployments: &str, plan: &str) -> ReplicatedConfig {
         hash: Hash([2; 32]),
         bytes: 2,
     };
-    let manifest = Manifest {
+    let manifest = ModelManifest {
         name: "echo".into(),
         kind: ModelFormat::Echo {
             first_token_us: 0,
@@ -184,10 +184,10 @@ pub fn gpu(id: &str, state: GpuState) -> GpuStatus {
 }
 
 /// A crash of `m.0`, whose suspects have these digests and had just begun.
-pub fn crash(number: u64, suspects: &[(u64, CrashSuspicion)]) -> WorkerCrash {
+pub fn crash(number: u64, suspects: &[(u64, CrashSuspicionLevel)]) -> WorkerCrash {
     let suspect = |&(work, suspicion)| SuspectRequest {
-        origin: JobOrigin {
-            request: RequestFingerprint { work, body: None },
+        origin: JobRequestIdentity {
+            request: RequestRetryFingerprint { work, body: None },
             key: format!("key{work}").parse().unwrap(),
             suspicion,
         },

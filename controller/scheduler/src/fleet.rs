@@ -11,17 +11,17 @@ use std::sync::Arc;
 use izar_common::health::{AgentReport, MachineStatus, WorkerReport, WorkerState};
 use izar_common::id::{DeploymentId, Hash, NodeId, WorkerId};
 use izar_common::wire::agent::{
-    AgentIncidents, CudaInventory, EngineOptions, ModelDiskUsage, ThreadAllocation,
+    AgentIncidents, CudaInventory, EngineOptions, ModelDiskUsage, WorkerThreadAllotment,
 };
 use izar_common::wire::external::ExternalEngineOffers;
-use izar_common::wire::faults::{CRASH_RETENTION_MS, WorkerCrash, WorkerFaultReport};
+use izar_common::wire::faults::{CRASH_SUSPICION_WINDOW_MS, WorkerCrash, WorkerFaultReport};
 use izar_sizing::ModelFootprint;
 use izar_state::ReplicatedConfig;
 use serde::Serialize;
 
 use crate::restarts::{CrashLoopHistory, RestartTracker};
 use crate::suspects::CrashSuspects;
-use crate::takeovers::SessionTakeovers;
+use crate::takeovers::AgentSessionTakeoverCount;
 
 /// The maximum number of agents that are tracked. Certificates already limit their number; this limits the memory that
 /// many short-lived names can take.
@@ -36,7 +36,7 @@ pub struct FleetView {
     pub agents: BTreeMap<NodeId, AgentView>,
     /// The memory that language models need, by revision, from this controller's copies of their files.
     #[serde(skip)]
-    pub footprints: BTreeMap<Hash, Result<Arc<ModelFootprint>, UnknownFootprint>>,
+    pub footprints: BTreeMap<Hash, Result<Arc<ModelFootprint>, UnknownFootprintReason>>,
     /// The requests that may have crashed workers. Clones of the view share them.
     #[serde(skip)]
     pub suspects: Arc<CrashSuspects>,
@@ -44,7 +44,7 @@ pub struct FleetView {
 
 /// Why a model's memory is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum UnknownFootprint {
+pub enum UnknownFootprintReason {
     #[error("the controller is still reading the model's sizes")]
     Pending,
     #[error("the controller does not have all of the model's files yet")]
@@ -84,10 +84,11 @@ pub struct AgentView {
     #[serde(skip)]
     pub last_used_ms: BTreeMap<WorkerId, u64>,
     /// Why workers in its report use slower kernels.
-    pub fall_backs: BTreeMap<WorkerId, Vec<String>>,
+    #[serde(rename = "fall_backs")]
+    pub kernel_fallbacks: BTreeMap<WorkerId, Vec<String>>,
     /// The threads of its workers on CPUs.
     #[serde(skip)]
-    pub threads: BTreeMap<WorkerId, ThreadAllocation>,
+    pub threads: BTreeMap<WorkerId, WorkerThreadAllotment>,
     /// Jobs of this controller that have not ended, by worker. Workers without any have no entry.
     pub in_flight: HashMap<WorkerId, u32>,
     /// Its workers that are far slower than their peers, each with the reason.
@@ -106,7 +107,7 @@ pub struct AgentView {
     #[serde(skip)]
     pub foreign_jobs: HashMap<WorkerId, [u32; 2]>,
     #[serde(skip)]
-    pub takeovers: SessionTakeovers,
+    pub takeovers: AgentSessionTakeoverCount,
 }
 
 impl AgentView {
@@ -234,7 +235,7 @@ impl FleetView {
         view.engine_offers = ExternalEngineOffers::default();
         view.last_used_ms.clear();
         view.foreign_jobs.clear();
-        view.fall_backs.clear();
+        view.kernel_fallbacks.clear();
         view.threads.clear();
         view.broken_workers.clear();
         view.last_crash_number = 0;
@@ -273,7 +274,7 @@ impl FleetView {
                 )
             };
             view.foreign_jobs = report.workers.iter().map(foreign_jobs_of).collect();
-            view.fall_backs
+            view.kernel_fallbacks
                 .retain(|id, _| report.workers.iter().any(|reported| reported.worker == *id));
             let last_use_of = |worker: &WorkerReport| {
                 let was_idle = view
@@ -324,7 +325,7 @@ impl FleetView {
     pub fn forget_lost_crashes(&mut self, now_ms: u64) {
         let is_lost = |agent: &&NodeId| {
             let view = self.agents.get(*agent);
-            view.is_none_or(|view| now_ms > view.last_report_ms + CRASH_RETENTION_MS)
+            view.is_none_or(|view| now_ms > view.last_report_ms + CRASH_SUSPICION_WINDOW_MS)
         };
         for agent in Vec::from_iter(self.suspects.agents().filter(is_lost).cloned()) {
             Arc::make_mut(&mut self.suspects).replace_crashes(&agent, Vec::new());

@@ -7,7 +7,7 @@
 //! only the first one that reported it counts, as long as it continues to.
 
 use izar_common::health::gpu::{
-    GpuHealthMode, GpuRestriction, GpuState, GpuStatus, RequiredRepair,
+    GpuRestriction, GpuState, GpuStatus, RequiredRepair, UnhealthyGpuPolicy,
 };
 use izar_common::health::{AgentReport, AssignmentGeneration};
 use izar_common::id::{GpuId, NodeId};
@@ -27,7 +27,7 @@ pub fn reconcile_records(config: &ReplicatedConfig, fleet: &FleetView) -> Vec<Co
         let Some(report) = view
             .report
             .as_ref()
-            .filter(|report| report.health.mode != GpuHealthMode::Observe)
+            .filter(|report| report.health.mode != UnhealthyGpuPolicy::Observe)
         else {
             continue;
         };
@@ -51,7 +51,8 @@ fn is_reported_by(fleet: &FleetView, agent: &NodeId, gpu: &GpuId) -> bool {
         .and_then(|view| view.report.as_ref())
         .map(|report| &report.health);
     health.is_some_and(|health| {
-        health.mode != GpuHealthMode::Observe && health.gpus.iter().any(|other| other.id == *gpu)
+        health.mode != UnhealthyGpuPolicy::Observe
+            && health.gpus.iter().any(|other| other.id == *gpu)
     })
 }
 
@@ -65,7 +66,7 @@ fn reconcile_gpu(
     let current_hold = record.and_then(|record| record.hold.as_ref());
     let has_applied_record = report.generation
         >= AssignmentGeneration {
-            incarnation: config.incarnation,
+            life_number: config.life_number,
             applied: record.map_or(0, |record| record.index),
         };
     let new_hold = |quarantined| GpuRestriction {
@@ -160,7 +161,7 @@ pub fn unhealthy_reason(
     }
     let mut gpus = cuda_indexes.filter_map(|cuda_index| report.health.by_cuda_index(cuda_index));
     let gpu = gpus.find(|gpu| gpu.state.work_share_percent() == 0)?;
-    (report.health.mode != GpuHealthMode::Observe)
+    (report.health.mode != UnhealthyGpuPolicy::Observe)
         .then(|| format!("GPU {} is {}: {}", gpu.index, gpu.state, gpu.reason))
 }
 
@@ -172,7 +173,7 @@ pub fn usable_gpu_count(report: &AgentReport) -> u32 {
         .iter()
         .filter(|gpu| gpu.state.work_share_percent() == 0)
         .count() as u32;
-    if report.health.mode == GpuHealthMode::Observe {
+    if report.health.mode == UnhealthyGpuPolicy::Observe {
         report.gpus
     } else {
         report.gpus.saturating_sub(unusable)
@@ -193,7 +194,7 @@ mod tests {
         applied: u64,
         fell_ms: Option<u64>,
         held: Option<(&str, Option<bool>)>,
-        mode: GpuHealthMode,
+        mode: UnhealthyGpuPolicy,
     ) -> Option<String> {
         let mut config = config("", "");
         if let Some((agent, quarantined)) = held {
@@ -220,7 +221,7 @@ mod tests {
         let mut fleet = FleetView::new(0);
         let mut report = empty_report();
         report.generation = AssignmentGeneration {
-            incarnation: config.incarnation,
+            life_number: config.life_number,
             applied,
         };
         report.health.mode = mode;
@@ -256,7 +257,7 @@ mod tests {
             applied,
             None,
             held.map(|held| ("a1", held)),
-            GpuHealthMode::Advise,
+            UnhealthyGpuPolicy::Advise,
         )
     }
 
@@ -288,7 +289,7 @@ mod tests {
                 KNOWN,
                 None,
                 None,
-                GpuHealthMode::Observe
+                UnhealthyGpuPolicy::Observe
             ),
             None
         );
@@ -328,7 +329,7 @@ mod tests {
                 KNOWN,
                 Some(at),
                 Some(("a1", held)),
-                GpuHealthMode::Advise,
+                UnhealthyGpuPolicy::Advise,
             )
         };
         assert_eq!(fell(9, Some(false)).as_deref(), Some("cordon old fell"));
@@ -343,7 +344,7 @@ mod tests {
             0,
             None,
             Some(("a2", Some(true))),
-            GpuHealthMode::Advise,
+            UnhealthyGpuPolicy::Advise,
         );
         assert_eq!(moved.as_deref(), Some("quarantine old"));
     }
@@ -416,7 +417,7 @@ mod tests {
 
     #[test]
     fn of_two_agents_that_see_one_gpu_only_one_counts() {
-        let said = |first: Option<GpuHealthMode>, connected: bool| {
+        let said = |first: Option<UnhealthyGpuPolicy>, connected: bool| {
             let mut config = config("", "");
             let id: GpuId = "gpu-1".parse().unwrap();
             let owner: NodeId = "a1".parse().unwrap();
@@ -442,7 +443,7 @@ mod tests {
             };
             config.gpus.insert(id, record);
             let mut fleet = FleetView::new(0);
-            for (name, mode) in [("a1", first), ("a2", Some(GpuHealthMode::Advise))] {
+            for (name, mode) in [("a1", first), ("a2", Some(UnhealthyGpuPolicy::Advise))] {
                 let agent: NodeId = name.parse().unwrap();
                 let mut report = empty_report();
                 report.health.mode = mode.unwrap_or_default();
@@ -466,17 +467,17 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         assert!(
-            said(Some(GpuHealthMode::Advise), true).is_empty(),
+            said(Some(UnhealthyGpuPolicy::Advise), true).is_empty(),
             "only the recorded agent counts"
         );
         assert_eq!(
-            said(Some(GpuHealthMode::Advise), false),
+            said(Some(UnhealthyGpuPolicy::Advise), false),
             ["a2"],
             "it is away"
         );
         assert_eq!(said(None, true), ["a2"], "it no longer sees the GPU");
         assert_eq!(
-            said(Some(GpuHealthMode::Observe), true),
+            said(Some(UnhealthyGpuPolicy::Observe), true),
             ["a2"],
             "its reports do not count"
         );

@@ -2,7 +2,7 @@
 //! health and the memory that other programs use. Either source may be missing, so this module merges what is
 //! available.
 
-use izar_common::health::gpu::{GpuHealthMode, MAX_GPUS_PER_SERVER};
+use izar_common::health::gpu::{MAX_GPUS_PER_SERVER, UnhealthyGpuPolicy};
 use izar_common::wire::level;
 
 use crate::fleet::AgentView;
@@ -80,15 +80,15 @@ pub fn offered_gpus(
         is_offered.then(|| OfferedGpu {
             cuda_index,
             name: cuda
-                .map(|offered| &offered.name[..])
+                .map(|cuda| &cuda.name[..])
                 .or(nvml.map(|nvml| &nvml.name[..]))
                 .unwrap_or_default(),
             memory_bytes: nvml
                 .and_then(|nvml| nvml.memory_bytes)
-                .or(cuda.map(|offered| offered.memory_bytes)),
+                .or(cuda.map(|cuda| cuda.memory_bytes)),
             used_bytes: nvml.and_then(|nvml| nvml.memory_used_bytes).unwrap_or(0),
             capacity_percent: nvml
-                .filter(|_| health.mode != GpuHealthMode::Observe)
+                .filter(|_| health.mode != UnhealthyGpuPolicy::Observe)
                 .map_or(100, |nvml| nvml.state.work_share_percent()),
         })
     };

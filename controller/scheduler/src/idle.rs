@@ -112,7 +112,7 @@ pub(crate) fn active_worker_reports<'a>(
 
 #[cfg(test)]
 mod tests {
-    use izar_common::wire::Tagged;
+    use izar_common::wire::Extensible;
     use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
 
     use super::*;
@@ -121,7 +121,7 @@ mod tests {
     /// Two replicas that may sleep after 10 s, reported at time 0. The first one is at rest.
     fn cluster(second: &str) -> (ReplicatedConfig, FleetView) {
         let mut config = fixture::config("m 2", "m.0@a1 m.1@a2");
-        let options = Tagged(ServingOptions {
+        let options = Extensible(ServingOptions {
             idle_after_s: Some(10),
             ..ServingOptions::default()
         });

@@ -16,7 +16,7 @@ use izar_state::ReplicatedConfig;
 use crate::fleet::{AgentView, FleetView, is_failing_probes};
 use crate::planted::PlantedBug;
 use crate::restarts::CrashLoopKind;
-use crate::routing::{self, JobRequirements};
+use crate::routing::{self, JobRoutingRequirements};
 
 /// How often [`OutlierDetector::due_actions`] is called.
 pub const OUTLIER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -27,11 +27,11 @@ const SCORE_PER_FAILURE: u32 = 4;
 const EJECTION_SCORE_THRESHOLD: u32 = 3 * SCORE_PER_FAILURE;
 
 /// A probe fails if it takes this many times as long as on a peer, plus the margin for noise.
-const MAX_PROBE_SLOWDOWN: u32 = 3;
-const PROBE_NOISE_MARGIN: Duration = Duration::from_millis(20);
+const PROBE_FAILURE_SLOWDOWN_FACTOR: u32 = 3;
+const PROBE_LATENCY_NOISE_MARGIN: Duration = Duration::from_millis(20);
 
 /// Doubles with each strike.
-const PROBE_BACKOFF: ExponentialBackoff = ExponentialBackoff {
+const EJECTED_WORKER_PROBE_BACKOFF: ExponentialBackoff = ExponentialBackoff {
     first_ms: 5_000,
     max_ms: 30_000,
 };
@@ -42,7 +42,7 @@ const RESTART_BACKOFF: ExponentialBackoff = ExponentialBackoff {
 };
 
 /// The time until reports show a restart.
-const RESTART_REPORT_DELAY_MS: u64 = 2_000;
+const RESTART_VISIBILITY_LAG_MS: u64 = 2_000;
 
 /// A worker without a new incident for this long starts with a clean record.
 const OUTLIER_RETENTION_MS: u64 = 15 * 60_000;
@@ -175,7 +175,8 @@ impl OutlierDetector {
         record.last_incident_ms = now_ms;
         let passed = worker_time.is_some_and(|worker_time| {
             peer_time.is_none_or(|peer_time| {
-                worker_time <= MAX_PROBE_SLOWDOWN * peer_time + PROBE_NOISE_MARGIN
+                worker_time
+                    <= PROBE_FAILURE_SLOWDOWN_FACTOR * peer_time + PROBE_LATENCY_NOISE_MARGIN
             })
         });
         if std::mem::take(&mut record.is_late) {
@@ -204,7 +205,7 @@ impl OutlierDetector {
         now_ms: u64,
     ) -> Vec<OutlierAction> {
         self.restarting
-            .retain(|_, at_ms| now_ms < *at_ms + RESTART_REPORT_DELAY_MS);
+            .retain(|_, at_ms| now_ms < *at_ms + RESTART_VISIBILITY_LAG_MS);
         self.records.retain(|id, record| {
             let placement = config.plan.workers.get(id);
             placement.is_some_and(|placement| placement.agent == record.agent)
@@ -262,7 +263,7 @@ impl OutlierDetector {
                 && now_ms >= record.earliest_restart_ms
                 && !config.plan.workers[id].engine.is_attached();
             let next_probe_ms =
-                record.last_incident_ms + PROBE_BACKOFF.delay_ms(record.strikes - 1);
+                record.last_incident_ms + EJECTED_WORKER_PROBE_BACKOFF.delay_ms(record.strikes - 1);
             if record.needs_restart
                 && may_restart
                 && let Some(action) = try_restart(&record.agent, worker, cause.reason())
@@ -392,7 +393,7 @@ fn healthy_peer(
     worker: &WorkerReport,
     now_ms: u64,
 ) -> Option<WorkerId> {
-    let requirements = JobRequirements::any(&worker.deployment, worker.revision, now_ms);
+    let requirements = JobRoutingRequirements::any(&worker.deployment, worker.revision, now_ms);
     routing::ready_workers(fleet, config, &requirements)
         .filter(|(_, view, peer)| peer.worker != worker.worker && !view.is_ejected(&peer.worker))
         .min_by_key(|(.., peer)| peer.load.jobs())

@@ -25,25 +25,25 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use izar_common::engines::EngineKind;
+use izar_common::engines::ModelEngineKind;
 use izar_common::health::WorkerState;
 use izar_common::id::{DeploymentId, Hash, NodeId, WorkerId};
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_common::wire::agent::{ComputeDevice, EngineOptions};
 use izar_state::deployments::plan::MAX_PLANNED_WORKERS;
 use izar_state::{
     Deployment, MAX_DEPLOYMENT_REPLICAS, PlacementPlan, ReplicatedConfig, Standing, WorkerPlacement,
 };
 
-use crate::fleet::{AgentView, FleetView, UnknownFootprint};
+use crate::fleet::{AgentView, FleetView, UnknownFootprintReason};
 use crate::gpu_inventory;
 use crate::restarts::CrashLoopKind;
-pub use extra_replicas::{CapacityShortage, can_add_replica, find_shortage, lacks_capacity};
+pub use extra_replicas::{ExtraReplicaLossReason, can_add_replica, find_shortage, lacks_capacity};
 pub use feasibility::{
-    CountedWorkers, PlacementOutcome, blocked_reason, memory_per_replica, predict_placement,
-    unplaced_reason,
+    CompetingWorkerScope, PlacementFeasibility, blocked_reason, memory_per_replica,
+    predict_placement, unplaced_reason,
 };
-use fit::{AgentPlacement, PlacementCandidate};
+use fit::{PlacementCandidate, WorkerPartOnAgent};
 
 /// How long an agent may be disconnected before others get its workers. This is longer than a restart of the server's
 /// daemon, because moving a worker means loading its model again.
@@ -66,7 +66,7 @@ pub const RETIRING_TIMEOUT_MS: u64 = 900_000;
 
 /// The times that a plan depends on, in Unix milliseconds.
 #[derive(Debug, Clone, Copy)]
-pub struct PlanningTimes {
+pub struct PlannerTimestamps {
     pub now_ms: u64,
     /// Since when this controller leads.
     pub leader_since_ms: u64,
@@ -76,7 +76,7 @@ pub struct PlanningTimes {
 pub fn next_plan(
     config: &ReplicatedConfig,
     fleet: &FleetView,
-    times: PlanningTimes,
+    times: PlannerTimestamps,
 ) -> Option<PlacementPlan> {
     let mut builder = PlanBuilder {
         config,
@@ -132,7 +132,7 @@ pub fn ready_replica_counts<'a>(
 pub fn can_drain_agent(config: &ReplicatedConfig, fleet: &FleetView, agent: &NodeId) -> bool {
     let mut drained_config = config.clone();
     drained_config
-        .standings
+        .cordon_states
         .insert(agent.clone(), Standing::Draining { within_ms: 0 });
     let mut builder = PlanBuilder::without_clock(&drained_config, fleet);
     let is_serving = |(id, placement): &(&WorkerId, &WorkerPlacement)| {
@@ -186,14 +186,14 @@ pub fn can_name_workers(deployment: &DeploymentId) -> bool {
 struct PlanBuilder<'a> {
     config: &'a ReplicatedConfig,
     fleet: &'a FleetView,
-    times: PlanningTimes,
+    times: PlannerTimestamps,
     workers: Cow<'a, BTreeMap<WorkerId, WorkerPlacement>>,
 }
 
 impl<'a> PlanBuilder<'a> {
     /// Starts from the current plan, for questions that do not depend on the time.
     fn without_clock(config: &'a ReplicatedConfig, fleet: &'a FleetView) -> Self {
-        let times = PlanningTimes {
+        let times = PlannerTimestamps {
             now_ms: 0,
             leader_since_ms: 0,
         };
@@ -248,10 +248,12 @@ impl<'a> PlanBuilder<'a> {
                         .get(&peer.agent)
                         .is_some_and(|view| is_ready(view, peer_id))
             };
-            let mut standings = placement
+            let mut cordon_states = placement
                 .agents()
-                .filter_map(|agent| config.standing(agent));
-            let timeout_ms = match standings.find(|standing| *standing != Standing::Cordoned) {
+                .filter_map(|agent| config.cordon_state(agent));
+            let timeout_ms = match cordon_states
+                .find(|cordon_state| *cordon_state != Standing::Cordoned)
+            {
                 Some(Standing::Draining { within_ms }) if all_workers.iter().any(is_ready_peer) => {
                     within_ms
                 }
@@ -279,7 +281,7 @@ impl<'a> PlanBuilder<'a> {
         let may_stay = |id: &WorkerId, part: &WorkerPlacement| {
             !self.has_gpu_fault(part, id)
                 && !matches!(
-                    self.config.standing(&part.agent),
+                    self.config.cordon_state(&part.agent),
                     Some(Standing::Draining { .. })
                 )
                 && fit::check_constraints(self.fleet, &part.agent, deployment).is_ok()
@@ -556,7 +558,7 @@ impl<'a> PlanBuilder<'a> {
             ..
         } = deployment.clone();
         if let Some(external) = &mut engine.external {
-            external.group = candidate.group.map(Tagged);
+            external.group = candidate.group.map(Extensible);
         }
         self.workers.to_mut().insert(
             id,
@@ -592,7 +594,7 @@ impl<'a> PlanBuilder<'a> {
 
     /// Why the first worker of a language model must wait until its memory footprint is known. Later workers never
     /// wait, because they may replace a failed one.
-    fn awaited_footprint(&self, deployment: &Deployment) -> Option<UnknownFootprint> {
+    fn awaited_footprint(&self, deployment: &Deployment) -> Option<UnknownFootprintReason> {
         deployment
             .revisions()
             .find_map(|revision| self.awaited_footprint_of(deployment, &revision))
@@ -602,11 +604,11 @@ impl<'a> PlanBuilder<'a> {
         &self,
         deployment: &Deployment,
         revision: &Hash,
-    ) -> Option<UnknownFootprint> {
+    ) -> Option<UnknownFootprintReason> {
         let reason = match self.fleet.footprints.get(revision) {
             _ if deployment.engine.external.is_some() => return None,
-            None if self.engine_kind(revision) == Some(EngineKind::Decoder) => {
-                UnknownFootprint::Pending
+            None if self.engine_kind(revision) == Some(ModelEngineKind::Decoder) => {
+                UnknownFootprintReason::Pending
             }
             Some(Err(reason)) if deployment.engine.device == ComputeDevice::AnyCuda => {
                 reason.clone()
@@ -620,7 +622,7 @@ impl<'a> PlanBuilder<'a> {
     }
 
     /// The workers of each agent that has any.
-    fn placements_by_agent(&self) -> BTreeMap<&NodeId, Vec<AgentPlacement<'_>>> {
+    fn placements_by_agent(&self) -> BTreeMap<&NodeId, Vec<WorkerPartOnAgent<'_>>> {
         let mut by_agent = BTreeMap::<_, Vec<_>>::new();
         for placement in self.workers.values() {
             for (agent, part) in placement.agents().zip(placement.per_agent()) {
@@ -654,7 +656,7 @@ pub fn is_outdated(
     placement.retiring_ms.is_none() && !(is_allowed && matches_deployment(placement, deployment))
 }
 
-fn is_agent_lost(fleet: &FleetView, times: PlanningTimes, agent: &NodeId) -> bool {
+fn is_agent_lost(fleet: &FleetView, times: PlannerTimestamps, agent: &NodeId) -> bool {
     let view = fleet.agents.get(agent);
     let last_seen_ms = view.map_or(fleet.since_ms, |view| {
         view.last_report_ms.max(fleet.since_ms)

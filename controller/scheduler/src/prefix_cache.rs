@@ -17,7 +17,7 @@ pub const SENT_BLOCK_TTL_MS: u64 = 10_000;
 /// Sent blocks that are remembered for each worker: those of a hundred prompts of 1,300 tokens. The
 /// oldest are forgotten first. Together with a sketch of at most 64 KiB, a worker takes less than a
 /// megabyte here.
-pub const MAX_SENT_BLOCKS: usize = 8_192;
+pub const MAX_REMEMBERED_SENT_PREFIX_BLOCKS: usize = 8_192;
 
 /// The cached blocks of all workers.
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ struct WorkerPrefixCache {
     agent: NodeId,
     pid: Option<u32>,
     sketch: PrefixCacheSketch,
-    sent: SentBlocks,
+    sent: RecentlyRoutedPrefixBlocks,
 }
 
 impl PrefixCacheIndex {
@@ -59,7 +59,7 @@ impl PrefixCacheIndex {
                     agent: agent.clone(),
                     pid,
                     sketch: PrefixCacheSketch::default(),
-                    sent: SentBlocks::default(),
+                    sent: RecentlyRoutedPrefixBlocks::default(),
                 };
                 self.workers.insert(id.clone(), cache);
             }
@@ -111,19 +111,19 @@ impl PrefixCacheIndex {
 
 /// Recently sent blocks.
 #[derive(Debug, Default)]
-struct SentBlocks {
+struct RecentlyRoutedPrefixBlocks {
     /// Blocks in the order in which they were sent. Only the newest entry of a block counts.
-    queue: VecDeque<SentBlock>,
+    queue: VecDeque<RoutedPrefixBlock>,
     last_sent_ms: HashMap<BlockHash, u64>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct SentBlock {
+struct RoutedPrefixBlock {
     sent_ms: u64,
     block_hash: BlockHash,
 }
 
-impl SentBlocks {
+impl RecentlyRoutedPrefixBlocks {
     fn record(&mut self, block_hashes: &[BlockHash], now_ms: u64) {
         for block_hash in block_hashes {
             // If a prompt keeps coming, it is recorded again only when half of the time has passed.
@@ -135,16 +135,17 @@ impl SentBlocks {
                 continue;
             }
             self.last_sent_ms.insert(*block_hash, now_ms);
-            self.queue.push_back(SentBlock {
+            self.queue.push_back(RoutedPrefixBlock {
                 sent_ms: now_ms,
                 block_hash: *block_hash,
             });
         }
-        while let Some(SentBlock {
+        while let Some(RoutedPrefixBlock {
             sent_ms,
             block_hash,
         }) = self.queue.front().copied()
-            && (self.queue.len() > MAX_SENT_BLOCKS || sent_ms + SENT_BLOCK_TTL_MS < now_ms)
+            && (self.queue.len() > MAX_REMEMBERED_SENT_PREFIX_BLOCKS
+                || sent_ms + SENT_BLOCK_TTL_MS < now_ms)
         {
             self.queue.pop_front();
             if self.last_sent_ms.get(&block_hash) == Some(&sent_ms) {
@@ -222,7 +223,7 @@ mod tests {
         assert_eq!(held(&prefixes, &prompt, 5 * SENT_BLOCK_TTL_MS), 3);
         prefixes.record_sent(
             &worker(),
-            &names(2, MAX_SENT_BLOCKS as u32),
+            &names(2, MAX_REMEMBERED_SENT_PREFIX_BLOCKS as u32),
             5 * SENT_BLOCK_TTL_MS,
         );
         assert_eq!(
@@ -233,7 +234,10 @@ mod tests {
             (0, 9)
         );
         let sent = &prefixes.workers[&worker()].sent;
-        assert!(sent.queue.len() == MAX_SENT_BLOCKS && sent.last_sent_ms.len() == MAX_SENT_BLOCKS);
+        assert!(
+            sent.queue.len() == MAX_REMEMBERED_SENT_PREFIX_BLOCKS
+                && sent.last_sent_ms.len() == MAX_REMEMBERED_SENT_PREFIX_BLOCKS
+        );
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The queue of one deployment on one controller: requests that wait for a batch slot in a worker.
 //!
-//! The most urgent class comes first, but one of every `DISPATCHES_PER_BATCH_REQUEST` dispatches goes to class `Batch`,
+//! The most urgent class comes first, but one of every `DISPATCHES_PER_BATCH_CLASS_REQUEST` dispatches goes to class `Batch`,
 //! so that it does not starve. Within a class, tenants share by weight, measured in tokens (start-time fair queueing,
 //! Goyal et al. 1996): a tenant that was idle starts level with the others and gains nothing by having waited. Within a
 //! tenant, projects are served round-robin, and then end users, while explicit deadlines keep their order
@@ -39,16 +39,16 @@ pub const MAX_WAITING_REQUESTS: usize = 2048;
 /// that these need not displace anyone.
 pub const MAX_WAITING_PER_TENANT: usize = MAX_WAITING_REQUESTS / 2;
 
-/// One of this many dispatches goes to class `Batch` while any request of that class waits.
-pub const DISPATCHES_PER_BATCH_REQUEST: u32 = 10;
+/// One of this many dispatches goes to the priority class `Batch` while any request of that class waits.
+pub const DISPATCHES_PER_BATCH_CLASS_REQUEST: u32 = 10;
 
 /// Time for the whole answer of an urgent request. This class is for answers that are useless
 /// later.
-pub const URGENT_ANSWER_TIMEOUT: Duration = Duration::from_millis(200);
+pub const URGENT_CLASS_ANSWER_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long interactive requests wait at most; no user waits for longer. Batch requests could wait longer, but a
-/// connection without any data does not live longer than `MAX_BATCH_WAIT`.
+/// connection without any data does not live longer than `MAX_BATCH_CLASS_WAIT`.
 pub const MAX_INTERACTIVE_WAIT: Duration = Duration::from_secs(120);
-pub const MAX_BATCH_WAIT: Duration = Duration::from_secs(600);
+pub const MAX_BATCH_CLASS_WAIT: Duration = Duration::from_secs(600);
 
 /// Time that is reserved before a deadline for sending the answer to the client.
 pub const DELIVERY_MARGIN: Duration = Duration::from_millis(5);
@@ -71,7 +71,7 @@ pub type QueueTicket = u64;
 pub struct QueueRequest {
     pub class: PriorityClass,
     pub tenant: TenantId,
-    pub sender: RequestSender,
+    pub sender: RequestOriginator,
     /// The tenant's share relative to others; at least 1.
     pub weight: u32,
     /// When the whole answer must have arrived.
@@ -81,13 +81,13 @@ pub struct QueueRequest {
 
 /// Who sends a request, within its tenant.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RequestSender {
+pub struct RequestOriginator {
     pub project: ProjectId,
     /// Distinguishes a project's end users. All requests that name none count as one user's.
     pub user: Option<u64>,
 }
 
-impl Default for RequestSender {
+impl Default for RequestOriginator {
     fn default() -> Self {
         Self {
             project: ProjectId::new("default").expect("this is a valid name"),
@@ -111,7 +111,7 @@ pub struct DispatchCapacity {
 
 /// The decision about a new request.
 #[derive(Debug, Clone, PartialEq)]
-pub enum AdmissionDecision {
+pub enum EnqueueDecision {
     Dispatched(QueueTicket),
     /// The request waits, and a [`WaitOutcome`] follows. `ahead` counts the waiting requests of its class and of more
     /// urgent ones.
@@ -131,7 +131,7 @@ pub enum WaitOutcome {
 
 /// Why a request is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RefusalReason {
+pub enum QueueRefusalReason {
     /// The queue is full.
     QueueFull,
     /// The tenant has used up its part of the queue.
@@ -146,15 +146,15 @@ pub enum RefusalReason {
     NoWorker,
 }
 
-impl RefusalReason {
+impl QueueRefusalReason {
     pub fn as_str(self) -> &'static str {
         match self {
-            RefusalReason::QueueFull => "queue_full",
-            RefusalReason::TenantFull => "tenant_full",
-            RefusalReason::Displaced => "displaced",
-            RefusalReason::WaitTooLong => "wait",
-            RefusalReason::Deadline => "deadline",
-            RefusalReason::NoWorker => "nobody",
+            QueueRefusalReason::QueueFull => "queue_full",
+            QueueRefusalReason::TenantFull => "tenant_full",
+            QueueRefusalReason::Displaced => "displaced",
+            QueueRefusalReason::WaitTooLong => "wait",
+            QueueRefusalReason::Deadline => "deadline",
+            QueueRefusalReason::NoWorker => "nobody",
         }
     }
 }
@@ -162,7 +162,7 @@ impl RefusalReason {
 /// A refusal, with what the client needs to know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QueueRefusal {
-    pub reason: RefusalReason,
+    pub reason: QueueRefusalReason,
     /// When such a request would be accepted if no others arrived.
     pub retry_after: Duration,
     /// How long the answer would have taken, including the wait.
@@ -188,12 +188,12 @@ struct RunningRequest {
     dispatched_at: Instant,
     /// Jobs per replica when it was dispatched, including its own.
     load: f64,
-    /// Whether workers already report its jobs.
-    is_reported: bool,
+    /// Whether its jobs were routed, so that the workers' free slots already account for them.
+    is_counted_as_load: bool,
     /// The contention period in which its tenant was charged for it.
     charged_period: Option<u64>,
     /// Whether it runs to test an estimate that says it will be late.
-    is_probe: bool,
+    is_estimate_probe: bool,
 }
 
 impl RunningRequest {
@@ -222,9 +222,9 @@ pub struct DeploymentQueue {
     /// waits.
     dispatches_since_batch: u32,
     running: HashMap<QueueTicket, RunningRequest>,
-    /// All running jobs; those among them that no worker reports yet; and the urgent ones.
+    /// All running jobs; those among them that do not count as load of a worker yet; and the urgent ones.
     running_jobs: u32,
-    unreported_jobs: u32,
+    uncounted_jobs: u32,
     urgent_jobs: u32,
     /// Seconds of recently dispatched work, by class.
     recent_work_s: [f64; 3],
@@ -268,18 +268,18 @@ impl DeploymentQueue {
     }
 
     /// Dispatches a new request, lets it wait, or refuses it.
-    pub fn admit(
+    pub fn try_enqueue(
         &mut self,
         request: QueueRequest,
         capacity: DispatchCapacity,
         now: Instant,
-    ) -> AdmissionDecision {
+    ) -> EnqueueDecision {
         let load = self.load_per_replica(request.class, &capacity);
         let estimate = self
             .predictor_mut(request.class)
             .model
             .estimate(request.size, load);
-        let free_slots = capacity.free_slots.saturating_sub(self.unreported_jobs);
+        let free_slots = capacity.free_slots.saturating_sub(self.uncounted_jobs);
         let can_dispatch_now = match request.class {
             PriorityClass::Urgent => {
                 self.class_queues[PriorityClass::Urgent as usize].is_empty()
@@ -299,8 +299,8 @@ impl DeploymentQueue {
                 now + clamped_duration(needed_s) + DELIVERY_MARGIN > deadline
             });
             if is_late && !self.predictor_mut(request.class).admit_probe(now) {
-                return AdmissionDecision::Refused(self.refusal(
-                    RefusalReason::Deadline,
+                return EnqueueDecision::Refused(self.refusal(
+                    QueueRefusalReason::Deadline,
                     &request,
                     &estimate,
                     0.0,
@@ -311,7 +311,7 @@ impl DeploymentQueue {
             self.last_ticket += 1;
             let ticket = self.last_ticket;
             self.record_dispatch(ticket, request, estimate, is_late, &capacity, now);
-            return AdmissionDecision::Dispatched(ticket);
+            return EnqueueDecision::Dispatched(ticket);
         }
         self.enqueue(request, estimate, capacity, now)
     }
@@ -322,7 +322,7 @@ impl DeploymentQueue {
         estimate: JobEstimate,
         capacity: DispatchCapacity,
         now: Instant,
-    ) -> AdmissionDecision {
+    ) -> EnqueueDecision {
         let entry = QueueEntry {
             ticket: self.last_ticket + 1,
             arrived_at: now,
@@ -334,7 +334,7 @@ impl DeploymentQueue {
         let refusal_reason =
             refusal_reason.or_else(|| self.displace_if_full(&entry, &capacity, now).err());
         if let Some(reason) = refusal_reason {
-            return AdmissionDecision::Refused(self.refusal(
+            return EnqueueDecision::Refused(self.refusal(
                 reason,
                 &entry.request,
                 &estimate,
@@ -365,7 +365,7 @@ impl DeploymentQueue {
             .map(|other_class| self.waiting(*other_class))
             .sum();
         self.class_queues[class as usize].insert(entry);
-        AdmissionDecision::Queued { ticket, ahead }
+        EnqueueDecision::Queued { ticket, ahead }
     }
 
     /// Removes a waiting request. Does nothing if it already has an outcome.
@@ -375,15 +375,15 @@ impl DeploymentQueue {
         }
     }
 
-    /// Records that workers now report the jobs of a dispatched request.
-    pub fn mark_reported(&mut self, ticket: QueueTicket) {
+    /// Records that the jobs of a dispatched request were routed, so that the workers' free slots account for them.
+    pub fn mark_counted_as_load(&mut self, ticket: QueueTicket) {
         if let Some(running) = self
             .running
             .get_mut(&ticket)
-            .filter(|running| !running.is_reported)
+            .filter(|running| !running.is_counted_as_load)
         {
-            running.is_reported = true;
-            self.unreported_jobs -= running.request.size.choices;
+            running.is_counted_as_load = true;
+            self.uncounted_jobs -= running.request.size.choices;
         }
     }
 
@@ -394,7 +394,7 @@ impl DeploymentQueue {
         measurement: Option<JobMeasurement>,
         now: Instant,
     ) {
-        self.mark_reported(ticket);
+        self.mark_counted_as_load(ticket);
         let Some(running) = self.running.remove(&ticket) else {
             return;
         };
@@ -454,9 +454,9 @@ impl DeploymentQueue {
             let reason = if entry.dispatch_deadline
                 < entry.arrived_at + max_wait(&entry.request, &entry.estimate)
             {
-                RefusalReason::Deadline
+                QueueRefusalReason::Deadline
             } else {
-                RefusalReason::WaitTooLong
+                QueueRefusalReason::WaitTooLong
             };
             // Estimate the wait of the same request if it were sent again now.
             let retried = QueueEntry {
@@ -487,7 +487,7 @@ impl DeploymentQueue {
     }
 
     /// Refuses all waiting requests.
-    pub fn refuse_all(&mut self, reason: RefusalReason) {
+    pub fn refuse_all(&mut self, reason: QueueRefusalReason) {
         let mut tickets: Vec<QueueTicket> = self.positions.keys().copied().collect();
         tickets.sort_unstable();
         for ticket in tickets {
@@ -503,7 +503,7 @@ impl DeploymentQueue {
 
     /// Returns the next request to dispatch, if there is capacity for one.
     fn next_to_dispatch(&self, capacity: &DispatchCapacity) -> Option<QueueTicket> {
-        let free_slots = capacity.free_slots.saturating_sub(self.unreported_jobs);
+        let free_slots = capacity.free_slots.saturating_sub(self.uncounted_jobs);
         if let Some(entry) = self.first_of_class(PriorityClass::Urgent)
             && self.can_dispatch_urgent(&entry.request, free_slots, capacity)
         {
@@ -513,7 +513,7 @@ impl DeploymentQueue {
             return None;
         }
         let first_batch = self.first_of_class(PriorityClass::Batch);
-        let is_batch_due = self.dispatches_since_batch + 1 >= DISPATCHES_PER_BATCH_REQUEST;
+        let is_batch_due = self.dispatches_since_batch + 1 >= DISPATCHES_PER_BATCH_CLASS_REQUEST;
         match self.first_of_class(PriorityClass::Interactive) {
             Some(entry) if first_batch.is_none() || !is_batch_due => Some(entry.ticket),
             _ => first_batch.map(|entry| entry.ticket),
@@ -563,7 +563,7 @@ impl DeploymentQueue {
         ticket: QueueTicket,
         request: QueueRequest,
         estimate: JobEstimate,
-        is_probe: bool,
+        is_estimate_probe: bool,
         capacity: &DispatchCapacity,
         now: Instant,
     ) {
@@ -592,7 +592,7 @@ impl DeploymentQueue {
             self.urgent_jobs += request.size.choices;
         }
         self.running_jobs += request.size.choices;
-        self.unreported_jobs += request.size.choices;
+        self.uncounted_jobs += request.size.choices;
         for (class, work) in self.recent_work_s.iter_mut().enumerate() {
             // This average covers about the last hundred dispatches.
             *work = 0.99 * *work
@@ -609,8 +609,8 @@ impl DeploymentQueue {
                 estimate,
                 dispatched_at: now,
                 load,
-                is_reported: false,
-                is_probe,
+                is_counted_as_load: false,
+                is_estimate_probe,
                 charged_period,
             },
         );
@@ -681,7 +681,7 @@ impl DeploymentQueue {
         entry: &QueueEntry,
         capacity: &DispatchCapacity,
         now: Instant,
-    ) -> (f64, Option<RefusalReason>) {
+    ) -> (f64, Option<QueueRefusalReason>) {
         let request = &entry.request;
         let estimator = self.wait_estimator(entry, capacity, now);
         let tenant_queue = self.class_queues[request.class as usize].tenant_queue(&request.tenant);
@@ -696,10 +696,10 @@ impl DeploymentQueue {
             .deadline
             .is_some_and(|deadline| finish_time(wait_s, entry.estimate.upper_bound_s) > deadline)
         {
-            return (wait_s, Some(RefusalReason::Deadline));
+            return (wait_s, Some(QueueRefusalReason::Deadline));
         }
         if clamped_duration(wait_s) > max_wait(request, &entry.estimate) {
-            return (wait_s, Some(RefusalReason::WaitTooLong));
+            return (wait_s, Some(QueueRefusalReason::WaitTooLong));
         }
         let Some(tenant_queue) =
             tenant_queue.filter(|tenant_queue| tenant_queue.has_deadline_after(&entry.sort_key()))
@@ -711,15 +711,18 @@ impl DeploymentQueue {
         for later in tenant_queue.entries().skip(before.entries as usize) {
             let mut with_new = before;
             with_new.add(new_totals);
-            let is_late = |own_ahead: QueueTotals, deadline: Instant| {
-                finish_time(estimator.wait_s(own_ahead), later.estimate.upper_bound_s) > deadline
+            let is_late = |same_tenant_ahead: QueueTotals, deadline: Instant| {
+                finish_time(
+                    estimator.wait_s(same_tenant_ahead),
+                    later.estimate.upper_bound_s,
+                ) > deadline
             };
             if later
                 .request
                 .deadline
                 .is_some_and(|deadline| is_late(with_new, deadline) && !is_late(before, deadline))
             {
-                return (wait_s, Some(RefusalReason::Deadline));
+                return (wait_s, Some(QueueRefusalReason::Deadline));
             }
             before.add(QueueTotals::of_request(&later.request, &later.estimate));
         }
@@ -735,7 +738,7 @@ impl DeploymentQueue {
         let request = &entry.request;
         let class = entry.request.class as usize;
         let mut slots_free_in_s =
-            vec![0.0; capacity.free_slots.saturating_sub(self.unreported_jobs) as usize];
+            vec![0.0; capacity.free_slots.saturating_sub(self.uncounted_jobs) as usize];
         for running in self.running.values() {
             let remaining_s = running.remaining_s(now);
             slots_free_in_s.extend((0..running.request.size.choices).map(|_| remaining_s));
@@ -792,14 +795,14 @@ impl DeploymentQueue {
         entry: &QueueEntry,
         capacity: &DispatchCapacity,
         now: Instant,
-    ) -> Result<(), RefusalReason> {
+    ) -> Result<(), QueueRefusalReason> {
         let Some(victim_ticket) = self.select_victim(&entry.request)? else {
             return Ok(());
         };
         let victim = self.remove_waiting(victim_ticket);
         let wait_s = self.predict_wait(&victim, capacity, now).0;
         let refusal = self.refusal(
-            RefusalReason::Displaced,
+            QueueRefusalReason::Displaced,
             &victim.request,
             &victim.estimate,
             wait_s,
@@ -811,7 +814,10 @@ impl DeploymentQueue {
         Ok(())
     }
 
-    fn select_victim(&self, request: &QueueRequest) -> Result<Option<QueueTicket>, RefusalReason> {
+    fn select_victim(
+        &self,
+        request: &QueueRequest,
+    ) -> Result<Option<QueueTicket>, QueueRefusalReason> {
         let tenant_waiting = self
             .accounts
             .get(&request.tenant)
@@ -841,7 +847,7 @@ impl DeploymentQueue {
         if is_tenant_full {
             return victim_in_tenant()
                 .map(Some)
-                .ok_or(RefusalReason::TenantFull);
+                .ok_or(QueueRefusalReason::TenantFull);
         }
         let weighted_waiting =
             |account: &FairShareAccount| f64::from(account.waiting) / account.weight;
@@ -855,13 +861,15 @@ impl DeploymentQueue {
         if is_over_share {
             Ok(newest_of(tenant, 0))
         } else {
-            victim_in_tenant().map(Some).ok_or(RefusalReason::QueueFull)
+            victim_in_tenant()
+                .map(Some)
+                .ok_or(QueueRefusalReason::QueueFull)
         }
     }
 
     fn refusal(
         &self,
-        reason: RefusalReason,
+        reason: QueueRefusalReason,
         request: &QueueRequest,
         estimate: &JobEstimate,
         wait_s: f64,
@@ -875,21 +883,23 @@ impl DeploymentQueue {
         });
         let retry_s = match (reason, remaining_s) {
             // Retry once the requests ahead take that much less time.
-            (RefusalReason::Deadline, Some(remaining_s))
+            (QueueRefusalReason::Deadline, Some(remaining_s))
                 if estimate.upper_bound_s <= remaining_s =>
             {
                 wait_s * WAIT_SAFETY_FACTOR + estimate.upper_bound_s - remaining_s
             }
             // It would be late even without waiting. It may be faster when no other jobs run beside
             // it.
-            (RefusalReason::Deadline, _) => self.drain_time_s(capacity, now),
-            (RefusalReason::WaitTooLong, _) => wait_s - max_wait(request, estimate).as_secs_f64(),
+            (QueueRefusalReason::Deadline, _) => self.drain_time_s(capacity, now),
+            (QueueRefusalReason::WaitTooLong, _) => {
+                wait_s - max_wait(request, estimate).as_secs_f64()
+            }
             // The queue has space again after a tenth of it has drained.
             (
-                RefusalReason::QueueFull
-                | RefusalReason::TenantFull
-                | RefusalReason::Displaced
-                | RefusalReason::NoWorker,
+                QueueRefusalReason::QueueFull
+                | QueueRefusalReason::TenantFull
+                | QueueRefusalReason::Displaced
+                | QueueRefusalReason::NoWorker,
                 _,
             ) => 0.1 * self.drain_time_s(capacity, now),
         };
@@ -919,10 +929,10 @@ impl DeploymentQueue {
 fn max_wait(request: &QueueRequest, estimate: &JobEstimate) -> Duration {
     match request.class {
         PriorityClass::Urgent => {
-            URGENT_ANSWER_TIMEOUT.saturating_sub(clamped_duration(estimate.upper_bound_s))
+            URGENT_CLASS_ANSWER_TIMEOUT.saturating_sub(clamped_duration(estimate.upper_bound_s))
         }
         PriorityClass::Interactive => MAX_INTERACTIVE_WAIT,
-        PriorityClass::Batch => MAX_BATCH_WAIT,
+        PriorityClass::Batch => MAX_BATCH_CLASS_WAIT,
     }
 }
 

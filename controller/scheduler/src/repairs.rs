@@ -8,7 +8,7 @@
 //! by then no longer starts it, so its slot in the budget is really free.
 
 use izar_common::health::gpu::{
-    GpuHealthMode, GpuState, RepairAction, RepairOutcome, RequiredRepair,
+    GpuRepairOutcome, GpuState, RepairAction, RequiredRepair, UnhealthyGpuPolicy,
 };
 use izar_common::health::{AgentReport, AssignmentGeneration};
 use izar_common::id::NodeId;
@@ -31,7 +31,7 @@ const SERVER_RESTART_TIMEOUT_MS: u64 = REPAIR_START_TIMEOUT_MS + 25 * 60 * 1_000
 const GPU_REPAIR_BACKOFF_MS: u64 = 15 * 60 * 1_000;
 
 /// An order that could be proposed for an agent.
-struct RepairCandidate {
+struct GpuRepairCandidate {
     /// The time of the last order for any of its GPUs.
     last_order_ms: u64,
     agent: NodeId,
@@ -54,11 +54,11 @@ pub fn due_commands(
         let Some(report) = view
             .report
             .as_ref()
-            .filter(|report| report.health.mode == GpuHealthMode::Act)
+            .filter(|report| report.health.mode == UnhealthyGpuPolicy::Act)
         else {
             continue;
         };
-        if config.standing(agent).is_some() {
+        if config.cordon_state(agent).is_some() {
             continue;
         }
         let (exhausted, repairable): (Vec<_>, Vec<_>) = repairable_gpus(config, agent, report)
@@ -110,7 +110,7 @@ fn end_command(fleet: &FleetView, repair: &OpenGpuRepair, open_ms: u64) -> Optio
     };
     (open_ms >= timeout_ms).then(|| Command::EndRepair {
         id: repair.id,
-        outcome: RepairOutcome::Late,
+        outcome: GpuRepairOutcome::Late,
         reason: reason(),
     })
 }
@@ -126,7 +126,7 @@ fn repairable_gpus<'a>(
         let hold = record.hold.as_ref().filter(|hold| !hold.quarantined)?;
         // The GPU may have been repaired already, if the agent's assignment is older than the hold.
         let hold_generation = AssignmentGeneration {
-            incarnation: config.incarnation,
+            life_number: config.life_number,
             applied: record.index,
         };
         if report.generation < hold_generation {
@@ -153,7 +153,7 @@ fn repair_candidate(
     agent: &NodeId,
     repairable: &[(&GpuHealthRecord, RepairAction)],
     now_ms: u64,
-) -> Option<RepairCandidate> {
+) -> Option<GpuRepairCandidate> {
     let last_ms = |record: &GpuHealthRecord| record.ordered_ms.last().copied();
     let due = |(record, _): &&(&GpuHealthRecord, RepairAction)| {
         last_ms(record).is_none_or(|last_ms| now_ms.abs_diff(last_ms) >= GPU_REPAIR_BACKOFF_MS)
@@ -173,7 +173,7 @@ fn repair_candidate(
         .filter_map(|(record, _)| last_ms(record))
         .max()
         .unwrap_or(0);
-    Some(RepairCandidate {
+    Some(GpuRepairCandidate {
         last_order_ms,
         agent: agent.clone(),
         command: Command::OrderRepair {
@@ -222,7 +222,7 @@ mod tests {
                 fleet: fleet("a1 m.0 ready 0 0 0\na2 m.1 ready 0 0 0", NOW),
             };
             for agent in ["a1", "a2"] {
-                site.report(agent, |report| report.health.mode = GpuHealthMode::Act);
+                site.report(agent, |report| report.health.mode = UnhealthyGpuPolicy::Act);
             }
             sick.iter().for_each(|agent| {
                 site.fall_sick(agent, &format!("gpu-{agent}"), RequiredRepair::Reset)
@@ -269,7 +269,7 @@ mod tests {
             };
             self.config.gpus.insert(gpu_id, record);
             let known = AssignmentGeneration {
-                incarnation: self.config.incarnation,
+                life_number: self.config.life_number,
                 applied: 5,
             };
             self.report(agent, |report| {
@@ -325,7 +325,7 @@ mod tests {
     fn a_cordoned_gpu_is_reset_if_its_agent_may_repair() {
         assert_eq!(Site::new(&[]).said(), "");
         assert_eq!(Site::new(&["a2"]).said(), "reset gpu-a2 of a2");
-        for mode in [GpuHealthMode::Observe, GpuHealthMode::Advise] {
+        for mode in [UnhealthyGpuPolicy::Observe, UnhealthyGpuPolicy::Advise] {
             let mut site = Site::new(&["a2"]);
             site.report("a2", |report| report.health.mode = mode);
             assert_eq!(site.said(), "", "{mode:?}");
@@ -368,7 +368,7 @@ mod tests {
     fn no_repair_is_ordered_where_an_operator_works_or_for_quarantined_or_unknown_gpus() {
         let mut site = Site::new(&["a1"]);
         site.config
-            .standings
+            .cordon_states
             .insert("a1".parse().unwrap(), Standing::Cordoned);
         assert_eq!(site.said(), "");
         let mut site = Site::new(&["a1"]);
@@ -427,7 +427,7 @@ mod tests {
         let ended = |id| {
             Some(GpuRepairReport {
                 id,
-                outcome: RepairOutcome::Failed,
+                outcome: GpuRepairOutcome::Failed,
                 reason: "in use".into(),
             })
         };

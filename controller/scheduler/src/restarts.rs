@@ -27,7 +27,7 @@ const HUNG_START_MARGIN_MS: u64 = 45_000;
 const WORKER_STABLE_AFTER_MS: u64 = 600_000;
 
 /// How long a deployment avoids a server after failing there. It doubles with every further time.
-const FAILED_SERVER_BACKOFF_MS: u64 = 300_000;
+const CRASH_LOOP_INITIAL_BACKOFF_MS: u64 = 300_000;
 
 /// The longest backoff, so that a repaired server is found without an operator.
 pub(crate) const MAX_CRASH_LOOP_BACKOFF_MS: u64 = 1_800_000;
@@ -99,7 +99,7 @@ impl RestartTracker {
     /// Whether it is too early to try this server again.
     pub fn is_avoided_by(&self, deployment: &DeploymentId) -> bool {
         self.history(deployment).is_some_and(|history| {
-            let avoid_ms = exponential_backoff_ms(FAILED_SERVER_BACKOFF_MS, history.count - 1)
+            let avoid_ms = exponential_backoff_ms(CRASH_LOOP_INITIAL_BACKOFF_MS, history.count - 1)
                 .min(MAX_CRASH_LOOP_BACKOFF_MS);
             history.is_ongoing || self.now_ms - history.last_failure_ms < avoid_ms
         })
@@ -156,11 +156,11 @@ impl RestartTracker {
             history.detected_ms = history.detected_ms.min(now_ms);
             history.last_failure_ms = history.last_failure_ms.min(now_ms);
 
-            let streaks = report
+            let worker_reports = report
                 .workers
                 .iter()
                 .filter(|worker| worker.deployment == *id);
-            let mut streaks = streaks.map(|worker| self.workers[&worker.worker]);
+            let mut streaks = worker_reports.map(|worker| self.workers[&worker.worker]);
             history.is_ongoing = streaks.clone().any(|streak| streak.crash_loop().is_some());
             let has_recovered = streaks.any(|streak| {
                 streak.is_stable(now_ms) && streak.ready_since_ms >= Some(history.last_failure_ms)

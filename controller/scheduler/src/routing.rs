@@ -17,25 +17,24 @@ use izar_common::chat::PriorityClass;
 use izar_common::health::{WorkerReport, WorkerState};
 use izar_common::id::{DeploymentId, Hash, NodeId, NumericsId, WorkerId};
 use izar_common::prefix::{BlockHash, PREFIX_BLOCK_TOKENS};
-use izar_common::wire::faults::{CrashSuspicion, RequestFingerprint};
+use izar_common::wire::faults::{CrashSuspicionLevel, RequestRetryFingerprint};
 use izar_state::{Deployment, ReplicatedConfig};
 
 use crate::fleet::{AgentView, FleetView};
 use crate::prefix_cache::PrefixCacheIndex;
-pub use crate::routing_error::{ReplicaStateCounts, RoutingError};
+pub use crate::routing_error::{RoutingError, UnavailableReplicaCounts};
 
-/// Jobs that a worker may have, in batches: one runs, the others wait. Jobs beyond that would wait
-/// longer than clients do, so the gateway refuses them at once (429), and the client can try
-/// another site.
-pub const MAX_BATCHES_PER_WORKER: u64 = 8;
+/// Jobs that a worker may have for each batch slot: one runs, the others wait. Jobs beyond that would wait longer than
+/// clients do, so the gateway refuses them at once (429), and the client can try another site.
+pub const MAX_ROUTED_JOBS_PER_BATCH_SLOT: u64 = 8;
 
 /// Jobs of this controller that an agent may have. Each has a QUIC stream, and a connection allows
 /// 4096. The rest is for streams that have ended but are not acknowledged yet, and for urgent jobs.
 pub const MAX_JOBS_PER_AGENT: u32 = 4_000;
 
-/// What urgent jobs may use beyond these limits: one more batch on a worker, and this many more
-/// jobs on an agent. Workers compute them first, so the jobs that wait there do not matter.
-pub const EXTRA_URGENT_BATCHES: u64 = 1;
+/// What urgent jobs may use beyond these limits: one more job for each batch slot of a worker, and this many more jobs
+/// on an agent. Workers compute them first, so the jobs that wait there do not matter.
+pub const EXTRA_URGENT_JOBS_PER_BATCH_SLOT: u64 = 1;
 pub const EXTRA_URGENT_JOBS_PER_AGENT: u32 = 32;
 
 /// Agents report at least once a second. One that has been silent for longer than this may have
@@ -43,7 +42,7 @@ pub const EXTRA_URGENT_JOBS_PER_AGENT: u32 = 32;
 pub const REPORT_LATE_AFTER_MS: u64 = 1_500;
 
 /// After three missing reports, the health of an agent's GPUs counts as unknown.
-pub const AGENT_SILENCE_TIMEOUT_MS: u64 = 3_000;
+pub const GPU_HEALTH_STALE_AFTER_MS: u64 = 3_000;
 
 /// Blocks at the beginning of a prompt that are looked up in prefix caches: 8,192 tokens. Hashing one takes less than a
 /// microsecond, and a longer shared prefix would hardly change the choice.
@@ -54,7 +53,7 @@ pub const MAX_PREFIX_BLOCKS: usize = 512;
 /// With SmolLM2-135M on two cores, an answer of 128 tokens takes 4.2 s longer in a batch of 32 than alone, which is the
 /// time of 7,600 prompt tokens. The surcharge is half of that, because a second prefill of a prompt also slows down all
 /// other jobs on the worker. So a cached prefix of 1,000 tokens outweighs eight more jobs in a batch of 32.
-pub const FULL_BATCH_COST_TOKENS: u64 = 4_096;
+pub const FULL_BATCH_ROUTING_PENALTY_TOKENS: u64 = 4_096;
 
 /// Workers within this many tokens of the lowest cost count as equal. It is the cost of one more
 /// job in a batch of 32, which is about how inaccurate reports are.
@@ -62,7 +61,7 @@ pub const COST_TOLERANCE_TOKENS: u64 = 128;
 
 /// The requirements of a job.
 #[derive(Debug, Clone, Copy)]
-pub struct JobRequirements<'a> {
+pub struct JobRoutingRequirements<'a> {
     pub deployment: &'a DeploymentId,
     /// The revision whose tokenizer was used for the prompt.
     pub revision: Hash,
@@ -73,10 +72,10 @@ pub struct JobRequirements<'a> {
     /// Workers that have just failed this job. They are chosen only if there is no other with those
     /// numerics.
     pub avoid: &'a [WorkerId],
-    /// The job's request, which may be suspected of crashing workers.
-    pub request: Option<&'a RequestFingerprint>,
-    /// The worker of the request's first choice or duplicate. The others join it, so that they cannot crash every
-    /// replica.
+    /// Identifies the job's request, which may be suspected of crashing workers.
+    pub fingerprint: Option<&'a RequestRetryFingerprint>,
+    /// The worker that got the first of the request's `n` choices, or else an identical request. The job joins them
+    /// there, so that one harmful request cannot crash every replica.
     pub affinity: Option<&'a WorkerId>,
     /// The replica that an administrator has chosen. No other gets the job, even if this one fails.
     pub pinned_worker: Option<&'a WorkerId>,
@@ -90,7 +89,7 @@ pub struct JobRequirements<'a> {
     pub seed: u64,
 }
 
-impl<'a> JobRequirements<'a> {
+impl<'a> JobRoutingRequirements<'a> {
     /// The requirements of any new job for a deployment.
     pub fn any(deployment: &'a DeploymentId, revision: Hash, now_ms: u64) -> Self {
         let class = PriorityClass::default();
@@ -100,7 +99,7 @@ impl<'a> JobRequirements<'a> {
             revision,
             numerics,
             avoid: &[],
-            request: None,
+            fingerprint: None,
             affinity: None,
             pinned_worker: None,
             class,
@@ -120,7 +119,7 @@ pub struct ChosenWorker {
     /// The numerics of that worker.
     pub numerics: Option<NumericsId>,
     pub decision: RoutingDecision,
-    pub suspicion: CrashSuspicion,
+    pub suspicion: CrashSuspicionLevel,
 }
 
 /// Workers of a lower tier always come first: exact ones, and among them those that are likely
@@ -128,13 +127,13 @@ pub struct ChosenWorker {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct RoutingTier {
     inexact: bool,
-    doubtful: bool,
+    is_last_resort: bool,
 }
 
 fn tier(candidate: &RoutingCandidate) -> RoutingTier {
     RoutingTier {
         inexact: candidate.inexact,
-        doubtful: candidate.doubtful,
+        is_last_resort: candidate.is_last_resort,
     }
 }
 
@@ -149,16 +148,16 @@ pub fn choose_worker(
     fleet: &FleetView,
     prefixes: &PrefixCacheIndex,
     config: &ReplicatedConfig,
-    requirements: &JobRequirements<'_>,
+    requirements: &JobRoutingRequirements<'_>,
 ) -> Result<ChosenWorker, RoutingError> {
     if !config.deployments.contains_key(requirements.deployment) {
         return Err(RoutingError::NoDeployment(requirements.deployment.clone()));
     }
-    let (suspicion, only_worker) = restrict_worker(fleet, config, requirements)?;
+    let (suspicion, required_worker) = suspicion_and_required_worker(fleet, config, requirements)?;
     let mut candidates = Vec::new();
     let mut full_count = 0;
     for (agent, view, worker) in ready_workers(fleet, config, requirements) {
-        if only_worker.is_some_and(|only_worker| *only_worker != worker.worker) {
+        if required_worker.is_some_and(|required_worker| *required_worker != worker.worker) {
             continue;
         }
         match score_worker(config, prefixes, agent, view, worker, requirements) {
@@ -206,25 +205,25 @@ pub fn choose_worker(
         numerics,
         suspicion,
         decision: RoutingDecision {
-            tokens: requirements.known_tokens,
+            known_tokens: requirements.known_tokens,
             chosen,
-            other: runner_up,
+            runner_up,
             candidates: count,
         },
     })
 }
 
 /// Returns the suspicion against the job's request, and its worker if there is no choice.
-fn restrict_worker<'a>(
+fn suspicion_and_required_worker<'a>(
     fleet: &'a FleetView,
     config: &'a ReplicatedConfig,
-    requirements: &'a JobRequirements<'a>,
-) -> Result<(CrashSuspicion, Option<&'a WorkerId>), RoutingError> {
-    if let Some(request) = requirements.request {
-        let suspicion = fleet.suspects.evaluate(request)?;
-        if suspicion != CrashSuspicion::None {
+    requirements: &'a JobRoutingRequirements<'a>,
+) -> Result<(CrashSuspicionLevel, Option<&'a WorkerId>), RoutingError> {
+    if let Some(fingerprint) = requirements.fingerprint {
+        let suspicion = fleet.suspects.evaluate(fingerprint)?;
+        if suspicion != CrashSuspicionLevel::None {
             let worker =
-                isolation::worker_for_suspect(fleet, config, requirements, request, suspicion)?;
+                isolation::worker_for_suspect(fleet, config, requirements, fingerprint, suspicion)?;
             return match requirements.pinned_worker {
                 Some(pinned) if pinned != worker => {
                     Err(RoutingError::PinnedReplicaUnavailable(pinned.clone()))
@@ -234,7 +233,7 @@ fn restrict_worker<'a>(
         }
     }
     if requirements.pinned_worker.is_some() {
-        return Ok((CrashSuspicion::None, requirements.pinned_worker));
+        return Ok((CrashSuspicionLevel::None, requirements.pinned_worker));
     }
     let has_capacity = |id: &&WorkerId| {
         ready_workers(fleet, config, requirements).any(|(_, view, worker)| {
@@ -244,7 +243,7 @@ fn restrict_worker<'a>(
         })
     };
     Ok((
-        CrashSuspicion::None,
+        CrashSuspicionLevel::None,
         requirements.affinity.filter(has_capacity),
     ))
 }
@@ -300,7 +299,7 @@ pub fn serving_revision(
 pub fn ready_workers<'a>(
     fleet: &'a FleetView,
     config: &'a ReplicatedConfig,
-    requirements: &'a JobRequirements<'a>,
+    requirements: &'a JobRoutingRequirements<'a>,
 ) -> impl Iterator<Item = (&'a NodeId, &'a AgentView, &'a WorkerReport)> {
     let desired_revision = config
         .deployments
@@ -349,7 +348,7 @@ fn is_silent(view: &AgentView, now_ms: u64) -> bool {
         .report
         .as_ref()
         .is_some_and(|report| !report.health.gpus.is_empty());
-    has_gpus && now_ms.saturating_sub(view.last_report_ms) > AGENT_SILENCE_TIMEOUT_MS
+    has_gpus && now_ms.saturating_sub(view.last_report_ms) > GPU_HEALTH_STALE_AFTER_MS
 }
 
 /// The jobs of a worker. The report contains our own jobs as well, but later, so the larger number is closer to the
@@ -360,16 +359,16 @@ fn worker_jobs(view: &AgentView, worker: &WorkerReport) -> u32 {
 }
 
 fn is_full(view: &AgentView, worker: &WorkerReport, class: PriorityClass) -> bool {
-    let (max_batches, max_agent_jobs) = match class {
+    let (max_jobs_per_slot, max_agent_jobs) = match class {
         PriorityClass::Urgent => (
-            MAX_BATCHES_PER_WORKER + EXTRA_URGENT_BATCHES,
+            MAX_ROUTED_JOBS_PER_BATCH_SLOT + EXTRA_URGENT_JOBS_PER_BATCH_SLOT,
             MAX_JOBS_PER_AGENT + EXTRA_URGENT_JOBS_PER_AGENT,
         ),
         PriorityClass::Interactive | PriorityClass::Batch => {
-            (MAX_BATCHES_PER_WORKER, MAX_JOBS_PER_AGENT)
+            (MAX_ROUTED_JOBS_PER_BATCH_SLOT, MAX_JOBS_PER_AGENT)
         }
     };
-    u64::from(worker_jobs(view, worker)) >= max_batches * u64::from(worker.batch_slots())
+    u64::from(worker_jobs(view, worker)) >= max_jobs_per_slot * u64::from(worker.batch_slots())
         || view.jobs_in_flight() >= max_agent_jobs
 }
 
@@ -380,7 +379,7 @@ fn score_worker(
     agent: &NodeId,
     view: &AgentView,
     worker: &WorkerReport,
-    requirements: &JobRequirements<'_>,
+    requirements: &JobRoutingRequirements<'_>,
 ) -> Option<RoutingCandidate> {
     if is_full(view, worker, requirements.class) {
         return None;
@@ -396,9 +395,9 @@ fn score_worker(
     // The last token is always computed, because the next one is sampled from its logits.
     let cached_tokens = ((cached_blocks * PREFIX_BLOCK_TOKENS) as u32)
         .min(requirements.known_tokens.saturating_sub(1));
-    let load_cost = u64::from(jobs) * FULL_BATCH_COST_TOKENS / u64::from(max_batch);
+    let load_cost = u64::from(jobs) * FULL_BATCH_ROUTING_PENALTY_TOKENS / u64::from(max_batch);
     let is_late = requirements.now_ms.saturating_sub(view.last_report_ms) > REPORT_LATE_AFTER_MS;
-    let is_leaving = config.standing(agent).is_some()
+    let is_leaving = config.cordon_state(agent).is_some()
         || config
             .plan
             .workers
@@ -412,7 +411,7 @@ fn score_worker(
         cost: u64::from(requirements.known_tokens - cached_tokens) + load_cost,
         inexact: requirements.numerics.is_some()
             && !NumericsId::continues_exactly(requirements.numerics, worker.numerics),
-        doubtful: is_late
+        is_last_resort: is_late
             || is_leaving
             || view.is_ejected(&worker.worker)
             || requirements.avoid.contains(&worker.worker),
@@ -423,9 +422,9 @@ fn score_worker(
 fn not_ready_error(
     fleet: &FleetView,
     config: &ReplicatedConfig,
-    requirements: &JobRequirements<'_>,
+    requirements: &JobRoutingRequirements<'_>,
 ) -> RoutingError {
-    let mut states = ReplicaStateCounts::default();
+    let mut states = UnavailableReplicaCounts::default();
     let desired = config
         .deployments
         .get(requirements.deployment)

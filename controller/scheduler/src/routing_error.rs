@@ -12,7 +12,7 @@ pub enum RoutingError {
     #[error("no replica of {deployment} is ready ({states})")]
     NoReplicaReady {
         deployment: DeploymentId,
-        states: ReplicaStateCounts,
+        states: UnavailableReplicaCounts,
     },
     #[error("all {replicas} ready replicas of {deployment} are full")]
     AllFull {
@@ -25,7 +25,7 @@ pub enum RoutingError {
     NoSpareReplica {
         deployment: DeploymentId,
         /// A crashed replica is expected back.
-        is_awaited: bool,
+        is_replica_expected: bool,
     },
     #[error("this request crashes workers")]
     CrashesWorkers,
@@ -35,7 +35,7 @@ pub enum RoutingError {
 
 /// Counts the replicas that cannot take the job, by their state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct ReplicaStateCounts {
+pub struct UnavailableReplicaCounts {
     /// No agent has been found for it yet.
     pub unplaced: u32,
     /// Its agent is not connected to this controller.
@@ -51,7 +51,7 @@ pub struct ReplicaStateCounts {
     pub other_revision: u32,
 }
 
-impl fmt::Display for ReplicaStateCounts {
+impl fmt::Display for UnavailableReplicaCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts = [
             (self.unplaced, "without an agent"),

@@ -17,14 +17,14 @@ use izar_state::deployments::scaling::ScalingChange;
 use izar_state::{Deployment, ReplicatedConfig};
 
 use crate::fleet::FleetView;
-use crate::planner::{self, CapacityShortage, PlanningTimes};
-use trend::{LoadSample, LoadTrend};
+use crate::planner::{self, ExtraReplicaLossReason, PlannerTimestamps};
+use trend::{DeploymentLoadSample, LoadTrend};
 
 /// The time between two observations.
 pub const AUTOSCALE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long capacity must be short before a replica is removed. A GPU that was just freed still looks full.
-const SHORTAGE_GRACE_S: u32 = 5;
+const SHORTAGE_SCALE_DOWN_DELAY_S: u32 = 5;
 
 /// What a controller remembers of the load. Soft state.
 #[derive(Debug, Default)]
@@ -49,8 +49,12 @@ impl Autoscaler {
     ) {
         let mut previous_trends = std::mem::take(&mut self.trends);
         for deployment in scalable_deployments(config) {
-            let sample =
-                LoadSample::measure(config, fleet, deployment, queued.contains(&deployment.id));
+            let sample = DeploymentLoadSample::measure(
+                config,
+                fleet,
+                deployment,
+                queued.contains(&deployment.id),
+            );
             let trend = previous_trends.remove(&deployment.id);
             let mut trend = trend.unwrap_or_else(|| LoadTrend::new(sample));
             trend.observe(sample, &config.options_of(&deployment.id));
@@ -67,7 +71,7 @@ impl Autoscaler {
         now_ms: u64,
         is_leader: bool,
     ) -> Option<ScalingChange> {
-        let times = PlanningTimes {
+        let times = PlannerTimestamps {
             now_ms,
             leader_since_ms: 0,
         };
@@ -87,14 +91,14 @@ impl Autoscaler {
         {
             self.shortage_s += 1;
             let (reason, worker) = match shortage {
-                CapacityShortage::Preempted { worker, by } => {
+                ExtraReplicaLossReason::Preempted { worker, by } => {
                     (format!("{by} needs the room for its minimum"), Some(worker))
                 }
-                CapacityShortage::Unplaced => {
+                ExtraReplicaLossReason::Unplaced => {
                     ("no server has room for the replica".to_owned(), None)
                 }
             };
-            return (self.shortage_s >= SHORTAGE_GRACE_S)
+            return (self.shortage_s >= SHORTAGE_SCALE_DOWN_DELAY_S)
                 .then(|| change(deployment, -1, reason, worker));
         }
         self.shortage_s = 0;

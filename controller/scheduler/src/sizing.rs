@@ -25,7 +25,7 @@ pub const USABLE_HOST_MEMORY_PERCENT: u64 = 90;
 
 /// Which options are chosen automatically, because the operator has not set them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AutoSizedOptions {
+pub struct AutoSizingFlags {
     pub quant: bool,
     pub split: bool,
     pub cache: bool,
@@ -35,7 +35,7 @@ pub struct AutoSizedOptions {
 
 /// Engine options that fit into the available memory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SizingChoice {
+pub struct FittedEngineOptions {
     pub engine: EngineOptions,
     /// The KV cache of each process or GPU.
     pub cache_bytes: u64,
@@ -46,9 +46,9 @@ pub struct SizingChoice {
 pub fn choose_options(
     footprint: &ModelFootprint,
     engine: &EngineOptions,
-    auto: AutoSizedOptions,
+    auto: AutoSizingFlags,
     available_memory: impl Fn(&EngineOptions) -> Vec<u64>,
-) -> Option<SizingChoice> {
+) -> Option<FittedEngineOptions> {
     let candidates = candidate_options(footprint, engine, auto);
     candidates.into_iter().find_map(|engine| {
         // The smallest memory that is large enough, so that as many replicas as possible fit.
@@ -63,7 +63,7 @@ pub fn choose_options(
 fn candidate_options(
     footprint: &ModelFootprint,
     engine: &EngineOptions,
-    auto: AutoSizedOptions,
+    auto: AutoSizingFlags,
 ) -> Vec<EngineOptions> {
     let quants = if auto.quant {
         candidate_precisions(footprint, engine, auto.feature_level)
@@ -92,7 +92,7 @@ pub fn fit_into_memory(
     engine: &EngineOptions,
     is_cache_auto: bool,
     free_bytes: u64,
-) -> Option<SizingChoice> {
+) -> Option<FittedEngineOptions> {
     let remaining_bytes = free_bytes.checked_sub(footprint.fixed_bytes(engine))?;
     let mut engine = engine.clone();
     if is_cache_auto && engine.device == ComputeDevice::Cpu {
@@ -105,7 +105,7 @@ pub fn fit_into_memory(
     };
     let fits =
         engine.split <= footprint.max_split() && min_memory_bytes(footprint, &engine) <= free_bytes;
-    fits.then_some(SizingChoice {
+    fits.then_some(FittedEngineOptions {
         engine,
         cache_bytes,
     })

@@ -21,37 +21,37 @@ use izar_common::id::WorkerId;
 const STRAGGLER_SLOWDOWN_FACTOR: f64 = 6.0;
 
 /// Measurements older than this are ignored, in seconds.
-const MEASUREMENT_WINDOW_S: u64 = 30;
+const STRAGGLER_MEASUREMENT_WINDOW_S: u64 = 30;
 
 /// How much must have been measured before a worker can be slow: the total time of its streams, the
 /// number of measurements, and the number of different seconds within a minimum span. A single long
 /// prompt delays all streams of a worker at once, for a second or two; that counts as one event,
 /// however many streams there are.
-const MIN_MEASURED_TIME: Duration = Duration::from_secs(3);
-const MIN_MEASUREMENTS: u32 = 8;
-const MIN_MEASURED_SECONDS: usize = 5;
+const MIN_STRAGGLER_MEASURED_TIME: Duration = Duration::from_secs(3);
+const MIN_STRAGGLER_MEASUREMENTS: u32 = 8;
+const MIN_DISTINCT_SECONDS_MEASURED: usize = 5;
 const MIN_MEASUREMENT_SPAN_S: u64 = 5;
 
 /// A worker that produces a token only every few seconds gives sparse measurements. For it, these totals are enough.
-const MIN_SPARSE_MEASURED_TIME: Duration = Duration::from_secs(20);
-const MIN_SPARSE_MEASUREMENTS: u32 = 3;
-const MIN_SPARSE_SPAN_S: u64 = 10;
+const MIN_SPARSE_THROUGHPUT_MEASURED_TIME: Duration = Duration::from_secs(20);
+const MIN_SPARSE_THROUGHPUT_MEASUREMENTS: u32 = 3;
+const MIN_SPARSE_MEASUREMENT_SPAN_S: u64 = 10;
 
 /// Longer gaps between tokens count as this long. A sequence that waited minutes for blocks of the KV cache says
 /// nothing about the speed of its worker.
 const MAX_COUNTED_TOKEN_GAP: Duration = Duration::from_secs(2);
 
 /// Tokens that a peer must have produced before others are compared with it.
-const MIN_PEER_TOKENS: u64 = 20;
+const MIN_STRAGGLER_BASELINE_TOKENS: u64 = 20;
 
 /// Two workers are compared only if their numbers of jobs differ by at most this factor.
-const MAX_PEER_LOAD_RATIO: f64 = 2.0;
+const MAX_COMPARABLE_PEER_LOAD_RATIO: f64 = 2.0;
 
 /// The minimum time between two comparisons of a worker. It has many streams, and each comparison reads all peers.
 const PEER_COMPARISON_INTERVAL_MS: u64 = 1_000;
 
 /// At this limit, the workers without recent tokens are forgotten first.
-const MAX_TRACKED_WORKERS: usize = 8_192;
+const MAX_STRAGGLER_TRACKED_WORKERS: usize = 8_192;
 
 /// The measurements of all workers.
 #[derive(Debug, Default)]
@@ -61,7 +61,7 @@ pub struct StragglerDetector {
 
 #[derive(Debug, Default)]
 struct ThroughputHistory {
-    /// Totals for each second with any tokens: at most [`MEASUREMENT_WINDOW_S`] of them, the newest last.
+    /// Totals for each second with any tokens: at most [`STRAGGLER_MEASUREMENT_WINDOW_S`] of them, the newest last.
     buckets: VecDeque<ThroughputBucket>,
     /// When it was last compared with its peers.
     compared_ms: Option<u64>,
@@ -98,10 +98,11 @@ impl StragglerDetector {
         jobs: u32,
         now_ms: u64,
     ) {
-        if self.workers.len() >= MAX_TRACKED_WORKERS && !self.workers.contains_key(worker) {
+        if self.workers.len() >= MAX_STRAGGLER_TRACKED_WORKERS && !self.workers.contains_key(worker)
+        {
             self.workers
                 .retain(|_, history| history.recent_buckets(now_ms).next().is_some());
-            if self.workers.len() >= MAX_TRACKED_WORKERS {
+            if self.workers.len() >= MAX_STRAGGLER_TRACKED_WORKERS {
                 return;
             }
         }
@@ -109,7 +110,7 @@ impl StragglerDetector {
         let now_s = now_ms / 1_000;
         // If the clock was set back, the measurement is added to the last second.
         if buckets.back().is_none_or(|last| last.unix_s < now_s) {
-            if buckets.len() as u64 >= MEASUREMENT_WINDOW_S {
+            if buckets.len() as u64 >= STRAGGLER_MEASUREMENT_WINDOW_S {
                 buckets.pop_front();
             }
             buckets.push_back(ThroughputBucket {
@@ -145,7 +146,8 @@ impl StragglerDetector {
             .rate(now_ms)
             .filter(|_| history.has_enough_measurements(now_ms))?;
         let is_comparable = |rate: &DecodeRate| {
-            rate.tokens >= MIN_PEER_TOKENS && is_similar_load(rate.mean_jobs, own_rate.mean_jobs)
+            rate.tokens >= MIN_STRAGGLER_BASELINE_TOKENS
+                && is_similar_load(rate.mean_jobs, own_rate.mean_jobs)
         };
         let rates = peers
             .filter_map(|peer| self.workers.get(peer)?.rate(now_ms))
@@ -173,13 +175,13 @@ impl StragglerDetector {
 fn is_similar_load(a: f64, b: f64) -> bool {
     let a = a.max(1.0);
     let b = b.max(1.0);
-    a <= b * MAX_PEER_LOAD_RATIO && b <= a * MAX_PEER_LOAD_RATIO
+    a <= b * MAX_COMPARABLE_PEER_LOAD_RATIO && b <= a * MAX_COMPARABLE_PEER_LOAD_RATIO
 }
 
 impl ThroughputHistory {
     fn recent_buckets(&self, now_ms: u64) -> impl Iterator<Item = &ThroughputBucket> {
         self.buckets.iter().filter(move |bucket| {
-            (now_ms / 1_000).saturating_sub(bucket.unix_s) < MEASUREMENT_WINDOW_S
+            (now_ms / 1_000).saturating_sub(bucket.unix_s) < STRAGGLER_MEASUREMENT_WINDOW_S
         })
     }
 
@@ -213,14 +215,14 @@ impl ThroughputHistory {
             .first()
             .zip(buckets.last())
             .map_or(0, |(first, last)| last.unix_s - first.unix_s);
-        let has_dense_measurements = capped_time >= MIN_MEASURED_TIME
-            && measurements >= MIN_MEASUREMENTS
-            && buckets.len() >= MIN_MEASURED_SECONDS
+        let has_dense_measurements = capped_time >= MIN_STRAGGLER_MEASURED_TIME
+            && measurements >= MIN_STRAGGLER_MEASUREMENTS
+            && buckets.len() >= MIN_DISTINCT_SECONDS_MEASURED
             && span_s >= MIN_MEASUREMENT_SPAN_S;
         has_dense_measurements
-            || (total_time >= MIN_SPARSE_MEASURED_TIME
-                && measurements >= MIN_SPARSE_MEASUREMENTS
-                && span_s >= MIN_SPARSE_SPAN_S)
+            || (total_time >= MIN_SPARSE_THROUGHPUT_MEASURED_TIME
+                && measurements >= MIN_SPARSE_THROUGHPUT_MEASUREMENTS
+                && span_s >= MIN_SPARSE_MEASUREMENT_SPAN_S)
     }
 }
 
@@ -367,7 +369,10 @@ mod tests {
         assert!(check(8, 1, 1_000, 0));
         assert!(!check(7, 1, 1_000, 0), "it gave something too seldom");
         assert!(!check(8, 1, 300, 0), "of too short a time");
-        assert!(!check(8, 1, 1_000, MEASUREMENT_WINDOW_S), "long ago");
+        assert!(
+            !check(8, 1, 1_000, STRAGGLER_MEASUREMENT_WINDOW_S),
+            "long ago"
+        );
         assert!(!check(8, 0, 1_000, 0), "all at once");
     }
 

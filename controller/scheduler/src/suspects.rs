@@ -6,8 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use izar_common::id::{DeploymentId, KeyId, NodeId, WorkerId};
-use izar_common::wire::faults::{CrashSuspicion, JobOrigin, RequestFingerprint, WorkerCrash};
+use izar_common::id::{ApiKeyId, DeploymentId, NodeId, WorkerId};
+use izar_common::wire::faults::{
+    CrashSuspicionLevel, JobRequestIdentity, RequestRetryFingerprint, WorkerCrash,
+};
 
 use crate::planted::PlantedBug;
 use crate::routing_error::RoutingError;
@@ -16,19 +18,19 @@ use crate::routing_error::RoutingError;
 pub const MAX_CRASHES_PER_REQUEST: usize = 3;
 
 /// Most bad requests crash a worker during their prefill or their first decode steps.
-const EARLY_CRASH_OUTPUTS: u32 = 8;
+const EARLY_CRASH_OUTPUT_THRESHOLD: u32 = 8;
 
 /// The recent crashes of all agents, with their suspected requests. The agents limit their number.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CrashSuspects {
     crashes: BTreeMap<NodeId, Vec<WorkerCrash>>,
     /// The suspects that have each digest.
-    by_digest: BTreeMap<u64, Vec<SuspectLocation>>,
+    by_digest: BTreeMap<u64, Vec<CrashSuspectIndex>>,
 }
 
 /// Where a suspect is in [`CrashSuspects::crashes`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct SuspectLocation {
+struct CrashSuspectIndex {
     agent: NodeId,
     crash_index: usize,
     suspect_index: usize,
@@ -56,12 +58,12 @@ impl CrashSuspects {
         self.crashes.keys()
     }
 
-    pub fn is_suspected(&self, request: &RequestFingerprint) -> bool {
+    pub fn is_suspected(&self, request: &RequestRetryFingerprint) -> bool {
         !self.by_digest.is_empty() && !self.crashes_of(request).is_empty()
     }
 
     /// Clears a request that has finished. Returns the agents that must be notified.
-    pub fn clear_request(&mut self, request: &RequestFingerprint) -> Vec<NodeId> {
+    pub fn clear_request(&mut self, request: &RequestRetryFingerprint) -> Vec<NodeId> {
         let mut agents = Vec::new();
         for (agent, crashes) in &mut self.crashes {
             if crashes
@@ -79,9 +81,12 @@ impl CrashSuspects {
     }
 
     /// Returns the suspicion against a request, or the error if it is refused.
-    pub fn evaluate(&self, request: &RequestFingerprint) -> Result<CrashSuspicion, RoutingError> {
+    pub fn evaluate(
+        &self,
+        request: &RequestRetryFingerprint,
+    ) -> Result<CrashSuspicionLevel, RoutingError> {
         if !self.is_suspected(request) || PlantedBug::ForgetsCrashes.is_planted() {
-            return Ok(CrashSuspicion::None);
+            return Ok(CrashSuspicionLevel::None);
         }
         if self.is_culprit(request) {
             return Err(RoutingError::CrashesWorkers);
@@ -92,23 +97,23 @@ impl CrashSuspects {
             !others.any(|other| self.is_culprit(&other.origin.request))
         });
         match crashes[..] {
-            [] => Ok(CrashSuspicion::None),
+            [] => Ok(CrashSuspicionLevel::None),
             [(crash, suspect_index)]
-                if crash.suspects[suspect_index].outputs < EARLY_CRASH_OUTPUTS =>
+                if crash.suspects[suspect_index].outputs < EARLY_CRASH_OUTPUT_THRESHOLD =>
             {
-                Ok(CrashSuspicion::Likely)
+                Ok(CrashSuspicionLevel::Likely)
             }
-            [_] => Ok(CrashSuspicion::Bystander),
-            _ if crashes.len() < MAX_CRASHES_PER_REQUEST => Ok(CrashSuspicion::LastChance),
+            [_] => Ok(CrashSuspicionLevel::Bystander),
+            _ if crashes.len() < MAX_CRASHES_PER_REQUEST => Ok(CrashSuspicionLevel::LastChance),
             _ => Err(RoutingError::CrashesWorkers),
         }
     }
 
     /// The keys whose requests are refused, each with the deployment that they have crashed.
-    pub fn refused_keys(&self) -> BTreeSet<(&KeyId, &DeploymentId)> {
+    pub fn refused_keys(&self) -> BTreeSet<(&ApiKeyId, &DeploymentId)> {
         let mut refused = BTreeSet::new();
         for crash in self.crashes.values().flatten() {
-            for JobOrigin { request, key, .. } in
+            for JobRequestIdentity { request, key, .. } in
                 crash.suspects.iter().map(|suspect| &suspect.origin)
             {
                 if self.crashes_of(request).len() >= MAX_CRASHES_PER_REQUEST
@@ -122,21 +127,24 @@ impl CrashSuspects {
     }
 
     /// Whether a request has used up its last chance, where it was the only suspect.
-    fn is_culprit(&self, request: &RequestFingerprint) -> bool {
+    fn is_culprit(&self, request: &RequestRetryFingerprint) -> bool {
         let crashes = self.crashes_of(request);
         let was_isolated = |(crash, suspect_index): &(&WorkerCrash, usize)| {
-            crash.suspects[*suspect_index].origin.suspicion == CrashSuspicion::LastChance
+            crash.suspects[*suspect_index].origin.suspicion == CrashSuspicionLevel::LastChance
         };
         crashes.len() >= MAX_CRASHES_PER_REQUEST && crashes.iter().any(was_isolated)
     }
 
     /// The crashes of a request, each with its index among the suspects.
-    pub(crate) fn crashes_of(&self, request: &RequestFingerprint) -> Vec<(&WorkerCrash, usize)> {
+    pub(crate) fn crashes_of(
+        &self,
+        request: &RequestRetryFingerprint,
+    ) -> Vec<(&WorkerCrash, usize)> {
         let listed = digests(request).filter_map(|digest| self.by_digest.get(&digest));
         let mut found: Vec<_> = listed.flatten().collect();
         found.sort();
         found.dedup_by_key(|&mut location| (&location.agent, location.crash_index));
-        let look_up = |location: &SuspectLocation| {
+        let look_up = |location: &CrashSuspectIndex| {
             let crash = &self.crashes[&location.agent][location.crash_index];
             (crash, location.suspect_index)
         };
@@ -157,7 +165,7 @@ impl CrashSuspects {
                 for (suspect_index, suspect) in crash.suspects.iter().enumerate() {
                     for digest in digests(&suspect.origin.request) {
                         let entry = self.by_digest.entry(digest).or_default();
-                        entry.push(SuspectLocation {
+                        entry.push(CrashSuspectIndex {
                             agent: agent.clone(),
                             crash_index,
                             suspect_index,
@@ -169,7 +177,7 @@ impl CrashSuspects {
     }
 }
 
-fn digests(request: &RequestFingerprint) -> impl Iterator<Item = u64> {
+fn digests(request: &RequestRetryFingerprint) -> impl Iterator<Item = u64> {
     request.body.into_iter().chain([request.work])
 }
 

@@ -117,8 +117,8 @@ impl CentroidGraph {
 
     fn nearest_by_scan(&self, query: VectorRecord<'_>, count: usize) -> Vec<ScoredCentroid> {
         let nodes = self.0.provider();
-        let scored = self.records().iter();
-        let mut scored: Vec<_> = scored
+        let centroids = self.records().iter();
+        let mut scored: Vec<_> = centroids
             .map(|centroid| ScoredCentroid {
                 cosine: nodes.cosine(query, centroid),
                 number: centroid.number(),

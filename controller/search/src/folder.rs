@@ -13,7 +13,7 @@ use izar_common::seal::{self, DataKey};
 
 const MANIFEST_FILE_NAME: &str = "manifest";
 const TEMP_MANIFEST_FILE_NAME: &str = "manifest.next";
-const PURGED_POSITION_FILE_NAME: &str = "purged";
+const PURGE_WATERMARK_FILE_NAME: &str = "purged";
 
 /// Reads the sealed manifest. Also erases one that a crash has left half written.
 pub fn read_manifest(folder: &Path) -> io::Result<Option<Vec<u8>>> {
@@ -35,13 +35,13 @@ pub fn write_manifest(folder: &Path, sealed: &[u8]) -> io::Result<()> {
 
 /// A position at which the files had no removed document. It can be read without any key.
 pub fn read_purged_position(folder: &Path) -> io::Result<Option<[u64; 2]>> {
-    let json = none_if_missing(fs::read(folder.join(PURGED_POSITION_FILE_NAME)))?;
+    let json = none_if_missing(fs::read(folder.join(PURGE_WATERMARK_FILE_NAME)))?;
     Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
 }
 
 /// The write need not be durable, because an older position, or none, claims less.
 pub fn write_purged_position(folder: &Path, position: [u64; 2]) -> io::Result<()> {
-    let path = folder.join(PURGED_POSITION_FILE_NAME);
+    let path = folder.join(PURGE_WATERMARK_FILE_NAME);
     delete(&path)?;
     create(&path)?.write_all(&serde_json::to_vec(&position)?)
 }
@@ -63,7 +63,7 @@ pub fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
 pub(crate) fn delete_unlisted(folder: &Path, segments: &[&Path]) -> io::Result<()> {
     for path in list(folder)? {
         if !path.ends_with(MANIFEST_FILE_NAME)
-            && !path.ends_with(PURGED_POSITION_FILE_NAME)
+            && !path.ends_with(PURGE_WATERMARK_FILE_NAME)
             && !segments.contains(&path.as_path())
         {
             delete(&path)?;

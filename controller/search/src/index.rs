@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use crate::cache::SegmentCache;
 use crate::document::IndexDocument;
 use crate::params::IndexParams;
-use crate::search::{self, SearchQuery, SearchResults};
+use crate::search::{self, SearchQuery, UnrankedSearchCandidates};
 use crate::segment::builder::UnwrittenSegment;
-use crate::segment::{IndexSegment, LiveSegment, SegmentMetadata};
+use crate::segment::{IndexSegment, SegmentMetadata, SegmentWithDeletions};
 use crate::{folder, keywords};
 
 /// Raise the first number when a segment's bytes or the splitting of words change. Indexes of another
@@ -28,7 +28,7 @@ pub struct SearchIndex {
     cache: SegmentCache,
     params: IndexParams,
     /// Never held while the disk is used.
-    state: Mutex<SegmentListState>,
+    state: Mutex<IndexManifestState>,
     /// Keeps segments from being replaced while documents are looked up in them to be hidden.
     edit_lock: Mutex<()>,
 }
@@ -43,8 +43,8 @@ pub struct SerializedManifest {
 }
 
 #[derive(Default)]
-struct SegmentListState {
-    segments: Vec<LiveSegment>,
+struct IndexManifestState {
+    segments: Vec<SegmentWithDeletions>,
     retired: Vec<RetiredSegment>,
     position: Option<IndexSyncPosition>,
     wrapping_key: Option<String>,
@@ -87,7 +87,7 @@ impl SearchIndex {
             }
             _ => folder::remove(&index_dir).map(|()| IndexManifest::default())?,
         };
-        let live = |(meta, hidden)| LiveSegment {
+        let live = |(meta, hidden)| SegmentWithDeletions {
             segment: Arc::new(IndexSegment::new(meta, &index_dir, &cache)),
             hidden,
         };
@@ -102,12 +102,12 @@ impl SearchIndex {
             log::warn!(error:%; "cannot delete unused files of a search index in a tenant's storage");
         }
 
-        let state = SegmentListState {
+        let state = IndexManifestState {
             segments,
             position: manifest_content.position,
             wrapping_key: manifest_content.wrapping_key,
             embedding_space: manifest_content.space,
-            ..SegmentListState::default()
+            ..IndexManifestState::default()
         };
         Ok(Self {
             index_dir,
@@ -119,7 +119,7 @@ impl SearchIndex {
     }
 
     /// After an error, [`Self::is_damaged`] says whether the index needs a repair.
-    pub fn search(&self, query: &SearchQuery<'_>) -> io::Result<SearchResults> {
+    pub fn search(&self, query: &SearchQuery<'_>) -> io::Result<UnrankedSearchCandidates> {
         Ok(self.search_with_others(query, &[])?.0)
     }
 
@@ -129,14 +129,15 @@ impl SearchIndex {
         &self,
         query: &SearchQuery<'_>,
         others: &[SearchQuery<'_>],
-    ) -> io::Result<(SearchResults, Vec<SearchResults>)> {
+    ) -> io::Result<(UnrankedSearchCandidates, Vec<UnrankedSearchCandidates>)> {
         let segments = {
             let state = self.lock_state();
             state.position.map(|_| state.segments.clone())
         };
         let segments = segments.ok_or_else(|| io::Error::other("it is being rebuilt"))?;
-        let run =
-            |query, others: &[SearchResults]| search::run(&segments, query, others, &self.params);
+        let run = |query, others: &[UnrankedSearchCandidates]| {
+            search::run(&segments, query, others, &self.params)
+        };
         let others = others.iter().map(|other| run(other, &[]));
         let others = others.collect::<io::Result<Vec<_>>>()?;
         Ok((run(query, &others)?, others))
@@ -206,7 +207,9 @@ impl SearchIndex {
         let segment = self.write_with_fallback(&UnwrittenSegment::new(&documents)?, storage)?;
         let hidden = Arc::default();
         let mut state = self.lock_state();
-        state.segments.push(LiveSegment { segment, hidden });
+        state
+            .segments
+            .push(SegmentWithDeletions { segment, hidden });
         state.version += 1;
         Ok(())
     }
@@ -290,7 +293,7 @@ impl SearchIndex {
         if version == state.saved_version {
             return None;
         }
-        let entry = |live: &LiveSegment| (live.segment.meta.clone(), live.hidden.clone());
+        let entry = |live: &SegmentWithDeletions| (live.segment.meta.clone(), live.hidden.clone());
         let manifest_content = IndexManifest {
             format: INDEX_FORMAT_VERSION,
             position: state.position,
@@ -345,7 +348,7 @@ impl SearchIndex {
     }
 
     /// The segments to compact next. Removals and merges alternate, so neither can starve the other.
-    fn next_compaction_inputs(&self, storage: Option<&Path>) -> Vec<LiveSegment> {
+    fn next_compaction_inputs(&self, storage: Option<&Path>) -> Vec<SegmentWithDeletions> {
         let mut segments = self.segments();
         segments.retain(|live| !is_damaged(live));
         let mut small = segments.clone();
@@ -365,11 +368,12 @@ impl SearchIndex {
                 return vec![live.clone()];
             }
         }
-        let is_misplaced = |live: &LiveSegment| live.segment.meta.storage.as_deref() != storage;
+        let is_misplaced =
+            |live: &SegmentWithDeletions| live.segment.meta.storage.as_deref() != storage;
         segments.into_iter().filter(is_misplaced).take(1).collect()
     }
 
-    fn needs_clustering(&self, live: &LiveSegment) -> bool {
+    fn needs_clustering(&self, live: &SegmentWithDeletions) -> bool {
         !live.segment.has_lists()
             && live.segment.passage_count() >= self.params.min_clustered_passages
     }
@@ -401,11 +405,11 @@ impl SearchIndex {
         Ok(Arc::new(segment))
     }
 
-    pub(crate) fn segments(&self) -> Vec<LiveSegment> {
+    pub(crate) fn segments(&self) -> Vec<SegmentWithDeletions> {
         self.lock_state().segments.clone()
     }
 
-    fn lock_state(&self) -> MutexGuard<'_, SegmentListState> {
+    fn lock_state(&self) -> MutexGuard<'_, IndexManifestState> {
         self.state.lock().expect("no panic while the view is held")
     }
 
@@ -414,8 +418,12 @@ impl SearchIndex {
     }
 }
 
-impl SegmentListState {
-    fn replace_segments(&mut self, inputs: Vec<LiveSegment>, output: Option<Arc<IndexSegment>>) {
+impl IndexManifestState {
+    fn replace_segments(
+        &mut self,
+        inputs: Vec<SegmentWithDeletions>,
+        output: Option<Arc<IndexSegment>>,
+    ) {
         let is_listed = |input| {
             self.segments
                 .iter()
@@ -440,7 +448,7 @@ impl SegmentListState {
         }
         let hidden = Arc::new(hidden_since);
         self.segments
-            .extend(output.map(|segment| LiveSegment { segment, hidden }));
+            .extend(output.map(|segment| SegmentWithDeletions { segment, hidden }));
     }
 
     fn retire(&mut self, segment: Arc<IndexSegment>, has_removed_documents: bool) {
@@ -457,10 +465,10 @@ impl SegmentListState {
     }
 }
 
-fn is_damaged(live: &LiveSegment) -> bool {
+fn is_damaged(live: &SegmentWithDeletions) -> bool {
     live.segment.file.is_damaged()
 }
 
-fn is_same_segment(a: &LiveSegment, b: &LiveSegment) -> bool {
+fn is_same_segment(a: &SegmentWithDeletions, b: &SegmentWithDeletions) -> bool {
     Arc::ptr_eq(&a.segment, &b.segment)
 }

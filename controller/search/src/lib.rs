@@ -32,4 +32,4 @@ pub use document::{IndexDocument, IndexPassage};
 pub use filter::Filter;
 pub use index::{IndexSyncPosition, SearchIndex, SerializedManifest};
 pub use params::IndexParams;
-pub use search::{SearchHit, SearchQuery, SearchResults};
+pub use search::{SearchHit, SearchQuery, UnrankedSearchCandidates};

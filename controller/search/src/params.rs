@@ -14,10 +14,10 @@ pub struct IndexParams {
 }
 
 /// Beyond this many times [`IndexParams::max_exact_passages`] passages, a search grows with their square root.
-const SQRT_SCALING_THRESHOLD_FACTOR: usize = 25;
+const SQRT_SEARCH_BUDGET_FACTOR: usize = 25;
 
 /// Segments are cheap to merge if together they are smaller than the largest size divided by this.
-const TINY_MERGE_DIVISOR: usize = 256;
+const CHEAP_MERGE_SIZE_DIVISOR: usize = 256;
 
 impl Default for IndexParams {
     fn default() -> Self {
@@ -33,7 +33,7 @@ impl Default for IndexParams {
 impl IndexParams {
     /// How many vectors a search among these passages compares.
     pub(crate) fn comparison_budget(&self, passages: usize) -> usize {
-        let grown = (passages * self.max_exact_passages / SQRT_SCALING_THRESHOLD_FACTOR).isqrt();
+        let grown = (passages * self.max_exact_passages / SQRT_SEARCH_BUDGET_FACTOR).isqrt();
         grown.max(self.max_exact_passages).min(passages)
     }
 
@@ -50,7 +50,7 @@ impl IndexParams {
             if largest > half || total > self.max_segment_bytes {
                 break;
             }
-            let is_tiny = count > 2 && total < self.max_segment_bytes / TINY_MERGE_DIVISOR;
+            let is_tiny = count > 2 && total < self.max_segment_bytes / CHEAP_MERGE_SIZE_DIVISOR;
             if is_tiny || total >= 3 * largest || total > half {
                 merged = count;
             }

@@ -12,7 +12,7 @@ use crate::filter::Filter;
 use crate::keywords::QueryTerms;
 use crate::keywords::fold::fold;
 use crate::params::IndexParams;
-use crate::segment::LiveSegment;
+use crate::segment::SegmentWithDeletions;
 use crate::vectors::{QuantizedQueryVector, VectorRecord};
 use scope::{FilteredSegment, SegmentPassageId, TopKPassages};
 
@@ -31,7 +31,7 @@ pub struct SearchQuery<'a> {
 }
 
 /// The candidates of a search, which can be ranked with different weights.
-pub struct SearchResults {
+pub struct UnrankedSearchCandidates {
     /// In the order of their documents, so that equal scores rank the same on every controller.
     candidates: Vec<SearchCandidate>,
     /// Whether the index has documents that are not verbatim.
@@ -57,7 +57,7 @@ struct SearchCandidate {
     has_vector: bool,
 }
 
-impl SearchResults {
+impl UnrankedSearchCandidates {
     /// The best passages, best first. `keyword_weight` is the share of the keyword score, from 0 to 1.
     pub fn top_hits(&self, keyword_weight: f32, limit: usize) -> Vec<SearchHit> {
         let mixed = |candidate: &SearchCandidate| {
@@ -89,11 +89,11 @@ impl SearchResults {
 
 /// Runs a query. The candidates of `others`, which were found in the same segments, get a score too.
 pub fn run(
-    segments: &[LiveSegment],
+    segments: &[SegmentWithDeletions],
     query: &SearchQuery<'_>,
-    others: &[SearchResults],
+    others: &[UnrankedSearchCandidates],
     params: &IndexParams,
-) -> io::Result<SearchResults> {
+) -> io::Result<UnrankedSearchCandidates> {
     let scopes = (0..)
         .zip(segments)
         .map(|(number, live)| FilteredSegment::new(number, live, query.filter));
@@ -173,7 +173,7 @@ pub fn run(
                 has_vector: cosine != 0.0,
             }
         });
-    Ok(SearchResults {
+    Ok(UnrankedSearchCandidates {
         candidates: candidates.collect(),
         has_folded_documents,
     })

@@ -30,7 +30,7 @@ use crate::vectors::{VectorRecord, VectorRecordSlice};
 const ROWS_PER_CACHE_PAGE: u32 = 64;
 
 /// A passage counts at least this much towards a segment's size, which limits the time for clustering.
-const MIN_BYTES_PER_PASSAGE: usize = 1024;
+const MIN_COUNTED_PASSAGE_BYTES: usize = 1024;
 
 /// Parsed attributes take up to this many times the memory of their JSON.
 const ATTRIBUTE_MEMORY_FACTOR: usize = 3;
@@ -63,7 +63,7 @@ pub struct SegmentMetadata {
 
 /// A segment without its removed documents. Cheap to clone.
 #[derive(Clone)]
-pub struct LiveSegment {
+pub struct SegmentWithDeletions {
     pub segment: Arc<IndexSegment>,
     pub hidden: Arc<BTreeSet<u128>>,
 }
@@ -97,7 +97,7 @@ impl IndexSegment {
     /// The bytes that this segment adds to a merged segment, which has lists.
     pub fn merged_bytes(&self) -> usize {
         let bytes = self.meta.attributes.end - self.meta.lists.len() + self.meta.rows.len();
-        bytes.max(self.passage_count() * MIN_BYTES_PER_PASSAGE)
+        bytes.max(self.passage_count() * MIN_COUNTED_PASSAGE_BYTES)
     }
 
     /// Its documents, in the order of their rows.
@@ -182,7 +182,7 @@ impl Drop for IndexSegment {
     }
 }
 
-impl LiveSegment {
+impl SegmentWithDeletions {
     /// The documents that are not hidden.
     pub fn visible_ids(&self) -> io::Result<Vec<u128>> {
         let documents = self.segment.documents()?;

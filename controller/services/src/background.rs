@@ -1,7 +1,7 @@
 //! Background responses: requests that no client waits for. Any controller stores the request, and the leader runs it
 //! (`runner`).
 //!
-//! The body is stored as the client sent it. Only [`AdmitCallback`] knows how to parse it.
+//! The body is stored as the client sent it. Only [`BackgroundAdmissionCallback`] knows how to parse it.
 
 mod runner;
 
@@ -13,25 +13,25 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use izar_common::chat::PriorityClass;
 use izar_common::clock::wall_ms;
-use izar_common::id::{ItemId, KeyId, ProjectId, TurnId};
+use izar_common::id::{ApiKeyId, ItemId, ProjectId, TurnId};
 use izar_common::wire::level;
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 use izar_inference::admit::AdmittedRequest;
 use izar_inference::admit::history::MAX_STORED_TURN_BYTES;
 use izar_inference::auth::ApiCaller;
-use izar_inference::budget::ResourceBudget;
+use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::end_user::EndUserNameHash;
 use izar_inference::error::Error;
-use izar_inference::items::ItemStore;
+use izar_inference::items::ProjectItemStore;
 use izar_inference::keys::KeyAuthenticator;
 use izar_inference::memory::{BODY_COPIES_IN_MEMORY, MemoryReservation};
-use izar_inference::output::{AnswerMetadata, BackgroundRequestStatus};
-use izar_inference::sealed_texts::SealedTexts;
+use izar_inference::output::{AnswerMetadata, UnansweredBackgroundStatus};
+use izar_inference::sealed_texts::StoredTextCipher;
 use izar_inference::{InferenceHandles, InferenceService};
 use izar_state::ReplicatedState;
 use izar_state::base::text::SealedTextId;
 use izar_state::command::{Command, CommandRejection, CommandReply};
-use izar_state::conversations::background::{BackgroundRequest, BackgroundStopReason};
+use izar_state::conversations::background::{BackgroundRequest, BackgroundRequestStopReason};
 use izar_state::items::ItemKind;
 use izar_state::turns::IdempotencyHashes;
 use serde::{Deserialize, Serialize};
@@ -39,20 +39,20 @@ use serde::{Deserialize, Serialize};
 pub use runner::run;
 
 /// The shortest time between two polls of the state.
-pub const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub const MIN_BACKGROUND_RESPONSE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Stores, reads and cancels background requests.
-pub struct BackgroundService {
-    raft: Raft,
+pub struct BackgroundRequestService {
+    raft: RaftHandle,
     inference: Arc<InferenceService>,
-    items: Arc<ItemStore>,
-    texts: Arc<SealedTexts>,
+    items: Arc<ProjectItemStore>,
+    texts: Arc<StoredTextCipher>,
     keys: Arc<KeyAuthenticator>,
-    budget: Arc<ResourceBudget>,
+    budget: Arc<MemoryAndThreadBudget>,
 }
 
 /// Admits a stored request as if its client had sent it again.
-pub type AdmitCallback = Arc<
+pub type BackgroundAdmissionCallback = Arc<
     dyn Fn(LoadedBackgroundRequest) -> BoxFuture<'static, Result<Box<AdmittedRequest>, Error>>
         + Send
         + Sync,
@@ -73,21 +73,21 @@ pub struct RawBackgroundRequest {
 /// A background request that was read from storage.
 pub struct LoadedBackgroundRequest {
     pub request: RawBackgroundRequest,
-    pub key: KeyId,
+    pub key: ApiKeyId,
     /// Covers the body until the request is admitted.
     pub memory: MemoryReservation,
 }
 
 /// What the replicated state says about the turn of a background request.
 #[derive(PartialEq)]
-pub enum BackgroundStatus {
+pub enum BackgroundTurnStatus {
     Answered { bytes: u32 },
-    Unanswered(Box<BackgroundRequest>, BackgroundRequestStatus),
+    Unanswered(Box<BackgroundRequest>, UnansweredBackgroundStatus),
 }
 
 /// The sealed text of a stored background request.
 #[derive(Serialize, Deserialize)]
-struct BackgroundPayload {
+struct BackgroundRequestPayload {
     route: String,
     /// Empty if the body is stored in `item`.
     body: String,
@@ -100,8 +100,8 @@ struct BackgroundPayload {
     user: Option<EndUserNameHash>,
 }
 
-impl BackgroundService {
-    pub fn new(handles: &InferenceHandles, raft: Raft) -> Arc<Self> {
+impl BackgroundRequestService {
+    pub fn new(handles: &InferenceHandles, raft: RaftHandle) -> Arc<Self> {
         Arc::new(Self {
             raft,
             inference: handles.inference.clone(),
@@ -171,14 +171,17 @@ impl BackgroundService {
                 .record
                 .pending_exchange
                 .and_then(|pending| pending.link.parent),
-            once: idempotency,
+            idempotency,
             bytes: sealed.len() as u32,
             expires_ms: 0,
             stop: None,
         };
         let command = match user {
             Some(user)
-                if self.raft.state().read(ReplicatedState::usable_level)
+                if self
+                    .raft
+                    .state()
+                    .read(ReplicatedState::shared_feature_level)
                     >= level::FEATURE_LEVEL_3 =>
             {
                 Command::SubmitForUser {
@@ -196,7 +199,7 @@ impl BackgroundService {
     }
 
     /// The status of a turn of the caller's project. The turn may also be a stored one that a client waited for.
-    pub fn status(&self, caller: &ApiCaller, turn: TurnId) -> Option<BackgroundStatus> {
+    pub fn status(&self, caller: &ApiCaller, turn: TurnId) -> Option<BackgroundTurnStatus> {
         let project = &caller.project.id;
         self.raft.state().read(|state| {
             let request = state.background_request(project, turn);
@@ -205,16 +208,16 @@ impl BackgroundService {
                     .context_tree(project, turn, wall_ms())?
                     .into_iter()
                     .find(|exchange| exchange.turn == turn)?;
-                return Some(BackgroundStatus::Answered {
+                return Some(BackgroundTurnStatus::Answered {
                     bytes: exchange.bytes,
                 });
             };
             let progress = match (&request.stop, state.turn(&turn)) {
-                (Some(stop), _) => BackgroundRequestStatus::Stopped(stop.clone()),
-                (None, Some(turn)) if turn.closed.is_none() => BackgroundRequestStatus::Running,
-                (None, _) => BackgroundRequestStatus::Queued,
+                (Some(stop), _) => UnansweredBackgroundStatus::Stopped(stop.clone()),
+                (None, Some(turn)) if turn.closed.is_none() => UnansweredBackgroundStatus::Running,
+                (None, _) => UnansweredBackgroundStatus::Queued,
             };
-            Some(BackgroundStatus::Unanswered(
+            Some(BackgroundTurnStatus::Unanswered(
                 request.clone().into(),
                 progress,
             ))
@@ -229,7 +232,7 @@ impl BackgroundService {
             let command = Command::StopBackground {
                 project,
                 turn,
-                stop: BackgroundStopReason::Cancelled,
+                stop: BackgroundRequestStopReason::Cancelled,
             };
             self.raft.propose(command).await?;
         }
@@ -261,7 +264,7 @@ impl BackgroundService {
             address: payload.address,
             class: payload.class,
             user: payload.user,
-            idempotency: stored.once,
+            idempotency: stored.idempotency,
         };
         Ok(LoadedBackgroundRequest {
             request,
@@ -286,7 +289,7 @@ impl BackgroundService {
             let item = Box::pin(self.items.put(item, &(), &request.body)).await?;
             (String::new(), Some(item.id))
         };
-        let payload = BackgroundPayload {
+        let payload = BackgroundRequestPayload {
             route: request.route,
             body,
             item,
@@ -303,7 +306,10 @@ impl BackgroundService {
         self.texts.seal(&caller.tenant, id, &payload).await
     }
 
-    async fn open_payload(&self, stored: &BackgroundRequest) -> Result<BackgroundPayload, Error> {
+    async fn open_payload(
+        &self,
+        stored: &BackgroundRequest,
+    ) -> Result<BackgroundRequestPayload, Error> {
         let texts = self
             .texts
             .open(&stored.tenant, vec![SealedTextId::request(stored.turn)]);

@@ -1,7 +1,7 @@
 //! Batches: files of requests that are answered when workers have spare capacity.
 //!
 //! Any controller stores a batch (`labels`), and the leader runs it (`runner`). The leader reads the file (`input`,
-//! `parser`), runs each `line`, and saves the `results`, which finally become the `output`. Only a [`BatchRoute`] knows
+//! `parser`), runs each `line`, and saves the `results`, which finally become the `output`. Only a [`BatchLineRoute`] knows
 //! how to parse and answer the body of a line.
 
 mod buffered_writer;
@@ -23,23 +23,23 @@ use futures_util::future::BoxFuture;
 use izar_common::clock::wall_ms;
 use izar_common::id::{ItemId, TurnId};
 use izar_config::limits::ApiLimits;
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 use izar_inference::InferenceHandles;
 use izar_inference::auth::ApiCaller;
-use izar_inference::budget::ResourceBudget;
+use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::end_user::EndUserNameHash;
 use izar_inference::error::Error;
-use izar_inference::items::ItemStore;
+use izar_inference::items::ProjectItemStore;
 use izar_inference::keys::KeyAuthenticator;
 use izar_inference::request_context::RequestContext;
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::policy::ApiOperationScope;
 use izar_state::items::batches::MAX_UNFINISHED_BATCHES;
 use izar_state::items::{ItemCategory, ItemKind, ProjectItem};
 use izar_state::turns::TurnRecord;
 use serde::de::IgnoredAny;
 
 use labels::BatchResultsLabel;
-pub use labels::{BatchMarker, BatchOutcome, BatchProgress, BatchSpec, BatchStopReason};
+pub use labels::{BatchOutcome, BatchProgress, BatchSpec, BatchStopOrEnd, BatchStopReason};
 pub use runner::run;
 
 /// What the id of a batch begins with.
@@ -47,29 +47,29 @@ pub const BATCH_ID_PREFIX: &str = "batch_";
 
 /// Stores batches, and reports their progress.
 pub struct BatchService {
-    raft: Raft,
-    items: Arc<ItemStore>,
+    raft: RaftHandle,
+    items: Arc<ProjectItemStore>,
     keys: Arc<KeyAuthenticator>,
-    budget: Arc<ResourceBudget>,
+    budget: Arc<MemoryAndThreadBudget>,
     limits: Arc<ApiLimits>,
-    endpoints: BatchEndpoints,
+    endpoints: BatchApiHooks,
 }
 
 /// What batches need from the API.
-pub struct BatchEndpoints {
+pub struct BatchApiHooks {
     /// The routes that a batch may name.
-    pub routes: Vec<Box<dyn BatchRoute>>,
+    pub routes: Vec<Box<dyn BatchLineRoute>>,
     /// Writes the body of a line that has failed.
     pub write_error: fn(&Error) -> Vec<u8>,
 }
 
 /// Answers the lines for one endpoint as if a client had sent them.
-pub trait BatchRoute: Send + Sync {
+pub trait BatchLineRoute: Send + Sync {
     /// The `endpoint` of its batches.
     fn path(&self) -> &'static str;
 
     /// The scope that its requests need.
-    fn operation(&self) -> ApiOperation;
+    fn operation(&self) -> ApiOperationScope;
 
     /// Whether the memory of an answer is already reserved from its key's budget.
     fn reserves_answer_memory(&self) -> bool;
@@ -91,15 +91,19 @@ pub struct BatchLineAttempt {
 }
 
 /// What is stored of a batch.
-pub struct BatchStatus {
+pub struct StoredBatchRecord {
     pub spec: BatchSpec,
     pub progress: BatchProgress,
-    pub stop: Option<BatchMarker<BatchStopReason>>,
-    pub end: Option<BatchMarker<BatchOutcome>>,
+    pub stop: Option<BatchStopOrEnd<BatchStopReason>>,
+    pub end: Option<BatchStopOrEnd<BatchOutcome>>,
 }
 
 impl BatchService {
-    pub fn new(handles: &InferenceHandles, raft: Raft, endpoints: BatchEndpoints) -> Arc<Self> {
+    pub fn new(
+        handles: &InferenceHandles,
+        raft: RaftHandle,
+        endpoints: BatchApiHooks,
+    ) -> Arc<Self> {
         Arc::new(Self {
             raft,
             items: handles.items.clone(),
@@ -167,13 +171,13 @@ impl BatchService {
     }
 
     /// Reads a batch, as far as this controller has applied the log.
-    pub async fn status(&self, batch: &ProjectItem) -> Result<BatchStatus, Error> {
+    pub async fn status(&self, batch: &ProjectItem) -> Result<StoredBatchRecord, Error> {
         let spec = self.items.read_label(batch).await?;
         let progress = self.progress(batch).await?;
         let stop = labels::read_marker(self, batch, ItemKind::BatchStop).await?;
         let end = labels::read_marker::<BatchOutcome>(self, batch, ItemKind::BatchEnd).await?;
         let progress = end.as_ref().map_or(progress, |end| end.label.progress);
-        Ok(BatchStatus {
+        Ok(StoredBatchRecord {
             spec,
             progress,
             stop,
@@ -204,13 +208,13 @@ impl BatchService {
 
     /// Checks a key's expiry, networks and operations. Each line checks models, quotas and the word list.
     fn check_access(&self, caller: &ApiCaller, spec: &BatchSpec) -> Result<(), Error> {
-        caller.check_scopes(ApiOperation::Files, spec.address, wall_ms())?;
+        caller.check_scopes(ApiOperationScope::Files, spec.address, wall_ms())?;
         let operation = self.find_route(&spec.endpoint)?.operation();
         caller.check_scopes(operation, spec.address, wall_ms())
     }
 
     /// Finds the route that a batch names.
-    fn find_route(&self, endpoint: &str) -> Result<&dyn BatchRoute, Error> {
+    fn find_route(&self, endpoint: &str) -> Result<&dyn BatchLineRoute, Error> {
         let routes = &self.endpoints.routes;
         let found = routes.iter().find(|route| route.path() == endpoint);
         found.map(Box::as_ref).ok_or_else(|| {

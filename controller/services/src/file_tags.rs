@@ -10,15 +10,15 @@ use std::time::Duration;
 use izar_cluster::audit::AuditTrail;
 use izar_common::blob;
 use izar_common::id::{Hash, ItemId, ProjectId, TenantId};
-use izar_common::wire::{Tagged, level};
-use izar_consensus::raft::Raft;
+use izar_common::wire::{Extensible, level};
+use izar_consensus::raft::RaftHandle;
 use izar_documents::attribute;
 use izar_inference::InferenceHandles;
 use izar_inference::error::Error;
-use izar_inference::items::{ItemStore, UploadedFileLabel};
+use izar_inference::items::{ProjectItemStore, UploadedFileLabel};
 use izar_state::ReplicatedState;
 use izar_state::command::Command;
-use izar_state::items::tags::LabelTags;
+use izar_state::items::tags::FileSearchTags;
 use izar_state::items::{ItemCommand, ItemKind, PaginationWindow};
 use serde_json::{Map, Value};
 use tokio::time::{Instant, sleep};
@@ -29,20 +29,20 @@ use crate::knowledge::DocumentMetadata;
 const MAX_ITEMS_PER_TAG_COMMAND: usize = 64;
 
 /// How often the leader looks for new files.
-const UNTAGGED_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const UNTAGGED_FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the leader skips a project in which a label cannot be read, such as while its KMS is down.
-const PROJECT_RETRY_BACKOFF: Duration = Duration::from_secs(60);
+const FILE_TAGGING_RETRY_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Computes tags, and adds the missing ones.
-pub struct FileTagger {
-    raft: Raft,
+pub struct FileLookupTagIndexer {
+    raft: RaftHandle,
     audit: AuditTrail,
-    items: Arc<ItemStore>,
+    items: Arc<ProjectItemStore>,
 }
 
-impl FileTagger {
-    pub fn new(handles: &InferenceHandles, raft: Raft, audit: AuditTrail) -> Arc<Self> {
+impl FileLookupTagIndexer {
+    pub fn new(handles: &InferenceHandles, raft: RaftHandle, audit: AuditTrail) -> Arc<Self> {
         Arc::new(Self {
             raft,
             audit,
@@ -64,7 +64,7 @@ impl FileTagger {
     pub fn has_pending_tags(&self, project: &ProjectId, window: &PaginationWindow) -> bool {
         let key = self.key_id();
         self.raft.state().read(|state| {
-            state.usable_level() >= level::FEATURE_LEVEL_2
+            state.shared_feature_level() >= level::FEATURE_LEVEL_2
                 && !state.untagged_page(project, key, window).is_empty()
         })
     }
@@ -74,13 +74,13 @@ impl FileTagger {
         let state = self.raft.state();
         let mut failed_at: BTreeMap<ProjectId, Instant> = BTreeMap::new();
         loop {
-            sleep(UNTAGGED_POLL_INTERVAL).await;
+            sleep(UNTAGGED_FILE_POLL_INTERVAL).await;
             if !self.raft.leadership().borrow().is_leader
-                || state.read(ReplicatedState::usable_level) < level::FEATURE_LEVEL_2
+                || state.read(ReplicatedState::shared_feature_level) < level::FEATURE_LEVEL_2
             {
                 continue;
             }
-            failed_at.retain(|_, at| at.elapsed() < PROJECT_RETRY_BACKOFF);
+            failed_at.retain(|_, at| at.elapsed() < FILE_TAGGING_RETRY_BACKOFF);
             for project in state.read(|state| state.untagged_projects(self.key_id())) {
                 if !failed_at.contains_key(&project)
                     && let Err(error) = self.tag_project(&project).await
@@ -110,7 +110,7 @@ impl FileTagger {
                 |file| state.read(|state| state.untagged_items(project, self.key_id(), file));
             for item in page.into_iter().flat_map(untagged) {
                 match self.compute_tags(project, item).await {
-                    Ok(tags) => new_tags.push(Tagged(tags)),
+                    Ok(tags) => new_tags.push(Extensible(tags)),
                     Err(Error::UnknownItem { .. }) => {}
                     // One lost label must not hold up the others.
                     Err(error @ Error::StorageUnreadable) => outcome = Err(error),
@@ -127,12 +127,12 @@ impl FileTagger {
         }
     }
 
-    async fn compute_tags(&self, project: &ProjectId, id: ItemId) -> Result<LabelTags, Error> {
+    async fn compute_tags(&self, project: &ProjectId, id: ItemId) -> Result<FileSearchTags, Error> {
         let item = self.items.find(project, id, |_| true)?;
         let tag = |sha256| self.digest(&item.tenant, sha256);
-        let mut tags = LabelTags {
+        let mut tags = FileSearchTags {
             key: self.key_id(),
-            ..LabelTags::empty_for(&item)
+            ..FileSearchTags::empty_for(&item)
         };
         match item.kind {
             ItemKind::Document => {

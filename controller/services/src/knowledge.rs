@@ -22,7 +22,7 @@ pub mod withdrawals;
 use std::collections::BTreeMap;
 
 use izar_common::id::{DeploymentId, Hash, ItemId};
-use izar_documents::document::{DocumentWarning, ScanPolicy};
+use izar_documents::document::{DocumentWarning, ScannedPagePolicy};
 use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
 use izar_inference::models::{self, ModelTask, ResolvedModel};
@@ -75,7 +75,7 @@ pub struct DocumentMetadata {
 
 /// The label of a `Passages` item. Version 0.1.0 stores `null` there, and never reads it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct IngestOutcome {
+pub struct IngestedPassagesMetadata {
     /// What the document has and its passages lack.
     #[serde(default)]
     pub warnings: Vec<DocumentWarning>,
@@ -86,18 +86,18 @@ pub struct IngestOutcome {
 
 /// Finds an embedding model by its name, or else the first one that the caller may use.
 pub fn find_embedding_model(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     caller: &ApiCaller,
     name: Option<&str>,
 ) -> Result<ResolvedModel, Error> {
     let name = match name {
         Some(name) => name.to_owned(),
-        None => models::default_embedding_model(&knowledge.models.config(), caller)?,
+        None => models::default_embedding_model(&knowledge_service.models.config(), caller)?,
     };
-    let model = knowledge.models.resolve(caller, &name)?;
+    let model = knowledge_service.models.resolve(caller, &name)?;
     if model.tokenizer.embedding_dimensions().is_none() || model.tokenizer.is_cross_encoder() {
         return Err(models::unsuitable_model_error(
-            &knowledge.models.config(),
+            &knowledge_service.models.config(),
             caller,
             &name,
             ModelTask::Embeddings,
@@ -107,8 +107,11 @@ pub fn find_embedding_model(
 }
 
 /// How many documents a knowledge base has in each status, and their size.
-pub fn totals(knowledge: &KnowledgeService, knowledge_base: &ProjectItem) -> KnowledgeBaseTotals {
-    knowledge
+pub fn totals(
+    knowledge_service: &KnowledgeService,
+    knowledge_base: &ProjectItem,
+) -> KnowledgeBaseTotals {
+    knowledge_service
         .raft
         .state()
         .read(|state| state.knowledge_base_totals(knowledge_base))
@@ -116,11 +119,11 @@ pub fn totals(knowledge: &KnowledgeService, knowledge_base: &ProjectItem) -> Kno
 
 /// The original documents of a file in a knowledge base. There are two if both sites have added it at the same time.
 pub fn documents_of(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     knowledge_base: &ProjectItem,
     file: ItemId,
 ) -> Vec<ProjectItem> {
-    knowledge
+    knowledge_service
         .raft
         .state()
         .read(|state| state.original_documents(knowledge_base, file))
@@ -132,10 +135,10 @@ pub fn file_of(document: &ProjectItem) -> ItemId {
 }
 
 impl KnowledgeBaseSettings {
-    fn scan_policy(&self) -> ScanPolicy {
+    fn scan_policy(&self) -> ScannedPagePolicy {
         match self.vision_model {
-            Some(_) => ScanPolicy::List,
-            None => ScanPolicy::Omit,
+            Some(_) => ScannedPagePolicy::List,
+            None => ScannedPagePolicy::Omit,
         }
     }
 }
@@ -143,21 +146,24 @@ impl KnowledgeBaseSettings {
 impl DocumentMetadata {
     /// Loads the label of a document, with the attributes that have replaced its own, if any.
     pub async fn load(
-        knowledge: &KnowledgeService,
+        knowledge_service: &KnowledgeService,
         document: &ProjectItem,
         attributes: Option<&ProjectItem>,
     ) -> Result<Self, Error> {
-        let mut metadata: Self = knowledge.items.read_label(document).await?;
+        let mut metadata: Self = knowledge_service.items.read_label(document).await?;
         if let Some(attributes) = attributes {
-            metadata.attributes = knowledge.items.read_label(attributes).await?;
+            metadata.attributes = knowledge_service.items.read_label(attributes).await?;
         }
         Ok(metadata)
     }
 }
 
-impl IngestOutcome {
-    pub async fn load(knowledge: &KnowledgeService, passages: &ProjectItem) -> Result<Self, Error> {
-        let label: Option<Self> = knowledge.items.read_label(passages).await?;
+impl IngestedPassagesMetadata {
+    pub async fn load(
+        knowledge_service: &KnowledgeService,
+        passages: &ProjectItem,
+    ) -> Result<Self, Error> {
+        let label: Option<Self> = knowledge_service.items.read_label(passages).await?;
         Ok(label.unwrap_or_default())
     }
 }

@@ -8,44 +8,44 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use izar_common::tasks;
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 use izar_inference::error::{Error, catch_panic};
-use izar_inference::health::ControllerHealth;
+use izar_inference::health::ControllerReadinessService;
 use izar_inference::internal;
-use izar_inference::items::{ItemStore, JobFailureLabel};
+use izar_inference::items::{ProjectItemStore, StoredJobFailureReason};
 use izar_state::items::{ItemCategory, ItemKind, ProjectItem};
-use izar_state::{ReplicatedState, SharedState};
+use izar_state::{ReplicatedState, SharedReplicatedState};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::file_tags::FileTagger;
+use crate::file_tags::FileLookupTagIndexer;
 use crate::knowledge::{self, KnowledgeService};
 use crate::tuning::TuningService;
-use crate::tuning::slots::{MAX_CONCURRENT_TUNING_JOBS, TuningSlots};
+use crate::tuning::slots::{MAX_CONCURRENT_TUNING_JOBS, TuningJobSlots};
 
 /// How many documents the site works on at once, unless more tenants have one.
 const MAX_CONCURRENT_INGESTS: usize = 4;
 
 /// The shortest time between two polls of the state.
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MIN_ITEM_BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How often the state is polled without any change to items, for example to notice that the other site was lost.
-const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_ITEM_BACKLOG_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long work is retried while it keeps failing with transient errors.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(3600);
+const ITEM_BACKLOG_RETRY_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Works through the unfinished documents and jobs, and tags files.
-pub struct BacklogRunner {
-    pub raft: Raft,
-    pub health: Arc<ControllerHealth>,
-    pub items: Arc<ItemStore>,
-    pub file_tagger: Arc<FileTagger>,
-    pub knowledge: KnowledgeService,
+pub struct IngestAndJobRunner {
+    pub raft: RaftHandle,
+    pub health: Arc<ControllerReadinessService>,
+    pub items: Arc<ProjectItemStore>,
+    pub file_tagger: Arc<FileLookupTagIndexer>,
+    pub knowledge_service: KnowledgeService,
     pub tuning: Arc<TuningService>,
 }
 
-impl BacklogRunner {
+impl IngestAndJobRunner {
     /// Runs whenever this controller leads, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
         self.health.wait_for_startup().await;
@@ -56,19 +56,19 @@ impl BacklogRunner {
     }
 }
 
-async fn run_backlog(runner: Arc<BacklogRunner>) {
+async fn run_backlog(runner: Arc<IngestAndJobRunner>) {
     let mut applied = runner.raft.watch_applied_index();
     let mut running = BTreeMap::new();
     let mut last_seen = None;
     let mut last_poll = Instant::now();
-    let slots = Arc::new(TuningSlots::default());
+    let slots = Arc::new(TuningJobSlots::default());
     loop {
         let is_leader = runner.raft.leadership().borrow().is_leader;
         let current = Some((
             is_leader,
             runner.raft.state().read(ReplicatedState::items_version),
         ));
-        if last_seen != current || last_poll.elapsed() >= MAX_POLL_INTERVAL {
+        if last_seen != current || last_poll.elapsed() >= MAX_ITEM_BACKLOG_POLL_INTERVAL {
             last_seen = current;
             last_poll = Instant::now();
             let due = if is_leader {
@@ -89,8 +89,10 @@ async fn run_backlog(runner: Arc<BacklogRunner>) {
                 running.entry(item.id).or_insert_with(start);
             }
         }
-        sleep(MIN_POLL_INTERVAL).await;
-        if let Ok(Err(_)) = tokio::time::timeout(MAX_POLL_INTERVAL, applied.changed()).await {
+        sleep(MIN_ITEM_BACKLOG_POLL_INTERVAL).await;
+        if let Ok(Err(_)) =
+            tokio::time::timeout(MAX_ITEM_BACKLOG_POLL_INTERVAL, applied.changed()).await
+        {
             return;
         }
     }
@@ -98,7 +100,7 @@ async fn run_backlog(runner: Arc<BacklogRunner>) {
 
 /// Each tenant's oldest document and oldest job, so that none waits for another's backlog. Slots that are left go to
 /// the next oldest.
-fn due_items(state: &SharedState) -> Vec<ProjectItem> {
+fn due_items(state: &SharedReplicatedState) -> Vec<ProjectItem> {
     let mut due = Vec::new();
     for (category, max_concurrent) in [
         (ItemCategory::Document, MAX_CONCURRENT_INGESTS),
@@ -122,7 +124,11 @@ fn due_items(state: &SharedState) -> Vec<ProjectItem> {
 }
 
 /// Retries until the item has a result or a failure. `run` then drops the task.
-async fn run_with_retries(runner: Arc<BacklogRunner>, slots: Arc<TuningSlots>, item: ProjectItem) {
+async fn run_with_retries(
+    runner: Arc<IngestAndJobRunner>,
+    slots: Arc<TuningJobSlots>,
+    item: ProjectItem,
+) {
     let mut failing_since = Instant::now();
     loop {
         let began = Instant::now();
@@ -130,22 +136,22 @@ async fn run_with_retries(runner: Arc<BacklogRunner>, slots: Arc<TuningSlots>, i
             return;
         };
         // A job that ran for minutes has saved its progress.
-        if item.kind == ItemKind::Job && began.elapsed() > RETRY_TIMEOUT / 10 {
+        if item.kind == ItemKind::Job && began.elapsed() > ITEM_BACKLOG_RETRY_TIMEOUT / 10 {
             failing_since = Instant::now();
         }
         // Work waits for as long as the object store fails. A single lost object is no such failure.
         if matches!(error, Error::ObjectStore { .. }) && runner.items.is_object_store_failing() {
             failing_since = Instant::now();
         }
-        if !error.http_spec().is_retryable || failing_since.elapsed() > RETRY_TIMEOUT {
+        if !error.http_spec().is_retryable || failing_since.elapsed() > ITEM_BACKLOG_RETRY_TIMEOUT {
             let failure = match &error {
                 Error::Invalid { .. } | Error::Unsupported { .. } => {
-                    JobFailureLabel::Invalid(error.to_string())
+                    StoredJobFailureReason::Invalid(error.to_string())
                 }
-                Error::InvalidApiKey => {
-                    JobFailureLabel::Server("the API key that ordered it was revoked".to_owned())
-                }
-                _ => JobFailureLabel::Server(error.to_string()),
+                Error::InvalidApiKey => StoredJobFailureReason::Server(
+                    "the API key that ordered it was revoked".to_owned(),
+                ),
+                _ => StoredJobFailureReason::Server(error.to_string()),
             };
             let failure_item = runner.items.new_child_item(&item, ItemKind::Failure);
             if runner.items.put(failure_item, &failure, &[]).await.is_ok() {
@@ -157,13 +163,17 @@ async fn run_with_retries(runner: Arc<BacklogRunner>, slots: Arc<TuningSlots>, i
 }
 
 async fn attempt(
-    runner: &BacklogRunner,
-    slots: &TuningSlots,
+    runner: &IngestAndJobRunner,
+    slots: &TuningJobSlots,
     item: &ProjectItem,
 ) -> Result<(), Error> {
     match item.kind {
         ItemKind::Document => {
-            catch_panic("document", knowledge::ingest(&runner.knowledge, item)).await
+            catch_panic(
+                "document",
+                knowledge::ingest(&runner.knowledge_service, item),
+            )
+            .await
         }
         _ => catch_panic("tuning", runner.tuning.train(slots, item)).await,
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use izar_cluster::agents::AgentPool;
+use izar_cluster::agents::AgentConnectionPool;
 use izar_common::chat::{JobTask, TokenId};
 use izar_common::tasks::spawn_blocking;
 use izar_common::wire::level;
@@ -20,11 +20,11 @@ use izar_formats::model::whisper::{
     AUDIO_CHUNK_SAMPLES, SAMPLE_RATE_HZ, WHISPER_ENCODER_POSITIONS,
 };
 use izar_inference::admit::AdmittedRequest;
-use izar_inference::audit_content::AuditedBody;
+use izar_inference::audit_content::AuditedRequestBody;
 use izar_inference::auth::ApiCaller;
-use izar_inference::budget::ResourceBudget;
+use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::error::Error;
-use izar_inference::gate::{GateProof, TextPurpose};
+use izar_inference::gate::{ContentCheckProof, GatedTextPurpose};
 use izar_inference::memory::{self, MemoryReservation};
 use izar_inference::models::{self, ModelResolver, ModelTask, ResolvedModel};
 use izar_inference::request_context::RequestContext;
@@ -44,14 +44,14 @@ const MIN_AUDIO_CHUNK_SAMPLES: usize = SAMPLE_RATE_HZ / 10;
 const FALLBACK_TEMPERATURE_STEP: f32 = 0.2;
 
 /// How long a turn after the first is retried.
-const CHUNK_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const AUDIO_CHUNK_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What all transcriptions share.
 pub struct Transcriber {
-    agents: AgentPool,
+    agents: AgentConnectionPool,
     inference: Arc<InferenceService>,
     models: Arc<ModelResolver>,
-    budget: Arc<ResourceBudget>,
+    budget: Arc<MemoryAndThreadBudget>,
 }
 
 /// What a client wants transcribed.
@@ -74,8 +74,8 @@ pub struct TranscriptionSession {
     transcriber: Arc<Transcriber>,
     caller: ApiCaller,
     ctx: RequestContext,
-    audited_body: AuditedBody,
-    gate_proof: GateProof,
+    audited_body: AuditedRequestBody,
+    gate_proof: ContentCheckProof,
     model: ResolvedModel,
     /// The decoded audio, with two bytes for each sample.
     pcm: Vec<u8>,
@@ -93,7 +93,7 @@ pub struct TranscriptionSession {
 
 /// The result of one attempt at an audio chunk.
 #[derive(Default)]
-struct DecodedAudioChunk {
+struct ChunkTranscriptionAttempt {
     tokens: Vec<TokenId>,
     confidence: Option<TranscriptConfidence>,
     temperature: f32,
@@ -134,7 +134,7 @@ struct TimedTokenSpan<'a> {
 }
 
 impl Transcriber {
-    pub fn new(handles: &InferenceHandles, agents: AgentPool) -> Arc<Self> {
+    pub fn new(handles: &InferenceHandles, agents: AgentConnectionPool) -> Arc<Self> {
         Arc::new(Self {
             agents,
             inference: handles.inference.clone(),
@@ -153,7 +153,7 @@ impl TranscriptionSession {
         request: TranscriptionRequest<'_>,
     ) -> Result<Self, Error> {
         // Recordings are too large for the audit trail.
-        let audited_body = AuditedBody {
+        let audited_body = AuditedRequestBody {
             text: None,
             ..transcriber.inference.audited_body(&caller, request.file)
         };
@@ -170,7 +170,12 @@ impl TranscriptionSession {
         let model_name = Some(request.model);
         let gate = transcriber
             .inference
-            .content_gate(&caller, ctx.turn, model_name, TextPurpose::Transcription)
+            .content_gate(
+                &caller,
+                ctx.turn_id,
+                model_name,
+                GatedTextPurpose::Transcription,
+            )
             .await?;
         let gate_proof = gate.check_texts("prompt", vec![&mut hint]).await?;
         let request = TranscriptionRequest {
@@ -234,7 +239,7 @@ impl TranscriptionSession {
         let decoded = if self.may_have_speech(&chunk).await? {
             self.decode_with_fallback(&chunk).await?
         } else {
-            DecodedAudioChunk::default()
+            ChunkTranscriptionAttempt::default()
         };
 
         let first_timestamp = self.special_tokens().zero;
@@ -273,7 +278,10 @@ impl TranscriptionSession {
 
     /// Returns the first attempt that does not loop. If all do, it returns the very first, which has the least
     /// randomness.
-    async fn decode_with_fallback(&mut self, chunk: &[u8]) -> Result<DecodedAudioChunk, Error> {
+    async fn decode_with_fallback(
+        &mut self,
+        chunk: &[u8],
+    ) -> Result<ChunkTranscriptionAttempt, Error> {
         if self.task_token != self.special_tokens().transcribe && self.language().is_none() {
             // A worker that detects the language always goes on to transcribe, so it is stopped after the language
             // token.
@@ -309,11 +317,11 @@ impl TranscriptionSession {
         chunk: &[u8],
         temperature: f32,
         max_tokens: Option<u32>,
-    ) -> Result<DecodedAudioChunk, Error> {
+    ) -> Result<ChunkTranscriptionAttempt, Error> {
         let has_begun = std::mem::replace(&mut self.has_begun, true);
         let decode = |ctx| self.decode_chunk(chunk, ctx, temperature, max_tokens);
         if has_begun {
-            internal::retry_turn(CHUNK_RETRY_TIMEOUT, || decode(self.ctx.next_turn())).await
+            internal::retry_turn(AUDIO_CHUNK_RETRY_TIMEOUT, || decode(self.ctx.next_turn())).await
         } else {
             decode(self.ctx).await
         }
@@ -332,7 +340,7 @@ impl TranscriptionSession {
         ctx: RequestContext,
         temperature: f32,
         max_tokens: Option<u32>,
-    ) -> Result<DecodedAudioChunk, Error> {
+    ) -> Result<ChunkTranscriptionAttempt, Error> {
         let mut memory = self.memory.new_for_same_key();
         memory.grow(memory::TURN_OVERHEAD_BYTES + 2 * chunk.len())?;
         let task = JobTask::Transcribe(chunk.to_vec());
@@ -368,7 +376,7 @@ impl TranscriptionSession {
                 no_speech_prob: silence.exp(),
             })
         });
-        Ok(DecodedAudioChunk {
+        Ok(ChunkTranscriptionAttempt {
             tokens: choice.transcript_tokens,
             confidence,
             temperature,

@@ -16,29 +16,31 @@ use std::sync::Arc;
 
 use izar_common::id::{DeploymentId, ItemId, NodeId, ProjectId, TenantId};
 use izar_common::tune::TrainingExample;
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 use izar_inference::adapters::{AdapterTransfers, unexpected_response};
 use izar_inference::auth::ApiCaller;
-use izar_inference::budget::ResourceBudget;
+use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::error::Error;
-use izar_inference::gate::{TrainingFileFilter, TrainingFileFindings};
-use izar_inference::items::ItemStore;
-use izar_inference::job_authorization::JobAuthorization;
+use izar_inference::gate::{TrainingFileFilter, TrainingFileFilterHits};
+use izar_inference::items::ProjectItemStore;
+use izar_inference::job_authorization::BackgroundJobAuthorization;
 use izar_inference::keys::KeyAuthenticator;
 use izar_inference::memory::MemoryReservation;
 use izar_inference::models::{self, ModelResolver, ModelTask, ResolvedModel};
 use izar_inference::permits::KeyedSemaphore;
 use izar_inference::{InferenceHandles, InferenceService};
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::policy::ApiOperationScope;
 use izar_state::items::{AdapterProvenance, ItemKind, ProjectItem};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use plan::TrainingPlan;
-use run::{CHECKPOINT_INTERVAL_RANGE, TimeSliceOutcome, TuningJobRunner, TuningTimeSlice};
-use slots::TuningSlots;
+use plan::TrainingExampleSchedule;
+use run::{
+    TUNING_CHECKPOINT_INTERVAL_RANGE, TuningJobRunner, TuningTimeSlice, TuningTimeSliceOutcome,
+};
+use slots::TuningJobSlots;
 use storage::StorageClaimRegistry;
-use validation::{ValidationLog, ValidationSet};
+use validation::{TuningValidationSummary, ValidationSet};
 
 /// The most steps of a job. Their losses must fit into a label.
 pub const MAX_TRAINING_STEPS: usize = 20_000;
@@ -67,7 +69,7 @@ pub struct TuningJobSpec {
 
 /// What a job has done: the label of its [`ItemKind::Progress`], its [`ItemKind::Checkpoint`] and its adapter.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct TrainingLog {
+pub struct TuningJobProgress {
     /// How many steps the job will take.
     pub total: usize,
     /// The time of each step in Unix seconds, and its loss.
@@ -78,9 +80,9 @@ pub struct TrainingLog {
     pub saved: usize,
     /// What the project's word list found when the job began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub screened: Option<TrainingFileFindings>,
+    pub screened: Option<TrainingFileFilterHits>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub validation: Option<ValidationLog>,
+    pub validation: Option<TuningValidationSummary>,
     /// How long the rest will take at the speed so far.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remaining_s: Option<u64>,
@@ -88,13 +90,13 @@ pub struct TrainingLog {
 
 /// Checks and runs tuning jobs, and imports adapters.
 pub struct TuningService {
-    raft: Raft,
+    raft: RaftHandle,
     inference: Arc<InferenceService>,
     adapters: Arc<AdapterTransfers>,
-    items: Arc<ItemStore>,
+    items: Arc<ProjectItemStore>,
     keys: Arc<KeyAuthenticator>,
     models: Arc<ModelResolver>,
-    budget: Arc<ResourceBudget>,
+    budget: Arc<MemoryAndThreadBudget>,
     import_permits: KeyedSemaphore<TenantId>,
     storage_claims: StorageClaimRegistry,
 }
@@ -102,22 +104,22 @@ pub struct TuningService {
 /// The tokenized examples of a file.
 struct TokenizedDataset {
     examples: Vec<TrainingExample>,
-    file_findings: Option<TrainingFileFindings>,
+    file_findings: Option<TrainingFileFilterHits>,
     memory: MemoryReservation,
 }
 
 /// What a job keeps in memory while it has a slot.
 struct PreparedTuningJob {
-    plan: TrainingPlan,
+    plan: TrainingExampleSchedule,
     validation_set: Option<ValidationSet>,
     provenance: AdapterProvenance,
-    file_findings: Option<TrainingFileFindings>,
+    file_findings: Option<TrainingFileFilterHits>,
     /// Covers the plan.
     _memory: MemoryReservation,
 }
 
 impl TuningService {
-    pub fn new(handles: &InferenceHandles, raft: Raft) -> Arc<Self> {
+    pub fn new(handles: &InferenceHandles, raft: RaftHandle) -> Arc<Self> {
         Arc::new(Self {
             raft,
             inference: handles.inference.clone(),
@@ -198,15 +200,15 @@ impl TuningService {
     }
 
     /// Trains until the job has its adapter.
-    pub async fn train(&self, slots: &TuningSlots, item: &ProjectItem) -> Result<(), Error> {
+    pub async fn train(&self, slots: &TuningJobSlots, item: &ProjectItem) -> Result<(), Error> {
         let job: TuningJobSpec = self.items.read_label(item).await?;
-        let authorization = JobAuthorization {
+        let authorization = BackgroundJobAuthorization {
             key: item.key.clone(),
-            operation: ApiOperation::Tuning,
+            operation: ApiOperationScope::Tuning,
             model: job.model.clone(),
         };
         let training = async {
-            let mut checkpoint_interval = CHECKPOINT_INTERVAL_RANGE[0];
+            let mut checkpoint_interval = TUNING_CHECKPOINT_INTERVAL_RANGE[0];
             loop {
                 let _slot = slots.acquire().await;
                 let began = Instant::now();
@@ -223,7 +225,7 @@ impl TuningService {
                 };
                 let mut runner =
                     TuningJobRunner::new(self, item, &job, &model, prepared, time_slice);
-                if runner.run_with_failover().await? == TimeSliceOutcome::Trained {
+                if runner.run_with_failover().await? == TuningTimeSliceOutcome::Trained {
                     return Ok(());
                 }
             }
@@ -260,7 +262,7 @@ impl TuningService {
             let validation_set = validation_set
                 .map(|file| ValidationSet::new(file, &training_set.examples))
                 .transpose()?;
-            let plan = TrainingPlan::new(training_set.examples, &job)?;
+            let plan = TrainingExampleSchedule::new(training_set.examples, &job)?;
             let (examples, tokens) = plan.example_and_token_counts();
             Ok(PreparedTuningJob {
                 plan,

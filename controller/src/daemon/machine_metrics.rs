@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use izar_admin::monitor::MonitorSnapshot;
+use izar_admin::monitor::SiteHealthSnapshot;
 use izar_admin_types::alerts::ControllerAlarm;
-use izar_cluster::agents::AgentPool;
+use izar_cluster::agents::AgentConnectionPool;
 use izar_cluster::metrics::{ControllerMetrics, MetricKind};
 use izar_cluster::problems::ProblemRegistry;
 use izar_common::health::MachineStatus;
@@ -63,7 +63,11 @@ pub fn register_clock(metrics: &ControllerMetrics, ahead_ms: Arc<AtomicU64>) {
 }
 
 /// Adds the alarms of this controller, and of the agents that can report them.
-pub fn register_alarms(metrics: &ControllerMetrics, problems: ProblemRegistry, agents: AgentPool) {
+pub fn register_alarms(
+    metrics: &ControllerMetrics,
+    problems: ProblemRegistry,
+    agents: AgentConnectionPool,
+) {
     let is_raised = |causes: &[String]| f64::from(!causes.is_empty());
     let help = "1 while this controller raises an alarm; izar doctor names the cause.";
     metrics.register_labeled("izar_alarm", help, MetricKind::Gauge, move |samples| {
@@ -119,7 +123,7 @@ pub fn register_external_services(metrics: &ControllerMetrics, problems: Problem
 /// Adds the result of comparing the controllers. Without a result, there is no sample.
 pub fn register_comparison(
     metrics: &ControllerMetrics,
-    snapshots: watch::Receiver<Arc<MonitorSnapshot>>,
+    snapshots: watch::Receiver<Arc<SiteHealthSnapshot>>,
 ) {
     let help = "Differences between the states or audit trails of the site's controllers.";
     metrics.register_labeled(
@@ -136,7 +140,7 @@ pub fn register_comparison(
 }
 
 /// Adds the metrics that connected agents report.
-pub fn register_agents(metrics: &ControllerMetrics, agents: &AgentPool) {
+pub fn register_agents(metrics: &ControllerMetrics, agents: &AgentConnectionPool) {
     let add = |name, help, number: fn(&MachineStatus) -> Option<f64>| {
         let agents = agents.clone();
         metrics.register_labeled(name, help, MetricKind::Gauge, move |samples| {
@@ -171,7 +175,7 @@ pub fn register_agents(metrics: &ControllerMetrics, agents: &AgentPool) {
 }
 
 /// Adds the fall-backs of each worker. Agents that are too old to report them have no samples.
-pub fn register_fallbacks(metrics: &ControllerMetrics, agents: AgentPool) {
+pub fn register_fallbacks(metrics: &ControllerMetrics, agents: AgentConnectionPool) {
     let help = "Fast paths that a worker has replaced with slower kernels since it started.";
     metrics.register_labeled(
         "izar_worker_fallbacks",
@@ -188,7 +192,10 @@ pub fn register_fallbacks(metrics: &ControllerMetrics, agents: AgentPool) {
                         ("deployment", worker.deployment.as_str()),
                         ("worker", worker.worker.as_str()),
                     ];
-                    let count = view.fall_backs.get(&worker.worker).map_or(0, Vec::len);
+                    let count = view
+                        .kernel_fallbacks
+                        .get(&worker.worker)
+                        .map_or(0, Vec::len);
                     samples(&labels, count as f64);
                 }
             }

@@ -17,7 +17,10 @@ pub fn start_catalog(config: &Config, node: &ControllerNode) -> ModelCatalog {
         models.clone(),
         endpoint.clone(),
         move || group.peer_addresses(),
-        config.partner.as_ref().map(|_| node.cluster.sites.clone()),
+        config
+            .partner
+            .as_ref()
+            .map(|_| node.cluster.partner_link.clone()),
         &node.background.tasks,
         node.background.shutdown_token.clone(),
     );

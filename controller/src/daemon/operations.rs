@@ -15,27 +15,27 @@ use izar_config::Config;
 use izar_node::ControllerNode;
 
 use super::machine_metrics;
-use super::requests::RequestComponents;
+use super::requests::RequestPathServices;
 
-/// What [`OperatorComponents`] is built from.
+/// What [`AdminAndMonitoringComponents`] is built from.
 #[derive(Clone, Copy)]
-pub struct OperatorDeps<'a> {
+pub struct AdminAndMonitoringDeps<'a> {
     pub config: &'a Config,
     pub node: &'a ControllerNode,
-    pub requests: &'a RequestComponents,
+    pub requests: &'a RequestPathServices,
     pub certificates: &'a Arc<DaemonCertificates>,
 }
 
 /// The components for operators, while the daemon starts.
-pub struct OperatorComponents<'a> {
+pub struct AdminAndMonitoringComponents<'a> {
     monitor: SiteMonitor,
-    deps: OperatorDeps<'a>,
+    deps: AdminAndMonitoringDeps<'a>,
     rotation: MasterKeyRotation,
     disk: Arc<disk::DiskSpaceGauge>,
 }
 
-impl<'a> OperatorComponents<'a> {
-    pub fn start(deps: OperatorDeps<'a>) -> Self {
+impl<'a> AdminAndMonitoringComponents<'a> {
+    pub fn start(deps: AdminAndMonitoringDeps<'a>) -> Self {
         let ControllerNode {
             member,
             cluster,
@@ -44,10 +44,10 @@ impl<'a> OperatorComponents<'a> {
             ..
         } = deps.node;
         let raft = &member.raft;
-        let knowledge = deps.requests.knowledge.clone();
+        let knowledge_service = deps.requests.knowledge_service.clone();
         let rotation = deps.node.start_rotation(Box::new(move || {
-            let knowledge = knowledge.clone();
-            Box::pin(async move { knowledge.reseal_manifests().await })
+            let knowledge_service = knowledge_service.clone();
+            Box::pin(async move { knowledge_service.reseal_manifests().await })
         }));
 
         let state = raft.state().clone();
@@ -55,7 +55,7 @@ impl<'a> OperatorComponents<'a> {
             state.read(control::backup_history::foreign_backups_alarm)
         });
         problems.add_alarm_source(ControllerAlarm::TaskFailing, || {
-            incidents::PANIC_INCIDENTS.recent()
+            incidents::RECENT_TASK_PANICS.recent()
         });
 
         let disk = Arc::new(disk::DiskSpaceGauge::default());
@@ -67,7 +67,7 @@ impl<'a> OperatorComponents<'a> {
             health: deps.requests.handles.health.clone(),
             objects: cluster.objects.clone(),
             metrics: deps.requests.metrics.clone(),
-            indexes_purged: deps.requests.knowledge.purged_erasure_index(),
+            indexes_purged: deps.requests.knowledge_service.purged_erasure_index(),
             certificates: deps.certificates.clone(),
             disk: disk.clone(),
             clock_ahead_ms: clock_ahead_ms.clone(),
@@ -107,7 +107,7 @@ impl<'a> OperatorComponents<'a> {
         let config = self.deps.config;
         let parts = alerts::AlertServiceDeps {
             raft: self.deps.node.member.raft.clone(),
-            sites: self.deps.node.cluster.sites.clone(),
+            partner_link: self.deps.node.cluster.partner_link.clone(),
             monitor: self.monitor.clone(),
             problems: self.deps.node.problems.clone(),
             cluster: config.cluster.clone(),
@@ -123,7 +123,7 @@ impl<'a> OperatorComponents<'a> {
         alerts: Arc<AlertService>,
         api_endpoints: izar_admin_types::ApiEndpoints,
     ) -> Arc<ControlApi> {
-        let OperatorDeps {
+        let AdminAndMonitoringDeps {
             config,
             node,
             requests,
@@ -139,7 +139,7 @@ impl<'a> OperatorComponents<'a> {
             alerts,
             snapshot_progress: node.snapshot_progress.clone(),
             raft: member.raft.clone(),
-            sites: cluster.sites.clone(),
+            partner_link: cluster.partner_link.clone(),
             agents: cluster.agents.clone(),
             health: requests.handles.health.clone(),
             guards: requests.handles.guards.clone(),
@@ -151,7 +151,7 @@ impl<'a> OperatorComponents<'a> {
             catalog: requests.catalog.clone(),
             objects: cluster.objects.clone(),
             metrics: requests.metrics.clone(),
-            knowledge: requests.knowledge.clone(),
+            knowledge_service: requests.knowledge_service.clone(),
             data_dir: config.data_dir.clone(),
             blob_store: member.models.clone(),
             pepper: member.keys.pepper.clone(),
@@ -169,7 +169,7 @@ impl<'a> OperatorComponents<'a> {
 
     /// Adds the metrics, and starts the loops that monitor a serving controller.
     pub fn start_monitoring(self, alerts: Arc<AlertService>) {
-        let OperatorDeps {
+        let AdminAndMonitoringDeps {
             config,
             node,
             certificates,
@@ -190,7 +190,7 @@ impl<'a> OperatorComponents<'a> {
         izar_admin::monitor::quotas::register_metrics(metrics, node.member.raft.state().clone());
         machine_metrics::register_agents(metrics, &cluster.agents);
         machine_metrics::register_fallbacks(metrics, cluster.agents.clone());
-        cluster.sites.register_metrics(metrics);
+        cluster.partner_link.register_metrics(metrics);
         cluster.objects.clone().register_metrics(metrics);
         machine_metrics::register_clock(metrics, node.clock_ahead_ms.clone());
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use izar_common::durable::{self, ReadPermission};
+use izar_common::durable::{self, NewFileReadAccess};
 use izar_config::Config;
 use serde::Serialize;
 use tokio::net::{TcpListener, TcpSocket};
@@ -88,7 +88,7 @@ impl ControllerEndpoints {
         durable::write(
             &path,
             &serde_json::to_vec_pretty(self)?,
-            ReadPermission::Any,
+            NewFileReadAccess::Any,
         )
         .with_context(|| format!("write {}", path.display()))
     }

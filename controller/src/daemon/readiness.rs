@@ -6,8 +6,8 @@ use std::time::Duration;
 use izar_admin_types::alerts::ControllerAlarm;
 use izar_cluster::problems::ProblemRegistry;
 use izar_consensus::raft::reports::SecretFingerprints;
-use izar_consensus::raft::{NotReadyReason, Raft};
-use izar_inference::health::ControllerHealth;
+use izar_consensus::raft::{NotReadyReason, RaftHandle};
+use izar_inference::health::ControllerReadinessService;
 use izar_inference::keys::KeyAuthenticator;
 use izar_node::LeadershipTransferLoop;
 
@@ -19,7 +19,7 @@ const MIN_READINESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Periodically checks the secrets and the free disk space, which no request does.
 #[derive(Clone)]
 pub struct ReadinessChecker {
-    raft: Raft,
+    raft: RaftHandle,
     keys: Arc<KeyAuthenticator>,
     master_key_fingerprint: String,
     succession: LeadershipTransferLoop,
@@ -28,9 +28,9 @@ pub struct ReadinessChecker {
 impl ReadinessChecker {
     /// Checks the secrets for the first time, and registers the alarms.
     pub fn new(
-        raft: Raft,
+        raft: RaftHandle,
         keys: Arc<KeyAuthenticator>,
-        health: Arc<ControllerHealth>,
+        health: Arc<ControllerReadinessService>,
         secrets: SecretFingerprints,
         leadership_transfer: LeadershipTransferLoop,
         problems: &ProblemRegistry,
@@ -60,7 +60,7 @@ impl ReadinessChecker {
         problems.add_alarm_source(ControllerAlarm::WrongSecret, move || {
             // The alert is about the site, so the cause must name the controller.
             watched
-                .wrong_secret()
+                .misconfiguration()
                 .map(|reason| format!("{node}: {reason}"))
                 .into_iter()
                 .chain(watched.peers_with_wrong_secrets())

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use izar_admin_types::alerts::ExternalService;
+use izar_admin_types::alerts::ExternalServiceKind;
 use izar_cluster::catalog::ModelCatalog;
 use izar_cluster::gauges;
 use izar_cluster::metrics::ControllerMetrics;
@@ -12,12 +12,12 @@ use izar_gateway::Gateway;
 use izar_gateway::access::HttpAccessRules;
 use izar_inference::InferenceHandles;
 use izar_inference::cache::AnswerCache;
-use izar_inference::guards::GuardServices;
-use izar_inference::provisional::ProvisionalLog;
+use izar_inference::guards::GuardServiceRegistry;
+use izar_inference::provisional::NoQuorumTurnLog;
 use izar_node::{ClusterServices, ControllerNode, LocalRaftMember};
-use izar_services::background::BackgroundService;
+use izar_services::background::BackgroundRequestService;
 use izar_services::batches::BatchService;
-use izar_services::file_tags::FileTagger;
+use izar_services::file_tags::FileLookupTagIndexer;
 use izar_services::knowledge::KnowledgeService;
 use izar_services::speech::Transcriber;
 use izar_services::tuning::TuningService;
@@ -26,20 +26,20 @@ use super::models;
 use super::readiness::ReadinessChecker;
 
 /// The components that requests pass through.
-pub struct RequestComponents {
+pub struct RequestPathServices {
     pub catalog: ModelCatalog,
     pub metrics: Arc<ControllerMetrics>,
     pub handles: InferenceHandles,
-    pub tags: Arc<FileTagger>,
-    pub knowledge: KnowledgeService,
+    pub tags: Arc<FileLookupTagIndexer>,
+    pub knowledge_service: KnowledgeService,
     pub tuning: Arc<TuningService>,
-    pub backgrounds: Arc<BackgroundService>,
+    pub background_service: Arc<BackgroundRequestService>,
     pub batches: Arc<BatchService>,
     pub gateway: Gateway,
     transcriber: Arc<Transcriber>,
 }
 
-impl RequestComponents {
+impl RequestPathServices {
     pub fn start(config: &Config, node: &ControllerNode) -> anyhow::Result<Self> {
         let ControllerNode {
             member,
@@ -50,7 +50,7 @@ impl RequestComponents {
         } = node;
         let catalog = models::start_catalog(config, node);
         let raft = &member.raft;
-        let provisional_log = ProvisionalLog::open(&config.data_dir)?;
+        let provisional_log = NoQuorumTurnLog::open(&config.data_dir)?;
         background.spawn_vital(
             "provisional",
             provisional_log.clone().run(
@@ -66,7 +66,7 @@ impl RequestComponents {
             |(answer_cache, end)| answer_cache.run(end),
         );
         let watched_cache = answer_cache.clone();
-        problems.add_outage_source(ExternalService::Redis, move || {
+        problems.add_outage_source(ExternalServiceKind::Redis, move || {
             watched_cache
                 .redis_problem()
                 .map(|cause| ("cache".to_owned(), cause))
@@ -76,7 +76,7 @@ impl RequestComponents {
         gauges::register_metrics(&metrics, raft, &cluster.agents);
         let deps = izar_inference::InferenceDeps {
             raft: raft.clone(),
-            sites: cluster.sites.clone(),
+            partner_link: cluster.partner_link.clone(),
             agents: cluster.agents.clone(),
             catalog: catalog.clone(),
             objects: cluster.objects.clone(),
@@ -100,8 +100,8 @@ impl RequestComponents {
         );
         background.spawn_restarting("fitness", readiness, ReadinessChecker::run);
         let guards = handles.guards.clone();
-        background.spawn_restarting("guards", guards.clone(), GuardServices::run_probes);
-        problems.add_outage_source(ExternalService::Guard, move || guards.outages());
+        background.spawn_restarting("guards", guards.clone(), GuardServiceRegistry::run_probes);
+        problems.add_outage_source(ExternalServiceKind::Guard, move || guards.outages());
         Ok(Self::with_services(
             config, member, cluster, catalog, handles, metrics,
         ))
@@ -119,17 +119,17 @@ impl RequestComponents {
         let storage_folder = raft
             .state()
             .read(|state| member.options.storage_folder(state));
-        let knowledge = KnowledgeService::new(
+        let knowledge_service = KnowledgeService::new(
             &handles,
             raft.clone(),
             cluster.keyring.clone(),
             &config.data_dir,
             &storage_folder,
         );
-        let background_service = BackgroundService::new(&handles, raft.clone());
+        let background_service = BackgroundRequestService::new(&handles, raft.clone());
         let parts = izar_gateway::GatewayDeps {
-            knowledge: knowledge.clone(),
-            backgrounds: background_service.clone(),
+            knowledge_service: knowledge_service.clone(),
+            background_service: background_service.clone(),
             user_header: config.audit.user_header.clone(),
             audit: cluster.audit.clone(),
             metrics: metrics.clone(),
@@ -139,15 +139,15 @@ impl RequestComponents {
         };
         let gateway = Gateway::new(&handles, parts);
         Self {
-            tags: FileTagger::new(&handles, raft.clone(), cluster.audit.clone()),
+            tags: FileLookupTagIndexer::new(&handles, raft.clone(), cluster.audit.clone()),
             tuning: TuningService::new(&handles, raft.clone()),
             transcriber: Transcriber::new(&handles, cluster.agents.clone()),
             batches: BatchService::new(&handles, raft.clone(), izar_api::batch_endpoints(&gateway)),
             catalog,
             metrics,
             handles,
-            knowledge,
-            backgrounds: background_service,
+            knowledge_service,
+            background_service,
             gateway,
         }
     }
@@ -169,7 +169,7 @@ impl RequestComponents {
             gateway: self.gateway.clone(),
             metrics: self.metrics.clone(),
             tags: self.tags.clone(),
-            knowledge: self.knowledge.clone(),
+            knowledge_service: self.knowledge_service.clone(),
             tuning: self.tuning.clone(),
             transcriber: self.transcriber.clone(),
             batches: self.batches.clone(),
@@ -196,7 +196,7 @@ fn start_hosted(
     }
     let watched = hosted.clone();
     node.problems.add_outage_source(
-        izar_admin_types::alerts::ExternalService::Provider,
+        izar_admin_types::alerts::ExternalServiceKind::Provider,
         move || watched.failing_providers(),
     );
     Ok(hosted)

@@ -7,9 +7,9 @@ mod discarded_texts;
 mod freed_names;
 mod migration;
 
-use crate::base::journal::{ApplyOutput, ApplyStep, CommandReply};
+use crate::base::journal::{ApplyJournal, ApplyOutput, CommandReply};
 use crate::base::rejection::CommandRejection;
-use crate::command::footprint::CommandFootprint;
+use crate::command::footprint::CommandSideEffects;
 use crate::command::{Command, CommandBatch};
 use crate::turns::ControllerIncarnation;
 use crate::{ReplicatedState, erasures, items};
@@ -19,41 +19,43 @@ impl ReplicatedState {
     ///
     /// Panics if an index does not follow the last one: entries come in order, each once.
     pub fn apply(&mut self, index: u64, batch: &CommandBatch) -> ApplyOutput {
-        self.skip_entry(index);
-        let mut step = ApplyStep::new(index, batch.at, self.head.latest);
+        self.advance_applied_index(index);
+        let mut journal = ApplyJournal::new(index, batch.proposed_at, self.head.latest_change_time);
 
-        if !self
-            .cluster
-            .record_batch(&mut step, &batch.origin, batch.seq, batch.floor)
-        {
-            step.output.is_ignored = true;
-            self.record_ignored_batch(&mut step, batch);
-            return step.output;
+        if !self.cluster.record_batch(
+            &mut journal,
+            &batch.origin,
+            batch.seq,
+            batch.oldest_in_flight_seq,
+        ) {
+            journal.output.is_ignored = true;
+            self.record_ignored_batch(&mut journal, batch);
+            return journal.output;
         }
 
-        self.head.latest = step.change_time;
-        step.feed_updates = self.lives().map(|_| Vec::new());
-        step.output.reserve(batch.commands.len());
+        self.head.latest_change_time = journal.change_time;
+        journal.feed_updates = self.lives().map(|_| Vec::new());
+        journal.output.reserve(batch.commands.len());
         for command in &batch.commands {
-            let reply = match self.apply_command(&mut step, &batch.origin, command) {
+            let reply = match self.apply_command(&mut journal, &batch.origin, command) {
                 Ok(()) => CommandReply::Done,
                 Err(rejection) => CommandReply::Rejected(rejection),
             };
-            step.output.replies.push(reply);
+            journal.output.replies.push(reply);
         }
-        self.advance_feeds(&mut step);
-        if step.config_changed {
+        self.advance_partner_feeds(&mut journal);
+        if journal.config_changed {
             self.head.config_index = index;
         }
-        step.save(&self.head);
+        journal.save(&self.head);
         for (key, value) in self.bulk.finish_log_entry(index) {
-            step.push_change(key, value);
+            journal.push_change(key, value);
         }
-        step.output
+        journal.output
     }
 
-    /// Skips an entry without a batch (each new leader writes one).
-    pub fn skip_entry(&mut self, index: u64) {
+    /// Counts the entry at `index` as applied. That is all for an entry without a batch (each new leader writes one).
+    pub fn advance_applied_index(&mut self, index: u64) {
         assert_eq!(
             index,
             self.applied_index + 1,
@@ -64,49 +66,49 @@ impl ReplicatedState {
 
     fn apply_command(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         proposer: &ControllerIncarnation,
         command: &Command,
     ) -> Result<(), CommandRejection> {
-        let earlier_texts = step.output.text_changes.len();
-        let result = self.dispatch(step, proposer, command);
-        let CommandFootprint { setting, texts } = command.footprint();
+        let earlier_texts = journal.output.text_changes.len();
+        let result = self.dispatch(journal, proposer, command);
+        let CommandSideEffects { setting, texts } = command.footprint();
         if let Some(texts) = texts {
-            self.head.last_text = step.index;
-            self.record_discarded_texts(step, texts, earlier_texts, result.as_ref().err());
+            self.head.last_text_index = journal.index;
+            self.record_discarded_texts(journal, texts, earlier_texts, result.as_ref().err());
         }
         result?;
         if let Some(setting) = setting {
-            self.record_decision(step, setting);
+            self.record_setting_change(journal, setting);
         }
         Ok(())
     }
 
     fn dispatch(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         proposer: &ControllerIncarnation,
         command: &Command,
     ) -> Result<(), CommandRejection> {
         match command {
             // Commands that wrap another one
             Command::Administer { call, effect } => {
-                self.apply_admin_act(step, proposer, call, effect, None)
+                self.apply_admin_act(journal, proposer, call, effect, None)
             }
             Command::Authorized {
                 authority,
                 now_ms,
                 command,
-            } => self.apply_authorized(step, proposer, authority, *now_ms, command),
+            } => self.apply_authorized(journal, proposer, authority, *now_ms, command),
             Command::IfUnchanged {
-                expected: precondition,
+                expected: preconditions,
                 command,
             } => {
-                if precondition
+                if preconditions
                     .iter()
-                    .all(|secret| self.is_precondition_met(secret))
+                    .all(|precondition| self.is_precondition_met(precondition))
                 {
-                    self.apply_command(step, proposer, command)
+                    self.apply_command(journal, proposer, command)
                 } else {
                     Err(CommandRejection::Outdated)
                 }
@@ -114,55 +116,55 @@ impl ReplicatedState {
 
             // Base
             Command::PurgeLog { through } => {
-                self.head.advance_purged((*through).min(step.index));
+                self.head.advance_purged((*through).min(journal.index));
                 Ok(())
             }
             Command::CompactLog { through } => {
-                self.head.advance_compacted((*through).min(step.index));
+                self.head.advance_compacted((*through).min(journal.index));
                 Ok(())
             }
 
             // Site date
             Command::Ageing(command) => {
-                if self.apply_date_command(step, command, self.config.held_since_ms()) {
-                    self.correct_share_start(step);
-                    self.correct_alert_times(step);
-                    self.correct_last_backup_time(step);
+                if self.apply_date_command(journal, command, self.config.held_since_ms()) {
+                    self.correct_share_start(journal);
+                    self.correct_alert_times(journal);
+                    self.correct_last_backup_time(journal);
                 }
                 Ok(())
             }
 
             // Access
-            Command::PutTenant(tenant) => self.put_tenant(step, tenant),
+            Command::PutTenant(tenant) => self.put_tenant(journal, tenant),
             Command::PutProject(project) => {
-                self.free_project_name(step, project);
-                self.put_project(step, project)
+                self.free_project_name(journal, project);
+                self.put_project(journal, project)
             }
             Command::Remove(removal) => {
-                self.config.store_removal(step, removal.clone(), true);
+                self.config.store_removal(journal, removal.clone(), true);
                 Ok(())
             }
-            Command::CreateKey(key) => self.create_key(step, key),
-            Command::RevokeKey(id) => self.revoke_key(step, id),
+            Command::CreateKey(key) => self.create_key(journal, key),
+            Command::RevokeKey(id) => self.revoke_key(journal, id),
             Command::DeleteKey(id) => {
-                self.delete_key(step, id)?;
-                self.meters.forget_key(step, id);
+                self.delete_key(journal, id)?;
+                self.meters.forget_key(journal, id);
                 Ok(())
             }
             Command::RehashKey {
                 key,
                 secret_hash,
                 pepper,
-            } => self.config.keys.rehash(step, key, *secret_hash, *pepper),
-            Command::SetPolicy { key, policy } => self.set_policy(step, key, policy),
-            Command::SetNote { key, note } => self.config.keys.set_note(step, key, note),
-            Command::AddSecret { key, sealed } => self.add_secret(step, key, sealed),
-            Command::RetireSecret(key) => self.retire_secret(step, key),
-            Command::PutFilter(filter) => self.put_filter(step, filter),
-            Command::RemoveFilter(project) => self.remove_filter(step, project),
+            } => self.config.keys.rehash(journal, key, *secret_hash, *pepper),
+            Command::SetPolicy { key, policy } => self.set_policy(journal, key, policy),
+            Command::SetNote { key, note } => self.config.keys.set_note(journal, key, note),
+            Command::AddSecret { key, sealed } => self.add_secret(journal, key, sealed),
+            Command::RetireSecret(key) => self.retire_secret(journal, key),
+            Command::PutFilter(filter) => self.put_filter(journal, filter),
+            Command::RemoveFilter(project) => self.remove_filter(journal, project),
             Command::SetGuard { project, guard } => {
                 let rules = self.config.external_services_mut(project)?;
-                rules.store_guard(step, project.clone(), guard.clone());
+                rules.store_guard(journal, project.clone(), guard.clone());
                 Ok(())
             }
             Command::SetProviderAccess {
@@ -172,178 +174,191 @@ impl ReplicatedState {
             } => {
                 let rules = self.config.external_services_mut(project)?;
                 rules.store_provider_access(
-                    step,
+                    journal,
                     project.clone(),
                     provider.clone(),
                     access.clone(),
                 );
                 Ok(())
             }
-            Command::ClearCache(tenant) => self.clear_cache(step, tenant.as_ref()),
+            Command::ClearCache(tenant) => self.clear_cache(journal, tenant.as_ref()),
             Command::SetSafeguards(new) => {
-                self.config.store_safeguards(step, new.clone());
+                self.config.store_safeguards(journal, new.clone());
                 Ok(())
             }
 
             // Deployments
-            Command::RegisterModel(manifest) => self.register_model(step, manifest),
-            Command::RemoveModel(revision) => self.remove_model(step, *revision),
+            Command::RegisterModel(manifest) => self.register_model(journal, manifest),
+            Command::RemoveModel(revision) => self.remove_model(journal, *revision),
             Command::Deploy(deployment) => {
                 let is_new = !self.config.deployments.contains_key(&deployment.id);
-                self.deploy(step, deployment)?;
+                self.deploy(journal, deployment)?;
                 if is_new {
-                    self.reset_removed_options(step, &deployment.id);
+                    self.reset_removed_options(journal, &deployment.id);
                 }
                 Ok(())
             }
-            Command::Redeploy { was, deployment } => self.redeploy(step, was, deployment),
-            Command::Undeploy(id) => self.undeploy(step, id),
+            Command::Redeploy { was, deployment } => self.redeploy(journal, was, deployment),
+            Command::Undeploy(id) => self.undeploy(journal, id),
             Command::SetAlias { alias, deployment } => {
-                self.set_alias(step, alias, deployment.as_ref())
+                self.set_alias(journal, alias, deployment.as_ref())
             }
-            Command::SetRoute { name, route } => self.set_route(step, name, route.as_ref()),
-            Command::SetOptions { was, new } => self.config.set_options(step, was, new),
+            Command::SetRoute { name, route } => self.set_route(journal, name, route.as_ref()),
+            Command::SetOptions { was, new } => self.config.set_options(journal, was, new),
             Command::SetAsleep { deployment, asleep } => {
-                self.config.set_asleep(step, deployment, *asleep);
+                self.config.set_asleep(journal, deployment, *asleep);
                 Ok(())
             }
             Command::SetRollout {
                 deployment,
                 rollout,
             } => {
-                let rollout = rollout.as_ref().map(|tagged| &tagged.0);
-                self.config.set_rollout(step, deployment, rollout);
+                let rollout = rollout.as_ref().map(|extensible| &extensible.0);
+                self.config.set_rollout(journal, deployment, rollout);
                 Ok(())
             }
-            Command::Scale(change) => self.scale(step, change),
-            Command::SetStanding { agent, standing } => self.set_standing(step, agent, *standing),
-            Command::SetPlan { based_on, plan } => self.config.set_plan(step, *based_on, plan),
+            Command::Scale(change) => self.scale(journal, change),
+            Command::SetStanding {
+                agent,
+                standing: cordon_state,
+            } => self.set_cordon_state(journal, agent, *cordon_state),
+            Command::SetPlan { based_on, plan } => self.config.set_plan(journal, *based_on, plan),
             Command::HoldGpu {
                 agent,
                 hold,
                 fell_ms,
-            } => self.hold_gpu(step, agent, hold, *fell_ms),
+            } => self.hold_gpu(journal, agent, hold, *fell_ms),
             Command::ReleaseGpu {
                 gpu,
                 reason,
                 operator,
-            } => self.release_gpu(step, gpu, reason, *operator),
+            } => self.release_gpu(journal, gpu, reason, *operator),
             Command::OrderRepair {
                 agent,
                 action,
                 gpus,
-            } => self.order_repair(step, agent, *action, gpus),
+            } => self.order_repair(journal, agent, *action, gpus),
             Command::EndRepair {
                 id,
                 outcome,
                 reason,
-            } => self.end_repair(step, *id, *outcome, reason),
+            } => self.end_repair(journal, *id, *outcome, reason),
 
             // Turns
-            Command::CountRequest(request) => self.count_request(step, request),
-            Command::OpenTurn(opening) => self.open_turn(step, opening),
+            Command::CountRequest(request) => self.count_request(journal, request),
+            Command::OpenTurn(opening) => self.open_turn(journal, opening),
             Command::CloseTurn { turn, outcome } => {
-                self.handle_turn_report(step, proposer, *turn, outcome)
+                self.handle_turn_report(journal, proposer, *turn, outcome)
             }
-            Command::ResumeTurn { turn, key, origin } => self.resume_turn(step, *turn, key, origin),
-            Command::ReleaseTokens(release) => self.release_tokens(step, release),
+            Command::ResumeTurn { turn, key, origin } => {
+                self.resume_turn(journal, *turn, key, origin)
+            }
+            Command::ReleaseTokens(release) => self.release_tokens(journal, release),
             Command::CloseOrphans {
                 node,
                 before_incarnation,
-            } => self.close_orphans(step, node, *before_incarnation),
+            } => self.close_orphans(journal, node, *before_incarnation),
 
             // Cluster
-            Command::SetMembers(new) => self.set_members(step, new),
+            Command::SetMembers(new) => self.set_members(journal, new),
             Command::Readmit { node } => {
-                self.readmit(step, node);
+                self.readmit(journal, node);
                 Ok(())
             }
             Command::ReportProgram { program, members } => {
-                self.report_program(step, &proposer.node, program, members);
+                self.report_program(journal, &proposer.node, program, members);
                 Ok(())
             }
-            Command::RevokeCertificates(revocation) => self.revoke_certificates(step, revocation),
+            Command::RevokeCertificates(revocation) => {
+                self.revoke_certificates(journal, revocation)
+            }
             Command::UpdateMasterKeys(update) => {
-                self.update_master_keys(step, update);
+                self.update_master_keys(journal, update);
                 Ok(())
             }
             Command::NoteBackup(backup) => {
-                self.record_backup(step, backup);
+                self.record_backup(journal, backup);
                 Ok(())
             }
             Command::History(command) => {
-                self.apply_history_command(step, command);
+                self.apply_history_command(journal, command);
                 Ok(())
             }
-            Command::Alerts(command) => self.apply_alert_command(step, command),
+            Command::Alerts(command) => self.apply_alert_command(journal, command),
 
             // Audit
-            Command::Audit(command) => self.apply_audit_command(step, command),
+            Command::Audit(command) => self.apply_audit_command(journal, command),
 
             // Items
             Command::Items(items::ItemCommand::Put(part, sealed)) => {
-                self.put_part(step, part, sealed)
+                self.put_part(journal, part, sealed)
             }
-            Command::Items(items::ItemCommand::Import(part, sealed)) => {
-                self.import_part(step, &erasures::AppliedWipes::default(), part, sealed)
-            }
+            Command::Items(items::ItemCommand::Import(part, sealed)) => self.import_part(
+                journal,
+                &erasures::WipesAppliedAtSource::default(),
+                part,
+                sealed,
+            ),
             Command::Items(items::ItemCommand::Abandon(project, item)) => {
-                self.abandon_item(step, project, *item);
+                self.abandon_item(journal, project, *item);
                 Ok(())
             }
             Command::Items(items::ItemCommand::Tag(all)) => {
-                all.iter().for_each(|tags| self.set_tags(step, tags));
+                all.iter().for_each(|tags| self.set_tags(journal, tags));
                 Ok(())
             }
-            Command::Objects(command) => self.apply_object_command(step, command),
+            Command::Objects(command) => self.apply_object_command(journal, command),
 
             // Conversations
             Command::AppendTurn {
                 turn,
                 outcome,
                 sealed,
-            } => self.append_turn(step, *turn, outcome, sealed),
+            } => self.append_turn(journal, *turn, outcome, sealed),
             Command::Submit { request, sealed } => {
-                self.submit_background_request(step, request, sealed)
+                self.submit_background_request(journal, request, sealed)
             }
             Command::SubmitForUser {
                 user,
                 request,
                 sealed,
-            } => self.submit_for_user(step, *user, request, sealed),
+            } => self.submit_for_user(journal, *user, request, sealed),
             Command::StopBackground {
                 project,
                 turn,
                 stop,
             } => {
                 self.background_requests
-                    .stop(step, (project.clone(), *turn), stop);
+                    .stop(journal, (project.clone(), *turn), stop);
                 Ok(())
             }
 
             // Retention
-            Command::Erase { project, turn } => self.erase(step, project, *turn),
+            Command::Erase { project, turn } => self.erase(journal, project, *turn),
             Command::Items(items::ItemCommand::Remove { key, project, item }) => {
-                self.remove_item(step, key, project, *item)
+                self.remove_item(journal, key, project, *item)
             }
-            Command::Erasures(command) => self.apply_erasure_command(step, command),
+            Command::Erasures(command) => self.apply_erasure_command(journal, command),
             Command::RepeatErasures(erasures) => {
-                self.repeat_erasures(step, erasures);
+                self.repeat_erasures(journal, erasures);
                 Ok(())
             }
-            Command::ImportExchanges(all) => self.import_exchanges(step, &[], all),
+            Command::ImportExchanges(exchanges) => self.import_exchanges(journal, &[], exchanges),
             Command::Expire => {
-                self.expire(step);
+                self.expire(journal);
                 Ok(())
             }
 
             // Sites
-            Command::Sites(command) => self.apply_site_command(step, command),
-            Command::SetDisplayName { of, name } => self.set_display_name(step, of, name.clone()),
-            Command::AdoptTurn(opening) => self.adopt_turn(step, opening),
-            Command::ResealSecrets(all) => {
-                all.iter()
-                    .for_each(|secret| self.reseal_secret(step, secret));
+            Command::Sites(command) => self.apply_site_command(journal, command),
+            Command::SetDisplayName { of, name } => {
+                self.set_display_name(journal, of, name.clone())
+            }
+            Command::AdoptTurn(opening) => self.adopt_turn(journal, opening),
+            Command::ResealSecrets(secrets) => {
+                secrets
+                    .iter()
+                    .for_each(|secret| self.reseal_secret(journal, secret));
                 Ok(())
             }
         }

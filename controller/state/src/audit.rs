@@ -9,8 +9,8 @@ pub mod refusals;
 
 use std::net::IpAddr;
 
-use izar_common::id::{Hash, KeyId, LegalHoldId, NodeId, ProjectId, TenantId, TurnId};
-use izar_common::wire::{Tagged, WireMessage, level};
+use izar_common::id::{ApiKeyId, Hash, LegalHoldId, NodeId, ProjectId, TenantId, TurnId};
+use izar_common::wire::{Extensible, WireMessage, level};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -18,20 +18,20 @@ use serde_json::{Value, json};
 pub use crate::AuditEvent;
 use crate::access::tenants::MAX_PROJECTS;
 pub use crate::base::head::AuditTrailProgress;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 pub use crate::base::merkle::AuditCheckpoint;
 use crate::base::merkle::MerkleFrontier;
 use crate::base::names::SettingId;
 use crate::base::rejection::{CommandRejection, check_capacity};
 use crate::base::rows::{self, ReplicatedRow};
 pub use crate::base::trail::{
-    AuditFrame, AuditFrameBuffer, AuditRecord, AuditRecordLocation, AuditRecordPrefix,
+    AuditFrameBuffer, AuditRecord, AuditRecordFrame, AuditRecordLocation, AuditRecordPrefix,
     AuditTrailPosition, Error, MAX_AUDIT_ENVELOPE_BYTES, MAX_AUDIT_RECORD_BYTES, compress_frames,
     decode, decompress_frames, encode, first_and_last_location, first_location, flattened_frames,
     frames,
 };
 use crate::erasures::ErasureRecord;
-use crate::site_date::{AuditTrailExpiry, SiteDate};
+use crate::site_date::{AuditTrailExpiry, ReplicatedSiteClock};
 use crate::turns::facts::RequestRoutingFacts;
 use crate::turns::usage::UsageEstimate;
 use crate::{ReplicatedConfig, ReplicatedState};
@@ -39,9 +39,9 @@ use crate::{ReplicatedConfig, ReplicatedState};
 /// Legal holds per site.
 const MAX_LEGAL_HOLDS: usize = 1_000;
 /// An upper bound for the bytes of a call in a command.
-const MAX_AUDITED_CALL_BYTES: usize = 600;
+const AUDITED_CALL_BYTES_ESTIMATE: usize = 600;
 /// An upper bound for the bytes of a call's request facts.
-const MAX_REQUEST_FACTS_BYTES: usize = 400;
+const AUDITED_REQUEST_FACTS_BYTES: usize = 400;
 
 /// A command about the audit trail.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -57,7 +57,7 @@ pub enum AuditCommand {
         omitted: u64,
     },
     Text(AuditedTextPart),
-    AddTextKey(AuditTextKey),
+    AddTextKey(AuditTextEncryptionKey),
     Hold(LegalHold),
     Release(LegalHoldId),
     /// The records up to this position were forwarded to syslog.
@@ -68,11 +68,11 @@ pub enum AuditCommand {
     },
     /// Like `Calls`, with what is known about each.
     DescribedCalls {
-        calls: Vec<(AuditedApiCall, Tagged<RequestRoutingFacts>)>,
+        calls: Vec<(AuditedApiCall, Extensible<RequestRoutingFacts>)>,
         omitted: u64,
     },
-    NoteEstimate(Tagged<UsageEstimate>),
-    Refusals(Tagged<refusals::RefusalCounts>),
+    NoteEstimate(Extensible<UsageEstimate>),
+    Refusals(Extensible<refusals::RefusalCounts>),
 }
 
 /// A call of the API that opened no turn: it was refused, or needed no model.
@@ -83,7 +83,7 @@ pub struct AuditedApiCall {
     pub address: IpAddr,
     /// Unknown if the call had no valid key.
     pub project: Option<ProjectId>,
-    pub key: Option<KeyId>,
+    pub key: Option<ApiKeyId>,
     /// The method and the path.
     pub request: String,
     pub status: u16,
@@ -99,7 +99,7 @@ pub struct AuditedTextPart {
     pub is_answer: bool,
     /// Counts the parts from 0.
     pub part: u32,
-    /// The id of the [`AuditTextKey`].
+    /// The id of the [`AuditTextEncryptionKey`].
     pub sealed_with: Hash,
     /// In Base64.
     pub sealed: String,
@@ -108,7 +108,7 @@ pub struct AuditedTextPart {
 /// Encrypts a project's texts in the trail. Records never change, so destroying this key is how they are
 /// erased. It must never appear in a record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AuditTextKey {
+pub struct AuditTextEncryptionKey {
     /// At least half of the id is random.
     pub id: Hash,
     pub tenant: TenantId,
@@ -150,13 +150,13 @@ impl AuditCommand {
     pub fn estimated_bytes(&self) -> usize {
         match self {
             Self::Checkpoint { .. } => 2 * 64 * size_of::<Hash>(),
-            Self::Calls { calls, .. } => calls.len() * MAX_AUDITED_CALL_BYTES,
+            Self::Calls { calls, .. } => calls.len() * AUDITED_CALL_BYTES_ESTIMATE,
             Self::DescribedCalls { calls, .. } => {
-                calls.len() * (MAX_AUDITED_CALL_BYTES + MAX_REQUEST_FACTS_BYTES)
+                calls.len() * (AUDITED_CALL_BYTES_ESTIMATE + AUDITED_REQUEST_FACTS_BYTES)
             }
-            Self::NoteEstimate(_) => MAX_AUDITED_CALL_BYTES,
+            Self::NoteEstimate(_) => AUDITED_CALL_BYTES_ESTIMATE,
             Self::Refusals(refusal_counts) => {
-                refusal_counts.0.counts.len() * refusals::MAX_REFUSAL_COUNT_BYTES
+                refusal_counts.0.counts.len() * refusals::MAX_ENCODED_REFUSAL_COUNT_BYTES
             }
             Self::Text(text) => text.sealed.len(),
             Self::AddTextKey(key) => key.sealed.len(),
@@ -196,14 +196,14 @@ impl ReplicatedState {
     pub fn last_expired_segment(
         &self,
         segments: &[AuditTrailExpiry],
-        date: &SiteDate,
+        date: &ReplicatedSiteClock,
     ) -> Option<AuditTrailExpiry> {
         self.last_expired_unheld_segment(segments, date, self.config.held_since_ms())
     }
 
     pub(crate) fn apply_audit_command(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         command: &AuditCommand,
     ) -> Result<(), CommandRejection> {
         match command.clone() {
@@ -211,29 +211,29 @@ impl ReplicatedState {
                 if checkpoint.before == self.head.audit.signed && tree.size > checkpoint.before.size
                 {
                     self.head.audit.signed = tree;
-                    self.audit(step, AuditEvent::Checkpoint(checkpoint));
+                    self.audit(journal, AuditEvent::Checkpoint(checkpoint));
                 }
             }
             AuditCommand::Calls { calls, omitted } => {
-                let calls = calls.into_iter().map(|call| (call, Tagged::default()));
-                self.record_calls(step, calls.collect(), omitted);
+                let calls = calls.into_iter().map(|call| (call, Extensible::default()));
+                self.record_calls(journal, calls.collect(), omitted);
             }
             AuditCommand::DescribedCalls { calls, omitted } => {
-                self.record_calls(step, calls, omitted)
+                self.record_calls(journal, calls, omitted)
             }
             AuditCommand::NoteEstimate(estimate) => {
-                self.audit(step, AuditEvent::UsageEstimated(estimate.0))
+                self.audit(journal, AuditEvent::UsageEstimated(estimate.0))
             }
-            AuditCommand::Refusals(Tagged(refusal_counts)) => {
-                self.audit(step, AuditEvent::RefusalsCounted(refusal_counts))
+            AuditCommand::Refusals(Extensible(refusal_counts)) => {
+                self.audit(journal, AuditEvent::RefusalsCounted(refusal_counts))
             }
             AuditCommand::Text(text) if self.is_audited_text_erased(&text) => {}
-            AuditCommand::Text(text) => self.audit(step, AuditEvent::Text(text)),
+            AuditCommand::Text(text) => self.audit(journal, AuditEvent::Text(text)),
             AuditCommand::AddTextKey(key) => {
                 let keys = &mut self.config.text_keys;
                 // Each controller of both sites may add one for a project at the same moment.
                 check_capacity(keys.len(), 10 * MAX_PROJECTS, "keys for audit texts")?;
-                step.save(&key);
+                journal.save(&key);
                 keys.insert(key.id, key);
             }
             AuditCommand::Hold(hold) => {
@@ -242,18 +242,18 @@ impl ReplicatedState {
                     MAX_LEGAL_HOLDS,
                     "legal holds",
                 )?;
-                step.save(&hold);
+                journal.save(&hold);
                 self.config.legal_holds.insert(hold.name.clone(), hold);
             }
             AuditCommand::Release(name) => {
                 let removed = self.config.legal_holds.remove(&name);
-                step.delete(&removed.ok_or(CommandRejection::UnknownHold(name))?);
+                journal.delete(&removed.ok_or(CommandRejection::UnknownHold(name))?);
             }
             AuditCommand::Forwarded(position) => {
                 self.head.audit.forwarded = self.head.audit.forwarded.max(position);
             }
             AuditCommand::NoteModelKey { agent, revision } => {
-                self.audit(step, AuditEvent::ModelKeySent { agent, revision });
+                self.audit(journal, AuditEvent::ModelKeySent { agent, revision });
             }
         }
         Ok(())
@@ -261,17 +261,17 @@ impl ReplicatedState {
 
     fn record_calls(
         &mut self,
-        step: &mut ApplyStep,
-        calls: Vec<(AuditedApiCall, Tagged<RequestRoutingFacts>)>,
+        journal: &mut ApplyJournal,
+        calls: Vec<(AuditedApiCall, Extensible<RequestRoutingFacts>)>,
         omitted: u64,
     ) {
-        for (call, Tagged(facts)) in calls {
-            self.record_call_key_use(step, call.key.as_ref(), call.status, step.proposed_at);
+        for (call, Extensible(facts)) in calls {
+            self.record_call_key_use(journal, call.key.as_ref(), call.status, journal.proposed_at);
             let facts = facts.into();
-            self.audit(step, AuditEvent::Called { call, facts });
+            self.audit(journal, AuditEvent::Called { call, facts });
         }
         if omitted > 0 {
-            self.audit(step, AuditEvent::CallsOmitted { count: omitted });
+            self.audit(journal, AuditEvent::CallsOmitted { count: omitted });
         }
     }
 
@@ -299,17 +299,21 @@ impl ReplicatedState {
     }
 
     /// Destroys the keys that the erasure of a whole project or tenant covers.
-    pub(crate) fn destroy_text_keys(&mut self, step: &mut ApplyStep, erasure: &ErasureRecord) {
-        let is_covered = |_: &Hash, key: &mut AuditTextKey| {
+    pub(crate) fn destroy_text_keys(
+        &mut self,
+        journal: &mut ApplyJournal,
+        erasure: &ErasureRecord,
+    ) {
+        let is_covered = |_: &Hash, key: &mut AuditTextEncryptionKey| {
             erasure.applies_to(&key.tenant, &key.project)
                 && (erasure.is_wipe() || key.created_ms <= erasure.at_ms)
         };
         let covered: Vec<_> = self.config.text_keys.extract_if(.., is_covered).collect();
         for (id, key) in covered {
-            step.delete(&key);
-            self.record_decision(step, SettingId::TextKey(id));
+            journal.delete(&key);
+            self.record_setting_change(journal, SettingId::TextKey(id));
             let project = key.project;
-            self.audit(step, AuditEvent::TextKeyDestroyed { id, project });
+            self.audit(journal, AuditEvent::TextKeyDestroyed { id, project });
         }
     }
 }
@@ -334,12 +338,12 @@ impl ReplicatedRow for LegalHold {
     }
 }
 
-impl WireMessage for AuditTextKey {
+impl WireMessage for AuditTextEncryptionKey {
     const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 33;
     const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl ReplicatedRow for AuditTextKey {
+impl ReplicatedRow for AuditTextEncryptionKey {
     fn id(&self) -> impl AsRef<[u8]> {
         self.id.0
     }

@@ -15,7 +15,7 @@ use crate::base::names::CalendarDay;
 
 /// Remembers the current day of each time zone in use. There are about 600 zones.
 #[derive(Debug, Default)]
-pub struct TimeZoneCalendar(Mutex<HashMap<String, ZonedDay>>);
+pub struct ZonedDayCache(Mutex<HashMap<String, ZonedDay>>);
 
 /// A day in a time zone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub struct ZonedDay {
     pub span_ms: Range<u64>,
 }
 
-impl TimeZoneCalendar {
+impl ZonedDayCache {
     /// The day at `now_ms` in a zone. A zone that only a newer version knows counts as UTC.
     pub fn today(&self, zone: &str, now_ms: u64) -> ZonedDay {
         let mut days_by_zone = self.0.lock().expect("no panic while the days are held");
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn a_day_ends_at_local_midnight_however_long_it_is() {
-        let calendar = TimeZoneCalendar::default();
+        let calendar = ZonedDayCache::default();
         for (zone, now, day, hours) in [
             ("Asia/Shanghai", "2026-12-24T15:59:59Z", "2026-12-24", 24),
             ("Asia/Shanghai", "2026-12-24T16:00:00Z", "2026-12-25", 24),

@@ -24,11 +24,11 @@ use last_backup::LastBackup;
 
 /// The rows about this site that are not part of [`ReplicatedConfig`](crate::Config).
 #[derive(Debug, Default)]
-pub(crate) struct ClusterRows {
+pub(crate) struct SiteBookkeepingRows {
     /// The program version that runs on each controller.
     programs: BTreeMap<NodeId, ProgramVersion>,
     proposer_sessions: ProposerSessionTable,
     last_backup: Option<LastBackup>,
-    histories: histories::SiteHistoryState,
+    histories: histories::SiteLineageState,
     alerts: alerts::AlertTable,
 }

@@ -6,16 +6,16 @@
 pub(crate) mod footprint;
 
 use izar_common::clock::Hlc;
-use izar_common::health::gpu::{GpuRestriction, RepairAction, RepairOutcome};
-use izar_common::id::{DeploymentId, GpuId, Hash, KeyId, NodeId, ProjectId, TenantId, TurnId};
-use izar_common::manifest::Manifest;
+use izar_common::health::gpu::{GpuRepairOutcome, GpuRestriction, RepairAction};
+use izar_common::id::{ApiKeyId, DeploymentId, GpuId, Hash, NodeId, ProjectId, TenantId, TurnId};
+use izar_common::manifest::ModelManifest;
 use izar_common::tls::Revocation;
 use izar_common::wire::level::{FEATURE_LEVEL_1, FEATURE_LEVEL_4};
 use izar_common::wire::peer::raw_bytes;
-use izar_common::wire::{Tagged, WireMessage};
+use izar_common::wire::{Extensible, WireMessage};
 use serde::{Deserialize, Serialize};
 
-use crate::access::authority::CallerAuthority;
+use crate::access::authority::CallerAndRequiredScope;
 use crate::access::external_services::{ProjectGuardRule, ProviderAccess};
 use crate::access::filters::ProjectWordList;
 use crate::access::keys::ApiKey;
@@ -31,7 +31,7 @@ use crate::cluster::last_backup::LastBackup;
 use crate::cluster::members::RaftMembership;
 use crate::cluster::{alerts, master_keys};
 use crate::conversations::ConversationExchange;
-use crate::conversations::background::{BackgroundRequest, BackgroundStopReason};
+use crate::conversations::background::{BackgroundRequest, BackgroundRequestStopReason};
 use crate::deployments::Deployment;
 use crate::deployments::options::{DeploymentOptions, ServingOptions};
 use crate::deployments::plan::{PlacementPlan, Standing};
@@ -40,7 +40,7 @@ use crate::deployments::rollouts::RolloutStatus;
 use crate::deployments::routes::ModelRoute;
 use crate::deployments::scaling::ScalingChange;
 use crate::erasures::ErasureRecord;
-use crate::items::{self, ItemPart};
+use crate::items::{self, ProjectItemPart};
 use crate::preconditions::CommandPrecondition;
 use crate::sites::SiteCommand;
 pub use crate::turns::ControllerIncarnation;
@@ -56,8 +56,11 @@ pub struct CommandBatch {
     /// Counts the batches of an origin from 1. A batch that is proposed twice takes effect once.
     pub seq: u64,
     /// Every batch with a lower number has been answered and will not be sent again.
-    pub floor: u64,
-    pub at: Hlc,
+    #[serde(rename = "floor")]
+    pub oldest_in_flight_seq: u64,
+    /// The proposer's clock when it made the batch.
+    #[serde(rename = "at")]
+    pub proposed_at: Hlc,
     pub commands: Vec<Command>,
 }
 
@@ -70,8 +73,8 @@ impl WireMessage for CommandBatch {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Command {
     CreateKey(ApiKey),
-    RevokeKey(KeyId),
-    RegisterModel(Manifest),
+    RevokeKey(ApiKeyId),
+    RegisterModel(ModelManifest),
     Deploy(Deployment),
     Undeploy(DeploymentId),
     /// The leader's plan: which worker runs where. It is refused if `based_on`, the version of the plan that it was
@@ -99,7 +102,7 @@ pub enum Command {
     /// controller can close it.
     ResumeTurn {
         turn: TurnId,
-        key: KeyId,
+        key: ApiKeyId,
         origin: ControllerIncarnation,
     },
     /// Creates a tenant, or changes it.
@@ -146,7 +149,7 @@ pub enum Command {
     /// Ends a repair, with the outcome that its agent reported or because no report came.
     EndRepair {
         id: u64,
-        outcome: RepairOutcome,
+        outcome: GpuRepairOutcome,
         reason: String,
     },
     /// Replaces a deployment. Refused if it is no longer equal to `was`, so that two operators do
@@ -161,13 +164,13 @@ pub enum Command {
         members: Vec<NodeId>,
     },
     /// Deletes a revoked key.
-    DeleteKey(KeyId),
+    DeleteKey(ApiKeyId),
     /// Refuses the certificates that a node had before its current one.
     RevokeCertificates(Revocation),
     /// Stores a key's hash under another pepper: the key was just used, and the pepper is the
     /// current one.
     RehashKey {
-        key: KeyId,
+        key: ApiKeyId,
         secret_hash: Hash,
         pepper: Hash,
     },
@@ -175,18 +178,18 @@ pub enum Command {
     RemoveModel(Hash),
     /// Replaces the scopes and quotas of a key.
     SetPolicy {
-        key: KeyId,
+        key: ApiKeyId,
         policy: Policy,
     },
     /// Gives a key pair a second secret, sealed under the master key.
     AddSecret {
-        key: KeyId,
+        key: ApiKeyId,
         sealed: Vec<u8>,
     },
     /// Withdraws the older of a key pair's two secrets.
-    RetireSecret(KeyId),
+    RetireSecret(ApiKeyId),
     /// Counts a request that opens no turn against rate limits, and uses up its nonce.
-    CountRequest(quota::RateLimitedCall),
+    CountRequest(quota::TurnlessRateLimitCharge),
     /// Closes a finished turn, and appends its sealed messages to its context.
     AppendTurn {
         turn: TurnId,
@@ -219,7 +222,7 @@ pub enum Command {
     StopBackground {
         project: ProjectId,
         turn: TurnId,
-        stop: BackgroundStopReason,
+        stop: BackgroundRequestStopReason,
     },
     /// Carries out and records a call of the admin API.
     Administer {
@@ -237,14 +240,14 @@ pub enum Command {
     Items(items::ItemCommand),
     /// Replaces the options of a deployment. Refused if they are no longer equal to `was`.
     SetOptions {
-        was: Tagged<ServingOptions>,
+        was: Extensible<ServingOptions>,
         new: DeploymentOptions,
     },
     /// Makes this site's cached answers unreachable: those of one tenant, or all.
     ClearCache(Option<TenantId>),
-    SetSafeguards(Tagged<AdminSafeguards>),
+    SetSafeguards(Extensible<AdminSafeguards>),
     SetNote {
-        key: KeyId,
+        key: ApiKeyId,
         note: String,
     },
     Remove(TenantOrProjectRemoval),
@@ -253,35 +256,36 @@ pub enum Command {
         deployment: DeploymentId,
         asleep: bool,
     },
-    UpdateMasterKeys(Tagged<master_keys::MasterKeyUpdate>),
-    ResealSecrets(Vec<Tagged<master_keys::ResealedSecret>>),
+    UpdateMasterKeys(Extensible<master_keys::MasterKeyFingerprintsUpdate>),
+    ResealSecrets(Vec<Extensible<master_keys::ResealedSecret>>),
     /// Replaces the list of this site's controllers. Refused unless it has the next version.
-    SetMembers(Tagged<RaftMembership>),
+    SetMembers(Extensible<RaftMembership>),
     Objects(crate::items::objects::ObjectStoreCommand),
     Erasures(crate::retention::ErasureCommand),
     History(crate::cluster::histories::SiteHistoryCommand),
+    /// Advances or confirms the site's date, by which stored data expires.
     Ageing(crate::site_date::SiteDateCommand),
     /// Runs `command` only if the caller's key still allows it at `now_ms`, the proposer's wall clock.
     Authorized {
-        authority: Tagged<CallerAuthority>,
+        authority: Extensible<CallerAndRequiredScope>,
         now_ms: u64,
         command: Box<Command>,
     },
     /// Gives a project a guard service; `None` removes it.
     SetGuard {
         project: ProjectId,
-        guard: Option<Tagged<ProjectGuardRule>>,
+        guard: Option<Extensible<ProjectGuardRule>>,
     },
     /// Lets a project reach a hosted provider; `None` withdraws that.
     SetProviderAccess {
         project: ProjectId,
         provider: String,
-        access: Option<Tagged<ProviderAccess>>,
+        access: Option<Extensible<ProviderAccess>>,
     },
     /// Creates or replaces a route; `None` removes it.
     SetRoute {
         name: DeploymentId,
-        route: Option<Tagged<ModelRoute>>,
+        route: Option<Extensible<ModelRoute>>,
     },
     /// Like `Submit`, for a request that is erased with its end user.
     SubmitForUser {
@@ -291,18 +295,18 @@ pub enum Command {
         sealed: Vec<u8>,
     },
     /// Changes the number of replicas at this site, within the deployment's bounds.
-    Scale(Tagged<ScalingChange>),
+    Scale(Extensible<ScalingChange>),
     /// Sets the display name of a tenant or project; `None` removes it.
     SetDisplayName {
         of: DisplayNameOwner,
         name: Option<String>,
     },
     /// Gives back the tokens that an abandoned turn cannot have used. Proposed by the leader.
-    ReleaseTokens(Tagged<ReservationRelease>),
+    ReleaseTokens(Extensible<ReservationRelease>),
     /// Records whether a deployment's changes have started at this site; `None` removes the record.
     SetRollout {
         deployment: DeploymentId,
-        rollout: Option<Box<Tagged<RolloutStatus>>>,
+        rollout: Option<Box<Extensible<RolloutStatus>>>,
     },
     /// Runs `command` only if what it was computed from has not changed since.
     IfUnchanged {
@@ -325,7 +329,7 @@ pub enum AdminCallEffect {
 
 impl Command {
     pub fn set_rollout(deployment: DeploymentId, rollout: Option<RolloutStatus>) -> Self {
-        let rollout = rollout.map(|rollout| Box::new(Tagged(rollout)));
+        let rollout = rollout.map(|rollout| Box::new(Extensible(rollout)));
         Self::SetRollout {
             deployment,
             rollout,
@@ -455,18 +459,19 @@ impl Command {
         }
     }
 
-    /// Whether this site's own feature level is enough, because the partner never sees its rows. The date must
-    /// advance, and histories must be told apart, whatever the partner runs.
-    pub fn is_local(&self) -> bool {
+    /// Whether this site's own feature level is enough for the command, because the partner never sees its rows.
+    /// Whatever version the partner runs, `Ageing` must advance the site's date so that data expires, and `History`
+    /// must give backups the id of the line of data that they belong to.
+    pub fn is_site_local(&self) -> bool {
         match self {
-            Command::Ageing(command) => command.is_local(),
+            Command::Ageing(command) => command.is_site_local(),
             Command::SetRollout { .. } => true,
             Command::History(_)
             | Command::Sites(SiteCommand::NoteRival(_) | SiteCommand::TakeBack(_)) => true,
             Command::Administer {
                 effect: AdminCallEffect::Change(command),
                 ..
-            } => command.is_local(),
+            } => command.is_site_local(),
             _ => false,
         }
     }
@@ -482,15 +487,15 @@ impl Command {
         const BASE_COMMAND_BYTES: usize = 840;
         /// A worker of a plan: an agent's name of at most 63 bytes, a deployment's and a worker's
         /// of 101, a hash, options.
-        const MAX_PLACEMENT_BYTES: usize = 400;
+        const MAX_ENCODED_PLACEMENT_BYTES: usize = 400;
         /// What a draft model adds to those options: named fields, and a hash.
-        const MAX_DRAFT_OPTIONS_BYTES: usize = 120;
+        const MAX_DRAFT_MODEL_OPTIONS_BYTES: usize = 120;
         /// A GPU of a repair: its id and an index.
-        const MAX_REPAIR_TARGET_BYTES: usize = 80;
+        const MAX_ENCODED_REPAIR_GPU_BYTES: usize = 80;
         /// A name and its length.
         const MAX_ENCODED_NAME_BYTES: usize = 64;
         /// A policy whose lists are as long as the admin socket allows.
-        const MAX_POLICY_BYTES: usize = 8 << 10;
+        const KEY_POLICY_BYTES_ESTIMATE: usize = 8 << 10;
         /// Two deployments with all their labels and options, and a reason.
         const MAX_ROLLOUT_BYTES: usize = 20 << 10;
         let label_bytes = |deployment: &Deployment| -> usize {
@@ -504,7 +509,7 @@ impl Command {
         let outcome_bytes = |outcome: &TurnOutcome| {
             let name_count = |answer_details: &AnswerDetails| {
                 answer_details.hits.len()
-                    + answer_details.answers.len()
+                    + answer_details.answer_digests.len()
                     + answer_details.agents.len()
             };
             let reason = match outcome {
@@ -515,14 +520,14 @@ impl Command {
         };
         BASE_COMMAND_BYTES
             + match self {
-                Command::CreateKey(key) => MAX_POLICY_BYTES + key.note.len(),
-                Command::SetPolicy { .. } | Command::PutProject(_) => MAX_POLICY_BYTES,
+                Command::CreateKey(key) => KEY_POLICY_BYTES_ESTIMATE + key.note.len(),
+                Command::SetPolicy { .. } | Command::PutProject(_) => KEY_POLICY_BYTES_ESTIMATE,
                 Command::PutFilter(filter) => filter.text.len(),
                 Command::SetRoute {
                     route: Some(route), ..
                 } => {
                     (route.targets_and_fallbacks().count() + route.also_hosted.len())
-                        * MAX_PLACEMENT_BYTES
+                        * MAX_ENCODED_PLACEMENT_BYTES
                 }
                 Command::SetMembers(membership) => membership.members.len() * BASE_COMMAND_BYTES,
                 Command::OpenTurn(opening) | Command::AdoptTurn(opening) => {
@@ -551,15 +556,15 @@ impl Command {
                     .map(|(_, sealed)| BASE_COMMAND_BYTES + sealed.len())
                     .sum(),
                 Command::StopBackground {
-                    stop: BackgroundStopReason::Failed { reason },
+                    stop: BackgroundRequestStopReason::Failed { reason },
                     ..
                 } => reason.len(),
                 Command::Authorized { command, .. } => command.estimated_bytes(),
                 Command::IfUnchanged {
-                    expected: precondition,
+                    expected: preconditions,
                     command,
                 } => {
-                    precondition.len() * (BASE_COMMAND_BYTES + MAX_POLICY_BYTES)
+                    preconditions.len() * (BASE_COMMAND_BYTES + KEY_POLICY_BYTES_ESTIMATE)
                         + command.estimated_bytes()
                 }
                 Command::Administer { call, effect } => {
@@ -588,8 +593,8 @@ impl Command {
                         .filter(|placement| placement.engine.external.is_some());
                     let placements = plan.workers.values();
                     let drafting = placements.filter(|placement| placement.engine.draft.is_some());
-                    plan.agents().count() * MAX_PLACEMENT_BYTES
-                        + drafting.count() * MAX_DRAFT_OPTIONS_BYTES
+                    plan.agents().count() * MAX_ENCODED_PLACEMENT_BYTES
+                        + drafting.count() * MAX_DRAFT_MODEL_OPTIONS_BYTES
                         + external.count() * izar_common::wire::external::MAX_ENGINE_OPTIONS_BYTES
                 }
                 Command::HoldGpu { hold, .. } => hold.reason.len() + hold.boot.len(),
@@ -597,7 +602,7 @@ impl Command {
                 Command::ReleaseGpu { reason, .. } | Command::EndRepair { reason, .. } => {
                     reason.len()
                 }
-                Command::OrderRepair { gpus, .. } => gpus.len() * MAX_REPAIR_TARGET_BYTES,
+                Command::OrderRepair { gpus, .. } => gpus.len() * MAX_ENCODED_REPAIR_GPU_BYTES,
                 Command::ReportProgram { program, members } => {
                     program.version.len() + members.len() * MAX_ENCODED_NAME_BYTES
                 }
@@ -623,7 +628,7 @@ pub fn import_exchanges(
 }
 
 /// Like `import_exchanges`, for a part of an item.
-pub fn import_part(wipes: &[ErasureRecord], part: ItemPart, sealed: Vec<u8>) -> Command {
+pub fn import_part(wipes: &[ErasureRecord], part: ProjectItemPart, sealed: Vec<u8>) -> Command {
     match relevant_wipes(wipes, &[(&part.item.tenant, &part.item.project)]) {
         Some(wipes) => Command::Erasures(retention::ErasureCommand::ImportPart(
             wipes,

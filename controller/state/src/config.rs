@@ -33,7 +33,7 @@ impl ReplicatedConfig {
             asleep: _,
             scaled: _,
             rollouts: _,
-            standings: _,
+            cordon_states: _,
             gpus: _,
             repairs: _,
             revoked: _,
@@ -45,7 +45,7 @@ impl ReplicatedConfig {
             is_catching_up: _,
             rolling_deployments: _,
             applied: _,
-            incarnation: _,
+            life_number: _,
         } = self;
         let kinds = [
             ("tenants", *tenants == other.tenants),
@@ -99,7 +99,7 @@ impl ReplicatedState {
             routes,
             is_catching_up: self.is_catching_up(),
             applied: self.head.config_index,
-            incarnation: self.head.incarnation,
+            life_number: self.head.life_number,
             ..self.config.clone()
         };
         snapshot.revert_failed_changes();

@@ -18,20 +18,20 @@ use izar_common::wire::WireMessage;
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
-use crate::base::names::SharedRowId;
-pub use crate::base::names::{ContextLink, QualifiedContextId};
+use crate::base::journal::ApplyJournal;
+use crate::base::names::CrossSiteRowId;
+pub use crate::base::names::{ContextLink, QualifiedConversationId};
 use crate::base::rejection::CommandRejection;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::base::text::SealedTextId;
 use crate::items::ProjectItem;
-use crate::turns::{ContextLocks, TurnCloseKind, TurnOpening, TurnOutcome};
+use crate::turns::{ConversationLocks, FirstCloseOrCorrection, TurnOpening, TurnOutcome};
 
 /// A context takes no further turn once it has this many, or this many bytes. Every turn decrypts
 /// all earlier ones, and agents repeat long lists of tools in each.
-pub const MAX_TURNS_PER_CONTEXT: usize = 1000;
-/// See [`MAX_TURNS_PER_CONTEXT`].
-pub const MAX_BYTES_PER_CONTEXT: usize = 16 << 20;
+pub const MAX_TURNS_PER_CONVERSATION: usize = 1000;
+/// See [`MAX_TURNS_PER_CONVERSATION`].
+pub const MAX_BYTES_PER_CONVERSATION: usize = 16 << 20;
 
 /// What a client said in one turn, and the answer. It never changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +54,7 @@ pub struct ConversationExchange {
 }
 
 impl ConversationExchange {
-    pub fn qualified_context_id(&self) -> QualifiedContextId {
+    pub fn qualified_context_id(&self) -> QualifiedConversationId {
         (self.project.clone(), self.link.context)
     }
 
@@ -80,7 +80,7 @@ pub fn head_branch_first(
     others.into_iter().chain(main).rev()
 }
 
-impl SharedRowId {
+impl CrossSiteRowId {
     pub fn text_of(exchange: &ConversationExchange) -> Self {
         Self::Text(
             exchange.project.clone(),
@@ -186,12 +186,12 @@ impl ReplicatedState {
 
     /// Checks that a turn may begin in its context.
     pub(crate) fn check_context(&self, opening: &TurnOpening) -> Result<(), CommandRejection> {
-        let Some(link) = opening.terms.link else {
+        let Some(link) = opening.admission_terms.link else {
             return Ok(());
         };
         let chain = self.check_link(&opening.project, opening.turn, link)?;
         let bytes: usize = chain.iter().map(|exchange| exchange.bytes as usize).sum();
-        if chain.len() >= MAX_TURNS_PER_CONTEXT || bytes >= MAX_BYTES_PER_CONTEXT {
+        if chain.len() >= MAX_TURNS_PER_CONVERSATION || bytes >= MAX_BYTES_PER_CONVERSATION {
             return Err(CommandRejection::ContextFull);
         }
         // A request in the background was checked when it was accepted.
@@ -228,27 +228,27 @@ impl ReplicatedState {
     /// for a client that retried; the first report counts.
     pub(crate) fn append_turn(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         id: TurnId,
         outcome: &TurnOutcome,
         sealed: &[u8],
     ) -> Result<(), CommandRejection> {
         let turn = self.turn(&id).ok_or(CommandRejection::UnknownTurn(id))?;
         let end = match turn.closed {
-            None => TurnCloseKind::First,
+            None => FirstCloseOrCorrection::First,
             Some((_, TurnOutcome::Finished { .. })) => return Ok(()),
-            Some(_) => TurnCloseKind::Correction,
+            Some(_) => FirstCloseOrCorrection::Correction,
         };
         let opening = &turn.opening;
         let link = opening
-            .terms
+            .admission_terms
             .link
             .ok_or(CommandRejection::UnknownTurn(id))?;
         let chain = match self.check_link(&opening.project, id, link) {
             // The other site has finished the same turn. Its text may not have arrived.
-            Err(CommandRejection::TurnExists(_)) if end == TurnCloseKind::First => {
-                step.put_text(&opening.tenant, SealedTextId::exchange(id), sealed);
-                return self.close_turn(step, id, outcome.clone(), end);
+            Err(CommandRejection::TurnExists(_)) if end == FirstCloseOrCorrection::First => {
+                journal.put_text(&opening.tenant, SealedTextId::exchange(id), sealed);
+                return self.close_turn(journal, id, outcome.clone(), end);
             }
             chain => chain?,
         };
@@ -263,7 +263,7 @@ impl ReplicatedState {
             turn: id,
             place: head.map_or(0, |head| head.place + 1),
             expires_ms: self
-                .new_expiry_ms(step, &opening.tenant)
+                .new_expiry_ms(journal, &opening.tenant)
                 .max(head.map_or(0, |head| head.expires_ms)),
             after_erasure_ms: head.map_or(erased_ms, |head| head.after_erasure_ms),
             bytes: sealed.len() as u32,
@@ -273,19 +273,19 @@ impl ReplicatedState {
         if let Some(removed) = opening.details.sources.iter().find(is_removed) {
             return Err(CommandRejection::UnknownItem(*removed));
         }
-        if end == TurnCloseKind::Correction {
+        if end == FirstCloseOrCorrection::Correction {
             // The turn has released its lock, and perhaps its reservation.
             let key = opening.key.clone();
             let origin = opening.origin.clone();
-            self.resume_turn(step, id, &key, &origin)?;
+            self.resume_turn(journal, id, &key, &origin)?;
         }
-        self.close_turn(step, id, outcome.clone(), end)?;
+        self.close_turn(journal, id, outcome.clone(), end)?;
         let project = exchange.project.clone();
-        let deadline_ms = self.new_expiry_ms(step, &exchange.tenant);
-        self.record_provisional_deadline(step, &project, link.context.0, deadline_ms);
-        self.remove_background_request(step, (project.clone(), id));
-        self.sweep_before_append(step, &exchange);
-        self.add_exchange(step, chain, exchange, sealed);
+        let deadline_ms = self.new_expiry_ms(journal, &exchange.tenant);
+        self.record_provisional_deadline(journal, &project, link.context.0, deadline_ms);
+        self.remove_background_request(journal, (project.clone(), id));
+        self.sweep_before_append(journal, &exchange);
+        self.add_exchange(journal, chain, exchange, sealed);
         self.claim_attachments(&project, id);
         Ok(())
     }
@@ -294,7 +294,7 @@ impl ReplicatedState {
     /// continued differently since. If only its text is lost, that is replaced.
     pub(crate) fn import_exchange(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         exchange: &ConversationExchange,
         sealed: &[u8],
     ) -> Result<(), CommandRejection> {
@@ -310,18 +310,18 @@ impl ReplicatedState {
                 "{project} of tenant {tenant}"
             )));
         }
-        self.sweep_before_append(step, exchange);
+        self.sweep_before_append(journal, exchange);
         let chain = self.chain(project, link.context);
         if chain.iter().any(|known| known.turn == *turn) {
-            step.put_text(tenant, SealedTextId::exchange(*turn), sealed);
-            step.queue_for_partner(SharedRowId::text_of(exchange));
+            journal.put_text(tenant, SealedTextId::exchange(*turn), sealed);
+            journal.queue_for_partner(CrossSiteRowId::text_of(exchange));
             return Ok(());
         }
 
         if self.is_exchange_erased(exchange) || self.check_link(project, *turn, *link).is_err() {
             return Ok(());
         }
-        let Some(expires_ms) = self.imported_deadline_ms(step, exchange.expires_ms) else {
+        let Some(expires_ms) = self.imported_deadline_ms(journal, exchange.expires_ms) else {
             return Ok(());
         };
         self.check_storage(tenant)?;
@@ -331,8 +331,8 @@ impl ReplicatedState {
             exchange.place = head.place + 1;
             exchange.expires_ms = exchange.expires_ms.max(head.expires_ms);
         }
-        self.remove_background_request(step, (project.clone(), *turn));
-        self.add_exchange(step, chain, exchange, sealed);
+        self.remove_background_request(journal, (project.clone(), *turn));
+        self.add_exchange(journal, chain, exchange, sealed);
         self.claim_attachments(project, *turn);
         Ok(())
     }
@@ -340,14 +340,14 @@ impl ReplicatedState {
     /// Removes a turn and all that follow from it, with their images. Returns the turns.
     pub(crate) fn remove_turns(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         project: &ProjectId,
         first: TurnId,
     ) -> BTreeSet<TurnId> {
-        let removed = self.remove_exchanges(step, project, first);
+        let removed = self.remove_exchanges(journal, project, first);
         for turn in &removed {
             for item in self.attachments_where(project, *turn, ProjectItem::is_image) {
-                self.drop_item(step, &item.qualified_id());
+                self.drop_item(journal, &item.qualified_id());
             }
         }
         removed
@@ -356,7 +356,7 @@ impl ReplicatedState {
 
 /// Checks that a turn can follow the exchanges of its context.
 fn check_successor(
-    locks: &ContextLocks,
+    locks: &ConversationLocks,
     chain: &[ConversationExchange],
     turn: TurnId,
     link: ContextLink,
@@ -410,7 +410,7 @@ impl ReplicatedRow for ConversationExchange {
     }
 }
 
-impl From<&ConversationExchange> for SharedRowId {
+impl From<&ConversationExchange> for CrossSiteRowId {
     fn from(exchange: &ConversationExchange) -> Self {
         Self::Exchange(
             exchange.project.clone(),

@@ -22,7 +22,7 @@ use izar_common::wire::{WireMessage, level};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::{CommandRejection, check_capacity};
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedConfig, ReplicatedState};
@@ -161,7 +161,7 @@ impl ReplicatedRow for DeploymentAlias {
 impl ReplicatedState {
     pub(crate) fn deploy(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         deployment: &Deployment,
     ) -> Result<(), CommandRejection> {
         let is_unknown = |revision: &Hash| !self.config.models.contains_key(revision);
@@ -182,34 +182,34 @@ impl ReplicatedState {
             Some(_) => {}
             None => check_capacity(deployments.len(), MAX_DEPLOYMENTS, "deployments")?,
         }
-        step.save(deployment);
+        journal.save(deployment);
         deployments.insert(deployment.id.clone(), deployment.clone());
         // Wake the deployment, so that new settings are tried at once and not by the next request.
-        self.config.set_asleep(step, &deployment.id, false);
-        self.config.clamp_scaled_replicas(step, &deployment.id);
+        self.config.set_asleep(journal, &deployment.id, false);
+        self.config.clamp_scaled_replicas(journal, &deployment.id);
         if is_new {
             // The other site may have set options while an earlier deployment was being removed.
-            self.forget_options(step, &deployment.id);
+            self.forget_options(journal, &deployment.id);
         }
         let event = AuditEvent::Deployed {
             deployment: deployment.id.clone(),
             revision: deployment.revision,
             replicas: deployment.replicas,
         };
-        self.audit(step, event);
+        self.audit(journal, event);
         Ok(())
     }
 
     /// Changes a deployment if it still is what the operator's command was computed from.
     pub(crate) fn redeploy(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         was: &Deployment,
         deployment: &Deployment,
     ) -> Result<(), CommandRejection> {
         match self.config.deployments.get(&was.id) {
             Some(current) if current == was && was.id == deployment.id => {
-                self.deploy(step, deployment)
+                self.deploy(journal, deployment)
             }
             _ => Err(CommandRejection::ChangedMeanwhile(was.id.clone())),
         }
@@ -217,7 +217,7 @@ impl ReplicatedState {
 
     pub(crate) fn undeploy(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         id: &DeploymentId,
     ) -> Result<(), CommandRejection> {
         self.config.check_not_route_target(id)?;
@@ -233,22 +233,22 @@ impl ReplicatedState {
             .deployments
             .remove(id)
             .ok_or_else(|| CommandRejection::UnknownDeployment(id.clone()))?;
-        step.delete(&deployment);
-        self.config.set_rollout(step, id, None);
+        journal.delete(&deployment);
+        self.config.set_rollout(journal, id, None);
         // At later levels, the versioned setting drops the options, and keeps a copy in case the other site needs the
         // deployment.
-        if self.usable_level() < level::FEATURE_LEVEL_4 {
-            self.forget_options(step, id);
+        if self.shared_feature_level() < level::FEATURE_LEVEL_4 {
+            self.forget_options(journal, id);
         }
         let deployment = deployment.id;
-        self.audit(step, AuditEvent::Undeployed { deployment });
+        self.audit(journal, AuditEvent::Undeployed { deployment });
         Ok(())
     }
 
     /// Points an alias at a deployment, or removes the alias.
     pub(crate) fn set_alias(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         alias: &DeploymentId,
         deployment: Option<&DeploymentId>,
     ) -> Result<(), CommandRejection> {
@@ -270,7 +270,7 @@ impl ReplicatedState {
                 check_capacity(aliases.len(), MAX_DEPLOYMENT_ALIASES, "aliases")?;
             }
             aliases.insert(alias.clone(), to.clone());
-            step.save(&DeploymentAlias {
+            journal.save(&DeploymentAlias {
                 alias: alias.clone(),
                 deployment: to.clone(),
             });
@@ -278,13 +278,13 @@ impl ReplicatedState {
             let (alias, deployment) = aliases
                 .remove_entry(alias)
                 .ok_or_else(|| CommandRejection::UnknownAlias(alias.clone()))?;
-            step.delete(&DeploymentAlias { alias, deployment });
+            journal.delete(&DeploymentAlias { alias, deployment });
         }
         let event = AuditEvent::AliasSet {
             alias: alias.clone(),
             deployment: deployment.cloned(),
         };
-        self.audit(step, event);
+        self.audit(journal, event);
         Ok(())
     }
 }

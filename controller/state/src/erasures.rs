@@ -23,8 +23,8 @@ use crate::ReplicatedState;
 use crate::base::names;
 pub use crate::base::names::{ErasureId, ErasureScope};
 use crate::base::rows::{self, ReplicatedRow};
-pub(crate) use copies::AppliedWipes;
-pub(crate) use marks::ErasureMark;
+pub(crate) use copies::WipesAppliedAtSource;
+pub(crate) use marks::ErasureBookkeepingEntry;
 pub(crate) use sweeps::ErasureSweep;
 pub use target::ErasureTarget;
 pub use wipes::WipeScope;
@@ -32,7 +32,7 @@ pub use wipes::WipeScope;
 const DAY_MS: u64 = 86_400_000;
 /// How much longer a site with a partner remembers an erasure. During a partition, the partner can keep
 /// the conversation alive, and so can its backups.
-const PARTNER_ERASURE_RETENTION_MS: u64 = 400 * DAY_MS;
+const PARTNERED_ERASURE_EXTRA_RETENTION_MS: u64 = 400 * DAY_MS;
 
 /// A reserved id that stands for all items that were created until the time of the erasure.
 pub const ERASE_ALL_ITEMS_ID: TurnId = TurnId(u128::MAX);
@@ -61,7 +61,7 @@ impl ErasureRecord {
 impl ReplicatedState {
     /// Index of the entry with the latest erasure; 0 if there was none.
     pub fn last_erasure_index(&self) -> u64 {
-        self.head.last_erasure
+        self.head.last_erasure_index
     }
 
     pub(crate) fn merged_erasure(&self, new: &ErasureRecord) -> ErasureRecord {
@@ -78,7 +78,9 @@ impl ReplicatedState {
 
     /// The erasures that can be forgotten, oldest first.
     pub(crate) fn expired_erasures(&self, now_ms: u64) -> impl Iterator<Item = ErasureId> {
-        let extra_ms = self.partner().map_or(0, |_| PARTNER_ERASURE_RETENTION_MS);
+        let extra_ms = self
+            .partner()
+            .map_or(0, |_| PARTNERED_ERASURE_EXTRA_RETENTION_MS);
         self.erasures_expiring_by(now_ms.saturating_sub(extra_ms))
             .map(|erasure| erasure.erasure_id())
     }
@@ -111,7 +113,7 @@ impl ReplicatedRow for ErasureRecord {
     }
 }
 
-impl From<&ErasureRecord> for names::SharedRowId {
+impl From<&ErasureRecord> for names::CrossSiteRowId {
     fn from(erasure: &ErasureRecord) -> Self {
         Self::Erasure(erasure.erasure_id())
     }

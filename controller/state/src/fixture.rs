@@ -3,8 +3,8 @@
 use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::clock::Hlc;
 use izar_common::id::{Hash, NodeId, TurnId};
-use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
-use izar_common::wire::Tagged;
+use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
+use izar_common::wire::Extensible;
 
 use crate::ReplicatedState;
 use crate::access::keys::{ApiKey, ApiKeyStatus, KeyCredential};
@@ -55,9 +55,9 @@ pub fn open_turn(turn: u128, key: &str, incarnation: u64) -> Command {
         max_tokens: 4,
         stream: true,
         origin: origin(incarnation),
-        once: None,
+        idempotency: None,
         provisional: false,
-        terms: Default::default(),
+        admission_terms: Default::default(),
         details: Default::default(),
     })
 }
@@ -72,7 +72,7 @@ pub fn count_refusals(id: u64, minute_ms: u64) -> Command {
         has_turn: false,
     };
     let counts = vec![refusals::RefusalGroupCount { of, count: 10_000 }];
-    Command::Audit(audit::AuditCommand::Refusals(Tagged(
+    Command::Audit(audit::AuditCommand::Refusals(Extensible(
         refusals::RefusalCounts { id, counts },
     )))
 }
@@ -91,12 +91,12 @@ pub fn close_turn(turn: u128) -> Command {
             usage,
             inexact: false,
             numerics: None,
-            course: Box::default(),
+            details: Box::default(),
         },
     }
 }
 
-pub fn manifest() -> Manifest {
+pub fn manifest() -> ModelManifest {
     let text = ManifestFile {
         name: "text.json".into(),
         hash: Hash([1; 32]),
@@ -108,7 +108,7 @@ pub fn manifest() -> Manifest {
     };
     let files = Vec::new();
     let architecture = "echo".to_owned();
-    Manifest {
+    ModelManifest {
         encryption: None,
         name: "echo".into(),
         kind,
@@ -134,12 +134,12 @@ pub fn deployment(replicas: u32) -> Deployment {
 
 /// Gives `m`, which has no options yet, a maximum of replicas.
 pub fn allow_scaling(max_replicas: u32) -> Command {
-    let options = Tagged(ServingOptions {
+    let options = Extensible(ServingOptions {
         max_replicas: Some(max_replicas),
         ..ServingOptions::default()
     });
     Command::SetOptions {
-        was: Tagged::default(),
+        was: Extensible::default(),
         new: DeploymentOptions {
             deployment: name("m"),
             options,
@@ -149,13 +149,13 @@ pub fn allow_scaling(max_replicas: u32) -> Command {
 
 /// Wraps a command as a change to files that a key requests at time 100, from 192.0.2.7.
 pub fn authorized(key: &str, command: Command) -> Command {
-    let authority = crate::access::authority::CallerAuthority {
+    let authority = crate::access::authority::CallerAndRequiredScope {
         key: Some(name(key)),
-        operation: Some(crate::access::policy::ApiOperation::Files),
+        operation: Some(crate::access::policy::ApiOperationScope::Files),
         address: [192, 0, 2, 7].into(),
     };
     Command::Authorized {
-        authority: izar_common::wire::Tagged(authority),
+        authority: izar_common::wire::Extensible(authority),
         now_ms: 100,
         command: command.into(),
     }
@@ -174,8 +174,8 @@ pub fn apply(state: &mut ReplicatedState, commands: Vec<Command>) -> ApplyOutput
     let batch = CommandBatch {
         origin: origin(1),
         seq: index,
-        floor: index,
-        at: Hlc::from_ms(index),
+        oldest_in_flight_seq: index,
+        proposed_at: Hlc::from_ms(index),
         commands,
     };
     state.apply(index, &batch)
@@ -233,7 +233,7 @@ pub fn open_turn_write(state: &mut ReplicatedState, turn: u128) -> StateWriteBat
 /// Changes the limit for the answers of deployment `m`.
 pub fn limit_answers(from: Option<u32>, to: Option<u32>) -> Command {
     let [was, options] = [from, to].map(|max_answer_tokens| {
-        Tagged(ServingOptions {
+        Extensible(ServingOptions {
             max_answer_tokens,
             ..ServingOptions::default()
         })

@@ -26,21 +26,21 @@ mod visibility;
 
 use std::collections::BTreeSet;
 
-use izar_common::id::{ItemId, KeyId, ProjectId, SiteId, TenantId, TurnId};
+use izar_common::id::{ApiKeyId, ItemId, ProjectId, SiteId, TenantId, TurnId};
 use izar_common::wire::peer::raw_bytes;
-use izar_common::wire::{Tagged, WireMessage, level};
+use izar_common::wire::{Extensible, WireMessage, level};
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::names;
 use crate::base::rejection::CommandRejection;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::base::text::SealedTextId;
-use crate::erasures::AppliedWipes;
+use crate::erasures::WipesAppliedAtSource;
 use crate::{AuditEvent, ReplicatedState};
 pub use kind::{AdapterProvenance, ItemCategory, ItemKind};
 pub use lifetimes::FileExpiry;
-pub use lists::{LISTED_CATEGORIES, PaginationWindow};
+pub use lists::{CLIENT_LISTABLE_ITEM_CATEGORIES, PaginationWindow};
 use storage::ROW_OVERHEAD_BYTES;
 
 /// The most bytes of content in a part.
@@ -59,7 +59,7 @@ pub struct ProjectItem {
     /// The item is removed with any of these. The last one is its parent.
     pub owners: Vec<ItemId>,
     /// Who stored it, and where.
-    pub key: KeyId,
+    pub key: ApiKeyId,
     pub site: SiteId,
     /// The number of its parts, including the label.
     pub parts: u16,
@@ -69,7 +69,7 @@ pub struct ProjectItem {
 
 /// A part of an item.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ItemPart {
+pub struct ProjectItemPart {
     pub item: ProjectItem,
     pub index: u16,
     /// The size of its sealed text.
@@ -82,19 +82,19 @@ pub struct ItemPart {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ItemCommand {
     /// Stores a part with its sealed text.
-    Put(ItemPart, #[serde(with = "raw_bytes")] Vec<u8>),
+    Put(ProjectItemPart, #[serde(with = "raw_bytes")] Vec<u8>),
     /// Like `Put`, from a tenant's backup. It has no effect if the item was removed since.
-    Import(ItemPart, #[serde(with = "raw_bytes")] Vec<u8>),
+    Import(ProjectItemPart, #[serde(with = "raw_bytes")] Vec<u8>),
     /// Drops the parts of an item that will not be finished.
     Abandon(ProjectId, ItemId),
     /// Erases an item and all that it owns.
     Remove {
-        key: KeyId,
+        key: ApiKeyId,
         project: ProjectId,
         item: ItemId,
     },
     /// Stores the tags of some files.
-    Tag(Vec<Tagged<tags::LabelTags>>),
+    Tag(Vec<Extensible<tags::FileSearchTags>>),
 }
 
 /// Identifies an item.
@@ -170,7 +170,7 @@ impl ProjectItem {
     }
 }
 
-impl ItemPart {
+impl ProjectItemPart {
     pub fn text_id(&self) -> SealedTextId {
         SealedTextId::part(self.item.id, self.index)
     }
@@ -238,7 +238,7 @@ impl ReplicatedState {
     }
 
     /// Whether a part goes to the other site and into a tenant's backup.
-    pub fn is_part_exported(&self, part: &ItemPart) -> bool {
+    pub fn is_part_exported(&self, part: &ProjectItemPart) -> bool {
         let item = &part.item;
         item.kind.is_exported()
             && self.is_item_complete(&item.project, item.id)
@@ -247,7 +247,7 @@ impl ReplicatedState {
 
     /// All parts that go to the other site and into backups. It reads every row, so do not hold the state's lock for
     /// it.
-    pub fn exported_parts(&self) -> impl Iterator<Item = ItemPart> {
+    pub fn exported_parts(&self) -> impl Iterator<Item = ProjectItemPart> {
         self.parts(None).filter(|part| self.is_part_exported(part))
     }
 
@@ -255,7 +255,7 @@ impl ReplicatedState {
     pub fn exported_parts_of(
         &self,
         project: &ProjectId,
-    ) -> impl Iterator<Item = ItemPart> + use<'_> {
+    ) -> impl Iterator<Item = ProjectItemPart> + use<'_> {
         self.parts_in(project)
             .filter(|part| self.is_part_exported(part))
     }
@@ -269,17 +269,22 @@ impl ReplicatedState {
     }
 
     /// Drops an item whose upload did not finish.
-    pub(crate) fn abandon_item(&mut self, step: &mut ApplyStep, project: &ProjectId, id: ItemId) {
+    pub(crate) fn abandon_item(
+        &mut self,
+        journal: &mut ApplyJournal,
+        project: &ProjectId,
+        id: ItemId,
+    ) {
         if !self.is_item_complete(project, id) {
-            self.drop_item(step, &(project.clone(), id));
+            self.drop_item(journal, &(project.clone(), id));
         }
     }
 
     pub(crate) fn import_part(
         &mut self,
-        step: &mut ApplyStep,
-        source_wipes: &AppliedWipes,
-        part: &ItemPart,
+        journal: &mut ApplyJournal,
+        source_wipes: &WipesAppliedAtSource,
+        part: &ProjectItemPart,
         sealed: &[u8],
     ) -> Result<(), CommandRejection> {
         let item = &part.item;
@@ -293,16 +298,16 @@ impl ReplicatedState {
         }
         // A backup has the exchanges first. The images of refused exchanges are refused, too.
         let is_refused = self.is_unclaimed(item) || self.is_copy_wiped(&item.into(), source_wipes);
-        if !is_refused && self.merge_part(step, part, sealed) {
-            step.queue_for_partner(part);
+        if !is_refused && self.merge_part(journal, part, sealed) {
+            journal.queue_for_partner(part);
         }
         Ok(())
     }
 
     pub(crate) fn put_part(
         &mut self,
-        step: &mut ApplyStep,
-        part: &ItemPart,
+        journal: &mut ApplyJournal,
+        part: &ProjectItemPart,
         sealed: &[u8],
     ) -> Result<(), CommandRejection> {
         let item = &part.item;
@@ -330,7 +335,7 @@ impl ReplicatedState {
         if !item.kind.ignores_storage_limit() && !self.is_batch_output(item) && !item.is_image() {
             self.check_storage(&item.tenant)?;
         }
-        if !self.merge_part(step, part, sealed) {
+        if !self.merge_part(journal, part, sealed) {
             return Err(CommandRejection::UnknownItem(item.id));
         }
         if !self.is_item_complete(&item.project, item.id) {
@@ -338,13 +343,13 @@ impl ReplicatedState {
         }
 
         if item.kind.is_scratch() {
-            self.drop_siblings(step, item, item.kind.category());
+            self.drop_siblings(journal, item, item.kind.category());
         }
         if !item.kind.is_exported() {
             return Ok(());
         }
         self.parts_of(&item.project, item.id)
-            .for_each(|part| step.queue_for_partner(&part));
+            .for_each(|part| journal.queue_for_partner(&part));
         // Each line of a batch is already recorded as a turn.
         if item.kind == ItemKind::BatchResults {
             return Ok(());
@@ -354,7 +359,7 @@ impl ReplicatedState {
         let kind = item.kind.clone();
         let owners = item.owners.clone();
         self.audit(
-            step,
+            journal,
             AuditEvent::ItemStored {
                 project,
                 key,
@@ -370,8 +375,8 @@ impl ReplicatedState {
     /// Adds a part, unless an erasure covers it. An empty text is one that the sender could not read.
     pub(crate) fn merge_part(
         &mut self,
-        step: &mut ApplyStep,
-        part: &ItemPart,
+        journal: &mut ApplyJournal,
+        part: &ProjectItemPart,
         sealed: &[u8],
     ) -> bool {
         let item = &part.item;
@@ -384,34 +389,39 @@ impl ReplicatedState {
         }
         if self.is_late_result(item)
             || self.is_erased_attachment(item)
-            || !self.spare_item(step, item)
+            || !self.spare_item(journal, item)
         {
             return false;
         }
         if !sealed.is_empty() {
-            step.put_text(&item.tenant, part.text_id(), sealed);
-            self.on_part_arrived(step, part);
+            journal.put_text(&item.tenant, part.text_id(), sealed);
+            self.on_part_arrived(journal, part);
         } else {
-            step.expect_text(&item.tenant, part.text_id());
+            journal.expect_text(&item.tenant, part.text_id());
         }
         if self.part(&item.project, item.id, part.index).is_none() {
-            let part = ItemPart {
-                at_ms: self.site_date.deadline_base_ms(step),
+            let part = ProjectItemPart {
+                at_ms: self.site_date.deadline_base_ms(journal),
                 ..part.clone()
             };
-            self.bulk.save(step, &part);
+            self.bulk.save(journal, &part);
             self.index_part(&part);
         }
-        self.drop_replaced_results(step, item);
+        self.drop_replaced_results(journal, item);
 
         if item.kind.completes_parent() && self.is_item_complete(&item.project, item.id) {
-            self.drop_siblings(step, item, ItemCategory::Checkpoint);
+            self.drop_siblings(journal, item, ItemCategory::Checkpoint);
         }
         true
     }
 
     /// Drops the other complete items of a class that have the same parent.
-    fn drop_siblings(&mut self, step: &mut ApplyStep, item: &ProjectItem, category: ItemCategory) {
+    fn drop_siblings(
+        &mut self,
+        journal: &mut ApplyJournal,
+        item: &ProjectItem,
+        category: ItemCategory,
+    ) {
         let Some(&parent) = item.owners.last() else {
             return;
         };
@@ -419,7 +429,7 @@ impl ReplicatedState {
             .children(&item.project, parent, category)
             .filter(|other| other.id != item.id);
         for other in others.collect::<Vec<_>>() {
-            self.drop_item(step, &other.qualified_id());
+            self.drop_item(journal, &other.qualified_id());
         }
     }
 
@@ -433,44 +443,44 @@ impl ReplicatedState {
     /// Drops an item and all that it owns, and returns them.
     pub(crate) fn drop_with_owned(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         project: &ProjectId,
         id: ItemId,
     ) -> BTreeSet<ItemId> {
         let mut dropped: BTreeSet<ItemId> = self.owned_ids(project, id).chain([id]).collect();
-        dropped.retain(|id| self.drop_item(step, &(project.clone(), *id)));
+        dropped.retain(|id| self.drop_item(journal, &(project.clone(), *id)));
         dropped
     }
 
     /// Removes an item's parts. Returns whether there was such an item.
     pub(crate) fn drop_item(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         qualified_id: &QualifiedItemId,
     ) -> bool {
-        let parts: Vec<ItemPart> = self.parts_of(&qualified_id.0, qualified_id.1).collect();
-        let Some(ItemPart { item, .. }) = parts.first() else {
+        let parts: Vec<ProjectItemPart> = self.parts_of(&qualified_id.0, qualified_id.1).collect();
+        let Some(ProjectItemPart { item, .. }) = parts.first() else {
             return false;
         };
         for part in &parts {
-            self.bulk.delete(step, part);
-            step.unqueue_for_partner(part);
-            step.erase_text(part.text_id());
+            self.bulk.delete(journal, part);
+            journal.unqueue_for_partner(part);
+            journal.erase_text(part.text_id());
             self.bulk.charge(&part.item.tenant, -part.charged_bytes());
         }
         self.unindex_item(item);
-        self.drop_tags(step, item);
-        self.on_item_dropped(step, item);
+        self.drop_tags(journal, item);
+        self.on_item_dropped(journal, item);
         true
     }
 }
 
-impl WireMessage for ItemPart {
+impl WireMessage for ProjectItemPart {
     const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 34;
     const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl ReplicatedRow for ItemPart {
+impl ReplicatedRow for ProjectItemPart {
     const IS_CONFIG_ROW: bool = false;
     const IS_BULK_ROW: bool = true;
     const TEXT_REF_OF_ROW: Option<fn(&Self) -> rows::SealedTextRef> =
@@ -493,8 +503,8 @@ impl ReplicatedRow for ItemPart {
     }
 }
 
-impl From<&ItemPart> for names::SharedRowId {
-    fn from(part: &ItemPart) -> Self {
+impl From<&ProjectItemPart> for names::CrossSiteRowId {
+    fn from(part: &ProjectItemPart) -> Self {
         Self::Part(part.item.project.clone(), part.item.id, part.index)
     }
 }

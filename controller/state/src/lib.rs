@@ -57,13 +57,13 @@ pub mod turns;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, RwLock};
 
-use izar_common::health::gpu::RepairOutcome;
+use izar_common::health::gpu::GpuRepairOutcome;
 use izar_common::id::{
-    DeploymentId, GpuId, Hash, ItemId, KeyId, LegalHoldId, NodeId, ProjectId, SiteId, TenantId,
+    ApiKeyId, DeploymentId, GpuId, Hash, ItemId, LegalHoldId, NodeId, ProjectId, SiteId, TenantId,
     TurnId,
 };
 use izar_common::tls::{Revocation, RevocationList};
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_common::wire::level::FEATURE_LEVEL_1;
 pub use izar_filter as filter;
 use izar_tables::BulkRowTable;
@@ -76,7 +76,7 @@ use access::policy::Policy;
 use access::safeguards::AdminSafeguards;
 pub use access::tenants::{Project, Tenant};
 use audit::acts::AdminAct;
-use audit::{AuditTextKey, AuditedApiCall, AuditedTextPart, LegalHold};
+use audit::{AuditTextEncryptionKey, AuditedApiCall, AuditedTextPart, LegalHold};
 use base::head::StateHeadRow;
 pub use base::journal::{ApplyOutput, RowChange, StateWriteBatch};
 use base::merkle::AuditCheckpoint;
@@ -93,7 +93,8 @@ pub use deployments::plan::{PlacementPlan, Standing, WorkerPlacement};
 use deployments::repairs::OpenGpuRepair;
 pub use deployments::{Deployment, MAX_DEPLOYMENT_REPLICAS, PlacementConstraints};
 pub use tables::{
-    RowDescription, StateDigest, describe_row, is_bulk_row, outline_key_ranges, resident_key_ranges,
+    StateDigest, StoredRowMetadata, describe_row, is_bulk_row, outline_key_ranges,
+    resident_key_ranges,
 };
 use turns::{TurnClosing, TurnOpening, TurnRecord};
 
@@ -111,12 +112,12 @@ pub struct ReplicatedState {
     nonces: access::nonces::RecentNonces,
     cache_epochs: BTreeMap<TenantId, access::caching::CacheEpoch>,
     turns: turns::TurnTable,
-    context_locks: turns::ContextLocks,
-    partner_turns: turns::remote::PartnerTurnState,
+    context_locks: turns::ConversationLocks,
+    partner_turns: turns::remote::PartnerTurnMirror,
     ledger: turns::usage::UsageLedger,
     meters: turns::quota::AccountMeters,
     quota_grants: turns::quota_shares::QuotaTransferTable,
-    cluster: cluster::ClusterRows,
+    cluster: cluster::SiteBookkeepingRows,
     items: items::ItemChangeCounter,
     storage_usage: items::storage::TenantStorageUsage,
     objects: items::objects::ObjectStoreState,
@@ -189,9 +190,9 @@ impl ReplicatedState {
 /// The state behind a lock, for readers. Only the Raft applier writes it, for microseconds at a time; never hold it
 /// over an await.
 #[derive(Debug, Clone)]
-pub struct SharedState(Arc<RwLock<ReplicatedState>>);
+pub struct SharedReplicatedState(Arc<RwLock<ReplicatedState>>);
 
-impl SharedState {
+impl SharedReplicatedState {
     pub fn new(state: ReplicatedState) -> Self {
         Self(Arc::new(RwLock::new(state)))
     }
@@ -240,9 +241,9 @@ pub struct ReplicatedConfig {
     pub projects: BTreeMap<ProjectId, Project>,
     pub removals: BTreeSet<TenantOrProjectRemoval>,
     pub filters: BTreeMap<ProjectId, ProjectWordList>,
-    pub external_services: access::external_services::ExternalServiceRules,
+    pub external_services: access::external_services::GuardAndProviderRules,
     pub legal_holds: BTreeMap<LegalHoldId, LegalHold>,
-    pub text_keys: BTreeMap<Hash, AuditTextKey>,
+    pub text_keys: BTreeMap<Hash, AuditTextEncryptionKey>,
     pub keys: ApiKeyTable,
     pub models: BTreeMap<Hash, RegisteredModel>,
     pub deployments: BTreeMap<DeploymentId, Deployment>,
@@ -254,8 +255,8 @@ pub struct ReplicatedConfig {
     /// The settings that last started at this site, and changes that did not.
     pub rollouts: BTreeMap<DeploymentId, deployments::rollouts::RolloutStatus>,
     pub aliases: BTreeMap<DeploymentId, DeploymentId>,
-    pub routes: BTreeMap<DeploymentId, Tagged<deployments::routes::ModelRoute>>,
-    pub standings: BTreeMap<NodeId, Standing>,
+    pub routes: BTreeMap<DeploymentId, Extensible<deployments::routes::ModelRoute>>,
+    pub cordon_states: BTreeMap<NodeId, Standing>,
     pub gpus: BTreeMap<GpuId, GpuHealthRecord>,
     /// Repairs that agents were told to make, and that have not ended.
     pub repairs: BTreeMap<u64, OpenGpuRepair>,
@@ -264,8 +265,8 @@ pub struct ReplicatedConfig {
     pub master_keys: MasterKeyFingerprints,
     pub plan: PlacementPlan,
     /// Absent until the controllers change for the first time.
-    pub members: Option<Tagged<RaftMembership>>,
-    pub safeguards: Option<Tagged<AdminSafeguards>>,
+    pub members: Option<Extensible<RaftMembership>>,
+    pub safeguards: Option<Extensible<AdminSafeguards>>,
 
     // Everything below is computed for the readers by `ReplicatedState::config_snapshot`.
     /// Deployments that this site does not serve: they are limited to the other site, or their model has not
@@ -277,11 +278,10 @@ pub struct ReplicatedConfig {
     pub is_catching_up: bool,
     /// Deployments whose workers are being replaced by those of another revision.
     pub rolling_deployments: BTreeSet<DeploymentId>,
-    /// Index of the entry that last changed the configuration; with `incarnation` it orders
-    /// assignments.
+    /// Index of the entry that last changed the configuration; with `life_number` it orders assignments.
     pub applied: u64,
-    /// How often the cluster was rebuilt after losing its quorum for good. 1 until then.
-    pub incarnation: u64,
+    /// The number of the site's current life: 1 at first, and higher after each restore.
+    pub life_number: u64,
 }
 
 /// The content of an audit record: something that an operator may have to prove later.
@@ -301,20 +301,20 @@ pub enum AuditEvent {
         node: NodeId,
     },
     KeyCreated {
-        key: KeyId,
+        key: ApiKeyId,
         project: ProjectId,
         policy: Policy,
     },
     PolicySet {
-        key: KeyId,
+        key: ApiKeyId,
         before: Box<Policy>,
         after: Box<Policy>,
     },
     SecretAdded {
-        key: KeyId,
+        key: ApiKeyId,
     },
     SecretRetired {
-        key: KeyId,
+        key: ApiKeyId,
     },
     /// `turn` is `None` if all conversations of the project were erased. `count` is in turns.
     Erased {
@@ -326,10 +326,10 @@ pub enum AuditEvent {
         act: Box<AdminAct>,
     },
     KeyRevoked {
-        key: KeyId,
+        key: ApiKeyId,
     },
     KeyDeleted {
-        key: KeyId,
+        key: ApiKeyId,
     },
     ModelRegistered {
         revision: Hash,
@@ -400,7 +400,7 @@ pub enum AuditEvent {
     RepairEnded {
         id: u64,
         agent: NodeId,
-        outcome: RepairOutcome,
+        outcome: GpuRepairOutcome,
         reason: String,
     },
     /// Every controller now runs a version that knows this feature level.
@@ -488,7 +488,7 @@ pub enum AuditEvent {
     SegmentBegun,
     ItemStored {
         project: ProjectId,
-        key: KeyId,
+        key: ApiKeyId,
         item: ItemId,
         kind: items::ItemKind,
         owners: Vec<ItemId>,
@@ -497,7 +497,7 @@ pub enum AuditEvent {
     /// `count` includes what the item owned, and the stored turns that had used it.
     ItemRemoved {
         project: ProjectId,
-        key: KeyId,
+        key: ApiKeyId,
         item: ItemId,
         count: u64,
     },

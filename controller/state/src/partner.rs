@@ -15,9 +15,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::names::{
-    FailureDrill, QualifiedContextId, ReplicationMode, SiteLife, SiteLifePair,
+    FailureDrill, PartnerReplicationMode, QualifiedConversationId, SenderReceiverSiteLives,
+    SiteLife,
 };
 use crate::base::rejection::CrossSiteRejection;
 use crate::base::rows::{self, ReplicatedRow};
@@ -31,10 +32,10 @@ pub struct PartnerSite {
     pub own_life: Option<SiteLife>,
     /// The partner's lives, oldest first. Only the last one is accepted. One that was taken back is listed again.
     pub met: Vec<SiteLife>,
-    /// By [`ReplicationFeed`].
-    pub feeds: [FeedProgress; ReplicationFeed::ALL.len()],
+    /// By [`PartnerReplicationFeed`].
+    pub feeds: [PartnerFeedProgress; PartnerReplicationFeed::ALL.len()],
     /// The backfill's position: the contexts from here on have not entered the feed in these lives.
-    pub backfill: Option<Bound<QualifiedContextId>>,
+    pub backfill: Option<Bound<QualifiedConversationId>>,
     /// The feature level of the partner.
     pub level: u16,
     /// The last audit record of this site that the partner has.
@@ -56,7 +57,7 @@ pub struct PartnerSite {
 
 /// A stream of changed rows to the partner. There are several, so that a revocation never waits behind conversations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum ReplicationFeed {
+pub enum PartnerReplicationFeed {
     /// What operators decide, erasures, and rights to quotas.
     Decisions,
     /// Conversations, usage, nonces, and the audit trail.
@@ -68,7 +69,7 @@ pub enum ReplicationFeed {
 
 /// Positions in a feed, in both directions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FeedProgress {
+pub struct PartnerFeedProgress {
     /// The position of this site's latest change.
     pub head: u64,
     pub acknowledged: u64,
@@ -101,8 +102,8 @@ impl PartnerSite {
     }
 
     /// The lives of this site and of the partner, once they have met.
-    pub fn lives(&self) -> Option<SiteLifePair> {
-        Some(SiteLifePair {
+    pub fn lives(&self) -> Option<SenderReceiverSiteLives> {
+        Some(SenderReceiverSiteLives {
             from: self.own_life?,
             to: *self.met.last()?,
         })
@@ -113,12 +114,12 @@ impl PartnerSite {
         self.backfill.is_none() && self.feeds.iter().all(|progress| progress.has_reached_head)
     }
 
-    pub fn feed(&self, feed: ReplicationFeed) -> &FeedProgress {
+    pub fn feed(&self, feed: PartnerReplicationFeed) -> &PartnerFeedProgress {
         &self.feeds[feed as usize]
     }
 }
 
-impl ReplicationFeed {
+impl PartnerReplicationFeed {
     pub const ALL: [Self; 3] = [Self::Decisions, Self::Traffic, Self::Texts];
 }
 
@@ -128,7 +129,7 @@ impl ReplicatedState {
     }
 
     /// The lives of this site and of the partner, once they have met.
-    pub fn lives(&self) -> Option<SiteLifePair> {
+    pub fn lives(&self) -> Option<SenderReceiverSiteLives> {
         self.partner()?.lives()
     }
 
@@ -145,8 +146,9 @@ impl ReplicatedState {
         partner.site = site.clone();
     }
 
-    /// Commands up to this level may be proposed: the other site must be able to read what they write.
-    pub fn usable_level(&self) -> u16 {
+    /// The lower of the two sites' feature levels, or this site's without a partner. Commands up to it may be proposed:
+    /// the other site must be able to read what they write.
+    pub fn shared_feature_level(&self) -> u16 {
         let partner = self.partner().filter(|_| !self.is_partner_lost());
         self.level()
             .min(partner.map_or(u16::MAX, |partner| partner.level))
@@ -155,15 +157,15 @@ impl ReplicatedState {
     /// Whether turns wait for the partner's acknowledgement now. If the partner is behind, strict turns are refused.
     pub fn check_partner_wait(
         &self,
-        replication: ReplicationMode,
+        replication: PartnerReplicationMode,
     ) -> Result<bool, CrossSiteRejection> {
         match self
             .partner()
-            .filter(|_| replication != ReplicationMode::Async)
+            .filter(|_| replication != PartnerReplicationMode::Async)
         {
             Some(_) if self.is_partner_lost() => Ok(false),
             Some(partner) if !partner.is_behind => Ok(true),
-            Some(_) if replication == ReplicationMode::Strict => {
+            Some(_) if replication == PartnerReplicationMode::Strict => {
                 Err(CrossSiteRejection::Unacknowledged)
             }
             _ => Ok(false),
@@ -194,7 +196,7 @@ impl ReplicatedState {
     /// The partner, if a message was meant for these lives.
     pub(crate) fn partner_for_lives(
         &mut self,
-        lives: SiteLifePair,
+        lives: SenderReceiverSiteLives,
     ) -> Result<&mut PartnerSite, CrossSiteRejection> {
         if self.lives() != Some(lives) && !PlantedSiteBug::OldLifeAccepted.is_planted() {
             return Err(CrossSiteRejection::OtherLife);
@@ -204,7 +206,7 @@ impl ReplicatedState {
 
     /// Moves `share_from_ms` back if it is in the future. Otherwise, a site that was restored with a clock that was
     /// ahead would have no share of quotas until that time.
-    pub(crate) fn correct_share_start(&mut self, step: &mut ApplyStep) {
+    pub(crate) fn correct_share_start(&mut self, journal: &mut ApplyJournal) {
         let paired = self.partner().filter(|partner| partner.own_life.is_some());
         let Some(from_ms) = paired.map(|partner| partner.share_from_ms) else {
             return;
@@ -214,7 +216,7 @@ impl ReplicatedState {
             && corrected_ms < from_ms
         {
             partner.share_from_ms = corrected_ms;
-            step.save(partner);
+            journal.save(partner);
         }
     }
 

@@ -4,8 +4,8 @@
 //! Most commands replace a whole row. If that row was computed from an earlier one, the command would undo whatever was
 //! committed in between. `Command::IfUnchanged` refuses it instead, and its handler retries.
 
-use izar_common::id::{DeploymentId, ItemId, KeyId, ProjectId, TenantId};
-use izar_common::wire::Tagged;
+use izar_common::id::{ApiKeyId, DeploymentId, ItemId, ProjectId, TenantId};
+use izar_common::wire::Extensible;
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
@@ -26,11 +26,11 @@ pub const MAX_ATTEMPTS_ON_CONFLICT: usize = 64;
 pub enum CommandPrecondition {
     Tenant(TenantId, Option<Box<Tenant>>),
     Project(ProjectId, Option<Box<Project>>),
-    Policy(KeyId, Box<Policy>),
+    Policy(ApiKeyId, Box<Policy>),
     Deployment(DeploymentId, Option<Box<Deployment>>),
-    Options(DeploymentId, Tagged<ServingOptions>),
+    Options(DeploymentId, Extensible<ServingOptions>),
     /// An alias counts as a route with one target.
-    Route(DeploymentId, Tagged<ModelRoute>),
+    Route(DeploymentId, Extensible<ModelRoute>),
     /// A tenant has no projects, or a project has neither active keys nor data.
     Empty(TenantOrProjectRemoval),
     NoSafeguards,

@@ -15,17 +15,17 @@ use crate::conversations::ConversationExchange;
 pub use gaps::{UsageGap, UsageGapReason};
 pub use quotas::{DailyQuotaUsage, list_quotas};
 pub use usage::{
-    InvalidDateError, UsageGranularity, UsageLine, UsagePeriod, UsageReport, usage_report,
+    InvalidDateError, UsageGranularity, UsageLine, UsageReport, UsageReportRange, usage_report,
 };
 
 /// The contexts that are read for one page. The page has fewer, or none, while an erasure hides some.
-pub const CONTEXTS_PER_PAGE: usize = if cfg!(test) { 4 } else { 1000 };
+pub const CONVERSATIONS_PER_PAGE: usize = if cfg!(test) { 4 } else { 1000 };
 
 /// One page of a project's conversations, oldest first.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.reports.ContextPage")]
-pub struct ContextListPage {
-    pub contexts: Vec<ContextSummary>,
+pub struct ConversationListPage {
+    pub contexts: Vec<ConversationListEntry>,
     /// The value of `after` for the next page, if there may be one.
     pub next: Option<String>,
 }
@@ -33,7 +33,7 @@ pub struct ContextListPage {
 /// A conversation. Times are Unix milliseconds.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.reports.ContextLine")]
-pub struct ContextSummary {
+pub struct ConversationListEntry {
     pub context_id: String,
     pub turns: usize,
     pub created_ms: u64,
@@ -45,10 +45,10 @@ pub fn list_contexts(
     state: &ReplicatedState,
     project: &ProjectId,
     after: Option<ContextId>,
-) -> ContextListPage {
+) -> ConversationListPage {
     let summarize = |chain: Vec<ConversationExchange>| {
         let head = chain.last()?;
-        Some(ContextSummary {
+        Some(ConversationListEntry {
             context_id: head.link.context.to_string(),
             turns: chain.len(),
             created_ms: head.link.context.0.ms(),
@@ -57,11 +57,12 @@ pub fn list_contexts(
     };
     let mut contexts = Vec::new();
     let mut next = None;
-    for (count, chain) in (1..=CONTEXTS_PER_PAGE).zip(state.candidate_contexts(project, after)) {
-        next = (count == CONTEXTS_PER_PAGE).then(|| chain[0].link.context.to_string());
+    for (count, chain) in (1..=CONVERSATIONS_PER_PAGE).zip(state.candidate_contexts(project, after))
+    {
+        next = (count == CONVERSATIONS_PER_PAGE).then(|| chain[0].link.context.to_string());
         if state.is_readable(&chain) {
             contexts.extend(state.visible_chain(chain).and_then(summarize));
         }
     }
-    ContextListPage { contexts, next }
+    ConversationListPage { contexts, next }
 }

@@ -13,10 +13,10 @@ mod wipes;
 
 use std::collections::BTreeSet;
 
-use izar_common::id::{ContextId, ItemId, KeyId, ProjectId, TenantId, TurnId};
+use izar_common::id::{ApiKeyId, ContextId, ItemId, ProjectId, TenantId, TurnId};
 use izar_common::wire::level;
 
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::CommandRejection;
 use crate::erasures::wipes::WipeScope;
 use crate::erasures::{ErasureRecord, ErasureTarget};
@@ -55,7 +55,7 @@ impl ReplicatedState {
     /// Erases a turn and all that follow from it, or with `None` all conversations of a project.
     pub(crate) fn erase(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         project: &ProjectId,
         turn: Option<TurnId>,
     ) -> Result<(), CommandRejection> {
@@ -64,16 +64,16 @@ impl ReplicatedState {
             .ok_or_else(|| CommandRejection::UnknownProject(project.to_string()))?
             .tenant
             .clone();
-        if turn.is_none() && self.usable_level() >= level::FEATURE_LEVEL_3 {
+        if turn.is_none() && self.shared_feature_level() >= level::FEATURE_LEVEL_3 {
             self.check_no_legal_hold(project)?;
-            self.begin_wipe(step, WipeScope::Conversations, &tenant, project);
+            self.begin_wipe(journal, WipeScope::Conversations, &tenant, project);
             return Ok(());
         }
         let project_wide = ErasureRecord {
             tenant: tenant.clone(),
             project: project.clone(),
             turn: None,
-            at_ms: step.proposed_at.ms().max(
+            at_ms: journal.proposed_at.ms().max(
                 self.project_erasure(&tenant, project)
                     .map_or(0, |last| last.at_ms + 1),
             ),
@@ -97,7 +97,7 @@ impl ReplicatedState {
             Some(turn) => return Err(self.missing_context_rejection(project, ContextId(turn))),
             None => {
                 self.check_no_legal_hold(project)?;
-                count += self.execute_erasure(step, &project_wide);
+                count += self.execute_erasure(journal, &project_wide);
                 // The remaining contexts were begun by a clock that is ahead, or can still get an answer.
                 self.first_turns(&tenant, project)
                     .chain(self.unfinished_first_turns(&tenant, project))
@@ -112,9 +112,9 @@ impl ReplicatedState {
                 .map(|request| request.expires_ms);
             let expires_ms = stored_expiries
                 .chain(background_expiry)
-                .fold(self.new_expiry_ms(step, &project_wide.tenant), u64::max);
+                .fold(self.new_expiry_ms(journal, &project_wide.tenant), u64::max);
             count += self.execute_erasure(
-                step,
+                journal,
                 &ErasureRecord {
                     turn: Some(turn),
                     expires_ms,
@@ -123,7 +123,7 @@ impl ReplicatedState {
             );
         }
         self.audit(
-            step,
+            journal,
             AuditEvent::Erased {
                 project: project.clone(),
                 turn,
@@ -136,8 +136,8 @@ impl ReplicatedState {
     /// Erases an item, all that it owns, and the turns that used it.
     pub(crate) fn remove_item(
         &mut self,
-        step: &mut ApplyStep,
-        key: &KeyId,
+        journal: &mut ApplyJournal,
+        key: &ApiKeyId,
         project: &ProjectId,
         item: ItemId,
     ) -> Result<(), CommandRejection> {
@@ -148,62 +148,70 @@ impl ReplicatedState {
         let found = self
             .item(project, item)
             .ok_or(CommandRejection::UnknownItem(item))?;
-        let count = self.erase_with_earlier_versions(step, &found);
+        let count = self.erase_with_earlier_versions(journal, &found);
         let event = AuditEvent::ItemRemoved {
             project: project.clone(),
             key: key.clone(),
             item,
             count,
         };
-        self.audit(step, event);
+        self.audit(journal, event);
         Ok(())
     }
 
     /// Like `remove_item`, for a file whose lifetime has ended.
-    fn expire_file(&mut self, step: &mut ApplyStep, file: &ProjectItem) {
-        let count = self.erase_with_earlier_versions(step, file);
+    fn expire_file(&mut self, journal: &mut ApplyJournal, file: &ProjectItem) {
+        let count = self.erase_with_earlier_versions(journal, file);
         let event = AuditEvent::Erased {
             project: file.project.clone(),
             turn: Some(file.id.0),
             count,
         };
-        self.audit(step, event);
+        self.audit(journal, event);
     }
 
     /// Erases an item and the documents that it has replaced. Without their successor, searches would find those again.
-    fn erase_with_earlier_versions(&mut self, step: &mut ApplyStep, item: &ProjectItem) -> u64 {
+    fn erase_with_earlier_versions(
+        &mut self,
+        journal: &mut ApplyJournal,
+        item: &ProjectItem,
+    ) -> u64 {
         let mut count = 0;
         for erased in self.earlier_versions(item).iter().rev().chain([item]) {
-            count += self.execute_erasure(step, &erased.erasure(step.proposed_at.ms()));
+            count += self.execute_erasure(journal, &erased.erasure(journal.proposed_at.ms()));
         }
         count
     }
 
     /// Repeats erasures that were made after the backup from which this state was restored.
-    pub(crate) fn repeat_erasures(&mut self, step: &mut ApplyStep, erasures: &[ErasureRecord]) {
+    pub(crate) fn repeat_erasures(
+        &mut self,
+        journal: &mut ApplyJournal,
+        erasures: &[ErasureRecord],
+    ) {
         for erasure in erasures {
-            self.merge_erasure(step, erasure);
-            step.queue_for_partner(erasure);
+            self.merge_erasure(journal, erasure);
+            journal.queue_for_partner(erasure);
         }
     }
 
     /// Carries out an erasure from the other site, or one stored next to a backup. The later times win.
-    pub(crate) fn merge_erasure(&mut self, step: &mut ApplyStep, theirs: &ErasureRecord) {
+    pub(crate) fn merge_erasure(&mut self, journal: &mut ApplyJournal, theirs: &ErasureRecord) {
         if theirs.is_wipe() {
-            return self.merge_wipe(step, theirs);
+            return self.merge_wipe(journal, theirs);
         }
         let merged = self.merged_erasure(theirs);
         let ErasureRecord { project, turn, .. } = merged.clone();
         if self.erasure(&merged.erasure_id()).as_ref() == Some(&merged) {
             return;
         }
-        let mut count = self.execute_erasure(step, &merged);
+        let mut count = self.execute_erasure(journal, &merged);
         if merged == *theirs {
-            step.unqueue_for_partner(theirs);
+            journal.unqueue_for_partner(theirs);
         }
 
         if let ErasureTarget::User(user) = merged.target() {
-            count += self.erase_unanswered(step, &merged, user);
+            count += self.erase_unanswered(journal, &merged, user);
         }
         if merged.target() == ErasureTarget::EarlierConversations {
             // First turns that are still running here would be stored later.
@@ -211,14 +219,14 @@ impl ReplicatedState {
                 first.ms() < merged.at_ms
                     && self.visible_chain_containing(&project, *first).is_none()
             };
-            let expires_ms = self.new_expiry_ms(step, &merged.tenant);
+            let expires_ms = self.new_expiry_ms(journal, &merged.tenant);
             for first in self
                 .unfinished_first_turns(&merged.tenant, &project)
                 .filter(is_unstored)
                 .collect::<Vec<_>>()
             {
                 count += self.execute_erasure(
-                    step,
+                    journal,
                     &ErasureRecord {
                         turn: Some(first),
                         expires_ms,
@@ -228,7 +236,7 @@ impl ReplicatedState {
             }
         }
         self.audit(
-            step,
+            journal,
             AuditEvent::Erased {
                 project,
                 turn,
@@ -248,12 +256,12 @@ impl ReplicatedState {
                 && turn.opening.project == *project
                 && turn.opening.tenant == *tenant
         });
-        running.filter_map(|turn| Some(turn.opening.terms.link?.context.0))
+        running.filter_map(|turn| Some(turn.opening.admission_terms.link?.context.0))
     }
 
     /// Removes what an erasure covers, and remembers it. Returns the number of removed turns. If a
     /// sweep is left to remove more, it records their number when it ends.
-    fn execute_erasure(&mut self, step: &mut ApplyStep, erasure: &ErasureRecord) -> u64 {
+    fn execute_erasure(&mut self, journal: &mut ApplyJournal, erasure: &ErasureRecord) -> u64 {
         let erasure = &self.merged_erasure(erasure);
         let project = &erasure.project;
         // An erasure that expires names a turn, so it covers one context at most.
@@ -274,35 +282,35 @@ impl ReplicatedState {
         };
         let mut removed = BTreeSet::new();
         for first in &first_turns {
-            removed.extend(self.remove_turns(step, project, *first));
+            removed.extend(self.remove_turns(journal, project, *first));
         }
         let count = removed.len() as u64;
         removed.extend(first_turns);
-        let count = count + self.erase_background_requests(step, project, &removed);
+        let count = count + self.erase_background_requests(journal, project, &removed);
 
-        self.record_erasure(step, erasure);
-        self.begin_cache_epoch(step, &erasure.tenant);
+        self.record_erasure(journal, erasure);
+        self.begin_cache_epoch(journal, &erasure.tenant);
         if erasure.target() == ErasureTarget::EarlierConversations {
-            self.destroy_text_keys(step, erasure);
-            self.mark_interrupted_turns(step, erasure);
-            self.drop_erased_attachments(step, project);
+            self.destroy_text_keys(journal, erasure);
+            self.mark_interrupted_turns(journal, erasure);
+            self.drop_erased_attachments(journal, project);
         }
         if is_swept {
-            count + self.begin_sweep(step, erasure)
+            count + self.begin_sweep(journal, erasure)
         } else {
-            count + self.erase_item(step, erasure)
+            count + self.erase_item(journal, erasure)
         }
     }
 
     /// Removes the items that an erasure names, if any, and erases the turns that have their passages.
-    fn erase_item(&mut self, step: &mut ApplyStep, erasure: &ErasureRecord) -> u64 {
+    fn erase_item(&mut self, journal: &mut ApplyJournal, erasure: &ErasureRecord) -> u64 {
         let named = match erasure.target() {
             ErasureTarget::EarlierItems => self.erased_items(&erasure.project),
             _ => erasure.turn.map(ItemId).into_iter().collect(),
         };
         let removed: BTreeSet<_> = named
             .into_iter()
-            .flat_map(|id| self.drop_with_owned(step, &erasure.project, id))
+            .flat_map(|id| self.drop_with_owned(journal, &erasure.project, id))
             .collect();
         if removed.is_empty() {
             return 0;
@@ -321,7 +329,7 @@ impl ReplicatedState {
             .collect::<Vec<_>>()
         {
             count += self.execute_erasure(
-                step,
+                journal,
                 &ErasureRecord {
                     turn,
                     ..erasure.clone()

@@ -1,6 +1,6 @@
 //! Keeps wrong clocks from deciding when stored data expires.
 //!
-//! From feature level 3 on, a site has a replicated [`SiteDate`]. Deadlines are computed from it and compared with it,
+//! From feature level 3 on, a site has a replicated [`ReplicatedSiteClock`]. Deadlines are computed from it and compared with it,
 //! whatever the clock of a command's proposer shows. Without a date, commands use that clock, as they did in version
 //! 0.2.0. Keys, signatures, quota days and the times in records always follow the clock.
 
@@ -9,19 +9,19 @@ mod date;
 mod provisional_deadlines;
 
 use izar_common::clock::Hlc;
-use izar_common::wire::{Tagged, WireMessage};
+use izar_common::wire::{Extensible, WireMessage};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedState};
-pub use audit_expiry::{AuditTrailAges, AuditTrailExpiry, AuditTrailStart};
+pub use audit_expiry::{AuditRetentionTimeline, AuditTrailExpiry, AuditTrailStart};
 pub use date::{
-    CLOCK_TOLERANCE_MS, ClockConfirmation, ClockTick, DOWNTIME_ALLOWANCE_MS, MAX_TICK_INTERVAL_MS,
-    SiteDate,
+    CLOCK_TOLERANCE_MS, ClockConfirmation, DAILY_DOWNTIME_ALLOWANCE_MS, MAX_TICK_INTERVAL_MS,
+    ReplicatedSiteClock, SiteDateTick,
 };
-pub(crate) use provisional_deadlines::ProvisionalDeadline;
+pub(crate) use provisional_deadlines::ProvisionalExpiryRow;
 
 pub(crate) const HOUR_MS: u64 = 3_600_000;
 pub const DAY_MS: u64 = 24 * HOUR_MS;
@@ -31,33 +31,33 @@ pub const DAY_MS: u64 = 24 * HOUR_MS;
 pub enum SiteDateCommand {
     /// Gives the site its first date. The first `unrecorded` records of the audit trail are already gone.
     Begin {
-        date: Tagged<SiteDate>,
+        date: Extensible<ReplicatedSiteClock>,
         unrecorded: u64,
     },
-    Tick(Tagged<ClockTick>),
-    Confirm(Tagged<ClockConfirmation>),
-    ExpireTrail(Tagged<AuditTrailExpiry>),
+    Tick(Extensible<SiteDateTick>),
+    Confirm(Extensible<ClockConfirmation>),
+    ExpireTrail(Extensible<AuditTrailExpiry>),
     /// Ends an audit segment whose first record is dated in the future.
     BeginSegment,
 }
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SiteDateState {
-    pub date: Option<SiteDate>,
-    audit_ages: AuditTrailAges,
+    pub date: Option<ReplicatedSiteClock>,
+    audit_ages: AuditRetentionTimeline,
     /// This controller's own date, below level 3. It is not replicated, so no command may read it.
-    local_date: Option<SiteDate>,
+    local_date: Option<ReplicatedSiteClock>,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum SiteDateRow {
-    Date(Tagged<SiteDate>),
-    Trail(Tagged<AuditTrailAges>),
+    Date(Extensible<ReplicatedSiteClock>),
+    Trail(Extensible<AuditRetentionTimeline>),
 }
 
 /// The times that decide how long closed turns are remembered for idempotent retries.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct TurnRetentionTimes {
+pub(crate) struct TurnIdempotencyTimes {
     /// The closing time of a turn that closes now.
     pub closed: Hlc,
     /// The time that the closing times of older turns are compared with.
@@ -66,7 +66,7 @@ pub(crate) struct TurnRetentionTimes {
 
 impl SiteDateCommand {
     /// Whether the other site sees no effect of the command that needs its feature level.
-    pub fn is_local(&self) -> bool {
+    pub fn is_site_local(&self) -> bool {
         !matches!(self, Self::ExpireTrail(_) | Self::BeginSegment)
     }
 }
@@ -79,11 +79,11 @@ impl SiteDateState {
         })))
     }
 
-    /// The time from which the deadlines of this step are computed.
-    pub(crate) fn deadline_base_ms(&self, step: &ApplyStep) -> u64 {
+    /// The time from which the deadlines of this batch are computed.
+    pub(crate) fn deadline_base_ms(&self, journal: &ApplyJournal) -> u64 {
         let date = self.date.as_ref();
-        date.map_or(step.proposed_at.ms(), |date| {
-            date.deadline_base_ms(step.proposed_at.ms())
+        date.map_or(journal.proposed_at.ms(), |date| {
+            date.deadline_base_ms(journal.proposed_at.ms())
         })
     }
 
@@ -108,11 +108,11 @@ impl SiteDateState {
         }
     }
 
-    pub(crate) fn turn_retention_times(&self, at: Hlc) -> TurnRetentionTimes {
-        let now = |date: &SiteDate| {
+    pub(crate) fn turn_retention_times(&self, at: Hlc) -> TurnIdempotencyTimes {
+        let now = |date: &ReplicatedSiteClock| {
             Hlc::from_ms(date.to_unix_ms(date.without_recent_jumps(date.ms, DAY_MS)))
         };
-        TurnRetentionTimes {
+        TurnIdempotencyTimes {
             closed: self.plausible_time(at),
             now: self.date.as_ref().map_or(at, now),
         }
@@ -122,7 +122,7 @@ impl SiteDateState {
 /// For readers.
 impl ReplicatedState {
     /// The replicated date, or else this controller's own.
-    pub fn date(&self) -> Option<&SiteDate> {
+    pub fn date(&self) -> Option<&ReplicatedSiteClock> {
         self.site_date
             .date
             .as_ref()
@@ -134,7 +134,7 @@ impl ReplicatedState {
     }
 
     /// Replaces this controller's own date, unless that has changed meanwhile.
-    pub fn set_local_date(&mut self, date: SiteDate) {
+    pub fn set_local_date(&mut self, date: ReplicatedSiteClock) {
         let local = &mut self.site_date.local_date;
         if local.as_ref().is_none_or(|old| old.version < date.version) {
             *local = Some(date);
@@ -143,13 +143,13 @@ impl ReplicatedState {
 
     /// The start time, in Unix milliseconds, of something that begins now and lasts for up to about a day.
     pub fn short_deadline_base_ms(&self, clock_ms: u64) -> u64 {
-        let start = |date: &SiteDate| date.to_unix_ms(date.deadline_base_ms(clock_ms));
+        let start = |date: &ReplicatedSiteClock| date.to_unix_ms(date.deadline_base_ms(clock_ms));
         self.date().map_or(clock_ms, start)
     }
 
     /// Whether a deadline that was computed from [`ReplicatedState::short_deadline_base_ms`] has passed.
     pub fn has_deadline_passed(&self, deadline_ms: u64, clock_ms: u64) -> bool {
-        let now = |date: &SiteDate| {
+        let now = |date: &ReplicatedSiteClock| {
             date.to_unix_ms(date.without_recent_jumps(date.now_ms(clock_ms), DAY_MS))
         };
         deadline_ms <= self.date().map_or(clock_ms, now)
@@ -161,28 +161,28 @@ impl ReplicatedState {
     /// Returns whether the command set the date. Legal holds keep the trail from `held_since_ms` on.
     pub(crate) fn apply_date_command(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         command: &SiteDateCommand,
         held_since_ms: Option<u64>,
     ) -> bool {
-        let life = self.incarnation();
+        let life_number = self.life_number();
         let next = match (command, &self.site_date.date) {
             (SiteDateCommand::Begin { date, unrecorded }, None) => {
                 self.site_date.audit_ages.start.unrecorded = *unrecorded;
                 date.0.clone()
             }
             (SiteDateCommand::Tick(tick), Some(date)) if tick.version == date.version => {
-                date.after_tick(tick.0, life)
+                date.after_tick(tick.0, life_number)
             }
             (SiteDateCommand::Confirm(confirmation), Some(date)) if !date.is_trusted => {
-                date.after_confirmation(confirmation.0, life)
+                date.after_confirmation(confirmation.0, life_number)
             }
             (SiteDateCommand::ExpireTrail(expiry), Some(_)) => {
-                self.expire_audit_trail(step, expiry, held_since_ms);
+                self.expire_audit_trail(journal, expiry, held_since_ms);
                 return false;
             }
             (SiteDateCommand::BeginSegment, _) => {
-                self.audit(step, AuditEvent::SegmentBegun);
+                self.audit(journal, AuditEvent::SegmentBegun);
                 return false;
             }
             _ => return false,
@@ -193,9 +193,9 @@ impl ReplicatedState {
             date, audit_ages, ..
         } = &mut self.site_date;
         if audit_ages.update_milestones(date.as_ref().unwrap_or(&next), &next, seq) {
-            step.save(&SiteDateRow::Trail(Tagged(audit_ages.clone())));
+            journal.save(&SiteDateRow::Trail(Extensible(audit_ages.clone())));
         }
-        step.save(&SiteDateRow::Date(Tagged(next.clone())));
+        journal.save(&SiteDateRow::Date(Extensible(next.clone())));
         *date = Some(next);
         true
     }
@@ -211,13 +211,13 @@ impl ReplicatedState {
     }
 
     /// Converts a deadline from a tenant's backup; `None` if it has passed.
-    pub(crate) fn imported_deadline_ms(&self, step: &ApplyStep, unix_ms: u64) -> Option<u64> {
+    pub(crate) fn imported_deadline_ms(&self, journal: &ApplyJournal, unix_ms: u64) -> Option<u64> {
         let (deadline_ms, now_ms) = match &self.site_date.date {
             Some(date) => (
                 date.to_date_ms(unix_ms),
-                self.visibility_cutoff_ms(date, step.proposed_at.ms()),
+                self.visibility_cutoff_ms(date, journal.proposed_at.ms()),
             ),
-            None => (unix_ms, step.proposed_at.ms()),
+            None => (unix_ms, journal.proposed_at.ms()),
         };
         (deadline_ms > now_ms).then_some(deadline_ms)
     }
@@ -225,8 +225,8 @@ impl ReplicatedState {
     /// The time up to which data counts as expired for readers. An old backup can hold erased conversations whose
     /// erasure records have expired since. So a restored site hides data by the clock, although it deletes only by the
     /// date.
-    pub(crate) fn visibility_cutoff_ms(&self, date: &SiteDate, clock_ms: u64) -> u64 {
-        if date.trusted_life < self.incarnation() {
+    pub(crate) fn visibility_cutoff_ms(&self, date: &ReplicatedSiteClock, clock_ms: u64) -> u64 {
+        if date.trusted_life_number < self.life_number() {
             date.ms.max(date.to_date_ms(clock_ms))
         } else {
             date.now_ms(clock_ms)
@@ -248,15 +248,15 @@ impl ReplicatedRow for SiteDateRow {
 
     fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         if let Some(date) = &state.site_date.date {
-            visit(&Self::Date(Tagged(date.clone())));
-            visit(&Self::Trail(Tagged(state.site_date.audit_ages.clone())));
+            visit(&Self::Date(Extensible(date.clone())));
+            visit(&Self::Trail(Extensible(state.site_date.audit_ages.clone())));
         }
     }
 
     fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         match self {
-            Self::Date(Tagged(date)) => state.site_date.date = Some(date),
-            Self::Trail(Tagged(trail)) => state.site_date.audit_ages = trail,
+            Self::Date(Extensible(date)) => state.site_date.date = Some(date),
+            Self::Trail(Extensible(trail)) => state.site_date.audit_ages = trail,
         }
         Ok(())
     }

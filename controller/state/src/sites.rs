@@ -21,18 +21,20 @@ mod wipes;
 use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::id::{SiteId, TurnId};
-use izar_common::wire::{Tagged, level};
+use izar_common::wire::{Extensible, level};
 use izar_tables::sums;
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::ApplyStep;
-use crate::base::names::{self, QualifiedContextId, SharedRowId, SiteLossPeriod};
-pub use crate::base::names::{DrillFault, FailureDrill, ReplicationMode, SiteLife, SiteLifePair};
+use crate::base::journal::ApplyJournal;
+use crate::base::names::{self, CrossSiteRowId, QualifiedConversationId, SiteLossPeriod};
+pub use crate::base::names::{
+    DrillFault, FailureDrill, PartnerReplicationMode, SenderReceiverSiteLives, SiteLife,
+};
 use crate::base::rejection::CommandRejection;
 pub use crate::base::rejection::CrossSiteRejection;
 use crate::conversations::head_branch_first;
 use crate::{AuditEvent, ReplicatedState};
-use feed::{FeedShipment, ShipmentAck};
+use feed::{CrossSiteRowBatch, PartnerShipmentAck};
 
 /// How long a client waits for the partner's acknowledgement.
 pub const PARTNER_ACK_TIMEOUT_MS: u64 = 2_000;
@@ -52,10 +54,10 @@ pub enum SiteCommand {
         life: SiteLife,
         first_met: Option<SiteLife>,
     },
-    Merge(Box<FeedShipment>),
-    Acknowledge(ShipmentAck),
+    Merge(Box<CrossSiteRowBatch>),
+    Acknowledge(PartnerShipmentAck),
     /// Sends whole conversations again, because the partner lacks earlier turns.
-    Resend(Vec<QualifiedContextId>),
+    Resend(Vec<QualifiedConversationId>),
     /// Resends the rows of buckets whose digests differ.
     Repair(BTreeSet<sums::DigestBucket>),
     /// Gives the partner a part of this site's share of a quota.
@@ -77,7 +79,7 @@ pub enum SiteCommand {
 pub(crate) struct SiteMergeState {
     /// Also kept without a partner, so that a backup from that time cannot undo later changes.
     decisions: BTreeMap<names::SettingId, decisions::VersionedSetting>,
-    conflicts: Vec<Tagged<conflicts::RecentConflict>>,
+    conflicts: Vec<Extensible<conflicts::RecentCrossSiteConflict>>,
 }
 
 impl SiteCommand {
@@ -118,46 +120,48 @@ impl SiteCommand {
 impl ReplicatedState {
     pub(crate) fn apply_site_command(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         command: &SiteCommand,
     ) -> Result<(), CommandRejection> {
         let was_catching_up = self.is_catching_up();
         let result = match command {
-            SiteCommand::Pair { partner, life } => self.pair_with_partner(step, partner, *life),
+            SiteCommand::Pair { partner, life } => self.pair_with_partner(journal, partner, *life),
             SiteCommand::Meet {
                 was,
                 life,
                 first_met,
-            } => self.meet_partner_life(step, *was, *life, *first_met),
-            SiteCommand::NoteRival(life) => self.record_rival_life(step, *life),
-            SiteCommand::TakeBack(life) => self.reaccept_life(step, *life),
-            SiteCommand::Merge(shipment) => self.merge_shipment(step, shipment),
-            SiteCommand::Acknowledge(ack) => self.apply_shipment_ack(step, ack),
-            SiteCommand::Resend(contexts) => self.resend_contexts(step, contexts),
-            SiteCommand::Repair(buckets) => self.resend_buckets(step, buckets),
-            SiteCommand::HandOver(need) => self.hand_over_quota(step, need),
-            SiteCommand::StopWaiting(turn) => self.stop_waiting_for_partner(step, *turn),
-            SiteCommand::DeclareLost(site) => self.declare_lost(step, site),
-            SiteCommand::Drill(drill) => self.plan_drill(step, *drill),
+            } => self.meet_partner_life(journal, *was, *life, *first_met),
+            SiteCommand::NoteRival(life) => self.record_rival_life(journal, *life),
+            SiteCommand::TakeBack(life) => self.reaccept_life(journal, *life),
+            SiteCommand::Merge(shipment) => self.merge_shipment(journal, shipment),
+            SiteCommand::Acknowledge(ack) => self.apply_shipment_ack(journal, ack),
+            SiteCommand::Resend(contexts) => self.resend_contexts(journal, contexts),
+            SiteCommand::Repair(buckets) => self.resend_buckets(journal, buckets),
+            SiteCommand::HandOver(transfer_request) => {
+                self.hand_over_quota(journal, transfer_request)
+            }
+            SiteCommand::StopWaiting(turn) => self.stop_waiting_for_partner(journal, *turn),
+            SiteCommand::DeclareLost(site) => self.declare_lost(journal, site),
+            SiteCommand::Drill(drill) => self.plan_drill(journal, *drill),
             SiteCommand::Level(level) => {
                 if self.ledger.gaps.dropped_through.is_some() {
-                    step.queue_for_partner(SharedRowId::DroppedDays);
+                    journal.queue_for_partner(CrossSiteRowId::DroppedDays);
                 }
                 self.partner_mut().map(|partner| partner.level = *level)
             }
         };
 
-        step.config_changed |= self.is_catching_up() != was_catching_up;
-        step.output.wakes_partner_link = true;
+        journal.config_changed |= self.is_catching_up() != was_catching_up;
+        journal.output.wakes_partner_link = true;
         if let Some(partner) = self.partner() {
-            step.save(partner);
+            journal.save(partner);
         }
         Ok(result?)
     }
 
     fn pair_with_partner(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         site: &SiteId,
         life: SiteLife,
     ) -> Result<(), CrossSiteRejection> {
@@ -173,15 +177,15 @@ impl ReplicatedState {
         if partner.own_life.is_none() {
             partner.own_life = Some(life);
             // Nobody knows how much of today's share an earlier life has spent.
-            partner.share_from_ms = partner.share_from_ms.min(step.proposed_at.ms());
-            self.restart_feeds(step)?;
+            partner.share_from_ms = partner.share_from_ms.min(journal.proposed_at.ms());
+            self.restart_feeds(journal)?;
         }
         Ok(())
     }
 
     fn meet_partner_life(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         previous_life: Option<SiteLife>,
         life: SiteLife,
         first_met: Option<SiteLife>,
@@ -200,40 +204,40 @@ impl ReplicatedState {
             partner.is_catching_up |= has_no_keys;
             if first_met.is_some() && first_met != partner.own_life {
                 // This site is a fresh installation that replaces an earlier one.
-                partner.share_from_ms = step.proposed_at.ms();
+                partner.share_from_ms = journal.proposed_at.ms();
             }
         }
-        self.accept_life(step, life)
+        self.accept_life(journal, life)
     }
 
     fn accept_life(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         life: SiteLife,
     ) -> Result<(), CrossSiteRejection> {
-        self.record_displaced_life(step);
+        self.record_displaced_life(journal);
         let partner = self.partner_mut()?;
         partner.met.push(life);
         partner.trail_acknowledged = 0;
         partner.trail_received = 0;
         let site = partner.site.clone();
 
-        self.abandon_partner_turns(step);
-        self.audit(step, AuditEvent::PartnerMet { site, life });
-        self.restart_feeds(step)
+        self.abandon_partner_turns(journal);
+        self.audit(journal, AuditEvent::PartnerMet { site, life });
+        self.restart_feeds(journal)
     }
 
     fn resend_contexts(
         &mut self,
-        step: &mut ApplyStep,
-        contexts: &[QualifiedContextId],
+        journal: &mut ApplyJournal,
+        contexts: &[QualifiedConversationId],
     ) -> Result<(), CrossSiteRejection> {
         for (project, id) in contexts {
             for exchange in head_branch_first(&self.chain(project, *id)) {
-                step.queue_for_partner(SharedRowId::from(exchange));
+                journal.queue_for_partner(CrossSiteRowId::from(exchange));
             }
             for part in self.attachments(project, id.0).flatten() {
-                step.queue_for_partner(&part);
+                journal.queue_for_partner(&part);
             }
         }
         Ok(())
@@ -241,20 +245,20 @@ impl ReplicatedState {
 
     fn plan_drill(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         drill: FailureDrill,
     ) -> Result<(), CrossSiteRejection> {
         match drill.fault {
-            DrillFault::Row => self.withhold_row(step),
+            DrillFault::Row => self.withhold_row(journal),
             _ => self.partner_mut()?.drill = Some(drill),
         }
-        self.audit(step, AuditEvent::DrillPlanned { drill });
+        self.audit(journal, AuditEvent::DrillPlanned { drill });
         Ok(())
     }
 
     fn declare_lost(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         site: &SiteId,
     ) -> Result<(), CrossSiteRejection> {
         let partner = self.partner_mut()?;
@@ -266,12 +270,12 @@ impl ReplicatedState {
         if !self.is_partner_lost() {
             let loss = SiteLossPeriod {
                 site: site.clone(),
-                from_ms: step.proposed_at.ms(),
+                from_ms: journal.proposed_at.ms(),
                 until_ms: None,
             };
-            step.queue_for_partner(&loss);
-            self.merge_loss(step, &loss);
-            self.abandon_partner_turns(step);
+            journal.queue_for_partner(&loss);
+            self.merge_loss(journal, &loss);
+            self.abandon_partner_turns(journal);
         }
         Ok(())
     }

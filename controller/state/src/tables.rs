@@ -3,13 +3,13 @@
 use izar_common::blob;
 use izar_common::id::{Hash, SiteId, TenantId};
 use izar_common::wire::{self, WireMessage};
-use izar_tables::{KeyRange, TableKey};
+use izar_tables::{EncodedTableKey, KeyRange};
 
 use crate::access::caching::CacheEpoch;
 use crate::access::filters::ProjectWordList;
 use crate::access::keys::ApiKey;
 use crate::access::tenants::{Project, Tenant};
-use crate::audit::{AuditTextKey, LegalHold};
+use crate::audit::{AuditTextEncryptionKey, LegalHold};
 use crate::base::head::StateHeadRow;
 use crate::base::names::{self, RequestNonce, TenantOrProjectRemoval};
 use crate::base::rows::{
@@ -30,77 +30,77 @@ use crate::deployments::plan::{AgentCordonRow, PlacementPlan};
 use crate::deployments::repairs::OpenGpuRepair;
 use crate::deployments::{Deployment, DeploymentAlias};
 use crate::erasures::ErasureRecord;
-use crate::items::ItemPart;
+use crate::items::ProjectItemPart;
 use crate::turns::quota::RateLimitBucket;
 use crate::turns::usage::DailyUsageTally;
 use crate::turns::{TurnRow, remote};
 use crate::{ReplicatedState, partner, sites};
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
-static ROW_KINDS: [RowKind; 58] = [
-    RowKind::of::<StateHeadRow>(),
-    RowKind::of::<Tenant>(),
-    RowKind::of::<Project>(),
-    RowKind::of::<ApiKey>(),
-    RowKind::of::<RegisteredModel>(),
-    RowKind::of::<Deployment>(),
-    RowKind::of::<PlacementPlan>(),
-    RowKind::of::<TurnRow>(),
-    RowKind::of::<ProposerSession>(),
-    RowKind::of::<DeploymentAlias>(),
-    RowKind::of::<AgentCordonRow>(),
-    RowKind::of::<GpuHealthRecord>(),
-    RowKind::of::<LastBackup>(),
-    RowKind::of::<OpenGpuRepair>(),
-    RowKind::of::<ProgramVersionRow>(),
-    RowKind::of::<RevokedCertificatesRow>(),
-    RowKind::of::<DailyUsageTally>(),
-    RowKind::of::<RateLimitBucket>(),
-    RowKind::of::<RequestNonce>(),
-    RowKind::of::<ConversationExchange>(),
-    RowKind::of::<ErasureRecord>(),
-    RowKind::of::<BackgroundRequest>(),
-    RowKind::of::<partner::PartnerSite>(),
-    RowKind::of::<sites::decisions::VersionedSetting>(),
-    RowKind::of::<sites::outbox::OutboxEntry>(),
-    RowKind::of::<names::QuotaTransfer>(),
-    RowKind::of::<names::SiteLossPeriod>(),
-    RowKind::of::<remote::PartnerTurnRow>(),
-    RowKind::of::<Alert>(),
-    RowKind::of::<AlertSilence>(),
-    RowKind::of::<ProjectWordList>(),
-    RowKind::of::<CacheEpoch>(),
-    RowKind::of::<LegalHold>(),
-    RowKind::of::<AuditTextKey>(),
-    RowKind::of::<ItemPart>(),
-    RowKind::of::<DeploymentOptions>(),
-    RowKind::of::<crate::access::safeguards::AdminSafeguardsRow>(),
-    RowKind::of::<TenantOrProjectRemoval>(),
-    RowKind::of::<SleepingDeploymentRow>(),
-    RowKind::of::<crate::erasures::ErasureSweep>(),
-    RowKind::of::<sites::resync::FeedResyncRow>(),
-    RowKind::of::<crate::cluster::master_keys::MasterKeysRow>(),
-    RowKind::of::<crate::cluster::members::RaftMembershipRow>(),
-    RowKind::of::<crate::items::tags::LabelTagsRow>(),
-    RowKind::of::<crate::items::objects::ObjectStoreRow>(),
-    RowKind::of::<crate::items::objects::ObjectStoreTask>(),
-    RowKind::of::<crate::erasures::ErasureMark>(),
-    RowKind::of::<crate::cluster::histories::SiteHistoryRow>(),
-    RowKind::of::<crate::site_date::SiteDateRow>(),
-    RowKind::of::<crate::site_date::ProvisionalDeadline>(),
-    RowKind::of::<crate::access::external_services::ExternalServiceRow>(),
-    RowKind::of::<crate::deployments::routes::ModelRouteRow>(),
-    RowKind::of::<crate::deployments::scaling::AutoscalingRow>(),
-    RowKind::of::<crate::turns::usage::archive::MonthlyUsageSheet>(),
-    RowKind::of::<crate::turns::usage::gaps::LostUsageRow>(),
-    RowKind::of::<crate::turns::last_use::KeyLastUseRow>(),
-    RowKind::of::<crate::deployments::rollouts::RolloutStatusRow>(),
-    RowKind::of::<sites::conflicts::RecentConflictsRow>(),
+static ROW_KINDS: [RowKindVtable; 58] = [
+    RowKindVtable::of::<StateHeadRow>(),
+    RowKindVtable::of::<Tenant>(),
+    RowKindVtable::of::<Project>(),
+    RowKindVtable::of::<ApiKey>(),
+    RowKindVtable::of::<RegisteredModel>(),
+    RowKindVtable::of::<Deployment>(),
+    RowKindVtable::of::<PlacementPlan>(),
+    RowKindVtable::of::<TurnRow>(),
+    RowKindVtable::of::<ProposerSession>(),
+    RowKindVtable::of::<DeploymentAlias>(),
+    RowKindVtable::of::<AgentCordonRow>(),
+    RowKindVtable::of::<GpuHealthRecord>(),
+    RowKindVtable::of::<LastBackup>(),
+    RowKindVtable::of::<OpenGpuRepair>(),
+    RowKindVtable::of::<ProgramVersionRow>(),
+    RowKindVtable::of::<RevokedCertificatesRow>(),
+    RowKindVtable::of::<DailyUsageTally>(),
+    RowKindVtable::of::<RateLimitBucket>(),
+    RowKindVtable::of::<RequestNonce>(),
+    RowKindVtable::of::<ConversationExchange>(),
+    RowKindVtable::of::<ErasureRecord>(),
+    RowKindVtable::of::<BackgroundRequest>(),
+    RowKindVtable::of::<partner::PartnerSite>(),
+    RowKindVtable::of::<sites::decisions::VersionedSetting>(),
+    RowKindVtable::of::<sites::outbox::OutboxEntry>(),
+    RowKindVtable::of::<names::CrossSiteQuotaTransfer>(),
+    RowKindVtable::of::<names::SiteLossPeriod>(),
+    RowKindVtable::of::<remote::PartnerTurnRow>(),
+    RowKindVtable::of::<Alert>(),
+    RowKindVtable::of::<AlertSilence>(),
+    RowKindVtable::of::<ProjectWordList>(),
+    RowKindVtable::of::<CacheEpoch>(),
+    RowKindVtable::of::<LegalHold>(),
+    RowKindVtable::of::<AuditTextEncryptionKey>(),
+    RowKindVtable::of::<ProjectItemPart>(),
+    RowKindVtable::of::<DeploymentOptions>(),
+    RowKindVtable::of::<crate::access::safeguards::AdminSafeguardsRow>(),
+    RowKindVtable::of::<TenantOrProjectRemoval>(),
+    RowKindVtable::of::<SleepingDeploymentRow>(),
+    RowKindVtable::of::<crate::erasures::ErasureSweep>(),
+    RowKindVtable::of::<sites::resync::FeedResyncRow>(),
+    RowKindVtable::of::<crate::cluster::master_keys::MasterKeysRow>(),
+    RowKindVtable::of::<crate::cluster::members::RaftMembershipRow>(),
+    RowKindVtable::of::<crate::items::tags::FileSearchTagsRow>(),
+    RowKindVtable::of::<crate::items::objects::ObjectStoreContentRow>(),
+    RowKindVtable::of::<crate::items::objects::ObjectStoreTask>(),
+    RowKindVtable::of::<crate::erasures::ErasureBookkeepingEntry>(),
+    RowKindVtable::of::<crate::cluster::histories::SiteHistoryRow>(),
+    RowKindVtable::of::<crate::site_date::SiteDateRow>(),
+    RowKindVtable::of::<crate::site_date::ProvisionalExpiryRow>(),
+    RowKindVtable::of::<crate::access::external_services::GuardOrProviderRow>(),
+    RowKindVtable::of::<crate::deployments::routes::ModelRouteRow>(),
+    RowKindVtable::of::<crate::deployments::scaling::AutoscalingRow>(),
+    RowKindVtable::of::<crate::turns::usage::archive::MonthlyUsageSheet>(),
+    RowKindVtable::of::<crate::turns::usage::gaps::LostUsageRow>(),
+    RowKindVtable::of::<crate::turns::last_use::KeyLastUseRow>(),
+    RowKindVtable::of::<crate::deployments::rollouts::RolloutStatusRow>(),
+    RowKindVtable::of::<sites::conflicts::RecentConflictsRow>(),
 ];
 
 /// What the value of a row says about it.
 #[derive(Debug)]
-pub struct RowDescription {
+pub struct StoredRowMetadata {
     pub key: Vec<u8>,
     /// Whether a running controller keeps it only on disk.
     pub is_bulk: bool,
@@ -109,13 +109,13 @@ pub struct RowDescription {
 }
 
 /// What can be done with the rows of one kind without knowing their type.
-struct RowKind {
+struct RowKindVtable {
     wire_type: u16,
     is_bulk: bool,
     resident_rows: fn(&ReplicatedState) -> Vec<EncodedRow>,
     texts: fn(&ReplicatedState) -> TextReferenceIter<'_>,
     load: fn(&mut ReplicatedState, &[u8]) -> Result<(), Error>,
-    describe: fn(&[u8]) -> Result<RowDescription, Error>,
+    describe: fn(&[u8]) -> Result<StoredRowMetadata, Error>,
 }
 
 type TextReferenceIter<'a> = Box<dyn Iterator<Item = SealedTextRef> + 'a>;
@@ -129,19 +129,19 @@ pub struct StateDigest {
 }
 
 /// Checks and describes the value of a row.
-pub fn describe_row(frame: &[u8]) -> Result<RowDescription, Error> {
-    (RowKind::find(frame)?.describe)(frame)
+pub fn describe_row(frame: &[u8]) -> Result<StoredRowMetadata, Error> {
+    (RowKindVtable::find(frame)?.describe)(frame)
 }
 
 pub fn is_bulk_row(frame: &[u8]) -> Result<bool, Error> {
-    Ok(RowKind::find(frame)?.is_bulk)
+    Ok(RowKindVtable::find(frame)?.is_bulk)
 }
 
 /// The keys of all rows that are loaded into memory. Unknown kinds are among them, to be refused.
 pub fn resident_key_ranges() -> impl Iterator<Item = KeyRange> {
-    let unknown = KeyRange::rows().from(TableKey::new(ROW_KINDS.len() as u8));
+    let unknown = KeyRange::rows().from(EncodedTableKey::new(ROW_KINDS.len() as u8));
     let resident = ROW_KINDS.iter().filter(|kind| !kind.is_bulk);
-    resident.map(RowKind::key_range).chain([unknown])
+    resident.map(RowKindVtable::key_range).chain([unknown])
 }
 
 /// Like [`resident_key_ranges`], without the kinds that grow with the traffic.
@@ -155,10 +155,10 @@ pub fn outline_key_ranges() -> impl Iterator<Item = KeyRange> {
     let small = ROW_KINDS
         .iter()
         .filter(move |kind| !kind.is_bulk && !large.contains(&kind.wire_type));
-    small.map(RowKind::key_range)
+    small.map(RowKindVtable::key_range)
 }
 
-impl RowKind {
+impl RowKindVtable {
     const fn of<T: ReplicatedRow + 'static>() -> Self {
         Self {
             wire_type: T::MESSAGE_TYPE,
@@ -172,7 +172,7 @@ impl RowKind {
             load: |state, frame| decode::<T>(frame)?.load(state),
             describe: |frame| {
                 let item = decode::<T>(frame)?;
-                Ok(RowDescription {
+                Ok(StoredRowMetadata {
                     key: rows::key(&item),
                     is_bulk: T::IS_BULK_ROW,
                     text: T::TEXT_REF_OF_ROW.map(|text| text(&item)),
@@ -188,7 +188,7 @@ impl RowKind {
     }
 
     fn key_range(&self) -> KeyRange {
-        TableKey::new((self.wire_type - FIRST_ROW_WIRE_TYPE) as u8).prefix_range()
+        EncodedTableKey::new((self.wire_type - FIRST_ROW_WIRE_TYPE) as u8).prefix_range()
     }
 }
 
@@ -197,7 +197,9 @@ fn named_texts<T: ReplicatedRow + 'static>(state: &ReplicatedState) -> TextRefer
         return Box::new(std::iter::empty());
     };
     if T::IS_BULK_ROW {
-        let rows = state.bulk.rows::<T>(TableKey::row::<T>().prefix_range());
+        let rows = state
+            .bulk
+            .rows::<T>(EncodedTableKey::row::<T>().prefix_range());
         return Box::new(rows.map(move |row| text(&row)));
     }
     let mut texts = Vec::new();
@@ -248,7 +250,9 @@ impl ReplicatedState {
                 return Err(Error::NoHead);
             }
             if is_bulk_row(frame)? {
-                state.bulk.set(TableKey(describe_row(frame)?.key), frame);
+                state
+                    .bulk
+                    .set(EncodedTableKey(describe_row(frame)?.key), frame);
             } else {
                 state.load_row(frame)?;
             }
@@ -261,7 +265,7 @@ impl ReplicatedState {
 
     /// Loads a stored row into memory, or indexes it if it is a bulk row.
     pub fn load_row(&mut self, frame: &[u8]) -> Result<(), Error> {
-        (RowKind::find(frame)?.load)(self, frame)
+        (RowKindVtable::find(frame)?.load)(self, frame)
     }
 
     /// Every text that exists, with its tenant.

@@ -55,7 +55,7 @@ fn a_new_site_has_a_tenant_and_a_project() {
     let config = ReplicatedState::new(name("east")).config_snapshot();
     assert!(config.tenants.contains_key("default") && config.projects.contains_key("default"));
     assert_eq!(
-        (config.applied, config.incarnation, config.plan.version),
+        (config.applied, config.life_number, config.plan.version),
         (0, 1, 0)
     );
 }
@@ -212,8 +212,8 @@ fn a_batch_that_is_proposed_twice_takes_effect_once() {
     let batch = CommandBatch {
         origin: origin(1),
         seq: 9,
-        floor: 9,
-        at: Hlc::from_ms(5),
+        oldest_in_flight_seq: 9,
+        proposed_at: Hlc::from_ms(5),
         commands: vec![open_turn(1, "k", 1)],
     };
     assert_eq!(state.apply(2, &batch).replies, [CommandReply::Done]);
@@ -326,8 +326,8 @@ fn a_late_report_corrects_an_abandoned_turn_once() {
         let batch = CommandBatch {
             origin,
             seq: index,
-            floor: index,
-            at: Hlc::from_ms(index),
+            oldest_in_flight_seq: index,
+            proposed_at: Hlc::from_ms(index),
             commands: vec![command],
         };
         state.apply(index, &batch).replies[0].clone()
@@ -362,7 +362,7 @@ fn the_end_of_an_abandoned_turn_is_accepted_for_a_day() {
         },
         Ok(()),
     );
-    for turn in 100..102 + turns::MAX_CLOSED_TURNS as u128 {
+    for turn in 100..102 + turns::MAX_RETAINED_CLOSED_TURNS as u128 {
         apply(state, vec![open_turn(turn, "k", 1), close_turn(turn)]);
     }
     check(state, close_turn(1), Ok(()));
@@ -371,7 +371,7 @@ fn the_end_of_an_abandoned_turn_is_accepted_for_a_day() {
         (0, true)
     );
     let index = state.applied_index() + 1;
-    let at = Hlc::from_ms(index + idempotency::IDEMPOTENCY_TTL_MS);
+    let proposed_at = Hlc::from_ms(index + idempotency::IDEMPOTENCY_TTL_MS);
     let commands = vec![open_turn(3, "k", 1), close_turn(3), close_turn(2)];
     let replies = state
         .apply(
@@ -379,8 +379,8 @@ fn the_end_of_an_abandoned_turn_is_accepted_for_a_day() {
             &CommandBatch {
                 origin: origin(1),
                 seq: index,
-                floor: index,
-                at,
+                oldest_in_flight_seq: index,
+                proposed_at,
                 commands,
             },
         )
@@ -483,8 +483,8 @@ fn a_resumed_turn_can_only_be_closed_by_its_new_controller() {
     let batch = CommandBatch {
         origin: origin(2),
         seq: 1,
-        floor: 1,
-        at: Hlc::from_ms(99),
+        oldest_in_flight_seq: 1,
+        proposed_at: Hlc::from_ms(99),
         commands: vec![close_turn(1), close_turn(3)],
     };
     assert_eq!(
@@ -502,11 +502,11 @@ fn an_idempotency_key_opens_one_turn_within_a_day() {
             unreachable!("it opens a turn")
         };
         let once = turns::IdempotencyHashes {
-            name: Hash([name; 32]),
+            key_hash: Hash([name; 32]),
             request: Hash([request; 32]),
         };
         Command::OpenTurn(TurnOpening {
-            once: Some(once),
+            idempotency: Some(once),
             ..opening
         })
     };
@@ -549,7 +549,7 @@ fn an_idempotency_key_opens_one_turn_within_a_day() {
         once(6, 7, 1),
         Err(CommandRejection::Repeats(TurnId(1))),
     );
-    for turn in 100..100 + turns::MAX_CLOSED_TURNS as u128 {
+    for turn in 100..100 + turns::MAX_RETAINED_CLOSED_TURNS as u128 {
         apply(state, vec![open_turn(turn, "k", 1), close_turn(turn)]);
     }
     check(
@@ -558,7 +558,7 @@ fn an_idempotency_key_opens_one_turn_within_a_day() {
         Err(CommandRejection::OtherRequest(TurnId(1))),
     );
     let index = state.applied_index() + 1;
-    let at = Hlc::from_ms(index + idempotency::IDEMPOTENCY_TTL_MS);
+    let proposed_at = Hlc::from_ms(index + idempotency::IDEMPOTENCY_TTL_MS);
     let commands = vec![open_turn(8, "k", 1), close_turn(8), once(9, 7, 2)];
     let replies = state
         .apply(
@@ -566,8 +566,8 @@ fn an_idempotency_key_opens_one_turn_within_a_day() {
             &CommandBatch {
                 origin: origin(1),
                 seq: index,
-                floor: index,
-                at,
+                oldest_in_flight_seq: index,
+                proposed_at,
                 commands,
             },
         )
@@ -606,8 +606,8 @@ fn changes_have_ascending_times_even_if_a_proposers_clock_is_behind() {
         let batch = CommandBatch {
             origin: origin(1),
             seq: index,
-            floor: index,
-            at: Hlc::from_ms(at_ms),
+            oldest_in_flight_seq: index,
+            proposed_at: Hlc::from_ms(at_ms),
             commands: vec![Command::NoteBackup(backup(at_ms, "/srv/izar"))],
         };
         for change in state.apply(index, &batch).changes {
@@ -623,11 +623,11 @@ fn changes_have_ascending_times_even_if_a_proposers_clock_is_behind() {
 fn the_oldest_closed_turns_are_forgotten_and_open_ones_are_not() {
     let state = &mut state();
     apply(state, vec![open_turn(1, "k", 1)]);
-    let many = turns::MAX_CLOSED_TURNS as u128 + 2;
+    let many = turns::MAX_RETAINED_CLOSED_TURNS as u128 + 2;
     for turn in 2..2 + many {
         apply(state, vec![open_turn(turn, "k", 1), close_turn(turn)]);
     }
-    assert_eq!(state.turns().count(), turns::MAX_CLOSED_TURNS + 1);
+    assert_eq!(state.turns().count(), turns::MAX_RETAINED_CLOSED_TURNS + 1);
     let kept: Vec<_> = (1..5)
         .filter(|turn| state.turn(&TurnId(*turn)).is_some())
         .collect();
@@ -641,7 +641,7 @@ fn long_reasons_are_cut_at_a_character() {
         reason,
         status: 500,
         usage: TokenUsage::default(),
-        course: Box::default(),
+        details: Box::default(),
     })
     .truncate_reason() else {
         panic!("the kind of outcome stays the same")
@@ -705,7 +705,7 @@ fn the_log_is_never_dropped_beyond_the_entry_that_compacts_it() {
     let state = &mut state();
     check(state, Command::CompactLog { through: 1 }, Ok(()));
     check(state, Command::CompactLog { through: 99 }, Ok(()));
-    assert_eq!(state.compacted_index(), 3);
+    assert_eq!(state.compactable_index(), 3);
 }
 
 #[test]
@@ -733,7 +733,7 @@ fn no_command_takes_more_bytes_than_its_weight() {
         reason: "r".repeat(9000),
         status: 500,
         usage: TokenUsage::default(),
-        course: Box::default(),
+        details: Box::default(),
     };
     let commands = [
         create_key(&long),
@@ -756,8 +756,8 @@ fn no_command_takes_more_bytes_than_its_weight() {
         let batch = CommandBatch {
             origin: origin(1),
             seq: 1,
-            floor: 1,
-            at: Hlc(0),
+            oldest_in_flight_seq: 1,
+            proposed_at: Hlc(0),
             commands: vec![command],
         };
         let bytes = izar_common::wire::to_bytes(&batch).len();

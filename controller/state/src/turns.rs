@@ -21,18 +21,19 @@ use std::net::IpAddr;
 use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::clock::Hlc;
 use izar_common::id::{
-    ContextId, DeploymentId, Hash, ItemId, KeyId, NodeId, NumericsId, ProjectId, TenantId, TurnId,
+    ApiKeyId, ContextId, DeploymentId, Hash, ItemId, NodeId, NumericsId, ProjectId, TenantId,
+    TurnId,
 };
 use izar_common::wire::WireMessage;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
-use crate::base::names::{CalendarDay, ContextLink, ReplicationMode, RequestNonce};
+use crate::base::names::{CalendarDay, ContextLink, PartnerReplicationMode, RequestNonce};
 use crate::base::rejection::CommandRejection;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::filter::CategoryHit;
-use crate::site_date::TurnRetentionTimes;
+use crate::site_date::TurnIdempotencyTimes;
 use idempotency::{IDEMPOTENCY_TTL_MS, IdempotentTurnQueue};
 use usage::TurnBill;
 
@@ -41,10 +42,10 @@ use usage::TurnBill;
 pub const MAX_OPEN_TURNS: usize = 100_000;
 /// Closed turns without an idempotency key that stay in the state: about 6 MiB of memory, and a few
 /// seconds of full load.
-pub const MAX_CLOSED_TURNS: usize = 20_000;
+pub const MAX_RETAINED_CLOSED_TURNS: usize = 20_000;
 /// Abandoned turns without an idempotency key that stay for a day: more than the open turns of
 /// several failed controllers.
-pub const MAX_ABANDONED_TURNS: usize = 20_000;
+pub const MAX_RETAINED_ABANDONED_TURNS: usize = 20_000;
 /// Longest recorded reason of a failed turn, in bytes; the rest is cut off.
 pub const MAX_FAILURE_REASON_BYTES: usize = 512;
 
@@ -61,7 +62,7 @@ pub struct TurnOpening {
     pub turn: TurnId,
     pub tenant: TenantId,
     pub project: ProjectId,
-    pub key: KeyId,
+    pub key: ApiKeyId,
     pub deployment: DeploymentId,
     pub revision: Hash,
     pub prompt_tokens: u32,
@@ -69,10 +70,12 @@ pub struct TurnOpening {
     pub stream: bool,
     pub origin: ControllerIncarnation,
     /// Set if the request has an idempotency key, so that the client may repeat it.
-    pub once: Option<IdempotencyHashes>,
+    #[serde(rename = "once")]
+    pub idempotency: Option<IdempotencyHashes>,
     /// Whether it was answered while there was no quorum, and is recorded afterwards.
     pub provisional: bool,
-    pub terms: AdmissionTerms,
+    #[serde(rename = "terms")]
+    pub admission_terms: AdmissionTerms,
     pub details: Box<RequestDetails>,
 }
 
@@ -116,7 +119,7 @@ pub struct AdmissionTerms {
     /// Set if the turn belongs to a stored conversation.
     pub link: Option<ContextLink>,
     /// Whether it waits for the other site.
-    pub replicated: ReplicationMode,
+    pub replicated: PartnerReplicationMode,
 }
 
 /// Identifies a request with an idempotency key, which gets one answer however often the client repeats it. Both fields
@@ -124,7 +127,8 @@ pub struct AdmissionTerms {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdempotencyHashes {
     /// Hash of the API key's id and the idempotency key.
-    pub name: Hash,
+    #[serde(rename = "name")]
+    pub key_hash: Hash,
     /// Hash of the route and the body.
     pub request: Hash,
 }
@@ -133,15 +137,17 @@ pub struct IdempotencyHashes {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnswerDetails {
     /// The keyed digest of each choice's text, as far as it was computed.
-    pub answers: Vec<Hash>,
+    #[serde(rename = "answers")]
+    pub answer_digests: Vec<Hash>,
     /// What the word filter found in it.
     pub hits: Vec<CategoryHit>,
     /// Times since the request arrived.
     pub first_token_ms: Option<u32>,
     pub total_ms: u32,
-    /// The agents that worked on it, and how often it moved to another worker.
+    /// The agents that worked on it, and how often it failed over to another worker.
     pub agents: Vec<NodeId>,
-    pub moves: u32,
+    #[serde(rename = "moves")]
+    pub failovers: u32,
 }
 
 /// How a turn ended.
@@ -156,19 +162,22 @@ pub enum TurnOutcome {
         inexact: bool,
         /// The numerics that computed it, if known; `NumericsId::NOT_REPRODUCIBLE` if they changed.
         numerics: Option<NumericsId>,
-        course: Box<AnswerDetails>,
+        #[serde(rename = "course")]
+        details: Box<AnswerDetails>,
     },
     /// The client disconnected; `usage` is what was computed until then.
     Cancelled {
         usage: TokenUsage,
-        course: Box<AnswerDetails>,
+        #[serde(rename = "course")]
+        details: Box<AnswerDetails>,
     },
     Failed {
         reason: String,
         /// The HTTP status of its error, even if a stream had already begun with 200.
         status: u16,
         usage: TokenUsage,
-        course: Box<AnswerDetails>,
+        #[serde(rename = "course")]
+        details: Box<AnswerDetails>,
     },
     /// Its controller failed, or could not be reached for so long that it seemed to have failed. If
     /// that controller still reports how the turn ended, its report replaces this.
@@ -177,7 +186,7 @@ pub enum TurnOutcome {
 
 /// What a report of a turn's end changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TurnCloseKind {
+pub(crate) enum FirstCloseOrCorrection {
     /// It closes the turn.
     First,
     /// It replaces the end of a turn that was closed as abandoned.
@@ -240,7 +249,7 @@ pub(crate) struct TurnTable {
     closed: BTreeMap<u64, TurnId>,
     /// Abandoned turns, whose controllers may still report how they ended.
     abandoned: BTreeMap<u64, TurnId>,
-    /// Turns with an idempotency key, by `IdempotencyHashes::name`.
+    /// Turns with an idempotency key, by `IdempotencyHashes::key_hash`.
     by_idempotency_key: BTreeMap<Hash, TurnId>,
     /// The closed turns with an idempotency key.
     idempotent: IdempotentTurnQueue,
@@ -261,8 +270,8 @@ impl TurnTable {
     /// Puts back a stored turn.
     pub fn restore(&mut self, row: TurnRow) {
         let id = row.turn.opening.turn;
-        if let Some(idempotency) = row.turn.opening.once {
-            self.by_idempotency_key.insert(idempotency.name, id);
+        if let Some(idempotency) = row.turn.opening.idempotency {
+            self.by_idempotency_key.insert(idempotency.key_hash, id);
         }
         self.by_id.insert(id, row);
         self.queue_for_expiry(id);
@@ -271,8 +280,8 @@ impl TurnTable {
         let forgotten: Vec<_> = ids.iter().filter_map(|id| self.by_id.remove(id)).collect();
         for row in &forgotten {
             self.unsettled.remove(&row.turn.opening.turn);
-            if let Some(idempotency) = row.turn.opening.once {
-                self.by_idempotency_key.remove(&idempotency.name);
+            if let Some(idempotency) = row.turn.opening.idempotency {
+                self.by_idempotency_key.remove(&idempotency.key_hash);
             }
         }
         forgotten
@@ -286,14 +295,16 @@ impl TurnTable {
     /// Checks that no other turn has an opening's idempotency key.
     fn check_idempotency_key(&self, opening: &TurnOpening) -> Result<(), CommandRejection> {
         let first = opening
-            .once
-            .and_then(|idempotency| self.find_by_idempotency_key(&idempotency.name));
+            .idempotency
+            .and_then(|idempotency| self.find_by_idempotency_key(&idempotency.key_hash));
         match first
             .map(|first| &first.opening)
             .filter(|first| first.turn != opening.turn)
         {
             None => Ok(()),
-            Some(first) if first.once == opening.once => Err(CommandRejection::Repeats(first.turn)),
+            Some(first) if first.idempotency == opening.idempotency => {
+                Err(CommandRejection::Repeats(first.turn))
+            }
             Some(first) => Err(CommandRejection::OtherRequest(first.turn)),
         }
     }
@@ -309,8 +320,8 @@ impl TurnTable {
             return Vec::new();
         }
         let mut oldest = Vec::new();
-        if let Some(idempotency) = opening.once {
-            if let Some(&earlier) = self.by_idempotency_key.get(&idempotency.name) {
+        if let Some(idempotency) = opening.idempotency {
+            if let Some(&earlier) = self.by_idempotency_key.get(&idempotency.key_hash) {
                 // The other site has forgotten it.
                 self.reopen(earlier);
                 oldest.push(earlier);
@@ -332,9 +343,9 @@ impl TurnTable {
     }
 
     fn insert(&mut self, opening: TurnOpening, opened: Hlc) {
-        if let Some(idempotency) = opening.once {
+        if let Some(idempotency) = opening.idempotency {
             self.by_idempotency_key
-                .insert(idempotency.name, opening.turn);
+                .insert(idempotency.key_hash, opening.turn);
         }
         let turn = TurnRecord {
             opening,
@@ -371,7 +382,7 @@ impl TurnTable {
             });
         }
         let mut forgotten = Vec::new();
-        if opening.once.is_some() {
+        if opening.idempotency.is_some() {
             let oldest = self.idempotent.evict_for_new_key(
                 &opening.tenant,
                 at,
@@ -388,7 +399,7 @@ impl TurnTable {
     pub fn resume(
         &mut self,
         id: TurnId,
-        key: &KeyId,
+        key: &ApiKeyId,
         origin: &ControllerIncarnation,
     ) -> Result<bool, CommandRejection> {
         let row = self
@@ -423,7 +434,7 @@ impl TurnTable {
         id: &TurnId,
         proposer: &ControllerIncarnation,
         outcome: &TurnOutcome,
-    ) -> Option<TurnCloseKind> {
+    ) -> Option<FirstCloseOrCorrection> {
         let TurnRecord {
             opening: TurnOpening { origin, .. },
             closed,
@@ -434,9 +445,9 @@ impl TurnTable {
             return None;
         }
         match closed {
-            None => Some(TurnCloseKind::First),
+            None => Some(FirstCloseOrCorrection::First),
             Some((_, TurnOutcome::Abandoned)) if *outcome != TurnOutcome::Abandoned => {
-                Some(TurnCloseKind::Correction)
+                Some(FirstCloseOrCorrection::Correction)
             }
             Some(_) => None,
         }
@@ -448,7 +459,7 @@ impl TurnTable {
         id: TurnId,
         outcome: TurnOutcome,
         at: Hlc,
-        times: TurnRetentionTimes,
+        times: TurnIdempotencyTimes,
         order: u64,
     ) -> Result<Vec<TurnRow>, CommandRejection> {
         if self
@@ -463,14 +474,15 @@ impl TurnTable {
             .get_mut(&id)
             .filter(|known| known.order == 0)
             .ok_or(CommandRejection::UnknownTurn(id))?;
-        let expires_by_age = row.turn.opening.once.is_some() || outcome == TurnOutcome::Abandoned;
+        let expires_by_age =
+            row.turn.opening.idempotency.is_some() || outcome == TurnOutcome::Abandoned;
         let at = if expires_by_age { times.closed } else { at };
         row.turn.closed = Some((at, outcome));
         row.order = order;
         self.queue_for_expiry(id);
         let mut forgotten = self.idempotent.expire(times.now);
         forgotten.extend(self.expire_abandoned(times.now));
-        if self.closed.len() > MAX_CLOSED_TURNS {
+        if self.closed.len() > MAX_RETAINED_CLOSED_TURNS {
             forgotten.extend(self.closed.pop_first().map(|(_, id)| id));
         }
         Ok(self.forget(forgotten))
@@ -485,7 +497,7 @@ impl TurnTable {
         }
         match &turn.closed {
             None => {}
-            Some((at, _)) if turn.opening.once.is_some() => {
+            Some((at, _)) if turn.opening.idempotency.is_some() => {
                 self.idempotent
                     .insert(&turn.opening.tenant, *order, *at, id)
             }
@@ -503,7 +515,7 @@ impl TurnTable {
         let has_expired = closed
             .as_ref()
             .is_none_or(|(at, _)| at.ms() + IDEMPOTENCY_TTL_MS <= now.ms());
-        (has_expired || self.abandoned.len() > MAX_ABANDONED_TURNS)
+        (has_expired || self.abandoned.len() > MAX_RETAINED_ABANDONED_TURNS)
             .then(|| self.abandoned.pop_first())?
             .map(|(_, id)| id)
     }
@@ -533,15 +545,15 @@ impl TurnOutcome {
     pub fn answer_details(&self) -> Option<&AnswerDetails> {
         match self {
             Self::Finished {
-                course: answer_details,
+                details: answer_details,
                 ..
             }
             | Self::Cancelled {
-                course: answer_details,
+                details: answer_details,
                 ..
             }
             | Self::Failed {
-                course: answer_details,
+                details: answer_details,
                 ..
             } => Some(answer_details),
             Self::Abandoned => None,
@@ -608,7 +620,7 @@ impl ReplicatedState {
             .or_else(|| self.partner_turns.turns.find_by_idempotency_key(key_hash))?;
         let continued = self.turn(&first.opening.turn);
         continued
-            .filter(|turn| turn.opening.once == first.opening.once)
+            .filter(|turn| turn.opening.idempotency == first.opening.idempotency)
             .or(Some(first))
     }
 
@@ -627,7 +639,7 @@ impl ReplicatedState {
 pub struct TurnClosing {
     pub turn: TurnId,
     pub project: ProjectId,
-    pub key: KeyId,
+    pub key: ApiKeyId,
     /// See [`TurnOutcome::status`].
     pub status: u16,
     pub outcome: TurnOutcome,
@@ -635,9 +647,9 @@ pub struct TurnClosing {
 
 /// The open turns of each context, which lock it. It is derived.
 #[derive(Debug, Default)]
-pub(crate) struct ContextLocks(BTreeSet<(ContextId, TurnId)>);
+pub(crate) struct ConversationLocks(BTreeSet<(ContextId, TurnId)>);
 
-impl ContextLocks {
+impl ConversationLocks {
     /// Whether this turn of a context is open.
     pub fn is_held_by(&self, id: ContextId, turn: TurnId) -> bool {
         self.0.contains(&(id, turn))

@@ -4,12 +4,12 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 
-use crate::{KeyRange, TableEntry, TableKey};
+use crate::{EncodedTableKey, KeyRange, TableEntry};
 
 /// Reads one commit of the database, which never changes. A read that fails panics, and the store then refuses to
 /// write.
-pub trait CommitReader: Debug + Send + Sync {
-    fn value(&self, key: &TableKey) -> Option<Bytes>;
+pub trait DatabaseSnapshotReader: Debug + Send + Sync {
+    fn value(&self, key: &EncodedTableKey) -> Option<Bytes>;
     fn entries(&self, range: KeyRange, direction: ScanDirection) -> TableEntryIter<'_>;
 }
 

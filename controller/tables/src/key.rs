@@ -80,7 +80,7 @@ pub enum SecondaryIndex {
 
 /// A key, or a key prefix.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct TableKey(pub Vec<u8>);
+pub struct EncodedTableKey(pub Vec<u8>);
 
 /// The keys from `start` up to, but without, `end`. They are all rows, or all index entries.
 #[derive(Debug, Clone)]
@@ -106,12 +106,12 @@ pub fn is_index_key(key: &[u8]) -> bool {
 }
 
 impl SecondaryIndex {
-    pub fn key(self) -> TableKey {
-        TableKey::new(self as u8)
+    pub fn key(self) -> EncodedTableKey {
+        EncodedTableKey::new(self as u8)
     }
 }
 
-impl TableKey {
+impl EncodedTableKey {
     pub fn new(first: u8) -> Self {
         let mut bytes = Vec::with_capacity(64);
         bytes.push(first);
@@ -172,24 +172,24 @@ impl KeyRange {
         }
     }
 
-    pub fn from(mut self, key: TableKey) -> Self {
+    pub fn from(mut self, key: EncodedTableKey) -> Self {
         self.start = self.start.max(key.0);
         self
     }
 
     /// Begins after all keys that begin with `key`.
-    pub fn after(self, key: TableKey) -> Self {
-        self.from(TableKey(key.successor()))
+    pub fn after(self, key: EncodedTableKey) -> Self {
+        self.from(EncodedTableKey(key.successor()))
     }
 
-    pub fn before(mut self, key: TableKey) -> Self {
+    pub fn before(mut self, key: EncodedTableKey) -> Self {
         self.end = self.end.min(key.0);
         self
     }
 
     /// Ends after all keys that begin with `key`.
-    pub fn through(self, key: TableKey) -> Self {
-        self.before(TableKey(key.successor()))
+    pub fn through(self, key: EncodedTableKey) -> Self {
+        self.before(EncodedTableKey(key.successor()))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -206,7 +206,7 @@ impl TableEntry {
         KeyFieldReader(&self.key[1..])
     }
 
-    pub fn fields_after(&self, prefix: &TableKey) -> KeyFieldReader<'_> {
+    pub fn fields_after(&self, prefix: &EncodedTableKey) -> KeyFieldReader<'_> {
         KeyFieldReader(&self.key[prefix.0.len()..])
     }
 

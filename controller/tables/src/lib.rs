@@ -10,7 +10,7 @@
 //! Reads do not return errors. No caller could continue without its row, so damage panics, and the
 //! store then refuses to write, which ends the process.
 //!
-//! Uses only `izar-common`. It sees the database only as a [`CommitReader`].
+//! Uses only `izar-common`. It sees the database only as a [`DatabaseSnapshotReader`].
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -20,8 +20,8 @@ use bytes::Bytes;
 use izar_common::id::TenantId;
 use izar_common::wire::{self, WireMessage};
 
-pub use commit::{CommitReader, ScanDirection, TableEntryIter};
-pub use key::{KeyRange, SecondaryIndex, TableEntry, TableKey, is_index_key};
+pub use commit::{DatabaseSnapshotReader, ScanDirection, TableEntryIter};
+pub use key::{EncodedTableKey, KeyRange, SecondaryIndex, TableEntry, is_index_key};
 
 mod commit;
 mod key;
@@ -40,14 +40,14 @@ pub const FIRST_ROW_WIRE_TYPE: u16 = 0x100;
 /// Encodes changed rows, and passes them on to the store.
 pub trait RowJournal<T> {
     /// Returns the row's key and frame.
-    fn record_save(&mut self, row: &T) -> (TableKey, Bytes);
-    fn record_delete(&mut self, row: &T) -> TableKey;
+    fn record_save(&mut self, row: &T) -> (EncodedTableKey, Bytes);
+    fn record_delete(&mut self, row: &T) -> EncodedTableKey;
 }
 
 /// The ordered map of bulk rows and indexes. A clone copies only the overlay, which the state flusher's queue bounds.
 #[derive(Debug, Clone, Default)]
 pub struct BulkRowTable {
-    disk: Option<Arc<dyn CommitReader>>,
+    disk: Option<Arc<dyn DatabaseSnapshotReader>>,
     overlay: BTreeMap<Bytes, OverlayEntry>,
     /// The keys whose position is [`PENDING_LOG_POSITION`].
     pending_keys: Vec<Bytes>,
@@ -62,7 +62,7 @@ struct OverlayEntry {
 }
 
 impl BulkRowTable {
-    pub fn get<T: WireMessage>(&self, key: &TableKey) -> Option<T> {
+    pub fn get<T: WireMessage>(&self, key: &EncodedTableKey) -> Option<T> {
         self.value(key).map(|frame| decode(&frame))
     }
 
@@ -83,14 +83,14 @@ impl BulkRowTable {
         self.unset(journal.record_delete(row));
     }
 
-    pub fn value(&self, key: &TableKey) -> Option<Bytes> {
+    pub fn value(&self, key: &EncodedTableKey) -> Option<Bytes> {
         if let Some(change) = self.overlay.get(&key.0[..]) {
             return change.value.clone();
         }
         self.disk.as_ref()?.value(key)
     }
 
-    pub fn has(&self, key: &TableKey) -> bool {
+    pub fn has(&self, key: &EncodedTableKey) -> bool {
         self.value(key).is_some()
     }
 
@@ -102,27 +102,27 @@ impl BulkRowTable {
     }
 
     /// Adds or replaces an entry of an index.
-    pub fn set(&mut self, key: TableKey, value: &[u8]) {
+    pub fn set(&mut self, key: EncodedTableKey, value: &[u8]) {
         self.write(key, Some(Bytes::copy_from_slice(value)));
     }
 
-    pub fn unset(&mut self, key: TableKey) {
+    pub fn unset(&mut self, key: EncodedTableKey) {
         self.write(key, None);
     }
 
     /// Adds or removes an entry that has no value.
-    pub fn set_presence(&mut self, key: TableKey, is_present: bool) {
+    pub fn set_presence(&mut self, key: EncodedTableKey, is_present: bool) {
         self.write(key, is_present.then(Bytes::new));
     }
 
     /// Reads a counter.
-    pub fn count(&self, key: &TableKey) -> u64 {
+    pub fn count(&self, key: &EncodedTableKey) -> u64 {
         self.value(key)
             .map_or(0, |value| key::decode_counter(&value))
     }
 
     /// Changes a counter. One that reaches zero leaves no entry.
-    pub fn add_to_counter(&mut self, key: TableKey, change: i64) {
+    pub fn add_to_counter(&mut self, key: EncodedTableKey, change: i64) {
         match self.count(&key).saturating_add_signed(change) {
             0 => self.unset(key),
             count => self.set(key, &count.to_be_bytes()),
@@ -155,12 +155,12 @@ impl BulkRowTable {
     }
 
     /// Reads from a newer commit, which has all changes through `applied`.
-    pub fn advance_to_commit(&mut self, disk: Arc<dyn CommitReader>, applied: u64) {
+    pub fn advance_to_commit(&mut self, disk: Arc<dyn DatabaseSnapshotReader>, applied: u64) {
         self.disk = Some(disk);
         self.overlay.retain(|_, change| change.position > applied);
     }
 
-    fn write(&mut self, key: TableKey, value: Option<Bytes>) {
+    fn write(&mut self, key: EncodedTableKey, value: Option<Bytes>) {
         let key = Bytes::from(key.0);
         if self.disk.is_none() && value.is_none() {
             self.overlay.remove(&key);

@@ -10,7 +10,7 @@ use super::{BulkRowTable, SecondaryIndex};
 /// Buckets for each category of rows.
 const DIGEST_BUCKETS_PER_CATEGORY: u16 = 4096;
 /// Buckets in one entry of the index, so that a flush writes few entries however many rows changed.
-const BUCKETS_PER_INDEX_ENTRY: usize = 64;
+const DIGEST_BUCKETS_PER_INDEX_ENTRY: usize = 64;
 
 /// The rows of one category whose names have the same hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -51,14 +51,14 @@ impl BulkRowTable {
         let bucket = usize::from(bucket.0);
         let key = SecondaryIndex::DigestSums
             .key()
-            .number((bucket / BUCKETS_PER_INDEX_ENTRY) as u64);
-        let mut group = [0; 8 * BUCKETS_PER_INDEX_ENTRY];
+            .number((bucket / DIGEST_BUCKETS_PER_INDEX_ENTRY) as u64);
+        let mut group = [0; 8 * DIGEST_BUCKETS_PER_INDEX_ENTRY];
         if let Some(stored) = self.value(&key) {
             group.copy_from_slice(&stored);
         }
-        let sum = &mut group.as_chunks_mut::<8>().0[bucket % BUCKETS_PER_INDEX_ENTRY];
+        let sum = &mut group.as_chunks_mut::<8>().0[bucket % DIGEST_BUCKETS_PER_INDEX_ENTRY];
         *sum = (u64::from_be_bytes(*sum) ^ hash).to_be_bytes();
-        if group == [0; 8 * BUCKETS_PER_INDEX_ENTRY] {
+        if group == [0; 8 * DIGEST_BUCKETS_PER_INDEX_ENTRY] {
             self.unset(key)
         } else {
             self.set(key, &group)
@@ -74,7 +74,7 @@ impl BulkRowTable {
     pub fn digest_sums(&self) -> Vec<(DigestBucket, u64)> {
         let mut sums = Vec::new();
         for entry in self.entries(SecondaryIndex::DigestSums.key().prefix_range()) {
-            let first = entry.fields().number() as u16 * BUCKETS_PER_INDEX_ENTRY as u16;
+            let first = entry.fields().number() as u16 * DIGEST_BUCKETS_PER_INDEX_ENTRY as u16;
             let group = (first..).zip(entry.value.as_chunks::<8>().0);
             sums.extend(
                 group.map(|(bucket, sum)| (DigestBucket(bucket), u64::from_be_bytes(*sum))),

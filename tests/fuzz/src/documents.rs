@@ -1,7 +1,9 @@
 //! PDFs and the formats of text, and what must hold for the paragraphs of any document.
 
 use izar_documents::document::scan::{self, OcrPageResult, OcrTranscript};
-use izar_documents::document::{self, DocumentContent, DocumentFormat, Paragraph, ScanPolicy};
+use izar_documents::document::{
+    self, DocumentContent, DocumentFormat, Paragraph, ScannedPagePolicy,
+};
 use izar_documents::{passage, reader};
 
 use crate::panics::confined;
@@ -60,9 +62,9 @@ pub fn pdf(input: &[u8]) {
 /// Reads a file as a knowledge base does.
 pub fn read(named: DocumentFormat, file: &[u8]) -> Option<DocumentContent> {
     // This runs in the controller itself, where no library may panic either.
-    let _ = reader::check_start(named, ScanPolicy::List, file);
+    let _ = reader::check_start(named, ScannedPagePolicy::List, file);
 
-    let content = confined(|| document::read(named, ScanPolicy::List, file))?.ok()?;
+    let content = confined(|| document::read(named, ScannedPagePolicy::List, file))?.ok()?;
     assert!(!content.paragraphs.is_empty() || !content.scans.is_empty());
     check(&content);
     Some(content)

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use bytes::BytesMut;
 use izar_common::id::Hash;
-use izar_common::signature::{CanonicalRequest, SignedRequestParts};
+use izar_common::signature::{CanonicalStringToSign, SignedRequestParts};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::borrowed::cursor::StreamCursor;
@@ -65,7 +65,7 @@ fn sign(query: &str) -> Hash {
         nonce: "n",
         body: b"",
     };
-    CanonicalRequest::new(parts).sign(b"SK_fuzz")
+    CanonicalStringToSign::new(parts).sign(b"SK_fuzz")
 }
 
 /// Decodes a query without the library that the server uses.

@@ -47,8 +47,8 @@ fn dispatch(frame: &[u8]) {
     check!(
         agent::ResumeJobRequest,
         agent::ResumeJobResponse,
-        agent::FetchSealedRequest,
-        agent::SealedRequestResponse
+        agent::SealedRequestLookup,
+        agent::FetchSealedRequestResponse
     );
     check!(
         handshake::HandshakeHello,
@@ -69,9 +69,9 @@ fn dispatch(frame: &[u8]) {
     check!(
         peer::RejoinRequest,
         peer::RejoinResponse,
-        peer::SealedMemberList
+        peer::SealedRaftMemberList
     );
-    check!(peer::ControllerSelfReport, peer::CountersResponse);
+    check!(peer::ControllerSelfReport, peer::ControllerCountersResponse);
     check!(worker::AgentToWorker, worker::WorkerToAgent);
     check!(
         spread::PieceRequest,

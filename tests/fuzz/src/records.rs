@@ -53,7 +53,7 @@ fn read_batch(file: &[u8], piece_bytes: usize) -> (Vec<BatchInputRequest>, Vec<B
 }
 
 fn training(bytes: &[u8]) {
-    let Ok(file) = training::TrainingFile::new(bytes, |_| Ok::<_, training::Error>(())) else {
+    let Ok(file) = training::TrainingFileText::new(bytes, |_| Ok::<_, training::Error>(())) else {
         return;
     };
     let read = file.for_each_record(&mut |record| {

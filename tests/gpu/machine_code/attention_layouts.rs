@@ -4,7 +4,7 @@
 mod layout;
 
 /// Those of an A100.
-const SM_COUNT: usize = 108;
+const ASSUMED_SM_COUNT: usize = 108;
 
 /// For one GPU: query heads, KV heads, the dimensions of a key and of a value, and the KV block size.
 const MODELS: [(&str, [usize; 5]); 6] = [
@@ -25,7 +25,7 @@ fn main() {
             value_dim,
             kv_block_size,
         };
-        let layout = layout::FlashAttentionTiling::new(shape, SM_COUNT);
+        let layout = layout::FlashAttentionTiling::new(shape, ASSUMED_SM_COUNT);
         print!(r#"["{model}", {{"THREADS": {}"#, layout.threads());
         for (name, value) in layout.constants() {
             print!(r#", "{name}": {value}"#);

@@ -6,9 +6,9 @@
 #[path = "../../../agent/kernels/src/cuda/tensor_cores/product/layout.rs"]
 mod layout;
 
-use layout::{MatmulShape, busy_tiles};
+use layout::{MatmulWeightShape, busy_tiles};
 
-const SM_COUNT: usize = 108;
+const ASSUMED_SM_COUNT: usize = 108;
 /// The longest chunk, beside a full batch of answers.
 const ROWS: usize = 2048 + 256;
 /// A launch is large if it moves this many bytes, or has this many multiply-adds. `counts.py` has the same limits.
@@ -87,7 +87,7 @@ fn print_dense(deployment: &str, all: &[Matrix]) {
     for &(name, outputs, inputs, matrices) in all {
         let is_f32 = name == "router" || name == "indexer's weights";
         for &bits in if is_f32 { &[32][..] } else { &[16, 8, 4] } {
-            let shape = MatmulShape {
+            let shape = MatmulWeightShape {
                 outputs,
                 inputs,
                 bits,
@@ -117,7 +117,7 @@ fn print_experts(deployment: &str, hidden: usize, per_token: usize, gpus: usize)
         ("experts' down", hidden, 2048),
     ] {
         for bits in [16, 8, 4] {
-            let shape = MatmulShape {
+            let shape = MatmulWeightShape {
                 outputs,
                 inputs,
                 bits,

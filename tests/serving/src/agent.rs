@@ -12,9 +12,11 @@ use izar_agent::worker::crashes::CrashHistory;
 use izar_common::chat::{JobEvent, WorkerJob};
 use izar_common::health::{WorkerLoad, WorkerState};
 use izar_common::id::{NodeId, WorkerId};
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_common::wire::agent::WorkerSpec;
-use izar_common::wire::faults::{FaultRemedy, JobOrigin, WorkerFaultReport, WorkerLoss};
+use izar_common::wire::faults::{
+    JobRequestIdentity, WorkerFaultCommand, WorkerFaultReport, WorkerLoss,
+};
 use izar_scheduler::fixture::empty_report;
 use rand::Rng;
 
@@ -89,11 +91,11 @@ impl Agent {
         match message {
             Down::Submit(id, worker, job, origin) => self.submit(id, &worker, *job, origin),
             Down::Cancel(id) => drop(self.streams.remove(&id)),
-            Down::Remedy(FaultRemedy::Acquit(request)) => {
+            Down::Remedy(WorkerFaultCommand::Acquit(request)) => {
                 self.server.crashes.clear_suspect(&request);
                 self.report_due_ms = 0;
             }
-            Down::Remedy(FaultRemedy::Restart(order)) => {
+            Down::Remedy(WorkerFaultCommand::Restart(order)) => {
                 if let Some(replica) = &mut self.replica {
                     replica.restart(&order, &mut self.server, world);
                 }
@@ -118,7 +120,7 @@ impl Agent {
         id: StreamId,
         worker: &WorkerId,
         job: WorkerJob,
-        origin: Option<JobOrigin>,
+        origin: Option<JobRequestIdentity>,
     ) {
         let replica = self
             .replica
@@ -132,7 +134,7 @@ impl Agent {
             };
             let jobs = jobs.ok_or_else(|| lost("the worker is not ready".to_owned()))?;
             match origin {
-                Some(origin) => jobs.submit_watched(job, origin).await,
+                Some(origin) => jobs.submit_crash_watched(job, origin).await,
                 None => jobs.submit(job).map_err(lost),
             }
         };
@@ -230,7 +232,7 @@ impl Stream {
                     *self = Self::Running(job);
                     None
                 }
-                Err(loss) => Some(JobEvent::Lost(Box::new(Tagged(loss)))),
+                Err(loss) => Some(JobEvent::Lost(Box::new(Extensible(loss)))),
             },
         }
     }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use izar_common::chat::PriorityClass;
-use izar_common::wire::faults::{CrashSuspicion, JobOrigin, RequestFingerprint};
+use izar_common::wire::faults::{CrashSuspicionLevel, JobRequestIdentity, RequestRetryFingerprint};
 use izar_inference::error::Error;
 use izar_scheduler::queue::latency_model::JobSize;
-use izar_scheduler::queue::{QueueRequest, RequestSender};
+use izar_scheduler::queue::{QueueRequest, RequestOriginator};
 use izar_state::fixture::name;
 use rand::Rng;
 
@@ -179,9 +179,9 @@ impl Call {
     }
 
     /// What identifies it to the workers of one of the route's models.
-    pub fn origin(&self, target: usize, world: &World) -> JobOrigin {
-        JobOrigin {
-            request: RequestFingerprint {
+    pub fn origin(&self, target: usize, world: &World) -> JobRequestIdentity {
+        JobRequestIdentity {
+            request: RequestRetryFingerprint {
                 work: self.digest ^ target as u64,
                 body: world.scenario.has_fallback.then_some(!self.digest),
             },
@@ -190,7 +190,7 @@ impl Call {
             } else {
                 "other"
             }),
-            suspicion: CrashSuspicion::None,
+            suspicion: CrashSuspicionLevel::None,
         }
     }
 
@@ -203,7 +203,7 @@ impl Call {
             } else {
                 "default"
             }),
-            sender: RequestSender::default(),
+            sender: RequestOriginator::default(),
             weight: 1,
             deadline: (self.kind == Kind::Urgent).then(|| world.now() + DEADLINE),
             size: JobSize {

@@ -5,9 +5,9 @@ mod probes;
 mod roster;
 mod turn;
 
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_scheduler::outliers;
-use izar_scheduler::planner::{self, PlanningTimes};
+use izar_scheduler::planner::{self, PlannerTimestamps};
 use izar_scheduler::queue::DeploymentQueue;
 use izar_scheduler::scaling::{self, Autoscaler};
 use izar_state::command::Command;
@@ -111,7 +111,7 @@ impl Controller {
         let queued = &world.route[..usize::from(!self.queues[0].is_empty())];
         self.scaler.observe(config, fleet, queued);
         if let Some(change) = self.scaler.decide(config, fleet, world.now_ms, leads)
-            && world.commit(Command::Scale(Tagged(change.clone())))
+            && world.commit(Command::Scale(Extensible(change.clone())))
         {
             world.tell(format_args!(
                 "c{index} scales to {}: {}",
@@ -127,7 +127,7 @@ impl Controller {
             index,
             ..
         } = &self.roster;
-        let times = PlanningTimes {
+        let times = PlannerTimestamps {
             now_ms: world.now_ms,
             leader_since_ms,
         };

@@ -1,7 +1,7 @@
 //! One history: a site serves, a fault strikes and lasts, the fault ends, and the site serves on.
 
 use anyhow::ensure;
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_state::command::Command;
 use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
 use izar_state::fixture;
@@ -72,7 +72,7 @@ fn deploy(world: &mut World) -> anyhow::Result<()> {
         commands.push(Command::Deploy(deployment));
     }
     if scenario.max_replicas > scenario.replicas {
-        let options = Tagged(ServingOptions {
+        let options = Extensible(ServingOptions {
             max_replicas: Some(scenario.max_replicas),
             scale_up_after_s: Some(10),
             scale_down_after_s: Some(30),
@@ -80,7 +80,7 @@ fn deploy(world: &mut World) -> anyhow::Result<()> {
         });
         let deployment = world.route[0].clone();
         commands.push(Command::SetOptions {
-            was: Tagged::default(),
+            was: Extensible::default(),
             new: DeploymentOptions {
                 deployment,
                 options,

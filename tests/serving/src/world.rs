@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use izar_common::chat::{JobEvent, WorkerJob};
 use izar_common::health::AgentReport;
 use izar_common::id::{DeploymentId, NodeId, WorkerId};
-use izar_common::wire::faults::{FaultRemedy, JobOrigin, WorkerFaultReport};
+use izar_common::wire::faults::{JobRequestIdentity, WorkerFaultCommand, WorkerFaultReport};
 use izar_state::command::{Command, CommandReply};
 use izar_state::fixture::{self, name};
 use izar_state::{ReplicatedConfig, ReplicatedState};
@@ -67,9 +67,14 @@ pub struct StreamId {
 }
 
 pub enum Down {
-    Submit(StreamId, WorkerId, Box<WorkerJob>, Option<JobOrigin>),
+    Submit(
+        StreamId,
+        WorkerId,
+        Box<WorkerJob>,
+        Option<JobRequestIdentity>,
+    ),
     Cancel(StreamId),
-    Remedy(FaultRemedy),
+    Remedy(WorkerFaultCommand),
 }
 
 pub enum Up {

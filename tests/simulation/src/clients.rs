@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use anyhow::Context;
 use izar_common::chat::{FinishReason, TokenUsage};
-use izar_common::id::{ContextId, Hash, ItemId, KeyId, TurnId};
-use izar_common::wire::Tagged;
+use izar_common::id::{ApiKeyId, ContextId, Hash, ItemId, TurnId};
+use izar_common::wire::Extensible;
 use izar_common::wire::level;
 use izar_consensus::raft::on_behalf_of;
-use izar_state::access::authority::CallerAuthority;
+use izar_state::access::authority::CallerAndRequiredScope;
 use izar_state::audit::acts::AdminCall;
 use izar_state::command::{AdminCallEffect, Command, CommandReply};
 use izar_state::conversations::ContextLink;
 use izar_state::fixture::{self, name};
-use izar_state::items::tags::LabelTags;
-use izar_state::items::{self, ItemKind, ItemPart, ProjectItem};
-use izar_state::sites::ReplicationMode;
+use izar_state::items::tags::FileSearchTags;
+use izar_state::items::{self, ItemKind, ProjectItem, ProjectItemPart};
+use izar_state::sites::PartnerReplicationMode;
 use izar_state::turns::usage::CalendarDay;
 use izar_state::turns::user::EndUserDigest;
 use izar_state::turns::{AdmissionTerms, TurnOpening, TurnOutcome};
@@ -140,7 +140,7 @@ pub async fn read_register(controller: &Controller) -> anyhow::Result<()> {
         .raft
         .state()
         .read(ReplicatedState::config_snapshot);
-    let value = match config.standings.get(&register(life)) {
+    let value = match config.cordon_states.get(&register(life)) {
         Some(Standing::Draining { within_ms }) => *within_ms,
         _ => 0,
     };
@@ -180,14 +180,14 @@ async fn chat(controller: &Controller) -> anyhow::Result<()> {
         turns.len() - 1
     };
     opening.deployment = name(&model(number));
-    opening.terms.link = is_stored.then(|| ContextLink {
+    opening.admission_terms.link = is_stored.then(|| ContextLink {
         context: ContextId(first.as_ref().map_or(turn, |it| it.id)),
         parent: first.as_ref().map(|it| it.id),
         branches: true,
     });
     let is_strict = controller.config.partner.is_some() && rand::random_bool(0.3);
     if is_strict {
-        opening.terms.replicated = ReplicationMode::Strict;
+        opening.admission_terms.replicated = PartnerReplicationMode::Strict;
     }
     // Only a text of several sectors can be torn.
     let bytes = pick(&mut rand::rng(), &[40, 1_500]);
@@ -228,7 +228,7 @@ async fn chat(controller: &Controller) -> anyhow::Result<()> {
     if is_strict {
         controller
             .sites
-            .confirm_turn(turn, ReplicationMode::Strict)
+            .confirm_turn(turn, PartnerReplicationMode::Strict)
             .await?;
         note_stored(controller, index, true);
     }
@@ -261,10 +261,10 @@ async fn upload(controller: &Controller, is_large: bool) -> anyhow::Result<()> {
 
 /// What the leader proposes once it has read a file's label.
 pub fn tag(file: &ProjectItem, lifetime_ms: Option<u64>) -> Command {
-    Command::Items(items::ItemCommand::Tag(vec![Tagged(LabelTags {
+    Command::Items(items::ItemCommand::Tag(vec![Extensible(FileSearchTags {
         key: rand::random_range(1..3),
         lifetime_ms,
-        ..LabelTags::empty_for(file)
+        ..FileSearchTags::empty_for(file)
     })]))
 }
 
@@ -340,7 +340,7 @@ async fn wipe(controller: &Controller, user: Option<EndUserDigest>) -> anyhow::R
 async fn create_key(controller: &Controller) -> anyhow::Result<()> {
     let (index, id) = {
         let keys = &mut ledger().keys;
-        let id: KeyId = name(&format!("key-{}", keys.len()));
+        let id: ApiKeyId = name(&format!("key-{}", keys.len()));
         keys.push(Key {
             id: id.clone(),
             created: None,
@@ -374,12 +374,17 @@ async fn use_key(controller: &Controller) -> anyhow::Result<()> {
     let (_, key) = any_key()?;
     let look = Look::now(controller.site, false);
     // leaked-key.md: below level 3, only the check after catching up protects a change.
-    if controller.raft.state().read(ReplicatedState::usable_level) < level::FEATURE_LEVEL_3 {
+    if controller
+        .raft
+        .state()
+        .read(ReplicatedState::shared_feature_level)
+        < level::FEATURE_LEVEL_3
+    {
         data::catch_up(controller).await?;
     }
     let mut opening = controller.opening(commands::TENANT);
     opening.key = key.id.clone();
-    let authority = CallerAuthority {
+    let authority = CallerAndRequiredScope {
         key: Some(key.id.clone()),
         operation: None,
         address: [192, 0, 2, 1].into(),
@@ -425,7 +430,7 @@ pub fn finished() -> TurnOutcome {
         },
         inexact: false,
         numerics: None,
-        course: Box::default(),
+        details: Box::default(),
     }
 }
 
@@ -533,7 +538,7 @@ impl Controller {
             tenant: name(owner),
             project: name(owner),
             origin: self.raft.origin().clone(),
-            terms: AdmissionTerms {
+            admission_terms: AdmissionTerms {
                 day: CalendarDay((now_ms / DAY_MS) as u32),
                 day_began_ms: now_ms / DAY_MS * DAY_MS,
                 rate_ms: now_ms,
@@ -545,7 +550,7 @@ impl Controller {
     }
 
     /// The same for the only part of a new file.
-    pub fn file(&self, owner: &str) -> ItemPart {
+    pub fn file(&self, owner: &str) -> ProjectItemPart {
         let project = name(owner);
         let earliest_ms = self
             .raft
@@ -565,7 +570,7 @@ impl Controller {
             parts: 1,
             bytes: 0,
         };
-        ItemPart {
+        ProjectItemPart {
             item,
             index: 0,
             bytes: 0,

@@ -15,14 +15,14 @@ use izar_cluster::kms::Keyring;
 use izar_cluster::problems::ProblemRegistry;
 use izar_cluster::rotation::MasterKeyRotation;
 use izar_cluster::sites::PartnerSiteLink;
-use izar_cluster::upgrade::FeatureLevelVoter;
+use izar_cluster::upgrade::UpgradeAgreementReporter;
 use izar_common::id::NodeId;
 use izar_common::quic::QuicEndpoint;
 use izar_common::seal::MasterKey;
 use izar_common::tls::NodeTls;
 use izar_common::{blob, tasks};
 use izar_config::Config;
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 use izar_node::{ClusterSecrets, ControllerNode, ControllerNodeDeps, ShutdownReason};
 
 use crate::kernel::{self, ProcessId};
@@ -66,14 +66,14 @@ struct Status {
 pub struct Controller {
     pub site: usize,
     pub config: Arc<Config>,
-    pub raft: Raft,
+    pub raft: RaftHandle,
     pub sites: PartnerSiteLink,
     pub keyring: Keyring,
     pub master_key: Arc<MasterKey>,
     pub models: blob::BlobStore,
     pub dates: SiteDateTracker,
     pub rotation: MasterKeyRotation,
-    pub upgrade: FeatureLevelVoter,
+    pub upgrade: UpgradeAgreementReporter,
 }
 
 type Call = Box<dyn FnOnce(Controller) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send>;
@@ -189,7 +189,7 @@ async fn run(site: usize, calls: Receiver<Call>, status: &Status) -> anyhow::Res
         let runtime = tokio::runtime::Handle::current();
         std::thread::spawn(move || {
             for call in calls {
-                runtime.spawn(tasks::job("call", call(controller.clone())));
+                runtime.spawn(tasks::reporting_panic("call", call(controller.clone())));
             }
         });
         status.is_serving.store(true, SeqCst);
@@ -239,7 +239,7 @@ async fn start(site: usize) -> anyhow::Result<(ControllerNode, Controller)> {
         site,
         config: Arc::new(config),
         raft: node.member.raft.clone(),
-        sites: node.cluster.sites.clone(),
+        sites: node.cluster.partner_link.clone(),
         keyring: node.cluster.keyring.clone(),
         master_key: node.member.keys.master_key.clone(),
         models: node.member.models.clone(),

@@ -8,11 +8,11 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use izar_common::clock::wall_ms;
 use izar_common::id::ContextId;
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_state::ReplicatedState;
 use izar_state::command::Command;
 use izar_state::site_date::{ClockConfirmation, SiteDateCommand};
-use izar_state::sites::feed::SharedRowId;
+use izar_state::sites::feed::CrossSiteRowId;
 
 use crate::checks::{data, register, trail};
 use crate::controller::Controller;
@@ -143,7 +143,7 @@ async fn confirm_date(controller: Controller) -> anyhow::Result<()> {
         clock_ms,
         keeps_ages: false,
     };
-    let command = Command::Ageing(SiteDateCommand::Confirm(Tagged(confirmation)));
+    let command = Command::Ageing(SiteDateCommand::Confirm(Extensible(confirmation)));
     controller
         .administer("confirm the date".into(), command)
         .await
@@ -197,7 +197,7 @@ fn compare_sites(world: &World) -> anyhow::Result<()> {
     }
     let names = async |controller: Controller| {
         // Each site archives tallies in its own time.
-        let is_compared = |name: &SharedRowId| !matches!(name, SharedRowId::Tally(..));
+        let is_compared = |name: &CrossSiteRowId| !matches!(name, CrossSiteRowId::Tally(..));
         let all = |state: &ReplicatedState| {
             state
                 .shared_row_names()
@@ -218,9 +218,9 @@ fn compare_sites(world: &World) -> anyhow::Result<()> {
 }
 
 /// clocks.md: a conversation that a site stores under an unconfirmed date can outlast its retention there.
-fn may_outlast(name: &SharedRowId) -> bool {
+fn may_outlast(name: &CrossSiteRowId) -> bool {
     let age = |id: &ContextId| Duration::from_millis(wall_ms().abs_diff(id.0.ms()));
-    matches!(name, SharedRowId::Exchange(_, id, _) if ledger().may_have_outlasted(age(id)))
+    matches!(name, CrossSiteRowId::Exchange(_, id, _) if ledger().may_have_outlasted(age(id)))
 }
 
 fn compare_replicas(world: &World, site: usize) -> anyhow::Result<()> {

@@ -5,7 +5,7 @@
 use std::sync::{LazyLock, Mutex, MutexGuard};
 use std::time::Duration;
 
-use izar_common::id::{KeyId, TurnId};
+use izar_common::id::{ApiKeyId, TurnId};
 use izar_state::turns::user::EndUserDigest;
 
 use crate::checks::register::Access;
@@ -109,7 +109,7 @@ pub struct Turn {
 
 #[derive(Clone)]
 pub struct Key {
-    pub id: KeyId,
+    pub id: ApiKeyId,
     pub created: Option<Told>,
     pub is_revocation_asked: bool,
     pub revoked: Vec<Told>,

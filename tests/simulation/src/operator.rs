@@ -13,7 +13,7 @@ use anyhow::{Context, ensure};
 use izar_admin_types::master_key::KeyRotationStage;
 use izar_cluster::peers;
 use izar_common::id::NodeId;
-use izar_common::wire::{Tagged, level};
+use izar_common::wire::{Extensible, level};
 use izar_state::cluster::members::{self, Addresses, MembershipChange, RaftMemberStage};
 use izar_state::command::Command;
 use izar_state::fixture::name;
@@ -123,7 +123,10 @@ fn raise_level(world: &World) {
 fn await_level(world: &World) {
     for site in world.sites() {
         world.insist(site, async |controller| {
-            let usable = controller.raft.state().read(ReplicatedState::usable_level);
+            let usable = controller
+                .raft
+                .state()
+                .read(ReplicatedState::shared_feature_level);
             ensure!(
                 usable == level::NEWEST_FEATURE_LEVEL,
                 "the feature level is still {usable}"
@@ -208,7 +211,7 @@ fn change_members(world: &World, site: usize, node: NodeId, change: MembershipCh
         controller
             .administer(
                 "change the controllers".into(),
-                Command::SetMembers(Tagged(next)),
+                Command::SetMembers(Extensible(next)),
             )
             .await
     });

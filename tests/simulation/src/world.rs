@@ -102,7 +102,10 @@ impl World {
                 install(machine, DATA_DIR, None);
                 install(
                     machine,
-                    &format!("{DATA_DIR}/{}", izar_cluster::upgrade::LEVEL_HOLD_FILE),
+                    &format!(
+                        "{DATA_DIR}/{}",
+                        izar_cluster::upgrade::FEATURE_LEVEL_HOLD_FILE
+                    ),
                     Some(b""),
                 );
             }

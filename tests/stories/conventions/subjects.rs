@@ -38,7 +38,7 @@ const ORDER: &[&str] = &[
 /// other names are re-exports, which would hide where an import leads.
 const FROM_ROOT: &[&str] = &[
     "ReplicatedState",
-    "SharedState",
+    "SharedReplicatedState",
     "ReplicatedConfig",
     "AuditEvent",
     "filter",
@@ -48,9 +48,9 @@ const FROM_ROOT: &[&str] = &[
 /// `apply` or in the higher subject.
 const UPWARD_CALLS: &[(&str, &str)] = &[
     // A setting that changes as a side effect gets its version for the other site at once.
-    ("access", "record_decision"),
-    ("audit", "record_decision"),
-    ("deployments", "record_decision"),
+    ("access", "record_setting_change"),
+    ("audit", "record_setting_change"),
+    ("deployments", "record_setting_change"),
     // An attachment is kept only if its background request or its exchange is stored.
     ("items", "background_request"),
     ("items", "chain_containing"),

@@ -7,11 +7,11 @@ const DAEMONS: [&str; 3] = ["common/", "controller/", "agent/src/"];
 const EXEMPT: [&str; 3] = ["common/src/tasks.rs", "tests", "interleavings"];
 
 const KINDS: [&str; 5] = [
-    "vital",
-    "vital_until_done",
+    "process_critical",
+    "process_critical_until_done",
     "restarting",
-    "job",
-    "attempt_blocking",
+    "reporting_panic",
+    "catching_panic_blocking",
 ];
 /// A child process, a thread whose panic reaches its caller, and the supervisor's own function.
 const OTHERS: [&str; 3] = ["Process::", "scope.", "tasks::"];
@@ -41,8 +41,11 @@ fn every_task_of_a_daemon_is_supervised() {
 fn a_bare_spawn_is_found() {
     for (code, count) in [
         ("tokio::spawn(run());", 1),
-        ("set.spawn(run());tasks::job(a, b)", 1),
-        ("spawn(async { tokio::spawn(tasks::job(a, b)) })", 1),
+        ("set.spawn(run());tasks::reporting_panic(a, b)", 1),
+        (
+            "spawn(async { tokio::spawn(tasks::reporting_panic(a, b)) })",
+            1,
+        ),
         ("use tokio::task::{JoinSet, spawn_blocking};", 1),
         ("tokio::task::spawn_blocking(work)", 1),
         ("set.spawn(end.until(tasks::restarting(a, b, c)))", 0),

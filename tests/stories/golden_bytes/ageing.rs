@@ -1,12 +1,12 @@
 //! The commands and rows of the site's date.
 
 use izar_common::id::ContextId;
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_state::base::rows::EncodedRow;
 use izar_state::command::Command;
 use izar_state::conversations::ContextLink;
 use izar_state::site_date::{
-    AuditTrailExpiry, ClockConfirmation, ClockTick, SiteDate, SiteDateCommand,
+    AuditTrailExpiry, ClockConfirmation, ReplicatedSiteClock, SiteDateCommand, SiteDateTick,
 };
 use izar_state::{ReplicatedState, fixture};
 
@@ -23,27 +23,27 @@ pub fn label(order: &SiteDateCommand) -> &'static str {
 }
 
 pub fn commands() -> [Command; 5] {
-    let date = SiteDate {
+    let date = ReplicatedSiteClock {
         skew_ms: -7,
         clock_ms: Some(1 << 42),
-        ..SiteDate::initial(1 << 40, 1 << 41)
+        ..ReplicatedSiteClock::initial(1 << 40, 1 << 41)
     };
     [
         SiteDateCommand::Begin {
-            date: Tagged(date),
+            date: Extensible(date),
             unrecorded: 9,
         },
-        SiteDateCommand::Tick(Tagged(ClockTick {
+        SiteDateCommand::Tick(Extensible(SiteDateTick {
             version: 3,
             elapsed_ms: 300,
             has_gap: true,
             clock_ms: Some(1 << 40),
         })),
-        SiteDateCommand::Confirm(Tagged(ClockConfirmation {
+        SiteDateCommand::Confirm(Extensible(ClockConfirmation {
             clock_ms: 1 << 40,
             keeps_ages: true,
         })),
-        SiteDateCommand::ExpireTrail(Tagged(AuditTrailExpiry {
+        SiteDateCommand::ExpireTrail(Extensible(AuditTrailExpiry {
             segment: 2,
             last: 300,
             last_ms: 1 << 40,
@@ -61,7 +61,7 @@ pub fn rows() -> Vec<EncodedRow> {
     else {
         unreachable!("they open and close a turn")
     };
-    opening.terms.link = Some(ContextLink {
+    opening.admission_terms.link = Some(ContextLink {
         context: ContextId(turn),
         parent: None,
         branches: true,

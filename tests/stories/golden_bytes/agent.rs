@@ -8,29 +8,29 @@ use izar_common::chat::{
 };
 use izar_common::draft::{DraftMethod, DraftModel, DraftTokenCounts};
 use izar_common::health::gpu::{
-    GpuHealthMode, GpuRepairOrder, GpuRepairReport, GpuState, GpuStatus, RepairAction,
-    RepairOutcome, RequiredRepair, ServerGpuHealth,
+    GpuRepairOrder, GpuRepairOutcome, GpuRepairReport, GpuState, GpuStatus, RepairAction,
+    RequiredRepair, ServerGpuHealth, UnhealthyGpuPolicy,
 };
 use izar_common::health::{
     AgentReport, AssignmentGeneration, MachineStatus, WorkerLoad, WorkerReport, WorkerState,
 };
 use izar_common::id::{ItemId, TurnId};
 use izar_common::id::{NumericsId, WorkerId};
-use izar_common::image::{DecodedImage, ImageSize};
+use izar_common::image::{ImageSize, PreprocessedImage};
 use izar_common::manifest::ModelFormat;
 use izar_common::seal::DataKey;
 use izar_common::tune::{
-    EvaluationBatch, TrainingExample, TrainingMemoryFit, TrainingMemoryQuery, TrainingStep,
-    TuningArtifact, TuningRequest, TuningResponse,
+    FineTuningWorkerRequest, LossEvaluationBatch, TrainingExample, TrainingMemoryFit,
+    TrainingMemoryQuery, TrainingStepRequest, TuningResponse, TuningUploadKind,
 };
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_common::wire::agent::{
     ActivationPrecision, AgentAssignment, AgentIncidents, AgentToController, ComputeDevice,
-    ControllerToAgent, CudaDeviceDescription, CudaInventory, EngineOptions, FetchSealedRequest,
-    KernelBackend, KernelFallbacks, KvCacheDtype, ModelDiskUsage, ModelKeyRequest,
-    ModelKeyResponse, PruneModelFiles, RecentlyUsedWorkers, ResumeJobRequest, ResumeJobResponse,
-    SealedRequestResponse, SubmitJob, ThreadAllocation, WeightQuantization, WorkerSpec,
-    WorkerThreadsReport,
+    ControllerToAgent, CudaDeviceDescription, CudaInventory, EngineOptions,
+    FetchSealedRequestResponse, KernelBackend, KernelFallbacks, KvCacheDtype, ModelDiskUsage,
+    ModelKeyRequest, ModelKeyResponse, PruneModelFiles, ResumeJobRequest, ResumeJobResponse,
+    SealedRequestLookup, SubmitJob, WeightQuantization, WorkerSpec, WorkerThreadAllocations,
+    WorkerThreadAllotment, WorkersUsedSinceReport,
 };
 use izar_common::wire::computed_tokens::{
     self, ComputedTokenCounts, ComputedTokensRequest, ComputedTokensResponse,
@@ -75,7 +75,7 @@ pub fn agent(frames: &mut Frames) {
         share: 50,
     };
     let generation = AssignmentGeneration {
-        incarnation: 2,
+        life_number: 2,
         applied: 1 << 40,
     };
     for s in [
@@ -124,18 +124,18 @@ pub fn agent(frames: &mut Frames) {
             sketch: sketch(),
         },
         AgentToController::Machine(machine),
-        AgentToController::ModelDisk(Tagged(ModelDiskUsage {
+        AgentToController::ModelDisk(Extensible(ModelDiskUsage {
             spare_bytes: Some(1 << 38),
             files: [(300, 1 << 32)].into(),
         })),
-        AgentToController::Troubles(Tagged(AgentIncidents {
+        AgentToController::Troubles(Extensible(AgentIncidents {
             panics: vec!["the task scrub panicked".into()],
             damage: vec!["a file is damaged".into()],
         })),
-        AgentToController::Engines(Tagged(ExternalEngineOffers {
+        AgentToController::Engines(Extensible(ExternalEngineOffers {
             engines: [(
                 "fork".into(),
-                Tagged(ExternalEngineOffer {
+                Extensible(ExternalEngineOffer {
                     kind: external::ExternalEngineKind::LlamaCpp,
                     attached: false,
                     options: ["mlock".into()].into(),
@@ -145,7 +145,7 @@ pub fn agent(frames: &mut Frames) {
             )]
             .into(),
         })),
-        AgentToController::Cards(Tagged(CudaInventory {
+        AgentToController::Cards(Extensible(CudaInventory {
             has_driver: true,
             cards: vec![
                 Ok(CudaDeviceDescription {
@@ -156,20 +156,20 @@ pub fn agent(frames: &mut Frames) {
             ],
             split_problem: Some("no NCCL".into()),
         })),
-        AgentToController::Threads(Tagged(WorkerThreadsReport {
+        AgentToController::Threads(Extensible(WorkerThreadAllocations {
             workers: [(
                 name("echo.1"),
-                ThreadAllocation {
+                WorkerThreadAllotment {
                     count: 16,
                     shared: true,
                 },
             )]
             .into(),
         })),
-        AgentToController::Used(Tagged(RecentlyUsedWorkers {
+        AgentToController::Used(Extensible(WorkersUsedSinceReport {
             workers: vec![name("echo.1")],
         })),
-        AgentToController::FellBack(Tagged(KernelFallbacks {
+        AgentToController::FellBack(Extensible(KernelFallbacks {
             worker: name("echo.1"),
             reasons: vec!["tensor cores are off".into()],
         })),
@@ -199,7 +199,7 @@ pub fn agent(frames: &mut Frames) {
         attached: false,
         options: [("dtype".into(), "half".into())].into(),
         nodes: 2,
-        group: Some(Tagged(MultiNodeGroup {
+        group: Some(Extensible(MultiNodeGroup {
             head: ([10, 0, 0, 1], 29_500).into(),
             members: vec![(name("a2"), Some(4))],
             rank: 1,
@@ -270,7 +270,7 @@ pub fn agent(frames: &mut Frames) {
         tripwire,
         controllers,
         ControllerToAgent::Revoked(vec![revocation()]),
-        ControllerToAgent::Prune(Tagged(PruneModelFiles { keep: [300].into() })),
+        ControllerToAgent::Prune(Extensible(PruneModelFiles { keep: [300].into() })),
     ] {
         frames.check("down", down(&message), &message);
     }
@@ -308,18 +308,18 @@ pub fn agent(frames: &mut Frames) {
     frames.check(
         "log-request",
         "plain",
-        &WorkerLogRequest(Tagged(WorkerLogQuery { worker })),
+        &WorkerLogRequest(Extensible(WorkerLogQuery { worker })),
     );
     frames.check(
         "log-lines",
         "plain",
         &WorkerLogResponse(vec!["ready".into()]),
     );
-    let request = SupportBundleRequest(Tagged(SupportBundleOptions {
+    let request = SupportBundleRequest(Extensible(SupportBundleOptions {
         with_engine_output: false,
     }));
     frames.check("support-request", "plain", &request);
-    let reply = SupportBundleResponse(Tagged(AgentSupportBundle {
+    let reply = SupportBundleResponse(Extensible(AgentSupportBundle {
         workers: vec![WorkerLogLines {
             worker: name("echo.1"),
             lines: vec!["ready".into()],
@@ -329,20 +329,20 @@ pub fn agent(frames: &mut Frames) {
     }));
     frames.check("support-reply", "plain", &reply);
     let turns = vec![job().turn];
-    let reply = ComputedTokensResponse(Tagged(ComputedTokenCounts {
+    let reply = ComputedTokensResponse(Extensible(ComputedTokenCounts {
         remembers_ms: 90_000,
         active: turns.clone(),
         ended: vec![(job().turn, 1, 300)],
     }));
     frames.check("computed-reply", "plain", &reply);
-    let request = ComputedTokensRequest(Tagged(computed_tokens::ComputedTokensQuery { turns }));
+    let request = ComputedTokensRequest(Extensible(computed_tokens::ComputedTokensQuery { turns }));
     frames.check("computed-request", "plain", &request);
-    frames.check("recall", "plain", &FetchSealedRequest { turn: job().turn });
+    frames.check("recall", "plain", &SealedRequestLookup { turn: job().turn });
     for (variant, sealed_request) in [("found", Some(b"sealed".to_vec())), ("missing", None)] {
         frames.check(
             "recalled",
             variant,
-            &SealedRequestResponse { sealed_request },
+            &FetchSealedRequestResponse { sealed_request },
         );
     }
     frames.check(
@@ -398,7 +398,7 @@ pub fn agent(frames: &mut Frames) {
         delivered: 1,
     });
     let run = ItemId(TurnId(9));
-    let content = TuningArtifact::Checkpoint;
+    let content = TuningUploadKind::Checkpoint;
     let examples = vec![TrainingExample {
         tokens: vec![1, 300],
         prompt: 1,
@@ -408,18 +408,18 @@ pub fn agent(frames: &mut Frames) {
         tokens: 300,
         has_begun: false,
     };
-    let evaluation = EvaluationBatch {
+    let evaluation = LossEvaluationBatch {
         run: Some(run),
         examples: examples.clone(),
     };
-    let step = TrainingStep {
+    let step = TrainingStepRequest {
         run,
         number: 2,
         rank: 8,
         learning_rate: 0.25,
         examples,
     };
-    let put = TuningRequest::Put {
+    let put = FineTuningWorkerRequest::Put {
         name: run,
         content,
         offset: 1,
@@ -430,7 +430,7 @@ pub fn agent(frames: &mut Frames) {
         width: 300,
         height: 1,
     };
-    let image = DecodedImage::new(vec![size], 64, Default::default());
+    let image = PreprocessedImage::new(vec![size], 64, Default::default());
     frames.check("images", "lacking", &MissingImages(vec![0, 300]));
     frames.check("images", "part", &PixelChunk(vec![1, 255]));
     for (kind, task) in [
@@ -440,13 +440,16 @@ pub fn agent(frames: &mut Frames) {
         ("put", JobTask::Tune(put)),
         (
             "get",
-            JobTask::Tune(TuningRequest::Get { run, offset: 300 }),
+            JobTask::Tune(FineTuningWorkerRequest::Get { run, offset: 300 }),
         ),
-        ("train", JobTask::Tune(TuningRequest::Train(step))),
-        ("check", JobTask::Tune(TuningRequest::Check(Tagged(demand)))),
+        ("train", JobTask::Tune(FineTuningWorkerRequest::Train(step))),
+        (
+            "check",
+            JobTask::Tune(FineTuningWorkerRequest::Check(Extensible(demand))),
+        ),
         (
             "evaluate",
-            JobTask::Tune(TuningRequest::Evaluate(Tagged(evaluation))),
+            JobTask::Tune(FineTuningWorkerRequest::Evaluate(Extensible(evaluation))),
         ),
         ("illustrated", JobTask::answer(Some(run), vec![image])),
     ] {
@@ -492,14 +495,14 @@ fn health() -> ServerGpuHealth {
         fell_ms: Some(1 << 41),
     };
     ServerGpuHealth {
-        mode: GpuHealthMode::Advise,
+        mode: UnhealthyGpuPolicy::Advise,
         fault: "2 GPUs of 4".into(),
         boot: "b7".into(),
         driver: "570.1".into(),
         gpus: (0..).zip(GpuState::ALL).map(gpu).collect(),
         last_repair: Some(GpuRepairReport {
             id: 300,
-            outcome: RepairOutcome::Unknown,
+            outcome: GpuRepairOutcome::Unknown,
             reason: "begun, ä".into(),
         }),
     }
@@ -528,7 +531,7 @@ fn worker_with(engine: EngineOptions) -> WorkerSpec {
 
 fn assignment_of(workers: Vec<WorkerSpec>) -> ControllerToAgent {
     let generation = AssignmentGeneration {
-        incarnation: 1,
+        life_number: 1,
         applied: 1,
     };
     ControllerToAgent::Assignment(AgentAssignment {
@@ -601,8 +604,8 @@ pub fn worker(frames: &mut Frames) {
             key: Some(DataKey([7; 32])),
             manifest: manifest(ModelFormat::Gguf),
             files,
-            text: Some("/t.json".into()),
-            engine: engine(),
+            text_bundle: Some("/t.json".into()),
+            engine_options: engine(),
             cpus: vec![4, 5],
         },
         AgentToWorker::Submit {
@@ -610,7 +613,7 @@ pub fn worker(frames: &mut Frames) {
             job: job(),
         },
         AgentToWorker::Cancel { id: u64::MAX },
-        AgentToWorker::DraftModel(Tagged(DraftModel {
+        AgentToWorker::DraftModel(Extensible(DraftModel {
             manifest: manifest(ModelFormat::Gguf),
             files: vec!["/var/lib/izar/c".into()],
             key: Some(DataKey([8; 32])),
@@ -656,7 +659,7 @@ pub fn worker(frames: &mut Frames) {
         WorkerToAgent::FellBack {
             reason: "graphs are off".into(),
         },
-        WorkerToAgent::Warning(Tagged(ModelQualityWarning {
+        WorkerToAgent::Warning(Extensible(ModelQualityWarning {
             reason: "rounding".into(),
         })),
     ] {
@@ -665,11 +668,11 @@ pub fn worker(frames: &mut Frames) {
 }
 
 pub fn job_events(frames: &mut Frames) {
-    let drafted = JobEvent::Drafted(Tagged(DraftTokenCounts {
+    let drafted = JobEvent::Drafted(Extensible(DraftTokenCounts {
         accepted: 300,
         rejected: 2,
     }));
-    let checked = JobEvent::Tuned(TuningResponse::Checked(Tagged(TrainingMemoryFit {
+    let checked = JobEvent::Tuned(TuningResponse::Checked(Extensible(TrainingMemoryFit {
         checkpoint_bytes: 300,
         shortage: Some("why".into()),
     })));

@@ -1,11 +1,11 @@
 //! The commands and rows of archived usage, display names and the last use of keys.
 
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_state::access::tenants::DisplayNameOwner;
 use izar_state::base::rows::EncodedRow;
 use izar_state::cluster::level::ProgramVersion;
 use izar_state::command::Command;
-use izar_state::sites::feed::FeedShipment;
+use izar_state::sites::feed::CrossSiteRowBatch;
 use izar_state::sites::merge::SiteSharedRow;
 use izar_state::sites::{SiteCommand, SiteLife};
 use izar_state::turns::release::ReservationRelease;
@@ -23,14 +23,14 @@ pub fn set_display_name() -> Command {
 }
 
 pub fn release_tokens() -> Command {
-    Command::ReleaseTokens(Tagged(ReservationRelease {
+    Command::ReleaseTokens(Extensible(ReservationRelease {
         turn: job().turn,
         closing: 7,
         most_tokens: 300,
     }))
 }
 
-pub fn shipment() -> Box<FeedShipment> {
+pub fn shipment() -> Box<CrossSiteRowBatch> {
     let spent = UsageCounts {
         calls: 1,
         prompt_tokens: 300,

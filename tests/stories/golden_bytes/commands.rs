@@ -2,19 +2,20 @@
 
 use izar_common::chat::{FinishReason, PriorityClass};
 use izar_common::clock::Hlc;
-use izar_common::health::gpu::{RepairAction, RepairOutcome};
+use izar_common::health::gpu::{GpuRepairOutcome, RepairAction};
 use izar_common::id::{
-    ContextId, DeploymentId, Hash, ItemId, KeyId, NodeId, NumericsId, ProjectId, TenantId, TurnId,
+    ApiKeyId, ContextId, DeploymentId, Hash, ItemId, NodeId, NumericsId, ProjectId, TenantId,
+    TurnId,
 };
 use izar_common::manifest::ModelFormat;
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_state::access::caching::AnswerCacheMode;
 use izar_state::access::filters::ProjectWordList;
 use izar_state::access::keys::AdminRole;
 use izar_state::access::nonces::RequestNonce;
-use izar_state::access::policy::{ApiOperation, Policy};
+use izar_state::access::policy::{ApiOperationScope, Policy};
 use izar_state::access::removals::TenantOrProjectRemoval;
 use izar_state::access::safeguards::AdminSafeguards;
 use izar_state::audit::acts::AdminCall;
@@ -23,14 +24,14 @@ use izar_state::cluster::last_backup::LastBackup;
 use izar_state::cluster::level::ProgramVersion;
 use izar_state::cluster::{alerts, master_keys};
 use izar_state::command::{AdminCallEffect, Command, CommandBatch, ControllerIncarnation};
-use izar_state::conversations::background::{BackgroundRequest, BackgroundStopReason};
+use izar_state::conversations::background::{BackgroundRequest, BackgroundRequestStopReason};
 use izar_state::conversations::{ContextLink, ConversationExchange};
 use izar_state::deployments::SamplingDefaults as Sampled;
 use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
 use izar_state::deployments::repairs::GpuRepairTarget;
 use izar_state::erasures::ErasureRecord;
 use izar_state::filter::{CategoryHit, FilterVerdict};
-use izar_state::sites::ReplicationMode;
+use izar_state::sites::PartnerReplicationMode;
 use izar_state::sites::decisions::{RewrappedKeyId, SettingId};
 use izar_state::turns::usage::CalendarDay;
 use izar_state::turns::{
@@ -221,7 +222,7 @@ pub(super) fn commands(frames: &mut Frames) {
     let reader = Command::SetPolicy {
         key: name("key-1"),
         policy: Policy {
-            operations: Some(vec![ApiOperation::Documents]),
+            operations: Some(vec![ApiOperationScope::Documents]),
             ..Policy::default()
         },
     };
@@ -243,24 +244,24 @@ pub(super) fn commands(frames: &mut Frames) {
             usage: usage(),
             inexact: true,
             numerics: Some(NumericsId(7)),
-            course: Box::new(AnswerDetails {
-                answers: vec![hash(16)],
+            details: Box::new(AnswerDetails {
+                answer_digests: vec![hash(16)],
                 hits: hits(),
                 first_token_ms: Some(20),
                 total_ms: 900,
                 agents: vec![name("a1"), name("a2")],
-                moves: 1,
+                failovers: 1,
             }),
         },
         TurnOutcome::Cancelled {
             usage: usage(),
-            course: Box::default(),
+            details: Box::default(),
         },
         TurnOutcome::Failed {
             reason: "worker ended".into(),
             status: 500,
             usage: usage(),
-            course: Box::default(),
+            details: Box::default(),
         },
         TurnOutcome::Abandoned,
     ] {
@@ -286,7 +287,7 @@ pub(super) fn commands(frames: &mut Frames) {
     });
     let outcome = TurnOutcome::Cancelled {
         usage: usage(),
-        course: answer_details,
+        details: answer_details,
     };
     let closed = batch(&origin, vec![Command::CloseTurn { turn, outcome }]);
     frames.check("batch", "close-turn-pseudonymized", &closed);
@@ -322,7 +323,7 @@ pub fn audit_commands() -> [Command; 8] {
             sealed_with: hash(2),
             sealed: "AAAA".into(),
         }),
-        audit::AuditCommand::AddTextKey(audit::AuditTextKey {
+        audit::AuditCommand::AddTextKey(audit::AuditTextEncryptionKey {
             id: hash(2),
             tenant: name("bank"),
             project: name("desk"),
@@ -348,8 +349,8 @@ pub fn batch(origin: &ControllerIncarnation, commands: Vec<Command>) -> CommandB
     CommandBatch {
         origin: origin.clone(),
         seq: 300,
-        floor: 298,
-        at: Hlc(1_795_521_600_000 << 16 | 7),
+        oldest_in_flight_seq: 298,
+        proposed_at: Hlc(1_795_521_600_000 << 16 | 7),
         commands,
     }
 }
@@ -358,7 +359,7 @@ pub fn batch(origin: &ControllerIncarnation, commands: Vec<Command>) -> CommandB
 /// outcome.
 pub fn all_commands(origin: &ControllerIncarnation) -> Vec<Command> {
     let policy = Policy {
-        operations: Some(vec![ApiOperation::Chat, ApiOperation::Usage]),
+        operations: Some(vec![ApiOperationScope::Chat, ApiOperationScope::Usage]),
         models: Some(vec![name("echo")]),
         networks: Some(vec![name("192.0.2.0/24"), name("2001:db8::/32")]),
         expires_ms: Some(1 << 41),
@@ -380,7 +381,7 @@ pub fn all_commands(origin: &ControllerIncarnation) -> Vec<Command> {
     let key = ApiKey {
         roles: [AdminRole::System, AdminRole::Audit].into(),
         tenant: "default".parse().unwrap(),
-        id: name::<KeyId>("key-1"),
+        id: name::<ApiKeyId>("key-1"),
         project: name::<ProjectId>("default"),
         credential: KeyCredential::Bearer {
             secret_hash: hash(8),
@@ -418,14 +419,14 @@ pub fn all_commands(origin: &ControllerIncarnation) -> Vec<Command> {
         max_tokens: 16,
         stream: true,
         origin: origin.clone(),
-        once: Some(IdempotencyHashes {
-            name: hash(11),
+        idempotency: Some(IdempotencyHashes {
+            key_hash: hash(11),
             request: hash(12),
         }),
         provisional: true,
-        terms: AdmissionTerms {
+        admission_terms: AdmissionTerms {
             day_began_ms: 1 << 39,
-            replicated: ReplicationMode::Available,
+            replicated: PartnerReplicationMode::Available,
             day: CalendarDay(20_261_124),
             tokens: 316,
             rate_ms: 1 << 40,
@@ -471,7 +472,7 @@ pub fn all_commands(origin: &ControllerIncarnation) -> Vec<Command> {
         sampling,
     };
     let tenant = Tenant {
-        replicated: ReplicationMode::Available,
+        replicated: PartnerReplicationMode::Available,
         id: name("bank"),
         weight: 3,
         time_zone: "Asia/Shanghai".into(),
@@ -481,7 +482,7 @@ pub fn all_commands(origin: &ControllerIncarnation) -> Vec<Command> {
         kms_key: Some("ward".into()),
     };
     let project = Project {
-        replicated: ReplicationMode::Available,
+        replicated: PartnerReplicationMode::Available,
         id: name("desk"),
         tenant: name("bank"),
         class: PriorityClass::Urgent,
@@ -553,7 +554,7 @@ pub fn all_commands(origin: &ControllerIncarnation) -> Vec<Command> {
         },
         Command::EndRepair {
             id: 300,
-            outcome: RepairOutcome::Late,
+            outcome: GpuRepairOutcome::Late,
             reason: "silent".into(),
         },
         Command::Redeploy {
@@ -585,7 +586,7 @@ pub fn all_commands(origin: &ControllerIncarnation) -> Vec<Command> {
             sealed: vec![1, 2, 3],
         },
         Command::RetireSecret(name("key-2")),
-        Command::CountRequest(quota::RateLimitedCall {
+        Command::CountRequest(quota::TurnlessRateLimitCharge {
             key: name("key-2"),
             nonce: Some(nonce),
             rate_ms: 1 << 40,
@@ -597,7 +598,7 @@ pub fn all_commands(origin: &ControllerIncarnation) -> Vec<Command> {
                 usage: usage(),
                 inexact: false,
                 numerics: None,
-                course: Box::default(),
+                details: Box::default(),
             },
             sealed: vec![4, 5, 6],
         },
@@ -641,7 +642,7 @@ pub fn all_commands(origin: &ControllerIncarnation) -> Vec<Command> {
                 key: key.id.clone(),
                 turn: TurnId(9),
                 parent: None,
-                once: None,
+                idempotency: None,
                 bytes: 1,
                 expires_ms: 0,
                 stop: None,
@@ -651,7 +652,7 @@ pub fn all_commands(origin: &ControllerIncarnation) -> Vec<Command> {
         Command::StopBackground {
             project: name("default"),
             turn: TurnId(9),
-            stop: BackgroundStopReason::Failed {
+            stop: BackgroundRequestStopReason::Failed {
                 reason: "no replica".into(),
             },
         },
@@ -714,7 +715,7 @@ pub fn item_commands() -> [Command; 4] {
     let project = item.project.clone();
     let id = item.id;
     let key = item.key.clone();
-    let part = items::ItemPart {
+    let part = items::ProjectItemPart {
         item,
         index: 1,
         bytes: 1,
@@ -734,7 +735,7 @@ pub fn item_commands() -> [Command; 4] {
 }
 
 pub fn tag_file() -> Command {
-    let tags = items::tags::LabelTags {
+    let tags = items::tags::FileSearchTags {
         project: name("default"),
         item: ItemId(TurnId(18)),
         key: 1,
@@ -744,9 +745,9 @@ pub fn tag_file() -> Command {
         lifetime_ms: None,
         expiry: None,
     };
-    Command::Items(items::ItemCommand::Tag(vec![izar_common::wire::Tagged(
-        tags,
-    )]))
+    Command::Items(items::ItemCommand::Tag(vec![
+        izar_common::wire::Extensible(tags),
+    ]))
 }
 
 pub fn set_asleep(deployment: DeploymentId) -> Command {
@@ -758,7 +759,7 @@ pub fn set_asleep(deployment: DeploymentId) -> Command {
 
 /// Admits a second master key, and carries two keys over to it.
 pub fn master_key_commands() -> [Command; 2] {
-    let update = master_keys::MasterKeyUpdate {
+    let update = master_keys::MasterKeyFingerprintsUpdate {
         round: 0,
         current: "0a".into(),
         in_use: ["0a".into(), "0b".into()].into(),
@@ -769,31 +770,31 @@ pub fn master_key_commands() -> [Command; 2] {
         public_key: Hash([8; 32]),
     };
     let resealed = [RewrappedKeyId::Model(Hash([7; 32])), audit].map(|carried| {
-        Tagged(master_keys::ResealedSecret {
+        Extensible(master_keys::ResealedSecret {
             subject: SettingId::Carried(carried),
             was: Vec::new(),
             sealed: vec![1, 2, 3],
         })
     });
     [
-        Command::UpdateMasterKeys(Tagged(update)),
+        Command::UpdateMasterKeys(Extensible(update)),
         Command::ResealSecrets(resealed.into()),
     ]
 }
 
 /// Turns separation on.
 pub fn set_safeguards() -> Command {
-    Command::SetSafeguards(Tagged(AdminSafeguards { separation: true }))
+    Command::SetSafeguards(Extensible(AdminSafeguards { separation: true }))
 }
 
 /// Gives a deployment its first options.
 pub fn set_options(deployment: DeploymentId) -> Command {
-    let options = Tagged(ServingOptions {
+    let options = Extensible(ServingOptions {
         max_answer_tokens: Some(300),
         ..ServingOptions::default()
     });
     Command::SetOptions {
-        was: Tagged::default(),
+        was: Extensible::default(),
         new: DeploymentOptions {
             deployment,
             options,

@@ -1,7 +1,7 @@
 //! The commands and rows that keep simultaneous changes from undoing each other.
 
 use izar_common::id::{ItemId, TurnId};
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_state::access::removals::TenantOrProjectRemoval;
 use izar_state::base::head::ProgramVersion;
 use izar_state::base::rows::EncodedRow;
@@ -9,7 +9,7 @@ use izar_state::command::Command;
 use izar_state::deployments::routes::ModelRoute;
 use izar_state::preconditions::CommandPrecondition;
 use izar_state::sites::SiteCommand;
-use izar_state::sites::feed::FeedShipment;
+use izar_state::sites::feed::CrossSiteRowBatch;
 use izar_state::{Project, ReplicatedState, Tenant, fixture};
 
 use super::samples::name;
@@ -23,8 +23,11 @@ pub fn if_unchanged() -> Command {
             CommandPrecondition::Project(name("desk"), Some(project.into())),
             CommandPrecondition::Policy(name("key-1"), Box::default()),
             CommandPrecondition::Deployment(name("m"), Some(fixture::deployment(1).into())),
-            CommandPrecondition::Options(name("m"), Tagged::default()),
-            CommandPrecondition::Route(name("chat"), Tagged(ModelRoute::single_target(name("m")))),
+            CommandPrecondition::Options(name("m"), Extensible::default()),
+            CommandPrecondition::Route(
+                name("chat"),
+                Extensible(ModelRoute::single_target(name("m"))),
+            ),
             CommandPrecondition::Empty(TenantOrProjectRemoval::Project(name("desk"))),
             CommandPrecondition::NoSafeguards,
             CommandPrecondition::StoreSettings((name("desk"), owner), item),
@@ -36,7 +39,7 @@ pub fn if_unchanged() -> Command {
 }
 
 /// A deployment and its options, with a version for each field.
-pub fn shipment() -> Box<FeedShipment> {
+pub fn shipment() -> Box<CrossSiteRowBatch> {
     let state = scaled("west", 2);
     let rows = state
         .shared_row_names()

@@ -8,7 +8,7 @@ use izar_state::command::Command;
 use izar_state::conversations::background::BackgroundRequest;
 use izar_state::conversations::{ContextLink, ConversationExchange};
 use izar_state::erasures::ErasureRecord;
-use izar_state::items::{self, ItemKind, ItemPart, ProjectItem};
+use izar_state::items::{self, ItemKind, ProjectItem, ProjectItemPart};
 use izar_state::retention::ErasureCommand;
 use izar_state::turns::user::EndUserDigest;
 use izar_state::{ReplicatedState, fixture};
@@ -70,7 +70,7 @@ fn submit_for_user() -> Command {
             key: name("k"),
             turn: TurnId(901),
             parent: None,
-            once: None,
+            idempotency: None,
             bytes: 1,
             expires_ms: 0,
             stop: None,
@@ -105,7 +105,7 @@ fn wiped() -> ReplicatedState {
     state
 }
 
-fn part(id: u128) -> ItemPart {
+fn part(id: u128) -> ProjectItemPart {
     let item = ProjectItem {
         tenant: name("default"),
         project: name("default"),
@@ -117,7 +117,7 @@ fn part(id: u128) -> ItemPart {
         parts: 1,
         bytes: 0,
     };
-    ItemPart {
+    ProjectItemPart {
         item,
         index: 0,
         bytes: 1,

@@ -1,10 +1,10 @@
 //! Messages about crashes and their suspects.
 
 use izar_common::chat::JobEvent;
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_common::wire::agent::AgentToController;
 use izar_common::wire::faults::{
-    CrashSuspicion, FaultRemedy, RestartWorker, WorkerFaultReport, WorkerLoss,
+    CrashSuspicionLevel, RestartWorker, WorkerFaultCommand, WorkerFaultReport, WorkerLoss,
 };
 
 use super::Frames;
@@ -13,32 +13,48 @@ pub fn messages(frames: &mut Frames) {
     let mut crash = izar_scheduler::fixture::crash(
         300,
         &[
-            (1 << 60, CrashSuspicion::LastChance),
-            (2, CrashSuspicion::Likely),
-            (3, CrashSuspicion::Bystander),
-            (4, CrashSuspicion::None),
+            (1 << 60, CrashSuspicionLevel::LastChance),
+            (2, CrashSuspicionLevel::Likely),
+            (3, CrashSuspicionLevel::Bystander),
+            (4, CrashSuspicionLevel::None),
         ],
     );
     crash.suspects[0].origin.request.body = Some(1 << 61);
     let origin = &crash.suspects[0].origin;
     frames.check("origin", "plain", origin);
-    frames.check("remedy", "acquit", &FaultRemedy::Acquit(origin.request));
+    frames.check(
+        "remedy",
+        "acquit",
+        &WorkerFaultCommand::Acquit(origin.request),
+    );
     let restart = RestartWorker {
         worker: crash.worker.clone(),
         restarts: 2,
         reason: "it is slow".into(),
     };
-    frames.check("remedy", "restart", &FaultRemedy::Restart(Tagged(restart)));
+    frames.check(
+        "remedy",
+        "restart",
+        &WorkerFaultCommand::Restart(Extensible(restart)),
+    );
 
     let faults = WorkerFaultReport {
         last: 301,
-        crashes: vec![Tagged(crash.clone())],
+        crashes: vec![Extensible(crash.clone())],
         broken: vec![crash.worker.clone()],
     };
-    frames.check("up", "faults", &AgentToController::Faults(Tagged(faults)));
+    frames.check(
+        "up",
+        "faults",
+        &AgentToController::Faults(Extensible(faults)),
+    );
     let loss = WorkerLoss {
         reason: "the worker died".into(),
-        crash: Some(Tagged(crash)),
+        crash: Some(Extensible(crash)),
     };
-    frames.check("job-event", "lost", &JobEvent::Lost(Box::new(Tagged(loss))));
+    frames.check(
+        "job-event",
+        "lost",
+        &JobEvent::Lost(Box::new(Extensible(loss))),
+    );
 }

@@ -1,6 +1,6 @@
 //! Lists of controllers.
 
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_common::wire::peer::ControllerAddressList;
 use izar_state::cluster::members::{RaftMember, RaftMemberStage, RaftMembership};
 use izar_state::command::Command;
@@ -8,16 +8,16 @@ use izar_state::command::Command;
 use super::samples::name;
 
 pub fn set_members() -> Command {
-    Command::SetMembers(Tagged(list()))
+    Command::SetMembers(Extensible(list()))
 }
 
-pub fn published() -> Tagged<ControllerAddressList> {
-    Tagged(list().to_address_list(|member| member.address))
+pub fn published() -> Extensible<ControllerAddressList> {
+    Extensible(list().to_address_list(|member| member.address))
 }
 
 fn list() -> RaftMembership {
     let member = |id: u64, stage| {
-        Tagged(RaftMember {
+        Extensible(RaftMember {
             id,
             node: name(&format!("c{id}")),
             address: name(&format!("192.0.2.{id}:7443")),
@@ -26,7 +26,7 @@ fn list() -> RaftMembership {
         })
     };
     RaftMembership {
-        life: 1,
+        life_number: 1,
         version: 1,
         last_id: 4,
         members: vec![

@@ -4,7 +4,7 @@ use izar_common::id::Hash;
 use izar_state::base::rows::EncodedRow;
 use izar_state::command::Command;
 use izar_state::items::objects::{
-    ObjectFolder, ObjectSpaceId, ObjectStoreCommand, ObjectStoreTask,
+    ObjectSpaceId, ObjectStoreCommand, ObjectStoreFolder, ObjectStoreTask,
 };
 use izar_state::{ReplicatedState, fixture, items};
 
@@ -40,8 +40,13 @@ pub fn commands() -> [Command; 10] {
             lost: vec![ObjectSpaceId(7)],
         },
         ObjectStoreCommand::Done(ObjectStoreTask::Move(name("default"), part.item.id, 1)),
-        ObjectStoreCommand::Done(ObjectStoreTask::Delete(ObjectFolder::of_item(&part.item))),
-        ObjectStoreCommand::Done(ObjectStoreTask::Recheck(3, ObjectFolder::Model(hash, 1))),
+        ObjectStoreCommand::Done(ObjectStoreTask::Delete(ObjectStoreFolder::of_item(
+            &part.item,
+        ))),
+        ObjectStoreCommand::Done(ObjectStoreTask::Recheck(
+            3,
+            ObjectStoreFolder::Model(hash, 1),
+        )),
         ObjectStoreCommand::Put(part.clone(), vec![9]),
         ObjectStoreCommand::Moved(part, vec![9]),
     ]

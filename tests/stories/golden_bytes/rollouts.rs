@@ -1,6 +1,6 @@
 //! The command and the row of a change that has failed.
 
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_state::base::rows::EncodedRow;
 use izar_state::command::Command;
 use izar_state::deployments::rollouts::{RolloutFailure, RolloutStatus};
@@ -13,7 +13,7 @@ pub fn set_rollout() -> Command {
     changed.engine.draft = Some(izar_common::draft::DraftMethod::Ngram);
     let rollout = RolloutStatus {
         proven: fixture::deployment(1),
-        failure: Some(Tagged(RolloutFailure {
+        failure: Some(Extensible(RolloutFailure {
             of: changed,
             reason: "a1: out of memory".into(),
             is_reverted: true,

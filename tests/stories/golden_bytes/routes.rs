@@ -1,6 +1,6 @@
 //! The commands and rows of routes, guards and hosted providers.
 
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_state::access::external_services::{ProjectGuardRule, ProviderAccess};
 use izar_state::audit::{AuditCommand, AuditedApiCall};
 use izar_state::base::rows::EncodedRow;
@@ -17,7 +17,7 @@ pub fn commands() -> [Command; 3] {
     [
         Command::SetGuard {
             project: name("default"),
-            guard: Some(Tagged(ProjectGuardRule {
+            guard: Some(Extensible(ProjectGuardRule {
                 service: "names".into(),
                 checks_answers: true,
                 fails_open: false,
@@ -26,11 +26,11 @@ pub fn commands() -> [Command; 3] {
         Command::SetProviderAccess {
             project: name("default"),
             provider: "far".into(),
-            access: Some(Tagged(ProviderAccess { documents: true })),
+            access: Some(Extensible(ProviderAccess { documents: true })),
         },
         Command::SetRoute {
             name: name("mixed"),
-            route: Some(Tagged(ModelRoute {
+            route: Some(Extensible(ModelRoute {
                 fallbacks: vec![deployment.clone()],
                 hosted: Some(name("far/chat")),
                 ..ModelRoute::single_target(deployment)
@@ -73,7 +73,7 @@ pub fn refusal() -> Command {
         )
     };
     Command::Audit(AuditCommand::DescribedCalls {
-        calls: vec![(call, Tagged(facts))],
+        calls: vec![(call, Extensible(facts))],
         omitted: 2,
     })
 }
@@ -96,8 +96,8 @@ pub fn of_level_4() -> [Command; 2] {
     [
         Command::SetRoute {
             name: name("shared"),
-            route: Some(Tagged(route)),
+            route: Some(Extensible(route)),
         },
-        Command::Audit(AuditCommand::NoteEstimate(Tagged(estimate))),
+        Command::Audit(AuditCommand::NoteEstimate(Extensible(estimate))),
     ]
 }

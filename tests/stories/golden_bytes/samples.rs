@@ -5,7 +5,7 @@ use izar_common::chat::{
 };
 use izar_common::health::gpu::{GpuRestriction, RequiredRepair};
 use izar_common::id::{Hash, NodeRole, NumericsId, TurnId};
-use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
+use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
 use izar_common::prefix::PrefixCacheSketch;
 use izar_common::tls::Revocation;
 use izar_common::wire::agent::{
@@ -21,13 +21,13 @@ pub fn hash(byte: u8) -> Hash {
     Hash(std::array::from_fn(|i| byte.wrapping_add(i as u8)))
 }
 
-pub fn manifest(kind: ModelFormat) -> Manifest {
+pub fn manifest(kind: ModelFormat) -> ModelManifest {
     let file = |name: &str, byte, bytes| ManifestFile {
         name: name.into(),
         hash: hash(byte),
         bytes,
     };
-    Manifest {
+    ModelManifest {
         name: "smollm2-135m".into(),
         kind,
         files: vec![file("model.gguf", 1, 98_000_000), file("more.gguf", 2, 5)],

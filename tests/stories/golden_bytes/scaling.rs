@@ -1,6 +1,6 @@
 //! The command and the row of a deployment that scales with its load.
 
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_state::base::rows::EncodedRow;
 use izar_state::command::Command;
 use izar_state::deployments::scaling::ScalingChange;
@@ -9,7 +9,7 @@ use izar_state::{ReplicatedState, fixture};
 use super::samples::name;
 
 pub fn scale() -> Command {
-    Command::Scale(Tagged(ScalingChange {
+    Command::Scale(Extensible(ScalingChange {
         deployment: name("m"),
         from: 1,
         to: 2,

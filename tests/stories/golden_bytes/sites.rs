@@ -7,24 +7,24 @@ use izar_cluster::sites::protocol::{
 use izar_common::id::{ContextId, TurnId};
 use izar_state::audit::{self, AuditEvent, AuditRecord};
 use izar_state::command::{Command, ControllerIncarnation};
-use izar_state::partner::ReplicationFeed;
-use izar_state::sites::digest::DigestCutoff;
-use izar_state::sites::feed::{FeedShipment, ReplicationBacklog};
+use izar_state::partner::PartnerReplicationFeed;
+use izar_state::sites::digest::DigestExpiryCutoff;
+use izar_state::sites::feed::{CrossSiteRowBatch, ReplicationBacklog};
 use izar_state::sites::merge::SiteSharedRow;
 use izar_state::sites::{
-    CrossSiteRejection, DrillFault, FailureDrill, SiteCommand, SiteLife, SiteLifePair,
+    CrossSiteRejection, DrillFault, FailureDrill, SenderReceiverSiteLives, SiteCommand, SiteLife,
 };
 use izar_state::turns::TurnOpening;
 use izar_state::turns::quota_shares::{
-    QuotaTransfer, QuotaTransferId, QuotaTransferRequest, QuotaUnit,
+    CrossSiteQuotaTransfer, QuotaTransferId, QuotaTransferRequest, QuotaUnit,
 };
-use izar_state::turns::usage::{CalendarDay, QuotaAccount};
+use izar_state::turns::usage::{CalendarDay, QuotaAccountId};
 
 use super::Frames;
 use super::commands::batch;
 use super::samples::{hash, name, revocation};
 
-const LIVES: SiteLifePair = SiteLifePair {
+const LIVES: SenderReceiverSiteLives = SenderReceiverSiteLives {
     from: SiteLife(1 << 60),
     to: SiteLife(7),
 };
@@ -52,7 +52,7 @@ pub(super) fn messages(frames: &mut Frames) {
         received: rights(),
         missing: 300,
     };
-    let cutoff = DigestCutoff {
+    let cutoff = DigestExpiryCutoff {
         expires_ms: 1 << 40,
         day: CalendarDay(20_261_124),
     };
@@ -173,10 +173,10 @@ pub fn standing() -> PartnerControllerStatus {
     }
 }
 
-pub fn shipment(rows: Vec<SiteSharedRow>, trail: Vec<u8>) -> Box<FeedShipment> {
-    Box::new(FeedShipment {
+pub fn shipment(rows: Vec<SiteSharedRow>, trail: Vec<u8>) -> Box<CrossSiteRowBatch> {
+    Box::new(CrossSiteRowBatch {
         lives: LIVES,
-        feed: ReplicationFeed::Traffic,
+        feed: PartnerReplicationFeed::Traffic,
         after: 0,
         through: 300,
         reaches_head: true,
@@ -200,11 +200,11 @@ pub fn pairing() -> [SiteCommand; 3] {
     ]
 }
 
-fn rights() -> QuotaTransfer {
-    QuotaTransfer {
+fn rights() -> CrossSiteQuotaTransfer {
+    CrossSiteQuotaTransfer {
         grant: QuotaTransferId {
             day: CalendarDay(20_261_124),
-            account: QuotaAccount::Key(name("key-1")),
+            account: QuotaAccountId::Key(name("key-1")),
             unit: QuotaUnit::Tokens,
             lives: LIVES,
         },

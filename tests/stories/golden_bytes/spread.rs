@@ -1,18 +1,18 @@
 //! The messages with which model files spread in pieces.
 
-use izar_common::wire::Tagged;
-use izar_spread::protocol::{FileOffer, PieceRequest, PieceResponse, SwarmPeer};
+use izar_common::wire::Extensible;
+use izar_spread::protocol::{AgentSharedFiles, PieceRequest, PieceResponse, SwarmPeer};
 
 use super::Frames;
 use super::samples::{hash, name};
 
 pub(super) fn messages(frames: &mut Frames) {
-    let offer = FileOffer {
+    let offer = AgentSharedFiles {
         port: 7402,
         files: vec![1, 1 << 60],
     };
     for (variant, message) in [
-        ("offer", PieceRequest::Offer(Tagged(offer))),
+        ("offer", PieceRequest::Offer(Extensible(offer))),
         ("locate", PieceRequest::Locate(hash(7))),
         ("list", PieceRequest::List(hash(7))),
         ("want", PieceRequest::Want(hash(7), vec![0, 70_000])),
@@ -27,7 +27,7 @@ pub(super) fn messages(frames: &mut Frames) {
     };
     for (variant, message) in [
         ("noted", PieceResponse::Noted),
-        ("peers", PieceResponse::Peers(vec![Tagged(peer)])),
+        ("peers", PieceResponse::Peers(vec![Extensible(peer)])),
         ("list", PieceResponse::List([hash(7).0, hash(8).0].concat())),
         ("hashing", PieceResponse::Hashing(300)),
         ("turn", PieceResponse::Turn),

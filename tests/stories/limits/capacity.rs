@@ -7,12 +7,12 @@ use izar_common::chat::PriorityClass;
 use izar_common::clock::Hlc;
 use izar_common::health::AgentReport;
 use izar_common::id::{Hash, TurnId};
-use izar_common::manifest::{Manifest, ManifestFile, ModelFormat};
+use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
 use izar_scheduler::fleet::FleetView;
-use izar_scheduler::planner::{self, PlanningTimes};
+use izar_scheduler::planner::{self, PlannerTimestamps};
 use izar_scheduler::queue::latency_model::JobSize;
 use izar_scheduler::queue::{
-    self, AdmissionDecision, DeploymentQueue, DispatchCapacity, RefusalReason, WaitOutcome,
+    self, DeploymentQueue, DispatchCapacity, EnqueueDecision, QueueRefusalReason, WaitOutcome,
 };
 use izar_state::access::nonces::RequestNonce;
 use izar_state::command::{
@@ -58,7 +58,7 @@ fn background_requests_are_limited() {
             key: name("k0"),
             turn: TurnId(n.into()),
             parent: None,
-            once: None,
+            idempotency: None,
             bytes: 1,
             expires_ms: 0,
             stop: None,
@@ -69,14 +69,14 @@ fn background_requests_are_limited() {
 
 #[test]
 fn nonces_are_limited() {
-    let request = quota::RateLimitedCall {
+    let request = quota::TurnlessRateLimitCharge {
         key: name("k0"),
         nonce: None,
         rate_ms: 0,
     };
     // A B-tree finds its smallest key with the fewest comparisons.
     exceed("recent nonces of a site", 0, |n| {
-        Command::CountRequest(quota::RateLimitedCall {
+        Command::CountRequest(quota::TurnlessRateLimitCharge {
             nonce: Some(RequestNonce {
                 signed_ms: 1,
                 digest: u64::MAX - n,
@@ -91,7 +91,7 @@ fn idempotency_keys_are_limited() {
     let most = limit("recent idempotency keys of a site");
     let request = |n| {
         let idempotency = IdempotencyHashes {
-            name: hash(n),
+            key_hash: hash(n),
             request: hash(0),
         };
         let close = Command::CloseTurn {
@@ -113,10 +113,10 @@ fn a_queue_is_limited() {
     let most = limit("waiting requests of a deployment");
     let mut queue = DeploymentQueue::default();
     let now = Instant::now();
-    let mut offer = |n| queue.admit(request(PriorityClass::Batch, n % 4), NO_ROOM, now);
-    assert!((0..most).all(|n| matches!(offer(n), AdmissionDecision::Queued { .. })));
+    let mut offer = |n| queue.try_enqueue(request(PriorityClass::Batch, n % 4), NO_ROOM, now);
+    assert!((0..most).all(|n| matches!(offer(n), EnqueueDecision::Queued { .. })));
     assert!(
-        matches!(offer(most), AdmissionDecision::Refused(refusal) if refusal.reason == RefusalReason::QueueFull)
+        matches!(offer(most), EnqueueDecision::Refused(refusal) if refusal.reason == QueueRefusalReason::QueueFull)
     );
 }
 
@@ -129,12 +129,12 @@ fn the_wait_of_each_class_is_limited() {
         let mut queue = DeploymentQueue::default();
         let now = Instant::now();
         let end = now + Duration::from_secs(limit(row));
-        queue.admit(request(class, 0), NO_ROOM, now);
+        queue.try_enqueue(request(class, 0), NO_ROOM, now);
         queue.dispatch_waiting(NO_ROOM, end);
         assert_eq!(queue.take_outcomes(), []);
         queue.dispatch_waiting(NO_ROOM, end + Duration::from_millis(1));
         assert!(
-            matches!(queue.take_outcomes()[..], [(_, WaitOutcome::Refused(refusal))] if refusal.reason == RefusalReason::WaitTooLong)
+            matches!(queue.take_outcomes()[..], [(_, WaitOutcome::Refused(refusal))] if refusal.reason == QueueRefusalReason::WaitTooLong)
         );
     }
 }
@@ -175,7 +175,7 @@ fn the_planner_places_workers_up_to_the_limit_and_the_state_accepts_its_plan() {
                 .insert(name(format!("{id}.{}", n % agents)), place);
         }
     }
-    let times = PlanningTimes {
+    let times = PlannerTimestamps {
         now_ms: 0,
         leader_since_ms: 0,
     };
@@ -219,8 +219,8 @@ fn apply(state: &mut ReplicatedState, commands: Vec<Command>) -> Vec<CommandRepl
     let batch = CommandBatch {
         origin: origin(),
         seq: index,
-        floor: index,
-        at: Hlc::from_ms(index),
+        oldest_in_flight_seq: index,
+        proposed_at: Hlc::from_ms(index),
         commands,
     };
     state.apply(index, &batch).replies
@@ -250,7 +250,7 @@ fn request(class: PriorityClass, tenant: u64) -> queue::QueueRequest {
     queue::QueueRequest {
         class,
         tenant: name(format!("t{tenant}")),
-        sender: queue::RequestSender::default(),
+        sender: queue::RequestOriginator::default(),
         weight: 1,
         deadline: None,
         size: JobSize {
@@ -291,15 +291,15 @@ fn open(n: u64, idempotency: Option<IdempotencyHashes>) -> Command {
         max_tokens: 1,
         stream: false,
         origin: origin(),
-        once: idempotency,
+        idempotency,
         provisional: false,
-        terms: Default::default(),
+        admission_terms: Default::default(),
         details: Default::default(),
     })
 }
 
-fn manifest(n: u64) -> Manifest {
-    Manifest {
+fn manifest(n: u64) -> ModelManifest {
+    ModelManifest {
         name: format!("m{n}"),
         kind: ModelFormat::Echo {
             first_token_us: 0,

@@ -12,9 +12,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use izar_agent::bench::arguments::EngineArgs;
-use izar_agent::bench::driver::{EngineDriver, EosPolicy};
-use izar_agent::bench::local::LocalModel;
+use izar_agent::bench::arguments::BenchEngineArgs;
+use izar_agent::bench::driver::{BenchmarkEngineDriver, EosPolicy};
+use izar_agent::bench::local::BenchmarkModelFiles;
 use izar_agent::bench::logits::LogitsRunner;
 use izar_agent::bench::median;
 use izar_common::chat::{FinishReason, JobEvent, TokenId};
@@ -43,7 +43,7 @@ pub struct Options {
     #[arg(long, default_value = "int4")]
     quant: WeightQuantization,
     #[command(flatten)]
-    engine: EngineArgs,
+    engine: BenchEngineArgs,
 }
 
 /// A prompt and the other program's answer, which includes the end token.
@@ -93,7 +93,7 @@ type Best = Vec<[(TokenId, f32); 2]>;
 
 /// Runs the comparison.
 pub fn measure(options: &Options) -> anyhow::Result<Report> {
-    let model = LocalModel::open(&options.model)?;
+    let model = BenchmarkModelFiles::open(&options.model)?;
     let theirs = answers(options)?;
     let text = model.tokenizer()?;
     let ours = ask(&model, options, &theirs, text.eos())?;
@@ -181,12 +181,12 @@ fn answers(options: &Options) -> anyhow::Result<Vec<Theirs>> {
 /// Their answers include the end token, but the engine does not return it. It is added here: theirs
 /// if they ended at the same place, else the model's first.
 fn ask(
-    model: &LocalModel,
+    model: &BenchmarkModelFiles,
     options: &Options,
     theirs: &[Theirs],
     eos: &[TokenId],
 ) -> anyhow::Result<Vec<Vec<TokenId>>> {
-    let mut driver = EngineDriver::start(
+    let mut driver = BenchmarkEngineDriver::start(
         model,
         &options.engine.engine_options(options.quant, theirs.len()),
     )?;

@@ -9,9 +9,9 @@ use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use izar_agent::bench::arguments::EngineArgs;
+use izar_agent::bench::arguments::BenchEngineArgs;
 use izar_agent::bench::engine;
-use izar_agent::bench::local::LocalModel;
+use izar_agent::bench::local::BenchmarkModelFiles;
 use izar_agent::bench::logits::LogitsRunner;
 use izar_common::chat::TokenId;
 use izar_common::wire::agent::WeightQuantization;
@@ -42,7 +42,7 @@ pub struct Options {
     #[arg(long, value_delimiter = ',', default_value = "1,32")]
     batch: Vec<usize>,
     #[command(flatten)]
-    engine: EngineArgs,
+    engine: BenchEngineArgs,
 }
 
 /// The result of `acceptance quality`.
@@ -79,7 +79,7 @@ struct Reading {
 
 /// Runs the comparison.
 pub fn measure(options: &Options) -> anyhow::Result<Report> {
-    let model = LocalModel::open(&options.model)?;
+    let model = BenchmarkModelFiles::open(&options.model)?;
     let tokens = model
         .tokenizer()?
         .encode(&text(options)?)
@@ -171,7 +171,7 @@ fn read(
 
 /// Measures the engine with this weight format.
 fn speed(
-    model: &LocalModel,
+    model: &BenchmarkModelFiles,
     options: &Options,
     quant: WeightQuantization,
 ) -> anyhow::Result<Vec<engine::DecodeThroughput>> {

@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use izar_agent::bench::arguments::EngineArgs;
-use izar_agent::bench::driver::{EngineDriver, EosPolicy};
-use izar_agent::bench::local::LocalModel;
+use izar_agent::bench::arguments::BenchEngineArgs;
+use izar_agent::bench::driver::{BenchmarkEngineDriver, EosPolicy};
+use izar_agent::bench::local::BenchmarkModelFiles;
 use izar_common::chat::{JobEvent, PriorityClass};
 use izar_common::wire::agent::WeightQuantization;
-use izar_engine::JobEvents;
+use izar_engine::JobEventList;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde::Serialize;
@@ -63,7 +63,7 @@ pub struct Options {
     #[arg(long, default_value = "int4")]
     quant: WeightQuantization,
     #[command(flatten)]
-    engine: EngineArgs,
+    engine: BenchEngineArgs,
 }
 
 /// The result of `acceptance urgent`.
@@ -85,10 +85,10 @@ pub struct Report {
 
 /// Runs the measurement.
 pub fn measure(options: &Options) -> Result<Report> {
-    let model = LocalModel::open(&options.model)?;
+    let model = BenchmarkModelFiles::open(&options.model)?;
     check(options, &model)?;
     let engine = options.engine.engine_options(options.quant, options.batch);
-    let mut driver = EngineDriver::start(&model, &engine)?;
+    let mut driver = BenchmarkEngineDriver::start(&model, &engine)?;
     let mut load = Load {
         options,
         model: &model,
@@ -150,7 +150,7 @@ pub fn measure(options: &Options) -> Result<Report> {
     })
 }
 
-fn check(options: &Options, model: &LocalModel) -> Result<()> {
+fn check(options: &Options, model: &BenchmarkModelFiles) -> Result<()> {
     let within = |flag: &str, value: usize, most: usize| {
         ensure!(
             (1..=most).contains(&value),
@@ -189,7 +189,7 @@ struct Job {
 /// The batch jobs, and the source of everything random.
 struct Load<'a> {
     options: &'a Options,
-    model: &'a LocalModel,
+    model: &'a BenchmarkModelFiles,
     random: StdRng,
     /// Prompts made so far. Each is different, so that none is found in the cache.
     prompts: u64,
@@ -210,7 +210,7 @@ impl Load<'_> {
     }
 
     /// Submits batch jobs until enough of them run or wait.
-    fn refill(&mut self, driver: &mut EngineDriver) {
+    fn refill(&mut self, driver: &mut BenchmarkEngineDriver) {
         while self.open < JOBS_PER_PLACE * self.options.batch {
             let length = self.random.random_range(1..=self.options.load_prompt);
             let prompt = self.prompt(length);
@@ -227,7 +227,7 @@ impl Load<'_> {
     }
 
     /// Notes which jobs have ended. Returns the number of tokens that batch jobs generated.
-    fn take(&mut self, events: JobEvents, measured: &mut [Job]) -> usize {
+    fn take(&mut self, events: JobEventList, measured: &mut [Job]) -> usize {
         let now = Instant::now();
         let mut load_tokens = 0;
         for (id, event) in events {

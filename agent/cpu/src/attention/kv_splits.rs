@@ -12,7 +12,7 @@ use crate::pool;
 use crate::rows::exp;
 
 /// Sharing a context of up to this length among threads only pays if some would otherwise have no tile.
-const SHORT_CONTEXT_TOKENS: usize = 1024;
+const KV_SPLIT_THRESHOLD_TOKENS: usize = 1024;
 
 /// With this many tasks for each thread, little time is lost in waiting for the last one.
 const TASKS_PER_THREAD: usize = 8;
@@ -47,7 +47,7 @@ pub fn attend<'a, T: KvElement>(
     let min_task_tokens = if kv_lens.len() < threads {
         kv_split_tokens(head_dim)
     } else {
-        SHORT_CONTEXT_TOKENS
+        KV_SPLIT_THRESHOLD_TOKENS
     };
     let tokens_per_task =
         min_task_tokens.max(kv_lens.iter().sum::<usize>() / (TASKS_PER_THREAD * threads));

@@ -8,16 +8,16 @@
 mod kv_split;
 
 use super::shared_keys::{
-    VALUE_BAND_VECTORS, ValueBandAccumulators, ZERO_VECTOR, mul_scalar, pack_queries,
+    ATTENTION_VALUE_VECTORS_PER_PASS, ValueBandAccumulators, ZERO_VECTOR, mul_scalar, pack_queries,
     write_normalized,
 };
 use super::{BLOCK_TOKENS, KvElement, SequenceSpan, span_indexes, store_row};
 use crate::isa::{F32Lanes, Isa, LANES, Simd, dispatch};
-use crate::memory::{AlignedVector, ScratchBuffer};
+use crate::memory::{CacheAlignedF32Lanes, ScratchBuffer};
 use crate::pool::{self, DisjointSlice};
 use crate::rows::exp;
 use crate::scaling::ProfileSection;
-use kv_split::{MAX_TILES_PER_GROUP, MLA_KV_SPLIT_TOKENS, MlaKvSplit};
+use kv_split::{MAX_QUERY_TILES_PER_GROUP, MLA_KV_SPLIT_TOKENS, MlaKvSplit};
 
 /// With this many tasks for each thread, little time is lost in waiting for the last one.
 const TASKS_PER_THREAD: usize = 8;
@@ -27,7 +27,7 @@ const TASKS_PER_THREAD: usize = 8;
 const BATCH_KV_SPLITS_PER_THREAD: usize = 8;
 
 /// The minimum number of partial results (one band of one KV split each) that a task merges.
-const MIN_BANDS_PER_MERGE_TASK: usize = 64;
+const MIN_PARTIALS_PER_MERGE_TASK: usize = 64;
 
 /// The shape of MLA, in which every head reads the same row of each position.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -47,7 +47,8 @@ impl MlaShape {
         self.padded_key_dim() * BLOCK_TOKENS
     }
     fn bands(&self) -> usize {
-        self.value_dim.div_ceil(VALUE_BAND_VECTORS * LANES)
+        self.value_dim
+            .div_ceil(ATTENTION_VALUE_VECTORS_PER_PASS * LANES)
     }
     fn padded_key_dim(&self) -> usize {
         self.key_dim.next_multiple_of(LANES)
@@ -145,7 +146,7 @@ impl<T: KvElement> MlaKernel<'_, T> {
         let sequences = tiles.chunk_by(|a, b| std::ptr::eq(a.block_table, b.block_table));
         let groups = sequences.flat_map(|tiles| {
             tiles
-                .chunks(splits_per_task.clamp(1, MAX_TILES_PER_GROUP))
+                .chunks(splits_per_task.clamp(1, MAX_QUERY_TILES_PER_GROUP))
                 .rev()
         });
         // Threads share the KV splits of any group that would keep one of them busy for too long.
@@ -172,9 +173,10 @@ impl<T: KvElement> MlaKernel<'_, T> {
     fn attend_serial(&self, group: &[MlaTile<'_>]) {
         let queries = self.packed_queries(&[group]);
         let bands = self.shape.bands();
-        let mut totals = ScratchBuffer::new(group.len() * bands * VALUE_BAND_VECTORS * LANES);
+        let mut totals =
+            ScratchBuffer::new(group.len() * bands * ATTENTION_VALUE_VECTORS_PER_PASS * LANES);
         let totals: &mut [ValueBandAccumulators] = totals.as_chunks_mut().0.as_chunks_mut().0;
-        let mut online_softmax = [OnlineSoftmax::default(); MAX_TILES_PER_GROUP];
+        let mut online_softmax = [OnlineSoftmax::default(); MAX_QUERY_TILES_PER_GROUP];
         for kv_split in 0..group_kv_splits(group) {
             self.kv_split(group, kv_split)
                 .attend(&queries, &mut |tile, band, softmax, sums| {
@@ -197,7 +199,7 @@ impl<T: KvElement> MlaKernel<'_, T> {
         let queries = self.packed_queries(groups);
         let bands = self.shape.bands();
         // The partial result of a tile in a KV split: its softmax statistics, then its bands.
-        let record = 2 + bands * VALUE_BAND_VECTORS * LANES;
+        let record = 2 + bands * ATTENTION_VALUE_VECTORS_PER_PASS * LANES;
         let size = |group: &&[MlaTile<'_>]| group_kv_splits(group) * group.len() * record;
         let mut records = ScratchBuffer::new(groups.iter().map(size).sum());
 
@@ -235,13 +237,13 @@ impl<T: KvElement> MlaKernel<'_, T> {
         }
         pool::for_each_range(
             tiles.len() * bands,
-            MIN_BANDS_PER_MERGE_TASK / group_kv_splits(groups[0]),
+            MIN_PARTIALS_PER_MERGE_TASK / group_kv_splits(groups[0]),
             |from, to| {
                 dispatch!(self.isa, simd => for at in from..to {
                     let (tile, records) = &tiles[at / bands];
                     let band = at % bands;
                     let mut online_softmax = OnlineSoftmax::default();
-                    let mut total = [[ZERO_VECTOR; VALUE_BAND_VECTORS]; LANES];
+                    let mut total = [[ZERO_VECTOR; ATTENTION_VALUE_VECTORS_PER_PASS]; LANES];
                     for (kv_split, record) in records.clone().take(tile.kv_splits()).enumerate() {
                         online_softmax.merge_stats(kv_split, &record.as_chunks().0[0]);
                         online_softmax.merge_band(simd, &mut total, &record[2..].as_chunks().0.as_chunks().0[band]);
@@ -302,8 +304,8 @@ impl MlaTile<'_> {
         total: &ValueBandAccumulators,
         online_softmax: &OnlineSoftmax,
     ) {
-        let first = band * VALUE_BAND_VECTORS * LANES;
-        let count = (shape.value_dim - first).min(VALUE_BAND_VECTORS * LANES);
+        let first = band * ATTENTION_VALUE_VECTORS_PER_PASS * LANES;
+        let count = (shape.value_dim - first).min(ATTENTION_VALUE_VECTORS_PER_PASS * LANES);
         let heads = 0..self.queries.len() / shape.key_dim;
         // SAFETY: each band of a tile is finished once.
         let out =
@@ -315,7 +317,11 @@ impl MlaTile<'_> {
 impl OnlineSoftmax {
     /// Merges the softmax statistics of the next KV split.
     #[inline(always)]
-    fn merge_stats(&mut self, kv_split: usize, [max_score, weight_sum]: &[AlignedVector; 2]) {
+    fn merge_stats(
+        &mut self,
+        kv_split: usize,
+        [max_score, weight_sum]: &[CacheAlignedF32Lanes; 2],
+    ) {
         if kv_split == 0 {
             self.max_score = max_score.0;
             self.weight_sum = weight_sum.0;

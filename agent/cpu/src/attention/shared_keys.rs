@@ -8,23 +8,28 @@
 //! set, however many of them are in registers.
 
 use crate::isa::{F32Lanes, LANES, Simd};
-use crate::memory::{AlignedVector, CacheAligned};
+use crate::memory::{CacheAligned, CacheAlignedF32Lanes};
 use crate::rows::exp;
 
 /// A band is a slice of the value channels that is accumulated in one pass. It has this many vectors.
-pub const VALUE_BAND_VECTORS: usize = 2;
+pub const ATTENTION_VALUE_VECTORS_PER_PASS: usize = 2;
 
-pub const ZERO_VECTOR: AlignedVector = CacheAligned([0.0; LANES]);
+pub const ZERO_VECTOR: CacheAlignedF32Lanes = CacheAligned([0.0; LANES]);
 
 /// Two numbers for each head of a tile: those of an even channel and of the next.
-pub type ChannelPairs = [AlignedVector; 2];
+pub type EvenOddChannelVectors = [CacheAlignedF32Lanes; 2];
 
 /// The accumulators of one band of value channels, for each head of a tile.
-pub type ValueBandAccumulators = [[AlignedVector; VALUE_BAND_VECTORS]; LANES];
+pub type ValueBandAccumulators = [[CacheAlignedF32Lanes; ATTENTION_VALUE_VECTORS_PER_PASS]; LANES];
 
-/// Packs the `queries` of a tile, `[heads, key_dim]`, as [`ChannelPairs`], starting at channel `first`. Missing heads
+/// Packs the `queries` of a tile, `[heads, key_dim]`, as [`EvenOddChannelVectors`], starting at channel `first`. Missing heads
 /// and channels are zeros.
-pub fn pack_queries(queries: &[f32], key_dim: usize, first: usize, out: &mut [AlignedVector]) {
+pub fn pack_queries(
+    queries: &[f32],
+    key_dim: usize,
+    first: usize,
+    out: &mut [CacheAlignedF32Lanes],
+) {
     for (first, out) in (first..).step_by(LANES).zip(out.as_chunks_mut::<LANES>().0) {
         for head in 0..LANES {
             let channels: F32Lanes = match queries.get(head * key_dim + first..(head + 1) * key_dim)
@@ -44,10 +49,10 @@ pub fn pack_queries(queries: &[f32], key_dim: usize, first: usize, out: &mut [Al
 #[inline(always)]
 pub fn accumulate_qk<S: Simd, const KEYS: usize>(
     simd: S,
-    queries: &[AlignedVector],
-    panel: &[[AlignedVector; KEYS]],
+    queries: &[CacheAlignedF32Lanes],
+    panel: &[[CacheAlignedF32Lanes; KEYS]],
     count: usize,
-    sums: &mut [ChannelPairs; KEYS],
+    sums: &mut [EvenOddChannelVectors; KEYS],
     mut prefetch: impl FnMut(usize),
 ) {
     macro_rules! in_registers {
@@ -91,9 +96,9 @@ pub fn accumulate_qk<S: Simd, const KEYS: usize>(
 #[inline(always)]
 pub fn finish_scores<S: Simd>(
     simd: S,
-    sums: &[ChannelPairs],
+    sums: &[EvenOddChannelVectors],
     scale: f32,
-    scores: &mut [AlignedVector],
+    scores: &mut [CacheAlignedF32Lanes],
 ) {
     for (sums, score) in sums.iter().zip(scores) {
         simd.store(
@@ -105,7 +110,7 @@ pub fn finish_scores<S: Simd>(
 
 /// Turns scores into weights relative to each head's maximum. Returns that maximum, and the sum of the weights.
 #[inline(always)]
-pub fn softmax(scores: &mut [AlignedVector]) -> [AlignedVector; 2] {
+pub fn softmax(scores: &mut [CacheAlignedF32Lanes]) -> [CacheAlignedF32Lanes; 2] {
     let mut max_score = [f32::NEG_INFINITY; LANES];
     let mut sum = [0.0; LANES];
     for CacheAligned(scores) in scores.iter() {
@@ -123,22 +128,26 @@ pub fn softmax(scores: &mut [AlignedVector]) -> [AlignedVector; 2] {
 /// Updates `maxima` with `scores`, lane by lane.
 #[inline(always)]
 pub fn update_max(maxima: &mut F32Lanes, scores: &F32Lanes) {
-    for (maxima, score) in maxima.iter_mut().zip(scores) {
-        *maxima = if score > maxima { *score } else { *maxima };
+    for (max, score) in maxima.iter_mut().zip(scores) {
+        *max = if score > max { *score } else { *max };
     }
 }
 
-/// Adds the weighted `values`, `[VALUE_BAND_VECTORS, keys]`, to `sums`.
+/// Adds the weighted `values`, `[ATTENTION_VALUE_VECTORS_PER_PASS, keys]`, to `sums`.
 #[inline(always)]
 pub fn accumulate_pv<S: Simd>(
     simd: S,
-    weights: &[AlignedVector],
-    values: [&[AlignedVector]; VALUE_BAND_VECTORS],
+    weights: &[CacheAlignedF32Lanes],
+    values: [&[CacheAlignedF32Lanes]; ATTENTION_VALUE_VECTORS_PER_PASS],
     sums: &mut ValueBandAccumulators,
 ) {
     if const { S::ACCUMULATOR_VECTORS >= LANES } {
-        accumulate_pv_heads::<S, 8, VALUE_BAND_VECTORS>(simd, weights, values, sums, 0, 0);
-        accumulate_pv_heads::<S, 8, VALUE_BAND_VECTORS>(simd, weights, values, sums, 8, 0);
+        accumulate_pv_heads::<S, 8, ATTENTION_VALUE_VECTORS_PER_PASS>(
+            simd, weights, values, sums, 0, 0,
+        );
+        accumulate_pv_heads::<S, 8, ATTENTION_VALUE_VECTORS_PER_PASS>(
+            simd, weights, values, sums, 8, 0,
+        );
         return;
     }
     for (at, values) in values.into_iter().enumerate() {
@@ -162,11 +171,11 @@ pub fn write_normalized<'a, S: Simd>(
         *inverse_sum = 1.0 / *inverse_sum;
     }
     for ((out, sums), inverse_sum) in out.zip(sums).zip(inverse_sums) {
-        let mut band = [ZERO_VECTOR.0; VALUE_BAND_VECTORS];
+        let mut band = [ZERO_VECTOR.0; ATTENTION_VALUE_VECTORS_PER_PASS];
         for (band, sum) in band.iter_mut().zip(sums) {
             simd.store(mul_scalar(simd, simd.load(&sum.0), inverse_sum), band);
         }
-        match out.first_chunk_mut::<{ VALUE_BAND_VECTORS * LANES }>() {
+        match out.first_chunk_mut::<{ ATTENTION_VALUE_VECTORS_PER_PASS * LANES }>() {
             Some(whole) => whole.copy_from_slice(band.as_flattened()),
             None => out.copy_from_slice(&band.as_flattened()[..out.len()]),
         }
@@ -182,8 +191,8 @@ pub fn mul_scalar<S: Simd>(simd: S, x: S::RegisterVector, factor: f32) -> S::Reg
 #[inline(always)]
 fn accumulate_pv_heads<S: Simd, const M: usize, const N: usize>(
     simd: S,
-    weights: &[AlignedVector],
-    mut values: [&[AlignedVector]; N],
+    weights: &[CacheAlignedF32Lanes],
+    mut values: [&[CacheAlignedF32Lanes]; N],
     sums: &mut ValueBandAccumulators,
     head: usize,
     vector: usize,
@@ -224,7 +233,7 @@ fn mul_add_all<S: Simd, const N: usize>(
 #[inline(always)]
 fn load_registers<S: Simd, const M: usize, const N: usize>(
     simd: S,
-    rows: &[[AlignedVector; 2]; M],
+    rows: &[[CacheAlignedF32Lanes; 2]; M],
     first: usize,
 ) -> [[S::RegisterVector; N]; M] {
     let mut registers = [[simd.splat(0.0); N]; M];
@@ -240,7 +249,7 @@ fn load_registers<S: Simd, const M: usize, const N: usize>(
 fn store_registers<S: Simd, const M: usize, const N: usize>(
     simd: S,
     registers: [[S::RegisterVector; N]; M],
-    rows: &mut [[AlignedVector; 2]; M],
+    rows: &mut [[CacheAlignedF32Lanes; 2]; M],
     first: usize,
 ) {
     for (registers, row) in registers.iter().zip(rows) {

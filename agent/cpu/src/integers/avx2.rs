@@ -7,7 +7,9 @@ use std::arch::asm;
 use std::arch::x86_64::*;
 
 use super::{Q8ActivationBlock, Q16ActivationBlock, four_bytes, rows};
-use crate::isa::{F32Lanes, INT8_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE, SYMMETRIC_INT4_BLOCK_BYTES};
+use crate::isa::{
+    F32Lanes, INT8_PANEL_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE, SYMMETRIC_INT4_BLOCK_BYTES,
+};
 
 /// Accumulates integer dot products. This is assembly, because the compiler would first compute all products of a block
 /// and keep them on the stack. Each method needs the processor to have its instructions.
@@ -115,7 +117,7 @@ pub unsafe fn int4<D: IntegerDotProduct, const M: usize, const G: usize, const B
 #[inline(never)]
 #[target_feature(enable = "avx2,fma,f16c")]
 pub unsafe fn int8<D: IntegerDotProduct, const M: usize>(
-    weights: &[[u8; INT8_BLOCK_BYTES]],
+    weights: &[[u8; INT8_PANEL_BLOCK_BYTES]],
     acts: &[Q16ActivationBlock],
 ) -> [F32Lanes; M] {
     let rows = rows::<_, M>(acts, weights.len());

@@ -6,7 +6,9 @@ use std::arch::x86_64::*;
 use super::avx2::prefetch;
 use super::{Q8ActivationBlock, Q16ActivationBlock, four_bytes, rows};
 use crate::isa::x86::add_pairs;
-use crate::isa::{F32Lanes, INT8_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE, SYMMETRIC_INT4_BLOCK_BYTES};
+use crate::isa::{
+    F32Lanes, INT8_PANEL_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE, SYMMETRIC_INT4_BLOCK_BYTES,
+};
 
 #[target_feature(enable = "avx512f,avx512bw,avx512vnni")]
 pub fn int4_vnni<const M: usize, const G: usize, const BYTES: usize>(
@@ -87,7 +89,7 @@ unsafe fn int4<const M: usize, const G: usize, const BYTES: usize, const VNNI: b
 /// The processor has AVX-512BW, and VNNI if it is asked for.
 #[target_feature(enable = "avx512f,avx512bw")]
 pub unsafe fn int8<const M: usize, const VNNI: bool>(
-    weights: &[[u8; INT8_BLOCK_BYTES]],
+    weights: &[[u8; INT8_PANEL_BLOCK_BYTES]],
     acts: &[Q16ActivationBlock],
 ) -> [F32Lanes; M] {
     let rows = rows::<_, M>(acts, weights.len());

@@ -9,7 +9,9 @@ use std::arch::asm;
 
 use super::{Q8ActivationBlock, Q16ActivationBlock, rows};
 use crate::isa::arm::{lanes, widen_four};
-use crate::isa::{F32Lanes, INT8_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE, SYMMETRIC_INT4_BLOCK_BYTES};
+use crate::isa::{
+    F32Lanes, INT8_PANEL_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE, SYMMETRIC_INT4_BLOCK_BYTES,
+};
 
 /// The weights of a block for four outputs: four inputs in each register.
 type Quarter = [int8x16_t; QUANT_BLOCK_SIZE / 4];
@@ -59,7 +61,7 @@ pub unsafe fn int4<const I8MM: bool, const M: usize, const BYTES: usize>(
 /// The processor has dot products. With `I8MM` it has those instructions too.
 #[target_feature(enable = "neon,dotprod")]
 pub unsafe fn int8<const I8MM: bool, const M: usize>(
-    weights: &[[u8; INT8_BLOCK_BYTES]],
+    weights: &[[u8; INT8_PANEL_BLOCK_BYTES]],
     acts: &[Q16ActivationBlock],
 ) -> [F32Lanes; M] {
     let rows = rows::<_, M>(acts, weights.len());

@@ -2,7 +2,7 @@
 
 use super::{Q8ActivationBlock, Q16ActivationBlock};
 use crate::isa::{
-    F32Lanes, INT8_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE, SYMMETRIC_INT4_BLOCK_BYTES, f16_at,
+    F32Lanes, INT8_PANEL_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE, SYMMETRIC_INT4_BLOCK_BYTES, f16_at,
     weight_index,
 };
 
@@ -30,7 +30,7 @@ pub fn int4<const BYTES: usize>(weights: &[[u8; BYTES]], acts: &[Q8ActivationBlo
 }
 
 #[inline(never)]
-pub fn int8(weights: &[[u8; INT8_BLOCK_BYTES]], acts: &[Q16ActivationBlock]) -> F32Lanes {
+pub fn int8(weights: &[[u8; INT8_PANEL_BLOCK_BYTES]], acts: &[Q16ActivationBlock]) -> F32Lanes {
     let mut out = [0.0; LANES];
     for (block, act) in weights.iter().zip(acts) {
         for (lane, out) in out.iter_mut().enumerate() {

@@ -8,7 +8,7 @@ use std::arch::x86_64::*;
 use super::avx2::{add_scaled, lanes, load, prefetch, scale_and_minimum, widen};
 use super::subscaled::SubscaledQ8Block;
 use super::{Q8ActivationBlock, four_bytes};
-use crate::isa::{F32Lanes, INT8_BLOCK_BYTES, Isa, LANES, QUANT_BLOCK_SIZE, dispatch};
+use crate::isa::{F32Lanes, INT8_PANEL_BLOCK_BYTES, Isa, LANES, QUANT_BLOCK_SIZE, dispatch};
 use crate::pool::{self, DisjointSlice};
 use crate::rounding::zero_padded;
 
@@ -132,7 +132,11 @@ pub fn int4<const BYTES: usize>(
 /// Like [`int4`], for int8 weights.
 #[inline(never)]
 #[target_feature(enable = "avx2,fma,f16c")]
-pub fn int8(weights: &[[u8; INT8_BLOCK_BYTES]], tile: &[SubscaledQ8Block], sums: &mut [F32Lanes]) {
+pub fn int8(
+    weights: &[[u8; INT8_PANEL_BLOCK_BYTES]],
+    tile: &[SubscaledQ8Block],
+    sums: &mut [F32Lanes],
+) {
     let mut firsts = [[_mm256_setzero_si256(); 2]; MAX_TILE_ROWS];
     let firsts = &mut firsts[..sums.len()];
     for (block, acts) in weights.iter().zip(tile.chunks_exact(sums.len())) {
@@ -163,7 +167,7 @@ pub fn int8(weights: &[[u8; INT8_BLOCK_BYTES]], tile: &[SubscaledQ8Block], sums:
 /// The weights for one half of a block's inputs, plus 128.
 #[inline]
 #[target_feature(enable = "avx2")]
-fn load_unsigned(block: &[u8; INT8_BLOCK_BYTES], half: usize) -> [[__m256i; 2]; 4] {
+fn load_unsigned(block: &[u8; INT8_PANEL_BLOCK_BYTES], half: usize) -> [[__m256i; 2]; 4] {
     let mut quads = [[_mm256_set1_epi8(i8::MIN); 2]; 4];
     for (quad, w) in quads.iter_mut().enumerate() {
         let signed = load(&block[(half * 4 + quad) * 64..]);

@@ -3,7 +3,7 @@
 //! It computes as `integers` does for int4, run by run. Codes of 8 bits are multiplied as two nibbles,
 //! because AVX2 would saturate and NEON would take them for signed.
 
-use super::{PanelSpan, PrequantizedLayout, VECTOR_BYTES, quad_offsets};
+use super::{PanelQuantGroup, PrequantizedLayout, VECTOR_BYTES, quad_offsets};
 use crate::integers::{Q8ActivationBlock, four_bytes, rows};
 use crate::isa::{F32Lanes, LANES, QUANT_BLOCK_SIZE};
 
@@ -79,7 +79,7 @@ pub unsafe fn matmul_panel<
     // SAFETY: by this function's condition. `load` asserts that `K` has the size of `F32Lanes`.
     unsafe {
         let mut sums = [K::splat(0); M];
-        for PanelSpan {
+        for PanelQuantGroup {
             columns,
             header,
             mut blocks,

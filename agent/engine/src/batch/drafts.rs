@@ -6,13 +6,13 @@
 
 use izar_common::chat::JobEvent;
 use izar_common::draft::DraftTokenCounts;
-use izar_common::wire::Tagged;
-use izar_models::draft::MAX_DRAFT_STEP_ROWS;
+use izar_common::wire::Extensible;
+use izar_models::draft::MAX_SPECULATIVE_STEP_ROWS;
 
 use super::{BatchScheduler, ScheduledSequence, URGENT_BATCH_SLOTS, push_chunk};
-use crate::draft::DraftReport;
+use crate::draft::DraftSchedulerFeedback;
 use crate::sequence::SequenceId;
-use crate::step::{DraftCapacity, SamplingResult, ScheduledStep};
+use crate::step::{SamplingResult, ScheduledStep, StepDraftTokenBudget};
 use crate::token_budget::StepWorkload;
 
 /// What the batch scheduler knows about drafting.
@@ -27,7 +27,7 @@ pub(super) struct DraftSchedulingState {
 }
 
 impl BatchScheduler {
-    /// Makes the scheduler reserve draft capacity when a [`DraftReport`] asks for it.
+    /// Makes the scheduler reserve draft capacity when a [`DraftSchedulerFeedback`] asks for it.
     pub fn with_drafts(mut self, is_recurrent: bool) -> Self {
         self.draft_state = Some(DraftSchedulingState {
             is_recurrent,
@@ -37,7 +37,7 @@ impl BatchScheduler {
     }
 
     /// Records the draft report of the current step. Call it before [`BatchScheduler::finish_step`].
-    pub fn record_draft_report(&mut self, report: &DraftReport) {
+    pub fn record_draft_report(&mut self, report: &DraftSchedulerFeedback) {
         if let Some(draft_state) = &mut self.draft_state {
             draft_state.wants_capacity = report.wants_capacity;
             let ids = self.scheduled.iter().map(|scheduled| scheduled.id);
@@ -66,9 +66,9 @@ impl BatchScheduler {
         // Draft tokens borrow the state slots of urgent sequences. None is running, and one that arrives finds them
         // free again.
         let max_rows = if draft_state.is_recurrent {
-            MAX_DRAFT_STEP_ROWS.min(self.max_batch + URGENT_BATCH_SLOTS)
+            MAX_SPECULATIVE_STEP_ROWS.min(self.max_batch + URGENT_BATCH_SLOTS)
         } else {
-            MAX_DRAFT_STEP_ROWS
+            MAX_SPECULATIVE_STEP_ROWS
         };
         let is_decoding = self.running.iter().all(|sequence| sequence.is_decoding());
         if !is_decoding || self.has_urgent() || !(1..max_rows).contains(&sequence_count) {
@@ -89,10 +89,10 @@ impl BatchScheduler {
             let scheduled_chunk = sequence.next_chunk(1, 0, &self.limits);
             push_chunk(step, None, sequence, scheduled_chunk);
             let chunk = step.batch.chunks.last_mut().expect("it was just added");
-            chunk.blocks = sequence.block_table().to_vec();
+            chunk.block_table = sequence.block_table().to_vec();
         }
         let total = max_rows - sequence_count;
-        step.draft_capacity = Some(DraftCapacity { per_chunk, total });
+        step.draft_capacity = Some(StepDraftTokenBudget { per_chunk, total });
         true
     }
 
@@ -154,7 +154,7 @@ impl BatchScheduler {
 
         let rejected = proposed_count as u32 - accepted;
         let drafted = DraftTokenCounts { accepted, rejected }.non_zero();
-        let drafted = drafted.map(|drafted| JobEvent::Drafted(Tagged(drafted)));
+        let drafted = drafted.map(|drafted| JobEvent::Drafted(Extensible(drafted)));
         events.extend(
             drafted
                 .into_iter()

@@ -1,10 +1,10 @@
-//! Drives the planner with the modelled times of a GPU, and measures what users would see.
+//! Drives the batch scheduler with the modelled times of a GPU, and measures what users would see.
 
 use izar_common::chat::{JobEvent, TokenId};
 use izar_models::adapter::LoadedLora;
 use izar_sizing::{MAX_GPU_PREFILL_TOKENS, MAX_GPU_QUERY_KEY_PAIRS};
 
-use super::{BatchScheduler, GrammarBackend, SequenceLimits, TokenBudgetPolicy};
+use super::{BatchScheduler, GrammarMaskService, SequenceLimits, TokenBudgetPolicy};
 use crate::sampler::{SampledToken, splitmix64};
 use crate::sequence::tests::job;
 
@@ -37,7 +37,7 @@ const USUAL: Gpu = Gpu {
     stalls: u64::MAX,
 };
 
-/// A planner on a GPU.
+/// A batch scheduler on a GPU.
 struct Worker {
     gpu: Gpu,
     batcher: BatchScheduler,
@@ -60,7 +60,8 @@ impl Worker {
             vocab_size: 100,
             eos_tokens: vec![2],
         };
-        let scheduler = BatchScheduler::new(limits, 32, max_context / 4, GrammarBackend::new(None));
+        let scheduler =
+            BatchScheduler::new(limits, 32, max_context / 4, GrammarMaskService::new(None));
         Self {
             gpu,
             batcher: scheduler.with_budget_policy(TokenBudgetPolicy::gpu()),
@@ -103,9 +104,14 @@ impl Worker {
         let gpu = self.gpu;
         let mut tokens = 0;
         let mut pairs = 0;
-        for chunk in step.batch.chunks.iter().filter(|chunk| chunk.tokens > 1) {
-            tokens += chunk.tokens;
-            pairs += chunk.tokens * (chunk.start + chunk.tokens / 2);
+        for chunk in step
+            .batch
+            .chunks
+            .iter()
+            .filter(|chunk| chunk.token_count > 1)
+        {
+            tokens += chunk.token_count;
+            pairs += chunk.token_count * (chunk.start + chunk.token_count / 2);
         }
         let computing = gpu.decode + gpu.token * tokens as f64 + gpu.pair * pairs as f64;
         let exact = match tokens {

@@ -23,7 +23,7 @@ fn with_blocks(max_batch: usize, blocks: usize) -> BatchScheduler {
         vocab_size: 100,
         eos_tokens: vec![2],
     };
-    BatchScheduler::new(limits, max_batch, blocks, GrammarBackend::new(None))
+    BatchScheduler::new(limits, max_batch, blocks, GrammarMaskService::new(None))
 }
 fn drawn(token: TokenId) -> sampler::SampledToken {
     sampler::SampledToken {
@@ -51,7 +51,7 @@ fn chunks(step: &ScheduledStep) -> Vec<(usize, usize, LogitsSelection)> {
     step.batch
         .chunks
         .iter()
-        .map(|c| (c.start, c.tokens, c.wants))
+        .map(|c| (c.start, c.token_count, c.logits_selection))
         .collect()
 }
 
@@ -174,7 +174,7 @@ fn what_was_computed_before_is_not_computed_again() {
     b.submit(3, job(&[&prompt[..37], &[5; 9]].concat(), &[], 1));
     let step = b.schedule().unwrap();
     assert_eq!(
-        (chunks(&step), step.batch.copied.len()),
+        (chunks(&step), step.batch.block_copies.len()),
         (vec![(37, 9, LogitsSelection::Last)], 1)
     );
     answer(&mut b, &step, 9);
@@ -411,7 +411,11 @@ fn after_an_urgent_job_only_the_steps_of_others_are_short_and_only_for_a_while()
     b.submit(1, job(&[1; 900], &[], 1));
     for expected in [64, 64, 512] {
         assert_eq!(b.schedule().unwrap().batch.tokens.len(), expected);
-        b.finish_step(Vec::new(), Vec::new(), 0.5 * EXPECT_URGENT_JOB_SECONDS);
+        b.finish_step(
+            Vec::new(),
+            Vec::new(),
+            0.5 * URGENT_JOB_ANTICIPATION_SECONDS,
+        );
     }
 }
 
@@ -478,7 +482,10 @@ fn endless_urgent_jobs_let_the_others_continue_now_and_then() {
         let tokens = step.batch.tokens.len();
         if tokens > 1 {
             assert!(!b.may_abort_step(), "an urgent job waits for it");
-            assert!(tokens <= 2 + MAX_CATCH_UP_PREFILL_TOKENS, "{tokens} tokens");
+            assert!(
+                tokens <= 2 + MAX_ANTI_STARVATION_PREFILL_TOKENS,
+                "{tokens} tokens"
+            );
             held.push(steps.len());
         }
         answer(&mut b, &step, 9);
@@ -559,7 +566,7 @@ fn an_aborted_step_is_planned_again() {
     b.submit(1, job(&prompt[..37], &[], 3));
     b.submit(2, job(&[7; 20], &[], 3));
     let step = b.schedule().unwrap();
-    assert!(b.may_abort_step() && step.batch.copied.len() == 1);
+    assert!(b.may_abort_step() && step.batch.block_copies.len() == 1);
     b.abort_step();
     let again = b.schedule().unwrap();
     assert_eq!(
@@ -567,7 +574,7 @@ fn an_aborted_step_is_planned_again() {
         (chunks(&step), 2)
     );
     assert_eq!(
-        (again.new_samplers.len(), again.batch.copied.len()),
+        (again.new_samplers.len(), again.batch.block_copies.len()),
         (0, 0),
         "the copy has been made"
     );
@@ -644,7 +651,7 @@ fn a_block_that_changed_its_tenant_for_an_unplanned_step_is_still_cleared() {
     run(&mut b);
 
     b.submit(3, job(&[5], &[], 1));
-    assert_eq!(b.schedule().unwrap().batch.cleared.len(), 1);
+    assert_eq!(b.schedule().unwrap().batch.blocks_to_clear.len(), 1);
 }
 
 proptest! {

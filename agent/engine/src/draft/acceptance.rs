@@ -4,7 +4,7 @@
 
 /// The number of equal ranges of confidence. One more bucket counts all draft tokens, and serves for those that are not
 /// proposed yet.
-const CONFIDENCE_BUCKETS: usize = 10;
+const DRAFT_CONFIDENCE_BUCKETS: usize = 10;
 
 /// Optimistic, so that a new worker tries drafting.
 const INITIAL_ACCEPTANCE_RATE: f64 = 0.7;
@@ -20,7 +20,7 @@ const ACCEPTANCE_DECAY_PER_IDLE_STEP: f64 = 0.9998;
 
 /// Recent outcomes of draft tokens whose predecessors were all accepted, by confidence.
 #[derive(Debug, Clone, Default)]
-pub struct AcceptanceEstimator([AcceptanceCounts; CONFIDENCE_BUCKETS + 1]);
+pub struct AcceptanceEstimator([AcceptanceCounts; DRAFT_CONFIDENCE_BUCKETS + 1]);
 
 #[derive(Debug, Clone, Copy, Default)]
 struct AcceptanceCounts {
@@ -58,7 +58,7 @@ impl AcceptanceEstimator {
 }
 
 fn bucket_of(confidence: Option<f64>) -> usize {
-    confidence.map_or(CONFIDENCE_BUCKETS, |confidence| {
-        ((confidence * CONFIDENCE_BUCKETS as f64) as usize).min(CONFIDENCE_BUCKETS - 1)
+    confidence.map_or(DRAFT_CONFIDENCE_BUCKETS, |confidence| {
+        ((confidence * DRAFT_CONFIDENCE_BUCKETS as f64) as usize).min(DRAFT_CONFIDENCE_BUCKETS - 1)
     })
 }

@@ -8,7 +8,7 @@
 use std::array::from_fn;
 
 /// Where each range begins. Kernels work on tiles of a few rows, so small steps differ one by one.
-const ROW_RANGE_STARTS: [usize; 20] = [
+const COST_MODEL_ROW_BUCKETS: [usize; 20] = [
     1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 12, 14, 16, 20, 24, 32, 48, 64, 96, 128,
 ];
 
@@ -16,26 +16,26 @@ const ROW_RANGE_STARTS: [usize; 20] = [
 const INITIAL_COMPUTE_BOUND_ROWS: f64 = 8.0;
 
 /// The variance of an exponent at first, and what it gains with each measurement, since machines change.
-const INITIAL_EXPONENT_VARIANCE: f64 = 0.2;
-const EXPONENT_DRIFT_VARIANCE: f64 = 0.00005;
+const INITIAL_COST_EXPONENT_VARIANCE: f64 = 0.2;
+const COST_EXPONENT_DRIFT_VARIANCE: f64 = 0.00005;
 
 /// The variance of the logarithm of a measured ratio.
 const MEASUREMENT_NOISE_VARIANCE: f64 = 0.005;
 
 /// The largest residual that counts in full, in standard deviations.
-const OUTLIER_THRESHOLD_SIGMAS: f64 = 2.0;
+const STEP_COST_OUTLIER_SIGMAS: f64 = 2.0;
 
 /// A step that takes this many times as long as expected was probably interrupted.
-const STALLED_STEP_FACTOR: f64 = 2.0;
+const MAX_MEASURED_STEP_TIME_FACTOR: f64 = 2.0;
 
 /// One more row can begin a tile, and then costs more than its share.
-const MAX_COST_EXPONENT: f64 = 4.0;
+const MAX_STEP_COST_EXPONENT: f64 = 4.0;
 
 /// Predicts the duration of one kind of forward pass from its rows.
 #[derive(Debug, Clone)]
 pub struct ForwardCostModel {
-    exponents: [f64; ROW_RANGE_STARTS.len()],
-    variances: [f64; ROW_RANGE_STARTS.len()],
+    exponents: [f64; COST_MODEL_ROW_BUCKETS.len()],
+    variances: [f64; COST_MODEL_ROW_BUCKETS.len()],
     last_step: Option<MeasuredStep>,
     /// The highest range that was measured.
     highest_range: usize,
@@ -51,9 +51,9 @@ struct MeasuredStep {
 impl Default for ForwardCostModel {
     fn default() -> Self {
         Self {
-            exponents: ROW_RANGE_STARTS
+            exponents: COST_MODEL_ROW_BUCKETS
                 .map(|rows| rows as f64 / (rows as f64 + INITIAL_COMPUTE_BOUND_ROWS)),
-            variances: [INITIAL_EXPONENT_VARIANCE; ROW_RANGE_STARTS.len()],
+            variances: [INITIAL_COST_EXPONENT_VARIANCE; COST_MODEL_ROW_BUCKETS.len()],
             last_step: None,
             highest_range: 0,
         }
@@ -73,7 +73,7 @@ impl ForwardCostModel {
 
     /// How many times as long a step takes with one row more than `rows`.
     pub fn growth_per_row(&self, rows: usize) -> f64 {
-        let range = ROW_RANGE_STARTS.partition_point(|first| *first <= rows) - 1;
+        let range = COST_MODEL_ROW_BUCKETS.partition_point(|first| *first <= rows) - 1;
         (1.0 + 1.0 / rows as f64).powf(self.exponents[range])
     }
 
@@ -97,14 +97,14 @@ impl ForwardCostModel {
         let residual = (seconds / expected).ln();
         // An outlier counts as a noisier measurement.
         let total_variance =
-            total_variance.max(total_variance.sqrt() * residual.abs() / OUTLIER_THRESHOLD_SIGMAS);
+            total_variance.max(total_variance.sqrt() * residual.abs() / STEP_COST_OUTLIER_SIGMAS);
         for (range, span) in spans.into_iter().enumerate() {
             let exponent = &mut self.exponents[range];
             let variance = &mut self.variances[range];
             let gain = *variance * span / total_variance;
-            *exponent = (*exponent + gain * residual).clamp(0.0, MAX_COST_EXPONENT);
-            *variance = (*variance * (1.0 - gain * span) + EXPONENT_DRIFT_VARIANCE)
-                .min(INITIAL_EXPONENT_VARIANCE);
+            *exponent = (*exponent + gain * residual).clamp(0.0, MAX_STEP_COST_EXPONENT);
+            *variance = (*variance * (1.0 - gain * span) + COST_EXPONENT_DRIFT_VARIANCE)
+                .min(INITIAL_COST_EXPONENT_VARIANCE);
         }
         if let Some(range) = spans.iter().rposition(|span| *span != 0.0) {
             self.highest_range = self.highest_range.max(range);
@@ -112,20 +112,20 @@ impl ForwardCostModel {
         }
         self.reset_baseline(
             rows,
-            seconds.min(self.estimate_seconds(rows) * STALLED_STEP_FACTOR),
+            seconds.min(self.estimate_seconds(rows) * MAX_MEASURED_STEP_TIME_FACTOR),
         );
     }
 
     /// Continues the highest measured range, as if each further row took the same time. Otherwise a GPU
     /// would never try steps that the first guess makes seem too long.
     fn extrapolate(&mut self) {
-        let rows = ROW_RANGE_STARTS[self.highest_range] as f64;
+        let rows = COST_MODEL_ROW_BUCKETS[self.highest_range] as f64;
         let exponent = self.exponents[self.highest_range];
         let compute_bound_rows = rows * (1.0 / exponent.clamp(0.1, 1.0) - 1.0);
         for (exponent, rows) in self
             .exponents
             .iter_mut()
-            .zip(ROW_RANGE_STARTS)
+            .zip(COST_MODEL_ROW_BUCKETS)
             .skip(self.highest_range + 1)
         {
             *exponent = rows as f64 / (rows as f64 + compute_bound_rows);
@@ -134,13 +134,13 @@ impl ForwardCostModel {
 }
 
 /// The logarithm of `to / from`, divided among the ranges.
-fn log_spans(from: usize, to: usize) -> [f64; ROW_RANGE_STARTS.len()] {
+fn log_spans(from: usize, to: usize) -> [f64; COST_MODEL_ROW_BUCKETS.len()] {
     from_fn(|range| {
-        let end = ROW_RANGE_STARTS
+        let end = COST_MODEL_ROW_BUCKETS
             .get(range + 1)
             .copied()
             .unwrap_or(usize::MAX);
-        match [from, to].map(|rows| rows.clamp(ROW_RANGE_STARTS[range], end)) {
+        match [from, to].map(|rows| rows.clamp(COST_MODEL_ROW_BUCKETS[range], end)) {
             [from, to] if from == to => 0.0,
             [from, to] => (to as f64 / from as f64).ln(),
         }

@@ -11,7 +11,7 @@ use izar_common::chat::TokenId;
 use izar_common::image::is_placeholder;
 use izar_common::prefix::BlockHash;
 use izar_kernels::{BLOCK_TOKENS, Logits};
-use izar_models::state::StateChange;
+use izar_models::state::SequenceStateChange;
 use izar_models::{CausalLm, ForwardBatch, LoadedModel, SequenceChunk};
 
 /// A loaded draft model, and what its KV cache holds.
@@ -25,7 +25,7 @@ pub struct DraftModelRunner {
     /// The length of each sequence's checkpoint; `None` without state.
     checkpoint_lengths: Option<HashMap<u64, usize>>,
     /// The state changes for the next batch.
-    pending_changes: Vec<StateChange>,
+    pending_changes: Vec<SequenceStateChange>,
 }
 
 impl DraftModelRunner {
@@ -35,7 +35,7 @@ impl DraftModelRunner {
             max_context: loaded.max_context,
             vocab_size: loaded.vocab_size,
             filled_positions: vec![0; loaded.kv_blocks],
-            checkpoint_lengths: loaded.max_checkpoints.map(|_| HashMap::new()),
+            checkpoint_lengths: loaded.max_state_checkpoints.map(|_| HashMap::new()),
             pending_changes: Vec::new(),
         }
     }
@@ -46,19 +46,19 @@ impl DraftModelRunner {
 
     /// Mirrors the block changes of a step of the target model, before anything is proposed for it.
     pub fn mirror_step(&mut self, batch: &ForwardBatch) {
-        if !batch.cleared.is_empty() || !batch.copied.is_empty() {
+        if !batch.blocks_to_clear.is_empty() || !batch.block_copies.is_empty() {
             self.model.forward(&ForwardBatch {
-                cleared: batch.cleared.clone(),
-                copied: batch.copied.clone(),
+                blocks_to_clear: batch.blocks_to_clear.clone(),
+                block_copies: batch.block_copies.clone(),
                 ..ForwardBatch::default()
             });
         }
-        for &(from, to) in &batch.copied {
+        for &(from, to) in &batch.block_copies {
             self.filled_positions[to as usize] = self.filled_positions[from as usize];
         }
         for chunk in &batch.chunks {
             for (index, block) in chunk
-                .blocks
+                .block_table
                 .iter()
                 .enumerate()
                 .skip(chunk.start / BLOCK_TOKENS)
@@ -77,8 +77,8 @@ impl DraftModelRunner {
         let is_gone = |id: &u64| chunks.iter().all(|chunk| chunk.state.sequence != *id);
         for (id, _) in checkpoint_lengths.extract_if(|id, _| is_gone(id)) {
             self.pending_changes.extend([
-                StateChange::End(id),
-                StateChange::Forget(checkpoint_key(id)),
+                SequenceStateChange::End(id),
+                SequenceStateChange::Forget(checkpoint_key(id)),
             ]);
         }
     }
@@ -87,12 +87,12 @@ impl DraftModelRunner {
     pub fn prefilled_tokens(&self, chunk: &SequenceChunk) -> usize {
         let filled = |block: &u32| usize::from(self.filled_positions[*block as usize]);
         let full_blocks = chunk
-            .blocks
+            .block_table
             .iter()
             .take_while(|b| filled(b) == BLOCK_TOKENS)
             .count();
         let cached_tokens =
-            full_blocks * BLOCK_TOKENS + chunk.blocks.get(full_blocks).map_or(0, filled);
+            full_blocks * BLOCK_TOKENS + chunk.block_table.get(full_blocks).map_or(0, filled);
         match &self.checkpoint_lengths {
             Some(checkpoint_lengths) => checkpoint_lengths
                 .get(&chunk.state.sequence)
@@ -110,10 +110,10 @@ impl DraftModelRunner {
                 let id = chunk.state.sequence;
                 if chunk.start > 0 {
                     self.pending_changes
-                        .push(StateChange::Restore(id, checkpoint_key(id)));
+                        .push(SequenceStateChange::Restore(id, checkpoint_key(id)));
                 }
-                saves.push(StateChange::Save(id, checkpoint_key(id)));
-                checkpoint_lengths.insert(id, chunk.start + chunk.tokens);
+                saves.push(SequenceStateChange::Save(id, checkpoint_key(id)));
+                checkpoint_lengths.insert(id, chunk.start + chunk.token_count);
             }
         }
         let logits = self.forward(batch);
@@ -124,9 +124,9 @@ impl DraftModelRunner {
     /// Computes draft tokens, which follow the tokens of the last call.
     pub fn forward(&mut self, mut batch: ForwardBatch) -> Logits {
         for chunk in &batch.chunks {
-            let end = chunk.start + chunk.tokens;
+            let end = chunk.start + chunk.token_count;
             for (index, block) in chunk
-                .blocks
+                .block_table
                 .iter()
                 .enumerate()
                 .skip(chunk.start / BLOCK_TOKENS)
@@ -135,7 +135,7 @@ impl DraftModelRunner {
                 *filled = (*filled).max((end - index * BLOCK_TOKENS).min(BLOCK_TOKENS) as u8);
             }
         }
-        batch.states = std::mem::take(&mut self.pending_changes);
+        batch.state_changes = std::mem::take(&mut self.pending_changes);
         self.model.forward(&batch)
     }
 }

@@ -13,7 +13,7 @@ use crate::sampler::{DraftToken, splitmix64};
 const NGRAM_LENGTHS: [usize; 4] = [1, 2, 4, 8];
 
 /// The table is sized for the prompt and an answer of this length.
-const EXPECTED_ANSWER_TOKENS: usize = 2048;
+const NGRAM_TABLE_PRESIZE_TOKENS: usize = 2048;
 
 /// Limits the table to 4 MiB. Beyond 256,000 tokens, it forgets more and more of the oldest n-grams.
 const MAX_NGRAM_TABLE_ENTRIES: usize = 1 << 20;
@@ -41,7 +41,7 @@ struct NgramMatch {
 
 impl NgramProposer {
     pub fn new(prompt_tokens: usize) -> Self {
-        let entries = NGRAM_LENGTHS.len() * (prompt_tokens + EXPECTED_ANSWER_TOKENS);
+        let entries = NGRAM_LENGTHS.len() * (prompt_tokens + NGRAM_TABLE_PRESIZE_TOKENS);
         Self {
             table: vec![0; entries.next_power_of_two().min(MAX_NGRAM_TABLE_ENTRIES)],
             indexed_tokens: 0,

@@ -13,11 +13,11 @@ use super::costs::ForwardCostModel;
 const MIN_DRAFT_SPEEDUP: f64 = 1.05;
 
 /// The share of the time that exploration may cost, and the least that one exploration counts as, in steps.
-const EXPLORATION_TIME_SHARE: f64 = 0.01;
-const MIN_EXPLORATION_COST_STEPS: f64 = 0.5;
+const DRAFT_EXPLORATION_TIME_SHARE: f64 = 0.01;
+const MIN_DRAFT_EXPLORATION_COST_STEPS: f64 = 0.5;
 
 /// How many more forward passes of the draft are considered. The first may pay only together with the next.
-const DRAFT_LOOKAHEAD_PASSES: usize = 4;
+const DRAFT_PLANNING_HORIZON_PASSES: usize = 4;
 
 /// A step's weight in the recent rate shrinks by this factor with each later step.
 const TOKEN_RATE_DECAY: f64 = 0.95;
@@ -157,9 +157,9 @@ impl DraftLengthPolicy {
             || self.is_half_price() && has_drafted;
         if has_explored || is_first {
             self.exploration_debt = (total_seconds - baseline_seconds)
-                .max(MIN_EXPLORATION_COST_STEPS * baseline_seconds);
+                .max(MIN_DRAFT_EXPLORATION_COST_STEPS * baseline_seconds);
         }
-        self.exploration_debt -= EXPLORATION_TIME_SHARE * total_seconds;
+        self.exploration_debt -= DRAFT_EXPLORATION_TIME_SHARE * total_seconds;
         self.exploration = if self.exploration_debt > 0.0 {
             None
         } else if has_drafted {
@@ -188,7 +188,7 @@ impl DraftLengthPolicy {
             self.draft_pass_costs.estimate_seconds(extendable_count),
             chains.len(),
         );
-        for passes in 1..=DRAFT_LOOKAHEAD_PASSES {
+        for passes in 1..=DRAFT_PLANNING_HORIZON_PASSES {
             let mut choice = self.best_choice(chains, total_capacity, |chain| {
                 usize::from(is_extendable(chain)) * passes
             });

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use izar_common::chat::{TokenId, TokenLogprobs};
 use izar_kernels::cpu::pool;
-use izar_kernels::{Logits, ledger};
+use izar_kernels::{Logits, gpu_counters};
 use izar_models::{CausalLm, Error, LoadedModel};
 
 use super::{LanguageModelProperties, StepOutput};
@@ -50,7 +50,7 @@ impl ModelRunner {
             .run(loaded.model.as_mut(), loaded.vocab_size)?;
         let drafter = draft_setup.map(|draft_setup| SpeculativeDrafter::new(draft_setup, &loaded));
         let drafter = drafter.transpose()?;
-        ledger::update(|total| *total = ledger::GpuCounters::default());
+        gpu_counters::update(|total| *total = gpu_counters::GpuCounters::default());
         let tower_bytes = loaded
             .vision_tower
             .as_ref()
@@ -60,9 +60,9 @@ impl ModelRunner {
             vocab_size: loaded.vocab_size,
             eos_tokens: loaded.eos_tokens,
             kv_blocks: loaded.kv_blocks,
-            max_checkpoints: loaded.max_checkpoints,
+            max_state_checkpoints: loaded.max_state_checkpoints,
             weight_bytes: loaded.model.weight_bytes() + tower_bytes,
-            can_schedule_ahead: loaded.plans_ahead,
+            can_schedule_ahead: loaded.can_schedule_ahead,
             reads_images: loaded.vision_tower.is_some(),
             has_drafter: drafter.is_some(),
             is_recurrent: loaded.is_recurrent,
@@ -94,10 +94,10 @@ impl ModelRunner {
         let has_tokens = !step.batch.chunks.is_empty();
         let started_at = Instant::now();
         let chunks = step.batch.chunks.iter();
-        let mut output = match chunks.map(|chunk| chunk.start + chunk.tokens).sum() {
+        let mut output = match chunks.map(|chunk| chunk.start + chunk.token_count).sum() {
             0 => self.forward_and_sample(step, abort_flag),
             positions => {
-                ledger::measure_step(positions, || self.forward_and_sample(step, abort_flag))
+                gpu_counters::measure_step(positions, || self.forward_and_sample(step, abort_flag))
             }
         }?;
         let token_of = |(id, sampled): &SamplingResult| Some((*id, sampled.as_ref().ok()?.token));
@@ -130,7 +130,7 @@ impl ModelRunner {
             return Some(StepOutput::default());
         }
         let started_at = Instant::now();
-        let logits = self.model.forward_unless_stopped(&step.batch, abort_flag)?;
+        let logits = self.model.forward_abortable(&step.batch, abort_flag)?;
         let sampled = sample_and_verify(&logits, &mut self.samplers, &step, &draft_tokens);
         let prompt_logprobs = compute_prompt_logprobs(&step.logprob_requests, &logits);
         let seconds = started_at.elapsed().as_secs_f64();

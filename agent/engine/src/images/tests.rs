@@ -14,8 +14,8 @@ use izar_models::{CausalLm, ForwardBatch, LoadedModel, WarmUpPlan};
 use super::*;
 use crate::draft::{DraftProposer, DraftSetup};
 use crate::executor::ModelExecutor;
-use crate::sampler::GrammarBackend;
-use crate::{InferenceEngine, JobEvents, LanguageModelEngine};
+use crate::sampler::GrammarMaskService;
+use crate::{InferenceEngine, JobEventList, LanguageModelEngine};
 
 /// The tower cannot encode an image of this shade.
 const UNREADABLE: u8 = 13;
@@ -37,21 +37,21 @@ struct Bench {
     record: Arc<Record>,
 }
 
-fn image(shade: u8, tokens: u32) -> DecodedImage {
+fn image(shade: u8, tokens: u32) -> PreprocessedImage {
     let size = ImageSize {
         width: 1,
         height: 1,
     };
-    DecodedImage::new(vec![size], tokens, vec![shade; 3].into())
+    PreprocessedImage::new(vec![size], tokens, vec![shade; 3].into())
 }
 
-fn rows(image: &DecodedImage) -> Vec<f32> {
+fn rows(image: &PreprocessedImage) -> Vec<f32> {
     let first = 10_000 * u32::from(image.pixels[0]);
     (first..first + image.tokens).map(|n| n as f32).collect()
 }
 
 /// The images follow `before`, and a token of text follows every seven placeholders.
-fn job(before: &[TokenId], images: &[DecodedImage]) -> WorkerJob {
+fn job(before: &[TokenId], images: &[PreprocessedImage]) -> WorkerJob {
     let mut prompt = before.to_vec();
     for image in images {
         for line in Vec::from_iter(image.placeholders()).chunks(7) {
@@ -65,7 +65,7 @@ fn job(before: &[TokenId], images: &[DecodedImage]) -> WorkerJob {
 }
 
 impl VisionTower for Record {
-    fn encode(self: Arc<Self>, image: DecodedImage) -> ImageEncodingFuture {
+    fn encode(self: Arc<Self>, image: PreprocessedImage) -> ImageEncodingFuture {
         self.encodings.fetch_add(1, Relaxed);
         Box::pin(async move {
             while self.is_slow.load(Relaxed) {
@@ -115,9 +115,9 @@ impl Bench {
             vocab_size: 16,
             eos_tokens: Vec::new(),
             kv_blocks: 1000,
-            max_checkpoints: None,
+            max_state_checkpoints: None,
             warm_up: WarmUpPlan::NONE,
-            plans_ahead: true,
+            can_schedule_ahead: true,
             max_draft_tokens: 0,
             is_recurrent: false,
         };
@@ -130,7 +130,8 @@ impl Bench {
             || Ok(loaded),
             move || _ = say.send(()),
         );
-        let mut engine = LanguageModelEngine::new(executor.unwrap(), GrammarBackend::new(None), 4);
+        let mut engine =
+            LanguageModelEngine::new(executor.unwrap(), GrammarMaskService::new(None), 4);
         woken.recv().unwrap();
         engine.poll(Instant::now());
         Self {
@@ -142,7 +143,7 @@ impl Bench {
 
     fn end_of(&mut self, number: u64) -> JobEvent {
         loop {
-            let events: JobEvents = self.engine.poll(Instant::now());
+            let events: JobEventList = self.engine.poll(Instant::now());
             if let Some((_, end)) = events
                 .into_iter()
                 .find(|(n, e)| *n == number && e.is_last())

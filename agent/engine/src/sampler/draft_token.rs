@@ -102,7 +102,7 @@ fn total_weight(weights: &[(TokenId, f64)]) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sampler::{GrammarBackend, splitmix64};
+    use crate::sampler::{GrammarMaskService, splitmix64};
     use crate::sequence::tests::job;
 
     #[test]
@@ -111,7 +111,7 @@ mod tests {
         let mut job = job(&[1], &[], 5000);
         job.sampling.temperature = 0.7;
         let [mut model, mut draft] =
-            [(); 2].map(|()| Sampler::new(&job, &[], &GrammarBackend::new(None)).unwrap());
+            [(); 2].map(|()| Sampler::new(&job, &[], &GrammarMaskService::new(None)).unwrap());
         let mut right = [0; 3];
         let mut outcomes = [[0; 2]; 2];
         for position in 0..4000 {

@@ -152,10 +152,10 @@ mod tests {
     use izar_common::wire::agent::ComputeDevice;
     use izar_kernels::cpu::isa::Isa;
     use izar_kernels::cuda::check::seeded_values;
-    use izar_kernels::{DeviceOps, KernelChoice, ledger};
+    use izar_kernels::{DeviceOps, KernelChoice, gpu_counters};
 
     use super::*;
-    use crate::sampler::GrammarBackend;
+    use crate::sampler::GrammarMaskService;
     use crate::sequence::tests::job;
 
     const VOCABULARY: usize = 1237;
@@ -177,7 +177,7 @@ mod tests {
         job.sampling.temperature = 0.8;
         change(&mut job.sampling);
         let [mut host, mut own] =
-            [(); 2].map(|()| Sampler::new(&job, &[7], &GrammarBackend::new(None)).unwrap());
+            [(); 2].map(|()| Sampler::new(&job, &[7], &GrammarMaskService::new(None)).unwrap());
         let both = ops.tensor(
             [&seeded_values(VOCABULARY, 9), logits].concat(),
             [2, VOCABULARY],
@@ -244,12 +244,12 @@ mod tests {
             let sampler = |row: usize| {
                 let mut job = job(&[1], &[], 100);
                 job.sampling.logprobs = wanting.contains(&row).then_some(2);
-                Sampler::new(&job, &[], &GrammarBackend::new(None)).unwrap()
+                Sampler::new(&job, &[], &GrammarMaskService::new(None)).unwrap()
             };
             let mut sampler_rows: Vec<_> = (0..ROWS).map(|row| (sampler(row), row)).collect();
-            let before = ledger::total();
+            let before = gpu_counters::total();
             let sampled = sample_on_gpu(&logits, &mut sampler_rows);
-            let returned = (ledger::total() - before).returned_bytes as usize;
+            let returned = (gpu_counters::total() - before).returned_bytes as usize;
             assert_eq!(returned, 4 * (ROWS + wanting.len() * VOCABULARY));
 
             let on_host = |(row, logits)| sampler(row).sample(logits);

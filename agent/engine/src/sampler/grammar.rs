@@ -24,7 +24,7 @@ const MAX_GRAMMAR_MASK_THREADS: usize = 16;
 
 /// Compiles the grammars of one model and computes their masks, on threads of its own. Cheap to clone.
 #[derive(Clone)]
-pub struct GrammarBackend {
+pub struct GrammarMaskService {
     /// The path of the model's text bundle, if it has one.
     text_bundle: Option<PathBuf>,
     mask_threads: usize,
@@ -69,17 +69,11 @@ impl GrammarMaskFuture {
         self.0.1.notify_all();
     }
     fn wait(&self) -> GrammarMaskResult {
-        let mut result = self.lock();
+        let mut slot = self.lock();
         loop {
-            match result.take() {
+            match slot.take() {
                 Some(result) => return result,
-                None => {
-                    result = self
-                        .0
-                        .1
-                        .wait(result)
-                        .expect("no panic while a slot is held")
-                }
+                None => slot = self.0.1.wait(slot).expect("no panic while a slot is held"),
             }
         }
     }
@@ -105,7 +99,7 @@ impl Drop for GrammarMaskPromise {
     }
 }
 
-impl GrammarBackend {
+impl GrammarMaskService {
     /// `text_bundle` is the path of the model's text bundle, which is read for the first structured job.
     pub fn new(text_bundle: Option<PathBuf>) -> Self {
         Self {
@@ -234,7 +228,7 @@ fn run_mask_thread(tasks: &Mutex<Receiver<GrammarTask>>) {
 
 /// The grammar state of one sequence.
 pub struct GrammarConstraint {
-    backend: GrammarBackend,
+    backend: GrammarMaskService,
     next_mask: GrammarMaskFuture,
     /// Set only between [`GrammarConstraint::wait_for_mask`] and [`GrammarConstraint::accept_token`].
     matcher: Option<GrammarMatcher>,
@@ -245,7 +239,7 @@ impl GrammarConstraint {
     pub fn new(
         grammar: &OutputGrammar,
         delivered: &[TokenId],
-        grammar_backend: &GrammarBackend,
+        grammar_backend: &GrammarMaskService,
     ) -> Result<Self, String> {
         let next_mask = GrammarMaskFuture::default();
         let grammar = grammar.clone();
@@ -293,13 +287,13 @@ impl GrammarConstraint {
 pub(super) mod tests {
     use super::*;
 
-    pub fn golden() -> (tempfile::TempDir, GrammarBackend) {
+    pub fn golden() -> (tempfile::TempDir, GrammarMaskService) {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/llama");
         let bundle = TokenizerBundle::from_folder(&folder).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("text.json");
         std::fs::write(&path, serde_json::to_vec(&bundle).unwrap()).unwrap();
-        (dir, GrammarBackend::new(Some(path)))
+        (dir, GrammarMaskService::new(Some(path)))
     }
 
     /// The tokens of the mask, of the small vocabulary's 512.
@@ -391,10 +385,14 @@ pub(super) mod tests {
     #[test]
     fn a_model_whose_tokenizer_is_missing_refuses_or_fails_and_nobody_waits_for_ever() {
         assert!(
-            GrammarConstraint::new(&OutputGrammar::JsonObject, &[], &GrammarBackend::new(None))
-                .is_err()
+            GrammarConstraint::new(
+                &OutputGrammar::JsonObject,
+                &[],
+                &GrammarMaskService::new(None)
+            )
+            .is_err()
         );
-        let gone = GrammarBackend::new(Some("/nonexistent/text.json".into()));
+        let gone = GrammarMaskService::new(Some("/nonexistent/text.json".into()));
         let failure = GrammarConstraint::new(&OutputGrammar::JsonObject, &[], &gone)
             .unwrap()
             .wait_for_mask()

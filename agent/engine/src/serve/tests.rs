@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use izar_common::chat::{FinishReason, JobEvent, OutputGrammar, TokenId, TokenUsage};
 use izar_common::id::Hash;
-use izar_common::manifest::{self, Manifest, ModelFormat};
+use izar_common::manifest::{self, ModelFormat, ModelManifest};
 use izar_common::prefix::BlockHasher;
 use izar_common::wire::agent::{ComputeDevice, EngineOptions, KvCacheDtype, WeightQuantization};
 
@@ -47,8 +47,8 @@ impl Agent {
             key: None,
             manifest,
             files: Vec::new(),
-            text: None,
-            engine: EngineOptions::default(),
+            text_bundle: None,
+            engine_options: EngineOptions::default(),
             cpus: Vec::new(),
         });
         assert!(matches!(agent.next(), WorkerToAgent::Ready { .. }));
@@ -103,13 +103,13 @@ impl Agent {
     }
 }
 
-fn manifest(kind: ModelFormat, architecture: &str, files: &[&str]) -> Manifest {
+fn manifest(kind: ModelFormat, architecture: &str, files: &[&str]) -> ModelManifest {
     let file = |name: &str| manifest::ManifestFile {
         name: name.into(),
         hash: Hash([0; 32]),
         bytes: 0,
     };
-    Manifest {
+    ModelManifest {
         name: "m".into(),
         kind,
         files: files.iter().map(|name| file(name)).collect(),
@@ -132,9 +132,9 @@ fn load_llama() -> AgentToWorker {
         key: None,
         manifest: manifest(ModelFormat::Safetensors, "llama", &names),
         files: names.iter().map(|name| folder.join(name)).collect(),
-        text: None,
+        text_bundle: None,
         // The options with which the golden answers were computed.
-        engine: EngineOptions {
+        engine_options: EngineOptions {
             max_batch: 2,
             threads: 1,
             quant: WeightQuantization::F32,
@@ -244,13 +244,13 @@ fn invalid_frames_end_the_worker_with_an_error() {
 fn a_model_that_cannot_be_loaded_is_reported_and_the_worker_ends() {
     let mut agent = Agent::start();
     let manifest = manifest(ModelFormat::Gguf, "llama", &["gone.gguf"]);
-    let engine = EngineOptions::default();
+    let engine_options = EngineOptions::default();
     agent.send(&AgentToWorker::Load {
         key: None,
         manifest,
         files: vec!["/nonexistent".into()],
-        text: None,
-        engine,
+        text_bundle: None,
+        engine_options,
         cpus: Vec::new(),
     });
     let WorkerToAgent::Unloadable { reason } = agent.next() else {
@@ -264,11 +264,16 @@ fn a_model_that_cannot_be_loaded_is_reported_and_the_worker_ends() {
 fn an_unusable_gpu_is_refused_before_any_file_is_read() {
     let mut agent = Agent::start();
     let mut load = load_llama();
-    let AgentToWorker::Load { files, engine, .. } = &mut load else {
+    let AgentToWorker::Load {
+        files,
+        engine_options,
+        ..
+    } = &mut load
+    else {
         unreachable!()
     };
     // No machine has that many GPUs.
-    engine.device = ComputeDevice::Cuda(999);
+    engine_options.device = ComputeDevice::Cuda(999);
     files[2] = "/nonexistent".into();
     agent.send(&load);
     let WorkerToAgent::Unloadable { reason } = agent.next() else {
@@ -284,20 +289,20 @@ fn a_long_reason_is_cut_to_fit_its_frame() {
     let name = "x".repeat(5 << 20);
     let manifest = manifest(ModelFormat::Gguf, "llama", &[&name]);
     let files = vec!["/nonexistent".into()];
-    let text = None;
-    let engine = EngineOptions::default();
+    let text_bundle = None;
+    let engine_options = EngineOptions::default();
     agent.send(&AgentToWorker::Load {
         key: None,
         manifest,
         files,
-        text,
-        engine,
+        text_bundle,
+        engine_options,
         cpus: Vec::new(),
     });
     let WorkerToAgent::Unloadable { reason } = agent.next() else {
         panic!("it was loaded")
     };
-    assert_eq!(reason.len(), MAX_REASON_CHARS);
+    assert_eq!(reason.len(), MAX_FAILURE_REASON_CHARS);
     agent.worker.join().unwrap().unwrap();
 }
 
@@ -311,10 +316,10 @@ fn a_structured_answer_ends_where_its_grammar_does() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("text.json");
     let mut load = load_llama();
-    let AgentToWorker::Load { text, .. } = &mut load else {
+    let AgentToWorker::Load { text_bundle, .. } = &mut load else {
         unreachable!()
     };
-    *text = Some(path.clone());
+    *text_bundle = Some(path.clone());
     std::fs::write(&path, serde_json::to_vec(&bundle).unwrap()).unwrap();
     let mut agent = Agent::start();
     agent.send(&load);
@@ -373,10 +378,10 @@ fn the_end_tokens_of_the_text_bundle_count_too() {
     std::fs::write(&path, serde_json::to_vec(&bundle).unwrap()).unwrap();
     let load = |path: &Path| {
         let mut load = load_llama();
-        let AgentToWorker::Load { text, .. } = &mut load else {
+        let AgentToWorker::Load { text_bundle, .. } = &mut load else {
             unreachable!()
         };
-        *text = Some(path.to_owned());
+        *text_bundle = Some(path.to_owned());
         load
     };
     let mut agent = Agent::start();
@@ -462,7 +467,7 @@ fn a_changed_cache_is_reported() {
 
 #[test]
 fn files_that_do_not_match_the_manifest_are_refused() {
-    let check = |change: fn(&mut Manifest), words: &str| {
+    let check = |change: fn(&mut ModelManifest), words: &str| {
         let mut load = load_llama();
         let AgentToWorker::Load { manifest, .. } = &mut load else {
             unreachable!()

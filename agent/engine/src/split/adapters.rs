@@ -31,7 +31,7 @@ pub type ChunkAdapterIds = Vec<Option<u64>>;
 
 /// The adapters that the worker has sent to the other ranks, by their ids.
 #[derive(Default)]
-pub struct SentAdapterTable(BTreeMap<u64, WeakLoadedLora>);
+pub struct AdaptersSentToRanks(BTreeMap<u64, WeakLoadedLora>);
 
 /// The adapter shards that another rank has received.
 #[derive(Default)]
@@ -40,7 +40,7 @@ pub struct ReceivedAdapterTable {
     by_id: BTreeMap<u64, LoadedLora>,
 }
 
-impl SentAdapterTable {
+impl AdaptersSentToRanks {
     /// Sends the other ranks the changes that they need for a batch. `send_change` sends one to a rank.
     pub fn sync_for_batch(
         &mut self,

@@ -8,8 +8,8 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use izar_common::wire::agent::ComputeDevice;
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::cuda::{self, panic_message};
-use izar_kernels::startup::{self, StartupEvent};
-use izar_kernels::{Logits, ledger};
+use izar_kernels::startup::{self, ModelStartupEvent};
+use izar_kernels::{Logits, gpu_counters};
 use izar_models::tensor_parallel::TensorParallelGroup;
 use izar_models::{CausalLm, Error, ForwardBatch, LoadedModel, ModelOptions, memory};
 use rayon::prelude::*;
@@ -105,7 +105,7 @@ fn spawn_rank_thread(
 ) -> Result<SyncSender<Arc<ForwardBatch>>, Error> {
     let (batch_sender, batch_receiver) = sync_channel::<Arc<ForwardBatch>>(1);
     let mut work = move || {
-        ledger::ignore_thread(true);
+        gpu_counters::ignore_thread(true);
         for batch in &batch_receiver {
             shard.forward(&batch).wait_for();
         }
@@ -113,7 +113,7 @@ fn spawn_rank_thread(
     let run = move || {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(&mut work)) {
             let reason = panic_message(panic.as_ref());
-            startup::report(StartupEvent::Failed(format!(
+            startup::report(ModelStartupEvent::Failed(format!(
                 "{device} of the split model failed: {reason}"
             )));
         }

@@ -5,19 +5,19 @@
 //! machines and models, so it is measured. Decode-only steps give the line `a + b * decodes`. The time that other steps
 //! take beyond this line, divided by their prefill tokens, is the cost of one.
 
-use super::{MIN_PREFILL_TOKENS, PREFILL_BACKLOG_THRESHOLD};
+use super::{LONGER_STEP_PREFILL_COUNT, MIN_PREFILL_TOKENS};
 
 /// With prefill, a step may take at most this many times as long as without it.
 const MAX_STEP_SLOWDOWN_FACTOR: f64 = 2.0;
 
 /// A step may also take at most this many times the typical time between two tokens, because readers compare a pause
 /// with the others in the same answer.
-const MAX_INTER_TOKEN_FACTOR: f64 = 2.0;
+const MAX_STEP_INTER_TOKEN_RATIO: f64 = 2.0;
 
 /// However fast the model is, a step may take this many seconds for each prefill in the batch, up to
-/// [`PREFILL_BACKLOG_THRESHOLD`] of them. Answers still come faster than people read. Shorter steps would spend much of
+/// [`LONGER_STEP_PREFILL_COUNT`] of them. Answers still come faster than people read. Shorter steps would spend much of
 /// their time on fetching the weights, and answers would end before the next ones could share their steps.
-const ALLOWED_SECONDS_PER_PREFILL: f64 = 0.04;
+const STEP_SECONDS_ALLOWED_PER_PREFILL: f64 = 0.04;
 
 /// How fast the typical time between tokens is learned: its relative change with each token.
 const INTER_TOKEN_LEARNING_RATE: f64 = 0.01;
@@ -101,12 +101,13 @@ impl CpuStepTimeModel {
             return INITIAL_PREFILL_TOKENS.max(2 * decodes);
         }
         let decode_seconds = self.decode_only_seconds(decodes as f64);
-        let backlog_factor = (prefills as f64 / PREFILL_BACKLOG_THRESHOLD).max(1.0);
+        let backlog_factor = (prefills as f64 / LONGER_STEP_PREFILL_COUNT).max(1.0);
         let max_seconds = backlog_factor
             * (MAX_STEP_SLOWDOWN_FACTOR * decode_seconds)
-                .min(MAX_INTER_TOKEN_FACTOR * self.typical_inter_token);
-        let max_seconds = max_seconds
-            .max(ALLOWED_SECONDS_PER_PREFILL * (prefills as f64).min(PREFILL_BACKLOG_THRESHOLD));
+                .min(MAX_STEP_INTER_TOKEN_RATIO * self.typical_inter_token);
+        let max_seconds = max_seconds.max(
+            STEP_SECONDS_ALLOWED_PER_PREFILL * (prefills as f64).min(LONGER_STEP_PREFILL_COUNT),
+        );
         // If the measured cost of a prefill token is 0, the quotient is infinite and becomes `MAX_CPU_PREFILL_TOKENS`.
         (((max_seconds - decode_seconds) / self.seconds_per_prefill_token.max(0.0)) as usize)
             .clamp(MIN_PREFILL_TOKENS, MAX_CPU_PREFILL_TOKENS)

@@ -12,29 +12,29 @@ use std::ops::Range;
 
 use izar_sizing::{MAX_GPU_PREFILL_TOKENS, MAX_GPU_QUERY_KEY_PAIRS};
 
-use super::{PREFILL_BACKLOG_THRESHOLD, StepWorkload};
+use super::{LONGER_STEP_PREFILL_COUNT, StepWorkload};
 
 /// The longest time between two tokens of an answer.
-const MAX_INTER_TOKEN_SECONDS: f64 = 0.25;
+const TARGET_INTER_TOKEN_SECONDS: f64 = 0.25;
 
-/// If the fixed cost takes most of [`MAX_INTER_TOKEN_SECONDS`], prefill would starve. So a step may always take this
-/// many times its fixed cost, for up to [`FAIR_PREFILL_TOKENS`] tokens.
-const FAIR_STEP_SLOWDOWN_FACTOR: f64 = 1.75;
-const FAIR_PREFILL_TOKENS: usize = 256;
+/// If the fixed cost takes most of [`TARGET_INTER_TOKEN_SECONDS`], prefill would starve. So a step may always take this
+/// many times its fixed cost, for up to [`ANTI_STARVATION_PREFILL_TOKENS`] tokens.
+const ANTI_STARVATION_SLOWDOWN_FACTOR: f64 = 1.75;
+const ANTI_STARVATION_PREFILL_TOKENS: usize = 256;
 
 /// The fewest prefill tokens beside decodes. A GPU takes about as long for fewer.
-const MIN_GPU_PREFILL_TOKENS: usize = 16;
+const MIN_GPU_PREFILL_CHUNK_TOKENS: usize = 16;
 
 /// Beside decodes, a chunk is at most this many times the largest so far. While the GPU is faster than the launches,
 /// more tokens seem to cost nothing.
 const MAX_CHUNK_GROWTH_FACTOR: usize = 2;
 
-/// Without decodes, chunks shrink until a step takes this long, but not below [`LARGE_CHUNK_TOKENS`]. A new job waits
+/// Without decodes, chunks shrink until a step takes this long, but not below [`MIN_THROUGHPUT_PREFILL_CHUNK_TOKENS`]. A new job waits
 /// for the end of the step, even if it is urgent.
 const MAX_PREFILL_STEP_SECONDS: f64 = 1.0;
-const LARGE_CHUNK_TOKENS: usize = MAX_GPU_PREFILL_TOKENS / 4;
+const MIN_THROUGHPUT_PREFILL_CHUNK_TOKENS: usize = MAX_GPU_PREFILL_TOKENS / 4;
 
-/// A GPU pads a step of more than [`LARGE_CHUNK_TOKENS`] rows to a multiple of this.
+/// A GPU pads a step of more than [`MIN_THROUGHPUT_PREFILL_CHUNK_TOKENS`] rows to a multiple of this.
 const ROW_PADDING_MULTIPLE: usize = 64;
 
 /// The costs before any measurement, and their standard deviations, in the order of [`cost_terms`]. They are estimates
@@ -45,13 +45,13 @@ const INITIAL_COST_STD_DEVS: StepCostVector = [0.07, 5e-4, 5e-9, 1e-7];
 /// The standard deviation of a step's duration, and that of the change in each cost from one step to
 /// the next, both relative.
 const RELATIVE_STEP_TIME_NOISE: f64 = 0.04;
-const RELATIVE_COST_DRIFT: f64 = 0.005;
+const STEP_COST_DRIFT_STD_DEV: f64 = 0.005;
 
 /// The true cost is not linear: launching overlaps with computing, and a few rows reach only a few experts. So if a
-/// step's duration differs from [`MAX_INTER_TOKEN_SECONDS`] by more than [`LINEAR_RANGE_SHARE`] of it, this share of
+/// step's duration differs from [`TARGET_INTER_TOKEN_SECONDS`] by more than [`STEP_TIME_LINEAR_RANGE_SHARE`] of it, this share of
 /// the excess counts as further noise.
 const NONLINEARITY_NOISE_SHARE: f64 = 0.5;
-const LINEAR_RANGE_SHARE: f64 = 0.4;
+const STEP_TIME_LINEAR_RANGE_SHARE: f64 = 0.4;
 
 /// A step's duration is planned with a margin of this many standard deviations.
 const STEP_TIME_MARGIN_SIGMAS: f64 = 1.75;
@@ -99,24 +99,25 @@ impl GpuStepTimeModel {
     /// Returns how many prefill tokens a step may compute beside `decodes`.
     pub fn budget_with_decodes(&self, decodes: StepWorkload, prefills: &[Range<usize>]) -> usize {
         let fixed_seconds = self.estimate(decodes).mean;
-        let max_seconds =
-            MAX_INTER_TOKEN_SECONDS * (prefills.len() as f64 / PREFILL_BACKLOG_THRESHOLD).max(1.0);
+        let max_seconds = TARGET_INTER_TOKEN_SECONDS
+            * (prefills.len() as f64 / LONGER_STEP_PREFILL_COUNT).max(1.0);
         max_prefill_tokens(decodes, prefills, |workload| {
             let StepTimeEstimate { mean, std_dev } = self.estimate(workload);
             let upper_bound = mean + STEP_TIME_MARGIN_SIGMAS * std_dev;
-            let is_fair = workload.prefill_tokens <= FAIR_PREFILL_TOKENS
-                && upper_bound <= FAIR_STEP_SLOWDOWN_FACTOR * fixed_seconds;
+            let is_fair = workload.prefill_tokens <= ANTI_STARVATION_PREFILL_TOKENS
+                && upper_bound <= ANTI_STARVATION_SLOWDOWN_FACTOR * fixed_seconds;
             let is_short = upper_bound <= max_seconds
                 && workload.prefill_tokens
-                    <= FAIR_PREFILL_TOKENS.max(MAX_CHUNK_GROWTH_FACTOR * self.largest_prefill);
-            workload.prefill_tokens <= MIN_GPU_PREFILL_TOKENS || is_fair || is_short
+                    <= ANTI_STARVATION_PREFILL_TOKENS
+                        .max(MAX_CHUNK_GROWTH_FACTOR * self.largest_prefill);
+            workload.prefill_tokens <= MIN_GPU_PREFILL_CHUNK_TOKENS || is_fair || is_short
         })
     }
 
     /// Like [`GpuStepTimeModel::budget_with_decodes`], if nobody would notice a pause between two tokens.
     pub fn budget_for_throughput(&self, decodes: StepWorkload, prefills: &[Range<usize>]) -> usize {
         max_prefill_tokens(decodes, prefills, |workload| {
-            workload.prefill_tokens <= LARGE_CHUNK_TOKENS
+            workload.prefill_tokens <= MIN_THROUGHPUT_PREFILL_CHUNK_TOKENS
                 || self.estimate(workload).mean <= MAX_PREFILL_STEP_SECONDS
         })
     }
@@ -129,8 +130,8 @@ impl GpuStepTimeModel {
         self.largest_prefill = self.largest_prefill.max(workload.prefill_tokens);
         let nonlinearity = |seconds: f64| {
             NONLINEARITY_NOISE_SHARE
-                * ((seconds - MAX_INTER_TOKEN_SECONDS).abs()
-                    - LINEAR_RANGE_SHARE * MAX_INTER_TOKEN_SECONDS)
+                * ((seconds - TARGET_INTER_TOKEN_SECONDS).abs()
+                    - STEP_TIME_LINEAR_RANGE_SHARE * TARGET_INTER_TOKEN_SECONDS)
                     .max(0.0)
         };
         let StepTimeEstimate { mean, std_dev } = self.estimate(workload);
@@ -158,7 +159,7 @@ impl GpuStepTimeModel {
             self.project_to_non_negative(i);
         }
         self.costs = self.costs.map(|cost| cost.max(0.0));
-        self.add_uncertainty(self.costs.map(|cost| RELATIVE_COST_DRIFT * cost));
+        self.add_uncertainty(self.costs.map(|cost| STEP_COST_DRIFT_STD_DEV * cost));
     }
 
     fn estimate(&self, workload: StepWorkload) -> StepTimeEstimate {
@@ -228,7 +229,7 @@ fn max_prefill_tokens(
     };
     let capacity = max_rows
         .saturating_sub(decodes.decode_count)
-        .max(LARGE_CHUNK_TOKENS);
+        .max(MIN_THROUGHPUT_PREFILL_CHUNK_TOKENS);
     let mut fitting = 1;
     let mut too_many = waiting_tokens.min(capacity) + 1;
     while fitting + 1 < too_many {
@@ -239,7 +240,9 @@ fn max_prefill_tokens(
             too_many = middle;
         }
     }
-    if fitting < waiting_tokens && fitting >= LARGE_CHUNK_TOKENS + ROW_PADDING_MULTIPLE {
+    if fitting < waiting_tokens
+        && fitting >= MIN_THROUGHPUT_PREFILL_CHUNK_TOKENS + ROW_PADDING_MULTIPLE
+    {
         fitting - (decodes.decode_count + fitting) % ROW_PADDING_MULTIPLE
     } else {
         fitting

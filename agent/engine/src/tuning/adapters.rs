@@ -14,7 +14,7 @@ use izar_common::tune::TuningResponse;
 use izar_models::adapter::{LoadedLora, LoraBaseModel, LoraLoader};
 
 use super::run_store::{ADAPTER_IDLE_TIMEOUT, AdapterUploadPart};
-use crate::JobEvents;
+use crate::JobEventList;
 
 /// How long an adapter waits for memory: enough for most running answers to end.
 const ADAPTER_ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -26,13 +26,13 @@ const MAX_WAITING_ADAPTERS: usize = 64;
 const ADAPTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long an incomplete adapter keeps its memory without a new part, if another needs it.
-const ADAPTER_PART_TIMEOUT: Duration = Duration::from_secs(10);
+const PARTIAL_ADAPTER_EVICTION_GRACE: Duration = Duration::from_secs(10);
 
 /// How long a new adapter is never evicted, so that the jobs that it was sent for can arrive.
 const MIN_ADAPTER_RESIDENCY: Duration = Duration::from_secs(2);
 
 /// Host memory that adapters leave free, for steps and for converting a matrix.
-const HOST_MEMORY_MARGIN_BYTES: usize = 128 << 20;
+const ADAPTER_HOST_MEMORY_MARGIN_BYTES: usize = 128 << 20;
 
 /// The adapters of one worker. All sizes are those of one process or GPU.
 pub struct AdapterCache {
@@ -62,11 +62,11 @@ struct WaitingAdapter {
     name: ItemId,
     loader: Box<LoraLoader>,
     first_part: Vec<u8>,
-    jobs: Vec<WaitingUploadJob>,
+    jobs: Vec<WaitingAdapterUpload>,
 }
 
 /// A job that has sent the first part of an adapter, and waits for the response.
-struct WaitingUploadJob {
+struct WaitingAdapterUpload {
     id: u64,
     deadline: Instant,
 }
@@ -87,7 +87,8 @@ impl AdapterCache {
     pub fn set_free_memory(&mut self, free_bytes: usize) {
         let ready = self.entries.values().filter(|entry| entry.lora().is_some());
         let used_bytes: usize = ready.map(|entry| entry.bytes * self.rank_count).sum();
-        let capacity_bytes = (used_bytes + free_bytes).saturating_sub(HOST_MEMORY_MARGIN_BYTES);
+        let capacity_bytes =
+            (used_bytes + free_bytes).saturating_sub(ADAPTER_HOST_MEMORY_MARGIN_BYTES);
         self.usable_bytes = self.budget_bytes.min(capacity_bytes / self.rank_count);
     }
 
@@ -106,7 +107,7 @@ impl AdapterCache {
                 .append_part(now, base.fingerprint, name, part.offset, &part.bytes)
                 .map(Some);
         }
-        let job = WaitingUploadJob {
+        let job = WaitingAdapterUpload {
             id: job_id,
             deadline: now + ADAPTER_ADMISSION_TIMEOUT,
         };
@@ -166,7 +167,7 @@ impl AdapterCache {
     }
 
     /// Evicts adapters for those that wait, and returns the responses that are due.
-    pub fn poll(&mut self, now: Instant, base: &LoraBaseModel) -> JobEvents {
+    pub fn poll(&mut self, now: Instant, base: &LoraBaseModel) -> JobEventList {
         self.last_poll = Some(now);
         let mut events = self.fail_hopeless_waiters(now);
         while !self.waiting.is_empty() {
@@ -227,7 +228,7 @@ impl AdapterCache {
             };
             entry.last_used = now;
             match loader.push(bytes.get(overlap..).unwrap_or_default()) {
-                Ok(None) => entry.protected_until = now + ADAPTER_PART_TIMEOUT,
+                Ok(None) => entry.protected_until = now + PARTIAL_ADAPTER_EVICTION_GRACE,
                 Ok(Some(lora)) => {
                     entry.weights = AdapterWeightsState::Ready(lora);
                     entry.protected_until = now + MIN_ADAPTER_RESIDENCY;
@@ -243,8 +244,8 @@ impl AdapterCache {
     }
 
     /// Fails the jobs that cannot wait any longer. Another worker may have enough memory.
-    fn fail_hopeless_waiters(&mut self, now: Instant) -> JobEvents {
-        let mut events = JobEvents::new();
+    fn fail_hopeless_waiters(&mut self, now: Instant) -> JobEventList {
+        let mut events = JobEventList::new();
         for (position, waiter) in self.waiting.iter_mut().enumerate() {
             let bytes = waiter.loader.max_shard_bytes();
             waiter.jobs.retain(|job| {

@@ -22,7 +22,7 @@ const CGROUP_V2_FILES: CgroupMemoryFiles = CgroupMemoryFiles {
 };
 
 /// The memory that can be used without swapping.
-pub struct FreeMemory {
+pub struct AvailableHostMemory {
     pub bytes: u64,
     /// The limit of the cgroup that allows the least. `None` if the server's own memory is the limit.
     pub cgroup_limit: Option<u64>,
@@ -38,9 +38,9 @@ struct CgroupMemoryFiles {
 }
 
 /// Returns the least that the server, this process's groups and their parents allow. `root` is `/`.
-pub fn read(root: &Path) -> Option<FreeMemory> {
+pub fn read(root: &Path) -> Option<AvailableHostMemory> {
     let kib = parse_field(&read_text(root, "proc/meminfo"), "MemAvailable:");
-    let mut candidates = Vec::from_iter(kib.map(|kib| FreeMemory {
+    let mut candidates = Vec::from_iter(kib.map(|kib| AvailableHostMemory {
         bytes: kib << 10,
         cgroup_limit: None,
     }));
@@ -61,7 +61,7 @@ pub fn read(root: &Path) -> Option<FreeMemory> {
 }
 
 impl CgroupMemoryFiles {
-    fn free_memory(&self, group: &Path) -> Option<FreeMemory> {
+    fn free_memory(&self, group: &Path) -> Option<AvailableHostMemory> {
         let read_number = |file: &str| read_text(group, file).trim().parse::<u64>().ok();
         let limits = self.limits.iter().copied().filter_map(read_number);
         let limit = limits
@@ -74,7 +74,7 @@ impl CgroupMemoryFiles {
             .iter()
             .filter_map(|name| parse_field(&stat, name));
         let used = page_cache_bytes.fold(read_number(self.usage).unwrap_or(0), u64::saturating_sub);
-        Some(FreeMemory {
+        Some(AvailableHostMemory {
             bytes: limit.saturating_sub(used),
             cgroup_limit: Some(limit),
         })

@@ -12,12 +12,12 @@ use izar_models::training::LoraTrainingState;
 pub const ADAPTER_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Beyond this many bytes, the least recently used run is evicted.
-const MAX_RUN_STORE_BYTES: usize = 2 * MAX_ADAPTER_BYTES;
+const MAX_TRAINING_RUN_STORE_BYTES: usize = 2 * MAX_ADAPTER_BYTES;
 
 #[derive(Default)]
 pub struct TrainingRunStore(HashMap<ItemId, TrainingRunEntry>);
 
-/// A part of an adapter or a checkpoint. See [`izar_common::tune::TuningRequest::Put`].
+/// A part of an adapter or a checkpoint. See [`izar_common::tune::FineTuningWorkerRequest::Put`].
 pub struct AdapterUploadPart {
     pub offset: usize,
     pub total: usize,
@@ -121,7 +121,8 @@ impl TrainingRunStore {
     pub fn evict(&mut self, now: Instant) {
         self.0
             .retain(|_, entry| now < entry.last_used + ADAPTER_IDLE_TIMEOUT);
-        while self.0.values().map(|entry| entry.bytes).sum::<usize>() > MAX_RUN_STORE_BYTES {
+        while self.0.values().map(|entry| entry.bytes).sum::<usize>() > MAX_TRAINING_RUN_STORE_BYTES
+        {
             let oldest = self.0.iter().min_by_key(|(_, entry)| entry.last_used);
             let oldest = *oldest.expect("something takes the bytes").0;
             self.0.remove(&oldest);

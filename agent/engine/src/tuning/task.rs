@@ -6,11 +6,11 @@ use std::sync::atomic::AtomicBool;
 
 use izar_common::chat::JobEvent;
 use izar_common::tune::{
-    TrainingExample, TrainingMemoryFit, TrainingMemoryQuery, TrainingStep, TuningResponse,
+    TrainingExample, TrainingMemoryFit, TrainingMemoryQuery, TrainingStepRequest, TuningResponse,
 };
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_kernels::cpu::memory;
-use izar_kernels::gradients::ThrottleHook;
+use izar_kernels::gradients::TrainingThrottleHook;
 use izar_models::adapter::LoraBaseModel;
 use izar_models::training::{FrozenBaseModel, LoraTrainingState};
 
@@ -19,7 +19,7 @@ use crate::split;
 
 /// A new job must leave one part in this many of its memory free. The allocator keeps some of what steps free, which
 /// must not make a later step fail.
-const MEMORY_MARGIN_DIVISOR: u64 = 8;
+const TRAINING_MEMORY_MARGIN_DIVISOR: u64 = 8;
 
 /// The output of a task, or the event that ends its job.
 pub type TrainingTaskResult = Result<TrainingTaskOutput, JobEvent>;
@@ -32,21 +32,21 @@ pub struct TrainingTaskOutput {
 }
 
 /// A tuning request, with the run that it names.
-pub enum TrainingTask {
+pub enum TuningWorkerRequest {
     Check(TrainingMemoryQuery),
-    Train(LoraTrainingState, TrainingStep),
+    Train(LoraTrainingState, TrainingStepRequest),
     Evaluate(LoraTrainingState, Vec<TrainingExample>),
 }
 
 /// Runs training tasks on the frozen base model, which the first task loads.
 pub struct TrainingTaskRunner<'a> {
     spec: &'a split::ModelLoadSpec,
-    throttle: &'a ThrottleHook,
+    throttle: &'a TrainingThrottleHook,
     frozen_model: Option<FrozenBaseModel>,
 }
 
 impl<'a> TrainingTaskRunner<'a> {
-    pub fn new(spec: &'a split::ModelLoadSpec, throttle: &'a ThrottleHook) -> Self {
+    pub fn new(spec: &'a split::ModelLoadSpec, throttle: &'a TrainingThrottleHook) -> Self {
         Self {
             spec,
             throttle,
@@ -58,16 +58,16 @@ impl<'a> TrainingTaskRunner<'a> {
     pub fn run_task(
         &mut self,
         base: &LoraBaseModel,
-        task: TrainingTask,
+        task: TuningWorkerRequest,
         abort_flag: &AtomicBool,
     ) -> TrainingTaskResult {
         let cancelled = || failed_event("the step was cancelled".to_owned(), false);
         match task {
-            TrainingTask::Check(query) => Ok(TrainingTaskOutput {
+            TuningWorkerRequest::Check(query) => Ok(TrainingTaskOutput {
                 run: None,
-                response: TuningResponse::Checked(Tagged(self.check_memory(base, &query)?)),
+                response: TuningResponse::Checked(Extensible(self.check_memory(base, &query)?)),
             }),
-            TrainingTask::Train(mut run, step) => {
+            TuningWorkerRequest::Train(mut run, step) => {
                 let frozen_model = self.load_if_memory_allows(base, &run, &step.examples)?;
                 let computed = frozen_model.gradient(&run.adapter, &step.examples, abort_flag);
                 let (loss, gradient) = computed.ok_or_else(cancelled)?;
@@ -78,7 +78,7 @@ impl<'a> TrainingTaskRunner<'a> {
                     response: TuningResponse::Trained { loss },
                 })
             }
-            TrainingTask::Evaluate(run, examples) => {
+            TuningWorkerRequest::Evaluate(run, examples) => {
                 let frozen_model = self.load_if_memory_allows(base, &run, &examples)?;
                 let loss = frozen_model
                     .evaluate(&run.adapter, &examples, abort_flag)
@@ -103,7 +103,7 @@ impl<'a> TrainingTaskRunner<'a> {
         let margin = if query.has_begun {
             0
         } else {
-            needed_bytes / MEMORY_MARGIN_DIVISOR
+            needed_bytes / TRAINING_MEMORY_MARGIN_DIVISOR
         };
         let shortage = memory_shortage(base, tokens, needed_bytes + margin);
         if shortage.is_none() {

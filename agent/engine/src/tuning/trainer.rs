@@ -6,13 +6,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use izar_kernels::cpu::{memory, pool};
-use izar_kernels::gradients::ThrottleHook;
+use izar_kernels::gradients::TrainingThrottleHook;
 use izar_models::LAYER_PROGRESS_COUNTER;
 use izar_models::adapter::LoraBaseModel;
 use nix::unistd::{Pid, gettid};
 
-use super::task::{TrainingTask, TrainingTaskResult, TrainingTaskRunner, failed_event};
-use crate::PROGRESS_CHECK_INTERVAL;
+use super::task::{TrainingTaskResult, TrainingTaskRunner, TuningWorkerRequest, failed_event};
+use crate::LONG_STEP_HEARTBEAT_INTERVAL;
 use crate::executor::catch_faults;
 use crate::split;
 
@@ -25,12 +25,12 @@ const TRAINING_PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A task, with the flag that aborts it.
 struct QueuedTrainingTask {
     base: LoraBaseModel,
-    task: TrainingTask,
+    task: TuningWorkerRequest,
     abort_flag: Arc<AtomicBool>,
 }
 
 /// What the kernel reports about a thread.
-struct ThreadActivity {
+struct ThreadCpuStats {
     /// How long it has run.
     cpu_time: Duration,
     /// Whether it wants to run now.
@@ -62,7 +62,7 @@ impl LoraTrainer {
         }
     }
 
-    pub fn submit(&mut self, base: LoraBaseModel, task: TrainingTask) {
+    pub fn submit(&mut self, base: LoraBaseModel, task: TuningWorkerRequest) {
         self.abort_flag.store(false, Relaxed);
         let (task_sender, _) = self.channels.get_or_insert_with(|| {
             let (task_sender, task_receiver) = sync_channel(1);
@@ -70,7 +70,7 @@ impl LoraTrainer {
             let spec = self.spec.clone();
             let wake = self.wake.clone();
             let is_paused = self.is_paused.clone();
-            let throttle: ThrottleHook = Arc::new(move || {
+            let throttle: TrainingThrottleHook = Arc::new(move || {
                 while is_paused.load(Relaxed) {
                     std::thread::sleep(TRAINING_PAUSE_POLL_INTERVAL);
                 }
@@ -110,10 +110,10 @@ impl LoraTrainer {
         result_receiver.try_recv().ok()
     }
 
-    /// Whether the thread has wanted a processor since the last call, which was [`PROGRESS_CHECK_INTERVAL`] ago, but
+    /// Whether the thread has wanted a processor since the last call, which was [`LONG_STEP_HEARTBEAT_INTERVAL`] ago, but
     /// had one for less than half of that time. Neither a deadlock nor an endless loop looks like this.
     pub fn is_starved(&mut self) -> bool {
-        let Some(ThreadActivity {
+        let Some(ThreadCpuStats {
             cpu_time,
             is_runnable,
         }) = self.thread_id.get().copied().and_then(thread_activity)
@@ -122,7 +122,8 @@ impl LoraTrainer {
         };
         let recent_cpu_time =
             cpu_time.saturating_sub(std::mem::replace(&mut self.last_cpu_time, cpu_time));
-        recent_cpu_time < PROGRESS_CHECK_INTERVAL / 2 && (is_runnable || !recent_cpu_time.is_zero())
+        recent_cpu_time < LONG_STEP_HEARTBEAT_INTERVAL / 2
+            && (is_runnable || !recent_cpu_time.is_zero())
     }
 
     pub fn set_paused(&self, is_paused: bool) {
@@ -132,7 +133,7 @@ impl LoraTrainer {
 
 fn run_trainer(
     spec: &split::ModelLoadSpec,
-    throttle: &ThrottleHook,
+    throttle: &TrainingThrottleHook,
     tasks: &Receiver<QueuedTrainingTask>,
     send_result: impl Fn(TrainingTaskResult),
 ) {
@@ -159,11 +160,11 @@ fn run_trainer(
     }
 }
 
-fn thread_activity(thread: Pid) -> Option<ThreadActivity> {
+fn thread_activity(thread: Pid) -> Option<ThreadCpuStats> {
     let read = |file: &str| std::fs::read_to_string(format!("/proc/self/task/{thread}/{file}"));
     let ran_ns = read("schedstat").ok()?.split(' ').next()?.parse().ok()?;
     let is_runnable = read("stat").ok()?.contains(") R ");
-    Some(ThreadActivity {
+    Some(ThreadCpuStats {
         cpu_time: Duration::from_nanos(ran_ns),
         is_runnable,
     })

@@ -56,7 +56,7 @@ struct LlamaPromptProgress {
 type PartialUtf8TokenTable = HashMap<Vec<u8>, TokenId>;
 
 /// A worker has one model, so one table is enough.
-static PARTIAL_UTF8_TOKENS: OnceLock<PartialUtf8TokenTable> = OnceLock::new();
+static PARTIAL_UTF8_TOKEN_TABLE: OnceLock<PartialUtf8TokenTable> = OnceLock::new();
 
 impl EngineDialect for LlamaCppDialect {
     fn default_allowed_flags(&self) -> &'static str {
@@ -184,7 +184,7 @@ impl EngineDialect for LlamaCppDialect {
         if let [last] = chunk.tokens[..]
             && chunk.tokens_predicted > received_tokens + 1
         {
-            let fragments = PARTIAL_UTF8_TOKENS.get_or_init(|| {
+            let fragments = PARTIAL_UTF8_TOKEN_TABLE.get_or_init(|| {
                 let all = (0..tokenizer.vocab_size())
                     .map(|token| (tokenizer.token_bytes(token).to_vec(), token));
                 all.filter(|(bytes, _)| str::from_utf8(bytes).is_err())

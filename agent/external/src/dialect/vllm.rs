@@ -1,4 +1,4 @@
-//! vLLM and its forks: `/v1/completions` over a Unix socket, or [`VLLM_IMAGE_ROUTE`].
+//! vLLM and its forks: `/v1/completions` over a Unix socket, or [`VLLM_IMAGE_INPUT_ROUTE`].
 
 use std::collections::BTreeMap;
 
@@ -13,12 +13,12 @@ use tokio::process::Command;
 
 use super::{
     CompletionEvent, CompletionRequest, EngineDialect, EngineLaunchConfig, EngineProperties,
-    VLLM_IMAGE_FLAG, add_flags, as_u32, check_error, without_nulls,
+    VLLM_IMAGE_INPUT_FLAG, add_flags, as_u32, check_error, without_nulls,
 };
 use crate::http::{EngineAddress, EngineClient};
 
-/// The only route that takes images beside token ids. It needs [`VLLM_IMAGE_FLAG`].
-const VLLM_IMAGE_ROUTE: &str = "/inference/v1/generate";
+/// The only route that takes images beside token ids. It needs [`VLLM_IMAGE_INPUT_FLAG`].
+const VLLM_IMAGE_INPUT_ROUTE: &str = "/inference/v1/generate";
 
 pub struct VllmDialect;
 
@@ -48,7 +48,7 @@ struct VllmLogprobs {
     /// Both are null for the first token of a prompt.
     token_logprobs: Vec<Option<f32>>,
     top_logprobs: Vec<Option<BTreeMap<String, f32>>>,
-    /// What [`VLLM_IMAGE_ROUTE`] returns instead.
+    /// What [`VLLM_IMAGE_INPUT_ROUTE`] returns instead.
     content: Vec<VllmTokenLogprob>,
 }
 
@@ -95,7 +95,7 @@ impl EngineDialect for VllmDialect {
             --enable-prompt-tokens-details --disable-uvicorn-access-log"#
             ),
         );
-        command.args(launch.needs_image_flag.then_some(VLLM_IMAGE_FLAG));
+        command.args(launch.needs_image_flag.then_some(VLLM_IMAGE_INPUT_FLAG));
         if let Some(group) = options.group() {
             add_flags(
                 command,
@@ -169,7 +169,7 @@ impl EngineDialect for VllmDialect {
                 parameters
             }
             Some(urls) => {
-                path = VLLM_IMAGE_ROUTE;
+                path = VLLM_IMAGE_INPUT_ROUTE;
                 let part = |url| json!({ "type": "image_url", "url": url });
                 let parts: Vec<Value> = urls.into_iter().map(part).collect();
                 json!({ "token_ids": request.prompt, "content_parts": parts, "sampling_params": parameters })
@@ -178,7 +178,7 @@ impl EngineDialect for VllmDialect {
         body["model"] = request.model_name.into();
         body["stream"] = true.into();
         body["stream_options"] = json!({ "include_usage": true });
-        if path == VLLM_IMAGE_ROUTE {
+        if path == VLLM_IMAGE_INPUT_ROUTE {
             // Otherwise the prompt's length would be known only after the last token.
             body["stream_options"]["continuous_usage_stats"] = true.into();
         }

@@ -12,7 +12,7 @@ use crate::dialect;
 use crate::http::EngineApiError;
 
 /// With 20 alternatives for each token, an event has about 40 kB.
-const MAX_PROMPT_TOKENS_PER_EVENT: usize = 256;
+const MAX_PROMPT_LOGPROBS_PER_EVENT: usize = 256;
 
 impl AnswerRelay<'_> {
     /// Sends the prompt log-probabilities that the client lacks, and then the answer.
@@ -23,7 +23,7 @@ impl AnswerRelay<'_> {
         let mut position = job.delivered.len();
         if position < job.echoed_len() {
             let prompt_logprobs = self.fetch_prompt_logprobs(job).await?;
-            for logprobs in prompt_logprobs[position..].chunks(MAX_PROMPT_TOKENS_PER_EVENT) {
+            for logprobs in prompt_logprobs[position..].chunks(MAX_PROMPT_LOGPROBS_PER_EVENT) {
                 let event = JobEvent::Tokens {
                     position: position as u32,
                     tokens: job.prompt[position + 1..][..logprobs.len()].to_vec(),

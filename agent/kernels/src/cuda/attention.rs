@@ -14,7 +14,7 @@ use super::gpu::{GpuBuffer, MIN_LOGIT, WARPS_PER_BLOCK, element_type, grid};
 use super::kv_cache::{BlockTable, GpuKvCache, key_count, key_slot};
 use super::nvidia::{claim_registers, converge};
 use super::step::GpuAttentionMetadata;
-use crate::{GqaShape, MlaShape, QkNorms, ledger};
+use crate::{GqaShape, MlaShape, QkNorms, gpu_counters};
 
 /// Enough to give each SM of an A100 several warps, with one row and 32 heads.
 const KV_SPLITS: usize = 32;
@@ -23,13 +23,13 @@ const KV_SPLITS: usize = 32;
 const MAX_KV_SPLIT_BYTES: usize = 32 << 20;
 
 /// With more heads than this in a step, a warp takes several, which share each key that it reads.
-const HEAD_TILING_THRESHOLD: usize = 128;
+const MAX_UNTILED_HEADS_PER_STEP: usize = 128;
 
 /// The most accumulators that a thread keeps. More would not fit into its registers twice.
 const MAX_THREAD_ACCUMULATORS: usize = 32;
 
 /// The result of attention over earlier keys, or the sinks. It is merged as if it were one more key.
-pub struct PriorAttentionState {
+pub struct PriorKeysAttentionResult {
     /// The log-sum-exp of its logits: `[rows, heads]`, or `[heads]` for all rows.
     pub(super) lse: GpuBuffer,
     /// `[rows, heads, value_dim]`; `None` stands for zeros.
@@ -126,7 +126,7 @@ impl GpuKvCache {
     ) -> Tensor<3> {
         let rows = queries.dims()[0];
         let queries = GpuBuffer::from_tensor(queries);
-        let mut prior = PriorAttentionState {
+        let mut prior = PriorKeysAttentionResult {
             lse: GpuBuffer::from_tensor(sinks),
             values: None,
         };
@@ -138,7 +138,7 @@ impl GpuKvCache {
                 block_table,
                 Some(&prior),
             );
-            prior = PriorAttentionState {
+            prior = PriorKeysAttentionResult {
                 lse,
                 values: Some(out),
             };
@@ -157,7 +157,7 @@ impl GpuKvCache {
         scale: f32,
         queries: &GpuBuffer,
         block_table: &BlockTable,
-        prior: Option<&PriorAttentionState>,
+        prior: Option<&PriorKeysAttentionResult>,
     ) -> (GpuBuffer, GpuBuffer) {
         if self.can_use_flash(shape, block_table.block_size) {
             self.flash_attend(shape, scale, queries, block_table, prior)
@@ -172,7 +172,7 @@ impl GpuKvCache {
         scale: f32,
         queries: &GpuBuffer,
         block_table: &BlockTable,
-        prior: Option<&PriorAttentionState>,
+        prior: Option<&PriorKeysAttentionResult>,
     ) -> (GpuBuffer, GpuBuffer) {
         let gpu = &self.gpu;
         let total_heads = block_table.rows * shape.heads;
@@ -195,7 +195,7 @@ impl GpuKvCache {
         };
 
         block_table.record_reads(self.slot_len * self.dtype.size());
-        ledger::record_traffic(queries.bytes, partials.bytes);
+        gpu_counters::record_traffic(queries.bytes, partials.bytes);
         // SAFETY: the block table names only slots of this cache, and `queries` has its rows.
         unsafe {
             attend::launch_unchecked(
@@ -220,7 +220,7 @@ impl GpuKvCache {
             );
         }
         if config.splits_kv {
-            ledger::record_traffic(partials.bytes, out.bytes);
+            gpu_counters::record_traffic(partials.bytes, out.bytes);
             merge::launch(
                 &gpu.client,
                 grid(shape.heads, block_table.rows, 1),
@@ -243,7 +243,7 @@ impl GpuKvCache {
 pub fn row_thresholds(heads: usize, value_dim: usize) -> [usize; 2] {
     [
         MAX_KV_SPLIT_BYTES / (4 * KV_SPLITS * (value_dim + 2)),
-        HEAD_TILING_THRESHOLD,
+        MAX_UNTILED_HEADS_PER_STEP,
     ]
     .map(|limit| limit / heads + 1)
 }

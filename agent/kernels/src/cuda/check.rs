@@ -13,15 +13,15 @@ use burn::tensor::DType;
 
 use super::attention::AttentionShape;
 use super::matmul_check::MatmulSignature;
-use super::{Error, Gpu, refusals};
-use crate::startup::{self, StartupEvent};
-use crate::{dry_run, ledger};
+use super::{Error, Gpu, launch_errors};
+use crate::startup::{self, ModelStartupEvent};
+use crate::{dry_run, gpu_counters};
 
 /// The most characters of a panic's message in a reason. CubeCL appends sources and backtraces.
 const MAX_PANIC_CHARS: usize = 240;
 
 /// Whether a GPU of this process has stopped using its tensor cores.
-pub(super) static TENSOR_CORES_DISABLED: AtomicBool = AtomicBool::new(false);
+pub(super) static ARE_TENSOR_CORES_DISABLED: AtomicBool = AtomicBool::new(false);
 /// Skips all checks, for a simulated GPU that only counts and computes no true results.
 #[cfg(feature = "cuda-tests")]
 pub static SKIP_KERNEL_CHECKS: AtomicBool = AtomicBool::new(false);
@@ -76,7 +76,7 @@ impl Gpu {
             && let Err(reason) = self.check_once(key, check)
         {
             self.checks.uses_tensor_cores.store(false, Relaxed);
-            TENSOR_CORES_DISABLED.store(true, Relaxed);
+            ARE_TENSOR_CORES_DISABLED.store(true, Relaxed);
             self.report_fall_back(
                 "portable kernels replace the tensor cores",
                 &format!("{description} failed its check: {reason}"),
@@ -87,7 +87,7 @@ impl Gpu {
 
     /// Reports a fall-back: its `change`, and the `reason` for it.
     pub(super) fn report_fall_back(&self, change: &str, reason: &str) {
-        startup::report(StartupEvent::FellBack(format!(
+        startup::report(ModelStartupEvent::FellBack(format!(
             "{}: {change}, because {reason}",
             self.device_name
         )));
@@ -112,11 +112,11 @@ impl Gpu {
         if passed().contains(&key) {
             return Ok(());
         }
-        let before = ledger::total();
-        refusals::forget_if_check_fails(self, || {
+        let before = gpu_counters::total();
+        launch_errors::forget_if_check_fails(self, || {
             dry_run::ignore_failure(catch_kernel_panic(check)?)
         })?;
-        ledger::update(|total| *total = before);
+        gpu_counters::update(|total| *total = before);
         passed().insert(key);
         super::save_kernel_cache();
         Ok(())

@@ -8,7 +8,7 @@ use cubecl::prelude::*;
 
 use super::gpu::{Gpu, GpuBuffer, grid};
 use super::kv_cache::{BlockTable, GpuKvCache};
-use crate::{GqaShape, ledger};
+use crate::{GqaShape, gpu_counters};
 
 /// Consecutive rows that attend to the same slots. Its rows and its slots follow those of the segment before.
 #[derive(Debug, Clone, Copy)]
@@ -22,7 +22,7 @@ impl Gpu {
     pub fn gelu(&self, x: Tensor<2>) -> Tensor<2> {
         let shape @ [rows, width] = x.dims();
         let out = self.empty(rows * width);
-        ledger::record_traffic(out.bytes, out.bytes);
+        gpu_counters::record_traffic(out.bytes, out.bytes);
         gelu::launch(
             &self.client,
             grid(rows, 1, 1),
@@ -63,7 +63,7 @@ impl Gpu {
     ) {
         let [rows, width] = x.dims();
         let bytes = 4 * rows * parts * shape.heads * shape.head_dim;
-        ledger::record_traffic(bytes, bytes);
+        gpu_counters::record_traffic(bytes, bytes);
         regroup::launch(
             &self.client,
             grid(rows, parts, 1),

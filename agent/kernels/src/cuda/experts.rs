@@ -8,13 +8,13 @@ use cubecl::prelude::*;
 use izar_formats::model::config::{self, RouterScoring};
 
 use super::gpu::{Gpu, GpuBuffer, MIN_LOGIT, NO_INDEX, grid};
-use super::linear::{MatmulEpilogue, RowMapping};
+use super::linear::{MatmulEpilogue, RowToMatrixMapping};
 use super::matmul_check::MatmulFusion;
 use super::matrix::GpuMatrix;
 use super::nvidia::{claim_registers, converge};
 use super::prequantized::RowExperts;
 use super::rows::WARPS_PER_WIDE_BLOCK;
-use crate::{LinearInput, ledger};
+use crate::{LinearInput, gpu_counters};
 
 /// The threads of the routing kernel's block, which divide a layer's experts among them.
 const ROUTER_BLOCK_THREADS: u32 = 256;
@@ -77,7 +77,7 @@ impl GpuExperts {
 
     /// Adds the weighted sum of each row's experts to `residual`. Both it and `x` are `[rows, hidden]`; `logits` is
     /// `[rows, experts]`. Only a layer with a hash table or two biases needs the `tokens`.
-    pub fn forward_onto(
+    pub fn forward_add_residual(
         &self,
         x: LinearInput,
         logits: Tensor<2>,
@@ -87,7 +87,7 @@ impl GpuExperts {
         #[cfg(feature = "cuda-tests")]
         let logits = super::score_replay::replace_near_scores(
             &self.gpu,
-            crate::score_replay::ScorerKind::Router,
+            crate::score_replay::TopKScorerKind::Router,
             logits,
         );
         let Some([gate_up, down]) = &self.stacks else {
@@ -114,7 +114,7 @@ impl GpuExperts {
             stack.launch(
                 kernel,
                 x,
-                RowMapping::Tiles {
+                RowToMatrixMapping::Tiles {
                     table,
                     tile_rows,
                     repeats,
@@ -127,7 +127,7 @@ impl GpuExperts {
         let expert_outputs =
             GpuBuffer::from_tensor(matmul(down, activated.into(), MatmulEpilogue::None));
         let out = gpu.empty(rows * hidden);
-        ledger::record_traffic(expert_outputs.bytes + out.bytes, out.bytes);
+        gpu_counters::record_traffic(expert_outputs.bytes + out.bytes, out.bytes);
         combine::launch(
             &gpu.client,
             grid(hidden.div_ceil(gpu.block_dim().x as usize), rows, 1),
@@ -156,7 +156,7 @@ impl GpuExperts {
         let logits = GpuBuffer::from_tensor(logits);
         let [topk_ids, weights] = [(); 2].map(|()| gpu.empty(rows * self.routing.top_k));
         let tokens = tokens.filter(|_| self.hash_table.is_some() || self.routing.has_image_bias);
-        ledger::record_traffic(logits.bytes, 2 * topk_ids.bytes);
+        gpu_counters::record_traffic(logits.bytes, 2 * topk_ids.bytes);
         route::launch(
             &gpu.client,
             grid(rows, 1, 1),
@@ -173,13 +173,13 @@ impl GpuExperts {
         (topk_ids, weights)
     }
 
-    /// Returns the table for [`RowMapping::Tiles`], like vLLM's `moe_align_block_size`. It has room for the most tiles
+    /// Returns the table for [`RowToMatrixMapping::Tiles`], like vLLM's `moe_align_block_size`. It has room for the most tiles
     /// that can occur.
     fn sort_into_tiles(&self, topk_ids: &GpuBuffer, experts: usize, tile_rows: usize) -> GpuBuffer {
         let gpu = &self.gpu;
         let count = topk_ids.bytes / 4;
         let table = gpu.empty(count.min(count / tile_rows + experts) * (1 + tile_rows));
-        ledger::record_traffic(topk_ids.bytes, table.bytes);
+        gpu_counters::record_traffic(topk_ids.bytes, table.bytes);
         sort::launch(
             &gpu.client,
             grid(1, 1, 1),

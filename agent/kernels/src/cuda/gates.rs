@@ -4,7 +4,7 @@ use burn::tensor::Tensor;
 use cubecl::prelude::*;
 
 use super::gpu::{Gpu, GpuBuffer, grid};
-use crate::{GqaShape, ledger};
+use crate::{GqaShape, gpu_counters};
 
 impl Gpu {
     /// See [`crate::DeviceOps::strip_gates`].
@@ -13,7 +13,7 @@ impl Gpu {
         let query_width = shape.heads * shape.head_dim;
         let width = stride - query_width;
         let out = self.empty(rows * width);
-        ledger::record_traffic(out.bytes, out.bytes);
+        gpu_counters::record_traffic(out.bytes, out.bytes);
         skip_gates::launch(
             &self.client,
             self.elementwise_grid(rows, width),
@@ -37,7 +37,7 @@ impl Gpu {
         let [rows, width] = x.dims();
         let stride = logits.dims()[1];
         let out = self.empty(rows * width);
-        ledger::record_traffic(2 * out.bytes, out.bytes);
+        gpu_counters::record_traffic(2 * out.bytes, out.bytes);
         apply_gates::launch(
             &self.client,
             self.elementwise_grid(rows, width),

@@ -20,7 +20,7 @@ use izar_common::wire::agent;
 use super::Error;
 use super::check::KernelCheckState;
 use super::lora::LoraArena;
-use crate::{dry_run, ledger};
+use crate::{dry_run, gpu_counters};
 
 /// The warps in a thread block, for all kernels whose warps work independently.
 pub const WARPS_PER_BLOCK: usize = 4;
@@ -114,7 +114,7 @@ impl Gpu {
 
     /// Waits for a tensor. Panics if a kernel that it depends on has failed.
     pub fn wait_for(&self, tensor: Tensor<2>) {
-        ledger::record_sync(0);
+        gpu_counters::record_sync(0);
         let done = self
             .client
             .sync_buffers([&GpuBuffer::from_tensor(tensor).handle]);
@@ -149,9 +149,9 @@ impl Gpu {
         &self,
         work: impl FnOnce() -> T + Send,
     ) -> T {
-        let is_ignored = ledger::is_thread_ignored();
+        let is_ignored = gpu_counters::is_thread_ignored();
         let work = move || {
-            ledger::ignore_thread(is_ignored);
+            gpu_counters::ignore_thread(is_ignored);
             catch_unwind(AssertUnwindSafe(work))
         };
         let result = self.client.exclusive(work).expect("the card works");
@@ -190,7 +190,7 @@ impl Gpu {
 
     /// Waits for a buffer and returns it. Panics if the GPU has failed.
     pub(super) fn read(&self, buffer: &GpuBuffer) -> Vec<u32> {
-        ledger::record_sync(buffer.bytes);
+        gpu_counters::record_sync(buffer.bytes);
         let bytes = self.client.read_one(buffer.handle.clone());
         let bytes = bytes.expect("the card works");
         let words = bytes[..buffer.bytes].as_chunks().0.iter();
@@ -282,22 +282,22 @@ pub fn open_vulkan() -> Result<burn::tensor::Device, Error> {
     }
 }
 
-/// Sets up CubeCL for this process, before its first work: one stream, and the ledger's count of launches. Only the
-/// first call has an effect.
+/// Sets up CubeCL for this process, before its first work: one stream, and the counter of launches. Only the first call
+/// has an effect.
 pub fn configure(is_split: bool) {
     struct LaunchCounter;
     impl cubecl::logging::LaunchObserver for LaunchCounter {
         fn launched(&self, _kernel: &'static str) {
-            ledger::update(|total| {
+            gpu_counters::update(|total| {
                 total.kernels += 1;
                 total.launches += 1;
             });
         }
     }
 
-    static CONFIGURE_ONCE: Once = Once::new();
-    CONFIGURE_ONCE.call_once(|| {
-        super::refusals::watch_log();
+    static CONFIGURE_CUBECL_ONCE: Once = Once::new();
+    CONFIGURE_CUBECL_ONCE.call_once(|| {
+        super::launch_errors::watch_log();
         let mut config = CubeClRuntimeConfig::default();
         config.streaming.policy = StreamPolicy::Single;
         if is_split {

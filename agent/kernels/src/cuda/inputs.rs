@@ -12,10 +12,10 @@ use super::step::bucket_rows;
 use crate::dry_run;
 
 /// A dry run does not copy larger inputs. Only the rows of n-gram tables make them so large.
-const MAX_DRY_RUN_WORDS: usize = 4 << 20;
+const MAX_DRY_RUN_INPUT_WORDS: usize = 4 << 20;
 
 /// Parts begin at multiples of this many words, as Vulkan demands.
-const INPUT_ALIGNMENT_WORDS: usize = 64;
+const STEP_INPUT_ALIGNMENT_WORDS: usize = 64;
 
 /// The inputs of a step in host memory. Padding rows get zeros, and no keys.
 #[derive(Debug, Clone, Default)]
@@ -24,7 +24,7 @@ pub struct HostStepInputs {
     /// Each is `[tokens, width]`.
     pub row_floats: Vec<Vec<f32>>,
     pub block_tables: Vec<HostBlockTable>,
-    /// The total length of the step's sequences, for the ledger.
+    /// The total length of the step's sequences, for the GPU counters.
     pub positions: usize,
 }
 
@@ -91,7 +91,7 @@ impl HostStepInputs {
             .sum();
         let words = self.offsets().lists_start + lists;
         let gpu_inputs = self.slice_buffer(gpu, gpu.alloc_growing(words), max_keys);
-        if !dry_run::is_on() || words <= MAX_DRY_RUN_WORDS {
+        if !dry_run::is_on() || words <= MAX_DRY_RUN_INPUT_WORDS {
             self.refill(gpu, &gpu_inputs);
         }
         gpu_inputs
@@ -124,8 +124,9 @@ impl HostStepInputs {
     }
 
     fn offsets(&self) -> InputOffsets {
-        let size =
-            |width: usize| (self.padded_rows() * width).next_multiple_of(INPUT_ALIGNMENT_WORDS);
+        let size = |width: usize| {
+            (self.padded_rows() * width).next_multiple_of(STEP_INPUT_ALIGNMENT_WORDS)
+        };
         let widths = self
             .row_floats
             .iter()

@@ -9,7 +9,9 @@ use cubecl::prelude::*;
 use super::gpu::{Gpu, GpuBuffer, NO_INDEX, WARPS_PER_BLOCK, element_type, grid};
 use super::rows::{norm_scale, rope_terms};
 use super::step::GpuAttentionMetadata;
-use crate::{BLOCK_TOKENS, GqaShape, KvCacheFormat, MlaProjections, MlaShape, QkNorms, ledger};
+use crate::{
+    BLOCK_TOKENS, GqaShape, KvCacheFormat, MlaProjectedInputs, MlaShape, QkNorms, gpu_counters,
+};
 
 /// A layer's KV cache on a GPU, `[blocks, block_size, slot_len]`.
 #[derive(Debug)]
@@ -74,11 +76,11 @@ impl BlockTable {
         table[table[1] as usize..][..(table[0] as usize).div_ceil(self.block_size)].to_vec()
     }
 
-    /// Adds to the ledger that a kernel reads `key_bytes` of each key.
+    /// Adds to the GPU counters that a kernel reads `key_bytes` of each key.
     pub(super) fn record_reads(&self, key_bytes: usize) {
         match self.block_size {
-            1 => ledger::record_traffic(self.rows * self.max_keys * key_bytes, 0),
-            block_size => ledger::update(|total| {
+            1 => gpu_counters::record_traffic(self.rows * self.max_keys * key_bytes, 0),
+            block_size => gpu_counters::update(|total| {
                 total.position_bytes += (key_bytes * block_size / BLOCK_TOKENS) as u64
             }),
         }
@@ -142,7 +144,7 @@ impl GpuKvCache {
     pub fn store(&self, new_kv: Tensor<2>, block_table: &BlockTable) {
         let gpu = &self.gpu;
         let new_kv = GpuBuffer::from_tensor(new_kv);
-        ledger::record_traffic(new_kv.bytes, new_kv.bytes / 4 * self.dtype.size());
+        gpu_counters::record_traffic(new_kv.bytes, new_kv.bytes / 4 * self.dtype.size());
         put::launch(
             &gpu.client,
             grid(block_table.rows, 1, 1),
@@ -169,7 +171,7 @@ impl GpuKvCache {
         let rows = metadata.block_table.rows;
         let qkv = GpuBuffer::from_tensor(qkv);
         let queries = gpu.empty(rows * shape.heads * shape.head_dim);
-        ledger::record_traffic(
+        gpu_counters::record_traffic(
             qkv.bytes,
             queries.bytes + rows * self.slot_len * self.dtype.size(),
         );
@@ -224,7 +226,7 @@ impl GpuKvCache {
             return;
         }
         let gpu = &self.gpu;
-        ledger::record_traffic(0, 2 * moves.len() * self.block_words);
+        gpu_counters::record_traffic(0, 2 * moves.len() * self.block_words);
         // If there is no memory for the list, this copy counts as refused. After `Gpu::upload_words`, CubeCL would skip
         // the kernel in silence.
         let list = gpu.empty(moves.len());
@@ -245,13 +247,13 @@ impl Gpu {
     pub fn prepare_mla(
         &self,
         shape: MlaShape,
-        projections: MlaProjections<'_>,
+        projections: MlaProjectedInputs<'_>,
         metadata: &GpuAttentionMetadata,
     ) -> (Tensor<3>, Tensor<2>) {
         let [rows, heads, query_width] = projections.queries.dims();
         let queries = self.empty(rows * heads * shape.key_dim);
         let new_kv = self.empty(rows * shape.key_dim);
-        ledger::record_traffic(queries.bytes + new_kv.bytes, queries.bytes + new_kv.bytes);
+        gpu_counters::record_traffic(queries.bytes + new_kv.bytes, queries.bytes + new_kv.bytes);
         join_latent::launch(
             &self.client,
             grid(rows, heads + 1, 1),

@@ -10,9 +10,9 @@ use cubecl::prelude::*;
 
 use super::gpu::{GpuBuffer, NO_INDEX, WARPS_PER_BLOCK, grid};
 use super::matmul_check::{MatmulFusion, MatmulKernel};
-use super::matrix::{GpuMatrix, WEIGHTS_PER_PACK, WeightEncoding, dequantize, stored_rows};
+use super::matrix::{GpuMatrix, WEIGHTS_PER_THREAD_LOAD, WeightEncoding, dequantize, stored_rows};
 use super::nvidia::{claim_registers, converge};
-use crate::{LinearInput, ledger};
+use crate::{LinearInput, gpu_counters};
 
 /// The outputs that a warp computes from each half of a matrix.
 const OUTPUT_PAIRS_PER_WARP: usize = 2;
@@ -29,7 +29,7 @@ pub enum MatmulEpilogue {
 }
 
 /// Which matrix of a stack multiplies which row of the input.
-pub(super) enum RowMapping<'a> {
+pub(super) enum RowToMatrixMapping<'a> {
     /// Row `i` is multiplied by matrix `i % count`.
     RoundRobin,
     /// `table` is `[tiles, 1 + tile_rows]`: a matrix and its rows of the result. Each row of the input serves `repeats`
@@ -99,7 +99,7 @@ impl GpuMatrix {
         let rows = tokens.bytes / 4;
         let out = gpu.empty(rows * self.inputs);
         let halves = self.half_args();
-        ledger::record_traffic(rows * self.bytes() / self.outputs, out.bytes);
+        gpu_counters::record_traffic(rows * self.bytes() / self.outputs, out.bytes);
         look_up::launch(
             &gpu.client,
             grid(rows, 1, 1),
@@ -151,14 +151,14 @@ impl GpuMatrix {
             false,
             MatmulFusion::of(&x, &epilogue),
         );
-        self.launch(kernel, x, RowMapping::RoundRobin, epilogue)
+        self.launch(kernel, x, RowToMatrixMapping::RoundRobin, epilogue)
     }
 
     pub(super) fn launch(
         &self,
         kernel: MatmulKernel,
         x: LinearInput,
-        mapping: RowMapping<'_>,
+        mapping: RowToMatrixMapping<'_>,
         epilogue: MatmulEpilogue,
     ) -> Tensor<2> {
         if kernel.uses_tensor_cores {
@@ -171,7 +171,7 @@ impl GpuMatrix {
     fn matmul_portable(
         &self,
         x: LinearInput,
-        mapping: RowMapping<'_>,
+        mapping: RowToMatrixMapping<'_>,
         epilogue: MatmulEpilogue,
     ) -> Tensor<2> {
         let gpu = &self.gpu;
@@ -182,7 +182,7 @@ impl GpuMatrix {
             .div_ceil(2)
             .div_ceil(OUTPUT_PAIRS_PER_WARP * WARPS_PER_BLOCK);
         let (table, tile_rows, repeats, grid) = match mapping {
-            RowMapping::RoundRobin => {
+            RowToMatrixMapping::RoundRobin => {
                 let matrix_rows = rows / self.matrices;
                 let tile_rows = portable_tile_rows(rows / self.matrices);
                 (
@@ -196,7 +196,7 @@ impl GpuMatrix {
                     ),
                 )
             }
-            RowMapping::Tiles {
+            RowToMatrixMapping::Tiles {
                 table,
                 tile_rows: size,
                 repeats,
@@ -218,11 +218,12 @@ impl GpuMatrix {
         } = epilogue.into_args(self.outputs);
         let out = gpu.empty(rows * outputs);
         let halves = self.half_args();
-        let is_aligned = self.inputs.is_multiple_of(WEIGHTS_PER_PACK) && width.is_multiple_of(4);
+        let is_aligned =
+            self.inputs.is_multiple_of(WEIGHTS_PER_THREAD_LOAD) && width.is_multiple_of(4);
 
         let extra_buffers = [&norm_weight, &self.bias, &residual].into_iter().flatten();
         let weight_bytes = self.bytes() / self.matrices * self.matrices.min(rows);
-        ledger::record_traffic(
+        gpu_counters::record_traffic(
             weight_bytes + x.bytes + extra_buffers.map(|other| other.bytes).sum::<usize>(),
             out.bytes,
         );
@@ -381,7 +382,7 @@ fn product<W: Numeric, N: Size, S: Numeric, V: Size>(
 
     for pack in range_stepped(
         lane,
-        sizes.inputs.div_ceil(WEIGHTS_PER_PACK),
+        sizes.inputs.div_ceil(WEIGHTS_PER_THREAD_LOAD),
         config.warp_size,
     ) {
         let mut weights = Sequence::<Array<f32>>::new();
@@ -416,7 +417,7 @@ fn product<W: Numeric, N: Size, S: Numeric, V: Size>(
             if let ComptimeOption::Some(norm_weight) = norm_weight {
                 let norm_weights = load_pack(norm_weight, 0usize, pack, sizes.inputs);
                 #[unroll]
-                for k in 0..WEIGHTS_PER_PACK {
+                for k in 0..WEIGHTS_PER_THREAD_LOAD {
                     squares[r] = fma(inputs[k], inputs[k], squares[r]);
                     inputs[k] *= norm_weights[k];
                 }
@@ -424,7 +425,7 @@ fn product<W: Numeric, N: Size, S: Numeric, V: Size>(
             #[unroll]
             for o in 0..comptime!(2 * OUTPUT_PAIRS_PER_WARP) {
                 #[unroll]
-                for k in 0..WEIGHTS_PER_PACK {
+                for k in 0..WEIGHTS_PER_THREAD_LOAD {
                     sums[r * 2 * OUTPUT_PAIRS_PER_WARP + o] = fma(
                         weights[o][k],
                         inputs[k],
@@ -467,11 +468,11 @@ fn product<W: Numeric, N: Size, S: Numeric, V: Size>(
 /// A pack of the row that begins at `start`. Elements beyond `count` are zeros.
 #[cube]
 fn load_pack<V: Size>(x: &[Vector<f32, V>], start: usize, pack: usize, count: usize) -> Array<f32> {
-    let mut elements = Array::<f32>::new(WEIGHTS_PER_PACK);
+    let mut elements = Array::<f32>::new(WEIGHTS_PER_THREAD_LOAD);
     let size = V::value().comptime();
     #[unroll]
-    for part in 0..comptime!(WEIGHTS_PER_PACK / size) {
-        let column = pack * WEIGHTS_PER_PACK + part * size;
+    for part in 0..comptime!(WEIGHTS_PER_THREAD_LOAD / size) {
+        let column = pack * WEIGHTS_PER_THREAD_LOAD + part * size;
         if comptime!(size == 1) {
             let number = x[start + column.min(count - 1)].extract(0usize);
             elements[part] = select(column < count, number, 0.0);
@@ -560,7 +561,7 @@ fn look_up<W: Numeric, N: Size, S: Numeric>(
     let output = select(is_in_shard, token - first_token, 0);
     for pack in range_stepped(
         UNIT_POS as usize,
-        inputs.div_ceil(WEIGHTS_PER_PACK),
+        inputs.div_ceil(WEIGHTS_PER_THREAD_LOAD),
         CUBE_DIM as usize,
     ) {
         let start = CUBE_POS_X as usize * inputs;
@@ -593,9 +594,9 @@ fn store_pack(
     count: usize,
 ) {
     #[unroll]
-    for k in 0..WEIGHTS_PER_PACK {
-        if pack * WEIGHTS_PER_PACK + k < count {
-            out[start + pack * WEIGHTS_PER_PACK + k] = select(is_in_shard, elements[k], 0.0);
+    for k in 0..WEIGHTS_PER_THREAD_LOAD {
+        if pack * WEIGHTS_PER_THREAD_LOAD + k < count {
+            out[start + pack * WEIGHTS_PER_THREAD_LOAD + k] = select(is_in_shard, elements[k], 0.0);
         }
     }
 }

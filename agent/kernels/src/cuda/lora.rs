@@ -12,7 +12,7 @@ use izar_formats::adapter::{GPU_ADAPTER_BYTES, LORA_SCALE};
 use super::gpu::{Gpu, GpuBuffer, WARPS_PER_BLOCK, grid};
 use super::nvidia::converge;
 use crate::lora::{LoraSegment, LoraWeights};
-use crate::{LinearInput, ledger};
+use crate::{LinearInput, gpu_counters};
 
 /// Every device can bind a part of a buffer that begins at a multiple of this.
 const BUFFER_ALIGNMENT_BYTES: usize = 256;
@@ -50,7 +50,10 @@ impl Gpu {
                 let weights = self.upload_lora(lora);
                 let shrunk = self.empty(count * lora.rank);
                 let outputs = lora.outputs.len();
-                ledger::record_traffic(weights.bytes + 4 * count * inputs, 4 * count * outputs);
+                gpu_counters::record_traffic(
+                    weights.bytes + 4 * count * inputs,
+                    4 * count * outputs,
+                );
                 lower::launch(
                     &self.client,
                     grid(lora.rank.div_ceil(WARPS_PER_BLOCK), count, 1),
@@ -87,7 +90,7 @@ impl Gpu {
     pub fn swiglu(&self, gate_up: Tensor<2>) -> Tensor<2> {
         let [rows, gate_up_width] = gate_up.dims();
         let out = self.empty(rows * gate_up_width / 2);
-        ledger::record_traffic(2 * out.bytes, out.bytes);
+        gpu_counters::record_traffic(2 * out.bytes, out.bytes);
         swiglu::launch(
             &self.client,
             grid(rows, 1, 1),

@@ -11,25 +11,25 @@ use izar_formats::model::minifloat::{e2m1, e4m3};
 
 use super::check::{KernelCheckKey, compare, seeded_values};
 use super::gpu::GpuBuffer;
-use super::linear::{MatmulEpilogue, RowMapping};
-use super::matrix::{GpuMatrix, WEIGHTS_PER_PACK, WeightEncoding, stored_rows};
+use super::linear::{MatmulEpilogue, RowToMatrixMapping};
+use super::matrix::{GpuMatrix, WEIGHTS_PER_THREAD_LOAD, WeightEncoding, stored_rows};
 use crate::linear::PendingNorm;
 use crate::{LinearInput, host, values};
 
 /// The rows and the outputs in the sample: more than a tile of the tensor cores has.
-const CHECKED_ROWS: usize = 17;
-const CHECKED_OUTPUTS: usize = 33;
+const MATMUL_CHECK_SAMPLE_ROWS: usize = 17;
+const MATMUL_CHECK_SAMPLE_OUTPUTS: usize = 33;
 
 const CHECK_NORM_EPSILON: f32 = 1e-6;
 
 /// Seeded inputs sometimes reach this limit.
-const CHECK_SWIGLU_LIMIT: f32 = 2.0;
+const MATMUL_CHECK_SWIGLU_CLAMP: f32 = 2.0;
 
 /// Which kernel computes a matmul.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct MatmulKernel {
     pub uses_tensor_cores: bool,
-    /// Whether it takes [`RowMapping::Tiles`].
+    /// Whether it takes [`RowToMatrixMapping::Tiles`].
     pub has_tile_table: bool,
     /// The rows that are multiplied by a matrix together.
     pub tile_rows: usize,
@@ -56,7 +56,7 @@ pub struct MatmulSignature {
 
 /// An exact result, and how far rounding can move it.
 #[derive(Clone, Copy)]
-struct BoundedValue {
+struct ValueWithErrorBound {
     value: f64,
     bound: f64,
 }
@@ -97,7 +97,7 @@ impl GpuMatrix {
     /// Like [`GpuMatrix::check_portable`], for embeddings.
     pub(super) fn check_embedding(&self) {
         let check = || {
-            let rows = spread_indexes(self.outputs, CHECKED_ROWS);
+            let rows = spread_indexes(self.outputs, MATMUL_CHECK_SAMPLE_ROWS);
             let tokens = self
                 .gpu
                 .upload_words(rows.iter().map(|row| *row as u32).collect());
@@ -160,7 +160,7 @@ impl GpuMatrix {
         };
         let epilogue = match residual.clone() {
             Some(residual) => MatmulEpilogue::Residual(gpu.tensor(residual, [rows, outputs])),
-            None if fusion.has_swiglu => MatmulEpilogue::SwiGlu(Some(CHECK_SWIGLU_LIMIT)),
+            None if fusion.has_swiglu => MatmulEpilogue::SwiGlu(Some(MATMUL_CHECK_SWIGLU_CLAMP)),
             None => MatmulEpilogue::None,
         };
         let result = self.launch_for_check(kernel, input, epilogue, whole_columns);
@@ -170,13 +170,13 @@ impl GpuMatrix {
         }
         let bias = self.bias.as_ref().map(|bias| gpu.read(bias));
         let mut weights = std::collections::HashMap::new();
-        for row in spread_indexes(rows, CHECKED_ROWS) {
+        for row in spread_indexes(rows, MATMUL_CHECK_SAMPLE_ROWS) {
             let got = gpu.read_bytes(&result, 4 * row * outputs, 4 * outputs);
             let matrix = self.matrix_for_row(kernel, row);
             let mut sum = |output: usize| {
                 let read = || self.read_row(matrix, output);
                 let weights = weights.entry((matrix, output)).or_insert_with(read);
-                BoundedValue::dot(weights, &x[row * width..], self.tolerance(kernel))
+                ValueWithErrorBound::dot(weights, &x[row * width..], self.tolerance(kernel))
                     .plus(
                         bias.as_ref()
                             .map_or(0.0, |bias| f32::from_bits(bias[output])),
@@ -187,7 +187,7 @@ impl GpuMatrix {
                             .map_or(0.0, |residual_rows| residual_rows[row * outputs + output]),
                     )
             };
-            for output in spread_indexes(outputs, CHECKED_OUTPUTS)
+            for output in spread_indexes(outputs, MATMUL_CHECK_SAMPLE_OUTPUTS)
                 .into_iter()
                 .chain(required_outputs.iter().copied())
             {
@@ -224,14 +224,14 @@ impl GpuMatrix {
             .gpu
             .upload_words(words.map(|word| word as u32).collect());
         let mapping = if kernel.has_tile_table {
-            RowMapping::Tiles {
+            RowToMatrixMapping::Tiles {
                 table,
                 tile_rows,
                 repeats: 1,
                 mean_rows: 0.0,
             }
         } else {
-            RowMapping::RoundRobin
+            RowToMatrixMapping::RoundRobin
         };
         GpuBuffer::from_tensor(match whole_columns {
             Some(_) => self.matmul_on_tensor_cores(x, mapping, epilogue, tile_rows, whole_columns),
@@ -261,10 +261,10 @@ impl GpuMatrix {
     /// Reads the weights of one output from the GPU.
     fn read_row(&self, matrix: usize, output: usize) -> Vec<f32> {
         let encoding = self.encoding;
-        let padded = self.row_packs() * WEIGHTS_PER_PACK;
+        let padded = self.row_packs() * WEIGHTS_PER_THREAD_LOAD;
         let row = matrix * stored_rows(self.outputs) + output;
         let (part, skipped) = match self.outputs.div_ceil(2) {
-            f16_at if self.codes.len() > 1 && output >= f16_at => (1, f16_at),
+            half if self.codes.len() > 1 && output >= half => (1, half),
             _ => (0, 0),
         };
         let read = |buffer, row: usize, bytes| self.gpu.read_bytes(buffer, row * bytes, bytes);
@@ -275,14 +275,15 @@ impl GpuMatrix {
         );
         let scales = read(
             &self.scales,
-            row / WEIGHTS_PER_PACK,
-            WEIGHTS_PER_PACK * padded / encoding.group_size() * encoding.scale_bytes(),
+            row / WEIGHTS_PER_THREAD_LOAD,
+            WEIGHTS_PER_THREAD_LOAD * padded / encoding.group_size() * encoding.scale_bytes(),
         );
 
         let f32_at = |bytes: &[u8], at: usize| f32::from_le_bytes(bytes.as_chunks().0[at]);
         let f16_at = |bytes: &[u8], at: usize| f16::from_le_bytes(bytes.as_chunks().0[at]).to_f32();
         let weight = |at: usize| {
-            let group = at / encoding.group_size() * WEIGHTS_PER_PACK + row % WEIGHTS_PER_PACK;
+            let group = at / encoding.group_size() * WEIGHTS_PER_THREAD_LOAD
+                + row % WEIGHTS_PER_THREAD_LOAD;
             let nibble = || f32::from(codes[at / 2] >> (4 * (at % 2)) & 15);
             let affine =
                 |code: f32| code * f32_at(&scales, 2 * group) + f32_at(&scales, 2 * group + 1);
@@ -306,7 +307,7 @@ impl GpuMatrix {
     }
 }
 
-impl BoundedValue {
+impl ValueWithErrorBound {
     fn dot(weights: &[f32], x: &[f32], tolerance: f64) -> Self {
         let mut value = 0.0;
         let mut squares = 0.0;
@@ -328,7 +329,7 @@ impl BoundedValue {
     }
 
     fn swiglu(self, up_value: Self) -> Self {
-        let limit = f64::from(CHECK_SWIGLU_LIMIT);
+        let limit = f64::from(MATMUL_CHECK_SWIGLU_CLAMP);
         let gate = self.value.clamp(f64::MIN, limit);
         let up = up_value.value.clamp(-limit, limit);
         let silu = gate / (1.0 + (-gate).exp());

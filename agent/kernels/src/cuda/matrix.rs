@@ -18,7 +18,7 @@ use crate::cpu::pack::{PackedWeights, QuantizedBlock};
 use crate::{PackedWeightFormat, WeightRow, dry_run};
 
 /// The weights that a thread reads at once.
-pub const WEIGHTS_PER_PACK: usize = 8;
+pub const WEIGHTS_PER_THREAD_LOAD: usize = 8;
 
 /// A larger matrix is stored in halves.
 const MAX_WEIGHT_BUFFER_BYTES: u64 = 512 << 20;
@@ -40,7 +40,7 @@ pub struct GpuMatrix {
 }
 
 /// The buffers with the first and the second half of a matrix's outputs, as arguments of a kernel.
-pub(super) struct MatrixHalfArgs {
+pub(super) struct MatrixHalvesKernelArgs {
     pub first: BufferArg,
     pub second: BufferArg,
     /// The packs that the second buffer lacks at its start.
@@ -76,7 +76,7 @@ pub enum WeightEncoding {
 }
 
 /// Writes the codes and the scales of an output.
-type RowEncoder<'a> = dyn Fn(usize, &mut [u8], &mut [u8]) + Sync + 'a;
+type WeightRowEncoder<'a> = dyn Fn(usize, &mut [u8], &mut [u8]) + Sync + 'a;
 
 impl GpuMatrix {
     /// See [`crate::DeviceOps::linear`]. Rows that are [`WeightRow::Raw`] keep their format.
@@ -124,7 +124,7 @@ impl GpuMatrix {
         gpu: &Gpu,
         encoding: WeightEncoding,
         [outputs, inputs]: [usize; 2],
-        encode_row: &RowEncoder<'_>,
+        encode_row: &WeightRowEncoder<'_>,
         bias: Option<Vec<f32>>,
     ) -> Self {
         let padded = inputs.next_multiple_of(encoding.group_size());
@@ -142,8 +142,8 @@ impl GpuMatrix {
             .for_each(|(output, (codes, scales))| encode_row(output, codes, scales));
         scales.truncate(stored_rows(outputs) * scale_bytes);
         scales
-            .par_chunks_mut(WEIGHTS_PER_PACK * scale_bytes.max(1))
-            .take(filled.div_ceil(WEIGHTS_PER_PACK))
+            .par_chunks_mut(WEIGHTS_PER_THREAD_LOAD * scale_bytes.max(1))
+            .take(filled.div_ceil(WEIGHTS_PER_THREAD_LOAD))
             .for_each(|rows| interleave_scales(rows, encoding.scale_bytes()));
         let fits_one_buffer =
             codes.len() as u64 <= gpu.max_buffer_bytes(4).min(MAX_WEIGHT_BUFFER_BYTES);
@@ -183,19 +183,19 @@ impl GpuMatrix {
 
     /// The packs in a stored row.
     pub(super) fn row_packs(&self) -> usize {
-        self.inputs.next_multiple_of(self.encoding.group_size()) / WEIGHTS_PER_PACK
+        self.inputs.next_multiple_of(self.encoding.group_size()) / WEIGHTS_PER_THREAD_LOAD
     }
 
     /// A matrix in one buffer returns that buffer for both halves.
-    pub(super) fn half_args(&self) -> MatrixHalfArgs {
+    pub(super) fn half_args(&self) -> MatrixHalvesKernelArgs {
         let arg = |part: &GpuBuffer| part.sized_arg(self.encoding.element_types()[0].size());
         match &self.codes[..] {
-            [first, second] => MatrixHalfArgs {
+            [first, second] => MatrixHalvesKernelArgs {
                 first: arg(first),
                 second: arg(second),
                 skipped_packs: self.outputs.div_ceil(2) * self.row_packs(),
             },
-            whole => MatrixHalfArgs {
+            whole => MatrixHalvesKernelArgs {
                 first: arg(&whole[0]),
                 second: arg(&whole[0]),
                 skipped_packs: 0,
@@ -340,7 +340,7 @@ impl WeightEncoding {
     /// The inputs that share a scale.
     pub(super) fn group_size(self) -> usize {
         match self {
-            Self::F32 | Self::F16 | Self::Bf16 => WEIGHTS_PER_PACK,
+            Self::F32 | Self::F16 | Self::Bf16 => WEIGHTS_PER_THREAD_LOAD,
             Self::Int8 | Self::Int4 | Self::Fp4 => QUANT_BLOCK_SIZE,
             Self::Fp8(group) | Self::Nibbles(group) | Self::Bytes(group) => group,
         }
@@ -359,16 +359,17 @@ impl WeightEncoding {
 
 /// Rows are padded to a multiple of eight, so that their scales can be interleaved.
 pub fn stored_rows(outputs: usize) -> usize {
-    outputs.next_multiple_of(WEIGHTS_PER_PACK)
+    outputs.next_multiple_of(WEIGHTS_PER_THREAD_LOAD)
 }
 
 /// Turns the scales of eight rows, each of `size` bytes, from `[rows, groups]` into `[groups, rows]`.
 fn interleave_scales(scales: &mut [u8], size: usize) {
     let rows = scales.to_vec();
-    let groups = scales.len() / size / WEIGHTS_PER_PACK;
+    let groups = scales.len() / size / WEIGHTS_PER_THREAD_LOAD;
     for (at, scale) in scales.chunks_exact_mut(size).enumerate() {
         scale.copy_from_slice(
-            &rows[(at % WEIGHTS_PER_PACK * groups + at / WEIGHTS_PER_PACK) * size..][..size],
+            &rows[(at % WEIGHTS_PER_THREAD_LOAD * groups + at / WEIGHTS_PER_THREAD_LOAD) * size..]
+                [..size],
         );
     }
 }
@@ -448,28 +449,28 @@ pub fn dequantize<W: Numeric, N: Size, S: Numeric>(
     #[comptime] encoding: WeightEncoding,
 ) -> Array<f32> {
     let code = codes[row * row_packs + pack - skipped_packs];
-    let group_packs = comptime!(encoding.group_size() / WEIGHTS_PER_PACK);
-    let group = (row / WEIGHTS_PER_PACK * (row_packs / group_packs) + pack / group_packs)
-        * WEIGHTS_PER_PACK
-        + row % WEIGHTS_PER_PACK;
-    let mut weights = Array::<f32>::new(WEIGHTS_PER_PACK);
+    let group_packs = comptime!(encoding.group_size() / WEIGHTS_PER_THREAD_LOAD);
+    let group = (row / WEIGHTS_PER_THREAD_LOAD * (row_packs / group_packs) + pack / group_packs)
+        * WEIGHTS_PER_THREAD_LOAD
+        + row % WEIGHTS_PER_THREAD_LOAD;
+    let mut weights = Array::<f32>::new(WEIGHTS_PER_THREAD_LOAD);
     if comptime!(matches!(
         encoding,
         WeightEncoding::F32 | WeightEncoding::F16
     )) {
         #[unroll]
-        for k in 0..WEIGHTS_PER_PACK {
+        for k in 0..WEIGHTS_PER_THREAD_LOAD {
             weights[k] = f32::cast_from(code.extract(k));
         }
     } else if comptime!(encoding == WeightEncoding::Bf16) {
         #[unroll]
-        for k in 0..WEIGHTS_PER_PACK {
+        for k in 0..WEIGHTS_PER_THREAD_LOAD {
             weights[k] = f32::reinterpret(bit_field(code, k, 16usize) << 16);
         }
     } else if comptime!(encoding == WeightEncoding::Int8) {
         let scale = f32::cast_from(scales[group]);
         #[unroll]
-        for k in 0..WEIGHTS_PER_PACK {
+        for k in 0..WEIGHTS_PER_THREAD_LOAD {
             // These are the bits of 2^23 plus the byte; a conversion would take four times as long.
             let shifted = f32::reinterpret(bit_field(code, k, 8usize) | 0x4b00_0000);
             weights[k] = (shifted - 8_388_736.0) * scale;
@@ -478,7 +479,7 @@ pub fn dequantize<W: Numeric, N: Size, S: Numeric>(
         let scale = 16.0 * f32::cast_from(scales[2 * group]);
         let minimum = f32::cast_from(scales[2 * group + 1]) - scale;
         #[unroll]
-        for k in 0..WEIGHTS_PER_PACK {
+        for k in 0..WEIGHTS_PER_THREAD_LOAD {
             // These are the bits of 1 plus a sixteenth of the nibble.
             let shifted = f32::reinterpret((bit_field(code, k, 4usize) << 19) | 0x3f80_0000);
             weights[k] = fma(shifted, scale, minimum);
@@ -490,7 +491,7 @@ pub fn dequantize<W: Numeric, N: Size, S: Numeric>(
         let scale = f32::cast_from(scales[2 * group]);
         let offset = f32::cast_from(scales[2 * group + 1]);
         #[unroll]
-        for k in 0..WEIGHTS_PER_PACK {
+        for k in 0..WEIGHTS_PER_THREAD_LOAD {
             weights[k] = fma(
                 bit_field(code, k, comptime!(encoding.bits())) as f32,
                 scale,
@@ -501,13 +502,13 @@ pub fn dequantize<W: Numeric, N: Size, S: Numeric>(
         let exponents = u32::cast_from(scales[group / 4]);
         let scale = f32::reinterpret(((exponents >> (8 * (group % 4) as u32)) & 255) << 23);
         #[unroll]
-        for k in 0..WEIGHTS_PER_PACK {
+        for k in 0..WEIGHTS_PER_THREAD_LOAD {
             weights[k] = decode_minifloat(bit_field(code, k, 4usize), 2u32, 1u32) * scale;
         }
     } else {
         let scale = f32::cast_from(scales[group]);
         #[unroll]
-        for k in 0..WEIGHTS_PER_PACK {
+        for k in 0..WEIGHTS_PER_THREAD_LOAD {
             weights[k] = decode_minifloat(bit_field(code, k, 8usize), 4u32, 3u32) * scale;
         }
     }

@@ -23,7 +23,7 @@ use izar_common::wire::agent::ComputeDevice;
 use super::Error;
 use super::gpu::{Gpu, GpuBuffer, configure, element_type};
 use crate::startup;
-use crate::{AllReduce, DeviceOps, ShardForward, ledger, values};
+use crate::{AllReduce, DeviceOps, ShardForward, gpu_counters, values};
 pub use check::try_graphs;
 
 /// One rank's handle to the GPUs that share a model.
@@ -93,7 +93,7 @@ impl NcclCommunicator {
         let gpu = self.gpu();
         let rows = shard.dims()[0];
         let shards = gpu.empty(rows * width);
-        ledger::record_traffic(4 * rows * columns.len(), shards.bytes);
+        gpu_counters::record_traffic(4 * rows * columns.len(), shards.bytes);
         surround_with_zeros::launch(
             &gpu.client,
             gpu.grid_over([rows, width]),
@@ -131,7 +131,7 @@ impl NcclCommunicator {
         }
 
         let all = gpu.empty(rows * width);
-        ledger::record_traffic(all.bytes, all.bytes);
+        gpu_counters::record_traffic(all.bytes, all.bytes);
         for (rank, columns) in all_columns.iter().enumerate() {
             place_columns::launch(
                 &gpu.client,
@@ -225,7 +225,7 @@ impl NcclCommunicator {
 
     fn reduce_round(&self, ranks: &[usize], sum: &GpuBuffer, zeros: &GpuBuffer, dtype: DType) {
         let has_term = self.rank == ranks[0] || self.rank == ranks[ranks.len() - 1];
-        ledger::record_traffic(sum.bytes, sum.bytes);
+        gpu_counters::record_traffic(sum.bytes, sum.bytes);
         self.gpu().client.clone().all_reduce(
             if has_term { sum } else { zeros }.handle.clone(),
             sum.handle.clone(),
@@ -253,7 +253,7 @@ impl NcclCommunicator {
     }
 
     fn barrier(&self) {
-        ledger::update(|total| total.barriers += 1);
+        gpu_counters::update(|total| total.barriers += 1);
         self.shared.barrier.wait();
     }
 
@@ -267,7 +267,7 @@ impl NcclCommunicator {
         let gpu = self.gpu();
         let out = gpu.empty((rows * width * to.size()).div_ceil(4));
         let residual_bytes = residual.as_ref().map_or(0, |residual| residual.bytes);
-        ledger::record_traffic(x.bytes + residual_bytes, out.bytes);
+        gpu_counters::record_traffic(x.bytes + residual_bytes, out.bytes);
         convert_terms::launch(
             &gpu.client,
             gpu.grid_over(shape),
@@ -292,7 +292,7 @@ impl AllReduce for NcclCommunicator {
         self.all_reduce_as(DType::F32, partial, None)
     }
 
-    fn all_reduce_onto(
+    fn all_reduce_add_residual(
         &self,
         _ops: &DeviceOps,
         _is_first_rank: bool,

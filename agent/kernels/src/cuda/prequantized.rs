@@ -8,7 +8,7 @@ use izar_formats::model::weights::RawDtype;
 use super::check::KernelCheckKey;
 use super::gpu::{Gpu, GpuBuffer, grid};
 use super::matrix::{GpuMatrix, WeightEncoding};
-use crate::{LinearInput, PackedWeightFormat, WeightRow, ledger};
+use crate::{LinearInput, PackedWeightFormat, WeightRow, gpu_counters};
 
 /// The input that each column of the weights multiplies. With padding, there are more columns than inputs.
 #[derive(Debug, Clone)]
@@ -150,7 +150,7 @@ impl GpuMatrix {
         let input_rows = x.bytes / 4 / permutation.inputs;
         let rows = experts.map_or(input_rows, |experts| experts.topk_ids.bytes / 4);
         let out = gpu.empty(rows * self.inputs);
-        ledger::record_traffic(x.bytes + out.bytes, out.bytes);
+        gpu_counters::record_traffic(x.bytes + out.bytes, out.bytes);
         reorder::launch(
             &gpu.client,
             grid(rows, self.inputs.div_ceil(gpu.block_dim().x as usize), 1),

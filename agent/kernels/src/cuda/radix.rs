@@ -12,7 +12,7 @@ use super::nvidia::converge;
 use super::rows::{WARPS_PER_WIDE_BLOCK, block_reduce_max, share_warp_value};
 
 /// The numbers that a thread loads before it uses any. One thread block is too small to hide the latency of each load.
-pub const LOADS_IN_FLIGHT: usize = 4;
+pub const MEMORY_LOADS_IN_FLIGHT: usize = 4;
 
 /// How many bits stay open after the next digit.
 #[cube]

@@ -17,13 +17,13 @@ use super::step::{MAX_CUDA_GRAPH_ROWS, bucket_rows};
 use crate::cpu::recurrent::{
     DeltaNetProjections, DeltaNetShape, DeltaNetWeights, L2_NORM_EPSILON, RecurrentStateSlots,
 };
-use crate::{KvCacheFormat, ledger};
+use crate::{KvCacheFormat, gpu_counters};
 
 /// The words of a row in [`GpuStateSlotTable`]. The first row of a sequence has the number of its rows, and the slots
 /// that it reads and writes. Any row may have a slot for a checkpoint.
-const SEQUENCE_ROWS_WORD_INDEX: usize = 0;
+const SEQUENCE_ROW_COUNT_WORD_INDEX: usize = 0;
 const READ_SLOT_WORD_INDEX: usize = 1;
-const WRITE_SLOT_WORD_INDEX: usize = 2;
+const STATE_WRITE_SLOT_WORD_INDEX: usize = 2;
 const CHECKPOINT_SLOT_WORD_INDEX: usize = 3;
 const SLOT_TABLE_ROW_WORDS: usize = 4;
 
@@ -91,7 +91,7 @@ impl GpuStateSlotTable {
         } in sequences
         {
             table[rows.clone()].fill([0, read_slot.unwrap_or(NO_INDEX), *write_slot, NO_INDEX]);
-            table[rows.start][SEQUENCE_ROWS_WORD_INDEX] = rows.len() as u32;
+            table[rows.start][SEQUENCE_ROW_COUNT_WORD_INDEX] = rows.len() as u32;
             for (row, slot) in checkpoints {
                 table[*row][CHECKPOINT_SLOT_WORD_INDEX] = *slot;
             }
@@ -152,7 +152,7 @@ impl GpuDeltaRule {
         // Small steps count as decode, with a state for each row, and large ones as the prefill of one sequence.
         let states = if rows <= MAX_CUDA_GRAPH_ROWS { rows } else { 1 };
         let written = 4 * states * config.slot_len + convolved.bytes + 2 * out.bytes;
-        ledger::record_traffic(written + convolved.bytes, written);
+        gpu_counters::record_traffic(written + convolved.bytes, written);
 
         convolve::launch(
             &gpu.client,
@@ -209,7 +209,8 @@ fn convolve(
     #[comptime] config: DeltaRuleKernelConfig,
 ) {
     let (first_row, channel) = (CUBE_POS_Y as usize, ABSOLUTE_POS_X as usize);
-    let count = slot_table[SLOT_TABLE_ROW_WORDS * first_row + SEQUENCE_ROWS_WORD_INDEX] as usize;
+    let count =
+        slot_table[SLOT_TABLE_ROW_WORDS * first_row + SEQUENCE_ROW_COUNT_WORD_INDEX] as usize;
     if channel >= config.channels || count == 0 {
         terminate!();
     }
@@ -249,7 +250,7 @@ fn convolve(
     store_window(
         &window,
         slots,
-        slot_table[SLOT_TABLE_ROW_WORDS * first_row + WRITE_SLOT_WORD_INDEX],
+        slot_table[SLOT_TABLE_ROW_WORDS * first_row + STATE_WRITE_SLOT_WORD_INDEX],
         config,
     );
 }
@@ -284,7 +285,8 @@ fn delta_rule(
     #[comptime] config: DeltaRuleKernelConfig,
 ) {
     let first_row = CUBE_POS_Y as usize;
-    let count = slot_table[SLOT_TABLE_ROW_WORDS * first_row + SEQUENCE_ROWS_WORD_INDEX] as usize;
+    let count =
+        slot_table[SLOT_TABLE_ROW_WORDS * first_row + SEQUENCE_ROW_COUNT_WORD_INDEX] as usize;
     // The warp's first column among those of all heads.
     let output = ABSOLUTE_POS_X as usize / config.warp_size * config.warp_columns;
     let head = output / config.value_dim;
@@ -367,7 +369,7 @@ fn delta_rule(
     store_state(
         &state,
         slots,
-        slot_table[SLOT_TABLE_ROW_WORDS * first_row + WRITE_SLOT_WORD_INDEX],
+        slot_table[SLOT_TABLE_ROW_WORDS * first_row + STATE_WRITE_SLOT_WORD_INDEX],
         start,
         config,
     );

@@ -12,15 +12,15 @@ use izar_formats::model::config::HyperConnectionSpec;
 use super::gpu::{Gpu, GpuBuffer, grid};
 use super::linear::inverse_rms;
 use super::rows::{WARPS_PER_WIDE_BLOCK, block_reduce_sum};
-use crate::host::streams::MIN_MEMORY_GATE_SCORE;
-use crate::ledger;
+use crate::gpu_counters;
+use crate::host::streams::ENGRAM_GATE_SQRT_EPSILON;
 
 impl Gpu {
     /// Makes `count` streams of each row of `x`, `[rows, hidden]`.
     pub fn expand_streams(&self, x: Tensor<2>, count: usize) -> Tensor<2> {
         let [rows, hidden] = x.dims();
         let out = self.empty(rows * count * hidden);
-        ledger::record_traffic(4 * rows * hidden, out.bytes);
+        gpu_counters::record_traffic(4 * rows * hidden, out.bytes);
         begin_streams::launch(
             &self.client,
             self.grid_over([rows, hidden]),
@@ -43,7 +43,7 @@ impl Gpu {
     ) -> Tensor<2> {
         let [rows, width] = products.dims();
         let weights = self.empty(rows * width);
-        ledger::record_traffic(weights.bytes, weights.bytes);
+        gpu_counters::record_traffic(weights.bytes, weights.bytes);
         weigh_streams::launch(
             &self.client,
             grid(rows, 1, 1),
@@ -65,7 +65,7 @@ impl Gpu {
         let [rows, width] = weights.dims();
         let hidden = streams.dims()[1] / count;
         let out = self.empty(rows * hidden);
-        ledger::record_traffic(count * out.bytes, out.bytes);
+        gpu_counters::record_traffic(count * out.bytes, out.bytes);
         fold_streams::launch(
             &self.client,
             self.grid_over([rows, hidden]),
@@ -85,7 +85,7 @@ impl Gpu {
         let [rows, hidden] = result.dims();
         let count = streams.dims()[1] / hidden;
         let streams = self.buffer_for_update(streams);
-        ledger::record_traffic(streams.bytes + 4 * rows * hidden, streams.bytes);
+        gpu_counters::record_traffic(streams.bytes + 4 * rows * hidden, streams.bytes);
         spread_streams::launch(
             &self.client,
             self.grid_over([rows, hidden]),
@@ -110,7 +110,7 @@ impl Gpu {
         let hidden = memory.dims()[1] - width;
         let streams = self.buffer_for_update(streams);
         let memory = GpuBuffer::from_tensor(memory);
-        ledger::record_traffic(streams.bytes + memory.bytes, streams.bytes);
+        gpu_counters::record_traffic(streams.bytes + memory.bytes, streams.bytes);
         remember::launch(
             &self.client,
             grid(width / hidden, rows, 1),
@@ -307,7 +307,7 @@ fn remember(
         hidden,
         epsilon,
     );
-    let root = score.abs().max(MIN_MEMORY_GATE_SCORE).sqrt();
+    let root = score.abs().max(ENGRAM_GATE_SQRT_EPSILON).sqrt();
     let value_weight = sigmoid(select(score < 0.0, -root, root));
     for column in range_stepped(UNIT_POS as usize, hidden, CUBE_DIM as usize) {
         let value = memory[keys + count * hidden + column];

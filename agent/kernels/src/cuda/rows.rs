@@ -10,13 +10,13 @@ use super::linear::inverse_rms;
 use super::nvidia::converge;
 use super::step::{GpuAttentionMetadata, bucket_rows};
 use crate::linear::PendingNorm;
-use crate::{LayerNorm, LinearInput, ledger};
+use crate::{LayerNorm, LinearInput, gpu_counters};
 
 impl Gpu {
     /// Like Burn's `zeros`, without gaps between the rows.
     pub fn zeros(&self, [rows, width]: [usize; 2]) -> Tensor<2> {
         let out = self.empty(rows * width);
-        ledger::record_traffic(0, out.bytes);
+        gpu_counters::record_traffic(0, out.bytes);
         let thread_blocks = self.grid_over([rows, width]);
         fill_zeros::launch(
             &self.client,
@@ -64,7 +64,7 @@ impl Gpu {
         let shape @ [rows, heads, dim] = x.dims();
         let x = GpuBuffer::from_tensor(x);
         let out = self.empty(rows * heads * dim);
-        ledger::record_traffic(x.bytes, out.bytes);
+        gpu_counters::record_traffic(x.bytes, out.bytes);
         rotate::launch(
             &self.client,
             grid(rows, heads, 1),
@@ -86,7 +86,7 @@ impl Gpu {
         let index = |row: usize| row_indexes[row.min(row_indexes.len() - 1)] as u32;
         let indexes = self.upload_words((0..rows).map(index).collect());
         let out = self.empty(rows * width);
-        ledger::record_traffic(out.bytes, out.bytes);
+        gpu_counters::record_traffic(out.bytes, out.bytes);
         gather::launch(
             &self.client,
             grid(rows, 1, 1),
@@ -110,7 +110,7 @@ impl Gpu {
         let epsilon = x.norm.as_ref().map(|norm| norm.epsilon);
         let norm_weight = x.norm.map(|norm| norm.weight);
         let out = self.empty((rows * width * dtype.size()).div_ceil(4));
-        ledger::record_traffic(4 * rows * width, out.bytes);
+        gpu_counters::record_traffic(4 * rows * width, out.bytes);
         normalize::launch(
             &self.client,
             grid(rows, 1, 1),

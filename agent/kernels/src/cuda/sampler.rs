@@ -16,7 +16,7 @@ use super::gpu::{Gpu, GpuBuffer, MIN_LOGIT, NO_INDEX, grid};
 use super::nvidia::{claim_registers, converge};
 use super::radix::warp_part_len;
 use super::rows::{WARPS_PER_WIDE_BLOCK, block_reduce_max, block_reduce_sum, share_warp_value};
-use crate::{GpuSamplingParams, ledger};
+use crate::{GpuSamplingParams, gpu_counters};
 
 /// The words that encode a [`GpuSamplingParams`], and a logit edit.
 const SAMPLING_PARAMS_WORDS: usize = 9;
@@ -34,7 +34,7 @@ impl Gpu {
         let encoded_params = self.upload_words(encode_params(all_params, vocab_size));
         let work = self.empty(all_params.len() * vocab_size);
         let tokens = self.empty(all_params.len());
-        ledger::record_traffic(work.bytes + encoded_params.bytes, work.bytes);
+        gpu_counters::record_traffic(work.bytes + encoded_params.bytes, work.bytes);
         // SAFETY: `encode_params` leaves out tokens beyond the vocabulary, and gives each mask its length.
         unsafe {
             draw::launch_unchecked(

@@ -8,41 +8,43 @@ use cubecl::prelude::*;
 
 use super::gpu::{Gpu, GpuBuffer, grid};
 use super::step::bucket_rows;
-use crate::score_replay::{ExpectedScores, ReplayTargets, ScorerCursor, ScorerId, ScorerKind};
+use crate::score_replay::{
+    ExpectedReplayScores, ReferenceTopKScores, ScoreReplayCursor, TopKScorerId, TopKScorerKind,
+};
 
 /// The GPUs of a split model have their own threads, so this cannot be local to the test's thread.
-static ACTIVE_SCORE_REPLAY: Mutex<Option<GpuScoreReplay>> = Mutex::new(None);
+static ACTIVE_TEST_SCORE_REPLAY: Mutex<Option<GpuTopKReplay>> = Mutex::new(None);
 
-struct GpuScoreReplay {
-    targets: Arc<ReplayTargets>,
+struct GpuTopKReplay {
+    targets: Arc<ExpectedReplayScores>,
     /// The recorded row that each row of the step repeats.
     rows: Vec<usize>,
-    ranks: Vec<RankScoreBuffers>,
+    ranks: Vec<GpuScoreReplayBuffers>,
 }
 
-struct RankScoreBuffers {
+struct GpuScoreReplayBuffers {
     gpu: Gpu,
-    cursor: ScorerCursor,
-    buffers: Vec<(ScorerId, GpuBuffer)>,
+    cursor: ScoreReplayCursor,
+    buffers: Vec<(TopKScorerId, GpuBuffer)>,
 }
 
-/// The [`ExpectedScores`] of one scorer on a GPU.
-struct GpuExpectedScores {
+/// The [`ReferenceTopKScores`] of one scorer on a GPU.
+struct GpuReplayReferenceScores {
     buffer: GpuBuffer,
     row_stride: usize,
     tolerance: f32,
 }
 
 /// Gives the GPUs the scores for the next step.
-pub fn prepare(targets: &Arc<ReplayTargets>, rows: &[usize]) {
+pub fn prepare(targets: &Arc<ExpectedReplayScores>, rows: &[usize]) {
     let mut replay = lock();
     let ranks = replay.take().map_or_else(Vec::new, |old| old.ranks);
-    for RankScoreBuffers { gpu, buffers, .. } in &ranks {
+    for GpuScoreReplayBuffers { gpu, buffers, .. } in &ranks {
         for (scorer_id, buffer) in buffers {
             upload_scores(gpu, buffer, &targets.by_scorer[scorer_id], rows);
         }
     }
-    *replay = Some(GpuScoreReplay {
+    *replay = Some(GpuTopKReplay {
         targets: targets.clone(),
         rows: rows.to_vec(),
         ranks,
@@ -54,7 +56,11 @@ pub fn finish() {
 }
 
 /// Replaces those of the `scores`, `[rows, width]`, that are near the reference's, if a test replays scores.
-pub(super) fn replace_near_scores(gpu: &Gpu, scorer: ScorerKind, scores: Tensor<2>) -> Tensor<2> {
+pub(super) fn replace_near_scores(
+    gpu: &Gpu,
+    scorer: TopKScorerKind,
+    scores: Tensor<2>,
+) -> Tensor<2> {
     let next = lock()
         .as_mut()
         .and_then(|replay| replay.next_scorer(gpu, scorer));
@@ -80,14 +86,18 @@ pub(super) fn replace_near_scores(gpu: &Gpu, scorer: ScorerKind, scores: Tensor<
     gpu.wrap(scores, [rows, width])
 }
 
-impl GpuScoreReplay {
+impl GpuTopKReplay {
     /// Returns what a GPU's next scorer is expected to compute.
-    fn next_scorer(&mut self, gpu: &Gpu, scorer: ScorerKind) -> Option<GpuExpectedScores> {
-        let is_this_gpu = |rank: &RankScoreBuffers| rank.gpu.device_name == gpu.device_name;
+    fn next_scorer(
+        &mut self,
+        gpu: &Gpu,
+        scorer: TopKScorerKind,
+    ) -> Option<GpuReplayReferenceScores> {
+        let is_this_gpu = |rank: &GpuScoreReplayBuffers| rank.gpu.device_name == gpu.device_name;
         if !self.ranks.iter().any(is_this_gpu) {
-            self.ranks.push(RankScoreBuffers {
+            self.ranks.push(GpuScoreReplayBuffers {
                 gpu: gpu.clone(),
-                cursor: ScorerCursor::default(),
+                cursor: ScoreReplayCursor::default(),
                 buffers: Vec::new(),
             });
         }
@@ -103,7 +113,7 @@ impl GpuScoreReplay {
             rank.buffers.push((scorer_id, buffer));
         }
         let (_, buffer) = rank.buffers.iter().find(|(id, _)| *id == scorer_id)?;
-        Some(GpuExpectedScores {
+        Some(GpuReplayReferenceScores {
             buffer: buffer.clone(),
             row_stride: row_stride(expected),
             tolerance: expected.tolerance,
@@ -112,7 +122,7 @@ impl GpuScoreReplay {
 }
 
 /// Writes for each row the number of its scores, and then those. Padding rows have none.
-fn upload_scores(gpu: &Gpu, buffer: &GpuBuffer, expected: &ExpectedScores, rows: &[usize]) {
+fn upload_scores(gpu: &Gpu, buffer: &GpuBuffer, expected: &ReferenceTopKScores, rows: &[usize]) {
     let mut numbers = vec![0.0_f32; buffer.bytes / 4];
     for (target, row) in numbers.chunks_exact_mut(row_stride(expected)).zip(rows) {
         let scores = expected.row(*row);
@@ -122,12 +132,12 @@ fn upload_scores(gpu: &Gpu, buffer: &GpuBuffer, expected: &ExpectedScores, rows:
     gpu.client.write(&buffer.handle, Bytes::from_elems(numbers));
 }
 
-fn row_stride(expected: &ExpectedScores) -> usize {
+fn row_stride(expected: &ReferenceTopKScores) -> usize {
     1 + expected.rows.iter().map(Vec::len).max().unwrap_or(0)
 }
 
-fn lock() -> MutexGuard<'static, Option<GpuScoreReplay>> {
-    ACTIVE_SCORE_REPLAY
+fn lock() -> MutexGuard<'static, Option<GpuTopKReplay>> {
+    ACTIVE_TEST_SCORE_REPLAY
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
 }

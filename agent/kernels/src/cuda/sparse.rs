@@ -11,17 +11,17 @@ use super::gpu::{Gpu, GpuBuffer, MIN_LOGIT, element_type, grid};
 use super::kv_cache::{BlockTable, GpuKvCache, key_count, key_slot};
 use super::nvidia::{claim_registers, converge};
 use super::radix::{
-    LOADS_IN_FLIGHT, bin_of_thread, block_broadcast, find_crossing, matches_prefix,
+    MEMORY_LOADS_IN_FLIGHT, bin_of_thread, block_broadcast, find_crossing, matches_prefix,
     open_bits_after_digit, sum_earlier_warps, warp_part_len,
 };
 use super::rows::{WARPS_PER_WIDE_BLOCK, share_warp_value};
-use crate::ledger;
+use crate::gpu_counters;
 
 /// The heads whose dot products with a key a thread computes at once.
 const INDEXER_HEADS_PER_PASS: usize = 8;
 
 /// The most thread blocks that score the keys of one row; enough to fill an A100.
-const MAX_SCORING_THREAD_BLOCKS: usize = 256;
+const MAX_INDEXER_THREAD_BLOCKS: usize = 256;
 
 impl GpuKvCache {
     /// Scores each key of each row: `Σ weight · relu(query · key)` over the heads. `queries` is `[rows, heads, dim]`
@@ -38,7 +38,7 @@ impl GpuKvCache {
         let queries = GpuBuffer::from_tensor(queries);
         let scores = gpu.alloc_growing(block_table.rows * max_keys);
         block_table.record_reads(self.slot_len * self.dtype.size());
-        ledger::record_traffic(queries.bytes, 0);
+        gpu_counters::record_traffic(queries.bytes, 0);
         let weights = GpuBuffer::from_tensor(weights);
         if self.can_score_on_tensor_cores(heads, block_table.block_size) {
             self.score_on_tensor_cores(&queries, &weights, block_table, &scores)
@@ -49,7 +49,7 @@ impl GpuKvCache {
         #[cfg(feature = "cuda-tests")]
         let scores = super::score_replay::replace_near_scores(
             gpu,
-            crate::score_replay::ScorerKind::Indexer,
+            crate::score_replay::TopKScorerKind::Indexer,
             scores,
         );
         scores
@@ -72,7 +72,7 @@ impl GpuKvCache {
                 grid(
                     max_keys
                         .div_ceil(gpu.block_dim().x as usize)
-                        .min(MAX_SCORING_THREAD_BLOCKS),
+                        .min(MAX_INDEXER_THREAD_BLOCKS),
                     block_table.rows,
                     1,
                 ),
@@ -122,7 +122,7 @@ impl Gpu {
             &self.client,
             self.grid_over([
                 rows,
-                width.min(MAX_SCORING_THREAD_BLOCKS * self.block_dim().x as usize),
+                width.min(MAX_INDEXER_THREAD_BLOCKS * self.block_dim().x as usize),
             ]),
             self.block_dim(),
             GpuBuffer::from_tensor(scores).arg(),
@@ -152,7 +152,7 @@ impl Gpu {
         let max_keys = count.min(block_table.max_keys);
         let buffer = self.empty(block_table.rows * (2 + max_keys));
         block_table.record_reads(8);
-        ledger::record_traffic(0, buffer.bytes);
+        gpu_counters::record_traffic(0, buffer.bytes);
         choose::launch(
             &self.client,
             grid(block_table.rows, 1, 1),
@@ -343,17 +343,17 @@ fn find_threshold(
     let mut open_bits = select(top_k < count, 32u32, 0u32);
     while open_bits > 0u32 {
         let shift = open_bits_after_digit(open_bits, warp_size);
-        for first in range_stepped(UNIT_POS as usize, count, LOADS_IN_FLIGHT * step) {
-            let mut loaded = Array::<f32>::new(LOADS_IN_FLIGHT);
+        for first in range_stepped(UNIT_POS as usize, count, MEMORY_LOADS_IN_FLIGHT * step) {
+            let mut loaded = Array::<f32>::new(MEMORY_LOADS_IN_FLIGHT);
             #[unroll]
-            for load in 0..LOADS_IN_FLIGHT {
+            for load in 0..MEMORY_LOADS_IN_FLIGHT {
                 loaded[load] = 0.0;
                 if first + load * step < count {
                     loaded[load] = scores[start + first + load * step];
                 }
             }
             #[unroll]
-            for load in 0..LOADS_IN_FLIGHT {
+            for load in 0..MEMORY_LOADS_IN_FLIGHT {
                 let score_bits = ordered_bits(loaded[load]);
                 if first + load * step < count && matches_prefix(score_bits, threshold, open_bits) {
                     bins[((score_bits - threshold) >> shift) as usize].fetch_add(1u32);

@@ -15,10 +15,10 @@ use super::check::catch_kernel_panic;
 use super::gpu::{Gpu, GpuBuffer};
 use super::inputs::{GpuStepInputs, HostBlockTable, HostStepInputs};
 use super::kv_cache::BlockTable;
+use super::launch_errors;
 use super::nccl::NcclCommunicator;
-use super::refusals;
 use crate::BLOCK_TOKENS;
-use crate::ledger::{self, GpuCounters};
+use crate::gpu_counters::{self, GpuCounters};
 
 /// Larger steps take so long that their launches do not matter, and each graph keeps its memory.
 pub const MAX_CUDA_GRAPH_ROWS: usize = 128;
@@ -121,7 +121,7 @@ impl GpuStepRunner {
             };
             compute(&crate::AttentionMetadata {
                 step: step.clone(),
-                backend: crate::BackendMetadata::Gpu(plan),
+                backend: crate::BackendAttentionMetadata::Gpu(plan),
             })
         })
     }
@@ -137,7 +137,7 @@ impl GpuStepRunner {
         is_graphable: bool,
         compute: &mut (dyn FnMut(&GpuStepInputs) -> Option<Tensor<2>> + Send),
     ) -> Option<Tensor<2>> {
-        let before = ledger::total();
+        let before = gpu_counters::total();
         let logits = self.gpu.clone().run_on_gpu_thread(|| {
             let replayed = if is_graphable && inputs.padded_rows() <= MAX_CUDA_GRAPH_ROWS {
                 self.replay(inputs, |gpu_inputs| {
@@ -148,7 +148,7 @@ impl GpuStepRunner {
             };
             replayed.or_else(|| compute(&inputs.upload(&self.gpu)))
         });
-        ledger::update(|total| {
+        gpu_counters::update(|total| {
             total.read_bytes += (*total - before).position_bytes * inputs.positions as u64;
         });
         logits
@@ -166,12 +166,12 @@ impl GpuStepRunner {
                 panic!("a graph of size {rows} cannot be launched: {reason}");
             }
         } else {
-            let before = ledger::total();
-            let captured = refusals::forget_if_check_fails(&self.gpu, || {
+            let before = gpu_counters::total();
+            let captured = launch_errors::forget_if_check_fails(&self.gpu, || {
                 self.capture_checked(inputs, compute)
             });
-            // The ledger covers steps, not their capture.
-            ledger::update(|total| *total = before);
+            // The GPU counters cover steps, not their capture.
+            gpu_counters::update(|total| *total = before);
             match captured {
                 Ok(captured) => drop(self.graphs.as_mut()?.insert(rows, captured)),
                 Err(reason) => {
@@ -183,7 +183,7 @@ impl GpuStepRunner {
             }
         }
         let captured = &self.graphs.as_ref()?[&rows];
-        ledger::update(|total| *total += captured.counters);
+        gpu_counters::update(|total| *total += captured.counters);
         Some(captured.logits.clone())
     }
 
@@ -239,7 +239,7 @@ impl GpuStepRunner {
             self.run_in_lockstep(|| self.gpu.wait_for(logits))?;
         }
 
-        let before = ledger::total();
+        let before = gpu_counters::total();
         let started =
             self.run_in_lockstep(|| client.start_capture().expect("the card records graphs"));
         let logits = started.map(|()| compute(&gpu_inputs));
@@ -253,7 +253,7 @@ impl GpuStepRunner {
             counters: GpuCounters {
                 launches: 1,
                 barriers: 0,
-                ..ledger::total() - before
+                ..gpu_counters::total() - before
             },
         })
     }

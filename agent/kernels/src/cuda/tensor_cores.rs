@@ -19,9 +19,9 @@ use cubecl::{CubeKernel, PrecompiledSource};
 use super::gpu::{Gpu, GpuBuffer, element_type};
 
 /// The SMs of an A100. Every GPU divides its work as if it had as many.
-const SM_COUNT: usize = 108;
+const ASSUMED_SM_COUNT: usize = 108;
 /// The shared memory of a thread block. The `.cu` files get it as a macro of this name.
-const SHARED_BYTES: usize = 48 << 10;
+const BLOCK_SHARED_MEMORY_BYTES: usize = 48 << 10;
 
 /// One kernel of a `.cu` file, with the macros that it is compiled with.
 struct CudaKernelSource {
@@ -95,7 +95,10 @@ impl CubeKernel for CudaKernelSource {
     fn source(&self) -> Option<PrecompiledSource> {
         let entrypoint_name = self.id().entrypoint_name(self.name);
         let mut source = format!("#define NAME {entrypoint_name}\n#define {}\n", self.name);
-        let common = [("THREADS", self.threads), ("SHARED_BYTES", SHARED_BYTES)];
+        let common = [
+            ("THREADS", self.threads),
+            ("SHARED_BYTES", BLOCK_SHARED_MEMORY_BYTES),
+        ];
         for (name, value) in self.defines.iter().chain(&common) {
             source += &format!("#define {name} {value}u\n");
         }

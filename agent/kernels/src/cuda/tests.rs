@@ -60,7 +60,7 @@ fn uses(ops: &DeviceOps, linear: &Linear, rows: usize, [outputs, inputs]: [usize
     let normed = || ops.normed_input(x.clone(), &matrix(ops, [inputs], 5), 1e-5);
     let mut out = values(linear.forward(normed()));
     out.extend(values(
-        linear.forward_onto(x.clone(), matrix(ops, [rows, outputs], 4)),
+        linear.forward_add_residual(x.clone(), matrix(ops, [rows, outputs], 4)),
     ));
     if outputs % 2 == 0 {
         out.extend(values(linear.forward_swiglu(ops, normed(), Some(1.5))));
@@ -326,7 +326,7 @@ fn latent_attention_agrees() {
             let mut kv_cache = ops.new_mla_cache(shape, KvCacheFormat::F32, 24);
             let run = |spans| {
                 step(ops, spans, pairs, |metadata, rows| {
-                    let parts = MlaProjections {
+                    let parts = MlaProjectedInputs {
                         queries: matrix(ops, [rows, 6, 5 + 2 * pairs], 1),
                         absorbed: matrix(ops, [rows, 6, value_dim], 2),
                         kv: matrix(ops, [rows, key_dim], 3),

@@ -9,11 +9,11 @@ use super::gpu::{Gpu, GpuBuffer, MIN_LOGIT, WARPS_PER_BLOCK, grid};
 use super::kv_cache::{BlockTable, GpuKvCache, key_count, key_slot};
 use super::nvidia::converge;
 use super::rows::norm_scale;
-use crate::ledger;
+use crate::gpu_counters;
 
 /// What [`Gpu::rope_in_place`] does to each head.
 #[derive(Debug, Clone, Copy)]
-pub enum RopeMode<'a> {
+pub enum InPlaceRopeOp<'a> {
     Forward,
     Inverse,
     /// Applies an RMSNorm with this epsilon and perhaps a weight, `[dim]`, then rotates forward.
@@ -28,17 +28,19 @@ impl Gpu {
         x: &mut Tensor<2>,
         dim: usize,
         angles: &Tensor<2>,
-        mode: RopeMode<'_>,
+        mode: InPlaceRopeOp<'_>,
     ) {
         let [rows, rotary_dim] = angles.dims();
         let heads = x.dims()[1] / dim;
         let (sign, epsilon, norm_weight) = match mode {
-            RopeMode::Forward => (1.0, None, None),
-            RopeMode::Inverse => (-1.0, None, None),
-            RopeMode::NormThenForward(epsilon, norm_weight) => (1.0, Some(epsilon), norm_weight),
+            InPlaceRopeOp::Forward => (1.0, None, None),
+            InPlaceRopeOp::Inverse => (-1.0, None, None),
+            InPlaceRopeOp::NormThenForward(epsilon, norm_weight) => {
+                (1.0, Some(epsilon), norm_weight)
+            }
         };
         let bytes = 4 * rows * heads * epsilon.map_or(rotary_dim, |_| dim);
-        ledger::record_traffic(bytes, bytes);
+        gpu_counters::record_traffic(bytes, bytes);
         turn_heads::launch(
             &self.client,
             grid(heads.div_ceil(WARPS_PER_BLOCK), rows, 1),
@@ -72,7 +74,7 @@ impl GpuKvCache {
         let gpu = &self.gpu;
         let dim = self.slot_len / 2 / shape.groups();
         let out = gpu.empty(block_table.rows * dim);
-        ledger::record_traffic(4 * block_table.rows * self.slot_len, out.bytes);
+        gpu_counters::record_traffic(4 * block_table.rows * self.slot_len, out.bytes);
         compress::launch(
             &gpu.client,
             gpu.grid_over([block_table.rows, dim]),

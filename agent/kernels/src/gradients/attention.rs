@@ -16,7 +16,7 @@ use crate::cpu::{pool, rows};
 use crate::host::add_scaled;
 
 /// The queries whose scores are in memory at once.
-const QUERIES_PER_TILE: usize = 16;
+const ATTENTION_GRADIENT_TILE_QUERIES: usize = 16;
 
 /// The sequences whose rows are packed one after the other in a training pass.
 pub struct PackedSequences {
@@ -27,7 +27,7 @@ pub struct PackedSequences {
 }
 
 /// One query head of one sequence, with its keys and values. All are `[rows, dim]`.
-struct AttentionHead<'a> {
+struct AttentionHeadQkv<'a> {
     isa: Isa,
     shape: GqaShape,
     /// Rotated and scaled.
@@ -111,7 +111,9 @@ pub fn attend(
         sequences.map_heads(
             shape.heads,
             outputs,
-            |rows, head| AttentionHead::new(isa, shape, qkv.rows(rows), head, sequences).forward(),
+            |rows, head| {
+                AttentionHeadQkv::new(isa, shape, qkv.rows(rows), head, sequences).forward()
+            },
             |output, head, position, out| {
                 out[head * dim..][..dim].copy_from_slice(&output[position * dim..][..dim]);
             },
@@ -120,7 +122,7 @@ pub fn attend(
     custom_op([qkv], outputs, forward, move |[qkv], grad_output| {
         let backward = |rows: Range<usize>, head: usize| {
             let grad_output = MatrixView::new(grad_output, outputs).rows(rows.clone());
-            let attention_head = AttentionHead::new(
+            let attention_head = AttentionHeadQkv::new(
                 isa,
                 shape,
                 MatrixView::new(qkv, inputs).rows(rows),
@@ -157,7 +159,7 @@ fn qkv_offsets(shape: GqaShape, head: usize) -> [usize; 3] {
     [head, key, key + shape.kv_heads].map(|at| at * shape.head_dim)
 }
 
-impl<'a> AttentionHead<'a> {
+impl<'a> AttentionHeadQkv<'a> {
     fn new(
         isa: Isa,
         shape: GqaShape,
@@ -250,8 +252,8 @@ impl<'a> AttentionHead<'a> {
         let dim = self.shape.head_dim;
         let length = self.keys.len() / self.shape.head_dim;
         let keys = MatrixView::new(&self.keys, dim).transposed().to_vec();
-        for first in (0..length).step_by(QUERIES_PER_TILE) {
-            let visible_keys = length.min(first + QUERIES_PER_TILE);
+        for first in (0..length).step_by(ATTENTION_GRADIENT_TILE_QUERIES) {
+            let visible_keys = length.min(first + ATTENTION_GRADIENT_TILE_QUERIES);
             let mut scores = vec![0.0; (visible_keys - first) * visible_keys];
             let queries = MatrixView::new(&self.queries, dim).rows(first..visible_keys);
             matmul_add(

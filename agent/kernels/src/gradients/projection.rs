@@ -7,7 +7,7 @@ use burn::tensor::Tensor;
 use izar_common::chat::TokenId;
 use izar_formats::adapter::LORA_SCALE;
 
-use super::{ROWS_PER_TASK, custom_op, map_rows, softmax};
+use super::{GRADIENT_ROWS_PER_POOL_TASK, custom_op, map_rows, softmax};
 use crate::PackedWeightFormat;
 use crate::cpu::isa::Isa;
 use crate::cpu::memory::recycle_buffer;
@@ -19,14 +19,14 @@ use crate::cpu::{PackedLinear, pool};
 pub const LOGIT_CHUNK_ROWS: usize = 128;
 
 /// Called before each large matmul. It may block, to leave the CPU to other work.
-pub type ThrottleHook = Arc<dyn Fn() + Send + Sync>;
+pub type TrainingThrottleHook = Arc<dyn Fn() + Send + Sync>;
 
 /// A layer that is not trained. Its weights are kept twice in 16 bits, once for each direction.
 pub struct FrozenLinear {
     isa: Isa,
     forward: PackedLinear,
     backward: PackedLinear,
-    throttle: ThrottleHook,
+    throttle: TrainingThrottleHook,
 }
 
 /// One or more layers with the same input, whose outputs follow each other.
@@ -43,7 +43,7 @@ impl FrozenLinear {
         weights: &[f32],
         inputs: usize,
         bias: Option<Vec<f32>>,
-        throttle: ThrottleHook,
+        throttle: TrainingThrottleHook,
     ) -> Self {
         throttle();
         let outputs = weights.len() / inputs;
@@ -115,25 +115,30 @@ pub fn project_with_lora(
 
     let forward = |[x, a, b]: [&[f32]; 3]| {
         let mut out = projection.frozen.forward(x);
-        pool::for_each_chunk(&mut out, ROWS_PER_TASK * outputs, |task, out| {
-            let rows = task * ROWS_PER_TASK..task * ROWS_PER_TASK + out.len() / outputs;
-            let shrunk = scaled_dots(
-                isa,
-                MatrixView::new(x, inputs).rows(rows),
-                MatrixView::new(a, inputs),
-            );
-            for (layer_index, columns) in projection.output_ranges().enumerate() {
-                let shrunk = MatrixView::new(&shrunk, all_ranks).columns(ranks(layer_index));
-                let out = &mut out[columns.start..];
-                matmul_add(
+        pool::for_each_chunk(
+            &mut out,
+            GRADIENT_ROWS_PER_POOL_TASK * outputs,
+            |task, out| {
+                let rows = task * GRADIENT_ROWS_PER_POOL_TASK
+                    ..task * GRADIENT_ROWS_PER_POOL_TASK + out.len() / outputs;
+                let shrunk = scaled_dots(
                     isa,
-                    shrunk,
-                    MatrixView::new(b, outputs).columns(columns),
-                    out,
-                    outputs,
+                    MatrixView::new(x, inputs).rows(rows),
+                    MatrixView::new(a, inputs),
                 );
-            }
-        });
+                for (layer_index, columns) in projection.output_ranges().enumerate() {
+                    let shrunk = MatrixView::new(&shrunk, all_ranks).columns(ranks(layer_index));
+                    let out = &mut out[columns.start..];
+                    matmul_add(
+                        isa,
+                        shrunk,
+                        MatrixView::new(b, outputs).columns(columns),
+                        out,
+                        outputs,
+                    );
+                }
+            },
+        );
         out
     };
     custom_op(
@@ -149,8 +154,11 @@ pub fn project_with_lora(
             let mut tasks: Vec<_> = chunks.map(|grad_x| (grad_x, zeros())).collect();
             pool::for_each(&mut tasks, |task, (grad_x, (grad_a, grad_b))| {
                 // A few rows at a time stay in the CPU's cache for all five matmuls.
-                for (block, grad_x) in grad_x.chunks_mut(ROWS_PER_TASK * inputs).enumerate() {
-                    let first = task * rows_per_task + block * ROWS_PER_TASK;
+                for (block, grad_x) in grad_x
+                    .chunks_mut(GRADIENT_ROWS_PER_POOL_TASK * inputs)
+                    .enumerate()
+                {
+                    let first = task * rows_per_task + block * GRADIENT_ROWS_PER_POOL_TASK;
                     let rows = first..first + grad_x.len() / inputs;
                     let x = MatrixView::new(x, inputs).rows(rows.clone());
                     for (layer_index, columns) in saved.output_ranges().enumerate() {

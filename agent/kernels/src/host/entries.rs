@@ -9,7 +9,7 @@ use super::top_k_indexes;
 use crate::cpu::pool;
 
 /// The candidate blocks whose best scores one task finds.
-const CANDIDATE_BLOCKS_PER_TASK: usize = 128;
+const INDEXER_BLOCKS_PER_TASK: usize = 128;
 
 /// Averages each channel over the tokens, weighted by the softmax of its gates. If groups overlap, the
 /// earlier one contributes the first half of its channels, and the entry's own group the second.
@@ -59,10 +59,10 @@ pub fn candidate_entries(scores: &[f32], rule: IndexerCandidateSpec) -> Vec<usiz
 pub fn candidate_blocks(scores: &[f32], rule: IndexerCandidateSpec) -> Vec<usize> {
     let size = rule.block_size;
     let mut best = vec![0.0; scores.len().div_ceil(size)];
-    pool::for_each_chunk(&mut best, CANDIDATE_BLOCKS_PER_TASK, |task, best| {
+    pool::for_each_chunk(&mut best, INDEXER_BLOCKS_PER_TASK, |task, best| {
         for (best, block) in best
             .iter_mut()
-            .zip(scores[task * CANDIDATE_BLOCKS_PER_TASK * size..].chunks(size))
+            .zip(scores[task * INDEXER_BLOCKS_PER_TASK * size..].chunks(size))
         {
             *best = block.iter().copied().fold(f32::NEG_INFINITY, f32::max);
         }

@@ -5,7 +5,7 @@ use izar_formats::model::config::HyperConnectionSpec;
 use super::{add_scaled, inverse_rms, sigmoid, softmax};
 
 /// The minimum magnitude under the square root of a memory's gate.
-pub const MIN_MEMORY_GATE_SCORE: f32 = 1e-6;
+pub const ENGRAM_GATE_SQRT_EPSILON: f32 = 1e-6;
 
 /// How an attention or MLP block reads, writes and mixes the residual streams.
 #[derive(Clone, Default)]
@@ -78,7 +78,7 @@ pub fn add_memory(streams: &mut [f32], memory: &[f32], gate: &[f32], epsilon: f3
         let value_weight = sigmoid(
             score
                 .abs()
-                .max(MIN_MEMORY_GATE_SCORE)
+                .max(ENGRAM_GATE_SQRT_EPSILON)
                 .sqrt()
                 .copysign(score),
         );

@@ -177,7 +177,8 @@ impl GpuSelfTest<'_> {
                 None => Tensor::zeros([1, 64], ops.device()),
             };
             values(
-                seeded_linear(ops, weight_format, [64, hidden_size], 2).forward_onto(last, zeros),
+                seeded_linear(ops, weight_format, [64, hidden_size], 2)
+                    .forward_add_residual(last, zeros),
             )
         };
         // The CPU's kernels would round the input for integer weights.

@@ -6,8 +6,8 @@ use super::SparseKvCache;
 use crate::cpu::memory::{ScratchBuffer, recycle_buffer, take_buffer};
 use crate::cpu::pool;
 use crate::cpu::scaling::ProfileSection;
-use crate::cpu::sparse::{self, CachedKey, SparseKeyLookup};
-use crate::score_replay::{ScoreHook, ScorerKind};
+use crate::cpu::sparse::{self, AttentionKeySlice, SparseAttentionKeyAccessor};
+use crate::score_replay::{ScoreReplayHook, TopKScorerKind};
 use crate::{ComputeBackend, DeviceOps, MlaShape, reference};
 
 /// The keys that one row attends to.
@@ -86,13 +86,13 @@ impl DeviceOps {
             let counts = rows
                 .iter()
                 .map(|row| row.window.len() + row.entries.count());
-            let keys = SparseKeyLookup {
+            let keys = SparseAttentionKeyAccessor {
                 counts: &Vec::from_iter(counts),
                 get: &|row, key| {
                     let row = &rows[row];
                     match kv_cache.zip(key.checked_sub(row.window.len())) {
                         Some((kv_cache, at)) => kv_cache.get(row.block_table, row.entries.get(at)),
-                        None => CachedKey::F32(&row.window[key]),
+                        None => AttentionKeySlice::F32(&row.window[key]),
                     }
                 },
             };
@@ -117,7 +117,7 @@ impl DeviceOps {
         select: impl Fn(usize, &[f32]) -> R + Sync,
     ) -> Vec<R> {
         let heads = weights.len() / rows.len();
-        let hook = ScoreHook::for_scorer(ScorerKind::Indexer);
+        let hook = ScoreReplayHook::for_scorer(TopKScorerKind::Indexer);
         let mut results: Vec<_> = rows.iter().map(|_| R::default()).collect();
         pool::for_each_batch(&mut results, 1, |first, results| {
             let rows = &rows[first..][..results.len()];
@@ -125,7 +125,7 @@ impl DeviceOps {
             let queries =
                 &queries[first * heads * kv_cache.width..][..weights.len() * kv_cache.width];
             let counts: Vec<_> = rows.iter().map(|(_, subset)| subset.count()).collect();
-            let keys = SparseKeyLookup {
+            let keys = SparseAttentionKeyAccessor {
                 counts: &counts,
                 get: &|row, key| kv_cache.get(rows[row].0, rows[row].1.get(key)),
             };
@@ -153,7 +153,7 @@ impl DeviceOps {
         &self,
         shape: MlaShape,
         queries: Option<&[f32]>,
-        keys: SparseKeyLookup<'_, '_>,
+        keys: SparseAttentionKeyAccessor<'_, '_>,
         sinks: Option<&[f32]>,
         out: &mut [f32],
     ) {
@@ -181,7 +181,7 @@ impl DeviceOps {
         &self,
         queries: &[f32],
         weights: &[f32],
-        keys: SparseKeyLookup<'_, '_>,
+        keys: SparseAttentionKeyAccessor<'_, '_>,
         mut out: &mut [f32],
     ) {
         if let ComputeBackend::Cpu(isa) = self.backend {

@@ -18,10 +18,10 @@ use izar_common::prefix::BlockHash;
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::cpu::isa::Isa;
 use izar_kernels::cpu::scaling::{
-    self, ProfileSection, ScalingTrace, SimulatedPhase, ThreadPoolOverhead,
+    self, ProfileSection, ThreadPoolOverhead, ThreadScalingPhase, ThreadScalingTrace,
 };
 use izar_kernels::{BLOCK_TOKENS, PackedWeightFormat};
-use izar_models::state::StateChange;
+use izar_models::state::SequenceStateChange;
 use izar_models::{CausalLm, ForwardBatch, LogitsSelection, ModelOptions};
 
 /// The length of the prompt whose keys fill the KV caches, and the name of the state checkpoint after it.
@@ -114,10 +114,10 @@ impl ScalingBenchmark {
             )
         };
         model.forward(&ForwardBatch {
-            copied: (prefilled_blocks..DECODE_BATCH_SIZES[2] * KV_BLOCKS_PER_SEQUENCE)
+            block_copies: (prefilled_blocks..DECODE_BATCH_SIZES[2] * KV_BLOCKS_PER_SEQUENCE)
                 .map(copy)
                 .collect(),
-            states: vec![StateChange::Save(0, PROMPT_CHECKPOINT_HASH)],
+            state_changes: vec![SequenceStateChange::Save(0, PROMPT_CHECKPOINT_HASH)],
             ..ForwardBatch::default()
         });
         let chunk = self.record(
@@ -143,7 +143,7 @@ impl ScalingBenchmark {
         }
     }
 
-    fn record(&self, model: &mut dyn CausalLm, batch: &ForwardBatch) -> ScalingTrace {
+    fn record(&self, model: &mut dyn CausalLm, batch: &ForwardBatch) -> ThreadScalingTrace {
         let mut record_once = || scaling::record(self.threads, || model.forward(batch)).1;
         let mut trace = record_once();
         let work: Duration = trace
@@ -159,7 +159,7 @@ impl ScalingBenchmark {
         trace
     }
 
-    fn print_row(&self, name: &str, work: &str, trace: &ScalingTrace) {
+    fn print_row(&self, name: &str, work: &str, trace: &ThreadScalingTrace) {
         let phases = trace.simulate(self.overhead);
         if self.is_verbose {
             phases.iter().for_each(|phase| println!("{phase:?}"));
@@ -197,7 +197,7 @@ fn build_batch(streams: usize, start: usize, tokens: usize) -> ForwardBatch {
             &blocks,
         );
         if start > 0 {
-            batch.states.push(StateChange::Restore(
+            batch.state_changes.push(SequenceStateChange::Restore(
                 blocks[0].into(),
                 PROMPT_CHECKPOINT_HASH,
             ));
@@ -207,7 +207,7 @@ fn build_batch(streams: usize, start: usize, tokens: usize) -> ForwardBatch {
 }
 
 /// The time on one thread, divided by that on all. Empty if there is no such work.
-fn speedup_bound<'a>(phases: impl Iterator<Item = &'a SimulatedPhase> + Clone) -> String {
+fn speedup_bound<'a>(phases: impl Iterator<Item = &'a ThreadScalingPhase> + Clone) -> String {
     let work: Duration = phases.clone().map(|phase| phase.serial_time).sum();
     let span: Duration = phases.map(|phase| phase.parallel_time).sum();
     match span {

@@ -17,12 +17,12 @@ use std::sync::atomic::AtomicBool;
 use burn::tensor::Tensor;
 use izar_formats::model::config::draft::{DraftLayerConfig, MtpTensorNames};
 use izar_kernels::host::rms_norm;
-use izar_kernels::{BLOCK_TOKENS, Linear, Logits, StepRunner, values};
+use izar_kernels::{BLOCK_TOKENS, GraphStepRunner, Linear, Logits, values};
 
 use super::{DecoderLayer, DecoderModel, DecoderStack};
 use crate::attention::AttentionStepState;
 use crate::layers::{AxisShard, LayerLoader};
-use crate::state::SequenceStates;
+use crate::state::SequenceStateStore;
 use crate::{CausalLm, Error, ForwardBatch, LogitsSelection, SequenceChunk};
 
 /// A decoder with its draft layer.
@@ -34,9 +34,9 @@ pub struct DecoderWithMtp {
     projection: Linear,
     layer: DecoderLayer,
     output_norm: Vec<f32>,
-    step_runner: StepRunner,
+    step_runner: GraphStepRunner,
     /// The decoder's last output for each sequence, normalized.
-    last_hidden_states: SequenceStates<Vec<f32>>,
+    last_hidden_states: SequenceStateStore<Vec<f32>>,
     /// The layer's own last output for each sequence of a round, normalized.
     round_hidden_states: HashMap<u64, Vec<f32>>,
 }
@@ -69,8 +69,8 @@ impl DecoderWithMtp {
             )?,
             layer: DecoderLayer::load(&draft_loader, &draft.layer_prefixes[0], &draft.layer)?,
             output_norm: norm(&tensor_names.output_norm)?,
-            step_runner: StepRunner::new(&loader.ops, None, None),
-            last_hidden_states: SequenceStates::default(),
+            step_runner: GraphStepRunner::new(&loader.ops, None, None),
+            last_hidden_states: SequenceStateStore::default(),
             round_hidden_states: HashMap::new(),
         })
     }
@@ -87,7 +87,7 @@ impl DecoderWithMtp {
         let mut previous_hidden = Vec::with_capacity(output.len());
         for chunk in &batch.chunks {
             let chunk_hidden;
-            (chunk_hidden, rest) = rest.split_at(chunk.tokens * hidden_size);
+            (chunk_hidden, rest) = rest.split_at(chunk.token_count * hidden_size);
             previous_hidden.extend_from_slice(
                 &self
                     .last_hidden_states
@@ -95,7 +95,7 @@ impl DecoderWithMtp {
             );
             previous_hidden.extend_from_slice(&chunk_hidden[..chunk_hidden.len() - hidden_size]);
 
-            let end = chunk.start + chunk.tokens;
+            let end = chunk.start + chunk.token_count;
             let hidden_at = |length: usize| {
                 chunk_hidden[(length - 1 - chunk.start) * hidden_size..][..hidden_size].to_vec()
             };
@@ -155,7 +155,7 @@ impl DecoderWithMtp {
                 let mut step = AttentionStepState {
                     metadata,
                     slot_table,
-                    selection: None,
+                    top_k_positions: None,
                 };
                 Some(layer.forward_attention(ops, x.clone(), &mut step, None))
             });
@@ -182,27 +182,29 @@ impl DecoderWithMtp {
 
 impl CausalLm for DecoderWithMtp {
     fn forward(&mut self, batch: &ForwardBatch) -> Logits {
-        self.forward_unless_stopped(batch, &AtomicBool::new(false))
+        self.forward_abortable(batch, &AtomicBool::new(false))
             .expect("it is never stopped")
     }
 
-    fn forward_unless_stopped(
+    fn forward_abortable(
         &mut self,
         batch: &ForwardBatch,
-        stop: &AtomicBool,
+        abort_flag: &AtomicBool,
     ) -> Option<Logits> {
-        if let Some(depth) = batch.draft {
+        if let Some(depth) = batch.draft_depth {
             return Some(self.propose(batch, depth));
         }
-        self.last_hidden_states.apply(&batch.states);
+        self.last_hidden_states.apply(&batch.state_changes);
         self.layer
             .attention
             .prepare_cache(&draft_block_changes(batch), &[]);
         let mut all_rows_batch = batch.clone();
         for chunk in &mut all_rows_batch.chunks {
-            chunk.wants = LogitsSelection::All;
+            chunk.logits_selection = LogitsSelection::All;
         }
-        let output = self.decoder.forward_unless_stopped(&all_rows_batch, stop)?;
+        let output = self
+            .decoder
+            .forward_abortable(&all_rows_batch, abort_flag)?;
         let rows: Vec<_> = output.rows().collect();
         self.fill_draft_cache(batch, rows.concat());
 
@@ -243,8 +245,13 @@ fn draft_block_changes(batch: &ForwardBatch) -> ForwardBatch {
     let both = |block: u32| [partial_block(block), predecessor_block(block)];
     let copy = |&(from, to): &(u32, u32)| both(from).into_iter().zip(both(to));
     ForwardBatch {
-        cleared: batch.cleared.iter().copied().flat_map(both).collect(),
-        copied: batch.copied.iter().flat_map(copy).collect(),
+        blocks_to_clear: batch
+            .blocks_to_clear
+            .iter()
+            .copied()
+            .flat_map(both)
+            .collect(),
+        block_copies: batch.block_copies.iter().flat_map(copy).collect(),
         ..ForwardBatch::default()
     }
 }
@@ -256,9 +263,13 @@ fn shift_batch(batch: &ForwardBatch) -> (ForwardBatch, ForwardBatch) {
     let mut copies_after = ForwardBatch::default();
     let mut rest = &batch.tokens[..];
     for chunk in &batch.chunks {
-        let SequenceChunk { start, blocks, .. } = chunk;
+        let SequenceChunk {
+            start,
+            block_table: blocks,
+            ..
+        } = chunk;
         let tokens;
-        (tokens, rest) = rest.split_at(chunk.tokens);
+        (tokens, rest) = rest.split_at(chunk.token_count);
         let tokens = &tokens[usize::from(*start == 0)..];
         if tokens.is_empty() {
             continue;
@@ -267,12 +278,12 @@ fn shift_batch(batch: &ForwardBatch) -> (ForwardBatch, ForwardBatch) {
         let first = start.saturating_sub(1);
         if let [open, next, ..] = blocks[first / BLOCK_TOKENS..] {
             shifted
-                .copied
+                .block_copies
                 .push((partial_block(open), predecessor_block(next)));
         }
         let filled = blocks[start / BLOCK_TOKENS..].windows(2);
         copies_after
-            .copied
+            .block_copies
             .extend(filled.map(|pair| (predecessor_block(pair[1]), partial_block(pair[0]))));
         let mut block_table: Vec<_> = blocks[1..].iter().copied().map(predecessor_block).collect();
         block_table.push(partial_block(blocks[blocks.len() - 1]));

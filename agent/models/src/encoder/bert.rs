@@ -114,23 +114,27 @@ impl BertModel {
     }
 
     /// Returns the last hidden states, `[tokens, hidden]`, perhaps followed by padding.
-    pub fn hidden_states(&self, inputs: &[&[TokenId]], stop: &AtomicBool) -> Option<Vec<f32>> {
+    pub fn hidden_states(
+        &self,
+        inputs: &[&[TokenId]],
+        abort_flag: &AtomicBool,
+    ) -> Option<Vec<f32>> {
         let lengths = Arc::new(inputs.iter().map(|input| input.len()).collect::<Vec<_>>());
         let attention_shape = mha_shape(self.config.hidden_size, self.config.heads);
         let ops = &self.ops;
         let mut x = ops.layer_norm(self.embed_tokens(inputs), &self.embedding_norm);
         for layer in &self.layers {
-            if stop.load(Relaxed) {
+            if abort_flag.load(Relaxed) {
                 return None;
             }
             LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
             let attn_output =
                 ops.encoder_attention(attention_shape, layer.qkv.forward(x.clone()), &lengths);
-            let attended = layer.output.forward_onto(attn_output, x);
+            let attended = layer.output.forward_add_residual(attn_output, x);
             let attended = ops.layer_norm(attended, &layer.attention_norm);
             let activated = ops.gelu(layer.up.forward(attended.clone()));
             x = ops.layer_norm(
-                layer.down.forward_onto(activated, attended),
+                layer.down.forward_add_residual(activated, attended),
                 &layer.output_norm,
             );
         }

@@ -10,12 +10,12 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use burn::tensor::Tensor;
 use izar_common::chat::TokenId;
 use izar_formats::model::config::DecoderConfig;
-use izar_formats::model::encoder::CausalEncoderConfig;
+use izar_formats::model::encoder::CausalLmEncoderConfig;
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::self_test::SelfTestShapes;
 use izar_kernels::{
-    AttentionMetadata, BLOCK_TOKENS, DeviceOps, GatedMlp, GqaShape, KvCache, KvCacheFormat, Linear,
-    PackedWeightFormat, QkNorms, StepRunner, startup, values,
+    AttentionMetadata, BLOCK_TOKENS, DeviceOps, GatedMlp, GqaShape, GraphStepRunner, KvCache,
+    KvCacheFormat, Linear, PackedWeightFormat, QkNorms, startup, values,
 };
 use izar_text::PoolingMode;
 use rayon::prelude::*;
@@ -27,15 +27,15 @@ use crate::{
     ModelOptions, memory,
 };
 
-pub struct CausalEncoder {
+pub struct CausalLmEncoder {
     ops: DeviceOps,
     config: DecoderConfig,
     attention_shape: GqaShape,
     embedding: Linear,
-    layers: Vec<CausalEncoderLayer>,
+    layers: Vec<CausalLmEncoderLayer>,
     kv_cache: KvCache,
     kv_blocks: usize,
-    step_runner: StepRunner,
+    step_runner: GraphStepRunner,
     /// The final norm runs on the host.
     host_ops: DeviceOps,
     final_norm: Tensor<1>,
@@ -43,7 +43,7 @@ pub struct CausalEncoder {
     score_weights: Option<Vec<f32>>,
 }
 
-struct CausalEncoderLayer {
+struct CausalLmEncoderLayer {
     attention_norm: Tensor<1>,
     /// The outputs are queries, then keys, then values.
     qkv: Linear,
@@ -60,15 +60,15 @@ struct ChunkHiddenStates {
     x: Tensor<2>,
 }
 
-impl CausalEncoder {
+impl CausalLmEncoder {
     pub fn load(
         ops: DeviceOps,
-        encoder_config: &CausalEncoderConfig,
+        encoder_config: &CausalLmEncoderConfig,
         pooling: PoolingMode,
         source: &WeightSource,
         options: &ModelOptions,
     ) -> Result<Self, Error> {
-        let CausalEncoderConfig {
+        let CausalLmEncoderConfig {
             config,
             prefix,
             head,
@@ -134,14 +134,16 @@ impl CausalEncoder {
             )?,
             layers: (0..config.layers.len())
                 .into_par_iter()
-                .map(|index| CausalEncoderLayer::load(&loader, &format!("{prefix}layers.{index}")))
+                .map(|index| {
+                    CausalLmEncoderLayer::load(&loader, &format!("{prefix}layers.{index}"))
+                })
                 .collect::<Result<_, _>>()?,
             final_norm: host_ops.tensor(
                 loader.read_f32(&format!("{prefix}norm.weight"), &[hidden_size])?,
                 [hidden_size],
             ),
             kv_cache: ops.new_gqa_cache(attention_shape, cache_format, kv_blocks),
-            step_runner: StepRunner::new(&ops, None, None),
+            step_runner: GraphStepRunner::new(&ops, None, None),
             config: config.clone(),
             attention_shape,
             kv_blocks,
@@ -154,7 +156,7 @@ impl CausalEncoder {
     pub fn hidden_states(
         &mut self,
         mut inputs: &[&[TokenId]],
-        stop: &AtomicBool,
+        abort_flag: &AtomicBool,
     ) -> Option<Vec<f32>> {
         let DecoderConfig {
             hidden_size,
@@ -171,7 +173,7 @@ impl CausalEncoder {
             let ops = &self.ops;
             for layer in &self.layers {
                 for ChunkHiddenStates { metadata, x, .. } in &mut chunks {
-                    if stop.load(Relaxed) {
+                    if abort_flag.load(Relaxed) {
                         return None;
                     }
                     LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
@@ -187,9 +189,9 @@ impl CausalEncoder {
                         &mut self.kv_cache,
                         metadata,
                     );
-                    let attended = layer.output.forward_onto(attn_output, x.clone());
+                    let attended = layer.output.forward_add_residual(attn_output, x.clone());
                     let normed = ops.normed_input(attended.clone(), &layer.mlp_norm, epsilon);
-                    *x = layer.mlp.forward_onto(ops, normed, attended);
+                    *x = layer.mlp.forward_add_residual(ops, normed, attended);
                 }
             }
             for ChunkHiddenStates { tokens, x, .. } in chunks {
@@ -270,7 +272,7 @@ impl CausalEncoder {
     }
 }
 
-impl CausalEncoderLayer {
+impl CausalLmEncoderLayer {
     fn load(loader: &LayerLoader<'_>, name: &str) -> Result<Self, Error> {
         let DecoderConfig {
             hidden_size,

@@ -29,7 +29,7 @@ impl<'a> ImagePlaceholderRows<'a> {
         for chunk in &batch.chunks {
             let width = chunk.images.features.width;
             let mut rest = &chunk.images.features.values[..];
-            let tokens = &batch.tokens[row..][..chunk.tokens];
+            let tokens = &batch.tokens[row..][..chunk.token_count];
             for run in tokens.chunk_by(|a, b| is_placeholder(*a) == is_placeholder(*b)) {
                 if is_placeholder(run[0]) {
                     let features = rest.split_off(..run.len() * width).filter(|_| width > 0);

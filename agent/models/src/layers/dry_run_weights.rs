@@ -8,7 +8,7 @@ use izar_formats::model::weights::{RawMatrix, WeightSource};
 
 /// What the same matrix has in common in all layers and experts.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct MatrixSignature {
+struct LayerAgnosticMatrixKey {
     name_without_numbers: String,
     shape: [usize; 2],
 }
@@ -20,18 +20,18 @@ pub fn read_raw(
     name: &str,
     shape: [usize; 2],
 ) -> Result<Option<RawMatrix>, Error> {
-    static MATRIX_TEMPLATES: Mutex<BTreeMap<MatrixSignature, Option<RawMatrix>>> =
+    static DRY_RUN_MATRIX_CACHE: Mutex<BTreeMap<LayerAgnosticMatrixKey, Option<RawMatrix>>> =
         Mutex::new(BTreeMap::new());
     let zeroed = |raw: &RawMatrix| RawMatrix {
         bytes: vec![0; raw.bytes.len()],
         scales: vec![0.0; raw.scales.len()],
         ..*raw
     };
-    let signature = MatrixSignature {
+    let signature = LayerAgnosticMatrixKey {
         name_without_numbers: name.replace(char::is_numeric, ""),
         shape,
     };
-    let mut templates = MATRIX_TEMPLATES
+    let mut templates = DRY_RUN_MATRIX_CACHE
         .lock()
         .unwrap_or_else(PoisonError::into_inner);
     if let Some(known) = templates.get(&signature) {

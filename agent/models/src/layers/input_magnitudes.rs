@@ -4,7 +4,7 @@
 use super::LayerLoader;
 
 /// Matrices that read a norm: a part of their names, and the name of that norm from there on.
-const INPUT_NORM_NAMES: [(&str, &str); 16] = [
+const INPUT_NORM_BY_MATRIX: [(&str, &str); 16] = [
     ("self_attn.q_b_proj", "self_attn.q_a_layernorm"),
     ("self_attn.indexer.wq_b", "self_attn.q_a_layernorm"),
     ("self_attn.kv_b_proj", "self_attn.kv_a_layernorm"),
@@ -38,7 +38,7 @@ impl LayerLoader<'_> {
         let norm = |(part, norm): &(&str, &str)| {
             Some(format!("{}{norm}.weight", name.split_once(*part)?.0))
         };
-        self.read_f32(&INPUT_NORM_NAMES.iter().find_map(norm)?, &[inputs])
+        self.read_f32(&INPUT_NORM_BY_MATRIX.iter().find_map(norm)?, &[inputs])
             .ok()
     }
 

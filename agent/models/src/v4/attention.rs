@@ -17,7 +17,7 @@ use izar_kernels::{DeviceOps, Linear, MlaShape};
 
 use super::compressor::CompressedKvCache;
 use super::vector::HostDeviceVector;
-use super::{CandidateBlocks, V4StepState, V4TokenRow, windowed_spec};
+use super::{IndexerCandidateBlocks, V4StepState, V4TokenRow, windowed_spec};
 use crate::Error;
 use crate::layers::{AxisShard, LayerLoader};
 use crate::sparse::load_indexer_projections;
@@ -275,7 +275,7 @@ impl V4Attention {
             let spec = self
                 .candidates
                 .filter(|spec| scores.len() > spec.top_k_blocks * spec.block_size);
-            let candidates = spec.map(|spec| CandidateBlocks {
+            let candidates = spec.map(|spec| IndexerCandidateBlocks {
                 indexes: candidate_blocks(scores, spec),
                 block_size: spec.block_size,
             });

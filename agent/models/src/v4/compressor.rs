@@ -94,10 +94,13 @@ impl CompressedKvCache {
     }
 
     pub fn prepare_blocks(&mut self, batch: &ForwardBatch) {
-        self.entries.prepare_blocks(&batch.cleared, &batch.copied);
-        self.indexer_cache
-            .iter_mut()
-            .for_each(|index| index.keys.prepare_blocks(&batch.cleared, &batch.copied));
+        self.entries
+            .prepare_blocks(&batch.blocks_to_clear, &batch.block_copies);
+        self.indexer_cache.iter_mut().for_each(|index| {
+            index
+                .keys
+                .prepare_blocks(&batch.blocks_to_clear, &batch.block_copies)
+        });
     }
 
     /// Stores the entries of the groups that end in this step. `x` is `[rows, hidden]`.

@@ -19,7 +19,7 @@ use crate::Error;
 use crate::layers::{AxisShard, LayerLoader};
 
 /// The token class of an image's placeholders.
-const IMAGE_TOKEN_CLASS: f32 = -1.0;
+const ENGRAM_IMAGE_TOKEN_CLASS: f32 = -1.0;
 
 /// The n-gram memories of all layers.
 pub struct EngramMemory {
@@ -88,7 +88,7 @@ impl EngramMemory {
             .iter()
             .map(|row| {
                 if is_placeholder(row.token) {
-                    IMAGE_TOKEN_CLASS
+                    ENGRAM_IMAGE_TOKEN_CLASS
                 } else {
                     self.token_classes[row.token as usize] as f32
                 }
@@ -104,7 +104,7 @@ impl EngramMemory {
             let text = last
                 .iter()
                 .rev()
-                .take_while(|class| class[0] != IMAGE_TOKEN_CLASS);
+                .take_while(|class| class[0] != ENGRAM_IMAGE_TOKEN_CLASS);
             let mut ngram: Vec<_> = text.map(|class| class[0] as u64).collect();
             let is_text = !ngram.is_empty();
             ngram.resize(

@@ -14,14 +14,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use burn::tensor::Tensor;
 use izar_formats::model::config::family::deepseek_v4::DEEPSEEK_V41;
 use izar_kernels::cuda::{BlockTable, Gpu, GpuStepInputs};
-use izar_kernels::{LinearInput, Logits, StepRunner};
+use izar_kernels::{GraphStepRunner, LinearInput, Logits};
 
 use super::engram::EngramTable;
 use super::mtp::HiddenStateTaps;
 use super::streams::HyperConnectionMixer;
 use super::vector::HostDeviceVector;
 use super::windows::StepWindowUpdate;
-use super::{V4Decoder, V4Layer, V4StepState, V4TokenRow, receptive_field};
+use super::{V4Decoder, V4DecoderLayer, V4StepState, V4TokenRow, receptive_field};
 use crate::images::ImagePlaceholderRows;
 use crate::layers::LayerLoader;
 use crate::{CausalLm, ForwardBatch, LAYER_PROGRESS_COUNTER};
@@ -39,7 +39,7 @@ pub struct V4GpuDecoder {
     /// `[streams * hidden]`: the weight of the norm before a mixer.
     ones: Tensor<1>,
     pages: WindowPageAllocator,
-    step_runner: StepRunner,
+    step_runner: GraphStepRunner,
     max_context: usize,
     weight_bytes: usize,
 }
@@ -150,7 +150,7 @@ impl V4GpuDecoder {
 impl CausalLm for V4GpuDecoder {
     fn forward(&mut self, batch: &ForwardBatch) -> Logits {
         self.model.prepare_cache(batch);
-        self.pages.apply(&batch.states);
+        self.pages.apply(&batch.state_changes);
         if !batch.chunks.is_empty()
             && let Some(logits) = self.forward_step(batch)
         {
@@ -237,7 +237,7 @@ impl V4GpuForward<'_> {
         })
     }
 
-    fn forward_moe(&mut self, layer: &V4Layer) {
+    fn forward_moe(&mut self, layer: &V4DecoderLayer) {
         let x = self.read_streams(Some(&layer.mixers[1]));
         let x = self.normed_input(x, &layer.norms[1]);
         let result = layer

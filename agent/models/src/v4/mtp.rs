@@ -19,10 +19,10 @@ use izar_kernels::{LinearInput, Logits, values};
 
 use super::streams::{HyperConnectionMixer, ResidualStreams};
 use super::vector::HostDeviceVector;
-use super::windows::{SequenceWindows, StepWindowUpdate};
-use super::{V4Decoder, V4Layer, V4StepState, V4TokenRow, needs_logits};
+use super::windows::{SequenceLookbackRows, StepWindowUpdate};
+use super::{V4Decoder, V4DecoderLayer, V4StepState, V4TokenRow, needs_logits};
 use crate::layers::LayerLoader;
-use crate::state::SequenceStates;
+use crate::state::SequenceStateStore;
 use crate::{CausalLm, Error, ForwardBatch};
 use dspark::DSparkProposer;
 use next_token::NextTokenProposer;
@@ -31,7 +31,7 @@ use next_token::NextTokenProposer;
 pub struct V4DecoderWithDraft<T> {
     target: T,
     draft: V4DraftModule,
-    states: SequenceStates<SequenceWindows>,
+    states: SequenceStateStore<SequenceLookbackRows>,
 }
 
 /// The hidden states that draft layers read of a decoder. In place of logits, it returns these and then the input of
@@ -66,7 +66,7 @@ pub struct V4DraftModule {
 
 /// The layers and the final norm, which both kinds of proposer have.
 pub struct DraftLayerStack {
-    pub layers: Vec<V4Layer>,
+    pub layers: Vec<V4DecoderLayer>,
     pub final_mixer: Option<HyperConnectionMixer>,
     pub final_norm: HostDeviceVector,
 }
@@ -93,7 +93,7 @@ impl V4DraftModule {
     ) -> Result<Self, Error> {
         let first = &draft.layer_prefixes[0];
         let last = &draft.layer_prefixes[draft.layer_prefixes.len() - 1];
-        let layer = |name: &String| V4Layer::load(loader, hc_spec, name, &draft.layer);
+        let layer = |name: &String| V4DecoderLayer::load(loader, hc_spec, name, &draft.layer);
         let layers: Vec<_> = draft
             .layer_prefixes
             .iter()
@@ -111,7 +111,11 @@ impl V4DraftModule {
         };
         let config = loader.config;
         Ok(Self {
-            weight_bytes: proposer_bytes + layers.iter().map(V4Layer::weight_bytes).sum::<usize>(),
+            weight_bytes: proposer_bytes
+                + layers
+                    .iter()
+                    .map(V4DecoderLayer::weight_bytes)
+                    .sum::<usize>(),
             proposer,
             stack: DraftLayerStack {
                 layers,
@@ -191,7 +195,7 @@ impl<T: DraftTargetModel + 'static> V4DecoderWithDraft<T> {
             Some(draft) => Box::new(Self {
                 target,
                 draft,
-                states: SequenceStates::default(),
+                states: SequenceStateStore::default(),
             }),
         }
     }
@@ -199,19 +203,19 @@ impl<T: DraftTargetModel + 'static> V4DecoderWithDraft<T> {
 
 impl<T: DraftTargetModel> CausalLm for V4DecoderWithDraft<T> {
     fn forward(&mut self, batch: &ForwardBatch) -> Logits {
-        self.forward_unless_stopped(batch, &AtomicBool::new(false))
+        self.forward_abortable(batch, &AtomicBool::new(false))
             .expect("it is never stopped")
     }
 
-    fn forward_unless_stopped(
+    fn forward_abortable(
         &mut self,
         batch: &ForwardBatch,
-        stop: &AtomicBool,
+        abort_flag: &AtomicBool,
     ) -> Option<Logits> {
         let V4DraftModule {
             stack, proposer, ..
         } = &mut self.draft;
-        if let Some(depth) = batch.draft {
+        if let Some(depth) = batch.draft_depth {
             let target = &self.target;
             let states = &self.states;
             let logits = match proposer {
@@ -226,7 +230,7 @@ impl<T: DraftTargetModel> CausalLm for V4DecoderWithDraft<T> {
             return Some(Logits::from_tensor(ops, logits, batch.chunks.len()));
         }
 
-        self.states.apply(&batch.states);
+        self.states.apply(&batch.state_changes);
         // Wherever the decoder's state is needed, the draft layers need a window of its rows.
         let mut widened_batch = batch.clone();
         let window = stack.layers[0].attention.window_tokens;
@@ -237,7 +241,7 @@ impl<T: DraftTargetModel> CausalLm for V4DecoderWithDraft<T> {
         {
             state.needed_from = state.needed_from.saturating_sub(window);
         }
-        let output = self.target.forward_unless_stopped(&widened_batch, stop)?;
+        let output = self.target.forward_abortable(&widened_batch, abort_flag)?;
 
         let model = self.target.decoder();
         let ops = &model.ops;

@@ -4,46 +4,49 @@
 use std::sync::Arc;
 
 use super::V4TokenRow;
-use crate::state::SequenceStates;
+use crate::state::SequenceStateStore;
 use crate::{ForwardBatch, SequenceChunk};
 
 /// The last rows of each part of the model that looks back, in the order in which a step reaches them.
-pub type SequenceWindows = Vec<Vec<Arc<[f32]>>>;
+pub type SequenceLookbackRows = Vec<Vec<Arc<[f32]>>>;
 
 /// The new windows of a step's chunks, until they are committed.
 #[derive(Default)]
-pub struct StepWindowUpdate<'a>(Vec<ChunkWindowUpdate<'a>>);
+pub struct StepWindowUpdate<'a>(Vec<ChunkSlidingWindowUpdate<'a>>);
 
-struct ChunkWindowUpdate<'a> {
+struct ChunkSlidingWindowUpdate<'a> {
     chunk: &'a SequenceChunk,
-    before: Arc<SequenceWindows>,
-    after: SequenceWindows,
-    snapshots: Vec<SequenceWindows>,
+    before: Arc<SequenceLookbackRows>,
+    after: SequenceLookbackRows,
+    snapshots: Vec<SequenceLookbackRows>,
 }
 
 /// The rows of consecutive positions, up to the end of a chunk.
-pub struct WindowHistory {
+pub struct SlidingWindowRows {
     rows: Vec<Arc<[f32]>>,
     first_position: usize,
 }
 
 impl<'a> StepWindowUpdate<'a> {
-    pub fn begin(states: &SequenceStates<SequenceWindows>, batch: &'a ForwardBatch) -> Self {
-        let begin = |chunk: &'a SequenceChunk| ChunkWindowUpdate {
+    pub fn begin(
+        states: &SequenceStateStore<SequenceLookbackRows>,
+        batch: &'a ForwardBatch,
+    ) -> Self {
+        let begin = |chunk: &'a SequenceChunk| ChunkSlidingWindowUpdate {
             chunk,
             before: states.state_before(&chunk.state, chunk.start),
-            after: SequenceWindows::new(),
+            after: SequenceLookbackRows::new(),
             snapshots: vec![
-                SequenceWindows::new();
-                chunk.state.saves.len() + chunk.state.tentative
+                SequenceLookbackRows::new();
+                chunk.state.checkpoints_to_save.len() + chunk.state.draft_token_count
             ],
         };
         Self(batch.chunks.iter().map(begin).collect())
     }
 
-    pub fn commit(self, states: &mut SequenceStates<SequenceWindows>) {
+    pub fn commit(self, states: &mut SequenceStateStore<SequenceLookbackRows>) {
         for update in self.0 {
-            let end = update.chunk.start + update.chunk.tokens;
+            let end = update.chunk.start + update.chunk.token_count;
             states.commit(&update.chunk.state, end, update.after, update.snapshots);
         }
     }
@@ -55,7 +58,7 @@ impl<'a> StepWindowUpdate<'a> {
         rows: &[V4TokenRow<'_>],
         new: &[f32],
         lookback: usize,
-    ) -> Vec<WindowHistory> {
+    ) -> Vec<SlidingWindowRows> {
         let mut added = vec![Vec::new(); self.0.len()];
         for (row, new) in rows.iter().zip(new.chunks_exact(new.len() / rows.len())) {
             added[row.chunk_index].push(Arc::from(new));
@@ -68,21 +71,21 @@ impl<'a> StepWindowUpdate<'a> {
     }
 }
 
-impl ChunkWindowUpdate<'_> {
-    fn extend(&mut self, added: Vec<Arc<[f32]>>, lookback: usize) -> WindowHistory {
+impl ChunkSlidingWindowUpdate<'_> {
+    fn extend(&mut self, added: Vec<Arc<[f32]>>, lookback: usize) -> SlidingWindowRows {
         // If rows have skipped this layer, nothing that is needed depends on them, or on earlier ones.
         let earlier = self
             .before
             .get(self.after.len())
-            .filter(|_| added.len() == self.chunk.tokens);
+            .filter(|_| added.len() == self.chunk.token_count);
         let rows: Vec<_> = earlier
             .into_iter()
             .flatten()
             .cloned()
             .chain(added)
             .collect();
-        let end = self.chunk.start + self.chunk.tokens;
-        let history = WindowHistory {
+        let end = self.chunk.start + self.chunk.token_count;
+        let history = SlidingWindowRows {
             first_position: end - rows.len(),
             rows,
         };
@@ -98,7 +101,7 @@ impl ChunkWindowUpdate<'_> {
     }
 }
 
-impl WindowHistory {
+impl SlidingWindowRows {
     /// Up to `count` rows before the position `end`, oldest first.
     pub fn rows_before(&self, count: usize, end: usize) -> &[Arc<[f32]>] {
         let end = end - self.first_position;

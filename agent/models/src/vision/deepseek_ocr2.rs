@@ -9,12 +9,13 @@ mod sam;
 
 use std::sync::Arc;
 
-use izar_common::image::DecodedImage;
+use izar_common::image::PreprocessedImage;
 use izar_formats::model::vision::deepseek_ocr2::{
-    DeepSeekOcr2VisionConfig, SPATIAL_MERGE_SIZE, VIEW_SEPARATOR_TENSOR, VIEW_SIDES_AND_QUERIES,
+    DeepSeekOcr2VisionConfig, OCR_VIEW_SIDES_QUERY_TENSORS, SPATIAL_MERGE_SIZE,
+    VIEW_SEPARATOR_TENSOR,
 };
 
-use super::IMAGE_MISMATCH_MESSAGE;
+use super::WRONG_IMAGE_PROCESSOR_MESSAGE;
 use super::loader::VisionLayerLoader;
 use super::view::ImageView;
 use crate::Error;
@@ -22,9 +23,9 @@ use crate::images::{ImageEncodingFuture, ImageFeatures, VisionTower};
 use queries::OcrQueryEncoder;
 use sam::SamEncoder;
 
-/// Indexes into [`VIEW_SIDES_AND_QUERIES`].
+/// Indexes into [`OCR_VIEW_SIDES_QUERY_TENSORS`].
 const OVERVIEW_VIEW_INDEX: usize = 0;
-const TILE_VIEW_INDEX: usize = 1;
+const OCR_TILE_VIEW_INDEX: usize = 1;
 
 pub struct DeepSeekOcr2Tower {
     patch_size: usize,
@@ -58,18 +59,18 @@ impl DeepSeekOcr2Tower {
     }
 
     /// The tiles, row by row, and then the overview.
-    fn crops<'a>(&self, image: &'a DecodedImage) -> Result<Vec<OcrImageCrop<'a>>, String> {
+    fn crops<'a>(&self, image: &'a PreprocessedImage) -> Result<Vec<OcrImageCrop<'a>>, String> {
         let views = ImageView::all_of(image)?;
         let mut crops = Vec::new();
         for (index, &view) in views.iter().enumerate() {
             let kind = if index + 1 == views.len() {
                 OVERVIEW_VIEW_INDEX
             } else {
-                TILE_VIEW_INDEX
+                OCR_TILE_VIEW_INDEX
             };
-            let side = VIEW_SIDES_AND_QUERIES[kind].0 * self.patch_size;
+            let side = OCR_VIEW_SIDES_QUERY_TENSORS[kind].0 * self.patch_size;
             if !view.width.is_multiple_of(side) || !view.height.is_multiple_of(side) {
-                return Err(IMAGE_MISMATCH_MESSAGE.to_owned());
+                return Err(WRONG_IMAGE_PROCESSOR_MESSAGE.to_owned());
             }
             for y in (0..view.height).step_by(side) {
                 let corners = (0..view.width).step_by(side).map(|x| [x, y]);
@@ -78,17 +79,17 @@ impl DeepSeekOcr2Tower {
         }
         let tokens = crops
             .iter()
-            .map(|crop| (VIEW_SIDES_AND_QUERIES[crop.kind].0 / SPATIAL_MERGE_SIZE).pow(2));
+            .map(|crop| (OCR_VIEW_SIDES_QUERY_TENSORS[crop.kind].0 / SPATIAL_MERGE_SIZE).pow(2));
         if tokens.sum::<usize>() + 1 == image.tokens as usize {
             Ok(crops)
         } else {
-            Err(IMAGE_MISMATCH_MESSAGE.to_owned())
+            Err(WRONG_IMAGE_PROCESSOR_MESSAGE.to_owned())
         }
     }
 }
 
 impl VisionTower for DeepSeekOcr2Tower {
-    fn encode(self: Arc<Self>, image: DecodedImage) -> ImageEncodingFuture {
+    fn encode(self: Arc<Self>, image: PreprocessedImage) -> ImageEncodingFuture {
         Box::pin(async move {
             let mut values = Vec::new();
             for crop in self.crops(&image)? {

@@ -5,18 +5,18 @@
 
 use std::sync::Arc;
 
-use izar_common::image::DecodedImage;
+use izar_common::image::PreprocessedImage;
 use izar_formats::model::vision::deepseek_v41::{
     ALIGNER_TENSORS, DeepSeekV41VisionConfig, FINAL_NORM_TENSOR, IMAGE_DELIMITER_TENSORS,
     PATCH_EMBED_TENSOR,
 };
 use izar_kernels::Linear;
 
-use super::grid::{self, PatchGrid};
+use super::grid::{self, PatchFeatureGrid};
 use super::loader::{VisionLayerLoader, VisionNorm};
 use super::view::ImageView;
 use super::vit::VisionTransformer;
-use super::{IMAGE_MISMATCH_MESSAGE, forward_in_chunks, padded_tensor};
+use super::{WRONG_IMAGE_PROCESSOR_MESSAGE, forward_in_chunks, padded_tensor};
 use crate::Error;
 use crate::images::{ImageEncodingFuture, ImageFeatures, VisionTower};
 
@@ -62,7 +62,7 @@ impl DeepSeekV41Tower {
         })
     }
 
-    fn single_view<'a>(&self, image: &'a DecodedImage) -> Result<ImageView<'a>, String> {
+    fn single_view<'a>(&self, image: &'a PreprocessedImage) -> Result<ImageView<'a>, String> {
         let patch = self.config.patch_size;
         let squares = |side: usize| side.div_ceil(patch * self.config.merge_size);
         match ImageView::all_of(image)?[..] {
@@ -74,7 +74,7 @@ impl DeepSeekV41Tower {
             {
                 Ok(view)
             }
-            _ => Err(IMAGE_MISMATCH_MESSAGE.to_owned()),
+            _ => Err(WRONG_IMAGE_PROCESSOR_MESSAGE.to_owned()),
         }
     }
 
@@ -109,7 +109,7 @@ impl DeepSeekV41Tower {
         let values = &hidden_states
             .read_values(|x| self.final_norm.forward(ops, x).into_tensor())
             .await;
-        let patches = PatchGrid {
+        let patches = PatchFeatureGrid {
             values,
             columns,
             rows,
@@ -131,7 +131,7 @@ impl DeepSeekV41Tower {
 }
 
 impl VisionTower for DeepSeekV41Tower {
-    fn encode(self: Arc<Self>, image: DecodedImage) -> ImageEncodingFuture {
+    fn encode(self: Arc<Self>, image: PreprocessedImage) -> ImageEncodingFuture {
         Box::pin(async move {
             let view = self.single_view(&image)?;
             let width = self.config.text_hidden_size;

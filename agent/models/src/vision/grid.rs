@@ -5,7 +5,7 @@ use izar_formats::model::config::RopeScaling;
 use crate::images::yield_now;
 
 /// The features of a view's patches, `[rows, columns, channels]`.
-pub struct PatchGrid<'a> {
+pub struct PatchFeatureGrid<'a> {
     pub values: &'a [f32],
     pub columns: usize,
     pub rows: usize,
@@ -21,7 +21,7 @@ pub fn rope_angles_2d(theta: f32, dim: usize) -> impl Fn([usize; 2]) -> Vec<f32>
     }
 }
 
-impl PatchGrid<'_> {
+impl PatchFeatureGrid<'_> {
     /// Returns a square at every `stride`, as a convolution reads it (im2col): `[squares, channels, side, side]`. It
     /// begins `padding` above and to the left of there, and has zeros beyond the edges.
     pub async fn unfold(&self, side: usize, stride: usize, padding: usize) -> Vec<f32> {

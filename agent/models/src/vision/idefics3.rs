@@ -6,17 +6,17 @@
 
 use std::sync::Arc;
 
-use izar_common::image::DecodedImage;
+use izar_common::image::PreprocessedImage;
 use izar_formats::model::vision::idefics3::{
-    FINAL_NORM_TENSOR, Idefics3VisionConfig, PATCH_EMBED_TENSOR, POSITION_EMBED_TENSOR,
-    PROJECTOR_TENSOR,
+    Idefics3VisionConfig, PATCH_EMBED_TENSOR, POSITION_EMBED_TENSOR, PROJECTOR_TENSOR,
+    VISION_FINAL_NORM_TENSOR,
 };
 use izar_kernels::Linear;
 
 use super::loader::{VisionLayerLoader, VisionNorm};
 use super::view::ImageView;
 use super::vit::VisionTransformer;
-use super::{IMAGE_MISMATCH_MESSAGE, forward_in_chunks, padded_tensor};
+use super::{WRONG_IMAGE_PROCESSOR_MESSAGE, forward_in_chunks, padded_tensor};
 use crate::Error;
 use crate::images::{ImageEncodingFuture, ImageFeatures, VisionTower};
 
@@ -57,7 +57,7 @@ impl Idefics3Tower {
                 .read_f32(&format!("{POSITION_EMBED_TENSOR}.weight"), &table_shape)?,
             vit: VisionTransformer::load(loader, vit_config)?,
             final_norm: loader.load_norm(
-                FINAL_NORM_TENSOR,
+                VISION_FINAL_NORM_TENSOR,
                 vit_config.norm,
                 vit_config.hidden_size,
                 vit_config.norm_epsilon,
@@ -72,12 +72,12 @@ impl Idefics3Tower {
     }
 
     /// The tiles of all views, row by row.
-    fn tiles<'a>(&self, image: &'a DecodedImage) -> Result<Vec<ImageTile<'a>>, String> {
+    fn tiles<'a>(&self, image: &'a PreprocessedImage) -> Result<Vec<ImageTile<'a>>, String> {
         let side = self.config.tile_size;
         let mut tiles = Vec::new();
         for view in ImageView::all_of(image)? {
             if !view.width.is_multiple_of(side) || !view.height.is_multiple_of(side) {
-                return Err(IMAGE_MISMATCH_MESSAGE.to_owned());
+                return Err(WRONG_IMAGE_PROCESSOR_MESSAGE.to_owned());
             }
             for y in (0..view.height).step_by(side) {
                 tiles.extend((0..view.width).step_by(side).map(|x| ImageTile {
@@ -90,7 +90,7 @@ impl Idefics3Tower {
         if tokens == image.tokens as usize {
             Ok(tiles)
         } else {
-            Err(IMAGE_MISMATCH_MESSAGE.to_owned())
+            Err(WRONG_IMAGE_PROCESSOR_MESSAGE.to_owned())
         }
     }
 
@@ -121,7 +121,7 @@ impl Idefics3Tower {
             }
             let pixels = padded_tensor(ops, pixels, 3 * patch * patch);
             self.patch_embedding
-                .forward_onto(pixels, padded_tensor(ops, positions, hidden))
+                .forward_add_residual(pixels, padded_tensor(ops, positions, hidden))
         });
         let mut hidden_states = hidden_states.await;
         self.vit
@@ -140,7 +140,7 @@ impl Idefics3Tower {
 }
 
 impl VisionTower for Idefics3Tower {
-    fn encode(self: Arc<Self>, image: DecodedImage) -> ImageEncodingFuture {
+    fn encode(self: Arc<Self>, image: PreprocessedImage) -> ImageEncodingFuture {
         Box::pin(async move {
             let tiles = self.tiles(&image)?;
             let side = self.config.tile_size;

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use izar_common::image::DecodedImage;
+use izar_common::image::PreprocessedImage;
 use izar_formats::model::vision::qwen::{
     PATCH_EMBED_TENSOR, POSITION_EMBED_TENSOR, PatchMergerSpec, QwenVisionConfig,
 };
@@ -16,7 +16,7 @@ use izar_kernels::host::add_scaled;
 use super::loader::{VisionLayerLoader, VisionNorm};
 use super::view::ImageView;
 use super::vit::{PatchHiddenStates, VisionTransformer};
-use super::{IMAGE_MISMATCH_MESSAGE, forward_in_chunks, grid, padded_tensor};
+use super::{WRONG_IMAGE_PROCESSOR_MESSAGE, forward_in_chunks, grid, padded_tensor};
 use crate::Error;
 use crate::images::{ImageEncodingFuture, ImageFeatures, VisionTower};
 
@@ -77,7 +77,7 @@ impl QwenVisionTower {
         })
     }
 
-    fn single_view<'a>(&self, image: &'a DecodedImage) -> Result<ImageView<'a>, String> {
+    fn single_view<'a>(&self, image: &'a PreprocessedImage) -> Result<ImageView<'a>, String> {
         let patch = self.config.patch_size;
         let token_side = self.config.patch_size * self.config.merge_size;
         match ImageView::all_of(image)?[..] {
@@ -89,7 +89,7 @@ impl QwenVisionTower {
             {
                 Ok(view)
             }
-            _ => Err(IMAGE_MISMATCH_MESSAGE.to_owned()),
+            _ => Err(WRONG_IMAGE_PROCESSOR_MESSAGE.to_owned()),
         }
     }
 
@@ -133,7 +133,7 @@ impl QwenVisionTower {
                 pixels,
                 3 * temporal_patch_size * patch_size * patch_size,
             );
-            self.patch_embedding.forward_onto(
+            self.patch_embedding.forward_add_residual(
                 pixels,
                 padded_tensor(ops, positions, vit_config.hidden_size),
             )
@@ -210,7 +210,7 @@ impl QwenVisionTower {
 }
 
 impl VisionTower for QwenVisionTower {
-    fn encode(self: Arc<Self>, image: DecodedImage) -> ImageEncodingFuture {
+    fn encode(self: Arc<Self>, image: PreprocessedImage) -> ImageEncodingFuture {
         Box::pin(async move {
             let mut hidden_states = self.embed_patches(self.single_view(&image)?).await;
             let width = self.mergers.len() * self.config.text_hidden_size;

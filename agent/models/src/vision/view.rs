@@ -1,8 +1,8 @@
 //! Cuts the pixels of a view into patches.
 
-use izar_common::image::{DecodedImage, ImageSize};
+use izar_common::image::{ImageSize, PreprocessedImage};
 
-use super::IMAGE_MISMATCH_MESSAGE;
+use super::WRONG_IMAGE_PROCESSOR_MESSAGE;
 
 /// The pixels of one view of an image.
 #[derive(Clone, Copy)]
@@ -14,9 +14,9 @@ pub struct ImageView<'a> {
 
 impl<'a> ImageView<'a> {
     /// Fails if the pixels do not fill the views.
-    pub fn all_of(image: &'a DecodedImage) -> Result<Vec<Self>, String> {
+    pub fn all_of(image: &'a PreprocessedImage) -> Result<Vec<Self>, String> {
         if image.pixels.len() != image.byte_len() || image.views.iter().any(|v| v.pixels() == 0) {
-            return Err(IMAGE_MISMATCH_MESSAGE.to_owned());
+            return Err(WRONG_IMAGE_PROCESSOR_MESSAGE.to_owned());
         }
         let view = |(size, rgb): (ImageSize, _)| Self {
             width: size.width as usize,

@@ -118,7 +118,9 @@ impl VisionTransformer {
             }
             for (chunk, qkv) in states.0.iter_mut().zip(projected) {
                 let attn_output = kv_cache.attend(ops, qkv);
-                chunk.x = block.output.forward_onto(attn_output, chunk.x.clone());
+                chunk.x = block
+                    .output
+                    .forward_add_residual(attn_output, chunk.x.clone());
                 yield_now().await;
                 chunk.x = block.forward_mlp(ops, self.config.activation, chunk.x.clone());
                 yield_now().await;
@@ -189,6 +191,6 @@ impl VitBlock {
             MlpActivation::GeluTanh => ops.gelu_tanh(up),
             MlpActivation::Swiglu => ops.swiglu(up),
         };
-        self.down.forward_onto(activated, x)
+        self.down.forward_add_residual(activated, x)
     }
 }

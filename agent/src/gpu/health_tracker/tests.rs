@@ -2,7 +2,7 @@
 
 use izar_common::health::AssignmentGeneration;
 use izar_common::health::gpu::{
-    GpuHealthMode, GpuRepairOrder, GpuRestriction, GpuState, RepairAction, RequiredRepair,
+    GpuRepairOrder, GpuRestriction, GpuState, RepairAction, RequiredRepair, UnhealthyGpuPolicy,
 };
 use proptest::prelude::*;
 
@@ -14,7 +14,7 @@ const PROBATION_MS: u64 = 30 * 60_000;
 
 fn terms() -> GpuTrackerConfig {
     GpuTrackerConfig {
-        mode: GpuHealthMode::Advise,
+        mode: UnhealthyGpuPolicy::Advise,
         fault_scope: GpuFaultScope::Own,
         expected_gpus: None,
         boot_id: BOOT.into(),
@@ -86,7 +86,7 @@ impl Server {
     fn assign_what(&mut self, hold: Option<(bool, &str, RequiredRepair, bool)>) {
         self.applied += 1;
         let generation = AssignmentGeneration {
-            incarnation: 1,
+            life_number: 1,
             applied: self.applied,
         };
         let hold = hold.map(|(quarantined, boot, repair, standing)| GpuRestriction {
@@ -794,7 +794,7 @@ fn an_older_assignment_lifts_nothing() {
     server.assign(Some((true, BOOT)));
     server.judge.apply_restrictions(
         AssignmentGeneration {
-            incarnation: 1,
+            life_number: 1,
             applied: 0,
         },
         &[],

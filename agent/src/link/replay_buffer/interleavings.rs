@@ -3,6 +3,7 @@
 
 use izar_common::chat::{FinishReason, TokenUsage};
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
 use super::*;
 use crate::fixtures::job;
@@ -38,7 +39,7 @@ enum Act {
 struct Given {
     turn: u128,
     scored: bool,
-    entry: Arc<BufferedAnswer>,
+    entry: Arc<ReplayBufferAnswer>,
     tokens: Vec<TokenId>,
     end: Option<JobEvent>,
     ended: Option<Instant>,
@@ -51,7 +52,7 @@ fn begin(
     delivered: &[TokenId],
     scored: bool,
     now: Instant,
-) -> Arc<BufferedAnswer> {
+) -> Arc<ReplayBufferAnswer> {
     let mut job = WorkerJob {
         turn: TurnId(turn),
         ..job(&[1], delivered, 100)
@@ -226,15 +227,23 @@ fn compare(replay_buffer: &AnswerReplayBuffer, all: &[Given], before: &[bool], n
         gone.is_sorted_by(|a, b| a >= b),
         "the oldest is dropped first"
     );
+    // The memory of the first answer that was dropped for lack of room, and of all that were dropped after it.
     let mut pressed = 0;
-    for (at, given) in all.iter().enumerate().filter(holding) {
-        let later = all[at + 1..].iter().any(|later| later.turn == given.turn);
-        let over = given
+    for (at, given) in all.iter().enumerate() {
+        let is_replaced = all[at + 1..].iter().any(|later| later.turn == given.turn);
+        let is_expired = given
             .ended
             .is_some_and(|ended| ended + TAKEOVER_GRACE_PERIOD <= now);
-        if given.forgotten() && !before.get(at).copied().unwrap_or(false) && !later && !over {
+        let is_wanted = !given.cancelled && !is_replaced && !is_expired;
+        let was_just_dropped = given.forgotten() && !before.get(at).copied().unwrap_or(false);
+        if was_just_dropped && (is_wanted || pressed > 0) {
+            let tokens = if given.cancelled {
+                0
+            } else {
+                given.tokens.len()
+            };
             pressed +=
-                ANSWER_OVERHEAD_BYTES + 4 * given.tokens.len() * if given.scored { 11 } else { 1 };
+                BUFFERED_ANSWER_OVERHEAD_BYTES + 4 * tokens * if given.scored { 11 } else { 1 };
         }
     }
     assert!(
@@ -274,8 +283,22 @@ fn acts() -> impl Strategy<Value = Act> {
     ]
 }
 
+#[test]
+fn a_replaced_attempt_takes_room_until_the_answers_before_it_are_dropped() {
+    let begin = |turn| Act::Begin {
+        turn,
+        delivered: 0,
+        scored: false,
+    };
+    let give = |job| Act::Give { job, count: BIG };
+    let mut acts = vec![begin(0), begin(1), begin(1)];
+    acts.extend([give(0); 5]);
+    acts.push(give(1));
+    check(&acts);
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(100))]
+    #![proptest_config(ProptestConfig { cases: 100, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
     fn kept_answers_match_the_jobs_in_any_order_of_events(acts in prop::collection::vec(acts(), 0..80)) {

@@ -8,9 +8,9 @@ use izar_common::chat::{
     EmbeddingInputs, JobEvent, JobTask, MAX_EMBEDDING_DIMENSIONS, TokenId, TokenLogprobs, WorkerJob,
 };
 use izar_common::draft::DraftTokenCounts;
-use izar_common::wire::Tagged;
-use izar_common::wire::faults::{JobOrigin, SuspectRequest};
-use izar_common::wire::worker::MAX_REASON_CHARS;
+use izar_common::wire::Extensible;
+use izar_common::wire::faults::{JobRequestIdentity, SuspectRequest};
+use izar_common::wire::worker::MAX_FAILURE_REASON_CHARS;
 use tokio::sync::Notify;
 
 /// These limits keep an event below 64 KiB. A token takes 5 bytes, or 200 with log-probabilities and all alternatives.
@@ -25,7 +25,7 @@ pub struct JobEventInbox {
     pending: Mutex<PendingJobOutput>,
     pub filled: Notify,
     /// Set if the job is watched.
-    pub origin: Option<JobOrigin>,
+    pub origin: Option<JobRequestIdentity>,
     /// The position at which the job came to this worker.
     start_position: u32,
 }
@@ -50,7 +50,7 @@ struct PendingJobOutput {
 }
 
 impl JobEventInbox {
-    pub fn new(job: &WorkerJob, origin: Option<JobOrigin>) -> Self {
+    pub fn new(job: &WorkerJob, origin: Option<JobRequestIdentity>) -> Self {
         let (next_position, position_limit) = match &job.task {
             JobTask::Tune(_) => (0, 0),
             JobTask::Answer
@@ -143,11 +143,11 @@ impl JobEventInbox {
                 None
             }
             JobEvent::Failed { reason, retryable } => Some(JobEvent::Failed {
-                reason: reason.chars().take(MAX_REASON_CHARS).collect(),
+                reason: reason.chars().take(MAX_FAILURE_REASON_CHARS).collect(),
                 retryable,
             }),
             JobEvent::Refused { reason } => Some(JobEvent::Refused {
-                reason: reason.chars().take(MAX_REASON_CHARS).collect(),
+                reason: reason.chars().take(MAX_FAILURE_REASON_CHARS).collect(),
             }),
             done @ (JobEvent::Done { .. } | JobEvent::Tuned(_) | JobEvent::Lost(_)) => Some(done),
         };
@@ -166,7 +166,7 @@ impl JobEventInbox {
             return Some(pending.take_embeddings());
         }
         if let Some(drafted) = std::mem::take(&mut pending.drafted).non_zero() {
-            return Some(JobEvent::Drafted(Tagged(drafted)));
+            return Some(JobEvent::Drafted(Extensible(drafted)));
         }
         if pending.tokens.is_empty() {
             return pending.final_event.take();

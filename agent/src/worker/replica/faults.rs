@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use super::Replica;
 use crate::worker::crashes::{CrashHistory, WorkerExitCause};
 use crate::worker::diagnosis::{
-    DiagnosisAction, WORKER_PROBE_TIMEOUT, WorkerDiagnosis, WorkerProbeOutcome,
+    FailedProbeCounter, WORKER_HEALTH_PROBE_TIMEOUT, WorkerDiagnosisAction, WorkerProbeOutcome,
 };
 use crate::worker::jobs::WorkerJobTable;
 
@@ -68,7 +68,7 @@ impl Replica {
         loop {
             let failed_count = jobs.wait_for_failed_jobs().await;
             let started = Instant::now();
-            let mut diagnosis = WorkerDiagnosis::default();
+            let mut diagnosis = FailedProbeCounter::default();
             let mut last_output_count = None;
             let mut saved_detail = None;
             loop {
@@ -82,30 +82,30 @@ impl Replica {
                 }
                 let reason = format!("it fails its probes: {error}");
                 match diagnosis.next_action(outcome) {
-                    DiagnosisAction::Resume => break,
-                    DiagnosisAction::ProbeAgain
+                    WorkerDiagnosisAction::Resume => break,
+                    WorkerDiagnosisAction::ProbeAgain
                         if can_restart && started.elapsed() > BROKEN_WORKER_RESTART_TIMEOUT =>
                     {
                         return reason;
                     }
-                    DiagnosisAction::ProbeAgain => {}
-                    DiagnosisAction::Suspend => {
+                    WorkerDiagnosisAction::ProbeAgain => {}
+                    WorkerDiagnosisAction::Suspend => {
                         log::warn!(worker:%, reason; "worker taken out");
                         self.log_tail.add_note(&reason);
-                        jobs.suspend(Some(&reason));
+                        jobs.set_probes_only(Some(&reason));
                         self.update_status(|status| {
                             status.state = WorkerState::Backoff;
                             saved_detail = Some(std::mem::replace(&mut status.detail, reason));
                         });
                     }
-                    DiagnosisAction::MarkBroken => {
+                    WorkerDiagnosisAction::MarkBroken => {
                         // Only a restart can show whether a request was the cause.
                         let cause = if can_restart {
                             WorkerExitCause::Crashed
                         } else {
                             WorkerExitCause::Terminated
                         };
-                        jobs.evict(&reason, |candidates| {
+                        jobs.fail_all(&reason, |candidates| {
                             self.record_crash(cause, candidates, load_time)
                         });
                         self.lock().is_broken = can_restart;
@@ -119,7 +119,7 @@ impl Replica {
                 log::info!(worker:%; "worker passes its probe again");
                 self.crashes().withdraw_crash(worker);
                 self.lock().is_broken = false;
-                jobs.suspend(None);
+                jobs.set_probes_only(None);
                 self.update_status(|status| {
                     status.state = WorkerState::Ready;
                     status.detail = detail;
@@ -153,7 +153,7 @@ impl Replica {
             }
         };
         let timed_out = |_| (WorkerProbeOutcome::TimedOut, "no answer".to_owned());
-        timeout(WORKER_PROBE_TIMEOUT, outcome)
+        timeout(WORKER_HEALTH_PROBE_TIMEOUT, outcome)
             .await
             .unwrap_or_else(timed_out)
     }

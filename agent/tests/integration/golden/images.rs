@@ -5,9 +5,9 @@ use std::task::{Context, Poll, Waker};
 
 use izar_common::chat::{ChatMessage, Conversation, MessageRole};
 use izar_common::image::{
-    self, DecodedImage, ImageSize, JobImages, MessageAttachment, is_placeholder,
+    self, ImageSize, JobImages, MessageAttachment, PreprocessedImage, is_placeholder,
 };
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_models::images::ImageFeatures;
 use izar_text::{ModelTokenizer, TokenizerBundle};
 
@@ -35,7 +35,7 @@ enum Part {
 }
 
 /// A case whose prompt has placeholders, and its images.
-struct Question(Case, Vec<DecodedImage>);
+struct Question(Case, Vec<PreprocessedImage>);
 
 /// As in `tests/golden/pictures.py`.
 fn draw(width: u32, height: u32) -> Vec<u8> {
@@ -114,7 +114,7 @@ impl Question {
     fn job(&self, delivered: usize, top: u8) -> WorkerJob {
         let mut job = job(&self.0, delivered);
         job.sampling.logprobs = Some(top);
-        job.task = JobTask::Illustrated(Tagged(JobImages {
+        job.task = JobTask::Illustrated(Extensible(JobImages {
             adapter: None,
             images: self.1.clone(),
         }));
@@ -174,7 +174,7 @@ fn an_answer_has_the_same_bits_alone_in_a_batch_resumed_and_from_the_cache() {
 fn encode(
     folder: &Path,
     options: &ModelOptions,
-    image: &DecodedImage,
+    image: &PreprocessedImage,
 ) -> Result<ImageFeatures, String> {
     let mut encoding = load(folder, options)
         .vision_tower
@@ -220,12 +220,12 @@ fn an_image_for_another_model_is_refused() {
         let width = 7;
         let height = 1;
         for image in [
-            DecodedImage::new(
+            PreprocessedImage::new(
                 vec![ImageSize { width, height }],
                 1,
                 draw(width, height).into(),
             ),
-            DecodedImage::new(good.views.clone(), good.tokens, good.pixels.slice(1..)),
+            PreprocessedImage::new(good.views.clone(), good.tokens, good.pixels.slice(1..)),
         ] {
             let error = encode(&folder, &options, &image).unwrap_err();
             assert!(error.contains("another model"), "{error}");

@@ -1,11 +1,11 @@
 //! The draft layers of the checkpoints in `tests/golden/drafts`, against other implementations. Whatever
 //! a sequence has been through, they must propose the same, and leave the decoder's logits alone.
 
-use izar_common::image::DecodedImage;
+use izar_common::image::PreprocessedImage;
 use izar_common::wire::agent::EngineOptions;
 use izar_kernels::BLOCK_TOKENS;
 use izar_models::images::ImageFeatures;
-use izar_models::state::StateChange;
+use izar_models::state::SequenceStateChange;
 use izar_sizing::ModelFootprint;
 
 use super::*;
@@ -81,7 +81,7 @@ fn drafting(folder: &Path, options: &ModelOptions) -> Box<dyn CausalLm> {
         ..options.clone()
     };
     let loaded = load(folder, &options);
-    assert!(loaded.max_draft_tokens >= 5 && loaded.max_checkpoints.is_some());
+    assert!(loaded.max_draft_tokens >= 5 && loaded.max_state_checkpoints.is_some());
     loaded.model
 }
 
@@ -90,7 +90,7 @@ fn propose(model: &mut dyn CausalLm, rounds: &[(&Sequence, &[TokenId])]) -> Vec<
     let mut rows = vec![Vec::new(); rounds.len()];
     for depth in 0.. {
         let mut batch = ForwardBatch {
-            draft: Some(depth),
+            draft_depth: Some(depth),
             ..ForwardBatch::default()
         };
         let mut staying = Vec::new();
@@ -169,18 +169,18 @@ fn check_rejections(options: &ModelOptions) {
                 let end = round.length.min(start + sizes.next().unwrap());
                 let tokens = [&reference.text[start..end], &[7, 8, 9]].concat();
                 let mut batch = ForwardBatch {
-                    states: std::mem::take(&mut states),
+                    state_changes: std::mem::take(&mut states),
                     ..ForwardBatch::default()
                 };
                 sequence.push(&mut batch, &tokens, LogitsSelection::All, start);
-                batch.chunks[0].state.tentative = tokens.len() - 1;
+                batch.chunks[0].state.draft_token_count = tokens.len() - 1;
                 let is_same = model.forward(&batch) == plain.forward(&batch);
                 assert!(is_same, "{} at {start}", folder.display());
                 sequence.length = end;
-                states.push(StateChange::Keep(0, end));
+                states.push(SequenceStateChange::Keep(0, end));
             }
             let keep = ForwardBatch {
-                states: std::mem::take(&mut states),
+                state_changes: std::mem::take(&mut states),
                 ..ForwardBatch::default()
             };
             plain.forward(&keep);
@@ -226,17 +226,17 @@ fn sequences_that_share_blocks_each_get_their_own_proposals() {
         let mut first = Sequence::new(0);
         let mut batch = ForwardBatch::default();
         first.push(&mut batch, &other, LogitsSelection::Last, SHARED);
-        batch.chunks[0].state.saves = vec![(SHARED, [1; 16])];
+        batch.chunks[0].state.checkpoints_to_save = vec![(SHARED, [1; 16])];
         model.forward(&batch);
         let before = propose(model.as_mut(), &[(&first, &[6, 7])]);
 
         let mut second = Sequence::new(1);
         second.blocks[..2].copy_from_slice(&first.blocks[..2]);
         second.length = SHARED;
-        let mut states = vec![StateChange::Restore(1, [1; 16])];
+        let mut states = vec![SequenceStateChange::Restore(1, [1; 16])];
         for piece in text[SHARED..].chunks(9) {
             let mut batch = ForwardBatch {
-                states: std::mem::take(&mut states),
+                state_changes: std::mem::take(&mut states),
                 ..ForwardBatch::default()
             };
             second.push(&mut batch, piece, LogitsSelection::Nothing, text.len() - 1);
@@ -275,7 +275,7 @@ fn split_draft_layers_agree_with_the_reference_and_have_the_same_bits_in_every_m
 
 #[test]
 fn an_image_in_the_prompt_keeps_the_logits_and_leaves_proposals_finite() {
-    let image = DecodedImage::new(Vec::new(), 20, Default::default());
+    let image = PreprocessedImage::new(Vec::new(), 20, Default::default());
     for (folder, reference) in checkpoints_with_draft_layers() {
         let config = WeightSource::open(&folder).unwrap().config().unwrap();
         // Such a model cannot have images.

@@ -6,11 +6,11 @@
 use std::collections::HashSet;
 use std::sync::Mutex;
 
-use izar_agent::bench::local::LocalModel;
+use izar_agent::bench::local::BenchmarkModelFiles;
 use izar_common::wire::agent::{ComputeDevice, EngineOptions, KvCacheDtype, WeightQuantization};
 use izar_engine::split;
 use izar_formats::model::config::{AttentionSpec, DecoderConfig, LayerSpec};
-use izar_kernels::startup::{self, StartupEvent};
+use izar_kernels::startup::{self, ModelStartupEvent};
 
 use super::rounding::{Reference, Verdicts};
 use super::*;
@@ -41,8 +41,8 @@ type Choice = [usize; 5];
 fn every_pair_of_options_agrees_with_the_reference() {
     static EVENTS: Mutex<Vec<String>> = Mutex::new(Vec::new());
     startup::set_listener(|event| match event {
-        StartupEvent::FellBack(reason) => EVENTS.lock().unwrap().push(reason),
-        StartupEvent::Failed(reason) => {
+        ModelStartupEvent::FellBack(reason) => EVENTS.lock().unwrap().push(reason),
+        ModelStartupEvent::Failed(reason) => {
             eprintln!("{reason}");
             izar_kernels::cuda::exit::immediately(1)
         }
@@ -176,9 +176,9 @@ fn compare(folder: &Path, engine: &EngineOptions, graphs: bool, rows: usize) -> 
 
 /// Loads a model as a worker does.
 pub fn on_gpus(folder: &Path, engine: &EngineOptions, uses_cuda_graphs: bool) -> LoadedModel {
-    let LocalModel {
+    let BenchmarkModelFiles {
         manifest, files, ..
-    } = LocalModel::open(folder).unwrap();
+    } = BenchmarkModelFiles::open(folder).unwrap();
     let options = ModelOptions {
         uses_cuda_graphs,
         ..ModelOptions::from_engine_options(engine).unwrap()

@@ -62,7 +62,7 @@ fn a_step_that_is_aborted_in_any_layer_leaves_the_state_as_it_was() {
         let until = izar_models::LAYER_PROGRESS_COUNTER.load(Relaxed) + layers;
         let stop = AtomicBool::new(layers == 0);
         let logits = std::thread::scope(|scope| {
-            let step = scope.spawn(|| model.forward_unless_stopped(&rest, &stop));
+            let step = scope.spawn(|| model.forward_abortable(&rest, &stop));
             while izar_models::LAYER_PROGRESS_COUNTER.load(Relaxed) < until && !step.is_finished() {
                 std::thread::yield_now();
             }
@@ -84,7 +84,7 @@ fn a_full_batch_of_every_class_gets_by_with_the_reserved_slots() {
         kv_cache_bytes: 320 << 10,
         ..options
     };
-    assert_eq!(load(&folder, &options).max_checkpoints, Some(4));
+    assert_eq!(load(&folder, &options).max_state_checkpoints, Some(4));
     let delivered = |number: usize| number / 6 % 2 * 22;
     for (classes, tenants) in [
         (&PriorityClass::ALL[..], 7),

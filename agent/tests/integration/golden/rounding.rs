@@ -8,7 +8,7 @@ use izar_common::wire::agent::{
     ActivationPrecision, ComputeDevice, EngineOptions, WeightQuantization,
 };
 use izar_formats::model::config::{AttentionSpec, LayerSpec};
-use izar_kernels::score_replay::{RecordedScores, ScoreReplay};
+use izar_kernels::score_replay::{RecordedTopKScores, TopKScoreReplay};
 use izar_kernels::{DeviceOps, WeightRow};
 
 use super::*;
@@ -21,7 +21,7 @@ pub struct Reference {
     sequences: Vec<Vec<TokenId>>,
     /// One sequence after the other.
     rows: Vec<Vec<f32>>,
-    scores: RecordedScores,
+    scores: RecordedTopKScores,
 }
 
 impl Reference {
@@ -51,7 +51,7 @@ impl Reference {
                 ..exact(izar_kernels::KernelChoice::Reference)
             };
             let mut model = load(folder, &options).model;
-            RecordedScores::record(|| step(model.as_mut(), &chunks).concat())
+            RecordedTopKScores::record(|| step(model.as_mut(), &chunks).concat())
         };
         let (rows, scores) = std::thread::scope(|scope| {
             let mut groups = group(split);
@@ -88,7 +88,7 @@ impl Reference {
         bound: f32,
     ) -> Vec<Vec<f32>> {
         // Scores are about as exact as logits.
-        let replay = ScoreReplay::new(&self.scores, 2.0 * bound, device);
+        let replay = TopKScoreReplay::new(&self.scores, 2.0 * bound, device);
         let mut model = loaded.model;
         let length = self.sequences[0].len();
         let mut got = vec![Vec::new(); self.rows.len()];

@@ -4,7 +4,7 @@
 use izar_common::wire::agent::{
     ComputeDevice, EngineOptions, KernelBackend, KvCacheDtype, WeightQuantization,
 };
-use izar_kernels::{GpuSamplingParams, ledger};
+use izar_kernels::{GpuSamplingParams, gpu_counters};
 
 use super::pairs::on_gpus;
 use super::*;
@@ -128,10 +128,10 @@ fn whole_and_decoded(folder: &Path, golden: &Golden, engine: &EngineOptions) -> 
             LogitsSelection::Last,
             &blocks,
         );
-        let before = ledger::total();
+        let before = gpu_counters::total();
         let logits = model.forward(&batch);
         logits.sample_on_gpu(&[GpuSamplingParams::default()]);
-        let counts = ledger::total() - before;
+        let counts = gpu_counters::total() - before;
         let name = format!("{} at {position} on {}", folder.display(), engine.split);
         assert_eq!((counts.launches, counts.syncs), (2, 1), "{name}");
         assert!(logits.rows().eq([&whole[position][..]]), "{name}");

@@ -16,7 +16,7 @@ use tokio_rustls::TlsAcceptor;
 pub const SERVER_THREAD_NAME: &str = "bench-server";
 
 /// Largest request. Those of the load generator are much smaller.
-const MAX_REQUEST_BYTES: usize = 16 << 10;
+const MAX_CANNED_SERVER_REQUEST_BYTES: usize = 16 << 10;
 
 /// A running server; it ends with the process.
 pub struct CannedAnswerServer {
@@ -87,7 +87,7 @@ async fn serve_connection(
 ) -> std::io::Result<()> {
     tcp.set_nodelay(true)?;
     let mut stream = tls.accept(tcp).await?;
-    let mut buffer = vec![0; MAX_REQUEST_BYTES];
+    let mut buffer = vec![0; MAX_CANNED_SERVER_REQUEST_BYTES];
     let mut buffered = 0;
     loop {
         let length = stream.read(&mut buffer[buffered..]).await?;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use izar_http::ConnectionStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::key_pair::{self, SigningKeyPair};
+use super::key_pair::{self, HmacAccessKeyPair};
 use super::parser::{PromptTokenCounts, ResponseParser};
 use crate::http::ServerEndpoint;
 
@@ -62,12 +62,12 @@ pub struct AnswerMeasurement {
 }
 
 /// The encoded requests for an endpoint. All connections take them round-robin.
-pub struct RequestPool {
+pub struct PreEncodedRequests {
     all: Vec<Vec<u8>>,
     next: AtomicUsize,
 }
 
-impl RequestPool {
+impl PreEncodedRequests {
     /// Panics if `all` is empty.
     pub fn new(all: Vec<Vec<u8>>) -> Self {
         assert!(!all.is_empty(), "at least one request");
@@ -82,23 +82,23 @@ impl RequestPool {
 }
 
 /// An endpoint, and the requests for it.
-pub struct LoadTarget {
+pub struct LoadTestTarget {
     pub endpoint: ServerEndpoint,
-    pub requests: RequestPool,
+    pub requests: PreEncodedRequests,
 }
 
 /// All endpoints with their requests, and the fingerprints of uninterrupted answers.
-pub struct LoadTargets {
-    endpoints: Vec<LoadTarget>,
+pub struct LoadTestTargets {
+    endpoints: Vec<LoadTestTarget>,
     /// For each request: the fingerprint of an uninterrupted answer, or 0 if there is none yet.
     reference_digests: Vec<AtomicU64>,
-    key_pair: Option<SigningKeyPair>,
+    key_pair: Option<HmacAccessKeyPair>,
 }
 
-impl LoadTargets {
+impl LoadTestTargets {
     /// Every endpoint gets the same requests, apart from its host name. Panics if there is no
     /// endpoint.
-    pub fn new(endpoints: Vec<LoadTarget>) -> Self {
+    pub fn new(endpoints: Vec<LoadTestTarget>) -> Self {
         let count = endpoints
             .first()
             .expect("at least one endpoint")
@@ -113,7 +113,7 @@ impl LoadTargets {
     }
 
     /// Signs every request with a key pair, if there is one.
-    pub fn signed_by(self, key_pair: Option<SigningKeyPair>) -> Self {
+    pub fn signed_by(self, key_pair: Option<HmacAccessKeyPair>) -> Self {
         Self { key_pair, ..self }
     }
 
@@ -134,7 +134,7 @@ impl LoadTargets {
 
 /// One persistent connection of the load generator.
 pub struct LoadClient {
-    targets: Arc<LoadTargets>,
+    targets: Arc<LoadTestTargets>,
     /// Index of the endpoint in use, until it fails.
     endpoint_index: usize,
     connection: Option<Box<dyn ConnectionStream>>,
@@ -146,7 +146,7 @@ pub struct LoadClient {
 
 impl LoadClient {
     /// `endpoint_index` is the index of the first endpoint to use.
-    pub fn new(targets: Arc<LoadTargets>, endpoint_index: usize) -> Self {
+    pub fn new(targets: Arc<LoadTestTargets>, endpoint_index: usize) -> Self {
         let buffer = vec![0; READ_BUFFER_BYTES].into_boxed_slice();
         Self {
             targets,
@@ -233,7 +233,7 @@ impl LoadClient {
     /// Requests the rest of the answer from one endpoint after another. The caller sets the timeout.
     async fn resume(
         &mut self,
-        targets: &LoadTargets,
+        targets: &LoadTestTargets,
         mut result: Result<(), RequestFailure>,
         measurement: &mut AnswerMeasurement,
     ) -> Result<(), RequestFailure> {
@@ -341,7 +341,7 @@ pub fn chat_request(endpoint: &ServerEndpoint, key: &str, body: &serde_json::Val
     } else {
         ""
     };
-    let (route, bearer) = match SigningKeyPair::parse(key) {
+    let (route, bearer) = match HmacAccessKeyPair::parse(key) {
         Some(_) => (key_pair::SIGNED_CHAT_ROUTE, String::new()),
         None => (
             "/v1/chat/completions",
@@ -414,15 +414,15 @@ mod tests {
         )
     }
 
-    fn target(endpoint: ServerEndpoint) -> LoadTarget {
-        LoadTarget {
+    fn target(endpoint: ServerEndpoint) -> LoadTestTarget {
+        LoadTestTarget {
             endpoint,
             requests: request(),
         }
     }
 
-    fn request() -> RequestPool {
-        RequestPool::new(vec![
+    fn request() -> PreEncodedRequests {
+        PreEncodedRequests::new(vec![
             b"POST / HTTP/1.1\r\nhost: h\r\ncontent-length: 0\r\n\r\n".to_vec(),
         ])
     }
@@ -444,7 +444,7 @@ mod tests {
             whole(&events(0..7)),
         ])
         .await;
-        let targets = Arc::new(LoadTargets::new(vec![
+        let targets = Arc::new(LoadTestTargets::new(vec![
             target(dying),
             target(busy),
             target(other),
@@ -496,7 +496,10 @@ mod tests {
     async fn a_request_without_an_answer_is_repeated_on_another_endpoint() {
         let gone = ServerEndpoint::new("http://127.0.0.1:1", None).unwrap();
         let (other, _) = server(vec![whole(&events(0..2))]).await;
-        let targets = Arc::new(LoadTargets::new(vec![target(gone.clone()), target(other)]));
+        let targets = Arc::new(LoadTestTargets::new(vec![
+            target(gone.clone()),
+            target(other),
+        ]));
         let mut client = LoadClient::new(targets, 0);
         let mut measurement = AnswerMeasurement::default();
         client.send_next(&mut measurement).await.unwrap();
@@ -508,7 +511,7 @@ mod tests {
             ),
             (2, 1, 0)
         );
-        let mut alone = LoadClient::new(Arc::new(LoadTargets::new(vec![target(gone)])), 0);
+        let mut alone = LoadClient::new(Arc::new(LoadTestTargets::new(vec![target(gone)])), 0);
         assert_eq!(
             alone.send_next(&mut measurement).await,
             Err(RequestFailure::Connect)

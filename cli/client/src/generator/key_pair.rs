@@ -1,18 +1,18 @@
 //! Signs the requests of the load generator, each with a new nonce.
 
 use izar_common::clock::wall_ms;
-use izar_common::signature::{CanonicalRequest, SignedRequestParts};
+use izar_common::signature::{CanonicalStringToSign, SignedRequestParts};
 
 /// The route of signed chats.
 pub const SIGNED_CHAT_ROUTE: &str = "/api/v1/chat/complete";
 
 /// An access key and its secret key.
-pub struct SigningKeyPair {
+pub struct HmacAccessKeyPair {
     access_key: String,
     secret_key: String,
 }
 
-impl SigningKeyPair {
+impl HmacAccessKeyPair {
     /// Reads `ACCESS_KEY:SECRET_KEY`. Returns `None` for a bearer key.
     pub fn parse(key: &str) -> Option<Self> {
         let (access_key, secret_key) = key.split_once(':').filter(|_| key.starts_with("AK_"))?;
@@ -28,7 +28,7 @@ impl SigningKeyPair {
         let (head, rest) = request.split_at(end.expect("a request has a head"));
         let timestamp = &(wall_ms() / 1000).to_string();
         let nonce = &format!("{:032x}", rand::random::<u128>());
-        let canonical = CanonicalRequest::new(SignedRequestParts {
+        let canonical = CanonicalStringToSign::new(SignedRequestParts {
             method: "POST",
             path: SIGNED_CHAT_ROUTE,
             query: "",

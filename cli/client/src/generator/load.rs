@@ -15,7 +15,7 @@ use anyhow::Context;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
-use super::client::{AnswerMeasurement, LoadClient, LoadTargets, RequestFailure};
+use super::client::{AnswerMeasurement, LoadClient, LoadTestTargets, RequestFailure};
 use super::cpu::{self, ProcessCpuUsage, WatchedProcess};
 use super::schedule::{ArrivalDistribution, ArrivalSchedule};
 use super::stats::LoadStats;
@@ -50,8 +50,8 @@ pub enum LoadStopCondition {
 }
 
 /// The load to generate.
-pub struct LoadSpec {
-    pub targets: Arc<LoadTargets>,
+pub struct LoadTestSpec {
+    pub targets: Arc<LoadTestTargets>,
     /// The connections spread over this many endpoints. The others are only used when one fails.
     pub primary_endpoints: usize,
     pub connections: usize,
@@ -66,7 +66,7 @@ pub struct LoadSpec {
 
 /// The results of a run of the load generator.
 #[derive(Debug)]
-pub struct LoadResults {
+pub struct LoadTestResults {
     pub stats: LoadStats,
     /// Duration of the measurement.
     pub seconds: f64,
@@ -84,8 +84,8 @@ struct MeasurementWindow {
 }
 
 /// State that the generator threads share.
-struct GeneratorShared {
-    load: LoadSpec,
+struct LoadGeneratorShared {
+    load: LoadTestSpec,
     window: watch::Receiver<Option<MeasurementWindow>>,
     /// How many more requests to measure, if their number is limited.
     remaining_requests: AtomicU64,
@@ -126,13 +126,13 @@ impl DueRequestQueue {
 }
 
 /// Generates the load until the end.
-pub fn run(load: LoadSpec, watched: &[WatchedProcess]) -> anyhow::Result<LoadResults> {
+pub fn run(load: LoadTestSpec, watched: &[WatchedProcess]) -> anyhow::Result<LoadTestResults> {
     let (window_sender, window) = watch::channel(None);
     let tickets = match load.until {
         LoadStopCondition::Requests(count) => count,
         LoadStopCondition::Elapsed(_) => u64::MAX,
     };
-    let shared = Arc::new(GeneratorShared {
+    let shared = Arc::new(LoadGeneratorShared {
         load,
         window,
         remaining_requests: AtomicU64::new(tickets),
@@ -178,7 +178,7 @@ pub fn run(load: LoadSpec, watched: &[WatchedProcess]) -> anyhow::Result<LoadRes
     Ok(results)
 }
 
-impl LoadSpec {
+impl LoadTestSpec {
     fn window_from(&self, start: Instant) -> MeasurementWindow {
         let warmup_end = start + self.warmup;
         let end = match self.until {
@@ -198,7 +198,7 @@ fn watch_cpu(
     window: MeasurementWindow,
     watched: &[WatchedProcess],
     threads: Vec<JoinHandle<LoadStats>>,
-) -> anyhow::Result<LoadResults> {
+) -> anyhow::Result<LoadTestResults> {
     let read_watched_cpu = || -> Vec<Option<f64>> {
         watched
             .iter()
@@ -227,7 +227,7 @@ fn watch_cpu(
     }
     let ended = window.end.unwrap_or_else(Instant::now);
     let (after, own_after) = after.unwrap_or_else(|| (read_watched_cpu(), read_own_cpu()));
-    Ok(LoadResults {
+    Ok(LoadTestResults {
         stats,
         seconds: (ended - window.warmup_end).as_secs_f64(),
         cpu: cpu::difference(watched, &before, &after),
@@ -242,7 +242,7 @@ fn sleep_until(at: Instant) {
 /// Starts the clock thread of the open loop, which returns how many requests did not fit into their
 /// queue.
 fn start_clock(
-    shared: &Arc<GeneratorShared>,
+    shared: &Arc<LoadGeneratorShared>,
     queues: &[Arc<DueRequestQueue>],
     window: MeasurementWindow,
 ) -> anyhow::Result<Option<JoinHandle<u64>>> {
@@ -292,7 +292,7 @@ fn start_clock(
 /// One thread: opens its share of the connections, reports that, and runs them.
 fn run_thread(
     index: usize,
-    shared: &Arc<GeneratorShared>,
+    shared: &Arc<LoadGeneratorShared>,
     queue: &Arc<DueRequestQueue>,
     ready: &mpsc::SyncSender<anyhow::Result<()>>,
 ) -> LoadStats {
@@ -336,7 +336,7 @@ fn run_thread(
 }
 
 /// The connections of one thread: number `index`, `index + threads`, and so on.
-async fn connect(index: usize, shared: &GeneratorShared) -> anyhow::Result<Vec<LoadClient>> {
+async fn connect(index: usize, shared: &LoadGeneratorShared) -> anyhow::Result<Vec<LoadClient>> {
     let load = &shared.load;
     let mut clients = Vec::new();
     for number in (index..load.connections).step_by(load.threads) {
@@ -350,7 +350,7 @@ async fn connect(index: usize, shared: &GeneratorShared) -> anyhow::Result<Vec<L
 /// One connection, from the first request to the last.
 async fn run_connection(
     mut client: LoadClient,
-    shared: Arc<GeneratorShared>,
+    shared: Arc<LoadGeneratorShared>,
     queue: Arc<DueRequestQueue>,
     stats: Arc<Mutex<LoadStats>>,
 ) {
@@ -408,7 +408,7 @@ async fn run_connection(
         .reconnects += client.reconnects;
 }
 
-impl GeneratorShared {
+impl LoadGeneratorShared {
     fn try_claim_request(&self) -> bool {
         self.remaining_requests
             .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use crate::generator::cpu::ProcessCpuUsage;
-use crate::generator::load::LoadResults;
-use crate::generator::stats::{LatencyPercentiles, ResumedAnswerCounts};
+use crate::generator::load::LoadTestResults;
+use crate::generator::stats::{LatencyPercentiles, ResumedAnswerMatchCounts};
 use serde::Serialize;
 
 use izar_terminal::show;
@@ -58,7 +58,7 @@ pub struct BenchmarkReport {
     pub errors: BTreeMap<String, u64>,
     pub reconnects: u64,
     /// Streams that were interrupted and resumed.
-    pub read_on: ResumedAnswerCounts,
+    pub read_on: ResumedAnswerMatchCounts,
     pub pause_ms: Option<LatencyPercentiles>,
     pub cpu: Vec<ProcessCpuUsage>,
     pub generator_cpu_s: f64,
@@ -67,8 +67,8 @@ pub struct BenchmarkReport {
 }
 
 impl BenchmarkReport {
-    pub fn new(settings: BenchmarkSettings, results: LoadResults) -> Self {
-        let LoadResults {
+    pub fn new(settings: BenchmarkSettings, results: LoadTestResults) -> Self {
+        let LoadTestResults {
             stats,
             seconds,
             cpu,
@@ -133,12 +133,8 @@ impl BenchmarkReport {
             settings.warmup_s
         );
         let errors: u64 = self.errors.values().sum();
-        let row = |streaming: &str, count: u64, rate: f64| {
-            vec![
-                streaming.to_owned(),
-                count.to_string(),
-                format!("{rate:.1}"),
-            ]
+        let row = |label: &str, count: u64, rate: f64| {
+            vec![label.to_owned(), count.to_string(), format!("{rate:.1}")]
         };
         let rows = vec![
             row("requests", self.requests, self.requests_per_s),
@@ -153,11 +149,11 @@ impl BenchmarkReport {
                 100.0 * share
             );
         }
-        for (streaming, count) in &self.errors {
-            out += &format!("  {count} x {streaming}\n");
+        for (error, count) in &self.errors {
+            out += &format!("  {count} x {error}\n");
         }
         if self.read_on.sum() > 0 {
-            let ResumedAnswerCounts {
+            let ResumedAnswerMatchCounts {
                 exact,
                 different,
                 unknown,
@@ -282,7 +278,7 @@ mod tests {
         }];
         let report = BenchmarkReport::new(
             settings,
-            LoadResults {
+            LoadTestResults {
                 stats,
                 seconds: 2.0,
                 cpu,

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use super::client::{AnswerMeasurement, LoadTargets, RequestFailure};
+use super::client::{AnswerMeasurement, LoadTestTargets, RequestFailure};
 
 /// Longer times are counted as this one.
 const MAX_RECORDED_LATENCY_US: u64 = 3_600_000_000;
@@ -78,7 +78,7 @@ impl LatencyPercentiles {
 
 /// An answer that was interrupted and resumed.
 #[derive(Debug, Clone, Copy)]
-pub struct ResumedAnswer {
+pub struct ResumedAnswerDigest {
     request_index: usize,
     /// The fingerprint of the whole answer.
     digest: u64,
@@ -104,17 +104,17 @@ pub struct LoadStats {
     pub errors: BTreeMap<String, u64>,
     pub reconnects: u64,
     /// Resumed answers that are not yet compared with uninterrupted ones.
-    pub resumed: Vec<ResumedAnswer>,
+    pub resumed: Vec<ResumedAnswerDigest>,
     /// From an interruption to the next token.
     pub resume_delays: LatencyHistogram,
-    pub resume_counts: ResumedAnswerCounts,
+    pub resume_counts: ResumedAnswerMatchCounts,
     /// The request ids of complete answers, if needed.
     pub answered_ids: Option<Vec<String>>,
 }
 
 /// How resumed answers compare with uninterrupted ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-pub struct ResumedAnswerCounts {
+pub struct ResumedAnswerMatchCounts {
     /// They are the same.
     pub exact: u64,
     /// Something is missing, repeated or changed.
@@ -123,7 +123,7 @@ pub struct ResumedAnswerCounts {
     pub unknown: u64,
 }
 
-impl ResumedAnswerCounts {
+impl ResumedAnswerMatchCounts {
     pub fn sum(self) -> u64 {
         self.exact + self.different + self.unknown
     }
@@ -149,7 +149,7 @@ impl LoadStats {
         self.prompt_tokens += u64::from(measurement.prompt.total);
         self.cached_tokens += u64::from(measurement.prompt.cached);
         if !measurement.resume_delays.is_empty() {
-            self.resumed.push(ResumedAnswer {
+            self.resumed.push(ResumedAnswerDigest {
                 request_index: measurement.request_index,
                 digest: measurement.digest,
             });
@@ -183,7 +183,7 @@ impl LoadStats {
     }
 
     /// Compares resumed answers with uninterrupted ones.
-    pub fn compare_resumed(&mut self, targets: &LoadTargets) {
+    pub fn compare_resumed(&mut self, targets: &LoadTestTargets) {
         for answer in self.resumed.drain(..) {
             match targets.is_exact(answer.request_index, answer.digest) {
                 Some(true) => self.resume_counts.exact += 1,

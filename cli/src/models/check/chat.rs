@@ -5,12 +5,12 @@ use serde_json::{Value, json};
 
 use super::deployment::{DeploymentUnderTest, is_deterministic};
 use super::print_progress;
-use super::report::{CheckMeasurements, CheckPartResult, ModelCheckVerdict};
+use super::report::{ModelCheckMeasurements, ModelCheckPartResult, ModelCheckVerdict};
 use crate::api::ApiErrorResponse;
-use crate::models::evaluation::{CannotEvaluate, ModelAnswer, ModelClient};
+use crate::models::evaluation::{EvaluationUnavailableError, ModelAnswer, ModelEvaluationClient};
 
 /// Each question, and whether to switch thinking on for it.
-const CHAT_QUESTIONS: [(&str, bool); 3] = [
+const MODEL_CHECK_CHAT_QUESTIONS: [(&str, bool); 3] = [
     ("What is the capital of France? Reply with one word.", false),
     ("Say hello in one short sentence.", false),
     ("What is 2 + 3?", true),
@@ -19,7 +19,7 @@ const CHAT_QUESTIONS: [(&str, bool); 3] = [
 const MAX_PLAIN_ANSWER_TOKENS: u64 = 192;
 
 #[derive(Serialize, Deserialize)]
-pub struct ChatMeasurements {
+pub struct ChatCheckMeasurements {
     /// A conversation as the template writes it; `None` if that depends on the date.
     prompt: Option<String>,
     /// How many answers have ended by themselves.
@@ -27,8 +27,8 @@ pub struct ChatMeasurements {
 }
 
 /// What a short conversation shows about a chat template.
-struct TemplateFacts {
-    /// See [`ChatMeasurements::prompt`].
+struct ChatTemplateFindings {
+    /// See [`ChatCheckMeasurements::prompt`].
     prompt: Option<String>,
     /// The token with which the template ends an answer.
     end_token: Option<String>,
@@ -49,13 +49,13 @@ enum AnswerEnding {
 pub async fn run(
     deployment: &DeploymentUnderTest<'_>,
     max_tokens: u64,
-    measurements: &mut CheckMeasurements,
-    reference: Option<&CheckMeasurements>,
-) -> anyhow::Result<CheckPartResult> {
+    measurements: &mut ModelCheckMeasurements,
+    reference: Option<&ModelCheckMeasurements>,
+) -> anyhow::Result<ModelCheckPartResult> {
     let model = deployment.model();
-    let TemplateFacts { prompt, end_token } = inspect_template(model).await?;
+    let ChatTemplateFindings { prompt, end_token } = inspect_template(model).await?;
     let mut endings = Vec::new();
-    for (question, enable_thinking) in CHAT_QUESTIONS {
+    for (question, enable_thinking) in MODEL_CHECK_CHAT_QUESTIONS {
         print_progress(deployment, &format!("asking: {question}"));
         endings.push(
             ask_question(
@@ -78,7 +78,7 @@ pub async fn run(
         .count();
     let chats = measurements
         .chats
-        .insert(ChatMeasurements { prompt, ended });
+        .insert(ChatCheckMeasurements { prompt, ended });
     Ok(evaluate(
         &endings,
         chats,
@@ -87,7 +87,9 @@ pub async fn run(
 }
 
 /// Has the chat template write a short conversation.
-async fn inspect_template(model: ModelClient<'_>) -> anyhow::Result<TemplateFacts> {
+async fn inspect_template(
+    model: ModelEvaluationClient<'_>,
+) -> anyhow::Result<ChatTemplateFindings> {
     let path = format!(
         "/tokenizer_info?model={}",
         izar_client::admin::percent_encode(model.name)
@@ -106,7 +108,7 @@ async fn inspect_template(model: ModelClient<'_>) -> anyhow::Result<TemplateFact
     let body = json!({ "messages": messages, "return_token_strs": true });
     let (mut response, _) = match model.post("/tokenize", body).await {
         Err(error) if is_bad_request(&error) => {
-            return Err(CannotEvaluate(error.to_string()).into());
+            return Err(EvaluationUnavailableError(error.to_string()).into());
         }
         response => response?,
     };
@@ -115,14 +117,14 @@ async fn inspect_template(model: ModelClient<'_>) -> anyhow::Result<TemplateFact
     let end_token = answer_and_next
         .map(|pair| pair[1].clone())
         .filter(|token| is_special_token(token));
-    Ok(TemplateFacts {
+    Ok(ChatTemplateFindings {
         prompt: (!depends_on_date).then(|| tokens.concat()),
         end_token,
     })
 }
 
 async fn ask_question(
-    model: ModelClient<'_>,
+    model: ModelEvaluationClient<'_>,
     question: &str,
     enable_thinking: bool,
     max_tokens: u64,
@@ -214,9 +216,9 @@ impl AnswerEnding {
 
 fn evaluate(
     endings: &[AnswerEnding],
-    ours: &ChatMeasurements,
-    reference: Option<&ChatMeasurements>,
-) -> CheckPartResult {
+    ours: &ChatCheckMeasurements,
+    reference: Option<&ChatCheckMeasurements>,
+) -> ModelCheckPartResult {
     let count =
         |expected: AnswerEnding| endings.iter().filter(|ending| **ending == expected).count();
     let question_count = endings.len();
@@ -238,7 +240,7 @@ fn evaluate(
         _ => (ModelCheckVerdict::NotJudged, ""),
     };
 
-    let mut part_result = CheckPartResult::default();
+    let mut part_result = ModelCheckPartResult::default();
     part_result.add(
         verdict,
         format!("{ended} of {question_count} answers ended properly{remark}"),
@@ -295,7 +297,7 @@ mod tests {
         let ended = usize::from(matches!(ending, AnswerEnding::Proper { .. }));
         evaluate(
             &[ending],
-            &ChatMeasurements {
+            &ChatCheckMeasurements {
                 prompt: None,
                 ended,
             },

@@ -11,12 +11,14 @@ use izar_common::wire::agent::{ComputeDevice, WeightQuantization};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::api::{ApiClient, ApiErrorResponse};
-use crate::models::evaluation::{CannotEvaluate, ModelClient, ModelListingEntry};
+use crate::api::{ApiErrorResponse, InferenceApiClient};
+use crate::models::evaluation::{
+    EvaluationUnavailableError, ModelEvaluationClient, ModelListingEntry,
+};
 use crate::{GlobalArgs, show};
 
 pub struct DeploymentUnderTest<'a> {
-    api: &'a ApiClient,
+    api: &'a InferenceApiClient,
     pub setup: DeploymentNumerics,
     pub max_context: usize,
     pub view: Option<DeploymentView>,
@@ -31,7 +33,7 @@ pub struct DeploymentNumerics {
     pub computed_by: Option<String>,
     pub revision: Option<Hash>,
     /// How the engine quantizes the weights in the files.
-    pub rounding: Option<QuantizationLevel>,
+    pub rounding: Option<QuantizationCoarseness>,
     pub stored_in_4_bits: Option<bool>,
     /// The size of the files.
     pub bytes: Option<u64>,
@@ -40,7 +42,7 @@ pub struct DeploymentNumerics {
 /// How coarsely the weights are quantized, from finest to coarsest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum QuantizationLevel {
+pub enum QuantizationCoarseness {
     /// f32 or f16 on a CPU.
     Negligible,
     /// Also bf16, as GPUs and external engines use it.
@@ -50,11 +52,11 @@ pub enum QuantizationLevel {
 
 impl<'a> DeploymentUnderTest<'a> {
     pub async fn find(
-        api: &'a ApiClient,
+        api: &'a InferenceApiClient,
         name: &str,
         globals: &GlobalArgs,
     ) -> anyhow::Result<Self> {
-        let model = ModelClient::new(api, name);
+        let model = ModelEvaluationClient::new(api, name);
         let listing = model.fetch_listing().await?;
         let route_error = || {
             format!(
@@ -106,7 +108,7 @@ impl<'a> DeploymentUnderTest<'a> {
 
         // A controller that honours `X-Izar-Replica` refuses this replica name as unknown. An older one ignores the
         // header.
-        let on_unknown_replica = ModelClient {
+        let on_unknown_replica = ModelEvaluationClient {
             replica: Some("-"),
             ..model
         };
@@ -123,19 +125,19 @@ impl<'a> DeploymentUnderTest<'a> {
     }
 
     /// The model on its first replica, so that all measurements belong together.
-    pub fn model(&self) -> ModelClient<'_> {
+    pub fn model(&self) -> ModelEvaluationClient<'_> {
         self.replicas()[0]
     }
 
     /// The model on each replica, or once on any if the key may not choose.
-    pub fn replicas(&self) -> Vec<ModelClient<'_>> {
-        let on_any_replica = ModelClient::new(self.api, &self.setup.name);
+    pub fn replicas(&self) -> Vec<ModelEvaluationClient<'_>> {
+        let on_any_replica = ModelEvaluationClient::new(self.api, &self.setup.name);
         if self.replicas.is_empty() {
             return vec![on_any_replica];
         }
         self.replicas
             .iter()
-            .map(|name| ModelClient {
+            .map(|name| ModelEvaluationClient {
                 replica: Some(name),
                 ..on_any_replica
             })
@@ -146,7 +148,7 @@ impl<'a> DeploymentUnderTest<'a> {
     pub fn require_context(&self, tokens: usize) -> anyhow::Result<()> {
         ensure!(
             self.max_context >= tokens,
-            CannotEvaluate(format!("it needs a context of {tokens} tokens"))
+            EvaluationUnavailableError(format!("it needs a context of {tokens} tokens"))
         );
         Ok(())
     }
@@ -159,7 +161,7 @@ pub fn is_deterministic(fingerprint: &str) -> bool {
 
 /// Lists the models and deployments, through the admin socket or else with the API key.
 async fn fetch_inventory(
-    api: &ApiClient,
+    api: &InferenceApiClient,
     listing: &ModelListingEntry,
     globals: &GlobalArgs,
 ) -> anyhow::Result<(ModelList, DeploymentList)> {
@@ -193,7 +195,7 @@ impl DeploymentNumerics {
             (None, WeightQuantization::Int4 | WeightQuantization::Int4Experts)
                 if is_quantized_on_load =>
             {
-                Some(QuantizationLevel::FourBits)
+                Some(QuantizationCoarseness::FourBits)
             }
             // GPUs may quantize such files again.
             (None, WeightQuantization::Int4 | WeightQuantization::Int4Experts)
@@ -204,9 +206,9 @@ impl DeploymentNumerics {
             (None, WeightQuantization::F32 | WeightQuantization::F16)
                 if view.device == ComputeDevice::Cpu =>
             {
-                Some(QuantizationLevel::Negligible)
+                Some(QuantizationCoarseness::Negligible)
             }
-            _ => Some(QuantizationLevel::EightBits),
+            _ => Some(QuantizationCoarseness::EightBits),
         };
         let registered_model = models
             .models

@@ -6,8 +6,8 @@
 use serde::Serialize;
 use serde_json::json;
 
-use super::deployment::{DeploymentNumerics, QuantizationLevel, is_deterministic};
-use super::report::{CheckMeasurements, CheckPartResult, ModelCheckVerdict};
+use super::deployment::{DeploymentNumerics, QuantizationCoarseness, is_deterministic};
+use super::report::{ModelCheckMeasurements, ModelCheckPartResult, ModelCheckVerdict};
 use super::scores::{MIN_SCORED_POSITIONS, NextTokenLogprobs, TextLogprobs};
 
 #[derive(Debug, Serialize)]
@@ -22,23 +22,23 @@ pub struct PredictionDistance {
 
 /// The thresholds for a distance. A distance between the two is not judged.
 #[derive(Debug, PartialEq)]
-struct DistanceLimits {
+struct KlDivergenceThresholds {
     pass_up_to: f64,
     fail_above: f64,
     reason: &'static str,
 }
 
 pub fn evaluate(
-    ours: &CheckMeasurements,
-    reference: Option<&CheckMeasurements>,
+    ours: &ModelCheckMeasurements,
+    reference: Option<&ModelCheckMeasurements>,
     max_distance: Option<f64>,
-) -> CheckPartResult {
+) -> ModelCheckPartResult {
     let Some(reference) = reference else {
-        return CheckPartResult::not_judged(
+        return ModelCheckPartResult::not_judged(
             "no reference; without --against, small faults go unnoticed",
         );
     };
-    let mut part_result = CheckPartResult::default();
+    let mut part_result = ModelCheckPartResult::default();
     let mut limits = None;
     let mut is_inconclusive = false;
     for (text, reference_text) in ours.texts.iter().zip(&reference.texts) {
@@ -65,11 +65,11 @@ pub fn evaluate(
         };
 
         let limits = limits.insert(match max_distance {
-            Some(limit) => DistanceLimits::single_threshold(limit, "from --max-distance"),
+            Some(limit) => KlDivergenceThresholds::single_threshold(limit, "from --max-distance"),
             None if must_be_bit_identical(scores, theirs) => {
-                DistanceLimits::single_threshold(0.0, "for the same numerics id")
+                KlDivergenceThresholds::single_threshold(0.0, "for the same numerics id")
             }
-            None => DistanceLimits::for_deployments(&ours.setup, &reference.setup),
+            None => KlDivergenceThresholds::for_deployments(&ours.setup, &reference.setup),
         });
         let verdict = limits.verdict_for(measured.distance);
         is_inconclusive |= verdict == ModelCheckVerdict::NotJudged;
@@ -80,7 +80,7 @@ pub fn evaluate(
         part_result.figures.push(figure);
     }
 
-    if let Some(DistanceLimits {
+    if let Some(KlDivergenceThresholds {
         pass_up_to, reason, ..
     }) = limits
     {
@@ -98,7 +98,7 @@ pub fn must_be_bit_identical(one: &TextLogprobs, other: &TextLogprobs) -> bool {
     one.fingerprint == other.fingerprint && is_deterministic(&one.fingerprint)
 }
 
-impl QuantizationLevel {
+impl QuantizationCoarseness {
     /// The largest distance that this quantization explains. docs/reference/checks.md has the measurements.
     pub fn max_distance(self) -> f64 {
         match self {
@@ -109,7 +109,7 @@ impl QuantizationLevel {
     }
 }
 
-impl DistanceLimits {
+impl KlDivergenceThresholds {
     fn single_threshold(limit: f64, reason: &'static str) -> Self {
         Self {
             pass_up_to: limit,
@@ -125,23 +125,23 @@ impl DistanceLimits {
             quantization_between_checkpoints(ours, theirs),
         ];
         let (quantization, reason) = match causes.into_iter().flatten().max() {
-            Some(QuantizationLevel::FourBits) => (
-                QuantizationLevel::FourBits,
+            Some(QuantizationCoarseness::FourBits) => (
+                QuantizationCoarseness::FourBits,
                 "for rounding to 4 bits, which can hide a small fault",
             ),
             _ if causes.contains(&None) => {
                 return Self {
-                    pass_up_to: QuantizationLevel::EightBits.max_distance(),
-                    fail_above: QuantizationLevel::FourBits.max_distance(),
+                    pass_up_to: QuantizationCoarseness::EightBits.max_distance(),
+                    fail_above: QuantizationCoarseness::FourBits.max_distance(),
                     reason: "but the formats are not known; if one side is rounded to 4 bits, set --max-distance",
                 };
             }
-            Some(QuantizationLevel::EightBits) => (
-                QuantizationLevel::EightBits,
+            Some(QuantizationCoarseness::EightBits) => (
+                QuantizationCoarseness::EightBits,
                 "for rounding to 8 bits or bf16",
             ),
             _ => (
-                QuantizationLevel::Negligible,
+                QuantizationCoarseness::Negligible,
                 "for weights that are not rounded",
             ),
         };
@@ -163,15 +163,17 @@ impl DistanceLimits {
 fn quantization_between_checkpoints(
     ours: &DeploymentNumerics,
     theirs: &DeploymentNumerics,
-) -> Option<QuantizationLevel> {
+) -> Option<QuantizationCoarseness> {
     let has_same_size = ours.bytes?.abs_diff(theirs.bytes?) <= ours.bytes? / 1000;
     if ours.revision? == theirs.revision? {
-        return Some(QuantizationLevel::Negligible);
+        return Some(QuantizationCoarseness::Negligible);
     }
     match (ours.stored_in_4_bits, theirs.stored_in_4_bits) {
-        (Some(false), Some(false)) if has_same_size => Some(QuantizationLevel::Negligible),
-        (Some(false), Some(false)) => Some(QuantizationLevel::EightBits),
-        (Some(true), _) | (_, Some(true)) if !has_same_size => Some(QuantizationLevel::FourBits),
+        (Some(false), Some(false)) if has_same_size => Some(QuantizationCoarseness::Negligible),
+        (Some(false), Some(false)) => Some(QuantizationCoarseness::EightBits),
+        (Some(true), _) | (_, Some(true)) if !has_same_size => {
+            Some(QuantizationCoarseness::FourBits)
+        }
         _ => None,
     }
 }
@@ -271,17 +273,17 @@ mod tests {
             stored_in_4_bits: Some(is_4_bits),
             ..DeploymentNumerics::default()
         };
-        let full = setup(4, QuantizationLevel::Negligible, false);
-        let awq = setup(1, QuantizationLevel::EightBits, true);
+        let full = setup(4, QuantizationCoarseness::Negligible, false);
+        let awq = setup(1, QuantizationCoarseness::EightBits, true);
         let judge = |ours: &DeploymentNumerics, theirs: &DeploymentNumerics| {
-            DistanceLimits::for_deployments(ours, theirs).verdict_for(0.15)
+            KlDivergenceThresholds::for_deployments(ours, theirs).verdict_for(0.15)
         };
         assert_eq!(
-            judge(&setup(4, QuantizationLevel::FourBits, false), &full),
+            judge(&setup(4, QuantizationCoarseness::FourBits, false), &full),
             ModelCheckVerdict::Passed
         );
         assert_eq!(
-            judge(&setup(2, QuantizationLevel::EightBits, false), &full),
+            judge(&setup(2, QuantizationCoarseness::EightBits, false), &full),
             ModelCheckVerdict::Failed
         );
         assert_eq!(judge(&awq, &full), ModelCheckVerdict::Passed);
@@ -291,7 +293,7 @@ mod tests {
             ModelCheckVerdict::NotJudged
         );
         assert_eq!(
-            DistanceLimits::for_deployments(&full, &full).verdict_for(f64::NAN),
+            KlDivergenceThresholds::for_deployments(&full, &full).verdict_for(f64::NAN),
             ModelCheckVerdict::Failed
         );
     }

@@ -8,29 +8,29 @@ use serde_json::{Value, json};
 
 use super::deployment::{DeploymentUnderTest, is_deterministic};
 use super::print_progress;
-use super::report::{CheckPartResult, ModelCheckVerdict};
+use super::report::{ModelCheckPartResult, ModelCheckVerdict};
 use super::scores::EvaluationText;
-use crate::models::evaluation::{CannotEvaluate, ModelAnswer, ModelClient};
+use crate::models::evaluation::{EvaluationUnavailableError, ModelAnswer, ModelEvaluationClient};
 
 /// Four blocks of the KV cache, and a part of a fifth.
-const EQUALITY_PROMPT_TOKENS: usize = 70;
-const EQUALITY_ANSWER_TOKENS: usize = 8;
+const INVARIANCE_CHECK_PROMPT_TOKENS: usize = 70;
+const INVARIANCE_CHECK_ANSWER_TOKENS: usize = 8;
 /// Requests that are sent at once. Every second one has another prompt, so that a mix-up of batch rows shows.
-const REQUESTS_PER_BATCH: usize = 8;
+const EQUALITY_CHECK_BATCH_REQUESTS: usize = 8;
 /// A busy worker may drop the prefix between two requests.
-const MAX_PREFIX_CACHE_ATTEMPTS: usize = 3;
+const PREFIX_CACHE_CHECK_ATTEMPTS: usize = 3;
 
 pub async fn run(
     deployment: &DeploymentUnderTest<'_>,
     text: &EvaluationText,
-) -> anyhow::Result<CheckPartResult> {
-    deployment.require_context(EQUALITY_PROMPT_TOKENS + EQUALITY_ANSWER_TOKENS)?;
-    let prompt = &text.tokens[..text.tokens.len().min(EQUALITY_PROMPT_TOKENS)];
+) -> anyhow::Result<ModelCheckPartResult> {
+    deployment.require_context(INVARIANCE_CHECK_PROMPT_TOKENS + INVARIANCE_CHECK_ANSWER_TOKENS)?;
+    let prompt = &text.tokens[..text.tokens.len().min(INVARIANCE_CHECK_PROMPT_TOKENS)];
     let has_batches = deployment
         .view
         .as_ref()
         .is_none_or(|view| view.max_batch > 1);
-    let mut part_result = CheckPartResult::default();
+    let mut part_result = ModelCheckPartResult::default();
     for model in deployment.replicas() {
         let name = model.replica.unwrap_or(model.name);
         print_progress(deployment, &format!("repeating a request on {name}"));
@@ -63,7 +63,7 @@ pub async fn run(
 
 /// Repeats a request. Returns the verdicts for a batch and for the prefix cache.
 async fn check_replica(
-    model: ModelClient<'_>,
+    model: ModelEvaluationClient<'_>,
     prompt: &[u32],
     has_batches: bool,
 ) -> anyhow::Result<(ModelCheckVerdict, ModelCheckVerdict)> {
@@ -72,13 +72,13 @@ async fn check_replica(
         .await?;
     ensure!(
         is_deterministic(&first.fingerprint),
-        CannotEvaluate("the engine does not promise equal results".into())
+        EvaluationUnavailableError("the engine does not promise equal results".into())
     );
     let alone = model.complete(request_body(prompt, true)).await?;
 
     let mut batch_verdict = ModelCheckVerdict::NotJudged;
     if has_batches {
-        let prompts = (0..REQUESTS_PER_BATCH).map(|row| {
+        let prompts = (0..EQUALITY_CHECK_BATCH_REQUESTS).map(|row| {
             if row % 2 == 0 {
                 prompt
             } else {
@@ -93,7 +93,7 @@ async fn check_replica(
             .map(|answer| compare_logprobs(&alone, answer, 0));
         batch_verdict = verdicts.max().unwrap_or_default();
     }
-    for _ in 0..MAX_PREFIX_CACHE_ATTEMPTS {
+    for _ in 0..PREFIX_CACHE_CHECK_ATTEMPTS {
         let cached_answer = model.complete(request_body(prompt, false)).await?;
         let verdict = compare_logprobs(&alone, &cached_answer, prompt.len());
         if cached_answer.cached_tokens > 0 || verdict == ModelCheckVerdict::Failed {
@@ -104,7 +104,7 @@ async fn check_replica(
 }
 
 fn request_body(prompt: &[u32], echo: bool) -> Value {
-    json!({ "prompt": prompt, "echo": echo, "logprobs": 5, "max_tokens": EQUALITY_ANSWER_TOKENS, "ignore_eos": true })
+    json!({ "prompt": prompt, "echo": echo, "logprobs": 5, "max_tokens": INVARIANCE_CHECK_ANSWER_TOKENS, "ignore_eos": true })
 }
 
 /// Compares the log-probabilities of two answers. `other` lacks the first `skipped` positions.

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::deployment::DeploymentUnderTest;
 use super::print_progress;
-use super::report::{CheckPartResult, ModelCheckVerdict};
+use super::report::{ModelCheckPartResult, ModelCheckVerdict};
 use super::scores::{CHINESE_SAMPLE_TEXT, ENGLISH_SAMPLE_TEXT, EvaluationText};
 
 /// Bits per byte. A model with 135 million parameters needs about 0.9 for the English text, also in 4 bits.
@@ -21,8 +21,8 @@ const MIN_PLAUSIBLE_BITS_PER_BYTE: f64 = 0.1;
 pub async fn run(
     deployment: &DeploymentUnderTest<'_>,
     texts: &mut [EvaluationText],
-) -> anyhow::Result<CheckPartResult> {
-    let mut part_result = CheckPartResult::default();
+) -> anyhow::Result<ModelCheckPartResult> {
+    let mut part_result = ModelCheckPartResult::default();
     for text in texts {
         print_progress(deployment, &format!("scoring {}", text.name));
         let name = &text.name;

@@ -11,23 +11,23 @@ use serde_json::json;
 
 use super::deployment::DeploymentUnderTest;
 use super::print_progress;
-use super::report::{CheckMeasurements, CheckPartResult, ModelCheckVerdict};
+use super::report::{ModelCheckMeasurements, ModelCheckPartResult, ModelCheckVerdict};
 use super::scores::ENGLISH_SAMPLE_TEXT;
-use crate::models::evaluation::{CannotEvaluate, ModelClient};
+use crate::models::evaluation::{EvaluationUnavailableError, ModelEvaluationClient};
 
 const NEEDLE_PREFIX: &str = "The secret words of the night watch are: walnut";
 const NEEDLE_WORDS: [&str; 8] = [
     "violin", "tiger", "copper", "blanket", "planet", "lemon", "hammer", "jungle",
 ];
 /// A word cannot be guessed, so recalling half of them proves that the model uses the passage.
-const MIN_WORDS_TO_PASS: usize = 4;
-const MAX_WORDS_WHEN_LOST: usize = 1;
+const MIN_RECALLED_WORDS_TO_PASS: usize = 4;
+const MAX_WORDS_FOR_FAILED_RECALL: usize = 1;
 
 /// The first length shows whether the model can copy at all. Each further one is four times as long.
-const MIN_CONTEXT_TOKENS: usize = 256;
+const MIN_RECALL_TEST_TOKENS: usize = 256;
 const ANSWER_TOKENS_PER_WORD: usize = 3;
 /// The end of each length is left free for the answer.
-const RESERVED_ANSWER_TOKENS: usize = 64;
+const RECALL_RESERVED_ANSWER_TOKENS: usize = 64;
 
 /// The tokens that prompts are made of.
 struct RecallPromptParts {
@@ -41,8 +41,8 @@ pub fn check_lengths(lengths: &[usize], max_context: usize) -> anyhow::Result<()
     ensure!(
         lengths
             .iter()
-            .all(|length| (MIN_CONTEXT_TOKENS..=max_context).contains(length)),
-        "--lengths must be from {MIN_CONTEXT_TOKENS} tokens to the deployment's context of {max_context}"
+            .all(|length| (MIN_RECALL_TEST_TOKENS..=max_context).contains(length)),
+        "--lengths must be from {MIN_RECALL_TEST_TOKENS} tokens to the deployment's context of {max_context}"
     );
     Ok(())
 }
@@ -51,12 +51,12 @@ pub async fn run(
     deployment: &DeploymentUnderTest<'_>,
     requested_lengths: &[usize],
     budget: Duration,
-    measurements: &mut CheckMeasurements,
-    reference: Option<&CheckMeasurements>,
-) -> anyhow::Result<CheckPartResult> {
-    deployment.require_context(MIN_CONTEXT_TOKENS)?;
+    measurements: &mut ModelCheckMeasurements,
+    reference: Option<&ModelCheckMeasurements>,
+) -> anyhow::Result<ModelCheckPartResult> {
+    deployment.require_context(MIN_RECALL_TEST_TOKENS)?;
     let prompt_parts = RecallPromptParts::new(deployment.model()).await?;
-    let mut part_result = CheckPartResult::default();
+    let mut part_result = ModelCheckPartResult::default();
     let mut is_inconclusive = false;
     let mut seconds_per_token = 0.0;
     let part_started = Instant::now();
@@ -91,7 +91,7 @@ pub async fn run(
             }
         };
         // At the shortest length, decoding the answer takes most of the time, so it says little about prefill.
-        if length > MIN_CONTEXT_TOKENS {
+        if length > MIN_RECALL_TEST_TOKENS {
             seconds_per_token = length_started.elapsed().as_secs_f64() / length as f64;
         }
 
@@ -100,7 +100,7 @@ pub async fn run(
             reference.and_then(|reference| reference.recalled.get(&length).copied());
         let (verdict, remark) = evaluate(
             words,
-            measurements.recalled[&MIN_CONTEXT_TOKENS],
+            measurements.recalled[&MIN_RECALL_TEST_TOKENS],
             reference_words,
         );
         is_inconclusive |= verdict == ModelCheckVerdict::NotJudged;
@@ -114,7 +114,7 @@ pub async fn run(
         part_result.figures.push(
             json!({ "tokens": length, "words": words, "of": NEEDLE_WORDS.len(), "reference": reference_words }),
         );
-        if words <= MAX_WORDS_WHEN_LOST && requested_lengths.is_empty() {
+        if words <= MAX_WORDS_FOR_FAILED_RECALL && requested_lengths.is_empty() {
             break;
         }
     }
@@ -128,14 +128,15 @@ pub async fn run(
 }
 
 fn lengths_to_try(requested_lengths: &[usize], max_context: usize) -> BTreeSet<usize> {
-    let mut lengths = BTreeSet::from([MIN_CONTEXT_TOKENS]);
+    let mut lengths = BTreeSet::from([MIN_RECALL_TEST_TOKENS]);
     lengths.extend(
         requested_lengths
             .iter()
             .filter(|length| **length <= max_context),
     );
     if requested_lengths.is_empty() {
-        let all = std::iter::successors(Some(MIN_CONTEXT_TOKENS), |length| length.checked_mul(4));
+        let all =
+            std::iter::successors(Some(MIN_RECALL_TEST_TOKENS), |length| length.checked_mul(4));
         lengths.extend(
             all.take_while(|length| *length < max_context)
                 .chain([max_context]),
@@ -150,8 +151,8 @@ fn evaluate(
     reference: Option<usize>,
 ) -> (ModelCheckVerdict, &'static str) {
     match reference {
-        _ if words >= MIN_WORDS_TO_PASS => (ModelCheckVerdict::Passed, ""),
-        Some(theirs) if theirs >= words + MIN_WORDS_TO_PASS => (
+        _ if words >= MIN_RECALLED_WORDS_TO_PASS => (ModelCheckVerdict::Passed, ""),
+        Some(theirs) if theirs >= words + MIN_RECALLED_WORDS_TO_PASS => (
             ModelCheckVerdict::Failed,
             "; the reference recalls the passage",
         ),
@@ -159,10 +160,14 @@ fn evaluate(
             ModelCheckVerdict::NotJudged,
             "; a weakness that the reference shares",
         ),
-        None if words <= MAX_WORDS_WHEN_LOST && words_at_min_length >= MIN_WORDS_TO_PASS => (
-            ModelCheckVerdict::Failed,
-            "; the start is lost: check the rotary settings, or lower --max-context",
-        ),
+        None if words <= MAX_WORDS_FOR_FAILED_RECALL
+            && words_at_min_length >= MIN_RECALLED_WORDS_TO_PASS =>
+        {
+            (
+                ModelCheckVerdict::Failed,
+                "; the start is lost: check the rotary settings, or lower --max-context",
+            )
+        }
         None => (
             ModelCheckVerdict::NotJudged,
             "; weak or damaged, which a reference can tell",
@@ -171,7 +176,7 @@ fn evaluate(
 }
 
 impl RecallPromptParts {
-    async fn new(model: ModelClient<'_>) -> anyhow::Result<Self> {
+    async fn new(model: ModelEvaluationClient<'_>) -> anyhow::Result<Self> {
         let mut cues = Vec::new();
         let mut text = NEEDLE_PREFIX.to_owned();
         for word in NEEDLE_WORDS {
@@ -188,11 +193,12 @@ impl RecallPromptParts {
     /// Counts the words that the model copies. After a wrong one, it is given the right one and goes on.
     async fn count_recalled_words(
         &self,
-        model: ModelClient<'_>,
+        model: ModelEvaluationClient<'_>,
         length: usize,
     ) -> anyhow::Result<usize> {
-        let filler_tokens =
-            length.saturating_sub(self.passage.len() + self.cues[0].len() + RESERVED_ANSWER_TOKENS);
+        let filler_tokens = length.saturating_sub(
+            self.passage.len() + self.cues[0].len() + RECALL_RESERVED_ANSWER_TOKENS,
+        );
         let mut context = self.passage.clone();
         context.extend(self.filler.iter().cycle().take(filler_tokens));
 
@@ -206,7 +212,9 @@ impl RecallPromptParts {
                 .await?;
             ensure!(
                 !answer.is_truncated || answer.completion_tokens >= ANSWER_TOKENS_PER_WORD as u64,
-                CannotEvaluate("the deployment's limit leaves no room for an answer".into())
+                EvaluationUnavailableError(
+                    "the deployment's limit leaves no room for an answer".into()
+                )
             );
             let answer_words = answer
                 .text

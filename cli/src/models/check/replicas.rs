@@ -3,29 +3,31 @@
 use izar_admin_types::ReplicaState;
 use serde_json::json;
 
-use super::deployment::{DeploymentUnderTest, QuantizationLevel};
+use super::deployment::{DeploymentUnderTest, QuantizationCoarseness};
 use super::distance::{PredictionDistance, must_be_bit_identical};
 use super::print_progress;
-use super::report::{CheckMeasurements, CheckPartResult, ModelCheckVerdict};
+use super::report::{ModelCheckMeasurements, ModelCheckPartResult, ModelCheckVerdict};
 use super::scores::{EvaluationText, TextLogprobs};
 
 pub async fn run(
     deployment: &DeploymentUnderTest<'_>,
     text: &EvaluationText,
-    reference: Option<&CheckMeasurements>,
+    reference: Option<&ModelCheckMeasurements>,
     max_distance: Option<f64>,
-) -> anyhow::Result<CheckPartResult> {
+) -> anyhow::Result<ModelCheckPartResult> {
     let workers = deployment.view.as_ref().map(|view| view.workers.as_slice());
     if workers.is_some_and(|workers| workers.len() == 1) {
-        return Ok(CheckPartResult::not_judged("there is only one replica"));
+        return Ok(ModelCheckPartResult::not_judged(
+            "there is only one replica",
+        ));
     }
     if deployment.model().replica.is_none() {
-        return Ok(CheckPartResult::not_judged(
+        return Ok(ModelCheckPartResult::not_judged(
             "choosing a ready replica needs an API key with the system role",
         ));
     }
 
-    let mut part_result = CheckPartResult::default();
+    let mut part_result = ModelCheckPartResult::default();
     for replica in workers
         .into_iter()
         .flatten()
@@ -49,7 +51,7 @@ pub async fn run(
     compare_replicas(
         &scored,
         reference_scores,
-        max_distance.unwrap_or(QuantizationLevel::EightBits.max_distance()),
+        max_distance.unwrap_or(QuantizationCoarseness::EightBits.max_distance()),
         &mut part_result,
     );
     Ok(part_result)
@@ -60,7 +62,7 @@ fn compare_replicas(
     scored: &[(&str, TextLogprobs)],
     reference: Option<&TextLogprobs>,
     max_distance: f64,
-    part_result: &mut CheckPartResult,
+    part_result: &mut ModelCheckPartResult,
 ) {
     let agree = |one: &TextLogprobs, other: &TextLogprobs| {
         if must_be_bit_identical(one, other) {
@@ -156,7 +158,7 @@ mod tests {
     fn blamed(replicas: &[(&str, f32)], reference: Option<&TextLogprobs>) -> String {
         let all = replicas.iter().map(|(id, logprob)| scores(id, *logprob));
         let scored = Vec::from_iter(["0", "1", "2"].into_iter().zip(all));
-        let mut part_result = CheckPartResult::default();
+        let mut part_result = ModelCheckPartResult::default();
         compare_replicas(&scored, reference, 0.02, &mut part_result);
         let failed = part_result
             .figures

@@ -1,6 +1,6 @@
 //! The result of a check: verdicts for people and scripts, and the file that `--save` writes.
 //!
-//! Saved reports outlive upgrades, so they only gain optional fields. [`REPORT_FORMAT_VERSION`] changes with the
+//! Saved reports outlive upgrades, so they only gain optional fields. [`MODEL_CHECK_REPORT_VERSION`] changes with the
 //! built-in texts and prompts.
 
 use std::collections::BTreeMap;
@@ -13,13 +13,13 @@ use izar_terminal::printable;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::chat::ChatMeasurements;
+use super::chat::ChatCheckMeasurements;
 use super::deployment::{DeploymentNumerics, DeploymentUnderTest};
 use super::scores::EvaluationText;
 use crate::api::ApiErrorResponse;
-use crate::models::evaluation::{self, CannotEvaluate};
+use crate::models::evaluation::{self, EvaluationUnavailableError};
 
-const REPORT_FORMAT_VERSION: u64 = 1;
+const MODEL_CHECK_REPORT_VERSION: u64 = 1;
 /// A report with the most texts has about 20 MiB.
 const MAX_REPORT_FILE_MIB: u64 = 64;
 
@@ -48,7 +48,7 @@ pub enum ModelCheckVerdict {
 
 /// The result of one part of the check.
 #[derive(Debug, Default, Serialize)]
-pub struct CheckPartResult {
+pub struct ModelCheckPartResult {
     pub verdict: ModelCheckVerdict,
     pub details: Vec<String>,
     /// The numbers in `details`, for scripts.
@@ -60,17 +60,17 @@ pub struct ModelCheckReport {
     model: DeploymentNumerics,
     reference: Option<DeploymentNumerics>,
     pub verdict: ModelCheckVerdict,
-    parts: BTreeMap<ModelCheckPart, CheckPartResult>,
+    parts: BTreeMap<ModelCheckPart, ModelCheckPartResult>,
 }
 
 /// What a check has measured. Saved, it serves as the reference of a later check.
 #[derive(Default, Serialize, Deserialize)]
-pub struct CheckMeasurements {
+pub struct ModelCheckMeasurements {
     pub setup: DeploymentNumerics,
     pub texts: Vec<EvaluationText>,
     /// The number of recalled words for each length of context.
     pub recalled: BTreeMap<usize, usize>,
-    pub chats: Option<ChatMeasurements>,
+    pub chats: Option<ChatCheckMeasurements>,
 }
 
 impl ModelCheckPart {
@@ -105,7 +105,7 @@ impl fmt::Display for ModelCheckVerdict {
     }
 }
 
-impl CheckPartResult {
+impl ModelCheckPartResult {
     pub fn not_judged(reason: &str) -> Self {
         Self {
             details: vec![reason.to_owned()],
@@ -139,7 +139,7 @@ impl CheckPartResult {
                 ModelCheckVerdict::NotJudged,
                 "a word list or guard prevents this: ",
             )
-        } else if error.is::<CannotEvaluate>() {
+        } else if error.is::<EvaluationUnavailableError>() {
             (ModelCheckVerdict::NotJudged, "")
         } else {
             (ModelCheckVerdict::Error, "a request failed: ")
@@ -150,9 +150,9 @@ impl CheckPartResult {
 
 impl ModelCheckReport {
     pub fn new(
-        measurements: &CheckMeasurements,
-        reference: Option<&CheckMeasurements>,
-        part_results: Vec<(ModelCheckPart, CheckPartResult)>,
+        measurements: &ModelCheckMeasurements,
+        reference: Option<&ModelCheckMeasurements>,
+        part_results: Vec<(ModelCheckPart, ModelCheckPartResult)>,
     ) -> Self {
         let parts = BTreeMap::from_iter(part_results);
         let mut verdict = parts
@@ -174,7 +174,7 @@ impl ModelCheckReport {
     }
 
     /// Returns the measurements of a saved report.
-    pub fn read_measurements(path: &Path) -> anyhow::Result<CheckMeasurements> {
+    pub fn read_measurements(path: &Path) -> anyhow::Result<ModelCheckMeasurements> {
         let name = path.display();
         let not_a_report =
             || format!("{name} is not a complete report of `izar models check --save`");
@@ -182,8 +182,8 @@ impl ModelCheckReport {
         let mut file: Value = serde_json::from_str(&text).with_context(not_a_report)?;
         let format = file["format"].as_u64().with_context(not_a_report)?;
         ensure!(
-            format == REPORT_FORMAT_VERSION,
-            "{name} has format {format}, but this version reads format {REPORT_FORMAT_VERSION}; save it again"
+            format == MODEL_CHECK_REPORT_VERSION,
+            "{name} has format {format}, but this version reads format {MODEL_CHECK_REPORT_VERSION}; save it again"
         );
         if file["verdict"] == "failed" {
             eprintln!("warning: the model in {name} has failed its own check");
@@ -191,7 +191,7 @@ impl ModelCheckReport {
         serde_json::from_value(file["evidence"].take()).with_context(not_a_report)
     }
 
-    pub fn save(&self, path: &Path, measurements: &CheckMeasurements) -> anyhow::Result<()> {
+    pub fn save(&self, path: &Path, measurements: &ModelCheckMeasurements) -> anyhow::Result<()> {
         ensure!(
             measurements.texts.iter().any(|text| text.scores.is_some()),
             "{} is not saved: without log-probabilities, it cannot serve as a reference",
@@ -206,7 +206,7 @@ impl ModelCheckReport {
             return Ok(());
         }
         let mut file = json!(self);
-        file["format"] = REPORT_FORMAT_VERSION.into();
+        file["format"] = MODEL_CHECK_REPORT_VERSION.into();
         file["evidence"] = json!(measurements);
         evaluation::save(path, &file.to_string())
     }
@@ -262,7 +262,7 @@ impl ModelCheckReport {
     }
 }
 
-impl CheckMeasurements {
+impl ModelCheckMeasurements {
     /// Only tokenizes the texts, so that an unsuitable reference is refused at once.
     pub async fn prepare(
         deployment: &DeploymentUnderTest<'_>,

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::api::ApiErrorResponse;
-use crate::models::evaluation::{self, CannotEvaluate, ModelClient};
+use crate::models::evaluation::{self, EvaluationUnavailableError, ModelEvaluationClient};
 
 pub const ENGLISH_SAMPLE_TEXT: &str = include_str!("english.txt");
 pub const CHINESE_SAMPLE_TEXT: &str = include_str!("chinese.txt");
@@ -22,12 +22,12 @@ const MAX_SCORED_TEXT_BYTES: usize = 16 * MAX_SCORED_TOKENS;
 /// Fewer positions give no useful mean.
 pub const MIN_SCORED_POSITIONS: usize = 16;
 /// Limits of `--text`.
-const MAX_TEXT_FILES: usize = 16;
+const MAX_EVALUATION_TEXT_FILES: usize = 16;
 const MAX_TEXT_FILE_MIB: u64 = 64;
 /// The likeliest tokens that are compared at each position. vLLM allows 20.
-const TOP_LOGPROBS: u8 = 10;
+const COMPARED_TOP_LOGPROBS: u8 = 10;
 /// An engine that cannot score a prompt gets about this many requests for each text.
-const PREFIX_REQUESTS_PER_TEXT: usize = 64;
+const FALLBACK_SCORING_REQUESTS_PER_TEXT: usize = 64;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct EvaluationText {
@@ -57,8 +57,8 @@ impl EvaluationText {
     /// The operator's texts, or else the built-in ones.
     pub fn read_all(files: &[PathBuf]) -> anyhow::Result<Vec<Self>> {
         ensure!(
-            files.len() <= MAX_TEXT_FILES,
-            "--text takes at most {MAX_TEXT_FILES} files"
+            files.len() <= MAX_EVALUATION_TEXT_FILES,
+            "--text takes at most {MAX_EVALUATION_TEXT_FILES} files"
         );
         if files.is_empty() {
             return Ok(vec![
@@ -93,7 +93,7 @@ impl EvaluationText {
         }
     }
 
-    pub async fn tokenize(&mut self, model: ModelClient<'_>) -> anyhow::Result<()> {
+    pub async fn tokenize(&mut self, model: ModelEvaluationClient<'_>) -> anyhow::Result<()> {
         ensure!(!self.content.trim().is_empty(), "{} is empty", self.name);
         self.tokens = model.tokenize(&self.content, true).await?;
         ensure!(
@@ -107,19 +107,18 @@ impl EvaluationText {
     /// Scores as much of the text as the model's context window allows.
     pub async fn score(
         &self,
-        model: ModelClient<'_>,
+        model: ModelEvaluationClient<'_>,
         max_context: usize,
     ) -> anyhow::Result<TextLogprobs> {
         let token_count = self.tokens.len().min(MAX_SCORED_TOKENS);
         let tokens = &self.tokens[..token_count.min(max_context.saturating_sub(1))];
-        let body =
-            json!({ "prompt": tokens, "echo": true, "logprobs": TOP_LOGPROBS, "max_tokens": 0 });
+        let body = json!({ "prompt": tokens, "echo": true, "logprobs": COMPARED_TOP_LOGPROBS, "max_tokens": 0 });
         let answer = match model.complete(body).await {
             Err(error) if is_unsupported_by_engine(&error, "`echo`") => {
                 return score_by_prefixes(
                     model,
                     tokens,
-                    (token_count / PREFIX_REQUESTS_PER_TEXT).max(1),
+                    (token_count / FALLBACK_SCORING_REQUESTS_PER_TEXT).max(1),
                 )
                 .await;
             }
@@ -139,7 +138,7 @@ impl EvaluationText {
 
 /// Requests one token after every `step` tokens. In this order, the engine's prefix cache has most of each prompt.
 async fn score_by_prefixes(
-    model: ModelClient<'_>,
+    model: ModelEvaluationClient<'_>,
     tokens: &[u32],
     step: usize,
 ) -> anyhow::Result<TextLogprobs> {
@@ -154,7 +153,8 @@ async fn score_by_prefixes(
             continue;
         }
 
-        let body = json!({ "prompt": &tokens[..at], "logprobs": TOP_LOGPROBS, "max_tokens": 1 });
+        let body =
+            json!({ "prompt": &tokens[..at], "logprobs": COMPARED_TOP_LOGPROBS, "max_tokens": 1 });
         let answer = match model.complete(body).await {
             Err(error) if is_unsupported_by_engine(&error, "logprobs") => continue,
             answer => answer?,
@@ -170,7 +170,7 @@ async fn score_by_prefixes(
     }
     ensure!(
         !scores.predictions.is_empty(),
-        CannotEvaluate("the engine returns no log-probabilities".into())
+        EvaluationUnavailableError("the engine returns no log-probabilities".into())
     );
     Ok(scores)
 }

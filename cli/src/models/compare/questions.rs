@@ -10,12 +10,12 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 /// All answers are kept in memory.
-const MAX_QUESTIONS: usize = 10_000;
+const MAX_MODEL_COMPARISON_QUESTIONS: usize = 10_000;
 /// How many rows of titles may precede the header.
-const MAX_TITLE_ROWS: usize = 20;
+const MAX_ROWS_BEFORE_CSV_HEADER: usize = 20;
 const CSV_SEPARATORS: &[u8] = b"|,;\t";
 /// In a file with one column, commas belong to the question.
-const NO_SEPARATOR: u8 = 0;
+const SINGLE_COLUMN_CSV_DELIMITER: u8 = 0;
 
 /// The accepted names of each column, without case, spaces and punctuation.
 const QUESTION_COLUMN_NAMES: &str =
@@ -23,9 +23,9 @@ const QUESTION_COLUMN_NAMES: &str =
 const EXPECTED_COLUMN_NAMES: &str = "expected expectedanswer expectedanswers expectedoutput answer answers correctanswer \
     reference referenceanswer target ideal output groundtruth expectedresponse expectedresult \
     预期结果 期望结果 预期输出 期望输出 參考答案 標準答案 答案 预期答案 期望答案 参考答案 标准答案 正确答案";
-const SYSTEM_COLUMN_NAMES: &str = "system systemprompt systemmessage 系统提示 系统提示词";
+const SYSTEM_PROMPT_COLUMN_NAMES: &str = "system systemprompt systemmessage 系统提示 系统提示词";
 /// What a row of totals has in the place of a question.
-const TOTAL_ROW_LABELS: &str = "total totals 合计 总计";
+const REJECTED_TOTAL_ROW_LABELS: &str = "total totals 合计 总计";
 
 #[derive(Debug, PartialEq, Serialize)]
 pub struct ComparisonQuestion {
@@ -50,14 +50,14 @@ pub fn parse(text: &str) -> anyhow::Result<Vec<ComparisonQuestion>> {
     };
     ensure!(!questions.is_empty(), "it has no questions");
     ensure!(
-        questions.len() <= MAX_QUESTIONS,
-        "it has more than {MAX_QUESTIONS} questions; divide it"
+        questions.len() <= MAX_MODEL_COMPARISON_QUESTIONS,
+        "it has more than {MAX_MODEL_COMPARISON_QUESTIONS} questions; divide it"
     );
     Ok(questions)
 }
 
 fn parse_json_objects(text: &str) -> anyhow::Result<Vec<ComparisonQuestion>> {
-    let file = training::TrainingFile::new::<training::Error>(text.as_bytes(), |_| Ok(()))?;
+    let file = training::TrainingFileText::new::<training::Error>(text.as_bytes(), |_| Ok(()))?;
     let mut questions = Vec::new();
     let result = file.for_each_object(&mut |json| {
         questions.push(parse_json_object(json).map_err(|error| error.to_string())?);
@@ -106,12 +106,12 @@ fn parse_json_object(json: &str) -> anyhow::Result<ComparisonQuestion> {
     Ok(ComparisonQuestion {
         question: question.context("it has no `question`")?,
         expected,
-        system: field(SYSTEM_COLUMN_NAMES)?,
+        system: field(SYSTEM_PROMPT_COLUMN_NAMES)?,
     })
 }
 
 fn parse_csv(text: &str) -> anyhow::Result<Vec<ComparisonQuestion>> {
-    let CsvLayout {
+    let QuestionsCsvLayout {
         separator,
         title_rows,
     } = find_header(text)?;
@@ -124,7 +124,7 @@ fn parse_csv(text: &str) -> anyhow::Result<Vec<ComparisonQuestion>> {
     let columns = [
         find_column(&names, QUESTION_COLUMN_NAMES)?,
         find_column(&names, EXPECTED_COLUMN_NAMES)?,
-        find_column(&names, SYSTEM_COLUMN_NAMES)?,
+        find_column(&names, SYSTEM_PROMPT_COLUMN_NAMES)?,
     ];
     let column_count = names
         .iter()
@@ -132,7 +132,10 @@ fn parse_csv(text: &str) -> anyhow::Result<Vec<ComparisonQuestion>> {
         .map_or(0, |last| last + 1);
 
     let mut questions = Vec::new();
-    while let Some(record) = records.next().filter(|_| questions.len() <= MAX_QUESTIONS) {
+    while let Some(record) = records
+        .next()
+        .filter(|_| questions.len() <= MAX_MODEL_COMPARISON_QUESTIONS)
+    {
         let start = record.position().map_or(0, |at| at.byte() as usize);
         let end = records
             .peek()
@@ -186,7 +189,7 @@ fn parse_csv(text: &str) -> anyhow::Result<Vec<ComparisonQuestion>> {
             continue;
         }
         ensure!(
-            !is_named(question, TOTAL_ROW_LABELS),
+            !is_named(question, REJECTED_TOTAL_ROW_LABELS),
             "line {}: it is a row of totals; remove it",
             line()
         );
@@ -205,26 +208,26 @@ fn parse_csv(text: &str) -> anyhow::Result<Vec<ComparisonQuestion>> {
 }
 
 /// How a file of questions is laid out.
-struct CsvLayout {
+struct QuestionsCsvLayout {
     separator: u8,
     /// The number of rows above the header.
     title_rows: usize,
 }
 
 /// Finds the header. A title may be "Questions" too, so the row with the most known names wins.
-fn find_header(text: &str) -> anyhow::Result<CsvLayout> {
+fn find_header(text: &str) -> anyhow::Result<QuestionsCsvLayout> {
     let mut candidates = Vec::new();
     for &separator in CSV_SEPARATORS {
         let text = delimited::trim_before_quotes(text, separator);
         for (row, record) in delimited::parse_records(&text, separator)
-            .take(MAX_TITLE_ROWS + 1)
+            .take(MAX_ROWS_BEFORE_CSV_HEADER + 1)
             .enumerate()
         {
             let has =
                 |accepted_names: &str| record.iter().any(|name| is_named(name, accepted_names));
             if has(QUESTION_COLUMN_NAMES) {
                 let separator = if record.len() == 1 {
-                    NO_SEPARATOR
+                    SINGLE_COLUMN_CSV_DELIMITER
                 } else {
                     separator
                 };
@@ -240,7 +243,7 @@ fn find_header(text: &str) -> anyhow::Result<CsvLayout> {
         }
     }
     match candidates.into_iter().max() {
-        Some((_, separator, title_rows)) => Ok(CsvLayout {
+        Some((_, separator, title_rows)) => Ok(QuestionsCsvLayout {
             separator,
             title_rows,
         }),

@@ -13,7 +13,7 @@ const MAX_SHOWN_QUESTIONS: usize = 10;
 const MAX_EXCERPT_CHARS: usize = 100;
 
 #[derive(Serialize)]
-pub struct ComparisonSummary {
+pub struct ModelComparisonSummary {
     models: [ComparedModelStats; 2],
     /// The number of questions that have an expected answer, and an answer from each model.
     judged: usize,
@@ -24,7 +24,7 @@ pub struct ComparisonSummary {
     p_value: Option<f64>,
     /// The model that meets more answers, unless chance explains that.
     better: Option<String>,
-    questions: Vec<ComparisonRow>,
+    questions: Vec<QuestionComparisonRow>,
 }
 
 /// One model's figures, over the questions that both have answered.
@@ -46,7 +46,7 @@ struct ComparedModelStats {
 }
 
 #[derive(Serialize)]
-struct ComparisonRow {
+struct QuestionComparisonRow {
     number: usize,
     #[serde(flatten)]
     question: ComparisonQuestion,
@@ -55,7 +55,7 @@ struct ComparisonRow {
     answers: [GradedAnswer; 2],
 }
 
-impl ComparisonSummary {
+impl ModelComparisonSummary {
     pub fn new(
         names: [&str; 2],
         questions: Vec<ComparisonQuestion>,
@@ -64,7 +64,7 @@ impl ComparisonSummary {
         let mut rows = Vec::new();
         for (question, (a, b)) in questions.into_iter().zip(a.into_iter().zip(b)) {
             let differs = (a.error.is_none() && b.error.is_none()).then_some(a.text != b.text);
-            rows.push(ComparisonRow {
+            rows.push(QuestionComparisonRow {
                 number: rows.len() + 1,
                 question,
                 differs,
@@ -170,14 +170,14 @@ impl ComparisonSummary {
             );
         }
         let mut rows = vec![header];
-        rows.extend(self.questions.iter().map(ComparisonRow::cells));
+        rows.extend(self.questions.iter().map(QuestionComparisonRow::cells));
         // Without a byte order mark, Excel reads the file in the system's code page.
         Ok(format!("\u{feff}{}", spreadsheet::lines(&rows)?))
     }
 }
 
 impl ComparedModelStats {
-    fn new(name: &str, side: usize, rows: &[ComparisonRow], judged: usize) -> Self {
+    fn new(name: &str, side: usize, rows: &[QuestionComparisonRow], judged: usize) -> Self {
         let complete = || rows.iter().filter(|row| row.differs.is_some());
         let answers = || complete().map(|row| &row.answers[side]);
         let met = answers().filter(|answer| answer.met == Some(true)).count();
@@ -231,7 +231,7 @@ impl ComparedModelStats {
     }
 }
 
-impl ComparisonRow {
+impl QuestionComparisonRow {
     fn to_text(&self) -> String {
         let mut text = format!("{}. {}\n", self.number, excerpt(&self.question.question));
         if !self.question.expected.is_empty() {
@@ -343,7 +343,8 @@ mod tests {
             vec![answer("007", true), answer("007", true)],
             vec![failed, answer("=A1\nx", false)],
         ];
-        let summary = ComparisonSummary::new(["a", "b"], vec![question(), question()], replies);
+        let summary =
+            ModelComparisonSummary::new(["a", "b"], vec![question(), question()], replies);
 
         assert_eq!(
             (summary.judged, summary.left_out, summary.differing),

@@ -120,12 +120,13 @@ pub fn refers_to_model(name_or_path: &str, model: &str) -> bool {
 }
 
 fn check_plain_lora(config: &Value) -> Result<(), Error> {
-    const MERGE_ADVICE: &str = "merge the adapter into its base model, and import that as a model";
+    const MERGE_ADAPTER_ADVICE: &str =
+        "merge the adapter into its base model, and import that as a model";
     match config["peft_type"].as_str() {
         Some("LORA") => {}
         Some(other) => {
             return Err(config_error(format!(
-                "`peft_type` is {other:.40}, and only LoRA is supported; {MERGE_ADVICE}"
+                "`peft_type` is {other:.40}, and only LoRA is supported; {MERGE_ADAPTER_ADVICE}"
             )));
         }
         None => return Err(config_error("`peft_type` is missing")),
@@ -135,13 +136,13 @@ fn check_plain_lora(config: &Value) -> Result<(), Error> {
         .find(|name| !is_off(&config[**name]))
     {
         return Err(config_error(format!(
-            "the option `{option}` is not supported; train without it, or {MERGE_ADVICE}"
+            "the option `{option}` is not supported; train without it, or {MERGE_ADAPTER_ADVICE}"
         )));
     }
     match config["init_lora_weights"].as_str() {
         Some(init_method) if !SUPPORTED_LORA_INITS.contains(&&*init_method.to_lowercase()) => {
             Err(config_error(format!(
-                "`init_lora_weights` is {init_method:.40}, which may change the base model too; convert it to plain LoRA with PEFT (`pissa_convert` in LLaMA-Factory), or {MERGE_ADVICE}"
+                "`init_lora_weights` is {init_method:.40}, which may change the base model too; convert it to plain LoRA with PEFT (`pissa_convert` in LLaMA-Factory), or {MERGE_ADAPTER_ADVICE}"
             )))
         }
         _ => Ok(()),

@@ -97,7 +97,7 @@ pub(super) fn check_shapes<'a>(
 ) -> Result<BTreeMap<String, LoraShape>, Error> {
     let by_name: BTreeMap<&str, &CheckpointTensor> =
         tensors.map(|tensor| (&tensor.name[..], tensor)).collect();
-    let sizes = |name: &str| match by_name.get(name).map(|tensor_name| &tensor_name.shape[..]) {
+    let sizes = |name: &str| match by_name.get(name).map(|tensor| &tensor.shape[..]) {
         Some(&[rows @ (1..), columns @ (1..)]) => Ok([rows as usize, columns as usize]),
         Some(&[0]) => Err(tensor_error(
             name,

@@ -10,9 +10,9 @@ use super::{Error, GgmlType, GgufTensor, GgufValue, types};
 /// take only one in the file.
 const MAX_METADATA_VALUES: u64 = 4 << 20;
 /// The longest string in bytes. Chat templates reach 20 KB.
-const MAX_STRING_BYTES: u64 = 16 << 20;
+const MAX_GGUF_STRING_BYTES: u64 = 16 << 20;
 /// The longest key or tensor name in bytes. ggml itself allows 64 for names.
-const MAX_NAME_BYTES: u64 = 1 << 10;
+const MAX_GGUF_NAME_BYTES: u64 = 1 << 10;
 /// The deepest nesting of arrays. No known file nests them, and ggml itself refuses it.
 const MAX_ARRAY_DEPTH: u32 = 4;
 /// The most tensors in a file. The largest mixture-of-experts models have some thousands.
@@ -63,7 +63,7 @@ fn parse(input: impl Read, length: u64, is_lenient: bool) -> Result<GgufHeader, 
     let key_count = reader.u64("the number of metadata keys")?;
     let mut metadata = HashMap::new();
     for _ in 0..key_count {
-        let key = reader.string("a metadata key", MAX_NAME_BYTES)?;
+        let key = reader.string("a metadata key", MAX_GGUF_NAME_BYTES)?;
         let type_id = reader.u32(&key)?;
         let value = reader.value(type_id, &key, 0)?;
         if metadata.contains_key(&key) {
@@ -228,7 +228,7 @@ impl<R: Read> GgufHeaderReader<R> {
                     )));
                 }
             },
-            8 => GgufValue::String(self.string(key, MAX_STRING_BYTES)?),
+            8 => GgufValue::String(self.string(key, MAX_GGUF_STRING_BYTES)?),
             9 => self.list(key, depth)?,
             10 => GgufValue::Unsigned(self.u64(key)?),
             11 => GgufValue::Signed(i64::from_le_bytes(self.array(key)?)),
@@ -264,7 +264,7 @@ impl<R: Read> GgufHeaderReader<R> {
     }
     /// Reads one entry of the tensor list. Its offset is still relative to the start of the data.
     fn tensor(&mut self) -> Result<GgufTensor, Error> {
-        let name = self.string("a tensor's name", MAX_NAME_BYTES)?;
+        let name = self.string("a tensor's name", MAX_GGUF_NAME_BYTES)?;
         let bad = |reason: String| corrupt(format!("tensor `{name}` {reason}"));
         let axes = self.u32(&name)?;
         if !(1..=MAX_GGUF_DIMS).contains(&axes) {

@@ -6,13 +6,14 @@
 mod causal;
 
 use izar_common::manifest::{
-    BERT_ARCHITECTURE, CROSS_ENCODER_SUFFIX, EMBEDDING_SUFFIX, XLM_ROBERTA_ARCHITECTURE,
+    BERT_ARCHITECTURE, CROSS_ENCODER_ARCHITECTURE_SUFFIX, EMBEDDING_ARCHITECTURE_SUFFIX,
+    XLM_ROBERTA_ARCHITECTURE,
 };
 use serde_json::Value;
 
 use super::Error;
 use super::config::DecoderConfig;
-use super::config::keys::{self, ConfigKeys};
+use super::config::keys::{self, TrackedConfigObject};
 use super::config::tensors::{TensorSpec, TensorSpecList};
 
 /// Keys of `config.json` that do not affect the computation.
@@ -58,12 +59,12 @@ pub enum EncoderKind {
     XlmRoberta {
         pad_token: usize,
     },
-    Causal(Box<CausalEncoderConfig>),
+    Causal(Box<CausalLmEncoderConfig>),
 }
 
 /// A causal language model whose hidden states serve as embeddings.
 #[derive(Debug, Clone, PartialEq)]
-pub struct CausalEncoderConfig {
+pub struct CausalLmEncoderConfig {
     pub config: DecoderConfig,
     /// The prefix of its tensor names. Checkpoints without any head leave out `model.`.
     pub prefix: &'static str,
@@ -84,7 +85,7 @@ impl EncoderConfig {
     /// Reads `config.json`. Returns `None` unless it describes BERT or XLM-RoBERTa.
     pub fn from_json(file: &str, text: &[u8]) -> Result<Option<Self>, Error> {
         let map = keys::parse_object(file, text)?;
-        let keys = ConfigKeys::new(file, String::new(), &map);
+        let keys = TrackedConfigObject::new(file, String::new(), &map);
         let kind = match keys.string("model_type")? {
             Some(BERT_ARCHITECTURE) => EncoderKind::Bert,
             Some(XLM_ROBERTA_ARCHITECTURE) => EncoderKind::XlmRoberta {
@@ -144,12 +145,14 @@ impl EncoderConfig {
         let (family, suffix) = match &self.kind {
             EncoderKind::Bert => (BERT_ARCHITECTURE, ""),
             EncoderKind::XlmRoberta { .. } => (XLM_ROBERTA_ARCHITECTURE, ""),
-            EncoderKind::Causal(causal) => (causal.config.family.name(), EMBEDDING_SUFFIX),
+            EncoderKind::Causal(causal) => {
+                (causal.config.family.name(), EMBEDDING_ARCHITECTURE_SUFFIX)
+            }
         };
         [
             family,
             if self.is_cross_encoder {
-                CROSS_ENCODER_SUFFIX
+                CROSS_ENCODER_ARCHITECTURE_SUFFIX
             } else {
                 suffix
             },
@@ -228,7 +231,7 @@ impl EncoderKind {
     }
 }
 
-impl CausalEncoderConfig {
+impl CausalLmEncoderConfig {
     fn tensors(&self) -> Vec<TensorSpec> {
         let with_prefix = |spec: TensorSpec| {
             let name = [self.prefix, spec.name.strip_prefix("model.")?].concat();

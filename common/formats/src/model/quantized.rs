@@ -287,14 +287,14 @@ impl QuantizedMatrix {
     /// Whether every weight is finite.
     pub(super) fn is_finite(&self) -> bool {
         // No code is as large, even with its multiplier.
-        const CODE_UPPER_BOUND: f32 = 65_536.0;
+        const QUANT_CODE_UPPER_BOUND: f32 = 65_536.0;
         let mut numbers = self
             .group_scales
             .iter()
             .flat_map(|group_scale| group_scale.scale_and_offset());
         let has_nan = self.scheme.code == QuantCodeType::E4m3
             && [0x7f, 0xff].iter().any(|nan| self.codes.contains(nan));
-        !has_nan && numbers.all(|number| (number * CODE_UPPER_BOUND).is_finite())
+        !has_nan && numbers.all(|number| (number * QUANT_CODE_UPPER_BOUND).is_finite())
     }
 }
 

@@ -10,7 +10,7 @@ pub mod qwen;
 
 use super::Error;
 use super::config::family::deepseek_ocr2::is_vendor_config;
-use super::config::keys::{self, ConfigKeys};
+use super::config::keys::{self, TrackedConfigObject};
 use super::config::tensors::{TensorSpec, TensorSpecList};
 use deepseek_ocr2::DeepSeekOcr2VisionConfig;
 use deepseek_v41::DeepSeekV41VisionConfig;
@@ -81,7 +81,7 @@ impl VisionConfig {
     /// Reads `config.json`. Returns `None` if it describes no vision layers that Izar computes.
     pub fn from_json(file: &str, text: &[u8]) -> Result<Option<Self>, Error> {
         let map = keys::parse_object(file, text)?;
-        let keys = ConfigKeys::new(file, String::new(), &map);
+        let keys = TrackedConfigObject::new(file, String::new(), &map);
         let vision = match keys.string("model_type")? {
             Some("idefics3" | "smolvlm") => Idefics3VisionConfig::read(&keys)?.map(Self::Idefics3),
             Some("qwen3_vl" | "qwen3_vl_moe" | "qwen3_5" | "qwen3_5_moe") => {
@@ -154,7 +154,11 @@ impl VitConfig {
     }
 
     /// Checks the head size for 2D RoPE: a patch's row and column each rotate half of a head's pairs.
-    fn check_rope_dims(&self, keys: &ConfigKeys<'_>, heads_key: &str) -> Result<(), Error> {
+    fn check_rope_dims(
+        &self,
+        keys: &TrackedConfigObject<'_>,
+        heads_key: &str,
+    ) -> Result<(), Error> {
         if self.hidden_size.is_multiple_of(4 * self.heads) {
             Ok(())
         } else {
@@ -191,7 +195,11 @@ impl VitTensorNames {
 
 impl MlpActivation {
     /// Reads the activation of a block without a gate.
-    fn read(keys: &ConfigKeys<'_>, key: &'static str, default: Self) -> Result<Self, Error> {
+    fn read(
+        keys: &TrackedConfigObject<'_>,
+        key: &'static str,
+        default: Self,
+    ) -> Result<Self, Error> {
         match keys.string(key)? {
             None => Ok(default),
             Some("gelu") => Ok(Self::Gelu),
@@ -212,7 +220,7 @@ impl TensorSpecList {
 }
 
 fn bounded_size(
-    keys: &ConfigKeys<'_>,
+    keys: &TrackedConfigObject<'_>,
     key: &'static str,
     default: usize,
     limit: usize,
@@ -224,7 +232,7 @@ fn bounded_size(
 }
 
 /// Reads RoPE's theta. The RoPE must be of this `rope_type`, and not scaled.
-fn read_rope_theta(keys: &ConfigKeys<'_>, rope_type: &str) -> Result<f32, Error> {
+fn read_rope_theta(keys: &TrackedConfigObject<'_>, rope_type: &str) -> Result<f32, Error> {
     let mut theta = keys.positive("rope_theta")?;
     if let Some(rope) = keys.object("rope_parameters")? {
         rope.allow_only("rope_type", rope_type)?;

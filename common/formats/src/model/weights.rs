@@ -15,7 +15,7 @@ mod packed;
 use std::path::{Path, PathBuf};
 
 use izar_common::chat::TokenId;
-use izar_common::manifest::{Manifest, ModelFormat};
+use izar_common::manifest::{ModelFormat, ModelManifest};
 use izar_common::seal::DataKey;
 
 use super::Error;
@@ -67,7 +67,7 @@ impl WeightSource {
     /// Opens an imported model. `paths` are those of the manifest's files, in the same order, and `key`
     /// decrypts them if they are encrypted.
     pub fn from_manifest(
-        manifest: &Manifest,
+        manifest: &ModelManifest,
         paths: &[impl Into<ModelFileLocation> + Clone],
         key: Option<&DataKey>,
     ) -> Result<Self, Error> {
@@ -547,13 +547,13 @@ fn find_non_finite(values: &[f32]) -> Option<usize> {
             .fold(0, |max, v| max.max(v.to_bits() & 0x7fff_ffff))
             < f32::INFINITY.to_bits()
     };
-    let chunk = values
+    let chunk_index = values
         .chunks(SCAN_CHUNK_ELEMENTS)
         .position(|chunk| !is_finite(chunk))?;
-    let inside = values[chunk * SCAN_CHUNK_ELEMENTS..]
+    let inside = values[chunk_index * SCAN_CHUNK_ELEMENTS..]
         .iter()
         .position(|v| !v.is_finite())?;
-    Some(chunk * SCAN_CHUNK_ELEMENTS + inside)
+    Some(chunk_index * SCAN_CHUNK_ELEMENTS + inside)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use izar_common::manifest::WHISPER_ARCHITECTURE;
 
 use super::Error;
-use super::config::keys::{self, ConfigKeys};
+use super::config::keys::{self, TrackedConfigObject};
 use super::config::tensors::{TensorSpec, TensorSpecList};
 
 /// Samples in a second of sound.
@@ -41,7 +41,7 @@ impl WhisperConfig {
     /// Reads `config.json`. Returns `None` if it describes something else.
     pub fn from_json(file: &str, text: &[u8]) -> Result<Option<Self>, Error> {
         let map = keys::parse_object(file, text)?;
-        let keys = ConfigKeys::new(file, String::new(), &map);
+        let keys = TrackedConfigObject::new(file, String::new(), &map);
         if keys.string("model_type")? != Some(WHISPER_ARCHITECTURE) {
             return Ok(None);
         }

@@ -14,7 +14,7 @@ const MAX_TENSOR_NAME_BYTES: usize = 1024;
 
 /// Where a tensor lies in its storage, counted in elements.
 #[derive(Debug)]
-pub struct TensorStorageView<'a> {
+pub struct PytorchTensorView<'a> {
     pub storage: &'a str,
     pub dtype: Dtype,
     pub storage_offset: u64,
@@ -52,7 +52,7 @@ struct PickleMachine<'a> {
 }
 
 /// Returns the tensors by their names.
-pub fn read_tensors(program: &[u8]) -> Result<BTreeMap<&str, TensorStorageView<'_>>, String> {
+pub fn read_tensors(program: &[u8]) -> Result<BTreeMap<&str, PytorchTensorView<'_>>, String> {
     let mut machine = PickleMachine {
         rest: program,
         ..PickleMachine::default()
@@ -66,7 +66,7 @@ pub fn read_tensors(program: &[u8]) -> Result<BTreeMap<&str, TensorStorageView<'
 }
 
 impl<'a> PickleMachine<'a> {
-    fn run(&mut self) -> Option<BTreeMap<&'a str, TensorStorageView<'a>>> {
+    fn run(&mut self) -> Option<BTreeMap<&'a str, PytorchTensorView<'a>>> {
         while !self.rest.starts_with(b".") {
             self.step()?;
         }
@@ -167,7 +167,7 @@ impl<'a> PickleMachine<'a> {
         })
     }
 
-    fn view(&self, id: PickleObjectId) -> Option<TensorStorageView<'a>> {
+    fn view(&self, id: PickleObjectId) -> Option<PytorchTensorView<'a>> {
         let PickleObject::Tensor(arguments) = self.objects[id] else {
             return None;
         };
@@ -187,7 +187,7 @@ impl<'a> PickleMachine<'a> {
                 .map(number)
                 .collect::<Option<Vec<_>>>()
         };
-        let view = TensorStorageView {
+        let view = PytorchTensorView {
             storage: self.text(key)?,
             dtype,
             storage_offset: number(&offset)?,

@@ -12,7 +12,7 @@ use super::Error;
 use crate::tensor::{CheckpointTensor, Dtype};
 
 /// The longest header that is read; the format's own library has the same limit.
-const MAX_HEADER_BYTES: u64 = 100_000_000;
+const MAX_SAFETENSORS_HEADER_BYTES: u64 = 100_000_000;
 /// The most axes of a tensor. Models have at most four.
 const MAX_SAFETENSORS_DIMS: usize = 8;
 /// The only entry that is not a tensor.
@@ -27,9 +27,9 @@ pub(crate) fn read(mut input: impl Read, length: u64) -> Result<Vec<CheckpointTe
     }
     input.read_exact(&mut size).map_err(Error::Read)?;
     let size = u64::from_le_bytes(size);
-    if size > MAX_HEADER_BYTES {
+    if size > MAX_SAFETENSORS_HEADER_BYTES {
         return Err(corrupt(format!(
-            "not a safetensors file, or a header of {size} bytes (limit {MAX_HEADER_BYTES})"
+            "not a safetensors file, or a header of {size} bytes (limit {MAX_SAFETENSORS_HEADER_BYTES})"
         )));
     }
     if size > length - 8 {

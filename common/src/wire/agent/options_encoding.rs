@@ -8,7 +8,7 @@ use super::{
     WeightQuantization,
 };
 use crate::draft::DraftMethod;
-use crate::wire::Tagged;
+use crate::wire::Extensible;
 use crate::wire::external::ExternalEngineSpec;
 
 #[derive(Serialize, Deserialize)]
@@ -19,7 +19,7 @@ pub struct EncodedEngineOptions {
     device: ComputeDevice,
     quant: WeightQuantization,
     activations: ActivationPrecision,
-    kernels: EncodedBackend,
+    kernels: WireEngineBackend,
     cache: KvCacheDtype,
     cache_bytes: u64,
     split: u32,
@@ -27,18 +27,18 @@ pub struct EncodedEngineOptions {
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum EncodedBackend {
+enum WireEngineBackend {
     Auto,
     Reference,
     Portable,
     Avx2,
     Avx512,
-    External(Tagged<Box<ExternalEngineSpec>>),
-    Drafting(Tagged<KernelsWithDraft>),
+    External(Extensible<Box<ExternalEngineSpec>>),
+    Drafting(Extensible<BackendAndDraftMethod>),
 }
 
 #[derive(Serialize, Deserialize)]
-struct KernelsWithDraft {
+struct BackendAndDraftMethod {
     kernels: KernelBackend,
     draft: DraftMethod,
 }
@@ -46,15 +46,15 @@ struct KernelsWithDraft {
 impl From<EngineOptions> for EncodedEngineOptions {
     fn from(options: EngineOptions) -> Self {
         let kernels = match (options.external, options.draft, options.kernels) {
-            (Some(external), ..) => EncodedBackend::External(Tagged(external)),
+            (Some(external), ..) => WireEngineBackend::External(Extensible(external)),
             (None, Some(draft), kernels) => {
-                EncodedBackend::Drafting(Tagged(KernelsWithDraft { kernels, draft }))
+                WireEngineBackend::Drafting(Extensible(BackendAndDraftMethod { kernels, draft }))
             }
-            (None, None, KernelBackend::Auto) => EncodedBackend::Auto,
-            (None, None, KernelBackend::Reference) => EncodedBackend::Reference,
-            (None, None, KernelBackend::Portable) => EncodedBackend::Portable,
-            (None, None, KernelBackend::Avx2) => EncodedBackend::Avx2,
-            (None, None, KernelBackend::Avx512) => EncodedBackend::Avx512,
+            (None, None, KernelBackend::Auto) => WireEngineBackend::Auto,
+            (None, None, KernelBackend::Reference) => WireEngineBackend::Reference,
+            (None, None, KernelBackend::Portable) => WireEngineBackend::Portable,
+            (None, None, KernelBackend::Avx2) => WireEngineBackend::Avx2,
+            (None, None, KernelBackend::Avx512) => WireEngineBackend::Avx512,
         };
         Self {
             max_batch: options.max_batch,
@@ -74,15 +74,15 @@ impl From<EngineOptions> for EncodedEngineOptions {
 impl From<EncodedEngineOptions> for EngineOptions {
     fn from(options: EncodedEngineOptions) -> Self {
         let (external, draft, kernels) = match options.kernels {
-            EncodedBackend::External(external) => (Some(external.0), None, KernelBackend::Auto),
-            EncodedBackend::Drafting(Tagged(KernelsWithDraft { kernels, draft })) => {
+            WireEngineBackend::External(external) => (Some(external.0), None, KernelBackend::Auto),
+            WireEngineBackend::Drafting(Extensible(BackendAndDraftMethod { kernels, draft })) => {
                 (None, Some(draft), kernels)
             }
-            EncodedBackend::Auto => (None, None, KernelBackend::Auto),
-            EncodedBackend::Reference => (None, None, KernelBackend::Reference),
-            EncodedBackend::Portable => (None, None, KernelBackend::Portable),
-            EncodedBackend::Avx2 => (None, None, KernelBackend::Avx2),
-            EncodedBackend::Avx512 => (None, None, KernelBackend::Avx512),
+            WireEngineBackend::Auto => (None, None, KernelBackend::Auto),
+            WireEngineBackend::Reference => (None, None, KernelBackend::Reference),
+            WireEngineBackend::Portable => (None, None, KernelBackend::Portable),
+            WireEngineBackend::Avx2 => (None, None, KernelBackend::Avx2),
+            WireEngineBackend::Avx512 => (None, None, KernelBackend::Avx512),
         };
         Self {
             max_batch: options.max_batch,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use izar_common::chat::ChatTool;
 use serde_json::Value;
 
-use super::cursor::{JsonValueScanner, ParseFailure, ParseResult, TextCursor};
+use super::cursor::{AnswerParseResult, AnswerTextCursor, JsonValueScanner, PrefixMatchFailure};
 use super::elements::XmlArgumentsParser;
 use super::format::{self, ArgumentsEncoding, ToolCallFormat, ToolCallHeader, ToolCallTrailer};
 use super::{AnswerPart, AnswerPartKind, nested};
@@ -186,7 +186,7 @@ impl ToolCallParser {
                 let checkpoint = *input;
                 let is_tool = |name: &str| parser.tools.iter().any(|tool| tool.name == name);
                 match parser.format.parse_empty_block(&mut *input) {
-                    Err(ParseFailure::NoMatch) => *input = checkpoint,
+                    Err(PrefixMatchFailure::NoMatch) => *input = checkpoint,
                     other => return other.map(|()| None),
                 }
                 parser
@@ -204,11 +204,11 @@ impl ToolCallParser {
                     }
                     return true;
                 }
-                Err(ParseFailure::Incomplete) => {
+                Err(PrefixMatchFailure::Incomplete) => {
                     self.emit_text_before(at, out);
                     return false;
                 }
-                Err(ParseFailure::NoMatch) => from = at + 1,
+                Err(PrefixMatchFailure::NoMatch) => from = at + 1,
             }
         }
         self.emit_text_before(self.pending.len(), out);
@@ -220,8 +220,8 @@ impl ToolCallParser {
         if trailer.has_object_rest {
             match self.parse_at(0, |_, input| format::skip_rest_of_object(input)) {
                 Ok(((), consumed)) => drop(self.pending.drain(..consumed)),
-                Err(ParseFailure::Incomplete) => return false,
-                Err(ParseFailure::NoMatch) => {}
+                Err(PrefixMatchFailure::Incomplete) => return false,
+                Err(PrefixMatchFailure::NoMatch) => {}
             }
             trailer.has_object_rest = false;
             self.state = CallParserState::Trailer(trailer);
@@ -243,8 +243,8 @@ impl ToolCallParser {
                     self.start_call(header, out);
                     return true;
                 }
-                Err(ParseFailure::Incomplete) => return false,
-                Err(ParseFailure::NoMatch) => {}
+                Err(PrefixMatchFailure::Incomplete) => return false,
+                Err(PrefixMatchFailure::NoMatch) => {}
             }
         }
         let marker = self.parse_at(0, |_, input| {
@@ -254,7 +254,7 @@ impl ToolCallParser {
                     return Ok(at);
                 }
             }
-            Err(ParseFailure::NoMatch)
+            Err(PrefixMatchFailure::NoMatch)
         });
         match marker {
             Ok((at, consumed)) => {
@@ -264,8 +264,8 @@ impl ToolCallParser {
                     ..ToolCallTrailer::default()
                 });
             }
-            Err(ParseFailure::Incomplete) => return false,
-            Err(ParseFailure::NoMatch) => self.state = CallParserState::Text,
+            Err(PrefixMatchFailure::Incomplete) => return false,
+            Err(PrefixMatchFailure::NoMatch) => self.state = CallParserState::Text,
         }
         true
     }
@@ -274,16 +274,16 @@ impl ToolCallParser {
     fn parse_at<T>(
         &self,
         at: usize,
-        parse: impl FnOnce(&Self, &mut TextCursor<'_>) -> ParseResult<T>,
-    ) -> ParseResult<(T, usize)> {
+        parse: impl FnOnce(&Self, &mut AnswerTextCursor<'_>) -> AnswerParseResult<T>,
+    ) -> AnswerParseResult<(T, usize)> {
         let pending = &self.pending[at..];
         // The result must not depend on how much text has already come.
         let window = &pending[..pending.floor_char_boundary(MAX_CALL_HEADER_BYTES)];
-        let mut input = TextCursor(window);
+        let mut input = AnswerTextCursor(window);
         match parse(self, &mut input) {
             Ok(found) => Ok((found, window.len() - input.0.len())),
-            Err(ParseFailure::Incomplete) if pending.len() >= MAX_CALL_HEADER_BYTES => {
-                Err(ParseFailure::NoMatch)
+            Err(PrefixMatchFailure::Incomplete) if pending.len() >= MAX_CALL_HEADER_BYTES => {
+                Err(PrefixMatchFailure::NoMatch)
             }
             Err(failure) => Err(failure),
         }

@@ -5,63 +5,66 @@
 
 /// Why something was not found at the beginning of a text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ParseFailure {
+pub enum PrefixMatchFailure {
     /// It is not there.
     NoMatch,
     /// It may be there once the text is longer.
     Incomplete,
 }
 
-pub type ParseResult<T> = Result<T, ParseFailure>;
+pub type AnswerParseResult<T> = Result<T, PrefixMatchFailure>;
 
 /// A text that is read from front to back.
 #[derive(Debug, Clone, Copy)]
-pub struct TextCursor<'a>(pub &'a str);
+pub struct AnswerTextCursor<'a>(pub &'a str);
 
-impl<'a> TextCursor<'a> {
+impl<'a> AnswerTextCursor<'a> {
     /// The next character.
-    pub fn peek(&self) -> ParseResult<char> {
-        self.0.chars().next().ok_or(ParseFailure::Incomplete)
+    pub fn peek(&self) -> AnswerParseResult<char> {
+        self.0.chars().next().ok_or(PrefixMatchFailure::Incomplete)
     }
 
     pub fn skip_blanks(&mut self) {
         self.0 = self.0.trim_start();
     }
 
-    pub fn expect(&mut self, word: &str) -> ParseResult<()> {
+    pub fn expect(&mut self, word: &str) -> AnswerParseResult<()> {
         match self.0.strip_prefix(word) {
             Some(rest) => {
                 self.0 = rest;
                 Ok(())
             }
-            None if word.starts_with(self.0) => Err(ParseFailure::Incomplete),
-            None => Err(ParseFailure::NoMatch),
+            None if word.starts_with(self.0) => Err(PrefixMatchFailure::Incomplete),
+            None => Err(PrefixMatchFailure::NoMatch),
         }
     }
 
     /// Returns what comes before `end`, and skips both.
-    pub fn take_until(&mut self, end: &str) -> ParseResult<&'a str> {
-        let (before, rest) = self.0.split_once(end).ok_or(ParseFailure::Incomplete)?;
+    pub fn take_until(&mut self, end: &str) -> AnswerParseResult<&'a str> {
+        let (before, rest) = self
+            .0
+            .split_once(end)
+            .ok_or(PrefixMatchFailure::Incomplete)?;
         self.0 = rest;
         Ok(before)
     }
 
     /// A JSON value. It may be invalid inside.
-    pub fn take_json_value(&mut self) -> ParseResult<&'a str> {
+    pub fn take_json_value(&mut self) -> AnswerParseResult<&'a str> {
         let end = JsonValueScanner::default()
             .find_end(self.0)
-            .ok_or(ParseFailure::Incomplete)?;
+            .ok_or(PrefixMatchFailure::Incomplete)?;
         let (value, rest) = self.0.split_at(end);
         self.0 = rest;
         Ok(value)
     }
 
     /// A JSON string.
-    pub fn take_json_string(&mut self) -> ParseResult<String> {
+    pub fn take_json_string(&mut self) -> AnswerParseResult<String> {
         if self.peek()? != '"' {
-            return Err(ParseFailure::NoMatch);
+            return Err(PrefixMatchFailure::NoMatch);
         }
-        serde_json::from_str(self.take_json_value()?).map_err(|_| ParseFailure::NoMatch)
+        serde_json::from_str(self.take_json_value()?).map_err(|_| PrefixMatchFailure::NoMatch)
     }
 }
 
@@ -122,27 +125,30 @@ mod tests {
             ("12, 3", "12"),
             ("null}", "null"),
         ] {
-            assert_eq!(TextCursor(text).take_json_value(), Ok(value));
+            assert_eq!(AnswerTextCursor(text).take_json_value(), Ok(value));
             assert_eq!(
-                TextCursor(&value[..value.len() - 1]).take_json_value(),
-                Err(ParseFailure::Incomplete)
+                AnswerTextCursor(&value[..value.len() - 1]).take_json_value(),
+                Err(PrefixMatchFailure::Incomplete)
             );
         }
     }
 
     #[test]
     fn a_word_that_may_still_come_is_distinguished_from_another_one() {
-        let mut input = TextCursor("<tool_call>");
-        assert_eq!(input.expect("<tool_calls>"), Err(ParseFailure::NoMatch));
+        let mut input = AnswerTextCursor("<tool_call>");
         assert_eq!(
-            TextCursor("<tool").expect("<tool_call>"),
-            Err(ParseFailure::Incomplete)
+            input.expect("<tool_calls>"),
+            Err(PrefixMatchFailure::NoMatch)
+        );
+        assert_eq!(
+            AnswerTextCursor("<tool").expect("<tool_call>"),
+            Err(PrefixMatchFailure::Incomplete)
         );
         assert_eq!(input.expect("<tool_call>"), Ok(()));
-        assert_eq!(input.peek(), Err(ParseFailure::Incomplete));
+        assert_eq!(input.peek(), Err(PrefixMatchFailure::Incomplete));
         assert_eq!(
-            TextCursor("x\"").take_json_string(),
-            Err(ParseFailure::NoMatch)
+            AnswerTextCursor("x\"").take_json_string(),
+            Err(PrefixMatchFailure::NoMatch)
         );
     }
 }

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 
 use serde_json::Value;
 
-use super::cursor::{ParseFailure, TextCursor};
+use super::cursor::{AnswerTextCursor, PrefixMatchFailure};
 use super::format::skip;
 use super::{find_first_marker, longest_partial_marker};
 
@@ -116,8 +116,8 @@ impl XmlArgumentsParser {
                 XmlArgumentsState::BetweenElements => {
                     match self.start_element(pending, schema, out) {
                         Ok(consumed) => drop(pending.drain(..consumed)),
-                        Err(ParseFailure::Incomplete) => return false,
-                        Err(ParseFailure::NoMatch) => {
+                        Err(PrefixMatchFailure::Incomplete) => return false,
+                        Err(PrefixMatchFailure::NoMatch) => {
                             out.push('}');
                             return true;
                         }
@@ -168,8 +168,8 @@ impl XmlArgumentsParser {
         pending: &str,
         schema: &Value,
         out: &mut String,
-    ) -> Result<usize, ParseFailure> {
-        let mut input = TextCursor(pending);
+    ) -> Result<usize, PrefixMatchFailure> {
+        let mut input = AnswerTextCursor(pending);
         input.skip_blanks();
         input.expect(self.tag_style.opening_tag())?;
         let mut is_text = false;

@@ -1,7 +1,7 @@
 //! The tool call formats: one function for each model family that parses the header of a call, which is everything up
 //! to its arguments.
 
-use super::cursor::{ParseFailure, ParseResult, TextCursor};
+use super::cursor::{AnswerParseResult, AnswerTextCursor, PrefixMatchFailure};
 use super::elements::ArgumentTagStyle;
 use super::{THINK_CLOSE_TAG, THINK_OPEN_TAG, harmony, nested};
 use crate::DeepSeekPromptFormat;
@@ -222,7 +222,7 @@ impl ToolCallFormat {
     }
 
     /// Parses a block of calls that has none in it.
-    pub fn parse_empty_block(self, input: &mut TextCursor<'_>) -> ParseResult<()> {
+    pub fn parse_empty_block(self, input: &mut AnswerTextCursor<'_>) -> AnswerParseResult<()> {
         for block in &self.thinking_end_markers()[1..] {
             if skip(input, block)? {
                 input.skip_blanks();
@@ -230,16 +230,16 @@ impl ToolCallFormat {
                 return input.expect(&block[1..]);
             }
         }
-        Err(ParseFailure::NoMatch)
+        Err(PrefixMatchFailure::NoMatch)
     }
 
     /// Parses the header of a call. `on_new_line`: no other text comes before it in its line.
     pub fn parse_header(
         self,
-        input: &mut TextCursor<'_>,
+        input: &mut AnswerTextCursor<'_>,
         on_new_line: bool,
         is_tool: &dyn Fn(&str) -> bool,
-    ) -> ParseResult<ToolCallHeader> {
+    ) -> AnswerParseResult<ToolCallHeader> {
         match self {
             Self::MistralList | Self::Mistral => parse_mistral_call(input),
             Self::DeepSeekV3 | Self::DeepSeekV31 => parse_deepseek_call(input),
@@ -279,21 +279,21 @@ impl ToolCallFormat {
                 )
             }
             // Its calls are messages, not a part of the text.
-            Self::Harmony => Err(ParseFailure::NoMatch),
+            Self::Harmony => Err(PrefixMatchFailure::NoMatch),
             Self::Hermes | Self::Qwen3Coder | Self::Llama => match input.peek()? {
                 '<' => parse_tagged_call(input),
                 '`' if on_new_line => parse_fenced_call(input, is_tool),
                 '{' if on_new_line => {
                     parse_json_call(input, JsonCallPolicy::DeclaredOnly, &[], is_tool)
                 }
-                _ => Err(ParseFailure::NoMatch),
+                _ => Err(PrefixMatchFailure::NoMatch),
             },
         }
     }
 }
 
 /// Parses a call that follows a marker.
-fn parse_tagged_call(input: &mut TextCursor<'_>) -> ParseResult<ToolCallHeader> {
+fn parse_tagged_call(input: &mut AnswerTextCursor<'_>) -> AnswerParseResult<ToolCallHeader> {
     if skip(input, LLAMA_CALL_MARKERS[0])? {
         input.skip_blanks();
         return parse_json_call(input, JsonCallPolicy::AnyNamed, &[], &|_| true);
@@ -321,7 +321,7 @@ fn parse_tagged_call(input: &mut TextCursor<'_>) -> ParseResult<ToolCallHeader> 
     )
 }
 
-fn parse_glm_call(input: &mut TextCursor<'_>) -> ParseResult<ToolCallHeader> {
+fn parse_glm_call(input: &mut AnswerTextCursor<'_>) -> AnswerParseResult<ToolCallHeader> {
     input.expect(GLM_CALL_MARKERS[0])?;
     input.skip_blanks();
     if input.peek()? == '{' {
@@ -332,13 +332,16 @@ fn parse_glm_call(input: &mut TextCursor<'_>) -> ParseResult<ToolCallHeader> {
             &|_| true,
         );
     }
-    let (before, rest) = input
-        .0
-        .split_at(input.0.find(['<', '{']).ok_or(ParseFailure::Incomplete)?);
+    let (before, rest) = input.0.split_at(
+        input
+            .0
+            .find(['<', '{'])
+            .ok_or(PrefixMatchFailure::Incomplete)?,
+    );
     let name = parse_tool_name(before)?;
     input.0 = rest;
-    if input.peek()? == '<' && !skip(&mut TextCursor(rest), GLM_CALL_MARKERS[1])? {
-        TextCursor(rest).expect(GLM_CALL_MARKERS[2])?;
+    if input.peek()? == '<' && !skip(&mut AnswerTextCursor(rest), GLM_CALL_MARKERS[1])? {
+        AnswerTextCursor(rest).expect(GLM_CALL_MARKERS[2])?;
     }
     json_header_or(
         ArgumentsEncoding::Elements(ArgumentTagStyle::Glm),
@@ -348,7 +351,7 @@ fn parse_glm_call(input: &mut TextCursor<'_>) -> ParseResult<ToolCallHeader> {
     )
 }
 
-fn parse_kimi_call(input: &mut TextCursor<'_>) -> ParseResult<ToolCallHeader> {
+fn parse_kimi_call(input: &mut AnswerTextCursor<'_>) -> AnswerParseResult<ToolCallHeader> {
     if skip(input, KIMI_CALL_MARKERS[0])? {
         input.skip_blanks();
     }
@@ -366,7 +369,11 @@ fn parse_kimi_call(input: &mut TextCursor<'_>) -> ParseResult<ToolCallHeader> {
 }
 
 /// Parses the name in MiniMax's `tag`. Only the first call has `block` before it.
-fn parse_invoke_name(input: &mut TextCursor<'_>, block: &str, tag: &str) -> ParseResult<String> {
+fn parse_invoke_name(
+    input: &mut AnswerTextCursor<'_>,
+    block: &str,
+    tag: &str,
+) -> AnswerParseResult<String> {
     if skip(input, block)? {
         input.skip_blanks();
     }
@@ -378,19 +385,19 @@ fn parse_invoke_name(input: &mut TextCursor<'_>, block: &str, tag: &str) -> Pars
 
 /// Parses a fenced code block that is a call.
 fn parse_fenced_call(
-    input: &mut TextCursor<'_>,
+    input: &mut AnswerTextCursor<'_>,
     is_tool: &dyn Fn(&str) -> bool,
-) -> ParseResult<ToolCallHeader> {
+) -> AnswerParseResult<ToolCallHeader> {
     input.expect("```")?;
     let language = input.take_until("\n")?;
     if !matches!(language.trim(), "" | "json" | "tool_call") {
-        return Err(ParseFailure::NoMatch);
+        return Err(PrefixMatchFailure::NoMatch);
     }
     input.skip_blanks();
     parse_json_call(input, JsonCallPolicy::DeclaredOnly, &["```"], is_tool)
 }
 
-fn parse_mistral_call(input: &mut TextCursor<'_>) -> ParseResult<ToolCallHeader> {
+fn parse_mistral_call(input: &mut AnswerTextCursor<'_>) -> AnswerParseResult<ToolCallHeader> {
     input.expect(MISTRAL_CALL_MARKERS[0])?;
     input.skip_blanks();
     let is_list = skip(input, "[")?;
@@ -401,14 +408,14 @@ fn parse_mistral_call(input: &mut TextCursor<'_>) -> ParseResult<ToolCallHeader>
     }
     // The name may be followed by `[CALL_ID]` with an id.
     let end = input.0.find(|c: char| c == '{' || c.is_whitespace());
-    let (before, rest) = input.0.split_at(end.ok_or(ParseFailure::Incomplete)?);
+    let (before, rest) = input.0.split_at(end.ok_or(PrefixMatchFailure::Incomplete)?);
     input.0 = rest;
     let name = parse_tool_name(before.split('[').next().unwrap_or_default())?;
     input.skip_blanks();
     json_header(input, name, &[])
 }
 
-fn parse_deepseek_call(input: &mut TextCursor<'_>) -> ParseResult<ToolCallHeader> {
+fn parse_deepseek_call(input: &mut AnswerTextCursor<'_>) -> AnswerParseResult<ToolCallHeader> {
     let [calls_begin, begin, separator, ..] = DEEPSEEK_CALL_MARKERS;
     if skip(input, calls_begin)? {
         input.skip_blanks();
@@ -430,7 +437,7 @@ fn parse_deepseek_call(input: &mut TextCursor<'_>) -> ParseResult<ToolCallHeader
 }
 
 /// Parses the DSML tags of all versions; V4.1 has a space before each name.
-fn parse_dsml_call(input: &mut TextCursor<'_>) -> ParseResult<ToolCallHeader> {
+fn parse_dsml_call(input: &mut AnswerTextCursor<'_>) -> AnswerParseResult<ToolCallHeader> {
     for block in &DSML_THINKING_END_MARKERS[1..] {
         if skip(input, block)? {
             input.skip_blanks();
@@ -474,12 +481,12 @@ fn parse_dsml_call(input: &mut TextCursor<'_>) -> ParseResult<ToolCallHeader> {
 
 /// The header of a call whose arguments must follow as a JSON object.
 fn json_header(
-    input: &TextCursor<'_>,
+    input: &AnswerTextCursor<'_>,
     name: String,
     markers: &'static [&'static str],
-) -> ParseResult<ToolCallHeader> {
+) -> AnswerParseResult<ToolCallHeader> {
     if input.peek()? != '{' {
-        return Err(ParseFailure::NoMatch);
+        return Err(PrefixMatchFailure::NoMatch);
     }
     json_header_or(ArgumentsEncoding::Json, input, name, markers)
 }
@@ -487,10 +494,10 @@ fn json_header(
 /// The header of a call whose arguments follow as a JSON object, or else in the `fallback` encoding.
 fn json_header_or(
     fallback: ArgumentsEncoding,
-    input: &TextCursor<'_>,
+    input: &AnswerTextCursor<'_>,
     name: String,
     markers: &'static [&'static str],
-) -> ParseResult<ToolCallHeader> {
+) -> AnswerParseResult<ToolCallHeader> {
     Ok(ToolCallHeader {
         name,
         arguments: match input.peek()? {
@@ -506,11 +513,11 @@ fn json_header_or(
 
 /// Parses a call that is a JSON object with a name and arguments.
 pub fn parse_json_call(
-    input: &mut TextCursor<'_>,
+    input: &mut AnswerTextCursor<'_>,
     policy: JsonCallPolicy,
     markers: &'static [&'static str],
     is_tool: &dyn Fn(&str) -> bool,
-) -> ParseResult<ToolCallHeader> {
+) -> AnswerParseResult<ToolCallHeader> {
     input.expect("{")?;
     let mut trailer = ToolCallTrailer {
         has_object_rest: false,
@@ -529,7 +536,7 @@ pub fn parse_json_call(
             "name" | "tool_name" | "function" => {
                 let text = parse_tool_name(&input.take_json_string()?)?;
                 if policy == JsonCallPolicy::DeclaredOnly && !is_tool(&text) {
-                    return Err(ParseFailure::NoMatch);
+                    return Err(PrefixMatchFailure::NoMatch);
                 }
                 tool_name = Some(text);
             }
@@ -549,7 +556,7 @@ pub fn parse_json_call(
             "id" | "type" => {
                 input.take_json_value()?;
             }
-            _ if policy == JsonCallPolicy::DeclaredOnly => return Err(ParseFailure::NoMatch),
+            _ if policy == JsonCallPolicy::DeclaredOnly => return Err(PrefixMatchFailure::NoMatch),
             _ => {
                 input.take_json_value()?;
             }
@@ -563,10 +570,10 @@ pub fn parse_json_call(
     let arguments = match early_arguments {
         Some(arguments) => arguments,
         None if policy == JsonCallPolicy::AnyNamed => "{}".to_owned(),
-        None => return Err(ParseFailure::NoMatch),
+        None => return Err(PrefixMatchFailure::NoMatch),
     };
     Ok(ToolCallHeader {
-        name: tool_name.ok_or(ParseFailure::NoMatch)?,
+        name: tool_name.ok_or(PrefixMatchFailure::NoMatch)?,
         arguments: ArgumentsEncoding::Complete(arguments),
         trailer,
     })
@@ -574,7 +581,7 @@ pub fn parse_json_call(
 
 /// Arguments that are complete before the call is known to be one. Some models write the object as
 /// text, and `null` if there is nothing in it.
-fn parse_complete_arguments(input: &mut TextCursor<'_>) -> ParseResult<String> {
+fn parse_complete_arguments(input: &mut AnswerTextCursor<'_>) -> AnswerParseResult<String> {
     let text = match input.peek()? {
         '"' => input.take_json_string()?,
         _ => input.take_json_value()?.trim().to_owned(),
@@ -582,12 +589,12 @@ fn parse_complete_arguments(input: &mut TextCursor<'_>) -> ParseResult<String> {
     match &*text {
         "null" | "" => Ok("{}".to_owned()),
         _ if text.starts_with('{') => Ok(text),
-        _ => Err(ParseFailure::NoMatch),
+        _ => Err(PrefixMatchFailure::NoMatch),
     }
 }
 
 /// Reads the rest of a JSON object whose last value has just ended.
-pub fn skip_rest_of_object(input: &mut TextCursor<'_>) -> ParseResult<()> {
+pub fn skip_rest_of_object(input: &mut AnswerTextCursor<'_>) -> AnswerParseResult<()> {
     input.skip_blanks();
     while skip(input, ",")? {
         input.skip_blanks();
@@ -602,19 +609,19 @@ pub fn skip_rest_of_object(input: &mut TextCursor<'_>) -> ParseResult<()> {
 }
 
 /// Skips a literal. Returns whether it was there.
-pub fn skip(input: &mut TextCursor<'_>, literal: &str) -> ParseResult<bool> {
+pub fn skip(input: &mut AnswerTextCursor<'_>, literal: &str) -> AnswerParseResult<bool> {
     match input.expect(literal) {
         Ok(()) => Ok(true),
-        Err(ParseFailure::NoMatch) => Ok(false),
-        Err(ParseFailure::Incomplete) => Err(ParseFailure::Incomplete),
+        Err(PrefixMatchFailure::NoMatch) => Ok(false),
+        Err(PrefixMatchFailure::Incomplete) => Err(PrefixMatchFailure::Incomplete),
     }
 }
 
 /// A tool's name: one word.
-fn parse_tool_name(text: &str) -> ParseResult<String> {
+fn parse_tool_name(text: &str) -> AnswerParseResult<String> {
     let text = text.trim();
     if text.is_empty() || text.contains(char::is_whitespace) {
-        return Err(ParseFailure::NoMatch);
+        return Err(PrefixMatchFailure::NoMatch);
     }
     Ok(text.to_owned())
 }

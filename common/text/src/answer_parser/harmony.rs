@@ -8,14 +8,14 @@ use super::cursor::JsonValueScanner;
 use super::{AnswerPart, AnswerPartKind, ThinkingMode, find_first_marker, longest_partial_marker};
 
 pub const START_MARKER: &str = "<|start|>";
-const MESSAGE_MARKER: &str = "<|message|>";
+const HARMONY_MESSAGE_MARKER: &str = "<|message|>";
 pub const END_MARKER: &str = "<|end|>";
 const CHANNEL_MARKER: &str = "<|channel|>";
 pub const HARMONY_MARKERS: [&str; 5] = [
     START_MARKER,
     CHANNEL_MARKER,
     "<|constrain|>",
-    MESSAGE_MARKER,
+    HARMONY_MESSAGE_MARKER,
     END_MARKER,
 ];
 /// What stands between two messages of an answer.
@@ -112,7 +112,7 @@ impl HarmonyParser {
         {
             return Some(HarmonyParserState::Body(AnswerPartKind::Text));
         }
-        let end = self.pending.find(MESSAGE_MARKER)? + MESSAGE_MARKER.len();
+        let end = self.pending.find(HARMONY_MESSAGE_MARKER)? + HARMONY_MESSAGE_MARKER.len();
         let header: String = self.pending.drain(..end).collect();
         let word_after = |prefix: &str| {
             let (_, rest) = header.split_once(prefix)?;

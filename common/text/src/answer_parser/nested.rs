@@ -8,12 +8,12 @@ use super::elements::{allowed_types, reachable_schemas, to_json_value};
 const MINIMAX_TAG_PREFIX: &str = "]<]minimax[>[<";
 pub const INVOKE_END_TAG: &str = "]<]minimax[>[</invoke>";
 /// Elements below this depth are read as if they stood beside their parent.
-const MAX_ELEMENT_DEPTH: u32 = 64;
+const MAX_XML_ARGUMENT_DEPTH: u32 = 64;
 
 /// Yields the name of each tag, and the text after it.
 type XmlTagIterator<'a> = dyn Iterator<Item = (&'a str, &'a str)> + 'a;
 
-struct ChildElement<'a> {
+struct NestedXmlArgument<'a> {
     name: &'a str,
     /// The element's value as JSON.
     json: String,
@@ -34,10 +34,10 @@ fn parse_children<'a>(
     schema: &Value,
     root_schema: &Value,
     depth: u32,
-) -> Vec<ChildElement<'a>> {
+) -> Vec<NestedXmlArgument<'a>> {
     let schemas = reachable_schemas(schema, root_schema);
     let mut children = Vec::new();
-    while depth < MAX_ELEMENT_DEPTH
+    while depth < MAX_XML_ARGUMENT_DEPTH
         && let Some((name, text)) = tags.next()
         && !name.starts_with('/')
     {
@@ -54,12 +54,12 @@ fn parse_children<'a>(
             .unwrap_or(&Value::Null);
         let inner = parse_children(tags, child_schema, root_schema, depth + 1);
         let json = element_to_json(text, &inner, &allowed_types(child_schema, root_schema));
-        children.push(ChildElement { name, json });
+        children.push(NestedXmlArgument { name, json });
     }
     children
 }
 
-fn element_to_json(text: &str, children: &[ChildElement<'_>], types: &[&str]) -> String {
+fn element_to_json(text: &str, children: &[NestedXmlArgument<'_>], types: &[&str]) -> String {
     let may_be_array = types.contains(&"array");
     let may_be_object = types.contains(&"object");
     let is_empty_container = text.trim().is_empty() && (may_be_array || may_be_object);
@@ -79,7 +79,7 @@ fn element_to_json(text: &str, children: &[ChildElement<'_>], types: &[&str]) ->
     format!("[{}]", items.join(", "))
 }
 
-fn object_to_json(children: &[ChildElement<'_>]) -> String {
+fn object_to_json(children: &[NestedXmlArgument<'_>]) -> String {
     let members = children
         .iter()
         .map(|child| format!("{}: {}", Value::from(child.name), child.json));

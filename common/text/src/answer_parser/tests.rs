@@ -31,7 +31,7 @@ fn tools() -> Vec<ChatTool> {
 fn reader(thinking: ThinkingMode, format: Option<ToolCallFormat>) -> AnswerParser {
     let parser = AnswerParser::new(thinking);
     match format {
-        Some(format) => parser.with_tools(format, &tools(), SpecialMarkers::default()),
+        Some(format) => parser.with_tools(format, &tools(), AnswerDelimiterTokens::default()),
         None => parser,
     }
 }

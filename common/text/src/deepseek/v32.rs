@@ -18,9 +18,9 @@ const TOOLS_PREAMBLE: &str = include_str!("v32-tools.txt");
 const RESPONSE_FORMAT_PREAMBLE: &str =
     "\n\n## Response Format:\n\nYou MUST strictly adhere to the following schema to reply:\n";
 const BOS_MARKER: &str = "<｜begin▁of▁sentence｜>";
-const EOS_MARKER: &str = "<｜end▁of▁sentence｜>";
+const DEEPSEEK_EOS_TOKEN: &str = "<｜end▁of▁sentence｜>";
 const USER_MARKER: &str = "<｜User｜>";
-const ASSISTANT_MARKER: &str = "<｜Assistant｜>";
+const DEEPSEEK_ASSISTANT_TOKEN: &str = "<｜Assistant｜>";
 
 /// `tools` are shown as the client wrote them.
 pub fn render(chat: Conversation, tools: &[ChatTool]) -> Prompt {
@@ -53,7 +53,7 @@ pub fn render(chat: Conversation, tools: &[ChatTool]) -> Prompt {
             InputMessage::User { content, .. } => {
                 out.push_special(USER_MARKER);
                 out += content;
-                out.push_special(ASSISTANT_MARKER);
+                out.push_special(DEEPSEEK_ASSISTANT_TOKEN);
                 out.push_special(thinking_tag);
             }
             InputMessage::Assistant {
@@ -74,7 +74,7 @@ pub fn render(chat: Conversation, tools: &[ChatTool]) -> Prompt {
                     push_tool_calls(&mut out, calls);
                 }
                 if !prefix {
-                    out.push_special(EOS_MARKER);
+                    out.push_special(DEEPSEEK_EOS_TOKEN);
                 }
             }
             _ => {

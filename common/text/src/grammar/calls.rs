@@ -12,13 +12,13 @@ use std::collections::BTreeSet;
 use izar_common::chat::{ChatTool, OutputGrammar, ToolChoice};
 use serde_json::{Value, json};
 
-use super::style::{AnswerStyle, MarkerToken, lark_sequence};
+use super::style::{MarkerToken, ToolAndThinkingSyntax, lark_sequence};
 use super::{Error, check, lark_literal, relax, simplify, thinking, tokens, with_options};
 use crate::answer_parser::{DSML_MARKER, ThinkingMode, ToolCallFormat, harmony};
 
 /// What a request requires of an answer that may call tools.
 #[derive(Debug, Clone, Default)]
-pub struct ToolCallOptions {
+pub struct ToolCallGrammarOptions {
     pub choice: ToolChoice,
     /// The answer may call several tools, if the choice and the model's format allow that.
     pub parallel: bool,
@@ -188,9 +188,9 @@ fn layout_for(format: ToolCallFormat) -> &'static ToolCallLayout {
 
 /// Builds the grammar of an answer that may or must call tools.
 pub fn build_grammar(
-    style: &AnswerStyle<'_>,
+    style: &ToolAndThinkingSyntax<'_>,
     tools: &[ChatTool],
-    options: &ToolCallOptions,
+    options: &ToolCallGrammarOptions,
 ) -> Result<ToolCallGrammar, Error> {
     let choice = &options.choice;
     let is_allowed = |tool: &ChatTool| match choice {
@@ -212,7 +212,7 @@ pub fn build_grammar(
     }
 
     // The check knows no tokens, so it gets the markers as text.
-    let text_only_style = AnswerStyle {
+    let text_only_style = ToolAndThinkingSyntax {
         find_marker: &|_| None,
         ..*style
     };
@@ -318,9 +318,9 @@ fn combines_objects(schema: &Value) -> bool {
 
 /// Writes the grammar in Lark.
 fn write_lark(
-    style: &AnswerStyle<'_>,
+    style: &ToolAndThinkingSyntax<'_>,
     schemas: &[(&str, Value)],
-    options: &ToolCallOptions,
+    options: &ToolCallGrammarOptions,
 ) -> Result<String, Error> {
     let allows_several = options.parallel
         && !matches!(options.choice, ToolChoice::Named(_))
@@ -410,7 +410,7 @@ fn write_lark(
 }
 
 /// What gpt-oss writes after its thinking. With free text, it may announce its call or make none.
-fn harmony_start_rule(style: &AnswerStyle<'_>, has_free_text: bool) -> String {
+fn harmony_start_rule(style: &ToolAndThinkingSyntax<'_>, has_free_text: bool) -> String {
     let [next, announcement] = [
         harmony::MESSAGE_SEPARATOR,
         "<|channel|>commentary<|message|>",

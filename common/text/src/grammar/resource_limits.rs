@@ -20,7 +20,7 @@ const MIN_COMPILE_STACK_BYTES: usize = 2 << 20;
 
 /// The most pairs of optional regex parts that may follow each other without a required part between them: one run of
 /// about 450, or many shorter ones.
-const MAX_OPTIONAL_REGEX_PAIRS: u64 = 100_000;
+const MAX_CONSECUTIVE_OPTIONAL_REGEX_PAIRS: u64 = 100_000;
 
 /// Compiles a grammar whose text is `source_bytes` long, on a thread with enough stack for it. The matcher holds any
 /// error of llguidance.
@@ -88,7 +88,7 @@ fn add_property_patterns(value: &Value, patterns: &mut RegexBuilder) {
 }
 
 fn check_optional_runs(regexes: &RegexBuilder) -> Result<(), Error> {
-    if count_optional_pairs(regexes.exprset()) <= MAX_OPTIONAL_REGEX_PAIRS {
+    if count_optional_pairs(regexes.exprset()) <= MAX_CONSECUTIVE_OPTIONAL_REGEX_PAIRS {
         return Ok(());
     }
     let reason = "it has too many optional parts in a row; use a repetition such as `{0,500}`";

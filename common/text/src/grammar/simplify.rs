@@ -51,7 +51,7 @@ const SCHEMA_MAP_KEYWORDS: [&str; 6] = [
     "properties",
 ];
 /// Keywords whose values are counts.
-const COUNT_KEYWORDS: [&str; 8] = [
+const SCHEMA_COUNT_KEYWORDS: [&str; 8] = [
     "maxContains",
     "maxItems",
     "maxLength",
@@ -81,7 +81,7 @@ fn simplify_object(schema: &mut Map<String, Value>) {
                 .into_iter()
                 .flat_map(|named| named.values_mut());
             named.for_each(remove_no_op_keywords);
-        } else if COUNT_KEYWORDS.contains(&keyword) {
+        } else if SCHEMA_COUNT_KEYWORDS.contains(&keyword) {
             convert_to_integer(value);
         } else if !LITERAL_VALUE_KEYWORDS.contains(&keyword) {
             remove_no_op_keywords(value);

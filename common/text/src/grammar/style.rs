@@ -7,7 +7,7 @@ use super::lark_literal;
 use crate::answer_parser::{ThinkingMode, ToolCallFormat};
 
 /// How a model writes tool calls and thinking, and which of its markers are tokens.
-pub struct AnswerStyle<'a> {
+pub struct ToolAndThinkingSyntax<'a> {
     pub format: ToolCallFormat,
     pub thinking: ThinkingMode,
     /// Finds the token that is a marker, if the vocabulary has it.
@@ -23,7 +23,7 @@ pub struct MarkerToken {
 }
 
 /// Writes a text as a sequence of literals and tokens, each with a space after it.
-pub fn lark_sequence(text: &str, style: &AnswerStyle<'_>) -> String {
+pub fn lark_sequence(text: &str, style: &ToolAndThinkingSyntax<'_>) -> String {
     let mut lark = String::new();
     let mut rest = text;
     while !rest.is_empty() {

@@ -4,16 +4,16 @@
 
 use izar_common::chat::OutputGrammar;
 
-use super::style::{AnswerStyle, lark_sequence};
+use super::style::{ToolAndThinkingSyntax, lark_sequence};
 use super::{Error, lark_literal, to_lark, tokens};
 use crate::answer_parser::{ThinkingMode, ToolCallFormat};
 
 /// The Lark terminal for any text.
 pub const ANY_TEXT_RULE: &str = "TEXT: /(?s:.*)/\n";
 /// How the rule `start` can begin.
-const THINKING_OPEN_PREFIX: &str = "thought ";
-const THINKING_OPTIONAL_PREFIX: &str = "(thought_begin thought)? ";
-const THINKING_SKIPPABLE_PREFIX: &str = "(thought_begin thought | thought_none)? ";
+const OPEN_THINKING_RULE_PREFIX: &str = "thought ";
+const OPTIONAL_THINKING_RULE_PREFIX: &str = "(thought_begin thought)? ";
+const SKIPPABLE_THINKING_RULE_PREFIX: &str = "(thought_begin thought | thought_none)? ";
 
 /// One of our grammars, divided into thinking and answer, for an engine that cannot apply it as a whole.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,9 +36,9 @@ impl ThinkingGrammarParts {
         let (before, rest) = rules.split_once("thought: thought_end ")?;
         let (after, rest) = rest.split_once('\n')?;
         let (opening, start) = [
-            THINKING_OPEN_PREFIX,
-            THINKING_OPTIONAL_PREFIX,
-            THINKING_SKIPPABLE_PREFIX,
+            OPEN_THINKING_RULE_PREFIX,
+            OPTIONAL_THINKING_RULE_PREFIX,
+            SKIPPABLE_THINKING_RULE_PREFIX,
         ]
         .into_iter()
         .find_map(|opening| Some((opening, start.strip_prefix(opening)?)))?;
@@ -50,7 +50,7 @@ impl ThinkingGrammarParts {
         };
         let answer = format!("start: {after} {start}\n{before}{ANY_TEXT_RULE}{rest}");
         Some(Self {
-            is_open: opening == THINKING_OPEN_PREFIX,
+            is_open: opening == OPEN_THINKING_RULE_PREFIX,
             budget,
             answer: (start != "TEXT").then_some(OutputGrammar::Lark(answer)),
         })
@@ -59,7 +59,7 @@ impl ThinkingGrammarParts {
 
 /// What the rule `start` begins with, and the rules that this needs besides [`ANY_TEXT_RULE`]. `budget` is the
 /// most tokens of thinking.
-pub fn rules(style: &AnswerStyle<'_>, budget: Option<u32>) -> (&'static str, String) {
+pub fn rules(style: &ToolAndThinkingSyntax<'_>, budget: Option<u32>) -> (&'static str, String) {
     let [open, close] = style.format.thinking_tags();
     let after = match style.format {
         ToolCallFormat::Harmony => lark_sequence("<|start|>assistant", style),
@@ -76,12 +76,12 @@ pub fn rules(style: &AnswerStyle<'_>, budget: Option<u32>) -> (&'static str, Str
     };
     match style.thinking {
         ThinkingMode::Never => ("", String::new()),
-        ThinkingMode::AlreadyOpen => (THINKING_OPEN_PREFIX, rules),
+        ThinkingMode::AlreadyOpen => (OPEN_THINKING_RULE_PREFIX, rules),
         ThinkingMode::Optional if style.format == ToolCallFormat::MiniMaxM3 => (
-            THINKING_SKIPPABLE_PREFIX,
+            SKIPPABLE_THINKING_RULE_PREFIX,
             format!("{rules}{begin}thought_none: \"{close}\"\n"),
         ),
-        ThinkingMode::Optional => (THINKING_OPTIONAL_PREFIX, rules + &begin),
+        ThinkingMode::Optional => (OPTIONAL_THINKING_RULE_PREFIX, rules + &begin),
     }
 }
 
@@ -105,7 +105,7 @@ fn end_rule(marker: &str, budget: Option<u32>) -> String {
 }
 
 /// What comes between the thinking and the text of an answer.
-pub fn answer_header(style: &AnswerStyle<'_>) -> String {
+pub fn answer_header(style: &ToolAndThinkingSyntax<'_>) -> String {
     if style.format == ToolCallFormat::Harmony && style.thinking != ThinkingMode::Never {
         lark_sequence("<|channel|>final<|message|>", style)
     } else {
@@ -115,7 +115,7 @@ pub fn answer_header(style: &AnswerStyle<'_>) -> String {
 
 /// Applies a grammar to what follows the thinking, if there is any.
 pub fn allow_before(
-    style: &AnswerStyle<'_>,
+    style: &ToolAndThinkingSyntax<'_>,
     budget: Option<u32>,
     grammar: OutputGrammar,
 ) -> Result<OutputGrammar, Error> {
@@ -127,11 +127,15 @@ pub fn allow_before(
 }
 
 /// Limits the thinking, and allows any text after it.
-pub fn limit_to_budget(style: &AnswerStyle<'_>, budget: u32) -> OutputGrammar {
+pub fn limit_to_budget(style: &ToolAndThinkingSyntax<'_>, budget: u32) -> OutputGrammar {
     prepend_thinking(style, Some(budget), "TEXT")
 }
 
-fn prepend_thinking(style: &AnswerStyle<'_>, budget: Option<u32>, answer: &str) -> OutputGrammar {
+fn prepend_thinking(
+    style: &ToolAndThinkingSyntax<'_>,
+    budget: Option<u32>,
+    answer: &str,
+) -> OutputGrammar {
     let (thinking_prefix, rules) = rules(style, budget);
     let rules = tokens::bind_special(rules + ANY_TEXT_RULE, style);
     OutputGrammar::Lark(format!(

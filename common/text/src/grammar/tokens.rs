@@ -7,15 +7,15 @@
 use izar_common::chat::TokenId;
 
 use super::lark_literal;
-use super::style::{AnswerStyle, MarkerToken};
+use super::style::{MarkerToken, ToolAndThinkingSyntax};
 
-const TOKEN_COMMENT_PREFIX: &str = "// token ";
+const GRAMMAR_TOKEN_COMMENT_PREFIX: &str = "// token ";
 /// The most markers that a format has.
-const MAX_TOKEN_COMMENTS: usize = 8;
+const MAX_GRAMMAR_MARKER_TOKENS: usize = 8;
 
 /// Binds the markers that are special tokens to their ids in one of our grammars, and lists all marker tokens in
 /// comments.
-pub fn bind_special(mut lark: String, style: &AnswerStyle<'_>) -> String {
+pub fn bind_special(mut lark: String, style: &ToolAndThinkingSyntax<'_>) -> String {
     let mut comments = String::new();
     for marker in style.format.all_markers() {
         let Some(MarkerToken { token, is_special }) = (style.find_marker)(marker) else {
@@ -24,7 +24,7 @@ pub fn bind_special(mut lark: String, style: &AnswerStyle<'_>) -> String {
         if is_special {
             lark = bind(&lark, marker, token);
         }
-        comments += &format!("{TOKEN_COMMENT_PREFIX}{token} {marker}\n");
+        comments += &format!("{GRAMMAR_TOKEN_COMMENT_PREFIX}{token} {marker}\n");
     }
     lark + &comments
 }
@@ -41,9 +41,11 @@ pub fn bind_listed(lark: &str) -> String {
 pub fn listed_tokens(lark: &str) -> impl Iterator<Item = (TokenId, &str)> {
     lark.lines()
         .rev()
-        .take(MAX_TOKEN_COMMENTS)
+        .take(MAX_GRAMMAR_MARKER_TOKENS)
         .map_while(|line| {
-            let (token, marker) = line.strip_prefix(TOKEN_COMMENT_PREFIX)?.split_once(' ')?;
+            let (token, marker) = line
+                .strip_prefix(GRAMMAR_TOKEN_COMMENT_PREFIX)?
+                .split_once(' ')?;
             Some((token.parse().ok()?, marker))
         })
 }

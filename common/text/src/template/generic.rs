@@ -10,13 +10,13 @@ use izar_common::chat::{ChatMessage, ChatTool, MessageRole, ToolCall};
 use minijinja::value::Value;
 
 use super::message::{TemplateMessage, arguments_text, convert_without_calls, map_strings};
-use super::{TextEscapeFn, convert_error, python};
+use super::{SpecialTokenEscapeFn, convert_error, python};
 use crate::Error;
 
 /// A conversation in which calls and results are text.
 pub(super) fn inline_tool_messages<'a>(
     messages: &'a [ChatMessage],
-    hide: TextEscapeFn<'_>,
+    hide: SpecialTokenEscapeFn<'_>,
 ) -> Result<Vec<TemplateMessage<'a>>, Error> {
     let mut inlined: Vec<TemplateMessage<'a>> = Vec::with_capacity(messages.len() + 1);
     let mut after_result = false;
@@ -49,7 +49,10 @@ fn append(message: &mut TemplateMessage<'_>, text: &str, separator: &str) {
 }
 
 /// A call as the model is asked to write it.
-pub(super) fn format_call(call: &ToolCall, hide: TextEscapeFn<'_>) -> Result<String, Error> {
+pub(super) fn format_call(
+    call: &ToolCall,
+    hide: SpecialTokenEscapeFn<'_>,
+) -> Result<String, Error> {
     let name = to_json_string(&Value::from(hide(&call.name)))?;
     let arguments = hide(arguments_text(call));
     Ok(format!(
@@ -64,7 +67,7 @@ pub(super) fn describe_tools(
     example: &str,
     messages: &mut Vec<TemplateMessage<'_>>,
     has_system: bool,
-    hide: TextEscapeFn<'_>,
+    hide: SpecialTokenEscapeFn<'_>,
 ) -> Result<(), Error> {
     let mut text = "You can call tools. These are their definitions:\n<tools>\n".to_owned();
     for tool in tools {

@@ -7,7 +7,7 @@ use minijinja::value::Value;
 use serde::Serialize;
 use serde_json::{Value as JsonValue, json};
 
-use super::TextEscapeFn;
+use super::SpecialTokenEscapeFn;
 use super::capabilities::{TemplateCapabilities, ToolArgumentsForm};
 
 /// The length of an id that Mistral's templates accept.
@@ -56,7 +56,7 @@ impl<'a> TemplateMessage<'a> {
 
 pub(super) fn convert_all<'a>(
     messages: &'a [ChatMessage],
-    hide: TextEscapeFn<'_>,
+    hide: SpecialTokenEscapeFn<'_>,
     capabilities: &TemplateCapabilities,
 ) -> Vec<TemplateMessage<'a>> {
     let call = |call: &'a ToolCall| TemplateToolCall {
@@ -109,7 +109,7 @@ pub(super) fn to_template_value(
 /// Converts a message without its calls.
 pub(super) fn convert_without_calls<'a>(
     message: &'a ChatMessage,
-    hide: TextEscapeFn<'_>,
+    hide: SpecialTokenEscapeFn<'_>,
 ) -> TemplateMessage<'a> {
     let role = match message.role {
         MessageRole::System | MessageRole::Developer => "system",
@@ -129,7 +129,7 @@ pub(super) fn convert_without_calls<'a>(
 /// text. What is no object stays as it is.
 fn convert_arguments(
     call: &ToolCall,
-    hide: TextEscapeFn<'_>,
+    hide: SpecialTokenEscapeFn<'_>,
     form: ToolArgumentsForm,
 ) -> JsonValue {
     let text = arguments_text(call);
@@ -151,7 +151,7 @@ pub(super) fn arguments_text(call: &ToolCall) -> &str {
 }
 
 /// Replaces all strings in a JSON value, and the keys of its objects.
-pub(super) fn map_strings(value: &JsonValue, hide: TextEscapeFn<'_>) -> JsonValue {
+pub(super) fn map_strings(value: &JsonValue, hide: SpecialTokenEscapeFn<'_>) -> JsonValue {
     match value {
         JsonValue::String(text) => hide(text).into(),
         JsonValue::Array(items) => items.iter().map(|item| map_strings(item, hide)).collect(),
@@ -167,7 +167,7 @@ pub(super) fn map_strings(value: &JsonValue, hide: TextEscapeFn<'_>) -> JsonValu
 /// its result still have the same.
 fn convert_call_id<'a>(
     id: &'a str,
-    hide: TextEscapeFn<'_>,
+    hide: SpecialTokenEscapeFn<'_>,
     capabilities: &TemplateCapabilities,
 ) -> Cow<'a, str> {
     let is_short =

@@ -15,7 +15,7 @@ const MAX_VALUE_DEPTH: usize = 200;
 /// The longest text of a value in bytes. A request has at most 4 MiB.
 const MAX_FORMATTED_VALUE_BYTES: usize = 16 << 20;
 /// The most blanks of one indentation step; no template uses more.
-const MAX_INDENT_STEP_SPACES: usize = 16;
+const MAX_TEMPLATE_INDENT_SPACES: usize = 16;
 
 /// `str(value)`; empty for an undefined value.
 pub(super) fn str(value: &Value) -> Result<String, Error> {
@@ -198,7 +198,7 @@ pub(super) fn indentation(indent: &Value) -> Result<String, Error> {
     match indent.as_str() {
         Some(text) => Ok(text.to_owned()),
         None => Ok(" ".repeat(
-            i64::try_from(indent.clone())?.clamp(0, MAX_INDENT_STEP_SPACES as i64) as usize,
+            i64::try_from(indent.clone())?.clamp(0, MAX_TEMPLATE_INDENT_SPACES as i64) as usize,
         )),
     }
 }

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use crate::answer_parser::tests::{Read, check, pieces, read};
 use crate::answer_parser::{AnswerParser, ToolCallFormat};
 use crate::grammar::export::{self, tests::derives};
-use crate::grammar::{GrammarCompiler, ToolCallOptions, tests::seeded};
+use crate::grammar::{GrammarCompiler, ToolCallGrammarOptions, tests::seeded};
 use crate::{Error, ModelTokenizer, TokenizerBundle};
 
 const ARGUMENTS: &str = r#"{"city": "42", "days": 3}"#;
@@ -280,7 +280,7 @@ fn grammars_bind_calls_and_answers_after_the_thinking() {
         let json = &format!("{before_text}{{}}");
         for thinking_budget in [None, Some(20)] {
             let calls = |choice, response_format| {
-                let options = ToolCallOptions {
+                let options = ToolCallGrammarOptions {
                     choice,
                     parallel: true,
                     response_format,

@@ -1,7 +1,7 @@
 //! Tests prompts with images, with the tokenizer of `tests/golden/idefics3`.
 
 use izar_common::image::{
-    AttachmentSource, DecodedImage, ImageSize, MessageAttachment, is_placeholder,
+    AttachmentSource, ImageSize, MessageAttachment, PreprocessedImage, is_placeholder,
 };
 
 use super::*;
@@ -34,7 +34,7 @@ fn chat(messages: &[(MessageRole, &str)]) -> Conversation {
             let width = 38;
             let height = 38;
             let pixels = vec![chat.images.len() as u8; 3 * 38 * 38].into();
-            let image = DecodedImage::new(vec![ImageSize { width, height }], 9, pixels);
+            let image = PreprocessedImage::new(vec![ImageSize { width, height }], 9, pixels);
             chat.images.push(image);
         }
         chat.messages.push(message);
@@ -46,7 +46,7 @@ fn chat(messages: &[(MessageRole, &str)]) -> Conversation {
 fn shown(tokenizer: &ModelTokenizer, chat: &Conversation) -> Result<String, Error> {
     let prompt = tokenizer.encode_chat(chat)?;
     let placeholders = prompt.iter().copied().filter(|t| is_placeholder(*t));
-    assert!(placeholders.eq(chat.images.iter().flat_map(DecodedImage::placeholders)));
+    assert!(placeholders.eq(chat.images.iter().flat_map(PreprocessedImage::placeholders)));
 
     let names = prompt.iter().flat_map(|t| {
         if is_placeholder(*t) {

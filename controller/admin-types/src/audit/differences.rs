@@ -15,7 +15,7 @@ const MAX_EXCERPT_CHARS: usize = 100;
 /// A field that has changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Difference")]
-pub struct FieldDifference {
+pub struct AuditedFieldChange {
     /// Such as `engine.max_batch`; empty for the whole thing.
     pub field: String,
     /// In JSON, cut after 100 characters; `None` if it was not set. What is created or removed has only its name.
@@ -24,17 +24,17 @@ pub struct FieldDifference {
 }
 
 /// Compares an act's subject before and after.
-pub fn of_act(act: &AdminAct) -> Vec<FieldDifference> {
+pub fn of_act(act: &AdminAct) -> Vec<AuditedFieldChange> {
     between(&act.before, &act.after)
 }
 
 /// Such as `engine.max_batch 16 -> 1, replicas 1 -> 2`.
-pub fn describe_differences(differences: &[FieldDifference]) -> String {
+pub fn describe_differences(differences: &[AuditedFieldChange]) -> String {
     let texts: Vec<String> = differences.iter().map(ToString::to_string).collect();
     texts.join(", ")
 }
 
-impl fmt::Display for FieldDifference {
+impl fmt::Display for AuditedFieldChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [before, after] =
             [&self.before, &self.after].map(|value| value.as_deref().unwrap_or("null"));
@@ -47,7 +47,7 @@ impl fmt::Display for FieldDifference {
     }
 }
 
-fn between(before: &Value, after: &Value) -> Vec<FieldDifference> {
+fn between(before: &Value, after: &Value) -> Vec<AuditedFieldChange> {
     let before = &make_readable(before);
     let after = &make_readable(after);
     let mut differences = Vec::new();
@@ -96,7 +96,7 @@ fn subject_name(value: &Value) -> Value {
     name
 }
 
-fn compare(field: &str, before: &Value, after: &Value, differences: &mut Vec<FieldDifference>) {
+fn compare(field: &str, before: &Value, after: &Value, differences: &mut Vec<AuditedFieldChange>) {
     let path_of = |name: &str| match field {
         "" => name.to_owned(),
         _ => format!("{field}.{name}"),
@@ -126,7 +126,7 @@ fn compare(field: &str, before: &Value, after: &Value, differences: &mut Vec<Fie
                 (Some(before), Some(after)) => skipped_prefix_chars(before, after),
                 _ => 0,
             };
-            differences.push(FieldDifference {
+            differences.push(AuditedFieldChange {
                 field: excerpt(field, 0),
                 before: before.map(|text| excerpt(&text, skipped)),
                 after: after.map(|text| excerpt(&text, skipped)),

@@ -18,14 +18,14 @@ pub struct AuditProofBundle {
     pub proofs: Vec<InclusionProof>,
     /// Present once the master key was replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub endorsement: Option<SignerEndorsement>,
+    pub endorsement: Option<EndorsedSignerList>,
 }
 
 /// Other keys that signed checkpoints, and the current key's signature of that list.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.audit.proof.Endorsement")]
-pub struct SignerEndorsement {
-    pub signers: Vec<CheckpointSigner>,
+pub struct EndorsedSignerList {
+    pub signers: Vec<CheckpointSignerPublicKey>,
     pub signature: AuditSignature,
 }
 
@@ -42,7 +42,7 @@ pub struct InclusionProof {
 /// A key that may have signed checkpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.audit.signers.Signer")]
-pub struct CheckpointSigner {
+pub struct CheckpointSignerPublicKey {
     pub public_key: Hash,
     /// A replaced key signs nothing after these records. A site only knows the number in its own trail.
     pub until: BTreeMap<SiteId, u64>,
@@ -52,10 +52,10 @@ impl AuditProofBundle {
     pub fn new(
         proofs: Vec<InclusionProof>,
         key: &AuditKey,
-        signers: Vec<CheckpointSigner>,
+        signers: Vec<CheckpointSignerPublicKey>,
     ) -> Self {
-        let endorsement = (!signers.is_empty()).then(|| SignerEndorsement {
-            signature: key.sign(&SignerEndorsement::signed_message(&signers)),
+        let endorsement = (!signers.is_empty()).then(|| EndorsedSignerList {
+            signature: key.sign(&EndorsedSignerList::signed_message(&signers)),
             signers,
         });
         Self {
@@ -68,9 +68,9 @@ impl AuditProofBundle {
     /// Returns the records if all proofs hold, with this key or one that it endorses.
     pub fn verify(&self, public_key: Hash) -> anyhow::Result<Vec<AuditRecord>> {
         let endorsed = match &self.endorsement {
-            Some(SignerEndorsement { signers, signature })
+            Some(EndorsedSignerList { signers, signature })
                 if signature
-                    .is_valid_for(&SignerEndorsement::signed_message(signers), public_key) =>
+                    .is_valid_for(&EndorsedSignerList::signed_message(signers), public_key) =>
             {
                 &signers[..]
             }
@@ -83,8 +83,8 @@ impl AuditProofBundle {
     }
 }
 
-impl SignerEndorsement {
-    fn signed_message(signers: &[CheckpointSigner]) -> String {
+impl EndorsedSignerList {
+    fn signed_message(signers: &[CheckpointSignerPublicKey]) -> String {
         format!("izar audit signers\n{}\n", serde_json::json!(signers))
     }
 }
@@ -94,9 +94,9 @@ impl InclusionProof {
     pub fn verify(
         &self,
         public_key: Hash,
-        endorsed: &[CheckpointSigner],
+        endorsed: &[CheckpointSignerPublicKey],
     ) -> anyhow::Result<AuditRecord> {
-        let signers = CheckpointSigner::all(public_key, endorsed);
+        let signers = CheckpointSignerPublicKey::all(public_key, endorsed);
         let record: AuditRecord = serde_json::from_str(&self.record).context("read a record")?;
         let seq = record.seq;
         let leaf = merkle::leaf_hash(self.record.as_bytes());
@@ -115,7 +115,7 @@ impl InclusionProof {
     }
 }
 
-impl CheckpointSigner {
+impl CheckpointSignerPublicKey {
     /// The trusted key, followed by those that it vouches for.
     pub fn all(public_key: Hash, endorsed: &[Self]) -> Vec<Self> {
         let until = BTreeMap::new();

@@ -7,11 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use izar_state::cluster::alerts::{AlertId, AlertTable};
 
-use super::rules::{AlertRule, AlertRuleInputs, RuleFindings, SubjectProcess, counts_recurrences};
+use super::rules::{
+    AlertRule, AlertRuleInputs, AlertSubjectProcess, RuleFindings, counts_recurrences,
+};
 use super::streak::FailureStreak;
 
 /// The most alerts that fire or resolve in one step, so that a Raft log entry stays small. The others follow later.
-const MAX_TRANSITIONS_PER_ENTRY: usize = 500;
+const MAX_ALERT_TRANSITIONS_PER_STEP: usize = 500;
 
 /// Tracks the rules' conditions on one controller, and decides which alerts fire and resolve.
 #[derive(Debug)]
@@ -20,7 +22,7 @@ pub struct AlertEvaluator {
     keep_firing_ms: u64,
     /// A condition may have held until now, so this controller resolves nothing right after its start.
     started_ms: u64,
-    conditions: BTreeMap<AlertId, AlertCondition>,
+    conditions: BTreeMap<AlertId, ObservedAlertCondition>,
     /// Subjects that had no data at the last evaluation.
     no_data: BTreeSet<AlertId>,
     /// By rule.
@@ -31,7 +33,7 @@ pub struct AlertEvaluator {
 
 /// A rule's condition that holds for one subject, or did a moment ago.
 #[derive(Debug, Clone)]
-pub struct AlertCondition {
+pub struct ObservedAlertCondition {
     /// `None` if it did not hold at the last evaluation.
     pub since_ms: Option<u64>,
     last_held_ms: u64,
@@ -42,14 +44,14 @@ pub struct AlertCondition {
 #[derive(Debug, Default)]
 struct RecurringFailures {
     /// [`RuleFindings::run_ids`] of the last evaluation.
-    run_ids: BTreeMap<SubjectProcess, u64>,
+    run_ids: BTreeMap<AlertSubjectProcess, u64>,
     streaks: BTreeMap<String, FailureStreak>,
-    recurring: Vec<RecurringSubject>,
+    recurring: Vec<RepeatedlyFailingSubject>,
 }
 
 /// A subject whose failures recur.
 #[derive(Debug)]
-struct RecurringSubject {
+struct RepeatedlyFailingSubject {
     subject: String,
     failures: u32,
 }
@@ -81,7 +83,7 @@ impl AlertEvaluator {
     }
 
     /// The conditions that hold now.
-    pub fn active_conditions(&self) -> impl Iterator<Item = (&AlertId, &AlertCondition)> {
+    pub fn active_conditions(&self) -> impl Iterator<Item = (&AlertId, &ObservedAlertCondition)> {
         let all = self.conditions.iter();
         all.filter(|(_, condition)| condition.since_ms.is_some())
     }
@@ -90,7 +92,7 @@ impl AlertEvaluator {
     pub fn recurring_failures(&self) -> Vec<(AlertId, u32)> {
         let mut all = Vec::new();
         for (rule, recurrences) in &self.recurrences {
-            for RecurringSubject { subject, failures } in &recurrences.recurring {
+            for RepeatedlyFailingSubject { subject, failures } in &recurrences.recurring {
                 let name = AlertId {
                     rule: rule.clone(),
                     subject: subject.clone(),
@@ -127,16 +129,16 @@ impl AlertEvaluator {
         };
         let firing = alert_table.alerts.keys().filter(|name| is_firing(name));
         AlertTransitions {
-            fire: fire.take(MAX_TRANSITIONS_PER_ENTRY).collect(),
+            fire: fire.take(MAX_ALERT_TRANSITIONS_PER_STEP).collect(),
             resolve: firing
                 .filter(is_resolved)
-                .take(MAX_TRANSITIONS_PER_ENTRY)
+                .take(MAX_ALERT_TRANSITIONS_PER_STEP)
                 .cloned()
                 .collect(),
         }
     }
 
-    fn has_held_long_enough(&self, name: &AlertId, condition: &AlertCondition) -> bool {
+    fn has_held_long_enough(&self, name: &AlertId, condition: &ObservedAlertCondition) -> bool {
         let rule = self.rules.iter().find(|rule| rule.name == name.rule);
         rule.zip(condition.since_ms)
             .is_some_and(|(rule, since_ms)| condition.last_held_ms >= since_ms + rule.for_s * 1000)
@@ -169,7 +171,7 @@ impl AlertEvaluator {
             for (subject, detail) in failing {
                 let name = name(subject);
                 let since_ms = old_conditions.remove(&name).and_then(|old| old.since_ms);
-                let condition = AlertCondition {
+                let condition = ObservedAlertCondition {
                     since_ms: since_ms.or(Some(now_ms)),
                     last_held_ms: now_ms,
                     detail,
@@ -214,7 +216,7 @@ impl RecurringFailures {
 
             let is_recurring = streak.is_recurring(now_ms);
             if is_recurring {
-                self.recurring.push(RecurringSubject {
+                self.recurring.push(RepeatedlyFailingSubject {
                     subject: subject.clone(),
                     failures: streak.failures,
                 });
@@ -236,7 +238,7 @@ impl RecurringFailures {
     }
 
     /// The subjects that have restarted since the last evaluation.
-    fn detect_restarts(&mut self, run_ids: BTreeMap<SubjectProcess, u64>) -> BTreeSet<String> {
+    fn detect_restarts(&mut self, run_ids: BTreeMap<AlertSubjectProcess, u64>) -> BTreeSet<String> {
         let before = std::mem::replace(&mut self.run_ids, run_ids);
         let mut restarted = BTreeSet::new();
         for (process, run_id) in &self.run_ids {
@@ -302,7 +304,7 @@ mod tests {
             }
             run += u64::from(matches!(input, 'r' | 'l'));
             findings.run_ids.insert(
-                SubjectProcess {
+                AlertSubjectProcess {
                     subject: name.subject.clone(),
                     process: String::new(),
                 },

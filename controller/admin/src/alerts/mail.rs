@@ -28,7 +28,7 @@ const SMTP_STARTTLS_PORT: u16 = 587;
 
 /// How long a refused password is not used. A directory locks an account after a few failed logins, and
 /// usually forgets them within this time.
-const REFUSED_LOGIN_BACKOFF: Duration = Duration::from_secs(30 * 60);
+const REFUSED_SMTP_LOGIN_BACKOFF: Duration = Duration::from_secs(30 * 60);
 
 /// Sends notifications to the addresses of one mail receiver.
 pub struct MailSender {
@@ -39,7 +39,7 @@ pub struct MailSender {
     is_implicit_tls: bool,
     hello_name: ClientId,
     login: Option<SmtpLogin>,
-    refused_login: Mutex<Option<RefusedLogin>>,
+    refused_login: Mutex<Option<RefusedSmtpLogin>>,
     from: Mailbox,
     to: Vec<Mailbox>,
 }
@@ -51,7 +51,7 @@ struct SmtpLogin {
 }
 
 /// The last login, if the server refused it.
-struct RefusedLogin {
+struct RefusedSmtpLogin {
     password: String,
     at: Instant,
     message: String,
@@ -155,7 +155,7 @@ impl MailSender {
         if let Some(refusal) = &*lock(&self.refused_login)
             && !is_test
             && refusal.password == password
-            && refusal.at.elapsed() < REFUSED_LOGIN_BACKOFF
+            && refusal.at.elapsed() < REFUSED_SMTP_LOGIN_BACKOFF
         {
             bail!("{}", refusal.message);
         }
@@ -172,9 +172,9 @@ impl MailSender {
                 let message = format!(
                     "{} refused the login ({error}); check user, password_file and the account. This password is tried only every {} minutes, and by `izar alerts test`",
                     self.server_address(),
-                    REFUSED_LOGIN_BACKOFF.as_secs() / 60
+                    REFUSED_SMTP_LOGIN_BACKOFF.as_secs() / 60
                 );
-                *lock(&self.refused_login) = Some(RefusedLogin {
+                *lock(&self.refused_login) = Some(RefusedSmtpLogin {
                     password,
                     at: Instant::now(),
                     message: message.clone(),

@@ -16,7 +16,7 @@ use super::rules::{ALERT_RULES, AlertRule};
 pub const MAX_ALERTS_PER_NOTIFICATION: usize = 500;
 
 /// The longest text that is sent, in bytes. WeCom accepts 2,048.
-const MAX_CHAT_MESSAGE_BYTES: usize = 1_900;
+const MAX_ALERT_TEXT_BYTES: usize = 1_900;
 
 /// One message to one receiver.
 #[derive(Debug, Clone)]
@@ -84,14 +84,14 @@ impl AlertNotification {
             1 => format!("{} {}", self.site_prefix(), self.body()),
             _ => format!("{}\n\n{}", self.subject(), self.body()),
         };
-        if text.len() <= MAX_CHAT_MESSAGE_BYTES {
+        if text.len() <= MAX_ALERT_TEXT_BYTES {
             return text;
         }
         let truncation_hint = [
             "Run `izar alerts list` to see all of them.",
             "执行 `izar alerts list` 查看全部告警。",
         ];
-        let fitting = &text[..text.floor_char_boundary(MAX_CHAT_MESSAGE_BYTES)];
+        let fitting = &text[..text.floor_char_boundary(MAX_ALERT_TEXT_BYTES)];
         let whole_paragraphs = fitting
             .rsplit_once("\n\n")
             .map_or(fitting, |halves| halves.0);

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use izar_admin_types::alerts::{AlertSeverity, AlertThreshold, ControllerAlarm, ExternalService};
+use izar_admin_types::alerts::{
+    AlertSeverity, AlertThreshold, ControllerAlarm, ExternalServiceKind,
+};
 use izar_admin_types::sites::PartnerSiteReport;
 use izar_common::health::gpu::{GpuState, GpuStatus};
 use izar_common::health::{MachineStatus, WorkerState};
@@ -17,9 +19,9 @@ use izar_scheduler::planner;
 use izar_state::ReplicatedConfig;
 use izar_state::cluster::alerts::{AlertId, AlertTable};
 use izar_state::reports::DailyQuotaUsage;
-use izar_state::sites::conflicts::RecentConflict;
+use izar_state::sites::conflicts::RecentCrossSiteConflict;
 
-use crate::monitor::MonitorSnapshot;
+use crate::monitor::SiteHealthSnapshot;
 use crate::monitor::history::TrafficCounters;
 
 mod table;
@@ -44,11 +46,11 @@ const RECURRING_FAILURE_RULES: &[&str] = &[
 ];
 
 /// A disk is nearly full below this size, or below the rule's share.
-const MIN_FREE_DISK_BYTES: u64 = 2 << 30;
+const LOW_DISK_ALERT_BYTES: u64 = 2 << 30;
 /// On a quiet site, one or two errors are a high rate, but no reason to wake anybody.
 const MIN_ERRORS_TO_ALERT: u64 = 5;
 /// How long a conflict between the sites is reported.
-const SITE_CONFLICT_ALERT_MS: u64 = 3_600_000;
+const SITE_CONFLICT_ALERT_DURATION_MS: u64 = 3_600_000;
 /// The longest detail that is stored.
 const MAX_ALERT_DETAIL_CHARS: usize = 300;
 
@@ -75,12 +77,12 @@ pub struct AlertRuleInputs<'a> {
     pub has_leader: bool,
     /// The Raft term.
     pub term: u64,
-    pub snapshot: &'a MonitorSnapshot,
+    pub snapshot: &'a SiteHealthSnapshot,
     /// The site's recent traffic; `None` in the first seconds of a controller.
     pub traffic: Option<&'a TrafficCounters>,
     pub config: &'a ReplicatedConfig,
     pub partner: Option<&'a PartnerSiteReport>,
-    pub conflicts: &'a [RecentConflict],
+    pub conflicts: &'a [RecentCrossSiteConflict],
     pub last_backup_ms: Option<u64>,
     pub quotas: &'a [DailyQuotaUsage],
     /// The alerts that have fired so far.
@@ -96,12 +98,12 @@ pub struct RuleFindings {
     pub no_data: BTreeMap<String, Option<&'static str>>,
     /// A number for each subject and process, which changes when the process restarts. It reveals failures between two
     /// evaluations. A change to 0 is a fresh start, not a failure.
-    pub run_ids: BTreeMap<SubjectProcess, u64>,
+    pub run_ids: BTreeMap<AlertSubjectProcess, u64>,
 }
 
 /// One of the processes of a rule's subject.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SubjectProcess {
+pub struct AlertSubjectProcess {
     pub subject: String,
     pub process: String,
 }
@@ -149,7 +151,7 @@ pub fn enabled_rules(settings: &AlertSettings) -> Vec<AlertRule> {
 
 /// Whether failures that recur make a rule fire, although none of them lasts.
 pub fn counts_recurrences(rule: &str) -> bool {
-    RECURRING_FAILURE_RULES.contains(&rule) || ExternalService::of_rule(rule).is_some()
+    RECURRING_FAILURE_RULES.contains(&rule) || ExternalServiceKind::of_rule(rule).is_some()
 }
 
 /// The agent that an alert is about, if its subject is an agent or a GPU.
@@ -166,7 +168,7 @@ impl RuleFindings {
     }
 
     fn add_run_id(&mut self, subject: impl ToString, process: impl ToString, run_id: u64) {
-        let key = SubjectProcess {
+        let key = AlertSubjectProcess {
             subject: subject.to_string(),
             process: process.to_string(),
         };
@@ -178,7 +180,7 @@ impl AlertRuleInputs<'_> {
     /// An agent that was cordoned or drained is in maintenance, and may be disconnected.
     fn is_agent_missing(&self, agent: &str) -> bool {
         let view = self.snapshot.fleet.agents.get(agent);
-        !view.is_some_and(|view| view.connected) && !self.config.standings.contains_key(agent)
+        !view.is_some_and(|view| view.connected) && !self.config.cordon_states.contains_key(agent)
     }
 
     fn connected_agents(&self) -> impl Iterator<Item = (&NodeId, &AgentView)> {
@@ -290,7 +292,7 @@ fn unreachable_controller(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut R
 fn disconnected_agent(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
     for (agent, view) in inputs.connected_agents() {
         if let Some(report) = &view.report
-            && !inputs.config.standings.contains_key(agent)
+            && !inputs.config.cordon_states.contains_key(agent)
         {
             findings.add_run_id(agent, "", report.pid.into());
         }
@@ -417,7 +419,7 @@ fn controllers_differ(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleF
 
 /// One alert for each external service, however many controllers cannot use it.
 fn external_service_down(
-    kind: ExternalService,
+    kind: ExternalServiceKind,
     inputs: &AlertRuleInputs<'_>,
     findings: &mut RuleFindings,
 ) {
@@ -430,7 +432,7 @@ fn external_service_down(
 
 /// One alert for each controller that cannot use an external service.
 fn controller_lacks_service(
-    kind: ExternalService,
+    kind: ExternalServiceKind,
     inputs: &AlertRuleInputs<'_>,
     findings: &mut RuleFindings,
 ) {
@@ -497,10 +499,10 @@ fn clock_skew(inputs: &AlertRuleInputs<'_>, limit_s: f64, findings: &mut RuleFin
 }
 
 /// Returns the detail if a machine has a problem.
-type MachineStatusCheck = fn(&MachineStatus, &AlertRuleInputs<'_>, f64) -> Option<String>;
+type MachineAlertRuleFn = fn(&MachineStatus, &AlertRuleInputs<'_>, f64) -> Option<String>;
 
 fn check_controllers(
-    check: MachineStatusCheck,
+    check: MachineAlertRuleFn,
     inputs: &AlertRuleInputs<'_>,
     limit: f64,
     findings: &mut RuleFindings,
@@ -516,7 +518,7 @@ fn check_controllers(
 }
 
 fn check_agents(
-    check: MachineStatusCheck,
+    check: MachineAlertRuleFn,
     inputs: &AlertRuleInputs<'_>,
     limit: f64,
     findings: &mut RuleFindings,
@@ -547,7 +549,7 @@ fn disk_nearly_full(
 ) -> Option<String> {
     let free = machine.disk_free_bytes;
     let size = machine.disk_bytes;
-    let is_low = free < MIN_FREE_DISK_BYTES || (free as f64) < limit * size as f64;
+    let is_low = free < LOW_DISK_ALERT_BYTES || (free as f64) < limit * size as f64;
     (size > 0 && is_low).then(|| format!("{} / {} MiB", free >> 20, size >> 20))
 }
 
@@ -563,7 +565,7 @@ fn check_partner(
 
 fn recent_conflicts(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
     for conflict in inputs.conflicts {
-        if inputs.now_ms.abs_diff(conflict.at_ms) < SITE_CONFLICT_ALERT_MS {
+        if inputs.now_ms.abs_diff(conflict.at_ms) < SITE_CONFLICT_ALERT_DURATION_MS {
             // The strings in its JSON are its kind and its names, as in `deployment/prod`.
             let json = serde_json::json!(conflict.subject).to_string();
             let names: Vec<_> = json.split('"').skip(1).step_by(2).collect();

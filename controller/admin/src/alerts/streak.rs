@@ -9,9 +9,9 @@ use std::collections::VecDeque;
 /// This many failures in a row count as recurring. One bad request or one rolling restart causes fewer.
 const MIN_RECURRING_FAILURES: u32 = 4;
 /// Working for this long ends any streak.
-const STREAK_RESET_AFTER_MS: u64 = 300_000;
+const FAILURE_STREAK_RESET_AFTER_MS: u64 = 300_000;
 /// How many gaps between failures are remembered. With fewer, a random long one would often pass for a recovery.
-const MAX_TRACKED_FAILURE_GAPS: usize = 8;
+const FAILURE_STREAK_INTERVALS_KEPT: usize = 8;
 
 /// The recent failures of one subject.
 #[derive(Debug, Clone, Default)]
@@ -34,7 +34,7 @@ impl FailureStreak {
         } else if self.is_working || has_restarted {
             self.failures = self.failures.saturating_add(1);
             self.gaps_ms.push_front(self.working_for_ms(now_ms));
-            self.gaps_ms.truncate(MAX_TRACKED_FAILURE_GAPS);
+            self.gaps_ms.truncate(FAILURE_STREAK_INTERVALS_KEPT);
         }
         self.is_working = false;
         self.last_failing_ms = now_ms;
@@ -63,7 +63,7 @@ impl FailureStreak {
     }
 
     pub fn is_over(&self, now_ms: u64) -> bool {
-        self.working_for_ms(now_ms) >= STREAK_RESET_AFTER_MS
+        self.working_for_ms(now_ms) >= FAILURE_STREAK_RESET_AFTER_MS
     }
 
     fn working_for_ms(&self, now_ms: u64) -> u64 {

@@ -7,7 +7,7 @@ use izar_state::cluster::alerts::{AlertId, AlertTable};
 
 use super::evaluator::AlertEvaluator;
 use super::rules::{ALERT_RULES, AlertRule};
-use crate::monitor::MonitorSnapshot;
+use crate::monitor::SiteHealthSnapshot;
 
 impl From<&AlertRule> for AlertRuleView {
     fn from(rule: &AlertRule) -> Self {
@@ -26,7 +26,7 @@ pub(super) fn listing(
     evaluator: &AlertEvaluator,
     alert_table: &AlertTable,
     receivers: Vec<String>,
-    snapshot: &MonitorSnapshot,
+    snapshot: &SiteHealthSnapshot,
     now_ms: u64,
 ) -> AlertListing {
     let mut alerts = Vec::new();

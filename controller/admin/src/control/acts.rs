@@ -1,7 +1,7 @@
 //! `GET /v1/acts`: what this site's administrators did, from the audit trail, newest first.
 
 use axum::Json;
-use axum::extract::State as Extract;
+use axum::extract::State;
 use izar_admin_types::audit::{AdminActPage, AdminActRecord};
 use izar_cluster::audit::search::{self, AuditScanStart, AuditSearchQuery};
 use izar_state::audit::{AuditEvent, AuditRecord, AuditTrailPosition};
@@ -26,7 +26,7 @@ pub struct AdminActQuery {
 }
 
 pub(super) async fn list(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<AdminActQuery>,
 ) -> Result<Json<AdminActPage>, Error> {
     let AdminActQuery {

@@ -1,7 +1,7 @@
 //! Cordons, drains and forgets agents.
 
 use axum::Json;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use izar_admin_types::AgentDetail;
 use izar_common::id::NodeId;
 use izar_state::Standing;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ControlApiState;
 use super::error::Error;
-use super::proposals::{JsonBody, read_json};
+use super::proposals::{UnreadJsonBody, read_json};
 use crate::describe;
 
 /// Longest time that answers on a draining agent may take to finish: a day.
@@ -37,23 +37,25 @@ pub struct ForgetAgentResponse {
     agent: String,
 }
 
-pub async fn set_standing(
-    Extract(control): ControlApiState,
+pub async fn set_cordon_state(
+    State(control): ControlApiState,
     Path(name): Path<String>,
-    body: JsonBody<SetStanding>,
+    body: UnreadJsonBody<SetStanding>,
 ) -> Result<Json<AgentDetail>, Error> {
     let agent = NodeId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
-    let SetStanding { standing } = read_json(body).await?;
-    if let Some(Standing::Draining { within_ms }) = standing
+    let SetStanding {
+        standing: cordon_state,
+    } = read_json(body).await?;
+    if let Some(Standing::Draining { within_ms }) = cordon_state
         && within_ms > MAX_AGENT_DRAIN_MS
     {
         return Err(Error::Invalid(format!(
             "standing.draining.within_ms: {within_ms} is more than {MAX_AGENT_DRAIN_MS}"
         )));
     }
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     let is_known = control.deps.agents.fleet().agents.contains_key(&agent)
-        || config.standings.contains_key(&agent)
+        || config.cordon_states.contains_key(&agent)
         || config.plan.agents().any(|planned| *planned == agent);
     if !is_known {
         return Err(Error::NotFound(format!(
@@ -63,10 +65,10 @@ pub async fn set_standing(
     control
         .propose(Command::SetStanding {
             agent: agent.clone(),
-            standing,
+            standing: cordon_state,
         })
         .await?;
-    log::info!(agent:%, standing:?; "changed the standing of an agent");
+    log::info!(agent:%, standing:? = cordon_state; "changed the standing of an agent");
     let config = control.deps.raft.config().borrow().clone();
     let fleet = control.deps.agents.fleet();
     let view = fleet.agents.get(&agent).cloned().unwrap_or_default();
@@ -75,11 +77,11 @@ pub async fn set_standing(
 
 /// Stops the workers of a draining agent, without waiting for their replacements.
 pub async fn evict(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Json<EvictWorkersResponse>, Error> {
-    let config = control.current_config().await?;
-    let Some(Standing::Draining { .. }) = config.standings.get(name.as_str()) else {
+    let config = control.linearizable_config().await?;
+    let Some(Standing::Draining { .. }) = config.cordon_states.get(name.as_str()) else {
         return Err(Error::Conflict(format!(
             "agent {name} is not being drained"
         )));
@@ -100,11 +102,11 @@ pub async fn evict(
 
 /// Removes an agent from this controller's list. Each controller has its own list.
 pub async fn forget_agent(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Json<ForgetAgentResponse>, Error> {
     let agent = NodeId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     let fleet = control.deps.agents.fleet();
     let view = fleet.agents.get(&agent);
     // After a restart, only its alerts remember an agent that is gone.

@@ -1,6 +1,6 @@
 //! `/v1/alerts`: lists alerts and rules, sets and removes silences, and tests receivers.
 
-use axum::extract::State as Extract;
+use axum::extract::State;
 use axum::{Extension, Json};
 use izar_admin_types::access::AdminIdentity;
 use izar_admin_types::alerts::{AlertListing, AlertRuleView, ReceiverTestResult};
@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use super::ControlApiState;
 use super::error::Error;
-use super::proposals::{JsonBody, check_range, read_json};
+use super::proposals::{UnreadJsonBody, check_range, read_json};
 use crate::alerts::rules::ALERT_RULES;
 
 /// The longest silence: 30 days. To switch a rule off for good, disable it.
@@ -41,18 +41,18 @@ pub(super) struct EndSilence {
     subject: String,
 }
 
-pub(super) async fn list(Extract(control): ControlApiState) -> Json<AlertListing> {
+pub(super) async fn list(State(control): ControlApiState) -> Json<AlertListing> {
     Json(control.deps.alerts.listing())
 }
 
-pub(super) async fn rules(Extract(control): ControlApiState) -> Json<Vec<AlertRuleView>> {
+pub(super) async fn rules(State(control): ControlApiState) -> Json<Vec<AlertRuleView>> {
     Json(control.deps.alerts.rules())
 }
 
 pub(super) async fn silence(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Extension(caller): Extension<AdminIdentity>,
-    body: JsonBody<SetSilence>,
+    body: UnreadJsonBody<SetSilence>,
 ) -> Result<Json<AlertSilence>, Error> {
     let request = read_json(body).await?;
     let seconds = check_range("seconds", request.seconds, 1, MAX_SILENCE_DURATION_S)?;
@@ -68,8 +68,8 @@ pub(super) async fn silence(
 }
 
 pub(super) async fn unsilence(
-    Extract(control): ControlApiState,
-    body: JsonBody<EndSilence>,
+    State(control): ControlApiState,
+    body: UnreadJsonBody<EndSilence>,
 ) -> Result<Json<AlertId>, Error> {
     let EndSilence { rule, subject } = read_json(body).await?;
     let name = parse_alert_id(rule, subject)?;
@@ -79,7 +79,7 @@ pub(super) async fn unsilence(
 }
 
 pub(super) async fn test(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
 ) -> Result<Json<Vec<ReceiverTestResult>>, Error> {
     let results = control.deps.alerts.test_receivers().await;
     if results.is_empty() {

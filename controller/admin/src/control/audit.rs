@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use axum::Json;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use axum::response::Response;
 use izar_admin_types::audit::proof::AuditProofBundle;
 use izar_admin_types::audit::{
@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::Error;
 use super::listings::{QueryParams, StaleReadQuery, parse_query};
-use super::proposals::{JsonBody, check_range, read_json};
+use super::proposals::{UnreadJsonBody, check_range, read_json};
 use super::{ControlApi, ControlApiState, backup, explain};
 
 /// The default number of records on a page.
@@ -92,7 +92,7 @@ pub(super) struct AuditPublicKeyResponse {
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub(super) struct AuditDigestResponse {
+pub(super) struct KeyedTextDigestResponse {
     digest: Hash,
     other_digests: Vec<Hash>,
 }
@@ -104,7 +104,7 @@ pub(super) struct ReleaseLegalHoldResponse {
 }
 
 pub(super) async fn search(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<AuditRecordsQuery>,
 ) -> Result<Json<AuditSearchPage>, Error> {
     search_page(&control, parse_query(query)?, None).await
@@ -177,7 +177,7 @@ pub(super) async fn search_page(
 
 /// With `stale`, an export needs no quorum, and only the manifest signs the newest records.
 pub(super) async fn export(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<AuditExportQuery>,
 ) -> Result<Response, Error> {
     let AuditExportQuery {
@@ -213,7 +213,7 @@ pub(super) async fn export(
 }
 
 pub(super) async fn prove(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(id): Path<String>,
 ) -> Result<Json<AuditProofBundle>, Error> {
     let request = explain::parse_request_id(&id)?;
@@ -240,14 +240,14 @@ pub(super) async fn prove(
 
 /// Returns a request's texts. The read is committed to the audit trail first, so nobody reads a text without a record.
 pub(super) async fn read_texts(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(id): Path<String>,
 ) -> Result<Json<AuditedTurnTexts>, Error> {
     let request = explain::parse_request_id(&id)?;
     let before = String::new();
     let after = "read the texts of a request".to_owned();
     control
-        .propose_act(AdminCallEffect::Local { before, after })
+        .propose_admin_call(AdminCallEffect::Local { before, after })
         .await?;
 
     let text = |entry: &AuditSearchEntry| match serde_json::from_str(entry.record.get()) {
@@ -269,32 +269,32 @@ pub(super) async fn read_texts(
     texts.map(Json).ok_or_else(erased)
 }
 
-pub(super) async fn public_key(Extract(control): ControlApiState) -> Json<AuditPublicKeyResponse> {
+pub(super) async fn public_key(State(control): ControlApiState) -> Json<AuditPublicKeyResponse> {
     Json(AuditPublicKeyResponse {
         public_key: control.deps.audit.key().public_key(),
     })
 }
 
 pub(super) async fn digest(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<AuditDigestQuery>,
-) -> Result<Json<AuditDigestResponse>, Error> {
+) -> Result<Json<KeyedTextDigestResponse>, Error> {
     let AuditDigestQuery { tenant, sha256 } = parse_query(query)?;
     // A digest can confirm a guess about a prompt, so computing it is recorded like reading the prompt.
     let before = String::new();
     let after = "computed a digest".to_owned();
     control
-        .propose_act(AdminCallEffect::Local { before, after })
+        .propose_admin_call(AdminCallEffect::Local { before, after })
         .await?;
     let audit = &control.deps.audit;
-    Ok(Json(AuditDigestResponse {
+    Ok(Json(KeyedTextDigestResponse {
         digest: audit.key().digest(&tenant, sha256),
         other_digests: audit.other_digests(&tenant, sha256),
     }))
 }
 
 pub(super) async fn list_holds(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<StaleReadQuery>,
 ) -> Result<Json<LegalHoldList>, Error> {
     let config = control.read_config(parse_query(query)?.stale).await?;
@@ -303,9 +303,9 @@ pub(super) async fn list_holds(
 }
 
 pub(super) async fn place_hold(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
-    body: JsonBody<PutHold>,
+    body: UnreadJsonBody<PutHold>,
 ) -> Result<Json<LegalHold>, Error> {
     let PutHold { reason, since } = read_json(body).await?;
     check_range(
@@ -326,7 +326,7 @@ pub(super) async fn place_hold(
 }
 
 pub(super) async fn release_hold(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Json<ReleaseLegalHoldResponse>, Error> {
     let name: LegalHoldId = parse_field("name", &name)?;

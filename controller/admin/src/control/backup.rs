@@ -12,14 +12,14 @@ use std::time::Duration;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::rejection::QueryRejection;
-use axum::extract::{Path, Query, State as Extract};
+use axum::extract::{Path, Query, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream;
 use izar_admin_types::storage::{AuditSegmentNames, Kept, SentBackupReport};
 use izar_backup::contents::IncludedTenants;
-use izar_backup::take::{ChainOptions, PendingBackup};
+use izar_backup::take::{IncrementalBackupOptions, PendingBackup};
 use izar_backup::{BackupHeader, segment};
 use izar_common::tasks::spawn_blocking;
 use izar_consensus::chunk_pipe;
@@ -32,11 +32,11 @@ use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::error::Error;
-use super::proposals::{JsonBody, read_json};
+use super::proposals::{UnreadJsonBody, read_json};
 use super::{ControlApi, ControlApiState};
 
 /// How many sent backups are remembered. A client asks about its own as soon as it has stored it.
-const MAX_SENT_BACKUP_REPORTS: usize = 8;
+const MAX_REMEMBERED_SENT_BACKUPS: usize = 8;
 const POISONED_LOCK_MESSAGE: &str = "no panic while the sent backups are held";
 
 /// The last backups that this controller sent, newest first.
@@ -68,7 +68,7 @@ pub struct BackupQuery {
 }
 
 pub async fn create_backup(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: Result<Query<BackupQuery>, QueryRejection>,
 ) -> Result<Response, Error> {
     let Query(BackupQuery {
@@ -85,7 +85,7 @@ pub async fn create_backup(
         .propose_history_change(SiteHistoryCommand::BeginBackup { new_id, seen })
         .await?;
     control.try_record_local_act("idle", "backup started").await;
-    let texts_pin = control.deps.raft.texts().pin();
+    let texts_pin = control.deps.raft.text_store().pin();
     let store = control.deps.raft.wait_for_flush().await?;
     let deps = &control.deps;
     let backup =
@@ -94,7 +94,7 @@ pub async fn create_backup(
     let data_dir = deps.data_dir.clone();
     let backup = backup
         .with_tenants(IncludedTenants::WithoutOwnStorage, texts_pin)
-        .with_chain_options(chain.then_some(ChainOptions {
+        .with_chain_options(chain.then_some(IncrementalBackupOptions {
             data_dir,
             base_nonces,
         }));
@@ -109,7 +109,7 @@ pub async fn create_backup(
     let on_done = move |header, report| {
         let mut recent = control.sent_backups.lock().expect(POISONED_LOCK_MESSAGE);
         recent.push_front(SentBackup { header, report });
-        recent.truncate(MAX_SENT_BACKUP_REPORTS);
+        recent.truncate(MAX_REMEMBERED_SENT_BACKUPS);
         drop((permit, sweep_block));
     };
     Ok(streaming_response(backup.start(blob_store, on_done)))
@@ -118,7 +118,7 @@ pub async fn create_backup(
 /// `GET /v1/backup/sent/{nonce}`: what the backup with this nonce in its header lacks. The client has no
 /// key to find that out itself.
 pub async fn sent_backup_report(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(nonce): Path<String>,
 ) -> Result<Json<SentBackupReport>, Error> {
     let recent = control.sent_backups.lock().expect(POISONED_LOCK_MESSAGE);
@@ -178,7 +178,7 @@ async fn sealed_segments(control: &ControlApi) -> Result<Vec<(String, SealedAudi
 }
 
 pub async fn segment_names(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
 ) -> Result<Json<AuditSegmentNames>, Error> {
     Ok(Json(AuditSegmentNames {
         names: sealed_segments(&control)
@@ -191,7 +191,7 @@ pub async fn segment_names(
 
 /// `GET /v1/backup/segments/{name}`: one sealed audit segment, encrypted with the master key.
 pub async fn get_segment(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Response, Error> {
     let found = sealed_segments(&control)
@@ -225,8 +225,8 @@ pub async fn get_segment(
 
 /// `POST /v1/backup`: records where the client has stored a backup.
 pub async fn record_stored_backup(
-    Extract(control): ControlApiState,
-    body: JsonBody<Kept>,
+    State(control): ControlApiState,
+    body: UnreadJsonBody<Kept>,
 ) -> Result<Json<LastBackup>, Error> {
     let Kept {
         taken_ms,

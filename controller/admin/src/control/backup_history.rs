@@ -3,7 +3,7 @@
 //! Backups from before feature level 3 do not name their history. For those, the audit trail is the proof.
 
 use axum::Json;
-use axum::extract::State as Extract;
+use axum::extract::State;
 use izar_backup::lineage::{AuditedBackups, SiteLineage};
 use izar_cluster::audit::search::{self, AuditScanStart, AuditSearchQuery};
 use izar_common::wire::level;
@@ -21,7 +21,7 @@ use super::listings::{QueryParams, parse_query};
 use super::{ControlApi, ControlApiState};
 
 /// The most records of each kind that are returned: hourly backups for over a year.
-const MAX_BACKUP_AUDIT_RECORDS: usize = 10_000;
+const MAX_LISTED_BACKUP_HISTORY_RECORDS: usize = 10_000;
 
 /// The time in which to look for records of backups. Without it, the trail is not searched.
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -32,7 +32,7 @@ pub(super) struct BackupHistoryQuery {
 }
 
 pub(super) async fn show(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<BackupHistoryQuery>,
 ) -> Result<Json<SiteLineage>, Error> {
     let period = parse_query(query)?;
@@ -90,7 +90,7 @@ impl ControlApi {
     /// Refuses, during a drill, the calls whose results end up in a backup folder or an object store.
     pub(super) fn refuse_in_drill(&self) -> Result<(), Error> {
         if self.is_drill() {
-            return Err(Error::Conflict(drill::DRILL_REFUSAL_MESSAGE.into()));
+            return Err(Error::Conflict(drill::DRILL_COPY_REFUSAL_MESSAGE.into()));
         }
         Ok(())
     }
@@ -122,7 +122,7 @@ async fn find_audited_backups(
                 &indexes,
                 &search_query,
                 AuditScanStart::FROM_NEWEST,
-                MAX_BACKUP_AUDIT_RECORDS,
+                MAX_LISTED_BACKUP_HISTORY_RECORDS,
             )?
             .records
             {

@@ -1,7 +1,7 @@
 //! Empties the answer cache, and nothing else.
 
 use axum::Json;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use izar_admin_types::storage::CacheClearResult;
 use izar_common::id::TenantId;
 use izar_state::command::Command;
@@ -11,14 +11,14 @@ use super::{ControlApi, ControlApiState, storage};
 
 /// `DELETE /v1/cache`.
 pub(super) async fn clear_all(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
 ) -> Result<Json<CacheClearResult>, Error> {
     clear(&control, None).await
 }
 
 /// `DELETE /v1/tenants/{name}/cache`.
 pub(super) async fn clear_tenant(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Json<CacheClearResult>, Error> {
     let (tenant, _) = storage::find_tenant(&control, &name).await?;

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use axum::extract::MatchedPath;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, Uri};
-use izar_common::id::{KeyId, TurnId};
+use izar_common::id::{ApiKeyId, TurnId};
 use izar_common::secret_scan::redact;
-use izar_gateway::front;
+use izar_gateway::middleware;
 use izar_state::ApiKey;
 use izar_state::audit::AuditedApiCall;
 
@@ -22,7 +22,7 @@ use super::ControlApi;
 /// The console repeats its reads every few seconds. Equal ones are recorded once in this time.
 const READ_DEDUP_WINDOW: Duration = Duration::from_secs(60);
 /// How many different reads are remembered. Beyond that, some are recorded more often.
-const MAX_DEDUPLICATED_READS: usize = 4_096;
+const MAX_REMEMBERED_AUDITED_READS: usize = 4_096;
 
 /// A call of `/admin/v1` while it is being handled.
 pub(super) struct InFlightAdminCall {
@@ -45,13 +45,13 @@ pub(super) struct AuditedReadDeduplicator(Mutex<ReadDedupWindow>);
 #[derive(Default)]
 struct ReadDedupWindow {
     since: Option<Instant>,
-    recorded: HashSet<RecordedRead>,
+    recorded: HashSet<AuditedReadDedupKey>,
 }
 
 /// What two reads must share to count as equal.
 #[derive(PartialEq, Eq, Hash)]
-struct RecordedRead {
-    key: Option<KeyId>,
+struct AuditedReadDedupKey {
+    key: Option<ApiKeyId>,
     address: IpAddr,
     /// The method and the path.
     request: String,
@@ -60,12 +60,12 @@ struct RecordedRead {
 impl InFlightAdminCall {
     /// Also adds an [`ActRecordedFlag`] to the request.
     pub fn begin(head: &mut Parts) -> Self {
-        let ctx = front::request_context(&head.extensions);
+        let ctx = middleware::request_context(&head.extensions);
         let act_recorded = ActRecordedFlag::default();
         head.extensions.insert(act_recorded.clone());
         Self {
-            address: front::client_address(&ctx).to_canonical(),
-            turn: ctx.turn,
+            address: middleware::client_address(&ctx).to_canonical(),
+            turn: ctx.turn_id,
             method: head.method.clone(),
             uri: head.uri.clone(),
             route: head.extensions.get().cloned(),
@@ -123,12 +123,12 @@ impl AuditedReadDeduplicator {
         if reads
             .since
             .is_none_or(|since| now - since >= READ_DEDUP_WINDOW)
-            || reads.recorded.len() >= MAX_DEDUPLICATED_READS
+            || reads.recorded.len() >= MAX_REMEMBERED_AUDITED_READS
         {
             reads.since = Some(now);
             reads.recorded.clear();
         }
-        reads.recorded.insert(RecordedRead {
+        reads.recorded.insert(AuditedReadDedupKey {
             key: call.key.clone(),
             address: call.address,
             request: call.request.clone(),
@@ -157,7 +157,7 @@ mod tests {
 
         let later = now + READ_DEDUP_WINDOW;
         assert!(
-            (0..=MAX_DEDUPLICATED_READS as u32)
+            (0..=MAX_REMEMBERED_AUDITED_READS as u32)
                 .all(|address| reads.insert_if_new(&from(address), later))
         );
         assert_eq!(reads.0.lock().unwrap().recorded.len(), 1);

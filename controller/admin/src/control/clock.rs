@@ -4,23 +4,23 @@
 //! without looking at it.
 
 use axum::Json;
-use axum::extract::State as Extract;
+use axum::extract::State;
 use izar_admin_types::clock::{MAX_COUNTED_CONVERSATIONS, RetentionClockStatus};
 use izar_common::tasks::spawn_blocking;
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_state::ReplicatedState;
 use izar_state::calendar::{format_time, parse_time};
 use izar_state::command::{AdminCallEffect, Command};
-use izar_state::site_date::{ClockConfirmation, SiteDate, SiteDateCommand};
+use izar_state::site_date::{ClockConfirmation, ReplicatedSiteClock, SiteDateCommand};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::proposals::{JsonBody, read_json};
+use super::proposals::{UnreadJsonBody, read_json};
 use super::{ControlApi, ControlApiState};
 
 /// How far the stated time may be from the clocks.
-const STATED_TIME_TOLERANCE_MS: u64 = 10 * 60_000;
+const CLOCK_CONFIRMATION_TOLERANCE_MS: u64 = 10 * 60_000;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -38,15 +38,15 @@ pub(super) struct Confirm {
 
 /// `GET /v1/clock`.
 pub(super) async fn show(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
 ) -> Result<Json<RetentionClockStatus>, Error> {
     Ok(Json(control.clock_status(false).await?))
 }
 
 /// `POST /v1/clock/confirm`.
 pub(super) async fn confirm(
-    Extract(control): ControlApiState,
-    body: JsonBody<Confirm>,
+    State(control): ControlApiState,
+    body: UnreadJsonBody<Confirm>,
 ) -> Result<Json<RetentionClockStatus>, Error> {
     let request = read_json(body).await?;
     let stated_ms = parse_time(&request.time).ok_or_else(|| {
@@ -60,7 +60,7 @@ pub(super) async fn confirm(
             "no majority of the controllers agrees on the time; correct the clocks that izar doctor names".into(),
         )
     })?;
-    if stated_ms.abs_diff(clock_ms) > STATED_TIME_TOLERANCE_MS {
+    if stated_ms.abs_diff(clock_ms) > CLOCK_CONFIRMATION_TOLERANCE_MS {
         return Err(Error::Conflict(format!(
             "you stated {}, but the controllers' clocks show {}; nothing was confirmed. If your time is right, correct the clocks",
             format_time(stated_ms),
@@ -81,7 +81,7 @@ pub(super) async fn confirm(
         .state()
         .read(ReplicatedState::has_replicated_date)
     {
-        let command = Command::Ageing(SiteDateCommand::Confirm(Tagged(confirmation)));
+        let command = Command::Ageing(SiteDateCommand::Confirm(Extensible(confirmation)));
         control.propose(command).await?;
     } else {
         control.confirm_locally(confirmation, view.date_ms).await?;
@@ -101,7 +101,7 @@ impl ControlApi {
         let clock_ms = dates.compare_clocks().await.majority_ms;
         raft.read_index().await?;
         let state_copy = raft.state().read(ReplicatedState::detached_copy);
-        let is_checked = |date: &&SiteDate| {
+        let is_checked = |date: &&ReplicatedSiteClock| {
             !date.is_trusted || clock_ms.is_none_or(|ms| date.agrees_with_clock(ms))
         };
         let date = state_copy.date().filter(is_checked).ok_or_else(|| {
@@ -120,7 +120,7 @@ impl ControlApi {
                 clock_ms,
                 keeps_ages,
             };
-            let next = date.after_confirmation(confirmation, state_copy.incarnation());
+            let next = date.after_confirmation(confirmation, state_copy.life_number());
             view.expiring_audit_records = dates
                 .count_expiring_records(&next)
                 .await
@@ -144,7 +144,7 @@ impl ControlApi {
                 "keeping the ages needs feature level 3; finish the upgrade first".into(),
             ));
         }
-        self.propose_act(AdminCallEffect::Local {
+        self.propose_admin_call(AdminCallEffect::Local {
             before: format_time(old_date_ms),
             after: format_time(confirmation.clock_ms),
         })
@@ -152,7 +152,7 @@ impl ControlApi {
         self.deps.raft.state().write(|state| {
             if let Some(mut date) = state.date().cloned() {
                 date.ms = date.ms.min(confirmation.clock_ms);
-                state.set_local_date(date.after_confirmation(confirmation, state.incarnation()));
+                state.set_local_date(date.after_confirmation(confirmation, state.life_number()));
             }
         });
         Ok(())

@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 
 use axum::Json;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use izar_admin_types::controllers::{ControllerList, ControllerView};
 use izar_cluster::peers::query_all;
 use izar_common::id::NodeId;
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_common::wire::peer::ControllerLifecycle;
 use izar_state::cluster::members::{
     Addresses, MembershipChange, MembershipChangeError, RaftMember, RaftMemberStage, RaftMembership,
@@ -16,33 +16,33 @@ use izar_state::cluster::members::{
 use izar_state::command::{AdminCallEffect, Command};
 
 use super::error::Error;
-use super::proposals::{JsonBody, read_json};
+use super::proposals::{UnreadJsonBody, read_json};
 use super::{ControlApi, ControlApiState};
 
-pub async fn list(Extract(control): ControlApiState) -> Json<ControllerList> {
+pub async fn list(State(control): ControlApiState) -> Json<ControllerList> {
     Json(control.controller_list())
 }
 
 pub async fn add(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
-    body: JsonBody<Addresses>,
+    body: UnreadJsonBody<Addresses>,
 ) -> Result<Json<ControllerList>, Error> {
     let addresses = read_json(body).await?;
     change_membership(&control, &name, MembershipChange::Add(addresses)).await
 }
 
 pub async fn set_address(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
-    body: JsonBody<Addresses>,
+    body: UnreadJsonBody<Addresses>,
 ) -> Result<Json<ControllerList>, Error> {
     let addresses = read_json(body).await?;
     change_membership(&control, &name, MembershipChange::Move(addresses)).await
 }
 
 pub async fn remove(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Json<ControllerList>, Error> {
     change_membership(&control, &name, MembershipChange::Remove).await
@@ -74,7 +74,9 @@ async fn change_membership(
             });
         }
     };
-    control.propose(Command::SetMembers(Tagged(next))).await?;
+    control
+        .propose(Command::SetMembers(Extensible(next)))
+        .await?;
     Ok(Json(control.controller_list()))
 }
 

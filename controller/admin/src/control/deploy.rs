@@ -8,17 +8,17 @@ mod warnings;
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use izar_admin_types::{DeployResult, SettingChange, SplitSetting};
-use izar_common::engines::EngineKind;
-use izar_common::id::{DeploymentId, MAX_NAME_BYTES, SiteId};
+use izar_common::engines::ModelEngineKind;
+use izar_common::id::{DeploymentId, MAX_ID_NAME_BYTES, SiteId};
 use izar_common::wire::agent::{
     ActivationPrecision, ComputeDevice, EngineOptions, KernelBackend, KvCacheDtype,
     WeightQuantization,
 };
 use izar_inference::sampling;
 use izar_scheduler::fleet::FleetView;
-use izar_scheduler::sizing::{AutoSizedOptions, MAX_SPLIT_RANKS, best_precision};
+use izar_scheduler::sizing::{AutoSizingFlags, MAX_SPLIT_RANKS, best_precision};
 use izar_state::command::{Command, CommandRejection};
 use izar_state::deployments::SamplingDefaults;
 use izar_state::deployments::options::ServingOptions;
@@ -32,7 +32,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::Error;
 use super::models::find_model;
-use super::proposals::{JsonBody, check_range, parse_deployment_name, read_json};
+use super::proposals::{UnreadJsonBody, check_range, parse_deployment_name, read_json};
 use super::{ControlApi, ControlApiState, options, redeploy, sizing};
 use crate::describe;
 
@@ -40,7 +40,7 @@ use crate::describe;
 const MAX_BATCH_SEQUENCES: u32 = 4096;
 
 /// Most threads of a worker, as in an agent's settings.
-const MAX_WORKER_THREADS: u32 = 1024;
+const MAX_THREADS_PER_MODEL_WORKER: u32 = 1024;
 
 /// Limits for the size of the KV cache. A smaller one holds no sequence, and a larger number was probably meant in
 /// another unit.
@@ -182,12 +182,12 @@ pub struct RemoveAliasResponse {
 }
 
 pub async fn deploy(
-    Extract(control): ControlApiState,
-    body: JsonBody<Deploy>,
+    State(control): ControlApiState,
+    body: UnreadJsonBody<Deploy>,
 ) -> Result<Json<DeployResult>, Error> {
     let request = read_json(body).await?;
     let (fleet, level) = prepare_deployment(&control, &request).await?;
-    let before = control.current_config().await?;
+    let before = control.linearizable_config().await?;
     let (desired, _) = build_deployment(&request, &before, &fleet, level)?;
     let new_options = request
         .options()
@@ -221,7 +221,7 @@ pub async fn deploy(
     if !changes.is_empty() {
         let name = result.deployment.name.clone();
         options::change(&control, name.clone(), request.options()).await?;
-        let config = control.current_config().await?;
+        let config = control.linearizable_config().await?;
         if let Some(deployment) = config.deployment_of_any_site(&name) {
             result.deployment =
                 describe::deployment(deployment, &config, &control.deps.agents.fleet());
@@ -251,14 +251,14 @@ async fn prepare_deployment(
         .deps
         .raft
         .state()
-        .read(|state| (state.usable_level(), state.site().clone()));
+        .read(|state| (state.shared_feature_level(), state.site().clone()));
     // The options are a second command, which must not be refused after the first.
     let requested_options = request.options().apply_to(&ServingOptions::default())?;
     let needed = requested_options.level();
     if requested_options != ServingOptions::default() && level < needed {
         return Err(CommandRejection::Level { needed, level }.into());
     }
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     let (id, model) = request.resolve_target(&config)?;
     let draft = draft::requested_model(request, &id, &config)?;
     if let Some(draft) = draft {
@@ -303,7 +303,7 @@ fn changed_options(old: &ServingOptions, new: &ServingOptions) -> Vec<SettingCha
 }
 
 pub async fn undeploy(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Json<UndeployResponse>, Error> {
     let id = DeploymentId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
@@ -315,13 +315,13 @@ pub async fn undeploy(
 }
 
 pub async fn set_alias(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
-    body: JsonBody<SetAlias>,
+    body: UnreadJsonBody<SetAlias>,
 ) -> Result<Json<SetAliasResponse>, Error> {
     let alias = parse_deployment_name(&name)?;
     let request = read_json(body).await?;
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     let old = config
         .aliases
         .get(&alias)
@@ -344,7 +344,7 @@ pub async fn set_alias(
 }
 
 pub async fn remove_alias(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Json<RemoveAliasResponse>, Error> {
     let alias = DeploymentId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
@@ -394,7 +394,7 @@ fn build_deployment(
     let is_auto = request.split == Some(SplitSetting::Auto) && engine.device.is_cuda();
     // `native` cannot follow a deployment that leaves a GPU's kernels.
     let loses_quant = engine.quant == WeightQuantization::Native && engine.check().is_err();
-    let auto = AutoSizedOptions {
+    let auto = AutoSizingFlags {
         quant: is_built_in && request.quant.is_none() && (is_new || loses_quant),
         split: is_auto
             || (is_new && request.split.is_none() && engine.device == ComputeDevice::AnyCuda),
@@ -431,7 +431,7 @@ fn build_deployment(
         ..base
     };
     let mut notes = Vec::new();
-    if is_built_in && model.manifest.engine() == EngineKind::Decoder {
+    if is_built_in && model.manifest.engine() == ModelEngineKind::Decoder {
         (deployment.engine, notes) =
             sizing::choose_engine_options(config, fleet, &deployment, auto, is_auto)?;
     }
@@ -451,9 +451,9 @@ fn default_quant(
     fleet: &FleetView,
 ) -> WeightQuantization {
     match model.manifest.engine() {
-        EngineKind::Decoder => best_precision(fleet.footprint(&model.revision), engine),
-        EngineKind::Encoder | EngineKind::Speech => WeightQuantization::Int16,
-        EngineKind::Echo | EngineKind::External => EngineOptions::default().quant,
+        ModelEngineKind::Decoder => best_precision(fleet.footprint(&model.revision), engine),
+        ModelEngineKind::Encoder | ModelEngineKind::Speech => WeightQuantization::Int16,
+        ModelEngineKind::Echo | ModelEngineKind::External => EngineOptions::default().quant,
     }
 }
 
@@ -478,7 +478,7 @@ fn build_engine_options(
             "threads",
             request.threads.unwrap_or(base.threads),
             0,
-            MAX_WORKER_THREADS,
+            MAX_THREADS_PER_MODEL_WORKER,
         )?,
         external: None,
         draft: None,
@@ -543,7 +543,7 @@ fn build_constraints(
         )));
     }
     let is_invalid = |word: &&String| {
-        word.is_empty() || word.len() > MAX_NAME_BYTES || word.contains(char::is_control)
+        word.is_empty() || word.len() > MAX_ID_NAME_BYTES || word.contains(char::is_control)
     };
     match labels
         .iter()
@@ -551,7 +551,7 @@ fn build_constraints(
         .find(is_invalid)
     {
         Some(word) => Err(Error::Invalid(format!(
-            "constraints.labels: {word:?} is empty, longer than {MAX_NAME_BYTES} bytes or not printable"
+            "constraints.labels: {word:?} is empty, longer than {MAX_ID_NAME_BYTES} bytes or not printable"
         ))),
         None => Ok(constraints.clone()),
     }

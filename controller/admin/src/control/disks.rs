@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::State as Extract;
-use izar_admin_types::{AgentPruneResult, ModelPruneResult};
+use axum::extract::State;
+use izar_admin_types::{AgentFilePruneResult, ModelPruneResult};
 use izar_cluster::import::PeerDiskSpace;
 use izar_common::id::{Hash, NodeId, NodeRole};
 use izar_common::manifest::ManifestFile;
@@ -58,9 +58,9 @@ impl ControlApi {
 
 /// `POST /v1/prune`. Deletes only what can be fetched again from the controllers, and unfinished copies.
 pub(super) async fn prune(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
 ) -> Result<Json<ModelPruneResult>, Error> {
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     let mut controller_bytes = 0;
     let mut importing = true;
     // The copies of a running import stay.
@@ -96,7 +96,10 @@ pub(super) async fn prune(
 }
 
 /// Tells the agents to prune, and waits until their reports show the effect.
-async fn prune_agents(control: &ControlApi, config: &ReplicatedConfig) -> Vec<AgentPruneResult> {
+async fn prune_agents(
+    control: &ControlApi,
+    config: &ReplicatedConfig,
+) -> Vec<AgentFilePruneResult> {
     let unused = || -> BTreeMap<NodeId, Option<u64>> {
         let agents = control.deps.agents.fleet().agents.into_iter();
         let measure = |(agent, view)| {
@@ -126,7 +129,7 @@ async fn prune_agents(control: &ControlApi, config: &ReplicatedConfig) -> Vec<Ag
                 Some("it is not connected, or older than this controller"),
             ),
         };
-        AgentPruneResult {
+        AgentFilePruneResult {
             agent,
             freed_bytes,
             problem: problem.map(str::to_owned),

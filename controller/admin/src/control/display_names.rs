@@ -34,7 +34,11 @@ impl ControlApi {
         // Checked now, so that the rest of the request is not carried out alone.
         let command = Command::SetDisplayName { of: owner, name };
         let needed = command.level();
-        let level = self.deps.raft.state().read(ReplicatedState::usable_level);
+        let level = self
+            .deps
+            .raft
+            .state()
+            .read(ReplicatedState::shared_feature_level);
         if level < needed {
             return Err(CommandRejection::Level { needed, level }.into());
         }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use axum::Json;
-use axum::extract::State as Extract;
+use axum::extract::State;
 use izar_cluster::import::{PeerDiskSpace, pulls};
 use izar_common::blob::{BlobStore, ImportProgress};
 use izar_common::id::{Hash, NodeId};
@@ -16,8 +16,8 @@ use izar_common::tasks;
 use izar_hub::{
     DownloadDestination, DownloadPlan, File, HubModelRef, HubSettings, ModelPullOptions, checksums,
 };
-use izar_scheduler::sizing::hardware::ServerHardware;
-use izar_scheduler::sizing::report::{SizingInputs, SizingReport};
+use izar_scheduler::sizing::hardware::ServerDeviceGroup;
+use izar_scheduler::sizing::report::{SizingReport, SizingReportOptions};
 use izar_state::ReplicatedState;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -26,11 +26,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::error::Error;
 use super::models::{self, Import};
-use super::proposals::{CURRENT_ADMIN_CALL, JsonBody, parse_deployment_name, read_json};
+use super::proposals::{CURRENT_ADMIN_CALL, UnreadJsonBody, parse_deployment_name, read_json};
 use super::{ControlApi, ControlApiState};
 
 /// The latest download of this controller.
-pub(super) type LatestDownload = watch::Sender<Option<ModelDownload>>;
+pub(super) type LatestModelDownloadWatch = watch::Sender<Option<ModelDownload>>;
 
 /// A download from a hub, and its progress in bytes.
 #[derive(Debug, Clone, Serialize, JsonSchema)]
@@ -80,7 +80,7 @@ struct HubModelSource {
 }
 
 /// This controller's store as the destination of a download.
-struct BlobStoreDestination {
+struct BlobStoreDownloadDestination {
     store: BlobStore,
     peer_space: PeerDiskSpace,
     encrypt: bool,
@@ -103,20 +103,20 @@ pub(super) struct DownloadStatusResponse {
 
 /// `POST /v1/download/plan`: a model's size and where it would fit, without its weights.
 pub(super) async fn plan(
-    Extract(control): ControlApiState,
-    body: JsonBody<Order>,
+    State(control): ControlApiState,
+    body: UnreadJsonBody<Order>,
 ) -> Result<Json<DownloadPlanResponse>, Error> {
     let source = HubModelSource::from_request(&read_json(body).await?)?;
     let download_plan = run_on_detached_thread(move || source.fetch_plan()).await?;
-    let servers = ServerHardware::of_fleet(&control.deps.agents.fleet());
+    let servers = ServerDeviceGroup::of_fleet(&control.deps.agents.fleet());
     let level = control
         .deps
         .raft
         .state()
-        .read(ReplicatedState::usable_level);
-    let inputs = SizingInputs {
+        .read(ReplicatedState::shared_feature_level);
+    let inputs = SizingReportOptions {
         feature_level: Some(level),
-        ..SizingInputs::default()
+        ..SizingReportOptions::default()
     };
     let plan = download_plan
         .footprint()
@@ -129,8 +129,8 @@ pub(super) async fn plan(
 
 /// `POST /v1/download`. It responds before the hub is contacted.
 pub(super) async fn begin(
-    Extract(control): ControlApiState,
-    body: JsonBody<Order>,
+    State(control): ControlApiState,
+    body: UnreadJsonBody<Order>,
 ) -> Result<Json<DownloadStatusResponse>, Error> {
     let request = read_json(body).await?;
     let source = HubModelSource::from_request(&request)?;
@@ -160,15 +160,15 @@ pub(super) async fn begin(
         ));
     }
     let running = run_download(control.clone(), request, source, download);
-    tokio::spawn(tasks::job(
+    tokio::spawn(tasks::reporting_panic(
         "download",
         CURRENT_ADMIN_CALL.scope(CURRENT_ADMIN_CALL.get(), running),
     ));
-    Ok(show(Extract(control)).await)
+    Ok(show(State(control)).await)
 }
 
 /// `GET /v1/download`.
-pub(super) async fn show(Extract(control): ControlApiState) -> Json<DownloadStatusResponse> {
+pub(super) async fn show(State(control): ControlApiState) -> Json<DownloadStatusResponse> {
     let mut latest = control.latest_download.borrow().clone();
     if let Some(download) = latest
         .as_mut()
@@ -181,7 +181,7 @@ pub(super) async fn show(Extract(control): ControlApiState) -> Json<DownloadStat
 
 /// `DELETE /v1/download`. What has arrived stays for the next attempt.
 pub(super) async fn cancel(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
 ) -> Result<Json<DownloadStatusResponse>, Error> {
     let was_running = control
         .latest_download
@@ -201,7 +201,7 @@ pub(super) async fn cancel(
     control
         .try_record_local_act("downloading", "cancelled")
         .await;
-    Ok(show(Extract(control)).await)
+    Ok(show(State(control)).await)
 }
 
 async fn run_download(
@@ -212,7 +212,7 @@ async fn run_download(
 ) {
     let act = format!("downloading {:.300}", download.model);
     control.try_record_local_act("", &act).await;
-    let result = tasks::attempt(
+    let result = tasks::catching_panic(
         "pull",
         pull_and_import(&control, request, source, &download),
     )
@@ -233,7 +233,7 @@ async fn pull_and_import(
     source: HubModelSource,
     download: &ModelDownload,
 ) -> Result<(), Error> {
-    let mut destination = BlobStoreDestination {
+    let mut destination = BlobStoreDownloadDestination {
         store: control.deps.blob_store.clone(),
         peer_space: control.peer_disk_space().await,
         encrypt: request.encrypt,
@@ -274,7 +274,7 @@ async fn run_on_detached_thread<T: Send + 'static>(
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
     let (sender, result) = oneshot::channel();
-    std::thread::spawn(move || tasks::attempt_blocking("hub", || drop(sender.send(work()))));
+    std::thread::spawn(move || tasks::catching_panic_blocking("hub", || drop(sender.send(work()))));
     let lost = "the download ended unexpectedly; see the controller's log";
     result
         .await
@@ -284,7 +284,7 @@ async fn run_on_detached_thread<T: Send + 'static>(
 
 impl ModelDownload {
     /// Does nothing once this download is cancelled, because another may have replaced it.
-    fn update(&self, latest: &LatestDownload, change: impl FnOnce(&mut Self)) {
+    fn update(&self, latest: &LatestModelDownloadWatch, change: impl FnOnce(&mut Self)) {
         latest.send_modify(|latest| {
             if let Some(latest) = latest.as_mut().filter(|_| !self.cancel.is_cancelled()) {
                 change(latest);
@@ -316,7 +316,7 @@ impl HubModelSource {
     }
 }
 
-impl DownloadDestination for BlobStoreDestination {
+impl DownloadDestination for BlobStoreDownloadDestination {
     fn begin(&mut self, files: &[File]) -> anyhow::Result<Vec<u64>> {
         ensure!(!self.cancel.is_cancelled(), "it was cancelled");
         let begun = pulls::begin(&self.store, &self.peer_space, files, self.encrypt)?;

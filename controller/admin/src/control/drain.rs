@@ -5,7 +5,7 @@
 
 use axum::Json;
 use axum::body::Bytes;
-use axum::extract::State as Extract;
+use axum::extract::State;
 use izar_admin_types::ControllerDrainStatus;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -45,7 +45,7 @@ impl ControlApi {
 
 /// Starts to drain. Responds when another controller leads, or when none could take over.
 pub async fn drain(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     body: Bytes,
 ) -> Result<Json<ControllerDrainStatus>, Error> {
     let DrainControllerRequest { force } = if body.is_empty() {
@@ -68,7 +68,7 @@ pub async fn drain(
     Ok(Json(control.drain_status()))
 }
 
-pub async fn undrain(Extract(control): ControlApiState) -> Json<ControllerDrainStatus> {
+pub async fn undrain(State(control): ControlApiState) -> Json<ControllerDrainStatus> {
     let before = control.serving_state();
     control
         .deps

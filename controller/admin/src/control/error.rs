@@ -7,7 +7,7 @@ use axum::response::{IntoResponse, Response};
 use izar_cluster::sites::protocol::PartnerRequestError;
 use izar_cluster::{kms, objects};
 use izar_common::secret_scan::redact;
-use izar_consensus::raft::Unavailable;
+use izar_consensus::raft::RaftUnavailableError;
 use izar_state::command::CommandRejection;
 use serde_json::json;
 
@@ -88,8 +88,8 @@ impl IntoResponse for Error {
     }
 }
 
-impl From<Unavailable> for Error {
-    fn from(unavailable: Unavailable) -> Self {
+impl From<RaftUnavailableError> for Error {
+    fn from(unavailable: RaftUnavailableError) -> Self {
         Self::Unavailable(unavailable.reason)
     }
 }

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use futures_util::future;
 use izar_admin_types::trace::RequestTrace;
 use izar_admin_types::{ControllerTrace, TurnExplanation, TurnView};
@@ -16,7 +16,7 @@ use izar_common::id::{NodeId, NodeRole, TurnId};
 use izar_common::quic::{self, ConnectionProfile, StreamReceiver, StreamSender};
 use izar_common::wire::handshake::StreamKind;
 use izar_common::wire::peer::{ExplainTurnRequest, ExplainTurnResponse};
-use izar_inference::turns::TurnLookup;
+use izar_inference::turns::TurnFinder;
 
 use super::error::Error;
 use super::{ControlApi, ControlApiState, traffic};
@@ -39,7 +39,7 @@ pub(super) fn parse_request_id(id: &str) -> Result<TurnId, Error> {
 }
 
 pub async fn explain(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(id): Path<String>,
 ) -> Result<Json<TurnExplanation>, Error> {
     let turn = parse_request_id(&id)?;
@@ -50,7 +50,7 @@ pub async fn explain(
         .map(|(node, address)| fetch_peer_trace(&control, node, *address, turn));
     let (responses, partner_traces) = tokio::join!(
         future::join_all(queries),
-        deps.sites
+        deps.partner_link
             .query_all::<Option<RequestTrace>>(PartnerStatusQuery::Explain(turn))
     );
     let unreachable_site = control
@@ -148,7 +148,7 @@ async fn fetch_peer_trace(
 
 /// Responds to another controller's request for a trace.
 pub async fn serve_peer(
-    turns: &TurnLookup,
+    turns: &TurnFinder,
     mut tx: StreamSender,
     mut rx: StreamReceiver,
 ) -> anyhow::Result<()> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use izar_admin_types::filters::{WordListSummaries, WordListSummary, WordListTestResult};
 use izar_common::id::ProjectId;
 use izar_documents::word_list::{self, NormalizedWordList};
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::ControlApiState;
 use super::error::Error;
 use super::listings::{QueryParams, StaleReadQuery, parse_query};
-use super::proposals::{JsonBody, read_json_up_to};
+use super::proposals::{UnreadJsonBody, read_json_up_to};
 
 /// Enough for the longest list, even if a client escapes every character of it.
 const MAX_WORD_LIST_BODY_BYTES: usize = 8 * MAX_WORD_LIST_BYTES;
@@ -54,7 +54,7 @@ pub(super) struct TestFilterResponse {
 }
 
 pub(super) async fn list(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<StaleReadQuery>,
 ) -> Result<Json<WordListSummaries>, Error> {
     let config = control.read_config(parse_query(query)?.stale).await?;
@@ -63,7 +63,7 @@ pub(super) async fn list(
 }
 
 pub(super) async fn show(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
     query: QueryParams<StaleReadQuery>,
 ) -> Result<Json<ProjectWordList>, Error> {
@@ -76,9 +76,9 @@ pub(super) async fn show(
 }
 
 pub(super) async fn put(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
-    body: JsonBody<PutFilter>,
+    body: UnreadJsonBody<PutFilter>,
 ) -> Result<Json<WordListSummary>, Error> {
     let project = parse_project_id(&name)?;
     let PutFilter { text } = read_json_up_to(body, MAX_WORD_LIST_BODY_BYTES).await?;
@@ -95,7 +95,7 @@ pub(super) async fn put(
 }
 
 pub(super) async fn remove(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Json<FilterOrGuardRemovalResponse>, Error> {
     let project = parse_project_id(&name)?;
@@ -109,7 +109,9 @@ pub(super) async fn remove(
 }
 
 /// `POST /v1/filter-test`: like `izar filters test`. It stores nothing.
-pub(super) async fn test(body: JsonBody<TestFilter>) -> Result<Json<TestFilterResponse>, Error> {
+pub(super) async fn test(
+    body: UnreadJsonBody<TestFilter>,
+) -> Result<Json<TestFilterResponse>, Error> {
     let TestFilter { list, text } = read_json_up_to(body, MAX_WORD_LIST_BODY_BYTES).await?;
     tokio::task::block_in_place(|| {
         let (normalized, list) = parse_word_list(&list)?;

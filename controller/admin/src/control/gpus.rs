@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::State as Extract;
+use axum::extract::State;
 use izar_admin_types::WithOldFieldNames;
 use izar_admin_types::gpus::{GpuListing, GpuListingRow, GpuServerStatus, ReleasedGpu};
-use izar_cluster::agents::AgentPool;
+use izar_cluster::agents::AgentConnectionPool;
 use izar_common::health::AssignmentGeneration;
-use izar_common::health::gpu::{GpuState, MAX_REASON_BYTES};
+use izar_common::health::gpu::{GpuState, MAX_GPU_HEALTH_REASON_BYTES};
 use izar_common::id::{GpuId, NodeId};
 use izar_scheduler::fleet::FleetView;
 use izar_state::ReplicatedConfig;
@@ -23,7 +23,7 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 use super::error::Error;
-use super::proposals::JsonBody;
+use super::proposals::UnreadJsonBody;
 use super::{ControlApiState, proposals};
 
 /// How long a release waits until the agent knows about the hold, and how often it polls. Agents report every second.
@@ -137,7 +137,7 @@ fn find_gpu(
     }
 }
 
-pub async fn list(Extract(control): ControlApiState) -> Json<WithOldFieldNames<GpuListing>> {
+pub async fn list(State(control): ControlApiState) -> Json<WithOldFieldNames<GpuListing>> {
     let config = control.deps.raft.config().borrow().clone();
     Json(WithOldFieldNames(build_listing(
         &config,
@@ -146,23 +146,23 @@ pub async fn list(Extract(control): ControlApiState) -> Json<WithOldFieldNames<G
 }
 
 pub async fn release(
-    Extract(control): ControlApiState,
-    body: JsonBody<Release>,
+    State(control): ControlApiState,
+    body: UnreadJsonBody<Release>,
 ) -> Result<Json<ReleasedGpu>, Error> {
     let Release { agent, gpu, reason } = proposals::read_json(body).await?;
     let reason = reason.trim().to_owned();
-    if reason.is_empty() || reason.len() > MAX_REASON_BYTES {
+    if reason.is_empty() || reason.len() > MAX_GPU_HEALTH_REASON_BYTES {
         return Err(Error::Invalid(format!(
-            "reason: {} bytes; use 1 to {MAX_REASON_BYTES}",
+            "reason: {} bytes; use 1 to {MAX_GPU_HEALTH_REASON_BYTES}",
             reason.len()
         )));
     }
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     let gpu = find_gpu(&config, &control.deps.agents.fleet(), &agent, &gpu)?;
     let record = config.gpus.get(&gpu).filter(|record| record.hold.is_some());
     if let Some(record) = record {
         let hold_generation = AssignmentGeneration {
-            incarnation: config.incarnation,
+            life_number: config.life_number,
             applied: record.index,
         };
         wait_for_hold_ack(&control.deps.agents, &agent, hold_generation).await;
@@ -191,7 +191,7 @@ pub async fn release(
 /// missing hold is a release. A disconnected agent, or one that takes too long, learns the current
 /// state when it reconnects.
 async fn wait_for_hold_ack(
-    agents: &AgentPool,
+    agents: &AgentConnectionPool,
     agent: &NodeId,
     hold_generation: AssignmentGeneration,
 ) {

@@ -1,10 +1,10 @@
 //! `/v1/guards`: which service guards a project. Services are only named here; their addresses are settings.
 
 use axum::Json;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use izar_admin_types::guards::{GuardListing, GuardTestResult, ProjectGuard, PutGuard, TestGuard};
 use izar_common::id::ProjectId;
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_inference::guards::GuardVerdict;
 use izar_state::access::external_services::ProjectGuardRule;
 use izar_state::command::Command;
@@ -12,11 +12,11 @@ use izar_state::command::Command;
 use super::error::Error;
 use super::filters::{FilterOrGuardRemovalResponse, parse_project_id};
 use super::listings::{QueryParams, StaleReadQuery, parse_query};
-use super::proposals::{JsonBody, read_json};
+use super::proposals::{UnreadJsonBody, read_json};
 use super::{ControlApi, ControlApiState};
 
 pub(super) async fn list(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<StaleReadQuery>,
 ) -> Result<Json<GuardListing>, Error> {
     let config = control.read_config(parse_query(query)?.stale).await?;
@@ -30,9 +30,9 @@ pub(super) async fn list(
 }
 
 pub(super) async fn put(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
-    body: JsonBody<PutGuard>,
+    body: UnreadJsonBody<PutGuard>,
 ) -> Result<Json<ProjectGuard>, Error> {
     let project = parse_project_id(&name)?;
     let request = read_json(body).await?;
@@ -43,7 +43,7 @@ pub(super) async fn put(
         fails_open: request.fails_open,
     };
     let view = guard_view(&project, &guard);
-    let guard = Some(Tagged(guard));
+    let guard = Some(Extensible(guard));
     control
         .propose(Command::SetGuard { project, guard })
         .await?;
@@ -52,11 +52,16 @@ pub(super) async fn put(
 }
 
 pub(super) async fn remove(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Json<FilterOrGuardRemovalResponse>, Error> {
     let project = parse_project_id(&name)?;
-    if control.current_config().await?.guard_of(&project).is_none() {
+    if control
+        .linearizable_config()
+        .await?
+        .guard_of(&project)
+        .is_none()
+    {
         return Err(Error::NotFound(format!("project {project} has no guard")));
     }
     control
@@ -71,8 +76,8 @@ pub(super) async fn remove(
 
 /// `POST /v1/guard-test`. It stores nothing.
 pub(super) async fn test(
-    Extract(control): ControlApiState,
-    body: JsonBody<TestGuard>,
+    State(control): ControlApiState,
+    body: UnreadJsonBody<TestGuard>,
 ) -> Result<Json<GuardTestResult>, Error> {
     let TestGuard { service, mut text } = read_json(body).await?;
     check_service(&control, &service)?;

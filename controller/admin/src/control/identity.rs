@@ -16,7 +16,7 @@ use futures_util::{StreamExt, stream};
 use izar_admin_types::access::AdminIdentity;
 use izar_common::clock::wall_ms;
 use izar_common::secret_scan::BEARER_KEY_PREFIX;
-use izar_state::access::authority::CallerAuthority;
+use izar_state::access::authority::CallerAndRequiredScope;
 use izar_state::{ApiKey, ApiKeyStatus};
 
 use super::ControlApi;
@@ -24,7 +24,7 @@ use super::call_audit::InFlightAdminCall;
 use super::error::Error;
 use super::oidc::OidcAuthenticator;
 
-/// Adds the [`AdminIdentity`] and its [`CallerAuthority`] to a request, or refuses it.
+/// Adds the [`AdminIdentity`] and its [`CallerAndRequiredScope`] to a request, or refuses it.
 pub(super) async fn authenticate(
     State((control, oidc)): State<(Arc<ControlApi>, Option<Arc<OidcAuthenticator>>)>,
     request: Request,
@@ -74,7 +74,7 @@ async fn identify(
             "this is not an API key, which begins with {BEARER_KEY_PREFIX}; to accept tokens, configure [admin.oidc]"
         )));
     };
-    head.extensions.insert(CallerAuthority {
+    head.extensions.insert(CallerAndRequiredScope {
         key,
         operation: None,
         address,
@@ -89,7 +89,7 @@ async fn run_while_authorized(
     body: Body,
     next: Next,
 ) -> Response {
-    let authority: CallerAuthority = head
+    let authority: CallerAndRequiredScope = head
         .extensions
         .get()
         .cloned()

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use axum::{Extension, Json};
 use izar_admin_types::access::AdminIdentity;
 use izar_admin_types::{ApiKeyView, CreatedApiKey};
-use izar_common::id::{KeyId, ProjectId, SiteId};
+use izar_common::id::{ApiKeyId, ProjectId, SiteId};
 use izar_common::secret_scan::{BEARER_KEY_PREFIX, SECRET_KEY_PREFIX};
 use izar_state::access::keys::{self, KeyCredential};
 use izar_state::access::policy::Policy;
@@ -19,8 +19,8 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::policy::{self, PolicyPatch};
-use super::proposals::{JsonBody, check_range, read_json, retry_on_conflict};
+use super::policy::{self, AccessPolicyPatch};
+use super::proposals::{UnreadJsonBody, check_range, read_json, retry_on_conflict};
 use super::roles::AdminRole;
 use super::separation::{OPERATIONS_WITHOUT_DATA_ACCESS, grants_data_access, pending_policy};
 use super::{ControlApi, ControlApiState};
@@ -48,7 +48,7 @@ pub struct CreateKey {
     pair: bool,
     #[serde(default)]
     #[schemars(with = "Policy")]
-    policy: PolicyPatch,
+    policy: AccessPolicyPatch,
     #[serde(default)]
     roles: BTreeSet<AdminRole>,
     /// The key can do nothing until the audit role approves it.
@@ -65,9 +65,9 @@ pub struct Approval {
 }
 
 pub async fn create_key(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Extension(caller): Extension<AdminIdentity>,
-    body: JsonBody<CreateKey>,
+    body: UnreadJsonBody<CreateKey>,
 ) -> Result<Json<CreatedApiKey>, Error> {
     let request = read_json(body).await?;
     check_roles(&request, &caller)?;
@@ -95,7 +95,7 @@ pub async fn create_key(
         (secret, credential, Policy::default())
     };
     let created_at = control.deps.raft.clock().now();
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     let project = parse_project_or_default(request.project.as_deref())?;
     let owning_project = config
         .projects
@@ -166,12 +166,12 @@ async fn check_may_grant_access(
 
 /// Gives a pending key its operations. The auditor never sees its secret.
 pub async fn approve(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(id): Path<String>,
-    body: JsonBody<Approval>,
+    body: UnreadJsonBody<Approval>,
 ) -> Result<Json<ApiKeyView>, Error> {
     let Approval { operations } = read_json(body).await?;
-    let changes = PolicyPatch::from_iter([("operations".to_owned(), operations)]);
+    let changes = AccessPolicyPatch::from_iter([("operations".to_owned(), operations)]);
     retry_on_conflict(|| async {
         let key = find_key(&control, &id).await?;
         if !key.policy.is_pending() {
@@ -184,10 +184,10 @@ pub async fn approve(
 }
 
 pub async fn set_policy(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Extension(caller): Extension<AdminIdentity>,
     Path(id): Path<String>,
-    body: JsonBody<PolicyPatch>,
+    body: UnreadJsonBody<AccessPolicyPatch>,
 ) -> Result<Json<ApiKeyView>, Error> {
     let changes = read_json(body).await?;
     retry_on_conflict(|| async {
@@ -207,9 +207,9 @@ pub struct SetNote {
 }
 
 pub async fn set_note(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(id): Path<String>,
-    body: JsonBody<SetNote>,
+    body: UnreadJsonBody<SetNote>,
 ) -> Result<Json<ApiKeyView>, Error> {
     let note = check_note(read_json(body).await?.note)?;
     let key = find_key(&control, &id).await?;
@@ -227,7 +227,7 @@ async fn propose_policy(
     key: ApiKeyView,
     policy: Policy,
 ) -> Result<Json<ApiKeyView>, Error> {
-    let precondition = vec![CommandPrecondition::Policy(
+    let preconditions = vec![CommandPrecondition::Policy(
         key.id.clone(),
         key.policy.clone().into(),
     )];
@@ -235,13 +235,13 @@ async fn propose_policy(
         key: key.id.clone(),
         policy: policy.clone(),
     };
-    control.propose_if_unchanged(precondition, command).await?;
+    control.propose_if_unchanged(preconditions, command).await?;
     log::info!(key:% = key.id; "key changed");
     Ok(Json(ApiKeyView { policy, ..key }))
 }
 
 pub async fn rotate(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Extension(caller): Extension<AdminIdentity>,
     Path(id): Path<String>,
 ) -> Result<Json<CreatedApiKey>, Error> {
@@ -261,7 +261,7 @@ pub async fn rotate(
 }
 
 pub async fn retire(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(id): Path<String>,
 ) -> Result<Json<ApiKeyView>, Error> {
     let key = find_key(&control, &id).await?;
@@ -277,7 +277,7 @@ pub async fn retire(
 }
 
 pub async fn revoke_key(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(id): Path<String>,
 ) -> Result<Json<ApiKeyView>, Error> {
     let key = find_key(&control, &id).await?;
@@ -298,7 +298,7 @@ pub(super) async fn revoke(
 }
 
 pub async fn delete_key(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(id): Path<String>,
 ) -> Result<Json<ApiKeyView>, Error> {
     let key = find_key(&control, &id).await?;
@@ -308,8 +308,8 @@ pub async fn delete_key(
 }
 
 /// Waits briefly for the other site to confirm a change to a key. Returns the site's name if it has not.
-async fn wait_for_partner_ack(control: &ControlApi, key: &KeyId) -> Option<SiteId> {
-    let is_pending = control.deps.sites.confirm_key(key).await;
+async fn wait_for_partner_ack(control: &ControlApi, key: &ApiKeyId) -> Option<SiteId> {
+    let is_pending = control.deps.partner_link.confirm_key(key).await;
     control.partner_site().ok().filter(|_| is_pending)
 }
 
@@ -317,9 +317,9 @@ async fn wait_for_partner_ack(control: &ControlApi, key: &KeyId) -> Option<SiteI
 async fn find_key(control: &ControlApi, name: &str) -> Result<ApiKeyView, Error> {
     let id = match keys::id_of_access_key(name) {
         Some(id) => id,
-        None => KeyId::new(name).map_err(|e| Error::Invalid(format!("id: {e}")))?,
+        None => ApiKeyId::new(name).map_err(|e| Error::Invalid(format!("id: {e}")))?,
     };
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     let key = config
         .keys
         .get(&id)
@@ -328,7 +328,7 @@ async fn find_key(control: &ControlApi, name: &str) -> Result<ApiKeyView, Error>
 }
 
 /// Returns a new secret key for a pair, in plain text and sealed.
-fn new_signing_secret(control: &ControlApi, id: &KeyId) -> (String, Vec<u8>) {
+fn new_signing_secret(control: &ControlApi, id: &ApiKeyId) -> (String, Vec<u8>) {
     let secret = new_secret(SECRET_KEY_PREFIX);
     let access_key = keys::access_key(id);
     let sealed = control
@@ -346,9 +346,9 @@ fn new_secret(prefix: &str) -> String {
     prefix.chars().chain(random).collect()
 }
 
-fn new_key_id() -> KeyId {
+fn new_key_id() -> ApiKeyId {
     let random: u64 = rand::random();
-    KeyId::new(&format!("key-{random:016x}")).expect("`key-` and hexadecimal digits are a name")
+    ApiKeyId::new(&format!("key-{random:016x}")).expect("`key-` and hexadecimal digits are a name")
 }
 
 fn parse_project_or_default(project: Option<&str>) -> Result<ProjectId, Error> {

@@ -1,7 +1,7 @@
 //! Lists the knowledge bases with the models that they need.
 
 use axum::Json;
-use axum::extract::State as Extract;
+use axum::extract::State;
 use izar_admin_types::knowledge::{KnowledgeBaseList, KnowledgeBaseView};
 use izar_inference::models::find_deployment;
 use izar_services::knowledge::{self, KnowledgeBase, KnowledgeService};
@@ -12,17 +12,17 @@ use super::ControlApiState;
 use super::error::Error;
 
 /// `GET /v1/knowledge`.
-pub async fn list(Extract(control): ControlApiState) -> Result<Json<KnowledgeBaseList>, Error> {
-    let config = control.current_config().await?;
-    let knowledge = &control.deps.knowledge;
+pub async fn list(State(control): ControlApiState) -> Result<Json<KnowledgeBaseList>, Error> {
+    let config = control.linearizable_config().await?;
+    let knowledge_service = &control.deps.knowledge_service;
     let mut bases = Vec::new();
     let mut unreadable = Vec::new();
-    for item in knowledge::all_knowledge_bases(knowledge) {
+    for item in knowledge::all_knowledge_bases(knowledge_service) {
         let project = item.project.clone();
         if unreadable.contains(&project) {
             continue;
         }
-        match describe(knowledge, &config, item).await {
+        match describe(knowledge_service, &config, item).await {
             Ok(base) => bases.push(base),
             Err(izar_inference::error::Error::UnknownItem { .. }) => {}
             Err(_) => unreadable.push(project),
@@ -32,18 +32,18 @@ pub async fn list(Extract(control): ControlApiState) -> Result<Json<KnowledgeBas
 }
 
 async fn describe(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     config: &ReplicatedConfig,
     item: ProjectItem,
 ) -> Result<KnowledgeBaseView, izar_inference::error::Error> {
-    let base = KnowledgeBase::load(knowledge, item).await?;
+    let base = KnowledgeBase::load(knowledge_service, item).await?;
     let deployed =
-        find_deployment(config, base.settings.model.as_str()).map(|revision| revision.revision);
+        find_deployment(config, base.settings.model.as_str()).map(|deployment| deployment.revision);
     Ok(KnowledgeBaseView {
-        needs_reindex: base.needs_reindex(knowledge).await?,
-        documents: knowledge::totals(knowledge, &base.item).searchable,
+        needs_reindex: base.needs_reindex(knowledge_service).await?,
+        documents: knowledge::totals(knowledge_service, &base.item).searchable,
         is_served: deployed.map_or(Some(false), |revision| {
-            base.is_served_by(knowledge, revision)
+            base.is_served_by(knowledge_service, revision)
         }),
         deployed,
         id: format!("vs_{}", base.item.id),

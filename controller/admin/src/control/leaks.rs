@@ -3,7 +3,7 @@
 //! These are the only routes whose body may hold a secret. No error quotes it.
 
 use axum::Json;
-use axum::extract::State as Extract;
+use axum::extract::State;
 use izar_admin_types::ApiKeyView;
 use izar_common::blob;
 use izar_common::secret_scan::{BEARER_KEY_PREFIX, SECRET_KEY_PREFIX};
@@ -16,7 +16,7 @@ use serde::Deserialize;
 use super::audit::read_blocking;
 use super::error::Error;
 use super::keys::{self, KEY_SECRET_RANDOM_CHARS};
-use super::proposals::JsonBody;
+use super::proposals::UnreadJsonBody;
 use super::{ControlApi, ControlApiState};
 
 /// Largest body. A secret has 48 characters.
@@ -31,16 +31,16 @@ pub(super) struct Leaked {
 }
 
 pub(super) async fn identify(
-    Extract(control): ControlApiState,
-    body: JsonBody<Leaked>,
+    State(control): ControlApiState,
+    body: UnreadJsonBody<Leaked>,
 ) -> Result<Json<ApiKeyView>, Error> {
     let Leaked { secret } = read_secret_body(body).await?;
     Ok(Json(find_key_by_secret(&control, &secret).await?))
 }
 
 pub(super) async fn revoke(
-    Extract(control): ControlApiState,
-    body: JsonBody<Leaked>,
+    State(control): ControlApiState,
+    body: UnreadJsonBody<Leaked>,
 ) -> Result<Json<ApiKeyView>, Error> {
     let Leaked { secret } = read_secret_body(body).await?;
     let key = find_key_by_secret(&control, &secret).await?;
@@ -48,7 +48,7 @@ pub(super) async fn revoke(
 }
 
 /// Unlike `read_json`, this accepts a secret, and its error never quotes the body.
-async fn read_secret_body(body: JsonBody<Leaked>) -> Result<Leaked, Error> {
+async fn read_secret_body(body: UnreadJsonBody<Leaked>) -> Result<Leaked, Error> {
     let bytes = axum::body::to_bytes(body.0, MAX_LEAK_REPORT_BYTES)
         .await
         .ok();
@@ -58,7 +58,7 @@ async fn read_secret_body(body: JsonBody<Leaked>) -> Result<Leaked, Error> {
 
 async fn find_key_by_secret(control: &ControlApi, pasted: &str) -> Result<ApiKeyView, Error> {
     let random = extract_random_part(pasted)?;
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     let pepper = &control.deps.pepper;
     let bearer = auth::find_key_id(&format!("{BEARER_KEY_PREFIX}{random}"), pepper, &config);
     if let Some(key) = bearer.and_then(|id| config.keys.get(id)) {
@@ -76,7 +76,7 @@ async fn find_key_by_secret(control: &ControlApi, pasted: &str) -> Result<ApiKey
             .any(|secret| blob::hash(&secret) == secret_hash),
     };
     let pair = read_blocking(move || Ok(config.keys.values().find(has_secret).cloned())).await?;
-    match (pair, control.deps.keys.wrong_secret()) {
+    match (pair, control.deps.keys.misconfiguration()) {
         (Some(key), _) => Ok(control.key_view(&key)),
         (None, Some(reason)) => Err(Error::Conflict(format!(
             "the key may still work, so repeat this at another controller: {reason}"

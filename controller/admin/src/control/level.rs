@@ -1,22 +1,22 @@
 //! Shows the feature level and what it waits for, and holds or releases it (`izar_cluster::upgrade`).
 
 use axum::Json;
-use axum::extract::State as Extract;
+use axum::extract::State;
 use izar_admin_types::FeatureLevelStatus;
 use izar_state::cluster::level::{NEWEST_FEATURE_LEVEL, ProgramVersion};
 
 use super::error::Error;
 use super::{ControlApi, ControlApiState};
 
-pub async fn show(Extract(control): ControlApiState) -> Json<FeatureLevelStatus> {
+pub async fn show(State(control): ControlApiState) -> Json<FeatureLevelStatus> {
     Json(control.level_status())
 }
 
-pub async fn hold(Extract(control): ControlApiState) -> Result<Json<FeatureLevelStatus>, Error> {
+pub async fn hold(State(control): ControlApiState) -> Result<Json<FeatureLevelStatus>, Error> {
     control.set_level_hold(true).await
 }
 
-pub async fn release(Extract(control): ControlApiState) -> Result<Json<FeatureLevelStatus>, Error> {
+pub async fn release(State(control): ControlApiState) -> Result<Json<FeatureLevelStatus>, Error> {
     control.set_level_hold(false).await
 }
 
@@ -26,7 +26,7 @@ impl ControlApi {
         let (level, usable, programs) = deps.raft.state().read(|state| {
             (
                 state.level(),
-                state.usable_level(),
+                state.shared_feature_level(),
                 state.programs().clone(),
             )
         });

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::rejection::QueryRejection;
-use axum::extract::{Query, State as Extract};
+use axum::extract::{Query, State};
 use izar_admin_types::access::RevokedCertificates;
 use izar_admin_types::{
     AgentList, ApiKeyList, ApiKeyView, ControllerStatus, DeploymentList, DeploymentSummary,
@@ -71,7 +71,7 @@ fn unreachable_member((node, duration): (NodeId, Duration)) -> UnreachableMember
     }
 }
 
-pub async fn status(Extract(control): ControlApiState) -> Json<ControllerStatus> {
+pub async fn status(State(control): ControlApiState) -> Json<ControllerStatus> {
     Json(control.status())
 }
 
@@ -111,7 +111,7 @@ impl ControlApi {
             leader: leadership.leader,
             term: leadership.term,
             applied: deps.raft.state().applied(),
-            incarnation: config.incarnation,
+            life_number: config.life_number,
             drill: self.is_drill(),
             level,
             upgrade: Some(self.level_status()),
@@ -147,7 +147,7 @@ impl ControlApi {
 }
 
 pub async fn keys(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<StaleReadQuery>,
 ) -> Result<Json<ApiKeyList>, Error> {
     let config = control.read_config(parse_query(query)?.stale).await?;
@@ -160,7 +160,7 @@ pub async fn keys(
 }
 
 pub async fn revocations(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<StaleReadQuery>,
 ) -> Result<Json<RevokedCertificates>, Error> {
     let config = control.read_config(parse_query(query)?.stale).await?;
@@ -170,7 +170,7 @@ pub async fn revocations(
 }
 
 pub async fn models(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<StaleReadQuery>,
 ) -> Result<Json<ModelList>, Error> {
     let config = control.read_config(parse_query(query)?.stale).await?;
@@ -185,7 +185,7 @@ pub async fn models(
 }
 
 pub async fn deployments(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<StaleReadQuery>,
 ) -> Result<Json<DeploymentList>, Error> {
     let config = control.read_config(parse_query(query)?.stale).await?;
@@ -200,7 +200,7 @@ pub async fn deployments(
 }
 
 /// Agents report to each controller separately, so this needs no quorum.
-pub async fn agents(Extract(control): ControlApiState) -> Json<WithOldFieldNames<AgentList>> {
+pub async fn agents(State(control): ControlApiState) -> Json<WithOldFieldNames<AgentList>> {
     let config = control.deps.raft.config().borrow().clone();
     let fleet = control.deps.agents.fleet();
     Json(WithOldFieldNames(AgentList {
@@ -213,7 +213,7 @@ pub async fn agents(Extract(control): ControlApiState) -> Json<WithOldFieldNames
 }
 
 pub async fn tenants(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<StaleReadQuery>,
 ) -> Result<Json<TenantList>, Error> {
     let config = control.read_config(parse_query(query)?.stale).await?;
@@ -228,7 +228,7 @@ pub async fn tenants(
 }
 
 pub async fn projects(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<StaleReadQuery>,
 ) -> Result<Json<ProjectList>, Error> {
     let config = control.read_config(parse_query(query)?.stale).await?;
@@ -242,13 +242,13 @@ pub async fn projects(
     }))
 }
 
-pub async fn requests(Extract(control): ControlApiState) -> Json<RunningTurnList> {
+pub async fn requests(State(control): ControlApiState) -> Json<RunningTurnList> {
     Json(RunningTurnList {
         requests: control.deps.turns.list_running(),
     })
 }
 
-pub async fn peers(Extract(control): ControlApiState) -> Json<PeerControllerList> {
+pub async fn peers(State(control): ControlApiState) -> Json<PeerControllerList> {
     Json(PeerControllerList {
         peers: query_all(
             &control.deps.quic_endpoint,

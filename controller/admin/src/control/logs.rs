@@ -1,7 +1,7 @@
 //! The last log lines of a deployment's workers, or of an agent's workers. Needs no quorum.
 
 use axum::Json;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use futures_util::future::join_all;
 use izar_admin_types::logs::{AgentSupportBundle, WorkerLog, WorkerLogList};
 use izar_common::id::NodeId;
@@ -30,7 +30,7 @@ pub struct SupportBundleQuery {
 
 /// `name` is a deployment, an alias or one worker.
 pub async fn show(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
     query: QueryParams<WorkerLogLinesQuery>,
 ) -> Result<Json<WorkerLogList>, Error> {
@@ -86,7 +86,7 @@ pub async fn show(
 }
 
 pub async fn support_bundle(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
     query: QueryParams<SupportBundleQuery>,
 ) -> Result<Json<AgentSupportBundle>, Error> {

@@ -22,7 +22,7 @@ use izar_config::Config;
 use super::console::content_type;
 
 /// The site stays in memory. It takes a small part of this, so a larger folder is something else.
-const MAX_MANUAL_BYTES: u64 = 64 << 20;
+const MAX_MANUAL_FOLDER_BYTES: u64 = 64 << 20;
 
 /// Never add `allow-same-origin` or `allow-popups-to-escape-sandbox`. The search runs in WebAssembly.
 const MANUAL_CONTENT_SECURITY_POLICY: &str = "sandbox allow-scripts allow-downloads; default-src 'none'; \
@@ -90,9 +90,9 @@ impl ManualWebsite {
                 let metadata = path.symlink_metadata()?;
                 size += metadata.len();
                 ensure!(
-                    size <= MAX_MANUAL_BYTES,
+                    size <= MAX_MANUAL_FOLDER_BYTES,
                     "it exceeds {} MiB",
-                    MAX_MANUAL_BYTES >> 20
+                    MAX_MANUAL_FOLDER_BYTES >> 20
                 );
 
                 if metadata.is_dir() {
@@ -202,7 +202,7 @@ mod tests {
                 .to_string()
         };
         let large = std::fs::File::create(folder.path().join("large")).unwrap();
-        large.set_len(MAX_MANUAL_BYTES + 1).unwrap();
+        large.set_len(MAX_MANUAL_FOLDER_BYTES + 1).unwrap();
         assert_eq!(refusal(), "it exceeds 64 MiB");
 
         std::fs::remove_file(folder.path().join("index.html")).unwrap();

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use izar_admin_types::routes::{RouteTarget, RouteTraffic, RouteView, SetRouteRequest, SetWeights};
 use izar_common::id::DeploymentId;
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_state::ReplicatedConfig;
 use izar_state::command::Command;
 use izar_state::deployments::routes::{ModelRoute, WeightedRouteTarget};
@@ -15,7 +15,7 @@ use izar_state::preconditions::CommandPrecondition;
 
 use super::error::Error;
 use super::listings::{QueryParams, StaleReadQuery, parse_query};
-use super::proposals::{JsonBody, parse_deployment_name, read_json, retry_on_conflict};
+use super::proposals::{UnreadJsonBody, parse_deployment_name, read_json, retry_on_conflict};
 use super::{ControlApi, ControlApiState};
 use crate::monitor::history::{RouteTargetCounters, TrafficCounters};
 
@@ -23,7 +23,7 @@ use crate::monitor::history::{RouteTargetCounters, TrafficCounters};
 const ROUTE_TRAFFIC_WINDOW: Duration = Duration::from_secs(600);
 
 pub(super) async fn list(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<StaleReadQuery>,
 ) -> Result<Json<Vec<RouteView>>, Error> {
     let config = control.read_config(parse_query(query)?.stale).await?;
@@ -37,9 +37,9 @@ pub(super) async fn list(
 }
 
 pub(super) async fn set(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
-    body: JsonBody<SetRouteRequest>,
+    body: UnreadJsonBody<SetRouteRequest>,
 ) -> Result<Json<RouteView>, Error> {
     let name = parse_deployment_name(&name)?;
     let request = read_json(body).await?;
@@ -52,24 +52,24 @@ pub(super) async fn set(
         hosted: request.hosted,
         ..ModelRoute::default()
     };
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     classify_hosted_models(&control, &config, &mut route)
         .map_err(|reason| Error::Invalid(format!("route {name}: {reason}")))?;
     propose_route(&control, Vec::new(), name, route).await
 }
 
 pub(super) async fn set_weights(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
-    body: JsonBody<SetWeights>,
+    body: UnreadJsonBody<SetWeights>,
 ) -> Result<Json<RouteView>, Error> {
     let name = parse_deployment_name(&name)?;
     let request = read_json(body).await?;
     retry_on_conflict(|| async {
-        let mut route = find_route(&*control.current_config().await?, &name)?;
-        let precondition = vec![CommandPrecondition::Route(
+        let mut route = find_route(&*control.linearizable_config().await?, &name)?;
+        let preconditions = vec![CommandPrecondition::Route(
             name.clone(),
-            Tagged(route.clone()),
+            Extensible(route.clone()),
         )];
         for (id, weight) in &request.weights {
             let target = route.targets.iter_mut().find(|one| one.deployment == *id);
@@ -80,18 +80,18 @@ pub(super) async fn set_weights(
             };
             target.ok_or_else(missing)?.weight = *weight;
         }
-        propose_route(&control, precondition, name.clone(), route).await
+        propose_route(&control, preconditions, name.clone(), route).await
     })
     .await
 }
 
 /// Returns the route as it was.
 pub(super) async fn remove(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Json<RouteView>, Error> {
     let name = parse_deployment_name(&name)?;
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     let removed = describe(&control, &config, &recent_traffic(&control), &name)?;
     let command = if removed.is_alias {
         Command::SetAlias {
@@ -108,17 +108,17 @@ pub(super) async fn remove(
 
 async fn propose_route(
     control: &ControlApi,
-    precondition: Vec<CommandPrecondition>,
+    preconditions: Vec<CommandPrecondition>,
     name: DeploymentId,
     route: ModelRoute,
 ) -> Result<Json<RouteView>, Error> {
     let command = Command::SetRoute {
         name: name.clone(),
-        route: Some(Tagged(route)),
+        route: Some(Extensible(route)),
     };
-    control.propose_if_unchanged(precondition, command).await?;
+    control.propose_if_unchanged(preconditions, command).await?;
     log::info!(route:% = name; "route set");
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     describe(control, &config, &recent_traffic(control), &name).map(Json)
 }
 

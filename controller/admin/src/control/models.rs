@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use izar_admin_types::ModelView;
 use izar_cluster::import::{self, pulls};
 use izar_common::blob::ImportProgress;
 use izar_common::id::Hash;
 use izar_common::id::NodeId;
-use izar_common::manifest::Manifest;
+use izar_common::manifest::ModelManifest;
 use izar_common::tasks::{self, spawn_blocking};
 use izar_state::command::Command;
 use izar_state::{RegisteredModel, ReplicatedConfig};
@@ -18,7 +18,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::proposals::{CURRENT_ADMIN_CALL, JsonBody, parse_deployment_name, read_json};
+use super::proposals::{CURRENT_ADMIN_CALL, UnreadJsonBody, parse_deployment_name, read_json};
 use super::{ControlApi, ControlApiState};
 use crate::describe;
 
@@ -72,12 +72,12 @@ impl Import {
 }
 
 pub async fn import(
-    Extract(control): ControlApiState,
-    body: JsonBody<Import>,
+    State(control): ControlApiState,
+    body: UnreadJsonBody<Import>,
 ) -> Result<Json<ModelView>, Error> {
     let request = read_json(body).await?;
     // Hours of copying must not be lost if the caller disconnects.
-    let registering = tokio::spawn(tasks::job(
+    let registering = tokio::spawn(tasks::reporting_panic(
         "import",
         CURRENT_ADMIN_CALL.scope(
             CURRENT_ADMIN_CALL.get(),
@@ -146,7 +146,7 @@ pub(super) async fn import_and_register(
             }
         }
     });
-    let manifest: Manifest = work
+    let manifest: ModelManifest = work
         .await
         .map_err(|_| {
             Error::Internal("the import ended unexpectedly; see the controller's log".into())
@@ -189,14 +189,17 @@ pub(super) async fn import_and_register(
 }
 
 /// Fails if another controller has no free space for those of a model's files that are new to the site.
-async fn check_peer_disk_space(control: &ControlApi, manifest: &Manifest) -> Result<(), Error> {
+async fn check_peer_disk_space(
+    control: &ControlApi,
+    manifest: &ModelManifest,
+) -> Result<(), Error> {
     let peers = control.peer_disk_space().await;
     let checked = peers.check_files(manifest.files.iter().map(|file| (file.hash, file.bytes)));
     checked.map_err(|refusal| Error::Conflict(refusal.to_string()))
 }
 
 /// `GET /v1/import`: the progress of the latest import on this controller.
-pub async fn progress(Extract(control): ControlApiState) -> Json<ImportProgress> {
+pub async fn progress(State(control): ControlApiState) -> Json<ImportProgress> {
     Json(*control.import_progress.borrow())
 }
 
@@ -262,10 +265,10 @@ fn check_source(request: &Import) -> Result<ModelImportSource, Error> {
 
 /// Removes an unused revision. Every controller and agent then deletes its files.
 pub async fn remove_model(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Json<ModelView>, Error> {
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     let model = find_unambiguous_model(&name, &config)?;
     let view = describe::model(model, &config, |hash| {
         control.deps.blob_store.available_bytes(hash)
@@ -358,7 +361,7 @@ pub(super) mod tests {
     pub fn config(names: &[(&str, u64)]) -> ReplicatedConfig {
         let mut config = ReplicatedConfig::default();
         for (name, registered) in names {
-            let manifest = Manifest {
+            let manifest = ModelManifest {
                 name: (*name).to_owned(),
                 kind: ModelFormat::Echo {
                     first_token_us: *registered,

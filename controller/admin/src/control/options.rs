@@ -1,9 +1,9 @@
 //! Changes the options of a deployment (`state/deployments/options`). No worker restarts for them.
 
 use axum::Json;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use izar_common::id::DeploymentId;
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_state::MAX_DEPLOYMENT_REPLICAS;
 use izar_state::command::Command;
 use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use super::error::Error;
 use super::proposals::{
-    JsonBody, check_range, parse_deployment_name, read_json, retry_on_conflict,
+    UnreadJsonBody, check_range, parse_deployment_name, read_json, retry_on_conflict,
 };
 use super::{ControlApi, ControlApiState};
 
@@ -73,9 +73,9 @@ impl SetOptions {
 
 /// `PUT /v1/deployments/{name}/options`. The name may be an alias.
 pub async fn set(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
-    body: JsonBody<SetOptions>,
+    body: UnreadJsonBody<SetOptions>,
 ) -> Result<Json<DeploymentOptions>, Error> {
     let name = parse_deployment_name(&name)?;
     change(&control, name, read_json(body).await?)
@@ -106,11 +106,11 @@ async fn try_change(
     name: DeploymentId,
     request: &SetOptions,
 ) -> Result<DeploymentOptions, Error> {
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     let deployment = config.aliases.get(&name).cloned().unwrap_or(name);
 
     let old = config.options_of(&deployment);
-    let options = Tagged(request.apply_to(&old)?);
+    let options = Extensible(request.apply_to(&old)?);
     let deployed = config
         .deployment_of_any_site(&deployment)
         .cloned()
@@ -118,7 +118,7 @@ async fn try_change(
     if let Some(deployed) = &deployed {
         check_replica_bounds(deployed.replicas, &options)?;
     }
-    let precondition = vec![
+    let preconditions = vec![
         CommandPrecondition::Deployment(deployment.clone(), deployed),
         CommandPrecondition::Options(deployment.clone(), old.clone()),
     ];
@@ -130,7 +130,7 @@ async fn try_change(
         was: old,
         new: new.clone(),
     };
-    control.propose_if_unchanged(precondition, command).await?;
+    control.propose_if_unchanged(preconditions, command).await?;
     log::info!(deployment:% = new.deployment; "deployment options changed");
     Ok(new)
 }

@@ -8,10 +8,10 @@ mod rows;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::State as Extract;
+use axum::extract::State;
 use izar_admin_types::TurnView;
 use izar_admin_types::alerts::{AlertStatus, AlertView};
-use izar_admin_types::overview::{DashboardOverview, TrafficPoint, TruncatedTable};
+use izar_admin_types::overview::{DashboardOverview, TableRowsWithTotal, TrafficPoint};
 use izar_common::clock::wall_ms;
 use izar_common::tasks::spawn_blocking;
 use izar_state::cluster::alerts::AlertSilence;
@@ -22,7 +22,7 @@ use super::error::Error;
 use super::listings::{QueryParams, parse_query};
 use super::proposals::check_range;
 use super::{ControlApi, ControlApiState};
-use crate::monitor::history::MonitorInterval;
+use crate::monitor::history::TrafficBetweenSnapshots;
 
 /// The rows of a table by default, and at most.
 const DEFAULT_OVERVIEW_ROWS: u32 = 50;
@@ -49,7 +49,7 @@ struct OverviewRowFilter {
 }
 
 pub(super) async fn overview(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     params: QueryParams<OverviewQuery>,
 ) -> Result<Json<DashboardOverview>, Error> {
     let query = parse_query(params)?;
@@ -100,7 +100,7 @@ impl ControlApi {
             node: deps.raft.origin().node.clone(),
             controllers: rows::controllers(&snapshot, leader.as_ref()),
             leader,
-            partner: deps.sites.report(),
+            partner: deps.partner_link.report(),
             counts: rows::health_counts(&config, &snapshot.fleet, &replicas),
             current: snapshot
                 .history
@@ -148,10 +148,10 @@ impl OverviewRowFilter {
         &self,
         mut items: impl Iterator<Item = T>,
         row: impl FnMut(T) -> R,
-    ) -> TruncatedTable<R> {
+    ) -> TableRowsWithTotal<R> {
         let rows: Vec<R> = items.by_ref().take(self.max_rows).map(row).collect();
         let total = rows.len() + items.count();
-        TruncatedTable { rows, total }
+        TableRowsWithTotal { rows, total }
     }
 
     /// Like `first_rows`, after sorting by `rank`. Equal items keep their order.
@@ -160,15 +160,15 @@ impl OverviewRowFilter {
         items: impl Iterator<Item = T>,
         rank: impl FnMut(&T) -> K,
         row: impl FnMut(T) -> R,
-    ) -> TruncatedTable<R> {
+    ) -> TableRowsWithTotal<R> {
         let mut items: Vec<T> = items.collect();
         items.sort_by_key(rank);
         self.first_rows(items.into_iter(), row)
     }
 }
 
-impl From<&MonitorInterval> for TrafficPoint {
-    fn from(interval: &MonitorInterval) -> Self {
+impl From<&TrafficBetweenSnapshots> for TrafficPoint {
+    fn from(interval: &TrafficBetweenSnapshots) -> Self {
         let traffic = &interval.traffic;
         let seconds = interval.length.as_secs_f64().max(0.001);
         let tenths = |value: f64| ((value * 10.0).round() / 10.0) as f32;

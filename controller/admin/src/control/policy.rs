@@ -12,10 +12,10 @@ const MAX_POLICY_SCOPE_ENTRIES: usize = 64;
 const MAX_POLICY_RATE_LIMIT: u64 = 1_000_000;
 
 /// Fields of a [`Policy`]. Missing ones stay unchanged, and null lifts a restriction.
-pub type PolicyPatch = Map<String, Value>;
+pub type AccessPolicyPatch = Map<String, Value>;
 
 /// Returns the changed policy, or an error that names the field.
-pub fn apply_patch(policy: &Policy, patch: &PolicyPatch) -> Result<Policy, Error> {
+pub fn apply_patch(policy: &Policy, patch: &AccessPolicyPatch) -> Result<Policy, Error> {
     let mut fields = json!(policy);
     for (name, value) in patch {
         fields[name] = value.clone();

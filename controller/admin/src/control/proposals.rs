@@ -16,7 +16,7 @@ use izar_common::id::{DeploymentId, MAX_MODEL_NAME_BYTES};
 use izar_common::secret_scan;
 use izar_consensus::raft::on_behalf_of;
 use izar_scheduler::planner;
-use izar_state::access::authority::CallerAuthority;
+use izar_state::access::authority::CallerAndRequiredScope;
 use izar_state::audit::acts::AdminCall;
 use izar_state::command::{AdminCallEffect, Command, CommandRejection, CommandReply};
 use izar_state::preconditions::{CommandPrecondition, MAX_ATTEMPTS_ON_CONFLICT};
@@ -42,15 +42,15 @@ tokio::task_local! {
 pub(super) struct AdminCallContext {
     pub call: AdminCall,
     /// `None` on the admin socket.
-    pub authority: Option<CallerAuthority>,
+    pub authority: Option<CallerAndRequiredScope>,
     pub act_recorded: ActRecordedFlag,
 }
 
 /// A request body that has not been read yet, and should be a `T`. The handler reads it, so that it
 /// chooses the limit and what to check first.
-pub struct JsonBody<T>(pub Body, PhantomData<T>);
+pub struct UnreadJsonBody<T>(pub Body, PhantomData<T>);
 
-impl<T, S: Sync> FromRequest<S> for JsonBody<T> {
+impl<T, S: Sync> FromRequest<S> for UnreadJsonBody<T> {
     type Rejection = Infallible;
 
     async fn from_request(request: Request, _: &S) -> Result<Self, Infallible> {
@@ -59,13 +59,13 @@ impl<T, S: Sync> FromRequest<S> for JsonBody<T> {
 }
 
 /// Reads a request body, and parses it as JSON.
-pub(super) async fn read_json<T: DeserializeOwned>(body: JsonBody<T>) -> Result<T, Error> {
+pub(super) async fn read_json<T: DeserializeOwned>(body: UnreadJsonBody<T>) -> Result<T, Error> {
     read_json_up_to(body, MAX_JSON_BODY_BYTES).await
 }
 
 /// Like [`read_json`], for a body with a file in it.
 pub(super) async fn read_json_up_to<T: DeserializeOwned>(
-    body: JsonBody<T>,
+    body: UnreadJsonBody<T>,
     max_bytes: usize,
 ) -> Result<T, Error> {
     let bytes = axum::body::to_bytes(body.0, max_bytes).await;
@@ -147,16 +147,21 @@ impl ControlApi {
         preconditions: Vec<CommandPrecondition>,
         command: Command,
     ) -> Result<(), Error> {
-        let level = self.deps.raft.state().read(ReplicatedState::usable_level);
+        let level = self
+            .deps
+            .raft
+            .state()
+            .read(ReplicatedState::shared_feature_level);
         self.propose(command.with_preconditions(preconditions, level))
             .await
     }
 
     /// Proposes a command to Raft in the caller's name, and waits until this node has applied it. The command must not
-    /// repeat anything that the handler has read; otherwise use [`Self::propose_if_unchanged`].
+    /// depend on state that the handler has read; otherwise use [`Self::propose_if_unchanged`], which is a
+    /// compare-and-set.
     pub(super) async fn propose(&self, command: Command) -> Result<(), Error> {
         match self
-            .propose_act(AdminCallEffect::Change(command.into()))
+            .propose_admin_call(AdminCallEffect::Change(command.into()))
             .await?
         {
             CommandReply::Done => Ok(()),
@@ -164,8 +169,12 @@ impl ControlApi {
         }
     }
 
-    /// Proposes an act in the caller's name, and waits until this node has applied it. Fails without a quorum.
-    pub(super) async fn propose_act(&self, effect: AdminCallEffect) -> Result<CommandReply, Error> {
+    /// Proposes the caller's admin call as a `Command::Administer`, and waits until this node has applied it. Applying
+    /// it records the call in the audit trail, as an act. Fails without a quorum.
+    pub(super) async fn propose_admin_call(
+        &self,
+        effect: AdminCallEffect,
+    ) -> Result<CommandReply, Error> {
         let AdminCallContext {
             call,
             authority,
@@ -195,7 +204,7 @@ impl ControlApi {
     pub(super) async fn try_record_act(&self, effect: AdminCallEffect) {
         let AdminCall { actor, request } = CURRENT_ADMIN_CALL.get().call;
         log::info!(actor, request, effect:?; "administrative act");
-        let _ = tokio::time::timeout(ACT_RECORD_TIMEOUT, self.propose_act(effect)).await;
+        let _ = tokio::time::timeout(ACT_RECORD_TIMEOUT, self.propose_admin_call(effect)).await;
     }
 
     /// Like `try_record_act`, for a local act that succeeded. The two texts describe what it changed.
@@ -208,7 +217,7 @@ impl ControlApi {
     }
 
     /// The configuration, including every change that was committed before this call (Raft's ReadIndex).
-    pub(super) async fn current_config(&self) -> Result<Arc<ReplicatedConfig>, Error> {
+    pub(super) async fn linearizable_config(&self) -> Result<Arc<ReplicatedConfig>, Error> {
         self.deps.raft.read_index().await?;
         Ok(self.deps.raft.config().borrow().clone())
     }

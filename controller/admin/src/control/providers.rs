@@ -3,25 +3,25 @@
 use std::collections::BTreeMap;
 
 use axum::Json;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use izar_admin_types::routes::{
     AllowProviderRequest, ProviderPermission, ProviderTestResult, ProviderView, TestProvider,
 };
 use izar_common::id::ProjectId;
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_state::ReplicatedConfig;
 use izar_state::access::external_services::ProviderAccess;
 use izar_state::command::Command;
 
 use super::error::Error;
 use super::listings::{QueryParams, StaleReadQuery, parse_query};
-use super::proposals::{JsonBody, read_json};
+use super::proposals::{UnreadJsonBody, read_json};
 use super::{ControlApi, ControlApiState};
 
 type ProviderListResult = Result<Json<Vec<ProviderView>>, Error>;
 
 pub(super) async fn list(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<StaleReadQuery>,
 ) -> ProviderListResult {
     let config = control.read_config(parse_query(query)?.stale).await?;
@@ -29,8 +29,8 @@ pub(super) async fn list(
 }
 
 pub(super) async fn test(
-    Extract(control): ControlApiState,
-    body: JsonBody<TestProvider>,
+    State(control): ControlApiState,
+    body: UnreadJsonBody<TestProvider>,
 ) -> Result<Json<ProviderTestResult>, Error> {
     let TestProvider { model: name } = read_json(body).await?;
     let model = control
@@ -47,9 +47,9 @@ pub(super) async fn test(
 }
 
 pub(super) async fn allow(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path((provider, project)): Path<(String, String)>,
-    body: JsonBody<AllowProviderRequest>,
+    body: UnreadJsonBody<AllowProviderRequest>,
 ) -> ProviderListResult {
     let AllowProviderRequest { documents } = read_json(body).await?;
     set_access(
@@ -62,7 +62,7 @@ pub(super) async fn allow(
 }
 
 pub(super) async fn deny(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path((provider, project)): Path<(String, String)>,
 ) -> ProviderListResult {
     set_access(&control, provider, &project, None).await
@@ -76,7 +76,7 @@ async fn set_access(
 ) -> ProviderListResult {
     let project =
         ProjectId::new(project).map_err(|error| Error::Invalid(format!("project: {error}")))?;
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     if access.is_none() && config.provider_access_of(&project, &provider).is_none() {
         return Err(Error::NotFound(format!(
             "project {project} has no permission for {provider:.100}; see izar providers list"
@@ -94,7 +94,7 @@ async fn set_access(
             "this controller's settings have no provider {provider:.100}; see izar providers list"
         )));
     }
-    let access = access.map(Tagged);
+    let access = access.map(Extensible);
     control
         .propose(Command::SetProviderAccess {
             project,
@@ -102,7 +102,10 @@ async fn set_access(
             access,
         })
         .await?;
-    Ok(Json(describe(control, &*control.current_config().await?)))
+    Ok(Json(describe(
+        control,
+        &*control.linearizable_config().await?,
+    )))
 }
 
 /// A permission stays listed after its provider has left the settings.

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
-use axum::extract::{Path, State as Extract};
-use izar_admin_types::ModelPullSession;
+use axum::extract::{Path, State};
+use izar_admin_types::ModelPullUploadSession;
 use izar_cluster::import::pulls;
 use izar_common::blob::BlobStore;
 use izar_common::id::Hash;
@@ -16,10 +16,10 @@ use serde::{Deserialize, Serialize};
 
 use super::ControlApiState;
 use super::error::Error;
-use super::proposals::{JsonBody, parse_deployment_name, read_json_up_to};
+use super::proposals::{UnreadJsonBody, parse_deployment_name, read_json_up_to};
 
 /// Enough for the most files with the longest names.
-const MAX_FILE_LIST_BYTES: usize = 1 << 20;
+const MAX_PULL_FILE_LIST_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -40,10 +40,10 @@ pub struct DiscardPullsResponse {
 
 /// `POST /v1/pulls`.
 pub async fn begin(
-    Extract(control): ControlApiState,
-    body: JsonBody<Begin>,
-) -> Result<Json<ModelPullSession>, Error> {
-    let request = read_json_up_to(body, MAX_FILE_LIST_BYTES).await?;
+    State(control): ControlApiState,
+    body: UnreadJsonBody<Begin>,
+) -> Result<Json<ModelPullUploadSession>, Error> {
+    let request = read_json_up_to(body, MAX_PULL_FILE_LIST_BYTES).await?;
     parse_deployment_name(&request.name)?;
     let store = control.deps.blob_store.clone();
     verify_existing_files(&store, &request.files).await?;
@@ -64,7 +64,7 @@ pub(super) async fn verify_existing_files(store: &BlobStore, files: &[File]) -> 
 
 /// `PUT /v1/pulls/{id}/{file}/{offset}`.
 pub async fn append(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path((id, file, offset)): Path<(Hash, ModelFilePath, u64)>,
     body: Body,
 ) -> Result<Json<()>, Error> {
@@ -79,9 +79,7 @@ pub async fn append(
 }
 
 /// `DELETE /v1/pulls`.
-pub async fn discard(
-    Extract(control): ControlApiState,
-) -> Result<Json<DiscardPullsResponse>, Error> {
+pub async fn discard(State(control): ControlApiState) -> Result<Json<DiscardPullsResponse>, Error> {
     run_blocking(move || {
         Ok(DiscardPullsResponse {
             discarded: pulls::discard(&control.deps.blob_store)?,

@@ -2,7 +2,7 @@
 //! changed setting with its old and new value.
 
 use axum::Json;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use izar_admin_types::{DeployResult, SettingChange};
 use izar_common::id::DeploymentId;
 use izar_inference::sampling;
@@ -15,12 +15,12 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::error::Error;
-use super::proposals::{JsonBody, check_range, read_json, retry_on_conflict};
+use super::proposals::{UnreadJsonBody, check_range, read_json, retry_on_conflict};
 use super::{ControlApi, ControlApiState, options};
 use crate::describe;
 
 /// Fields that are groups of settings. Any other structured field is a single setting.
-const SETTING_GROUP_FIELDS: [&str; 2] = ["engine", "constraints"];
+const NESTED_DEPLOYMENT_SETTING_FIELDS: [&str; 2] = ["engine", "constraints"];
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -31,9 +31,9 @@ pub struct Scale {
 
 /// Changes only the number of replicas.
 pub async fn scale(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
-    body: JsonBody<Scale>,
+    body: UnreadJsonBody<Scale>,
 ) -> Result<Json<DeployResult>, Error> {
     let id = DeploymentId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
     let request = read_json(body).await?;
@@ -50,7 +50,7 @@ impl ControlApi {
         build: impl Fn(&ReplicatedConfig) -> Result<(Deployment, Vec<String>), Error>,
     ) -> Result<Json<DeployResult>, Error> {
         let (old, deployment, notes) = retry_on_conflict(|| async {
-            let config = self.current_config().await?;
+            let config = self.linearizable_config().await?;
             let (deployment, notes) = build(&config)?;
             let old = config.deployment_of_any_site(&deployment.id).cloned();
             let command = match old.clone() {
@@ -62,11 +62,11 @@ impl ControlApi {
             };
             // The options bound the number of replicas.
             let id = &deployment.id;
-            let precondition = vec![
+            let preconditions = vec![
                 CommandPrecondition::Deployment(id.clone(), old.clone().map(Box::new)),
                 CommandPrecondition::Options(id.clone(), config.options_of(id)),
             ];
-            self.propose_if_unchanged(precondition, command).await?;
+            self.propose_if_unchanged(preconditions, command).await?;
             Ok((old, deployment, notes))
         })
         .await?;
@@ -163,7 +163,7 @@ fn flatten_settings(deployment: &Deployment, config: &ReplicatedConfig) -> Map<S
     let mut flat = Map::new();
     for (name, value) in all {
         match value {
-            Value::Object(group) if SETTING_GROUP_FIELDS.contains(&name.as_str()) => {
+            Value::Object(group) if NESTED_DEPLOYMENT_SETTING_FIELDS.contains(&name.as_str()) => {
                 flat.extend(group)
             }
             value => drop(flat.insert(name, value)),

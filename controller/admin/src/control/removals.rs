@@ -1,7 +1,7 @@
 //! Removes empty tenants and projects. It never revokes or erases anything.
 
 use axum::Json;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use izar_state::access::removals::TenantOrProjectRemoval;
 use izar_state::access::tenants::DEFAULT_TENANT_AND_PROJECT;
 use izar_state::command::Command;
@@ -20,10 +20,10 @@ pub struct TenantOrProjectRemovalResponse {
 }
 
 pub async fn remove_tenant(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Json<TenantOrProjectRemovalResponse>, Error> {
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     let tenant = config
         .tenants
         .get(name.as_str())
@@ -42,10 +42,10 @@ pub async fn remove_tenant(
 }
 
 pub async fn remove_project(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Json<TenantOrProjectRemovalResponse>, Error> {
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     let project = config
         .projects
         .get(name.as_str())
@@ -97,9 +97,9 @@ async fn propose_removal(
     if let Some(reason) = is_default.or(blocker) {
         return Err(Error::Conflict(format!("cannot remove {name}: {reason}")));
     }
-    let precondition = vec![CommandPrecondition::Empty(removal.clone())];
+    let preconditions = vec![CommandPrecondition::Empty(removal.clone())];
     control
-        .propose_if_unchanged(precondition, Command::Remove(removal))
+        .propose_if_unchanged(preconditions, Command::Remove(removal))
         .await?;
     Ok(Json(TenantOrProjectRemovalResponse {
         removed: name.to_owned(),

@@ -1,18 +1,18 @@
 //! Revokes certificates of nodes.
 
 use axum::Json;
-use axum::extract::State as Extract;
+use axum::extract::State;
 use izar_admin_types::access::Revoke;
 use izar_common::tls::Revocation;
 use izar_state::command::Command;
 
 use super::ControlApiState;
 use super::error::Error;
-use super::proposals::{JsonBody, read_json};
+use super::proposals::{UnreadJsonBody, read_json};
 
 pub async fn revoke(
-    Extract(control): ControlApiState,
-    body: JsonBody<Revoke>,
+    State(control): ControlApiState,
+    body: UnreadJsonBody<Revoke>,
 ) -> Result<Json<Revocation>, Error> {
     let request = read_json(body).await?;
     let revocation = control

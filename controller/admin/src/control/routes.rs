@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::State as Extract;
+use axum::extract::State;
 use axum::http::{Method, Uri};
 use axum::middleware::from_fn_with_state;
 use izar_state::access::policy::Policy;
@@ -150,7 +150,7 @@ fn system_routes() -> Vec<AdminHttpRoute> {
         get("/v1/deployments/{name}/logs", logs::show, "Returns the workers' last log lines"),
         get("/v1/agents/{name}/support", logs::support_bundle, "Returns an agent's part of a support bundle"),
         delete("/v1/agents/{name}", agents::forget_agent, "Removes an agent from this controller's list"),
-        put("/v1/agents/{name}/standing", agents::set_standing, "Cordons, drains or uncordons an agent"),
+        put("/v1/agents/{name}/standing", agents::set_cordon_state, "Cordons, drains or uncordons an agent"),
         delete("/v1/agents/{name}/workers", agents::evict, "Stops the workers of a draining agent"),
         post("/v1/controllers/{name}", controllers::add, "Adds a controller"),
         delete("/v1/controllers/{name}", controllers::remove, "Removes a controller"),
@@ -226,7 +226,7 @@ fn audit_routes() -> Vec<AdminHttpRoute> {
     ]
 }
 
-async fn metrics(Extract(control): ControlApiState) -> String {
+async fn metrics(State(control): ControlApiState) -> String {
     control.deps.metrics.render()
 }
 

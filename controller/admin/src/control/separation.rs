@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
-use axum::extract::State as Extract;
+use axum::extract::State;
 use axum::{Extension, Json};
 use izar_admin_types::access::{AdminIdentity, DutySeparationStatus};
-use izar_common::wire::{Tagged, level};
-use izar_state::access::policy::{ApiOperation, Policy};
+use izar_common::wire::{Extensible, level};
+use izar_state::access::policy::{ApiOperationScope, Policy};
 use izar_state::access::safeguards::AdminSafeguards;
 use izar_state::command::{AdminCallEffect, Command};
 use izar_state::preconditions::CommandPrecondition;
@@ -19,13 +19,13 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::proposals::{JsonBody, read_json};
+use super::proposals::{UnreadJsonBody, read_json};
 use super::roles::AdminRole;
 use super::{ControlApi, ControlApiState};
 
 /// The operations that reach nothing of what a project has stored, not even through an adapter.
-pub(super) const OPERATIONS_WITHOUT_DATA_ACCESS: [ApiOperation; 2] =
-    [ApiOperation::Models, ApiOperation::Usage];
+pub(super) const OPERATIONS_WITHOUT_DATA_ACCESS: [ApiOperationScope; 2] =
+    [ApiOperationScope::Models, ApiOperationScope::Usage];
 
 /// How long the first key of a cluster waits for the feature level, which rises just after the start.
 const FEATURE_LEVEL_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,7 +37,7 @@ pub(super) struct Change {
     enabled: bool,
 }
 
-pub(super) async fn show(Extract(control): ControlApiState) -> Json<DutySeparationStatus> {
+pub(super) async fn show(State(control): ControlApiState) -> Json<DutySeparationStatus> {
     let config = control.deps.raft.config().borrow().clone();
     let mixed = config.keys.values().filter(|key| {
         key.status == ApiKeyStatus::Active
@@ -51,19 +51,19 @@ pub(super) async fn show(Extract(control): ControlApiState) -> Json<DutySeparati
 }
 
 pub(super) async fn set(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Extension(caller): Extension<AdminIdentity>,
-    body: JsonBody<Change>,
+    body: UnreadJsonBody<Change>,
 ) -> Result<Json<DutySeparationStatus>, Error> {
     let Change { enabled } = read_json(body).await?;
     if !enabled {
-        control.current_config().await?;
+        control.linearizable_config().await?;
         control
             .require_both_roles(&caller, "turning separation off", "ask root")
             .await?;
     }
     control.propose(set_separation_command(enabled)).await?;
-    Ok(show(Extract(control)).await)
+    Ok(show(State(control)).await)
 }
 
 /// The policy of a key that waits for approval. No other call can empty the list of operations.
@@ -86,7 +86,7 @@ pub(super) fn grants_data_access(before: &Policy, after: &Policy) -> bool {
 }
 
 fn set_separation_command(separation: bool) -> Command {
-    Command::SetSafeguards(Tagged(AdminSafeguards { separation }))
+    Command::SetSafeguards(Extensible(AdminSafeguards { separation }))
 }
 
 impl ControlApi {
@@ -104,7 +104,7 @@ impl ControlApi {
     pub(super) async fn enable_separation_if_new(&self) -> Result<(), Error> {
         let raft = &self.deps.raft;
         let is_ready = |state: &ReplicatedState| {
-            !state.is_new_cluster() || state.usable_level() >= level::FEATURE_LEVEL_2
+            !state.is_new_cluster() || state.shared_feature_level() >= level::FEATURE_LEVEL_2
         };
         let mut applied = raft.watch_applied_index();
         let ready =
@@ -115,7 +115,7 @@ impl ControlApi {
             && raft.state().read(ReplicatedState::is_new_cluster)
         {
             // An administrator may be turning it off at this moment.
-            let level = raft.state().read(ReplicatedState::usable_level);
+            let level = raft.state().read(ReplicatedState::shared_feature_level);
             let command = set_separation_command(true)
                 .with_preconditions(vec![CommandPrecondition::NoSafeguards], level);
             raft.propose(command).await?;

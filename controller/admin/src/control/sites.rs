@@ -3,24 +3,26 @@
 use std::sync::Weak;
 
 use axum::Json;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use izar_admin_types::ControllerStatus;
 use izar_admin_types::sites::{
-    AuditSegmentPage, DigestComparison, MAX_DRILL_DURATION_S, SitesOverview,
+    AuditRecordPage, MAX_DRILL_DURATION_S, SiteDigestComparison, SitesOverview,
 };
 use izar_cluster::sites::protocol::PartnerStatusQuery;
 use izar_common::id::SiteId;
 use izar_consensus::store::StoreReader;
 use izar_state::audit::{self, AuditEvent};
 use izar_state::command::{Command, CommandRejection};
-use izar_state::sites::{CrossSiteRejection, DrillFault, ReplicationMode, SiteCommand, SiteLife};
+use izar_state::sites::{
+    CrossSiteRejection, DrillFault, PartnerReplicationMode, SiteCommand, SiteLife,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::error::Error;
 use super::listings::{QueryParams, parse_query};
-use super::proposals::{JsonBody, check_range, read_json};
+use super::proposals::{UnreadJsonBody, check_range, read_json};
 use super::{ControlApi, ControlApiState};
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
@@ -57,15 +59,15 @@ pub(super) struct StartDrillResponse {
     site: String,
 }
 
-pub(super) async fn overview(Extract(control): ControlApiState) -> Json<SitesOverview> {
-    let sites = &control.deps.sites;
+pub(super) async fn overview(State(control): ControlApiState) -> Json<SitesOverview> {
+    let partner_link = &control.deps.partner_link;
     let state = control.deps.raft.state();
-    let statuses = sites
+    let statuses = partner_link
         .query_all::<ControllerStatus>(PartnerStatusQuery::Status)
         .await;
     Json(SitesOverview {
         site: state.read(|state| state.site().clone()),
-        partner: sites.report(),
+        partner: partner_link.report(),
         partner_status: statuses
             .into_iter()
             .map(|(_, status)| status)
@@ -74,14 +76,14 @@ pub(super) async fn overview(Extract(control): ControlApiState) -> Json<SitesOve
 }
 
 pub(super) async fn compare(
-    Extract(control): ControlApiState,
-) -> Result<Json<DigestComparison>, Error> {
+    State(control): ControlApiState,
+) -> Result<Json<SiteDigestComparison>, Error> {
     control.partner_site()?;
-    Ok(Json(control.deps.sites.compare_digests().await?))
+    Ok(Json(control.deps.partner_link.compare_digests().await?))
 }
 
 pub(super) async fn declare_lost(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Json<DeclareSiteLostResponse>, Error> {
     let site = control.partner_site()?;
@@ -90,7 +92,7 @@ pub(super) async fn declare_lost(
             "`{name}` is not the other site, which is {site}"
         )));
     }
-    if control.deps.sites.is_partner_alive() {
+    if control.deps.partner_link.is_partner_alive() {
         return Err(Error::Conflict(format!(
             "site {site} is not lost: one of its controllers answers. Switch all of them off first"
         )));
@@ -104,7 +106,7 @@ pub(super) async fn declare_lost(
 
 /// Adopts a life of the other site that waits for an operator, in place of the current one.
 pub(super) async fn adopt(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(digits): Path<String>,
 ) -> Result<Json<AdoptSiteLifeResponse>, Error> {
     const LIST_SITE_LIVES_HINT: &str = "izar sites lists the lives that wait to be adopted";
@@ -116,7 +118,7 @@ pub(super) async fn adopt(
                 "a life has 16 hexadecimal digits; {LIST_SITE_LIVES_HINT}"
             ))
         })?;
-    let request = control.deps.sites.prepare_adoption(life).await?.ok_or_else(|| {
+    let request = control.deps.partner_link.prepare_adoption(life).await?.ok_or_else(|| {
         Error::Conflict(format!(
             "life {life} of site {site} does not answer, or has no quorum; {LIST_SITE_LIVES_HINT}"
         ))
@@ -131,15 +133,15 @@ pub(super) async fn adopt(
 
 /// Responds when the fault begins.
 pub(super) async fn start_drill(
-    Extract(control): ControlApiState,
-    body: JsonBody<StartDrill>,
+    State(control): ControlApiState,
+    body: UnreadJsonBody<StartDrill>,
 ) -> Result<Json<StartDrillResponse>, Error> {
     let site = control.partner_site()?;
     let StartDrill { fault, seconds } = read_json(body).await?;
     check_range("seconds", seconds, 1, MAX_DRILL_DURATION_S as u32)?;
     control
         .deps
-        .sites
+        .partner_link
         .request_drill(fault, seconds.into())
         .await?;
     control
@@ -149,9 +151,9 @@ pub(super) async fn start_drill(
 }
 
 pub(super) async fn audit_segment(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<AuditSegmentQuery>,
-) -> Result<Json<AuditSegmentPage>, Error> {
+) -> Result<Json<AuditRecordPage>, Error> {
     let AuditSegmentQuery { from, stale } = parse_query(query)?;
     let store_reader = control.audit_reader(stale).await?;
     super::audit::read_blocking(move || read_segment_page(&store_reader, from))
@@ -183,8 +185,11 @@ impl ControlApi {
     }
 
     /// Refuses to promise replication without a second site.
-    pub(super) fn check_replicated(&self, mode: Option<ReplicationMode>) -> Result<(), Error> {
-        if mode > Some(ReplicationMode::Async) {
+    pub(super) fn check_replication_mode(
+        &self,
+        mode: Option<PartnerReplicationMode>,
+    ) -> Result<(), Error> {
+        if mode > Some(PartnerReplicationMode::Async) {
             self.partner_site()
                 .map_err(|error| Error::Invalid(format!("replicated: {error}")))?;
         }
@@ -208,9 +213,9 @@ impl ControlApi {
     }
 }
 
-fn read_segment_page(store_reader: &StoreReader, from: u64) -> anyhow::Result<AuditSegmentPage> {
+fn read_segment_page(store_reader: &StoreReader, from: u64) -> anyhow::Result<AuditRecordPage> {
     let trail = store_reader.audit_trail()?;
-    let mut page = AuditSegmentPage::default();
+    let mut page = AuditRecordPage::default();
     let mut segments = trail
         .segments
         .iter()

@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::rejection::QueryRejection;
-use axum::extract::{Path, Query, State as Extract};
+use axum::extract::{Path, Query, State};
 use izar_common::draft::DraftMethod;
-use izar_common::engines::EngineKind;
+use izar_common::engines::ModelEngineKind;
 use izar_common::wire::agent::{ComputeDevice, EngineOptions, WeightQuantization};
 use izar_common::wire::level;
 use izar_scheduler::disks::{DiskRequirement, ModelDiskSpace};
-use izar_scheduler::fleet::{AgentView, FleetView, UnknownFootprint};
+use izar_scheduler::fleet::{AgentView, FleetView, UnknownFootprintReason};
 use izar_scheduler::gpu_inventory;
-use izar_scheduler::planner::{self, CountedWorkers};
-use izar_scheduler::sizing::hardware::ServerHardware;
-use izar_scheduler::sizing::report::{SizingInputs, SizingReport};
-use izar_scheduler::sizing::{self, AutoSizedOptions, SizingChoice, advice};
+use izar_scheduler::planner::{self, CompetingWorkerScope};
+use izar_scheduler::sizing::hardware::ServerDeviceGroup;
+use izar_scheduler::sizing::report::{SizingReport, SizingReportOptions};
+use izar_scheduler::sizing::{self, AutoSizingFlags, FittedEngineOptions, advice};
 use izar_sizing::ModelFootprint;
 use izar_state::{Deployment, RegisteredModel, ReplicatedConfig, ReplicatedState};
 use schemars::JsonSchema;
@@ -35,7 +35,7 @@ const SIZING_INPUTS_TIMEOUT: Duration = Duration::from_secs(8);
 const CUDA_CHECK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The largest KV cache that a CPU gets by default while no agent's memory is known.
-const MAX_FALLBACK_KV_CACHE_BYTES: u64 = 2 << 30;
+const MAX_UNKNOWN_HOST_KV_BYTES: u64 = 2 << 30;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -59,21 +59,21 @@ struct DeploymentSizer<'a> {
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
 pub struct HardwareListResponse {
-    servers: Vec<ServerHardware>,
+    servers: Vec<ServerDeviceGroup>,
     disks: Vec<ModelDiskSpace>,
 }
 
 /// `GET /v1/hardware`.
-pub async fn hardware(Extract(control): ControlApiState) -> Json<HardwareListResponse> {
+pub async fn hardware(State(control): ControlApiState) -> Json<HardwareListResponse> {
     Json(HardwareListResponse {
-        servers: ServerHardware::of_fleet(&control.deps.agents.fleet()),
+        servers: ServerDeviceGroup::of_fleet(&control.deps.agents.fleet()),
         disks: control.model_disks(&[]).await,
     })
 }
 
 /// `GET /v1/models/{name}/plan`.
 pub async fn plan(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
     query: Result<Query<SizingPlanQuery>, QueryRejection>,
 ) -> Result<Json<SizingReport>, Error> {
@@ -87,7 +87,7 @@ pub async fn plan(
     let config = control.read_config(true).await?;
     let model = find_model(&name, &config)?;
     let kind = model.manifest.engine();
-    if kind != EngineKind::Decoder {
+    if kind != ModelEngineKind::Decoder {
         let models = kind.capabilities().model_label;
         return Err(Error::Invalid(format!(
             "only language models need a plan; {models} take about the size of their files"
@@ -103,20 +103,20 @@ pub async fn plan(
     if let Some(DraftMethod::Model { revision, .. }) = &draft {
         let draft_model = &config.models[revision];
         draft::check_model(&control, model, draft_model).await?;
-        let draft_model = agents
+        let draft_footprint = agents
             .footprint(draft_model)
             .await
             .map_err(|why| Error::Conflict(why.to_string()))?;
-        footprint = footprint.with_draft(Some(draft_model));
+        footprint = footprint.with_draft(Some(draft_footprint));
     }
     let hardware = match gpus {
         Some(gpus) => vec![
             gpus.parse()
                 .map_err(|why| Error::Invalid(format!("gpus: {why}")))?,
         ],
-        None => ServerHardware::of_fleet(&agents.fleet()),
+        None => ServerDeviceGroup::of_fleet(&agents.fleet()),
     };
-    let inputs = SizingInputs {
+    let inputs = SizingReportOptions {
         quant,
         max_context,
         max_batch,
@@ -126,7 +126,7 @@ pub async fn plan(
                 .deps
                 .raft
                 .state()
-                .read(ReplicatedState::usable_level),
+                .read(ReplicatedState::shared_feature_level),
         ),
     };
     let mut report = SizingReport::new(&footprint, hardware, inputs).map_err(Error::Invalid)?;
@@ -160,7 +160,7 @@ impl ControlApi {
                 sleep(CUDA_CHECK_POLL_INTERVAL).await;
             }
         };
-        if model.manifest.engine() == EngineKind::Decoder {
+        if model.manifest.engine() == ModelEngineKind::Decoder {
             let _ = timeout(SIZING_INPUTS_TIMEOUT, gather_inputs).await;
         }
         agents.fleet()
@@ -173,7 +173,7 @@ pub(super) fn choose_engine_options(
     config: &ReplicatedConfig,
     fleet: &FleetView,
     deployment: &Deployment,
-    auto: AutoSizedOptions,
+    auto: AutoSizingFlags,
     must_fit: bool,
 ) -> Result<(EngineOptions, Vec<String>), Error> {
     let failed = |engine, why: String| {
@@ -187,7 +187,7 @@ pub(super) fn choose_engine_options(
     let footprint = match fleet
         .footprints
         .get(&deployment.revision)
-        .unwrap_or(&Err(UnknownFootprint::Pending))
+        .unwrap_or(&Err(UnknownFootprintReason::Pending))
     {
         Ok(footprint) => &fleet
             .footprint_with_draft(&deployment.revision, &engine)
@@ -217,8 +217,8 @@ pub(super) fn choose_engine_options(
         footprint,
     };
     let choice = sizer
-        .choose(auto, CountedWorkers::OtherDeployments)
-        .or_else(|| sizer.choose(auto, CountedWorkers::Nothing));
+        .choose(auto, CompetingWorkerScope::OtherDeployments)
+        .or_else(|| sizer.choose(auto, CompetingWorkerScope::Nothing));
     if let Some(choice) = choice {
         let notes = [
             sizer.quantization_note(&choice),
@@ -233,7 +233,7 @@ pub(super) fn choose_engine_options(
         ..engine.clone()
     };
     if !sizer
-        .memory_per_replica(&unsplit, CountedWorkers::Nothing)
+        .memory_per_replica(&unsplit, CompetingWorkerScope::Nothing)
         .is_empty()
     {
         return failed(engine, sizer.describe_shortfall(auto));
@@ -250,9 +250,9 @@ pub(super) fn choose_engine_options(
     }
     if auto.cache && engine.device == ComputeDevice::Cpu {
         engine.cache_bytes =
-            sizing::host_cache_bytes(footprint, &engine, MAX_FALLBACK_KV_CACHE_BYTES);
+            sizing::host_cache_bytes(footprint, &engine, MAX_UNKNOWN_HOST_KV_BYTES);
     }
-    let choice = SizingChoice {
+    let choice = FittedEngineOptions {
         cache_bytes: engine.kv_cache_budget(),
         engine,
     };
@@ -261,7 +261,11 @@ pub(super) fn choose_engine_options(
 }
 
 impl DeploymentSizer<'_> {
-    fn memory_per_replica(&self, engine: &EngineOptions, counted: CountedWorkers) -> Vec<u64> {
+    fn memory_per_replica(
+        &self,
+        engine: &EngineOptions,
+        counted: CompetingWorkerScope,
+    ) -> Vec<u64> {
         let deployment = Deployment {
             engine: engine.clone(),
             ..self.deployment.clone()
@@ -269,14 +273,18 @@ impl DeploymentSizer<'_> {
         planner::memory_per_replica(self.config, self.fleet, &deployment, counted)
     }
 
-    fn choose(&self, auto: AutoSizedOptions, counted: CountedWorkers) -> Option<SizingChoice> {
+    fn choose(
+        &self,
+        auto: AutoSizingFlags,
+        counted: CompetingWorkerScope,
+    ) -> Option<FittedEngineOptions> {
         sizing::choose_options(self.footprint, &self.deployment.engine, auto, |engine| {
             self.memory_per_replica(engine, counted)
         })
     }
 
     /// A note for the operator if a choice has less precision than the deployment would have had.
-    fn quantization_note(&self, choice: &SizingChoice) -> Option<String> {
+    fn quantization_note(&self, choice: &FittedEngineOptions) -> Option<String> {
         let best = self.deployment.engine.quant;
         let quantized = match choice.engine.quant {
             quant if quant == best => return None,
@@ -294,7 +302,7 @@ impl DeploymentSizer<'_> {
     }
 
     /// A note for the operator if the quantization format does not suit the model.
-    fn format_note(&self, choice: &SizingChoice, level: u16) -> Option<String> {
+    fn format_note(&self, choice: &FittedEngineOptions, level: u16) -> Option<String> {
         match (choice.engine.quant, self.footprint.is_moe()) {
             (WeightQuantization::Int4, true) if !self.footprint.is_int4() => {
                 let when = if level < level::FEATURE_LEVEL_3 {
@@ -314,7 +322,7 @@ impl DeploymentSizer<'_> {
     }
 
     /// Says what context length remains, if the KV cache does not hold a full one, and what would hold it.
-    fn context_note(&self, choice: &SizingChoice) -> Option<String> {
+    fn context_note(&self, choice: &FittedEngineOptions) -> Option<String> {
         let footprint = self.footprint;
         let engine = &choice.engine;
         let kv_cache = footprint.kv_cache(engine);
@@ -333,9 +341,9 @@ impl DeploymentSizer<'_> {
                 "--cache-mib {}",
                 kv_cache.bytes_for(context).div_ceil(1 << 20)
             )
-        } else if let Some(split) = split(CountedWorkers::OtherDeployments) {
+        } else if let Some(split) = split(CompetingWorkerScope::OtherDeployments) {
             format!("--split {split}")
-        } else if let Some(split) = split(CountedWorkers::Nothing) {
+        } else if let Some(split) = split(CompetingWorkerScope::Nothing) {
             format!("--split {split}, once that many GPUs are free")
         } else {
             "more GPU memory than a connected server has".to_owned()
@@ -351,9 +359,9 @@ impl DeploymentSizer<'_> {
     }
 
     /// Says that the model fits no server, by how much, and what would.
-    fn describe_shortfall(&self, auto: AutoSizedOptions) -> String {
+    fn describe_shortfall(&self, auto: AutoSizingFlags) -> String {
         let available_memory =
-            |engine: &EngineOptions| self.memory_per_replica(engine, CountedWorkers::Nothing);
+            |engine: &EngineOptions| self.memory_per_replica(engine, CompetingWorkerScope::Nothing);
         let why = advice::describe_shortfall(
             self.footprint,
             &self.deployment.engine,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use axum::response::Response;
 use futures_util::StreamExt;
 use izar_admin_types::master_key::KeyRotationStatus;
@@ -18,12 +18,12 @@ use izar_cluster::sites::protocol::PartnerStatusQuery;
 use izar_common::id::{ProjectId, TenantId};
 use izar_common::seal::MasterKey;
 use izar_common::tasks::spawn_blocking;
-use izar_consensus::chunk_pipe::{ChunkReader, spawn_chunk_writer};
+use izar_consensus::chunk_pipe::{BlockingChannelReader, spawn_chunk_writer};
 use izar_consensus::scrub;
 use izar_state::base::text::SealedTextId;
 use izar_state::command::{CommandRejection, import_exchanges, import_part};
 use izar_state::items::ItemCategory;
-use izar_state::items::objects::ObjectTaskQueue;
+use izar_state::items::objects::ObjectStoreTaskKind;
 use tokio::sync::mpsc;
 
 use super::backup::streaming_response;
@@ -34,7 +34,7 @@ use super::{ControlApi, ControlApiState};
 const RESTORE_UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `GET /v1/damage`.
-pub(super) async fn damage(Extract(control): ControlApiState) -> Result<Json<DamageReport>, Error> {
+pub(super) async fn damage(State(control): ControlApiState) -> Result<Json<DamageReport>, Error> {
     let deps = &control.deps;
     let found = scrub::collect_damage(
         deps.raft.clone(),
@@ -48,20 +48,20 @@ pub(super) async fn damage(Extract(control): ControlApiState) -> Result<Json<Dam
 }
 
 /// `GET /v1/master-key`.
-pub(super) async fn master_key(Extract(control): ControlApiState) -> Json<KeyRotationStatus> {
+pub(super) async fn master_key(State(control): ControlApiState) -> Json<KeyRotationStatus> {
     Json(control.deps.rotation.status().await)
 }
 
 /// `GET /v1/erasures`.
 pub(super) async fn show_erasure_progress(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
 ) -> Result<Json<ErasureProgress>, Error> {
     control.deps.raft.wait_for_flush().await?;
     let mut progress = control.erasure_progress();
     if control.partner_site().is_ok() {
         let responses = control
             .deps
-            .sites
+            .partner_link
             .query_all::<ErasureProgress>(PartnerStatusQuery::Erasures)
             .await;
         let is_complete = |(_, partner_progress): &(_, ErasureProgress)| {
@@ -91,11 +91,14 @@ impl ControlApi {
                     .map_or(Some(0), |reading| reading.indexes_purged)
             })
             .fold(
-                self.deps.knowledge.purged_erasure_index().load(Relaxed),
+                self.deps
+                    .knowledge_service
+                    .purged_erasure_index()
+                    .load(Relaxed),
                 u64::min,
             );
         self.deps.raft.state().read(|state| ErasureProgress {
-            storage_usable: !self.deps.raft.texts().may_hold_erased(),
+            storage_usable: !self.deps.raft.text_store().may_hold_erased(),
             log_purged: !state.log_has_erased_texts()
                 && !state.has_pending_erasures()
                 && indexes_purged >= state.last_erasure_index(),
@@ -104,7 +107,7 @@ impl ControlApi {
                 .is_none_or(|backup| backup.applied >= state.last_erasure_index()),
             objects_deleted: (!state.spaces().is_empty()).then(|| {
                 !state.has_pending_erasures()
-                    && state.count_object_tasks(ObjectTaskQueue::FileDeletions) == 0
+                    && state.count_object_tasks(ObjectStoreTaskKind::FileDeletions) == 0
             }),
             confirmed_by_partner: state.unacknowledged_erasures() == 0,
         })
@@ -112,7 +115,7 @@ impl ControlApi {
 }
 
 /// `GET /v1/backup/erasures`: the sealed list of erasures.
-pub(super) async fn erasures(Extract(control): ControlApiState) -> Response {
+pub(super) async fn erasures(State(control): ControlApiState) -> Response {
     let state_copy = control
         .deps
         .raft
@@ -125,7 +128,7 @@ pub(super) async fn erasures(Extract(control): ControlApiState) -> Response {
 
 /// `GET /v1/tenants/{name}/backup`.
 pub(super) async fn backup_tenant(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Response, Error> {
     control.refuse_in_drill()?;
@@ -158,13 +161,13 @@ const RESTORE_COUNTED_CATEGORIES: [ItemCategory; 5] = [
 
 /// `PUT /v1/tenants/{name}/backup`. If it fails halfway, it can be repeated.
 pub(super) async fn restore_tenant(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
     body: Body,
 ) -> Result<Json<TenantRestoreResult>, Error> {
     let (tenant, _) = find_tenant(&control, &name).await?;
     let _permit = control.try_acquire_backup_permit()?;
-    let (chunk_sender, upload) = ChunkReader::channel();
+    let (chunk_sender, upload) = BlockingChannelReader::channel();
     let (batch_sender, batches) = mpsc::channel(1);
     let key = control.deps.master_key.clone();
 
@@ -275,7 +278,7 @@ pub(super) async fn find_tenant(
     name: &str,
 ) -> Result<(TenantId, Vec<ProjectId>), Error> {
     let tenant = TenantId::new(name).map_err(|error| Error::Invalid(format!("name: {error}")))?;
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     if !config.tenants.contains_key(&tenant) {
         return Err(CommandRejection::UnknownTenant(tenant).into());
     }

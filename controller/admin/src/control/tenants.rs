@@ -1,7 +1,7 @@
 //! Creates and changes tenants and projects.
 
 use axum::Json;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use izar_admin_types::WithDisplayName;
 use izar_cluster::kms;
 use izar_common::chat::PriorityClass;
@@ -13,19 +13,21 @@ use izar_state::access::tenants::{
 };
 use izar_state::command::Command;
 use izar_state::preconditions::CommandPrecondition;
-use izar_state::sites::ReplicationMode;
+use izar_state::sites::PartnerReplicationMode;
 use izar_state::{Project, ReplicatedConfig, Tenant, calendar};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::Error;
-use super::policy::{self, PolicyPatch};
-use super::proposals::{JsonBody, check_range, read_json, retry_on_conflict};
+use super::policy::{self, AccessPolicyPatch};
+use super::proposals::{UnreadJsonBody, check_range, read_json, retry_on_conflict};
 use super::{ControlApi, ControlApiState};
 
 /// The longest time that conversations can be kept: ten years.
 const MAX_CONTEXT_RETENTION_HOURS: u32 = 87_600;
 
+// A patch: fields that are left out keep their values, whereas `Command::PutTenant` has the whole row. Errors about the
+// body quote the name of this type.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "admin.control.tenants.PutTenant")]
@@ -38,7 +40,7 @@ pub struct PutTenant {
     context_mib: Option<u32>,
     /// An absolute path, or `default` for the data directory.
     storage: Option<String>,
-    replicated: Option<ReplicationMode>,
+    replicated: Option<PartnerReplicationMode>,
     /// The label of a key in the KMS, or `none`.
     kms_key: Option<String>,
 }
@@ -54,22 +56,22 @@ pub struct PutProject {
     class: Option<PriorityClass>,
     deadline_ms: Option<u32>,
     available: Option<bool>,
-    replicated: Option<ReplicationMode>,
+    replicated: Option<PartnerReplicationMode>,
     cache: Option<AnswerCacheMode>,
     audit_texts: Option<bool>,
     #[serde(default)]
     #[schemars(with = "Policy")]
-    policy: PolicyPatch,
+    policy: AccessPolicyPatch,
 }
 
 pub async fn put_tenant(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
-    body: JsonBody<PutTenant>,
+    body: UnreadJsonBody<PutTenant>,
 ) -> Result<Json<WithDisplayName<Tenant>>, Error> {
     let id = TenantId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
     let request = read_json(body).await?;
-    control.check_replicated(request.replicated)?;
+    control.check_replication_mode(request.replicated)?;
     let tenant = retry_on_conflict(|| change_tenant(&control, id.clone(), request.clone())).await?;
     log::info!(tenant:% = tenant.id, weight = tenant.weight; "tenant changed");
     Ok(Json(control.tenant_view(&tenant)))
@@ -80,8 +82,13 @@ async fn change_tenant(
     id: TenantId,
     request: PutTenant,
 ) -> Result<Tenant, Error> {
-    let old = control.current_config().await?.tenants.get(&id).cloned();
-    let precondition = vec![CommandPrecondition::Tenant(
+    let old = control
+        .linearizable_config()
+        .await?
+        .tenants
+        .get(&id)
+        .cloned();
+    let preconditions = vec![CommandPrecondition::Tenant(
         id.clone(),
         old.clone().map(Box::new),
     )];
@@ -116,24 +123,25 @@ async fn change_tenant(
     }
     tenant.replicated = request.replicated.unwrap_or(tenant.replicated);
     let owner = DisplayNameOwner::Tenant(tenant.id.clone());
-    let rename_command = control.display_name_command(owner, request.display_name.as_deref())?;
+    let display_name_command =
+        control.display_name_command(owner, request.display_name.as_deref())?;
     control
-        .propose_if_unchanged(precondition, Command::PutTenant(tenant.clone()))
+        .propose_if_unchanged(preconditions, Command::PutTenant(tenant.clone()))
         .await?;
-    if let Some(command) = rename_command {
+    if let Some(command) = display_name_command {
         control.propose(command).await?;
     }
     Ok(tenant)
 }
 
 pub async fn put_project(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
-    body: JsonBody<PutProject>,
+    body: UnreadJsonBody<PutProject>,
 ) -> Result<Json<WithDisplayName<Project>>, Error> {
     let id = ProjectId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
     let request = read_json(body).await?;
-    control.check_replicated(request.replicated)?;
+    control.check_replication_mode(request.replicated)?;
     let project = retry_on_conflict(|| change_project(&control, id.clone(), &request)).await?;
     log::info!(project:% = project.id; "project changed");
     Ok(Json(control.project_view(&project)))
@@ -144,16 +152,17 @@ async fn change_project(
     id: ProjectId,
     request: &PutProject,
 ) -> Result<Project, Error> {
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     let old_project = config.projects.get(&id).cloned().map(Box::new);
-    let precondition = vec![CommandPrecondition::Project(id.clone(), old_project)];
+    let preconditions = vec![CommandPrecondition::Project(id.clone(), old_project)];
     let project = build_project(id, request, &config)?;
     let owner = DisplayNameOwner::Project(project.id.clone(), project.tenant.clone());
-    let rename_command = control.display_name_command(owner, request.display_name.as_deref())?;
+    let display_name_command =
+        control.display_name_command(owner, request.display_name.as_deref())?;
     control
-        .propose_if_unchanged(precondition, Command::PutProject(project.clone()))
+        .propose_if_unchanged(preconditions, Command::PutProject(project.clone()))
         .await?;
-    if let Some(command) = rename_command {
+    if let Some(command) = display_name_command {
         control.propose(command).await?;
     }
     Ok(project)

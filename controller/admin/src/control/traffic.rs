@@ -8,15 +8,15 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use axum::Json;
-use axum::extract::State as Extract;
+use axum::extract::State;
 use izar_admin_types::history::{
-    ServingChange, ServingChangeKind, ServingChangeList, TrafficReport,
+    ServingChange, ServingChangeList, ServingChangeTarget, TrafficReport,
 };
 use izar_admin_types::{TurnList, TurnView};
 use izar_cluster::audit::turns::{self, TurnSearchFilter};
 use izar_common::clock::wall_ms;
 use izar_common::id::{DeploymentId, TurnId};
-use izar_history::{TrafficHistory, TrafficQuery, WEEK_MS};
+use izar_history::{HISTORY_RETENTION_MS, TrafficHistory, TrafficQuery};
 use izar_state::turns::TurnRecord;
 use izar_state::{ReplicatedConfig, ReplicatedState};
 use schemars::JsonSchema;
@@ -33,7 +33,7 @@ const DEFAULT_TRAFFIC_REPORT_STEPS: u32 = 300;
 const MAX_TRAFFIC_REPORT_STEPS: u32 = 2_016;
 /// The turns of a listing by default, and at most: all closed turns that the state remembers.
 const DEFAULT_LISTED_TURNS: usize = 100;
-const MAX_LISTED_TURNS: usize = izar_state::turns::MAX_CLOSED_TURNS;
+const MAX_LISTED_TURNS: usize = izar_state::turns::MAX_RETAINED_CLOSED_TURNS;
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
@@ -74,7 +74,7 @@ fn default_turns() -> usize {
 }
 
 pub(super) async fn history(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     params: QueryParams<TrafficHistoryQuery>,
 ) -> Result<Json<TrafficReport>, Error> {
     read_history(
@@ -89,7 +89,7 @@ pub(super) async fn history(
 }
 
 pub(super) async fn changes(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     params: QueryParams<TrafficHistoryQuery>,
 ) -> Result<Json<ServingChangeList>, Error> {
     read_history(
@@ -104,7 +104,7 @@ pub(super) async fn changes(
 }
 
 pub(super) async fn turns(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<TurnListQuery>,
 ) -> Result<Json<TurnList>, Error> {
     let query = parse_query(query)?;
@@ -166,7 +166,7 @@ async fn search_audited_turns(
     limit: usize,
     stale: bool,
 ) -> Result<TurnList, Error> {
-    let oldest_ms = filter.now_ms.saturating_sub(WEEK_MS);
+    let oldest_ms = filter.now_ms.saturating_sub(HISTORY_RETENTION_MS);
     filter.arrived_ms.start = filter.arrived_ms.start.max(oldest_ms);
     let store_reader = control.audit_reader(stale).await?;
     let indexes = control.deps.audit.indexes();
@@ -247,7 +247,9 @@ fn relevant_changes(
         .filter(names_model);
     let named: BTreeSet<String> = naming.map(|change| change.name).collect();
     changes.retain(|it| {
-        it.kind != ServingChangeKind::Route || named.contains(&it.name) || leads_to_model(&it.name)
+        it.kind != ServingChangeTarget::Route
+            || named.contains(&it.name)
+            || leads_to_model(&it.name)
     });
     changes
 }

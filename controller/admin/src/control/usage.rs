@@ -1,7 +1,7 @@
 //! What projects have used and stored. Operators can list and delete conversations, but not read them.
 
 use axum::Json;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use izar_admin_types::{ErasureSummary, QuotaList, UsageReport};
 use izar_cluster::audit::estimates;
 use izar_common::id::{ContextId, ProjectId};
@@ -10,7 +10,7 @@ use izar_common::wire::level;
 use izar_state::command::{Command, CommandRejection};
 use izar_state::erasures::{ERASE_ALL_ITEMS_ID, ErasureRecord};
 use izar_state::items::ItemCategory;
-use izar_state::reports::{self, ContextListPage, UsageGranularity, UsagePeriod};
+use izar_state::reports::{self, ConversationListPage, UsageGranularity, UsageReportRange};
 use izar_state::turns::facts::provider_of;
 use izar_state::{ReplicatedConfig, ReplicatedState};
 use schemars::JsonSchema;
@@ -32,14 +32,14 @@ pub struct UsageReportQuery {
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct ContextListQuery {
+pub struct ConversationListQuery {
     after: Option<String>,
     stale: bool,
 }
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub struct DeleteContextsQuery {
+pub struct DeleteConversationsQuery {
     /// `None`: all contexts of the project.
     context: Option<String>,
     dry_run: bool,
@@ -52,7 +52,7 @@ pub struct DataErasureQuery {
 }
 
 pub async fn usage(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<UsageReportQuery>,
 ) -> Result<Json<UsageReport>, Error> {
     let query = parse_query(query)?;
@@ -61,7 +61,7 @@ pub async fn usage(
         .project
         .map(|name| find_project(&config, name))
         .transpose()?;
-    let period = UsagePeriod {
+    let period = UsageReportRange {
         from: query.from,
         to: query.to,
         by: query.by.unwrap_or_default(),
@@ -109,7 +109,7 @@ pub async fn usage(
 }
 
 pub async fn quotas(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<StaleReadQuery>,
 ) -> Result<Json<QuotaList>, Error> {
     control.read_config(parse_query(query)?.stale).await?;
@@ -122,10 +122,10 @@ pub async fn quotas(
 }
 
 pub async fn contexts(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
-    query: QueryParams<ContextListQuery>,
-) -> Result<Json<ContextListPage>, Error> {
+    query: QueryParams<ConversationListQuery>,
+) -> Result<Json<ConversationListPage>, Error> {
     let query = parse_query(query)?;
     let project = find_project(&*control.read_config(query.stale).await?, name)?;
     let after = parse_context_id(query.after)?;
@@ -140,12 +140,12 @@ pub async fn contexts(
 }
 
 pub async fn delete_contexts(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
-    query: QueryParams<DeleteContextsQuery>,
+    query: QueryParams<DeleteConversationsQuery>,
 ) -> Result<Json<ErasureSummary>, Error> {
-    let DeleteContextsQuery { context, dry_run } = parse_query(query)?;
-    let config = control.current_config().await?;
+    let DeleteConversationsQuery { context, dry_run } = parse_query(query)?;
+    let config = control.linearizable_config().await?;
     let project = find_project(&config, name)?;
     let context = parse_context_id(context)?;
     let contexts = control.deps.raft.state().read(|state| match context {
@@ -177,12 +177,12 @@ pub async fn delete_contexts(
 
 /// Erases the conversations and the items of one project.
 pub async fn erase_project(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
     query: QueryParams<DataErasureQuery>,
 ) -> Result<Json<ErasureSummary>, Error> {
     let DataErasureQuery { dry_run } = parse_query(query)?;
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     let project = find_project(&config, name)?;
     let mut summary = ErasureSummary {
         dry_run,
@@ -202,13 +202,13 @@ pub async fn erase_project(
 
 /// Erases the conversations and the items of all of a tenant's projects.
 pub async fn erase_tenant(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(name): Path<String>,
     query: QueryParams<DataErasureQuery>,
 ) -> Result<Json<ErasureSummary>, Error> {
     let DataErasureQuery { dry_run } = parse_query(query)?;
     let (tenant, tenant_projects) = super::storage::find_tenant(&control, &name).await?;
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     let mut summary = ErasureSummary {
         dry_run,
         ..Default::default()
@@ -224,7 +224,7 @@ pub async fn erase_tenant(
         .deps
         .raft
         .state()
-        .read(ReplicatedState::usable_level)
+        .read(ReplicatedState::shared_feature_level)
         >= level::FEATURE_LEVEL_3;
     let is_by_project = !dry_run && !is_one_command;
     for project in config.projects.keys().cloned() {

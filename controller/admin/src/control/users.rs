@@ -7,12 +7,12 @@ mod ownership;
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{Path, State as Extract};
+use axum::extract::{Path, State};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use futures_util::future::join_all;
 use izar_admin_types::audit::AuditSearchPage;
-use izar_admin_types::users::{UserErasureSummary, UserTurn, UserTurnPage};
+use izar_admin_types::users::{ExportedUserTurn, UserErasureSummary, UserTurnPage};
 use izar_cluster::audit::users::EndUserNameHash;
 use izar_common::id::{ContextId, ProjectId, TurnId};
 use izar_inference::admit::images::attachment_item_id;
@@ -30,13 +30,13 @@ use serde_json::json;
 use super::audit::{self, AuditRecordsQuery, read_blocking};
 use super::error::Error;
 use super::listings::{QueryParams, parse_query};
-use super::proposals::{JsonBody, read_json};
+use super::proposals::{UnreadJsonBody, read_json};
 use super::{ControlApi, ControlApiState};
-use ownership::FirstTurnOwner;
+use ownership::FirstTurnOwnership;
 
 /// A page of an export ends with the turn that reaches either limit.
-const MAX_EXPORT_PAGE_TURNS: usize = 100;
-const MAX_EXPORT_PAGE_BYTES: usize = 4 << 20;
+const MAX_USER_EXPORT_PAGE_TURNS: usize = 100;
+const MAX_USER_EXPORT_PAGE_BYTES: usize = 4 << 20;
 
 /// How many erasures of whole conversations are proposed together.
 const MAX_CONCURRENT_ERASURES: usize = 32;
@@ -74,9 +74,9 @@ struct ProjectEndUser {
 type UserExportCursor = (ContextId, TurnId);
 
 pub(super) async fn search(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     query: QueryParams<AuditRecordsQuery>,
-    body: JsonBody<SearchUser>,
+    body: UnreadJsonBody<SearchUser>,
 ) -> Result<Json<AuditSearchPage>, Error> {
     let user = parse_user_name(&read_json(body).await?.user)?;
     audit::search_page(&control, parse_query(query)?, Some(user)).await
@@ -85,9 +85,9 @@ pub(super) async fn search(
 /// Returns a page of an end user's turns. The read is committed to the audit trail first, so nobody reads a page
 /// without a record.
 pub(super) async fn export(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(project): Path<String>,
-    body: JsonBody<ExportUser>,
+    body: UnreadJsonBody<ExportUser>,
 ) -> Result<Json<UserTurnPage>, Error> {
     let ExportUser { user, after } = read_json(body).await?;
     let after = after.as_deref().map(parse_cursor).transpose()?;
@@ -97,7 +97,7 @@ pub(super) async fn export(
         before: String::new(),
         after: format!("exported the conversations of user {}", digests.join(", ")),
     };
-    control.propose_act(act).await?;
+    control.propose_admin_call(act).await?;
 
     let mut page = UserTurnPage::default();
     let mut bytes = 0;
@@ -106,7 +106,7 @@ pub(super) async fn export(
         let read = read_turn(&control, &exchange, &mut bytes).await;
         let read_error = |error| Error::Unavailable(format!("cannot read {turn}: {error}"));
         page.turns.push(read.map_err(read_error)?);
-        if page.turns.len() == MAX_EXPORT_PAGE_TURNS || bytes >= MAX_EXPORT_PAGE_BYTES {
+        if page.turns.len() == MAX_USER_EXPORT_PAGE_TURNS || bytes >= MAX_USER_EXPORT_PAGE_BYTES {
             page.next = Some(format!("{}.{turn}", link.context));
             break;
         }
@@ -115,9 +115,9 @@ pub(super) async fn export(
 }
 
 pub(super) async fn erase(
-    Extract(control): ControlApiState,
+    State(control): ControlApiState,
     Path(project): Path<String>,
-    body: JsonBody<EraseUser>,
+    body: UnreadJsonBody<EraseUser>,
 ) -> Result<Json<UserErasureSummary>, Error> {
     let EraseUser { user, dry_run } = read_json(body).await?;
     let user = ProjectEndUser::find(&control, project, &user).await?;
@@ -137,9 +137,9 @@ pub(super) async fn erase(
         .await?
     {
         match owned.first_turn_owner {
-            FirstTurnOwner::Named => {}
-            FirstTurnOwner::Implied => implied_contexts.push(owned.context),
-            FirstTurnOwner::Shared => shared_contexts.push(owned.context.to_string()),
+            FirstTurnOwnership::Named => {}
+            FirstTurnOwnership::Implied => implied_contexts.push(owned.context),
+            FirstTurnOwnership::Shared => shared_contexts.push(owned.context.to_string()),
         }
         contexts += 1;
         after = Some(owned.context);
@@ -185,7 +185,7 @@ async fn erase_contexts(
 impl ProjectEndUser {
     async fn find(control: &ControlApi, project: String, name: &str) -> Result<Self, Error> {
         let user = parse_user_name(name)?;
-        let config = control.current_config().await?;
+        let config = control.linearizable_config().await?;
         // Below this level, stored turns have no users, and finding none would mislead.
         let level = control.deps.raft.state().read(ReplicatedState::level);
         let needed = izar_common::wire::level::FEATURE_LEVEL_3;
@@ -221,7 +221,7 @@ impl ProjectEndUser {
         // The context in which the last page ended may have more turns.
         let mut last = after.map(|(id, _)| ContextId(TurnId(id.0.0.saturating_sub(1))));
         let mut page = Vec::new();
-        while page.len() < MAX_EXPORT_PAGE_TURNS
+        while page.len() < MAX_USER_EXPORT_PAGE_TURNS
             && let Some(mut owned) = self.next_context_turns(control, &state_copy, last).await?
         {
             last = Some(owned.context);
@@ -239,7 +239,7 @@ async fn read_turn(
     control: &ControlApi,
     exchange: &ConversationExchange,
     bytes: &mut usize,
-) -> Result<UserTurn, ReadError> {
+) -> Result<ExportedUserTurn, ReadError> {
     let contexts = &control.deps.contexts;
     let items = &control.deps.items;
     let stored_exchange = contexts
@@ -272,7 +272,7 @@ async fn read_turn(
         }
         messages.push(message);
     }
-    Ok(UserTurn {
+    Ok(ExportedUserTurn {
         context: exchange.link.context.to_string(),
         request: exchange.turn,
         parent: exchange.link.parent,

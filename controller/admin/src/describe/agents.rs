@@ -21,13 +21,13 @@ pub fn agent(id: &NodeId, view: &AgentView, config: &ReplicatedConfig) -> AgentD
         gpus: report.map(|r| r.gpus),
         labels: report.map(|r| r.labels.clone()).unwrap_or_default(),
         machine: view.machine,
-        standing: config.standings.get(id).copied(),
+        standing: config.cordon_states.get(id).copied(),
         repair: config.repair_of(id).cloned(),
         planned: config.plan.agents().filter(|agent| *agent == id).count(),
         generation: report.map(|r| r.generation),
         jobs: view.jobs_in_flight(),
         engines: view.engine_offers.engines.clone(),
-        fall_backs: view.fall_backs.clone(),
+        kernel_fallbacks: view.kernel_fallbacks.clone(),
         workers: view
             .workers()
             .iter()

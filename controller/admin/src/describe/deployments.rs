@@ -5,9 +5,9 @@ use izar_admin_types::{
     SamplingDefaultsView,
 };
 use izar_common::draft::DraftMethod;
-use izar_common::engines::EngineKind;
+use izar_common::engines::ModelEngineKind;
 use izar_common::id::{Hash, WorkerId};
-use izar_common::manifest::Manifest;
+use izar_common::manifest::ModelManifest;
 use izar_common::wire::agent::EngineOptions;
 use izar_inference::sampling;
 use izar_scheduler::fleet::{AgentView, FleetView};
@@ -21,7 +21,7 @@ pub fn model(
     config: &ReplicatedConfig,
     available_bytes: impl Fn(&Hash) -> u64,
 ) -> ModelView {
-    let manifest: &Manifest = &model.manifest;
+    let manifest: &ModelManifest = &model.manifest;
     let serving = config
         .deployments
         .values()
@@ -52,7 +52,7 @@ pub fn model(
         here: bytes_here == bytes,
         bytes_here,
         chats: manifest.is_language_model(),
-        has_plan: manifest.engine() == EngineKind::Decoder,
+        has_plan: manifest.engine() == ModelEngineKind::Decoder,
         deployments: serving.map(|d| d.id.clone()).collect(),
     }
 }

@@ -1,6 +1,6 @@
-//! Compares the fingerprints of a site's controllers (`raft/fingerprints`). Pure.
+//! Compares the fingerprints of a site's controllers (`raft/state_digests`). Pure.
 
-use super::MonitorSnapshot;
+use super::SiteHealthSnapshot;
 
 /// How the controllers' copies of the replicated state relate.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -11,18 +11,18 @@ pub struct FingerprintComparison {
     pub is_complete: bool,
 }
 
-impl MonitorSnapshot {
+impl SiteHealthSnapshot {
     /// Compares each controller with every other one.
     pub fn compare_fingerprints(&self) -> FingerprintComparison {
         let mut differences = Vec::new();
         let mut is_complete = self.readings().count() == self.controllers.len().max(1);
         for (node, ours) in self.readings() {
-            if let Some(signer) = &ours.fingerprints.other_trail {
+            if let Some(signer) = &ours.state_digests.diverged_signer {
                 differences.push(format!("the audit trails of {node} and {signer} differ"));
             }
             for (other, theirs) in self.readings() {
                 if let Some((first, last)) =
-                    ours.fingerprints.lost_audit_records(&theirs.fingerprints)
+                    ours.state_digests.lost_audit_records(&theirs.state_digests)
                 {
                     differences.push(format!(
                         "{node} lacks audit records {first} to {last}, which {other} has"
@@ -30,7 +30,7 @@ impl MonitorSnapshot {
                 }
             }
             for (other, theirs) in self.readings().filter(|(other, _)| *other > node) {
-                match ours.fingerprints.has_same_rows(&theirs.fingerprints) {
+                match ours.state_digests.has_same_rows(&theirs.state_digests) {
                     Some(true) => {}
                     Some(false) => {
                         differences.push(format!("the states of {node} and {other} differ"))

@@ -53,7 +53,7 @@ pub struct RouteTargetCounters {
 
 /// The site's traffic between two snapshots.
 #[derive(Debug, Clone, Default)]
-pub struct MonitorInterval {
+pub struct TrafficBetweenSnapshots {
     pub end_ms: u64,
     pub length: Duration,
     pub traffic: TrafficCounters,
@@ -64,9 +64,9 @@ pub struct MonitorInterval {
 
 /// The last intervals, oldest first. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct RecentTrafficHistory(VecDeque<Arc<MonitorInterval>>);
+pub struct RecentTrafficHistory(VecDeque<Arc<TrafficBetweenSnapshots>>);
 
-type ReadingsByController = BTreeMap<NodeId, Option<ControllerHealthReading>>;
+type HealthReadingsByController = BTreeMap<NodeId, Option<ControllerHealthReading>>;
 
 impl RecentTrafficHistory {
     /// Adds the interval between two rounds of readings. A controller counts only if the same process responded both
@@ -75,16 +75,16 @@ impl RecentTrafficHistory {
         &mut self,
         end_ms: u64,
         length: Duration,
-        before: &ReadingsByController,
-        now: &ReadingsByController,
+        before: &HealthReadingsByController,
+        now: &HealthReadingsByController,
     ) {
         if before.is_empty() {
             return;
         }
-        let mut interval = MonitorInterval {
+        let mut interval = TrafficBetweenSnapshots {
             end_ms,
             length,
-            ..MonitorInterval::default()
+            ..TrafficBetweenSnapshots::default()
         };
         for (node, now) in now {
             let Some(now) = now else { continue };
@@ -104,13 +104,13 @@ impl RecentTrafficHistory {
         self.0.push_back(Arc::new(interval));
     }
 
-    pub fn intervals(&self) -> impl Iterator<Item = &MonitorInterval> {
+    pub fn intervals(&self) -> impl Iterator<Item = &TrafficBetweenSnapshots> {
         self.0.iter().map(Arc::as_ref)
     }
 
     /// The newest intervals that cover `window`, as one; `None` if there are none yet.
-    pub fn recent(&self, window: Duration) -> Option<MonitorInterval> {
-        let mut sum = MonitorInterval::clone(self.0.back()?);
+    pub fn recent(&self, window: Duration) -> Option<TrafficBetweenSnapshots> {
+        let mut sum = TrafficBetweenSnapshots::clone(self.0.back()?);
         for interval in self.0.iter().rev().skip(1) {
             if sum.length >= window {
                 break;
@@ -266,7 +266,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     /// The incarnation and the number of answers of each controller.
-    fn readings(controllers: &[Option<(u64, u64)>]) -> ReadingsByController {
+    fn readings(controllers: &[Option<(u64, u64)>]) -> HealthReadingsByController {
         let reading = |(incarnation, answers)| ControllerHealthReading {
             incarnation,
             traffic: TrafficCounters {

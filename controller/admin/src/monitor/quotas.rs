@@ -2,12 +2,12 @@
 
 use izar_cluster::metrics::{ControllerMetrics, MetricKind};
 use izar_common::clock::wall_ms;
-use izar_state::calendar::TimeZoneCalendar;
-use izar_state::{SharedState, reports};
+use izar_state::calendar::ZonedDayCache;
+use izar_state::{SharedReplicatedState, reports};
 
 /// Adds the daily quotas that are at least half used. All of them could be 40,000 series.
-pub fn register_metrics(metrics: &ControllerMetrics, state: SharedState) {
-    let calendar = TimeZoneCalendar::default();
+pub fn register_metrics(metrics: &ControllerMetrics, state: SharedReplicatedState) {
+    let calendar = ZonedDayCache::default();
     let help = "The used part of a daily quota, once it is half or more.";
     metrics.register_labeled(
         "izar_quota_used_ratio",

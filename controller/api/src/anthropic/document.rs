@@ -9,21 +9,25 @@ use serde_json::json;
 
 use super::{AnthropicDialect, count};
 use crate::openapi::{
-    FieldConstraint, FieldDoc, NO_UPPER_LIMIT, RouteDoc, RouteErrorSet, field_doc,
+    FieldDoc, NO_UPPER_LIMIT, OpenApiFieldConstraint, RouteDoc, RouteErrorSet, field_doc,
 };
 
 const MESSAGES_FIELD_DOCS: &[FieldDoc] = &[
     field_doc("model", "The name of a model, as `/v1/models` lists it.")
-        .constrained(&[FieldConstraint::StringLength(1, NO_UPPER_LIMIT)])
+        .constrained(&[OpenApiFieldConstraint::StringLength(1, NO_UPPER_LIMIT)])
         .required(),
     field_doc("max_tokens", "The longest answer in tokens.")
-        .constrained(&[FieldConstraint::Range(1.0, f64::INFINITY)])
+        .constrained(&[OpenApiFieldConstraint::Range(1.0, f64::INFINITY)])
         .required(),
     field_doc("messages", "The conversation so far.")
-        .constrained(&[FieldConstraint::ItemCount(1, NO_UPPER_LIMIT)])
+        .constrained(&[OpenApiFieldConstraint::ItemCount(1, NO_UPPER_LIMIT)])
         .required(),
     field_doc("messages[].role", "Who says it.")
-        .constrained(&[FieldConstraint::OneOf(&["user", "assistant", "system"])])
+        .constrained(&[OpenApiFieldConstraint::OneOf(&[
+            "user",
+            "assistant",
+            "system",
+        ])])
         .required(),
     field_doc("messages[].content", "A text, or blocks.").required(),
     field_doc(
@@ -35,24 +39,24 @@ const MESSAGES_FIELD_DOCS: &[FieldDoc] = &[
         "stop_sequences",
         "Texts that end the answer. They are not part of it.",
     )
-    .constrained(&[FieldConstraint::ItemCount(0, MAX_STOP_STRINGS)]),
-    field_doc("stop_sequences[]", "").constrained(&[FieldConstraint::StringLength(1, 1024)]),
+    .constrained(&[OpenApiFieldConstraint::ItemCount(0, MAX_STOP_STRINGS)]),
+    field_doc("stop_sequences[]", "").constrained(&[OpenApiFieldConstraint::StringLength(1, 1024)]),
     field_doc("stream", "Send the answer as events while it is generated."),
     field_doc(
         "temperature",
         "How random the answer is. 0 always takes the likeliest token.",
     )
-    .constrained(&[FieldConstraint::Range(0.0, 2.0)]),
+    .constrained(&[OpenApiFieldConstraint::Range(0.0, 2.0)]),
     field_doc(
         "top_p",
         "Only the likeliest tokens that together have this probability are drawn from.",
     )
-    .constrained(&[FieldConstraint::Range(0.0, 1.0)]),
+    .constrained(&[OpenApiFieldConstraint::Range(0.0, 1.0)]),
     field_doc(
         "top_k",
         "Only this many of the likeliest tokens are drawn from.",
     )
-    .constrained(&[FieldConstraint::Range(0.0, u32::MAX as f64)]),
+    .constrained(&[OpenApiFieldConstraint::Range(0.0, u32::MAX as f64)]),
 ];
 
 /// Describes every route of this API.

@@ -18,7 +18,7 @@ use super::{AnthropicMessageOut, error_json, stop_reason, thinking_signature, us
 
 /// Writes the events of one answer, which has one choice.
 pub struct AnthropicEventWriter {
-    head: AnswerMetadata,
+    metadata: AnswerMetadata,
     /// How many blocks have begun.
     block_count: u32,
     /// The kind of the last block, until it ends. A call's arguments belong to `AnswerPartKind::Call`.
@@ -36,7 +36,7 @@ fn write_event(name: &str, mut data: Value, out: &mut BytesMut) {
 impl AnthropicEventWriter {
     pub fn new(metadata: &AnswerMetadata) -> Self {
         Self {
-            head: metadata.clone(),
+            metadata: metadata.clone(),
             block_count: 0,
             open_block: None,
             ending: None,
@@ -55,10 +55,10 @@ impl AnthropicEventWriter {
             let mut text = BytesMut::new();
             id.write_event_id(&mut text);
             let text = String::from_utf8_lossy(&text);
-            if self.head.event_ids != EventIdPlacement::Line {
+            if self.metadata.event_ids != EventIdPlacement::Line {
                 data["event_id"] = text.as_ref().into();
             }
-            if self.head.event_ids != EventIdPlacement::Field {
+            if self.metadata.event_ids != EventIdPlacement::Field {
                 out.put_slice(format!("id: {text}\n").as_bytes());
             }
         }
@@ -92,7 +92,7 @@ impl AnthropicEventWriter {
         };
         if kind == AnswerPartKind::Reasoning {
             let delta =
-                json!({"type": "signature_delta", "signature": thinking_signature(&self.head)});
+                json!({"type": "signature_delta", "signature": thinking_signature(&self.metadata)});
             self.write_delta(None, delta, out);
         }
         self.write_resumable_event(
@@ -112,10 +112,10 @@ impl AnthropicEventWriter {
 impl StreamEventWriter for AnthropicEventWriter {
     fn begin_choice(&mut self, _: u32, out: &mut BytesMut) {
         let usage = TokenUsage {
-            prompt_tokens: self.head.prompt_tokens,
+            prompt_tokens: self.metadata.prompt_tokens,
             ..TokenUsage::default()
         };
-        let message = AnthropicMessageOut::new(&self.head, Vec::new(), None, usage);
+        let message = AnthropicMessageOut::new(&self.metadata, Vec::new(), None, usage);
         write_event("message_start", json!({"message": message}), out);
     }
 
@@ -143,7 +143,7 @@ impl StreamEventWriter for AnthropicEventWriter {
                 self.write_delta(id, json!({"type": "thinking_delta", "thinking": text}), out);
             }
             AnswerPartKind::Call(number) => {
-                let call_id = output::tool_call_id(self.head.turn, choice, number);
+                let call_id = output::tool_call_id(self.metadata.turn, choice, number);
                 let block = json!({"type": "tool_use", "id": call_id, "name": text, "input": {}});
                 self.begin_block(piece.kind, id, block, out);
             }
@@ -174,7 +174,7 @@ impl StreamEventWriter for AnthropicEventWriter {
         let ending = self.ending.as_ref();
         let delta = json!({
             "stop_reason": ending.map(stop_reason),
-            "stop_sequence": ending.and_then(|ending| ending.stop.as_deref()),
+            "stop_sequence": ending.and_then(|ending| ending.stop_string.as_deref()),
         });
         let data = json!({"delta": delta, "usage": usage_json(usage)});
         write_event("message_delta", data, out);

@@ -2,21 +2,21 @@
 
 use izar_common::chat::{ChatMessage, MessageRole, ToolCall};
 use izar_inference::admit::files;
-use izar_inference::attachments::{AttachmentKind, RequestAttachments};
-use izar_inference::conversation_builder::{ConversationBuilder, UnknownToolCallError};
+use izar_inference::attachments::{AttachmentKind, AttachmentKindsAndErrors};
+use izar_inference::conversation_builder::{ConversationBuilder, OrphanToolResultError};
 use izar_inference::error::Error;
-use izar_inference::input::{self, RequestOptions};
+use izar_inference::input::{self, GenerationOptions};
 use izar_inference::parts;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use crate::content::TextOrParts;
-use crate::images::{self, AttachmentLocation};
+use crate::images::{self, AttachmentSourceFields};
 
 /// Claude Code writes this line into its system prompt. It differs in every request, so with it no
 /// prompt would be found in the cache. Only Anthropic's accounting reads it.
-const BILLING_LINE_PREFIX: &str = "x-anthropic-billing-header:";
+const CLAUDE_CODE_BILLING_PREFIX: &str = "x-anthropic-billing-header:";
 
 #[derive(Debug, Deserialize, JsonSchema)]
 pub struct MessageIn {
@@ -31,7 +31,7 @@ struct Block {
     text: Option<String>,
     thinking: Option<String>,
     // An image or a document.
-    source: Option<AttachmentLocation>,
+    source: Option<AttachmentSourceFields>,
     title: Option<String>,
     context: Option<String>,
     // A call.
@@ -50,13 +50,13 @@ pub struct Piece {
     r#type: Option<String>,
     text: Option<String>,
     tool_name: Option<String>,
-    source: Option<AttachmentLocation>,
+    source: Option<AttachmentSourceFields>,
     title: Option<String>,
     context: Option<String>,
 }
 
 /// The messages of a request, beginning with those of its system prompt.
-pub struct ParsedMessages {
+pub struct ParsedAnthropicMessages {
     pub messages: Vec<ChatMessage>,
     /// Whether the answer continues the last message.
     pub continues_last_message: bool,
@@ -66,11 +66,11 @@ pub struct ParsedMessages {
 pub fn read_conversation(
     system: Option<TextOrParts<Piece>>,
     messages: Vec<MessageIn>,
-    options: &mut RequestOptions,
-) -> Result<ParsedMessages, Error> {
+    options: &mut GenerationOptions,
+) -> Result<ParsedAnthropicMessages, Error> {
     let mut builder = ConversationBuilder::default();
-    for mut piece in system_messages(system, &mut options.attached)? {
-        if let Some(header) = piece.content.strip_prefix(BILLING_LINE_PREFIX) {
+    for mut piece in system_messages(system, &mut options.attachments)? {
+        if let Some(header) = piece.content.strip_prefix(CLAUDE_CODE_BILLING_PREFIX) {
             piece.content = header
                 .split_once('\n')
                 .map_or("", |(_, rest)| rest)
@@ -116,7 +116,7 @@ pub fn read_conversation(
                        (`tool_result`) must follow it";
         return Err(Error::invalid("messages", message));
     }
-    Ok(ParsedMessages {
+    Ok(ParsedAnthropicMessages {
         messages,
         continues_last_message,
     })
@@ -129,7 +129,7 @@ fn add_blocks(
     role: MessageRole,
     blocks: Vec<Block>,
     path: &str,
-    options: &mut RequestOptions,
+    options: &mut GenerationOptions,
 ) -> Result<(), Error> {
     let mut message = None;
     for (j, block) in blocks.into_iter().enumerate() {
@@ -157,7 +157,7 @@ fn add_blocks(
                 ),
             }),
             (Some("tool_result"), MessageRole::User) => {
-                add_tool_result(builder, block, &path, &mut options.attached)?
+                add_tool_result(builder, block, &path, &mut options.attachments)?
             }
             _ => {
                 let Block {
@@ -177,7 +177,7 @@ fn add_blocks(
                     context,
                 };
                 let message = message.get_or_insert_with(|| ChatMessage::new(role, ""));
-                piece.add_to(message, path, &mut options.attached)?;
+                piece.add_to(message, path, &mut options.attachments)?;
             }
         }
     }
@@ -191,7 +191,7 @@ fn add_tool_result(
     builder: &mut ConversationBuilder,
     block: Block,
     path: &str,
-    attachments: &mut RequestAttachments,
+    attachments: &mut AttachmentKindsAndErrors,
 ) -> Result<(), Error> {
     let field = format!("{path}.tool_use_id");
     let id = block.tool_use_id.ok_or_else(|| Error::required(&field))?;
@@ -211,7 +211,7 @@ fn add_tool_result(
     }
     builder
         .add_tool_result(id, result)
-        .map_err(|UnknownToolCallError| {
+        .map_err(|OrphanToolResultError| {
             let message = format!("`{field}` is not the id of an earlier `tool_use` block");
             Error::invalid(&field, message)
         })
@@ -220,7 +220,7 @@ fn add_tool_result(
 /// A message for each block of `system`.
 fn system_messages(
     content: Option<TextOrParts<Piece>>,
-    attachments: &mut RequestAttachments,
+    attachments: &mut AttachmentKindsAndErrors,
 ) -> Result<Vec<ChatMessage>, Error> {
     let pieces = match content {
         Some(TextOrParts::Text(text)) => {
@@ -242,7 +242,7 @@ impl Piece {
         self,
         message: &mut ChatMessage,
         path: String,
-        attachments: &mut RequestAttachments,
+        attachments: &mut AttachmentKindsAndErrors,
     ) -> Result<(), Error> {
         let required = |value: Option<String>, field| {
             value.ok_or_else(|| Error::required(&format!("{path}.{field}")))

@@ -7,7 +7,7 @@
 use izar_common::chat::{ChatTool, Conversation, ToolChoice};
 use izar_inference::error::Error;
 use izar_inference::input::{
-    self, InferenceRequest, Prompt, ReasoningPlacement, RequestOptions, TemplateVariable,
+    self, ChatTemplateVariable, GenerationOptions, InferenceRequest, Prompt, ReasoningPlacement,
     ThinkingBudget, check_range,
 };
 use schemars::JsonSchema;
@@ -20,7 +20,7 @@ use super::messages::{self, MessageIn, Piece};
 use crate::content::TextOrParts;
 use crate::schema;
 use crate::tools::RequestTools;
-use crate::user_field::EndUserField;
+use crate::user_field::EndUserFieldValue;
 
 /// The values of `output_config.effort`.
 const ANTHROPIC_EFFORT_LEVELS: [&str; 5] = ["low", "medium", "high", "xhigh", "max"];
@@ -54,7 +54,7 @@ pub struct Body {
 
 #[derive(Debug, Deserialize, JsonSchema)]
 struct Metadata {
-    user_id: Option<EndUserField>,
+    user_id: Option<EndUserFieldValue>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -129,7 +129,7 @@ impl Body {
         };
         let stop_strings = self.stop_sequences.take().unwrap_or_default();
         input::check_stop_strings("stop_sequences", &stop_strings)?;
-        let mut options = RequestOptions {
+        let mut options = GenerationOptions {
             user: self
                 .metadata
                 .take()
@@ -143,7 +143,7 @@ impl Body {
             stop_strings,
             stream: self.stream.unwrap_or(false),
             schema_field: "input_schema",
-            ..RequestOptions::default()
+            ..GenerationOptions::default()
         };
         self.read_thinking(&mut options)?;
         self.read_format(&mut options)?;
@@ -202,7 +202,7 @@ impl Body {
     }
 
     /// Reads the schema of the answer.
-    fn read_format(&mut self, options: &mut RequestOptions) -> Result<(), Error> {
+    fn read_format(&mut self, options: &mut GenerationOptions) -> Result<(), Error> {
         let config_format = self.output_config.take().and_then(|config| config.format);
         let (field, format) = match (config_format, self.output_format.take()) {
             (Some(format), _) => ("output_config.format", format),
@@ -222,8 +222,8 @@ impl Body {
 
     /// Decides whether the model thinks, and whether the client gets the thinking. Programs that do not ask for
     /// thinking do not expect it in the answer.
-    fn read_thinking(&mut self, options: &mut RequestOptions) -> Result<(), Error> {
-        let variable = |name: &str, value: Value, field: &str| TemplateVariable {
+    fn read_thinking(&mut self, options: &mut GenerationOptions) -> Result<(), Error> {
+        let variable = |name: &str, value: Value, field: &str| ChatTemplateVariable {
             name: name.to_owned(),
             value,
             field: field.to_owned(),
@@ -277,7 +277,7 @@ impl Body {
     }
 
     /// Reads the tools, and how the model may use them.
-    fn read_tools(&mut self, options: &mut RequestOptions) -> Result<Vec<ChatTool>, Error> {
+    fn read_tools(&mut self, options: &mut GenerationOptions) -> Result<Vec<ChatTool>, Error> {
         let mut tools = RequestTools::default();
         for (i, tool) in self.tools.take().into_iter().flatten().enumerate() {
             let path_of = |field: &str| format!("tools[{i}].{field}");

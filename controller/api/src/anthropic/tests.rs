@@ -257,7 +257,7 @@ fn a_whole_answer_has_a_block_for_each_kind_of_content() {
         serde_json::from_slice::<Value>(&whole).unwrap()
     };
     let ending = ChoiceEnding {
-        stop: Some("END".into()),
+        stop_string: Some("END".into()),
         ..FinishReason::Stop.into()
     };
     let whole = answer(AnswerChoice {
@@ -283,7 +283,7 @@ fn a_whole_answer_has_a_block_for_each_kind_of_content() {
         reasoning: "hm".into(),
         tool_calls: vec![call(r#"{"z":1,"a":2}"#), call(r#"{"z":"#)],
         ending: ChoiceEnding {
-            calls: true,
+            has_tool_calls: true,
             ..FinishReason::Stop.into()
         },
         ..AnswerChoice::default()
@@ -343,7 +343,7 @@ fn a_streamed_answer_numbers_its_blocks_as_they_come() {
         (AnswerPartKind::Call(1), "g"),
     ];
     let ending = ChoiceEnding {
-        calls: true,
+        has_tool_calls: true,
         ..FinishReason::Stop.into()
     };
     let events = stream(&pieces, &ending);

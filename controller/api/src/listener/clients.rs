@@ -14,7 +14,7 @@ use axum::http::{HeaderName, HeaderValue, Request};
 use izar_cluster::metrics::ControllerMetrics;
 use izar_common::clock::wall_ms;
 use izar_config::api::proxies::TrustedProxies;
-use izar_gateway::front::FrontMiddleware;
+use izar_gateway::middleware::RequestMiddleware;
 use izar_inference::error::Error;
 use izar_inference::permits::{KeyedSemaphore, Permit};
 use tokio::net::TcpStream;
@@ -39,7 +39,7 @@ pub struct ClientConnectionLimiter {
 }
 
 impl ClientConnectionLimiter {
-    pub fn new(proxies: TrustedProxies, middleware: &FrontMiddleware) -> Self {
+    pub fn new(proxies: TrustedProxies, middleware: &RequestMiddleware) -> Self {
         Self {
             proxies,
             address_permits: KeyedSemaphore::new(usize::MAX),

@@ -13,7 +13,7 @@ use axum::http::{HeaderMap, header};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::frames::{
-    CONTINUATION_FRAME, END_HEADERS_FLAG, HEADERS_FRAME, Http2FrameScanner, RST_STREAM_FRAME,
+    END_HEADERS_FLAG, HEADERS_FRAME, HTTP2_CONTINUATION_FRAME, Http2FrameScanner, RST_STREAM_FRAME,
 };
 
 /// `:status: 100` as a literal that HPACK does not index, so that hyper's table stays right.
@@ -21,10 +21,10 @@ const HPACK_STATUS_100: &[u8] = b"\x08\x03100";
 
 /// The HTTP/2 streams of a connection that have no response yet.
 #[derive(Debug, Clone, Default)]
-pub struct PendingHttp2Streams(Arc<Mutex<PendingStreamIds>>);
+pub struct PendingHttp2Streams(Arc<Mutex<ExpectContinueStreamIds>>);
 
 #[derive(Debug, Default)]
-struct PendingStreamIds {
+struct ExpectContinueStreamIds {
     /// The streams whose requests hyper has not delivered.
     undelivered: VecDeque<u32>,
     /// The streams whose clients wait for `100 Continue`.
@@ -59,14 +59,14 @@ impl PendingHttp2Streams {
             .extend(stream.filter(|_| expects_continue));
     }
 
-    fn lock(&self) -> MutexGuard<'_, PendingStreamIds> {
+    fn lock(&self) -> MutexGuard<'_, ExpectContinueStreamIds> {
         self.0
             .lock()
             .expect("no code panics while it holds this lock")
     }
 }
 
-impl PendingStreamIds {
+impl ExpectContinueStreamIds {
     fn remove(&mut self, stream: u32) {
         self.undelivered.retain(|other| *other != stream);
         self.awaiting_continue.retain(|other| *other != stream);
@@ -112,8 +112,8 @@ impl<S: AsyncWrite + Unpin> ExpectContinueSocket<S> {
 
     fn on_bytes_sent(&mut self, bytes: &[u8]) {
         self.outgoing.scan(bytes, |kind, flags, stream| {
-            self.is_in_headers =
-                matches!(kind, HEADERS_FRAME | CONTINUATION_FRAME) && flags & END_HEADERS_FLAG == 0;
+            self.is_in_headers = matches!(kind, HEADERS_FRAME | HTTP2_CONTINUATION_FRAME)
+                && flags & END_HEADERS_FLAG == 0;
             if matches!(kind, HEADERS_FRAME | RST_STREAM_FRAME) {
                 self.streams.lock().remove(stream);
             }

@@ -7,7 +7,7 @@ pub const HTTP2_PREFACE_BYTES: usize = 24;
 pub const DATA_FRAME: u8 = 0;
 pub const HEADERS_FRAME: u8 = 1;
 pub const RST_STREAM_FRAME: u8 = 3;
-pub const CONTINUATION_FRAME: u8 = 9;
+pub const HTTP2_CONTINUATION_FRAME: u8 = 9;
 /// A flag of DATA and HEADERS frames.
 pub const END_STREAM_FLAG: u8 = 1;
 /// A flag of HEADERS and CONTINUATION frames.

@@ -9,7 +9,7 @@
 //!   request, it repeats that on a new connection. But hyper's graceful shutdown first names the
 //!   highest possible stream, and then the request fails. So we write the frame ourselves.
 //!
-//! `StreamTrackingSocket` sits between hyper and the socket. It counts streams by the frames that pass, and
+//! `Http2StreamCountingSocket` sits between hyper and the socket. It counts streams by the frames that pass, and
 //! returns the socket when hyper drops it.
 
 use std::io::{self, IoSlice};
@@ -77,7 +77,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GoawaySender<S> {
 
 /// A socket whose HTTP/2 streams are counted.
 #[derive(Debug)]
-pub struct StreamTrackingSocket<S> {
+pub struct Http2StreamCountingSocket<S> {
     /// `None` only while this is being dropped.
     socket: Option<S>,
     incoming: Http2FrameScanner,
@@ -88,7 +88,7 @@ pub struct StreamTrackingSocket<S> {
 }
 
 /// Wraps the socket of a client that speaks HTTP/2.
-pub fn track_streams<S>(socket: S) -> (StreamTrackingSocket<S>, GoawaySender<S>) {
+pub fn track_streams<S>(socket: S) -> (Http2StreamCountingSocket<S>, GoawaySender<S>) {
     let shared = Arc::new(GoawayShared {
         is_quiet: AtomicBool::new(true),
         last_stream_id: AtomicU32::new(0),
@@ -98,7 +98,7 @@ pub fn track_streams<S>(socket: S) -> (StreamTrackingSocket<S>, GoawaySender<S>)
     let outgoing = Http2FrameScanner::default();
     let open_streams = Vec::new();
     (
-        StreamTrackingSocket {
+        Http2StreamCountingSocket {
             socket: Some(socket),
             incoming,
             outgoing,
@@ -109,7 +109,7 @@ pub fn track_streams<S>(socket: S) -> (StreamTrackingSocket<S>, GoawaySender<S>)
     )
 }
 
-impl<S> StreamTrackingSocket<S> {
+impl<S> Http2StreamCountingSocket<S> {
     fn socket(&mut self) -> Pin<&mut S>
     where
         S: Unpin,
@@ -151,7 +151,7 @@ impl<S> StreamTrackingSocket<S> {
     }
 }
 
-impl<S> Drop for StreamTrackingSocket<S> {
+impl<S> Drop for Http2StreamCountingSocket<S> {
     fn drop(&mut self) {
         *self
             .shared
@@ -161,7 +161,7 @@ impl<S> Drop for StreamTrackingSocket<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for StreamTrackingSocket<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for Http2StreamCountingSocket<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -174,7 +174,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for StreamTrackingSocket<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for StreamTrackingSocket<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for Http2StreamCountingSocket<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -5,7 +5,7 @@
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use izar_config::api::proxies::{ForwardingMechanism, TrustedProxies};
+use izar_config::api::proxies::{ClientAddressForwarding, TrustedProxies};
 
 /// Where a connection comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub enum ConnectionSource {
 
 /// Why a request has no client. Anybody may read this, so it shows no internal addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum UnknownClientError {
+pub enum ClientAddressError {
     #[error("a trusted proxy did not add it to X-Forwarded-For")]
     MissingForwardedFor,
     #[error("a trusted proxy's entry in X-Forwarded-For is not an IP address")]
@@ -34,8 +34,8 @@ impl ConnectionSource {
         let address = address.to_canonical();
         match proxies.mechanism(address) {
             None => Self::Client(address),
-            Some(ForwardingMechanism::ForwardedFor) => Self::ForwardingProxy(address),
-            Some(ForwardingMechanism::ProxyProtocol) => Self::UnresolvedProxy(address),
+            Some(ClientAddressForwarding::ForwardedFor) => Self::ForwardingProxy(address),
+            Some(ClientAddressForwarding::ProxyProtocol) => Self::UnresolvedProxy(address),
         }
     }
 
@@ -60,7 +60,7 @@ impl ConnectionSource {
         self,
         proxies: &TrustedProxies,
         lines: impl DoubleEndedIterator<Item = &'a [u8]>,
-    ) -> Result<IpAddr, UnknownClientError> {
+    ) -> Result<IpAddr, ClientAddressError> {
         let mut hops = lines
             .rev()
             .flat_map(|line| line.rsplit(|byte| *byte == b','));
@@ -69,17 +69,17 @@ impl ConnectionSource {
         loop {
             let proxy = match source {
                 Self::Client(address) => return Ok(address),
-                Self::UnresolvedProxy(_) => return Err(UnknownClientError::MissingProxyHeader),
+                Self::UnresolvedProxy(_) => return Err(ClientAddressError::MissingProxyHeader),
                 Self::ForwardingProxy(proxy) => proxy,
             };
             source = match hops.next() {
                 Some(hop) => Self::classify(
                     proxies,
-                    parse_hop(hop).ok_or(UnknownClientError::MalformedForwardedFor)?,
+                    parse_hop(hop).ok_or(ClientAddressError::MalformedForwardedFor)?,
                 ),
                 // A program on the proxy's own host.
                 None if named_by == Some(proxy) => return Ok(proxy),
-                None => return Err(UnknownClientError::MissingForwardedFor),
+                None => return Err(ClientAddressError::MissingForwardedFor),
             };
             named_by = Some(proxy);
         }

@@ -29,13 +29,13 @@ const PATIENCE: Duration = Duration::from_secs(10);
 
 struct Server {
     address: SocketAddr,
-    front: FrontMiddleware,
+    front: RequestMiddleware,
     acceptor: Arc<ConnectionAcceptor>,
     draining: watch::Sender<bool>,
     stop: CancellationToken,
 }
 
-fn front(limits: ApiLimits) -> FrontMiddleware {
+fn front(limits: ApiLimits) -> RequestMiddleware {
     let limits = Arc::new(limits);
     let metrics = Arc::new(ControllerMetrics::default());
     let tasks = TaskTracker::new();
@@ -55,7 +55,7 @@ fn front(limits: ApiLimits) -> FrontMiddleware {
             }
         }
     };
-    FrontMiddleware {
+    RequestMiddleware {
         error_response: crate::routes::dialect_error_response,
         router: with_fallbacks(Router::new().route("/v1/models", post(echo))),
         metric_labels_for: metric_label,
@@ -609,7 +609,7 @@ async fn an_http2_connection_gets_goaway_only_when_its_client_cannot_lose_a_requ
         "it names the last request"
     );
     assert!(
-        ended.elapsed() >= GOAWAY_QUIET_PERIOD,
+        ended.elapsed() >= IDLE_TIME_BEFORE_GOAWAY,
         "the client may still send more requests"
     );
     // A request that crosses with GOAWAY must not reset the connection before the client has read

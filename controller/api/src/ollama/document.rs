@@ -8,7 +8,7 @@ use serde_json::json;
 use super::{
     MODEL_MANAGEMENT_ROUTES, OllamaChatDialect, OllamaGenerateDialect, embed, models, request,
 };
-use crate::openapi::{FieldDoc, JsonShape, RouteDoc, RouteErrorSet, field_doc};
+use crate::openapi::{FieldDoc, OpenApiFieldTypes, RouteDoc, RouteErrorSet, field_doc};
 
 const OLLAMA_FIELD_DOCS: &[FieldDoc] = &[
     field_doc("model", "The name of a model, as `/api/tags` lists it. `a:b` stands for `a-b`, and `a:latest` for `a`.").required(),
@@ -28,8 +28,8 @@ pub fn route_docs() -> Vec<RouteDoc> {
         RouteDoc::post(path, summary, RouteErrorSet::Inference, write_error)
             .json_response(vec![example], &[])
     };
-    let request_shape = JsonShape::of_type::<request::Body>;
-    let embedding_shape = JsonShape::of_type::<embed::Fields>;
+    let request_shape = OpenApiFieldTypes::of_type::<request::Body>;
+    let embedding_shape = OpenApiFieldTypes::of_type::<embed::Fields>;
     let model_doc = &OLLAMA_FIELD_DOCS[..1];
     let hello = json!([{"role": "user", "content": "Hello!"}]);
     let mut routes = vec![
@@ -91,7 +91,7 @@ pub fn route_docs() -> Vec<RouteDoc> {
             json!({"capabilities": ["completion"]}),
         )
         .request_body(
-            &JsonShape::of_type::<models::Wanted>(),
+            &OpenApiFieldTypes::of_type::<models::Wanted>(),
             &[],
             json!({"model": "smollm2-135m"}),
         ),

@@ -2,8 +2,8 @@
 
 use izar_common::chat::MAX_EMBEDDING_INPUTS;
 use izar_gateway::body;
-use izar_gateway::request::vectors::VectorRequest;
-use izar_inference::admit::embedding_inputs::{EmbeddingRequest, InputTruncation};
+use izar_gateway::request::vectors::ParsedEmbedOrRerankBody;
+use izar_inference::admit::embedding_inputs::{EmbedOrRerankRequest, EmbeddingInputTruncation};
 use izar_inference::error::Error;
 use izar_inference::input::Prompt;
 use izar_inference::models::ModelTask;
@@ -38,7 +38,7 @@ struct SingleEmbeddingResponse {
 }
 
 /// Reads a request to `/api/embed`.
-pub fn parse_embed(json: &[u8]) -> Result<VectorRequest, Error> {
+pub fn parse_embed(json: &[u8]) -> Result<ParsedEmbedOrRerankBody, Error> {
     let mut fields: Fields = body::parse_json(json)?;
     let texts = read_prompts("input", fields.input.take(), MAX_EMBEDDING_INPUTS)?;
     let inputs = embedding_request(&fields, "input", texts)?;
@@ -50,7 +50,7 @@ pub fn parse_embed(json: &[u8]) -> Result<VectorRequest, Error> {
             prompt_eval_count: metadata.prompt_tokens,
         })
     });
-    Ok(VectorRequest {
+    Ok(ParsedEmbedOrRerankBody {
         inputs,
         write_response,
         user: None,
@@ -58,7 +58,7 @@ pub fn parse_embed(json: &[u8]) -> Result<VectorRequest, Error> {
 }
 
 /// Reads a request to `/api/embeddings`.
-pub fn parse_single(json: &[u8]) -> Result<VectorRequest, Error> {
+pub fn parse_single(json: &[u8]) -> Result<ParsedEmbedOrRerankBody, Error> {
     let mut fields: Fields = body::parse_json(json)?;
     let texts = read_prompts("prompt", fields.prompt.take(), 1)?;
     let write_response = Box::new(|_: &AnswerMetadata, vectors: Vec<Vec<f32>>| {
@@ -66,7 +66,7 @@ pub fn parse_single(json: &[u8]) -> Result<VectorRequest, Error> {
             embedding: vectors.concat(),
         })
     });
-    Ok(VectorRequest {
+    Ok(ParsedEmbedOrRerankBody {
         inputs: embedding_request(&fields, "prompt", texts)?,
         write_response,
         user: None,
@@ -77,15 +77,16 @@ fn embedding_request(
     fields: &Fields,
     field: &'static str,
     texts: Vec<Prompt>,
-) -> Result<EmbeddingRequest, Error> {
-    Ok(EmbeddingRequest {
+) -> Result<EmbedOrRerankRequest, Error> {
+    Ok(EmbedOrRerankRequest {
         model_name: parse_model_name(fields.model.as_deref())?,
         task: ModelTask::Embeddings,
         query_count: 0,
         field_of: input_paths(field, texts.len()),
         texts,
         // Ollama cuts long texts unless it is told not to.
-        truncation: (fields.truncate != Some(false)).then_some(InputTruncation::MaxContextReported),
+        truncation: (fields.truncate != Some(false))
+            .then_some(EmbeddingInputTruncation::MaxContextReported),
         pools: Default::default(),
         prefix: Default::default(),
         dimensions: read_dimensions(fields.dimensions)?,

@@ -1,7 +1,7 @@
 //! Ollama's messages. Its tool calls need no ids, so a result is matched with its call here.
 
 use izar_common::chat::{ChatMessage, MessageRole, ToolCall};
-use izar_inference::attachments::{AttachmentKind, RequestAttachments};
+use izar_inference::attachments::{AttachmentKind, AttachmentKindsAndErrors};
 use izar_inference::error::Error;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -39,7 +39,7 @@ const MAX_MESSAGE_TOOL_CALLS: usize = 1024;
 /// Builds the conversation.
 pub fn read_conversation(
     messages_in: Vec<MessageIn>,
-    attachments: &mut RequestAttachments,
+    attachments: &mut AttachmentKindsAndErrors,
 ) -> Result<Vec<ChatMessage>, Error> {
     let mut messages = Vec::new();
     // The ids and tools of the last answer's calls that have no result yet.
@@ -83,7 +83,7 @@ pub fn message_with_images(
     text: String,
     images: Vec<String>,
     field: &str,
-    attachments: &mut RequestAttachments,
+    attachments: &mut AttachmentKindsAndErrors,
 ) -> ChatMessage {
     let mut message = ChatMessage::new(role, "");
     for (at, image) in images.iter().enumerate() {

@@ -9,7 +9,7 @@ use izar_gateway::body;
 use izar_gateway::request::AuthorizedRequest;
 use izar_gateway::response::json_response;
 use izar_inference::error::Error;
-use izar_inference::health::ControllerHealth;
+use izar_inference::health::ControllerReadinessService;
 use izar_inference::models::{self, ModelResolver};
 use izar_state::calendar::format_time;
 use izar_state::{Deployment, RegisteredModel};
@@ -25,7 +25,7 @@ pub const OLLAMA_API_VERSION: &str = "0.12.11";
 /// What these routes may use.
 pub struct OllamaModelRouteDeps {
     pub models: Arc<ModelResolver>,
-    pub health: Arc<ControllerHealth>,
+    pub health: Arc<ControllerReadinessService>,
 }
 
 #[derive(Deserialize, JsonSchema)]

@@ -3,8 +3,8 @@
 //! Options that place or size the model, such as `num_ctx` and `num_gpu`, are ignored: its deployment decides that.
 
 use izar_inference::error::Error;
-use izar_inference::input::{RequestOptions, check_range};
-use izar_inference::omissions::RequestOmissions;
+use izar_inference::input::{GenerationOptions, check_range};
+use izar_inference::omissions::OmittedRequestFields;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -30,9 +30,9 @@ pub struct Settings {
 }
 
 impl Settings {
-    pub fn into_options(self) -> Result<RequestOptions, Error> {
+    pub fn into_options(self) -> Result<GenerationOptions, Error> {
         // Front ends still offer these samplers, and their users cannot always switch them off.
-        let mut omissions = RequestOmissions::default();
+        let mut omissions = OmittedRequestFields::default();
         for (field, value, neutral) in [
             ("options.typical_p", self.typical_p, 1.0),
             ("options.tfs_z", self.tfs_z, 1.0),
@@ -56,7 +56,7 @@ impl Settings {
 
         let penalty =
             |name, value| check_range(name, value, -2.0..=2.0).map(Option::unwrap_or_default);
-        Ok(RequestOptions {
+        Ok(GenerationOptions {
             temperature: check_range("options.temperature", self.temperature, 0.0..=2.0)?,
             // 0 would keep no token. The smallest positive number keeps only the most probable one.
             top_p: check_range("options.top_p", self.top_p, 0.0..=1.0)?
@@ -74,7 +74,7 @@ impl Settings {
             frequency_penalty: penalty("options.frequency_penalty", self.frequency_penalty)?,
             presence_penalty: penalty("options.presence_penalty", self.presence_penalty)?,
             omissions,
-            ..RequestOptions::default()
+            ..GenerationOptions::default()
         })
     }
 }

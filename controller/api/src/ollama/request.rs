@@ -3,8 +3,8 @@
 use izar_common::chat::{ChatMessage, Conversation, MAX_TOP_LOGPROBS, MessageRole, OutputGrammar};
 use izar_inference::error::Error;
 use izar_inference::input::{
-    InferenceRequest, Prompt, PromptOverflowPolicy, ReasoningPlacement, RequestOptions,
-    TemplateVariable, is_blank,
+    ChatTemplateVariable, GenerationOptions, InferenceRequest, Prompt, PromptOverflowPolicy,
+    ReasoningPlacement, is_blank,
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -56,7 +56,7 @@ impl Body {
         }
         let mut messages = messages::read_conversation(
             self.messages.take().unwrap_or_default(),
-            &mut options.attached,
+            &mut options.attachments,
         )?;
         let (tools, _) =
             tools::parse_tools(self.tools.take().unwrap_or_default(), None, &mut options)?;
@@ -127,14 +127,14 @@ impl Body {
             text,
             images,
             "images",
-            &mut options.attached,
+            &mut options.attachments,
         );
         let system = messages::message_with_images(
             MessageRole::System,
             system,
             Vec::new(),
             "",
-            &mut options.attached,
+            &mut options.attachments,
         );
         let messages = if is_blank(&question) {
             Vec::new()
@@ -152,7 +152,7 @@ impl Body {
         self,
         prompt: Prompt,
         prompt_field: &'static str,
-        options: RequestOptions,
+        options: GenerationOptions,
     ) -> Result<InferenceRequest, Error> {
         let has_prompt = !prompt.is_empty() || !options.suffix.is_empty();
         Ok(InferenceRequest {
@@ -163,8 +163,8 @@ impl Body {
         })
     }
 
-    fn read_options(&mut self) -> Result<RequestOptions, Error> {
-        let mut options = RequestOptions {
+    fn read_options(&mut self) -> Result<GenerationOptions, Error> {
+        let mut options = GenerationOptions {
             stream: self.stream.unwrap_or(true),
             // Ollama's applications send ever longer histories, and rely on this.
             overflow: match self.truncate {
@@ -207,8 +207,8 @@ impl Body {
         Ok((self.logprobs == Some(true)).then_some(count))
     }
 
-    fn read_thinking(&self, options: &mut RequestOptions) -> Result<(), Error> {
-        let enable_thinking = |is_on: bool| TemplateVariable {
+    fn read_thinking(&self, options: &mut GenerationOptions) -> Result<(), Error> {
+        let enable_thinking = |is_on: bool| ChatTemplateVariable {
             name: "enable_thinking".to_owned(),
             value: is_on.into(),
             field: "think".to_owned(),

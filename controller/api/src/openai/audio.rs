@@ -8,16 +8,16 @@ use axum::body::Body;
 use axum::routing::post;
 use futures_util::{StreamExt, stream};
 use izar_gateway::form::MultipartForm;
-use izar_gateway::front::StreamedResponseMarker;
-use izar_gateway::request::{ApiEndpoint, AuthorizedRequest};
+use izar_gateway::middleware::StreamedResponseMarker;
+use izar_gateway::request::{AuthorizedRequest, AuthorizingRouteHandler};
 use izar_gateway::response::{sse_response, typed_response};
 use izar_gateway::{Gateway, headers};
 use izar_inference::error::Error;
-use izar_inference::omissions::RequestOmissions;
+use izar_inference::omissions::OmittedRequestFields;
 use izar_services::speech::{
     Transcriber, TranscriptSegment, TranscriptionRequest, TranscriptionSession,
 };
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::policy::ApiOperationScope;
 use serde_json::{Value, json};
 
 use super::OpenAiChatDialect;
@@ -29,9 +29,9 @@ pub const TRANSLATIONS_ROUTE: &str = "/v1/audio/translations";
 const TRANSCRIPTION_FORMATS: [&str; 5] = ["json", "text", "verbose_json", "srt", "vtt"];
 
 pub fn routes(router: Router<Gateway>, transcriber: &Arc<Transcriber>) -> Router<Gateway> {
-    let endpoint = ApiEndpoint::new(
+    let endpoint = AuthorizingRouteHandler::new(
         &OpenAiChatDialect,
-        ApiOperation::Audio,
+        ApiOperationScope::Audio,
         transcriber,
         transcribe,
     )
@@ -76,7 +76,7 @@ async fn transcribe(transcriber: Arc<Transcriber>, request: AuthorizedRequest) -
     }
 
     let mut response = transcript_response(format, is_translation, &transcription, &segments)?;
-    let mut omissions = RequestOmissions::default();
+    let mut omissions = OmittedRequestFields::default();
     for piece in segments
         .chunk_by(|a, b| a.seek == b.seek)
         .filter(|piece| piece[0].is_looping)

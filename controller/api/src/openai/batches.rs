@@ -9,17 +9,17 @@ use axum::Router;
 use axum::routing::MethodFilter;
 use izar_common::id::ItemId;
 use izar_gateway::dialect::ApiDialect;
-use izar_gateway::front::client_address;
+use izar_gateway::middleware::client_address;
 use izar_gateway::request::AuthorizedRequest;
-use izar_gateway::request::batch_line::{TextBatchRoute, VectorBatchRoute};
+use izar_gateway::request::batch_line::{EmbedRerankBatchRoute, TextGenerationBatchRoute};
 use izar_gateway::{Gateway, body};
 use izar_inference::error::Error;
-use izar_inference::items::{ItemStore, UploadedFileLabel};
+use izar_inference::items::{ProjectItemStore, UploadedFileLabel};
 use izar_services::batches::{
-    BatchEndpoints, BatchMarker, BatchRoute, BatchService, BatchStatus, BatchStopReason,
+    BatchApiHooks, BatchLineRoute, BatchService, BatchStopOrEnd, BatchStopReason, StoredBatchRecord,
 };
-use izar_services::file_tags::FileTagger;
-use izar_state::access::policy::ApiOperation;
+use izar_services::file_tags::FileLookupTagIndexer;
+use izar_state::access::policy::ApiOperationScope;
 use izar_state::items::{ItemCategory, ProjectItem};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -28,7 +28,10 @@ use super::objects::{
     self, BATCH_JOB_ID_PREFIX, FILE_ID_PREFIX, HandlerResult, PageQuery, ScopedRouteBuilder,
     json_response,
 };
-use super::{OpenAiChatDialect, OpenAiCompletionsDialect, ResponsesDialect, VECTOR_ROUTES, error};
+use super::{
+    EMBEDDING_AND_RERANK_ROUTES, OpenAiChatDialect, OpenAiCompletionsDialect, ResponsesDialect,
+    error,
+};
 
 pub const BATCHES_ROUTE: &str = "/v1/batches";
 
@@ -52,13 +55,13 @@ struct Creation {
 
 /// What these routes may use.
 pub struct BatchRouteDeps {
-    pub items: Arc<ItemStore>,
-    pub tags: Arc<FileTagger>,
+    pub items: Arc<ProjectItemStore>,
+    pub tags: Arc<FileLookupTagIndexer>,
     pub batches: Arc<BatchService>,
 }
 
 pub fn routes(router: Router<Gateway>, deps: Arc<BatchRouteDeps>) -> Router<Gateway> {
-    ScopedRouteBuilder::new(router, ApiOperation::Files, deps)
+    ScopedRouteBuilder::new(router, ApiOperationScope::Files, deps)
         .add(MethodFilter::POST, BATCHES_ROUTE, create)
         .add(MethodFilter::GET, BATCHES_ROUTE, list)
         .add(MethodFilter::GET, "/v1/batches/{id}", show)
@@ -68,26 +71,26 @@ pub fn routes(router: Router<Gateway>, deps: Arc<BatchRouteDeps>) -> Router<Gate
 }
 
 /// The routes that a batch may name, and the form of its errors.
-pub fn endpoints(gateway: &Gateway) -> BatchEndpoints {
+pub fn endpoints(gateway: &Gateway) -> BatchApiHooks {
     let dialects: [&'static dyn ApiDialect; 3] = [
         &OpenAiChatDialect,
         &OpenAiCompletionsDialect,
         &ResponsesDialect,
     ];
-    let mut routes: Vec<Box<dyn BatchRoute>> = Vec::new();
+    let mut routes: Vec<Box<dyn BatchLineRoute>> = Vec::new();
     for dialect in dialects {
         let gateway = gateway.clone();
-        routes.push(Box::new(TextBatchRoute { gateway, dialect }));
+        routes.push(Box::new(TextGenerationBatchRoute { gateway, dialect }));
     }
-    for (path, parse) in VECTOR_ROUTES {
+    for (path, parse) in EMBEDDING_AND_RERANK_ROUTES {
         let gateway = gateway.clone();
-        routes.push(Box::new(VectorBatchRoute {
+        routes.push(Box::new(EmbedRerankBatchRoute {
             gateway,
             path,
             parse,
         }));
     }
-    BatchEndpoints {
+    BatchApiHooks {
         routes,
         write_error: error::to_json,
     }
@@ -204,7 +207,7 @@ fn batch_in_path(deps: &BatchRouteDeps, request: &AuthorizedRequest) -> Result<P
 }
 
 async fn batch_json(deps: &BatchRouteDeps, item: &ProjectItem) -> Result<Value, Error> {
-    let BatchStatus {
+    let StoredBatchRecord {
         spec,
         progress,
         stop,
@@ -233,14 +236,14 @@ async fn batch_json(deps: &BatchRouteDeps, item: &ProjectItem) -> Result<Value, 
         "output_tokens": tokens.output, "output_tokens_details": {"reasoning_tokens": tokens.reasoning},
         "total_tokens": tokens.input + tokens.output,
     });
-    if let Some(BatchMarker {
+    if let Some(BatchStopOrEnd {
         at_s,
         label: BatchStopReason::Cancelled,
     }) = stop
     {
         object["cancelling_at"] = at_s.into();
     }
-    let Some(BatchMarker { at_s, label: end }) = end else {
+    let Some(BatchStopOrEnd { at_s, label: end }) = end else {
         return Ok(object);
     };
 

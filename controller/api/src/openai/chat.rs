@@ -9,10 +9,10 @@ use axum::http::Response;
 use izar_common::chat::{ChatMessage, Conversation, MessageRole, ToolCall, ToolChoice};
 use izar_common::id::TurnId;
 use izar_gateway::dialect::ApiDialect;
-use izar_inference::attachments::{AttachmentKind, RequestAttachments};
+use izar_inference::attachments::{AttachmentKind, AttachmentKindsAndErrors};
 use izar_inference::error::Error;
 use izar_inference::input::{
-    InferenceRequest, Prompt, ReasoningPlacement, RequestOptions, is_blank,
+    GenerationOptions, InferenceRequest, Prompt, ReasoningPlacement, is_blank,
 };
 use izar_inference::output::{self, AnswerMetadata, CompleteAnswer, StreamEventWriter};
 use izar_inference::parts;
@@ -26,16 +26,16 @@ use super::{
     CompletionKind, OpenAiUsageOut, error, finish_reason, logprobs, sse, system_fingerprint, tools,
 };
 use crate::content::TextOrParts;
-use crate::images::{self, AttachmentLocation, FileIn};
-use crate::openapi::JsonShape;
+use crate::images::{self, AttachmentSourceFields, FileIn};
+use crate::openapi::OpenApiFieldTypes;
 
 /// The dialect of `POST /v1/chat/completions`.
 pub struct OpenAiChatDialect;
 
 impl OpenAiChatDialect {
     /// The fields that it reads, for `/openapi.json`.
-    pub fn body_shape() -> JsonShape {
-        JsonShape::of_type::<Parameters<Vec<MessageIn>, serde_json::Value>>()
+    pub fn body_shape() -> OpenApiFieldTypes {
+        OpenApiFieldTypes::of_type::<Parameters<Vec<MessageIn>, serde_json::Value>>()
     }
 }
 
@@ -44,7 +44,7 @@ impl ApiDialect for OpenAiChatDialect {
         super::OPENAI_API_NAME
     }
 
-    fn route(&self) -> &'static str {
+    fn path(&self) -> &'static str {
         "/v1/chat/completions"
     }
 
@@ -53,7 +53,7 @@ impl ApiDialect for OpenAiChatDialect {
             Parameters::parse(CompletionKind::Chat, body)?;
         let messages = parameters.messages.take().unwrap_or_default();
         let continues_last_message = continuation::is_requested(&messages, &parameters)?;
-        let mut attachments = RequestAttachments::default();
+        let mut attachments = AttachmentKindsAndErrors::default();
         let messages = self::read_messages(messages, &mut attachments)?;
         if continues_last_message {
             continuation::check_last_message(&messages)?;
@@ -61,8 +61,8 @@ impl ApiDialect for OpenAiChatDialect {
         let tool_definitions = parameters.tools.take().unwrap_or_default();
         let tool_choice_in = parameters.tool_choice.take();
         let model = parameters.model()?.to_owned();
-        let mut options = RequestOptions {
-            attached: attachments,
+        let mut options = GenerationOptions {
+            attachments,
             ..parameters.into_options(CompletionKind::Chat)?
         };
         let (tools, tool_choice) =
@@ -90,7 +90,7 @@ impl ApiDialect for OpenAiChatDialect {
             prompts: vec![Prompt::Chat(conversation)],
             model,
             prompt_field: "messages",
-            options: RequestOptions {
+            options: GenerationOptions {
                 tool_choice,
                 ..options
             },
@@ -129,7 +129,7 @@ impl ApiDialect for OpenAiChatDialect {
 #[derive(Debug, FromJson, JsonSchema)]
 struct MessageIn {
     role: Option<String>,
-    content: Option<TextOrParts<Part>>,
+    content: Option<TextOrParts<ContentPartIn>>,
     /// From DeepSeek's API: the answer continues this message, which is the last one.
     prefix: Option<bool>,
     /// The same in Moonshot's and Alibaba's.
@@ -138,28 +138,28 @@ struct MessageIn {
     reasoning: Option<String>,
     /// The same, as DeepSeek, SGLang and Izar write it.
     reasoning_content: Option<String>,
-    tool_calls: Option<Vec<CallIn>>,
+    tool_calls: Option<Vec<ToolCallIn>>,
     tool_call_id: Option<String>,
 }
 
 #[derive(Debug, FromJson, JsonSchema)]
-struct CallIn {
+struct ToolCallIn {
     id: Option<String>,
     r#type: Option<String>,
-    function: Option<FunctionIn>,
+    function: Option<CalledFunctionIn>,
 }
 
 #[derive(Debug, FromJson, JsonSchema)]
-struct FunctionIn {
+struct CalledFunctionIn {
     name: Option<String>,
     arguments: Option<String>,
 }
 
 #[derive(Debug, FromJson, JsonSchema)]
-struct Part {
+struct ContentPartIn {
     r#type: Option<String>,
     text: Option<String>,
-    image_url: Option<AttachmentLocation>,
+    image_url: Option<AttachmentSourceFields>,
     file: Option<FileIn>,
     /// DeepSeek has the fields of a file in the part itself.
     file_id: Option<String>,
@@ -170,7 +170,7 @@ struct Part {
 /// Checks and converts the messages of a body.
 fn read_messages(
     messages: Vec<MessageIn>,
-    attachments: &mut RequestAttachments,
+    attachments: &mut AttachmentKindsAndErrors,
 ) -> Result<Vec<ChatMessage>, Error> {
     if messages.is_empty() {
         return Err(Error::invalid(
@@ -198,7 +198,7 @@ fn read_message(
     i: usize,
     message: MessageIn,
     call_ids: &mut HashSet<String>,
-    attachments: &mut RequestAttachments,
+    attachments: &mut AttachmentKindsAndErrors,
 ) -> Result<ChatMessage, Error> {
     let path_of = |field: &str| format!("messages[{i}].{field}");
     let role = parse_role(message.role.as_deref(), &path_of("role"))?;
@@ -263,8 +263,8 @@ fn parse_role(role: Option<&str>, field: &str) -> Result<MessageRole, Error> {
 }
 
 /// Reads the tool calls of an earlier answer.
-fn read_tool_calls(calls: Vec<CallIn>, field: &str) -> Result<Vec<ToolCall>, Error> {
-    let call = |(j, call): (usize, CallIn)| {
+fn read_tool_calls(calls: Vec<ToolCallIn>, field: &str) -> Result<Vec<ToolCall>, Error> {
+    let call = |(j, call): (usize, ToolCallIn)| {
         let path_of = |name: &str| format!("{field}[{j}].{name}");
         if call.r#type.is_some_and(|kind| kind != "function") {
             return Err(Error::Unsupported {
@@ -307,9 +307,9 @@ fn check_call_id(
 
 fn message_from_parts(
     role: MessageRole,
-    content_parts: Vec<Part>,
+    content_parts: Vec<ContentPartIn>,
     content_path: &str,
-    attachments: &mut RequestAttachments,
+    attachments: &mut AttachmentKindsAndErrors,
 ) -> Result<ChatMessage, Error> {
     let mut message = ChatMessage::new(role, "");
     for (j, part) in content_parts.into_iter().enumerate() {

@@ -9,7 +9,7 @@ use izar_gateway::dialect::ApiDialect;
 use izar_inference::error::Error;
 use izar_inference::input::{InferenceRequest, Prompt};
 use izar_inference::output::{self, AnswerMetadata, CompleteAnswer, StreamEventWriter};
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::policy::ApiOperationScope;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::{self, Deserialize, Deserializer, IgnoredAny, SeqAccess, Visitor};
@@ -19,7 +19,7 @@ use super::parameters::Parameters;
 use super::{
     CompletionKind, OpenAiUsageOut, error, finish_reason, logprobs, sse, system_fingerprint,
 };
-use crate::openapi::JsonShape;
+use crate::openapi::OpenApiFieldTypes;
 
 /// The most prompts of one request, enough for the batches of evaluation harnesses. Each prompt
 /// becomes its own turn.
@@ -30,8 +30,8 @@ pub struct OpenAiCompletionsDialect;
 
 impl OpenAiCompletionsDialect {
     /// The fields that it reads, for `/openapi.json`.
-    pub fn body_shape() -> JsonShape {
-        JsonShape::of_type::<Parameters<serde_json::Value, PromptParam>>()
+    pub fn body_shape() -> OpenApiFieldTypes {
+        OpenApiFieldTypes::of_type::<Parameters<serde_json::Value, PromptParam>>()
     }
 }
 
@@ -40,12 +40,12 @@ impl ApiDialect for OpenAiCompletionsDialect {
         super::OPENAI_API_NAME
     }
 
-    fn route(&self) -> &'static str {
+    fn path(&self) -> &'static str {
         "/v1/completions"
     }
 
-    fn operation(&self) -> ApiOperation {
-        ApiOperation::Completions
+    fn operation(&self) -> ApiOperationScope {
+        ApiOperationScope::Completions
     }
 
     fn parse_request(&self, body: &[u8]) -> Result<InferenceRequest, Error> {

@@ -13,7 +13,7 @@ use super::{
     score, tokens,
 };
 use crate::openapi::{
-    FieldConstraint, FieldDoc, NO_UPPER_LIMIT, RouteDoc, RouteErrorSet, field_doc,
+    FieldDoc, NO_UPPER_LIMIT, OpenApiFieldConstraint, RouteDoc, RouteErrorSet, field_doc,
 };
 
 mod objects;
@@ -21,64 +21,65 @@ mod objects;
 /// The fields that chats and completions share.
 const COMMON_FIELD_DOCS: &[FieldDoc] = &[
     field_doc("model", "The name of a model, as `/v1/models` lists it.")
-        .constrained(&[FieldConstraint::StringLength(1, NO_UPPER_LIMIT)])
+        .constrained(&[OpenApiFieldConstraint::StringLength(1, NO_UPPER_LIMIT)])
         .required(),
     field_doc(
         "temperature",
         "How random the answer is. 0 always takes the likeliest token.",
     )
-    .constrained(&[FieldConstraint::Range(0.0, 2.0)]),
+    .constrained(&[OpenApiFieldConstraint::Range(0.0, 2.0)]),
     field_doc(
         "top_p",
         "Only the likeliest tokens that together have this probability are drawn from.",
     )
-    .constrained(&[FieldConstraint::Range(0.0, 1.0)]),
+    .constrained(&[OpenApiFieldConstraint::Range(0.0, 1.0)]),
     field_doc(
         "top_k",
         "Only this many of the likeliest tokens are drawn from; -1 and 0 mean all.",
     )
-    .constrained(&[FieldConstraint::Range(-1.0, u32::MAX as f64)]),
+    .constrained(&[OpenApiFieldConstraint::Range(-1.0, u32::MAX as f64)]),
     field_doc(
         "min_p",
         "Only tokens that are at least this likely, compared with the likeliest, are drawn.",
     )
-    .constrained(&[FieldConstraint::Range(0.0, 1.0)]),
+    .constrained(&[OpenApiFieldConstraint::Range(0.0, 1.0)]),
     field_doc(
         "repetition_penalty",
         "Above 1, tokens that the text already has become less likely.",
     )
-    .constrained(&[FieldConstraint::RangeAbove(0.0, 2.0)]),
+    .constrained(&[OpenApiFieldConstraint::RangeAbove(0.0, 2.0)]),
     field_doc(
         "frequency_penalty",
         "Above 0, tokens become less likely each time they occur in the answer.",
     )
-    .constrained(&[FieldConstraint::Range(-2.0, 2.0)]),
+    .constrained(&[OpenApiFieldConstraint::Range(-2.0, 2.0)]),
     field_doc(
         "presence_penalty",
         "Above 0, tokens become less likely once they occur in the answer.",
     )
-    .constrained(&[FieldConstraint::Range(-2.0, 2.0)]),
+    .constrained(&[OpenApiFieldConstraint::Range(-2.0, 2.0)]),
     field_doc(
         "logit_bias",
         "Makes tokens more or less likely: token ids with a number from -100 to 100.",
     ),
-    field_doc("logit_bias.*", "").constrained(&[FieldConstraint::Range(-100.0, 100.0)]),
+    field_doc("logit_bias.*", "").constrained(&[OpenApiFieldConstraint::Range(-100.0, 100.0)]),
     field_doc(
         "seed",
         "Requests with the same seed and the same fields get the same answer; -1 means a random one.",
     ),
-    field_doc("n", "How many answers to return.").constrained(&[FieldConstraint::Range(1.0, 8.0)]),
+    field_doc("n", "How many answers to return.")
+        .constrained(&[OpenApiFieldConstraint::Range(1.0, 8.0)]),
     field_doc("best_of", "Must equal `n`."),
     field_doc(
         "max_tokens",
         "The longest answer in tokens; -1 means as many as fit.",
     )
-    .constrained(&[FieldConstraint::Range(-1.0, f64::INFINITY)]),
+    .constrained(&[OpenApiFieldConstraint::Range(-1.0, f64::INFINITY)]),
     field_doc(
         "max_completion_tokens",
         "The newer name of `max_tokens`, which takes precedence.",
     )
-    .constrained(&[FieldConstraint::Range(-1.0, f64::INFINITY)]),
+    .constrained(&[OpenApiFieldConstraint::Range(-1.0, f64::INFINITY)]),
     field_doc(
         "min_tokens",
         "The answer does not end before it has this many tokens.",
@@ -88,10 +89,10 @@ const COMMON_FIELD_DOCS: &[FieldDoc] = &[
         "Texts that end the answer. They are not part of it.",
     )
     .constrained(&[
-        FieldConstraint::StringLength(0, 1024),
-        FieldConstraint::ItemCount(0, MAX_STOP_STRINGS),
+        OpenApiFieldConstraint::StringLength(0, 1024),
+        OpenApiFieldConstraint::ItemCount(0, MAX_STOP_STRINGS),
     ]),
-    field_doc("stop[]", "").constrained(&[FieldConstraint::StringLength(0, 1024)]),
+    field_doc("stop[]", "").constrained(&[OpenApiFieldConstraint::StringLength(0, 1024)]),
     field_doc("stop_token_ids", "More tokens that end the answer."),
     field_doc(
         "include_stop_str_in_output",
@@ -120,7 +121,7 @@ const COMMON_FIELD_DOCS: &[FieldDoc] = &[
         "The form of the answer: `json_object` for any JSON object, `json_schema` for one that matches a schema.",
     ),
     field_doc("response_format.type", "")
-        .constrained(&[FieldConstraint::OneOf(&[
+        .constrained(&[OpenApiFieldConstraint::OneOf(&[
             "text",
             "json_object",
             "json_schema",
@@ -150,10 +151,10 @@ const COMMON_FIELD_DOCS: &[FieldDoc] = &[
 /// The fields that only chats have, or that mean something else there.
 const CHAT_FIELD_DOCS: &[FieldDoc] = &[
     field_doc("messages", "The conversation so far.")
-        .constrained(&[FieldConstraint::ItemCount(1, NO_UPPER_LIMIT)])
+        .constrained(&[OpenApiFieldConstraint::ItemCount(1, NO_UPPER_LIMIT)])
         .required(),
     field_doc("messages[].role", "Who says it.")
-        .constrained(&[FieldConstraint::OneOf(&[
+        .constrained(&[OpenApiFieldConstraint::OneOf(&[
             "system",
             "developer",
             "user",
@@ -166,7 +167,11 @@ const CHAT_FIELD_DOCS: &[FieldDoc] = &[
         "A text, or parts of type `text`, `image_url` and `file`.",
     ),
     field_doc("messages[].content[].type", "")
-        .constrained(&[FieldConstraint::OneOf(&["text", "image_url", "file"])])
+        .constrained(&[OpenApiFieldConstraint::OneOf(&[
+            "text",
+            "image_url",
+            "file",
+        ])])
         .required(),
     field_doc(
         "messages[].content[].image_url.url",
@@ -205,7 +210,7 @@ const CHAT_FIELD_DOCS: &[FieldDoc] = &[
         "reasoning_effort",
         "How much the model thinks; `none` means not at all.",
     )
-    .constrained(&[FieldConstraint::OneOf(&REASONING_EFFORTS)]),
+    .constrained(&[OpenApiFieldConstraint::OneOf(&REASONING_EFFORTS)]),
     field_doc(
         "file_search",
         "Puts passages from knowledge bases before the last question. The answer lists them in `sources`.",
@@ -221,7 +226,7 @@ const CHAT_FIELD_DOCS: &[FieldDoc] = &[
         "False: leave out what the model thinks.",
     ),
     field_doc("reasoning_format", "Where to return what the model thinks.").constrained(&[
-        FieldConstraint::OneOf(&["auto", "deepseek", "parsed", "none", "raw", "hidden"]),
+        OpenApiFieldConstraint::OneOf(&["auto", "deepseek", "parsed", "none", "raw", "hidden"]),
     ]),
     field_doc(
         "logprobs",
@@ -231,7 +236,7 @@ const CHAT_FIELD_DOCS: &[FieldDoc] = &[
         "top_logprobs",
         "How many alternatives to each token to return, with `logprobs`.",
     )
-    .constrained(&[FieldConstraint::Range(0.0, 20.0)]),
+    .constrained(&[OpenApiFieldConstraint::Range(0.0, 20.0)]),
 ];
 
 /// The fields that completions parse, but that are only for chats.
@@ -263,21 +268,21 @@ const COMPLETION_FIELD_DOCS: &[FieldDoc] = &[
         "The text to continue, as text or tokens, or several of them.",
     )
     .constrained(&[
-        FieldConstraint::StringLength(1, NO_UPPER_LIMIT),
-        FieldConstraint::ItemCount(1, NO_UPPER_LIMIT),
+        OpenApiFieldConstraint::StringLength(1, NO_UPPER_LIMIT),
+        OpenApiFieldConstraint::ItemCount(1, NO_UPPER_LIMIT),
     ])
     .required(),
     field_doc(
         "logprobs",
         "Return log-probabilities, with this many alternatives to each token.",
     )
-    .constrained(&[FieldConstraint::Range(0.0, 20.0)]),
+    .constrained(&[OpenApiFieldConstraint::Range(0.0, 20.0)]),
 ];
 
 /// The fields of requests to `/v1/responses`.
 const RESPONSES_API_FIELD_DOCS: &[FieldDoc] = &[
     field_doc("model", "The name of a model, as `/v1/models` lists it.")
-        .constrained(&[FieldConstraint::StringLength(1, NO_UPPER_LIMIT)])
+        .constrained(&[OpenApiFieldConstraint::StringLength(1, NO_UPPER_LIMIT)])
         .required(),
     field_doc(
         "input[].content[].image_url",
@@ -292,9 +297,9 @@ const RESPONSES_API_FIELD_DOCS: &[FieldDoc] = &[
         "truncation",
         "`auto` leaves out the oldest messages until the rest fits; `disabled` refuses instead.",
     )
-    .constrained(&[FieldConstraint::OneOf(&["auto", "disabled"])]),
+    .constrained(&[OpenApiFieldConstraint::OneOf(&["auto", "disabled"])]),
     field_doc("input", "A text, or the items of the conversation so far.")
-        .constrained(&[FieldConstraint::ItemCount(1, NO_UPPER_LIMIT)])
+        .constrained(&[OpenApiFieldConstraint::ItemCount(1, NO_UPPER_LIMIT)])
         .required(),
     field_doc("instructions", "Becomes the first system message."),
     field_doc("store", "False: the response is not stored."),
@@ -307,24 +312,24 @@ const RESPONSES_API_FIELD_DOCS: &[FieldDoc] = &[
         "Return at once, and answer even if the client disconnects.",
     ),
     field_doc("max_output_tokens", "The longest answer in tokens.")
-        .constrained(&[FieldConstraint::Range(1.0, f64::INFINITY)]),
+        .constrained(&[OpenApiFieldConstraint::Range(1.0, f64::INFINITY)]),
     field_doc(
         "temperature",
         "How random the answer is. 0 always takes the likeliest token.",
     )
-    .constrained(&[FieldConstraint::Range(0.0, 2.0)]),
+    .constrained(&[OpenApiFieldConstraint::Range(0.0, 2.0)]),
     field_doc(
         "top_p",
         "Only the likeliest tokens that together have this probability are drawn from.",
     )
-    .constrained(&[FieldConstraint::Range(0.0, 1.0)]),
-    field_doc("frequency_penalty", "").constrained(&[FieldConstraint::Range(-2.0, 2.0)]),
-    field_doc("presence_penalty", "").constrained(&[FieldConstraint::Range(-2.0, 2.0)]),
+    .constrained(&[OpenApiFieldConstraint::Range(0.0, 1.0)]),
+    field_doc("frequency_penalty", "").constrained(&[OpenApiFieldConstraint::Range(-2.0, 2.0)]),
+    field_doc("presence_penalty", "").constrained(&[OpenApiFieldConstraint::Range(-2.0, 2.0)]),
     field_doc(
         "top_logprobs",
         "How many alternatives to each token to return.",
     )
-    .constrained(&[FieldConstraint::Range(0.0, 20.0)]),
+    .constrained(&[OpenApiFieldConstraint::Range(0.0, 20.0)]),
     field_doc("stream", "Send the answer as events while it is generated."),
 ];
 
@@ -352,12 +357,12 @@ const COMPLETION_ANSWER_DOCS: &[FieldDoc] = &[
         "choices[].logprobs.top_logprobs[]",
         "The log-probabilities of alternatives to a token.",
     )
-    .constrained(&[FieldConstraint::ArbitraryKeys]),
+    .constrained(&[OpenApiFieldConstraint::ArbitraryKeys]),
 ];
 
 const FINISH_REASON_DOC: FieldDoc =
     field_doc("choices[].finish_reason", "Why the answer ended.").constrained(&[
-        FieldConstraint::OneOf(&["stop", "length", "tool_calls", "content_filter"]),
+        OpenApiFieldConstraint::OneOf(&["stop", "length", "tool_calls", "content_filter"]),
     ]);
 
 /// Describes every route of this API.

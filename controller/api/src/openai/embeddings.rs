@@ -10,8 +10,10 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use izar_common::chat::{MAX_EMBEDDING_DIMENSIONS, MAX_EMBEDDING_INPUTS};
 use izar_gateway::body;
-use izar_gateway::request::vectors::VectorRequest;
-use izar_inference::admit::embedding_inputs::{EmbeddingPrefix, EmbeddingRequest, InputTruncation};
+use izar_gateway::request::vectors::ParsedEmbedOrRerankBody;
+use izar_inference::admit::embedding_inputs::{
+    EmbedOrRerankRequest, EmbeddingInputTruncation, EmbeddingPrefix,
+};
 use izar_inference::error::Error;
 use izar_inference::models::ModelTask;
 use izar_inference::output::AnswerMetadata;
@@ -22,9 +24,10 @@ use serde_json::json;
 use super::completions::{PromptParam, read_prompts};
 use super::values::JsonInteger;
 use crate::openapi::{
-    FieldConstraint, FieldDoc, JsonShape, NO_UPPER_LIMIT, RouteDoc, RouteErrorSet, field_doc,
+    FieldDoc, NO_UPPER_LIMIT, OpenApiFieldConstraint, OpenApiFieldTypes, RouteDoc, RouteErrorSet,
+    field_doc,
 };
-use crate::user_field::EndUserField;
+use crate::user_field::EndUserFieldValue;
 
 /// The fields of OpenAI and vLLM, and two that choose a prompt. Others do not change the vectors.
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -36,7 +39,7 @@ struct Fields {
     prompt_name: Option<String>,
     input_type: Option<String>,
     truncate_prompt_tokens: Option<JsonInteger>,
-    user: Option<EndUserField>,
+    user: Option<EndUserFieldValue>,
     add_special_tokens: Option<bool>,
     normalize: Option<bool>,
     use_activation: Option<bool>,
@@ -56,9 +59,9 @@ enum EmbeddingEncoding {
 }
 
 /// Reads a request.
-pub fn parse_request(json: &[u8]) -> Result<VectorRequest, Error> {
+pub fn parse_request(json: &[u8]) -> Result<ParsedEmbedOrRerankBody, Error> {
     let fields: Fields = body::parse_json(json)?;
-    let user = fields.user.and_then(EndUserField::name_hash);
+    let user = fields.user.and_then(EndUserFieldValue::name_hash);
     check_supported(&fields)?;
     let format = match fields.encoding_format.as_deref() {
         None | Some("float") => EmbeddingEncoding::Float,
@@ -69,7 +72,7 @@ pub fn parse_request(json: &[u8]) -> Result<VectorRequest, Error> {
         }
     };
     let texts = read_prompts("input", fields.input, MAX_EMBEDDING_INPUTS)?;
-    let inputs = EmbeddingRequest {
+    let inputs = EmbedOrRerankRequest {
         model_name: require_model(fields.model)?,
         task: ModelTask::Embeddings,
         prefix: match (fields.prompt_name, fields.input_type) {
@@ -93,7 +96,7 @@ pub fn parse_request(json: &[u8]) -> Result<VectorRequest, Error> {
     let write_response = Box::new(move |metadata: &AnswerMetadata, vectors| {
         write_embeddings(metadata, vectors, format)
     });
-    Ok(VectorRequest {
+    Ok(ParsedEmbedOrRerankBody {
         inputs,
         write_response,
         user,
@@ -150,31 +153,32 @@ fn check_supported(fields: &Fields) -> Result<(), Error> {
 /// What the fields mean, for `/openapi.json`.
 const EMBEDDING_FIELD_DOCS: &[FieldDoc] = &[
     field_doc("model", "The name of a model for embeddings.")
-        .constrained(&[FieldConstraint::StringLength(1, NO_UPPER_LIMIT)])
+        .constrained(&[OpenApiFieldConstraint::StringLength(1, NO_UPPER_LIMIT)])
         .required(),
     field_doc(
         "input",
         "A text, an array of texts, an array of the model's tokens, or an array of such arrays.",
     )
     .constrained(&[
-        FieldConstraint::StringLength(1, NO_UPPER_LIMIT),
-        FieldConstraint::ItemCount(1, MAX_EMBEDDING_INPUTS),
+        OpenApiFieldConstraint::StringLength(1, NO_UPPER_LIMIT),
+        OpenApiFieldConstraint::ItemCount(1, MAX_EMBEDDING_INPUTS),
     ])
     .required(),
     field_doc("encoding_format", "How vectors are written.")
-        .constrained(&[FieldConstraint::OneOf(&["float", "base64"])]),
+        .constrained(&[OpenApiFieldConstraint::OneOf(&["float", "base64"])]),
     field_doc(
         "prompt_name",
         "Which of the model's prompts precedes each text, such as `query` or `document`.",
     ),
     field_doc("input_type", "The same as `prompt_name`."),
-    field_doc("dimensions", "Keep only this many numbers of each vector.")
-        .constrained(&[FieldConstraint::Range(1.0, MAX_EMBEDDING_DIMENSIONS as f64)]),
+    field_doc("dimensions", "Keep only this many numbers of each vector.").constrained(&[
+        OpenApiFieldConstraint::Range(1.0, MAX_EMBEDDING_DIMENSIONS as f64),
+    ]),
     field_doc(
         "truncate_prompt_tokens",
         "Cut longer inputs to this many tokens, or with -1 to as many as the model reads.",
     )
-    .constrained(&[FieldConstraint::Range(-1.0, u32::MAX as f64)]),
+    .constrained(&[OpenApiFieldConstraint::Range(-1.0, u32::MAX as f64)]),
 ];
 
 /// Describes the route for `/openapi.json`.
@@ -193,7 +197,7 @@ pub fn route_doc(write_error: fn(&Error) -> Response<Body>) -> RouteDoc {
         write_error,
     )
     .request_body(
-        &JsonShape::of_type::<Fields>(),
+        &OpenApiFieldTypes::of_type::<Fields>(),
         EMBEDDING_FIELD_DOCS,
         json!({"model": "all-minilm-l6-v2", "input": ["a cat", "a kitten"]}),
     )
@@ -218,9 +222,11 @@ pub fn input_paths(
 }
 
 /// Reads `truncate_prompt_tokens`.
-pub fn read_truncation(max_tokens: Option<JsonInteger>) -> Result<Option<InputTruncation>, Error> {
+pub fn read_truncation(
+    max_tokens: Option<JsonInteger>,
+) -> Result<Option<EmbeddingInputTruncation>, Error> {
     max_tokens
-        .map(|JsonInteger(max_tokens)| InputTruncation::parse(max_tokens))
+        .map(|JsonInteger(max_tokens)| EmbeddingInputTruncation::parse(max_tokens))
         .transpose()
 }
 
@@ -307,7 +313,7 @@ pub mod tests {
 
     use super::*;
 
-    fn read(more: Value) -> Result<VectorRequest, Error> {
+    fn read(more: Value) -> Result<ParsedEmbedOrRerankBody, Error> {
         let mut body = json!({"model": "m", "input": "hi"});
         let fields = body.as_object_mut().unwrap();
         fields.extend(more.as_object().unwrap().clone());
@@ -385,8 +391,8 @@ pub mod tests {
         assert_eq!(
             (truncation(-1), truncation(7)),
             (
-                Some(InputTruncation::MaxContext),
-                Some(InputTruncation::Tokens(7))
+                Some(EmbeddingInputTruncation::MaxContext),
+                Some(EmbeddingInputTruncation::Tokens(7))
             )
         );
     }

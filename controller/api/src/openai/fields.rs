@@ -88,18 +88,21 @@ const fn nested(name: &'static str, entries: &'static [FieldRuleEntry]) -> Field
 }
 
 impl NeutralValue {
-    fn matches(self, summary: ValueSummary<'_>, kind: CompletionKind) -> bool {
+    fn matches(self, summary: NeutralityCheckValue<'_>, kind: CompletionKind) -> bool {
         match self {
-            NeutralValue::False => summary == ValueSummary::Bool(false),
-            NeutralValue::Number(number) => summary == ValueSummary::Number(number),
-            NeutralValue::Text(text) => summary == ValueSummary::Text(text),
-            NeutralValue::Empty => matches!(summary, ValueSummary::Empty | ValueSummary::Text("")),
-            NeutralValue::TextOnlyArray => summary == ValueSummary::TextOnlyArray,
+            NeutralValue::False => summary == NeutralityCheckValue::Bool(false),
+            NeutralValue::Number(number) => summary == NeutralityCheckValue::Number(number),
+            NeutralValue::Text(text) => summary == NeutralityCheckValue::Text(text),
+            NeutralValue::Empty => matches!(
+                summary,
+                NeutralityCheckValue::Empty | NeutralityCheckValue::Text("")
+            ),
+            NeutralValue::TextOnlyArray => summary == NeutralityCheckValue::TextOnlyArray,
             NeutralValue::InChats(default) => {
-                kind == CompletionKind::Chat && summary == ValueSummary::Bool(default)
+                kind == CompletionKind::Chat && summary == NeutralityCheckValue::Bool(default)
             }
             NeutralValue::InCompletions(default) => {
-                kind == CompletionKind::Completion && summary == ValueSummary::Bool(default)
+                kind == CompletionKind::Completion && summary == NeutralityCheckValue::Bool(default)
             }
         }
     }
@@ -108,7 +111,7 @@ impl NeutralValue {
 /// The part of a value that decides whether it is neutral. The rest is skipped, because a parsed
 /// value could need far more memory than the request has reserved.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum ValueSummary<'a> {
+enum NeutralityCheckValue<'a> {
     Bool(bool),
     Number(f64),
     Text(&'a str),
@@ -126,7 +129,7 @@ struct NeutralValueVisitor {
 }
 
 impl NeutralValueVisitor {
-    fn is_neutral(&self, summary: ValueSummary<'_>) -> bool {
+    fn is_neutral(&self, summary: NeutralityCheckValue<'_>) -> bool {
         self.neutral_values
             .iter()
             .any(|neutral| neutral.matches(summary, self.kind))
@@ -149,30 +152,30 @@ impl<'de> Visitor<'de> for NeutralValueVisitor {
         Ok(true)
     }
     fn visit_bool<E: serde::de::Error>(self, value: bool) -> Result<bool, E> {
-        Ok(self.is_neutral(ValueSummary::Bool(value)))
+        Ok(self.is_neutral(NeutralityCheckValue::Bool(value)))
     }
     fn visit_i64<E: serde::de::Error>(self, value: i64) -> Result<bool, E> {
-        Ok(self.is_neutral(ValueSummary::Number(value as f64)))
+        Ok(self.is_neutral(NeutralityCheckValue::Number(value as f64)))
     }
     fn visit_u64<E: serde::de::Error>(self, value: u64) -> Result<bool, E> {
-        Ok(self.is_neutral(ValueSummary::Number(value as f64)))
+        Ok(self.is_neutral(NeutralityCheckValue::Number(value as f64)))
     }
     fn visit_f64<E: serde::de::Error>(self, value: f64) -> Result<bool, E> {
-        Ok(self.is_neutral(ValueSummary::Number(value)))
+        Ok(self.is_neutral(NeutralityCheckValue::Number(value)))
     }
     fn visit_str<E: serde::de::Error>(self, value: &str) -> Result<bool, E> {
-        Ok(self.is_neutral(ValueSummary::Text(value)))
+        Ok(self.is_neutral(NeutralityCheckValue::Text(value)))
     }
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<bool, A::Error> {
-        let mut summary = ValueSummary::Empty;
+        let mut summary = NeutralityCheckValue::Empty;
         let text = || NeutralValueVisitor {
             neutral_values: &[NeutralValue::Text("text")],
             kind: self.kind,
         };
-        while summary != ValueSummary::Other {
+        while summary != NeutralityCheckValue::Other {
             match seq.next_element_seed(text())? {
-                Some(true) => summary = ValueSummary::TextOnlyArray,
-                Some(false) => summary = ValueSummary::Other,
+                Some(true) => summary = NeutralityCheckValue::TextOnlyArray,
+                Some(false) => summary = NeutralityCheckValue::Other,
                 None => return Ok(self.is_neutral(summary)),
             }
         }
@@ -180,9 +183,9 @@ impl<'de> Visitor<'de> for NeutralValueVisitor {
         Ok(self.is_neutral(summary))
     }
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<bool, A::Error> {
-        let mut summary = ValueSummary::Empty;
+        let mut summary = NeutralityCheckValue::Empty;
         while map.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {
-            summary = ValueSummary::Other;
+            summary = NeutralityCheckValue::Other;
         }
         Ok(self.is_neutral(summary))
     }
@@ -393,7 +396,7 @@ impl Visitor<'_> for FieldNameVisitor {
 mod tests {
     use super::*;
     use crate::openai::{OpenAiChatDialect, OpenAiCompletionsDialect};
-    use crate::openapi::JsonShape;
+    use crate::openapi::OpenApiFieldTypes;
 
     fn refuses(kind: CompletionKind, body: &str) -> Option<String> {
         refuse_unsupported(kind, body.as_bytes())
@@ -452,7 +455,7 @@ mod tests {
     }
 
     /// Compares the fields that a type reads with the rules for them.
-    fn check_read(entries: &'static [FieldRuleEntry], shape: &JsonShape, path: &str) {
+    fn check_read(entries: &'static [FieldRuleEntry], shape: &OpenApiFieldTypes, path: &str) {
         let Some(fields) = &shape.object else {
             return;
         };

@@ -10,18 +10,18 @@ use futures_util::stream;
 use izar_common::blob;
 use izar_gateway::Gateway;
 use izar_gateway::form::MultipartForm;
-use izar_gateway::request::{ApiEndpoint, AuthorizedRequest, parse_query};
+use izar_gateway::request::{AuthorizedRequest, AuthorizingRouteHandler, parse_query};
 use izar_gateway::response::typed_response;
-use izar_inference::budget::ResourceBudget;
+use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::error::Error;
-use izar_inference::items::{ItemStore, UploadedFileLabel};
+use izar_inference::items::{ProjectItemStore, UploadedFileLabel};
 use izar_inference::memory::{MemoryReservation, attach_reservation};
 use izar_services::batches::BatchService;
-use izar_services::file_tags::FileTagger;
+use izar_services::file_tags::FileLookupTagIndexer;
 use izar_services::tuning::{TuningService, dataset};
 use izar_state::ReplicatedState;
-use izar_state::access::policy::ApiOperation;
-use izar_state::items::tags::FileSearchTag;
+use izar_state::access::policy::ApiOperationScope;
+use izar_state::items::tags::FileLookupTag;
 use izar_state::items::{
     ItemCategory, ItemKind, MAX_ITEM_PART_BYTES, PaginationWindow, ProjectItem,
 };
@@ -29,7 +29,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::objects::{
-    self, DOCUMENT_READ_OPERATIONS, FILE_ID_PREFIX, HandlerResult, PageQuery, ScopedRouteBuilder,
+    self, DOCUMENT_READ_PERMISSIONS, FILE_ID_PREFIX, HandlerResult, PageQuery, ScopedRouteBuilder,
     json_response,
 };
 use super::{batches, lifetime};
@@ -51,9 +51,9 @@ const MAX_BUFFERED_DOWNLOAD_BYTES: u64 = 8 << 20;
 
 /// The dependencies of the `/v1/files` routes.
 pub struct FileRouteDeps {
-    pub items: Arc<ItemStore>,
-    pub budget: Arc<ResourceBudget>,
-    pub tags: Arc<FileTagger>,
+    pub items: Arc<ProjectItemStore>,
+    pub budget: Arc<MemoryAndThreadBudget>,
+    pub tags: Arc<FileLookupTagIndexer>,
     pub batches: Arc<BatchService>,
     pub tuning: Arc<TuningService>,
 }
@@ -67,12 +67,20 @@ struct FileListFilters {
 }
 
 pub fn routes(router: Router<Gateway>, deps: Arc<FileRouteDeps>) -> Router<Gateway> {
-    ScopedRouteBuilder::new(router, ApiOperation::Files, deps)
-        .add_upload("/v1/files", ApiEndpoint::accepting_uploads, create)
+    ScopedRouteBuilder::new(router, ApiOperationScope::Files, deps)
+        .add_upload(
+            "/v1/files",
+            AuthorizingRouteHandler::accepting_uploads,
+            create,
+        )
         .add(MethodFilter::GET, "/v1/files", list)
-        .add_readable_by(DOCUMENT_READ_OPERATIONS, "/v1/files/{id}", show)
+        .add_readable_by(DOCUMENT_READ_PERMISSIONS, "/v1/files/{id}", show)
         .add(MethodFilter::DELETE, "/v1/files/{id}", delete)
-        .add_readable_by(DOCUMENT_READ_OPERATIONS, "/v1/files/{id}/content", download)
+        .add_readable_by(
+            DOCUMENT_READ_PERMISSIONS,
+            "/v1/files/{id}/content",
+            download,
+        )
         .router
 }
 
@@ -151,7 +159,7 @@ async fn list(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> HandlerRe
         Some(purpose) => state.tagged_page(
             &caller.project.id,
             key,
-            FileSearchTag::Purpose(purpose),
+            FileLookupTag::Purpose(purpose),
             window,
         ),
         None => state.item_page(&caller.project.id, ItemCategory::File, window),
@@ -206,8 +214,8 @@ async fn download(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> Handl
 
 /// Responds with the content of an item.
 pub async fn send_content(
-    items: &Arc<ItemStore>,
-    budget: &ResourceBudget,
+    items: &Arc<ProjectItemStore>,
+    budget: &MemoryAndThreadBudget,
     request: &AuthorizedRequest,
     item: &ProjectItem,
 ) -> HandlerResult {
@@ -225,7 +233,7 @@ pub async fn send_content(
 
 /// Streams a large item. If a later part cannot be read, the connection breaks before the announced length.
 async fn stream_parts(
-    items: &Arc<ItemStore>,
+    items: &Arc<ProjectItemStore>,
     item: &ProjectItem,
     mut memory: MemoryReservation,
 ) -> HandlerResult {
@@ -265,12 +273,13 @@ async fn delete(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> Handler
     objects::deleted_response(objects::path_segment(&request, 1), "file")
 }
 
-/// Finds the file that the path names. For keys with only [`DOCUMENT_READ_OPERATIONS`], a file that is in no knowledge
+/// Finds the file that the path names. For keys with only [`DOCUMENT_READ_PERMISSIONS`], a file that is in no knowledge
 /// base does not exist.
 fn file_from_path(deps: &FileRouteDeps, request: &AuthorizedRequest) -> Result<ProjectItem, Error> {
     let id = objects::path_segment(request, 1);
     let file = objects::find(&deps.items, request, FILE_ID_PREFIX, id)?;
-    if request.caller.is_allowed(ApiOperation::Files) || deps.items.is_in_knowledge_base(&file) {
+    if request.caller.is_allowed(ApiOperationScope::Files) || deps.items.is_in_knowledge_base(&file)
+    {
         return Ok(file);
     }
     Err(Error::UnknownItem { id: id.to_owned() })

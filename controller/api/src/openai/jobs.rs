@@ -10,19 +10,19 @@ use axum::routing::MethodFilter;
 use izar_common::clock::wall_ms;
 use izar_common::tune::MAX_LORA_RANK;
 use izar_common::wire::level;
-use izar_gateway::request::{ApiEndpoint, AuthorizedRequest, parse_query};
+use izar_gateway::request::{AuthorizedRequest, AuthorizingRouteHandler, parse_query};
 use izar_gateway::{Gateway, body, form};
-use izar_inference::budget::ResourceBudget;
+use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::error::Error;
-use izar_inference::items::{ItemStore, JobFailureLabel, UploadedFileLabel};
+use izar_inference::items::{ProjectItemStore, StoredJobFailureReason, UploadedFileLabel};
 use izar_inference::models::ModelResolver;
-use izar_services::file_tags::FileTagger;
+use izar_services::file_tags::FileLookupTagIndexer;
 use izar_services::tuning::import::PeftConfig;
 use izar_services::tuning::{
-    MAX_TRAINING_BATCH_SIZE, MAX_TRAINING_STEPS, TrainingLog, TuningJobSpec, TuningService,
+    MAX_TRAINING_BATCH_SIZE, MAX_TRAINING_STEPS, TuningJobProgress, TuningJobSpec, TuningService,
     dataset, plan, validation,
 };
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::policy::ApiOperationScope;
 use izar_state::items::{ItemCategory, ItemKind, ProjectItem};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -39,7 +39,7 @@ use super::objects::{
 const DEFAULT_LORA_RANK: usize = 8;
 
 /// The memory to reserve for each training step while the events of a job are listed.
-const EVENT_BYTES_PER_STEP: usize = 1536;
+const EVENT_MEMORY_PER_TRAINING_STEP: usize = 1536;
 
 /// The longest suffix of an adapter's name.
 const MAX_ADAPTER_SUFFIX_BYTES: usize = 64;
@@ -85,22 +85,22 @@ struct TuningHyperparameters {
 }
 
 /// A condition that a job's metadata must meet for the job to be listed.
-enum MetadataFilter {
+enum JobMetadataFilter {
     Has { key: String, value: String },
     Empty,
 }
 
 /// The dependencies of the `/v1/fine_tuning` routes.
 pub struct TuningRouteDeps {
-    pub items: Arc<ItemStore>,
-    pub budget: Arc<ResourceBudget>,
+    pub items: Arc<ProjectItemStore>,
+    pub budget: Arc<MemoryAndThreadBudget>,
     pub models: Arc<ModelResolver>,
-    pub tags: Arc<FileTagger>,
+    pub tags: Arc<FileLookupTagIndexer>,
     pub tuning: Arc<TuningService>,
 }
 
 pub fn routes(router: Router<Gateway>, deps: Arc<TuningRouteDeps>) -> Router<Gateway> {
-    ScopedRouteBuilder::new(router, ApiOperation::Tuning, deps)
+    ScopedRouteBuilder::new(router, ApiOperationScope::Tuning, deps)
         .add(MethodFilter::POST, "/v1/fine_tuning/jobs", create)
         .add(MethodFilter::GET, "/v1/fine_tuning/jobs", list)
         .add(MethodFilter::GET, "/v1/fine_tuning/jobs/{id}", show)
@@ -117,7 +117,7 @@ pub fn routes(router: Router<Gateway>, deps: Arc<TuningRouteDeps>) -> Router<Gat
         .add(MethodFilter::GET, "/v1/fine_tuning/adapters", list_adapters)
         .add_upload(
             "/v1/fine_tuning/adapters",
-            ApiEndpoint::accepting_adapters,
+            AuthorizingRouteHandler::accepting_adapters,
             import_adapter,
         )
         .add(
@@ -284,8 +284,8 @@ async fn list(deps: Arc<TuningRouteDeps>, request: AuthorizedRequest) -> Handler
         let job = job_object(deps, &item).await?;
         let metadata = &job["metadata"];
         let matches_filters = filters.iter().all(|filter| match filter {
-            MetadataFilter::Has { key, value } => metadata[key] == *value,
-            MetadataFilter::Empty => metadata.as_object().is_none_or(|pairs| pairs.is_empty()),
+            JobMetadataFilter::Has { key, value } => metadata[key] == *value,
+            JobMetadataFilter::Empty => metadata.as_object().is_none_or(|pairs| pairs.is_empty()),
         });
         Ok(matches_filters.then_some(job))
     };
@@ -303,17 +303,17 @@ async fn list(deps: Arc<TuningRouteDeps>, request: AuthorizedRequest) -> Handler
 
 /// Parses the metadata filters of a list. An invalid filter is refused and not ignored, because scripts cancel the jobs
 /// that they list.
-fn parse_metadata_filters(request: &AuthorizedRequest) -> Result<Vec<MetadataFilter>, Error> {
+fn parse_metadata_filters(request: &AuthorizedRequest) -> Result<Vec<JobMetadataFilter>, Error> {
     let query: Vec<(String, String)> = parse_query(&request.http_head.uri)?;
     let parse_filter = |(name, value): (String, String)| {
         let key = name
             .strip_prefix("metadata[")
             .and_then(|rest| rest.strip_suffix(']'));
         match key.map(str::to_owned) {
-            Some(key) => Ok(MetadataFilter::Has { key, value }),
+            Some(key) => Ok(JobMetadataFilter::Has { key, value }),
             // Some clients write null as an empty value.
             None if name == "metadata" && matches!(&*value, "null" | "") => {
-                Ok(MetadataFilter::Empty)
+                Ok(JobMetadataFilter::Empty)
             }
             None => Err(Error::invalid(
                 "metadata",
@@ -338,7 +338,7 @@ async fn cancel(deps: Arc<TuningRouteDeps>, request: AuthorizedRequest) -> Handl
         .items
         .new_item(&request.caller, ItemKind::Failure, item.lineage());
     deps.items
-        .put(cancellation, &JobFailureLabel::Cancelled, &[])
+        .put(cancellation, &StoredJobFailureReason::Cancelled, &[])
         .await?;
     json_response(&job_object(&deps, &item).await?)
 }
@@ -351,7 +351,7 @@ async fn list_events(deps: Arc<TuningRouteDeps>, request: AuthorizedRequest) -> 
     let key_id = &request.caller.key.id;
     let memory = (
         deps.budget.new_reservation(&item.tenant, key_id),
-        EVENT_BYTES_PER_STEP * log.steps.len(),
+        EVENT_MEMORY_PER_TRAINING_STEP * log.steps.len(),
     );
     let response = deps.budget.run_blocking(key_id, Some(memory), move || {
         events::list(&item, &log, &page)
@@ -396,7 +396,7 @@ async fn import_adapter(
     let base_model = base_model.ok_or_else(|| Error::required("model"))?;
     let configured_base = peft_config
         .as_ref()
-        .and_then(|configured_base| configured_base.base_model.as_deref());
+        .and_then(|config| config.base_model.as_deref());
     let trained_for = configured_base.or(form.get("base_model_name_or_path"));
     let warning = trained_for.and_then(|name| tuning.base_model_warning(&base_model, name));
     let ignored = form
@@ -482,7 +482,7 @@ fn adapter_from_path(
         })
 }
 
-async fn read_log(deps: &TuningRouteDeps, job: &ProjectItem) -> Result<TrainingLog, Error> {
+async fn read_log(deps: &TuningRouteDeps, job: &ProjectItem) -> Result<TuningJobProgress, Error> {
     loop {
         let adapter = deps
             .items
@@ -490,7 +490,7 @@ async fn read_log(deps: &TuningRouteDeps, job: &ProjectItem) -> Result<TrainingL
             .filter(|item| item.kind != ItemKind::Failure);
         let Some(item) = adapter.or_else(|| deps.items.owned_items(job, &ItemKind::Progress).pop())
         else {
-            return Ok(TrainingLog::default());
+            return Ok(TuningJobProgress::default());
         };
         match deps.items.read_label(&item).await {
             // A newer progress report has just replaced this item.
@@ -540,9 +540,9 @@ async fn job_object(deps: &TuningRouteDeps, item: &ProjectItem) -> Result<Value,
             ("succeeded", Value::Null)
         }
         Some(failure) => match deps.items.read_label(failure).await? {
-            JobFailureLabel::Cancelled => ("cancelled", Value::Null),
-            JobFailureLabel::Invalid(message) => failed("invalid_job", message),
-            JobFailureLabel::Server(message) => failed("server_error", message),
+            StoredJobFailureReason::Cancelled => ("cancelled", Value::Null),
+            StoredJobFailureReason::Invalid(message) => failed("invalid_job", message),
+            StoredJobFailureReason::Server(message) => failed("server_error", message),
         },
     };
     object["status"] = status.into();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use izar_gateway::request::AuthorizedRequest;
 use izar_inference::quota::QuotaAccounting;
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::policy::ApiOperationScope;
 use serde_json::json;
 
 use super::objects::{HandlerResult, json_response};
@@ -22,7 +22,7 @@ pub async fn show(
     // The project's usage includes what other keys have used.
     let project_usage = Some(project_usage).filter(|_| {
         caller
-            .check_request_scopes(ApiOperation::Usage, &ctx)
+            .check_request_scopes(ApiOperationScope::Usage, &ctx)
             .is_ok()
     });
     json_response(&json!({

@@ -4,15 +4,15 @@ use std::ops::RangeInclusive;
 
 use izar_common::wire::level;
 use izar_inference::error::Error;
-use izar_inference::items::ItemStore;
+use izar_inference::items::ProjectItemStore;
 use serde_json::Value;
 
 /// Up to a hundred years. OpenAI allows 30 days, but records are kept for decades.
-const LIFETIME_RANGE_S: RangeInclusive<u64> = 1..=100 * 365 * 86_400;
+const FILE_EXPIRES_AFTER_RANGE_S: RangeInclusive<u64> = 1..=100 * 365 * 86_400;
 
 /// Parses an `expires_after` object into seconds, if the client sent one.
 pub fn parse(
-    items: &ItemStore,
+    items: &ProjectItemStore,
     field: &str,
     expires_after: Option<Value>,
 ) -> Result<Option<u64>, Error> {
@@ -22,9 +22,9 @@ pub fn parse(
     let is_anchored = expires_after["anchor"].is_null() || expires_after["anchor"] == "created_at";
     let seconds = expires_after["seconds"]
         .as_u64()
-        .filter(|seconds_value| LIFETIME_RANGE_S.contains(seconds_value));
+        .filter(|seconds_value| FILE_EXPIRES_AFTER_RANGE_S.contains(seconds_value));
     if !is_anchored || seconds.is_none() {
-        let (min, max) = LIFETIME_RANGE_S.into_inner();
+        let (min, max) = FILE_EXPIRES_AFTER_RANGE_S.into_inner();
         let message = format!(
             "`{field}` must have the `anchor` created_at, and `seconds` from {min} to {max}"
         );

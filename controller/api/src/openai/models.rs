@@ -5,7 +5,7 @@ use std::sync::Arc;
 use izar_common::id::DeploymentId;
 use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
-use izar_inference::health::ControllerHealth;
+use izar_inference::health::ControllerReadinessService;
 use izar_inference::models;
 use izar_inference::models::ModelResolver;
 use izar_state::items::{ItemKind, ProjectItem};
@@ -15,7 +15,7 @@ use serde::Serialize;
 /// The dependencies of the `/v1/models` routes.
 pub struct ModelRouteDeps {
     pub models: Arc<ModelResolver>,
-    pub health: Arc<ControllerHealth>,
+    pub health: Arc<ControllerReadinessService>,
 }
 
 #[derive(Serialize)]

@@ -19,7 +19,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::objects::{HandlerResult, json_response};
-use crate::openapi::{JsonShape, RouteDoc, RouteErrorSet, field_doc};
+use crate::openapi::{OpenApiFieldTypes, RouteDoc, RouteErrorSet, field_doc};
 
 pub const MODERATIONS_ROUTE: &str = "/v1/moderations";
 
@@ -60,7 +60,7 @@ pub fn route_doc(write_error: fn(&Error) -> Response<Body>) -> RouteDoc {
         write_error,
     )
     .request_body(
-        &JsonShape::of_type::<Moderate>(),
+        &OpenApiFieldTypes::of_type::<Moderate>(),
         &[field_doc("input", description).required()],
         json!({"input": "Hello"}),
     )
@@ -70,7 +70,7 @@ pub fn route_doc(write_error: fn(&Error) -> Response<Body>) -> RouteDoc {
 pub async fn create(inference: Arc<InferenceService>, request: AuthorizedRequest) -> HandlerResult {
     let Moderate { input } = body::parse_json(&request.body)?;
     let texts = parse_input(input.ok_or_else(|| Error::required("input"))?.get())?;
-    let turn = request.ctx.turn;
+    let turn = request.ctx.turn_id;
     let checks = texts
         .into_iter()
         .map(|text| inference.moderate(&request.caller, turn, text));

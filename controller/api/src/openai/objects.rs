@@ -8,14 +8,14 @@ use axum::http::Response;
 use axum::routing::{MethodFilter, on};
 use izar_common::id::ItemId;
 use izar_gateway::Gateway;
-use izar_gateway::request::{ApiEndpoint, AuthorizedRequest, parse_query};
+use izar_gateway::request::{AuthorizedRequest, AuthorizingRouteHandler, parse_query};
 use izar_gateway::response::typed_response;
 use izar_inference::error::Error;
-use izar_inference::items::{self, ItemStore};
+use izar_inference::items::{self, ProjectItemStore};
 use izar_services::batches;
-use izar_services::file_tags::FileTagger;
+use izar_services::file_tags::FileLookupTagIndexer;
 use izar_state::ReplicatedState;
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::policy::ApiOperationScope;
 use izar_state::items::{ItemCategory, ItemKind, PaginationWindow, ProjectItem};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -24,14 +24,14 @@ use super::OpenAiChatDialect;
 
 /// The prefixes of object ids.
 pub const FILE_ID_PREFIX: &str = items::FILE_ID_PREFIX;
-pub const STORE_ID_PREFIX: &str = "vs_";
+pub const VECTOR_STORE_ID_PREFIX: &str = "vs_";
 pub const FILE_BATCH_ID_PREFIX: &str = "vsfb_";
 pub const TUNING_JOB_ID_PREFIX: &str = "ftjob-";
 pub const TUNING_EVENT_ID_PREFIX: &str = "ftevent-";
 pub const BATCH_JOB_ID_PREFIX: &str = batches::BATCH_ID_PREFIX;
 
 /// The operations that allow a key to read the documents of knowledge bases, besides the one that allows changes.
-pub const DOCUMENT_READ_OPERATIONS: &[ApiOperation] = &[ApiOperation::Documents];
+pub const DOCUMENT_READ_PERMISSIONS: &[ApiOperationScope] = &[ApiOperationScope::Documents];
 
 /// The most objects in a page.
 pub const MAX_PAGE_SIZE: usize = 10_000;
@@ -70,12 +70,12 @@ enum SortOrder {
 /// Adds routes that need the same scope and the same dependencies.
 pub struct ScopedRouteBuilder<H> {
     pub router: Router<Gateway>,
-    operation: ApiOperation,
+    operation: ApiOperationScope,
     deps: Arc<H>,
 }
 
 impl<H: Send + Sync + 'static> ScopedRouteBuilder<H> {
-    pub fn new(router: Router<Gateway>, operation: ApiOperation, deps: Arc<H>) -> Self {
+    pub fn new(router: Router<Gateway>, operation: ApiOperationScope, deps: Arc<H>) -> Self {
         Self {
             router,
             operation,
@@ -98,7 +98,7 @@ impl<H: Send + Sync + 'static> ScopedRouteBuilder<H> {
     /// Adds a `GET` route that keys with one of the `narrower_operations` may call too.
     pub fn add_readable_by<F>(
         self,
-        narrower_operations: &'static [ApiOperation],
+        narrower_operations: &'static [ApiOperationScope],
         path: &str,
         handler: fn(Arc<H>, AuthorizedRequest) -> F,
     ) -> Self
@@ -111,7 +111,7 @@ impl<H: Send + Sync + 'static> ScopedRouteBuilder<H> {
     fn add_with_operations<F>(
         mut self,
         method: MethodFilter,
-        narrower_operations: &'static [ApiOperation],
+        narrower_operations: &'static [ApiOperationScope],
         path: &str,
         handler: fn(Arc<H>, AuthorizedRequest) -> F,
     ) -> Self
@@ -122,7 +122,7 @@ impl<H: Send + Sync + 'static> ScopedRouteBuilder<H> {
             izar_gateway::misplaced_keys::ensure_no_secret(&request.body)?;
             handler(deps, request).await
         };
-        let endpoint = ApiEndpoint::new(
+        let endpoint = AuthorizingRouteHandler::new(
             &OpenAiChatDialect,
             self.operation,
             &self.deps,
@@ -138,14 +138,14 @@ impl<H: Send + Sync + 'static> ScopedRouteBuilder<H> {
     pub fn add_upload<F>(
         mut self,
         path: &str,
-        allow_large_body: fn(ApiEndpoint) -> ApiEndpoint,
+        allow_large_body: fn(AuthorizingRouteHandler) -> AuthorizingRouteHandler,
         handler: fn(Arc<H>, AuthorizedRequest) -> F,
     ) -> Self
     where
         F: Future<Output = HandlerResult> + Send + 'static,
     {
         let endpoint = allow_large_body(
-            ApiEndpoint::new(&OpenAiChatDialect, self.operation, &self.deps, handler)
+            AuthorizingRouteHandler::new(&OpenAiChatDialect, self.operation, &self.deps, handler)
                 .rate_limited(),
         );
         self.router = self.router.route(path, on(MethodFilter::POST, endpoint));
@@ -174,8 +174,8 @@ impl PageQuery {
     /// The object that `after` names need not exist any more: clients often delete while they list.
     pub async fn list<F, T>(
         &self,
-        items: &ItemStore,
-        tags: &FileTagger,
+        items: &ProjectItemStore,
+        tags: &FileLookupTagIndexer,
         request: &AuthorizedRequest,
         prefix: &str,
         next_ids: impl Fn(&ReplicatedState, &PaginationWindow) -> Vec<ItemId>,
@@ -314,14 +314,14 @@ pub fn parse_id(prefix: &str, text: &str) -> Result<ItemId, Error> {
 
 /// Finds an object of the caller's project.
 pub fn find(
-    items: &ItemStore,
+    items: &ProjectItemStore,
     request: &AuthorizedRequest,
     prefix: &str,
     text: &str,
 ) -> Result<ProjectItem, Error> {
     let matches_prefix = |kind: &ItemKind| match kind {
         ItemKind::File { .. } => prefix == FILE_ID_PREFIX,
-        ItemKind::Store => prefix == STORE_ID_PREFIX,
+        ItemKind::Store => prefix == VECTOR_STORE_ID_PREFIX,
         ItemKind::Batch => prefix == FILE_BATCH_ID_PREFIX,
         ItemKind::Job => prefix == TUNING_JOB_ID_PREFIX,
         ItemKind::BatchJob => prefix == BATCH_JOB_ID_PREFIX,

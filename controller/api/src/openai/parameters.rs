@@ -14,9 +14,9 @@ use izar_common::chat::{MAX_TOP_LOGPROBS, TokenId, ToolChoice};
 use izar_gateway::body;
 use izar_inference::error::Error;
 use izar_inference::input::{
-    self, PromptTruncation, RequestOptions, TemplateVariable, check_range,
+    self, ChatTemplateVariable, GenerationOptions, PromptTruncation, check_range,
 };
-use izar_inference::omissions::RequestOmissions;
+use izar_inference::omissions::OmittedRequestFields;
 use schemars::JsonSchema;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::value::RawValue;
@@ -25,7 +25,7 @@ use super::stores::search::FileSearch;
 use super::thinking::{self, ReasoningIn, ThinkingSwitch};
 use super::values::{JsonInteger, LogitBiasParam, LogprobsParam, StopStringsParam};
 use super::{CompletionKind, fields, tools};
-use crate::user_field::EndUserField;
+use crate::user_field::EndUserFieldValue;
 
 /// The most choices (`n`) in a request. Each one is computed separately and costs as much as another request.
 const MAX_CHOICES: i128 = 8;
@@ -97,8 +97,8 @@ pub struct Parameters<M = IgnoredAny, P = IgnoredAny> {
     /// vLLM's recipe for DeepSeek-OCR sets a guard against repetition here.
     vllm_xargs: Option<processor::Extra>,
     verbosity: Option<String>,
-    user: Option<EndUserField>,
-    safety_identifier: Option<EndUserField>,
+    user: Option<EndUserFieldValue>,
+    safety_identifier: Option<EndUserFieldValue>,
 
     // These are only for chats.
     pub tools: Option<Vec<Box<RawValue>>>,
@@ -163,7 +163,7 @@ impl<M, P> Parameters<M, P> {
     }
 
     /// Converts the fields to options, and checks the range of every value.
-    pub fn into_options(mut self, kind: CompletionKind) -> Result<RequestOptions, Error> {
+    pub fn into_options(mut self, kind: CompletionKind) -> Result<GenerationOptions, Error> {
         let mut thinking = self.take_thinking_fields();
         let template_variables = thinking.take_template_variables()?;
         let thinking_budget = thinking.token_budget()?;
@@ -187,7 +187,7 @@ impl<M, P> Parameters<M, P> {
         let include_usage = self
             .stream_options
             .is_some_and(|options| stream && options.include_usage == Some(true));
-        let mut omissions = RequestOmissions::default();
+        let mut omissions = OmittedRequestFields::default();
         processor::report_omitted_xargs(self.vllm_xargs, &mut omissions);
         check_verbosity("verbosity", self.verbosity.as_deref(), &mut omissions)?;
         let format_fields = output_format::OutputFormatFields {
@@ -232,11 +232,11 @@ impl<M, P> Parameters<M, P> {
         )?;
         let penalty =
             |name, value| check_range(name, value, -2.0..=2.0).map(Option::unwrap_or_default);
-        Ok(RequestOptions {
+        Ok(GenerationOptions {
             user: [self.user, self.safety_identifier]
                 .into_iter()
                 .flatten()
-                .find_map(EndUserField::name_hash),
+                .find_map(EndUserFieldValue::name_hash),
             temperature: check_range("temperature", self.temperature, 0.0..=2.0)?,
             // 0 would keep no token. Other servers then keep only the most probable one, which the
             // smallest positive number does.
@@ -294,7 +294,7 @@ impl<M, P> Parameters<M, P> {
                 .file_search
                 .map(FileSearch::into_retrieval)
                 .transpose()?,
-            ..RequestOptions::default()
+            ..GenerationOptions::default()
         })
     }
 }
@@ -302,7 +302,7 @@ impl<M, P> Parameters<M, P> {
 /// Refuses fields that only chats can have.
 fn refuse_chat_only_fields(
     tools: Option<&[Box<RawValue>]>,
-    variables: &[TemplateVariable],
+    variables: &[ChatTemplateVariable],
 ) -> Result<(), Error> {
     let tools = tools.filter(|tools| !tools.is_empty()).map(|_| "tools");
     let field = tools.or(variables.first().map(|variable| &*variable.field));
@@ -328,7 +328,7 @@ pub fn parse_stops(field: &str, stop: Option<StopStringsParam>) -> Result<Vec<St
 pub fn check_verbosity(
     field: &str,
     level: Option<&str>,
-    omissions: &mut RequestOmissions,
+    omissions: &mut OmittedRequestFields,
 ) -> Result<(), Error> {
     match level {
         None | Some("medium") => {}

@@ -10,9 +10,9 @@ use std::fmt;
 use axum::body::Body;
 use axum::http::Response;
 use izar_gateway::body;
-use izar_gateway::request::vectors::VectorRequest;
+use izar_gateway::request::vectors::ParsedEmbedOrRerankBody;
 use izar_inference::admit::embedding_inputs::{
-    EmbeddingPrefix, EmbeddingRequest, RerankTokenLimits,
+    EmbedOrRerankRequest, EmbeddingPrefix, RerankTokenLimits,
 };
 use izar_inference::error::Error;
 use izar_inference::input::Prompt;
@@ -26,9 +26,10 @@ use serde_json::{Value, json};
 use super::embeddings::{EmbeddingUsageOut, read_truncation, require_model};
 use super::values::JsonInteger;
 use crate::openapi::{
-    FieldConstraint, FieldDoc, JsonShape, NO_UPPER_LIMIT, RouteDoc, RouteErrorSet, field_doc,
+    FieldDoc, NO_UPPER_LIMIT, OpenApiFieldConstraint, OpenApiFieldTypes, RouteDoc, RouteErrorSet,
+    field_doc,
 };
-use crate::user_field::EndUserField;
+use crate::user_field::EndUserFieldValue;
 
 /// The most documents of a request, as Cohere recommends.
 pub const MAX_RERANK_DOCUMENTS: usize = 1000;
@@ -38,7 +39,7 @@ const BLANK_DOCUMENT_PLACEHOLDER: &str = "-";
 
 /// The schema skips the fields of other servers that are only read to refuse them.
 #[derive(Debug, FromJson, JsonSchema)]
-struct Fields {
+struct RerankRequestFields {
     model: Option<String>,
     query: Option<RerankText>,
     documents: Option<Vec<RerankText>>,
@@ -46,7 +47,7 @@ struct Fields {
     top_n: Option<JsonInteger>,
     return_documents: Option<bool>,
     truncate_prompt_tokens: Option<JsonInteger>,
-    user: Option<EndUserField>,
+    user: Option<EndUserFieldValue>,
     max_tokens_per_doc: Option<usize>,
     max_tokens_per_query: Option<usize>,
     #[schemars(skip)]
@@ -70,7 +71,7 @@ struct RerankText(Option<String>);
 impl<'de> Deserialize<'de> for RerankText {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(FromJson)]
-        struct TextObject {
+        struct RerankDocumentObject {
             text: Option<String>,
         }
         struct RerankTextVisitor;
@@ -83,7 +84,8 @@ impl<'de> Deserialize<'de> for RerankText {
                 Ok(RerankText(Some(text.to_owned())))
             }
             fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<RerankText, A::Error> {
-                let object = TextObject::deserialize(de::value::MapAccessDeserializer::new(map))?;
+                let object =
+                    RerankDocumentObject::deserialize(de::value::MapAccessDeserializer::new(map))?;
                 Ok(RerankText(object.text))
             }
         }
@@ -92,9 +94,9 @@ impl<'de> Deserialize<'de> for RerankText {
 }
 
 /// Reads a request.
-pub fn parse(json: &[u8]) -> Result<VectorRequest, Error> {
-    let fields: Fields = body::parse_json(json)?;
-    let user = fields.user.and_then(EndUserField::name_hash);
+pub fn parse(json: &[u8]) -> Result<ParsedEmbedOrRerankBody, Error> {
+    let fields: RerankRequestFields = body::parse_json(json)?;
+    let user = fields.user.and_then(EndUserFieldValue::name_hash);
     check_supported(&fields)?;
     let query = required_text(fields.query, "query")?;
     if query.is_empty() {
@@ -131,7 +133,7 @@ pub fn parse(json: &[u8]) -> Result<VectorRequest, Error> {
         }
     });
     let texts = std::iter::once(&*query).chain(model_texts);
-    let inputs = EmbeddingRequest {
+    let inputs = EmbedOrRerankRequest {
         model_name: require_model(fields.model)?,
         task: ModelTask::Rankings,
         texts: texts.map(|text| Prompt::Text(text.to_owned())).collect(),
@@ -144,8 +146,8 @@ pub fn parse(json: &[u8]) -> Result<VectorRequest, Error> {
             .map_or(EmbeddingPrefix::Default, EmbeddingPrefix::Instruction),
         // vLLM's default is 0, which stands for no limit.
         pools: RerankTokenLimits {
-            query: fields.max_tokens_per_query.filter(|top_n| *top_n > 0),
-            document: fields.max_tokens_per_doc.filter(|top_n| *top_n > 0),
+            query: fields.max_tokens_per_query.filter(|limit| *limit > 0),
+            document: fields.max_tokens_per_doc.filter(|limit| *limit > 0),
         },
     };
     let documents = match fields.return_documents {
@@ -165,7 +167,7 @@ pub fn parse(json: &[u8]) -> Result<VectorRequest, Error> {
         }
         write_response(metadata, scores, documents, top_n)
     });
-    Ok(VectorRequest {
+    Ok(ParsedEmbedOrRerankBody {
         inputs,
         write_response: write,
         user,
@@ -175,11 +177,11 @@ pub fn parse(json: &[u8]) -> Result<VectorRequest, Error> {
 /// What the fields mean, for `/openapi.json`.
 const RERANK_FIELD_DOCS: &[FieldDoc] = &[
     field_doc("model", "A cross-encoder, or a model for embeddings.")
-        .constrained(&[FieldConstraint::StringLength(1, NO_UPPER_LIMIT)])
+        .constrained(&[OpenApiFieldConstraint::StringLength(1, NO_UPPER_LIMIT)])
         .required(),
     field_doc("query", "What the documents are compared with.").required(),
     field_doc("documents", "Texts, or objects with `text`.")
-        .constrained(&[FieldConstraint::ItemCount(1, MAX_RERANK_DOCUMENTS)])
+        .constrained(&[OpenApiFieldConstraint::ItemCount(1, MAX_RERANK_DOCUMENTS)])
         .required(),
     field_doc(
         "instruction",
@@ -199,7 +201,7 @@ pub fn route_doc(path: &'static str, write_error: fn(&Error) -> Response<Body>) 
     let documents = ["Cats sleep all day.", "Paris is in France."];
     RouteDoc::post(path, summary, RouteErrorSet::Inference, write_error)
         .request_body(
-            &JsonShape::of_type::<Fields>(),
+            &OpenApiFieldTypes::of_type::<RerankRequestFields>(),
             RERANK_FIELD_DOCS,
             json!({"model": "all-minilm-l6-v2", "query": "What is the capital of France?", "documents": documents}),
         )
@@ -215,7 +217,7 @@ fn input_field_name(index: usize) -> String {
 }
 
 /// Refuses what would change the ranking in a way that Izar does not support.
-fn check_supported(fields: &Fields) -> Result<(), Error> {
+fn check_supported(fields: &RerankRequestFields) -> Result<(), Error> {
     let chunks_hint = "to cut long documents, send `max_tokens_per_doc`";
     let raw_scores_hint = "scores are never raw logits";
     let is_only_text = |fields: &Vec<String>| fields.iter().all(|field| field == "text");
@@ -357,7 +359,7 @@ mod tests {
     use super::super::embeddings::tests::head;
     use super::*;
 
-    fn read(more: Value) -> Result<VectorRequest, Error> {
+    fn read(more: Value) -> Result<ParsedEmbedOrRerankBody, Error> {
         let mut body = json!({"model": "m", "query": "q", "documents": ["a", {"text": "b"}, "c"]});
         let fields = body.as_object_mut().unwrap();
         fields.extend(more.as_object().unwrap().clone());

@@ -20,11 +20,11 @@ use izar_gateway::dialect::ApiDialect;
 use izar_inference::error::Error;
 use izar_inference::input::InferenceRequest;
 use izar_inference::output::{
-    AnswerMetadata, BackgroundRequestStatus, CompleteAnswer, StreamEventWriter,
+    AnswerMetadata, CompleteAnswer, StreamEventWriter, UnansweredBackgroundStatus,
 };
 
 use super::error;
-use crate::openapi::JsonShape;
+use crate::openapi::OpenApiFieldTypes;
 use output::ResponseOutputBuilder;
 
 /// The dialect of `POST /v1/responses`.
@@ -32,8 +32,8 @@ pub struct ResponsesDialect;
 
 impl ResponsesDialect {
     /// The fields of its request body, for `/openapi.json`.
-    pub fn body_shape() -> JsonShape {
-        JsonShape::of_type::<request::Body>()
+    pub fn body_shape() -> OpenApiFieldTypes {
+        OpenApiFieldTypes::of_type::<request::Body>()
     }
 }
 
@@ -42,7 +42,7 @@ impl ApiDialect for ResponsesDialect {
         super::OPENAI_API_NAME
     }
 
-    fn route(&self) -> &'static str {
+    fn path(&self) -> &'static str {
         "/v1/responses"
     }
 
@@ -68,10 +68,10 @@ impl ApiDialect for ResponsesDialect {
     fn write_background_status(
         &self,
         metadata: &AnswerMetadata,
-        progress: &BackgroundRequestStatus,
+        background_status: &UnansweredBackgroundStatus,
     ) -> Vec<u8> {
         ResponseOutputBuilder::new(metadata)
-            .unanswered_json(progress)
+            .unanswered_json(background_status)
             .into_bytes()
     }
 

@@ -3,8 +3,8 @@
 use axum::body::Body;
 use axum::http::Response;
 use izar_gateway::body;
-use izar_gateway::request::vectors::VectorRequest;
-use izar_inference::admit::embedding_inputs::{EmbeddingPrefix, EmbeddingRequest};
+use izar_gateway::request::vectors::ParsedEmbedOrRerankBody;
+use izar_inference::admit::embedding_inputs::{EmbedOrRerankRequest, EmbeddingPrefix};
 use izar_inference::error::Error;
 use izar_inference::input::Prompt;
 use izar_inference::models::ModelTask;
@@ -17,8 +17,8 @@ use super::embeddings::{EmbeddingUsageOut, input_paths, read_truncation, require
 use super::rerank::{MAX_RERANK_DOCUMENTS, compute_scores};
 use super::values::JsonInteger;
 use crate::content::TextOrParts;
-use crate::openapi::{JsonShape, RouteDoc, RouteErrorSet, field_doc};
-use crate::user_field::EndUserField;
+use crate::openapi::{OpenApiFieldTypes, RouteDoc, RouteErrorSet, field_doc};
+use crate::user_field::EndUserFieldValue;
 
 /// vLLM has renamed the texts twice.
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -32,15 +32,15 @@ struct Fields {
     data_2: Option<TextOrParts<String>>,
     instruction: Option<String>,
     truncate_prompt_tokens: Option<JsonInteger>,
-    user: Option<EndUserField>,
+    user: Option<EndUserFieldValue>,
     #[schemars(skip)]
     use_activation: Option<bool>,
 }
 
 /// Reads a request.
-pub fn parse(json: &[u8]) -> Result<VectorRequest, Error> {
+pub fn parse(json: &[u8]) -> Result<ParsedEmbedOrRerankBody, Error> {
     let fields: Fields = body::parse_json(json)?;
-    let user = fields.user.and_then(EndUserField::name_hash);
+    let user = fields.user.and_then(EndUserFieldValue::name_hash);
     if fields.use_activation == Some(false) {
         return Err(Error::unsupported(
             "use_activation",
@@ -68,7 +68,7 @@ pub fn parse(json: &[u8]) -> Result<VectorRequest, Error> {
 
     let query_field_name = input_paths(query_field, query_count);
     let document_field_name = input_paths(document_field, document_count);
-    let inputs = EmbeddingRequest {
+    let inputs = EmbedOrRerankRequest {
         model_name: require_model(fields.model)?,
         task: ModelTask::Rankings,
         texts: queries
@@ -93,7 +93,7 @@ pub fn parse(json: &[u8]) -> Result<VectorRequest, Error> {
             .to_string()
             .into_bytes()
     });
-    Ok(VectorRequest {
+    Ok(ParsedEmbedOrRerankBody {
         inputs,
         write_response,
         user,
@@ -114,7 +114,11 @@ pub fn route_doc(path: &'static str, write_error: fn(&Error) -> Response<Body>) 
         RouteErrorSet::Inference,
         write_error,
     )
-    .request_body(&JsonShape::of_type::<Fields>(), &field_docs, example)
+    .request_body(
+        &OpenApiFieldTypes::of_type::<Fields>(),
+        &field_docs,
+        example,
+    )
     .json_response(
         vec![response_json(&AnswerMetadata::example(), &[0.75])],
         &[],
@@ -128,7 +132,7 @@ fn first_set_texts(
     let primary_field = fields[0].0;
     let first_set = fields
         .into_iter()
-        .find_map(|(field, first_set)| Some((field, first_set?)));
+        .find_map(|(field, content)| Some((field, content?)));
     let (field, texts) = match first_set.ok_or_else(|| Error::required(primary_field))? {
         (field, TextOrParts::Text(text)) => (field, vec![text]),
         (field, TextOrParts::Parts(texts)) => (field, texts),

@@ -26,7 +26,7 @@ use super::{CompletionKind, OpenAiUsageOut, error, finish_reason, logprobs, syst
 
 /// Space to reserve for an event id and its field name. Enough for most answers, which have one
 /// choice.
-const EVENT_ID_RESERVED_BYTES: usize = 128;
+const SSE_EVENT_ID_RESERVED_BYTES: usize = 128;
 
 /// The JSON that follows the text of a chat's event.
 const CHAT_DELTA_SUFFIX: &str = r#""},"logprobs":null,"finish_reason":null}"#;
@@ -120,7 +120,7 @@ impl OpenAiChunkWriter {
                 + text.len()
                 + after.len()
                 + self.chunk_suffix.len()
-                + EVENT_ID_RESERVED_BYTES,
+                + SSE_EVENT_ID_RESERVED_BYTES,
         );
         if let (Some(cursor), EventIdPlacement::Line | EventIdPlacement::Both) =
             (cursor, self.event_ids)
@@ -161,7 +161,7 @@ impl StreamEventWriter for OpenAiChunkWriter {
     fn write_piece(
         &mut self,
         choice: u32,
-        id: Option<&StreamCursor>,
+        cursor: Option<&StreamCursor>,
         piece: AnswerPiece<'_>,
         out: &mut BytesMut,
     ) {
@@ -177,10 +177,10 @@ impl StreamEventWriter for OpenAiChunkWriter {
                 (r#""delta":{"reasoning_content":""#, CHAT_DELTA_SUFFIX)
             }
             (CompletionKind::Chat, answer_parser::AnswerPartKind::Call(index)) => {
-                let id = output::tool_call_id(self.turn, choice, index);
+                let call_id = output::tool_call_id(self.turn, choice, index);
                 let _ = write!(
                     call_prefix,
-                    r#""delta":{{"tool_calls":[{{"index":{index},"id":"{id}","type":"function","function":{{"arguments":"","name":""#
+                    r#""delta":{{"tool_calls":[{{"index":{index},"id":"{call_id}","type":"function","function":{{"arguments":"","name":""#
                 );
                 (&*call_prefix, TOOL_CALL_DELTA_SUFFIX)
             }
@@ -193,12 +193,12 @@ impl StreamEventWriter for OpenAiChunkWriter {
             }
         };
         if piece.scored_tokens.is_empty() {
-            return self.write_chunk(choice, id, out, before, piece.text, after);
+            return self.write_chunk(choice, cursor, out, before, piece.text, after);
         }
         let logprobs = logprobs::to_json(self.kind, piece.scored_tokens).to_string();
         self.write_chunk(
             choice,
-            id,
+            cursor,
             out,
             before,
             piece.text,

@@ -11,25 +11,26 @@ use axum::Router;
 use axum::routing::MethodFilter;
 use izar_gateway::request::AuthorizedRequest;
 use izar_gateway::{Gateway, body};
-use izar_inference::budget::ResourceBudget;
+use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::error::Error;
-use izar_inference::items::{ItemStore, retry_on_conflict};
-use izar_services::file_tags::FileTagger;
+use izar_inference::items::{ProjectItemStore, retry_on_conflict};
+use izar_services::file_tags::FileLookupTagIndexer;
 use izar_services::knowledge::{
     self, EmbeddingModelChange, KnowledgeBase, KnowledgeBaseSettings, KnowledgeService, reindex,
 };
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::policy::ApiOperationScope;
 use izar_state::items::{ItemCategory, ItemKind, ProjectItem};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::objects::{
-    self, HandlerResult, PageQuery, STORE_ID_PREFIX, ScopedRouteBuilder, json_response,
+    self, HandlerResult, PageQuery, ScopedRouteBuilder, VECTOR_STORE_ID_PREFIX, json_response,
 };
 
 /// The operations that allow a key to list knowledge bases, besides the one that allows changes.
-const STORE_LIST_OPERATIONS: &[ApiOperation] = &[ApiOperation::Documents, ApiOperation::Search];
+const VECTOR_STORE_LIST_PERMISSIONS: &[ApiOperationScope] =
+    &[ApiOperationScope::Documents, ApiOperationScope::Search];
 
 /// The longest name or prefix, in bytes.
 const MAX_STORE_TEXT_FIELD_BYTES: usize = 1024;
@@ -61,17 +62,21 @@ struct Change {
 
 /// The dependencies of the `/v1/vector_stores` routes.
 pub struct VectorStoreRouteDeps {
-    pub items: Arc<ItemStore>,
-    pub budget: Arc<ResourceBudget>,
-    pub tags: Arc<FileTagger>,
-    pub knowledge: KnowledgeService,
+    pub items: Arc<ProjectItemStore>,
+    pub budget: Arc<MemoryAndThreadBudget>,
+    pub tags: Arc<FileLookupTagIndexer>,
+    pub knowledge_service: KnowledgeService,
 }
 
 pub fn routes(router: Router<Gateway>, deps: Arc<VectorStoreRouteDeps>) -> Router<Gateway> {
-    let routes = ScopedRouteBuilder::new(router, ApiOperation::Files, deps.clone())
+    let routes = ScopedRouteBuilder::new(router, ApiOperationScope::Files, deps.clone())
         .add(MethodFilter::POST, "/v1/vector_stores", create)
-        .add_readable_by(STORE_LIST_OPERATIONS, "/v1/vector_stores", list)
-        .add_readable_by(STORE_LIST_OPERATIONS, "/v1/vector_stores/{id}", show)
+        .add_readable_by(VECTOR_STORE_LIST_PERMISSIONS, "/v1/vector_stores", list)
+        .add_readable_by(
+            VECTOR_STORE_LIST_PERMISSIONS,
+            "/v1/vector_stores/{id}",
+            show,
+        )
         .add(MethodFilter::POST, "/v1/vector_stores/{id}", update)
         .add(MethodFilter::DELETE, "/v1/vector_stores/{id}", delete);
     search::routes(documents::routes(routes).router, deps)
@@ -80,8 +85,11 @@ pub fn routes(router: Router<Gateway>, deps: Arc<VectorStoreRouteDeps>) -> Route
 async fn create(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
     let params: Creation = body::parse_json(&request.body)?;
     refuse_expiry(params.expires_after)?;
-    let embedder =
-        knowledge::find_embedding_model(&deps.knowledge, &request.caller, params.model.as_deref())?;
+    let embedder = knowledge::find_embedding_model(
+        &deps.knowledge_service,
+        &request.caller,
+        params.model.as_deref(),
+    )?;
     let prompts = embedder.tokenizer.embedding_prompts();
     let prefix_or_default = |field, value, model_default: &str| {
         check_text_length(field, value)
@@ -89,7 +97,7 @@ async fn create(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> 
     };
     let vision_model = params
         .vision_model
-        .map(|name| knowledge::check_vision_model(&deps.knowledge, &request.caller, &name));
+        .map(|name| knowledge::check_vision_model(&deps.knowledge_service, &request.caller, &name));
     let settings = KnowledgeBaseSettings {
         name: check_text_length("name", params.name)?.unwrap_or_default(),
         metadata: check_metadata(params.metadata)?.unwrap_or_default(),
@@ -102,7 +110,7 @@ async fn create(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> 
             params.passage_prefix,
             prompts.document(),
         )?,
-        edition: reindex::newest_edition(&deps.knowledge),
+        edition: reindex::newest_edition(&deps.knowledge_service),
         vision_model: vision_model.transpose()?,
     };
     let additions = additions::Addition::for_files(params.file_ids, None, params.chunking_strategy);
@@ -128,7 +136,7 @@ async fn list(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> Ha
             &deps.items,
             &deps.tags,
             &request,
-            STORE_ID_PREFIX,
+            VECTOR_STORE_ID_PREFIX,
             next_ids,
             to_object,
         )
@@ -148,7 +156,7 @@ async fn try_update(
     deps: &VectorStoreRouteDeps,
     request: &AuthorizedRequest,
 ) -> Result<ProjectItem, Error> {
-    let knowledge = &deps.knowledge;
+    let knowledge_service = &deps.knowledge_service;
     let caller = &request.caller;
     let change: Change = body::parse_json(&request.body)?;
     refuse_expiry(change.expires_after)?;
@@ -165,13 +173,13 @@ async fn try_update(
     if change.model.is_some() || query_prefix.is_some() || passage_prefix.is_some() {
         let name = change.model.unwrap_or(base.settings.model.to_string());
         let target = EmbeddingModelChange {
-            model: knowledge::find_embedding_model(knowledge, caller, Some(&name))?,
+            model: knowledge::find_embedding_model(knowledge_service, caller, Some(&name))?,
             query_prefix,
             passage_prefix,
         };
-        Box::pin(base.change_model(knowledge, caller, &request.ctx, target)).await?;
+        Box::pin(base.change_model(knowledge_service, caller, &request.ctx, target)).await?;
     }
-    base.save(knowledge, caller).await?;
+    base.save(knowledge_service, caller).await?;
     Ok(base.item)
 }
 
@@ -214,7 +222,7 @@ async fn load_knowledge_base(
     deps: &VectorStoreRouteDeps,
     request: &AuthorizedRequest,
 ) -> Result<KnowledgeBase, Error> {
-    KnowledgeBase::load(&deps.knowledge, store_from_path(deps, request)?).await
+    KnowledgeBase::load(&deps.knowledge_service, store_from_path(deps, request)?).await
 }
 
 fn store_from_path(
@@ -224,20 +232,20 @@ fn store_from_path(
     objects::find(
         &deps.items,
         request,
-        STORE_ID_PREFIX,
+        VECTOR_STORE_ID_PREFIX,
         objects::path_segment(request, 1),
     )
 }
 
 async fn store_object(deps: &VectorStoreRouteDeps, item: &ProjectItem) -> Result<Value, Error> {
-    let base = KnowledgeBase::load(&deps.knowledge, item.clone()).await?;
+    let base = KnowledgeBase::load(&deps.knowledge_service, item.clone()).await?;
     let settings = &base.settings;
-    let needs_reindex = base.needs_reindex(&deps.knowledge).await?;
-    let totals = knowledge::totals(&deps.knowledge, item);
+    let needs_reindex = base.needs_reindex(&deps.knowledge_service).await?;
+    let totals = knowledge::totals(&deps.knowledge_service, item);
     let (status, counts) =
         documents::file_counts([totals.in_progress, totals.completed, totals.failed]);
     Ok(json!({
-        "id": format!("{STORE_ID_PREFIX}{}", item.id), "object": "vector_store", "created_at": objects::created_at(item),
+        "id": format!("{VECTOR_STORE_ID_PREFIX}{}", item.id), "object": "vector_store", "created_at": objects::created_at(item),
         "name": settings.name, "metadata": settings.metadata, "model": settings.model,
         "vision_model": settings.vision_model, "status": status, "needs_reindex": needs_reindex,
         "file_counts": counts, "usage_bytes": totals.bytes, "last_active_at": null, "expires_at": null,

@@ -8,7 +8,7 @@ use std::fmt;
 
 use izar_inference::error::Error;
 pub use izar_inference::input::REASONING_EFFORTS;
-use izar_inference::input::{ReasoningPlacement, TemplateVariable, ThinkingBudget};
+use izar_inference::input::{ChatTemplateVariable, ReasoningPlacement, ThinkingBudget};
 use schemars::JsonSchema;
 use serde::Deserialize as FromJson;
 use serde::de::value::MapAccessDeserializer;
@@ -103,9 +103,9 @@ pub struct ThinkingFields {
 impl ThinkingFields {
     /// The chat template variables that the client sets. If several fields set the same variable, the last one applies,
     /// so the most precise field comes last.
-    pub fn take_template_variables(&mut self) -> Result<Vec<TemplateVariable>, Error> {
+    pub fn take_template_variables(&mut self) -> Result<Vec<ChatTemplateVariable>, Error> {
         let reasoning = self.reasoning.as_ref();
-        let switch = |field: &str, on: bool| TemplateVariable {
+        let switch = |field: &str, on: bool| ChatTemplateVariable {
             name: "enable_thinking".to_owned(),
             value: on.into(),
             field: field.to_owned(),
@@ -189,12 +189,12 @@ impl ThinkingFields {
 }
 
 /// Reads an effort that the client sent in `field`.
-pub fn parse_effort(field: &str, effort: &str) -> Result<TemplateVariable, Error> {
+pub fn parse_effort(field: &str, effort: &str) -> Result<ChatTemplateVariable, Error> {
     if !REASONING_EFFORTS.contains(&effort) {
         let message = format!("`{field}` must be one of {}", REASONING_EFFORTS.join(", "));
         return Err(Error::invalid(field, message));
     }
-    Ok(TemplateVariable {
+    Ok(ChatTemplateVariable {
         name: "reasoning_effort".to_owned(),
         value: effort.into(),
         field: field.to_owned(),
@@ -202,7 +202,7 @@ pub fn parse_effort(field: &str, effort: &str) -> Result<TemplateVariable, Error
 }
 
 /// The variables that a client sets by name. Null means "not given", as everywhere.
-fn parse_template_kwargs(json: &RawValue) -> Result<Vec<TemplateVariable>, Error> {
+fn parse_template_kwargs(json: &RawValue) -> Result<Vec<ChatTemplateVariable>, Error> {
     let field = "chat_template_kwargs";
     let invalid = |reason: &dyn fmt::Display| Error::invalid(field, format!("`{field}`: {reason}"));
     if json.get().len() > MAX_TEMPLATE_KWARGS_BYTES {
@@ -212,7 +212,7 @@ fn parse_template_kwargs(json: &RawValue) -> Result<Vec<TemplateVariable>, Error
     let variables: Map<String, Value> =
         serde_json::from_str(json.get()).map_err(|error| invalid(&error))?;
     let variables = variables.into_iter().filter(|(_, value)| !value.is_null());
-    let variable = |(name, value)| TemplateVariable {
+    let variable = |(name, value)| ChatTemplateVariable {
         field: format!("{field}.{name}"),
         name,
         value,

@@ -13,9 +13,9 @@ use izar_common::image::is_placeholder;
 use izar_gateway::body;
 use izar_gateway::dialect::ApiDialect;
 use izar_gateway::request::{AuthorizedRequest, parse_query};
-use izar_inference::budget::ResourceBudget;
+use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::error::Error;
-use izar_inference::input::{InferenceRequest, Prompt, RequestOptions};
+use izar_inference::input::{GenerationOptions, InferenceRequest, Prompt};
 use izar_inference::memory::TOKENIZER_BYTES_PER_INPUT_BYTE;
 use izar_inference::models::{self, ModelResolver, ResolvedModel};
 use izar_inference::{InferenceService, admit};
@@ -25,7 +25,7 @@ use serde_json::json;
 
 use super::OpenAiChatDialect;
 use super::completions::PromptElement;
-use crate::openapi::{FieldDoc, JsonShape, RouteDoc, RouteErrorSet, field_doc};
+use crate::openapi::{FieldDoc, OpenApiFieldTypes, RouteDoc, RouteErrorSet, field_doc};
 
 #[derive(Debug, Deserialize, JsonSchema)]
 struct Tokenize {
@@ -86,7 +86,7 @@ pub fn tokenize_route_doc(write_error: fn(&Error) -> Response<Body>) -> RouteDoc
     let summary = "Converts a text or a conversation to tokens";
     RouteDoc::post("/tokenize", summary, RouteErrorSet::Inference, write_error)
         .request_body(
-            &JsonShape::of_type::<Tokenize>(),
+            &OpenApiFieldTypes::of_type::<Tokenize>(),
             &field_docs,
             json!({"model": "smollm2-135m", "prompt": "Hello"}),
         )
@@ -107,7 +107,7 @@ pub fn detokenize_route_doc(write_error: fn(&Error) -> Response<Body>) -> RouteD
         write_error,
     )
     .request_body(
-        &JsonShape::of_type::<Detokenize>(),
+        &OpenApiFieldTypes::of_type::<Detokenize>(),
         &field_docs,
         json!({"model": "smollm2-135m", "tokens": [28120]}),
     )
@@ -133,7 +133,7 @@ pub fn tokenizer_info_route_doc(write_error: fn(&Error) -> Response<Body>) -> Ro
 pub struct TokenizerRouteDeps {
     pub inference: Arc<InferenceService>,
     pub models: Arc<ModelResolver>,
-    pub budget: Arc<ResourceBudget>,
+    pub budget: Arc<MemoryAndThreadBudget>,
 }
 
 /// Handles `POST /tokenize`.
@@ -240,7 +240,7 @@ fn parse_tokenize_request(json: &[u8]) -> Result<ParsedTokenizeRequest, Error> {
                 model: fields.model.unwrap_or_default(),
                 prompts: vec![Prompt::Text(text)],
                 prompt_field: "prompt",
-                options: RequestOptions::default(),
+                options: GenerationOptions::default(),
             },
             add_special_tokens: fields.add_special_tokens.unwrap_or(true),
             return_token_strs,

@@ -4,8 +4,8 @@ use std::fmt;
 
 use izar_common::chat::{ChatTool, ToolChoice};
 use izar_inference::error::Error;
-use izar_inference::input::RequestOptions;
-use izar_inference::omissions::RequestOmissions;
+use izar_inference::input::GenerationOptions;
+use izar_inference::omissions::OmittedRequestFields;
 use schemars::JsonSchema;
 use serde::Deserialize as FromJson;
 use serde::de::value::MapAccessDeserializer;
@@ -20,26 +20,26 @@ use crate::tools::RequestTools;
 #[schemars(schema_with = "crate::openapi::object_or::<String>")]
 pub enum ChatToolChoice {
     Mode(String),
-    Object(ChoiceObject),
+    Object(ToolChoiceObject),
 }
 
 /// Names a function, or a group of them.
 #[derive(Debug, Default, FromJson)]
-pub struct ChoiceObject {
+pub struct ToolChoiceObject {
     r#type: Option<String>,
-    function: Option<Named>,
-    allowed_tools: Option<Allowed>,
+    function: Option<ToolChoiceFunction>,
+    allowed_tools: Option<AllowedToolsParam>,
 }
 
 #[derive(Debug, FromJson)]
-struct Named {
+struct ToolChoiceFunction {
     name: Option<String>,
 }
 
 #[derive(Debug, FromJson)]
-struct Allowed {
+struct AllowedToolsParam {
     mode: Option<String>,
-    tools: Option<Vec<ChoiceObject>>,
+    tools: Option<Vec<ToolChoiceObject>>,
 }
 
 impl<'de> Deserialize<'de> for ChatToolChoice {
@@ -54,7 +54,7 @@ impl<'de> Deserialize<'de> for ChatToolChoice {
                 Ok(ChatToolChoice::Mode(mode.to_owned()))
             }
             fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<ChatToolChoice, A::Error> {
-                ChoiceObject::deserialize(MapAccessDeserializer::new(map))
+                ToolChoiceObject::deserialize(MapAccessDeserializer::new(map))
                     .map(ChatToolChoice::Object)
             }
         }
@@ -66,7 +66,7 @@ impl<'de> Deserialize<'de> for ChatToolChoice {
 pub fn parse_tools(
     definitions: Vec<Box<RawValue>>,
     choice: Option<ChatToolChoice>,
-    options: &mut RequestOptions,
+    options: &mut GenerationOptions,
 ) -> Result<(Vec<ChatTool>, ToolChoice), Error> {
     let mut tools = RequestTools::default();
     for (i, json) in definitions.iter().enumerate() {
@@ -97,7 +97,7 @@ fn add_definition(
     tools: &mut RequestTools,
     path: &str,
     json: &RawValue,
-    omissions: &mut RequestOmissions,
+    omissions: &mut OmittedRequestFields,
 ) -> Result<(), Error> {
     let required = |field: String, expected: &str| {
         let message = format!("`{field}` is required and must be {expected}");
@@ -152,7 +152,7 @@ fn resolve_tool_choice(
 ) -> Result<Option<ToolChoice>, Error> {
     match choice {
         ChatToolChoice::Mode(mode) => parse_mode("tool_choice", &mode),
-        ChatToolChoice::Object(ChoiceObject {
+        ChatToolChoice::Object(ToolChoiceObject {
             r#type: Some(kind),
             allowed_tools: Some(allowed),
             ..
@@ -191,7 +191,7 @@ fn parse_mode(field: &str, mode: &str) -> Result<Option<ToolChoice>, Error> {
 /// Returns the name of the chosen function, and checks that `tools` has it.
 fn chosen_function_name(
     tools: &RequestTools,
-    object: ChoiceObject,
+    object: ToolChoiceObject,
     field: &str,
 ) -> Result<String, Error> {
     let Some(name) = object.function.and_then(|function| function.name) else {
@@ -217,7 +217,7 @@ mod tests {
         parse_tools(
             tools,
             serde_json::from_value(choice).unwrap(),
-            &mut RequestOptions::default(),
+            &mut GenerationOptions::default(),
         )
     }
 

@@ -8,10 +8,10 @@ use izar_common::id::{ContextId, DeploymentId, TurnId};
 use izar_gateway::dialect::ApiDialect;
 use izar_inference::generation::{ScoredToken, TopLogprob};
 use izar_inference::output::{
-    AnswerChoice, AnswerMetadata, AnswerToolCall, BackgroundRequestStatus, ChoiceEnding,
-    CompleteAnswer, EventIdPlacement,
+    AnswerChoice, AnswerMetadata, AnswerToolCall, ChoiceEnding, CompleteAnswer, EventIdPlacement,
+    UnansweredBackgroundStatus,
 };
-use izar_state::conversations::background::BackgroundStopReason;
+use izar_state::conversations::background::BackgroundRequestStopReason;
 use serde_json::Value;
 
 const SAMPLE_TOKEN_USAGE: TokenUsage = TokenUsage {
@@ -31,7 +31,7 @@ const MINIMAL_SAMPLE_REQUESTS: [&str; 3] = [
 ];
 
 /// Requests that set every field that a response can echo.
-const ECHO_SAMPLE_REQUESTS: [&str; 1] = [
+const ECHOED_FIELDS_SAMPLE_REQUESTS: [&str; 1] = [
     r#"{"model": "m", "input": "Hello!", "instructions": "Be brief.", "max_output_tokens": 50,
         "previous_response_id": "resp_1", "top_logprobs": 1,
         "frequency_penalty": 0.5, "presence_penalty": 0.5, "metadata": {}, "prompt_cache_key": "a",
@@ -98,7 +98,7 @@ fn full_choice() -> AnswerChoice {
         vectors: Vec::new(),
         transcript_tokens: Vec::new(),
         ending: ChoiceEnding {
-            calls: true,
+            has_tool_calls: true,
             ..FinishReason::Stop.into()
         },
     }
@@ -133,10 +133,10 @@ pub fn json_responses(dialect: &dyn ApiDialect) -> Vec<Value> {
     };
     responses.push(to_json(&stored_metadata, text_choice()));
     responses.extend(
-        sample_metadata(dialect, &ECHO_SAMPLE_REQUESTS)
+        sample_metadata(dialect, &ECHOED_FIELDS_SAMPLE_REQUESTS)
             .map(|metadata| to_json(&metadata, text_choice())),
     );
-    let failed = BackgroundRequestStatus::Stopped(BackgroundStopReason::Failed {
+    let failed = UnansweredBackgroundStatus::Stopped(BackgroundRequestStopReason::Failed {
         reason: "the worker stopped".into(),
     });
     responses.extend(

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::shape::JsonShape;
+use super::shape::OpenApiFieldTypes;
 
 /// What a field means, and which of the values that its type can parse are valid.
 #[derive(Debug, Clone, Copy)]
@@ -13,13 +13,13 @@ pub struct FieldDoc {
     /// the array `messages`.
     pub path: &'static str,
     pub description: &'static str,
-    pub constraints: &'static [FieldConstraint],
+    pub constraints: &'static [OpenApiFieldConstraint],
     pub required: bool,
 }
 
 /// Which values of a field are valid.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum FieldConstraint {
+pub enum OpenApiFieldConstraint {
     /// Numbers from the first to the second.
     Range(f64, f64),
     /// Numbers above the first, up to the second.
@@ -48,7 +48,7 @@ pub const fn field_doc(path: &'static str, description: &'static str) -> FieldDo
 }
 
 impl FieldDoc {
-    pub const fn constrained(self, constraints: &'static [FieldConstraint]) -> Self {
+    pub const fn constrained(self, constraints: &'static [OpenApiFieldConstraint]) -> Self {
         Self {
             constraints,
             ..self
@@ -64,11 +64,11 @@ impl FieldDoc {
 }
 
 /// Writes the schema of a shape.
-pub fn to_schema(shape: &JsonShape, field_docs: &[FieldDoc]) -> Value {
+pub fn to_schema(shape: &OpenApiFieldTypes, field_docs: &[FieldDoc]) -> Value {
     schema_at("", shape, field_docs)
 }
 
-fn schema_at(path: &str, shape: &JsonShape, field_docs: &[FieldDoc]) -> Value {
+fn schema_at(path: &str, shape: &OpenApiFieldTypes, field_docs: &[FieldDoc]) -> Value {
     let field_doc = field_docs.iter().find(|field_doc| field_doc.path == path);
     // The elements of an array that is empty in every example can be anything.
     let mut schema = if shape.any || shape.is_unknown() {
@@ -88,7 +88,7 @@ fn schema_at(path: &str, shape: &JsonShape, field_docs: &[FieldDoc]) -> Value {
 /// One schema for the scalar types of a shape, and one for each of its array and object types.
 fn alternative_schemas(
     path: &str,
-    shape: &JsonShape,
+    shape: &OpenApiFieldTypes,
     field_doc: Option<&FieldDoc>,
     field_docs: &[FieldDoc],
 ) -> Vec<Value> {
@@ -123,9 +123,9 @@ fn alternative_schemas(
     let mut map = shape.map.clone();
     if let (Some(fields), true) = (
         &shape.object,
-        constraints.contains(&FieldConstraint::ArbitraryKeys),
+        constraints.contains(&OpenApiFieldConstraint::ArbitraryKeys),
     ) {
-        let value = fields.values().cloned().reduce(JsonShape::union);
+        let value = fields.values().cloned().reduce(OpenApiFieldTypes::union);
         map = value.map(Box::new);
     } else if let Some(fields) = &shape.object {
         alternatives.push(object_schema(types(&["object"]), path, fields, field_docs));
@@ -138,7 +138,7 @@ fn alternative_schemas(
 }
 
 /// The scalar types of a shape.
-fn scalar_types(shape: &JsonShape) -> Vec<&'static str> {
+fn scalar_types(shape: &OpenApiFieldTypes) -> Vec<&'static str> {
     let types = [
         (shape.boolean, "boolean"),
         // A number can also be whole.
@@ -153,31 +153,31 @@ fn scalar_types(shape: &JsonShape) -> Vec<&'static str> {
 fn scalar_schema(
     types: Value,
     is_nullable: bool,
-    shape: &JsonShape,
-    constraints: &[FieldConstraint],
+    shape: &OpenApiFieldTypes,
+    constraints: &[OpenApiFieldConstraint],
 ) -> Value {
     let mut value = json!({"type": types});
     let mut enum_values = shape.enum_values.clone();
     for constraint in constraints {
         match *constraint {
-            FieldConstraint::Range(min, max) => {
+            OpenApiFieldConstraint::Range(min, max) => {
                 set_bound(&mut value, "minimum", min);
                 set_bound(&mut value, "maximum", max);
             }
-            FieldConstraint::RangeAbove(min, max) => {
+            OpenApiFieldConstraint::RangeAbove(min, max) => {
                 set_bound(&mut value, "exclusiveMinimum", min);
                 set_bound(&mut value, "maximum", max);
             }
-            FieldConstraint::StringLength(min, max) => {
+            OpenApiFieldConstraint::StringLength(min, max) => {
                 value["minLength"] = min.into();
                 if max != NO_UPPER_LIMIT {
                     value["maxLength"] = max.into();
                 }
             }
-            FieldConstraint::OneOf(allowed) => {
+            OpenApiFieldConstraint::OneOf(allowed) => {
                 enum_values = allowed.iter().copied().map(Value::from).collect()
             }
-            FieldConstraint::ItemCount(..) | FieldConstraint::ArbitraryKeys => {}
+            OpenApiFieldConstraint::ItemCount(..) | OpenApiFieldConstraint::ArbitraryKeys => {}
         }
     }
     if !enum_values.is_empty() {
@@ -187,10 +187,10 @@ fn scalar_schema(
     value
 }
 
-fn array_schema(types: Value, items: Value, constraints: &[FieldConstraint]) -> Value {
+fn array_schema(types: Value, items: Value, constraints: &[OpenApiFieldConstraint]) -> Value {
     let mut array = json!({"type": types, "items": items});
     for constraint in constraints {
-        if let FieldConstraint::ItemCount(min, max) = *constraint {
+        if let OpenApiFieldConstraint::ItemCount(min, max) = *constraint {
             array["minItems"] = min.into();
             if max != NO_UPPER_LIMIT {
                 array["maxItems"] = max.into();
@@ -203,7 +203,7 @@ fn array_schema(types: Value, items: Value, constraints: &[FieldConstraint]) -> 
 fn object_schema(
     types: Value,
     path: &str,
-    fields: &BTreeMap<String, JsonShape>,
+    fields: &BTreeMap<String, OpenApiFieldTypes>,
     field_docs: &[FieldDoc],
 ) -> Value {
     let mut object = json!({"type": types});
@@ -236,20 +236,22 @@ fn set_bound(schema: &mut Value, keyword: &str, bound: f64) {
 mod tests {
     use super::*;
 
-    fn check(shape: JsonShape, field_docs: &[FieldDoc], expected: Value) {
+    fn check(shape: OpenApiFieldTypes, field_docs: &[FieldDoc], expected: Value) {
         assert_eq!(to_schema(&shape, field_docs), expected);
     }
 
     #[test]
     fn a_shape_and_its_notes_become_a_schema() {
-        let shape =
-            JsonShape::of_value(&json!({"share": 0.5, "stop": "a", "rows": [{"on": true}]}));
-        let stop = JsonShape::of_value(&json!({"stop": ["a"]}));
+        let shape = OpenApiFieldTypes::of_value(
+            &json!({"share": 0.5, "stop": "a", "rows": [{"on": true}]}),
+        );
+        let stop = OpenApiFieldTypes::of_value(&json!({"stop": ["a"]}));
         let field_docs = [
-            field_doc("share", "How much.").constrained(&[FieldConstraint::RangeAbove(0.0, 1.0)]),
+            field_doc("share", "How much.")
+                .constrained(&[OpenApiFieldConstraint::RangeAbove(0.0, 1.0)]),
             field_doc("stop", "Where to stop.").constrained(&[
-                FieldConstraint::ItemCount(1, 4),
-                FieldConstraint::StringLength(1, NO_UPPER_LIMIT),
+                OpenApiFieldConstraint::ItemCount(1, 4),
+                OpenApiFieldConstraint::StringLength(1, NO_UPPER_LIMIT),
             ]),
             field_doc("rows[].on", "").required(),
         ];
@@ -271,12 +273,12 @@ mod tests {
 
     #[test]
     fn null_is_a_type_unless_the_field_is_required() {
-        let shape = || JsonShape {
+        let shape = || OpenApiFieldTypes {
             null: true,
             string: true,
-            ..JsonShape::default()
+            ..OpenApiFieldTypes::default()
         };
-        let texts = field_doc("", "").constrained(&[FieldConstraint::OneOf(&["a"])]);
+        let texts = field_doc("", "").constrained(&[OpenApiFieldConstraint::OneOf(&["a"])]);
         let expected = json!({"type": ["string", "null"], "enum": ["a", null]});
         check(shape(), &[texts], expected);
         let expected = json!({"type": "string", "enum": ["a"]});

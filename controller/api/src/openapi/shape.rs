@@ -12,7 +12,7 @@ use serde_json::Value;
 
 /// The JSON types that are accepted at one path of a request or a response.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct JsonShape {
+pub struct OpenApiFieldTypes {
     /// Any value is accepted, so the other fields do not matter.
     pub any: bool,
     pub null: bool,
@@ -24,16 +24,16 @@ pub struct JsonShape {
     /// The only strings that are accepted; empty if all are.
     pub enum_values: Vec<Value>,
     /// The elements of an array.
-    pub array: Option<Box<JsonShape>>,
+    pub array: Option<Box<OpenApiFieldTypes>>,
     /// The fields of an object.
-    pub object: Option<BTreeMap<String, JsonShape>>,
+    pub object: Option<BTreeMap<String, OpenApiFieldTypes>>,
     /// The values of an object with arbitrary keys.
-    pub map: Option<Box<JsonShape>>,
+    pub map: Option<Box<OpenApiFieldTypes>>,
     /// Whether the field that holds it can be missing.
     pub optional: bool,
 }
 
-impl JsonShape {
+impl OpenApiFieldTypes {
     /// The shape of the JSON that `T` is deserialized from.
     pub fn of_type<T: JsonSchema>() -> Self {
         let settings =
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn a_type_shows_every_field_and_every_kind_that_it_reads() {
-        let sheet = JsonShape::of_type::<Sheet>().object.unwrap();
+        let sheet = OpenApiFieldTypes::of_type::<Sheet>().object.unwrap();
         let names: Vec<_> = sheet.keys().map(String::as_str).collect();
         assert_eq!(names, ["anything", "raw", "rows", "type"]);
         assert!(sheet["anything"].any && sheet["raw"].any);
@@ -220,7 +220,7 @@ mod tests {
     fn examples_together_show_what_the_server_writes() {
         let one = json!({"text": "a", "calls": []});
         let other = json!({"text": null, "calls": [{"name": "f"}], "seconds": 0.5});
-        let shape = JsonShape::of_value(&one).union(JsonShape::of_value(&other));
+        let shape = OpenApiFieldTypes::of_value(&one).union(OpenApiFieldTypes::of_value(&other));
         let fields = shape.object.unwrap();
         assert!(fields["text"].string && fields["text"].null);
         assert!(fields["seconds"].number && fields["seconds"].optional);

@@ -12,12 +12,13 @@ use izar_common::image::AttachmentSource;
 use izar_gateway::body;
 use izar_gateway::dialect::{ApiDialect, RequestCredential};
 use izar_gateway::signature::RequestSignature;
-use izar_inference::attachments::{AttachmentKind, RequestAttachments};
+use izar_inference::attachments::{AttachmentKind, AttachmentKindsAndErrors};
 use izar_inference::cursor::StreamCursor;
 use izar_inference::error::Error;
 use izar_inference::generation::AnswerPiece;
 use izar_inference::input::{
-    ConversationTarget, InferenceRequest, Prompt, RequestOptions, check_range, check_stop_strings,
+    ConversationTarget, GenerationOptions, InferenceRequest, Prompt, check_range,
+    check_stop_strings,
 };
 use izar_inference::items::FILE_ID_PREFIX;
 use izar_inference::output::{AnswerMetadata, ChoiceEnding, CompleteAnswer, StreamEventWriter};
@@ -28,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use super::{error_json, error_response, success_json};
 use crate::content::TextOrParts;
 use crate::images;
-use crate::user_field::EndUserField;
+use crate::user_field::EndUserFieldValue;
 
 /// The dialect of `POST /api/v1/chat/complete`.
 pub struct SignedChatDialect;
@@ -50,7 +51,7 @@ pub struct Fields {
     stream: Option<bool>,
     context_id: Option<String>,
     store: Option<bool>,
-    user: Option<EndUserField>,
+    user: Option<EndUserFieldValue>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -63,19 +64,19 @@ struct MessageIn {
 
 /// The `data` field of a response or an event.
 #[derive(Serialize)]
-struct SignedChatPayload<'a> {
+struct SignedApiChatAnswer<'a> {
     text: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
     reasoning: &'a str,
     context_id: Option<String>,
     model_id: &'a str,
     finish_reason: Option<&'static str>,
-    usage: Option<SignedChatUsage>,
+    usage: Option<SignedApiChatUsage>,
     request_id: TurnId,
 }
 
 #[derive(Serialize)]
-struct SignedChatUsage {
+struct SignedApiChatUsage {
     prompt_tokens: u32,
     completion_tokens: u32,
     total_tokens: u32,
@@ -88,10 +89,10 @@ struct SignedChatEventWriter {
 
 impl ApiDialect for SignedChatDialect {
     fn name(&self) -> &'static str {
-        super::DIALECT_LABEL
+        super::SIGNED_API_METRIC_LABEL
     }
 
-    fn route(&self) -> &'static str {
+    fn path(&self) -> &'static str {
         "/api/v1/chat/complete"
     }
 
@@ -101,7 +102,7 @@ impl ApiDialect for SignedChatDialect {
 
     fn parse_request(&self, body: &[u8]) -> Result<InferenceRequest, Error> {
         let fields: Fields = body::parse_json(body)?;
-        let mut attachments = RequestAttachments::default();
+        let mut attachments = AttachmentKindsAndErrors::default();
         let images = fields.images.unwrap_or_default();
         let (prompt_field, messages) =
             parse_messages(fields.prompt, images, fields.messages, &mut attachments)?;
@@ -117,18 +118,18 @@ impl ApiDialect for SignedChatDialect {
                 "`max_tokens` must be at least 1",
             ));
         }
-        let options = RequestOptions {
+        let options = GenerationOptions {
             temperature: check_range("temperature", fields.temperature, 0.0..=2.0)?,
             // 0 would keep no token. The smallest positive number keeps the most probable one.
             top_p: check_range("top_p", fields.top_p, 0.0..=1.0)?.map(|p| p.max(f32::MIN_POSITIVE)),
             max_tokens: fields.max_tokens,
             seed: fields.seed,
-            user: fields.user.and_then(EndUserField::name_hash),
+            user: fields.user.and_then(EndUserFieldValue::name_hash),
             stop_strings,
-            attached: attachments,
+            attachments,
             stream: fields.stream.unwrap_or(false),
             store: parse_storage(fields.context_id, fields.store)?,
-            ..RequestOptions::default()
+            ..GenerationOptions::default()
         };
         Ok(InferenceRequest {
             model: fields.model_id,
@@ -140,10 +141,10 @@ impl ApiDialect for SignedChatDialect {
 
     fn write_answer(&self, metadata: &AnswerMetadata, answer: &CompleteAnswer) -> Vec<u8> {
         let choice = &answer.choices[0];
-        success_json(SignedChatPayload {
+        success_json(SignedApiChatAnswer {
             text: &choice.text,
             reasoning: &choice.reasoning,
-            ..SignedChatPayload::last(metadata, finish_reason(&choice.ending), answer.usage)
+            ..SignedApiChatAnswer::last(metadata, finish_reason(&choice.ending), answer.usage)
         })
     }
 
@@ -164,7 +165,7 @@ fn parse_messages(
     prompt: Option<String>,
     images: Vec<String>,
     messages: Option<Vec<MessageIn>>,
-    attachments: &mut RequestAttachments,
+    attachments: &mut AttachmentKindsAndErrors,
 ) -> Result<(&'static str, Vec<ChatMessage>), Error> {
     // Images come before their text, where most models saw them in training.
     let mut build_message = |role: MessageRole, text: String, images: Vec<String>, path: &str| {
@@ -234,7 +235,7 @@ fn parse_storage(
     }
 }
 
-impl<'a> SignedChatPayload<'a> {
+impl<'a> SignedApiChatAnswer<'a> {
     fn empty(metadata: &'a AnswerMetadata) -> Self {
         Self {
             text: "",
@@ -250,7 +251,7 @@ impl<'a> SignedChatPayload<'a> {
     fn last(metadata: &'a AnswerMetadata, finish_reason: &'static str, usage: TokenUsage) -> Self {
         Self {
             finish_reason: Some(finish_reason),
-            usage: Some(SignedChatUsage {
+            usage: Some(SignedApiChatUsage {
                 prompt_tokens: usage.prompt_tokens,
                 completion_tokens: usage.completion_tokens,
                 total_tokens: usage.prompt_tokens + usage.completion_tokens,
@@ -278,7 +279,7 @@ impl StreamEventWriter for SignedChatEventWriter {
         piece: AnswerPiece<'_>,
         out: &mut BytesMut,
     ) {
-        let mut data = SignedChatPayload::empty(&self.metadata);
+        let mut data = SignedApiChatAnswer::empty(&self.metadata);
         match piece.kind {
             AnswerPartKind::Reasoning => data.reasoning = piece.text,
             _ => data.text = piece.text,
@@ -303,7 +304,7 @@ impl StreamEventWriter for SignedChatEventWriter {
 
     fn finish(&mut self, usage: TokenUsage, out: &mut BytesMut) {
         write_event(
-            &success_json(SignedChatPayload::last(
+            &success_json(SignedApiChatAnswer::last(
                 &self.metadata,
                 self.finish_reason,
                 usage,
@@ -317,7 +318,10 @@ impl StreamEventWriter for SignedChatEventWriter {
     }
 
     fn keep_alive(&mut self, _choice: u32, out: &mut BytesMut) {
-        write_event(&success_json(SignedChatPayload::empty(&self.metadata)), out);
+        write_event(
+            &success_json(SignedApiChatAnswer::empty(&self.metadata)),
+            out,
+        );
     }
 }
 

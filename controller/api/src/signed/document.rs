@@ -1,15 +1,17 @@
 //! The signed API in `/openapi.json`.
 
 use izar_common::chat::MAX_EMBEDDING_INPUTS;
-use izar_state::reports::ContextListPage;
+use izar_state::reports::ConversationListPage;
 use schemars::JsonSchema;
 use serde_json::{Value, json};
 
 use super::{
-    CONTEXT_BY_ID_ROUTE, CONTEXT_LIST_ROUTE, EMBEDDINGS_ROUTE, EmbeddingFields, MODELS_ROUTE,
+    CONTEXT_BY_ID_ROUTE, CONVERSATION_LIST_ROUTE, EMBEDDINGS_ROUTE, EmbeddingFields, MODELS_ROUTE,
     SignedChatDialect, USAGE_ROUTE, chat, error_response,
 };
-use crate::openapi::{FieldConstraint, FieldDoc, JsonShape, RouteDoc, RouteErrorSet, field_doc};
+use crate::openapi::{
+    FieldDoc, OpenApiFieldConstraint, OpenApiFieldTypes, RouteDoc, RouteErrorSet, field_doc,
+};
 
 const MODEL_ID_FIELD_DOC: FieldDoc = field_doc(
     "model_id",
@@ -28,18 +30,22 @@ const CHAT_FIELD_DOCS: &[FieldDoc] = &[
         "What the user shows before `prompt`: data URLs, or ids of uploaded files.",
     ),
     field_doc("messages[].role", "Who says it.")
-        .constrained(&[FieldConstraint::OneOf(&["system", "user", "assistant"])])
+        .constrained(&[OpenApiFieldConstraint::OneOf(&[
+            "system",
+            "user",
+            "assistant",
+        ])])
         .required(),
     field_doc("messages[].content", "").required(),
     field_doc("temperature", "0 always takes the likeliest token.")
-        .constrained(&[FieldConstraint::Range(0.0, 2.0)]),
+        .constrained(&[OpenApiFieldConstraint::Range(0.0, 2.0)]),
     field_doc(
         "top_p",
         "The share of probability that tokens are drawn from.",
     )
-    .constrained(&[FieldConstraint::Range(0.0, 1.0)]),
+    .constrained(&[OpenApiFieldConstraint::Range(0.0, 1.0)]),
     field_doc("max_tokens", "The longest answer.")
-        .constrained(&[FieldConstraint::Range(1.0, f64::INFINITY)]),
+        .constrained(&[OpenApiFieldConstraint::Range(1.0, f64::INFINITY)]),
     field_doc(
         "context_id",
         "Continues this conversation instead of starting one.",
@@ -50,7 +56,7 @@ const CHAT_FIELD_DOCS: &[FieldDoc] = &[
 const EMBEDDINGS_FIELD_DOCS: &[FieldDoc] = &[
     MODEL_ID_FIELD_DOC,
     field_doc("input", "One text or several.")
-        .constrained(&[FieldConstraint::ItemCount(1, MAX_EMBEDDING_INPUTS)])
+        .constrained(&[OpenApiFieldConstraint::ItemCount(1, MAX_EMBEDDING_INPUTS)])
         .required(),
 ];
 
@@ -89,7 +95,7 @@ pub fn route_docs() -> Vec<RouteDoc> {
     let page = json!({
         "contexts": [{"context_id": "ctx_…", "turns": 1, "created_ms": 0, "expires_ms": 0}], "next": "ctx_…",
     });
-    let last_page = json!(ContextListPage {
+    let last_page = json!(ConversationListPage {
         contexts: Vec::new(),
         next: None
     });
@@ -127,7 +133,7 @@ pub fn route_docs() -> Vec<RouteDoc> {
             ],
         ),
         get(USAGE_ROUTE, "Lists the project's usage", &[usage]).with_query(USAGE_QUERY_DOCS),
-        get(CONTEXT_LIST_ROUTE, "Lists the conversations", &[page, last_page]).with_query(CONTEXT_LIST_QUERY_DOCS),
+        get(CONVERSATION_LIST_ROUTE, "Lists the conversations", &[page, last_page]).with_query(CONTEXT_LIST_QUERY_DOCS),
         get(
             CONTEXT_BY_ID_ROUTE,
             "Returns a conversation",
@@ -153,6 +159,6 @@ fn in_envelopes(data: &[Value]) -> Vec<Value> {
 }
 
 /// The shape of a request body. This API's clients are told to leave a field out, not to send null.
-fn body_shape<T: JsonSchema>() -> JsonShape {
-    JsonShape::of_type::<T>().without_null()
+fn body_shape<T: JsonSchema>() -> OpenApiFieldTypes {
+    OpenApiFieldTypes::of_type::<T>().without_null()
 }

@@ -253,7 +253,7 @@ async fn several_choices_are_retried_separately_and_recorded_as_one_turn() {
         assert!(has_finished(&turn, usage), "{turn:?}");
         let answer_details = turn.closed.as_ref().unwrap().1.answer_details().unwrap();
         assert!(
-            answer_details.answers.len() == 3 && answer_details.moves > 0,
+            answer_details.answer_digests.len() == 3 && answer_details.failovers > 0,
             "{answer_details:?}"
         );
     }

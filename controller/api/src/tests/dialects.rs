@@ -41,14 +41,14 @@ fn rest(dialect: &dyn ApiDialect, had: u32) -> String {
         (AnswerPartKind::Call(1), "g"),
         (AnswerPartKind::Arguments(1), "{}"),
     ];
-    let request = dialect.parse_request(body(dialect.route()).to_string().as_bytes());
+    let request = dialect.parse_request(body(dialect.path()).to_string().as_bytes());
     let metadata = AnswerMetadata {
         event_ids: EventIdPlacement::Line,
         echoed_fields: request.unwrap().options.echoed_fields,
         ..AnswerMetadata::example()
     };
     let ending = ChoiceEnding {
-        calls: true,
+        has_tool_calls: true,
         ..FinishReason::Stop.into()
     };
     let mut events = dialect.event_writer(&metadata);
@@ -93,7 +93,7 @@ fn a_stream_goes_on_after_any_event_as_if_it_had_never_stopped() {
                 rest(*dialect, had),
                 expected,
                 "{} after {had}",
-                dialect.route()
+                dialect.path()
             );
         }
     }

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use izar_admin_types::TurnStage;
-use izar_cluster::agents::AgentPool;
+use izar_cluster::agents::AgentConnectionPool;
 use izar_cluster::catalog::ModelCatalog;
 use izar_cluster::metrics::ControllerMetrics;
 use izar_cluster::{gauges, import};
@@ -26,26 +26,27 @@ use izar_common::clock::{Hlc, HybridClock};
 use izar_common::health::{
     AgentReport, AssignmentGeneration, WorkerLoad, WorkerReport, WorkerState,
 };
-use izar_common::id::{KeyId, NodeId, NodeIdentity, NodeRole, NumericsId, ProjectId, TurnId};
+use izar_common::id::{ApiKeyId, NodeId, NodeIdentity, NodeRole, NumericsId, ProjectId, TurnId};
 use izar_common::quic::{self, ConnectionProfile, QuicEndpoint, StreamSender};
 use izar_common::seal::{HmacPepper, MasterKey};
 use izar_common::tls::{Files, NodeTls, pki};
 use izar_common::wire::agent::{
-    AgentAssignment, AgentToController, ControllerToAgent, EngineOptions, FetchSealedRequest,
-    ResumeJobRequest, ResumeJobResponse, SealedRequestResponse, SubmitJob,
+    AgentAssignment, AgentToController, ControllerToAgent, EngineOptions,
+    FetchSealedRequestResponse, ResumeJobRequest, ResumeJobResponse, SealedRequestLookup,
+    SubmitJob,
 };
 use izar_common::wire::handshake::StreamKind;
 use izar_config::limits::ApiLimits;
-use izar_consensus::raft::{self, Raft, RaftDriver};
+use izar_consensus::raft::{self, RaftHandle, RaftServer};
 use izar_gateway::Gateway;
 use izar_gateway::access::HttpAccessRules;
 use izar_inference::InferenceHandles;
-use izar_inference::provisional::ProvisionalLog;
-use izar_services::background::BackgroundService;
+use izar_inference::provisional::NoQuorumTurnLog;
+use izar_services::background::BackgroundRequestService;
 use izar_services::batches::BatchService;
-use izar_services::file_tags::FileTagger;
+use izar_services::file_tags::FileLookupTagIndexer;
 use izar_services::knowledge::KnowledgeService;
-use izar_services::runner::BacklogRunner;
+use izar_services::runner::IngestAndJobRunner;
 use izar_services::speech::Transcriber;
 use izar_services::tuning::TuningService;
 use izar_state::cluster::level::ProgramVersion;
@@ -73,10 +74,10 @@ pub const MAX_CONCURRENT: u32 = 2;
 pub struct World {
     pub handles: InferenceHandles,
     /// It runs only in the tests that start it.
-    pub runner: Arc<BacklogRunner>,
+    pub runner: Arc<IngestAndJobRunner>,
     pub metrics: Arc<ControllerMetrics>,
     pub pepper: Arc<HmacPepper>,
-    pub raft: Raft,
+    pub raft: RaftHandle,
     pub address: SocketAddr,
     /// Lets a job continue that waits, such as `hold`.
     pub go: Arc<Notify>,
@@ -84,8 +85,8 @@ pub struct World {
     pub numerics: Arc<AtomicU64>,
     /// Receives the turn of every job that is cancelled.
     pub cancelled: mpsc::Receiver<TurnId>,
-    pub agents: AgentPool,
-    driver: RaftDriver,
+    pub agents: AgentConnectionPool,
+    raft_server: RaftServer,
     shutdown: CancellationToken,
     end: CancellationToken,
     tasks: TaskTracker,
@@ -124,7 +125,7 @@ fn options(dir: &Path, address: SocketAddr) -> raft::RaftOptions {
         tick_interval: Duration::from_millis(5),
         election_ticks: 10,
         heartbeat_ticks: 2,
-        program: ProgramVersion::current(),
+        program_version: ProgramVersion::current(),
         max_log_bytes: 1 << 30,
         audit_retention_ms: u64::MAX,
     }
@@ -149,8 +150,8 @@ impl World {
         let endpoint = bind(&node(dir.path(), NodeRole::Controller, "c1"));
         let options = options(dir.path(), endpoint.local_addr());
         raft::claim_data_dir(&options).unwrap();
-        let (raft, driver) =
-            Raft::start(options, endpoint.clone(), Arc::new(HybridClock::default())).unwrap();
+        let (raft, raft_server) =
+            RaftHandle::start(options, endpoint.clone(), Arc::new(HybridClock::default())).unwrap();
         let store = blob::BlobStore::open(dir.path().join("blobs")).unwrap();
         let master_key = Arc::new(MasterKey::generate());
         let keyring = izar_cluster::kms::Keyring::new(master_key.clone(), None, Default::default());
@@ -160,7 +161,7 @@ impl World {
             keyring.clone(),
             dir.path(),
         );
-        let agents = AgentPool::start(raft.clone(), store.clone(), keyring.clone());
+        let agents = AgentConnectionPool::start(raft.clone(), store.clone(), keyring.clone());
         let tasks = TaskTracker::new();
         let end = CancellationToken::new();
         let shutdown = CancellationToken::new();
@@ -174,7 +175,7 @@ impl World {
             end.clone(),
         );
         let pepper = Arc::new(HmacPepper::generate());
-        let provisional_log = ProvisionalLog::open(dir.path()).unwrap();
+        let provisional_log = NoQuorumTurnLog::open(dir.path()).unwrap();
         let access = HttpAccessRules::new(
             &[ORIGIN.to_owned()],
             &[],
@@ -186,7 +187,7 @@ impl World {
             gauges::register_metrics(&metrics, &raft, &agents);
             let parts = izar_inference::InferenceDeps {
                 raft: raft.clone(),
-                sites: izar_cluster::sites::PartnerSiteLink::without_partner(raft.clone()),
+                partner_link: izar_cluster::sites::PartnerSiteLink::without_partner(raft.clone()),
                 agents: agents.clone(),
                 catalog,
                 hosted_models: Default::default(),
@@ -207,17 +208,23 @@ impl World {
             };
             InferenceHandles::new(parts, limits)
         };
-        let runner = Arc::new(BacklogRunner {
+        let runner = Arc::new(IngestAndJobRunner {
             raft: raft.clone(),
             health: handles.health.clone(),
             items: handles.items.clone(),
-            file_tagger: FileTagger::new(&handles, raft.clone(), audit.clone()),
-            knowledge: KnowledgeService::new(&handles, raft.clone(), keyring, dir.path(), "c1"),
+            file_tagger: FileLookupTagIndexer::new(&handles, raft.clone(), audit.clone()),
+            knowledge_service: KnowledgeService::new(
+                &handles,
+                raft.clone(),
+                keyring,
+                dir.path(),
+                "c1",
+            ),
             tuning: TuningService::new(&handles, raft.clone()),
         });
         let parts = izar_gateway::GatewayDeps {
-            knowledge: runner.knowledge.clone(),
-            backgrounds: BackgroundService::new(&handles, raft.clone()),
+            knowledge_service: runner.knowledge_service.clone(),
+            background_service: BackgroundRequestService::new(&handles, raft.clone()),
             audit,
             metrics: metrics.clone(),
             pepper: pepper.clone(),
@@ -237,7 +244,7 @@ impl World {
             admin_document: || serde_json::json!({}),
             metrics: metrics.clone(),
             tags: runner.file_tagger.clone(),
-            knowledge: runner.knowledge.clone(),
+            knowledge_service: runner.knowledge_service.clone(),
             tuning: runner.tuning.clone(),
             transcriber: Transcriber::new(&handles, agents.clone()),
         };
@@ -287,7 +294,7 @@ impl World {
             numerics,
             cancelled,
             agents,
-            driver,
+            raft_server,
             shutdown,
             end,
             tasks,
@@ -302,7 +309,7 @@ impl World {
         until("a leader", || self.raft.leadership().borrow().is_leader).await;
         let key = |id: &str, secret: &str| ApiKey {
             tenant: "default".parse().unwrap(),
-            id: KeyId::new(id).unwrap(),
+            id: ApiKeyId::new(id).unwrap(),
             project: ProjectId::new("default").unwrap(),
             credential: KeyCredential::Bearer {
                 secret_hash: pepper.keyed_hash(secret),
@@ -356,7 +363,7 @@ impl World {
             self.tasks.close();
             self.tasks.wait().await;
             self.agents.stop().await;
-            self.driver.shutdown().await;
+            self.raft_server.shutdown().await;
         };
         tokio::time::timeout(LIMIT, down)
             .await
@@ -597,9 +604,9 @@ impl Agent {
                     tokio::spawn(async move {
                         match stream_kind {
                             StreamKind::Recall => {
-                                let FetchSealedRequest { turn } = rx.expect().await.unwrap();
+                                let SealedRequestLookup { turn } = rx.expect().await.unwrap();
                                 let sealed_request = capsules.lock().unwrap().get(&turn).cloned();
-                                tx.send(&SealedRequestResponse { sealed_request }).await.unwrap();
+                                tx.send(&FetchSealedRequestResponse { sealed_request }).await.unwrap();
                             }
                             // This agent keeps no answers.
                             StreamKind::Resume => {

@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 
 use anyhow::{Context, bail, ensure};
 use izar_common::seal::MasterKey;
-use izar_disk::MAX_AUDIT_SEGMENT_BYTES;
+use izar_disk::MAX_ACCEPTED_AUDIT_SEGMENT_BYTES;
 
 use crate::BackupHeader;
-use crate::archive::{ArchiveItem, BackupSummary};
+use crate::archive::{BackupArchiveEntry, BackupSummary};
 use crate::format0::site::{self, Format0SiteState};
 use crate::format0::trail::{AuditTrailConverter, ConvertedSegment};
 
@@ -23,8 +23,12 @@ pub struct Format0Converter {
 
 impl Format0Converter {
     /// Returns a converter if a backup's first item shows that it has format 0.
-    pub fn detect(first: &ArchiveItem, header: &BackupHeader, key: &MasterKey) -> Option<Self> {
-        matches!(first, ArchiveItem::Row(row) if site::is_format0_row(row)).then(|| Self {
+    pub fn detect(
+        first: &BackupArchiveEntry,
+        header: &BackupHeader,
+        key: &MasterKey,
+    ) -> Option<Self> {
+        matches!(first, BackupArchiveEntry::Row(row) if site::is_format0_row(row)).then(|| Self {
             header: header.clone(),
             rows: Vec::new(),
             segment: None,
@@ -35,10 +39,10 @@ impl Format0Converter {
     /// Takes the next old item, and appends the new items that it completes.
     pub fn convert_item(
         &mut self,
-        item: ArchiveItem,
-        out: &mut VecDeque<ArchiveItem>,
+        item: BackupArchiveEntry,
+        out: &mut VecDeque<BackupArchiveEntry>,
     ) -> anyhow::Result<()> {
-        if let (ArchiveItem::Piece(piece), Some(segment)) = (&item, &mut self.segment) {
+        if let (BackupArchiveEntry::Piece(piece), Some(segment)) = (&item, &mut self.segment) {
             segment.extend_from_slice(piece);
             return Ok(());
         }
@@ -50,16 +54,16 @@ impl Format0Converter {
         }
 
         match item {
-            ArchiveItem::Row(row) => self.rows.push(row),
-            ArchiveItem::Segment { number, bytes } => {
+            BackupArchiveEntry::Row(row) => self.rows.push(row),
+            BackupArchiveEntry::Segment { number, bytes } => {
                 ensure!(
-                    bytes <= MAX_AUDIT_SEGMENT_BYTES,
+                    bytes <= MAX_ACCEPTED_AUDIT_SEGMENT_BYTES,
                     "audit segment {number} is too long"
                 );
                 self.segment = Some(Vec::new());
             }
-            ArchiveItem::File { .. } | ArchiveItem::Piece(_) => out.push_back(item),
-            ArchiveItem::End(summary) => self.finish(summary, out)?,
+            BackupArchiveEntry::File { .. } | BackupArchiveEntry::Piece(_) => out.push_back(item),
+            BackupArchiveEntry::End(summary) => self.finish(summary, out)?,
             _ => bail!("it has rows of format 0, but items of a later format"),
         }
         Ok(())
@@ -68,7 +72,7 @@ impl Format0Converter {
     fn finish(
         &mut self,
         summary: BackupSummary,
-        out: &mut VecDeque<ArchiveItem>,
+        out: &mut VecDeque<BackupArchiveEntry>,
     ) -> anyhow::Result<()> {
         ensure!(
             site::digest(&self.rows)? == summary.digest,
@@ -79,19 +83,19 @@ impl Format0Converter {
         let state = site.finish(self.header.applied, self.trail.finish())?;
 
         self.emit_segments(out);
-        out.extend(state.rows().map(|row| ArchiveItem::Row(row.value)));
-        out.push_back(ArchiveItem::End(BackupSummary {
+        out.extend(state.rows().map(|row| BackupArchiveEntry::Row(row.value)));
+        out.push_back(BackupArchiveEntry::End(BackupSummary {
             digest: state.digest().hash,
             ..summary
         }));
         Ok(())
     }
 
-    fn emit_segments(&mut self, out: &mut VecDeque<ArchiveItem>) {
+    fn emit_segments(&mut self, out: &mut VecDeque<BackupArchiveEntry>) {
         for ConvertedSegment { number, frames } in self.trail.complete_segments.drain(..) {
             let bytes = frames.bytes().len() as u64;
-            out.push_back(ArchiveItem::Segment { number, bytes });
-            out.push_back(ArchiveItem::Piece(frames.bytes().to_vec()));
+            out.push_back(BackupArchiveEntry::Segment { number, bytes });
+            out.push_back(BackupArchiveEntry::Piece(frames.bytes().to_vec()));
         }
     }
 }

@@ -22,13 +22,13 @@ use serde::{Deserialize, Serialize};
 use super::{decode, encode, types};
 
 /// The frame type of every row of format 0.
-const FORMAT0_ROW_TYPE: u16 = 65;
+const FORMAT0_ROW_FRAME_TYPE: u16 = 65;
 /// Frame types of rows of format 1.
-const HEAD_ROW_TYPE: u16 = 0x100;
+const STATE_HEAD_ROW_TYPE: u16 = 0x100;
 const TURN_ROW_TYPE: u16 = 0x107;
 const PROPOSER_ROW_TYPE: u16 = 0x108;
 const ALIAS_ROW_TYPE: u16 = 0x109;
-const STANDING_ROW_TYPE: u16 = 0x10a;
+const AGENT_STANDING_ROW_TYPE: u16 = 0x10a;
 
 /// The state of a site while it is migrated.
 pub struct Format0SiteState {
@@ -36,7 +36,7 @@ pub struct Format0SiteState {
     /// Everything except the head, the turns and the proposers.
     pub config: ReplicatedState,
     pub turns: Format0TurnTable,
-    pub proposers: BTreeMap<NodeId, Format0ProposerProgress>,
+    pub proposers: BTreeMap<NodeId, Format0ProposalDedupState>,
 }
 
 /// The first row of a state: its site and its counters.
@@ -55,7 +55,7 @@ pub struct Format0HeadRow {
 
 /// The batches that have taken effect since a controller's newest start. Used to drop repeated proposals.
 #[derive(Default, Serialize, Deserialize)]
-pub struct Format0ProposerProgress {
+pub struct Format0ProposalDedupState {
     pub incarnation: u64,
     pub floor: u64,
     pub applied: BTreeSet<u64>,
@@ -94,7 +94,7 @@ enum Format0Row {
         closed: Option<(Hlc, types::Format0TurnOutcome)>,
         order: u64,
     },
-    Origin(NodeId, Format0ProposerProgress),
+    Origin(NodeId, Format0ProposalDedupState),
     Alias {
         alias: DeploymentId,
         deployment: DeploymentId,
@@ -107,7 +107,7 @@ enum Format0Row {
 
 /// Whether a row claims to be of format 0.
 pub fn is_format0_row(row: &[u8]) -> bool {
-    matches!(wire::type_of(row), Ok(FORMAT0_ROW_TYPE))
+    matches!(wire::type_of(row), Ok(FORMAT0_ROW_FRAME_TYPE))
 }
 
 /// The fingerprint of rows, as format 0 computed it.
@@ -207,7 +207,9 @@ impl Format0SiteState {
             Format0Row::Alias { alias, deployment } => {
                 encode::<ALIAS_ROW_TYPE>((alias, deployment))
             }
-            Format0Row::Standing(agent, standing) => encode::<STANDING_ROW_TYPE>((agent, standing)),
+            Format0Row::Standing(agent, cordon_state) => {
+                encode::<AGENT_STANDING_ROW_TYPE>((agent, cordon_state))
+            }
             Format0Row::Gpu(record) => encode_row(record),
             Format0Row::LastBackup(backup) => encode_row(backup),
             Format0Row::Remedy(repair) => encode_row(repair),
@@ -239,8 +241,11 @@ impl Format0TurnTable {
         if close_order > 0 {
             self.closed.insert(close_order, id);
         }
-        self.idempotency_keys
-            .extend(turn.opening.once.map(|once| once.name));
+        self.idempotency_keys.extend(
+            turn.opening
+                .idempotency
+                .map(|idempotency| idempotency.key_hash),
+        );
         self.by_id
             .insert(id, Format0TurnEntry { turn, close_order });
     }
@@ -253,7 +258,7 @@ impl Format0HeadRow {
         let config_index = applied;
         let compacted = applied;
         let text_marks = [0_u64; 3];
-        encode::<HEAD_ROW_TYPE>((
+        encode::<STATE_HEAD_ROW_TYPE>((
             self.site.clone(),
             self.incarnation,
             self.turn_seq,
@@ -270,7 +275,8 @@ impl Format0HeadRow {
 
 impl Format0Row {
     fn decode(bytes: &[u8]) -> anyhow::Result<Self> {
-        decode::<FORMAT0_ROW_TYPE, _>(bytes).context("a row is damaged, or is not of format 0")
+        decode::<FORMAT0_ROW_FRAME_TYPE, _>(bytes)
+            .context("a row is damaged, or is not of format 0")
     }
 
     fn key(&self) -> Vec<u8> {

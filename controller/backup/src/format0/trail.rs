@@ -8,8 +8,8 @@ use std::collections::HashMap;
 
 use anyhow::{Context, ensure};
 use izar_common::clock::Hlc;
-use izar_common::health::gpu::RepairOutcome;
-use izar_common::id::{KeyId, NodeId, ProjectId, SiteId, TurnId};
+use izar_common::health::gpu::GpuRepairOutcome;
+use izar_common::id::{ApiKeyId, NodeId, ProjectId, SiteId, TurnId};
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
 use izar_state::audit::{
@@ -26,7 +26,7 @@ use super::types;
 /// Records of a segment: as many as a busy leader signs at once, and about 7 MB.
 pub const RECORDS_PER_SEGMENT: u64 = 10_000;
 /// Events that have the same JSON in both formats.
-const UNCHANGED_EVENT_NAMES: [&str; 12] = [
+const FORMAT0_COMPATIBLE_AUDIT_EVENTS: [&str; 12] = [
     "turn_resumed",
     "key_revoked",
     "model_registered",
@@ -49,7 +49,7 @@ pub struct AuditTrailConverter {
     /// The number of the last old record.
     last_old_seq: u64,
     /// The project and key of each turn that may still end. In format 1, the record of a turn's end repeats them.
-    turn_owners: HashMap<TurnId, (ProjectId, KeyId)>,
+    turn_owners: HashMap<TurnId, (ProjectId, ApiKeyId)>,
     open_segment: AuditFrameBuffer,
     /// The number of the last complete segment.
     last_segment_number: u64,
@@ -84,7 +84,7 @@ enum Format0ChangedEvent {
         outcome: types::Format0TurnOutcome,
     },
     KeyCreated {
-        key: KeyId,
+        key: ApiKeyId,
         project: ProjectId,
     },
     TenantSet {
@@ -99,7 +99,7 @@ enum Format0ChangedEvent {
     RemedyEnded {
         id: u64,
         agent: NodeId,
-        outcome: RepairOutcome,
+        outcome: GpuRepairOutcome,
         reason: String,
     },
 }
@@ -188,7 +188,7 @@ impl AuditTrailConverter {
     }
 
     fn convert_event(&mut self, old: Value) -> anyhow::Result<AuditEvent> {
-        if UNCHANGED_EVENT_NAMES
+        if FORMAT0_COMPATIBLE_AUDIT_EVENTS
             .iter()
             .any(|name| old["event"] == *name)
         {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use izar_common::chat::{self, FinishReason, PriorityClass};
 use izar_common::clock::{Hlc, civil_from_days};
 use izar_common::id::{
-    DeploymentId, Hash, KeyId, NodeId, NumericsId, ProjectId, TenantId, TurnId, WorkerId,
+    ApiKeyId, DeploymentId, Hash, NodeId, NumericsId, ProjectId, TenantId, TurnId, WorkerId,
 };
 use izar_common::manifest::{self, ManifestFile, ModelFormat};
 use izar_common::wire::agent::{
@@ -47,7 +47,7 @@ pub struct Format0Project {
 
 #[derive(Serialize, Deserialize)]
 pub struct Format0ApiKey {
-    pub id: KeyId,
+    pub id: ApiKeyId,
     pub project: ProjectId,
     secret_hash: Hash,
     max_concurrent: u32,
@@ -113,7 +113,7 @@ pub struct Format0TurnOpening {
     pub turn: TurnId,
     tenant: TenantId,
     project: ProjectId,
-    key: KeyId,
+    key: ApiKeyId,
     deployment: DeploymentId,
     revision: Hash,
     prompt_tokens: u32,
@@ -192,7 +192,7 @@ impl Format0ApiKey {
     }
 }
 
-impl From<Format0Manifest> for manifest::Manifest {
+impl From<Format0Manifest> for manifest::ModelManifest {
     fn from(old: Format0Manifest) -> Self {
         Self {
             name: old.name,
@@ -278,7 +278,7 @@ impl From<Format0TurnOpening> for turns::TurnOpening {
         // Migrated tenants count their days in UTC.
         let days = old.turn.ms() / DAY_MS;
         let (year, month, day) = civil_from_days(days as i64);
-        let terms = AdmissionTerms {
+        let admission_terms = AdmissionTerms {
             day: CalendarDay(year as u32 * 10_000 + month as u32 * 100 + day as u32),
             day_began_ms: days * DAY_MS,
             tokens: u64::from(old.prompt_tokens) + u64::from(old.max_tokens),
@@ -295,9 +295,9 @@ impl From<Format0TurnOpening> for turns::TurnOpening {
             max_tokens: old.max_tokens,
             stream: old.stream,
             origin: old.origin,
-            once: old.once,
+            idempotency: old.once,
             provisional: old.provisional,
-            terms,
+            admission_terms,
             details: Box::default(),
         }
     }
@@ -317,17 +317,17 @@ impl From<Format0TurnOutcome> for turns::TurnOutcome {
                 usage: usage.into(),
                 inexact,
                 numerics,
-                course: answer_details,
+                details: answer_details,
             },
             Format0TurnOutcome::Cancelled { usage } => Self::Cancelled {
                 usage: usage.into(),
-                course: answer_details,
+                details: answer_details,
             },
             Format0TurnOutcome::Failed { reason, usage } => Self::Failed {
                 reason,
                 status: FAILED_TURN_HTTP_STATUS,
                 usage: usage.into(),
-                course: answer_details,
+                details: answer_details,
             },
             Format0TurnOutcome::Abandoned => Self::Abandoned,
         }

@@ -11,15 +11,15 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::archive::ArchiveItem;
+use crate::archive::BackupArchiveEntry;
 use crate::contents::IncludedTenants;
-use crate::take::ChainOptions;
+use crate::take::IncrementalBackupOptions;
 use izar_consensus::texts;
 
 /// A member, and a folder with its backups.
 struct Site {
     opened: OpenedStateStore,
-    texts: texts::TextWriter,
+    texts: texts::SealedTextStoreWriter,
     last: Option<BackupHeader>,
     dir: tempfile::TempDir,
 }
@@ -30,7 +30,7 @@ impl Site {
         let path = |name: &str| dir.path().join(name);
         let mut site = Self {
             opened: StateStore::open(&path("state"), &path("audit"), &name("east"), &[1]).unwrap(),
-            texts: texts::TextWriter::empty(path("texts"), "c1".into()).unwrap(),
+            texts: texts::SealedTextStoreWriter::empty(path("texts"), "c1".into()).unwrap(),
             last: None,
             dir,
         };
@@ -61,7 +61,7 @@ impl Site {
         self.opened.store.flush().unwrap();
         let contents = contents_of(&self.opened.store)
             .with_texts(self.texts.reader().pin(), IncludedTenants::All);
-        let chain_options = ChainOptions {
+        let chain_options = IncrementalBackupOptions {
             data_dir: self.dir.path().into(),
             base_nonces: self.last.take().map(|last| last.nonce),
         };
@@ -99,7 +99,7 @@ impl Site {
             BackupChain::open(bytes, &key(), &|name| self.open(name))?,
             take_row,
             |item| {
-                if let ArchiveItem::Text(text) = item {
+                if let BackupArchiveEntry::Text(text) = item {
                     texts.push(text.id);
                 }
                 Ok(())

@@ -12,11 +12,11 @@ use izar_state::deployments::repairs::OpenGpuRepair;
 
 /// The most files in one assignment. With their names they stay below the frame's limit of 4 MiB. The largest models
 /// published so far have fewer than 200.
-const MAX_ASSIGNED_FILES: usize = 8 * 1024;
+const MAX_MODEL_FILES_PER_ASSIGNMENT: usize = 8 * 1024;
 
 /// Files of registered models that an agent is told about, so that it keeps them: 1 MiB of its
 /// frame. An agent fetches files beyond this limit again when it needs them.
-const MAX_RETAINED_FILE_HASHES: usize = 128 * 1024;
+const MAX_ASSIGNMENT_KEEP_FILES: usize = 128 * 1024;
 
 /// Returns the whole assignment of an agent, whose connection has this feature `level`.
 ///
@@ -52,7 +52,7 @@ pub fn build_assignment(config: &ReplicatedConfig, agent: &NodeId, level: u16) -
         let models = spec.engine.revisions(spec.revision);
         let models = models.filter_map(|revision| config.models.get(&revision));
         files += models.flat_map(|model| model.manifest.all_files()).count();
-        files <= MAX_ASSIGNED_FILES
+        files <= MAX_MODEL_FILES_PER_ASSIGNMENT
     });
     let workers = workers.collect();
     let gpu_records = config.gpus.values().filter(|record| record.agent == *agent);
@@ -62,7 +62,7 @@ pub fn build_assignment(config: &ReplicatedConfig, agent: &NodeId, level: u16) -
         .collect();
     let repair_order = config.repair_of(agent).map(OpenGpuRepair::order);
     let generation = AssignmentGeneration {
-        incarnation: config.incarnation,
+        life_number: config.life_number,
         applied: config.applied,
     };
     let all_files = config
@@ -72,7 +72,7 @@ pub fn build_assignment(config: &ReplicatedConfig, agent: &NodeId, level: u16) -
     let mut files: Vec<u64> = all_files.map(|file| file.hash.short()).collect();
     files.sort_unstable();
     files.dedup();
-    files.truncate(MAX_RETAINED_FILE_HASHES);
+    files.truncate(MAX_ASSIGNMENT_KEEP_FILES);
     AgentAssignment {
         generation,
         workers,
@@ -116,7 +116,7 @@ mod tests {
         assert_eq!(
             assignment.generation,
             AssignmentGeneration {
-                incarnation: config.incarnation,
+                life_number: config.life_number,
                 applied: config.applied
             }
         );

@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use izar_common::engines::EngineKind;
+use izar_common::engines::ModelEngineKind;
 use izar_common::tasks::spawn_blocking;
 use izar_formats::ModelFileLocation;
 use izar_formats::model::weights::WeightSource;
-use izar_scheduler::fleet::UnknownFootprint;
+use izar_scheduler::fleet::UnknownFootprintReason;
 use izar_sizing::ModelFootprint;
 use izar_state::RegisteredModel;
 
@@ -20,7 +20,7 @@ use super::AgentPoolShared;
 
 /// How often to poll for files that are still being fetched, and to retry those that could not be read.
 const MISSING_FILE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-const UNREADABLE_FILE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+const FOOTPRINT_READ_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs until the controller stops.
 pub(super) async fn run(shared: &AgentPoolShared) {
@@ -44,11 +44,11 @@ pub(super) async fn run(shared: &AgentPoolShared) {
             .iter()
             .filter_map(|revision| config.models.get(revision));
         let mut retry_after = Duration::MAX;
-        for model in models.filter(|model| model.manifest.engine() == EngineKind::Decoder) {
+        for model in models.filter(|model| model.manifest.engine() == ModelEngineKind::Decoder) {
             match get_or_read(shared, model).await {
                 Ok(_) => {}
-                Err(UnknownFootprint::Unreadable(_)) => {
-                    retry_after = retry_after.min(UNREADABLE_FILE_RETRY_INTERVAL)
+                Err(UnknownFootprintReason::Unreadable(_)) => {
+                    retry_after = retry_after.min(FOOTPRINT_READ_RETRY_INTERVAL)
                 }
                 Err(_) => retry_after = MISSING_FILE_RETRY_INTERVAL,
             }
@@ -63,7 +63,7 @@ pub(super) async fn run(shared: &AgentPoolShared) {
 pub(super) async fn get_or_read(
     shared: &AgentPoolShared,
     model: &RegisteredModel,
-) -> Result<Arc<ModelFootprint>, UnknownFootprint> {
+) -> Result<Arc<ModelFootprint>, UnknownFootprintReason> {
     let cached = shared
         .registry
         .with_fleet(|fleet| fleet.footprints.get(&model.revision).cloned());
@@ -76,9 +76,9 @@ pub(super) async fn get_or_read(
         }) {
             read_footprint(shared, model.clone())
                 .await
-                .map_err(|error| UnknownFootprint::Unreadable(format!("{error:#}")))
+                .map_err(|error| UnknownFootprintReason::Unreadable(format!("{error:#}")))
         } else {
-            Err(UnknownFootprint::FilesMissing)
+            Err(UnknownFootprintReason::FilesMissing)
         };
     shared.registry.with_fleet(|fleet| {
         fleet

@@ -7,12 +7,14 @@ use std::time::{Duration, Instant};
 
 use izar_admin_types::trace::RoutingDecision;
 use izar_common::chat::JobEvent;
-use izar_common::id::{KeyId, NodeId, NumericsId, WorkerId};
-use izar_common::image::DecodedImage;
+use izar_common::id::{ApiKeyId, NodeId, NumericsId, WorkerId};
+use izar_common::image::PreprocessedImage;
 use izar_common::quic::{self, StreamReceiver, StreamSender};
 use izar_common::wire;
 use izar_common::wire::agent::SubmitJob;
-use izar_common::wire::faults::{CrashSuspicion, JobOrigin, RequestFingerprint, WorkerLoss};
+use izar_common::wire::faults::{
+    CrashSuspicionLevel, JobRequestIdentity, RequestRetryFingerprint, WorkerLoss,
+};
 use izar_common::wire::pixels::{self, MissingImages};
 
 use super::registry::AgentRegistry;
@@ -30,20 +32,24 @@ pub struct JobEventStream {
     /// `None` once the job has ended or its connection is lost.
     streams: Option<(StreamSender, StreamReceiver)>,
     /// An event that is returned once, instead of further events from the worker.
-    injected_event: Option<Result<JobEvent, AgentLostError>>,
+    injected_event: Option<Result<JobEvent, JobLostError>>,
     /// Counts the job as running until it ends.
     in_flight: Option<InFlightJobGuard>,
-    throughput: Option<ThroughputWindow>,
-    /// Whether the job was sent with its origin. Its agent then distinguishes a lost worker from a live one that has
-    /// failed the job.
+    throughput: Option<JobThroughputWindow>,
+    /// Whether the job was sent with a [`JobRequestIdentity`], which names its request in case the worker crashes. Its
+    /// agent then distinguishes a lost worker from a live one that has failed the job.
     pub is_crash_watched: bool,
 }
 
-/// Identifies the request behind a job, so that a crash of its worker can be attributed to that request.
+/// Identifies the request behind a job, so that a crash of its worker can be attributed to that request, and keeps the
+/// request's jobs on one worker.
+///
+/// It is passive. The agent does the watching: a job that is sent with a [`JobRequestIdentity`] made from this is
+/// *crash-watched*, and the agent reports it as a suspect if its worker crashes.
 #[derive(Debug)]
 pub struct CrashWatch {
-    pub(super) fingerprint: RequestFingerprint,
-    key: KeyId,
+    pub(super) fingerprint: RequestRetryFingerprint,
+    key: ApiKeyId,
     /// The worker that got the request's first choice (of `n`).
     pub(super) first_worker: OnceLock<WorkerId>,
     /// The only worker that may run the request, if an administrator has pinned one.
@@ -51,7 +57,7 @@ pub struct CrashWatch {
 }
 
 impl CrashWatch {
-    pub fn new(fingerprint: RequestFingerprint, key: KeyId) -> Self {
+    pub fn new(fingerprint: RequestRetryFingerprint, key: ApiKeyId) -> Self {
         Self {
             fingerprint,
             key,
@@ -60,8 +66,8 @@ impl CrashWatch {
         }
     }
 
-    pub(super) fn origin(&self, suspicion: CrashSuspicion) -> JobOrigin {
-        JobOrigin {
+    pub(super) fn origin(&self, suspicion: CrashSuspicionLevel) -> JobRequestIdentity {
+        JobRequestIdentity {
             request: self.fingerprint,
             key: self.key.clone(),
             suspicion,
@@ -79,11 +85,11 @@ pub struct JobLocation {
 
 /// The job's agent or worker is gone or cannot be reached, and why. The job may be placed again.
 #[derive(Debug, Clone, PartialEq)]
-pub struct AgentLostError(pub String);
+pub struct JobLostError(pub String);
 
 /// The tokens that a job has decoded since its throughput was last reported, and the time of that report. The first
 /// window starts with the first token, so that it excludes the prefill.
-struct ThroughputWindow {
+struct JobThroughputWindow {
     tokens: u32,
     since: Instant,
 }
@@ -135,12 +141,12 @@ impl JobEventStream {
 
     /// Creates the stream of a job that did not reach its agent.
     pub(super) fn undelivered(in_flight: InFlightJobGuard, reason: String) -> Self {
-        Self::already_ended(in_flight, Err(AgentLostError(reason)))
+        Self::already_ended(in_flight, Err(JobLostError(reason)))
     }
 
     fn already_ended(
         in_flight: InFlightJobGuard,
-        injected_event: Result<JobEvent, AgentLostError>,
+        injected_event: Result<JobEvent, JobLostError>,
     ) -> Self {
         let mut stream = Self::new(in_flight, None, Some(injected_event));
         stream.in_flight = None;
@@ -150,7 +156,7 @@ impl JobEventStream {
     fn new(
         mut in_flight: InFlightJobGuard,
         streams: Option<(StreamSender, StreamReceiver)>,
-        injected_event: Option<Result<JobEvent, AgentLostError>>,
+        injected_event: Option<Result<JobEvent, JobLostError>>,
     ) -> Self {
         let agent = in_flight.agent.clone();
         let worker = in_flight.worker.clone();
@@ -180,7 +186,7 @@ impl JobEventStream {
     }
 
     /// Sends the job, and the images that the agent lacks.
-    pub(super) async fn submit(&mut self, submit: &SubmitJob, origin: Option<JobOrigin>) {
+    pub(super) async fn submit(&mut self, submit: &SubmitJob, origin: Option<JobRequestIdentity>) {
         let Some((tx, rx)) = &mut self.streams else {
             return;
         };
@@ -198,14 +204,14 @@ impl JobEventStream {
             Err(error) => {
                 self.cancel();
                 let reason = format!("lost agent {}: {error}", self.agent);
-                self.injected_event = Some(Err(AgentLostError(reason)));
+                self.injected_event = Some(Err(JobLostError(reason)));
             }
         }
     }
 
     /// Waits for the next event. After the last event, or once the agent is lost, every further
     /// call returns a `Failed` that must not be retried. Cancellation-safe.
-    pub async fn next(&mut self) -> Result<JobEvent, AgentLostError> {
+    pub async fn next(&mut self) -> Result<JobEvent, JobLostError> {
         let Some((_, rx)) = &mut self.streams else {
             return self
                 .injected_event
@@ -245,15 +251,12 @@ impl JobEventStream {
             }
             Err(error) => {
                 self.cancel();
-                Err(AgentLostError(format!(
-                    "lost agent {}: {error}",
-                    self.agent
-                )))
+                Err(JobLostError(format!("lost agent {}: {error}", self.agent)))
             }
         }
     }
 
-    fn handle_last_event(&mut self, last: JobEvent) -> Result<JobEvent, AgentLostError> {
+    fn handle_last_event(&mut self, last: JobEvent) -> Result<JobEvent, JobLostError> {
         let mut in_flight = self
             .in_flight
             .take()
@@ -265,11 +268,11 @@ impl JobEventStream {
                 if let Some(crash) = crash {
                     in_flight.registry.record_crash(&self.agent, crash.0);
                 }
-                return Err(AgentLostError(reason));
+                return Err(JobLostError(reason));
             }
             // Otherwise short answers would never be measured.
             JobEvent::Done { .. } => {
-                if let Some(ThroughputWindow {
+                if let Some(JobThroughputWindow {
                     tokens: tokens @ 1..,
                     since,
                 }) = self.throughput
@@ -288,7 +291,7 @@ impl JobEventStream {
     fn record_tokens(&mut self, tokens: u32) -> Option<String> {
         let now = Instant::now();
         let Some(window) = &mut self.throughput else {
-            self.throughput = Some(ThroughputWindow {
+            self.throughput = Some(JobThroughputWindow {
                 tokens: 0,
                 since: now,
             });
@@ -317,7 +320,7 @@ impl JobEventStream {
 }
 
 async fn send_pixels(
-    images: &[DecodedImage],
+    images: &[PreprocessedImage],
     tx: &mut StreamSender,
     rx: &mut StreamReceiver,
 ) -> Result<(), wire::Error> {

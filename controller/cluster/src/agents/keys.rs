@@ -13,7 +13,7 @@ use izar_state::command::Command;
 use super::AgentPoolShared;
 
 /// How long an agent may take to send its request.
-const KEY_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const MODEL_KEY_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Answers one request.
 pub(super) async fn serve(
@@ -22,7 +22,7 @@ pub(super) async fn serve(
     mut tx: StreamSender,
     mut rx: StreamReceiver,
 ) -> anyhow::Result<()> {
-    let request = tokio::time::timeout(KEY_REQUEST_TIMEOUT, rx.next()).await??;
+    let request = tokio::time::timeout(MODEL_KEY_REQUEST_TIMEOUT, rx.next()).await??;
     let ModelKeyRequest { revision } = request.context("the agent sent no request")?;
     let key = open_assigned_key(shared, agent, revision).await;
     let is_sent = key.is_ok();

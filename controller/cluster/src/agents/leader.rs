@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use izar_common::clock::wall_ms;
 use izar_common::events;
-use izar_common::health::gpu::RepairOutcome;
+use izar_common::health::gpu::GpuRepairOutcome;
 use izar_common::id::NodeId;
 use izar_common::tasks;
 use izar_common::wire::level;
-use izar_scheduler::planner::rollouts::{RolloutMonitor, RolloutUpdate};
-use izar_scheduler::planner::{self, PlanningTimes};
+use izar_scheduler::planner::rollouts::{BlockedRolloutTracker, RolloutUpdate};
+use izar_scheduler::planner::{self, PlannerTimestamps};
 use izar_scheduler::{gpu_health, repairs};
 use izar_state::command::{Command, CommandRejection, CommandReply};
 
@@ -31,15 +31,15 @@ const RECONCILE_PAUSE_PER_AGENT: Duration = Duration::from_micros(500);
 const ABANDONED_TURN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The open GPU repairs by id, and when this leader first saw each.
-type OpenRepairTimes = BTreeMap<u64, Instant>;
+type GpuRepairFirstSeenTimes = BTreeMap<u64, Instant>;
 
 /// Runs until the controller stops.
 pub(super) async fn run(shared: &AgentPoolShared) {
     let mut leadership = shared.raft.leadership();
     let mut config = shared.raft.config();
     let mut leader_since_ms = None;
-    let mut repair_times = OpenRepairTimes::new();
-    let mut rollout_monitor = RolloutMonitor::default();
+    let mut repair_times = GpuRepairFirstSeenTimes::new();
+    let mut rollout_monitor = BlockedRolloutTracker::default();
     loop {
         let is_leader = leadership.borrow_and_update().is_leader;
         leader_since_ms = if is_leader {
@@ -52,7 +52,7 @@ pub(super) async fn run(shared: &AgentPoolShared) {
             let config = config.borrow_and_update().clone();
             let fleet = shared.registry.fleet();
             let pause = RECONCILE_PAUSE_PER_AGENT * fleet.agents.len() as u32;
-            let times = PlanningTimes {
+            let times = PlannerTimestamps {
                 now_ms: wall_ms(),
                 leader_since_ms,
             };
@@ -82,7 +82,7 @@ pub(super) async fn run(shared: &AgentPoolShared) {
             tokio::time::sleep(pause).await;
         } else {
             repair_times.clear();
-            rollout_monitor = RolloutMonitor::default();
+            rollout_monitor = BlockedRolloutTracker::default();
         }
         tokio::select! {
             changed = leadership.changed() => if changed.is_err() { return },
@@ -157,7 +157,7 @@ async fn record_gpu_health(shared: &AgentPoolShared) {
 }
 
 /// Orders GPU repairs where they are allowed, and closes those that have ended.
-async fn repair_gpus(shared: &AgentPoolShared, repair_times: &mut OpenRepairTimes) {
+async fn repair_gpus(shared: &AgentPoolShared, repair_times: &mut GpuRepairFirstSeenTimes) {
     let config = shared.raft.config().borrow().clone();
     repair_times.retain(|id, _| config.repairs.contains_key(id));
     for id in config.repairs.keys() {
@@ -198,7 +198,7 @@ async fn repair_gpus(shared: &AgentPoolShared, repair_times: &mut OpenRepairTime
                     shared.count_repair(repair.action, outcome);
                 }
                 match outcome {
-                    RepairOutcome::Done => log::info!(id, reason; "GPU repair done"),
+                    GpuRepairOutcome::Done => log::info!(id, reason; "GPU repair done"),
                     _ => {
                         log::warn!(message_id = events::GPU_REPAIR_FAILED, id, outcome:%, reason; "GPU repair failed")
                     }
@@ -242,7 +242,7 @@ fn find_lost_controllers(
 ) -> Vec<(NodeId, usize)> {
     let lost = disconnected
         .into_iter()
-        .filter(|(_, disconnected)| *disconnected >= ABANDONED_TURN_TIMEOUT);
+        .filter(|(_, disconnected_for)| *disconnected_for >= ABANDONED_TURN_TIMEOUT);
     lost.map(|(node, _)| (count_open_turns(&node), node))
         .filter(|(turns, _)| *turns > 0)
         .map(|(turns, node)| (node, turns))

@@ -10,20 +10,20 @@ use izar_common::wire::logs::{
     AgentSupportBundle, SupportBundleOptions, SupportBundleRequest, SupportBundleResponse,
     WorkerLogQuery, WorkerLogRequest, WorkerLogResponse,
 };
-use izar_common::wire::{Tagged, WireMessage, level};
+use izar_common::wire::{Extensible, WireMessage, level};
 
-use super::AgentPool;
+use super::AgentConnectionPool;
 
 /// An operator is waiting, and the lines are in the agent's memory.
-const LOG_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const AGENT_LOGS_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl AgentPool {
+impl AgentConnectionPool {
     pub async fn fetch_worker_log(
         &self,
         agent: &NodeId,
         worker: WorkerId,
     ) -> anyhow::Result<Vec<String>> {
-        let request = WorkerLogRequest(Tagged(WorkerLogQuery { worker }));
+        let request = WorkerLogRequest(Extensible(WorkerLogQuery { worker }));
         let WorkerLogResponse(lines) = self
             .request_diagnostics(agent, level::FEATURE_LEVEL_2, StreamKind::Logs, request)
             .await?;
@@ -35,8 +35,8 @@ impl AgentPool {
         agent: &NodeId,
         options: SupportBundleOptions,
     ) -> anyhow::Result<AgentSupportBundle> {
-        let request = SupportBundleRequest(Tagged(options));
-        let SupportBundleResponse(Tagged(bundle)) = self
+        let request = SupportBundleRequest(Extensible(options));
+        let SupportBundleResponse(Extensible(bundle)) = self
             .request_diagnostics(agent, level::FEATURE_LEVEL_4, StreamKind::Support, request)
             .await?;
         Ok(bundle)
@@ -64,7 +64,7 @@ impl AgentPool {
             quic::finish(&mut tx);
             Ok(rx.expect().await?)
         };
-        tokio::time::timeout(LOG_REQUEST_TIMEOUT, round_trip)
+        tokio::time::timeout(AGENT_LOGS_FETCH_TIMEOUT, round_trip)
             .await
             .context("the agent does not answer")?
     }

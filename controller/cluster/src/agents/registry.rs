@@ -18,10 +18,10 @@ use izar_common::manifest::ModelFormat;
 use izar_common::prefix::{BlockHash, BlockHasher, PREFIX_BLOCK_TOKENS, PrefixCacheSketch};
 use izar_common::quic::{self, PeerConnection};
 use izar_common::wire::agent::{
-    FetchSealedRequest, KernelFallbacks, ResumeJobRequest, ResumeJobResponse,
-    SealedRequestResponse, SubmitJob,
+    FetchSealedRequestResponse, KernelFallbacks, ResumeJobRequest, ResumeJobResponse,
+    SealedRequestLookup, SubmitJob,
 };
-use izar_common::wire::faults::{CrashSuspicion, JobOrigin, RequestFingerprint};
+use izar_common::wire::faults::{CrashSuspicionLevel, JobRequestIdentity, RequestRetryFingerprint};
 use izar_common::wire::handshake::StreamKind;
 use izar_common::wire::level;
 use izar_scheduler::capacity;
@@ -31,7 +31,7 @@ use izar_scheduler::outliers::OutlierDetector;
 use izar_scheduler::prefix_cache::PrefixCacheIndex;
 use izar_scheduler::queue::DispatchCapacity;
 use izar_scheduler::routing::{
-    self, ChosenWorker, JobRequirements, MAX_PREFIX_BLOCKS, RoutingError,
+    self, ChosenWorker, JobRoutingRequirements, MAX_PREFIX_BLOCKS, RoutingError,
 };
 use izar_scheduler::stragglers::StragglerDetector;
 use izar_state::{Deployment, ReplicatedConfig};
@@ -41,7 +41,7 @@ use super::job::{CrashWatch, InFlightJobGuard, JobEventStream, JobLocation};
 
 /// How long agents may take to say whether they still have a job's answer or request. The client is waiting, and the
 /// answer can be computed again.
-const JOB_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+const AGENT_JOB_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Tokens of prompt and delivered answer that one job may carry: the frame's limit. Contexts are
 /// far shorter, and the gateway refuses longer prompts earlier.
@@ -69,7 +69,7 @@ struct AgentRegistryState {
     duplicates: DuplicateAffinity,
     /// Suspect requests that have finished without a crash, and the agents that must still be notified. There is at
     /// most one entry for each suspect.
-    cleared_suspects: Vec<(NodeId, RequestFingerprint)>,
+    cleared_suspects: Vec<(NodeId, RequestRetryFingerprint)>,
     sessions: HashMap<NodeId, PeerConnection>,
     /// The wall clock at its last reading.
     last_clock_ms: u64,
@@ -282,7 +282,8 @@ impl AgentRegistry {
                 .iter()
                 .any(|reported| reported.worker == message.worker)
         {
-            view.fall_backs.insert(message.worker, message.reasons);
+            view.kernel_fallbacks
+                .insert(message.worker, message.reasons);
         }
     }
 
@@ -307,7 +308,7 @@ impl AgentRegistry {
     /// Returns how many jobs the workers of a deployment can take.
     pub fn dispatch_capacity(&self, deployment: &DeploymentId, revision: Hash) -> DispatchCapacity {
         let config = self.config.borrow().clone();
-        let requirements = JobRequirements::any(deployment, revision, wall_ms());
+        let requirements = JobRoutingRequirements::any(deployment, revision, wall_ms());
         capacity::dispatch_capacity(&self.lock().fleet, &config, &requirements)
     }
 
@@ -317,7 +318,7 @@ impl AgentRegistry {
         job: &WorkerJob,
         avoid: &[WorkerId],
         crash_watch: Option<&CrashWatch>,
-    ) -> Result<(InFlightJobGuard, PeerConnection, CrashSuspicion), RoutingError> {
+    ) -> Result<(InFlightJobGuard, PeerConnection, CrashSuspicionLevel), RoutingError> {
         let config = self.config.borrow().clone();
         let block_hashes = prefix_block_hashes(job, &config);
         let now_ms = wall_ms();
@@ -325,12 +326,12 @@ impl AgentRegistry {
         let pinned_worker = crash_watch.and_then(|crash_watch| crash_watch.pinned_worker.as_ref());
         let duplicate_worker = crash_watch
             .and_then(|crash_watch| state.duplicates.preferred_worker(&crash_watch.fingerprint));
-        let requirements = JobRequirements {
+        let requirements = JobRoutingRequirements {
             deployment: &job.deployment,
             revision: job.revision,
             numerics: job.numerics,
             avoid,
-            request: crash_watch.map(|crash_watch| &crash_watch.fingerprint),
+            fingerprint: crash_watch.map(|crash_watch| &crash_watch.fingerprint),
             affinity: crash_watch
                 .and_then(|crash_watch| crash_watch.first_worker.get())
                 .or(duplicate_worker.as_ref())
@@ -372,14 +373,14 @@ impl AgentRegistry {
                 .plan
                 .workers
                 .get(&worker)
-                .is_some_and(|target| target.engine.external.is_some());
+                .is_some_and(|placement| placement.engine.external.is_some());
         // A job that was moved once, or that had to take a straggler, is not moved again. It would otherwise move in
         // circles.
         let is_sticky = job.attempt > 0
             || cannot_move
             || pinned_worker.is_some()
             || state.fleet.agents[&agent].is_ejected(&worker);
-        let prefill_tokens = decision.tokens - decision.chosen.cached_tokens;
+        let prefill_tokens = decision.known_tokens - decision.chosen.cached_tokens;
         let registry = self.clone();
         let decision = Some(decision);
         let sent_at = Instant::now();
@@ -401,7 +402,7 @@ impl AgentRegistry {
 
     /// Finds the agent that still has the answer of a job which another controller started, and
     /// reads it from its beginning.
-    pub async fn attach(self: &Arc<Self>, turn: TurnId, choice: u32) -> Option<JobEventStream> {
+    pub async fn resume_job(self: &Arc<Self>, turn: TurnId, choice: u32) -> Option<JobEventStream> {
         self.query_all_agents(|agent, connection| self.try_attach(agent, connection, turn, choice))
             .await
     }
@@ -411,14 +412,14 @@ impl AgentRegistry {
         let fetch = |_, connection: PeerConnection| async move {
             let round_trip = async {
                 let (mut tx, mut rx) = connection.open_bi(StreamKind::Recall).await.ok()?;
-                tx.send(&FetchSealedRequest { turn }).await.ok()?;
+                tx.send(&SealedRequestLookup { turn }).await.ok()?;
                 quic::finish(&mut tx);
-                rx.expect::<SealedRequestResponse>()
+                rx.expect::<FetchSealedRequestResponse>()
                     .await
                     .ok()?
                     .sealed_request
             };
-            tokio::time::timeout(JOB_LOOKUP_TIMEOUT, round_trip)
+            tokio::time::timeout(AGENT_JOB_LOOKUP_TIMEOUT, round_trip)
                 .await
                 .ok()?
         };
@@ -464,7 +465,7 @@ impl AgentRegistry {
                 ResumeJobResponse::Missing => None,
             }
         };
-        let (worker, numerics, tx, rx) = tokio::time::timeout(JOB_LOOKUP_TIMEOUT, round_trip)
+        let (worker, numerics, tx, rx) = tokio::time::timeout(AGENT_JOB_LOOKUP_TIMEOUT, round_trip)
             .await
             .ok()??;
         self.lock().fleet.begin_job(&agent, &worker);
@@ -521,7 +522,7 @@ impl AgentRegistry {
                 .fleet
                 .suspects
                 .evaluate(&crash_watch.fingerprint);
-            crash_watch.origin(suspicion.unwrap_or(CrashSuspicion::LastChance))
+            crash_watch.origin(suspicion.unwrap_or(CrashSuspicionLevel::LastChance))
         });
         let JobLocation {
             agent,
@@ -556,7 +557,7 @@ async fn send_job(
     in_flight: InFlightJobGuard,
     connection: &PeerConnection,
     job: WorkerJob,
-    origin: Option<JobOrigin>,
+    origin: Option<JobRequestIdentity>,
 ) -> JobEventStream {
     let tokens = job.prompt.len() + job.delivered.len();
     if tokens > MAX_JOB_TOKENS {

@@ -4,17 +4,17 @@
 use izar_common::clock::wall_ms;
 use izar_common::id::DeploymentId;
 use izar_common::tasks;
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_scheduler::scaling::{self, Autoscaler};
 use izar_state::command::{Command, CommandReply};
 use izar_state::deployments::scaling::ScalingChange;
 
-use super::{AgentPool, AgentPoolShared};
+use super::{AgentConnectionPool, AgentPoolShared};
 
 /// Lists the deployments for which requests wait on this controller.
 pub(super) type QueuedDeploymentsFn = Box<dyn Fn() -> Vec<DeploymentId> + Send + Sync>;
 
-impl AgentPool {
+impl AgentConnectionPool {
     /// Gives the autoscaler access to the request queues, which start later. Only the first call has an effect.
     pub fn set_queue_source(
         &self,
@@ -64,7 +64,7 @@ pub(super) async fn run(shared: &AgentPoolShared) {
 
 /// Another controller may be first. After any failure, the next tick decides again.
 async fn propose_scaling(shared: &AgentPoolShared, change: ScalingChange) {
-    let command = Command::Scale(Tagged(change.clone()));
+    let command = Command::Scale(Extensible(change.clone()));
     let deployment = change.deployment;
     match shared.raft.propose(command).await {
         Ok(CommandReply::Done) => {

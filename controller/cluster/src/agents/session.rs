@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 
 use super::assignment::build_assignment;
 use super::tripwire::AgentLivenessTripwire;
-use super::{AgentPool, AgentPoolShared, keys};
+use super::{AgentConnectionPool, AgentPoolShared, keys};
 
 /// Whole files that an agent may fetch from here at once; further requests wait. An agent fetches one file at a time,
 /// and the second permit is for a request that it has just given up.
@@ -27,14 +27,14 @@ const READ_INDEX_RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// Ticks without a report after which an agent with jobs counts as failed. Such an agent reports
 /// four times a second, and no load delays it this long.
 const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-const MAX_SILENT_TICKS: u32 = 5;
+const SILENT_CHECKS_UNTIL_DEAD: u32 = 5;
 
 /// After a tripwire breaks: the time for messages that are still in transit, and then for a sign of life.
 const IN_TRANSIT_MESSAGE_GRACE: Duration = Duration::from_millis(30);
-const SIGN_OF_LIFE_TIMEOUT: Duration = Duration::from_millis(200);
+const BROKEN_TRIPWIRE_REPORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Serves a connection until it ends or the controller is stopping.
-pub(super) async fn serve(agents: &AgentPool, connection: PeerConnection) {
+pub(super) async fn serve(agents: &AgentConnectionPool, connection: PeerConnection) {
     let agent = connection.peer().node.clone();
     let blob_permits = Arc::new(Semaphore::new(MAX_BLOB_TRANSFERS_PER_AGENT));
     let mut has_session = false;
@@ -52,7 +52,7 @@ pub(super) async fn serve(agents: &AgentPool, connection: PeerConnection) {
                 agents
                     .shared
                     .tasks
-                    .spawn(tasks::job("agent-connection", async move {
+                    .spawn(tasks::reporting_panic("agent-connection", async move {
                         run_session(&shared, &agent, &connection, tx, rx).await
                     }));
             }
@@ -63,7 +63,7 @@ pub(super) async fn serve(agents: &AgentPool, connection: PeerConnection) {
                 agents
                     .shared
                     .tasks
-                    .spawn(tasks::job("file-request", async move {
+                    .spawn(tasks::reporting_panic("file-request", async move {
                         let _permit = blob_permits
                             .acquire()
                             .await
@@ -73,11 +73,11 @@ pub(super) async fn serve(agents: &AgentPool, connection: PeerConnection) {
                         }
                     }));
             }
-            Ok((StreamKind::Pieces, tx, rx)) => agents.shared.seed.serve(&connection, tx, rx),
+            Ok((StreamKind::Pieces, tx, rx)) => agents.shared.seeder.serve(&connection, tx, rx),
             Ok((StreamKind::ModelKey, tx, rx)) => {
                 let shared = agents.shared.clone();
                 let agent = agent.clone();
-                agents.shared.tasks.spawn(tasks::job("model-key", async move {
+                agents.shared.tasks.spawn(tasks::reporting_panic("model-key", async move {
                     if let Err(error) = keys::serve(&shared, &agent, tx, rx).await {
                         log::debug!(agent:%, error:%; "sending a model's key to an agent failed");
                     }
@@ -109,7 +109,7 @@ async fn run_session(
     }
     log::info!(agent:%; "agent connected");
     let message_count = AtomicU64::new(0);
-    let tripwire = shared.tripwires.arm();
+    let tripwire = shared.liveness_server.arm();
     let serving = async {
         tokio::select! {
             result = read_reports(shared, agent, connection, rx, &message_count) => result,
@@ -122,7 +122,7 @@ async fn run_session(
         }
     };
     // After a panic, too, the session is closed, and the agent connects again.
-    let result = tasks::attempt("agent-session", serving)
+    let result = tasks::catching_panic("agent-session", serving)
         .await
         .unwrap_or(Ok(()));
     if let Err(error) = &result {
@@ -228,7 +228,7 @@ impl AgentSilenceDetector {
             0
         };
         self.message_count = message_count;
-        self.silent_ticks >= MAX_SILENT_TICKS
+        self.silent_ticks >= SILENT_CHECKS_UNTIL_DEAD
     }
 }
 
@@ -253,7 +253,7 @@ async fn detect_failure(
                 // its tripwire breaks.
                 tokio::time::sleep(IN_TRANSIT_MESSAGE_GRACE).await;
                 let before = message_count.load(Relaxed);
-                tokio::time::sleep(SIGN_OF_LIFE_TIMEOUT).await;
+                tokio::time::sleep(BROKEN_TRIPWIRE_REPORT_TIMEOUT).await;
                 if message_count.load(Relaxed) == before {
                     // An agent also drops its tripwire if this controller was silent for too long.
                     return "its process died or it ended the session";
@@ -327,7 +327,7 @@ async fn send_assignments(
             },
             Ok(()) = prune.changed(), if level >= wire::level::FEATURE_LEVEL_3 => {
                 let order = izar_scheduler::disks::prune_request(&config.borrow(), agent);
-                tx.send(&ControllerToAgent::Prune(wire::Tagged(order))).await?;
+                tx.send(&ControllerToAgent::Prune(wire::Extensible(order))).await?;
             }
         }
     }
@@ -345,7 +345,7 @@ async fn send_controllers(
         && sent_version.replace(members.version) != Some(members.version)
     {
         let list = members.to_address_list(|member| member.address);
-        tx.send(&ControllerToAgent::Controllers(wire::Tagged(list)))
+        tx.send(&ControllerToAgent::Controllers(wire::Extensible(list)))
             .await?;
     }
     Ok(())
@@ -366,8 +366,8 @@ mod tests {
             let (mut silence, mut message_count) = (AgentSilenceDetector::new(7), 7);
             for at in 0..ticks.len() {
                 message_count += ticks[at].0;
-                let last = &ticks[(at + 1).saturating_sub(MAX_SILENT_TICKS as usize)..=at];
-                let dead = last.len() == MAX_SILENT_TICKS as usize && last.iter().all(|(reports, busy)| *reports == 0 && *busy);
+                let last = &ticks[(at + 1).saturating_sub(SILENT_CHECKS_UNTIL_DEAD as usize)..=at];
+                let dead = last.len() == SILENT_CHECKS_UNTIL_DEAD as usize && last.iter().all(|(reports, busy)| *reports == 0 && *busy);
                 prop_assert_eq!(silence.tick(message_count, ticks[at].1), dead, "tick {}", at);
             }
         }

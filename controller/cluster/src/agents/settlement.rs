@@ -12,10 +12,10 @@ use izar_common::id::{NodeId, TurnId};
 use izar_common::quic;
 use izar_common::wire::computed_tokens::{
     ComputedTokenCounts, ComputedTokensQuery, ComputedTokensRequest, ComputedTokensResponse,
-    MAX_TURNS_PER_QUERY,
+    MAX_COMPUTED_TOKENS_QUERY_TURNS,
 };
 use izar_common::wire::handshake::StreamKind;
-use izar_common::wire::{Tagged, level};
+use izar_common::wire::{Extensible, level};
 use izar_scheduler::fleet::FleetView;
 use izar_state::ReplicatedConfig;
 use izar_state::command::Command;
@@ -25,15 +25,15 @@ use izar_state::turns::release::ReservationRelease;
 use super::AgentPoolShared;
 
 /// The pause between two rounds, and how long an agent may take to answer.
-const SETTLEMENT_INTERVAL: Duration = Duration::from_secs(3);
+const QUOTA_RELEASE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// An agent that had been silent for this long when a turn began, and has no worker in the plan,
 /// got none of its jobs.
-const AGENT_GONE_AFTER_MS: u64 = 300_000;
+const SETTLEMENT_AGENT_GONE_AFTER_MS: u64 = 300_000;
 
 /// What the agents' responses prove about a turn's token usage.
 #[derive(Debug, PartialEq, Eq)]
-enum TurnUsageEvidence {
+enum TurnUsageVerdict {
     /// It has used at most this many tokens, which is less than it reserves.
     AtMost(u64),
     Inconclusive,
@@ -48,12 +48,12 @@ pub(super) async fn run(shared: &AgentPoolShared) {
     // Rounds take the turns in rotation, so that those of an absent agent hold up no others.
     let mut cursor = None;
     loop {
-        tokio::time::sleep(SETTLEMENT_INTERVAL).await;
+        tokio::time::sleep(QUOTA_RELEASE_INTERVAL).await;
         if !shared.raft.leadership().borrow().is_leader {
             continue;
         }
         let turns: Vec<_> = shared.raft.state().read(|state| {
-            if state.usable_level() < level::FEATURE_LEVEL_4 {
+            if state.shared_feature_level() < level::FEATURE_LEVEL_4 {
                 return Vec::new();
             }
             let closings = state.unsettled_turns().map(|(closing, _)| closing);
@@ -66,11 +66,11 @@ pub(super) async fn run(shared: &AgentPoolShared) {
                     Some(turn.opening.turn) > cursor && !final_closings.contains(closing)
                 })
                 .map(|(closing, turn)| (closing, turn.opening.clone()))
-                .take(MAX_TURNS_PER_QUERY)
+                .take(MAX_COMPUTED_TOKENS_QUERY_TURNS)
                 .collect()
         });
         cursor = turns
-            .get(MAX_TURNS_PER_QUERY - 1)
+            .get(MAX_COMPUTED_TOKENS_QUERY_TURNS - 1)
             .map(|(_, opening)| opening.turn);
         if !turns.is_empty() {
             final_closings.extend(settle(shared, &turns).await);
@@ -102,16 +102,20 @@ async fn settle(shared: &AgentPoolShared, turns: &[(u64, TurnOpening)]) -> Vec<u
             &responses,
             now_ms,
         ) {
-            TurnUsageEvidence::AtMost(most_tokens) => {
+            TurnUsageVerdict::AtMost(most_tokens) => {
                 let release = ReservationRelease {
                     turn: opening.turn,
                     closing: *closing,
                     most_tokens,
                 };
-                releases.push(shared.raft.propose(Command::ReleaseTokens(Tagged(release))));
+                releases.push(
+                    shared
+                        .raft
+                        .propose(Command::ReleaseTokens(Extensible(release))),
+                );
             }
-            TurnUsageEvidence::Inconclusive => {}
-            TurnUsageEvidence::KeepReservation => final_closings.push(*closing),
+            TurnUsageVerdict::Inconclusive => {}
+            TurnUsageVerdict::KeepReservation => final_closings.push(*closing),
         }
     }
     // Without a quorum, a later round repeats them.
@@ -134,16 +138,16 @@ async fn query_computed_tokens(
     let round_trip = async {
         let (mut tx, mut rx) = connection.open_bi(StreamKind::Computed).await.ok()?;
         let turns = turns.to_vec();
-        tx.send(&ComputedTokensRequest(Tagged(ComputedTokensQuery {
+        tx.send(&ComputedTokensRequest(Extensible(ComputedTokensQuery {
             turns,
         })))
         .await
         .ok()?;
         quic::finish(&mut tx);
-        let ComputedTokensResponse(Tagged(computed)) = rx.expect().await.ok()?;
+        let ComputedTokensResponse(Extensible(computed)) = rx.expect().await.ok()?;
         Some((agent.clone(), computed))
     };
-    tokio::time::timeout(SETTLEMENT_INTERVAL, round_trip)
+    tokio::time::timeout(QUOTA_RELEASE_INTERVAL, round_trip)
         .await
         .ok()?
 }
@@ -160,7 +164,7 @@ fn involved_agents<'a>(
         .values()
         .filter(|placement| placement.deployment == opening.deployment);
     let reported = fleet.agents.iter().filter(|(_, view)| {
-        view.last_report_ms + AGENT_GONE_AFTER_MS > opening.turn.ms()
+        view.last_report_ms + SETTLEMENT_AGENT_GONE_AFTER_MS > opening.turn.ms()
             && view
                 .workers()
                 .iter()
@@ -177,13 +181,13 @@ fn evaluate_usage(
     involved_agents: &[&NodeId],
     responses: &BTreeMap<NodeId, ComputedTokenCounts>,
     now_ms: u64,
-) -> TurnUsageEvidence {
+) -> TurnUsageVerdict {
     let age_ms = now_ms.saturating_sub(opening.turn.ms());
     for agent in involved_agents {
         match responses.get(*agent) {
-            None => return TurnUsageEvidence::Inconclusive,
+            None => return TurnUsageVerdict::Inconclusive,
             Some(response) if response.remembers_ms < age_ms => {
-                return TurnUsageEvidence::KeepReservation;
+                return TurnUsageVerdict::KeepReservation;
             }
             Some(_) => {}
         }
@@ -192,7 +196,7 @@ fn evaluate_usage(
         .values()
         .any(|response| response.active.contains(&opening.turn))
     {
-        return TurnUsageEvidence::Inconclusive;
+        return TurnUsageVerdict::Inconclusive;
     }
 
     // A choice that no agent knows keeps its share of the reservation. It may have come from the cache or a hosted
@@ -206,8 +210,8 @@ fn evaluate_usage(
     }
     let unused = |tokens: &u32| u64::from(opening.max_tokens.saturating_sub(*tokens));
     match tokens_by_choice.values().map(unused).sum() {
-        0 => TurnUsageEvidence::KeepReservation,
-        unused => TurnUsageEvidence::AtMost(opening.terms.tokens.saturating_sub(unused)),
+        0 => TurnUsageVerdict::KeepReservation,
+        unused => TurnUsageVerdict::AtMost(opening.admission_terms.tokens.saturating_sub(unused)),
     }
 }
 
@@ -228,12 +232,12 @@ mod tests {
     }
 
     /// Judges a turn of 3 + 2 * 100 tokens. One of its two agents has computed 10 of the first choice.
-    fn with(second: Option<ComputedTokenCounts>) -> TurnUsageEvidence {
+    fn with(second: Option<ComputedTokenCounts>) -> TurnUsageVerdict {
         let Command::OpenTurn(mut opening) = fixture::open_turn(TURN.0, "k", 1) else {
             unreachable!("the fixture opens a turn")
         };
         opening.max_tokens = 100;
-        opening.terms.tokens = 203;
+        opening.admission_terms.tokens = 203;
         let mut responses = BTreeMap::from([(name("a"), reply(0, 10))]);
         responses.extend(second.map(|response| (name("b"), response)));
         evaluate_usage(&opening, &[&name("a"), &name("b")], &responses, 1000)
@@ -243,16 +247,13 @@ mod tests {
     fn each_choice_keeps_what_its_furthest_job_has_computed() {
         assert_eq!(
             with(Some(reply(1, 20))),
-            TurnUsageEvidence::AtMost(3 + 10 + 20)
+            TurnUsageVerdict::AtMost(3 + 10 + 20)
         );
         assert_eq!(
             with(Some(reply(0, 20))),
-            TurnUsageEvidence::AtMost(3 + 20 + 100)
+            TurnUsageVerdict::AtMost(3 + 20 + 100)
         );
-        assert_eq!(
-            with(Some(reply(0, 100))),
-            TurnUsageEvidence::KeepReservation
-        );
+        assert_eq!(with(Some(reply(0, 100))), TurnUsageVerdict::KeepReservation);
     }
 
     #[test]
@@ -265,8 +266,8 @@ mod tests {
             remembers_ms: 500,
             ..reply(1, 0)
         };
-        assert_eq!(with(None), TurnUsageEvidence::Inconclusive);
-        assert_eq!(with(Some(running)), TurnUsageEvidence::Inconclusive);
-        assert_eq!(with(Some(restarted)), TurnUsageEvidence::KeepReservation);
+        assert_eq!(with(None), TurnUsageVerdict::Inconclusive);
+        assert_eq!(with(Some(running)), TurnUsageVerdict::Inconclusive);
+        assert_eq!(with(Some(restarted)), TurnUsageVerdict::KeepReservation);
     }
 }

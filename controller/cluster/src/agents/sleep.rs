@@ -9,18 +9,18 @@ use izar_scheduler::idle::{self, WakeState};
 use izar_state::command::{Command, CommandReply};
 use tokio::time::{Instant, sleep};
 
-use super::{AgentPool, AgentPoolShared};
+use super::{AgentConnectionPool, AgentPoolShared};
 
 /// How long a request waits for its model to load: the default timeout of OpenAI's and Anthropic's clients.
 const MODEL_WAKE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long a request waits while its model cannot load. A GPU that was just freed still looks full.
-const STUCK_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
+const BLOCKED_MODEL_WAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-impl AgentPool {
-    /// Whether a request must call [`AgentPool::wake`] before it looks for a worker.
+impl AgentConnectionPool {
+    /// Whether a request must call [`AgentConnectionPool::wake`] before it looks for a worker.
     pub fn needs_waking(&self, deployment: &DeploymentId) -> bool {
         let may_sleep = self
             .shared
@@ -54,7 +54,7 @@ impl AgentPool {
                             format!("{deployment} is asleep, and cannot be woken: {reason}")
                         })?
                 }
-                WakeState::Stuck(reason) if stuck_for >= STUCK_LOAD_TIMEOUT => {
+                WakeState::Stuck(reason) if stuck_for >= BLOCKED_MODEL_WAKE_TIMEOUT => {
                     return Err(format!(
                         "{deployment} cannot be loaded, because {reason}; its operator finds the cause in `izar models list`"
                     ));

@@ -22,7 +22,7 @@ use izar_scheduler::routing::RoutingError;
 use izar_state::ReplicatedConfig;
 use tokio::sync::watch;
 
-use super::job::AgentLostError;
+use super::job::JobLostError;
 use super::registry::{AgentRegistry, MAX_JOB_TOKENS};
 
 const LIMIT: Duration = Duration::from_secs(180);
@@ -238,7 +238,7 @@ async fn a_stream_that_ends_early_or_is_lost_is_a_failure_that_may_be_retried() 
                 ),
                 "{last:?}"
             ),
-            _ => assert!(matches!(last, Err(AgentLostError(_))), "{how}: {last:?}"),
+            _ => assert!(matches!(last, Err(JobLostError(_))), "{how}: {last:?}"),
         }
         assert_eq!(pair.in_flight(), 0, "{how}");
     }
@@ -271,7 +271,7 @@ async fn a_job_that_cannot_be_sent_fails_as_its_first_event() {
     ));
     pair.controller_side.close("test");
     let mut stream = pair.roster.submit(job(), &[], None).await.unwrap();
-    assert!(matches!(stream.next().await, Err(AgentLostError(_))));
+    assert!(matches!(stream.next().await, Err(JobLostError(_))));
     assert_eq!(pair.in_flight(), 0);
 }
 

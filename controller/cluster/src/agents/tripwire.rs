@@ -19,30 +19,30 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// The random bytes that identify a tripwire.
-pub type TripwireToken = [u8; 16];
+pub type LivenessTripwireToken = [u8; 16];
 
 /// One connection for each agent that the fleet view can hold, and as many again that come and go.
-const MAX_TRIPWIRE_CONNECTIONS: usize = 2048;
+const MAX_LIVENESS_TRIPWIRE_CONNECTIONS: usize = 2048;
 
 /// How long a new connection may take to send its token.
 const TRIPWIRE_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// All tripwires of this controller.
 #[derive(Debug, Default)]
-pub struct LivenessTripwireServer {
-    armed: Mutex<HashMap<TripwireToken, Arc<Notify>>>,
+pub struct AgentDeathDetector {
+    armed: Mutex<HashMap<LivenessTripwireToken, Arc<Notify>>>,
 }
 
 /// The tripwire of one session, until it is dropped.
 #[derive(Debug)]
 pub struct AgentLivenessTripwire {
-    pub token: TripwireToken,
+    pub token: LivenessTripwireToken,
     broken: Arc<Notify>,
-    server: Arc<LivenessTripwireServer>,
+    server: Arc<AgentDeathDetector>,
 }
 
-impl LivenessTripwireServer {
-    fn armed(&self) -> MutexGuard<'_, HashMap<TripwireToken, Arc<Notify>>> {
+impl AgentDeathDetector {
+    fn armed(&self) -> MutexGuard<'_, HashMap<LivenessTripwireToken, Arc<Notify>>> {
         self.armed
             .lock()
             .expect("no panic while the wires are held")
@@ -67,7 +67,7 @@ impl LivenessTripwireServer {
         stop: CancellationToken,
         tasks: TaskTracker,
     ) {
-        let permits = Arc::new(Semaphore::new(MAX_TRIPWIRE_CONNECTIONS));
+        let permits = Arc::new(Semaphore::new(MAX_LIVENESS_TRIPWIRE_CONNECTIONS));
         while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
             // If there is no free permit or no file descriptor left, agents are watched by their reports alone.
             let (Ok((stream, _)), Ok(permit)) = (accepted, permits.clone().try_acquire_owned())
@@ -80,7 +80,7 @@ impl LivenessTripwireServer {
             }
             let server = self.clone();
             let stop = stop.clone();
-            tasks.spawn(tasks::job("tripwire", async move {
+            tasks.spawn(tasks::reporting_panic("tripwire", async move {
                 stop.run_until_cancelled(server.watch_connection(stream))
                     .await;
                 drop(permit);
@@ -90,7 +90,7 @@ impl LivenessTripwireServer {
 
     /// Waits until a connection breaks, and notifies the session that it belongs to.
     async fn watch_connection(&self, mut stream: TcpStream) {
-        let mut token = TripwireToken::default();
+        let mut token = LivenessTripwireToken::default();
         match tokio::time::timeout(TRIPWIRE_HANDSHAKE_TIMEOUT, stream.read_exact(&mut token)).await
         {
             Ok(Ok(_)) => {}
@@ -125,7 +125,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_broken_tripwire_notifies_its_own_session_only() {
-        let wires = Arc::new(LivenessTripwireServer::default());
+        let wires = Arc::new(AgentDeathDetector::default());
         let stop = CancellationToken::new();
         let tasks = TaskTracker::new();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -8,32 +8,32 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use izar_common::id::{KeyId, TenantId};
-use izar_common::wire::{Tagged, level};
-use izar_consensus::raft::Raft;
+use izar_common::id::{ApiKeyId, TenantId};
+use izar_common::wire::{Extensible, level};
+use izar_consensus::raft::RaftHandle;
 use izar_state::ReplicatedState;
 use izar_state::audit::{AuditCommand, AuditedApiCall};
 use izar_state::command::Command;
 use izar_state::turns::facts::RequestRoutingFacts;
 
 /// How often the queue is emptied.
-pub const CALL_FLUSH_INTERVAL: Duration = Duration::from_millis(500);
+pub const AUDITED_CALL_FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// Calls that may wait, and how many of them may be failed attempts to authenticate.
-const MAX_PENDING_CALLS: usize = 1_000;
+const MAX_PENDING_AUDITED_CALLS: usize = 1_000;
 const MAX_PENDING_AUTH_FAILURES: usize = 25;
 /// Refusals with the same key and status that are recorded in a row. One more is allowed each time that
 /// the queue is emptied. Otherwise, a rate limit would only turn a key's records into those of refusals.
-const MAX_REFUSAL_BURST: u32 = 100;
+const MAX_AUDITED_REFUSAL_BURST: u32 = 100;
 
 #[derive(Debug, Default)]
-pub struct AuditedCallQueue(Mutex<PendingAuditedCalls>);
+pub struct AuditedCallQueue(Mutex<AuditedCallQueueState>);
 
 #[derive(Debug, Default)]
-struct PendingAuditedCalls {
+struct AuditedCallQueueState {
     calls: Vec<PendingAuditedCall>,
     count_by_tenant: HashMap<Option<TenantId>, usize>,
-    /// How much of [`MAX_REFUSAL_BURST`] is used, by key and status.
-    refusal_bursts: HashMap<(KeyId, u16), u32>,
+    /// How much of [`MAX_AUDITED_REFUSAL_BURST`] is used, by key and status.
+    refusal_bursts: HashMap<(ApiKeyId, u16), u32>,
     omitted: u64,
 }
 
@@ -45,7 +45,7 @@ struct PendingAuditedCall {
     facts: RequestRoutingFacts,
 }
 
-impl PendingAuditedCalls {
+impl AuditedCallQueueState {
     fn push(&mut self, tenant: Option<TenantId>, call: AuditedApiCall, facts: RequestRoutingFacts) {
         let tenant = tenant.filter(|_| call.status != 401);
         if let (Some(_), Some(key), 400..500) = (&tenant, &call.key, call.status) {
@@ -53,7 +53,7 @@ impl PendingAuditedCalls {
                 .refusal_bursts
                 .entry((key.clone(), call.status))
                 .or_default();
-            if *used == MAX_REFUSAL_BURST {
+            if *used == MAX_AUDITED_REFUSAL_BURST {
                 self.omitted += 1;
                 return;
             }
@@ -67,7 +67,7 @@ impl PendingAuditedCalls {
     }
 
     fn enqueue(&mut self, pending: PendingAuditedCall) {
-        let free = MAX_PENDING_CALLS - self.calls.len();
+        let free = MAX_PENDING_AUDITED_CALLS - self.calls.len();
         let share = if pending.tenant.is_some() {
             free
         } else {
@@ -105,26 +105,26 @@ impl AuditedCallQueue {
     }
 
     /// If the quorum is lost meanwhile, the calls wait again, and may be recorded twice.
-    pub async fn flush(&self, raft: &Raft) {
+    pub async fn flush(&self, raft: &RaftHandle) {
         let (calls, omitted) = self.lock().take();
         if calls.is_empty() && omitted == 0 {
             return;
         }
         let copies = calls.iter().cloned();
-        let command = if raft.state().read(ReplicatedState::usable_level) >= level::FEATURE_LEVEL_4
-        {
-            AuditCommand::DescribedCalls {
-                calls: copies
-                    .map(|pending| (pending.call, Tagged(pending.facts)))
-                    .collect(),
-                omitted,
-            }
-        } else {
-            AuditCommand::Calls {
-                calls: copies.map(|pending| pending.call).collect(),
-                omitted,
-            }
-        };
+        let command =
+            if raft.state().read(ReplicatedState::shared_feature_level) >= level::FEATURE_LEVEL_4 {
+                AuditCommand::DescribedCalls {
+                    calls: copies
+                        .map(|pending| (pending.call, Extensible(pending.facts)))
+                        .collect(),
+                    omitted,
+                }
+            } else {
+                AuditCommand::Calls {
+                    calls: copies.map(|pending| pending.call).collect(),
+                    omitted,
+                }
+            };
         if raft.propose(Command::Audit(command)).await.is_err() {
             let mut waiting = self.lock();
             waiting.omitted += omitted;
@@ -134,7 +134,7 @@ impl AuditedCallQueue {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, PendingAuditedCalls> {
+    fn lock(&self) -> MutexGuard<'_, AuditedCallQueueState> {
         self.0.lock().expect("no panic while the queue is held")
     }
 }
@@ -147,7 +147,12 @@ mod tests {
     use super::*;
 
     /// Returns how many of the calls are queued.
-    fn flood(waiting: &mut PendingAuditedCalls, tenant: &str, status: u16, count: usize) -> usize {
+    fn flood(
+        waiting: &mut AuditedCallQueueState,
+        tenant: &str,
+        status: u16,
+        count: usize,
+    ) -> usize {
         let call = AuditedApiCall {
             turn: TurnId(1),
             address: [127, 0, 0, 1].into(),
@@ -170,7 +175,7 @@ mod tests {
 
     #[test]
     fn a_flood_leaves_room_for_other_tenants_and_is_counted() {
-        let waiting = &mut PendingAuditedCalls::default();
+        let waiting = &mut AuditedCallQueueState::default();
         assert_eq!(flood(waiting, "a", 200, 501), 500);
         assert_eq!(flood(waiting, "b", 200, 251), 250);
         assert_eq!(flood(waiting, "c", 401, 26), 25);
@@ -181,7 +186,7 @@ mod tests {
 
     #[test]
     fn repeated_refusals_slow_to_a_trickle_and_hide_no_other_kind() {
-        let waiting = &mut PendingAuditedCalls::default();
+        let waiting = &mut AuditedCallQueueState::default();
         assert_eq!(flood(waiting, "a", 429, 101), 100);
         assert_eq!(flood(waiting, "a", 403, 1), 1);
         assert_eq!(waiting.take().1, 1);

@@ -8,14 +8,14 @@ use izar_common::id::ProjectId;
 use izar_consensus::store::StoreReader;
 use izar_state::audit::AuditEvent;
 use izar_state::calendar;
-use izar_state::reports::{UsageLine, UsagePeriod};
+use izar_state::reports::{UsageLine, UsageReportRange};
 use izar_state::turns::usage::CalendarDay;
 
 use super::index::AuditIndexStore;
 use super::search::{AuditScanStart, AuditSearchQuery, scan};
 
 /// The most records that a report reads, newest first, which takes some seconds.
-const MAX_ESTIMATE_RECORDS: usize = 200_000;
+const MAX_USAGE_ESTIMATE_AUDIT_RECORDS: usize = 200_000;
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -26,7 +26,7 @@ pub struct UsageReportScope {
 }
 
 impl UsageReportScope {
-    pub fn new(project: Option<&ProjectId>, period: &UsagePeriod) -> Self {
+    pub fn new(project: Option<&ProjectId>, period: &UsageReportRange) -> Self {
         let start_ms =
             |day: &Option<String>| calendar::parse_operator_time(day.as_deref()?, |_| None);
         let day = |day: &Option<String>| calendar::parse_day(day.as_deref()?);
@@ -70,7 +70,7 @@ pub fn add_estimated_tokens(
                 }
             }
             records += 1;
-            Ok(if records < MAX_ESTIMATE_RECORDS {
+            Ok(if records < MAX_USAGE_ESTIMATE_AUDIT_RECORDS {
                 ControlFlow::Continue(())
             } else {
                 ControlFlow::Break(())

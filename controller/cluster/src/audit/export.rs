@@ -12,7 +12,7 @@ use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use izar_admin_types::audit::cef;
-use izar_admin_types::audit::proof::CheckpointSigner;
+use izar_admin_types::audit::proof::CheckpointSignerPublicKey;
 use izar_common::blob::Sha256Hasher;
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, SiteId};
@@ -37,14 +37,14 @@ pub struct AuditExportManifest {
     pub site: SiteId,
     pub created_ms: u64,
     /// By name: the site, and for a copy also the life that wrote it.
-    pub trails: BTreeMap<String, ExportedAuditTrail>,
+    pub trails: BTreeMap<String, AuditExportManifestEntry>,
     /// Keys that signed checkpoints before the master key was replaced, or meanwhile.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub other_signers: Vec<CheckpointSigner>,
+    pub other_signers: Vec<CheckpointSignerPublicKey>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct ExportedAuditTrail {
+pub struct AuditExportManifestEntry {
     /// The first and last number of each run of consecutive records. There is one unless some are missing.
     pub runs: Vec<(u64, u64)>,
     /// Checkpoints must sign its records up to here.
@@ -78,7 +78,7 @@ pub struct SignedExportManifest {
 
 /// A line of the stream that is not a record.
 #[derive(Serialize, Deserialize)]
-enum ExportControlLine {
+enum AuditExportControlLine {
     /// The following records belong to this trail.
     Trail(String),
     End(SignedExportManifest),
@@ -148,7 +148,7 @@ pub fn send(
     site: &SiteId,
     period: (u64, u64),
     key: &AuditKey,
-    other_signers: Vec<CheckpointSigner>,
+    other_signers: Vec<CheckpointSignerPublicKey>,
     out: impl Write,
 ) -> std::io::Result<()> {
     let mut writer = AuditExportWriter {
@@ -159,7 +159,7 @@ pub fn send(
         checkpoints_sent: 0,
     };
     let control_line = match writer.write_period(disk, period) {
-        Err(error) => ExportControlLine::Failed(format!("{error:#}")),
+        Err(error) => AuditExportControlLine::Failed(format!("{error:#}")),
         Ok(trails) => {
             let manifest = AuditExportManifest {
                 site: site.clone(),
@@ -167,7 +167,7 @@ pub fn send(
                 trails,
                 other_signers,
             };
-            ExportControlLine::End(SignedExportManifest::new(json!(manifest), key))
+            AuditExportControlLine::End(SignedExportManifest::new(json!(manifest), key))
         }
     };
     writer.write_control_line(&control_line)?;
@@ -198,7 +198,7 @@ pub fn receive(
             continue;
         };
         match serde_json::from_slice(control_line)? {
-            ExportControlLine::Trail(name) => {
+            AuditExportControlLine::Trail(name) => {
                 if !trails.contains_key(&name) {
                     trails.insert(
                         name.clone(),
@@ -207,8 +207,10 @@ pub fn receive(
                 }
                 current_trail = name;
             }
-            ExportControlLine::Failed(reason) => bail!("{reason}; export from another controller"),
-            ExportControlLine::End(signed) => {
+            AuditExportControlLine::Failed(reason) => {
+                bail!("{reason}; export from another controller")
+            }
+            AuditExportControlLine::End(signed) => {
                 trails
                     .into_values()
                     .try_for_each(ExportedTrailFiles::finish)?;
@@ -228,7 +230,7 @@ impl<W: Write> AuditExportWriter<'_, W> {
         &mut self,
         disk: &StoreReader,
         (since_ms, until_ms): (u64, u64),
-    ) -> anyhow::Result<BTreeMap<String, ExportedAuditTrail>> {
+    ) -> anyhow::Result<BTreeMap<String, AuditExportManifestEntry>> {
         let (trail, rows) = disk.audit_trail_and_rows()?;
         let start = rows.load_outline()?.audit_trail_start();
         drop(rows);
@@ -276,7 +278,7 @@ impl<W: Write> AuditExportWriter<'_, W> {
                 })?;
                 Ok((
                     name,
-                    ExportedAuditTrail {
+                    AuditExportManifestEntry {
                         runs,
                         signed,
                         leaves: leaves.finish(),
@@ -312,7 +314,7 @@ impl<W: Write> AuditExportWriter<'_, W> {
             let name = life.map_or(prefix.site.into(), |life| format!("{}.{life}", prefix.site));
             if name != self.current_trail {
                 self.current_trail.clone_from(&name);
-                self.write_control_line(&ExportControlLine::Trail(name.clone()))?;
+                self.write_control_line(&AuditExportControlLine::Trail(name.clone()))?;
             }
             let TrailExportProgress { runs, leaves, .. } =
                 self.trails
@@ -332,7 +334,7 @@ impl<W: Write> AuditExportWriter<'_, W> {
         Ok(())
     }
 
-    fn write_control_line(&mut self, control_line: &ExportControlLine) -> std::io::Result<()> {
+    fn write_control_line(&mut self, control_line: &AuditExportControlLine) -> std::io::Result<()> {
         writeln!(self.out, "#{}", serde_json::json!(control_line))
     }
 }

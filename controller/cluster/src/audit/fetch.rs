@@ -12,7 +12,7 @@ use izar_common::blob;
 use izar_common::id::{NodeId, NodeRole};
 use izar_common::manifest::ManifestFile;
 use izar_common::quic::{ConnectionProfile, QuicEndpoint};
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 use izar_consensus::store::{SealedAuditSegment, StoreReader};
 
 /// The shortest and the longest backoff before the others are asked again for segments that none of them had. It
@@ -21,7 +21,7 @@ const SEGMENT_FETCH_BACKOFF_RANGE: (Duration, Duration) =
     (Duration::from_secs(1), Duration::from_secs(64));
 
 /// Fetches missing segments after the start, and whenever one is lost. Cancellation-safe.
-pub async fn run(raft: Raft, endpoint: Arc<QuicEndpoint>) {
+pub async fn run(raft: RaftHandle, endpoint: Arc<QuicEndpoint>) {
     let disk = raft.disk_reader();
     loop {
         let mut losses = disk.sealed_store().subscribe_losses();
@@ -31,7 +31,7 @@ pub async fn run(raft: Raft, endpoint: Arc<QuicEndpoint>) {
 }
 
 /// Fetches segments until none is missing. A member that has all of them seals later ones itself.
-async fn fetch_missing_segments(disk: &StoreReader, endpoint: &QuicEndpoint, raft: &Raft) {
+async fn fetch_missing_segments(disk: &StoreReader, endpoint: &QuicEndpoint, raft: &RaftHandle) {
     let mut backoff = SEGMENT_FETCH_BACKOFF_RANGE.0;
     let mut has_warned = false;
     loop {

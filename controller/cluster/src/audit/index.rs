@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::search::AuditSearchQuery;
 use super::search_fields::AuditSearchFields;
 
-const MAX_INDEX_BLOCKS: usize = u128::BITS as usize;
+const MAX_AUDIT_SEGMENT_BLOCKS: usize = u128::BITS as usize;
 /// How many indexes one call of `build_missing` builds, so that it never delays a shutdown for long.
 const MAX_INDEX_BUILDS_PER_PASS: usize = 16;
 
@@ -112,7 +112,7 @@ impl AuditIndexStore {
 
 impl AuditSegmentIndex {
     fn build(segment: &[u8]) -> Result<Self, audit::Error> {
-        let min_block_bytes = segment.len().div_ceil(MAX_INDEX_BLOCKS);
+        let min_block_bytes = segment.len().div_ceil(MAX_AUDIT_SEGMENT_BLOCKS);
         let mut blocks = Vec::<AuditIndexBlock>::new();
         let mut bitmaps = BTreeMap::<AuditIndexKey, u128>::new();
         for frame in audit::flattened_frames(segment) {

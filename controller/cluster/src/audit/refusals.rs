@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use izar_common::wire::{Tagged, level};
-use izar_consensus::raft::Raft;
+use izar_common::wire::{Extensible, level};
+use izar_consensus::raft::RaftHandle;
 use izar_state::ReplicatedState;
 use izar_state::audit::AuditCommand;
 use izar_state::audit::refusals::{RefusalCounts, RefusalGroup, RefusalGroupCount};
@@ -35,8 +35,8 @@ impl RefusalCounter {
     }
 
     /// Records what has been counted so far. Cancellation-safe.
-    pub async fn flush(&self, raft: &Raft) {
-        if raft.state().read(ReplicatedState::usable_level) < level::FEATURE_LEVEL_4 {
+    pub async fn flush(&self, raft: &RaftHandle) {
+        if raft.state().read(ReplicatedState::shared_feature_level) < level::FEATURE_LEVEL_4 {
             return;
         }
         let records = self.lock().record_count();
@@ -45,7 +45,7 @@ impl RefusalCounter {
                 return;
             };
             let id = refusals.id;
-            let command = Command::Audit(AuditCommand::Refusals(Tagged(refusals)));
+            let command = Command::Audit(AuditCommand::Refusals(Extensible(refusals)));
             if raft.propose(command).await.is_err() {
                 return;
             }

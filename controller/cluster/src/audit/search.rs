@@ -8,7 +8,7 @@ use anyhow::Context;
 use izar_admin_types::audit::{AuditSearchEntry, AuditSearchPage, differences};
 use izar_common::id::TurnId;
 use izar_consensus::store::{AuditSegment, StoreReader};
-use izar_state::audit::{self, AuditEvent, AuditFrame, AuditRecord, AuditTrailPosition};
+use izar_state::audit::{self, AuditEvent, AuditRecord, AuditRecordFrame, AuditTrailPosition};
 use izar_state::erasures::{ErasureTarget, WipeScope};
 use izar_state::filter::CategoryHit;
 use izar_state::turns::TurnOutcome;
@@ -87,7 +87,7 @@ pub(super) fn scan(
     indexes: &AuditIndexStore,
     query: &AuditSearchQuery,
     start: AuditScanStart,
-    mut visit: impl FnMut(AuditTrailPosition, &AuditFrame<'_>) -> anyhow::Result<ControlFlow<()>>,
+    mut visit: impl FnMut(AuditTrailPosition, &AuditRecordFrame<'_>) -> anyhow::Result<ControlFlow<()>>,
 ) -> anyhow::Result<AuditTrailPosition> {
     scan_candidates(disk, indexes, query, start, |position, frame| {
         let damaged = || {
@@ -110,7 +110,7 @@ pub(super) fn scan_candidates(
     indexes: &AuditIndexStore,
     query: &AuditSearchQuery,
     start: AuditScanStart,
-    mut visit: impl FnMut(AuditTrailPosition, &AuditFrame<'_>) -> anyhow::Result<ControlFlow<()>>,
+    mut visit: impl FnMut(AuditTrailPosition, &AuditRecordFrame<'_>) -> anyhow::Result<ControlFlow<()>>,
 ) -> anyhow::Result<AuditTrailPosition> {
     let trail = disk.audit_trail()?;
     for segment in start.in_scan_order(trail.segments.iter().collect()) {
@@ -166,7 +166,7 @@ impl AuditScanStart {
 }
 
 impl AuditSearchQuery {
-    fn matches_frame(&self, frame: &AuditFrame<'_>) -> Result<bool, audit::Error> {
+    fn matches_frame(&self, frame: &AuditRecordFrame<'_>) -> Result<bool, audit::Error> {
         let fields = AuditSearchFields::parse(frame)?;
         if !self.matches_fields(&fields) {
             return Ok(false);
@@ -260,7 +260,7 @@ impl FromStr for HttpStatusRange {
 /// Describes a stored record.
 pub(super) fn to_search_entry(
     position: AuditTrailPosition,
-    frame: &AuditFrame<'_>,
+    frame: &AuditRecordFrame<'_>,
 ) -> anyhow::Result<AuditSearchEntry> {
     let fields = AuditSearchFields::parse(frame)?;
     let AuditRecord {
@@ -343,7 +343,7 @@ fn summarize_event(event: &AuditEvent) -> String {
         AuditEvent::TurnClosed(end) | AuditEvent::TurnCorrected(end) => match &end.outcome {
             TurnOutcome::Finished {
                 usage,
-                course: answer_details,
+                details: answer_details,
                 ..
             } => format!(
                 "finished, {} tokens in {} ms{}",

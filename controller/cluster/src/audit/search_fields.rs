@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use izar_common::clock::Hlc;
 use izar_common::id::TurnId;
 use izar_history::changes::project_of;
-use izar_state::audit::{AuditEvent, AuditFrame, Error};
+use izar_state::audit::{AuditEvent, AuditRecordFrame, Error};
 use izar_state::erasures::ErasureTarget;
 use serde::Deserialize;
 
@@ -26,21 +26,21 @@ pub struct AuditSearchFields<'a> {
 }
 
 #[derive(Deserialize)]
-struct PartialAuditRecord<'a> {
+struct PartlyParsedAuditRecord<'a> {
     site: &'a str,
     at: Hlc,
     #[serde(borrow)]
-    what: PartialAuditEvent<'a>,
+    what: PartlyParsedAuditEvent<'a>,
 }
 
 #[derive(Deserialize)]
-struct PartialAuditEvent<'a> {
+struct PartlyParsedAuditEvent<'a> {
     event: &'a str,
     #[serde(borrow)]
-    opening: Option<PartialTurnOpening<'a>>,
+    opening: Option<PartlyParsedTurnOpening<'a>>,
     turn: Option<TurnId>,
     #[serde(borrow)]
-    project: Option<ProjectIdField<'a>>,
+    project: Option<ProjectNameOrSettings<'a>>,
     key: Option<&'a str>,
     status: Option<u16>,
     #[serde(borrow)]
@@ -55,7 +55,7 @@ struct PartialAdminAct<'a> {
 }
 
 #[derive(Deserialize)]
-struct PartialTurnOpening<'a> {
+struct PartlyParsedTurnOpening<'a> {
     turn: TurnId,
     project: &'a str,
     key: &'a str,
@@ -63,20 +63,20 @@ struct PartialTurnOpening<'a> {
 
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum ProjectIdField<'a> {
+enum ProjectNameOrSettings<'a> {
     Name(&'a str),
     Settings { id: &'a str },
 }
 
 impl<'a> AuditSearchFields<'a> {
-    pub fn parse(frame: &AuditFrame<'a>) -> Result<Self, Error> {
-        let PartialAuditRecord { site, at, what } =
+    pub fn parse(frame: &AuditRecordFrame<'a>) -> Result<Self, Error> {
+        let PartlyParsedAuditRecord { site, at, what } =
             serde_json::from_slice(frame.payload()).map_err(|_| Error::Damaged(frame.offset))?;
         let project = what
             .project
-            .map(|(ProjectIdField::Name(id) | ProjectIdField::Settings { id })| id);
+            .map(|(ProjectNameOrSettings::Name(id) | ProjectNameOrSettings::Settings { id })| id);
         let (request, project, key) = match what.opening {
-            Some(PartialTurnOpening { turn, project, key }) => {
+            Some(PartlyParsedTurnOpening { turn, project, key }) => {
                 (Some(turn), Some(project), Some(key))
             }
             None => (what.turn, project, what.key),
@@ -111,7 +111,7 @@ impl<'a> AuditSearchFields<'a> {
 }
 
 /// The project that an act or a word list has changed. These records are rare, so they are parsed whole.
-fn changed_project(frame: &AuditFrame<'_>) -> Result<Option<String>, Error> {
+fn changed_project(frame: &AuditRecordFrame<'_>) -> Result<Option<String>, Error> {
     Ok(match frame.record()?.what {
         AuditEvent::Administered { act } => project_of(&act),
         AuditEvent::FilterSet { filter } => Some(filter.project.into()),

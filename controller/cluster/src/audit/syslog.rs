@@ -7,12 +7,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
-use izar_admin_types::alerts::ExternalService;
+use izar_admin_types::alerts::ExternalServiceKind;
 use izar_admin_types::audit::{AuditSearchEntry, cef};
 use izar_common::tasks::spawn_blocking;
 use izar_common::tls;
 use izar_config::audit::syslog::{Settings, SyslogFormat, SyslogFraming};
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 use izar_state::audit::AuditCommand;
 use izar_state::calendar;
 use izar_state::command::Command;
@@ -30,7 +30,7 @@ const SYSLOG_RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// How long connecting or one write may take.
 const SYSLOG_IO_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a connection must stay open before what was written counts as delivered.
-const ASSUME_DELIVERED_AFTER: Duration = Duration::from_secs(10);
+const SYSLOG_ASSUME_DELIVERED_AFTER: Duration = Duration::from_secs(10);
 const MAX_SYSLOG_BATCH_RECORDS: usize = 10_000;
 /// Writes are small, so that a slow server does not seem to have stopped.
 const MAX_SYSLOG_WRITE_BYTES: usize = 16 << 10;
@@ -40,7 +40,7 @@ const SYSLOG_PRIORITY: u8 = 13 * 8 + 6;
 /// Runs for ever. Cancellation-safe.
 pub(super) async fn forward(
     settings: &Settings,
-    raft: &Raft,
+    raft: &RaftHandle,
     indexes: &AuditIndexStore,
     problems: &ProblemRegistry,
 ) {
@@ -58,7 +58,7 @@ pub(super) async fn forward(
         };
         let describe = |error| format!("cannot send audit records to {}: {error:#}", settings.host);
         problems.set_service_outage(
-            ExternalService::Syslog,
+            ExternalServiceKind::Syslog,
             &settings.host,
             failure.map(describe),
         );
@@ -68,7 +68,7 @@ pub(super) async fn forward(
 
 struct SyslogForwarder<'a> {
     settings: &'a Settings,
-    raft: &'a Raft,
+    raft: &'a RaftHandle,
     indexes: &'a AuditIndexStore,
     problems: &'a ProblemRegistry,
 }
@@ -153,9 +153,12 @@ impl SyslogForwarder<'_> {
             if timeout(pause, stream.read(&mut [0])).await.is_ok() {
                 bail!("the server has closed the connection");
             }
-            self.problems
-                .set_service_outage(ExternalService::Syslog, &self.settings.host, None);
-            if unconfirmed.1.elapsed() >= ASSUME_DELIVERED_AFTER {
+            self.problems.set_service_outage(
+                ExternalServiceKind::Syslog,
+                &self.settings.host,
+                None,
+            );
+            if unconfirmed.1.elapsed() >= SYSLOG_ASSUME_DELIVERED_AFTER {
                 let command = Command::Audit(AuditCommand::Forwarded(unconfirmed.0));
                 if unconfirmed.0 > delivered && self.raft.propose(command).await.is_ok() {
                     delivered = unconfirmed.0;

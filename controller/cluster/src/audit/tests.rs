@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use izar_admin_types::TurnView;
-use izar_admin_types::audit::proof::CheckpointSigner;
+use izar_admin_types::audit::proof::CheckpointSignerPublicKey;
 use izar_admin_types::audit::{AuditSearchEntry, cef};
 use izar_common::clock::Hlc;
 use izar_common::id::TurnId;
@@ -34,7 +34,7 @@ struct Site {
     store: StateStore,
     state: ReplicatedState,
     key: AuditKey,
-    other_signers: Vec<CheckpointSigner>,
+    other_signers: Vec<CheckpointSignerPublicKey>,
 }
 
 impl Site {
@@ -91,8 +91,8 @@ impl Site {
                 incarnation: 1,
             },
             seq,
-            floor: seq,
-            at: Hlc::from_ms(day * DAY_MS),
+            oldest_in_flight_seq: seq,
+            proposed_at: Hlc::from_ms(day * DAY_MS),
             commands,
         };
         let applied = self.state.apply(seq, &batch);
@@ -353,7 +353,7 @@ fn the_export_of_a_period_ends_with_checkpoints_for_it() {
 #[test]
 fn a_beginning_that_is_missing_without_having_expired_is_a_fault() {
     let mut site = Site::new(|_| ());
-    let date = izar_common::wire::Tagged::default();
+    let date = izar_common::wire::Extensible::default();
     let begin = Command::Ageing(izar_state::site_date::SiteDateCommand::Begin {
         date,
         unrecorded: 0,
@@ -441,7 +441,7 @@ fn a_replaced_key_counts_only_if_it_is_listed_and_only_until_it_was_retired() {
 
     let last = site.state.audit_seq();
     for (until, is_intact) in [(last, true), (last - 2, false)] {
-        site.other_signers = vec![CheckpointSigner {
+        site.other_signers = vec![CheckpointSignerPublicKey {
             public_key: old.public_key(),
             until: [(name("a"), until)].into(),
         }];

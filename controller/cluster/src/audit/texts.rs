@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use izar_admin_types::audit::AuditedTurnTexts;
 use izar_common::id::{Hash, ProjectId, TenantId, TurnId};
 use izar_common::seal::{DataKey, MasterKey};
-use izar_state::audit::{AuditCommand, AuditTextKey, AuditedTextPart};
+use izar_state::audit::{AuditCommand, AuditTextEncryptionKey, AuditedTextPart};
 use izar_state::command::{Command, CommandReply};
 
 use super::AuditTrail;
@@ -84,13 +84,16 @@ impl AuditTrail {
     ///
     /// An old master key opens the keys of its time in any old backup, so new texts must not use them.
     /// A key's id therefore begins with the fingerprint of the master key under which it was created.
-    async fn text_key(&self, owner: AuditedTextOwner<'_>) -> anyhow::Result<AuditTextKey> {
+    async fn text_key(
+        &self,
+        owner: AuditedTextOwner<'_>,
+    ) -> anyhow::Result<AuditTextEncryptionKey> {
         let config = self.0.raft.config().borrow().clone();
         let keys = config.text_keys.values();
         let project_keys =
             keys.filter(|key| (&key.tenant, &key.project) == (owner.tenant, owner.project));
         let master = self.0.keyring.fingerprint();
-        let is_safe = |key: &&AuditTextKey| {
+        let is_safe = |key: &&AuditTextEncryptionKey| {
             !config.master_keys.is_successor(&master) || key.id.0.starts_with(master.as_bytes())
         };
         if let Some(key) = project_keys
@@ -105,7 +108,7 @@ impl AuditTrail {
             .context("its tenant is unknown")?;
         let mut id = Hash(rand::random());
         id.0[..master.len()].copy_from_slice(master.as_bytes());
-        let key = AuditTextKey {
+        let key = AuditTextEncryptionKey {
             id,
             tenant: owner.tenant.clone(),
             project: owner.project.clone(),
@@ -120,7 +123,7 @@ impl AuditTrail {
         Ok(key)
     }
 
-    async fn open_text_key(&self, key: &AuditTextKey) -> Result<MasterKey, kms::Error> {
+    async fn open_text_key(&self, key: &AuditTextEncryptionKey) -> Result<MasterKey, kms::Error> {
         let bytes = self
             .0
             .keyring

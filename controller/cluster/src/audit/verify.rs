@@ -10,7 +10,7 @@ use std::io::{BufRead, BufReader, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use izar_admin_types::audit::proof::CheckpointSigner;
+use izar_admin_types::audit::proof::CheckpointSignerPublicKey;
 use izar_common::blob;
 use izar_common::id::Hash;
 use izar_state::audit::{AuditEvent, AuditRecord, AuditRecordPrefix, MAX_AUDIT_RECORD_BYTES};
@@ -18,14 +18,14 @@ use izar_state::base::merkle::{self, MerkleFrontier};
 use serde::Serialize;
 
 use super::export::{
-    EXPORT_MANIFEST_FILE, ExportedAuditTrail, RetainedTrailStart, SignedExportManifest,
+    AuditExportManifestEntry, EXPORT_MANIFEST_FILE, RetainedTrailStart, SignedExportManifest,
 };
 
 /// Faults that are listed for one trail. Checking stops after them.
-const MAX_REPORTED_FAULTS: usize = 100;
+const MAX_REPORTED_AUDIT_FAULTS: usize = 100;
 /// Records that may wait for their checkpoint: 128 MiB, and minutes at the highest rate.
-const MAX_RECORDS_AWAITING_CHECKPOINT: usize = 4 << 20;
-const READ_BUFFER_BYTES: usize = 1 << 20;
+const MAX_BUFFERED_UNVERIFIED_RECORDS: usize = 4 << 20;
+const AUDIT_VERIFY_BUFFER_BYTES: usize = 1 << 20;
 
 /// The result for an export.
 #[derive(Debug, Serialize)]
@@ -96,7 +96,7 @@ pub fn verify_export(
         );
     }
 
-    let signers = CheckpointSigner::all(public_key, &manifest.other_signers);
+    let signers = CheckpointSignerPublicKey::all(public_key, &manifest.other_signers);
     let mut trails = Vec::new();
     for (name, trail) in &manifest.trails {
         let mut report = TrailVerificationReport {
@@ -121,9 +121,9 @@ impl TrailVerificationReport {
     fn check(
         &mut self,
         folder: &Path,
-        trail: &ExportedAuditTrail,
+        trail: &AuditExportManifestEntry,
         is_copy: bool,
-        signers: &[CheckpointSigner],
+        signers: &[CheckpointSignerPublicKey],
     ) -> anyhow::Result<()> {
         if let Some(beginning) = trail.beginning {
             let removed = beginning.expired.max(beginning.unrecorded);
@@ -146,7 +146,7 @@ impl TrailVerificationReport {
             ["jsonl", "leaves"].map(|extension| format!("{}.{extension}", self.name));
         let open = |name: &str| {
             let file = File::open(folder.join(name)).with_context(|| format!("open {name}"))?;
-            anyhow::Ok(BufReader::with_capacity(READ_BUFFER_BYTES, file))
+            anyhow::Ok(BufReader::with_capacity(AUDIT_VERIFY_BUFFER_BYTES, file))
         };
         let mut leaf_verifier = Some(LeafHashVerifier {
             runs: &trail.runs,
@@ -170,7 +170,7 @@ impl TrailVerificationReport {
             > 0
         {
             ensure!(
-                self.faults.len() < MAX_REPORTED_FAULTS,
+                self.faults.len() < MAX_REPORTED_AUDIT_FAULTS,
                 "stopped at line {}",
                 self.records
             );
@@ -267,7 +267,7 @@ impl LeafHashVerifier<'_> {
 impl CheckpointVerifier {
     fn push(&mut self, seq: u64, leaf: Hash) {
         let before = seq.saturating_sub(1);
-        if self.pending.len() == MAX_RECORDS_AWAITING_CHECKPOINT
+        if self.pending.len() == MAX_BUFFERED_UNVERIFIED_RECORDS
             || self.seq_before_pending + self.pending.len() as u64 != before
         {
             self.pending.clear();
@@ -278,7 +278,12 @@ impl CheckpointVerifier {
     }
 
     /// Checks the checkpoint in record `seq`, which was just pushed.
-    fn check(&mut self, json: &[u8], seq: u64, signers: &[CheckpointSigner]) -> Result<(), String> {
+    fn check(
+        &mut self,
+        json: &[u8],
+        seq: u64,
+        signers: &[CheckpointSignerPublicKey],
+    ) -> Result<(), String> {
         let previous = self.signed_tree.take();
         let checkpoint = match serde_json::from_slice(json) {
             Ok(AuditRecord {

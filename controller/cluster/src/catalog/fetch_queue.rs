@@ -14,7 +14,7 @@ const MAX_FETCH_BACKOFF: Duration = Duration::from_secs(5);
 
 /// What to do now.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum NextFetchAction {
+pub(super) enum NextModelFetchAction {
     Fetch {
         revision: Hash,
         file: ManifestFile,
@@ -75,7 +75,7 @@ impl ModelFetchQueue {
             .filter(|(_, progress)| progress.remaining.is_empty())
             .map(|(revision, _)| *revision)
     }
-    pub fn next_action(&self, now: Instant) -> NextFetchAction {
+    pub fn next_action(&self, now: Instant) -> NextModelFetchAction {
         let mut earliest = None;
         for (revision, progress) in &self.0 {
             let Some(file) = progress.remaining.front().filter(|_| !progress.given_up) else {
@@ -83,7 +83,7 @@ impl ModelFetchQueue {
             };
             match progress.not_before.filter(|when| *when > now) {
                 None => {
-                    return NextFetchAction::Fetch {
+                    return NextModelFetchAction::Fetch {
                         revision: *revision,
                         file: file.clone(),
                     };
@@ -91,7 +91,7 @@ impl ModelFetchQueue {
                 Some(when) => earliest = Some(earliest.map_or(when, |e: Instant| e.min(when))),
             }
         }
-        earliest.map_or(NextFetchAction::Idle, NextFetchAction::WaitUntil)
+        earliest.map_or(NextModelFetchAction::Idle, NextModelFetchAction::WaitUntil)
     }
     /// Records that the model's next file was fetched. Returns whether it was the last one.
     pub fn record_success(&mut self, revision: &Hash) -> bool {
@@ -146,8 +146,8 @@ mod tests {
             .map(|(m, files)| (Hash([*m; 32]), files.iter().map(|f| file(*f)).collect()))
             .collect()
     }
-    fn fetch(model: u8, n: u8) -> NextFetchAction {
-        NextFetchAction::Fetch {
+    fn fetch(model: u8, n: u8) -> NextModelFetchAction {
+        NextModelFetchAction::Fetch {
             revision: Hash([model; 32]),
             file: file(n),
         }
@@ -165,7 +165,7 @@ mod tests {
         assert!(lane.record_success(&Hash([2; 32])));
         assert_eq!(
             (lane.next_action(now), lane.complete_models().count()),
-            (NextFetchAction::Idle, 2)
+            (NextModelFetchAction::Idle, 2)
         );
     }
 
@@ -178,7 +178,7 @@ mod tests {
         lane.record_success(&Hash([2; 32]));
         for wait in [200, 400, 800, 1600, 3200, 5000, 5000] {
             let when = now + Duration::from_millis(wait);
-            assert_eq!(lane.next_action(now), NextFetchAction::WaitUntil(when));
+            assert_eq!(lane.next_action(now), NextModelFetchAction::WaitUntil(when));
             now = when;
             assert_eq!(lane.next_action(now), fetch(1, 11));
             lane.record_failure(&Hash([1; 32]), now);
@@ -194,7 +194,7 @@ mod tests {
                 lane.next_action(Instant::now()),
                 lane.complete_models().count()
             ),
-            (NextFetchAction::Idle, 0)
+            (NextModelFetchAction::Idle, 0)
         );
     }
 

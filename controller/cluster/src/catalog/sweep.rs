@@ -10,14 +10,14 @@ use std::time::Duration;
 use izar_common::blob;
 use izar_common::id::Hash;
 use izar_common::tasks::spawn_blocking;
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 
 /// Pause between attempts, while files are being imported or fetched, or without a quorum.
-const SWEEP_RETRY_BACKOFF: Duration = Duration::from_secs(2);
+const MODEL_SWEEP_RETRY_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Sweeps once at the start, for models that were removed while this controller was away, and
 /// whenever a model is removed.
-pub async fn run(raft: Raft, store: blob::BlobStore) {
+pub async fn run(raft: RaftHandle, store: blob::BlobStore) {
     let mut config = raft.config();
     let mut swept: Option<BTreeSet<Hash>> = None;
     loop {
@@ -28,7 +28,7 @@ pub async fn run(raft: Raft, store: blob::BlobStore) {
         if is_due {
             while let Err(reason) = sweep(&raft, &store).await {
                 log::debug!(reason; "cannot delete the files of removed models yet");
-                tokio::time::sleep(SWEEP_RETRY_BACKOFF).await;
+                tokio::time::sleep(MODEL_SWEEP_RETRY_BACKOFF).await;
             }
         }
         swept = Some(models);
@@ -38,7 +38,7 @@ pub async fn run(raft: Raft, store: blob::BlobStore) {
     }
 }
 
-async fn sweep(raft: &Raft, store: &blob::BlobStore) -> Result<(), String> {
+async fn sweep(raft: &RaftHandle, store: &blob::BlobStore) -> Result<(), String> {
     // Without a quorum nothing can be deleted, and nothing should wait for the store meanwhile.
     raft.read_index()
         .await

@@ -80,7 +80,7 @@ impl Site {
             self.end.clone(),
         )
     }
-    fn register(&self, manifest: izar_common::manifest::Manifest) -> Hash {
+    fn register(&self, manifest: izar_common::manifest::ModelManifest) -> Hash {
         let revision = manifest.revision();
         self.config.send_modify(|config| {
             let model = RegisteredModel {
@@ -137,8 +137,8 @@ async fn a_registered_model_is_fetched_from_a_peer_that_has_it() {
     let here = BTreeMap::from([(
         revision,
         LocalModelStatus {
-            text: ModelPartStatus::Here,
-            files: ModelPartStatus::Here,
+            text: ModelPartFetchStatus::Here,
+            files: ModelPartFetchStatus::Here,
         },
     )]);
     until("the files", || catalog.model_statuses() == here).await;
@@ -166,14 +166,14 @@ async fn a_file_is_fetched_once_a_peer_has_it() {
     };
     until(
         "a failed attempt",
-        || matches!(text(), Some(ModelPartStatus::Failed(why)) if why.starts_with("c1: ")),
+        || matches!(text(), Some(ModelPartFetchStatus::Failed(why)) if why.starts_with("c1: ")),
     )
     .await;
     site.source
         .add_bytes(&std::fs::read(elsewhere.path(&manifest.text.hash)).unwrap())
         .unwrap();
     until("the text", || catalog.tokenizer(&revision).is_some()).await;
-    assert_eq!(text(), Some(ModelPartStatus::Here));
+    assert_eq!(text(), Some(ModelPartFetchStatus::Here));
     site.stop().await;
 }
 
@@ -189,7 +189,7 @@ async fn existing_files_need_no_peer_and_unusable_ones_are_reported() {
     until("the report", || {
         matches!(
             catalog.model_statuses()[&broken].text,
-            ModelPartStatus::Failed(_)
+            ModelPartFetchStatus::Failed(_)
         )
     })
     .await;

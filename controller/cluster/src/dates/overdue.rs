@@ -10,7 +10,7 @@ use izar_state::site_date::ClockConfirmation;
 use super::{ClockComparison, SiteDateTracker};
 
 /// How many conversations and files are checked, starting with those that expire first.
-const MAX_EXPIRY_CANDIDATES: usize = 1000;
+const MAX_OVERDUE_CHECK_CANDIDATES: usize = 1000;
 
 impl SiteDateTracker {
     /// Says that data is overdue, for an alert. Only the leader reports it.
@@ -40,7 +40,7 @@ impl SiteDateTracker {
             clock_ms,
             keeps_ages: false,
         };
-        let next = date.after_confirmation(confirmation, state.incarnation());
+        let next = date.after_confirmation(confirmation, state.life_number());
         // If the clocks went back, what expires does so on time.
         if next.ms <= date.ms {
             return Ok(false);
@@ -49,8 +49,8 @@ impl SiteDateTracker {
             return Ok(true);
         }
         let check = move || {
-            state.count_expiring_contexts(&next, MAX_EXPIRY_CANDIDATES) > 0
-                || state.has_overdue_file(next.ms, clock_ms, MAX_EXPIRY_CANDIDATES)
+            state.count_expiring_contexts(&next, MAX_OVERDUE_CHECK_CANDIDATES) > 0
+                || state.has_overdue_file(next.ms, clock_ms, MAX_OVERDUE_CHECK_CANDIDATES)
         };
         Ok(spawn_blocking(check).await?)
     }

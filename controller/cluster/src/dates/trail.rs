@@ -2,19 +2,19 @@
 //! controller removes its files.
 
 use izar_common::tasks::spawn_blocking;
-use izar_common::wire::{Tagged, level};
+use izar_common::wire::{Extensible, level};
 use izar_consensus::store::AuditSegment;
 use izar_state::ReplicatedState;
-use izar_state::site_date::{AuditTrailExpiry, DAY_MS, SiteDate, SiteDateCommand};
+use izar_state::site_date::{AuditTrailExpiry, DAY_MS, ReplicatedSiteClock, SiteDateCommand};
 
 use super::SiteDateTracker;
 
 /// How long after their retention older versions kept records: a segment spans a week, and an idle
 /// site removed nothing.
-const LEGACY_RETENTION_SLACK_MS: u64 = 14 * DAY_MS;
+const LEGACY_AUDIT_RETENTION_SLACK_MS: u64 = 14 * DAY_MS;
 
 /// A summary of the audit trail on this controller's disk.
-pub(super) struct AuditTrailOutline {
+pub(super) struct LocalAuditSegmentDates {
     /// The number of its first record.
     pub first_seq: u64,
     sealed_segments: Vec<AuditTrailExpiry>,
@@ -24,7 +24,7 @@ pub(super) struct AuditTrailOutline {
 
 impl SiteDateTracker {
     /// How many audit records would expire at once if the date were `next`.
-    pub async fn count_expiring_records(&self, next: &SiteDate) -> anyhow::Result<u64> {
+    pub async fn count_expiring_records(&self, next: &ReplicatedSiteClock) -> anyhow::Result<u64> {
         let outline = self.read_trail_outline().await?;
         let state = self.raft.state();
         let expired =
@@ -34,16 +34,21 @@ impl SiteDateTracker {
         }))
     }
 
-    pub(super) async fn expire_audit_segments(&self, date: &SiteDate) -> anyhow::Result<()> {
+    pub(super) async fn expire_audit_segments(
+        &self,
+        date: &ReplicatedSiteClock,
+    ) -> anyhow::Result<()> {
         let state = self.raft.state();
-        if !self.is_leader() || state.read(ReplicatedState::usable_level) < level::FEATURE_LEVEL_3 {
+        if !self.is_leader()
+            || state.read(ReplicatedState::shared_feature_level) < level::FEATURE_LEVEL_3
+        {
             return Ok(());
         }
         let outline = self.read_trail_outline().await?;
         if let Some(expiry) =
             state.read(|state| state.last_expired_segment(&outline.sealed_segments, date))
         {
-            self.propose(SiteDateCommand::ExpireTrail(Tagged(expiry)))
+            self.propose(SiteDateCommand::ExpireTrail(Extensible(expiry)))
                 .await?;
         }
         // A segment that begins in the future would stay open, and so could not expire, until a week after that time.
@@ -67,12 +72,12 @@ impl SiteDateTracker {
             (
                 ms,
                 self.audit_retention_ms
-                    .saturating_add(ms + LEGACY_RETENTION_SLACK_MS),
+                    .saturating_add(ms + LEGACY_AUDIT_RETENTION_SLACK_MS),
             )
         }))
     }
 
-    pub(super) async fn read_trail_outline(&self) -> anyhow::Result<AuditTrailOutline> {
+    pub(super) async fn read_trail_outline(&self) -> anyhow::Result<LocalAuditSegmentDates> {
         let disk = self.raft.disk_reader();
         let retention_ms = self.audit_retention_ms;
         let read = move || {
@@ -86,7 +91,7 @@ impl SiteDateTracker {
                 }),
                 AuditSegment::Open { .. } => None,
             });
-            Ok(AuditTrailOutline {
+            Ok(LocalAuditSegmentDates {
                 first_seq: trail.first_record_seq()?,
                 sealed_segments: sealed.collect(),
                 open_segment_ms: trail.first_open_record()?.map(|location| location.ms),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use izar_common::blob;
-use izar_common::manifest::{Manifest, ModelFormat};
+use izar_common::manifest::{ModelFormat, ModelManifest};
 use izar_formats::{gguf, hub_files, safetensors};
 use izar_text::TokenizerBundle;
 use serde_json::Value;
@@ -22,7 +22,7 @@ const CONTEXT_LENGTH_KEYS: [&str; 6] = [
     "model_max_length",
 ];
 /// For models without positions, such as Mamba and BLOOM. vLLM and SGLang assume the same.
-const DEFAULT_CONTEXT_TOKENS: u32 = 2048;
+const FALLBACK_CONTEXT_LENGTH_TOKENS: u32 = 2048;
 
 pub fn import_folder(
     folder: &Path,
@@ -30,7 +30,7 @@ pub fn import_folder(
     engine: &str,
     options: &ModelImportOptions,
     store: &blob::BlobStore,
-) -> Result<Manifest, Error> {
+) -> Result<ModelManifest, Error> {
     let bundle = TokenizerBundle::from_folder(folder).map_err(|source| Error::Text {
         path: folder.to_owned(),
         source,
@@ -125,7 +125,7 @@ fn folder_shape(config: &Value, engine: &str) -> Option<ImportedModelShape> {
     Some(ImportedModelShape {
         max_context: yarn_context()
             .or(CONTEXT_LENGTH_KEYS.into_iter().find_map(number))
-            .unwrap_or(DEFAULT_CONTEXT_TOKENS),
+            .unwrap_or(FALLBACK_CONTEXT_LENGTH_TOKENS),
         vocab_size: number("vocab_size").or(number("padded_vocab_size"))?,
         architecture: format!("{engine}:{:.64}", config["model_type"].as_str()?),
     })
@@ -153,7 +153,7 @@ mod tests {
             ),
             (
                 json!({ "max_position_embeddings": -1 }),
-                DEFAULT_CONTEXT_TOKENS,
+                FALLBACK_CONTEXT_LENGTH_TOKENS,
             ),
         ] {
             assert!(folder_shape(&config, "e").is_none());

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::ensure;
 use izar_common::blob::BlobStore;
 use izar_common::id::{Hash, NodeId};
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 
 /// The free space of the other controllers at one moment. The default lists no controller.
 #[derive(Debug, Clone, Default)]
@@ -20,7 +20,7 @@ pub struct PeerDiskSpace {
 
 impl PeerDiskSpace {
     /// With an object store, controllers do not copy weights from each other.
-    pub async fn query(raft: &Raft, store: &BlobStore) -> Self {
+    pub async fn query(raft: &RaftHandle, store: &BlobStore) -> Self {
         if store.moves_files_to_remote() {
             return Self::default();
         }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use izar_admin_types::ModelPullSession;
+use izar_admin_types::ModelPullUploadSession;
 use izar_common::blob::{self, BlobStore, ImportProgress, StagedBlob};
 use izar_common::id::Hash;
 use izar_hub::{File, MAX_MODEL_FILES, ModelFilePath, checksums};
@@ -28,7 +28,7 @@ pub fn begin(
     peer_space: &PeerDiskSpace,
     files: &[File],
     encrypt: bool,
-) -> anyhow::Result<ModelPullSession> {
+) -> anyhow::Result<ModelPullUploadSession> {
     ensure!(
         files.len() <= MAX_MODEL_FILES,
         "files: the limit is {MAX_MODEL_FILES}"
@@ -71,7 +71,7 @@ pub fn begin(
         bail!("{error}; `izar models pull --discard` deletes unfinished pulls");
     }
     fs::write(dir.join(checksums::CHECKSUMS_FILE), list)?;
-    Ok(ModelPullSession { id, received })
+    Ok(ModelPullUploadSession { id, received })
 }
 
 /// Adds to a file that has `offset` bytes.

@@ -45,7 +45,7 @@ impl Case {
         let text = std::fs::read_to_string(self.file(name)).unwrap();
         std::fs::write(self.file(name), text.replacen('{', with, 1)).unwrap();
     }
-    fn import(&self) -> Result<Manifest, Error> {
+    fn import(&self) -> Result<ModelManifest, Error> {
         import(
             &self.dir.path().join("model"),
             "tiny",
@@ -434,7 +434,10 @@ fn tiny_gguf(tokenizer: bool, rows: usize) -> Vec<u8> {
     tables(layer(writer), rows).finish()
 }
 
-fn import_files(files: &[(&str, &[u8])], options: &ModelImportOptions) -> Result<Manifest, String> {
+fn import_files(
+    files: &[(&str, &[u8])],
+    options: &ModelImportOptions,
+) -> Result<ModelManifest, String> {
     let dir = tempfile::tempdir().unwrap();
     let store = blob::BlobStore::open(dir.path().join("blobs")).unwrap();
     for (name, bytes) in files {
@@ -444,7 +447,7 @@ fn import_files(files: &[(&str, &[u8])], options: &ModelImportOptions) -> Result
     import(&path, "tiny", options, &store).map_err(|e| format!("{:#}", anyhow::Error::from(e)))
 }
 
-fn import_bytes(bytes: &[u8]) -> Result<Manifest, String> {
+fn import_bytes(bytes: &[u8]) -> Result<ModelManifest, String> {
     import_files(&[("m.gguf", bytes)], &ModelImportOptions::default())
 }
 

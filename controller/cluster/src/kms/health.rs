@@ -5,16 +5,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use izar_admin_types::alerts::ExternalService;
+use izar_admin_types::alerts::ExternalServiceKind;
 use izar_state::ReplicatedConfig;
 use tokio::sync::watch;
 
 use super::{Error, Keyring};
 
 /// How often a failing key is tried.
-const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const FAILING_KMS_KEY_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// The other keys are tried once in this many rounds, because an HSM logs every call.
-const ROUNDS_PER_FULL_KEY_CHECK: u64 = 30;
+const ROUNDS_PER_FULL_KMS_CHECK: u64 = 30;
 
 impl Keyring {
     /// Why keys have failed at their last use.
@@ -25,10 +25,10 @@ impl Keyring {
     /// Tries the keys that are in use, for ever. Cancellation-safe.
     pub async fn run_health_checks(self, config: watch::Receiver<Arc<ReplicatedConfig>>) {
         for round in 1_u64.. {
-            tokio::time::sleep(KEY_CHECK_INTERVAL).await;
+            tokio::time::sleep(FAILING_KMS_KEY_PROBE_INTERVAL).await;
             let in_use = self.labels_in_use(&config.borrow());
             let failing: BTreeSet<_> = self.cache().failures.keys().cloned().collect();
-            let is_full_round = round.is_multiple_of(ROUNDS_PER_FULL_KEY_CHECK);
+            let is_full_round = round.is_multiple_of(ROUNDS_PER_FULL_KMS_CHECK);
             for label in in_use.union(&failing) {
                 if is_full_round && !in_use.contains(label) {
                     self.record_result(label, None);
@@ -49,7 +49,7 @@ impl Keyring {
         };
         self.0
             .problems
-            .set_service_outage(ExternalService::Kms, label, problem);
+            .set_service_outage(ExternalServiceKind::Kms, label, problem);
     }
 
     fn labels_in_use(&self, config: &ReplicatedConfig) -> BTreeSet<String> {

@@ -79,10 +79,10 @@ impl Drop for GaugeGuard {
 /// The library's own histogram takes a lock for each observation. This one is made of atomic
 /// counters, because every token of every stream is observed.
 #[derive(Debug, Clone)]
-pub struct Histogram(Arc<HistogramBuckets>);
+pub struct Histogram(Arc<DurationHistogramState>);
 
 #[derive(Debug)]
-struct HistogramBuckets {
+struct DurationHistogramState {
     bounds: &'static [f64],
     /// One for each bound, and one for longer durations.
     counts: Box<[AtomicU64]>,
@@ -103,7 +103,7 @@ impl Histogram {
     }
 
     fn build(bounds: &'static [f64], distribution: Option<Mutex<ValueHistogram>>) -> Self {
-        Self(Arc::new(HistogramBuckets {
+        Self(Arc::new(DurationHistogramState {
             distribution,
             bounds,
             counts: (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect(),

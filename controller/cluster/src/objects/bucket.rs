@@ -22,7 +22,7 @@ const MAX_CONCURRENT_OBJECT_DELETES: usize = 4;
 const OBJECT_LISTING_PAGE_SIZE: usize = 1000;
 const MARKER_OBJECT_CONTENT: &[u8] = b"Izar keeps objects in this folder. Do not change it.\n";
 /// The reason of the error for a missing marker.
-pub(super) const MISSING_MARKER_REASON: &str = "it lacks this site's objects";
+pub(super) const MISSING_BUCKET_MARKER_REASON: &str = "it lacks this site's objects";
 
 /// The configured bucket. All requests are cancellation-safe, but may still take effect.
 #[derive(Debug)]
@@ -133,7 +133,7 @@ impl S3Bucket {
             "{} is missing; check objects.url and objects.endpoint. If the store has lost its objects, run: izar objects adopt --lost",
             self.object_url(&marker_name(space))
         );
-        Err(Error::new(MISSING_MARKER_REASON, detail))
+        Err(Error::new(MISSING_BUCKET_MARKER_REASON, detail))
     }
 
     /// The error for an object that should exist.
@@ -167,7 +167,7 @@ impl S3Bucket {
         if self.settings.is_read_only {
             return Err(Error::new(
                 "a drill only reads it",
-                drill::DRILL_REFUSAL_MESSAGE,
+                drill::DRILL_COPY_REFUSAL_MESSAGE,
             ));
         }
         Ok(())

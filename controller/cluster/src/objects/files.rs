@@ -12,11 +12,11 @@ use izar_common::id::Hash;
 use izar_common::seal::DataKey;
 use izar_state::base::text::SealedTextId;
 use izar_state::command::CommandRejection;
-use izar_state::items::objects::{ObjectFolder, ObjectSpaceId, ObjectStoreCommand};
-use izar_state::items::{ItemKind, ItemPart, MAX_ITEM_PART_BYTES, ProjectItem};
+use izar_state::items::objects::{ObjectSpaceId, ObjectStoreCommand, ObjectStoreFolder};
+use izar_state::items::{ItemKind, MAX_ITEM_PART_BYTES, ProjectItem, ProjectItemPart};
 use serde::{Deserialize, Serialize};
 
-use super::health::ObjectStoreActivity;
+use super::health::ObjectStoreActivityKind;
 use super::{Error, ObjectStore};
 
 /// More than sealing adds to a part, and than a sealed pointer with a key from the KMS has.
@@ -25,7 +25,7 @@ const MAX_SEAL_OVERHEAD_BYTES: usize = 2 << 10;
 /// Stands for the content of a part, as JSON. It never has the length of that content, so no upload can
 /// pass for one.
 #[derive(Serialize, Deserialize)]
-struct ObjectPointer {
+struct ObjectStorePointer {
     space: ObjectSpaceId,
     key: Hash,
 }
@@ -51,7 +51,7 @@ impl ObjectStore {
         self.write_object(item, index, &pointer, content).await?;
         let text = pointer.encode(content.len());
         let sealed = self.seal(item, index, &text).await?;
-        let part = ItemPart {
+        let part = ProjectItemPart {
             item: item.clone(),
             index,
             // That of the full text, which counts against the tenant's limit at both sites.
@@ -69,7 +69,7 @@ impl ObjectStore {
         text: Vec<u8>,
     ) -> Result<Vec<u8>, Error> {
         let Some(pointer) =
-            content_bytes(item, index).and_then(|bytes| ObjectPointer::decode(&text, bytes))
+            content_bytes(item, index).and_then(|bytes| ObjectStorePointer::decode(&text, bytes))
         else {
             return Ok(text);
         };
@@ -83,8 +83,8 @@ impl ObjectStore {
     }
 
     /// Returns the sealed text that a part would have without a store, given the one that it has.
-    pub async fn full_text(&self, part: &ItemPart, sealed: Bytes) -> Result<Bytes, Error> {
-        let ItemPart { item, index, .. } = part;
+    pub async fn full_text(&self, part: &ProjectItemPart, sealed: Bytes) -> Result<Bytes, Error> {
+        let ProjectItemPart { item, index, .. } = part;
         if content_bytes(item, *index).is_none()
             || sealed.len() > MAX_SEAL_OVERHEAD_BYTES
             || self.space_ids().is_empty()
@@ -100,7 +100,11 @@ impl ObjectStore {
     }
 
     /// Replaces the sealed text of a part by a pointer.
-    pub(super) async fn move_part(&self, part: &ItemPart, sealed: &[u8]) -> Result<(), Error> {
+    pub(super) async fn move_part(
+        &self,
+        part: &ProjectItemPart,
+        sealed: &[u8],
+    ) -> Result<(), Error> {
         let item = &part.item;
         let index = part.index;
         let text = self
@@ -113,7 +117,7 @@ impl ObjectStore {
         // After a restore, the other site sends everything again. That must not double the store.
         let mut existing = None;
         for space in self.space_ids() {
-            let earlier = ObjectPointer {
+            let earlier = ObjectStorePointer {
                 space,
                 ..own_pointer
             };
@@ -140,7 +144,7 @@ impl ObjectStore {
         item: &ProjectItem,
         index: u16,
         content: &[u8],
-    ) -> Result<ObjectPointer, Error> {
+    ) -> Result<ObjectStorePointer, Error> {
         self.check_writable()?;
         let space = self.own_space().await?;
         let mut hasher = Sha256Hasher::default();
@@ -148,14 +152,14 @@ impl ObjectStore {
         hasher.update(&SealedTextId::part(item.id, index).0);
         hasher.update(content);
         let key = self.audit.key().digest(&item.tenant, hasher.finish());
-        Ok(ObjectPointer { space, key })
+        Ok(ObjectStorePointer { space, key })
     }
 
     async fn write_object(
         &self,
         item: &ProjectItem,
         index: u16,
-        pointer: &ObjectPointer,
+        pointer: &ObjectStorePointer,
         content: &[u8],
     ) -> Result<(), Error> {
         let sealed = DataKey(pointer.key.0)
@@ -172,9 +176,9 @@ impl ObjectStore {
         &self,
         item: &ProjectItem,
         index: u16,
-        pointer: &ObjectPointer,
+        pointer: &ObjectStorePointer,
     ) -> Result<Option<Vec<u8>>, Error> {
-        self.health.check(ObjectStoreActivity::Reading)?;
+        self.health.check(ObjectStoreActivityKind::Reading)?;
         let name = pointer.object_name(item, index);
         let sealed = self
             .bucket()?
@@ -201,14 +205,14 @@ impl ObjectStore {
     }
 }
 
-impl ObjectPointer {
+impl ObjectStorePointer {
     /// An object under another key has another name, because older backups may still point to this one.
     fn object_name(&self, item: &ProjectItem, index: u16) -> String {
         let version = blob::hash(&self.key.0).to_string();
         format!(
             "{}/{}/{index}-{version:.16}",
             self.space,
-            ObjectFolder::of_item(item)
+            ObjectStoreFolder::of_item(item)
         )
     }
 
@@ -244,19 +248,19 @@ mod tests {
         for bytes in 0..256 {
             let space = ObjectSpaceId(u64::MAX >> (bytes / 4));
             let key = blob::hash(&[bytes as u8]);
-            let pointer = ObjectPointer { space, key };
+            let pointer = ObjectStorePointer { space, key };
             for bytes in [bytes, pointer.encode(0).len()] {
                 let text = pointer.encode(bytes);
-                let back = ObjectPointer::decode(&text, bytes).unwrap();
+                let back = ObjectStorePointer::decode(&text, bytes).unwrap();
                 assert_eq!((back.space, back.key), (space, key));
-                assert!(ObjectPointer::decode(&text, text.len()).is_none());
+                assert!(ObjectStorePointer::decode(&text, text.len()).is_none());
             }
         }
     }
 
     #[test]
     fn a_pointer_keeps_its_format() {
-        let pointer = ObjectPointer {
+        let pointer = ObjectStorePointer {
             space: ObjectSpaceId(7),
             key: Hash([0x11; 32]),
         };

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use izar_state::items::MAX_ITEM_PART_BYTES;
-use izar_state::items::objects::ObjectTaskQueue;
+use izar_state::items::objects::ObjectStoreTaskKind;
 use tokio::time::{sleep, timeout};
 
-use super::bucket::MISSING_MARKER_REASON;
+use super::bucket::MISSING_BUCKET_MARKER_REASON;
 use super::{Error, ObjectStore, S3Bucket};
 use crate::metrics::{ControllerMetrics, MetricKind};
 
@@ -23,7 +23,7 @@ const HEALTHY_STORE_PROBE_DELAY: Duration = Duration::from_secs(10);
 
 /// The uses of the store that can fail independently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum ObjectStoreActivity {
+pub(super) enum ObjectStoreActivityKind {
     Reading,
     Writing,
     Tasks,
@@ -32,11 +32,11 @@ pub(super) enum ObjectStoreActivity {
 
 /// The activities whose last attempt failed.
 #[derive(Default)]
-pub(super) struct ObjectStoreHealth(Mutex<BTreeMap<ObjectStoreActivity, izar_s3::Error>>);
+pub(super) struct ObjectStoreHealth(Mutex<BTreeMap<ObjectStoreActivityKind, izar_s3::Error>>);
 
 impl ObjectStoreHealth {
     /// Records the result of an attempt. Only changes are logged.
-    pub fn record(&self, activity: ObjectStoreActivity, result: Result<(), Error>) {
+    pub fn record(&self, activity: ObjectStoreActivityKind, result: Result<(), Error>) {
         match result {
             Ok(()) => {
                 if self.failing().remove(&activity).is_some() {
@@ -56,14 +56,14 @@ impl ObjectStoreHealth {
     /// Forgets the failures that a missing marker caused.
     pub fn clear_marker_failures(&self) {
         self.failing()
-            .retain(|_, error| error.reason != MISSING_MARKER_REASON);
+            .retain(|_, error| error.reason != MISSING_BUCKET_MARKER_REASON);
     }
 
-    pub fn check(&self, activity: ObjectStoreActivity) -> Result<(), izar_s3::Error> {
+    pub fn check(&self, activity: ObjectStoreActivityKind) -> Result<(), izar_s3::Error> {
         self.failing().get(&activity).cloned().map_or(Ok(()), Err)
     }
 
-    fn failing(&self) -> MutexGuard<'_, BTreeMap<ObjectStoreActivity, izar_s3::Error>> {
+    fn failing(&self) -> MutexGuard<'_, BTreeMap<ObjectStoreActivityKind, izar_s3::Error>> {
         self.0.lock().expect("no panic while the failures are held")
     }
 }
@@ -86,8 +86,8 @@ impl ObjectStore {
 
     /// Fails if the store is known to take no objects now.
     pub fn check_writable(&self) -> Result<(), Error> {
-        self.health.check(ObjectStoreActivity::Reading)?;
-        Ok(self.health.check(ObjectStoreActivity::Writing)?)
+        self.health.check(ObjectStoreActivityKind::Reading)?;
+        Ok(self.health.check(ObjectStoreActivityKind::Writing)?)
     }
 
     /// Adds the metrics of the store.
@@ -99,7 +99,8 @@ impl ObjectStore {
             help,
             MetricKind::Gauge,
             move || {
-                state.read(|state| state.count_object_tasks(ObjectTaskQueue::FileDeletions)) as f64
+                state.read(|state| state.count_object_tasks(ObjectStoreTaskKind::FileDeletions))
+                    as f64
             },
         );
         let help = "1 if the object store keeps old versions, so that erased data remains there.";
@@ -127,17 +128,18 @@ impl ObjectStore {
                 let found = bucket.has_marker(newest).await;
                 is_suspect |= !matches!(found, Ok(true));
                 self.health.record(
-                    ObjectStoreActivity::Reading,
+                    ObjectStoreActivityKind::Reading,
                     found.map(drop).map_err(Error::from),
                 );
             }
             if is_suspect
                 && self.is_active()
-                && self.health.check(ObjectStoreActivity::Reading).is_ok()
+                && self.health.check(ObjectStoreActivityKind::Reading).is_ok()
             {
                 let written = self.probe(bucket).await;
                 is_suspect = written.is_err();
-                self.health.record(ObjectStoreActivity::Writing, written);
+                self.health
+                    .record(ObjectStoreActivityKind::Writing, written);
             }
             sleep(MIN_STORE_PROBE_INTERVAL).await;
             if !is_suspect {

@@ -18,8 +18,8 @@ use izar_common::read_at::ReadAt;
 use izar_common::tasks::spawn_blocking;
 use izar_state::items::objects::{ModelFileObject, ObjectStoreCommand};
 
-use super::health::ObjectStoreActivity;
-use super::reader::{MODEL_CHUNK_BYTES, RemoteModelFileReader, chunk_name};
+use super::health::ObjectStoreActivityKind;
+use super::reader::{MODEL_OBJECT_CHUNK_BYTES, S3ModelFileReader, chunk_name};
 use super::{Error, ObjectStore, S3Bucket};
 
 /// How often the disk is searched for files to move.
@@ -27,16 +27,16 @@ const MODEL_UPLOAD_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Each chunk that is being moved is in memory twice.
 const MAX_CONCURRENT_CHUNK_UPLOADS: usize = 4;
 /// A file is hashed before it moves, unless that was done this recently, as by its import.
-const MAX_HASH_CHECK_AGE: Duration = Duration::from_secs(3600);
+const SKIP_MODEL_REHASH_WITHIN: Duration = Duration::from_secs(3600);
 
 /// Files that are in the store, but still on this disk.
-type UploadedModelFiles = HashMap<Hash, ModelFileObject>;
+type ModelFilesInBucket = HashMap<Hash, ModelFileObject>;
 
 impl RemoteBlobStore for ObjectStore {
     fn open(&self, hash: &Hash) -> Option<Arc<dyn ReadAt>> {
         let bucket = self.bucket.clone()?;
         let file = self.model_file(hash).filter(|file| file.is_complete)?;
-        Some(Arc::new(RemoteModelFileReader::new(
+        Some(Arc::new(S3ModelFileReader::new(
             bucket,
             file,
             self.runtime.clone(),
@@ -50,12 +50,12 @@ impl RemoteBlobStore for ObjectStore {
 
 impl ObjectStore {
     pub(super) async fn move_models(&self, bucket: &S3Bucket, disk: &blob::BlobStore) {
-        let mut uploaded = UploadedModelFiles::new();
+        let mut uploaded = ModelFilesInBucket::new();
         loop {
             tokio::time::sleep(MODEL_UPLOAD_POLL_INTERVAL).await;
             if self.accepts_new_files() {
                 let moved = self.move_files(bucket, disk, &mut uploaded).await;
-                self.health.record(ObjectStoreActivity::Models, moved);
+                self.health.record(ObjectStoreActivityKind::Models, moved);
             }
         }
     }
@@ -64,7 +64,7 @@ impl ObjectStore {
         &self,
         bucket: &S3Bucket,
         disk: &blob::BlobStore,
-        uploaded: &mut UploadedModelFiles,
+        uploaded: &mut ModelFilesInBucket,
     ) -> Result<(), Error> {
         let config = self.raft.config().borrow().clone();
         let owned_disk = disk.clone();
@@ -114,7 +114,7 @@ impl ObjectStore {
             return Ok(None);
         };
         if !disk
-            .verify(hash, MAX_HASH_CHECK_AGE)
+            .verify(hash, SKIP_MODEL_REHASH_WITHIN)
             .await
             .map_err(disk_error)?
         {
@@ -123,7 +123,7 @@ impl ObjectStore {
 
         let path = disk.path(&hash);
         let source = Arc::new(run_blocking(move || std::fs::File::open(path)).await?);
-        stream::iter(0..bytes.div_ceil(MODEL_CHUNK_BYTES))
+        stream::iter(0..bytes.div_ceil(MODEL_OBJECT_CHUNK_BYTES))
             .map(|number| self.upload_chunk(bucket, source.clone(), &stored, number))
             .buffer_unordered(MAX_CONCURRENT_CHUNK_UPLOADS)
             .try_collect::<()>()
@@ -154,8 +154,8 @@ impl ObjectStore {
         {
             return Ok(());
         }
-        let offset = number * MODEL_CHUNK_BYTES;
-        let length = MODEL_CHUNK_BYTES.min(file.bytes - offset);
+        let offset = number * MODEL_OBJECT_CHUNK_BYTES;
+        let length = MODEL_OBJECT_CHUNK_BYTES.min(file.bytes - offset);
         let chunk = run_blocking(move || {
             let mut chunk = vec![0; length as usize];
             source.read_range(&mut chunk, offset)?;
@@ -179,7 +179,7 @@ impl ObjectStore {
     async fn delete_local_copies(
         &self,
         disk: &blob::BlobStore,
-        uploaded: &mut UploadedModelFiles,
+        uploaded: &mut ModelFilesInBucket,
     ) -> Result<(), Error> {
         if uploaded.is_empty() {
             return Ok(());

@@ -15,11 +15,11 @@ use tokio::sync::oneshot;
 use super::S3Bucket;
 
 /// The size of a model's objects. This is a format.
-pub(super) const MODEL_CHUNK_BYTES: u64 = 8 << 20;
-const MIN_READ_AHEAD_BYTES: usize = 64 << 10;
+pub(super) const MODEL_OBJECT_CHUNK_BYTES: u64 = 8 << 20;
+const MIN_OBJECT_READ_AHEAD_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
-pub(super) struct RemoteModelFileReader {
+pub(super) struct S3ModelFileReader {
     bucket: Arc<S3Bucket>,
     file: ModelFileObject,
     runtime: Handle,
@@ -38,7 +38,7 @@ pub(super) fn chunk_name(file: &ModelFileObject, number: u64) -> String {
     format!("{}/{}/{number}", file.space, file.folder())
 }
 
-impl RemoteModelFileReader {
+impl S3ModelFileReader {
     pub fn new(bucket: Arc<S3Bucket>, file: ModelFileObject, runtime: Handle) -> Self {
         Self {
             bucket,
@@ -50,24 +50,25 @@ impl RemoteModelFileReader {
 
     /// Returns `max_bytes` bytes, or the rest of their chunk.
     fn fetch(&self, offset: u64, max_bytes: usize) -> io::Result<Bytes> {
-        let start = offset % MODEL_CHUNK_BYTES;
+        let start = offset % MODEL_OBJECT_CHUNK_BYTES;
         let length = (max_bytes as u64)
-            .min(MODEL_CHUNK_BYTES - start)
+            .min(MODEL_OBJECT_CHUNK_BYTES - start)
             .min(self.file.bytes - offset);
-        let name = chunk_name(&self.file, offset / MODEL_CHUNK_BYTES);
+        let name = chunk_name(&self.file, offset / MODEL_OBJECT_CHUNK_BYTES);
         let bucket = self.bucket.clone();
         let (sender, receiver) = oneshot::channel();
         // Unlike `block_on`, a task simply ends if the runtime stops.
-        self.runtime.spawn(tasks::job("object-read", async move {
-            let found = bucket
-                .get(&name, start..start + length)
-                .await
-                .and_then(|found| {
-                    let complete = found.filter(|bytes| bytes.len() as u64 == length);
-                    complete.ok_or_else(|| bucket.damaged_error(&name))
-                });
-            let _ = sender.send(found);
-        }));
+        self.runtime
+            .spawn(tasks::reporting_panic("object-read", async move {
+                let found = bucket
+                    .get(&name, start..start + length)
+                    .await
+                    .and_then(|found| {
+                        let complete = found.filter(|bytes| bytes.len() as u64 == length);
+                        complete.ok_or_else(|| bucket.damaged_error(&name))
+                    });
+                let _ = sender.send(found);
+            }));
         let found = receiver.blocking_recv().map_err(io::Error::other)?;
         found.map_err(|error| {
             // An agent only sees that its transfer ends.
@@ -77,7 +78,7 @@ impl RemoteModelFileReader {
     }
 }
 
-impl ReadAt for RemoteModelFileReader {
+impl ReadAt for S3ModelFileReader {
     fn length(&self) -> io::Result<u64> {
         Ok(self.file.bytes)
     }
@@ -95,8 +96,10 @@ impl ReadAt for RemoteModelFileReader {
             let end = *start + bytes.len() as u64;
             if !(*start..end).contains(&offset) {
                 let read_ahead = if offset == end { 2 * bytes.len() } else { 0 };
-                *bytes =
-                    self.fetch(offset, into.len().max(read_ahead).max(MIN_READ_AHEAD_BYTES))?;
+                *bytes = self.fetch(
+                    offset,
+                    into.len().max(read_ahead).max(MIN_OBJECT_READ_AHEAD_BYTES),
+                )?;
                 *start = offset;
             }
             let rest = &bytes[(offset - *start) as usize..];

@@ -7,28 +7,28 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use izar_common::tasks::spawn_blocking;
-use izar_state::items::ItemPart;
+use izar_state::items::ProjectItemPart;
 use izar_state::items::objects::{
-    ObjectFolder, ObjectStoreCommand, ObjectStoreTask, ObjectTaskQueue,
+    ObjectStoreCommand, ObjectStoreFolder, ObjectStoreTask, ObjectStoreTaskKind,
 };
 use tokio::time::sleep;
 
-use super::health::ObjectStoreActivity;
+use super::health::ObjectStoreActivityKind;
 use super::{Error, ObjectStore, S3Bucket};
 
-const OBJECT_TASK_QUEUES: [ObjectTaskQueue; 4] = [
-    ObjectTaskQueue::FileDeletions,
-    ObjectTaskQueue::Moves,
-    ObjectTaskQueue::ModelDeletions,
-    ObjectTaskQueue::Rechecks,
+const OBJECT_TASK_QUEUES: [ObjectStoreTaskKind; 4] = [
+    ObjectStoreTaskKind::FileDeletions,
+    ObjectStoreTaskKind::Moves,
+    ObjectStoreTaskKind::ModelDeletions,
+    ObjectStoreTaskKind::Rechecks,
 ];
-const OBJECT_TASKS_PER_PAGE: usize = 64;
+const OBJECT_STORE_TASKS_PER_PAGE: usize = 64;
 /// Tasks at the same time. They leave half of the bucket's requests to clients.
 const MAX_CONCURRENT_OBJECT_TASKS: usize = 8;
 /// Pause after a round that finished no task.
-const OBJECT_TASK_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const OBJECT_STORE_TASK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A write that was given up is assumed to take effect within this many timeouts, or never.
-const RECHECK_DELAY_TIMEOUT_FACTOR: u64 = 15;
+const ABANDONED_WRITE_WAIT_FACTOR: u64 = 15;
 
 impl ObjectStore {
     /// Works whenever this controller leads.
@@ -43,7 +43,7 @@ impl ObjectStore {
                 _ = leadership.wait_for(|current| !current.is_leader) => {}
                 () = self.process_queues(bucket) => {}
             }
-            self.health.record(ObjectStoreActivity::Tasks, Ok(()));
+            self.health.record(ObjectStoreActivityKind::Tasks, Ok(()));
         }
     }
 
@@ -77,13 +77,14 @@ impl ObjectStore {
             let errors = results.into_iter().filter_map(Result::err);
             let worst = errors.max_by_key(|error| matches!(error, Error::Store(_)));
             if !matches!(worst, Some(Error::Store(_))) {
-                self.health.record(ObjectStoreActivity::Tasks, Ok(()));
+                self.health.record(ObjectStoreActivityKind::Tasks, Ok(()));
             }
             if let Some(error) = worst {
-                self.health.record(ObjectStoreActivity::Tasks, Err(error));
+                self.health
+                    .record(ObjectStoreActivityKind::Tasks, Err(error));
             }
             if !has_advanced {
-                sleep(OBJECT_TASK_POLL_INTERVAL).await;
+                sleep(OBJECT_STORE_TASK_POLL_INTERVAL).await;
             }
         }
     }
@@ -92,14 +93,13 @@ impl ObjectStore {
     fn next_page(
         &self,
         bucket: &S3Bucket,
-        queue: ObjectTaskQueue,
+        queue: ObjectStoreTaskKind,
         cursor: &mut Option<ObjectStoreTask>,
     ) -> Vec<ObjectStoreTask> {
-        let mut page = self
-            .raft
-            .state()
-            .read(|state| state.object_tasks(queue, cursor.as_ref(), OBJECT_TASKS_PER_PAGE + 1));
-        let wait_ms = 1000 * RECHECK_DELAY_TIMEOUT_FACTOR * bucket.settings.timeout_s;
+        let mut page = self.raft.state().read(|state| {
+            state.object_tasks(queue, cursor.as_ref(), OBJECT_STORE_TASKS_PER_PAGE + 1)
+        });
+        let wait_ms = 1000 * ABANDONED_WRITE_WAIT_FACTOR * bucket.settings.timeout_s;
         let now_ms = self.raft.clock().now().ms();
         let has_passed = |ms| {
             self.raft
@@ -109,15 +109,15 @@ impl ObjectStore {
         page.retain(
             |task| !matches!(task, ObjectStoreTask::Recheck(at_ms, _) if !has_passed(at_ms + wait_ms)),
         );
-        *cursor =
-            (page.len() > OBJECT_TASKS_PER_PAGE).then(|| page[OBJECT_TASKS_PER_PAGE - 1].clone());
-        page.truncate(OBJECT_TASKS_PER_PAGE);
+        *cursor = (page.len() > OBJECT_STORE_TASKS_PER_PAGE)
+            .then(|| page[OBJECT_STORE_TASKS_PER_PAGE - 1].clone());
+        page.truncate(OBJECT_STORE_TASKS_PER_PAGE);
         page
     }
 
     /// Returns whether the task is finished.
     async fn attempt_task(&self, bucket: &S3Bucket, task: ObjectStoreTask) -> Result<bool, Error> {
-        self.health.check(ObjectStoreActivity::Reading)?;
+        self.health.check(ObjectStoreActivityKind::Reading)?;
         match &task {
             ObjectStoreTask::Move(project, id, index) => {
                 let part = self.raft.state().read(|state| {
@@ -141,9 +141,9 @@ impl ObjectStore {
     }
 
     /// Returns false while the text waits to be repaired.
-    async fn move_text(&self, part: ItemPart) -> Result<bool, Error> {
+    async fn move_text(&self, part: ProjectItemPart) -> Result<bool, Error> {
         self.check_writable()?;
-        let texts = self.raft.texts().clone();
+        let texts = self.raft.text_store().clone();
         let id = part.text_id();
         let Ok(Ok(Some(sealed))) = spawn_blocking(move || texts.read(id)).await else {
             return Ok(false);
@@ -152,7 +152,11 @@ impl ObjectStore {
     }
 
     /// Returns false if objects remain in a space that is not adopted.
-    async fn delete_folder(&self, bucket: &S3Bucket, folder: &ObjectFolder) -> Result<bool, Error> {
+    async fn delete_folder(
+        &self,
+        bucket: &S3Bucket,
+        folder: &ObjectStoreFolder,
+    ) -> Result<bool, Error> {
         self.raft.read_index().await?;
         if self.raft.state().read(|state| state.needs_folder(folder)) {
             return Ok(true);

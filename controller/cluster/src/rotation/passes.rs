@@ -8,7 +8,7 @@
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
-use izar_admin_types::master_key::{ResealingPass, ResealingProgress};
+use izar_admin_types::master_key::{ResealingProgress, ResealingStage};
 use izar_common::durable;
 use izar_common::planted_bugs::PlantedBug;
 use izar_state::ReplicatedState;
@@ -49,8 +49,8 @@ impl MasterKeyRotation {
     /// Returns once nothing on this controller is under another key. Cancellation-safe.
     pub(super) async fn reseal(&self, round: u64) {
         let deps = &self.deps;
-        let life = deps.raft.state().read(ReplicatedState::incarnation);
-        let change = (life, round, deps.fingerprints.current.clone());
+        let life_number = deps.raft.state().read(ReplicatedState::life_number);
+        let change = (life_number, round, deps.fingerprints.current.clone());
         let stored = tokio::fs::read(deps.data_dir.join(RESEAL_CURSOR_FILE))
             .await
             .unwrap_or_default();
@@ -66,7 +66,7 @@ impl MasterKeyRotation {
         loop {
             self.own_report
                 .send_modify(|own| own.resealing = Some(cursor.progress.clone()));
-            if cursor.progress.pass == ResealingPass::Done {
+            if cursor.progress.pass == ResealingStage::Done {
                 return;
             }
             match self.step(cursor.clone()).await {
@@ -82,8 +82,8 @@ impl MasterKeyRotation {
     async fn step(&self, mut cursor: ResealingCursor) -> anyhow::Result<ResealingCursor> {
         self.check_storage()?;
         cursor.progress.problem = None;
-        if cursor.progress.pass == ResealingPass::Waiting {
-            while !self.status().await.have_reached(ResealingPass::Waiting) {
+        if cursor.progress.pass == ResealingStage::Waiting {
+            while !self.status().await.have_reached(ResealingStage::Waiting) {
                 tokio::time::sleep(ROTATION_RETRY_BACKOFF).await;
             }
             cursor.begin_checking_pass();
@@ -92,9 +92,9 @@ impl MasterKeyRotation {
                 .await
                 .context("reseal the search indexes")?;
             match cursor.progress.pass {
-                ResealingPass::First => cursor.progress.pass = ResealingPass::Waiting,
+                ResealingStage::First => cursor.progress.pass = ResealingStage::Waiting,
                 _ if cursor.has_found || resealed_indexes > 0 => cursor.begin_checking_pass(),
-                _ => cursor.progress.pass = ResealingPass::Done,
+                _ => cursor.progress.pass = ResealingStage::Done,
             }
         }
 
@@ -108,7 +108,7 @@ impl MasterKeyRotation {
     /// Bytes under the old key stay wherever erased ones would, and could be read again later.
     fn check_storage(&self) -> anyhow::Result<()> {
         ensure!(
-            !self.deps.raft.texts().may_hold_erased(),
+            !self.deps.raft.text_store().may_hold_erased(),
             "a tenant's storage is unusable, or a file is damaged; see izar doctor"
         );
         Ok(())
@@ -137,7 +137,7 @@ impl MasterKeyRotation {
         cursor.progress.resealed += batch.resealed.len() as u64;
         if !batch.resealed.is_empty() && !PlantedBug::SkipsResealing.is_planted() {
             cursor.has_found = true;
-            self.run_blocking(move |deps| deps.raft.texts().replace(batch.resealed))
+            self.run_blocking(move |deps| deps.raft.text_store().replace(batch.resealed))
                 .await?;
         }
         Ok(true)
@@ -149,7 +149,7 @@ impl ResealingCursor {
         self.after = None;
         self.has_found = false;
         self.progress = ResealingProgress {
-            pass: ResealingPass::Checking,
+            pass: ResealingStage::Checking,
             resealed: self.progress.resealed,
             total: self.progress.total,
             ..ResealingProgress::default()
@@ -160,7 +160,7 @@ impl ResealingCursor {
 impl ResealedTextBatch {
     /// Reads the texts that follow `after`, and seals them again in memory. Blocks.
     pub fn read(deps: &KeyRotationDeps, after: Option<SealedTextId>) -> anyhow::Result<Self> {
-        let texts = deps.raft.texts();
+        let texts = deps.raft.text_store();
         let mut batch = Self {
             total: texts.count(),
             ..Self::default()

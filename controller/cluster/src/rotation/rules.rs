@@ -3,11 +3,11 @@
 
 use anyhow::{bail, ensure};
 use izar_admin_types::master_key::{
-    KeyRotationStage, KeyRotationStatus, MasterKeyHolder, MasterKeyReport, ResealingPass,
+    ControllerMasterKeyStatus, KeyRotationStage, KeyRotationStatus, MasterKeyReport, ResealingStage,
 };
 use izar_common::id::SiteId;
 use izar_config::secrets::HeldMasterKeyIds;
-use izar_state::cluster::master_keys::{MasterKeyFingerprints, MasterKeyUpdate};
+use izar_state::cluster::master_keys::{MasterKeyFingerprints, MasterKeyFingerprintsUpdate};
 
 /// Fails if a controller with these keys could not read its data, or would write what others
 /// cannot read.
@@ -60,7 +60,7 @@ pub fn check_configured_keys(
 /// Derives the stage from the controllers' reports.
 pub(super) fn rotation_status(
     own_report: &MasterKeyReport,
-    controllers: Vec<MasterKeyHolder>,
+    controllers: Vec<ControllerMasterKeyStatus>,
     obstacle: Option<String>,
 ) -> KeyRotationStatus {
     let silent = controllers.iter().find(|holder| holder.report.is_none());
@@ -82,7 +82,7 @@ pub(super) fn next_update(
     status: &KeyRotationStatus,
     site: &SiteId,
     keys: &MasterKeyFingerprints,
-) -> Option<MasterKeyUpdate> {
+) -> Option<MasterKeyFingerprintsUpdate> {
     let members = status.controllers.iter().filter(|it| it.site == *site);
     let is_fresh = members
         .flat_map(|it| &it.report)
@@ -103,10 +103,10 @@ pub(super) fn next_update(
     }
 
     let mut target = (in_use.len() > 1 && status.have_switched()).then(|| status.current.clone());
-    if target.is_some() && target == keys.target && status.have_reached(ResealingPass::Done) {
+    if target.is_some() && target == keys.target && status.have_reached(ResealingStage::Done) {
         in_use = target.take().into_iter().collect();
     }
-    (in_use != keys.in_use || target != keys.target).then(|| MasterKeyUpdate {
+    (in_use != keys.in_use || target != keys.target).then(|| MasterKeyFingerprintsUpdate {
         round: keys.round,
         current: status.current.clone(),
         in_use,
@@ -162,9 +162,9 @@ mod tests {
     fn status(
         keys: &MasterKeyFingerprints,
         here: &str,
-        there: Option<(&str, ResealingPass)>,
+        there: Option<(&str, ResealingStage)>,
     ) -> KeyRotationStatus {
-        let report = |(letters, pass): (&str, ResealingPass)| MasterKeyReport {
+        let report = |(letters, pass): (&str, ResealingStage)| MasterKeyReport {
             held: held(letters),
             round: 0,
             in_use: keys.in_use.clone(),
@@ -173,9 +173,9 @@ mod tests {
                 ..ResealingProgress::default()
             }),
         };
-        let own = report((here, ResealingPass::Done));
+        let own = report((here, ResealingStage::Done));
         let all = [("east", Some(own.clone())), ("west", there.map(report))];
-        let all = all.map(|(site, report)| MasterKeyHolder {
+        let all = all.map(|(site, report)| ControllerMasterKeyStatus {
             site: name(site),
             node: name("c1"),
             report,
@@ -225,7 +225,7 @@ mod tests {
         };
         let [none, old, both, new] = ["", "a", "ab", "b"].map(|keys| row(keys, None));
         let moving = row("ab", Some("b"));
-        let done = |letters| Some((letters, ResealingPass::Done));
+        let done = |letters| Some((letters, ResealingStage::Done));
         let resealing = KeyRotationStage::Resealing;
 
         check(&none, "-a-", done("-b-"), Idle, None);
@@ -239,7 +239,7 @@ mod tests {
         check(
             &moving,
             "ab-",
-            Some(("ab-", ResealingPass::Checking)),
+            Some(("ab-", ResealingStage::Checking)),
             resealing,
             None,
         );

@@ -12,7 +12,7 @@ use std::time::Duration;
 use izar_common::clock::wall_ms;
 use izar_common::id::{NodeId, NodeRole};
 use izar_common::quic::{ConnectionProfile, PeerConnectError, PeerConnection};
-use izar_common::seal::PepperGeneration;
+use izar_common::seal::PepperRotationSlot;
 use izar_common::tasks;
 use izar_common::wire::level;
 use izar_state::sites::SiteLife;
@@ -55,7 +55,7 @@ pub(super) struct PartnerConnection {
 
 /// This controller's connections to the partner, and what it has received on them.
 #[derive(Default)]
-pub(super) struct PartnerConnectionTable {
+pub(super) struct PartnerSiteConnections {
     /// By the id of their connection.
     pub connections: watch::Sender<BTreeMap<usize, PartnerConnection>>,
     history: Mutex<PartnerContactHistory>,
@@ -71,10 +71,10 @@ pub(super) struct PartnerContactHistory {
     /// Rivals that the replicated state does not list yet. That needs a quorum and feature level 3.
     pub unrecorded_rivals: BTreeSet<SiteLife>,
     /// The latest problem of each activity.
-    problems: BTreeMap<String, LinkProblem>,
+    problems: BTreeMap<String, PartnerLinkProblem>,
 }
 
-struct LinkProblem {
+struct PartnerLinkProblem {
     message: String,
     reported_at: Instant,
 }
@@ -86,7 +86,7 @@ impl PartnerConnection {
     }
 }
 
-impl PartnerConnectionTable {
+impl PartnerSiteConnections {
     /// One contact for each controller of the accepted life.
     pub fn by_node(&self) -> BTreeMap<NodeId, PartnerConnection> {
         let connections = self.connections.borrow();
@@ -133,7 +133,7 @@ impl PartnerConnectionTable {
         let problem = problem.to_string();
         let before = self.history().problems.insert(
             activity.to_owned(),
-            LinkProblem {
+            PartnerLinkProblem {
                 message: problem.clone(),
                 reported_at: Instant::now(),
             },
@@ -180,7 +180,7 @@ impl PartnerLinkShared {
             if connection.peer().role == NodeRole::Controller
                 && accepted.len() < MAX_INBOUND_PARTNER_CONNECTIONS
             {
-                accepted.spawn(tasks::job(
+                accepted.spawn(tasks::reporting_panic(
                     "partner-connection",
                     self.clone().run_connection(connection),
                 ));
@@ -190,7 +190,7 @@ impl PartnerLinkShared {
 
     async fn dial(self: Arc<Self>, address: SocketAddr) {
         const UNREACHABLE_PARTNER_HINT: &str = "no answer; check that the controller is running and that UDP passes in both directions";
-        const PARTNER_MISMATCH_HINT: &str =
+        const PARTNER_SITE_MISMATCH_HINT: &str =
             "both sites need the same CA and cluster name, and must name each other in [partner]";
         let activity = format!("connecting to {address}");
         while self.controllers.addresses_to_dial().contains(&address) {
@@ -213,8 +213,10 @@ impl PartnerLinkShared {
                     PeerConnectError::WrongPeer { reason, .. }
                     | PeerConnectError::Refused { reason, .. },
                 ) => {
-                    self.contacts
-                        .report_problem(&activity, format!("{reason}; {PARTNER_MISMATCH_HINT}"));
+                    self.contacts.report_problem(
+                        &activity,
+                        format!("{reason}; {PARTNER_SITE_MISMATCH_HINT}"),
+                    );
                 }
             }
             sleep(PARTNER_REDIAL_BACKOFF).await;
@@ -259,7 +261,7 @@ impl PartnerLinkShared {
             }
         };
         // After a panic, too, the connection is closed, and dialled again.
-        let _ = tasks::attempt("partner-session", serving).await;
+        let _ = tasks::catching_panic("partner-session", serving).await;
         connection.close("done");
         self.contacts
             .connections
@@ -312,7 +314,7 @@ impl PartnerLinkShared {
                 "it has another master key, so nothing is replicated; give both sites the same one",
             ));
         }
-        if self.pepper.generation_of(status.pepper) == PepperGeneration::Unknown {
+        if self.pepper.generation_of(status.pepper) == PepperRotationSlot::Unknown {
             return Err(PartnerRequestError::other(
                 "it has another pepper, so nothing is replicated; give both sites the same one",
             ));

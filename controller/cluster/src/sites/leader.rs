@@ -7,26 +7,26 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use izar_admin_types::sites::DigestComparison;
+use izar_admin_types::sites::SiteDigestComparison;
 use izar_common::clock::wall_ms;
 use izar_common::tasks::spawn_blocking;
 use izar_state::ReplicatedState;
-use izar_state::partner::{PartnerSite, ReplicationFeed};
+use izar_state::partner::{PartnerReplicationFeed, PartnerSite};
 use izar_state::sites::SiteCommand;
-use izar_state::sites::digest::{AntiEntropyDigest, DigestBucket, DigestCutoff};
+use izar_state::sites::digest::{AntiEntropyDigest, DigestBucket, DigestExpiryCutoff};
 use tokio::time::sleep;
 
 use super::protocol::{PartnerRequest, PartnerRequestError, PartnerResponse};
 use super::{PartnerLinkShared, PartnerSiteLink, propose, report};
 
 /// Rows that expire within this time are not compared.
-const DIGEST_EXPIRY_MARGIN_MS: u64 = 600_000;
+const SITE_COMPARISON_EXPIRY_MARGIN_MS: u64 = 600_000;
 
 impl PartnerSiteLink {
     /// Compares the sites' rows now.
-    pub async fn compare_digests(&self) -> Result<DigestComparison, PartnerRequestError> {
+    pub async fn compare_digests(&self) -> Result<SiteDigestComparison, PartnerRequestError> {
         let [ours, theirs] = self.link()?.fetch_both_digests().await?;
-        Ok(DigestComparison {
+        Ok(SiteDigestComparison {
             differing: ours.differences(&theirs).len(),
             unsettled: ours.incomparable_buckets() + theirs.incomparable_buckets(),
         })
@@ -45,9 +45,9 @@ impl PartnerLinkShared {
             tokio::select! {
                 _ = leadership.wait_for(|current| !current.is_leader) => {}
                 () = self.follow_lives() => {}
-                () = self.replicate_feed(ReplicationFeed::Decisions) => {}
-                () = self.replicate_feed(ReplicationFeed::Traffic) => {}
-                () = self.replicate_feed(ReplicationFeed::Texts) => {}
+                () = self.replicate_feed(PartnerReplicationFeed::Decisions) => {}
+                () = self.replicate_feed(PartnerReplicationFeed::Traffic) => {}
+                () = self.replicate_feed(PartnerReplicationFeed::Texts) => {}
                 () = self.run_anti_entropy() => {}
             }
         }
@@ -56,7 +56,7 @@ impl PartnerLinkShared {
     /// This site's digest, with everything that was committed before this call.
     pub(super) async fn local_digest(
         &self,
-        cutoff: DigestCutoff,
+        cutoff: DigestExpiryCutoff,
     ) -> Result<AntiEntropyDigest, PartnerRequestError> {
         self.raft
             .read_index()
@@ -115,8 +115,8 @@ impl PartnerLinkShared {
                 "the sites are not paired yet; see: izar sites",
             ));
         }
-        let cutoff = DigestCutoff {
-            expires_ms: wall_ms() + DIGEST_EXPIRY_MARGIN_MS,
+        let cutoff = DigestExpiryCutoff {
+            expires_ms: wall_ms() + SITE_COMPARISON_EXPIRY_MARGIN_MS,
             day: report::recent_day(),
         };
         let request = PartnerRequest::Digest(cutoff);

@@ -19,13 +19,13 @@ use super::{PartnerLinkShared, PartnerSiteLink, propose};
 
 /// How long a new life must respond before it is adopted. After a restart or a partition, a copy may connect first, so
 /// the accepted life gets the time for two connection attempts or a few elections.
-const LIFE_ADOPTION_GRACE_PERIOD: Duration = Duration::from_secs(5);
+const PARTNER_LIFE_ADOPTION_DELAY: Duration = Duration::from_secs(5);
 /// How often the partner's running lives are evaluated.
 const PARTNER_LIFE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A controller of the partner that knows a leader.
 #[derive(Debug, Clone, Copy)]
-struct RunningPartnerController {
+struct PartnerControllerSighting {
     life: SiteLife,
     /// When it first named this life.
     life_seen_since: Instant,
@@ -134,7 +134,7 @@ impl PartnerLinkShared {
         let contact = self.contacts.best()?;
         let own_life = self.partner()?.own_life?;
         let is_rejected = contact.status.lives?.to != own_life
-            && contact.life_seen_since.elapsed() > 2 * LIFE_ADOPTION_GRACE_PERIOD;
+            && contact.life_seen_since.elapsed() > 2 * PARTNER_LIFE_ADOPTION_DELAY;
         is_rejected.then(|| {
             format!(
                 "site {} works with another life of this site. If this cluster is a copy, stop it. \
@@ -173,9 +173,9 @@ impl PartnerLinkShared {
         )
     }
 
-    fn running_controllers(&self) -> Vec<RunningPartnerController> {
+    fn running_controllers(&self) -> Vec<PartnerControllerSighting> {
         let to_running = |contact: &PartnerConnection| {
-            Some(RunningPartnerController {
+            Some(PartnerControllerSighting {
                 life: contact.running_life()?,
                 life_seen_since: contact.life_seen_since,
                 polled_at: contact.polled_at,
@@ -212,9 +212,9 @@ fn meet_command(partner: &PartnerSite, life: SiteLife, contact: &PartnerConnecti
 fn decide(
     met: &[SiteLife],
     rivals: &BTreeSet<SiteLife>,
-    running: &[RunningPartnerController],
+    running: &[PartnerControllerSighting],
 ) -> PartnerLifeDecision {
-    let (accepted, others): (Vec<&RunningPartnerController>, Vec<_>) = running
+    let (accepted, others): (Vec<&PartnerControllerSighting>, Vec<_>) = running
         .iter()
         .partition(|controller| met.last() == Some(&controller.life));
     let mut decision = PartnerLifeDecision::default();
@@ -239,7 +239,7 @@ fn decide(
         .collect();
     let has_waited = met.is_empty()
         || candidates.iter().any(|controller| {
-            controller.polled_at >= controller.life_seen_since + LIFE_ADOPTION_GRACE_PERIOD
+            controller.polled_at >= controller.life_seen_since + PARTNER_LIFE_ADOPTION_DELAY
         });
     if lives.len() > 1 {
         decision.unconfirmed.extend(lives);
@@ -256,11 +256,12 @@ mod tests {
     /// Life 1 was displaced, 2 is accepted, and 3 is a rival. Each sighting is a life and two times in seconds.
     fn judged(running: &[(u64, u64, u64)]) -> PartnerLifeDecision {
         let start = Instant::now();
-        let sighting = |&(life, since_s, asked_s): &(u64, u64, u64)| RunningPartnerController {
-            life: SiteLife(life),
-            life_seen_since: start + Duration::from_secs(since_s),
-            polled_at: start + Duration::from_secs(asked_s),
-        };
+        let sighting =
+            |&(life_number, since_s, asked_s): &(u64, u64, u64)| PartnerControllerSighting {
+                life: SiteLife(life_number),
+                life_seen_since: start + Duration::from_secs(since_s),
+                polled_at: start + Duration::from_secs(asked_s),
+            };
         let running: Vec<_> = running.iter().map(sighting).collect();
         decide(&[SiteLife(1), SiteLife(2)], &[SiteLife(3)].into(), &running)
     }

@@ -10,11 +10,11 @@ use izar_common::quic::{self, PeerConnection};
 use izar_common::tls::Revocation;
 use izar_common::wire::handshake::StreamKind;
 use izar_common::wire::peer::ControllerAddressList;
-use izar_common::wire::{Tagged, WireMessage};
-use izar_state::partner::ReplicationFeed;
-use izar_state::sites::digest::{AntiEntropyDigest, DigestCutoff};
-use izar_state::sites::feed::{FeedShipment, ReplicationBacklog};
-use izar_state::sites::{CrossSiteRejection, DrillFault, SiteLife, SiteLifePair};
+use izar_common::wire::{Extensible, WireMessage};
+use izar_state::partner::PartnerReplicationFeed;
+use izar_state::sites::digest::{AntiEntropyDigest, DigestExpiryCutoff};
+use izar_state::sites::feed::{CrossSiteRowBatch, ReplicationBacklog};
+use izar_state::sites::{CrossSiteRejection, DrillFault, SenderReceiverSiteLives, SiteLife};
 use izar_state::turns::quota_shares::QuotaTransferRequest;
 use serde::{Deserialize, Serialize};
 
@@ -27,9 +27,9 @@ pub const MASTER_KEY_PROOF_AAD: &[u8] = b"partner site";
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum PartnerRequest {
     Standing,
-    Merge(Box<FeedShipment>),
+    Merge(Box<CrossSiteRowBatch>),
     HandOver(QuotaTransferRequest),
-    Digest(DigestCutoff),
+    Digest(DigestExpiryCutoff),
     Inquire(PartnerStatusQuery),
     Drill {
         fault: DrillFault,
@@ -61,7 +61,7 @@ pub enum PartnerResponse {
     },
     Digest(AntiEntropyDigest),
     Json(String),
-    Controllers(Tagged<ControllerAddressList>),
+    Controllers(Extensible<ControllerAddressList>),
 }
 
 /// A controller's description of itself and its site.
@@ -82,9 +82,9 @@ pub struct PartnerControllerStatus {
     /// The earliest life of the requesting site that it has seen.
     pub first_met: Option<SiteLife>,
     /// The lives that `heads` belong to.
-    pub lives: Option<SiteLifePair>,
-    /// By [`ReplicationFeed`].
-    pub heads: [u64; ReplicationFeed::ALL.len()],
+    pub lives: Option<SenderReceiverSiteLives>,
+    /// By [`PartnerReplicationFeed`].
+    pub heads: [u64; PartnerReplicationFeed::ALL.len()],
     pub backlog: ReplicationBacklog,
     /// Certificates of its site's controllers that must be refused.
     pub revoked: Vec<Revocation>,
@@ -128,7 +128,7 @@ pub async fn send_request(
 ) -> Result<PartnerResponse, PartnerRequestError> {
     let round_trip = async {
         let (mut tx, mut rx) = connection.open_bi(StreamKind::Partner).await.ok()?;
-        if !matches!(request, PartnerRequest::Merge(shipment) if shipment.feed != ReplicationFeed::Decisions)
+        if !matches!(request, PartnerRequest::Merge(shipment) if shipment.feed != PartnerReplicationFeed::Decisions)
         {
             // Ahead of conversations, which are ahead of model files.
             let _ = tx.get_mut().set_priority(1);

@@ -5,9 +5,9 @@ use std::time::Duration;
 use izar_admin_types::sites::PartnerSiteReport;
 use izar_common::clock::wall_ms;
 use izar_state::ReplicatedState;
-use izar_state::calendar::TimeZoneCalendar;
-use izar_state::sites::feed::{ReplicationBacklog, SharedRowId};
-use izar_state::turns::usage::{CalendarDay, QuotaAccount};
+use izar_state::calendar::ZonedDayCache;
+use izar_state::sites::feed::{CrossSiteRowId, ReplicationBacklog};
+use izar_state::turns::usage::{CalendarDay, QuotaAccountId};
 
 use super::contacts::PartnerConnection;
 use super::{PartnerLinkShared, PartnerSiteLink};
@@ -18,9 +18,9 @@ const PARTNER_LIVENESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Clocks that differ by more are reported.
 const CLOCK_SKEW_WARNING_MS: u64 = 500;
 /// Covers today and yesterday in every time zone.
-const RECENT_DAYS_WINDOW_MS: u64 = 2 * 86_400_000;
+const SITE_REPORT_LOOKBACK_MS: u64 = 2 * 86_400_000;
 /// The most dangling references that are listed.
-const MAX_LISTED_PROBLEMS: usize = 100;
+const MAX_LISTED_DANGLING_REFERENCES: usize = 100;
 
 impl PartnerSiteLink {
     /// `None` without a partner.
@@ -37,7 +37,7 @@ None => vec!["this controller's configuration has no [partner]; add it, or decla
                     .into_iter()
                     .chain(state.dangling_references())
                     .chain(describe_overdrafts(state))
-                    .take(MAX_LISTED_PROBLEMS),
+                    .take(MAX_LISTED_DANGLING_REFERENCES),
             )
         });
         Some(report)
@@ -55,11 +55,11 @@ None => vec!["this controller's configuration has no [partner]; add it, or decla
     /// Adds the link's metrics. They have no samples without a partner.
     pub fn register_metrics(&self, metrics: &ControllerMetrics) {
         let add = |name, kind, help, read_value: fn(&PartnerSiteReport) -> f64| {
-            let sites = self.clone();
+            let partner_link = self.clone();
             metrics.register_labeled(name, help, kind, move |samples| {
-                if let Some(report) = sites
+                if let Some(report) = partner_link
                     .report_without_problems()
-                    .filter(|report| sites.link.is_some() || !report.declared_lost)
+                    .filter(|report| partner_link.link.is_some() || !report.declared_lost)
                 {
                     samples(&[("partner", report.site.as_str())], read_value(&report));
                 }
@@ -191,13 +191,13 @@ impl PartnerLinkShared {
 
 /// A day that is over in every time zone.
 pub(super) fn recent_day() -> CalendarDay {
-    TimeZoneCalendar::default()
-        .today("UTC", wall_ms().saturating_sub(RECENT_DAYS_WINDOW_MS))
+    ZonedDayCache::default()
+        .today("UTC", wall_ms().saturating_sub(SITE_REPORT_LOOKBACK_MS))
         .day
 }
 
 fn describe_unsent_texts(state: &ReplicatedState) -> Option<String> {
-    let (count, SharedRowId::Text(project, context, _)) = state.unread_texts()? else {
+    let (count, CrossSiteRowId::Text(project, context, _)) = state.unread_texts()? else {
         return None;
     };
     Some(format!(
@@ -209,13 +209,13 @@ fn describe_unsent_texts(state: &ReplicatedState) -> Option<String> {
 fn describe_overdrafts(state: &ReplicatedState) -> Vec<String> {
     if state.losses().all(|loss| {
         loss.until_ms
-            .is_some_and(|until_ms| until_ms + RECENT_DAYS_WINDOW_MS < wall_ms())
+            .is_some_and(|until_ms| until_ms + SITE_REPORT_LOOKBACK_MS < wall_ms())
     }) {
         return Vec::new();
     }
     let describe = |(day, account)| {
         let account = match account {
-            QuotaAccount::Key(id) => format!("key {id}"),
+            QuotaAccountId::Key(id) => format!("key {id}"),
             project => project.to_string(),
         };
         format!(

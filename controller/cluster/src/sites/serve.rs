@@ -8,13 +8,13 @@ use izar_common::clock::wall_ms;
 use izar_common::id::NodeRole;
 use izar_common::quic::{self, PeerConnection, StreamReceiver, StreamSender};
 use izar_common::tasks;
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_common::wire::handshake::StreamKind;
-use izar_consensus::raft::disk_space::MAX_SMALL_WRITE_BYTES;
+use izar_consensus::raft::disk_space::DISK_RESERVATION_THRESHOLD_BYTES;
 use izar_state::audit;
 use izar_state::base::text::SealedTextId;
-use izar_state::partner::ReplicationFeed;
-use izar_state::sites::feed::{FeedShipment, ReplicationBacklog};
+use izar_state::partner::PartnerReplicationFeed;
+use izar_state::sites::feed::{CrossSiteRowBatch, ReplicationBacklog};
 use izar_state::sites::merge::SiteSharedRow;
 use izar_state::sites::{CrossSiteRejection, SiteCommand};
 use tokio::task::{JoinSet, block_in_place};
@@ -36,7 +36,7 @@ impl PartnerLinkShared {
     pub(super) async fn serve(self: &Arc<Self>, connection: &PeerConnection) {
         let mut running = JoinSet::new();
         while let Ok((stream_kind, tx, rx)) = connection.accept_bi().await {
-            running.spawn(tasks::job(
+            running.spawn(tasks::reporting_panic(
                 "partner-request",
                 self.clone()
                     .serve_stream(connection.stable_id(), stream_kind, tx, rx),
@@ -93,7 +93,7 @@ impl PartnerLinkShared {
                         SocketAddr::new(member.address.ip(), self.settings.listen.port());
                     member.partner_address.unwrap_or(default_address)
                 });
-                Ok(PartnerResponse::Controllers(Tagged(list)))
+                Ok(PartnerResponse::Controllers(Extensible(list)))
             }
             PartnerRequest::Merge(shipment) => self.merge_shipment(shipment).await,
             PartnerRequest::HandOver(transfer) => {
@@ -149,9 +149,9 @@ impl PartnerLinkShared {
 
     async fn merge_shipment(
         &self,
-        mut shipment: Box<FeedShipment>,
+        mut shipment: Box<CrossSiteRowBatch>,
     ) -> Result<PartnerResponse, PartnerRequestError> {
-        if shipment.feed == ReplicationFeed::Texts && self.objects.has_upload_backlog() {
+        if shipment.feed == PartnerReplicationFeed::Texts && self.objects.has_upload_backlog() {
             return Err(PartnerRequestError::other(
                 "files wait for the other site's object store; run there: izar objects",
             ));
@@ -193,8 +193,8 @@ impl PartnerLinkShared {
         let is_data = |row: &SiteSharedRow| {
             matches!(row, SiteSharedRow::Exchange(..) | SiteSharedRow::Part(..))
         };
-        let may_have_audited_texts = shipment.feed != ReplicationFeed::Decisions
-            && shipment.trail.len() > MAX_SMALL_WRITE_BYTES;
+        let may_have_audited_texts = shipment.feed != PartnerReplicationFeed::Decisions
+            && shipment.trail.len() > DISK_RESERVATION_THRESHOLD_BYTES;
         let _reservation = if may_have_audited_texts || shipment.rows.iter().any(is_data) {
             Some(
                 self.raft

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use izar_common::planted_bugs::PlantedBug;
 use izar_common::tasks::spawn_blocking;
-use izar_consensus::texts::TextStore;
+use izar_consensus::texts::SealedTextStore;
 use izar_state::base::text::SealedTextId;
-use izar_state::partner::ReplicationFeed;
-use izar_state::sites::feed::FeedShipment;
+use izar_state::partner::PartnerReplicationFeed;
+use izar_state::sites::feed::CrossSiteRowBatch;
 use izar_state::sites::merge::SiteSharedRow;
 use izar_state::sites::{CrossSiteRejection, SiteCommand};
 use izar_state::{ReplicatedState, audit};
@@ -19,18 +19,18 @@ use super::trail::OutgoingAuditReader;
 use super::{PartnerLinkShared, propose, wait};
 
 /// How long changes that nobody waits for are collected. Each shipment costs a commit at both sites.
-const SHIPMENT_BATCHING_DELAY: Duration = Duration::from_millis(200);
+const PARTNER_SHIPMENT_BATCHING_DELAY: Duration = Duration::from_millis(200);
 /// Pause after a failure.
-const SHIPMENT_RETRY_BACKOFF: Duration = Duration::from_millis(100);
+const PARTNER_SHIPMENT_RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// Pause after texts or audit records could not be read.
 const UNREADABLE_DATA_RETRY_BACKOFF: Duration = Duration::from_secs(3);
 /// Bytes of rows in a shipment, and so in one round trip. They must fit into a command of 4 MiB together with
 /// the audit records, even if compression makes those larger.
-const MAX_SHIPMENT_ROW_BYTES: usize = (4 << 20) - audit::MAX_AUDIT_ENVELOPE_BYTES * 9 / 8;
+const MAX_PARTNER_SHIPMENT_BYTES: usize = (4 << 20) - audit::MAX_AUDIT_ENVELOPE_BYTES * 9 / 8;
 
 /// A shipment with its texts and audit records, ready to be sent.
-struct PreparedShipment {
-    shipment: FeedShipment,
+struct PreparedPartnerShipment {
+    shipment: CrossSiteRowBatch,
     /// The records that were outstanding.
     records: RangeInclusive<u64>,
     created_ms: u64,
@@ -38,18 +38,18 @@ struct PreparedShipment {
 
 impl PartnerLinkShared {
     /// Keeps the partner up to date with a feed. Cancellation-safe.
-    pub(super) async fn replicate_feed(&self, feed: ReplicationFeed) {
+    pub(super) async fn replicate_feed(&self, feed: PartnerReplicationFeed) {
         let is_urgent = |state: &ReplicatedState| match feed {
-            ReplicationFeed::Decisions => state.unacknowledged_count(feed) > 0,
-            ReplicationFeed::Traffic => state.is_trail_awaited(),
-            ReplicationFeed::Texts => false,
+            PartnerReplicationFeed::Decisions => state.unacknowledged_count(feed) > 0,
+            PartnerReplicationFeed::Traffic => state.is_trail_awaited(),
+            PartnerReplicationFeed::Texts => false,
         };
         let mut trail_reader = OutgoingAuditReader::default();
         loop {
             match self.ship(feed, &mut trail_reader).await {
                 Ok(true) => drop(
                     timeout(
-                        SHIPMENT_BATCHING_DELAY,
+                        PARTNER_SHIPMENT_BATCHING_DELAY,
                         wait::wait_until(&self.raft, is_urgent),
                     )
                     .await,
@@ -61,15 +61,15 @@ impl PartnerLinkShared {
                     | PartnerRequestError::Refused(
                         CrossSiteRejection::OtherLife | CrossSiteRejection::NoPartner,
                     ),
-                ) => sleep(SHIPMENT_RETRY_BACKOFF).await,
+                ) => sleep(PARTNER_SHIPMENT_RETRY_BACKOFF).await,
                 Err(PartnerRequestError::Refused(CrossSiteRejection::MissingTurns(contexts))) => {
                     // If this fails, the next shipment is refused in the same way.
                     let _ = propose(&self.raft, SiteCommand::Resend(contexts)).await;
-                    sleep(SHIPMENT_RETRY_BACKOFF).await;
+                    sleep(PARTNER_SHIPMENT_RETRY_BACKOFF).await;
                 }
                 Err(failure) => {
                     self.contacts.report_problem("sending", failure);
-                    sleep(5 * SHIPMENT_RETRY_BACKOFF).await;
+                    sleep(5 * PARTNER_SHIPMENT_RETRY_BACKOFF).await;
                 }
             }
         }
@@ -78,20 +78,20 @@ impl PartnerLinkShared {
     /// Sends a shipment, and those that follow it in a backlog. Returns whether they left nothing behind.
     async fn ship(
         &self,
-        feed: ReplicationFeed,
+        feed: PartnerReplicationFeed,
         trail_reader: &mut OutgoingAuditReader,
     ) -> Result<bool, PartnerRequestError> {
         self.contacts
             .best()
             .and(self.raft.state().read(ReplicatedState::lives))
             .ok_or(PartnerRequestError::Unreachable)?;
-        let first = |state: &ReplicatedState| state.next_shipment(feed, MAX_SHIPMENT_ROW_BYTES);
+        let first = |state: &ReplicatedState| state.next_shipment(feed, MAX_PARTNER_SHIPMENT_BYTES);
         let Some(mut prepared) = self.prepare_shipment(first, trail_reader).await? else {
             return Ok(true);
         };
         let mut pending_ack = None;
         loop {
-            let PreparedShipment {
+            let PreparedPartnerShipment {
                 shipment,
                 records,
                 created_ms,
@@ -102,7 +102,7 @@ impl PartnerLinkShared {
                     propose(&self.raft, SiteCommand::Acknowledge(receipt)).await?;
                 }
                 let following = |state: &ReplicatedState| {
-                    state.following_shipment(shipment, MAX_SHIPMENT_ROW_BYTES)
+                    state.following_shipment(shipment, MAX_PARTNER_SHIPMENT_BYTES)
                 };
                 // A failure is reported when these rows are the first.
                 Ok::<_, PartnerRequestError>(
@@ -122,7 +122,7 @@ impl PartnerLinkShared {
 
             let is_complete = receipt.complete_at_ms.is_some();
             let is_stuck = match feed {
-                ReplicationFeed::Texts => !receipt.unread.is_empty(),
+                PartnerReplicationFeed::Texts => !receipt.unread.is_empty(),
                 _ => {
                     shipment.rows.is_empty()
                         && !records.is_empty()
@@ -140,9 +140,9 @@ impl PartnerLinkShared {
     /// Adds dates, audit records and texts to the shipment that `choose` finds.
     async fn prepare_shipment(
         &self,
-        choose: impl FnOnce(&ReplicatedState) -> Option<(FeedShipment, RangeInclusive<u64>)>,
+        choose: impl FnOnce(&ReplicatedState) -> Option<(CrossSiteRowBatch, RangeInclusive<u64>)>,
         trail_reader: &mut OutgoingAuditReader,
-    ) -> Result<Option<PreparedShipment>, PartnerRequestError> {
+    ) -> Result<Option<PreparedPartnerShipment>, PartnerRequestError> {
         let created_ms = self.raft.clock().now().ms();
         let Some((mut shipment, records)) = self.raft.state().read(choose) else {
             return Ok(None);
@@ -151,7 +151,7 @@ impl PartnerLinkShared {
             .state()
             .read(|state| state.convert_shipment_deadlines(&mut shipment, created_ms));
         // A single row that is larger than usual leaves no room for records.
-        if !records.is_empty() && shipment.weight() <= MAX_SHIPMENT_ROW_BYTES {
+        if !records.is_empty() && shipment.weight() <= MAX_PARTNER_SHIPMENT_BYTES {
             shipment.trail = audit::compress_frames(
                 &trail_reader
                     .read(&self.raft, &records)
@@ -164,13 +164,13 @@ impl PartnerLinkShared {
             .iter()
             .any(|row| matches!(row, SiteSharedRow::Exchange(..) | SiteSharedRow::Part(..)))
         {
-            let texts = self.raft.texts().clone();
+            let texts = self.raft.text_store().clone();
             shipment = spawn_blocking(move || with_texts(shipment, &texts))
                 .await
                 .map_err(PartnerRequestError::other)?;
             self.inline_objects(&mut shipment).await;
         }
-        Ok(Some(PreparedShipment {
+        Ok(Some(PreparedPartnerShipment {
             shipment,
             records,
             created_ms,
@@ -178,7 +178,7 @@ impl PartnerLinkShared {
     }
 
     /// Has the partner commit a shipment. Returns the last audit record that it has then.
-    async fn deliver(&self, shipment: &FeedShipment) -> Result<u64, PartnerRequestError> {
+    async fn deliver(&self, shipment: &CrossSiteRowBatch) -> Result<u64, PartnerRequestError> {
         let request = PartnerRequest::Merge(shipment.clone().into());
         match self.contacts.request(&request).await {
             Ok(PartnerResponse::Merged { trail }) => Ok(trail),
@@ -194,7 +194,7 @@ impl PartnerLinkShared {
 
     /// Replaces pointers by full texts, because the partner must not depend on this site's object store. What
     /// cannot be read now is sent again later.
-    async fn inline_objects(&self, shipment: &mut FeedShipment) {
+    async fn inline_objects(&self, shipment: &mut CrossSiteRowBatch) {
         for row in &mut shipment.rows {
             if let SiteSharedRow::Part(part, sealed) = row
                 && !sealed.is_empty()
@@ -215,8 +215,8 @@ impl PartnerLinkShared {
 }
 
 /// Adds the texts of exchanges and items. One that cannot be read must not hold up other tenants, so it follows in
-/// [`ReplicationFeed::Texts`].
-fn with_texts(mut shipment: FeedShipment, texts: &TextStore) -> FeedShipment {
+/// [`PartnerReplicationFeed::Texts`].
+fn with_texts(mut shipment: CrossSiteRowBatch, texts: &SealedTextStore) -> CrossSiteRowBatch {
     for row in &mut shipment.rows {
         let (id, sealed) = match row {
             SiteSharedRow::Exchange(exchange, sealed) => {

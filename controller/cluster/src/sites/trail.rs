@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use izar_common::tasks::spawn_blocking;
-use izar_consensus::raft::Raft;
-use izar_consensus::raft::audit_tail::AuditFrameWindow;
+use izar_consensus::raft::RaftHandle;
+use izar_consensus::raft::audit_tail::ConsecutiveAuditRecordBuffer;
 use izar_consensus::store::{AuditSegment, StoreReader};
 use izar_state::audit;
 
@@ -18,7 +18,7 @@ const UNREADABLE_SEGMENT_TIMEOUT: Duration = Duration::from_secs(300);
 #[derive(Debug, Default)]
 pub(super) struct OutgoingAuditReader {
     /// The rest of the segment that was read last.
-    segment: AuditFrameWindow,
+    segment: ConsecutiveAuditRecordBuffer,
     failing_since: Option<Instant>,
 }
 
@@ -26,7 +26,7 @@ impl OutgoingAuditReader {
     /// Returns the first frames of a range. They begin later if older records have expired or are lost.
     pub async fn read(
         &mut self,
-        raft: &Raft,
+        raft: &RaftHandle,
         range: &RangeInclusive<u64>,
     ) -> anyhow::Result<Vec<u8>> {
         if let Some(frames) = raft.audit_tail().read(range) {
@@ -62,9 +62,9 @@ fn load_segment(
     disk: &StoreReader,
     first: u64,
     may_skip: bool,
-) -> anyhow::Result<(u64, AuditFrameWindow)> {
+) -> anyhow::Result<(u64, ConsecutiveAuditRecordBuffer)> {
     let trail = disk.audit_trail()?;
-    let mut records = AuditFrameWindow::default();
+    let mut records = ConsecutiveAuditRecordBuffer::default();
     let is_too_old = |segment: &&AuditSegment| matches!(segment, AuditSegment::Sealed { sealed, .. } if sealed.last < first.max(sealed.first));
     for segment in trail.segments.iter().filter(|segment| !is_too_old(segment)) {
         let bytes = match segment.read() {
@@ -77,8 +77,11 @@ fn load_segment(
         let Some(begin) = audit::first_location(&bytes)? else {
             continue;
         };
-        let own_frames = audit::frames(&bytes)
-            .filter(|frame| !frame.as_ref().is_ok_and(audit::AuditFrame::is_envelope));
+        let own_frames = audit::frames(&bytes).filter(|frame| {
+            !frame
+                .as_ref()
+                .is_ok_and(audit::AuditRecordFrame::is_envelope)
+        });
         for (seq, frame) in (begin.seq..)
             .zip(own_frames)
             .filter(|(seq, _)| *seq >= first)

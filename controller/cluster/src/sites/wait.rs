@@ -3,14 +3,16 @@
 
 use std::time::Duration;
 
-use izar_common::id::{KeyId, SiteId, TurnId};
+use izar_common::id::{ApiKeyId, SiteId, TurnId};
 use izar_common::service;
-use izar_consensus::raft::Raft;
+use izar_consensus::raft::RaftHandle;
 use izar_state::ReplicatedState;
 use izar_state::items::ProjectItem;
 use izar_state::sites::decisions::SettingId;
-use izar_state::sites::feed::SharedRowId;
-use izar_state::sites::{CrossSiteRejection, PARTNER_ACK_TIMEOUT_MS, ReplicationMode, SiteCommand};
+use izar_state::sites::feed::CrossSiteRowId;
+use izar_state::sites::{
+    CrossSiteRejection, PARTNER_ACK_TIMEOUT_MS, PartnerReplicationMode, SiteCommand,
+};
 use izar_state::turns::quota_shares::QuotaTransferRequest;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -58,20 +60,20 @@ impl PartnerSiteLink {
     }
 
     /// Waits until the partner has a key's row. Returns whether it is still pending there.
-    pub async fn confirm_key(&self, key: &KeyId) -> bool {
-        self.confirm_row(SharedRowId::Decision(SettingId::Key(key.clone())))
+    pub async fn confirm_key(&self, key: &ApiKeyId) -> bool {
+        self.confirm_row(CrossSiteRowId::Decision(SettingId::Key(key.clone())))
             .await
     }
 
     /// Waits until the partner has an item without content. Returns the partner if it is still pending there.
     pub async fn confirm_item(&self, item: &ProjectItem) -> Option<SiteId> {
-        let row_id = SharedRowId::Part(item.project.clone(), item.id, 0);
+        let row_id = CrossSiteRowId::Part(item.project.clone(), item.id, 0);
         let is_pending = self.confirm_row(row_id).await;
         let partner = |state: &ReplicatedState| state.partner().map(|partner| partner.site.clone());
         self.raft.state().read(partner).filter(|_| is_pending)
     }
 
-    async fn confirm_row(&self, row_id: SharedRowId) -> bool {
+    async fn confirm_row(&self, row_id: CrossSiteRowId) -> bool {
         let is_over =
             |state: &ReplicatedState| !state.is_unacknowledged(&row_id) || state.is_partner_lost();
         let _ = timeout(PARTNER_ACK_TIMEOUT, wait_until(&self.raft, is_over)).await;
@@ -84,7 +86,7 @@ impl PartnerSiteLink {
     pub async fn confirm_turn(
         &self,
         turn: TurnId,
-        replication: ReplicationMode,
+        replication: PartnerReplicationMode,
     ) -> Result<(), CrossSiteRejection> {
         let state = self.raft.state();
         let (must_wait, record) = state.read(|state| {
@@ -113,7 +115,7 @@ impl PartnerSiteLink {
         // Without a quorum, the next turn tries again.
         let _ = propose(&self.raft, SiteCommand::StopWaiting(turn)).await;
         match replication {
-            ReplicationMode::Strict => Err(CrossSiteRejection::Unacknowledged),
+            PartnerReplicationMode::Strict => Err(CrossSiteRejection::Unacknowledged),
             _ => Ok(()),
         }
     }
@@ -151,7 +153,7 @@ impl PartnerLinkShared {
 }
 
 /// Waits until the link's part of the state meets a condition. Cancellation-safe.
-pub(super) async fn wait_until(raft: &Raft, is_met: impl Fn(&ReplicatedState) -> bool) {
+pub(super) async fn wait_until(raft: &RaftHandle, is_met: impl Fn(&ReplicatedState) -> bool) {
     let mut wakes = raft.audit_tail().partner_link_wakeup.subscribe();
     while !raft.state().read(&is_met) && wakes.changed().await.is_ok() {}
 }

@@ -28,7 +28,7 @@ pub struct TrustedProxies {
 
 /// How a proxy passes on its client's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ForwardingMechanism {
+pub enum ClientAddressForwarding {
     ForwardedFor,
     ProxyProtocol,
 }
@@ -39,13 +39,13 @@ struct ProxyNetwork(IpNet);
 
 impl TrustedProxies {
     /// What an address is trusted for, if it is a proxy's.
-    pub fn mechanism(&self, address: IpAddr) -> Option<ForwardingMechanism> {
+    pub fn mechanism(&self, address: IpAddr) -> Option<ClientAddressForwarding> {
         let address = address.to_canonical();
         let is_in = |list: &[ProxyNetwork]| list.iter().any(|network| network.0.contains(&address));
         if is_in(&self.forwarded_for) {
-            return Some(ForwardingMechanism::ForwardedFor);
+            return Some(ClientAddressForwarding::ForwardedFor);
         }
-        is_in(&self.proxy_protocol).then_some(ForwardingMechanism::ProxyProtocol)
+        is_in(&self.proxy_protocol).then_some(ClientAddressForwarding::ProxyProtocol)
     }
 
     pub(super) fn check(&self) -> anyhow::Result<()> {

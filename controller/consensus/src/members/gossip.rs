@@ -18,11 +18,11 @@ use izar_common::quic::{
 use izar_common::seal::MasterKey;
 use izar_common::wire::handshake::StreamKind;
 use izar_common::wire::level;
-use izar_common::wire::peer::SealedMemberList;
+use izar_common::wire::peer::SealedRaftMemberList;
 use izar_state::cluster::members::{RaftMemberStage, RaftMembership};
 use tokio::time::{sleep, timeout};
 
-use crate::raft::{Raft, RaftOptions, RaftPeer, membership};
+use crate::raft::{RaftHandle, RaftOptions, RaftPeer, membership};
 
 /// The time between two gossip rounds, and also the timeout of each exchange.
 const GOSSIP_INTERVAL: Duration = Duration::from_secs(2);
@@ -31,7 +31,7 @@ const MEMBERSHIP_SEAL_CONTEXT: &[u8] = b"members";
 
 /// Exchanges memberships with the other controllers, and saves the newest. Cancellation-safe.
 pub async fn run(
-    raft: Raft,
+    raft: RaftHandle,
     options: RaftOptions,
     endpoint: Arc<QuicEndpoint>,
     key: Arc<MasterKey>,
@@ -44,7 +44,7 @@ pub async fn run(
     );
 }
 
-async fn save_loop(raft: &Raft, options: &RaftOptions) {
+async fn save_loop(raft: &RaftHandle, options: &RaftOptions) {
     let mut membership_watch = raft.watch_membership();
     let file = options.data_dir.join(membership::MEMBERSHIP_FILE);
     loop {
@@ -59,7 +59,12 @@ async fn save_loop(raft: &Raft, options: &RaftOptions) {
 }
 
 /// Makes no exchanges while this member is a voter, knows a leader, and all voters have confirmed its membership.
-async fn gossip_loop(raft: &Raft, options: &RaftOptions, endpoint: &QuicEndpoint, key: &MasterKey) {
+async fn gossip_loop(
+    raft: &RaftHandle,
+    options: &RaftOptions,
+    endpoint: &QuicEndpoint,
+    key: &MasterKey,
+) {
     // The membership version that each controller has responded with.
     let mut confirmed_versions: BTreeMap<NodeId, u64> = BTreeMap::new();
     for round in 0_usize.. {
@@ -106,7 +111,7 @@ async fn gossip_loop(raft: &Raft, options: &RaftOptions, endpoint: &QuicEndpoint
 
 /// Responds on a stream that a controller opened with `StreamKind::Members`.
 pub async fn serve(
-    raft: &Raft,
+    raft: &RaftHandle,
     key: &MasterKey,
     mut tx: StreamSender,
     mut rx: StreamReceiver,
@@ -186,7 +191,7 @@ impl MemberDiscovery {
         let memberships = future::join_all(exchanges).await.into_iter().flatten();
         self.newest_membership = memberships
             .chain(self.newest_membership.take())
-            .max_by_key(|membership| (membership.life, membership.version));
+            .max_by_key(|membership| (membership.life_number, membership.version));
         self.options().members != known_members
     }
 }
@@ -220,7 +225,7 @@ async fn exchange(
 /// Uses Raft's connection to a member, because the transport already tries all its known addresses. Dials any other
 /// controller.
 async fn connect(
-    raft: &Raft,
+    raft: &RaftHandle,
     endpoint: &QuicEndpoint,
     member: &RaftPeer,
 ) -> anyhow::Result<PeerConnection> {
@@ -247,7 +252,7 @@ async fn send(
     tx: &mut StreamSender,
 ) -> anyhow::Result<()> {
     let sealed = key.seal(MEMBERSHIP_SEAL_CONTEXT, &serde_json::to_vec(&membership)?);
-    tx.send(&SealedMemberList(sealed)).await?;
+    tx.send(&SealedRaftMemberList(sealed)).await?;
     quic::finish(tx);
     Ok(())
 }
@@ -256,7 +261,7 @@ async fn receive(
     key: &MasterKey,
     rx: &mut StreamReceiver,
 ) -> anyhow::Result<Option<RaftMembership>> {
-    let SealedMemberList(sealed) = rx.expect().await?;
+    let SealedRaftMemberList(sealed) = rx.expect().await?;
     Ok(serde_json::from_slice(
         &key.open(MEMBERSHIP_SEAL_CONTEXT, &sealed)?,
     )?)

@@ -16,19 +16,19 @@ use izar_state::audit::AuditFrameBuffer;
 use izar_state::base::merkle::MerkleFrontier;
 use izar_state::cluster::level::ProgramVersion;
 use izar_state::command::{CommandBatch, CommandReply, ControllerIncarnation};
-use izar_state::{ReplicatedConfig, SharedState};
+use izar_state::{ReplicatedConfig, SharedReplicatedState};
 use raft::eraftpb::{Entry, EntryType};
 use tokio::sync::watch;
 
 use super::abort_process;
 use super::audit_tail::AuditTail;
 use super::disk_space::DiskSpaceTracker;
-use super::fingerprints::{RecentAuditTrees, StateFingerprints, signed_tree};
-use super::flusher::{self, AppliedBatch};
+use super::flusher::{self, UnflushedAppliedChanges};
 use super::inbox::RaftInbox;
-use super::proposer::InFlightBatches;
+use super::proposer::InFlightProposalBatches;
 use super::rollback::{DiskRollbackRecovery, last_known_incarnation};
-use crate::texts::TextStore;
+use super::state_digests::{RecentAuditTrees, StateDigests, signed_tree};
+use crate::texts::SealedTextStore;
 
 /// Vectors of committed entries that may wait for the applier, 4 MiB each at most. When the queue is full, the raft
 /// loop waits: a node whose state is that far behind would be a poor leader.
@@ -53,20 +53,20 @@ struct DecodedEntry {
 /// The state of the apply thread, and the channels on which it publishes.
 #[derive(Debug)]
 pub struct EntryApplier {
-    pub state: SharedState,
-    pub texts: TextStore,
+    pub state: SharedReplicatedState,
+    pub text_store: SealedTextStore,
     pub audit_tail: Arc<AuditTail>,
     pub config: watch::Sender<Arc<ReplicatedConfig>>,
     pub applied_index: watch::Sender<u64>,
-    pub in_flight: Arc<InFlightBatches>,
+    pub in_flight: Arc<InFlightProposalBatches>,
     pub origin: ControllerIncarnation,
     pub rollback_recovery: Arc<DiskRollbackRecovery>,
     pub disk_space: Arc<DiskSpaceTracker>,
     pub clock: Arc<HybridClock>,
     pub inbox: Arc<RaftInbox>,
-    pub program: ProgramVersion,
+    pub program_version: ProgramVersion,
     pub audit_trees: RecentAuditTrees,
-    pub fingerprints: watch::Sender<StateFingerprints>,
+    pub state_digests: watch::Sender<StateDigests>,
 }
 
 impl EntryApplier {
@@ -94,14 +94,14 @@ impl EntryApplier {
                         .record_applied(*index, entry.data.len() as u64);
                     if batch
                         .as_ref()
-                        .is_some_and(|batch| self.is_forgotten_proposal(entry, batch))
+                        .is_some_and(|batch| self.proves_disk_rollback(entry, batch))
                     {
                         self.rollback_recovery.report_evidence(format!(
                             "entry {index} is from this controller, which does not remember it"
                         ));
                     }
                 }
-                // An audit checkpoint ends its `AppliedBatch`, so that all members flush at its index.
+                // An audit checkpoint ends its `UnflushedAppliedChanges`, so that all members flush at its index.
                 for entries in decoded.split_inclusive(|entry| audit_checkpoint_of(entry).is_some())
                 {
                     let applied_batch = self
@@ -121,7 +121,7 @@ impl EntryApplier {
 
     /// Whether a batch comes from another process with this incarnation number, which proves a rollback of the data
     /// directory. Its replies must reach no caller.
-    fn is_forgotten_proposal(&self, entry: &Entry, batch: &CommandBatch) -> bool {
+    fn proves_disk_rollback(&self, entry: &Entry, batch: &CommandBatch) -> bool {
         let frame = match entry.entry_type {
             EntryType::EntryNormal => &entry.data,
             _ => &entry.context,
@@ -130,30 +130,31 @@ impl EntryApplier {
     }
 
     /// Applies one or more entries, replies to the callers that wait for them, and returns the changes for the flusher.
-    fn apply(&mut self, entries: &[DecodedEntry]) -> anyhow::Result<AppliedBatch> {
+    fn apply(&mut self, entries: &[DecodedEntry]) -> anyhow::Result<UnflushedAppliedChanges> {
         let mut results = Vec::with_capacity(entries.len());
-        let mut partner_acknowledged = None;
+        let mut partner_acknowledged_audit_seq = None;
         let mut known_incarnation = 0;
-        let (compact_index, purge_index, trail_start, changed_config, level) =
+        let (compactable_index, secure_purge_index, audit_start, changed_config, level) =
             self.state.write(|state| {
                 let old_config_index = state.config_index();
                 for DecodedEntry { index, batch } in entries {
                     self.audit_trees.record(&state.audit_progress().written);
                     match batch {
                         Some(batch) => results.push((batch, state.apply(*index, batch))),
-                        None => state.skip_entry(*index),
+                        None => state.advance_applied_index(*index),
                     }
                 }
                 // Under the lock, so that no reader finds an exchange without its text.
                 for (_, result) in &results {
-                    self.texts.stage(&result.text_changes);
+                    self.text_store.stage(&result.text_changes);
                 }
                 known_incarnation = last_known_incarnation(state, &self.origin.node);
-                partner_acknowledged = state.partner().map(|partner| partner.trail_acknowledged);
+                partner_acknowledged_audit_seq =
+                    state.partner().map(|partner| partner.trail_acknowledged);
                 let changed_config =
                     (state.config_index() != old_config_index).then(|| state.config_snapshot());
                 (
-                    state.compacted_index(),
+                    state.compactable_index(),
                     state.purged_index(),
                     state.audit_trail_start(),
                     changed_config,
@@ -162,7 +163,7 @@ impl EntryApplier {
             });
         // The entries that follow may need a later version of the program. Stop here, and write
         // nothing of them to this disk.
-        if let Some(reason) = self.program.incompatibility(level) {
+        if let Some(reason) = self.program_version.incompatibility(level) {
             bail!(reason);
         }
         if known_incarnation > self.origin.incarnation {
@@ -179,8 +180,8 @@ impl EntryApplier {
         if let Some((signer, tree)) = checkpoint
             && let Some(is_same) = self.audit_trees.contains(tree)
         {
-            self.fingerprints.send_modify(|fingerprints| {
-                fingerprints.other_trail = (!is_same).then(|| signer.clone())
+            self.state_digests.send_modify(|state_digests| {
+                state_digests.diverged_signer = (!is_same).then(|| signer.clone())
             });
         }
         let applied_index = last_entry.index;
@@ -192,15 +193,15 @@ impl EntryApplier {
         let wakes_partner_link = results.iter().any(|(_, result)| result.wakes_partner_link);
         let mut text_changes = Vec::new();
         for (batch, result) in results {
-            self.clock.observe(batch.at);
+            self.clock.observe(batch.proposed_at);
             if let Some(observer) = APPLY_OBSERVER.get() {
                 observer(batch, &result.replies);
             }
             if batch.origin == self.origin
                 && !result.is_ignored
-                && !self.rollback_recovery.must_abstain()
+                && !self.rollback_recovery.must_stay_silent()
             {
-                self.in_flight.complete(batch.seq, result.replies);
+                self.in_flight.send_replies(batch.seq, result.replies);
             }
             if write_batch.changes.is_empty() {
                 write_batch.changes = result.changes;
@@ -210,20 +211,20 @@ impl EntryApplier {
             text_changes.extend(result.text_changes);
             write_batch.audit.append(result.audit);
         }
-        if let Some(partner_acknowledged) = partner_acknowledged {
+        if let Some(partner_acknowledged_audit_seq) = partner_acknowledged_audit_seq {
             self.audit_tail
-                .extend(&write_batch.audit, partner_acknowledged);
+                .extend(&write_batch.audit, partner_acknowledged_audit_seq);
         }
         if wakes_partner_link {
             self.audit_tail.partner_link_wakeup.send_replace(());
         }
-        Ok(AppliedBatch {
+        Ok(UnflushedAppliedChanges {
             write_batch,
             text_changes,
-            compact_index,
-            purge_index,
-            trail_start,
-            is_checkpoint: checkpoint.is_some(),
+            compactable_index,
+            secure_purge_index,
+            audit_start,
+            is_audit_checkpoint: checkpoint.is_some(),
         })
     }
 }
@@ -285,12 +286,13 @@ mod tests {
             incarnation: 1,
         };
         let dir = tempfile::tempdir().unwrap();
-        let texts = crate::texts::TextWriter::empty(dir.path().into(), "c1".into()).unwrap();
+        let texts =
+            crate::texts::SealedTextStoreWriter::empty(dir.path().into(), "c1".into()).unwrap();
         let mut applier = EntryApplier {
             audit_trees: RecentAuditTrees::default(),
-            fingerprints: watch::Sender::default(),
-            texts: texts.reader(),
-            state: SharedState::new(ReplicatedState::new("east".parse().unwrap())),
+            state_digests: watch::Sender::default(),
+            text_store: texts.reader(),
+            state: SharedReplicatedState::new(ReplicatedState::new("east".parse().unwrap())),
             config: watch::Sender::new(Arc::default()),
             applied_index: watch::Sender::new(0),
             audit_tail: Arc::default(),
@@ -300,7 +302,7 @@ mod tests {
             origin: origin.clone(),
             clock: Arc::default(),
             inbox: Arc::default(),
-            program: ProgramVersion {
+            program_version: ProgramVersion {
                 version: "0.0.9".into(),
                 level: FEATURE_LEVEL_1,
             },
@@ -312,8 +314,8 @@ mod tests {
         let batch = CommandBatch {
             origin,
             seq: 1,
-            floor: 1,
-            at: Hlc::default(),
+            oldest_in_flight_seq: 1,
+            proposed_at: Hlc::default(),
             commands: vec![report],
         };
         let bytes = wire::to_bytes(&batch);

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::{Mutex, MutexGuard};
 
-use izar_state::audit::{AuditFrame, AuditFrameBuffer, MAX_AUDIT_ENVELOPE_BYTES};
+use izar_state::audit::{AuditFrameBuffer, AuditRecordFrame, MAX_AUDIT_ENVELOPE_BYTES};
 use tokio::sync::watch;
 
 /// Older records are read from disk.
@@ -14,14 +14,14 @@ const MAX_AUDIT_TAIL_BYTES: usize = 8 << 20;
 /// The newest audit records, which the applier passes on to the link between the sites.
 #[derive(Debug, Default)]
 pub struct AuditTail {
-    records: Mutex<AuditFrameWindow>,
+    records: Mutex<ConsecutiveAuditRecordBuffer>,
     /// Signals `ApplyOutput::wakes_partner_link`.
     pub partner_link_wakeup: watch::Sender<()>,
 }
 
 /// The frames of consecutive audit records.
 #[derive(Debug, Default)]
-pub struct AuditFrameWindow {
+pub struct ConsecutiveAuditRecordBuffer {
     frames: VecDeque<Vec<u8>>,
     /// The sequence number of the first frame, or of the next one if there is none.
     first_seq: u64,
@@ -37,7 +37,7 @@ impl AuditTail {
     pub(super) fn extend(&self, new_frames: &AuditFrameBuffer, acknowledged_seq: u64) {
         let mut records = self.records();
         for (offset, location) in new_frames.locations() {
-            let frame = AuditFrame {
+            let frame = AuditRecordFrame {
                 bytes: &new_frames.bytes()[offset..location.end],
                 offset,
             };
@@ -53,14 +53,14 @@ impl AuditTail {
         }
     }
 
-    fn records(&self) -> MutexGuard<'_, AuditFrameWindow> {
+    fn records(&self) -> MutexGuard<'_, ConsecutiveAuditRecordBuffer> {
         self.records
             .lock()
             .expect("no panic while the records are held")
     }
 }
 
-impl AuditFrameWindow {
+impl ConsecutiveAuditRecordBuffer {
     pub fn push(&mut self, seq: u64, frame: &[u8]) {
         if self.first_seq + self.frames.len() as u64 != seq {
             *self = Self {

@@ -5,28 +5,28 @@
 //! route or command cannot forget it. A task that a handler spawns does not inherit the caller.
 
 use izar_common::clock::wall_ms;
-use izar_common::wire::{Tagged, level};
-use izar_state::access::authority::CallerAuthority;
+use izar_common::wire::{Extensible, level};
+use izar_state::access::authority::CallerAndRequiredScope;
 use izar_state::command::{AdminCallEffect, Command, CommandRejection};
 
 tokio::task_local! {
-    static CALLER_AUTHORITY: Option<CallerAuthority>;
+    static TASK_CALLER_AUTHORITY: Option<CallerAndRequiredScope>;
 }
 
 /// Runs `work`, whose proposals take effect only while `authority` holds. `None` is the admin socket.
 pub fn on_behalf_of<F: Future>(
-    authority: Option<CallerAuthority>,
+    authority: Option<CallerAndRequiredScope>,
     work: F,
 ) -> impl Future<Output = F::Output> {
-    CALLER_AUTHORITY.scope(authority, work)
+    TASK_CALLER_AUTHORITY.scope(authority, work)
 }
 
 /// The command to propose in place of `command`.
 pub(super) fn attach_caller(
     command: Command,
-    state: &izar_state::SharedState,
+    state: &izar_state::SharedReplicatedState,
 ) -> Result<Command, CommandRejection> {
-    let Ok(Some(authority)) = CALLER_AUTHORITY.try_with(Clone::clone) else {
+    let Ok(Some(authority)) = TASK_CALLER_AUTHORITY.try_with(Clone::clone) else {
         return Ok(command);
     };
     // These are the controller's own records. A handler only triggers them early.
@@ -34,9 +34,9 @@ pub(super) fn attach_caller(
         return Ok(command);
     }
     let now_ms = wall_ms();
-    if state.read(izar_state::ReplicatedState::usable_level) >= level::FEATURE_LEVEL_3 {
+    if state.read(izar_state::ReplicatedState::shared_feature_level) >= level::FEATURE_LEVEL_3 {
         return Ok(Command::Authorized {
-            authority: Tagged(authority),
+            authority: Extensible(authority),
             now_ms,
             command: command.into(),
         });

@@ -5,7 +5,7 @@
 //! member installs a snapshot when it returns (`consensus/rejoin`). Pure.
 
 /// Entries that are retained behind the slowest active follower.
-const CATCH_UP_ENTRIES: u64 = 10_000;
+const CATCH_UP_RESERVE_ENTRIES: u64 = 10_000;
 /// Entries that are compacted at once; fewer are not worth a `CompactLog` entry.
 const MIN_COMPACTION_ENTRIES: u64 = 10_000;
 /// Entries that are retained for an unreachable member. Applying more would take longer than installing a snapshot.
@@ -19,7 +19,7 @@ pub struct LogExtent {
     /// Estimated size of all entries.
     pub bytes: u64,
     /// Index through which compaction was already proposed.
-    pub proposed_compact_index: u64,
+    pub proposed_compactable_index: u64,
 }
 
 /// A voter or learner as the leader sees it.
@@ -32,7 +32,7 @@ pub struct MemberProgress {
 }
 
 /// Returns the index through which the log may be compacted, if that is worth a `CompactLog` entry.
-pub fn compact_index(
+pub fn index_to_propose(
     extent: LogExtent,
     applied_index: u64,
     members: &[MemberProgress],
@@ -45,7 +45,7 @@ pub fn compact_index(
     let max_entries = u64::try_from(entries_within_limit)
         .unwrap_or(MAX_RETAINED_ENTRIES)
         .clamp(4, MAX_RETAINED_ENTRIES);
-    let reserve = CATCH_UP_ENTRIES.min(max_entries / 2);
+    let reserve = CATCH_UP_RESERVE_ENTRIES.min(max_entries / 2);
     let min_step = MIN_COMPACTION_ENTRIES.min(max_entries / 4);
     let min_match_index = |members: &mut dyn Iterator<Item = &MemberProgress>| {
         members
@@ -66,7 +66,8 @@ pub fn compact_index(
         .max(soft_limit_index)
         .max(hard_limit_index)
         .min(applied_index.saturating_sub(reserve));
-    (through >= extent.first_index.max(extent.proposed_compact_index) + min_step).then_some(through)
+    (through >= extent.first_index.max(extent.proposed_compactable_index) + min_step)
+        .then_some(through)
 }
 
 #[cfg(test)]
@@ -82,7 +83,7 @@ mod tests {
             first_index: 1,
             last_index,
             bytes: last_index << 10,
-            proposed_compact_index: 0,
+            proposed_compactable_index: 0,
         }
     }
 
@@ -100,16 +101,16 @@ mod tests {
     fn entries_that_every_member_has_are_dropped_except_for_a_reserve() {
         let all = voters(&[50_000, 40_000, 50_000]);
         assert_eq!(
-            compact_index(held(50_000), 50_000, &all, DEFAULT_RAFT_LOG_BYTES),
+            index_to_propose(held(50_000), 50_000, &all, DEFAULT_RAFT_LOG_BYTES),
             Some(30_000)
         );
         assert_eq!(
-            compact_index(held(50_000), 35_000, &all, DEFAULT_RAFT_LOG_BYTES),
+            index_to_propose(held(50_000), 35_000, &all, DEFAULT_RAFT_LOG_BYTES),
             Some(25_000),
             "entries that are not applied yet are needed here"
         );
         assert_eq!(
-            compact_index(
+            index_to_propose(
                 held(50_000),
                 50_000,
                 &voters(&[50_000, 15_000, 50_000]),
@@ -125,17 +126,17 @@ mod tests {
         let mut all = voters(&[900_000, 7, 900_000]);
         all[1].is_unreachable = true;
         let through_half =
-            compact_index(held(900_000), 900_000, &all, DEFAULT_RAFT_LOG_BYTES / 2).unwrap();
+            index_to_propose(held(900_000), 900_000, &all, DEFAULT_RAFT_LOG_BYTES / 2).unwrap();
         let extent = |last| LogExtent {
-            proposed_compact_index: through_half,
+            proposed_compactable_index: through_half,
             ..held(last)
         };
         assert_eq!(
-            compact_index(extent(905_000), 905_000, &all, DEFAULT_RAFT_LOG_BYTES / 2),
+            index_to_propose(extent(905_000), 905_000, &all, DEFAULT_RAFT_LOG_BYTES / 2),
             None
         );
         assert_eq!(
-            compact_index(extent(920_000), 920_000, &all, DEFAULT_RAFT_LOG_BYTES / 2),
+            index_to_propose(extent(920_000), 920_000, &all, DEFAULT_RAFT_LOG_BYTES / 2),
             Some(through_half + 20_000)
         );
     }
@@ -145,21 +146,21 @@ mod tests {
         let mut all = voters(&[900_000, 7, 890_000]);
         all[1].is_unreachable = true;
         assert_eq!(
-            compact_index(held(900_000), 900_000, &all, DEFAULT_RAFT_LOG_BYTES),
+            index_to_propose(held(900_000), 900_000, &all, DEFAULT_RAFT_LOG_BYTES),
             None
         );
         assert_eq!(
-            compact_index(held(900_000), 900_000, &all, DEFAULT_RAFT_LOG_BYTES / 2),
+            index_to_propose(held(900_000), 900_000, &all, DEFAULT_RAFT_LOG_BYTES / 2),
             Some(900_000 - (1 << 19))
         );
         all[1].is_unreachable = false;
         assert_eq!(
-            compact_index(held(900_000), 900_000, &all, DEFAULT_RAFT_LOG_BYTES / 2),
+            index_to_propose(held(900_000), 900_000, &all, DEFAULT_RAFT_LOG_BYTES / 2),
             None,
             "it catches up"
         );
         assert_eq!(
-            compact_index(held(900_000), 900_000, &all, DEFAULT_RAFT_LOG_BYTES / 4),
+            index_to_propose(held(900_000), 900_000, &all, DEFAULT_RAFT_LOG_BYTES / 4),
             Some(900_000 - (1 << 19)),
             "it never does"
         );
@@ -174,7 +175,7 @@ mod tests {
                 lags.iter().map(|(lag, away)| MemberProgress { match_index: last.saturating_sub(*lag), is_unreachable: *away }).collect();
             all.push(MemberProgress { match_index: last, is_unreachable: false });
             let longest = mib << 20;
-            let through = compact_index(held(last), last, &all, longest).unwrap_or(0);
+            let through = index_to_propose(held(last), last, &all, longest).unwrap_or(0);
             let left = last - through;
             let most = (longest >> 10).min(MAX_RETAINED_ENTRIES);
             prop_assert!(left <= 2 * most + most / 4 + 1, "{left} entries are left of {most}");

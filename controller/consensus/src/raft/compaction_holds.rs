@@ -17,10 +17,10 @@ const MAX_CAUGHT_UP_LAG_ENTRIES: u64 = 32;
 
 /// The members for which compaction waits, by Raft id.
 #[derive(Debug, Default)]
-pub struct CompactionHolds(BTreeMap<u64, CompactionHold>);
+pub struct CompactionHolds(BTreeMap<u64, FollowerCompactionHold>);
 
 #[derive(Debug, Default)]
-struct CompactionHold {
+struct FollowerCompactionHold {
     /// The member's match index.
     match_index: u64,
     idle_ticks: usize,
@@ -29,7 +29,7 @@ struct CompactionHold {
 impl CompactionHolds {
     /// Begins or renews the hold of a member that is about to receive a snapshot, or is still receiving it.
     pub fn renew(&mut self, id: u64) {
-        self.0.insert(id, CompactionHold::default());
+        self.0.insert(id, FollowerCompactionHold::default());
     }
 
     /// Drops the holds of members that make no progress.

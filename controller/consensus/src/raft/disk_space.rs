@@ -16,7 +16,7 @@ use izar_common::id::{NodeId, TenantId};
 use izar_state::cluster::members::RaftMemberStage;
 use serde::{Deserialize, Serialize};
 
-use super::Raft;
+use super::RaftHandle;
 use gauge::FreeSpaceCache;
 use ledger::AppliedBytesLedger;
 
@@ -24,7 +24,7 @@ use ledger::AppliedBytesLedger;
 /// text, and one while either is rewritten.
 const DATA_DISK_SPACE_AMPLIFICATION: u64 = 4;
 /// A write up to this size is too small to use up the reserve between two peer reports.
-pub const MAX_SMALL_WRITE_BYTES: usize = 64 << 10;
+pub const DISK_RESERVATION_THRESHOLD_BYTES: usize = 64 << 10;
 /// A disk raises the alert when it cannot take this much, which is one part of a file.
 const DISK_FULL_ALERT_BYTES: u64 = izar_state::items::MAX_ITEM_PART_BYTES as u64;
 /// How long a write waits for a measurement that includes the writes before it, and how often it polls.
@@ -33,7 +33,7 @@ const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// One of a member's disks.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum MemberDisk {
+pub enum MemberDiskKind {
     Data,
     Models,
     /// A tenant's own storage, by its path.
@@ -43,7 +43,7 @@ pub enum MemberDisk {
 /// A measurement of the free space above a disk's reserve.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct FreeSpace {
-    disk: MemberDisk,
+    disk: MemberDiskKind,
     bytes: u64,
     /// Everything through this entry was on the disk, or is counted in `unfetched`.
     #[serde(rename = "durable")]
@@ -60,7 +60,7 @@ pub struct FreeSpace {
 )]
 pub struct DiskFullError {
     node: NodeId,
-    disk: MemberDisk,
+    disk: MemberDiskKind,
     free_mib: u64,
 }
 
@@ -75,23 +75,23 @@ pub struct DiskSpaceReservation {
 #[derive(Debug, Default)]
 pub struct DiskSpaceTracker {
     gauge: FreeSpaceCache,
-    settings: OnceLock<DiskSettings>,
+    settings: OnceLock<DiskAdmissionSettings>,
     ledger: Mutex<AppliedBytesLedger>,
     reserved_bytes: AtomicU64,
 }
 
 #[derive(Debug)]
-struct DiskSettings {
+struct DiskAdmissionSettings {
     /// The store of model files.
     models: blob::BlobStore,
     /// The free space that the audit trail needs.
     audit_reserve_mib: u64,
 }
 
-impl Raft {
+impl RaftHandle {
     /// Sets the store of model files, and the free space below which requests are not audited.
     pub fn configure_disks(&self, models: blob::BlobStore, audit_reserve_mib: u64) {
-        let _ = self.disk_space.settings.set(DiskSettings {
+        let _ = self.disk_space.settings.set(DiskAdmissionSettings {
             models,
             audit_reserve_mib,
         });
@@ -104,8 +104,8 @@ impl Raft {
         bytes: usize,
     ) -> Result<DiskSpaceReservation, DiskFullError> {
         let disks = self.disks_of(tenant);
-        if bytes > MAX_SMALL_WRITE_BYTES {
-            self.reports.expedite();
+        if bytes > DISK_RESERVATION_THRESHOLD_BYTES {
+            self.peer_reports.expedite();
         }
 
         let bytes = bytes as u64;
@@ -134,7 +134,7 @@ impl Raft {
                 }
                 Err(_) => drop(reservation),
             }
-            self.reports.expedite();
+            self.peer_reports.expedite();
             tokio::time::sleep(FREE_SPACE_POLL_INTERVAL).await;
         }
     }
@@ -153,7 +153,8 @@ impl Raft {
         let config_index = self.config.borrow().applied;
         let started_at = Instant::now();
         loop {
-            let (_, mut measurements) = self.voter_measurements(|disk| *disk == MemberDisk::Models);
+            let (_, mut measurements) =
+                self.voter_measurements(|disk| *disk == MemberDiskKind::Models);
             measurements.retain(|(node, _)| *node != self.origin.node);
             let is_fresh = measurements
                 .iter()
@@ -165,7 +166,7 @@ impl Raft {
                 };
                 return measurements.into_iter().map(remaining_space).collect();
             }
-            self.reports.expedite();
+            self.peer_reports.expedite();
             tokio::time::sleep(FREE_SPACE_POLL_INTERVAL).await;
         }
     }
@@ -173,7 +174,7 @@ impl Raft {
     /// The disks that are so full that data is refused now.
     pub fn full_disks(&self) -> Vec<DiskFullError> {
         let (voter_count, measurements) =
-            self.voter_measurements(|disk| *disk != MemberDisk::Models);
+            self.voter_measurements(|disk| *disk != MemberDiskKind::Models);
         let refusal =
             |measurement| ensure_fits(measurement, |_| voter_count * DISK_FULL_ALERT_BYTES).err();
         measurements.chunks(1).filter_map(refusal).collect()
@@ -182,9 +183,9 @@ impl Raft {
     /// Measures all disks of this member.
     pub async fn measure_free_space(&self) -> Vec<FreeSpace> {
         let config = self.config.borrow().clone();
-        let mut disks = vec![MemberDisk::Data, MemberDisk::Models];
+        let mut disks = vec![MemberDiskKind::Data, MemberDiskKind::Models];
         for tenant in config.tenants.values() {
-            disks.extend(tenant.storage.clone().map(MemberDisk::Storage));
+            disks.extend(tenant.storage.clone().map(MemberDiskKind::Storage));
         }
         self.disk_space.gauge.keep_only(&disks);
         self.refresh_free_space(&disks).await;
@@ -192,17 +193,17 @@ impl Raft {
     }
 
     /// The disks that a tenant's data reaches.
-    fn disks_of(&self, tenant: Option<&TenantId>) -> Vec<MemberDisk> {
+    fn disks_of(&self, tenant: Option<&TenantId>) -> Vec<MemberDiskKind> {
         let storage = tenant.and_then(|id| self.config.borrow().tenants.get(id)?.storage.clone());
-        let mut disks = vec![MemberDisk::Data];
-        disks.extend(storage.map(MemberDisk::Storage));
+        let mut disks = vec![MemberDiskKind::Data];
+        disks.extend(storage.map(MemberDiskKind::Storage));
         disks
     }
 
     /// The number of voters, and the measurements of the reachable ones.
     fn voter_measurements(
         &self,
-        includes_disk: impl Fn(&MemberDisk) -> bool,
+        includes_disk: impl Fn(&MemberDiskKind) -> bool,
     ) -> (u64, Vec<(NodeId, FreeSpace)>) {
         let membership = self.transport.membership();
         let own_measurements = self.disk_space.gauge.latest(&includes_disk).into_iter();
@@ -235,7 +236,7 @@ fn ensure_fits(
     incoming_bytes: impl Fn(&FreeSpace) -> u64,
 ) -> Result<(), DiskFullError> {
     for (node, free_space) in measurements {
-        let amplification = if free_space.disk == MemberDisk::Data {
+        let amplification = if free_space.disk == MemberDiskKind::Data {
             DATA_DISK_SPACE_AMPLIFICATION
         } else {
             1
@@ -270,7 +271,7 @@ impl Drop for DiskSpaceReservation {
     }
 }
 
-impl std::fmt::Display for MemberDisk {
+impl std::fmt::Display for MemberDiskKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Data => "the data directory",

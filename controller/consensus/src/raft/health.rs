@@ -10,11 +10,11 @@ use std::time::Duration;
 use izar_state::command::Command;
 use tokio::time::{sleep, timeout};
 
-use super::Raft;
+use super::RaftHandle;
 use super::proposer::PROPOSAL_TIMEOUT;
 
 /// The time between two checks.
-const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const READINESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why requests fail on this member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -41,12 +41,12 @@ pub struct ApplyProgress {
 
 /// The results of the health checks.
 #[derive(Debug, Default)]
-pub(super) struct HealthFlags {
+pub(super) struct RaftReadinessFlags {
     has_caught_up: AtomicBool,
     is_lagging: AtomicBool,
 }
 
-impl Raft {
+impl RaftHandle {
     /// Why requests fail here although there is a leader.
     pub fn not_ready_reason(&self) -> Option<NotReadyReason> {
         self.leadership.borrow().leader.as_ref()?;
@@ -62,7 +62,7 @@ impl Raft {
     /// This member's commit, applied and flushed index. Waits for neither the state's lock nor the disk.
     pub fn apply_progress(&self) -> ApplyProgress {
         ApplyProgress {
-            commit_index: self.reports.log_progress().announced,
+            commit_index: self.peer_reports.log_progress().announced,
             applied_index: *self.applied_index.borrow(),
             flushed_index: *self.durable.flushed_index.borrow(),
         }
@@ -74,8 +74,8 @@ impl Raft {
     }
 }
 
-/// Keeps [`Raft::not_ready_reason`] current. Cancellation-safe.
-pub(super) async fn run(raft: Raft) {
+/// Keeps [`RaftHandle::not_ready_reason`] current. Cancellation-safe.
+pub(super) async fn run(raft: RaftHandle) {
     tokio::join!(
         detect_catch_up(&raft),
         watch_lag(&raft),
@@ -83,10 +83,10 @@ pub(super) async fn run(raft: Raft) {
     );
 }
 
-async fn detect_catch_up(raft: &Raft) {
+async fn detect_catch_up(raft: &RaftHandle) {
     // A read index that has timed out is repeated at once. One that was refused is repeated after the interval.
     loop {
-        let interval = sleep(HEALTH_CHECK_INTERVAL);
+        let interval = sleep(READINESS_CHECK_INTERVAL);
         if raft.read_index().await.is_ok() {
             return raft.health.has_caught_up.store(true, Relaxed);
         }
@@ -94,7 +94,7 @@ async fn detect_catch_up(raft: &Raft) {
     }
 }
 
-async fn watch_lag(raft: &Raft) {
+async fn watch_lag(raft: &RaftHandle) {
     let mut applied_index = raft.watch_applied_index();
     loop {
         // The leader's reports arrive even if its appends are stuck.
@@ -103,21 +103,21 @@ async fn watch_lag(raft: &Raft) {
             .iter()
             .filter(|(_, report)| report.leads)
             .map(|(_, report)| report.log_progress.committed.index)
-            .fold(raft.reports.log_progress().announced, u64::max);
+            .fold(raft.peer_reports.log_progress().announced, u64::max);
         let catching_up = applied_index.wait_for(|applied_index| *applied_index >= commit_index);
         let is_lagging = timeout(PROPOSAL_TIMEOUT, catching_up).await.is_err();
         if raft.health.is_lagging.swap(is_lagging, Relaxed) != is_lagging {
             log::info!(lags = is_lagging, committed = commit_index, applied = raft.state().applied(); "this controller fell behind or caught up");
         }
         if !is_lagging {
-            sleep(HEALTH_CHECK_INTERVAL).await;
+            sleep(READINESS_CHECK_INTERVAL).await;
         }
     }
 }
 
-async fn probe_while_stalled(raft: &Raft) {
+async fn probe_while_stalled(raft: &RaftHandle) {
     loop {
-        let interval = sleep(HEALTH_CHECK_INTERVAL);
+        let interval = sleep(READINESS_CHECK_INTERVAL);
         if raft.in_flight.is_stalled() {
             // A no-op that every version knows.
             let _ = raft.propose(Command::CompactLog { through: 0 }).await;

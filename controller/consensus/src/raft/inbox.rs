@@ -16,7 +16,7 @@ use super::{LogPosition, message};
 
 /// Votes and heartbeats that may wait; peers send a few in each tick. When there are more, the
 /// oldest are dropped.
-const MAX_INBOX_URGENT_MESSAGES: usize = 256;
+const MAX_INBOX_CONTROL_MESSAGES: usize = 256;
 /// Bytes of appends and append responses that may wait. When there are more, reading from peers pauses, and QUIC's flow
 /// control slows them down.
 const MAX_INBOX_APPEND_BYTES: usize = 32 << 20;
@@ -26,17 +26,17 @@ const MAX_INBOX_PROPOSALS: usize = 256;
 
 /// Everything that the raft loop takes from the inbox for one step of the node.
 #[derive(Debug, Default)]
-pub struct StepInputs {
+pub struct RaftStepInputs {
     /// The log writer has persisted every `Ready` up to this number.
     pub persisted_ready: u64,
     /// The applier has applied every entry up to this index.
     pub applied_index: u64,
     /// Every entry up to this index may be compacted.
-    pub compact_index: u64,
-    /// Compacted entries up to this index must leave no trace in the log file.
-    pub purge_index: u64,
+    pub compactable_index: u64,
+    /// Compacted entries up to this index must be erased securely: they may leave no trace in the log file.
+    pub secure_purge_index: u64,
     /// Every Raft message but appends and append responses: votes, heartbeats, read index and so on.
-    pub urgent_messages: VecDeque<Message>,
+    pub control_messages: VecDeque<Message>,
     /// Appends and append responses.
     pub append_messages: VecDeque<Message>,
     pub proposals: VecDeque<Bytes>,
@@ -56,32 +56,32 @@ pub struct StepInputs {
     pub transfer_candidates: BTreeSet<u64>,
     /// Whether this member must ignore its peers' messages, its proposals and ticks: until the first peer reports
     /// arrive, and after a rollback was detected.
-    pub must_abstain: bool,
+    pub must_stay_silent: bool,
     /// Whether this process has just been suspended for longer than its connections last.
     pub was_suspended: bool,
     /// This node votes for no candidate, itself included, whose log ends before this position.
-    pub election_floor: LogPosition,
+    pub min_candidate_log_end: LogPosition,
     pub shutdown: bool,
     /// Whether something was added since the inbox was last emptied.
     pub(super) has_input: bool,
     pub(super) append_bytes: usize,
 }
 
-/// Collects the next [`StepInputs`]. All threads and tasks share it.
+/// Collects the next [`RaftStepInputs`]. All threads and tasks share it.
 #[derive(Debug, Default)]
 pub struct RaftInbox {
-    inputs: Mutex<StepInputs>,
+    inputs: Mutex<RaftStepInputs>,
     input_added: Condvar,
     space_freed: Notify,
 }
 
 impl RaftInbox {
-    fn lock(&self) -> MutexGuard<'_, StepInputs> {
+    fn lock(&self) -> MutexGuard<'_, RaftStepInputs> {
         self.inputs
             .lock()
             .expect("no panic while the inbox is held")
     }
-    fn update(&self, change: impl FnOnce(&mut StepInputs)) {
+    fn update(&self, change: impl FnOnce(&mut RaftStepInputs)) {
         let mut inputs = self.lock();
         change(&mut inputs);
         inputs.has_input = true;
@@ -94,10 +94,10 @@ impl RaftInbox {
     pub fn report_applied(&self, index: u64) {
         self.update(|inputs| inputs.applied_index = inputs.applied_index.max(index));
     }
-    pub fn request_compaction(&self, compact_index: u64, purge_index: u64) {
+    pub fn request_compaction(&self, compactable_index: u64, secure_purge_index: u64) {
         self.update(|inputs| {
-            inputs.compact_index = inputs.compact_index.max(compact_index);
-            inputs.purge_index = inputs.purge_index.max(purge_index);
+            inputs.compactable_index = inputs.compactable_index.max(compactable_index);
+            inputs.secure_purge_index = inputs.secure_purge_index.max(secure_purge_index);
         });
     }
     pub fn request_read_index(&self, context: Vec<u8>) {
@@ -125,14 +125,14 @@ impl RaftInbox {
     }
 
     /// Adds votes and heartbeats; drops the oldest if there are too many.
-    pub fn push_urgent(&self, messages: impl IntoIterator<Item = Message>) {
+    pub fn push_control(&self, messages: impl IntoIterator<Item = Message>) {
         self.update(|inputs| {
-            inputs.urgent_messages.extend(messages);
+            inputs.control_messages.extend(messages);
             let excess = inputs
-                .urgent_messages
+                .control_messages
                 .len()
-                .saturating_sub(MAX_INBOX_URGENT_MESSAGES);
-            inputs.urgent_messages.drain(..excess);
+                .saturating_sub(MAX_INBOX_CONTROL_MESSAGES);
+            inputs.control_messages.drain(..excess);
         });
     }
 
@@ -179,7 +179,7 @@ impl RaftInbox {
     }
 
     /// Takes everything out. If there is nothing, waits until `deadline`.
-    pub fn take(&self, deadline: Instant) -> StepInputs {
+    pub fn take(&self, deadline: Instant) -> RaftStepInputs {
         let mut inputs = self.lock();
         while !inputs.has_input {
             let now = Instant::now();
@@ -193,13 +193,13 @@ impl RaftInbox {
                 .0;
         }
         let was_full = inputs.append_bytes >= MAX_INBOX_APPEND_BYTES;
-        let carried_over = StepInputs {
+        let carried_over = RaftStepInputs {
             persisted_ready: inputs.persisted_ready,
             applied_index: inputs.applied_index,
-            compact_index: inputs.compact_index,
-            purge_index: inputs.purge_index,
+            compactable_index: inputs.compactable_index,
+            secure_purge_index: inputs.secure_purge_index,
             shutdown: inputs.shutdown,
-            ..StepInputs::default()
+            ..RaftStepInputs::default()
         };
         let taken = std::mem::replace(&mut *inputs, carried_over);
         drop(inputs);
@@ -241,8 +241,8 @@ mod tests {
     #[test]
     fn a_full_queue_drops_its_oldest_messages_or_refuses_new_ones() {
         let inbox = RaftInbox::default();
-        inbox.push_urgent(
-            (0..MAX_INBOX_URGENT_MESSAGES as u64 + 2).map(|term| Message {
+        inbox.push_control(
+            (0..MAX_INBOX_CONTROL_MESSAGES as u64 + 2).map(|term| Message {
                 term,
                 ..Message::default()
             }),
@@ -253,8 +253,8 @@ mod tests {
         assert_eq!(proposed, MAX_INBOX_PROPOSALS);
         let taken = inbox.take(soon());
         assert_eq!(
-            (taken.urgent_messages.len(), taken.urgent_messages[0].term),
-            (MAX_INBOX_URGENT_MESSAGES, 2)
+            (taken.control_messages.len(), taken.control_messages[0].term),
+            (MAX_INBOX_CONTROL_MESSAGES, 2)
         );
         assert!(inbox.propose(Bytes::new()));
     }

@@ -502,7 +502,7 @@ impl RaftLogStorage {
             first_index: self.first_retained_index(),
             last_index: self.last_entry.index,
             bytes: self.total_bytes,
-            proposed_compact_index: 0,
+            proposed_compactable_index: 0,
         }
     }
 

@@ -33,7 +33,7 @@ pub struct LogWrite {
     /// The last compacted entry, if compaction has advanced.
     pub truncated: Option<LogPosition>,
     /// Compacted entries up to this index must leave no trace in the file; 0 for none.
-    pub purge_index: u64,
+    pub secure_purge_index: u64,
     /// Messages to send once this write and all earlier ones are persisted.
     pub messages: Vec<Message>,
 }
@@ -104,7 +104,7 @@ pub fn run(
             entries,
             hard_state,
             truncated,
-            purge_index,
+            secure_purge_index,
             messages,
         } = group;
         if PlantedBug::AcknowledgesBeforeSync.is_planted() {
@@ -121,9 +121,9 @@ pub fn run(
         }
         inbox.report_persisted(ready_number);
         transport.send(messages, inbox);
-        if purge_index > 0
+        if secure_purge_index > 0
             && !PlantedBug::SkipsPurge.is_planted()
-            && let Err(error) = log_file.purge(purge_index)
+            && let Err(error) = log_file.purge(secure_purge_index)
         {
             abort_process("purge the raft log", &error);
         }
@@ -140,7 +140,7 @@ fn merge_into(group: &mut LogWrite, next: LogWrite) {
     group.entries.extend(next.entries);
     group.hard_state = next.hard_state.or(group.hard_state.take());
     group.truncated = next.truncated.or(group.truncated);
-    group.purge_index = group.purge_index.max(next.purge_index);
+    group.secure_purge_index = group.secure_purge_index.max(next.secure_purge_index);
     group.messages.extend(next.messages);
 }
 

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-use izar_common::durable::{self, ReadPermission};
+use izar_common::durable::{self, NewFileReadAccess};
 use izar_common::id::{ClusterId, NodeId, SiteId};
 use serde::{Deserialize, Serialize};
 
@@ -52,7 +52,7 @@ pub enum DataDirStatus {
 
 /// The only field that every newer format is sure to have.
 #[derive(Deserialize)]
-struct MarkerFormatVersion {
+struct DataDirFormatProbe {
     format: u32,
 }
 
@@ -141,7 +141,7 @@ pub fn mark_initialized(options: &RaftOptions) -> anyhow::Result<()> {
 }
 
 fn parse_and_check(bytes: &[u8], options: &RaftOptions) -> anyhow::Result<DataDirMarker> {
-    let MarkerFormatVersion { format } =
+    let DataDirFormatProbe { format } =
         serde_json::from_slice(bytes).context("izar.json is damaged")?;
     ensure!(
         format <= DATA_DIR_FORMAT_VERSION,
@@ -175,14 +175,14 @@ fn write(options: &RaftOptions, ready: bool, joining: bool, behind: bool) -> any
     durable::write(
         &path,
         &serde_json::to_vec_pretty(&marker)?,
-        ReadPermission::Owner,
+        NewFileReadAccess::Owner,
     )
     .with_context(|| format!("write {}", path.display()))
 }
 
 /// Creates a directory that only this user may enter, unless it exists.
 fn create_dir(dir: &Path) -> anyhow::Result<()> {
-    durable::create_folder(dir, ReadPermission::Owner)
+    durable::create_folder(dir, NewFileReadAccess::Owner)
         .with_context(|| format!("create data directory {}", dir.display()))
 }
 
@@ -205,7 +205,7 @@ mod tests {
             tick_interval: Duration::from_millis(20),
             election_ticks: 10,
             heartbeat_ticks: 2,
-            program: ProgramVersion::current(),
+            program_version: ProgramVersion::current(),
             max_log_bytes: 1 << 30,
             audit_retention_ms: u64::MAX,
         }

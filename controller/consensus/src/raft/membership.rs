@@ -6,7 +6,7 @@
 use std::io::ErrorKind;
 
 use anyhow::{Context, ensure};
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_state::ReplicatedState;
 use izar_state::cluster::level::FEATURE_LEVEL_1;
 use izar_state::cluster::members::{RaftMember, RaftMemberStage, RaftMembership};
@@ -32,7 +32,7 @@ impl StartupMembership {
         state: &ReplicatedState,
         initial_voters: &[u64],
     ) -> anyhow::Result<Self> {
-        let mut configured = configured_membership(&options.members, state.incarnation());
+        let mut configured = configured_membership(&options.members, state.life_number());
         let configured_ids = Vec::from_iter(configured.voters());
         let mismatch = format!(
             "the group has the members {initial_voters:?}, but the configuration names {configured_ids:?}; restore the list, and use izar controllers to change it"
@@ -59,7 +59,7 @@ impl StartupMembership {
         let applied_membership = state.members().unwrap_or(&configured);
         let newest = load_saved(options)?
             .filter(|gossiped| {
-                gossiped.life == applied_membership.life
+                gossiped.life_number == applied_membership.life_number
                     && gossiped.version > applied_membership.version
             })
             .unwrap_or_else(|| applied_membership.clone());
@@ -73,9 +73,9 @@ impl StartupMembership {
 }
 
 /// The membership before the first conf change.
-pub fn configured_membership(members: &[RaftPeer], life: u64) -> RaftMembership {
+pub fn configured_membership(members: &[RaftPeer], life_number: u64) -> RaftMembership {
     let voter = |member: &RaftPeer| {
-        Tagged(RaftMember {
+        Extensible(RaftMember {
             id: member.id,
             node: member.node.clone(),
             address: member.address,
@@ -84,7 +84,7 @@ pub fn configured_membership(members: &[RaftPeer], life: u64) -> RaftMembership 
         })
     };
     RaftMembership {
-        life,
+        life_number,
         version: 0,
         last_id: members.iter().map(|member| member.id).max().unwrap_or(0),
         members: members.iter().map(voter).collect(),

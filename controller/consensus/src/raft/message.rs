@@ -6,7 +6,7 @@
 use izar_common::wire::peer::{RaftEntry, RaftMessage};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
-use super::terms::life_of_term;
+use super::terms::life_number_of_term;
 
 /// Why a peer's message is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -91,16 +91,16 @@ pub fn from_wire(message: RaftMessage, peer: u64, me: u64) -> Result<Message, In
 /// Removes the messages of another site life and returns which life that was. Its terms and indices are not comparable
 /// with ours, so a member could mistake one for an acknowledgement. A read-index request has no term and stays; its
 /// response has one.
-pub fn drop_other_life_messages(messages: &mut Vec<RaftMessage>, life: u64) -> Option<u64> {
-    let mut other_life = None;
+pub fn drop_other_life_messages(messages: &mut Vec<RaftMessage>, life_number: u64) -> Option<u64> {
+    let mut other_life_number = None;
     messages.retain(|message| {
-        let is_ours = message.term == 0 || life_of_term(message.term) == life;
+        let is_ours = message.term == 0 || life_number_of_term(message.term) == life_number;
         if !is_ours {
-            other_life = Some(life_of_term(message.term));
+            other_life_number = Some(life_number_of_term(message.term));
         }
         is_ours
     });
-    other_life
+    other_life_number
 }
 
 fn check_entries(message: &RaftMessage, kind: MessageType) -> Result<(), InvalidRaftMessage> {
@@ -234,10 +234,10 @@ mod tests {
     #[test]
     fn messages_from_another_life_are_removed() {
         let of = |term| RaftMessage { term, ..append() };
-        let check = |life, terms: &[u64], heard: &[u64], other| {
+        let check = |life_number, terms: &[u64], heard: &[u64], other| {
             let mut messages: Vec<_> = terms.iter().map(|term| of(*term)).collect();
             assert_eq!(
-                drop_other_life_messages(&mut messages, life),
+                drop_other_life_messages(&mut messages, life_number),
                 other,
                 "{terms:?}"
             );

@@ -25,7 +25,7 @@ use raft::{ReadOnlyOption, ReadState, StateRole};
 use super::compaction::{self, MemberProgress};
 use super::compaction_holds::CompactionHolds;
 use super::election_throttle::ElectionClockThrottle;
-use super::inbox::StepInputs;
+use super::inbox::RaftStepInputs;
 use super::log::{LogPosition, RaftLogStorage};
 use super::log_writer::LogWrite;
 
@@ -91,8 +91,8 @@ pub struct StepEffects {
     pub read_states: Vec<ReadState>,
     /// Set only when the leader or the term has changed.
     pub leader_change: Option<LeaderAndTerm>,
-    /// Index through which the log is no longer needed, if that is worth a `CompactLog`.
-    pub compactable_index: Option<u64>,
+    /// Index through which the leader should propose a `CompactLog`, if that is worth an entry.
+    pub compaction_proposal: Option<u64>,
     /// Index through which every member has persisted the log. Only a leader knows it.
     pub replicated_index: Option<u64>,
     /// Whether the leader has compacted entries that this node needs.
@@ -115,9 +115,9 @@ pub struct RaftNode {
     last_term_or_vote_ready: u64,
     applied_index: u64,
     known_leader: LeaderAndTerm,
-    proposed_compact_index: u64,
+    proposed_compactable_index: u64,
     /// The index of the last purge that was submitted to the log writer.
-    submitted_purge_index: u64,
+    submitted_secure_purge_index: u64,
     timeouts: RaftTimeouts,
     election_throttle: ElectionClockThrottle,
     /// Bytes of the log that are retained for unreachable members.
@@ -133,16 +133,16 @@ pub struct RaftNode {
     membership_version: u64,
     /// This member's position among the voters, sorted by id.
     voter_rank: usize,
-    /// See [`StepInputs::election_floor`].
-    election_floor: LogPosition,
-    acknowledged_to_leader: LeaderAcknowledgement,
+    /// See [`RaftStepInputs::min_candidate_log_end`].
+    min_candidate_log_end: LogPosition,
+    acknowledged_to_leader: IndexAckedToLeader,
     /// The highest commit index that a leader has announced, even if this log lacks the entry.
     announced_commit_index: u64,
 }
 
 /// The leader of `term` holds this member's acknowledgements through `index`.
 #[derive(Clone, Copy, Default)]
-struct LeaderAcknowledgement {
+struct IndexAckedToLeader {
     term: u64,
     index: u64,
 }
@@ -202,8 +202,8 @@ impl RaftNode {
             last_term_or_vote_ready: 0,
             applied_index,
             known_leader: LeaderAndTerm::default(),
-            proposed_compact_index: 0,
-            submitted_purge_index: 0,
+            proposed_compactable_index: 0,
+            submitted_secure_purge_index: 0,
             timeouts,
             election_throttle: ElectionClockThrottle::new(
                 timeouts.election_ticks,
@@ -215,8 +215,8 @@ impl RaftNode {
             idle_ticks: 0,
             skipped_last_heartbeat: false,
             membership_version: 0,
-            election_floor: LogPosition::default(),
-            acknowledged_to_leader: LeaderAcknowledgement::default(),
+            min_candidate_log_end: LogPosition::default(),
+            acknowledged_to_leader: IndexAckedToLeader::default(),
             announced_commit_index: 0,
             voter_rank: voters.iter().filter(|voter| **voter < id).count(),
         };
@@ -254,15 +254,15 @@ impl RaftNode {
 
     /// Takes the inputs and the ticks that have passed, at most `ticks_to_wait`, and returns what
     /// to do.
-    pub fn step(&mut self, inputs: StepInputs, ticks: usize) -> StepEffects {
+    pub fn step(&mut self, inputs: RaftStepInputs, ticks: usize) -> StepEffects {
         let mut effects = StepEffects::default();
-        self.election_floor = self.election_floor.max(inputs.election_floor);
+        self.min_candidate_log_end = self.min_candidate_log_end.max(inputs.min_candidate_log_end);
         if inputs.was_suspended {
             self.election_throttle
                 .begin_grace_period(2 * self.timeouts.election_ticks);
         }
-        let (inputs, ticks) = if inputs.must_abstain {
-            (self.abstain(inputs), 0)
+        let (inputs, ticks) = if inputs.must_stay_silent {
+            (self.stay_silent(inputs), 0)
         } else {
             (inputs, ticks)
         };
@@ -279,7 +279,7 @@ impl RaftNode {
         // This node's own progress comes first, because a peer's response may depend on it.
         self.record_local_progress(&inputs, &mut effects);
         for message in inputs
-            .urgent_messages
+            .control_messages
             .into_iter()
             .chain(inputs.append_messages)
         {
@@ -329,7 +329,7 @@ impl RaftNode {
         if ticks > 0 {
             self.tick();
         }
-        self.suppress_campaign_below_floor();
+        self.suppress_campaign_if_log_too_short();
         while self.raw_node.has_ready() {
             self.handle_ready(&mut effects);
         }
@@ -387,7 +387,7 @@ impl RaftNode {
     }
 
     /// Tells raft-rs what the log writer has persisted and the applier has applied, then compacts and purges the log.
-    fn record_local_progress(&mut self, inputs: &StepInputs, effects: &mut StepEffects) {
+    fn record_local_progress(&mut self, inputs: &RaftStepInputs, effects: &mut StepEffects) {
         if inputs.persisted_ready > self.persisted_ready {
             self.persisted_ready = inputs.persisted_ready;
             self.raw_node.on_persist_ready(inputs.persisted_ready);
@@ -401,17 +401,19 @@ impl RaftNode {
             self.applied_index = inputs.applied_index;
             self.raw_node.advance_apply_to(inputs.applied_index);
         }
-        let compact_index = inputs.compact_index.min(self.applied_index);
-        if let Some(truncated) = self.raw_node.mut_store().compact(compact_index) {
+        let compactable_index = inputs.compactable_index.min(self.applied_index);
+        if let Some(truncated) = self.raw_node.mut_store().compact(compactable_index) {
             effects.log_writes.push(LogWrite {
                 truncated: Some(truncated),
                 ..LogWrite::default()
             });
         }
-        if inputs.purge_index > self.submitted_purge_index && inputs.purge_index <= compact_index {
-            self.submitted_purge_index = inputs.purge_index;
+        if inputs.secure_purge_index > self.submitted_secure_purge_index
+            && inputs.secure_purge_index <= compactable_index
+        {
+            self.submitted_secure_purge_index = inputs.secure_purge_index;
             effects.log_writes.push(LogWrite {
-                purge_index: inputs.purge_index,
+                secure_purge_index: inputs.secure_purge_index,
                 ..LogWrite::default()
             });
         }
@@ -462,8 +464,9 @@ impl RaftNode {
         None
     }
 
-    /// Only a leader proposes. If a follower forwarded a proposal, it could take effect twice, or its outcome could
-    /// remain unknown.
+    /// Only a leader passes proposals to raft-rs, whose own forwarding is not used: a proposal could take effect twice,
+    /// or its outcome could remain unknown. `proposer` forwards batches itself, with numbers by which the state drops
+    /// duplicates.
     fn propose(&mut self, batch: Bytes) {
         if self.raw_node.raft.state != StateRole::Leader {
             log::debug!("dropped a proposal: this node is not the leader");
@@ -507,7 +510,7 @@ impl RaftNode {
         let entries = ready.take_entries();
         assert!(
             ready.snapshot().is_empty(),
-            "`on_log_beginning` handles every snapshot message"
+            "`handle_snapshot_notice` handles every snapshot message"
         );
         if let Some(hard_state) = ready.hs() {
             if (hard_state.term, hard_state.vote) != (self.hard_state.term, self.hard_state.vote) {
@@ -638,14 +641,14 @@ impl RaftNode {
             return;
         }
         let extent = compaction::LogExtent {
-            proposed_compact_index: self.proposed_compact_index,
+            proposed_compactable_index: self.proposed_compactable_index,
             ..extent
         };
         if let Some(through) =
-            compaction::compact_index(extent, self.applied_index, &members, self.max_log_bytes)
+            compaction::index_to_propose(extent, self.applied_index, &members, self.max_log_bytes)
         {
-            self.proposed_compact_index = through;
-            effects.compactable_index = Some(through);
+            self.proposed_compactable_index = through;
+            effects.compaction_proposal = Some(through);
         }
     }
 }

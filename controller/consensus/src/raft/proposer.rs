@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::inbox::RaftInbox;
 use super::transport::RaftTransport;
-use super::{LeadershipStatus, Unavailable};
+use super::{LeadershipStatus, RaftUnavailableError};
 
 /// Commands that may wait for a batch: several seconds of full load. Beyond that, a proposal is
 /// refused at once.
@@ -36,18 +36,18 @@ const MAX_BATCH_BYTES: usize = 1 << 20;
 /// Bytes of a single command; a log entry may have more.
 pub const MAX_COMMAND_BYTES: usize = 4 << 20;
 /// Batches in flight, if they are large or slow: enough to keep disk and network busy.
-const MAX_IN_FLIGHT_BATCHES: usize = 4;
+const MAX_IN_FLIGHT_PROPOSAL_BATCHES: usize = 4;
 /// How long a small batch in flight delays the next one: longer than a commit usually takes, and much shorter than
-/// [`BATCH_RESEND_INTERVAL`], so that a lost batch delays only its own commands.
+/// [`PROPOSAL_BATCH_RESEND_INTERVAL`], so that a lost batch delays only its own commands.
 const MAX_NEXT_BATCH_DELAY: Duration = Duration::from_millis(20);
 /// How long commands that end turns linger for other commands. Every batch that this saves also saves an fsync on each
 /// member.
 const BATCH_LINGER_TIME: Duration = Duration::from_millis(10);
 /// A batch is sent again if it is not applied after this time.
-const BATCH_RESEND_INTERVAL: Duration = Duration::from_millis(500);
+const PROPOSAL_BATCH_RESEND_INTERVAL: Duration = Duration::from_millis(500);
 /// The same for a batch of [`MAX_BATCH_BYTES`] or more, such as a part of a file. The leader writes every
 /// copy, so quick repeats would slow down a disk that is already behind.
-const LARGE_BATCH_RESEND_INTERVAL: Duration = Duration::from_secs(3);
+const LARGE_PROPOSAL_RESEND_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a caller waits, and for how long a batch is sent again.
 pub const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -62,8 +62,8 @@ pub struct QueuedProposal {
 
 /// Batches that were sent but not yet applied on this node.
 #[derive(Debug, Default)]
-pub struct InFlightBatches {
-    batches: Mutex<BTreeMap<u64, InFlightBatch>>,
+pub struct InFlightProposalBatches {
+    batches: Mutex<BTreeMap<u64, InFlightProposalBatch>>,
     batch_applied: Notify,
     /// The highest sequence number of a batch that was sent, and of one that was applied.
     last_sent_seq: AtomicU64,
@@ -72,7 +72,7 @@ pub struct InFlightBatches {
 }
 
 #[derive(Debug)]
-struct InFlightBatch {
+struct InFlightProposalBatch {
     frame: Bytes,
     /// The membership that the batch sets, if it is a conf change.
     new_membership: Option<RaftMembership>,
@@ -81,7 +81,7 @@ struct InFlightBatch {
     last_sent_at: Instant,
 }
 
-impl InFlightBatch {
+impl InFlightProposalBatch {
     fn is_small(&self) -> bool {
         self.frame.len() < MAX_BATCH_BYTES
     }
@@ -89,24 +89,25 @@ impl InFlightBatch {
     /// When it is sent again, unless the leader changes.
     fn resend_at(&self) -> Instant {
         if self.is_small() {
-            self.last_sent_at + BATCH_RESEND_INTERVAL
+            self.last_sent_at + PROPOSAL_BATCH_RESEND_INTERVAL
         } else {
-            self.last_sent_at + LARGE_BATCH_RESEND_INTERVAL
+            self.last_sent_at + LARGE_PROPOSAL_RESEND_INTERVAL
         }
     }
 }
 
-impl InFlightBatches {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, InFlightBatch>> {
+impl InFlightProposalBatches {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, InFlightProposalBatch>> {
         self.batches
             .lock()
             .expect("no panic while the batches are held")
     }
-    /// When the next batch may be sent at the latest. `None` if one must be applied or time out first.
+    /// When the next batch may be sent, unless a batch in flight is applied before that. `None` if one must be applied
+    /// or time out first.
     fn next_send_time(&self, now: Instant) -> Option<Instant> {
         let batches = self.lock();
         match batches.values().next_back() {
-            _ if batches.len() >= MAX_IN_FLIGHT_BATCHES => None,
+            _ if batches.len() >= MAX_IN_FLIGHT_PROPOSAL_BATCHES => None,
             Some(newest) if newest.is_small() => {
                 Some(now.max(newest.first_sent_at + MAX_NEXT_BATCH_DELAY))
             }
@@ -129,7 +130,7 @@ impl InFlightBatches {
         }
     }
     /// Replies to the callers of a batch. Called by the applier.
-    pub fn complete(&self, seq: u64, replies: Vec<CommandReply>) {
+    pub fn send_replies(&self, seq: u64, replies: Vec<CommandReply>) {
         let Some(batch) = self.lock().remove(&seq) else {
             return;
         };
@@ -143,13 +144,13 @@ impl InFlightBatches {
     }
 }
 
-/// The task behind `Raft::propose`.
+/// The task behind `RaftHandle::propose`.
 #[derive(Debug)]
 pub struct BatchProposer {
     pub origin: ControllerIncarnation,
     pub clock: Arc<HybridClock>,
     pub proposals: mpsc::Receiver<QueuedProposal>,
-    pub in_flight: Arc<InFlightBatches>,
+    pub in_flight: Arc<InFlightProposalBatches>,
     pub leadership: watch::Receiver<LeadershipStatus>,
     pub inbox: Arc<RaftInbox>,
     pub transport: Arc<RaftTransport>,
@@ -157,7 +158,7 @@ pub struct BatchProposer {
 }
 
 impl BatchProposer {
-    /// Runs until the driver stops; callers that still wait then get no reply.
+    /// Runs until Raft stops; callers that still wait then get no reply.
     pub async fn run(mut self) {
         let mut next_seq = 1;
         let mut backlog = VecDeque::new();
@@ -236,7 +237,7 @@ impl BatchProposer {
         let mut reply_senders = Vec::new();
         let mut bytes = 0;
         let mut new_membership = None;
-        let mut batch_timestamp = None;
+        let mut proposed_at = None;
         while let Some(QueuedProposal {
             command,
             timestamp,
@@ -260,12 +261,12 @@ impl BatchProposer {
                 break;
             }
             bytes += command_bytes;
-            batch_timestamp = timestamp;
+            proposed_at = timestamp;
             new_membership = command.new_members().cloned();
             commands.push(command);
             reply_senders.push(reply);
             // One entry must not change the membership twice.
-            if new_membership.is_some() || batch_timestamp.is_some() {
+            if new_membership.is_some() || proposed_at.is_some() {
                 break;
             }
         }
@@ -280,15 +281,15 @@ impl BatchProposer {
         let batch = CommandBatch {
             origin: self.origin.clone(),
             seq,
-            floor: oldest_in_flight_seq,
-            at: batch_timestamp.unwrap_or_else(|| self.clock.now()),
+            oldest_in_flight_seq,
+            proposed_at: proposed_at.unwrap_or_else(|| self.clock.now()),
             commands,
         };
         let frame = wire::to_bytes(&batch).freeze();
         let now = Instant::now();
         in_flight.insert(
             seq,
-            InFlightBatch {
+            InFlightProposalBatch {
                 frame: frame.clone(),
                 new_membership: new_membership.clone(),
                 reply_senders,
@@ -314,7 +315,7 @@ impl BatchProposer {
     }
 
     /// Resends every batch for which `is_due` returns true.
-    fn resend(&self, is_due: impl Fn(&InFlightBatch) -> bool) {
+    fn resend(&self, is_due: impl Fn(&InFlightProposalBatch) -> bool) {
         let now = Instant::now();
         let mut frames = Vec::new();
         for batch in self
@@ -365,8 +366,8 @@ pub async fn propose(
     proposals: &mpsc::Sender<QueuedProposal>,
     command: Command,
     timestamp: Option<Hlc>,
-) -> Result<CommandReply, Unavailable> {
-    let unavailable = |reason: &str| Unavailable {
+) -> Result<CommandReply, RaftUnavailableError> {
+    let unavailable = |reason: &str| RaftUnavailableError {
         reason: reason.to_owned(),
     };
     let (reply, reply_receiver) = oneshot::channel();
@@ -397,9 +398,9 @@ mod tests {
 
     /// How long the next batch waits, if batches of these sizes left `age` ago and are unsettled.
     fn delay(sizes: &[usize], age: Duration) -> Option<Duration> {
-        let in_flight = InFlightBatches::default();
+        let in_flight = InFlightProposalBatches::default();
         let first_sent_at = Instant::now();
-        let batches = sizes.iter().map(|size| InFlightBatch {
+        let batches = sizes.iter().map(|size| InFlightProposalBatch {
             frame: vec![0; *size].into(),
             new_membership: None,
             reply_senders: Vec::new(),
@@ -420,13 +421,16 @@ mod tests {
             Some(MAX_NEXT_BATCH_DELAY * 3 / 4)
         );
         assert_eq!(
-            delay(&[100], BATCH_RESEND_INTERVAL / 10),
+            delay(&[100], PROPOSAL_BATCH_RESEND_INTERVAL / 10),
             Some(zero),
             "it may be lost"
         );
         assert_eq!(delay(&[100, MAX_BATCH_BYTES], zero), Some(zero));
         assert_eq!(
-            delay(&[100; MAX_IN_FLIGHT_BATCHES], BATCH_RESEND_INTERVAL),
+            delay(
+                &[100; MAX_IN_FLIGHT_PROPOSAL_BATCHES],
+                PROPOSAL_BATCH_RESEND_INTERVAL
+            ),
             None
         );
     }

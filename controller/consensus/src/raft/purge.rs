@@ -9,7 +9,7 @@ use izar_state::command::Command;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::Raft;
+use super::RaftHandle;
 
 /// The shortest time between two purges. Each costs a member a few fsyncs.
 const MIN_LOG_PURGE_INTERVAL: Duration = Duration::from_secs(3);
@@ -17,7 +17,7 @@ const MIN_LOG_PURGE_INTERVAL: Duration = Duration::from_secs(3);
 const LOG_PURGE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// `replicated_index` is the index through which every member has the log, while this member is the leader.
-pub async fn run(raft: Raft, replicated_index: watch::Receiver<u64>) {
+pub async fn run(raft: RaftHandle, replicated_index: watch::Receiver<u64>) {
     let mut last_purge_at = Instant::now();
     loop {
         let applied_before_sleep = raft.state().applied();

@@ -21,7 +21,7 @@ use super::rollback::DiskRollbackRecovery;
 use super::transport::RaftTransport;
 
 /// A process that is suspended for this long loses its connections (`ConnectionProfile::Raft`).
-const SUSPENSION_THRESHOLD: Duration = Duration::from_secs(3);
+const PROCESS_FREEZE_DETECTION_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// The state of the raft thread, and the channels on which it publishes.
 pub struct RaftLoop {
@@ -31,12 +31,12 @@ pub struct RaftLoop {
     pub inbox: Arc<RaftInbox>,
     pub transport: Arc<RaftTransport>,
     pub rollback_recovery: Arc<DiskRollbackRecovery>,
-    pub reports: Arc<PeerReportExchange>,
+    pub peer_reports: Arc<PeerReportExchange>,
     pub log_writes: SyncSender<LogWrite>,
     pub apply_queue: SyncSender<Vec<Entry>>,
     pub leadership: watch::Sender<LeadershipStatus>,
     pub read_responses: watch::Sender<ReadIndexResponse>,
-    pub compactable_index: watch::Sender<u64>,
+    pub compaction_proposal: watch::Sender<u64>,
     pub replicated_index: watch::Sender<u64>,
     pub needs_snapshot: watch::Sender<bool>,
 }
@@ -60,11 +60,11 @@ impl RaftLoop {
                 self.transport.update_membership(membership);
             }
             // In this order, because the peer report that ends the wait can also reveal a rollback.
-            inputs.must_abstain =
-                self.reports.is_awaiting_first_reports() || self.rollback_recovery.must_abstain();
-            inputs.election_floor = self.reports.election_floor();
+            inputs.must_stay_silent = self.peer_reports.is_awaiting_first_reports()
+                || self.rollback_recovery.must_stay_silent();
+            inputs.min_candidate_log_end = self.peer_reports.min_candidate_log_end();
             inputs.was_suspended = last_tick_at.elapsed()
-                > self.tick_interval * ticks_to_wait as u32 + SUSPENSION_THRESHOLD;
+                > self.tick_interval * ticks_to_wait as u32 + PROCESS_FREEZE_DETECTION_THRESHOLD;
             let is_shutdown = inputs.shutdown;
             let elapsed_ticks = last_tick_at.elapsed().as_nanos() / self.tick_interval.as_nanos();
             let ticks = elapsed_ticks.min(ticks_to_wait as u128) as u32;
@@ -78,7 +78,7 @@ impl RaftLoop {
             let has_leader = effects
                 .leader_change
                 .is_some_and(|leader_change| leader_change.leader_id != 0);
-            self.reports
+            self.peer_reports
                 .set_log_progress(node.log_progress(), has_leader);
             self.execute_effects(effects);
             if is_shutdown {
@@ -116,8 +116,8 @@ impl RaftLoop {
         if let Some(leader_change) = effects.leader_change {
             self.publish_leadership(leader_change);
         }
-        if let Some(through) = effects.compactable_index {
-            self.compactable_index.send_replace(through);
+        if let Some(through) = effects.compaction_proposal {
+            self.compaction_proposal.send_replace(through);
         }
         if let Some(through) = effects.replicated_index {
             self.replicated_index.send_replace(through);

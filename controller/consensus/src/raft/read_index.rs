@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::Unavailable;
+use super::RaftUnavailableError;
 use super::inbox::RaftInbox;
 
 /// Callers that may wait for the next request. When the queue is full, a read is refused at once.
@@ -47,7 +47,7 @@ pub fn newest_response(own_id: u64, read_states: &[ReadState]) -> Option<ReadInd
         .max_by_key(|response| response.request_number)
 }
 
-/// The task behind `Raft::read_index`.
+/// The task behind `RaftHandle::read_index`.
 #[derive(Debug)]
 pub struct ReadIndexBatcher {
     /// This node's Raft id.
@@ -62,7 +62,7 @@ pub struct ReadIndexBatcher {
 }
 
 impl ReadIndexBatcher {
-    /// Runs until the driver stops; callers that still wait then get no response.
+    /// Runs until Raft stops; callers that still wait then get no response.
     pub async fn run(mut self) {
         let shutdown_token = self.shutdown_token.clone();
         let mut request_number = self.base_request_number;
@@ -120,8 +120,8 @@ impl ReadIndexBatcher {
 /// Waits until this node has applied the read index of a request that was sent after this call.
 pub async fn wait_until_applied(
     read_requests: &mpsc::Sender<oneshot::Sender<()>>,
-) -> Result<(), Unavailable> {
-    let unavailable = |reason: &str| Unavailable {
+) -> Result<(), RaftUnavailableError> {
+    let unavailable = |reason: &str| RaftUnavailableError {
         reason: reason.to_owned(),
     };
     let (reader, done) = oneshot::channel();

@@ -14,19 +14,19 @@ use izar_common::durable;
 use izar_common::id::{Hash, NodeId};
 use izar_disk::{AuditSegment, InitialAuditSegments, StateStore};
 use izar_state::ReplicatedState;
-use izar_state::cluster::new_life::{MAX_TERMS_PER_LIFE, NewSiteLife};
+use izar_state::cluster::new_life::{MAX_RAFT_TERMS_PER_LIFE, NewSiteLife};
 
 use super::applier::decode_batch;
 use super::log::{self, LogPosition, VoteState};
 use super::marker::{self, DataDirStatus};
 use super::{AUDIT_SEGMENTS_DIR, RAFT_LOG_FILE, RaftOptions, STATE_DATABASE_FILE, TEXT_STORE_DIR};
-use crate::texts::{self, TextStore};
+use crate::texts::{self, SealedTextStore};
 
 /// The data of a stopped member, with its whole log applied.
 #[derive(Debug)]
 pub struct StoppedMemberState {
     pub state: ReplicatedState,
-    pub texts: TextStore,
+    pub text_store: SealedTextStore,
     /// The audit trail on its disk, in order.
     pub audit_segments: Vec<AuditSegment>,
     /// The audit records after those segments, from entries that the state on disk did not contain yet.
@@ -76,7 +76,7 @@ pub fn replay_stopped_member(options: &RaftOptions) -> anyhow::Result<StoppedMem
         truncated_index + 1,
         last_entry.index
     );
-    let texts = RaftOptions {
+    let text_store = RaftOptions {
         node: node.clone(),
         ..options.clone()
     }
@@ -87,10 +87,10 @@ pub fn replay_stopped_member(options: &RaftOptions) -> anyhow::Result<StoppedMem
         match decode_batch(entry)? {
             Some(batch) => {
                 let applied = state.apply(entry.index, &batch);
-                texts.stage(&applied.text_changes);
+                text_store.stage(&applied.text_changes);
                 audit_tail.extend_from_slice(applied.audit.bytes());
             }
-            None => state.skip_entry(entry.index),
+            None => state.advance_applied_index(entry.index),
         }
     }
     let latest_ms = state.clamp_future_time(state.latest_change_time()).ms();
@@ -104,7 +104,7 @@ pub fn replay_stopped_member(options: &RaftOptions) -> anyhow::Result<StoppedMem
     };
     Ok(StoppedMemberState {
         state,
-        texts,
+        text_store,
         audit_segments,
         audit_tail,
         progress,
@@ -250,8 +250,8 @@ pub fn sealed_segments_dir(options: &RaftOptions) -> std::path::PathBuf {
 }
 
 /// Writes texts into a claimed directory. The daemon moves them to their tenants' storage.
-pub fn text_writer(options: &RaftOptions) -> anyhow::Result<texts::TextWriter> {
-    texts::TextWriter::empty(
+pub fn text_writer(options: &RaftOptions) -> anyhow::Result<texts::SealedTextStoreWriter> {
+    texts::SealedTextStoreWriter::empty(
         options.data_dir.join(TEXT_STORE_DIR),
         options.node.to_string(),
     )
@@ -281,7 +281,7 @@ pub fn finish_restore(
 ) -> anyhow::Result<()> {
     let base = LogPosition {
         index: new_life.applied_index,
-        term: first_term(state.incarnation()),
+        term: first_term(state.life_number()),
     };
     write_state_and_log(
         options,
@@ -480,8 +480,8 @@ fn write_state_and_log(
 }
 
 /// The first term of a life, above every term of the lives before.
-fn first_term(life: u64) -> u64 {
-    life.saturating_mul(MAX_TERMS_PER_LIFE)
+fn first_term(life_number: u64) -> u64 {
+    life_number.saturating_mul(MAX_RAFT_TERMS_PER_LIFE)
 }
 
 #[cfg(test)]
@@ -509,7 +509,7 @@ mod tests {
             tick_interval: Duration::from_millis(20),
             election_ticks: 10,
             heartbeat_ticks: 2,
-            program: ProgramVersion::current(),
+            program_version: ProgramVersion::current(),
             max_log_bytes: 1 << 30,
             audit_retention_ms: u64::MAX,
         }
@@ -585,7 +585,7 @@ mod tests {
         let aside = staging_options(options);
         claim_for_snapshot(&aside).unwrap();
         let mut state = ReplicatedState::new(options.site.clone());
-        (1..=9).for_each(|index| state.skip_entry(index));
+        (1..=9).for_each(|index| state.advance_applied_index(index));
         std::fs::create_dir(aside.data_dir.join(MODEL_BLOBS_DIR)).unwrap();
         std::fs::write(aside.data_dir.join(MODEL_BLOBS_DIR).join("text"), "a").unwrap();
         std::fs::write(audit_segment_path(&aside, 1), b"").unwrap();

@@ -23,8 +23,8 @@ use tokio::time::{sleep, timeout};
 
 use super::disk_space::FreeSpace;
 use super::rollback::last_known_incarnation;
-use super::terms::life_of_term;
-use super::{LogPosition, Raft, RaftOptions, RaftPeer};
+use super::terms::life_number_of_term;
+use super::{LogPosition, RaftHandle, RaftOptions, RaftPeer};
 
 /// The time between two exchanges that one member begins with another.
 const PEER_REPORT_INTERVAL: Duration = Duration::from_secs(2);
@@ -47,7 +47,7 @@ impl WireMessage for PeerReportFrame {
 /// The status that one member reports to another.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct PeerReport {
+pub struct MemberStatusReport {
     #[serde(rename = "reach")]
     pub log_progress: LogProgress,
     pub leads: bool,
@@ -103,29 +103,29 @@ pub struct SecretFingerprints {
 /// What this member reports, and the last report of each peer.
 #[derive(Debug)]
 pub struct PeerReportExchange {
-    state: Mutex<PeerReportState>,
+    state: Mutex<PeerReportExchangeState>,
     expedite_signal: watch::Sender<()>,
 }
 
 #[derive(Debug, Default)]
-struct PeerReportState {
+struct PeerReportExchangeState {
     log_progress: LogProgress,
     secrets: Option<SecretFingerprints>,
     fitness: LeaderFitness,
     /// This member votes for no candidate whose log ends before this position.
-    election_floor: LogPosition,
+    min_candidate_log_end: LogPosition,
     /// Until when a member that has just started waits for reports.
     startup_deadline: Option<Instant>,
     /// Until this is set, this incarnation cannot have sent a proposal.
     has_had_leader: bool,
     /// The last report of each peer, by Raft id. A peer of an older version has an empty report.
-    peers: BTreeMap<u64, ReceivedReport>,
+    peers: BTreeMap<u64, ReceivedPeerReport>,
 }
 
 #[derive(Debug)]
-struct ReceivedReport {
+struct ReceivedPeerReport {
     received_at: Instant,
-    report: Arc<PeerReport>,
+    report: Arc<MemberStatusReport>,
 }
 
 /// Why a peer has sent no report.
@@ -138,16 +138,16 @@ impl PeerReportExchange {
     /// `max_wait` is how long this member waits for the first reports.
     pub(super) fn new(
         log_progress: LogProgress,
-        election_floor: LogPosition,
+        min_candidate_log_end: LogPosition,
         max_wait: Duration,
     ) -> Self {
         let startup_deadline = Some(Instant::now() + max_wait.min(PEER_REPORT_TIMEOUT));
         Self {
-            state: Mutex::new(PeerReportState {
+            state: Mutex::new(PeerReportExchangeState {
                 log_progress,
-                election_floor,
+                min_candidate_log_end,
                 startup_deadline,
-                ..PeerReportState::default()
+                ..PeerReportExchangeState::default()
             }),
             expedite_signal: watch::Sender::new(()),
         }
@@ -159,8 +159,8 @@ impl PeerReportExchange {
             .is_some_and(|until| Instant::now() < until)
     }
 
-    pub(super) fn election_floor(&self) -> LogPosition {
-        self.lock_state().election_floor
+    pub(super) fn min_candidate_log_end(&self) -> LogPosition {
+        self.lock_state().min_candidate_log_end
     }
 
     pub(super) fn log_progress(&self) -> LogProgress {
@@ -179,29 +179,29 @@ impl PeerReportExchange {
         self.expedite_signal.send_replace(());
     }
 
-    fn lock_state(&self) -> MutexGuard<'_, PeerReportState> {
+    fn lock_state(&self) -> MutexGuard<'_, PeerReportExchangeState> {
         self.state
             .lock()
             .expect("no panic while the reports are held")
     }
 }
 
-impl Raft {
+impl RaftHandle {
     /// Sets the fingerprints of the secrets that this member reports.
     pub fn report_secrets(&self, secrets: SecretFingerprints) {
-        self.reports.lock_state().secrets = Some(secrets);
-        self.reports.expedite();
+        self.peer_reports.lock_state().secrets = Some(secrets);
+        self.peer_reports.expedite();
     }
 
     /// Sets the fitness that this member reports.
     pub fn report_fitness(&self, fitness: LeaderFitness) {
-        self.reports.lock_state().fitness = fitness;
+        self.peer_reports.lock_state().fitness = fitness;
     }
 
     /// The reports of the peers that can be reached, and of those whose last start has failed.
-    pub fn peer_reports(&self) -> Vec<(NodeId, Arc<PeerReport>)> {
+    pub fn peer_reports(&self) -> Vec<(NodeId, Arc<MemberStatusReport>)> {
         let membership = self.transport.membership();
-        let report_state = self.reports.lock_state();
+        let report_state = self.peer_reports.lock_state();
         let valid = report_state.peers.iter().filter(|(_, last)| {
             last.report.has_failed || last.received_at.elapsed() < MAX_PEER_REPORT_AGE
         });
@@ -231,15 +231,15 @@ impl Raft {
         send(&self.build_report(peer_id, peer).await, &mut tx).await
     }
 
-    async fn build_report(&self, peer_id: u64, peer: &NodeId) -> PeerReport {
+    async fn build_report(&self, peer_id: u64, peer: &NodeId) -> MemberStatusReport {
         let free_space = self.measure_free_space().await;
         let (applied_index, receiver_incarnation) = self
             .state
             .read(|state| (state.applied_index(), last_known_incarnation(state, peer)));
         let leads = self.leadership.borrow().is_leader;
         let members_version = self.membership().version;
-        let report_state = self.reports.lock_state();
-        PeerReport {
+        let report_state = self.peer_reports.lock_state();
+        MemberStatusReport {
             log_progress: report_state.log_progress,
             leads,
             applied: applied_index,
@@ -256,17 +256,17 @@ impl Raft {
         }
     }
 
-    /// Stores a peer's report, checks it for evidence of a rollback, and raises the election floor to its committed
-    /// entry.
-    fn handle_report(&self, peer_id: u64, peer: &NodeId, mut report: PeerReport) {
+    /// Stores a peer's report, checks it for evidence of a rollback, and raises `min_candidate_log_end` to its
+    /// committed entry.
+    fn handle_report(&self, peer_id: u64, peer: &NodeId, mut report: MemberStatusReport) {
         let membership = self.transport.membership();
-        let mut report_state = self.reports.lock_state();
+        let mut report_state = self.peer_reports.lock_state();
         if !report.has_failed
-            && life_of_term(report.log_progress.term)
-                != life_of_term(report_state.log_progress.term)
+            && life_number_of_term(report.log_progress.term)
+                != life_number_of_term(report_state.log_progress.term)
         {
             // The terms and indices of another life mean nothing here.
-            report = PeerReport::default();
+            report = MemberStatusReport::default();
         }
         // A rollback recovery already covers all that a peer can remember.
         if self.rollback_recovery.bounds().is_none()
@@ -275,15 +275,15 @@ impl Raft {
             self.rollback_recovery
                 .report_evidence(format!("{peer} {evidence}"));
         }
-        report_state.election_floor = report_state
-            .election_floor
+        report_state.min_candidate_log_end = report_state
+            .min_candidate_log_end
             .max(report.log_progress.committed);
 
         let leads = report.leads;
         if let Some(previous) = report_state.peers.get(&peer_id) {
             report.applied = report.applied.max(previous.report.applied);
         }
-        let received = ReceivedReport {
+        let received = ReceivedPeerReport {
             received_at: Instant::now(),
             report: Arc::new(report),
         };
@@ -297,10 +297,10 @@ impl Raft {
     }
 }
 
-impl PeerReportState {
+impl PeerReportExchangeState {
     /// Describes what a report proves this member to have forgotten. `incarnation` is this member's current one.
-    fn rollback_evidence(&self, report: &PeerReport, incarnation: u64) -> Option<String> {
-        let PeerReport {
+    fn rollback_evidence(&self, report: &MemberStatusReport, incarnation: u64) -> Option<String> {
+        let MemberStatusReport {
             receiver_incarnation,
             receiver_applied_index,
             ..
@@ -325,10 +325,10 @@ pub async fn report_failed_start(
     endpoint: &QuicEndpoint,
     secrets: SecretFingerprints,
 ) {
-    let report = &PeerReport {
+    let report = &MemberStatusReport {
         secrets: Some(secrets),
         has_failed: true,
-        ..PeerReport::default()
+        ..MemberStatusReport::default()
     };
     let mut peers = options.members.clone();
     peers.retain(|member| member.node != options.node);
@@ -339,7 +339,7 @@ pub async fn report_failed_start(
 }
 
 /// Exchanges reports with every peer. Cancellation-safe.
-pub(super) async fn run(raft: Raft) {
+pub(super) async fn run(raft: RaftHandle) {
     let mut membership_watch = raft.watch_membership();
     loop {
         let peers = raft.peers();
@@ -351,8 +351,8 @@ pub(super) async fn run(raft: Raft) {
     }
 }
 
-async fn exchange_loop(raft: &Raft, peer: &RaftPeer) {
-    let mut expedite_signal = raft.reports.expedite_signal.subscribe();
+async fn exchange_loop(raft: &RaftHandle, peer: &RaftPeer) {
+    let mut expedite_signal = raft.peer_reports.expedite_signal.subscribe();
     let Some(mut connections) = raft.transport.watch_connection(&peer.node) else {
         return;
     };
@@ -360,7 +360,7 @@ async fn exchange_loop(raft: &Raft, peer: &RaftPeer) {
         match exchange(raft, peer).await {
             Ok(report) => raft.handle_report(peer.id, &peer.node, report),
             Err(ReportExchangeError::OldVersion) => {
-                raft.handle_report(peer.id, &peer.node, PeerReport::default())
+                raft.handle_report(peer.id, &peer.node, MemberStatusReport::default())
             }
             Err(ReportExchangeError::Unreachable) => {}
         }
@@ -380,9 +380,9 @@ async fn exchange_loop(raft: &Raft, peer: &RaftPeer) {
 
 /// Sends a report to a peer, and returns the peer's report.
 pub(super) async fn exchange(
-    raft: &Raft,
+    raft: &RaftHandle,
     peer: &RaftPeer,
-) -> Result<PeerReport, ReportExchangeError> {
+) -> Result<MemberStatusReport, ReportExchangeError> {
     let connected = timeout(PEER_REPORT_TIMEOUT, raft.connection_to(&peer.node)).await;
     let connection = connected
         .ok()
@@ -410,8 +410,8 @@ async fn connect(
 
 async fn exchange_on(
     connection: &PeerConnection,
-    own_report: &PeerReport,
-) -> Result<PeerReport, ReportExchangeError> {
+    own_report: &MemberStatusReport,
+) -> Result<MemberStatusReport, ReportExchangeError> {
     if connection.level() < level::FEATURE_LEVEL_3 {
         return Err(ReportExchangeError::OldVersion);
     }
@@ -427,14 +427,14 @@ async fn exchange_on(
         .ok_or(ReportExchangeError::Unreachable)
 }
 
-async fn send(report: &PeerReport, tx: &mut StreamSender) -> anyhow::Result<()> {
+async fn send(report: &MemberStatusReport, tx: &mut StreamSender) -> anyhow::Result<()> {
     tx.send(&PeerReportFrame(serde_json::to_string(report)?))
         .await?;
     quic::finish(tx);
     Ok(())
 }
 
-async fn receive(rx: &mut StreamReceiver) -> anyhow::Result<PeerReport> {
+async fn receive(rx: &mut StreamReceiver) -> anyhow::Result<MemberStatusReport> {
     let PeerReportFrame(json) = rx.expect().await?;
     Ok(serde_json::from_str(&json)?)
 }
@@ -446,15 +446,15 @@ mod tests {
     #[test]
     fn a_peer_that_knows_this_start_or_a_longer_log_proves_an_old_copy() {
         let is_old = |receiver_incarnation, receiver_applied_index, has_had_leader| {
-            let mut report_state = PeerReportState {
+            let mut report_state = PeerReportExchangeState {
                 has_had_leader,
-                ..PeerReportState::default()
+                ..PeerReportExchangeState::default()
             };
             report_state.log_progress.stored.index = 40;
-            let report = PeerReport {
+            let report = MemberStatusReport {
                 receiver_incarnation,
                 receiver_applied_index,
-                ..PeerReport::default()
+                ..MemberStatusReport::default()
             };
             report_state.rollback_evidence(&report, 5).is_some()
         };

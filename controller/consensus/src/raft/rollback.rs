@@ -2,15 +2,15 @@
 //!
 //! The data is valid, but the member has forgotten what it promised: votes, acknowledged entries, and the sequence
 //! numbers of its proposals. It detects that from a peer's report (`reports`), from the leader's messages
-//! (`node/rollback_checks`), or from an entry in its name that it has not proposed (`applier`). From then on, it
-//! abstains: it neither votes, acknowledges nor proposes.
+//! (`node/rollback_checks`), or from an entry in its name that it has not proposed (`applier`). From then on, it stays
+//! silent: it neither votes, acknowledges nor proposes.
 //!
-//! It queries every other member, and restarts with `RecoveryBounds` that cover all that it can have promised:
+//! It queries every other member, and restarts with `RollbackRecoveryBounds` that cover all that it can have promised:
 //!
 //! - A term above theirs. A candidate stores its term first, so this member has not voted in that one. The
 //!   term also causes an election, and a new leader assumes nothing about its followers' logs.
-//! - An election floor: it votes for no log that is behind the most up-to-date of theirs, which has every entry that
-//!   was committed with this member's help.
+//! - A minimum for candidates' logs (`floor`): it votes for no log that is behind the most up-to-date of theirs, which
+//!   has every entry that was committed with this member's help.
 //! - An incarnation above all that it can have used.
 //!
 //! Then it catches up like any lagging follower. Nothing is deleted for this, and no leader is needed, so several
@@ -34,16 +34,16 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::reports::{self, ReportExchangeError};
-use super::terms::life_of_term;
-use super::{LogPosition, Raft, RaftPeer, abort_process};
+use super::terms::life_number_of_term;
+use super::{LogPosition, RaftHandle, RaftPeer, abort_process};
 use crate::rejoin;
 
-/// Holds a [`RollbackRecord`] until the member has caught up. A restart would hide some of the evidence.
-const ROLLBACK_RECORD_FILE: &str = "rolled-back.json";
+/// Holds a [`DiskRollbackRecord`] until the member has caught up. A restart would hide some of the evidence.
+const DETECTED_DATA_ROLLBACK_FILE: &str = "rolled-back.json";
 /// Added to the highest known incarnation: more starts than can have left no trace at any other member.
-const INCARNATION_SAFETY_MARGIN: u64 = 1_024;
+const ROLLBACK_INCARNATION_JUMP: u64 = 1_024;
 /// The backoff before the peers are queried again, or a read index is repeated.
-const RECOVERY_RETRY_BACKOFF: Duration = Duration::from_millis(500);
+const ROLLBACK_RECOVERY_RETRY_BACKOFF: Duration = Duration::from_millis(500);
 /// Recovery can be over in a second. It is reported for this long, so that operators learn of it.
 const ROLLBACK_ALERT_DURATION: Duration = Duration::from_secs(600);
 
@@ -62,21 +62,21 @@ enum RollbackRecoveryPhase {
         silent_peers: Vec<NodeId>,
     },
     Restarting,
-    CatchingUp(RecoveryBounds),
+    CatchingUp(RollbackRecoveryBounds),
     Recovered,
 }
 
 #[derive(Serialize, Deserialize)]
-struct RollbackRecord {
+struct DiskRollbackRecord {
     evidence: String,
-    promises: Option<RecoveryBounds>,
+    promises: Option<RollbackRecoveryBounds>,
 }
 
 /// Upper bounds of the term, the log position and the incarnation that a rolled-back member can have used.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct RecoveryBounds {
+pub(super) struct RollbackRecoveryBounds {
     pub term: u64,
-    /// The election floor: the member votes for no candidate whose log ends before this position.
+    /// The member votes for no candidate whose log ends before this position.
     pub floor: LogPosition,
     /// The highest incarnation that the member can have used.
     pub starts: u64,
@@ -85,13 +85,13 @@ pub(super) struct RecoveryBounds {
 impl DiskRollbackRecovery {
     /// Continues a recovery that an earlier start has begun.
     pub(super) fn open(data_dir: &Path) -> anyhow::Result<Self> {
-        let record_path = data_dir.join(ROLLBACK_RECORD_FILE);
+        let record_path = data_dir.join(DETECTED_DATA_ROLLBACK_FILE);
         let read = || match std::fs::read(&record_path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 anyhow::Ok(RollbackRecoveryPhase::NotDetected)
             }
             bytes => {
-                let RollbackRecord {
+                let DiskRollbackRecord {
                     evidence,
                     promises: bounds,
                 } = serde_json::from_slice(&bytes?)?;
@@ -151,10 +151,10 @@ impl DiskRollbackRecovery {
             .await;
     }
 
-    /// Records evidence of a rollback. This member then abstains, and begins the recovery.
+    /// Records evidence of a rollback. This member then stays silent, and begins the recovery.
     pub(super) fn report_evidence(&self, evidence: String) {
         self.phase.send_if_modified(|phase| {
-            let is_new = !phase.must_abstain() && !PlantedBug::IgnoresOldCopy.is_planted();
+            let is_new = !phase.must_stay_silent() && !PlantedBug::IgnoresOldCopy.is_planted();
             if is_new {
                 *phase = RollbackRecoveryPhase::QueryingPeers {
                     evidence,
@@ -165,12 +165,12 @@ impl DiskRollbackRecovery {
         });
     }
 
-    pub(super) fn must_abstain(&self) -> bool {
-        self.phase.borrow().must_abstain()
+    pub(super) fn must_stay_silent(&self) -> bool {
+        self.phase.borrow().must_stay_silent()
     }
 
     /// The bounds that this incarnation must respect while it catches up.
-    pub(super) fn bounds(&self) -> Option<RecoveryBounds> {
+    pub(super) fn bounds(&self) -> Option<RollbackRecoveryBounds> {
         match *self.phase.borrow() {
             RollbackRecoveryPhase::CatchingUp(bounds) => Some(bounds),
             _ => None,
@@ -184,14 +184,14 @@ impl DiskRollbackRecovery {
     /// Moves to the next phase, unless another rollback was detected meanwhile.
     fn advance(&self, next: RollbackRecoveryPhase) {
         self.phase.send_modify(|phase| {
-            if !phase.must_abstain() {
+            if !phase.must_stay_silent() {
                 *phase = next;
             }
         });
     }
 
-    async fn save(&self, evidence: &str, bounds: Option<RecoveryBounds>) {
-        let record = RollbackRecord {
+    async fn save(&self, evidence: &str, bounds: Option<RollbackRecoveryBounds>) {
+        let record = DiskRollbackRecord {
             evidence: evidence.to_owned(),
             promises: bounds,
         };
@@ -205,7 +205,7 @@ impl DiskRollbackRecovery {
 }
 
 impl RollbackRecoveryPhase {
-    fn must_abstain(&self) -> bool {
+    fn must_stay_silent(&self) -> bool {
         matches!(self, Self::QueryingPeers { .. } | Self::Restarting)
     }
 }
@@ -220,11 +220,11 @@ pub(super) fn last_known_incarnation(state: &ReplicatedState, node: &NodeId) -> 
 }
 
 /// Carries out the recovery, if one is ever needed.
-pub(super) async fn run(raft: Raft, endpoint: Arc<QuicEndpoint>) {
+pub(super) async fn run(raft: RaftHandle, endpoint: Arc<QuicEndpoint>) {
     let recovery = raft.rollback_recovery();
     tokio::select! {
-        () = recovery.wait_for_phase(RollbackRecoveryPhase::must_abstain) => {}
-        () = catch_up(&raft) => recovery.wait_for_phase(RollbackRecoveryPhase::must_abstain).await,
+        () = recovery.wait_for_phase(RollbackRecoveryPhase::must_stay_silent) => {}
+        () = catch_up(&raft) => recovery.wait_for_phase(RollbackRecoveryPhase::must_stay_silent).await,
     }
     let RollbackRecoveryPhase::QueryingPeers { evidence, .. } = recovery.phase.borrow().clone()
     else {
@@ -244,7 +244,7 @@ pub(super) async fn run(raft: Raft, endpoint: Arc<QuicEndpoint>) {
                         evidence,
                         silent_peers,
                     });
-                sleep(RECOVERY_RETRY_BACKOFF).await;
+                sleep(ROLLBACK_RECOVERY_RETRY_BACKOFF).await;
             }
         }
     };
@@ -254,14 +254,14 @@ pub(super) async fn run(raft: Raft, endpoint: Arc<QuicEndpoint>) {
         .send_replace(RollbackRecoveryPhase::Restarting);
 }
 
-async fn catch_up(raft: &Raft) {
+async fn catch_up(raft: &RaftHandle) {
     let recovery = raft.rollback_recovery();
     if recovery.bounds().is_none() {
         return;
     }
-    // The leader's term is later than that of the election floor, so its entries take this log beyond the floor.
+    // The leader's term is later than that of `floor`, so its entries take this log beyond that position.
     while raft.read_index().await.is_err() {
-        sleep(RECOVERY_RETRY_BACKOFF).await;
+        sleep(ROLLBACK_RECOVERY_RETRY_BACKOFF).await;
     }
     log::info!("this controller has rejoined after its data directory was rolled back");
     // Without an await, so that it cannot overtake the saving of a new record.
@@ -275,9 +275,9 @@ async fn catch_up(raft: &Raft) {
 
 /// Returns the bounds to restart with, or the members that have not responded.
 async fn query_all_peers(
-    raft: &Raft,
+    raft: &RaftHandle,
     endpoint: &QuicEndpoint,
-) -> Result<RecoveryBounds, Vec<NodeId>> {
+) -> Result<RollbackRecoveryBounds, Vec<NodeId>> {
     let membership = raft.membership();
     let origin = raft.origin();
     // A joining learner has never voted, or requested a vote.
@@ -294,9 +294,9 @@ async fn query_all_peers(
     let recorded_incarnation = raft
         .state()
         .read(|state| state.last_incarnation_of(&origin.node));
-    let mut bounds = RecoveryBounds {
-        term: raft.reports.log_progress().term,
-        floor: raft.reports.election_floor(),
+    let mut bounds = RollbackRecoveryBounds {
+        term: raft.peer_reports.log_progress().term,
+        floor: raft.peer_reports.min_candidate_log_end(),
         starts: origin.incarnation.max(recorded_incarnation),
     };
     let mut silent_peers = Vec::new();
@@ -304,7 +304,8 @@ async fn query_all_peers(
         match response {
             Some(peer_bounds)
                 if peer_bounds.term == 0
-                    || life_of_term(peer_bounds.term) == life_of_term(bounds.term) =>
+                    || life_number_of_term(peer_bounds.term)
+                        == life_number_of_term(bounds.term) =>
             {
                 bounds.term = bounds.term.max(peer_bounds.term);
                 bounds.floor = bounds.floor.max(peer_bounds.floor);
@@ -314,7 +315,7 @@ async fn query_all_peers(
         }
     }
     bounds.term += 1;
-    bounds.starts += INCARNATION_SAFETY_MARGIN;
+    bounds.starts += ROLLBACK_INCARNATION_JUMP;
     silent_peers
         .is_empty()
         .then_some(bounds)
@@ -322,15 +323,15 @@ async fn query_all_peers(
 }
 
 async fn query_peer(
-    raft: &Raft,
+    raft: &RaftHandle,
     endpoint: &QuicEndpoint,
     member: &RaftPeer,
     membership_version: u64,
-) -> Option<RecoveryBounds> {
+) -> Option<RollbackRecoveryBounds> {
     match reports::exchange(raft, member).await {
         // There may be members that this one does not know yet (`members/gossip`).
         Ok(report) if report.members_version > membership_version => None,
-        Ok(report) => Some(RecoveryBounds {
+        Ok(report) => Some(RollbackRecoveryBounds {
             term: report.log_progress.term,
             floor: report.log_progress.stored,
             starts: report.receiver_incarnation,
@@ -342,7 +343,7 @@ async fn query_peer(
                 index: u64::MAX,
                 term,
             };
-            Some(RecoveryBounds {
+            Some(RollbackRecoveryBounds {
                 term,
                 floor,
                 starts: 0,
@@ -351,7 +352,7 @@ async fn query_peer(
         // A member that has lost its disk sends no reports, and may be waiting for this one.
         Err(ReportExchangeError::Unreachable) => {
             let term = rejoin::query_term(endpoint, member).await?;
-            (term == 0).then(RecoveryBounds::default)
+            (term == 0).then(RollbackRecoveryBounds::default)
         }
     }
 }

@@ -23,22 +23,23 @@ use tokio_util::task::TaskTracker;
 use super::applier::{self, EntryApplier};
 use super::audit_tail::AuditTail;
 use super::disk_space::DiskSpaceTracker;
-use super::fingerprints::{RecentAuditTrees, StateFingerprints};
 use super::inbox::RaftInbox;
 use super::log_writer::{self, PersistedCommitIndex};
 use super::membership::StartupMembership;
 use super::node::{RaftNode, RaftTimeouts};
-use super::proposer::{self, BatchProposer, InFlightBatches, QueuedProposal};
+use super::proposer::{self, BatchProposer, InFlightProposalBatches, QueuedProposal};
 use super::raft_loop::RaftLoop;
 use super::read_index::{self, ReadIndexBatcher, ReadIndexResponse};
 use super::reports::{self, LogProgress, PeerReportExchange};
 use super::rollback::{self, DiskRollbackRecovery};
+use super::state_digests::{RecentAuditTrees, StateDigests};
 use super::transport::RaftTransport;
 use super::{
-    AUDIT_SEGMENTS_DIR, DurableState, LeadershipStatus, RAFT_LOG_FILE, Raft, RaftDriver,
-    RaftOptions, STATE_DATABASE_FILE, TEXT_STORE_DIR, abort_process, flusher, log, marker,
+    AUDIT_SEGMENTS_DIR, FlushedStateReader, LeadershipStatus, RAFT_LOG_FILE, RaftHandle,
+    RaftOptions, RaftServer, STATE_DATABASE_FILE, TEXT_STORE_DIR, abort_process, flusher, log,
+    marker,
 };
-use crate::texts::{self, TextStore};
+use crate::texts::{self, SealedTextStore};
 
 /// The opened contents of the data directory.
 pub struct OpenedDataDir {
@@ -46,7 +47,7 @@ pub struct OpenedDataDir {
     rollback_recovery: DiskRollbackRecovery,
     log: log::OpenedRaftLog,
     state: izar_disk::OpenedStateStore,
-    text_writer: texts::TextWriter,
+    text_writer: texts::SealedTextStoreWriter,
 }
 
 /// Checks and opens the data directory, or creates its contents.
@@ -76,7 +77,7 @@ pub fn open(options: &RaftOptions) -> anyhow::Result<OpenedDataDir> {
         &options.site,
         &configured_ids,
     )?;
-    if let Some(reason) = options.program.incompatibility(state.state.level()) {
+    if let Some(reason) = options.program_version.incompatibility(state.state.level()) {
         bail!(reason);
     }
     let startup_membership = StartupMembership::open(options, &state.state, &state.voters)?;
@@ -149,12 +150,12 @@ struct RaftShared {
     clock: Arc<HybridClock>,
     inbox: Arc<RaftInbox>,
     transport: Arc<RaftTransport>,
-    in_flight: Arc<InFlightBatches>,
+    in_flight: Arc<InFlightProposalBatches>,
     rollback_recovery: Arc<DiskRollbackRecovery>,
-    reports: Arc<PeerReportExchange>,
+    peer_reports: Arc<PeerReportExchange>,
     disk_space: Arc<DiskSpaceTracker>,
-    state: izar_state::SharedState,
-    texts: TextStore,
+    state: izar_state::SharedReplicatedState,
+    text_store: SealedTextStore,
 }
 
 /// What the threads publish.
@@ -164,11 +165,11 @@ struct RaftThreadOutputs {
     applied_index: watch::Receiver<u64>,
     audit_tail: Arc<AuditTail>,
     read_responses: watch::Receiver<ReadIndexResponse>,
-    compactable_index: watch::Receiver<u64>,
+    compaction_proposal: watch::Receiver<u64>,
     replicated_index: watch::Receiver<u64>,
     needs_snapshot: watch::Receiver<bool>,
     flushed_index: watch::Receiver<u64>,
-    fingerprints: watch::Receiver<StateFingerprints>,
+    state_digests: watch::Receiver<StateDigests>,
 }
 
 /// Starts the threads and tasks of a member.
@@ -177,7 +178,7 @@ pub fn run(
     data_dir: OpenedDataDir,
     endpoint: &Arc<QuicEndpoint>,
     clock: Arc<HybridClock>,
-) -> (Raft, RaftDriver) {
+) -> (RaftHandle, RaftServer) {
     let OpenedDataDir {
         rollback_recovery,
         startup_membership,
@@ -206,7 +207,7 @@ pub fn run(
         stored: log.last_entry,
         ..LogProgress::default()
     };
-    let election_floor = rollback_recovery.bounds().unwrap_or_default().floor;
+    let min_candidate_log_end = rollback_recovery.bounds().unwrap_or_default().floor;
     // A new member cannot have been rolled back, and a single voter has no peer to wait for.
     let max_report_wait = if log_progress.term > 0 && startup_membership.newest.voters().len() > 1 {
         options.tick_interval * 2 * options.election_ticks as u32
@@ -215,9 +216,9 @@ pub fn run(
     };
     let shared = RaftShared {
         rollback_recovery: Arc::new(rollback_recovery),
-        reports: Arc::new(PeerReportExchange::new(
+        peer_reports: Arc::new(PeerReportExchange::new(
             log_progress,
-            election_floor,
+            min_candidate_log_end,
             max_report_wait,
         )),
         disk_space: Arc::default(),
@@ -230,8 +231,8 @@ pub fn run(
             options.members.clone(),
         )),
         in_flight: Arc::default(),
-        state: izar_state::SharedState::new(state),
-        texts: text_writer.reader(),
+        state: izar_state::SharedReplicatedState::new(state),
+        text_store: text_writer.reader(),
     };
     let (threads, outputs) = start_threads(options, &shared, log, voters, store, text_writer);
     start_tasks(shared, outputs, (reader, term_reader), endpoint, threads)
@@ -243,7 +244,7 @@ fn start_threads(
     opened_log: log::OpenedRaftLog,
     voters: Vec<u64>,
     store: StateStore,
-    text_writer: texts::TextWriter,
+    text_writer: texts::SealedTextStoreWriter,
 ) -> (Vec<JoinHandle<()>>, RaftThreadOutputs) {
     let (applied_index, config_snapshot) = shared
         .state
@@ -260,7 +261,7 @@ fn start_threads(
     };
     let (leadership_tx, leadership) = watch::channel(initial_leadership);
     let (read_responses_tx, read_responses) = watch::channel(ReadIndexResponse::default());
-    let (compactable_tx, compactable_index) = watch::channel(0);
+    let (compaction_proposal_tx, compaction_proposal) = watch::channel(0);
     let (replicated_tx, replicated_index) = watch::channel(0);
     let (needs_snapshot_tx, needs_snapshot) = watch::channel(false);
     let (flushed_index_tx, flushed_index) = watch::channel(applied_index);
@@ -282,7 +283,7 @@ fn start_threads(
     let max_log_bytes = options.max_log_bytes;
     let raft_loop = RaftLoop {
         rollback_recovery: shared.rollback_recovery.clone(),
-        reports: shared.reports.clone(),
+        peer_reports: shared.peer_reports.clone(),
         own_id,
         tick_interval: options.tick_interval,
         config: config.clone(),
@@ -292,30 +293,30 @@ fn start_threads(
         apply_queue,
         leadership: leadership_tx,
         read_responses: read_responses_tx,
-        compactable_index: compactable_tx,
+        compaction_proposal: compaction_proposal_tx,
         replicated_index: replicated_tx,
         needs_snapshot: needs_snapshot_tx,
     };
     let audit_tail = Arc::new(AuditTail::default());
-    let (fingerprints_tx, fingerprints) = watch::channel(StateFingerprints {
+    let (state_digests_tx, state_digests) = watch::channel(StateDigests {
         latest: Some(store.flushed_digest()),
-        ..StateFingerprints::default()
+        ..StateDigests::default()
     });
     let applier = EntryApplier {
         rollback_recovery: shared.rollback_recovery.clone(),
         disk_space: shared.disk_space.clone(),
         audit_trees: RecentAuditTrees::default(),
-        fingerprints: fingerprints_tx.clone(),
+        state_digests: state_digests_tx.clone(),
         audit_tail: audit_tail.clone(),
         state: shared.state.clone(),
-        texts: shared.texts.clone(),
+        text_store: shared.text_store.clone(),
         config: config_tx,
         applied_index: applied_tx,
         in_flight: shared.in_flight.clone(),
         origin: shared.origin.clone(),
         clock: shared.clock.clone(),
         inbox: inbox.clone(),
-        program: options.program.clone(),
+        program_version: options.program_version.clone(),
     };
     let flusher = flusher::StateFlusher {
         store,
@@ -325,7 +326,7 @@ fn start_threads(
         inbox: inbox.clone(),
         persisted_commit: persisted_commit.clone(),
         flushed_index: flushed_index_tx,
-        fingerprints: fingerprints_tx,
+        state_digests: state_digests_tx,
     };
     let threads = vec![
         spawn_thread("raft", move || {
@@ -361,11 +362,11 @@ fn start_threads(
             applied_index: applied_rx,
             audit_tail,
             read_responses,
-            compactable_index,
+            compaction_proposal,
             replicated_index,
             needs_snapshot,
             flushed_index,
-            fingerprints,
+            state_digests,
         },
     )
 }
@@ -376,7 +377,7 @@ fn start_tasks(
     (reader, term_reader): (StoreReader, log::LogTermReader),
     endpoint: &Arc<QuicEndpoint>,
     threads: Vec<JoinHandle<()>>,
-) -> (Raft, RaftDriver) {
+) -> (RaftHandle, RaftServer) {
     let RaftShared {
         own_id,
         origin,
@@ -385,9 +386,9 @@ fn start_tasks(
         transport,
         in_flight,
         state,
-        texts,
+        text_store,
         rollback_recovery,
-        reports,
+        peer_reports,
         disk_space,
     } = shared;
     let RaftThreadOutputs {
@@ -396,14 +397,14 @@ fn start_tasks(
         applied_index,
         audit_tail,
         read_responses,
-        compactable_index,
+        compaction_proposal,
         replicated_index,
         needs_snapshot,
         flushed_index: durable,
-        fingerprints,
+        state_digests,
     } = outputs;
     // An election never leads to another site life, so this cannot change.
-    let life = super::terms::life_of_term(leadership.borrow().term);
+    let life_number = super::terms::life_number_of_term(leadership.borrow().term);
     let tasks = TaskTracker::new();
     let shutdown_token = CancellationToken::new();
     let (proposals, proposals_rx) = mpsc::channel(proposer::PROPOSAL_QUEUE_CAPACITY);
@@ -418,7 +419,7 @@ fn start_tasks(
         transport: transport.clone(),
         shutdown_token: shutdown_token.clone(),
     };
-    tasks.spawn(tasks::vital("raft-proposer", proposer.run()));
+    tasks.spawn(tasks::process_critical("raft-proposer", proposer.run()));
     let read_index_batcher = ReadIndexBatcher {
         own_id,
         base_request_number: origin.incarnation << 32,
@@ -428,32 +429,39 @@ fn start_tasks(
         inbox: inbox.clone(),
         shutdown_token: shutdown_token.clone(),
     };
-    tasks.spawn(tasks::vital("raft-reads", read_index_batcher.run()));
+    tasks.spawn(tasks::process_critical(
+        "raft-reads",
+        read_index_batcher.run(),
+    ));
     let dialling = transport.clone().dial_all(endpoint.clone(), inbox.clone());
-    tasks.spawn(tasks::vital(
+    tasks.spawn(tasks::process_critical(
         "raft-peers",
         shutdown_token.clone().run_until_cancelled_owned(dialling),
     ));
-    tasks.spawn(tasks::vital(
+    tasks.spawn(tasks::process_critical(
         "raft-compaction",
-        propose_compactions(compactable_index, proposals.clone(), shutdown_token.clone()),
+        propose_compactions(
+            compaction_proposal,
+            proposals.clone(),
+            shutdown_token.clone(),
+        ),
     ));
     let handle_transport = transport.clone();
     let handle_inbox = inbox.clone();
-    let durable = DurableState {
+    let durable = FlushedStateReader {
         reader,
         term_reader,
         flushed_index: durable,
     };
-    let raft = Raft {
-        fingerprints,
+    let raft = RaftHandle {
+        state_digests,
         proposals,
         read_requests,
         config,
         leadership,
         state,
         applied_index,
-        texts,
+        text_store,
         audit_tail,
         durable,
         needs_snapshot,
@@ -464,7 +472,7 @@ fn start_tasks(
         in_flight,
         health: Arc::default(),
         rollback_recovery,
-        reports,
+        peer_reports,
         disk_space,
     };
     let checks = [
@@ -476,7 +484,7 @@ fn start_tasks(
         ("raft-health", super::health::run(raft.clone()).boxed()),
     ];
     for (name, check) in checks {
-        tasks.spawn(tasks::vital_until_done(
+        tasks.spawn(tasks::process_critical_until_done(
             name,
             shutdown_token.clone().run_until_cancelled_owned(check),
         ));
@@ -492,9 +500,9 @@ fn start_tasks(
     );
     (
         raft,
-        RaftDriver {
+        RaftServer {
             own_id,
-            life,
+            life_number,
             inbox,
             transport,
             tasks,
@@ -511,13 +519,13 @@ fn spawn_thread(name: &'static str, body: impl FnOnce() + Send + 'static) -> Joi
 
 /// Proposes to compact the part of the log that is no longer needed. If that fails, a later attempt follows.
 async fn propose_compactions(
-    mut compactable_index: watch::Receiver<u64>,
+    mut compaction_proposal: watch::Receiver<u64>,
     proposals: mpsc::Sender<QueuedProposal>,
     shutdown_token: CancellationToken,
 ) {
     let propose = async {
-        while compactable_index.changed().await.is_ok() {
-            let through = *compactable_index.borrow_and_update();
+        while compaction_proposal.changed().await.is_ok() {
+            let through = *compaction_proposal.borrow_and_update();
             if let Err(error) =
                 proposer::propose(&proposals, Command::CompactLog { through }, None).await
             {

@@ -32,8 +32,8 @@ struct Group {
 
 /// A running member.
 struct Running {
-    raft: Raft,
-    driver: Arc<RaftDriver>,
+    raft: RaftHandle,
+    raft_server: Arc<RaftServer>,
     endpoint: Arc<QuicEndpoint>,
     accepting: tokio::task::JoinHandle<()>,
 }
@@ -122,7 +122,7 @@ impl Group {
             tick_interval: Duration::from_millis(20),
             election_ticks: self.election_ticks,
             heartbeat_ticks: 2,
-            program: ProgramVersion::current(),
+            program_version: ProgramVersion::current(),
             max_log_bytes: 1 << 30,
             audit_retention_ms: u64::MAX,
         }
@@ -132,25 +132,25 @@ impl Group {
         self.start_as(index, ProgramVersion::current()).await
     }
 
-    async fn start_as(&self, index: usize, program: ProgramVersion) -> Running {
+    async fn start_as(&self, index: usize, program_version: ProgramVersion) -> Running {
         let RaftPeer { node, address, .. } = &self.members[index];
         let tls = self.tls(node);
         let bind = async || QuicEndpoint::bind(*address, &tls).ok();
         let endpoint = Arc::new(until("the address is free", bind).await);
-        let (raft, driver) = Raft::start(
+        let (raft, raft_server) = RaftHandle::start(
             RaftOptions {
-                program,
+                program_version,
                 ..self.options(index)
             },
             endpoint.clone(),
             Arc::default(),
         )
         .unwrap();
-        let driver = Arc::new(driver);
-        let accepting = tokio::spawn(accept(endpoint.clone(), driver.clone()));
+        let raft_server = Arc::new(raft_server);
+        let accepting = tokio::spawn(accept(endpoint.clone(), raft_server.clone()));
         Running {
             raft,
-            driver,
+            raft_server,
             endpoint,
             accepting,
         }
@@ -165,14 +165,14 @@ impl Group {
     }
 }
 
-async fn accept(endpoint: Arc<QuicEndpoint>, driver: Arc<RaftDriver>) {
+async fn accept(endpoint: Arc<QuicEndpoint>, raft_server: Arc<RaftServer>) {
     while let Some(connection) = endpoint.accept().await {
-        let driver = driver.clone();
+        let raft_server = raft_server.clone();
         tokio::spawn(async move {
             while let Ok((open, stream)) = connection.accept_uni().await {
-                let driver = driver.clone();
+                let raft_server = raft_server.clone();
                 let peer = connection.peer().node.clone();
-                tokio::spawn(async move { driver.on_stream(peer, open, stream).await });
+                tokio::spawn(async move { raft_server.on_stream(peer, open, stream).await });
             }
         });
     }
@@ -180,7 +180,7 @@ async fn accept(endpoint: Arc<QuicEndpoint>, driver: Arc<RaftDriver>) {
 
 impl Running {
     async fn stop(self) {
-        self.driver.shutdown().await;
+        self.raft_server.shutdown().await;
         self.endpoint.close().await;
         self.accepting.await.unwrap();
     }
@@ -281,9 +281,9 @@ fn turn(id: u128, origin: &ControllerIncarnation) -> Command {
         max_tokens: 4,
         stream: true,
         origin: origin.clone(),
-        once: None,
+        idempotency: None,
         provisional: false,
-        terms: Default::default(),
+        admission_terms: Default::default(),
         details: Default::default(),
     })
 }
@@ -591,19 +591,19 @@ async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
             new.first()
         );
     }
-    let report = |program: ProgramVersion| Command::ReportProgram {
-        program,
+    let report = |program_version: ProgramVersion| Command::ReportProgram {
+        program: program_version,
         members: group
             .members
             .iter()
             .map(|member| member.node.clone())
             .collect(),
     };
-    for (member, program) in all
-        .iter()
-        .zip([ProgramVersion::current(), old.clone(), old.clone()])
+    for (member, program_version) in
+        all.iter()
+            .zip([ProgramVersion::current(), old.clone(), old.clone()])
     {
-        member.done(report(program)).await;
+        member.done(report(program_version)).await;
     }
     let known = |members: &[&Running], level: u16| {
         let all_know =
@@ -656,9 +656,9 @@ async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
     let last = all.remove(2);
     let endpoint = all[0].endpoint.clone();
     last.stop().await;
-    let refused = Raft::start(
+    let refused = RaftHandle::start(
         RaftOptions {
-            program: old,
+            program_version: old,
             ..group.options(2)
         },
         endpoint,
@@ -686,7 +686,7 @@ async fn a_data_directory_of_another_member_or_without_its_log_is_refused() {
     let endpoint = one.endpoint.clone();
     one.stop().await;
     let refused = |options: RaftOptions| {
-        let started = Raft::start(options, endpoint.clone(), Arc::default());
+        let started = RaftHandle::start(options, endpoint.clone(), Arc::default());
         match started {
             Err(error) => format!("{error:#}"),
             Ok(_) => panic!("the start is not refused"),

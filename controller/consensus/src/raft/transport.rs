@@ -1,7 +1,7 @@
 //! The Raft transport, over QUIC. This node dials one connection to each peer and keeps three streams open on it:
-//! urgent messages, appends, and forwarded proposals.
+//! control messages, appends, and forwarded proposals.
 //!
-//! Heartbeats and votes use the urgent stream, so that appends cannot delay them. Only the newest heartbeat (or
+//! Heartbeats and votes use the control stream, so that appends cannot delay them. Only the newest heartbeat (or
 //! heartbeat response) is queued, because it contains everything that the older ones said. Heartbeats that confirm a
 //! read index are all queued: Raft needs a majority for the same read, and followers that each responded only to their
 //! newest one would never form it.
@@ -36,14 +36,14 @@ use super::{RaftPeer, message};
 const MAX_OUTBOX_VOTES: usize = 64;
 /// Heartbeats that confirm a read index, and their responses, that wait for a peer. If there are more, the oldest are
 /// dropped.
-const MAX_OUTBOX_READ_HEARTBEATS: usize = 64;
+const MAX_OUTBOX_READ_INDEX_HEARTBEATS: usize = 64;
 /// Bytes of appends and append responses that wait for a peer: twice what Raft keeps in flight.
 const MAX_OUTBOX_APPEND_BYTES: usize = 64 << 20;
 /// Bytes in one frame of appends, unless a single message is larger.
 const MAX_APPEND_FRAME_BYTES: usize = 1 << 20;
 /// Batches that wait to be forwarded to the leader. A controller has a handful in flight; if there are more, the oldest
 /// are dropped and sent again later.
-const MAX_OUTBOX_PROPOSALS: usize = 64;
+const MAX_QUEUED_PROPOSAL_BATCHES: usize = 64;
 /// Minimum and maximum backoff between attempts to connect. It doubles each time, and half of it is jitter.
 const RECONNECT_BACKOFF_RANGE: (Duration, Duration) =
     (Duration::from_millis(50), Duration::from_secs(1));
@@ -69,9 +69,9 @@ struct PeerOutbox {
     connection: watch::Sender<Option<PeerConnection>>,
     /// Since when there has been no connection.
     unreachable_since: Mutex<Option<Instant>>,
-    urgent: Mutex<UrgentMessageQueue>,
-    urgent_queued: Notify,
-    appends: Mutex<AppendQueue>,
+    control_queue: Mutex<ControlMessageQueue>,
+    control_queued: Notify,
+    appends: Mutex<OutboxAppendQueue>,
     appends_queued: Notify,
     proposals: Mutex<VecDeque<Bytes>>,
     proposals_queued: Notify,
@@ -87,7 +87,7 @@ impl Drop for ClearConnectionOnDrop<'_> {
 }
 
 #[derive(Debug, Default)]
-struct UrgentMessageQueue {
+struct ControlMessageQueue {
     heartbeat: Option<Message>,
     heartbeat_response: Option<Message>,
     votes: VecDeque<Message>,
@@ -95,7 +95,7 @@ struct UrgentMessageQueue {
 }
 
 #[derive(Debug, Default)]
-struct AppendQueue {
+struct OutboxAppendQueue {
     messages: VecDeque<Message>,
     bytes: usize,
 }
@@ -121,7 +121,8 @@ impl RaftTransport {
     /// Adopts a committed membership, if it is newer and of this life.
     pub fn update_membership(&self, membership: &RaftMembership) {
         let is_newer = self.membership_watch.send_if_modified(|current| {
-            let is_newer = membership.life == current.life && membership.version > current.version;
+            let is_newer = membership.life_number == current.life_number
+                && membership.version > current.version;
             if is_newer {
                 self.set_peers(membership);
                 *current = Arc::new(membership.clone());
@@ -209,7 +210,7 @@ impl RaftTransport {
                     peer.queue_append(message)
                 }
                 _ => {
-                    peer.queue_urgent(message);
+                    peer.queue_control(message);
                     true
                 }
             };
@@ -228,7 +229,11 @@ impl RaftTransport {
         if !peer.is_connected.load(Ordering::Acquire) {
             return;
         }
-        push_bounded(&mut lock(&peer.proposals), MAX_OUTBOX_PROPOSALS, batch);
+        push_bounded(
+            &mut lock(&peer.proposals),
+            MAX_QUEUED_PROPOSAL_BATCHES,
+            batch,
+        );
         peer.proposals_queued.notify_one();
     }
 
@@ -244,9 +249,9 @@ impl RaftTransport {
                     peer.clone()
                         .dial(self.clone(), endpoint.clone(), inbox.clone())
                 };
-                dial_tasks
-                    .entry(*id)
-                    .or_insert_with(|| tasks.spawn(tasks::vital_until_done("raft-peer", dial())));
+                dial_tasks.entry(*id).or_insert_with(|| {
+                    tasks.spawn(tasks::process_critical_until_done("raft-peer", dial()))
+                });
             }
             dial_tasks.retain(|id, task| {
                 let is_member = peers.contains_key(id);
@@ -295,8 +300,8 @@ impl PeerOutbox {
             is_connected: AtomicBool::new(false),
             connection: watch::Sender::new(None),
             unreachable_since: Mutex::new(Some(Instant::now())),
-            urgent: Mutex::default(),
-            urgent_queued: Notify::new(),
+            control_queue: Mutex::default(),
+            control_queued: Notify::new(),
             appends: Mutex::default(),
             appends_queued: Notify::new(),
             proposals: Mutex::default(),
@@ -304,24 +309,24 @@ impl PeerOutbox {
         }
     }
 
-    fn queue_urgent(&self, message: Message) {
-        let mut urgent = lock(&self.urgent);
+    fn queue_control(&self, message: Message) {
+        let mut control_queue = lock(&self.control_queue);
         match message.msg_type {
             MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse
                 if !message.context.is_empty() =>
             {
                 push_bounded(
-                    &mut urgent.read_heartbeats,
-                    MAX_OUTBOX_READ_HEARTBEATS,
+                    &mut control_queue.read_heartbeats,
+                    MAX_OUTBOX_READ_INDEX_HEARTBEATS,
                     message,
                 );
             }
-            MessageType::MsgHeartbeat => urgent.heartbeat = Some(message),
-            MessageType::MsgHeartbeatResponse => urgent.heartbeat_response = Some(message),
-            _ => push_bounded(&mut urgent.votes, MAX_OUTBOX_VOTES, message),
+            MessageType::MsgHeartbeat => control_queue.heartbeat = Some(message),
+            MessageType::MsgHeartbeatResponse => control_queue.heartbeat_response = Some(message),
+            _ => push_bounded(&mut control_queue.votes, MAX_OUTBOX_VOTES, message),
         }
-        drop(urgent);
-        self.urgent_queued.notify_one();
+        drop(control_queue);
+        self.control_queued.notify_one();
     }
 
     /// Returns false if something had to be dropped: this message because the peer is unreachable, or the whole queue
@@ -335,20 +340,20 @@ impl PeerOutbox {
         appends.messages.push_back(message);
         let fits = appends.bytes <= MAX_OUTBOX_APPEND_BYTES;
         if !fits {
-            *appends = AppendQueue::default();
+            *appends = OutboxAppendQueue::default();
         }
         drop(appends);
         self.appends_queued.notify_one();
         fits
     }
 
-    fn take_urgent(&self) -> Vec<Message> {
-        let UrgentMessageQueue {
+    fn take_control(&self) -> Vec<Message> {
+        let ControlMessageQueue {
             heartbeat,
             heartbeat_response,
             votes,
             read_heartbeats,
-        } = std::mem::take(&mut *lock(&self.urgent));
+        } = std::mem::take(&mut *lock(&self.control_queue));
         votes
             .into_iter()
             .chain(read_heartbeats)
@@ -375,8 +380,8 @@ impl PeerOutbox {
     }
 
     fn clear_queues(&self) {
-        drop(self.take_urgent());
-        *lock(&self.appends) = AppendQueue::default();
+        drop(self.take_control());
+        *lock(&self.appends) = OutboxAppendQueue::default();
         lock(&self.proposals).clear();
     }
 
@@ -433,7 +438,7 @@ impl PeerOutbox {
     /// Sends what is queued until the connection fails; returns the reason.
     async fn send_until_failure(&self, connection: &PeerConnection) -> anyhow::Error {
         let outcome = tokio::select! {
-            outcome = self.send_urgent(connection) => outcome,
+            outcome = self.send_control(connection) => outcome,
             outcome = self.send_appends(connection) => outcome,
             outcome = self.send_proposals(connection) => outcome,
             () = connection.closed() => Err(anyhow::anyhow!("the connection is closed")),
@@ -444,16 +449,16 @@ impl PeerOutbox {
         }
     }
 
-    async fn send_urgent(
+    async fn send_control(
         &self,
         connection: &PeerConnection,
     ) -> anyhow::Result<std::convert::Infallible> {
         let mut stream = connection.open_uni(StreamKind::RaftUrgent).await?;
         stream.get_mut().set_priority(1)?;
         loop {
-            let messages = self.take_urgent();
+            let messages = self.take_control();
             if messages.is_empty() {
-                self.urgent_queued.notified().await;
+                self.control_queued.notified().await;
             } else {
                 stream
                     .send(&RaftMessageBatch(
@@ -551,7 +556,7 @@ mod tests {
                 .collect(),
             &inbox,
         );
-        let waiting = transport.peers.load()[&2].take_urgent();
+        let waiting = transport.peers.load()[&2].take_control();
         assert_eq!(waiting.iter().map(|m| m.commit).collect::<Vec<_>>(), [3]);
     }
 
@@ -565,17 +570,17 @@ mod tests {
                 ..message(kind, 0, 0)
             };
             transport.send(
-                (0..=MAX_OUTBOX_READ_HEARTBEATS as u8)
+                (0..=MAX_OUTBOX_READ_INDEX_HEARTBEATS as u8)
                     .map(confirming)
                     .collect(),
                 &inbox,
             );
-            let waiting = transport.peers.load()[&2].take_urgent();
+            let waiting = transport.peers.load()[&2].take_control();
             assert!(
                 waiting
                     .iter()
                     .map(|m| m.context[0])
-                    .eq(1..=MAX_OUTBOX_READ_HEARTBEATS as u8)
+                    .eq(1..=MAX_OUTBOX_READ_INDEX_HEARTBEATS as u8)
             );
         }
     }

@@ -9,13 +9,13 @@ use izar_common::blob;
 use izar_common::id::{ClusterId, NodeId, SiteId};
 use izar_common::seal::MasterKey;
 use izar_common::tasks::spawn_blocking;
-use izar_disk::{AuditTrailSnapshot, InitialAuditSegments, RowSnapshot, StoreReader};
+use izar_disk::{AuditTrailSnapshot, DatabaseReadSnapshot, InitialAuditSegments, StoreReader};
 use izar_state::ReplicatedState;
 use izar_state::base::text::SealedText;
 
-use crate::chunk_pipe::{ChunkReader, ChunkWriter};
-use crate::raft::{Raft, RaftOptions};
-use crate::texts::PinnedTexts;
+use crate::chunk_pipe::{BlockingChannelReader, BlockingChannelWriter};
+use crate::raft::{RaftHandle, RaftOptions};
+use crate::texts::PinnedTextReader;
 
 /// The format of the snapshots that members send to each other. All functions block.
 #[derive(Clone, Copy)]
@@ -34,15 +34,15 @@ type WriteSnapshotFn = fn(
     &ClusterId,
     &Arc<MasterKey>,
     &blob::BlobStore,
-    &mut ChunkWriter,
+    &mut BlockingChannelWriter,
 ) -> anyhow::Result<()>;
 type InstallSnapshotFn = fn(
-    ChunkReader,
+    BlockingChannelReader,
     &MasterKey,
     &RaftOptions,
 ) -> anyhow::Result<(ReplicatedState, InitialAuditSegments)>;
 type ReadSnapshotTextsFn = fn(
-    ChunkReader,
+    BlockingChannelReader,
     &MasterKey,
     &mut dyn FnMut(SealedText) -> anyhow::Result<()>,
 ) -> anyhow::Result<()>;
@@ -53,14 +53,14 @@ pub struct RaftSnapshot {
     pub site: SiteId,
     pub node: NodeId,
     pub audit_trail: AuditTrailSnapshot,
-    pub rows: RowSnapshot,
-    pub texts: PinnedTexts,
+    pub rows: DatabaseReadSnapshot,
+    pub texts: PinnedTextReader,
 }
 
 impl RaftSnapshot {
     /// Takes a snapshot of what is on disk now.
-    pub async fn capture(raft: &Raft, reader: StoreReader) -> anyhow::Result<Self> {
-        let texts = raft.texts().pin();
+    pub async fn capture(raft: &RaftHandle, reader: StoreReader) -> anyhow::Result<Self> {
+        let texts = raft.text_store().pin();
         let (audit_trail, rows) = spawn_blocking(move || reader.audit_trail_and_rows())
             .await
             .expect("reading does not panic")?;

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::codec::{RaftSnapshot, SnapshotCodec};
 use super::transfer::{self, SnapshotSendProgress};
 use crate::chunk_pipe;
-use crate::raft::Raft;
+use crate::raft::RaftHandle;
 
 /// How long a request may take to arrive.
 const REJOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,7 +25,7 @@ const REJOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Serves the rejoin requests of members that have not started, and of members that lack texts.
 #[derive(Clone)]
 pub struct SnapshotSender {
-    pub raft: Raft,
+    pub raft: RaftHandle,
     pub models: blob::BlobStore,
     pub master_key: Arc<MasterKey>,
     pub cluster: ClusterId,
@@ -67,7 +67,7 @@ impl SnapshotSender {
                 // After a conf change, it cannot know the initial voters.
                 let requires_snapshot = self.raft.state().read(|state| {
                     state.last_incarnation_of(peer) > 0
-                        || state.incarnation() > 1
+                        || state.life_number() > 1
                         || state.members().is_some()
                 });
                 if requires_snapshot {

@@ -17,13 +17,13 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::chunk_pipe::ChunkReader;
+use crate::chunk_pipe::BlockingChannelReader;
 
 /// The longest stall of either end. A lost connection is noticed much sooner.
 const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Size of one read.
 const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
-const SNAPSHOT_PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+const SNAPSHOT_PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The member that is receiving this one's snapshot, and the bytes sent so far.
 pub type SnapshotSendProgress = watch::Sender<Option<(NodeId, u64)>>;
@@ -50,9 +50,9 @@ pub async fn send_chunks(
 pub async fn receive_snapshot(
     rx: StreamReceiver,
     from: &NodeId,
-    consume: impl FnOnce(ChunkReader) -> anyhow::Result<u64> + Send + 'static,
+    consume: impl FnOnce(BlockingChannelReader) -> anyhow::Result<u64> + Send + 'static,
 ) -> anyhow::Result<Result<u64, String>> {
-    let (chunk_sender, snapshot_stream) = ChunkReader::channel();
+    let (chunk_sender, snapshot_stream) = BlockingChannelReader::channel();
     let consuming = spawn_blocking(move || consume(snapshot_stream));
     let received_bytes = AtomicU64::new(0);
     let copying = async {
@@ -81,7 +81,7 @@ async fn log_progress(from: &NodeId, received_bytes: &AtomicU64) -> Infallible {
         let received_mib = received_bytes.load(Relaxed) >> 20;
         log::info!(from:%, received_mib; "copying the state of another member");
         service::report_progress(&format!("copying the state of {from}: {received_mib} MiB"));
-        sleep(SNAPSHOT_PROGRESS_INTERVAL).await;
+        sleep(SNAPSHOT_PROGRESS_LOG_INTERVAL).await;
     }
 }
 

@@ -13,16 +13,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use izar_common::descriptors;
-use izar_common::durable::{self, ReadPermission};
+use izar_common::durable::{self, NewFileReadAccess};
 use izar_state::Tenant;
 
-const FOLDER_LIST_FILE: &str = "folders.json";
+const TEXT_FOLDER_LIST_FILE: &str = "folders.json";
 /// How long a folder is left alone after an error.
 const STORAGE_RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
 /// The folders in which one controller stores texts.
 #[derive(Debug)]
-pub struct TextFolders {
+pub struct TextStoreFolders {
     /// The folder in the data directory.
     pub local_dir: PathBuf,
     /// The name of this controller's folder in a storage. Controllers may share a storage.
@@ -38,10 +38,10 @@ pub fn check_storage(storage: &Path) -> io::Result<()> {
     tempfile::tempfile_in(storage).map(drop)
 }
 
-impl TextFolders {
+impl TextStoreFolders {
     pub fn open(local_dir: PathBuf, folder_name: String) -> anyhow::Result<Self> {
         create(&local_dir).with_context(|| format!("create {}", local_dir.display()))?;
-        let path = local_dir.join(FOLDER_LIST_FILE);
+        let path = local_dir.join(TEXT_FOLDER_LIST_FILE);
         let external_folders = match std::fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
             read => read.and_then(|json| Ok(serde_json::from_slice(&json)?)),
@@ -127,9 +127,9 @@ impl TextFolders {
 
     fn save(&mut self, external_folders: BTreeSet<PathBuf>) -> io::Result<()> {
         durable::write(
-            &self.local_dir.join(FOLDER_LIST_FILE),
+            &self.local_dir.join(TEXT_FOLDER_LIST_FILE),
             &serde_json::to_vec(&external_folders)?,
-            ReadPermission::Owner,
+            NewFileReadAccess::Owner,
         )?;
         self.external_folders = external_folders;
         Ok(())

@@ -24,17 +24,17 @@ pub const TEXT_INDEX_FILE: &str = "index.redb";
 /// Holds the upper levels of the tree; the kernel caches the rest.
 const TEXT_INDEX_CACHE_BYTES: usize = 4 << 20;
 
-type TextIndexKey = &'static [u8; 17];
+type TextIndexLookupKey = &'static [u8; 17];
 /// Segment, offset and size; or only the tenant, if the text is missing.
-type TextIndexValue<'a> = (TextSegmentId, u32, u32, &'a str);
+type StoredTextLocation<'a> = (TextSegmentId, u32, u32, &'a str);
 
-const TEXT_LOCATIONS_TABLE: TableDefinition<'_, TextIndexKey, TextIndexValue<'static>> =
+const TEXT_LOCATIONS_TABLE: TableDefinition<'_, TextIndexLookupKey, StoredTextLocation<'static>> =
     TableDefinition::new("entries");
 /// A [`TextSegmentSummary`] of each segment, as JSON.
 const SEGMENT_SUMMARIES_TABLE: TableDefinition<'_, TextSegmentId, &[u8]> =
     TableDefinition::new("segments");
 /// The [`TextIndexHeader`], as JSON.
-const INDEX_HEADER_TABLE: TableDefinition<'_, (), &[u8]> = TableDefinition::new("head");
+const TEXT_INDEX_HEADER_TABLE: TableDefinition<'_, (), &[u8]> = TableDefinition::new("head");
 
 /// Identifies a segment file of texts.
 pub type TextSegmentId = u32;
@@ -71,7 +71,7 @@ pub struct TextIndex {
     header: TextIndexHeader,
     /// Changes since the last commit; `None` for a text that was erased.
     uncommitted: BTreeMap<SealedTextId, Option<TextLocation>>,
-    committed_table: ReadOnlyTable<TextIndexKey, TextIndexValue<'static>>,
+    committed_table: ReadOnlyTable<TextIndexLookupKey, StoredTextLocation<'static>>,
     database: Database,
 }
 
@@ -110,7 +110,7 @@ impl TextIndex {
         transaction.set_durability(redb::Durability::None)?;
         transaction.open_table(TEXT_LOCATIONS_TABLE)?;
         transaction.open_table(SEGMENT_SUMMARIES_TABLE)?;
-        let header = match transaction.open_table(INDEX_HEADER_TABLE)?.get(())? {
+        let header = match transaction.open_table(TEXT_INDEX_HEADER_TABLE)?.get(())? {
             Some(json) => serde_json::from_slice(json.value())?,
             None => TextIndexHeader::default(),
         };
@@ -234,7 +234,7 @@ impl TextIndex {
             }
             let head = serde_json::to_vec(&self.header)?;
             transaction
-                .open_table(INDEX_HEADER_TABLE)?
+                .open_table(TEXT_INDEX_HEADER_TABLE)?
                 .insert((), &*head)?;
         }
         Ok(transaction.commit()?)
@@ -257,14 +257,16 @@ fn builder() -> redb::Builder {
     builder
 }
 
-fn encode(entry: &TextLocation) -> TextIndexValue<'_> {
+fn encode(entry: &TextLocation) -> StoredTextLocation<'_> {
     match entry {
         TextLocation::Stored(segment, span) => (*segment, span.offset, span.bytes, ""),
         TextLocation::Missing(tenant) => (0, 0, 0, tenant.as_str()),
     }
 }
 
-fn decode((segment, offset, bytes, tenant): TextIndexValue<'_>) -> anyhow::Result<TextLocation> {
+fn decode(
+    (segment, offset, bytes, tenant): StoredTextLocation<'_>,
+) -> anyhow::Result<TextLocation> {
     Ok(match tenant {
         "" => TextLocation::Stored(segment, TextRecordSpan { offset, bytes }),
         _ => TextLocation::Missing(TenantId::new(tenant)?),

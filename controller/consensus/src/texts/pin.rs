@@ -14,19 +14,19 @@ use bytes::Bytes;
 use izar_common::seal::MasterKey;
 use izar_state::base::text::SealedTextId;
 
-use super::TextStore;
+use super::SealedTextStore;
 use super::segment::TextRecordSpan;
 
 /// If more than this is erased during a backup, that backup may be incomplete.
-const MAX_PINNED_TEXT_BYTES: u32 = 1 << 30;
+const MAX_BACKUP_PINNED_TEXT_BYTES: u32 = 1 << 30;
 /// The same for the number of texts, which then take 30 MiB of memory.
-const MAX_PINNED_TEXTS: usize = 900_000;
+const MAX_BACKUP_PINNED_TEXTS: usize = 900_000;
 const POISONED_LOCK_MESSAGE: &str = "no panic while pinned texts are held";
 
 /// A reader of all texts that exist when it is made, or later.
 #[derive(Debug, Default)]
-pub struct PinnedTexts {
-    texts: Option<TextStore>,
+pub struct PinnedTextReader {
+    text_store: Option<SealedTextStore>,
     erased: Arc<Mutex<ErasedTextCopies>>,
 }
 
@@ -38,15 +38,15 @@ pub(super) struct ErasedTextCopies {
     file: Option<(File, MasterKey)>,
 }
 
-impl TextStore {
+impl SealedTextStore {
     /// Call this before reading the state that references the texts.
-    pub fn pin(&self) -> PinnedTexts {
+    pub fn pin(&self) -> PinnedTextReader {
         let erased = Arc::default();
         let mut pins = self.pins.lock().expect(POISONED_LOCK_MESSAGE);
         pins.retain(|pin| pin.strong_count() > 0);
         pins.push(Arc::downgrade(&erased));
-        PinnedTexts {
-            texts: Some(self.clone()),
+        PinnedTextReader {
+            text_store: Some(self.clone()),
             erased,
         }
     }
@@ -56,8 +56,8 @@ impl TextStore {
         let pins = self.pins.lock().expect(POISONED_LOCK_MESSAGE).clone();
         for pin in pins.iter().filter_map(|pin| pin.upgrade()) {
             let mut erased = pin.lock().expect(POISONED_LOCK_MESSAGE);
-            if erased.bytes < MAX_PINNED_TEXT_BYTES
-                && erased.spans.len() < MAX_PINNED_TEXTS
+            if erased.bytes < MAX_BACKUP_PINNED_TEXT_BYTES
+                && erased.spans.len() < MAX_BACKUP_PINNED_TEXTS
                 && let Ok(Some(sealed)) = self.read(id)
             {
                 // If this fails, the backup reports the text as missing.
@@ -67,10 +67,10 @@ impl TextStore {
     }
 }
 
-impl PinnedTexts {
+impl PinnedTextReader {
     /// Reads a text; `None` if it is missing or damaged. Blocks on the disk.
     pub fn read(&self, id: SealedTextId) -> Option<Bytes> {
-        let stored = self.texts.as_ref()?.read(id).ok().flatten();
+        let stored = self.text_store.as_ref()?.read(id).ok().flatten();
         stored.or_else(|| self.erased.lock().expect(POISONED_LOCK_MESSAGE).read(id))
     }
 }

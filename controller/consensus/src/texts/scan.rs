@@ -10,7 +10,7 @@ use super::segment::{TextRecordSpan, decode_record};
 
 const RECORD_LENGTH_PREFIX_BYTES: usize = 4;
 /// A record's id follows its length and its checksum.
-const RECORD_ID_OFFSET: usize = 8;
+const TEXT_RECORD_ID_OFFSET: usize = 8;
 
 /// What a segment holds besides erased records.
 #[derive(Debug, Default)]
@@ -38,7 +38,7 @@ pub struct UnreadableSpan {
 /// Scans a whole segment. `is_referenced` is only called if there is damage.
 pub fn scan_segment(file: &Bytes, is_referenced: impl Fn(SealedTextId) -> bool) -> TextSegmentScan {
     let referenced_id_at = |at: usize| {
-        let id = SealedTextId(*file.get(at + RECORD_ID_OFFSET..)?.first_chunk()?);
+        let id = SealedTextId(*file.get(at + TEXT_RECORD_ID_OFFSET..)?.first_chunk()?);
         // No record has 16 MiB, which rules out most positions without a lookup.
         (file[at] == 0 && is_referenced(id)).then_some(id)
     };
@@ -55,8 +55,8 @@ pub fn scan_segment(file: &Bytes, is_referenced: impl Fn(SealedTextId) -> bool) 
         let next_record = (at + 1..file.len())
             .find(|at| referenced_id_at(*at).is_some())
             .unwrap_or(file.len());
-        let end =
-            record_end(file, at).filter(|end| (at + RECORD_ID_OFFSET..=next_record).contains(end));
+        let end = record_end(file, at)
+            .filter(|end| (at + TEXT_RECORD_ID_OFFSET..=next_record).contains(end));
         if let Some((id, end)) = referenced_id_at(at).zip(end) {
             scan.unreadable.push(UnreadableSpan {
                 span: span(at + RECORD_LENGTH_PREFIX_BYTES, end),

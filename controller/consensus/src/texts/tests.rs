@@ -12,7 +12,7 @@ use super::*;
 /// A writer, and the state that it follows.
 struct Member {
     dir: tempfile::TempDir,
-    writer: Option<TextWriter>,
+    writer: Option<SealedTextStoreWriter>,
     config: ReplicatedConfig,
     named: BTreeSet<u8>,
     starts: u64,
@@ -64,7 +64,7 @@ impl Member {
         self.starts += 1;
         let named = self.named.iter().map(|number| text(*number));
         let named = named.map(|text| (text.tenant, text.id));
-        let writer = TextWriter::open(
+        let writer = SealedTextStoreWriter::open(
             self.path("home"),
             "c1".into(),
             Some(self.starts),
@@ -84,8 +84,8 @@ impl Member {
     }
 
     fn replace(&mut self, new: Vec<SealedText>) {
-        let texts = self.texts();
-        let replacing = std::thread::spawn(move || texts.replace(new).unwrap());
+        let text_store = self.texts();
+        let replacing = std::thread::spawn(move || text_store.replace(new).unwrap());
         while !replacing.is_finished() {
             self.settle();
         }
@@ -130,14 +130,16 @@ impl Member {
         }
     }
 
-    fn texts(&self) -> TextStore {
+    fn texts(&self) -> SealedTextStore {
         self.writer.as_ref().unwrap().reader()
     }
 
     fn readable(&self) -> BTreeSet<u8> {
-        let texts = self.texts();
+        let text_store = self.texts();
         (0..20)
-            .filter(|number| texts.read(text(*number).id).unwrap() == Some(text(*number).sealed))
+            .filter(|number| {
+                text_store.read(text(*number).id).unwrap() == Some(text(*number).sealed)
+            })
             .collect()
     }
 }

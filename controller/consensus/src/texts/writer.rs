@@ -16,11 +16,11 @@ use izar_common::id::TenantId;
 use izar_state::ReplicatedConfig;
 use izar_state::base::text::{SealedText, SealedTextChange, SealedTextId};
 
-use super::folders::TextFolders;
+use super::folders::TextStoreFolders;
 use super::index::{TextIndex, TextLocation, TextSegmentId, TextSegmentSummary};
 use super::scan::{TextRecord, TextSegmentScan, UnreadableSpan, scan_segment};
 use super::segment::{self, TextRecordSpan};
-use super::{TextReplacement, TextStore};
+use super::{SealedTextStore, TextReplacement};
 
 /// A segment takes no more texts from this size on. Moving one delays the state's flush by some milliseconds.
 const TEXT_SEGMENT_TARGET_BYTES: u32 = 4 << 20;
@@ -29,10 +29,10 @@ const MAX_UNCOMMITTED_INDEX_CHANGES: usize = 50_000;
 
 /// The half of the text store that changes files.
 #[derive(Debug)]
-pub struct TextWriter {
-    texts: TextStore,
-    folders: TextFolders,
-    segments: BTreeMap<TextSegmentId, TextSegment>,
+pub struct SealedTextStoreWriter {
+    text_store: SealedTextStore,
+    folders: TextStoreFolders,
+    segments: BTreeMap<TextSegmentId, TextStoreSegmentFile>,
     /// The segment that takes each tenant's next texts. Segments from before a restart take none.
     open_segments: BTreeMap<TenantId, TextSegmentId>,
     last_segment_id: TextSegmentId,
@@ -55,7 +55,7 @@ pub struct TextWriter {
 }
 
 #[derive(Debug)]
-struct TextSegment {
+struct TextStoreSegmentFile {
     tenant: TenantId,
     path: PathBuf,
     bytes: u32,
@@ -70,7 +70,7 @@ struct TextSegment {
     clean_modified_at: Option<SystemTime>,
 }
 
-impl TextWriter {
+impl SealedTextStoreWriter {
     /// Finds the texts in `texts_dir` and in the storage of tenants. It changes none of them.
     ///
     /// Without an `incarnation`, the stored index is left alone. `referenced_texts` are the texts of the state, and are
@@ -83,13 +83,13 @@ impl TextWriter {
         referenced_texts: impl Iterator<Item = (TenantId, SealedTextId)>,
     ) -> anyhow::Result<Self> {
         let mut writer = Self::new(texts_dir.clone(), folder_name, incarnation)?;
-        let is_index_complete = writer.texts.index().is_complete();
+        let is_index_complete = writer.text_store.index().is_complete();
         if is_index_complete {
             writer.load_segments()?
         } else {
             writer.load_referenced_texts(referenced_texts)?
         }
-        writer.texts.index_mut().set_incarnation(incarnation);
+        writer.text_store.index_mut().set_incarnation(incarnation);
         writer.commit_index()?;
 
         writer.discover(&texts_dir)?;
@@ -107,14 +107,14 @@ impl TextWriter {
         folder_name: String,
         incarnation: Option<u64>,
     ) -> anyhow::Result<Self> {
-        let folders = TextFolders::open(texts_dir.clone(), folder_name)?;
+        let folders = TextStoreFolders::open(texts_dir.clone(), folder_name)?;
         let index = match incarnation {
             Some(incarnation) => TextIndex::open(&texts_dir, incarnation)?,
             None => TextIndex::temporary(&texts_dir)?,
         };
-        let (texts, replacements) = TextStore::new(texts_dir, index);
+        let (text_store, replacements) = SealedTextStore::new(texts_dir, index);
         Ok(Self {
-            texts,
+            text_store,
             folders,
             segments: BTreeMap::new(),
             open_segments: BTreeMap::new(),
@@ -131,8 +131,8 @@ impl TextWriter {
         })
     }
 
-    pub fn reader(&self) -> TextStore {
-        self.texts.clone()
+    pub fn reader(&self) -> SealedTextStore {
+        self.text_store.clone()
     }
 
     /// Buffers a change; it is durable after the next `flush`. Repeating one does no harm.
@@ -143,9 +143,9 @@ impl TextWriter {
                 self.pending.insert(text.id, text);
             }
             SealedTextChange::Erase(id) => {
-                self.texts.copy_to_pins(id);
+                self.text_store.copy_to_pins(id);
                 self.pending.remove(&id);
-                self.texts.staged().remove(&id);
+                self.text_store.staged().remove(&id);
                 self.set_location(id, None)?;
             }
             SealedTextChange::Expect(tenant, id) => {
@@ -160,7 +160,7 @@ impl TextWriter {
     /// Whether enough has been collected for a `flush`.
     pub fn needs_flush(&self) -> bool {
         self.pending_bytes >= TEXT_SEGMENT_TARGET_BYTES as usize
-            || self.texts.index().uncommitted_len() >= MAX_UNCOMMITTED_INDEX_CHANGES
+            || self.text_store.index().uncommitted_len() >= MAX_UNCOMMITTED_INDEX_CHANGES
     }
 
     /// Writes new texts and overwrites erased ones. Fails only if the data directory does.
@@ -183,13 +183,13 @@ impl TextWriter {
             for (text, span) in texts.iter().zip(spans) {
                 self.segment_mut(id).bytes = span.offset + span.bytes;
                 self.set_location(text.id, Some(TextLocation::Stored(id, span)))?;
-                self.texts.staged().remove(&text.id);
+                self.text_store.staged().remove(&text.id);
             }
         }
         self.release_unreadable()?;
         self.wipe_stale_records()?;
         // If a crash comes before this commit, the next start finds the segments changed, and reads them.
-        if !self.dirty_summaries.is_empty() || self.texts.index().uncommitted_len() > 0 {
+        if !self.dirty_summaries.is_empty() || self.text_store.index().uncommitted_len() > 0 {
             self.commit_index()?;
         }
         if let Some(replaced) = self.replacement_done.take() {
@@ -201,7 +201,9 @@ impl TextWriter {
             .external_folders()
             .iter()
             .any(|folder| !self.folders.is_claimed(folder));
-        self.texts.is_storage_impaired.store(is_impaired, Relaxed);
+        self.text_store
+            .is_storage_impaired
+            .store(is_impaired, Relaxed);
         Ok(())
     }
 
@@ -331,7 +333,7 @@ impl TextWriter {
         tenant: &TenantId,
         texts: &[SealedText],
     ) -> io::Result<(TextSegmentId, Vec<TextRecordSpan>)> {
-        let has_capacity = |segment: &TextSegment| {
+        let has_capacity = |segment: &TextStoreSegmentFile| {
             segment.bytes < TEXT_SEGMENT_TARGET_BYTES
                 && !segment.is_damaged
                 && segment.folder() == folder
@@ -345,7 +347,7 @@ impl TextWriter {
         };
         self.publish(id);
 
-        let TextSegment { path, bytes, .. } = self.segment_mut(id);
+        let TextStoreSegmentFile { path, bytes, .. } = self.segment_mut(id);
         let spans = segment::append(path, *bytes, texts)?;
         self.open_segments.insert(tenant.clone(), id);
         Ok((id, spans))
@@ -378,12 +380,12 @@ impl TextWriter {
     fn commit_index(&mut self) -> anyhow::Result<()> {
         let changed = std::mem::take(&mut self.dirty_summaries).into_iter();
         let summaries: Vec<_> = changed.map(|id| (id, self.summary(id))).collect();
-        self.texts.index().commit(&summaries)?;
-        self.texts.index_mut().finish_commit()
+        self.text_store.index().commit(&summaries)?;
+        self.text_store.index_mut().finish_commit()
     }
 
     fn commit_index_if_large(&mut self) -> anyhow::Result<()> {
-        if self.texts.index().uncommitted_len() >= MAX_UNCOMMITTED_INDEX_CHANGES {
+        if self.text_store.index().uncommitted_len() >= MAX_UNCOMMITTED_INDEX_CHANGES {
             self.commit_index()?;
         }
         Ok(())
@@ -403,14 +405,16 @@ impl TextWriter {
 
     fn add_segment(&mut self, tenant: TenantId, path: PathBuf) -> TextSegmentId {
         self.last_segment_id += 1;
-        self.segments
-            .insert(self.last_segment_id, TextSegment::new(tenant, path));
+        self.segments.insert(
+            self.last_segment_id,
+            TextStoreSegmentFile::new(tenant, path),
+        );
         self.last_segment_id
     }
 
     fn remove_segment(&mut self, id: TextSegmentId) {
         self.segments.remove(&id);
-        self.texts.segment_paths().remove(&id);
+        self.text_store.segment_paths().remove(&id);
         self.wipe_candidates.remove(&id);
         self.move_candidates.remove(&id);
         self.dirty_summaries.insert(id);
@@ -418,17 +422,17 @@ impl TextWriter {
 
     /// Lets readers use a segment.
     fn publish(&self, id: TextSegmentId) {
-        self.texts
+        self.text_store
             .segment_paths()
             .insert(id, self.segments[&id].path.clone());
     }
 
     fn is_published(&self, id: TextSegmentId) -> bool {
-        self.texts.segment_paths().contains_key(&id)
+        self.text_store.segment_paths().contains_key(&id)
     }
 
     fn location_of(&self, text: SealedTextId) -> anyhow::Result<Option<TextLocation>> {
-        self.texts.index().get(text)
+        self.text_store.index().get(text)
     }
 
     /// Records where a text is, or that it is erased. An earlier copy becomes stale.
@@ -440,7 +444,7 @@ impl TextWriter {
         if let Some(TextLocation::Stored(id, span)) = location {
             self.segment_mut(id).live_bytes += span.bytes;
         }
-        let previous = self.texts.index_mut().set(text, location)?;
+        let previous = self.text_store.index_mut().set(text, location)?;
         if let Some(TextLocation::Stored(id, span)) = previous {
             let segment = self.segment_mut(id);
             segment.live_bytes -= span.bytes;
@@ -450,7 +454,7 @@ impl TextWriter {
     }
 
     /// Returns a segment that is about to change, and marks it for the next flush.
-    fn segment_mut(&mut self, id: TextSegmentId) -> &mut TextSegment {
+    fn segment_mut(&mut self, id: TextSegmentId) -> &mut TextStoreSegmentFile {
         self.dirty_summaries.insert(id);
         self.wipe_candidates.insert(id);
         self.move_candidates.insert(id);
@@ -460,7 +464,7 @@ impl TextWriter {
     }
 }
 
-impl TextSegment {
+impl TextStoreSegmentFile {
     fn new(tenant: TenantId, path: PathBuf) -> Self {
         Self {
             tenant,

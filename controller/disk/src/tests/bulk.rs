@@ -8,12 +8,12 @@ use izar_state::ReplicatedState;
 use izar_state::command::{Command, CommandReply};
 use izar_state::conversations::ConversationExchange;
 use izar_state::fixture::{apply, name};
-use izar_state::partner::ReplicationFeed;
-use izar_state::sites::feed::FeedShipment;
+use izar_state::partner::PartnerReplicationFeed;
+use izar_state::sites::feed::CrossSiteRowBatch;
 use izar_state::sites::merge::SiteSharedRow;
 use izar_state::sites::{SiteCommand, SiteLife};
 use izar_state::turns::usage::{CalendarDay, DailyUsageTally};
-use izar_tables::{KeyRange, TableEntry, TableKey};
+use izar_tables::{EncodedTableKey, KeyRange, TableEntry};
 use rand::prelude::*;
 
 use crate::commit::{ROWS_TABLE, SECONDARY_INDEX_TABLE, with_checksum};
@@ -44,10 +44,13 @@ fn store(disk: &mut OpenedStateStore, commands: Vec<Command>) -> Vec<CommandRepl
 
 /// Meets a new life of the partner, or has it send or acknowledge a shipment.
 fn random_orders(state: &ReplicatedState, random: &mut SmallRng) -> Vec<Command> {
-    let shipment = state.next_shipment(ReplicationFeed::ALL[random.random_range(0..3)], 2_000);
+    let shipment = state.next_shipment(
+        PartnerReplicationFeed::ALL[random.random_range(0..3)],
+        2_000,
+    );
     let orders = match shipment.filter(|_| random.random_bool(0.9)) {
         Some((shipment, _)) if state.level() >= 3 && random.random() => {
-            vec![SiteCommand::Merge(Box::new(FeedShipment {
+            vec![SiteCommand::Merge(Box::new(CrossSiteRowBatch {
                 lives: shipment.lives.reversed(),
                 after: 0,
                 through: state.applied_index(),
@@ -126,7 +129,7 @@ fn a_state_on_disk_equals_one_in_memory_whenever_it_flushes_or_restarts() {
                     .store
                     .row_snapshot()
                     .unwrap()
-                    .rebase_state(&mut disk.state),
+                    .drop_flushed_changes(&mut disk.state),
                 12 => {
                     drop(disk);
                     if random.random() {
@@ -147,7 +150,7 @@ fn a_state_on_disk_equals_one_in_memory_whenever_it_flushes_or_restarts() {
             let mut scans = [&mut disk.state, &mut memory].map(|state| {
                 state
                     .bulk_mut()
-                    .entries(TableKey::row::<ConversationExchange>().prefix_range())
+                    .entries(EncodedTableKey::row::<ConversationExchange>().prefix_range())
             });
             for _ in 0..40 {
                 let [ours, theirs] = if random.random() {
@@ -276,7 +279,7 @@ fn a_new_partner_is_sent_every_row_page_by_page_across_restarts() {
     store(&mut disk, meeting);
 
     let mut sent = 0;
-    for feed in ReplicationFeed::ALL {
+    for feed in PartnerReplicationFeed::ALL {
         let mut ends = Vec::new();
         while ends.last() != Some(&true) {
             let (shipment, records) = disk.state.next_shipment(feed, usize::MAX).unwrap();
@@ -295,7 +298,7 @@ fn a_new_partner_is_sent_every_row_page_by_page_across_restarts() {
         }
         assert_eq!(
             ends.len(),
-            if feed == ReplicationFeed::Traffic {
+            if feed == PartnerReplicationFeed::Traffic {
                 1
             } else {
                 2

@@ -11,7 +11,7 @@ const WAVE_FORMAT_GSM610: u16 = 0x31;
 const WAVE_FORMAT_MP3: u16 = 0x55;
 
 /// One of the recordings that were concatenated into a file.
-pub enum SingleRecording<'a> {
+pub enum RecordingInConcatenatedFile<'a> {
     Gsm {
         rate: u32,
         blocks: &'a [u8],
@@ -29,7 +29,7 @@ struct RiffChunk<'a> {
 }
 
 /// Takes the first recording from a file that is not empty.
-pub fn take_recording<'a>(file: &mut &'a [u8]) -> Result<SingleRecording<'a>, Error> {
+pub fn take_recording<'a>(file: &mut &'a [u8]) -> Result<RecordingInConcatenatedFile<'a>, Error> {
     let next_start = if is_wav(file) {
         (12..file.len()).find(|at| is_wav(&file[*at..]))
     } else if is_webm(file) {
@@ -41,10 +41,10 @@ pub fn take_recording<'a>(file: &mut &'a [u8]) -> Result<SingleRecording<'a>, Er
     *file = rest;
     match recording {
         _ if is_wav(recording) => repair_wav(recording),
-        [b'I', b'D', b'3', ..] | [0xff, 0xe0..=0xff, ..] => {
-            Ok(SingleRecording::Other(strip_id3_tags(recording)))
-        }
-        _ => Ok(SingleRecording::Other(recording.to_vec())),
+        [b'I', b'D', b'3', ..] | [0xff, 0xe0..=0xff, ..] => Ok(RecordingInConcatenatedFile::Other(
+            strip_id3_tags(recording),
+        )),
+        _ => Ok(RecordingInConcatenatedFile::Other(recording.to_vec())),
     }
 }
 
@@ -58,7 +58,7 @@ fn is_webm(file: &[u8]) -> bool {
 }
 
 /// Keeps only the `fmt ` and `data` chunks, with their true lengths.
-fn repair_wav(file: &[u8]) -> Result<SingleRecording<'_>, Error> {
+fn repair_wav(file: &[u8]) -> Result<RecordingInConcatenatedFile<'_>, Error> {
     let find = |name: &[u8; 4]| {
         std::iter::successors(RiffChunk::parse(&file[12..]), RiffChunk::next)
             .find(|chunk| chunk.id == name)
@@ -80,8 +80,8 @@ fn repair_wav(file: &[u8]) -> Result<SingleRecording<'_>, Error> {
     };
     let blocks = &audio[..audio.len() - audio.len() % block_align];
     match tag {
-        WAVE_FORMAT_GSM610 => return Ok(SingleRecording::Gsm { rate, blocks }),
-        WAVE_FORMAT_MP3 => return Ok(SingleRecording::Other(audio.to_vec())),
+        WAVE_FORMAT_GSM610 => return Ok(RecordingInConcatenatedFile::Gsm { rate, blocks }),
+        WAVE_FORMAT_MP3 => return Ok(RecordingInConcatenatedFile::Other(audio.to_vec())),
         _ => {}
     }
     let content = [
@@ -90,7 +90,9 @@ fn repair_wav(file: &[u8]) -> Result<SingleRecording<'_>, Error> {
         &encode_chunk(b"data", blocks),
     ]
     .concat();
-    Ok(SingleRecording::Other(encode_chunk(b"RIFF", &content)))
+    Ok(RecordingInConcatenatedFile::Other(encode_chunk(
+        b"RIFF", &content,
+    )))
 }
 
 pub fn encode_chunk(id: &[u8; 4], content: &[u8]) -> Vec<u8> {

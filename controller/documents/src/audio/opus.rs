@@ -6,7 +6,7 @@ use super::mono::MonoDownmixer;
 use super::{Error, OUTPUT_SAMPLE_RATE_HZ, damaged};
 
 /// The longest packet has 120 ms.
-const MAX_OPUS_PACKET_FRAMES: usize = OUTPUT_SAMPLE_RATE_HZ as usize * 120 / 1000;
+const MAX_OPUS_SAMPLES_PER_CHANNEL: usize = OUTPUT_SAMPLE_RATE_HZ as usize * 120 / 1000;
 
 pub struct OpusTrackDecoder {
     decoder: OpusDecoder,
@@ -37,7 +37,7 @@ impl OpusTrackDecoder {
             decoder: decoder.map_err(|_| Error::Codec)?,
             channels,
             pre_skip: usize::from(pre_skip_at_48_khz) * OUTPUT_SAMPLE_RATE_HZ as usize / 48_000,
-            interleaved: vec![0.0; MAX_OPUS_PACKET_FRAMES * channels],
+            interleaved: vec![0.0; MAX_OPUS_SAMPLES_PER_CHANNEL * channels],
         })
     }
 
@@ -45,9 +45,9 @@ impl OpusTrackDecoder {
         if packet.is_empty() {
             return Ok(());
         }
-        let decoded = self
-            .decoder
-            .decode(packet, MAX_OPUS_PACKET_FRAMES, &mut self.interleaved);
+        let decoded =
+            self.decoder
+                .decode(packet, MAX_OPUS_SAMPLES_PER_CHANNEL, &mut self.interleaved);
         let frames = decoded.map_err(damaged)?;
         let dropped = frames.min(self.pre_skip);
         self.pre_skip -= dropped;

@@ -25,7 +25,7 @@ const MIN_SPEECH_BIN_POWER: f32 = 2000.0;
 
 /// Beyond this many bins, a tone leaks less than this share of its power.
 const TONE_HALF_WIDTH_BINS: usize = 3;
-const MAX_SPECTRAL_LEAKAGE: f32 = 1e-3;
+const MAX_TONE_LEAKAGE_POWER_RATIO: f32 = 1e-3;
 
 /// The frames of a short syllable: 80 ms. A click spans three frames.
 const MIN_SYLLABLE_FRAMES: usize = 5;
@@ -78,7 +78,7 @@ fn is_broadband(spectrum: &PowerSpectrum, thresholds: &PowerSpectrum) -> bool {
         };
         loud_bins.retain(|bin| {
             bin.abs_diff(tone) > TONE_HALF_WIDTH_BINS
-                && spectrum[*bin] > MAX_SPECTRAL_LEAKAGE * spectrum[tone]
+                && spectrum[*bin] > MAX_TONE_LEAKAGE_POWER_RATIO * spectrum[tone]
         });
     }
     loud_bins.len() >= 2

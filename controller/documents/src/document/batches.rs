@@ -16,15 +16,15 @@ use super::{Error, damaged};
 const XML_BATCH_BYTES: usize = 32 << 10;
 
 /// The element that stands for a batch in the skeleton.
-const BATCH_PLACEHOLDER_TAG: &str = "izar-batch";
+const XML_BATCH_PLACEHOLDER_TAG: &str = "izar-batch";
 
-pub(super) struct XmlBatches<'a> {
+pub(super) struct BatchedXmlDocument<'a> {
     /// The XML without the repeated elements.
     pub skeleton: String,
     batches: Vec<&'a str>,
 }
 
-impl<'a> XmlBatches<'a> {
+impl<'a> BatchedXmlDocument<'a> {
     /// Cuts out the elements with this name that have `depth` elements around them.
     pub fn split(xml: &'a str, name: &str, depth: usize) -> Result<Self, Error> {
         let mut result = Self {
@@ -79,7 +79,7 @@ impl<'a> XmlBatches<'a> {
             }
         }
         let indices = parent
-            .children_named(BATCH_PLACEHOLDER_TAG)
+            .children_named(XML_BATCH_PLACEHOLDER_TAG)
             .filter_map(|placeholder| placeholder.parse_attr::<usize>("index"));
         for batch in indices.filter_map(|index| self.batches.get(index)) {
             let xml = format!("<batch{namespaces}>{batch}</batch>");
@@ -92,7 +92,10 @@ impl<'a> XmlBatches<'a> {
 
     fn push_batch(&mut self, batch: &'a str, after: &str) {
         if !batch.is_empty() {
-            self.skeleton += &format!("<{BATCH_PLACEHOLDER_TAG} index='{}'/>", self.batches.len());
+            self.skeleton += &format!(
+                "<{XML_BATCH_PLACEHOLDER_TAG} index='{}'/>",
+                self.batches.len()
+            );
             self.batches.push(batch);
         }
         self.skeleton += after;

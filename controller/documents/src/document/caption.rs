@@ -3,25 +3,25 @@
 pub(super) mod sides;
 
 use super::{headings, table};
-use sides::CaptioningRole;
+use sides::CaptionMatchingRole;
 
-/// Classifies a paragraph by its role for the tables around it. See [`CaptioningRole::Caption`] for `is_apart`.
-pub(super) fn classify(text: &str, is_bold: bool, is_apart: bool) -> CaptioningRole {
+/// Classifies a paragraph by its role for the tables around it. See [`CaptionMatchingRole::Caption`] for `is_apart`.
+pub(super) fn classify(text: &str, is_bold: bool, is_apart: bool) -> CaptionMatchingRole {
     let is_title_like = !table::is_prose(text) && !text.ends_with('.');
     if is_table_caption(text) {
-        CaptioningRole::Caption {
+        CaptionMatchingRole::Caption {
             is_apart: is_apart || is_continuation(text),
         }
     } else if table::is_note(text) || (is_title_like && table::is_unit_caption(text)) {
-        CaptioningRole::Skipped
+        CaptionMatchingRole::Skipped
     } else if is_title_like
         && !is_apart
         && (is_bold || table::is_title(text))
         && !headings::has_number(text)
     {
-        CaptioningRole::Title
+        CaptionMatchingRole::Title
     } else {
-        CaptioningRole::Text
+        CaptionMatchingRole::Text
     }
 }
 

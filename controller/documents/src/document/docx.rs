@@ -15,7 +15,7 @@ use roxmltree::{Document, Node};
 
 use super::colour::Colour;
 use super::drawing::{self, DrawingMlReader, pictures};
-use super::flow::{self, FlowItem};
+use super::flow::{self, BufferedParagraphOrTable};
 use super::outline::{ParsedBlock, flatten};
 use super::package::{OpcRelationships, XmlNodeExt, ZipPackage, parse};
 use super::script::RunFormatting;
@@ -147,7 +147,11 @@ impl DocxReader<'_> {
         flow::into_blocks(items, self.warnings)
     }
 
-    fn read_items(&mut self, parent: Node<'_, '_>, items: &mut Vec<FlowItem>) -> Result<(), Error> {
+    fn read_items(
+        &mut self,
+        parent: Node<'_, '_>,
+        items: &mut Vec<BufferedParagraphOrTable>,
+    ) -> Result<(), Error> {
         for node in drawing::child_elements(parent) {
             match node.name() {
                 "p" => self.read_paragraph(node, items)?,
@@ -158,12 +162,14 @@ impl DocxReader<'_> {
                     self.read_items(node, items)?;
                     self.background = outer;
                 }
-                "oMath" | "oMathPara" => items.push(FlowItem::Block(ParsedBlock::Text(
-                    equation::omml_to_text(node),
-                ))),
-                "altChunk" => {
-                    items.extend(self.read_alt_chunk(node)?.into_iter().map(FlowItem::Block))
-                }
+                "oMath" | "oMathPara" => items.push(BufferedParagraphOrTable::Block(
+                    ParsedBlock::Text(equation::omml_to_text(node)),
+                )),
+                "altChunk" => items.extend(
+                    self.read_alt_chunk(node)?
+                        .into_iter()
+                        .map(BufferedParagraphOrTable::Block),
+                ),
                 _ if is_omitted(node) => {}
                 _ => self.read_items(node, items)?,
             }
@@ -174,7 +180,7 @@ impl DocxReader<'_> {
     fn read_paragraph(
         &mut self,
         node: Node<'_, '_>,
-        items: &mut Vec<FlowItem>,
+        items: &mut Vec<BufferedParagraphOrTable>,
     ) -> Result<(), Error> {
         let style = self
             .styles
@@ -205,7 +211,7 @@ impl DocxReader<'_> {
             _ => line.text,
         };
         if !text.trim().is_empty() {
-            items.push(FlowItem::Paragraph(flow::FlowParagraph {
+            items.push(BufferedParagraphOrTable::Paragraph(flow::FlowParagraph {
                 text,
                 is_bold: !line.has_non_bold_text,
                 font_size: f64::from(line.min_font_size.unwrap_or(self.styles.default_font_size))
@@ -214,7 +220,11 @@ impl DocxReader<'_> {
                 keeps_with_next: style.keeps_with_next,
             }));
         }
-        items.extend(line.trailing_blocks.into_iter().map(FlowItem::Block));
+        items.extend(
+            line.trailing_blocks
+                .into_iter()
+                .map(BufferedParagraphOrTable::Block),
+        );
         Ok(())
     }
 

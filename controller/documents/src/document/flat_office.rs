@@ -17,10 +17,10 @@ use zip::{CompressionMethod, ZipWriter};
 use super::outline::ParsedBlock;
 use super::package::{self, XmlNodeExt};
 use super::warnings::WarningCollector;
-use super::{DocumentFormat, Error, ScanPolicy, damaged};
+use super::{DocumentFormat, Error, ScannedPagePolicy, damaged};
 
 /// Elements are copied recursively, so their depth must fit on the stack.
-const MAX_FLAT_XML_DEPTH: usize = 500;
+const MAX_FLAT_OFFICE_XML_DEPTH: usize = 500;
 
 enum FlatOfficeFormat {
     FlatOpc,
@@ -47,7 +47,7 @@ pub(super) fn read(text: &str, warnings: &mut WarningCollector) -> Result<Vec<Pa
     let file = zip_parts(parts).map_err(invalid)?;
     super::read_blocks(
         DocumentFormat::Docx,
-        ScanPolicy::Omit,
+        ScannedPagePolicy::Omit,
         &file,
         &mut Vec::new(),
         warnings,
@@ -145,7 +145,7 @@ fn write_element<'a, 'x>(
 }
 
 fn check_depth(depth: usize) -> Result<(), Error> {
-    if depth > MAX_FLAT_XML_DEPTH {
+    if depth > MAX_FLAT_OFFICE_XML_DEPTH {
         return Err(Error::TooLarge("500 levels of nested elements"));
     }
     Ok(())

@@ -3,12 +3,12 @@
 
 use super::Error;
 use super::caption;
-use super::caption::sides::{self, CaptionSide, CaptioningRole};
+use super::caption::sides::{self, CaptionMatchingRole, CaptionSide};
 use super::outline::ParsedBlock;
 use super::table::{TableRow, TableWriter};
 use super::warnings::WarningCollector;
 
-pub(super) enum FlowItem {
+pub(super) enum BufferedParagraphOrTable {
     Block(ParsedBlock),
     Paragraph(FlowParagraph),
     Table {
@@ -32,10 +32,12 @@ pub(super) struct FlowParagraph {
 }
 
 /// Moves captions from below their tables to above them, and keeps doubtful ones from becoming the heading of a table.
-pub(super) fn place_captions(items: Vec<FlowItem>) -> Vec<FlowItem> {
+pub(super) fn place_captions(
+    items: Vec<BufferedParagraphOrTable>,
+) -> Vec<BufferedParagraphOrTable> {
     if !items
         .iter()
-        .any(|item| matches!(item, FlowItem::Table { .. }))
+        .any(|item| matches!(item, BufferedParagraphOrTable::Table { .. }))
     {
         return items;
     }
@@ -52,10 +54,10 @@ pub(super) fn place_captions(items: Vec<FlowItem>) -> Vec<FlowItem> {
             (Some((_, CaptionSide::Below(table))), item) => {
                 placed.insert(placed.len() - (at - table), item)
             }
-            (Some(_), FlowItem::Paragraph(paragraph)) => {
+            (Some(_), BufferedParagraphOrTable::Paragraph(paragraph)) => {
                 placed.extend(
                     [ParsedBlock::Text(paragraph.text), ParsedBlock::EndCaptions]
-                        .map(FlowItem::Block),
+                        .map(BufferedParagraphOrTable::Block),
                 );
             }
             (_, item) => placed.push(item),
@@ -65,22 +67,25 @@ pub(super) fn place_captions(items: Vec<FlowItem>) -> Vec<FlowItem> {
 }
 
 pub(super) fn into_blocks(
-    items: Vec<FlowItem>,
+    items: Vec<BufferedParagraphOrTable>,
     warnings: &mut WarningCollector,
 ) -> Result<Vec<ParsedBlock>, Error> {
     let mut blocks = Vec::with_capacity(items.len());
     let mut follows_bold = false;
     for item in items {
-        let is_bold = matches!(&item, FlowItem::Paragraph(paragraph) if paragraph.is_bold);
+        let is_bold =
+            matches!(&item, BufferedParagraphOrTable::Paragraph(paragraph) if paragraph.is_bold);
         match item {
-            FlowItem::Block(block) => blocks.push(block),
-            FlowItem::Paragraph(FlowParagraph {
+            BufferedParagraphOrTable::Block(block) => blocks.push(block),
+            BufferedParagraphOrTable::Paragraph(FlowParagraph {
                 text,
                 heading_level: Some(level),
                 ..
             }) => blocks.push(ParsedBlock::Heading(level, text)),
-            FlowItem::Paragraph(paragraph) => blocks.push(ParsedBlock::Text(paragraph.text)),
-            FlowItem::Table { rows, has_caption } => {
+            BufferedParagraphOrTable::Paragraph(paragraph) => {
+                blocks.push(ParsedBlock::Text(paragraph.text))
+            }
+            BufferedParagraphOrTable::Table { rows, has_caption } => {
                 let mut writer =
                     TableWriter::with_preceding_titles(&mut blocks, follows_bold || has_caption);
                 for row in rows {
@@ -97,29 +102,31 @@ pub(super) fn into_blocks(
 }
 
 /// The role of the first item.
-fn captioning_role(items: &[FlowItem]) -> CaptioningRole {
+fn captioning_role(items: &[BufferedParagraphOrTable]) -> CaptionMatchingRole {
     match items {
         [
-            FlowItem::Paragraph(_),
-            FlowItem::Table {
+            BufferedParagraphOrTable::Paragraph(_),
+            BufferedParagraphOrTable::Table {
                 has_caption: true, ..
             },
             ..,
-        ] => CaptioningRole::Boundary,
+        ] => CaptionMatchingRole::Boundary,
         [
-            FlowItem::Table {
+            BufferedParagraphOrTable::Table {
                 has_caption: false, ..
             },
             ..,
-        ] => CaptioningRole::Table,
-        [FlowItem::Paragraph(paragraph), ..] if paragraph.heading_level.is_none() => {
+        ] => CaptionMatchingRole::Table,
+        [BufferedParagraphOrTable::Paragraph(paragraph), ..]
+            if paragraph.heading_level.is_none() =>
+        {
             caption::classify(
                 paragraph.text.trim(),
                 paragraph.is_bold,
                 paragraph.keeps_with_next,
             )
         }
-        [FlowItem::Block(ParsedBlock::Text(_)), ..] => CaptioningRole::Skipped,
-        _ => CaptioningRole::Boundary,
+        [BufferedParagraphOrTable::Block(ParsedBlock::Text(_)), ..] => CaptionMatchingRole::Skipped,
+        _ => CaptionMatchingRole::Boundary,
     }
 }

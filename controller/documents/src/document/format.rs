@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::package::ZipPackage;
 use super::warnings::WarningCollector;
-use super::{Error, ScanPolicy, damaged, flat_office, mail, ofd, plain, xml};
+use super::{Error, ScannedPagePolicy, damaged, flat_office, mail, ofd, plain, xml};
 use crate::image;
 
 const COMPOUND_FILE_MAGIC: &[u8] = b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1";
@@ -100,7 +100,7 @@ impl DocumentFormat {
     /// Refuses a file whose start shows that it cannot be read. This parses no format either.
     pub(crate) fn check_start(
         self,
-        scan_policy: ScanPolicy,
+        scan_policy: ScannedPagePolicy,
         file: &[u8],
         has_libreoffice: impl FnOnce() -> bool,
     ) -> Result<(), Error> {
@@ -124,7 +124,7 @@ impl DocumentFormat {
                 return Err(Error::Unsupported("a ZIP archive"));
             }
         } else if let Some(format) = Self::detect_binary(start)? {
-            if format == Self::Image && scan_policy == ScanPolicy::Omit {
+            if format == Self::Image && scan_policy == ScannedPagePolicy::Omit {
                 return Err(Error::Picture);
             }
         } else if !start.windows(5).any(|bytes| bytes == b"%PDF-") {

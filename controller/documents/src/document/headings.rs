@@ -13,13 +13,13 @@ use super::{caption, table};
 const MIN_HEADING_SIZE_RATIO: f64 = 1.12;
 
 /// The length limit of a heading that is recognized only by its number.
-const MAX_PLAIN_HEADING_BYTES: usize = 75;
+const MAX_UNSTYLED_NUMBERED_HEADING_BYTES: usize = 75;
 
 const CHINESE_DIGITS: &str = "〇零一二三四五六七八九十百";
 
 /// The ways to number a heading, in the order in which they are usually nested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum HeadingNumbering {
+enum HeadingNumberingStyle {
     Part,
     Chapter,
     Section,
@@ -38,13 +38,13 @@ enum HeadingNumbering {
 pub(super) struct HeadingStyle {
     pub size: f64,
     is_bold: bool,
-    numbering: Option<HeadingNumbering>,
+    numbering: Option<HeadingNumberingStyle>,
     /// The level that a bookmark or a style states.
     pub level: Option<usize>,
 }
 
 /// What a paragraph contributes to the style of the body text.
-pub(super) struct ParagraphMetrics {
+pub(super) struct ParagraphFontSample {
     pub size: f64,
     pub is_bold: bool,
     pub length: usize,
@@ -58,12 +58,13 @@ pub(super) struct HeadingNeighbours {
 }
 
 pub(crate) fn has_number(text: &str) -> bool {
-    HeadingNumbering::detect(text).is_some()
+    HeadingNumberingStyle::detect(text).is_some()
 }
 
 /// Whether a text is numbered in a way that no page number is.
 pub(super) fn is_chapter(text: &str) -> bool {
-    HeadingNumbering::detect(text).is_some_and(|numbering| numbering < HeadingNumbering::Decimal(0))
+    HeadingNumberingStyle::detect(text)
+        .is_some_and(|numbering| numbering < HeadingNumberingStyle::Decimal(0))
 }
 
 impl HeadingStyle {
@@ -71,13 +72,13 @@ impl HeadingStyle {
         Self {
             size,
             is_bold,
-            numbering: HeadingNumbering::detect(text),
+            numbering: HeadingNumberingStyle::detect(text),
             level: None,
         }
     }
 
     /// The style of most of the text. Notes and tables are often smaller, so a larger common style wins.
-    pub fn of_body(paragraphs: impl Iterator<Item = ParagraphMetrics>) -> Self {
+    pub fn of_body(paragraphs: impl Iterator<Item = ParagraphFontSample>) -> Self {
         let mut bytes_by_style: BTreeMap<(u64, bool), usize> = BTreeMap::new();
         for paragraph in paragraphs {
             *bytes_by_style
@@ -136,7 +137,7 @@ impl HeadingStyle {
         {
             return false;
         }
-        let is_short = text.len() <= MAX_PLAIN_HEADING_BYTES
+        let is_short = text.len() <= MAX_UNSTYLED_NUMBERED_HEADING_BYTES
             && !has_value
             && !text.contains('，')
             && !text.ends_with(char::is_numeric);
@@ -147,9 +148,9 @@ impl HeadingStyle {
                     && (is_above_table
                         || !matches!(
                             numbering,
-                            HeadingNumbering::Article
-                                | HeadingNumbering::Decimal(1)
-                                | HeadingNumbering::Bracketed
+                            HeadingNumberingStyle::Article
+                                | HeadingNumberingStyle::Decimal(1)
+                                | HeadingNumberingStyle::Bracketed
                         ))
             }
             None => is_short && text.starts_with('【') && text.ends_with('】'),
@@ -211,7 +212,7 @@ impl HeadingStyle {
             _ => {
                 let is_weaker = (outer.is_bold && !self.is_bold)
                     || (self.numbering.is_none()
-                        && outer.numbering > Some(HeadingNumbering::Decimal(1)));
+                        && outer.numbering > Some(HeadingNumberingStyle::Decimal(1)));
                 self.size < outer.size * if is_weaker { 1.06 } else { 0.94 }
             }
         }
@@ -221,7 +222,7 @@ impl HeadingStyle {
     pub fn ends_section_of(&self, heading: &Self, text: &str) -> bool {
         let is_list = matches!(
             self.numbering,
-            Some(HeadingNumbering::Decimal(1) | HeadingNumbering::Bracketed)
+            Some(HeadingNumberingStyle::Decimal(1) | HeadingNumberingStyle::Bracketed)
         );
         let is_long_heading = self.looks_like(heading)
             && self.is_bold
@@ -234,7 +235,7 @@ impl HeadingStyle {
     }
 }
 
-impl HeadingNumbering {
+impl HeadingNumberingStyle {
     fn detect(text: &str) -> Option<Self> {
         let is_digit = |c: char| c.is_ascii_digit() || CHINESE_DIGITS.contains(c);
         if let Some(rest) = text.strip_prefix('第') {

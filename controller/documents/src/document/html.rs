@@ -6,7 +6,7 @@ mod tables;
 
 use scraper::{ElementRef, Html};
 
-use super::flow::{self, FlowItem, FlowParagraph};
+use super::flow::{self, BufferedParagraphOrTable, FlowParagraph};
 use super::outline::{ParsedBlock, flatten};
 use super::script::{RunFormatting, ScriptPosition};
 use super::warnings::{WarningCollector, WarningKind};
@@ -23,7 +23,7 @@ const MAX_MARKED_QUOTE_LEVELS: usize = 8;
 struct HtmlReader<'a> {
     styles: CssStyleResolver,
     warnings: &'a mut WarningCollector,
-    items: Vec<FlowItem>,
+    items: Vec<BufferedParagraphOrTable>,
     /// The paragraph so far, and the number of the list item that it begins.
     line: String,
     list_marker: String,
@@ -159,7 +159,9 @@ impl HtmlReader<'_> {
                 let text = flatten(&self.read_blocks(element, style)?);
                 let level = usize::from(name.as_bytes()[1] - b'0');
                 self.items
-                    .push(FlowItem::Block(ParsedBlock::Heading(level, text)));
+                    .push(BufferedParagraphOrTable::Block(ParsedBlock::Heading(
+                        level, text,
+                    )));
             }
             _ if style.is_inline_box => {
                 self.write_text(" ", style);
@@ -199,11 +201,12 @@ impl HtmlReader<'_> {
 
     fn end_paragraph(&mut self) {
         if !self.line.trim().is_empty() {
-            self.items.push(FlowItem::Paragraph(FlowParagraph {
-                text: std::mem::take(&mut self.list_marker) + self.line.trim(),
-                is_bold: !self.line_has_non_bold_text,
-                ..FlowParagraph::default()
-            }));
+            self.items
+                .push(BufferedParagraphOrTable::Paragraph(FlowParagraph {
+                    text: std::mem::take(&mut self.list_marker) + self.line.trim(),
+                    is_bold: !self.line_has_non_bold_text,
+                    ..FlowParagraph::default()
+                }));
         }
         self.line.clear();
         self.line_has_non_bold_text = false;
@@ -216,16 +219,17 @@ impl HtmlReader<'_> {
     ) -> Result<(), Error> {
         self.quote_levels_left -= 1;
         for block in self.read_blocks(quote, style)? {
-            self.items.push(FlowItem::Block(match block {
-                // A quoted heading must not become the heading of the sender's words below it.
-                ParsedBlock::Text(text) | ParsedBlock::Heading(_, text) if !text.is_empty() => {
-                    ParsedBlock::Text(format!("> {}", text.replace('\n', "\n> ")))
-                }
-                ParsedBlock::Record(record, text) => {
-                    ParsedBlock::Record(record, format!("> {text}"))
-                }
-                other => other,
-            }));
+            self.items
+                .push(BufferedParagraphOrTable::Block(match block {
+                    // A quoted heading must not become the heading of the sender's words below it.
+                    ParsedBlock::Text(text) | ParsedBlock::Heading(_, text) if !text.is_empty() => {
+                        ParsedBlock::Text(format!("> {}", text.replace('\n', "\n> ")))
+                    }
+                    ParsedBlock::Record(record, text) => {
+                        ParsedBlock::Record(record, format!("> {text}"))
+                    }
+                    other => other,
+                }));
         }
         self.quote_levels_left += 1;
         Ok(())

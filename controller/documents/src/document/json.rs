@@ -10,8 +10,8 @@ use serde_json::value::RawValue;
 
 use super::outline::ParsedBlock;
 use super::warnings::WarningCollector;
-use super::{Error, MAX_DOCUMENT_TEXT_BYTES, RecordMarker, damaged, record};
-use crate::fields::{self, MAX_RECORD_IDENTITY_CHARS};
+use super::{Error, MAX_DOCUMENT_TEXT_BYTES, RecordPartAnnotation, damaged, record};
+use crate::fields::{self, MAX_IDENTIFYING_FIELDS_CHARS};
 
 /// Each level is parsed again, and takes stack space.
 const MAX_JSON_DEPTH: usize = 64;
@@ -186,7 +186,7 @@ impl<'a> JsonRecordWriter<'a> {
         if self.text_bytes > MAX_DOCUMENT_TEXT_BYTES {
             return Err(Error::TooLarge("64 MiB of text"));
         }
-        let record = RecordMarker {
+        let record = RecordPartAnnotation {
             lead: path.len() as u32,
             starts_passage: std::mem::take(&mut self.follows_split_record),
         };
@@ -267,7 +267,7 @@ fn format_field(
 
 /// The path segment that distinguishes a record from its neighbours.
 fn identifying_segment(record: &str) -> String {
-    let chosen = fields::choose_identifying(record, MAX_RECORD_IDENTITY_CHARS, &|text| {
+    let chosen = fields::choose_identifying(record, MAX_IDENTIFYING_FIELDS_CHARS, &|text| {
         text.chars().count()
     });
     let texts: Vec<_> = chosen.into_iter().map(|one| one.text).collect();

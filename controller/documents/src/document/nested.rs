@@ -5,7 +5,7 @@
 
 use super::outline::ParsedBlock;
 use super::warnings::{WarningCollector, WarningKind};
-use super::{DocumentFormat, Error, Paragraph, ScanPolicy};
+use super::{DocumentFormat, Error, Paragraph, ScannedPagePolicy};
 
 /// The deepest nesting of files: enough for a report in an email that was forwarded three times.
 const MAX_FILE_NESTING_DEPTH: usize = 4;
@@ -19,7 +19,7 @@ pub(super) fn read(
     let blocks = run_reader(warnings, |warnings| {
         super::read_blocks(
             format_hint,
-            ScanPolicy::Omit,
+            ScannedPagePolicy::Omit,
             file,
             &mut Vec::new(),
             warnings,

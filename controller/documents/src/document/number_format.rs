@@ -13,7 +13,7 @@ mod section;
 use ssfmt::{DateSystem, FormatOptions};
 
 use super::warnings::{WarningCollector, WarningKind};
-use section::{FormatSectionKind, NumberFormatSection, NumberFormatToken};
+use section::{NumberFormatSection, NumberFormatSectionKind, NumberFormatToken};
 
 /// Excel's limit on the length of a format code.
 const MAX_FORMAT_CODE_CHARS: usize = 255;
@@ -130,13 +130,13 @@ impl CellNumberFormat {
     ) -> Option<String> {
         let plain = plain.trim_start_matches('-');
         match &section.kind {
-            FormatSectionKind::Unknown => None,
-            FormatSectionKind::General => {
+            NumberFormatSectionKind::Unknown => None,
+            NumberFormatSectionKind::General => {
                 Some(section.substitute(&digits::format_general(plain, section.numerals)?))
             }
-            FormatSectionKind::Digits => Some(digits::fill_placeholders(plain, section)),
-            FormatSectionKind::Date => date::format_date(number, section, self.date_system),
-            FormatSectionKind::FractionOrScientific(format, [before, after]) => {
+            NumberFormatSectionKind::Digits => Some(digits::fill_placeholders(plain, section)),
+            NumberFormatSectionKind::Date => date::format_date(number, section, self.date_system),
+            NumberFormatSectionKind::FractionOrScientific(format, [before, after]) => {
                 let formatted = format
                     .try_format(number.abs(), &FormatOptions::default())
                     .ok()?;

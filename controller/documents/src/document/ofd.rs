@@ -12,9 +12,9 @@ use roxmltree::{Document, Node};
 
 use super::outline::ParsedBlock;
 use super::package::{XmlNodeExt, ZipPackage, parse};
-use super::pdf::{PageCollector, PageDrawing};
+use super::pdf::{PageDrawing, PageLayoutCollector};
 use super::warnings::{WarningCollector, WarningKind};
-use super::{Error, ScanPolicy, damaged};
+use super::{Error, ScannedPagePolicy, damaged};
 use crate::document::pdf::kurbo::{Affine, Rect};
 use recorder::OfdPageRecorder;
 
@@ -54,7 +54,7 @@ pub(super) fn read(
         return Err(Error::Password("OFD file"));
     }
     let root = OfdPart::open(&package, OFD_ROOT_PATH.to_owned())?;
-    let mut pages = PageCollector::default();
+    let mut pages = PageLayoutCollector::default();
     let mut page_number = 0;
     for body in root.parse_tree()?.root_element().children_named("DocBody") {
         let location = body.child("DocRoot").and_then(|path| path.text());
@@ -93,7 +93,11 @@ pub(super) fn read(
         {
             page_number += 1;
             warnings.page = Some(page_number);
-            pages.push(body.draw_page(entry, warnings)?, ScanPolicy::Omit, warnings);
+            pages.push(
+                body.draw_page(entry, warnings)?,
+                ScannedPagePolicy::Omit,
+                warnings,
+            );
         }
     }
     pages.finish(warnings)

@@ -1,6 +1,6 @@
 //! Turns blocks, which the reader of every format produces, into paragraphs with their headings and pages.
 
-use super::{Error, MAX_DOCUMENT_TEXT_BYTES, Paragraph, RecordMarker, script};
+use super::{Error, MAX_DOCUMENT_TEXT_BYTES, Paragraph, RecordPartAnnotation, script};
 use crate::{excerpt, passage};
 
 /// A longer "heading" is a paragraph in a heading's style. Passages would keep only its end.
@@ -20,7 +20,7 @@ pub(super) enum ParsedBlock {
     /// Ends all captions. The headings above them stay.
     EndCaptions,
     Text(String),
-    Record(RecordMarker, String),
+    Record(RecordPartAnnotation, String),
     /// Begins a slide or a scan, which has headings of its own.
     StandalonePage(u32),
     /// Begins a page below the current headings.
@@ -28,7 +28,7 @@ pub(super) enum ParsedBlock {
 }
 
 #[derive(Default)]
-pub(super) struct ParagraphBuilder {
+pub(super) struct ParagraphOutlineBuilder {
     /// Outermost first.
     open_headings: Vec<OpenHeading>,
     /// Whether anything has followed the last heading.
@@ -66,7 +66,7 @@ pub(super) fn shorten_title(title: &str) -> Option<String> {
     Some(excerpt::cut_after(title, space.unwrap_or(end)))
 }
 
-impl ParagraphBuilder {
+impl ParagraphOutlineBuilder {
     pub fn push(&mut self, block: ParsedBlock) -> Result<(), Error> {
         match block {
             ParsedBlock::Heading(level, text) if text.chars().count() <= MAX_HEADING_TEXT_CHARS => {
@@ -142,7 +142,7 @@ impl ParagraphBuilder {
         Ok(())
     }
 
-    fn push_record(&mut self, mut record: RecordMarker, text: &str) -> Result<(), Error> {
+    fn push_record(&mut self, mut record: RecordPartAnnotation, text: &str) -> Result<(), Error> {
         // Cleaning may change the length of the lead, and trims the space after it.
         if let Some(lead) = text
             .get(..record.lead as usize)
@@ -157,7 +157,11 @@ impl ParagraphBuilder {
         self.push_paragraph(text, None)
     }
 
-    fn push_paragraph(&mut self, text: String, record: Option<RecordMarker>) -> Result<(), Error> {
+    fn push_paragraph(
+        &mut self,
+        text: String,
+        record: Option<RecordPartAnnotation>,
+    ) -> Result<(), Error> {
         if text.is_empty() {
             return Ok(());
         }
@@ -212,7 +216,7 @@ mod tests {
     use super::*;
 
     fn titled(blocks: Vec<ParsedBlock>) -> Vec<String> {
-        let mut builder = ParagraphBuilder::default();
+        let mut builder = ParagraphOutlineBuilder::default();
         for block in blocks {
             builder.push(block).unwrap();
         }

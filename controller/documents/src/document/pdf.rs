@@ -43,11 +43,11 @@ use super::caption;
 use super::outline::ParsedBlock;
 use super::symbols::UNKNOWN_CHAR;
 use super::warnings::{WarningCollector, WarningKind};
-use super::{Error, ScanPolicy, damaged};
+use super::{Error, ScannedPagePolicy, damaged};
 use crate::image::DecodedPicture;
 use fonts::PdfFontCache;
 use headings::BookmarkIndex;
-use page_flow::{PageElement, PageElementRole, PageLayout};
+use page_flow::{PageElementRole, PageLayout, PdfPageElement};
 pub(super) use recorder::PageDrawing;
 use spans::LayoutPiece;
 pub(super) use spans::PageGlyph;
@@ -62,7 +62,7 @@ const MAX_TYPED_CHARS_ON_SCAN: usize = 400;
 
 /// The pages that have been read. Any format that places its characters on pages can use it.
 #[derive(Default)]
-pub(super) struct PageCollector {
+pub(super) struct PageLayoutCollector {
     pages: Vec<PageLayout>,
     bookmarks: BookmarkIndex,
     character_count: usize,
@@ -79,19 +79,19 @@ struct ScanEvidence {
     has_ocr_text: bool,
 }
 
-/// With `ScanPolicy::List`, it adds the numbers of scanned pages to `scanned_pages`.
+/// With `ScannedPagePolicy::List`, it adds the numbers of scanned pages to `scanned_pages`.
 pub(super) fn read(
     file: &[u8],
-    scan_policy: ScanPolicy,
+    scan_policy: ScannedPagePolicy,
     scanned_pages: &mut Vec<u32>,
     warnings: &mut WarningCollector,
 ) -> Result<Vec<ParsedBlock>, Error> {
     let pdf = open(file, warnings)?;
     let cache = InterpreterCache::new();
     let mut fonts = PdfFontCache::new(&pdf);
-    let mut pages = PageCollector {
+    let mut pages = PageLayoutCollector {
         bookmarks: BookmarkIndex::read(&pdf),
-        ..PageCollector::default()
+        ..PageLayoutCollector::default()
     };
     for (number, page) in (1..).zip(pdf.pages().iter()) {
         warnings.page = Some(number);
@@ -101,7 +101,7 @@ pub(super) fn read(
         }
     }
 
-    let PageCollector {
+    let PageLayoutCollector {
         character_count,
         stamps,
         ..
@@ -117,12 +117,12 @@ pub(super) fn read(
     }
 }
 
-impl PageCollector {
+impl PageLayoutCollector {
     /// Reads the next page, and returns whether a vision model has to read it too.
     pub fn push(
         &mut self,
         drawing: PageDrawing,
-        scan_policy: ScanPolicy,
+        scan_policy: ScannedPagePolicy,
         warnings: &mut WarningCollector,
     ) -> bool {
         let characters = drawing.glyphs.iter().map(|glyph| glyph.c);
@@ -131,7 +131,7 @@ impl PageCollector {
         count_doubtful_characters(&text, warnings);
 
         let evidence = ScanEvidence::of(&drawing, &text);
-        let is_listed = scan_policy == ScanPolicy::List
+        let is_listed = scan_policy == ScannedPagePolicy::List
             && evidence
                 .warning_kind()
                 .is_some_and(|kind| evidence.needs_vision_model(kind));
@@ -295,11 +295,11 @@ fn read_page(mut drawing: PageDrawing, warnings: &mut WarningCollector) -> PageL
         page.elements.extend(
             pieces
                 .into_iter()
-                .map(|piece| PageElement::new(piece, role)),
+                .map(|piece| PdfPageElement::new(piece, role)),
         );
     }
     for text in watermarks {
-        page.elements.push(PageElement::new(
+        page.elements.push(PdfPageElement::new(
             LayoutPiece {
                 text,
                 ..LayoutPiece::default()

@@ -7,7 +7,7 @@ use super::warnings::{WarningCollector, WarningKind};
 
 /// Marks a paragraph as a record, or a passage as a part of one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecordMarker {
+pub struct RecordPartAnnotation {
     /// How many bytes at the start of the text are repeated from elsewhere, to identify the record that the rest
     /// belongs to.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -34,7 +34,7 @@ pub(super) fn check_duplicate_names<'a>(
 }
 
 pub(super) fn row_block(text: String) -> ParsedBlock {
-    ParsedBlock::Record(RecordMarker::default(), text)
+    ParsedBlock::Record(RecordPartAnnotation::default(), text)
 }
 
 fn is_zero(bytes: &u32) -> bool {

@@ -6,7 +6,7 @@
 use izar_common::image::ImageSize;
 use serde::{Deserialize, Serialize};
 
-use super::outline::{ParagraphBuilder, ParsedBlock, flatten};
+use super::outline::{ParagraphOutlineBuilder, ParsedBlock, flatten};
 use super::warnings::{WarningCollector, WarningKind};
 use super::{DocumentContent, DocumentFormat, Error, html, markdown, pdf};
 use crate::image::{self, DecodedPicture};
@@ -66,7 +66,7 @@ pub fn page_to_png(file: &[u8], page: u32) -> Result<Option<Vec<u8>>, Error> {
 
 /// Returns the paragraphs of the answers, which may be none.
 pub fn parse_transcript(transcript: &OcrTranscript) -> Result<DocumentContent, Error> {
-    let mut builder = ParagraphBuilder::default();
+    let mut builder = ParagraphOutlineBuilder::default();
     let mut warnings = WarningCollector::default();
     for (number, page) in &transcript.pages {
         warnings.page = Some(*number);

@@ -11,7 +11,7 @@ use super::warnings::{WarningCollector, WarningKind};
 
 const SUPERSCRIPT_MARK: char = '\u{fdd0}';
 const SUBSCRIPT_MARK: char = '\u{fdd1}';
-const SCRIPT_END_MARK: char = '\u{fdd2}';
+const SUB_SUPERSCRIPT_END_MARK: char = '\u{fdd2}';
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum ScriptPosition {
@@ -64,7 +64,9 @@ impl RunFormatting {
         }
         let takes_subscript = || {
             line.ends_with(|c: char| c.is_ascii_alphabetic())
-                || line.trim_end_matches('/').ends_with(SCRIPT_END_MARK)
+                || line
+                    .trim_end_matches('/')
+                    .ends_with(SUB_SUPERSCRIPT_END_MARK)
         };
         if self.is_shifted_down && is_digits(text) && takes_subscript() {
             self.script = ScriptPosition::Subscript;
@@ -102,7 +104,7 @@ impl ScriptPosition {
             Self::Superscript => SUPERSCRIPT_MARK,
             Self::Subscript => SUBSCRIPT_MARK,
         };
-        if line.ends_with(SCRIPT_END_MARK)
+        if line.ends_with(SUB_SUPERSCRIPT_END_MARK)
             && line
                 .chars()
                 .rfind(|c| [SUPERSCRIPT_MARK, SUBSCRIPT_MARK].contains(c))
@@ -113,13 +115,13 @@ impl ScriptPosition {
             line.push(mark);
         }
         line.push_str(text);
-        line.push(SCRIPT_END_MARK);
+        line.push(SUB_SUPERSCRIPT_END_MARK);
     }
 }
 
 /// Replaces the script marks with plain notation, such as `10^9`.
 pub(super) fn expand_marks(text: &str) -> Cow<'_, str> {
-    if !text.contains(SCRIPT_END_MARK) {
+    if !text.contains(SUB_SUPERSCRIPT_END_MARK) {
         return text.into();
     }
     let mut expanded = String::new();
@@ -128,7 +130,9 @@ pub(super) fn expand_marks(text: &str) -> Cow<'_, str> {
         expanded.push_str(&rest[..at]);
         let is_raised = rest[at..].starts_with(SUPERSCRIPT_MARK);
         let marked = &rest[at + SUPERSCRIPT_MARK.len_utf8()..];
-        let (inside, after) = marked.split_once(SCRIPT_END_MARK).unwrap_or((marked, ""));
+        let (inside, after) = marked
+            .split_once(SUB_SUPERSCRIPT_END_MARK)
+            .unwrap_or((marked, ""));
         if is_raised
             && is_digits(inside)
             && let Some((below, after)) = split_denominator(after)
@@ -154,7 +158,10 @@ pub(super) fn expand_marks(text: &str) -> Cow<'_, str> {
 
 /// Whether a character is one of the script marks. A file can contain them too.
 pub(super) fn is_mark(c: char) -> bool {
-    matches!(c, SUPERSCRIPT_MARK | SUBSCRIPT_MARK | SCRIPT_END_MARK)
+    matches!(
+        c,
+        SUPERSCRIPT_MARK | SUBSCRIPT_MARK | SUB_SUPERSCRIPT_END_MARK
+    )
 }
 
 /// The lowered digits after the slash of a fraction such as 1¹/₂, and the text after them.
@@ -163,7 +170,7 @@ fn split_denominator(text: &str) -> Option<(&str, &str)> {
         .strip_prefix(['/', '⁄'])?
         .strip_prefix(SUBSCRIPT_MARK)?;
     lowered
-        .split_once(SCRIPT_END_MARK)
+        .split_once(SUB_SUPERSCRIPT_END_MARK)
         .filter(|(digits, _)| is_digits(digits))
 }
 

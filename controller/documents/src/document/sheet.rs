@@ -16,7 +16,7 @@ pub(super) use header_footer::SheetHeaderFooter;
 
 /// The sheets that have been read.
 #[derive(Default)]
-pub(super) struct WorkbookBlocks {
+pub(super) struct ExtractedWorkbookText {
     pub blocks: Vec<ParsedBlock>,
     text_bytes: usize,
 }
@@ -27,7 +27,7 @@ pub(super) struct SheetBuilder {
     /// The last position of each merged cell, by its first.
     merged_ranges: BTreeMap<CellPosition, CellPosition>,
     /// The merged cells that have begun, by their first column.
-    open_merges: BTreeMap<usize, OpenMerge>,
+    open_merges: BTreeMap<usize, OpenMergedCell>,
     /// The row after the last one that was hidden or had cells.
     next_row: u32,
 }
@@ -39,7 +39,7 @@ struct CellPosition {
     column: u32,
 }
 
-struct OpenMerge {
+struct OpenMergedCell {
     last_row: u32,
     cell: TableCell,
 }
@@ -50,7 +50,7 @@ impl From<(u32, u32)> for CellPosition {
     }
 }
 
-impl WorkbookBlocks {
+impl ExtractedWorkbookText {
     /// Puts a sheet's content below its name and its page header, which often has the unit of its numbers.
     pub fn add_sheet(
         &mut self,
@@ -130,7 +130,7 @@ impl SheetBuilder {
             };
             if let Some(end) = self.merged_ranges.remove(&start) {
                 cell.columns.end = left.max(end.column as usize) + 1;
-                let merge = OpenMerge {
+                let merge = OpenMergedCell {
                     last_row: end.row,
                     cell: cell.clone(),
                 };

@@ -29,7 +29,7 @@ const SLIDE: &str = "<txBody><p><pPr lvl='1'><buAutoNum type='romanLcPeriod' sta
 
 /// A line for each paragraph, after its heading if it has one, and a line for each warning.
 fn lines(named: DocumentFormat, file: impl AsRef<[u8]>) -> Vec<String> {
-    let content = read(named, ScanPolicy::Omit, file.as_ref()).unwrap();
+    let content = read(named, ScannedPagePolicy::Omit, file.as_ref()).unwrap();
     let paragraphs = content
         .paragraphs
         .into_iter()
@@ -48,7 +48,7 @@ fn lines(named: DocumentFormat, file: impl AsRef<[u8]>) -> Vec<String> {
 }
 
 fn refusal(named: DocumentFormat, file: impl AsRef<[u8]>) -> String {
-    read(named, ScanPolicy::Omit, file.as_ref())
+    read(named, ScannedPagePolicy::Omit, file.as_ref())
         .unwrap_err()
         .to_string()
 }
@@ -201,7 +201,7 @@ fn damaged_files_are_refused_or_give_clean_paragraphs() {
                 }
             }
         }
-        let result = std::panic::catch_unwind(|| read(format, ScanPolicy::Omit, &file))
+        let result = std::panic::catch_unwind(|| read(format, ScannedPagePolicy::Omit, &file))
             .unwrap_or_else(|_| panic!("seed {seed}"));
         if matches!(
             format,

@@ -143,7 +143,7 @@ impl WarningCollector {
 
 impl WarningKind {
     fn wording(self) -> WarningWording {
-        const LEFT_OUT_ADVICE: &str = "they are left out";
+        const SKIPPED_CONTENT_WARNING_TEXT: &str = "they are left out";
         match self {
             Self::DamagedPages => WarningWording {
                 code: "damaged_pages",
@@ -174,7 +174,7 @@ impl WarningKind {
             Self::BlankPages => WarningWording {
                 code: "blank_pages",
                 counted: "pages that look blank",
-                advice: LEFT_OUT_ADVICE,
+                advice: SKIPPED_CONTENT_WARNING_TEXT,
             },
             Self::ScannedPages => WarningWording {
                 code: "pages_without_text",
@@ -255,17 +255,17 @@ impl WarningKind {
             Self::Comments => WarningWording {
                 code: "comments",
                 counted: "comments",
-                advice: LEFT_OUT_ADVICE,
+                advice: SKIPPED_CONTENT_WARNING_TEXT,
             },
             Self::StruckText => WarningWording {
                 code: "struck_text",
                 counted: "struck-out characters",
-                advice: LEFT_OUT_ADVICE,
+                advice: SKIPPED_CONTENT_WARNING_TEXT,
             },
             Self::HiddenText => WarningWording {
                 code: "hidden_text",
                 counted: "hidden characters",
-                advice: LEFT_OUT_ADVICE,
+                advice: SKIPPED_CONTENT_WARNING_TEXT,
             },
         }
     }

@@ -5,9 +5,9 @@ use izar_filter::{PiiKind, find_pii};
 
 /// The most lines of one value, and the bytes of a line.
 pub(super) const MAX_WRAPPED_PII_LINES: usize = 5;
-const MAX_PII_LINE_BYTES: usize = 64;
+const MAX_WRAPPED_PII_LINE_BYTES: usize = 64;
 /// A first line that is shorter is a number or a word of its own.
-const MIN_PII_FIRST_LINE_BYTES: usize = 5;
+const MIN_WRAPPED_PII_START_BYTES: usize = 5;
 /// An address with one of these endings looks complete.
 const COMMON_DOMAIN_ENDINGS: [&str; 6] = [".com", ".cn", ".net", ".org", ".edu", ".gov"];
 
@@ -16,7 +16,7 @@ pub(super) fn join(lines: &[&str]) -> Option<(PiiKind, String)> {
     let [first, middle @ .., last] = lines else {
         return None;
     };
-    if first.len() < MIN_PII_FIRST_LINE_BYTES
+    if first.len() < MIN_WRAPPED_PII_START_BYTES
         || lines.len() > MAX_WRAPPED_PII_LINES
         || !lines.iter().all(|line| can_be_value_line(line))
     {
@@ -38,7 +38,8 @@ pub(super) fn join(lines: &[&str]) -> Option<(PiiKind, String)> {
 /// Whether a line ends with the beginning of an address, including its `@`, and the next has the rest.
 pub(super) fn continues_address(line: &str, next: &str) -> bool {
     let is_other = |c: char| !is_value_char(c);
-    let line = &line[line.ceil_char_boundary(line.len().saturating_sub(MAX_PII_LINE_BYTES))..];
+    let line =
+        &line[line.ceil_char_boundary(line.len().saturating_sub(MAX_WRAPPED_PII_LINE_BYTES))..];
     let start = line.rsplit(is_other).next().unwrap_or("");
     let end = next.split(is_other).next().unwrap_or("");
     start.contains('@') && join(&[start, end.trim_end_matches('.')]).is_some()
@@ -46,7 +47,7 @@ pub(super) fn continues_address(line: &str, next: &str) -> bool {
 
 /// Whether a text could be one line of such a value.
 pub(super) fn can_be_value_line(text: &str) -> bool {
-    (1..=MAX_PII_LINE_BYTES).contains(&text.len())
+    (1..=MAX_WRAPPED_PII_LINE_BYTES).contains(&text.len())
         && (text.chars().all(is_value_char)
             || text.chars().all(|c| c.is_ascii_digit() || " X".contains(c)))
 }

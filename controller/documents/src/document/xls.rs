@@ -6,7 +6,7 @@ use std::io::Cursor;
 use calamine::{Data, Reader, SheetType, SheetVisible, Sheets, Xls, XlsError};
 
 use super::outline::ParsedBlock;
-use super::sheet::{SheetBuilder, SheetHeaderFooter, WorkbookBlocks};
+use super::sheet::{ExtractedWorkbookText, SheetBuilder, SheetHeaderFooter};
 use super::table::{TableCell, TableRow};
 use super::warnings::{WarningCollector, WarningKind};
 use super::{Error, damaged, number_format};
@@ -21,7 +21,7 @@ pub(super) fn read(
         Err(XlsError::Password) => return Err(Error::Password("spreadsheet")),
         Err(_) => calamine::open_workbook_auto_from_rs(Cursor::new(file)).map_err(unreadable)?,
     };
-    let mut output = WorkbookBlocks::default();
+    let mut output = ExtractedWorkbookText::default();
     let mut entries = workbook.sheets_metadata().to_vec();
     entries.retain(|entry| entry.typ == SheetType::WorkSheet);
     for entry in entries {

@@ -10,10 +10,10 @@ mod text;
 use calamine::Dimensions;
 use roxmltree::Node;
 
-use super::batches::XmlBatches;
+use super::batches::BatchedXmlDocument;
 use super::outline::ParsedBlock;
 use super::package::{OpcRelationships, XmlNodeExt, ZipPackage, parse};
-use super::sheet::{SheetHeaderFooter, WorkbookBlocks};
+use super::sheet::{ExtractedWorkbookText, SheetHeaderFooter};
 use super::table::MAX_TABLE_COLUMNS;
 use super::warnings::{WarningCollector, WarningKind};
 use super::{Error, drawing};
@@ -52,13 +52,13 @@ pub(super) fn read(
         needs_recalculation: root.child("calcPr").is_some_and(requests_recalculation),
     };
 
-    let mut workbook = WorkbookBlocks::default();
+    let mut workbook = ExtractedWorkbookText::default();
     for entry in list_items(root, "sheets") {
         let path = relationships.target(entry, "id")?;
         let is_hidden = matches!(entry.attr("state"), Some("hidden" | "veryHidden"));
         let relationships = package.relationships(path)?;
         let xml = package.read_xml(path)?;
-        let batches = XmlBatches::split(&xml, "row", 2)?;
+        let batches = BatchedXmlDocument::split(&xml, "row", 2)?;
         let frame = parse(&batches.skeleton)?;
         let sheet = frame.root_element();
 
@@ -86,7 +86,7 @@ pub(super) fn read(
 }
 
 fn read_shared_strings(xml: &str) -> Result<Vec<XlsxCellText>, Error> {
-    let batches = XmlBatches::split(xml, "si", 1)?;
+    let batches = BatchedXmlDocument::split(xml, "si", 1)?;
     let mut strings = Vec::new();
     batches.for_each_element(parse(&batches.skeleton)?.root_element(), |node| {
         strings.push(XlsxCellText::parse(node));

@@ -18,7 +18,7 @@ use super::{DocumentFormat, Error, build_paragraphs, damaged, html, json};
 const MAX_XML_DEPTH: usize = 64;
 
 /// A longer element with attributes is a record of its own.
-const MAX_INLINE_ELEMENT_BYTES: usize = 300;
+const XML_OWN_RECORD_THRESHOLD_BYTES: usize = 300;
 
 /// Base64 of at least this length is an embedded file.
 const MIN_BASE64_FILE_BYTES: usize = 1024;
@@ -133,7 +133,7 @@ impl XmlToJsonConverter<'_> {
         let attributes_text = text::of_attributes(node);
         if attributes_text.is_empty() || field_name_attribute(node).is_some() {
             self.write_string(&text);
-        } else if is_item || text.len() + attributes_text.len() > MAX_INLINE_ELEMENT_BYTES {
+        } else if is_item || text.len() + attributes_text.len() > XML_OWN_RECORD_THRESHOLD_BYTES {
             self.write_object(node)?;
         } else if text.is_empty() {
             // As a plain value, it stays in one paragraph with its neighbours.

@@ -5,7 +5,7 @@ use izar_common::image::ImageSize;
 use super::{DecodedPicture, Error};
 
 /// The 8-bit level that the largest 12-bit sample becomes if it is stored in 16 bits.
-const MAX_12_BIT_LEVEL: u8 = 16;
+const UNSCALED_12_BIT_PEAK_LEVEL: u8 = 16;
 
 /// What the samples of a pixel mean.
 pub(super) struct PixelLayout {
@@ -79,7 +79,7 @@ impl PixelLayout {
             0
         };
         let largest = || picture.rgb.iter().map(|level| level ^ flip).max();
-        if self.bits_per_sample == 16 && matches!(largest(), Some(1..=MAX_12_BIT_LEVEL)) {
+        if self.bits_per_sample == 16 && matches!(largest(), Some(1..=UNSCALED_12_BIT_PEAK_LEVEL)) {
             Err(Error::UnusedHighBits)
         } else {
             Ok(picture)

@@ -316,8 +316,8 @@ impl TiffChunks<'_> {
         };
         let bytes = bits / 8;
         for plane in 0..self.planes {
-            let slot = index + plane * (self.data.len() / self.planes);
-            let values = self.decode_plane(slot, plane_shape, bits)?;
+            let data_index = index + plane * (self.data.len() / self.planes);
+            let values = self.decode_plane(data_index, plane_shape, bits)?;
             let slots = samples.chunks_mut(bytes).skip(plane).step_by(self.planes);
             for (slot, value) in slots.zip(values.chunks(bytes)) {
                 slot.copy_from_slice(value);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use izar_filter::{WordList, complete_passage, trim_cut_start};
 
 use super::{MAX_PASSAGE_HEADING_CHARS, Passage};
-use crate::excerpt::{self, CUT_MARK};
+use crate::excerpt::{self, TRUNCATION_MARK};
 
 /// Up to version 0.3.0, the subject of an email was cut to this length without a mark.
 const LEGACY_EMAIL_SUBJECT_CHARS: usize = 100;
@@ -65,13 +65,14 @@ fn without_cut_words(heading: &str, lacks_start: bool) -> String {
     let is_in_word = |c: char| c.is_ascii_alphanumeric() || "@._-".contains(c);
     let is_in_number = |c: char| c.is_numeric() || " -".contains(c);
     let trim_title = |title: &str| {
-        if !title.ends_with(CUT_MARK) && title.chars().count() != LEGACY_EMAIL_SUBJECT_CHARS {
+        if !title.ends_with(TRUNCATION_MARK) && title.chars().count() != LEGACY_EMAIL_SUBJECT_CHARS
+        {
             return title.to_owned();
         }
         let start = title
-            .trim_end_matches(CUT_MARK)
+            .trim_end_matches(TRUNCATION_MARK)
             .trim_end_matches(is_in_word);
-        format!("{}{CUT_MARK}", start.trim_end_matches(is_in_number))
+        format!("{}{TRUNCATION_MARK}", start.trim_end_matches(is_in_number))
     };
     let heading = Vec::from_iter(heading.split(" > ").map(trim_title)).join(" > ");
     if !lacks_start {

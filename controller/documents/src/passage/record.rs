@@ -6,20 +6,20 @@
 use std::ops::Range;
 
 use super::cut_into_pieces;
-use crate::excerpt::{CUT_MARK, prefix_within};
-use crate::fields::{self, IdentifyingField, MAX_RECORD_IDENTITY_CHARS};
+use crate::excerpt::{TRUNCATION_MARK, prefix_within};
+use crate::fields::{self, MAX_IDENTIFYING_FIELDS_CHARS, RecordIdentifyingField};
 
 /// The tokens of `: …` after a name.
 const CONTINUATION_MARK_TOKENS: usize = 3;
 
 /// What each part of a record repeats.
-struct RecordIdentity {
+struct RecordIdentifyingFields {
     path: String,
-    identifiers: Vec<IdentifyingField>,
+    identifiers: Vec<RecordIdentifyingField>,
 }
 
 #[derive(Default)]
-struct RecordPart<'a> {
+struct RecordPassageSpan<'a> {
     span: Range<usize>,
     /// The name of the field in whose middle it begins.
     continued_field: Option<&'a str>,
@@ -33,13 +33,13 @@ pub(super) fn split<E>(
     count_tokens: &dyn Fn(&str) -> usize,
     emit: &mut dyn FnMut(&str, &str) -> Result<(), E>,
 ) -> Result<(), E> {
-    let identity = RecordIdentity::new(path, text, max_tokens / 2, count_tokens);
+    let identity = RecordIdentifyingFields::new(path, text, max_tokens / 2, count_tokens);
     if identity.path != path {
         cut_into_pieces(path, max_tokens, count_tokens, &mut |piece| {
             emit("", piece.text)
         })?;
     }
-    let mut part = RecordPart::default();
+    let mut part = RecordPassageSpan::default();
     let max_tokens = max_tokens
         .saturating_sub(count_tokens(&identity.lead(&part)))
         .max(1);
@@ -70,7 +70,7 @@ pub(super) fn split<E>(
     emit(&identity.lead(&part), &text[part.span])
 }
 
-impl RecordIdentity {
+impl RecordIdentifyingFields {
     fn new(
         path: &str,
         text: &str,
@@ -79,12 +79,12 @@ impl RecordIdentity {
     ) -> Self {
         let path = match prefix_within(
             path,
-            2 * MAX_RECORD_IDENTITY_CHARS,
+            2 * MAX_IDENTIFYING_FIELDS_CHARS,
             3 * max_tokens / 4,
             count_tokens,
         ) {
             start if start == path => path.to_owned(),
-            start => format!("{start}{CUT_MARK} > "),
+            start => format!("{start}{TRUNCATION_MARK} > "),
         };
         // The first items of a plain list say nothing about the others.
         let is_list = !path.is_empty() && fields::parse(text).all(|field| field.name.is_empty());
@@ -101,9 +101,9 @@ impl RecordIdentity {
     }
 
     /// What stands before a part's own text.
-    fn lead(&self, part: &RecordPart<'_>) -> String {
+    fn lead(&self, part: &RecordPassageSpan<'_>) -> String {
         let mut lead = self.path.clone();
-        for IdentifyingField { span, text } in &self.identifiers {
+        for RecordIdentifyingField { span, text } in &self.identifiers {
             if span.start < part.span.start || span.end > part.span.end {
                 lead.extend([text.as_str(), "; "]);
             }

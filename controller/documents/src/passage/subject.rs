@@ -10,7 +10,7 @@ use crate::document::{Paragraph, has_number};
 use crate::fields::{is_id_name, is_party_name, is_subject_name};
 
 /// The most characters of all lines. A model reads them with each passage.
-const MAX_SUBJECT_CHARS: usize = 200;
+const MAX_DOCUMENT_SUBJECT_CHARS: usize = 200;
 
 /// How many lines at the start may belong to the subject, and how many are searched for others like them.
 const MAX_SUBJECT_CANDIDATE_LINES: usize = 16;
@@ -23,7 +23,7 @@ const MAX_PAGE_HEADER_LINES: usize = 3;
 const MAX_TITLE_LINES: usize = 3;
 
 /// The longest label, name of a person, or unit after a number.
-const MAX_SUBJECT_LABEL_BYTES: usize = 40;
+const MAX_DOCUMENT_SUBJECT_LABEL_BYTES: usize = 40;
 
 /// The fewest digits of a number that identifies something.
 const MIN_ID_NUMBER_DIGITS: usize = 3;
@@ -38,7 +38,7 @@ const LETTER_CLOSINGS: &[&str] = &[
 ];
 
 #[derive(Clone, Copy)]
-struct SubjectCandidateLine<'a> {
+struct DocumentSubjectCandidate<'a> {
     text: &'a str,
     heading: &'a str,
     is_record: bool,
@@ -46,7 +46,7 @@ struct SubjectCandidateLine<'a> {
 
 /// What a line is. The best evidence for a subject comes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum SubjectLineKind {
+enum SubjectEvidenceKind {
     /// Its words say that it has a name or a number.
     Identifier,
     Title,
@@ -57,8 +57,8 @@ enum SubjectLineKind {
 
 /// A line that may become a part of the subject. The best ones sort first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct RankedSubjectLine<'a> {
-    kind: SubjectLineKind,
+struct RankedDocumentSubjectLine<'a> {
+    kind: SubjectEvidenceKind,
     /// Lines count from 1. The first heading has 0.
     position: usize,
     text: &'a str,
@@ -93,7 +93,7 @@ pub(super) fn find(paragraphs: &[Paragraph]) -> Vec<&str> {
         }
         let kind = line.kind();
         // A page header above the title may be a sentence.
-        if kind == SubjectLineKind::Body
+        if kind == SubjectEvidenceKind::Body
             && at < MAX_PAGE_HEADER_LINES
             && line.heading.is_empty()
             && !first_heading.is_empty()
@@ -114,7 +114,7 @@ pub(super) fn find(paragraphs: &[Paragraph]) -> Vec<&str> {
         if is_greeted && (has_peers || !line.is_reference()) {
             break;
         }
-        if kind == SubjectLineKind::Body
+        if kind == SubjectEvidenceKind::Body
             || (has_peers && line.is_record)
             || is_first_subheading(&lines[at..])
         {
@@ -122,10 +122,10 @@ pub(super) fn find(paragraphs: &[Paragraph]) -> Vec<&str> {
         }
         is_collection |= has_peers && split_label(line.text).is_some();
         if !has_peers
-            && (kind == SubjectLineKind::Identifier
-                || (kind < SubjectLineKind::Quantity && !is_in_section))
+            && (kind == SubjectEvidenceKind::Identifier
+                || (kind < SubjectEvidenceKind::Quantity && !is_in_section))
         {
-            candidates.push(RankedSubjectLine {
+            candidates.push(RankedDocumentSubjectLine {
                 kind,
                 position: at + 1,
                 text: line.text,
@@ -138,8 +138,8 @@ pub(super) fn find(paragraphs: &[Paragraph]) -> Vec<&str> {
     let is_only_code =
         || headings().all(|one| one.starts_with(first_heading) || !has_id_number(one));
     if !heads_all && !is_chapter && has_id_number(first_heading) && is_only_code() {
-        candidates.push(RankedSubjectLine {
-            kind: SubjectLineKind::Title,
+        candidates.push(RankedDocumentSubjectLine {
+            kind: SubjectEvidenceKind::Title,
             position: 0,
             text: first_heading,
         });
@@ -158,7 +158,7 @@ pub(super) fn identifier_spans(subject: &[&str], text: &str) -> Vec<Range<usize>
         line.split(move |c: char| ";；,，|\t".contains(c) || (is_chinese && c.is_whitespace()))
     });
     let identifies = |(name, value): &(&str, &str)| {
-        (is_party_name(name) || is_id_name(name)) && value.len() <= MAX_SUBJECT_LABEL_BYTES
+        (is_party_name(name) || is_id_name(name)) && value.len() <= MAX_DOCUMENT_SUBJECT_LABEL_BYTES
     };
     let span = |(_, value): (&str, &str)| {
         let start = value.as_ptr().addr() - text.as_ptr().addr();
@@ -172,22 +172,22 @@ pub(super) fn identifier_spans(subject: &[&str], text: &str) -> Vec<Range<usize>
 }
 
 /// Drops the lines that may belong to a list, or to the first entry of a collection.
-fn drop_entries(candidates: &mut Vec<RankedSubjectLine<'_>>, is_collection: bool) {
+fn drop_entries(candidates: &mut Vec<RankedDocumentSubjectLine<'_>>, is_collection: bool) {
     let titles = candidates
         .iter()
-        .filter(|line| line.kind == SubjectLineKind::Title);
+        .filter(|line| line.kind == SubjectEvidenceKind::Title);
     let is_list = titles.count() > MAX_TITLE_LINES;
     candidates.retain(|line| match line.kind {
-        SubjectLineKind::Identifier => true,
-        SubjectLineKind::Title => has_id_number(line.text) || !(is_collection || is_list),
+        SubjectEvidenceKind::Identifier => true,
+        SubjectEvidenceKind::Title => has_id_number(line.text) || !(is_collection || is_list),
         _ => has_id_number(line.text) || !is_collection,
     });
 }
 
 /// Keeps the best lines that fit, and returns them in their order.
-fn keep_best(mut candidates: Vec<RankedSubjectLine<'_>>) -> Vec<&str> {
+fn keep_best(mut candidates: Vec<RankedDocumentSubjectLine<'_>>) -> Vec<&str> {
     candidates.sort();
-    let mut free_chars = MAX_SUBJECT_CHARS;
+    let mut free_chars = MAX_DOCUMENT_SUBJECT_CHARS;
     candidates.retain(|line| {
         let left = free_chars.checked_sub(line.text.chars().count());
         free_chars = left.unwrap_or(free_chars);
@@ -197,11 +197,11 @@ fn keep_best(mut candidates: Vec<RankedSubjectLine<'_>>) -> Vec<&str> {
     candidates.into_iter().map(|line| line.text).collect()
 }
 
-fn lines(paragraph: &Paragraph) -> impl Iterator<Item = SubjectCandidateLine<'_>> {
+fn lines(paragraph: &Paragraph) -> impl Iterator<Item = DocumentSubjectCandidate<'_>> {
     let texts = paragraph.text.lines().map(str::trim);
     texts
         .filter(|text| text.contains(char::is_alphanumeric))
-        .map(|text| SubjectCandidateLine {
+        .map(|text| DocumentSubjectCandidate {
             text,
             heading: &paragraph.heading,
             is_record: paragraph.record.is_some(),
@@ -209,7 +209,7 @@ fn lines(paragraph: &Paragraph) -> impl Iterator<Item = SubjectCandidateLine<'_>
 }
 
 /// The index of the line below the closing that ends a single letter, unless that line has a number.
-fn signer_line(lines: &[SubjectCandidateLine<'_>]) -> Option<usize> {
+fn signer_line(lines: &[DocumentSubjectCandidate<'_>]) -> Option<usize> {
     let closing = lines.iter().position(|line| {
         let words = line.text.trim_matches(|c: char| !c.is_alphanumeric());
         LETTER_CLOSINGS
@@ -222,11 +222,11 @@ fn signer_line(lines: &[SubjectCandidateLine<'_>]) -> Option<usize> {
     (ends_letter && !has_id_number(name.text)).then_some(closing + 1)
 }
 
-impl SubjectCandidateLine<'_> {
+impl DocumentSubjectCandidate<'_> {
     fn is_greeting(&self) -> bool {
         (self.text.starts_with("Dear ") || self.text.starts_with("尊敬的"))
             && self.text.ends_with([',', ':', '：'])
-            && self.kind() == SubjectLineKind::Body
+            && self.kind() == SubjectEvidenceKind::Body
     }
 
     /// Whether its label says that it names what a letter is about.
@@ -236,35 +236,36 @@ impl SubjectCandidateLine<'_> {
         })
     }
 
-    fn kind(&self) -> SubjectLineKind {
+    fn kind(&self) -> SubjectEvidenceKind {
         let text = self.text;
-        if text.chars().nth(MAX_SUBJECT_CHARS).is_some() {
-            return SubjectLineKind::Body;
+        if text.chars().nth(MAX_DOCUMENT_SUBJECT_CHARS).is_some() {
+            return SubjectEvidenceKind::Body;
         }
         let is_sentence = text.ends_with(['.', '!', '?', ':', ',', ';', '：', '！', '？', '；'])
             || text.contains('。');
         let mut words = text.split(|c: char| !c.is_alphabetic() || "为是".contains(c));
         let has_number = has_id_number(text) && words.any(is_id_name);
         match split_label(text) {
-            None if self.is_record && text.matches("; ").count() > 1 => SubjectLineKind::Body,
-            _ if has_number => SubjectLineKind::Identifier,
+            None if self.is_record && text.matches("; ").count() > 1 => SubjectEvidenceKind::Body,
+            _ if has_number => SubjectEvidenceKind::Identifier,
             Some((name, _)) if is_subject_name(name) || is_id_name(name) => {
-                SubjectLineKind::Identifier
+                SubjectEvidenceKind::Identifier
             }
-            _ if is_sentence => SubjectLineKind::Body,
-            Some((_, value)) if is_quantity(value) => SubjectLineKind::Quantity,
-            Some(_) => SubjectLineKind::Labelled,
-            None if self.is_record => SubjectLineKind::Body,
-            None => SubjectLineKind::Title,
+            _ if is_sentence => SubjectEvidenceKind::Body,
+            Some((_, value)) if is_quantity(value) => SubjectEvidenceKind::Quantity,
+            Some(_) => SubjectEvidenceKind::Labelled,
+            None if self.is_record => SubjectEvidenceKind::Body,
+            None => SubjectEvidenceKind::Title,
         }
     }
 }
 
 /// Whether the first line is one of several that head a text without being marked as headings.
-fn is_first_subheading(lines: &[SubjectCandidateLine<'_>]) -> bool {
-    let heads_text = |pair: &[SubjectCandidateLine<'_>]| {
+fn is_first_subheading(lines: &[DocumentSubjectCandidate<'_>]) -> bool {
+    let heads_text = |pair: &[DocumentSubjectCandidate<'_>]| {
         pair.iter().all(|line| line.heading == lines[0].heading)
-            && (pair[0].kind(), pair[1].kind()) == (SubjectLineKind::Title, SubjectLineKind::Body)
+            && (pair[0].kind(), pair[1].kind())
+                == (SubjectEvidenceKind::Title, SubjectEvidenceKind::Body)
     };
     let mut pairs = lines.windows(2);
     pairs.next().is_some_and(heads_text) && !has_id_number(lines[0].text) && pairs.any(heads_text)
@@ -298,19 +299,21 @@ fn are_peers(one: &str, other: &str) -> bool {
 fn split_label(text: &str) -> Option<(&str, &str)> {
     let (name, value) = text.split_once([':', '：'])?;
     let is_label =
-        name.len() <= MAX_SUBJECT_LABEL_BYTES && !name.contains("; ") && !value.is_empty();
+        name.len() <= MAX_DOCUMENT_SUBJECT_LABEL_BYTES && !name.contains("; ") && !value.is_empty();
     is_label.then(|| (name.trim(), value.trim()))
 }
 
 /// Such as `5 mg`.
 fn is_quantity(value: &str) -> bool {
     let unit = value.trim_start_matches(|c: char| c.is_numeric() || "., ".contains(c));
-    unit.len() < value.len() && unit.len() <= MAX_SUBJECT_LABEL_BYTES && !has_id_number(value)
+    unit.len() < value.len()
+        && unit.len() <= MAX_DOCUMENT_SUBJECT_LABEL_BYTES
+        && !has_id_number(value)
 }
 
 /// Whether a text has a long number that is not an amount.
 fn has_id_number(text: &str) -> bool {
-    const AMOUNT_UNITS: [&str; 16] = [
+    const QUANTITY_UNIT_SUFFIXES: [&str; 16] = [
         "%", "mg", "ml", "kg", "g ", "yuan", "dollar", "euro", "day", "元", "万", "亿", "毫", "克",
         "天", "年",
     ];
@@ -324,7 +327,7 @@ fn has_id_number(text: &str) -> bool {
                 return false;
             }
             run >= MIN_ID_NUMBER_DIGITS
-                && !AMOUNT_UNITS
+                && !QUANTITY_UNIT_SUFFIXES
                     .iter()
                     .any(|unit| text[at..].trim_start().starts_with(unit))
         })
@@ -332,12 +335,12 @@ fn has_id_number(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::document::{DocumentFormat, ScanPolicy, read};
+    use crate::document::{DocumentFormat, ScannedPagePolicy, read};
 
     fn subject(markdown: &str) -> String {
         let content = read(
             DocumentFormat::Markdown,
-            ScanPolicy::Omit,
+            ScannedPagePolicy::Omit,
             markdown.as_bytes(),
         )
         .unwrap();

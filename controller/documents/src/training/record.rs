@@ -6,8 +6,8 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
-const UNKNOWN_FORMAT_MESSAGE: &str = "it must have either `messages` or `text`, or Alpaca's `instruction` and `output`, or ShareGPT's `conversations`";
-const TOOLS_UNSUPPORTED_MESSAGE: &str = "tools cannot be trained";
+const UNKNOWN_TRAINING_FORMAT_MESSAGE: &str = "it must have either `messages` or `text`, or Alpaca's `instruction` and `output`, or ShareGPT's `conversations`";
+const TOOL_TRAINING_UNSUPPORTED_MESSAGE: &str = "tools cannot be trained";
 
 /// One training example.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,7 +70,7 @@ struct RawTrainingMessage<'a> {
 }
 
 #[derive(Deserialize)]
-struct TrainingTextPart {
+struct TrainingMessageContentPart {
     text: String,
 }
 
@@ -78,7 +78,7 @@ pub fn read(json: &str) -> Result<TrainingRecord, String> {
     let fields: RawTrainingRecord<'_> =
         serde_json::from_str(json).map_err(|_| "it has a field twice")?;
     if is_filled(fields.tools) {
-        return Err(TOOLS_UNSUPPORTED_MESSAGE.to_owned());
+        return Err(TOOL_TRAINING_UNSUPPORTED_MESSAGE.to_owned());
     }
     let plain: String = parse_field(fields.text, "text")?;
     let messages = match (is_filled(fields.messages), !plain.trim().is_empty()) {
@@ -124,7 +124,7 @@ impl RawTrainingRecord<'_> {
 
     fn alpaca_messages(&self) -> Result<Vec<TrainingMessage>, String> {
         if self.instruction.or(self.output).is_none() {
-            return Err(UNKNOWN_FORMAT_MESSAGE.to_owned());
+            return Err(UNKNOWN_TRAINING_FORMAT_MESSAGE.to_owned());
         }
         let mut converted = Vec::new();
         for [question, answer] in parse_field::<Vec<[String; 2]>>(self.history, "history")? {
@@ -192,13 +192,15 @@ impl TrainingMessage {
             .trim()
             .to_ascii_lowercase()
         {
-            _ if is_filled(fields.tool_calls) => return Err(TOOLS_UNSUPPORTED_MESSAGE.to_owned()),
+            _ if is_filled(fields.tool_calls) => {
+                return Err(TOOL_TRAINING_UNSUPPORTED_MESSAGE.to_owned());
+            }
             "system" => TrainingRole::System,
             "developer" => TrainingRole::Developer,
             "user" | "human" => TrainingRole::User,
             "assistant" | "gpt" => TrainingRole::Assistant,
             "tool" | "function" | "function_call" | "observation" => {
-                return Err(TOOLS_UNSUPPORTED_MESSAGE.to_owned());
+                return Err(TOOL_TRAINING_UNSUPPORTED_MESSAGE.to_owned());
             }
             _ => return Err(format!("`{role_path}` must be system, user or assistant")),
         };
@@ -224,9 +226,10 @@ fn parse_text(field: RawJsonField<'_>, path: &str) -> Result<String, String> {
     match json.bytes().next() {
         Some(b'-' | b'0'..=b'9') => Ok(json.to_owned()),
         Some(b'[') => {
-            let parts: Vec<TrainingTextPart> = serde_json::from_str(json).map_err(|_| {
-                format!("`{path}` has parts that are not text; only text can be trained")
-            })?;
+            let parts: Vec<TrainingMessageContentPart> =
+                serde_json::from_str(json).map_err(|_| {
+                    format!("`{path}` has parts that are not text; only text can be trained")
+                })?;
             let texts: Vec<_> = parts.into_iter().map(|part| part.text).collect();
             Ok(texts.join("\n"))
         }

@@ -11,10 +11,12 @@ const GOOD: &str = r#"{"messages":[{"role":"user","content":"几点可以探视�
 
 fn records(file: impl AsRef<[u8]>) -> Result<Vec<TrainingRecord>, Error> {
     let mut all = Vec::new();
-    TrainingFile::new(file.as_ref(), |_| Ok::<_, Error>(()))?.for_each_record(&mut |record| {
-        all.push(record);
-        Ok(())
-    })?;
+    TrainingFileText::new(file.as_ref(), |_| Ok::<_, Error>(()))?.for_each_record(
+        &mut |record| {
+            all.push(record);
+            Ok(())
+        },
+    )?;
     Ok(all)
 }
 

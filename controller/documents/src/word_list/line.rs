@@ -1,14 +1,14 @@
 //! Parses one line of a word list. Nothing inside double quotes has a special meaning.
 
-use super::WordListAmbiguity;
+use super::WordListLineAmbiguity;
 
 pub const DOUBLE_QUOTES: [char; 3] = ['"', '“', '”'];
-const TERM_SEPARATORS: [char; 8] = ['\t', ',', '，', '、', ';', '；', '|', '｜'];
-const WORD_LIST_ACTIONS: [&str; 5] = ["block", "refuse", "mask", "pseudonymize", "flag"];
+const WORD_LIST_SEPARATORS: [char; 8] = ['\t', ',', '，', '、', ';', '；', '|', '｜'];
+const FILTER_ACTION_KEYWORDS: [&str; 5] = ["block", "refuse", "mask", "pseudonymize", "flag"];
 const PII_KIND_NAMES: [&str; 4] = ["id-number", "bank-card", "mobile-number", "email-address"];
 
 #[derive(Default)]
-pub struct WordListLine<'a> {
+pub struct ParsedWordListLine<'a> {
     pub number: usize,
     /// Without numbering and a trailing comment.
     pub content: &'a str,
@@ -16,10 +16,10 @@ pub struct WordListLine<'a> {
     pub heading: Option<String>,
     /// What stands between its separators. A heading or a comment has none.
     pub cells: Vec<&'a str>,
-    pub ambiguities: Vec<WordListAmbiguity>,
+    pub ambiguities: Vec<WordListLineAmbiguity>,
 }
 
-impl<'a> WordListLine<'a> {
+impl<'a> ParsedWordListLine<'a> {
     pub fn parse(number: usize, raw_line: &'a str) -> Self {
         let mut line = Self {
             number,
@@ -37,14 +37,15 @@ impl<'a> WordListLine<'a> {
         // Tabs at the line's ends stay for now, because they mark the columns.
         let mut text = raw_line;
         if let Some(at) = unquoted_positions(text).find(|at| begins_comment(text, *at)) {
-            line.ambiguities.push(WordListAmbiguity::Comment);
+            line.ambiguities.push(WordListLineAmbiguity::Comment);
             text = &text[..at];
         }
-        let bare = text.trim_matches(|c: char| c.is_whitespace() || TERM_SEPARATORS.contains(&c));
+        let bare =
+            text.trim_matches(|c: char| c.is_whitespace() || WORD_LIST_SEPARATORS.contains(&c));
         line.heading = parse_heading(bare);
         if line.heading.is_some() || bare.is_empty() {
             if line.heading.as_ref().is_some_and(|strict| strict != bare) {
-                line.ambiguities.push(WordListAmbiguity::Heading);
+                line.ambiguities.push(WordListLineAmbiguity::Heading);
             }
             line.content = bare;
             return line;
@@ -70,7 +71,7 @@ impl<'a> WordListLine<'a> {
     fn strip_numbering(&mut self, text: &'a str) -> &'a str {
         let rest = after_numbering(text.trim_start());
         self.ambiguities
-            .extend(rest.map(|_| WordListAmbiguity::Numbering));
+            .extend(rest.map(|_| WordListLineAmbiguity::Numbering));
         rest.unwrap_or(text)
     }
 }
@@ -122,7 +123,7 @@ pub fn is_ambiguous(term: &str) -> bool {
 
 /// Whether a line looks like a regular expression, or like Grok's `%{MOBILE}`.
 pub fn looks_like_regex(text: &str) -> bool {
-    const REGEX_FRAGMENTS: [&str; 15] = [
+    const REGEX_DETECTION_MARKERS: [&str; 15] = [
         ".*", ".+", ".?", "(?", "[^", "]+", "]*", "]?", ")+", ")?", "%{", r"\.", r"\p{", r"\d",
         r"\w",
     ];
@@ -143,7 +144,9 @@ pub fn looks_like_regex(text: &str) -> bool {
     has_syntax
         || has_choice
         || is_anchored
-        || REGEX_FRAGMENTS.iter().any(|mark| text.contains(mark))
+        || REGEX_DETECTION_MARKERS
+            .iter()
+            .any(|mark| text.contains(mark))
 }
 
 pub fn names_pii_kinds(term: &str) -> bool {
@@ -164,7 +167,7 @@ fn parse_heading(text: &str) -> Option<String> {
         .strip_prefix(['[', '【', '［', '〔'])?
         .split_once([']', '】', '］', '〕'])?;
     let is_heading = match rest.split_whitespace().next() {
-        Some(word) => WORD_LIST_ACTIONS.contains(&&*word.to_ascii_lowercase()),
+        Some(word) => FILTER_ACTION_KEYWORDS.contains(&&*word.to_ascii_lowercase()),
         None => name == "allow",
     };
     is_heading.then(|| format!("[{name}]{rest}"))
@@ -225,7 +228,7 @@ fn split_cells(text: &str) -> Vec<&str> {
         text[at..].starts_with(',') && (1..=3).contains(&digits_before) && digits_after == 3
     };
     let mut cuts: Vec<usize> = unquoted_positions(text)
-        .filter(|at| text[*at..].starts_with(TERM_SEPARATORS) && !is_in_number(*at))
+        .filter(|at| text[*at..].starts_with(WORD_LIST_SEPARATORS) && !is_in_number(*at))
         .collect();
     // `Acme, Inc.` and `Smith, John` are names.
     if matches!(cuts[..], [at] if text[at..].starts_with(", ") && !text.contains(is_chinese)) {

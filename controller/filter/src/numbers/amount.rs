@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::PiiKind;
-use crate::view::PartialTextView;
+use crate::view::ZeroPaddedPartialText;
 
 /// These stand before or after a figure. `narrow` turns all currency signs into `$`.
 const CURRENCY_WORDS: &[&str] = &[
@@ -60,7 +60,7 @@ const AMOUNT_LABELS: &[&str] = &[
     "金额", "总额", "余额", "合计", "共计", "总计", "amount", "total", "balance",
 ];
 
-pub fn is_amount(view: &PartialTextView<'_>, digits: Range<usize>, kind: PiiKind) -> bool {
+pub fn is_amount(view: &ZeroPaddedPartialText<'_>, digits: Range<usize>, kind: PiiKind) -> bool {
     let point = digits.end;
     let decimals = match view.at(point) {
         b'.' => view.digit_count(point + 1),
@@ -104,7 +104,7 @@ pub fn is_amount(view: &PartialTextView<'_>, digits: Range<usize>, kind: PiiKind
 }
 
 /// Whether the currency that ends at `end` belongs to no word or figure after it.
-fn ends_phrase(view: &PartialTextView<'_>, end: usize) -> bool {
+fn ends_phrase(view: &ZeroPaddedPartialText<'_>, end: usize) -> bool {
     let next = after_space(view, end);
     // U+4000 to U+9FFF are Chinese.
     let continues = view.at(next).is_ascii_alphanumeric() || matches!(view.at(next), 0xe4..=0xe9);
@@ -114,7 +114,7 @@ fn ends_phrase(view: &PartialTextView<'_>, end: usize) -> bool {
 }
 
 /// If one of `words` stands at `offset`, returns its end.
-fn word_at(view: &PartialTextView<'_>, offset: usize, words: &[&str]) -> Option<usize> {
+fn word_at(view: &ZeroPaddedPartialText<'_>, offset: usize, words: &[&str]) -> Option<usize> {
     let is_whole = |end: &usize| {
         !view.before(*end).is_ascii_alphabetic()
             || !(view.at(*end).is_ascii_alphanumeric() || view.at(*end) == b'@')
@@ -124,7 +124,7 @@ fn word_at(view: &PartialTextView<'_>, offset: usize, words: &[&str]) -> Option<
 }
 
 /// If one of `words` ends at `offset`, or a space before it, returns its beginning.
-fn word_before(view: &PartialTextView<'_>, offset: usize, words: &[&str]) -> Option<usize> {
+fn word_before(view: &ZeroPaddedPartialText<'_>, offset: usize, words: &[&str]) -> Option<usize> {
     words.iter().find_map(|word| {
         let start = before_space(view, offset).checked_sub(word.len())?;
         let is_inside =
@@ -133,10 +133,10 @@ fn word_before(view: &PartialTextView<'_>, offset: usize, words: &[&str]) -> Opt
     })
 }
 
-fn before_space(view: &PartialTextView<'_>, offset: usize) -> usize {
+fn before_space(view: &ZeroPaddedPartialText<'_>, offset: usize) -> usize {
     offset - usize::from(view.before(offset) == b' ')
 }
 
-fn after_space(view: &PartialTextView<'_>, offset: usize) -> usize {
+fn after_space(view: &ZeroPaddedPartialText<'_>, offset: usize) -> usize {
     offset + usize::from(view.at(offset) == b' ')
 }

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use super::amount::is_amount;
 use super::{PiiKind, notations};
-use crate::view::{MAX_WORD_BYTES, PartialTextView};
+use crate::view::{MAX_WORD_BYTES, ZeroPaddedPartialText};
 
 /// The digits of a mobile number, and of the longest bank card number.
 pub const MIN_PII_DIGITS: usize = 11;
@@ -45,7 +45,7 @@ struct DigitGroups {
 
 /// The numbers that begin in the group of digits at `start`.
 pub fn find_at(
-    view: &PartialTextView<'_>,
+    view: &ZeroPaddedPartialText<'_>,
     start: usize,
     is_enabled: &impl Fn(PiiKind) -> bool,
 ) -> Vec<PiiSpan> {
@@ -76,7 +76,7 @@ pub fn find_at(
 
 /// One spelling for all ways to write the same number.
 pub fn normalize(number: &[u8]) -> String {
-    let expanded = notations::expand_exponent(&PartialTextView::new(number), 0);
+    let expanded = notations::expand_exponent(&ZeroPaddedPartialText::new(number), 0);
     let raw = expanded
         .as_ref()
         .map_or(number, |expanded| &expanded.digits);
@@ -87,7 +87,7 @@ pub fn normalize(number: &[u8]) -> String {
 }
 
 fn longest_match(
-    view: &PartialTextView<'_>,
+    view: &ZeroPaddedPartialText<'_>,
     start: usize,
     is_enabled: &impl Fn(PiiKind) -> bool,
 ) -> Option<PiiSpan> {
@@ -117,7 +117,7 @@ fn longest_match(
 }
 
 /// Splits a run of digits that consists of nothing but numbers, as when cells lose their borders.
-fn split_joined_numbers(view: &PartialTextView<'_>, start: usize) -> Option<Vec<PiiSpan>> {
+fn split_joined_numbers(view: &ZeroPaddedPartialText<'_>, start: usize) -> Option<Vec<PiiSpan>> {
     let count = view.digit_count(start);
     if count == 0 {
         return Some(Vec::new());
@@ -148,7 +148,7 @@ impl PiiSpan {
 
 impl DigitGroups {
     /// Adds the group at `start` if there is one that fits, and returns its end.
-    fn push_group(&mut self, view: &PartialTextView<'_>, start: usize) -> Option<usize> {
+    fn push_group(&mut self, view: &ZeroPaddedPartialText<'_>, start: usize) -> Option<usize> {
         let mut end = start + view.digit_count(start);
         let is_check_digit = self.digit_count + (end - start) == 17
             && view.matches_at(end, "x")
@@ -173,7 +173,7 @@ impl DigitGroups {
     }
 
     /// Returns where the next group would begin.
-    fn cross_gap(&mut self, view: &PartialTextView<'_>, end: usize) -> Option<usize> {
+    fn cross_gap(&mut self, view: &ZeroPaddedPartialText<'_>, end: usize) -> Option<usize> {
         if !view.before(end).is_ascii_digit() {
             return None;
         }
@@ -205,7 +205,7 @@ impl DigitGroups {
         }
     }
 
-    fn match_kind(&self, kind: PiiKind, view: &PartialTextView<'_>) -> bool {
+    fn match_kind(&self, kind: PiiKind, view: &ZeroPaddedPartialText<'_>) -> bool {
         if !kind.is_valid(&self.digits[self.dialing_prefix_len(kind)..self.digit_count]) {
             return false;
         }
@@ -225,7 +225,7 @@ impl DigitGroups {
     /// The kind of these groups, if a spreadsheet has rounded the number and lost the check digit.
     fn kind_if_rounded(
         &self,
-        view: &PartialTextView<'_>,
+        view: &ZeroPaddedPartialText<'_>,
         is_enabled: &impl Fn(PiiKind) -> bool,
     ) -> Option<PiiKind> {
         let kind = PiiKind::from_rounded_digits(&self.digits[..self.digit_count], is_enabled)?;
@@ -266,7 +266,7 @@ impl DigitGroups {
     }
 
     /// Whether each digit stands alone, and they are not part of a longer row of such digits.
-    fn are_spelled_out(&self, view: &PartialTextView<'_>) -> bool {
+    fn are_spelled_out(&self, view: &ZeroPaddedPartialText<'_>) -> bool {
         let first = self.offsets[0];
         let last = self.offsets[self.digit_count - 1];
         let is_single =
@@ -282,7 +282,7 @@ impl DigitGroups {
     }
 
     /// Whether the groups follow a decimal point, and not another number or the `1.` of a list.
-    fn is_fraction(&self, kind: PiiKind, view: &PartialTextView<'_>) -> bool {
+    fn is_fraction(&self, kind: PiiKind, view: &ZeroPaddedPartialText<'_>) -> bool {
         if view.before(self.offsets[0]) != b'.' || self.dot_gaps > 0 {
             return false;
         }
@@ -306,7 +306,7 @@ fn is_gap(byte: u8) -> bool {
 }
 
 /// `2024-01-05`, `2024/1/5`, `2024.1.5` or `2024年1`.
-fn is_date(view: &PartialTextView<'_>, start: usize) -> bool {
+fn is_date(view: &ZeroPaddedPartialText<'_>, start: usize) -> bool {
     if view.digit_count(start) != 4
         || !(view.matches_at(start, "19") || view.matches_at(start, "20"))
     {
@@ -321,7 +321,7 @@ fn is_date(view: &PartialTextView<'_>, start: usize) -> bool {
 }
 
 /// Whether an offset is in a UUID or a hexadecimal digest, which tools must get back unchanged.
-fn is_in_hash(view: &PartialTextView<'_>, offset: usize) -> bool {
+fn is_in_hash(view: &ZeroPaddedPartialText<'_>, offset: usize) -> bool {
     let belongs = |byte: u8| byte.is_ascii_hexdigit() || byte == b'-';
     let word = view.slice(view.run_start(offset, belongs)..view.run_end(offset, belongs));
     let sizes: Vec<_> = word.split(|byte| *byte == b'-').map(<[u8]>::len).collect();

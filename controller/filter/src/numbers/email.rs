@@ -2,14 +2,14 @@
 
 use std::ops::Range;
 
-use crate::view::{PartialTextView, is_word_byte};
+use crate::view::{ZeroPaddedPartialText, is_word_byte};
 
 /// The most labels of a domain that are read.
 const MAX_DOMAIN_LABELS: usize = 8;
 /// With spaces around the `@` or after `。`, only these count: `x @ self.weight` is a product of matrices.
 const COMMON_TOP_LEVEL_DOMAINS: [&str; 6] = ["com", "cn", "net", "org", "edu", "gov"];
 
-pub fn find_around(view: &PartialTextView<'_>, at: usize) -> Option<Range<usize>> {
+pub fn find_around(view: &ZeroPaddedPartialText<'_>, at: usize) -> Option<Range<usize>> {
     let mut local_part = local_part_before(view, at);
     let is_spaced = local_part.end < at;
     let start = local_part.find(|offset| view.at(*offset).is_ascii_alphanumeric())?;
@@ -47,7 +47,7 @@ pub fn normalize(address: &[u8]) -> String {
 }
 
 /// What would be the local part of an address, if an `@` stood at this offset.
-pub fn local_part_before(view: &PartialTextView<'_>, at: usize) -> Range<usize> {
+pub fn local_part_before(view: &ZeroPaddedPartialText<'_>, at: usize) -> Range<usize> {
     let end = at - usize::from(view.before(at) == b' ');
     view.run_start(end, is_word_byte)..end
 }

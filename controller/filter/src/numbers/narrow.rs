@@ -12,7 +12,7 @@ use super::{PiiKind, pii_begins_in};
 use crate::escape;
 use crate::fold::{FoldedChar, fold};
 
-pub struct NormalizedText {
+pub struct AsciiFoldedText {
     bytes: Vec<u8>,
     /// Offsets in `bytes` with their positions in the whole text: the first, and one after each change. An offset with
     /// invisible characters has an anchor before them and one after them.
@@ -27,7 +27,7 @@ struct SourceAnchor {
     position: usize,
 }
 
-impl NormalizedText {
+impl AsciiFoldedText {
     pub fn new() -> Self {
         Self {
             bytes: Vec::new(),

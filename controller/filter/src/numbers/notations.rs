@@ -3,13 +3,13 @@
 use super::PiiKind;
 use super::amount::is_amount;
 use super::digits::{MAX_PII_DIGITS, MIN_PII_DIGITS, PiiSpan};
-use crate::view::PartialTextView;
+use crate::view::ZeroPaddedPartialText;
 
 /// Between the cells of a row: as Izar's readers write them, in Markdown, and pasted from a spreadsheet.
 const CELL_SEPARATORS: [&str; 4] = ["; ", " | ", "|", "\t"];
 
 /// A whole number that is written with an exponent.
-pub struct ExpandedNumber {
+pub struct ScientificNotationInteger {
     pub digits: Vec<u8>,
     /// The offset after its exponent.
     pub end: usize,
@@ -17,7 +17,7 @@ pub struct ExpandedNumber {
 
 /// The number that begins with the single digit at `start`.
 pub fn find_at(
-    view: &PartialTextView<'_>,
+    view: &ZeroPaddedPartialText<'_>,
     start: usize,
     is_enabled: &impl Fn(PiiKind) -> bool,
 ) -> Option<PiiSpan> {
@@ -30,7 +30,10 @@ pub fn find_at(
 }
 
 /// Expands the whole number at `start`, such as `1.3812345678E10`.
-pub fn expand_exponent(view: &PartialTextView<'_>, start: usize) -> Option<ExpandedNumber> {
+pub fn expand_exponent(
+    view: &ZeroPaddedPartialText<'_>,
+    start: usize,
+) -> Option<ScientificNotationInteger> {
     let mark = start + 2 + view.digit_count(start + 2);
     if !matches!(view.at(start + 1), b'.' | b',') || !view.matches_at(mark, "e") {
         return None;
@@ -49,15 +52,15 @@ pub fn expand_exponent(view: &PartialTextView<'_>, start: usize) -> Option<Expan
     let is_precise = (count.min(15).saturating_sub(4)..=count).contains(&digits.len());
     digits.resize(count, b'0');
     (is_precise && (MIN_PII_DIGITS..=MAX_PII_DIGITS).contains(&count))
-        .then_some(ExpandedNumber { digits, end })
+        .then_some(ScientificNotationInteger { digits, end })
 }
 
 fn find_with_exponent(
-    view: &PartialTextView<'_>,
+    view: &ZeroPaddedPartialText<'_>,
     start: usize,
     is_enabled: &impl Fn(PiiKind) -> bool,
 ) -> Option<PiiSpan> {
-    let ExpandedNumber { digits, end } = expand_exponent(view, start)?;
+    let ScientificNotationInteger { digits, end } = expand_exponent(view, start)?;
     let kind = kind_of(&digits, is_enabled)
         .or_else(|| PiiKind::from_rounded_digits(&digits, is_enabled))?;
     (kind != PiiKind::Mobile || !is_amount(view, start..end, kind))
@@ -65,7 +68,7 @@ fn find_with_exponent(
 }
 
 fn find_in_boxes(
-    view: &PartialTextView<'_>,
+    view: &ZeroPaddedPartialText<'_>,
     start: usize,
     is_enabled: &impl Fn(PiiKind) -> bool,
 ) -> Option<PiiSpan> {
@@ -110,7 +113,7 @@ fn find_in_boxes(
 /// Boxes in CSV, which a message carries as it is. Lists of figures look the same, so only an identity number
 /// counts, and only where a row of single digits begins that is no array.
 fn find_in_csv(
-    view: &PartialTextView<'_>,
+    view: &ZeroPaddedPartialText<'_>,
     start: usize,
     is_enabled: &impl Fn(PiiKind) -> bool,
 ) -> Option<PiiSpan> {

@@ -8,16 +8,16 @@ use std::sync::Arc;
 
 use super::folded_text::{EscapeDecoding, FoldedText};
 use super::prompt::covering_span;
-use super::{TextFilter, TextFilterMode};
+use super::{MatchHandlingMode, TextFilter};
 use crate::terms::TermMatcher;
 use crate::{FilterDirection, FilterFindings, TextSyntax, WordList};
 
 /// How much is read on each side of a cut: the longest term, in Chinese.
-const CUT_CONTEXT_BYTES: usize = 300;
+const PASSAGE_BOUNDARY_SCAN_BYTES: usize = 300;
 /// A shorter overlap may be chance, as when one passage ends with the digit that begins the next.
-const MIN_CERTAIN_OVERLAP_BYTES: usize = 32;
+const MIN_CERTAIN_PASSAGE_OVERLAP_BYTES: usize = 32;
 /// A text is cut inside a word only if it has had no space for longer than this.
-const SPACE_LOOKBEHIND_BYTES: usize = 24;
+const WORD_CUT_LOOKBEHIND_BYTES: usize = 24;
 
 /// Returns a passage with the rest of any value that begins in the `previous` one or ends in the `next`.
 pub fn complete_passage(list: &Arc<WordList>, previous: &str, text: &str, next: &str) -> String {
@@ -35,7 +35,7 @@ pub fn complete_passage(list: &Arc<WordList>, previous: &str, text: &str, next: 
 
 /// Removes what may be the beginning of a term from a text whose end was cut off. Whole values stay whole.
 pub fn trim_cut_end<'a>(list: &Arc<WordList>, text: &'a str) -> &'a str {
-    let start = text.ceil_char_boundary(text.len().saturating_sub(2 * CUT_CONTEXT_BYTES));
+    let start = text.ceil_char_boundary(text.len().saturating_sub(2 * PASSAGE_BOUNDARY_SCAN_BYTES));
     let tail = &text[start..];
     let beginnings = terms_and_texts(list, tail).filter_map(|(terms, folded_text)| {
         let depth = folded_text.search(terms, |_, _| {});
@@ -59,7 +59,7 @@ pub fn trim_cut_end<'a>(list: &Arc<WordList>, text: &'a str) -> &'a str {
 
 /// The same for the rest of a term, in a text whose start was cut off.
 pub fn trim_cut_start<'a>(list: &Arc<WordList>, text: &'a str) -> &'a str {
-    let head = &text[..text.floor_char_boundary(2 * CUT_CONTEXT_BYTES)];
+    let head = &text[..text.floor_char_boundary(2 * PASSAGE_BOUNDARY_SCAN_BYTES)];
     let ends = terms_and_texts(list, head)
         .filter_map(|(terms, folded_text)| folded_text.end_of_term_suffix(terms));
     let Some(mut cut) = ends.max() else {
@@ -99,7 +99,7 @@ fn possible_overlaps(first: &str, second: &str) -> impl Iterator<Item = usize> {
             .get(..*bytes)
             .is_some_and(|start| first.ends_with(start))
     });
-    let may_be_none = longest.is_none_or(|bytes| bytes < MIN_CERTAIN_OVERLAP_BYTES);
+    let may_be_none = longest.is_none_or(|bytes| bytes < MIN_CERTAIN_PASSAGE_OVERLAP_BYTES);
     may_be_none.then_some(0).into_iter().chain(longest)
 }
 
@@ -117,13 +117,13 @@ fn value_across_seam<'a>(
     let separators: &[&str] =
         if before.ends_with(char::is_whitespace) || after.starts_with(char::is_whitespace) {
             &[""]
-        } else if tail(SPACE_LOOKBEHIND_BYTES).contains(' ') && !before.ends_with('。') {
+        } else if tail(WORD_CUT_LOOKBEHIND_BYTES).contains(' ') && !before.ends_with('。') {
             &[" "]
         } else {
             &["", " "]
         };
-    let before = tail(CUT_CONTEXT_BYTES);
-    let after = &after[..after.floor_char_boundary(CUT_CONTEXT_BYTES)];
+    let before = tail(PASSAGE_BOUNDARY_SCAN_BYTES);
+    let after = &after[..after.floor_char_boundary(PASSAGE_BOUNDARY_SCAN_BYTES)];
     separators.iter().find_map(|separator| {
         let seam = before.len() + separator.len();
         let mut spans = value_spans(list, &[before, separator, after].concat());
@@ -146,7 +146,11 @@ fn value_spans(list: &Arc<WordList>, text: &str) -> Vec<Range<usize>> {
         .flat_map(|direction| {
             let text_filter = TextFilter::new(list.clone(), direction, TextSyntax::Plain);
             text_filter
-                .collect(TextFilterMode::Locate, text, &mut FilterFindings::default())
+                .collect(
+                    MatchHandlingMode::Locate,
+                    text,
+                    &mut FilterFindings::default(),
+                )
                 .1
         });
     found

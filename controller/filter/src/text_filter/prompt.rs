@@ -5,15 +5,15 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use super::{ConfirmedMatch, TextFilter, TextFilterMode};
+use super::{ConfirmedMatch, MatchHandlingMode, TextFilter};
 use crate::decoded_copy::decode_all;
 use crate::numbers::PiiMatch;
 use crate::{FilterFindings, FilterVerdict, MaskLabeler, PiiKind, PseudonymTable};
 
 /// The longest gap between two letters of one value, and the longest spelling of a number that is kept.
 /// Both limit how much a placeholder adds to an answer.
-const MAX_LETTER_GAP_BYTES: usize = 6;
-const MAX_KEPT_SPELLING_BYTES: usize = 256;
+const MAX_PSEUDONYMIZED_LETTER_GAP_BYTES: usize = 6;
+const MAX_PII_SPELLING_BYTES: usize = 256;
 
 /// Some bytes of the text, and what replaces them.
 struct TextEdit {
@@ -41,8 +41,8 @@ impl TextFilter {
         findings: &mut FilterFindings,
     ) -> String {
         let mode = match pseudonyms {
-            Some(_) => TextFilterMode::ForProvider,
-            None => TextFilterMode::OnSite,
+            Some(_) => MatchHandlingMode::ForProvider,
+            None => MatchHandlingMode::OnSite,
         };
         let (unchanged, matches) = self.collect(mode, text, findings);
         if findings.stopped_by.is_some() {
@@ -152,7 +152,7 @@ fn number_placeholder_edit(text: &str, pii: &PiiMatch, table: &mut PseudonymTabl
             || "\"\\,;|\u{fffd}".contains(c)
             || pii.kind != PiiKind::Email && "eE".contains(c)
     };
-    let spelling: &str = if decoded.len() > MAX_KEPT_SPELLING_BYTES || decoded.contains(is_layout) {
+    let spelling: &str = if decoded.len() > MAX_PII_SPELLING_BYTES || decoded.contains(is_layout) {
         &pii.value
     } else {
         &decoded
@@ -169,7 +169,7 @@ fn number_placeholder_edit(text: &str, pii: &PiiMatch, table: &mut PseudonymTabl
 fn is_inside_value(gap: &str) -> bool {
     let joins = |c: char| " -.'_+".contains(c) || !c.is_ascii() && !c.is_alphanumeric();
     let gap = decode_all(gap);
-    gap.len() <= MAX_LETTER_GAP_BYTES && gap.chars().all(joins)
+    gap.len() <= MAX_PSEUDONYMIZED_LETTER_GAP_BYTES && gap.chars().all(joins)
 }
 
 /// The span from the first letter to the last.

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::prompt::rewrite;
-use super::{TextFilter, TextFilterMode};
+use super::{MatchHandlingMode, TextFilter};
 use crate::{FilterFindings, FilterVerdict, MaskLabeler, PseudonymTable};
 
 /// A text without the values of a list.
@@ -21,8 +21,11 @@ impl TextFilter {
         labeler: &MaskLabeler,
         pseudonyms: Option<&mut PseudonymTable>,
     ) -> RedactedText {
-        let (_, mut matches) =
-            self.collect(TextFilterMode::Locate, text, &mut FilterFindings::default());
+        let (_, mut matches) = self.collect(
+            MatchHandlingMode::Locate,
+            text,
+            &mut FilterFindings::default(),
+        );
         let mut numbers_by_label = HashMap::new();
         for confirmed in matches
             .iter_mut()

@@ -8,11 +8,13 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use izar_common::id::TenantId;
 use izar_config::limits::ApiLimits;
-use izar_inference::budget::ResourceBudget;
+use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::error::Error;
 use tokio::time::Instant;
 
-use super::{THROTTLE_STEP_BYTES, check_announced_length, time_allowed_for, truncated_body_error};
+use super::{
+    BODY_BYTES_BETWEEN_THROTTLES, check_announced_length, time_allowed_for, truncated_body_error,
+};
 
 /// The longest pause of a client. The minimum transfer rate alone would let one that has sent much stall for an hour.
 const READ_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,7 +24,7 @@ pub struct StreamingRequestBody {
     /// Never locked: it only lets handlers hold a reference to their request across an await.
     body: Mutex<Body>,
     limits: ApiLimits,
-    budget: Arc<ResourceBudget>,
+    budget: Arc<MemoryAndThreadBudget>,
     tenant: TenantId,
     received_bytes: usize,
     /// Only the time spent waiting for the client counts against it.
@@ -35,7 +37,7 @@ impl StreamingRequestBody {
     pub(crate) fn new(
         body: Body,
         limits: ApiLimits,
-        budget: Arc<ResourceBudget>,
+        budget: Arc<MemoryAndThreadBudget>,
         tenant: TenantId,
     ) -> Result<Self, Error> {
         check_announced_length(&body, &limits)?;
@@ -69,13 +71,13 @@ impl StreamingRequestBody {
                 .into_data()
                 .unwrap_or_default();
 
-            let steps_before = self.received_bytes / THROTTLE_STEP_BYTES;
+            let steps_before = self.received_bytes / BODY_BYTES_BETWEEN_THROTTLES;
             self.received_bytes += self.buffered.len();
             let limit = self.limits.body_bytes;
             if self.received_bytes > limit {
                 return Err(Error::BodyTooLarge { limit });
             }
-            if self.received_bytes / THROTTLE_STEP_BYTES > steps_before {
+            if self.received_bytes / BODY_BYTES_BETWEEN_THROTTLES > steps_before {
                 self.budget.pools.body_reads.throttle(&self.tenant).await?;
             }
         }

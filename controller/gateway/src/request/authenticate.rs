@@ -56,7 +56,7 @@ fn look_up_caller(
         }
         RequestCredential::Bearer(secret) => {
             let caller = keys.authenticate(secret)?;
-            keys.rehash(secret, &caller.key);
+            keys.upgrade_key_hash(secret, &caller.key);
             caller
         }
     };

@@ -7,24 +7,24 @@ use std::sync::Arc;
 use izar_common::clock::wall_ms;
 use izar_common::id::TurnId;
 use izar_inference::admit::history::MAX_STORED_TURN_BYTES;
-use izar_inference::admit::{AdmittedRequest, TurnClaim};
+use izar_inference::admit::{AdmittedRequest, NewOrExistingTurn};
 use izar_inference::body_size::is_within_limit;
 use izar_inference::error::Error;
 use izar_inference::input::InferenceRequest;
-use izar_inference::omissions::RequestOmissions;
+use izar_inference::omissions::OmittedRequestFields;
 use izar_inference::output::{AnswerMetadata, EventIdPlacement};
 use izar_inference::request_context::{RequestContext, RequestMetricLabels, RequestUrgency};
-use izar_services::background::{self, AdmitCallback, LoadedBackgroundRequest};
+use izar_services::background::{self, BackgroundAdmissionCallback, LoadedBackgroundRequest};
 use izar_state::turns::IdempotencyHashes;
 use tokio::time::Instant;
 
-use super::routing::admit_background;
-use super::{RawRequest, parse_request};
+use super::model_fallback::admit_background;
+use super::{RequestEnvelope, parse_request};
 use crate::Gateway;
-use crate::front::client_address;
+use crate::middleware::client_address;
 
 /// Returns the callback with which the runner of background responses admits a stored request.
-pub fn admission_callback(gateway: Gateway) -> AdmitCallback {
+pub fn admission_callback(gateway: Gateway) -> BackgroundAdmissionCallback {
     Arc::new(move |loaded| {
         let gateway = gateway.clone();
         Box::pin(async move { Ok(admit_stored(&gateway, loaded, false).await?.0) })
@@ -35,17 +35,17 @@ pub fn admission_callback(gateway: Gateway) -> AdmitCallback {
 /// what is left out of it.
 pub(super) async fn submit(
     gateway: &Gateway,
-    raw_request: RawRequest,
+    envelope: RequestEnvelope,
     request: Box<InferenceRequest>,
     idempotency: Option<IdempotencyHashes>,
-) -> Result<(TurnId, RequestOmissions), Error> {
-    let RawRequest {
+) -> Result<(TurnId, OmittedRequestFields), Error> {
+    let RequestEnvelope {
         dialect,
         ctx,
         caller,
         body,
         ..
-    } = raw_request.clone();
+    } = envelope.clone();
     if !is_within_limit(&body, MAX_STORED_TURN_BYTES) {
         return Err(Error::BodyTooLarge {
             limit: MAX_STORED_TURN_BYTES,
@@ -53,7 +53,7 @@ pub(super) async fn submit(
     }
     if let Some(idempotency) = idempotency
         && let Some(first_turn) = gateway
-            .backgrounds
+            .background_service
             .find_idempotent_turn(&caller.project.id, idempotency)?
     {
         return Ok((first_turn, request.options.omissions));
@@ -62,15 +62,15 @@ pub(super) async fn submit(
     let ctx = ctx.or_user(request.options.user);
     let (admitted, metadata) = admit_background(
         gateway,
-        raw_request,
+        envelope,
         request,
-        TurnClaim::New { idempotency },
+        NewOrExistingTurn::New { idempotency },
     )
     .await?;
     let omissions = admitted.delivery.omissions.clone();
     let request = background::RawBackgroundRequest {
-        turn: ctx.turn,
-        route: dialect.route().to_owned(),
+        turn: ctx.turn_id,
+        route: dialect.path().to_owned(),
         // The body's memory stays reserved until the request is stored.
         body: body.clone(),
         address: client_address(&ctx),
@@ -79,7 +79,7 @@ pub(super) async fn submit(
         idempotency,
     };
     let turn = gateway
-        .backgrounds
+        .background_service
         .submit(caller, request, admitted, metadata)
         .await?;
     Ok((turn, omissions))
@@ -93,7 +93,7 @@ pub(super) async fn admit_stored(
 ) -> Result<(Box<AdmittedRequest>, AnswerMetadata), Error> {
     let _memory = loaded.memory;
     let background::RawBackgroundRequest {
-        turn,
+        turn: turn_id,
         route,
         body,
         address,
@@ -109,17 +109,17 @@ pub(super) async fn admit_stored(
 
     let mut request = parse_request(dialect, &body)?;
     request.options.stream = is_streaming;
-    let claim = match gateway.turns.find(turn) {
-        Some(first_turn) => TurnClaim::Repeat(Box::new(first_turn)),
-        None => TurnClaim::New { idempotency },
+    let turn_kind = match gateway.turns.find(turn_id) {
+        Some(first_turn) => NewOrExistingTurn::Repeat(Box::new(first_turn)),
+        None => NewOrExistingTurn::New { idempotency },
     };
     let ctx = RequestContext {
-        turn,
+        turn_id,
         arrived_at: Instant::now(),
         address: Some(address),
         metric_labels: RequestMetricLabels {
             dialect: dialect.name(),
-            route: dialect.route(),
+            route: dialect.path(),
         },
         urgency: RequestUrgency {
             class,
@@ -131,7 +131,7 @@ pub(super) async fn admit_stored(
     };
     admit_background(
         gateway,
-        RawRequest {
+        RequestEnvelope {
             dialect,
             ctx,
             caller,
@@ -139,7 +139,7 @@ pub(super) async fn admit_stored(
             body,
         },
         request,
-        claim,
+        turn_kind,
     )
     .await
 }

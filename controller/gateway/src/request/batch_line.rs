@@ -6,35 +6,35 @@ use axum::http::Response;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use izar_common::id::TurnId;
-use izar_inference::admit::TurnClaim;
+use izar_inference::admit::NewOrExistingTurn;
 use izar_inference::error::Error;
-use izar_services::batches::{BatchLineAttempt, BatchRoute};
-use izar_state::access::policy::ApiOperation;
+use izar_services::batches::{BatchLineAttempt, BatchLineRoute};
+use izar_state::access::policy::ApiOperationScope;
 
-use super::{RawRequest, acquire_intake_permit, admit_and_respond, parse_request, vectors};
+use super::{RequestEnvelope, acquire_intake_permit, admit_and_respond, parse_request, vectors};
 use crate::Gateway;
 use crate::dialect::ApiDialect;
-use crate::front::REQUEST_ID_HEADER;
+use crate::middleware::REQUEST_ID_HEADER;
 
 /// Answers the lines of a batch that generate text.
-pub struct TextBatchRoute {
+pub struct TextGenerationBatchRoute {
     pub gateway: Gateway,
     pub dialect: &'static dyn ApiDialect,
 }
 
 /// Answers the lines of a batch that request embeddings or rankings.
-pub struct VectorBatchRoute {
+pub struct EmbedRerankBatchRoute {
     pub gateway: Gateway,
     pub path: &'static str,
-    pub parse: vectors::VectorRequestParser,
+    pub parse: vectors::EmbedOrRerankParser,
 }
 
-impl BatchRoute for TextBatchRoute {
+impl BatchLineRoute for TextGenerationBatchRoute {
     fn path(&self) -> &'static str {
-        self.dialect.route()
+        self.dialect.path()
     }
 
-    fn operation(&self) -> ApiOperation {
+    fn operation(&self) -> ApiOperationScope {
         self.dialect.operation()
     }
 
@@ -47,13 +47,13 @@ impl BatchRoute for TextBatchRoute {
     }
 }
 
-impl BatchRoute for VectorBatchRoute {
+impl BatchLineRoute for EmbedRerankBatchRoute {
     fn path(&self) -> &'static str {
         self.path
     }
 
-    fn operation(&self) -> ApiOperation {
-        ApiOperation::Embeddings
+    fn operation(&self) -> ApiOperationScope {
+        ApiOperationScope::Embeddings
     }
 
     fn reserves_answer_memory(&self) -> bool {
@@ -93,11 +93,11 @@ async fn answer_text(
     }
     // Several prompts are several turns, which cannot share a nonce.
     caller.nonce = caller.nonce.filter(|_| request.prompts.len() == 1);
-    let claim = match earlier_turn {
-        Some(turn) if request.prompts.len() == 1 => TurnClaim::Repeat(Box::new(turn)),
-        _ => TurnClaim::New { idempotency: None },
+    let turn_kind = match earlier_turn {
+        Some(turn) if request.prompts.len() == 1 => NewOrExistingTurn::Repeat(Box::new(turn)),
+        _ => NewOrExistingTurn::New { idempotency: None },
     };
-    let raw_request = RawRequest {
+    let envelope = RequestEnvelope {
         dialect,
         ctx,
         event_id_placement: Default::default(),
@@ -105,13 +105,13 @@ async fn answer_text(
         body,
     };
     let response =
-        admit_and_respond(gateway, raw_request, request, claim, Some(intake_permit)).await?;
-    Ok(into_turn_and_body(response, ctx.turn).await)
+        admit_and_respond(gateway, envelope, request, turn_kind, Some(intake_permit)).await?;
+    Ok(into_turn_and_body(response, ctx.turn_id).await)
 }
 
 async fn answer_vectors(
     gateway: &Gateway,
-    parse: vectors::VectorRequestParser,
+    parse: vectors::EmbedOrRerankParser,
     line: BatchLineAttempt,
 ) -> Result<(TurnId, Bytes), Error> {
     let BatchLineAttempt {
@@ -132,7 +132,7 @@ async fn answer_vectors(
         earlier_turn,
     )
     .await?;
-    Ok(into_turn_and_body(response, ctx.turn).await)
+    Ok(into_turn_and_body(response, ctx.turn_id).await)
 }
 
 /// Returns the turn that a response names, or else `default_turn`, and the response's body.

@@ -16,38 +16,38 @@ use axum::http::{Request, Response, request};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use izar_common::clock::wall_ms;
-use izar_common::id::KeyId;
-use izar_inference::auth::{AccessGrant, ApiCaller};
+use izar_common::id::ApiKeyId;
+use izar_inference::auth::{ApiCaller, CheckedRequestAccess};
 use izar_inference::body_size::is_within_limit;
 use izar_inference::error::Error;
 use izar_inference::keys::on_behalf_of;
 use izar_inference::output::EventIdPlacement;
 use izar_inference::permits::Permit;
 use izar_inference::request_context::{RequestContext, RequestUrgency};
-use izar_state::access::authority::CallerAuthority;
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::authority::CallerAndRequiredScope;
+use izar_state::access::policy::ApiOperationScope;
 
 use super::{acquire_intake_permit, authenticate, parse_and_respond, read_event_id_placement};
 use crate::call_recorder::ApiCallRecorder;
 use crate::dialect::{ApiDialect, RequestCredential};
-use crate::front::{client_address, request_context};
+use crate::middleware::{client_address, request_context};
 use crate::response::count_refusal;
 use crate::{Gateway, body, headers, urgency};
 
 /// The handler of a request with a longer body is offloaded from the runtime. Parsing this much can take a millisecond.
-const MAX_INLINE_BODY_BYTES: usize = 32 << 10;
+const BODY_OFFLOAD_THRESHOLD_BYTES: usize = 32 << 10;
 
 /// The axum handler of a route that needs a key. It authorizes each request, and then calls the route's own handler.
 #[derive(Clone)]
-pub struct ApiEndpoint {
+pub struct AuthorizingRouteHandler {
     /// Decides how callers authenticate and how errors look.
     dialect: &'static dyn ApiDialect,
     /// `None`: any valid key may call.
-    operation: Option<ApiOperation>,
+    operation: Option<ApiOperationScope>,
     /// Narrower operations that also allow a key without `operation` to call.
-    narrower_operations: &'static [ApiOperation],
-    body_kind: RequestBodyKind,
-    catch_up_policy: CatchUpPolicy,
+    narrower_operations: &'static [ApiOperationScope],
+    body_kind: BodySizeLimitKind,
+    catch_up_policy: RaftCatchUpPolicy,
     is_rate_limited: bool,
     handler:
         Arc<dyn Fn(Gateway, AuthorizedRequest) -> BoxFuture<'static, HandlerResult> + Send + Sync>,
@@ -55,7 +55,7 @@ pub struct ApiEndpoint {
 
 /// What the bodies of a route may hold besides text. It decides their limit.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum RequestBodyKind {
+enum BodySizeLimitKind {
     Text,
     Images,
     Upload,
@@ -64,7 +64,7 @@ enum RequestBodyKind {
 
 /// When a route catches up with the Raft log, so that it checks the current state of the key.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum CatchUpPolicy {
+enum RaftCatchUpPolicy {
     BeforeHandler,
     /// Before the handler, but a project that prefers availability is served without a quorum.
     IfPossible,
@@ -80,19 +80,19 @@ pub struct AuthorizedRequest {
     pub http_head: request::Parts,
     pub caller: ApiCaller,
     pub body: Bytes,
-    /// Replaces `body` on a route that [accepts adapters](ApiEndpoint::accepting_adapters).
+    /// Replaces `body` on a route that [accepts adapters](AuthorizingRouteHandler::accepting_adapters).
     pub streaming_body: Option<Box<body::StreamingRequestBody>>,
     /// Limits how many requests of the key are being read and admitted. Released as soon as this one is admitted.
-    pub intake_permit: Permit<KeyId>,
+    pub intake_permit: Permit<ApiKeyId>,
 }
 
 type HandlerResult = Result<Response<Body>, Error>;
 
-impl ApiEndpoint {
+impl AuthorizingRouteHandler {
     /// A route that `handler` serves, with only the dependencies that it needs.
     pub fn new<H, F>(
         dialect: &'static dyn ApiDialect,
-        operation: impl Into<Option<ApiOperation>>,
+        operation: impl Into<Option<ApiOperationScope>>,
         deps: &Arc<H>,
         handler: impl Fn(Arc<H>, AuthorizedRequest) -> F + Send + Sync + 'static,
     ) -> Self
@@ -109,7 +109,7 @@ impl ApiEndpoint {
     /// A route whose `handler` gets the whole gateway, because it continues on the gateway's request path.
     pub fn with_gateway<F>(
         dialect: &'static dyn ApiDialect,
-        operation: impl Into<Option<ApiOperation>>,
+        operation: impl Into<Option<ApiOperationScope>>,
         handler: impl Fn(Gateway, AuthorizedRequest) -> F + Send + Sync + 'static,
     ) -> Self
     where
@@ -119,15 +119,15 @@ impl ApiEndpoint {
             dialect,
             operation: operation.into(),
             narrower_operations: &[],
-            body_kind: RequestBodyKind::Text,
-            catch_up_policy: CatchUpPolicy::BeforeHandler,
+            body_kind: BodySizeLimitKind::Text,
+            catch_up_policy: RaftCatchUpPolicy::BeforeHandler,
             is_rate_limited: false,
             handler: Arc::new(move |gateway, request| Box::pin(handler(gateway, request))),
         }
     }
 
     /// Also lets in keys that have one of these operations. A refusal names the last, which should allow the least.
-    pub fn also_allowing(self, narrower_operations: &'static [ApiOperation]) -> Self {
+    pub fn also_allowing(self, narrower_operations: &'static [ApiOperationScope]) -> Self {
         Self {
             narrower_operations,
             ..self
@@ -137,7 +137,7 @@ impl ApiEndpoint {
     /// Allows bodies as large as an upload.
     pub fn accepting_uploads(self) -> Self {
         Self {
-            body_kind: RequestBodyKind::Upload,
+            body_kind: BodySizeLimitKind::Upload,
             ..self
         }
     }
@@ -146,7 +146,7 @@ impl ApiEndpoint {
     /// whose signatures cover the body.
     pub fn accepting_adapters(self) -> Self {
         Self {
-            body_kind: RequestBodyKind::Adapter,
+            body_kind: BodySizeLimitKind::Adapter,
             ..self
         }
     }
@@ -154,7 +154,7 @@ impl ApiEndpoint {
     /// Allows larger bodies, if what they have beyond the usual limit is images.
     pub fn accepting_images(self) -> Self {
         Self {
-            body_kind: RequestBodyKind::Images,
+            body_kind: BodySizeLimitKind::Images,
             ..self
         }
     }
@@ -170,15 +170,16 @@ impl ApiEndpoint {
     /// Serves projects that prefer availability even without a quorum.
     pub fn available_without_quorum(self) -> Self {
         Self {
-            catch_up_policy: CatchUpPolicy::IfPossible,
+            catch_up_policy: RaftCatchUpPolicy::IfPossible,
             ..self
         }
     }
 
-    /// Skips the round trip that catches up with the Raft log. Only for a route whose every answer comes from a turn.
-    pub fn confirmed_by_turn_commit(self) -> Self {
+    /// Skips the round trip that catches up with the Raft log. Only for a route whose every answer comes from a turn,
+    /// because committing the turn checks the key instead.
+    pub fn without_catch_up(self) -> Self {
         Self {
-            catch_up_policy: CatchUpPolicy::WithTurnCommit,
+            catch_up_policy: RaftCatchUpPolicy::WithTurnCommit,
             ..self
         }
     }
@@ -188,7 +189,7 @@ impl ApiEndpoint {
         let handler = move |gateway, request| parse_and_respond(gateway, dialect, request);
         Self::with_gateway(dialect, dialect.operation(), handler)
             .accepting_images()
-            .confirmed_by_turn_commit()
+            .without_catch_up()
     }
 
     /// Authorizes a request, runs the route's handler, and records the call.
@@ -208,7 +209,7 @@ impl ApiEndpoint {
                 let handler_future = pin!(self.run_handler_as_caller(&gateway, authorized_request));
                 call_recorder.run_handler(handler_future).await
             }
-            Err(error) => Err(gateway.keys.retryable_if_wrong_secret(error)),
+            Err(error) => Err(gateway.keys.retryable_if_misconfigured(error)),
         };
         let mut response = result.unwrap_or_else(|error| {
             call_recorder.set_error(&error);
@@ -227,14 +228,14 @@ impl ApiEndpoint {
         gateway: &Gateway,
         request: AuthorizedRequest,
     ) -> HandlerResult {
-        let authority = CallerAuthority {
+        let authority = CallerAndRequiredScope {
             key: Some(request.caller.key.id.clone()),
             operation: self.operation_for(&request.caller),
             address: client_address(&request.ctx).to_canonical(),
         };
         match on_behalf_of(Some(authority.clone()), self.run_handler(gateway, request)).await {
-            Err(error) if self.catch_up_policy == CatchUpPolicy::WithTurnCommit => {
-                Err(Box::pin(gateway.keys.confirm_refusal(&authority, error)).await)
+            Err(error) if self.catch_up_policy == RaftCatchUpPolicy::WithTurnCommit => {
+                Err(Box::pin(gateway.keys.recheck_key_on_error(&authority, error)).await)
             }
             result => result,
         }
@@ -247,19 +248,19 @@ impl ApiEndpoint {
         mut request: AuthorizedRequest,
     ) -> HandlerResult {
         match self.catch_up_policy {
-            CatchUpPolicy::BeforeHandler => {
+            RaftCatchUpPolicy::BeforeHandler => {
                 request.caller = Box::pin(gateway.keys.confirm_caller(&request.caller)).await?
             }
-            CatchUpPolicy::IfPossible => {
+            RaftCatchUpPolicy::IfPossible => {
                 request.caller =
                     Box::pin(gateway.keys.confirm_unless_no_quorum(&request.caller)).await?
             }
-            CatchUpPolicy::WithTurnCommit => {}
+            RaftCatchUpPolicy::WithTurnCommit => {}
         }
         if self.is_rate_limited {
             Box::pin(gateway.quotas.count_request(&mut request.caller)).await?;
         }
-        if request.body.len() <= MAX_INLINE_BODY_BYTES {
+        if request.body.len() <= BODY_OFFLOAD_THRESHOLD_BYTES {
             return (self.handler)(gateway.clone(), request).await;
         }
         let tenant = request.caller.tenant.clone();
@@ -302,7 +303,7 @@ impl ApiEndpoint {
         let default_limits = &gateway.limits;
         let mut streaming_body = None;
         let raised_limits = match (self.body_kind, self.operation) {
-            (RequestBodyKind::Adapter, _) => {
+            (BodySizeLimitKind::Adapter, _) => {
                 streaming_body = Some(Box::new(body::StreamingRequestBody::new(
                     std::mem::take(&mut body),
                     default_limits.for_adapters(),
@@ -311,8 +312,8 @@ impl ApiEndpoint {
                 )?));
                 None
             }
-            (RequestBodyKind::Upload, Some(_)) => Some(default_limits.for_uploads()),
-            (RequestBodyKind::Images, _) => Some(default_limits.for_images()),
+            (BodySizeLimitKind::Upload, Some(_)) => Some(default_limits.for_uploads()),
+            (BodySizeLimitKind::Images, _) => Some(default_limits.for_images()),
             _ => None,
         };
         let body = body::read_all(
@@ -322,7 +323,7 @@ impl ApiEndpoint {
             Some((&gateway.budget.pools.body_reads, &caller.tenant)),
         )
         .await?;
-        if self.body_kind == RequestBodyKind::Images
+        if self.body_kind == BodySizeLimitKind::Images
             && !is_within_limit(&body, default_limits.body_bytes)
         {
             let limit = default_limits.body_bytes;
@@ -338,7 +339,7 @@ impl ApiEndpoint {
             };
             let operation = self.operation_for(caller);
             caller.authorize(
-                AccessGrant {
+                CheckedRequestAccess {
                     operation,
                     address,
                     secret_index,
@@ -367,9 +368,10 @@ impl ApiEndpoint {
         })
     }
 
-    /// The operation under which a caller uses the route. The route's own comes first, because the result enters
-    /// the log, and older controllers may not know a narrower one.
-    fn operation_for(&self, caller: &ApiCaller) -> Option<ApiOperation> {
+    /// The operation under which a caller uses the route. The route's own operation is preferred, because the chosen
+    /// one is written to the Raft log with the request's commands (`CallerAndRequiredScope`), and older controllers may
+    /// not know a narrower one.
+    fn operation_for(&self, caller: &ApiCaller) -> Option<ApiOperationScope> {
         let [.., narrowest] = self.narrower_operations else {
             return self.operation;
         };
@@ -394,7 +396,7 @@ impl ApiEndpoint {
     }
 }
 
-impl Handler<(), Gateway> for ApiEndpoint {
+impl Handler<(), Gateway> for AuthorizingRouteHandler {
     type Future = BoxFuture<'static, Response<Body>>;
 
     fn call(self, request: Request<Body>, gateway: Gateway) -> Self::Future {

@@ -17,16 +17,16 @@ use futures_util::stream::{self, BoxStream};
 use izar_common::chat::{SamplingOptions, TokenUsage};
 use izar_common::clock::wall_ms;
 use izar_common::id::{NumericsId, TurnId};
-use izar_inference::admit::{AdmissionRequest, TurnClaim};
-use izar_inference::audit_content::AuditedBody;
+use izar_inference::admit::{AdmissionRequest, NewOrExistingTurn};
+use izar_inference::audit_content::AuditedRequestBody;
 use izar_inference::error::Error;
-use izar_inference::input::{InferenceRequest, Prompt, RequestOptions};
+use izar_inference::input::{GenerationOptions, InferenceRequest, Prompt};
 use izar_inference::memory::MemoryReservation;
 use izar_inference::output::{AnswerChoice, AnswerMetadata, CompleteAnswer, StreamEventWriter};
 use izar_inference::request_context::{RequestContext, RequestUrgency};
 use tokio::time::Instant;
 
-use super::RawRequest;
+use super::RequestEnvelope;
 use crate::Gateway;
 use crate::dialect::ApiDialect;
 use crate::response::{json_response, sse_response};
@@ -34,9 +34,9 @@ use crate::response::{json_response, sse_response};
 /// How many prompts are computed at once, if the key allows as many concurrent requests.
 const MAX_CONCURRENT_PROMPTS: usize = 8;
 /// For how long after its arrival a request retries prompts that are refused for lack of capacity.
-const BUSY_RETRY_TIMEOUT: Duration = Duration::from_secs(3600);
+const MULTI_PROMPT_BUSY_RETRY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long the HTTP head of a streamed response waits for the first prompt's answer.
-const FIRST_ANSWER_WAIT: Duration = Duration::from_secs(3);
+const STREAM_HEAD_MAX_WAIT: Duration = Duration::from_secs(3);
 /// The longest silence in a streamed answer.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -47,39 +47,39 @@ const LOGPROB_TOKEN_BYTES: usize = 100;
 /// Memory for each alternative of such a token.
 const TOP_LOGPROB_BYTES: usize = 50;
 
-type AnswerStream = BoxStream<'static, Result<CompleteAnswer, Error>>;
+type CompleteAnswerStream = BoxStream<'static, Result<CompleteAnswer, Error>>;
 
 /// What all prompts of a request have in common.
 #[derive(Clone)]
-struct MultiPromptRequest {
+struct MultiPromptSharedState {
     gateway: Gateway,
     /// Also keeps the body, whose memory stays reserved until the last prompt is answered.
-    raw_request: RawRequest,
-    audited_body: AuditedBody,
+    envelope: RequestEnvelope,
+    audited_body: AuditedRequestBody,
     model_name: String,
     prompt_field: &'static str,
-    options: RequestOptions,
+    options: GenerationOptions,
 }
 
 /// Answers all prompts of a request.
 pub async fn respond(
     gateway: &Gateway,
-    mut raw_request: RawRequest,
+    mut envelope: RequestEnvelope,
     request: InferenceRequest,
-    claim: &TurnClaim,
+    turn_kind: &NewOrExistingTurn,
 ) -> Result<Response<Body>, Error> {
-    raw_request.ctx = raw_request.ctx.or_user(request.options.user);
-    if !matches!(claim, TurnClaim::New { idempotency: None }) {
+    envelope.ctx = envelope.ctx.or_user(request.options.user);
+    if !matches!(turn_kind, NewOrExistingTurn::New { idempotency: None }) {
         let message =
             "Idempotency-Key and Last-Event-ID are not supported for requests with several prompts";
         return Err(Error::invalid(request.prompt_field, message));
     }
     let model = gateway.models.resolve_routed(
-        &raw_request.caller,
+        &envelope.caller,
         &request.model,
         request.options.route_choice.as_ref(),
     )?;
-    let turn = raw_request.ctx.turn;
+    let turn = envelope.ctx.turn_id;
     let metadata = AnswerMetadata {
         turn,
         context: None,
@@ -88,38 +88,38 @@ pub async fn respond(
         model: model.name().clone(),
         prompt_tokens: 0,
         include_usage: request.options.include_usage,
-        event_ids: raw_request.event_id_placement,
+        event_ids: envelope.event_id_placement,
         temperature: SamplingOptions::default().temperature,
         top_p: SamplingOptions::default().top_p,
         reasoning: request.options.reasoning,
         echoed_fields: request.options.echoed_fields.clone(),
         passages: None,
     };
-    let key = &raw_request.caller.key;
+    let key = &envelope.caller.key;
     let memory = gateway
         .budget
-        .new_reservation(&raw_request.caller.tenant, &key.id);
+        .new_reservation(&envelope.caller.tenant, &key.id);
     let concurrency = MAX_CONCURRENT_PROMPTS
         .min(key.max_concurrent as usize)
         .max(1);
-    let dialect = raw_request.dialect;
+    let dialect = envelope.dialect;
     let is_streaming = request.options.stream;
 
-    let shared = MultiPromptRequest {
+    let shared = MultiPromptSharedState {
         gateway: gateway.clone(),
         audited_body: gateway
             .inference
-            .audited_body(&raw_request.caller, &raw_request.body),
-        raw_request,
+            .audited_body(&envelope.caller, &envelope.body),
+        envelope,
         model_name: request.model,
         prompt_field: request.prompt_field,
         // Each answer is complete before any of it is sent.
-        options: RequestOptions {
+        options: GenerationOptions {
             stream: false,
             ..request.options
         },
     };
-    let answers: AnswerStream = Box::pin(
+    let answers: CompleteAnswerStream = Box::pin(
         stream::iter(request.prompts)
             .enumerate()
             .map(move |(index, prompt)| shared.clone().answer_prompt(index, prompt))
@@ -132,13 +132,13 @@ pub async fn respond(
     }
 }
 
-impl MultiPromptRequest {
+impl MultiPromptSharedState {
     /// Answers one of the prompts as a separate turn. The first one uses the id of the request.
     async fn answer_prompt(self, index: usize, prompt: Prompt) -> Result<CompleteAnswer, Error> {
-        let ctx = self.raw_request.ctx;
+        let ctx = self.envelope.ctx;
         let ctx = RequestContext {
-            turn: if index == 0 {
-                ctx.turn
+            turn_id: if index == 0 {
+                ctx.turn_id
             } else {
                 TurnId::random(wall_ms())
             },
@@ -146,7 +146,7 @@ impl MultiPromptRequest {
         };
         retry_while_busy(
             ctx.urgency,
-            ctx.arrived_at + BUSY_RETRY_TIMEOUT,
+            ctx.arrived_at + MULTI_PROMPT_BUSY_RETRY_TIMEOUT,
             move || self.clone().admit_and_answer(ctx, prompt.clone()),
         )
         .await
@@ -159,12 +159,12 @@ impl MultiPromptRequest {
     ) -> Result<CompleteAnswer, Error> {
         let request = AdmissionRequest {
             ctx,
-            caller: self.raw_request.caller,
+            caller: self.envelope.caller,
             model_name: self.model_name,
             prompt,
             prompt_field: self.prompt_field,
             options: self.options,
-            claim: TurnClaim::New { idempotency: None },
+            turn_kind: NewOrExistingTurn::New { idempotency: None },
             audited_body: self.audited_body,
         };
         let admitted = self.gateway.inference.admit(request).await?;
@@ -201,7 +201,7 @@ where
 
 /// Joins all answers into one response. `memory` grows by their size.
 async fn joined_response(
-    mut answers: AnswerStream,
+    mut answers: CompleteAnswerStream,
     dialect: &dyn ApiDialect,
     metadata: &AnswerMetadata,
     mut memory: MemoryReservation,
@@ -247,7 +247,7 @@ fn choice_memory_bytes(choice: &AnswerChoice) -> usize {
 
 /// The state of a response that streams the answers to several prompts.
 struct MultiPromptStream {
-    answers: AnswerStream,
+    answers: CompleteAnswerStream,
     event_writer: Box<dyn StreamEventWriter>,
     choices_written: u32,
     usage: TokenUsage,
@@ -256,17 +256,17 @@ struct MultiPromptStream {
 
 /// Streams the answers. If the first one fails early, its error becomes the status of the response.
 async fn streaming_response(
-    mut answers: AnswerStream,
+    mut answers: CompleteAnswerStream,
     event_writer: Box<dyn StreamEventWriter>,
 ) -> Result<Response<Body>, Error> {
-    let answers: AnswerStream = match tokio::time::timeout(FIRST_ANSWER_WAIT, answers.next()).await
-    {
-        Ok(first) => {
-            let first = first.transpose()?.map(Ok);
-            Box::pin(stream::iter(first).chain(answers))
-        }
-        Err(_) => answers,
-    };
+    let answers: CompleteAnswerStream =
+        match tokio::time::timeout(STREAM_HEAD_MAX_WAIT, answers.next()).await {
+            Ok(first) => {
+                let first = first.transpose()?.map(Ok);
+                Box::pin(stream::iter(first).chain(answers))
+            }
+            Err(_) => answers,
+        };
     let state = MultiPromptStream {
         answers,
         event_writer,
@@ -340,7 +340,7 @@ mod tests {
             })
         };
         let any = RequestUrgency::default();
-        let later = now + BUSY_RETRY_TIMEOUT;
+        let later = now + MULTI_PROMPT_BUSY_RETRY_TIMEOUT;
         assert_eq!(retry_while_busy(any, later, || busy_until(3)).await, Ok(3));
         assert!(
             retry_while_busy(any, now, || busy_until(3)).await.is_err(),

@@ -8,7 +8,7 @@ use izar_inference::error::Error;
 use izar_inference::input::InferenceRequest;
 use izar_state::access::keys::AdminRole;
 
-use super::RawRequest;
+use super::RequestEnvelope;
 use crate::Gateway;
 
 pub(super) const REPLICA_HEADER: HeaderName = HeaderName::from_static("x-izar-replica");
@@ -18,11 +18,11 @@ pub(super) fn pin_request(
     gateway: &Gateway,
     replica_name: &HeaderValue,
     request: &InferenceRequest,
-    raw_request: &mut RawRequest,
+    envelope: &mut RequestEnvelope,
 ) -> Result<(), Error> {
     let invalid =
         |reason: &str| Error::invalid("X-Izar-Replica", format!("X-Izar-Replica {reason}"));
-    if !raw_request.caller.key.roles.contains(&AdminRole::System) {
+    if !envelope.caller.key.roles.contains(&AdminRole::System) {
         let what = "X-Izar-Replica, which needs the system role".to_owned();
         return Err(Error::OutOfScope { what });
     }
@@ -30,9 +30,7 @@ pub(super) fn pin_request(
         return Err(invalid("does not work with a route, or in the background"));
     }
 
-    let model = gateway
-        .models
-        .resolve(&raw_request.caller, &request.model)?;
+    let model = gateway.models.resolve(&envelope.caller, &request.model)?;
     let config = gateway.models.config();
     let found = config.plan.workers.iter().find(|(worker, placement)| {
         placement.deployment == model.deployment
@@ -40,11 +38,11 @@ pub(super) fn pin_request(
     });
     let (worker, placement) =
         found.ok_or_else(|| invalid("names no replica of this model; see `izar models list`"))?;
-    raw_request.caller.pinned_replica = Some(Box::new(PinnedReplica {
+    envelope.caller.pinned_replica = Some(Box::new(PinnedReplica {
         deployment: placement.deployment.clone(),
         worker: worker.clone(),
     }));
     // A cached answer may come from another replica.
-    raw_request.ctx.may_use_cache = false;
+    envelope.ctx.may_use_cache = false;
     Ok(())
 }

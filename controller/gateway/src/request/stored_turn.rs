@@ -19,11 +19,11 @@ use izar_inference::error::Error;
 use izar_inference::generation::AnswerPiece;
 use izar_inference::memory::{self, MemoryReservation};
 use izar_inference::output::{
-    AnswerChoice, AnswerMetadata, BackgroundRequestStatus, ChoiceEnding, CompleteAnswer,
-    StreamEventWriter,
+    AnswerChoice, AnswerMetadata, ChoiceEnding, CompleteAnswer, StreamEventWriter,
+    UnansweredBackgroundStatus,
 };
-use izar_services::background::{BackgroundStatus, MIN_POLL_INTERVAL};
-use izar_state::conversations::background::{BackgroundRequest, BackgroundStopReason};
+use izar_services::background::{BackgroundTurnStatus, MIN_BACKGROUND_RESPONSE_POLL_INTERVAL};
+use izar_state::conversations::background::{BackgroundRequest, BackgroundRequestStopReason};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
@@ -35,18 +35,18 @@ use crate::response::{json_response, sse_response};
 /// An SSE comment: it keeps a connection alive, and is not an event.
 const SSE_KEEP_ALIVE_COMMENT: &[u8] = b":\n\n";
 /// The backoff before a reader tries again to join a running answer.
-const REJOIN_BACKOFF: std::time::Duration = std::time::Duration::from_millis(500);
+const RUNNING_ANSWER_REJOIN_BACKOFF: std::time::Duration = std::time::Duration::from_millis(500);
 
-/// A turn's [`BackgroundStatus`], with its text.
-enum StoredTurnContent {
+/// A turn's [`BackgroundTurnStatus`], with its text.
+enum BackgroundTurnContent {
     Answered(AnswerPieces, ChoiceEnding, TokenUsage),
-    Unanswered(Box<BackgroundRequest>, BackgroundRequestStatus),
+    Unanswered(Box<BackgroundRequest>, UnansweredBackgroundStatus),
 }
 
 /// A stored turn, with the memory reservation for its text.
 struct LoadedTurn {
     metadata: AnswerMetadata,
-    content: StoredTurnContent,
+    content: BackgroundTurnContent,
     memory: MemoryReservation,
 }
 
@@ -94,10 +94,10 @@ pub async fn fetch(
         (Some(skip_events), _) => Ok(sse_response(
             reader.into_event_stream(metadata, skip_events),
         )),
-        (None, StoredTurnContent::Unanswered(_, progress)) => Ok(json_response(
-            dialect.write_background_status(&metadata, &progress),
+        (None, BackgroundTurnContent::Unanswered(_, background_status)) => Ok(json_response(
+            dialect.write_background_status(&metadata, &background_status),
         )),
-        (None, StoredTurnContent::Answered(pieces, ending, usage)) => {
+        (None, BackgroundTurnContent::Answered(pieces, ending, usage)) => {
             let choices = vec![AnswerChoice {
                 ending,
                 ..pieces.to_choice()
@@ -135,12 +135,14 @@ pub async fn cancel(
         ));
     }
 
-    gateway.backgrounds.cancel(project, turn).await
+    gateway.background_service.cancel(project, turn).await
 }
 
 impl StoredTurnReader {
-    fn status(&self) -> Option<BackgroundStatus> {
-        self.gateway.backgrounds.status(&self.caller, self.turn)
+    fn status(&self) -> Option<BackgroundTurnStatus> {
+        self.gateway
+            .background_service
+            .status(&self.caller, self.turn)
     }
 
     async fn load(&self) -> Result<LoadedTurn, Error> {
@@ -154,27 +156,30 @@ impl StoredTurnReader {
         }
     }
 
-    async fn load_for_status(&self, status: &BackgroundStatus) -> Result<LoadedTurn, Error> {
+    async fn load_for_status(&self, status: &BackgroundTurnStatus) -> Result<LoadedTurn, Error> {
         let gateway = &self.gateway;
         let tenant = &self.caller.tenant;
         let mut reservation = gateway.budget.new_reservation(tenant, &self.caller.key.id);
         match status {
-            BackgroundStatus::Answered { bytes } => {
+            BackgroundTurnStatus::Answered { bytes } => {
                 reservation.grow(memory::BODY_COPIES_IN_MEMORY * *bytes as usize)?;
                 let exchange = gateway.contexts.read_exchange(tenant, self.turn).await?;
                 let (metadata, ending, usage) = exchange.receipt.ok_or(Error::UnknownContext)?;
                 Ok(LoadedTurn {
                     metadata,
-                    content: StoredTurnContent::Answered(exchange.answer, ending, usage),
+                    content: BackgroundTurnContent::Answered(exchange.answer, ending, usage),
                     memory: reservation,
                 })
             }
-            BackgroundStatus::Unanswered(request, progress) => {
+            BackgroundTurnStatus::Unanswered(request, background_status) => {
                 reservation.grow(memory::BODY_COPIES_IN_MEMORY * request.bytes as usize)?;
-                let metadata = gateway.backgrounds.read_head(request).await?;
+                let metadata = gateway.background_service.read_head(request).await?;
                 Ok(LoadedTurn {
                     metadata,
-                    content: StoredTurnContent::Unanswered(request.clone(), progress.clone()),
+                    content: BackgroundTurnContent::Unanswered(
+                        request.clone(),
+                        background_status.clone(),
+                    ),
                     memory: reservation,
                 })
             }
@@ -185,7 +190,7 @@ impl StoredTurnReader {
         let (events, receiver) = mpsc::channel(16);
         let tasks = self.gateway.tasks.clone();
         let keep_alive_interval = self.gateway.limits.stream_keepalive_interval();
-        tasks.spawn(tasks::job("stored-stream", async move {
+        tasks.spawn(tasks::reporting_panic("stored-stream", async move {
             let mut sink = DedupEventSink {
                 sender: events.clone(),
                 sent_events,
@@ -194,7 +199,7 @@ impl StoredTurnReader {
             let result = tokio::select! {
                 result = self.send_until_ended(&mut sink) => result,
                 () = events.closed() => Ok(()),
-                () = self.gateway.interrupt.cancelled() => Err(Error::ShuttingDown),
+                () = self.gateway.abort.cancelled() => Err(Error::ShuttingDown),
             };
             if let Err(error) = result {
                 let mut out = BytesMut::new();
@@ -225,9 +230,11 @@ impl StoredTurnReader {
             sink.source_events = 0;
             sink.write(|out| event_writer.begin_choice(0, out)).await;
 
-            let (request, progress) = match content {
-                StoredTurnContent::Unanswered(request, progress) => (request, progress),
-                StoredTurnContent::Answered(pieces, ending, usage) => {
+            let (request, background_status) = match content {
+                BackgroundTurnContent::Unanswered(request, background_status) => {
+                    (request, background_status)
+                }
+                BackgroundTurnContent::Answered(pieces, ending, usage) => {
                     for piece in pieces.iter() {
                         sink.write(|out| event_writer.write_piece(0, None, piece, out))
                             .await;
@@ -238,26 +245,28 @@ impl StoredTurnReader {
                     return Ok(());
                 }
             };
-            let status = Some(BackgroundStatus::Unanswered(
+            let status = Some(BackgroundTurnStatus::Unanswered(
                 request.clone(),
-                progress.clone(),
+                background_status.clone(),
             ));
             let status_changed = async {
                 while self.status() == status {
-                    sleep(MIN_POLL_INTERVAL).await;
+                    sleep(MIN_BACKGROUND_RESPONSE_POLL_INTERVAL).await;
                 }
             };
-            match progress {
-                BackgroundRequestStatus::Stopped(BackgroundStopReason::Failed { reason }) => {
+            match background_status {
+                UnansweredBackgroundStatus::Stopped(BackgroundRequestStopReason::Failed {
+                    reason,
+                }) => {
                     return Err(Error::Failed { reason });
                 }
-                BackgroundRequestStatus::Stopped(BackgroundStopReason::Cancelled) => {
+                UnansweredBackgroundStatus::Stopped(BackgroundRequestStopReason::Cancelled) => {
                     return Err(Error::Failed {
                         reason: "it was cancelled".into(),
                     });
                 }
-                BackgroundRequestStatus::Queued => status_changed.await,
-                BackgroundRequestStatus::Running => tokio::select! {
+                UnansweredBackgroundStatus::Queued => status_changed.await,
+                UnansweredBackgroundStatus::Running => tokio::select! {
                     () = status_changed => {}
                     () = self.join_running_answer(&request, sink) => {}
                 },
@@ -268,7 +277,7 @@ impl StoredTurnReader {
     /// Forwards the events of the running answer from its worker. Errors are left to the leader, which runs the
     /// request.
     async fn join_running_answer(&self, request: &BackgroundRequest, sink: &mut DedupEventSink) {
-        if let Ok(loaded) = self.gateway.backgrounds.load(request).await
+        if let Ok(loaded) = self.gateway.background_service.load(request).await
             && let Ok((admitted, metadata)) =
                 background::admit_stored(&self.gateway, loaded, true).await
             && let events = Box::new(ReplayableEventWriter(self.dialect.event_writer(&metadata)))
@@ -283,7 +292,7 @@ impl StoredTurnReader {
                 sink.send_new_events(events).await;
             }
         }
-        sleep(REJOIN_BACKOFF).await;
+        sleep(RUNNING_ANSWER_REJOIN_BACKOFF).await;
     }
 }
 

@@ -7,8 +7,8 @@
 use axum::body::Body;
 use axum::http::Response;
 use bytes::Bytes;
-use izar_common::id::KeyId;
-use izar_inference::admit::embedding_inputs::EmbeddingRequest;
+use izar_common::id::ApiKeyId;
+use izar_inference::admit::embedding_inputs::EmbedOrRerankRequest;
 use izar_inference::auth::ApiCaller;
 use izar_inference::end_user::EndUserNameHash;
 use izar_inference::error::Error;
@@ -26,25 +26,25 @@ use crate::response::json_response;
 use crate::{Gateway, headers};
 
 /// Memory for each number of a vector: 4 bytes as it arrives, and at most 16 as text.
-const BYTES_PER_VECTOR_ELEMENT: usize = 20;
+const MEMORY_BYTES_PER_VECTOR_ELEMENT: usize = 20;
 
 /// Parses the body of a request.
-pub type VectorRequestParser = fn(&[u8]) -> Result<VectorRequest, Error>;
+pub type EmbedOrRerankParser = fn(&[u8]) -> Result<ParsedEmbedOrRerankBody, Error>;
 
 /// Writes the body of a response, from a vector for each input.
 pub type VectorResponseWriter = Box<dyn FnOnce(&AnswerMetadata, Vec<Vec<f32>>) -> Vec<u8> + Send>;
 
 /// A request for embeddings or rankings, as its route has parsed it.
-pub struct VectorRequest {
-    pub inputs: EmbeddingRequest,
+pub struct ParsedEmbedOrRerankBody {
+    pub inputs: EmbedOrRerankRequest,
     pub write_response: VectorResponseWriter,
     pub user: Option<EndUserNameHash>,
 }
 
 /// What a request needs anew for each model of its route that it tries.
 struct RouteTargetAttempt {
-    request: VectorRequest,
-    intake_permit: Permit<KeyId>,
+    request: ParsedEmbedOrRerankBody,
+    intake_permit: Permit<ApiKeyId>,
     route_choice: Option<RouteChoice>,
 }
 
@@ -52,7 +52,7 @@ struct RouteTargetAttempt {
 pub async fn respond(
     gateway: Gateway,
     request: AuthorizedRequest,
-    parse: VectorRequestParser,
+    parse: EmbedOrRerankParser,
 ) -> Result<Response<Body>, Error> {
     let AuthorizedRequest {
         ctx,
@@ -70,17 +70,18 @@ pub(super) async fn respond_or_repeat(
     mut ctx: RequestContext,
     caller: ApiCaller,
     body: Bytes,
-    intake_permit: Permit<KeyId>,
-    parse: VectorRequestParser,
+    intake_permit: Permit<ApiKeyId>,
+    parse: EmbedOrRerankParser,
     earlier_turn: Option<TurnRecord>,
 ) -> Result<Response<Body>, Error> {
     if let Some(earlier_turn) = &earlier_turn {
-        ctx.turn = earlier_turn.opening.turn;
+        ctx.turn_id = earlier_turn.opening.turn;
     }
     // The body's memory stays reserved until the end: the answer may repeat parts of it.
     let parse_body = || offload_if_large(body.len(), || parse(&body));
-    let request = parse_body().inspect_err(|_| crate::call_recorder::note_invalid_body(&body))?;
-    crate::call_recorder::note_user_and_model(request.user, &request.inputs.model_name);
+    let request =
+        parse_body().inspect_err(|_| crate::call_recorder::note_invalid_body_for_audit(&body))?;
+    crate::call_recorder::note_user_and_model_for_audit(request.user, &request.inputs.model_name);
     let ctx = ctx.or_user(request.user);
     let first_model = earlier_turn.as_ref().map(|turn| &turn.opening.deployment);
     let candidates = gateway.inference.route_candidates_for_vectors(
@@ -110,7 +111,7 @@ pub(super) async fn respond_or_repeat(
         )
         .await
         {
-            Err(error) => candidates.fall_back(ctx.turn, error)?,
+            Err(error) => candidates.fall_back(ctx.turn_id, error)?,
             result => return result,
         }
         let intake_permit = acquire_intake_permit(gateway, &caller, &ctx).await?;
@@ -130,7 +131,7 @@ async fn respond_with_model(
     attempt: RouteTargetAttempt,
     earlier_turn: Option<TurnRecord>,
 ) -> Result<Response<Body>, Error> {
-    let VectorRequest {
+    let ParsedEmbedOrRerankBody {
         mut inputs,
         write_response,
         ..
@@ -158,14 +159,14 @@ async fn respond_with_model(
     let element_count = admitted.embedding_count()
         * admitted.model.tokenizer.embedding_dimensions().unwrap_or(0) as usize;
     let mut memory = admitted.resources.memory.new_for_same_key();
-    memory.grow(BYTES_PER_VECTOR_ELEMENT * element_count)?;
+    memory.grow(MEMORY_BYTES_PER_VECTOR_ELEMENT * element_count)?;
     drop(attempt.intake_permit);
 
     let metadata = AnswerMetadata {
-        turn: ctx.turn,
+        turn: ctx.turn_id,
         context: None,
         background: false,
-        created: ctx.turn.ms() / 1000,
+        created: ctx.turn_id.ms() / 1000,
         model: admitted.deployment().clone(),
         prompt_tokens: admitted.job_spec.prompt.len() as u32,
         include_usage: false,

@@ -4,19 +4,19 @@
 
 use serde_json::{Value, json};
 
-use super::{FieldAdaptations, ResponseFormat, ThinkingOptions};
-use crate::flavor::{JsonSchemaSupport, ProviderRules, ThinkingSwitchStyle};
+use super::{FieldAdaptations, ProviderResponseFormat, ThinkingOptions};
+use crate::flavor::{JsonSchemaSupport, ProviderRequestQuirks, ThinkingSwitchStyle};
 use crate::schema::is_closed;
 
 /// Sets the form of the answer. Returns what the prompt must say about it.
 pub fn set_response_format(
     body: &mut Value,
-    format: &ResponseFormat,
-    rules: &ProviderRules,
+    format: &ProviderResponseFormat,
+    rules: &ProviderRequestQuirks,
     adaptations: &mut FieldAdaptations,
 ) -> Option<String> {
     let form = match format {
-        ResponseFormat::JsonObject => {
+        ProviderResponseFormat::JsonObject => {
             body["response_format"] = json!({"type": "json_object"});
             let mut messages = body["messages"].as_array().into_iter().flatten();
             if !rules.needs_json_word || messages.any(asks_for_json) {
@@ -24,7 +24,7 @@ pub fn set_response_format(
             }
             "a JSON object.".to_owned()
         }
-        ResponseFormat::JsonSchema { schema, .. }
+        ProviderResponseFormat::JsonSchema { schema, .. }
             if rules.schema_support == JsonSchemaSupport::InPrompt =>
         {
             // JSON mode gives only objects.
@@ -33,7 +33,7 @@ pub fn set_response_format(
             }
             format!("JSON alone, without a code fence, with this schema: {schema}")
         }
-        ResponseFormat::JsonSchema { schema, is_strict } => {
+        ProviderResponseFormat::JsonSchema { schema, is_strict } => {
             let strict =
                 *is_strict && (rules.schema_support == JsonSchemaSupport::Any || is_closed(schema));
             if strict != *is_strict {
@@ -65,7 +65,7 @@ pub fn add_system_instruction(body: &mut Value, instruction: &str) {
 /// Leaves `strict` out where it would be refused. Izar checks those calls itself.
 pub fn relax_strict_tools(
     tools: &mut [Value],
-    rules: &ProviderRules,
+    rules: &ProviderRequestQuirks,
     adaptations: &mut FieldAdaptations,
 ) {
     let is_strict = |tool: &Value| tool["function"]["strict"].as_bool() == Some(true);
@@ -97,7 +97,7 @@ pub fn relax_strict_tools(
 pub fn set_thinking(
     body: &mut Value,
     requested: &ThinkingOptions,
-    rules: &ProviderRules,
+    rules: &ProviderRequestQuirks,
     adaptations: &mut FieldAdaptations,
 ) -> Result<(), &'static str> {
     // 1 is the neutral `temperature` and `top_p`.

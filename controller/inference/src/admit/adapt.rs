@@ -5,7 +5,7 @@ use izar_common::chat::{ChatMessage, Conversation, MessageRole, OutputGrammar, T
 use izar_text::ModelTokenizer;
 
 use crate::error::Error;
-use crate::input::{Prompt, RequestOptions};
+use crate::input::{GenerationOptions, Prompt};
 use crate::parts::{self, prepend};
 
 /// Appended to a tool's result if the final answer has a format.
@@ -14,7 +14,11 @@ const JSON_ANSWER_REMINDER: &str = "If this answers the question, reply only wit
 const PARAGRAPH_SEPARATOR: &str = "\n\n";
 
 /// Adapts a conversation to a model.
-pub fn adapt_chat(tokenizer: &ModelTokenizer, chat: &mut Conversation, options: &RequestOptions) {
+pub fn adapt_chat(
+    tokenizer: &ModelTokenizer,
+    chat: &mut Conversation,
+    options: &GenerationOptions,
+) {
     // Some templates keep only the last of several system messages.
     merge_consecutive(&mut chat.messages, is_system, tokenizer.part_separator());
     if !tokenizer.supports_late_system_message() {
@@ -44,7 +48,7 @@ pub fn merge_user_messages(tokenizer: &ModelTokenizer, chat: &mut Conversation) 
 pub fn apply_infill(
     tokenizer: &ModelTokenizer,
     prompt: &mut Prompt,
-    options: &mut RequestOptions,
+    options: &mut GenerationOptions,
 ) -> Result<(), Error> {
     if options.suffix.is_empty() {
         return Ok(());
@@ -128,7 +132,7 @@ fn merge_late_system_messages(messages: Vec<ChatMessage>) -> Vec<ChatMessage> {
 /// Describes the answer's format in the prompt. The grammar allows a tool call or JSON, so a model that expects to
 /// answer in prose would keep calling tools.
 fn describe_format(chat: &mut Conversation, is_trained_for_tools: bool) {
-    let description = match &chat.format {
+    let description = match &chat.output_grammar {
         Some(OutputGrammar::JsonObject) => "a JSON object.".to_owned(),
         Some(OutputGrammar::JsonSchema(schema)) => format!("JSON with this schema: {schema}"),
         _ => return,

@@ -6,31 +6,31 @@ use std::sync::atomic::Ordering;
 
 use izar_cluster::agents::CrashWatch;
 use izar_common::chat::{JobTask, SamplingOptions, TokenId};
-use izar_common::id::{DeploymentId, Hash, ItemId, KeyId};
+use izar_common::id::{ApiKeyId, DeploymentId, Hash, ItemId};
 use izar_state::filter::{FilterVerdict, WordListCategory};
-use izar_state::sites::ReplicationMode;
+use izar_state::sites::PartnerReplicationMode;
 use izar_state::turns::{TurnOutcome, TurnRecord};
 use izar_text::ShownSpecialTokens;
 use izar_text::answer_parser::AnswerParser;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::TurnClaim;
+use super::NewOrExistingTurn;
 use super::hosted::HostedRequest;
 use super::identity::check_repeatable;
-use crate::audit_content::AuditedBody;
+use crate::audit_content::AuditedRequestBody;
 use crate::auth::ApiCaller;
 use crate::cacheable::CacheableRequest;
-use crate::contexts::PendingExchange;
-use crate::cursor::{StreamCursor, StreamMac};
+use crate::contexts::PendingConversationExchange;
+use crate::cursor::{StreamCursor, StreamCursorMac};
 use crate::error::Error;
-use crate::gate::GateProof;
+use crate::gate::ContentCheckProof;
 use crate::generation::EchoPrompt;
 use crate::guards::GuardCheck;
 use crate::memory::MemoryReservation;
 use crate::models::ResolvedModel;
-use crate::omissions::RequestOmissions;
+use crate::omissions::OmittedRequestFields;
 use crate::permits::Permit;
-use crate::queues::{QueuePermit, QueueWait};
+use crate::queues::{QueueWait, WorkerDispatchPermit};
 use crate::request_context::RequestContext;
 use crate::word_lists::WordListCheck;
 
@@ -41,12 +41,12 @@ pub struct AdmittedRequest {
     pub(crate) ctx: RequestContext,
     pub(crate) caller: ApiCaller,
     pub model: ResolvedModel,
-    pub(crate) claim: TurnClaim,
+    pub(crate) turn_kind: NewOrExistingTurn,
     pub job_spec: WorkerJobSpec,
     pub resources: RequestResources,
-    pub delivery: DeliveryOptions,
+    pub delivery: AnswerDeliveryOptions,
     pub record: TurnRecordInputs,
-    pub(super) _checked: GateProof,
+    pub(super) _gate_proof: ContentCheckProof,
 }
 
 /// What the worker job of each choice is built from.
@@ -55,7 +55,7 @@ pub struct WorkerJobSpec {
     pub(crate) task: JobTask,
     pub prompt: Vec<TokenId>,
     pub sampling: SamplingOptions,
-    pub(crate) choices: u32,
+    pub(crate) choice_count: u32,
     /// The encrypted request. Agents keep it, so that a stream can be resumed from its event id alone.
     pub(crate) sealed_request: Vec<u8>,
     /// Set if a hosted model answers instead. `prompt` is empty then.
@@ -66,9 +66,9 @@ pub struct WorkerJobSpec {
 pub struct RequestResources {
     /// Counts against the API key's limit of concurrent requests. Released just before the answer ends, so that a
     /// client that sends its next request at once finds it free.
-    pub(crate) key_permit: Option<Permit<KeyId>>,
+    pub(crate) key_permit: Option<Permit<ApiKeyId>>,
     /// The permit from the deployment's queue.
-    pub(crate) queue_permit: Option<QueuePermit>,
+    pub(crate) queue_permit: Option<WorkerDispatchPermit>,
     /// How long the request waited for that permit.
     pub(crate) queue_wait: Option<QueueWait>,
     /// Counts against the controller's limit of open requests. Held until the turn's end is recorded, so that it also
@@ -81,7 +81,7 @@ pub struct RequestResources {
 }
 
 /// How tokens become the answer that the client reads.
-pub struct DeliveryOptions {
+pub struct AnswerDeliveryOptions {
     /// The client reads the answer while it is computed.
     pub stream: bool,
     /// Where the client is in the stream: at its beginning, or where another controller left it.
@@ -105,13 +105,13 @@ pub struct DeliveryOptions {
     /// Set if it uses the answer cache.
     pub cacheable: Option<CacheableRequest>,
     /// What was left out of the request.
-    pub omissions: RequestOmissions,
+    pub omissions: OmittedRequestFields,
 }
 
 /// What is recorded and stored of a turn, besides its usage.
 pub struct TurnRecordInputs {
     /// The request's body, for the audit trail.
-    pub(crate) audited_body: AuditedBody,
+    pub(crate) audited_body: AuditedRequestBody,
     /// The items whose passages or images are in the prompt.
     pub source_items: BTreeSet<ItemId>,
     /// The keyed digests of the images in the request.
@@ -119,7 +119,7 @@ pub struct TurnRecordInputs {
     /// The sampling seed, if the answer cache has chosen it.
     pub(crate) cache_seed: Option<u64>,
     /// Set if the turn is added to a stored conversation.
-    pub pending_exchange: Option<PendingExchange>,
+    pub pending_exchange: Option<PendingConversationExchange>,
 }
 
 impl AdmittedRequest {
@@ -129,15 +129,15 @@ impl AdmittedRequest {
         caller: ApiCaller,
         model: ResolvedModel,
         task: JobTask,
-        audited_body: AuditedBody,
+        audited_body: AuditedRequestBody,
         memory: MemoryReservation,
-        gate_proof: GateProof,
+        gate_proof: ContentCheckProof,
     ) -> Box<Self> {
         Box::new(Self {
             ctx,
             caller,
             model,
-            claim: TurnClaim::New { idempotency: None },
+            turn_kind: NewOrExistingTurn::New { idempotency: None },
             job_spec: WorkerJobSpec {
                 task,
                 prompt: Vec::new(),
@@ -145,14 +145,14 @@ impl AdmittedRequest {
                     max_tokens: 0,
                     ..SamplingOptions::default()
                 },
-                choices: 1,
+                choice_count: 1,
                 sealed_request: Vec::new(),
                 hosted_request: None,
             },
             resources: RequestResources::new(memory),
-            delivery: DeliveryOptions {
+            delivery: AnswerDeliveryOptions {
                 stream: false,
-                cursor: StreamCursor::at_start(ctx.turn, StreamMac::default(), 1),
+                cursor: StreamCursor::at_start(ctx.turn_id, StreamCursorMac::default(), 1),
                 stop_strings: Vec::new(),
                 shown_special_tokens: ShownSpecialTokens::None,
                 continues_prompt: false,
@@ -163,7 +163,7 @@ impl AdmittedRequest {
                 word_list_check: None,
                 guard_check: None,
                 cacheable: None,
-                omissions: RequestOmissions::default(),
+                omissions: OmittedRequestFields::default(),
             },
             record: TurnRecordInputs {
                 audited_body,
@@ -172,7 +172,7 @@ impl AdmittedRequest {
                 cache_seed: None,
                 pending_exchange: None,
             },
-            _checked: gate_proof,
+            _gate_proof: gate_proof,
         })
     }
 
@@ -205,7 +205,7 @@ impl AdmittedRequest {
     }
 
     /// Whether the turn waits for the other site.
-    pub fn replication(&self) -> ReplicationMode {
+    pub fn replication(&self) -> PartnerReplicationMode {
         let stored_turn_mode = self
             .record
             .pending_exchange
@@ -219,24 +219,25 @@ impl AdmittedRequest {
 
     /// The error of a request whose prompt the word list or the guard has blocked.
     pub fn blocked_error(&self) -> Option<Error> {
-        let Some(stopping_category) = self
-            .stopping_category()
-            .filter(|stopping_category| stopping_category.verdict == FilterVerdict::Block)
+        let Some(rejecting_category) = self
+            .rejecting_category()
+            .filter(|rejecting_category| rejecting_category.verdict == FilterVerdict::Block)
         else {
             return self.delivery.guard_check.as_ref()?.blocked_error();
         };
-        let category = stopping_category.name.clone();
+        let category = rejecting_category.name.clone();
         Some(Error::BlockedByWordList { category })
     }
 
-    /// The category of the word list that has blocked or refused the prompt, if any.
-    pub fn stopping_category(&self) -> Option<&WordListCategory> {
-        self.delivery.word_list_check.as_ref()?.stopping_category()
+    /// The category of the word list that has rejected the prompt, if any. The verdict `Block` gives an error; a
+    /// refusal gives an answer that no model computes.
+    pub fn rejecting_category(&self) -> Option<&WordListCategory> {
+        self.delivery.word_list_check.as_ref()?.rejecting_category()
     }
 
     /// Whether the word list or the guard keeps the prompt from every model.
-    pub(crate) fn is_prompt_stopped(&self) -> bool {
-        self.stopping_category().is_some() || self.blocked_error().is_some()
+    pub(crate) fn is_prompt_rejected(&self) -> bool {
+        self.rejecting_category().is_some() || self.blocked_error().is_some()
     }
 
     /// The guard that must check the answer before the client gets any of it.
@@ -247,15 +248,15 @@ impl AdmittedRequest {
 
     /// Whether this request begins its turn.
     pub fn is_new_turn(&self) -> bool {
-        matches!(self.claim, TurnClaim::New { .. })
+        matches!(self.turn_kind, NewOrExistingTurn::New { .. })
     }
 
     /// Makes a request from [`Self::with_defaults`] repeat the turn whose id it has.
     pub fn mark_repeated(&mut self, first_turn: TurnRecord) -> Result<(), Error> {
-        self.claim = TurnClaim::Repeat(Box::new(first_turn));
-        self.delivery.cursor.numerics = self.claim.required_numerics();
+        self.turn_kind = NewOrExistingTurn::Repeat(Box::new(first_turn));
+        self.delivery.cursor.numerics = self.turn_kind.required_numerics();
         check_repeatable(
-            &self.claim,
+            &self.turn_kind,
             &self.model,
             None,
             self.job_spec.prompt.len(),
@@ -265,7 +266,7 @@ impl AdmittedRequest {
 
     /// Whether the answer must be exactly the same as an earlier one.
     pub fn must_repeat_exactly(&self) -> bool {
-        let TurnClaim::Repeat(first) = &self.claim else {
+        let NewOrExistingTurn::Repeat(first) = &self.turn_kind else {
             return false;
         };
         matches!(first.closed, Some((_, TurnOutcome::Finished { .. })))

@@ -4,9 +4,9 @@
 use super::AdmissionRequest;
 use super::history::ConversationHistory;
 use crate::InferenceService;
-use crate::contexts::PendingExchange;
+use crate::contexts::PendingConversationExchange;
 use crate::error::Error;
-use crate::gate::{GateResult, ModelLocation, TextPurpose};
+use crate::gate::{ContentGateResult, GatedTextPurpose, ModelLocation};
 use crate::memory::MemoryReservation;
 use crate::models::ResolvedModel;
 
@@ -16,16 +16,16 @@ pub async fn assemble_prompt(
     model: &ResolvedModel,
     request: &mut AdmissionRequest,
     memory: &mut MemoryReservation,
-) -> Result<(GateResult, Option<PendingExchange>), Error> {
+) -> Result<(ContentGateResult, Option<PendingConversationExchange>), Error> {
     let purpose = if request.options.is_document_scan {
-        TextPurpose::Indexing
+        GatedTextPurpose::Indexing
     } else {
-        TextPurpose::Chat(ModelLocation::of(model))
+        GatedTextPurpose::Chat(ModelLocation::of(model))
     };
     let gate = inference
         .content_gate(
             &request.caller,
-            request.ctx.turn,
+            request.ctx.turn_id,
             Some(&request.model_name),
             purpose,
         )
@@ -41,8 +41,13 @@ pub async fn assemble_prompt(
     let gate_result = gate
         .check_prompt(model, request, Some(&mut history))
         .await?;
-    let pending_exchange =
-        Box::pin(history.complete_prompt(inference, model, request, memory, gate_result.proof))
-            .await?;
+    let pending_exchange = Box::pin(history.complete_prompt(
+        inference,
+        model,
+        request,
+        memory,
+        gate_result.gate_proof,
+    ))
+    .await?;
     Ok((gate_result, pending_exchange))
 }

@@ -8,13 +8,13 @@ use izar_text::{EmbeddingPrompts, RerankQuery};
 
 use super::AdmittedRequest;
 use super::tokenize::{MAX_INLINE_TOKENIZE_BYTES, prompt_bytes};
-use crate::audit_content::AuditedBody;
+use crate::audit_content::AuditedRequestBody;
 use crate::auth::ApiCaller;
 use crate::error::Error;
-use crate::gate::TextPurpose;
+use crate::gate::GatedTextPurpose;
 use crate::input::Prompt;
 use crate::models::{self, ModelTask, ResolvedModel};
-use crate::omissions::RequestOmissions;
+use crate::omissions::OmittedRequestFields;
 use crate::request_context::RequestContext;
 use crate::{InferenceService, memory};
 
@@ -22,7 +22,7 @@ use crate::{InferenceService, memory};
 pub const MAX_TOTAL_INPUT_TOKENS: usize = 300_000;
 
 /// The texts that a client wants embedded or reranked.
-pub struct EmbeddingRequest {
+pub struct EmbedOrRerankRequest {
     /// The model's name as the client wrote it.
     pub model_name: String,
     pub task: ModelTask,
@@ -33,7 +33,7 @@ pub struct EmbeddingRequest {
     /// Returns the field that holds an input, for errors.
     pub field_of: Box<dyn Fn(usize) -> String + Send + Sync>,
     /// If set, longer inputs are truncated instead of refused. Those of rankings always are.
-    pub truncation: Option<InputTruncation>,
+    pub truncation: Option<EmbeddingInputTruncation>,
     pub pools: RerankTokenLimits,
     pub prefix: EmbeddingPrefix,
     /// How many numbers of each vector the client wants; `None`: all.
@@ -64,7 +64,7 @@ pub struct RerankTokenLimits {
 
 /// How many tokens of a long input are used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum InputTruncation {
+pub enum EmbeddingInputTruncation {
     /// As many as the model can read.
     MaxContext,
     /// The same, but each truncation is reported as an omission, because the client may not expect it.
@@ -72,12 +72,12 @@ pub enum InputTruncation {
     Tokens(u32),
 }
 
-impl InputTruncation {
+impl EmbeddingInputTruncation {
     /// Reads `truncate_prompt_tokens` as vLLM does: -1 stands for the model's context length.
     pub fn parse(max_tokens: i128) -> Result<Self, Error> {
         match u32::try_from(max_tokens) {
-            Ok(max_tokens) if max_tokens > 0 => Ok(InputTruncation::Tokens(max_tokens)),
-            _ if max_tokens == -1 => Ok(InputTruncation::MaxContext),
+            Ok(max_tokens) if max_tokens > 0 => Ok(EmbeddingInputTruncation::Tokens(max_tokens)),
+            _ if max_tokens == -1 => Ok(EmbeddingInputTruncation::MaxContext),
             _ => {
                 let field = "truncate_prompt_tokens";
                 let message =
@@ -94,21 +94,21 @@ impl InferenceService {
         &self,
         ctx: RequestContext,
         caller: ApiCaller,
-        inputs: EmbeddingRequest,
-        audited_body: AuditedBody,
+        inputs: EmbedOrRerankRequest,
+        audited_body: AuditedRequestBody,
     ) -> Result<Box<AdmittedRequest>, Error> {
-        self.admit_embeddings_for(TextPurpose::Vectors, ctx, caller, inputs, audited_body)
+        self.admit_embeddings_for(GatedTextPurpose::Vectors, ctx, caller, inputs, audited_body)
             .await
     }
 
     /// Admits a request for embeddings or reranking, step by step. `purpose` decides what the gate applies to it.
     pub(crate) async fn admit_embeddings_for(
         &self,
-        purpose: TextPurpose,
+        purpose: GatedTextPurpose,
         ctx: RequestContext,
         caller: ApiCaller,
-        mut inputs: EmbeddingRequest,
-        audited_body: AuditedBody,
+        mut inputs: EmbedOrRerankRequest,
+        audited_body: AuditedRequestBody,
     ) -> Result<Box<AdmittedRequest>, Error> {
         let key_id = &caller.key.id;
         let config = self.models.config();
@@ -127,11 +127,11 @@ impl InferenceService {
         if model.truncates_inputs {
             inputs
                 .truncation
-                .get_or_insert(InputTruncation::MaxContextReported);
+                .get_or_insert(EmbeddingInputTruncation::MaxContextReported);
         }
 
         let gate = self
-            .content_gate(&caller, ctx.turn, Some(&inputs.model_name), purpose)
+            .content_gate(&caller, ctx.turn_id, Some(&inputs.model_name), purpose)
             .await?;
         let gate_result = gate.check_inputs(&mut inputs, &model.tokenizer).await?;
 
@@ -174,7 +174,7 @@ impl InferenceService {
             task,
             audited_body,
             memory,
-            gate_result.proof,
+            gate_result.gate_proof,
         );
         admitted.delivery.guard_check = gate_result.guard_check;
         admitted.job_spec.prompt = prompt;
@@ -195,9 +195,12 @@ fn check_dimensions(requested: Option<u32>, model_dimensions: u32) -> Result<(),
     }
 }
 
-fn check_truncation(truncation: Option<InputTruncation>, max_context: u32) -> Result<(), Error> {
+fn check_truncation(
+    truncation: Option<EmbeddingInputTruncation>,
+    max_context: u32,
+) -> Result<(), Error> {
     match truncation {
-        Some(InputTruncation::Tokens(max_tokens)) if max_tokens > max_context => {
+        Some(EmbeddingInputTruncation::Tokens(max_tokens)) if max_tokens > max_context => {
             let message = format!(
                 "`truncate_prompt_tokens` is {max_tokens}, but the model reads at most {max_context} tokens; \
                  use -1 to cut inputs there"
@@ -208,7 +211,7 @@ fn check_truncation(truncation: Option<InputTruncation>, max_context: u32) -> Re
     }
 }
 
-impl EmbeddingRequest {
+impl EmbedOrRerankRequest {
     /// What precedes the text at this index.
     fn prefix_for<'a>(
         &self,
@@ -246,7 +249,7 @@ impl EmbeddingRequest {
 }
 
 /// Prompts are encoded again with each text, and so is the query in a template.
-fn bytes_to_encode(model: &ResolvedModel, inputs: &EmbeddingRequest) -> Result<usize, Error> {
+fn bytes_to_encode(model: &ResolvedModel, inputs: &EmbedOrRerankRequest) -> Result<usize, Error> {
     let prompts = model.tokenizer.embedding_prompts();
     let instruction = inputs.instruction().map_or(0, str::len);
     let mut bytes_per_input = inputs.prefix_for(prompts, inputs.query_count)?.len();
@@ -262,7 +265,7 @@ fn bytes_to_encode(model: &ResolvedModel, inputs: &EmbeddingRequest) -> Result<u
 /// Prepares a query that a cross-encoder reads with documents, in pairs of at most `max_pair_tokens`.
 fn prepare_rerank_query<'a>(
     model: &'a ResolvedModel,
-    inputs: &'a EmbeddingRequest,
+    inputs: &'a EmbedOrRerankRequest,
     (index, text): (usize, &'a str),
     max_pair_tokens: usize,
 ) -> Result<RerankQuery<'a>, Error> {
@@ -294,22 +297,22 @@ struct TokenizedInputs {
     /// How many tokens each input has.
     lengths: Vec<u32>,
     /// The truncations that the client did not ask for, and an instruction that the model cannot use.
-    omissions: RequestOmissions,
+    omissions: OmittedRequestFields,
 }
 
 fn tokenize_inputs(
     model: &ResolvedModel,
-    inputs: EmbeddingRequest,
+    inputs: EmbedOrRerankRequest,
 ) -> Result<TokenizedInputs, Error> {
     let max_context = model.context_len as usize;
     let truncate_at = match inputs.truncation {
-        Some(InputTruncation::MaxContext) => Some(max_context),
-        Some(InputTruncation::Tokens(max_tokens)) => Some(max_tokens as usize),
-        Some(InputTruncation::MaxContextReported) | None => None,
+        Some(EmbeddingInputTruncation::MaxContext) => Some(max_context),
+        Some(EmbeddingInputTruncation::Tokens(max_tokens)) => Some(max_tokens as usize),
+        Some(EmbeddingInputTruncation::MaxContextReported) | None => None,
     };
     let mut all_tokens = Vec::new();
     let mut lengths = Vec::with_capacity(inputs.texts.len());
-    let mut omissions = RequestOmissions::default();
+    let mut omissions = OmittedRequestFields::default();
     if inputs.instruction().is_some_and(|text| !text.is_empty())
         && !model.tokenizer.accepts_instruction()
     {
@@ -352,7 +355,7 @@ fn tokenize_inputs(
                 (pair.tokens, pair.is_truncated)
             }
             _ if inputs.task != ModelTask::Rankings
-                && inputs.truncation != Some(InputTruncation::MaxContextReported) =>
+                && inputs.truncation != Some(EmbeddingInputTruncation::MaxContextReported) =>
             {
                 (tokenize_alone(truncate_at)?, false)
             }
@@ -466,14 +469,14 @@ mod tests {
             assert!(error.to_string().contains("384"), "{error}");
         }
         assert_eq!(
-            check_truncation(Some(InputTruncation::MaxContext), 256),
+            check_truncation(Some(EmbeddingInputTruncation::MaxContext), 256),
             Ok(())
         );
         assert_eq!(
-            check_truncation(Some(InputTruncation::Tokens(256)), 256),
+            check_truncation(Some(EmbeddingInputTruncation::Tokens(256)), 256),
             Ok(())
         );
-        let error = check_truncation(Some(InputTruncation::Tokens(257)), 256).unwrap_err();
+        let error = check_truncation(Some(EmbeddingInputTruncation::Tokens(257)), 256).unwrap_err();
         assert_eq!(error.field(), Some("truncate_prompt_tokens"));
     }
 

@@ -10,19 +10,19 @@ use bytes::Bytes;
 use izar_common::chat::ChatMessage;
 use izar_common::id::ItemId;
 use izar_common::image::{AttachmentSource, MessageAttachment};
-use izar_documents::document::{DocumentContent, DocumentFormat, ScanPolicy};
+use izar_documents::document::{DocumentContent, DocumentFormat, ScannedPagePolicy};
 use izar_documents::{encoding, excerpt, image, reader};
 use izar_state::items::ItemKind;
 
 use super::images;
 use crate::InferenceService;
-use crate::attachments::{self, AttachmentKind, OmissionReason};
+use crate::attachments::{self, AttachmentKind, AttachmentOmissionReason};
 use crate::auth::ApiCaller;
 use crate::error::Error;
-use crate::input::RequestOptions;
+use crate::input::GenerationOptions;
 use crate::items::UploadedFileLabel;
 use crate::memory::MemoryReservation;
-use crate::omissions::RequestOmissions;
+use crate::omissions::OmittedRequestFields;
 use crate::parts::{self, MessagePart};
 
 /// The most files in a request. Each may need a reader process.
@@ -53,7 +53,7 @@ pub struct FileAttachmentReader<'a> {
 }
 
 /// An attached file, which came inline or as an upload.
-struct LoadedFile {
+struct LoadedAttachment {
     name: String,
     content: Bytes,
     upload: Option<ItemId>,
@@ -64,10 +64,10 @@ impl FileAttachmentReader<'_> {
     pub async fn read(
         self,
         messages: &mut [ChatMessage],
-        options: &mut RequestOptions,
+        options: &mut GenerationOptions,
         memory: &mut MemoryReservation,
     ) -> Result<BTreeSet<ItemId>, Error> {
-        if options.attached.has_only_images() {
+        if options.attachments.has_only_images() {
             messages
                 .iter_mut()
                 .for_each(|message| parts::join(message, self.separator));
@@ -79,12 +79,12 @@ impl FileAttachmentReader<'_> {
     async fn read_all(
         self,
         messages: &mut [ChatMessage],
-        options: &mut RequestOptions,
+        options: &mut GenerationOptions,
         memory: &mut MemoryReservation,
     ) -> Result<BTreeSet<ItemId>, Error> {
         let is_file = |attachment: &&MessageAttachment| {
             matches!(
-                options.attached.kind_of(attachment),
+                options.attachments.kind_of(attachment),
                 AttachmentKind::File(_)
             )
         };
@@ -105,7 +105,7 @@ impl FileAttachmentReader<'_> {
             for part in parts::take(message) {
                 let replacement = match part {
                     MessagePart::Attachment(attachment)
-                        if *options.attached.kind_of(&attachment) != AttachmentKind::Image =>
+                        if *options.attachments.kind_of(&attachment) != AttachmentKind::Image =>
                     {
                         let (replacement, upload) = self
                             .read_attachment(
@@ -132,18 +132,20 @@ impl FileAttachmentReader<'_> {
         self,
         attachment: &MessageAttachment,
         is_required: bool,
-        options: &mut RequestOptions,
+        options: &mut GenerationOptions,
         mut memory: MemoryReservation,
     ) -> Result<(Vec<MessagePart>, Option<ItemId>), Error> {
-        let RequestOptions {
-            attached: attachments,
+        let GenerationOptions {
+            attachments,
             omissions,
             ..
         } = options;
         let (name, media_type, reason) = match attachments.kind_of(attachment) {
-            AttachmentKind::Other(media_type) => ("", *media_type, OmissionReason::Unsupported),
-            AttachmentKind::File(name) => (&**name, "file", OmissionReason::Unreadable),
-            AttachmentKind::Image => ("", "image", OmissionReason::Unreadable),
+            AttachmentKind::Other(media_type) => {
+                ("", *media_type, AttachmentOmissionReason::Unsupported)
+            }
+            AttachmentKind::File(name) => (&**name, "file", AttachmentOmissionReason::Unreadable),
+            AttachmentKind::Image => ("", "image", AttachmentOmissionReason::Unreadable),
         };
         let result = async {
             attachments.check_has_content(attachment)?;
@@ -167,9 +169,9 @@ impl FileAttachmentReader<'_> {
         attachment: &MessageAttachment,
         name: &str,
         memory: &mut MemoryReservation,
-    ) -> Result<LoadedFile, Error> {
+    ) -> Result<LoadedAttachment, Error> {
         if let AttachmentSource::Data(content) = &attachment.source {
-            return Ok(LoadedFile {
+            return Ok(LoadedAttachment {
                 name: name.to_owned(),
                 content: content.clone(),
                 upload: None,
@@ -180,7 +182,7 @@ impl FileAttachmentReader<'_> {
             images::find_stored_file(self.inference, self.caller, attachment, is_upload).await?;
         memory.grow_for_file(item.bytes as usize)?;
         let label: UploadedFileLabel = self.inference.items.read_label(&item).await?;
-        Ok(LoadedFile {
+        Ok(LoadedAttachment {
             name: label.name,
             content: self.inference.items.read_content(&item).await?.into(),
             upload: Some(item.id),
@@ -191,9 +193,9 @@ impl FileAttachmentReader<'_> {
     async fn convert_to_parts(
         self,
         attachment: &MessageAttachment,
-        file: &LoadedFile,
+        file: &LoadedAttachment,
         is_required: bool,
-        omissions: &mut RequestOmissions,
+        omissions: &mut OmittedRequestFields,
         memory: &mut MemoryReservation,
     ) -> Result<Vec<MessagePart>, Error> {
         if image::check_start(&file.content).is_ok() {
@@ -214,9 +216,13 @@ impl FileAttachmentReader<'_> {
             .acquire(&self.caller.tenant)
             .await?;
         let mut reserve = |bytes| memory.grow_for_file(bytes).map_err(Error::from);
-        let content =
-            reader::read_document(&file.name, ScanPolicy::List, &file.content, &mut reserve)
-                .await?;
+        let content = reader::read_document(
+            &file.name,
+            ScannedPagePolicy::List,
+            &file.content,
+            &mut reserve,
+        )
+        .await?;
         let mut text = self.trim_cut_terms(render_paragraphs(&content)?).await?;
         if content.scans.len() > images::MAX_PROMPT_IMAGES {
             let pages = content.scans.len();

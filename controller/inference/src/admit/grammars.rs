@@ -4,21 +4,21 @@
 use std::sync::Arc;
 
 use izar_common::chat::{ChatTool, OutputGrammar, TokenId, ToolChoice};
-use izar_common::id::KeyId;
+use izar_common::id::ApiKeyId;
 use izar_text::answer_parser::AnswerParser;
-use izar_text::grammar::{self, ToolCallOptions};
+use izar_text::grammar::{self, ToolCallGrammarOptions};
 use serde_json::Value;
 
 use crate::InferenceService;
 use crate::error::Error;
-use crate::input::{Prompt, RequestOptions};
+use crate::input::{GenerationOptions, Prompt};
 use crate::models::ResolvedModel;
 
 /// Builds the grammar that constrains one answer.
 pub struct GrammarBuilder<'a> {
     pub inference: &'a InferenceService,
     pub model: &'a ResolvedModel,
-    pub key_id: &'a KeyId,
+    pub key_id: &'a ApiKeyId,
     pub source_prompt: &'a Arc<Prompt>,
     /// The tokens of `source_prompt`.
     pub prompt_token_ids: &'a [TokenId],
@@ -29,7 +29,7 @@ impl GrammarBuilder<'_> {
     /// Combines the format, the tools and the thinking budget. `None` if nothing restricts the answer.
     pub async fn build(
         &self,
-        options: &mut RequestOptions,
+        options: &mut GenerationOptions,
     ) -> Result<Option<OutputGrammar>, Error> {
         let tokenizer = &self.model.tokenizer;
         let tools = callable_tools(self.source_prompt, options);
@@ -86,7 +86,7 @@ impl GrammarBuilder<'_> {
     }
 
     /// The thinking budget, if it can have an effect. Otherwise the answer is spared a grammar.
-    fn effective_thinking_budget(&self, options: &mut RequestOptions) -> Option<u32> {
+    fn effective_thinking_budget(&self, options: &mut GenerationOptions) -> Option<u32> {
         let tokenizer = &self.model.tokenizer;
         let tokens = options.thinking_budget?.tokens;
         // The closing marker takes a token, too.
@@ -107,11 +107,11 @@ impl GrammarBuilder<'_> {
     /// Makes the grammar of an answer that may or must call tools.
     async fn tool_call_grammar(
         &self,
-        options: &mut RequestOptions,
+        options: &mut GenerationOptions,
         response_format: Option<OutputGrammar>,
         thinking_budget: Option<u32>,
     ) -> Result<OutputGrammar, Error> {
-        let tool_call_options = ToolCallOptions {
+        let tool_call_options = ToolCallGrammarOptions {
             choice: options.tool_choice.clone(),
             parallel: options.parallel_tool_calls,
             response_format,
@@ -166,7 +166,7 @@ pub fn answer_parser(
     model: &ResolvedModel,
     source_prompt: &Prompt,
     prompt_token_ids: &[TokenId],
-    options: &RequestOptions,
+    options: &GenerationOptions,
 ) -> Option<AnswerParser> {
     let parser = model
         .tokenizer
@@ -178,7 +178,7 @@ pub fn answer_parser(
     })
 }
 
-fn omit_thinking_budget(options: &mut RequestOptions) {
+fn omit_thinking_budget(options: &mut GenerationOptions) {
     if let Some(budget) = options.thinking_budget.take() {
         options.omissions.add(budget.field, "unsupported");
     }
@@ -201,7 +201,7 @@ async fn check_grammar(
     model: &ResolvedModel,
     grammar: OutputGrammar,
     field: &str,
-    key_id: &KeyId,
+    key_id: &ApiKeyId,
 ) -> Result<OutputGrammar, Error> {
     let invalid =
         |reason: &dyn std::fmt::Display| Error::invalid(field, format!("`{field}`: {reason}"));
@@ -221,7 +221,7 @@ async fn check_grammar(
 }
 
 /// The tools that the answer may call. A text with a format that has begun cannot become a call.
-fn callable_tools<'a>(source_prompt: &'a Prompt, options: &RequestOptions) -> &'a [ChatTool] {
+fn callable_tools<'a>(source_prompt: &'a Prompt, options: &GenerationOptions) -> &'a [ChatTool] {
     match source_prompt {
         Prompt::Chat(chat)
             if chat.continues_last_message
@@ -241,7 +241,7 @@ fn offered_tools(source_prompt: &Prompt) -> &[ChatTool] {
     }
 }
 
-fn is_tool_call_required(options: &RequestOptions) -> bool {
+fn is_tool_call_required(options: &GenerationOptions) -> bool {
     options.tool_choice != ToolChoice::Auto
 }
 
@@ -250,7 +250,7 @@ fn is_tool_call_required(options: &RequestOptions) -> bool {
 fn must_follow_schemas(
     model: &ResolvedModel,
     tools: &[ChatTool],
-    options: &RequestOptions,
+    options: &GenerationOptions,
 ) -> bool {
     let is_strict = |tool: &ChatTool| tool.definition["function"]["strict"] == Value::Bool(true);
     let has_eos = !model.tokenizer.eos().is_empty();

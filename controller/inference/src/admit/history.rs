@@ -19,9 +19,9 @@ use super::tokenize::{chat_bytes, message_bytes};
 use super::{AdmissionRequest, trim};
 use crate::InferenceService;
 use crate::auth::ApiCaller;
-use crate::contexts::{PastTurn, PendingExchange};
+use crate::contexts::{PastTurn, PendingConversationExchange};
 use crate::error::Error;
-use crate::gate::GateProof;
+use crate::gate::ContentCheckProof;
 use crate::input::{ConversationTarget, Prompt, PromptOverflowPolicy};
 use crate::memory::MemoryReservation;
 use crate::models::ResolvedModel;
@@ -31,7 +31,7 @@ pub const MAX_STORED_TURN_BYTES: usize = 1 << 20;
 
 /// Which turns provide the system message.
 #[derive(Clone, Copy, PartialEq)]
-enum SystemMessagePolicy {
+enum SystemMessageRetention {
     /// Each system message stays in its position, so that a new one does not change the cached prefix.
     All,
     /// Only the latest turn that has a system message.
@@ -125,8 +125,8 @@ impl ConversationHistory {
         model: &ResolvedModel,
         request: &mut AdmissionRequest,
         memory: &mut MemoryReservation,
-        _: GateProof,
-    ) -> Result<Option<PendingExchange>, Error> {
+        _: ContentCheckProof,
+    ) -> Result<Option<PendingConversationExchange>, Error> {
         let Prompt::Chat(new_chat) = &request.prompt else {
             unreachable!("only a chat has a history");
         };
@@ -142,13 +142,13 @@ impl ConversationHistory {
             }
             memory.grow(bytes + inline_image_bytes(inference, stored_messages)?)?;
         }
-        let pending_exchange = self.link.map(|link| PendingExchange {
+        let pending_exchange = self.link.map(|link| PendingConversationExchange {
             link,
             messages: self
                 .stored_messages
                 .take()
                 .unwrap_or_else(|| new_chat.messages.clone()),
-            head: None,
+            metadata: None,
             is_conversation_entry: matches!(
                 request.options.store,
                 Some(ConversationTarget::Conversation(_))
@@ -234,7 +234,10 @@ fn inline_image_bytes(
     let mut bytes = 0;
     for attachment in all_attachments(messages) {
         // An older controller would continue the conversation without its images.
-        let level = inference.raft.state().read(ReplicatedState::usable_level);
+        let level = inference
+            .raft
+            .state()
+            .read(ReplicatedState::shared_feature_level);
         if level < level::FEATURE_LEVEL_2 {
             let needed = level::FEATURE_LEVEL_2;
             let detail = format!(
@@ -258,8 +261,8 @@ async fn find_link_and_ancestors(
     bytes: usize,
 ) -> Result<(Option<ContextLink>, Vec<ConversationExchange>), Error> {
     let caller = &request.caller;
-    let turn = request.ctx.turn;
-    let is_new = request.claim.existing_turn().is_none();
+    let turn = request.ctx.turn_id;
+    let is_new = request.turn_kind.existing_turn().is_none();
     if !is_new
         || !matches!(
             store,
@@ -347,7 +350,7 @@ async fn check_disk_space(
     let caller = &request.caller;
     let is_accepted = |state: &ReplicatedState| {
         state
-            .background_request(&caller.project.id, request.ctx.turn)
+            .background_request(&caller.project.id, request.ctx.turn_id)
             .is_some()
     };
     match Box::pin(
@@ -367,7 +370,7 @@ fn recorded_link(
     inference: &InferenceService,
     request: &AdmissionRequest,
 ) -> Result<Option<ContextLink>, Error> {
-    let id = request.ctx.turn;
+    let id = request.ctx.turn_id;
     let turn = inference
         .raft
         .state()
@@ -376,7 +379,7 @@ fn recorded_link(
         .filter(|turn| turn.opening.key == request.caller.key.id)
         .ok_or(Error::UnknownStream)?;
     if let (Some(link), Some((_, TurnOutcome::Finished { .. }))) =
-        (turn.opening.terms.link, &turn.closed)
+        (turn.opening.admission_terms.link, &turn.closed)
     {
         // An agent may still have an answer that was erased.
         let chain = inference
@@ -386,7 +389,7 @@ fn recorded_link(
             return Err(Error::UnknownContext);
         }
     }
-    Ok(turn.opening.terms.link)
+    Ok(turn.opening.admission_terms.link)
 }
 
 /// The exchanges from the first one to `last`, without other branches.
@@ -456,9 +459,9 @@ async fn fit_to_context(
     let max_prompt_tokens = trim::prompt_token_limit(model, request);
     let system_policy = match request.options.store {
         Some(ConversationTarget::Branch { .. } | ConversationTarget::Conversation(_)) => {
-            SystemMessagePolicy::All
+            SystemMessageRetention::All
         }
-        _ => SystemMessagePolicy::Latest,
+        _ => SystemMessageRetention::Latest,
     };
     let mut cut_points = match request.options.overflow {
         PromptOverflowPolicy::Refuse => vec![0],
@@ -470,7 +473,7 @@ async fn fit_to_context(
         inference,
         model,
         caller: &request.caller,
-        pixel_bounds: request.options.pixel_limits,
+        pixel_limits: request.options.pixel_limits,
     };
     let required_turns = past.len() - cut_points[cut_points.len() - 1];
     let mut image_memory = memory.new_for_same_key();
@@ -548,7 +551,7 @@ fn join_turns(
     past: &[PastTurn],
     skipped: usize,
     new_messages: &[ChatMessage],
-    system_policy: SystemMessagePolicy,
+    system_policy: SystemMessageRetention,
 ) -> Vec<ChatMessage> {
     let is_system = |message: &ChatMessage| message.role == MessageRole::System;
     let turns = || {
@@ -558,8 +561,8 @@ fn join_turns(
     };
     let mut messages: Vec<_> = turns().skip(skipped).flatten().cloned().collect();
     let system_turns: Vec<_> = match system_policy {
-        SystemMessagePolicy::All => turns().take(skipped).collect(),
-        SystemMessagePolicy::Latest => {
+        SystemMessageRetention::All => turns().take(skipped).collect(),
+        SystemMessageRetention::Latest => {
             messages.retain(|message| !is_system(message));
             Vec::from_iter(turns().rfind(|turn| turn.iter().any(is_system)))
         }
@@ -593,11 +596,11 @@ mod tests {
             messages,
         });
         assert_eq!(
-            join_turns(&past, 2, &[user("d")], SystemMessagePolicy::Latest),
+            join_turns(&past, 2, &[user("d")], SystemMessageRetention::Latest),
             [system("new"), user("c"), user("d")]
         );
         assert_eq!(
-            join_turns(&past, 3, &[], SystemMessagePolicy::All),
+            join_turns(&past, 3, &[], SystemMessageRetention::All),
             [system("old\nnew")]
         );
     }

@@ -16,7 +16,7 @@ use izar_common::chat::{Conversation, JobTask, OutputGrammar};
 use izar_common::id::{Hash, ItemId};
 use izar_common::image::AttachmentSource;
 use izar_hosted::HostedModel;
-use izar_hosted::body::{HostedChatRequest, ProviderRequestBody, ResponseFormat};
+use izar_hosted::body::{HostedChatRequest, ProviderRequestBody, ProviderResponseFormat};
 use izar_hosted::estimate::TokenEstimate;
 use izar_state::access::external_services::ProjectGuardRule;
 use izar_state::filter::PseudonymTable;
@@ -28,17 +28,17 @@ use super::sampling::resolve_sampling;
 use super::tokenize::chat_bytes;
 use super::{AdmissionRequest, AdmittedRequest, assemble, files, quota_limit, references, trim};
 use crate::error::Error;
-use crate::gate::GateProof;
-use crate::input::{Prompt, PromptOverflowPolicy, ReasoningPlacement, RequestOptions};
+use crate::gate::ContentCheckProof;
+use crate::input::{GenerationOptions, Prompt, PromptOverflowPolicy, ReasoningPlacement};
 use crate::memory::{self, MemoryReservation};
 use crate::models::ResolvedModel;
 use crate::offload::offload_if_large;
 use crate::{InferenceService, audit_content, template_variables};
-pub use constraints::AnswerConstraints;
+pub use constraints::HostedAnswerConstraints;
 pub use limits::{check, check_access, check_claim, only_chats_error};
 
 /// An estimate of the remaining context never lowers `max_tokens` below this.
-const MIN_ANSWER_TOKENS: u32 = 256;
+const ESTIMATED_MAX_TOKENS_FLOOR: u32 = 256;
 /// What a server's chat template may add, such as a system message or how to call tools.
 const TEMPLATE_OVERHEAD_TOKENS: u32 = 256;
 
@@ -54,10 +54,10 @@ pub struct HostedRequest {
     /// The kind of content in the body that needs the provider's `documents` permission, if any.
     pub document_kind: Option<&'static str>,
     pub guard: Option<ProjectGuardRule>,
-    pub constraints: Arc<AnswerConstraints>,
+    pub constraints: Arc<HostedAnswerConstraints>,
     /// Set if the body has placeholders. Their real values are kept only here.
     pub pseudonyms: Option<Arc<PseudonymTable>>,
-    _checked: GateProof,
+    _gate_proof: ContentCheckProof,
 }
 
 pub(super) async fn admit(
@@ -74,7 +74,7 @@ pub(super) async fn admit(
         &hosted_model,
         prompts,
         &request.options,
-        &request.claim,
+        &request.turn_kind,
     )?;
     let mut memory = inference
         .budget
@@ -88,7 +88,7 @@ pub(super) async fn admit(
     }
     let image_digests = load_images(inference, &hosted_model, &mut request, &mut memory).await?;
 
-    let constraints = Arc::new(AnswerConstraints::new(
+    let constraints = Arc::new(HostedAnswerConstraints::new(
         expect_chat(&mut request.prompt),
         &request.options,
         gate_result.pseudonyms.as_deref(),
@@ -125,14 +125,14 @@ pub(super) async fn admit(
         model: hosted_model,
         document_kind,
         pseudonyms: gate_result.pseudonyms,
-        _checked: gate_result.proof,
+        _gate_proof: gate_result.gate_proof,
     };
 
     let AdmissionRequest {
         ctx,
         caller,
         options,
-        claim,
+        turn_kind,
         audited_body,
         ..
     } = request;
@@ -143,16 +143,16 @@ pub(super) async fn admit(
         JobTask::answer(None, Vec::new()),
         audited_body,
         memory,
-        gate_result.proof,
+        gate_result.gate_proof,
     );
-    admitted.claim = claim;
+    admitted.turn_kind = turn_kind;
     admitted.job_spec.sampling = resolve_sampling(
         &admitted.model,
         &options,
         options.grammar.clone(),
         max_tokens,
     );
-    admitted.job_spec.sampling.seed = options.seed.unwrap_or(ctx.turn.seed());
+    admitted.job_spec.sampling.seed = options.seed.unwrap_or(ctx.turn_id.seed());
     admitted.job_spec.hosted_request = Some(Box::new(hosted_request));
     let AdmittedRequest {
         delivery, record, ..
@@ -198,7 +198,7 @@ async fn resolve_references_and_files(
         .read(messages, &mut request.options, memory)
         .await?;
     for image in Vec::from_iter(all_attachments(messages)) {
-        request.options.attached.check_has_content(image)?;
+        request.options.attachments.check_has_content(image)?;
         if let AttachmentSource::File(_) = image.source {
             let is_upload = |kind: &ItemKind| matches!(kind, ItemKind::File { .. });
             uploads.insert(
@@ -246,7 +246,7 @@ async fn load_images(
 fn build_body(
     hosted_model: &HostedModel,
     conversation: &Conversation,
-    options: &mut RequestOptions,
+    options: &mut GenerationOptions,
     memory: &mut MemoryReservation,
 ) -> Result<ProviderRequestBody, Error> {
     // Anthropic's API has no thinking without a budget, so refusing one would refuse thinking.
@@ -258,11 +258,11 @@ fn build_body(
         tool_choice: &options.tool_choice,
         parallel_calls: options.parallel_tool_calls,
         format: match &options.grammar {
-            Some(OutputGrammar::JsonSchema(text)) => Some(ResponseFormat::JsonSchema {
+            Some(OutputGrammar::JsonSchema(text)) => Some(ProviderResponseFormat::JsonSchema {
                 schema: parse_schema(text)?,
                 is_strict: !options.is_schema_loose,
             }),
-            other => other.as_ref().map(|_| ResponseFormat::JsonObject),
+            other => other.as_ref().map(|_| ProviderResponseFormat::JsonObject),
         },
         stops: &options.stop_strings,
         temperature: options.temperature,
@@ -318,7 +318,7 @@ async fn resolve_max_tokens(
     if hosted_model.rules.max_tokens_must_fit && body.prompt_estimate.tokens() < max_context {
         let remaining = max_context
             .saturating_sub(body.prompt_estimate.tokens_with_margin() + TEMPLATE_OVERHEAD_TOKENS);
-        limit = limit.min(remaining.max(MIN_ANSWER_TOKENS));
+        limit = limit.min(remaining.max(ESTIMATED_MAX_TOKENS_FLOOR));
     }
     let limit = u64::from(limit);
     if request.options.max_tokens > Some(limit) {
@@ -333,7 +333,7 @@ async fn resolve_max_tokens(
     let quota_max_tokens = quota_limit::lowered_max_tokens(
         inference,
         &request.caller,
-        &request.claim,
+        &request.turn_kind,
         requested_tokens,
     )
     .await;

@@ -4,19 +4,19 @@ use izar_common::id::Hash;
 use izar_common::seal::HmacPepper;
 
 use super::prompt::TokenizedPrompt;
-use super::sampling::GenerationPlan;
-use super::{AdmissionRequest, TurnClaim};
+use super::sampling::SamplingAndParsingPlan;
+use super::{AdmissionRequest, NewOrExistingTurn};
 use crate::InferenceService;
-use crate::cacheable::{self, CacheableRequest, CachedRequestIdentity};
-use crate::cursor::{self, StreamCursor, StreamMac};
+use crate::cacheable::{self, AnswerCacheKeyInputs, CacheableRequest};
+use crate::cursor::{self, StreamCursor, StreamCursorMac};
 use crate::error::Error;
-use crate::gate::GateResult;
+use crate::gate::ContentGateResult;
 use crate::input::ReasoningPlacement;
 use crate::models::ResolvedModel;
 use crate::word_lists::WordListCheck;
 
 /// What an answer is recognized by, in the answer cache and in a stream.
-pub struct AnswerIdentity {
+pub struct CacheAndStreamIdentity {
     /// Set if the request uses the answer cache.
     pub cacheable: Option<CacheableRequest>,
     /// The sampling seed, if the answer cache has chosen it.
@@ -24,35 +24,36 @@ pub struct AnswerIdentity {
     pub cursor: StreamCursor,
 }
 
-/// Settles the seed and the final length in `plan`. Refuses a resumed or repeated request whose answer would differ.
-pub fn identify_answer(
+/// Sets the seed and the final `max_tokens` in `generation_plan`, and returns the answer's identity. Refuses a resumed
+/// or repeated request whose answer would differ.
+pub fn resolve_seed_and_identity(
     inference: &InferenceService,
     model: &ResolvedModel,
     request: &mut AdmissionRequest,
-    gate_result: &GateResult,
+    gate_result: &ContentGateResult,
     prompt: &TokenizedPrompt,
-    plan: &mut GenerationPlan,
-) -> Result<AnswerIdentity, Error> {
+    generation_plan: &mut SamplingAndParsingPlan,
+) -> Result<CacheAndStreamIdentity, Error> {
     let AdmissionRequest {
         ctx,
         caller,
-        claim,
+        turn_kind,
         options,
         ..
     } = request;
-    let sampling = &mut plan.sampling;
+    let sampling = &mut generation_plan.sampling;
     let word_list_check = gate_result.word_list_check.as_ref();
     let word_list_version = word_list_check.map(|check| check.version);
-    let is_prompt_stopped = word_list_check
-        .and_then(WordListCheck::stopping_category)
+    let is_prompt_rejected = word_list_check
+        .and_then(WordListCheck::rejecting_category)
         .is_some();
     let uses_cache = ctx.may_use_cache
-        && !is_prompt_stopped
-        && plan.quota_max_tokens.is_none()
+        && !is_prompt_rejected
+        && generation_plan.quota_max_tokens.is_none()
         && !options.shows_special_tokens
         && cacheable::is_cacheable(caller.project.cache, options, sampling);
     let cacheable = uses_cache.then(|| {
-        let identity = CachedRequestIdentity {
+        let identity = AnswerCacheKeyInputs {
             tenant: &caller.tenant,
             revision: model.weights_hash(),
             engine: &model.engine,
@@ -63,52 +64,57 @@ pub fn identify_answer(
             stops: &options.stop_strings,
             echo: options.echo,
             continues: prompt.is_continued(),
-            is_parsed: plan.answer_parser.is_some(),
+            is_parsed: generation_plan.answer_parser.is_some(),
             hides_reasoning: options.reasoning == ReasoningPlacement::Hidden,
             single_call: !options.parallel_tool_calls,
         };
         CacheableRequest::new(&inference.pepper, &identity)
     });
-    let cache_seed =
-        choose_cache_seed(inference, claim, cacheable.as_ref()).filter(|_| options.seed.is_none());
+    let cache_seed = choose_cache_seed(inference, turn_kind, cacheable.as_ref())
+        .filter(|_| options.seed.is_none());
     // The default seed is derived from the turn id, so that a repeated request samples the same tokens.
-    sampling.seed = options.seed.or(cache_seed).unwrap_or(ctx.turn.seed());
+    sampling.seed = options.seed.or(cache_seed).unwrap_or(ctx.turn_id.seed());
 
     let stream_identity = cursor::StreamIdentity {
-        turn: ctx.turn,
+        turn: ctx.turn_id,
         key: &caller.key.id,
-        revision: model.weights_hash(),
+        weights_hash: model.weights_hash(),
         prompt: &prompt.token_ids,
         sampling,
-        stops: &options.stop_strings,
+        stop_strings: &options.stop_strings,
         echo: options.echo,
         choices: options.choice_count,
         inline_reasoning: options.reasoning == ReasoningPlacement::Inline,
         hides_reasoning: options.reasoning == ReasoningPlacement::Hidden,
-        single_call: !options.parallel_tool_calls,
-        is_held: gate_result
+        single_tool_call: !options.parallel_tool_calls,
+        is_held_for_guard: gate_result
             .guard_check
             .as_ref()
             .is_some_and(|check| check.settings.checks_answers),
-        filter: word_list_version,
+        word_list_version,
     };
-    let cursor = resolve_cursor(&inference.pepper, &stream_identity, options.stream, claim)?;
+    let cursor = resolve_cursor(
+        &inference.pepper,
+        &stream_identity,
+        options.stream,
+        turn_kind,
+    )?;
     // The quota's limit is applied after the cursor's MAC is computed, so that the other site can resume the stream
     // without knowing it.
-    if let Some(quota_max_tokens) = plan.quota_max_tokens {
+    if let Some(quota_max_tokens) = generation_plan.quota_max_tokens {
         sampling.max_tokens = quota_max_tokens;
         options.omissions.add("max_tokens", "quota");
     }
     check_repeatable(
-        claim,
+        turn_kind,
         model,
         word_list_version,
         prompt.token_ids.len(),
         sampling.max_tokens,
     )?;
 
-    Ok(AnswerIdentity {
-        cacheable: cacheable.filter(|_| claim.existing_turn().is_none()),
+    Ok(CacheAndStreamIdentity {
+        cacheable: cacheable.filter(|_| turn_kind.existing_turn().is_none()),
         cache_seed,
         cursor,
     })
@@ -118,10 +124,10 @@ pub fn identify_answer(
 /// headers and the project's settings say now.
 fn choose_cache_seed(
     inference: &InferenceService,
-    claim: &TurnClaim,
+    turn_kind: &NewOrExistingTurn,
     cacheable: Option<&CacheableRequest>,
 ) -> Option<u64> {
-    let recorded = claim.existing_turn().and_then(|id| {
+    let recorded = turn_kind.existing_turn().and_then(|id| {
         let state = inference.raft.state();
         state.read(|state| Some(state.turn(&id)?.opening.details.cache_seed))
     });
@@ -133,25 +139,25 @@ fn resolve_cursor(
     pepper: &HmacPepper,
     identity: &cursor::StreamIdentity<'_>,
     is_streaming: bool,
-    claim: &TurnClaim,
+    turn_kind: &NewOrExistingTurn,
 ) -> Result<StreamCursor, Error> {
-    let TurnClaim::Resume(cursor) = claim else {
+    let NewOrExistingTurn::Resume(cursor) = turn_kind else {
         // Only streams can be resumed, so a non-streaming answer needs no MAC.
         let mac = if is_streaming {
-            StreamMac::compute(pepper, identity)
+            StreamCursorMac::compute(pepper, identity)
         } else {
-            StreamMac::default()
+            StreamCursorMac::default()
         };
         return Ok(StreamCursor {
-            numerics: claim.required_numerics(),
+            numerics: turn_kind.required_numerics(),
             ..StreamCursor::at_start(identity.turn, mac, identity.choices)
         });
     };
     // The stream may have begun under another pepper that is still accepted.
-    let is_same_request = cursor.mac == StreamMac::compute(pepper, identity)
+    let is_same_request = cursor.mac == StreamCursorMac::compute(pepper, identity)
         || pepper
             .others()
-            .any(|other_pepper| cursor.mac == StreamMac::compute(other_pepper, identity));
+            .any(|other_pepper| cursor.mac == StreamCursorMac::compute(other_pepper, identity));
     if is_same_request && cursor.received_events.len() == identity.choices as usize {
         Ok(cursor.clone())
     } else {
@@ -161,13 +167,13 @@ fn resolve_cursor(
 
 /// Checks that a repeated request would still get the same answer.
 pub fn check_repeatable(
-    claim: &TurnClaim,
+    turn_kind: &NewOrExistingTurn,
     model: &ResolvedModel,
     word_list_version: Option<Hash>,
     prompt_tokens: usize,
     max_tokens: u32,
 ) -> Result<(), Error> {
-    let TurnClaim::Repeat(first_turn) = claim else {
+    let NewOrExistingTurn::Repeat(first_turn) = turn_kind else {
         return Ok(());
     };
     let opening = &first_turn.opening;

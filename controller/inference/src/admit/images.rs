@@ -5,19 +5,21 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use izar_common::chat::{ChatMessage, Conversation, MessageRole};
 use izar_common::id::{Hash, ItemId};
-use izar_common::image::{AttachmentSource, DecodedImage, MAX_JOB_PIXEL_BYTES, MessageAttachment};
+use izar_common::image::{
+    AttachmentSource, MAX_JOB_PIXEL_BYTES, MessageAttachment, PreprocessedImage,
+};
 use izar_state::items::{ItemKind, ProjectItem};
 use izar_text::ImageProcessor;
 
-use crate::attachments::OmissionReason;
+use crate::attachments::AttachmentOmissionReason;
 use crate::auth::ApiCaller;
 use crate::contexts::PastTurn;
 use crate::error::Error;
-use crate::input::{ImagePixelLimits, Prompt, RequestOptions};
+use crate::input::{GenerationOptions, ImagePixelLimits, Prompt};
 pub use crate::items::attachment_item_id;
 use crate::memory::MemoryReservation;
 use crate::models::ResolvedModel;
-use crate::omissions::RequestOmissions;
+use crate::omissions::OmittedRequestFields;
 use crate::parts::{self, MessagePart};
 use crate::{InferenceService, attachments, audit_content, image_cache};
 
@@ -30,12 +32,12 @@ pub struct ImageAttachmentReader<'a> {
     pub inference: &'a InferenceService,
     pub model: &'a ResolvedModel,
     pub caller: &'a ApiCaller,
-    pub pixel_bounds: ImagePixelLimits,
+    pub pixel_limits: ImagePixelLimits,
 }
 
 /// What the record of a turn says about the images in its request.
 #[derive(Debug, Default)]
-pub struct ImageSources {
+pub struct TurnImageProvenance {
     /// The keyed digest of each file.
     pub digests: Vec<Hash>,
     /// The images that were uploaded before.
@@ -47,19 +49,19 @@ impl ImageAttachmentReader<'_> {
     pub async fn read(
         self,
         prompt: &mut Prompt,
-        options: &mut RequestOptions,
+        options: &mut GenerationOptions,
         memory: &mut MemoryReservation,
-    ) -> Result<ImageSources, Error> {
+    ) -> Result<TurnImageProvenance, Error> {
         match prompt {
             Prompt::Chat(chat) if all_attachments(&chat.messages).next().is_some() => {
                 match self.model.tokenizer.image_processor() {
                     Some(_) => Box::pin(self.read_all(chat, options, memory)).await,
                     None => self
                         .omit_or_refuse(chat, options)
-                        .map(|()| ImageSources::default()),
+                        .map(|()| TurnImageProvenance::default()),
                 }
             }
-            _ => Ok(ImageSources::default()),
+            _ => Ok(TurnImageProvenance::default()),
         }
     }
 
@@ -69,10 +71,10 @@ impl ImageAttachmentReader<'_> {
         self,
         past_turns: &[PastTurn],
         required_turns: usize,
-        new_images: &[DecodedImage],
+        new_images: &[PreprocessedImage],
         max_prompt_tokens: usize,
         memory: &mut MemoryReservation,
-    ) -> Result<Vec<Vec<DecodedImage>>, Error> {
+    ) -> Result<Vec<Vec<PreprocessedImage>>, Error> {
         let mut images_by_turn = Vec::new();
         let mut all_images = new_images.to_vec();
         'turns: for turn in past_turns.iter().rev() {
@@ -110,7 +112,7 @@ impl ImageAttachmentReader<'_> {
     fn omit_or_refuse(
         self,
         chat: &mut Conversation,
-        options: &mut RequestOptions,
+        options: &mut GenerationOptions,
     ) -> Result<(), Error> {
         for (is_required, message) in attachments::required_messages(&chat.messages)
             .into_iter()
@@ -129,12 +131,12 @@ impl ImageAttachmentReader<'_> {
     async fn read_all(
         self,
         chat: &mut Conversation,
-        options: &mut RequestOptions,
+        options: &mut GenerationOptions,
         memory: &mut MemoryReservation,
-    ) -> Result<ImageSources, Error> {
+    ) -> Result<TurnImageProvenance, Error> {
         check_roles_and_count(&chat.messages)?;
 
-        let mut sources = ImageSources::default();
+        let mut sources = TurnImageProvenance::default();
         for (is_required, message) in attachments::required_messages(&chat.messages)
             .into_iter()
             .zip(&mut chat.messages)
@@ -142,14 +144,14 @@ impl ImageAttachmentReader<'_> {
             let mut notes = Vec::new();
             for attachment in &message.attachments {
                 let read = async {
-                    options.attached.check_has_content(attachment)?;
+                    options.attachments.check_has_content(attachment)?;
                     self.read_attachment(attachment, &mut sources, memory).await
                 };
                 notes.push(match read.await {
                     Err(Error::Invalid { .. }) if !is_required => Some(attachments::omission_note(
                         attachment,
                         "image",
-                        OmissionReason::Unreadable,
+                        AttachmentOmissionReason::Unreadable,
                         &mut options.omissions,
                     )),
                     image => {
@@ -175,9 +177,9 @@ impl ImageAttachmentReader<'_> {
     async fn read_attachment(
         self,
         attachment: &MessageAttachment,
-        sources: &mut ImageSources,
+        sources: &mut TurnImageProvenance,
         memory: &mut MemoryReservation,
-    ) -> Result<DecodedImage, Error> {
+    ) -> Result<PreprocessedImage, Error> {
         let field = &attachment.field;
         let (digest, image) = match &attachment.source {
             AttachmentSource::Data(file) => self.decode_inline(field, file, memory).await?,
@@ -199,14 +201,14 @@ impl ImageAttachmentReader<'_> {
         field: &str,
         file: &Bytes,
         memory: &mut MemoryReservation,
-    ) -> Result<(Hash, DecodedImage), Error> {
+    ) -> Result<(Hash, PreprocessedImage), Error> {
         let inference = self.inference;
         let tenant = &self.caller.tenant;
         let digest = audit_content::file_digest(inference, tenant, file);
         let file = std::future::ready(Ok(file));
         let image = image_cache::get_or_decode(
             inference,
-            (self.model, self.pixel_bounds),
+            (self.model, self.pixel_limits),
             tenant,
             (field, digest),
             file,
@@ -220,7 +222,7 @@ impl ImageAttachmentReader<'_> {
         field: &str,
         item: &ProjectItem,
         memory: &mut MemoryReservation,
-    ) -> Result<DecodedImage, Error> {
+    ) -> Result<PreprocessedImage, Error> {
         let mut read_memory = memory.new_for_same_key();
         let file = async {
             read_memory.grow_for_file(item.bytes as usize)?;
@@ -229,7 +231,7 @@ impl ImageAttachmentReader<'_> {
         let field_and_digest = (field, item_digest(item)?);
         image_cache::get_or_decode(
             self.inference,
-            (self.model, self.pixel_bounds),
+            (self.model, self.pixel_limits),
             &item.tenant,
             field_and_digest,
             file,
@@ -269,13 +271,13 @@ pub(super) async fn find_stored_file(
 pub(super) fn replace_with_notes(
     model: &ResolvedModel,
     message: &mut ChatMessage,
-    omissions: &mut RequestOmissions,
+    omissions: &mut OmittedRequestFields,
 ) {
     parts::replace_attachments(message, model.tokenizer.part_separator(), |image| {
         Some(attachments::omission_note(
             image,
             "image",
-            OmissionReason::Unsupported,
+            AttachmentOmissionReason::Unsupported,
             omissions,
         ))
     });
@@ -301,8 +303,8 @@ pub fn all_attachments(messages: &[ChatMessage]) -> impl Iterator<Item = &Messag
 }
 
 /// The memory of decoded images.
-pub fn pixel_bytes(images: &[DecodedImage]) -> usize {
-    images.iter().map(DecodedImage::byte_len).sum()
+pub fn pixel_bytes(images: &[PreprocessedImage]) -> usize {
+    images.iter().map(PreprocessedImage::byte_len).sum()
 }
 
 fn item_digest(item: &ProjectItem) -> Result<Hash, Error> {
@@ -335,7 +337,7 @@ fn check_count(field: &str, count: usize) -> Result<(), Error> {
     Err(Error::invalid(field, message))
 }
 
-fn check_pixel_bytes(field: &str, images: &[DecodedImage]) -> Result<(), Error> {
+fn check_pixel_bytes(field: &str, images: &[PreprocessedImage]) -> Result<(), Error> {
     if pixel_bytes(images) <= MAX_JOB_PIXEL_BYTES {
         return Ok(());
     }

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use izar_common::chat::TokenId;
-use izar_common::image::DecodedImage;
+use izar_common::image::PreprocessedImage;
 
 use super::tokenize::{tokenize, truncate};
 use super::{AdmissionRequest, adapt, trim};
 use crate::error::Error;
-use crate::input::{Prompt, PromptOverflowPolicy, RequestOptions};
+use crate::input::{GenerationOptions, Prompt, PromptOverflowPolicy};
 use crate::memory::MemoryReservation;
 use crate::models::ResolvedModel;
 use crate::{InferenceService, template_variables};
@@ -18,7 +18,7 @@ pub struct TokenizedPrompt {
     /// The messages or text that `token_ids` were made from.
     pub source: Arc<Prompt>,
     pub token_ids: Vec<TokenId>,
-    pub images: Vec<DecodedImage>,
+    pub images: Vec<PreprocessedImage>,
     /// The text to repeat before the answer, if the client wants that and it is known.
     pub echo_text: Option<String>,
 }
@@ -96,13 +96,13 @@ pub async fn tokenize_prompt(
 pub fn adapt_to_model(
     model: &ResolvedModel,
     prompt: &mut Prompt,
-    options: &mut RequestOptions,
+    options: &mut GenerationOptions,
 ) -> Result<(), Error> {
     let Prompt::Chat(chat) = prompt else {
         return adapt::apply_infill(&model.tokenizer, prompt, options);
     };
-    chat.format = options.grammar.clone();
-    if !model.exact_prompt {
+    chat.output_grammar = options.grammar.clone();
+    if !model.skips_prompt_adaptation {
         adapt::adapt_chat(&model.tokenizer, chat, options);
     }
     adapt::merge_user_messages(&model.tokenizer, chat);
@@ -112,7 +112,7 @@ pub fn adapt_to_model(
         let field = hint.field.clone();
         let is_off = hint.value == false;
         match template_variables::translate(vec![hint], reads_variable, thinks) {
-            Ok(settled) => chat.template_variables.extend(settled),
+            Ok(variables) => chat.template_variables.extend(variables),
             // The thinking is hidden instead, which is all that the client sees of it.
             Err(_) if is_off => {}
             Err(_) => options.omissions.add(&field, "unsupported"),

@@ -3,16 +3,16 @@
 //! Such a request would reserve the rest of the context, which a small quota never has. It gets half of what
 //! remains instead, so that another request can run beside it.
 
-use super::TurnClaim;
+use super::NewOrExistingTurn;
 use crate::InferenceService;
 use crate::auth::ApiCaller;
-use crate::input::RequestOptions;
+use crate::input::GenerationOptions;
 
 /// The tokens that a request would reserve from a daily quota.
 pub struct RequestedTokens<'a> {
     pub prompt_tokens: usize,
     pub max_tokens: u32,
-    pub options: &'a RequestOptions,
+    pub options: &'a GenerationOptions,
 }
 
 /// Returns a lower `max_tokens` for each choice, if the request needs one. A repeated or resumed turn keeps the limit
@@ -20,14 +20,14 @@ pub struct RequestedTokens<'a> {
 pub async fn lowered_max_tokens(
     inference: &InferenceService,
     caller: &ApiCaller,
-    claim: &TurnClaim,
+    turn_kind: &NewOrExistingTurn,
     requested: RequestedTokens<'_>,
 ) -> Option<u32> {
     if requested.options.max_tokens.is_some() {
         return None;
     }
     let tokens_left = inference.quotas.tokens_left(caller);
-    if let Some(id) = claim.existing_turn() {
+    if let Some(id) = turn_kind.existing_turn() {
         let recorded_limit = || inference.turns.find(id).map(|turn| turn.opening.max_tokens);
         if tokens_left.is_some() && recorded_limit().is_none() {
             // Another controller may have opened the turn a moment ago. Without a quorum, the request is refused later.
@@ -67,9 +67,9 @@ mod tests {
     #[test]
     fn a_reservation_that_does_not_fit_gets_half_of_what_remains() {
         let limit = |tokens_left, prompt_tokens, choice_count| {
-            let options = &RequestOptions {
+            let options = &GenerationOptions {
                 choice_count,
-                ..RequestOptions::default()
+                ..GenerationOptions::default()
             };
             share_of_quota(
                 tokens_left,

@@ -19,7 +19,7 @@ use crate::memory::{self, MemoryReservation};
 use crate::output::tool_call_id;
 
 /// The most text that references add to a prompt: about a million tokens.
-const MAX_REFERENCED_BYTES: usize = 4 << 20;
+const MAX_REFERENCED_ANSWER_BYTES: usize = 4 << 20;
 
 /// One output item of a stored answer: text, thinking, or a tool call.
 #[derive(Debug, Default, PartialEq)]
@@ -59,13 +59,13 @@ pub async fn resolve(
     }
 
     // A reference is short, so without a limit a small body could make a prompt of any size.
-    let mut remaining_bytes = MAX_REFERENCED_BYTES;
+    let mut remaining_bytes = MAX_REFERENCED_ANSWER_BYTES;
     for reference in &request.options.references {
         let item = find_item(&answers[&reference.turn], reference)
             .ok_or_else(|| unknown_item(reference))?;
         remaining_bytes = remaining_bytes.checked_sub(item.bytes()).ok_or_else(|| {
             let message = format!(
-                "the items that a request refers to may have at most {MAX_REFERENCED_BYTES} bytes together"
+                "the items that a request refers to may have at most {MAX_REFERENCED_ANSWER_BYTES} bytes together"
             );
             Error::invalid(request.prompt_field, message)
         })?;

@@ -8,12 +8,12 @@ use super::tokenize::truncate;
 use super::{AdmissionRequest, grammars, quota_limit, word_tokens};
 use crate::InferenceService;
 use crate::error::Error;
-use crate::input::{Prompt, ReasoningPlacement, RequestOptions};
+use crate::input::{GenerationOptions, Prompt, ReasoningPlacement};
 use crate::memory::{self, MemoryReservation};
 use crate::models::ResolvedModel;
 
 /// How workers generate an answer, and how the controller parses it.
-pub struct GenerationPlan {
+pub struct SamplingAndParsingPlan {
     /// `identity` adds the seed, and applies `quota_max_tokens`.
     pub sampling: SamplingOptions,
     /// Set if the rest of a quota allows fewer tokens than `sampling.max_tokens`.
@@ -28,10 +28,10 @@ pub async fn plan_generation(
     request: &mut AdmissionRequest,
     prompt: &TokenizedPrompt,
     memory: &mut MemoryReservation,
-) -> Result<GenerationPlan, Error> {
+) -> Result<SamplingAndParsingPlan, Error> {
     let AdmissionRequest {
         caller,
-        claim,
+        turn_kind,
         options,
         ..
     } = request;
@@ -47,7 +47,7 @@ pub async fn plan_generation(
         options,
     };
     let quota_max_tokens =
-        quota_limit::lowered_max_tokens(inference, caller, claim, requested_tokens).await;
+        quota_limit::lowered_max_tokens(inference, caller, turn_kind, requested_tokens).await;
     memory.grow(max_turn_bytes(prompt_tokens, max_tokens, options))?;
 
     let max_biased_token = options.logit_bias.last().map(|(token, _)| *token);
@@ -80,7 +80,7 @@ pub async fn plan_generation(
         ..resolve_sampling(model, options, grammar, max_tokens)
     };
     check_external_engine(model, &sampling)?;
-    Ok(GenerationPlan {
+    Ok(SamplingAndParsingPlan {
         sampling,
         quota_max_tokens,
         answer_parser,
@@ -90,7 +90,7 @@ pub async fn plan_generation(
 /// Truncates a prompt of tokens if the client wants that, and refuses one that is still too long.
 pub(crate) fn fit_tokens_to_context(
     tokens: &mut Vec<TokenId>,
-    options: &RequestOptions,
+    options: &GenerationOptions,
     model: &ResolvedModel,
 ) -> Result<(), Error> {
     *tokens = truncate(
@@ -124,7 +124,7 @@ fn resolve_max_tokens(
 }
 
 /// An upper bound on the memory that a turn needs for its prompt and all its choices.
-fn max_turn_bytes(prompt_tokens: usize, max_tokens: u32, options: &RequestOptions) -> usize {
+fn max_turn_bytes(prompt_tokens: usize, max_tokens: u32, options: &GenerationOptions) -> usize {
     let bytes_per_token = if options.logprobs.is_some() {
         memory::BYTES_PER_LOGPROBS_TOKEN
     } else {
@@ -141,7 +141,7 @@ fn max_turn_bytes(prompt_tokens: usize, max_tokens: u32, options: &RequestOption
 /// Fills in the sampling options that the client left open: the deployment's defaults first, then Izar's.
 pub fn resolve_sampling(
     model: &ResolvedModel,
-    options: &RequestOptions,
+    options: &GenerationOptions,
     grammar: Option<OutputGrammar>,
     max_tokens: u32,
 ) -> SamplingOptions {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use izar_common::chat::{ChatMessage, Conversation, TokenId};
-use izar_common::id::KeyId;
+use izar_common::id::ApiKeyId;
 
 use crate::InferenceService;
 use crate::body_size::json_bytes;
@@ -28,7 +28,7 @@ pub async fn tokenize(
     prompt: &Arc<Prompt>,
     field: &'static str,
     max_prompt_tokens: usize,
-    key_id: &KeyId,
+    key_id: &ApiKeyId,
     memory: &MemoryReservation,
 ) -> Result<Vec<TokenId>, Error> {
     let bytes = prompt_bytes(prompt);

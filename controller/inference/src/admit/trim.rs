@@ -18,7 +18,7 @@ use crate::offload::offload_if_large;
 use crate::{InferenceService, attachments};
 
 /// More tokens than a chat template adds by itself, such as for a default system message.
-const MAX_TEMPLATE_TOKENS: usize = 1024;
+const MAX_CHAT_TEMPLATE_OVERHEAD_TOKENS: usize = 1024;
 
 /// Shortens the prompt, and reports that as an omission.
 pub async fn trim_to_fit(
@@ -77,7 +77,7 @@ pub async fn first_fitting_candidate(
     // A token has at least one byte, so most conversations fit without counting.
     let full_chat = candidate(0);
     if full_chat.images.is_empty()
-        && chat_bytes(&full_chat) + MAX_TEMPLATE_TOKENS <= max_prompt_tokens
+        && chat_bytes(&full_chat) + MAX_CHAT_TEMPLATE_OVERHEAD_TOKENS <= max_prompt_tokens
     {
         return Ok(0);
     }

@@ -9,7 +9,7 @@ use izar_common::chat::TokenId;
 use izar_text::{ModelTokenizer, ShownSpecialTokens};
 
 use crate::error::Error;
-use crate::input::RequestOptions;
+use crate::input::GenerationOptions;
 
 /// Returns the sequences of tokens that an answer must not contain.
 pub fn bad_word_sequences(
@@ -39,7 +39,7 @@ pub fn bad_word_sequences(
 /// The special tokens that an answer shows. A stop string can only match those that it names if they are shown.
 pub fn shown_special_tokens(
     tokenizer: &ModelTokenizer,
-    options: &RequestOptions,
+    options: &GenerationOptions,
 ) -> ShownSpecialTokens {
     if options.shows_special_tokens {
         return ShownSpecialTokens::All;

@@ -15,11 +15,11 @@ use crate::cursor::StreamCursor;
 use crate::error::Error;
 use crate::generation::AnswerDelta;
 use crate::output::{AnswerChoice, ChoiceEnding, CompleteAnswer, StreamEventWriter};
-use crate::stream_buffer::{StreamBuffer, StreamClosedError};
+use crate::stream_buffer::{StreamBufferWriter, StreamClosedError};
 
 /// How long the HTTP status of a streamed answer waits for the first text. Most failures happen within this time, and
 /// no client gives up so early.
-const MAX_STATUS_DELAY: Duration = Duration::from_secs(3);
+const MAX_HTTP_STATUS_DELAY: Duration = Duration::from_secs(3);
 
 /// The keep-alive interval while an answer moves to another worker, so that the client sees that the connection is
 /// alive.
@@ -41,7 +41,7 @@ pub struct StreamingSink {
     status_sender: Option<oneshot::Sender<Result<(), Error>>>,
     /// Whether the first event of each choice has been written.
     has_begun: bool,
-    outlet: StreamBuffer,
+    stream_buffer: StreamBufferWriter,
     event_writer: Box<dyn StreamEventWriter>,
     /// What the client has received. A client that resumed its stream has some events of each
     /// choice already; these are not written again.
@@ -73,17 +73,17 @@ impl ClientSink {
     /// `cursor` says where the client is in its stream; events that it has are not written again.
     pub fn streaming(
         status_sender: oneshot::Sender<Result<(), Error>>,
-        stream_buffer: StreamBuffer,
-        events: Box<dyn StreamEventWriter>,
+        stream_buffer: StreamBufferWriter,
+        event_writer: Box<dyn StreamEventWriter>,
         cursor: StreamCursor,
         keep_alive_interval: Duration,
     ) -> Self {
-        let has_begun = cursor.received_events.iter().any(|events| *events > 0);
+        let has_begun = cursor.received_events.iter().any(|count| *count > 0);
         let mut stream = StreamingSink {
             status_sender: Some(status_sender),
             has_begun,
-            outlet: stream_buffer,
-            event_writer: events,
+            stream_buffer,
+            event_writer,
             event_counts: vec![0; cursor.received_events.len()],
             ended_mask: 0,
             cursor,
@@ -93,8 +93,8 @@ impl ClientSink {
         };
         if has_begun {
             let choices = stream.event_counts.len() as u32;
-            stream.replay_silently(|events, out| {
-                (0..choices).for_each(|choice| events.begin_choice(choice, out))
+            stream.replay_silently(|event_writer, out| {
+                (0..choices).for_each(|choice| event_writer.begin_choice(choice, out))
             });
         }
         Self::Streaming(stream)
@@ -104,7 +104,7 @@ impl ClientSink {
     pub async fn disconnected(&mut self) {
         match self {
             ClientSink::NonStreaming { sender, .. } => sender.closed().await,
-            ClientSink::Streaming(stream) => drop(stream.outlet.wait_until_closed().await),
+            ClientSink::Streaming(stream) => drop(stream.stream_buffer.wait_until_closed().await),
         }
     }
 
@@ -205,7 +205,7 @@ impl ClientSink {
             return None;
         };
         let interval = match (&stream.status_sender, stream.is_failing_over) {
-            (Some(_), _) => MAX_STATUS_DELAY,
+            (Some(_), _) => MAX_HTTP_STATUS_DELAY,
             (None, is_failing_over) => stream.current_keep_alive_interval(is_failing_over),
         };
         if now < stream.last_write + interval {
@@ -221,14 +221,13 @@ impl ClientSink {
         Some(now + stream.current_keep_alive_interval(stream.is_failing_over))
     }
 
-    /// Ends the last choice, and with it the answer. Returns the outlet if there may be unsent
-    /// events.
+    /// Ends the last choice, and with it the answer. Returns the stream buffer if it may hold unsent events.
     pub fn finish(
         mut self,
         choice: u32,
         ending: ChoiceEnding,
         usage: TokenUsage,
-    ) -> Option<StreamBuffer> {
+    ) -> Option<StreamBufferWriter> {
         if let ClientSink::NonStreaming { .. } = self {
             let _ = self.end_choice(choice, ending.clone());
         }
@@ -260,7 +259,7 @@ impl ClientSink {
 
     /// Ends the answer with an error: as the status of the response if nothing was sent yet,
     /// otherwise as the last event.
-    pub fn fail(self, error: Error) -> Option<StreamBuffer> {
+    pub fn fail(self, error: Error) -> Option<StreamBufferWriter> {
         match self {
             ClientSink::NonStreaming { sender, .. } => {
                 let _ = sender.send(Err(error));
@@ -273,7 +272,7 @@ impl ClientSink {
                 }
                 None => {
                     let _ = stream
-                        .outlet
+                        .stream_buffer
                         .write_event(|out| stream.event_writer.fail(&error, out));
                     stream.end()
                 }
@@ -297,10 +296,11 @@ impl StreamingSink {
         self.has_begun = true;
         let writer = self.event_writer.as_mut();
         let cursor = &mut self.cursor;
-        self.outlet.write_events(count + begin_events, |out| {
-            (0..begin_events as u32).for_each(|choice| writer.begin_choice(choice, out));
-            write(writer, cursor, out);
-        })
+        self.stream_buffer
+            .write_events(count + begin_events, |out| {
+                (0..begin_events as u32).for_each(|choice| writer.begin_choice(choice, out));
+                write(writer, cursor, out);
+            })
     }
 
     /// Gives the event writer events that the client already has, and drops their bytes. So the writer knows the whole
@@ -349,8 +349,8 @@ impl StreamingSink {
 
     /// Writes a keep-alive, unless the client still has earlier events to read.
     fn write_keep_alive(&mut self) {
-        if self.outlet.is_drained() {
-            let _ = self.outlet.write_event(|out| {
+        if self.stream_buffer.is_drained() {
+            let _ = self.stream_buffer.write_event(|out| {
                 self.event_writer
                     .keep_alive(self.ended_mask.trailing_ones(), out)
             });
@@ -364,9 +364,9 @@ impl StreamingSink {
     }
 
     /// Ends the stream. The status is sent last, so that a short answer leaves in a single write.
-    fn end(mut self) -> Option<StreamBuffer> {
-        self.outlet.end();
+    fn end(mut self) -> Option<StreamBufferWriter> {
+        self.stream_buffer.end();
         self.send_status();
-        Some(self.outlet)
+        Some(self.stream_buffer)
     }
 }

@@ -14,11 +14,11 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
 use super::client::ClientSink;
-use super::outcome::{TurnEnd, TurnTotals};
+use super::outcome::{PendingOutcome, TurnTotals};
 use super::pump::pump_tokens;
-use super::wait::{TokenSource, WAITING_KEEP_ALIVE_DELAY};
+use super::wait::{AnswerTokenSource, WAITING_KEEP_ALIVE_DELAY};
 use crate::InferenceService;
-use crate::admit::{AdmittedRequest, TurnClaim};
+use crate::admit::{AdmittedRequest, NewOrExistingTurn};
 use crate::audit_content::AuditedAnswer;
 use crate::contexts::AnswerPieces;
 use crate::error::Error;
@@ -33,12 +33,12 @@ pub async fn pump_and_check(
     request: &mut AdmittedRequest,
     running_turn: &RunningTurnHandle,
     job_streams: Vec<JobEventStream>,
-    token_source: TokenSource,
+    token_source: AnswerTokenSource,
     client: &mut ClientSink,
-) -> (TurnEnd, TurnTotals) {
+) -> (PendingOutcome, TurnTotals) {
     let (sender, receiver) = oneshot::channel();
-    let mut buffer = ClientSink::non_streaming(sender, request.job_spec.choices);
-    let (mut turn_end, mut totals) = {
+    let mut buffer = ClientSink::non_streaming(sender, request.job_spec.choice_count);
+    let (mut pending_outcome, mut totals) = {
         let mut pumping = pin!(pump_tokens(
             inference,
             request,
@@ -52,12 +52,12 @@ pub async fn pump_and_check(
             () = keep_alive_until_disconnect(request, client) => {
                 // The pump then sees that its client has left.
                 drop(receiver);
-                return (TurnEnd::ClientGone, pumping.await.1);
+                return (PendingOutcome::Cancelled, pumping.await.1);
             }
         }
     };
     let (
-        TurnEnd::Finished {
+        PendingOutcome::Finished {
             last_choice,
             ending,
             numerics,
@@ -65,16 +65,16 @@ pub async fn pump_and_check(
             ..
         },
         ClientSink::NonStreaming { mut choices, .. },
-    ) = (&mut turn_end, buffer)
+    ) = (&mut pending_outcome, buffer)
     else {
-        return (turn_end, totals);
+        return (pending_outcome, totals);
     };
     choices[*last_choice as usize].ending = ending.clone();
 
-    if let Err(turn_end) =
+    if let Err(pending_outcome) =
         wait_for_verdict(inference, request, client, &mut choices, &mut totals).await
     {
-        return (turn_end, totals);
+        return (pending_outcome, totals);
     }
     *pieces = rewrite_record(inference, request, &choices, &mut totals);
     if let Err(error) = check_verdict_unchanged(inference, request, Some(&totals.details)) {
@@ -93,10 +93,10 @@ pub async fn pump_and_check(
             || (choice_index != *last_choice
                 && client.end_choice(choice_index, choice.ending).is_err())
         {
-            return (TurnEnd::ClientGone, totals);
+            return (PendingOutcome::Cancelled, totals);
         }
     }
-    (turn_end, totals)
+    (pending_outcome, totals)
 }
 
 /// Refuses to repeat or resume a finished answer that a guard has made different, the first time or now. `current` is
@@ -107,13 +107,13 @@ pub fn check_verdict_unchanged(
     current: Option<&AnswerDetails>,
 ) -> Result<(), Error> {
     let first_turn = request
-        .claim
+        .turn_kind
         .existing_turn()
         .and_then(|turn| inference.turns.find(turn));
     let Some((
         _,
         TurnOutcome::Finished {
-            course: recorded, ..
+            details: recorded, ..
         },
     )) = first_turn.and_then(|turn| turn.closed)
     else {
@@ -124,12 +124,12 @@ pub fn check_verdict_unchanged(
             && hit.verdict != filter::FilterVerdict::Flag
     };
     let is_altered = |answer_details: &AnswerDetails| answer_details.hits.iter().any(alters);
-    let differs = current.is_none_or(|current| current.answers != recorded.answers);
+    let differs = current.is_none_or(|current| current.answer_digests != recorded.answer_digests);
     if !differs || !(is_altered(&recorded) || current.is_some_and(is_altered)) {
         return Ok(());
     }
-    Err(match request.claim {
-        TurnClaim::Resume(_) => Error::UnknownStream,
+    Err(match request.turn_kind {
+        NewOrExistingTurn::Resume(_) => Error::UnknownStream,
         _ => Error::AnswerLost {
             reason: "the verdict of the project's guard has changed".to_owned(),
         },
@@ -159,7 +159,7 @@ async fn wait_for_verdict(
     client: &mut ClientSink,
     choices: &mut [AnswerChoice],
     totals: &mut TurnTotals,
-) -> Result<(), TurnEnd> {
+) -> Result<(), PendingOutcome> {
     if let Some(queue_permit) = request.resources.queue_permit.take() {
         queue_permit.finish(Some(totals.usage));
     }
@@ -168,9 +168,9 @@ async fn wait_for_verdict(
         .answer_guard()
         .expect("only guarded answers are held");
     let verdict = tokio::select! {
-        verdict = apply_guard(guard_check, request.ctx.turn, choices) => verdict.map_err(TurnEnd::Failed),
-        () = keep_alive_until_disconnect(request, client) => Err(TurnEnd::ClientGone),
-        () = inference.interrupt.cancelled() => Err(Error::ShuttingDown.into()),
+        verdict = apply_guard(guard_check, request.ctx.turn_id, choices) => verdict.map_err(PendingOutcome::Failed),
+        () = keep_alive_until_disconnect(request, client) => Err(PendingOutcome::Cancelled),
+        () = inference.abort.cancelled() => Err(Error::ShuttingDown.into()),
     };
     let hit = verdict.map(|verdict| guard_check.to_hit(&verdict));
     // A complete answer is delivered even if no permit is free.
@@ -240,7 +240,7 @@ fn rewrite_record(
 ) -> AnswerPieces {
     let mut pieces = AnswerPieces::default();
     let mut texts = Vec::new();
-    totals.details.answers.clear();
+    totals.details.answer_digests.clear();
     for choice in choices {
         let mut answer_audit = AuditedAnswer::new(&request.caller);
         for piece in choice.pieces() {
@@ -251,7 +251,7 @@ fn rewrite_record(
         }
         totals
             .details
-            .answers
+            .answer_digests
             .push(answer_audit.digest(inference, &request.caller));
         texts.extend(answer_audit.to_json());
     }

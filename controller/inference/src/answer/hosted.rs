@@ -8,7 +8,7 @@ use std::time::Duration;
 use izar_admin_types::TurnStage;
 use izar_admin_types::trace::TraceEventKind;
 use izar_common::chat::{FinishReason, TokenUsage};
-use izar_common::wire::{Tagged, level};
+use izar_common::wire::{Extensible, level};
 use izar_hosted::ProviderCall;
 use izar_hosted::events::{self, AnswerUpdate, MAX_ANSWER_BYTES_PER_TOKEN};
 use izar_state::command::Command;
@@ -19,7 +19,7 @@ use izar_text::answer_parser::AnswerPartKind;
 use tokio::time::{Instant, sleep_until};
 
 use super::client::ClientSink;
-use super::outcome::{TurnEnd, TurnTotals};
+use super::outcome::{PendingOutcome, TurnTotals};
 use super::pseudonyms::AnswerPseudonymRestorer;
 use crate::InferenceService;
 use crate::admit::AdmittedRequest;
@@ -27,7 +27,7 @@ use crate::admit::hosted::{HostedRequest, check_access};
 use crate::audit_content::AuditedAnswer;
 use crate::contexts::AnswerPieces;
 use crate::error::{Error, ProviderFault};
-use crate::generation::{AnswerWordFilter, GenerationStep, JobEnd};
+use crate::generation::{AnswerWordFilter, GenerationOutput, JobEnd};
 use crate::memory::{self, MemoryReservation};
 use crate::output::{AnswerToolCall, ChoiceEnding};
 use crate::running_turns::RunningTurnHandle;
@@ -57,7 +57,7 @@ pub async fn relay_answer(
     request: &AdmittedRequest,
     running_turn: &RunningTurnHandle,
     client: &mut ClientSink,
-) -> (TurnEnd, TurnTotals) {
+) -> (PendingOutcome, TurnTotals) {
     let hosted_request = request
         .job_spec
         .hosted_request
@@ -92,7 +92,7 @@ pub async fn relay_answer(
         time_to_first_token: None,
         text: String::new(),
     };
-    let turn_end = loop {
+    let pending_outcome = loop {
         let next_keep_alive = if request.may_fall_back() {
             None
         } else {
@@ -100,17 +100,17 @@ pub async fn relay_answer(
         };
         tokio::select! {
             biased;
-            () = client.disconnected() => break TurnEnd::ClientGone,
-            () = inference.interrupt.cancelled() => break Error::ShuttingDown.into(),
+            () = client.disconnected() => break PendingOutcome::Cancelled,
+            () = inference.abort.cancelled() => break Error::ShuttingDown.into(),
             update = relay.provider_call.next_update() => {
-                if let Err(turn_end) = relay.forward_update(update, client).await {
-                    break turn_end;
+                if let Err(pending_outcome) = relay.forward_update(update, client).await {
+                    break pending_outcome;
                 }
             }
             () = sleep_until(next_keep_alive.unwrap_or_else(Instant::now)), if next_keep_alive.is_some() => {}
         }
     };
-    let (usage, estimated_tokens) = relay.charged_usage(&turn_end);
+    let (usage, estimated_tokens) = relay.charged_usage(&pending_outcome);
     let totals = relay.totals(usage);
     relay.record_metrics(usage);
     // The provider must stop now, however long the record takes.
@@ -118,26 +118,29 @@ pub async fn relay_answer(
     if usage.is_estimate {
         record_estimate(inference, request, estimated_tokens).await;
     }
-    (turn_end, totals)
+    (pending_outcome, totals)
 }
 
 /// Notes in the audit trail that a part of a turn's charge is an estimate.
 async fn record_estimate(inference: &InferenceService, request: &AdmittedRequest, tokens: u32) {
-    let is_supported =
-        inference.raft.state().read(ReplicatedState::usable_level) >= level::FEATURE_LEVEL_4;
+    let is_supported = inference
+        .raft
+        .state()
+        .read(ReplicatedState::shared_feature_level)
+        >= level::FEATURE_LEVEL_4;
     let turn = inference
         .turns
-        .find(request.ctx.turn)
+        .find(request.ctx.turn_id)
         .filter(|_| is_supported);
     let Some(opening) = turn.map(|turn| turn.opening) else {
         return;
     };
-    let command = audit::AuditCommand::NoteEstimate(Tagged(UsageEstimate {
+    let command = audit::AuditCommand::NoteEstimate(Extensible(UsageEstimate {
         turn: opening.turn,
         project: opening.project,
         key: opening.key,
         model: opening.deployment,
-        day: opening.terms.day,
+        day: opening.admission_terms.day,
         tokens,
     }));
     if inference
@@ -146,7 +149,7 @@ async fn record_estimate(inference: &InferenceService, request: &AdmittedRequest
         .await
         .is_err()
     {
-        log::warn!(turn:% = request.ctx.turn, tokens; "cannot mark an estimated charge without a quorum");
+        log::warn!(turn:% = request.ctx.turn_id, tokens; "cannot mark an estimated charge without a quorum");
     }
 }
 
@@ -174,10 +177,7 @@ async fn check_still_allowed(
         hosted_request.document_kind,
     )?;
 
-    let current_version = config
-        .filters
-        .get(project)
-        .map(|current_version| current_version.version);
+    let current_version = config.filters.get(project).map(|list| list.version);
     let applied_version = request
         .delivery
         .word_list_check
@@ -201,7 +201,7 @@ impl HostedRelay<'_> {
         &mut self,
         update: Result<AnswerUpdate, izar_hosted::Error>,
         client: &mut ClientSink,
-    ) -> Result<(), TurnEnd> {
+    ) -> Result<(), PendingOutcome> {
         let mut update = match update {
             // As with the word list, an answer that has begun ends as filtered.
             Err(izar_hosted::Error::Filtered) if self.received_bytes > 0 => AnswerUpdate {
@@ -243,20 +243,20 @@ impl HostedRelay<'_> {
         }
         self.check_constraints(&update).await?;
         let is_filtered = update.finish_reason == Some(events::ProviderFinishReason::Filtered);
-        let step = self.filter_update(update);
-        for piece in step.delta.pieces() {
+        let generated = self.filter_update(update);
+        for piece in generated.delta.pieces() {
             self.has_tool_calls |= matches!(piece.kind, AnswerPartKind::Call(_));
             self.answer_audit.push(piece);
             if let Some(pending_exchange) = &self.request.record.pending_exchange {
                 pending_exchange.collect_piece(&mut self.pieces, piece);
             }
         }
-        if !step.delta.is_empty() {
+        if !generated.delta.is_empty() {
             client
-                .send_text(0, &step.delta, Instant::now())
-                .map_err(|_| TurnEnd::ClientGone)?;
+                .send_text(0, &generated.delta, Instant::now())
+                .map_err(|_| PendingOutcome::Cancelled)?;
         }
-        let Some(JobEnd::Finished(finish)) = step.end else {
+        let Some(JobEnd::Finished(finish)) = generated.end else {
             return Ok(());
         };
         let filtered = is_filtered
@@ -264,10 +264,10 @@ impl HostedRelay<'_> {
                 .word_filter
                 .as_ref()
                 .is_some_and(AnswerWordFilter::has_ended);
-        Err(TurnEnd::Finished {
+        Err(PendingOutcome::Finished {
             last_choice: 0,
             ending: ChoiceEnding {
-                calls: self.has_tool_calls && finish == FinishReason::Stop && !filtered,
+                has_tool_calls: self.has_tool_calls && finish == FinishReason::Stop && !filtered,
                 filtered,
                 ..finish.into()
             },
@@ -315,26 +315,26 @@ impl HostedRelay<'_> {
     }
 
     /// What the client may see of an update.
-    fn filter_update(&mut self, update: AnswerUpdate) -> GenerationStep {
+    fn filter_update(&mut self, update: AnswerUpdate) -> GenerationOutput {
         let delivery = &self.request.delivery;
-        let mut step = GenerationStep::default();
+        let mut generated = GenerationOutput::default();
         for (kind, text) in update.pieces {
             match kind {
                 AnswerPartKind::Reasoning if delivery.hides_reasoning => {}
                 AnswerPartKind::Call(1..) | AnswerPartKind::Arguments(1..)
                     if delivery.single_tool_call => {}
-                _ => step.delta.push_part(kind, text, []),
+                _ => generated.delta.push_part(kind, text, []),
             }
         }
-        step.end = update.finish_reason.map(|end| match end {
+        generated.end = update.finish_reason.map(|end| match end {
             events::ProviderFinishReason::Length => JobEnd::Finished(FinishReason::Length),
             events::ProviderFinishReason::Stop | events::ProviderFinishReason::Filtered => {
                 JobEnd::Finished(FinishReason::Stop)
             }
         });
         match &mut self.word_filter {
-            Some(word_filter) => word_filter.filter_step(step),
-            None => step,
+            Some(word_filter) => word_filter.filter_step(generated),
+            None => generated,
         }
     }
 
@@ -368,7 +368,7 @@ impl HostedRelay<'_> {
             | HostedError::Stream(_) => ProviderFault::FailedBeforeOutput,
         };
         let cause = self.provider_call.describe_error(&error);
-        log::warn!(turn:% = self.request.ctx.turn, model:% = model.name, cause:%; "a hosted model gave no whole answer");
+        log::warn!(turn:% = self.request.ctx.turn_id, model:% = model.name, cause:%; "a hosted model gave no whole answer");
         Error::provider(&model.name, fault, &cause)
     }
 
@@ -385,7 +385,7 @@ impl HostedRelay<'_> {
         TurnTotals {
             usage,
             details: Box::new(AnswerDetails {
-                answers: vec![self.answer_audit.digest(inference, &request.caller)],
+                answer_digests: vec![self.answer_audit.digest(inference, &request.caller)],
                 hits: hits.unwrap_or_default(),
                 first_token_ms: self.time_to_first_token.map(|time| time.as_millis() as u32),
                 ..AnswerDetails::default()
@@ -398,9 +398,9 @@ impl HostedRelay<'_> {
     }
 
     /// The usage that is charged, which is never more than was reserved, and how many of these tokens are estimates.
-    fn charged_usage(&self, turn_end: &TurnEnd) -> (TokenUsage, u32) {
+    fn charged_usage(&self, pending_outcome: &PendingOutcome) -> (TokenUsage, u32) {
         let (usage, estimated_tokens) = self.provider_call.usage(self.hosted_request.estimate);
-        if matches!(turn_end, TurnEnd::Failed(_))
+        if matches!(pending_outcome, PendingOutcome::Failed(_))
             && self.received_bytes == 0
             && estimated_tokens > 0
         {

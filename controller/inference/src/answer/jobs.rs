@@ -9,12 +9,12 @@ use futures_util::future::{FutureExt, MaybeDone};
 use izar_cluster::agents::{CrashWatch, JobEventStream, JobLocation, RoutingError};
 use izar_common::chat::WorkerJob;
 use izar_common::id::WorkerId;
-use izar_common::tune::TuningArtifact;
-use izar_common::wire::faults::RequestFingerprint;
+use izar_common::tune::TuningUploadKind;
+use izar_common::wire::faults::RequestRetryFingerprint;
 use tokio::time::Instant;
 
 use crate::InferenceService;
-use crate::adapters::AdapterSession;
+use crate::adapters::TuningWorkerSession;
 use crate::admit::AdmittedRequest;
 use crate::error::Error;
 
@@ -30,7 +30,7 @@ const REPLICA_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REPLICA_TIMEOUT_WITH_FALLBACK: Duration = Duration::from_secs(10);
 
 /// The most times that a choice sends its adapter. It needs that once for each worker that it runs on.
-const MAX_ADAPTER_TRANSFERS: usize = 8;
+const MAX_ADAPTER_SENDS_PER_CHOICE: usize = 8;
 
 pub fn build_job(
     inference: &InferenceService,
@@ -39,7 +39,7 @@ pub fn build_job(
     attempt: u32,
 ) -> WorkerJob {
     WorkerJob {
-        turn: request.ctx.turn,
+        turn: request.ctx.turn_id,
         choice,
         attempt,
         deployment: request.model.deployment.clone(),
@@ -84,9 +84,10 @@ pub fn crash_watch<'a>(
         ..
     } = request;
     request.resources.crash_watch.get_or_init(|| {
-        // A job of another task may be only one of many pieces of the request's body.
+        // With a route, the body's digest identifies the request on each of its models. That holds only for answers: a
+        // job with another `JobTask`, such as an embedding, may cover only one of many inputs in the body.
         let is_routed = model.route_choice.is_some() && job_spec.task.is_answer();
-        let fingerprint = RequestFingerprint::new(
+        let fingerprint = RequestRetryFingerprint::new(
             &inference.pepper,
             &caller.project.id,
             &model.deployment,
@@ -125,7 +126,7 @@ pub async fn resume_choices(
     request: &AdmittedRequest,
 ) -> Result<Vec<JobEventStream>, Error> {
     let resumed =
-        (0..request.job_spec.choices).map(|choice| resume_choice(inference, request, choice));
+        (0..request.job_spec.choice_count).map(|choice| resume_choice(inference, request, choice));
     futures_util::future::join_all(resumed)
         .await
         .into_iter()
@@ -140,7 +141,11 @@ async fn resume_choice(
     choice: u32,
 ) -> Result<JobEventStream, Error> {
     let has_begun = request.delivery.cursor.received_events[choice as usize] > 0;
-    match inference.agents.attach(request.ctx.turn, choice).await {
+    match inference
+        .agents
+        .resume_job(request.ctx.turn_id, choice)
+        .await
+    {
         Some(stream) => Ok(stream),
         // An external engine would not repeat the part that the client has.
         None if has_begun && request.model.engine.external.is_some() => Err(Error::UnknownStream),
@@ -157,7 +162,7 @@ pub async fn send_adapter_and_resubmit(
     job: WorkerJob,
     tried_workers: Vec<WorkerId>,
 ) -> Result<Box<JobEventStream>, Error> {
-    if tried_workers.len() > MAX_ADAPTER_TRANSFERS {
+    if tried_workers.len() > MAX_ADAPTER_SENDS_PER_CHOICE {
         let reason = "the workers keep dropping the adapter to make room for others".to_owned();
         return Err(Error::Interrupted { reason });
     }
@@ -171,9 +176,9 @@ pub async fn send_adapter_and_resubmit(
         .as_ref()
         .ok_or_else(crate::adapters::unexpected_response)?;
     let mut session =
-        AdapterSession::new(&inference.adapters, &request.model, Some(location.clone()));
+        TuningWorkerSession::new(&inference.adapters, &request.model, Some(location.clone()));
     match session
-        .send_item(adapter.id, TuningArtifact::Adapter, adapter)
+        .send_item(adapter.id, TuningUploadKind::Adapter, adapter)
         .await
     {
         Ok(()) => {
@@ -183,7 +188,7 @@ pub async fn send_adapter_and_resubmit(
             ))
         }
         Err(Error::Interrupted { .. })
-            if tried_workers.len() < MAX_ADAPTER_TRANSFERS && may_wait() =>
+            if tried_workers.len() < MAX_ADAPTER_SENDS_PER_CHOICE && may_wait() =>
         {
             resubmit(inference, request, job, tried_workers, JOB_RETRY_BACKOFF[1]).await
         }
@@ -218,7 +223,8 @@ pub async fn resubmit(
         {
             // A replica is on its way, so the job must not fail because the model takes long to load.
             Err(RoutingError::NoSpareReplica {
-                is_awaited: true, ..
+                is_replica_expected: true,
+                ..
             }) => {}
             Err(
                 RoutingError::NoReplicaReady { .. }

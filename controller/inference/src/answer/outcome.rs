@@ -9,9 +9,9 @@ use crate::contexts::AnswerPieces;
 use crate::error::Error;
 use crate::output::ChoiceEnding;
 
-/// How a turn ended, before the client and the record are told.
+/// How a turn ended, before the client is notified and the end is recorded as a [`TurnOutcome`].
 #[derive(Debug)]
-pub enum TurnEnd {
+pub enum PendingOutcome {
     /// All choices have ended. The client has not received the `ending` of `last_choice` yet. `overall_finish`
     /// summarizes all choices for the record.
     Finished {
@@ -24,7 +24,7 @@ pub enum TurnEnd {
         pieces: AnswerPieces,
     },
     /// The client has disconnected.
-    ClientGone,
+    Cancelled,
     Failed(Error),
 }
 
@@ -37,7 +37,7 @@ pub struct TurnTotals {
     pub audit_text: Option<String>,
 }
 
-impl TurnEnd {
+impl PendingOutcome {
     pub fn to_outcome(&self, totals: &TurnTotals) -> TurnOutcome {
         // A command must equal what other controllers decode.
         let usage = TokenUsage {
@@ -47,7 +47,7 @@ impl TurnEnd {
         };
         let details = totals.details.clone();
         match self {
-            TurnEnd::Finished {
+            PendingOutcome::Finished {
                 overall_finish,
                 is_inexact,
                 numerics,
@@ -57,17 +57,14 @@ impl TurnEnd {
                 usage,
                 inexact: *is_inexact,
                 numerics: *numerics,
-                course: details,
+                details,
             },
-            TurnEnd::ClientGone => TurnOutcome::Cancelled {
-                usage,
-                course: details,
-            },
-            TurnEnd::Failed(error) => TurnOutcome::Failed {
+            PendingOutcome::Cancelled => TurnOutcome::Cancelled { usage, details },
+            PendingOutcome::Failed(error) => TurnOutcome::Failed {
                 reason: izar_common::secret_scan::redact(&error.to_string()).into_owned(),
                 status: error.http_spec().status,
                 usage,
-                course: details,
+                details,
             },
         }
     }
@@ -75,23 +72,23 @@ impl TurnEnd {
     /// Whether the turn failed through Izar's fault, and not because the request was wrong.
     pub fn is_server_failure(&self) -> bool {
         match self {
-            TurnEnd::Failed(Error::CrashesWorkers | Error::ReplicasFull { .. }) => true,
-            TurnEnd::Failed(error) => error.http_spec().status >= 500,
-            TurnEnd::Finished { .. } | TurnEnd::ClientGone => false,
+            PendingOutcome::Failed(Error::CrashesWorkers | Error::ReplicasFull { .. }) => true,
+            PendingOutcome::Failed(error) => error.http_spec().status >= 500,
+            PendingOutcome::Finished { .. } | PendingOutcome::Cancelled => false,
         }
     }
 
     /// The name in metrics and in `izar turns list`.
     pub fn label(&self) -> &'static str {
         match self {
-            TurnEnd::Finished { .. } => "finished",
-            TurnEnd::ClientGone => "cancelled",
-            TurnEnd::Failed(_) => "failed",
+            PendingOutcome::Finished { .. } => "finished",
+            PendingOutcome::Cancelled => "cancelled",
+            PendingOutcome::Failed(_) => "failed",
         }
     }
 }
 
-impl From<Error> for TurnEnd {
+impl From<Error> for PendingOutcome {
     fn from(error: Error) -> Self {
         Self::Failed(error)
     }

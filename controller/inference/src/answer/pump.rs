@@ -13,22 +13,22 @@ use std::time::Duration;
 use futures_util::stream::{BoxStream, StreamExt};
 use izar_admin_types::TurnStage;
 use izar_admin_types::trace::TraceEventKind;
-use izar_cluster::agents::{AgentLostError, JobEventStream};
+use izar_cluster::agents::{JobEventStream, JobLostError};
 use izar_cluster::metrics::{Counter, Histogram};
 use izar_common::chat::{FinishReason, JobEvent, JobTask, TokenUsage, WorkerJob};
 use izar_common::draft::DraftTokenCounts;
 use izar_common::id::{NumericsId, WorkerId};
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_state::filter::FilterFindings;
 use izar_state::turns::AnswerDetails;
 use tokio::time::Instant;
 
 use super::client::ClientSink;
 use super::jobs::{JOB_RETRY_BACKOFF, build_job, crash_watch, resubmit, send_adapter_and_resubmit};
-use super::outcome::{TurnEnd, TurnTotals};
+use super::outcome::{PendingOutcome, TurnTotals};
 use super::record;
-use super::reservation::QuotaReservationWatch;
-use super::wait::TokenSource;
+use super::reservation::QuotaReservationLapseDetector;
+use super::wait::AnswerTokenSource;
 use crate::InferenceService;
 use crate::admit::AdmittedRequest;
 use crate::audit_content::AuditedAnswer;
@@ -37,7 +37,7 @@ use crate::cacheable::CacheableRequest;
 use crate::contexts::AnswerPieces;
 use crate::error::Error;
 use crate::generation::{
-    AnswerWordFilter, ChoiceGeneration, GenerationSettings, JobEnd, MAX_JOB_ATTEMPTS,
+    AnswerWordFilter, ChoiceGeneration, JobEnd, MAX_JOB_ATTEMPTS, OutputProcessingSettings,
 };
 use crate::output::ChoiceEnding;
 use crate::running_turns::RunningTurnHandle;
@@ -52,10 +52,10 @@ pub async fn pump_tokens(
     request: &AdmittedRequest,
     running_turn: &RunningTurnHandle,
     job_streams: Vec<JobEventStream>,
-    token_source: TokenSource,
+    token_source: AnswerTokenSource,
     client: &mut ClientSink,
-) -> (TurnEnd, TurnTotals) {
-    if let TokenSource::Hosted = token_source {
+) -> (PendingOutcome, TurnTotals) {
+    if let AnswerTokenSource::Hosted = token_source {
         return Box::pin(super::hosted::relay_answer(
             inference,
             request,
@@ -67,11 +67,11 @@ pub async fn pump_tokens(
     let mut pump = TokenPump::new(inference, request, running_turn, job_streams, token_source);
     client.set_numerics(pump.numerics());
     let silence_timeout = inference.limits.worker_silence_timeout();
-    let mut killed = pin!(inference.interrupt.cancelled());
+    let mut abort = pin!(inference.abort.cancelled());
     let mut tick = pin!(tokio::time::sleep_until(
-        pump.next_tick(client, silence_timeout)
+        pump.keep_alive_and_next_tick(client, silence_timeout)
     ));
-    let mut quota_watch = QuotaReservationWatch::for_request(request);
+    let mut quota_watch = QuotaReservationLapseDetector::for_request(request);
     let mut rotation = 0;
     loop {
         // Polls a different choice first each time.
@@ -82,28 +82,28 @@ pub async fn pump_tokens(
             () = client.disconnected(), if !pump.is_client_gone => {
                 pump.is_client_gone = true;
                 if !pump.has_cache_readers() {
-                    return (TurnEnd::ClientGone, pump.totals());
+                    return (PendingOutcome::Cancelled, pump.totals());
                 }
                 continue;
             }
-            () = &mut killed => return (TurnEnd::Failed(Error::ShuttingDown), pump.totals()),
+            () = &mut abort => return (PendingOutcome::Failed(Error::ShuttingDown), pump.totals()),
             () = &mut tick => {
                 let now = Instant::now();
                 let find_silent = |(index, choice): (usize, &RunningChoice<'_>)| Some((index, choice.silence_failure(silence_timeout, now)?));
                 match pump.choices.iter().enumerate().find_map(find_silent) {
                     Some((index, event)) => (index, ChoiceEvent::Job(Ok(event))),
                     None => {
-                        tick.as_mut().reset(pump.next_tick(client, silence_timeout));
+                        tick.as_mut().reset(pump.keep_alive_and_next_tick(client, silence_timeout));
                         continue;
                     }
                 }
             }
         };
-        if request.caller.has_quota() && record::is_aborted(inference, request.ctx.turn) {
+        if request.caller.has_quota() && record::is_aborted(inference, request.ctx.turn_id) {
             let reason = "another connection to the same answer has ended it, or it was abandoned"
                 .to_owned();
             return (
-                TurnEnd::Failed(Error::Interrupted { reason }),
+                PendingOutcome::Failed(Error::Interrupted { reason }),
                 pump.totals(),
             );
         }
@@ -112,33 +112,35 @@ pub async fn pump_tokens(
                 quota_watch.record_event()
             }
             (Some(quota_watch), ChoiceEvent::Resubmitted(Ok(_))) => {
-                if let Err(error) = Box::pin(quota_watch.confirm(inference, request.ctx.turn)).await
+                if let Err(error) =
+                    Box::pin(quota_watch.confirm(inference, request.ctx.turn_id)).await
                 {
-                    return (TurnEnd::Failed(error), pump.totals());
+                    return (PendingOutcome::Failed(error), pump.totals());
                 }
             }
             _ => {}
         }
-        let turn_end = match choice_event {
+        let pending_outcome = match choice_event {
             ChoiceEvent::Job(event) => pump.handle_job_event(index, event, client),
             ChoiceEvent::Resubmitted(submitted) => {
                 pump.handle_resubmitted(index, submitted, client)
             }
         };
-        if pump.is_client_gone && (turn_end.is_some() || !pump.has_cache_readers()) {
-            return (TurnEnd::ClientGone, pump.totals());
+        if pump.is_client_gone && (pending_outcome.is_some() || !pump.has_cache_readers()) {
+            return (PendingOutcome::Cancelled, pump.totals());
         }
-        if let Some(turn_end) = turn_end {
-            return (turn_end, pump.totals());
+        if let Some(pending_outcome) = pending_outcome {
+            return (pending_outcome, pump.totals());
         }
         if tick.is_elapsed() || std::mem::take(&mut pump.failover_started) {
-            tick.as_mut().reset(pump.next_tick(client, silence_timeout));
+            tick.as_mut()
+                .reset(pump.keep_alive_and_next_tick(client, silence_timeout));
         }
     }
 }
 
 /// Records the token metrics of a turn: counts, time to first token, and inter-token latency.
-struct TokenMetrics {
+struct TokenMetricsRecorder {
     inter_token_latency: Histogram,
     completion_tokens: Counter,
     /// Whether the first token of any choice has arrived.
@@ -149,7 +151,7 @@ struct TokenMetrics {
     first_job_sent: Option<std::time::Instant>,
 }
 
-impl TokenMetrics {
+impl TokenMetricsRecorder {
     fn new(
         inference: &InferenceService,
         request: &AdmittedRequest,
@@ -217,7 +219,7 @@ impl TokenMetrics {
 /// One choice of a turn while it is generated.
 struct RunningChoice<'a> {
     index: u32,
-    source: ChoiceSource<'a>,
+    source: ChoiceEventSource<'a>,
     generation: ChoiceGeneration,
     /// Set if a word list applies to the answer.
     word_filter: Option<AnswerWordFilter>,
@@ -233,14 +235,15 @@ struct RunningChoice<'a> {
     is_resumed: bool,
     /// Workers that have failed since the last token.
     failed_workers: Vec<WorkerId>,
-    /// The first workers that returned an error for it, or nothing at all, although they were alive.
-    erring_workers: Vec<WorkerId>,
+    /// The workers that failed this choice's job although they were alive, with an error or without any output. Only
+    /// the first `MAX_JOB_ATTEMPTS` are kept.
+    failed_live_workers: Vec<WorkerId>,
     /// The workers that have lacked its adapter, once for each time.
     workers_lacking_adapter: Vec<WorkerId>,
 }
 
 /// Where a choice's events come from.
-enum ChoiceSource<'a> {
+enum ChoiceEventSource<'a> {
     Worker(Box<JobEventStream>),
     Cache(BoxStream<'static, JobEvent>),
     /// Its job failed and is being sent to another worker.
@@ -250,7 +253,7 @@ enum ChoiceSource<'a> {
 
 /// What happened to a choice.
 enum ChoiceEvent {
-    Job(Result<JobEvent, AgentLostError>),
+    Job(Result<JobEvent, JobLostError>),
     Resubmitted(Result<Box<JobEventStream>, Error>),
 }
 
@@ -272,29 +275,27 @@ impl RunningChoice<'_> {
     /// `JobEventStream::next` is cancellation-safe.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<ChoiceEvent> {
         match &mut self.source {
-            ChoiceSource::Worker(stream) => pin!(stream.next()).poll(cx).map(ChoiceEvent::Job),
-            ChoiceSource::Cache(events) => events.poll_next_unpin(cx).map(|event| {
+            ChoiceEventSource::Worker(stream) => pin!(stream.next()).poll(cx).map(ChoiceEvent::Job),
+            ChoiceEventSource::Cache(events) => events.poll_next_unpin(cx).map(|event| {
                 let lost = || {
-                    AgentLostError(
-                        "the equal request that computed the answer has ended".to_owned(),
-                    )
+                    JobLostError("the equal request that computed the answer has ended".to_owned())
                 };
                 ChoiceEvent::Job(event.ok_or_else(lost))
             }),
-            ChoiceSource::Resubmitting(submission) => {
+            ChoiceEventSource::Resubmitting(submission) => {
                 submission.as_mut().poll(cx).map(ChoiceEvent::Resubmitted)
             }
-            ChoiceSource::Ended => Poll::Pending,
+            ChoiceEventSource::Ended => Poll::Pending,
         }
     }
 
     fn is_running(&self) -> bool {
-        !matches!(self.source, ChoiceSource::Ended)
+        !matches!(self.source, ChoiceEventSource::Ended)
     }
 
     /// Returns a failure if the worker has been silent for too long.
     fn silence_failure(&self, silence_timeout: Duration, now: Instant) -> Option<JobEvent> {
-        let ChoiceSource::Worker(stream) = &self.source else {
+        let ChoiceEventSource::Worker(stream) = &self.source else {
             return None;
         };
         let reason = || {
@@ -317,7 +318,7 @@ struct TokenPump<'a> {
     request: &'a AdmittedRequest,
     running_turn: &'a RunningTurnHandle,
     choices: Vec<RunningChoice<'a>>,
-    token_metrics: TokenMetrics,
+    token_metrics: TokenMetricsRecorder,
     /// `Length` if at least one choice reached `max_tokens`.
     overall_finish: FinishReason,
     /// A choice continued with different numerics than it had begun with.
@@ -340,7 +341,7 @@ impl<'a> TokenPump<'a> {
         request: &'a AdmittedRequest,
         running_turn: &'a RunningTurnHandle,
         job_streams: Vec<JobEventStream>,
-        token_source: TokenSource,
+        token_source: AnswerTokenSource,
     ) -> Self {
         let settings = generation_settings(request);
         let first_job_sent = job_streams.iter().map(|stream| stream.sent_at).min();
@@ -355,24 +356,27 @@ impl<'a> TokenPump<'a> {
                 &stream.worker,
                 stream.decision.as_ref(),
             );
-            (stream.numerics, ChoiceSource::Worker(Box::new(stream)))
+            (stream.numerics, ChoiceEventSource::Worker(Box::new(stream)))
         };
         let (sources, cache_writer): (Vec<_>, _) = match token_source {
-            TokenSource::Workers(cache_writer) => (
+            AnswerTokenSource::Workers(cache_writer) => (
                 (0..).zip(job_streams).map(from_worker).collect(),
                 cache_writer,
             ),
-            TokenSource::Hosted => unreachable!("it has no tokens"),
-            TokenSource::Cache(cache_reader) => {
+            AnswerTokenSource::Hosted => unreachable!("it has no tokens"),
+            AnswerTokenSource::Precomputed(cache_reader) => {
                 let source = |_| {
                     (
                         cache_reader.numerics(),
-                        ChoiceSource::Cache(
+                        ChoiceEventSource::Cache(
                             cache_reader.clone().into_events(settings.prompt_tokens),
                         ),
                     )
                 };
-                ((0..request.job_spec.choices).map(source).collect(), None)
+                (
+                    (0..request.job_spec.choice_count).map(source).collect(),
+                    None,
+                )
             }
         };
 
@@ -399,7 +403,7 @@ impl<'a> TokenPump<'a> {
                 is_resumed: initial_numerics.is_some()
                     && request.delivery.cursor.received_events[choice_index as usize] > 0,
                 failed_workers: Vec::new(),
-                erring_workers: Vec::new(),
+                failed_live_workers: Vec::new(),
                 workers_lacking_adapter: Vec::new(),
             };
             is_inexact |= running_choice.switch_numerics(numerics);
@@ -411,7 +415,7 @@ impl<'a> TokenPump<'a> {
             request,
             running_turn,
             choices,
-            token_metrics: TokenMetrics::new(inference, request, first_job_sent),
+            token_metrics: TokenMetricsRecorder::new(inference, request, first_job_sent),
             overall_finish: FinishReason::Stop,
             is_inexact,
             failover_started: false,
@@ -514,7 +518,7 @@ impl<'a> TokenPump<'a> {
         TurnTotals {
             usage: self.usage(),
             details: Box::new(AnswerDetails {
-                answers: answer_audits
+                answer_digests: answer_audits
                     .map(|audit| audit.digest(self.inference, &self.request.caller))
                     .collect(),
                 hits: word_list_check.map_or_else(Vec::new, |word_list_check| {
@@ -526,13 +530,18 @@ impl<'a> TokenPump<'a> {
         }
     }
 
-    /// When the next keep-alive is due, or the next worker will have been silent for too long.
-    fn next_tick(&self, client: &mut ClientSink, silence_timeout: Duration) -> Instant {
+    /// Writes a keep-alive if one is due. Returns when the next one is due, or the next worker will have been silent
+    /// for too long.
+    fn keep_alive_and_next_tick(
+        &self,
+        client: &mut ClientSink,
+        silence_timeout: Duration,
+    ) -> Instant {
         let now = Instant::now();
         let on_workers = self
             .choices
             .iter()
-            .filter(|choice| matches!(choice.source, ChoiceSource::Worker(_)));
+            .filter(|choice| matches!(choice.source, ChoiceEventSource::Worker(_)));
         let worker_deadline = on_workers
             .map(|choice| choice.last_event_at)
             .min()
@@ -540,18 +549,21 @@ impl<'a> TokenPump<'a> {
             + silence_timeout;
         client
             .keep_alive_if_due(now)
-            .map_or(worker_deadline, |client| client.min(worker_deadline))
+            .map_or(worker_deadline, |keep_alive_at| {
+                keep_alive_at.min(worker_deadline)
+            })
     }
 
     /// Handles an event of a choice's job. Returns how the turn ended, if it did.
     fn handle_job_event(
         &mut self,
         index: usize,
-        event: Result<JobEvent, AgentLostError>,
+        event: Result<JobEvent, JobLostError>,
         client: &mut ClientSink,
-    ) -> Option<TurnEnd> {
+    ) -> Option<PendingOutcome> {
         let now = Instant::now();
-        if let (Ok(JobEvent::Tuned(_)), ChoiceSource::Worker(stream)) =
+        // A worker answers a generation job with `Tuned` only if it lacks the job's adapter.
+        if let (Ok(JobEvent::Tuned(_)), ChoiceEventSource::Worker(stream)) =
             (&event, &self.choices[index].source)
         {
             let location = stream.location();
@@ -566,7 +578,7 @@ impl<'a> TokenPump<'a> {
                 job,
                 tried_workers,
             );
-            choice.source = ChoiceSource::Resubmitting(Box::pin(submission));
+            choice.source = ChoiceEventSource::Resubmitting(Box::pin(submission));
             return None;
         }
         if let Ok(JobEvent::Drafted(drafted)) = event {
@@ -574,27 +586,28 @@ impl<'a> TokenPump<'a> {
             return None;
         }
         let choice = &mut self.choices[index];
-        if let (Ok(JobEvent::Failed { .. }), ChoiceSource::Worker(stream)) =
+        if let (Ok(JobEvent::Failed { .. }), ChoiceEventSource::Worker(stream)) =
             (&event, &choice.source)
             && stream.is_crash_watched
-            && choice.erring_workers.len() < MAX_JOB_ATTEMPTS as usize
+            && choice.failed_live_workers.len() < MAX_JOB_ATTEMPTS as usize
         {
-            choice.erring_workers.push(stream.worker.clone());
+            choice.failed_live_workers.push(stream.worker.clone());
         }
-        let step = match (event, &mut choice.word_filter) {
+        let generated = match (event, &mut choice.word_filter) {
             (Ok(event), Some(word_filter)) => {
                 word_filter.handle_event(&mut choice.generation, event)
             }
             (Ok(event), None) => choice.generation.handle_event(event),
-            (Err(AgentLostError(reason)), _) => choice.generation.handle_agent_lost(reason),
+            (Err(JobLostError(reason)), _) => choice.generation.handle_job_lost(reason),
         };
         if let Some(cache_writer) = &self.cache_writer {
-            cache_writer.publish(choice.generation.delivered_tokens(), choice.numerics);
+            cache_writer.publish(choice.generation.tokens_from_workers(), choice.numerics);
         }
         let tokens = choice.generation.usage().completion_tokens;
         self.token_metrics
             .record_event(self.inference, self.request, choice, tokens, now);
-        step.delta
+        generated
+            .delta
             .pieces()
             .for_each(|piece| choice.answer_audit.push(piece));
         let choice_index = choice.index;
@@ -605,30 +618,33 @@ impl<'a> TokenPump<'a> {
                 Some((now - self.request.ctx.arrived_at).as_millis() as u32);
             self.running_turn.record_event(TraceEventKind::FirstToken);
         }
-        if !step.delta.is_empty() {
+        if !generated.delta.is_empty() {
             self.running_turn.set_stage(TurnStage::Answering);
             if let Some(pending_exchange) = &self.request.record.pending_exchange {
-                step.delta
+                generated
+                    .delta
                     .pieces()
                     .for_each(|piece| pending_exchange.collect_piece(&mut self.pieces, piece));
             }
-            self.is_client_gone =
-                self.is_client_gone || client.send_text(choice_index, &step.delta, now).is_err();
+            self.is_client_gone = self.is_client_gone
+                || client
+                    .send_text(choice_index, &generated.delta, now)
+                    .is_err();
         }
-        match step.end? {
+        match generated.end? {
             JobEnd::Finished(finish) => self.finish_choice(index, finish, client),
-            JobEnd::Refused { reason } => Some(TurnEnd::Failed(Error::Invalid {
+            JobEnd::Refused { reason } => Some(PendingOutcome::Failed(Error::Invalid {
                 field: None,
                 message: reason,
             })),
             JobEnd::Failed {
                 reason,
                 retryable: true,
-            } => Some(TurnEnd::Failed(Error::Interrupted { reason })),
-            JobEnd::Failed { reason, .. } => Some(TurnEnd::Failed(Error::Failed { reason })),
+            } => Some(PendingOutcome::Failed(Error::Interrupted { reason })),
+            JobEnd::Failed { reason, .. } => Some(PendingOutcome::Failed(Error::Failed { reason })),
             JobEnd::Retry { reason, attempt } => {
                 if let Err(error) = self.restart_if_needed(index, attempt, client) {
-                    return Some(TurnEnd::Failed(error));
+                    return Some(PendingOutcome::Failed(error));
                 }
                 client.mark_failover();
                 self.failover_started = true;
@@ -640,7 +656,7 @@ impl<'a> TokenPump<'a> {
 
     /// Counts the tokens that a draft has proposed. The event brings no token, so the time since the last one keeps
     /// running.
-    fn record_draft_counts(&mut self, index: usize, drafted: Tagged<DraftTokenCounts>) {
+    fn record_draft_counts(&mut self, index: usize, drafted: Extensible<DraftTokenCounts>) {
         let deployment = self.request.model.deployment.as_str();
         for (outcome, count) in [
             ("accepted", drafted.accepted),
@@ -661,19 +677,21 @@ impl<'a> TokenPump<'a> {
         index: usize,
         finish: FinishReason,
         client: &mut ClientSink,
-    ) -> Option<TurnEnd> {
+    ) -> Option<PendingOutcome> {
         let choice = &mut self.choices[index];
-        if let ChoiceSource::Worker(stream) = &choice.source {
+        if let ChoiceEventSource::Worker(stream) = &choice.source {
             let watch = crash_watch(self.inference, self.request);
-            self.inference
-                .agents
-                .record_finished(watch, &stream.worker, &choice.erring_workers);
+            self.inference.agents.record_finished(
+                watch,
+                &stream.worker,
+                &choice.failed_live_workers,
+            );
         }
-        choice.source = ChoiceSource::Ended;
+        choice.source = ChoiceEventSource::Ended;
         let choice_index = choice.index;
         client.set_vectors(choice_index, choice.generation.vectors.take());
         if let JobTask::Transcribe(_) = self.request.job_spec.task {
-            client.set_transcript_tokens(choice_index, choice.generation.delivered_tokens());
+            client.set_transcript_tokens(choice_index, choice.generation.tokens_from_workers());
         }
         let ending = if choice
             .word_filter
@@ -686,8 +704,8 @@ impl<'a> TokenPump<'a> {
             }
         } else {
             ChoiceEnding {
-                calls: finish == FinishReason::Stop && choice.generation.has_tool_calls(),
-                stop: choice.generation.stop_string().map(str::to_owned),
+                has_tool_calls: finish == FinishReason::Stop && choice.generation.has_tool_calls(),
+                stop_string: choice.generation.stop_string().map(str::to_owned),
                 ..finish.into()
             }
         };
@@ -708,7 +726,7 @@ impl<'a> TokenPump<'a> {
             let overall_finish = self.overall_finish;
             let is_inexact = self.is_inexact;
             let numerics = self.numerics();
-            return Some(TurnEnd::Finished {
+            return Some(PendingOutcome::Finished {
                 last_choice: choice_index,
                 ending,
                 overall_finish,
@@ -720,7 +738,7 @@ impl<'a> TokenPump<'a> {
         client
             .end_choice(choice_index, ending)
             .err()
-            .map(|_| TurnEnd::ClientGone)
+            .map(|_| PendingOutcome::Cancelled)
     }
 
     /// An external engine cannot start a grammar in its middle. So such a choice starts over, unless the
@@ -766,21 +784,21 @@ impl<'a> TokenPump<'a> {
         let inference = self.inference;
         let request = self.request;
         let choice = &mut self.choices[index];
-        if let ChoiceSource::Worker(stream) = &choice.source {
-            log::debug!(turn:% = request.ctx.turn, worker:% = stream.worker, reason; "moving a job to another worker");
+        if let ChoiceEventSource::Worker(stream) = &choice.source {
+            log::debug!(turn:% = request.ctx.turn_id, worker:% = stream.worker, reason; "moving a job to another worker");
             self.running_turn
                 .record_worker_loss(choice.index, &stream.worker, reason);
             choice.failed_workers.push(stream.worker.clone());
         }
         inference.metrics.redispatched_jobs.add(1);
         if let Some(queue_permit) = &request.resources.queue_permit {
-            queue_permit.mark_moved();
+            queue_permit.mark_failover();
         }
         let job = self.continuation_job(index, attempt);
         let choice = &mut self.choices[index];
         let failures = choice.generation.retries_without_progress() as usize;
         let backoff = JOB_RETRY_BACKOFF[(failures - 1).min(JOB_RETRY_BACKOFF.len() - 1)];
-        choice.source = ChoiceSource::Resubmitting(Box::pin(resubmit(
+        choice.source = ChoiceEventSource::Resubmitting(Box::pin(resubmit(
             inference,
             request,
             job,
@@ -795,7 +813,7 @@ impl<'a> TokenPump<'a> {
         let request = self.request;
         let choice = &self.choices[index];
         let mut job = build_job(inference, request, choice.index, attempt);
-        job.delivered = choice.generation.delivered_tokens().to_vec();
+        job.delivered = choice.generation.tokens_from_workers().to_vec();
         if let JobTask::Embed(inputs) = &mut job.task {
             inputs.delivered = choice.vector_count as u32;
         }
@@ -813,10 +831,10 @@ impl<'a> TokenPump<'a> {
         index: usize,
         submitted: Result<Box<JobEventStream>, Error>,
         client: &mut ClientSink,
-    ) -> Option<TurnEnd> {
+    ) -> Option<PendingOutcome> {
         let stream = match submitted {
             Ok(stream) => stream,
-            Err(error) => return Some(TurnEnd::Failed(error)),
+            Err(error) => return Some(PendingOutcome::Failed(error)),
         };
         self.running_turn.record_placement(
             self.choices[index].index,
@@ -825,12 +843,12 @@ impl<'a> TokenPump<'a> {
             stream.decision.as_ref(),
         );
         // A job that only had to wait for its adapter has not moved.
-        self.details.moves += u32::from(stream.decision.is_some());
+        self.details.failovers += u32::from(stream.decision.is_some());
         record_agent(&mut self.details, &stream);
         if self.request.must_repeat_exactly()
             && stream.numerics != self.request.delivery.cursor.numerics
         {
-            return Some(TurnEnd::Failed(super::repeat::no_exact_replica()));
+            return Some(PendingOutcome::Failed(super::repeat::no_exact_replica()));
         }
         if self.choices[index].switch_numerics(stream.numerics) {
             // No worker could continue or repeat such an answer exactly.
@@ -842,13 +860,13 @@ impl<'a> TokenPump<'a> {
         let choice = &mut self.choices[index];
         // The time limit for silence starts again.
         choice.last_event_at = Instant::now();
-        choice.source = ChoiceSource::Worker(stream);
+        choice.source = ChoiceEventSource::Worker(stream);
         None
     }
 }
 
-fn generation_settings(request: &AdmittedRequest) -> GenerationSettings {
-    GenerationSettings {
+fn generation_settings(request: &AdmittedRequest) -> OutputProcessingSettings {
+    OutputProcessingSettings {
         stop_strings: request.delivery.stop_strings.clone(),
         shown_special_tokens: request.delivery.shown_special_tokens.clone(),
         include_stop: request.job_spec.sampling.include_stop,

@@ -7,17 +7,17 @@
 use std::time::Duration;
 
 use izar_common::id::TurnId;
-use izar_consensus::raft::Unavailable;
-use izar_consensus::raft::disk_space::MAX_SMALL_WRITE_BYTES;
+use izar_consensus::raft::RaftUnavailableError;
+use izar_consensus::raft::disk_space::DISK_RESERVATION_THRESHOLD_BYTES;
 use izar_state::base::text::SealedTextId;
 use izar_state::command::{Command, CommandRejection, CommandReply};
 use izar_state::conversations::ContextLink;
-use izar_state::sites::ReplicationMode;
+use izar_state::sites::PartnerReplicationMode;
 use izar_state::turns::quota::QuotaExceeded;
 use izar_state::turns::{AdmissionTerms, RequestDetails, TurnOpening, TurnOutcome, TurnRecord};
 use tokio::time::Instant;
 
-use crate::admit::{AdmittedRequest, TurnClaim};
+use crate::admit::{AdmittedRequest, NewOrExistingTurn};
 use crate::cacheable::CacheableRequest;
 use crate::contexts::StoredExchange;
 use crate::error::Error;
@@ -30,7 +30,7 @@ const INITIAL_RECORD_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_RECORD_BACKOFF: Duration = Duration::from_secs(2);
 /// How many times a request asks the other site for more quota. A key and its project have two daily quotas
 /// each, and other requests may use up what arrives.
-const MAX_QUOTA_REQUESTS: usize = 8;
+const MAX_QUOTA_GRANT_ATTEMPTS: usize = 8;
 
 /// Why the opening of a turn was not recorded.
 pub struct TurnOpeningError {
@@ -47,7 +47,7 @@ impl InferenceService {
         }
         let opening = build_opening(self, request);
         let now = self.raft.clock().now();
-        let mut attempts = 0..MAX_QUOTA_REQUESTS;
+        let mut attempts = 0..MAX_QUOTA_GRANT_ATTEMPTS;
         loop {
             match self
                 .raft
@@ -61,9 +61,12 @@ impl InferenceService {
                 )) => {
                     return Ok(());
                 }
-                Err(CommandRejection::Quota(QuotaExceeded::Share(need)))
+                Err(CommandRejection::Quota(QuotaExceeded::Share(transfer_request)))
                     if attempts.next().is_some()
-                        && Box::pin(self.sites.request_quota_transfer(&need)).await => {}
+                        && Box::pin(
+                            self.partner_link.request_quota_transfer(&transfer_request),
+                        )
+                        .await => {}
                 Err(rejection) => {
                     return Err(self.quotas.rejection_error(&request.caller, rejection));
                 }
@@ -95,8 +98,8 @@ pub(super) async fn record_opening(
         )
         .await;
     }
-    let command = match &request.claim {
-        TurnClaim::New { .. } => Command::OpenTurn(opening.clone()),
+    let command = match &request.turn_kind {
+        NewOrExistingTurn::New { .. } => Command::OpenTurn(opening.clone()),
         _ if belongs_to_partner(inference, opening.turn) => Command::AdoptTurn(opening.clone()),
         _ => Command::ResumeTurn {
             turn: opening.turn,
@@ -139,13 +142,19 @@ pub(super) async fn record_opening(
 pub(crate) async fn propose_opening(
     inference: &InferenceService,
     command: Command,
-) -> Result<CommandReply, Unavailable> {
-    let mut attempts = 0..MAX_QUOTA_REQUESTS;
+) -> Result<CommandReply, RaftUnavailableError> {
+    let mut attempts = 0..MAX_QUOTA_GRANT_ATTEMPTS;
     loop {
         match inference.raft.propose(command.clone()).await {
-            Ok(CommandReply::Rejected(CommandRejection::Quota(QuotaExceeded::Share(need))))
-                if attempts.next().is_some()
-                    && Box::pin(inference.sites.request_quota_transfer(&need)).await => {}
+            Ok(CommandReply::Rejected(CommandRejection::Quota(QuotaExceeded::Share(
+                transfer_request,
+            )))) if attempts.next().is_some()
+                && Box::pin(
+                    inference
+                        .partner_link
+                        .request_quota_transfer(&transfer_request),
+                )
+                .await => {}
             reply => return reply,
         }
     }
@@ -163,25 +172,25 @@ pub(super) fn belongs_to_partner(inference: &InferenceService, turn: TurnId) -> 
 pub(super) async fn wait_for_replication(
     inference: &InferenceService,
     turn: TurnId,
-    replication: ReplicationMode,
+    replication: PartnerReplicationMode,
 ) -> Result<(), Error> {
-    if replication == ReplicationMode::Async || inference.provisional_log.contains(turn) {
+    if replication == PartnerReplicationMode::Async || inference.provisional_log.contains(turn) {
         return Ok(());
     }
-    Ok(Box::pin(inference.sites.confirm_turn(turn, replication)).await?)
+    Ok(Box::pin(inference.partner_link.confirm_turn(turn, replication)).await?)
 }
 
 /// Like [`wait_for_replication`], for the end of a finished turn. A strict turn fails unless its end is recorded.
 pub(super) async fn wait_for_end_replication(
     inference: &InferenceService,
     turn: TurnId,
-    replication: ReplicationMode,
+    replication: PartnerReplicationMode,
 ) -> Result<(), Error> {
     let is_recorded = inference
         .raft
         .state()
         .read(|state| state.turn(&turn).is_none_or(|turn| turn.is_finished()));
-    if replication == ReplicationMode::Strict && !is_recorded {
+    if replication == PartnerReplicationMode::Strict && !is_recorded {
         return Err(Error::Unavailable {
             reason: "the end of its answer was not committed".to_owned(),
         });
@@ -192,10 +201,10 @@ pub(super) async fn wait_for_end_replication(
 fn build_opening(inference: &InferenceService, request: &AdmittedRequest) -> TurnOpening {
     let (today, _) = inference.quotas.today(&request.caller);
     let max_answer_tokens =
-        u64::from(request.job_spec.sampling.max_tokens) * u64::from(request.job_spec.choices);
+        u64::from(request.job_spec.sampling.max_tokens) * u64::from(request.job_spec.choice_count);
     let word_list_check = request.delivery.word_list_check.as_ref();
     TurnOpening {
-        turn: request.ctx.turn,
+        turn: request.ctx.turn_id,
         tenant: request.caller.tenant.clone(),
         project: request.caller.key.project.clone(),
         key: request.caller.key.id.clone(),
@@ -205,13 +214,13 @@ fn build_opening(inference: &InferenceService, request: &AdmittedRequest) -> Tur
         max_tokens: request.job_spec.sampling.max_tokens,
         stream: request.delivery.stream,
         origin: inference.raft.origin().clone(),
-        once: if let TurnClaim::New { idempotency } = request.claim {
+        idempotency: if let NewOrExistingTurn::New { idempotency } = request.turn_kind {
             idempotency
         } else {
             None
         },
         provisional: false,
-        terms: AdmissionTerms {
+        admission_terms: AdmissionTerms {
             day: today.day,
             day_began_ms: today.span_ms.start,
             replicated: request.replication(),
@@ -247,8 +256,8 @@ fn format_parameters(inference: &InferenceService, request: &AdmittedRequest) ->
     let mut parameters = match request.embedding_count() {
         0 => audit_content::format_parameters(
             &request.job_spec.sampling,
-            request.ctx.turn,
-            request.job_spec.choices,
+            request.ctx.turn_id,
+            request.job_spec.choice_count,
             request.delivery.stop_strings.len(),
             &request.record.image_digests,
         ),
@@ -261,12 +270,12 @@ fn format_parameters(inference: &InferenceService, request: &AdmittedRequest) ->
         .job_spec
         .hosted_request
         .as_ref()
-        .filter(|_| !request.is_prompt_stopped())
+        .filter(|_| !request.is_prompt_rejected())
     {
         parameters += &format!(" sent_to={}", hosted_request.model.host());
     }
     // A turn that moves to this site keeps its user, even if it is resumed without the header.
-    let recorded_user = request.claim.existing_turn().and_then(|id| {
+    let recorded_user = request.turn_kind.existing_turn().and_then(|id| {
         let state = inference.raft.state();
         state.read(|state| state.turn(&id)?.opening.facts().user)
     });
@@ -285,7 +294,7 @@ fn needs_quorum(request: &AdmittedRequest) -> bool {
         || request.job_spec.hosted_request.is_some()
         || request.record.pending_exchange.is_some()
         || request.caller.project.audit_texts
-        || request.replication() == ReplicationMode::Strict
+        || request.replication() == PartnerReplicationMode::Strict
 }
 
 /// Writes the opening of a turn that cannot be recorded now to the local disk, if its project allows that.
@@ -318,7 +327,10 @@ async fn open_provisionally(
             "{reason}; quotas, signed requests, strict replication, audited texts, hosted models and stored turns need a quorum"
         ));
     }
-    if !matches!(request.claim, TurnClaim::New { idempotency: None }) {
+    if !matches!(
+        request.turn_kind,
+        NewOrExistingTurn::New { idempotency: None }
+    ) {
         return refuse(format!(
             "{reason}; without a quorum, streams cannot be resumed and Idempotency-Keys cannot be used"
         ));
@@ -358,7 +370,7 @@ pub(super) async fn append_exchange(
     mut exchange: StoredExchange,
     outcome: TurnOutcome,
 ) -> Result<(), Error> {
-    let turn = request.ctx.turn;
+    let turn = request.ctx.turn_id;
     let state = inference.raft.state();
     // The first recorded end counts, so a repeated request need not store its images again.
     if !state.read(|state| state.turn(&turn).is_some_and(TurnRecord::is_finished)) {
@@ -373,7 +385,7 @@ pub(super) async fn append_exchange(
         )
         .await?;
     // Many large turns can have been admitted at once. The disk's reserve is enough for the small ones.
-    let _disk_reservation = if sealed.len() > MAX_SMALL_WRITE_BYTES {
+    let _disk_reservation = if sealed.len() > DISK_RESERVATION_THRESHOLD_BYTES {
         Some(
             Box::pin(
                 inference
@@ -415,7 +427,7 @@ pub(crate) async fn record_end(inference: &InferenceService, turn: TurnId, outco
         }
         tokio::select! {
             () = tokio::time::sleep(backoff) => backoff = (2 * backoff).min(MAX_RECORD_BACKOFF),
-            () = inference.interrupt.cancelled() => {
+            () = inference.abort.cancelled() => {
                 return log::warn!(turn:%; "stopped before the end of a turn was recorded");
             }
         }

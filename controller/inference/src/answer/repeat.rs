@@ -19,19 +19,19 @@ use tokio::time::Instant;
 use super::jobs::submit_choice;
 use super::record::record_end;
 use crate::InferenceService;
-use crate::admit::{AdmittedRequest, TurnClaim};
+use crate::admit::{AdmittedRequest, NewOrExistingTurn};
 use crate::error::Error;
 
 /// How long a request waits until an agent has the answer of a first request that has just started, and how often it
 /// polls.
-const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-const FIRST_TURN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const IDEMPOTENT_REPLAY_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
+const IDEMPOTENT_REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long the first request's controller may take to record an end that this controller has seen.
 const END_RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What has become of the first request's answer.
-pub enum FirstAnswer {
+pub enum IdempotentAnswerState {
     /// These job streams deliver it. The first request records the turn.
     Readable(Vec<JobEventStream>),
     /// No controller works on it any more.
@@ -40,28 +40,29 @@ pub enum FirstAnswer {
 
 /// The state of the first request's turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum FirstTurnStatus {
+enum OriginalRequestTurnStatus {
     Running,
     Finished,
     /// It ended without an answer.
     Aborted,
 }
 
-fn turn_status(first_turn: &TurnRecord) -> FirstTurnStatus {
+fn turn_status(first_turn: &TurnRecord) -> OriginalRequestTurnStatus {
     match &first_turn.closed {
-        None => FirstTurnStatus::Running,
-        Some((_, TurnOutcome::Finished { .. })) => FirstTurnStatus::Finished,
-        Some(_) => FirstTurnStatus::Aborted,
+        None => OriginalRequestTurnStatus::Running,
+        Some((_, TurnOutcome::Finished { .. })) => OriginalRequestTurnStatus::Finished,
+        Some(_) => OriginalRequestTurnStatus::Aborted,
     }
 }
 
 /// Whether a request only reads the answer of a turn that another task runs.
-pub(super) fn is_follower(request: &AdmittedRequest) -> bool {
-    matches!(&request.claim, TurnClaim::Repeat(first_turn) if turn_status(first_turn) != FirstTurnStatus::Aborted)
+pub(super) fn reads_first_answer(request: &AdmittedRequest) -> bool {
+    matches!(&request.turn_kind, NewOrExistingTurn::Repeat(first_turn) if turn_status(first_turn) != OriginalRequestTurnStatus::Aborted)
 }
 
-/// A follower commits nothing before it answers, so it must catch up with the Raft log to check its API key.
-pub(super) async fn confirm_caller(
+/// A request that only reads the first request's answer commits nothing before it answers. So it must catch up with the
+/// Raft log to check its API key.
+pub(super) async fn catch_up_and_recheck_key(
     inference: &InferenceService,
     request: &AdmittedRequest,
 ) -> Result<(), Error> {
@@ -80,16 +81,18 @@ pub(super) async fn find_first_answer(
     inference: &InferenceService,
     request: &AdmittedRequest,
     first_turn: &TurnRecord,
-) -> Result<FirstAnswer, Error> {
+) -> Result<IdempotentAnswerState, Error> {
     match turn_status(first_turn) {
-        FirstTurnStatus::Aborted => Ok(FirstAnswer::Abandoned),
-        FirstTurnStatus::Finished => {
-            let replays = (0..request.job_spec.choices)
+        OriginalRequestTurnStatus::Aborted => Ok(IdempotentAnswerState::Abandoned),
+        OriginalRequestTurnStatus::Finished => {
+            let replays = (0..request.job_spec.choice_count)
                 .map(|choice| attach_or_recompute(inference, request, choice));
             let streams: Result<_, Error> = future::join_all(replays).await.into_iter().collect();
-            Ok(FirstAnswer::Readable(streams?))
+            Ok(IdempotentAnswerState::Readable(streams?))
         }
-        FirstTurnStatus::Running => attach_to_running(inference, request, first_turn).await,
+        OriginalRequestTurnStatus::Running => {
+            attach_to_running(inference, request, first_turn).await
+        }
     }
 }
 
@@ -97,15 +100,16 @@ async fn attach_to_running(
     inference: &InferenceService,
     request: &AdmittedRequest,
     first_turn: &TurnRecord,
-) -> Result<FirstAnswer, Error> {
-    let turn = request.ctx.turn;
-    let deadline = Instant::now() + FIRST_ANSWER_TIMEOUT;
+) -> Result<IdempotentAnswerState, Error> {
+    let turn = request.ctx.turn_id;
+    let deadline = Instant::now() + IDEMPOTENT_REPLAY_WAIT_TIMEOUT;
     loop {
-        let attached =
-            (0..request.job_spec.choices).map(|choice| inference.agents.attach(turn, choice));
-        let attached: Option<Vec<_>> = future::join_all(attached).await.into_iter().collect();
-        if let Some(streams) = attached {
-            return Ok(FirstAnswer::Readable(streams));
+        let resumed_jobs = (0..request.job_spec.choice_count)
+            .map(|choice| inference.agents.resume_job(turn, choice));
+        let resumed_jobs: Option<Vec<_>> =
+            future::join_all(resumed_jobs).await.into_iter().collect();
+        if let Some(streams) = resumed_jobs {
+            return Ok(IdempotentAnswerState::Readable(streams));
         }
         if inference
             .raft
@@ -115,17 +119,19 @@ async fn attach_to_running(
             return Err(Error::IdempotencyKeyRecorded { turn });
         }
         let is_running = if super::record::belongs_to_partner(inference, turn) {
-            inference.sites.is_serving(&first_turn.opening.origin.node)
+            inference
+                .partner_link
+                .is_serving(&first_turn.opening.origin.node)
         } else {
             may_be_alive(inference, &first_turn.opening.origin)
         };
         if !is_running {
-            return Ok(FirstAnswer::Abandoned);
+            return Ok(IdempotentAnswerState::Abandoned);
         }
         if Instant::now() >= deadline {
             return Err(Error::IdempotencyInProgress);
         }
-        tokio::time::sleep(FIRST_TURN_POLL_INTERVAL).await;
+        tokio::time::sleep(IDEMPOTENT_REPLAY_POLL_INTERVAL).await;
     }
 }
 
@@ -150,7 +156,11 @@ async fn attach_or_recompute(
     request: &AdmittedRequest,
     choice: u32,
 ) -> Result<JobEventStream, Error> {
-    if let Some(stream) = inference.agents.attach(request.ctx.turn, choice).await {
+    if let Some(stream) = inference
+        .agents
+        .resume_job(request.ctx.turn_id, choice)
+        .await
+    {
         return Ok(stream);
     }
     if request.delivery.cursor.numerics == Some(NumericsId::NOT_REPRODUCIBLE) {
@@ -174,13 +184,13 @@ pub(super) async fn ensure_end_recorded(
     outcome: TurnOutcome,
 ) {
     if !matches!(
-        (&request.claim, &outcome),
-        (TurnClaim::Repeat(_), TurnOutcome::Finished { .. })
+        (&request.turn_kind, &outcome),
+        (NewOrExistingTurn::Repeat(_), TurnOutcome::Finished { .. })
     ) {
         return;
     }
-    let turn = request.ctx.turn;
-    let is_finished = |turn: &TurnRecord| turn_status(turn) == FirstTurnStatus::Finished;
+    let turn = request.ctx.turn_id;
+    let is_finished = |turn: &TurnRecord| turn_status(turn) == OriginalRequestTurnStatus::Finished;
     let deadline = Instant::now() + END_RECORD_TIMEOUT;
     loop {
         let is_recorded = inference
@@ -193,7 +203,7 @@ pub(super) async fn ensure_end_recorded(
         if Instant::now() >= deadline {
             break;
         }
-        tokio::time::sleep(FIRST_TURN_POLL_INTERVAL).await;
+        tokio::time::sleep(IDEMPOTENT_REPLAY_POLL_INTERVAL).await;
     }
     let key = request.caller.key.id.clone();
     let origin = inference.raft.origin().clone();
@@ -202,7 +212,7 @@ pub(super) async fn ensure_end_recorded(
         .propose(Command::ResumeTurn { turn, key, origin })
         .await
     {
-        Ok(CommandReply::Done) => record_end(inference, request.ctx.turn, outcome).await,
+        Ok(CommandReply::Done) => record_end(inference, request.ctx.turn_id, outcome).await,
         Ok(CommandReply::Rejected(rejection)) => {
             log::debug!(turn:%, rejection:%; "a turn was deleted while its answer was read")
         }

@@ -17,17 +17,17 @@ use crate::error::Error;
 
 /// The longest gap between events that needs no check. Leaves time for the last event to arrive, and for the next job
 /// to reach its agent.
-const MAX_SAFE_EVENT_GAP: Duration =
+const QUOTA_RECHECK_AFTER_SILENCE: Duration =
     ACTIVE_TURN_GRACE_PERIOD.saturating_sub(Duration::from_secs(5));
 
 /// Watches the gaps between a turn's events, to know whether its quota reservation may have been released.
-pub(super) struct QuotaReservationWatch {
+pub(super) struct QuotaReservationLapseDetector {
     last_event: Instant,
     /// Later events do not clear this: a process that was frozen finds old ones in its buffers.
     may_be_released: bool,
 }
 
-impl QuotaReservationWatch {
+impl QuotaReservationLapseDetector {
     /// `None` without a token quota.
     pub fn for_request(request: &AdmittedRequest) -> Option<Self> {
         let policies = request.caller.policies();
@@ -43,13 +43,13 @@ impl QuotaReservationWatch {
     /// Notes that tokens have arrived.
     pub fn record_event(&mut self) {
         let now = Instant::now();
-        self.may_be_released |= now - self.last_event > MAX_SAFE_EVENT_GAP;
+        self.may_be_released |= now - self.last_event > QUOTA_RECHECK_AFTER_SILENCE;
         self.last_event = now;
     }
 
     /// Checks that the turn may continue with a new job.
     pub async fn confirm(&self, inference: &InferenceService, turn: TurnId) -> Result<(), Error> {
-        if !self.may_be_released && self.last_event.elapsed() <= MAX_SAFE_EVENT_GAP {
+        if !self.may_be_released && self.last_event.elapsed() <= QUOTA_RECHECK_AFTER_SILENCE {
             return Ok(());
         }
         inference.raft.read_index().await?;

@@ -14,22 +14,22 @@ use izar_common::chat::TokenUsage;
 use izar_common::clock::wall_ms;
 use izar_common::tasks;
 use izar_state::filter::CategoryHit;
-use izar_state::sites::ReplicationMode;
+use izar_state::sites::PartnerReplicationMode;
 use izar_state::turns::TurnOutcome;
 
 use super::client::ClientSink;
 use super::holdback;
 use super::jobs::{first_routing_error, resume_choices, submit_choice};
-use super::outcome::{TurnEnd, TurnTotals};
+use super::outcome::{PendingOutcome, TurnTotals};
 use super::pump::pump_tokens;
 use super::record::{self, TurnOpeningError};
-use super::repeat::{self, FirstAnswer};
-use super::wait::{self, TokenSource};
-use crate::admit::{AdmittedRequest, TurnClaim};
+use super::repeat::{self, IdempotentAnswerState};
+use super::wait::{self, AnswerTokenSource};
+use crate::admit::{AdmittedRequest, NewOrExistingTurn};
 use crate::error::Error;
-use crate::queues::{QueuePermit, QueueWait};
+use crate::queues::{QueueWait, WorkerDispatchPermit};
 use crate::running_turns::{self, RunningTurnDetails, RunningTurnHandle};
-use crate::stream_buffer::StreamBuffer;
+use crate::stream_buffer::StreamBufferWriter;
 use crate::trace;
 use crate::{InferenceService, audit_content, guards};
 
@@ -43,19 +43,19 @@ pub struct TurnTask {
     request: Box<AdmittedRequest>,
     client: ClientSink,
     running_turn: RunningTurnHandle,
-    /// Becomes `This` as soon as this task's opening is committed, or may still be.
-    recording_task: RecordingTask,
+    /// Becomes `ThisTask` as soon as this task's opening is committed, or may still be.
+    end_recorder: EndRecorder,
 }
 
 /// Which task records the end of a turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RecordingTask {
-    This,
+enum EndRecorder {
+    ThisTask,
     /// The task of an earlier request, which runs the same turn; or none, because the turn never
     /// began.
-    Earlier,
+    EarlierTaskOrNone,
     /// The task that has resumed the turn on this same controller.
-    Resuming,
+    ResumingTask,
 }
 
 impl TurnTask {
@@ -71,7 +71,7 @@ impl TurnTask {
             inference,
             request,
             client,
-            recording_task: RecordingTask::Earlier,
+            end_recorder: EndRecorder::EarlierTaskOrNone,
         };
 
         let answering = async {
@@ -79,18 +79,23 @@ impl TurnTask {
             task.trace_opening(opened.as_ref().err());
             match opened {
                 Ok((job_streams, token_source)) => task.generate(job_streams, token_source).await,
-                Err(turn_end) => (turn_end, TurnTotals::default()),
+                Err(pending_outcome) => (pending_outcome, TurnTotals::default()),
             }
         };
         // Also after a panic, the client gets an error, and the turn releases its quota.
-        let (turn_end, totals) = tasks::attempt("answer", answering)
+        let (pending_outcome, totals) = tasks::catching_panic("answer", answering)
             .await
-            .unwrap_or_else(|panicked| (TurnEnd::Failed(panicked.into()), TurnTotals::default()));
-        task.close(turn_end, totals).await;
+            .unwrap_or_else(|panicked| {
+                (
+                    PendingOutcome::Failed(panicked.into()),
+                    TurnTotals::default(),
+                )
+            });
+        task.close(pending_outcome, totals).await;
     }
 
     /// Waits for capacity, records the opening, and returns the job stream of each choice.
-    async fn open(&mut self) -> Result<(Vec<JobEventStream>, TokenSource), TurnEnd> {
+    async fn open(&mut self) -> Result<(Vec<JobEventStream>, AnswerTokenSource), PendingOutcome> {
         if self.request.answer_guard().is_none() {
             holdback::check_verdict_unchanged(&self.inference, &self.request, None)?;
         }
@@ -101,23 +106,27 @@ impl TurnTask {
             &mut self.client,
         )
         .await?;
-        if repeat::is_follower(&self.request) {
-            Box::pin(repeat::confirm_caller(&self.inference, &self.request)).await?;
+        if repeat::reads_first_answer(&self.request) {
+            Box::pin(repeat::catch_up_and_recheck_key(
+                &self.inference,
+                &self.request,
+            ))
+            .await?;
         }
-        if let TokenSource::Cache(_) | TokenSource::Hosted = token_source {
-            if !repeat::is_follower(&self.request) {
+        if let AnswerTokenSource::Precomputed(_) | AnswerTokenSource::Hosted = token_source {
+            if !repeat::reads_first_answer(&self.request) {
                 Box::pin(self.record_opening()).await?;
             }
             return Ok((Vec::new(), token_source));
         }
 
-        let job_streams = match &self.request.claim {
-            TurnClaim::New { .. } => self.open_new().await?,
-            TurnClaim::Resume(_) => self.take_over().await?,
-            TurnClaim::Repeat(first_turn) => {
+        let job_streams = match &self.request.turn_kind {
+            NewOrExistingTurn::New { .. } => self.open_new().await?,
+            NewOrExistingTurn::Resume(_) => self.take_over().await?,
+            NewOrExistingTurn::Repeat(first_turn) => {
                 match repeat::find_first_answer(&self.inference, &self.request, first_turn).await? {
-                    FirstAnswer::Readable(job_streams) => job_streams,
-                    FirstAnswer::Abandoned => self.take_over().await?,
+                    IdempotentAnswerState::Readable(job_streams) => job_streams,
+                    IdempotentAnswerState::Abandoned => self.take_over().await?,
                 }
             }
         };
@@ -125,16 +134,16 @@ impl TurnTask {
     }
 
     /// Records a new turn and submits its jobs at the same time.
-    async fn open_new(&mut self) -> Result<Vec<JobEventStream>, TurnEnd> {
+    async fn open_new(&mut self) -> Result<Vec<JobEventStream>, PendingOutcome> {
         let Self {
             inference,
             request,
             client,
-            recording_task,
+            end_recorder,
             ..
         } = self;
         let mut submissions = loop {
-            let mut submissions: Vec<_> = (0..request.job_spec.choices)
+            let mut submissions: Vec<_> = (0..request.job_spec.choice_count)
                 .map(|choice| submit_choice(inference, request, choice))
                 .map(|submitted| future::maybe_done(Box::pin(submitted)))
                 .collect();
@@ -145,22 +154,25 @@ impl TurnTask {
                 .resources
                 .queue_permit
                 .as_ref()
-                .is_some_and(QueuePermit::may_retry);
+                .is_some_and(WorkerDispatchPermit::may_retry);
             let is_transient = match routing_error {
                 RoutingError::AllFull { .. } => true,
-                RoutingError::NoSpareReplica { is_awaited, .. } => is_awaited,
+                RoutingError::NoSpareReplica {
+                    is_replica_expected,
+                    ..
+                } => is_replica_expected,
                 _ => false,
             };
             if !(may_wait && is_transient) {
-                return Err(TurnEnd::Failed(routing_error.into()));
+                return Err(PendingOutcome::Failed(routing_error.into()));
             }
             drop(submissions);
             // Another controller was faster and filled the worker, or a request that is suspected of crashing workers
             // waits for a second replica. This request keeps its queue position and tries again before later ones.
             tokio::select! {
                 () = tokio::time::sleep(SUBMIT_RETRY_BACKOFF) => {}
-                () = client.disconnected() => return Err(TurnEnd::ClientGone),
-                () = inference.interrupt.cancelled() => return Err(Error::ShuttingDown.into()),
+                () = client.disconnected() => return Err(PendingOutcome::Cancelled),
+                () = inference.abort.cancelled() => return Err(Error::ShuttingDown.into()),
             }
         };
         inference
@@ -168,14 +180,14 @@ impl TurnTask {
             .admission_seconds
             .observe(request.ctx.arrived_at.elapsed());
         if let Some(queue_permit) = &request.resources.queue_permit {
-            queue_permit.mark_placed();
+            queue_permit.mark_counted_as_load();
         }
 
         let (opened, _) = tokio::join!(
             record::record_opening(inference, request),
             future::join_all(&mut submissions)
         );
-        recording_task.update(opened)?;
+        end_recorder.update(opened)?;
         let job_streams: Result<_, RoutingError> = submissions
             .iter_mut()
             .map(|job| {
@@ -184,12 +196,12 @@ impl TurnTask {
                     .expect("all jobs were waited for")
             })
             .collect();
-        job_streams.map_err(|routing_error| TurnEnd::Failed(routing_error.into()))
+        job_streams.map_err(|routing_error| PendingOutcome::Failed(routing_error.into()))
     }
 
     /// Makes this controller responsible for a turn and continues its answer.
     async fn take_over(&mut self) -> Result<Vec<JobEventStream>, Error> {
-        if record::belongs_to_partner(&self.inference, self.request.ctx.turn) {
+        if record::belongs_to_partner(&self.inference, self.request.ctx.turn_id) {
             return Box::pin(self.adopt_from_partner()).await;
         }
         self.record_opening().await?;
@@ -215,11 +227,11 @@ impl TurnTask {
 
     async fn record_opening(&mut self) -> Result<(), Error> {
         let opened = record::record_opening(&self.inference, &self.request).await;
-        self.recording_task.update(opened)
+        self.end_recorder.update(opened)
     }
 
     /// Traces for `izar explain` how long the turn waited, and why it did not open.
-    fn trace_opening(&self, turn_end: Option<&TurnEnd>) {
+    fn trace_opening(&self, pending_outcome: Option<&PendingOutcome>) {
         if let Some(queue_wait) = self
             .request
             .resources
@@ -232,7 +244,7 @@ impl TurnTask {
                 waited_ms: queue_wait.waited_ms,
             });
         }
-        if let Some(TurnEnd::Failed(error)) = turn_end {
+        if let Some(PendingOutcome::Failed(error)) = pending_outcome {
             self.running_turn.record_event(TraceEventKind::Refused {
                 code: error.http_spec().code.to_owned(),
                 reason: trace::shorten_reason(&error.to_string()),
@@ -244,9 +256,9 @@ impl TurnTask {
     async fn generate(
         &mut self,
         job_streams: Vec<JobEventStream>,
-        token_source: TokenSource,
-    ) -> (TurnEnd, TurnTotals) {
-        if let Err(error) = self.record_body_and_check_block().await {
+        token_source: AnswerTokenSource,
+    ) -> (PendingOutcome, TurnTotals) {
+        if let Err(error) = self.record_body_then_reject_if_blocked().await {
             return (error.into(), TurnTotals::default());
         }
         if self.request.answer_guard().is_some() {
@@ -275,11 +287,11 @@ impl TurnTask {
 
     /// Records the request's body and waits for the other site, if the project wants that. Only then is a blocked
     /// prompt rejected, so that it is recorded like any other.
-    async fn record_body_and_check_block(&self) -> Result<(), Error> {
+    async fn record_body_then_reject_if_blocked(&self) -> Result<(), Error> {
         let Self {
             inference, request, ..
         } = self;
-        let turn = request.ctx.turn;
+        let turn = request.ctx.turn_id;
         if let Some(body) = request
             .record
             .audited_body
@@ -287,45 +299,46 @@ impl TurnTask {
             .as_ref()
             .filter(|_| request.is_new_turn())
         {
-            audit_content::record_text(inference, &request.caller, turn, false, body).await?;
+            audit_content::record_audit_text(inference, &request.caller, turn, false, body).await?;
         }
         record::wait_for_replication(inference, turn, request.replication()).await?;
         request.blocked_error().map_or(Ok(()), Err)
     }
 
     /// Releases the queue permit, sends the last event, and records the turn's end.
-    async fn close(mut self, mut turn_end: TurnEnd, mut totals: TurnTotals) {
-        match (self.request.resources.queue_permit.take(), &turn_end) {
-            (Some(queue_permit), TurnEnd::Finished { .. }) => {
+    async fn close(mut self, mut pending_outcome: PendingOutcome, mut totals: TurnTotals) {
+        match (self.request.resources.queue_permit.take(), &pending_outcome) {
+            (Some(queue_permit), PendingOutcome::Finished { .. }) => {
                 queue_permit.finish(Some(totals.usage))
             }
-            (Some(queue_permit), TurnEnd::Failed(_)) => queue_permit.finish(None),
+            (Some(queue_permit), PendingOutcome::Failed(_)) => queue_permit.finish(None),
             _ => {}
         }
         self.running_turn.set_stage(TurnStage::Closing);
         let closing_started = Instant::now();
-        if self.recording_task == RecordingTask::This && !self.running_turn.is_current() {
-            self.recording_task = RecordingTask::Resuming;
+        if self.end_recorder == EndRecorder::ThisTask && !self.running_turn.is_current() {
+            self.end_recorder = EndRecorder::ResumingTask;
         }
         totals.details.total_ms = self.request.ctx.arrived_at.elapsed().as_millis() as u32;
         let has_output = totals.usage.completion_tokens > 0;
         if !has_output
-            && turn_end.is_server_failure()
+            && pending_outcome.is_server_failure()
             && self.request.job_spec.hosted_request.is_none()
         {
             totals.usage = TokenUsage::default();
         }
 
-        // Read this first: the tenant's setting applies only while the request still has its pending exchange.
+        // Read this first. The tenant's replication mode applies only to a request with a `pending_exchange`, and
+        // `record_before_last_event` takes that out of the request.
         let replication = self.request.replication();
         let is_recorded = self
-            .record_before_last_event(&mut turn_end, &mut totals)
+            .record_before_last_event(&mut pending_outcome, &mut totals)
             .await;
         // The record stands even if the other site does not confirm it.
-        let outcome = turn_end.to_outcome(&totals);
-        let outcome_label = turn_end.label();
+        let outcome = pending_outcome.to_outcome(&totals);
+        let outcome_label = pending_outcome.label();
         if let Err(error) = self.wait_for_end_replication(&outcome, replication).await {
-            turn_end = error.into();
+            pending_outcome = error.into();
         }
         self.running_turn.record_event(TraceEventKind::Ended {
             outcome: outcome_label.to_owned(),
@@ -338,29 +351,29 @@ impl TurnTask {
             inference, request, ..
         } = self;
         let falls_back = request.may_fall_back()
-            && matches!(&turn_end, TurnEnd::Failed(error) if crate::routes::allows_fallback(error));
+            && matches!(&pending_outcome, PendingOutcome::Failed(error) if crate::routes::allows_fallback(error));
         let unsent = send_last_event(
             &inference,
             &request,
             self.client,
-            turn_end,
+            pending_outcome,
             totals.usage,
             closing_started,
         );
 
-        match self.recording_task {
-            RecordingTask::This => {
+        match self.end_recorder {
+            EndRecorder::ThisTask => {
                 inference.metrics.turns.with_labels(&[outcome_label]).add(1);
                 record_filter_metrics(&inference, &request, &totals.details.hits);
                 record_route_metrics(&inference, &request, &outcome, falls_back);
                 if !is_recorded {
-                    record::record_end(&inference, request.ctx.turn, outcome).await;
+                    record::record_end(&inference, request.ctx.turn_id, outcome).await;
                 }
             }
-            RecordingTask::Earlier => {
+            EndRecorder::EarlierTaskOrNone => {
                 repeat::ensure_end_recorded(&inference, &request, outcome).await
             }
-            RecordingTask::Resuming => {}
+            EndRecorder::ResumingTask => {}
         }
         drop((self.running_turn, request));
         if let Some(unsent) = unsent {
@@ -372,57 +385,63 @@ impl TurnTask {
     /// Returns whether that included the turn's end.
     async fn record_before_last_event(
         &mut self,
-        turn_end: &mut TurnEnd,
+        pending_outcome: &mut PendingOutcome,
         totals: &mut TurnTotals,
     ) -> bool {
-        let is_recorder = self.recording_task == RecordingTask::This;
+        let is_recorder = self.end_recorder == EndRecorder::ThisTask;
         let Self {
             inference, request, ..
         } = self;
         if let Some(text) = totals.audit_text.take().filter(|_| is_recorder) {
-            let recorded = audit_content::record_text(
+            let recorded = audit_content::record_audit_text(
                 inference,
                 &request.caller,
-                request.ctx.turn,
+                request.ctx.turn_id,
                 true,
                 text.as_bytes(),
             )
             .await;
-            if let (Err(error), TurnEnd::Finished { .. }) = (recorded, &turn_end) {
-                *turn_end = error.into();
+            if let (Err(error), PendingOutcome::Finished { .. }) = (recorded, &pending_outcome) {
+                *pending_outcome = error.into();
             }
         }
 
         let is_stored = request.record.pending_exchange.is_some();
-        let outcome = turn_end.to_outcome(totals);
-        if let (Some(pending_exchange), TurnEnd::Finished { pieces, ending, .. }) =
-            (request.record.pending_exchange.take(), &mut *turn_end)
-        {
+        let outcome = pending_outcome.to_outcome(totals);
+        if let (Some(pending_exchange), PendingOutcome::Finished { pieces, ending, .. }) = (
+            request.record.pending_exchange.take(),
+            &mut *pending_outcome,
+        ) {
             let link = pending_exchange.link;
             let exchange =
                 pending_exchange.into_stored(std::mem::take(pieces), ending, totals.usage);
             match record::append_exchange(inference, request, link, exchange, outcome).await {
                 Ok(()) => return true,
-                Err(error) => *turn_end = error.into(),
+                Err(error) => *pending_outcome = error.into(),
             }
         }
         is_recorder
-            && must_record_end_first(inference, request, turn_end, is_stored)
-            && record::try_record_end(inference, request.ctx.turn, &turn_end.to_outcome(totals))
-                .await
+            && must_record_end_first(inference, request, pending_outcome, is_stored)
+            && record::try_record_end(
+                inference,
+                request.ctx.turn_id,
+                &pending_outcome.to_outcome(totals),
+            )
+            .await
     }
 
     /// Waits until the other site has a finished turn, if that is wanted.
     async fn wait_for_end_replication(
         &self,
         outcome: &TurnOutcome,
-        replication: ReplicationMode,
+        replication: PartnerReplicationMode,
     ) -> Result<(), Error> {
-        if replication == ReplicationMode::Async || !matches!(outcome, TurnOutcome::Finished { .. })
+        if replication == PartnerReplicationMode::Async
+            || !matches!(outcome, TurnOutcome::Finished { .. })
         {
             return Ok(());
         }
-        if self.recording_task == RecordingTask::Earlier {
+        if self.end_recorder == EndRecorder::EarlierTaskOrNone {
             Box::pin(repeat::ensure_end_recorded(
                 &self.inference,
                 &self.request,
@@ -430,11 +449,12 @@ impl TurnTask {
             ))
             .await;
         }
-        record::wait_for_end_replication(&self.inference, self.request.ctx.turn, replication).await
+        record::wait_for_end_replication(&self.inference, self.request.ctx.turn_id, replication)
+            .await
     }
 }
 
-impl RecordingTask {
+impl EndRecorder {
     /// Makes this task the recorder if the opening is committed, or may still be.
     fn update(&mut self, opened: Result<(), TurnOpeningError>) -> Result<(), Error> {
         if opened
@@ -442,7 +462,7 @@ impl RecordingTask {
             .err()
             .is_none_or(|failure| failure.may_commit)
         {
-            *self = Self::This;
+            *self = Self::ThisTask;
         }
         opened.map_err(|failure| failure.error)
     }
@@ -453,13 +473,13 @@ fn send_last_event(
     inference: &InferenceService,
     request: &AdmittedRequest,
     client: ClientSink,
-    turn_end: TurnEnd,
+    pending_outcome: PendingOutcome,
     usage: TokenUsage,
     closing_started: Instant,
-) -> Option<StreamBuffer> {
+) -> Option<StreamBufferWriter> {
     let metrics = &inference.metrics;
-    let unsent = match turn_end {
-        TurnEnd::Finished {
+    let unsent = match pending_outcome {
+        PendingOutcome::Finished {
             last_choice,
             ending,
             ..
@@ -468,9 +488,9 @@ fn send_last_event(
             metrics.ending_seconds.observe(closing_started.elapsed());
             unsent
         }
-        TurnEnd::ClientGone => None,
-        TurnEnd::Failed(error) => {
-            log::debug!(turn:% = request.ctx.turn, error:%; "a turn failed");
+        PendingOutcome::Cancelled => None,
+        PendingOutcome::Failed(error) => {
+            log::debug!(turn:% = request.ctx.turn_id, error:%; "a turn failed");
             if client.has_sent_status() {
                 metrics.failed_streams.add(1);
             }
@@ -493,20 +513,20 @@ fn register_running_turn(
     request: &AdmittedRequest,
 ) -> RunningTurnHandle {
     let details = RunningTurnDetails {
-        turn: request.ctx.turn,
+        turn: request.ctx.turn_id,
         key: request.caller.key.id.clone(),
         deployment: request.model.deployment.clone(),
         stream: request.delivery.stream,
         prompt_tokens: request.job_spec.prompt.len() as u32,
         // The time in its record. For a turn that is resumed here: now.
         started_ms: if request.is_new_turn() {
-            request.ctx.turn.ms()
+            request.ctx.turn_id.ms()
         } else {
             wall_ms()
         },
     };
     // A request that only reads what an earlier one computes is not listed: the turn already is.
-    let running_turn = if repeat::is_follower(request) {
+    let running_turn = if repeat::reads_first_answer(request) {
         running_turns::RunningTurnRegistry::unregistered(details)
     } else {
         inference.turns.running.register(details)
@@ -574,27 +594,27 @@ fn record_filter_metrics(
     }
 }
 
-/// Whether the client's next request depends on this end being recorded. A repeated request must know what computed the
-/// answer; others need the turn's slot in a concurrency quota, or its context.
+/// Whether the client's next request depends on this end being recorded. A repeated request needs the numerics id of
+/// the answer. A new request may need this turn's slot in a concurrency quota, or continue its stored conversation.
 fn must_record_end_first(
     inference: &InferenceService,
     request: &AdmittedRequest,
-    turn_end: &TurnEnd,
+    pending_outcome: &PendingOutcome,
     is_stored: bool,
 ) -> bool {
-    let is_replicated = request.replication() != ReplicationMode::Async
-        && !inference.provisional_log.contains(request.ctx.turn);
+    let is_replicated = request.replication() != PartnerReplicationMode::Async
+        && !inference.provisional_log.contains(request.ctx.turn_id);
     let policies = request.caller.policies();
     let holds_quota_slot = policies
         .iter()
         .any(|policy| policy.concurrent_requests.is_some());
-    match turn_end {
-        TurnEnd::Finished { .. } => {
-            holds_quota_slot || request.claim.is_idempotent() || is_replicated
+    match pending_outcome {
+        PendingOutcome::Finished { .. } => {
+            holds_quota_slot || request.turn_kind.is_idempotent() || is_replicated
         }
-        TurnEnd::ClientGone | TurnEnd::Failed(Error::Unavailable { .. }) => false,
+        PendingOutcome::Cancelled | PendingOutcome::Failed(Error::Unavailable { .. }) => false,
         // The request may go on to another model, with the same quota and idempotency key.
-        TurnEnd::Failed(Error::Provider { .. }) => true,
-        TurnEnd::Failed(_) => holds_quota_slot || is_stored,
+        PendingOutcome::Failed(Error::Provider { .. }) => true,
+        PendingOutcome::Failed(_) => holds_quota_slot || is_stored,
     }
 }

@@ -9,17 +9,19 @@ use izar_admin_types::TurnStage;
 use izar_common::chat::PriorityClass;
 use izar_common::id::TenantId;
 use izar_scheduler::queue::latency_model::JobSize;
-use izar_scheduler::queue::{self, MAX_BATCH_WAIT, MAX_INTERACTIVE_WAIT, URGENT_ANSWER_TIMEOUT};
+use izar_scheduler::queue::{
+    self, MAX_BATCH_CLASS_WAIT, MAX_INTERACTIVE_WAIT, URGENT_CLASS_ANSWER_TIMEOUT,
+};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::client::ClientSink;
-use super::outcome::TurnEnd;
+use super::outcome::PendingOutcome;
 use crate::InferenceService;
 use crate::admit::AdmittedRequest;
 use crate::cache::{self, AnswerCacheWriter, CacheLookup, CachedAnswerReader};
 use crate::cacheable::CacheableRequest;
 use crate::error::Error;
-use crate::queues::{EnqueueOutcome, QueuePermit, RefusedQueueRequest};
+use crate::queues::{EnqueueOutcome, RefusedQueueRequest, WorkerDispatchPermit};
 use crate::request_context::RequestUrgency;
 use crate::running_turns::RunningTurnHandle;
 
@@ -28,7 +30,7 @@ use crate::running_turns::RunningTurnHandle;
 pub(super) const WAITING_KEEP_ALIVE_DELAY: Duration = Duration::from_secs(15);
 
 /// How often a queued request that has a fall-back checks that its deployment still has a replica.
-const REPLICA_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const FALLBACK_REPLICA_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Waits until a request may run, and returns where its tokens come from, or how it ended before that.
 pub(super) async fn wait_for_capacity(
@@ -36,20 +38,20 @@ pub(super) async fn wait_for_capacity(
     request: &mut AdmittedRequest,
     running_turn: &RunningTurnHandle,
     client: &mut ClientSink,
-) -> Result<TokenSource, TurnEnd> {
+) -> Result<AnswerTokenSource, PendingOutcome> {
     inference
         .precheck_opening(request)
         .await
-        .map_err(TurnEnd::Failed)?;
+        .map_err(PendingOutcome::Failed)?;
     let key_wait = wait_for_key_permit(inference, request, running_turn, client).await?;
     acquire_controller_permit(inference, request)?;
-    if request.is_prompt_stopped() {
-        return Ok(TokenSource::Cache(CachedAnswerReader::empty()));
+    if request.is_prompt_rejected() {
+        return Ok(AnswerTokenSource::Precomputed(CachedAnswerReader::empty()));
     }
     if request.job_spec.hosted_request.is_some() {
-        return Ok(TokenSource::Hosted);
+        return Ok(AnswerTokenSource::Hosted);
     }
-    let mut token_source = TokenSource::Workers(None);
+    let mut token_source = AnswerTokenSource::Workers(None);
     if let Some(cacheable) = &request.delivery.cacheable {
         token_source = Box::pin(while_connected(
             inference,
@@ -58,7 +60,7 @@ pub(super) async fn wait_for_capacity(
             look_up_cache(inference, request, cacheable),
         ))
         .await?;
-        cacheable.set_hit(matches!(token_source, TokenSource::Cache(_)));
+        cacheable.set_hit(matches!(token_source, AnswerTokenSource::Precomputed(_)));
         inference
             .metrics
             .cache_lookups
@@ -88,10 +90,10 @@ pub(super) async fn wait_for_capacity(
 fn acquire_controller_permit(
     inference: &InferenceService,
     request: &mut AdmittedRequest,
-) -> Result<(), TurnEnd> {
+) -> Result<(), PendingOutcome> {
     let permit = inference.controller_permits.clone().try_acquire_owned();
     request.resources.controller_permit =
-        Some(permit.map_err(|_| TurnEnd::Failed(Error::Overloaded))?);
+        Some(permit.map_err(|_| PendingOutcome::Failed(Error::Overloaded))?);
     Ok(())
 }
 
@@ -101,7 +103,7 @@ async fn wake_deployment(
     request: &mut AdmittedRequest,
     running_turn: &RunningTurnHandle,
     client: &mut ClientSink,
-) -> Result<(), TurnEnd> {
+) -> Result<(), PendingOutcome> {
     // Loading can take minutes, in which requests for other models need the controller's permits. The limits of the key
     // and of the tenant's memory still bound the waiting requests.
     request.resources.controller_permit = None;
@@ -114,7 +116,7 @@ async fn wake_deployment(
         .or(request.ctx.urgency.deadline);
     let awake = inference.agents.wake(&request.model.deployment, deadline);
     let awake = while_connected(inference, request, client, awake).await?;
-    awake.map_err(|reason| TurnEnd::Failed(Error::NoReplica { reason }))?;
+    awake.map_err(|reason| PendingOutcome::Failed(Error::NoReplica { reason }))?;
     running_turn.set_stage(TurnStage::Opening);
     acquire_controller_permit(inference, request)
 }
@@ -124,7 +126,7 @@ async fn look_up_cache(
     inference: &InferenceService,
     request: &AdmittedRequest,
     cacheable: &CacheableRequest,
-) -> TokenSource {
+) -> AnswerTokenSource {
     let epoch = inference
         .raft
         .state()
@@ -140,17 +142,19 @@ async fn look_up_cache(
             .look_up(cache_key.clone(), class)
             .await
         {
-            CacheLookup::Miss(cache_writer) => return TokenSource::Workers(Some(cache_writer)),
-            CacheLookup::Hit(cache_reader) if cache_reader.has_begun() => {
-                return TokenSource::Cache(cache_reader);
+            CacheLookup::Miss(cache_writer) => {
+                return AnswerTokenSource::Workers(Some(cache_writer));
             }
-            CacheLookup::Hit(_) if deadline.is_some() => return TokenSource::Workers(None),
+            CacheLookup::Hit(cache_reader) if cache_reader.has_begun() => {
+                return AnswerTokenSource::Precomputed(cache_reader);
+            }
+            CacheLookup::Hit(_) if deadline.is_some() => return AnswerTokenSource::Workers(None),
             CacheLookup::Hit(mut cache_reader) => {
                 match timeout_at(wait_deadline, cache_reader.wait_for_start()).await {
-                    Ok(true) => return TokenSource::Cache(cache_reader),
+                    Ok(true) => return AnswerTokenSource::Precomputed(cache_reader),
                     // The equal request has ended without a token, so one of its readers computes the answer instead.
                     Ok(false) => {}
-                    Err(_) => return TokenSource::Workers(None),
+                    Err(_) => return AnswerTokenSource::Workers(None),
                 }
             }
         }
@@ -159,9 +163,9 @@ async fn look_up_cache(
 
 fn max_wait(class: PriorityClass) -> Duration {
     match class {
-        PriorityClass::Urgent => URGENT_ANSWER_TIMEOUT,
+        PriorityClass::Urgent => URGENT_CLASS_ANSWER_TIMEOUT,
         PriorityClass::Interactive => MAX_INTERACTIVE_WAIT,
-        PriorityClass::Batch => MAX_BATCH_WAIT,
+        PriorityClass::Batch => MAX_BATCH_CLASS_WAIT,
     }
 }
 
@@ -171,7 +175,7 @@ async fn wait_for_key_permit(
     request: &mut AdmittedRequest,
     running_turn: &RunningTurnHandle,
     client: &mut ClientSink,
-) -> Result<Duration, TurnEnd> {
+) -> Result<Duration, PendingOutcome> {
     let key_id = &request.caller.key.id;
     let limit = request.caller.key.max_concurrent;
     if let Some(permit) = inference.key_permits.try_acquire(key_id, limit) {
@@ -191,11 +195,12 @@ async fn wait_for_key_permit(
         client,
         inference
             .key_permits
-            .acquire_for_user(key_id, end_user_key(request), limit, timeout),
+            .acquire_for_user(key_id, end_user_hash(request), limit, timeout),
     )
     .await?;
-    request.resources.key_permit =
-        Some(permit.map_err(|busy| TurnEnd::Failed(Error::too_many_requests(limit, busy)))?);
+    request.resources.key_permit = Some(permit.map_err(|timeout_error| {
+        PendingOutcome::Failed(Error::too_many_requests(limit, timeout_error))
+    })?);
     running_turn.set_stage(TurnStage::Opening);
     Ok(began.elapsed())
 }
@@ -207,7 +212,7 @@ async fn wait_for_queue_permit(
     request: &mut AdmittedRequest,
     running_turn: &RunningTurnHandle,
     client: &mut ClientSink,
-) -> Result<(), TurnEnd> {
+) -> Result<(), PendingOutcome> {
     if !request.is_new_turn() {
         return Ok(());
     }
@@ -245,7 +250,7 @@ async fn last_replica_lost(inference: &InferenceService, request: &AdmittedReque
         .ready_replicas
         > 0
     {
-        tokio::time::sleep(REPLICA_CHECK_INTERVAL).await;
+        tokio::time::sleep(FALLBACK_REPLICA_CHECK_INTERVAL).await;
     }
     crate::routes::not_ready_error(&model.deployment)
 }
@@ -258,15 +263,15 @@ async fn while_connected<T>(
     request: &AdmittedRequest,
     client: &mut ClientSink,
     future: impl Future<Output = T>,
-) -> Result<T, TurnEnd> {
+) -> Result<T, PendingOutcome> {
     let mut future = pin!(future);
     let mut next_keep_alive = Instant::now() + WAITING_KEEP_ALIVE_DELAY;
     loop {
         tokio::select! {
             biased;
             output = &mut future => return Ok(output),
-            () = client.disconnected() => return Err(TurnEnd::ClientGone),
-            () = inference.interrupt.cancelled() => return Err(TurnEnd::Failed(Error::ShuttingDown)),
+            () = client.disconnected() => return Err(PendingOutcome::Cancelled),
+            () = inference.abort.cancelled() => return Err(PendingOutcome::Failed(Error::ShuttingDown)),
             () = sleep_until(next_keep_alive), if !request.model.has_fallback() => {
                 let now = Instant::now();
                 next_keep_alive = client.keep_alive_if_due(now).unwrap_or(now + WAITING_KEEP_ALIVE_DELAY);
@@ -283,14 +288,14 @@ fn queue_request(request: &AdmittedRequest) -> queue::QueueRequest {
     let size = JobSize {
         prompt_tokens: request.job_spec.prompt.len() as u32,
         max_tokens: request.job_spec.sampling.max_tokens,
-        choices: request.job_spec.choices,
+        choices: request.job_spec.choice_count,
     };
     queue::QueueRequest {
         class: urgency.class,
         tenant,
-        sender: queue::RequestSender {
+        sender: queue::RequestOriginator {
             project: caller.project.id.clone(),
-            user: end_user_key(request),
+            user: end_user_hash(request),
         },
         weight: caller.weight,
         deadline: urgency.deadline.map(Instant::into_std),
@@ -299,7 +304,7 @@ fn queue_request(request: &AdmittedRequest) -> queue::QueueRequest {
 }
 
 /// Tells the end users of waiting requests apart.
-fn end_user_key(request: &AdmittedRequest) -> Option<u64> {
+fn end_user_hash(request: &AdmittedRequest) -> Option<u64> {
     request
         .ctx
         .user?
@@ -311,8 +316,8 @@ fn end_user_key(request: &AdmittedRequest) -> Option<u64> {
 
 fn store_queue_permit(
     request: &mut AdmittedRequest,
-    queue_permit: QueuePermit,
-) -> Result<(), TurnEnd> {
+    queue_permit: WorkerDispatchPermit,
+) -> Result<(), PendingOutcome> {
     request.resources.queue_wait = Some(queue_permit.queue_wait());
     request.resources.queue_permit = Some(queue_permit);
     Ok(())
@@ -321,18 +326,18 @@ fn store_queue_permit(
 fn fail_with_refusal(
     request: &mut AdmittedRequest,
     refusal: RefusedQueueRequest,
-) -> Result<(), TurnEnd> {
+) -> Result<(), PendingOutcome> {
     request.resources.queue_wait = Some(refusal.queue_wait);
-    Err(TurnEnd::Failed(refusal.error))
+    Err(PendingOutcome::Failed(refusal.error))
 }
 
 /// Where the tokens of a turn come from.
-pub enum TokenSource {
+pub enum AnswerTokenSource {
     /// Workers compute them, and the answer cache may record them.
     Workers(Option<AnswerCacheWriter>),
-    /// The answer cache has them, or gets them from an equal request. A prompt that the word list or the guard has
-    /// stopped gets an empty answer.
-    Cache(CachedAnswerReader),
+    /// No worker is needed: the answer cache has them, or gets them from an equal request. A prompt that the word list
+    /// or the guard has rejected gets an empty answer in this way.
+    Precomputed(CachedAnswerReader),
     /// A hosted model sends text instead.
     Hosted,
 }

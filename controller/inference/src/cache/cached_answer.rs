@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 /// The most tokens in one event, so that a long answer does not delay other requests.
-const MAX_TOKENS_PER_EVENT: usize = 256;
+const MAX_CACHE_REPLAY_EVENT_TOKENS: usize = 256;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct CachedAnswer {
@@ -79,7 +79,10 @@ impl CachedAnswer {
 
     /// The event at a position, and the position after it.
     fn event_at(&self, position: usize, prompt_tokens: u32) -> (JobEvent, usize) {
-        let end = self.tokens.len().min(position + MAX_TOKENS_PER_EVENT);
+        let end = self
+            .tokens
+            .len()
+            .min(position + MAX_CACHE_REPLAY_EVENT_TOKENS);
         let event = match self.end.filter(|_| position == end) {
             Some((finish, completion_tokens)) => JobEvent::Done {
                 finish,

@@ -19,29 +19,29 @@ use izar_state::turns::facts::NO_MODEL_REVISION;
 use izar_state::turns::{AdmissionTerms, RequestDetails, TurnOpening, TurnOutcome};
 use serde::{Deserialize, Serialize};
 
-use super::{AnswerPieces, ContextStore, StoredExchange};
+use super::{AnswerPieces, ConversationStore, StoredExchange};
 use crate::InferenceService;
 use crate::admit::history::MAX_STORED_TURN_BYTES;
 use crate::admit::{files, images, message_bytes};
 use crate::answer::record;
-use crate::audit_content::{self, AuditedBody};
+use crate::audit_content::{self, AuditedRequestBody};
 use crate::auth::ApiCaller;
 use crate::error::Error;
-use crate::gate::{GateProof, TextPurpose};
-use crate::input::RequestOptions;
+use crate::gate::{ContentCheckProof, GatedTextPurpose};
+use crate::input::GenerationOptions;
 use crate::memory::MemoryReservation;
 use crate::request_context::RequestContext;
 use crate::word_lists::WordListCheck;
 
 /// What records and usage name as the model of an entry that no model has answered.
-const ENTRY_PLACEHOLDER_MODEL: &str = "conversations";
+const UNANSWERED_ENTRY_MODEL_NAME: &str = "conversations";
 
 /// The field of a request that has the messages.
-const MESSAGES_FIELD_NAME: &str = "items";
+const CONVERSATION_ITEMS_FIELD_NAME: &str = "items";
 
 /// What an entry has besides its messages.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct ConversationEntry {
+pub struct ConversationMetadataUpdate {
     /// Replaces the conversation's metadata.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metadata: Option<BTreeMap<String, String>>,
@@ -53,12 +53,12 @@ pub struct NewConversationEntry {
     pub conversation: Option<TurnId>,
     pub messages: Vec<ChatMessage>,
     /// What the dialect has noted about the messages.
-    pub options: RequestOptions,
-    pub entry: ConversationEntry,
+    pub options: GenerationOptions,
+    pub entry: ConversationMetadataUpdate,
 }
 
 impl NewConversationEntry {
-    fn take_exchange(&mut self, _: GateProof) -> StoredExchange {
+    fn take_exchange(&mut self, _: ContentCheckProof) -> StoredExchange {
         StoredExchange {
             messages: std::mem::take(&mut self.messages),
             answer: AnswerPieces::default(),
@@ -69,7 +69,7 @@ impl NewConversationEntry {
     }
 }
 
-impl ContextStore {
+impl ConversationStore {
     /// The entries of a conversation of the caller's project, oldest first. Reserves `memory` for them.
     pub async fn read_entries(
         &self,
@@ -106,7 +106,7 @@ impl InferenceService {
         self: &Arc<Self>,
         caller: &ApiCaller,
         ctx: &RequestContext,
-        audited_body: AuditedBody,
+        audited_body: AuditedRequestBody,
         new_entry: &mut NewConversationEntry,
     ) -> Result<StoredExchange, Error> {
         // An older controller would continue it as if a model had answered with nothing.
@@ -117,14 +117,14 @@ impl InferenceService {
             None => None,
         };
         let link = ContextLink {
-            context: ContextId(new_entry.conversation.unwrap_or(ctx.turn)),
+            context: ContextId(new_entry.conversation.unwrap_or(ctx.turn_id)),
             parent: parent.map(|parent| parent.turn),
             branches: true,
         };
 
         let mut memory = self.budget.new_reservation(&caller.tenant, &caller.key.id);
         let (checked_details, gate_proof) = self
-            .check_entry(caller, ctx.turn, new_entry, &mut memory)
+            .check_entry(caller, ctx.turn_id, new_entry, &mut memory)
             .await?;
         let mut details = RequestDetails {
             address: ctx.address.map(|address| address.to_canonical()),
@@ -138,18 +138,20 @@ impl InferenceService {
         let stored = new_entry.take_exchange(gate_proof);
         let sealed = self
             .sealed_texts
-            .seal(&caller.tenant, SealedTextId::exchange(ctx.turn), &stored)
+            .seal(&caller.tenant, SealedTextId::exchange(ctx.turn_id), &stored)
             .await?;
         let _disk_reservation = self
             .raft
             .reserve_disk_space(Some(&caller.tenant), sealed.len())
             .await?;
 
-        let opening = self.entry_opening(caller, ctx.turn, link, details);
-        let replication = opening.terms.replicated;
+        let opening = self.entry_opening(caller, ctx.turn_id, link, details);
+        let replication = opening.admission_terms.replicated;
         self.record_entry(caller, opening, audited_body, sealed)
             .await?;
-        self.sites.confirm_turn(ctx.turn, replication).await?;
+        self.partner_link
+            .confirm_turn(ctx.turn_id, replication)
+            .await?;
         Ok(stored)
     }
 
@@ -160,13 +162,13 @@ impl InferenceService {
         turn: TurnId,
         new_entry: &mut NewConversationEntry,
         memory: &mut MemoryReservation,
-    ) -> Result<(RequestDetails, GateProof), Error> {
+    ) -> Result<(RequestDetails, ContentCheckProof), Error> {
         let NewConversationEntry {
             messages, options, ..
         } = new_entry;
         if let Some(reference) = options.references.first() {
             let detail = format!("send the item `{}` itself instead of its id", reference.id);
-            return Err(Error::unsupported(MESSAGES_FIELD_NAME, &detail));
+            return Err(Error::unsupported(CONVERSATION_ITEMS_FIELD_NAME, &detail));
         }
         let file_reader = files::FileAttachmentReader {
             inference: self,
@@ -182,9 +184,11 @@ impl InferenceService {
         }
         check_size(messages)?;
         let gate = self
-            .content_gate(caller, turn, None, TextPurpose::ConversationEntry)
+            .content_gate(caller, turn, None, GatedTextPurpose::ConversationEntry)
             .await?;
-        let gate_result = gate.check_entry(MESSAGES_FIELD_NAME, messages).await?;
+        let gate_result = gate
+            .check_entry(CONVERSATION_ITEMS_FIELD_NAME, messages)
+            .await?;
         // Check again, because the label that masks a number can be longer than the number.
         check_size(messages)?;
 
@@ -198,7 +202,7 @@ impl InferenceService {
         if let Some(guard_check) = &gate_result.guard_check {
             guard_check.add_to_record(&mut details);
         }
-        Ok((details, gate_result.proof))
+        Ok((details, gate_result.gate_proof))
     }
 
     fn entry_opening(
@@ -214,15 +218,15 @@ impl InferenceService {
             tenant: caller.tenant.clone(),
             project: caller.key.project.clone(),
             key: caller.key.id.clone(),
-            deployment: DeploymentId::new(ENTRY_PLACEHOLDER_MODEL).expect("it is a valid name"),
+            deployment: DeploymentId::new(UNANSWERED_ENTRY_MODEL_NAME).expect("it is a valid name"),
             revision: NO_MODEL_REVISION,
             prompt_tokens: 0,
             max_tokens: 0,
             stream: false,
             origin: self.raft.origin().clone(),
-            once: None,
+            idempotency: None,
             provisional: false,
-            terms: AdmissionTerms {
+            admission_terms: AdmissionTerms {
                 day: today.day,
                 day_began_ms: today.span_ms.start,
                 replicated: caller
@@ -243,7 +247,7 @@ impl InferenceService {
         self: &Arc<Self>,
         caller: &ApiCaller,
         opening: TurnOpening,
-        audited_body: AuditedBody,
+        audited_body: AuditedRequestBody,
         sealed: Vec<u8>,
     ) -> Result<(), Error> {
         let turn = opening.turn;
@@ -260,14 +264,14 @@ impl InferenceService {
         let opened = record::propose_opening(self, Command::OpenTurn(opening)).await?;
         check_reply(opened).inspect_err(|_| cancel_on_drop.inference = None)?;
         if let Some(body) = &audited_body.text {
-            audit_content::record_text(self, caller, turn, false, body).await?;
+            audit_content::record_audit_text(self, caller, turn, false, body).await?;
         }
         let outcome = TurnOutcome::Finished {
             finish: FinishReason::Stop,
             usage: TokenUsage::default(),
             inexact: false,
             numerics: None,
-            course: Box::default(),
+            details: Box::default(),
         };
         check_reply(
             self.raft
@@ -286,7 +290,7 @@ impl InferenceService {
 fn check_size(messages: &[ChatMessage]) -> Result<(), Error> {
     if messages.iter().map(message_bytes).sum::<usize>() > MAX_STORED_TURN_BYTES {
         return Err(Error::invalid(
-            MESSAGES_FIELD_NAME,
+            CONVERSATION_ITEMS_FIELD_NAME,
             "`items`: a stored turn is limited to 1 MiB; shorten it",
         ));
     }
@@ -307,12 +311,12 @@ impl Drop for CancelTurnOnDrop {
         };
         let outcome = TurnOutcome::Cancelled {
             usage: TokenUsage::default(),
-            course: Box::default(),
+            details: Box::default(),
         };
         inference
             .tasks
             .clone()
-            .spawn(tasks::job("entry-end", async move {
+            .spawn(tasks::reporting_panic("entry-end", async move {
                 record::record_end(&inference, turn, outcome).await
             }));
     }

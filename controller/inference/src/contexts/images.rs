@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::{InferenceService, audit_content, items};
 
 /// What errors and omissions call an image of an earlier turn.
-const HISTORY_FIELD_NAME: &str = "history";
+const EARLIER_IMAGE_FIELD_NAME: &str = "history";
 
 /// A reference to an image in the text of an exchange.
 #[derive(Debug, Serialize, Deserialize)]
@@ -67,7 +67,7 @@ impl StoredExchange {
         {
             self.messages[message].attachments.push(MessageAttachment {
                 offset,
-                field: HISTORY_FIELD_NAME.to_owned(),
+                field: EARLIER_IMAGE_FIELD_NAME.to_owned(),
                 source: AttachmentSource::File(format!("{}{item}", items::FILE_ID_PREFIX)),
             });
         }

@@ -24,14 +24,14 @@ fn check(error: Error, status: u16, code: &str, retry: bool) {
 fn the_signed_api_does_not_blame_a_request_for_a_full_disk() {
     assert_eq!(
         Error::DiskFull.signed_api_code(),
-        SignedApiCode {
+        SignedApiErrorCode {
             code: 50001,
             status: 500
         }
     );
     assert_eq!(
         Error::Overloaded.signed_api_code(),
-        SignedApiCode {
+        SignedApiErrorCode {
             code: 50301,
             status: 503
         }

@@ -3,23 +3,23 @@
 use izar_common::chat::{ChatMessage, OutputGrammar, ToolChoice};
 use izar_state::filter::{FilterDirection, TextSyntax};
 
-use super::walk::RequestTexts;
-use super::{ContentGate, GateResult, WITHHELD_OMISSION_KIND, masker};
+use super::walk::RequestTextsToCheck;
+use super::{CONTENT_FILTER_OMISSION_KIND, ContentGateResult, RequestContentGate, masker};
 use crate::admit::history::ConversationHistory;
 use crate::admit::{AdmissionRequest, fit_tokens_to_context};
 use crate::error::Error;
 use crate::guards::GuardVerdict;
-use crate::input::{Prompt, RequestOptions};
+use crate::input::{GenerationOptions, Prompt};
 use crate::models::ResolvedModel;
 
-impl ContentGate {
+impl RequestContentGate {
     /// Checks and rewrites a prompt whose files have been read, and the stored turns before it.
     pub(crate) async fn check_prompt(
         mut self,
         model: &ResolvedModel,
         request: &mut AdmissionRequest,
         history: Option<&mut ConversationHistory>,
-    ) -> Result<GateResult, Error> {
+    ) -> Result<ContentGateResult, Error> {
         if !self.has_no_checks() {
             Box::pin(self.run_prompt_checks(model, request, history)).await?;
         }
@@ -36,7 +36,7 @@ impl ContentGate {
             prompt,
             prompt_field,
             options,
-            claim,
+            turn_kind,
             ..
         } = request;
         self.apply_options(options)?;
@@ -56,7 +56,7 @@ impl ContentGate {
         let stored_messages = history
             .as_deref_mut()
             .map_or_else(Vec::new, ConversationHistory::messages_mut);
-        let texts = RequestTexts::from_request(
+        let texts = RequestTextsToCheck::from_request(
             prompt_field,
             prompt,
             options,
@@ -64,7 +64,7 @@ impl ContentGate {
             &model.tokenizer,
         )?;
         for field in self.run_checks(texts).await? {
-            options.omissions.add(&field, WITHHELD_OMISSION_KIND);
+            options.omissions.add(&field, CONTENT_FILTER_OMISSION_KIND);
         }
 
         if let (Some(original_messages), Some(history), Prompt::Chat(sent_chat)) =
@@ -79,7 +79,7 @@ impl ContentGate {
         if self
             .masker
             .as_ref()
-            .is_some_and(|masker| masker.word_list_check.stopping_category().is_some())
+            .is_some_and(|masker| masker.word_list_check.rejecting_category().is_some())
         {
             options.echo = false;
             options.logprobs = None;
@@ -97,13 +97,13 @@ impl ContentGate {
         // Only a new turn records the block. A repeated or resumed one fails at once.
         guard_check
             .blocked_error()
-            .filter(|_| claim.existing_turn().is_some())
+            .filter(|_| turn_kind.existing_turn().is_some())
             .map_or(Ok(()), Err)
     }
 
     /// Refuses log-probabilities if the answer is checked. Gives the word list check the answer's syntax, and the
     /// findings in withheld passages.
-    fn apply_options(&mut self, options: &RequestOptions) -> Result<(), Error> {
+    fn apply_options(&mut self, options: &GenerationOptions) -> Result<(), Error> {
         if let Some(masker) = &mut self.masker {
             let word_list_check = &mut masker.word_list_check;
             if options.logprobs.is_some()
@@ -152,18 +152,18 @@ impl ContentGate {
             .is_some_and(|check| check.prompt_verdict == GuardVerdict::Changed);
         if let Some(pseudonyms) = masker.pseudonyms.as_ref().filter(|_| is_changed) {
             messages = sent.to_vec();
-            RequestTexts::from_messages(field, &mut messages)
+            RequestTextsToCheck::from_messages(field, &mut messages)
                 .visit(&mut |_, text| Ok(Some(pseudonyms.restore(text, TextSyntax::Plain))))?;
         }
         masker::mask_texts(
             Some(&mut masker.for_local_model()),
-            &mut RequestTexts::from_messages(field, &mut messages),
+            &mut RequestTextsToCheck::from_messages(field, &mut messages),
         )?;
         Ok(messages)
     }
 }
 
-fn lacks_chosen_tool(prompt: &Prompt, options: &RequestOptions) -> bool {
+fn lacks_chosen_tool(prompt: &Prompt, options: &GenerationOptions) -> bool {
     let (Prompt::Chat(chat), ToolChoice::Named(name)) = (prompt, &options.tool_choice) else {
         return false;
     };

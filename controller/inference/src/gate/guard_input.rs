@@ -3,23 +3,23 @@
 use izar_common::chat::MessageRole;
 use izar_state::filter::FilterDirection;
 
-use super::walk::{RequestTexts, TextItem};
+use super::walk::{RequestTextPart, RequestTextsToCheck};
 use crate::error::Error;
-use crate::guards::{GuardCheck, GuardContent, GuardCopyRedactor, json_strings_mut};
+use crate::guards::{GuardCheck, GuardContent, GuardWordListRedactor, json_strings_mut};
 use crate::parts::{self, MessagePart};
 
 /// Runs the guard on a prompt, and applies its changes. A block is stored in `guard_check` and is not an error, so that
 /// the turn can be recorded.
 pub async fn run_guard(
     guard_check: &mut GuardCheck,
-    redactor: Option<GuardCopyRedactor>,
-    texts: &mut RequestTexts<'_>,
+    redactor: Option<GuardWordListRedactor>,
+    texts: &mut RequestTextsToCheck<'_>,
 ) -> Result<(), Error> {
     // Messages are split into parts, so that images keep their positions between texts whose lengths change.
     let mut message_parts = Vec::new();
     for item in &mut texts.items {
         message_parts.push(match item {
-            TextItem::Message(_, message) => parts::take(message),
+            RequestTextPart::Message(_, message) => parts::take(message),
             _ => Vec::new(),
         });
     }
@@ -28,7 +28,7 @@ pub async fn run_guard(
         .evaluate(FilterDirection::Input, redactor, &mut content)
         .await?;
     for (item, message_parts) in texts.items.iter_mut().zip(message_parts) {
-        if let TextItem::Message(_, message) = item {
+        if let RequestTextPart::Message(_, message) = item {
             parts::append_joined(message, message_parts, "");
         }
     }
@@ -37,24 +37,26 @@ pub async fn run_guard(
 
 /// Borrows everything that the guard reads. `message_parts` has the parts of each item that is a message.
 fn collect_content<'a>(
-    items: &'a mut [TextItem<'_>],
+    items: &'a mut [RequestTextPart<'_>],
     message_parts: &'a mut [Vec<MessagePart>],
 ) -> GuardContent<'a> {
     let mut content = GuardContent::default();
     for (item, parts) in items.iter_mut().zip(message_parts) {
         match item {
-            TextItem::Instructions(text) => {
+            RequestTextPart::Instructions(text) => {
                 content.add_message(MessageRole::System, None, [&mut **text], &mut [])
             }
-            TextItem::ResponseSchema(text) | TextItem::StopString(text) | TextItem::Text(text) => {
-                content.add([&mut **text], &mut [])
+            RequestTextPart::ResponseSchema(text)
+            | RequestTextPart::StopString(text)
+            | RequestTextPart::Text(text) => content.add([&mut **text], &mut []),
+            RequestTextPart::Tokens { text, .. } => content.add([text], &mut []),
+            RequestTextPart::TemplateVariable(value) => {
+                content.add(json_strings_mut(value), &mut [])
             }
-            TextItem::Tokens { text, .. } => content.add([text], &mut []),
-            TextItem::TemplateVariable(value) => content.add(json_strings_mut(value), &mut []),
             // The guard reads that name among the tools.
-            TextItem::ToolChoiceName(_) => {}
-            TextItem::Tools(tools) => content.tools = Some(&mut **tools),
-            TextItem::Message(_, message) => {
+            RequestTextPart::ToolChoiceName(_) => {}
+            RequestTextPart::Tools(tools) => content.tools = Some(&mut **tools),
+            RequestTextPart::Message(_, message) => {
                 let texts = parts.iter_mut().filter_map(|part| match part {
                     MessagePart::Text(text) => Some(text),
                     MessagePart::Attachment(_) => None,

@@ -10,9 +10,9 @@ use izar_state::filter::{
 };
 
 use super::ModelLocation;
-use super::walk::{RequestTexts, TextAge, TextForm, TextPosition};
+use super::walk::{MaskingTextKind, RequestTextDescriptor, RequestTextOrigin, RequestTextsToCheck};
 use crate::error::Error;
-use crate::guards::GuardCopyRedactor;
+use crate::guards::GuardWordListRedactor;
 use crate::offload::offload;
 use crate::word_lists::WordListCheck;
 
@@ -29,7 +29,7 @@ pub struct PromptMasker {
 }
 
 /// The result of applying a word list to one text.
-enum MaskOutcome {
+enum WordListMaskOutcome {
     Unchanged,
     Changed(String),
     Stopped,
@@ -38,7 +38,7 @@ enum MaskOutcome {
 /// Masks all texts. Returns the request's fields from which something was withheld.
 pub fn mask_texts(
     mut masker: Option<&mut PromptMasker>,
-    texts: &mut RequestTexts<'_>,
+    texts: &mut RequestTextsToCheck<'_>,
 ) -> Result<Vec<String>, Error> {
     let is_long = texts.bytes() > MAX_INLINE_CHECK_BYTES;
     let mut withheld_fields = Vec::new();
@@ -57,7 +57,9 @@ pub fn mask_texts(
         texts.visit(&mut |position, text| {
             let outcome = match (check_escape_depth(text), &mut masker) {
                 // The client could not repair a stored turn, so the text is withheld instead of failing the request.
-                (Err(_), _) if position.age == TextAge::Stored => MaskOutcome::Stopped,
+                (Err(_), _) if position.age == RequestTextOrigin::Stored => {
+                    WordListMaskOutcome::Stopped
+                }
                 (Err(error), _) => {
                     return Err(Error::invalid(
                         position.field,
@@ -67,7 +69,7 @@ pub fn mask_texts(
                 (Ok(()), Some(masker)) if !is_exact(position.form) => {
                     masker.mask_text(position, text)
                 }
-                (Ok(()), _) => MaskOutcome::Unchanged,
+                (Ok(()), _) => WordListMaskOutcome::Unchanged,
             };
             Ok(outcome.into_replacement(position, &mut withheld_fields))
         })
@@ -80,15 +82,17 @@ pub fn mask_texts(
     Ok(withheld_fields)
 }
 
-fn syntax_of(form: TextForm) -> TextSyntax {
+fn syntax_of(form: MaskingTextKind) -> TextSyntax {
     match form {
-        TextForm::ToolResult | TextForm::ToolArguments => TextSyntax::Json,
-        TextForm::Prose | TextForm::Exact | TextForm::ExactNumber => TextSyntax::Plain,
+        MaskingTextKind::ToolResult | MaskingTextKind::ToolArguments => TextSyntax::Json,
+        MaskingTextKind::Prose | MaskingTextKind::Exact | MaskingTextKind::ExactNumber => {
+            TextSyntax::Plain
+        }
     }
 }
 
-fn is_exact(form: TextForm) -> bool {
-    matches!(form, TextForm::Exact | TextForm::ExactNumber)
+fn is_exact(form: MaskingTextKind) -> bool {
+    matches!(form, MaskingTextKind::Exact | MaskingTextKind::ExactNumber)
 }
 
 impl PromptMasker {
@@ -119,20 +123,24 @@ impl PromptMasker {
 
     /// Creates the redactor for the guard's copy. It has its own pseudonym table, so it cannot undo the prompt's
     /// placeholders.
-    pub fn guard_redactor(&self) -> GuardCopyRedactor {
-        GuardCopyRedactor {
+    pub fn guard_redactor(&self) -> GuardWordListRedactor {
+        GuardWordListRedactor {
             list: self.word_list_check.list.clone(),
             labeler: self.labeler.clone(),
             pseudonyms: self.pseudonyms.is_some().then(new_pseudonym_table),
         }
     }
 
-    fn mask_text(&mut self, position: TextPosition<'_>, text: &str) -> MaskOutcome {
+    fn mask_text(
+        &mut self,
+        position: RequestTextDescriptor<'_>,
+        text: &str,
+    ) -> WordListMaskOutcome {
         if text.is_empty() {
-            return MaskOutcome::Unchanged;
+            return WordListMaskOutcome::Unchanged;
         }
-        let may_stop =
-            position.age == TextAge::New && self.word_list_check.stopping_category().is_none();
+        let may_stop = position.age == RequestTextOrigin::New
+            && self.word_list_check.rejecting_category().is_none();
         let WordListCheck { list, findings, .. } = &mut self.word_list_check;
         let mut separate_findings = FilterFindings::default();
         let target_findings = if may_stop {
@@ -152,35 +160,37 @@ impl PromptMasker {
             self.pseudonyms.as_mut(),
             target_findings,
         );
-        let is_stopped = target_findings.stopping_category(list).is_some();
+        let is_stopped = target_findings.rejecting_category(list).is_some();
         if !may_stop {
             findings.merge(&separate_findings);
         }
         if is_stopped {
-            MaskOutcome::Stopped
+            WordListMaskOutcome::Stopped
         } else if masked == text {
-            MaskOutcome::Unchanged
+            WordListMaskOutcome::Unchanged
         } else {
-            MaskOutcome::Changed(masked)
+            WordListMaskOutcome::Changed(masked)
         }
     }
 
     /// Masks an exact value. It may go to a provider only if it would be restored unchanged.
     fn mask_exact_value(
         &mut self,
-        position: TextPosition<'_>,
+        position: RequestTextDescriptor<'_>,
         text: &str,
-    ) -> Result<MaskOutcome, Error> {
+    ) -> Result<WordListMaskOutcome, Error> {
         if !is_exact(position.form) {
-            return Ok(MaskOutcome::Unchanged);
+            return Ok(WordListMaskOutcome::Unchanged);
         }
         let outcome = self.mask_text(position, text);
-        let MaskOutcome::Changed(changed) = &outcome else {
+        let WordListMaskOutcome::Changed(changed) = &outcome else {
             return Ok(outcome);
         };
         let is_restorable =
             |table: &PseudonymTable| table.restore(changed, TextSyntax::Plain) == text;
-        if position.form == TextForm::Exact && self.pseudonyms.as_ref().is_some_and(is_restorable) {
+        if position.form == MaskingTextKind::Exact
+            && self.pseudonyms.as_ref().is_some_and(is_restorable)
+        {
             return Ok(outcome);
         }
         let detail = "it has a name or a value that this project's word list masks, so it cannot go to a hosted model";
@@ -188,21 +198,21 @@ impl PromptMasker {
     }
 }
 
-impl MaskOutcome {
+impl WordListMaskOutcome {
     /// The replacement text, if there is one. Adds the field of a withheld earlier text to `withheld_fields`.
     fn into_replacement(
         self,
-        position: TextPosition<'_>,
+        position: RequestTextDescriptor<'_>,
         withheld_fields: &mut Vec<String>,
     ) -> Option<String> {
         let field = match (self, position.age) {
             (Self::Unchanged, _) => return None,
             (Self::Changed(text), _) => return Some(text),
             // The request goes no further, but its schemas must stay readable until it is recorded.
-            (Self::Stopped, TextAge::New) if is_exact(position.form) => return None,
-            (Self::Stopped, TextAge::New) => None,
-            (Self::Stopped, TextAge::Earlier) => Some(position.field),
-            (Self::Stopped, TextAge::Stored) => Some("stored_turns"),
+            (Self::Stopped, RequestTextOrigin::New) if is_exact(position.form) => return None,
+            (Self::Stopped, RequestTextOrigin::New) => None,
+            (Self::Stopped, RequestTextOrigin::Earlier) => Some(position.field),
+            (Self::Stopped, RequestTextOrigin::Stored) => Some("stored_turns"),
         };
         if let Some(field) =
             field.filter(|field| !withheld_fields.iter().any(|known| known == field))
@@ -210,9 +220,9 @@ impl MaskOutcome {
             withheld_fields.push(field.to_owned());
         }
         let placeholder = match position.form {
-            TextForm::Prose | TextForm::ToolResult => "*",
-            TextForm::ToolArguments => "{}",
-            TextForm::Exact | TextForm::ExactNumber => "withheld",
+            MaskingTextKind::Prose | MaskingTextKind::ToolResult => "*",
+            MaskingTextKind::ToolArguments => "{}",
+            MaskingTextKind::Exact | MaskingTextKind::ExactNumber => "withheld",
         };
         Some(placeholder.to_owned())
     }

@@ -3,8 +3,8 @@
 use izar_common::id::TurnId;
 use izar_state::filter::CategoryHit;
 
-use super::TextPurpose;
-use super::walk::RequestTexts;
+use super::GatedTextPurpose;
+use super::walk::RequestTextsToCheck;
 use crate::InferenceService;
 use crate::auth::ApiCaller;
 use crate::error::Error;
@@ -29,7 +29,7 @@ impl InferenceService {
         mut text: String,
     ) -> Result<ModerationResult, Error> {
         let mut gate = self
-            .content_gate(caller, turn, None, TextPurpose::Moderation)
+            .content_gate(caller, turn, None, GatedTextPurpose::Moderation)
             .await?;
         let mut moderation = ModerationResult::default();
         if gate.has_no_checks() {
@@ -38,7 +38,7 @@ impl InferenceService {
         if let Some(guard_check) = &mut gate.guard_check {
             guard_check.settings.fails_open = false;
         }
-        gate.run_checks(RequestTexts::from_strings("input", vec![&mut text]))
+        gate.run_checks(RequestTextsToCheck::from_strings("input", vec![&mut text]))
             .await?;
 
         let gate_result = gate.into_result();

@@ -7,19 +7,19 @@ use izar_state::filter::{
     FilterDirection, FilterFindings, TextFilter, TextSyntax, check_escape_depth,
 };
 
-use super::walk::RequestTexts;
-use super::{ContentGate, WITHHELD_OMISSION_KIND, masker};
+use super::walk::RequestTextsToCheck;
+use super::{CONTENT_FILTER_OMISSION_KIND, RequestContentGate, masker};
 use crate::error::Error;
 use crate::guards::{GuardContent, GuardVerdict};
-use crate::input::RequestOptions;
+use crate::input::GenerationOptions;
 use crate::offload::offload_if_large;
 
-impl ContentGate {
+impl RequestContentGate {
     /// Whether the gate will keep a question from the model. No findings are counted.
     pub fn would_stop(&self, question: &ChatMessage) -> bool {
         !self.has_no_checks()
             && self
-                .findings_if_stopped(RequestTexts::from_messages(
+                .findings_if_stopped(RequestTextsToCheck::from_messages(
                     "",
                     slice::from_mut(&mut question.clone()),
                 ))
@@ -28,18 +28,19 @@ impl ContentGate {
 
     /// Replaces the passages that would stop the prompt, and lists them for the response header and the turn's record.
     /// The others keep their text, which is masked and counted with the prompt.
-    pub fn withhold_passages(&self, passages: &mut [String], options: &mut RequestOptions) {
+    pub fn withhold_passages(&self, passages: &mut [String], options: &mut GenerationOptions) {
         if self.has_no_checks() {
             return;
         }
         for (at, passage) in passages.iter_mut().enumerate() {
-            if let Some(findings) =
-                self.findings_if_stopped(RequestTexts::from_strings("", vec![&mut passage.clone()]))
-            {
+            if let Some(findings) = self.findings_if_stopped(RequestTextsToCheck::from_strings(
+                "",
+                vec![&mut passage.clone()],
+            )) {
                 *passage = "*".to_owned();
                 options
                     .omissions
-                    .add(&format!("sources[{at}]"), WITHHELD_OMISSION_KIND);
+                    .add(&format!("sources[{at}]"), CONTENT_FILTER_OMISSION_KIND);
                 let masker = self.masker.as_ref();
                 options
                     .withheld_findings
@@ -93,7 +94,10 @@ impl ContentGate {
             let mut findings = FilterFindings::default();
             let masked = TextFilter::new(list.clone(), direction, TextSyntax::Plain)
                 .check(text, &mut findings);
-            findings.stopping_category(list).is_none().then_some(masked)
+            findings
+                .rejecting_category(list)
+                .is_none()
+                .then_some(masked)
         };
         check(
             FilterDirection::Output,
@@ -102,14 +106,14 @@ impl ContentGate {
     }
 
     /// Returns the findings if the word list stops the texts, or if their escapes are nested too deeply.
-    fn findings_if_stopped(&self, mut texts: RequestTexts<'_>) -> Option<FilterFindings> {
+    fn findings_if_stopped(&self, mut texts: RequestTextsToCheck<'_>) -> Option<FilterFindings> {
         let mut trial_masker = self.masker.as_ref().map(|masker| masker.for_local_model());
         if masker::mask_texts(trial_masker.as_deref_mut(), &mut texts).is_err() {
             return Some(FilterFindings::default());
         }
         let word_list_check = trial_masker?.word_list_check;
         word_list_check
-            .stopping_category()
+            .rejecting_category()
             .is_some()
             .then_some(word_list_check.findings)
     }

@@ -4,7 +4,7 @@ use crate::models::ResolvedModel;
 
 /// What a text is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TextPurpose {
+pub enum GatedTextPurpose {
     /// A chat or a completion, with its passages and stored turns.
     Chat(ModelLocation),
     /// Items that are added to a conversation without an answer.
@@ -30,8 +30,8 @@ pub enum ModelLocation {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct GateRules {
-    pub word_list: WordListRule,
+pub(super) struct ContentGateRules {
+    pub word_list: WordListEnforcementMode,
     pub guard: GuardCheckScope,
     pub location: ModelLocation,
     /// A refused text can be stored together with the word list's reply.
@@ -39,7 +39,7 @@ pub(super) struct GateRules {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum WordListRule {
+pub(super) enum WordListEnforcementMode {
     Off,
     /// Only what the guard reads is masked. A mask would spoil a vector or a search.
     GuardCopyOnly,
@@ -54,42 +54,42 @@ pub(super) enum GuardCheckScope {
     PromptAndAnswer,
 }
 
-impl TextPurpose {
-    pub(super) fn rules(self) -> GateRules {
+impl GatedTextPurpose {
+    pub(super) fn rules(self) -> ContentGateRules {
         let (word_list, guard, location) = match self {
             Self::Chat(location) => (
-                WordListRule::Enforced,
+                WordListEnforcementMode::Enforced,
                 GuardCheckScope::PromptAndAnswer,
                 location,
             ),
             Self::ConversationEntry | Self::Moderation => (
-                WordListRule::Enforced,
+                WordListEnforcementMode::Enforced,
                 GuardCheckScope::PromptAndAnswer,
                 ModelLocation::Local,
             ),
             Self::Vectors | Self::Transcription => (
-                WordListRule::GuardCopyOnly,
+                WordListEnforcementMode::GuardCopyOnly,
                 GuardCheckScope::Prompt,
                 ModelLocation::Local,
             ),
             Self::Search(location) => (
-                WordListRule::GuardCopyOnly,
+                WordListEnforcementMode::GuardCopyOnly,
                 GuardCheckScope::Prompt,
                 location,
             ),
             // A passage is checked when it enters a prompt.
             Self::Indexing => (
-                WordListRule::Off,
+                WordListEnforcementMode::Off,
                 GuardCheckScope::Off,
                 ModelLocation::Local,
             ),
             Self::Training => (
-                WordListRule::Enforced,
+                WordListEnforcementMode::Enforced,
                 GuardCheckScope::Off,
                 ModelLocation::Local,
             ),
         };
-        GateRules {
+        ContentGateRules {
             word_list,
             guard,
             location,

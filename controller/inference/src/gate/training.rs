@@ -10,7 +10,7 @@ use izar_state::filter::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::TextPurpose;
+use super::GatedTextPurpose;
 use crate::InferenceService;
 use crate::error::Error;
 use crate::word_lists::WordListCheck;
@@ -23,7 +23,7 @@ pub struct TrainingFileFilter {
 
 /// What a word list has found in a file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct TrainingFileFindings {
+pub struct TrainingFileFilterHits {
     pub version: Hash,
     pub hits: Vec<CategoryHit>,
 }
@@ -35,7 +35,7 @@ impl InferenceService {
         project: &ProjectId,
     ) -> Result<Option<TrainingFileFilter>, Error> {
         let word_list_check = self
-            .begin_word_list_check(project, TextPurpose::Training.rules(), false)
+            .begin_word_list_check(project, GatedTextPurpose::Training.rules(), false)
             .await?;
         Ok(word_list_check.map(|prompt_check| TrainingFileFilter {
             prompt_check,
@@ -56,9 +56,9 @@ impl TrainingFileFilter {
                 }
             }
         }
-        match self.prompt_check.stopping_category().or(self
+        match self.prompt_check.rejecting_category().or(self
             .answer_findings
-            .stopping_category(&self.prompt_check.list))
+            .rejecting_category(&self.prompt_check.list))
         {
             Some(category) => Err(format!(
                 "it contains a term or a personal number that this project's word list blocks (category `{}`); remove it",
@@ -68,7 +68,7 @@ impl TrainingFileFilter {
         }
     }
 
-    pub fn finish(self) -> TrainingFileFindings {
+    pub fn finish(self) -> TrainingFileFilterHits {
         let mut hits = self.prompt_check.hits();
         for hit in self.answer_findings.hits(&self.prompt_check.list) {
             // A category for both directions has counted every text already.
@@ -76,7 +76,7 @@ impl TrainingFileFilter {
                 hits.push(hit);
             }
         }
-        TrainingFileFindings {
+        TrainingFileFilterHits {
             version: self.prompt_check.version,
             hits,
         }

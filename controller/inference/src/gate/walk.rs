@@ -13,27 +13,27 @@ use izar_common::chat::{
 use izar_text::ModelTokenizer;
 use serde_json::Value;
 
-use crate::admit::embedding_inputs::{EmbeddingPrefix, EmbeddingRequest};
+use crate::admit::embedding_inputs::{EmbedOrRerankRequest, EmbeddingPrefix};
 use crate::admit::message_bytes;
 use crate::body_size::json_bytes;
 use crate::error::Error;
-use crate::input::{Prompt, RequestOptions, TemplateVariable};
+use crate::input::{ChatTemplateVariable, GenerationOptions, Prompt};
 use crate::offload::offload_if_large;
-pub use visit::{TextForm, TextPosition};
+pub use visit::{MaskingTextKind, RequestTextDescriptor};
 
 /// The most text that the tokens of a request are decoded to. One token can stand for many bytes.
-const MAX_DETOKENIZED_BYTES: usize = 4 << 20;
+const MAX_DETOKENIZED_PROMPT_BYTES: usize = 4 << 20;
 
 /// The texts of a request. The prompt comes last, because some guards read only the last text.
-pub struct RequestTexts<'a> {
-    pub items: Vec<TextItem<'a>>,
+pub struct RequestTextsToCheck<'a> {
+    pub items: Vec<RequestTextPart<'a>>,
     /// The field that held the prompt.
     prompt_field: String,
     decoded_bytes: usize,
 }
 
 /// A part of a request that has text.
-pub enum TextItem<'a> {
+pub enum RequestTextPart<'a> {
     Instructions(&'a mut String),
     /// The answer's JSON schema.
     ResponseSchema(&'a mut String),
@@ -43,7 +43,7 @@ pub enum TextItem<'a> {
     ToolChoiceName(&'a mut String),
     Tools(&'a mut Vec<ChatTool>),
     /// A message whose parts have been joined.
-    Message(TextAge, &'a mut ChatMessage),
+    Message(RequestTextOrigin, &'a mut ChatMessage),
     Text(&'a mut String),
     /// The detokenized text of a prompt of tokens. `text` is checked, and must stay equal to `decoded`.
     Tokens {
@@ -54,7 +54,7 @@ pub enum TextItem<'a> {
 
 /// Which turn a text belongs to. Only a new one can stop a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TextAge {
+pub enum RequestTextOrigin {
     /// The user's last message and all after it, instructions, and tools.
     New,
     /// History that the client has sent again.
@@ -62,12 +62,12 @@ pub enum TextAge {
     Stored,
 }
 
-impl<'a> RequestTexts<'a> {
+impl<'a> RequestTextsToCheck<'a> {
     /// `stored` has the earlier turns of a stored conversation.
     pub fn from_request(
         field: &str,
         prompt: &'a mut Prompt,
-        options: &'a mut RequestOptions,
+        options: &'a mut GenerationOptions,
         stored: Vec<&'a mut ChatMessage>,
         tokenizer: &Arc<ModelTokenizer>,
     ) -> Result<Self, Error> {
@@ -76,17 +76,17 @@ impl<'a> RequestTexts<'a> {
         texts.items.extend(
             stored
                 .into_iter()
-                .map(|message| TextItem::Message(TextAge::Stored, message)),
+                .map(|message| RequestTextPart::Message(RequestTextOrigin::Stored, message)),
         );
         texts.add_prompt(prompt, tokenizer)?;
         Ok(texts)
     }
 
     pub fn from_inputs(
-        inputs: &'a mut EmbeddingRequest,
+        inputs: &'a mut EmbedOrRerankRequest,
         tokenizer: &Arc<ModelTokenizer>,
     ) -> Result<Self, Error> {
-        let EmbeddingRequest {
+        let EmbedOrRerankRequest {
             texts: prompts,
             prefix,
             field_of,
@@ -98,7 +98,7 @@ impl<'a> RequestTexts<'a> {
             dimensions: _,
         } = inputs;
         let instruction = match prefix {
-            EmbeddingPrefix::Instruction(text) => Some(TextItem::Instructions(text)),
+            EmbeddingPrefix::Instruction(text) => Some(RequestTextPart::Instructions(text)),
             // These choose among the model's own prompts.
             EmbeddingPrefix::Default
             | EmbeddingPrefix::None
@@ -117,21 +117,21 @@ impl<'a> RequestTexts<'a> {
             field,
             messages
                 .iter_mut()
-                .map(|message| TextItem::Message(TextAge::New, message)),
+                .map(|message| RequestTextPart::Message(RequestTextOrigin::New, message)),
         )
     }
 
     pub fn from_strings(field: &str, texts: Vec<&'a mut String>) -> Self {
-        Self::new(field, texts.into_iter().map(TextItem::Text))
+        Self::new(field, texts.into_iter().map(RequestTextPart::Text))
     }
 
     pub fn bytes(&self) -> usize {
-        self.items.iter().map(TextItem::bytes).sum()
+        self.items.iter().map(RequestTextPart::bytes).sum()
     }
 
     /// Refuses a prompt of tokens whose text has changed. Tokenizing the new text would lose the special tokens.
     pub fn check_tokens_unchanged(&self) -> Result<(), Error> {
-        let is_changed = |item: &TextItem<'_>| matches!(item, TextItem::Tokens { text, decoded } if text != decoded);
+        let is_changed = |item: &RequestTextPart<'_>| matches!(item, RequestTextPart::Tokens { text, decoded } if text != decoded);
         if self.items.iter().any(is_changed) {
             Err(self.text_required_error("changes"))
         } else {
@@ -139,7 +139,7 @@ impl<'a> RequestTexts<'a> {
         }
     }
 
-    fn new(field: &str, items: impl IntoIterator<Item = TextItem<'a>>) -> Self {
+    fn new(field: &str, items: impl IntoIterator<Item = RequestTextPart<'a>>) -> Self {
         Self {
             items: Vec::from_iter(items),
             prompt_field: field.to_owned(),
@@ -147,8 +147,8 @@ impl<'a> RequestTexts<'a> {
         }
     }
 
-    fn add_options(&mut self, options: &'a mut RequestOptions) {
-        let RequestOptions {
+    fn add_options(&mut self, options: &'a mut GenerationOptions) {
+        let GenerationOptions {
             instructions,
             grammar,
             template_variables,
@@ -157,7 +157,7 @@ impl<'a> RequestTexts<'a> {
             tool_choice,
             route_choice,
             // The content that these refer to is in the messages by now.
-            attached: _,
+            attachments: _,
             references: _,
             retrieval: _,
             store: _,
@@ -208,27 +208,27 @@ impl<'a> RequestTexts<'a> {
         } = options;
 
         if !instructions.is_empty() {
-            self.items.push(TextItem::Instructions(instructions));
+            self.items.push(RequestTextPart::Instructions(instructions));
         }
         self.add_grammar(grammar);
-        for TemplateVariable {
+        for ChatTemplateVariable {
             value,
             name: _,
             field: _,
         } in template_variables
         {
-            self.items.push(TextItem::TemplateVariable(value));
+            self.items.push(RequestTextPart::TemplateVariable(value));
         }
         if !suffix.is_empty() {
-            self.items.push(TextItem::Text(suffix));
+            self.items.push(RequestTextPart::Text(suffix));
         }
         // No model reads stop strings, but a route may send them to a provider.
         if route_choice.is_some() {
             self.items
-                .extend(stop_strings.iter_mut().map(TextItem::StopString));
+                .extend(stop_strings.iter_mut().map(RequestTextPart::StopString));
         }
         match tool_choice {
-            ToolChoice::Named(name) => self.items.push(TextItem::ToolChoiceName(name)),
+            ToolChoice::Named(name) => self.items.push(RequestTextPart::ToolChoiceName(name)),
             ToolChoice::Auto | ToolChoice::Required => {}
         }
     }
@@ -236,7 +236,7 @@ impl<'a> RequestTexts<'a> {
     fn add_grammar(&mut self, grammar: &'a mut Option<OutputGrammar>) {
         match grammar {
             Some(OutputGrammar::JsonSchema(schema)) => {
-                self.items.push(TextItem::ResponseSchema(schema))
+                self.items.push(RequestTextPart::ResponseSchema(schema))
             }
             // These only restrict a local sampler.
             Some(OutputGrammar::Regex(_) | OutputGrammar::Choice(_) | OutputGrammar::Lark(_)) => {}
@@ -251,17 +251,17 @@ impl<'a> RequestTexts<'a> {
     ) -> Result<(), Error> {
         match prompt {
             Prompt::Chat(chat) => self.add_chat(chat),
-            Prompt::Text(text) => self.items.push(TextItem::Text(text)),
+            Prompt::Text(text) => self.items.push(RequestTextPart::Text(text)),
             Prompt::Tokens(tokens) => {
                 let decoded = detokenize(
                     tokens,
                     tokenizer,
-                    MAX_DETOKENIZED_BYTES - self.decoded_bytes,
+                    MAX_DETOKENIZED_PROMPT_BYTES - self.decoded_bytes,
                 );
                 let decoded = decoded.ok_or_else(|| self.text_required_error("must read"))?;
                 self.decoded_bytes += decoded.len();
                 let text = decoded.clone();
-                self.items.push(TextItem::Tokens { text, decoded });
+                self.items.push(RequestTextPart::Tokens { text, decoded });
             }
         }
         Ok(())
@@ -272,15 +272,15 @@ impl<'a> RequestTexts<'a> {
             messages,
             tools,
             template_variables,
-            format,
+            output_grammar,
             images: _,
             continues_last_message: _,
         } = chat;
-        self.add_grammar(format);
+        self.add_grammar(output_grammar);
         self.items.extend(
             template_variables
                 .values_mut()
-                .map(TextItem::TemplateVariable),
+                .map(RequestTextPart::TemplateVariable),
         );
 
         // Some clients keep a blocked question without an answer, so two user messages in a row are two turns.
@@ -289,17 +289,19 @@ impl<'a> RequestTexts<'a> {
             .rposition(|message| message.role == MessageRole::User);
         for (at, message) in messages.iter_mut().enumerate() {
             let age = match message.role {
-                MessageRole::System | MessageRole::Developer => TextAge::New,
+                MessageRole::System | MessageRole::Developer => RequestTextOrigin::New,
                 MessageRole::User | MessageRole::Assistant | MessageRole::Tool
                     if Some(at) < last_user_index =>
                 {
-                    TextAge::Earlier
+                    RequestTextOrigin::Earlier
                 }
-                MessageRole::User | MessageRole::Assistant | MessageRole::Tool => TextAge::New,
+                MessageRole::User | MessageRole::Assistant | MessageRole::Tool => {
+                    RequestTextOrigin::New
+                }
             };
-            self.items.push(TextItem::Message(age, message));
+            self.items.push(RequestTextPart::Message(age, message));
         }
-        self.items.push(TextItem::Tools(tools));
+        self.items.push(RequestTextPart::Tools(tools));
     }
 
     fn text_required_error(&self, verb: &str) -> Error {
@@ -311,7 +313,7 @@ impl<'a> RequestTexts<'a> {
     }
 }
 
-impl TextItem<'_> {
+impl RequestTextPart<'_> {
     fn bytes(&self) -> usize {
         match self {
             Self::Instructions(text)

@@ -73,7 +73,7 @@ impl Seen {
 impl Answer {
     fn generation(&self) -> ChoiceGeneration {
         thread_local!(static TOKENIZER: Arc<ModelTokenizer> = Arc::new(ModelTokenizer::new(&TokenizerBundle::echo()).unwrap()));
-        let settings = GenerationSettings {
+        let settings = OutputProcessingSettings {
             stop_strings: self.stops.clone(),
             shown_special_tokens: Default::default(),
             include_stop: false,
@@ -143,10 +143,10 @@ impl Answer {
             .map(|at| self.give(at, at + 1))
             .chain([self.done()])
         {
-            let step = generation.handle_event(event);
-            seen.take(&step.delta);
+            let generated = generation.handle_event(event);
+            seen.take(&generated.delta);
             seen.usage = generation.usage();
-            match step.end {
+            match generated.end {
                 None => {}
                 Some(JobEnd::Finished(finish)) => {
                     seen.end = Some(finish);
@@ -186,7 +186,7 @@ impl Answer {
 fn bytes(token: TokenId) -> Vec<u8> {
     match token.checked_sub(echo::FIRST_WORD_TOKEN) {
         None => vec![token as u8],
-        Some(word) => format!(" {}", echo::ANSWER_WORDS[word as usize]).into_bytes(),
+        Some(word) => format!(" {}", echo::ECHO_VOCABULARY_WORDS[word as usize]).into_bytes(),
     }
 }
 
@@ -209,7 +209,7 @@ fn check(answer: &Answer, schedule: &[Act]) {
         .copied()
         .chain(std::iter::repeat(Act::Give(1)))
     {
-        let at = generation.delivered_tokens().len();
+        let at = generation.tokens_from_workers().len();
         let event = match act {
             Act::Lose => JobEvent::Failed {
                 reason: "unused".into(),
@@ -238,12 +238,12 @@ fn check(answer: &Answer, schedule: &[Act]) {
             },
             Act::Repeat { .. } | Act::Skip(_) | Act::Bare => continue,
         };
-        let step = if let Act::Lose = act {
-            generation.handle_agent_lost("lost".into())
+        let generated = if let Act::Lose = act {
+            generation.handle_job_lost("lost".into())
         } else {
             generation.handle_event(event)
         };
-        seen.take(&step.delta);
+        seen.take(&generated.delta);
         seen.usage = generation.usage();
         assert!(
             expected.pieces.starts_with(&seen.pieces),
@@ -251,9 +251,9 @@ fn check(answer: &Answer, schedule: &[Act]) {
             seen.pieces,
             expected.pieces
         );
-        let came = generation.delivered_tokens().len() - at;
+        let came = generation.tokens_from_workers().len() - at;
         assert_eq!(
-            generation.delivered_tokens(),
+            generation.tokens_from_workers(),
             &answer.tokens[..at + came],
             "the next worker continues after the tokens that have arrived"
         );
@@ -262,11 +262,11 @@ fn check(answer: &Answer, schedule: &[Act]) {
             suspicion = 0;
         }
         suspicion += match act {
-            Act::Die => LOSSES_PER_FAILURE,
+            Act::Die => WORKER_LOSSES_PER_JOB_FAILURE,
             Act::Lose => 1,
             _ => 0,
         };
-        match (act, step.end) {
+        match (act, generated.end) {
             (Act::Give(_), None) => assert!(at < last),
             (Act::Give(_), Some(JobEnd::Finished(finish))) => {
                 seen.end = Some(finish);
@@ -277,7 +277,7 @@ fn check(answer: &Answer, schedule: &[Act]) {
                 fruitless += 1;
                 placed += 1;
                 assert!(attempt == placed && fruitless == generation.retries_without_progress());
-                assert!(suspicion < MAX_JOB_ATTEMPTS * LOSSES_PER_FAILURE);
+                assert!(suspicion < MAX_JOB_ATTEMPTS * WORKER_LOSSES_PER_JOB_FAILURE);
             }
             (
                 Act::Die | Act::Lose,
@@ -286,7 +286,7 @@ fn check(answer: &Answer, schedule: &[Act]) {
                 }),
             ) => {
                 assert!(
-                    suspicion >= MAX_JOB_ATTEMPTS * LOSSES_PER_FAILURE,
+                    suspicion >= MAX_JOB_ATTEMPTS * WORKER_LOSSES_PER_JOB_FAILURE,
                     "the job was given up too early"
                 );
                 return;
@@ -299,7 +299,7 @@ fn check(answer: &Answer, schedule: &[Act]) {
                 }),
             ) => {
                 return assert!(
-                    step.delta.is_empty() && came == 0,
+                    generated.delta.is_empty() && came == 0,
                     "nothing of an invalid message is shown"
                 );
             }

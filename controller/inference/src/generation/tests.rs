@@ -14,7 +14,7 @@ fn settings(stop_strings: &[&str], max_tokens: u32, has_logprobs: bool) -> Choic
     let stop_strings = stop_strings.iter().map(|s| s.to_string()).collect();
     ChoiceGeneration::new(
         tokenizer,
-        GenerationSettings {
+        OutputProcessingSettings {
             stop_strings,
             shown_special_tokens: Default::default(),
             include_stop: false,
@@ -53,16 +53,16 @@ fn done(tokens: u32) -> JobEvent {
     }
 }
 
-fn shown(text: &str) -> GenerationStep {
+fn shown(text: &str) -> GenerationOutput {
     ended(text, None)
 }
 
 /// A step that shows `text`, with `|` between its pieces.
-fn ended(text: &str, end: Option<JobEnd>) -> GenerationStep {
+fn ended(text: &str, end: Option<JobEnd>) -> GenerationOutput {
     let mut delta = AnswerDelta::default();
     text.split('|')
         .for_each(|piece| delta.push_text(piece.into(), []));
-    GenerationStep { delta, end }
+    GenerationOutput { delta, end }
 }
 
 fn lost() -> JobEvent {
@@ -95,15 +95,15 @@ fn text_is_shown_as_it_arrives_and_tokens_are_counted() {
 #[test]
 fn tokens_that_arrive_together_are_shown_in_separate_pieces() {
     let mut generation = generation(&[], 10);
-    let step = generation.handle_event(bytes(0, "aé!".as_bytes()));
+    let generated = generation.handle_event(bytes(0, "aé!".as_bytes()));
     assert_eq!(
         (
-            step.delta.pieces().map(|p| p.text).collect::<Vec<_>>(),
-            step.delta.len()
+            generated.delta.pieces().map(|p| p.text).collect::<Vec<_>>(),
+            generated.delta.len()
         ),
         (vec!["a", "é", "!"], 3)
     );
-    assert_eq!(step.delta.text(), "aé!");
+    assert_eq!(generated.delta.text(), "aé!");
     assert_eq!(
         (
             AnswerDelta::default().pieces().count(),
@@ -193,7 +193,7 @@ fn a_retried_job_continues_after_the_tokens_that_have_arrived() {
         })
     );
     assert_eq!(
-        generation.delivered_tokens(),
+        generation.tokens_from_workers(),
         [u32::from(b'a'), u32::from(e[0])]
     );
     assert_eq!(generation.handle_event(bytes(2, &[e[1], b'E'])), shown("é"));
@@ -254,13 +254,13 @@ fn a_lost_agent_counts_less_against_a_job_than_a_failed_worker() {
     for attempt in 1..MAX_JOB_ATTEMPTS {
         assert_eq!(generation.handle_event(lost()).end, again(attempt));
     }
-    for attempt in MAX_JOB_ATTEMPTS..MAX_JOB_ATTEMPTS + LOSSES_PER_FAILURE - 1 {
+    for attempt in MAX_JOB_ATTEMPTS..MAX_JOB_ATTEMPTS + WORKER_LOSSES_PER_JOB_FAILURE - 1 {
         assert_eq!(
-            generation.handle_agent_lost("lost".into()).end,
+            generation.handle_job_lost("lost".into()).end,
             again(attempt)
         );
     }
-    let end = generation.handle_agent_lost("lost".into()).end;
+    let end = generation.handle_job_lost("lost".into()).end;
     assert_eq!(
         end,
         Some(JobEnd::Failed {
@@ -287,8 +287,9 @@ fn scored(position: u32, bytes: &[u8]) -> JobEvent {
 }
 
 /// The text of each piece, and the positions of its tokens.
-fn pieces(step: &GenerationStep) -> Vec<(&str, Vec<i32>)> {
-    step.delta
+fn pieces(generated: &GenerationOutput) -> Vec<(&str, Vec<i32>)> {
+    generated
+        .delta
         .pieces()
         .map(|p| {
             (
@@ -311,9 +312,9 @@ fn tokens_are_shown_with_the_text_that_they_begin_and_none_is_lost() {
         [("a", vec![0])]
     );
     assert_eq!(pieces(&generation.handle_event(scored(1, &e[..1]))), []);
-    let step = generation.handle_event(scored(2, &e[1..]));
-    assert_eq!(pieces(&step), [("é", vec![1, 2])]);
-    let first = &step.delta.scored_tokens()[0];
+    let generated = generation.handle_event(scored(2, &e[1..]));
+    assert_eq!(pieces(&generated), [("é", vec![1, 2])]);
+    let first = &generated.delta.scored_tokens()[0];
     assert_eq!(
         (
             first.token.as_slice(),
@@ -333,9 +334,12 @@ fn tokens_are_shown_with_the_text_that_they_begin_and_none_is_lost() {
         pieces(&generation.handle_event(scored(3, b"xE"))),
         [("x", vec![3])]
     );
-    let step = generation.handle_event(scored(5, b"-"));
+    let generated = generation.handle_event(scored(5, b"-"));
     assert_eq!(
-        (pieces(&step), step.delta.scored_tokens()[0].char_offset),
+        (
+            pieces(&generated),
+            generated.delta.scored_tokens()[0].char_offset
+        ),
         (vec![("E-", vec![4, 5])], 3)
     );
     assert_eq!(pieces(&generation.handle_event(scored(6, b"E"))), []);
@@ -345,9 +349,9 @@ fn tokens_are_shown_with_the_text_that_they_begin_and_none_is_lost() {
 #[test]
 fn tokens_of_a_stop_string_are_not_shown_but_tokens_without_text_are() {
     let mut generation = settings(&["END"], 20, true);
-    let step = generation.handle_event(scored(0, b"aEND"));
-    assert_eq!(pieces(&step), [("a", vec![0])]);
-    assert_eq!(step.end, Some(JobEnd::Finished(FinishReason::Stop)));
+    let generated = generation.handle_event(scored(0, b"aEND"));
+    assert_eq!(pieces(&generated), [("a", vec![0])]);
+    assert_eq!(generated.end, Some(JobEnd::Finished(FinishReason::Stop)));
     let mut generation = settings(&[], 20, true);
     assert_eq!(
         pieces(&generation.handle_event(scored(0, &[b'a', 0xc3]))),
@@ -376,7 +380,7 @@ fn echoing(max_tokens: u32, has_logprobs: bool) -> ChoiceGeneration {
     });
     ChoiceGeneration::new(
         tokenizer,
-        GenerationSettings {
+        OutputProcessingSettings {
             stop_strings: vec!["h".into()],
             shown_special_tokens: Default::default(),
             include_stop: false,
@@ -408,8 +412,8 @@ fn an_echoed_prompt_is_shown_in_one_piece_and_not_counted() {
             attempt: 1
         })
     );
-    let step = generation.handle_event(scored(1, b"hab"));
-    let pieces: Vec<_> = step
+    let generated = generation.handle_event(scored(1, b"hab"));
+    let pieces: Vec<_> = generated
         .delta
         .pieces()
         .map(|piece| (piece.text, piece.scored_tokens.len()))
@@ -419,7 +423,7 @@ fn an_echoed_prompt_is_shown_in_one_piece_and_not_counted() {
         [("éh", 3), ("a", 1), ("b", 1)],
         "stop strings do not apply to the prompt"
     );
-    let scores: Vec<_> = step
+    let scores: Vec<_> = generated
         .delta
         .scored_tokens()
         .iter()
@@ -453,12 +457,15 @@ fn a_prompt_can_be_echoed_without_an_answer_or_without_log_probabilities() {
         pieces(&generation.handle_event(scored(0, &[0xa9, b'h']))),
         []
     );
-    let step = generation.handle_event(done(0));
+    let generated = generation.handle_event(done(0));
     assert_eq!(
-        (step.delta.text(), step.delta.scored_tokens().len()),
+        (
+            generated.delta.text(),
+            generated.delta.scored_tokens().len()
+        ),
         ("éh", 3)
     );
-    assert_eq!(step.end, Some(JobEnd::Finished(FinishReason::Length)));
+    assert_eq!(generated.end, Some(JobEnd::Finished(FinishReason::Length)));
     let mut generation = echoing(2, false);
     assert_eq!(generation.handle_event(bytes(0, b"a")), shown("éh|a"));
     assert_eq!(
@@ -488,9 +495,9 @@ fn hidden_thinking_is_counted_but_not_shown() {
         (true, vec![(AnswerPartKind::Text, "yes")]),
     ] {
         let mut generation = thinking(hidden);
-        let step = generation.handle_event(bytes(0, b"hm</think>yes"));
+        let generated = generation.handle_event(bytes(0, b"hm</think>yes"));
         let mut read: Vec<(AnswerPartKind, String)> = Vec::new();
-        for piece in step.delta.pieces() {
+        for piece in generated.delta.pieces() {
             match read.last_mut() {
                 Some((kind, text)) if *kind == piece.kind => text.push_str(piece.text),
                 _ => read.push((piece.kind, piece.text.to_owned())),

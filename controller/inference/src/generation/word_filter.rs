@@ -13,7 +13,7 @@ use izar_state::filter::{
 };
 use izar_text::answer_parser::AnswerPartKind;
 
-use super::{AnswerDelta, ChoiceGeneration, GenerationStep, JobEnd};
+use super::{AnswerDelta, ChoiceGeneration, GenerationOutput, JobEnd};
 use crate::word_lists::WordListCheck;
 
 /// Masks or ends one choice of an answer as the project's word list demands.
@@ -47,7 +47,7 @@ impl AnswerWordFilter {
     /// Returns `None` if the word list has not refused the prompt and does not apply to answers.
     pub fn new(word_list_check: &WordListCheck) -> Option<Self> {
         let list = &word_list_check.list;
-        let refusal = word_list_check.stopping_category().cloned();
+        let refusal = word_list_check.rejecting_category().cloned();
         (refusal.is_some() || list.applies_to(FilterDirection::Output)).then(|| Self {
             list: list.clone(),
             text_filter: TextFilter::new(
@@ -71,7 +71,7 @@ impl AnswerWordFilter {
 
     /// Whether the word list has ended the answer.
     pub fn has_ended(&self) -> bool {
-        self.is_call_broken || self.stopping_category().is_some()
+        self.is_call_broken || self.rejecting_category().is_some()
     }
 
     /// Like [`ChoiceGeneration::handle_event`], but returns only what the client may see.
@@ -79,7 +79,7 @@ impl AnswerWordFilter {
         &mut self,
         generation: &mut ChoiceGeneration,
         event: JobEvent,
-    ) -> GenerationStep {
+    ) -> GenerationOutput {
         let mut delta = AnswerDelta::default();
         let end = match event {
             // One at a time, so that the usage of a blocked answer does not depend on how many tokens
@@ -98,39 +98,43 @@ impl AnswerWordFilter {
     }
 
     /// Like [`Self::handle_event`], for a hosted model's answer, which arrives as text.
-    pub fn filter_step(&mut self, step: GenerationStep) -> GenerationStep {
+    pub fn filter_step(&mut self, generated: GenerationOutput) -> GenerationOutput {
         let mut delta = AnswerDelta::default();
-        let end = self.filter_pieces(step, &mut delta);
+        let end = self.filter_pieces(generated, &mut delta);
         self.finish_step(delta, end)
     }
 
     /// If the answer has ended, adds what was held back, and the reply of a refusal.
-    fn finish_step(&mut self, mut delta: AnswerDelta, mut end: Option<JobEnd>) -> GenerationStep {
+    fn finish_step(&mut self, mut delta: AnswerDelta, mut end: Option<JobEnd>) -> GenerationOutput {
         if let Some(JobEnd::Finished(finish)) = &mut end {
             self.flush_part(&mut delta);
             if self.has_ended() {
                 *finish = FinishReason::Stop;
             }
             if let Some(refusal) = self
-                .stopping_category()
+                .rejecting_category()
                 .filter(|category| category.verdict == FilterVerdict::Refuse)
             {
                 let gap = if self.has_text { "\n\n" } else { "" };
                 delta.push_text(format!("{gap}{}", refusal.reply), []);
             }
         }
-        GenerationStep { delta, end }
+        GenerationOutput { delta, end }
     }
 
-    fn stopping_category(&self) -> Option<&WordListCategory> {
+    fn rejecting_category(&self) -> Option<&WordListCategory> {
         self.refusal
             .as_ref()
-            .or(self.findings.stopping_category(&self.list))
+            .or(self.findings.rejecting_category(&self.list))
     }
 
     /// Filters the pieces of a step into `delta`. Returns how the choice ends, if it does.
-    fn filter_pieces(&mut self, step: GenerationStep, delta: &mut AnswerDelta) -> Option<JobEnd> {
-        for piece in step.delta.pieces() {
+    fn filter_pieces(
+        &mut self,
+        generated: GenerationOutput,
+        delta: &mut AnswerDelta,
+    ) -> Option<JobEnd> {
+        for piece in generated.delta.pieces() {
             if piece.kind != self.part_kind {
                 self.flush_part(delta);
                 self.part_kind = piece.kind;
@@ -158,7 +162,7 @@ impl AnswerWordFilter {
         }
         self.has_ended()
             .then_some(JobEnd::Finished(FinishReason::Stop))
-            .or(step.end)
+            .or(generated.end)
     }
 
     /// Emits what was held back, so that the parts of the answer stay in order.
@@ -207,14 +211,14 @@ mod tests {
             findings: FilterFindings::default(),
             answer_syntax: TextSyntax::Plain,
         };
-        let mut step = GenerationStep::default();
+        let mut generated = GenerationOutput::default();
         let mut delta = AnswerDelta::default();
         for (kind, text) in pieces {
-            step.delta.push_part(*kind, text.to_string(), []);
+            generated.delta.push_part(*kind, text.to_string(), []);
         }
         let end = AnswerWordFilter::new(&word_list_check)
             .unwrap()
-            .filter_pieces(step, &mut delta);
+            .filter_pieces(generated, &mut delta);
         let pieces = delta
             .pieces()
             .map(|piece| (piece.kind, piece.text.to_owned()));

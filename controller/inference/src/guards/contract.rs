@@ -208,7 +208,7 @@ impl GuardResponse {
             "it intervened, but returned no `texts`"
         );
 
-        let mut changes = GuardChanges::default();
+        let mut changes = GuardResponseEdits::default();
         if !texts.is_empty() {
             changes.diff_texts(content, 0..content.texts.len(), texts.iter().collect())?;
         }
@@ -234,18 +234,18 @@ impl GuardResponse {
 
 /// Where a response differs from what was sent: texts and tool calls, by their indexes.
 #[derive(Default)]
-struct GuardChanges<'r> {
+struct GuardResponseEdits<'r> {
     texts: BTreeMap<usize, &'r str>,
-    calls: BTreeMap<usize, ChangedToolCall<'r>>,
+    calls: BTreeMap<usize, GuardRewrittenToolCall<'r>>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-struct ChangedToolCall<'r> {
+struct GuardRewrittenToolCall<'r> {
     name: &'r str,
     arguments: &'r str,
 }
 
-impl<'r> GuardChanges<'r> {
+impl<'r> GuardResponseEdits<'r> {
     fn diff_texts(
         &mut self,
         content: &GuardContent<'_>,
@@ -285,7 +285,7 @@ impl<'r> GuardChanges<'r> {
             );
             check_call_id(&call["id"], &sent.id)?;
             if name != sent.name || arguments != redact(&sent.arguments) {
-                let changed = ChangedToolCall { name, arguments };
+                let changed = GuardRewrittenToolCall { name, arguments };
                 insert_change(&mut self.calls, at, changed, "tool_calls")?;
             }
         }

@@ -17,7 +17,7 @@ use serde_json::Value;
 use super::GuardContent;
 
 /// Masks a guard's copy with the project's word list.
-pub struct GuardCopyRedactor {
+pub struct GuardWordListRedactor {
     pub list: Arc<WordList>,
     pub labeler: MaskLabeler,
     pub pseudonyms: Option<PseudonymTable>,
@@ -25,19 +25,22 @@ pub struct GuardCopyRedactor {
 
 /// The texts and tools of a [`GuardContent`] before they were replaced by the guard's copy.
 pub struct OriginalGuardContent {
-    copier: GuardCopier,
+    copier: GuardInputMasker,
     /// One for each of [`GuardContent::strings_mut`]; `None` if the copy is the same.
     strings: Vec<Option<String>>,
     tools: Vec<ChatTool>,
 }
 
 /// Makes the guard's copy of a text or a JSON value. The same text always gets the same copy.
-struct GuardCopier(Option<GuardCopyRedactor>);
+struct GuardInputMasker(Option<GuardWordListRedactor>);
 
 impl OriginalGuardContent {
     /// Replaces the content by the guard's copy, and returns the originals.
-    pub fn swap_out(content: &mut GuardContent<'_>, redactor: Option<GuardCopyRedactor>) -> Self {
-        let mut copier = GuardCopier(redactor);
+    pub fn swap_out(
+        content: &mut GuardContent<'_>,
+        redactor: Option<GuardWordListRedactor>,
+    ) -> Self {
+        let mut copier = GuardInputMasker(redactor);
         let swap = |text: &mut String| {
             let copy = copier.copy_text(text);
             (copy != *text).then(|| std::mem::replace(text, copy))
@@ -99,7 +102,7 @@ impl OriginalGuardContent {
     }
 }
 
-impl GuardCopyRedactor {
+impl GuardWordListRedactor {
     fn redact(&mut self, text: &str) -> RedactedText {
         let is_json = text.starts_with('{') && serde_json::from_str::<IgnoredAny>(text).is_ok();
         let syntax = if is_json {
@@ -115,7 +118,7 @@ impl GuardCopyRedactor {
     }
 }
 
-impl GuardCopier {
+impl GuardInputMasker {
     fn copy_text(&mut self, text: &str) -> String {
         match &mut self.0 {
             Some(redactor) => decode(&redactor.redact(text).text).into_owned(),

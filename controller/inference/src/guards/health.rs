@@ -11,7 +11,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use futures_util::future;
 
-use super::{GuardService, GuardServices, UNKNOWN_GUARD_REASON};
+use super::{GUARD_NOT_CONFIGURED_MESSAGE, GuardService, GuardServiceRegistry};
 
 /// A guard that no request has used for this long is probed.
 const GUARD_PROBE_INTERVAL: Duration = Duration::from_secs(10);
@@ -45,13 +45,13 @@ impl GuardHealth {
     }
 }
 
-impl GuardServices {
+impl GuardServiceRegistry {
     /// The guards that a project needs and that give no verdict, each with a sentence for operators.
     pub fn outages(&self) -> Vec<(String, String)> {
         let outage = |name: String| {
             let reason = match self.services.get(&name) {
                 Some(service) => service.health.failure.load_full()?.to_string(),
-                None => UNKNOWN_GUARD_REASON.to_owned(),
+                None => GUARD_NOT_CONFIGURED_MESSAGE.to_owned(),
             };
             let cause = format!("guard {name} gives no verdict: {reason}");
             Some((name, cause))

@@ -8,13 +8,13 @@
 use std::time::Duration;
 
 use izar_common::clock::wall_ms;
-use izar_state::access::authority::CallerAuthority;
+use izar_state::access::authority::CallerAndRequiredScope;
 use izar_state::access::keys;
 use izar_state::{ApiKey, ApiKeyStatus, KeyCredential};
 
 use super::KeyAuthenticator;
 use crate::admit::AdmittedRequest;
-use crate::auth::{AccessGrant, ApiCaller};
+use crate::auth::{ApiCaller, CheckedRequestAccess};
 use crate::error::Error;
 use crate::models;
 
@@ -110,7 +110,11 @@ impl KeyAuthenticator {
 
     /// The error for a request that was refused before its turn opened, and so before catching up. The key is checked
     /// again, because even a refusal reveals something, such as which models exist.
-    pub async fn confirm_refusal(&self, caller: &CallerAuthority, refusal: Error) -> Error {
+    pub async fn recheck_key_on_error(
+        &self,
+        caller: &CallerAndRequiredScope,
+        refusal: Error,
+    ) -> Error {
         // Shedding load must stay cheap.
         if refusal.http_spec().status >= 429 || refusal == Error::InvalidApiKey {
             return refusal;
@@ -156,7 +160,7 @@ impl KeyAuthenticator {
             };
             let secret_index = grant.secret_index.map(find).transpose()?;
             current.authorize(
-                AccessGrant {
+                CheckedRequestAccess {
                     secret_index,
                     ..grant
                 },

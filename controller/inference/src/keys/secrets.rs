@@ -4,7 +4,7 @@
 //! clients instead. It keeps running, because the site may need its vote, and because a site that has lost
 //! its pepper needs the admin socket to create new keys.
 
-use izar_common::seal::PepperGeneration;
+use izar_common::seal::PepperRotationSlot;
 use izar_state::access::keys::FORMAT0_PEPPER_ID;
 use izar_state::cluster::members::RaftMemberStage;
 use izar_state::{ApiKeyStatus, KeyCredential};
@@ -17,7 +17,7 @@ const LOST_PEPPER_MESSAGE: &str = "this controller has another pepper than the s
 
 /// The facts that show whether this controller has the right pepper.
 #[derive(Debug, Clone, Copy, Default)]
-struct PepperEvidence {
+struct PepperMismatchEvidence {
     has_usable_keys: bool,
     has_unusable_keys: bool,
     /// Most voters use a pepper that this controller does not accept.
@@ -31,7 +31,7 @@ impl KeyAuthenticator {
         let problem = pepper_problem
             .map(str::to_owned)
             .or_else(|| self.master_key_mismatch("this controller", master_key));
-        if self.wrong_secret.send_replace(problem.clone()) != problem
+        if self.misconfiguration.send_replace(problem.clone()) != problem
             && let Some(reason) = problem
         {
             log::error!(reason; "this controller has a wrong secret");
@@ -39,13 +39,14 @@ impl KeyAuthenticator {
     }
 
     /// Why this controller refuses clients, as of the last comparison.
-    pub fn wrong_secret(&self) -> Option<String> {
-        self.wrong_secret.borrow().clone()
+    pub fn misconfiguration(&self) -> Option<String> {
+        self.misconfiguration.borrow().clone()
     }
 
-    /// Turns the refusal of a key that may well be valid into an error that clients retry.
-    pub fn retryable_if_wrong_secret(&self, error: Error) -> Error {
-        match (error, self.wrong_secret()) {
+    /// Turns the refusal of a key into an error that clients retry, if this controller has the wrong pepper or master
+    /// key. The client's key may well be valid then.
+    pub fn retryable_if_misconfigured(&self, error: Error) -> Error {
+        match (error, self.misconfiguration()) {
             (Error::InvalidApiKey, Some(reason)) => Error::Unavailable { reason },
             (error, _) => error,
         }
@@ -53,7 +54,7 @@ impl KeyAuthenticator {
 
     /// Fails if a key that is created here would not work at the other controllers.
     pub fn check_shared_pepper(&self) -> Result<(), String> {
-        match self.wrong_secret() {
+        match self.misconfiguration() {
             Some(reason) if reason == PEPPER_MISMATCH_MESSAGE => Err(reason),
             _ => Ok(()),
         }
@@ -81,9 +82,9 @@ impl KeyAuthenticator {
         })
     }
 
-    fn pepper_evidence(&self) -> PepperEvidence {
-        let is_unknown = |name| self.pepper.generation_of(name) == PepperGeneration::Unknown;
-        let mut evidence = PepperEvidence::default();
+    fn pepper_evidence(&self) -> PepperMismatchEvidence {
+        let is_unknown = |name| self.pepper.generation_of(name) == PepperRotationSlot::Unknown;
+        let mut evidence = PepperMismatchEvidence::default();
         for key in self.config().keys.values() {
             if let KeyCredential::Bearer { pepper, .. } = key.credential
                 && key.status == ApiKeyStatus::Active
@@ -109,7 +110,7 @@ impl KeyAuthenticator {
     }
 }
 
-impl PepperEvidence {
+impl PepperMismatchEvidence {
     fn problem(self) -> Option<&'static str> {
         match (self.has_usable_keys, self.has_unusable_keys) {
             (true, false) => None,
@@ -129,7 +130,7 @@ mod tests {
     fn the_keys_decide_about_a_pepper_and_the_majority_breaks_a_tie() {
         let verdicts = |has_usable_keys, has_unusable_keys| {
             [false, true].map(|is_outvoted| {
-                PepperEvidence {
+                PepperMismatchEvidence {
                     has_usable_keys,
                     has_unusable_keys,
                     is_outvoted,

@@ -8,16 +8,16 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use izar_common::durable::{self, ReadPermission};
+use izar_common::durable::{self, NewFileReadAccess};
 use izar_common::{blob, wire};
 
-use super::ProvisionalLogEntry;
+use super::NoQuorumTurnEntry;
 
 /// Where a frame's checksum begins. Its payload follows the checksum.
-const FRAME_CHECKSUM_OFFSET: usize = 12;
+const PROVISIONAL_FRAME_CHECKSUM_OFFSET: usize = 12;
 
 /// Returns every readable entry, and leaves only those in the file.
-pub(super) fn read_and_repair(path: &Path) -> io::Result<Vec<ProvisionalLogEntry>> {
+pub(super) fn read_and_repair(path: &Path) -> io::Result<Vec<NoQuorumTurnEntry>> {
     let bytes = match std::fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         read => read?,
@@ -26,7 +26,7 @@ pub(super) fn read_and_repair(path: &Path) -> io::Result<Vec<ProvisionalLogEntry
     let mut readable = Vec::new();
     let mut at = 0;
     while at < bytes.len() {
-        let Ok((entry, length)) = wire::decode::<ProvisionalLogEntry>(&bytes[at..]) else {
+        let Ok((entry, length)) = wire::decode::<NoQuorumTurnEntry>(&bytes[at..]) else {
             at += 1;
             continue;
         };
@@ -47,8 +47,8 @@ pub(super) fn read_and_repair(path: &Path) -> io::Result<Vec<ProvisionalLogEntry
         _ => {
             let copy =
                 path.with_extension(format!("log.{:016x}.damaged", blob::hash(&bytes).short()));
-            durable::write(&copy, &bytes, ReadPermission::Owner)?;
-            durable::write(path, &readable, ReadPermission::Owner)?;
+            durable::write(&copy, &bytes, NewFileReadAccess::Owner)?;
+            durable::write(path, &readable, NewFileReadAccess::Owner)?;
             log::error!(copy:% = copy.display(), bytes = bytes.len() - readable.len(); "provisional.log is damaged, so the audit trail may lack answered requests; give the copy to your auditor");
         }
     }
@@ -58,13 +58,13 @@ pub(super) fn read_and_repair(path: &Path) -> io::Result<Vec<ProvisionalLogEntry
 /// Whether these bytes are the beginning of an entry, and not a whole one with a wrong length.
 fn is_torn(end: &[u8]) -> bool {
     let checked = end
-        .get(FRAME_CHECKSUM_OFFSET..)
+        .get(PROVISIONAL_FRAME_CHECKSUM_OFFSET..)
         .and_then(<[u8]>::split_first_chunk);
     let is_whole =
         checked.is_some_and(|(crc, payload)| wire::checksum(payload) == u32::from_be_bytes(*crc));
     !is_whole
         && matches!(
-            wire::decode::<ProvisionalLogEntry>(end),
+            wire::decode::<NoQuorumTurnEntry>(end),
             Err(wire::Error::Truncated)
         )
 }

@@ -48,14 +48,14 @@ pub async fn of_request(
             .map(of_first_question),
         _ => None,
     };
-    found.unwrap_or_else(|| of_turn(ctx.turn))
+    found.unwrap_or_else(|| of_turn(ctx.turn_id))
 }
 
 /// A request without a user has no affinity with any other.
 pub fn of_user(ctx: &RequestContext) -> RouteAffinity {
     match ctx.user {
         Some(user) => RouteAffinity::Hashed(user.0.into()),
-        None => of_turn(ctx.turn),
+        None => of_turn(ctx.turn_id),
     }
 }
 

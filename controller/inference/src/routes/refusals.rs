@@ -5,7 +5,7 @@ use crate::error::{Error, ProviderFault};
 
 /// Why a model has not taken a request that another may take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RouteRefusalKind {
+pub enum ModelFallbackReason {
     /// The model is busy or down, which may be temporary.
     Busy,
     /// The prompt is too long for the model, or the model is gone.
@@ -16,8 +16,8 @@ pub enum RouteRefusalKind {
 
 /// The errors with which the models of a route have refused one request.
 #[derive(Default)]
-pub struct RouteRefusals {
-    tried: Vec<ModelRefusal>,
+pub struct ModelRouteRefusals {
+    tried: Vec<RouteTargetRefusal>,
     /// Why a hosted model was not even tried.
     skip_reason: Option<Error>,
     /// The route has only one model, whose refusal is final.
@@ -25,12 +25,12 @@ pub struct RouteRefusals {
 }
 
 /// The refusal of one model.
-struct ModelRefusal {
-    kind: RouteRefusalKind,
+struct RouteTargetRefusal {
+    kind: ModelFallbackReason,
     error: Error,
 }
 
-impl RouteRefusals {
+impl ModelRouteRefusals {
     pub fn new(skip_reason: Option<Error>, has_single_model: bool) -> Self {
         Self {
             tried: Vec::new(),
@@ -40,32 +40,32 @@ impl RouteRefusals {
     }
 
     /// Classifies and keeps an error. Returns `None` for one that ends the request.
-    pub fn record(&mut self, error: &Error, is_hosted: bool) -> Option<RouteRefusalKind> {
+    pub fn record(&mut self, error: &Error, is_hosted: bool) -> Option<ModelFallbackReason> {
         let kind = match error {
             Error::NoReplica { .. }
             | Error::QueueFull { .. }
             | Error::ReplicasFull { .. }
-            | Error::DeadlineUnreachable { .. } => RouteRefusalKind::Busy,
+            | Error::DeadlineUnreachable { .. } => ModelFallbackReason::Busy,
             Error::ContextLengthExceeded { .. }
             | Error::PromptTooLong { .. }
             | Error::InputTooLong { .. }
             | Error::UnknownModel { .. }
-            | Error::UnknownStream => RouteRefusalKind::Unsuitable,
+            | Error::UnknownStream => ModelFallbackReason::Unsuitable,
             // A fall-back may lack what the busy target has, such as vision. The request is not wrong then.
             Error::Unsupported { .. } if is_hosted || self.has_busy_model() => {
-                RouteRefusalKind::MissingFeature
+                ModelFallbackReason::MissingFeature
             }
             Error::Provider { fault, .. } => match fault {
                 ProviderFault::Down
                 | ProviderFault::FailedBeforeOutput
-                | ProviderFault::RateLimited { .. } => RouteRefusalKind::Busy,
-                ProviderFault::PromptTooLong { .. } => RouteRefusalKind::Unsuitable,
-                ProviderFault::Rejected(_) => RouteRefusalKind::MissingFeature,
+                | ProviderFault::RateLimited { .. } => ModelFallbackReason::Busy,
+                ProviderFault::PromptTooLong { .. } => ModelFallbackReason::Unsuitable,
+                ProviderFault::Rejected(_) => ModelFallbackReason::MissingFeature,
                 ProviderFault::FailedMidStream | ProviderFault::Filtered => return None,
             },
             _ => return None,
         };
-        self.tried.push(ModelRefusal {
+        self.tried.push(RouteTargetRefusal {
             kind,
             error: error.clone(),
         });
@@ -73,7 +73,9 @@ impl RouteRefusals {
     }
 
     pub fn has_busy_model(&self) -> bool {
-        self.errors_of_kind(RouteRefusalKind::Busy).next().is_some()
+        self.errors_of_kind(ModelFallbackReason::Busy)
+            .next()
+            .is_some()
     }
 
     /// The error for the client, unless no refusal was recorded.
@@ -84,11 +86,12 @@ impl RouteRefusals {
             .or(self.tried.last().map(|refusal| &refusal.error))?;
         // A provider's failure says more than "no replica", and may have a wait.
         let provider_error = self
-            .errors_of_kind(RouteRefusalKind::Busy)
+            .errors_of_kind(ModelFallbackReason::Busy)
             .rfind(|error| error.provider_fault().is_some());
-        if let Some(busy) = provider_error.or(self.errors_of_kind(RouteRefusalKind::Busy).next()) {
+        if let Some(busy) = provider_error.or(self.errors_of_kind(ModelFallbackReason::Busy).next())
+        {
             let is_outage = self
-                .errors_of_kind(RouteRefusalKind::Busy)
+                .errors_of_kind(ModelFallbackReason::Busy)
                 .any(|error| error.provider_fault() != Some(ProviderFault::FailedBeforeOutput));
             let mut client_error = busy.clone();
             match &mut client_error {
@@ -106,7 +109,7 @@ impl RouteRefusals {
             return Some(client_error);
         }
         if let Some(unsuitable) = self
-            .errors_of_kind(RouteRefusalKind::Unsuitable)
+            .errors_of_kind(ModelFallbackReason::Unsuitable)
             .next_back()
         {
             return Some(unsuitable.clone());
@@ -114,7 +117,7 @@ impl RouteRefusals {
         let unsupported = matches!(last, Error::Unsupported { .. }).then_some(last);
         Some(
             match self
-                .errors_of_kind(RouteRefusalKind::MissingFeature)
+                .errors_of_kind(ModelFallbackReason::MissingFeature)
                 .next_back()
                 .or(unsupported)
             {
@@ -131,7 +134,7 @@ impl RouteRefusals {
 
     fn errors_of_kind(
         &self,
-        wanted_kind: RouteRefusalKind,
+        wanted_kind: ModelFallbackReason,
     ) -> impl DoubleEndedIterator<Item = &Error> {
         self.tried
             .iter()

@@ -11,13 +11,13 @@ use izar_consensus::raft::ApplyProgress;
 use izar_consensus::raft::reports::LeaderFitness;
 
 /// A member is slow if it lags by more than this. It then declines leadership for `SLOW_MEMBER_PENALTY_CHECKS`.
-const SLOW_MEMBER_LAG: ApplyLagThreshold = ApplyLagThreshold {
+const SLOW_MEMBER_LAG: LeaderFitnessLagThreshold = LeaderFitnessLagThreshold {
     apply_checks: 1,
     flush_checks: 10,
 };
 const SLOW_MEMBER_PENALTY_CHECKS: u64 = 10;
 /// A leader is stuck if it lags by more than this.
-const STUCK_LEADER_LAG: ApplyLagThreshold = ApplyLagThreshold {
+const STUCK_LEADER_LAG: LeaderFitnessLagThreshold = LeaderFitnessLagThreshold {
     apply_checks: 3,
     flush_checks: 20,
 };
@@ -90,7 +90,7 @@ pub struct LeadershipTransferPolicy {
 
 /// Checks from an entry's commit until it is applied, and from then until the state is flushed.
 #[derive(Clone, Copy)]
-struct ApplyLagThreshold {
+struct LeaderFitnessLagThreshold {
     apply_checks: usize,
     flush_checks: usize,
 }
@@ -174,7 +174,7 @@ impl LeadershipTransferPolicy {
         (!candidates.is_empty()).then_some(LeadershipTransferDecision { reason, candidates })
     }
 
-    fn lags_beyond(&self, threshold: ApplyLagThreshold) -> bool {
+    fn lags_beyond(&self, threshold: LeaderFitnessLagThreshold) -> bool {
         let progress_ago = |checks: usize| self.history.get(checks).copied().unwrap_or_default();
         progress_ago(0).applied_index < progress_ago(threshold.apply_checks).commit_index
             || progress_ago(0).flushed_index < progress_ago(threshold.flush_checks).applied_index

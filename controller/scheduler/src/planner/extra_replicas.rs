@@ -10,12 +10,12 @@ use std::collections::BTreeMap;
 use izar_common::id::{DeploymentId, NodeId, WorkerId};
 use izar_state::{Deployment, ReplicatedConfig, WorkerPlacement};
 
-use super::{PlanBuilder, PlanningTimes, is_agent_lost, matches_deployment, worker_number};
+use super::{PlanBuilder, PlannerTimestamps, is_agent_lost, matches_deployment, worker_number};
 use crate::fleet::FleetView;
 
 /// Why a deployment must give up an extra replica.
 #[derive(Debug)]
-pub enum CapacityShortage {
+pub enum ExtraReplicaLossReason {
     /// The minimum of the deployment `by` needs this worker's capacity.
     Preempted { worker: WorkerId, by: DeploymentId },
     /// The replica has lost its placement, and no agent can take it.
@@ -26,14 +26,14 @@ pub enum CapacityShortage {
 type ScaledUpDeployments<'a> = BTreeMap<&'a DeploymentId, usize>;
 
 /// Workers that must stop, each with the deployment that needs its capacity.
-type Preemptions = Vec<(WorkerId, DeploymentId)>;
+type PreemptedWorkers = Vec<(WorkerId, DeploymentId)>;
 
 /// Returns a deployment that must give up an extra replica.
 pub fn find_shortage<'a>(
     config: &'a ReplicatedConfig,
     fleet: &'a FleetView,
-    times: PlanningTimes,
-) -> Option<(&'a Deployment, CapacityShortage)> {
+    times: PlannerTimestamps,
+) -> Option<(&'a Deployment, ExtraReplicaLossReason)> {
     let mut trial = PlanBuilder {
         times,
         ..PlanBuilder::without_clock(config, fleet)
@@ -43,7 +43,7 @@ pub fn find_shortage<'a>(
         let owner = &config.plan.workers.get(&worker)?.deployment;
         return Some((
             &config.deployments[owner],
-            CapacityShortage::Preempted { worker, by },
+            ExtraReplicaLossReason::Preempted { worker, by },
         ));
     }
     scaled_up.keys().find_map(|id| {
@@ -53,7 +53,7 @@ pub fn find_shortage<'a>(
         let placed = trial.place_workers(deployment, &trial.free_ids(deployment, missing));
         let is_lasting =
             placed < missing && !trial.explain_unplaced(deployment, missing).is_transient;
-        is_lasting.then_some((deployment, CapacityShortage::Unplaced))
+        is_lasting.then_some((deployment, ExtraReplicaLossReason::Unplaced))
     })
 }
 
@@ -61,7 +61,7 @@ pub fn find_shortage<'a>(
 pub fn can_add_replica(
     config: &ReplicatedConfig,
     fleet: &FleetView,
-    times: PlanningTimes,
+    times: PlannerTimestamps,
     deployment: &Deployment,
 ) -> bool {
     let mut trial = PlanBuilder {
@@ -120,8 +120,8 @@ impl<'a> PlanBuilder<'a> {
     }
 
     /// Places the missing replicas of every minimum, and returns the extra replicas that were preempted for them.
-    fn place_minimums(&mut self, scaled_up: &ScaledUpDeployments<'_>) -> Preemptions {
-        let mut preemptions = Preemptions::new();
+    fn place_minimums(&mut self, scaled_up: &ScaledUpDeployments<'_>) -> PreemptedWorkers {
+        let mut preemptions = PreemptedWorkers::new();
         if scaled_up.is_empty() {
             return preemptions;
         }
@@ -148,7 +148,7 @@ impl<'a> PlanBuilder<'a> {
         deployment: &Deployment,
         count: usize,
         scaled_up: &ScaledUpDeployments<'_>,
-        preemptions: &mut Preemptions,
+        preemptions: &mut PreemptedWorkers,
     ) {
         let ids = self.free_ids(deployment, count);
         let mut placed = self.place_workers(deployment, &ids);

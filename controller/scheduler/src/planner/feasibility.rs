@@ -7,22 +7,22 @@ use izar_state::{Deployment, ReplicatedConfig, WorkerPlacement};
 
 use super::PlanBuilder;
 use super::fit::FitError;
-use crate::fleet::{FleetView, UnknownFootprint};
+use crate::fleet::{FleetView, UnknownFootprintReason};
 use crate::gpu_inventory::NoGpuReason;
 
 /// Further reasons of one explanation are only counted.
-const MAX_LISTED_REASONS: usize = 16;
+const MAX_LISTED_INFEASIBILITY_REASONS: usize = 16;
 
 /// Which other workers count as using memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CountedWorkers {
+pub enum CompetingWorkerScope {
     OtherDeployments,
     Nothing,
 }
 
 /// What will become of a deployment's missing replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PlacementOutcome {
+pub enum PlacementFeasibility {
     Placed,
     /// The model or some GPUs are not examined yet.
     Unknown,
@@ -56,7 +56,7 @@ pub fn blocked_reason(
     deployment: &Deployment,
 ) -> Option<String> {
     match PlanBuilder::without_clock(config, fleet).into_outcome(deployment) {
-        PlacementOutcome::Blocked(reason)
+        PlacementFeasibility::Blocked(reason)
             if !PlanBuilder::without_clock(config, fleet).needs_preemption(deployment) =>
         {
             Some(reason)
@@ -70,7 +70,7 @@ pub fn predict_placement(
     config: &ReplicatedConfig,
     fleet: &FleetView,
     deployment: &Deployment,
-) -> PlacementOutcome {
+) -> PlacementFeasibility {
     let mut builder = PlanBuilder::without_clock(config, fleet);
     builder.remove_all_extras();
     builder.into_outcome(deployment)
@@ -82,7 +82,7 @@ pub fn memory_per_replica(
     config: &ReplicatedConfig,
     fleet: &FleetView,
     deployment: &Deployment,
-    counted: CountedWorkers,
+    counted: CompetingWorkerScope,
 ) -> Vec<u64> {
     let mut builder = PlanBuilder::without_clock(config, fleet);
     // A temporary load must not cost another deployment its precision.
@@ -98,7 +98,7 @@ pub fn memory_per_replica(
     for agent in builder.available_agents() {
         let mut placements = by_agent.remove(agent).unwrap_or_default();
         placements.retain(|placement| {
-            counted == CountedWorkers::OtherDeployments
+            counted == CompetingWorkerScope::OtherDeployments
                 && is_other_deployment(placement, deployment)
         });
         let candidates = builder
@@ -124,10 +124,10 @@ fn is_other_deployment(placement: &WorkerPlacement, deployment: &Deployment) -> 
 }
 
 impl PlanBuilder<'_> {
-    fn into_outcome(mut self, deployment: &Deployment) -> PlacementOutcome {
+    fn into_outcome(mut self, deployment: &Deployment) -> PlacementFeasibility {
         let missing = self.missing_replicas(deployment, self.config.min_replicas(deployment));
         if missing == 0 {
-            return PlacementOutcome::Placed;
+            return PlacementFeasibility::Placed;
         }
         let conforming = BTreeSet::from_iter(self.conforming_workers(deployment));
         self.workers.to_mut().retain(|id, placement| {
@@ -135,13 +135,13 @@ impl PlanBuilder<'_> {
         });
         let missing = missing - self.place_workers(deployment, &self.free_ids(deployment, missing));
         if missing == 0 || self.best_candidate(deployment).is_some() {
-            return PlacementOutcome::Placed;
+            return PlacementFeasibility::Placed;
         }
         let explanation = self.explain_unplaced(deployment, missing);
         if explanation.is_transient {
-            PlacementOutcome::Unknown
+            PlacementFeasibility::Unknown
         } else {
-            PlacementOutcome::Blocked(explanation.reason)
+            PlacementFeasibility::Blocked(explanation.reason)
         }
     }
 
@@ -159,7 +159,7 @@ impl PlanBuilder<'_> {
         if let Some(reason) = self.awaited_footprint(deployment) {
             return UnplacedExplanation {
                 reason: with_count(reason.to_string()),
-                is_transient: !matches!(reason, UnknownFootprint::Unreadable(_)),
+                is_transient: !matches!(reason, UnknownFootprintReason::Unreadable(_)),
             };
         }
         let mut reasons = Vec::new();
@@ -179,8 +179,11 @@ impl PlanBuilder<'_> {
                 format!("a replica needs {nodes} servers, and there is room on {free}"),
             );
         }
-        if let more @ 1.. = reasons.len().saturating_sub(MAX_LISTED_REASONS) {
-            reasons.truncate(MAX_LISTED_REASONS);
+        if let more @ 1.. = reasons
+            .len()
+            .saturating_sub(MAX_LISTED_INFEASIBILITY_REASONS)
+        {
+            reasons.truncate(MAX_LISTED_INFEASIBILITY_REASONS);
             reasons.push(format!("and {more} more"));
         }
         if reasons.is_empty() {

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::cmp::Reverse;
 
-use izar_common::engines::EngineKind;
+use izar_common::engines::ModelEngineKind;
 use izar_common::id::{DeploymentId, Hash, NodeId};
 use izar_common::wire::agent::{ComputeDevice, EngineOptions, WeightQuantization};
 use izar_common::wire::external::MultiNodeGroup;
@@ -19,7 +19,7 @@ use crate::gpu_inventory::{self, GPU_OVERHEAD_BYTES, NoGpuReason, OfferedGpu};
 use crate::{disks, gpu_health, offload, sizing};
 
 /// What one agent runs of a worker.
-pub type AgentPlacement<'a> = Cow<'a, WorkerPlacement>;
+pub type WorkerPartOnAgent<'a> = Cow<'a, WorkerPlacement>;
 
 /// An agent and a device on which a worker could run.
 #[derive(Debug, Clone)]
@@ -113,7 +113,7 @@ impl PlanBuilder<'_> {
     pub(super) fn best_candidate_on(
         &self,
         agent: &NodeId,
-        placements: &[AgentPlacement<'_>],
+        placements: &[WorkerPartOnAgent<'_>],
         deployment: &Deployment,
     ) -> Result<PlacementCandidate, FitError> {
         let candidates = self.candidates_on(agent, placements, deployment)?;
@@ -157,7 +157,7 @@ impl PlanBuilder<'_> {
     fn check_disk(
         &self,
         agent: &NodeId,
-        placements: &[AgentPlacement<'_>],
+        placements: &[WorkerPartOnAgent<'_>],
         deployment: &Deployment,
     ) -> Result<(), FitError> {
         let view = self.fleet.agents.get(agent);
@@ -185,13 +185,13 @@ impl PlanBuilder<'_> {
     pub(super) fn candidates_on(
         &self,
         agent: &NodeId,
-        placements: &[AgentPlacement<'_>],
+        placements: &[WorkerPartOnAgent<'_>],
         deployment: &Deployment,
     ) -> Result<Vec<PlacementCandidate>, FitError> {
         if self.config.repair_of(agent).is_some() {
             return Err(FitError::UnderRepair);
         }
-        match self.config.standings.get(agent) {
+        match self.config.cordon_states.get(agent) {
             Some(Standing::Cordoned) => return Err(FitError::Cordoned),
             Some(Standing::Draining { .. }) => return Err(FitError::Draining),
             None => check_constraints(self.fleet, agent, deployment)?,
@@ -273,7 +273,7 @@ impl PlanBuilder<'_> {
         let is_native_engine = engine.external.is_none();
         let mut gpus = gpu_inventory::offered_gpus(
             view,
-            is_native_engine && self.engine_kind(revision) != Some(EngineKind::Echo),
+            is_native_engine && self.engine_kind(revision) != Some(ModelEngineKind::Echo),
         )?;
         let split_problem = view
             .cards
@@ -298,7 +298,7 @@ impl PlanBuilder<'_> {
     fn free_gpus<'v>(
         &self,
         view: &'v AgentView,
-        placements: &[AgentPlacement<'_>],
+        placements: &[WorkerPartOnAgent<'_>],
         deployment: &Deployment,
     ) -> Result<Vec<OfferedGpu<'v>>, FitError> {
         let Deployment {
@@ -332,7 +332,7 @@ impl PlanBuilder<'_> {
         base: &PlacementCandidate,
         view: &AgentView,
         gpu_range: &[OfferedGpu<'_>],
-        placements: &[AgentPlacement<'_>],
+        placements: &[WorkerPartOnAgent<'_>],
         deployment: &Deployment,
     ) -> PlacementCandidate {
         // The working copy may have removed these workers already, but a GPU's readings still include them.
@@ -343,7 +343,7 @@ impl PlanBuilder<'_> {
                 .get(&worker.worker)?
                 .for_agent(&base.agent)
         });
-        let running: Vec<AgentPlacement<'_>> = running.collect();
+        let running: Vec<WorkerPartOnAgent<'_>> = running.collect();
         let free = |gpu: &OfferedGpu<'_>| {
             let usable = gpu.usable_bytes(self.reserved_gpu_bytes(&running, gpu.cuda_index))?;
             Some(usable.saturating_sub(self.reserved_gpu_bytes(placements, gpu.cuda_index)))
@@ -395,7 +395,7 @@ impl PlanBuilder<'_> {
         }
     }
 
-    pub(super) fn engine_kind(&self, revision: &Hash) -> Option<EngineKind> {
+    pub(super) fn engine_kind(&self, revision: &Hash) -> Option<ModelEngineKind> {
         Some(self.config.models.get(revision)?.manifest.engine())
     }
 
@@ -403,11 +403,11 @@ impl PlanBuilder<'_> {
     fn fills_gpus(&self, revision: &Hash, engine: &EngineOptions) -> bool {
         engine.external.is_some()
             || (engine.kv_cache_budget() == 0
-                && self.engine_kind(revision) == Some(EngineKind::Decoder))
+                && self.engine_kind(revision) == Some(ModelEngineKind::Decoder))
     }
 
     /// The memory that the given workers reserve on a GPU.
-    fn reserved_gpu_bytes(&self, workers: &[AgentPlacement<'_>], gpu: u16) -> u64 {
+    fn reserved_gpu_bytes(&self, workers: &[WorkerPartOnAgent<'_>], gpu: u16) -> u64 {
         let bytes = |WorkerPlacement {
                          revision, engine, ..
                      }: &WorkerPlacement| {
@@ -437,12 +437,12 @@ impl PlanBuilder<'_> {
             self.engine_kind(revision),
         ) {
             (Some(footprint), _) => sizing::min_memory_bytes(&footprint, engine),
-            (None, Some(EngineKind::Decoder)) => engine.kv_cache_budget(),
+            (None, Some(ModelEngineKind::Decoder)) => engine.kv_cache_budget(),
             (None, _) => self.model_file_bytes(revision),
         }
     }
 
-    fn host_free_bytes(&self, agent: &NodeId, placements: &[AgentPlacement<'_>]) -> u64 {
+    fn host_free_bytes(&self, agent: &NodeId, placements: &[WorkerPartOnAgent<'_>]) -> u64 {
         let report = self
             .fleet
             .agents
@@ -494,7 +494,7 @@ impl PlanBuilder<'_> {
             self.engine_kind(revision),
         ) {
             (Some(footprint), _) => ranks * sizing::min_memory_bytes(&footprint, engine),
-            (None, Some(EngineKind::Decoder)) => {
+            (None, Some(ModelEngineKind::Decoder)) => {
                 self.model_file_bytes(revision) + ranks * engine.kv_cache_budget()
             }
             (None, _) => self.model_file_bytes(revision),
@@ -537,7 +537,7 @@ pub(super) fn check_constraints(
 }
 
 fn placements_on_gpu<'p>(
-    workers: &'p [AgentPlacement<'_>],
+    workers: &'p [WorkerPartOnAgent<'_>],
     gpu: u16,
 ) -> impl Iterator<Item = &'p WorkerPlacement> {
     workers

@@ -17,7 +17,7 @@ use crate::restarts::{CrashLoopKind, MAX_CRASH_LOOP_BACKOFF_MS, exponential_back
 const RESCHEDULE_BACKOFF_MS: u64 = 5_000;
 
 /// The longest backoff before trying another server while a replica is healthy, which shows that the model works.
-const HEALTHY_PEER_BACKOFF_MS: u64 = 15_000;
+const PROVEN_MODEL_RESCHEDULE_BACKOFF_MS: u64 = 15_000;
 
 impl PlanBuilder<'_> {
     /// A worker's crash loop, if it has one. The members of a group restart together, so the worst of them counts.
@@ -87,8 +87,8 @@ impl PlanBuilder<'_> {
         let backoff_ms =
             exponential_backoff_ms(RESCHEDULE_BACKOFF_MS, earlier_failures) - RESCHEDULE_BACKOFF_MS;
         let is_due = waited_ms >= backoff_ms.min(MAX_CRASH_LOOP_BACKOFF_MS);
-        let is_urgent =
-            waited_ms >= HEALTHY_PEER_BACKOFF_MS && others.iter().any(|id| self.is_healthy(id));
+        let is_urgent = waited_ms >= PROVEN_MODEL_RESCHEDULE_BACKOFF_MS
+            && others.iter().any(|id| self.is_healthy(id));
         let Some(worst) = failing.first().filter(|_| is_due || is_urgent) else {
             return;
         };

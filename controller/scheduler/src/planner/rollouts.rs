@@ -8,16 +8,16 @@ use std::collections::BTreeMap;
 
 use izar_common::health::WorkerState;
 use izar_common::id::{DeploymentId, WorkerId};
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_state::deployments::rollouts::{RolloutFailure, RolloutStatus};
 use izar_state::{Deployment, ReplicatedConfig};
 
-use super::{PlacementOutcome, PlanBuilder, blocked_reason, is_outdated, predict_placement};
+use super::{PlacementFeasibility, PlanBuilder, blocked_reason, is_outdated, predict_placement};
 use crate::fleet::FleetView;
 use crate::restarts::CrashLoopKind;
 
 /// After this many failed placements, the change is to blame rather than a server.
-const MAX_FAILED_PLACEMENTS: u32 = 2;
+const MAX_ROLLOUT_PLACEMENT_FAILURES: u32 = 2;
 
 /// How long a change may leave a deployment without any worker. A GPU that was just freed looks full.
 const BLOCKED_ROLLOUT_TIMEOUT_MS: u64 = 30_000;
@@ -26,18 +26,18 @@ const BLOCKED_ROLLOUT_TIMEOUT_MS: u64 = 30_000;
 const MAX_FAILURE_REASON_CHARS: usize = 1_000;
 
 /// After an upgrade every deployment gets an update, and planning must go on.
-const MAX_ROLLOUT_UPDATES: usize = 16;
+const MAX_ROLLOUT_UPDATES_PER_ROUND: usize = 16;
 
 /// A deployment's new rollout record; `None` deletes it.
 pub type RolloutUpdate = (DeploymentId, Option<RolloutStatus>);
 
 /// What the leader remembers between rounds. Soft state.
 #[derive(Debug, Default)]
-pub struct RolloutMonitor {
+pub struct BlockedRolloutTracker {
     blocked_since_ms: BTreeMap<DeploymentId, u64>,
 }
 
-impl RolloutMonitor {
+impl BlockedRolloutTracker {
     /// Returns the rollout records that should change.
     pub fn updates(
         &mut self,
@@ -65,7 +65,7 @@ impl RolloutMonitor {
             .filter(|id| config.deployment_of_any_site(id).is_none());
         changed
             .chain(removed.map(|id| (id.clone(), None)))
-            .take(MAX_ROLLOUT_UPDATES)
+            .take(MAX_ROLLOUT_UPDATES_PER_ROUND)
             .collect()
     }
 }
@@ -141,7 +141,7 @@ impl PlanBuilder<'_> {
         };
         (known_failure != Some(&failure)).then(|| RolloutStatus {
             proven: rollout.proven.clone(),
-            failure: Some(Tagged(failure)),
+            failure: Some(Extensible(failure)),
         })
     }
 
@@ -163,7 +163,7 @@ impl PlanBuilder<'_> {
             .iter()
             .find(|id| self.crash_loop(id) == Some(CrashLoopKind::CannotStart))?;
         if new_workers.iter().any(|id| self.is_starting(id))
-            || (self.failed_placement_count(saved) < MAX_FAILED_PLACEMENTS
+            || (self.failed_placement_count(saved) < MAX_ROLLOUT_PLACEMENT_FAILURES
                 && self.candidate_on_other_server(saved, id).is_some())
         {
             return None;
@@ -195,7 +195,7 @@ impl PlanBuilder<'_> {
             .insert(saved.id.clone(), previous.clone());
         !matches!(
             predict_placement(&reverted, self.fleet, &previous),
-            PlacementOutcome::Blocked(_)
+            PlacementFeasibility::Blocked(_)
         )
     }
 }

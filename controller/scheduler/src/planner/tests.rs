@@ -9,7 +9,7 @@ use super::*;
 use crate::fixture::{config, empty_report, fleet, gpu};
 
 const NOW: u64 = 1_000_000;
-const TIMES: PlanningTimes = PlanningTimes {
+const TIMES: PlannerTimestamps = PlannerTimestamps {
     now_ms: NOW,
     leader_since_ms: 0,
 };
@@ -26,7 +26,7 @@ fn words(workers: &BTreeMap<WorkerId, WorkerPlacement>) -> String {
     workers.iter().map(word).collect::<Vec<_>>().join(" ")
 }
 
-fn next(config: &ReplicatedConfig, fleet: &FleetView, times: PlanningTimes) -> String {
+fn next(config: &ReplicatedConfig, fleet: &FleetView, times: PlannerTimestamps) -> String {
     let mut config = config.clone();
     let Some(next) = next_plan(&config, fleet, times) else {
         return "same".into();
@@ -187,7 +187,7 @@ fn a_lost_agent_loses_its_workers_only_if_another_can_take_them() {
 
 #[test]
 fn no_agent_is_lost_while_the_leader_or_the_controller_is_new() {
-    let times = PlanningTimes {
+    let times = PlannerTimestamps {
         now_ms: NOW,
         leader_since_ms: NOW - NEW_LEADER_GRACE_MS + 1,
     };
@@ -278,7 +278,7 @@ fn without_room_for_both_the_old_worker_goes_first() {
 fn a_draining_agent_keeps_its_workers_until_others_replace_them() {
     let drained = |current: &str, said: &str, age_ms: u64| {
         let mut config = config("m 1", current);
-        config.standings.insert(
+        config.cordon_states.insert(
             "a1".parse().unwrap(),
             Standing::Draining { within_ms: 5_000 },
         );
@@ -382,7 +382,7 @@ fn constraints_are_kept_and_missing_workers_are_explained() {
 fn a_cordoned_agent_keeps_its_workers_and_gets_no_new_ones() {
     let mut config = config("m 2", "m.0@a1");
     config
-        .standings
+        .cordon_states
         .insert("a1".parse().unwrap(), Standing::Cordoned);
     assert_eq!(next(&config, &agents("a1 a2"), TIMES), "m.0@a1 m.1@a2");
     assert_eq!(next(&config, &agents("a1"), TIMES), "same");
@@ -421,9 +421,9 @@ fn a_change_never_leaves_fewer_ready_workers() {
                     1 => deployment.engine.max_batch = draw(8) as u32 + 1,
                     _ => {
                         let agent = format!("a{}", draw(3) + 1).parse().unwrap();
-                        config.standings.clear();
+                        config.cordon_states.clear();
                         config
-                            .standings
+                            .cordon_states
                             .insert(agent, Standing::Draining { within_ms: 2_000 });
                     }
                 }
@@ -431,7 +431,7 @@ fn a_change_never_leaves_fewer_ready_workers() {
             if let Some(plan) = next_plan(
                 &config,
                 &fleet,
-                PlanningTimes {
+                PlannerTimestamps {
                     now_ms,
                     leader_since_ms: 0,
                 },
@@ -536,7 +536,7 @@ fn a_worker_is_replaced_if_its_gpu_made_it_fail_and_not_for_other_failures() {
 
 #[test]
 fn a_split_model_goes_where_its_gpus_are_healthy_and_share_nvlink() {
-    use izar_common::health::gpu::{GpuHealthMode, GpuState};
+    use izar_common::health::gpu::{GpuState, UnhealthyGpuPolicy};
     let mut fleet = agents("a1 a2 a3");
     let mut config = config("m 1", "");
     let engine = &mut config.deployments.get_mut("m").unwrap().engine;
@@ -548,7 +548,7 @@ fn a_split_model_goes_where_its_gpus_are_healthy_and_share_nvlink() {
         ("a3", true, GpuState::Healthy),
     ] {
         let mut report = empty_report();
-        report.health.mode = GpuHealthMode::Advise;
+        report.health.mode = UnhealthyGpuPolicy::Advise;
         report.health.gpus = vec![gpu("gpu-1", GpuState::Healthy), gpu("gpu-2", second)];
         for (index, gpu) in (0..).zip(&mut report.health.gpus) {
             gpu.index = index;
@@ -562,7 +562,7 @@ fn a_split_model_goes_where_its_gpus_are_healthy_and_share_nvlink() {
 
 #[test]
 fn a_cordoned_gpu_gets_no_worker_and_does_not_count_as_free() {
-    use izar_common::health::gpu::{GpuHealthMode, GpuState};
+    use izar_common::health::gpu::{GpuState, UnhealthyGpuPolicy};
     let mut fleet = agents("a1");
     let mut report = empty_report();
     report.gpus = 2;
@@ -580,22 +580,30 @@ fn a_cordoned_gpu_gets_no_worker_and_does_not_count_as_free() {
         assert_eq!(next(&config, &fleet, TIMES), expected);
     };
     check(
-        GpuHealthMode::Advise,
+        UnhealthyGpuPolicy::Advise,
         &|m| m.engine.device = ComputeDevice::Cuda(0),
         "same",
     );
     check(
-        GpuHealthMode::Advise,
+        UnhealthyGpuPolicy::Advise,
         &|m| m.engine.device = ComputeDevice::Cuda(1),
         "m.0@a1",
     );
     check(
-        GpuHealthMode::Observe,
+        UnhealthyGpuPolicy::Observe,
         &|m| m.engine.device = ComputeDevice::Cuda(0),
         "m.0@a1",
     );
-    check(GpuHealthMode::Advise, &|m| m.constraints.gpus = 2, "same");
-    check(GpuHealthMode::Advise, &|m| m.constraints.gpus = 1, "m.0@a1");
+    check(
+        UnhealthyGpuPolicy::Advise,
+        &|m| m.constraints.gpus = 2,
+        "same",
+    );
+    check(
+        UnhealthyGpuPolicy::Advise,
+        &|m| m.constraints.gpus = 1,
+        "m.0@a1",
+    );
 }
 
 #[test]
@@ -620,10 +628,10 @@ fn an_agent_whose_gpus_are_repaired_counts_as_drained_and_only_as_long() {
     assert_eq!(next(&config, &fleet(both, NOW), TIMES), "same");
     // What an operator has set takes precedence.
     config
-        .standings
+        .cordon_states
         .insert("a1".parse().unwrap(), Standing::Draining { within_ms: 7 });
     assert_eq!(
-        config.standing(&"a1".parse().unwrap()),
+        config.cordon_state(&"a1".parse().unwrap()),
         Some(Standing::Draining { within_ms: 7 })
     );
 }
@@ -654,7 +662,7 @@ fn an_agent_can_be_emptied_if_all_that_serves_there_has_room_elsewhere() {
     check("a1 m.0 ready 0 0 0", &|_| (), false);
     let cordoned = |config: &mut ReplicatedConfig| {
         _ = config
-            .standings
+            .cordon_states
             .insert("a2".parse().unwrap(), Standing::Cordoned)
     };
     check(serve, &cordoned, false);

@@ -12,7 +12,7 @@ use super::{QueueRequest, QueueTicket};
 
 /// Requests without a deadline are sorted as if they had this much time. It only affects the order:
 /// otherwise newer requests with a deadline would overtake them for ever.
-const DEFAULT_SORT_DEADLINE: Duration = Duration::from_secs(10);
+const ASSUMED_DEADLINE_FOR_ORDERING: Duration = Duration::from_secs(10);
 
 /// A waiting request.
 #[derive(Debug, Clone)]
@@ -38,7 +38,7 @@ impl QueueEntry {
             deadline: self
                 .request
                 .deadline
-                .unwrap_or(self.arrived_at + DEFAULT_SORT_DEADLINE),
+                .unwrap_or(self.arrived_at + ASSUMED_DEADLINE_FOR_ORDERING),
             ticket: self.ticket,
         }
     }

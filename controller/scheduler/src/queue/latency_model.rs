@@ -16,10 +16,10 @@ const FORGETTING_FACTOR: f64 = 0.97;
 
 /// Mean deviations that the upper bound adds to the expected time. Two and a half of them are two standard deviations
 /// of a normal distribution, which 97 of 100 jobs stay within.
-const UPPER_BOUND_DEVIATIONS: f64 = 2.5;
+const LATENCY_BOUND_MEAN_DEVIATIONS: f64 = 2.5;
 
 /// Assumed spread for the first jobs, while nothing is known about it.
-const INITIAL_RELATIVE_DEVIATION: f64 = 0.2;
+const INITIAL_LATENCY_RELATIVE_DEVIATION: f64 = 0.2;
 
 /// What a job's time depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,14 +90,14 @@ impl LatencyModel {
         let uncorrected_s =
             prefill_s + self.decode.predict(load).unwrap_or(0.0) * (answer_tokens - 1.0).max(0.0);
         let (ratio, deviation) = match self.correction.count {
-            0 => (1.0, INITIAL_RELATIVE_DEVIATION),
+            0 => (1.0, INITIAL_LATENCY_RELATIVE_DEVIATION),
             _ => (self.correction.value, self.correction.deviation),
         };
         JobEstimate {
             tokens,
             uncorrected_s,
             expected_s: uncorrected_s * ratio,
-            upper_bound_s: uncorrected_s * (ratio + UPPER_BOUND_DEVIATIONS * deviation),
+            upper_bound_s: uncorrected_s * (ratio + LATENCY_BOUND_MEAN_DEVIATIONS * deviation),
         }
     }
 
@@ -184,7 +184,7 @@ impl MovingAverage {
     fn learn(&mut self, x: f64) {
         if self.count == 0 {
             self.value = x;
-            self.deviation = INITIAL_RELATIVE_DEVIATION * x;
+            self.deviation = INITIAL_LATENCY_RELATIVE_DEVIATION * x;
         }
         self.count = self.count.saturating_add(1);
         // The first few values have equal weight.

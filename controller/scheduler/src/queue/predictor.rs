@@ -15,16 +15,16 @@ use crate::planted::PlantedBug;
 /// A job that takes this many times as long as expected has stalled. It counts as if it had taken no longer.
 const STALL_SLOWDOWN_FACTOR: f64 = 4.0;
 /// After this many stalls without a normal job between them, the workers have become slow.
-const STALLS_BEFORE_RESET: u32 = 3;
+const STALLS_BEFORE_PREDICTOR_RESET: u32 = 3;
 
 /// A job is an outlier if it takes this many times as long as expected, or the inverse.
-const LATENCY_OUTLIER_FACTOR: f64 = 2.0;
+const JOB_DURATION_OUTLIER_FACTOR: f64 = 2.0;
 /// After this many fast outliers in a row, the workers have become fast. A few such jobs may only have found their
 /// prompts in a prefix cache.
-const FAST_JOBS_BEFORE_RESET: u32 = 5;
+const FAST_JOBS_BEFORE_PREDICTOR_RESET: u32 = 5;
 
 /// The model is not trusted for this many jobs after its start or a slow outlier: about as many as it remembers.
-const JOBS_BEFORE_MODEL_TRUSTED: u32 = 30;
+const JOBS_BEFORE_LATENCY_MODEL_TRUSTED: u32 = 30;
 /// How long a model that is not trusted may cause refusals without a probe.
 const LATENCY_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// After this time without a finished job or a probe, any model may be wrong.
@@ -45,7 +45,7 @@ pub struct LatencyPredictor {
     normal_streak: u32,
     /// The first refusal since the last probe ended.
     first_refused_at: Option<Instant>,
-    running_probes: u32,
+    running_estimate_probes: u32,
 }
 
 impl LatencyPredictor {
@@ -54,16 +54,16 @@ impl LatencyPredictor {
         let is_stale = self
             .last_activity
             .is_none_or(|last| last + LATENCY_MODEL_STALE_AFTER <= now);
-        let is_due = self.normal_streak < JOBS_BEFORE_MODEL_TRUSTED
+        let is_due = self.normal_streak < JOBS_BEFORE_LATENCY_MODEL_TRUSTED
             && !PlantedBug::RemembersStall.is_planted()
-            && self.running_probes == 0
+            && self.running_estimate_probes == 0
             && *self.first_refused_at.get_or_insert(now) + LATENCY_PROBE_INTERVAL <= now;
         if !is_stale && !is_due {
             return false;
         }
         self.last_activity = Some(now);
         self.first_refused_at = None;
-        self.running_probes += 1;
+        self.running_estimate_probes += 1;
         true
     }
 
@@ -74,7 +74,7 @@ impl LatencyPredictor {
         measurement: Option<JobMeasurement>,
         now: Instant,
     ) -> bool {
-        self.running_probes -= u32::from(job.is_probe);
+        self.running_estimate_probes -= u32::from(job.is_estimate_probe);
         let Some(mut measurement) =
             measurement.filter(|_| Some(job.dispatched_at) >= self.reset_at)
         else {
@@ -99,14 +99,17 @@ impl LatencyPredictor {
         update_streak(&mut self.stall_streak, has_stalled);
         update_streak(
             &mut self.fast_streak,
-            slowness < 1.0 / LATENCY_OUTLIER_FACTOR,
+            slowness < 1.0 / JOB_DURATION_OUTLIER_FACTOR,
         );
-        update_streak(&mut self.normal_streak, slowness < LATENCY_OUTLIER_FACTOR);
+        update_streak(
+            &mut self.normal_streak,
+            slowness < JOB_DURATION_OUTLIER_FACTOR,
+        );
 
-        let is_refuted = job.is_probe && Some(now) <= job.request.deadline;
+        let is_refuted = job.is_estimate_probe && Some(now) <= job.request.deadline;
         if is_refuted
-            || self.stall_streak >= STALLS_BEFORE_RESET
-            || self.fast_streak >= FAST_JOBS_BEFORE_RESET
+            || self.stall_streak >= STALLS_BEFORE_PREDICTOR_RESET
+            || self.fast_streak >= FAST_JOBS_BEFORE_PREDICTOR_RESET
         {
             if is_refuted {
                 self.model.reset_answer_length(size);

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::id::ProjectId;
 
-use super::RequestSender;
+use super::RequestOriginator;
 use super::class_queue::{QueueEntry, QueueSortKey, QueueTotals};
 use super::round_robin::RoundRobin;
 
@@ -60,7 +60,7 @@ impl TenantQueue {
         // others until every earlier deadline is served.
         let is_overtaken = self.with_deadline.first().is_some_and(|first| first < head);
         if !is_overtaken || request.deadline.is_some() {
-            let RequestSender { project, user } = &request.sender;
+            let RequestOriginator { project, user } = &request.sender;
             self.projects.move_to_back(project).users.move_to_back(user);
         }
     }
@@ -72,10 +72,10 @@ impl TenantQueue {
 
     /// Returns an entry that should be displaced by one of `sender`, because its project has more entries than the
     /// sender's would have, or its user more than the sender.
-    pub fn victim_for(&self, sender: &RequestSender) -> Option<&QueueEntry> {
+    pub fn victim_for(&self, sender: &RequestOriginator) -> Option<&QueueEntry> {
         let project = self.projects.get(&sender.project);
         if self.busiest_project()?.entry_count
-            > project.map_or(0, |sender_entries| sender_entries.entry_count) + 1
+            > project.map_or(0, |project| project.entry_count) + 1
         {
             return self.newest_of_busiest();
         }

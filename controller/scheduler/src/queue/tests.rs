@@ -21,7 +21,7 @@ fn request(class: PriorityClass, tenant: &str) -> QueueRequest {
     QueueRequest {
         class,
         tenant,
-        sender: RequestSender::default(),
+        sender: RequestOriginator::default(),
         weight: 1,
         deadline: None,
         size: size(10, 10),
@@ -46,8 +46,8 @@ fn taught(now: Instant) -> DeploymentQueue {
             estimate: queue.predictor.model.estimate(size(10, 10), load),
             dispatched_at: now,
             load,
-            is_reported: true,
-            is_probe: false,
+            is_counted_as_load: true,
+            is_estimate_probe: false,
             charged_period: None,
         };
         let measurement = JobMeasurement {
@@ -62,8 +62,8 @@ fn taught(now: Instant) -> DeploymentQueue {
 }
 
 fn waits(queue: &mut DeploymentQueue, request: QueueRequest, now: Instant) -> QueueTicket {
-    match queue.admit(request, room(0), now) {
-        AdmissionDecision::Queued { ticket, .. } => ticket,
+    match queue.try_enqueue(request, room(0), now) {
+        EnqueueDecision::Queued { ticket, .. } => ticket,
         other => panic!("{other:?}"),
     }
 }
@@ -79,9 +79,9 @@ fn many(
         .collect()
 }
 
-fn refused(offer: AdmissionDecision) -> QueueRefusal {
+fn refused(offer: EnqueueDecision) -> QueueRefusal {
     match offer {
-        AdmissionDecision::Refused(refusal) => refusal,
+        EnqueueDecision::Refused(refusal) => refusal,
         other => panic!("{other:?}"),
     }
 }
@@ -104,22 +104,22 @@ fn drain(queue: &mut DeploymentQueue, now: Instant) -> Vec<QueueTicket> {
 fn a_request_is_dispatched_at_once_if_there_is_room_and_waits_otherwise() {
     let mut queue = DeploymentQueue::default();
     let now = Instant::now();
-    let offer = queue.admit(request(PriorityClass::Interactive, "a"), room(1), now);
-    let AdmissionDecision::Dispatched(first) = offer else {
+    let offer = queue.try_enqueue(request(PriorityClass::Interactive, "a"), room(1), now);
+    let EnqueueDecision::Dispatched(first) = offer else {
         panic!("{offer:?}")
     };
     // No worker reports the first job yet, so `free_slots` is one too high.
-    let second = queue.admit(request(PriorityClass::Interactive, "a"), room(1), now);
+    let second = queue.try_enqueue(request(PriorityClass::Interactive, "a"), room(1), now);
     assert_eq!(
         second,
-        AdmissionDecision::Queued {
+        EnqueueDecision::Queued {
             ticket: 2,
             ahead: 0
         }
     );
     queue.dispatch_waiting(room(1), now);
     assert_eq!(queue.take_outcomes(), []);
-    queue.mark_reported(first);
+    queue.mark_counted_as_load(first);
     queue.dispatch_waiting(room(1), now);
     assert_eq!(queue.take_outcomes(), [(2, WaitOutcome::Dispatched)]);
     queue.finish(first, None, now);
@@ -235,21 +235,18 @@ fn a_full_queue_refuses_and_says_when_there_is_room() {
             MAX_WAITING_PER_TENANT,
             now,
         );
-        let full = refused(queue.admit(request(PriorityClass::Batch, tenant), room(0), now));
-        assert_eq!(full.reason, RefusalReason::TenantFull);
+        let full = refused(queue.try_enqueue(request(PriorityClass::Batch, tenant), room(0), now));
+        assert_eq!(full.reason, QueueRefusalReason::TenantFull);
         assert!(full.retry_after >= Duration::from_secs(1), "{full:?}");
     }
     assert_eq!(queue.len(), MAX_WAITING_REQUESTS);
     // The two tenants have half of the queue each; a third one has less than both.
-    let third = queue.admit(request(PriorityClass::Batch, "c"), room(0), now);
-    assert!(
-        matches!(third, AdmissionDecision::Queued { .. }),
-        "{third:?}"
-    );
+    let third = queue.try_enqueue(request(PriorityClass::Batch, "c"), room(0), now);
+    assert!(matches!(third, EnqueueDecision::Queued { .. }), "{third:?}");
     let [(displaced, WaitOutcome::Refused(refusal))] = queue.take_outcomes()[..] else {
         panic!("one is displaced")
     };
-    assert_eq!(refusal.reason, RefusalReason::Displaced);
+    assert_eq!(refusal.reason, QueueRefusalReason::Displaced);
     assert!(
         [MAX_WAITING_PER_TENANT, MAX_WAITING_REQUESTS].contains(&(displaced as usize)),
         "the newest of a tenant: {displaced}"
@@ -273,7 +270,7 @@ fn a_more_urgent_request_displaces_the_same_tenants_newest_batch() {
     };
     assert_eq!(
         (displaced, refusal.reason),
-        (*tickets.last().unwrap(), RefusalReason::Displaced)
+        (*tickets.last().unwrap(), QueueRefusalReason::Displaced)
     );
 }
 
@@ -285,18 +282,18 @@ fn a_deadline_that_cannot_be_met_is_refused_at_once() {
         deadline: Some(now + ms * MS),
         ..request(PriorityClass::Interactive, "a")
     };
-    let alone = refused(queue.admit(by(50), room(4), now));
+    let alone = refused(queue.try_enqueue(by(50), room(4), now));
     assert_eq!(
         (alone.reason, alone.retry_after),
-        (RefusalReason::Deadline, Duration::from_secs(1))
+        (QueueRefusalReason::Deadline, Duration::from_secs(1))
     );
     assert!(
         alone.expected_duration >= 90 * MS && alone.expected_duration <= 110 * MS,
         "{alone:?}"
     );
     assert!(matches!(
-        queue.admit(by(150), room(4), now),
-        AdmissionDecision::Dispatched(_)
+        queue.try_enqueue(by(150), room(4), now),
+        EnqueueDecision::Dispatched(_)
     ));
     // 40 jobs of 100 ms wait for one place: that is four seconds, plus some caution.
     many(
@@ -305,7 +302,7 @@ fn a_deadline_that_cannot_be_met_is_refused_at_once() {
         40,
         now,
     );
-    let behind = refused(queue.admit(
+    let behind = refused(queue.try_enqueue(
         QueueRequest {
             deadline: Some(now + 11_000 * MS),
             ..by(0)
@@ -313,14 +310,14 @@ fn a_deadline_that_cannot_be_met_is_refused_at_once() {
         room(0),
         now + 9_000 * MS,
     ));
-    assert_eq!(behind.reason, RefusalReason::Deadline);
+    assert_eq!(behind.reason, QueueRefusalReason::Deadline);
     assert!(
         (2..=5).contains(&behind.retry_after.as_secs()),
         "{behind:?}"
     );
     assert!(matches!(
-        queue.admit(by(9_000), room(0), now),
-        AdmissionDecision::Queued { .. }
+        queue.try_enqueue(by(9_000), room(0), now),
+        EnqueueDecision::Queued { .. }
     ));
 }
 
@@ -330,8 +327,8 @@ fn only_slow_urgent_answers_get_an_urgent_request_refused() {
         let now = Instant::now();
         let mut queue = taught(now);
         for _ in 0..30 {
-            let offer = queue.admit(request(class, "a"), room(1), now);
-            let AdmissionDecision::Dispatched(ticket) = offer else {
+            let offer = queue.try_enqueue(request(class, "a"), room(1), now);
+            let EnqueueDecision::Dispatched(ticket) = offer else {
                 panic!("{offer:?}")
             };
             let slow = JobMeasurement {
@@ -345,8 +342,8 @@ fn only_slow_urgent_answers_get_an_urgent_request_refused() {
             deadline: Some(now + 200 * MS),
             ..request(PriorityClass::Urgent, "b")
         };
-        let offer = queue.admit(check, room(0), now);
-        let is_dispatched = matches!(offer, AdmissionDecision::Dispatched(_));
+        let offer = queue.try_enqueue(check, room(0), now);
+        let is_dispatched = matches!(offer, EnqueueDecision::Dispatched(_));
         assert_eq!(is_dispatched, class != PriorityClass::Urgent, "{offer:?}");
     }
 }
@@ -365,20 +362,17 @@ fn an_urgent_request_needs_a_margin_only_beside_another() {
         total_time: 170 * MS,
     };
     for _ in 0..12 {
-        let offer = queue.admit(check(), room(1), now);
-        let AdmissionDecision::Dispatched(ticket) = offer else {
+        let offer = queue.try_enqueue(check(), room(1), now);
+        let EnqueueDecision::Dispatched(ticket) = offer else {
             panic!("{offer:?}")
         };
         queue.finish(ticket, Some(measurement), now);
     }
-    let offers = [check(), check()].map(|check| queue.admit(check, room(1), now));
+    let offers = [check(), check()].map(|check| queue.try_enqueue(check, room(1), now));
     assert!(
         matches!(
             offers,
-            [
-                AdmissionDecision::Dispatched(_),
-                AdmissionDecision::Refused(_)
-            ]
+            [EnqueueDecision::Dispatched(_), EnqueueDecision::Refused(_)]
         ),
         "{offers:?}"
     );
@@ -394,12 +388,12 @@ fn an_old_estimate_lets_one_request_through() {
         ..request(PriorityClass::Interactive, "a")
     };
     assert!(matches!(
-        queue.admit(hasty.clone(), room(4), later),
-        AdmissionDecision::Dispatched(_)
+        queue.try_enqueue(hasty.clone(), room(4), later),
+        EnqueueDecision::Dispatched(_)
     ));
     assert_eq!(
-        refused(queue.admit(hasty, room(4), later)).reason,
-        RefusalReason::Deadline
+        refused(queue.try_enqueue(hasty, room(4), later)).reason,
+        QueueRefusalReason::Deadline
     );
 }
 
@@ -426,7 +420,7 @@ fn a_waiting_request_is_refused_once_it_can_no_longer_be_in_time() {
     queue.dispatch_waiting(room(1), due + MS);
     let verdicts = queue.take_outcomes();
     assert!(
-        matches!(&verdicts[..], [(found, WaitOutcome::Refused(QueueRefusal { reason: RefusalReason::Deadline, .. }))] if *found == ticket),
+        matches!(&verdicts[..], [(found, WaitOutcome::Refused(QueueRefusal { reason: QueueRefusalReason::Deadline, .. }))] if *found == ticket),
         "{verdicts:?}"
     );
     assert_eq!((queue.len(), queue.next_deadline()), (0, None));
@@ -440,12 +434,14 @@ fn a_new_request_never_makes_an_accepted_one_of_its_tenant_late() {
         deadline: Some(now + ms * MS),
         ..request(PriorityClass::Interactive, "a")
     };
-    let AdmissionDecision::Dispatched(_) = queue.admit(by(10_000), room(1), now) else {
+    let EnqueueDecision::Dispatched(_) = queue.try_enqueue(by(10_000), room(1), now) else {
         panic!("there is room")
     };
     let mut accepted = Vec::new();
     for deadline in [900, 800, 700, 600, 500] {
-        if let AdmissionDecision::Queued { ticket, .. } = queue.admit(by(deadline), room(0), now) {
+        if let EnqueueDecision::Queued { ticket, .. } =
+            queue.try_enqueue(by(deadline), room(0), now)
+        {
             accepted.push((ticket, deadline));
         }
     }
@@ -471,31 +467,31 @@ fn an_urgent_request_uses_the_reserve_or_is_refused_at_once() {
         now,
     );
     let urgent = || request(PriorityClass::Urgent, "b");
-    let first = queue.admit(urgent(), room(0), now);
+    let first = queue.try_enqueue(urgent(), room(0), now);
     assert!(
-        matches!(first, AdmissionDecision::Dispatched(_)),
+        matches!(first, EnqueueDecision::Dispatched(_)),
         "it uses the reserve: {first:?}"
     );
     // The reserve has one place, and no worker reports the first job yet.
-    let AdmissionDecision::Dispatched(ticket) = first else {
+    let EnqueueDecision::Dispatched(ticket) = first else {
         unreachable!()
     };
-    queue.mark_reported(ticket);
-    let second = queue.admit(urgent(), room(0), now);
-    let AdmissionDecision::Dispatched(other) = second else {
+    queue.mark_counted_as_load(ticket);
+    let second = queue.try_enqueue(urgent(), room(0), now);
+    let EnqueueDecision::Dispatched(other) = second else {
         panic!("{second:?}")
     };
-    queue.mark_reported(other);
-    let third = refused(queue.admit(urgent(), room(0), now));
+    queue.mark_counted_as_load(other);
+    let third = refused(queue.try_enqueue(urgent(), room(0), now));
     assert_eq!(
         (third.reason, third.retry_after),
-        (RefusalReason::WaitTooLong, Duration::from_secs(1)),
+        (QueueRefusalReason::WaitTooLong, Duration::from_secs(1)),
         "two run at once at most"
     );
     queue.finish(ticket, None, now);
     assert!(matches!(
-        queue.admit(urgent(), room(0), now),
-        AdmissionDecision::Dispatched(_)
+        queue.try_enqueue(urgent(), room(0), now),
+        EnqueueDecision::Dispatched(_)
     ));
 }
 
@@ -516,7 +512,7 @@ fn without_workers_all_waiting_requests_are_refused() {
     let mut queue = DeploymentQueue::default();
     let now = Instant::now();
     let tickets = many(&mut queue, &request(PriorityClass::Batch, "a"), 3, now);
-    queue.refuse_all(RefusalReason::NoWorker);
+    queue.refuse_all(QueueRefusalReason::NoWorker);
     let verdicts = queue.take_outcomes();
     assert_eq!(
         verdicts
@@ -686,7 +682,7 @@ mod overload {
                     let entry = QueueRequest {
                         class,
                         tenant: TenantId::new(tenant.name).unwrap(),
-                        sender: RequestSender {
+                        sender: RequestOriginator {
                             project: format!("p{}", seen.offered % 5 / 4).parse().unwrap(),
                             user: Some(u64::from(seen.offered % 3)),
                         },
@@ -695,18 +691,18 @@ mod overload {
                         size,
                     };
                     seen.offered += 1;
-                    let ticket = match queue.admit(entry, capacity(running.len()), now) {
-                        AdmissionDecision::Refused(refusal) => {
+                    let ticket = match queue.try_enqueue(entry, capacity(running.len()), now) {
+                        EnqueueDecision::Refused(refusal) => {
                             assert!(refusal.retry_after >= Duration::from_secs(1), "{refusal:?}");
                             continue;
                         }
-                        AdmissionDecision::Dispatched(ticket) => {
+                        EnqueueDecision::Dispatched(ticket) => {
                             *seen.verdicts.entry(ticket).or_default() += 1;
                             begin_job(ticket, &request, now, &mut running, &mut events, &mut dice);
-                            queue.mark_reported(ticket);
+                            queue.mark_counted_as_load(ticket);
                             ticket
                         }
-                        AdmissionDecision::Queued { ticket, .. } => {
+                        EnqueueDecision::Queued { ticket, .. } => {
                             if request.leaves {
                                 events.insert((now + 50 * MS, Event::Leave(ticket)));
                             }
@@ -726,7 +722,7 @@ mod overload {
                     };
                     queue.finish(ticket, Some(measurement), now);
                     seen.classes[request.class as usize] += 1;
-                    let slow = now > request.arrived + URGENT_ANSWER_TIMEOUT;
+                    let slow = now > request.arrived + URGENT_CLASS_ANSWER_TIMEOUT;
                     seen.slow_urgent += u32::from(request.class == PriorityClass::Urgent && slow);
                     seen.busy_s += if now < at(plan.seconds) { whole } else { 0.0 };
                     if let Some(deadline) = request.deadline {
@@ -766,7 +762,7 @@ mod overload {
                             &mut events,
                             &mut dice,
                         );
-                        queue.mark_reported(ticket);
+                        queue.mark_counted_as_load(ticket);
                     }
                     WaitOutcome::Refused(_) => {
                         let request = requests.remove(&ticket).unwrap();
@@ -837,8 +833,8 @@ mod overload {
                     seen.slow_urgent
                 );
                 assert!(
-                    batch * DISPATCHES_PER_BATCH_REQUEST * 10 >= interactive * 9,
-                    "seed {seed}: one of {DISPATCHES_PER_BATCH_REQUEST} is a batch"
+                    batch * DISPATCHES_PER_BATCH_CLASS_REQUEST * 10 >= interactive * 9,
+                    "seed {seed}: one of {DISPATCHES_PER_BATCH_CLASS_REQUEST} is a batch"
                 );
             }
             assert!(

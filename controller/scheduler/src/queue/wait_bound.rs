@@ -6,7 +6,7 @@
 //! it gets a slot, at the latest, when m + 1 running jobs have ended. Other tenants are counted with their whole share,
 //! whether or not they have sent requests for it yet, so the bound still holds if they do.
 
-use super::DISPATCHES_PER_BATCH_REQUEST;
+use super::DISPATCHES_PER_BATCH_CLASS_REQUEST;
 use super::class_queue::QueueTotals;
 
 /// Fraction of the batch slots that every class can count on, however much work more urgent classes had recently.
@@ -88,9 +88,9 @@ impl QueueWaitEstimator {
         }
     }
 
-    /// Seconds until a request is dispatched that has `own_ahead` ahead of it from the same tenant.
-    pub fn wait_s(&self, own_ahead: QueueTotals) -> f64 {
-        let virtual_dispatch_time = self.virtual_start + own_ahead.tokens / self.weight;
+    /// Seconds until a request is dispatched that has `same_tenant_ahead` ahead of it from the same tenant.
+    pub fn wait_s(&self, same_tenant_ahead: QueueTotals) -> f64 {
+        let virtual_dispatch_time = self.virtual_start + same_tenant_ahead.tokens / self.weight;
         let tokens_of =
             |competitor: &CompetingTenant| match virtual_dispatch_time - competitor.virtual_start {
                 lead if lead >= 0.0 => {
@@ -104,13 +104,13 @@ impl QueueWaitEstimator {
                 _ => 0.0,
             };
         let competing_tokens: f64 = self.competitors.iter().map(tokens_of).sum();
-        let mut jobs = f64::from(self.more_urgent.jobs + own_ahead.jobs)
+        let mut jobs = f64::from(self.more_urgent.jobs + same_tenant_ahead.jobs)
             + competing_tokens / self.tokens_per_job;
         let mut seconds = self.more_urgent.seconds
-            + own_ahead.seconds
+            + same_tenant_ahead.seconds
             + competing_tokens * self.seconds_per_token;
         if let Some(batch_job_s) = self.batch_job_s {
-            let batch_jobs = jobs / f64::from(DISPATCHES_PER_BATCH_REQUEST - 1) + 1.0;
+            let batch_jobs = jobs / f64::from(DISPATCHES_PER_BATCH_CLASS_REQUEST - 1) + 1.0;
             jobs += batch_jobs;
             seconds += batch_jobs * batch_job_s;
         }

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use izar_common::health::{WorkerReport, WorkerState};
 use izar_common::id::{NumericsId, WorkerId};
-use izar_common::wire::faults::{CrashSuspicion, RequestFingerprint};
+use izar_common::wire::faults::{CrashSuspicionLevel, RequestRetryFingerprint};
 use izar_state::ReplicatedConfig;
 
-use super::{JobRequirements, RoutingError, not_ready_error, ready_workers};
+use super::{JobRoutingRequirements, RoutingError, not_ready_error, ready_workers};
 use crate::fleet::{AgentView, FleetView, is_failing_probes};
 use crate::planted::PlantedBug;
 
@@ -26,23 +26,23 @@ struct ReplicaHealth<'a> {
 pub(super) fn worker_for_suspect<'a>(
     fleet: &'a FleetView,
     config: &'a ReplicatedConfig,
-    requirements: &'a JobRequirements<'a>,
-    request: &RequestFingerprint,
-    suspicion: CrashSuspicion,
+    requirements: &'a JobRoutingRequirements<'a>,
+    fingerprint: &RequestRetryFingerprint,
+    suspicion: CrashSuspicionLevel,
 ) -> Result<&'a WorkerId, RoutingError> {
     let mut replicas = expected_replicas(fleet, config, requirements);
     if replicas.is_empty() {
         return Err(not_ready_error(fleet, config, requirements));
     }
-    let no_spare_replica = |is_awaited| RoutingError::NoSpareReplica {
+    let no_spare_replica = |is_replica_expected| RoutingError::NoSpareReplica {
         deployment: requirements.deployment.clone(),
-        is_awaited,
+        is_replica_expected,
     };
 
     // Only the model of the first crash gives a last chance. Otherwise, the request would have one on each model of its
     // route.
-    let crashes = fleet.suspects.crashes_of(request);
-    let is_last_chance = suspicion == CrashSuspicion::LastChance;
+    let crashes = fleet.suspects.crashes_of(fingerprint);
+    let is_last_chance = suspicion == CrashSuspicionLevel::LastChance;
     let first_crash = crashes
         .iter()
         .min_by_key(|(crash, at)| crash.suspects[*at].origin.suspicion);
@@ -55,9 +55,9 @@ pub(super) fn worker_for_suspect<'a>(
         // A fall-back's only replica is the route's last. It is spared while the first model can try the request.
         let connected = fleet.agents.values().filter(|view| view.connected);
         let mut workers = connected.flat_map(AgentView::workers);
-        let is_back = workers.any(|replica| {
-            replica.deployment == first_crash.deployment
-                && (replica.state == WorkerState::Ready || is_failing_probes(replica))
+        let is_back = workers.any(|worker| {
+            worker.deployment == first_crash.deployment
+                && (worker.state == WorkerState::Ready || is_failing_probes(worker))
         });
         if replicas.len() == 1 && (first_crash.is_awaited || is_back) {
             return Err(no_spare_replica(true));
@@ -66,7 +66,7 @@ pub(super) fn worker_for_suspect<'a>(
 
     // A suspect of one crash is probably harmless, so it does not wait for replicas that are down for good.
     let deployment = config.deployments.get(requirements.deployment);
-    let has_several = deployment.is_some_and(|replica| config.desired_replicas(replica) > 1);
+    let has_several = deployment.is_some_and(|deployment| config.desired_replicas(deployment) > 1);
     let spares_one = (replicas.len() > 1 || (has_several && is_last_chance))
         && !PlantedBug::SparesNoReplica.is_planted();
     let crashes_on = |worker: &WorkerId| {
@@ -93,13 +93,13 @@ pub(super) fn worker_for_suspect<'a>(
         // Each duplicate has lost different workers to crashes, so only workers that returned an error count.
         let has_returned_error = !replica.has_crashed && requirements.avoid.contains(worker);
         // The fault may be that server's.
-        let crashes_on = crashes_on(worker);
+        let crash_count = crashes_on(worker);
         let is_inexact = replica.is_ready
             && requirements.numerics.is_some()
             && !NumericsId::continues_exactly(requirements.numerics, *numerics);
         (
             replica.is_ejected || has_returned_error,
-            crashes_on,
+            crash_count,
             is_inexact,
             replica.has_crashed,
         )
@@ -113,7 +113,7 @@ pub(super) fn worker_for_suspect<'a>(
         .iter()
         .filter(|replica| penalty(replica) == min_penalty)
         .collect();
-    let chosen = best[(request.work % best.len() as u64) as usize];
+    let chosen = best[(fingerprint.work % best.len() as u64) as usize];
     if chosen.is_ready && spared.iter().all(|replica| replica.is_ready) {
         Ok(&chosen.report.worker)
     } else {
@@ -124,7 +124,7 @@ pub(super) fn worker_for_suspect<'a>(
 fn expected_replicas<'a>(
     fleet: &'a FleetView,
     config: &'a ReplicatedConfig,
-    requirements: &'a JobRequirements<'a>,
+    requirements: &'a JobRoutingRequirements<'a>,
 ) -> Vec<ReplicaHealth<'a>> {
     let ready = ready_workers(fleet, config, requirements);
     let ready: BTreeSet<_> = ready.map(|(.., report)| &report.worker).collect();

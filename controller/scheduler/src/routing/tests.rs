@@ -41,7 +41,7 @@ fn placed(
     plan: &str,
     said: &str,
     held: &str,
-    change: impl Fn(&mut JobRequirements<'_>),
+    change: impl Fn(&mut JobRoutingRequirements<'_>),
 ) -> Result<ChosenWorker, RoutingError> {
     let config = config(wanted, plan);
     let mut fleet = fleet(said, NOW);
@@ -50,10 +50,10 @@ fn placed(
     }
     let deployment = "m".parse().unwrap();
     let names = names();
-    let mut required = JobRequirements {
+    let mut required = JobRoutingRequirements {
         known_tokens: TOKENS,
         block_hashes: &names,
-        ..JobRequirements::any(&deployment, Hash([1; 32]), NOW)
+        ..JobRoutingRequirements::any(&deployment, Hash([1; 32]), NOW)
     };
     required.numerics = Some(NumericsId(1));
     change(&mut required);
@@ -69,11 +69,11 @@ fn required(wanted: &str, plan: &str, said: &str, avoid: &[&str], seed: u64) -> 
     if let Some(view) = fleet.agents.get_mut("late") {
         view.last_report_ms = NOW - REPORT_LATE_AFTER_MS - 1;
     }
-    let required = JobRequirements {
+    let required = JobRoutingRequirements {
         numerics: Some(NumericsId(1)),
         avoid: &avoid,
         seed,
-        ..JobRequirements::any(&deployment, Hash([1; 32]), NOW)
+        ..JobRoutingRequirements::any(&deployment, Hash([1; 32]), NOW)
     };
     match choose_worker(&fleet, &PrefixCacheIndex::default(), &config, &required) {
         Ok(place) => format!("{}@{}", place.worker, place.agent),
@@ -160,7 +160,7 @@ fn with_share(said: &str, share: u8, late_ms: u64) -> Result<String, RoutingErro
         izar_common::health::gpu::GpuState::Healthy,
     )];
     let deployment = "m".parse().unwrap();
-    let required = JobRequirements::any(&deployment, Hash([1; 32]), NOW);
+    let required = JobRoutingRequirements::any(&deployment, Hash([1; 32]), NOW);
     choose_worker(&fleet, &PrefixCacheIndex::default(), &config, &required)
         .map(|place| place.worker.to_string())
 }
@@ -182,8 +182,8 @@ fn a_degraded_gpu_gets_fewer_jobs() {
 #[test]
 fn gpus_of_silent_agents_get_no_jobs() {
     let said = "a1 m.0 ready 0 0 0\na2 m.1 loading 0 0 0";
-    assert!(with_share(said, 100, AGENT_SILENCE_TIMEOUT_MS).is_ok());
-    assert!(with_share(said, 100, AGENT_SILENCE_TIMEOUT_MS + 1).is_err());
+    assert!(with_share(said, 100, GPU_HEALTH_STALE_AFTER_MS).is_ok());
+    assert!(with_share(said, 100, GPU_HEALTH_STALE_AFTER_MS + 1).is_err());
 }
 
 #[test]
@@ -296,7 +296,10 @@ fn a_place_comes_with_its_reasons() {
     )
     .unwrap();
     assert_eq!(
-        (alone.decision.chosen.cached_tokens, &alone.decision.other),
+        (
+            alone.decision.chosen.cached_tokens,
+            &alone.decision.runner_up
+        ),
         (991, &None),
         "the last token is computed"
     );
@@ -378,7 +381,7 @@ fn a_retiring_worker_only_continues_answers_that_no_other_can_continue_exactly()
     let deployment = "m".parse().unwrap();
     let fleet = fleet("a1 m.0 ready 0 0 0 x\na2 m.1 ready 0 0 0", NOW);
     let place = |revision| {
-        let required = JobRequirements::any(&deployment, Hash([revision; 32]), NOW);
+        let required = JobRoutingRequirements::any(&deployment, Hash([revision; 32]), NOW);
         choose_worker(&fleet, &PrefixCacheIndex::default(), &config, &required)
             .unwrap()
             .worker
@@ -409,12 +412,12 @@ fn new_requests_are_for_the_wanted_revision_once_a_worker_of_it_is_ready() {
 fn a_cordoned_agent_gets_a_job_only_if_no_other_can_take_it() {
     let mut config = config("m 2", "m.0@a1 m.1@a2");
     config
-        .standings
+        .cordon_states
         .insert("a1".parse().unwrap(), izar_state::Standing::Cordoned);
     let place = |said: &str| {
         let deployment = "m".parse().unwrap();
         let revision = Hash([1; 32]);
-        let required = JobRequirements::any(&deployment, revision, NOW);
+        let required = JobRoutingRequirements::any(&deployment, revision, NOW);
         super::choose_worker(
             &fleet(said, NOW),
             &PrefixCacheIndex::default(),

@@ -4,7 +4,7 @@ mod moves;
 mod rollouts;
 
 use izar_common::id::{NodeId, WorkerId};
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_common::wire::external::ExternalEngineOffers;
 use izar_state::ReplicatedState;
 use izar_state::command::{Command, CommandRejection, CommandReply};
@@ -22,7 +22,7 @@ struct Site {
     state: ReplicatedState,
     fleet: FleetView,
     scaler: Autoscaler,
-    judge: planner::rollouts::RolloutMonitor,
+    judge: planner::rollouts::BlockedRolloutTracker,
     leads: bool,
     queued: Vec<DeploymentId>,
     /// The GPUs of each agent. Its label `name` is its name.
@@ -123,7 +123,7 @@ impl Site {
                 self.apply(Command::set_rollout(id, rollout));
             }
             let config = self.state.config_snapshot();
-            let times = PlanningTimes {
+            let times = PlannerTimestamps {
                 now_ms: self.now_ms,
                 leader_since_ms: 0,
             };
@@ -138,7 +138,7 @@ impl Site {
                 .decide(&config, &self.fleet, self.now_ms, self.leads)
             {
                 self.changes.push(change.clone());
-                self.apply(Command::Scale(Tagged(change)));
+                self.apply(Command::Scale(Extensible(change)));
             }
         }
         self.changes[before..]
@@ -345,7 +345,7 @@ fn new_bounds_apply_at_once_and_refuse_a_late_decision() {
     site.set(|options| options.max_replicas = Some(2));
     assert_eq!(site.wanted(), 2);
     for late in site.changes.clone() {
-        let applied = commands::apply(&mut site.state, vec![Command::Scale(Tagged(late))]);
+        let applied = commands::apply(&mut site.state, vec![Command::Scale(Extensible(late))]);
         let refused = CommandReply::Rejected(CommandRejection::ChangedMeanwhile(name("m")));
         assert_eq!(applied.replies, [refused]);
     }

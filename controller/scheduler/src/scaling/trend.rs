@@ -15,16 +15,16 @@ use crate::{idle, planner};
 /// A deployment is quiet while its jobs would fill at most this much of one replica fewer.
 const SCALE_DOWN_UTILIZATION: f64 = 0.75;
 
-/// The threshold falls to this for a model that takes `SLOW_MODEL_LOADING_S` to load, because a mistake lasts that
+/// The threshold falls to this for a model that takes `SLOW_MODEL_LOAD_TIME_S` to load, because a mistake lasts that
 /// long.
 const SLOW_MODEL_SCALE_DOWN_UTILIZATION: f64 = 0.5;
-const SLOW_MODEL_LOADING_S: u64 = 600;
+const SLOW_MODEL_LOAD_TIME_S: u64 = 600;
 
 /// The load is averaged over this part of the quiet time.
-const SMOOTHING_WINDOW_FRACTION: f64 = 0.1;
+const LOAD_SMOOTHING_QUIET_TIME_FRACTION: f64 = 0.1;
 
 /// A replica that took longer to become ready was probably stuck.
-const MAX_MODEL_LOADING_S: u64 = 3_600;
+const MAX_MODEL_LOADING_ESTIMATE_S: u64 = 3_600;
 
 /// The flap window: a drain was a mistake if the replica is needed again within this many quiet times, or loading
 /// times. The latter make eight hours for a slow model, which is less than a night.
@@ -32,17 +32,17 @@ const FLAP_WINDOW_QUIET_FACTOR: u64 = 8;
 const FLAP_WINDOW_LOADING_FACTOR: u64 = 48;
 
 /// A cooldown lasts this many flap windows.
-const COOLDOWN_DURATION_FACTOR: u64 = 3;
+const COOLDOWN_LENGTH_IN_FLAP_WINDOWS: u64 = 3;
 
 /// During a cooldown, the load must fall to this fraction of the load at the mistaken drain.
-const COOLDOWN_LOAD_FRACTION: f64 = 0.7;
+const FLAP_COOLDOWN_LOAD_FRACTION: f64 = 0.7;
 
 /// A smaller difference in the average number of jobs means nothing.
-const LOAD_TOLERANCE_JOBS: f64 = 0.1;
+const AUTOSCALING_LOAD_TOLERANCE_JOBS: f64 = 0.1;
 
 /// A deployment's load at one moment. Jobs and batch slots are those of its ready workers.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct LoadSample {
+pub struct DeploymentLoadSample {
     pub desired: u32,
     pub ready: u32,
     /// Workers that are ejected, or will not be ready soon. Nothing waits for them.
@@ -59,7 +59,7 @@ pub struct LoadSample {
 /// The recent load of a deployment.
 #[derive(Debug, Default)]
 pub struct LoadTrend {
-    last_sample: LoadSample,
+    last_sample: DeploymentLoadSample,
     now_s: u64,
     up_after_s: u64,
     down_after_s: u64,
@@ -75,13 +75,13 @@ pub struct LoadTrend {
     loading_s: u64,
     /// Until then, waiting requests may be the backlog that built up during that loading.
     backlog_until_s: u64,
-    last_drain: Option<ReplicaDrain>,
+    last_drain: Option<LastScaleDown>,
     cooldown: Option<ScaleDownCooldown>,
 }
 
 /// When a replica was drained, and the jobs for each one that remained.
 #[derive(Debug, Clone, Copy)]
-struct ReplicaDrain {
+struct LastScaleDown {
     drained_s: u64,
     jobs_per_replica: f64,
 }
@@ -93,7 +93,7 @@ struct ScaleDownCooldown {
     max_jobs: f64,
 }
 
-impl LoadSample {
+impl DeploymentLoadSample {
     pub fn measure(
         config: &ReplicatedConfig,
         fleet: &FleetView,
@@ -149,7 +149,7 @@ impl LoadSample {
 }
 
 impl LoadTrend {
-    pub fn new(first: LoadSample) -> Self {
+    pub fn new(first: DeploymentLoadSample) -> Self {
         Self {
             last_sample: first,
             mean_jobs: first.jobs.into(),
@@ -158,7 +158,7 @@ impl LoadTrend {
     }
 
     /// Records one second.
-    pub fn observe(&mut self, sample: LoadSample, options: &ServingOptions) {
+    pub fn observe(&mut self, sample: DeploymentLoadSample, options: &ServingOptions) {
         if sample.is_rolling_out {
             // The new workers may carry another load than the old ones.
             self.measured_slots = None;
@@ -171,12 +171,12 @@ impl LoadTrend {
         }
         self.last_sample = sample;
         if let Some(added_s) = self.added_s.take_if(|_| sample.is_settled()) {
-            self.loading_s = (self.now_s - added_s).min(MAX_MODEL_LOADING_S);
+            self.loading_s = (self.now_s - added_s).min(MAX_MODEL_LOADING_ESTIMATE_S);
             self.backlog_until_s = self.now_s + self.loading_s / 2;
         }
         self.up_after_s = options.scale_up_delay_s().into();
         self.down_after_s = self.loading_s.max(options.scale_down_delay_s().into());
-        let window_s = (self.down_after_s as f64 * SMOOTHING_WINDOW_FRACTION).max(1.0);
+        let window_s = (self.down_after_s as f64 * LOAD_SMOOTHING_QUIET_TIME_FRACTION).max(1.0);
         self.mean_jobs += (f64::from(sample.jobs) - self.mean_jobs) / window_s;
 
         if sample.is_starting || sample.is_rolling_out || sample.ready == 0 {
@@ -213,7 +213,7 @@ impl LoadTrend {
         })
     }
 
-    fn update_counters(&mut self, sample: LoadSample) {
+    fn update_counters(&mut self, sample: DeploymentLoadSample) {
         let slots = f64::from(sample.slots) / f64::from(sample.ready);
         self.waiting_s = if sample.jobs > sample.slots {
             (self.waiting_s + 1).min(self.up_after_s)
@@ -227,7 +227,7 @@ impl LoadTrend {
         let remaining_replicas = f64::from(sample.ready.min(sample.desired - 1));
         let max_quiet_jobs =
             remaining_replicas * self.max_jobs_after_drain(self.measured_slots.unwrap_or(slots));
-        self.quiet_s = if self.mean_jobs <= max_quiet_jobs + LOAD_TOLERANCE_JOBS {
+        self.quiet_s = if self.mean_jobs <= max_quiet_jobs + AUTOSCALING_LOAD_TOLERANCE_JOBS {
             self.quiet_s + 1
         } else {
             0
@@ -237,7 +237,7 @@ impl LoadTrend {
     /// The most jobs that a drain may leave to each replica.
     fn max_jobs_after_drain(&self, slots: f64) -> f64 {
         let slowness =
-            self.loading_s.min(SLOW_MODEL_LOADING_S) as f64 / SLOW_MODEL_LOADING_S as f64;
+            self.loading_s.min(SLOW_MODEL_LOAD_TIME_S) as f64 / SLOW_MODEL_LOAD_TIME_S as f64;
         let jobs = slots
             * (SCALE_DOWN_UTILIZATION
                 - slowness * (SCALE_DOWN_UTILIZATION - SLOW_MODEL_SCALE_DOWN_UTILIZATION));
@@ -254,7 +254,7 @@ impl LoadTrend {
             self.added_s = Some(self.now_s);
         } else {
             // A replica that was preempted from a busy deployment says nothing about the load.
-            self.last_drain = (self.quiet_s > 0).then_some(ReplicaDrain {
+            self.last_drain = (self.quiet_s > 0).then_some(LastScaleDown {
                 drained_s: self.now_s,
                 jobs_per_replica: self.mean_jobs / f64::from(desired),
             });
@@ -269,11 +269,11 @@ impl LoadTrend {
         let drain = self.last_drain?;
         let flap_window_s = u64::max(
             FLAP_WINDOW_QUIET_FACTOR * self.down_after_s,
-            FLAP_WINDOW_LOADING_FACTOR * self.loading_s.min(SLOW_MODEL_LOADING_S),
+            FLAP_WINDOW_LOADING_FACTOR * self.loading_s.min(SLOW_MODEL_LOAD_TIME_S),
         );
         (self.now_s - drain.drained_s <= flap_window_s).then_some(ScaleDownCooldown {
-            until_s: self.now_s + COOLDOWN_DURATION_FACTOR * flap_window_s,
-            max_jobs: COOLDOWN_LOAD_FRACTION * drain.jobs_per_replica,
+            until_s: self.now_s + COOLDOWN_LENGTH_IN_FLAP_WINDOWS * flap_window_s,
+            max_jobs: FLAP_COOLDOWN_LOAD_FRACTION * drain.jobs_per_replica,
         })
     }
 }

@@ -5,12 +5,12 @@ use izar_common::wire::agent::{ComputeDevice, EngineOptions, WeightQuantization}
 use izar_sizing::ModelFootprint;
 
 use super::{
-    AutoSizedOptions, MAX_SPLIT_RANKS, SizingChoice, candidate_options, choose_options,
+    AutoSizingFlags, FittedEngineOptions, MAX_SPLIT_RANKS, candidate_options, choose_options,
     fit_into_memory, host_cache_bytes, min_cache_bytes, min_memory_bytes,
 };
 
 /// A shorter context is proposed in multiples of this.
-const CONTEXT_STEP_TOKENS: u32 = 256;
+const CONTEXT_LENGTH_ROUNDING_TOKENS: u32 = 256;
 
 /// The options that come closest to fitting.
 struct ClosestFit {
@@ -23,10 +23,10 @@ struct ClosestFit {
 /// that of [`choose_options`].
 pub fn full_context_split(
     footprint: &ModelFootprint,
-    choice: &SizingChoice,
+    choice: &FittedEngineOptions,
     available_memory: impl Fn(&EngineOptions) -> Vec<u64>,
 ) -> Option<u32> {
-    let holds_full_context = |choice: &SizingChoice| {
+    let holds_full_context = |choice: &FittedEngineOptions| {
         let tokens = footprint
             .kv_cache(&choice.engine)
             .tokens(choice.cache_bytes);
@@ -49,7 +49,7 @@ pub fn full_context_split(
 pub fn describe_shortfall(
     footprint: &ModelFootprint,
     engine: &EngineOptions,
-    auto: AutoSizedOptions,
+    auto: AutoSizingFlags,
     available_memory: impl Fn(&EngineOptions) -> Vec<u64>,
 ) -> String {
     let mut remedies = Vec::from_iter(suggest_other_format(
@@ -81,11 +81,11 @@ pub fn describe_shortfall(
 fn suggest_other_format(
     footprint: &ModelFootprint,
     engine: &EngineOptions,
-    auto: AutoSizedOptions,
+    auto: AutoSizingFlags,
     available_memory: &impl Fn(&EngineOptions) -> Vec<u64>,
 ) -> Option<String> {
     let best = |engine: &EngineOptions, quant| {
-        let auto = AutoSizedOptions {
+        let auto = AutoSizingFlags {
             quant,
             split: true,
             ..auto
@@ -124,7 +124,7 @@ impl ClosestFit {
     fn find(
         footprint: &ModelFootprint,
         engine: &EngineOptions,
-        auto: AutoSizedOptions,
+        auto: AutoSizingFlags,
         available_memory: &impl Fn(&EngineOptions) -> Vec<u64>,
     ) -> Option<Self> {
         let measure = |mut engine: EngineOptions| {
@@ -171,8 +171,10 @@ impl ClosestFit {
             };
             fit_into_memory(footprint, &engine, true, self.free_bytes).is_some()
         };
-        let steps = footprint.max_context(&self.engine) as u32 / CONTEXT_STEP_TOKENS;
-        let contexts: Vec<u32> = (1..=steps).map(|step| step * CONTEXT_STEP_TOKENS).collect();
+        let steps = footprint.max_context(&self.engine) as u32 / CONTEXT_LENGTH_ROUNDING_TOKENS;
+        let contexts: Vec<u32> = (1..=steps)
+            .map(|step| step * CONTEXT_LENGTH_ROUNDING_TOKENS)
+            .collect();
         let longest = contexts[..contexts.partition_point(fits)].last()?;
         Some(format!("with --max-context {longest}"))
     }

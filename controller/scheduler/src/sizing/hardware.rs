@@ -31,7 +31,7 @@ const KNOWN_GPU_MEMORY_SIZES: [(&str, u64, u64); 10] = [
 /// The cards of one type in a server, or its processor.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "scheduler.sizing.hardware.Hardware")]
-pub struct ServerHardware {
+pub struct ServerDeviceGroup {
     /// 0 for the processor.
     pub gpus: u32,
     pub name: String,
@@ -39,7 +39,7 @@ pub struct ServerHardware {
     pub memory_bytes: u64,
 }
 
-impl ServerHardware {
+impl ServerDeviceGroup {
     /// Each kind among the connected agents, those with the most GPUs first.
     pub fn of_fleet(fleet: &FleetView) -> Vec<Self> {
         let mut kinds = BTreeSet::new();
@@ -77,7 +77,7 @@ impl ServerHardware {
     }
 }
 
-impl FromStr for ServerHardware {
+impl FromStr for ServerDeviceGroup {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -134,7 +134,7 @@ mod tests {
 
     fn parse(text: &str) -> Result<(u32, u64), String> {
         text.parse()
-            .map(|found: ServerHardware| (found.gpus, found.memory_bytes >> 20))
+            .map(|found: ServerDeviceGroup| (found.gpus, found.memory_bytes >> 20))
     }
 
     #[test]

@@ -8,9 +8,9 @@ use izar_sizing::ModelFootprint;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::hardware::ServerHardware;
+use super::hardware::ServerDeviceGroup;
 use super::{
-    AutoSizedOptions, MAX_SPLIT_RANKS, MIN_CONTEXT_TOKENS, advice, candidate_precisions,
+    AutoSizingFlags, MAX_SPLIT_RANKS, MIN_CONTEXT_TOKENS, advice, candidate_precisions,
     choose_options, fit_into_memory,
 };
 use crate::disks::DiskRequirement;
@@ -24,7 +24,7 @@ pub struct SizingReport {
     /// The length of the requests that [`Layout::requests`] counts.
     pub request_tokens: u64,
     pub max_batch: u32,
-    pub servers: Vec<ServerSizing>,
+    pub servers: Vec<ServerLayoutOptions>,
     /// Missing if the size of its files is not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disks: Option<DiskRequirement>,
@@ -33,9 +33,9 @@ pub struct SizingReport {
 /// The layouts on one kind of server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "scheduler.sizing.report.Server")]
-pub struct ServerSizing {
+pub struct ServerLayoutOptions {
     #[serde(flatten)]
-    pub hardware: ServerHardware,
+    pub hardware: ServerDeviceGroup,
     /// By the number of cards, and then from the best precision down.
     pub layouts: Vec<ReplicaLayout>,
     /// The fewest cards that hold the full context, if those of the default layout do not.
@@ -71,7 +71,7 @@ pub struct ReplicaLayout {
 
 /// The options that are fixed for a report.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct SizingInputs {
+pub struct SizingReportOptions {
     pub quant: Option<WeightQuantization>,
     pub max_context: Option<u32>,
     pub max_batch: Option<u32>,
@@ -85,8 +85,8 @@ impl SizingReport {
     /// Fails if the model's context is shorter than the requested one, or it lacks the draft layers.
     pub fn new(
         footprint: &ModelFootprint,
-        hardware: Vec<ServerHardware>,
-        inputs: SizingInputs,
+        hardware: Vec<ServerDeviceGroup>,
+        inputs: SizingReportOptions,
     ) -> Result<Self, String> {
         if inputs.uses_draft_layers {
             footprint
@@ -107,7 +107,7 @@ impl SizingReport {
             requested if requested == context => requested,
             requested => return Err(format!("max_context: {requested} is not in 1..={context}")),
         };
-        let auto = AutoSizedOptions {
+        let auto = AutoSizingFlags {
             quant: inputs.quant.is_none(),
             split: true,
             cache: true,
@@ -126,11 +126,11 @@ impl SizingReport {
 
 fn size_server(
     footprint: &ModelFootprint,
-    hardware: ServerHardware,
+    hardware: ServerDeviceGroup,
     engine: &EngineOptions,
-    auto: AutoSizedOptions,
+    auto: AutoSizingFlags,
     request_tokens: u64,
-) -> ServerSizing {
+) -> ServerLayoutOptions {
     let device = if hardware.gpus == 0 {
         ComputeDevice::Cpu
     } else {
@@ -196,7 +196,7 @@ fn size_server(
         .map(layout)
         .collect();
     let has_shortfall = default.is_none() && !layouts.is_empty();
-    ServerSizing {
+    ServerLayoutOptions {
         hardware,
         layouts,
         full_context_split,

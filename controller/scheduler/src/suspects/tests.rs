@@ -1,19 +1,19 @@
 //! Where suspects run, and when they are refused.
 
 use izar_common::id::Hash;
-use izar_common::wire::Tagged;
-use izar_common::wire::faults::{CRASH_RETENTION_MS, WorkerFaultReport};
+use izar_common::wire::Extensible;
+use izar_common::wire::faults::{CRASH_SUSPICION_WINDOW_MS, WorkerFaultReport};
 
 use super::*;
 use crate::fixture::{config, crash, fleet};
 use crate::fleet::FleetView;
 use crate::prefix_cache::PrefixCacheIndex;
-use crate::routing::{self, JobRequirements};
+use crate::routing::{self, JobRoutingRequirements};
 
 const TWO: &str = "a1 m.0 ready 0 0 0\na1 m.1 ready 0 0 0";
 
-fn request(work: u64) -> RequestFingerprint {
-    RequestFingerprint { work, body: None }
+fn request(work: u64) -> RequestRetryFingerprint {
+    RequestRetryFingerprint { work, body: None }
 }
 
 fn a1() -> NodeId {
@@ -23,9 +23,9 @@ fn a1() -> NodeId {
 fn place(fleet: &FleetView, work: u64) -> Result<String, RoutingError> {
     let deployment = "m".parse().unwrap();
     let request = request(work);
-    let required = JobRequirements {
-        request: Some(&request),
-        ..JobRequirements::any(&deployment, Hash([1; 32]), 0)
+    let required = JobRoutingRequirements {
+        fingerprint: Some(&request),
+        ..JobRoutingRequirements::any(&deployment, Hash([1; 32]), 0)
     };
     let config = config("m 2", "m.0@a1 m.1@a1 m.2@a1");
     routing::choose_worker(fleet, &PrefixCacheIndex::default(), &config, &required)
@@ -35,12 +35,12 @@ fn place(fleet: &FleetView, work: u64) -> Result<String, RoutingError> {
 #[test]
 fn a_suspect_waits_for_the_crashed_replica_and_spares_the_other() {
     let mut fleet = fleet(TWO, 0);
-    let mut crash = crash(1, &[(7, CrashSuspicion::None)]);
+    let mut crash = crash(1, &[(7, CrashSuspicionLevel::None)]);
     fleet.record_crash(&a1(), crash.clone());
     assert!(matches!(
         place(&fleet, 7),
         Err(RoutingError::NoSpareReplica {
-            is_awaited: true,
+            is_replica_expected: true,
             ..
         })
     ));
@@ -49,7 +49,7 @@ fn a_suspect_waits_for_the_crashed_replica_and_spares_the_other() {
     crash.is_awaited = false;
     let faults = WorkerFaultReport {
         last: 1,
-        crashes: vec![Tagged(crash)],
+        crashes: vec![Extensible(crash)],
         broken: Vec::new(),
     };
     fleet.handle_faults(&a1(), faults);
@@ -59,12 +59,15 @@ fn a_suspect_waits_for_the_crashed_replica_and_spares_the_other() {
 #[test]
 fn the_third_crash_refuses_the_culprit_and_clears_its_neighbours() {
     let mut fleet = fleet(TWO, 0);
-    for (number, suspicion) in [(1, CrashSuspicion::None), (2, CrashSuspicion::Bystander)] {
+    for (number, suspicion) in [
+        (1, CrashSuspicionLevel::None),
+        (2, CrashSuspicionLevel::Bystander),
+    ] {
         fleet.record_crash(&a1(), crash(number, &[(7, suspicion), (8, suspicion)]));
     }
     assert_eq!(
         fleet.suspects.evaluate(&request(8)),
-        Ok(CrashSuspicion::LastChance)
+        Ok(CrashSuspicionLevel::LastChance)
     );
     assert!(fleet.suspects.refused_keys().is_empty());
 
@@ -72,33 +75,36 @@ fn the_third_crash_refuses_the_culprit_and_clears_its_neighbours() {
         &a1(),
         crash(
             3,
-            &[(7, CrashSuspicion::LastChance), (8, CrashSuspicion::None)],
+            &[
+                (7, CrashSuspicionLevel::LastChance),
+                (8, CrashSuspicionLevel::None),
+            ],
         ),
     );
     assert_eq!(place(&fleet, 7), Err(RoutingError::CrashesWorkers));
     assert_eq!(
         fleet.suspects.evaluate(&request(8)),
-        Ok(CrashSuspicion::None)
+        Ok(CrashSuspicionLevel::None)
     );
     assert_eq!(fleet.suspects.refused_keys().len(), 1);
 
-    fleet.forget_lost_crashes(CRASH_RETENTION_MS + 1);
+    fleet.forget_lost_crashes(CRASH_SUSPICION_WINDOW_MS + 1);
     assert_eq!(
         fleet.suspects.evaluate(&request(7)),
-        Ok(CrashSuspicion::None)
+        Ok(CrashSuspicionLevel::None)
     );
 }
 
 #[test]
 fn a_crash_counts_once_in_whatever_order_jobs_and_reports_tell_of_it() {
     let mut fleet = fleet(TWO, 0);
-    let crash = crash(1, &[(7, CrashSuspicion::None)]);
+    let crash = crash(1, &[(7, CrashSuspicionLevel::None)]);
     fleet.record_crash(&a1(), crash.clone());
     fleet.record_crash(&a1(), crash.clone());
     fleet.handle_faults(&a1(), WorkerFaultReport::default());
     assert_eq!(
         fleet.suspects.evaluate(&request(7)),
-        Ok(CrashSuspicion::Likely)
+        Ok(CrashSuspicionLevel::Likely)
     );
 
     let withdrawn = WorkerFaultReport {
@@ -109,7 +115,7 @@ fn a_crash_counts_once_in_whatever_order_jobs_and_reports_tell_of_it() {
     fleet.record_crash(&a1(), crash);
     assert_eq!(
         fleet.suspects.evaluate(&request(7)),
-        Ok(CrashSuspicion::None)
+        Ok(CrashSuspicionLevel::None)
     );
 }
 
@@ -117,7 +123,7 @@ fn a_crash_counts_once_in_whatever_order_jobs_and_reports_tell_of_it() {
 fn a_suspect_keeps_its_worker_when_the_crashed_one_returns() {
     for (work, is_awaited) in [(7, true), (7, false), (8, true), (8, false)] {
         let mut fleet = fleet(&format!("{TWO}\na1 m.2 ready 0 0 0"), 0);
-        let crash = crash(1, &[(work, CrashSuspicion::None)]);
+        let crash = crash(1, &[(work, CrashSuspicionLevel::None)]);
         fleet.record_crash(
             &a1(),
             WorkerCrash {
@@ -132,7 +138,7 @@ fn a_suspect_keeps_its_worker_when_the_crashed_one_returns() {
 #[test]
 fn the_last_replica_is_spared_while_the_other_fails_its_probes() {
     let mut fleet = fleet("a1 m.0 backoff 0 0 0\na1 m.1 ready 0 0 0", 0);
-    let mut crash = crash(1, &[(7, CrashSuspicion::None)]);
+    let mut crash = crash(1, &[(7, CrashSuspicionLevel::None)]);
     crash.is_awaited = false;
     fleet.record_crash(&a1(), crash);
     assert!(matches!(
@@ -144,7 +150,10 @@ fn the_last_replica_is_spared_while_the_other_fails_its_probes() {
 #[test]
 fn the_last_chance_is_on_the_model_of_the_first_crash() {
     let mut fleet = fleet(TWO, 0);
-    for (number, suspicion) in [(1, CrashSuspicion::None), (2, CrashSuspicion::Likely)] {
+    for (number, suspicion) in [
+        (1, CrashSuspicionLevel::None),
+        (2, CrashSuspicionLevel::Likely),
+    ] {
         assert!(place(&fleet, 7).is_ok());
         let mut crash = crash(number, &[(7, suspicion)]);
         crash.deployment = "n".parse().unwrap();
@@ -160,11 +169,11 @@ fn the_last_chance_is_on_the_model_of_the_first_crash() {
 #[test]
 fn a_suspect_waits_for_a_sole_replica_that_is_expected_back() {
     let mut fleet = fleet("a1 m.0 loading 0 0 0", 0);
-    fleet.record_crash(&a1(), crash(1, &[(7, CrashSuspicion::None)]));
+    fleet.record_crash(&a1(), crash(1, &[(7, CrashSuspicionLevel::None)]));
     assert!(matches!(
         place(&fleet, 7),
         Err(RoutingError::NoSpareReplica {
-            is_awaited: true,
+            is_replica_expected: true,
             ..
         })
     ));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::document::SegmentDocumentEntry;
 use crate::filter::{Filter, uniform_bitset};
-use crate::segment::{IndexSegment, LiveSegment};
+use crate::segment::{IndexSegment, SegmentWithDeletions};
 
 /// A segment without hidden documents, and without those that the filter excludes.
 pub struct FilteredSegment<'a> {
@@ -43,10 +43,10 @@ pub struct ScoredPassage<T> {
 impl<'a> FilteredSegment<'a> {
     pub fn new(
         segment_number: usize,
-        live: &'a LiveSegment,
+        live: &'a SegmentWithDeletions,
         filter: Option<&Filter>,
     ) -> io::Result<Self> {
-        let LiveSegment { segment, hidden } = live;
+        let SegmentWithDeletions { segment, hidden } = live;
         let documents = segment.documents()?;
         let mut row_ranges: Vec<Range<u32>> = Vec::new();
         if filter.is_none() && hidden.is_empty() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use izar_common::seal::DataKey;
 
-use super::{IndexSegment, LiveSegment, SegmentMetadata};
+use super::{IndexSegment, SegmentMetadata, SegmentWithDeletions};
 use crate::document::{IndexDocument, SegmentDocumentEntry};
 use crate::file::append_section;
 use crate::filter::AttributeIndex;
@@ -69,9 +69,12 @@ impl UnwrittenSegment {
 
     /// Joins segments. Nothing of their hidden documents remains, not even a share in a centroid.
     /// Returns `None` if all are hidden.
-    pub fn merge(inputs: &[LiveSegment], params: &IndexParams) -> io::Result<Option<Self>> {
+    pub fn merge(
+        inputs: &[SegmentWithDeletions],
+        params: &IndexParams,
+    ) -> io::Result<Option<Self>> {
         let mut kept_rows = Vec::new();
-        for LiveSegment { segment, hidden } in inputs {
+        for SegmentWithDeletions { segment, hidden } in inputs {
             let documents = segment.documents()?;
             let visible = documents.iter().filter(|entry| !hidden.contains(&entry.id));
             let rows: Vec<u32> = visible.flat_map(|entry| entry.rows.clone()).collect();
@@ -105,7 +108,10 @@ impl UnwrittenSegment {
 }
 
 impl SegmentBuilder {
-    fn append_segment(&mut self, LiveSegment { segment, hidden }: &LiveSegment) -> io::Result<()> {
+    fn append_segment(
+        &mut self,
+        SegmentWithDeletions { segment, hidden }: &SegmentWithDeletions,
+    ) -> io::Result<()> {
         if segment.meta.record_bytes != self.record_bytes {
             return Err(dimension_mismatch());
         }

@@ -10,25 +10,30 @@ use std::time::Duration;
 use izar_common::id::{ProjectId, TurnId};
 use izar_common::tasks;
 use izar_inference::error::{Error, catch_panic};
-use izar_inference::job_authorization::JobAuthorization;
+use izar_inference::job_authorization::BackgroundJobAuthorization;
 use izar_state::ReplicatedState;
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::policy::ApiOperationScope;
 use izar_state::command::Command;
-use izar_state::conversations::background::BackgroundStopReason;
+use izar_state::conversations::background::BackgroundRequestStopReason;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{AdmitCallback, BackgroundService, MIN_POLL_INTERVAL};
+use super::{
+    BackgroundAdmissionCallback, BackgroundRequestService, MIN_BACKGROUND_RESPONSE_POLL_INTERVAL,
+};
 
 /// The most requests of a project that run at once. The others wait in the state, where they cost little.
-const MAX_CONCURRENT_PER_PROJECT: usize = 32;
+const MAX_BACKGROUND_RUNS_PER_PROJECT: usize = 32;
 /// How long a request is retried while there is no capacity or no replica for it.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(3600);
+const BACKGROUND_REQUEST_RETRY_WINDOW: Duration = Duration::from_secs(3600);
 /// How often an answer may be interrupted. The request itself may be what makes workers fail.
-const MAX_INTERRUPTIONS: usize = 5;
+const MAX_BACKGROUND_ANSWER_INTERRUPTIONS: usize = 5;
 
 /// Runs stored requests whenever this controller leads. Dropping the future cancels them on this controller.
-pub async fn run(background_service: Arc<BackgroundService>, admit: AdmitCallback) {
+pub async fn run(
+    background_service: Arc<BackgroundRequestService>,
+    admit: BackgroundAdmissionCallback,
+) {
     let mut applied = background_service.raft.watch_applied_index();
     let mut running = BTreeMap::new();
     loop {
@@ -46,7 +51,7 @@ pub async fn run(background_service: Arc<BackgroundService>, admit: AdmitCallbac
         });
         for request_id in due {
             let start = || {
-                AbortOnDropHandle::new(tokio::spawn(tasks::job(
+                AbortOnDropHandle::new(tokio::spawn(tasks::reporting_panic(
                     "background-retries",
                     run_with_retries(
                         background_service.clone(),
@@ -58,7 +63,7 @@ pub async fn run(background_service: Arc<BackgroundService>, admit: AdmitCallbac
             running.entry(request_id.clone()).or_insert_with(start);
         }
 
-        sleep(MIN_POLL_INTERVAL).await;
+        sleep(MIN_BACKGROUND_RESPONSE_POLL_INTERVAL).await;
         if running.is_empty() && applied.changed().await.is_err() {
             return;
         }
@@ -70,15 +75,15 @@ fn due_requests(state: &ReplicatedState) -> BTreeSet<(ProjectId, TurnId)> {
     let unfinished: Vec<_> = state.unfinished_background_requests().iter().collect();
     let projects = unfinished.chunk_by(|a, b| a.0 == b.0);
     projects
-        .flat_map(|request_ids| request_ids.iter().take(MAX_CONCURRENT_PER_PROJECT))
+        .flat_map(|request_ids| request_ids.iter().take(MAX_BACKGROUND_RUNS_PER_PROJECT))
         .map(|request_id| (*request_id).clone())
         .collect()
 }
 
 /// Retries a request while this controller leads, until it has an answer or cannot get one.
 async fn run_with_retries(
-    background_service: Arc<BackgroundService>,
-    admit: AdmitCallback,
+    background_service: Arc<BackgroundRequestService>,
+    admit: BackgroundAdmissionCallback,
     (project, turn): (ProjectId, TurnId),
 ) {
     let Some(request) = background_service
@@ -90,9 +95,9 @@ async fn run_with_retries(
     };
     let attempt = async || {
         let admitted = admit(background_service.load(&request).await?).await?;
-        let authorization = JobAuthorization {
+        let authorization = BackgroundJobAuthorization {
             key: request.key.clone(),
-            operation: ApiOperation::Chat,
+            operation: ApiOperationScope::Chat,
             model: admitted.model.deployment.clone(),
         };
         authorization
@@ -110,9 +115,11 @@ async fn run_with_retries(
         };
         interruptions += usize::from(matches!(error, Error::Interrupted { .. }));
         let row = error.http_spec();
-        if !row.is_retryable || interruptions > MAX_INTERRUPTIONS || began.elapsed() > RETRY_TIMEOUT
+        if !row.is_retryable
+            || interruptions > MAX_BACKGROUND_ANSWER_INTERRUPTIONS
+            || began.elapsed() > BACKGROUND_REQUEST_RETRY_WINDOW
         {
-            let stop = BackgroundStopReason::Failed {
+            let stop = BackgroundRequestStopReason::Failed {
                 reason: format!(
                     "{:.500}",
                     izar_common::secret_scan::redact(&error.to_string())

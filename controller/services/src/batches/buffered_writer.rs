@@ -2,12 +2,12 @@
 
 use izar_inference::error::Error;
 use izar_inference::items;
-use izar_inference::items::ItemStore;
+use izar_inference::items::ProjectItemStore;
 use izar_state::items::{MAX_ITEM_PART_BYTES, ProjectItem};
 use serde::Serialize;
 
 pub struct BufferedItemWriter<'a> {
-    writer: items::ItemWriter<'a>,
+    writer: items::ProjectItemWriter<'a>,
     /// The beginning of the next part.
     part: Vec<u8>,
     /// The bytes of content that have not come yet.
@@ -17,13 +17,13 @@ pub struct BufferedItemWriter<'a> {
 impl<'a> BufferedItemWriter<'a> {
     /// Stores the label of an item whose content has `bytes`.
     pub async fn begin(
-        items: &'a ItemStore,
+        items: &'a ProjectItemStore,
         item: ProjectItem,
         label: &impl Serialize,
         bytes: usize,
     ) -> Result<Self, Error> {
         Ok(Self {
-            writer: items::ItemWriter::begin(items, item, label, bytes).await?,
+            writer: items::ProjectItemWriter::begin(items, item, label, bytes).await?,
             part: Vec::with_capacity(bytes.min(MAX_ITEM_PART_BYTES)),
             remaining_bytes: bytes,
         })

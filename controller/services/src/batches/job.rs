@@ -5,7 +5,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Duration;
 
-use izar_common::id::{KeyId, ProjectId, TenantId};
+use izar_common::id::{ApiKeyId, ProjectId, TenantId};
 use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
 use izar_inference::internal;
@@ -32,39 +32,39 @@ pub struct RunningBatch {
     pub service: Arc<BatchService>,
     pub item: ProjectItem,
     pub spec: BatchSpec,
-    pub permits: BatchPermits,
+    pub permits: SharedBatchSemaphores,
     /// The lines that are being answered now.
     pub attempts: TaskTracker,
 }
 
 /// The permits that all batches share. A free permit goes to the owner that has had the least. Cheap to clone.
 #[derive(Clone)]
-pub struct BatchPermits {
+pub struct SharedBatchSemaphores {
     running_batches: KeyedSemaphore<ProjectId>,
     file_passes: KeyedSemaphore<TenantId>,
     unanswered_listings: KeyedSemaphore<TenantId>,
     tenant_lines: KeyedSemaphore<TenantId>,
     tenant_guarded_lines: KeyedSemaphore<TenantId>,
     project_guarded_lines: KeyedSemaphore<ProjectId>,
-    key_lines: KeyedSemaphore<KeyId>,
-    key_throttle: KeyedSemaphore<KeyId>,
+    key_lines: KeyedSemaphore<ApiKeyId>,
+    key_throttle: KeyedSemaphore<ApiKeyId>,
     project_throttle: KeyedSemaphore<ProjectId>,
 }
 
 /// The permits that a line holds while it runs.
-pub struct LinePermits {
-    _key: Permit<KeyId>,
-    _guarded: Option<GuardedLinePermits>,
+pub struct BatchLinePermits {
+    _key: Permit<ApiKeyId>,
+    _guarded: Option<GuardedBatchLinePermits>,
     _tenant: Permit<TenantId>,
 }
 
 /// The additional permits that a line holds if its project has a guard.
-struct GuardedLinePermits {
+struct GuardedBatchLinePermits {
     _project: Permit<ProjectId>,
     _tenant: Permit<TenantId>,
 }
 
-impl BatchPermits {
+impl SharedBatchSemaphores {
     pub fn new(max_lines: u32) -> Self {
         Self {
             running_batches: KeyedSemaphore::new(usize::MAX),
@@ -115,7 +115,7 @@ impl RunningBatch {
 
     /// Waits until another line may run. Clients keep half of the key's concurrent requests and of its
     /// rate, and half of the site's nonces.
-    pub async fn acquire_line_permits(&self) -> Result<LinePermits, Error> {
+    pub async fn acquire_line_permits(&self) -> Result<BatchLinePermits, Error> {
         let caller = self.caller()?;
         let concurrent = caller
             .policies()
@@ -147,7 +147,7 @@ impl RunningBatch {
             self.max_concurrent_lines(),
         )
         .await;
-        Ok(LinePermits {
+        Ok(BatchLinePermits {
             _key: key_permit,
             _guarded: guard_permits,
             _tenant: tenant_permit,
@@ -156,12 +156,12 @@ impl RunningBatch {
 
     /// A line keeps its permit while it waits for the guard's verdict. So a project with a guard gets half of its
     /// tenant's permits, and all such projects leave a quarter of their tenant's and of the site's permits to others.
-    async fn acquire_guard_permits(&self) -> Option<GuardedLinePermits> {
+    async fn acquire_guard_permits(&self) -> Option<GuardedBatchLinePermits> {
         let permits = &self.permits;
         let item = &self.item;
         let lines = self.max_concurrent_lines();
         self.service.keys.config().guard_of(&item.project)?;
-        Some(GuardedLinePermits {
+        Some(GuardedBatchLinePermits {
             _project: acquire(
                 &permits.project_guarded_lines,
                 &item.project,

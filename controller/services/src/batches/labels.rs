@@ -101,7 +101,7 @@ pub struct BatchOutcome {
 }
 
 /// The stop or the end of a batch.
-pub struct BatchMarker<T> {
+pub struct BatchStopOrEnd<T> {
     /// When it was stored, in Unix seconds.
     pub at_s: u64,
     pub label: T,
@@ -157,12 +157,12 @@ pub async fn read_marker<T: DeserializeOwned + Send + 'static>(
     batches: &BatchService,
     batch: &ProjectItem,
     kind: ItemKind,
-) -> Result<Option<BatchMarker<T>>, Error> {
+) -> Result<Option<BatchStopOrEnd<T>>, Error> {
     let state = batches.raft.state();
     let Some(marker) = state.read(|state| state.batch_marker(batch, &kind)) else {
         return Ok(None);
     };
-    Ok(Some(BatchMarker {
+    Ok(Some(BatchStopOrEnd {
         at_s: marker.id.0.ms() / 1000,
         label: batches.items.read_label(&marker).await?,
     }))

@@ -16,7 +16,7 @@ use izar_inference::error::{Error, ProviderFault};
 use izar_inference::internal;
 use izar_inference::memory::{BODY_COPIES_IN_MEMORY, MemoryReservation, attach_reservation};
 use izar_inference::request_context::RequestContext;
-use izar_scheduler::queue::MAX_BATCH_WAIT;
+use izar_scheduler::queue::MAX_BATCH_CLASS_WAIT;
 use izar_state::access::nonces::{MAX_SIGNATURE_SKEW_MS, RequestNonce};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -28,21 +28,21 @@ use super::parser::BatchInputRequest;
 
 /// How often an answer may be interrupted. The request itself may be what makes workers fail, and a provider may bill
 /// every attempt.
-const MAX_INTERRUPTIONS: usize = 5;
+const MAX_BATCH_LINE_INTERRUPTIONS: usize = 5;
 
 /// The longest backoff between attempts at a provider, unless the provider asks for a longer one.
 const MAX_PROVIDER_BACKOFF: Duration = Duration::from_secs(300);
 
 /// How often a request may find no memory, a second apart, while no other line of its batch runs. It may
 /// need more than its key can ever get.
-const MAX_MEMORY_SHORTAGES: usize = 120;
+const MAX_MEMORY_SHORTAGE_RETRIES: usize = 120;
 
 /// How often an earlier turn is repeated in vain before a new one begins. The only workers that could
 /// repeat it exactly may be gone.
-const MAX_EARLIER_TURN_RETRIES: usize = 30;
+const MAX_BATCH_TURN_REPLAYS: usize = 30;
 
 /// Longer requests and answers are read on a separate thread.
-const MAX_INLINE_PARSE_BYTES: usize = 64 << 10;
+const MAX_INLINE_BATCH_PARSE_BYTES: usize = 64 << 10;
 
 /// The most bytes that the JSON envelope of an output line adds to an answer.
 pub const MAX_OUTPUT_ENVELOPE_BYTES: usize = 4 << 10;
@@ -114,7 +114,7 @@ pub async fn run_with_retries(
         );
         earlier_turn_retries += usize::from(earlier_turn.is_some() && !is_pending);
         let is_lost = matches!(error, Error::AnswerLost { .. } | Error::UnknownStream);
-        if (is_lost || earlier_turn_retries > MAX_EARLIER_TURN_RETRIES)
+        if (is_lost || earlier_turn_retries > MAX_BATCH_TURN_REPLAYS)
             && let Some(turn) = earlier_turn.take()
         {
             lost_turns.push(turn);
@@ -128,8 +128,8 @@ pub async fn run_with_retries(
         }
         let row = error.http_spec();
         if !row.is_retryable
-            || interruptions > MAX_INTERRUPTIONS
-            || shortages > MAX_MEMORY_SHORTAGES
+            || interruptions > MAX_BATCH_LINE_INTERRUPTIONS
+            || shortages > MAX_MEMORY_SHORTAGE_RETRIES
         {
             return build_output_line(
                 batch,
@@ -238,7 +238,7 @@ async fn turns_of_same_request(batch: &RunningBatch, turn: TurnId) -> Result<Vec
 fn line_nonce(batch: &RunningBatch, index: u16, round: usize) -> RequestNonce {
     let now_ms = batch.service.raft.clock().now().ms();
     RequestNonce {
-        signed_ms: now_ms + MAX_BATCH_WAIT.as_millis() as u64 - MAX_SIGNATURE_SKEW_MS,
+        signed_ms: now_ms + MAX_BATCH_CLASS_WAIT.as_millis() as u64 - MAX_SIGNATURE_SKEW_MS,
         digest: blob::hash(format!("{} {index} {round}", batch.item.id).as_bytes()).short(),
     }
 }
@@ -251,11 +251,11 @@ fn turn_id(batch: ItemId, index: u16, now_ms: u64) -> TurnId {
     TurnId(u128::from(now_ms) << 80 | u128::from(index) << 64 | u128::from(seed))
 }
 
-/// Makes one attempt. Returns the answer, and the turn that gave it: `turn` or `earlier_turn`.
+/// Makes one attempt. Returns the answer, and the turn that gave it: `turn_id` or `earlier_turn`.
 async fn attempt(
     batch: &RunningBatch,
     body: &Bytes,
-    turn: TurnId,
+    turn_id: TurnId,
     nonce: RequestNonce,
     earlier_turn: Option<TurnId>,
 ) -> Result<(TurnId, Bytes), Error> {
@@ -272,7 +272,7 @@ async fn attempt(
         earlier_turn.and_then(|id| service.raft.state().read(|state| state.turn(&id).cloned()));
     let route = service.find_route(&spec.endpoint)?;
     let ctx = RequestContext {
-        turn,
+        turn_id,
         address: Some(spec.address),
         user: spec.user,
         ..RequestContext::internal(route.path())
@@ -286,7 +286,7 @@ async fn attempt(
         earlier_turn,
         can_wait: !is_in_last_quarter(batch),
     });
-    if body.len() <= MAX_INLINE_PARSE_BYTES {
+    if body.len() <= MAX_INLINE_BATCH_PARSE_BYTES {
         return answering.await;
     }
     let threads = &service.budget.pools.large_body_handlers;
@@ -309,7 +309,7 @@ async fn build_output_line(
             (batch.service.endpoints.write_error)(&error).into(),
         ),
     };
-    let is_long = answer.len() > MAX_INLINE_PARSE_BYTES;
+    let is_long = answer.len() > MAX_INLINE_BATCH_PARSE_BYTES;
     // Embedding vectors come with their memory reservation. Lines that held one while they waited for another would
     // block each other.
     if status != 200

@@ -12,7 +12,7 @@ use super::BATCH_ID_PREFIX;
 use super::buffered_writer::BufferedItemWriter;
 use super::job::RunningBatch;
 use super::labels::{self, BatchOutcome};
-use super::results::{OutputLineRanges, ResultSave, SavedBatchResults};
+use super::results::{OutputLineRanges, SavedBatchResults, SavedResultChunk};
 
 /// The purpose of both files.
 const OUTPUT_FILE_PURPOSE: &str = "batch_output";
@@ -61,7 +61,7 @@ async fn write_file(
         ..
     } = batch;
     let mut parts = Vec::new();
-    for ResultSave { item, ranges } in &results.saves {
+    for SavedResultChunk { item, ranges } in &results.saves {
         if !select_lines(ranges).is_empty() {
             parts.extend((1..item.parts).map(|index| (item, index, select_lines(ranges))));
         }
@@ -73,8 +73,8 @@ async fn write_file(
     // Every part of an item carries its size and its digest, so those come first.
     let mut hasher = Sha256Hasher::default();
     let mut bytes = 0;
-    for &(item, index, select_lines) in &parts {
-        let piece = read_lines(batch, item, index, select_lines).await?;
+    for &(item, index, lines) in &parts {
+        let piece = read_lines(batch, item, index, lines).await?;
         bytes += piece.len();
         hasher = batch
             .offload(move || {
@@ -98,9 +98,9 @@ async fn write_file(
         lifetime_s: batch.spec.output_lifetime_s,
     };
     let mut writer = BufferedItemWriter::begin(&service.items, file, &label, bytes).await?;
-    for &(item, index, select_lines) in &parts {
+    for &(item, index, lines) in &parts {
         writer
-            .write(&read_lines(batch, item, index, select_lines).await?)
+            .write(&read_lines(batch, item, index, lines).await?)
             .await?;
     }
     Ok(Some(id))

@@ -19,9 +19,9 @@ use super::line::BatchOutputLine;
 const MAX_RESULTS_PER_SAVE: usize = 2000;
 
 /// Each save stays in the state until the batch ends, so the interval between saves grows with their number.
-const INITIAL_SAVE_INTERVAL: Duration = Duration::from_millis(500);
+const INITIAL_RESULTS_SAVE_INTERVAL: Duration = Duration::from_millis(500);
 const SAVE_INTERVAL_INCREMENT: Duration = Duration::from_millis(20);
-const MAX_SAVE_INTERVAL: Duration = Duration::from_secs(30);
+const MAX_RESULTS_SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The saved results of a batch, with only the first one of each request.
 #[derive(Default)]
@@ -29,11 +29,11 @@ pub struct SavedBatchResults {
     pub progress: BatchProgress,
     /// For each request, whether it has a result.
     pub has_result: Vec<bool>,
-    pub saves: Vec<ResultSave>,
+    pub saves: Vec<SavedResultChunk>,
 }
 
 /// The item of one save, and where its lines are in the item's content.
-pub struct ResultSave {
+pub struct SavedResultChunk {
     pub item: ProjectItem,
     pub ranges: OutputLineRanges,
 }
@@ -63,7 +63,7 @@ impl SavedBatchResults {
             .owned_items(&batch.item, &ItemKind::BatchResults)
         {
             let ranges = results.add_save(&batch.service.items.read_label(&item).await?);
-            results.saves.push(ResultSave { item, ranges });
+            results.saves.push(SavedResultChunk { item, ranges });
         }
         Ok(results)
     }
@@ -114,7 +114,8 @@ impl<'a> BatchResultWriter<'a> {
 
     /// How long a result may stay unsaved.
     pub fn save_interval(&self) -> Duration {
-        (INITIAL_SAVE_INTERVAL + SAVE_INTERVAL_INCREMENT * self.save_count).min(MAX_SAVE_INTERVAL)
+        (INITIAL_RESULTS_SAVE_INTERVAL + SAVE_INTERVAL_INCREMENT * self.save_count)
+            .min(MAX_RESULTS_SAVE_INTERVAL)
     }
 
     /// Adds a result, and saves once enough have accumulated. Cancellation-safe: the result stays for the next save.

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::input::{self, BatchInputReader};
-use super::job::{BatchPermits, RunningBatch};
+use super::job::{RunningBatch, SharedBatchSemaphores};
 use super::labels::{self, BatchStopReason};
 use super::line::{self, BatchOutputLine};
 use super::results::{BatchResultWriter, SavedBatchResults};
@@ -27,7 +27,7 @@ use super::{BatchService, output};
 
 /// The shortest and the longest time between two polls for new batches.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
-const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_BATCH_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How often a batch checks whether it must stop.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -36,11 +36,11 @@ const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const PERSISTENT_ERROR_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The bytes of a batch's requests that run or wait for a permit, unless one alone has more.
-const MAX_IN_FLIGHT_REQUEST_BYTES: usize = 4 << 20;
+const MAX_BATCH_IN_FLIGHT_BYTES: usize = 4 << 20;
 
 /// Runs the unfinished batches whenever this controller leads, until the future is dropped.
 pub async fn run(batches: Arc<BatchService>) {
-    let permits = BatchPermits::new(batches.limits.batch_lines);
+    let permits = SharedBatchSemaphores::new(batches.limits.batch_lines);
     let mut applied = batches.raft.watch_applied_index();
     let mut running = BTreeMap::new();
     let mut last_seen = None;
@@ -67,7 +67,7 @@ pub async fn run(batches: Arc<BatchService>) {
         sleep(MIN_POLL_INTERVAL).await;
         if running.is_empty()
             && matches!(
-                timeout(MAX_POLL_INTERVAL, applied.changed()).await,
+                timeout(MAX_BATCH_POLL_INTERVAL, applied.changed()).await,
                 Ok(Err(_))
             )
         {
@@ -77,7 +77,11 @@ pub async fn run(batches: Arc<BatchService>) {
 }
 
 /// Retries until the batch has ended. `run` drops the task if the batch is erased.
-async fn run_with_retries(batches: Arc<BatchService>, item: ProjectItem, permits: BatchPermits) {
+async fn run_with_retries(
+    batches: Arc<BatchService>,
+    item: ProjectItem,
+    permits: SharedBatchSemaphores,
+) {
     while let Err(error) = Box::pin(attempt(&batches, &item, &permits)).await {
         // A client's cancellation or deletion may have come first.
         if error.http_spec().is_retryable
@@ -94,7 +98,7 @@ async fn run_with_retries(batches: Arc<BatchService>, item: ProjectItem, permits
 async fn attempt(
     batches: &Arc<BatchService>,
     item: &ProjectItem,
-    permits: &BatchPermits,
+    permits: &SharedBatchSemaphores,
 ) -> Result<(), Error> {
     batches.raft.read_index().await?;
     let batch = Arc::new(RunningBatch {
@@ -225,11 +229,10 @@ async fn start_lines(
     let (earlier_turns, has_result) = batch
         .offload(move || (line::earlier_turns(&shared_batch, &has_result), has_result))
         .await?;
-    let in_flight_bytes = Arc::new(Semaphore::new(MAX_IN_FLIGHT_REQUEST_BYTES));
+    let in_flight_bytes = Arc::new(Semaphore::new(MAX_BATCH_IN_FLIGHT_BYTES));
     // Short requests count as this many bytes, which limits their number. Starting twice as many as can run keeps the
     // tenant queued for its next permit.
-    let min_weight =
-        MAX_IN_FLIGHT_REQUEST_BYTES.div_ceil(2 * batch.max_concurrent_lines() as usize);
+    let min_weight = MAX_BATCH_IN_FLIGHT_BYTES.div_ceil(2 * batch.max_concurrent_lines() as usize);
 
     let mut input = BatchInputReader::open(batch)?;
     while let Some(mut requests) = input.next_requests().await? {
@@ -238,7 +241,7 @@ async fn start_lines(
             let weight = request
                 .body
                 .len()
-                .clamp(min_weight, MAX_IN_FLIGHT_REQUEST_BYTES) as u32;
+                .clamp(min_weight, MAX_BATCH_IN_FLIGHT_BYTES) as u32;
             let permit = in_flight_bytes.clone().acquire_many_owned(weight).await;
             let envelope_memory = batch
                 .wait_for_memory(line::MAX_OUTPUT_ENVELOPE_BYTES)
@@ -246,11 +249,11 @@ async fn start_lines(
             let memory = batch.wait_for_memory(request.body.len()).await?;
             let batch = batch.clone();
             let output_lines = output_lines.clone();
-            let earlier_turns = earlier_turns.get(&request.index).copied();
-            tasks.spawn(tasks::job("batch-line", async move {
+            let earlier_turn = earlier_turns.get(&request.index).copied();
+            tasks.spawn(tasks::reporting_panic("batch-line", async move {
                 let _ = output_lines
                     .send(
-                        line::run_with_retries(&batch, request, earlier_turns, envelope_memory)
+                        line::run_with_retries(&batch, request, earlier_turn, envelope_memory)
                             .await,
                     )
                     .await;

@@ -19,9 +19,10 @@ use izar_state::items::knowledge_bases::SearchableFile;
 use izar_state::items::{ItemCategory, ItemKind, ProjectItem};
 use izar_state::preconditions::CommandPrecondition;
 
-use super::indexes::ModelCompatibilityKey;
+use super::indexes::EmbeddingCompatibilityKey;
 use super::{
-    IngestOutcome, KnowledgeBaseSettings, KnowledgeService, internal_error, reindex, totals,
+    IngestedPassagesMetadata, KnowledgeBaseSettings, KnowledgeService, internal_error, reindex,
+    totals,
 };
 
 /// The lowest cosine at which a stored vector and a new one count as the same. Quantization changes a vector less, and
@@ -29,10 +30,10 @@ use super::{
 const MIN_SAME_VECTOR_COSINE: f32 = 0.998;
 
 /// How many documents are sampled, because a knowledge base can have millions.
-const MAX_SAMPLED_DOCUMENTS: usize = 64;
+const EMBEDDER_CHECK_SAMPLE_DOCUMENTS: usize = 64;
 
 /// How many passages are embedded again for a comparison.
-const MAX_REEMBEDDED_PASSAGES: usize = 3;
+const EMBEDDING_COMPARISON_SAMPLE_PASSAGES: usize = 3;
 
 #[derive(Debug, Clone)]
 pub struct KnowledgeBase {
@@ -52,12 +53,12 @@ pub struct EmbeddingModelChange {
 }
 
 /// The knowledge bases of all projects.
-pub fn all_knowledge_bases(knowledge: &KnowledgeService) -> Vec<ProjectItem> {
-    let state = knowledge.raft.state();
+pub fn all_knowledge_bases(knowledge_service: &KnowledgeService) -> Vec<ProjectItem> {
+    let state = knowledge_service.raft.state();
     let of_project = |project: &ProjectId| {
         state.read(|state| Vec::from_iter(state.items(project, ItemCategory::Store, ..)))
     };
-    knowledge
+    knowledge_service
         .models
         .config()
         .projects
@@ -75,10 +76,13 @@ pub(super) fn embedding_space_of(settings_item: &ProjectItem) -> Option<ItemId> 
 }
 
 impl KnowledgeBase {
-    pub async fn load(knowledge: &KnowledgeService, item: ProjectItem) -> Result<Self, Error> {
-        let settings_item = knowledge.settings_item(&item);
+    pub async fn load(
+        knowledge_service: &KnowledgeService,
+        item: ProjectItem,
+    ) -> Result<Self, Error> {
+        let settings_item = knowledge_service.settings_item(&item);
         Ok(Self {
-            settings: knowledge.items.read_label(&settings_item).await?,
+            settings: knowledge_service.items.read_label(&settings_item).await?,
             embedding_space: embedding_space_of(&settings_item),
             item,
             settings_item,
@@ -88,16 +92,16 @@ impl KnowledgeBase {
     /// Finds the embedding model for a search. If the knowledge base is empty, any revision will do.
     pub async fn embedder_for_queries(
         &self,
-        knowledge: &KnowledgeService,
+        knowledge_service: &KnowledgeService,
         caller: &ApiCaller,
         ctx: &RequestContext,
     ) -> Result<ResolvedModel, Error> {
-        if self.is_empty(knowledge) {
-            knowledge
+        if self.is_empty(knowledge_service) {
+            knowledge_service
                 .models
                 .resolve(caller, self.settings.model.as_str())
         } else {
-            self.verified_embedder(knowledge, caller, ctx).await
+            self.verified_embedder(knowledge_service, caller, ctx).await
         }
     }
 
@@ -105,38 +109,38 @@ impl KnowledgeBase {
     /// deployed.
     pub(super) async fn embedder_for_documents(
         &mut self,
-        knowledge: &KnowledgeService,
+        knowledge_service: &KnowledgeService,
         caller: &ApiCaller,
         ctx: &RequestContext,
     ) -> Result<ResolvedModel, Error> {
         let item = self.item.clone();
         *self = retry_on_conflict(|| async {
-            let mut base = Self::load(knowledge, item.clone()).await?;
-            let model = knowledge
+            let mut base = Self::load(knowledge_service, item.clone()).await?;
+            let model = knowledge_service
                 .models
                 .resolve(caller, base.settings.model.as_str())?;
-            if model.revision != base.settings.revision && base.is_empty(knowledge) {
+            if model.revision != base.settings.revision && base.is_empty(knowledge_service) {
                 base.adopt_model(model, true);
-                base.save(knowledge, caller).await?;
+                base.save(knowledge_service, caller).await?;
             }
             Ok(base)
         })
         .await?;
-        self.verified_embedder(knowledge, caller, ctx).await
+        self.verified_embedder(knowledge_service, caller, ctx).await
     }
 
     /// Finds the embedding model, and checks that it still reproduces the stored vectors.
     pub(super) async fn verified_embedder(
         &self,
-        knowledge: &KnowledgeService,
+        knowledge_service: &KnowledgeService,
         caller: &ApiCaller,
         ctx: &RequestContext,
     ) -> Result<ResolvedModel, Error> {
-        let embedder = knowledge
+        let embedder = knowledge_service
             .models
             .resolve(caller, self.settings.model.as_str())?;
         if self
-            .is_compatible(knowledge, caller, ctx, &embedder)
+            .is_compatible(knowledge_service, caller, ctx, &embedder)
             .await?
         {
             return Ok(embedder);
@@ -156,7 +160,7 @@ impl KnowledgeBase {
     /// Changes the model, which takes effect with [`Self::save`].
     pub async fn change_model(
         &mut self,
-        knowledge: &KnowledgeService,
+        knowledge_service: &KnowledgeService,
         caller: &ApiCaller,
         ctx: &RequestContext,
         change: EmbeddingModelChange,
@@ -166,8 +170,10 @@ impl KnowledgeBase {
             .passage_prefix
             .iter()
             .all(|text| *text == self.settings.passage_prefix);
-        let keeps_space =
-            keeps_prefix && self.is_compatible(knowledge, caller, ctx, &model).await?;
+        let keeps_space = keeps_prefix
+            && self
+                .is_compatible(knowledge_service, caller, ctx, &model)
+                .await?;
         let label = &mut self.settings;
         let prompts = model.tokenizer.embedding_prompts();
         if !keeps_space {
@@ -186,10 +192,10 @@ impl KnowledgeBase {
     /// Stores the settings and the embedding space, unless another request has changed them since they were loaded.
     pub async fn save(
         &mut self,
-        knowledge: &KnowledgeService,
+        knowledge_service: &KnowledgeService,
         caller: &ApiCaller,
     ) -> Result<(), Error> {
-        let items = &knowledge.items;
+        let items = &knowledge_service.items;
         let kind = ItemKind::Settings {
             space: self.embedding_space,
         };
@@ -198,33 +204,37 @@ impl KnowledgeBase {
             &self.settings_item,
             items.new_item(caller, kind, self.item.lineage()),
         );
-        let precondition = vec![CommandPrecondition::StoreSettings(
+        let preconditions = vec![CommandPrecondition::StoreSettings(
             self.item.qualified_id(),
             self.settings_item.id,
         )];
         self.settings_item = items
-            .put_if_unchanged(precondition, item, &self.settings)
+            .put_if_unchanged(preconditions, item, &self.settings)
             .await?;
         Ok(())
     }
 
     /// Whether a revision can serve this knowledge base, if that is known without embedding anything.
-    pub fn is_served_by(&self, knowledge: &KnowledgeService, revision: Hash) -> Option<bool> {
-        if revision == self.settings.revision || self.is_empty(knowledge) {
+    pub fn is_served_by(
+        &self,
+        knowledge_service: &KnowledgeService,
+        revision: Hash,
+    ) -> Option<bool> {
+        if revision == self.settings.revision || self.is_empty(knowledge_service) {
             Some(true)
         } else {
-            knowledge.cached_compatibility(&self.item, self.compatibility_key(revision))
+            knowledge_service.cached_compatibility(&self.item, self.compatibility_key(revision))
         }
     }
 
     /// Whether any of the oldest documents needs reindexing. `izar knowledge reindex` reaches those last.
-    pub async fn needs_reindex(&self, knowledge: &KnowledgeService) -> Result<bool, Error> {
-        let min_edition = reindex::min_required_edition(knowledge);
+    pub async fn needs_reindex(&self, knowledge_service: &KnowledgeService) -> Result<bool, Error> {
+        let min_edition = reindex::min_required_edition(knowledge_service);
         if self.embedding_space.is_none() && self.settings.edition >= min_edition {
             return Ok(false);
         }
-        for file in self.oldest_files(knowledge) {
-            match reindex::is_outdated(knowledge, self, &file.document, min_edition).await {
+        for file in self.oldest_files(knowledge_service) {
+            match reindex::is_outdated(knowledge_service, self, &file.document, min_edition).await {
                 Ok(false) | Err(Error::UnknownItem { .. }) => {}
                 result => return result,
             }
@@ -249,7 +259,7 @@ impl KnowledgeBase {
     /// Whether a model reproduces the vectors of the current embedding space.
     async fn is_compatible(
         &self,
-        knowledge: &KnowledgeService,
+        knowledge_service: &KnowledgeService,
         caller: &ApiCaller,
         ctx: &RequestContext,
         model: &ResolvedModel,
@@ -258,40 +268,46 @@ impl KnowledgeBase {
             return Ok(true);
         }
         let cache_key = self.compatibility_key(model.revision);
-        if let Some(is_compatible) = knowledge.cached_compatibility(&self.item, cache_key) {
+        if let Some(is_compatible) = knowledge_service.cached_compatibility(&self.item, cache_key) {
             return Ok(is_compatible);
         }
-        let Some(passages) = self.sample_passages(knowledge).await? else {
+        let Some(passages) = self.sample_passages(knowledge_service).await? else {
             return Ok(false);
         };
 
-        let mut memory = knowledge
+        let mut memory = knowledge_service
             .budget
             .new_reservation(&caller.tenant, &caller.key.id);
         memory.grow(2 * passages.bytes as usize)?;
-        let stored = knowledge.items.read_content(&passages).await?;
+        let stored = knowledge_service.items.read_content(&passages).await?;
         let stored = EmbeddedPassages::from_bytes(&stored).map_err(internal_error)?;
         let count = stored.passages().len();
         let prefix = &self.settings.passage_prefix;
-        let sample = stored.passages().iter().take(MAX_REEMBEDDED_PASSAGES);
+        let sample = stored
+            .passages()
+            .iter()
+            .take(EMBEDDING_COMPARISON_SAMPLE_PASSAGES);
         let texts = sample
             .map(|passage| format!("{prefix}{}", passage.embedding_text()))
             .collect();
         let name = model.deployment.as_str();
-        let new_vectors = knowledge.inference.embed(caller, ctx, name, texts).await?;
+        let new_vectors = knowledge_service
+            .inference
+            .embed(caller, ctx, name, texts)
+            .await?;
 
         // One match is enough, because a word list may have masked the other passages since.
         let stored_vectors = stored.into_vectors();
         let stored_vectors = stored_vectors.chunks((stored_vectors.len() / count.max(1)).max(1));
         let is_compatible = stored_vectors
             .zip(&new_vectors)
-            .any(|(stored_vectors, new_vectors)| is_same_direction(stored_vectors, new_vectors));
-        knowledge.cache_compatibility(&self.item, cache_key, is_compatible);
+            .any(|(old, new)| is_same_direction(old, new));
+        knowledge_service.cache_compatibility(&self.item, cache_key, is_compatible);
         Ok(is_compatible)
     }
 
-    fn compatibility_key(&self, revision: Hash) -> ModelCompatibilityKey {
-        ModelCompatibilityKey {
+    fn compatibility_key(&self, revision: Hash) -> EmbeddingCompatibilityKey {
+        EmbeddingCompatibilityKey {
             embedding_space: self.embedding_space,
             revision,
         }
@@ -300,30 +316,34 @@ impl KnowledgeBase {
     /// A small item with passages whose vectors are in the current embedding space.
     async fn sample_passages(
         &self,
-        knowledge: &KnowledgeService,
+        knowledge_service: &KnowledgeService,
     ) -> Result<Option<ProjectItem>, Error> {
-        let mut files = self.oldest_files(knowledge);
+        let mut files = self.oldest_files(knowledge_service);
         files.sort_by_key(|file| file.passages.bytes);
         for file in files {
-            if IngestOutcome::load(knowledge, &file.passages).await?.space == self.embedding_space {
+            if IngestedPassagesMetadata::load(knowledge_service, &file.passages)
+                .await?
+                .space
+                == self.embedding_space
+            {
                 return Ok(Some(file.passages));
             }
         }
         Ok(None)
     }
 
-    fn oldest_files(&self, knowledge: &KnowledgeService) -> Vec<SearchableFile> {
+    fn oldest_files(&self, knowledge_service: &KnowledgeService) -> Vec<SearchableFile> {
         let read = |state: &ReplicatedState| {
             state
                 .searchable_files(&self.item, None)
-                .take(MAX_SAMPLED_DOCUMENTS)
+                .take(EMBEDDER_CHECK_SAMPLE_DOCUMENTS)
                 .collect()
         };
-        knowledge.raft.state().read(read)
+        knowledge_service.raft.state().read(read)
     }
 
-    fn is_empty(&self, knowledge: &KnowledgeService) -> bool {
-        totals(knowledge, &self.item).searchable == 0
+    fn is_empty(&self, knowledge_service: &KnowledgeService) -> bool {
+        totals(knowledge_service, &self.item).searchable == 0
     }
 }
 

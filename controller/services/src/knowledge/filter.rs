@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 /// The longest filter as JSON: some 3,000 patient numbers.
-const MAX_FILTER_BYTES: usize = 64 << 10;
+const MAX_ATTRIBUTE_FILTER_BYTES: usize = 64 << 10;
 
 /// How deeply `and` and `or` may nest. Parsing copies a condition once for each level above it.
 const MAX_FILTER_DEPTH: usize = 16;
@@ -17,18 +17,18 @@ const MAX_FILTER_DEPTH: usize = 16;
 const FILTER_MEMORY_FACTOR: usize = 64;
 
 /// How many times longer a filter takes to parse than other JSON of its size, at least.
-const FILTER_PARSE_COST_FACTOR: usize = 8;
+const SEARCH_FILTER_PARSE_TIME_FACTOR: usize = 8;
 
 /// Parses a filter, after checking its size.
 pub fn parse(json: &str, memory: &mut MemoryReservation) -> Result<Filter, Error> {
     let invalid = |reason: String| Error::invalid("filters", format!("`filters`: {reason:.300}"));
-    if json.len() > MAX_FILTER_BYTES {
+    if json.len() > MAX_ATTRIBUTE_FILTER_BYTES {
         return Err(invalid(format!(
-            "it is longer than {MAX_FILTER_BYTES} bytes"
+            "it is longer than {MAX_ATTRIBUTE_FILTER_BYTES} bytes"
         )));
     }
     memory.grow(FILTER_MEMORY_FACTOR * json.len())?;
-    offload_if_large(FILTER_PARSE_COST_FACTOR * json.len(), || {
+    offload_if_large(SEARCH_FILTER_PARSE_TIME_FACTOR * json.len(), || {
         let value: Value =
             serde_json::from_str(json).map_err(|error| invalid(error.to_string()))?;
         if depth(&value) > MAX_FILTER_DEPTH {
@@ -66,7 +66,7 @@ mod tests {
     #[test]
     fn one_byte_or_level_too_many_is_refused() {
         let equal = |bytes| json!({"type": "eq", "key": "k", "value": "v".repeat(bytes)});
-        let room = MAX_FILTER_BYTES - equal(0).to_string().len();
+        let room = MAX_ATTRIBUTE_FILTER_BYTES - equal(0).to_string().len();
         assert!(read(&equal(room)).is_ok() && read(&equal(room + 1)).is_err());
         let nested = |levels| {
             (1..levels).fold(

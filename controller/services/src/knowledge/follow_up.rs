@@ -13,10 +13,10 @@ use izar_search::SearchHit;
 pub const MAX_EARLIER_QUESTIONS: usize = 3;
 
 /// A longer question names its own subject. Of a longer earlier one, only this much counts.
-const MAX_FOLLOW_UP_BYTES: usize = 512;
+const MAX_FOLLOW_UP_QUESTION_BYTES: usize = 512;
 
 /// The weight of a joint search is the ratio of its best score to the question's own, raised to this power.
-const JOINT_WEIGHT_EXPONENT: i32 = 4;
+const FOLLOW_UP_SEARCH_WEIGHT_EXPONENT: i32 = 4;
 
 /// Each older question counts this much less.
 const QUESTION_AGE_DECAY: f32 = 0.8;
@@ -25,15 +25,15 @@ const QUESTION_AGE_DECAY: f32 = 0.8;
 const MIN_SCORE_RATIO_FOR_FULL_BOOST: f32 = 0.4;
 
 /// A question needs no subject if its best passage has this score, and this many times that of the next.
-const STANDALONE_MIN_SCORE: f32 = 0.5;
-const STANDALONE_MIN_LEAD_FACTOR: f32 = 1.3;
+const STANDALONE_QUESTION_MIN_SCORE: f32 = 0.5;
+const STANDALONE_QUESTION_MIN_LEAD: f32 = 1.3;
 
 /// What to search for: the question, and then the same after each earlier one, newest first.
 pub fn query_texts(question: &str, earlier: &[String]) -> Vec<String> {
     let mut texts = vec![question.to_owned()];
-    if question.len() <= MAX_FOLLOW_UP_BYTES {
+    if question.len() <= MAX_FOLLOW_UP_QUESTION_BYTES {
         let joint = |text: &String| {
-            let beginning = &text[..text.floor_char_boundary(MAX_FOLLOW_UP_BYTES)];
+            let beginning = &text[..text.floor_char_boundary(MAX_FOLLOW_UP_QUESTION_BYTES)];
             format!("{beginning}\n{question}")
         };
         texts.extend(earlier.iter().take(MAX_EARLIER_QUESTIONS).map(joint));
@@ -47,8 +47,8 @@ pub fn query_texts(question: &str, earlier: &[String]) -> Vec<String> {
 pub fn rank(own_hits: Vec<SearchHit>, joint: &[Vec<SearchHit>]) -> (Vec<SearchHit>, usize) {
     let score_at = |hits: &[SearchHit], at: usize| hits.get(at).map_or(0.0, |hit| hit.score);
     let highest = score_at(&own_hits, 0);
-    let is_standalone =
-        highest >= STANDALONE_MIN_SCORE.max(STANDALONE_MIN_LEAD_FACTOR * score_at(&own_hits, 1));
+    let is_standalone = highest
+        >= STANDALONE_QUESTION_MIN_SCORE.max(STANDALONE_QUESTION_MIN_LEAD * score_at(&own_hits, 1));
     if joint.is_empty() || highest == 0.0 || is_standalone {
         return (own_hits, 0);
     }
@@ -56,7 +56,7 @@ pub fn rank(own_hits: Vec<SearchHit>, joint: &[Vec<SearchHit>]) -> (Vec<SearchHi
         QUESTION_AGE_DECAY.powi(age)
             * (score_at(hits, 0) / highest)
                 .min(100.0)
-                .powi(JOINT_WEIGHT_EXPONENT)
+                .powi(FOLLOW_UP_SEARCH_WEIGHT_EXPONENT)
     };
     let weights: Vec<_> = (0..).zip(joint).map(weight).collect();
     let passage_key = |hit: &SearchHit| (hit.document, hit.span.start);

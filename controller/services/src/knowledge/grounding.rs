@@ -6,8 +6,8 @@ use izar_common::chat::{ChatMessage, Conversation, MessageRole};
 use izar_inference::admit::history;
 use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
-use izar_inference::gate::{ContentGate, ModelLocation, TextPurpose};
-use izar_inference::input::{RequestOptions, RetrievalOptions};
+use izar_inference::gate::{GatedTextPurpose, ModelLocation, RequestContentGate};
+use izar_inference::input::{GenerationOptions, RetrievalOptions};
 use izar_inference::models::ResolvedModel;
 use izar_inference::output::{PassageSearchHit, RetrievedPassages};
 use izar_inference::parts::{self, prepend};
@@ -26,13 +26,13 @@ const GROUNDING_INSTRUCTION: &str = "Answer from the sources above, in the langu
 /// The search stays on site, so it uses the real text. The result is shown and stored, so the project's word list
 /// and guard apply to it. The message keeps its terms, because `admit` masks and counts them with all others.
 pub async fn add_retrieved_passages(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     caller: &ApiCaller,
     ctx: &RequestContext,
     model: ResolvedModel,
     retrieval: &RetrievalOptions,
     chat: &mut Conversation,
-    options: &mut RequestOptions,
+    options: &mut GenerationOptions,
 ) -> Result<RetrievedPassages, Error> {
     for message in &mut chat.messages {
         parts::join(message, model.tokenizer.part_separator());
@@ -50,9 +50,14 @@ pub async fn add_retrieved_passages(
     }
     let location = ModelLocation::of(&model);
     let model_name = Some(model.deployment.as_str());
-    let gate = knowledge
+    let gate = knowledge_service
         .inference
-        .content_gate(caller, ctx.turn, model_name, TextPurpose::Chat(location))
+        .content_gate(
+            caller,
+            ctx.turn_id,
+            model_name,
+            GatedTextPurpose::Chat(location),
+        )
         .await?;
     if gate.would_stop(question) {
         return Ok(RetrievedPassages {
@@ -63,9 +68,9 @@ pub async fn add_retrieved_passages(
     let stored_messages = match options.store {
         Some(stored) => {
             history::recent_messages(
-                &knowledge.inference,
+                &knowledge_service.inference,
                 caller,
-                ctx.turn,
+                ctx.turn_id,
                 stored,
                 MAX_EARLIER_QUESTIONS,
             )
@@ -77,11 +82,17 @@ pub async fn add_retrieved_passages(
     drop(stored_messages);
     let mut query = question.content.clone();
     let found = search(
-        knowledge, caller, ctx, retrieval, &query, &earlier, location,
+        knowledge_service,
+        caller,
+        ctx,
+        retrieval,
+        &query,
+        &earlier,
+        location,
     )
     .await?;
 
-    let fitted = knowledge
+    let fitted = knowledge_service
         .budget
         .run_blocking(&caller.key.id, None, move || {
             fit_into_context(found, &model)
@@ -110,7 +121,7 @@ pub async fn add_retrieved_passages(
 /// before it, so they are stripped.
 fn earlier_questions<'a>(
     messages: impl DoubleEndedIterator<Item = &'a ChatMessage>,
-    gate: &ContentGate,
+    gate: &RequestContentGate,
 ) -> Vec<String> {
     let user_messages = messages
         .rev()

@@ -17,10 +17,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use izar_cluster::kms::Keyring;
 use izar_common::id::{Hash, ItemId};
 use izar_common::tasks::spawn_blocking;
-use izar_consensus::raft::Raft;
-use izar_inference::budget::ResourceBudget;
+use izar_consensus::raft::RaftHandle;
+use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::error::Error;
-use izar_inference::items::ItemStore;
+use izar_inference::items::ProjectItemStore;
 use izar_inference::keys::KeyAuthenticator;
 use izar_inference::models::ModelResolver;
 use izar_inference::{InferenceHandles, InferenceService};
@@ -31,7 +31,7 @@ use tokio::sync::{Mutex as AsyncMutex, OnceCell};
 use tokio::time::Instant;
 
 use super::internal_error;
-pub use sync::StaleIndexHits;
+pub use sync::OrphanedIndexHits;
 
 /// The folder of all indexes, in the data directory and in a tenant's storage.
 const SEARCH_INDEX_FOLDER: &str = "search";
@@ -39,12 +39,12 @@ const SEARCH_INDEX_FOLDER: &str = "search";
 /// A handle to the knowledge bases, with this controller's search indexes. Cheap to clone.
 #[derive(Clone)]
 pub struct KnowledgeService {
-    pub(super) raft: Raft,
+    pub(super) raft: RaftHandle,
     pub(super) inference: Arc<InferenceService>,
-    pub(super) items: Arc<ItemStore>,
+    pub(super) items: Arc<ProjectItemStore>,
     pub(super) keys: Arc<KeyAuthenticator>,
     pub(super) models: Arc<ModelResolver>,
-    pub(super) budget: Arc<ResourceBudget>,
+    pub(super) budget: Arc<MemoryAndThreadBudget>,
     keyring: Keyring,
     shared: Arc<KnowledgeServiceShared>,
 }
@@ -56,11 +56,11 @@ struct KnowledgeServiceShared {
     storage_subfolder: PathBuf,
     cache: SegmentCache,
     purged_erasure_index: Arc<AtomicU64>,
-    index_states: Mutex<HashMap<ItemId, Arc<SearchIndexState>>>,
+    index_states: Mutex<HashMap<ItemId, Arc<KnowledgeBaseIndex>>>,
 }
 
 /// A knowledge base with its index. Every task that may write the index's files holds a reference.
-struct SearchIndexState {
+struct KnowledgeBaseIndex {
     knowledge_base: ProjectItem,
     index_dir: PathBuf,
     index: OnceCell<Arc<SearchIndex>>,
@@ -71,24 +71,24 @@ struct SearchIndexState {
     /// How far removals have reached the index, even if it cannot be opened or cannot add documents.
     removals_position: Mutex<Option<IndexSyncPosition>>,
     /// The last comparison of a revision with the vectors of an embedding space (`base`).
-    compatibility: Mutex<Option<ModelCompatibility>>,
+    compatibility: Mutex<Option<EmbeddingModelCompatibility>>,
 }
 
 /// Whether a model revision reproduces the vectors of an embedding space.
 #[derive(Clone, Copy)]
-struct ModelCompatibility {
-    key: ModelCompatibilityKey,
+struct EmbeddingModelCompatibility {
+    key: EmbeddingCompatibilityKey,
     is_compatible: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct ModelCompatibilityKey {
+pub(super) struct EmbeddingCompatibilityKey {
     pub embedding_space: Option<ItemId>,
     pub revision: Hash,
 }
 
-impl SearchIndexState {
-    fn compatibility(&self) -> MutexGuard<'_, Option<ModelCompatibility>> {
+impl KnowledgeBaseIndex {
+    fn compatibility(&self) -> MutexGuard<'_, Option<EmbeddingModelCompatibility>> {
         self.compatibility
             .lock()
             .expect("no panic while it is held")
@@ -105,7 +105,7 @@ impl KnowledgeService {
     /// `storage_folder` is the name of this controller's folder in a tenant's storage.
     pub fn new(
         handles: &InferenceHandles,
-        raft: Raft,
+        raft: RaftHandle,
         keyring: Keyring,
         data_dir: &Path,
         storage_folder: &str,
@@ -145,7 +145,7 @@ impl KnowledgeService {
     pub(super) fn cached_compatibility(
         &self,
         knowledge_base: &ProjectItem,
-        key: ModelCompatibilityKey,
+        key: EmbeddingCompatibilityKey,
     ) -> Option<bool> {
         let cached = (*self.index_state(knowledge_base).compatibility())?;
         (cached.key == key).then_some(cached.is_compatible)
@@ -154,20 +154,20 @@ impl KnowledgeService {
     pub(super) fn cache_compatibility(
         &self,
         knowledge_base: &ProjectItem,
-        key: ModelCompatibilityKey,
+        key: EmbeddingCompatibilityKey,
         is_compatible: bool,
     ) {
         *self.index_state(knowledge_base).compatibility() =
-            Some(ModelCompatibility { key, is_compatible });
+            Some(EmbeddingModelCompatibility { key, is_compatible });
     }
 
     fn config(&self) -> Arc<ReplicatedConfig> {
         self.raft.config().borrow().clone()
     }
 
-    fn index_state(&self, knowledge_base: &ProjectItem) -> Arc<SearchIndexState> {
+    fn index_state(&self, knowledge_base: &ProjectItem) -> Arc<KnowledgeBaseIndex> {
         let new = || {
-            Arc::new(SearchIndexState {
+            Arc::new(KnowledgeBaseIndex {
                 knowledge_base: knowledge_base.clone(),
                 index_dir: self.shared.index_root.join(knowledge_base.id.to_string()),
                 index: OnceCell::new(),
@@ -183,7 +183,7 @@ impl KnowledgeService {
             .clone()
     }
 
-    fn index_states(&self) -> MutexGuard<'_, HashMap<ItemId, Arc<SearchIndexState>>> {
+    fn index_states(&self) -> MutexGuard<'_, HashMap<ItemId, Arc<KnowledgeBaseIndex>>> {
         self.shared
             .index_states
             .lock()

@@ -11,18 +11,18 @@ use izar_documents::reader;
 use izar_inference::error::Error;
 use izar_inference::internal;
 use izar_inference::items::FILE_ID_PREFIX;
-use izar_inference::job_authorization::JobAuthorization;
+use izar_inference::job_authorization::BackgroundJobAuthorization;
 use izar_inference::memory::MemoryReservation;
 use izar_inference::models::ResolvedModel;
 use izar_inference::request_context::RequestContext;
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::policy::ApiOperationScope;
 use izar_state::items::{ItemKind, ProjectItem};
 
 use super::ocr::DocumentOcr;
-use super::reindex::FIRST_EDITION_WITH_SUBJECTS;
+use super::reindex::INGEST_EDITION_WITH_SUBJECTS;
 use super::{
-    DocumentMetadata, IngestOutcome, KnowledgeBase, KnowledgeBaseSettings, KnowledgeService,
-    file_of,
+    DocumentMetadata, IngestedPassagesMetadata, KnowledgeBase, KnowledgeBaseSettings,
+    KnowledgeService, file_of,
 };
 
 /// What the audit trail shows as the route of its turns.
@@ -45,7 +45,7 @@ const MIN_PASSAGE_TOKENS: usize = 32;
 
 /// Refuses a file that plainly cannot be read, before it is added.
 pub async fn check_file(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     settings: &KnowledgeBaseSettings,
     file: &ProjectItem,
     name: &str,
@@ -67,7 +67,7 @@ pub async fn check_file(
         _ => reader::check_start(
             named.unwrap_or_default(),
             settings.scan_policy(),
-            &knowledge.items.read_part(file, 1).await?,
+            &knowledge_service.items.read_part(file, 1).await?,
         ),
     };
     let named = |error| format!("{name:.200} ({FILE_ID_PREFIX}{}): {error}", file.id);
@@ -75,25 +75,28 @@ pub async fn check_file(
 }
 
 /// Ingests a document, and returns once its passages are stored.
-pub async fn ingest(knowledge: &KnowledgeService, document: &ProjectItem) -> Result<(), Error> {
-    let base_item = knowledge
+pub async fn ingest(
+    knowledge_service: &KnowledgeService,
+    document: &ProjectItem,
+) -> Result<(), Error> {
+    let base_item = knowledge_service
         .items
         .find(&document.project, document.owners[0], |_| true)?;
-    let base = KnowledgeBase::load(knowledge, base_item).await?;
-    let metadata: DocumentMetadata = knowledge.items.read_label(document).await?;
-    let authorization = JobAuthorization {
+    let base = KnowledgeBase::load(knowledge_service, base_item).await?;
+    let metadata: DocumentMetadata = knowledge_service.items.read_label(document).await?;
+    let authorization = BackgroundJobAuthorization {
         key: document.key.clone(),
-        operation: ApiOperation::Files,
+        operation: ApiOperationScope::Files,
         model: base.settings.model.clone(),
     };
     let work = async {
-        let threads = &knowledge.budget.pools.file_processing;
+        let threads = &knowledge_service.budget.pools.file_processing;
         let tenant = &document.tenant;
         let mut base = base;
         let ctx = RequestContext::internal(INGEST_AUDIT_ROUTE);
-        let caller = authorization.authorized_caller(&knowledge.keys)?;
+        let caller = authorization.authorized_caller(&knowledge_service.keys)?;
         let model = base
-            .embedder_for_documents(knowledge, &caller, &ctx)
+            .embedder_for_documents(knowledge_service, &caller, &ctx)
             .await?;
         let size = passage_size(&model, &base.settings, &metadata)?;
         let (
@@ -103,28 +106,30 @@ pub async fn ingest(knowledge: &KnowledgeService, document: &ProjectItem) -> Res
                 ..
             },
             memory,
-        ) = read_content(knowledge, document, &base.settings, &metadata).await?;
-        let has_subjects = metadata.edition >= Some(FIRST_EDITION_WITH_SUBJECTS);
+        ) = read_content(knowledge_service, document, &base.settings, &metadata).await?;
+        let has_subjects = metadata.edition >= Some(INGEST_EDITION_WITH_SUBJECTS);
         let (passages, memory) = threads
             .run_at_low_priority(tenant, move || {
                 split_into_passages(paragraphs, size, has_subjects, &model, memory)
             })
             .await?;
-        let embedded = embed_passages(knowledge, &authorization, &base, passages).await?;
+        let embedded = embed_passages(knowledge_service, &authorization, &base, passages).await?;
         let (content, _memory) = threads
             .run_blocking(tenant, move || Ok((embedded.to_bytes(), memory)))
             .await?;
-        let result = knowledge.items.new_child_item(document, ItemKind::Passages);
+        let result = knowledge_service
+            .items
+            .new_child_item(document, ItemKind::Passages);
         let space = base.embedding_space;
-        let outcome = IngestOutcome { warnings, space };
-        knowledge
+        let outcome = IngestedPassagesMetadata { warnings, space };
+        knowledge_service
             .items
             .put(result, &outcome, &content)
             .await
             .map(drop)
     };
     authorization
-        .run_while_authorized(&knowledge.keys, Box::pin(work))
+        .run_while_authorized(&knowledge_service.keys, Box::pin(work))
         .await
 }
 
@@ -152,25 +157,25 @@ fn passage_size(
 }
 
 async fn read_content(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     document: &ProjectItem,
     settings: &KnowledgeBaseSettings,
     metadata: &DocumentMetadata,
 ) -> Result<(DocumentContent, MemoryReservation), Error> {
-    let process_permit = knowledge
+    let process_permit = knowledge_service
         .budget
         .pools
         .document_readers
         .acquire(&document.tenant)
         .await?;
-    let file = knowledge
+    let file = knowledge_service
         .items
         .find(&document.project, file_of(document), |_| true)?;
-    let mut memory = knowledge
+    let mut memory = knowledge_service
         .budget
         .new_reservation(&document.tenant, &document.key);
     memory.grow_for_file(file.bytes as usize)?;
-    let file = knowledge.items.read_content(&file).await?;
+    let file = knowledge_service.items.read_content(&file).await?;
     let reserve = |bytes| memory.grow_for_file(bytes).map_err(Error::from);
     let mut content =
         reader::read_document(&metadata.filename, settings.scan_policy(), &file, reserve).await?;
@@ -180,10 +185,10 @@ async fn read_content(
         && !content.scans.is_empty()
     {
         let ocr = DocumentOcr {
-            knowledge,
-            authorization: JobAuthorization {
+            knowledge_service,
+            authorization: BackgroundJobAuthorization {
                 key: document.key.clone(),
-                operation: ApiOperation::Files,
+                operation: ApiOperationScope::Files,
                 model: model.clone(),
             },
             file: &file,
@@ -239,8 +244,8 @@ fn split_into_passages(
 }
 
 async fn embed_passages(
-    knowledge: &KnowledgeService,
-    authorization: &JobAuthorization,
+    knowledge_service: &KnowledgeService,
+    authorization: &BackgroundJobAuthorization,
     base: &KnowledgeBase,
     passages: Vec<Passage>,
 ) -> Result<EmbeddedPassages, Error> {
@@ -250,10 +255,10 @@ async fn embed_passages(
         let text =
             |passage: &Passage| format!("{}{}", settings.passage_prefix, passage.embedding_text());
         let attempt = || async {
-            let caller = authorization.authorized_caller(&knowledge.keys)?;
-            Box::pin(base.verified_embedder(knowledge, &caller, ctx)).await?;
+            let caller = authorization.authorized_caller(&knowledge_service.keys)?;
+            Box::pin(base.verified_embedder(knowledge_service, &caller, ctx)).await?;
             let texts = batch.iter().map(text).collect();
-            knowledge
+            knowledge_service
                 .inference
                 .embed(&caller, ctx, settings.model.as_str(), texts)
                 .await

@@ -4,21 +4,21 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use izar_common::id::{ItemId, KeyId, TurnId};
+use izar_common::id::{ApiKeyId, ItemId, TurnId};
 use izar_documents::embedded_passages::{self, MAX_NEIGHBOUR_PASSAGE_BYTES};
 use izar_documents::passage::{Passage, with_keywords};
 use izar_inference::error::Error;
 use izar_inference::input::RetrievalOptions;
 use izar_inference::models::ResolvedModel;
 use izar_inference::output::PassageSearchHit;
-use izar_search::{Filter, SearchHit, SearchIndex, SearchQuery, SearchResults};
+use izar_search::{Filter, SearchHit, SearchIndex, SearchQuery, UnrankedSearchCandidates};
 use izar_state::ReplicatedState;
 use izar_state::items::{MAX_ITEM_PART_BYTES, ProjectItem};
 
-use super::indexes::{StaleIndexHits, index_unavailable};
+use super::indexes::{OrphanedIndexHits, index_unavailable};
 use super::{
-    DocumentMetadata, IngestOutcome, KnowledgeBase, KnowledgeService, file_of, follow_up,
-    internal_error, ranking, reindex, warnings,
+    DocumentMetadata, IngestedPassagesMetadata, KnowledgeBase, KnowledgeService, file_of,
+    follow_up, internal_error, ranking, reindex, warnings,
 };
 
 /// How often a search is tried while it meets damage, or documents that were just removed.
@@ -26,8 +26,8 @@ const MAX_SEARCH_ATTEMPTS: usize = 4;
 
 /// A search in one knowledge base.
 pub struct KnowledgeBaseSearch<'a> {
-    pub knowledge: &'a KnowledgeService,
-    pub key: &'a KeyId,
+    pub knowledge_service: &'a KnowledgeService,
+    pub key: &'a ApiKeyId,
     pub base: &'a KnowledgeBase,
     pub model: ResolvedModel,
     pub retrieval: &'a RetrievalOptions,
@@ -70,11 +70,11 @@ impl RankedPassages {
 
 impl KnowledgeBaseSearch<'_> {
     pub async fn run(&self) -> Result<RankedPassages, Error> {
-        let mut stale = StaleIndexHits::default();
+        let mut stale = OrphanedIndexHits::default();
         let mut result = Ok(RankedPassages::default());
         for _ in 0..MAX_SEARCH_ATTEMPTS {
             let index = self
-                .knowledge
+                .knowledge_service
                 .synced_index(&self.base.item, std::mem::take(&mut stale))
                 .await?;
             result = match self.search_index(index).await? {
@@ -92,7 +92,7 @@ impl KnowledgeBaseSearch<'_> {
     async fn search_index(
         &self,
         index: Arc<SearchIndex>,
-    ) -> Result<io::Result<(SearchResults, Vec<SearchResults>)>, Error> {
+    ) -> Result<io::Result<(UnrankedSearchCandidates, Vec<UnrankedSearchCandidates>)>, Error> {
         let queries = self.queries.clone();
         let filter = self.filter.clone();
         let keyword_weight = self
@@ -123,12 +123,12 @@ impl KnowledgeBaseSearch<'_> {
 
     async fn rank(
         &self,
-        own_results: SearchResults,
-        joint: Vec<SearchResults>,
-        stale: &mut StaleIndexHits,
+        own_results: UnrankedSearchCandidates,
+        joint: Vec<UnrankedSearchCandidates>,
+        stale: &mut OrphanedIndexHits,
     ) -> Result<RankedPassages, Error> {
         let weight = self.keyword_weight(&own_results, stale).await?;
-        let all_hits = |results: &SearchResults| results.top_hits(weight, usize::MAX);
+        let all_hits = |results: &UnrankedSearchCandidates| results.top_hits(weight, usize::MAX);
         let (mut hits, best_query) = follow_up::rank(
             all_hits(&own_results),
             &Vec::from_iter(joint.iter().map(all_hits)),
@@ -143,8 +143,8 @@ impl KnowledgeBaseSearch<'_> {
 
     async fn keyword_weight(
         &self,
-        results: &SearchResults,
-        stale: &mut StaleIndexHits,
+        results: &UnrankedSearchCandidates,
+        stale: &mut OrphanedIndexHits,
     ) -> Result<f32, Error> {
         if self.retrieval.keyword_weight.is_none() && results.has_folded_documents {
             let samples = self
@@ -156,7 +156,7 @@ impl KnowledgeBaseSearch<'_> {
                 .offload(move || ranking::can_read_script(&model, &text, &samples))
                 .await?
             {
-                return Ok(ranking::UNREADABLE_SCRIPT_KEYWORD_WEIGHT);
+                return Ok(ranking::UNSUPPORTED_LANGUAGE_KEYWORD_WEIGHT);
             }
         }
         Ok(self
@@ -168,7 +168,7 @@ impl KnowledgeBaseSearch<'_> {
     async fn load_sources(
         &self,
         mut hits: Vec<SearchHit>,
-        stale: &mut StaleIndexHits,
+        stale: &mut OrphanedIndexHits,
     ) -> Result<Vec<PassageSearchHit>, Error> {
         // In this order, each part is decrypted once. It is also the order of equal scores.
         hits.sort_by_key(|hit| (hit.document, hit.span.start));
@@ -195,14 +195,18 @@ impl KnowledgeBaseSearch<'_> {
     ) -> Result<PassageSearchHit, Error> {
         let ids = [hit.document, hit.source].map(|id| ItemId(TurnId(id)));
         let find = |state: &ReplicatedState| state.find_searchable(&self.base.item.project, ids);
-        let file = self.knowledge.raft.state().read(find);
+        let file = self.knowledge_service.raft.state().read(find);
         let file = file.ok_or_else(|| Error::UnknownItem {
             id: ids[0].to_string(),
         })?;
         let span = hit.span.start as usize..hit.span.end as usize;
         let (metadata, outcome, passage) = tokio::try_join!(
-            DocumentMetadata::load(self.knowledge, &file.document, file.attributes.as_ref()),
-            IngestOutcome::load(self.knowledge, &file.passages),
+            DocumentMetadata::load(
+                self.knowledge_service,
+                &file.document,
+                file.attributes.as_ref()
+            ),
+            IngestedPassagesMetadata::load(self.knowledge_service, &file.passages),
             self.read_passage(&file.passages, span, last_part)
         )?;
         Ok(PassageSearchHit {
@@ -225,7 +229,12 @@ impl KnowledgeBaseSearch<'_> {
         span: Range<usize>,
         last_part: &mut Option<CachedItemPart>,
     ) -> Result<Passage, Error> {
-        let Some(list) = self.knowledge.inference.word_list(&item.project).await? else {
+        let Some(list) = self
+            .knowledge_service
+            .inference
+            .word_list(&item.project)
+            .await?
+        else {
             return embedded_passages::parse_passage(
                 &self.read_range(item, span, last_part).await?,
             )
@@ -269,7 +278,7 @@ impl KnowledgeBaseSearch<'_> {
             let part = match last_part.take() {
                 Some(cached) if cached.item == item.id && cached.index == index => cached.bytes,
                 _ => {
-                    self.knowledge
+                    self.knowledge_service
                         .items
                         .read_part(item, 1 + index as u16)
                         .await?
@@ -292,7 +301,7 @@ impl KnowledgeBaseSearch<'_> {
     }
 
     fn find_item(&self, id: u128) -> Result<ProjectItem, Error> {
-        self.knowledge
+        self.knowledge_service
             .items
             .find(&self.base.item.project, ItemId(TurnId(id)), |_| true)
     }
@@ -302,7 +311,7 @@ impl KnowledgeBaseSearch<'_> {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
         let done = self
-            .knowledge
+            .knowledge_service
             .budget
             .run_blocking(self.key, None, work)
             .await?;

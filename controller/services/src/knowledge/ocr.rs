@@ -10,13 +10,13 @@ use izar_common::wire::level;
 use izar_documents::document::DocumentContent;
 use izar_documents::document::scan::{OcrPageResult, OcrTranscript};
 use izar_documents::reader;
-use izar_inference::admit::{AdmissionRequest, TurnClaim};
-use izar_inference::audit_content::AuditedBody;
+use izar_inference::admit::{AdmissionRequest, NewOrExistingTurn};
+use izar_inference::audit_content::AuditedRequestBody;
 use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
-use izar_inference::input::{Prompt, RequestOptions, TemplateVariable};
+use izar_inference::input::{ChatTemplateVariable, GenerationOptions, Prompt};
 use izar_inference::internal;
-use izar_inference::job_authorization::JobAuthorization;
+use izar_inference::job_authorization::BackgroundJobAuthorization;
 use izar_inference::memory::MemoryReservation;
 use izar_inference::models::ResolvedModel;
 use izar_inference::request_context::RequestContext;
@@ -35,9 +35,9 @@ const MAX_OCR_PAGE_TOKENS: u64 = 4096;
 
 /// Transcribes the scanned pages of one document.
 pub struct DocumentOcr<'a> {
-    pub knowledge: &'a KnowledgeService,
+    pub knowledge_service: &'a KnowledgeService,
     /// Its model is the vision model.
-    pub authorization: JobAuthorization,
+    pub authorization: BackgroundJobAuthorization,
     pub file: &'a [u8],
 }
 
@@ -50,19 +50,24 @@ enum OcrPageError {
 
 /// Checks the vision model that a new knowledge base names.
 pub fn check_vision_model(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     caller: &ApiCaller,
     name: &str,
 ) -> Result<DeploymentId, Error> {
     // An older controller would ignore the field, and leave scans out.
-    if knowledge.raft.state().read(ReplicatedState::usable_level) < level::FEATURE_LEVEL_2 {
+    if knowledge_service
+        .raft
+        .state()
+        .read(ReplicatedState::shared_feature_level)
+        < level::FEATURE_LEVEL_2
+    {
         let too_low = CommandRejection::Level {
             needed: level::FEATURE_LEVEL_2,
             level: level::FEATURE_LEVEL_1,
         };
         return Err(Error::unsupported(VISION_MODEL_FIELD, &too_low.to_string()));
     }
-    let model = find_vision_model(knowledge, caller, name)?;
+    let model = find_vision_model(knowledge_service, caller, name)?;
     if model.adapter.is_some() {
         return Err(Error::invalid(
             VISION_MODEL_FIELD,
@@ -108,11 +113,11 @@ impl DocumentOcr<'_> {
 
         let tenant = self
             .authorization
-            .authorized_caller(&self.knowledge.keys)?
+            .authorized_caller(&self.knowledge_service.keys)?
             .tenant
             .clone();
         let _process_permit = self
-            .knowledge
+            .knowledge_service
             .budget
             .pools
             .document_readers
@@ -130,9 +135,11 @@ impl DocumentOcr<'_> {
         page_number: u32,
         mut memory: MemoryReservation,
     ) -> Result<OcrPageResult, OcrPageError> {
-        let caller = self.authorization.authorized_caller(&self.knowledge.keys)?;
+        let caller = self
+            .authorization
+            .authorized_caller(&self.knowledge_service.keys)?;
         let process_permit = self
-            .knowledge
+            .knowledge_service
             .budget
             .pools
             .document_readers
@@ -156,9 +163,9 @@ impl DocumentOcr<'_> {
         caller: ApiCaller,
         png: Vec<u8>,
     ) -> Result<OcrPageResult, Error> {
-        let knowledge = self.knowledge;
+        let knowledge_service = self.knowledge_service;
         let model = self.authorization.model.as_str();
-        let prompt = match find_vision_model(knowledge, &caller, model)?
+        let prompt = match find_vision_model(knowledge_service, &caller, model)?
             .tokenizer
             .image_processor()
         {
@@ -168,9 +175,9 @@ impl DocumentOcr<'_> {
         };
         let png = png.into();
         // A copy in the audit trail would outlive the document.
-        let audited_body = AuditedBody {
+        let audited_body = AuditedRequestBody {
             text: None,
-            ..knowledge.inference.audited_body(&caller, &png)
+            ..knowledge_service.inference.audited_body(&caller, &png)
         };
         let mut message = ChatMessage::new(MessageRole::User, prompt);
         message.attachments.push(MessageAttachment {
@@ -185,12 +192,12 @@ impl DocumentOcr<'_> {
             prompt: Prompt::Chat(vec![message].into()),
             prompt_field: VISION_MODEL_FIELD,
             options: ocr_options(),
-            claim: TurnClaim::New { idempotency: None },
+            turn_kind: NewOrExistingTurn::New { idempotency: None },
             audited_body,
         };
 
-        let admitted = knowledge.inference.admit(request).await?;
-        let choice = knowledge
+        let admitted = knowledge_service.inference.admit(request).await?;
+        let choice = knowledge_service
             .inference
             .answer(admitted)
             .await?
@@ -219,11 +226,11 @@ impl From<reader::Error> for OcrPageError {
 }
 
 fn find_vision_model(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     caller: &ApiCaller,
     name: &str,
 ) -> Result<ResolvedModel, Error> {
-    let model = knowledge.models.resolve(caller, name)?;
+    let model = knowledge_service.models.resolve(caller, name)?;
     if model.tokenizer.image_processor().is_none() {
         let message =
             format!("the model `{name}` cannot read images, so it is no `{VISION_MODEL_FIELD}`");
@@ -233,17 +240,17 @@ fn find_vision_model(
 }
 
 /// Greedy sampling, without thinking. A repetition penalty would change numbers.
-fn ocr_options() -> RequestOptions {
-    RequestOptions {
+fn ocr_options() -> GenerationOptions {
+    GenerationOptions {
         temperature: Some(0.0),
         repetition_penalty: Some(1.0),
         max_tokens: Some(MAX_OCR_PAGE_TOKENS),
         is_document_scan: true,
-        template_hints: vec![TemplateVariable {
+        template_hints: vec![ChatTemplateVariable {
             name: "enable_thinking".to_owned(),
             value: false.into(),
             field: VISION_MODEL_FIELD.to_owned(),
         }],
-        ..RequestOptions::default()
+        ..GenerationOptions::default()
     }
 }

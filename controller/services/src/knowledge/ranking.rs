@@ -15,7 +15,7 @@ use super::{KnowledgeService, internal_error};
 pub const DEFAULT_KEYWORD_WEIGHT: f32 = 0.4;
 
 /// The keyword weight if the model cannot read the texts. Its vectors then only break ties.
-pub const UNREADABLE_SCRIPT_KEYWORD_WEIGHT: f32 = 0.999;
+pub const UNSUPPORTED_LANGUAGE_KEYWORD_WEIGHT: f32 = 0.999;
 
 /// How many passages a reranker reads, or more if more results are wanted.
 pub const MIN_RERANK_CANDIDATES: usize = 30;
@@ -60,11 +60,11 @@ fn is_letter(name: &str) -> bool {
 
 /// Finds a cross-encoder that the caller may use.
 pub fn find_reranker(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     caller: &ApiCaller,
     name: &str,
 ) -> Result<ResolvedModel, Error> {
-    let model = knowledge.models.resolve(caller, name)?;
+    let model = knowledge_service.models.resolve(caller, name)?;
     if !model.tokenizer.is_cross_encoder() {
         let message = format!("`reranker` must name a cross-encoder, which `{name}` is not");
         return Err(Error::invalid("reranker", message));
@@ -74,7 +74,7 @@ pub fn find_reranker(
 
 /// Gives passages the scores of a reranker, and sorts them. They stay as they are if it cannot read them.
 pub async fn rerank(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     caller: &ApiCaller,
     ctx: &RequestContext,
     model: ResolvedModel,
@@ -85,7 +85,7 @@ pub async fn rerank(
     let mut texts = vec![query.to_owned()];
     let query = query.to_owned();
     let check_script = move || (can_read_script(&model, &query, &sources), sources);
-    let checked = knowledge
+    let checked = knowledge_service
         .budget
         .run_blocking(&caller.key.id, None, check_script)
         .await?;
@@ -102,7 +102,7 @@ pub async fn rerank(
             .iter()
             .map(|source| source.passage.reranker_text(&source.filename)),
     );
-    let logits = knowledge
+    let logits = knowledge_service
         .inference
         .compute_vectors(caller, ctx, name.as_str(), ModelTask::Rankings, texts)
         .await?;

@@ -13,43 +13,47 @@ use izar_state::ReplicatedState;
 use izar_state::items::{ItemCategory, ItemKind, ProjectItem};
 
 use super::{
-    DocumentMetadata, IngestOutcome, KnowledgeBase, KnowledgeBaseSettings, KnowledgeService,
+    DocumentMetadata, IngestedPassagesMetadata, KnowledgeBase, KnowledgeBaseSettings,
+    KnowledgeService,
 };
 
 /// The feature level of each ingestion edition, newest first. Add one when the parsers have improved so much that
 /// stored documents are worth reindexing. What version 0.1.0 stored has no edition, and keeps its texts and scores.
-const INGEST_EDITION_LEVELS: [(u16, u16); 3] = [
-    (level::FEATURE_LEVEL_4, FIRST_EDITION_WITH_SUBJECTS),
+const INGEST_EDITION_FEATURE_LEVELS: [(u16, u16); 3] = [
+    (level::FEATURE_LEVEL_4, INGEST_EDITION_WITH_SUBJECTS),
     (level::FEATURE_LEVEL_3, 2),
     (level::FEATURE_LEVEL_2, 1),
 ];
 
 /// From this edition on, a passage knows its document and its record.
-pub(super) const FIRST_EDITION_WITH_SUBJECTS: u16 = 3;
+pub(super) const INGEST_EDITION_WITH_SUBJECTS: u16 = 3;
 
 /// Earlier editions may have misread tables, so their documents need reindexing. Later ones only gain from it.
 const MIN_EDITION_WITHOUT_REINDEX: u16 = 2;
 
 /// The edition of a new knowledge base: the newest one that every controller can read and search.
-pub fn newest_edition(knowledge: &KnowledgeService) -> Option<u16> {
-    let level = knowledge.raft.state().read(ReplicatedState::usable_level);
-    let usable = INGEST_EDITION_LEVELS
+pub fn newest_edition(knowledge_service: &KnowledgeService) -> Option<u16> {
+    let level = knowledge_service
+        .raft
+        .state()
+        .read(ReplicatedState::shared_feature_level);
+    let usable = INGEST_EDITION_FEATURE_LEVELS
         .iter()
         .find(|(needed, _)| level >= *needed);
     usable.map(|(_, edition)| *edition)
 }
 
 /// The edition below which a document needs reindexing.
-pub(super) fn min_required_edition(knowledge: &KnowledgeService) -> Option<u16> {
-    newest_edition(knowledge).min(Some(MIN_EDITION_WITHOUT_REINDEX))
+pub(super) fn min_required_edition(knowledge_service: &KnowledgeService) -> Option<u16> {
+    newest_edition(knowledge_service).min(Some(MIN_EDITION_WITHOUT_REINDEX))
 }
 
 /// The edition of a document that is added to a knowledge base. It has none until an old knowledge base is reindexed.
 pub async fn edition_for_new_document(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     knowledge_base: &ProjectItem,
 ) -> Result<Option<u16>, Error> {
-    let mut latest = knowledge
+    let mut latest = knowledge_service
         .items
         .read_label::<KnowledgeBaseSettings>(knowledge_base)
         .await?
@@ -60,15 +64,15 @@ pub async fn edition_for_new_document(
             .next_back()
     };
     if latest.is_none()
-        && let Some(newest) = knowledge.raft.state().read(newest)
+        && let Some(newest) = knowledge_service.raft.state().read(newest)
     {
-        latest = knowledge
+        latest = knowledge_service
             .items
             .read_label::<DocumentMetadata>(&newest)
             .await?
             .edition;
     }
-    Ok(latest.and(newest_edition(knowledge)))
+    Ok(latest.and(newest_edition(knowledge_service)))
 }
 
 /// The original that a document belongs to, which may be the document itself.
@@ -77,8 +81,11 @@ pub fn original_of(document: &ProjectItem) -> ItemId {
 }
 
 /// The passages of an original's current document, or its failure.
-pub fn current_result(knowledge: &KnowledgeService, original: &ProjectItem) -> Option<ProjectItem> {
-    knowledge
+pub fn current_result(
+    knowledge_service: &KnowledgeService,
+    original: &ProjectItem,
+) -> Option<ProjectItem> {
+    knowledge_service
         .raft
         .state()
         .read(|state| state.result_or_failure(&state.current_document(original)))
@@ -86,33 +93,42 @@ pub fn current_result(knowledge: &KnowledgeService, original: &ProjectItem) -> O
 
 /// Whether an original's current document should be reindexed.
 pub async fn needs_reindex(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     base: &KnowledgeBase,
     original: &ProjectItem,
 ) -> Result<bool, Error> {
-    let document = knowledge
+    let document = knowledge_service
         .raft
         .state()
         .read(|state| state.current_document(original));
-    is_outdated(knowledge, base, &document, min_required_edition(knowledge)).await
+    is_outdated(
+        knowledge_service,
+        base,
+        &document,
+        min_required_edition(knowledge_service),
+    )
+    .await
 }
 
 /// Whether a document is of an edition before `min_edition`, or has the vectors of an earlier model.
 pub(super) async fn is_outdated(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     base: &KnowledgeBase,
     document: &ProjectItem,
     min_edition: Option<u16>,
 ) -> Result<bool, Error> {
-    let metadata: DocumentMetadata = knowledge.items.read_label(document).await?;
-    let passages = knowledge
+    let metadata: DocumentMetadata = knowledge_service.items.read_label(document).await?;
+    let passages = knowledge_service
         .items
         .result_or_failure(document)
         .filter(|item| item.kind == ItemKind::Passages);
     Ok(match passages {
         _ if metadata.edition < min_edition => true,
         Some(passages) => {
-            IngestOutcome::load(knowledge, &passages).await?.space != base.embedding_space
+            IngestedPassagesMetadata::load(knowledge_service, &passages)
+                .await?
+                .space
+                != base.embedding_space
         }
         None => false,
     })
@@ -120,23 +136,31 @@ pub(super) async fn is_outdated(
 
 /// Begins to reindex an original, unless an up-to-date document has succeeded or is under way.
 pub async fn begin(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     caller: &ApiCaller,
     base: &KnowledgeBase,
     original: &ProjectItem,
 ) -> Result<(), Error> {
-    let items = &knowledge.items;
+    let items = &knowledge_service.items;
     items.check_feature_level("reindex", level::FEATURE_LEVEL_2)?;
     let reindexed = items.owned_items(original, &ItemKind::Document);
     let newest = reindexed.last().unwrap_or(original);
     let has_failed = items
         .result_or_failure(newest)
         .is_some_and(|ending| ending.kind == ItemKind::Failure);
-    if !has_failed && !is_outdated(knowledge, base, newest, newest_edition(knowledge)).await? {
+    if !has_failed
+        && !is_outdated(
+            knowledge_service,
+            base,
+            newest,
+            newest_edition(knowledge_service),
+        )
+        .await?
+    {
         return Ok(());
     }
     let metadata = DocumentMetadata {
-        edition: newest_edition(knowledge),
+        edition: newest_edition(knowledge_service),
         ..items.read_label(newest).await?
     };
     let document = items.new_item(caller, ItemKind::Document, original.lineage());

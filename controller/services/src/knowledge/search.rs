@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
-use izar_inference::gate::{ModelLocation, TextPurpose};
+use izar_inference::gate::{GatedTextPurpose, ModelLocation};
 use izar_inference::input::RetrievalOptions;
 use izar_inference::output::PassageSearchHit;
 use izar_inference::request_context::RequestContext;
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::policy::ApiOperationScope;
 use izar_state::items::ItemKind;
 
 use super::lookup::{EmbeddedQuery, KnowledgeBaseSearch, RankedPassages};
@@ -21,7 +21,7 @@ const MAX_QUERY_BYTES: usize = 8 << 10;
 /// Returns the best passages, best first. `earlier` has the questions before the query, newest first. `location` is
 /// that of the model that will read the passages.
 pub async fn search(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     caller: &ApiCaller,
     ctx: &RequestContext,
     retrieval: &RetrievalOptions,
@@ -29,12 +29,17 @@ pub async fn search(
     earlier: &[String],
     location: ModelLocation,
 ) -> Result<Vec<PassageSearchHit>, Error> {
-    caller.check_request_scopes(ApiOperation::Search, ctx)?;
+    caller.check_request_scopes(ApiOperationScope::Search, ctx)?;
     let mut query = query.trim().to_owned();
     let mut earlier = earlier.to_vec();
-    let gate = knowledge
+    let gate = knowledge_service
         .inference
-        .content_gate(caller, ctx.turn, None, TextPurpose::Search(location))
+        .content_gate(
+            caller,
+            ctx.turn_id,
+            None,
+            GatedTextPurpose::Search(location),
+        )
         .await?;
     let questions = earlier.iter_mut().rev().chain([&mut query]).collect();
     gate.check_texts("query", questions).await?;
@@ -42,11 +47,11 @@ pub async fn search(
     let query = query[..query.floor_char_boundary(MAX_QUERY_BYTES)].trim();
     let texts = follow_up::query_texts(query, &earlier);
     let Some(name) = &retrieval.reranker else {
-        return Ok(retrieve(knowledge, caller, ctx, retrieval, &texts)
+        return Ok(retrieve(knowledge_service, caller, ctx, retrieval, &texts)
             .await?
             .sources);
     };
-    let model = ranking::find_reranker(knowledge, caller, name)?;
+    let model = ranking::find_reranker(knowledge_service, caller, name)?;
     let candidates = RetrievalOptions {
         max_passages: retrieval.max_passages.max(ranking::MIN_RERANK_CANDIDATES),
         min_score: 0.0,
@@ -55,8 +60,15 @@ pub async fn search(
     let RankedPassages {
         sources,
         best_query,
-    } = retrieve(knowledge, caller, ctx, &candidates, &texts).await?;
-    let reranked = ranking::rerank(knowledge, caller, ctx, model, &texts[best_query], sources);
+    } = retrieve(knowledge_service, caller, ctx, &candidates, &texts).await?;
+    let reranked = ranking::rerank(
+        knowledge_service,
+        caller,
+        ctx,
+        model,
+        &texts[best_query],
+        sources,
+    );
     let mut results = Box::pin(reranked).await?;
     results.retain(|source| source.score >= retrieval.min_score);
     results.truncate(retrieval.max_passages);
@@ -65,13 +77,13 @@ pub async fn search(
 
 /// Runs a hybrid search, by keywords and by vectors, in each knowledge base.
 async fn retrieve(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     caller: &ApiCaller,
     ctx: &RequestContext,
     retrieval: &RetrievalOptions,
     texts: &[String],
 ) -> Result<RankedPassages, Error> {
-    let mut memory = knowledge
+    let mut memory = knowledge_service
         .budget
         .new_reservation(&caller.tenant, &caller.key.id);
     let parse_filter = |json| filter::parse(json, &mut memory).map(Arc::new);
@@ -84,29 +96,31 @@ async fn retrieve(
         return Err(Error::invalid("query", "there is no text to search for"));
     }
     // A document that another controller has just removed must not be found.
-    if let Err(unavailable) = knowledge.raft.read_index().await
+    if let Err(unavailable) = knowledge_service.raft.read_index().await
         && !caller.project.available
     {
         return Err(unavailable.into());
     }
-    knowledge
+    knowledge_service
         .keys
         .recheck_caller(caller)?
-        .check_request_scopes(ApiOperation::Search, ctx)?;
+        .check_request_scopes(ApiOperationScope::Search, ctx)?;
 
     let mut ranked = RankedPassages::default();
     for id in &retrieval.knowledge_bases {
-        let item = knowledge
+        let item = knowledge_service
             .items
             .find(&caller.project.id, *id, |kind| *kind == ItemKind::Store)?;
-        let base = KnowledgeBase::load(knowledge, item).await?;
-        let model = Box::pin(base.embedder_for_queries(knowledge, caller, ctx)).await?;
+        let base = KnowledgeBase::load(knowledge_service, item).await?;
+        let model = Box::pin(base.embedder_for_queries(knowledge_service, caller, ctx)).await?;
         let prefix = &base.settings.query_prefix;
         let prefixed = texts.iter().map(|text| format!("{prefix}{text}")).collect();
         let name = base.settings.model.as_str();
-        let vectors = knowledge.inference.embed(caller, ctx, name, prefixed);
+        let vectors = knowledge_service
+            .inference
+            .embed(caller, ctx, name, prefixed);
         let base_search = KnowledgeBaseSearch {
-            knowledge,
+            knowledge_service,
             key: &caller.key.id,
             base: &base,
             model,

@@ -13,24 +13,24 @@ use super::{DocumentMetadata, KnowledgeService, file_of};
 
 /// The metadata of an original document, with its current attributes.
 pub async fn current_metadata(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     original: &ProjectItem,
 ) -> Result<DocumentMetadata, Error> {
     DocumentMetadata::load(
-        knowledge,
+        knowledge_service,
         original,
-        newest_attributes(knowledge, original).as_ref(),
+        newest_attributes(knowledge_service, original).as_ref(),
     )
     .await
 }
 
 /// The current attributes of an original, and the precondition for a change that is computed from them.
 pub async fn read_attributes(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     original: &ProjectItem,
 ) -> Result<(Map<String, Value>, CommandPrecondition), Error> {
-    let newest = newest_attributes(knowledge, original);
-    let metadata = DocumentMetadata::load(knowledge, original, newest.as_ref()).await?;
+    let newest = newest_attributes(knowledge_service, original);
+    let metadata = DocumentMetadata::load(knowledge_service, original, newest.as_ref()).await?;
     let precondition =
         CommandPrecondition::Attributes(original.qualified_id(), newest.map(|item| item.id));
     Ok((metadata.attributes, precondition))
@@ -39,16 +39,16 @@ pub async fn read_attributes(
 /// Replaces all attributes of an original; with `previous`, only if it still has those. Nothing is parsed or embedded
 /// again.
 pub async fn set_attributes(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     caller: &ApiCaller,
     original: &ProjectItem,
     previous: Option<&Map<String, Value>>,
     attributes: &Map<String, Value>,
 ) -> Result<(), Error> {
-    let items = &knowledge.items;
+    let items = &knowledge_service.items;
     items.check_feature_level("attributes", ItemKind::Attributes.level())?;
     let attempt = || async {
-        let (current, precondition) = read_attributes(knowledge, original).await?;
+        let (current, precondition) = read_attributes(knowledge_service, original).await?;
         if current == *attributes {
             return Ok(());
         }
@@ -57,7 +57,7 @@ pub async fn set_attributes(
         }
         let item = items.new_item(caller, ItemKind::Attributes, original.lineage());
         let item = ordered_after(
-            newest_attributes(knowledge, original)
+            newest_attributes(knowledge_service, original)
                 .as_ref()
                 .unwrap_or(original),
             item,
@@ -76,7 +76,7 @@ pub async fn set_attributes(
 
 /// Retires `old` as soon as `new` can be searched. Both are originals in one knowledge base.
 pub async fn replace(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     caller: &ApiCaller,
     old: &ProjectItem,
     new: &ProjectItem,
@@ -87,20 +87,23 @@ pub async fn replace(
         return Err(Error::invalid("replaces", message));
     }
     let owners = [old.lineage(), vec![file_of(new), new.id]].concat();
-    let item = knowledge
+    let item = knowledge_service
         .items
         .new_item(caller, ItemKind::Replacement, owners);
-    knowledge.items.put(item, &(), &[]).await.map(drop)
+    knowledge_service.items.put(item, &(), &[]).await.map(drop)
 }
 
 /// The files of the versions that an original has replaced, newest first.
-pub fn replaced_files(knowledge: &KnowledgeService, original: &ProjectItem) -> Vec<ItemId> {
-    let state = knowledge.raft.state();
+pub fn replaced_files(knowledge_service: &KnowledgeService, original: &ProjectItem) -> Vec<ItemId> {
+    let state = knowledge_service.raft.state();
     let versions = state.read(|state| state.earlier_versions(original));
     versions.iter().map(file_of).collect()
 }
 
-fn newest_attributes(knowledge: &KnowledgeService, original: &ProjectItem) -> Option<ProjectItem> {
-    let state = knowledge.raft.state();
+fn newest_attributes(
+    knowledge_service: &KnowledgeService,
+    original: &ProjectItem,
+) -> Option<ProjectItem> {
+    let state = knowledge_service.raft.state();
     state.read(|state| state.newest_attributes(original))
 }

@@ -4,7 +4,7 @@ use izar_documents::document::DocumentWarning;
 
 /// The pages that a warning names.
 #[derive(Default)]
-struct WarnedPages {
+struct WarningPageNumbers {
     pages: Vec<u32>,
     /// Whether the warning also concerns later pages.
     has_more: bool,
@@ -16,9 +16,9 @@ pub fn for_page(mut warnings: Vec<DocumentWarning>, page: Option<u32>) -> Vec<Do
         return warnings;
     };
     warnings.retain_mut(|warning| {
-        let WarnedPages { pages, has_more } = match std::mem::take(&mut warning.pages) {
+        let WarningPageNumbers { pages, has_more } = match std::mem::take(&mut warning.pages) {
             pages if pages.is_empty() => pages_in_message(&warning.message).unwrap_or_default(),
-            pages => WarnedPages {
+            pages => WarningPageNumbers {
                 pages,
                 has_more: false,
             },
@@ -33,10 +33,10 @@ pub fn for_page(mut warnings: Vec<DocumentWarning>, page: Option<u32>) -> Vec<Do
 }
 
 /// The pages in a message. Up to version 0.3.0, they were stored only there.
-fn pages_in_message(message: &str) -> Option<WarnedPages> {
+fn pages_in_message(message: &str) -> Option<WarningPageNumbers> {
     let (list, _) = message.split_once(" (page")?.1.split_once(')')?;
     let pages = list.split([' ', ',']).filter_map(|word| word.parse().ok());
-    Some(WarnedPages {
+    Some(WarningPageNumbers {
         pages: pages.collect(),
         has_more: list.ends_with("and more"),
     })

@@ -8,15 +8,15 @@ use izar_common::id::{ItemId, SiteId};
 use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
 use izar_inference::items::ordered_after;
-use izar_state::items::tags::FileSearchTag;
+use izar_state::items::tags::FileLookupTag;
 use izar_state::items::{ItemKind, PaginationWindow, ProjectItem};
 
 use super::{KnowledgeService, documents_of};
-use crate::file_tags::FileTagger;
+use crate::file_tags::FileLookupTagIndexer;
 
 /// Whether a file is withdrawn, given its [`documents_of`].
-pub fn is_withdrawn(knowledge: &KnowledgeService, originals: &[ProjectItem]) -> bool {
-    knowledge
+pub fn is_withdrawn(knowledge_service: &KnowledgeService, originals: &[ProjectItem]) -> bool {
+    knowledge_service
         .raft
         .state()
         .read(|state| state.is_withdrawn(originals))
@@ -24,16 +24,16 @@ pub fn is_withdrawn(knowledge: &KnowledgeService, originals: &[ProjectItem]) -> 
 
 /// Sets the flag of a file, and waits briefly for the other site. Returns that site if it still lacks the change.
 pub async fn set_withdrawn(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     caller: &ApiCaller,
     originals: &[ProjectItem],
     is_withdrawn: bool,
 ) -> Result<Option<SiteId>, Error> {
-    let items = &knowledge.items;
+    let items = &knowledge_service.items;
     let kind = ItemKind::Withdrawal { is_withdrawn };
     items.check_feature_level("withdrawn", kind.level())?;
 
-    let newest = knowledge
+    let newest = knowledge_service
         .raft
         .state()
         .read(|state| state.newest_withdrawal(originals));
@@ -52,8 +52,8 @@ pub async fn set_withdrawn(
 
 /// The withdrawn files of a knowledge base that have the content of a new `file`, which is called `name`.
 pub async fn withdrawn_copies(
-    knowledge: &KnowledgeService,
-    tagger: &FileTagger,
+    knowledge_service: &KnowledgeService,
+    tagger: &FileLookupTagIndexer,
     knowledge_base: &ProjectItem,
     file: &ProjectItem,
     name: &str,
@@ -61,8 +61,8 @@ pub async fn withdrawn_copies(
     let ItemKind::File { digest } = file.kind else {
         return Ok(Vec::new());
     };
-    let page = |tag: FileSearchTag, window: &PaginationWindow| {
-        knowledge.raft.state().read(|state| {
+    let page = |tag: FileLookupTag, window: &PaginationWindow| {
+        knowledge_service.raft.state().read(|state| {
             let tagged = state.tagged_page(&knowledge_base.project, tagger.key_id(), tag, window);
             // Most files have no copy at all.
             if tagged.iter().all(|id| *id == file.id) {
@@ -79,18 +79,18 @@ pub async fn withdrawn_copies(
     // page bounds the work, because every file without tags counts as having that name.
     let name = tagger.digest(&knowledge_base.tenant, blob::hash(name.as_bytes()));
     let mut window = PaginationWindow::default();
-    let mut candidates = page(FileSearchTag::NameAndSize(name, file.bytes), &window);
+    let mut candidates = page(FileLookupTag::NameAndSize(name, file.bytes), &window);
     let mut copies = Vec::new();
     loop {
         for id in candidates {
             if !copies.contains(&id)
-                && is_withdrawn_copy(knowledge, knowledge_base, id, file).await?
+                && is_withdrawn_copy(knowledge_service, knowledge_base, id, file).await?
             {
                 copies.push(id);
             }
             tokio::task::consume_budget().await;
         }
-        candidates = page(FileSearchTag::Content(digest), &window);
+        candidates = page(FileLookupTag::Content(digest), &window);
         if !window.advance(&candidates) {
             return Ok(copies);
         }
@@ -99,15 +99,18 @@ pub async fn withdrawn_copies(
 
 /// Whether the file `old` is withdrawn from a knowledge base, and has the content of `new`.
 pub async fn is_withdrawn_copy(
-    knowledge: &KnowledgeService,
+    knowledge_service: &KnowledgeService,
     knowledge_base: &ProjectItem,
     old: ItemId,
     new: &ProjectItem,
 ) -> Result<bool, Error> {
-    if !is_withdrawn(knowledge, &documents_of(knowledge, knowledge_base, old)) {
+    if !is_withdrawn(
+        knowledge_service,
+        &documents_of(knowledge_service, knowledge_base, old),
+    ) {
         return Ok(false);
     }
-    let items = &knowledge.items;
+    let items = &knowledge_service.items;
     let old = items.find(&knowledge_base.project, old, |_| true)?;
     // A file's kind has its digest.
     if old.kind == new.kind {

@@ -10,7 +10,7 @@ use izar_common::chat::TokenId;
 const MAX_TRANSCRIPT_COMPRESSION_RATIO: f64 = 2.4;
 
 /// People say a word twice, too. A phrase is only cut if it comes this often in a row.
-const MIN_PHRASE_REPEATS: usize = 3;
+const MIN_PHRASE_REPEATS_TO_CUT: usize = 3;
 
 pub fn is_looping(text: &str) -> bool {
     compression_ratio(text) > MAX_TRANSCRIPT_COMPRESSION_RATIO
@@ -45,8 +45,8 @@ pub fn remove_repeats(segments: &mut [Vec<TokenId>], detokenize: impl Fn(&[Token
                 .take_while(|phrase| *phrase == &rest[..length])
                 .count()
         };
-        let length = (1..=rest.len() / MIN_PHRASE_REPEATS)
-            .find(|length| repeats(*length) >= MIN_PHRASE_REPEATS);
+        let length = (1..=rest.len() / MIN_PHRASE_REPEATS_TO_CUT)
+            .find(|length| repeats(*length) >= MIN_PHRASE_REPEATS_TO_CUT);
         if let Some(length) = length {
             let repeated = at + length..at + length * repeats(length);
             tokens.drain(repeated.clone());

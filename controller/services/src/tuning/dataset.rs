@@ -5,7 +5,7 @@
 
 use izar_common::chat::{ChatMessage, Conversation, MessageRole, TokenId};
 use izar_common::tune::TrainingExample;
-use izar_documents::training::{self, TrainingFile, TrainingRecord};
+use izar_documents::training::{self, TrainingFileText, TrainingRecord};
 use izar_inference::error::Error;
 use izar_inference::gate::TrainingFileFilter;
 use izar_inference::memory::{MemoryReservation, TOKENIZER_BYTES_PER_INPUT_BYTE};
@@ -93,8 +93,11 @@ pub fn tokenize(
     Ok(examples)
 }
 
-fn decode<'a>(file: &'a [u8], memory: &mut MemoryReservation) -> Result<TrainingFile<'a>, Error> {
-    TrainingFile::new(file, |bytes| {
+fn decode<'a>(
+    file: &'a [u8],
+    memory: &mut MemoryReservation,
+) -> Result<TrainingFileText<'a>, Error> {
+    TrainingFileText::new(file, |bytes| {
         memory.grow_for_file(bytes).map_err(Error::from)
     })
 }

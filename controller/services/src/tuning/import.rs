@@ -12,21 +12,21 @@ use std::time::Duration;
 use izar_common::id::{Hash, ItemId, TenantId};
 use izar_common::seal::DataKey;
 use izar_common::seal::file::SealedFileWriter;
-use izar_common::tune::TuningArtifact;
+use izar_common::tune::TuningUploadKind;
 use izar_formats::ModelFileLocation;
 use izar_formats::adapter::convert::AdapterConverter;
 pub use izar_formats::adapter::peft_config::PeftConfig;
 use izar_formats::adapter::peft_config::refers_to_model;
-use izar_inference::adapters::{AdapterSession, unexpected_response};
+use izar_inference::adapters::{TuningWorkerSession, unexpected_response};
 use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
-use izar_inference::items::ItemWriter;
+use izar_inference::items::ProjectItemWriter;
 use izar_inference::memory::MemoryReservation;
 use izar_inference::models::ResolvedModel;
 use izar_inference::permits::Permit;
 use izar_state::items::{ItemKind, MAX_ITEM_PART_BYTES, ProjectItem};
 
-use super::{TrainingLog, TuningService, adapter_item_kind};
+use super::{TuningJobProgress, TuningService, adapter_item_kind};
 
 /// The most imports on a controller, and of one tenant. Each may take 1 GiB of the disk.
 pub(super) const MAX_CONCURRENT_ADAPTER_IMPORTS: usize = 8;
@@ -71,7 +71,7 @@ impl TuningService {
         let mut memory = self.budget.new_reservation(&caller.tenant, &caller.key.id);
         memory.grow_for_file(ADAPTER_IMPORT_MEMORY_BYTES)?;
 
-        let folder = self.raft.texts().dir().to_owned();
+        let folder = self.raft.text_store().dir().to_owned();
         let create = move || {
             let key = DataKey::generate();
             let spool =
@@ -160,8 +160,13 @@ impl AdapterImport<'_> {
         // From now on, a model with another fingerprint refuses the adapter.
         file.set_base(Some(base_fingerprint))?;
 
-        let mut writer =
-            ItemWriter::begin(&tuning.items, item, &TrainingLog::default(), file.bytes()).await?;
+        let mut writer = ProjectItemWriter::begin(
+            &tuning.items,
+            item,
+            &TuningJobProgress::default(),
+            file.bytes(),
+        )
+        .await?;
         for index in 0..file.part_count() {
             let part;
             (file, part) = self.read_part(file, index).await?;
@@ -216,7 +221,7 @@ impl AdapterImport<'_> {
         name: ItemId,
         mut file: AdapterConverter,
     ) -> Result<(AdapterConverter, Hash), Error> {
-        let mut session = AdapterSession::new(&self.tuning.adapters, model, None);
+        let mut session = TuningWorkerSession::new(&self.tuning.adapters, model, None);
         let total = file.bytes();
         let mut base_fingerprint = None;
         for index in 0..file.part_count() {
@@ -224,7 +229,7 @@ impl AdapterImport<'_> {
             (file, part) = self.read_part(file, index).await?;
             let offset = index * MAX_ITEM_PART_BYTES;
             base_fingerprint = session
-                .put_part(name, TuningArtifact::Adapter, offset, total, part)
+                .put_part(name, TuningUploadKind::Adapter, offset, total, part)
                 .await?;
         }
         Ok((file, base_fingerprint.ok_or_else(unexpected_response)?))

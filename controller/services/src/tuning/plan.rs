@@ -13,7 +13,7 @@ const MAX_TRAINING_EXAMPLES: usize = 1_000_000;
 const MAX_TOKENS_PER_TRAINING_STEP: usize = 1 << 20;
 
 /// The examples of a job, in the order in which they are trained on.
-pub struct TrainingPlan {
+pub struct TrainingExampleSchedule {
     examples: Vec<TrainingExample>,
     epochs: usize,
     batch_size: usize,
@@ -25,7 +25,7 @@ pub struct TrainingPlan {
     total_tokens: u64,
 }
 
-impl TrainingPlan {
+impl TrainingExampleSchedule {
     pub fn new(examples: Vec<TrainingExample>, job: &TuningJobSpec) -> Result<Self, Error> {
         check_size(examples.len(), job)?;
         let lengths = examples.iter().map(|example| example.tokens.len());
@@ -139,7 +139,8 @@ mod tests {
                 tokens: vec![at, 9],
                 prompt: 1,
             });
-            let mut plan = TrainingPlan::new(examples.collect(), &job(3, batch)).unwrap();
+            let mut plan =
+                TrainingExampleSchedule::new(examples.collect(), &job(3, batch)).unwrap();
             assert_eq!(
                 (plan.step_count(), plan.example_and_token_counts()),
                 (released.chunks(batch).len(), (5, 30))

@@ -6,27 +6,29 @@ use std::time::Duration;
 use izar_common::clock::wall_ms;
 use izar_common::id::ItemId;
 use izar_common::tune::{
-    EvaluationBatch, TrainingExample, TrainingMemoryQuery, TrainingStep, TuningArtifact,
-    TuningRequest, TuningResponse, batches,
+    FineTuningWorkerRequest, LossEvaluationBatch, TrainingExample, TrainingMemoryQuery,
+    TrainingStepRequest, TuningResponse, TuningUploadKind, batches,
 };
-use izar_common::wire::Tagged;
-use izar_inference::adapters::{AdapterSession, unexpected_response};
+use izar_common::wire::Extensible;
+use izar_inference::adapters::{TuningWorkerSession, unexpected_response};
 use izar_inference::error::Error;
 use izar_inference::models::ResolvedModel;
 use izar_inference::offload::offload;
 use izar_state::items::{ItemKind, ProjectItem};
 use tokio::time::Instant;
 
-use super::slots::TuningSlots;
+use super::slots::TuningJobSlots;
 use super::storage::{self, TuningStorageClaim};
 use super::validation::ValidationLoss;
-use super::{PreparedTuningJob, TrainingLog, TuningJobSpec, TuningService, adapter_item_kind};
+use super::{
+    PreparedTuningJob, TuningJobProgress, TuningJobSpec, TuningService, adapter_item_kind,
+};
 
 /// The learning rate with a multiplier of 1.
 const BASE_LEARNING_RATE: f32 = 5e-4;
 
 /// The time until the first checkpoint. It doubles with each one, up to the second value.
-pub const CHECKPOINT_INTERVAL_RANGE: [Duration; 2] =
+pub const TUNING_CHECKPOINT_INTERVAL_RANGE: [Duration; 2] =
     [Duration::from_secs(5), Duration::from_secs(300)];
 
 /// The shortest time between two reports of progress.
@@ -54,7 +56,7 @@ pub(super) struct TuningJobRunner<'a> {
     model: &'a ResolvedModel,
     prepared: PreparedTuningJob,
     time_slice: TuningTimeSlice<'a>,
-    session: AdapterSession<'a>,
+    session: TuningWorkerSession<'a>,
     storage_claim: Option<Arc<TuningStorageClaim>>,
     /// The most steps that any run has taken, and the failures since then.
     furthest_step: usize,
@@ -63,7 +65,7 @@ pub(super) struct TuningJobRunner<'a> {
 
 /// When a job saves a checkpoint, and may then leave its slot to another.
 pub struct TuningTimeSlice<'a> {
-    pub slots: &'a TuningSlots,
+    pub slots: &'a TuningJobSlots,
     pub keeps_slot_until: Instant,
     /// The time between checkpoints, which goes on growing in the job's next time slice.
     pub checkpoint_interval: &'a mut Duration,
@@ -71,7 +73,7 @@ pub struct TuningTimeSlice<'a> {
 
 /// Why a job gives up its slot.
 #[derive(PartialEq)]
-pub enum TimeSliceOutcome {
+pub enum TuningTimeSliceOutcome {
     /// Its adapter is stored.
     Trained,
     /// It has saved a checkpoint, and another tenant's job waits.
@@ -82,7 +84,7 @@ pub enum TimeSliceOutcome {
 struct TrainingRun {
     /// A former leader may still be using its own run on the same worker.
     id: ItemId,
-    log: TrainingLog,
+    log: TuningJobProgress,
     began: Instant,
     last_report: Instant,
     /// The work since the run began, in evaluated tokens.
@@ -105,7 +107,7 @@ impl<'a> TuningJobRunner<'a> {
             model,
             prepared,
             time_slice,
-            session: AdapterSession::new(&tuning.adapters, model, None).for_job(item),
+            session: TuningWorkerSession::new(&tuning.adapters, model, None).for_job(item),
             storage_claim: None,
             furthest_step: 0,
             failures_without_progress: 0,
@@ -113,7 +115,7 @@ impl<'a> TuningJobRunner<'a> {
     }
 
     /// Runs on one worker after the other, as long as they fail.
-    pub async fn run_with_failover(&mut self) -> Result<TimeSliceOutcome, Error> {
+    pub async fn run_with_failover(&mut self) -> Result<TuningTimeSliceOutcome, Error> {
         loop {
             match self.run_on_worker().await {
                 Err(Error::Interrupted { reason })
@@ -124,7 +126,7 @@ impl<'a> TuningJobRunner<'a> {
                 Err(error @ Error::Interrupted { .. }) => {
                     log::warn!(job:% = self.item.id, error:%; "a tuning job continues from its last checkpoint");
                     self.failures_without_progress += 1;
-                    *self.time_slice.checkpoint_interval = CHECKPOINT_INTERVAL_RANGE[0];
+                    *self.time_slice.checkpoint_interval = TUNING_CHECKPOINT_INTERVAL_RANGE[0];
                     let location = self.session.location.take();
                     self.session
                         .avoided_workers
@@ -137,7 +139,7 @@ impl<'a> TuningJobRunner<'a> {
     }
 
     /// Takes the steps after the last checkpoint on one worker.
-    async fn run_on_worker(&mut self) -> Result<TimeSliceOutcome, Error> {
+    async fn run_on_worker(&mut self) -> Result<TuningTimeSliceOutcome, Error> {
         self.check_capacity().await?;
         let mut run = self.resume().await?;
         if run.log.steps.is_empty() {
@@ -154,11 +156,11 @@ impl<'a> TuningJobRunner<'a> {
                 run.log.saved = completed_steps + 1;
                 let checkpoint = self.child_item(ItemKind::Checkpoint);
                 self.session
-                    .save(run.id, TuningArtifact::Checkpoint, checkpoint, &run.log)
+                    .save(run.id, TuningUploadKind::Checkpoint, checkpoint, &run.log)
                     .await?;
                 last_checkpoint = Instant::now();
-                *self.time_slice.checkpoint_interval =
-                    CHECKPOINT_INTERVAL_RANGE[1].min(2 * *self.time_slice.checkpoint_interval);
+                *self.time_slice.checkpoint_interval = TUNING_CHECKPOINT_INTERVAL_RANGE[1]
+                    .min(2 * *self.time_slice.checkpoint_interval);
             }
             if is_checkpoint_due || run.is_report_due() {
                 self.report_progress(&mut run, 0).await?;
@@ -167,7 +169,7 @@ impl<'a> TuningJobRunner<'a> {
                 && last_checkpoint >= self.time_slice.keeps_slot_until
                 && self.time_slice.slots.has_waiting_job()
             {
-                return Ok(TimeSliceOutcome::Yielded);
+                return Ok(TuningTimeSliceOutcome::Yielded);
             }
         }
 
@@ -180,9 +182,9 @@ impl<'a> TuningJobRunner<'a> {
             provenance,
         );
         self.session
-            .save(run.id, TuningArtifact::Adapter, result, &run.log)
+            .save(run.id, TuningUploadKind::Adapter, result, &run.log)
             .await?;
-        Ok(TimeSliceOutcome::Trained)
+        Ok(TuningTimeSliceOutcome::Trained)
     }
 
     /// Chooses a worker, and checks the longest example against its memory and the checkpoints against storage.
@@ -204,7 +206,7 @@ impl<'a> TuningJobRunner<'a> {
             .iter()
             .chain(validation_examples);
         let longest = examples.map(|example| example.tokens.len()).max();
-        let request = TuningRequest::Check(Tagged(TrainingMemoryQuery {
+        let request = FineTuningWorkerRequest::Check(Extensible(TrainingMemoryQuery {
             rank: self.job.rank,
             tokens: longest.unwrap_or(0) as u32,
             has_begun,
@@ -265,7 +267,7 @@ impl<'a> TuningJobRunner<'a> {
     /// Gives the worker the last checkpoint, if there is one.
     async fn resume(&mut self) -> Result<TrainingRun, Error> {
         let id = ItemId::random(wall_ms());
-        let mut log = TrainingLog {
+        let mut log = TuningJobProgress {
             total: self.prepared.plan.step_count(),
             screened: self.prepared.file_findings.clone(),
             validation: self
@@ -273,7 +275,7 @@ impl<'a> TuningJobRunner<'a> {
                 .validation_set
                 .as_ref()
                 .map(|file| file.summary.clone()),
-            ..TrainingLog::default()
+            ..TuningJobProgress::default()
         };
         if let Some(checkpoint) = self
             .tuning
@@ -283,7 +285,7 @@ impl<'a> TuningJobRunner<'a> {
         {
             log = self.tuning.items.read_label(&checkpoint).await?;
             self.session
-                .send_item(id, TuningArtifact::Checkpoint, &checkpoint)
+                .send_item(id, TuningUploadKind::Checkpoint, &checkpoint)
                 .await?;
         }
         if let Some(location) = &self.session.location {
@@ -309,7 +311,7 @@ impl<'a> TuningJobRunner<'a> {
         let number = completed_steps as f32 + 1.0;
         let total = self.prepared.plan.step_count() as f32;
         let rate_factor = (20.0 * number / total).min(1.0 - completed_steps as f32 / total);
-        let step = TrainingStep {
+        let step = TrainingStepRequest {
             run: run.id,
             number: completed_steps as u32 + 1,
             rank: self.job.rank,
@@ -318,7 +320,11 @@ impl<'a> TuningJobRunner<'a> {
             examples: offload(|| self.prepared.plan.examples_for_step(completed_steps)),
         };
         run.work_tokens += TRAIN_TO_EVAL_COST_RATIO * count_tokens(&step.examples);
-        let loss = loss_of(self.session.call(TuningRequest::Train(step)).await?)?;
+        let loss = loss_of(
+            self.session
+                .call(FineTuningWorkerRequest::Train(step))
+                .await?,
+        )?;
         if loss.is_finite() {
             self.validate(run, completed_steps + 1).await?;
         }
@@ -356,7 +362,7 @@ impl<'a> TuningJobRunner<'a> {
         let work_before = run.work_tokens;
         let mut sum = 0.0;
         for examples in batches(&validation_set.examples, EVALUATION_BATCH_TOKENS) {
-            let request = TuningRequest::Evaluate(Tagged(EvaluationBatch {
+            let request = FineTuningWorkerRequest::Evaluate(Extensible(LossEvaluationBatch {
                 run: (step > 0).then_some(run.id),
                 examples: examples.to_vec(),
             }));

@@ -9,12 +9,12 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 pub const MAX_CONCURRENT_TUNING_JOBS: usize = 2;
 
 /// The leader's slots. `runner` lets only one job of each tenant wait for them.
-pub struct TuningSlots {
+pub struct TuningJobSlots {
     free: Semaphore,
     job_count: AtomicUsize,
 }
 
-impl Default for TuningSlots {
+impl Default for TuningJobSlots {
     fn default() -> Self {
         Self {
             free: Semaphore::new(MAX_CONCURRENT_TUNING_JOBS),
@@ -23,7 +23,7 @@ impl Default for TuningSlots {
     }
 }
 
-impl TuningSlots {
+impl TuningJobSlots {
     /// Notes how many jobs run or wait.
     pub fn set_job_count(&self, jobs: usize) {
         self.job_count.store(jobs, Relaxed);

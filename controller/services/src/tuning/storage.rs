@@ -15,8 +15,8 @@ use super::{TuningJobSpec, TuningService};
 const FREE_STORAGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The most that a step and an epoch add to a log.
-const LOG_BYTES_PER_STEP: usize = 32;
-const LOG_BYTES_PER_EPOCH: usize = 64;
+const TRAINING_LOG_BYTES_PER_STEP: usize = 32;
+const TRAINING_LOG_BYTES_PER_EPOCH: usize = 64;
 
 /// The claims of the jobs that have a slot.
 #[derive(Default)]
@@ -36,7 +36,7 @@ pub fn peak_bytes(job: &TuningJobSpec, steps: usize, checkpoint_bytes: u64) -> u
         2 => checkpoint_bytes + adapter_bytes,
         _ => 2 * checkpoint_bytes,
     };
-    let log_bytes = LOG_BYTES_PER_STEP * steps + LOG_BYTES_PER_EPOCH * job.epochs;
+    let log_bytes = TRAINING_LOG_BYTES_PER_STEP * steps + TRAINING_LOG_BYTES_PER_EPOCH * job.epochs;
     // The extra 1 % is for headers, seals and rows.
     content_bytes + content_bytes / 100 + 3 * log_bytes as u64
 }

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 
 use izar_common::tune::TrainingExample;
 use izar_inference::error::Error;
-use izar_inference::gate::TrainingFileFindings;
+use izar_inference::gate::TrainingFileFilterHits;
 use izar_inference::memory::MemoryReservation;
 use serde::{Deserialize, Serialize};
 
@@ -16,15 +16,15 @@ use super::TokenizedDataset;
 const MAX_VALIDATION_TOKENS: usize = 2 << 20;
 
 /// A loss has risen if it exceeds the lowest one by this factor. Less is noise.
-const LOSS_RISE_FACTOR: f32 = 1.01;
+const VALIDATION_LOSS_RISE_THRESHOLD: f32 = 1.01;
 
 /// What a job's log says about its validation file.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct ValidationLog {
+pub struct TuningValidationSummary {
     pub examples: usize,
     /// How many of them the training file has too.
     pub shared: usize,
-    pub screened: Option<TrainingFileFindings>,
+    pub screened: Option<TrainingFileFilterHits>,
     pub losses: Vec<ValidationLoss>,
     /// The number of steps after which the file was found to be deleted.
     pub deleted_after: Option<usize>,
@@ -45,11 +45,11 @@ pub(super) struct ValidationSet {
     pub examples: Vec<TrainingExample>,
     pub tokens: usize,
     /// What a new log begins with.
-    pub summary: ValidationLog,
+    pub summary: TuningValidationSummary,
     _memory: MemoryReservation,
 }
 
-impl ValidationLog {
+impl TuningValidationSummary {
     /// The losses to warn about, each after the lowest one before it: the first of every rise, and that of
     /// the job's `last_step`, which is the adapter's.
     pub fn loss_rises(&self, last_step: usize) -> Vec<(ValidationLoss, ValidationLoss)> {
@@ -62,7 +62,7 @@ impl ValidationLog {
             if loss.value < lowest.value {
                 lowest = loss;
                 has_warned = false;
-            } else if loss.value > LOSS_RISE_FACTOR * lowest.value
+            } else if loss.value > VALIDATION_LOSS_RISE_THRESHOLD * lowest.value
                 && (!has_warned || loss.step == last_step)
             {
                 rises.push((lowest, loss));
@@ -92,11 +92,11 @@ impl ValidationSet {
         for example in training_examples {
             unseen.remove(&example.tokens);
         }
-        let summary = ValidationLog {
+        let summary = TuningValidationSummary {
             examples: file.examples.len(),
             shared: sequences.filter(|tokens| !unseen.contains(tokens)).count(),
             screened: file.file_findings,
-            ..ValidationLog::default()
+            ..TuningValidationSummary::default()
         };
         Ok(Self {
             examples: file.examples,
@@ -130,9 +130,9 @@ mod tests {
             epoch: step,
             value,
         });
-        let validation = ValidationLog {
+        let validation = TuningValidationSummary {
             losses: losses.collect(),
-            ..ValidationLog::default()
+            ..TuningValidationSummary::default()
         };
         let rises = validation.loss_rises(8).into_iter();
         let steps: Vec<_> = rises.map(|(from, to)| (from.step, to.step)).collect();

@@ -6,20 +6,20 @@
 
 use std::net::IpAddr;
 
-use izar_common::id::KeyId;
+use izar_common::id::ApiKeyId;
 use serde::{Deserialize, Serialize};
 
-use super::policy::ApiOperation;
+use super::policy::ApiOperationScope;
 use crate::ReplicatedState;
 use crate::base::rejection::CommandRejection;
 
 /// The caller that requests a change, and the scope that it needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CallerAuthority {
+pub struct CallerAndRequiredScope {
     /// `None` for an administrator with an OIDC token.
-    pub key: Option<KeyId>,
+    pub key: Option<ApiKeyId>,
     /// The scope that the change needs, if any.
-    pub operation: Option<ApiOperation>,
+    pub operation: Option<ApiOperationScope>,
     pub address: IpAddr,
 }
 
@@ -27,7 +27,7 @@ impl ReplicatedState {
     /// Checks that the key is active, and that its scopes and those of its project allow the change.
     pub fn check_authority(
         &self,
-        authority: &CallerAuthority,
+        authority: &CallerAndRequiredScope,
         now_ms: u64,
     ) -> Result<(), CommandRejection> {
         let Some(id) = &authority.key else {

@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::CommandRejection;
 use crate::base::rows::{self, ReplicatedRow};
 
@@ -40,12 +40,12 @@ impl ReplicatedState {
             .cache_epochs
             .get(tenant)
             .map_or(0, |epoch| epoch.began.0);
-        format!("{} {} {began}", self.head.site, self.head.incarnation)
+        format!("{} {} {began}", self.head.site, self.head.life_number)
     }
 
     pub(crate) fn clear_cache(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         only_tenant: Option<&TenantId>,
     ) -> Result<(), CommandRejection> {
         let known_tenants = &self.config.tenants;
@@ -55,17 +55,17 @@ impl ReplicatedState {
             Some(tenant) => return Err(CommandRejection::UnknownTenant(tenant.clone())),
         };
         for tenant in &tenants {
-            self.begin_cache_epoch(step, tenant);
+            self.begin_cache_epoch(journal, tenant);
         }
         Ok(())
     }
 
-    pub(crate) fn begin_cache_epoch(&mut self, step: &mut ApplyStep, tenant: &TenantId) {
+    pub(crate) fn begin_cache_epoch(&mut self, journal: &mut ApplyJournal, tenant: &TenantId) {
         let epoch = CacheEpoch {
             tenant: tenant.clone(),
-            began: step.change_time,
+            began: journal.change_time,
         };
-        step.save(&epoch);
+        journal.save(&epoch);
         self.cache_epochs.insert(tenant.clone(), epoch);
     }
 }

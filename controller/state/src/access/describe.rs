@@ -1,8 +1,8 @@
 //! What the audit trail shows of keys, tenants and projects, before and after an administrator's
 //! command. It is a stored format, and has no secrets.
 
-use izar_common::id::{KeyId, ProjectId, TenantId};
-use izar_common::wire::Tagged;
+use izar_common::id::{ApiKeyId, ProjectId, TenantId};
+use izar_common::wire::Extensible;
 use serde_json::{Value, json};
 
 use super::keys::KeyCredential;
@@ -10,15 +10,13 @@ use crate::ReplicatedConfig;
 use crate::base::names::TenantOrProjectRemoval;
 
 impl ReplicatedConfig {
-    pub(crate) fn describe_key(&self, id: &KeyId) -> Value {
+    pub(crate) fn describe_key(&self, id: &ApiKeyId) -> Value {
         let Some(key) = self.keys.get(id) else {
             return Value::Null;
         };
         let secret_count = match &key.credential {
             KeyCredential::Bearer { .. } => 1,
-            KeyCredential::Pair {
-                secrets: secret_count,
-            } => secret_count.len(),
+            KeyCredential::Pair { secrets } => secrets.len(),
         };
         json!({
             "id": id, "project": key.project, "status": key.status, "secrets": secret_count,
@@ -47,7 +45,7 @@ impl ReplicatedConfig {
     }
 
     pub(crate) fn describe_provider_access(&self, project: &ProjectId, provider: &str) -> Value {
-        json!({"access": self.provider_access_of(project, provider).map(Tagged)})
+        json!({"access": self.provider_access_of(project, provider).map(Extensible)})
     }
 
     pub(crate) fn describe_safeguards(&self) -> Value {

@@ -6,19 +6,19 @@
 use std::collections::BTreeMap;
 
 use izar_common::id::ProjectId;
-use izar_common::wire::{Tagged, WireMessage};
+use izar_common::wire::{Extensible, WireMessage};
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::CommandRejection;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{ReplicatedConfig, ReplicatedState};
 
 /// The guards and provider permissions of all projects.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ExternalServiceRules {
-    pub guards: BTreeMap<ProjectId, Tagged<ProjectGuardRule>>,
-    pub providers: BTreeMap<(ProjectId, String), Tagged<ProviderAccess>>,
+pub struct GuardAndProviderRules {
+    pub guards: BTreeMap<ProjectId, Extensible<ProjectGuardRule>>,
+    pub providers: BTreeMap<(ProjectId, String), Extensible<ProviderAccess>>,
 }
 
 /// The guard service that checks a project's texts.
@@ -39,9 +39,9 @@ pub struct ProviderAccess {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) enum ExternalServiceRow {
-    Guard(ProjectId, Tagged<ProjectGuardRule>),
-    Access(ProjectId, String, Tagged<ProviderAccess>),
+pub(crate) enum GuardOrProviderRow {
+    Guard(ProjectId, Extensible<ProjectGuardRule>),
+    Access(ProjectId, String, Extensible<ProviderAccess>),
 }
 
 impl ReplicatedConfig {
@@ -68,7 +68,7 @@ impl ReplicatedConfig {
     pub(crate) fn external_services_mut(
         &mut self,
         project: &ProjectId,
-    ) -> Result<&mut ExternalServiceRules, CommandRejection> {
+    ) -> Result<&mut GuardAndProviderRules, CommandRejection> {
         if self.projects.contains_key(project) {
             Ok(&mut self.external_services)
         } else {
@@ -77,44 +77,44 @@ impl ReplicatedConfig {
     }
 }
 
-impl ExternalServiceRules {
+impl GuardAndProviderRules {
     pub(crate) fn store_guard(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         project: ProjectId,
-        new: Option<Tagged<ProjectGuardRule>>,
+        new: Option<Extensible<ProjectGuardRule>>,
     ) {
         if let Some(new) = new {
             self.guards.insert(project.clone(), new.clone());
-            step.save(&ExternalServiceRow::Guard(project, new));
+            journal.save(&GuardOrProviderRow::Guard(project, new));
         } else if let Some(old) = self.guards.remove(&project) {
-            step.delete(&ExternalServiceRow::Guard(project, old));
+            journal.delete(&GuardOrProviderRow::Guard(project, old));
         }
     }
 
     pub(crate) fn store_provider_access(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         project: ProjectId,
         provider: String,
-        new: Option<Tagged<ProviderAccess>>,
+        new: Option<Extensible<ProviderAccess>>,
     ) {
         let id = (project.clone(), provider.clone());
         if let Some(new) = new {
             self.providers.insert(id, new.clone());
-            step.save(&ExternalServiceRow::Access(project, provider, new));
+            journal.save(&GuardOrProviderRow::Access(project, provider, new));
         } else if let Some(old) = self.providers.remove(&id) {
-            step.delete(&ExternalServiceRow::Access(project, provider, old));
+            journal.delete(&GuardOrProviderRow::Access(project, provider, old));
         }
     }
 }
 
-impl WireMessage for ExternalServiceRow {
+impl WireMessage for GuardOrProviderRow {
     const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 50;
     const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl ReplicatedRow for ExternalServiceRow {
+impl ReplicatedRow for GuardOrProviderRow {
     /// A space sorts before every character of a name, so ids have the order of the maps.
     fn id(&self) -> impl AsRef<[u8]> {
         match self {
@@ -124,7 +124,7 @@ impl ReplicatedRow for ExternalServiceRow {
     }
 
     fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
-        let ExternalServiceRules { guards, providers } = state.config.external_services.clone();
+        let GuardAndProviderRules { guards, providers } = state.config.external_services.clone();
         for (project, guard) in guards {
             visit(&Self::Guard(project, guard));
         }

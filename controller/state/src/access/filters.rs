@@ -8,7 +8,7 @@ use izar_common::wire::{WireMessage, level};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::{CommandRejection, check_capacity};
 use crate::base::rows::{self, ReplicatedRow};
 use crate::filter::{FilterVerdict, WordList};
@@ -54,7 +54,7 @@ impl ReplicatedState {
     /// Sets or replaces a project's word list.
     pub(crate) fn put_filter(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         filter: &ProjectWordList,
     ) -> Result<(), CommandRejection> {
         if !self.config.projects.contains_key(&filter.project) {
@@ -66,22 +66,22 @@ impl ReplicatedState {
             Some(_) => {}
             None => check_capacity(filters.len(), MAX_WORD_LISTS, "word lists")?,
         }
-        step.save(filter);
+        journal.save(filter);
         filters.insert(filter.project.clone(), filter.clone());
         let filter = filter.clone();
-        self.audit(step, AuditEvent::FilterSet { filter });
+        self.audit(journal, AuditEvent::FilterSet { filter });
         Ok(())
     }
 
     pub(crate) fn remove_filter(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         project: &ProjectId,
     ) -> Result<(), CommandRejection> {
         let removed = self.config.filters.remove(project);
-        step.delete(&removed.ok_or_else(|| CommandRejection::UnknownFilter(project.clone()))?);
+        journal.delete(&removed.ok_or_else(|| CommandRejection::UnknownFilter(project.clone()))?);
         let project = project.clone();
-        self.audit(step, AuditEvent::FilterRemoved { project });
+        self.audit(journal, AuditEvent::FilterRemoved { project });
         Ok(())
     }
 }

@@ -5,14 +5,14 @@ use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, OnceLock};
 
 use izar_common::clock::Hlc;
-use izar_common::id::{Hash, KeyId, ProjectId, TenantId};
+use izar_common::id::{ApiKeyId, Hash, ProjectId, TenantId};
 use izar_common::wire::WireMessage;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::policy::Policy;
 use super::tenants::Project;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::{CommandRejection, CrossSiteRejection, check_capacity};
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedConfig, ReplicatedState};
@@ -27,7 +27,7 @@ pub const MAX_API_KEYS: usize = 10_000;
 /// A bearer key or a key pair. Its secret is shown once, when it is made.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApiKey {
-    pub id: KeyId,
+    pub id: ApiKeyId,
     pub tenant: TenantId,
     pub project: ProjectId,
     pub credential: KeyCredential,
@@ -61,13 +61,13 @@ pub enum KeyCredential {
 }
 
 /// The public half of a key pair: `AK_` and the digits of its id.
-pub fn access_key(id: &KeyId) -> String {
+pub fn access_key(id: &ApiKeyId) -> String {
     id.as_str().replacen("key-", "AK_", 1)
 }
 
 /// The key id that an access key stands for.
-pub fn id_of_access_key(access_key: &str) -> Option<KeyId> {
-    KeyId::new(&format!("key-{}", access_key.strip_prefix("AK_")?)).ok()
+pub fn id_of_access_key(access_key: &str) -> Option<ApiKeyId> {
+    ApiKeyId::new(&format!("key-{}", access_key.strip_prefix("AK_")?)).ok()
 }
 
 #[derive(
@@ -84,9 +84,9 @@ pub enum ApiKeyStatus {
 /// All API keys. Copies of the configuration share them until a key changes.
 #[derive(Debug, Clone, Default)]
 pub struct ApiKeyTable {
-    by_id: Arc<BTreeMap<KeyId, ApiKey>>,
+    by_id: Arc<BTreeMap<ApiKeyId, ApiKey>>,
     /// The first reader builds this index, outside of the state's lock.
-    by_hash: Arc<OnceLock<HashMap<Hash, KeyId>>>,
+    by_hash: Arc<OnceLock<HashMap<Hash, ApiKeyId>>>,
 }
 
 /// A kind of administrative work.
@@ -106,7 +106,7 @@ pub enum AdminRole {
 
 impl ApiKeyTable {
     /// The bearer key whose secret has this hash.
-    pub fn id_by_hash(&self, hash: &Hash) -> Option<&KeyId> {
+    pub fn id_by_hash(&self, hash: &Hash) -> Option<&ApiKeyId> {
         let bearers = self.by_id.values().filter_map(|key| match key.credential {
             KeyCredential::Bearer { secret_hash, .. } => Some((secret_hash, key.id.clone())),
             KeyCredential::Pair { .. } => None,
@@ -117,8 +117,8 @@ impl ApiKeyTable {
     /// Stores a key's hash under another pepper.
     pub(crate) fn rehash(
         &mut self,
-        step: &mut ApplyStep,
-        id: &KeyId,
+        journal: &mut ApplyJournal,
+        id: &ApiKeyId,
         secret_hash: Hash,
         pepper: Hash,
     ) -> Result<(), CommandRejection> {
@@ -129,24 +129,24 @@ impl ApiKeyTable {
         };
         if key.credential != rehashed {
             key.credential = rehashed;
-            step.save(key);
+            journal.save(key);
         }
         Ok(())
     }
 
     pub(crate) fn set_note(
         &mut self,
-        step: &mut ApplyStep,
-        id: &KeyId,
+        journal: &mut ApplyJournal,
+        id: &ApiKeyId,
         note: &str,
     ) -> Result<(), CommandRejection> {
         let key = self.key_mut(id)?;
         key.note = note.to_owned();
-        step.save(key);
+        journal.save(key);
         Ok(())
     }
 
-    fn key_mut(&mut self, id: &KeyId) -> Result<&mut ApiKey, CommandRejection> {
+    fn key_mut(&mut self, id: &ApiKeyId) -> Result<&mut ApiKey, CommandRejection> {
         self.get_mut(id)
             .ok_or_else(|| CommandRejection::UnknownKey(id.clone()))
     }
@@ -195,7 +195,7 @@ impl ReplicatedRow for ApiKey {
 impl ReplicatedState {
     pub(crate) fn create_key(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         key: &ApiKey,
     ) -> Result<(), CommandRejection> {
         if self.config.project_of(key).is_none() || self.config.is_project_removed(&key.project) {
@@ -206,71 +206,71 @@ impl ReplicatedState {
         }
         check_capacity(self.config.keys.len(), MAX_API_KEYS, "keys")?;
 
-        step.save(key);
+        journal.save(key);
         self.config.keys.insert(key.id.clone(), key.clone());
         let event = AuditEvent::KeyCreated {
             key: key.id.clone(),
             project: key.project.clone(),
             policy: key.policy.clone(),
         };
-        self.audit(step, event);
+        self.audit(journal, event);
         Ok(())
     }
 
     pub(crate) fn revoke_key(
         &mut self,
-        step: &mut ApplyStep,
-        id: &KeyId,
+        journal: &mut ApplyJournal,
+        id: &ApiKeyId,
     ) -> Result<(), CommandRejection> {
         let key = self.config.keys.key_mut(id)?;
         if key.status == ApiKeyStatus::Revoked {
             return Ok(());
         }
         key.status = ApiKeyStatus::Revoked;
-        step.save(key);
-        self.audit(step, AuditEvent::KeyRevoked { key: id.clone() });
+        journal.save(key);
+        self.audit(journal, AuditEvent::KeyRevoked { key: id.clone() });
         Ok(())
     }
 
     /// Deletes a revoked key. Turns and the audit trail continue to name it.
     pub(crate) fn delete_key(
         &mut self,
-        step: &mut ApplyStep,
-        id: &KeyId,
+        journal: &mut ApplyJournal,
+        id: &ApiKeyId,
     ) -> Result<(), CommandRejection> {
         if self.config.keys.key_mut(id)?.status != ApiKeyStatus::Revoked {
             return Err(CommandRejection::KeyActive(id.clone()));
         }
         if let Some(key) = self.config.keys.remove(id) {
-            step.delete(&key);
+            journal.delete(&key);
         }
-        self.audit(step, AuditEvent::KeyDeleted { key: id.clone() });
+        self.audit(journal, AuditEvent::KeyDeleted { key: id.clone() });
         Ok(())
     }
 
     pub(crate) fn set_policy(
         &mut self,
-        step: &mut ApplyStep,
-        id: &KeyId,
+        journal: &mut ApplyJournal,
+        id: &ApiKeyId,
         policy: &Policy,
     ) -> Result<(), CommandRejection> {
         self.check_key_active(id)?;
         let key = self.config.keys.key_mut(id)?;
         let before = std::mem::replace(&mut key.policy, policy.clone());
-        step.save(key);
+        journal.save(key);
         let event = AuditEvent::PolicySet {
             key: id.clone(),
             before: before.into(),
             after: policy.clone().into(),
         };
-        self.audit(step, event);
+        self.audit(journal, event);
         Ok(())
     }
 
     pub(crate) fn add_secret(
         &mut self,
-        step: &mut ApplyStep,
-        id: &KeyId,
+        journal: &mut ApplyJournal,
+        id: &ApiKeyId,
         sealed: &[u8],
     ) -> Result<(), CommandRejection> {
         let secrets = self.secrets_mut(id)?;
@@ -278,27 +278,27 @@ impl ReplicatedState {
             return Err(CommandRejection::TwoSecrets(id.clone()));
         }
         secrets.push(sealed.to_vec());
-        step.save(self.config.keys.key_mut(id)?);
-        self.audit(step, AuditEvent::SecretAdded { key: id.clone() });
+        journal.save(self.config.keys.key_mut(id)?);
+        self.audit(journal, AuditEvent::SecretAdded { key: id.clone() });
         Ok(())
     }
 
     pub(crate) fn retire_secret(
         &mut self,
-        step: &mut ApplyStep,
-        id: &KeyId,
+        journal: &mut ApplyJournal,
+        id: &ApiKeyId,
     ) -> Result<(), CommandRejection> {
         let secrets = self.secrets_mut(id)?;
         if secrets.len() < 2 {
             return Err(CommandRejection::LastSecret(id.clone()));
         }
         secrets.remove(0);
-        step.save(self.config.keys.key_mut(id)?);
-        self.audit(step, AuditEvent::SecretRetired { key: id.clone() });
+        journal.save(self.config.keys.key_mut(id)?);
+        self.audit(journal, AuditEvent::SecretRetired { key: id.clone() });
         Ok(())
     }
 
-    pub(crate) fn check_key_active(&self, id: &KeyId) -> Result<(), CommandRejection> {
+    pub(crate) fn check_key_active(&self, id: &ApiKeyId) -> Result<(), CommandRejection> {
         if self.is_catching_up() {
             return Err(CrossSiteRejection::CatchingUp.into());
         }
@@ -309,7 +309,7 @@ impl ReplicatedState {
         }
     }
 
-    fn secrets_mut(&mut self, id: &KeyId) -> Result<&mut Vec<Vec<u8>>, CommandRejection> {
+    fn secrets_mut(&mut self, id: &ApiKeyId) -> Result<&mut Vec<Vec<u8>>, CommandRejection> {
         self.check_key_active(id)?;
         match &mut self.config.keys.key_mut(id)?.credential {
             KeyCredential::Pair { secrets } => Ok(secrets),
@@ -319,7 +319,7 @@ impl ReplicatedState {
 }
 
 impl Deref for ApiKeyTable {
-    type Target = BTreeMap<KeyId, ApiKey>;
+    type Target = BTreeMap<ApiKeyId, ApiKey>;
 
     fn deref(&self) -> &Self::Target {
         &self.by_id

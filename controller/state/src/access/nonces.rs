@@ -10,12 +10,12 @@ use izar_common::clock::Hlc;
 use izar_common::wire::WireMessage;
 
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
+use crate::base::names::CrossSiteRowId;
 pub use crate::base::names::RequestNonce;
-use crate::base::names::SharedRowId;
 use crate::base::rejection::{CommandRejection, check_capacity};
 use crate::base::rows::{self, ReplicatedRow};
-use crate::site_date::DOWNTIME_ALLOWANCE_MS;
+use crate::site_date::DAILY_DOWNTIME_ALLOWANCE_MS;
 
 /// How far a request's timestamp may be from the controller's clock.
 pub const MAX_SIGNATURE_SKEW_MS: u64 = 300_000;
@@ -30,17 +30,17 @@ const MAX_NONCES: usize = 4_000_000;
 pub(crate) struct RecentNonces {
     by_time: BTreeSet<RequestNonce>,
     /// Each digest with its timestamp, because each site may have accepted the same nonce with a different timestamp.
-    by_digest: BTreeSet<NonceByDigest>,
+    by_digest: BTreeSet<DigestOrderedRequestNonce>,
 }
 
 /// A nonce that is ordered by its digest first.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct NonceByDigest {
+struct DigestOrderedRequestNonce {
     digest: u64,
     signed_ms: u64,
 }
 
-impl From<RequestNonce> for NonceByDigest {
+impl From<RequestNonce> for DigestOrderedRequestNonce {
     fn from(nonce: RequestNonce) -> Self {
         Self {
             digest: nonce.digest,
@@ -56,7 +56,7 @@ impl RecentNonces {
         if nonce.signed_ms + MAX_SIGNATURE_SKEW_MS < at.ms() {
             return Err(CommandRejection::OldNonce { now_ms: at.ms() });
         }
-        let signed_at = |signed_ms| NonceByDigest {
+        let signed_at = |signed_ms| DigestOrderedRequestNonce {
             digest: nonce.digest,
             signed_ms,
         };
@@ -71,14 +71,14 @@ impl RecentNonces {
         check_capacity(self.by_digest.len(), MAX_NONCES, "recent nonces")
     }
 
-    pub fn remember(&mut self, step: &mut ApplyStep, nonce: RequestNonce) {
-        step.queue_for_partner(SharedRowId::Nonce(nonce));
-        self.merge(step, nonce);
+    pub fn remember(&mut self, journal: &mut ApplyJournal, nonce: RequestNonce) {
+        journal.queue_for_partner(CrossSiteRowId::Nonce(nonce));
+        self.merge(journal, nonce);
     }
 
     /// Remembers a nonce without sending it to the other site.
-    pub fn merge(&mut self, step: &mut ApplyStep, nonce: RequestNonce) {
-        step.save(&nonce);
+    pub fn merge(&mut self, journal: &mut ApplyJournal, nonce: RequestNonce) {
+        journal.save(&nonce);
         self.insert(nonce);
     }
 
@@ -100,7 +100,7 @@ impl RecentNonces {
         clock_ms: u64,
     ) -> impl Iterator<Item = RequestNonce> {
         let far_ahead = RequestNonce {
-            signed_ms: date_ms.saturating_add(DOWNTIME_ALLOWANCE_MS),
+            signed_ms: date_ms.saturating_add(DAILY_DOWNTIME_ALLOWANCE_MS),
             digest: 0,
         };
         let ahead = self.by_time.range(far_ahead..).copied();
@@ -108,16 +108,18 @@ impl RecentNonces {
             .chain(ahead.take_while(move |nonce| nonce.signed_ms + NONCE_RETENTION_MS < clock_ms))
     }
 
-    pub fn forget(&mut self, step: &mut ApplyStep, nonce: RequestNonce) {
-        step.delete(&nonce);
-        step.unqueue_for_partner(SharedRowId::Nonce(nonce));
+    pub fn forget(&mut self, journal: &mut ApplyJournal, nonce: RequestNonce) {
+        journal.delete(&nonce);
+        journal.unqueue_for_partner(CrossSiteRowId::Nonce(nonce));
         self.by_time.remove(&nonce);
-        self.by_digest.remove(&NonceByDigest::from(nonce));
+        self.by_digest
+            .remove(&DigestOrderedRequestNonce::from(nonce));
     }
 
     fn insert(&mut self, nonce: RequestNonce) {
         self.by_time.insert(nonce);
-        self.by_digest.insert(NonceByDigest::from(nonce));
+        self.by_digest
+            .insert(DigestOrderedRequestNonce::from(nonce));
     }
 }
 

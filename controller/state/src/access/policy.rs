@@ -12,11 +12,12 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Scopes and quotas. `None` means no restriction, so the default allows everything.
+// The access policy of a key or a project. Errors about users' input quote the name of this type.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "state.policy.Policy")]
 pub struct Policy {
-    pub operations: Option<Vec<ApiOperation>>,
+    pub operations: Option<Vec<ApiOperationScope>>,
     /// Deployments, aliases or routes. An alias or a route allows whichever deployments it points to.
     pub models: Option<Vec<DeploymentId>>,
     /// Where connections may come from.
@@ -38,7 +39,7 @@ pub struct Policy {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "state.policy.Operation")]
-pub enum ApiOperation {
+pub enum ApiOperationScope {
     /// Chats in any dialect, and stored conversations.
     Chat,
     Completions,
@@ -91,10 +92,11 @@ impl Policy {
     }
 
     /// Whether its scope includes an operation.
-    pub fn allows(&self, operation: ApiOperation) -> bool {
+    pub fn allows(&self, operation: ApiOperationScope) -> bool {
         self.operations.as_ref().is_none_or(|allowed| {
             allowed.contains(&operation)
-                || (operation == ApiOperation::Documents && allowed.contains(&ApiOperation::Files))
+                || (operation == ApiOperationScope::Documents
+                    && allowed.contains(&ApiOperationScope::Files))
         })
     }
 
@@ -118,7 +120,7 @@ impl Policy {
     }
 }
 
-impl ApiOperation {
+impl ApiOperationScope {
     /// Its name in commands and errors.
     pub fn as_str(self) -> &'static str {
         match self {

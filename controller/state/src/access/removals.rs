@@ -8,7 +8,7 @@ use izar_common::wire::WireMessage;
 
 use super::keys::{ApiKey, ApiKeyStatus};
 use super::tenants::Project;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::names::SettingId;
 pub use crate::base::names::TenantOrProjectRemoval;
 use crate::base::rows::{self, ReplicatedRow};
@@ -43,25 +43,29 @@ impl ReplicatedConfig {
 
     pub(crate) fn store_removal(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         removal: TenantOrProjectRemoval,
         is_removed: bool,
     ) {
         if is_removed {
-            step.save(&removal);
+            journal.save(&removal);
             self.removals.insert(removal);
         } else if self.removals.remove(&removal) {
-            step.delete(&removal);
+            journal.delete(&removal);
         }
     }
 }
 
 impl ReplicatedState {
     /// Undoes a removal at both sites, if there is one.
-    pub(crate) fn undo_removal(&mut self, step: &mut ApplyStep, removal: TenantOrProjectRemoval) {
+    pub(crate) fn undo_removal(
+        &mut self,
+        journal: &mut ApplyJournal,
+        removal: TenantOrProjectRemoval,
+    ) {
         if self.config.removals.contains(&removal) {
-            self.config.store_removal(step, removal.clone(), false);
-            self.record_decision(step, SettingId::Removal(removal));
+            self.config.store_removal(journal, removal.clone(), false);
+            self.record_setting_change(journal, SettingId::Removal(removal));
         }
     }
 }

@@ -3,10 +3,10 @@
 //! They are a row, not a setting of each controller, so that a restored cluster keeps the rules that it
 //! had. A cluster of the first release has no such row.
 
-use izar_common::wire::{Tagged, WireMessage, level};
+use izar_common::wire::{Extensible, WireMessage, level};
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{ReplicatedConfig, ReplicatedState};
 
@@ -18,7 +18,7 @@ pub struct AdminSafeguards {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct AdminSafeguardsRow(Tagged<AdminSafeguards>);
+pub(crate) struct AdminSafeguardsRow(Extensible<AdminSafeguards>);
 
 impl AdminSafeguards {
     /// The feature level that a reader needs. A field of a later release raises it when it is set.
@@ -29,8 +29,12 @@ impl AdminSafeguards {
 }
 
 impl ReplicatedConfig {
-    pub(crate) fn store_safeguards(&mut self, step: &mut ApplyStep, new: Tagged<AdminSafeguards>) {
-        step.save(&AdminSafeguardsRow(new.clone()));
+    pub(crate) fn store_safeguards(
+        &mut self,
+        journal: &mut ApplyJournal,
+        new: Extensible<AdminSafeguards>,
+    ) {
+        journal.save(&AdminSafeguardsRow(new.clone()));
         self.safeguards = Some(new);
     }
 }

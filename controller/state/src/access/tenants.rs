@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::caching::AnswerCacheMode;
 use super::policy::Policy;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 pub use crate::base::names::DisplayNameOwner;
-use crate::base::names::{ReplicationMode, TenantOrProjectRemoval};
+use crate::base::names::{PartnerReplicationMode, TenantOrProjectRemoval};
 use crate::base::rejection::{CommandRejection, check_capacity};
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedState};
@@ -39,13 +39,16 @@ pub struct Tenant {
     /// The IANA time zone in which its days begin and end.
     pub time_zone: String,
     /// How long a conversation is kept after its last turn.
+    // Retention of stored conversations (contexts). Do not rename these fields: `fields!` stores their names.
     pub context_hours: u32,
     /// The space that its conversations may take on each controller.
+    // Disk space for stored conversations and items, not for the KV cache.
     pub context_mib: u32,
     /// The folder for its texts on every controller; `None`: the data directory.
     pub storage: Option<String>,
     /// Whether its stored turns wait for the other site.
-    pub replicated: ReplicationMode,
+    // The replication mode between the two sites. Raft replicates within a site in any mode.
+    pub replicated: PartnerReplicationMode,
     /// The label of the key in the KMS that protects its new texts; `None`: the master key does.
     pub kms_key: Option<String>,
 }
@@ -60,7 +63,7 @@ impl Tenant {
             context_mib: 1024,
             storage: None,
             kms_key: None,
-            replicated: ReplicationMode::default(),
+            replicated: PartnerReplicationMode::default(),
         }
     }
 }
@@ -76,9 +79,10 @@ pub struct Project {
     /// Milliseconds after which an answer is no longer useful; 0: no deadline.
     pub deadline_ms: u32,
     /// Whether requests are answered while the cluster cannot record them. They are recorded later.
+    // Prefers availability: the project is served without a Raft quorum.
     pub available: bool,
     /// Whether its turns wait for the other site.
-    pub replicated: ReplicationMode,
+    pub replicated: PartnerReplicationMode,
     /// Which of its requests use the answer cache.
     pub cache: AnswerCacheMode,
     /// Whether the audit trail keeps its requests and answers.
@@ -95,7 +99,7 @@ impl Project {
             class: PriorityClass::default(),
             deadline_ms: 0,
             available: false,
-            replicated: ReplicationMode::default(),
+            replicated: PartnerReplicationMode::default(),
             cache: AnswerCacheMode::default(),
             audit_texts: false,
             policy: Policy::default(),
@@ -150,27 +154,27 @@ impl ReplicatedState {
     /// Creates a tenant, or changes it.
     pub(crate) fn put_tenant(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         tenant: &Tenant,
     ) -> Result<(), CommandRejection> {
-        self.undo_removal(step, TenantOrProjectRemoval::Tenant(tenant.id.clone()));
+        self.undo_removal(journal, TenantOrProjectRemoval::Tenant(tenant.id.clone()));
         let tenants = &mut self.config.tenants;
         match tenants.get(&tenant.id) {
             Some(same) if same == tenant => return Ok(()),
             Some(_) => {}
             None => check_capacity(tenants.len(), MAX_TENANTS, "tenants")?,
         }
-        step.save(tenant);
+        journal.save(tenant);
         tenants.insert(tenant.id.clone(), tenant.clone());
         let tenant = tenant.clone();
-        self.audit(step, AuditEvent::TenantSet { tenant });
+        self.audit(journal, AuditEvent::TenantSet { tenant });
         Ok(())
     }
 
     /// Creates a project, or changes it. It cannot move to another tenant.
     pub(crate) fn put_project(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         project: &Project,
     ) -> Result<(), CommandRejection> {
         if !self.config.tenants.contains_key(&project.tenant)
@@ -184,7 +188,7 @@ impl ReplicatedState {
             .get(&project.id)
             .is_some_and(|old| old.tenant == project.tenant)
         {
-            self.undo_removal(step, TenantOrProjectRemoval::Project(project.id.clone()));
+            self.undo_removal(journal, TenantOrProjectRemoval::Project(project.id.clone()));
         }
         let projects = &mut self.config.projects;
         match projects.get(&project.id) {
@@ -199,10 +203,10 @@ impl ReplicatedState {
             Some(_) => {}
             None => check_capacity(projects.len(), MAX_PROJECTS, "projects")?,
         }
-        step.save(project);
+        journal.save(project);
         projects.insert(project.id.clone(), project.clone());
         let project = project.clone();
-        self.audit(step, AuditEvent::ProjectSet { project });
+        self.audit(journal, AuditEvent::ProjectSet { project });
         Ok(())
     }
 }

@@ -9,10 +9,10 @@ use std::net::IpAddr;
 
 use serde_json::{Value, json};
 
-use crate::access::authority::CallerAuthority;
+use crate::access::authority::CallerAndRequiredScope;
 use crate::access::filters::ProjectWordList;
 use crate::audit::acts::{AdminAct, AdminCall};
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::{CommandRejection, audit_text};
 use crate::command::{AdminCallEffect, Command};
 use crate::turns::ControllerIncarnation;
@@ -22,9 +22,9 @@ impl ReplicatedState {
     /// Applies a command if its caller's key still allows it.
     pub(super) fn apply_authorized(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         proposer: &ControllerIncarnation,
-        authority: &CallerAuthority,
+        authority: &CallerAndRequiredScope,
         now_ms: u64,
         command: &Command,
     ) -> Result<(), CommandRejection> {
@@ -34,27 +34,27 @@ impl ReplicatedState {
             self.check_authority(authority, now_ms)
         };
         if let (Ok(()), Some(key)) = (&allowed, &authority.key) {
-            self.record_key_use(step, key, step.proposed_at);
+            self.record_key_use(journal, key, journal.proposed_at);
         }
         let Command::Administer { call, effect } = command else {
             allowed?;
-            return self.apply_command(step, proposer, command);
+            return self.apply_command(journal, proposer, command);
         };
         let address = Some(authority.address);
         match (allowed, effect) {
             (Err(rejection), AdminCallEffect::Change(_)) => {
                 let refused = AdminCallEffect::Refused(audit_text::of_rejection(&rejection));
-                self.apply_admin_act(step, proposer, call, &refused, address)?;
+                self.apply_admin_act(journal, proposer, call, &refused, address)?;
                 Err(rejection)
             }
             // A local act has already happened, so it is recorded in any case.
-            _ => self.apply_admin_act(step, proposer, call, effect, address),
+            _ => self.apply_admin_act(journal, proposer, call, effect, address),
         }
     }
 
     pub(super) fn apply_admin_act(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         proposer: &ControllerIncarnation,
         call: &AdminCall,
         effect: &AdminCallEffect,
@@ -64,7 +64,7 @@ impl ReplicatedState {
         let (before, after, refused) = match effect {
             AdminCallEffect::Change(command) => {
                 let before = self.describe_target(command);
-                result = self.apply_command(step, proposer, command);
+                result = self.apply_command(journal, proposer, command);
                 // The handler retries, and one call must be recorded as only one act.
                 if result == Err(CommandRejection::Outdated) {
                     return result;
@@ -86,7 +86,7 @@ impl ReplicatedState {
             refused,
             address,
         };
-        self.audit(step, AuditEvent::Administered { act: act.into() });
+        self.audit(journal, AuditEvent::Administered { act: act.into() });
         result
     }
 
@@ -127,7 +127,7 @@ impl ReplicatedState {
             }
             Command::SetAlias { alias, .. } => config.describe_alias(alias),
             Command::SetRoute { name, .. } => config.describe_route(name),
-            Command::SetStanding { agent, .. } => config.describe_standing(agent),
+            Command::SetStanding { agent, .. } => config.describe_cordon_state(agent),
             Command::ReleaseGpu { gpu, .. } => config.describe_gpu(gpu),
             Command::SetMembers(_) => config.describe_members(),
             Command::RevokeCertificates(new) => config.describe_revocation(new),
@@ -177,7 +177,7 @@ impl ReplicatedState {
 
     /// Adds the deployment's name to a description, because the path of a deploy request lacks it.
     fn with_deployment_id(&self, deployment: &DeploymentId, mut description: Value) -> Value {
-        if self.usable_level() >= level::FEATURE_LEVEL_4 {
+        if self.shared_feature_level() >= level::FEATURE_LEVEL_4 {
             description["id"] = json!(deployment);
         }
         description

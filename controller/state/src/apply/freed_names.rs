@@ -6,21 +6,21 @@
 use izar_common::id::ProjectId;
 use izar_common::wire::level;
 
-use crate::access::external_services::ExternalServiceRules;
+use crate::access::external_services::GuardAndProviderRules;
 use crate::access::tenants::{MAX_PROJECTS, Project};
-use crate::base::journal::ApplyStep;
-use crate::base::names::{QuotaAccount, SettingId, TenantOrProjectRemoval};
+use crate::base::journal::ApplyJournal;
+use crate::base::names::{QuotaAccountId, SettingId, TenantOrProjectRemoval};
 use crate::{ReplicatedConfig, ReplicatedState};
 
 impl ReplicatedState {
     /// Forgets the project that has the name of `new`, if `new` can take its place.
-    pub(super) fn free_project_name(&mut self, step: &mut ApplyStep, new: &Project) {
+    pub(super) fn free_project_name(&mut self, journal: &mut ApplyJournal, new: &Project) {
         let Project { id, tenant, .. } = new;
         let config = &self.config;
         let is_free = |old: &Project| {
             old.tenant != *tenant && config.is_project_removed(id) && !self.was_project_used(old)
         };
-        let can_reuse = self.usable_level() >= level::FEATURE_LEVEL_3
+        let can_reuse = self.shared_feature_level() >= level::FEATURE_LEVEL_3
             && config.projects.get(id).is_some_and(is_free)
             && config.projects.len() <= MAX_PROJECTS
             && config.tenants.contains_key(tenant)
@@ -29,16 +29,16 @@ impl ReplicatedState {
             return;
         }
 
-        self.forget_project(step, id);
+        self.forget_project(journal, id);
     }
 
     /// The new project overwrites the row of the old one, and inherits none of its settings.
-    fn forget_project(&mut self, step: &mut ApplyStep, id: &ProjectId) {
+    fn forget_project(&mut self, journal: &mut ApplyJournal, id: &ProjectId) {
         // There is no `..`, so a new setting does not compile until it is classified here.
         let ReplicatedConfig {
             projects,
             filters,
-            external_services: ExternalServiceRules { guards, providers },
+            external_services: GuardAndProviderRules { guards, providers },
             // The removal is undone below.
             removals: _,
             // These also name their tenant.
@@ -55,7 +55,7 @@ impl ReplicatedState {
             rollouts: _,
             aliases: _,
             routes: _,
-            standings: _,
+            cordon_states: _,
             gpus: _,
             repairs: _,
             revoked: _,
@@ -68,7 +68,7 @@ impl ReplicatedState {
             is_catching_up: _,
             rolling_deployments: _,
             applied: _,
-            incarnation: _,
+            life_number: _,
         } = &mut self.config;
         projects.remove(id);
         let has_filter = filters.contains_key(id);
@@ -79,26 +79,26 @@ impl ReplicatedState {
             .cloned()
             .collect();
 
-        self.undo_removal(step, TenantOrProjectRemoval::Project(id.clone()));
-        if has_filter && self.remove_filter(step, id).is_ok() {
-            self.record_decision(step, SettingId::Filter(id.clone()));
+        self.undo_removal(journal, TenantOrProjectRemoval::Project(id.clone()));
+        if has_filter && self.remove_filter(journal, id).is_ok() {
+            self.record_setting_change(journal, SettingId::Filter(id.clone()));
         }
         if has_guard {
             self.config
                 .external_services
-                .store_guard(step, id.clone(), None);
-            self.record_decision(step, SettingId::Guard(id.clone()));
+                .store_guard(journal, id.clone(), None);
+            self.record_setting_change(journal, SettingId::Guard(id.clone()));
         }
         for (project, provider) in permissions {
             let rules = &mut self.config.external_services;
-            rules.store_provider_access(step, project.clone(), provider.clone(), None);
-            self.record_decision(step, SettingId::Provider(project, provider));
+            rules.store_provider_access(journal, project.clone(), provider.clone(), None);
+            self.record_setting_change(journal, SettingId::Provider(project, provider));
         }
     }
 
     /// Whether a project has usage or data.
     fn was_project_used(&self, Project { id, tenant, .. }: &Project) -> bool {
-        let account = QuotaAccount::Project(id.clone(), tenant.clone());
+        let account = QuotaAccountId::Project(id.clone(), tenant.clone());
         self.ledger
             .days()
             .any(|day| self.account_usage(&account, day).calls > 0)

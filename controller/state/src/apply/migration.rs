@@ -2,7 +2,7 @@
 
 use izar_common::clock::Hlc;
 
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::names::SettingId;
 use crate::base::trail;
 use crate::command::Command;
@@ -23,10 +23,10 @@ impl ReplicatedState {
         proposer: &ControllerIncarnation,
         command: &Command,
     ) -> trail::AuditFrameBuffer {
-        let mut step = ApplyStep::new(index, at, self.head.latest);
+        let mut journal = ApplyJournal::new(index, at, self.head.latest_change_time);
         // A log also holds the commands that were rejected.
-        let _ = self.dispatch(&mut step, proposer, command);
-        step.output.audit
+        let _ = self.dispatch(&mut journal, proposer, command);
+        journal.output.audit
     }
 
     /// Gives every setting a version. A second site receives only settings that have one.
@@ -46,9 +46,13 @@ impl ReplicatedState {
         );
         settings.extend(config.aliases.keys().cloned().map(SettingId::Alias));
 
-        let mut step = ApplyStep::new(self.applied_index, self.head.latest, self.head.latest);
+        let mut journal = ApplyJournal::new(
+            self.applied_index,
+            self.head.latest_change_time,
+            self.head.latest_change_time,
+        );
         for setting in settings {
-            self.record_decision(&mut step, setting);
+            self.record_setting_change(&mut journal, setting);
         }
     }
 }

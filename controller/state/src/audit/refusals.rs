@@ -5,7 +5,7 @@ use izar_common::id::{DeploymentId, ProjectId};
 use serde::{Deserialize, Serialize};
 
 /// An upper bound for the bytes of one count.
-pub(super) const MAX_REFUSAL_COUNT_BYTES: usize = 400;
+pub(super) const MAX_ENCODED_REFUSAL_COUNT_BYTES: usize = 400;
 
 /// What one controller has refused since its last such record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

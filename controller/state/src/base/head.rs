@@ -19,26 +19,31 @@ use crate::ReplicatedState;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateHeadRow {
     pub site: SiteId,
-    /// How often the cluster was rebuilt after losing its quorum for good; counts from 1.
-    pub incarnation: u64,
+    /// The number of the site's current life: 1 at first, and higher after each restore.
+    #[serde(rename = "incarnation")]
+    pub life_number: u64,
     /// The number of turns closed so far. A closed turn's number orders it by age.
     pub closed_turns: u64,
     pub audit: AuditTrailProgress,
     /// Time of the last entry in the feed of changes.
-    pub latest: Hlc,
-    /// The latest version that was applied or merged (`state/sites/decisions`).
+    #[serde(rename = "latest")]
+    pub latest_change_time: Hlc,
+    /// The latest version that was applied or merged ([`crate::sites::decisions`]).
     pub version: Hlc,
     /// Index of the entry that last changed the configuration.
     pub config_index: u64,
     /// Index through which the log may be dropped.
-    pub compacted: u64,
-    /// Index through which the log must be purged from every disk (`state/base/text`).
+    #[serde(rename = "compacted")]
+    pub compactable_index: u64,
+    /// Index through which the log must be purged from every disk ([`crate::base::text`]).
     pub purged: u64,
     /// Index of the last entry that carried a text.
-    pub last_text: u64,
+    #[serde(rename = "last_text")]
+    pub last_text_index: u64,
     /// Index of the last entry that erased something.
-    pub last_erasure: u64,
-    /// The feature level that all controllers understand (`state/cluster/level`).
+    #[serde(rename = "last_erasure")]
+    pub last_erasure_index: u64,
+    /// The feature level that all controllers understand ([`crate::cluster::level`]).
     pub level: u16,
 }
 
@@ -65,16 +70,16 @@ impl StateHeadRow {
     pub fn new(site: SiteId) -> Self {
         Self {
             site,
-            incarnation: 1,
+            life_number: 1,
             closed_turns: 0,
             audit: AuditTrailProgress::default(),
-            latest: Hlc::default(),
+            latest_change_time: Hlc::default(),
             version: Hlc::default(),
             config_index: 0,
-            compacted: 0,
+            compactable_index: 0,
             purged: 0,
-            last_text: 0,
-            last_erasure: 0,
+            last_text_index: 0,
+            last_erasure_index: 0,
             level: level::FEATURE_LEVEL_1,
         }
     }
@@ -85,7 +90,7 @@ impl StateHeadRow {
     }
 
     pub(crate) fn advance_compacted(&mut self, through: u64) {
-        self.compacted = self.compacted.max(through);
+        self.compactable_index = self.compactable_index.max(through);
     }
 }
 
@@ -132,9 +137,9 @@ impl ReplicatedState {
         &self.head.site
     }
 
-    /// How often the cluster was rebuilt, from 1.
-    pub fn incarnation(&self) -> u64 {
-        self.head.incarnation
+    /// The number of the site's current life, from 1. It orders lives; a `SiteLife` is their random id.
+    pub fn life_number(&self) -> u64 {
+        self.head.life_number
     }
 
     /// Index of the last applied entry.
@@ -142,14 +147,14 @@ impl ReplicatedState {
         self.applied_index
     }
 
-    /// Index through which the log is on every voter's disk.
-    pub fn compacted_index(&self) -> u64 {
-        self.head.compacted
+    /// Index through which members may compact their logs. A member that lacks these entries installs a snapshot.
+    pub fn compactable_index(&self) -> u64 {
+        self.head.compactable_index
     }
 
     /// The latest time in the feed of changes.
     pub fn latest_change_time(&self) -> Hlc {
-        self.head.latest
+        self.head.latest_change_time
     }
 
     /// Index of the entry that last changed the configuration.

@@ -4,11 +4,11 @@
 use bytes::Bytes;
 use izar_common::clock::Hlc;
 use izar_common::id::TenantId;
-use izar_tables::{RowJournal, TableKey};
+use izar_tables::{EncodedTableKey, RowJournal};
 use serde::{Deserialize, Serialize};
 
 use super::merkle;
-use super::names::SharedRowId;
+use super::names::CrossSiteRowId;
 use super::rejection::CommandRejection;
 use super::rows::{self, EncodedRow, ReplicatedRow};
 use super::text::{self, SealedText, SealedTextChange, SealedTextId};
@@ -59,17 +59,17 @@ pub struct StateWriteBatch {
 }
 
 /// What is collected while one batch is applied.
-pub(crate) struct ApplyStep {
+pub(crate) struct ApplyJournal {
     /// The proposer's wall clock.
     pub proposed_at: Hlc,
     pub index: u64,
-    /// The time of this step's changes.
+    /// The time of this batch's changes.
     pub change_time: Hlc,
     pub config_changed: bool,
     /// What is left of [`REMOVAL_BATCH_ROWS`] for erasures.
     pub removal_budget: usize,
     /// Changes to the feeds for the other site; `None` without a partner.
-    pub feed_updates: Option<Vec<PartnerFeedUpdate>>,
+    pub feed_updates: Option<Vec<ReplicationFeedRowChange>>,
     pub output: ApplyOutput,
 }
 
@@ -80,11 +80,11 @@ pub enum CommandReply {
     Rejected(CommandRejection),
 }
 
-/// What a step does to a feed for the other site.
+/// What a batch does to a feed for the other site.
 #[derive(Debug, PartialEq)]
-pub(crate) enum PartnerFeedUpdate {
-    MoveToEnd(SharedRowId),
-    Remove(SharedRowId),
+pub(crate) enum ReplicationFeedRowChange {
+    MoveToEnd(CrossSiteRowId),
+    Remove(CrossSiteRowId),
 }
 
 impl ApplyOutput {
@@ -96,7 +96,7 @@ impl ApplyOutput {
     }
 }
 
-impl ApplyStep {
+impl ApplyJournal {
     /// `latest` is the time of the previous changes.
     pub(crate) fn new(index: u64, proposed_at: Hlc, latest: Hlc) -> Self {
         Self {
@@ -141,16 +141,16 @@ impl ApplyStep {
     }
 
     /// Moves a row to the end of its feed for the other site, if there is a partner.
-    pub(crate) fn queue_for_partner(&mut self, row_id: impl Into<SharedRowId>) {
+    pub(crate) fn queue_for_partner(&mut self, row_id: impl Into<CrossSiteRowId>) {
         if let Some(moves) = &mut self.feed_updates {
-            moves.push(PartnerFeedUpdate::MoveToEnd(row_id.into()));
+            moves.push(ReplicationFeedRowChange::MoveToEnd(row_id.into()));
         }
     }
 
     /// Takes a deleted row out of its feed.
-    pub(crate) fn unqueue_for_partner(&mut self, row_id: impl Into<SharedRowId>) {
+    pub(crate) fn unqueue_for_partner(&mut self, row_id: impl Into<CrossSiteRowId>) {
         if let Some(moves) = &mut self.feed_updates {
-            moves.push(PartnerFeedUpdate::Remove(row_id.into()));
+            moves.push(ReplicationFeedRowChange::Remove(row_id.into()));
         }
     }
 
@@ -175,11 +175,11 @@ impl ApplyStep {
 
 impl ReplicatedState {
     /// Writes an event into the audit trail.
-    pub(crate) fn audit(&mut self, step: &mut ApplyStep, event: AuditEvent) {
-        let frame = step.output.audit.push(&AuditRecord {
+    pub(crate) fn audit(&mut self, journal: &mut ApplyJournal, event: AuditEvent) {
+        let frame = journal.output.audit.push(&AuditRecord {
             site: self.head.site.clone(),
             seq: self.audit_seq() + 1,
-            at: step.proposed_at,
+            at: journal.proposed_at,
             what: event,
         });
         self.head
@@ -189,15 +189,15 @@ impl ReplicatedState {
     }
 }
 
-impl<T: ReplicatedRow> RowJournal<T> for ApplyStep {
-    fn record_save(&mut self, item: &T) -> (TableKey, bytes::Bytes) {
+impl<T: ReplicatedRow> RowJournal<T> for ApplyJournal {
+    fn record_save(&mut self, item: &T) -> (EncodedTableKey, bytes::Bytes) {
         let EncodedRow { key, value } = EncodedRow::encode(item);
         self.record_change::<T>(key.clone(), Some(value.clone()));
-        (TableKey(key), value.into())
+        (EncodedTableKey(key), value.into())
     }
 
-    fn record_delete(&mut self, item: &T) -> TableKey {
+    fn record_delete(&mut self, item: &T) -> EncodedTableKey {
         self.delete(item);
-        TableKey(rows::key(item))
+        EncodedTableKey(rows::key(item))
     }
 }

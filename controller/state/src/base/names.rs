@@ -5,7 +5,8 @@
 use std::fmt;
 
 use izar_common::id::{
-    ContextId, DeploymentId, Hash, ItemId, KeyId, LegalHoldId, ProjectId, SiteId, TenantId, TurnId,
+    ApiKeyId, ContextId, DeploymentId, Hash, ItemId, LegalHoldId, ProjectId, SiteId, TenantId,
+    TurnId,
 };
 use izar_common::wire::level;
 use schemars::JsonSchema;
@@ -25,7 +26,7 @@ pub struct SiteLife(pub u64);
 )]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "state.partner.Replication")]
-pub enum ReplicationMode {
+pub enum PartnerReplicationMode {
     /// It does not wait.
     #[default]
     Async,
@@ -58,7 +59,7 @@ pub enum DrillFault {
 
 /// Identifies a row that both sites share.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum SharedRowId {
+pub enum CrossSiteRowId {
     Decision(SettingId),
     Erasure(ErasureId),
     Rights(QuotaTransferId),
@@ -78,7 +79,7 @@ pub enum SharedRowId {
 pub enum SettingId {
     Tenant(TenantId),
     Project(ProjectId),
-    Key(KeyId),
+    Key(ApiKeyId),
     Model(Hash),
     Deployment(DeploymentId),
     Alias(DeploymentId),
@@ -147,37 +148,37 @@ pub enum QuotaUnit {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct QuotaTransferId {
     pub day: CalendarDay,
-    pub account: QuotaAccount,
+    pub account: QuotaAccountId,
     pub unit: QuotaUnit,
-    pub lives: SiteLifePair,
+    pub lives: SenderReceiverSiteLives,
 }
 
 /// A site's request for more of its partner's share of a quota.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaTransferRequest {
     /// What the site has received so far.
-    pub received: QuotaTransfer,
+    pub received: CrossSiteQuotaTransfer,
     /// The smallest amount that would help.
     pub missing: u64,
 }
 
 /// The lives at the two ends of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct SiteLifePair {
+pub struct SenderReceiverSiteLives {
     pub from: SiteLife,
     pub to: SiteLife,
 }
 
 /// The total amount of a quota that one site has transferred to the other on one day.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct QuotaTransfer {
+pub struct CrossSiteQuotaTransfer {
     pub grant: QuotaTransferId,
     pub amount: u64,
     pub day_began_ms: u64,
 }
 
 /// Identifies a context.
-pub type QualifiedContextId = (ProjectId, ContextId);
+pub type QualifiedConversationId = (ProjectId, ContextId);
 
 /// The position of a turn in a context.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -206,14 +207,14 @@ pub struct CalendarDay(pub u32);
 
 /// A key or a project: what a quota applies to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum QuotaAccount {
-    Key(KeyId),
+pub enum QuotaAccountId {
+    Key(ApiKeyId),
     /// With its tenant, because two sites can give one name to different tenants.
     Project(ProjectId, TenantId),
 }
 
 /// Identifies a usage tally among those of its day.
-pub type UsageTallyId = (KeyId, DeploymentId, SiteLife);
+pub type UsageTallyId = (ApiKeyId, DeploymentId, SiteLife);
 
 /// A month in the tenant's time zone, as the number `YYYYMM`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -244,9 +245,9 @@ pub enum TenantOrProjectRemoval {
     Project(ProjectId),
 }
 
-impl QuotaAccount {
+impl QuotaAccountId {
     /// The two accounts that a request is charged to.
-    pub fn key_and_project(key: &KeyId, project: &ProjectId, tenant: &TenantId) -> [Self; 2] {
+    pub fn key_and_project(key: &ApiKeyId, project: &ProjectId, tenant: &TenantId) -> [Self; 2] {
         [
             Self::Key(key.clone()),
             Self::Project(project.clone(), tenant.clone()),
@@ -260,7 +261,7 @@ impl CalendarDay {
     }
 }
 
-impl SiteLifePair {
+impl SenderReceiverSiteLives {
     /// The other direction.
     pub fn reversed(self) -> Self {
         Self {
@@ -314,7 +315,7 @@ impl fmt::Display for CalendarMonth {
     }
 }
 
-impl fmt::Display for QuotaAccount {
+impl fmt::Display for QuotaAccountId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Key(_) => f.write_str("this key"),

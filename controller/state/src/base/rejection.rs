@@ -3,23 +3,23 @@
 pub(crate) mod audit_text;
 
 use izar_common::id::{
-    ContextId, DeploymentId, GpuId, Hash, ItemId, KeyId, LegalHoldId, ProjectId, SiteId, TenantId,
-    TurnId,
+    ApiKeyId, ContextId, DeploymentId, GpuId, Hash, ItemId, LegalHoldId, ProjectId, SiteId,
+    TenantId, TurnId,
 };
 use serde::{Deserialize, Serialize};
 
-use super::names::{QualifiedContextId, QuotaAccount, QuotaTransferRequest};
+use super::names::{QualifiedConversationId, QuotaAccountId, QuotaTransferRequest};
 
 /// Why the state refused a command. The audit trail has its own texts (`audit_text`), but records the strings in these
 /// fields as they are.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum CommandRejection {
     #[error("there is no key {0}")]
-    UnknownKey(KeyId),
+    UnknownKey(ApiKeyId),
     #[error("key {0} already exists")]
-    KeyExists(KeyId),
+    KeyExists(ApiKeyId),
     #[error("key {0} is revoked")]
-    KeyRevoked(KeyId),
+    KeyRevoked(ApiKeyId),
     #[error("there is no project {0}")]
     UnknownProject(String),
     #[error("there is no model revision {0}")]
@@ -77,7 +77,7 @@ pub enum CommandRejection {
     )]
     Level { needed: u16, level: u16 },
     #[error("key {0} is active: revoke it first (izar keys revoke {0})")]
-    KeyActive(KeyId),
+    KeyActive(ApiKeyId),
     /// A tenant has used more idempotency keys within minutes than can be remembered.
     #[error("the tenant has reached its limit of {limit} recent idempotency keys")]
     ManyNames { limit: u64, retry_ms: u64 },
@@ -91,11 +91,11 @@ pub enum CommandRejection {
     #[error(transparent)]
     Quota(#[from] QuotaExceeded),
     #[error("key {0} is a bearer key; to replace it, create another one and revoke this one")]
-    NotPair(KeyId),
+    NotPair(ApiKeyId),
     #[error("key {0} already has two secrets; retire the older one first (izar keys retire {0})")]
-    TwoSecrets(KeyId),
+    TwoSecrets(ApiKeyId),
     #[error("key {0} has only one secret; add another one first (izar keys rotate {0})")]
-    LastSecret(KeyId),
+    LastSecret(ApiKeyId),
     #[error("the nonce has already been used")]
     UsedNonce,
     #[error("the request's timestamp is too old")]
@@ -134,11 +134,13 @@ pub enum CommandRejection {
     #[error("another command changed the controllers at the same time; see izar controllers list")]
     MembersChanged,
     #[error("key {0} or its project has expired")]
-    KeyExpired(KeyId),
+    KeyExpired(ApiKeyId),
     #[error("the scopes of key {0} or its project do not allow this")]
-    OutOfScope(KeyId),
+    OutOfScope(ApiKeyId),
     #[error("route {route}: {reason}")]
     Route { route: DeploymentId, reason: String },
+    /// A compare-and-set conflict: a precondition of `Command::IfUnchanged` no longer holds. The handler reads again
+    /// and retries (`retry_on_conflict`).
     #[error("another request changed the same thing at the same time; check it and try again")]
     Outdated,
 }
@@ -152,12 +154,13 @@ pub enum CrossSiteRejection {
     OtherPartner(SiteId),
     #[error("the message belongs to another life of one of the sites")]
     OtherLife,
+    /// One site was rolled back to older data. Unrelated to the conflict [`CommandRejection::Outdated`].
     #[error(
         "one site runs on outdated data, such as an old disk snapshot; stop it and rebuild it with izar recover or izar restore"
     )]
     Outdated,
     #[error("earlier turns of {} conversations have not arrived", .0.len())]
-    MissingTurns(Vec<QualifiedContextId>),
+    MissingTurns(Vec<QualifiedConversationId>),
     #[error("the audit records are damaged, or come from a newer version; upgrade the older site")]
     Unreadable,
     #[error("this site has too little of the quota left")]
@@ -174,19 +177,20 @@ pub enum CrossSiteRejection {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum QuotaExceeded {
     #[error("{account} has used its {limit} calls for today")]
-    Calls { account: QuotaAccount, limit: u64 },
+    Calls { account: QuotaAccountId, limit: u64 },
     #[error("{account} has {left} tokens left today, and the prompt and max_tokens need {needed}")]
     Tokens {
-        account: QuotaAccount,
+        account: QuotaAccountId,
         left: u64,
         needed: u64,
     },
     #[error("running requests have reserved the tokens that {account} has left today")]
-    Reserved { account: QuotaAccount },
+    Reserved { account: QuotaAccountId },
     #[error("{account} is at its limit of {limit} requests per second")]
-    Rate { account: QuotaAccount, limit: u64 },
+    Rate { account: QuotaAccountId, limit: u64 },
     #[error("{account} is at its limit of {limit} concurrent requests")]
-    Concurrent { account: QuotaAccount, limit: u64 },
+    Concurrent { account: QuotaAccountId, limit: u64 },
+    /// This site has used its share of a daily quota, which the two sites divide between them.
     #[error("{} has used this site's share of today's quota, and the other site has handed over no more; try the other site", .0.received.grant.account)]
     Share(Box<QuotaTransferRequest>),
 }

@@ -20,7 +20,7 @@ pub(crate) const FIRST_ROW_WIRE_TYPE: u16 = izar_tables::FIRST_ROW_WIRE_TYPE;
 /// The plan is the largest row. It fits into a log entry, which has the same limit.
 pub(crate) const MAX_ROW_BYTES: usize = 8 << 20;
 /// Enough for each row that a turn changes. Growing a buffer would cost more than encoding the row.
-const ROW_BUFFER_BYTES: usize = 320;
+const INITIAL_ROW_ENCODING_CAPACITY: usize = 320;
 
 /// A row's reference to a sealed text: its tenant, its id and its size.
 pub type SealedTextRef = (TenantId, SealedTextId, u32);
@@ -69,7 +69,7 @@ impl EncodedRow {
     }
 
     pub(crate) fn encode<T: ReplicatedRow>(item: &T) -> Self {
-        let mut value = BytesMut::with_capacity(ROW_BUFFER_BYTES);
+        let mut value = BytesMut::with_capacity(INITIAL_ROW_ENCODING_CAPACITY);
         wire::encode(item, &mut value);
         Self {
             key: key(item),

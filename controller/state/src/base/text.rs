@@ -63,6 +63,6 @@ impl ReplicatedState {
 
     /// Whether entries with texts are still in the log.
     pub fn log_has_texts(&self) -> bool {
-        self.head.last_text > self.head.purged
+        self.head.last_text_index > self.head.purged
     }
 }

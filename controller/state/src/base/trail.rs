@@ -20,7 +20,7 @@ pub const MAX_AUDIT_RECORD_BYTES: usize = 2 * MAX_AUDIT_ENVELOPE_BYTES;
 /// The most bytes of frames in an envelope.
 pub const MAX_AUDIT_ENVELOPE_BYTES: usize = 2 << 20;
 /// Length and checksum before a record's JSON.
-const FRAME_HEADER_BYTES: usize = 8;
+const AUDIT_FRAME_HEADER_BYTES: usize = 8;
 
 /// An event and its number: `seq` counts the records of a site without a gap.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,7 +126,7 @@ const TYPICAL_TURN_RECORD_BYTES: usize = 640;
 
 impl AuditFrameBuffer {
     /// Appends a record, and returns its frame.
-    pub fn push(&mut self, record: &AuditRecord) -> AuditFrame<'_> {
+    pub fn push(&mut self, record: &AuditRecord) -> AuditRecordFrame<'_> {
         let offset = self.bytes.len();
         encode(record, &mut self.bytes);
         self.locations.push(AuditRecordLocation {
@@ -135,7 +135,7 @@ impl AuditFrameBuffer {
             end: self.bytes.len(),
         });
         let bytes = &self.bytes[offset..];
-        AuditFrame { bytes, offset }
+        AuditRecordFrame { bytes, offset }
     }
     pub fn decoded(&self) -> Vec<AuditRecord> {
         decode(&self.bytes).unwrap()
@@ -184,32 +184,32 @@ pub enum Error {
 /// Appends a record's frame to `out`.
 pub fn encode(record: &AuditRecord, out: &mut Vec<u8>) {
     let start = out.len();
-    out.extend_from_slice(&[0; FRAME_HEADER_BYTES]);
+    out.extend_from_slice(&[0; AUDIT_FRAME_HEADER_BYTES]);
     serde_json::to_writer(&mut *out, record)
         .expect("a record has only string keys and writing to memory succeeds");
     if let AuditEvent::Envelope { frames, .. } = &record.what {
         out.push(b'\n');
         out.extend_from_slice(frames);
     }
-    let json = &out[start + FRAME_HEADER_BYTES..];
+    let json = &out[start + AUDIT_FRAME_HEADER_BYTES..];
     let length = (json.len() as u32).to_be_bytes();
     let crc = checksum(json).to_be_bytes();
     out[start..start + 4].copy_from_slice(&length);
-    out[start + 4..start + FRAME_HEADER_BYTES].copy_from_slice(&crc);
+    out[start + 4..start + AUDIT_FRAME_HEADER_BYTES].copy_from_slice(&crc);
 }
 
 /// A frame whose checksum is right.
 #[derive(Debug, Clone, Copy)]
-pub struct AuditFrame<'a> {
+pub struct AuditRecordFrame<'a> {
     /// The whole frame.
     pub bytes: &'a [u8],
     /// Where the frame begins in its segment.
     pub offset: usize,
 }
 
-impl<'a> AuditFrame<'a> {
+impl<'a> AuditRecordFrame<'a> {
     pub fn payload(&self) -> &'a [u8] {
-        &self.bytes[FRAME_HEADER_BYTES..]
+        &self.bytes[AUDIT_FRAME_HEADER_BYTES..]
     }
 
     /// Where it ends in its segment.
@@ -250,30 +250,32 @@ impl<'a> AuditFrame<'a> {
 }
 
 /// Returns the frames of a segment, up to the first error.
-pub fn frames(segment: &[u8]) -> impl Iterator<Item = Result<AuditFrame<'_>, Error>> {
+pub fn frames(segment: &[u8]) -> impl Iterator<Item = Result<AuditRecordFrame<'_>, Error>> {
     let mut next = Some(0);
     std::iter::from_fn(move || {
         let at = next.filter(|at| *at < segment.len())?;
         let frame = frame_at(segment, at);
-        next = frame.as_ref().ok().map(AuditFrame::end);
+        next = frame.as_ref().ok().map(AuditRecordFrame::end);
         Some(frame)
     })
 }
 
 /// Like [`frames`], but yields the frames inside each envelope instead of the envelope. An envelope ends with its last
 /// frame, so `bytes` may begin and end at any record.
-pub fn flattened_frames(bytes: &[u8]) -> impl Iterator<Item = Result<AuditFrame<'_>, Error>> {
+pub fn flattened_frames(bytes: &[u8]) -> impl Iterator<Item = Result<AuditRecordFrame<'_>, Error>> {
     let mut next = Some(0);
     std::iter::from_fn(move || {
         let mut at = next.filter(|at| *at < bytes.len())?;
-        let json = bytes.get(at + FRAME_HEADER_BYTES..).unwrap_or_default();
+        let json = bytes
+            .get(at + AUDIT_FRAME_HEADER_BYTES..)
+            .unwrap_or_default();
         if AuditRecordPrefix::parse(json).is_some_and(|prefix| prefix.event == "envelope")
             && let Some(newline) = json.iter().position(|byte| *byte == b'\n')
         {
-            at += FRAME_HEADER_BYTES + newline + 1;
+            at += AUDIT_FRAME_HEADER_BYTES + newline + 1;
         }
         let frame = frame_at(bytes, at);
-        next = frame.as_ref().ok().map(AuditFrame::end);
+        next = frame.as_ref().ok().map(AuditRecordFrame::end);
         Some(frame)
     })
 }
@@ -320,24 +322,24 @@ pub fn decompress_frames(compressed: &[u8]) -> Result<Vec<u8>, Error> {
 }
 
 /// Checks the frame that begins at `offset`.
-fn frame_at(segment: &[u8], offset: usize) -> Result<AuditFrame<'_>, Error> {
+fn frame_at(segment: &[u8], offset: usize) -> Result<AuditRecordFrame<'_>, Error> {
     let header = segment[offset..]
-        .first_chunk::<FRAME_HEADER_BYTES>()
+        .first_chunk::<AUDIT_FRAME_HEADER_BYTES>()
         .ok_or(Error::Truncated(offset))?;
     let [a, b, c, d, e, f, g, h] = *header;
     let length = u32::from_be_bytes([a, b, c, d]) as usize;
     if length > MAX_AUDIT_RECORD_BYTES {
         return Err(Error::Damaged(offset));
     }
-    let end = offset + FRAME_HEADER_BYTES + length;
+    let end = offset + AUDIT_FRAME_HEADER_BYTES + length;
     let json = segment
-        .get(offset + FRAME_HEADER_BYTES..end)
+        .get(offset + AUDIT_FRAME_HEADER_BYTES..end)
         .ok_or(Error::Truncated(offset))?;
     if checksum(json) != u32::from_be_bytes([e, f, g, h]) {
         return Err(Error::Damaged(offset));
     }
     let bytes = &segment[offset..end];
-    Ok(AuditFrame { bytes, offset })
+    Ok(AuditRecordFrame { bytes, offset })
 }
 
 #[cfg(test)]

@@ -9,8 +9,8 @@ use izar_common::wire::{WireMessage, level};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::ClusterRows;
-use crate::base::journal::ApplyStep;
+use super::SiteBookkeepingRows;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::{CommandRejection, check_capacity};
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedState};
@@ -216,11 +216,13 @@ impl AlertTable {
     }
 }
 
-impl ClusterRows {
-    pub(crate) fn expire_alerts(&mut self, step: &mut ApplyStep, now_ms: u64) {
+impl SiteBookkeepingRows {
+    pub(crate) fn expire_alerts(&mut self, journal: &mut ApplyJournal, now_ms: u64) {
         let AlertTable { alerts, silences } = self.alerts.remove_expired(now_ms);
-        alerts.values().for_each(|alert| step.delete(alert));
-        silences.values().for_each(|silence| step.delete(silence));
+        alerts.values().for_each(|alert| journal.delete(alert));
+        silences
+            .values()
+            .for_each(|silence| journal.delete(silence));
     }
 }
 
@@ -236,7 +238,7 @@ impl ReplicatedState {
 
     pub(crate) fn apply_alert_command(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         command: &AlertCommand,
     ) -> Result<(), CommandRejection> {
         match command {
@@ -244,19 +246,19 @@ impl ReplicatedState {
                 for alert in self
                     .cluster
                     .alerts
-                    .update(fire, resolve, step.proposed_at.ms())
+                    .update(fire, resolve, journal.proposed_at.ms())
                 {
-                    step.save(&alert);
+                    journal.save(&alert);
                     let event = match (alert.is_firing(), alert.name, alert.detail) {
                         (true, alert, detail) => AuditEvent::AlertFired { alert, detail },
                         (false, alert, _) => AuditEvent::AlertResolved { alert },
                     };
-                    self.audit(step, event);
+                    self.audit(journal, event);
                 }
             }
             AlertCommand::Notified { receiver, alerts } => {
                 for alert in self.cluster.alerts.mark_notified(receiver, alerts) {
-                    step.save(&alert);
+                    journal.save(&alert);
                 }
             }
             AlertCommand::Silence(silence) => {
@@ -264,12 +266,12 @@ impl ReplicatedState {
                 if !silences.contains_key(&silence.name) {
                     check_capacity(silences.len(), MAX_ALERT_SILENCES, "silences")?;
                 }
-                step.save(silence);
+                journal.save(silence);
                 silences.insert(silence.name.clone(), silence.clone());
             }
             AlertCommand::Unsilence(name) => {
                 let removed = self.cluster.alerts.silences.remove(name);
-                step.delete(&removed.ok_or(CommandRejection::UnknownSilence)?);
+                journal.delete(&removed.ok_or(CommandRejection::UnknownSilence)?);
             }
         }
         Ok(())
@@ -277,14 +279,14 @@ impl ReplicatedState {
 
     /// Lowers the times of alerts from a clock that was ahead. Otherwise, such an alert would stay listed, and end for
     /// its receivers, only at that future time.
-    pub(crate) fn correct_alert_times(&mut self, step: &mut ApplyStep) {
+    pub(crate) fn correct_alert_times(&mut self, journal: &mut ApplyJournal) {
         let mut alerts = std::mem::take(&mut self.cluster.alerts.alerts);
         for alert in alerts.values_mut() {
             let changed_ms = self.site_date.clamp_future_ms(alert.changed_ms());
             if changed_ms < alert.changed_ms() {
                 alert.fired_ms = alert.fired_ms.min(changed_ms.saturating_sub(1));
                 alert.resolved_ms = alert.resolved_ms.map(|_| changed_ms);
-                step.save(alert);
+                journal.save(alert);
             }
         }
         self.cluster.alerts.alerts = alerts;

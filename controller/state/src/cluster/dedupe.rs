@@ -12,27 +12,28 @@ use izar_common::planted_bugs::PlantedBug;
 use izar_common::wire::WireMessage;
 use serde::{Deserialize, Serialize};
 
-use super::ClusterRows;
-use crate::base::journal::ApplyStep;
+use super::SiteBookkeepingRows;
+use crate::base::journal::ApplyJournal;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::turns::ControllerIncarnation;
 use crate::{AuditEvent, ReplicatedState};
 
 /// Batches above the floor that are remembered. A controller has a handful of batches in flight. If a bug leaves it
 /// with more, the oldest are forgotten, so that every member's memory stays bounded.
-const MAX_REMEMBERED_BATCHES: usize = 4096;
+const MAX_REMEMBERED_PROPOSAL_BATCHES: usize = 4096;
 
 /// An upper bound for a controller's restarts from which no batch was ever applied. Each start first closes the turns
 /// that the previous one left open, so there are hardly any.
-const MAX_UNSEEN_RESTARTS: u64 = 1_024;
+const MAX_RESTARTS_WITHOUT_APPLIED_BATCH: u64 = 1_024;
 
 /// A controller, and the applied batches of its newest incarnation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProposerSession {
     pub node: NodeId,
     pub incarnation: u64,
-    floor: u64,
-    /// Numbers at or above the floor that were applied.
+    #[serde(rename = "floor")]
+    oldest_in_flight_seq: u64,
+    /// Numbers at or above `oldest_in_flight_seq` that were applied.
     applied: BTreeSet<u64>,
 }
 
@@ -41,7 +42,7 @@ impl ProposerSession {
         Self {
             node,
             incarnation,
-            floor: 0,
+            oldest_in_flight_seq: 0,
             applied: BTreeSet::new(),
         }
     }
@@ -82,7 +83,12 @@ pub(crate) struct ProposerSessionTable(BTreeMap<NodeId, ProposerSession>);
 
 impl ProposerSessionTable {
     /// Records a batch; returns whether it must be applied.
-    pub fn record_batch(&mut self, origin: &ControllerIncarnation, seq: u64, floor: u64) -> bool {
+    pub fn record_batch(
+        &mut self,
+        origin: &ControllerIncarnation,
+        seq: u64,
+        oldest_in_flight_seq: u64,
+    ) -> bool {
         let session = self.entry(&origin.node);
         if origin.incarnation < session.incarnation {
             return false;
@@ -90,14 +96,14 @@ impl ProposerSessionTable {
         if origin.incarnation > session.incarnation {
             session.restart(origin.incarnation);
         }
-        if floor > session.floor {
-            session.floor = floor;
-            session.applied = session.applied.split_off(&floor);
+        if oldest_in_flight_seq > session.oldest_in_flight_seq {
+            session.oldest_in_flight_seq = oldest_in_flight_seq;
+            session.applied = session.applied.split_off(&oldest_in_flight_seq);
         }
-        let is_new = seq >= session.floor && session.applied.insert(seq);
-        if session.applied.len() > MAX_REMEMBERED_BATCHES {
+        let is_new = seq >= session.oldest_in_flight_seq && session.applied.insert(seq);
+        if session.applied.len() > MAX_REMEMBERED_PROPOSAL_BATCHES {
             let oldest = session.applied.pop_first().expect("more than one");
-            session.floor = oldest + 1;
+            session.oldest_in_flight_seq = oldest + 1;
         }
         is_new
     }
@@ -119,7 +125,7 @@ impl ProposerSessionTable {
     /// whichever of its starts it came from.
     pub fn readmit(&mut self, node: &NodeId) -> &ProposerSession {
         let session = self.entry(node);
-        session.restart(session.incarnation + MAX_UNSEEN_RESTARTS);
+        session.restart(session.incarnation + MAX_RESTARTS_WITHOUT_APPLIED_BATCH);
         session
     }
     pub fn get(&self, node: &NodeId) -> Option<&ProposerSession> {
@@ -132,18 +138,20 @@ impl ProposerSessionTable {
     }
 }
 
-impl ClusterRows {
+impl SiteBookkeepingRows {
     /// Records a batch in its proposer's row; returns whether it must be applied.
     pub(crate) fn record_batch(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         origin: &ControllerIncarnation,
         seq: u64,
-        floor: u64,
+        oldest_in_flight_seq: u64,
     ) -> bool {
-        let is_new = self.proposer_sessions.record_batch(origin, seq, floor);
+        let is_new = self
+            .proposer_sessions
+            .record_batch(origin, seq, oldest_in_flight_seq);
         if let Some(session) = self.proposer_sessions.get(&origin.node) {
-            step.save(session);
+            journal.save(session);
         }
         is_new || PlantedBug::RepeatsBatches.is_planted()
     }
@@ -157,9 +165,9 @@ impl ReplicatedState {
             .get(node)
             .map_or(0, |session| session.incarnation)
     }
-    pub(crate) fn readmit(&mut self, step: &mut ApplyStep, node: &NodeId) {
-        step.save(self.cluster.proposer_sessions.readmit(node));
-        self.audit(step, AuditEvent::MemberReadmitted { node: node.clone() });
+    pub(crate) fn readmit(&mut self, journal: &mut ApplyJournal, node: &NodeId) {
+        journal.save(self.cluster.proposer_sessions.readmit(node));
+        self.audit(journal, AuditEvent::MemberReadmitted { node: node.clone() });
     }
 }
 
@@ -197,7 +205,11 @@ mod tests {
         let node: NodeId = "c1".parse().unwrap();
         for known in [None, Some(7)] {
             if let Some(incarnation) = known {
-                assert!(origins.record_batch(&origin(incarnation + MAX_UNSEEN_RESTARTS), 1, 1));
+                assert!(origins.record_batch(
+                    &origin(incarnation + MAX_RESTARTS_WITHOUT_APPLIED_BATCH),
+                    1,
+                    1
+                ));
             }
             origins.readmit(&node);
             let starts = origins.get(&node).unwrap().incarnation;

@@ -4,7 +4,7 @@
 use izar_common::tls::Revocation;
 use serde_json::{Value, json};
 
-use super::ClusterRows;
+use super::SiteBookkeepingRows;
 use super::alerts::{AlertCommand, AlertSilence, AlertTable};
 use crate::ReplicatedConfig;
 
@@ -19,7 +19,7 @@ impl ReplicatedConfig {
     }
 }
 
-impl ClusterRows {
+impl SiteBookkeepingRows {
     pub(crate) fn describe_backup(&self) -> Value {
         json!(self.last_backup)
     }

@@ -8,18 +8,18 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use izar_common::wire::{Tagged, WireMessage};
+use izar_common::wire::{Extensible, WireMessage};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::ClusterRows;
+use super::SiteBookkeepingRows;
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
-use crate::base::names::{SiteLife, SiteLifePair};
+use crate::base::journal::ApplyJournal;
+use crate::base::names::{SenderReceiverSiteLives, SiteLife};
 use crate::base::rows::{self, ReplicatedRow};
 
 /// The most ancestors that are remembered. They must fit into the header of a backup.
-const MAX_HISTORY_ANCESTORS: usize = 32;
+const MAX_BACKUP_LINEAGE_ANCESTORS: usize = 32;
 
 /// The random id of a history. It is stored as hexadecimal digits, because JSON readers round large numbers.
 #[derive(
@@ -32,10 +32,11 @@ pub struct SiteHistoryId(pub u64);
 /// A history up to one of its backups.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.histories.History")]
-pub struct SiteHistory {
+pub struct SiteBackupLineage {
     pub id: SiteHistoryId,
     /// The life in which it got its id.
-    pub life: u64,
+    #[serde(rename = "life")]
+    pub life_number: u64,
     /// The number of its latest backup.
     pub serial: u64,
     /// The histories that it continues, oldest first, each with the last backup that they share.
@@ -62,25 +63,25 @@ pub(crate) struct OtherPartnerLives {
     /// The lives that were replaced, each with the last of its audit records that this site has.
     pub displaced: BTreeMap<SiteLife, u64>,
     /// How far each of their feeds was merged, and by which life of this site. The last entry counts.
-    pub merged: Option<Vec<(SiteLifePair, Vec<u64>)>>,
+    pub merged: Option<Vec<(SenderReceiverSiteLives, Vec<u64>)>>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct SiteHistoryState {
-    own_history: Option<SiteHistory>,
+pub(crate) struct SiteLineageState {
+    own_history: Option<SiteBackupLineage>,
     foreign_backups: Option<u64>,
     other_lives: Option<OtherPartnerLives>,
 }
 
-/// One row for each field of [`SiteHistoryState`].
+/// One row for each field of [`SiteLineageState`].
 #[derive(Serialize, Deserialize)]
 pub(crate) enum SiteHistoryRow {
-    Own(Tagged<SiteHistory>),
+    Own(Extensible<SiteBackupLineage>),
     ForeignBackups(u64),
-    OtherLives(Tagged<OtherPartnerLives>),
+    OtherLives(Extensible<OtherPartnerLives>),
 }
 
-impl SiteHistory {
+impl SiteBackupLineage {
     /// Whether the last backup of `earlier` belongs to this history or to one of its ancestors.
     pub fn includes(&self, earlier: &Self) -> bool {
         let current = [(self.id, self.serial)];
@@ -89,35 +90,35 @@ impl SiteHistory {
     }
 
     /// Continues under a new id.
-    fn branch(&mut self, id: SiteHistoryId, life: u64) {
-        if self.ancestors.len() == MAX_HISTORY_ANCESTORS {
+    fn branch(&mut self, id: SiteHistoryId, life_number: u64) {
+        if self.ancestors.len() == MAX_BACKUP_LINEAGE_ANCESTORS {
             self.ancestors.remove(0);
         }
         self.ancestors.push((self.id, self.serial));
         self.id = id;
-        self.life = life;
+        self.life_number = life_number;
     }
 }
 
-impl ClusterRows {
+impl SiteBookkeepingRows {
     pub(crate) fn other_lives(&self) -> Option<&OtherPartnerLives> {
         self.histories.other_lives.as_ref()
     }
 
     pub(crate) fn update_other_lives(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         change: impl FnOnce(&mut OtherPartnerLives),
     ) {
         let lives = self.histories.other_lives.get_or_insert_default();
         change(lives);
-        step.save(&SiteHistoryRow::OtherLives(Tagged(lives.clone())));
+        journal.save(&SiteHistoryRow::OtherLives(Extensible(lives.clone())));
     }
 }
 
 impl ReplicatedState {
     /// `None` before the first backup at feature level 3.
-    pub fn history(&self) -> Option<&SiteHistory> {
+    pub fn history(&self) -> Option<&SiteBackupLineage> {
         self.cluster.histories.own_history.as_ref()
     }
 
@@ -128,41 +129,46 @@ impl ReplicatedState {
 
     pub(crate) fn apply_history_command(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         command: &SiteHistoryCommand,
     ) {
         match *command {
             SiteHistoryCommand::BeginBackup { new_id, seen } => {
-                self.begin_backup(step, new_id, seen)
+                self.begin_backup(journal, new_id, seen)
             }
             SiteHistoryCommand::NoteForeign(count) => {
                 self.cluster.histories.foreign_backups = Some(count);
-                step.save(&SiteHistoryRow::ForeignBackups(count));
+                journal.save(&SiteHistoryRow::ForeignBackups(count));
             }
         }
     }
 
-    fn begin_backup(&mut self, step: &mut ApplyStep, new_id: SiteHistoryId, highest_serial: u64) {
-        let life = self.incarnation();
-        let has_backups = self.cluster.last_backup.is_some() || life > 1;
+    fn begin_backup(
+        &mut self,
+        journal: &mut ApplyJournal,
+        new_id: SiteHistoryId,
+        highest_serial: u64,
+    ) {
+        let life_number = self.life_number();
+        let has_backups = self.cluster.last_backup.is_some() || life_number > 1;
         if let Some(current) = &mut self.cluster.histories.own_history
-            && (current.life != life || highest_serial > current.serial)
+            && (current.life_number != life_number || highest_serial > current.serial)
         {
-            current.branch(new_id, life);
+            current.branch(new_id, life_number);
         }
         let history = self
             .cluster
             .histories
             .own_history
-            .get_or_insert(SiteHistory {
+            .get_or_insert(SiteBackupLineage {
                 id: new_id,
-                life,
+                life_number,
                 serial: 0,
                 ancestors: Vec::new(),
-                unnamed_until: if has_backups { step.index } else { 0 },
+                unnamed_until: if has_backups { journal.index } else { 0 },
             });
         history.serial += 1;
-        step.save(&SiteHistoryRow::Own(Tagged(history.clone())));
+        journal.save(&SiteHistoryRow::Own(Extensible(history.clone())));
     }
 }
 
@@ -205,12 +211,12 @@ impl ReplicatedRow for SiteHistoryRow {
     fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         let histories = &state.cluster.histories;
         let rows = [
-            histories.own_history.clone().map(Tagged).map(Self::Own),
+            histories.own_history.clone().map(Extensible).map(Self::Own),
             histories.foreign_backups.map(Self::ForeignBackups),
             histories
                 .other_lives
                 .clone()
-                .map(Tagged)
+                .map(Extensible)
                 .map(Self::OtherLives),
         ];
         rows.iter().flatten().for_each(visit);
@@ -219,9 +225,9 @@ impl ReplicatedRow for SiteHistoryRow {
     fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         let histories = &mut state.cluster.histories;
         match self {
-            Self::Own(Tagged(history)) => histories.own_history = Some(history),
+            Self::Own(Extensible(history)) => histories.own_history = Some(history),
             Self::ForeignBackups(count) => histories.foreign_backups = Some(count),
-            Self::OtherLives(Tagged(lives)) => histories.other_lives = Some(lives),
+            Self::OtherLives(Extensible(lives)) => histories.other_lives = Some(lives),
         }
         Ok(())
     }
@@ -234,7 +240,7 @@ mod tests {
     use crate::fixture::apply;
     use crate::tests::state;
 
-    fn back_up(state: &mut ReplicatedState, new_id: u64, seen: u64) -> SiteHistory {
+    fn back_up(state: &mut ReplicatedState, new_id: u64, seen: u64) -> SiteBackupLineage {
         let new_id = SiteHistoryId(new_id);
         let order = SiteHistoryCommand::BeginBackup { new_id, seen };
         apply(state, vec![Command::History(order)]);
@@ -260,7 +266,7 @@ mod tests {
     #[test]
     fn the_oldest_ancestors_are_forgotten() {
         let mut state = state();
-        let histories: Vec<_> = (0..MAX_HISTORY_ANCESTORS as u64 + 2)
+        let histories: Vec<_> = (0..MAX_BACKUP_LINEAGE_ANCESTORS as u64 + 2)
             .map(|id| back_up(&mut state, id, u64::MAX))
             .collect();
         let newest = histories.last().unwrap();

@@ -9,7 +9,7 @@ use izar_common::wire::WireMessage;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedState};
 
@@ -52,14 +52,14 @@ impl ReplicatedRow for LastBackup {
 impl ReplicatedState {
     /// Remembers a backup, unless the known one contains more of the log. The times do not decide: a
     /// backup from a clock that ran ahead would hide all later ones until that time has come.
-    pub(crate) fn record_backup(&mut self, step: &mut ApplyStep, backup: &LastBackup) {
+    pub(crate) fn record_backup(&mut self, journal: &mut ApplyJournal, backup: &LastBackup) {
         // A time in the future would hide that backups have stopped.
         let backup = LastBackup {
-            taken_ms: backup.taken_ms.min(step.proposed_at.ms()),
+            taken_ms: backup.taken_ms.min(journal.proposed_at.ms()),
             ..backup.clone()
         };
         self.audit(
-            step,
+            journal,
             AuditEvent::BackupKept {
                 backup: backup.clone(),
             },
@@ -70,20 +70,20 @@ impl ReplicatedState {
             .as_ref()
             .is_none_or(|known| known.applied <= backup.applied)
         {
-            step.save(&backup);
+            journal.save(&backup);
             self.cluster.last_backup = Some(backup);
         }
     }
 
     /// Lowers the time of a backup from a clock that was ahead. It would hide that backups have stopped.
-    pub(crate) fn correct_last_backup_time(&mut self, step: &mut ApplyStep) {
+    pub(crate) fn correct_last_backup_time(&mut self, journal: &mut ApplyJournal) {
         let Some(mut backup) = self.cluster.last_backup.take() else {
             return;
         };
         let taken_ms = self.site_date.clamp_future_ms(backup.taken_ms);
         if taken_ms < backup.taken_ms {
             backup.taken_ms = taken_ms;
-            step.save(&backup);
+            journal.save(&backup);
         }
         self.cluster.last_backup = Some(backup);
     }

@@ -14,9 +14,9 @@ use izar_common::wire::level::FEATURE_LEVEL_3;
 pub use izar_common::wire::level::{FEATURE_LEVEL_1, NEWEST_FEATURE_LEVEL};
 use serde::{Deserialize, Serialize};
 
-use super::ClusterRows;
+use super::SiteBookkeepingRows;
 pub use crate::base::head::ProgramVersion;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedState};
 
@@ -27,10 +27,10 @@ pub(crate) struct ProgramVersionRow {
     program: ProgramVersion,
 }
 
-impl ClusterRows {
-    pub(super) fn forget_program(&mut self, step: &mut ApplyStep, node: &NodeId) {
+impl SiteBookkeepingRows {
+    pub(super) fn forget_program(&mut self, journal: &mut ApplyJournal, node: &NodeId) {
         if let Some((node, program)) = self.programs.remove_entry(node) {
-            step.delete(&ProgramVersionRow { node, program });
+            journal.delete(&ProgramVersionRow { node, program });
         }
     }
 }
@@ -69,24 +69,24 @@ impl ReplicatedState {
     /// Records what a controller runs; `members` are all controllers of the site.
     pub(crate) fn report_program(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         node: &NodeId,
         program: &ProgramVersion,
         members: &[NodeId],
     ) {
         self.cluster.programs.insert(node.clone(), program.clone());
-        step.save(&ProgramVersionRow {
+        journal.save(&ProgramVersionRow {
             node: node.clone(),
             program: program.clone(),
         });
-        self.end_usage_gap(step);
+        self.end_usage_gap(journal);
         // The reporter may not have known the newest member.
         let replicated_members = self.members().map(|list| list.nodes());
-        self.raise_level(step, replicated_members.as_deref().unwrap_or(members));
+        self.raise_level(journal, replicated_members.as_deref().unwrap_or(members));
     }
 
     /// Raises the level to the highest that all `members` agree to.
-    pub(super) fn raise_level(&mut self, step: &mut ApplyStep, members: &[NodeId]) {
+    pub(super) fn raise_level(&mut self, journal: &mut ApplyJournal, members: &[NodeId]) {
         let lowest = members
             .iter()
             .map(|member| {
@@ -99,13 +99,13 @@ impl ReplicatedState {
         let level = lowest.unwrap_or(0);
         if level > self.head.level {
             if self.head.level < FEATURE_LEVEL_3 && level >= FEATURE_LEVEL_3 {
-                self.init_last_uses(step);
+                self.init_last_uses(journal);
                 if let Some(day) = self.usage_dropped_through() {
-                    self.record_dropped_through(step, day);
+                    self.record_dropped_through(journal, day);
                 }
             }
             self.head.level = level;
-            self.audit(step, AuditEvent::LevelRaised { level });
+            self.audit(journal, AuditEvent::LevelRaised { level });
         }
     }
 }
@@ -132,8 +132,8 @@ mod tests {
         let batch = CommandBatch {
             origin,
             seq: 1,
-            floor: 1,
-            at: Hlc::default(),
+            oldest_in_flight_seq: 1,
+            proposed_at: Hlc::default(),
             commands,
         };
         state.apply(state.applied_index() + 1, &batch);

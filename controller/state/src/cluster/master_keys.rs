@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use izar_common::wire::{Tagged, WireMessage};
+use izar_common::wire::{Extensible, WireMessage};
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::names::SettingId;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedState};
@@ -30,7 +30,7 @@ pub struct MasterKeyFingerprints {
 
 /// New values for [`MasterKeyFingerprints`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MasterKeyUpdate {
+pub struct MasterKeyFingerprintsUpdate {
     /// The update has no effect in any other round.
     pub round: u64,
     /// The key that the proposer seals with.
@@ -49,7 +49,7 @@ pub struct ResealedSecret {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct MasterKeysRow(Tagged<MasterKeyFingerprints>);
+pub(crate) struct MasterKeysRow(Extensible<MasterKeyFingerprints>);
 
 impl MasterKeyFingerprints {
     /// Whether stored data may be under more than one key.
@@ -68,7 +68,11 @@ impl ReplicatedState {
         &self.config.master_keys
     }
 
-    pub(crate) fn update_master_keys(&mut self, step: &mut ApplyStep, update: &MasterKeyUpdate) {
+    pub(crate) fn update_master_keys(
+        &mut self,
+        journal: &mut ApplyJournal,
+        update: &MasterKeyFingerprintsUpdate,
+    ) {
         let last_record = self.audit_seq();
         let keys = &mut self.config.master_keys;
         if update.round != keys.round {
@@ -82,11 +86,11 @@ impl ReplicatedState {
         keys.first.get_or_insert_with(|| update.current.clone());
         keys.target.clone_from(&update.target);
         keys.round += 1;
-        step.save(&MasterKeysRow(Tagged(keys.clone())));
+        journal.save(&MasterKeysRow(Extensible(keys.clone())));
 
         if before != update.in_use && (keys.is_rotating() || !before.is_empty()) {
             let in_use = update.in_use.iter().cloned().collect();
-            self.audit(step, AuditEvent::MasterKeysChanged { in_use });
+            self.audit(journal, AuditEvent::MasterKeysChanged { in_use });
         }
     }
 }
@@ -103,7 +107,7 @@ impl ReplicatedRow for MasterKeysRow {
 
     fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         if state.master_keys().round > 0 {
-            visit(&Self(Tagged(state.master_keys().clone())));
+            visit(&Self(Extensible(state.master_keys().clone())));
         }
     }
 

@@ -12,12 +12,12 @@ use std::net::SocketAddr;
 
 use izar_common::id::NodeId;
 use izar_common::wire::peer::ControllerAddressList;
-use izar_common::wire::{Tagged, WireMessage};
+use izar_common::wire::{Extensible, WireMessage};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::CommandRejection;
 use crate::base::rows::{self, ReplicatedRow};
 
@@ -27,12 +27,13 @@ pub const MAX_CONTROLLERS: usize = 7;
 /// The controllers of a site at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftMembership {
-    pub life: u64,
+    #[serde(rename = "life")]
+    pub life_number: u64,
     /// Counts the changes in this life. 0 is the list in the configuration files.
     pub version: u64,
     /// The highest id so far. None is used twice.
     pub last_id: u64,
-    pub members: Vec<Tagged<RaftMember>>,
+    pub members: Vec<Extensible<RaftMember>>,
 }
 
 /// One controller of a site.
@@ -114,7 +115,7 @@ pub enum MembershipChangeError {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct RaftMembershipRow(Tagged<RaftMembership>);
+pub(crate) struct RaftMembershipRow(Extensible<RaftMembership>);
 
 impl RaftMembership {
     pub fn iter(&self) -> impl Iterator<Item = &RaftMember> {
@@ -151,7 +152,7 @@ impl RaftMembership {
     ) -> ControllerAddressList {
         let entry = |member: &RaftMember| (member.node.clone(), address(member));
         ControllerAddressList {
-            life: self.life,
+            life_number: self.life_number,
             version: self.version,
             addresses: self.iter().map(entry).collect(),
         }
@@ -190,7 +191,7 @@ impl RaftMembership {
                 self.check_addresses(node, addresses)?;
                 let mut next = self.successor();
                 next.last_id += 1;
-                next.members.push(Tagged(RaftMember {
+                next.members.push(Extensible(RaftMember {
                     id: next.last_id,
                     node: node.clone(),
                     address: addresses.address,
@@ -305,11 +306,11 @@ impl ReplicatedState {
 
     pub(crate) fn set_members(
         &mut self,
-        step: &mut ApplyStep,
-        new: &Tagged<RaftMembership>,
+        journal: &mut ApplyJournal,
+        new: &Extensible<RaftMembership>,
     ) -> Result<(), CommandRejection> {
         let version = self.members().map_or(0, |old| old.version);
-        if (new.life, new.version) != (self.incarnation(), version + 1) {
+        if (new.life_number, new.version) != (self.life_number(), version + 1) {
             return Err(CommandRejection::MembersChanged);
         }
 
@@ -318,14 +319,14 @@ impl ReplicatedState {
             .map(RaftMembership::nodes)
             .unwrap_or_default();
         for node in before.iter().filter(|node| new.get(node).is_none()) {
-            self.close_orphans(step, node, u64::MAX)?;
+            self.close_orphans(journal, node, u64::MAX)?;
             // Whatever the removed controller still proposes is refused.
-            step.save(self.cluster.proposer_sessions.readmit(node));
-            self.cluster.forget_program(step, node);
+            journal.save(self.cluster.proposer_sessions.readmit(node));
+            self.cluster.forget_program(journal, node);
         }
-        step.save(&RaftMembershipRow(new.clone()));
+        journal.save(&RaftMembershipRow(new.clone()));
         self.config.members = Some(new.clone());
-        self.raise_level(step, &new.nodes());
+        self.raise_level(journal, &new.nodes());
         Ok(())
     }
 }
@@ -369,7 +370,7 @@ mod tests {
     /// The first stored list, with voters from `c1` on.
     fn voters(count: usize) -> RaftMembership {
         let mut list = RaftMembership {
-            life: 1,
+            life_number: 1,
             version: 0,
             last_id: 0,
             members: Vec::new(),
@@ -385,7 +386,7 @@ mod tests {
     }
 
     fn set(state: &mut ReplicatedState, list: RaftMembership) -> CommandReply {
-        apply(state, vec![Command::SetMembers(Tagged(list))])
+        apply(state, vec![Command::SetMembers(Extensible(list))])
             .replies
             .remove(0)
     }

@@ -1,27 +1,27 @@
 //! Begins a new life of the cluster: after a restore, a state continues without the log that it came from.
 //!
 //! The result depends on the state alone, so all members that are restored from one file begin with the same rows.
-//! Agents follow the higher incarnation, and whatever controllers of the old life still propose is refused. Open turns
+//! Agents follow the higher life number, and whatever controllers of the old life still propose is refused. Open turns
 //! are closed, because nothing computes them any more, and so are GPU repairs. A site with a partner must catch up with
 //! it first (`sites`). Pure.
 
 use izar_common::clock::Hlc;
 use izar_common::health::gpu;
 
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::trail::AuditFrameBuffer;
-use crate::turns::{TurnCloseKind, TurnOutcome};
+use crate::turns::{FirstCloseOrCorrection, TurnOutcome};
 use crate::{AuditEvent, ReplicatedState};
 
 /// Starts of one controller within a life: far more than can happen.
-const MAX_STARTS_PER_LIFE: u64 = 1 << 20;
+const MAX_CONTROLLER_STARTS_PER_LIFE: u64 = 1 << 20;
 /// Entries of one life: 10,000 a second for three years. A life begins above every index of the
 /// lives before it, because a member that was left over from one is responsible for whatever it
 /// committed, up to that index (`raft/rebuild`). One backup can begin several lives, so their
 /// indices depend on the number of the life and not only on the backup.
-pub const MAX_ENTRIES_PER_LIFE: u64 = 1 << 40;
+pub const RAFT_INDEXES_PER_LIFE: u64 = 1 << 40;
 /// Elections within one life: one every 200 ms for 27 years.
-pub const MAX_TERMS_PER_LIFE: u64 = 1 << 32;
+pub const MAX_RAFT_TERMS_PER_LIFE: u64 = 1 << 32;
 /// The highest number of a life, so that indices, starts and terms stay far from overflowing.
 pub const MAX_LIFE_NUMBER: u64 = 1 << 23;
 
@@ -40,38 +40,37 @@ pub struct NewSiteLife {
 }
 
 impl ReplicatedState {
-    /// Begins the life of number `incarnation`, which must be higher than the state's own, and
-    /// `MAX_LIFE_NUMBER` at most.
-    pub fn begin_life(&mut self, incarnation: u64) -> NewSiteLife {
+    /// Begins the life with `life_number`, which must be higher than the state's own, and `MAX_LIFE_NUMBER` at most.
+    pub fn begin_life(&mut self, life_number: u64) -> NewSiteLife {
         assert!(
-            incarnation > self.head.incarnation,
+            life_number > self.head.life_number,
             "a new life has a new number"
         );
         assert!(
-            incarnation <= MAX_LIFE_NUMBER,
+            life_number <= MAX_LIFE_NUMBER,
             "the number of a life has a limit"
         );
         let old_index = self.applied_index;
         self.applied_index =
-            (incarnation - 1).max(old_index / MAX_ENTRIES_PER_LIFE + 1) * MAX_ENTRIES_PER_LIFE;
-        let now = self.clamp_future_time(Hlc(self.head.latest.0 + 1));
-        let mut step = ApplyStep::new(self.applied_index, now, self.head.latest);
+            (life_number - 1).max(old_index / RAFT_INDEXES_PER_LIFE + 1) * RAFT_INDEXES_PER_LIFE;
+        let now = self.clamp_future_time(Hlc(self.head.latest_change_time.0 + 1));
+        let mut journal = ApplyJournal::new(self.applied_index, now, self.head.latest_change_time);
         let open_turns = self.turns.open_turn_ids();
         for turn in &open_turns {
             self.close_turn(
-                &mut step,
+                &mut journal,
                 *turn,
                 TurnOutcome::Abandoned,
-                TurnCloseKind::First,
+                FirstCloseOrCorrection::First,
             )
             .expect("the turn is open");
         }
         // The agents that carry out these repairs belong to the old life.
         for id in self.config.repairs.keys().copied().collect::<Vec<_>>() {
             self.end_repair(
-                &mut step,
+                &mut journal,
                 id,
-                gpu::RepairOutcome::Unknown,
+                gpu::GpuRepairOutcome::Unknown,
                 "a new life of the cluster began",
             )
             .expect("it is open");
@@ -80,28 +79,29 @@ impl ReplicatedState {
         self.cluster.programs.clear();
         // The configuration names the controllers of the new life.
         self.config.members = None;
-        self.begin_usage_gap(&mut step);
+        self.begin_usage_gap(&mut journal);
         self.end_life();
         self.audit(
-            &mut step,
+            &mut journal,
             AuditEvent::ClusterRebuilt {
-                incarnation,
+                incarnation: life_number,
                 applied: old_index,
             },
         );
-        let starts = (incarnation - 1)
-            .max(self.cluster.proposer_sessions.newest_incarnation() / MAX_STARTS_PER_LIFE + 1)
-            * MAX_STARTS_PER_LIFE;
+        let starts = (life_number - 1).max(
+            self.cluster.proposer_sessions.newest_incarnation() / MAX_CONTROLLER_STARTS_PER_LIFE
+                + 1,
+        ) * MAX_CONTROLLER_STARTS_PER_LIFE;
         self.cluster.proposer_sessions.fence_below(starts);
-        self.head.incarnation = incarnation;
-        self.head.latest = step.change_time;
-        self.head.config_index = step.index;
-        self.head.compacted = step.index;
+        self.head.life_number = life_number;
+        self.head.latest_change_time = journal.change_time;
+        self.head.config_index = journal.index;
+        self.head.compactable_index = journal.index;
         NewSiteLife {
             applied_index: self.applied_index,
             starts,
             abandoned_turns: open_turns.len(),
-            audit: step.output.audit,
+            audit: journal.output.audit,
         }
     }
 }
@@ -129,24 +129,24 @@ mod tests {
     fn every_member_begins_a_new_life_with_the_same_state() {
         let mut one = lived();
         let mut other = lived();
-        let incarnation = one.incarnation();
+        let incarnation = one.life_number();
         let applied = one.applied_index();
         let audit = one.audit_seq();
         let new_life = one.begin_life(incarnation + 1);
         assert_eq!(other.begin_life(incarnation + 1), new_life);
         assert_eq!(one.digest(), other.digest());
         assert_eq!(
-            (one.incarnation(), one.applied_index()),
-            (incarnation + 1, MAX_ENTRIES_PER_LIFE)
+            (one.life_number(), one.applied_index()),
+            (incarnation + 1, RAFT_INDEXES_PER_LIFE)
         );
-        assert_eq!(one.config_snapshot().incarnation, incarnation + 1);
+        assert_eq!(one.config_snapshot().life_number, incarnation + 1);
         assert_eq!(
-            (new_life.applied_index, one.compacted_index()),
-            (MAX_ENTRIES_PER_LIFE, MAX_ENTRIES_PER_LIFE)
+            (new_life.applied_index, one.compactable_index()),
+            (RAFT_INDEXES_PER_LIFE, RAFT_INDEXES_PER_LIFE)
         );
         assert_eq!(
             one.begin_life(incarnation + 2).applied_index,
-            2 * MAX_ENTRIES_PER_LIFE
+            2 * RAFT_INDEXES_PER_LIFE
         );
         let mut one = lived();
         one.begin_life(incarnation + 1);
@@ -176,14 +176,14 @@ mod tests {
         let lives = [2, 3, MAX_LIFE_NUMBER].map(|incarnation| lived().begin_life(incarnation));
         for (one, next) in lives.iter().zip(&lives[1..]) {
             assert!(
-                one.applied_index + MAX_ENTRIES_PER_LIFE <= next.applied_index
-                    && one.starts + MAX_STARTS_PER_LIFE <= next.starts,
+                one.applied_index + RAFT_INDEXES_PER_LIFE <= next.applied_index
+                    && one.starts + MAX_CONTROLLER_STARTS_PER_LIFE <= next.starts,
                 "{one:?} {next:?}"
             );
         }
         assert_eq!(
             (lives[0].applied_index, lives[0].starts),
-            (MAX_ENTRIES_PER_LIFE, MAX_STARTS_PER_LIFE),
+            (RAFT_INDEXES_PER_LIFE, MAX_CONTROLLER_STARTS_PER_LIFE),
             "the second life begins where the first one can end"
         );
     }
@@ -249,8 +249,8 @@ mod tests {
             let batch = CommandBatch {
                 origin,
                 seq,
-                floor: 1,
-                at: Hlc::default(),
+                oldest_in_flight_seq: 1,
+                proposed_at: Hlc::default(),
                 commands: vec![command],
             };
             assert_eq!(
@@ -281,8 +281,8 @@ mod tests {
             let batch = CommandBatch {
                 origin,
                 seq: 1,
-                floor: 1,
-                at: Hlc::default(),
+                oldest_in_flight_seq: 1,
+                proposed_at: Hlc::default(),
                 commands: Vec::new(),
             };
             state.apply(state.applied_index() + 1, &batch).is_ignored

@@ -5,7 +5,7 @@ use izar_common::tls::Revocation;
 use izar_common::wire::WireMessage;
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::{CommandRejection, check_capacity};
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedState};
@@ -43,7 +43,7 @@ impl ReplicatedRow for RevokedCertificatesRow {
 impl ReplicatedState {
     pub(crate) fn revoke_certificates(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         revocation: &Revocation,
     ) -> Result<(), CommandRejection> {
         let revoked = &mut self.config.revoked;
@@ -51,11 +51,11 @@ impl ReplicatedState {
             let what = "nodes with revoked certificates";
             check_capacity(revoked.len(), MAX_REVOKED_NODES, what)?;
         }
-        let now_s = (step.proposed_at.ms() / 1000) as i64;
+        let now_s = (journal.proposed_at.ms() / 1000) as i64;
         if revoked.add(revocation.clone(), now_s) {
-            step.save(&RevokedCertificatesRow(revoked.iter().collect()));
+            journal.save(&RevokedCertificatesRow(revoked.iter().collect()));
             let revocation = revocation.clone();
-            self.audit(step, AuditEvent::CertificatesRevoked { revocation });
+            self.audit(journal, AuditEvent::CertificatesRevoked { revocation });
         }
         Ok(())
     }

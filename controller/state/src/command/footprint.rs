@@ -11,16 +11,16 @@ use crate::partner::bugs::PlantedSiteBug;
 use crate::sites::merge::SiteSharedRow;
 use crate::{audit, items, retention, sites};
 
-pub(crate) struct CommandFootprint<'a> {
+pub(crate) struct CommandSideEffects<'a> {
     /// The shared setting that the command changes.
     pub setting: Option<SettingId>,
     /// The command's texts. They are in the log even if the command is refused, so a purge must cover its entry.
-    pub texts: Option<CommandTexts<'a>>,
+    pub texts: Option<SealedTextsInCommand<'a>>,
 }
 
 /// The sealed texts in a command, or the keys that decrypt some.
 #[derive(Clone, Copy)]
-pub(crate) enum CommandTexts<'a> {
+pub(crate) enum SealedTextsInCommand<'a> {
     /// One text that a client has just sent.
     New,
     /// This many texts from a backup.
@@ -30,13 +30,13 @@ pub(crate) enum CommandTexts<'a> {
     Keys,
 }
 
-const EMPTY_FOOTPRINT: CommandFootprint<'static> = CommandFootprint {
+const EMPTY_COMMAND_FOOTPRINT: CommandSideEffects<'static> = CommandSideEffects {
     setting: None,
     texts: None,
 };
 
 impl Command {
-    pub(crate) fn footprint(&self) -> CommandFootprint<'_> {
+    pub(crate) fn footprint(&self) -> CommandSideEffects<'_> {
         match self {
             // The inner command shares its setting when it is applied.
             Command::Authorized { command, .. }
@@ -44,14 +44,14 @@ impl Command {
             | Command::Administer {
                 effect: AdminCallEffect::Change(command),
                 ..
-            } => CommandFootprint {
+            } => CommandSideEffects {
                 setting: None,
                 ..command.footprint()
             },
             Command::Administer {
                 effect: AdminCallEffect::Local { .. } | AdminCallEffect::Refused(_),
                 ..
-            } => EMPTY_FOOTPRINT,
+            } => EMPTY_COMMAND_FOOTPRINT,
 
             Command::PutTenant(tenant) => with_setting(SettingId::Tenant(tenant.id.clone())),
             Command::PutProject(project) => with_setting(SettingId::Project(project.id.clone())),
@@ -67,7 +67,7 @@ impl Command {
             Command::PutFilter(ProjectWordList { project, .. })
             | Command::RemoveFilter(project) => with_setting(SettingId::Filter(project.clone())),
             Command::SetGuard { .. } if PlantedSiteBug::GuardNotShared.is_planted() => {
-                EMPTY_FOOTPRINT
+                EMPTY_COMMAND_FOOTPRINT
             }
             Command::SetGuard { project, .. } => with_setting(SettingId::Guard(project.clone())),
             Command::SetProviderAccess {
@@ -85,14 +85,14 @@ impl Command {
             }
             Command::SetAlias { alias, .. } => with_setting(SettingId::Alias(alias.clone())),
             // These share their settings themselves.
-            Command::SetRoute { .. } | Command::SetDisplayName { .. } => EMPTY_FOOTPRINT,
-            Command::ResealSecrets(_) => with_texts(CommandTexts::Keys),
+            Command::SetRoute { .. } | Command::SetDisplayName { .. } => EMPTY_COMMAND_FOOTPRINT,
+            Command::ResealSecrets(_) => with_texts(SealedTextsInCommand::Keys),
 
             Command::AppendTurn { .. } | Command::Submit { .. } | Command::SubmitForUser { .. } => {
-                with_texts(CommandTexts::New)
+                with_texts(SealedTextsInCommand::New)
             }
             Command::ImportExchanges(exchanges) => {
-                with_texts(CommandTexts::Imported(exchanges.len()))
+                with_texts(SealedTextsInCommand::Imported(exchanges.len()))
             }
             Command::Audit(command) => of_audit(command),
             Command::Items(command) => of_items(command),
@@ -131,63 +131,63 @@ impl Command {
             | Command::SetMembers(..)
             | Command::History(..)
             | Command::Ageing(..)
-            | Command::Scale(..) => EMPTY_FOOTPRINT,
+            | Command::Scale(..) => EMPTY_COMMAND_FOOTPRINT,
         }
     }
 }
 
-fn of_audit(command: &audit::AuditCommand) -> CommandFootprint<'_> {
+fn of_audit(command: &audit::AuditCommand) -> CommandSideEffects<'_> {
     match command {
         audit::AuditCommand::Hold(audit::LegalHold { name, .. })
         | audit::AuditCommand::Release(name) => with_setting(SettingId::Hold(name.clone())),
-        audit::AuditCommand::AddTextKey(key) => CommandFootprint {
+        audit::AuditCommand::AddTextKey(key) => CommandSideEffects {
             setting: Some(SettingId::TextKey(key.id)),
-            texts: Some(CommandTexts::Keys),
+            texts: Some(SealedTextsInCommand::Keys),
         },
         // An audited text is erased by destroying its key.
-        audit::AuditCommand::Text(_) => EMPTY_FOOTPRINT,
+        audit::AuditCommand::Text(_) => EMPTY_COMMAND_FOOTPRINT,
         audit::AuditCommand::Checkpoint { .. }
         | audit::AuditCommand::Calls { .. }
         | audit::AuditCommand::DescribedCalls { .. }
         | audit::AuditCommand::NoteEstimate(_)
         | audit::AuditCommand::Refusals(..)
         | audit::AuditCommand::Forwarded(..)
-        | audit::AuditCommand::NoteModelKey { .. } => EMPTY_FOOTPRINT,
+        | audit::AuditCommand::NoteModelKey { .. } => EMPTY_COMMAND_FOOTPRINT,
     }
 }
 
-fn of_items(command: &items::ItemCommand) -> CommandFootprint<'_> {
+fn of_items(command: &items::ItemCommand) -> CommandSideEffects<'_> {
     match command {
-        items::ItemCommand::Put(..) => with_texts(CommandTexts::New),
-        items::ItemCommand::Import(..) => with_texts(CommandTexts::Imported(1)),
+        items::ItemCommand::Put(..) => with_texts(SealedTextsInCommand::New),
+        items::ItemCommand::Import(..) => with_texts(SealedTextsInCommand::Imported(1)),
         items::ItemCommand::Abandon(..)
         | items::ItemCommand::Remove { .. }
-        | items::ItemCommand::Tag(..) => EMPTY_FOOTPRINT,
+        | items::ItemCommand::Tag(..) => EMPTY_COMMAND_FOOTPRINT,
     }
 }
 
-fn of_objects(command: &objects::ObjectStoreCommand) -> CommandFootprint<'_> {
+fn of_objects(command: &objects::ObjectStoreCommand) -> CommandSideEffects<'_> {
     match command {
         objects::ObjectStoreCommand::Put(..) | objects::ObjectStoreCommand::Moved(..) => {
-            with_texts(CommandTexts::New)
+            with_texts(SealedTextsInCommand::New)
         }
         objects::ObjectStoreCommand::Open(..)
         | objects::ObjectStoreCommand::Adopt { .. }
         | objects::ObjectStoreCommand::Done(..)
         | objects::ObjectStoreCommand::BeginModelFile { .. }
         | objects::ObjectStoreCommand::CompleteModelFile { .. }
-        | objects::ObjectStoreCommand::DropModelFiles => EMPTY_FOOTPRINT,
+        | objects::ObjectStoreCommand::DropModelFiles => EMPTY_COMMAND_FOOTPRINT,
     }
 }
 
-fn of_erasures(command: &retention::ErasureCommand) -> CommandFootprint<'_> {
+fn of_erasures(command: &retention::ErasureCommand) -> CommandSideEffects<'_> {
     match command.text_count() {
-        0 => EMPTY_FOOTPRINT,
-        count => with_texts(CommandTexts::Imported(count)),
+        0 => EMPTY_COMMAND_FOOTPRINT,
+        count => with_texts(SealedTextsInCommand::Imported(count)),
     }
 }
 
-fn of_sites(command: &sites::SiteCommand) -> CommandFootprint<'_> {
+fn of_sites(command: &sites::SiteCommand) -> CommandSideEffects<'_> {
     match command {
         sites::SiteCommand::Merge(shipment) => {
             if shipment
@@ -195,9 +195,9 @@ fn of_sites(command: &sites::SiteCommand) -> CommandFootprint<'_> {
                 .iter()
                 .any(|row| row.erasable_content().is_some())
             {
-                with_texts(CommandTexts::Shipped(&shipment.rows))
+                with_texts(SealedTextsInCommand::Shipped(&shipment.rows))
             } else {
-                EMPTY_FOOTPRINT
+                EMPTY_COMMAND_FOOTPRINT
             }
         }
         sites::SiteCommand::Pair { .. }
@@ -211,19 +211,19 @@ fn of_sites(command: &sites::SiteCommand) -> CommandFootprint<'_> {
         | sites::SiteCommand::Drill(..)
         | sites::SiteCommand::Level(..)
         | sites::SiteCommand::NoteRival(..)
-        | sites::SiteCommand::TakeBack(..) => EMPTY_FOOTPRINT,
+        | sites::SiteCommand::TakeBack(..) => EMPTY_COMMAND_FOOTPRINT,
     }
 }
 
-fn with_setting(setting_id: SettingId) -> CommandFootprint<'static> {
-    CommandFootprint {
+fn with_setting(setting_id: SettingId) -> CommandSideEffects<'static> {
+    CommandSideEffects {
         setting: Some(setting_id),
         texts: None,
     }
 }
 
-fn with_texts(texts: CommandTexts<'_>) -> CommandFootprint<'_> {
-    CommandFootprint {
+fn with_texts(texts: SealedTextsInCommand<'_>) -> CommandSideEffects<'_> {
+    CommandSideEffects {
         setting: None,
         texts: Some(texts),
     }

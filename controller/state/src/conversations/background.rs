@@ -5,16 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use izar_common::id::{ContextId, KeyId, ProjectId, TenantId, TurnId};
+use izar_common::id::{ApiKeyId, ContextId, ProjectId, TenantId, TurnId};
 use izar_common::wire::WireMessage;
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::{CommandRejection, check_capacity};
 use crate::base::rows::{self, ReplicatedRow};
 use crate::base::text::SealedTextId;
-use crate::erasures::ErasureMark;
+use crate::erasures::ErasureBookkeepingEntry;
 use crate::items::storage::ROW_OVERHEAD_BYTES;
 use crate::turns::IdempotencyHashes;
 
@@ -28,22 +28,23 @@ const MAX_SITE_BACKGROUND_REQUESTS: usize = 20_000;
 pub struct BackgroundRequest {
     pub tenant: TenantId,
     pub project: ProjectId,
-    pub key: KeyId,
+    pub key: ApiKeyId,
     pub turn: TurnId,
     /// The stored turn that it follows.
     pub parent: Option<TurnId>,
-    pub once: Option<IdempotencyHashes>,
+    #[serde(rename = "once")]
+    pub idempotency: Option<IdempotencyHashes>,
     /// The size of its sealed text.
     pub bytes: u32,
     /// Set when it is accepted.
     pub expires_ms: u64,
     /// `None` while it waits or runs.
-    pub stop: Option<BackgroundStopReason>,
+    pub stop: Option<BackgroundRequestStopReason>,
 }
 
 /// Why a request will get no answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum BackgroundStopReason {
+pub enum BackgroundRequestStopReason {
     Cancelled,
     Failed { reason: String },
 }
@@ -79,7 +80,7 @@ impl BackgroundRequestTable {
     /// Keeps a request at least until `expires_ms`.
     pub(crate) fn extend_expiry(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         id: BackgroundRequestId,
         expires_ms: u64,
     ) {
@@ -90,22 +91,22 @@ impl BackgroundRequestTable {
             by_expiry.remove(&(request.expires_ms, id.clone()));
             by_expiry.insert((expires_ms, id));
             request.expires_ms = expires_ms;
-            step.save(request);
+            journal.save(request);
         }
     }
 
     /// Marks a request as cancelled or failed. Has no effect on one that has already ended.
     pub(crate) fn stop(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         id: BackgroundRequestId,
-        stop: &BackgroundStopReason,
+        stop: &BackgroundRequestStopReason,
     ) {
         if self.unfinished.remove(&id)
             && let Some(request) = self.by_id.get_mut(&id)
         {
             request.stop = Some(stop.clone());
-            step.save(request);
+            journal.save(request);
         }
     }
 }
@@ -131,14 +132,16 @@ impl ReplicatedState {
         idempotency: IdempotencyHashes,
     ) -> Result<(), CommandRejection> {
         let opened = self
-            .turn_by_idempotency_key(&idempotency.name)
-            .map(|turn| (turn.opening.turn, turn.opening.once));
+            .turn_by_idempotency_key(&idempotency.key_hash)
+            .map(|turn| (turn.opening.turn, turn.opening.idempotency));
         let waiting = self
             .background_requests
             .of_project(project)
-            .map(|request| (request.turn, request.once));
+            .map(|request| (request.turn, request.idempotency));
         let mut earlier = opened.into_iter().chain(waiting);
-        match earlier.find(|(_, other)| other.is_some_and(|other| other.name == idempotency.name)) {
+        match earlier
+            .find(|(_, other)| other.is_some_and(|other| other.key_hash == idempotency.key_hash))
+        {
             None => Ok(()),
             Some((turn, other)) if other == Some(idempotency) => {
                 Err(CommandRejection::Repeats(turn))
@@ -149,7 +152,7 @@ impl ReplicatedState {
 
     pub(crate) fn submit_background_request(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         request: &BackgroundRequest,
         sealed: &[u8],
     ) -> Result<(), CommandRejection> {
@@ -159,7 +162,7 @@ impl ReplicatedState {
         if self.background_request(project, request.turn).is_some() {
             return Err(CommandRejection::TurnExists(request.turn));
         }
-        if let Some(idempotency) = request.once {
+        if let Some(idempotency) = request.idempotency {
             self.check_idempotency_key(project, idempotency)?;
         }
         if let Some(parent) = request.parent
@@ -180,12 +183,12 @@ impl ReplicatedState {
         }
 
         let request = BackgroundRequest {
-            expires_ms: self.new_expiry_ms(step, &request.tenant),
+            expires_ms: self.new_expiry_ms(journal, &request.tenant),
             ..request.clone()
         };
-        step.put_text(&request.tenant, SealedTextId::request(request.turn), sealed);
-        step.save(&request);
-        self.record_provisional_deadline(step, project, request.turn, request.expires_ms);
+        journal.put_text(&request.tenant, SealedTextId::request(request.turn), sealed);
+        journal.save(&request);
+        self.record_provisional_deadline(journal, project, request.turn, request.expires_ms);
         self.add_background_request(request);
         Ok(())
     }
@@ -193,7 +196,7 @@ impl ReplicatedState {
     /// Removes the requests that are among `turns` or follow one of them. Returns how many.
     pub(crate) fn erase_background_requests(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         project: &ProjectId,
         turns: &BTreeSet<TurnId>,
     ) -> u64 {
@@ -208,24 +211,25 @@ impl ReplicatedState {
             .map(|request| request.turn)
             .collect();
         for turn in &erased {
-            self.remove_background_request(step, (project.clone(), *turn));
+            self.remove_background_request(journal, (project.clone(), *turn));
         }
         erased.len() as u64
     }
 
     pub(crate) fn remove_background_request(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         id: BackgroundRequestId,
     ) {
         if let Some(request) = self.background_requests.by_id.remove(&id) {
-            step.delete(&request);
+            journal.delete(&request);
             if let Some(user) = self.submitter(&request.project, request.turn) {
-                let mark = ErasureMark::Submitter(request.project.clone(), request.turn, user);
-                self.bulk.delete(step, &mark);
+                let mark =
+                    ErasureBookkeepingEntry::Submitter(request.project.clone(), request.turn, user);
+                self.bulk.delete(journal, &mark);
             }
-            step.erase_text(SealedTextId::request(request.turn));
-            self.drop_request_body(step, &request.project, request.turn);
+            journal.erase_text(SealedTextId::request(request.turn));
+            self.drop_request_body(journal, &request.project, request.turn);
             self.storage_usage.charge(
                 &request.tenant,
                 -ROW_OVERHEAD_BYTES - i64::from(request.bytes),

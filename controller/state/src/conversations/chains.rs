@@ -7,17 +7,17 @@ use std::sync::{Mutex, MutexGuard};
 
 use izar_common::id::{ContextId, ItemId, ProjectId, TenantId, TurnId};
 use izar_tables::sums::{DigestBucket, DigestRowCategory};
-use izar_tables::{KeyRange, SecondaryIndex, TableKey};
+use izar_tables::{EncodedTableKey, KeyRange, SecondaryIndex};
 
 use super::ConversationExchange;
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
-use crate::base::names::QualifiedContextId;
+use crate::base::journal::ApplyJournal;
+use crate::base::names::QualifiedConversationId;
 use crate::base::text::SealedTextId;
 use crate::items::storage::ROW_OVERHEAD_BYTES;
 
 /// Contexts in the cache: about 12 MB if all have the most turns.
-const MAX_CACHED_CONTEXTS: usize = 64;
+const MAX_CACHED_CONVERSATIONS: usize = 64;
 /// Shorter contexts are read quickly enough without the cache.
 const MIN_CACHED_CONTEXT_TURNS: usize = if cfg!(test) { 3 } else { 16 };
 
@@ -37,7 +37,7 @@ impl ContextChainCache {
         chains.retain(|other| !other[0].is_in(project, id));
         if chain.len() >= MIN_CACHED_CONTEXT_TURNS {
             chains.push_front(chain.to_vec());
-            chains.truncate(MAX_CACHED_CONTEXTS);
+            chains.truncate(MAX_CACHED_CONVERSATIONS);
         }
     }
 
@@ -97,9 +97,9 @@ impl ReplicatedState {
     /// The contexts of all projects, in the order of their qualified ids.
     pub(crate) fn chains(
         &self,
-        from: Bound<&QualifiedContextId>,
+        from: Bound<&QualifiedConversationId>,
     ) -> impl Iterator<Item = Vec<ConversationExchange>> + use<'_> {
-        let span = TableKey::row::<ConversationExchange>().prefix_range();
+        let span = EncodedTableKey::row::<ConversationExchange>().prefix_range();
         self.chains_in(match from {
             Bound::Included((project, id)) => span.from(context_key(project, *id)),
             Bound::Excluded((project, id)) => span.after(context_key(project, *id)),
@@ -113,7 +113,7 @@ impl ReplicatedState {
         project: &ProjectId,
         from: u128,
     ) -> impl Iterator<Item = Vec<ConversationExchange>> + use<'_> {
-        let prefix = TableKey::row::<ConversationExchange>().name(project.as_str());
+        let prefix = EncodedTableKey::row::<ConversationExchange>().name(project.as_str());
         self.chains_in(prefix.clone().prefix_range().from(prefix.id(from)))
     }
 
@@ -153,7 +153,10 @@ impl ReplicatedState {
     }
 
     /// The contexts that expire at `ms` or earlier, oldest first.
-    pub(crate) fn contexts_expiring_by(&self, ms: u64) -> impl Iterator<Item = QualifiedContextId> {
+    pub(crate) fn contexts_expiring_by(
+        &self,
+        ms: u64,
+    ) -> impl Iterator<Item = QualifiedConversationId> {
         let index = SecondaryIndex::ContextExpiry;
         let range = index.key().prefix_range().through(index.key().number(ms));
         self.bulk.entries(range).map(|entry| {
@@ -200,26 +203,26 @@ impl ReplicatedState {
     /// Appends an exchange to its context, whose exchanges so far are `chain`.
     pub(super) fn add_exchange(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         mut chain: Vec<ConversationExchange>,
         exchange: ConversationExchange,
         sealed: &[u8],
     ) {
-        step.put_text(
+        journal.put_text(
             &exchange.tenant,
             SealedTextId::exchange(exchange.turn),
             sealed,
         );
-        step.queue_for_partner(&exchange);
+        journal.queue_for_partner(&exchange);
         chain.push(exchange);
-        self.replace_chain(step, &chain[..chain.len() - 1], &chain);
+        self.replace_chain(journal, &chain[..chain.len() - 1], &chain);
     }
 
     /// Adds an exchange from the other site, whose parent is in `chain`. It becomes the head only if it
     /// continues the head.
     pub(crate) fn add_partner_exchange(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         chain: &[ConversationExchange],
         exchange: ConversationExchange,
     ) {
@@ -239,18 +242,18 @@ impl ReplicatedState {
                 ..exchange
             });
         }
-        self.replace_chain(step, chain, &new);
+        self.replace_chain(journal, chain, &new);
     }
 
     /// Keeps a context at least until `expires_ms`.
     pub(crate) fn extend_context_expiry(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         chain: &[ConversationExchange],
         expires_ms: u64,
     ) {
         self.replace_chain(
-            step,
+            journal,
             chain,
             &with_extended_expiry(chain.to_vec(), expires_ms),
         );
@@ -259,27 +262,27 @@ impl ReplicatedState {
     /// Removes a turn and all that follow from it, and returns them.
     pub(super) fn remove_exchanges(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         project: &ProjectId,
         first: TurnId,
     ) -> BTreeSet<TurnId> {
         let chain = self.chain_containing(project, first).unwrap_or_default();
         let turns = with_descendants(&chain, |exchange| exchange.turn == first);
-        self.remove_from_chain(step, &chain, &turns);
+        self.remove_from_chain(journal, &chain, &turns);
         turns
     }
 
     pub(super) fn remove_from_chain(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         chain: &[ConversationExchange],
         turns: &BTreeSet<TurnId>,
     ) {
         for exchange in chain.iter().filter(|one| turns.contains(&one.turn)) {
-            step.unqueue_for_partner(exchange);
-            step.erase_text(SealedTextId::exchange(exchange.turn));
+            journal.unqueue_for_partner(exchange);
+            journal.erase_text(SealedTextId::exchange(exchange.turn));
         }
-        self.replace_chain(step, chain, &without_turns(chain.to_vec(), turns));
+        self.replace_chain(journal, chain, &without_turns(chain.to_vec(), turns));
     }
 
     /// Indexes a stored row.
@@ -296,7 +299,7 @@ impl ReplicatedState {
     /// Writes what differs between two versions of a context.
     fn replace_chain(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         old: &[ConversationExchange],
         new: &[ConversationExchange],
     ) {
@@ -307,11 +310,11 @@ impl ReplicatedState {
         self.chain_cache
             .put(&first_changed.project, first_changed.link.context, new);
         for exchange in missing_from(new, &old[common_len..]) {
-            self.bulk.delete(step, exchange);
+            self.bulk.delete(journal, exchange);
             self.index_exchange(exchange, -1);
         }
         for exchange in missing_from(old, &new[common_len..]) {
-            self.bulk.save(step, exchange);
+            self.bulk.save(journal, exchange);
             self.index_exchange(exchange, 1);
         }
         for (chain, sign) in [(old, -1), (new, 1)] {
@@ -348,7 +351,7 @@ impl ReplicatedState {
         sign: i64,
     ) {
         let ContextId(id) = first.link.context;
-        let with_context = |key: TableKey| key.name(first.project.as_str()).id(id.0);
+        let with_context = |key: EncodedTableKey| key.name(first.project.as_str()).id(id.0);
         let expiry = SecondaryIndex::ContextExpiry.key().number(head.expires_ms);
         self.bulk.set_presence(with_context(expiry), sign > 0);
         self.bulk
@@ -408,13 +411,13 @@ fn missing_from<'a>(
     })
 }
 
-fn context_key(project: &ProjectId, id: ContextId) -> TableKey {
-    TableKey::row::<ConversationExchange>()
+fn context_key(project: &ProjectId, id: ContextId) -> EncodedTableKey {
+    EncodedTableKey::row::<ConversationExchange>()
         .name(project.as_str())
         .id(id.0.0)
 }
 
-fn context_counter_key(tenant: &TenantId, project: &ProjectId) -> TableKey {
+fn context_counter_key(tenant: &TenantId, project: &ProjectId) -> EncodedTableKey {
     let prefix = SecondaryIndex::ContextCount.key();
     prefix.name(project.as_str()).name(tenant.as_str())
 }

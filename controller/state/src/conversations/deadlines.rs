@@ -4,9 +4,9 @@ use izar_common::id::{ContextId, ProjectId, TenantId, TurnId};
 
 use super::ConversationExchange;
 use crate::ReplicatedState;
-use crate::base::journal::{ApplyStep, REMOVAL_BATCH_ROWS};
-use crate::base::names::QualifiedContextId;
-use crate::site_date::{HOUR_MS, SiteDate};
+use crate::base::journal::{ApplyJournal, REMOVAL_BATCH_ROWS};
+use crate::base::names::QualifiedConversationId;
+use crate::site_date::{HOUR_MS, ReplicatedSiteClock};
 
 impl ReplicatedState {
     /// When the context with this head expires, in Unix milliseconds.
@@ -27,7 +27,7 @@ impl ReplicatedState {
     }
 
     /// How many contexts would expire at once if the date were `next`. Reads `limit` of them at most.
-    pub fn count_expiring_contexts(&self, next: &SiteDate, limit: usize) -> usize {
+    pub fn count_expiring_contexts(&self, next: &ReplicatedSiteClock, limit: usize) -> usize {
         let candidates = self.contexts_expiring_by(next.ms).take(limit);
         candidates
             .filter(|(project, id)| self.provisional_deadline_ms(project, id.0).is_none())
@@ -52,51 +52,54 @@ impl ReplicatedState {
         head.expires_ms.max(provisional.unwrap_or(0))
     }
 
-    pub(crate) fn settle_deadlines(&mut self, step: &mut ApplyStep) {
+    pub(crate) fn settle_deadlines(&mut self, journal: &mut ApplyJournal) {
         let rows: Vec<_> = self
-            .deadlines_to_settle(step.proposed_at.ms())
+            .deadlines_to_settle(journal.proposed_at.ms())
             .take(REMOVAL_BATCH_ROWS)
             .collect();
         for row in rows {
-            self.settle_deadline(step, &row.project, row.turn);
+            self.settle_deadline(journal, &row.project, row.turn);
         }
     }
 
     /// Writes a provisional deadline back, and returns it. While the date may be behind, it stays provisional.
     pub(crate) fn settle_deadline(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         project: &ProjectId,
         turn: TurnId,
     ) -> Option<u64> {
-        let ms = self.take_provisional_deadline(step, project, turn)?;
+        let ms = self.take_provisional_deadline(journal, project, turn)?;
         let chain = self.chain(project, ContextId(turn));
-        self.extend_context_expiry(step, &chain, ms);
+        self.extend_context_expiry(journal, &chain, ms);
         self.background_requests
-            .extend_expiry(step, (project.clone(), turn), ms);
+            .extend_expiry(journal, (project.clone(), turn), ms);
         if self
             .site_date
             .date
             .as_ref()
             .is_some_and(|date| ms > date.ms)
         {
-            self.record_provisional_deadline(step, project, turn, ms);
+            self.record_provisional_deadline(journal, project, turn, ms);
         }
         Some(ms)
     }
 
     /// The expiry of a conversation or a background request that a tenant stores now.
-    pub(crate) fn new_expiry_ms(&self, step: &ApplyStep, tenant: &TenantId) -> u64 {
+    pub(crate) fn new_expiry_ms(&self, journal: &ApplyJournal, tenant: &TenantId) -> u64 {
         let hours = self
             .config
             .tenants
             .get(tenant)
             .map_or(0, |tenant| tenant.context_hours);
-        self.site_date.deadline_base_ms(step) + u64::from(hours) * 3_600_000
+        self.site_date.deadline_base_ms(journal) + u64::from(hours) * 3_600_000
     }
 
     /// The contexts that have expired and have no open turn, oldest first.
-    pub(crate) fn expired_contexts(&self, now_ms: u64) -> impl Iterator<Item = QualifiedContextId> {
+    pub(crate) fn expired_contexts(
+        &self,
+        now_ms: u64,
+    ) -> impl Iterator<Item = QualifiedConversationId> {
         self.contexts_expiring_by(now_ms)
             .filter(|(_, id)| self.context_locks.running_turns(*id).next().is_none())
     }

@@ -7,10 +7,10 @@ use izar_common::id::{ItemId, TurnId};
 use super::ConversationExchange;
 use super::chains::{with_descendants, without_turns};
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::erasures::ErasureRecord;
 use crate::erasures::copies::DataOwner;
-use crate::erasures::sweeps::WipeRoundTarget;
+use crate::erasures::sweeps::WipeRoundDataKind;
 
 impl ErasureRecord {
     /// Whether the context of an exchange belongs to this erasure's tenant, and began before this erasure.
@@ -37,14 +37,14 @@ impl ReplicatedState {
     /// A context that the exchange begins is newer than any running wipe.
     pub(crate) fn sweep_before_append(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         joining: &ConversationExchange,
     ) {
         if self.is_erasing(&joining.project) {
             let chain = self.chain(&joining.project, joining.link.context);
-            self.prune_context(step, &chain);
+            self.prune_context(journal, &chain);
             if joining.link.parent.is_none() {
-                self.spare_context(step, joining);
+                self.spare_context(journal, joining);
             }
         }
     }
@@ -63,38 +63,38 @@ impl ReplicatedState {
     /// own, which cover their descendants at the other site.
     pub(crate) fn prune_context(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         chain: &[ConversationExchange],
     ) -> u64 {
         for exchange in chain {
             if let Some(source) = self.source_erasure(exchange) {
                 let turn = Some(exchange.turn);
                 let turn_erasure = self.merged_erasure(&ErasureRecord { turn, ..source });
-                self.record_erasure(step, &turn_erasure);
+                self.record_erasure(journal, &turn_erasure);
             }
         }
         let turns = self.hidden_turns(chain);
-        self.remove_erased_turns(step, chain, &turns)
+        self.remove_erased_turns(journal, chain, &turns)
     }
 
     /// Removes turns with their attachments and the requests that follow them.
     pub(crate) fn remove_erased_turns(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         chain: &[ConversationExchange],
         turns: &BTreeSet<TurnId>,
     ) -> u64 {
         let Some(ConversationExchange { project, .. }) = chain.first() else {
             return 0;
         };
-        self.remove_from_chain(step, chain, turns);
+        self.remove_from_chain(journal, chain, turns);
         for turn in turns {
             let owned: Vec<_> = self.owned_ids(project, ItemId(*turn)).collect();
             for id in owned {
-                self.drop_item(step, &(project.clone(), id));
+                self.drop_item(journal, &(project.clone(), id));
             }
         }
-        turns.len() as u64 + self.erase_background_requests(step, project, turns)
+        turns.len() as u64 + self.erase_background_requests(journal, project, turns)
     }
 
     /// Whether an exchange, its parent, one of its sources or its whole context was erased.
@@ -133,7 +133,7 @@ impl ReplicatedState {
         let round = self.active_wipe_round(
             &exchange.tenant,
             &exchange.project,
-            WipeRoundTarget::Contexts,
+            WipeRoundDataKind::Contexts,
         );
         round.is_some_and(|round| {
             !self.has_erasure_mark(&round.spared_mark(exchange.link.context.0))
@@ -141,12 +141,12 @@ impl ReplicatedState {
     }
 
     /// Protects the context that an exchange is about to begin from a running wipe. No hidden turn of it may be stored.
-    fn spare_context(&mut self, step: &mut ApplyStep, first: &ConversationExchange) {
+    fn spare_context(&mut self, journal: &mut ApplyJournal, first: &ConversationExchange) {
         if let Some(round) =
-            self.active_wipe_round(&first.tenant, &first.project, WipeRoundTarget::Contexts)
+            self.active_wipe_round(&first.tenant, &first.project, WipeRoundDataKind::Contexts)
         {
             self.bulk
-                .save(step, &round.spared_mark(first.link.context.0));
+                .save(journal, &round.spared_mark(first.link.context.0));
         }
     }
 }

@@ -10,10 +10,10 @@ use izar_tables::SecondaryIndex;
 use super::ConversationExchange;
 use super::background::BackgroundRequest;
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::CommandRejection;
-use crate::erasures::users::ExchangeSource;
-use crate::erasures::{ErasureMark, ErasureRecord};
+use crate::erasures::users::ExchangeErasureLink;
+use crate::erasures::{ErasureBookkeepingEntry, ErasureRecord};
 use crate::turns::TurnOpening;
 use crate::turns::user::EndUserDigest;
 
@@ -22,16 +22,19 @@ impl ConversationExchange {
     pub(super) fn cited_items(&self) -> impl Iterator<Item = ItemId> {
         let items = self
             .decoded_sources()
-            .filter(|source| matches!(source, ExchangeSource::Item(_)));
-        items.map(ExchangeSource::id)
+            .filter(|source| matches!(source, ExchangeErasureLink::Item(_)));
+        items.map(ExchangeErasureLink::id)
     }
 
     fn user(&self) -> Option<EndUserDigest> {
-        self.decoded_sources().find_map(ExchangeSource::user)
+        self.decoded_sources().find_map(ExchangeErasureLink::user)
     }
 
-    fn decoded_sources(&self) -> impl Iterator<Item = ExchangeSource> {
-        self.sources.iter().copied().map(ExchangeSource::decode)
+    fn decoded_sources(&self) -> impl Iterator<Item = ExchangeErasureLink> {
+        self.sources
+            .iter()
+            .copied()
+            .map(ExchangeErasureLink::decode)
     }
 }
 
@@ -46,7 +49,9 @@ impl ReplicatedState {
     ) -> impl Iterator<Item = Vec<ConversationExchange>> {
         let next = move |after: Option<ContextId>| {
             let from = after.map_or(0, |id| id.0.0).checked_add(1)?;
-            let ids = digests.iter().map(|user| ExchangeSource::User(*user).id());
+            let ids = digests
+                .iter()
+                .map(|user| ExchangeErasureLink::User(*user).id());
             ids.filter_map(|id| self.contexts_citing(project, id, from).next())
                 .min()
         };
@@ -75,21 +80,21 @@ impl ReplicatedState {
 
     pub(crate) fn submit_for_user(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         user: EndUserDigest,
         request: &BackgroundRequest,
         sealed: &[u8],
     ) -> Result<(), CommandRejection> {
-        self.submit_background_request(step, request, sealed)?;
-        let mark = ErasureMark::Submitter(request.project.clone(), request.turn, user);
-        self.bulk.save(step, &mark);
+        self.submit_background_request(journal, request, sealed)?;
+        let mark = ErasureBookkeepingEntry::Submitter(request.project.clone(), request.turn, user);
+        self.bulk.save(journal, &mark);
         Ok(())
     }
 
     /// The highest version of a user's erasure that any exchange of a project refers to.
     pub(crate) fn highest_cited_version(&self, project: &ProjectId) -> Option<u64> {
         let prefix = || SecondaryIndex::CitingTurns.key().name(project.as_str());
-        let key_of = |version| prefix().id(ExchangeSource::Version(version).id().0.0);
+        let key_of = |version| prefix().id(ExchangeErasureLink::Version(version).id().0.0);
         let span = prefix()
             .prefix_range()
             .from(key_of(0))
@@ -97,7 +102,7 @@ impl ReplicatedState {
         let entry = self.bulk.entries(span).next_back()?;
         let mut fields = entry.fields();
         fields.name::<ProjectId>();
-        ExchangeSource::decode(ItemId(TurnId(fields.id()))).version()
+        ExchangeErasureLink::decode(ItemId(TurnId(fields.id()))).version()
     }
 
     /// The sources of a turn that is stored now.
@@ -107,8 +112,8 @@ impl ReplicatedState {
             && let Some(user) = opening.facts().user
         {
             let erasure = self.user_erasure(&opening.project, user);
-            sources.extend(erasure.map(|erasure| ExchangeSource::Version(erasure.at_ms).id()));
-            sources.push(ExchangeSource::User(user).id());
+            sources.extend(erasure.map(|erasure| ExchangeErasureLink::Version(erasure.at_ms).id()));
+            sources.push(ExchangeErasureLink::User(user).id());
         }
         sources
     }
@@ -119,7 +124,9 @@ impl ReplicatedState {
         exchange: &ConversationExchange,
     ) -> Option<ErasureRecord> {
         let erasure = self.user_erasure(&exchange.project, exchange.user()?)?;
-        let applied = exchange.decoded_sources().find_map(ExchangeSource::version);
+        let applied = exchange
+            .decoded_sources()
+            .find_map(ExchangeErasureLink::version);
         (applied < Some(erasure.at_ms)).then_some(erasure)
     }
 }

@@ -34,8 +34,8 @@ impl ReplicatedConfig {
         route.map_or_else(|| self.describe_alias(name), |route| json!(route))
     }
 
-    pub(crate) fn describe_standing(&self, agent: &NodeId) -> Value {
-        json!(self.standings.get(agent))
+    pub(crate) fn describe_cordon_state(&self, agent: &NodeId) -> Value {
+        json!(self.cordon_states.get(agent))
     }
 
     pub(crate) fn describe_gpu(&self, gpu: &GpuId) -> Value {

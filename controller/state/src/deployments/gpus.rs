@@ -10,7 +10,7 @@ use izar_common::wire::WireMessage;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::{CommandRejection, check_capacity};
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedConfig, ReplicatedState};
@@ -46,8 +46,8 @@ pub struct GpuHealthRecord {
 }
 
 impl ReplicatedConfig {
-    pub(super) fn set_gpu(&mut self, step: &mut ApplyStep, record: GpuHealthRecord) {
-        step.save(&record);
+    pub(super) fn set_gpu(&mut self, journal: &mut ApplyJournal, record: GpuHealthRecord) {
+        journal.save(&record);
         self.gpus.insert(record.gpu.clone(), record);
     }
 }
@@ -74,7 +74,7 @@ impl ReplicatedState {
     /// Records a hold, and a fall off the bus if there was one. A cordon never replaces quarantine.
     pub(crate) fn hold_gpu(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         agent: &NodeId,
         hold: &GpuRestriction,
         fell_ms: Option<u64>,
@@ -141,7 +141,7 @@ impl ReplicatedState {
             if before
                 .is_none_or(|before| (&before.hold, &before.agent) != (&record.hold, &record.agent))
             {
-                record.index = step.index;
+                record.index = journal.index;
             }
             let gpu = record.gpu.clone();
             let agent = record.agent.clone();
@@ -149,7 +149,7 @@ impl ReplicatedState {
                 let quarantined = hold.quarantined;
                 let reason = hold.reason.clone();
                 self.audit(
-                    step,
+                    journal,
                     AuditEvent::GpuHeld {
                         gpu,
                         agent,
@@ -158,7 +158,7 @@ impl ReplicatedState {
                     },
                 );
             }
-            self.config.set_gpu(step, record);
+            self.config.set_gpu(journal, record);
         }
         Ok(())
     }
@@ -166,7 +166,7 @@ impl ReplicatedState {
     /// Releases a GPU. Only an operator can release one from quarantine.
     pub(crate) fn release_gpu(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         id: &GpuId,
         why: &str,
         by_operator: bool,
@@ -182,11 +182,11 @@ impl ReplicatedState {
             return Err(CommandRejection::Quarantined(id.clone()));
         }
         record.hold = None;
-        record.index = step.index;
+        record.index = journal.index;
         let gpu = id.clone();
         let agent = record.agent.clone();
         self.audit(
-            step,
+            journal,
             AuditEvent::GpuReleased {
                 gpu,
                 agent,
@@ -194,7 +194,7 @@ impl ReplicatedState {
                 operator: by_operator,
             },
         );
-        self.config.set_gpu(step, record);
+        self.config.set_gpu(journal, record);
         Ok(())
     }
 }
@@ -225,8 +225,8 @@ mod tests {
             let batch = CommandBatch {
                 origin,
                 seq: self.1,
-                floor: 0,
-                at: Hlc::from_ms(1),
+                oldest_in_flight_seq: 0,
+                proposed_at: Hlc::from_ms(1),
                 commands: vec![command],
             };
             self.0.apply(self.1, &batch).replies.remove(0)

@@ -2,23 +2,23 @@
 
 use izar_common::clock::Hlc;
 use izar_common::id::Hash;
-use izar_common::manifest::Manifest;
+use izar_common::manifest::ModelManifest;
 use izar_common::wire::WireMessage;
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::{CommandRejection, check_capacity};
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedState};
 
 /// Registered model revisions per site.
-pub const MAX_MODEL_REVISIONS: usize = 1_000;
+pub const MAX_MODEL_REVISIONS_PER_SITE: usize = 1_000;
 
 /// A registered model revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegisteredModel {
     pub revision: Hash,
-    pub manifest: Manifest,
+    pub manifest: ModelManifest,
     pub registered: Hlc,
 }
 
@@ -42,50 +42,50 @@ impl ReplicatedRow for RegisteredModel {
 
 impl ReplicatedState {
     /// The manifests of all registered models, by revision.
-    pub fn manifests(&self) -> impl Iterator<Item = (&Hash, &Manifest)> {
+    pub fn manifests(&self) -> impl Iterator<Item = (&Hash, &ModelManifest)> {
         let models = self.config.models.iter();
         models.map(|(revision, model)| (revision, &model.manifest))
     }
     pub(crate) fn register_model(
         &mut self,
-        step: &mut ApplyStep,
-        manifest: &Manifest,
+        journal: &mut ApplyJournal,
+        manifest: &ModelManifest,
     ) -> Result<(), CommandRejection> {
         let revision = manifest.revision();
-        let registered = self.registration_time(step, manifest);
+        let registered = self.registration_time(journal, manifest);
         let models = &mut self.config.models;
         if models.contains_key(&revision) {
             return Ok(());
         }
-        check_capacity(models.len(), MAX_MODEL_REVISIONS, "models")?;
+        check_capacity(models.len(), MAX_MODEL_REVISIONS_PER_SITE, "models")?;
         let model = RegisteredModel {
             revision,
             manifest: manifest.clone(),
             registered,
         };
-        step.save(&model);
+        journal.save(&model);
         models.insert(revision, model);
         let name = manifest.name.clone();
-        self.audit(step, AuditEvent::ModelRegistered { revision, name });
+        self.audit(journal, AuditEvent::ModelRegistered { revision, name });
         Ok(())
     }
 
     /// A model's name stands for its newest revision, so a wrong clock must not change the order of revisions.
-    fn registration_time(&self, step: &ApplyStep, manifest: &Manifest) -> Hlc {
+    fn registration_time(&self, journal: &ApplyJournal, manifest: &ModelManifest) -> Hlc {
         if !self.has_replicated_date() {
-            return step.proposed_at;
+            return journal.proposed_at;
         }
         let models = self.config.models.values();
         models
             .filter(|model| model.manifest.name == manifest.name)
             .map(|model| Hlc(model.registered.0 + 1))
-            .fold(self.site_date.plausible_time(step.proposed_at), Hlc::max)
+            .fold(self.site_date.plausible_time(journal.proposed_at), Hlc::max)
     }
 
     /// Removes a revision that no deployment uses and no worker runs.
     pub(crate) fn remove_model(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         revision: Hash,
     ) -> Result<(), CommandRejection> {
         let deployments = self.config.deployments.values();
@@ -108,9 +108,9 @@ impl ReplicatedState {
             .models
             .remove(&revision)
             .ok_or(CommandRejection::UnknownModel(revision))?;
-        step.delete(&model);
+        journal.delete(&model);
         let name = model.manifest.name;
-        self.audit(step, AuditEvent::ModelRemoved { revision, name });
+        self.audit(journal, AuditEvent::ModelRemoved { revision, name });
         Ok(())
     }
 }

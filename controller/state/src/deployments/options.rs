@@ -4,11 +4,11 @@
 //! has the same bytes as in the first release.
 
 use izar_common::id::DeploymentId;
-use izar_common::wire::{Tagged, WireMessage, level};
+use izar_common::wire::{Extensible, WireMessage, level};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::names::SettingId;
 use crate::base::rejection::CommandRejection;
 use crate::base::rows::{self, ReplicatedRow};
@@ -45,7 +45,7 @@ pub struct ServingOptions {
 #[schemars(rename = "state.options.DeploymentOptions")]
 pub struct DeploymentOptions {
     pub deployment: DeploymentId,
-    pub options: Tagged<ServingOptions>,
+    pub options: Extensible<ServingOptions>,
 }
 
 /// A deployment whose workers are stopped until the next request. Each site has its own such rows.
@@ -85,7 +85,7 @@ impl ServingOptions {
 
 impl ReplicatedConfig {
     /// The options of a deployment; the defaults if none are set.
-    pub fn options_of(&self, deployment: &DeploymentId) -> Tagged<ServingOptions> {
+    pub fn options_of(&self, deployment: &DeploymentId) -> Extensible<ServingOptions> {
         let row = self.options.get(deployment);
         row.map(|row| row.options.clone()).unwrap_or_default()
     }
@@ -93,8 +93,8 @@ impl ReplicatedConfig {
     /// Replaces a deployment's options, if they still are what the command was computed from.
     pub(crate) fn set_options(
         &mut self,
-        step: &mut ApplyStep,
-        was: &Tagged<ServingOptions>,
+        journal: &mut ApplyJournal,
+        was: &Extensible<ServingOptions>,
         new: &DeploymentOptions,
     ) -> Result<(), CommandRejection> {
         let id = &new.deployment;
@@ -104,45 +104,50 @@ impl ReplicatedConfig {
         if self.options_of(id) != *was {
             return Err(CommandRejection::ChangedMeanwhile(id.clone()));
         }
-        self.store_options(step, new.clone());
+        self.store_options(journal, new.clone());
         Ok(())
     }
 
     /// Wakes a deployment, or puts it to sleep if its options still allow that.
-    pub(crate) fn set_asleep(&mut self, step: &mut ApplyStep, id: &DeploymentId, asleep: bool) {
+    pub(crate) fn set_asleep(
+        &mut self,
+        journal: &mut ApplyJournal,
+        id: &DeploymentId,
+        asleep: bool,
+    ) {
         if asleep && self.options_of(id).idle_after_s.is_some() {
             self.asleep.insert(id.clone());
-            step.save(&SleepingDeploymentRow(id.clone()));
-            self.clamp_scaled_replicas(step, id);
+            journal.save(&SleepingDeploymentRow(id.clone()));
+            self.clamp_scaled_replicas(journal, id);
         } else if self.asleep.remove(id) {
-            step.delete(&SleepingDeploymentRow(id.clone()));
+            journal.delete(&SleepingDeploymentRow(id.clone()));
         }
     }
 
-    pub(crate) fn store_options(&mut self, step: &mut ApplyStep, new: DeploymentOptions) {
+    pub(crate) fn store_options(&mut self, journal: &mut ApplyJournal, new: DeploymentOptions) {
         let id = new.deployment.clone();
         if new.options.idle_after_s.is_none() {
-            self.set_asleep(step, &id, false);
+            self.set_asleep(journal, &id, false);
         }
         if *new.options != ServingOptions::default() {
-            step.save(&new);
+            journal.save(&new);
             self.options.insert(id.clone(), new);
         } else if let Some(old) = self.options.remove(&id) {
-            step.delete(&old);
+            journal.delete(&old);
         }
-        self.clamp_scaled_replicas(step, &id);
+        self.clamp_scaled_replicas(journal, &id);
     }
 }
 
 impl ReplicatedState {
     /// Removes a deployment's options at both sites, so that no later deployment inherits them.
-    pub(super) fn forget_options(&mut self, step: &mut ApplyStep, id: &DeploymentId) {
-        self.config.set_asleep(step, id, false);
+    pub(super) fn forget_options(&mut self, journal: &mut ApplyJournal, id: &DeploymentId) {
+        self.config.set_asleep(journal, id, false);
         if let Some(old) = self.config.options.remove(id) {
-            step.delete(&old);
-            self.record_decision(step, SettingId::Options(id.clone()));
+            journal.delete(&old);
+            self.record_setting_change(journal, SettingId::Options(id.clone()));
         }
-        self.config.clamp_scaled_replicas(step, id);
+        self.config.clamp_scaled_replicas(journal, id);
     }
 }
 

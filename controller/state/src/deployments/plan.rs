@@ -10,7 +10,7 @@ use izar_common::wire::agent::{ComputeDevice, EngineOptions};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::{CommandRejection, check_capacity};
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedConfig, ReplicatedState};
@@ -40,6 +40,7 @@ pub struct WorkerPlacement {
 }
 
 /// What an operator has decided about an agent. Most agents have no standing.
+// The cordon state of an agent: cordoned or draining. Errors about users' input quote the name of this type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "state.plan.Standing")]
@@ -108,7 +109,7 @@ impl ReplicatedConfig {
     /// Replaces the plan if it is still the one that the new plan was computed from.
     pub(crate) fn set_plan(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         based_on: u64,
         plan: &PlacementPlan,
     ) -> Result<(), CommandRejection> {
@@ -126,7 +127,7 @@ impl ReplicatedConfig {
             version: based_on + 1,
             workers: plan.workers.clone(),
         };
-        step.save(&self.plan);
+        journal.save(&self.plan);
         Ok(())
     }
 
@@ -172,50 +173,59 @@ impl ReplicatedRow for AgentCordonRow {
         self.agent.as_str()
     }
     fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
-        for (agent, standing) in &state.config.standings {
+        for (agent, cordon_state) in &state.config.cordon_states {
             visit(&Self {
                 agent: agent.clone(),
-                standing: *standing,
+                standing: *cordon_state,
             });
         }
     }
     fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
-        state.config.standings.insert(self.agent, self.standing);
+        state.config.cordon_states.insert(self.agent, self.standing);
         Ok(())
     }
 }
 
 impl ReplicatedState {
     /// Sets what an operator has decided about an agent, or clears it.
-    pub(crate) fn set_standing(
+    pub(crate) fn set_cordon_state(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         agent: &NodeId,
-        standing: Option<Standing>,
+        cordon_state: Option<Standing>,
     ) -> Result<(), CommandRejection> {
-        let standings = &mut self.config.standings;
-        let before = standings.get(agent).copied();
-        if before == standing {
+        let cordon_states = &mut self.config.cordon_states;
+        let before = cordon_states.get(agent).copied();
+        if before == cordon_state {
             return Ok(());
         }
         let agent = agent.clone();
-        if let Some(standing) = standing {
+        if let Some(cordon_state) = cordon_state {
             if before.is_none() {
                 check_capacity(
-                    standings.len(),
+                    cordon_states.len(),
                     MAX_CORDONED_AGENTS,
                     "agents with a standing",
                 )?;
             }
-            standings.insert(agent.clone(), standing);
-            step.save(&AgentCordonRow {
+            cordon_states.insert(agent.clone(), cordon_state);
+            journal.save(&AgentCordonRow {
                 agent: agent.clone(),
-                standing,
+                standing: cordon_state,
             });
-        } else if let Some((agent, standing)) = standings.remove_entry(&agent) {
-            step.delete(&AgentCordonRow { agent, standing });
+        } else if let Some((agent, cordon_state)) = cordon_states.remove_entry(&agent) {
+            journal.delete(&AgentCordonRow {
+                agent,
+                standing: cordon_state,
+            });
         }
-        self.audit(step, AuditEvent::StandingSet { agent, standing });
+        self.audit(
+            journal,
+            AuditEvent::StandingSet {
+                agent,
+                standing: cordon_state,
+            },
+        );
         Ok(())
     }
 }

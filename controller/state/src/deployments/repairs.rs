@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use izar_common::health::gpu::{
-    GpuRepairOrder, GpuRestriction, MAX_GPUS_PER_SERVER, RepairAction, RepairOutcome,
+    GpuRepairOrder, GpuRepairOutcome, GpuRestriction, MAX_GPUS_PER_SERVER, RepairAction,
     truncate_reason,
 };
 use izar_common::id::{GpuId, NodeId};
@@ -18,7 +18,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::plan::{PlacementPlan, Standing};
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::CommandRejection;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedConfig, ReplicatedState};
@@ -96,8 +96,8 @@ impl ReplicatedConfig {
 
     /// What an operator has decided about an agent. An agent whose GPUs are being repaired counts
     /// as draining.
-    pub fn standing(&self, agent: &NodeId) -> Option<Standing> {
-        match self.standings.get(agent) {
+    pub fn cordon_state(&self, agent: &NodeId) -> Option<Standing> {
+        match self.cordon_states.get(agent) {
             Some(draining @ Standing::Draining { .. }) => Some(*draining),
             _ if self.repair_of(agent).is_some() => Some(Standing::Draining {
                 within_ms: REPAIR_DRAIN_TIMEOUT_MS,
@@ -134,15 +134,15 @@ impl ReplicatedState {
     /// Orders a repair if the budget allows it and the GPUs are still held for the reason that the leader knows.
     pub(crate) fn order_repair(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         agent: &NodeId,
         action: RepairAction,
         gpus: &[GpuRepairTarget],
     ) -> Result<(), CommandRejection> {
-        let ordered_ms = step.proposed_at.ms();
+        let ordered_ms = journal.proposed_at.ms();
         // The index of the entry is the id, so an entry can order only one repair.
-        let has_conflict =
-            self.config.repairs.contains_key(&step.index) || self.config.repair_of(agent).is_some();
+        let has_conflict = self.config.repairs.contains_key(&journal.index)
+            || self.config.repair_of(agent).is_some();
         if has_conflict || !self.config.has_repair_budget() {
             return Err(CommandRejection::BudgetSpent);
         }
@@ -171,18 +171,18 @@ impl ReplicatedState {
             record.ordered_ms.push(ordered_ms);
             let excess = record.ordered_ms.len().saturating_sub(MAX_REPAIRS_PER_GPU);
             record.ordered_ms.drain(..excess);
-            self.config.set_gpu(step, record);
+            self.config.set_gpu(journal, record);
         }
         let repair = OpenGpuRepair {
-            id: step.index,
+            id: journal.index,
             agent: agent.clone(),
             action,
             gpus: gpus.to_vec(),
             ordered_ms,
         };
-        step.save(&repair);
+        journal.save(&repair);
         self.audit(
-            step,
+            journal,
             AuditEvent::RepairOrdered {
                 repair: repair.clone(),
             },
@@ -195,9 +195,9 @@ impl ReplicatedState {
     /// quarantined.
     pub(crate) fn end_repair(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         id: u64,
-        outcome: RepairOutcome,
+        outcome: GpuRepairOutcome,
         why: &str,
     ) -> Result<(), CommandRejection> {
         let repair = self
@@ -206,11 +206,11 @@ impl ReplicatedState {
             .remove(&id)
             .ok_or(CommandRejection::UnknownRepair(id))?;
         let why = truncate_reason(why.to_owned());
-        step.delete(&repair);
+        journal.delete(&repair);
         let agent = repair.agent.clone();
         let recorded_reason = why.clone();
         self.audit(
-            step,
+            journal,
             AuditEvent::RepairEnded {
                 id,
                 agent,
@@ -226,21 +226,21 @@ impl ReplicatedState {
                 continue;
             };
             match outcome {
-                RepairOutcome::Done if record.index == *index && !hold.quarantined => {
+                GpuRepairOutcome::Done if record.index == *index && !hold.quarantined => {
                     self.release_gpu(
-                        step,
+                        journal,
                         gpu,
                         &format!("{} by order {id}", repair.action),
                         false,
                     )?;
                 }
-                RepairOutcome::Late => {
+                GpuRepairOutcome::Late => {
                     let reason = format!(
                         "{why} (order {id}, {}); before: {}",
                         repair.action, hold.reason
                     );
                     self.hold_gpu(
-                        step,
+                        journal,
                         &agent,
                         &GpuRestriction {
                             quarantined: true,
@@ -251,10 +251,10 @@ impl ReplicatedState {
                     )?;
                 }
                 // The agent itself quarantines GPUs that compute wrong results.
-                RepairOutcome::Done
-                | RepairOutcome::Failed
-                | RepairOutcome::Unknown
-                | RepairOutcome::Wrong => {}
+                GpuRepairOutcome::Done
+                | GpuRepairOutcome::Failed
+                | GpuRepairOutcome::Unknown
+                | GpuRepairOutcome::Wrong => {}
             }
         }
         Ok(())

@@ -4,11 +4,11 @@
 //! it is the operator's, and may work at the other site. `izar_scheduler::planner::rollouts` decides.
 
 use izar_common::id::DeploymentId;
-use izar_common::wire::{Tagged, WireMessage};
+use izar_common::wire::{Extensible, WireMessage};
 use serde::{Deserialize, Serialize};
 
 use super::Deployment;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{ReplicatedConfig, ReplicatedState};
 
@@ -17,7 +17,7 @@ use crate::{ReplicatedConfig, ReplicatedState};
 pub struct RolloutStatus {
     /// The newest settings with which a worker became ready.
     pub proven: Deployment,
-    pub failure: Option<Tagged<RolloutFailure>>,
+    pub failure: Option<Extensible<RolloutFailure>>,
 }
 
 /// A change whose workers cannot start.
@@ -30,7 +30,7 @@ pub struct RolloutFailure {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct RolloutStatusRow(DeploymentId, Tagged<RolloutStatus>);
+pub(crate) struct RolloutStatusRow(DeploymentId, Extensible<RolloutStatus>);
 
 impl Deployment {
     /// Whether both deployments need the same workers, in whatever number.
@@ -100,15 +100,15 @@ impl ReplicatedConfig {
     /// Only a deployment that exists can have a row.
     pub(crate) fn set_rollout(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         id: &DeploymentId,
         new: Option<&RolloutStatus>,
     ) {
         if let Some(new) = new.filter(|_| self.deployments.contains_key(id)) {
-            step.save(&RolloutStatusRow(id.clone(), Tagged(new.clone())));
+            journal.save(&RolloutStatusRow(id.clone(), Extensible(new.clone())));
             self.rollouts.insert(id.clone(), new.clone());
         } else if let Some(old) = self.rollouts.remove(id) {
-            step.delete(&RolloutStatusRow(id.clone(), Tagged(old)));
+            journal.delete(&RolloutStatusRow(id.clone(), Extensible(old)));
         }
     }
 }
@@ -125,12 +125,12 @@ impl ReplicatedRow for RolloutStatusRow {
 
     fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         for (id, rollout) in &state.config.rollouts {
-            visit(&Self(id.clone(), Tagged(rollout.clone())));
+            visit(&Self(id.clone(), Extensible(rollout.clone())));
         }
     }
 
     fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
-        let Self(id, Tagged(rollout)) = self;
+        let Self(id, Extensible(rollout)) = self;
         state.config.rollouts.insert(id, rollout);
         Ok(())
     }

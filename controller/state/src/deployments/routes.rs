@@ -7,11 +7,11 @@
 use std::collections::BTreeSet;
 
 use izar_common::id::{DeploymentId, Hash};
-use izar_common::wire::{Tagged, WireMessage, level};
+use izar_common::wire::{Extensible, WireMessage, level};
 use serde::{Deserialize, Serialize};
 
 use super::Deployment;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::names::SettingId;
 use crate::base::rejection::{CommandRejection, check_capacity};
 use crate::base::rows::{self, ReplicatedRow};
@@ -43,7 +43,7 @@ pub struct WeightedRouteTarget {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct ModelRouteRow(DeploymentId, Tagged<ModelRoute>);
+pub(crate) struct ModelRouteRow(DeploymentId, Extensible<ModelRoute>);
 
 impl ModelRoute {
     /// The route that an alias is equivalent to.
@@ -118,9 +118,9 @@ impl ReplicatedState {
     /// Sets or removes a route. An alias of the same name is removed in the same step, so no request misses both.
     pub(crate) fn set_route(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         name: &DeploymentId,
-        route: Option<&Tagged<ModelRoute>>,
+        route: Option<&Extensible<ModelRoute>>,
     ) -> Result<(), CommandRejection> {
         let config = &mut self.config;
         let is_new = !config.routes.contains_key(name);
@@ -139,12 +139,12 @@ impl ReplicatedState {
                 }
             }
         }
-        config.store_route(step, name.clone(), route.cloned());
+        config.store_route(journal, name.clone(), route.cloned());
         // The other site gets the route before it loses the alias.
-        self.record_decision(step, SettingId::Route(name.clone()));
+        self.record_setting_change(journal, SettingId::Route(name.clone()));
         if self.config.aliases.contains_key(name) {
-            self.set_alias(step, name, None)?;
-            self.record_decision(step, SettingId::Alias(name.clone()));
+            self.set_alias(journal, name, None)?;
+            self.record_setting_change(journal, SettingId::Alias(name.clone()));
         }
         Ok(())
     }
@@ -164,15 +164,15 @@ impl ReplicatedConfig {
 
     pub(crate) fn store_route(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         name: DeploymentId,
-        new: Option<Tagged<ModelRoute>>,
+        new: Option<Extensible<ModelRoute>>,
     ) {
         if let Some(new) = new {
             self.routes.insert(name.clone(), new.clone());
-            step.save(&ModelRouteRow(name, new));
+            journal.save(&ModelRouteRow(name, new));
         } else if let Some(old) = self.routes.remove(&name) {
-            step.delete(&ModelRouteRow(name, old));
+            journal.delete(&ModelRouteRow(name, old));
         }
     }
 
@@ -234,7 +234,7 @@ impl ReplicatedConfig {
     fn routes_to(
         &self,
         id: &DeploymentId,
-    ) -> impl Iterator<Item = (&DeploymentId, &Tagged<ModelRoute>)> {
+    ) -> impl Iterator<Item = (&DeploymentId, &Extensible<ModelRoute>)> {
         let routes = self.routes.iter();
         routes.filter(move |(_, route)| route.deployments().any(|target| target == id))
     }
@@ -293,7 +293,7 @@ impl ReplicatedConfig {
             if other_kind != kind {
                 return Err(format!("{id} is {kind}, but {} is {other_kind}", other.id));
             }
-            if kind == EMBEDDER_DESCRIPTION && other.revision != deployment.revision {
+            if kind == EMBEDDER_KIND_DESCRIPTION && other.revision != deployment.revision {
                 return Err(format!(
                     "{id} and {} are different embedders, whose vectors cannot be compared",
                     other.id
@@ -310,13 +310,13 @@ impl ReplicatedConfig {
             Some(manifest) if manifest.is_language_model() => LANGUAGE_MODEL_DESCRIPTION,
             Some(manifest) if manifest.is_speech() => "a speech model",
             Some(manifest) if manifest.is_cross_encoder() => "a reranker",
-            Some(_) => EMBEDDER_DESCRIPTION,
+            Some(_) => EMBEDDER_KIND_DESCRIPTION,
         }
     }
 }
 
 const LANGUAGE_MODEL_DESCRIPTION: &str = "a language model";
-const EMBEDDER_DESCRIPTION: &str = "an embedder";
+const EMBEDDER_KIND_DESCRIPTION: &str = "an embedder";
 
 /// The audit trail records `reason`, so all reasons in this file are a stored format.
 fn route_rejection(route: &DeploymentId, reason: String) -> CommandRejection {

@@ -4,12 +4,12 @@
 //! is each site's own, and `izar_scheduler::scaling` decides it.
 
 use izar_common::id::{DeploymentId, WorkerId};
-use izar_common::wire::{Tagged, WireMessage};
+use izar_common::wire::{Extensible, WireMessage};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Deployment;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::CommandRejection;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedConfig, ReplicatedState};
@@ -37,7 +37,7 @@ pub struct AutoscalingState {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct AutoscalingRow(Tagged<AutoscalingState>);
+pub(crate) struct AutoscalingRow(Extensible<AutoscalingState>);
 
 impl ReplicatedConfig {
     /// The number of workers that a deployment should have now.
@@ -66,20 +66,20 @@ impl ReplicatedConfig {
     }
 
     /// Brings a deployment's replicas within their bounds. Whatever changes the bounds must call this.
-    pub(crate) fn clamp_scaled_replicas(&mut self, step: &mut ApplyStep, id: &DeploymentId) {
+    pub(crate) fn clamp_scaled_replicas(&mut self, journal: &mut ApplyJournal, id: &DeploymentId) {
         let Some(mut scaled) = self.scaled.remove(id) else {
             return;
         };
         let is_autoscaled = self.options_of(id).max_replicas.is_some();
         let Some(deployment) = self.deployments.get(id).filter(|_| is_autoscaled) else {
-            step.delete(&AutoscalingRow(Tagged(scaled)));
+            journal.delete(&AutoscalingRow(Extensible(scaled)));
             return;
         };
         scaled.raised_to = scaled
             .raised_to
             .map(|replicas| replicas.min(self.max_replicas(deployment)))
             .filter(|replicas| *replicas > deployment.replicas);
-        step.save(&AutoscalingRow(Tagged(scaled.clone())));
+        journal.save(&AutoscalingRow(Extensible(scaled.clone())));
         self.scaled.insert(id.clone(), scaled);
     }
 }
@@ -88,7 +88,7 @@ impl ReplicatedState {
     /// Applies a controller's decision, unless the number or its bounds have changed since.
     pub(crate) fn scale(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         change: &ScalingChange,
     ) -> Result<(), CommandRejection> {
         let config = &mut self.config;
@@ -107,14 +107,14 @@ impl ReplicatedState {
             let placement = placement.ok_or(CommandRejection::OutdatedPlan)?;
             placement.retiring_ms.get_or_insert(change.at_ms);
             config.plan.version += 1;
-            step.save(&config.plan);
+            journal.save(&config.plan);
         }
         let scaled = AutoscalingState {
             raised_to: Some(change.to),
             last: change.clone(),
         };
         config.scaled.insert(id.clone(), scaled);
-        config.clamp_scaled_replicas(step, id);
+        config.clamp_scaled_replicas(journal, id);
 
         let event = AuditEvent::Scaled {
             deployment: id.clone(),
@@ -122,7 +122,7 @@ impl ReplicatedState {
             to: change.to,
             reason: change.reason.clone(),
         };
-        self.audit(step, event);
+        self.audit(journal, event);
         Ok(())
     }
 }
@@ -139,12 +139,12 @@ impl ReplicatedRow for AutoscalingRow {
 
     fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         for scaled in state.config.scaled.values() {
-            visit(&Self(Tagged(scaled.clone())));
+            visit(&Self(Extensible(scaled.clone())));
         }
     }
 
     fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
-        let Self(Tagged(scaled)) = self;
+        let Self(Extensible(scaled)) = self;
         let id = scaled.last.deployment.clone();
         state.config.scaled.insert(id, scaled);
         Ok(())

@@ -21,9 +21,9 @@ pub(crate) struct DataOwner {
 
 /// The wipes that the source of a copy had applied, with their versions.
 #[derive(Debug, Default)]
-pub(crate) struct AppliedWipes(BTreeMap<ErasureId, u64>);
+pub(crate) struct WipesAppliedAtSource(BTreeMap<ErasureId, u64>);
 
-impl AppliedWipes {
+impl WipesAppliedAtSource {
     pub(crate) fn new<'a>(wipes: impl IntoIterator<Item = &'a ErasureRecord>) -> Self {
         let versions = wipes
             .into_iter()
@@ -39,7 +39,11 @@ impl AppliedWipes {
 
 impl ReplicatedState {
     /// Whether a wipe covers a copy.
-    pub(crate) fn is_copy_wiped(&self, owner: &DataOwner, source_wipes: &AppliedWipes) -> bool {
+    pub(crate) fn is_copy_wiped(
+        &self,
+        owner: &DataOwner,
+        source_wipes: &WipesAppliedAtSource,
+    ) -> bool {
         self.wipes_covering(owner)
             .any(|wipe| !source_wipes.has_applied(&wipe))
     }

@@ -4,11 +4,11 @@ use izar_common::blob;
 use izar_common::id::{ItemId, ProjectId, TenantId, TurnId};
 use izar_common::wire::{self, level};
 use izar_tables::sums::{DigestBucket, DigestRowCategory};
-use izar_tables::{SecondaryIndex, TableKey};
+use izar_tables::{EncodedTableKey, SecondaryIndex};
 
 use super::{DAY_MS, ERASE_ALL_ITEMS_ID, ErasureRecord};
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::names::{self, ErasureId, ErasureScope};
 use crate::base::rows::ReplicatedRow;
 
@@ -29,7 +29,7 @@ impl ErasureRecord {
         match erasure_id.1 {
             ErasureScope::Turn(turn) => DigestRowCategory::Erasures.bucket(turn.seed()),
             ErasureScope::All(_) => DigestRowCategory::Erasures
-                .bucket_by_name(&names::SharedRowId::Erasure(erasure_id.clone())),
+                .bucket_by_name(&names::CrossSiteRowId::Erasure(erasure_id.clone())),
         }
     }
 }
@@ -38,11 +38,11 @@ impl ReplicatedState {
     /// The erasures that a restore must repeat.
     pub fn erasures(&self) -> impl Iterator<Item = ErasureRecord> {
         self.bulk
-            .rows(TableKey::row::<ErasureRecord>().prefix_range())
+            .rows(EncodedTableKey::row::<ErasureRecord>().prefix_range())
     }
 
     pub(crate) fn erasure(&self, (project, scope): &ErasureId) -> Option<ErasureRecord> {
-        let prefix = TableKey::row::<ErasureRecord>().name(project.as_str());
+        let prefix = EncodedTableKey::row::<ErasureRecord>().name(project.as_str());
         self.bulk.get(&match scope {
             ErasureScope::All(tenant) => prefix.id(0).bytes(tenant.as_str().as_bytes()),
             ErasureScope::Turn(turn) => prefix.id(turn.0),
@@ -51,7 +51,7 @@ impl ReplicatedState {
 
     /// Whether an erasure names this turn.
     pub(crate) fn has_erasure(&self, project: &ProjectId, turn: TurnId) -> bool {
-        let prefix = TableKey::row::<ErasureRecord>().name(project.as_str());
+        let prefix = EncodedTableKey::row::<ErasureRecord>().name(project.as_str());
         self.bulk.has(&prefix.id(turn.0))
     }
 
@@ -101,7 +101,7 @@ impl ReplicatedState {
             let mut fields = entry.fields();
             fields.number();
             self.bulk
-                .get(&TableKey::row::<ErasureRecord>().bytes(fields.rest()))
+                .get(&EncodedTableKey::row::<ErasureRecord>().bytes(fields.rest()))
         })
     }
 
@@ -115,7 +115,8 @@ impl ReplicatedState {
         if permanent == 0 || self.level() < level::FEATURE_LEVEL_2 {
             return 0;
         }
-        let first_charged_day = (self.clamp_future_time(self.head.latest).ms() / DAY_MS)
+        let first_charged_day = (self.clamp_future_time(self.head.latest_change_time).ms()
+            / DAY_MS)
             .saturating_sub(ERASURE_CHARGE_DAYS);
         let days = SecondaryIndex::PermanentErasuresByDay
             .key()
@@ -129,18 +130,18 @@ impl ReplicatedState {
     }
 
     /// Stores an erasure, replacing any other with its id, and sends it to the other site.
-    pub(crate) fn record_erasure(&mut self, step: &mut ApplyStep, erasure: &ErasureRecord) {
-        self.forget_erasure(step, erasure.erasure_id());
-        self.bulk.save(step, erasure);
-        step.queue_for_partner(erasure);
+    pub(crate) fn record_erasure(&mut self, journal: &mut ApplyJournal, erasure: &ErasureRecord) {
+        self.forget_erasure(journal, erasure.erasure_id());
+        self.bulk.save(journal, erasure);
+        journal.queue_for_partner(erasure);
         self.index_erasure(erasure, 1);
-        self.head.last_erasure = step.index;
+        self.head.last_erasure_index = journal.index;
     }
 
-    pub(crate) fn forget_erasure(&mut self, step: &mut ApplyStep, erasure_id: ErasureId) {
+    pub(crate) fn forget_erasure(&mut self, journal: &mut ApplyJournal, erasure_id: ErasureId) {
         if let Some(erasure) = self.erasure(&erasure_id) {
-            self.bulk.delete(step, &erasure);
-            step.unqueue_for_partner(&erasure);
+            self.bulk.delete(journal, &erasure);
+            journal.unqueue_for_partner(&erasure);
             self.index_erasure(&erasure, -1);
         }
     }

@@ -3,18 +3,18 @@
 //! `retention` advances them.
 
 use izar_common::id::{ItemId, ProjectId, TenantId, TurnId};
-use izar_common::wire::{Tagged, WireMessage};
-use izar_tables::TableKey;
+use izar_common::wire::{Extensible, WireMessage};
+use izar_tables::EncodedTableKey;
 use serde::{Deserialize, Serialize};
 
-use super::{ERASE_ALL_ITEMS_ID, ErasureMark, ErasureRecord, marks};
+use super::{ERASE_ALL_ITEMS_ID, ErasureBookkeepingEntry, ErasureRecord, marks};
 use crate::base::names::ErasureScope;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedState};
 
 /// An erasure whose data is not all removed yet.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ErasureSweep(pub Tagged<ErasureSweepCursor>);
+pub(crate) struct ErasureSweep(pub Extensible<ErasureSweepCursor>);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ErasureSweepCursor {
@@ -27,29 +27,29 @@ pub(crate) struct ErasureSweepCursor {
     pub removed: u64,
     /// Set if a wipe began the sweep.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub round: Option<Tagged<WipeRound>>,
+    pub round: Option<Extensible<ProjectWipePass>>,
 }
 
 /// The data that a wipe's round scans. Attachments belong to both kinds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum WipeRoundTarget {
+pub(crate) enum WipeRoundDataKind {
     Contexts,
     Items,
 }
 
 /// The sweep of a wipe: one pass through a project's contexts or items.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct WipeRound {
+pub(crate) struct ProjectWipePass {
     pub tenant: TenantId,
     pub project: ProjectId,
-    pub target: WipeRoundTarget,
+    pub target: WipeRoundDataKind,
     /// Grows if another wipe restarts the round, which invalidates its earlier marks.
     pub number: u64,
     /// Only marks are left to remove.
     pub is_ending: bool,
 }
 
-impl WipeRoundTarget {
+impl WipeRoundDataKind {
     /// The audit record for `count` removed turns or items.
     pub(crate) fn audit_event(self, project: &ProjectId, count: u64) -> AuditEvent {
         AuditEvent::Erased {
@@ -60,13 +60,13 @@ impl WipeRoundTarget {
     }
 }
 
-impl WipeRound {
+impl ProjectWipePass {
     pub(crate) fn id(&self) -> Vec<u8> {
         round_id(&self.tenant, &self.project, self.target)
     }
 
-    pub(crate) fn spared_mark(&self, id: TurnId) -> ErasureMark {
-        ErasureMark::Spared(self.id(), self.number, id)
+    pub(crate) fn spared_mark(&self, id: TurnId) -> ErasureBookkeepingEntry {
+        ErasureBookkeepingEntry::Spared(self.id(), self.number, id)
     }
 }
 
@@ -74,14 +74,14 @@ impl ReplicatedState {
     /// Whether erased data is hidden but not yet removed.
     pub fn has_pending_erasures(&self) -> bool {
         self.bulk
-            .entries(TableKey::row::<ErasureSweep>().prefix_range())
+            .entries(EncodedTableKey::row::<ErasureSweep>().prefix_range())
             .next()
             .is_some()
     }
 
     /// Whether erased data of one project is hidden but not yet removed.
     pub(crate) fn is_erasing(&self, project: &ProjectId) -> bool {
-        let sweeps = TableKey::row::<ErasureSweep>()
+        let sweeps = EncodedTableKey::row::<ErasureSweep>()
             .name(project.as_str())
             .prefix_range();
         self.bulk.entries(sweeps).next().is_some()
@@ -94,7 +94,7 @@ impl ReplicatedState {
             .pending_erasure(project, ErasureScope::Turn(ERASE_ALL_ITEMS_ID))
             .filter(|erasure| erasure.tenant == *tenant)
             .map(|erasure| lowest_id_at(erasure.at_ms.saturating_add(1)));
-        let below = by_time.max(self.wiped_below(tenant, project, WipeRoundTarget::Items))?;
+        let below = by_time.max(self.wiped_below(tenant, project, WipeRoundDataKind::Items))?;
         Some(ItemId(TurnId(below.checked_sub(1)?)))
     }
 
@@ -106,7 +106,7 @@ impl ReplicatedState {
     ) -> Option<u128> {
         let erasure = self.pending_erasure(project, ErasureScope::All(tenant.clone()));
         let by_time = erasure.map(|erasure| lowest_id_at(erasure.at_ms));
-        by_time.max(self.wiped_below(tenant, project, WipeRoundTarget::Contexts))
+        by_time.max(self.wiped_below(tenant, project, WipeRoundDataKind::Contexts))
     }
 
     fn pending_erasure(&self, project: &ProjectId, scope: ErasureScope) -> Option<ErasureRecord> {
@@ -119,7 +119,7 @@ impl ReplicatedState {
         &self,
         tenant: &TenantId,
         project: &ProjectId,
-        target: WipeRoundTarget,
+        target: WipeRoundDataKind,
     ) -> Option<u128> {
         let round = self.active_wipe_round(tenant, project, target)?;
         let spared = marks::spared_prefix(&round.id()).number(round.number);
@@ -132,19 +132,21 @@ impl ReplicatedState {
         &self,
         tenant: &TenantId,
         project: &ProjectId,
-        target: WipeRoundTarget,
-    ) -> Option<WipeRound> {
-        let ErasureSweep(Tagged(cursor)) = self.stored_sweep(&round_id(tenant, project, target))?;
+        target: WipeRoundDataKind,
+    ) -> Option<ProjectWipePass> {
+        let ErasureSweep(Extensible(cursor)) =
+            self.stored_sweep(&round_id(tenant, project, target))?;
         Some(cursor.round?.0).filter(|round| !round.is_ending)
     }
 
     pub(crate) fn stored_sweep(&self, id: &[u8]) -> Option<ErasureSweep> {
-        self.bulk.get(&TableKey::row::<ErasureSweep>().bytes(id))
+        self.bulk
+            .get(&EncodedTableKey::row::<ErasureSweep>().bytes(id))
     }
 }
 
-pub(crate) fn sweep_key(erasure: &ErasureRecord) -> TableKey {
-    TableKey::row::<ErasureSweep>().bytes(erasure.id().as_ref())
+pub(crate) fn sweep_key(erasure: &ErasureRecord) -> EncodedTableKey {
+    EncodedTableKey::row::<ErasureSweep>().bytes(erasure.id().as_ref())
 }
 
 /// The lowest id that can be created at the time `ms`.
@@ -153,8 +155,10 @@ fn lowest_id_at(ms: u64) -> u128 {
 }
 
 /// The id of a wipe's round. Like the id of any sweep, it begins with the project. No erasure's id has the rest.
-fn round_id(tenant: &TenantId, project: &ProjectId, target: WipeRoundTarget) -> Vec<u8> {
-    let reserved = TableKey(Vec::new()).name(project.as_str()).id(u128::MAX);
+fn round_id(tenant: &TenantId, project: &ProjectId, target: WipeRoundDataKind) -> Vec<u8> {
+    let reserved = EncodedTableKey(Vec::new())
+        .name(project.as_str())
+        .id(u128::MAX);
     reserved.bytes(&[target as u8]).name(tenant.as_str()).0
 }
 

@@ -1,10 +1,10 @@
 //! Decodes what an erasure is about. Its record is a frozen format with one optional id, so reserved ids stand
-//! for everything but a turn or an item. Reserve no more: another target needs a tagged successor.
+//! for everything but a turn or an item. Reserve no more: another target needs an extensible successor.
 
 use izar_common::id::{ItemId, TurnId};
 use izar_common::wire::level;
 
-use super::users::ExchangeSource;
+use super::users::ExchangeErasureLink;
 use super::wipes::WipeScope;
 use super::{ERASE_ALL_ITEMS_ID, ErasureRecord};
 use crate::turns::user::EndUserDigest;
@@ -32,7 +32,11 @@ impl ErasureTarget {
             Some(ERASE_ALL_ITEMS_ID) => return Self::EarlierItems,
             Some(id) => id,
         };
-        let user = || ExchangeSource::decode(ItemId(id)).user().map(Self::User);
+        let user = || {
+            ExchangeErasureLink::decode(ItemId(id))
+                .user()
+                .map(Self::User)
+        };
         [
             WipeScope::Conversations,
             WipeScope::Tenant,

@@ -10,7 +10,7 @@
 //! each wipe, and is never compared with the time of any stored data.
 
 use izar_common::id::{ProjectId, TenantId};
-use izar_tables::TableKey;
+use izar_tables::EncodedTableKey;
 
 use super::{ErasureRecord, ErasureTarget};
 use crate::ReplicatedState;
@@ -57,7 +57,7 @@ impl ReplicatedState {
     /// The wipes of a project and of its tenant that this site has applied.
     pub fn applied_wipes(&self, tenant: &TenantId, project: &ProjectId) -> Vec<ErasureRecord> {
         let recorded = |name: &str, scope: WipeScope| {
-            let ids = TableKey::row::<ErasureRecord>()
+            let ids = EncodedTableKey::row::<ErasureRecord>()
                 .name(name)
                 .number(scope as u64);
             self.bulk.rows::<ErasureRecord>(ids.prefix_range())

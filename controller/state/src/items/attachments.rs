@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 
 use izar_common::id::{ItemId, ProjectId, TenantId, TurnId};
 
-use super::{ItemKind, ItemPart, ProjectItem};
+use super::{ItemKind, ProjectItem, ProjectItemPart};
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::names::ContextLink;
 
 /// The owners of a turn's images: the first turn of its context, its parent and itself. These are the
@@ -51,7 +51,7 @@ impl ReplicatedState {
         &'a self,
         project: &'a ProjectId,
         turn: TurnId,
-    ) -> impl Iterator<Item = Vec<ItemPart>> {
+    ) -> impl Iterator<Item = Vec<ProjectItemPart>> {
         let owned: BTreeSet<_> = self.owned_ids(project, ItemId(turn)).collect();
         owned
             .into_iter()
@@ -73,20 +73,24 @@ impl ReplicatedState {
     /// Drops the body of a background request, if that is an item.
     pub(crate) fn drop_request_body(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         project: &ProjectId,
         turn: TurnId,
     ) {
         for item in self.attachments_where(project, turn, |item| item.kind == ItemKind::Request) {
-            self.drop_item(step, &item.qualified_id());
+            self.drop_item(journal, &item.qualified_id());
         }
     }
 
     /// Drops the unclaimed attachments that an erasure of their whole project covers.
-    pub(crate) fn drop_erased_attachments(&mut self, step: &mut ApplyStep, project: &ProjectId) {
+    pub(crate) fn drop_erased_attachments(
+        &mut self,
+        journal: &mut ApplyJournal,
+        project: &ProjectId,
+    ) {
         for item in self.unclaimed_attachments(project) {
             if self.is_erased_attachment(&item) {
-                self.drop_item(step, &item.qualified_id());
+                self.drop_item(journal, &item.qualified_id());
             }
         }
     }
@@ -94,13 +98,13 @@ impl ReplicatedState {
     /// Drops all of a tenant's unclaimed attachments in a project.
     pub(crate) fn drop_unclaimed_attachments(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         tenant: &TenantId,
         project: &ProjectId,
     ) {
         for item in self.unclaimed_attachments(project) {
             if item.tenant == *tenant {
-                self.drop_item(step, &item.qualified_id());
+                self.drop_item(journal, &item.qualified_id());
             }
         }
     }

@@ -1,7 +1,7 @@
 //! The work queue of documents and tuning jobs: those that have neither a result nor a failure, by tenant and age.
 
 use izar_common::id::{ItemId, ProjectId, SiteId, TenantId};
-use izar_tables::{SecondaryIndex, TableEntry, TableKey};
+use izar_tables::{EncodedTableKey, SecondaryIndex, TableEntry};
 
 use super::index::item_id;
 use super::{ItemCategory, ItemKind, ProjectItem};
@@ -11,7 +11,7 @@ use crate::ReplicatedState;
 const MAX_SKIPPED_HIDDEN_ITEMS: usize = 100;
 
 /// What the key of a backlog entry says.
-struct BacklogKeyFields {
+struct ItemBacklogKey {
     tenant: TenantId,
     site: SiteId,
     id: ItemId,
@@ -98,11 +98,11 @@ impl ReplicatedState {
     }
 }
 
-fn backlog_prefix(category: ItemCategory) -> TableKey {
+fn backlog_prefix(category: ItemCategory) -> EncodedTableKey {
     SecondaryIndex::Backlog.key().bytes(&[category as u8])
 }
 
-fn backlog_key(item: &ProjectItem) -> TableKey {
+fn backlog_key(item: &ProjectItem) -> EncodedTableKey {
     backlog_prefix(item.kind.category())
         .name(item.tenant.as_str())
         .name(item.site.as_str())
@@ -110,10 +110,10 @@ fn backlog_key(item: &ProjectItem) -> TableKey {
         .name(item.project.as_str())
 }
 
-fn parse_backlog_key(entry: &TableEntry) -> BacklogKeyFields {
+fn parse_backlog_key(entry: &TableEntry) -> ItemBacklogKey {
     let mut fields = entry.fields();
     let _category = fields.byte();
-    BacklogKeyFields {
+    ItemBacklogKey {
         tenant: fields.name(),
         site: fields.name(),
         id: item_id(fields.id()),

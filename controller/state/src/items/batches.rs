@@ -10,7 +10,7 @@ use izar_tables::SecondaryIndex;
 use super::index::{item_key, last_id};
 use super::{ItemCategory, ItemKind, ProjectItem};
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::CommandRejection;
 
 /// The limit on a project's unfinished batches. Each has a task on the leader.
@@ -35,13 +35,13 @@ impl ReplicatedState {
     }
 
     /// If `item` ends a batch, drops the batch's results, complete or not.
-    pub(super) fn drop_replaced_results(&mut self, step: &mut ApplyStep, item: &ProjectItem) {
+    pub(super) fn drop_replaced_results(&mut self, journal: &mut ApplyJournal, item: &ProjectItem) {
         let (ItemKind::BatchEnd, Some(batch)) = (&item.kind, item.owners.last()) else {
             return;
         };
         let results = self.owned_ids_in_category(&item.project, *batch, ItemCategory::BatchResults);
         for id in results.collect::<Vec<_>>() {
-            self.drop_item(step, &(item.project.clone(), id));
+            self.drop_item(journal, &(item.project.clone(), id));
         }
     }
 

@@ -6,22 +6,22 @@
 use std::ops::{Bound, RangeBounds};
 
 use izar_common::id::{ItemId, ProjectId, TurnId};
-use izar_tables::{KeyRange, SecondaryIndex, TableEntry, TableKey};
+use izar_tables::{EncodedTableKey, KeyRange, SecondaryIndex, TableEntry};
 
-use super::{ItemCategory, ItemPart, ProjectItem, QualifiedItemId};
+use super::{ItemCategory, ProjectItem, ProjectItemPart, QualifiedItemId};
 use crate::ReplicatedState;
 
 /// An item that expires, unless its other parts or the turn that it is attached to arrive.
 #[derive(Debug, Default)]
-pub(super) struct PendingItem {
+pub(super) struct IncompleteProjectItem {
     arrived_parts: u16,
     /// When the latest of these parts arrived.
     last_part_ms: u64,
     pub is_unclaimed: bool,
 }
 
-impl PendingItem {
-    fn key_by_time(&self, item: &ProjectItem) -> TableKey {
+impl IncompleteProjectItem {
+    fn key_by_time(&self, item: &ProjectItem) -> EncodedTableKey {
         let prefix = SecondaryIndex::PendingItemsByTime
             .key()
             .number(self.last_part_ms);
@@ -39,15 +39,18 @@ impl PendingItem {
 }
 
 impl ReplicatedState {
-    pub fn part(&self, project: &ProjectId, id: ItemId, index: u16) -> Option<ItemPart> {
+    pub fn part(&self, project: &ProjectId, id: ItemId, index: u16) -> Option<ProjectItemPart> {
         self.bulk
             .get(&row_prefix(project).id(id.0.0).bytes(&index.to_be_bytes()))
     }
 
     /// All parts in the order of their rows, including those of hidden and unfinished items.
-    pub fn parts(&self, after: Option<&ItemPart>) -> impl Iterator<Item = ItemPart> + use<'_> {
-        let mut range = TableKey::row::<ItemPart>().prefix_range();
-        if let Some(ItemPart { item, index, .. }) = after {
+    pub fn parts(
+        &self,
+        after: Option<&ProjectItemPart>,
+    ) -> impl Iterator<Item = ProjectItemPart> + use<'_> {
+        let mut range = EncodedTableKey::row::<ProjectItemPart>().prefix_range();
+        if let Some(ProjectItemPart { item, index, .. }) = after {
             range = range.after(
                 row_prefix(&item.project)
                     .id(item.id.0.0)
@@ -57,7 +60,10 @@ impl ReplicatedState {
         self.bulk.rows(range)
     }
 
-    pub(super) fn parts_in(&self, project: &ProjectId) -> impl Iterator<Item = ItemPart> + use<'_> {
+    pub(super) fn parts_in(
+        &self,
+        project: &ProjectId,
+    ) -> impl Iterator<Item = ProjectItemPart> + use<'_> {
         self.bulk.rows(row_prefix(project).prefix_range())
     }
 
@@ -65,7 +71,7 @@ impl ReplicatedState {
         &self,
         project: &ProjectId,
         id: ItemId,
-    ) -> impl Iterator<Item = ItemPart> + use<'_> {
+    ) -> impl Iterator<Item = ProjectItemPart> + use<'_> {
         self.bulk
             .rows(row_prefix(project).id(id.0.0).prefix_range())
     }
@@ -84,7 +90,7 @@ impl ReplicatedState {
         let mut previous = None;
         let parts = self
             .bulk
-            .rows::<ItemPart>(id_range(row_prefix(project), from.., None));
+            .rows::<ProjectItemPart>(id_range(row_prefix(project), from.., None));
         parts
             .map(|part| part.item)
             .filter(move |item| previous.replace(item.id) != Some(item.id))
@@ -146,7 +152,7 @@ impl ReplicatedState {
                     .name(project.as_str())
                     .prefix_range(),
             )
-            .filter(|entry| PendingItem::from_value(&entry.value).is_unclaimed)
+            .filter(|entry| IncompleteProjectItem::from_value(&entry.value).is_unclaimed)
             .map(last_id)
     }
 
@@ -161,14 +167,18 @@ impl ReplicatedState {
         })
     }
 
-    pub(super) fn pending_item(&self, project: &ProjectId, id: ItemId) -> Option<PendingItem> {
+    pub(super) fn pending_item(
+        &self,
+        project: &ProjectId,
+        id: ItemId,
+    ) -> Option<IncompleteProjectItem> {
         let value = self
             .bulk
             .value(&item_key(SecondaryIndex::PendingItems, project, id))?;
-        Some(PendingItem::from_value(&value))
+        Some(IncompleteProjectItem::from_value(&value))
     }
 
-    pub(super) fn set_pending(&mut self, item: &ProjectItem, pending: &PendingItem) {
+    pub(super) fn set_pending(&mut self, item: &ProjectItem, pending: &IncompleteProjectItem) {
         self.unset_pending(item);
         if pending.arrived_parts < item.parts || pending.is_unclaimed {
             let value = [
@@ -194,7 +204,7 @@ impl ReplicatedState {
     }
 
     /// Adds a part to the indexes, after its row has been stored.
-    pub(super) fn index_part(&mut self, part: &ItemPart) {
+    pub(super) fn index_part(&mut self, part: &ProjectItemPart) {
         let item = &part.item;
         self.items.increment();
         self.bulk.charge(&item.tenant, part.charged_bytes());
@@ -253,9 +263,9 @@ impl ReplicatedState {
     /// The different values of the field that follows `prefix` in an index, with one look-up for each.
     pub(super) fn distinct_field_values<T>(
         &self,
-        prefix: &TableKey,
+        prefix: &EncodedTableKey,
         read_field: impl Fn(&TableEntry) -> T,
-        append_field: impl Fn(TableKey, &T) -> TableKey,
+        append_field: impl Fn(EncodedTableKey, &T) -> EncodedTableKey,
     ) -> Vec<T> {
         let mut values = Vec::new();
         let mut rest = prefix.clone().prefix_range();
@@ -271,18 +281,18 @@ impl ReplicatedState {
     }
 }
 
-fn row_prefix(project: &ProjectId) -> TableKey {
-    TableKey::row::<ItemPart>().name(project.as_str())
+fn row_prefix(project: &ProjectId) -> EncodedTableKey {
+    EncodedTableKey::row::<ProjectItemPart>().name(project.as_str())
 }
 
 /// The key of an item in an index, or the prefix of its entries there.
-pub(super) fn item_key(index: SecondaryIndex, project: &ProjectId, id: ItemId) -> TableKey {
+pub(super) fn item_key(index: SecondaryIndex, project: &ProjectId, id: ItemId) -> EncodedTableKey {
     index.key().name(project.as_str()).id(id.0.0)
 }
 
 /// The keys in which `prefix` is followed by one of `ids` that is also greater than `above`.
 pub(super) fn id_range(
-    prefix: TableKey,
+    prefix: EncodedTableKey,
     ids: impl RangeBounds<ItemId>,
     above: Option<ItemId>,
 ) -> KeyRange {

@@ -7,7 +7,7 @@ mod changes;
 mod versions;
 
 use izar_common::id::{ItemId, ProjectId};
-use izar_tables::{SecondaryIndex, TableKey};
+use izar_tables::{EncodedTableKey, SecondaryIndex};
 
 use super::index::{self, item_id, item_key, last_id, pack, unpack};
 use super::{ItemCategory, ItemKind, PaginationWindow, ProjectItem};
@@ -53,7 +53,7 @@ const SEARCHABLE_BYTES_COUNTER: u8 = 5;
 
 /// What one file adds to the totals of its knowledge base.
 #[derive(Debug, Default, PartialEq)]
-struct KnowledgeFileSummary {
+struct KnowledgeFileTotals {
     /// Its originals by status. There are two if both sites have added the file at the same time.
     status_counts: [i64; 3],
     /// [`SearchableFile::id`], and the id of its passages. A withdrawn file has none.
@@ -83,7 +83,7 @@ impl SearchableFile {
     }
 }
 
-impl KnowledgeFileSummary {
+impl KnowledgeFileTotals {
     fn from_value(value: &[u8]) -> Self {
         let [counts @ .., id, passages, bytes] = unpack::<6>(value);
         Self {
@@ -307,7 +307,7 @@ impl ReplicatedState {
         }
         let key =
             item_key(SecondaryIndex::KnowledgeBaseFiles, project, knowledge_base).id(file.0.0);
-        if new == KnowledgeFileSummary::default() {
+        if new == KnowledgeFileTotals::default() {
             self.bulk.unset(key)
         } else {
             self.bulk.set(key, &new.to_value())
@@ -351,12 +351,12 @@ impl ReplicatedState {
         project: &ProjectId,
         knowledge_base: ItemId,
         file: ItemId,
-    ) -> KnowledgeFileSummary {
+    ) -> KnowledgeFileTotals {
         let value = self.bulk.value(
             &item_key(SecondaryIndex::KnowledgeBaseFiles, project, knowledge_base).id(file.0.0),
         );
         value
-            .map(|value| KnowledgeFileSummary::from_value(&value))
+            .map(|value| KnowledgeFileTotals::from_value(&value))
             .unwrap_or_default()
     }
 
@@ -366,8 +366,8 @@ impl ReplicatedState {
         project: &ProjectId,
         knowledge_base: ItemId,
         file: ItemId,
-    ) -> KnowledgeFileSummary {
-        let mut summary = KnowledgeFileSummary::default();
+    ) -> KnowledgeFileTotals {
+        let mut summary = KnowledgeFileTotals::default();
         if !self.is_item_complete(project, file) {
             return summary;
         }
@@ -403,11 +403,15 @@ fn xor_ids(one: ItemId, other: ItemId) -> ItemId {
     item_id(one.0.0 ^ other.0.0)
 }
 
-fn originals_prefix(project: &ProjectId, knowledge_base: ItemId, file: ItemId) -> TableKey {
+fn originals_prefix(project: &ProjectId, knowledge_base: ItemId, file: ItemId) -> EncodedTableKey {
     item_key(SecondaryIndex::OriginalDocuments, project, knowledge_base).id(file.0.0)
 }
 
-fn status_prefix(project: &ProjectId, knowledge_base: ItemId, status: DocumentStatus) -> TableKey {
+fn status_prefix(
+    project: &ProjectId,
+    knowledge_base: ItemId,
+    status: DocumentStatus,
+) -> EncodedTableKey {
     item_key(
         SecondaryIndex::KnowledgeBaseFilesByStatus,
         project,
@@ -416,7 +420,7 @@ fn status_prefix(project: &ProjectId, knowledge_base: ItemId, status: DocumentSt
     .bytes(&[status as u8])
 }
 
-fn counter_key(project: &ProjectId, knowledge_base: ItemId, counter: u8) -> TableKey {
+fn counter_key(project: &ProjectId, knowledge_base: ItemId, counter: u8) -> EncodedTableKey {
     item_key(
         SecondaryIndex::KnowledgeBaseCounters,
         project,

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::index::item_id;
 use super::{ProjectItem, QualifiedItemId};
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::site_date::CLOCK_TOLERANCE_MS;
 
 /// When a lifetime ends, by this site's date.
@@ -54,7 +54,7 @@ impl ReplicatedState {
     /// that followed. Its lifetime restarts at the last jump, until that happens under a trusted date.
     pub(crate) fn recheck_file_expiry(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         name: &QualifiedItemId,
     ) -> Option<ProjectItem> {
         let file = self.stored_item(&name.0, name.1)?;
@@ -76,7 +76,7 @@ impl ReplicatedState {
         } else {
             return Some(file);
         }
-        self.replace_tags(step, &file, tags);
+        self.replace_tags(journal, &file, tags);
         None
     }
 

@@ -4,14 +4,14 @@ use std::cmp::Ordering;
 use std::ops::{Bound, RangeBounds};
 
 use izar_common::id::{ItemId, ProjectId};
-use izar_tables::{SecondaryIndex, TableKey};
+use izar_tables::{EncodedTableKey, SecondaryIndex};
 
 use super::index::{self, item_id, last_id};
 use super::{ItemCategory, ProjectItem};
 use crate::ReplicatedState;
 
 /// The categories that clients list. Every other item belongs to one of these, or to a turn.
-pub const LISTED_CATEGORIES: [ItemCategory; 5] = [
+pub const CLIENT_LISTABLE_ITEM_CATEGORIES: [ItemCategory; 5] = [
     ItemCategory::File,
     ItemCategory::Store,
     ItemCategory::Job,
@@ -76,7 +76,7 @@ impl PaginationWindow {
 }
 
 impl ReplicatedState {
-    /// The items of a project in one of the [`LISTED_CATEGORIES`], oldest first.
+    /// The items of a project in one of the [`CLIENT_LISTABLE_ITEM_CATEGORIES`], oldest first.
     pub fn items<'a>(
         &'a self,
         project: &'a ProjectId,
@@ -123,7 +123,7 @@ impl ReplicatedState {
 
     /// Whether a project has any item that clients can list.
     pub fn has_items(&self, project: &ProjectId) -> bool {
-        LISTED_CATEGORIES
+        CLIENT_LISTABLE_ITEM_CATEGORIES
             .into_iter()
             .any(|category| self.items(project, category, ..).next().is_some())
     }
@@ -132,7 +132,7 @@ impl ReplicatedState {
     pub(super) fn index_page(
         &self,
         project: &ProjectId,
-        prefix: TableKey,
+        prefix: EncodedTableKey,
         window: &PaginationWindow,
     ) -> Vec<ItemId> {
         let hidden_through = self.hidden_items_through(project);
@@ -152,7 +152,7 @@ impl ReplicatedState {
 
     pub(super) fn index_in_list(&mut self, item: &ProjectItem, is_present: bool) {
         let category = item.kind.category();
-        if LISTED_CATEGORIES.contains(&category) {
+        if CLIENT_LISTABLE_ITEM_CATEGORIES.contains(&category) {
             self.bulk.set_presence(
                 list_prefix(SecondaryIndex::ListedItems, &item.project, category).id(item.id.0.0),
                 is_present,
@@ -164,6 +164,10 @@ impl ReplicatedState {
     }
 }
 
-fn list_prefix(index: SecondaryIndex, project: &ProjectId, category: ItemCategory) -> TableKey {
+fn list_prefix(
+    index: SecondaryIndex,
+    project: &ProjectId,
+    category: ItemCategory,
+) -> EncodedTableKey {
     index.key().name(project.as_str()).bytes(&[category as u8])
 }

@@ -12,14 +12,14 @@ use std::fmt;
 
 use izar_common::id::{Hash, ItemId, ProjectId};
 use izar_common::wire::peer::raw_bytes;
-use izar_common::wire::{Tagged, WireMessage};
-use izar_tables::{SecondaryIndex, TableKey};
+use izar_common::wire::{Extensible, WireMessage};
+use izar_tables::{EncodedTableKey, SecondaryIndex};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{ItemKind, ItemPart, ProjectItem};
+use super::{ItemKind, ProjectItem, ProjectItemPart};
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::CommandRejection;
 use crate::base::rows::{self, ReplicatedRow};
 
@@ -29,9 +29,10 @@ pub struct ObjectSpaceId(pub u64);
 
 /// The folder of one life in the object store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ObjectSpace {
+pub struct LifeObjectStoreRoot {
     pub id: ObjectSpaceId,
-    pub life: u64,
+    #[serde(rename = "life")]
+    pub life_number: u64,
     /// The only life that may change it.
     pub owner: u64,
 }
@@ -50,7 +51,7 @@ pub struct ModelFileObject {
 
 /// Objects that are deleted together. Displayed as its path within a space.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ObjectFolder {
+pub enum ObjectStoreFolder {
     File(ProjectId, ItemId),
     Model(Hash, u64),
 }
@@ -61,15 +62,15 @@ pub enum ObjectStoreTask {
     /// Moves a part that came through the log to the object store: it is from the other site, or from a tenant's
     /// backup.
     Move(ProjectId, ItemId, u16),
-    Delete(ObjectFolder),
+    Delete(ObjectStoreFolder),
     /// Deletes a folder once more, because a write may have been in flight during the first deletion. Has the time of
     /// that deletion.
-    Recheck(u64, ObjectFolder),
+    Recheck(u64, ObjectStoreFolder),
 }
 
 /// The tasks of one kind. The numbers are in the keys of rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ObjectTaskQueue {
+pub enum ObjectStoreTaskKind {
     Moves = 0,
     FileDeletions = 1,
     ModelDeletions = 2,
@@ -86,9 +87,9 @@ pub enum ObjectStoreCommand {
         lost: Vec<ObjectSpaceId>,
     },
     /// Stores a new part whose text is the sealed pointer to its object.
-    Put(ItemPart, #[serde(with = "raw_bytes")] Vec<u8>),
+    Put(ProjectItemPart, #[serde(with = "raw_bytes")] Vec<u8>),
     /// Replaces the text of a part by such a pointer.
-    Moved(ItemPart, #[serde(with = "raw_bytes")] Vec<u8>),
+    Moved(ProjectItemPart, #[serde(with = "raw_bytes")] Vec<u8>),
     Done(ObjectStoreTask),
     BeginModelFile {
         hash: Hash,
@@ -104,49 +105,49 @@ pub enum ObjectStoreCommand {
 
 /// The row of a space or of a model's file.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum ObjectStoreRow {
-    Space(Tagged<ObjectSpace>),
-    ModelFile(Tagged<ModelFileObject>),
+pub(crate) enum ObjectStoreContentRow {
+    Space(Extensible<LifeObjectStoreRoot>),
+    ModelFile(Extensible<ModelFileObject>),
 }
 
 /// The site's spaces and model files in the object store.
 #[derive(Debug, Default)]
 pub(crate) struct ObjectStoreState {
     /// Oldest first.
-    spaces: Vec<ObjectSpace>,
+    spaces: Vec<LifeObjectStoreRoot>,
     model_files: BTreeMap<Hash, ModelFileObject>,
 }
 
-impl ObjectTaskQueue {
-    fn counter_key(self) -> TableKey {
+impl ObjectStoreTaskKind {
+    fn counter_key(self) -> EncodedTableKey {
         SecondaryIndex::ObjectTasks.key().bytes(&[self as u8])
     }
 }
 
 impl ObjectStoreTask {
-    fn queue(&self) -> ObjectTaskQueue {
+    fn queue(&self) -> ObjectStoreTaskKind {
         match self {
-            Self::Move(..) => ObjectTaskQueue::Moves,
-            Self::Delete(ObjectFolder::File(..)) => ObjectTaskQueue::FileDeletions,
-            Self::Delete(ObjectFolder::Model(..)) => ObjectTaskQueue::ModelDeletions,
-            Self::Recheck(..) => ObjectTaskQueue::Rechecks,
+            Self::Move(..) => ObjectStoreTaskKind::Moves,
+            Self::Delete(ObjectStoreFolder::File(..)) => ObjectStoreTaskKind::FileDeletions,
+            Self::Delete(ObjectStoreFolder::Model(..)) => ObjectStoreTaskKind::ModelDeletions,
+            Self::Recheck(..) => ObjectStoreTaskKind::Rechecks,
         }
     }
 
-    fn move_part(part: &ItemPart) -> Self {
+    fn move_part(part: &ProjectItemPart) -> Self {
         Self::Move(part.item.project.clone(), part.item.id, part.index)
     }
 }
 
-impl ObjectFolder {
+impl ObjectStoreFolder {
     pub fn of_item(item: &ProjectItem) -> Self {
         Self::File(item.project.clone(), item.id)
     }
 }
 
 impl ModelFileObject {
-    pub fn folder(&self) -> ObjectFolder {
-        ObjectFolder::Model(self.hash, self.began)
+    pub fn folder(&self) -> ObjectStoreFolder {
+        ObjectStoreFolder::Model(self.hash, self.began)
     }
 }
 
@@ -170,21 +171,21 @@ impl ObjectStoreState {
 
 impl ReplicatedState {
     /// Oldest first. There is none unless the site has used an object store.
-    pub fn spaces(&self) -> &[ObjectSpace] {
+    pub fn spaces(&self) -> &[LifeObjectStoreRoot] {
         &self.objects.spaces
     }
 
     /// Where this life puts new objects.
     pub fn own_space(&self) -> Option<ObjectSpaceId> {
         let newest = self.spaces().last()?;
-        (newest.life == self.incarnation()).then_some(newest.id)
+        (newest.life_number == self.life_number()).then_some(newest.id)
     }
 
     /// Whether this life may write and delete in a space.
     pub fn owns_space(&self, id: ObjectSpaceId) -> bool {
         self.spaces()
             .iter()
-            .any(|space| space.id == id && space.owner == self.incarnation())
+            .any(|space| space.id == id && space.owner == self.life_number())
     }
 
     /// Whether an item's content goes to the object store. A tenant with storage of its own keeps everything there.
@@ -210,22 +211,22 @@ impl ReplicatedState {
     }
 
     /// Whether a folder must stay after all. An unfinished file can expire, and then arrive again.
-    pub fn needs_folder(&self, folder: &ObjectFolder) -> bool {
-        matches!(folder, ObjectFolder::File(project, id) if self.stored_item(project, *id).is_some())
+    pub fn needs_folder(&self, folder: &ObjectStoreFolder) -> bool {
+        matches!(folder, ObjectStoreFolder::File(project, id) if self.stored_item(project, *id).is_some())
     }
 
     /// A page of a queue. Rechecks are in the order of their times.
     pub fn object_tasks(
         &self,
-        queue: ObjectTaskQueue,
+        queue: ObjectStoreTaskKind,
         after: Option<&ObjectStoreTask>,
         limit: usize,
     ) -> Vec<ObjectStoreTask> {
-        let mut range = TableKey::row::<ObjectStoreTask>()
+        let mut range = EncodedTableKey::row::<ObjectStoreTask>()
             .bytes(&[queue as u8])
             .prefix_range();
         if let Some(task) = after {
-            range = range.after(TableKey(rows::key(task)));
+            range = range.after(EncodedTableKey(rows::key(task)));
         }
         self.bulk
             .rows::<ObjectStoreTask>(range)
@@ -233,45 +234,45 @@ impl ReplicatedState {
             .collect()
     }
 
-    pub fn count_object_tasks(&self, queue: ObjectTaskQueue) -> u64 {
+    pub fn count_object_tasks(&self, queue: ObjectStoreTaskKind) -> u64 {
         self.bulk.count(&queue.counter_key())
     }
 
     pub(crate) fn apply_object_command(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         command: &ObjectStoreCommand,
     ) -> Result<(), CommandRejection> {
         match command {
             ObjectStoreCommand::Open(_) if self.own_space().is_some() => {}
             ObjectStoreCommand::Open(id) => {
-                let life = self.incarnation();
-                let space = ObjectSpace {
+                let life_number = self.life_number();
+                let space = LifeObjectStoreRoot {
                     id: *id,
-                    life,
-                    owner: life,
+                    life_number,
+                    owner: life_number,
                 };
-                step.save(&ObjectStoreRow::Space(Tagged(space.clone())));
+                journal.save(&ObjectStoreContentRow::Space(Extensible(space.clone())));
                 self.objects.spaces.push(space);
             }
-            ObjectStoreCommand::Adopt { lost } => self.adopt_spaces(step, lost),
+            ObjectStoreCommand::Adopt { lost } => self.adopt_spaces(journal, lost),
             ObjectStoreCommand::Put(part, sealed) => {
-                let result = self.put_part(step, part, sealed);
-                self.on_object_written(step, part);
+                let result = self.put_part(journal, part, sealed);
+                self.on_object_written(journal, part);
                 result?;
             }
             ObjectStoreCommand::Moved(part, sealed) => {
-                if self.touch_part(step, part) {
-                    step.put_text(&part.item.tenant, part.text_id(), sealed);
+                if self.touch_part(journal, part) {
+                    journal.put_text(&part.item.tenant, part.text_id(), sealed);
                 }
-                self.on_object_written(step, part);
+                self.on_object_written(journal, part);
             }
             ObjectStoreCommand::Done(task) => {
-                if self.remove_object_task(step, task)
+                if self.remove_object_task(journal, task)
                     && let ObjectStoreTask::Delete(folder) = task
                 {
-                    let at_ms = self.site_date.plausible_time(step.proposed_at).ms();
-                    self.add_object_task(step, ObjectStoreTask::Recheck(at_ms, folder.clone()));
+                    let at_ms = self.site_date.plausible_time(journal.proposed_at).ms();
+                    self.add_object_task(journal, ObjectStoreTask::Recheck(at_ms, folder.clone()));
                 }
             }
             &ObjectStoreCommand::BeginModelFile { hash, bytes } => {
@@ -280,10 +281,10 @@ impl ReplicatedState {
                         hash,
                         bytes,
                         space,
-                        began: step.index,
+                        began: journal.index,
                         is_complete: false,
                     };
-                    step.save(&ObjectStoreRow::from(&file));
+                    journal.save(&ObjectStoreContentRow::from(&file));
                     self.objects.model_files.insert(hash, file);
                 }
             }
@@ -292,14 +293,14 @@ impl ReplicatedState {
                     && file.began == *began
                 {
                     file.is_complete = true;
-                    step.save(&ObjectStoreRow::from(&*file));
+                    journal.save(&ObjectStoreContentRow::from(&*file));
                 }
             }
             ObjectStoreCommand::DropModelFiles => {
                 for file in self.unused_model_files() {
                     self.objects.model_files.remove(&file.hash);
-                    step.delete(&ObjectStoreRow::from(&file));
-                    self.add_object_task(step, ObjectStoreTask::Delete(file.folder()));
+                    journal.delete(&ObjectStoreContentRow::from(&file));
+                    self.add_object_task(journal, ObjectStoreTask::Delete(file.folder()));
                 }
             }
         }
@@ -307,72 +308,78 @@ impl ReplicatedState {
     }
 
     /// Called for every text of a part that comes through the log. Queues its move to the object store.
-    pub(super) fn on_part_arrived(&mut self, step: &mut ApplyStep, part: &ItemPart) {
+    pub(super) fn on_part_arrived(&mut self, journal: &mut ApplyJournal, part: &ProjectItemPart) {
         if self.spaces().is_empty()
             || part.index == 0
             || !matches!(part.item.kind, ItemKind::File { .. })
         {
             return;
         }
-        self.touch_part(step, part);
+        self.touch_part(journal, part);
         if self.belongs_in_object_store(&part.item) {
-            self.add_object_task(step, ObjectStoreTask::move_part(part));
+            self.add_object_task(journal, ObjectStoreTask::move_part(part));
         }
     }
 
     /// Called for every dropped item. Queues the deletion of a file's folder.
-    pub(super) fn on_item_dropped(&mut self, step: &mut ApplyStep, item: &ProjectItem) {
+    pub(super) fn on_item_dropped(&mut self, journal: &mut ApplyJournal, item: &ProjectItem) {
         if !self.spaces().is_empty() && matches!(item.kind, ItemKind::File { .. }) {
-            self.add_object_task(step, ObjectStoreTask::Delete(ObjectFolder::of_item(item)));
+            self.add_object_task(
+                journal,
+                ObjectStoreTask::Delete(ObjectStoreFolder::of_item(item)),
+            );
         }
     }
 
     /// Changes the row of a part whose text is replaced, or incremental backups would keep the old pointer.
     /// Returns whether there is such a part.
-    fn touch_part(&mut self, step: &mut ApplyStep, part: &ItemPart) -> bool {
+    fn touch_part(&mut self, journal: &mut ApplyJournal, part: &ProjectItemPart) -> bool {
         let Some(mut stored) = self.part(&part.item.project, part.item.id, part.index) else {
             return false;
         };
         // The expiry of an unfinished item is indexed by these times.
         if self.item(&part.item.project, part.item.id).is_some() {
-            stored.at_ms = self.site_date.deadline_base_ms(step).max(stored.at_ms + 1);
-            self.bulk.save(step, &stored);
+            stored.at_ms = self
+                .site_date
+                .deadline_base_ms(journal)
+                .max(stored.at_ms + 1);
+            self.bulk.save(journal, &stored);
         }
         true
     }
 
     /// Ends the move of a part. Its item may have been dropped while the object was being written.
-    fn on_object_written(&mut self, step: &mut ApplyStep, part: &ItemPart) {
-        self.remove_object_task(step, &ObjectStoreTask::move_part(part));
-        if !self.needs_folder(&ObjectFolder::of_item(&part.item)) {
-            self.on_item_dropped(step, &part.item);
+    fn on_object_written(&mut self, journal: &mut ApplyJournal, part: &ProjectItemPart) {
+        self.remove_object_task(journal, &ObjectStoreTask::move_part(part));
+        if !self.needs_folder(&ObjectStoreFolder::of_item(&part.item)) {
+            self.on_item_dropped(journal, &part.item);
         }
     }
 
-    fn adopt_spaces(&mut self, step: &mut ApplyStep, lost: &[ObjectSpaceId]) {
+    fn adopt_spaces(&mut self, journal: &mut ApplyJournal, lost: &[ObjectSpaceId]) {
         for space in &mut self.objects.spaces {
-            space.owner = self.head.incarnation;
-            step.save(&ObjectStoreRow::Space(Tagged(space.clone())));
+            space.owner = self.head.life_number;
+            journal.save(&ObjectStoreContentRow::Space(Extensible(space.clone())));
         }
         let files = self.objects.model_files.values_mut();
         for file in files.filter(|file| lost.contains(&file.space)) {
             file.is_complete = false;
-            step.save(&ObjectStoreRow::from(&*file));
+            journal.save(&ObjectStoreContentRow::from(&*file));
         }
     }
 
-    fn add_object_task(&mut self, step: &mut ApplyStep, task: ObjectStoreTask) {
-        if !self.bulk.has(&TableKey(rows::key(&task))) {
-            self.bulk.save(step, &task);
+    fn add_object_task(&mut self, journal: &mut ApplyJournal, task: ObjectStoreTask) {
+        if !self.bulk.has(&EncodedTableKey(rows::key(&task))) {
+            self.bulk.save(journal, &task);
             self.bulk.add_to_counter(task.queue().counter_key(), 1);
         }
     }
 
     /// Returns whether there was such a task.
-    fn remove_object_task(&mut self, step: &mut ApplyStep, task: &ObjectStoreTask) -> bool {
-        let exists = self.bulk.has(&TableKey(rows::key(task)));
+    fn remove_object_task(&mut self, journal: &mut ApplyJournal, task: &ObjectStoreTask) -> bool {
+        let exists = self.bulk.has(&EncodedTableKey(rows::key(task)));
         if exists {
-            self.bulk.delete(step, task);
+            self.bulk.delete(journal, task);
             self.bulk.add_to_counter(task.queue().counter_key(), -1);
         }
         exists
@@ -385,7 +392,7 @@ impl fmt::Display for ObjectSpaceId {
     }
 }
 
-impl fmt::Display for ObjectFolder {
+impl fmt::Display for ObjectStoreFolder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(_, id) => write!(f, "files/{id}"),
@@ -394,30 +401,30 @@ impl fmt::Display for ObjectFolder {
     }
 }
 
-impl From<&ModelFileObject> for ObjectStoreRow {
+impl From<&ModelFileObject> for ObjectStoreContentRow {
     fn from(file: &ModelFileObject) -> Self {
-        Self::ModelFile(Tagged(file.clone()))
+        Self::ModelFile(Extensible(file.clone()))
     }
 }
 
-impl WireMessage for ObjectStoreRow {
+impl WireMessage for ObjectStoreContentRow {
     const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 44;
     const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl ReplicatedRow for ObjectStoreRow {
+impl ReplicatedRow for ObjectStoreContentRow {
     const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
         match self {
-            Self::Space(space) => [&[0_u8][..], &space.life.to_be_bytes()].concat(),
+            Self::Space(space) => [&[0_u8][..], &space.life_number.to_be_bytes()].concat(),
             Self::ModelFile(file) => [&[1_u8][..], &file.hash.0].concat(),
         }
     }
 
     fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         for space in state.spaces() {
-            visit(&Self::Space(Tagged(space.clone())));
+            visit(&Self::Space(Extensible(space.clone())));
         }
         for file in state.objects.model_files.values() {
             visit(&file.into());
@@ -426,8 +433,8 @@ impl ReplicatedRow for ObjectStoreRow {
 
     fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
         match self {
-            Self::Space(Tagged(space)) => state.objects.spaces.push(space),
-            Self::ModelFile(Tagged(file)) => {
+            Self::Space(Extensible(space)) => state.objects.spaces.push(space),
+            Self::ModelFile(Extensible(file)) => {
                 state.objects.model_files.insert(file.hash, file);
             }
         }

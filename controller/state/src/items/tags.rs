@@ -7,20 +7,20 @@
 use std::collections::BTreeSet;
 
 use izar_common::id::{Hash, ItemId, ProjectId};
-use izar_common::wire::{Tagged, WireMessage};
-use izar_tables::{SecondaryIndex, TableEntry, TableKey};
+use izar_common::wire::{Extensible, WireMessage};
+use izar_tables::{EncodedTableKey, SecondaryIndex, TableEntry};
 use serde::{Deserialize, Serialize};
 
 use super::index::last_id;
 use super::lifetimes::FileExpiry;
 use super::{ItemKind, PaginationWindow, ProjectItem};
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rows::{self, ReplicatedRow};
 
 /// The digests of a label. They stay at their site, and go with its item.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LabelTags {
+pub struct FileSearchTags {
     pub project: ProjectId,
     /// A file, one of its original documents, or their later attributes.
     #[serde(rename = "file")]
@@ -42,7 +42,7 @@ pub struct LabelTags {
 
 /// What files are searched by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FileSearchTag {
+pub enum FileLookupTag {
     Purpose(u64),
     Name(u64),
     NameAndSize(u64, u64),
@@ -53,18 +53,18 @@ pub enum FileSearchTag {
 }
 
 /// In place of a key, for items that have no tags.
-const NO_TAG_KEY: u64 = 0;
+const UNTAGGED_DIGEST_KEY_ID: u64 = 0;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct LabelTagsRow(Tagged<LabelTags>);
+pub(crate) struct FileSearchTagsRow(Extensible<FileSearchTags>);
 
-impl LabelTags {
+impl FileSearchTags {
     /// The tags of an item, without any value yet.
     pub fn empty_for(item: &ProjectItem) -> Self {
         Self {
             project: item.project.clone(),
             item: item.id,
-            key: NO_TAG_KEY,
+            key: UNTAGGED_DIGEST_KEY_ID,
             purpose: 0,
             name: 0,
             attributes: Vec::new(),
@@ -74,8 +74,8 @@ impl LabelTags {
     }
 }
 
-impl FileSearchTag {
-    fn prefix(self, project: &ProjectId) -> TableKey {
+impl FileLookupTag {
+    fn prefix(self, project: &ProjectId) -> EncodedTableKey {
         let (field, value) = match self {
             Self::Purpose(purpose) => (0, purpose),
             Self::Name(name) => (1, name),
@@ -97,11 +97,11 @@ impl ReplicatedState {
         &self,
         project: &ProjectId,
         key: u64,
-        tag: FileSearchTag,
+        tag: FileLookupTag,
         window: &PaginationWindow,
     ) -> Vec<ItemId> {
         let mut ids = self.index_page(project, tag.prefix(project), window);
-        if !matches!(tag, FileSearchTag::Content(_)) {
+        if !matches!(tag, FileLookupTag::Content(_)) {
             ids.extend(self.untagged_page(project, key, window));
         }
         window.page(ids)
@@ -166,7 +166,11 @@ impl ReplicatedState {
     }
 
     /// Stores an item's tags, unless it is gone.
-    pub(crate) fn set_tags(&mut self, step: &mut ApplyStep, tags: &Tagged<LabelTags>) {
+    pub(crate) fn set_tags(
+        &mut self,
+        journal: &mut ApplyJournal,
+        tags: &Extensible<FileSearchTags>,
+    ) {
         let item = self.item(&tags.project, tags.item);
         if let Some(item) = item.filter(|item| tagged_file(item).is_some()) {
             let mut tags = tags.0.clone();
@@ -179,25 +183,27 @@ impl ReplicatedState {
                     .lifetime_ms
                     .and_then(|ms| self.initial_expiry(&item, ms));
             }
-            self.replace_tags(step, &item, tags);
+            self.replace_tags(journal, &item, tags);
         }
     }
 
     pub(super) fn replace_tags(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         item: &ProjectItem,
-        tags: LabelTags,
+        tags: FileSearchTags,
     ) {
         self.index_by_tags(item, false);
-        self.bulk.save(step, &LabelTagsRow(Tagged(tags)));
+        self.bulk
+            .save(journal, &FileSearchTagsRow(Extensible(tags)));
         self.index_by_tags(item, true);
     }
 
     /// Deletes the tags of an item that is no longer in the indexes.
-    pub(super) fn drop_tags(&mut self, step: &mut ApplyStep, item: &ProjectItem) {
+    pub(super) fn drop_tags(&mut self, journal: &mut ApplyJournal, item: &ProjectItem) {
         if let Some(tags) = self.tags_of(item) {
-            self.bulk.delete(step, &LabelTagsRow(Tagged(tags)));
+            self.bulk
+                .delete(journal, &FileSearchTagsRow(Extensible(tags)));
         }
     }
 
@@ -209,7 +215,9 @@ impl ReplicatedState {
         if let Some(expiry) = tags.as_ref().and_then(|tags| tags.expiry) {
             self.index_by_expiry(item, expiry.ms, is_present);
         }
-        let key = tags.as_ref().map_or(NO_TAG_KEY, |tags| tags.key);
+        let key = tags
+            .as_ref()
+            .map_or(UNTAGGED_DIGEST_KEY_ID, |tags| tags.key);
         let prefixes = all_tags(item, tags.as_ref())
             .into_iter()
             .map(|tag| tag.prefix(&item.project))
@@ -220,9 +228,9 @@ impl ReplicatedState {
         }
     }
 
-    pub(super) fn tags_of(&self, item: &ProjectItem) -> Option<LabelTags> {
-        let row = TableKey::row::<LabelTagsRow>().name(item.project.as_str());
-        let LabelTagsRow(Tagged(tags)) = self.bulk.get(&row.id(item.id.0.0))?;
+    pub(super) fn tags_of(&self, item: &ProjectItem) -> Option<FileSearchTags> {
+        let row = EncodedTableKey::row::<FileSearchTagsRow>().name(item.project.as_str());
+        let FileSearchTagsRow(Extensible(tags)) = self.bulk.get(&row.id(item.id.0.0))?;
         Some(tags)
     }
 }
@@ -237,38 +245,38 @@ fn tagged_file(item: &ProjectItem) -> Option<ItemId> {
 }
 
 /// All tags by which this item makes its file findable.
-fn all_tags(item: &ProjectItem, tags: Option<&LabelTags>) -> Vec<FileSearchTag> {
+fn all_tags(item: &ProjectItem, tags: Option<&FileSearchTags>) -> Vec<FileLookupTag> {
     match (&item.kind, tags) {
-        (ItemKind::File { digest }, None) => vec![FileSearchTag::Content(*digest)],
+        (ItemKind::File { digest }, None) => vec![FileLookupTag::Content(*digest)],
         (ItemKind::File { digest }, Some(tags)) => vec![
-            FileSearchTag::Content(*digest),
-            FileSearchTag::Purpose(tags.purpose),
-            FileSearchTag::Name(tags.name),
-            FileSearchTag::NameAndSize(tags.name, item.bytes),
+            FileLookupTag::Content(*digest),
+            FileLookupTag::Purpose(tags.purpose),
+            FileLookupTag::Name(tags.name),
+            FileLookupTag::NameAndSize(tags.name, item.bytes),
         ],
         (_, None) => Vec::new(),
         (_, Some(tags)) => {
-            let attribute_tag = |digest: &u64| FileSearchTag::Attribute(item.owners[0], *digest);
+            let attribute_tag = |digest: &u64| FileLookupTag::Attribute(item.owners[0], *digest);
             tags.attributes.iter().map(attribute_tag).collect()
         }
     }
 }
 
-fn tag_key_prefix(key: u64) -> TableKey {
+fn tag_key_prefix(key: u64) -> EncodedTableKey {
     SecondaryIndex::FilesByTagKey.key().number(key)
 }
 
-impl WireMessage for LabelTagsRow {
+impl WireMessage for FileSearchTagsRow {
     const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 43;
     const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl ReplicatedRow for LabelTagsRow {
+impl ReplicatedRow for FileSearchTagsRow {
     const IS_CONFIG_ROW: bool = false;
     const IS_BULK_ROW: bool = true;
 
     fn id(&self) -> impl AsRef<[u8]> {
-        let LabelTags { project, item, .. } = &*self.0;
+        let FileSearchTags { project, item, .. } = &*self.0;
         [project.as_str().as_bytes(), &[0], &item.0.0.to_be_bytes()].concat()
     }
 

@@ -2,9 +2,9 @@
 
 use super::ProjectItem;
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::erasures::copies::DataOwner;
-use crate::erasures::sweeps::{WipeRound, WipeRoundTarget};
+use crate::erasures::sweeps::{ProjectWipePass, WipeRoundDataKind};
 
 impl ReplicatedState {
     /// Whether a stored item waits for its removal.
@@ -21,7 +21,7 @@ impl ReplicatedState {
 
     /// Exempts an item that is about to get a part from running wipes. Returns false if it has parts from before a
     /// wipe.
-    pub(super) fn spare_item(&mut self, step: &mut ApplyStep, item: &ProjectItem) -> bool {
+    pub(super) fn spare_item(&mut self, journal: &mut ApplyJournal, item: &ProjectItem) -> bool {
         if !self.is_wiped_item(item) {
             return true;
         }
@@ -29,7 +29,7 @@ impl ReplicatedState {
             return false;
         }
         for round in self.rounds_for_item(item) {
-            self.bulk.save(step, &round.spared_mark(item.id.0));
+            self.bulk.save(journal, &round.spared_mark(item.id.0));
         }
         true
     }
@@ -42,9 +42,9 @@ impl ReplicatedState {
             .any(|round| !self.has_erasure_mark(&round.spared_mark(item.id.0)))
     }
 
-    fn rounds_for_item(&self, item: &ProjectItem) -> Vec<WipeRound> {
-        let context_target = item.is_attachment().then_some(WipeRoundTarget::Contexts);
-        let targets = context_target.into_iter().chain([WipeRoundTarget::Items]);
+    fn rounds_for_item(&self, item: &ProjectItem) -> Vec<ProjectWipePass> {
+        let context_target = item.is_attachment().then_some(WipeRoundDataKind::Contexts);
+        let targets = context_target.into_iter().chain([WipeRoundDataKind::Items]);
         targets
             .filter_map(|target| self.active_wipe_round(&item.tenant, &item.project, target))
             .collect()

@@ -38,13 +38,13 @@ bugs! {
 
 #[cfg(test)]
 thread_local! {
-    pub static PLANTED: std::cell::Cell<Option<PlantedSiteBug>> = const { std::cell::Cell::new(None) };
+    pub static PLANTED_SITE_BUG: std::cell::Cell<Option<PlantedSiteBug>> = const { std::cell::Cell::new(None) };
 }
 
 impl PlantedSiteBug {
     #[cfg(test)]
     pub fn is_planted(self) -> bool {
-        PLANTED.get() == Some(self)
+        PLANTED_SITE_BUG.get() == Some(self)
     }
 
     #[cfg(not(test))]

@@ -9,8 +9,8 @@ use izar_common::id::SiteId;
 use izar_common::wire::WireMessage;
 
 use super::bugs::PlantedSiteBug;
-use crate::base::journal::ApplyStep;
-use crate::base::names::SharedRowId;
+use crate::base::journal::ApplyJournal;
+use crate::base::names::CrossSiteRowId;
 pub use crate::base::names::SiteLossPeriod;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedState};
@@ -35,7 +35,7 @@ impl SiteLossTable {
     }
 }
 
-impl From<&SiteLossPeriod> for SharedRowId {
+impl From<&SiteLossPeriod> for CrossSiteRowId {
     fn from(loss: &SiteLossPeriod) -> Self {
         Self::Loss(loss.site.clone(), loss.from_ms)
     }
@@ -51,20 +51,20 @@ impl ReplicatedState {
         self.ongoing_partner_loss().is_some()
     }
 
-    pub(crate) fn end_partner_loss(&mut self, step: &mut ApplyStep) {
+    pub(crate) fn end_partner_loss(&mut self, journal: &mut ApplyJournal) {
         while let Some(mut loss) = self.ongoing_partner_loss().cloned() {
             // Not the proposer's time: no day on which this site had the whole quota may begin later.
             loss.until_ms = Some(
-                self.clamp_future_time(step.change_time)
-                    .max(step.proposed_at)
+                self.clamp_future_time(journal.change_time)
+                    .max(journal.proposed_at)
                     .ms(),
             );
-            step.queue_for_partner(&loss);
-            self.merge_loss(step, &loss);
+            journal.queue_for_partner(&loss);
+            self.merge_loss(journal, &loss);
         }
     }
 
-    pub(crate) fn merge_loss(&mut self, step: &mut ApplyStep, loss: &SiteLossPeriod) {
+    pub(crate) fn merge_loss(&mut self, journal: &mut ApplyJournal, loss: &SiteLossPeriod) {
         let id = (loss.site.clone(), loss.from_ms);
         if self
             .losses
@@ -72,7 +72,7 @@ impl ReplicatedState {
             .get(&id)
             .is_none_or(|known| known.until_ms < loss.until_ms)
         {
-            step.save(loss);
+            journal.save(loss);
             self.losses.0.insert(id, loss.clone());
             // A restored site learns of its own declaration this way, and must end it as usual.
             if self.is_partner_lost()
@@ -80,7 +80,7 @@ impl ReplicatedState {
             {
                 partner.is_behind = true;
             }
-            self.audit(step, AuditEvent::SiteLoss { loss: loss.clone() });
+            self.audit(journal, AuditEvent::SiteLoss { loss: loss.clone() });
         }
     }
 

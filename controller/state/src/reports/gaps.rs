@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
 use crate::base::names::CalendarDay;
-use crate::calendar::{self, TimeZoneCalendar};
-use crate::partner::ReplicationFeed;
+use crate::calendar::{self, ZonedDayCache};
+use crate::partner::PartnerReplicationFeed;
 
 /// A partner that has acknowledged nothing for this long is unlikely to have sent its own usage.
 const PARTNER_SILENCE_THRESHOLD_MS: u64 = 60_000;
@@ -72,7 +72,7 @@ pub(super) fn overlapping(
         .filter(|tenant| project.is_none_or(|id| state.tenant_owns_project(&tenant.id, id)))
         .map(|tenant| tenant.time_zone.as_str())
         .collect();
-    let calendar = TimeZoneCalendar::default();
+    let calendar = ZonedDayCache::default();
     let days_at = |ms: u64| -> BTreeSet<CalendarDay> {
         zones
             .iter()
@@ -102,7 +102,7 @@ pub(super) fn overlapping(
             .losses()
             .find(|loss| loss.site == partner.site && loss.until_ms.is_none());
         let lost_ms = loss.map(|loss| loss.from_ms);
-        let traffic = partner.feed(ReplicationFeed::Traffic);
+        let traffic = partner.feed(PartnerReplicationFeed::Traffic);
         let is_filling =
             !partner.met.is_empty() && (state.lives().is_none() || !traffic.has_reached_head);
         if partner.is_catching_up || is_filling {

@@ -1,13 +1,13 @@
 //! How much of each daily quota is used today.
 
-use izar_common::id::{KeyId, ProjectId};
+use izar_common::id::{ApiKeyId, ProjectId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
 use crate::access::keys::ApiKeyStatus;
-use crate::base::names::{QuotaAccount, QuotaUnit};
-use crate::calendar::TimeZoneCalendar;
+use crate::base::names::{QuotaAccountId, QuotaUnit};
+use crate::calendar::ZonedDayCache;
 
 /// One daily quota of a project or of a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -15,7 +15,7 @@ use crate::calendar::TimeZoneCalendar;
 pub struct DailyQuotaUsage {
     pub project: ProjectId,
     /// Null for the quota that all keys of the project share.
-    pub key: Option<KeyId>,
+    pub key: Option<ApiKeyId>,
     /// `calls` or `tokens`.
     pub unit: String,
     /// At both sites, including what running requests have reserved.
@@ -28,7 +28,7 @@ pub struct DailyQuotaUsage {
 /// The quotas of all projects, and then those of all active keys.
 pub fn list_quotas(
     state: &ReplicatedState,
-    calendar: &TimeZoneCalendar,
+    calendar: &ZonedDayCache,
     now_ms: u64,
 ) -> Vec<DailyQuotaUsage> {
     let config = &state.config;
@@ -48,8 +48,8 @@ pub fn list_quotas(
         };
         let today = calendar.today(&tenant.time_zone, now_ms);
         let account = match key {
-            Some(key) => QuotaAccount::Key(key.clone()),
-            None => QuotaAccount::Project(project.clone(), tenant.id.clone()),
+            Some(key) => QuotaAccountId::Key(key.clone()),
+            None => QuotaAccountId::Project(project.clone(), tenant.id.clone()),
         };
         let spent = state.account_usage(&account, today.day);
         for (unit, unit_name) in [(QuotaUnit::Calls, "calls"), (QuotaUnit::Tokens, "tokens")] {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use izar_common::id::{DeploymentId, KeyId, ProjectId, TenantId};
+use izar_common::id::{ApiKeyId, DeploymentId, ProjectId, TenantId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -11,11 +11,11 @@ use super::gaps::{self, UsageGap, UsageGapReason};
 use crate::base::names::{CalendarDay, CalendarMonth, MonthlyUsageId};
 use crate::turns::usage::UsageCounts;
 use crate::turns::usage::archive::MonthlyUsageSheet;
-use crate::{ReplicatedState, SharedState, calendar};
+use crate::{ReplicatedState, SharedReplicatedState, calendar};
 
 /// The days of a usage report, both included, as `YYYY-MM-DD`. By default, all.
 #[derive(Debug, Default, Deserialize)]
-pub struct UsagePeriod {
+pub struct UsageReportRange {
     pub from: Option<String>,
     pub to: Option<String>,
     #[serde(default)]
@@ -32,7 +32,7 @@ pub enum UsageGranularity {
     Month,
 }
 
-/// A parameter of a [`UsagePeriod`] is not a date.
+/// A parameter of a [`UsageReportRange`] is not a date.
 #[derive(Debug, thiserror::Error)]
 #[error("`{0}` must be a date such as 2026-12-24")]
 pub struct InvalidDateError(pub &'static str);
@@ -54,7 +54,7 @@ pub struct UsageLine {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<TenantId>,
     pub project: ProjectId,
-    pub key: KeyId,
+    pub key: ApiKeyId,
     pub model: DeploymentId,
     pub calls: u64,
     pub prompt_tokens: u64,
@@ -70,9 +70,9 @@ pub struct UsageLine {
 ///
 /// Once a report has more lines than the ledger's capacity, it leaves out earlier months and says so.
 pub fn usage_report(
-    state: &SharedState,
+    state: &SharedReplicatedState,
     project: Option<&ProjectId>,
-    period: &UsagePeriod,
+    period: &UsageReportRange,
     now_ms: u64,
 ) -> Result<UsageReport, InvalidDateError> {
     let parse_day = |text: &Option<String>, name, default| match text {
@@ -111,7 +111,7 @@ pub fn usage_report(
 
 /// The newest version of each tally on these days of a month.
 fn collect_sheets(
-    state: &SharedState,
+    state: &SharedReplicatedState,
     project: Option<&ProjectId>,
     month: CalendarMonth,
     days: &RangeInclusive<CalendarDay>,

@@ -5,16 +5,16 @@ use izar_common::wire::peer::raw_bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::CommandRejection;
 use crate::conversations::ConversationExchange;
-use crate::erasures::{AppliedWipes, ErasureRecord};
-use crate::items::ItemPart;
+use crate::erasures::{ErasureRecord, WipesAppliedAtSource};
+use crate::items::ProjectItemPart;
 use crate::turns::user::EndUserDigest;
 
 /// Upper bounds for the size of a wipe and of an exchange in a command, without any text.
 const MAX_ENCODED_WIPE_BYTES: usize = 200;
-const MAX_ENCODED_EXCHANGE_BYTES: usize = 840;
+const ENCODED_EXCHANGE_OVERHEAD_BYTES: usize = 840;
 
 /// An erasure, or an import that respects erasures. Needs feature level 3.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -26,7 +26,7 @@ pub enum ErasureCommand {
     /// The same for `items::ItemCommand::Import`.
     ImportPart(
         Vec<ErasureRecord>,
-        Box<ItemPart>,
+        Box<ProjectItemPart>,
         #[serde(with = "raw_bytes")] Vec<u8>,
     ),
     /// Erases all that a project has, at both sites.
@@ -44,7 +44,7 @@ impl ErasureCommand {
             Self::ImportExchanges(wipes, exchanges) => {
                 let sizes = exchanges
                     .iter()
-                    .map(|(_, sealed)| MAX_ENCODED_EXCHANGE_BYTES + sealed.len());
+                    .map(|(_, sealed)| ENCODED_EXCHANGE_OVERHEAD_BYTES + sealed.len());
                 wipes.len() * MAX_ENCODED_WIPE_BYTES + sizes.sum::<usize>()
             }
             Self::ImportPart(wipes, _, sealed) => {
@@ -65,32 +65,32 @@ impl ErasureCommand {
 impl ReplicatedState {
     pub(crate) fn apply_erasure_command(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         command: &ErasureCommand,
     ) -> Result<(), CommandRejection> {
         match command {
-            ErasureCommand::Tenant(tenant) => self.erase_tenant(step, tenant),
-            ErasureCommand::Project(project) => self.erase_project(step, project),
-            ErasureCommand::User(project, digests) => self.erase_user(step, project, digests),
+            ErasureCommand::Tenant(tenant) => self.erase_tenant(journal, tenant),
+            ErasureCommand::Project(project) => self.erase_project(journal, project),
+            ErasureCommand::User(project, digests) => self.erase_user(journal, project, digests),
             ErasureCommand::ImportExchanges(wipes, exchanges) => {
-                self.import_exchanges(step, wipes, exchanges)
+                self.import_exchanges(journal, wipes, exchanges)
             }
             ErasureCommand::ImportPart(wipes, part, sealed) => {
-                self.import_part(step, &AppliedWipes::new(wipes), part, sealed)
+                self.import_part(journal, &WipesAppliedAtSource::new(wipes), part, sealed)
             }
         }
     }
 
     pub(crate) fn import_exchanges(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         wipes: &[ErasureRecord],
         exchanges: &[(ConversationExchange, Vec<u8>)],
     ) -> Result<(), CommandRejection> {
-        let source_wipes = AppliedWipes::new(wipes);
+        let source_wipes = WipesAppliedAtSource::new(wipes);
         for (exchange, sealed) in exchanges {
             if !self.is_copy_wiped(&exchange.into(), &source_wipes) {
-                self.import_exchange(step, exchange, sealed)?;
+                self.import_exchange(journal, exchange, sealed)?;
             }
         }
         Ok(())

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use izar_common::wire::level;
 
 use crate::ReplicatedState;
-use crate::base::journal::{ApplyStep, REMOVAL_BATCH_ROWS};
+use crate::base::journal::{ApplyJournal, REMOVAL_BATCH_ROWS};
 use crate::conversations::ConversationExchange;
-use crate::site_date::{DAY_MS, HOUR_MS, SiteDate};
+use crate::site_date::{DAY_MS, HOUR_MS, ReplicatedSiteClock};
 
 /// Things of each kind that one command removes, so that it takes only milliseconds. From feature
 /// level 2 on, [`REMOVAL_BATCH_ROWS`] limits those on disk.
@@ -38,7 +38,7 @@ impl ReplicatedState {
     }
 
     /// Whether anything would have expired at a date.
-    pub fn has_expired_at(&self, date: Option<&SiteDate>, clock_ms: u64) -> bool {
+    pub fn has_expired_at(&self, date: Option<&ReplicatedSiteClock>, clock_ms: u64) -> bool {
         let cutoffs = self.expiry_cutoffs(date, clock_ms);
         self.nonces
             .expired_by_date_or_clock(cutoffs.calendar_ms, clock_ms)
@@ -61,26 +61,26 @@ impl ReplicatedState {
             || self.alerts().has_expired(cutoffs.calendar_ms)
     }
 
-    pub(crate) fn expire(&mut self, step: &mut ApplyStep) {
-        let cutoffs = self.expiry_cutoffs(self.site_date.date.as_ref(), step.proposed_at.ms());
+    pub(crate) fn expire(&mut self, journal: &mut ApplyJournal) {
+        let cutoffs = self.expiry_cutoffs(self.site_date.date.as_ref(), journal.proposed_at.ms());
         let is_batched = self.level() >= level::FEATURE_LEVEL_2;
         let limit = if is_batched {
             REMOVAL_BATCH_ROWS
         } else {
             MAX_EXPIRED_PER_COMMAND
         };
-        self.continue_sweeps(step);
-        self.settle_deadlines(step);
+        self.continue_sweeps(journal);
+        self.settle_deadlines(journal);
 
         let nonces = self
             .nonces
-            .expired_by_date_or_clock(cutoffs.calendar_ms, step.proposed_at.ms());
+            .expired_by_date_or_clock(cutoffs.calendar_ms, journal.proposed_at.ms());
         for nonce in take_first(MAX_EXPIRED_PER_COMMAND, nonces) {
-            self.nonces.forget(step, nonce);
+            self.nonces.forget(journal, nonce);
         }
         let mut work = 0;
         for (project, id) in take_first(limit, self.expired_contexts(cutoffs.data_ms)) {
-            if self.settle_deadline(step, &project, id.0) > Some(cutoffs.data_ms) {
+            if self.settle_deadline(journal, &project, id.0) > Some(cutoffs.data_ms) {
                 continue;
             }
             work += self
@@ -88,17 +88,17 @@ impl ReplicatedState {
                 .iter()
                 .map(ConversationExchange::removal_cost)
                 .sum::<usize>();
-            self.remove_turns(step, &project, id.0);
+            self.remove_turns(journal, &project, id.0);
             if is_batched && work >= REMOVAL_BATCH_ROWS {
                 break;
             }
         }
         for name in take_first(limit, self.expired_erasures(cutoffs.erasures_ms)) {
-            self.forget_erasure(step, name);
+            self.forget_erasure(journal, name);
         }
         for name in take_first(limit, self.background_requests.expired(cutoffs.data_ms)) {
-            if self.settle_deadline(step, &name.0, name.1) <= Some(cutoffs.data_ms) {
-                self.remove_background_request(step, name);
+            if self.settle_deadline(journal, &name.0, name.1) <= Some(cutoffs.data_ms) {
+                self.remove_background_request(journal, name);
             }
         }
         let items = if is_batched {
@@ -111,29 +111,29 @@ impl ReplicatedState {
             )
         };
         for name in items {
-            self.drop_item(step, &name);
+            self.drop_item(journal, &name);
         }
         for name in take_first(
             MAX_EXPIRED_FILES_PER_COMMAND,
             self.expired_files(cutoffs.files_ms),
         ) {
-            if let Some(file) = self.recheck_file_expiry(step, &name) {
-                self.expire_file(step, &file);
+            if let Some(file) = self.recheck_file_expiry(journal, &name) {
+                self.expire_file(journal, &file);
             }
         }
         for grant in take_first(
             MAX_EXPIRED_PER_COMMAND,
             self.quota_grants.expired(cutoffs.calendar_ms),
         ) {
-            self.quota_grants.forget(step, grant);
+            self.quota_grants.forget(journal, grant);
         }
-        self.cluster.expire_alerts(step, cutoffs.calendar_ms);
+        self.cluster.expire_alerts(journal, cutoffs.calendar_ms);
     }
 
-    fn expiry_cutoffs(&self, date: Option<&SiteDate>, clock_ms: u64) -> ExpiryCutoffs {
-        let by_clock = SiteDate {
+    fn expiry_cutoffs(&self, date: Option<&ReplicatedSiteClock>, clock_ms: u64) -> ExpiryCutoffs {
+        let by_clock = ReplicatedSiteClock {
             ms: clock_ms,
-            ..SiteDate::default()
+            ..ReplicatedSiteClock::default()
         };
         let date = date.unwrap_or(&by_clock);
         ExpiryCutoffs {

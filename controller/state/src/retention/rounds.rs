@@ -4,24 +4,24 @@
 //! for what is stored while it runs, which gets a mark. At its end, it removes these marks.
 
 use izar_common::id::{ItemId, ProjectId, TenantId, TurnId};
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::conversations::ConversationExchange;
-use crate::erasures::sweeps::{ErasureSweepCursor, WipeRound, WipeRoundTarget};
-use crate::erasures::{ErasureMark, ErasureSweep, marks};
+use crate::erasures::sweeps::{ErasureSweepCursor, ProjectWipePass, WipeRoundDataKind};
+use crate::erasures::{ErasureBookkeepingEntry, ErasureSweep, marks};
 
 impl ReplicatedState {
     /// Begins a round and removes its first batch. Returns the number of removed turns or items.
     pub(super) fn begin_round(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         tenant: &TenantId,
         project: &ProjectId,
-        target: WipeRoundTarget,
+        target: WipeRoundDataKind,
     ) -> u64 {
-        let mut round = WipeRound {
+        let mut round = ProjectWipePass {
             tenant: tenant.clone(),
             project: project.clone(),
             target,
@@ -39,40 +39,40 @@ impl ReplicatedState {
                 .round
                 .as_ref()
                 .map_or(0, |earlier_round| earlier_round.number + 1);
-            self.bulk.delete(step, &earlier);
+            self.bulk.delete(journal, &earlier);
         }
 
-        let is_done = self.advance_round(step, round, &mut cursor);
+        let is_done = self.advance_round(journal, round, &mut cursor);
         let removed = std::mem::take(&mut cursor.removed);
         if !is_done {
-            self.bulk.save(step, &ErasureSweep(Tagged(cursor)));
+            self.bulk.save(journal, &ErasureSweep(Extensible(cursor)));
             self.items.increment();
         }
         removed
     }
 
-    /// Works until the step's budget is spent. Returns whether nothing is left.
+    /// Works until the batch's budget is spent. Returns whether nothing is left.
     pub(super) fn advance_round(
         &mut self,
-        step: &mut ApplyStep,
-        mut round: WipeRound,
+        journal: &mut ApplyJournal,
+        mut round: ProjectWipePass,
         cursor: &mut ErasureSweepCursor,
     ) -> bool {
         if !round.is_ending {
             round.is_ending = match round.target {
-                WipeRoundTarget::Contexts => self.wipe_contexts(step, &round, cursor),
-                WipeRoundTarget::Items => self.wipe_items(step, &round, cursor),
+                WipeRoundDataKind::Contexts => self.wipe_contexts(journal, &round, cursor),
+                WipeRoundDataKind::Items => self.wipe_items(journal, &round, cursor),
             };
         }
-        let is_done = round.is_ending && self.remove_marks(step, &round);
-        cursor.round = Some(Tagged(round));
+        let is_done = round.is_ending && self.remove_marks(journal, &round);
+        cursor.round = Some(Extensible(round));
         is_done
     }
 
     fn wipe_contexts(
         &mut self,
-        step: &mut ApplyStep,
-        round: &WipeRound,
+        journal: &mut ApplyJournal,
+        round: &ProjectWipePass,
         cursor: &mut ErasureSweepCursor,
     ) -> bool {
         loop {
@@ -80,14 +80,15 @@ impl ReplicatedState {
             let Some(chain) = self.chains_of(&round.project, from).next() else {
                 return true;
             };
-            if step.removal_budget == 0 {
+            if journal.removal_budget == 0 {
                 return false;
             }
-            step.spend_removal_budget(chain.iter().map(ConversationExchange::removal_cost).sum());
+            journal
+                .spend_removal_budget(chain.iter().map(ConversationExchange::removal_cost).sum());
             let id = chain[0].link.context.0;
             if chain[0].tenant == round.tenant && !self.has_erasure_mark(&round.spared_mark(id)) {
                 let turns = chain.iter().map(|exchange| exchange.turn).collect();
-                cursor.removed += self.remove_erased_turns(step, &chain, &turns);
+                cursor.removed += self.remove_erased_turns(journal, &chain, &turns);
             }
             cursor.context = id.0.saturating_add(1).to_be_bytes();
         }
@@ -95,8 +96,8 @@ impl ReplicatedState {
 
     fn wipe_items(
         &mut self,
-        step: &mut ApplyStep,
-        round: &WipeRound,
+        journal: &mut ApplyJournal,
+        round: &ProjectWipePass,
         cursor: &mut ErasureSweepCursor,
     ) -> bool {
         loop {
@@ -104,29 +105,29 @@ impl ReplicatedState {
             let Some(item) = self.stored_items(&round.project, from).next() else {
                 return true;
             };
-            if step.removal_budget == 0 {
+            if journal.removal_budget == 0 {
                 return false;
             }
-            step.spend_removal_budget(1);
+            journal.spend_removal_budget(1);
             if item.tenant == round.tenant && !self.has_erasure_mark(&round.spared_mark(item.id.0))
             {
-                step.spend_removal_budget(item.parts.into());
-                cursor.removed += u64::from(self.drop_item(step, &item.qualified_id()));
+                journal.spend_removal_budget(item.parts.into());
+                cursor.removed += u64::from(self.drop_item(journal, &item.qualified_id()));
             }
             cursor.item = item.id.0.0.saturating_add(1).to_be_bytes();
         }
     }
 
-    fn remove_marks(&mut self, step: &mut ApplyStep, round: &WipeRound) -> bool {
+    fn remove_marks(&mut self, journal: &mut ApplyJournal, round: &ProjectWipePass) -> bool {
         let mark_range = marks::spared_prefix(&round.id()).prefix_range();
-        let batch: Vec<ErasureMark> = self
+        let batch: Vec<ErasureBookkeepingEntry> = self
             .bulk
             .rows(mark_range.clone())
-            .take(step.removal_budget)
+            .take(journal.removal_budget)
             .collect();
-        step.spend_removal_budget(batch.len());
+        journal.spend_removal_budget(batch.len());
         for mark in &batch {
-            self.bulk.delete(step, mark);
+            self.bulk.delete(journal, mark);
         }
         self.bulk.entries(mark_range).next().is_none()
     }

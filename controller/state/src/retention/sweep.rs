@@ -5,10 +5,10 @@
 //! rows against the erasures, so they are hidden at once.
 
 use izar_common::id::{ItemId, ProjectId, TurnId};
-use izar_common::wire::{self, Tagged};
-use izar_tables::TableKey;
+use izar_common::wire::{self, Extensible};
+use izar_tables::EncodedTableKey;
 
-use crate::base::journal::{ApplyStep, REMOVAL_BATCH_ROWS};
+use crate::base::journal::{ApplyJournal, REMOVAL_BATCH_ROWS};
 use crate::base::rows::ReplicatedRow;
 use crate::conversations::ConversationExchange;
 use crate::erasures::sweeps::{ErasureSweepCursor, sweep_key};
@@ -16,11 +16,15 @@ use crate::erasures::{ERASE_ALL_ITEMS_ID, ErasureRecord, ErasureSweep};
 use crate::{AuditEvent, ReplicatedState};
 
 /// How many sweeps are interleaved. Others wait until one of them ends.
-const MAX_CONCURRENT_SWEEPS: usize = 16;
+const MAX_INTERLEAVED_ERASURE_SWEEPS: usize = 16;
 
 impl ReplicatedState {
     /// Removes the first batch of a recorded erasure, and returns the number of its turns and items.
-    pub(super) fn begin_sweep(&mut self, step: &mut ApplyStep, erasure: &ErasureRecord) -> u64 {
+    pub(super) fn begin_sweep(
+        &mut self,
+        journal: &mut ApplyJournal,
+        erasure: &ErasureRecord,
+    ) -> u64 {
         let mut cursor = ErasureSweepCursor {
             erasure: erasure.id().as_ref().to_vec(),
             ..ErasureSweepCursor::default()
@@ -28,14 +32,14 @@ impl ReplicatedState {
         // An erasure with a later time starts from the beginning.
         if let Some(earlier) = self.bulk.get::<ErasureSweep>(&sweep_key(erasure)) {
             cursor.removed = earlier.0.removed;
-            self.bulk.delete(step, &earlier);
+            self.bulk.delete(journal, &earlier);
         }
-        let is_done = self.advance_sweep(step, erasure, &mut cursor);
+        let is_done = self.advance_sweep(journal, erasure, &mut cursor);
         let removed = std::mem::take(&mut cursor.removed);
         if is_done {
             return removed;
         }
-        self.bulk.save(step, &ErasureSweep(Tagged(cursor)));
+        self.bulk.save(journal, &ErasureSweep(Extensible(cursor)));
         self.items.increment();
 
         let project = &erasure.project;
@@ -46,42 +50,42 @@ impl ReplicatedState {
         let requests = self.background_requests.of_project(project);
         let parents = requests.filter_map(|request| request.parent);
         let hidden = parents.filter(is_hidden).collect();
-        removed + self.erase_background_requests(step, project, &hidden)
+        removed + self.erase_background_requests(journal, project, &hidden)
     }
 
     /// Removes the next batch. It is smaller than the first, because any request may have to wait behind one.
-    pub(super) fn continue_sweeps(&mut self, step: &mut ApplyStep) {
-        step.removal_budget = step.removal_budget.min(REMOVAL_BATCH_ROWS / 4);
-        while step.removal_budget > 0 {
-            let Some(ErasureSweep(Tagged(mut cursor))) = self.next_sweep(step.index) else {
+    pub(super) fn continue_sweeps(&mut self, journal: &mut ApplyJournal) {
+        journal.removal_budget = journal.removal_budget.min(REMOVAL_BATCH_ROWS / 4);
+        while journal.removal_budget > 0 {
+            let Some(ErasureSweep(Extensible(mut cursor))) = self.next_sweep(journal.index) else {
                 return;
             };
-            let Some(event) = self.continue_sweep(step, &mut cursor) else {
-                return self.bulk.save(step, &ErasureSweep(Tagged(cursor)));
+            let Some(event) = self.continue_sweep(journal, &mut cursor) else {
+                return self.bulk.save(journal, &ErasureSweep(Extensible(cursor)));
             };
-            self.audit(step, event);
+            self.audit(journal, event);
             // The erasure counts as complete only when every task that follows erasures has seen this entry.
-            self.head.last_erasure = step.index;
-            self.bulk.delete(step, &ErasureSweep(Tagged(cursor)));
-            step.spend_removal_budget(1);
+            self.head.last_erasure_index = journal.index;
+            self.bulk.delete(journal, &ErasureSweep(Extensible(cursor)));
+            journal.spend_removal_budget(1);
         }
     }
 
     /// Returns the sweep's audit record if nothing is left.
     fn continue_sweep(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         cursor: &mut ErasureSweepCursor,
     ) -> Option<AuditEvent> {
-        if let Some(Tagged(round)) = cursor.round.take() {
-            let is_done = self.advance_round(step, round.clone(), cursor);
+        if let Some(Extensible(round)) = cursor.round.take() {
+            let is_done = self.advance_round(journal, round.clone(), cursor);
             return is_done.then(|| round.target.audit_event(&round.project, cursor.removed));
         }
         let erasure = self
             .bulk
-            .get(&TableKey::row::<ErasureRecord>().bytes(&cursor.erasure));
+            .get(&EncodedTableKey::row::<ErasureRecord>().bytes(&cursor.erasure));
         let erasure: ErasureRecord = erasure.expect("an erasure with a sweep never expires");
-        self.advance_sweep(step, &erasure, cursor)
+        self.advance_sweep(journal, &erasure, cursor)
             .then_some(AuditEvent::Erased {
                 project: erasure.project,
                 turn: erasure.turn,
@@ -93,25 +97,25 @@ impl ReplicatedState {
     fn next_sweep(&self, index: u64) -> Option<ErasureSweep> {
         let sweeps = self
             .bulk
-            .rows(TableKey::row::<ErasureSweep>().prefix_range());
-        let mut sweeps: Vec<ErasureSweep> = sweeps.take(MAX_CONCURRENT_SWEEPS).collect();
+            .rows(EncodedTableKey::row::<ErasureSweep>().prefix_range());
+        let mut sweeps: Vec<ErasureSweep> = sweeps.take(MAX_INTERLEAVED_ERASURE_SWEEPS).collect();
         // The entries that continue sweeps may come at regular intervals, so their index is hashed.
         let chosen = (wire::checksum(&index.to_be_bytes()) as usize).checked_rem(sweeps.len())?;
         Some(sweeps.swap_remove(chosen))
     }
 
-    /// Works until the step's budget is spent. Returns whether nothing is left.
+    /// Works until the batch's budget is spent. Returns whether nothing is left.
     fn advance_sweep(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         erasure: &ErasureRecord,
         cursor: &mut ErasureSweepCursor,
     ) -> bool {
         let project = &erasure.project;
         // Each item costs at least 1, so the budget runs out before the end of a truncated list.
-        let max_items = step.removal_budget + 1;
+        let max_items = journal.removal_budget + 1;
         let items: Vec<ItemId> = match erasure.turn {
-            None => return self.sweep_contexts(step, erasure, cursor),
+            None => return self.sweep_contexts(journal, erasure, cursor),
             Some(ERASE_ALL_ITEMS_ID) => {
                 let first =
                     self.next_stored_or_cited_item(project, u128::from_be_bytes(cursor.item));
@@ -130,7 +134,7 @@ impl ReplicatedState {
         };
         items
             .into_iter()
-            .all(|id| self.sweep_item(step, project, id, cursor))
+            .all(|id| self.sweep_item(journal, project, id, cursor))
     }
 
     /// The first item from the id `from` on that is stored or cited. A turn from the other site can
@@ -143,7 +147,7 @@ impl ReplicatedState {
 
     fn sweep_contexts(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         erasure: &ErasureRecord,
         cursor: &mut ErasureSweepCursor,
     ) -> bool {
@@ -151,12 +155,13 @@ impl ReplicatedState {
         let mut is_done = true;
         let rest = self.chains_of(&erasure.project, u128::from_be_bytes(cursor.context));
         for chain in rest.take_while(|chain| chain[0].link.context.0.ms() < erasure.at_ms) {
-            if step.removal_budget == 0 {
+            if journal.removal_budget == 0 {
                 cursor.context = chain[0].link.context.0.0.to_be_bytes();
                 is_done = false;
                 break;
             }
-            step.spend_removal_budget(chain.iter().map(ConversationExchange::removal_cost).sum());
+            journal
+                .spend_removal_budget(chain.iter().map(ConversationExchange::removal_cost).sum());
             chains.push(chain);
         }
         for chain in chains
@@ -164,10 +169,10 @@ impl ReplicatedState {
             .filter(|chain| erasure.covers_context_of(&chain[0]))
         {
             let turns = chain.iter().map(|exchange| exchange.turn).collect();
-            cursor.removed += self.remove_erased_turns(step, chain, &turns);
+            cursor.removed += self.remove_erased_turns(journal, chain, &turns);
         }
         if is_done {
-            self.drop_erased_attachments(step, &erasure.project);
+            self.drop_erased_attachments(journal, &erasure.project);
         }
         is_done
     }
@@ -176,7 +181,7 @@ impl ReplicatedState {
     /// erased.
     fn sweep_item(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         project: &ProjectId,
         id: ItemId,
         cursor: &mut ErasureSweepCursor,
@@ -186,7 +191,7 @@ impl ReplicatedState {
             cursor.context = [0; 16];
         }
         loop {
-            if step.removal_budget == 0 {
+            if journal.removal_budget == 0 {
                 return false;
             }
             let from = u128::from_be_bytes(cursor.context);
@@ -194,15 +199,16 @@ impl ReplicatedState {
                 break;
             };
             let chain = self.chain(project, context);
-            step.spend_removal_budget(chain.iter().map(ConversationExchange::removal_cost).sum());
-            cursor.removed += self.prune_context(step, &chain);
+            journal
+                .spend_removal_budget(chain.iter().map(ConversationExchange::removal_cost).sum());
+            cursor.removed += self.prune_context(journal, &chain);
             cursor.context = context.0.0.saturating_add(1).to_be_bytes();
         }
-        step.spend_removal_budget(1);
+        journal.spend_removal_budget(1);
         let item = self.stored_item(project, id);
         if let Some(item) = item.filter(|item| self.covers_item_or_owner(item)) {
-            step.spend_removal_budget(item.parts.into());
-            cursor.removed += u64::from(self.drop_item(step, &item.qualified_id()));
+            journal.spend_removal_budget(item.parts.into());
+            cursor.removed += u64::from(self.drop_item(journal, &item.qualified_id()));
         }
         true
     }

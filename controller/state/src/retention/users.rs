@@ -5,16 +5,16 @@ use std::collections::BTreeSet;
 use izar_common::id::ProjectId;
 
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::CommandRejection;
 use crate::erasures::ErasureRecord;
-use crate::erasures::users::ExchangeSource;
+use crate::erasures::users::ExchangeErasureLink;
 use crate::turns::user::EndUserDigest;
 
 impl ReplicatedState {
     pub(super) fn erase_user(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         project: &ProjectId,
         digests: &[EndUserDigest],
     ) -> Result<(), CommandRejection> {
@@ -30,15 +30,15 @@ impl ReplicatedState {
                 .map(|erasure| erasure.at_ms);
             let min_at_ms = previous
                 .max(highest_cited)
-                .map_or(0, |erasure| erasure.saturating_add(1));
+                .map_or(0, |at_ms| at_ms.saturating_add(1));
             let erasure = ErasureRecord {
                 tenant: tenant.clone(),
                 project: project.clone(),
-                turn: Some(ExchangeSource::User(*user).id().0),
-                at_ms: step.proposed_at.ms().max(min_at_ms),
+                turn: Some(ExchangeErasureLink::User(*user).id().0),
+                at_ms: journal.proposed_at.ms().max(min_at_ms),
                 expires_ms: u64::MAX,
             };
-            self.repeat_erasures(step, &[erasure]);
+            self.repeat_erasures(journal, &[erasure]);
         }
         Ok(())
     }
@@ -47,7 +47,7 @@ impl ReplicatedState {
     /// how many were removed.
     pub(super) fn erase_unanswered(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         erasure: &ErasureRecord,
         user: EndUserDigest,
     ) -> u64 {
@@ -56,18 +56,20 @@ impl ReplicatedState {
             .turns()
             .filter(|turn| !turn.is_finished())
             .map(|turn| &turn.opening)
-            .filter(|opening| opening.project == *project && opening.terms.link.is_some())
+            .filter(|opening| opening.project == *project && opening.admission_terms.link.is_some())
             .filter(|opening| opening.facts().user == Some(user))
             .map(|opening| opening.turn)
             .chain(self.background_requests_of_user(project, &[user]))
             .collect();
-        let expires_ms = self.new_expiry_ms(step, &erasure.tenant);
+        let expires_ms = self.new_expiry_ms(journal, &erasure.tenant);
         let erasure_of_turn = |turn| ErasureRecord {
             turn: Some(turn),
             expires_ms,
             ..erasure.clone()
         };
         let erasures = unanswered.into_iter().map(erasure_of_turn);
-        erasures.map(|one| self.execute_erasure(step, &one)).sum()
+        erasures
+            .map(|one| self.execute_erasure(journal, &one))
+            .sum()
     }
 }

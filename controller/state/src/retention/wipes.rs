@@ -9,10 +9,10 @@ use izar_common::id::{ProjectId, TenantId, TurnId};
 use izar_tables::SecondaryIndex;
 
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::CommandRejection;
 use crate::erasures::ErasureRecord;
-use crate::erasures::sweeps::WipeRoundTarget;
+use crate::erasures::sweeps::WipeRoundDataKind;
 use crate::erasures::wipes::WipeScope;
 
 impl ReplicatedState {
@@ -28,7 +28,7 @@ impl ReplicatedState {
     /// Erases all that a tenant has, or nothing if a legal hold protects any of it.
     pub(super) fn erase_tenant(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         tenant: &TenantId,
     ) -> Result<(), CommandRejection> {
         if !self.config.tenants.contains_key(tenant) {
@@ -39,14 +39,14 @@ impl ReplicatedState {
             self.check_no_legal_hold(&key.project)?;
         }
         let name = ProjectId::new(tenant.as_str()).expect("both have the same rules for names");
-        self.begin_wipe(step, WipeScope::Tenant, tenant, &name);
+        self.begin_wipe(journal, WipeScope::Tenant, tenant, &name);
         Ok(())
     }
 
     /// Like `erase_tenant`, for one project.
     pub(super) fn erase_project(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         project: &ProjectId,
     ) -> Result<(), CommandRejection> {
         let Some(found) = self.config.projects.get(project) else {
@@ -54,74 +54,77 @@ impl ReplicatedState {
         };
         let tenant = found.tenant.clone();
         self.check_no_legal_hold(project)?;
-        self.begin_wipe(step, WipeScope::Project, &tenant, project);
+        self.begin_wipe(journal, WipeScope::Project, &tenant, project);
         Ok(())
     }
 
     /// Makes and applies a wipe that no site has seen.
     pub(super) fn begin_wipe(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         scope: WipeScope,
         tenant: &TenantId,
         project: &ProjectId,
     ) {
         let life = self.partner().and_then(|partner| partner.own_life);
         let life = life.map_or(0, |life| life.0);
-        let author = format!("{tenant} {} {} {life}", self.site(), self.incarnation());
+        let author = format!("{tenant} {} {} {life}", self.site(), self.life_number());
         let lower_half = blob::hash(author.as_bytes()).short();
         let mut wipe = ErasureRecord {
             tenant: tenant.clone(),
             project: project.clone(),
             turn: Some(TurnId((scope as u128) << 64 | u128::from(lower_half))),
-            at_ms: step.proposed_at.ms(),
+            at_ms: journal.proposed_at.ms(),
             expires_ms: u64::MAX,
         };
         if let Some(previous) = self.erasure(&wipe.erasure_id()) {
             wipe.at_ms = wipe.at_ms.max(previous.at_ms + 1);
         }
-        self.apply_wipe(step, &wipe);
+        self.apply_wipe(journal, &wipe);
     }
 
     /// Applies a wipe from the other site or from a list, unless this site has done so before.
-    pub(crate) fn merge_wipe(&mut self, step: &mut ApplyStep, wipe: &ErasureRecord) {
+    pub(crate) fn merge_wipe(&mut self, journal: &mut ApplyJournal, wipe: &ErasureRecord) {
         let known = self.erasure(&wipe.erasure_id());
         if known.is_none_or(|known| known.at_ms < wipe.at_ms) {
-            self.apply_wipe(step, wipe);
-            step.unqueue_for_partner(wipe);
+            self.apply_wipe(journal, wipe);
+            journal.unqueue_for_partner(wipe);
         }
     }
 
-    fn apply_wipe(&mut self, step: &mut ApplyStep, wipe: &ErasureRecord) {
+    fn apply_wipe(&mut self, journal: &mut ApplyJournal, wipe: &ErasureRecord) {
         let tenant = &wipe.tenant;
         let projects = if wipe.wipe_scope() == Some(WipeScope::Tenant) {
             self.projects_with_data(tenant)
         } else {
             BTreeSet::from([wipe.project.clone()])
         };
-        self.record_erasure(step, wipe);
-        self.begin_cache_epoch(step, tenant);
-        self.destroy_text_keys(step, wipe);
-        self.mark_interrupted_turns(step, wipe);
+        self.record_erasure(journal, wipe);
+        self.begin_cache_epoch(journal, tenant);
+        self.destroy_text_keys(journal, wipe);
+        self.mark_interrupted_turns(journal, wipe);
         let unanswered = self.unanswered_in_wipe(wipe);
 
         for project in &projects {
             let backgrounds = self.unanswered_backgrounds(tenant, project).collect();
-            let requests = self.erase_background_requests(step, project, &backgrounds);
-            self.drop_unclaimed_attachments(step, tenant, project);
-            let turns = self.begin_round(step, tenant, project, WipeRoundTarget::Contexts);
+            let requests = self.erase_background_requests(journal, project, &backgrounds);
+            self.drop_unclaimed_attachments(journal, tenant, project);
+            let turns = self.begin_round(journal, tenant, project, WipeRoundDataKind::Contexts);
             self.audit(
-                step,
-                WipeRoundTarget::Contexts.audit_event(project, requests + turns),
+                journal,
+                WipeRoundDataKind::Contexts.audit_event(project, requests + turns),
             );
             if wipe.wipes_items() {
-                let items = self.begin_round(step, tenant, project, WipeRoundTarget::Items);
-                self.audit(step, WipeRoundTarget::Items.audit_event(project, items));
+                let items = self.begin_round(journal, tenant, project, WipeRoundDataKind::Items);
+                self.audit(
+                    journal,
+                    WipeRoundDataKind::Items.audit_event(project, items),
+                );
             }
         }
 
         // The answers of unanswered turns would be stored after the wipe, here or at the other site.
-        let expires_ms = self.new_expiry_ms(step, tenant);
+        let expires_ms = self.new_expiry_ms(journal, tenant);
         for (project, first) in unanswered {
             let erasure = self.merged_erasure(&ErasureRecord {
                 project,
@@ -129,7 +132,7 @@ impl ReplicatedState {
                 expires_ms,
                 ..wipe.clone()
             });
-            self.record_erasure(step, &erasure);
+            self.record_erasure(journal, &erasure);
         }
     }
 
@@ -140,7 +143,12 @@ impl ReplicatedState {
             .filter(|turn| !turn.is_finished())
             .map(|turn| &turn.opening)
             .filter(|opening| wipe.applies_to(&opening.tenant, &opening.project))
-            .filter_map(|opening| Some((opening.project.clone(), opening.terms.link?.context.0)));
+            .filter_map(|opening| {
+                Some((
+                    opening.project.clone(),
+                    opening.admission_terms.link?.context.0,
+                ))
+            });
         let backgrounds = self
             .unfinished_background_requests()
             .iter()

@@ -3,21 +3,21 @@
 //! A record has the time of its proposer's clock, which may be wrong. So once a day, the state notes the
 //! date and the number of the last record. A record's own time counts only between two such milestones.
 
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use serde::{Deserialize, Serialize};
 
-use super::{CLOCK_TOLERANCE_MS, DAY_MS, SiteDate, SiteDateRow};
-use crate::base::journal::ApplyStep;
+use super::{CLOCK_TOLERANCE_MS, DAY_MS, ReplicatedSiteClock, SiteDateRow};
+use crate::base::journal::ApplyJournal;
 use crate::{AuditEvent, ReplicatedState};
 
 /// More than the days of the longest retention. Beyond it, the oldest periods are merged.
 const MAX_AUDIT_MILESTONES: usize = 40_000;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AuditTrailAges {
+pub struct AuditRetentionTimeline {
     pub(super) start: AuditTrailStart,
     /// Oldest first.
-    milestones: Vec<AuditMilestone>,
+    milestones: Vec<AuditSequenceTimestamp>,
 }
 
 /// Which records are missing from the start of the audit trail, and why.
@@ -43,7 +43,7 @@ pub struct AuditTrailExpiry {
 
 /// The records up to `seq` had been written when the date was `ms`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct AuditMilestone {
+struct AuditSequenceTimestamp {
     seq: u64,
     ms: u64,
     skew_ms: i64,
@@ -51,12 +51,12 @@ struct AuditMilestone {
     is_provisional: bool,
 }
 
-impl AuditTrailAges {
+impl AuditRetentionTimeline {
     /// Updates the milestones after a change of the date, at record `seq`. Returns whether anything changed.
     pub(super) fn update_milestones(
         &mut self,
-        before: &SiteDate,
-        date: &SiteDate,
+        before: &ReplicatedSiteClock,
+        date: &ReplicatedSiteClock,
         seq: u64,
     ) -> bool {
         let mut has_changed = false;
@@ -79,7 +79,7 @@ impl AuditTrailAges {
             if self.milestones.len() == MAX_AUDIT_MILESTONES {
                 self.milestones.remove(1);
             }
-            self.milestones.push(AuditMilestone {
+            self.milestones.push(AuditSequenceTimestamp {
                 seq,
                 ms: date.ms,
                 skew_ms: date.skew_ms,
@@ -127,7 +127,7 @@ impl ReplicatedState {
     pub(crate) fn last_expired_unheld_segment(
         &self,
         segments: &[AuditTrailExpiry],
-        date: &SiteDate,
+        date: &ReplicatedSiteClock,
         held_since_ms: Option<u64>,
     ) -> Option<AuditTrailExpiry> {
         let mut trail = self.site_date.audit_ages.clone();
@@ -145,7 +145,7 @@ impl ReplicatedState {
 
     pub(super) fn expire_audit_trail(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         expiry: &AuditTrailExpiry,
         held_since_ms: Option<u64>,
     ) {
@@ -166,12 +166,12 @@ impl ReplicatedState {
         trail
             .milestones
             .drain(..expired_milestones.saturating_sub(1));
-        step.save(&SiteDateRow::Trail(Tagged(trail.clone())));
+        journal.save(&SiteDateRow::Trail(Extensible(trail.clone())));
 
         let event = AuditEvent::TrailExpired {
             last: expiry.last,
             retention_days: expiry.retention_ms / DAY_MS,
         };
-        self.audit(step, event);
+        self.audit(journal, event);
     }
 }

@@ -14,13 +14,13 @@ pub const MAX_TICK_INTERVAL_MS: u64 = 60_000;
 /// How far clocks may be adjusted in a day, and how far a proposer's clock may be from the date.
 pub const CLOCK_TOLERANCE_MS: u64 = 5 * 60_000;
 /// How long a site may be down in a day. Servers restart within it, and a wrong time zone exceeds it.
-pub const DOWNTIME_ALLOWANCE_MS: u64 = 30 * 60_000;
+pub const DAILY_DOWNTIME_ALLOWANCE_MS: u64 = 30 * 60_000;
 /// The most elapsed time that counts if no wall clock confirms it. A monotonic clock can jump, too.
-const MAX_UNCONFIRMED_ELAPSED_MS: u64 = 3 * MAX_TICK_INTERVAL_MS;
+const MAX_UNCONFIRMED_CLOCK_ADVANCE_MS: u64 = 3 * MAX_TICK_INTERVAL_MS;
 
 /// The replicated time by which a site's data expires. It follows the clocks only while they are plausible.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SiteDate {
+pub struct ReplicatedSiteClock {
     /// Counts its changes, so that no period is added twice.
     pub version: u64,
     /// The time to which stored deadlines refer: Unix milliseconds, plus `skew_ms`.
@@ -33,12 +33,13 @@ pub struct SiteDate {
     /// Whether `clock_ms` was plausible, or an operator has confirmed it.
     pub is_trusted: bool,
     /// The life of the cluster in which it was last trusted.
-    pub trusted_life: u64,
+    #[serde(rename = "trusted_life")]
+    pub trusted_life_number: u64,
     /// Whether time may have passed unmeasured since it was last trusted.
     pub has_gap: bool,
     /// The used part of [`CLOCK_TOLERANCE_MS`].
     pub adjusted_ms: i64,
-    /// The used part of [`DOWNTIME_ALLOWANCE_MS`].
+    /// The used part of [`DAILY_DOWNTIME_ALLOWANCE_MS`].
     pub stopped_ms: u64,
     /// Until the first trusted tick, any clock up to this time is plausible.
     pub first_limit_ms: Option<u64>,
@@ -51,13 +52,13 @@ pub struct SiteDate {
 
 /// What a controller has measured since it saw a version of the date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClockTick {
+pub struct SiteDateTick {
     pub version: u64,
     /// The time since then, by the controller's monotonic clock.
     pub elapsed_ms: u64,
     /// Whether more time may have passed, because another process made that version.
     pub has_gap: bool,
-    /// See [`SiteDate::clock_ms`].
+    /// See [`ReplicatedSiteClock::clock_ms`].
     pub clock_ms: Option<u64>,
 }
 
@@ -69,20 +70,20 @@ pub struct ClockConfirmation {
     pub keeps_ages: bool,
 }
 
-impl SiteDate {
+impl ReplicatedSiteClock {
     /// The date of a site that has none yet. `written_ms` is known to have passed.
     pub fn initial(written_ms: u64, limit_ms: u64) -> Self {
         Self {
             ms: written_ms,
             first_limit_ms: Some(limit_ms),
-            trusted_life: 1,
+            trusted_life_number: 1,
             has_gap: true,
             ..Self::default()
         }
     }
 
     /// The date after a tick.
-    pub fn after_tick(&self, tick: ClockTick, life: u64) -> Self {
+    pub fn after_tick(&self, tick: SiteDateTick, life_number: u64) -> Self {
         let clock_date_ms = tick.clock_ms.map(|ms| self.to_date_ms(ms));
         let has_run_from = |from_ms: u64| {
             let reached_ms = from_ms.saturating_add(tick.elapsed_ms);
@@ -94,7 +95,7 @@ impl SiteDate {
         let elapsed_ms = if is_confirmed {
             tick.elapsed_ms
         } else {
-            tick.elapsed_ms.min(MAX_UNCONFIRMED_ELAPSED_MS)
+            tick.elapsed_ms.min(MAX_UNCONFIRMED_CLOCK_ADVANCE_MS)
         };
 
         let mut next = self.clone();
@@ -106,7 +107,7 @@ impl SiteDate {
                 if next.charge_allowances(clock_date_ms)
                     || PlantedBug::TrustsLeadersClock.is_planted() =>
             {
-                next.trust(clock_date_ms, life)
+                next.trust(clock_date_ms, life_number)
             }
             _ => next.is_trusted = false,
         }
@@ -114,7 +115,7 @@ impl SiteDate {
     }
 
     /// The date after a confirmation. Data never becomes younger, so an earlier date keeps its ages.
-    pub fn after_confirmation(&self, confirmation: ClockConfirmation, life: u64) -> Self {
+    pub fn after_confirmation(&self, confirmation: ClockConfirmation, life_number: u64) -> Self {
         let clock_ms = confirmation.clock_ms;
         let mut next = self.clone();
         if confirmation.keeps_ages || self.to_date_ms(clock_ms) < self.ms {
@@ -123,7 +124,7 @@ impl SiteDate {
         next.clock_ms = Some(clock_ms);
         next.adjusted_ms = 0;
         next.stopped_ms = 0;
-        next.trust(next.to_date_ms(clock_ms), life);
+        next.trust(next.to_date_ms(clock_ms), life_number);
         next.into_successor_of(self)
     }
 
@@ -164,7 +165,7 @@ impl SiteDate {
         ms.saturating_add_signed(-self.skew_ms)
     }
 
-    /// Undoes [`SiteDate::to_unix_ms`].
+    /// Undoes [`ReplicatedSiteClock::to_unix_ms`].
     pub fn to_date_ms(&self, unix_ms: u64) -> u64 {
         unix_ms.saturating_add_signed(self.skew_ms)
     }
@@ -174,7 +175,7 @@ impl SiteDate {
         let refill = |allowance_ms: u64| elapsed_ms / (DAY_MS / allowance_ms);
         self.stopped_ms = self
             .stopped_ms
-            .saturating_sub(refill(DOWNTIME_ALLOWANCE_MS));
+            .saturating_sub(refill(DAILY_DOWNTIME_ALLOWANCE_MS));
         let max_refill_ms = refill(CLOCK_TOLERANCE_MS).cast_signed();
         self.adjusted_ms -= self.adjusted_ms.clamp(-max_refill_ms, max_refill_ms);
     }
@@ -191,7 +192,7 @@ impl SiteDate {
         let min_downtime_ms = -self.stopped_ms.cast_signed();
         let max_downtime_ms = if self.has_gap {
             signed_difference(
-                DOWNTIME_ALLOWANCE_MS + MAX_TICK_INTERVAL_MS,
+                DAILY_DOWNTIME_ALLOWANCE_MS + MAX_TICK_INTERVAL_MS,
                 self.stopped_ms,
             )
         } else {
@@ -211,10 +212,10 @@ impl SiteDate {
         true
     }
 
-    fn trust(&mut self, ms: u64, life: u64) {
+    fn trust(&mut self, ms: u64, life_number: u64) {
         self.ms = ms;
         self.is_trusted = true;
-        self.trusted_life = life;
+        self.trusted_life_number = life_number;
         self.has_gap = false;
         self.first_limit_ms = None;
     }

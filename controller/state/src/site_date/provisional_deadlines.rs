@@ -5,49 +5,49 @@
 //! with every jump. Once the date is trusted, `Expire` writes the deadlines back, a batch at a time.
 
 use izar_common::id::{ProjectId, TurnId};
-use izar_common::wire::{Tagged, WireMessage};
-use izar_tables::TableKey;
+use izar_common::wire::{Extensible, WireMessage};
+use izar_tables::EncodedTableKey;
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rows::{self, ReplicatedRow};
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct ProvisionalDeadline {
+pub(crate) struct ProvisionalExpiryRow {
     pub project: ProjectId,
     /// The first turn of a context, or a background request.
     pub turn: TurnId,
-    deadline: Tagged<DeadlineValue>,
+    deadline: Extensible<ProvisionalDeadlineTime>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct DeadlineValue {
+struct ProvisionalDeadlineTime {
     ms: u64,
     /// The date's sum of clock jumps when the deadline was set.
     leapt_ms: u64,
 }
 
 impl ReplicatedState {
-    /// Records a deadline that this step has computed as provisional, if the date may be behind.
+    /// Records a deadline that this batch has computed as provisional, if the date may be behind.
     pub(crate) fn record_provisional_deadline(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         project: &ProjectId,
         turn: TurnId,
         ms: u64,
     ) {
         if let Some(date) = &self.site_date.date
-            && !date.agrees_with_clock(step.proposed_at.ms())
+            && !date.agrees_with_clock(journal.proposed_at.ms())
             && self.provisional_deadline_ms(project, turn) < Some(ms)
         {
             let leapt_ms = date.leapt_ms;
-            let row = ProvisionalDeadline {
+            let row = ProvisionalExpiryRow {
                 project: project.clone(),
                 turn,
-                deadline: Tagged(DeadlineValue { ms, leapt_ms }),
+                deadline: Extensible(ProvisionalDeadlineTime { ms, leapt_ms }),
             };
-            self.bulk.save(step, &row);
+            self.bulk.save(journal, &row);
         }
     }
 
@@ -59,24 +59,24 @@ impl ReplicatedState {
     pub(crate) fn deadlines_to_settle(
         &self,
         clock_ms: u64,
-    ) -> impl Iterator<Item = ProvisionalDeadline> {
+    ) -> impl Iterator<Item = ProvisionalExpiryRow> {
         let date = self.site_date.date.iter();
         date.filter(move |date| date.agrees_with_clock(clock_ms))
             .flat_map(|_| {
                 self.bulk
-                    .rows(TableKey::row::<ProvisionalDeadline>().prefix_range())
+                    .rows(EncodedTableKey::row::<ProvisionalExpiryRow>().prefix_range())
             })
     }
 
     /// Removes a provisional deadline, and returns it.
     pub(crate) fn take_provisional_deadline(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         project: &ProjectId,
         turn: TurnId,
     ) -> Option<u64> {
         let (row, ms) = self.provisional_deadline(project, turn)?;
-        self.bulk.delete(step, &row);
+        self.bulk.delete(journal, &row);
         Some(ms)
     }
 
@@ -84,10 +84,10 @@ impl ReplicatedState {
         &self,
         project: &ProjectId,
         turn: TurnId,
-    ) -> Option<(ProvisionalDeadline, u64)> {
+    ) -> Option<(ProvisionalExpiryRow, u64)> {
         let date = self.site_date.date.as_ref()?;
-        let key = TableKey::row::<ProvisionalDeadline>().bytes(&row_id(project, turn));
-        let row: ProvisionalDeadline = self.bulk.get(&key)?;
+        let key = EncodedTableKey::row::<ProvisionalExpiryRow>().bytes(&row_id(project, turn));
+        let row: ProvisionalExpiryRow = self.bulk.get(&key)?;
         let jumped_ms = date.leapt_ms - row.deadline.leapt_ms;
         let ms = row.deadline.ms.saturating_add(jumped_ms);
         Some((row, ms))
@@ -98,12 +98,12 @@ fn row_id(project: &ProjectId, turn: TurnId) -> Vec<u8> {
     [&turn.0.to_be_bytes(), project.as_str().as_bytes()].concat()
 }
 
-impl WireMessage for ProvisionalDeadline {
+impl WireMessage for ProvisionalExpiryRow {
     const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 49;
     const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl ReplicatedRow for ProvisionalDeadline {
+impl ReplicatedRow for ProvisionalExpiryRow {
     const IS_CONFIG_ROW: bool = false;
     const IS_BULK_ROW: bool = true;
 

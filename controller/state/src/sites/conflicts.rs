@@ -4,13 +4,13 @@
 //! site would not have accepted together. Their texts reach the audit trail, so they are a stored format.
 
 use izar_common::id::DeploymentId;
-use izar_common::wire::{Tagged, WireMessage, level};
+use izar_common::wire::{Extensible, WireMessage, level};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::merge::SiteSharedRow;
-use crate::base::journal::ApplyStep;
-use crate::base::names::{MergeConflict, SettingId, SharedRowId};
+use crate::base::journal::ApplyJournal;
+use crate::base::names::{CrossSiteRowId, MergeConflict, SettingId};
 use crate::base::rows::{self, ReplicatedRow};
 use crate::deployments::options::DeploymentOptions;
 use crate::{AuditEvent, ReplicatedState};
@@ -20,7 +20,7 @@ const MAX_RECENT_CONFLICTS: usize = 32;
 
 /// The latest conflict about a subject, whichever site found it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecentConflict {
+pub struct RecentCrossSiteConflict {
     pub subject: SettingId,
     pub field: String,
     /// In Unix milliseconds.
@@ -28,11 +28,11 @@ pub struct RecentConflict {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct RecentConflictsRow(Vec<Tagged<RecentConflict>>);
+pub(crate) struct RecentConflictsRow(Vec<Extensible<RecentCrossSiteConflict>>);
 
 /// A subject whose value does not fit those of `others`.
 #[derive(PartialEq)]
-pub(super) struct ConfigContradiction {
+pub(super) struct CrossSiteConfigContradiction {
     subject: SettingId,
     conflict: MergeConflict,
     others: Vec<SettingId>,
@@ -40,25 +40,25 @@ pub(super) struct ConfigContradiction {
 
 impl ReplicatedState {
     /// Oldest first. There are none below feature level 4.
-    pub fn recent_conflicts(&self) -> impl Iterator<Item = &RecentConflict> {
+    pub fn recent_conflicts(&self) -> impl Iterator<Item = &RecentCrossSiteConflict> {
         self.sites.conflicts.iter().map(|conflict| &conflict.0)
     }
 
     /// Counts a conflict that this site has found, and writes it into the audit trail.
     pub(super) fn record_conflict(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         setting_id: SettingId,
         conflict: MergeConflict,
     ) {
         if let Some(partner) = &mut self.partner {
             partner.conflicts += 1;
         }
-        let at_ms = step.proposed_at.ms();
-        self.remember_conflict(step, &setting_id, &conflict, at_ms);
+        let at_ms = journal.proposed_at.ms();
+        self.remember_conflict(journal, &setting_id, &conflict, at_ms);
         let conflict = conflict.into();
         self.audit(
-            step,
+            journal,
             AuditEvent::Conflict {
                 subject: setting_id,
                 conflict,
@@ -68,7 +68,7 @@ impl ReplicatedState {
 
     pub(super) fn remember_conflict(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         setting_id: &SettingId,
         conflict: &MergeConflict,
         at_ms: u64,
@@ -81,12 +81,12 @@ impl ReplicatedState {
         if recent.len() == MAX_RECENT_CONFLICTS {
             recent.remove(0);
         }
-        recent.push(Tagged(RecentConflict {
+        recent.push(Extensible(RecentCrossSiteConflict {
             subject: setting_id.clone(),
             field: conflict.field.clone(),
             at_ms,
         }));
-        step.save(&RecentConflictsRow(recent.clone()));
+        journal.save(&RecentConflictsRow(recent.clone()));
     }
 
     /// The contradictions that exist before these rows are merged; `None` if the rows need no check. A site that
@@ -94,12 +94,12 @@ impl ReplicatedState {
     pub(super) fn contradictions_before(
         &self,
         rows: &[SiteSharedRow],
-    ) -> Option<Vec<ConfigContradiction>> {
+    ) -> Option<Vec<CrossSiteConfigContradiction>> {
         let has_decisions = rows
             .iter()
             .any(|row| matches!(row, SiteSharedRow::Decision(_)));
         let is_needed = has_decisions
-            && self.usable_level() >= level::FEATURE_LEVEL_4
+            && self.shared_feature_level() >= level::FEATURE_LEVEL_4
             && !self.is_catching_up();
         is_needed.then(|| self.find_contradictions())
     }
@@ -108,27 +108,27 @@ impl ReplicatedState {
     /// below the number of replicas.
     pub(super) fn resolve_contradictions(
         &mut self,
-        step: &mut ApplyStep,
-        known: &[ConfigContradiction],
+        journal: &mut ApplyJournal,
+        known: &[CrossSiteConfigContradiction],
     ) {
         for contradiction in self.find_contradictions() {
             // If the partner knew all these rows, then the rest of its change is still on its way.
             let is_concurrent = std::iter::once(&contradiction.subject)
                 .chain(&contradiction.others)
                 .any(|setting_id| {
-                    self.is_unacknowledged(&SharedRowId::Decision(setting_id.clone()))
+                    self.is_unacknowledged(&CrossSiteRowId::Decision(setting_id.clone()))
                 });
             if !is_concurrent || known.contains(&contradiction) {
                 continue;
             }
             if let SettingId::Options(id) = &contradiction.subject {
-                self.raise_max_replicas(step, id);
+                self.raise_max_replicas(journal, id);
             }
-            self.record_conflict(step, contradiction.subject, contradiction.conflict);
+            self.record_conflict(journal, contradiction.subject, contradiction.conflict);
         }
     }
 
-    fn raise_max_replicas(&mut self, step: &mut ApplyStep, id: &DeploymentId) {
+    fn raise_max_replicas(&mut self, journal: &mut ApplyJournal, id: &DeploymentId) {
         let mut options = self.config.options_of(id);
         options.0.max_replicas = self
             .config
@@ -137,22 +137,22 @@ impl ReplicatedState {
             .map(|deployment_row| deployment_row.replicas);
         let deployment = id.clone();
         self.config.store_options(
-            step,
+            journal,
             DeploymentOptions {
                 deployment,
                 options,
             },
         );
-        self.record_decision(step, SettingId::Options(id.clone()));
+        self.record_setting_change(journal, SettingId::Options(id.clone()));
     }
 
-    fn find_contradictions(&self) -> Vec<ConfigContradiction> {
+    fn find_contradictions(&self) -> Vec<CrossSiteConfigContradiction> {
         let config = &self.config;
         let mut contradictions = Vec::new();
         let mut add = |setting_id, field: &str, [kept, lost]: [Value; 2], others| {
             let field = field.to_owned();
             let conflict = MergeConflict { field, kept, lost };
-            contradictions.push(ConfigContradiction {
+            contradictions.push(CrossSiteConfigContradiction {
                 subject: setting_id,
                 conflict,
                 others,

@@ -5,22 +5,22 @@
 
 use izar_common::wire::level;
 
-use super::feed::FeedShipment;
+use super::feed::CrossSiteRowBatch;
 use super::merge::SiteSharedRow;
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::conversations::ConversationExchange;
 use crate::site_date::CLOCK_TOLERANCE_MS;
 
 /// A received exchange with its deadline at this site.
-pub(super) struct LocalizedExchange {
+pub(super) struct ExchangeWithLocalDeadline {
     pub exchange: ConversationExchange,
     pub has_expired: bool,
 }
 
 impl ReplicatedState {
     /// Puts the deadlines of a shipment into Unix milliseconds, and says what they count from.
-    pub fn convert_shipment_deadlines(&self, shipment: &mut FeedShipment, clock_ms: u64) {
+    pub fn convert_shipment_deadlines(&self, shipment: &mut CrossSiteRowBatch, clock_ms: u64) {
         let Some(date) = &self.site_date.date else {
             return;
         };
@@ -36,7 +36,7 @@ impl ReplicatedState {
                 // After a stop or a restore, older conversations have less time left than it seems.
                 let from_ms =
                     (date.agrees_with_clock(clock_ms) || provisional.is_some()).then_some(now_ms);
-                if self.usable_level() < level::FEATURE_LEVEL_3 {
+                if self.shared_feature_level() < level::FEATURE_LEVEL_3 {
                     exchange.expires_ms += from_ms.map_or(0, |ms| clock_ms.saturating_sub(ms));
                 } else if from_ms != announced_from_ms {
                     announced_from_ms = from_ms;
@@ -50,37 +50,37 @@ impl ReplicatedState {
     /// Gives a received exchange its deadline at this site.
     pub(super) fn localize_deadline(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         theirs: &ConversationExchange,
         from_ms: Option<u64>,
-    ) -> LocalizedExchange {
+    ) -> ExchangeWithLocalDeadline {
         let mut ours = theirs.clone();
         let Some(date) = &self.site_date.date else {
-            return LocalizedExchange {
+            return ExchangeWithLocalDeadline {
                 exchange: ours,
-                has_expired: theirs.expires_ms <= step.proposed_at.ms(),
+                has_expired: theirs.expires_ms <= journal.proposed_at.ms(),
             };
         };
-        let now_ms = date.now_ms(step.proposed_at.ms());
+        let now_ms = date.now_ms(journal.proposed_at.ms());
         ours.expires_ms = match from_ms {
             Some(from_ms) if date.to_date_ms(from_ms).abs_diff(now_ms) > CLOCK_TOLERANCE_MS => {
                 let sum = theirs
                     .expires_ms
-                    .saturating_add(self.site_date.deadline_base_ms(step));
+                    .saturating_add(self.site_date.deadline_base_ms(journal));
                 sum.saturating_sub(from_ms)
             }
             _ => date.to_date_ms(theirs.expires_ms),
         };
         if from_ms.is_some() {
             self.record_provisional_deadline(
-                step,
+                journal,
                 &ours.project,
                 ours.link.context.0,
                 ours.expires_ms,
             );
         }
         let has_expired = ours.expires_ms <= now_ms;
-        LocalizedExchange {
+        ExchangeWithLocalDeadline {
             exchange: ours,
             has_expired,
         }

@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 
 use izar_common::blob;
 use izar_common::clock::Hlc;
-use izar_common::id::{DeploymentId, Hash, KeyId, LegalHoldId, ProjectId, SiteId};
-use izar_common::wire::{Tagged, WireMessage, level};
+use izar_common::id::{ApiKeyId, DeploymentId, Hash, LegalHoldId, ProjectId, SiteId};
+use izar_common::wire::{Extensible, WireMessage, level};
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
@@ -24,9 +24,9 @@ use crate::access::filters::ProjectWordList;
 use crate::access::keys::{ApiKey, KeyCredential};
 use crate::access::safeguards::AdminSafeguards;
 use crate::access::tenants::{Project, Tenant};
-use crate::audit::{AuditTextKey, LegalHold};
-use crate::base::journal::ApplyStep;
-use crate::base::names::{DisplayNameOwner, SharedRowId, TenantOrProjectRemoval};
+use crate::audit::{AuditTextEncryptionKey, LegalHold};
+use crate::base::journal::ApplyJournal;
+use crate::base::names::{CrossSiteRowId, DisplayNameOwner, TenantOrProjectRemoval};
 pub use crate::base::names::{MergeConflict, RewrappedKeyId, SettingId};
 use crate::base::rows::{self, ReplicatedRow};
 use crate::deployments::models::RegisteredModel;
@@ -34,12 +34,12 @@ use crate::deployments::options::ServingOptions;
 use crate::deployments::routes::ModelRoute;
 use crate::deployments::{Deployment, DeploymentAlias};
 use crate::partner::bugs::PlantedSiteBug;
-use fields::{FieldVersion, FieldVersionMap};
+use fields::{FieldVersionMap, SettingFieldWriteStamp};
 
 /// A decision: a setting and the versions of its fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionedSetting {
-    setting: SettingValue,
+    setting: SiteSyncedSettingValue,
     stamps: FieldVersionMap,
     /// Every secret that a key pair has had, by the hash of its first sealed form.
     secrets: BTreeMap<Hash, KeyPairSecret>,
@@ -47,10 +47,10 @@ pub struct VersionedSetting {
 
 /// The value of a subject. `None` is a tombstone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-enum SettingValue {
+enum SiteSyncedSettingValue {
     Tenant(Box<Tenant>),
     Project(Box<Project>),
-    Key(KeyId, Option<Box<ApiKey>>),
+    Key(ApiKeyId, Option<Box<ApiKey>>),
     /// A removed model stays in use as long as a deployment from the other site needs it.
     Model {
         model: Box<RegisteredModel>,
@@ -61,25 +61,25 @@ enum SettingValue {
     Filter(ProjectId, Option<Box<ProjectWordList>>),
     Hold(LegalHoldId, Option<Box<LegalHold>>),
     /// It is only ever resealed, and its tombstone is final.
-    TextKey(Hash, Option<Box<AuditTextKey>>),
-    Options(DeploymentId, Tagged<ServingOptions>),
-    Safeguards(Tagged<AdminSafeguards>),
+    TextKey(Hash, Option<Box<AuditTextEncryptionKey>>),
+    Options(DeploymentId, Extensible<ServingOptions>),
+    Safeguards(Extensible<AdminSafeguards>),
     Removal(TenantOrProjectRemoval, bool),
     Carried(RewrappedKeyId, Vec<u8>),
-    Guard(ProjectId, Option<Tagged<ProjectGuardRule>>),
-    Provider(ProjectId, String, Option<Tagged<ProviderAccess>>),
-    Route(DeploymentId, Option<Tagged<ModelRoute>>),
+    Guard(ProjectId, Option<Extensible<ProjectGuardRule>>),
+    Provider(ProjectId, String, Option<Extensible<ProviderAccess>>),
+    Route(DeploymentId, Option<Extensible<ModelRoute>>),
     DisplayName(DisplayNameOwner, Option<String>),
     /// From feature level 4 on, these two succeed `Deployment` and `Options` (`deployments`).
     DeploymentFields {
         deployment: Box<Deployment>,
         is_removed: bool,
     },
-    OptionFields(DeploymentId, Tagged<ServingOptions>),
+    OptionFields(DeploymentId, Extensible<ServingOptions>),
 }
 
 /// What the decision about a model says.
-struct DecidedModel<'a> {
+struct ModelSettingValue<'a> {
     model: &'a RegisteredModel,
     is_removed: bool,
 }
@@ -95,18 +95,20 @@ impl VersionedSetting {
     /// The feature level that a reader needs.
     pub fn level(&self) -> u16 {
         match &self.setting {
-            SettingValue::Deployment(_, Some(deployment)) => deployment.engine.level(),
-            SettingValue::Filter(_, Some(filter)) => filter.level(),
-            SettingValue::Project(project) => project.policy.level(),
-            SettingValue::Key(_, Some(key)) => key.policy.level(),
-            SettingValue::Options(_, options) => options.level(),
-            SettingValue::DeploymentFields { deployment, .. } => {
+            SiteSyncedSettingValue::Deployment(_, Some(deployment)) => deployment.engine.level(),
+            SiteSyncedSettingValue::Filter(_, Some(filter)) => filter.level(),
+            SiteSyncedSettingValue::Project(project) => project.policy.level(),
+            SiteSyncedSettingValue::Key(_, Some(key)) => key.policy.level(),
+            SiteSyncedSettingValue::Options(_, options) => options.level(),
+            SiteSyncedSettingValue::DeploymentFields { deployment, .. } => {
                 deployment.engine.level().max(level::FEATURE_LEVEL_4)
             }
-            SettingValue::Route(_, Some(route)) => route.level(),
-            SettingValue::OptionFields(_, options) => options.level().max(level::FEATURE_LEVEL_4),
-            SettingValue::Safeguards(safeguards) => safeguards.level(),
-            SettingValue::TextKey(..) if self.stamps != FieldVersionMap::default() => {
+            SiteSyncedSettingValue::Route(_, Some(route)) => route.level(),
+            SiteSyncedSettingValue::OptionFields(_, options) => {
+                options.level().max(level::FEATURE_LEVEL_4)
+            }
+            SiteSyncedSettingValue::Safeguards(safeguards) => safeguards.level(),
+            SiteSyncedSettingValue::TextKey(..) if self.stamps != FieldVersionMap::default() => {
                 level::FEATURE_LEVEL_2
             }
             _ => self.subject().level(),
@@ -114,39 +116,52 @@ impl VersionedSetting {
     }
 
     /// The baseline that a new setting is compared with, to find the fields that an operator has chosen.
-    fn baseline_for(new: &SettingValue) -> Self {
+    fn baseline_for(new: &SiteSyncedSettingValue) -> Self {
         let setting = match new {
-            SettingValue::Tenant(tenant) => {
-                SettingValue::Tenant(Tenant::new(tenant.id.clone()).into())
+            SiteSyncedSettingValue::Tenant(tenant) => {
+                SiteSyncedSettingValue::Tenant(Tenant::new(tenant.id.clone()).into())
             }
-            SettingValue::Project(project) => SettingValue::Project(
+            SiteSyncedSettingValue::Project(project) => SiteSyncedSettingValue::Project(
                 Project::new(project.id.clone(), project.tenant.clone()).into(),
             ),
             // Its id is random, so only one site creates it.
-            SettingValue::Key(..) | SettingValue::TextKey(..) => new.clone(),
-            SettingValue::Model { model, .. } => SettingValue::Model {
+            SiteSyncedSettingValue::Key(..) | SiteSyncedSettingValue::TextKey(..) => new.clone(),
+            SiteSyncedSettingValue::Model { model, .. } => SiteSyncedSettingValue::Model {
                 model: model.clone(),
                 is_removed: true,
             },
-            SettingValue::Deployment(id, _) => SettingValue::Deployment(id.clone(), None),
-            SettingValue::DeploymentFields { deployment, .. } => {
-                SettingValue::Deployment(deployment.id.clone(), None)
+            SiteSyncedSettingValue::Deployment(id, _) => {
+                SiteSyncedSettingValue::Deployment(id.clone(), None)
             }
-            SettingValue::Alias(id, _) => SettingValue::Alias(id.clone(), None),
-            SettingValue::Filter(id, _) => SettingValue::Filter(id.clone(), None),
-            SettingValue::Hold(id, _) => SettingValue::Hold(id.clone(), None),
-            SettingValue::Options(id, _) | SettingValue::OptionFields(id, _) => {
-                SettingValue::Options(id.clone(), Tagged::default())
+            SiteSyncedSettingValue::DeploymentFields { deployment, .. } => {
+                SiteSyncedSettingValue::Deployment(deployment.id.clone(), None)
             }
-            SettingValue::Safeguards(_) => SettingValue::Safeguards(Tagged::default()),
-            SettingValue::Removal(removal, _) => SettingValue::Removal(removal.clone(), false),
-            SettingValue::Carried(id, _) => SettingValue::Carried(id.clone(), Vec::new()),
-            SettingValue::Guard(id, _) => SettingValue::Guard(id.clone(), None),
-            SettingValue::Provider(id, name, _) => {
-                SettingValue::Provider(id.clone(), name.clone(), None)
+            SiteSyncedSettingValue::Alias(id, _) => SiteSyncedSettingValue::Alias(id.clone(), None),
+            SiteSyncedSettingValue::Filter(id, _) => {
+                SiteSyncedSettingValue::Filter(id.clone(), None)
             }
-            SettingValue::Route(id, _) => SettingValue::Route(id.clone(), None),
-            SettingValue::DisplayName(of, _) => SettingValue::DisplayName(of.clone(), None),
+            SiteSyncedSettingValue::Hold(id, _) => SiteSyncedSettingValue::Hold(id.clone(), None),
+            SiteSyncedSettingValue::Options(id, _)
+            | SiteSyncedSettingValue::OptionFields(id, _) => {
+                SiteSyncedSettingValue::Options(id.clone(), Extensible::default())
+            }
+            SiteSyncedSettingValue::Safeguards(_) => {
+                SiteSyncedSettingValue::Safeguards(Extensible::default())
+            }
+            SiteSyncedSettingValue::Removal(removal, _) => {
+                SiteSyncedSettingValue::Removal(removal.clone(), false)
+            }
+            SiteSyncedSettingValue::Carried(id, _) => {
+                SiteSyncedSettingValue::Carried(id.clone(), Vec::new())
+            }
+            SiteSyncedSettingValue::Guard(id, _) => SiteSyncedSettingValue::Guard(id.clone(), None),
+            SiteSyncedSettingValue::Provider(id, name, _) => {
+                SiteSyncedSettingValue::Provider(id.clone(), name.clone(), None)
+            }
+            SiteSyncedSettingValue::Route(id, _) => SiteSyncedSettingValue::Route(id.clone(), None),
+            SiteSyncedSettingValue::DisplayName(of, _) => {
+                SiteSyncedSettingValue::DisplayName(of.clone(), None)
+            }
         };
         Self {
             setting,
@@ -157,61 +172,62 @@ impl VersionedSetting {
 
     fn subject(&self) -> SettingId {
         match &self.setting {
-            SettingValue::Tenant(tenant) => SettingId::Tenant(tenant.id.clone()),
-            SettingValue::Project(project) => SettingId::Project(project.id.clone()),
-            SettingValue::Key(id, _) => SettingId::Key(id.clone()),
-            SettingValue::Model { model, .. } => SettingId::Model(model.revision),
-            SettingValue::Deployment(id, _) => SettingId::Deployment(id.clone()),
-            SettingValue::DeploymentFields { deployment, .. } => {
+            SiteSyncedSettingValue::Tenant(tenant) => SettingId::Tenant(tenant.id.clone()),
+            SiteSyncedSettingValue::Project(project) => SettingId::Project(project.id.clone()),
+            SiteSyncedSettingValue::Key(id, _) => SettingId::Key(id.clone()),
+            SiteSyncedSettingValue::Model { model, .. } => SettingId::Model(model.revision),
+            SiteSyncedSettingValue::Deployment(id, _) => SettingId::Deployment(id.clone()),
+            SiteSyncedSettingValue::DeploymentFields { deployment, .. } => {
                 SettingId::Deployment(deployment.id.clone())
             }
-            SettingValue::Alias(id, _) => SettingId::Alias(id.clone()),
-            SettingValue::Filter(id, _) => SettingId::Filter(id.clone()),
-            SettingValue::Hold(id, _) => SettingId::Hold(id.clone()),
-            SettingValue::TextKey(id, _) => SettingId::TextKey(*id),
-            SettingValue::Options(id, _) | SettingValue::OptionFields(id, _) => {
-                SettingId::Options(id.clone())
+            SiteSyncedSettingValue::Alias(id, _) => SettingId::Alias(id.clone()),
+            SiteSyncedSettingValue::Filter(id, _) => SettingId::Filter(id.clone()),
+            SiteSyncedSettingValue::Hold(id, _) => SettingId::Hold(id.clone()),
+            SiteSyncedSettingValue::TextKey(id, _) => SettingId::TextKey(*id),
+            SiteSyncedSettingValue::Options(id, _)
+            | SiteSyncedSettingValue::OptionFields(id, _) => SettingId::Options(id.clone()),
+            SiteSyncedSettingValue::Safeguards(_) => SettingId::Safeguards,
+            SiteSyncedSettingValue::Removal(removal, _) => SettingId::Removal(removal.clone()),
+            SiteSyncedSettingValue::Carried(id, _) => SettingId::Carried(id.clone()),
+            SiteSyncedSettingValue::Guard(id, _) => SettingId::Guard(id.clone()),
+            SiteSyncedSettingValue::Provider(id, name, _) => {
+                SettingId::Provider(id.clone(), name.clone())
             }
-            SettingValue::Safeguards(_) => SettingId::Safeguards,
-            SettingValue::Removal(removal, _) => SettingId::Removal(removal.clone()),
-            SettingValue::Carried(id, _) => SettingId::Carried(id.clone()),
-            SettingValue::Guard(id, _) => SettingId::Guard(id.clone()),
-            SettingValue::Provider(id, name, _) => SettingId::Provider(id.clone(), name.clone()),
-            SettingValue::Route(id, _) => SettingId::Route(id.clone()),
-            SettingValue::DisplayName(of, _) => SettingId::DisplayName(of.clone()),
+            SiteSyncedSettingValue::Route(id, _) => SettingId::Route(id.clone()),
+            SiteSyncedSettingValue::DisplayName(of, _) => SettingId::DisplayName(of.clone()),
         }
     }
 
     pub(super) fn is_tombstone(&self) -> bool {
         matches!(
             self.setting,
-            SettingValue::Key(_, None)
-                | SettingValue::Deployment(_, None)
-                | SettingValue::DeploymentFields {
+            SiteSyncedSettingValue::Key(_, None)
+                | SiteSyncedSettingValue::Deployment(_, None)
+                | SiteSyncedSettingValue::DeploymentFields {
                     is_removed: true,
                     ..
                 }
-                | SettingValue::Alias(_, None)
-                | SettingValue::Filter(_, None)
-                | SettingValue::Hold(_, None)
-                | SettingValue::TextKey(_, None)
-                | SettingValue::Guard(_, None)
-                | SettingValue::Provider(_, _, None)
-                | SettingValue::Route(_, None)
-                | SettingValue::DisplayName(_, None)
+                | SiteSyncedSettingValue::Alias(_, None)
+                | SiteSyncedSettingValue::Filter(_, None)
+                | SiteSyncedSettingValue::Hold(_, None)
+                | SiteSyncedSettingValue::TextKey(_, None)
+                | SiteSyncedSettingValue::Guard(_, None)
+                | SiteSyncedSettingValue::Provider(_, _, None)
+                | SiteSyncedSettingValue::Route(_, None)
+                | SiteSyncedSettingValue::DisplayName(_, None)
         )
     }
 
-    pub(crate) fn text_key(&self) -> Option<&AuditTextKey> {
+    pub(crate) fn text_key(&self) -> Option<&AuditTextEncryptionKey> {
         match &self.setting {
-            SettingValue::TextKey(_, key) => key.as_deref(),
+            SiteSyncedSettingValue::TextKey(_, key) => key.as_deref(),
             _ => None,
         }
     }
 
     /// Whether it revokes or deletes a key, or retires a secret.
     fn revokes_credential(&self) -> bool {
-        let SettingValue::Key(_, key) = &self.setting else {
+        let SiteSyncedSettingValue::Key(_, key) = &self.setting else {
             return false;
         };
         key.as_ref()
@@ -223,17 +239,17 @@ impl VersionedSetting {
     }
 
     /// Applies a change that was made at this site.
-    fn apply_local_change(&mut self, new: &SettingValue, time: Hlc, site: &SiteId) {
+    fn apply_local_change(&mut self, new: &SiteSyncedSettingValue, time: Hlc, site: &SiteId) {
         let new = &self.setting.in_same_form(new);
         self.stamps.apply_local_change(
             &mut self.setting,
             new,
-            FieldVersion {
+            SettingFieldWriteStamp {
                 time,
                 site: site.clone(),
             },
         );
-        if let SettingValue::Key(_, Some(key)) = new
+        if let SiteSyncedSettingValue::Key(_, Some(key)) = new
             && let KeyCredential::Pair { secrets } = &key.credential
         {
             for secret in self.secrets.values_mut() {
@@ -263,7 +279,7 @@ impl VersionedSetting {
         let mut other = other.clone();
         self.align_forms(&mut other);
         if PlantedSiteBug::KeyMergedWhole.is_planted()
-            && matches!(other.setting, SettingValue::Key(..))
+            && matches!(other.setting, SiteSyncedSettingValue::Key(..))
             && other.latest_version() > self.latest_version()
         {
             *self = other.clone();
@@ -283,12 +299,16 @@ impl VersionedSetting {
     }
 
     /// Merges what only moves in one direction, and therefore needs no version.
-    fn merge_unversioned(&mut self, other: &SettingValue) {
+    fn merge_unversioned(&mut self, other: &SiteSyncedSettingValue) {
         match (&mut self.setting, other) {
-            (SettingValue::Model { model, .. }, SettingValue::Model { model: theirs, .. }) => {
-                model.registered = model.registered.min(theirs.registered)
-            }
-            (SettingValue::Key(_, Some(key)), SettingValue::Key(_, Some(theirs))) => {
+            (
+                SiteSyncedSettingValue::Model { model, .. },
+                SiteSyncedSettingValue::Model { model: theirs, .. },
+            ) => model.registered = model.registered.min(theirs.registered),
+            (
+                SiteSyncedSettingValue::Key(_, Some(key)),
+                SiteSyncedSettingValue::Key(_, Some(theirs)),
+            ) => {
                 key.status = key.status.max(theirs.status);
                 if let KeyCredential::Pair { secrets } = &mut key.credential {
                     let mut valid: Vec<_> = self
@@ -303,10 +323,10 @@ impl VersionedSetting {
                         .collect();
                 }
             }
-            (SettingValue::Key(id, _), _) => {
-                *self = Self::baseline_for(&SettingValue::Key(id.clone(), None))
+            (SiteSyncedSettingValue::Key(id, _), _) => {
+                *self = Self::baseline_for(&SiteSyncedSettingValue::Key(id.clone(), None))
             }
-            (SettingValue::TextKey(_, key), SettingValue::TextKey(_, None)) => {
+            (SiteSyncedSettingValue::TextKey(_, key), SiteSyncedSettingValue::TextKey(_, None)) => {
                 *key = None;
                 self.stamps = FieldVersionMap::default();
             }
@@ -336,9 +356,9 @@ impl KeyPairSecret {
 
 impl ReplicatedState {
     /// The keys whose revocation, or retired secret, the partner may not know.
-    pub fn pending_revocations(&self) -> impl Iterator<Item = &KeyId> {
+    pub fn pending_revocations(&self) -> impl Iterator<Item = &ApiKeyId> {
         self.queued_names_of_variant("Decision").filter_map(|name| {
-            let SharedRowId::Decision(setting_id) = name else {
+            let CrossSiteRowId::Decision(setting_id) = name else {
                 return None;
             };
             match self.sites.decisions.get_key_value(&setting_id)? {
@@ -351,7 +371,7 @@ impl ReplicatedState {
     /// Whether the cluster has no safeguards yet, and nobody can depend on their absence: it was not
     /// restored, and has never had a key.
     pub fn is_new_cluster(&self) -> bool {
-        self.config.safeguards.is_none() && self.incarnation() == 1 && !self.has_had_keys()
+        self.config.safeguards.is_none() && self.life_number() == 1 && !self.has_had_keys()
     }
 
     /// Whether either site has ever created a key. A deleted one leaves a tombstone.
@@ -362,23 +382,27 @@ impl ReplicatedState {
     }
 
     /// Gives a version to what a successful command has changed, and sends it to the partner.
-    pub(crate) fn record_decision(&mut self, step: &mut ApplyStep, setting_id: SettingId) {
+    pub(crate) fn record_setting_change(
+        &mut self,
+        journal: &mut ApplyJournal,
+        setting_id: SettingId,
+    ) {
         if let Some(new) = self.current_setting(&setting_id) {
-            self.record_decision_value(step, setting_id, new);
+            self.record_setting_value(journal, setting_id, new);
         }
     }
 
-    fn record_decision_value(
+    fn record_setting_value(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         setting_id: SettingId,
-        new: SettingValue,
+        new: SiteSyncedSettingValue,
     ) {
         let time = if PlantedSiteBug::VersionFromClock.is_planted() {
-            step.proposed_at
+            journal.proposed_at
         } else {
             self.site_date
-                .plausible_time(step.proposed_at)
+                .plausible_time(journal.proposed_at)
                 .max(Hlc(self.head.version.0 + 1))
         };
         self.head.version = time;
@@ -387,27 +411,27 @@ impl ReplicatedState {
         let mut decision = old
             .cloned()
             .unwrap_or_else(|| VersionedSetting::baseline_for(&new));
-        if self.usable_level() >= level::FEATURE_LEVEL_4 && decision.setting != new {
+        if self.shared_feature_level() >= level::FEATURE_LEVEL_4 && decision.setting != new {
             decision.make_per_field();
         }
         decision.apply_local_change(&new, time, &self.head.site);
         if old != Some(&decision) {
-            step.queue_for_partner(SharedRowId::Decision(setting_id));
-            self.apply_decision(step, decision);
+            journal.queue_for_partner(CrossSiteRowId::Decision(setting_id));
+            self.apply_decision(journal, decision);
         }
     }
 
     /// For a drill: writes the tombstone of an alias that never existed, without sending it.
-    pub(super) fn withhold_row(&mut self, step: &mut ApplyStep) {
-        let alias =
-            DeploymentId::new(&format!("izar-drill-{}", step.change_time.0)).expect("a valid name");
+    pub(super) fn withhold_row(&mut self, journal: &mut ApplyJournal) {
+        let alias = DeploymentId::new(&format!("izar-drill-{}", journal.change_time.0))
+            .expect("a valid name");
         self.apply_decision(
-            step,
-            VersionedSetting::baseline_for(&SettingValue::Alias(alias, None)),
+            journal,
+            VersionedSetting::baseline_for(&SiteSyncedSettingValue::Alias(alias, None)),
         );
     }
 
-    pub(super) fn merge_decision(&mut self, step: &mut ApplyStep, theirs: &VersionedSetting) {
+    pub(super) fn merge_decision(&mut self, journal: &mut ApplyJournal, theirs: &VersionedSetting) {
         if !PlantedSiteBug::MergedVersionIgnored.is_planted() {
             self.head.version = self.head.version.max(theirs.latest_version());
         }
@@ -416,83 +440,93 @@ impl ReplicatedState {
         let mut merged = old.unwrap_or(theirs).clone();
         let conflicts = merged.merge(theirs);
         if merged != *theirs {
-            step.queue_for_partner(SharedRowId::Decision(setting_id.clone()));
+            journal.queue_for_partner(CrossSiteRowId::Decision(setting_id.clone()));
         }
         if old != Some(&merged) {
-            self.apply_decision(step, merged);
+            self.apply_decision(journal, merged);
         }
 
         for conflict in conflicts {
-            self.record_conflict(step, setting_id.clone(), conflict);
+            self.record_conflict(journal, setting_id.clone(), conflict);
         }
     }
 
     /// The value of a subject in the configuration.
-    fn current_setting(&self, setting_id: &SettingId) -> Option<SettingValue> {
+    fn current_setting(&self, setting_id: &SettingId) -> Option<SiteSyncedSettingValue> {
         let config = &self.config;
         Some(match setting_id {
-            SettingId::Tenant(id) => SettingValue::Tenant(config.tenants.get(id)?.clone().into()),
+            SettingId::Tenant(id) => {
+                SiteSyncedSettingValue::Tenant(config.tenants.get(id)?.clone().into())
+            }
             SettingId::Project(id) => {
-                SettingValue::Project(config.projects.get(id)?.clone().into())
+                SiteSyncedSettingValue::Project(config.projects.get(id)?.clone().into())
             }
             SettingId::Key(id) => {
-                SettingValue::Key(id.clone(), config.keys.get(id).cloned().map(Box::new))
+                SiteSyncedSettingValue::Key(id.clone(), config.keys.get(id).cloned().map(Box::new))
             }
             SettingId::Model(revision) => {
                 let registered = config.models.get(revision);
                 let model = registered.or_else(|| Some(self.decided_model(*revision)?.model))?;
-                SettingValue::Model {
+                SiteSyncedSettingValue::Model {
                     model: model.clone().into(),
                     is_removed: registered.is_none(),
                 }
             }
-            SettingId::Deployment(id) => SettingValue::Deployment(
+            SettingId::Deployment(id) => SiteSyncedSettingValue::Deployment(
                 id.clone(),
                 config.deployments.get(id).cloned().map(Box::new),
             ),
-            SettingId::Options(id) => SettingValue::Options(id.clone(), config.options_of(id)),
-            SettingId::Safeguards => SettingValue::Safeguards(config.safeguards.clone()?),
+            SettingId::Options(id) => {
+                SiteSyncedSettingValue::Options(id.clone(), config.options_of(id))
+            }
+            SettingId::Safeguards => SiteSyncedSettingValue::Safeguards(config.safeguards.clone()?),
             SettingId::Removal(removal) => {
-                SettingValue::Removal(removal.clone(), config.removals.contains(removal))
+                SiteSyncedSettingValue::Removal(removal.clone(), config.removals.contains(removal))
             }
             SettingId::Carried(id) => {
-                SettingValue::Carried(id.clone(), self.carried_key(id)?.to_vec())
+                SiteSyncedSettingValue::Carried(id.clone(), self.carried_key(id)?.to_vec())
             }
             SettingId::Alias(id) => {
-                SettingValue::Alias(id.clone(), config.aliases.get(id).cloned())
+                SiteSyncedSettingValue::Alias(id.clone(), config.aliases.get(id).cloned())
             }
-            SettingId::Route(id) => SettingValue::Route(id.clone(), config.routes.get(id).cloned()),
-            SettingId::DisplayName(of) => {
-                SettingValue::DisplayName(of.clone(), self.display_name(of).map(str::to_owned))
+            SettingId::Route(id) => {
+                SiteSyncedSettingValue::Route(id.clone(), config.routes.get(id).cloned())
             }
-            SettingId::Guard(id) => {
-                SettingValue::Guard(id.clone(), config.guard_of(id).cloned().map(Tagged))
-            }
+            SettingId::DisplayName(of) => SiteSyncedSettingValue::DisplayName(
+                of.clone(),
+                self.display_name(of).map(str::to_owned),
+            ),
+            SettingId::Guard(id) => SiteSyncedSettingValue::Guard(
+                id.clone(),
+                config.guard_of(id).cloned().map(Extensible),
+            ),
             SettingId::Provider(id, name) => {
-                let access = config.provider_access_of(id, name).cloned().map(Tagged);
-                SettingValue::Provider(id.clone(), name.clone(), access)
+                let access = config.provider_access_of(id, name).cloned().map(Extensible);
+                SiteSyncedSettingValue::Provider(id.clone(), name.clone(), access)
             }
-            SettingId::Filter(id) => {
-                SettingValue::Filter(id.clone(), config.filters.get(id).cloned().map(Box::new))
-            }
-            SettingId::Hold(id) => SettingValue::Hold(
+            SettingId::Filter(id) => SiteSyncedSettingValue::Filter(
+                id.clone(),
+                config.filters.get(id).cloned().map(Box::new),
+            ),
+            SettingId::Hold(id) => SiteSyncedSettingValue::Hold(
                 id.clone(),
                 config.legal_holds.get(id).cloned().map(Box::new),
             ),
-            SettingId::TextKey(id) => {
-                SettingValue::TextKey(*id, config.text_keys.get(id).cloned().map(Box::new))
-            }
+            SettingId::TextKey(id) => SiteSyncedSettingValue::TextKey(
+                *id,
+                config.text_keys.get(id).cloned().map(Box::new),
+            ),
         })
     }
 
-    fn decided_model(&self, revision: Hash) -> Option<DecidedModel<'_>> {
+    fn decided_model(&self, revision: Hash) -> Option<ModelSettingValue<'_>> {
         match &self
             .sites
             .decisions
             .get(&SettingId::Model(revision))?
             .setting
         {
-            SettingValue::Model { model, is_removed } => Some(DecidedModel {
+            SiteSyncedSettingValue::Model { model, is_removed } => Some(ModelSettingValue {
                 model,
                 is_removed: *is_removed,
             }),
@@ -501,94 +535,110 @@ impl ReplicatedState {
     }
 
     /// Stores a decision, and makes the configuration agree with it.
-    fn apply_decision(&mut self, step: &mut ApplyStep, decision: VersionedSetting) {
-        step.save(&decision);
+    fn apply_decision(&mut self, journal: &mut ApplyJournal, decision: VersionedSetting) {
+        journal.save(&decision);
         let setting = decision.setting.clone();
         let old = self.sites.decisions.insert(decision.subject(), decision);
         let old_and_new = || old.iter().map(|old| &old.setting).chain([&setting]);
-        let revisions: Vec<_> = old_and_new().flat_map(SettingValue::revisions).collect();
-        let targets: Vec<_> = old_and_new().flat_map(SettingValue::targets).collect();
+        let revisions: Vec<_> = old_and_new()
+            .flat_map(SiteSyncedSettingValue::revisions)
+            .collect();
+        let targets: Vec<_> = old_and_new()
+            .flat_map(SiteSyncedSettingValue::targets)
+            .collect();
 
         let config = &mut self.config;
         match setting {
-            SettingValue::Tenant(tenant) => {
-                set_config_row(step, &mut config.tenants, tenant.id.clone(), Some(tenant))
-            }
-            SettingValue::Project(project) => set_config_row(
-                step,
+            SiteSyncedSettingValue::Tenant(tenant) => set_config_row(
+                journal,
+                &mut config.tenants,
+                tenant.id.clone(),
+                Some(tenant),
+            ),
+            SiteSyncedSettingValue::Project(project) => set_config_row(
+                journal,
                 &mut config.projects,
                 project.id.clone(),
                 Some(project),
             ),
-            SettingValue::Key(id, key) => {
+            SiteSyncedSettingValue::Key(id, key) => {
                 if key.is_none() {
-                    self.meters.forget_key(step, &id);
+                    self.meters.forget_key(journal, &id);
                 }
-                set_config_row(step, &mut config.keys, id, key);
+                set_config_row(journal, &mut config.keys, id, key);
             }
-            SettingValue::Filter(id, filter) => {
-                set_config_row(step, &mut config.filters, id, filter)
+            SiteSyncedSettingValue::Filter(id, filter) => {
+                set_config_row(journal, &mut config.filters, id, filter)
             }
-            SettingValue::Guard(id, guard) => config.external_services.store_guard(step, id, guard),
-            SettingValue::Provider(id, name, access) => config
+            SiteSyncedSettingValue::Guard(id, guard) => {
+                config.external_services.store_guard(journal, id, guard)
+            }
+            SiteSyncedSettingValue::Provider(id, name, access) => config
                 .external_services
-                .store_provider_access(step, id, name, access),
-            SettingValue::Route(id, route) => config.store_route(step, id, route),
-            SettingValue::Hold(id, hold) => set_config_row(step, &mut config.legal_holds, id, hold),
-            SettingValue::TextKey(id, key) => set_config_row(step, &mut config.text_keys, id, key),
-            SettingValue::Model { model, .. } => self.reconcile_model(step, model.revision),
+                .store_provider_access(journal, id, name, access),
+            SiteSyncedSettingValue::Route(id, route) => config.store_route(journal, id, route),
+            SiteSyncedSettingValue::Hold(id, hold) => {
+                set_config_row(journal, &mut config.legal_holds, id, hold)
+            }
+            SiteSyncedSettingValue::TextKey(id, key) => {
+                set_config_row(journal, &mut config.text_keys, id, key)
+            }
+            SiteSyncedSettingValue::Model { model, .. } => {
+                self.reconcile_model(journal, model.revision)
+            }
             // The decision is its only row.
-            SettingValue::Carried(..) | SettingValue::DisplayName(..) => {}
-            SettingValue::Safeguards(safeguards) => self.config.store_safeguards(step, safeguards),
-            SettingValue::Removal(removal, is_removed) => {
-                self.config.store_removal(step, removal, is_removed)
+            SiteSyncedSettingValue::Carried(..) | SiteSyncedSettingValue::DisplayName(..) => {}
+            SiteSyncedSettingValue::Safeguards(safeguards) => {
+                self.config.store_safeguards(journal, safeguards)
             }
-            SettingValue::Deployment(id, deployment) => {
-                set_config_row(step, &mut config.deployments, id.clone(), deployment);
-                config.clamp_scaled_replicas(step, &id);
+            SiteSyncedSettingValue::Removal(removal, is_removed) => {
+                self.config.store_removal(journal, removal, is_removed)
             }
-            SettingValue::DeploymentFields { deployment, .. } => {
-                self.reconcile_deployment(step, &deployment.id)
+            SiteSyncedSettingValue::Deployment(id, deployment) => {
+                set_config_row(journal, &mut config.deployments, id.clone(), deployment);
+                config.clamp_scaled_replicas(journal, &id);
             }
-            SettingValue::Options(id, _) | SettingValue::OptionFields(id, _) => {
-                self.reconcile_options(step, &id)
+            SiteSyncedSettingValue::DeploymentFields { deployment, .. } => {
+                self.reconcile_deployment(journal, &deployment.id)
             }
-            SettingValue::Alias(alias, Some(deployment)) => {
+            SiteSyncedSettingValue::Options(id, _)
+            | SiteSyncedSettingValue::OptionFields(id, _) => self.reconcile_options(journal, &id),
+            SiteSyncedSettingValue::Alias(alias, Some(deployment)) => {
                 config.aliases.insert(alias.clone(), deployment.clone());
-                step.save(&DeploymentAlias { alias, deployment });
+                journal.save(&DeploymentAlias { alias, deployment });
             }
-            SettingValue::Alias(alias, None) => {
+            SiteSyncedSettingValue::Alias(alias, None) => {
                 if let Some(deployment) = config.aliases.remove(&alias) {
-                    step.delete(&DeploymentAlias { alias, deployment });
+                    journal.delete(&DeploymentAlias { alias, deployment });
                 }
             }
         }
 
         // What was removed stays for as long as something refers to it.
         for id in targets {
-            self.reconcile_deployment(step, &id);
+            self.reconcile_deployment(journal, &id);
         }
         for revision in revisions {
-            self.reconcile_model(step, revision);
+            self.reconcile_model(journal, revision);
         }
     }
 
-    fn reconcile_model(&mut self, step: &mut ApplyStep, revision: Hash) {
+    fn reconcile_model(&mut self, journal: &mut ApplyJournal, revision: Hash) {
         let is_deployed = self
             .config
             .deployments
             .values()
             .any(|deployment| deployment.uses_revision(revision));
-        if let Some(DecidedModel { model, is_removed }) = self.decided_model(revision) {
+        if let Some(ModelSettingValue { model, is_removed }) = self.decided_model(revision) {
             let model = (is_deployed || !is_removed).then(|| model.clone().into());
-            set_config_row(step, &mut self.config.models, revision, model);
+            set_config_row(journal, &mut self.config.models, revision, model);
         }
     }
 }
 
 /// Changes or deletes a row of the configuration.
 fn set_config_row<K: Ord, T: ReplicatedRow + PartialEq>(
-    step: &mut ApplyStep,
+    journal: &mut ApplyJournal,
     rows: &mut BTreeMap<K, T>,
     id: K,
     new: Option<Box<T>>,
@@ -596,10 +646,10 @@ fn set_config_row<K: Ord, T: ReplicatedRow + PartialEq>(
     match new {
         Some(new) if rows.get(&id) == Some(&new) => {}
         Some(new) => {
-            step.save(&*new);
+            journal.save(&*new);
             rows.insert(id, *new);
         }
-        None => rows.remove(&id).iter().for_each(|old| step.delete(old)),
+        None => rows.remove(&id).iter().for_each(|old| journal.delete(old)),
     }
 }
 

@@ -8,19 +8,19 @@ pub use izar_tables::sums::DigestBucket;
 use izar_tables::sums::DigestRowCategory;
 use serde::{Deserialize, Serialize};
 
-use crate::base::journal::ApplyStep;
-use crate::base::names::{CalendarDay, SharedRowId};
+use crate::base::journal::ApplyJournal;
+use crate::base::names::{CalendarDay, CrossSiteRowId};
 use crate::base::rejection::CrossSiteRejection;
 use crate::erasures::ErasureRecord;
-use crate::partner::ReplicationFeed;
-use crate::{AuditEvent, ReplicatedState, SharedState};
+use crate::partner::PartnerReplicationFeed;
+use crate::{AuditEvent, ReplicatedState, SharedReplicatedState};
 
 /// A feed with more names than this leaves hardly any bucket to compare, so they are not read.
-const MAX_QUEUED_ROWS_FOR_DIGEST: usize = 50_000;
+const DIGEST_SKIP_BACKLOG_ROWS: usize = 50_000;
 
 /// The cutoff that keeps rows out of a digest if one site may have expired them already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DigestCutoff {
+pub struct DigestExpiryCutoff {
     /// Rows count if they expire after this time.
     pub expires_ms: u64,
     /// Usage and rights count from this day on.
@@ -31,30 +31,30 @@ pub struct DigestCutoff {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AntiEntropyDigest(BTreeMap<DigestBucket, Option<u64>>);
 
-impl SharedRowId {
+impl CrossSiteRowId {
     /// Nonces have no bucket: they expire before a repair could help.
     pub(super) fn bucket(&self) -> Option<DigestBucket> {
         Some(match self {
-            SharedRowId::Decision(_) | SharedRowId::Loss(..) => {
+            CrossSiteRowId::Decision(_) | CrossSiteRowId::Loss(..) => {
                 DigestRowCategory::Decisions.bucket_by_name(self)
             }
-            SharedRowId::Erasure(name) => ErasureRecord::digest_bucket(name),
-            SharedRowId::Rights(_) => DigestRowCategory::Rights.bucket_by_name(self),
-            SharedRowId::Tally(..) => DigestRowCategory::Tallies.bucket_by_name(self),
+            CrossSiteRowId::Erasure(name) => ErasureRecord::digest_bucket(name),
+            CrossSiteRowId::Rights(_) => DigestRowCategory::Rights.bucket_by_name(self),
+            CrossSiteRowId::Tally(..) => DigestRowCategory::Tallies.bucket_by_name(self),
             // Ids are random. A whole conversation is in one bucket, so that parents are sent first.
-            SharedRowId::Exchange(_, context, _) => {
+            CrossSiteRowId::Exchange(_, context, _) => {
                 DigestRowCategory::Contexts.bucket(context.0.seed())
             }
-            SharedRowId::Part(_, item, _) => DigestRowCategory::Items.bucket(item.0.seed()),
-            SharedRowId::Sheet(name) => name.bucket(),
-            SharedRowId::Nonce(_) | SharedRowId::Text(..) | SharedRowId::DroppedDays => {
+            CrossSiteRowId::Part(_, item, _) => DigestRowCategory::Items.bucket(item.0.seed()),
+            CrossSiteRowId::Sheet(name) => name.bucket(),
+            CrossSiteRowId::Nonce(_) | CrossSiteRowId::Text(..) | CrossSiteRowId::DroppedDays => {
                 return None;
             }
         })
     }
 }
 
-impl ReplicationFeed {
+impl PartnerReplicationFeed {
     /// The categories of its rows. The rows of the first one are on disk.
     fn row_categories(self) -> &'static [DigestRowCategory] {
         match self {
@@ -96,7 +96,7 @@ impl AntiEntropyDigest {
         }
     }
 
-    fn add_row(&mut self, name: SharedRowId, row: &impl wire::WireMessage) {
+    fn add_row(&mut self, name: CrossSiteRowId, row: &impl wire::WireMessage) {
         if let Some(bucket) = name.bucket() {
             self.toggle((bucket, blob::hash(&wire::to_bytes(row)).short()));
         }
@@ -107,9 +107,9 @@ impl AntiEntropyDigest {
     }
 }
 
-impl SharedState {
+impl SharedReplicatedState {
     /// Like [`ReplicatedState::shared_digest`], but it reads the disk without the lock.
-    pub fn shared_digest(&self, cutoff: DigestCutoff) -> AntiEntropyDigest {
+    pub fn shared_digest(&self, cutoff: DigestExpiryCutoff) -> AntiEntropyDigest {
         let (digest, detached) =
             self.read(|state| (state.digest_of_resident_rows(cutoff), state.detached_copy()));
         detached.add_bulk_rows_to_digest(digest, cutoff)
@@ -119,14 +119,14 @@ impl SharedState {
 impl ReplicatedState {
     /// The digest of the shared rows. Of the bulk rows, it reads only those that are queued or expire before the
     /// cutoff.
-    pub fn shared_digest(&self, cutoff: DigestCutoff) -> AntiEntropyDigest {
+    pub fn shared_digest(&self, cutoff: DigestExpiryCutoff) -> AntiEntropyDigest {
         self.add_bulk_rows_to_digest(self.digest_of_resident_rows(cutoff), cutoff)
     }
 
     fn add_bulk_rows_to_digest(
         &self,
         mut digest: AntiEntropyDigest,
-        cutoff: DigestCutoff,
+        cutoff: DigestExpiryCutoff,
     ) -> AntiEntropyDigest {
         let date = self.site_date.date.as_ref();
         let cutoff_ms = date.map_or(cutoff.expires_ms, |date| date.to_date_ms(cutoff.expires_ms));
@@ -145,9 +145,9 @@ impl ReplicatedState {
             digest.mark_incomparable(DigestRowCategory::Contexts.buckets());
         }
 
-        for feed in ReplicationFeed::ALL {
+        for feed in PartnerReplicationFeed::ALL {
             if self.is_filling_feed(feed)
-                || self.unacknowledged_count(feed) > MAX_QUEUED_ROWS_FOR_DIGEST
+                || self.unacknowledged_count(feed) > DIGEST_SKIP_BACKLOG_ROWS
             {
                 digest.mark_incomparable(
                     feed.row_categories()
@@ -171,10 +171,10 @@ impl ReplicatedState {
         digest
     }
 
-    fn digest_of_resident_rows(&self, cutoff: DigestCutoff) -> AntiEntropyDigest {
+    fn digest_of_resident_rows(&self, cutoff: DigestExpiryCutoff) -> AntiEntropyDigest {
         let mut digest = AntiEntropyDigest::default();
         for (setting_id, decision) in &self.sites.decisions {
-            digest.add_row(SharedRowId::Decision(setting_id.clone()), decision);
+            digest.add_row(CrossSiteRowId::Decision(setting_id.clone()), decision);
         }
         for loss in self.losses() {
             digest.add_row(loss.into(), loss);
@@ -185,7 +185,7 @@ impl ReplicatedState {
             .iter()
             .filter(|(grant, _)| grant.day >= cutoff.day)
         {
-            digest.add_row(SharedRowId::Rights(grant.clone()), rights);
+            digest.add_row(CrossSiteRowId::Rights(grant.clone()), rights);
         }
         for tally in self.tallies(cutoff.day..=CalendarDay(u32::MAX)) {
             digest.add_row(tally.into(), tally);
@@ -195,33 +195,33 @@ impl ReplicatedState {
 
     pub(super) fn resend_buckets(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         buckets: &BTreeSet<DigestBucket>,
     ) -> Result<(), CrossSiteRejection> {
         self.partner_mut()?.repairs += 1;
-        let differs = |name: &SharedRowId| {
+        let differs = |name: &CrossSiteRowId| {
             name.bucket()
                 .is_some_and(|bucket| buckets.contains(&bucket))
         };
         if self.level() < wire::level::FEATURE_LEVEL_2 {
             self.shared_row_names()
                 .filter(differs)
-                .for_each(|name| step.queue_for_partner(name));
+                .for_each(|name| journal.queue_for_partner(name));
         } else {
             self.resident_row_names()
                 .filter(differs)
-                .for_each(|name| step.queue_for_partner(name));
-            for feed in ReplicationFeed::ALL {
+                .for_each(|name| journal.queue_for_partner(name));
+            for feed in PartnerReplicationFeed::ALL {
                 if feed.row_categories()[0]
                     .buckets()
                     .any(|bucket| buckets.contains(&bucket))
                 {
-                    self.begin_resync(step, feed, Some(buckets.clone()));
+                    self.begin_resync(journal, feed, Some(buckets.clone()));
                 }
             }
         }
         self.audit(
-            step,
+            journal,
             AuditEvent::SitesDiffered {
                 buckets: buckets.len() as u64,
             },

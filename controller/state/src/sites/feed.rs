@@ -16,30 +16,30 @@ use serde::{Deserialize, Serialize};
 use super::PARTNER_ACK_TIMEOUT_MS;
 use super::merge::SiteSharedRow;
 use super::outbox::{self, OutboxEntry};
-use crate::base::journal::{ApplyStep, PartnerFeedUpdate};
-pub use crate::base::names::SharedRowId;
-use crate::base::names::{QualifiedContextId, SiteLifePair};
+use crate::base::journal::{ApplyJournal, ReplicationFeedRowChange};
+pub use crate::base::names::CrossSiteRowId;
+use crate::base::names::{QualifiedConversationId, SenderReceiverSiteLives};
 use crate::base::rejection::CrossSiteRejection;
 use crate::conversations::head_branch_first;
 use crate::partner::bugs::PlantedSiteBug;
-use crate::partner::{FeedProgress, ReplicationFeed};
+use crate::partner::{PartnerFeedProgress, PartnerReplicationFeed};
 use crate::{AuditEvent, ReplicatedState};
 
 /// The backfill keeps this many names in the feed: a few shipments. Tests need many rounds of it.
-const BACKFILL_QUEUE_LENGTH: usize = if cfg!(test) { 8 } else { 10_000 };
+const MAX_FEED_BACKFILL_NAMES: usize = if cfg!(test) { 8 } else { 10_000 };
 
 /// The stored rows that one entry reads to fill a feed, from feature level 2 on.
-pub(super) const FEED_FILL_PAGE_ROWS: usize = if cfg!(test) { 5 } else { 500 };
+pub(super) const FEED_BACKFILL_ROWS_PER_ENTRY: usize = if cfg!(test) { 5 } else { 500 };
 /// The most names in a shipment. Their rows are read under the state's lock.
 const MAX_ROWS_PER_SHIPMENT: usize = 4_000;
 /// Both sites read a whole context for each of its names. This many of its turns count as another name.
-const TURNS_PER_SHIPPING_COST_UNIT: usize = 16;
+const TURNS_COUNTED_AS_SHIPMENT_ROW: usize = 16;
 
 /// A batch for the partner: the rows of a feed between two positions.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct FeedShipment {
-    pub lives: SiteLifePair,
-    pub feed: ReplicationFeed,
+pub struct CrossSiteRowBatch {
+    pub lives: SenderReceiverSiteLives,
+    pub feed: PartnerReplicationFeed,
     pub after: u64,
     pub through: u64,
     /// No row followed `through` when it was made.
@@ -52,35 +52,35 @@ pub struct FeedShipment {
 
 /// Acknowledges that the partner has committed a shipment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShipmentAck {
-    pub lives: SiteLifePair,
-    pub feed: ReplicationFeed,
+pub struct PartnerShipmentAck {
+    pub lives: SenderReceiverSiteLives,
+    pub feed: PartnerReplicationFeed,
     pub through: u64,
     /// The last audit record that the partner has.
     pub trail: u64,
     /// When the shipment was made, if no row or record was left to send after it.
     pub complete_at_ms: Option<u64>,
     /// The texts that the shipment lacked, because the sender could not read them.
-    pub unread: Vec<SharedRowId>,
+    pub unread: Vec<CrossSiteRowId>,
 }
 
-impl SharedRowId {
-    pub(super) fn feed(&self) -> ReplicationFeed {
+impl CrossSiteRowId {
+    pub(super) fn feed(&self) -> PartnerReplicationFeed {
         match self {
             Self::Decision(_) | Self::Erasure(..) | Self::Rights(_) | Self::Loss(..) => {
-                ReplicationFeed::Decisions
+                PartnerReplicationFeed::Decisions
             }
             Self::Tally(..)
             | Self::Nonce(_)
             | Self::Exchange(..)
             | Self::Sheet(_)
-            | Self::DroppedDays => ReplicationFeed::Traffic,
-            Self::Text(..) | Self::Part(..) => ReplicationFeed::Texts,
+            | Self::DroppedDays => PartnerReplicationFeed::Traffic,
+            Self::Text(..) | Self::Part(..) => PartnerReplicationFeed::Texts,
         }
     }
 }
 
-impl FeedShipment {
+impl CrossSiteRowBatch {
     /// An upper bound of its size in bytes.
     pub fn weight(&self) -> usize {
         self.trail.len() + self.rows.iter().map(SiteSharedRow::weight).sum::<usize>()
@@ -88,22 +88,27 @@ impl FeedShipment {
 
     /// The acknowledgement of this shipment, if it was made at `made_ms` with these `records` outstanding, and the
     /// partner now has the audit trail through `trail`.
-    pub fn to_ack(&self, records: &RangeInclusive<u64>, made_ms: u64, trail: u64) -> ShipmentAck {
+    pub fn to_ack(
+        &self,
+        records: &RangeInclusive<u64>,
+        made_ms: u64,
+        trail: u64,
+    ) -> PartnerShipmentAck {
         let unread: Vec<_> = self
             .rows
             .iter()
             .filter_map(|row| match row {
                 SiteSharedRow::Exchange(exchange, sealed) if sealed.is_empty() => {
-                    Some(SharedRowId::text_of(exchange))
+                    Some(CrossSiteRowId::text_of(exchange))
                 }
                 SiteSharedRow::Part(part, sealed) if sealed.is_empty() => Some(part.into()),
                 _ => None,
             })
             .collect();
         let is_complete = self.reaches_head
-            && (self.feed != ReplicationFeed::Texts || unread.is_empty())
+            && (self.feed != PartnerReplicationFeed::Texts || unread.is_empty())
             && (records.is_empty() || trail >= *records.end());
-        ShipmentAck {
+        PartnerShipmentAck {
             lives: self.lives,
             feed: self.feed,
             through: self.through,
@@ -120,9 +125,9 @@ impl ReplicatedState {
     /// may travel with it. The caller adds those, and the texts of exchanges.
     pub fn next_shipment(
         &self,
-        feed: ReplicationFeed,
+        feed: PartnerReplicationFeed,
         max_bytes: usize,
-    ) -> Option<(FeedShipment, RangeInclusive<u64>)> {
+    ) -> Option<(CrossSiteRowBatch, RangeInclusive<u64>)> {
         self.shipment_after(feed, self.partner()?.feed(feed).acknowledged, max_bytes)
     }
 
@@ -130,11 +135,11 @@ impl ReplicatedState {
     /// partner has merged `earlier`, and acknowledged once that is acknowledged.
     pub fn following_shipment(
         &self,
-        earlier: &FeedShipment,
+        earlier: &CrossSiteRowBatch,
         max_bytes: usize,
-    ) -> Option<(FeedShipment, RangeInclusive<u64>)> {
+    ) -> Option<(CrossSiteRowBatch, RangeInclusive<u64>)> {
         // An acknowledgement can put texts back into their feed, so the end of that feed is unknown until it arrives.
-        if earlier.reaches_head || earlier.feed != ReplicationFeed::Traffic {
+        if earlier.reaches_head || earlier.feed != PartnerReplicationFeed::Traffic {
             return None;
         }
         self.shipment_after(earlier.feed, earlier.through, max_bytes)
@@ -143,19 +148,19 @@ impl ReplicatedState {
 
     fn shipment_after(
         &self,
-        feed: ReplicationFeed,
+        feed: PartnerReplicationFeed,
         after: u64,
         max_bytes: usize,
-    ) -> Option<(FeedShipment, RangeInclusive<u64>)> {
+    ) -> Option<(CrossSiteRowBatch, RangeInclusive<u64>)> {
         let partner = self.partner()?;
         let progress = partner.feed(feed);
         progress.pending_since_ms?;
-        let mut shipment = FeedShipment {
+        let mut shipment = CrossSiteRowBatch {
             lives: partner.lives()?,
             feed,
             after,
             through: progress.head,
-            reaches_head: (feed != ReplicationFeed::Traffic || partner.backfill.is_none())
+            reaches_head: (feed != PartnerReplicationFeed::Traffic || partner.backfill.is_none())
                 && !self.is_filling_feed(feed),
             rows: Vec::new(),
             trail: Vec::new(),
@@ -168,7 +173,7 @@ impl ReplicatedState {
             // Names from earlier lives can be ahead of the backfill, and so of their parents.
             let is_early = match (&name, &partner.backfill) {
                 (
-                    SharedRowId::Exchange(project, id, _) | SharedRowId::Text(project, id, _),
+                    CrossSiteRowId::Exchange(project, id, _) | CrossSiteRowId::Text(project, id, _),
                     Some(from),
                 ) => (from.as_ref(), Bound::Unbounded).contains(&(project.clone(), *id)),
                 _ => false,
@@ -191,15 +196,16 @@ impl ReplicatedState {
         }
 
         // Records never overtake rows, so the acknowledgement of a turn's record covers its conversation.
-        let has_trail = feed == ReplicationFeed::Traffic
+        let has_trail = feed == PartnerReplicationFeed::Traffic
             && (shipment.reaches_head || PlantedSiteBug::TrailOvertakesRows.is_planted());
         let last = if has_trail { self.audit_seq() } else { 0 };
         Some((shipment, partner.trail_acknowledged + 1..=last))
     }
 
     /// What a name counts against [`MAX_ROWS_PER_SHIPMENT`].
-    fn shipping_cost(&self, name: &SharedRowId) -> usize {
-        let (SharedRowId::Exchange(project, id, _) | SharedRowId::Text(project, id, _)) = name
+    fn shipping_cost(&self, name: &CrossSiteRowId) -> usize {
+        let (CrossSiteRowId::Exchange(project, id, _) | CrossSiteRowId::Text(project, id, _)) =
+            name
         else {
             return 1;
         };
@@ -208,13 +214,13 @@ impl ReplicatedState {
             // Each turn is then looked up among the erasures.
             1 + turns
         } else {
-            1 + turns / TURNS_PER_SHIPPING_COST_UNIT
+            1 + turns / TURNS_COUNTED_AS_SHIPMENT_ROW
         }
     }
 
-    /// Gives the rows that a step has changed their new positions.
-    pub(crate) fn advance_feeds(&mut self, step: &mut ApplyStep) {
-        let Some(mut moves) = step.feed_updates.take() else {
+    /// Moves the rows that a batch has changed to the end of the feeds, the queues of rows to send to the partner site.
+    pub(crate) fn advance_partner_feeds(&mut self, journal: &mut ApplyJournal) {
+        let Some(mut moves) = journal.feed_updates.take() else {
             return;
         };
         let from = self.partner().and_then(|partner| partner.backfill.as_ref());
@@ -225,23 +231,26 @@ impl ReplicatedState {
         let before = partner.feeds;
         if std::mem::replace(&mut partner.backfill, rest).is_some() {
             // The shipment that ends the backfill is due even if the last contexts have expired.
-            partner.feeds[ReplicationFeed::Traffic as usize].head += 1;
+            partner.feeds[PartnerReplicationFeed::Traffic as usize].head += 1;
         }
 
         // The turns of one key all change the same tally.
         moves.dedup();
         for change in moves {
             match change {
-                PartnerFeedUpdate::Remove(name) => outbox::dequeue(&mut self.bulk, step, &name),
-                PartnerFeedUpdate::MoveToEnd(name) => {
+                ReplicationFeedRowChange::Remove(name) => {
+                    outbox::dequeue(&mut self.bulk, journal, &name)
+                }
+                ReplicationFeedRowChange::MoveToEnd(name) => {
                     let progress = &mut partner.feeds[name.feed() as usize];
                     progress.head += 1;
-                    step.output.wakes_partner_link |= name.feed() == ReplicationFeed::Decisions;
+                    journal.output.wakes_partner_link |=
+                        name.feed() == PartnerReplicationFeed::Decisions;
                     let queued = OutboxEntry {
                         name,
                         position: progress.head,
                     };
-                    outbox::enqueue(&mut self.bulk, step, &queued);
+                    outbox::enqueue(&mut self.bulk, journal, &queued);
                 }
             }
         }
@@ -249,35 +258,43 @@ impl ReplicatedState {
         // Only a prompt acknowledgement ends `is_behind`, so even an empty shipment is due.
         let has_records =
             self.head.audit.written.size > partner.trail_acknowledged || partner.is_behind;
-        for (feed, progress) in ReplicationFeed::ALL.into_iter().zip(&mut partner.feeds) {
+        for (feed, progress) in PartnerReplicationFeed::ALL
+            .into_iter()
+            .zip(&mut partner.feeds)
+        {
             let is_pending = progress.head > progress.acknowledged
-                || (feed == ReplicationFeed::Traffic && has_records);
-            progress.pending_since_ms =
-                is_pending.then(|| progress.pending_since_ms.unwrap_or(step.proposed_at.ms()));
+                || (feed == PartnerReplicationFeed::Traffic && has_records);
+            progress.pending_since_ms = is_pending.then(|| {
+                progress
+                    .pending_since_ms
+                    .unwrap_or(journal.proposed_at.ms())
+            });
         }
         if partner.feeds != before {
-            step.save(partner);
+            journal.save(partner);
         }
     }
 
     /// Adds the next contexts to `moves`. Returns where the rest begins.
     fn advance_backfill(
         &self,
-        from: Bound<&QualifiedContextId>,
-        moves: &mut Vec<PartnerFeedUpdate>,
-    ) -> Option<Bound<QualifiedContextId>> {
+        from: Bound<&QualifiedConversationId>,
+        moves: &mut Vec<ReplicationFeedRowChange>,
+    ) -> Option<Bound<QualifiedConversationId>> {
         // A new exchange must not overtake its parent.
         let rest = (from, Bound::Unbounded);
         moves.retain(|change| match change {
-            PartnerFeedUpdate::MoveToEnd(SharedRowId::Exchange(project, id, _)) => {
+            ReplicationFeedRowChange::MoveToEnd(CrossSiteRowId::Exchange(project, id, _)) => {
                 !rest.contains(&(project.clone(), *id))
             }
             _ => true,
         });
-        let mut free_slots = BACKFILL_QUEUE_LENGTH
-            .saturating_sub(outbox::queue_length(&self.bulk, ReplicationFeed::Traffic));
+        let mut free_slots = MAX_FEED_BACKFILL_NAMES.saturating_sub(outbox::queue_length(
+            &self.bulk,
+            PartnerReplicationFeed::Traffic,
+        ));
         if self.level() >= level::FEATURE_LEVEL_2 {
-            free_slots = free_slots.min(FEED_FILL_PAGE_ROWS);
+            free_slots = free_slots.min(FEED_BACKFILL_ROWS_PER_ENTRY);
         }
         let max_moves = moves.len() + free_slots;
         for chain in self.chains(from) {
@@ -286,14 +303,17 @@ impl ReplicatedState {
             }
             moves.extend(
                 head_branch_first(&chain)
-                    .map(|exchange| PartnerFeedUpdate::MoveToEnd(exchange.into())),
+                    .map(|exchange| ReplicationFeedRowChange::MoveToEnd(exchange.into())),
             );
         }
         None
     }
 
     /// Starts both directions from zero, with every shared row.
-    pub(super) fn restart_feeds(&mut self, step: &mut ApplyStep) -> Result<(), CrossSiteRejection> {
+    pub(super) fn restart_feeds(
+        &mut self,
+        journal: &mut ApplyJournal,
+    ) -> Result<(), CrossSiteRejection> {
         // From level 2 on, queued names keep their positions, because there can be too many for one entry.
         let is_paged = self.level() >= level::FEATURE_LEVEL_2;
         let partner = self.partner_mut()?;
@@ -302,7 +322,7 @@ impl ReplicatedState {
         }
         partner.backfill = Some(Bound::Unbounded);
         for progress in &mut partner.feeds {
-            *progress = FeedProgress {
+            *progress = PartnerFeedProgress {
                 // Even an empty feed has one shipment, which tells the partner that it has everything.
                 head: if is_paged { progress.head + 1 } else { 1 },
                 pending_since_ms: progress.pending_since_ms,
@@ -311,29 +331,29 @@ impl ReplicatedState {
                 } else {
                     0
                 },
-                ..FeedProgress::default()
+                ..PartnerFeedProgress::default()
             };
         }
         if is_paged {
-            step.feed_updates = Some(
+            journal.feed_updates = Some(
                 self.resident_row_names()
-                    .map(PartnerFeedUpdate::MoveToEnd)
+                    .map(ReplicationFeedRowChange::MoveToEnd)
                     .collect(),
             );
-            for feed in ReplicationFeed::ALL {
-                self.end_resync(step, feed);
+            for feed in PartnerReplicationFeed::ALL {
+                self.end_resync(journal, feed);
             }
-            self.begin_resync(step, ReplicationFeed::Decisions, None);
-            self.begin_resync(step, ReplicationFeed::Traffic, None);
-            self.begin_resync(step, ReplicationFeed::Texts, None);
+            self.begin_resync(journal, PartnerReplicationFeed::Decisions, None);
+            self.begin_resync(journal, PartnerReplicationFeed::Traffic, None);
+            self.begin_resync(journal, PartnerReplicationFeed::Texts, None);
             return Ok(());
         }
-        for feed in ReplicationFeed::ALL {
-            outbox::dequeue_range(&mut self.bulk, step, feed, 0, u64::MAX);
+        for feed in PartnerReplicationFeed::ALL {
+            outbox::dequeue_range(&mut self.bulk, journal, feed, 0, u64::MAX);
         }
-        step.feed_updates = Some(
+        journal.feed_updates = Some(
             self.row_names_without_exchanges()
-                .map(PartnerFeedUpdate::MoveToEnd)
+                .map(ReplicationFeedRowChange::MoveToEnd)
                 .collect(),
         );
         Ok(())
@@ -341,8 +361,8 @@ impl ReplicatedState {
 
     pub(super) fn apply_shipment_ack(
         &mut self,
-        step: &mut ApplyStep,
-        ack: &ShipmentAck,
+        journal: &mut ApplyJournal,
+        ack: &PartnerShipmentAck,
     ) -> Result<(), CrossSiteRejection> {
         let audit_seq = self.audit_seq();
         let partner = self.partner_for_lives(ack.lives)?;
@@ -352,12 +372,12 @@ impl ReplicatedState {
         partner.trail_acknowledged = partner.trail_acknowledged.max(ack.trail);
         if !ack.unread.is_empty() && !PlantedSiteBug::UnreadTextForgotten.is_planted() {
             let since_ms = partner.feed(ack.feed).pending_since_ms;
-            let texts = &mut partner.feeds[ReplicationFeed::Texts as usize];
+            let texts = &mut partner.feeds[PartnerReplicationFeed::Texts as usize];
             texts.pending_since_ms = texts.pending_since_ms.or(since_ms);
             ack.unread
                 .iter()
                 .cloned()
-                .for_each(|text| step.queue_for_partner(text));
+                .for_each(|text| journal.queue_for_partner(text));
         }
         let progress = &mut partner.feeds[ack.feed as usize];
         let before = progress.acknowledged;
@@ -366,22 +386,22 @@ impl ReplicatedState {
 
         let is_prompt = ack
             .complete_at_ms
-            .is_some_and(|made_ms| step.proposed_at.ms() < made_ms + PARTNER_ACK_TIMEOUT_MS);
-        if ack.feed == ReplicationFeed::Traffic
+            .is_some_and(|made_ms| journal.proposed_at.ms() < made_ms + PARTNER_ACK_TIMEOUT_MS);
+        if ack.feed == PartnerReplicationFeed::Traffic
             && is_prompt
             && std::mem::take(&mut partner.is_behind)
         {
-            self.audit(step, AuditEvent::PartnerCaughtUp);
-            self.end_partner_loss(step);
+            self.audit(journal, AuditEvent::PartnerCaughtUp);
+            self.end_partner_loss(journal);
         }
-        outbox::dequeue_range(&mut self.bulk, step, ack.feed, before, ack.through);
-        self.continue_resync(step, ack.feed);
+        outbox::dequeue_range(&mut self.bulk, journal, ack.feed, before, ack.through);
+        self.continue_resync(journal, ack.feed);
         if PlantedSiteBug::TombstoneDropped.is_planted() {
             let tombstones = self
                 .sites
                 .decisions
                 .extract_if(.., |_, decision| decision.is_tombstone());
-            tombstones.for_each(|(_, tombstone)| step.delete(&tombstone));
+            tombstones.for_each(|(_, tombstone)| journal.delete(&tombstone));
         }
 
         Ok(())
@@ -410,7 +430,7 @@ impl ReplicationBacklog {
             .filter_map(|feed| feed.pending_since_ms)
             .min();
         Self {
-            rows: ReplicationFeed::ALL
+            rows: PartnerReplicationFeed::ALL
                 .iter()
                 .map(|feed| state.unacknowledged_count(*feed) as u64)
                 .sum(),

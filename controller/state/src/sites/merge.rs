@@ -1,27 +1,29 @@
 //! Merges a shipment from the partner. Each kind of row is a CRDT: its rule is commutative, associative and idempotent.
 //! Limits never apply here: they bind only the site that creates something.
 //!
-//! To share a new kind of row, add it to [`SharedRowId`] and [`SiteSharedRow`]; the compiler finds the other places,
+//! To share a new kind of row, add it to [`CrossSiteRowId`] and [`SiteSharedRow`]; the compiler finds the other places,
 //! except for `shared_row_names`.
 
 use std::ops::Bound;
 
 use izar_common::wire::peer::raw_bytes;
 use izar_common::wire::{self, level};
-use izar_tables::TableKey;
+use izar_tables::EncodedTableKey;
 use serde::{Deserialize, Serialize};
 
 use super::decisions::VersionedSetting;
-use super::feed::FeedShipment;
+use super::feed::CrossSiteRowBatch;
 use crate::ReplicatedState;
-use crate::audit::AuditTextKey;
-use crate::base::journal::ApplyStep;
-use crate::base::names::{CalendarDay, QuotaTransfer, RequestNonce, SharedRowId, SiteLossPeriod};
+use crate::audit::AuditTextEncryptionKey;
+use crate::base::journal::ApplyJournal;
+use crate::base::names::{
+    CalendarDay, CrossSiteQuotaTransfer, CrossSiteRowId, RequestNonce, SiteLossPeriod,
+};
 use crate::base::rejection::CrossSiteRejection;
 use crate::base::text::SealedTextId;
 use crate::conversations::{ConversationExchange, head_branch_first};
 use crate::erasures::ErasureRecord;
-use crate::items::ItemPart;
+use crate::items::ProjectItemPart;
 use crate::partner::bugs::PlantedSiteBug;
 use crate::turns::usage::DailyUsageTally;
 use crate::turns::usage::archive::MonthlyUsageSheet;
@@ -36,14 +38,14 @@ const MAX_SHEET_DAY_BYTES: usize = 50;
 pub enum SiteSharedRow {
     Decision(Box<VersionedSetting>),
     Erasure(ErasureRecord),
-    Rights(QuotaTransfer),
+    Rights(CrossSiteQuotaTransfer),
     Loss(SiteLossPeriod),
     Tally(DailyUsageTally),
     Nonce(RequestNonce),
     /// With its sealed text, which is empty if the sender cannot read it.
     Exchange(ConversationExchange, #[serde(with = "raw_bytes")] Vec<u8>),
     /// With its sealed text, like an exchange.
-    Part(ItemPart, #[serde(with = "raw_bytes")] Vec<u8>),
+    Part(ProjectItemPart, #[serde(with = "raw_bytes")] Vec<u8>),
     /// The sender's time, from which the deadlines of the following exchanges count (`dates`).
     Date(Option<u64>),
     Sheet(MonthlyUsageSheet),
@@ -54,7 +56,7 @@ pub enum SiteSharedRow {
 /// The content of a row that an erasure must also remove from the Raft log.
 pub(crate) enum ErasableContent<'a> {
     Text(&'a [u8]),
-    Key(&'a AuditTextKey),
+    Key(&'a AuditTextEncryptionKey),
 }
 
 impl SiteSharedRow {
@@ -106,27 +108,29 @@ impl SiteSharedRow {
 
 impl ReplicatedState {
     /// Every shared row. An exchange follows its parent.
-    pub fn shared_row_names(&self) -> impl Iterator<Item = SharedRowId> {
+    pub fn shared_row_names(&self) -> impl Iterator<Item = CrossSiteRowId> {
         let exchanges = self.chains(Bound::Unbounded).flat_map(|chain| {
             head_branch_first(&chain)
-                .map(SharedRowId::from)
+                .map(CrossSiteRowId::from)
                 .collect::<Vec<_>>()
         });
         let sheets = self
             .bulk
-            .rows(TableKey::row::<MonthlyUsageSheet>().prefix_range());
+            .rows(EncodedTableKey::row::<MonthlyUsageSheet>().prefix_range());
         self.row_names_without_exchanges()
             .chain(exchanges)
-            .chain(sheets.map(|sheet: MonthlyUsageSheet| SharedRowId::Sheet(sheet.name)))
+            .chain(sheets.map(|sheet: MonthlyUsageSheet| CrossSiteRowId::Sheet(sheet.name)))
     }
 
-    pub(super) fn row_names_without_exchanges(&self) -> impl Iterator<Item = SharedRowId> {
-        self.resident_row_names_with(self.erasures())
-            .chain(self.exported_parts().map(|part| SharedRowId::from(&part)))
+    pub(super) fn row_names_without_exchanges(&self) -> impl Iterator<Item = CrossSiteRowId> {
+        self.resident_row_names_with(self.erasures()).chain(
+            self.exported_parts()
+                .map(|part| CrossSiteRowId::from(&part)),
+        )
     }
 
     /// The shared rows that are in memory.
-    pub(super) fn resident_row_names(&self) -> impl Iterator<Item = SharedRowId> {
+    pub(super) fn resident_row_names(&self) -> impl Iterator<Item = CrossSiteRowId> {
         self.resident_row_names_with(std::iter::empty())
     }
 
@@ -134,67 +138,70 @@ impl ReplicatedState {
     fn resident_row_names_with(
         &self,
         erasures: impl Iterator<Item = ErasureRecord>,
-    ) -> impl Iterator<Item = SharedRowId> {
+    ) -> impl Iterator<Item = CrossSiteRowId> {
         let decisions = self
             .sites
             .decisions
             .keys()
             .cloned()
-            .map(SharedRowId::Decision);
+            .map(CrossSiteRowId::Decision);
         decisions
-            .chain(erasures.map(|erasure| SharedRowId::from(&erasure)))
+            .chain(erasures.map(|erasure| CrossSiteRowId::from(&erasure)))
             .chain(
                 self.quota_grants
                     .all()
                     .keys()
                     .cloned()
-                    .map(SharedRowId::Rights),
+                    .map(CrossSiteRowId::Rights),
             )
-            .chain(self.losses().map(SharedRowId::from))
+            .chain(self.losses().map(CrossSiteRowId::from))
             .chain(
                 self.tallies(CalendarDay(0)..=CalendarDay(u32::MAX))
-                    .map(SharedRowId::from),
+                    .map(CrossSiteRowId::from),
             )
-            .chain(self.nonces.iter().map(SharedRowId::Nonce))
+            .chain(self.nonces.iter().map(CrossSiteRowId::Nonce))
             .chain(
                 self.ledger
                     .gaps
                     .dropped_through
-                    .map(|_| SharedRowId::DroppedDays),
+                    .map(|_| CrossSiteRowId::DroppedDays),
             )
     }
 
     /// The current value of a shared row, without its text.
-    pub fn shared_row(&self, name: &SharedRowId) -> Option<SiteSharedRow> {
+    pub fn shared_row(&self, name: &CrossSiteRowId) -> Option<SiteSharedRow> {
         Some(match name {
-            SharedRowId::Decision(setting_id) => {
+            CrossSiteRowId::Decision(setting_id) => {
                 SiteSharedRow::Decision(self.sites.decisions.get(setting_id)?.clone().into())
             }
-            SharedRowId::Erasure(name) => SiteSharedRow::Erasure(self.erasure(name)?),
-            SharedRowId::Rights(grant) => {
+            CrossSiteRowId::Erasure(name) => SiteSharedRow::Erasure(self.erasure(name)?),
+            CrossSiteRowId::Rights(grant) => {
                 SiteSharedRow::Rights(self.quota_grants.all().get(grant)?.clone())
             }
-            SharedRowId::Loss(site, from_ms) => {
+            CrossSiteRowId::Loss(site, from_ms) => {
                 SiteSharedRow::Loss(self.losses.get(site, *from_ms)?.clone())
             }
-            SharedRowId::Tally(day, line) => {
+            CrossSiteRowId::Tally(day, line) => {
                 SiteSharedRow::Tally(self.ledger.get(*day, line)?.clone())
             }
-            SharedRowId::Sheet(name) => SiteSharedRow::Sheet(self.usage_sheet(name)?),
+            CrossSiteRowId::Sheet(name) => SiteSharedRow::Sheet(self.usage_sheet(name)?),
             // It is sent again when the partner's level rises.
-            SharedRowId::DroppedDays if self.usable_level() < level::FEATURE_LEVEL_3 => {
+            CrossSiteRowId::DroppedDays if self.shared_feature_level() < level::FEATURE_LEVEL_3 => {
                 return None;
             }
-            SharedRowId::DroppedDays => SiteSharedRow::DroppedDays(self.usage_dropped_through()?),
-            SharedRowId::Nonce(nonce) => SiteSharedRow::Nonce(*nonce),
-            SharedRowId::Part(project, id, index) => {
+            CrossSiteRowId::DroppedDays => {
+                SiteSharedRow::DroppedDays(self.usage_dropped_through()?)
+            }
+            CrossSiteRowId::Nonce(nonce) => SiteSharedRow::Nonce(*nonce),
+            CrossSiteRowId::Part(project, id, index) => {
                 let part = self.part(project, *id, *index)?;
                 if self.is_hidden(&part.item) {
                     return None;
                 }
-                SiteSharedRow::Part(ItemPart { at_ms: 0, ..part }, Vec::new())
+                SiteSharedRow::Part(ProjectItemPart { at_ms: 0, ..part }, Vec::new())
             }
-            SharedRowId::Exchange(project, id, turn) | SharedRowId::Text(project, id, turn) => {
+            CrossSiteRowId::Exchange(project, id, turn)
+            | CrossSiteRowId::Text(project, id, turn) => {
                 let chain = self.visible_chain(self.chain(project, *id))?;
                 let exchange = ConversationExchange {
                     // An old turn lives as long as its conversation.
@@ -212,8 +219,8 @@ impl ReplicatedState {
 
     pub(super) fn merge_shipment(
         &mut self,
-        step: &mut ApplyStep,
-        shipment: &FeedShipment,
+        journal: &mut ApplyJournal,
+        shipment: &CrossSiteRowBatch,
     ) -> Result<(), CrossSiteRejection> {
         let partner = self.partner_for_lives(shipment.lives.reversed())?;
         let received = partner.feed(shipment.feed).received;
@@ -221,9 +228,9 @@ impl ReplicatedState {
         if shipment.after > received && !resumes {
             return Err(CrossSiteRejection::Outdated);
         }
-        let shipment = self.apply_wipes_and_filter(step, shipment);
+        let shipment = self.apply_wipes_and_filter(journal, shipment);
         if shipment.through > received {
-            self.merge_rows(step, &shipment.rows)?;
+            self.merge_rows(journal, &shipment.rows)?;
         } else {
             // A repeated shipment can have texts that the first one lacked.
             let mut from_ms = None;
@@ -234,14 +241,14 @@ impl ReplicatedState {
                         continue;
                     }
                     SiteSharedRow::Exchange(exchange, sealed) => {
-                        self.merge_exchange(step, exchange, sealed, from_ms)
+                        self.merge_exchange(journal, exchange, sealed, from_ms)
                     }
-                    SiteSharedRow::Part(part, sealed) => self.merge_part(step, part, sealed),
+                    SiteSharedRow::Part(part, sealed) => self.merge_part(journal, part, sealed),
                     _ => continue,
                 };
             }
         }
-        self.copy_partner_trail(step, shipment.lives.from, &shipment.trail)?;
+        self.copy_partner_trail(journal, shipment.lives.from, &shipment.trail)?;
 
         let partner = self.partner_mut()?;
         let progress = &mut partner.feeds[shipment.feed as usize];
@@ -260,7 +267,7 @@ impl ReplicatedState {
     /// Merges all rows that it can, even if it fails.
     fn merge_rows(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         rows: &[SiteSharedRow],
     ) -> Result<(), CrossSiteRejection> {
         let contradictions = self.contradictions_before(rows);
@@ -269,19 +276,19 @@ impl ReplicatedState {
         for row in rows {
             match row {
                 SiteSharedRow::Date(ms) => from_ms = *ms,
-                SiteSharedRow::Decision(decision) => self.merge_decision(step, decision),
-                SiteSharedRow::Erasure(erasure) => self.merge_erasure(step, erasure),
-                SiteSharedRow::Rights(rights) => self.merge_rights(step, rights),
-                SiteSharedRow::Loss(loss) => self.merge_loss(step, loss),
-                SiteSharedRow::Tally(tally) => self.merge_tally(step, tally),
-                SiteSharedRow::Sheet(sheet) => self.merge_sheet(step, sheet),
-                SiteSharedRow::DroppedDays(day) => self.record_dropped_through(step, *day),
-                SiteSharedRow::Nonce(nonce) => self.nonces.merge(step, *nonce),
+                SiteSharedRow::Decision(decision) => self.merge_decision(journal, decision),
+                SiteSharedRow::Erasure(erasure) => self.merge_erasure(journal, erasure),
+                SiteSharedRow::Rights(rights) => self.merge_rights(journal, rights),
+                SiteSharedRow::Loss(loss) => self.merge_loss(journal, loss),
+                SiteSharedRow::Tally(tally) => self.merge_tally(journal, tally),
+                SiteSharedRow::Sheet(sheet) => self.merge_sheet(journal, sheet),
+                SiteSharedRow::DroppedDays(day) => self.record_dropped_through(journal, *day),
+                SiteSharedRow::Nonce(nonce) => self.nonces.merge(journal, *nonce),
                 SiteSharedRow::Part(part, sealed) => {
-                    self.merge_part(step, part, sealed);
+                    self.merge_part(journal, part, sealed);
                 }
                 SiteSharedRow::Exchange(exchange, sealed) => {
-                    if !self.merge_exchange(step, exchange, sealed, from_ms)
+                    if !self.merge_exchange(journal, exchange, sealed, from_ms)
                         && !PlantedSiteBug::OrphanDropped.is_planted()
                     {
                         incomplete.push(exchange.qualified_context_id());
@@ -290,7 +297,7 @@ impl ReplicatedState {
             }
         }
         if let Some(known) = contradictions {
-            self.resolve_contradictions(step, &known);
+            self.resolve_contradictions(journal, &known);
         }
         incomplete.sort_unstable();
         incomplete.dedup();
@@ -305,17 +312,17 @@ impl ReplicatedState {
     /// conversation expired here during a partition, and was continued at the partner.
     fn merge_exchange(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         exchange: &ConversationExchange,
         sealed: &[u8],
         from_ms: Option<u64>,
     ) -> bool {
-        let localized = self.localize_deadline(step, exchange, from_ms);
+        let localized = self.localize_deadline(journal, exchange, from_ms);
         let exchange = &localized.exchange;
         let is_erased =
             self.is_exchange_erased(exchange) && !PlantedSiteBug::ErasedTurnAccepted.is_planted();
 
-        self.sweep_before_append(step, exchange);
+        self.sweep_before_append(journal, exchange);
         let chain = self.chain(&exchange.project, exchange.link.context);
         if is_erased || (chain.is_empty() && localized.has_expired) {
             return true;
@@ -328,20 +335,20 @@ impl ReplicatedState {
 
         // A known exchange may lack its text: it came without one, or from a backup.
         if !sealed.is_empty() {
-            step.put_text(
+            journal.put_text(
                 &exchange.tenant,
                 SealedTextId::exchange(exchange.turn),
                 sealed,
             );
         } else {
-            step.expect_text(&exchange.tenant, SealedTextId::exchange(exchange.turn));
+            journal.expect_text(&exchange.tenant, SealedTextId::exchange(exchange.turn));
         }
         if is_new {
-            self.remove_background_request(step, (exchange.project.clone(), exchange.turn));
-            self.add_partner_exchange(step, &chain, exchange.clone());
+            self.remove_background_request(journal, (exchange.project.clone(), exchange.turn));
+            self.add_partner_exchange(journal, &chain, exchange.clone());
             self.claim_attachments(&exchange.project, exchange.turn);
         } else {
-            self.extend_context_expiry(step, &chain, exchange.expires_ms);
+            self.extend_context_expiry(journal, &chain, exchange.expires_ms);
         }
         true
     }

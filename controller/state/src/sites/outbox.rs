@@ -2,25 +2,28 @@
 //! weeks.
 
 use izar_common::wire::{self, WireMessage};
-use izar_tables::{BulkRowTable, SecondaryIndex, TableKey};
+use izar_tables::{BulkRowTable, EncodedTableKey, SecondaryIndex};
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
-use crate::base::names::SharedRowId;
+use crate::base::journal::ApplyJournal;
+use crate::base::names::CrossSiteRowId;
 use crate::base::rows::{self, ReplicatedRow};
-use crate::partner::ReplicationFeed;
+use crate::partner::PartnerReplicationFeed;
 
 /// The name of a changed row, and its position in its feed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OutboxEntry {
-    pub name: SharedRowId,
+    pub name: CrossSiteRowId,
     pub position: u64,
 }
 
 impl ReplicatedState {
     /// The rows that the partner has not acknowledged, oldest first.
-    pub fn unacknowledged_rows(&self, feed: ReplicationFeed) -> impl Iterator<Item = SharedRowId> {
+    pub fn unacknowledged_rows(
+        &self,
+        feed: PartnerReplicationFeed,
+    ) -> impl Iterator<Item = CrossSiteRowId> {
         // Starting after what is acknowledged skips the deletions in the overlay.
         let acknowledged = self
             .partner()
@@ -31,7 +34,7 @@ impl ReplicatedState {
 
     /// How many rows the partner has not acknowledged. All that have yet to enter the feed after a pairing count as
     /// one.
-    pub fn unacknowledged_count(&self, feed: ReplicationFeed) -> usize {
+    pub fn unacknowledged_count(&self, feed: PartnerReplicationFeed) -> usize {
         queue_length(&self.bulk, feed) + usize::from(self.is_filling_feed(feed))
     }
 
@@ -39,32 +42,33 @@ impl ReplicatedState {
     pub fn unacknowledged_erasures(&self) -> usize {
         let queued = self
             .bulk
-            .count(&counter_key(ReplicationFeed::Decisions, true));
-        queued as usize + usize::from(self.is_filling_feed(ReplicationFeed::Decisions))
+            .count(&counter_key(PartnerReplicationFeed::Decisions, true));
+        queued as usize + usize::from(self.is_filling_feed(PartnerReplicationFeed::Decisions))
     }
 
     /// How many texts could not be read when they were due, and one of them.
-    pub fn unread_texts(&self) -> Option<(u64, SharedRowId)> {
+    pub fn unread_texts(&self) -> Option<(u64, CrossSiteRowId)> {
         let example = self.queued_names_of_variant("Text").next()?;
         Some((
-            self.bulk.count(&counter_key(ReplicationFeed::Texts, true)),
+            self.bulk
+                .count(&counter_key(PartnerReplicationFeed::Texts, true)),
             example,
         ))
     }
 
     /// Whether a partner exists that may lack the latest change of a row.
-    pub fn is_unacknowledged(&self, name: &SharedRowId) -> bool {
+    pub fn is_unacknowledged(&self, name: &CrossSiteRowId) -> bool {
         self.partner().is_some_and(|partner| {
             partner.lives().is_none()
                 || self.bulk.has(&outbox_key(name))
-                || (matches!(name, SharedRowId::Erasure(_) | SharedRowId::Part(..))
+                || (matches!(name, CrossSiteRowId::Erasure(_) | CrossSiteRowId::Part(..))
                     && self.is_filling_feed(name.feed()))
         })
     }
 
     pub(super) fn outbox_entries(
         &self,
-        feed: ReplicationFeed,
+        feed: PartnerReplicationFeed,
         after: u64,
     ) -> impl Iterator<Item = OutboxEntry> {
         let range = positions_prefix(feed)
@@ -74,34 +78,35 @@ impl ReplicatedState {
         entries.map(|entry| izar_tables::decode(&entry.value))
     }
 
-    /// The queued names of one variant of [`SharedRowId`], with which their ids begin.
+    /// The queued names of one variant of [`CrossSiteRowId`], with which their ids begin.
     pub(super) fn queued_names_of_variant(
         &self,
         variant: &str,
-    ) -> impl Iterator<Item = SharedRowId> + use<'_> {
-        let ids = TableKey::row::<OutboxEntry>().bytes(format!("{{\"{variant}\":").as_bytes());
+    ) -> impl Iterator<Item = CrossSiteRowId> + use<'_> {
+        let ids =
+            EncodedTableKey::row::<OutboxEntry>().bytes(format!("{{\"{variant}\":").as_bytes());
         self.bulk
             .rows(ids.prefix_range())
             .map(|queued: OutboxEntry| queued.name)
     }
 }
 
-pub(super) fn queue_length(bulk: &BulkRowTable, feed: ReplicationFeed) -> usize {
+pub(super) fn queue_length(bulk: &BulkRowTable, feed: PartnerReplicationFeed) -> usize {
     (bulk.count(&counter_key(feed, false)) + bulk.count(&counter_key(feed, true))) as usize
 }
 
 /// Gives a name its new position.
-pub(super) fn enqueue(bulk: &mut BulkRowTable, step: &mut ApplyStep, queued: &OutboxEntry) {
+pub(super) fn enqueue(bulk: &mut BulkRowTable, journal: &mut ApplyJournal, queued: &OutboxEntry) {
     if let Some(old) = bulk.get(&outbox_key(&queued.name)) {
         index_queued(bulk, &old, -1);
     }
-    bulk.save(step, queued);
+    bulk.save(journal, queued);
     index_queued(bulk, queued, 1);
 }
 
-pub(super) fn dequeue(bulk: &mut BulkRowTable, step: &mut ApplyStep, name: &SharedRowId) {
+pub(super) fn dequeue(bulk: &mut BulkRowTable, journal: &mut ApplyJournal, name: &CrossSiteRowId) {
     if let Some(queued) = bulk.get::<OutboxEntry>(&outbox_key(name)) {
-        bulk.delete(step, &queued);
+        bulk.delete(journal, &queued);
         index_queued(bulk, &queued, -1);
     }
 }
@@ -109,8 +114,8 @@ pub(super) fn dequeue(bulk: &mut BulkRowTable, step: &mut ApplyStep, name: &Shar
 /// Removes the names whose positions are above `after`, up to `through`.
 pub(super) fn dequeue_range(
     bulk: &mut BulkRowTable,
-    step: &mut ApplyStep,
-    feed: ReplicationFeed,
+    journal: &mut ApplyJournal,
+    feed: PartnerReplicationFeed,
     after: u64,
     through: u64,
 ) {
@@ -120,14 +125,17 @@ pub(super) fn dequeue_range(
         .after(at(after))
         .through(at(through));
     for queued in bulk.rows(range).collect::<Vec<OutboxEntry>>() {
-        bulk.delete(step, &queued);
+        bulk.delete(journal, &queued);
         index_queued(bulk, &queued, -1);
     }
 }
 
 fn index_queued(bulk: &mut BulkRowTable, queued: &OutboxEntry, sign: i64) {
     let feed = queued.name.feed();
-    let is_reported = matches!(queued.name, SharedRowId::Erasure(_) | SharedRowId::Text(..));
+    let is_reported = matches!(
+        queued.name,
+        CrossSiteRowId::Erasure(_) | CrossSiteRowId::Text(..)
+    );
     bulk.add_to_counter(counter_key(feed, is_reported), sign);
     let key = positions_prefix(feed).number(queued.position);
     if sign > 0 {
@@ -137,16 +145,16 @@ fn index_queued(bulk: &mut BulkRowTable, queued: &OutboxEntry, sign: i64) {
     }
 }
 
-fn outbox_key(name: &SharedRowId) -> TableKey {
-    TableKey::row::<OutboxEntry>().bytes(&rows::json_id(name))
+fn outbox_key(name: &CrossSiteRowId) -> EncodedTableKey {
+    EncodedTableKey::row::<OutboxEntry>().bytes(&rows::json_id(name))
 }
 
-fn positions_prefix(feed: ReplicationFeed) -> TableKey {
+fn positions_prefix(feed: PartnerReplicationFeed) -> EncodedTableKey {
     SecondaryIndex::FeedPositions.key().bytes(&[feed as u8])
 }
 
 /// Erasures and unread texts are reported to operators, so they are counted apart.
-fn counter_key(feed: ReplicationFeed, is_reported: bool) -> TableKey {
+fn counter_key(feed: PartnerReplicationFeed, is_reported: bool) -> EncodedTableKey {
     SecondaryIndex::OutboxCount
         .key()
         .bytes(&[feed as u8, is_reported.into()])

@@ -5,29 +5,29 @@
 
 use std::collections::BTreeSet;
 
-use izar_common::wire::{Tagged, WireMessage};
-use izar_tables::TableKey;
+use izar_common::wire::{Extensible, WireMessage};
+use izar_tables::EncodedTableKey;
 use izar_tables::sums::DigestBucket;
 use serde::{Deserialize, Serialize};
 
-use super::feed::FEED_FILL_PAGE_ROWS;
+use super::feed::FEED_BACKFILL_ROWS_PER_ENTRY;
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
-use crate::base::names::SharedRowId;
+use crate::base::journal::ApplyJournal;
+use crate::base::names::CrossSiteRowId;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::conversations::{ConversationExchange, head_branch_first};
 use crate::erasures::ErasureRecord;
-use crate::items::ItemPart;
-use crate::partner::ReplicationFeed;
+use crate::items::ProjectItemPart;
+use crate::partner::PartnerReplicationFeed;
 use crate::turns::usage::archive::MonthlyUsageSheet;
 
 /// The row of an unfinished resync of a feed's bulk rows.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct FeedResyncRow(Tagged<FeedResyncCursor>);
+pub(crate) struct FeedResyncRow(Extensible<FeedResyncCursor>);
 
 #[derive(Debug, Serialize, Deserialize)]
 struct FeedResyncCursor {
-    feed: ReplicationFeed,
+    feed: PartnerReplicationFeed,
     /// The key of the row to continue at.
     next: Vec<u8>,
     /// What a repair sends; `None` after a pairing, which sends all.
@@ -35,14 +35,14 @@ struct FeedResyncCursor {
 }
 
 /// The key of a row, and the names to send for it.
-struct ResyncScanEntry {
+struct RowToResync {
     key: Vec<u8>,
-    names: Vec<SharedRowId>,
+    names: Vec<CrossSiteRowId>,
 }
 
 impl ReplicatedState {
     /// Whether rows that the partner has never had are still to enter a feed.
-    pub(super) fn is_filling_feed(&self, feed: ReplicationFeed) -> bool {
+    pub(super) fn is_filling_feed(&self, feed: PartnerReplicationFeed) -> bool {
         self.stored_resync(feed)
             .is_some_and(|resync| resync.0.buckets.is_none())
     }
@@ -50,18 +50,20 @@ impl ReplicatedState {
     /// Has no effect while the feed has a resync. The next comparison of digests finds what still differs after it.
     pub(super) fn begin_resync(
         &mut self,
-        step: &mut ApplyStep,
-        feed: ReplicationFeed,
+        journal: &mut ApplyJournal,
+        feed: PartnerReplicationFeed,
         buckets: Option<BTreeSet<DigestBucket>>,
     ) {
         if self.stored_resync(feed).is_none() {
             let next = match (feed, &buckets) {
                 // After a pairing, the backfill sends the conversations.
-                (ReplicationFeed::Traffic, None) => TableKey::row::<MonthlyUsageSheet>().0,
+                (PartnerReplicationFeed::Traffic, None) => {
+                    EncodedTableKey::row::<MonthlyUsageSheet>().0
+                }
                 _ => Vec::new(),
             };
             self.send_resync_page(
-                step,
+                journal,
                 FeedResyncCursor {
                     feed,
                     next,
@@ -71,32 +73,36 @@ impl ReplicatedState {
         }
     }
 
-    pub(super) fn continue_resync(&mut self, step: &mut ApplyStep, feed: ReplicationFeed) {
-        if let Some(FeedResyncRow(Tagged(cursor))) = self.stored_resync(feed) {
-            self.send_resync_page(step, cursor);
+    pub(super) fn continue_resync(
+        &mut self,
+        journal: &mut ApplyJournal,
+        feed: PartnerReplicationFeed,
+    ) {
+        if let Some(FeedResyncRow(Extensible(cursor))) = self.stored_resync(feed) {
+            self.send_resync_page(journal, cursor);
             self.make_shipment_due(feed);
         }
     }
 
-    pub(super) fn end_resync(&mut self, step: &mut ApplyStep, feed: ReplicationFeed) {
+    pub(super) fn end_resync(&mut self, journal: &mut ApplyJournal, feed: PartnerReplicationFeed) {
         if let Some(resync) = self.stored_resync(feed) {
-            self.bulk.delete(step, &resync);
+            self.bulk.delete(journal, &resync);
         }
     }
 
-    fn stored_resync(&self, feed: ReplicationFeed) -> Option<FeedResyncRow> {
+    fn stored_resync(&self, feed: PartnerReplicationFeed) -> Option<FeedResyncRow> {
         self.bulk
-            .get(&TableKey::row::<FeedResyncRow>().bytes(&[feed as u8]))
+            .get(&EncodedTableKey::row::<FeedResyncRow>().bytes(&[feed as u8]))
     }
 
-    fn make_shipment_due(&mut self, feed: ReplicationFeed) {
+    fn make_shipment_due(&mut self, feed: PartnerReplicationFeed) {
         if let Some(partner) = &mut self.partner {
             partner.feeds[feed as usize].head += 1;
         }
     }
 
-    fn send_resync_page(&mut self, step: &mut ApplyStep, cursor: FeedResyncCursor) {
-        let is_wanted = |name: &SharedRowId| match &cursor.buckets {
+    fn send_resync_page(&mut self, journal: &mut ApplyJournal, cursor: FeedResyncCursor) {
+        let is_wanted = |name: &CrossSiteRowId| match &cursor.buckets {
             Some(buckets) => name
                 .bucket()
                 .is_some_and(|bucket| buckets.contains(&bucket)),
@@ -104,75 +110,81 @@ impl ReplicatedState {
         };
         let mut rows_read = 0;
         let mut next = None;
-        for ResyncScanEntry { key, names } in
-            self.scan_for_resync(cursor.feed, TableKey(cursor.next.clone()))
+        for RowToResync { key, names } in
+            self.scan_for_resync(cursor.feed, EncodedTableKey(cursor.next.clone()))
         {
-            if rows_read >= FEED_FILL_PAGE_ROWS {
+            if rows_read >= FEED_BACKFILL_ROWS_PER_ENTRY {
                 next = Some(key);
                 break;
             }
             rows_read += names.len().max(1);
             let wanted = names.into_iter().filter(is_wanted);
-            wanted.for_each(|name| step.queue_for_partner(name));
+            wanted.for_each(|name| journal.queue_for_partner(name));
         }
         let Some(next) = next else {
-            return self.end_resync(step, cursor.feed);
+            return self.end_resync(journal, cursor.feed);
         };
         self.make_shipment_due(cursor.feed);
         self.bulk.save(
-            step,
-            &FeedResyncRow(Tagged(FeedResyncCursor { next, ..cursor })),
+            journal,
+            &FeedResyncRow(Extensible(FeedResyncCursor { next, ..cursor })),
         );
     }
 
     fn scan_for_resync(
         &self,
-        feed: ReplicationFeed,
-        from: TableKey,
-    ) -> Box<dyn Iterator<Item = ResyncScanEntry> + '_> {
+        feed: PartnerReplicationFeed,
+        from: EncodedTableKey,
+    ) -> Box<dyn Iterator<Item = RowToResync> + '_> {
         match feed {
-            ReplicationFeed::Decisions => {
-                let erasures = self
-                    .bulk
-                    .rows(TableKey::row::<ErasureRecord>().prefix_range().from(from));
-                Box::new(erasures.map(|record: ErasureRecord| ResyncScanEntry {
+            PartnerReplicationFeed::Decisions => {
+                let erasures = self.bulk.rows(
+                    EncodedTableKey::row::<ErasureRecord>()
+                        .prefix_range()
+                        .from(from),
+                );
+                Box::new(erasures.map(|record: ErasureRecord| RowToResync {
                     key: rows::key(&record),
-                    names: vec![SharedRowId::from(&record)],
+                    names: vec![CrossSiteRowId::from(&record)],
                 }))
             }
-            ReplicationFeed::Traffic => {
+            PartnerReplicationFeed::Traffic => {
                 let sheets = self.bulk.rows(
-                    TableKey::row::<MonthlyUsageSheet>()
+                    EncodedTableKey::row::<MonthlyUsageSheet>()
                         .prefix_range()
                         .from(from.clone()),
                 );
-                let sheets = sheets.map(|sheet: MonthlyUsageSheet| ResyncScanEntry {
+                let sheets = sheets.map(|sheet: MonthlyUsageSheet| RowToResync {
                     key: rows::key(&sheet),
-                    names: vec![SharedRowId::from(&sheet)],
+                    names: vec![CrossSiteRowId::from(&sheet)],
                 });
                 let chains = self.chains_in(
-                    TableKey::row::<ConversationExchange>()
+                    EncodedTableKey::row::<ConversationExchange>()
                         .prefix_range()
                         .from(from),
                 );
                 let chains = chains.map(|chain| {
-                    let names = head_branch_first(&chain).map(SharedRowId::from).collect();
-                    ResyncScanEntry {
+                    let names = head_branch_first(&chain)
+                        .map(CrossSiteRowId::from)
+                        .collect();
+                    RowToResync {
                         key: rows::key(&chain[0]),
                         names,
                     }
                 });
                 Box::new(chains.chain(sheets))
             }
-            ReplicationFeed::Texts => {
-                let parts = self
-                    .bulk
-                    .rows(TableKey::row::<ItemPart>().prefix_range().from(from));
-                Box::new(parts.map(|part: ItemPart| {
+            PartnerReplicationFeed::Texts => {
+                let parts = self.bulk.rows(
+                    EncodedTableKey::row::<ProjectItemPart>()
+                        .prefix_range()
+                        .from(from),
+                );
+                Box::new(parts.map(|part: ProjectItemPart| {
                     let name = self
                         .is_part_exported(&part)
-                        .then(|| SharedRowId::from(&part));
-                    ResyncScanEntry {
+                        .then(|| CrossSiteRowId::from(&part));
+                    RowToResync {
                         key: rows::key(&part),
                         names: Vec::from_iter(name),
                     }

@@ -7,13 +7,13 @@
 use izar_common::wire::level;
 
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::names::SiteLife;
 use crate::base::rejection::CrossSiteRejection;
 use crate::partner::PartnerSite;
 
 /// The most rivals that are remembered: a forgotten `--drill` every day for years.
-const MAX_RIVAL_LIVES: usize = 1024;
+const MAX_REMEMBERED_RIVAL_SITE_LIVES: usize = 1024;
 
 impl PartnerSite {
     /// Whether the accepted life had been displaced.
@@ -32,14 +32,14 @@ impl ReplicatedState {
 
     pub(super) fn record_rival_life(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         life: SiteLife,
     ) -> Result<(), CrossSiteRejection> {
         if self.partner_mut()?.met.contains(&life) || self.rival_lives().contains(&life) {
             return Ok(());
         }
-        self.cluster.update_other_lives(step, |others| {
-            if others.rivals.len() == MAX_RIVAL_LIVES {
+        self.cluster.update_other_lives(journal, |others| {
+            if others.rivals.len() == MAX_REMEMBERED_RIVAL_SITE_LIVES {
                 others.rivals.remove(0);
             }
             others.rivals.push(life);
@@ -48,7 +48,7 @@ impl ReplicatedState {
     }
 
     /// Remembers how much of the accepted life's feeds and audit trail is here, before another life replaces it.
-    pub(super) fn record_displaced_life(&mut self, step: &mut ApplyStep) {
+    pub(super) fn record_displaced_life(&mut self, journal: &mut ApplyJournal) {
         if self.level() >= level::FEATURE_LEVEL_3
             && let Some(partner) = self.partner()
             && let Some(&life) = partner.met.last()
@@ -58,7 +58,7 @@ impl ReplicatedState {
             let lives = partner
                 .lives()
                 .filter(|_| positions.iter().any(|at| *at > 0));
-            self.cluster.update_other_lives(step, |others| {
+            self.cluster.update_other_lives(journal, |others| {
                 others.displaced.insert(life, received);
                 if let Some(lives) = lives {
                     others
@@ -72,7 +72,7 @@ impl ReplicatedState {
 
     pub(super) fn reaccept_life(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         life: SiteLife,
     ) -> Result<(), CrossSiteRejection> {
         let partner = self.partner_mut()?;
@@ -82,7 +82,7 @@ impl ReplicatedState {
         if partner.met.last() == Some(&life) {
             return Ok(());
         }
-        self.accept_life(step, life)?;
+        self.accept_life(journal, life)?;
 
         let others = self.cluster.other_lives();
         let received = others.and_then(|others| others.displaced.get(&life).copied());

@@ -19,7 +19,7 @@ use anyhow::{Context, Result, bail};
 use rand::prelude::*;
 
 use super::SiteCommand;
-use super::feed::FeedShipment;
+use super::feed::CrossSiteRowBatch;
 use super::merge::SiteSharedRow;
 use crate::base::journal::CommandReply;
 use crate::base::names::{CalendarDay, SiteLife};
@@ -27,7 +27,7 @@ use crate::base::rejection::{CommandRejection, CrossSiteRejection};
 use crate::base::text::SealedTextId;
 use crate::base::trail;
 use crate::command::Command;
-use crate::partner::{ReplicationFeed, bugs};
+use crate::partner::{PartnerReplicationFeed, bugs};
 use invariants::Fact;
 use site::Site;
 
@@ -65,7 +65,7 @@ enum Message {
 }
 
 /// With the records that were outstanding, and when it was made.
-type Parcel = (FeedShipment, RangeInclusive<u64>, u64);
+type Parcel = (CrossSiteRowBatch, RangeInclusive<u64>, u64);
 
 #[test]
 fn no_interleaving_breaks_an_invariant() {
@@ -92,11 +92,11 @@ fn no_interleaving_breaks_an_invariant() {
 #[test]
 fn every_planted_bug_is_found() {
     for &bug in bugs::ALL {
-        bugs::PLANTED.set(Some(bug));
+        bugs::PLANTED_SITE_BUG.set(Some(bug));
 
         let found = (0..200).find_map(|seed| Some((seed, run(seed).err()?)));
         let (seed, error) = found.unwrap_or_else(|| panic!("{bug:?} was not found"));
-        bugs::PLANTED.set(None);
+        bugs::PLANTED_SITE_BUG.set(None);
         run(seed).expect("the seed passes without the bug");
         println!("{bug:?}: seed {seed}, {:.110}", format!("{error:#}"));
     }
@@ -165,7 +165,7 @@ impl World {
         match self.random.random_range(0..1000) {
             0..330 => self.deliver()?,
             330..480 => {
-                let feed = ReplicationFeed::ALL[self.random.random_range(0..7) / 3];
+                let feed = PartnerReplicationFeed::ALL[self.random.random_range(0..7) / 3];
                 let bytes = self.random.random_range(0..6000);
                 let records = self.random.random_range(1..40);
                 self.ship(at, feed, bytes, records);
@@ -247,7 +247,7 @@ impl World {
         }
     }
 
-    fn ship(&mut self, at: usize, feed: ReplicationFeed, bytes: usize, most_records: usize) {
+    fn ship(&mut self, at: usize, feed: PartnerReplicationFeed, bytes: usize, most_records: usize) {
         let site = &self.sites[at];
         let mut parcels = Vec::new();
         let mut next = site.state.next_shipment(feed, bytes);
@@ -350,12 +350,12 @@ impl World {
                     self.apply(at, Command::Expire);
                 }
                 self.recognize(at);
-                for feed in ReplicationFeed::ALL {
+                for feed in PartnerReplicationFeed::ALL {
                     self.ship(at, feed, usize::MAX, 2000);
                 }
             }
             // A text that was lost with its site is retried until it expires.
-            if !self.wire.iter().all(|(_, message)| matches!(message, Message::Shipments(parcels) if parcels[0].0.feed == ReplicationFeed::Texts && parcels[0].0.reaches_head)) {
+            if !self.wire.iter().all(|(_, message)| matches!(message, Message::Shipments(parcels) if parcels[0].0.feed == PartnerReplicationFeed::Texts && parcels[0].0.reaches_head)) {
                 last_news = round;
             }
             if round > last_news + 2 {

@@ -7,8 +7,8 @@
 
 use izar_common::id::{ContextId, ProjectId, TurnId};
 
-use crate::base::journal::ApplyStep;
-use crate::base::names::{SharedRowId, SiteLife};
+use crate::base::journal::ApplyJournal;
+use crate::base::names::{CrossSiteRowId, SiteLife};
 use crate::base::rejection::{CommandRejection, CrossSiteRejection};
 use crate::base::trail::{self, AuditRecord};
 use crate::partner::bugs::PlantedSiteBug;
@@ -16,15 +16,15 @@ use crate::turns::{TurnOpening, TurnRecord};
 use crate::{AuditEvent, ReplicatedState};
 
 /// The age up to which a stream is continued without its record.
-const MAX_UNRECORDED_TURN_AGE_MS: u64 = 3_600_000;
+const MAX_UNRECORDED_RESUME_AGE_MS: u64 = 3_600_000;
 
 impl ReplicatedState {
     /// Whether the partner may lack a turn's text, even if it has the turn's record.
     pub fn is_text_unsent(&self, id: TurnId) -> bool {
         // Nothing can be promised about a turn that has been forgotten.
         self.turn(&id).is_none()
-            || self.is_turn_row_queued(id, SharedRowId::Exchange)
-            || self.is_turn_row_queued(id, SharedRowId::Text)
+            || self.is_turn_row_queued(id, CrossSiteRowId::Exchange)
+            || self.is_turn_row_queued(id, CrossSiteRowId::Text)
             || self.has_queued_image(id)
     }
 
@@ -32,19 +32,19 @@ impl ReplicatedState {
         let turn = self.turn(&id).filter(|_| self.lives().is_some());
         turn.is_some_and(|turn| {
             let mut parts = self.attachments(&turn.opening.project, id).flatten();
-            parts.any(|part| self.is_unacknowledged(&SharedRowId::from(&part)))
+            parts.any(|part| self.is_unacknowledged(&CrossSiteRowId::from(&part)))
         })
     }
 
     fn is_turn_row_queued(
         &self,
         id: TurnId,
-        name: fn(ProjectId, ContextId, TurnId) -> SharedRowId,
+        name: fn(ProjectId, ContextId, TurnId) -> CrossSiteRowId,
     ) -> bool {
         let name = self.turn(&id).and_then(|TurnRecord { opening, .. }| {
             Some(name(
                 opening.project.clone(),
-                opening.terms.link?.context,
+                opening.admission_terms.link?.context,
                 id,
             ))
         });
@@ -53,20 +53,20 @@ impl ReplicatedState {
 
     pub(super) fn stop_waiting_for_partner(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         turn: TurnId,
     ) -> Result<(), CrossSiteRejection> {
         // One unreadable text says nothing about other turns.
-        let is_behind = !self.is_turn_row_queued(turn, SharedRowId::Text);
+        let is_behind = !self.is_turn_row_queued(turn, CrossSiteRowId::Text);
         self.partner_mut()?.is_behind |= is_behind;
-        self.audit(step, AuditEvent::TurnUnacknowledged { turn });
+        self.audit(journal, AuditEvent::TurnUnacknowledged { turn });
         Ok(())
     }
 
     /// Continues a turn that the partner began. It is recorded and charged here as well, under the same id.
     pub(crate) fn adopt_turn(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         opening: &TurnOpening,
     ) -> Result<(), CommandRejection> {
         let TurnOpening {
@@ -75,45 +75,46 @@ impl ReplicatedState {
             origin,
             ..
         } = opening;
-        let once = match self.turn(id) {
+        let idempotency = match self.turn(id) {
             Some(known) if known.opening.key != *key => {
                 return Err(CommandRejection::UnknownTurn(*id));
             }
             Some(known) if known.is_finished() => return Ok(()),
-            Some(known) => known
-                .opening
-                .once
-                .filter(|once| self.turns.find_by_idempotency_key(&once.name).is_none()),
+            Some(known) => known.opening.idempotency.filter(|idempotency| {
+                self.turns
+                    .find_by_idempotency_key(&idempotency.key_hash)
+                    .is_none()
+            }),
             // The sealed event id proves that the turn exists.
             None if self.partner().is_some()
-                && step.proposed_at.ms() < id.ms() + MAX_UNRECORDED_TURN_AGE_MS =>
+                && journal.proposed_at.ms() < id.ms() + MAX_UNRECORDED_RESUME_AGE_MS =>
             {
                 None
             }
             None => return Err(CommandRejection::UnknownTurn(*id)),
         };
         if self.turns.get(id).is_some() {
-            return self.resume_turn(step, *id, key, origin);
+            return self.resume_turn(journal, *id, key, origin);
         }
 
         // Erasing a whole project leaves no row for each of its conversations.
         let project_erasure = self.project_erasure(&opening.tenant, &opening.project);
-        if let Some(link) = opening.terms.link
+        if let Some(link) = opening.admission_terms.link
             && link.parent.is_none()
             && (project_erasure.is_some_and(|project_erasure| id.ms() < project_erasure.at_ms)
-                || self.may_precede_wipe(opening, step.proposed_at.ms()))
+                || self.may_precede_wipe(opening, journal.proposed_at.ms()))
         {
             return Err(CommandRejection::UnknownContext(link.context));
         }
         self.open_turn(
-            step,
+            journal,
             &TurnOpening {
-                once,
+                idempotency,
                 ..opening.clone()
             },
         )?;
         self.audit(
-            step,
+            journal,
             AuditEvent::TurnResumed {
                 turn: *id,
                 node: origin.node.clone(),
@@ -125,7 +126,7 @@ impl ReplicatedState {
     /// Stores those of the partner's records that this site does not have yet.
     pub(super) fn copy_partner_trail(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         life: SiteLife,
         packed: &[u8],
     ) -> Result<(), CrossSiteRejection> {
@@ -150,13 +151,13 @@ impl ReplicatedState {
                     conflict,
                 } = &record.what
                 {
-                    self.remember_conflict(step, setting_id, conflict, record.at.ms());
+                    self.remember_conflict(journal, setting_id, conflict, record.at.ms());
                 }
                 if (2..record.seq).contains(&first) {
                     // The missing records may have closed any turn.
-                    self.abandon_partner_turns(step);
+                    self.abandon_partner_turns(journal);
                     self.audit(
-                        step,
+                        journal,
                         AuditEvent::TrailGap {
                             life,
                             first,
@@ -169,14 +170,14 @@ impl ReplicatedState {
                 if let AuditEvent::Checkpoint(checkpoint) = &record.what {
                     *signed = checkpoint.last;
                 }
-                self.replay_partner_record(step, record);
+                self.replay_partner_record(journal, record);
             }
         }
         if !frames.is_empty() {
-            step.output.audit.push(&AuditRecord {
+            journal.output.audit.push(&AuditRecord {
                 site: self.head.site.clone(),
                 seq: self.audit_seq() + 1,
-                at: step.proposed_at,
+                at: journal.proposed_at,
                 what: AuditEvent::Envelope { life, frames },
             });
         }

@@ -4,11 +4,11 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use super::feed::FeedShipment;
+use super::feed::CrossSiteRowBatch;
 use super::merge::SiteSharedRow;
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
-use crate::erasures::AppliedWipes;
+use crate::base::journal::ApplyJournal;
+use crate::erasures::WipesAppliedAtSource;
 use crate::erasures::copies::DataOwner;
 use crate::partner::bugs::PlantedSiteBug;
 use crate::site_date::CLOCK_TOLERANCE_MS;
@@ -63,16 +63,16 @@ impl ReplicatedState {
     /// erases these rows itself when those wipes reach it.
     pub(super) fn apply_wipes_and_filter<'a>(
         &mut self,
-        step: &mut ApplyStep,
-        shipment: &'a FeedShipment,
-    ) -> Cow<'a, FeedShipment> {
+        journal: &mut ApplyJournal,
+        shipment: &'a CrossSiteRowBatch,
+    ) -> Cow<'a, CrossSiteRowBatch> {
         let wipes = shipment.rows.iter().filter_map(|row| match row {
             SiteSharedRow::Erasure(erasure) if erasure.is_wipe() => Some(erasure),
             _ => None,
         });
-        let source_wipes = AppliedWipes::new(wipes.clone());
+        let source_wipes = WipesAppliedAtSource::new(wipes.clone());
         for wipe in wipes {
-            self.merge_wipe(step, wipe);
+            self.merge_wipe(journal, wipe);
         }
 
         let mut covered: BTreeSet<_> = shipment.rows.iter().filter_map(DataOwner::of_row).collect();

@@ -3,9 +3,9 @@
 use izar_common::id::ContextId;
 
 use super::*;
-use crate::base::names::{CalendarDay, ContextLink, QuotaAccount, RequestNonce};
+use crate::base::names::{CalendarDay, ContextLink, QuotaAccountId, RequestNonce};
 use crate::base::text::{SealedTextChange, SealedTextId};
-use crate::conversations::background::{BackgroundRequest, BackgroundStopReason};
+use crate::conversations::background::{BackgroundRequest, BackgroundRequestStopReason};
 use crate::turns::release::ReservationRelease;
 use crate::turns::{AdmissionTerms, quota};
 
@@ -24,7 +24,7 @@ fn open_on(turn: u128, day: u32, link: Option<ContextLink>) -> Command {
     let Command::OpenTurn(mut opening) = open_turn(turn, "k", 1) else {
         unreachable!()
     };
-    opening.terms = AdmissionTerms {
+    opening.admission_terms = AdmissionTerms {
         day_began_ms: 0,
         replicated: Default::default(),
         day: CalendarDay(day),
@@ -65,7 +65,7 @@ fn cancel(turn: u128, completion_tokens: u32) -> Command {
         turn: TurnId(turn),
         outcome: TurnOutcome::Cancelled {
             usage,
-            course: Box::default(),
+            details: Box::default(),
         },
     }
 }
@@ -106,7 +106,7 @@ fn submit(turn: u128) -> Command {
         key: name("k"),
         turn: TurnId(turn),
         parent: (turn > 1).then_some(TurnId(turn / 2)),
-        once: None,
+        idempotency: None,
         bytes: 1,
         expires_ms: 0,
         stop: None,
@@ -132,14 +132,14 @@ fn abandon() -> Command {
 
 fn accepts(state: &mut ReplicatedState, ms: u64, mut command: Command) -> bool {
     if let Command::OpenTurn(opening) = &mut command {
-        opening.terms.rate_ms = ms;
+        opening.admission_terms.rate_ms = ms;
     }
     let index = state.applied_index() + 1;
     let batch = CommandBatch {
         origin: origin(1),
         seq: index,
-        floor: index,
-        at: Hlc::from_ms(ms),
+        oldest_in_flight_seq: index,
+        proposed_at: Hlc::from_ms(ms),
         commands: vec![command],
     };
     state.apply(index, &batch).replies == [CommandReply::Done]
@@ -256,7 +256,7 @@ fn resuming_a_turn_never_lowers_its_bill() {
     let mut state = state();
     let tokens = |state: &ReplicatedState| {
         state
-            .account_usage(&QuotaAccount::Key(name("k")), CalendarDay(1))
+            .account_usage(&QuotaAccountId::Key(name("k")), CalendarDay(1))
             .tokens()
     };
     apply(
@@ -280,7 +280,7 @@ fn released_tokens_serve_others_and_must_be_reserved_again_to_resume() {
         ..Policy::default()
     }));
     let release = |closing| {
-        Command::ReleaseTokens(izar_common::wire::Tagged(ReservationRelease {
+        Command::ReleaseTokens(izar_common::wire::Extensible(ReservationRelease {
             turn: TurnId(1),
             closing,
             most_tokens: 4,
@@ -307,7 +307,7 @@ fn released_tokens_serve_others_and_must_be_reserved_again_to_resume() {
 #[test]
 fn a_nonce_is_refused_before_and_after_it_is_forgotten() {
     let mut state = state();
-    let request = Command::CountRequest(quota::RateLimitedCall {
+    let request = Command::CountRequest(quota::TurnlessRateLimitCharge {
         key: name("k"),
         nonce: Some(RequestNonce {
             signed_ms: HOUR_MS,
@@ -369,7 +369,7 @@ fn a_running_turn_that_is_erased_or_cancelled_is_never_stored() {
     let cancel = Command::StopBackground {
         project: name("default"),
         turn: TurnId(1),
-        stop: BackgroundStopReason::Cancelled,
+        stop: BackgroundRequestStopReason::Cancelled,
     };
     for commands in [
         vec![branch(1), erase(None)],
@@ -410,7 +410,7 @@ proptest! {
             if twins.accepts(command) {
                 delivered.extend(most.map(|most| (turn, most)));
             }
-            let spent = twins.state.account_usage(&QuotaAccount::Key(name("k")), CalendarDay(1));
+            let spent = twins.state.account_usage(&QuotaAccountId::Key(name("k")), CalendarDay(1));
             prop_assert_eq!(spent.calls, delivered.len() as u64);
             prop_assert!(spent.tokens() >= delivered.values().sum());
             prop_assert!(spent.calls <= calls && spent.tokens() <= tokens);

@@ -2,7 +2,7 @@
 
 use izar_common::clock::Hlc;
 use izar_common::id::{ContextId, Hash, TurnId};
-use izar_common::wire::{Tagged, level};
+use izar_common::wire::{Extensible, level};
 use rand::prelude::*;
 
 use super::workload::{chat, erase, indexes, random_commands, set_up};
@@ -12,10 +12,11 @@ use crate::cluster::alerts;
 use crate::cluster::last_backup::LastBackup;
 use crate::command::{Command, CommandBatch};
 use crate::fixture::{name, origin};
-use crate::items::tags::LabelTags;
+use crate::items::tags::FileSearchTags;
 use crate::items::{self, ItemKind, ProjectItem};
 use crate::site_date::{
-    AuditTrailExpiry, ClockConfirmation, ClockTick, DAY_MS as DAY, SiteDate, SiteDateCommand,
+    AuditTrailExpiry, ClockConfirmation, DAY_MS as DAY, ReplicatedSiteClock, SiteDateCommand,
+    SiteDateTick,
 };
 
 const MINUTE: u64 = 60_000;
@@ -34,7 +35,7 @@ impl Site {
         let mut site = Self { state, clock_ms };
         site.apply(set_up(level::FEATURE_LEVEL_3));
         site.order(SiteDateCommand::Begin {
-            date: Tagged(SiteDate::initial(clock_ms, u64::MAX)),
+            date: Extensible(ReplicatedSiteClock::initial(clock_ms, u64::MAX)),
             unrecorded: 0,
         });
         site.run(0);
@@ -46,8 +47,8 @@ impl Site {
         let batch = CommandBatch {
             origin: origin(1),
             seq,
-            floor: seq,
-            at: Hlc::from_ms(self.clock_ms),
+            oldest_in_flight_seq: seq,
+            proposed_at: Hlc::from_ms(self.clock_ms),
             commands,
         };
         self.state.apply(seq, &batch);
@@ -57,12 +58,12 @@ impl Site {
         self.apply(vec![Command::Ageing(order)]);
     }
 
-    fn date(&self) -> SiteDate {
+    fn date(&self) -> ReplicatedSiteClock {
         self.state.date().unwrap().clone()
     }
 
     fn tick(&mut self, elapsed_ms: u64, has_gap: bool) {
-        self.order(SiteDateCommand::Tick(Tagged(ClockTick {
+        self.order(SiteDateCommand::Tick(Extensible(SiteDateTick {
             version: self.date().version,
             elapsed_ms,
             has_gap,
@@ -89,7 +90,7 @@ impl Site {
 
     fn confirm(&mut self, keeps_ages: bool) {
         let clock_ms = self.clock_ms;
-        self.order(SiteDateCommand::Confirm(Tagged(ClockConfirmation {
+        self.order(SiteDateCommand::Confirm(Extensible(ClockConfirmation {
             clock_ms,
             keeps_ages,
         })));
@@ -135,7 +136,7 @@ impl Site {
     }
 
     fn drops(&mut self, segment: AuditTrailExpiry) -> bool {
-        self.order(SiteDateCommand::ExpireTrail(Tagged(segment)));
+        self.order(SiteDateCommand::ExpireTrail(Extensible(segment)));
         self.state.audit_trail_start().unwrap().expired == segment.last
     }
 }
@@ -290,7 +291,7 @@ fn alerts_and_backups_do_not_stay_in_the_future() {
 fn a_restored_site_hides_what_is_overdue_without_deleting_it() {
     let mut site = Site::new(START);
     let old = site.chat();
-    site.state.head.incarnation += 1;
+    site.state.head.life_number += 1;
     site.stop_for(3 * DAY);
     let new = site.chat();
     assert!(site.stores(old) && !site.reads(old) && site.reads(new));
@@ -375,14 +376,14 @@ impl Site {
     }
 
     fn tag(&mut self, file: &ProjectItem, lifetime_ms: Option<u64>) {
-        let tags = LabelTags {
+        let tags = FileSearchTags {
             key: self.state.applied_index(),
             lifetime_ms,
-            ..LabelTags::empty_for(file)
+            ..FileSearchTags::empty_for(file)
         };
-        self.apply(vec![Command::Items(items::ItemCommand::Tag(vec![Tagged(
-            tags,
-        )]))]);
+        self.apply(vec![Command::Items(items::ItemCommand::Tag(vec![
+            Extensible(tags),
+        ]))]);
     }
 
     fn has(&self, file: &ProjectItem) -> bool {

@@ -7,7 +7,7 @@ use super::*;
 use crate::base::names::ContextLink;
 use crate::conversations::background::BackgroundRequest;
 use crate::items::attachments::owners;
-use crate::items::{ItemCommand, ItemKind, ItemPart};
+use crate::items::{ItemCommand, ItemKind, ProjectItemPart};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -20,7 +20,7 @@ fn link(turn: u128) -> ContextLink {
     }
 }
 
-fn image(turn: u128) -> ItemPart {
+fn image(turn: u128) -> ProjectItemPart {
     let digest = Hash([1; 32]);
     let mut image = part(turn << 16, ItemKind::Image { digest }, &[], (0, 1));
     image.item.owners = owners(TurnId(turn), link(turn));
@@ -32,7 +32,7 @@ fn show(state: &mut ReplicatedState, turn: u128) {
     let Command::OpenTurn(mut opening) = open_turn(turn, "k", 1) else {
         unreachable!("it opens a turn")
     };
-    opening.terms.link = Some(link(turn));
+    opening.admission_terms.link = Some(link(turn));
     check(state, Command::OpenTurn(opening), Ok(()));
     check(
         state,
@@ -76,8 +76,8 @@ fn expire(state: &mut ReplicatedState, now_ms: u64) {
     let batch = CommandBatch {
         origin: origin(1),
         seq: index,
-        floor: index,
-        at: Hlc::from_ms(now_ms),
+        oldest_in_flight_seq: index,
+        proposed_at: Hlc::from_ms(now_ms),
         commands: vec![Command::Expire],
     };
     state.apply(index, &batch);
@@ -166,7 +166,7 @@ fn a_large_body_stays_at_its_site_until_its_request_is_answered() {
         key: name("k"),
         turn: TurnId(1),
         parent: None,
-        once: None,
+        idempotency: None,
         bytes: 1,
         expires_ms: 0,
         stop: None,

@@ -2,7 +2,7 @@
 
 use super::workload::{id, upload, visible_items};
 use super::*;
-use crate::access::policy::ApiOperation;
+use crate::access::policy::ApiOperationScope;
 use crate::audit::acts::AdminCall;
 use crate::command::AdminCallEffect;
 use crate::fixture::authorized;
@@ -15,7 +15,7 @@ fn check_withdrawn(withdrawal: Command, expected: CommandRejection) {
     check(state, authorized("k", upload(id(4), None)), Err(expected));
     assert_eq!(visible_items(state).len(), 1);
     // The refused text is in the log all the same, so an erasure must purge it.
-    assert_eq!(state.head.last_text, state.applied_index());
+    assert_eq!(state.head.last_text_index, state.applied_index());
 }
 
 fn act(state: &mut ReplicatedState, effect: AdminCallEffect) -> AdminAct {
@@ -45,7 +45,7 @@ fn a_change_is_refused_once_its_key_or_project_no_longer_allows_it() {
 
     let mut policies: [Policy; 3] = Default::default();
     policies[0].expires_ms = Some(100);
-    policies[1].operations = Some(vec![ApiOperation::Chat]);
+    policies[1].operations = Some(vec![ApiOperationScope::Chat]);
     policies[2].networks = Some(vec![name("198.51.100.0/24")]);
     for policy in policies {
         let expected = match policy.expires_ms {

@@ -3,25 +3,25 @@
 use std::collections::BTreeMap;
 
 use izar_common::clock::Hlc;
-use izar_common::wire::{Tagged, level};
+use izar_common::wire::{Extensible, level};
 
 use super::workload::set_up;
 use crate::access::external_services::ProviderAccess;
 use crate::base::names::{CalendarDay, DisplayNameOwner, SiteLife, TenantOrProjectRemoval};
-use crate::calendar::{self, TimeZoneCalendar};
+use crate::calendar::{self, ZonedDayCache};
 use crate::command::{Command, CommandBatch, CommandReply};
 use crate::fixture::{close_turn, create_key, name, open_turn, origin};
-use crate::partner::ReplicationFeed;
-use crate::reports::{self, UsageGapReason, UsageGranularity, UsagePeriod, UsageReport};
+use crate::partner::PartnerReplicationFeed;
+use crate::reports::{self, UsageGapReason, UsageGranularity, UsageReport, UsageReportRange};
 use crate::site_date::DAY_MS;
 use crate::sites::SiteCommand;
-use crate::sites::digest::DigestCutoff;
+use crate::sites::digest::DigestExpiryCutoff;
 use crate::turns::last_use::ApiKeyLastUse;
 use crate::turns::{ControllerIncarnation, TurnOutcome};
-use crate::{Project, ReplicatedState, SharedState, Tenant};
+use crate::{Project, ReplicatedState, SharedReplicatedState, Tenant};
 
 struct Site {
-    state: SharedState,
+    state: SharedReplicatedState,
     now_ms: u64,
 }
 
@@ -31,7 +31,7 @@ impl Site {
         let mut state = ReplicatedState::new(name(id));
         state.ledger.capacity = 20;
         let site = Self {
-            state: SharedState::new(state),
+            state: SharedReplicatedState::new(state),
             now_ms: calendar::parse_time("2027-01-01T12:00:00Z").unwrap(),
         };
         site.run(set_up(level));
@@ -51,8 +51,8 @@ impl Site {
         let batch = CommandBatch {
             origin: self.origin(),
             seq,
-            floor: seq,
-            at: Hlc::from_ms(self.now_ms),
+            oldest_in_flight_seq: seq,
+            proposed_at: Hlc::from_ms(self.now_ms),
             commands,
         };
         let applied = self.state.write(|state| state.apply(seq, &batch));
@@ -73,7 +73,7 @@ impl Site {
     }
 
     fn today(&self) -> CalendarDay {
-        TimeZoneCalendar::default().today("UTC", self.now_ms).day
+        ZonedDayCache::default().today("UTC", self.now_ms).day
     }
 
     /// The commands of a turn whose answer has this many tokens.
@@ -91,8 +91,8 @@ impl Site {
             },
         ] = &mut commands[..]
         {
-            opening.terms.day = self.today();
-            opening.terms.tokens = 1_000;
+            opening.admission_terms.day = self.today();
+            opening.admission_terms.tokens = 1_000;
             usage.completion_tokens = tokens;
         }
         commands
@@ -107,7 +107,7 @@ impl Site {
     }
 
     fn report(&self, by: UsageGranularity, from: Option<&str>) -> UsageReport {
-        let period = UsagePeriod {
+        let period = UsageReportRange {
             from: from.map(str::to_owned),
             to: None,
             by,
@@ -145,7 +145,7 @@ impl Site {
                     .unwrap();
             copy.ledger.capacity = state.ledger.capacity;
             Self {
-                state: SharedState::new(copy),
+                state: SharedReplicatedState::new(copy),
                 now_ms: self.now_ms,
             }
         })
@@ -183,7 +183,7 @@ fn connect(sites: [(&Site, u64); 2]) {
         }));
         site.run(orders.into_iter().map(Command::Sites).collect());
     }
-    for feed in ReplicationFeed::ALL.repeat(20) {
+    for feed in PartnerReplicationFeed::ALL.repeat(20) {
         for ((site, _), (other, _)) in directions {
             if let Some((shipment, records)) =
                 site.state.read(|state| state.next_shipment(feed, 1 << 20))
@@ -196,7 +196,7 @@ fn connect(sites: [(&Site, u64); 2]) {
             }
         }
     }
-    let cutoff = DigestCutoff {
+    let cutoff = DigestExpiryCutoff {
         expires_ms: 0,
         day: CalendarDay(u32::MAX),
     };
@@ -408,7 +408,7 @@ fn only_an_unused_removed_project_frees_its_name_and_passes_nothing_on() {
         Command::SetProviderAccess {
             project: name("risk"),
             provider: "far".into(),
-            access: Some(Tagged(ProviderAccess { documents: true })),
+            access: Some(Extensible(ProviderAccess { documents: true })),
         },
     ]);
     let west = Site::new("west", level::FEATURE_LEVEL_3);

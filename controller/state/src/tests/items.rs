@@ -3,7 +3,7 @@
 mod indexes;
 
 use super::*;
-use crate::items::{ItemCategory, ItemCommand, ItemKind, ItemPart, ProjectItem};
+use crate::items::{ItemCategory, ItemCommand, ItemKind, ProjectItem, ProjectItemPart};
 
 fn id(number: u128) -> ItemId {
     ItemId(TurnId(number))
@@ -14,7 +14,7 @@ pub(super) fn part(
     kind: ItemKind,
     owners: &[u128],
     (index, parts): (u16, u16),
-) -> ItemPart {
+) -> ProjectItemPart {
     let item = ProjectItem {
         tenant: name("default"),
         project: name("default"),
@@ -26,7 +26,7 @@ pub(super) fn part(
         parts,
         bytes: 0,
     };
-    ItemPart {
+    ProjectItemPart {
         item,
         index,
         bytes: 1,
@@ -105,7 +105,7 @@ fn a_removed_file_takes_all_that_it_owns_and_no_copy_brings_any_back() {
             .len(),
         0
     );
-    let backup: Vec<ItemPart> = state.exported_parts().collect();
+    let backup: Vec<ProjectItemPart> = state.exported_parts().collect();
 
     check(&mut state, remove(1), Ok(()));
     check(
@@ -142,7 +142,7 @@ fn a_batch_ends_once_and_then_has_no_results_in_whichever_order_its_items_arrive
         put(9, ItemKind::BatchStop, &[1]),
         Err(CommandRejection::Finished),
     );
-    let mut parts: Vec<ItemPart> = first.exported_parts().collect();
+    let mut parts: Vec<ProjectItemPart> = first.exported_parts().collect();
 
     apply(
         &mut first,
@@ -161,7 +161,8 @@ fn a_batch_ends_once_and_then_has_no_results_in_whichever_order_its_items_arrive
     parts.push(part(6, ItemKind::BatchResults, &[1], (0, 2)));
     for _ in 0..parts.len() {
         parts.rotate_left(1);
-        let import = |part: &ItemPart| Command::Items(ItemCommand::Import(part.clone(), vec![1]));
+        let import =
+            |part: &ProjectItemPart| Command::Items(ItemCommand::Import(part.clone(), vec![1]));
         let mut second = state();
         apply(&mut second, parts.iter().map(import).collect());
         assert_eq!(second.text_ids(), first.text_ids());
@@ -209,7 +210,7 @@ fn a_removed_item_costs_nothing_after_thirty_days_and_stays_removed() {
     check(&mut state, remove(1), Ok(()));
     for (level, days, bytes) in [(1, 31, 200), (2, 30, 200), (2, 31, 0)] {
         state.head.level = level;
-        state.head.latest = Hlc::from_ms(days * 86_400_000);
+        state.head.latest_change_time = Hlc::from_ms(days * 86_400_000);
         let rows = state.rows().map(|row| row.value);
         let restarted =
             ReplicatedState::from_rows(state.site().clone(), state.applied_index(), rows).unwrap();

@@ -2,13 +2,13 @@
 
 use super::items::part;
 use super::*;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::items::objects::{
-    ObjectFolder, ObjectSpaceId, ObjectStoreCommand, ObjectStoreTask, ObjectTaskQueue,
+    ObjectSpaceId, ObjectStoreCommand, ObjectStoreFolder, ObjectStoreTask, ObjectStoreTaskKind,
 };
-use crate::items::{ItemCommand as Items, ItemKind, ItemPart};
+use crate::items::{ItemCommand as Items, ItemKind, ProjectItemPart};
 
-fn file(index: u16) -> ItemPart {
+fn file(index: u16) -> ProjectItemPart {
     part(
         1,
         ItemKind::File {
@@ -38,30 +38,33 @@ fn uploading() -> ReplicatedState {
 #[test]
 fn an_upload_whose_controller_died_is_deleted_twice_once_it_expires() {
     let mut state = uploading();
-    let mut step = ApplyStep::new(
+    let mut journal = ApplyJournal::new(
         state.applied_index + 1,
         Hlc::from_ms(25 * 3_600_000),
         state.latest_change_time(),
     );
-    state.expire(&mut step);
+    state.expire(&mut journal);
     let rows = state.rows().map(|row| row.value);
     let mut state = ReplicatedState::from_rows(name("east"), state.applied_index, rows).unwrap();
 
-    let folder = ObjectFolder::of_item(&file(0).item);
+    let folder = ObjectStoreFolder::of_item(&file(0).item);
     let deletion = ObjectStoreTask::Delete(folder.clone());
     assert_eq!(
-        state.object_tasks(ObjectTaskQueue::FileDeletions, None, 9),
+        state.object_tasks(ObjectStoreTaskKind::FileDeletions, None, 9),
         std::slice::from_ref(&deletion)
     );
     assert_eq!(
-        state.object_tasks(ObjectTaskQueue::FileDeletions, Some(&deletion), 9),
+        state.object_tasks(ObjectStoreTaskKind::FileDeletions, Some(&deletion), 9),
         []
     );
     for _ in 0..2 {
         order(&mut state, ObjectStoreCommand::Done(deletion.clone()));
     }
-    assert_eq!(state.count_object_tasks(ObjectTaskQueue::FileDeletions), 0);
-    assert_eq!(state.count_object_tasks(ObjectTaskQueue::Rechecks), 1);
+    assert_eq!(
+        state.count_object_tasks(ObjectStoreTaskKind::FileDeletions),
+        0
+    );
+    assert_eq!(state.count_object_tasks(ObjectStoreTaskKind::Rechecks), 1);
 
     // It was not erased, so it may come again.
     assert!(!state.needs_folder(&folder));
@@ -71,7 +74,7 @@ fn an_upload_whose_controller_died_is_deleted_twice_once_it_expires() {
         Ok(()),
     );
     assert!(state.needs_folder(&folder));
-    assert_eq!(state.count_object_tasks(ObjectTaskQueue::Moves), 1);
+    assert_eq!(state.count_object_tasks(ObjectStoreTaskKind::Moves), 1);
 }
 
 #[test]
@@ -82,7 +85,7 @@ fn an_object_that_is_written_after_its_erasure_is_deleted_again() {
     ] {
         let mut state = uploading();
         order(&mut state, ObjectStoreCommand::Put(file(1), vec![2]));
-        assert_eq!(state.count_object_tasks(ObjectTaskQueue::Moves), 0);
+        assert_eq!(state.count_object_tasks(ObjectStoreTaskKind::Moves), 0);
         let (project, item) = file(0).item.qualified_id();
         check(
             &mut state,
@@ -95,44 +98,50 @@ fn an_object_that_is_written_after_its_erasure_is_deleted_again() {
         );
         order(
             &mut state,
-            ObjectStoreCommand::Done(ObjectStoreTask::Delete(ObjectFolder::of_item(
+            ObjectStoreCommand::Done(ObjectStoreTask::Delete(ObjectStoreFolder::of_item(
                 &file(0).item,
             ))),
         );
-        assert_eq!(state.count_object_tasks(ObjectTaskQueue::FileDeletions), 0);
+        assert_eq!(
+            state.count_object_tasks(ObjectStoreTaskKind::FileDeletions),
+            0
+        );
 
         assert_eq!(
             apply(&mut state, vec![Command::Objects(late)]).text_changes,
             []
         );
-        assert_eq!(state.count_object_tasks(ObjectTaskQueue::FileDeletions), 1);
+        assert_eq!(
+            state.count_object_tasks(ObjectStoreTaskKind::FileDeletions),
+            1
+        );
     }
 }
 
 #[test]
 fn every_restore_gives_up_all_spaces_until_they_are_adopted() {
     let mut state = uploading();
-    for life in [2, 3] {
-        state.begin_life(life);
+    for life_number in [2, 3] {
+        state.begin_life(life_number);
         assert_eq!(
             (state.own_space(), state.owns_space(ObjectSpaceId(7))),
             (None, false)
         );
-        let mut step = ApplyStep::new(
+        let mut journal = ApplyJournal::new(
             state.applied_index + 1,
             state.latest_change_time(),
             state.latest_change_time(),
         );
         for command in [
-            ObjectStoreCommand::Open(ObjectSpaceId(life)),
+            ObjectStoreCommand::Open(ObjectSpaceId(life_number)),
             ObjectStoreCommand::Open(ObjectSpaceId(9)),
             ObjectStoreCommand::Adopt { lost: Vec::new() },
         ] {
-            state.apply_object_command(&mut step, &command).unwrap();
+            state.apply_object_command(&mut journal, &command).unwrap();
         }
         assert_eq!(
             (state.own_space(), state.owns_space(ObjectSpaceId(7))),
-            (Some(ObjectSpaceId(life)), true)
+            (Some(ObjectSpaceId(life_number)), true)
         );
     }
 }
@@ -162,7 +171,7 @@ fn a_model_file_that_comes_back_is_not_completed_by_the_move_of_the_dropped_one(
     let second = state.model_file(&hash).unwrap();
     assert!(!second.is_complete && second.folder() != first.folder());
     assert_eq!(
-        state.object_tasks(ObjectTaskQueue::ModelDeletions, None, 9),
+        state.object_tasks(ObjectStoreTaskKind::ModelDeletions, None, 9),
         [ObjectStoreTask::Delete(first.folder())]
     );
 }

@@ -58,8 +58,8 @@ fn no_entry_removes_more_than_a_batch_and_the_audit_trail_counts_all() {
             let batch = CommandBatch {
                 origin: origin(1),
                 seq,
-                floor: seq,
-                at: Hlc::from_ms(at_ms),
+                oldest_in_flight_seq: seq,
+                proposed_at: Hlc::from_ms(at_ms),
                 commands: vec![command],
             };
             let applied = state.apply(seq, &batch);

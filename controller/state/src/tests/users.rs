@@ -1,14 +1,14 @@
 //! Erasures of end users: they cover what was begun before them, and nothing of other users.
 
 use izar_common::wire::level;
-use izar_tables::TableKey;
+use izar_tables::EncodedTableKey;
 
 use super::workload::*;
 use crate::ReplicatedState;
 use crate::base::journal::CommandReply;
 use crate::command::Command;
 use crate::conversations::background::BackgroundRequest;
-use crate::erasures::{ErasureMark, ErasureRecord};
+use crate::erasures::{ErasureBookkeepingEntry, ErasureRecord};
 use crate::fixture::{apply, name};
 
 fn state() -> ReplicatedState {
@@ -63,7 +63,7 @@ fn running_turns_and_waiting_requests_go_with_their_user() {
                 key: name("k"),
                 turn: id(10 + u64::from(number)),
                 parent: None,
-                once: None,
+                idempotency: None,
                 bytes: 1,
                 expires_ms: 0,
                 stop: None,
@@ -81,7 +81,7 @@ fn running_turns_and_waiting_requests_go_with_their_user() {
     assert_eq!(
         state
             .bulk
-            .entries(TableKey::row::<ErasureMark>().prefix_range())
+            .entries(EncodedTableKey::row::<ErasureBookkeepingEntry>().prefix_range())
             .count(),
         1
     );

@@ -5,11 +5,11 @@ use izar_common::wire::level;
 use rand::prelude::*;
 
 use super::workload::*;
-use crate::audit::{self, AuditTextKey, AuditedTextPart, LegalHold};
+use crate::audit::{self, AuditTextEncryptionKey, AuditedTextPart, LegalHold};
 use crate::base::journal::{CommandReply, REMOVAL_BATCH_ROWS};
 use crate::base::rejection::CommandRejection;
 use crate::command::{self, Command};
-use crate::erasures::{ERASE_ALL_ITEMS_ID, ErasureMark, ErasureRecord};
+use crate::erasures::{ERASE_ALL_ITEMS_ID, ErasureBookkeepingEntry, ErasureRecord};
 use crate::fixture::{apply, authorized, name, open_turn};
 use crate::items::{self, ItemKind};
 use crate::{AuditEvent, ReplicatedState};
@@ -58,7 +58,7 @@ fn backup(state: &ReplicatedState) -> Vec<Command> {
 }
 
 fn add_text_key(created_ms: u64) -> Command {
-    Command::Audit(audit::AuditCommand::AddTextKey(AuditTextKey {
+    Command::Audit(audit::AuditCommand::AddTextKey(AuditTextEncryptionKey {
         id: Hash([1; 32]),
         tenant: name("default"),
         project: name("default"),
@@ -83,7 +83,7 @@ fn a_wipe_hides_data_from_the_future_at_once_and_spares_later_data_from_the_past
 
     finish_sweeps(state);
     assert_eq!((counts(state), state.texts().count()), ([1, 3], 4));
-    let marks = izar_tables::TableKey::row::<ErasureMark>().prefix_range();
+    let marks = izar_tables::EncodedTableKey::row::<ErasureBookkeepingEntry>().prefix_range();
     assert_eq!(state.bulk.entries(marks).count(), 0);
 }
 
@@ -102,7 +102,7 @@ fn a_slow_sweep_shows_what_a_finished_one_leaves() {
             );
             finish_sweeps(&mut quick);
             (slow.applied_index()..quick.applied_index())
-                .for_each(|index| slow.skip_entry(index + 1));
+                .for_each(|index| slow.advance_applied_index(index + 1));
             assert_eq!(exchanges(&slow), exchanges(&quick));
             assert_eq!(visible_items(&slow), visible_items(&quick));
         }

@@ -37,7 +37,7 @@ pub fn chat(
         unreachable!()
     };
     opening.details.sources = sources;
-    opening.terms.link = Some(ContextLink {
+    opening.admission_terms.link = Some(ContextLink {
         context: parent.map_or(ContextId(turn), |parent| parent.link.context),
         parent: parent.map(|parent| parent.turn),
         branches: true,
@@ -68,7 +68,7 @@ pub fn upload(id: TurnId, owner: Option<items::ProjectItem>) -> Command {
         parts: 1,
         bytes: 0,
     };
-    let part = items::ItemPart {
+    let part = items::ProjectItemPart {
         item,
         index: 0,
         bytes: 1,

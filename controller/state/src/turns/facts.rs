@@ -1,7 +1,7 @@
 //! The end user of a request, and how it was routed: its route, provider and guard.
 //!
 //! The record of a turn is a frozen format, so these facts are encoded in its sampling parameters, and in a reserved
-//! revision. They are decoded only here. Do not encode more there: another fact needs a tagged successor.
+//! revision. They are decoded only here. Do not encode more there: another fact needs an extensible successor.
 
 use izar_common::id::{DeploymentId, Hash};
 use serde::{Deserialize, Serialize};
@@ -42,7 +42,7 @@ impl RequestRoutingFacts {
                 .find_map(|pair| pair.strip_prefix(name))
         };
         Self {
-            user: value(user::USER_PARAMETER_PREFIX).and_then(EndUserDigest::parse),
+            user: value(user::END_USER_DIGEST_PREFIX).and_then(EndUserDigest::parse),
             route: value("via=").map(str::to_owned),
             provider: None,
             sent_to: value("sent_to=").map(str::to_owned),

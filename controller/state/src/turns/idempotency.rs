@@ -26,7 +26,7 @@ pub const GUARANTEED_IDEMPOTENCY_KEYS: usize = 200_000;
 pub const SPARE_IDEMPOTENCY_KEYS: usize = GUARANTEED_IDEMPOTENCY_KEYS / 2;
 /// Expired turns that are forgotten with each closed one: more than are added, so that they never
 /// pile up.
-const MAX_EVICTIONS_PER_TURN: usize = 2;
+const IDEMPOTENCY_EVICTIONS_PER_TURN: usize = 2;
 
 /// The closed turns that have an idempotency key, in the order in which they were closed.
 #[derive(Debug, Default)]
@@ -68,7 +68,7 @@ impl IdempotentTurnQueue {
         let mut expired = Vec::new();
         while let Some((&order, oldest)) = self.by_order.first_key_value()
             && oldest.closed_at.ms() + IDEMPOTENCY_TTL_MS <= now.ms()
-            && expired.len() < MAX_EVICTIONS_PER_TURN
+            && expired.len() < IDEMPOTENCY_EVICTIONS_PER_TURN
         {
             let tenant = oldest.tenant.clone();
             expired.extend(self.remove(&tenant, order));
@@ -86,7 +86,7 @@ impl IdempotentTurnQueue {
     ) -> Result<Vec<TurnId>, CommandRejection> {
         let mut forgotten = Vec::new();
         // There can be more than one to remove if the share has become smaller.
-        while forgotten.len() < MAX_EVICTIONS_PER_TURN
+        while forgotten.len() < IDEMPOTENCY_EVICTIONS_PER_TURN
             && self.len() >= spare_keys
             && let Some(turns) = self
                 .by_tenant

@@ -4,12 +4,12 @@
 //! at its partner from the copy of the audit trail.
 
 use izar_common::clock::Hlc;
-use izar_common::id::KeyId;
+use izar_common::id::ApiKeyId;
 use izar_common::wire::{WireMessage, level};
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::names::CalendarDay;
 use crate::base::rows::{self, ReplicatedRow};
 
@@ -26,20 +26,20 @@ pub enum ApiKeyLastUse {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct KeyLastUseRow(pub KeyId, pub ApiKeyLastUse);
+pub(crate) struct KeyLastUseRow(pub ApiKeyId, pub ApiKeyLastUse);
 
 impl ReplicatedState {
     /// When a key was last used, at either site.
-    pub fn last_use(&self, key: &KeyId) -> Option<ApiKeyLastUse> {
+    pub fn last_use(&self, key: &ApiKeyId) -> Option<ApiKeyLastUse> {
         self.meters.last_uses.get(key).copied()
     }
 
-    pub(crate) fn record_key_use(&mut self, step: &mut ApplyStep, key: &KeyId, at: Hlc) {
+    pub(crate) fn record_key_use(&mut self, journal: &mut ApplyJournal, key: &ApiKeyId, at: Hlc) {
         if self.level() < level::FEATURE_LEVEL_3 {
             return;
         }
-        let now_ms = self.site_date.plausible_time(step.proposed_at).ms();
-        let at_ms = if at == step.proposed_at {
+        let now_ms = self.site_date.plausible_time(journal.proposed_at).ms();
+        let at_ms = if at == journal.proposed_at {
             now_ms
         } else {
             at.ms().min(now_ms)
@@ -55,32 +55,32 @@ impl ReplicatedState {
             self.meters
                 .last_uses
                 .insert(key.clone(), ApiKeyLastUse::At(at_ms));
-            step.save(&KeyLastUseRow(key.clone(), ApiKeyLastUse::At(at_ms)));
+            journal.save(&KeyLastUseRow(key.clone(), ApiKeyLastUse::At(at_ms)));
         }
     }
 
     /// Notes a call that opened no turn, unless its key was refused.
     pub(crate) fn record_call_key_use(
         &mut self,
-        step: &mut ApplyStep,
-        key: Option<&KeyId>,
+        journal: &mut ApplyJournal,
+        key: Option<&ApiKeyId>,
         status: u16,
         at: Hlc,
     ) {
         if let Some(key) = key.filter(|_| !matches!(status, 401 | 403)) {
-            self.record_key_use(step, key, at);
+            self.record_key_use(journal, key, at);
         }
     }
 
     /// Initializes the last use of each key from the tallies.
-    pub(crate) fn init_last_uses(&mut self, step: &mut ApplyStep) {
+    pub(crate) fn init_last_uses(&mut self, journal: &mut ApplyJournal) {
         let tallies = self.tallies(CalendarDay(0)..=CalendarDay(u32::MAX));
         let mut last_uses = std::collections::BTreeMap::new();
         for tally in tallies.filter(|tally| self.config.keys.contains_key(&tally.key)) {
             last_uses.insert(tally.key.clone(), ApiKeyLastUse::On(tally.day));
         }
         self.meters.last_uses = last_uses;
-        KeyLastUseRow::for_each_row(self, &mut |row| step.save(row));
+        KeyLastUseRow::for_each_row(self, &mut |row| journal.save(row));
     }
 }
 

@@ -1,10 +1,12 @@
 //! Opens, resumes and closes turns: the order of their checks, and what each reserves and pays.
 
 use izar_common::clock::Hlc;
-use izar_common::id::{KeyId, NodeId, TurnId};
+use izar_common::id::{ApiKeyId, NodeId, TurnId};
 
-use super::{ControllerIncarnation, TurnCloseKind, TurnOpening, TurnOutcome, TurnRow, idempotency};
-use crate::base::journal::ApplyStep;
+use super::{
+    ControllerIncarnation, FirstCloseOrCorrection, TurnOpening, TurnOutcome, TurnRow, idempotency,
+};
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::{CommandRejection, QuotaExceeded};
 use crate::{AuditEvent, ReplicatedState, turns};
 
@@ -18,7 +20,7 @@ impl ReplicatedState {
         if self.turns.get(&opening.turn).is_some() {
             return Err(CommandRejection::TurnExists(opening.turn));
         }
-        if let Some(nonce) = opening.terms.nonce {
+        if let Some(nonce) = opening.admission_terms.nonce {
             self.nonces.check(nonce, at)?;
         }
         // A repeated request is referred to the first one, which may have used the last call.
@@ -30,10 +32,10 @@ impl ReplicatedState {
         {
             return Ok(());
         }
-        self.check_partner_wait(opening.terms.replicated)?;
+        self.check_partner_wait(opening.admission_terms.replicated)?;
         self.check_context(opening)?;
-        let rate = self.check_rate(&opening.key, opening.terms.rate_ms);
-        match self.check_quota(opening, 1, opening.terms.tokens) {
+        let rate = self.check_rate(&opening.key, opening.admission_terms.rate_ms);
+        match self.check_quota(opening, 1, opening.admission_terms.tokens) {
             // The other site is not asked on behalf of a request that is refused anyway.
             share @ Err(QuotaExceeded::Share(_)) => Ok(rate.and(share)?),
             quota => Ok(quota.and(rate)?),
@@ -42,40 +44,42 @@ impl ReplicatedState {
 
     pub(crate) fn open_turn(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         opening: &TurnOpening,
     ) -> Result<(), CommandRejection> {
         // A provisional turn was already answered. It is recorded even if its key has been revoked
         // since.
         if !opening.provisional {
-            self.check_opening(opening, step.proposed_at)?;
+            self.check_opening(opening, journal.proposed_at)?;
         }
         self.partner_turns.turns.check_idempotency_key(opening)?;
         let share = idempotency::keys_per_tenant(self.config.tenants.len());
-        let forgotten = self.turns.open(opening.clone(), step.proposed_at, share)?;
-        self.consume_rate(step, &opening.key, opening.terms.rate_ms);
-        if let Some(nonce) = opening.terms.nonce {
-            self.nonces.remember(step, nonce);
+        let forgotten = self
+            .turns
+            .open(opening.clone(), journal.proposed_at, share)?;
+        self.consume_rate(journal, &opening.key, opening.admission_terms.rate_ms);
+        if let Some(nonce) = opening.admission_terms.nonce {
+            self.nonces.remember(journal, nonce);
         }
-        self.record_key_use(step, &opening.key, step.proposed_at);
+        self.record_key_use(journal, &opening.key, journal.proposed_at);
         self.mark_running(opening);
         self.charge_to_own_life(opening.turn);
-        self.reserve_tokens(step, opening.turn);
-        self.save_turn(step, opening.turn, &forgotten);
+        self.reserve_tokens(journal, opening.turn);
+        self.save_turn(journal, opening.turn, &forgotten);
         self.audit(
-            step,
+            journal,
             AuditEvent::TurnOpened {
                 opening: opening.clone(),
             },
         );
-        self.await_partner_ack(step, opening.turn);
+        self.await_partner_ack(journal, opening.turn);
         Ok(())
     }
 
     /// Handles a controller's report of how a turn ended.
     pub(crate) fn handle_turn_report(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         proposer: &ControllerIncarnation,
         turn: TurnId,
         outcome: &TurnOutcome,
@@ -84,15 +88,15 @@ impl ReplicatedState {
             .turns
             .close_kind(&turn, proposer, outcome)
             .ok_or(CommandRejection::UnknownTurn(turn))?;
-        self.close_turn(step, turn, outcome.clone(), close_kind)
+        self.close_turn(journal, turn, outcome.clone(), close_kind)
     }
 
     pub(crate) fn close_turn(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         turn: TurnId,
         outcome: TurnOutcome,
-        close_kind: TurnCloseKind,
+        close_kind: FirstCloseOrCorrection,
     ) -> Result<(), CommandRejection> {
         let outcome = outcome.truncate_reason();
         let order = self.head.closed_turns + 1;
@@ -107,28 +111,28 @@ impl ReplicatedState {
             status: outcome.status(),
             outcome: outcome.clone(),
         };
-        self.settle_turn(step, turn, &outcome);
-        let times = self.site_date.turn_retention_times(step.proposed_at);
+        self.settle_turn(journal, turn, &outcome);
+        let times = self.site_date.turn_retention_times(journal.proposed_at);
         let forgotten = self
             .turns
-            .close(turn, outcome, step.proposed_at, times, order)?;
+            .close(turn, outcome, journal.proposed_at, times, order)?;
         self.head.closed_turns = order;
-        self.save_turn(step, turn, &forgotten);
+        self.save_turn(journal, turn, &forgotten);
         let event = match close_kind {
-            TurnCloseKind::First => AuditEvent::TurnClosed(closing),
-            TurnCloseKind::Correction => AuditEvent::TurnCorrected(closing),
+            FirstCloseOrCorrection::First => AuditEvent::TurnClosed(closing),
+            FirstCloseOrCorrection::Correction => AuditEvent::TurnCorrected(closing),
         };
-        self.audit(step, event);
-        self.await_partner_ack(step, turn);
+        self.audit(journal, event);
+        self.await_partner_ack(journal, turn);
         Ok(())
     }
 
     /// Lets another controller continue a turn.
     pub(crate) fn resume_turn(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         turn: TurnId,
-        key: &KeyId,
+        key: &ApiKeyId,
         origin: &ControllerIncarnation,
     ) -> Result<(), CommandRejection> {
         let reopened = self.check_reopening(turn, key)?;
@@ -137,11 +141,11 @@ impl ReplicatedState {
                 self.mark_running(&opening);
                 self.charge_to_own_life(turn);
             }
-            self.reserve_tokens(step, turn);
-            self.save_turn(step, turn, &[]);
+            self.reserve_tokens(journal, turn);
+            self.save_turn(journal, turn, &[]);
             let node = origin.node.clone();
-            self.audit(step, AuditEvent::TurnResumed { turn, node });
-            self.await_partner_ack(step, turn);
+            self.audit(journal, AuditEvent::TurnResumed { turn, node });
+            self.await_partner_ack(journal, turn);
         }
         Ok(())
     }
@@ -149,12 +153,17 @@ impl ReplicatedState {
     /// Closes as abandoned the turns that earlier incarnations of a controller left open.
     pub(crate) fn close_orphans(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         node: &NodeId,
         before_incarnation: u64,
     ) -> Result<(), CommandRejection> {
         for turn in self.turns.orphans(node, before_incarnation) {
-            self.close_turn(step, turn, TurnOutcome::Abandoned, TurnCloseKind::First)?;
+            self.close_turn(
+                journal,
+                turn,
+                TurnOutcome::Abandoned,
+                FirstCloseOrCorrection::First,
+            )?;
         }
         Ok(())
     }
@@ -164,7 +173,7 @@ impl ReplicatedState {
     fn check_reopening(
         &self,
         id: TurnId,
-        key: &KeyId,
+        key: &ApiKeyId,
     ) -> Result<Option<TurnOpening>, CommandRejection> {
         let Some(TurnRow { turn, bill, .. }) = self.turns.get(&id) else {
             return Ok(None);
@@ -181,7 +190,7 @@ impl ReplicatedState {
         self.check_quota(
             opening,
             1 - paid.calls,
-            opening.terms.tokens.saturating_sub(paid.tokens()),
+            opening.admission_terms.tokens.saturating_sub(paid.tokens()),
         )?;
         Ok(Some(opening.clone()))
     }
@@ -189,7 +198,7 @@ impl ReplicatedState {
     /// Counts a turn as running, and locks its context.
     pub(super) fn mark_running(&mut self, opening: &TurnOpening) {
         self.meters.count_running(opening, 1);
-        if let Some(link) = opening.terms.link {
+        if let Some(link) = opening.admission_terms.link {
             self.context_locks.0.insert((link.context, opening.turn));
         }
     }
@@ -203,30 +212,30 @@ impl ReplicatedState {
     }
 
     /// Reserves all the tokens that a turn can still use.
-    fn reserve_tokens(&mut self, step: &mut ApplyStep, id: TurnId) {
-        self.change_turn_bill(step, id, |bill, opening| {
-            bill.with_reservation(opening.terms.tokens)
+    fn reserve_tokens(&mut self, journal: &mut ApplyJournal, id: TurnId) {
+        self.change_turn_bill(journal, id, |bill, opening| {
+            bill.with_reservation(opening.admission_terms.tokens)
         });
     }
 
     /// Undoes `mark_running` and `reserve_tokens` for a turn that is about to close, and charges what it used.
-    fn settle_turn(&mut self, step: &mut ApplyStep, id: TurnId, outcome: &TurnOutcome) {
-        self.change_turn_bill(step, id, |bill, _| bill.with_outcome(outcome));
+    fn settle_turn(&mut self, journal: &mut ApplyJournal, id: TurnId, outcome: &TurnOutcome) {
+        self.change_turn_bill(journal, id, |bill, _| bill.with_outcome(outcome));
         let Some(TurnRow { turn, .. }) = self.turns.by_id.get(&id) else {
             return;
         };
         if turn.closed.is_none() {
             self.meters.count_running(&turn.opening, -1);
-            if let Some(link) = turn.opening.terms.link {
+            if let Some(link) = turn.opening.admission_terms.link {
                 self.context_locks.0.remove(&(link.context, id));
             }
         }
     }
 
-    fn save_turn(&self, step: &mut ApplyStep, turn: TurnId, forgotten: &[TurnRow]) {
-        forgotten.iter().for_each(|old| step.delete(old));
+    fn save_turn(&self, journal: &mut ApplyJournal, turn: TurnId, forgotten: &[TurnRow]) {
+        forgotten.iter().for_each(|old| journal.delete(old));
         if let Some(turn) = self.turns.get(&turn) {
-            step.save(turn);
+            journal.save(turn);
         }
     }
 }

@@ -8,15 +8,15 @@
 use std::collections::{BTreeMap, HashMap};
 
 use izar_common::clock::Hlc;
-use izar_common::id::KeyId;
+use izar_common::id::ApiKeyId;
 use izar_common::wire::WireMessage;
 use serde::{Deserialize, Serialize};
 
 use super::TurnOpening;
 use super::last_use::{self, ApiKeyLastUse};
 use crate::access::policy::Policy;
-use crate::base::journal::ApplyStep;
-use crate::base::names::{QuotaAccount, QuotaUnit, RequestNonce};
+use crate::base::journal::ApplyJournal;
+use crate::base::names::{QuotaAccountId, QuotaUnit, RequestNonce};
 use crate::base::rejection::CommandRejection;
 pub use crate::base::rejection::QuotaExceeded;
 use crate::base::rows::{self, ReplicatedRow};
@@ -30,8 +30,8 @@ const MAX_BUCKET_OVERDRAFT_NS: u64 = 3 * NANOS_PER_SECOND;
 /// A request that opens no turn but counts against rate limits: it repeats an answer, which may have
 /// to be computed again, or it is signed, so that its nonce takes up memory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RateLimitedCall {
-    pub key: KeyId,
+pub struct TurnlessRateLimitCharge {
+    pub key: ApiKeyId,
     pub nonce: Option<RequestNonce>,
     /// Its time for rate limits (`Clock::rate_time_ms`).
     pub rate_ms: u64,
@@ -41,24 +41,24 @@ pub struct RateLimitedCall {
 /// algorithm).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RateLimitBucket {
-    account: QuotaAccount,
+    account: QuotaAccountId,
     full_ns: u64,
 }
 
 /// What is measured of keys and projects besides the ledger: rate limits, open turns and last uses.
 #[derive(Debug, Default)]
 pub(crate) struct AccountMeters {
-    buckets: BTreeMap<QuotaAccount, RateLimitBucket>,
+    buckets: BTreeMap<QuotaAccountId, RateLimitBucket>,
     /// The number of open turns; derived from the turns.
-    running_turns: HashMap<QuotaAccount, u64>,
-    pub(super) last_uses: BTreeMap<KeyId, ApiKeyLastUse>,
+    running_turns: HashMap<QuotaAccountId, u64>,
+    pub(super) last_uses: BTreeMap<ApiKeyId, ApiKeyLastUse>,
 }
 
 impl AccountMeters {
     /// Counts a turn that opens (1) or closes (-1).
     pub fn count_running(&mut self, opening: &TurnOpening, change: i64) {
         for account in
-            QuotaAccount::key_and_project(&opening.key, &opening.project, &opening.tenant)
+            QuotaAccountId::key_and_project(&opening.key, &opening.project, &opening.tenant)
         {
             let running = self.running_turns.entry(account).or_default();
             *running = running.saturating_add_signed(change);
@@ -66,21 +66,21 @@ impl AccountMeters {
     }
 
     /// Forgets a deleted key.
-    pub fn forget_key(&mut self, step: &mut ApplyStep, key: &KeyId) {
-        let account = QuotaAccount::Key(key.clone());
+    pub fn forget_key(&mut self, journal: &mut ApplyJournal, key: &ApiKeyId) {
+        let account = QuotaAccountId::Key(key.clone());
         self.running_turns.remove(&account);
         if let Some(last_use) = self.last_uses.remove(key) {
-            step.delete(&last_use::KeyLastUseRow(key.clone(), last_use));
+            journal.delete(&last_use::KeyLastUseRow(key.clone(), last_use));
         }
         if let Some(bucket) = self.buckets.remove(&account) {
-            step.delete(&bucket);
+            journal.delete(&bucket);
         }
     }
 
     /// The bucket after one more request has taken its token; `None` without a rate limit.
     fn bucket_after_request(
         &self,
-        account: QuotaAccount,
+        account: QuotaAccountId,
         policy: &Policy,
         now_ms: u64,
     ) -> Result<Option<RateLimitBucket>, QuotaExceeded> {
@@ -107,7 +107,7 @@ impl ReplicatedState {
     /// Checks whether a request that opens no turn would be accepted now.
     pub fn check_request(
         &self,
-        request: &RateLimitedCall,
+        request: &TurnlessRateLimitCharge,
         at: Hlc,
     ) -> Result<(), CommandRejection> {
         self.check_key_active(&request.key)?;
@@ -119,13 +119,13 @@ impl ReplicatedState {
 
     pub(crate) fn count_request(
         &mut self,
-        step: &mut ApplyStep,
-        request: &RateLimitedCall,
+        journal: &mut ApplyJournal,
+        request: &TurnlessRateLimitCharge,
     ) -> Result<(), CommandRejection> {
-        self.check_request(request, step.proposed_at)?;
-        self.consume_rate(step, &request.key, request.rate_ms);
+        self.check_request(request, journal.proposed_at)?;
+        self.consume_rate(journal, &request.key, request.rate_ms);
         if let Some(nonce) = request.nonce {
-            self.nonces.remember(step, nonce);
+            self.nonces.remember(journal, nonce);
         }
         Ok(())
     }
@@ -139,7 +139,7 @@ impl ReplicatedState {
         tokens: u64,
     ) -> Result<(), QuotaExceeded> {
         for (account, policy) in accounts_with_quota(&self.config, &opening.key) {
-            let spent = self.account_usage(&account, opening.terms.day);
+            let spent = self.account_usage(&account, opening.admission_terms.day);
             let running = self
                 .meters
                 .running_turns
@@ -171,14 +171,19 @@ impl ReplicatedState {
             {
                 return Err(QuotaExceeded::Concurrent { account, limit });
             }
-            self.check_share(&account, &opening.terms, QuotaUnit::Calls, calls)?;
-            self.check_share(&account, &opening.terms, QuotaUnit::Tokens, tokens)?;
+            self.check_share(&account, &opening.admission_terms, QuotaUnit::Calls, calls)?;
+            self.check_share(
+                &account,
+                &opening.admission_terms,
+                QuotaUnit::Tokens,
+                tokens,
+            )?;
         }
         Ok(())
     }
 
     /// Checks that the rate limits of a key and its project allow one more request.
-    pub(super) fn check_rate(&self, key: &KeyId, now_ms: u64) -> Result<(), QuotaExceeded> {
+    pub(super) fn check_rate(&self, key: &ApiKeyId, now_ms: u64) -> Result<(), QuotaExceeded> {
         for (account, policy) in accounts_with_quota(&self.config, key) {
             self.meters.bucket_after_request(account, policy, now_ms)?;
         }
@@ -186,10 +191,10 @@ impl ReplicatedState {
     }
 
     /// Counts a request that `check_rate` has allowed.
-    pub(super) fn consume_rate(&mut self, step: &mut ApplyStep, key: &KeyId, now_ms: u64) {
+    pub(super) fn consume_rate(&mut self, journal: &mut ApplyJournal, key: &ApiKeyId, now_ms: u64) {
         for (account, policy) in accounts_with_quota(&self.config, key) {
             if let Ok(Some(bucket)) = self.meters.bucket_after_request(account, policy, now_ms) {
-                step.save(&bucket);
+                journal.save(&bucket);
                 self.meters.buckets.insert(bucket.account.clone(), bucket);
             }
         }
@@ -199,11 +204,11 @@ impl ReplicatedState {
 /// The accounts of a key and of its project, as far as they have quotas, with their policies.
 fn accounts_with_quota<'a>(
     config: &'a ReplicatedConfig,
-    key: &KeyId,
-) -> impl Iterator<Item = (QuotaAccount, &'a Policy)> + use<'a> {
+    key: &ApiKeyId,
+) -> impl Iterator<Item = (QuotaAccountId, &'a Policy)> + use<'a> {
     let accounts_and_policies = config.keys.get(key).and_then(|key| {
         let project = config.projects.get(&key.project)?;
-        let accounts = QuotaAccount::key_and_project(&key.id, &project.id, &key.tenant);
+        let accounts = QuotaAccountId::key_and_project(&key.id, &project.id, &key.tenant);
         Some(accounts.into_iter().zip([&key.policy, &project.policy]))
     });
     accounts_and_policies
@@ -222,8 +227,8 @@ impl ReplicatedRow for RateLimitBucket {
 
     fn id(&self) -> impl AsRef<[u8]> {
         match &self.account {
-            QuotaAccount::Key(id) => format!("k{id}"),
-            QuotaAccount::Project(id, tenant) => format!("p{id} {tenant}"),
+            QuotaAccountId::Key(id) => format!("k{id}"),
+            QuotaAccountId::Project(id, tenant) => format!("p{id} {tenant}"),
         }
     }
 

@@ -13,9 +13,13 @@ use super::AdmissionTerms;
 use super::usage::UsageCounts;
 use crate::ReplicatedState;
 use crate::access::policy::Policy;
-use crate::base::journal::ApplyStep;
-use crate::base::names::{CalendarDay, QuotaAccount, SharedRowId, SiteLife, SiteLifePair};
-pub use crate::base::names::{QuotaTransfer, QuotaTransferId, QuotaTransferRequest, QuotaUnit};
+use crate::base::journal::ApplyJournal;
+use crate::base::names::{
+    CalendarDay, CrossSiteRowId, QuotaAccountId, SenderReceiverSiteLives, SiteLife,
+};
+pub use crate::base::names::{
+    CrossSiteQuotaTransfer, QuotaTransferId, QuotaTransferRequest, QuotaUnit,
+};
 use crate::base::rejection::{CrossSiteRejection, QuotaExceeded};
 use crate::base::rows::{self, ReplicatedRow};
 use crate::partner::bugs::PlantedSiteBug;
@@ -25,7 +29,7 @@ const QUOTA_GRANT_RETENTION_MS: u64 = 7 * 86_400_000;
 
 /// The parts of quotas that the sites have handed over to each other.
 #[derive(Debug, Default)]
-pub(crate) struct QuotaTransferTable(BTreeMap<QuotaTransferId, QuotaTransfer>);
+pub(crate) struct QuotaTransferTable(BTreeMap<QuotaTransferId, CrossSiteQuotaTransfer>);
 
 impl QuotaUnit {
     pub(crate) fn daily_limit(self, policy: &Policy) -> Option<u64> {
@@ -44,7 +48,7 @@ impl QuotaUnit {
 }
 
 impl QuotaTransferTable {
-    pub fn all(&self) -> &BTreeMap<QuotaTransferId, QuotaTransfer> {
+    pub fn all(&self) -> &BTreeMap<QuotaTransferId, CrossSiteQuotaTransfer> {
         &self.0
     }
 
@@ -57,10 +61,10 @@ impl QuotaTransferTable {
         expired.map(|rights| rights.grant.clone())
     }
 
-    pub(crate) fn forget(&mut self, step: &mut ApplyStep, grant: QuotaTransferId) {
+    pub(crate) fn forget(&mut self, journal: &mut ApplyJournal, grant: QuotaTransferId) {
         if let Some(rights) = self.0.remove(&grant) {
-            step.delete(&rights);
-            step.unqueue_for_partner(SharedRowId::Rights(grant));
+            journal.delete(&rights);
+            journal.unqueue_for_partner(CrossSiteRowId::Rights(grant));
         }
     }
 }
@@ -75,8 +79,8 @@ impl ReplicatedState {
     }
 
     /// The accounts that have spent more than their quota on a day since `first`.
-    pub fn overdrawn_accounts(&self, first: CalendarDay) -> Vec<(CalendarDay, QuotaAccount)> {
-        let is_overdrawn = |(day, account): &(CalendarDay, QuotaAccount)| {
+    pub fn overdrawn_accounts(&self, first: CalendarDay) -> Vec<(CalendarDay, QuotaAccountId)> {
+        let is_overdrawn = |(day, account): &(CalendarDay, QuotaAccountId)| {
             let exceeds = |unit: QuotaUnit| {
                 self.account_limit(account, unit)
                     .is_some_and(|limit| unit.amount_in(self.account_usage(account, *day)) > limit)
@@ -85,7 +89,7 @@ impl ReplicatedState {
         };
         let tallies = self.tallies(first..=CalendarDay(u32::MAX));
         let accounts = tallies.flat_map(|tally| {
-            QuotaAccount::key_and_project(&tally.key, &tally.project, &tally.tenant)
+            QuotaAccountId::key_and_project(&tally.key, &tally.project, &tally.tenant)
                 .map(|account| (tally.day, account))
         });
         let mut overdrawn: Vec<_> = accounts.filter(is_overdrawn).collect();
@@ -102,8 +106,8 @@ impl ReplicatedState {
     /// Checks that this site's share of a quota has room for `amount` more.
     pub(super) fn check_share(
         &self,
-        account: &QuotaAccount,
-        terms: &AdmissionTerms,
+        account: &QuotaAccountId,
+        admission_terms: &AdmissionTerms,
         unit: QuotaUnit,
         amount: u64,
     ) -> Result<(), QuotaExceeded> {
@@ -111,17 +115,17 @@ impl ReplicatedState {
             return Ok(());
         };
         let grant = QuotaTransferId {
-            day: terms.day,
+            day: admission_terms.day,
             account: account.clone(),
             unit,
             lives: lives.reversed(),
         };
-        match self.remaining_share(&grant, terms.day_began_ms) {
+        match self.remaining_share(&grant, admission_terms.day_began_ms) {
             Some(left) if left < i128::from(amount) && amount > 0 => {
-                let received = QuotaTransfer {
+                let received = CrossSiteQuotaTransfer {
                     amount: self.granted_amount(&grant),
                     grant,
-                    day_began_ms: terms.day_began_ms,
+                    day_began_ms: admission_terms.day_began_ms,
                 };
                 let missing = (i128::from(amount) - left).try_into().unwrap_or(u64::MAX);
                 Err(QuotaExceeded::Share(
@@ -134,14 +138,14 @@ impl ReplicatedState {
 
     pub(crate) fn hand_over_quota(
         &mut self,
-        step: &mut ApplyStep,
-        need: &QuotaTransferRequest,
+        journal: &mut ApplyJournal,
+        transfer_request: &QuotaTransferRequest,
     ) -> Result<(), CrossSiteRejection> {
-        let QuotaTransfer {
+        let CrossSiteQuotaTransfer {
             grant,
             amount,
             day_began_ms,
-        } = &need.received;
+        } = &transfer_request.received;
         if self.partner_for_lives(grant.lives)?.is_catching_up {
             return Err(CrossSiteRejection::CatchingUp);
         }
@@ -153,24 +157,28 @@ impl ReplicatedState {
             .remaining_share(grant, *day_began_ms)
             .and_then(|left| u64::try_from(left).ok());
         let left = left
-            .filter(|left| *left >= need.missing)
+            .filter(|left| *left >= transfer_request.missing)
             .ok_or(CrossSiteRejection::NoRights)?;
 
-        let amount = amount.saturating_add(need.missing.max(left / 2));
-        step.queue_for_partner(SharedRowId::Rights(grant.clone()));
+        let amount = amount.saturating_add(transfer_request.missing.max(left / 2));
+        journal.queue_for_partner(CrossSiteRowId::Rights(grant.clone()));
         self.merge_rights(
-            step,
-            &QuotaTransfer {
+            journal,
+            &CrossSiteQuotaTransfer {
                 amount,
-                ..need.received.clone()
+                ..transfer_request.received.clone()
             },
         );
         Ok(())
     }
 
-    pub(crate) fn merge_rights(&mut self, step: &mut ApplyStep, rights: &QuotaTransfer) {
+    pub(crate) fn merge_rights(
+        &mut self,
+        journal: &mut ApplyJournal,
+        rights: &CrossSiteQuotaTransfer,
+    ) {
         if rights.amount > self.granted_amount(&rights.grant) {
-            step.save(rights);
+            journal.save(rights);
             self.quota_grants
                 .0
                 .insert(rights.grant.clone(), rights.clone());
@@ -193,7 +201,7 @@ impl ReplicatedState {
             - i128::from(spent_by(life));
 
         let range_bound = |life| QuotaTransferId {
-            lives: SiteLifePair {
+            lives: SenderReceiverSiteLives {
                 from: life,
                 to: life,
             },
@@ -214,12 +222,17 @@ impl ReplicatedState {
     }
 
     /// The part of a quota with which this site begins a day.
-    fn initial_share(&self, account: &QuotaAccount, quota: u64, day_began_ms: u64) -> Option<u64> {
+    fn initial_share(
+        &self,
+        account: &QuotaAccountId,
+        quota: u64,
+        day_began_ms: u64,
+    ) -> Option<u64> {
         let partner = self.partner()?;
         // An earlier life cannot have used the quota of a key that was created after it.
         let created_ms = match account {
-            QuotaAccount::Key(id) => self.config.keys.get(id)?.created.ms(),
-            QuotaAccount::Project(..) => 0,
+            QuotaAccountId::Key(id) => self.config.keys.get(id)?.created.ms(),
+            QuotaAccountId::Project(..) => 0,
         };
         if day_began_ms.max(created_ms) < partner.share_from_ms
             && !PlantedSiteBug::RestoredSiteKeepsShare.is_planted()
@@ -237,10 +250,10 @@ impl ReplicatedState {
         )
     }
 
-    fn account_limit(&self, account: &QuotaAccount, unit: QuotaUnit) -> Option<u64> {
+    fn account_limit(&self, account: &QuotaAccountId, unit: QuotaUnit) -> Option<u64> {
         unit.daily_limit(match account {
-            QuotaAccount::Key(id) => &self.config.keys.get(id)?.policy,
-            QuotaAccount::Project(id, tenant) => {
+            QuotaAccountId::Key(id) => &self.config.keys.get(id)?.policy,
+            QuotaAccountId::Project(id, tenant) => {
                 let project = self.config.projects.get(id);
                 &project.filter(|project| project.tenant == *tenant)?.policy
             }
@@ -248,12 +261,12 @@ impl ReplicatedState {
     }
 }
 
-impl WireMessage for QuotaTransfer {
+impl WireMessage for CrossSiteQuotaTransfer {
     const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 25;
     const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl ReplicatedRow for QuotaTransfer {
+impl ReplicatedRow for CrossSiteQuotaTransfer {
     const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{TurnRecord, TurnRow};
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::rejection::CommandRejection;
 
 /// Lowers a closed turn's reservation.
@@ -27,7 +27,7 @@ impl TurnRow {
         let spent = &self.bill.spent;
         spent.reserved_tokens > 0
             && self.turn.closed.is_some()
-            && spent.tokens() >= self.turn.opening.terms.tokens
+            && spent.tokens() >= self.turn.opening.admission_terms.tokens
     }
 }
 
@@ -54,7 +54,7 @@ impl ReplicatedState {
 
     pub(crate) fn release_tokens(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         release: &ReservationRelease,
     ) -> Result<(), CommandRejection> {
         let id = release.turn;
@@ -66,13 +66,13 @@ impl ReplicatedState {
         if !self.turns.get(&id).is_some_and(matches_release) {
             return Err(CommandRejection::UnknownTurn(id));
         }
-        self.change_turn_bill(step, id, |mut bill, _| {
+        self.change_turn_bill(journal, id, |mut bill, _| {
             let unreported = release.most_tokens.saturating_sub(bill.spent.used_tokens());
             bill.spent.reserved_tokens = bill.spent.reserved_tokens.min(unreported);
             bill
         });
         if let Some(turn) = self.turns.by_id.get(&id).filter(|row| !row.is_unsettled()) {
-            step.save(turn);
+            journal.save(turn);
             self.turns.unsettled.remove(&id);
         }
         Ok(())

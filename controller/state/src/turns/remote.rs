@@ -2,20 +2,20 @@
 //! that it must acknowledge next.
 
 use izar_common::clock::Hlc;
-use izar_common::id::{KeyId, TurnId};
+use izar_common::id::{ApiKeyId, TurnId};
 use izar_common::wire::WireMessage;
 use serde::{Deserialize, Serialize};
 
 use super::{TurnOutcome, TurnRecord, TurnRow, TurnTable, idempotency};
-use crate::base::journal::ApplyStep;
-use crate::base::names::ReplicationMode;
+use crate::base::journal::ApplyJournal;
+use crate::base::names::PartnerReplicationMode;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::base::trail::AuditRecord;
 use crate::{AuditEvent, ReplicatedState};
 
 /// What this site knows about turns at the other one.
 #[derive(Debug, Default)]
-pub(crate) struct PartnerTurnState {
+pub(crate) struct PartnerTurnMirror {
     /// The partner's turns, from its audit records.
     pub(super) turns: TurnTable,
     /// The last audit record of a turn that waits for the partner. It is not stored.
@@ -26,13 +26,13 @@ pub(crate) struct PartnerTurnState {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct PartnerTurnRow(TurnRow);
 
-impl PartnerTurnState {
-    fn save_turn(&self, step: &mut ApplyStep, turn: TurnId, forgotten: Vec<TurnRow>) {
+impl PartnerTurnMirror {
+    fn save_turn(&self, journal: &mut ApplyJournal, turn: TurnId, forgotten: Vec<TurnRow>) {
         forgotten
             .into_iter()
-            .for_each(|old| step.delete(&PartnerTurnRow(old)));
+            .for_each(|old| journal.delete(&PartnerTurnRow(old)));
         if let Some(turn) = self.turns.get(&turn) {
-            step.save(&PartnerTurnRow(turn.clone()));
+            journal.save(&PartnerTurnRow(turn.clone()));
         }
     }
 }
@@ -56,51 +56,55 @@ impl ReplicatedState {
     }
 
     /// Marks a turn's newest record to be sent at once, or notes that the turn does not wait.
-    pub(super) fn await_partner_ack(&mut self, step: &mut ApplyStep, turn: TurnId) {
+    pub(super) fn await_partner_ack(&mut self, journal: &mut ApplyJournal, turn: TurnId) {
         let row = self.partner().and_then(|_| self.turns.get(&turn));
         let replication = row
-            .map(|row| row.turn.opening.terms.replicated)
+            .map(|row| row.turn.opening.admission_terms.replicated)
             .unwrap_or_default();
-        if replication == ReplicationMode::Async {
+        if replication == PartnerReplicationMode::Async {
             return;
         }
         self.partner_turns.awaited_seq = Some(self.audit_seq());
         match self.check_partner_wait(replication) {
-            Ok(true) => step.output.wakes_partner_link = true,
-            _ => self.audit(step, AuditEvent::TurnUnacknowledged { turn }),
+            Ok(true) => journal.output.wakes_partner_link = true,
+            _ => self.audit(journal, AuditEvent::TurnUnacknowledged { turn }),
         }
     }
 
     /// Closes the partner's open turns, because their ends may never arrive.
-    pub(crate) fn abandon_partner_turns(&mut self, step: &mut ApplyStep) {
+    pub(crate) fn abandon_partner_turns(&mut self, journal: &mut ApplyJournal) {
         for turn in self.partner_turns.turns.open_turn_ids() {
-            self.close_partner_turn(step, turn, TurnOutcome::Abandoned, step.proposed_at);
+            self.close_partner_turn(journal, turn, TurnOutcome::Abandoned, journal.proposed_at);
         }
     }
 
     /// Applies what an audit record of the partner says about a turn, or about the use of a key.
-    pub(crate) fn replay_partner_record(&mut self, step: &mut ApplyStep, record: AuditRecord) {
+    pub(crate) fn replay_partner_record(
+        &mut self,
+        journal: &mut ApplyJournal,
+        record: AuditRecord,
+    ) {
         match record.what {
             AuditEvent::Called { call, .. } => {
-                self.record_call_key_use(step, call.key.as_ref(), call.status, record.at)
+                self.record_call_key_use(journal, call.key.as_ref(), call.status, record.at)
             }
             AuditEvent::Administered { act } if act.refused.is_none() => {
-                if let Some(Ok(key)) = act.call.actor.strip_prefix("key:").map(KeyId::new) {
-                    self.record_key_use(step, &key, record.at);
+                if let Some(Ok(key)) = act.call.actor.strip_prefix("key:").map(ApiKeyId::new) {
+                    self.record_key_use(journal, &key, record.at);
                 }
             }
             AuditEvent::TurnOpened { opening } => {
-                self.record_key_use(step, &opening.key, record.at);
+                self.record_key_use(journal, &opening.key, record.at);
                 let turn = opening.turn;
                 let share = idempotency::keys_per_tenant(self.config.tenants.len());
                 let forgotten = self
                     .partner_turns
                     .turns
                     .open_from_partner(opening, record.at, share);
-                self.partner_turns.save_turn(step, turn, forgotten);
+                self.partner_turns.save_turn(journal, turn, forgotten);
             }
             AuditEvent::TurnClosed(closing) | AuditEvent::TurnCorrected(closing) => {
-                self.close_partner_turn(step, closing.turn, closing.outcome, record.at)
+                self.close_partner_turn(journal, closing.turn, closing.outcome, record.at)
             }
             AuditEvent::TurnResumed { turn, .. }
                 if self
@@ -110,7 +114,7 @@ impl ReplicatedState {
                     .is_some_and(|row| !row.turn.is_finished()) =>
             {
                 self.partner_turns.turns.reopen(turn);
-                self.partner_turns.save_turn(step, turn, Vec::new());
+                self.partner_turns.save_turn(journal, turn, Vec::new());
             }
             _ => {}
         }
@@ -118,7 +122,7 @@ impl ReplicatedState {
 
     fn close_partner_turn(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         turn: TurnId,
         outcome: TurnOutcome,
         at: Hlc,
@@ -131,7 +135,7 @@ impl ReplicatedState {
                 .turns
                 .close(turn, outcome, at, times, self.head.closed_turns)
         {
-            self.partner_turns.save_turn(step, turn, forgotten);
+            self.partner_turns.save_turn(journal, turn, forgotten);
         }
     }
 }

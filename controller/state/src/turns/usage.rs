@@ -12,19 +12,19 @@ pub mod gaps;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
 
-use izar_common::id::{DeploymentId, KeyId, ProjectId, TenantId, TurnId};
+use izar_common::id::{ApiKeyId, DeploymentId, ProjectId, TenantId, TurnId};
 use izar_common::wire::{WireMessage, level};
 use serde::{Deserialize, Serialize};
 
 use super::{TurnOpening, TurnOutcome, TurnRow};
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
-pub use crate::base::names::{CalendarDay, QuotaAccount, UsageTallyId};
-use crate::base::names::{SharedRowId, SiteLife};
+use crate::base::journal::ApplyJournal;
+pub use crate::base::names::{CalendarDay, QuotaAccountId, UsageTallyId};
+use crate::base::names::{CrossSiteRowId, SiteLife};
 use crate::base::rows::{self, ReplicatedRow};
 
 /// Tallies in memory, about 100 MB: a year of 500 busy keys. Older ones are archived.
-const MAX_TALLIES_IN_MEMORY: usize = 200_000;
+const MAX_USAGE_TALLIES_IN_MEMORY: usize = 200_000;
 /// Days that always stay in memory. Across all time zones, three dates can be current at once, and
 /// turns of the day before may still run.
 const MIN_USAGE_DAYS_IN_MEMORY: usize = 4;
@@ -45,7 +45,7 @@ pub struct DailyUsageTally {
     pub day: CalendarDay,
     pub tenant: TenantId,
     pub project: ProjectId,
-    pub key: KeyId,
+    pub key: ApiKeyId,
     pub model: DeploymentId,
     /// The life of the site that writes it.
     pub life: SiteLife,
@@ -59,7 +59,7 @@ pub struct DailyUsageTally {
 pub struct UsageEstimate {
     pub turn: TurnId,
     pub project: ProjectId,
-    pub key: KeyId,
+    pub key: ApiKeyId,
     pub model: DeploymentId,
     /// The day that the turn is charged to.
     pub day: CalendarDay,
@@ -79,7 +79,7 @@ pub(crate) struct TurnBill {
 #[derive(Debug)]
 pub(crate) struct UsageLedger {
     by_day: BTreeMap<CalendarDay, UsageLedgerDay>,
-    /// [`MAX_TALLIES_IN_MEMORY`], except in tests.
+    /// [`MAX_USAGE_TALLIES_IN_MEMORY`], except in tests.
     pub capacity: usize,
     pub gaps: gaps::LostUsagePeriods,
 }
@@ -88,7 +88,7 @@ pub(crate) struct UsageLedger {
 #[derive(Debug, Default)]
 struct UsageLedgerDay {
     tallies: BTreeMap<UsageTallyId, DailyUsageTally>,
-    totals: BTreeMap<SiteLife, HashMap<QuotaAccount, UsageCounts>>,
+    totals: BTreeMap<SiteLife, HashMap<QuotaAccountId, UsageCounts>>,
 }
 
 impl DailyUsageTally {
@@ -193,7 +193,7 @@ impl UsageLedger {
     pub fn spent_by(
         &self,
         life: SiteLife,
-        account: &QuotaAccount,
+        account: &QuotaAccountId,
         day: CalendarDay,
     ) -> UsageCounts {
         let totals = self
@@ -217,7 +217,7 @@ impl UsageLedger {
         let ledger_day = self.by_day.entry(part.day).or_default();
         let new = part.spent;
         let totals = ledger_day.totals.entry(part.life).or_default();
-        for account in QuotaAccount::key_and_project(&part.key, &part.project, &part.tenant) {
+        for account in QuotaAccountId::key_and_project(&part.key, &part.project, &part.tenant) {
             totals.entry(account).or_default().replace(old, new);
         }
         ledger_day
@@ -235,7 +235,7 @@ impl UsageLedger {
         let (_, tally) = ledger_day.tallies.pop_first()?;
 
         let totals = ledger_day.totals.entry(tally.life).or_default();
-        for account in QuotaAccount::key_and_project(&tally.key, &tally.project, &tally.tenant) {
+        for account in QuotaAccountId::key_and_project(&tally.key, &tally.project, &tally.tenant) {
             let total = totals.entry(account).or_default();
             total.replace(tally.spent, UsageCounts::default());
         }
@@ -246,7 +246,7 @@ impl UsageLedger {
     }
 
     /// Drops the oldest days until `limit` tallies are left. Returns the last day that it dropped.
-    fn drop_days(&mut self, step: &mut ApplyStep, limit: usize) -> Option<CalendarDay> {
+    fn drop_days(&mut self, journal: &mut ApplyJournal, limit: usize) -> Option<CalendarDay> {
         let mut count = self.tally_count();
         let mut dropped = None;
         while count > limit
@@ -256,8 +256,8 @@ impl UsageLedger {
             count -= oldest.tallies.len();
             dropped = Some(day);
             for tally in oldest.tallies.values() {
-                step.delete(tally);
-                step.unqueue_for_partner(tally);
+                journal.delete(tally);
+                journal.unqueue_for_partner(tally);
             }
         }
         dropped
@@ -268,7 +268,7 @@ impl Default for UsageLedger {
     fn default() -> Self {
         Self {
             by_day: BTreeMap::new(),
-            capacity: MAX_TALLIES_IN_MEMORY,
+            capacity: MAX_USAGE_TALLIES_IN_MEMORY,
             gaps: gaps::LostUsagePeriods::default(),
         }
     }
@@ -276,8 +276,8 @@ impl Default for UsageLedger {
 
 impl ReplicatedState {
     /// Merges a tally from the other site: it replaces ours if it is newer.
-    pub(crate) fn merge_tally(&mut self, step: &mut ApplyStep, theirs: &DailyUsageTally) {
-        self.prepare_tally(step, theirs);
+    pub(crate) fn merge_tally(&mut self, journal: &mut ApplyJournal, theirs: &DailyUsageTally) {
+        self.prepare_tally(journal, theirs);
         let ours = self.ledger.get(theirs.day, &theirs.tally_key());
         let ours = ours.map(|ours| (ours.version, ours.spent));
         if ours < Some((theirs.version, theirs.spent)) {
@@ -285,14 +285,14 @@ impl ReplicatedState {
                 .ledger
                 .replace_usage(ours.unwrap_or_default().1, theirs.clone());
             tally.version = theirs.version;
-            step.save(tally);
+            journal.save(tally);
         }
     }
 
     /// Replaces a turn's bill with what `change` makes of it.
     pub(super) fn change_turn_bill(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         id: TurnId,
         change: impl FnOnce(TurnBill, &TurnOpening) -> TurnBill,
     ) {
@@ -306,7 +306,7 @@ impl ReplicatedState {
             return;
         }
         let part = DailyUsageTally {
-            day: opening.terms.day,
+            day: opening.admission_terms.day,
             tenant: opening.tenant.clone(),
             project: opening.project.clone(),
             key: opening.key.clone(),
@@ -315,36 +315,36 @@ impl ReplicatedState {
             version: 0,
             spent: new.spent,
         };
-        self.prepare_tally(step, &part);
+        self.prepare_tally(journal, &part);
         let tally = self.ledger.replace_usage(old.spent, part);
         tally.version += 1;
-        step.save(tally);
-        step.queue_for_partner(&*tally);
+        journal.save(tally);
+        journal.queue_for_partner(&*tally);
     }
 
     /// Makes room in memory for a tally that is about to change, and brings it back if it was archived.
-    fn prepare_tally(&mut self, step: &mut ApplyStep, tally: &DailyUsageTally) {
+    fn prepare_tally(&mut self, journal: &mut ApplyJournal, tally: &DailyUsageTally) {
         if self.ledger.get(tally.day, &tally.tally_key()).is_some() {
             return;
         }
         let capacity = self.ledger.capacity;
-        if self.usable_level() >= level::FEATURE_LEVEL_3 {
-            self.archive_oldest_tallies(step, tally.day);
+        if self.shared_feature_level() >= level::FEATURE_LEVEL_3 {
+            self.archive_oldest_tallies(journal, tally.day);
         } else if !self.ledger.by_day.contains_key(&tally.day) {
             if self.level() < level::FEATURE_LEVEL_3 {
-                self.ledger.drop_days(step, capacity);
-            } else if let Some(day) = self.ledger.drop_days(step, 2 * capacity) {
+                self.ledger.drop_days(journal, capacity);
+            } else if let Some(day) = self.ledger.drop_days(journal, 2 * capacity) {
                 // The other site cannot read sheets yet, and has had its time to upgrade.
-                self.record_dropped_through(step, day);
+                self.record_dropped_through(journal, day);
             }
         }
         if let Some(archived) = self.archived_tally(tally) {
-            step.save(self.ledger.replace_usage(UsageCounts::default(), archived));
+            journal.save(self.ledger.replace_usage(UsageCounts::default(), archived));
         }
     }
 
     /// What a key or a project has used on a day, at both sites.
-    pub fn account_usage(&self, account: &QuotaAccount, day: CalendarDay) -> UsageCounts {
+    pub fn account_usage(&self, account: &QuotaAccountId, day: CalendarDay) -> UsageCounts {
         let ledger_day = self.ledger.by_day.get(&day);
         let lives = ledger_day
             .into_iter()
@@ -402,7 +402,7 @@ impl ReplicatedRow for DailyUsageTally {
     }
 }
 
-impl From<&DailyUsageTally> for SharedRowId {
+impl From<&DailyUsageTally> for CrossSiteRowId {
     fn from(tally: &DailyUsageTally) -> Self {
         Self::Tally(tally.day, tally.tally_key())
     }

@@ -7,7 +7,7 @@ use std::fmt;
 use izar_common::id::Hash;
 use serde::{Deserialize, Serialize};
 
-pub(super) const USER_PARAMETER_PREFIX: &str = "user=";
+pub(super) const END_USER_DIGEST_PREFIX: &str = "user=";
 
 /// The keyed digest of an end user's name, in one project and under one master key. With two more bytes, it is as long
 /// as an id.
@@ -23,7 +23,7 @@ impl EndUserDigest {
     /// Adds it to `RequestDetails::parameters`.
     pub fn add_to(self, parameters: &mut String) {
         let space = if parameters.is_empty() { "" } else { " " };
-        *parameters += &format!("{space}{USER_PARAMETER_PREFIX}{self}");
+        *parameters += &format!("{space}{END_USER_DIGEST_PREFIX}{self}");
     }
 
     /// Takes the lower 112 bits.

@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use izar_agent::backoff::ExponentialBackoff;
 use izar_agent::worker::crashes::WorkerExitCause;
 use izar_agent::worker::diagnosis::{
-    DiagnosisAction, WORKER_PROBE_TIMEOUT, WorkerDiagnosis, WorkerProbeOutcome,
+    FailedProbeCounter, WORKER_HEALTH_PROBE_TIMEOUT, WorkerDiagnosisAction, WorkerProbeOutcome,
 };
 use izar_agent::worker::{HangDetector, RunningJob, WorkerJobTable};
 use izar_common::chat::JobEvent;
@@ -53,7 +53,7 @@ struct Process {
 #[derive(Default)]
 struct Examination {
     failed: usize,
-    diagnosis: WorkerDiagnosis,
+    diagnosis: FailedProbeCounter,
     outputs: Option<u64>,
     probe: Option<RunningJob>,
     /// When the probe times out, or the next one begins.
@@ -193,7 +193,7 @@ impl Replica {
             server.name, self.spec.worker
         ));
         if let Phase::Serving(process) = &self.phase {
-            process.jobs.suspend(Some(reason));
+            process.jobs.set_probes_only(Some(reason));
             process.evict(cause, &self.spec, server, world);
             process.jobs.close(reason);
             if world.now_ms >= process.ready_ms + HEALTHY_MS {
@@ -268,24 +268,24 @@ impl Process {
             return;
         };
         match examination.advance(&self.jobs, spec, world.now_ms) {
-            None | Some(DiagnosisAction::ProbeAgain) => {}
-            Some(DiagnosisAction::Suspend) => {
+            None | Some(WorkerDiagnosisAction::ProbeAgain) => {}
+            Some(WorkerDiagnosisAction::Suspend) => {
                 world.tell(format_args!(
                     "{}: {} fails its probes",
                     server.name, spec.worker
                 ));
                 world.facts.blamed.insert(server.name.clone());
                 examination.is_taken_out = true;
-                self.jobs.suspend(Some("it fails its probes"));
+                self.jobs.set_probes_only(Some("it fails its probes"));
             }
-            Some(DiagnosisAction::MarkBroken) => {
+            Some(WorkerDiagnosisAction::MarkBroken) => {
                 examination.is_broken = true;
                 self.evict(WorkerExitCause::Crashed, spec, server, world);
             }
-            Some(DiagnosisAction::Resume) => {
+            Some(WorkerDiagnosisAction::Resume) => {
                 if examination.is_taken_out {
                     server.crashes.withdraw_crash(&spec.worker);
-                    self.jobs.suspend(None);
+                    self.jobs.set_probes_only(None);
                 }
                 self.jobs.release_failed_jobs(examination.failed);
                 self.examination = None;
@@ -295,7 +295,7 @@ impl Process {
 
     fn evict(&self, cause: WorkerExitCause, spec: &WorkerSpec, server: &mut Server, world: &World) {
         let load_time = Duration::from_millis(world.scenario.load_ms);
-        self.jobs.evict("the worker is gone", |mut present| {
+        self.jobs.fail_all("the worker is gone", |mut present| {
             // They come in the order of a hash table.
             present.sort_by_key(|one| one.origin.request.work);
             server
@@ -312,7 +312,7 @@ impl Examination {
         jobs: &Arc<WorkerJobTable>,
         spec: &WorkerSpec,
         now_ms: u64,
-    ) -> Option<DiagnosisAction> {
+    ) -> Option<WorkerDiagnosisAction> {
         let Some(running) = &self.probe else {
             if now_ms >= self.due_ms {
                 let job = probe::job(
@@ -322,7 +322,7 @@ impl Examination {
                     PROBE_TOKENS,
                 );
                 self.probe = Some(jobs.submit_probe(job));
-                self.due_ms = now_ms + WORKER_PROBE_TIMEOUT.as_millis() as u64;
+                self.due_ms = now_ms + WORKER_HEALTH_PROBE_TIMEOUT.as_millis() as u64;
             }
             return None;
         };

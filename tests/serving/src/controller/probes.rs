@@ -5,8 +5,8 @@ use std::time::Duration;
 use izar_common::chat::JobEvent;
 use izar_common::id::WorkerId;
 use izar_common::probe;
-use izar_common::wire::Tagged;
-use izar_common::wire::faults::FaultRemedy;
+use izar_common::wire::Extensible;
+use izar_common::wire::faults::WorkerFaultCommand;
 use izar_scheduler::outliers::OutlierAction;
 
 use super::roster::{Roster, Stream};
@@ -33,7 +33,7 @@ struct Probe {
 /// Sends the remedies that are due, and returns the probes that have begun.
 pub fn treat(roster: &mut Roster, world: &mut World) -> Vec<Comparison> {
     for (agent, request) in roster.acquittals.drain(..) {
-        world.send_down(&agent, Down::Remedy(FaultRemedy::Acquit(request)));
+        world.send_down(&agent, Down::Remedy(WorkerFaultCommand::Acquit(request)));
     }
     let mut begun = Vec::new();
     for order in roster
@@ -41,9 +41,10 @@ pub fn treat(roster: &mut Roster, world: &mut World) -> Vec<Comparison> {
         .due_actions(&roster.fleet, &roster.config, world.now_ms)
     {
         match order {
-            OutlierAction::Restart(agent, order) => {
-                world.send_down(&agent, Down::Remedy(FaultRemedy::Restart(Tagged(order))))
-            }
+            OutlierAction::Restart(agent, order) => world.send_down(
+                &agent,
+                Down::Remedy(WorkerFaultCommand::Restart(Extensible(order))),
+            ),
             OutlierAction::Probe { worker, peer } => begun.push(Comparison {
                 own: Probe::begin(worker, roster, world),
                 peer: peer.map(|peer| Probe::begin(peer, roster, world)),

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use izar_common::chat::{JobEvent, WorkerJob};
 use izar_common::id::{NodeId, WorkerId};
-use izar_common::wire::faults::{JobOrigin, RequestFingerprint};
+use izar_common::wire::faults::{JobRequestIdentity, RequestRetryFingerprint};
 use izar_scheduler::capacity;
 use izar_scheduler::fleet::FleetView;
 use izar_scheduler::outliers::OutlierDetector;
 use izar_scheduler::prefix_cache::PrefixCacheIndex;
 use izar_scheduler::queue::DispatchCapacity;
-use izar_scheduler::routing::{self, JobRequirements, RoutingError};
+use izar_scheduler::routing::{self, JobRoutingRequirements, RoutingError};
 use izar_scheduler::stragglers::StragglerDetector;
 use izar_state::ReplicatedConfig;
 use rand::Rng;
@@ -30,7 +30,7 @@ pub struct Roster {
     pub fleet: FleetView,
     pub triage: OutlierDetector,
     /// What agents have not been told yet.
-    pub acquittals: Vec<(NodeId, RequestFingerprint)>,
+    pub acquittals: Vec<(NodeId, RequestRetryFingerprint)>,
     paces: StragglerDetector,
     prompt_paces: StragglerDetector,
     inboxes: BTreeMap<StreamId, VecDeque<JobEvent>>,
@@ -72,7 +72,8 @@ impl Roster {
     /// The room of one of the route's models.
     pub fn room(&self, target: usize, world: &World) -> DispatchCapacity {
         let deployment = &self.config.deployments[&world.route[target]];
-        let required = JobRequirements::any(&deployment.id, deployment.revision, world.now_ms);
+        let required =
+            JobRoutingRequirements::any(&deployment.id, deployment.revision, world.now_ms);
         capacity::dispatch_capacity(&self.fleet, &self.config, &required)
     }
 
@@ -80,15 +81,15 @@ impl Roster {
         &mut self,
         job: &WorkerJob,
         avoid: &[WorkerId],
-        mut origin: JobOrigin,
+        mut origin: JobRequestIdentity,
         world: &mut World,
     ) -> Result<Stream, RoutingError> {
-        let required = JobRequirements {
+        let required = JobRoutingRequirements {
             avoid,
-            request: Some(&origin.request),
+            fingerprint: Some(&origin.request),
             class: job.class,
             seed: world.rng.random(),
-            ..JobRequirements::any(&job.deployment, job.revision, world.now_ms)
+            ..JobRoutingRequirements::any(&job.deployment, job.revision, world.now_ms)
         };
         let place = routing::choose_worker(
             &self.fleet,
@@ -113,7 +114,7 @@ impl Roster {
         &mut self,
         worker: WorkerId,
         job: WorkerJob,
-        origin: Option<JobOrigin>,
+        origin: Option<JobRequestIdentity>,
         world: &mut World,
     ) -> Stream {
         self.opened += 1;
@@ -185,7 +186,7 @@ impl Roster {
 
     pub fn finished(
         &mut self,
-        request: &RequestFingerprint,
+        request: &RequestRetryFingerprint,
         worker: &WorkerId,
         erred: &[WorkerId],
         world: &mut World,
@@ -239,7 +240,7 @@ impl Roster {
             self.take_out(worker, &reason, world);
         }
         let reason = self.fleet.agents[agent].slow_workers.get(worker)?;
-        let required = JobRequirements::any(&place.deployment, place.revision, now_ms);
+        let required = JobRoutingRequirements::any(&place.deployment, place.revision, now_ms);
         (!stream.stays && capacity::can_continue_elsewhere(&self.fleet, &config, &required))
             .then(|| reason.clone())
     }

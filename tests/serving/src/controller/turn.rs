@@ -8,10 +8,12 @@ use izar_common::chat::{JobEvent, WorkerJob};
 use izar_common::id::WorkerId;
 use izar_common::probe;
 use izar_inference::error::Error;
-use izar_inference::generation::{ChoiceGeneration, GenerationSettings, JobEnd, MAX_JOB_ATTEMPTS};
+use izar_inference::generation::{
+    ChoiceGeneration, JobEnd, MAX_JOB_ATTEMPTS, OutputProcessingSettings,
+};
 use izar_scheduler::queue::latency_model::JobMeasurement;
 use izar_scheduler::queue::{
-    AdmissionDecision, DeploymentQueue, QueueRefusal, QueueTicket, RefusalReason, WaitOutcome,
+    DeploymentQueue, EnqueueDecision, QueueRefusal, QueueRefusalReason, QueueTicket, WaitOutcome,
 };
 use izar_scheduler::routing::RoutingError;
 use izar_text::{ModelTokenizer, TokenizerBundle};
@@ -55,7 +57,7 @@ enum Stage {
 
 impl Turn {
     pub fn new(call: usize, world: &World) -> Self {
-        let settings = GenerationSettings {
+        let settings = OutputProcessingSettings {
             stop_strings: Vec::new(),
             shown_special_tokens: Default::default(),
             include_stop: false,
@@ -170,10 +172,11 @@ impl Turn {
         if room.ready_replicas == 0 {
             return Err(no_replica());
         }
-        (self.ticket, self.verdict) = match queue.admit(call.entry(world), room, world.now()) {
-            AdmissionDecision::Dispatched(ticket) => (Some(ticket), Some(WaitOutcome::Dispatched)),
-            AdmissionDecision::Queued { ticket, .. } => (Some(ticket), None),
-            AdmissionDecision::Refused(refusal) => return Err(refused(refusal)),
+        (self.ticket, self.verdict) = match queue.try_enqueue(call.entry(world), room, world.now())
+        {
+            EnqueueDecision::Dispatched(ticket) => (Some(ticket), Some(WaitOutcome::Dispatched)),
+            EnqueueDecision::Queued { ticket, .. } => (Some(ticket), None),
+            EnqueueDecision::Refused(refusal) => return Err(refused(refusal)),
         };
         self.stage = Stage::Queued;
         Ok(())
@@ -209,7 +212,7 @@ impl Turn {
         let origin = world.calls[self.call].origin(self.target, world);
         match roster.submit(&self.job(world), &self.failed, origin, world) {
             Ok(stream) => {
-                queue.mark_reported(self.ticket.expect("it has passed the queue"));
+                queue.mark_counted_as_load(self.ticket.expect("it has passed the queue"));
                 self.stage = Stage::Running(stream);
                 Ok(())
             }
@@ -221,7 +224,7 @@ impl Turn {
     fn may_wait(&self, no_place: &RoutingError, waited_ms: u64, world: &World) -> bool {
         let is_open = self.attempt > 0;
         let may_fall_back =
-            self.has_fallback(world) && self.generation.delivered_tokens().is_empty();
+            self.has_fallback(world) && self.generation.tokens_from_workers().is_empty();
         let has_time = waited_ms
             < if is_open && may_fall_back {
                 WAIT_WITH_FALLBACK_MS
@@ -230,7 +233,8 @@ impl Turn {
             };
         match no_place {
             RoutingError::NoSpareReplica {
-                is_awaited: true, ..
+                is_replica_expected: true,
+                ..
             } => is_open || has_time,
             RoutingError::NoSpareReplica { .. } | RoutingError::NoReplicaReady { .. } => {
                 is_open && has_time
@@ -273,7 +277,7 @@ impl Turn {
                 Some(JobEnd::Finished(_)) => {
                     let call = &world.calls[self.call];
                     let expected: Vec<_> = (0..call.tokens).map(engine::token).collect();
-                    assert_eq!(self.generation.delivered_tokens(), expected);
+                    assert_eq!(self.generation.tokens_from_workers(), expected);
                     let request = call.origin(self.target, world).request;
                     roster.finished(&request, &stream.worker, &self.erred, world);
                     return Ok(Some(Outcome::Answered {
@@ -300,7 +304,7 @@ impl Turn {
         WorkerJob {
             attempt: self.attempt,
             prompt: [self.call as u32].into(),
-            delivered: self.generation.delivered_tokens().to_vec(),
+            delivered: self.generation.tokens_from_workers().to_vec(),
             class: call.class(),
             ..probe::job(&deployment.id, deployment.revision, manifest, call.tokens)
         }
@@ -320,7 +324,7 @@ fn no_replica() -> Error {
 fn refused(refusal: QueueRefusal) -> Error {
     let retry_after_s = refusal.retry_after.as_secs() as u32;
     match refusal.reason {
-        RefusalReason::Deadline => Error::DeadlineUnreachable {
+        QueueRefusalReason::Deadline => Error::DeadlineUnreachable {
             expected_ms: refusal.expected_duration.as_millis() as u64,
             retry_after_s,
         },

@@ -82,7 +82,7 @@ pub async fn read(controller: &Controller, index: usize, look: Look) -> anyhow::
         ));
     }
 
-    let texts = controller.raft.texts().clone();
+    let texts = controller.raft.text_store().clone();
     let id = thing.text();
     let Some(sealed) = blocking(move || texts.read(id)).await.ok().flatten() else {
         // Only a text from the other site may arrive later than its row.

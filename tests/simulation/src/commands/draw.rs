@@ -1,21 +1,21 @@
 //! Generators of the commands whose effect no client checks. They use few names, so that commands meet.
 
-use izar_common::health::gpu::{GpuRestriction, RepairAction, RepairOutcome, RequiredRepair};
+use izar_common::health::gpu::{GpuRepairOutcome, GpuRestriction, RepairAction, RequiredRepair};
 use izar_common::id::{ContextId, DeploymentId, Hash, ItemId, NodeRole, ProjectId, TurnId};
 use izar_common::tls::Revocation;
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_state::access::external_services::{ProjectGuardRule, ProviderAccess};
 use izar_state::access::filters::ProjectWordList;
 use izar_state::access::keys;
 use izar_state::access::nonces::RequestNonce;
-use izar_state::access::policy::{ApiOperation, Policy};
+use izar_state::access::policy::{ApiOperationScope, Policy};
 use izar_state::access::removals::TenantOrProjectRemoval;
 use izar_state::access::safeguards::AdminSafeguards;
 use izar_state::access::tenants::DisplayNameOwner;
 use izar_state::base::text::SealedTextId;
 use izar_state::cluster::{alerts, histories};
 use izar_state::command::{Command, CommandRejection, import_exchanges, import_part};
-use izar_state::conversations::background::{BackgroundRequest, BackgroundStopReason};
+use izar_state::conversations::background::{BackgroundRequest, BackgroundRequestStopReason};
 use izar_state::conversations::{ContextLink, ConversationExchange};
 use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
 use izar_state::deployments::repairs::GpuRepairTarget;
@@ -24,12 +24,12 @@ use izar_state::deployments::routes::ModelRoute;
 use izar_state::deployments::scaling::ScalingChange;
 use izar_state::erasures::ErasureRecord;
 use izar_state::fixture::{self, name};
-use izar_state::items::objects::{self, ObjectSpaceId, ObjectTaskQueue};
-use izar_state::items::{self, ItemCategory, ItemKind, ItemPart, ProjectItem};
+use izar_state::items::objects::{self, ObjectSpaceId, ObjectStoreTaskKind};
+use izar_state::items::{self, ItemCategory, ItemKind, ProjectItem, ProjectItemPart};
 use izar_state::preconditions::CommandPrecondition;
 use izar_state::sites::{self, DrillFault, FailureDrill, SiteLife};
 use izar_state::turns::facts::RequestRoutingFacts;
-use izar_state::turns::quota::{QuotaExceeded, RateLimitedCall};
+use izar_state::turns::quota::{QuotaExceeded, TurnlessRateLimitCharge};
 use izar_state::turns::release::ReservationRelease;
 use izar_state::turns::user::EndUserDigest;
 use izar_state::turns::{IdempotencyHashes, TurnOpening, TurnOutcome};
@@ -150,9 +150,9 @@ impl Draw {
                 burst: Some(random_range(1..100)),
                 operations: rand::random_bool(0.3).then(|| {
                     vec![
-                        ApiOperation::Chat,
-                        ApiOperation::Files,
-                        ApiOperation::Documents,
+                        ApiOperationScope::Chat,
+                        ApiOperationScope::Files,
+                        ApiOperationScope::Documents,
                     ]
                 }),
                 ..Policy::default()
@@ -242,7 +242,7 @@ impl Draw {
         };
         one(Command::SetGuard {
             project: self.project.clone(),
-            guard: Some(Tagged(guard)).filter(|_| random()),
+            guard: Some(Extensible(guard)).filter(|_| random()),
         })
     }
 
@@ -253,12 +253,12 @@ impl Draw {
         one(Command::SetProviderAccess {
             project: self.project.clone(),
             provider: either("provider"),
-            access: Some(Tagged(access)).filter(|_| random()),
+            access: Some(Extensible(access)).filter(|_| random()),
         })
     }
 
     pub fn set_safeguards(&self) -> Drawn {
-        one(Command::SetSafeguards(Tagged(AdminSafeguards {
+        one(Command::SetSafeguards(Extensible(AdminSafeguards {
             separation: random(),
         })))
     }
@@ -330,14 +330,14 @@ impl Draw {
         }
         commands.push(Command::SetRoute {
             name: either("alias"),
-            route: Some(Tagged(route)),
+            route: Some(Extensible(route)),
         });
         Some(commands)
     }
 
     pub fn set_options(&self) -> Drawn {
         let deployment = self.deployment()?.id.clone();
-        let options = Tagged(ServingOptions {
+        let options = Extensible(ServingOptions {
             max_answer_tokens: Some(random_range(1..100)),
             idle_after_s: Some(3_600),
             truncate_inputs: Some(true).filter(|_| random()),
@@ -367,7 +367,7 @@ impl Draw {
         let mut commands = self.set_options()?;
         for deployment in self.config.deployments.values() {
             let from = self.config.desired_replicas(deployment);
-            commands.push(Command::Scale(Tagged(ScalingChange {
+            commands.push(Command::Scale(Extensible(ScalingChange {
                 deployment: deployment.id.clone(),
                 from,
                 to: from + random_range(1..3_u32),
@@ -386,7 +386,7 @@ impl Draw {
             reason: "out of memory".into(),
             is_reverted: random(),
         };
-        let failure = random::<bool>().then_some(Tagged(failure));
+        let failure = random::<bool>().then_some(Extensible(failure));
         one(Command::set_rollout(
             proven.id.clone(),
             Some(RolloutStatus { proven, failure }),
@@ -440,7 +440,7 @@ impl Draw {
     pub fn end_repair(&self) -> Drawn {
         one(Command::EndRepair {
             id: *any(self.config.repairs.keys())?,
-            outcome: any(RepairOutcome::ALL)?,
+            outcome: any(GpuRepairOutcome::ALL)?,
             reason: "it has ended".into(),
         })
     }
@@ -467,15 +467,15 @@ impl Draw {
         if let Some(user) = clients::any_user() {
             user.add_to(&mut opening.details.parameters);
         }
-        opening.once = Some(IdempotencyHashes {
-            name: Hash([random_range(0..20); 32]),
+        opening.idempotency = Some(IdempotencyHashes {
+            key_hash: Hash([random_range(0..20); 32]),
             request: Hash([0; 32]),
         });
         opening
             .details
             .sources
             .extend(self.file().map(|file| file.id).filter(|_| random()));
-        opening.terms.link = Some(ContextLink {
+        opening.admission_terms.link = Some(ContextLink {
             context: parent
                 .as_ref()
                 .map_or(ContextId(turn), |it| it.link.context),
@@ -515,11 +515,11 @@ impl Draw {
             any(turns).map(|(closing, it)| ReservationRelease {
                 turn: it.opening.turn,
                 closing,
-                most_tokens: random_range(0..=it.opening.terms.tokens),
+                most_tokens: random_range(0..=it.opening.admission_terms.tokens),
             })
         };
         if let Some(release) = self.state(unsettled) {
-            return one(Command::ReleaseTokens(Tagged(release)));
+            return one(Command::ReleaseTokens(Extensible(release)));
         }
         let opening = self.opening();
         let abandon = Command::CloseTurn {
@@ -535,8 +535,8 @@ impl Draw {
         let mut closings = Vec::new();
         for _ in 0..8 {
             let mut opening = self.opening();
-            opening.terms.day.0 = opening
-                .terms
+            opening.admission_terms.day.0 = opening
+                .admission_terms
                 .day
                 .0
                 .saturating_sub(10 * random_range(1..20_u32));
@@ -555,7 +555,7 @@ impl Draw {
     }
 
     pub fn count_request(&self) -> Drawn {
-        one(Command::CountRequest(RateLimitedCall {
+        one(Command::CountRequest(TurnlessRateLimitCharge {
             key: name(TENANT),
             nonce: Some(RequestNonce {
                 signed_ms: self.now_ms,
@@ -595,7 +595,7 @@ impl Draw {
             key,
             turn,
             parent: None,
-            once: None,
+            idempotency: None,
             bytes: sealed.len() as u32,
             expires_ms: 0,
             stop: None,
@@ -613,7 +613,7 @@ impl Draw {
     pub fn stop_background(&self) -> Drawn {
         let (project, turn) =
             self.state(|state| any(state.unfinished_background_requests()).cloned())?;
-        let stop = BackgroundStopReason::Cancelled;
+        let stop = BackgroundRequestStopReason::Cancelled;
         one(Command::StopBackground {
             project,
             turn,
@@ -647,7 +647,7 @@ impl Draw {
         self.state(|state| any(state.items(&self.project, ItemCategory::File, ..)))
     }
 
-    fn new_part(&self) -> (ItemPart, Vec<u8>) {
+    fn new_part(&self) -> (ProjectItemPart, Vec<u8>) {
         let mut part = self.controller.file(TENANT);
         let sealed = self.seal(&part.text_id().0);
         part.bytes = sealed.len() as u32;
@@ -754,10 +754,10 @@ impl Draw {
 
     pub fn end_object_task(&self) -> Drawn {
         let queues = [
-            ObjectTaskQueue::Moves,
-            ObjectTaskQueue::FileDeletions,
-            ObjectTaskQueue::ModelDeletions,
-            ObjectTaskQueue::Rechecks,
+            ObjectStoreTaskKind::Moves,
+            ObjectStoreTaskKind::FileDeletions,
+            ObjectStoreTaskKind::ModelDeletions,
+            ObjectStoreTaskKind::Rechecks,
         ];
         let task = self.state(|state| {
             any(queues
@@ -824,7 +824,7 @@ impl Draw {
             }
         } else {
             audit::AuditCommand::DescribedCalls {
-                calls: vec![(call, Tagged(facts))],
+                calls: vec![(call, Extensible(facts))],
                 omitted,
             }
         }))
@@ -839,15 +839,15 @@ impl Draw {
             day: Default::default(),
             tokens: random_range(1..1_000),
         };
-        one(Command::Audit(audit::AuditCommand::NoteEstimate(Tagged(
-            estimate,
-        ))))
+        one(Command::Audit(audit::AuditCommand::NoteEstimate(
+            Extensible(estimate),
+        )))
     }
 
     pub fn add_text_key(&self) -> Drawn {
         let id = Hash(random());
         one(Command::Audit(audit::AuditCommand::AddTextKey(
-            audit::AuditTextKey {
+            audit::AuditTextEncryptionKey {
                 id,
                 tenant: name(TENANT),
                 project: self.project.clone(),

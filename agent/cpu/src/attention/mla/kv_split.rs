@@ -6,17 +6,17 @@
 use super::MlaShape;
 use crate::attention::KvElement;
 use crate::attention::shared_keys::{
-    ChannelPairs, VALUE_BAND_VECTORS, ValueBandAccumulators, ZERO_VECTOR, accumulate_pv,
-    accumulate_qk, finish_scores, softmax,
+    ATTENTION_VALUE_VECTORS_PER_PASS, EvenOddChannelVectors, ValueBandAccumulators, ZERO_VECTOR,
+    accumulate_pv, accumulate_qk, finish_scores, softmax,
 };
 use crate::isa::{Isa, LANES, Simd, dispatch};
-use crate::memory::{AlignedVector, ScratchBuffer};
+use crate::memory::{CacheAlignedF32Lanes, ScratchBuffer};
 
 /// Tokens in a KV split. Their rows stay in L2 between their use as keys and as values.
 pub const MLA_KV_SPLIT_TOKENS: usize = 288;
 
 /// The maximum number of tiles in a group. Their queries and results must fit into L2 too.
-pub const MAX_TILES_PER_GROUP: usize = 4;
+pub const MAX_QUERY_TILES_PER_GROUP: usize = 4;
 
 /// The size of a key panel: this many tokens, and this many vectors of channels of each.
 const KEY_PANEL_TOKENS: usize = 24;
@@ -35,16 +35,16 @@ pub struct MlaKvSplit<'a, T> {
 
 /// Receives the indexes of a tile and of a band, the result of the tile's [`softmax`], and its weighted values.
 pub type BandResultCallback<'a> =
-    dyn FnMut(usize, usize, &[AlignedVector; 2], &ValueBandAccumulators) + 'a;
+    dyn FnMut(usize, usize, &[CacheAlignedF32Lanes; 2], &ValueBandAccumulators) + 'a;
 
 impl<T: KvElement> MlaKvSplit<'_, T> {
     /// Passes the results to `on_band`, band after band, for the tiles that see any row.
-    pub fn attend(&self, queries: &[AlignedVector], on_band: &mut BandResultCallback<'_>) {
+    pub fn attend(&self, queries: &[CacheAlignedF32Lanes], on_band: &mut BandResultCallback<'_>) {
         let tiles = self.kv_lens.len();
         let mut scratch = ScratchBuffer::new(
             tiles * (MLA_KV_SPLIT_TOKENS + 2 * KEY_PANEL_TOKENS.max(LANES))
                 + (KEY_PANEL_TOKENS * KEY_PANEL_DEPTH_VECTORS)
-                    .max(VALUE_PANEL_TOKENS * VALUE_BAND_VECTORS),
+                    .max(VALUE_PANEL_TOKENS * ATTENTION_VALUE_VECTORS_PER_PASS),
         );
         let (weights, rest) = scratch.split_at_mut(tiles * MLA_KV_SPLIT_TOKENS);
         let (sums, panel) = rest.split_at_mut(tiles * 2 * KEY_PANEL_TOKENS.max(LANES));
@@ -52,7 +52,7 @@ impl<T: KvElement> MlaKvSplit<'_, T> {
         let sums = sums.as_chunks_mut().0;
 
         dispatch!(self.isa, simd => self.compute_scores(simd, queries, panel.as_chunks_mut().0, sums.as_chunks_mut().0, weights));
-        let mut softmaxes = [[ZERO_VECTOR; 2]; MAX_TILES_PER_GROUP];
+        let mut softmaxes = [[ZERO_VECTOR; 2]; MAX_QUERY_TILES_PER_GROUP];
         dispatch!(self.isa, _simd => for (tile, count) in self.kv_lens.iter().enumerate() {
             softmaxes[tile] = softmax(&mut weights[tile][..*count]);
         });
@@ -71,10 +71,10 @@ impl<T: KvElement> MlaKvSplit<'_, T> {
     fn compute_scores<S: Simd>(
         &self,
         simd: S,
-        queries: &[AlignedVector],
-        panel: &mut [[AlignedVector; KEY_PANEL_TOKENS]],
-        sums: &mut [[ChannelPairs; KEY_PANEL_TOKENS]],
-        scores: &mut [[AlignedVector; MLA_KV_SPLIT_TOKENS]],
+        queries: &[CacheAlignedF32Lanes],
+        panel: &mut [[CacheAlignedF32Lanes; KEY_PANEL_TOKENS]],
+        sums: &mut [[EvenOddChannelVectors; KEY_PANEL_TOKENS]],
+        scores: &mut [[CacheAlignedF32Lanes; MLA_KV_SPLIT_TOKENS]],
     ) {
         let vectors = self.shape.padded_key_dim() / LANES;
         // The next rows arrive from memory while these are multiplied.
@@ -103,9 +103,9 @@ impl<T: KvElement> MlaKvSplit<'_, T> {
                         #[inline(always)]
                         |count| {
                             if let Some(row) = self.rows.get(next_row) {
-                                for at in (0..count)
-                                    .step_by(size_of::<AlignedVector>() / size_of::<[T; LANES]>())
-                                {
+                                for at in (0..count).step_by(
+                                    size_of::<CacheAlignedF32Lanes>() / size_of::<[T; LANES]>(),
+                                ) {
                                     simd.prefetch_l2(row.as_ptr().wrapping_add(next_vector + at));
                                 }
                                 next_vector += count;
@@ -134,15 +134,16 @@ impl<T: KvElement> MlaKvSplit<'_, T> {
         &self,
         simd: S,
         band: usize,
-        weights: &[[AlignedVector; MLA_KV_SPLIT_TOKENS]],
-        panel: &mut [[AlignedVector; VALUE_PANEL_TOKENS]; VALUE_BAND_VECTORS],
+        weights: &[[CacheAlignedF32Lanes; MLA_KV_SPLIT_TOKENS]],
+        panel: &mut [[CacheAlignedF32Lanes; VALUE_PANEL_TOKENS]; ATTENTION_VALUE_VECTORS_PER_PASS],
         sums: &mut [ValueBandAccumulators],
     ) {
         sums.as_flattened_mut()
-            .fill([ZERO_VECTOR; VALUE_BAND_VECTORS]);
+            .fill([ZERO_VECTOR; ATTENTION_VALUE_VECTORS_PER_PASS]);
         // The last vector stands in for a missing one.
-        let vectors: [usize; VALUE_BAND_VECTORS] = std::array::from_fn(|at| {
-            (band * VALUE_BAND_VECTORS + at).min(self.shape.padded_key_dim() / LANES - 1)
+        let vectors: [usize; ATTENTION_VALUE_VECTORS_PER_PASS] = std::array::from_fn(|at| {
+            (band * ATTENTION_VALUE_VECTORS_PER_PASS + at)
+                .min(self.shape.padded_key_dim() / LANES - 1)
         });
         for (first, rows) in (0..)
             .step_by(VALUE_PANEL_TOKENS)

@@ -120,7 +120,7 @@ fn an_abandoned_transfer_loses_its_room() {
     assert_eq!(bench.put(2), [(1, "begun")]);
     let repeated = bench.send(1, 0..total - 9);
     assert_eq!(repeated, Ok(Some(TuningResponse::Stored { base: None })));
-    assert_eq!(bench.after(ADAPTER_PART_TIMEOUT), [(2, "stored")]);
+    assert_eq!(bench.after(PARTIAL_ADAPTER_EVICTION_GRACE), [(2, "stored")]);
     assert_eq!(
         bench.send(1, total - 9..total),
         Ok(Some(TuningResponse::Missing))

@@ -12,10 +12,10 @@ use crate::{startup, values};
 const ALL_REDUCE_CHECK_SHAPES: [[usize; 2]; 2] = [[1, 7], [2, 1 << 18]];
 
 /// The all-reduces whose memory is measured. The driver counts in units of 2 MiB.
-const MEASURED_ALL_REDUCES: u64 = 64;
+const MEMORY_PROBE_ALL_REDUCES: u64 = 64;
 
 /// No NCCL takes more for a call in a graph. Anything beyond was taken by another process on the GPU.
-const MAX_NCCL_CALL_BYTES: u64 = 3 << 20;
+const MAX_NCCL_GRAPH_OVERHEAD_BYTES: u64 = 3 << 20;
 
 /// Fails unless all ranks all-reduce and gather correctly.
 pub fn check_collectives(communicators: &[NcclCommunicator]) -> Result<(), Error> {
@@ -103,15 +103,15 @@ impl NcclCommunicator {
             || cuda::memory_stats(self.gpu().device_name).map_or(0, |memory| memory.free_bytes);
         let mut graphs = Vec::new();
         let mut used_bytes = Vec::new();
-        for extra_all_reduces in [0, 0, MEASURED_ALL_REDUCES] {
+        for extra_all_reduces in [0, 0, MEMORY_PROBE_ALL_REDUCES] {
             let before = free();
             graphs.push(self.capture_graph(extra_all_reduces)?);
             used_bytes.push(before.saturating_sub(free()));
         }
         let bytes_each = used_bytes[2]
             .saturating_sub(used_bytes[1])
-            .div_ceil(MEASURED_ALL_REDUCES);
-        Some(bytes_each.min(MAX_NCCL_CALL_BYTES * self.rounds().count() as u64))
+            .div_ceil(MEMORY_PROBE_ALL_REDUCES);
+        Some(bytes_each.min(MAX_NCCL_GRAPH_OVERHEAD_BYTES * self.rounds().count() as u64))
     }
 
     /// Captures, replays and checks a graph with one or more all-reduces and a gather. Its token is the number to

@@ -8,7 +8,7 @@ use cubecl::prelude::*;
 
 use crate::cuda::gpu::MIN_LOGIT;
 use crate::cuda::radix::{
-    LOADS_IN_FLIGHT, bin_of_thread, block_broadcast, find_crossing, matches_prefix,
+    MEMORY_LOADS_IN_FLIGHT, bin_of_thread, block_broadcast, find_crossing, matches_prefix,
     open_bits_after_digit,
 };
 use crate::cuda::rows::block_reduce_sum;
@@ -43,17 +43,17 @@ pub fn logits_to_weights(
 ) -> f32 {
     let (start, step) = (CUBE_POS * vocab_size, CUBE_DIM as usize);
     let mut sum = 0.0f32;
-    for first in range_stepped(UNIT_POS as usize, vocab_size, LOADS_IN_FLIGHT * step) {
-        let mut logits = Array::<f32>::new(LOADS_IN_FLIGHT);
+    for first in range_stepped(UNIT_POS as usize, vocab_size, MEMORY_LOADS_IN_FLIGHT * step) {
+        let mut logits = Array::<f32>::new(MEMORY_LOADS_IN_FLIGHT);
         #[unroll]
-        for load in 0..LOADS_IN_FLIGHT {
+        for load in 0..MEMORY_LOADS_IN_FLIGHT {
             logits[load] = MIN_LOGIT;
             if first + load * step < vocab_size {
                 logits[load] = work[start + first + load * step];
             }
         }
         #[unroll]
-        for load in 0..LOADS_IN_FLIGHT {
+        for load in 0..MEMORY_LOADS_IN_FLIGHT {
             let exact = ((logits[load] - largest) / temperature).exp();
             let weight = select(logits[load] > MIN_LOGIT && exact >= min_p, exact, 0.0);
             if first + load * step < vocab_size {
@@ -174,17 +174,17 @@ fn histogram_row(
     #[comptime] warp_size: usize,
 ) {
     let (start, step) = (CUBE_POS * vocab_size, CUBE_DIM as usize);
-    for first in range_stepped(UNIT_POS as usize, vocab_size, LOADS_IN_FLIGHT * step) {
-        let mut weights = Array::<f32>::new(LOADS_IN_FLIGHT);
+    for first in range_stepped(UNIT_POS as usize, vocab_size, MEMORY_LOADS_IN_FLIGHT * step) {
+        let mut weights = Array::<f32>::new(MEMORY_LOADS_IN_FLIGHT);
         #[unroll]
-        for load in 0..LOADS_IN_FLIGHT {
+        for load in 0..MEMORY_LOADS_IN_FLIGHT {
             weights[load] = 0.0;
             if first + load * step < vocab_size {
                 weights[load] = work[start + first + load * step];
             }
         }
         #[unroll]
-        for load in 0..LOADS_IN_FLIGHT {
+        for load in 0..MEMORY_LOADS_IN_FLIGHT {
             add_to_histogram(bins, weights[load], threshold, open_bits, warp_size);
         }
     }

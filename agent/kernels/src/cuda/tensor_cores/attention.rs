@@ -21,12 +21,12 @@ use burn::tensor::DType;
 use self::layout::{
     FlashAttentionShape, FlashAttentionTiling, MAX_WARP_KEY_DIM, MAX_WARP_VALUE_DIM,
 };
-use super::{CudaKernelSource, SM_COUNT};
-use crate::cuda::attention::{AttentionShape, PriorAttentionState};
+use super::{ASSUMED_SM_COUNT, CudaKernelSource};
+use crate::cuda::attention::{AttentionShape, PriorKeysAttentionResult};
 use crate::cuda::check::KernelCheckKey;
 use crate::cuda::gpu::{GpuBuffer, grid};
 use crate::cuda::kv_cache::{BlockTable, GpuKvCache};
-use crate::ledger;
+use crate::gpu_counters;
 
 /// How finely the tiles of a step are cut along their KV splits.
 #[derive(Clone, Copy)]
@@ -60,7 +60,7 @@ impl GpuKvCache {
         scale: f32,
         queries: &GpuBuffer,
         block_table: &BlockTable,
-        prior: Option<&PriorAttentionState>,
+        prior: Option<&PriorKeysAttentionResult>,
     ) -> (GpuBuffer, GpuBuffer) {
         let policy = KvSplitPolicy::fill_gpu(&shape.flash_tiling(block_table.block_size));
         self.flash_attend_with(policy, shape, scale, queries, block_table, prior)
@@ -73,7 +73,7 @@ impl GpuKvCache {
         scale: f32,
         queries: &GpuBuffer,
         block_table: &BlockTable,
-        prior: Option<&PriorAttentionState>,
+        prior: Option<&PriorKeysAttentionResult>,
     ) -> (GpuBuffer, GpuBuffer) {
         let gpu = &self.gpu;
         let rows = block_table.rows;
@@ -125,7 +125,7 @@ impl GpuKvCache {
         let [prior_lse, prior_values] = prior_buffers.map(|buffer| buffer.unwrap_or(queries));
         let table = &block_table.buffer;
         block_table.record_reads(self.slot_len * self.dtype.size());
-        ledger::record_traffic(queries.bytes, out.bytes);
+        gpu_counters::record_traffic(queries.bytes, out.bytes);
         // SAFETY: the block table names only slots of this cache, no row has more than `max_keys`, and `queries` has
         // its rows.
         unsafe {
@@ -174,7 +174,7 @@ impl AttentionShape {
             value_dim: self.value_dim,
             kv_block_size: block_size,
         };
-        FlashAttentionTiling::new(sizes, SM_COUNT)
+        FlashAttentionTiling::new(sizes, ASSUMED_SM_COUNT)
     }
 }
 
@@ -190,8 +190,8 @@ impl KvSplitPolicy {
 
     fn fill_gpu(tiling: &FlashAttentionTiling) -> Self {
         Self {
-            target_blocks: SM_COUNT * tiling.blocks_per_sm(),
-            wave_blocks: SM_COUNT,
+            target_blocks: ASSUMED_SM_COUNT * tiling.blocks_per_sm(),
+            wave_blocks: ASSUMED_SM_COUNT,
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use burn::tensor::DType;
 
-use super::{CudaKernelSource, SM_COUNT};
+use super::{ASSUMED_SM_COUNT, CudaKernelSource};
 use crate::cuda::check::{KernelCheckKey, compare, seeded_values};
 use crate::cuda::gpu::{GpuBuffer, grid};
 use crate::cuda::kv_cache::{BlockTable, GpuKvCache};
@@ -94,10 +94,10 @@ impl GpuKvCache {
 fn blocks_per_row(rows: usize, max_keys: usize) -> usize {
     let enough = max_keys
         .div_ceil(MIN_THREAD_BLOCK_KEYS)
-        .min((8 * SM_COUNT).div_ceil(rows));
+        .min((8 * ASSUMED_SM_COUNT).div_ceil(rows));
     let is_balanced = |parts: &usize| {
         let blocks = parts * rows;
-        100 * blocks >= 85 * blocks.next_multiple_of(SM_COUNT)
+        100 * blocks >= 85 * blocks.next_multiple_of(ASSUMED_SM_COUNT)
     };
     (enough..=max_keys.div_ceil(INDEXER_KEYS_PER_STAGE))
         .find(is_balanced)

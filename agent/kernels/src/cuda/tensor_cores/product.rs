@@ -12,25 +12,25 @@ mod layout;
 
 use burn::tensor::Tensor;
 
-use self::layout::{MATMUL_TILE_OUTPUTS, MatmulShape, SplitKLayout, busy_tiles};
-use super::{CudaKernelSource, SM_COUNT};
+use self::layout::{MATMUL_TILE_OUTPUTS, MatmulWeightShape, SplitKLayout, busy_tiles};
+use super::{ASSUMED_SM_COUNT, CudaKernelSource};
 use crate::cuda::gpu::{GpuBuffer, grid};
-use crate::cuda::linear::{EpilogueArgs, MatmulEpilogue, RowMapping};
-use crate::cuda::matrix::{GpuMatrix, WEIGHTS_PER_PACK, WeightEncoding, stored_rows};
-use crate::{LinearInput, ledger};
+use crate::cuda::linear::{EpilogueArgs, MatmulEpilogue, RowToMatrixMapping};
+use crate::cuda::matrix::{GpuMatrix, WEIGHTS_PER_THREAD_LOAD, WeightEncoding, stored_rows};
+use crate::{LinearInput, gpu_counters};
 
 /// The bits of a row of weights in one stage of the kernel's pipeline.
 const WEIGHT_BITS_PER_STAGE: usize = 512;
 /// The most words that the sums of a row's inputs take in a stage.
-const MAX_INPUT_SUM_WORDS: usize = 8;
+const ACTIVATION_SUM_WORDS_PER_STAGE: usize = 8;
 /// The threads in a block of the kernels before and after the matmul. `product.cu` gets it as a macro of this name.
 const THREADS: usize = 256;
 /// The thread blocks that prepare the input, if it has enough elements. That many are always balanced.
-const INPUT_CAST_THREAD_BLOCKS: usize = 6 * SM_COUNT;
+const INPUT_CAST_THREAD_BLOCKS: usize = 6 * ASSUMED_SM_COUNT;
 
 /// How the rows of a matmul are divided into tiles.
-struct MatmulTiles<'a> {
-    /// See [`RowMapping::Tiles`].
+struct MatmulRowTiling<'a> {
+    /// See [`RowToMatrixMapping::Tiles`].
     table: Option<&'a GpuBuffer>,
     tiles: usize,
     /// The rows of the result for each row of the input.
@@ -87,7 +87,7 @@ impl GpuMatrix {
     pub(in crate::cuda) fn matmul_on_tensor_cores(
         &self,
         x: LinearInput,
-        mapping: RowMapping<'_>,
+        mapping: RowToMatrixMapping<'_>,
         epilogue: MatmulEpilogue,
         tile_rows: usize,
         whole_columns: Option<usize>,
@@ -96,7 +96,7 @@ impl GpuMatrix {
         let encoding = self.encoding;
         let [input_rows, width] = x.rows.dims();
         assert!(width >= self.inputs, "a row has all inputs");
-        let MatmulTiles {
+        let MatmulRowTiling {
             table,
             tiles,
             repeats,
@@ -133,7 +133,7 @@ impl GpuMatrix {
         let cast_input = gpu.empty(input_rows * padded_inputs * encoding.bits().max(16) / 32);
         // The kernel reads the input sums a stage ahead. Only offsets need them.
         let input_sums = if has_offsets(encoding) {
-            gpu.empty(input_rows * (stages + 1) * MAX_INPUT_SUM_WORDS)
+            gpu.empty(input_rows * (stages + 1) * ACTIVATION_SUM_WORDS_PER_STAGE)
         } else {
             cast_input.clone()
         };
@@ -144,7 +144,7 @@ impl GpuMatrix {
         };
         let listed_rows = table.map_or(rows, |_| tiles * tile_rows);
         let weight_bytes = self.bytes() / self.matrices * self.matrices.min(rows);
-        ledger::record_traffic(
+        gpu_counters::record_traffic(
             weight_bytes + x.bytes + residual.as_ref().map_or(0, |buffer| buffer.bytes),
             out.bytes,
         );
@@ -213,21 +213,21 @@ impl GpuMatrix {
 
     fn plan_tiles<'a>(
         &self,
-        mapping: RowMapping<'a>,
+        mapping: RowToMatrixMapping<'a>,
         input_rows: usize,
         tile_rows: usize,
-    ) -> MatmulTiles<'a> {
+    ) -> MatmulRowTiling<'a> {
         match mapping {
-            RowMapping::RoundRobin => {
+            RowToMatrixMapping::RoundRobin => {
                 let tiles = (input_rows / self.matrices).div_ceil(tile_rows) * self.matrices;
-                MatmulTiles {
+                MatmulRowTiling {
                     table: None,
                     tiles,
                     repeats: 1,
                     layout: self.matmul_shape(false).layout(tiles),
                 }
             }
-            RowMapping::Tiles {
+            RowToMatrixMapping::Tiles {
                 table,
                 tile_rows: table_tile_rows,
                 repeats,
@@ -236,7 +236,7 @@ impl GpuMatrix {
                 assert_eq!(table_tile_rows, tile_rows, "the table is for this kernel");
                 let busy_tiles = busy_tiles(self.matrices, mean_rows, tile_rows);
                 let layout = self.matmul_shape(true).layout_for_about(busy_tiles);
-                MatmulTiles {
+                MatmulRowTiling {
                     table: Some(table),
                     tiles: table.bytes / 4 / (1 + table_tile_rows),
                     repeats,
@@ -249,7 +249,7 @@ impl GpuMatrix {
     /// The struct of sizes that all kernels of `product.cu` take, field by field.
     fn kernel_sizes(&self, launch: MatmulLaunch) -> Vec<usize> {
         let half = self.outputs.div_ceil(2);
-        let stored_inputs = self.row_packs() * WEIGHTS_PER_PACK;
+        let stored_inputs = self.row_packs() * WEIGHTS_PER_THREAD_LOAD;
         let float_bits = |number: Option<f32>| number.unwrap_or(0.0).to_bits() as usize;
         vec![
             launch.rows,
@@ -278,8 +278,8 @@ impl GpuMatrix {
         ]
     }
 
-    fn matmul_shape(&self, has_tile_table: bool) -> MatmulShape {
-        MatmulShape {
+    fn matmul_shape(&self, has_tile_table: bool) -> MatmulWeightShape {
+        MatmulWeightShape {
             outputs: self.outputs,
             inputs: self.inputs,
             bits: self.encoding.bits(),

@@ -138,7 +138,7 @@ fn one_block_for_all_splits_gives_the_same_bits_as_a_block_for_each() {
         let first_row = |rows| {
             let x = matrix(&ops, [rows, 770], 2);
             values(match outputs {
-                5 => linear.forward_onto(x, matrix(&ops, [rows, outputs], 3)),
+                5 => linear.forward_add_residual(x, matrix(&ops, [rows, outputs], 3)),
                 _ => linear.forward_swiglu(&ops, x.into(), None),
             })
         };
@@ -155,10 +155,10 @@ fn a_batch_with_both_whole_and_split_columns_gives_the_bits_of_a_single_row() {
     let linear = coded(&ops, WeightEncoding::Bf16, shape);
     let x = matrix(&ops, [rows, inputs], 2);
     let residual = matrix(&ops, [rows, outputs], 3);
-    let all = values(linear.forward_onto(x.clone(), residual.clone()));
+    let all = values(linear.forward_add_residual(x.clone(), residual.clone()));
     for row in [0, 1000, rows - 1] {
         let own = |all: &Tensor<2>| all.clone().slice(s![row..row + 1, ..]);
-        let alone = linear.forward_onto(own(&x), own(&residual));
+        let alone = linear.forward_add_residual(own(&x), own(&residual));
         assert_eq!(values(alone), all[row * outputs..][..outputs]);
     }
 }

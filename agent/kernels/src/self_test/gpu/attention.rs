@@ -12,7 +12,7 @@ use crate::host::top_k_indexes;
 use crate::sparse::SparseKvCache;
 use crate::{
     AttentionMetadata, BLOCK_TOKENS, DeviceOps, GqaShape, KvCache, KvCacheFormat, LayerNorm,
-    MlaProjections, MlaShape, QkNorms, SequenceSpan, sequence_span, values,
+    MlaProjectedInputs, MlaShape, QkNorms, SequenceSpan, sequence_span, values,
 };
 
 /// With more than 1,024 keys, a KV split has several tiles.
@@ -55,7 +55,7 @@ impl GpuSelfTest<'_> {
                     latent.rope_dim / 2,
                     |ops, format, blocks| ops.new_mla_cache(shape, format, blocks),
                     |ops, cache, metadata, rows, seed| {
-                        let parts = MlaProjections {
+                        let parts = MlaProjectedInputs {
                             queries: seeded_tensor(ops, [rows, heads, latent.query_dim()], seed),
                             absorbed: seeded_tensor(ops, [rows, heads, shape.value_dim], seed + 1),
                             kv: seeded_tensor(ops, [rows, shape.key_dim], seed + 2),

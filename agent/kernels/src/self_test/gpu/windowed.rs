@@ -4,7 +4,7 @@ use izar_formats::model::config::WindowedAttentionSpec;
 
 use super::{F32_SUM_TOLERANCE, GpuSelfTest, SelfTestResult, compression_ratio, seeded_tensor};
 use crate::cuda::check::{compare, seeded_values};
-use crate::cuda::{BlockTable, GpuKvCache, RopeMode};
+use crate::cuda::{BlockTable, GpuKvCache, InPlaceRopeOp};
 use crate::host::streams::{HyperConnectionWeights, add_memory};
 use crate::host::{RopeAngles, add_scaled, entries, rms_norm};
 use crate::sparse::SparseKvCache;
@@ -76,7 +76,7 @@ impl GpuSelfTest<'_> {
         compare(&values(got), &expected.concat(), F32_SUM_TOLERANCE)
     }
 
-    /// Checks every [`RopeMode`].
+    /// Checks every [`InPlaceRopeOp`].
     pub(super) fn check_rope_modes(&self) -> SelfTestResult {
         let heads = self.layer.heads;
         let dim = self.layer.head_dim();
@@ -89,14 +89,14 @@ impl GpuSelfTest<'_> {
             .tensor(numbers, [TEST_STEP_ROWS, 2 * frequencies.len()]);
         let norm_weight = seeded_tensor(self.gpu_ops, [dim], 2);
         for (mode, norm) in [
-            (RopeMode::Forward, None),
-            (RopeMode::Inverse, None),
+            (InPlaceRopeOp::Forward, None),
+            (InPlaceRopeOp::Inverse, None),
             (
-                RopeMode::NormThenForward(TEST_NORM_EPSILON, None),
+                InPlaceRopeOp::NormThenForward(TEST_NORM_EPSILON, None),
                 Some(vec![1.0; dim]),
             ),
             (
-                RopeMode::NormThenForward(TEST_NORM_EPSILON, Some(&norm_weight)),
+                InPlaceRopeOp::NormThenForward(TEST_NORM_EPSILON, Some(&norm_weight)),
                 Some(seeded_values(dim, 2)),
             ),
         ] {
@@ -108,7 +108,7 @@ impl GpuSelfTest<'_> {
             }
             for (row, angles) in expected.chunks_mut(heads * dim).zip(&angles) {
                 match mode {
-                    RopeMode::Inverse => angles.inverse().rotate(row, dim),
+                    InPlaceRopeOp::Inverse => angles.inverse().rotate(row, dim),
                     _ => angles.rotate(row, dim),
                 }
             }

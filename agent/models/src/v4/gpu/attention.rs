@@ -2,7 +2,7 @@
 //! them.
 
 use burn::tensor::Tensor;
-use izar_kernels::cuda::{BlockTable, Gpu, GpuKvCache, RopeMode};
+use izar_kernels::cuda::{BlockTable, Gpu, GpuKvCache, InPlaceRopeOp};
 use izar_kernels::sparse::SparseKvCache;
 use izar_kernels::{KvCacheFormat, LinearInput, PerHeadLinear};
 use izar_sizing::LookbackWindow;
@@ -10,7 +10,7 @@ use izar_sizing::LookbackWindow;
 use super::V4GpuForward;
 use super::layout::V4GpuStepLayout;
 use super::pages::WindowPageAllocator;
-use crate::v4::V4Layer;
+use crate::v4::V4DecoderLayer;
 use crate::v4::attention::V4Attention;
 use crate::v4::compressor::{CompressedKvCache, IndexerKeyCache, IndexerKeySource, KvCompressor};
 use crate::v4::vector::HostDeviceVector;
@@ -44,7 +44,7 @@ impl V4GpuLayerState {
         gpu: &Gpu,
         pages: &WindowPageAllocator,
         format: KvCacheFormat,
-        layer: &mut V4Layer,
+        layer: &mut V4DecoderLayer,
     ) -> Self {
         let kv_cache = |lookback: LookbackWindow, format, width| {
             GpuKvCache::new(
@@ -158,7 +158,7 @@ impl V4GpuForward<'_> {
                     &mut queries,
                     indexer_spec.head_dim,
                     angles,
-                    RopeMode::Forward,
+                    InPlaceRopeOp::Forward,
                 );
                 let queries = queries.reshape([rows, indexer_spec.heads, indexer_spec.head_dim]);
                 let candidates = self.candidates.as_ref().unwrap_or(visible_entries);
@@ -220,15 +220,15 @@ impl V4GpuForward<'_> {
         let rows = angles.dims()[0];
         let mut queries = attention.query_up.forward(query_latent);
         let mode = if attention.has_head_norm {
-            RopeMode::NormThenForward(self.model.config.norm_epsilon, None)
+            InPlaceRopeOp::NormThenForward(self.model.config.norm_epsilon, None)
         } else {
-            RopeMode::Forward
+            InPlaceRopeOp::Forward
         };
         gpu.rope_in_place(&mut queries, shape.key_dim, angles, mode);
         let queries = queries.reshape([rows, shape.heads, shape.key_dim]);
         let sinks = attention.sinks.tensor.clone();
         let mut heads = GpuKvCache::attend_with_sinks(shape, queries, sinks, sources).flatten(1, 2);
-        gpu.rope_in_place(&mut heads, shape.key_dim, angles, RopeMode::Inverse);
+        gpu.rope_in_place(&mut heads, shape.key_dim, angles, InPlaceRopeOp::Inverse);
 
         let group_dim = shape.heads * shape.key_dim / output.groups;
         let groups = heads.reshape([rows, output.groups, group_dim]);
@@ -261,7 +261,8 @@ impl V4GpuForward<'_> {
         norm: &HostDeviceVector,
         angles: &Tensor<2>,
     ) {
-        let mode = RopeMode::NormThenForward(self.model.config.norm_epsilon, Some(&norm.tensor));
+        let mode =
+            InPlaceRopeOp::NormThenForward(self.model.config.norm_epsilon, Some(&norm.tensor));
         self.gpu.rope_in_place(keys, norm.len(), angles, mode);
     }
 }

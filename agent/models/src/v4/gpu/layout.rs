@@ -73,7 +73,7 @@ impl<'a> V4GpuStepLayout<'a> {
             .batch
             .chunks
             .iter()
-            .map(|chunk| chunk.start + chunk.tokens);
+            .map(|chunk| chunk.start + chunk.token_count);
         let mut inputs = HostStepInputs {
             tokens: rows.iter().map(|row| row.token).collect(),
             row_floats: vec![

@@ -11,7 +11,7 @@ use izar_formats::model::config::DecoderConfig;
 use izar_sizing::LookbackWindow;
 
 use crate::SequenceChunk;
-use crate::state::{SequenceStates, StateChange};
+use crate::state::{SequenceStateChange, SequenceStateStore};
 
 /// The page pools of a model, one for each lookback window.
 pub struct WindowPageAllocator(BTreeMap<LookbackWindow, WindowPagePool>);
@@ -27,7 +27,7 @@ pub struct WindowPageTable {
 struct WindowPagePool {
     page_count: usize,
     free: Arc<Mutex<Vec<usize>>>,
-    page_tables: SequenceStates<WindowPageTable>,
+    page_tables: SequenceStateStore<WindowPageTable>,
 }
 
 struct WindowPage {
@@ -57,7 +57,7 @@ impl WindowPageAllocator {
         self.0[&lookback].page_count
     }
 
-    pub fn apply(&mut self, changes: &[StateChange]) {
+    pub fn apply(&mut self, changes: &[SequenceStateChange]) {
         self.0
             .values_mut()
             .for_each(|pool| pool.page_tables.apply(changes));
@@ -101,14 +101,14 @@ impl WindowPagePool {
         Self {
             page_count,
             free: Arc::new(Mutex::new((0..page_count).collect())),
-            page_tables: SequenceStates::default(),
+            page_tables: SequenceStateStore::default(),
         }
     }
 
     fn advance(&mut self, lookback: LookbackWindow, chunk: &SequenceChunk) -> WindowPageTable {
         let mut page_table =
             WindowPageTable::clone(&self.page_tables.state_before(&chunk.state, chunk.start));
-        let end = chunk.start + chunk.tokens;
+        let end = chunk.start + chunk.token_count;
         let count = end.div_ceil(lookback.page_tokens()) - page_table.skipped_pages;
         page_table.pages.resize_with(count, || self.allocate());
         let table_after = |length| page_table.needed_after(lookback, length);
@@ -181,7 +181,7 @@ mod tests {
             let name = [checkpoint as u8; 16];
             if step % 5 < 2 && !saved[checkpoint].is_empty() {
                 pool.page_tables
-                    .apply(&[StateChange::Restore(prompt as u64, name)]);
+                    .apply(&[SequenceStateChange::Restore(prompt as u64, name)]);
                 sequences[prompt] = saved[checkpoint].clone();
             }
             let mut batch = ForwardBatch::default();
@@ -201,7 +201,7 @@ mod tests {
                 );
             }
             let mark = (batch.chunks[prompt].start + 1).next_multiple_of(BLOCK_TOKENS);
-            batch.chunks[prompt].state.saves = vec![(mark, name)];
+            batch.chunks[prompt].state.checkpoints_to_save = vec![(mark, name)];
             saved[checkpoint] = sequences[prompt][..mark].to_vec();
 
             let trails: Vec<_> = batch

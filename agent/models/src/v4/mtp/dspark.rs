@@ -12,9 +12,9 @@ use izar_kernels::host::rms_norm;
 
 use super::{DraftLayerStack, DraftStackInput, DraftTargetModel};
 use crate::layers::{AxisShard, EmbeddingAndLmHead, LayerLoader};
-use crate::state::SequenceStates;
+use crate::state::SequenceStateStore;
 use crate::v4::streams::ResidualStreams;
-use crate::v4::windows::{SequenceWindows, StepWindowUpdate};
+use crate::v4::windows::{SequenceLookbackRows, StepWindowUpdate};
 use crate::v4::{V4Decoder, V4TokenRow};
 use crate::{Error, ForwardBatch};
 
@@ -80,7 +80,7 @@ impl DSparkProposer {
         &mut self,
         target: &impl DraftTargetModel,
         stack: &DraftLayerStack,
-        states: &SequenceStates<SequenceWindows>,
+        states: &SequenceStateStore<SequenceLookbackRows>,
         batch: &ForwardBatch,
         depth: usize,
     ) -> Tensor<2> {
@@ -99,8 +99,11 @@ impl DSparkProposer {
         let rows: Vec<_> = sequences.map(|id| first_rows[&id] + depth).collect();
         let ops = &target.decoder().ops;
         let previous_tokens = self.markov_head.embed(ops, &batch.tokens, None);
-        self.markov_head
-            .logits_onto(ops, previous_tokens, ops.select_rows(logits.clone(), &rows))
+        self.markov_head.logits_add_shard(
+            ops,
+            previous_tokens,
+            ops.select_rows(logits.clone(), &rows),
+        )
     }
 
     pub fn weight_bytes(&self) -> usize {
@@ -111,7 +114,7 @@ impl DSparkProposer {
         &self,
         target: &impl DraftTargetModel,
         stack: &DraftLayerStack,
-        states: &SequenceStates<SequenceWindows>,
+        states: &SequenceStateStore<SequenceLookbackRows>,
         batch: &ForwardBatch,
     ) -> DraftBlockLogits {
         let model = target.decoder();

@@ -10,21 +10,21 @@ use izar_kernels::{Linear, values};
 
 use super::{DraftLayerStack, DraftStackInput, DraftTargetModel};
 use crate::layers::{AxisShard, LayerLoader};
-use crate::state::SequenceStates;
+use crate::state::SequenceStateStore;
 use crate::v4::streams::ResidualStreams;
-use crate::v4::windows::{SequenceWindows, StepWindowUpdate};
+use crate::v4::windows::{SequenceLookbackRows, StepWindowUpdate};
 use crate::v4::{V4Decoder, V4TokenRow};
 use crate::{Error, ForwardBatch};
 
 /// Indexes into a sequence's windows: its last streams, and the keys of the layer.
-const STREAMS_WINDOW_INDEX: usize = 0;
-const KEYS_WINDOW_INDEX: usize = 1;
+const RESIDUAL_STREAMS_WINDOW_INDEX: usize = 0;
+const ATTENTION_KEYS_WINDOW_INDEX: usize = 1;
 
 pub struct NextTokenProposer {
     embedding_proj: NormedProjection,
     streams_proj: NormedProjection,
     /// The state of each sequence of a round, after its proposals so far.
-    round_windows: HashMap<u64, SequenceWindows>,
+    round_windows: HashMap<u64, SequenceLookbackRows>,
 }
 
 struct NormedProjection {
@@ -84,7 +84,7 @@ impl NextTokenProposer {
         &mut self,
         target: &impl DraftTargetModel,
         stack: &DraftLayerStack,
-        states: &SequenceStates<SequenceWindows>,
+        states: &SequenceStateStore<SequenceLookbackRows>,
         batch: &ForwardBatch,
         depth: usize,
     ) -> Tensor<2> {
@@ -92,16 +92,16 @@ impl NextTokenProposer {
         let mut sequence_windows = Vec::new();
         for chunk in &batch.chunks {
             let mut state = match depth {
-                0 => SequenceWindows::clone(&states.state_before(&chunk.state, chunk.start)),
+                0 => SequenceLookbackRows::clone(&states.state_before(&chunk.state, chunk.start)),
                 _ => self.round_windows[&chunk.state.sequence].clone(),
             };
             // After a single token there are no keys yet.
-            state.resize(KEYS_WINDOW_INDEX + 1, Vec::new());
+            state.resize(ATTENTION_KEYS_WINDOW_INDEX + 1, Vec::new());
             sequence_windows.push(state);
         }
         let previous_streams: Vec<_> = sequence_windows
             .iter()
-            .map(|state| &state[STREAMS_WINDOW_INDEX][0][..])
+            .map(|state| &state[RESIDUAL_STREAMS_WINDOW_INDEX][0][..])
             .collect();
         let rows = model.token_rows(batch);
         let input = self.project_input(model, &rows, previous_streams.concat());
@@ -112,7 +112,7 @@ impl NextTokenProposer {
             windows: vec![
                 sequence_windows
                     .iter()
-                    .map(|state| &state[KEYS_WINDOW_INDEX][..])
+                    .map(|state| &state[ATTENTION_KEYS_WINDOW_INDEX][..])
                     .collect(),
             ],
         };
@@ -125,10 +125,10 @@ impl NextTokenProposer {
             .chunks(width)
             .zip(keys.chunks(attention.shape.key_dim));
         for (state, (streams, key)) in sequence_windows.iter_mut().zip(new) {
-            state[STREAMS_WINDOW_INDEX] = vec![Arc::from(streams)];
-            state[KEYS_WINDOW_INDEX].push(Arc::from(key));
-            if state[KEYS_WINDOW_INDEX].len() == attention.window_tokens {
-                state[KEYS_WINDOW_INDEX].remove(0);
+            state[RESIDUAL_STREAMS_WINDOW_INDEX] = vec![Arc::from(streams)];
+            state[ATTENTION_KEYS_WINDOW_INDEX].push(Arc::from(key));
+            if state[ATTENTION_KEYS_WINDOW_INDEX].len() == attention.window_tokens {
+                state[ATTENTION_KEYS_WINDOW_INDEX].remove(0);
             }
         }
         let sequences = batch.chunks.iter().map(|chunk| chunk.state.sequence);

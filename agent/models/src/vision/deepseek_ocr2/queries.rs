@@ -9,8 +9,8 @@ use burn::tensor::{Tensor, activation, s};
 use izar_formats::model::config::RopeScaling;
 use izar_formats::model::vision::NormKind;
 use izar_formats::model::vision::deepseek_ocr2::{
-    DeepSeekOcr2VisionConfig, OcrQwen2Config, PROJECTOR_TENSOR, QWEN2_TENSOR_PREFIX,
-    SPATIAL_MERGE_SIZE, VIEW_SIDES_AND_QUERIES,
+    DeepSeekOcr2VisionConfig, OCR_VIEW_SIDES_QUERY_TENSORS, OcrQwen2Config, PROJECTOR_TENSOR,
+    QWEN2_TENSOR_PREFIX, SPATIAL_MERGE_SIZE,
 };
 use izar_kernels::host::add_scaled;
 use izar_kernels::reference::ReferenceRope;
@@ -53,7 +53,7 @@ impl OcrQueryEncoder {
             norm_epsilon,
             ..
         } = tower.qwen;
-        let queries = VIEW_SIDES_AND_QUERIES.map(|(side, name)| {
+        let queries = OCR_VIEW_SIDES_QUERY_TENSORS.map(|(side, name)| {
             loader.read_f32(name, &[(side / SPATIAL_MERGE_SIZE).pow(2), hidden_size])
         });
         let layers = (0..config.layers).into_par_iter();
@@ -112,7 +112,7 @@ impl OcrQueryEncoder {
                 |x| {
                     layer
                         .mlp
-                        .forward_onto(ops, layer.mlp_norm.forward(ops, x.clone()), x)
+                        .forward_add_residual(ops, layer.mlp_norm.forward(ops, x.clone()), x)
                 },
             );
             x = next.await;

@@ -5,7 +5,7 @@
 //!
 //! Sources: DeepSeek-V3 (2024), section 2.2; transformers, `MtpLayer`; vLLM 0.35.0.
 
-use super::keys::{self, ConfigKeys};
+use super::keys::{self, TrackedConfigObject};
 use super::tensors::TensorSpecList;
 use super::{AttentionSpec, DecoderConfig, FeedForwardSpec, LayerSpec, ResidualKind, TensorSpec};
 use crate::model::Error;
@@ -59,7 +59,7 @@ impl DraftLayerConfig {
     /// Reads the draft layers that the `config.json` of `config` declares. Fails if it declares none.
     pub fn from_json(file: &str, text: &[u8], config: &DecoderConfig) -> Result<Self, Error> {
         let map = keys::parse_object(file, text)?;
-        let outer = ConfigKeys::new(file, String::new(), &map);
+        let outer = TrackedConfigObject::new(file, String::new(), &map);
         let keys = outer.object("text_config")?.unwrap_or(outer);
         let draft = (config.family.layout.read_draft)(&keys, config)?;
         draft.ok_or_else(|| Error::Format {
@@ -125,7 +125,7 @@ impl DraftLayerConfig {
 
 /// Reads the draft layer of a family with the standard layout.
 pub(super) fn read_standard(
-    keys: &ConfigKeys<'_>,
+    keys: &TrackedConfigObject<'_>,
     config: &DecoderConfig,
 ) -> Result<Option<DraftLayerConfig>, Error> {
     let mtp_layers = mtp_layer_count(keys)?;
@@ -137,7 +137,7 @@ pub(super) fn read_standard(
 }
 
 /// The number of MTP layers that the checkpoint declares.
-pub(super) fn mtp_layer_count(keys: &ConfigKeys<'_>) -> Result<usize, Error> {
+pub(super) fn mtp_layer_count(keys: &TrackedConfigObject<'_>) -> Result<usize, Error> {
     Ok(keys.size_or_zero("num_nextn_predict_layers")? + keys.size_or_zero("num_mtp_layers")?)
 }
 
@@ -164,7 +164,7 @@ fn deepseek_mtp(config: &DecoderConfig) -> DraftLayerConfig {
 
 /// Qwen3.5's draft layer has full attention.
 fn qwen_mtp(
-    keys: &ConfigKeys<'_>,
+    keys: &TrackedConfigObject<'_>,
     config: &DecoderConfig,
 ) -> Result<Option<DraftLayerConfig>, Error> {
     keys.allow_only("mtp_use_dedicated_embeddings", false)?;

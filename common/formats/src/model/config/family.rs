@@ -27,7 +27,7 @@ pub mod qwen3_5;
 use std::collections::HashSet;
 
 use super::draft::{self, DraftLayerConfig};
-use super::keys::ConfigKeys;
+use super::keys::TrackedConfigObject;
 use super::reader::ConfigReader;
 use super::tensors::TensorSpecList;
 use super::{DecoderConfig, EngramConfig, LayerSpec, ResidualKind};
@@ -77,7 +77,7 @@ pub struct CheckpointLayout {
     pub(super) list_tensors: fn(&mut TensorSpecList, &DecoderConfig),
     /// Reads the draft layers that `config.json` declares.
     pub(super) read_draft:
-        fn(&ConfigKeys<'_>, &DecoderConfig) -> Result<Option<DraftLayerConfig>, Error>,
+        fn(&TrackedConfigObject<'_>, &DecoderConfig) -> Result<Option<DraftLayerConfig>, Error>,
     /// Lists the tensors of those layers.
     pub(super) list_draft_tensors: fn(&mut TensorSpecList, &DecoderConfig, &DraftLayerConfig),
     /// Whether `config.json` may nest the keys in `text_config`, beside those of vision layers.
@@ -89,7 +89,7 @@ pub struct CheckpointLayout {
     /// Converts a vector from a safetensors checkpoint to the values that layers use. GGUF files already have those.
     pub(in crate::model) convert_values: fn(&str, &mut [f32]),
     /// Tells families with the same name in GGUF apart.
-    pub(super) matches_gguf: fn(&ConfigKeys<'_>) -> bool,
+    pub(super) matches_gguf: fn(&TrackedConfigObject<'_>) -> bool,
     /// Finds a tensor in GGUF.
     pub(in crate::model) locate_in_gguf: fn(&str) -> Option<GgufTensorRef>,
     /// Whether ggml's converter interleaves the rows of queries and keys.

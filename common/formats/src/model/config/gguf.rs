@@ -5,7 +5,7 @@
 use serde_json::{Map, Value};
 
 use super::family::{DecoderArchitecture, ModelFamily};
-use super::keys::ConfigKeys;
+use super::keys::TrackedConfigObject;
 use super::reader::{ConfigReader, layer_count};
 use super::rope::{RopeScaling, YarnParams, yarn_mscale};
 use super::{AttentionSpec, ConfigKeyNames, DecoderConfig};
@@ -49,7 +49,7 @@ impl DecoderConfig {
             Some((key.strip_prefix(&prefix)?.to_owned(), to_json(value)))
         });
         let map: Map<String, Value> = entries.collect();
-        let keys = ConfigKeys::new(name, prefix.clone(), &map);
+        let keys = TrackedConfigObject::new(name, prefix.clone(), &map);
         let matches = |family: &ModelFamily| (family.layout.matches_gguf)(&keys);
         let family = ModelFamily::find(architecture, ModelFamily::ggml_name, matches)
             .map_err(|reason| key_error("general.architecture", reason))?;
@@ -114,7 +114,7 @@ fn to_json(value: &gguf::GgufValue) -> Value {
 }
 
 fn read_rope_scaling(
-    keys: &ConfigKeys<'_>,
+    keys: &TrackedConfigObject<'_>,
     max_context: f32,
     is_mla: bool,
 ) -> Result<RopeScaling, Error> {
@@ -145,7 +145,7 @@ fn read_rope_scaling(
 }
 
 fn read_yarn(
-    keys: &ConfigKeys<'_>,
+    keys: &TrackedConfigObject<'_>,
     factor: f32,
     original_context: f32,
     is_mla: bool,

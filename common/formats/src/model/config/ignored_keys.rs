@@ -1,7 +1,7 @@
 //! Keys of `config.json` that affect the computation of no model. Each reader adds its own.
 
 /// What transformers writes about itself, about training, and about the form of its outputs.
-const IGNORED_METADATA_KEYS: &[&str] = &[
+const IGNORED_TRANSFORMERS_CONFIG_KEYS: &[&str] = &[
     "architectures",
     "attn_implementation",
     "auto_map",
@@ -67,8 +67,9 @@ const IGNORED_GENERATION_KEYS: &[&str] = &[
 
 /// Notes of fine-tuning tools, settings of the tokenizer, choices among equivalent kernels, and the sizes
 /// of DSpark, which `draft` reads.
-const IGNORED_KEY_PREFIXES: &[&str] = &["_", "dspark_", "tokenizer_", "unsloth_", "use_flash_att"];
-const IGNORED_KEY_SUFFIXES: &[&str] = &[
+const IGNORED_CONFIG_KEY_PREFIXES: &[&str] =
+    &["_", "dspark_", "tokenizer_", "unsloth_", "use_flash_att"];
+const IGNORED_CONFIG_KEY_SUFFIXES: &[&str] = &[
     "_dropout",
     "_dropout_prob",
     "_dtype",
@@ -79,12 +80,12 @@ const IGNORED_KEY_SUFFIXES: &[&str] = &[
 ];
 
 pub(super) fn is_always_ignored(key: &str) -> bool {
-    IGNORED_METADATA_KEYS.contains(&key)
+    IGNORED_TRANSFORMERS_CONFIG_KEYS.contains(&key)
         || IGNORED_GENERATION_KEYS.contains(&key)
-        || IGNORED_KEY_PREFIXES
+        || IGNORED_CONFIG_KEY_PREFIXES
             .iter()
             .any(|prefix| key.starts_with(prefix))
-        || IGNORED_KEY_SUFFIXES
+        || IGNORED_CONFIG_KEY_SUFFIXES
             .iter()
             .any(|suffix| key.ends_with(suffix))
 }

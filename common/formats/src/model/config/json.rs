@@ -4,7 +4,7 @@ use izar_common::manifest::{BERT_ARCHITECTURE, WHISPER_ARCHITECTURE, XLM_ROBERTA
 use serde_json::Value;
 
 use super::family::{DecoderArchitecture, ModelFamily, deepseek_ocr2};
-use super::keys::{self, ConfigKeys};
+use super::keys::{self, TrackedConfigObject};
 use super::quantization::QuantizationConfig;
 use super::reader::{ConfigReader, layer_count};
 use super::rope::{RopeScaling, YarnParams, yarn_mscale};
@@ -33,7 +33,7 @@ const IGNORED_DECODER_KEYS: &[&str] = &[
     "sliding_window",
 ];
 
-const JSON_KEY_NAMES: ConfigKeyNames = ConfigKeyNames {
+const CONFIG_JSON_KEY_NAMES: ConfigKeyNames = ConfigKeyNames {
     kv_heads: "num_key_value_heads",
     head_dim: "head_dim",
     rope_dim: "qk_rope_head_dim",
@@ -46,9 +46,9 @@ const JSON_KEY_NAMES: ConfigKeyNames = ConfigKeyNames {
 
 impl DecoderConfig {
     /// Reads `config.json`.
-    pub fn from_json(file: &str, text_config: &[u8]) -> Result<Self, Error> {
-        let map = keys::parse_object(file, text_config)?;
-        let keys = ConfigKeys::new(file, String::new(), &map);
+    pub fn from_json(file: &str, json: &[u8]) -> Result<Self, Error> {
+        let map = keys::parse_object(file, json)?;
+        let keys = TrackedConfigObject::new(file, String::new(), &map);
         let family = read_family(&keys)?;
         QuantizationConfig::read(&keys)?;
         let outer_tied = keys.boolean("tie_word_embeddings")?;
@@ -109,12 +109,14 @@ impl DecoderConfig {
             accept_redundant_keys(&keys, &config)?;
         }
         keys.refuse_unknown(IGNORED_DECODER_KEYS)?;
-        config.check(&JSON_KEY_NAMES, |key, reason| keys.error(key, reason))?;
+        config.check(&CONFIG_JSON_KEY_NAMES, |key, reason| {
+            keys.error(key, reason)
+        })?;
         Ok(config)
     }
 }
 
-fn read_family(keys: &ConfigKeys<'_>) -> Result<&'static ModelFamily, Error> {
+fn read_family(keys: &TrackedConfigObject<'_>) -> Result<&'static ModelFamily, Error> {
     if deepseek_ocr2::is_vendor_config(keys) {
         return Ok(&deepseek_ocr2::DEEPSEEK_OCR2);
     }
@@ -130,7 +132,7 @@ fn read_family(keys: &ConfigKeys<'_>) -> Result<&'static ModelFamily, Error> {
 
 /// Qwen's instructions for long texts add YaRN, and leave `max_position_embeddings` as it is.
 fn usable_context(
-    keys: &ConfigKeys<'_>,
+    keys: &TrackedConfigObject<'_>,
     max_positions: usize,
     scaling: RopeScaling,
 ) -> Result<usize, Error> {
@@ -151,7 +153,10 @@ fn usable_context(
 }
 
 /// Accepts keys that only restate what the family does anyway.
-fn accept_redundant_keys(keys: &ConfigKeys<'_>, config: &DecoderConfig) -> Result<(), Error> {
+fn accept_redundant_keys(
+    keys: &TrackedConfigObject<'_>,
+    config: &DecoderConfig,
+) -> Result<(), Error> {
     let layer = &config.layers[0];
     for (key, is_implied) in [
         ("attention_bias", layer.qkv_bias),
@@ -170,7 +175,10 @@ fn accept_redundant_keys(keys: &ConfigKeys<'_>, config: &DecoderConfig) -> Resul
 }
 
 /// Refuses sliding windows that take effect: every layer must see the whole context.
-fn require_full_attention(keys: &ConfigKeys<'_>, config: &DecoderConfig) -> Result<(), Error> {
+fn require_full_attention(
+    keys: &TrackedConfigObject<'_>,
+    config: &DecoderConfig,
+) -> Result<(), Error> {
     let is_below = |key, limit: usize| {
         keys.get(key)
             .and_then(Value::as_u64)
@@ -200,7 +208,7 @@ fn require_full_attention(keys: &ConfigKeys<'_>, config: &DecoderConfig) -> Resu
 
 /// Reads `rope_parameters` (transformers 5), or `rope_theta` and `rope_scaling` (transformers 4).
 fn read_rope(
-    keys: &ConfigKeys<'_>,
+    keys: &TrackedConfigObject<'_>,
     family: &ModelFamily,
     max_positions: usize,
     is_mla: bool,
@@ -254,7 +262,11 @@ fn read_rope(
 }
 
 /// Only MLA uses `mscale_all_dim` to scale attention scores; otherwise it is only a divisor.
-fn read_yarn(rope: &ConfigKeys<'_>, max_positions: f32, is_mla: bool) -> Result<YarnParams, Error> {
+fn read_yarn(
+    rope: &TrackedConfigObject<'_>,
+    max_positions: f32,
+    is_mla: bool,
+) -> Result<YarnParams, Error> {
     let original_context = rope
         .positive("original_max_position_embeddings")?
         .unwrap_or(max_positions);

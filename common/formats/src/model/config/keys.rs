@@ -1,6 +1,6 @@
 //! Typed access to a model's config (`config.json` or GGUF metadata) that records which keys were read.
 //!
-//! A key that was never read might affect the computation; [`ConfigKeys::refuse_unknown`] reports it.
+//! A key that was never read might affect the computation; [`TrackedConfigObject::refuse_unknown`] reports it.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -29,7 +29,7 @@ pub(in crate::model) fn parse_object(
 }
 
 /// One JSON object of a model's config, and the keys that were read from it.
-pub(in crate::model) struct ConfigKeys<'a> {
+pub(in crate::model) struct TrackedConfigObject<'a> {
     file: &'a str,
     /// The prefix of each key in errors: the enclosing object or GGUF's architecture, followed by a
     /// dot.
@@ -38,7 +38,7 @@ pub(in crate::model) struct ConfigKeys<'a> {
     read_keys: RefCell<BTreeSet<&'static str>>,
 }
 
-impl<'a> ConfigKeys<'a> {
+impl<'a> TrackedConfigObject<'a> {
     pub fn new(file: &'a str, prefix: String, map: &'a Map<String, Value>) -> Self {
         Self {
             file,
@@ -60,24 +60,28 @@ impl<'a> ConfigKeys<'a> {
         self.map.get(key).filter(|v| !v.is_null())
     }
     /// The object under a key.
-    pub fn object(&self, key: &'static str) -> Result<Option<ConfigKeys<'a>>, Error> {
+    pub fn object(&self, key: &'static str) -> Result<Option<TrackedConfigObject<'a>>, Error> {
         let Some(value) = self.get(key) else {
             return Ok(None);
         };
         let map = value
             .as_object()
             .ok_or_else(|| self.error(key, "is not an object"))?;
-        Ok(Some(ConfigKeys::new(
+        Ok(Some(TrackedConfigObject::new(
             self.file,
             format!("{}{key}.", self.prefix),
             map,
         )))
     }
     /// The values that are objects, whatever their keys.
-    pub fn objects(&self) -> impl Iterator<Item = ConfigKeys<'a>> {
+    pub fn objects(&self) -> impl Iterator<Item = TrackedConfigObject<'a>> {
         self.map.iter().filter_map(|(key, value)| {
             let prefix = format!("{}{}.", self.prefix, key.escape_debug());
-            Some(ConfigKeys::new(self.file, prefix, value.as_object()?))
+            Some(TrackedConfigObject::new(
+                self.file,
+                prefix,
+                value.as_object()?,
+            ))
         })
     }
     pub fn optional_size(&self, key: &'static str) -> Result<Option<usize>, Error> {

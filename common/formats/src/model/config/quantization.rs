@@ -7,7 +7,7 @@
 use serde_json::Value;
 
 use super::MAX_DIM_SIZE;
-use super::keys::ConfigKeys;
+use super::keys::TrackedConfigObject;
 use crate::model::Error;
 use crate::model::quantized::{GroupScaleFormat, QuantCodeType, QuantScheme};
 
@@ -24,7 +24,7 @@ const MAX_QUANT_RULES: usize = 64;
 pub struct QuantizationConfig {
     pub method: QuantMethod,
     /// At least one.
-    pub rules: Vec<QuantRule>,
+    pub rules: Vec<DeclaredQuantFormat>,
     /// Names or patterns of the layers that stay floats.
     pub ignored: Vec<String>,
 }
@@ -46,7 +46,7 @@ pub enum QuantMethod {
 
 /// One way in which matrices are quantized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct QuantRule {
+pub struct DeclaredQuantFormat {
     pub code: QuantCodeType,
     /// The most rows and columns that share a scale.
     pub tile: [usize; 2],
@@ -60,14 +60,14 @@ impl QuantizationConfig {
     /// Reads a whole `config.json`. Returns `None` also if `DecoderConfig::from_json` would refuse it.
     pub fn from_json(text: &[u8]) -> Option<Self> {
         let map = super::keys::parse_object("config.json", text).ok()?;
-        Self::read(&ConfigKeys::new("", String::new(), &map)).ok()?
+        Self::read(&TrackedConfigObject::new("", String::new(), &map)).ok()?
     }
 
     /// INT8 with a scale for each output channel. DeepSeek-R1-Channel-INT8 uses this without declaring it.
     pub fn channel_int8() -> Self {
         Self {
             method: QuantMethod::CompressedTensors,
-            rules: vec![QuantRule::symmetric(
+            rules: vec![DeclaredQuantFormat::symmetric(
                 QuantCodeType::Integer(8),
                 [1, WHOLE_AXIS_TILE],
             )],
@@ -76,7 +76,7 @@ impl QuantizationConfig {
     }
 
     /// Reads the setting from a configuration, or else from that of its language model.
-    pub(super) fn read(config: &ConfigKeys<'_>) -> Result<Option<Self>, Error> {
+    pub(super) fn read(config: &TrackedConfigObject<'_>) -> Result<Option<Self>, Error> {
         if config.get("quantization").is_some() {
             return Err(config.error(
                 "quantization",
@@ -93,7 +93,7 @@ impl QuantizationConfig {
         // NVIDIA's copies of V4 say "fp8", but have their experts in NVFP4.
         refuse_if_set(&keys, "moe_quant_algo")?;
         let tiled = |code| {
-            Ok::<_, Error>(vec![QuantRule::symmetric(
+            Ok::<_, Error>(vec![DeclaredQuantFormat::symmetric(
                 code,
                 read_tile(&keys, "weight_block_size")?,
             )])
@@ -138,7 +138,7 @@ impl QuantizationConfig {
     }
 }
 
-impl QuantRule {
+impl DeclaredQuantFormat {
     /// The scheme of a matrix with this many inputs.
     pub fn scheme(self, inputs: usize, scale_format: GroupScaleFormat) -> QuantScheme {
         QuantScheme {
@@ -160,7 +160,7 @@ impl QuantRule {
     }
 }
 
-fn read_awq(keys: &ConfigKeys<'_>) -> Result<QuantRule, Error> {
+fn read_awq(keys: &TrackedConfigObject<'_>) -> Result<DeclaredQuantFormat, Error> {
     for key in ["version", "format"] {
         one_of(keys, key, &["gemm"])?;
     }
@@ -169,16 +169,18 @@ fn read_awq(keys: &ConfigKeys<'_>) -> Result<QuantRule, Error> {
     }
     keys.allow_only("bits", 4)?;
     keys.allow_only("zero_point", true)?;
-    Ok(QuantRule {
+    Ok(DeclaredQuantFormat {
         has_zero_points: true,
-        ..QuantRule::symmetric(
+        ..DeclaredQuantFormat::symmetric(
             QuantCodeType::Integer(4),
             [1, read_group_size(keys)?.unwrap_or(128)],
         )
     })
 }
 
-fn read_gptq(keys: &ConfigKeys<'_>) -> Result<(QuantMethod, Vec<QuantRule>), Error> {
+fn read_gptq(
+    keys: &TrackedConfigObject<'_>,
+) -> Result<(QuantMethod, Vec<DeclaredQuantFormat>), Error> {
     let format = |key| one_of(keys, key, &["gptq", "gptq_v2"]);
     let is_first_version = format("checkpoint_format")?.or(format("format")?) != Some("gptq_v2");
     keys.allow_only("is_marlin_format", false)?;
@@ -186,9 +188,9 @@ fn read_gptq(keys: &ConfigKeys<'_>) -> Result<(QuantMethod, Vec<QuantRule>), Err
     refuse_if_set(keys, "adapter")?;
 
     let has_static_groups = keys.boolean("static_groups")? == Some(true);
-    let with_overrides = |keys: &ConfigKeys<'_>, rule: QuantRule| {
+    let with_overrides = |keys: &TrackedConfigObject<'_>, rule: DeclaredQuantFormat| {
         let is_scattered = keys.boolean("desc_act")?.unwrap_or(rule.has_act_order);
-        Ok(QuantRule {
+        Ok(DeclaredQuantFormat {
             code: read_integer_code(keys, "bits")?.unwrap_or(rule.code),
             tile: [1, read_group_size(keys)?.unwrap_or(rule.tile[1])],
             has_zero_points: true,
@@ -197,7 +199,7 @@ fn read_gptq(keys: &ConfigKeys<'_>) -> Result<(QuantMethod, Vec<QuantRule>), Err
     };
     let default_rule = with_overrides(
         keys,
-        QuantRule::symmetric(QuantCodeType::Integer(4), [1, 128]),
+        DeclaredQuantFormat::symmetric(QuantCodeType::Integer(4), [1, 128]),
     )?;
     let mut rules = vec![default_rule];
     add_rules(&mut rules, keys, "dynamic", |overrides| {
@@ -206,7 +208,9 @@ fn read_gptq(keys: &ConfigKeys<'_>) -> Result<(QuantMethod, Vec<QuantRule>), Err
     Ok((QuantMethod::Gptq { is_first_version }, rules))
 }
 
-fn read_compressed_tensors(keys: &ConfigKeys<'_>) -> Result<Vec<QuantRule>, Error> {
+fn read_compressed_tensors(
+    keys: &TrackedConfigObject<'_>,
+) -> Result<Vec<DeclaredQuantFormat>, Error> {
     const COMPRESSED_TENSORS_FORMATS: &[&str] = &[
         "pack-quantized",
         "int-quantized",
@@ -235,7 +239,7 @@ fn read_compressed_tensors(keys: &ConfigKeys<'_>) -> Result<Vec<QuantRule>, Erro
     }
 }
 
-fn read_weights_rule(keys: &ConfigKeys<'_>) -> Result<QuantRule, Error> {
+fn read_weights_rule(keys: &TrackedConfigObject<'_>) -> Result<DeclaredQuantFormat, Error> {
     let code = if one_of(keys, "type", &["int", "float"])? == Some("float") {
         keys.allow_only("num_bits", 8)?;
         keys.allow_only("symmetric", true)?;
@@ -252,7 +256,7 @@ fn read_weights_rule(keys: &ConfigKeys<'_>) -> Result<QuantRule, Error> {
         (_, None) => return Err(keys.error("group_size", "is missing")),
     };
     let act_order = keys.get("actorder");
-    Ok(QuantRule {
+    Ok(DeclaredQuantFormat {
         code,
         tile,
         has_zero_points: keys.boolean("symmetric")? == Some(false),
@@ -264,12 +268,16 @@ fn read_weights_rule(keys: &ConfigKeys<'_>) -> Result<QuantRule, Error> {
 
 /// Adds the rule that `read` finds in each object under `key`, unless `rules` already has it.
 fn add_rules(
-    rules: &mut Vec<QuantRule>,
-    keys: &ConfigKeys<'_>,
+    rules: &mut Vec<DeclaredQuantFormat>,
+    keys: &TrackedConfigObject<'_>,
     key: &'static str,
-    read: impl Fn(&ConfigKeys<'_>) -> Result<Option<QuantRule>, Error>,
+    read: impl Fn(&TrackedConfigObject<'_>) -> Result<Option<DeclaredQuantFormat>, Error>,
 ) -> Result<(), Error> {
-    for object in keys.object(key)?.iter().flat_map(ConfigKeys::objects) {
+    for object in keys
+        .object(key)?
+        .iter()
+        .flat_map(TrackedConfigObject::objects)
+    {
         rules.extend(read(&object)?.filter(|rule| !rules.contains(rule)));
         if rules.len() > MAX_QUANT_RULES {
             return Err(keys.error(
@@ -282,7 +290,7 @@ fn add_rules(
 }
 
 fn read_integer_code(
-    keys: &ConfigKeys<'_>,
+    keys: &TrackedConfigObject<'_>,
     key: &'static str,
 ) -> Result<Option<QuantCodeType>, Error> {
     match keys.optional_size(key)? {
@@ -291,14 +299,14 @@ fn read_integer_code(
     }
 }
 
-fn read_group_size(keys: &ConfigKeys<'_>) -> Result<Option<usize>, Error> {
+fn read_group_size(keys: &TrackedConfigObject<'_>) -> Result<Option<usize>, Error> {
     match keys.get("group_size") {
         Some(size) if size == -1 => Ok(Some(WHOLE_AXIS_TILE)),
         _ => keys.optional_size("group_size"),
     }
 }
 
-fn read_tile(keys: &ConfigKeys<'_>, key: &'static str) -> Result<[usize; 2], Error> {
+fn read_tile(keys: &TrackedConfigObject<'_>, key: &'static str) -> Result<[usize; 2], Error> {
     match keys.list(key, MAX_DIM_SIZE)?[..] {
         [rows, columns] if rows > 0 && columns > 0 => Ok([rows, columns]),
         _ => Err(keys.error(key, "is not a list of two positive numbers")),
@@ -307,7 +315,7 @@ fn read_tile(keys: &ConfigKeys<'_>, key: &'static str) -> Result<[usize; 2], Err
 
 /// Reads one of some `words`, in any case.
 fn one_of(
-    keys: &ConfigKeys<'_>,
+    keys: &TrackedConfigObject<'_>,
     key: &'static str,
     words: &[&'static str],
 ) -> Result<Option<&'static str>, Error> {
@@ -324,7 +332,7 @@ fn one_of(
 }
 
 /// Refuses a key that adds to the computation, unless it is empty.
-fn refuse_if_set(keys: &ConfigKeys<'_>, key: &'static str) -> Result<(), Error> {
+fn refuse_if_set(keys: &TrackedConfigObject<'_>, key: &'static str) -> Result<(), Error> {
     match keys.get(key) {
         Some(value) if value.as_object().is_none_or(|map| !map.is_empty()) => {
             Err(keys.error(key, "is not supported"))

@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use super::keys::ConfigKeys;
+use super::keys::TrackedConfigObject;
 use super::{AttentionSpec, FeedForwardSpec, LayerSpec, SparseIndexerSpec};
 use crate::model::Error;
 
@@ -16,7 +16,7 @@ const MAX_DECODER_LAYERS: usize = 4096;
 
 /// The keys of either format, and the sizes that every family has.
 pub(super) struct ConfigReader<'a> {
-    pub keys: &'a ConfigKeys<'a>,
+    pub keys: &'a TrackedConfigObject<'a>,
     pub is_gguf: bool,
     pub layers: usize,
     pub hidden_size: usize,
@@ -102,7 +102,7 @@ impl ConfigReader<'_> {
 
 /// Reads the number of layers.
 pub(in crate::model) fn layer_count(
-    keys: &ConfigKeys<'_>,
+    keys: &TrackedConfigObject<'_>,
     key: &'static str,
 ) -> Result<usize, Error> {
     match keys.size(key)? {

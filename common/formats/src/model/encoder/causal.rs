@@ -3,7 +3,7 @@
 
 use izar_common::manifest::{BERT_ARCHITECTURE, XLM_ROBERTA_ARCHITECTURE};
 
-use super::{CausalEncoderConfig, EncoderConfig, EncoderKind, RerankerHead};
+use super::{CausalLmEncoderConfig, EncoderConfig, EncoderKind, RerankerHead};
 use crate::model::Error;
 use crate::model::config::family::{llama, qwen};
 use crate::model::config::tensors::TensorSpec;
@@ -51,7 +51,7 @@ impl EncoderConfig {
             heads: config.layers[0].heads,
             norm_epsilon: config.norm_epsilon,
             is_cross_encoder: head.is_some(),
-            kind: EncoderKind::Causal(Box::new(CausalEncoderConfig {
+            kind: EncoderKind::Causal(Box::new(CausalLmEncoderConfig {
                 config: config.clone(),
                 prefix,
                 head,

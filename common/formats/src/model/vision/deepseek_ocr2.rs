@@ -5,8 +5,8 @@
 //! The vendor's names are the canonical ones.
 
 use super::{
-    ConfigKeys, Error, MAX_VISION_LAYERS, MlpActivation, NormKind, TensorSpecList, VitConfig,
-    VitTensorNames, bounded_size,
+    Error, MAX_VISION_LAYERS, MlpActivation, NormKind, TensorSpecList, TrackedConfigObject,
+    VitConfig, VitTensorNames, bounded_size,
 };
 
 pub const PATCH_EMBED_TENSOR: &str = "model.sam_model.patch_embed.proj";
@@ -20,7 +20,7 @@ pub const PROJECTOR_TENSOR: &str = "model.projector.layers";
 pub const VIEW_SEPARATOR_TENSOR: &str = "model.view_seperator";
 
 /// For the overview and for a tile: the patches on a side, and the name of the tensor with the learned queries.
-pub const VIEW_SIDES_AND_QUERIES: [(usize, &str); 2] = [
+pub const OCR_VIEW_SIDES_QUERY_TENSORS: [(usize, &str); 2] = [
     (64, "model.qwen2_model.query_1024.weight"),
     (48, "model.qwen2_model.query_768.weight"),
 ];
@@ -99,7 +99,7 @@ pub(in crate::model) fn canonical_name(name: &str) -> Option<String> {
 
 impl DeepSeekOcr2VisionConfig {
     /// Reads the keys of transformers.
-    pub(super) fn read(outer: &ConfigKeys<'_>) -> Result<Option<Self>, Error> {
+    pub(super) fn read(outer: &TrackedConfigObject<'_>) -> Result<Option<Self>, Error> {
         let Some(keys) = outer.object("vision_config")? else {
             return Ok(None);
         };
@@ -121,14 +121,14 @@ impl DeepSeekOcr2VisionConfig {
         };
         let vision = Self {
             patch_size,
-            window_size: bounded_size(&sam, "window_size", 14, VIEW_SIDES_AND_QUERIES[0].0)?,
+            window_size: bounded_size(&sam, "window_size", 14, OCR_VIEW_SIDES_QUERY_TENSORS[0].0)?,
             global_layers: sam.list("global_attn_indexes", vit.layers)?,
             channels: [sam.size("output_channels")?, halved],
             vit,
             qwen,
             text_hidden_size: required_object(outer, "text_config")?.size("hidden_size")?,
         };
-        sam.allow_only("image_size", VIEW_SIDES_AND_QUERIES[0].0 * patch_size)?;
+        sam.allow_only("image_size", OCR_VIEW_SIDES_QUERY_TENSORS[0].0 * patch_size)?;
         sam.allow_only("num_channels", 3)?;
         for key in ["qkv_bias", "use_abs_pos", "use_rel_pos"] {
             sam.allow_only(key, true)?;
@@ -138,7 +138,7 @@ impl DeepSeekOcr2VisionConfig {
     }
 
     /// The vendor's code fixes most sizes, and ignores keys that contradict it.
-    pub(super) fn read_vendor_config(outer: &ConfigKeys<'_>) -> Result<Self, Error> {
+    pub(super) fn read_vendor_config(outer: &TrackedConfigObject<'_>) -> Result<Self, Error> {
         let parts = required_object(&required_object(outer, "vision_config")?, "width")?;
         let sam = required_object(&parts, "sam_vit_b")?;
         let vit = read_sam(&sam, ["layers", "width", "heads"])?;
@@ -171,8 +171,8 @@ impl DeepSeekOcr2VisionConfig {
     pub fn positions_shape(&self) -> [usize; 4] {
         [
             1,
-            VIEW_SIDES_AND_QUERIES[0].0,
-            VIEW_SIDES_AND_QUERIES[0].0,
+            OCR_VIEW_SIDES_QUERY_TENSORS[0].0,
+            OCR_VIEW_SIDES_QUERY_TENSORS[0].0,
             self.vit.hidden_size,
         ]
     }
@@ -188,7 +188,7 @@ impl DeepSeekOcr2VisionConfig {
 
     /// The shape of each table in [`RELATIVE_POSITION_TENSORS`].
     pub fn relative_shape(&self, block: usize) -> [usize; 2] {
-        let distances = 2 * self.window_of(block, VIEW_SIDES_AND_QUERIES[0].0) - 1;
+        let distances = 2 * self.window_of(block, OCR_VIEW_SIDES_QUERY_TENSORS[0].0) - 1;
         [distances, self.vit.hidden_size / self.vit.heads]
     }
 
@@ -226,7 +226,7 @@ impl DeepSeekOcr2VisionConfig {
         }
 
         self.qwen.list_tensors(list);
-        for (side, queries) in VIEW_SIDES_AND_QUERIES {
+        for (side, queries) in OCR_VIEW_SIDES_QUERY_TENSORS {
             list.add(
                 queries.to_owned(),
                 &[(side / SPATIAL_MERGE_SIZE).pow(2), self.qwen.hidden_size],
@@ -242,7 +242,7 @@ impl DeepSeekOcr2VisionConfig {
 }
 
 impl OcrQwen2Config {
-    fn read(keys: &ConfigKeys<'_>) -> Result<Self, Error> {
+    fn read(keys: &TrackedConfigObject<'_>) -> Result<Self, Error> {
         let qwen = Self {
             layers: bounded_size(keys, "num_hidden_layers", 32, MAX_VISION_LAYERS)?,
             hidden_size: keys.size("hidden_size")?,
@@ -311,7 +311,7 @@ impl OcrQwen2Config {
 
 /// Reads SAM's transformer, given the keys for its layers, hidden size and heads.
 fn read_sam(
-    keys: &ConfigKeys<'_>,
+    keys: &TrackedConfigObject<'_>,
     [layers_key, hidden_key, heads_key]: [&'static str; 3],
 ) -> Result<VitConfig, Error> {
     let vit = VitConfig {
@@ -325,7 +325,7 @@ fn read_sam(
         activation: MlpActivation::Gelu,
         has_attention_bias: true,
         has_mlp_bias: true,
-        max_patches: VIEW_SIDES_AND_QUERIES[0].0.pow(2),
+        max_patches: OCR_VIEW_SIDES_QUERY_TENSORS[0].0.pow(2),
     };
     if vit.hidden_size.is_multiple_of(vit.heads) {
         Ok(vit)
@@ -334,7 +334,10 @@ fn read_sam(
     }
 }
 
-fn required_object<'a>(keys: &ConfigKeys<'a>, key: &'static str) -> Result<ConfigKeys<'a>, Error> {
+fn required_object<'a>(
+    keys: &TrackedConfigObject<'a>,
+    key: &'static str,
+) -> Result<TrackedConfigObject<'a>, Error> {
     keys.object(key)?
         .ok_or_else(|| keys.error(key, "is missing"))
 }

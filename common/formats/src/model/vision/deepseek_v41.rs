@@ -2,7 +2,7 @@
 //! patches into tokens.
 
 use super::{
-    ConfigKeys, Error, MlpActivation, NormKind, TensorSpec, TensorSpecList, VitConfig,
+    Error, MlpActivation, NormKind, TensorSpec, TensorSpecList, TrackedConfigObject, VitConfig,
     VitTensorNames, bounded_size,
 };
 use crate::model::config::reader::layer_count;
@@ -41,7 +41,7 @@ pub struct DeepSeekV41VisionConfig {
 }
 
 impl DeepSeekV41VisionConfig {
-    pub(super) fn read(outer: &ConfigKeys<'_>) -> Result<Option<Self>, Error> {
+    pub(super) fn read(outer: &TrackedConfigObject<'_>) -> Result<Option<Self>, Error> {
         let keys = match outer.object("vision_config")? {
             Some(keys) if keys.size_or_zero("num_hidden_layers")? > 0 => keys,
             _ => return Ok(None),

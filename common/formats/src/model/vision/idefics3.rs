@@ -1,12 +1,12 @@
 //! The vision layers of Idefics3 and SmolVLM: SigLIP on square tiles, and one projection.
 
 use super::{
-    ConfigKeys, Error, MlpActivation, NormKind, TensorSpecList, VitConfig, VitTensorNames,
+    Error, MlpActivation, NormKind, TensorSpecList, TrackedConfigObject, VitConfig, VitTensorNames,
 };
 
 pub const PATCH_EMBED_TENSOR: &str = "model.vision_model.embeddings.patch_embedding";
 pub const POSITION_EMBED_TENSOR: &str = "model.vision_model.embeddings.position_embedding";
-pub const FINAL_NORM_TENSOR: &str = "model.vision_model.post_layernorm";
+pub const VISION_FINAL_NORM_TENSOR: &str = "model.vision_model.post_layernorm";
 pub const PROJECTOR_TENSOR: &str = "model.connector.modality_projection.proj";
 
 const SIGLIP_TENSOR_NAMES: VitTensorNames = VitTensorNames {
@@ -44,7 +44,7 @@ pub struct Idefics3VisionConfig {
 
 impl Idefics3VisionConfig {
     /// Keys that have the defaults of transformers are often left out.
-    pub(super) fn read(outer: &ConfigKeys<'_>) -> Result<Option<Self>, Error> {
+    pub(super) fn read(outer: &TrackedConfigObject<'_>) -> Result<Option<Self>, Error> {
         let Some((keys, text_config)) = outer
             .object("vision_config")?
             .zip(outer.object("text_config")?)
@@ -110,7 +110,7 @@ impl Idefics3VisionConfig {
             false,
         );
         vit.list_tensors(list);
-        list.add_module(FINAL_NORM_TENSOR, &[vit.hidden_size], true);
+        list.add_module(VISION_FINAL_NORM_TENSOR, &[vit.hidden_size], true);
         list.add_module(PROJECTOR_TENSOR, &self.projection_shape(), false);
     }
 }

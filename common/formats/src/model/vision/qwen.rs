@@ -2,7 +2,7 @@
 //! patches into tokens.
 
 use super::{
-    ConfigKeys, Error, MlpActivation, NormKind, TensorSpecList, VitConfig, VitTensorNames,
+    Error, MlpActivation, NormKind, TensorSpecList, TrackedConfigObject, VitConfig, VitTensorNames,
     bounded_size,
 };
 use crate::model::config::reader::layer_count;
@@ -51,7 +51,7 @@ pub struct PatchMergerSpec {
 }
 
 impl QwenVisionConfig {
-    pub(super) fn read(outer: &ConfigKeys<'_>) -> Result<Option<Self>, Error> {
+    pub(super) fn read(outer: &TrackedConfigObject<'_>) -> Result<Option<Self>, Error> {
         let both = outer
             .object("vision_config")?
             .zip(outer.object("text_config")?);
@@ -154,7 +154,7 @@ impl QwenVisionConfig {
     }
 }
 
-fn read_mrope_sections(text_config: &ConfigKeys<'_>) -> Result<[usize; 2], Error> {
+fn read_mrope_sections(text_config: &TrackedConfigObject<'_>) -> Result<[usize; 2], Error> {
     for key in ["rope_scaling", "rope_parameters"] {
         let Some(rope) = text_config.object(key)? else {
             continue;

@@ -10,7 +10,7 @@
 
 use crate::gguf::GgmlType;
 use crate::model::Error;
-use crate::model::config::quantization::{QuantMethod, QuantRule, QuantizationConfig};
+use crate::model::config::quantization::{DeclaredQuantFormat, QuantMethod, QuantizationConfig};
 use crate::model::gguf::blocks::dequantize;
 use crate::model::quantized::{
     GroupScale, GroupScaleFormat, QuantCodeType, QuantScheme, QuantizedMatrix, contiguous_groups,
@@ -24,7 +24,7 @@ const AWQ_PACKING_ORDER: [usize; 8] = [0, 4, 1, 5, 2, 6, 3, 7];
 pub(super) struct PackedQuantMatrix<'a> {
     checkpoint: &'a ShardedCheckpoint,
     method: QuantMethod,
-    rule: QuantRule,
+    rule: DeclaredQuantFormat,
     /// Outputs and inputs.
     shape: [usize; 2],
     codes: &'a CheckpointTensor,
@@ -103,7 +103,7 @@ impl<'a> PackedQuantMatrix<'a> {
             ));
         }
 
-        let with_rule = |rule: &QuantRule| {
+        let with_rule = |rule: &DeclaredQuantFormat| {
             let packed = Self {
                 checkpoint,
                 method: quantization.method,

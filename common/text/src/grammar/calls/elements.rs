@@ -4,7 +4,9 @@
 
 use serde_json::{Value, json};
 
-use super::{AnswerStyle, MarkerToken, ToolCallLayout, lark_literal, lark_sequence, with_options};
+use super::{
+    MarkerToken, ToolAndThinkingSyntax, ToolCallLayout, lark_literal, lark_sequence, with_options,
+};
 use crate::DeepSeekPromptFormat;
 use crate::answer_parser::{DSML_MARKER, ToolCallFormat, allowed_types};
 
@@ -19,7 +21,7 @@ const NON_CONSTRAINING_KEYWORDS: [&str; 6] = [
 ];
 const DEFINITION_KEYWORDS: [&str; 2] = ["$defs", "definitions"];
 /// Definitions are repeated for each argument that refers to them, up to this many bytes.
-const MAX_REPEATED_DEFINITION_BYTES: usize = 256 << 10;
+const MAX_COPIED_SCHEMA_DEFS_BYTES: usize = 256 << 10;
 
 const DEEPSEEK_V4_CALL_LAYOUT: ToolCallLayout = ToolCallLayout {
     marker: DSML_MARKER,
@@ -53,7 +55,7 @@ pub(super) fn dsml_layout(version: DeepSeekPromptFormat) -> &'static ToolCallLay
 
 /// The rules that [`arguments_expression`] refers to, if the format has elements. `raw` is any text followed by the
 /// closing tag.
-pub(super) fn shared_rules(style: &AnswerStyle<'_>) -> Option<String> {
+pub(super) fn shared_rules(style: &ToolAndThinkingSyntax<'_>) -> Option<String> {
     let (open, between, end, after) = match style.format {
         ToolCallFormat::Dsml(version) => return Some(dsml_rules(style, version)),
         ToolCallFormat::Qwen3Coder => ("<parameter=", ">\n", "\n</parameter>", "\n"),
@@ -72,7 +74,7 @@ pub(super) fn shared_rules(style: &AnswerStyle<'_>) -> Option<String> {
     ))
 }
 
-fn dsml_rules(style: &AnswerStyle<'_>, version: DeepSeekPromptFormat) -> String {
+fn dsml_rules(style: &ToolAndThinkingSyntax<'_>, version: DeepSeekPromptFormat) -> String {
     let tag = if version == DeepSeekPromptFormat::V41 {
         " parameter"
     } else {
@@ -130,7 +132,7 @@ fn elements_expression(schema: &Value, is_typed: bool) -> Option<String> {
                 .iter()
                 .any(|key| to.starts_with(&format!("#/{key}/")))
         })
-        && references.count() * text.len() <= MAX_REPEATED_DEFINITION_BYTES;
+        && references.count() * text.len() <= MAX_COPIED_SCHEMA_DEFS_BYTES;
     let element = |(name, property): (&String, &Value)| {
         let is_writable =
             is_plain && property.is_object() && !name.is_empty() && !name.contains(['"', '\n']);

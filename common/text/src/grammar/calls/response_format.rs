@@ -3,13 +3,13 @@
 use izar_common::chat::OutputGrammar;
 use serde_json::{Value, json};
 
-use super::AnswerStyle;
+use super::ToolAndThinkingSyntax;
 use crate::answer_parser::ToolCallFormat;
 use crate::grammar::{Error, json_schema, relax, thinking, to_lark, with_options};
 
 /// Writes the rule `calls_or_answer`. `calls` derives the calls of the tools in `schemas`.
 pub(super) fn calls_or_answer_rules(
-    style: &AnswerStyle<'_>,
+    style: &ToolAndThinkingSyntax<'_>,
     calls: &str,
     schemas: &[(&str, Value)],
     format: &OutputGrammar,

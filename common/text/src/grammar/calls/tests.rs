@@ -31,22 +31,22 @@ fn tools() -> Vec<ChatTool> {
 }
 
 fn grammar(
-    style: &AnswerStyle<'_>,
+    style: &ToolAndThinkingSyntax<'_>,
     tools: &[ChatTool],
     choice: &ToolChoice,
     parallel: bool,
 ) -> Result<OutputGrammar, Error> {
-    let options = ToolCallOptions {
+    let options = ToolCallGrammarOptions {
         parallel,
         ..choosing(choice.clone())
     };
     Ok(build_grammar(style, tools, &options)?.grammar)
 }
 
-fn choosing(choice: ToolChoice) -> ToolCallOptions {
-    ToolCallOptions {
+fn choosing(choice: ToolChoice) -> ToolCallGrammarOptions {
+    ToolCallGrammarOptions {
         choice,
-        ..ToolCallOptions::default()
+        ..ToolCallGrammarOptions::default()
     }
 }
 
@@ -56,7 +56,7 @@ fn made(
     choice: &ToolChoice,
     parallel: bool,
 ) -> OutputGrammar {
-    let style = AnswerStyle {
+    let style = ToolAndThinkingSyntax {
         format,
         thinking,
         find_marker: &|_| None,
@@ -181,7 +181,7 @@ fn markers_become_tokens_if_the_vocabulary_has_them() {
         _ => None,
     };
     assert_eq!(text.token_name(2), b"<|user|>");
-    let style = AnswerStyle {
+    let style = ToolAndThinkingSyntax {
         format: ToolCallFormat::Mistral,
         thinking: ThinkingMode::Never,
         find_marker: &token,
@@ -253,7 +253,7 @@ fn strict_tools_bind_the_model_only_if_it_calls_them() {
     let mut tools = tools();
     tools[0].definition["function"]["strict"] = true.into();
     for format in FORMATS {
-        let style = AnswerStyle {
+        let style = ToolAndThinkingSyntax {
             format,
             thinking: ThinkingMode::Never,
             find_marker: &|_| None,
@@ -356,15 +356,15 @@ fn with_a_format_an_answer_is_a_call_or_fits_the_format() {
             (ThinkingMode::AlreadyOpen, "Hm.</think>", None),
             (ThinkingMode::Optional, "<think>Hm.</think>", Some(30)),
         ] {
-            let style = AnswerStyle {
+            let style = ToolAndThinkingSyntax {
                 format,
                 thinking,
                 find_marker: &|_| None,
             };
-            let options = ToolCallOptions {
+            let options = ToolCallGrammarOptions {
                 response_format: Some(OutputGrammar::JsonSchema(schema.to_string())),
                 thinking_budget,
-                ..ToolCallOptions::default()
+                ..ToolCallGrammarOptions::default()
             };
             let grammar = build_grammar(&style, &tools(), &options).unwrap().grammar;
             for (text, expected) in [

@@ -7,7 +7,7 @@ use super::rules::{GbnfBuilder, GbnfRule, GbnfRuleId, class_excluding};
 
 /// Where a part of an expression stands.
 #[derive(Clone, Copy)]
-struct RegexPosition {
+struct SubexpressionPosition {
     in_json: bool,
     is_first: bool,
     is_last: bool,
@@ -71,7 +71,7 @@ impl GbnfBuilder {
     fn convert_regex(&mut self, hir: &Hir, in_json: bool) -> Result<GbnfRuleId, String> {
         self.convert_part(
             hir,
-            RegexPosition {
+            SubexpressionPosition {
                 in_json,
                 is_first: true,
                 is_last: true,
@@ -79,9 +79,13 @@ impl GbnfBuilder {
         )
     }
 
-    fn convert_part(&mut self, hir: &Hir, position: RegexPosition) -> Result<GbnfRuleId, String> {
+    fn convert_part(
+        &mut self,
+        hir: &Hir,
+        position: SubexpressionPosition,
+    ) -> Result<GbnfRuleId, String> {
         self.check_size()?;
-        let inner_position = |is_first: bool, is_last: bool| RegexPosition {
+        let inner_position = |is_first: bool, is_last: bool| SubexpressionPosition {
             is_first: position.is_first && is_first,
             is_last: position.is_last && is_last,
             ..position

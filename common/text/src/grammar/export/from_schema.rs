@@ -10,7 +10,7 @@ use super::rules::{GbnfBuilder, GbnfRuleId, class_excluding};
 use crate::answer_parser::{JSON_TYPE_NAMES, type_of};
 use crate::grammar::{JSON_WHITESPACE_REGEX, check, relax};
 
-const SUPPORTED_SCHEMA_KEYWORDS: &str = "$ref allOf anyOf oneOf type const enum properties additionalProperties required \
+const EXPORTABLE_SCHEMA_KEYWORDS: &str = "$ref allOf anyOf oneOf type const enum properties additionalProperties required \
     items prefixItems minItems maxItems pattern format minLength maxLength";
 /// How deeply schemas may be nested, also through references.
 const MAX_SCHEMA_NESTING_DEPTH: u32 = 128;
@@ -18,7 +18,7 @@ const MAX_SCHEMA_NESTING_DEPTH: u32 = 128;
 /// One character of a string. Surrogates are left out, because half of a pair is not text.
 const JSON_CHARACTER_REGEX: &str =
     r#"[^"\\\x00-\x1F]|\\(["\\bfnrt]|u([0-9a-cefA-CEF][0-9a-fA-F]|[dD][0-7])[0-9a-fA-F]{2})"#;
-const DATE_REGEX: &str = r"(\d{4}-((0[1-9]|1[0-2])-(0[1-9]|1\d|2[0-8])|(0[13-9]|1[0-2])-(29|30)|(0[13578]|1[02])-31)|(\d\d(0[48]|[2468][048]|[13579][26])|([02468][048]|[13579][26])00)-02-29)";
+const SCHEMA_DATE_FORMAT_REGEX: &str = r"(\d{4}-((0[1-9]|1[0-2])-(0[1-9]|1\d|2[0-8])|(0[13-9]|1[0-2])-(29|30)|(0[13578]|1[02])-31)|(\d\d(0[48]|[2468][048]|[13579][26])|([02468][048]|[13579][26])00)-02-29)";
 const TIME_REGEX: &str = r"([01]\d|2[0-3])(:[0-5]\d){2}(\.\d+)?(Z|[+-]([01]\d|2[0-3]):[0-5]\d)";
 const UUID_REGEX: &str = "[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}";
 
@@ -51,7 +51,7 @@ pub fn convert(rules: &mut GbnfBuilder, document: &Value) -> Result<GbnfRuleId, 
 
 /// The keywords of one schema that restrict its values.
 pub fn constraint_keywords(keywords: &Map<String, Value>) -> impl Iterator<Item = &'static str> {
-    let all = SUPPORTED_SCHEMA_KEYWORDS
+    let all = EXPORTABLE_SCHEMA_KEYWORDS
         .split(' ')
         .chain(numbers::NUMBER_BOUND_KEYWORDS)
         .chain(unsupported_keywords());
@@ -178,11 +178,11 @@ impl SchemaConverter<'_> {
             _ if min > 0 => Err(unsupported("minLength")),
             _ if max.is_some() => Err(unsupported("maxLength")),
             (Some(pattern), None) => self.rules.pattern(pattern),
-            (None, Some("date")) => self.rules.pattern(&format!("^{DATE_REGEX}$")),
+            (None, Some("date")) => self.rules.pattern(&format!("^{SCHEMA_DATE_FORMAT_REGEX}$")),
             (None, Some("time")) => self.rules.pattern(&format!("^{TIME_REGEX}$")),
-            (None, Some("date-time")) => {
-                self.rules.pattern(&format!("^{DATE_REGEX}T{TIME_REGEX}$"))
-            }
+            (None, Some("date-time")) => self
+                .rules
+                .pattern(&format!("^{SCHEMA_DATE_FORMAT_REGEX}T{TIME_REGEX}$")),
             (None, Some("uuid")) => self.rules.regex(UUID_REGEX),
             _ => Err(unsupported("format")),
         }?;

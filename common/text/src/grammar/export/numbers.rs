@@ -7,7 +7,7 @@ use super::from_schema::unsupported;
 pub const NUMBER_BOUND_KEYWORDS: [&str; 4] =
     ["minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum"];
 /// Stands for a missing bound; beyond all integers of 64 bits.
-const INFINITE_BOUND: i128 = 10_i128.pow(20) - 1;
+const UNBOUNDED_NUMBER_SENTINEL: i128 = 10_i128.pow(20) - 1;
 
 /// The numbers that a schema allows. With `fractions`, the bounds must be whole numbers.
 pub fn regex(schema: &Value, fractions: bool) -> Result<String, String> {
@@ -26,18 +26,22 @@ pub fn regex(schema: &Value, fractions: bool) -> Result<String, String> {
         let Some(value) = schema.get(keyword) else {
             return Ok(missing);
         };
-        let usable = value
-            .as_f64()
-            .filter(|n| n.abs() < INFINITE_BOUND as f64 && !(fractions && n.fract() != 0.0));
+        let usable = value.as_f64().filter(|n| {
+            n.abs() < UNBOUNDED_NUMBER_SENTINEL as f64 && !(fractions && n.fract() != 0.0)
+        });
         let exact = value.as_number().and_then(serde_json::Number::as_i128);
         exact
             .or(usable.map(|n| round(n) as i128))
             .ok_or_else(|| unsupported(keyword))
     };
-    let min = bound("minimum", f64::ceil, -INFINITE_BOUND)?;
-    let exclusive_min = bound("exclusiveMinimum", f64::floor, -INFINITE_BOUND - 1)?;
-    let max = bound("maximum", f64::floor, INFINITE_BOUND)?;
-    let exclusive_max = bound("exclusiveMaximum", f64::ceil, INFINITE_BOUND + 1)?;
+    let min = bound("minimum", f64::ceil, -UNBOUNDED_NUMBER_SENTINEL)?;
+    let exclusive_min = bound(
+        "exclusiveMinimum",
+        f64::floor,
+        -UNBOUNDED_NUMBER_SENTINEL - 1,
+    )?;
+    let max = bound("maximum", f64::floor, UNBOUNDED_NUMBER_SENTINEL)?;
+    let exclusive_max = bound("exclusiveMaximum", f64::ceil, UNBOUNDED_NUMBER_SENTINEL + 1)?;
 
     let mut options = Vec::new();
     let mut add = |sign: &str, low, high, rest: &str| {

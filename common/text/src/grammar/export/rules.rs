@@ -7,7 +7,7 @@ use regex_syntax::hir::{ClassUnicode, ClassUnicodeRange};
 /// llama.cpp refuses 2,000 repetitions, so more than this many are written in steps.
 const MAX_REPEATS_PER_RULE: u64 = 1000;
 /// The most rules, characters, ranges and repetitions together. llama.cpp expands them all in memory.
-const MAX_GBNF_SIZE: u64 = 500_000;
+const MAX_EXPORTED_GBNF_ELEMENTS: u64 = 500_000;
 /// The longest marker that ends a text, in bytes. Its rules take cubic time.
 const MAX_END_MARKER_BYTES: usize = 64;
 /// The longest chain of rules that begin with one another.
@@ -43,9 +43,9 @@ impl GbnfBuilder {
     }
 
     pub fn check_size(&self) -> Result<(), String> {
-        if self.size > MAX_GBNF_SIZE {
+        if self.size > MAX_EXPORTED_GBNF_ELEMENTS {
             Err(format!(
-                "for llama.cpp, it has more than {MAX_GBNF_SIZE} parts; lower its lengths and repetitions"
+                "for llama.cpp, it has more than {MAX_EXPORTED_GBNF_ELEMENTS} parts; lower its lengths and repetitions"
             ))
         } else {
             Ok(())

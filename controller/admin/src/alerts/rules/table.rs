@@ -8,14 +8,14 @@ use super::*;
 
 /// Every rule, with its defaults.
 pub static ALERT_RULES: LazyLock<Vec<AlertRule>> = LazyLock::new(|| {
-    RULE_DEFINITIONS
+    ALERT_RULE_DEFINITIONS
         .iter()
-        .map(RuleDefinition::with_defaults)
+        .map(AlertRuleDefinition::with_defaults)
         .collect()
 });
 
 /// The fields of a [`AlertRule`] that no setting changes.
-struct RuleDefinition {
+struct AlertRuleDefinition {
     name: &'static str,
     severity: AlertSeverity,
     title: [&'static str; 2],
@@ -23,7 +23,7 @@ struct RuleDefinition {
     check: fn(&AlertRuleInputs<'_>, f64, &mut RuleFindings),
 }
 
-impl RuleDefinition {
+impl AlertRuleDefinition {
     fn with_defaults(&self) -> AlertRule {
         let (for_s, threshold) = rule_defaults(self.name).expect("izar-config lists every rule");
         AlertRule {
@@ -38,8 +38,8 @@ impl RuleDefinition {
     }
 }
 
-static RULE_DEFINITIONS: &[RuleDefinition] = &[
-    RuleDefinition {
+static ALERT_RULE_DEFINITIONS: &[AlertRuleDefinition] = &[
+    AlertRuleDefinition {
         name: "IzarFirstTokenSlow",
         severity: AlertSeverity::Warning,
         title: ["Time to first token is high", "首 token 延迟过高"],
@@ -49,7 +49,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: slow_first_token,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarErrorRateHigh",
         severity: AlertSeverity::Critical,
         title: ["The error rate is high", "请求错误率过高"],
@@ -59,7 +59,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: high_error_rate,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarGpuBusy",
         severity: AlertSeverity::Warning,
         title: ["A GPU is nearly saturated", "GPU 利用率过高"],
@@ -69,7 +69,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: busy_gpu,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarQueueRefuses",
         severity: AlertSeverity::Warning,
         title: ["Queues are refusing requests", "队列正在拒绝请求"],
@@ -79,7 +79,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: refusing_queue,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: NO_LEADER_RULE,
         severity: AlertSeverity::Critical,
         title: ["A controller sees no leader", "控制器找不到 Leader"],
@@ -89,7 +89,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: no_leader,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarControllerDown",
         severity: AlertSeverity::Warning,
         title: ["A controller is not responding", "控制器失联"],
@@ -99,7 +99,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: unreachable_controller,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarAgentDown",
         severity: AlertSeverity::Warning,
         title: ["An agent is disconnected", "节点代理失联"],
@@ -109,7 +109,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: disconnected_agent,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarAgentCloned",
         severity: AlertSeverity::Critical,
         title: ["Two agents have the same name", "两个节点代理同名"],
@@ -119,7 +119,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: cloned_agent,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarWorkersFail",
         severity: AlertSeverity::Critical,
         title: ["Workers keep failing", "worker 反复启动失败"],
@@ -129,7 +129,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: failing_workers,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarChangeFailed",
         severity: AlertSeverity::Warning,
         title: [
@@ -142,7 +142,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: failed_change,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarReplicasMissing",
         severity: AlertSeverity::Warning,
         title: ["A deployment has too few replicas", "模型副本数量不足"],
@@ -152,7 +152,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: missing_replicas,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarWorkerSlow",
         severity: AlertSeverity::Warning,
         title: [
@@ -165,7 +165,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: slow_worker,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarWorkerFailsRequests",
         severity: AlertSeverity::Warning,
         title: [
@@ -178,7 +178,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: worker_failing_requests,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarRequestCrashesWorkers",
         severity: AlertSeverity::Warning,
         title: [
@@ -191,7 +191,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: crashing_request,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarServerAvoided",
         severity: AlertSeverity::Warning,
         title: [
@@ -204,7 +204,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: avoided_server,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarGpuQuarantined",
         severity: AlertSeverity::Warning,
         title: ["A GPU is quarantined", "GPU 已被隔离"],
@@ -214,7 +214,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: |inputs, _, findings| gpus_in_state(GpuState::Quarantined, inputs, findings),
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarGpuCordoned",
         severity: AlertSeverity::Warning,
         title: ["A GPU is out of service", "GPU 已停止调度"],
@@ -224,7 +224,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: |inputs, _, findings| gpus_in_state(GpuState::Cordoned, inputs, findings),
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarGpuDegraded",
         severity: AlertSeverity::Warning,
         title: ["A GPU is degraded", "GPU 已降级"],
@@ -234,7 +234,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: |inputs, _, findings| gpus_in_state(GpuState::Degraded, inputs, findings),
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarGpuServerFault",
         severity: AlertSeverity::Critical,
         title: ["A server's GPUs are faulty", "服务器的 GPU 出现故障"],
@@ -244,7 +244,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: faulty_server,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarBackupOld",
         severity: AlertSeverity::Critical,
         title: ["There is no recent backup", "近期没有备份"],
@@ -254,7 +254,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: old_backup,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarCertificateExpires",
         severity: AlertSeverity::Warning,
         title: [
@@ -269,7 +269,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             check_controllers(certificate_expiring, inputs, limit, findings)
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarAgentCertificateExpires",
         severity: AlertSeverity::Warning,
         title: [
@@ -284,7 +284,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             check_agents(certificate_expiring, inputs, limit, findings)
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarDiskNearlyFull",
         severity: AlertSeverity::Critical,
         title: ["A controller's disk is nearly full", "控制器磁盘空间不足"],
@@ -296,7 +296,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             check_controllers(disk_nearly_full, inputs, limit, findings)
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarAgentDiskNearlyFull",
         severity: AlertSeverity::Warning,
         title: ["An agent's disk is nearly full", "节点代理磁盘空间不足"],
@@ -306,7 +306,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: |inputs, limit, findings| check_agents(disk_nearly_full, inputs, limit, findings),
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarControllersDiffer",
         severity: AlertSeverity::Critical,
         title: [
@@ -319,7 +319,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: controllers_differ,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarObjectStoreFails",
         severity: AlertSeverity::Critical,
         title: ["The object store fails", "对象存储不可用"],
@@ -328,10 +328,10 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             "在该控制器上执行 `izar objects` 查看原因，然后修复对象存储或为其扩容。",
         ],
         check: |inputs, _, findings| {
-            controller_lacks_service(ExternalService::ObjectStore, inputs, findings)
+            controller_lacks_service(ExternalServiceKind::ObjectStore, inputs, findings)
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarClocksApart",
         severity: AlertSeverity::Warning,
         title: ["The controllers' clocks differ", "控制器之间时钟不一致"],
@@ -341,7 +341,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: clock_skew,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarPartnerUnreachable",
         severity: AlertSeverity::Critical,
         title: ["The other site is unreachable", "另一站点失联"],
@@ -355,7 +355,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             })
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarPartnerLags",
         severity: AlertSeverity::Warning,
         title: ["The other site is falling behind", "另一站点复制滞后"],
@@ -369,7 +369,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             })
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarPartnerMissesWithdrawals",
         severity: AlertSeverity::Critical,
         title: [
@@ -387,7 +387,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             })
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarPartnerAwaited",
         severity: AlertSeverity::Critical,
         title: [
@@ -400,7 +400,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: |inputs, _, findings| check_partner(inputs, findings, |site| site.catching_up),
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarPartnerClockDiffers",
         severity: AlertSeverity::Warning,
         title: ["The sites' clocks differ", "两个站点时钟不一致"],
@@ -414,7 +414,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             })
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarPartnerConflict",
         severity: AlertSeverity::Warning,
         title: [
@@ -427,7 +427,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: recent_conflicts,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarTaskFails",
         severity: AlertSeverity::Warning,
         title: ["A controller's task has failed", "控制器的后台任务异常退出"],
@@ -439,7 +439,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             controller_alarm(ControllerAlarm::TaskFailing, inputs, findings)
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarAgentTaskFails",
         severity: AlertSeverity::Warning,
         title: ["An agent's task has failed", "节点代理的后台任务异常退出"],
@@ -451,7 +451,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             agent_incidents(|incidents| &incidents.panics, inputs, findings)
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarDataDamaged",
         severity: AlertSeverity::Critical,
         title: ["A controller has found damaged data", "控制器发现数据损坏"],
@@ -463,7 +463,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             controller_alarm(ControllerAlarm::DataDamaged, inputs, findings)
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarAgentDataDamaged",
         severity: AlertSeverity::Warning,
         title: [
@@ -478,7 +478,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             agent_incidents(|incidents| &incidents.damage, inputs, findings)
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarKmsFails",
         severity: AlertSeverity::Critical,
         title: ["A key in the KMS cannot be used", "KMS 中的密钥不可用"],
@@ -487,10 +487,10 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             "在该控制器上执行 `izar doctor`，并检查 HSM、PIN 和密钥标签。",
         ],
         check: |inputs, _, findings| {
-            controller_lacks_service(ExternalService::Kms, inputs, findings)
+            controller_lacks_service(ExternalServiceKind::Kms, inputs, findings)
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarDateUnconfirmed",
         severity: AlertSeverity::Warning,
         title: ["The date is not confirmed", "日期尚未确认"],
@@ -500,7 +500,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: |inputs, _, findings| site_alarm(ControllerAlarm::DateUnconfirmed, inputs, findings),
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarControllerClockWrong",
         severity: AlertSeverity::Critical,
         title: ["A controller's clock is wrong", "控制器的时钟有误"],
@@ -512,7 +512,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             controller_alarm(ControllerAlarm::WrongClock, inputs, findings)
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarControllerNotReady",
         severity: AlertSeverity::Warning,
         title: ["A controller cannot serve requests", "控制器无法处理请求"],
@@ -522,7 +522,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: |inputs, _, findings| controller_alarm(ControllerAlarm::NotReady, inputs, findings),
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarControllerRolledBack",
         severity: AlertSeverity::Warning,
         title: [
@@ -537,7 +537,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             controller_alarm(ControllerAlarm::RolledBack, inputs, findings)
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarControllerSecretWrong",
         severity: AlertSeverity::Critical,
         title: [
@@ -550,7 +550,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: |inputs, _, findings| site_alarm(ControllerAlarm::WrongSecret, inputs, findings),
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarStorageRefused",
         severity: AlertSeverity::Critical,
         title: [
@@ -563,7 +563,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: |inputs, _, findings| site_alarm(ControllerAlarm::StorageRefused, inputs, findings),
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarPartnerLifeUnconfirmed",
         severity: AlertSeverity::Critical,
         title: [
@@ -578,7 +578,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             site_alarm(ControllerAlarm::PartnerLifeUnconfirmed, inputs, findings)
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarBackupsForeign",
         severity: AlertSeverity::Warning,
         title: [
@@ -591,7 +591,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: |inputs, _, findings| site_alarm(ControllerAlarm::ForeignBackups, inputs, findings),
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarQuotaNearlyUsed",
         severity: AlertSeverity::Warning,
         title: ["A daily quota is nearly used up", "每日配额即将用尽"],
@@ -601,7 +601,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: nearly_used_quota,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarElectionsRecur",
         severity: AlertSeverity::Warning,
         title: ["The leader keeps changing", "Leader 频繁切换"],
@@ -611,7 +611,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: recurring_elections,
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarDataOverdue",
         severity: AlertSeverity::Critical,
         title: [
@@ -624,7 +624,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
         ],
         check: |inputs, _, findings| site_alarm(ControllerAlarm::DataOverdue, inputs, findings),
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarGuardDown",
         severity: AlertSeverity::Critical,
         title: ["A guard gives no verdicts", "护栏服务不可用"],
@@ -633,10 +633,10 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             "相关项目的请求会失败，或未经检查直接放行。修复后用 `izar guards test` 验证。",
         ],
         check: |inputs, _, findings| {
-            external_service_down(ExternalService::Guard, inputs, findings)
+            external_service_down(ExternalServiceKind::Guard, inputs, findings)
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarProviderDown",
         severity: AlertSeverity::Warning,
         title: [
@@ -648,10 +648,10 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             "执行 `izar providers test` 查看原因。",
         ],
         check: |inputs, _, findings| {
-            external_service_down(ExternalService::Provider, inputs, findings)
+            external_service_down(ExternalServiceKind::Provider, inputs, findings)
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarSyslogDown",
         severity: AlertSeverity::Warning,
         title: [
@@ -663,10 +663,10 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             "检查该服务器和 `audit.syslog`；恢复后会自动补发。",
         ],
         check: |inputs, _, findings| {
-            external_service_down(ExternalService::Syslog, inputs, findings)
+            external_service_down(ExternalServiceKind::Syslog, inputs, findings)
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarRedisDown",
         severity: AlertSeverity::Warning,
         title: ["Redis is unavailable", "Redis 不可用"],
@@ -675,10 +675,10 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             "检查 Redis 和 `cache.redis`；恢复之前，各控制器只使用自己的缓存。",
         ],
         check: |inputs, _, findings| {
-            external_service_down(ExternalService::Redis, inputs, findings)
+            external_service_down(ExternalServiceKind::Redis, inputs, findings)
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarOidcDown",
         severity: AlertSeverity::Warning,
         title: ["The OIDC provider is unavailable", "OIDC 身份提供方不可用"],
@@ -686,9 +686,11 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             "Check the provider and `admin.oidc`. Tokens that it has issued still work.",
             "检查身份提供方和 `admin.oidc`；已签发的令牌仍然有效。",
         ],
-        check: |inputs, _, findings| external_service_down(ExternalService::Oidc, inputs, findings),
+        check: |inputs, _, findings| {
+            external_service_down(ExternalServiceKind::Oidc, inputs, findings)
+        },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarReceiverDown",
         severity: AlertSeverity::Warning,
         title: [
@@ -700,10 +702,10 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             "在 Leader 上执行 `izar alerts test`，并用 `izar alerts list` 查看未送达的告警。",
         ],
         check: |inputs, _, findings| {
-            external_service_down(ExternalService::AlertReceiver, inputs, findings)
+            external_service_down(ExternalServiceKind::AlertReceiver, inputs, findings)
         },
     },
-    RuleDefinition {
+    AlertRuleDefinition {
         name: "IzarTraceCollectorDown",
         severity: AlertSeverity::Warning,
         title: [
@@ -715,7 +717,7 @@ static RULE_DEFINITIONS: &[RuleDefinition] = &[
             "检查采集器和 `traces.url`。",
         ],
         check: |inputs, _, findings| {
-            external_service_down(ExternalService::TraceCollector, inputs, findings)
+            external_service_down(ExternalServiceKind::TraceCollector, inputs, findings)
         },
     },
 ];

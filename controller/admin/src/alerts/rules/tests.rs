@@ -1,7 +1,7 @@
 //! Each rule finds its own fault and no other, and agrees with its twin for Prometheus.
 
 use izar_cluster::problems::ServiceOutage;
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 use izar_scheduler::fixture;
 use izar_state::Standing;
 use izar_state::deployments::rollouts::{RolloutFailure, RolloutStatus};
@@ -22,7 +22,7 @@ struct World {
     traffic: TrafficCounters,
     config: ReplicatedConfig,
     partner: PartnerSiteReport,
-    conflict: RecentConflict,
+    conflict: RecentCrossSiteConflict,
     last_backup_ms: Option<u64>,
     quota: DailyQuotaUsage,
 }
@@ -70,10 +70,10 @@ impl World {
                 clock_ahead_ms: 0,
                 problems: Vec::new(),
             },
-            conflict: RecentConflict {
+            conflict: RecentCrossSiteConflict {
                 subject: izar_state::sites::decisions::SettingId::Deployment("m".parse().unwrap()),
                 field: "settings".into(),
-                at_ms: NOW_MS - SITE_CONFLICT_ALERT_MS,
+                at_ms: NOW_MS - SITE_CONFLICT_ALERT_DURATION_MS,
             },
             last_backup_ms: Some(NOW_MS),
             quota: DailyQuotaUsage {
@@ -108,7 +108,7 @@ impl World {
         self.controller.as_mut().unwrap()
     }
 
-    fn lose(&mut self, kind: ExternalService) {
+    fn lose(&mut self, kind: ExternalServiceKind) {
         self.controller()
             .outages
             .push(ServiceOutage::new(kind, "n".into(), "why".into()));
@@ -132,7 +132,7 @@ impl World {
     fn findings(self) -> Vec<String> {
         let node = "c1".parse().unwrap();
         let site = "east".parse().unwrap();
-        let mut snapshot = MonitorSnapshot::default();
+        let mut snapshot = SiteHealthSnapshot::default();
         snapshot
             .controllers
             .insert(NodeId::clone(&node), self.controller);
@@ -205,7 +205,7 @@ const FAULTS: &[(&str, Fault)] = &[
     ("ChangeFailed m", |w| {
         w.config = fixture::config("m 1", "m.0@a1");
         let proven = w.config.deployments["m"].clone();
-        let failure = Some(Tagged(RolloutFailure {
+        let failure = Some(Extensible(RolloutFailure {
             of: proven.clone(),
             reason: "why".into(),
             is_reverted: false,
@@ -243,7 +243,7 @@ const FAULTS: &[(&str, Fault)] = &[
         w.agent.machine.as_mut().unwrap().disk_free_bytes = 0
     }),
     ("ControllersDiffer east", |w| {
-        w.controller().fingerprints.other_trail = "c2".parse().ok()
+        w.controller().state_digests.diverged_signer = "c2".parse().ok()
     }),
     ("ObjectStoreFails c1", |w| {
         w.controller().object_store = Some("it is full".into())
@@ -296,14 +296,16 @@ const FAULTS: &[(&str, Fault)] = &[
     ("DataOverdue east", |w| {
         w.raise(ControllerAlarm::DataOverdue)
     }),
-    ("GuardDown n", |w| w.lose(ExternalService::Guard)),
-    ("ProviderDown n", |w| w.lose(ExternalService::Provider)),
-    ("SyslogDown n", |w| w.lose(ExternalService::Syslog)),
-    ("RedisDown n", |w| w.lose(ExternalService::Redis)),
-    ("OidcDown n", |w| w.lose(ExternalService::Oidc)),
-    ("ReceiverDown n", |w| w.lose(ExternalService::AlertReceiver)),
+    ("GuardDown n", |w| w.lose(ExternalServiceKind::Guard)),
+    ("ProviderDown n", |w| w.lose(ExternalServiceKind::Provider)),
+    ("SyslogDown n", |w| w.lose(ExternalServiceKind::Syslog)),
+    ("RedisDown n", |w| w.lose(ExternalServiceKind::Redis)),
+    ("OidcDown n", |w| w.lose(ExternalServiceKind::Oidc)),
+    ("ReceiverDown n", |w| {
+        w.lose(ExternalServiceKind::AlertReceiver)
+    }),
     ("TraceCollectorDown n", |w| {
-        w.lose(ExternalService::TraceCollector)
+        w.lose(ExternalServiceKind::TraceCollector)
     }),
 ];
 
@@ -330,14 +332,14 @@ fn planned_absences_and_stray_errors_raise_no_alert() {
     world.traffic.errors = 4;
     world.agent.connected = false;
     world.partner.connected = false;
-    world.config.standings = [("a1".parse().unwrap(), Standing::Cordoned)].into();
+    world.config.cordon_states = [("a1".parse().unwrap(), Standing::Cordoned)].into();
     world.partner.declared_lost = true;
     assert_eq!(world.findings(), [""; 0]);
 }
 
 #[test]
 fn a_key_is_named_with_every_deployment_that_it_has_crashed() {
-    let mut snapshot = MonitorSnapshot::default();
+    let mut snapshot = SiteHealthSnapshot::default();
     for (number, deployment) in [(1, "m"), (2, "m"), (3, "spare")] {
         let mut crash = fixture::crash(number, &[(7, Default::default())]);
         crash.deployment = deployment.parse().unwrap();

@@ -6,7 +6,7 @@ use izar_common::draft::DraftMethod;
 use izar_common::id::DeploymentId;
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::level;
-use izar_scheduler::fleet::{FleetView, UnknownFootprint};
+use izar_scheduler::fleet::{FleetView, UnknownFootprintReason};
 use izar_scheduler::sizing::host_cache_bytes;
 use izar_state::{Deployment, RegisteredModel, ReplicatedConfig};
 use izar_text::ModelTokenizer;
@@ -63,7 +63,7 @@ pub fn check_layers(
     let was_checked =
         old.is_some_and(|old| (old.revision, &old.engine) == (new.revision, &new.engine));
     let footprint = fleet.footprints.get(&new.revision);
-    match footprint.unwrap_or(&Err(UnknownFootprint::Pending)) {
+    match footprint.unwrap_or(&Err(UnknownFootprintReason::Pending)) {
         Ok(footprint) => footprint
             .check_draft_layers()
             .map_err(|why| invalid_draft(&format!("{why}; use --draft ngram, or a draft model"))),

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use izar_common::engines::EngineKind;
-use izar_common::manifest::{self, Manifest};
+use izar_common::engines::ModelEngineKind;
+use izar_common::manifest::{self, ModelManifest};
 use izar_common::wire::agent::{ComputeDevice, EngineOptions, WeightQuantization};
 use izar_common::wire::external::{
     ExternalEngineKind, ExternalEngineSpec, MAX_SERVERS_PER_REPLICA,
@@ -17,7 +17,7 @@ use super::{Deploy, Error, SplitSetting, check_range};
 /// The name of the built-in engine.
 const BUILT_IN_ENGINE_NAME: &str = "izar";
 /// llama.cpp reserves a whole context for each request of a batch.
-const DEFAULT_LLAMA_CPP_BATCH: u32 = 4;
+const DEFAULT_LLAMA_CPP_BATCH_SEQUENCES: u32 = 4;
 /// Percentage of a GPU that `--split auto` fills with weights at most.
 const MAX_GPU_WEIGHTS_PERCENT: u64 = 75;
 
@@ -152,7 +152,7 @@ pub fn fill_defaults(
         && old_kind != Some(ExternalEngineKind::LlamaCpp);
     *engine = EngineOptions {
         max_batch: request.max_batch.unwrap_or(if becomes_llama {
-            DEFAULT_LLAMA_CPP_BATCH
+            DEFAULT_LLAMA_CPP_BATCH_SEQUENCES
         } else {
             engine.max_batch
         }),
@@ -229,10 +229,10 @@ fn check_request(request: &Deploy, external: &ExternalEngineSpec) -> Result<(), 
     )
 }
 
-fn check_model(manifest: &Manifest, external: &ExternalEngineSpec) -> Result<(), Error> {
+fn check_model(manifest: &ModelManifest, external: &ExternalEngineSpec) -> Result<(), Error> {
     let is_language_model = matches!(
         manifest.engine(),
-        EngineKind::Decoder | EngineKind::External
+        ModelEngineKind::Decoder | ModelEngineKind::External
     );
     refuse_if(
         !is_language_model,
@@ -257,7 +257,9 @@ fn check_model(manifest: &Manifest, external: &ExternalEngineSpec) -> Result<(),
     let has_settings = |file: &manifest::ManifestFile| file.name == "tokenizer_config.json";
     refuse_if(
         manifest.imported_for().is_none()
-            && manifest.architecture.ends_with(manifest::VISION_SUFFIX)
+            && manifest
+                .architecture
+                .ends_with(manifest::VISION_ARCHITECTURE_SUFFIX)
             && !manifest.files.iter().any(has_settings),
         "engine: the model was imported without the settings of its image processor; import it again",
     )?;

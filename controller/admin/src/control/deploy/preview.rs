@@ -3,12 +3,12 @@
 //! The checks and the planner are those of a real deployment, on a copy of the configuration.
 
 use axum::Json;
-use axum::extract::State as Extract;
+use axum::extract::State;
 use izar_admin_types::{DeployResult, DeploymentPlan};
-use izar_common::engines::EngineKind;
-use izar_common::wire::Tagged;
+use izar_common::engines::ModelEngineKind;
+use izar_common::wire::Extensible;
 use izar_common::wire::agent::EngineOptions;
-use izar_scheduler::planner::{self, PlacementOutcome};
+use izar_scheduler::planner::{self, PlacementFeasibility};
 use izar_scheduler::sizing::min_memory_bytes;
 use izar_sizing::ModelFootprint;
 use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
@@ -16,18 +16,18 @@ use izar_state::{Deployment, ReplicatedConfig};
 
 use super::{Deploy, build_deployment, changed_options, is_retry, prepare_deployment, warnings};
 use crate::control::error::Error;
-use crate::control::proposals::{JsonBody, read_json};
+use crate::control::proposals::{UnreadJsonBody, read_json};
 use crate::control::{ControlApi, ControlApiState, redeploy};
 use crate::describe;
 
 /// `POST /v1/deployment-plan`.
 pub async fn plan(
-    Extract(control): ControlApiState,
-    body: JsonBody<Deploy>,
+    State(control): ControlApiState,
+    body: UnreadJsonBody<Deploy>,
 ) -> Result<Json<DeploymentPlan>, Error> {
     let request = read_json(body).await?;
     let (fleet, level) = prepare_deployment(&control, &request).await?;
-    let config = control.current_config().await?;
+    let config = control.linearizable_config().await?;
     let (deployment, notes) = build_deployment(&request, &config, &fleet, level)?;
     config.check_deployable(&deployment)?;
 
@@ -46,20 +46,20 @@ pub async fn plan(
 
     let engine = &deployment.engine;
     let (_, model) = request.resolve_target(&config)?;
-    let is_sized = engine.external.is_none() && model.manifest.engine() == EngineKind::Decoder;
+    let is_sized = engine.external.is_none() && model.manifest.engine() == ModelEngineKind::Decoder;
     let footprint = fleet
         .footprint_with_draft(&deployment.revision, engine)
         .filter(|_| is_sized);
     let fits = match is_here.then(|| planner::predict_placement(&after, &fleet, &deployment)) {
-        None | Some(PlacementOutcome::Unknown) => None,
-        Some(PlacementOutcome::Blocked(why)) => {
+        None | Some(PlacementFeasibility::Unknown) => None,
+        Some(PlacementFeasibility::Blocked(why)) => {
             view.blocked = why;
             Some(false)
         }
-        Some(PlacementOutcome::Placed) if is_sized => footprint
+        Some(PlacementFeasibility::Placed) if is_sized => footprint
             .as_ref()
             .map(|footprint| can_start(footprint, engine)),
-        Some(PlacementOutcome::Placed) => Some(true),
+        Some(PlacementFeasibility::Placed) => Some(true),
     };
     Ok(Json(DeploymentPlan {
         fits,
@@ -102,7 +102,7 @@ pub(super) fn config_after(
     after.scaled.remove(id);
     let options = DeploymentOptions {
         deployment: id.clone(),
-        options: Tagged(options),
+        options: Extensible(options),
     };
     after.options.insert(id.clone(), options);
     after

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use arc_swap::ArcSwap;
-use izar_admin_types::alerts::ExternalService;
+use izar_admin_types::alerts::ExternalServiceKind;
 use izar_cluster::outbound::OutboundHttpClient;
 use izar_cluster::problems::ProblemRegistry;
-use izar_common::durable::{self, ReadPermission};
+use izar_common::durable::{self, NewFileReadAccess};
 use izar_common::tasks::spawn_blocking;
 use izar_config::admin::oidc::Settings;
 use jsonwebtoken::DecodingKey;
@@ -35,10 +35,10 @@ pub struct JwksCache {
     /// JSON Web Keys. Each is parsed when it is needed, because a set may have kinds that we do not know.
     keys: ArcSwap<Vec<Value>>,
     refresh_requested: Notify,
-    last_fetch: watch::Sender<FetchOutcome>,
+    last_fetch: watch::Sender<JwksFetchOutcome>,
 }
 
-struct FetchOutcome {
+struct JwksFetchOutcome {
     began: Instant,
     has_succeeded: bool,
 }
@@ -62,7 +62,7 @@ impl JwksCache {
             keys: ArcSwap::from_pointee(fetcher.load_saved().unwrap_or_default()),
             fetcher,
             refresh_requested: Notify::new(),
-            last_fetch: watch::Sender::new(FetchOutcome {
+            last_fetch: watch::Sender::new(JwksFetchOutcome {
                 began: Instant::now(),
                 has_succeeded: true,
             }),
@@ -101,7 +101,7 @@ impl JwksCache {
             let fetched = spawn_blocking(move || fetcher.fetch()).await;
             let fetched = fetched.unwrap_or_else(|panic| Err(panic.into()));
             let stored = fetched.map(|keys| self.keys.store(Arc::new(keys)));
-            self.last_fetch.send_replace(FetchOutcome {
+            self.last_fetch.send_replace(JwksFetchOutcome {
                 began,
                 has_succeeded: stored.is_ok(),
             });
@@ -113,7 +113,7 @@ impl JwksCache {
             let problem = stored
                 .err()
                 .map(|error| format!("cannot fetch the OIDC provider's keys: {error:#}"));
-            problems.set_service_outage(ExternalService::Oidc, "issuer", problem);
+            problems.set_service_outage(ExternalServiceKind::Oidc, "issuer", problem);
 
             tokio::time::sleep(MIN_JWKS_FETCH_INTERVAL).await;
             let _ = tokio::time::timeout(interval, self.refresh_requested.notified()).await;
@@ -156,7 +156,7 @@ impl JwksFetcher {
             && let Err(error) = durable::write(
                 &self.saved_keys_path,
                 &serde_json::to_vec(&(&self.issuer, keys))?,
-                ReadPermission::Any,
+                NewFileReadAccess::Any,
             )
         {
             log::warn!(error:%; "cannot save the OIDC provider's keys");

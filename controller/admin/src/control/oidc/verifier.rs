@@ -9,7 +9,7 @@ use ring::signature::{
     self, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm,
 };
 
-static RING_CRYPTO_PROVIDER: CryptoProvider = CryptoProvider {
+static JWT_CRYPTO_PROVIDER: CryptoProvider = CryptoProvider {
     signer_factory: |_, _| Err(ErrorKind::InvalidAlgorithm.into()),
     verifier_factory: |algorithm, key| Ok(Box::new(RingJwtVerifier(*algorithm, key.clone()))),
     key_utils: KeyUtils::new_unimplemented(),
@@ -24,7 +24,7 @@ enum JwtSignatureScheme {
 
 /// Call this before the first token is checked. Later calls have no effect.
 pub fn install() {
-    let _ = RING_CRYPTO_PROVIDER.install_default();
+    let _ = JWT_CRYPTO_PROVIDER.install_default();
 }
 
 pub fn supports(algorithm: Algorithm) -> bool {

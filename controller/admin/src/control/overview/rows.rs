@@ -4,22 +4,22 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use izar_admin_types::overview::{
-    AgentRow, ControllerRow, DeploymentRow, GpuRow, HealthCounts, TruncatedTable, UsageRow,
-    WorkerRow,
+    AgentRow, ControllerRow, DeploymentRow, GpuRow, HealthyAndTotalCounts, TableRowsWithTotal,
+    UsageRow, WorkerRow,
 };
 use izar_admin_types::{ReplicaState, ReplicaView, agent_state};
 use izar_common::health::WorkerReport;
 use izar_common::health::gpu::{self, GpuStatus};
-use izar_common::id::{DeploymentId, KeyId, NodeId};
+use izar_common::id::{ApiKeyId, DeploymentId, NodeId};
 use izar_scheduler::fleet::{AgentView, FleetView};
 use izar_scheduler::planner;
-use izar_state::calendar::TimeZoneCalendar;
+use izar_state::calendar::ZonedDayCache;
 use izar_state::turns::usage::UsageCounts;
 use izar_state::{Deployment, ReplicatedConfig, ReplicatedState};
 
 use super::OverviewRowFilter;
 use crate::describe;
-use crate::monitor::{ControllerHealthReading, MonitorSnapshot};
+use crate::monitor::{ControllerHealthReading, SiteHealthSnapshot};
 
 /// The longest explanation in a row. The planner's explanation names every agent.
 const MAX_ROW_DETAIL_CHARS: usize = 300;
@@ -58,11 +58,11 @@ pub(super) fn health_counts(
     config: &ReplicatedConfig,
     fleet: &FleetView,
     replicas: &ReplicasByDeployment<'_>,
-) -> HealthCounts {
+) -> HealthyAndTotalCounts {
     let connected = fleet.agents.values().filter(|view| view.connected);
     let healthy = all_gpus(fleet).filter(|entry| entry.state == gpu::GpuState::Healthy);
     let deployments = || config.deployments.values();
-    HealthCounts {
+    HealthyAndTotalCounts {
         agents: [connected.count(), fleet.agents.len()],
         workers: [
             deployments()
@@ -77,7 +77,7 @@ pub(super) fn health_counts(
 }
 
 pub(super) fn controllers(
-    snapshot: &MonitorSnapshot,
+    snapshot: &SiteHealthSnapshot,
     leader: Option<&NodeId>,
 ) -> Vec<ControllerRow> {
     let row = |(node, reading): (&NodeId, &Option<ControllerHealthReading>)| ControllerRow {
@@ -97,10 +97,10 @@ pub(super) fn controllers(
 
 pub(super) fn deployments(
     config: &ReplicatedConfig,
-    snapshot: &MonitorSnapshot,
+    snapshot: &SiteHealthSnapshot,
     replicas: &ReplicasByDeployment<'_>,
     filter: &OverviewRowFilter,
-) -> TruncatedTable<DeploymentRow> {
+) -> TableRowsWithTotal<DeploymentRow> {
     let recent = snapshot.history.recent(std::time::Duration::from_secs(60));
     let queued = |name: &str| -> u64 {
         let readings = snapshot.readings();
@@ -159,7 +159,7 @@ pub(super) fn workers(
     fleet: &FleetView,
     replicas: &ReplicasByDeployment<'_>,
     filter: &OverviewRowFilter,
-) -> TruncatedTable<WorkerRow> {
+) -> TableRowsWithTotal<WorkerRow> {
     let row = |replica: &ReplicaView| {
         let agent = fleet.agents.get(&replica.agent);
         let mut reports = agent.into_iter().flat_map(AgentView::workers);
@@ -190,14 +190,14 @@ pub(super) fn agents(
     config: &ReplicatedConfig,
     fleet: &FleetView,
     filter: &OverviewRowFilter,
-) -> TruncatedTable<AgentRow> {
+) -> TableRowsWithTotal<AgentRow> {
     let all = fleet.agents.iter().map(|(agent, agent_view)| {
-        let standing = config.standings.get(agent).copied();
+        let cordon_state = config.cordon_states.get(agent).copied();
         let repair = config.repair_of(agent);
         (
             agent,
             agent_view,
-            agent_state(agent_view.connected, standing, repair),
+            agent_state(agent_view.connected, cordon_state, repair),
         )
     });
     let fault = |agent_view: &AgentView| {
@@ -209,7 +209,7 @@ pub(super) fn agents(
         AgentRow {
             agent: agent.clone(),
             state: state.to_owned(),
-            standing: config.standings.get(agent).copied(),
+            standing: config.cordon_states.get(agent).copied(),
             workers: agent_view.workers().len(),
             running: agent_view
                 .workers()
@@ -230,7 +230,7 @@ pub(super) fn agents(
     )
 }
 
-pub(super) fn gpus(fleet: &FleetView, filter: &OverviewRowFilter) -> TruncatedTable<GpuRow> {
+pub(super) fn gpus(fleet: &FleetView, filter: &OverviewRowFilter) -> TableRowsWithTotal<GpuRow> {
     let row = |FleetGpu { agent, gpu, state }| GpuRow {
         agent: agent.clone(),
         index: gpu.index,
@@ -253,10 +253,10 @@ pub(super) fn gpus(fleet: &FleetView, filter: &OverviewRowFilter) -> TruncatedTa
 pub(super) fn usage(
     state: &ReplicatedState,
     config: &ReplicatedConfig,
-    calendar: &TimeZoneCalendar,
+    calendar: &ZonedDayCache,
     now_ms: u64,
     filter: &OverviewRowFilter,
-) -> TruncatedTable<UsageRow> {
+) -> TableRowsWithTotal<UsageRow> {
     let today = |tenant: &izar_state::Tenant| calendar.today(&tenant.time_zone, now_ms).day;
     let days: BTreeMap<_, _> = config
         .tenants
@@ -278,7 +278,7 @@ pub(super) fn usage(
         .values()
         .map(|(spent, _)| spent.used_tokens())
         .sum();
-    let top_key = |keys: BTreeMap<&KeyId, u64>| {
+    let top_key = |keys: BTreeMap<&ApiKeyId, u64>| {
         let (id, _) = keys.into_iter().max_by_key(|(_, tokens)| *tokens)?;
         let note = config.keys.get(id).map_or("", |key| &key.note);
         Some(format!("{id} {note}").trim_end().to_owned())

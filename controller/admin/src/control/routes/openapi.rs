@@ -8,7 +8,7 @@ use schemars::transform::{RecursiveTransform, Transform};
 use schemars::{Schema, SchemaGenerator};
 use serde_json::{Value, json};
 
-use super::route::{AdminHttpRoute, HttpBodyContent, JsonSchemaFn};
+use super::route::{AdminHttpRoute, JsonSchemaFn, OpenApiBodyType};
 use super::{AdminRole, routes_by_role, routes_without_role};
 
 const ERROR_STATUS_DESCRIPTION: &str = "Status 400 means an invalid request, 401 an invalid key or token, 403 a missing role, 404 an unknown route or object, 409 a conflict, and 503 no quorum or no OIDC provider.";
@@ -61,7 +61,7 @@ pub fn openapi_document() -> Value {
 
 /// Adds released schemas that no route refers to, because their fields are flattened into other types.
 fn add_flattened_schemas(generator: &mut SchemaGenerator) {
-    generator.subschema_for::<izar_admin_types::storage::BackupCoverage>();
+    generator.subschema_for::<izar_admin_types::storage::BackupGaps>();
     generator.subschema_for::<izar_admin_types::trace::TraceEventKind>();
     generator.subschema_for::<izar_admin_types::trace::RequestTrace>();
     generator.subschema_for::<izar_common::health::gpu::GpuStatus>();
@@ -126,12 +126,12 @@ fn without_null(field: &Value) -> Value {
     schema
 }
 
-fn describe_content(content: HttpBodyContent, generator: &mut SchemaGenerator) -> Value {
+fn describe_content(content: OpenApiBodyType, generator: &mut SchemaGenerator) -> Value {
     match content {
-        HttpBodyContent::Json(make) => {
+        OpenApiBodyType::Json(make) => {
             json!({"application/json": {"schema": simplified_schema(make, generator)}})
         }
-        HttpBodyContent::Other(media_type) => json!({media_type: {}}),
+        OpenApiBodyType::Other(media_type) => json!({media_type: {}}),
     }
 }
 

@@ -15,10 +15,10 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 
 use crate::control::error::Error;
 use crate::control::listings::QueryParams;
-use crate::control::proposals::JsonBody;
+use crate::control::proposals::UnreadJsonBody;
 use crate::control::{ControlApi, ControlApiState};
 
-const OCTET_STREAM_CONTENT: HttpBodyContent = HttpBodyContent::Other("application/octet-stream");
+const OCTET_STREAM_CONTENT: OpenApiBodyType = OpenApiBodyType::Other("application/octet-stream");
 
 /// Makes the schema of one type.
 pub type JsonSchemaFn = fn(&mut SchemaGenerator) -> Schema;
@@ -35,12 +35,12 @@ pub struct AdminHttpRoute {
 /// What a handler reads and writes.
 pub struct HandlerSignature {
     pub query: Option<JsonSchemaFn>,
-    pub body: Option<HttpBodyContent>,
-    pub answer: HttpBodyContent,
+    pub body: Option<OpenApiBodyType>,
+    pub answer: OpenApiBodyType,
 }
 
 #[derive(Clone, Copy)]
-pub enum HttpBodyContent {
+pub enum OpenApiBodyType {
     Json(JsonSchemaFn),
     /// A media type.
     Other(&'static str),
@@ -105,7 +105,7 @@ described!(A, B, C, D);
 /// What a handler may take.
 pub trait HandlerArgument {
     const QUERY_SCHEMA: Option<JsonSchemaFn> = None;
-    const REQUEST_BODY_CONTENT: Option<HttpBodyContent> = None;
+    const REQUEST_BODY_CONTENT: Option<OpenApiBodyType> = None;
 }
 
 impl HandlerArgument for ControlApiState {}
@@ -116,40 +116,40 @@ impl<T: JsonSchema> HandlerArgument for QueryParams<T> {
     const QUERY_SCHEMA: Option<JsonSchemaFn> = Some(T::json_schema);
 }
 
-impl<T: JsonSchema> HandlerArgument for JsonBody<T> {
-    const REQUEST_BODY_CONTENT: Option<HttpBodyContent> = Some(Json::<T>::BODY_CONTENT);
+impl<T: JsonSchema> HandlerArgument for UnreadJsonBody<T> {
+    const REQUEST_BODY_CONTENT: Option<OpenApiBodyType> = Some(Json::<T>::BODY_CONTENT);
 }
 
 impl<T: JsonSchema> HandlerArgument for Result<Json<T>, JsonRejection> {
-    const REQUEST_BODY_CONTENT: Option<HttpBodyContent> = Some(Json::<T>::BODY_CONTENT);
+    const REQUEST_BODY_CONTENT: Option<OpenApiBodyType> = Some(Json::<T>::BODY_CONTENT);
 }
 
 impl HandlerArgument for Body {
-    const REQUEST_BODY_CONTENT: Option<HttpBodyContent> = Some(OCTET_STREAM_CONTENT);
+    const REQUEST_BODY_CONTENT: Option<OpenApiBodyType> = Some(OCTET_STREAM_CONTENT);
 }
 
 impl HandlerArgument for Bytes {
-    const REQUEST_BODY_CONTENT: Option<HttpBodyContent> = Some(OCTET_STREAM_CONTENT);
+    const REQUEST_BODY_CONTENT: Option<OpenApiBodyType> = Some(OCTET_STREAM_CONTENT);
 }
 
 /// What a handler may return.
 pub trait HandlerResponse {
-    const BODY_CONTENT: HttpBodyContent;
+    const BODY_CONTENT: OpenApiBodyType;
 }
 
 impl<T: JsonSchema> HandlerResponse for Json<T> {
-    const BODY_CONTENT: HttpBodyContent =
-        HttpBodyContent::Json(SchemaGenerator::subschema_for::<T>);
+    const BODY_CONTENT: OpenApiBodyType =
+        OpenApiBodyType::Json(SchemaGenerator::subschema_for::<T>);
 }
 
 impl<T: HandlerResponse> HandlerResponse for Result<T, Error> {
-    const BODY_CONTENT: HttpBodyContent = T::BODY_CONTENT;
+    const BODY_CONTENT: OpenApiBodyType = T::BODY_CONTENT;
 }
 
 impl HandlerResponse for String {
-    const BODY_CONTENT: HttpBodyContent = HttpBodyContent::Other("text/plain");
+    const BODY_CONTENT: OpenApiBodyType = OpenApiBodyType::Other("text/plain");
 }
 
 impl HandlerResponse for Response {
-    const BODY_CONTENT: HttpBodyContent = OCTET_STREAM_CONTENT;
+    const BODY_CONTENT: OpenApiBodyType = OCTET_STREAM_CONTENT;
 }

@@ -18,11 +18,11 @@ pub(super) struct UserContextTurns {
     pub context: ContextId,
     /// Sorted by their ids.
     pub turns: Vec<ConversationExchange>,
-    pub first_turn_owner: FirstTurnOwner,
+    pub first_turn_owner: FirstTurnOwnership,
 }
 
 /// To whom the first turn of a context belongs.
-pub(super) enum FirstTurnOwner {
+pub(super) enum FirstTurnOwnership {
     /// It names the user.
     Named,
     /// It names nobody, and the context has no other user.
@@ -56,11 +56,11 @@ impl ProjectEndUser {
             return Ok(None);
         };
         let context = turns[0].link.context;
-        let mut first_turn_owner = FirstTurnOwner::Named;
+        let mut first_turn_owner = FirstTurnOwnership::Named;
         if let Some(all_turns) = all_turns.filter(|all_turns| all_turns[0].turn != turns[0].turn) {
-            first_turn_owner = FirstTurnOwner::Shared;
+            first_turn_owner = FirstTurnOwnership::Shared;
             if is_only_user(control, &turns, &all_turns).await {
-                first_turn_owner = FirstTurnOwner::Implied;
+                first_turn_owner = FirstTurnOwnership::Implied;
                 turns = all_turns;
             }
         }

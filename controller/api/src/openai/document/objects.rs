@@ -6,11 +6,13 @@ use serde_json::{Value, json};
 use super::write_error;
 use crate::openai::audio;
 use crate::openai::objects::MAX_PAGE_SIZE;
-use crate::openapi::{FieldConstraint, FieldDoc, JsonShape, RouteDoc, RouteErrorSet, field_doc};
+use crate::openapi::{
+    FieldDoc, OpenApiFieldConstraint, OpenApiFieldTypes, RouteDoc, RouteErrorSet, field_doc,
+};
 
 const PAGINATION_QUERY_DOCS: &[FieldDoc] = &[
-    field_doc("limit", "The size of the page: by default 20, or 10,000 for `/v1/files`. A page has at most 100 batches.").constrained(&[FieldConstraint::Range(1.0, MAX_PAGE_SIZE as f64)]),
-    field_doc("order", "By time of creation, and newest first by default. Documents are sorted by the upload of their files.").constrained(&[FieldConstraint::OneOf(&["asc", "desc"])]),
+    field_doc("limit", "The size of the page: by default 20, or 10,000 for `/v1/files`. A page has at most 100 batches.").constrained(&[OpenApiFieldConstraint::Range(1.0, MAX_PAGE_SIZE as f64)]),
+    field_doc("order", "By time of creation, and newest first by default. Documents are sorted by the upload of their files.").constrained(&[OpenApiFieldConstraint::OneOf(&["asc", "desc"])]),
     field_doc("after", "The `last_id` of the previous page, even if that object was deleted."),
     field_doc("before", "The `first_id` of the next page."),
 ];
@@ -243,7 +245,7 @@ fn conversation_routes() -> Vec<RouteDoc> {
 
 /// A POST route that takes JSON like `body`, and responds with an `object`.
 fn post_json(path: &'static str, summary: &'static str, object: &str, body: Value) -> RouteDoc {
-    post_object(path, summary, object).request_body(&JsonShape::of_value(&body), &[], body)
+    post_object(path, summary, object).request_body(&OpenApiFieldTypes::of_value(&body), &[], body)
 }
 
 fn get_list(path: &'static str, summary: &'static str) -> RouteDoc {

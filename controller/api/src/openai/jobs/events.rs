@@ -1,8 +1,8 @@
 //! The events of a tuning job. They are not stored, but derived from its log.
 
-use izar_inference::gate::TrainingFileFindings;
-use izar_services::tuning::TrainingLog;
-use izar_services::tuning::validation::ValidationLog;
+use izar_inference::gate::TrainingFileFilterHits;
+use izar_services::tuning::TuningJobProgress;
+use izar_services::tuning::validation::TuningValidationSummary;
 use izar_state::items::ProjectItem;
 use serde_json::{Value, json};
 
@@ -10,23 +10,23 @@ use crate::openai::objects::{self, HandlerResult, PageQuery, TUNING_EVENT_ID_PRE
 
 /// The event names that appear in ids, in the order that events of the same step have. The event of a step itself comes
 /// first, and its id has only the step's number.
-const EVENT_NAME_ORDER: [&str; 9] = [
+const TUNING_EVENT_NAME_ORDER: [&str; 9] = [
     "created", "screened", "held_out", "shared", "risen", "saved", "start", "baseline", "deleted",
 ];
 
 /// The events so far, each with its sort key.
 #[derive(Default)]
-struct TuningEventList(Vec<(Option<EventSortKey>, Value)>);
+struct TuningEventList(Vec<(Option<TuningEventSortKey>, Value)>);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct EventSortKey {
+struct TuningEventSortKey {
     step: usize,
-    /// 0 for the event of the step itself; the others follow in `EVENT_NAME_ORDER`.
+    /// 0 for the event of the step itself; the others follow in `TUNING_EVENT_NAME_ORDER`.
     rank: usize,
 }
 
 /// Responds with a page of a job's events.
-pub fn list(job: &ProjectItem, log: &TrainingLog, page: &PageQuery) -> HandlerResult {
+pub fn list(job: &ProjectItem, log: &TuningJobProgress, page: &PageQuery) -> HandlerResult {
     let created = objects::created_at(job);
     let mut events = TuningEventList::default();
     events.add("created", created, "Created the job", json!({}));
@@ -52,7 +52,7 @@ pub fn list(job: &ProjectItem, log: &TrainingLog, page: &PageQuery) -> HandlerRe
 }
 
 impl TuningEventList {
-    fn add_steps(&mut self, log: &TrainingLog) {
+    fn add_steps(&mut self, log: &TuningJobProgress) {
         let total = log.total;
         let mut validation_losses = log
             .validation
@@ -91,13 +91,13 @@ impl TuningEventList {
         }
     }
 
-    fn add_warnings(&mut self, log: &TrainingLog, validation: &ValidationLog) {
+    fn add_warnings(&mut self, log: &TuningJobProgress, validation: &TuningValidationSummary) {
         let mut warn = |name: &str, step: usize, message: &str, mut data: Value| {
             data["step"] = step.into();
             let id = format!("{name}-{step}");
             self.add(&id, step_time(log, step), message, data)["level"] = "warn".into();
         };
-        let ValidationLog {
+        let TuningValidationSummary {
             shared, examples, ..
         } = *validation;
         if shared > 0 {
@@ -138,7 +138,7 @@ impl TuningEventList {
         &mut self,
         id: &str,
         created_at: u64,
-        file_findings: Option<&TrainingFileFindings>,
+        file_findings: Option<&TrainingFileFilterHits>,
         location: &str,
     ) {
         if let Some(file_findings) = file_findings.filter(|found| !found.hits.is_empty()) {
@@ -159,7 +159,7 @@ impl TuningEventList {
 }
 
 /// When the job had taken this many steps, in Unix seconds.
-fn step_time(log: &TrainingLog, steps: usize) -> u64 {
+fn step_time(log: &TuningJobProgress, steps: usize) -> u64 {
     match steps.checked_sub(1).and_then(|last| log.steps.get(last)) {
         Some((at, _)) => *at,
         None => log.starts.first().map_or(0, |(_, at, _)| *at),
@@ -168,13 +168,15 @@ fn step_time(log: &TrainingLog, steps: usize) -> u64 {
 
 /// The sort key of an event. It is derived from the id alone, because the event that a cursor names may be gone: only
 /// the last checkpoint has an event.
-fn sort_key(id: &str) -> Option<EventSortKey> {
+fn sort_key(id: &str) -> Option<TuningEventSortKey> {
     if let Ok(step) = id.parse() {
-        return Some(EventSortKey { step, rank: 0 });
+        return Some(TuningEventSortKey { step, rank: 0 });
     }
     let (name, step) = id.split_once('-').unwrap_or((id, "0"));
-    let rank = EVENT_NAME_ORDER.iter().position(|known| *known == name)?;
-    Some(EventSortKey {
+    let rank = TUNING_EVENT_NAME_ORDER
+        .iter()
+        .position(|known| *known == name)?;
+    Some(TuningEventSortKey {
         step: step.parse().ok()?,
         rank: 1 + rank,
     })

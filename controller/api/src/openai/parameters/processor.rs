@@ -3,7 +3,7 @@
 
 use izar_inference::error::Error;
 use izar_inference::input::ImagePixelLimits;
-use izar_inference::omissions::RequestOmissions;
+use izar_inference::omissions::OmittedRequestFields;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -72,7 +72,7 @@ impl Settings {
 
 /// Reports `ngram_size` as omitted, because workers cannot forbid repeated n-grams. That changes only an answer which
 /// loops, so the request runs.
-pub fn report_omitted_xargs(extra: Option<Extra>, omissions: &mut RequestOmissions) {
+pub fn report_omitted_xargs(extra: Option<Extra>, omissions: &mut OmittedRequestFields) {
     if extra.is_some_and(|extra| extra.ngram_size.is_some()) {
         omissions.add("vllm_xargs.ngram_size", "unsupported");
     }

@@ -3,11 +3,11 @@
 use super::*;
 use izar_common::chat::OutputGrammar;
 
-fn options(body: &str) -> Result<RequestOptions, Error> {
+fn options(body: &str) -> Result<GenerationOptions, Error> {
     of(CompletionKind::Chat, body)
 }
 
-fn of(kind: CompletionKind, body: &str) -> Result<RequestOptions, Error> {
+fn of(kind: CompletionKind, body: &str) -> Result<GenerationOptions, Error> {
     let parameters: Parameters = Parameters::parse(kind, body.as_bytes())?;
     parameters.into_options(kind)
 }
@@ -433,7 +433,7 @@ fn values_that_mean_not_set_on_other_servers_mean_the_same_here() {
     let neutral = options(body).unwrap();
     assert_eq!(
         neutral,
-        RequestOptions {
+        GenerationOptions {
             min_p: Some(0.0),
             top_p: Some(1.0),
             repetition_penalty: Some(1.0),
@@ -458,12 +458,12 @@ fn an_answer_can_have_a_minimum_and_more_ends() {
     let body = r#"{"min_tokens": 5, "stop": "a", "stop_token_ids": [9, 7, 9.0], "include_stop_str_in_output": true}"#;
     assert_eq!(
         options(body).unwrap(),
-        RequestOptions {
+        GenerationOptions {
             min_tokens: 5,
             stop_strings: vec!["a".into()],
             stop_tokens: vec![7, 9],
             include_stop: true,
-            ..RequestOptions::default()
+            ..GenerationOptions::default()
         }
     );
     assert!(options(r#"{"no_stop_trim": true}"#).unwrap().include_stop);

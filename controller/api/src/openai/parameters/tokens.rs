@@ -8,7 +8,7 @@ use super::JsonInteger;
 
 /// The most tokens in a list. All of them are sent with the job, and examined at every token of the
 /// answer.
-const MAX_LISTED_TOKEN_IDS: usize = 4096;
+const MAX_TOKEN_ID_LIST_LEN: usize = 4096;
 /// The most bad words. The server looks for all of them at every token of the answer.
 const MAX_BAD_WORDS: usize = 256;
 /// The longest bad word.
@@ -18,9 +18,9 @@ const MAX_BAD_WORD_BYTES: usize = 256;
 /// checked later.
 pub fn parse_token_ids(field: &str, ids: Option<Vec<JsonInteger>>) -> Result<Vec<TokenId>, Error> {
     let ids = ids.unwrap_or_default();
-    if ids.len() > MAX_LISTED_TOKEN_IDS {
+    if ids.len() > MAX_TOKEN_ID_LIST_LEN {
         let message = format!(
-            "`{field}` has {} tokens; at most {MAX_LISTED_TOKEN_IDS} are allowed",
+            "`{field}` has {} tokens; at most {MAX_TOKEN_ID_LIST_LEN} are allowed",
             ids.len()
         );
         return Err(Error::invalid(field, message));

@@ -10,7 +10,7 @@ use izar_gateway::dialect::ApiDialect;
 use izar_inference::error::Error;
 use izar_inference::input::InferenceRequest;
 use izar_inference::output::{
-    AnswerMetadata, BackgroundRequestStatus, CompleteAnswer, StreamEventWriter,
+    AnswerMetadata, CompleteAnswer, StreamEventWriter, UnansweredBackgroundStatus,
 };
 
 use super::{ResponsesDialect, events};
@@ -32,8 +32,8 @@ impl ApiDialect for AlwaysCompletedResponsesDialect {
         ResponsesDialect.name()
     }
 
-    fn route(&self) -> &'static str {
-        ResponsesDialect.route()
+    fn path(&self) -> &'static str {
+        ResponsesDialect.path()
     }
 
     fn parse_request(&self, body: &[u8]) -> Result<InferenceRequest, Error> {
@@ -47,9 +47,9 @@ impl ApiDialect for AlwaysCompletedResponsesDialect {
     fn write_background_status(
         &self,
         metadata: &AnswerMetadata,
-        progress: &BackgroundRequestStatus,
+        background_status: &UnansweredBackgroundStatus,
     ) -> Vec<u8> {
-        ResponsesDialect.write_background_status(metadata, progress)
+        ResponsesDialect.write_background_status(metadata, background_status)
     }
 
     fn event_writer(&self, metadata: &AnswerMetadata) -> Box<dyn StreamEventWriter> {

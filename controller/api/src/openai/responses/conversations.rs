@@ -8,16 +8,16 @@ use axum::Router;
 use axum::routing::{get, post};
 use izar_common::chat::{ChatMessage, MessageRole};
 use izar_common::id::TurnId;
-use izar_gateway::request::{ApiEndpoint, AuthorizedRequest};
+use izar_gateway::request::{AuthorizedRequest, AuthorizingRouteHandler};
 use izar_gateway::{Gateway, body, headers};
 use izar_inference::InferenceService;
-use izar_inference::budget::ResourceBudget;
-use izar_inference::contexts::entries::{ConversationEntry, NewConversationEntry};
-use izar_inference::contexts::{ContextStore, StoredExchange};
+use izar_inference::budget::MemoryAndThreadBudget;
+use izar_inference::contexts::entries::{ConversationMetadataUpdate, NewConversationEntry};
+use izar_inference::contexts::{ConversationStore, StoredExchange};
 use izar_inference::error::Error;
-use izar_inference::input::RequestOptions;
+use izar_inference::input::GenerationOptions;
 use izar_inference::memory::{BODY_COPIES_IN_MEMORY, MemoryReservation};
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::policy::ApiOperationScope;
 use izar_state::conversations::ConversationExchange;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -40,8 +40,8 @@ type ConversationMetadata = BTreeMap<String, String>;
 /// The dependencies of the `/v1/conversations` routes.
 pub struct ConversationRouteDeps {
     pub inference: Arc<InferenceService>,
-    pub contexts: Arc<ContextStore>,
-    pub budget: Arc<ResourceBudget>,
+    pub contexts: Arc<ConversationStore>,
+    pub budget: Arc<MemoryAndThreadBudget>,
 }
 
 /// The field `conversation` of a request: an id, or an object that has it.
@@ -64,34 +64,59 @@ struct LoadedConversation {
 
 pub fn routes(router: Router<Gateway>, deps: Arc<ConversationRouteDeps>) -> Router<Gateway> {
     // Routes that change a conversation open a turn, which already counts as a request.
-    let operation = ApiOperation::Chat;
+    let operation = ApiOperationScope::Chat;
     let deps = &deps;
     router
         .route(
             CONVERSATIONS_ROUTE,
-            post(ApiEndpoint::new(&ResponsesDialect, operation, deps, create).accepting_images()),
+            post(
+                AuthorizingRouteHandler::new(&ResponsesDialect, operation, deps, create)
+                    .accepting_images(),
+            ),
         )
         .route(
             "/v1/conversations/{id}",
-            get(ApiEndpoint::new(&ResponsesDialect, operation, deps, show).rate_limited())
-                .post(ApiEndpoint::new(&ResponsesDialect, operation, deps, update))
-                .delete(ApiEndpoint::new(&ResponsesDialect, operation, deps, erase).rate_limited()),
+            get(
+                AuthorizingRouteHandler::new(&ResponsesDialect, operation, deps, show)
+                    .rate_limited(),
+            )
+            .post(AuthorizingRouteHandler::new(
+                &ResponsesDialect,
+                operation,
+                deps,
+                update,
+            ))
+            .delete(
+                AuthorizingRouteHandler::new(&ResponsesDialect, operation, deps, erase)
+                    .rate_limited(),
+            ),
         )
         .route(
             "/v1/conversations/{id}/items",
-            get(ApiEndpoint::new(&ResponsesDialect, operation, deps, list_items).rate_limited())
-                .post(
-                    ApiEndpoint::new(&ResponsesDialect, operation, deps, add_items)
-                        .accepting_images(),
-                ),
+            get(
+                AuthorizingRouteHandler::new(&ResponsesDialect, operation, deps, list_items)
+                    .rate_limited(),
+            )
+            .post(
+                AuthorizingRouteHandler::new(&ResponsesDialect, operation, deps, add_items)
+                    .accepting_images(),
+            ),
         )
         .route(
             "/v1/conversations/{id}/items/{item}",
-            get(ApiEndpoint::new(&ResponsesDialect, operation, deps, show_item).rate_limited())
-                .delete(
-                    ApiEndpoint::new(&ResponsesDialect, operation, deps, refuse_item_deletion)
-                        .rate_limited(),
-                ),
+            get(
+                AuthorizingRouteHandler::new(&ResponsesDialect, operation, deps, show_item)
+                    .rate_limited(),
+            )
+            .delete(
+                AuthorizingRouteHandler::new(
+                    &ResponsesDialect,
+                    operation,
+                    deps,
+                    refuse_item_deletion,
+                )
+                .rate_limited(),
+            ),
         )
 }
 
@@ -111,7 +136,7 @@ async fn create(deps: Arc<ConversationRouteDeps>, request: AuthorizedRequest) ->
     };
     let metadata = change.metadata.clone().unwrap_or_default();
     store_change(&deps, &request, None, change, |_| {
-        conversation_object(request.ctx.turn, &metadata)
+        conversation_object(request.ctx.turn_id, &metadata)
     })
     .await
 }
@@ -158,7 +183,7 @@ async fn add_items(deps: Arc<ConversationRouteDeps>, request: AuthorizedRequest)
         ));
     }
     let to_item_list = |stored: &StoredExchange| {
-        let data = entry_items(request.ctx.turn, stored);
+        let data = entry_items(request.ctx.turn_id, stored);
         let [first, last] =
             [data.first(), data.last()].map(|item| item.map(|item| item["id"].clone()));
         json!({"object": "list", "data": data, "first_id": first, "last_id": last, "has_more": false})
@@ -220,7 +245,7 @@ async fn store_change(
             metadata.iter().map(|(key, value)| (key, &**value)),
         )?;
     }
-    let mut options = RequestOptions::default();
+    let mut options = GenerationOptions::default();
     let messages = match items.filter(|items| !items.is_empty()) {
         Some(items) => input::parse_messages(
             "items",
@@ -234,7 +259,7 @@ async fn store_change(
         conversation,
         messages,
         options,
-        entry: ConversationEntry { metadata },
+        entry: ConversationMetadataUpdate { metadata },
     };
     let audited_body = deps.inference.audited_body(&request.caller, &request.body);
     let stored = deps

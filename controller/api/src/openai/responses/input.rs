@@ -2,10 +2,10 @@
 
 use izar_common::chat::{ChatMessage, MessageRole, ToolCall};
 use izar_common::id::TurnId;
-use izar_inference::attachments::{AttachmentKind, RequestAttachments};
-use izar_inference::conversation_builder::{ConversationBuilder, UnknownToolCallError};
+use izar_inference::attachments::{AttachmentKind, AttachmentKindsAndErrors};
+use izar_inference::conversation_builder::{ConversationBuilder, OrphanToolResultError};
 use izar_inference::error::Error;
-use izar_inference::input::{AnswerItemReference, RequestOptions};
+use izar_inference::input::{AnswerItemReference, GenerationOptions};
 use izar_inference::parts;
 use izar_text::answer_parser::AnswerPartKind;
 use schemars::JsonSchema;
@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use super::tools;
 use crate::content::TextOrParts;
-use crate::images::{self, AttachmentLocation, FileIn};
+use crate::images::{self, AttachmentSourceFields, FileIn};
 
 /// The most item references in a request. Each may cost a read from disk.
 const MAX_ITEM_REFERENCES: usize = 1024;
@@ -42,7 +42,7 @@ struct Part {
     r#type: Option<String>,
     text: Option<String>,
     refusal: Option<String>,
-    image_url: Option<AttachmentLocation>,
+    image_url: Option<AttachmentSourceFields>,
     file_id: Option<String>,
     file_data: Option<String>,
     file_url: Option<String>,
@@ -54,7 +54,7 @@ pub fn parse_messages(
     field: &str,
     has_history: bool,
     input: Option<TextOrParts<Item>>,
-    options: &mut RequestOptions,
+    options: &mut GenerationOptions,
 ) -> Result<Vec<ChatMessage>, Error> {
     let mut builder = if has_history {
         ConversationBuilder::with_stored_history()
@@ -84,7 +84,7 @@ fn add_item(
     builder: &mut ConversationBuilder,
     item: Item,
     path: &str,
-    options: &mut RequestOptions,
+    options: &mut GenerationOptions,
 ) -> Result<(), Error> {
     let field_path = |field: &str| format!("{path}.{field}");
     match item.r#type.as_deref() {
@@ -109,7 +109,7 @@ fn add_item(
                 role,
                 content,
                 &field_path("content"),
-                &mut options.attached,
+                &mut options.attachments,
             )?);
         }
         // Client agents send back all output. The retrieved passages were only for that earlier question.
@@ -128,7 +128,7 @@ fn add_item(
                     MessageRole::Assistant,
                     content,
                     &field_path(field),
-                    &mut options.attached,
+                    &mut options.attachments,
                 )?;
                 parts::join(&mut joined, "\n");
                 match joined.attachments.first() {
@@ -179,11 +179,11 @@ fn add_item(
                 MessageRole::Tool,
                 output,
                 &field_path("output"),
-                &mut options.attached,
+                &mut options.attachments,
             )?;
             builder
                 .add_tool_result(id, output)
-                .map_err(|UnknownToolCallError| {
+                .map_err(|OrphanToolResultError| {
                     let message =
                         format!("`{field}` is not the `call_id` of an earlier function call");
                     Error::invalid(&field, message)
@@ -207,7 +207,7 @@ fn add_reference(
     builder: &mut ConversationBuilder,
     id: Option<String>,
     field: &str,
-    options: &mut RequestOptions,
+    options: &mut GenerationOptions,
 ) -> Result<(), Error> {
     let id = format!("{:.100}", id.ok_or_else(|| Error::required(field))?);
     // This id names a `file_search_call`, which is skipped like the item itself.
@@ -220,7 +220,7 @@ fn add_reference(
         );
         return Err(Error::invalid(field, message));
     }
-    let Some(OutputItemId { kind, turn, index }) = parse_item_id(&id) else {
+    let Some(ParsedOutputItemId { kind, turn, index }) = parse_item_id(&id) else {
         return Err(Error::UnknownItem { id });
     };
     options.references.push(AnswerItemReference {
@@ -234,13 +234,13 @@ fn add_reference(
 }
 
 /// The parts of an output item's id.
-struct OutputItemId {
+struct ParsedOutputItemId {
     kind: AnswerPartKind,
     turn: TurnId,
     index: usize,
 }
 
-fn parse_item_id(id: &str) -> Option<OutputItemId> {
+fn parse_item_id(id: &str) -> Option<ParsedOutputItemId> {
     let (prefix, rest) = id.split_once('_')?;
     let (turn, index) = rest.split_once('_')?;
     let kind = match prefix {
@@ -252,7 +252,7 @@ fn parse_item_id(id: &str) -> Option<OutputItemId> {
     let turn = u128::from_str_radix(turn, 16)
         .ok()
         .filter(|number| *number > 0)?;
-    Some(OutputItemId {
+    Some(ParsedOutputItemId {
         kind,
         turn: TurnId(turn),
         index: index.parse().ok()?,
@@ -263,7 +263,7 @@ fn message_from_content(
     role: MessageRole,
     content: TextOrParts<Part>,
     path: &str,
-    attachments: &mut RequestAttachments,
+    attachments: &mut AttachmentKindsAndErrors,
 ) -> Result<ChatMessage, Error> {
     let content_parts = match content {
         TextOrParts::Text(text) => return Ok(ChatMessage::new(role, text)),

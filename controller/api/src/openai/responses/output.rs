@@ -6,12 +6,12 @@
 use izar_common::chat::{FinishReason, TokenUsage};
 use izar_inference::generation::{AnswerPiece, ScoredToken};
 use izar_inference::input::ReasoningPlacement;
-use izar_inference::output::{self, AnswerMetadata, BackgroundRequestStatus, ChoiceEnding};
-use izar_state::conversations::background::BackgroundStopReason;
+use izar_inference::output::{self, AnswerMetadata, ChoiceEnding, UnansweredBackgroundStatus};
+use izar_state::conversations::background::BackgroundRequestStopReason;
 use izar_text::answer_parser::AnswerPartKind;
 use serde_json::{Value, json};
 
-use super::tools::{self, ClientTool, ClientToolsByName};
+use super::tools::{self, ClientFacingToolName, ClientToolsByName};
 use crate::openai::logprobs;
 use crate::openai::stores::search;
 
@@ -33,7 +33,7 @@ pub struct ResponseOutputItem {
     /// What the model thinks or says, or the arguments of a call.
     pub text: String,
     /// The tool that is called.
-    pub tool: ClientTool,
+    pub tool: ClientFacingToolName,
     call_id: String,
     scored: Vec<ScoredToken>,
     /// The answer reached its token limit, or was filtered, in this item.
@@ -79,7 +79,7 @@ impl ResponseOutputBuilder {
                     .get_or_insert_with(parse_tools)
                     .find(tool_name)
             }
-            _ => ClientTool::default(),
+            _ => ClientFacingToolName::default(),
         };
         self.items.push(ResponseOutputItem {
             kind,
@@ -214,13 +214,15 @@ impl ResponseOutputBuilder {
     }
 
     /// A background response without an answer, as JSON.
-    pub fn unanswered_json(&self, progress: &BackgroundRequestStatus) -> String {
+    pub fn unanswered_json(&self, background_status: &UnansweredBackgroundStatus) -> String {
         let mut fields = self.response_fields(None);
-        let status = match progress {
-            BackgroundRequestStatus::Queued => "queued",
-            BackgroundRequestStatus::Running => "in_progress",
-            BackgroundRequestStatus::Stopped(BackgroundStopReason::Cancelled) => "cancelled",
-            BackgroundRequestStatus::Stopped(BackgroundStopReason::Failed { reason }) => {
+        let status = match background_status {
+            UnansweredBackgroundStatus::Queued => "queued",
+            UnansweredBackgroundStatus::Running => "in_progress",
+            UnansweredBackgroundStatus::Stopped(BackgroundRequestStopReason::Cancelled) => {
+                "cancelled"
+            }
+            UnansweredBackgroundStatus::Stopped(BackgroundRequestStopReason::Failed { reason }) => {
                 fields["error"] = json!({"code": "server_error", "message": reason});
                 "failed"
             }

@@ -9,7 +9,7 @@ use izar_common::chat::{ChatTool, Conversation, MAX_TOP_LOGPROBS, OutputGrammar,
 use izar_inference::end_user;
 use izar_inference::error::Error;
 use izar_inference::input::{
-    self, InferenceRequest, Prompt, PromptOverflowPolicy, RequestOptions, RetrievalOptions,
+    self, GenerationOptions, InferenceRequest, Prompt, PromptOverflowPolicy, RetrievalOptions,
     check_range,
 };
 use schemars::JsonSchema;
@@ -29,7 +29,7 @@ use crate::openai::thinking;
 use crate::openai::values::{JsonInteger, StopStringsParam};
 use crate::schema;
 use crate::tools::RequestTools;
-use crate::user_field::EndUserField;
+use crate::user_field::EndUserFieldValue;
 
 /// The value in `include` that asks for log-probabilities.
 const INCLUDE_LOGPROBS: &str = "message.output_text.logprobs";
@@ -59,7 +59,7 @@ pub struct Body {
     metadata: Option<BTreeMap<String, Box<RawValue>>>,
     prompt_cache_key: Option<String>,
     safety_identifier: Option<String>,
-    user: Option<EndUserField>,
+    user: Option<EndUserFieldValue>,
     store: Option<bool>,
     background: Option<bool>,
     previous_response_id: Option<String>,
@@ -254,8 +254,11 @@ impl Body {
         reasoning.effort = reasoning.effort.or(self.reasoning_effort.take());
         let identifier = self.safety_identifier.as_deref().unwrap_or_default();
         let safety_user = end_user::parse_field("safety_identifier", identifier)?;
-        let mut options = RequestOptions {
-            user: self.user.and_then(EndUserField::name_hash).or(safety_user),
+        let mut options = GenerationOptions {
+            user: self
+                .user
+                .and_then(EndUserFieldValue::name_hash)
+                .or(safety_user),
             temperature: check_range("temperature", self.temperature, 0.0..=2.0)?,
             top_p: positive_up_to("top_p", top_p, 1.0)?,
             frequency_penalty: penalty("frequency_penalty", self.frequency_penalty)?,
@@ -276,7 +279,7 @@ impl Body {
             },
             format_field: Some("text.format"),
             schema_field: "parameters",
-            ..RequestOptions::default()
+            ..GenerationOptions::default()
         };
         // Client agents choose the effort and the verbosity by the model's name, which may be an alias.
         if let Some(effort) = &reasoning.effort {
@@ -355,7 +358,7 @@ impl Body {
     }
 
     /// Parses whether the response is stored, and which response or conversation the request continues.
-    fn parse_storage(&self, options: &mut RequestOptions) -> Result<(), Error> {
+    fn parse_storage(&self, options: &mut GenerationOptions) -> Result<(), Error> {
         options.background = self.background.unwrap_or(false);
         if options.background && self.store == Some(false) {
             return Err(Error::invalid(
@@ -457,7 +460,7 @@ impl Body {
     /// Parses the field `text`, and returns what the response echoes of it.
     fn parse_text_config(
         &mut self,
-        options: &mut RequestOptions,
+        options: &mut GenerationOptions,
     ) -> Result<EchoedTextConfig, Error> {
         let text = self.text.take();
         let (format, verbosity) = text.map_or((None, None), |text| (text.format, text.verbosity));

@@ -9,12 +9,12 @@ use axum::routing::{get, post};
 use izar_common::id::TurnId;
 use izar_gateway::Gateway;
 use izar_gateway::dialect::ApiDialect;
-use izar_gateway::request::{ApiEndpoint, AuthorizedRequest, parse_query, stored_turn};
+use izar_gateway::request::{AuthorizedRequest, AuthorizingRouteHandler, parse_query, stored_turn};
 use izar_gateway::response::typed_response;
-use izar_inference::contexts::ContextStore;
+use izar_inference::contexts::ConversationStore;
 use izar_inference::error::Error;
 use izar_inference::quota::QuotaAccounting;
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::policy::ApiOperationScope;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -31,14 +31,14 @@ struct FetchResponseQuery {
 /// The dependencies of the routes for stored responses.
 pub struct ResponseRouteDeps {
     pub gateway: Gateway,
-    pub contexts: Arc<ContextStore>,
+    pub contexts: Arc<ConversationStore>,
     pub quotas: Arc<QuotaAccounting>,
 }
 
 pub fn router(deps: Arc<ResponseRouteDeps>) -> Router<Gateway> {
-    let fetch = get(ApiEndpoint::new(
+    let fetch = get(AuthorizingRouteHandler::new(
         &ResponsesDialect,
-        ApiOperation::Chat,
+        ApiOperationScope::Chat,
         &deps,
         fetch,
     ))
@@ -46,18 +46,18 @@ pub fn router(deps: Arc<ResponseRouteDeps>) -> Router<Gateway> {
     Router::new()
         .route(
             "/v1/responses/{id}",
-            fetch.delete(ApiEndpoint::new(
+            fetch.delete(AuthorizingRouteHandler::new(
                 &ResponsesDialect,
-                ApiOperation::Chat,
+                ApiOperationScope::Chat,
                 &deps,
                 erase,
             )),
         )
         .route(
             "/v1/responses/{id}/cancel",
-            post(ApiEndpoint::new(
+            post(AuthorizingRouteHandler::new(
                 &ResponsesDialect,
-                ApiOperation::Chat,
+                ApiOperationScope::Chat,
                 &deps,
                 cancel,
             )),

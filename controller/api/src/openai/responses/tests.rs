@@ -252,7 +252,7 @@ fn a_whole_response_and_the_last_event_of_a_stream_are_the_same() {
         arguments: "{\"a\":1}".into(),
     }];
     let ending = ChoiceEnding {
-        calls: true,
+        has_tool_calls: true,
         ..FinishReason::Stop.into()
     };
     let choice = AnswerChoice {

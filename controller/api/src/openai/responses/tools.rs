@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 
 use izar_inference::error::Error;
-use izar_inference::omissions::RequestOmissions;
+use izar_inference::omissions::OmittedRequestFields;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -61,7 +61,7 @@ struct InputFormat {
 
 /// A tool as the client knows it.
 #[derive(Debug, Clone, Default)]
-pub struct ClientTool {
+pub struct ClientFacingToolName {
     pub name: String,
     pub namespace: Option<String>,
     pub is_custom: bool,
@@ -69,12 +69,12 @@ pub struct ClientTool {
 
 /// The client's tools, by the names that the model knows.
 #[derive(Debug)]
-pub struct ClientToolsByName(HashMap<String, ClientTool>);
+pub struct ClientToolsByName(HashMap<String, ClientFacingToolName>);
 
 /// Parses the tools that the model can call. Omitted tools are removed from `definitions`.
 pub fn parse_tools(
     definitions: &mut Vec<ResponsesToolDefinition>,
-    omissions: &mut RequestOmissions,
+    omissions: &mut OmittedRequestFields,
 ) -> Result<RequestTools, Error> {
     let mut tools = RequestTools::default();
     for (i, tool) in definitions.iter_mut().enumerate() {
@@ -156,7 +156,7 @@ impl<M> Definition<M> {
         path: &str,
         namespace: Option<&str>,
         namespace_description: Option<String>,
-        omissions: &mut RequestOmissions,
+        omissions: &mut OmittedRequestFields,
     ) -> Result<(), Error> {
         let field_path = |field: &str| format!("{path}.{field}");
         let kind = self
@@ -217,8 +217,8 @@ impl<M> Definition<M> {
         )
     }
 
-    fn client_tool(&self, namespace: Option<&str>) -> Option<(String, ClientTool)> {
-        let tool = ClientTool {
+    fn client_tool(&self, namespace: Option<&str>) -> Option<(String, ClientFacingToolName)> {
+        let tool = ClientFacingToolName {
             name: self.name.clone().filter(|_| self.is_callable())?,
             namespace: namespace.map(str::to_owned),
             is_custom: self.is_custom(),
@@ -250,10 +250,13 @@ impl ClientToolsByName {
     }
 
     /// Finds the tool that the model calls. A name that the model has made up is passed on as a plain function.
-    pub fn find(&self, name: &str) -> ClientTool {
-        self.0.get(name).cloned().unwrap_or_else(|| ClientTool {
-            name: name.to_owned(),
-            ..ClientTool::default()
-        })
+    pub fn find(&self, name: &str) -> ClientFacingToolName {
+        self.0
+            .get(name)
+            .cloned()
+            .unwrap_or_else(|| ClientFacingToolName {
+                name: name.to_owned(),
+                ..ClientFacingToolName::default()
+            })
     }
 }

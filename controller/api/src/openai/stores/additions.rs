@@ -140,7 +140,7 @@ pub async fn validate_additions(
         refuse_expiry(addition.expires_after)?;
         let file = objects::find(&deps.items, request, FILE_ID_PREFIX, &addition.file_id)?;
         let UploadedFileLabel { name: filename, .. } = deps.items.read_label(&file).await?;
-        knowledge::check_file(&deps.knowledge, settings, &file, &filename).await?;
+        knowledge::check_file(&deps.knowledge_service, settings, &file, &filename).await?;
 
         let replaces = addition
             .replaces
@@ -207,7 +207,7 @@ pub async fn add_documents(
         refuse_withdrawn_copy(deps, store, addition).await?;
     }
 
-    let edition = reindex::edition_for_new_document(&deps.knowledge, store).await?;
+    let edition = reindex::edition_for_new_document(&deps.knowledge_service, store).await?;
     let mut added = Vec::new();
     for mut addition in additions {
         addition.metadata.edition = edition;
@@ -222,14 +222,14 @@ async fn try_add_document(
     store: &ProjectItem,
     addition: &ValidatedFileAddition,
 ) -> Result<ProjectItem, Error> {
-    let knowledge = &deps.knowledge;
+    let knowledge_service = &deps.knowledge_service;
     let caller = &request.caller;
     let replaced = addition
         .replaces
-        .map(|file| documents_of(knowledge, store, file));
+        .map(|file| documents_of(knowledge_service, store, file));
     let replaced = replaced.unwrap_or_default();
     // Read the file's documents first, so that `earlier` has no document that another request adds from now on.
-    let earlier = documents_of(knowledge, store, addition.file);
+    let earlier = documents_of(knowledge_service, store, addition.file);
     let document = match existing_document(deps, store, addition.file) {
         Some(document) => {
             // Another request may have added it since the first check.
@@ -243,7 +243,7 @@ async fn try_add_document(
             let owners = vec![store.id, addition.file];
             let mut item = deps.items.new_item(caller, ItemKind::Document, owners);
             let mut metadata = addition.metadata.clone();
-            let mut precondition = vec![CommandPrecondition::NoDocument(
+            let mut preconditions = vec![CommandPrecondition::NoDocument(
                 store.qualified_id(),
                 addition.file,
             )];
@@ -251,26 +251,31 @@ async fn try_add_document(
                 item = ordered_after(replaced, item);
                 if !addition.has_attributes {
                     let (attributes, unchanged) =
-                        versions::read_attributes(knowledge, replaced).await?;
+                        versions::read_attributes(knowledge_service, replaced).await?;
                     metadata.attributes = attributes;
-                    precondition.push(unchanged);
+                    preconditions.push(unchanged);
                 }
             }
             deps.items
-                .put_if_unchanged(precondition, item, &metadata)
+                .put_if_unchanged(preconditions, item, &metadata)
                 .await?
         }
     };
     // A copy of a withdrawn document stays withdrawn, because it changes only the name or the lifetime.
     if let Some(replaced) = addition.replaces
         && let file = deps.items.find(&store.project, addition.file, |_| true)?
-        && withdrawals::is_withdrawn_copy(knowledge, store, replaced, &file).await?
+        && withdrawals::is_withdrawn_copy(knowledge_service, store, replaced, &file).await?
     {
-        withdrawals::set_withdrawn(knowledge, caller, std::slice::from_ref(&document), true)
-            .await?;
+        withdrawals::set_withdrawn(
+            knowledge_service,
+            caller,
+            std::slice::from_ref(&document),
+            true,
+        )
+        .await?;
     }
     for replaced in &replaced {
-        versions::replace(knowledge, caller, replaced, &document).await?;
+        versions::replace(knowledge_service, caller, replaced, &document).await?;
     }
     Ok(document)
 }
@@ -288,7 +293,8 @@ async fn refuse_withdrawn_copy(
     let file = deps.items.find(&store.project, addition.file, |_| true)?;
     let name = &addition.metadata.filename;
     let mut copies =
-        withdrawals::withdrawn_copies(&deps.knowledge, &deps.tags, store, &file, name).await?;
+        withdrawals::withdrawn_copies(&deps.knowledge_service, &deps.tags, store, &file, name)
+            .await?;
     if addition.replaces.is_some_and(|old| copies.contains(&old)) {
         return Ok(());
     }
@@ -309,11 +315,11 @@ async fn check_against_store(
     store: &ProjectItem,
     addition: &ValidatedFileAddition,
 ) -> Result<(), Error> {
-    let knowledge = &deps.knowledge;
+    let knowledge_service = &deps.knowledge_service;
     let existing = existing_document(deps, store, addition.file);
     if let Some(document) = &existing
         && !addition.metadata.attributes.is_empty()
-        && versions::current_metadata(knowledge, document)
+        && versions::current_metadata(knowledge_service, document)
             .await?
             .attributes
             != addition.metadata.attributes
@@ -325,9 +331,9 @@ async fn check_against_store(
         return Err(Error::invalid("attributes", message));
     }
     // A client may repeat a request whose response it lost.
-    let replaced = existing.map(|document| versions::replaced_files(knowledge, &document));
+    let replaced = existing.map(|document| versions::replaced_files(knowledge_service, &document));
     if let Some(old) = addition.replaces
-        && documents_of(knowledge, store, old).is_empty()
+        && documents_of(knowledge_service, store, old).is_empty()
         && !replaced.unwrap_or_default().contains(&old)
     {
         let message =
@@ -343,9 +349,9 @@ fn existing_document(
     store: &ProjectItem,
     file: ItemId,
 ) -> Option<ProjectItem> {
-    let mut documents = documents_of(&deps.knowledge, store, file).into_iter();
+    let mut documents = documents_of(&deps.knowledge_service, store, file).into_iter();
     documents.find(|document| {
-        DocumentStatus::of(reindex::current_result(&deps.knowledge, document).as_ref())
+        DocumentStatus::of(reindex::current_result(&deps.knowledge_service, document).as_ref())
             != DocumentStatus::Failed
     })
 }

@@ -12,9 +12,9 @@ use izar_documents::passage::Passage;
 use izar_gateway::body;
 use izar_gateway::request::AuthorizedRequest;
 use izar_inference::error::Error;
-use izar_inference::items::{JobFailureLabel, UploadedFileLabel};
+use izar_inference::items::{StoredJobFailureReason, UploadedFileLabel};
 use izar_services::knowledge::{
-    IngestOutcome, KnowledgeBase, documents_of, file_of, reindex, versions, withdrawals,
+    IngestedPassagesMetadata, KnowledgeBase, documents_of, file_of, reindex, versions, withdrawals,
 };
 use izar_state::items::knowledge_bases::DocumentStatus;
 use izar_state::items::{ItemKind, ProjectItem};
@@ -28,8 +28,8 @@ use super::additions::{
 };
 use super::{VectorStoreRouteDeps, load_knowledge_base, refuse_expiry, store_from_path};
 use crate::openai::objects::{
-    self, DOCUMENT_READ_OPERATIONS, FILE_BATCH_ID_PREFIX, FILE_ID_PREFIX, HandlerResult, PageQuery,
-    STORE_ID_PREFIX, ScopedRouteBuilder, json_response,
+    self, DOCUMENT_READ_PERMISSIONS, FILE_BATCH_ID_PREFIX, FILE_ID_PREFIX, HandlerResult,
+    PageQuery, ScopedRouteBuilder, VECTOR_STORE_ID_PREFIX, json_response,
 };
 
 /// The header that tells OpenAI's SDKs how often to poll whether a file is indexed. Without it, they poll every second.
@@ -63,12 +63,12 @@ pub fn routes(
     routes
         .add(MethodFilter::POST, "/v1/vector_stores/{id}/files", create)
         .add_readable_by(
-            DOCUMENT_READ_OPERATIONS,
+            DOCUMENT_READ_PERMISSIONS,
             "/v1/vector_stores/{id}/files",
             list::list_store_files,
         )
         .add_readable_by(
-            DOCUMENT_READ_OPERATIONS,
+            DOCUMENT_READ_PERMISSIONS,
             "/v1/vector_stores/{id}/files/{file}",
             show,
         )
@@ -78,7 +78,7 @@ pub fn routes(
             update,
         )
         .add_readable_by(
-            DOCUMENT_READ_OPERATIONS,
+            DOCUMENT_READ_PERMISSIONS,
             "/v1/vector_stores/{id}/files/{file}/content",
             list_passages,
         )
@@ -138,7 +138,12 @@ async fn update(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> 
     let base = load_knowledge_base(&deps, &request).await?;
     let documents = documents_from_path(&deps, &request)?;
     let change: Change = body::parse_json(&request.body)?;
-    if change.withdrawn == Some(!withdrawals::is_withdrawn(&deps.knowledge, &documents)) {
+    if change.withdrawn
+        == Some(!withdrawals::is_withdrawn(
+            &deps.knowledge_service,
+            &documents,
+        ))
+    {
         let reason = "post to the document's `/withdraw` or `/reinstate` instead";
         return Err(Error::unsupported("withdrawn", reason));
     }
@@ -149,9 +154,9 @@ async fn update(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> 
         .as_ref()
         .map(|expected| &expected.0);
     for document in &documents {
-        let knowledge = &deps.knowledge;
+        let knowledge_service = &deps.knowledge_service;
         versions::set_attributes(
-            knowledge,
+            knowledge_service,
             &request.caller,
             document,
             expected.take(),
@@ -177,15 +182,17 @@ async fn list_passages(
             "`after` must be the `next_page` of the previous page",
         )
     })?;
-    let stored =
-        reindex::current_result(&deps.knowledge, &documents_from_path(&deps, &request)?[0])
-            .filter(|result| result.kind == ItemKind::Passages)
-            .ok_or_else(|| {
-                Error::invalid(
-                    "file",
-                    "the document has no passages; see its `status` and `last_error`",
-                )
-            })?;
+    let stored = reindex::current_result(
+        &deps.knowledge_service,
+        &documents_from_path(&deps, &request)?[0],
+    )
+    .filter(|result| result.kind == ItemKind::Passages)
+    .ok_or_else(|| {
+        Error::invalid(
+            "file",
+            "the document has no passages; see its `status` and `last_error`",
+        )
+    })?;
 
     // Two copies of the texts exist at a time: stored and parsed, and then parsed and in the response.
     let mut memory = deps.budget.new_reservation(&caller.tenant, &caller.key.id);
@@ -234,8 +241,15 @@ async fn reindex(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) ->
     let base = load_knowledge_base(&deps, &request).await?;
     // Check the embedding model first. Otherwise, a knowledge base that cannot be searched would be reported as up to
     // date.
-    Box::pin(base.embedder_for_queries(&deps.knowledge, &request.caller, &request.ctx)).await?;
-    reindex::begin(&deps.knowledge, &request.caller, &base, &documents[0]).await?;
+    Box::pin(base.embedder_for_queries(&deps.knowledge_service, &request.caller, &request.ctx))
+        .await?;
+    reindex::begin(
+        &deps.knowledge_service,
+        &request.caller,
+        &base,
+        &documents[0],
+    )
+    .await?;
     json_response(&document_object(&deps, &base, &documents[0]).await?)
 }
 
@@ -254,9 +268,13 @@ async fn set_withdrawn(
 ) -> HandlerResult {
     let base = load_knowledge_base(deps, request).await?;
     let documents = documents_from_path(deps, request)?;
-    let pending_at =
-        withdrawals::set_withdrawn(&deps.knowledge, &request.caller, &documents, is_withdrawn)
-            .await?;
+    let pending_at = withdrawals::set_withdrawn(
+        &deps.knowledge_service,
+        &request.caller,
+        &documents,
+        is_withdrawn,
+    )
+    .await?;
     let mut document = document_object(deps, &base, &documents[0]).await?;
     document["pending_at"] = json!(pending_at);
     json_response(&document)
@@ -325,7 +343,7 @@ fn documents_from_path(
 ) -> Result<Vec<ProjectItem>, Error> {
     let id = objects::path_segment(request, 3);
     let documents = documents_of(
-        &deps.knowledge,
+        &deps.knowledge_service,
         &store_from_path(deps, request)?,
         objects::parse_id(FILE_ID_PREFIX, id)?,
     );
@@ -384,17 +402,17 @@ async fn document_object(
     base: &KnowledgeBase,
     document: &ProjectItem,
 ) -> Result<Value, Error> {
-    let knowledge = &deps.knowledge;
-    let metadata = versions::current_metadata(knowledge, document).await?;
-    let replaced = versions::replaced_files(knowledge, document);
+    let knowledge_service = &deps.knowledge_service;
+    let metadata = versions::current_metadata(knowledge_service, document).await?;
+    let replaced = versions::replaced_files(knowledge_service, document);
     let replaces = Vec::from_iter(
         replaced
             .iter()
             .map(|file| format!("{FILE_ID_PREFIX}{file}")),
     );
-    let needs_reindex = reindex::needs_reindex(knowledge, base, document).await?;
-    let originals = documents_of(knowledge, &base.item, file_of(document));
-    let is_withdrawn = withdrawals::is_withdrawn(knowledge, &originals);
+    let needs_reindex = reindex::needs_reindex(knowledge_service, base, document).await?;
+    let originals = documents_of(knowledge_service, &base.item, file_of(document));
+    let is_withdrawn = withdrawals::is_withdrawn(knowledge_service, &originals);
     let reindexing = match deps.items.owned_items(document, &ItemKind::Document).last() {
         None => Value::Null,
         Some(reading) => {
@@ -403,16 +421,16 @@ async fn document_object(
             json!({"status": result_status(result.as_ref()), "last_error": error})
         }
     };
-    let result = reindex::current_result(&deps.knowledge, document);
+    let result = reindex::current_result(&deps.knowledge_service, document);
     let error = last_error(deps, result.as_ref()).await?;
     let file = deps
         .items
         .find(&document.project, file_of(document), |_| true)?;
     let outcome = match &result {
         Some(item) if item.kind == ItemKind::Passages => {
-            IngestOutcome::load(knowledge, item).await?
+            IngestedPassagesMetadata::load(knowledge_service, item).await?
         }
-        _ => IngestOutcome::default(),
+        _ => IngestedPassagesMetadata::default(),
     };
     let UploadedFileLabel { lifetime_s, .. } = deps.items.read_label(&file).await?;
     let lifetime = lifetime_s.map(|seconds| json!({"anchor": "created_at", "seconds": seconds}));
@@ -420,7 +438,7 @@ async fn document_object(
         json!({"max_chunk_size_tokens": metadata.tokens, "chunk_overlap_tokens": metadata.overlap});
     Ok(json!({
         "id": format!("{FILE_ID_PREFIX}{}", file_of(document)), "object": "vector_store.file",
-        "created_at": objects::created_at(document), "vector_store_id": format!("{STORE_ID_PREFIX}{}", document.owners[0]),
+        "created_at": objects::created_at(document), "vector_store_id": format!("{VECTOR_STORE_ID_PREFIX}{}", document.owners[0]),
         "status": result_status(result.as_ref()), "last_error": error, "usage_bytes": result.map_or(0, |item| item.bytes),
         "filename": metadata.filename, "attributes": metadata.attributes,
         "chunking_strategy": {"type": "static", "static": size},
@@ -438,9 +456,13 @@ async fn last_error(
         return Ok(Value::Null);
     };
     Ok(match deps.items.read_label(failure).await? {
-        JobFailureLabel::Invalid(message) => json!({"code": "invalid_file", "message": message}),
-        JobFailureLabel::Server(message) => json!({"code": "server_error", "message": message}),
-        JobFailureLabel::Cancelled => Value::Null,
+        StoredJobFailureReason::Invalid(message) => {
+            json!({"code": "invalid_file", "message": message})
+        }
+        StoredJobFailureReason::Server(message) => {
+            json!({"code": "server_error", "message": message})
+        }
+        StoredJobFailureReason::Cancelled => Value::Null,
     })
 }
 
@@ -451,14 +473,15 @@ async fn batch_object(
 ) -> Value {
     let mut counts = [0; 3];
     for document in documents {
-        counts[DocumentStatus::of(reindex::current_result(&deps.knowledge, document).as_ref())
-            as usize] += 1;
+        counts[DocumentStatus::of(
+            reindex::current_result(&deps.knowledge_service, document).as_ref(),
+        ) as usize] += 1;
         tokio::task::consume_budget().await;
     }
     let (status, counts) = file_counts(counts);
     json!({
         "id": format!("{FILE_BATCH_ID_PREFIX}{}", batch.id), "object": "vector_store.files_batch",
-        "created_at": objects::created_at(batch), "vector_store_id": format!("{STORE_ID_PREFIX}{}", batch.owners[0]),
+        "created_at": objects::created_at(batch), "vector_store_id": format!("{VECTOR_STORE_ID_PREFIX}{}", batch.owners[0]),
         "status": status, "file_counts": counts,
     })
 }

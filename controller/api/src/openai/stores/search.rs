@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::routing::post;
-use izar_gateway::request::{ApiEndpoint, AuthorizedRequest};
+use izar_gateway::request::{AuthorizedRequest, AuthorizingRouteHandler};
 use izar_gateway::{Gateway, body};
 use izar_inference::error::Error;
 use izar_inference::gate::ModelLocation;
@@ -13,7 +13,7 @@ use izar_inference::input::{RetrievalOptions, check_range};
 use izar_inference::offload::offload_if_large;
 use izar_inference::output::PassageSearchHit;
 use izar_services::knowledge;
-use izar_state::access::policy::ApiOperation;
+use izar_state::access::policy::ApiOperationScope;
 use schemars::JsonSchema;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -22,14 +22,16 @@ use serde_json::{Value, json};
 
 use super::VectorStoreRouteDeps;
 use crate::openai::OpenAiChatDialect;
-use crate::openai::objects::{self, FILE_ID_PREFIX, HandlerResult, STORE_ID_PREFIX, json_response};
+use crate::openai::objects::{
+    self, FILE_ID_PREFIX, HandlerResult, VECTOR_STORE_ID_PREFIX, json_response,
+};
 
 /// The most knowledge bases that a request searches, and the most results.
 const MAX_SEARCHED_STORES: usize = 8;
 const MAX_SEARCH_RESULTS: usize = 50;
 
 /// The most texts in a query. They are joined, and only their first 8 KiB count.
-const MAX_QUERY_TEXTS: usize = 1024;
+const MAX_TEXTS_PER_SEARCH_QUERY: usize = 1024;
 
 /// The default number of results that a search returns, and of passages that a model gets in its prompt.
 const DEFAULT_SEARCH_RESULTS: usize = 10;
@@ -71,8 +73,9 @@ struct Search {
 }
 
 pub fn routes(router: Router<Gateway>, deps: Arc<VectorStoreRouteDeps>) -> Router<Gateway> {
-    let endpoint = ApiEndpoint::new(&OpenAiChatDialect, ApiOperation::Search, &deps, search)
-        .available_without_quorum();
+    let endpoint =
+        AuthorizingRouteHandler::new(&OpenAiChatDialect, ApiOperationScope::Search, &deps, search)
+            .available_without_quorum();
     router.route("/v1/vector_stores/{id}/search", post(endpoint))
 }
 
@@ -105,7 +108,7 @@ impl FileSearch {
         let stores = self
             .vector_store_ids
             .iter()
-            .map(|id| objects::parse_id(STORE_ID_PREFIX, id));
+            .map(|id| objects::parse_id(VECTOR_STORE_ID_PREFIX, id));
         Ok(RetrievalOptions {
             knowledge_bases: stores.collect::<Result<_, _>>()?,
             max_passages,
@@ -134,7 +137,7 @@ async fn search(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> 
         ranking_options,
     };
     let sources = knowledge::search(
-        &deps.knowledge,
+        &deps.knowledge_service,
         &request.caller,
         &request.ctx,
         &file_search.into_retrieval()?,
@@ -158,11 +161,12 @@ async fn search(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> 
 fn parse_queries(json: &str) -> Result<Vec<String>, Error> {
     let count = serde_json::from_str::<Vec<IgnoredAny>>(json).map(|list| list.len());
     let queries = match count {
-        Ok(..=MAX_QUERY_TEXTS) => serde_json::from_str(json),
+        Ok(..=MAX_TEXTS_PER_SEARCH_QUERY) => serde_json::from_str(json),
         _ => serde_json::from_str(json).map(|query| vec![query]),
     };
-    let message =
-        || format!("`query` must be a text, or a list of at most {MAX_QUERY_TEXTS} texts");
+    let message = || {
+        format!("`query` must be a text, or a list of at most {MAX_TEXTS_PER_SEARCH_QUERY} texts")
+    };
     queries.map_err(|_| Error::invalid("query", message()))
 }
 

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 
 use izar_common::chat::{FinishReason, JobEvent, TokenId};
 use izar_common::id::TurnId;
-use izar_inference::generation::{ChoiceGeneration, GenerationSettings, JobEnd};
+use izar_inference::generation::{ChoiceGeneration, JobEnd, OutputProcessingSettings};
 use izar_inference::memory;
 use izar_inference::stream_buffer::{StreamingBody, new_stream_buffer};
 use izar_text::{ModelTokenizer, TokenizerBundle, echo};
@@ -102,7 +102,7 @@ fn serve(fixture: &Fixture, from: Option<&StreamCursor>, order: &[(usize, usize)
         let max_tokens = tokens.len().max(1) as u32;
         ChoiceGeneration::new(
             TOKENIZER.with(Arc::clone),
-            GenerationSettings {
+            OutputProcessingSettings {
                 shown_special_tokens: Default::default(),
                 stop_strings: fixture.stops.clone(),
                 include_stop: false,
@@ -130,7 +130,7 @@ fn serve(fixture: &Fixture, from: Option<&StreamCursor>, order: &[(usize, usize)
         let Some(turn) = &mut turns[choice] else {
             continue;
         };
-        let at = turn.delivered_tokens().len();
+        let at = turn.tokens_from_workers().len();
         let completion_tokens = tokens.len() as u32;
         let event = match take {
             0 if turn.retries_without_progress() == 0 => JobEvent::Failed {

@@ -9,14 +9,16 @@ use futures_util::{FutureExt, StreamExt};
 use izar_common::chat::JobEvent;
 use izar_common::id::{NodeId, TurnId, WorkerId};
 use izar_common::quic::{self, PeerConnection};
-use izar_common::wire::faults::{FaultRemedy, RequestFingerprint, WorkerCrash, WorkerFaultReport};
+use izar_common::wire::faults::{
+    RequestRetryFingerprint, WorkerCrash, WorkerFaultCommand, WorkerFaultReport,
+};
 use izar_common::wire::handshake::StreamKind;
-use izar_common::wire::{Tagged, level};
+use izar_common::wire::{Extensible, level};
 use izar_common::{clock, probe};
 use izar_scheduler::capacity;
 use izar_scheduler::fleet::AgentView;
 use izar_scheduler::outliers::{self, OutlierAction};
-use izar_scheduler::routing::JobRequirements;
+use izar_scheduler::routing::JobRoutingRequirements;
 use izar_state::{ReplicatedConfig, WorkerPlacement};
 
 use super::AgentRegistry;
@@ -48,7 +50,7 @@ impl AgentRegistry {
     /// Records that `worker` has finished a request on which `failed_workers` had failed.
     pub fn record_finished(
         &self,
-        fingerprint: &RequestFingerprint,
+        fingerprint: &RequestRetryFingerprint,
         worker: &WorkerId,
         failed_workers: &[WorkerId],
     ) {
@@ -103,9 +105,9 @@ impl AgentRegistry {
             state.outliers.mark_ejected(&mut state.fleet);
         }
         let reason = state.fleet.agents[agent].slow_workers.get(worker)?;
-        let requirements = JobRequirements {
+        let requirements = JobRoutingRequirements {
             numerics: *numerics,
-            ..JobRequirements::any(&placement.deployment, placement.revision, now_ms)
+            ..JobRoutingRequirements::any(&placement.deployment, placement.revision, now_ms)
         };
         (!job.is_sticky && capacity::can_continue_elsewhere(&state.fleet, &config, &requirements))
             .then(|| reason.clone())
@@ -149,16 +151,16 @@ impl AgentRegistry {
             state.fleet.forget_lost_crashes(now_ms);
             for (agent, request) in state.cleared_suspects.drain(..) {
                 remedies.push(
-                    self.send_remedy(agent, FaultRemedy::Acquit(request))
+                    self.send_remedy(agent, WorkerFaultCommand::Acquit(request))
                         .boxed(),
                 );
             }
             for action in state.outliers.due_actions(&state.fleet, &config, now_ms) {
                 remedies.push(match action {
                     OutlierAction::Probe { worker, peer } => self.probe(worker, peer).boxed(),
-                    OutlierAction::Restart(agent, action) => {
-                        log::info!(agent:%, worker:% = action.worker, reason = action.reason; "restarting a sick worker");
-                        self.send_remedy(agent, FaultRemedy::Restart(Tagged(action))).boxed()
+                    OutlierAction::Restart(agent, restart) => {
+                        log::info!(agent:%, worker:% = restart.worker, reason = restart.reason; "restarting a sick worker");
+                        self.send_remedy(agent, WorkerFaultCommand::Restart(Extensible(restart))).boxed()
                     }
                 });
             }
@@ -167,7 +169,7 @@ impl AgentRegistry {
     }
 
     /// A remedy that is lost is ordered again while its cause lasts.
-    async fn send_remedy(&self, agent: NodeId, remedy: FaultRemedy) {
+    async fn send_remedy(&self, agent: NodeId, remedy: WorkerFaultCommand) {
         if let Some(connection) = self.connection(&agent)
             && connection.level() >= level::FEATURE_LEVEL_4
             && let Ok((mut tx, _)) = connection.open_bi(StreamKind::Remedy).await

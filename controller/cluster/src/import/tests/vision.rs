@@ -8,7 +8,7 @@ fn case() -> Case {
     Case::of(&golden().with_file_name("idefics3"))
 }
 
-fn has_processor(case: &Case, manifest: &Manifest) -> bool {
+fn has_processor(case: &Case, manifest: &ModelManifest) -> bool {
     let json = std::fs::read(case.store.path(&manifest.text.hash)).unwrap();
     let tokenizer = ModelTokenizer::new(&serde_json::from_slice(&json).unwrap()).unwrap();
     tokenizer.image_processor().is_some()

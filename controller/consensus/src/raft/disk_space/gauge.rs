@@ -11,8 +11,8 @@ use izar_common::id::Hash;
 use izar_common::{disk, tasks};
 use izar_state::ReplicatedState;
 
-use super::{DiskSpaceTracker, FreeSpace, MemberDisk};
-use crate::raft::Raft;
+use super::{DiskSpaceTracker, FreeSpace, MemberDiskKind};
+use crate::raft::RaftHandle;
 
 /// How long a measurement is used.
 const MAX_DISK_MEASUREMENT_AGE: Duration = Duration::from_millis(100);
@@ -21,7 +21,7 @@ const DISK_MEASUREMENT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The latest measurement of each disk.
 #[derive(Debug, Default)]
-pub struct FreeSpaceCache(Mutex<BTreeMap<MemberDisk, CachedDiskMeasurement>>);
+pub struct FreeSpaceCache(Mutex<BTreeMap<MemberDiskKind, CachedDiskMeasurement>>);
 
 #[derive(Debug, Default)]
 struct CachedDiskMeasurement {
@@ -30,23 +30,23 @@ struct CachedDiskMeasurement {
     free_space: Option<FreeSpace>,
 }
 
-impl Raft {
+impl RaftHandle {
     /// Repeats the measurements of these disks that are too old.
-    pub(super) async fn refresh_free_space(&self, disks: &[MemberDisk]) {
+    pub(super) async fn refresh_free_space(&self, disks: &[MemberDiskKind]) {
         let mut running = Vec::new();
         for disk in disks {
             if !self.disk_space.gauge.try_begin_measurement(disk) {
                 continue;
             }
             let (flushed_index, files) = match disk {
-                MemberDisk::Models => self
+                MemberDiskKind::Models => self
                     .state()
                     .read(|state| (state.applied_index(), model_files(state))),
                 _ => (*self.durable.flushed_index.borrow(), BTreeMap::new()),
             };
             let tracker = self.disk_space.clone();
             let disk = disk.clone();
-            let texts_dir = self.texts.dir().to_owned();
+            let texts_dir = self.text_store.dir().to_owned();
             running.push(tasks::spawn_blocking(move || {
                 // Counted first: a file that arrives meanwhile then counts twice rather than never.
                 let store = tracker.settings.get().map(|settings| &settings.models);
@@ -76,7 +76,7 @@ impl Raft {
 }
 
 impl FreeSpaceCache {
-    pub fn latest(&self, includes_disk: impl Fn(&MemberDisk) -> bool) -> Vec<FreeSpace> {
+    pub fn latest(&self, includes_disk: impl Fn(&MemberDiskKind) -> bool) -> Vec<FreeSpace> {
         let measurements = self.lock();
         let included = measurements.iter().filter(|(disk, _)| includes_disk(disk));
         included
@@ -84,13 +84,13 @@ impl FreeSpaceCache {
             .collect()
     }
 
-    pub fn keep_only(&self, disks: &[MemberDisk]) {
+    pub fn keep_only(&self, disks: &[MemberDiskKind]) {
         let used = BTreeSet::from_iter(disks);
         self.lock().retain(|disk, _| used.contains(disk));
     }
 
     /// Returns whether the caller is to measure this disk.
-    fn try_begin_measurement(&self, disk: &MemberDisk) -> bool {
+    fn try_begin_measurement(&self, disk: &MemberDiskKind) -> bool {
         let mut measurements = self.lock();
         let last = measurements.entry(disk.clone()).or_default();
         let is_due = !last.is_running
@@ -101,7 +101,7 @@ impl FreeSpaceCache {
         is_due
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<MemberDisk, CachedDiskMeasurement>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<MemberDiskKind, CachedDiskMeasurement>> {
         self.0
             .lock()
             .expect("no panic while the measurements are held")
@@ -117,17 +117,17 @@ fn model_files(state: &ReplicatedState) -> BTreeMap<Hash, u64> {
 /// The free bytes above a disk's reserve. Some network file systems report no size at all.
 fn measure_free_bytes(
     tracker: &DiskSpaceTracker,
-    disk: &MemberDisk,
+    disk: &MemberDiskKind,
     texts_dir: &Path,
 ) -> Option<u64> {
     let settings = tracker.settings.get();
     let (folder, audit_mib) = match disk {
-        MemberDisk::Models => return settings?.models.spare_bytes(),
-        MemberDisk::Data => (
+        MemberDiskKind::Models => return settings?.models.spare_bytes(),
+        MemberDiskKind::Data => (
             texts_dir,
             settings.map_or(0, |settings| settings.audit_reserve_mib),
         ),
-        MemberDisk::Storage(path) => (Path::new(path), 0),
+        MemberDiskKind::Storage(path) => (Path::new(path), 0),
     };
     let (free_mib, total_mib) = disk::free_and_total_mib(folder)?;
     let reserve_mib = disk::reserve_mib(total_mib).saturating_add(audit_mib);

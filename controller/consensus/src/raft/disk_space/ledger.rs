@@ -3,21 +3,21 @@
 use std::collections::VecDeque;
 
 /// The distance between two marks, by which a result can be too high.
-const LEDGER_MARK_SPACING_BYTES: u64 = 64 << 10;
+const APPLIED_BYTES_MARK_SPACING: u64 = 64 << 10;
 /// The marks reach back for at least 4 GiB. A member that lags by more counts as lagging by that much.
-const MAX_LEDGER_MARKS: usize = 1 << 16;
+const MAX_APPLIED_BYTES_MARKS: usize = 1 << 16;
 
 /// The sizes of the entries that this process has applied.
 #[derive(Debug, Default)]
 pub struct AppliedBytesLedger {
     total_bytes: u64,
-    marks: VecDeque<LedgerMark>,
+    marks: VecDeque<AppliedBytesMark>,
     /// The total before the first mark.
     bytes_before_marks: u64,
 }
 
 #[derive(Debug)]
-struct LedgerMark {
+struct AppliedBytesMark {
     index: u64,
     /// The size of all entries through `index`.
     total_bytes: u64,
@@ -28,13 +28,13 @@ impl AppliedBytesLedger {
     pub fn add(&mut self, index: u64, bytes: u64) {
         self.total_bytes += bytes;
         let marked_bytes = self.marks.back().map_or(0, |mark| mark.total_bytes);
-        if self.total_bytes - marked_bytes >= LEDGER_MARK_SPACING_BYTES {
-            self.marks.push_back(LedgerMark {
+        if self.total_bytes - marked_bytes >= APPLIED_BYTES_MARK_SPACING {
+            self.marks.push_back(AppliedBytesMark {
                 index,
                 total_bytes: self.total_bytes,
             });
         }
-        if self.marks.len() > MAX_LEDGER_MARKS
+        if self.marks.len() > MAX_APPLIED_BYTES_MARKS
             && let Some(oldest) = self.marks.pop_front()
         {
             self.bytes_before_marks = oldest.total_bytes;
@@ -61,7 +61,7 @@ mod tests {
         for index in 0..=100 {
             let exact = (100 - index) * 10_000;
             assert!(
-                (exact..exact + LEDGER_MARK_SPACING_BYTES).contains(&ledger.bytes_after(index))
+                (exact..exact + APPLIED_BYTES_MARK_SPACING).contains(&ledger.bytes_after(index))
             );
         }
     }
@@ -69,11 +69,11 @@ mod tests {
     #[test]
     fn the_oldest_marks_are_forgotten() {
         let mut ledger = AppliedBytesLedger::default();
-        (1..MAX_LEDGER_MARKS as u64 + 9)
-            .for_each(|index| ledger.add(index, LEDGER_MARK_SPACING_BYTES));
+        (1..MAX_APPLIED_BYTES_MARKS as u64 + 9)
+            .for_each(|index| ledger.add(index, APPLIED_BYTES_MARK_SPACING));
         assert_eq!(
             ledger.bytes_after(0),
-            MAX_LEDGER_MARKS as u64 * LEDGER_MARK_SPACING_BYTES
+            MAX_APPLIED_BYTES_MARKS as u64 * APPLIED_BYTES_MARK_SPACING
         );
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use izar_state::RowChange;
 use izar_state::base::text::SealedTextChange;
 
-use super::AppliedBatch;
+use super::UnflushedAppliedChanges;
 
 /// Batches that may wait: some seconds of full load.
 const FLUSH_QUEUE_CAPACITY: usize = 8_192;
@@ -21,20 +21,20 @@ const MAX_FLUSH_QUEUE_BYTES: usize = 64 << 20;
 /// The applier's end.
 #[derive(Debug)]
 pub struct FlushQueueSender {
-    batches: SyncSender<QueuedBatch>,
+    batches: SyncSender<QueuedFlushBatch>,
     backlog: Arc<FlushBacklog>,
 }
 
 /// The flusher's end.
 #[derive(Debug)]
 pub struct FlushQueueReceiver {
-    batches: mpsc::Receiver<QueuedBatch>,
+    batches: mpsc::Receiver<QueuedFlushBatch>,
     backlog: Arc<FlushBacklog>,
 }
 
 #[derive(Debug)]
-struct QueuedBatch {
-    batch: AppliedBatch,
+struct QueuedFlushBatch {
+    changes: UnflushedAppliedChanges,
     /// What the batch adds to the backlog, in bytes.
     size: usize,
 }
@@ -61,8 +61,8 @@ pub fn flush_queue() -> (FlushQueueSender, FlushQueueReceiver) {
 
 impl FlushQueueSender {
     /// Waits for capacity. Fails if the flusher has ended.
-    pub fn send(&self, batch: AppliedBatch) -> Result<(), SendError<()>> {
-        let size = estimated_bytes(&batch);
+    pub fn send(&self, changes: UnflushedAppliedChanges) -> Result<(), SendError<()>> {
+        let size = estimated_bytes(&changes);
         let FlushBacklog { space_freed, .. } = &*self.backlog;
         *space_freed
             .wait_while(self.backlog.bytes(), |bytes| {
@@ -70,20 +70,23 @@ impl FlushQueueSender {
             })
             .expect("no panic while it is held") += size;
         self.batches
-            .send(QueuedBatch { batch, size })
+            .send(QueuedFlushBatch { changes, size })
             .map_err(|_| SendError(()))
     }
 }
 
 impl FlushQueueReceiver {
-    pub fn recv_timeout(&self, timeout: Duration) -> Result<AppliedBatch, RecvTimeoutError> {
-        let QueuedBatch { batch, size } = self.batches.recv_timeout(timeout)?;
+    pub fn recv_timeout(
+        &self,
+        timeout: Duration,
+    ) -> Result<UnflushedAppliedChanges, RecvTimeoutError> {
+        let QueuedFlushBatch { changes, size } = self.batches.recv_timeout(timeout)?;
         let mut bytes = self.backlog.bytes();
         if *bytes >= MAX_FLUSH_QUEUE_BYTES {
             self.backlog.space_freed.notify_one();
         }
         *bytes -= size;
-        Ok(batch)
+        Ok(changes)
     }
 }
 
@@ -94,15 +97,15 @@ impl FlushBacklog {
 }
 
 /// About how much memory a batch takes.
-fn estimated_bytes(batch: &AppliedBatch) -> usize {
-    let rows = batch.write_batch.changes.iter().map(|change| {
+fn estimated_bytes(changes: &UnflushedAppliedChanges) -> usize {
+    let rows = changes.write_batch.changes.iter().map(|change| {
         size_of::<RowChange>() + change.key.len() + change.value.as_ref().map_or(0, Vec::len)
     });
-    let texts = batch.text_changes.iter().map(|change| match change {
+    let texts = changes.text_changes.iter().map(|change| match change {
         SealedTextChange::Put(text) => size_of::<SealedTextChange>() + text.sealed.len(),
         SealedTextChange::Erase(_) | SealedTextChange::Expect(..) => size_of::<SealedTextChange>(),
     });
-    rows.chain(texts).sum::<usize>() + batch.write_batch.audit.bytes().len()
+    rows.chain(texts).sum::<usize>() + changes.write_batch.audit.bytes().len()
 }
 
 #[cfg(test)]
@@ -111,15 +114,15 @@ mod tests {
 
     use super::*;
 
-    fn batch_of(bytes: usize) -> AppliedBatch {
-        let mut batch = AppliedBatch::default();
-        batch.write_batch.changes.push(RowChange {
+    fn batch_of(bytes: usize) -> UnflushedAppliedChanges {
+        let mut changes = UnflushedAppliedChanges::default();
+        changes.write_batch.changes.push(RowChange {
             log_index: 1,
             time: Default::default(),
             key: vec![0; bytes],
             value: None,
         });
-        batch
+        changes
     }
 
     #[test]

@@ -18,9 +18,9 @@ const RECLAIM_STEP_BYTES: u64 = 1 << 20;
 /// Each step is followed by a pause of this many times its own time.
 const RECLAIM_PAUSE_FACTOR: u32 = 8;
 /// After this time, the rest is freed at once, so that files do not pile up on a slow disk.
-const GRADUAL_RECLAIM_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_GRADUAL_FILE_DELETION_TIME: Duration = Duration::from_secs(30);
 /// How often the thread checks whether the last reader has finished.
-const LAST_READER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const OLD_LOG_READER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Closes a database in the background. `file` is another handle of it, open for writing.
 pub fn close_in_background(
@@ -30,7 +30,7 @@ pub fn close_in_background(
     let free = move || {
         while let Err(shared) = Arc::try_unwrap(database) {
             database = shared;
-            sleep(LAST_READER_POLL_INTERVAL);
+            sleep(OLD_LOG_READER_POLL_INTERVAL);
         }
         if let Err(error) = shrink_gradually(&file) {
             log::debug!(error:%; "cannot free the old log in steps");
@@ -45,7 +45,7 @@ fn shrink_gradually(file: &File) -> io::Result<()> {
     if metadata.nlink() > 0 {
         return Ok(());
     }
-    let deadline = Instant::now() + GRADUAL_RECLAIM_TIMEOUT;
+    let deadline = Instant::now() + MAX_GRADUAL_FILE_DELETION_TIME;
     let mut remaining_bytes = metadata.len();
     while remaining_bytes > 0 && Instant::now() < deadline {
         remaining_bytes = remaining_bytes.saturating_sub(RECLAIM_STEP_BYTES);
@@ -74,7 +74,7 @@ mod tests {
             let before = length();
 
             let retiring = close_in_background(reader.clone(), file.try_clone().unwrap()).unwrap();
-            sleep(3 * LAST_READER_POLL_INTERVAL);
+            sleep(3 * OLD_LOG_READER_POLL_INTERVAL);
             assert_eq!(length(), before);
             drop(reader);
             retiring.join().unwrap();

@@ -82,7 +82,7 @@ fn compaction_keeps_the_term_before_the_first_entry() {
             first_index: 4,
             last_index: 4,
             bytes: 72,
-            proposed_compact_index: 0
+            proposed_compactable_index: 0
         }
     );
     opened.file.write(&entries, None, Some(position)).unwrap();

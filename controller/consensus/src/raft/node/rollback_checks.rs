@@ -4,8 +4,8 @@
 
 use raft::eraftpb::{Message, MessageType};
 
-use super::{LeaderAcknowledgement, RaftNode, StepEffects};
-use crate::raft::inbox::StepInputs;
+use super::{IndexAckedToLeader, RaftNode, StepEffects};
+use crate::raft::inbox::RaftStepInputs;
 use crate::raft::log::LogPosition;
 use crate::raft::reports::LogProgress;
 
@@ -22,25 +22,25 @@ impl RaftNode {
     }
 
     /// Keeps only the inputs from this member's own threads, and becomes a follower without a leader.
-    pub(super) fn abstain(&mut self, inputs: StepInputs) -> StepInputs {
+    pub(super) fn stay_silent(&mut self, inputs: RaftStepInputs) -> RaftStepInputs {
         let raft = &mut self.raw_node.raft;
         if raft.leader_id != raft::INVALID_ID {
             let term = raft.term;
             raft.become_follower(term, raft::INVALID_ID);
         }
-        StepInputs {
+        RaftStepInputs {
             persisted_ready: inputs.persisted_ready,
             applied_index: inputs.applied_index,
-            compact_index: inputs.compact_index,
-            purge_index: inputs.purge_index,
+            compactable_index: inputs.compactable_index,
+            secure_purge_index: inputs.secure_purge_index,
             membership: inputs.membership,
             must_persist_commit: inputs.must_persist_commit,
-            ..StepInputs::default()
+            ..RaftStepInputs::default()
         }
     }
 
-    /// Returns the message if raft-rs may see it. Drops vote requests below the election floor, and the rest of this
-    /// step's messages once one has revealed a rollback.
+    /// Returns the message if raft-rs may see it. Drops the vote requests of logs that end before
+    /// `min_candidate_log_end`, and the rest of this step's messages once one has revealed a rollback.
     pub(super) fn filter_message(
         &mut self,
         mut message: Message,
@@ -56,13 +56,13 @@ impl RaftNode {
         match message.msg_type {
             _ if message.term < term => {}
             MessageType::MsgRequestPreVote | MessageType::MsgRequestVote
-                if message_position < self.election_floor =>
+                if message_position < self.min_candidate_log_end =>
             {
                 return None;
             }
             // A heartbeat's commit index never exceeds what this member has acknowledged to that leader.
             MessageType::MsgHeartbeat if message.commit > 0 => {
-                self.acknowledged_to_leader = LeaderAcknowledgement {
+                self.acknowledged_to_leader = IndexAckedToLeader {
                     term: message.term,
                     index: message.commit,
                 };
@@ -93,10 +93,10 @@ impl RaftNode {
         effects.lost_acknowledged_index.is_none().then_some(message)
     }
 
-    /// Drops this node's vote requests while its own log ends below the election floor, because a candidate votes for
-    /// itself.
-    pub(super) fn suppress_campaign_below_floor(&mut self) {
-        let election_floor = self.election_floor;
+    /// Drops this node's vote requests while its own log ends before `min_candidate_log_end`, because a candidate votes
+    /// for itself.
+    pub(super) fn suppress_campaign_if_log_too_short(&mut self) {
+        let min_candidate_log_end = self.min_candidate_log_end;
         self.raw_node.raft.msgs.retain(|message| {
             let own_last_entry = LogPosition {
                 index: message.index,
@@ -106,7 +106,7 @@ impl RaftNode {
                 message.msg_type,
                 MessageType::MsgRequestPreVote | MessageType::MsgRequestVote
             );
-            !is_vote_request || own_last_entry >= election_floor
+            !is_vote_request || own_last_entry >= min_candidate_log_end
         });
     }
 

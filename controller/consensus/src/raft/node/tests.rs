@@ -43,8 +43,8 @@ fn bench(voters: &[u64]) -> Bench {
 }
 
 impl Bench {
-    fn step(&mut self, inputs: StepInputs, ticks: usize) -> StepEffects {
-        let inputs = StepInputs {
+    fn step(&mut self, inputs: RaftStepInputs, ticks: usize) -> StepEffects {
+        let inputs = RaftStepInputs {
             applied_index: self.node.applied_index.max(inputs.applied_index),
             ..inputs
         };
@@ -67,18 +67,18 @@ impl Bench {
             persisted_ready = log_write.ready_number.max(persisted_ready);
         }
         self.step(
-            StepInputs {
+            RaftStepInputs {
                 persisted_ready,
-                ..StepInputs::default()
+                ..RaftStepInputs::default()
             },
             0,
         )
     }
     fn hears(&mut self, message: Message) -> StepEffects {
         self.step(
-            StepInputs {
+            RaftStepInputs {
                 append_messages: [message].into(),
-                ..StepInputs::default()
+                ..RaftStepInputs::default()
             },
             0,
         )
@@ -114,7 +114,7 @@ fn append(term: u64, index: u64, commit: u64) -> Message {
 /// Lets the other members vote for this one, and commits its first entry.
 fn elect(bench: &mut Bench) {
     let wait = bench.node.ticks_to_wait();
-    bench.step(StepInputs::default(), wait);
+    bench.step(RaftStepInputs::default(), wait);
     bench.persist();
     bench.hears(message(MessageType::MsgRequestPreVoteResponse, 1));
     bench.persist();
@@ -126,9 +126,9 @@ fn elect(bench: &mut Bench) {
         ..message(MessageType::MsgAppendResponse, 1)
     });
     bench.step(
-        StepInputs {
+        RaftStepInputs {
             applied_index: 1,
-            ..StepInputs::default()
+            ..RaftStepInputs::default()
         },
         0,
     );
@@ -141,7 +141,7 @@ fn kinds(messages: &[Message]) -> Vec<MessageType> {
 #[test]
 fn a_single_member_leads_at_once_and_commits_what_is_on_its_disk() {
     let mut one = bench(&[1]);
-    let effects = one.step(StepInputs::default(), 0);
+    let effects = one.step(RaftStepInputs::default(), 0);
     assert!(effects.leader_change.unwrap().is_leader && effects.committed_entries.is_empty());
     assert_eq!(
         one.persist().committed_entries.len(),
@@ -150,10 +150,10 @@ fn a_single_member_leads_at_once_and_commits_what_is_on_its_disk() {
     );
     let proposals = [Bytes::from_static(b"a")].into();
     let effects = one.step(
-        StepInputs {
+        RaftStepInputs {
             proposals,
             applied_index: 1,
-            ..StepInputs::default()
+            ..RaftStepInputs::default()
         },
         0,
     );
@@ -213,7 +213,7 @@ fn a_heartbeat_is_answered_while_entries_are_written_but_not_before_its_term_is_
 #[test]
 fn an_idle_member_writes_nothing() {
     let mut leader = bench(&[1]);
-    leader.step(StepInputs::default(), 0);
+    leader.step(RaftStepInputs::default(), 0);
     leader.persist();
     let mut follower = bench(&[1, 2, 3]);
     follower.hears(append(1, 1, 0));
@@ -224,15 +224,15 @@ fn an_idle_member_writes_nothing() {
         ..message(MessageType::MsgHeartbeat, 1)
     });
     for _ in 0..100 {
-        leader.step(StepInputs::default(), 1);
-        follower.step(StepInputs::default(), 1);
+        leader.step(RaftStepInputs::default(), 1);
+        follower.step(RaftStepInputs::default(), 1);
         follower.hears(message(MessageType::MsgHeartbeat, 1));
     }
     assert!(leader.jobs.is_empty() && follower.jobs.is_empty());
     let effects = follower.step(
-        StepInputs {
+        RaftStepInputs {
             must_persist_commit: true,
-            ..StepInputs::default()
+            ..RaftStepInputs::default()
         },
         0,
     );
@@ -250,7 +250,7 @@ fn a_quiet_leader_leaves_out_every_other_heartbeat_but_no_read_request() {
     let beats = |ticks: usize, bench: &mut Bench| {
         let mut sent = || {
             bench.hears(message(MessageType::MsgHeartbeatResponse, 1));
-            kinds(&bench.step(StepInputs::default(), 1).messages)
+            kinds(&bench.step(RaftStepInputs::default(), 1).messages)
         };
         (0..ticks)
             .filter(|_| sent().contains(&MessageType::MsgHeartbeat))
@@ -262,9 +262,9 @@ fn a_quiet_leader_leaves_out_every_other_heartbeat_but_no_read_request() {
     assert_eq!(beats(8, &mut leader), 2);
     let read_index_context = Some(b"question".to_vec());
     let effects = leader.step(
-        StepInputs {
+        RaftStepInputs {
             read_index_context,
-            ..StepInputs::default()
+            ..RaftStepInputs::default()
         },
         0,
     );
@@ -286,14 +286,14 @@ fn the_node_is_woken_only_for_ticks_on_which_a_timeout_can_expire() {
         (TIMES.election_ticks..2 * TIMES.election_ticks).contains(&wait),
         "{wait}"
     );
-    follower.step(StepInputs::default(), wait - 1);
+    follower.step(RaftStepInputs::default(), wait - 1);
     assert_eq!(follower.node.ticks_to_wait(), 1);
     // A heartbeat that has arrived before the last tick counts.
-    let urgent_messages = [message(MessageType::MsgHeartbeat, 1)].into();
+    let control_messages = [message(MessageType::MsgHeartbeat, 1)].into();
     let effects = follower.step(
-        StepInputs {
-            urgent_messages,
-            ..StepInputs::default()
+        RaftStepInputs {
+            control_messages,
+            ..RaftStepInputs::default()
         },
         1,
     );
@@ -305,7 +305,7 @@ fn the_node_is_woken_only_for_ticks_on_which_a_timeout_can_expire() {
     let mut waited = 0;
     while follower.node.known_leader.leader_id != 0 && waited < 3 * wait {
         let ticks = follower.node.ticks_to_wait();
-        follower.step(StepInputs::default(), ticks);
+        follower.step(RaftStepInputs::default(), ticks);
         waited += ticks;
     }
     assert!((2 * wait..3 * wait).contains(&waited), "{waited}");
@@ -325,7 +325,7 @@ fn members_campaign_in_turn() {
     let mut follower = bench(&[1, 2, 3]);
     follower.hears(message(MessageType::MsgHeartbeat, 1));
     follower.persist();
-    follower.step(StepInputs::default(), follower.node.ticks_to_wait());
+    follower.step(RaftStepInputs::default(), follower.node.ticks_to_wait());
     assert_eq!(
         follower.node.known_leader.leader_id, 0,
         "it stops following the leader on time"
@@ -343,9 +343,9 @@ fn a_leader_hands_over_to_the_most_advanced_follower_at_once() {
         index: last,
         ..message(MessageType::MsgAppendResponse, term)
     });
-    let hand_over = |to: &[u64]| StepInputs {
+    let hand_over = |to: &[u64]| RaftStepInputs {
         transfer_candidates: to.iter().copied().collect(),
-        ..StepInputs::default()
+        ..RaftStepInputs::default()
     };
     let effects = leader.step(hand_over(&[2, 3]), 0);
     let asked: Vec<_> = effects
@@ -364,9 +364,9 @@ fn a_member_whose_next_entry_was_dropped_learns_where_the_log_begins() {
     elect(&mut leader);
     let proposals: VecDeque<Bytes> = (0..9).map(|_| Bytes::from_static(b"batch")).collect();
     leader.step(
-        StepInputs {
+        RaftStepInputs {
             proposals,
-            ..StepInputs::default()
+            ..RaftStepInputs::default()
         },
         0,
     );
@@ -377,10 +377,10 @@ fn a_member_whose_next_entry_was_dropped_learns_where_the_log_begins() {
         ..message(MessageType::MsgAppendResponse, term)
     });
     leader.step(
-        StepInputs {
+        RaftStepInputs {
             applied_index: 10,
-            compact_index: 8,
-            ..StepInputs::default()
+            compactable_index: 8,
+            ..RaftStepInputs::default()
         },
         0,
     );
@@ -420,9 +420,9 @@ fn a_member_whose_next_entry_was_dropped_learns_where_the_log_begins() {
         .for_each(|entry| drop(refilled.hears(entry)));
     refilled.persist();
     refilled.step(
-        StepInputs {
+        RaftStepInputs {
             applied_index: 8,
-            ..StepInputs::default()
+            ..RaftStepInputs::default()
         },
         0,
     );
@@ -461,9 +461,9 @@ fn a_follower_does_not_propose() {
     follower.persist();
     let proposals = [Bytes::from_static(b"a")].into();
     let effects = follower.step(
-        StepInputs {
+        RaftStepInputs {
             proposals,
-            ..StepInputs::default()
+            ..RaftStepInputs::default()
         },
         0,
     );
@@ -496,20 +496,20 @@ fn a_leader_drops_no_entries_while_a_member_rejoins() {
         bench.node.max_log_bytes = 20_000;
         let proposals = vec![Bytes::from(vec![0; 1_000]); 100].into();
         bench.step(
-            StepInputs {
+            RaftStepInputs {
                 proposals,
-                ..StepInputs::default()
+                ..RaftStepInputs::default()
             },
             0,
         );
         bench.persist();
 
         let is_free = compaction_hold_requests.is_empty();
-        let inputs = StepInputs {
+        let inputs = RaftStepInputs {
             compaction_hold_requests,
             applied_index: 100,
-            ..StepInputs::default()
+            ..RaftStepInputs::default()
         };
-        assert_eq!(bench.step(inputs, 1).compactable_index.is_some(), is_free);
+        assert_eq!(bench.step(inputs, 1).compaction_proposal.is_some(), is_free);
     }
 }

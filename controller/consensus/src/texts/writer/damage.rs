@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use izar_state::base::text::SealedTextId;
 
-use super::TextWriter;
+use super::SealedTextStoreWriter;
 use crate::texts::index::{TextLocation, TextSegmentId};
 use crate::texts::scan::UnreadableSpan;
 
@@ -26,10 +26,10 @@ pub struct LostTextSearch {
     pub resume_after: Option<SealedTextId>,
 }
 
-impl TextWriter {
+impl SealedTextStoreWriter {
     /// Marks the segments in which reads have failed as damaged.
     pub(super) fn mark_suspects_damaged(&mut self) {
-        let suspects = std::mem::take(&mut self.texts.damage().suspect_segments);
+        let suspects = std::mem::take(&mut self.text_store.damage().suspect_segments);
         for id in suspects {
             if self.segments.contains_key(&id) {
                 self.segment_mut(id).is_damaged = true;
@@ -75,7 +75,10 @@ impl TextWriter {
         intact: &IntactTextsBySegment,
         after: Option<SealedTextId>,
     ) -> anyhow::Result<Option<SealedTextId>> {
-        let page = self.texts.index().page(after, LOST_TEXT_SEARCH_BATCH)?;
+        let page = self
+            .text_store
+            .index()
+            .page(after, LOST_TEXT_SEARCH_BATCH)?;
         let last = page.get(LOST_TEXT_SEARCH_BATCH - 1).map(|(text, _)| *text);
         for (text, entry) in page {
             if let TextLocation::Stored(id, span) = entry
@@ -85,11 +88,11 @@ impl TextWriter {
                 let segment = self.segment_mut(id);
                 segment.live_bytes -= span.bytes;
                 let missing = TextLocation::Missing(segment.tenant.clone());
-                self.texts.index_mut().set(text, Some(missing))?;
+                self.text_store.index_mut().set(text, Some(missing))?;
             }
         }
         if last.is_none() {
-            self.texts.repair_signal.notify_one();
+            self.text_store.repair_signal.notify_one();
         }
         Ok(last)
     }
@@ -106,10 +109,10 @@ impl TextWriter {
             // It is not known yet which texts are missing.
             return Ok(());
         }
-        let reported = self.texts.damaged_files();
+        let reported = self.text_store.damaged_files();
         let mut files = Vec::new();
         let mut has_unidentified = false;
-        let index = self.texts.index();
+        let index = self.text_store.index();
         for id in &self.wipe_candidates {
             let segment = self.segments.get_mut(id).expect("it exists while listed");
             if segment.unreadable.is_empty() {
@@ -141,7 +144,7 @@ impl TextWriter {
                 .iter()
                 .any(|unreadable| unreadable.id.is_none());
         }
-        let mut damage = self.texts.damage();
+        let mut damage = self.text_store.damage();
         damage.damaged_files = files;
         damage.has_unidentified_bytes = has_unidentified;
         Ok(())

@@ -14,14 +14,14 @@ use izar_state::ReplicatedConfig;
 use izar_state::base::text::SealedTextId;
 
 use super::damage::IntactTextsBySegment;
-use super::{MAX_UNCOMMITTED_INDEX_CHANGES, TextSegment, TextWriter};
+use super::{MAX_UNCOMMITTED_INDEX_CHANGES, SealedTextStoreWriter, TextStoreSegmentFile};
 use crate::texts::index::{TextLocation, TextSegmentId};
 use crate::texts::segment;
 
 /// Segments that are read between two progress lines in the log: about 4 GiB.
 const SEGMENTS_PER_PROGRESS_LOG: usize = 1000;
 
-impl TextWriter {
+impl SealedTextStoreWriter {
     /// Fills an empty index. Every text is missing until its file is read.
     pub(super) fn load_referenced_texts(
         &mut self,
@@ -40,14 +40,14 @@ impl TextWriter {
     /// Loads the segments that the index knows. Readers do not use them before `discover`.
     pub(super) fn load_segments(&mut self) -> anyhow::Result<()> {
         let mut unlisted = IntactTextsBySegment::new();
-        for (id, summary) in self.texts.index().segments()? {
+        for (id, summary) in self.text_store.index().segments()? {
             let path = self.folders.local_dir.join(summary.path);
             let tenant = segment::tenant_of(&path).context("the index names a foreign file")?;
-            let segment = TextSegment {
+            let segment = TextStoreSegmentFile {
                 bytes: summary.bytes,
                 live_bytes: summary.live_bytes,
                 clean_modified_at: summary.settled_at,
-                ..TextSegment::new(tenant, path)
+                ..TextStoreSegmentFile::new(tenant, path)
             };
             let folder = segment.folder();
             if folder != self.folders.local_dir && !self.folders.external_folders().contains(folder)
@@ -80,7 +80,7 @@ impl TextWriter {
                 continue;
             }
             let is_new = !self.folders.is_claimed(&folder);
-            let is_elsewhere = |segment: &TextSegment| segment.folder() != folder;
+            let is_elsewhere = |segment: &TextStoreSegmentFile| segment.folder() != folder;
             let result = if is_new {
                 self.folders.claim(&folder)
             } else if !configured_folders.contains(&folder)

@@ -9,7 +9,7 @@ const MAX_CAPTION_DISTANCE_PARAGRAPHS: usize = 3;
 
 /// The role of a paragraph or table in a run of tables and captions.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum CaptioningRole {
+pub enum CaptionMatchingRole {
     Table,
     /// Such as `Table 2: Doses`. `is_apart` says that the layout separates it from what stands above it.
     Caption {
@@ -40,13 +40,15 @@ struct TableOrCaption {
 }
 
 /// Returns the captions that must not head the next table, with their indices.
-pub fn decide_sides(roles: &[CaptioningRole]) -> Vec<(usize, CaptionSide)> {
+pub fn decide_sides(roles: &[CaptionMatchingRole]) -> Vec<(usize, CaptionSide)> {
     let mut sides = Vec::new();
     let is_linked = |member: &TableOrCaption, next: &TableOrCaption| {
         member.is_table != next.is_table && next.distance <= MAX_CAPTION_DISTANCE_PARAGRAPHS
     };
-    for run in tables_and_captions(roles, |role| matches!(role, CaptioningRole::Caption { .. }))
-        .chunk_by(is_linked)
+    for run in tables_and_captions(roles, |role| {
+        matches!(role, CaptionMatchingRole::Caption { .. })
+    })
+    .chunk_by(is_linked)
     {
         decide_run(run, roles, &mut sides);
     }
@@ -54,7 +56,9 @@ pub fn decide_sides(roles: &[CaptioningRole]) -> Vec<(usize, CaptionSide)> {
     let is_next = |member: &TableOrCaption, next: &TableOrCaption| {
         is_linked(member, next) && next.distance == 0
     };
-    for run in tables_and_captions(roles, |role| role == CaptioningRole::Title).chunk_by(is_next) {
+    for run in
+        tables_and_captions(roles, |role| role == CaptionMatchingRole::Title).chunk_by(is_next)
+    {
         if run.len() > 2 && run[0].is_table && !run[run.len() - 1].is_table {
             let titles = run.iter().filter(|member| !member.is_table);
             sides.extend(titles.map(|title| (title.index, CaptionSide::Unknown)));
@@ -65,12 +69,13 @@ pub fn decide_sides(roles: &[CaptioningRole]) -> Vec<(usize, CaptionSide)> {
 
 fn decide_run(
     run: &[TableOrCaption],
-    roles: &[CaptioningRole],
+    roles: &[CaptionMatchingRole],
     sides: &mut Vec<(usize, CaptionSide)>,
 ) {
     let captions = || run.iter().filter(|member| !member.is_table);
     let is_attached_below = |member: &&TableOrCaption| {
-        member.distance == 0 && roles[member.index] == CaptioningRole::Caption { is_apart: false }
+        member.distance == 0
+            && roles[member.index] == CaptionMatchingRole::Caption { is_apart: false }
     };
     let unknown = |member: &TableOrCaption| (member.index, CaptionSide::Unknown);
     match (run[0].is_table, run[run.len() - 1].is_table) {
@@ -92,13 +97,13 @@ fn decide_run(
 }
 
 fn tables_and_captions(
-    roles: &[CaptioningRole],
-    is_caption: fn(CaptioningRole) -> bool,
+    roles: &[CaptionMatchingRole],
+    is_caption: fn(CaptionMatchingRole) -> bool,
 ) -> Vec<TableOrCaption> {
     let mut members = Vec::new();
     let mut distance = 0;
     for (index, role) in roles.iter().enumerate() {
-        let is_table = *role == CaptioningRole::Table;
+        let is_table = *role == CaptionMatchingRole::Table;
         match role {
             _ if is_table || is_caption(*role) => {
                 members.push(TableOrCaption {
@@ -108,8 +113,8 @@ fn tables_and_captions(
                 });
                 distance = 0;
             }
-            CaptioningRole::Skipped => {}
-            CaptioningRole::Boundary => distance = MAX_CAPTION_DISTANCE_PARAGRAPHS + 1,
+            CaptionMatchingRole::Skipped => {}
+            CaptionMatchingRole::Boundary => distance = MAX_CAPTION_DISTANCE_PARAGRAPHS + 1,
             _ => distance += 1,
         }
     }
@@ -128,11 +133,11 @@ mod tests {
             "bT^T^", "T.?T.?", "bTbTb", "TbT", "T!T!",
         ] {
             let role = |letter| match letter {
-                'T' => CaptioningRole::Table,
-                'b' | '!' => CaptioningRole::Title,
-                '-' => CaptioningRole::Skipped,
-                '.' => CaptioningRole::Text,
-                _ => CaptioningRole::Caption {
+                'T' => CaptionMatchingRole::Table,
+                'b' | '!' => CaptionMatchingRole::Title,
+                '-' => CaptionMatchingRole::Skipped,
+                '.' => CaptionMatchingRole::Text,
+                _ => CaptionMatchingRole::Caption {
                     is_apart: letter == 'a',
                 },
             };

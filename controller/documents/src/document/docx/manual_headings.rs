@@ -1,14 +1,14 @@
 //! Finds the headings that were formatted by hand (bold, larger or numbered) instead of with a heading style.
 
-use crate::document::flow::{FlowItem, FlowParagraph};
-use crate::document::headings::{HeadingNeighbours, HeadingStyle, ParagraphMetrics};
+use crate::document::flow::{BufferedParagraphOrTable, FlowParagraph};
+use crate::document::headings::{HeadingNeighbours, HeadingStyle, ParagraphFontSample};
 use crate::document::outline::{MAX_HEADING_TEXT_CHARS, ParsedBlock};
 use crate::document::table;
 
 /// Gives all headings, manual or styled, their levels relative to each other.
-pub(super) fn mark_headings(items: Vec<FlowItem>) -> Vec<FlowItem> {
+pub(super) fn mark_headings(items: Vec<BufferedParagraphOrTable>) -> Vec<BufferedParagraphOrTable> {
     let lines = items.iter().filter_map(as_body_paragraph);
-    let body_style = HeadingStyle::of_body(lines.map(|paragraph| ParagraphMetrics {
+    let body_style = HeadingStyle::of_body(lines.map(|paragraph| ParagraphFontSample {
         size: paragraph.font_size,
         is_bold: paragraph.is_bold,
         length: paragraph.text.len(),
@@ -18,7 +18,7 @@ pub(super) fn mark_headings(items: Vec<FlowItem>) -> Vec<FlowItem> {
     for (at, item) in items.iter().enumerate() {
         let mut level = None;
         let mut ended_level = None;
-        if let FlowItem::Paragraph(paragraph) = item {
+        if let BufferedParagraphOrTable::Paragraph(paragraph) = item {
             let style = style_of(paragraph);
             let is_heading = match paragraph.heading_level {
                 Some(_) => paragraph.text.chars().nth(MAX_HEADING_TEXT_CHARS).is_none(),
@@ -57,10 +57,13 @@ pub(super) fn mark_headings(items: Vec<FlowItem>) -> Vec<FlowItem> {
 
     let mut marked = Vec::with_capacity(items.len());
     for (mut item, (level, ended_level)) in items.into_iter().zip(marks) {
-        if let FlowItem::Paragraph(paragraph) = &mut item {
+        if let BufferedParagraphOrTable::Paragraph(paragraph) = &mut item {
             paragraph.heading_level = level;
         }
-        marked.extend(ended_level.map(|level| FlowItem::Block(ParsedBlock::EndHeading(level))));
+        marked.extend(
+            ended_level
+                .map(|level| BufferedParagraphOrTable::Block(ParsedBlock::EndHeading(level))),
+        );
         marked.push(item);
     }
     marked
@@ -68,14 +71,14 @@ pub(super) fn mark_headings(items: Vec<FlowItem>) -> Vec<FlowItem> {
 
 fn is_manual_heading(
     paragraph: &FlowParagraph,
-    before: &[FlowItem],
-    after: &[FlowItem],
+    before: &[BufferedParagraphOrTable],
+    after: &[BufferedParagraphOrTable],
     body_style: &HeadingStyle,
     open_headings: &[HeadingStyle],
 ) -> bool {
     let text = paragraph.text.trim();
     let line_style = style_of(paragraph);
-    let is_like = |item: &&FlowItem| {
+    let is_like = |item: &&BufferedParagraphOrTable| {
         as_body_paragraph(item).is_some_and(|other| line_style.is_like(&style_of(other)))
     };
     let above = before.iter().rev().take(2).take_while(is_like);
@@ -84,10 +87,12 @@ fn is_manual_heading(
             .chain(after.iter().take(2).take_while(is_like))
             .count(),
         is_above_table: match after {
-            [FlowItem::Paragraph(next), FlowItem::Table { .. }, ..] => {
-                table::is_unit_caption(&next.text)
-            }
-            _ => matches!(after.first(), Some(FlowItem::Table { .. })),
+            [
+                BufferedParagraphOrTable::Paragraph(next),
+                BufferedParagraphOrTable::Table { .. },
+                ..,
+            ] => table::is_unit_caption(&next.text),
+            _ => matches!(after.first(), Some(BufferedParagraphOrTable::Table { .. })),
         },
     };
     // A line that is merely bold is the caption of its table, unless lines like it are section headings.
@@ -98,9 +103,11 @@ fn is_manual_heading(
     !is_caption && !is_toc_entry && line_style.is_heading(text, body_style, neighbours)
 }
 
-fn as_body_paragraph(item: &FlowItem) -> Option<&FlowParagraph> {
+fn as_body_paragraph(item: &BufferedParagraphOrTable) -> Option<&FlowParagraph> {
     match item {
-        FlowItem::Paragraph(paragraph) if paragraph.heading_level.is_none() => Some(paragraph),
+        BufferedParagraphOrTable::Paragraph(paragraph) if paragraph.heading_level.is_none() => {
+            Some(paragraph)
+        }
         _ => None,
     }
 }

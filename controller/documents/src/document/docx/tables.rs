@@ -5,7 +5,7 @@ use roxmltree::Node;
 use super::{DocxReader, styles};
 use crate::document::Error;
 use crate::document::colour::Colour;
-use crate::document::flow::FlowItem;
+use crate::document::flow::BufferedParagraphOrTable;
 use crate::document::outline::flatten;
 use crate::document::package::XmlNodeExt;
 use crate::document::table::{TableCell, TableRow};
@@ -17,7 +17,7 @@ impl DocxReader<'_> {
     pub(super) fn read_table(
         &mut self,
         node: Node<'_, '_>,
-        items: &mut Vec<FlowItem>,
+        items: &mut Vec<BufferedParagraphOrTable>,
     ) -> Result<(), Error> {
         let mut row_nodes = rows_or_cells(node, "tr");
         row_nodes.retain(|row| {
@@ -41,7 +41,7 @@ impl DocxReader<'_> {
         }
         self.apply_table_style(node, &mut rows);
         remove_sliver_columns(node, &mut rows);
-        items.push(FlowItem::Table {
+        items.push(BufferedParagraphOrTable::Table {
             rows,
             has_caption: false,
         });

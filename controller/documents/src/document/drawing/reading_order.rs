@@ -13,7 +13,7 @@ use crate::document::package::XmlNodeExt;
 const MAX_XY_CUT_SHAPES: usize = 200;
 
 /// The fraction of a box at each side that has no text, and so may overlap its neighbour.
-const SHAPE_MARGIN_FRACTION: f64 = 0.1;
+const SHAPE_OVERLAP_TOLERANCE_FRACTION: f64 = 0.1;
 
 const X_AXIS: usize = 0;
 const Y_AXIS: usize = 1;
@@ -81,7 +81,7 @@ fn split_at_gaps<'a, 'x>(
     let mut widest = 0.0_f64;
     for shape in shapes {
         let extent = shape.bounds[axis].clone();
-        let margin = SHAPE_MARGIN_FRACTION * (extent.end - extent.start);
+        let margin = SHAPE_OVERLAP_TOLERANCE_FRACTION * (extent.end - extent.start);
         match groups.last_mut() {
             Some(group) if extent.start + margin < end => group.push(shape),
             Some(_) => {

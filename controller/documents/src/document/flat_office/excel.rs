@@ -8,13 +8,13 @@ use ssfmt::DateSystem;
 use ssfmt::date_serial::date_to_serial;
 
 use crate::document::Error;
-use crate::document::batches::XmlBatches;
+use crate::document::batches::BatchedXmlDocument;
 use crate::document::colour::Colour;
 use crate::document::number_format::CellNumberFormat;
 use crate::document::outline::ParsedBlock;
 use crate::document::package::XmlNodeExt;
 use crate::document::script::{RunFormatting, ScriptPosition};
-use crate::document::sheet::{SheetBuilder, SheetHeaderFooter, WorkbookBlocks};
+use crate::document::sheet::{ExtractedWorkbookText, SheetBuilder, SheetHeaderFooter};
 use crate::document::symbols::SymbolFont;
 use crate::document::table::{MAX_TABLE_COLUMNS, TableCell, TableRow};
 use crate::document::warnings::{WarningCollector, WarningKind};
@@ -37,13 +37,13 @@ struct Excel2003SheetReader<'a> {
 }
 
 pub(super) fn read(xml: &str, warnings: &mut WarningCollector) -> Result<Vec<ParsedBlock>, Error> {
-    let batches = XmlBatches::split(xml, "Row", 3)?;
+    let batches = BatchedXmlDocument::split(xml, "Row", 3)?;
     let skeleton = super::parse(&batches.skeleton)?;
     let root = skeleton.root_element();
     let styles = read_styles(root);
     let plain = Excel2003Style::default();
 
-    let mut workbook = WorkbookBlocks::default();
+    let mut workbook = ExtractedWorkbookText::default();
     for node in root.children_named("Worksheet") {
         let Some(table) = node.child("Table") else {
             continue;

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use scraper::{ElementRef, Selector};
 
 /// The indexes of the rules that can match because of an element's ancestors.
-pub(super) type CssRuleScope = Rc<[usize]>;
+pub(super) type AncestorMatchedCssRules = Rc<[usize]>;
 
 #[derive(Default)]
 pub(super) struct CssRuleIndex {
@@ -67,8 +67,8 @@ impl CssRuleIndex {
     pub fn matching(
         &self,
         element: ElementRef<'_>,
-        scope: &CssRuleScope,
-    ) -> (Vec<&str>, CssRuleScope) {
+        scope: &AncestorMatchedCssRules,
+    ) -> (Vec<&str>, AncestorMatchedCssRules) {
         if self.rules.is_empty() {
             return (Vec::new(), Rc::clone(scope));
         }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use scraper::{ElementRef, Html};
 
-use super::rules::{CssRuleIndex, CssRuleScope};
+use super::rules::{AncestorMatchedCssRules, CssRuleIndex};
 use crate::document::colour::Colour;
 use crate::document::script::{RunFormatting, ScriptPosition};
 use crate::document::symbols::SymbolFont;
@@ -42,7 +42,7 @@ pub(super) struct ComputedCssStyle {
     /// Fully transparent, or far outside of the page.
     is_invisible: bool,
     is_flex_or_grid: bool,
-    scope: CssRuleScope,
+    scope: AncestorMatchedCssRules,
 }
 
 pub(super) struct CssStyleResolver {

@@ -5,7 +5,7 @@ use scraper::ElementRef;
 use super::styles::ComputedCssStyle;
 use super::{HtmlReader, parse_attribute};
 use crate::document::colour::Colour;
-use crate::document::flow::FlowItem;
+use crate::document::flow::BufferedParagraphOrTable;
 use crate::document::outline::flatten;
 use crate::document::table::{TableCell, TableRow};
 use crate::document::{Error, MAX_DOCUMENT_TEXT_BYTES};
@@ -55,7 +55,8 @@ impl HtmlReader<'_> {
                 }
             }
         }
-        self.items.push(FlowItem::Table { rows, has_caption });
+        self.items
+            .push(BufferedParagraphOrTable::Table { rows, has_caption });
         Ok(())
     }
 

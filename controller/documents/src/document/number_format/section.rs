@@ -31,7 +31,7 @@ pub(super) struct NumberFormatSection {
     pub tokens: Vec<NumberFormatToken>,
     pub condition: Option<Condition>,
     pub numerals: Option<ChineseNumeralStyle>,
-    pub kind: FormatSectionKind,
+    pub kind: NumberFormatSectionKind,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,7 +64,7 @@ pub(super) enum ChineseNumeralStyle {
 }
 
 #[derive(Default)]
-pub(super) enum FormatSectionKind {
+pub(super) enum NumberFormatSectionKind {
     #[default]
     Unknown,
     /// The plain number between literals, or only literals.
@@ -233,7 +233,7 @@ impl NumberFormatSection {
         }
     }
 
-    fn classify(&self) -> Option<FormatSectionKind> {
+    fn classify(&self) -> Option<NumberFormatSectionKind> {
         let digits = self.count(|token| matches!(token, NumberFormatToken::Digit(_)));
         let operators = self.count(|token| matches!(token, NumberFormatToken::Operator(_)));
         let percents = self.count(|token| *token == NumberFormatToken::Percent);
@@ -260,9 +260,9 @@ impl NumberFormatSection {
                 .count();
             let is_plain =
                 digits == decimals && decimals <= 3 && operators + percents + generals == 0;
-            is_plain.then_some(FormatSectionKind::Date)
+            is_plain.then_some(NumberFormatSectionKind::Date)
         } else if digits == 0 {
-            (operators + percents == 0 && generals <= 1).then_some(FormatSectionKind::General)
+            (operators + percents == 0 && generals <= 1).then_some(NumberFormatSectionKind::General)
         } else if generals > 0 {
             None
         } else if operators > 0 {
@@ -270,12 +270,12 @@ impl NumberFormatSection {
             (operators == 1 && !is_scaled && digits <= 20).then(|| self.parse_with_ssfmt())?
         } else {
             let points = self.count(|token| *token == NumberFormatToken::Point);
-            (percents <= 1 && points <= 1).then_some(FormatSectionKind::Digits)
+            (percents <= 1 && points <= 1).then_some(NumberFormatSectionKind::Digits)
         }
     }
 
     /// ssfmt gets only the number, because it drops the texts around it.
-    fn parse_with_ssfmt(&self) -> Option<FormatSectionKind> {
+    fn parse_with_ssfmt(&self) -> Option<NumberFormatSectionKind> {
         let is_core = |token: &NumberFormatToken| !matches!(token, NumberFormatToken::Literal(_));
         let first = self.tokens.iter().position(is_core)?;
         let end = self.tokens.iter().rposition(is_core)? + 1;
@@ -294,7 +294,7 @@ impl NumberFormatSection {
                 .filter_map(NumberFormatToken::as_literal)
                 .collect()
         });
-        Some(FormatSectionKind::FractionOrScientific(
+        Some(NumberFormatSectionKind::FractionOrScientific(
             ssfmt::NumberFormat::parse(&code).ok()?,
             around,
         ))

@@ -3,15 +3,15 @@
 use std::collections::HashMap;
 
 use super::caption;
-use super::caption::sides::{self, CaptionSide, CaptioningRole};
+use super::caption::sides::{self, CaptionMatchingRole, CaptionSide};
 use super::page_flow::{
-    PAGE_MARGIN_SHARE, PageElement, PageElementIndex, PageElementRole, PageLayout,
+    PAGE_MARGIN_SHARE, PageElementRole, PageLayout, PdfPageElement, ReadingOrderPosition,
     is_pagination_note,
 };
 
 /// Marks those captions, and doubtful ones, so that they do not become the heading of the next table.
 pub(super) fn mark(pages: &mut [PageLayout]) {
-    let mut positions: Vec<PageElementIndex> = Vec::new();
+    let mut positions: Vec<ReadingOrderPosition> = Vec::new();
     let mut roles = Vec::new();
     for (page_index, page) in pages.iter().enumerate() {
         for index in 0..page.elements.len() {
@@ -20,15 +20,15 @@ pub(super) fn mark(pages: &mut [PageLayout]) {
                 .last()
                 .is_some_and(|last| last.page_index < page_index);
             let may_continue =
-                is_new_page && role == CaptioningRole::Table && roles.last() == Some(&role);
-            if role != CaptioningRole::Skipped && !may_continue {
-                positions.push(PageElementIndex { page_index, index });
+                is_new_page && role == CaptionMatchingRole::Table && roles.last() == Some(&role);
+            if role != CaptionMatchingRole::Skipped && !may_continue {
+                positions.push(ReadingOrderPosition { page_index, index });
                 roles.push(role);
             }
         }
     }
     for (member, side) in sides::decide_sides(&roles) {
-        let PageElementIndex { page_index, index } = positions[member];
+        let ReadingOrderPosition { page_index, index } = positions[member];
         pages[page_index].elements[index].role = PageElementRole::CaptionBelow {
             is_certain: side != CaptionSide::Unknown,
         };
@@ -38,13 +38,13 @@ pub(super) fn mark(pages: &mut [PageLayout]) {
 /// The certain captions, by the position at which their table begins.
 pub(super) fn by_table(
     pages: &[PageLayout],
-    continued: &[PageElementIndex],
-) -> HashMap<PageElementIndex, String> {
+    continued: &[ReadingOrderPosition],
+) -> HashMap<ReadingOrderPosition, String> {
     let mut captions = HashMap::new();
     let mut table = None;
     for (page_index, page) in pages.iter().enumerate() {
-        for (index, PageElement { piece, role, .. }) in page.elements.iter().enumerate() {
-            let position = PageElementIndex { page_index, index };
+        for (index, PdfPageElement { piece, role, .. }) in page.elements.iter().enumerate() {
+            let position = ReadingOrderPosition { page_index, index };
             if piece.table.is_some() && continued.binary_search(&position).is_err() {
                 table = Some(position);
             } else if matches!(role, PageElementRole::CaptionBelow { is_certain: true }) {
@@ -55,17 +55,17 @@ pub(super) fn by_table(
     captions
 }
 
-fn captioning_role(page: &PageLayout, index: usize) -> CaptioningRole {
-    let PageElement { piece, role, .. } = &page.elements[index];
+fn captioning_role(page: &PageLayout, index: usize) -> CaptionMatchingRole {
+    let PdfPageElement { piece, role, .. } = &page.elements[index];
     if piece.table.is_some() {
-        return CaptioningRole::Table;
+        return CaptionMatchingRole::Table;
     }
     let is_in_margin =
         page.is_in_margin(piece, PAGE_MARGIN_SHARE) && !caption::is_table_caption(&piece.text);
     if *role == PageElementRole::Artifact || is_in_margin || is_pagination_note(&piece.text) {
-        return CaptioningRole::Skipped;
+        return CaptionMatchingRole::Skipped;
     }
-    let is_body = |element: &&PageElement| element.role != PageElementRole::Artifact;
+    let is_body = |element: &&PdfPageElement| element.role != PageElementRole::Artifact;
     let above = page.elements[..index]
         .iter()
         .rfind(is_body)

@@ -9,7 +9,7 @@ const MISSING_VALUE_MARKERS: [&str; 8] = ["n/a", "n.a.", "na", "nd", "ns", "x", 
 const MAX_UNIT_LETTERS: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum CellValueKind {
+pub(super) enum PdfCellValueKind {
     Number,
     /// A year, a range of years or a date. It names a column as often as it fills one.
     Period,
@@ -17,7 +17,7 @@ pub(super) enum CellValueKind {
     Text,
 }
 
-impl CellValueKind {
+impl PdfCellValueKind {
     pub fn of(text: &str) -> Self {
         let text = without_footnote_marks(text);
         let number = text.trim_start_matches(|c| "-–−+±<>≤≥~*([.$¥￥€£ ".contains(c));
@@ -53,16 +53,18 @@ impl CellValueKind {
 
 /// Whether the cells that follow a row's label are mostly values.
 pub(super) fn are_values<'a>(
-    cells: impl Iterator<Item = (CellValueKind, &'a str)> + Clone,
+    cells: impl Iterator<Item = (PdfCellValueKind, &'a str)> + Clone,
 ) -> bool {
     let count = |kind| cells.clone().filter(|cell| cell.0 == kind).count();
-    let word_count = count(CellValueKind::Text);
+    let word_count = count(PdfCellValueKind::Text);
     let cell_count = cells.clone().count();
-    if count(CellValueKind::Number) > 0 {
+    if count(PdfCellValueKind::Number) > 0 {
         return 2 * word_count <= cell_count;
     }
     // Amounts such as 2000 look like years, but the years of a head differ.
-    let mut periods = cells.clone().filter(|cell| cell.0 == CellValueKind::Period);
+    let mut periods = cells
+        .clone()
+        .filter(|cell| cell.0 == PdfCellValueKind::Period);
     let first = periods.next();
     cell_count > 0 && word_count == 0 && periods.all(|other| Some(other) == first)
 }
@@ -77,7 +79,7 @@ pub(super) fn have_same_format(one: &str, other: &str) -> bool {
         let unit = text
             .trim_start_matches(['-', '−', '+'])
             .replace(|c: char| c.is_ascii_digit() || ".,() $¥".contains(c), "");
-        (CellValueKind::of(text), decimals, unit)
+        (PdfCellValueKind::of(text), decimals, unit)
     };
     form(one) == form(other)
 }

@@ -10,7 +10,7 @@ use super::spans::PageGlyph;
 const CHECK_BOX_SIDE_POINTS: Range<f64> = 5.0..18.0;
 
 /// A page with more small shapes shows a chart.
-const MAX_SMALL_SHAPES: usize = 1000;
+const MAX_CHECK_BOX_CANDIDATES: usize = 1000;
 
 /// A small shape that may be a check box or a mark in one.
 pub(super) struct CheckBoxShape {
@@ -66,7 +66,7 @@ pub(super) fn insert_glyphs(
     glyphs: &mut Vec<PageGlyph>,
     lines: &mut Vec<Rect>,
 ) {
-    if shapes.is_empty() || shapes.len() > MAX_SMALL_SHAPES {
+    if shapes.is_empty() || shapes.len() > MAX_CHECK_BOX_CANDIDATES {
         return;
     }
     let mut frames = Vec::new();

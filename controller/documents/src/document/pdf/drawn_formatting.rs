@@ -10,7 +10,7 @@ use crate::document::warnings::{WarningCollector, WarningKind};
 const MAX_FRACTION_GLYPHS: usize = 80;
 
 /// How far the baseline of a glyph can be from a ruling line that affects it.
-const MAX_RULING_DISTANCE_POINTS: f64 = 30.0;
+const MAX_GLYPH_RULING_DISTANCE_POINTS: f64 = 30.0;
 
 pub(super) fn apply(
     glyphs: &mut Vec<PageGlyph>,
@@ -27,8 +27,8 @@ pub(super) fn apply(
     by_height.sort_by(|a, b| a.0.total_cmp(&b.0));
     for ruling in &rulings.horizontal {
         let [start, end] = [
-            ruling.at - MAX_RULING_DISTANCE_POINTS,
-            ruling.at + MAX_RULING_DISTANCE_POINTS,
+            ruling.at - MAX_GLYPH_RULING_DISTANCE_POINTS,
+            ruling.at + MAX_GLYPH_RULING_DISTANCE_POINTS,
         ]
         .map(|limit| by_height.partition_point(|(y, _)| *y < limit));
         let is_along = |glyph: &PageGlyph| {

@@ -42,18 +42,21 @@ impl BoldDetector {
 }
 
 fn stem_width(glyph: &OutlineGlyph) -> f64 {
-    const PROBE_START_X: f64 = -500.0;
-    const PROBE_LENGTH: f64 = 2000.0;
+    const STEM_PROBE_START_X: f64 = -500.0;
+    const STEM_PROBE_LENGTH: f64 = 2000.0;
     let across = Line::new(
-        (PROBE_START_X, STEM_PROBE_HEIGHT + 0.5),
-        (PROBE_START_X + PROBE_LENGTH, STEM_PROBE_HEIGHT + 0.5),
+        (STEM_PROBE_START_X, STEM_PROBE_HEIGHT + 0.5),
+        (
+            STEM_PROBE_START_X + STEM_PROBE_LENGTH,
+            STEM_PROBE_HEIGHT + 0.5,
+        ),
     );
     let outline = glyph.outline();
     let crossings = outline
         .segments()
         .flat_map(|segment| segment.intersect_line(across));
     let mut edges: Vec<_> = crossings
-        .map(|crossing| crossing.line_t * PROBE_LENGTH)
+        .map(|crossing| crossing.line_t * STEM_PROBE_LENGTH)
         .collect();
     edges.sort_by(f64::total_cmp);
     match edges[..] {

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::cell_value::CellValueKind;
+use super::cell_value::PdfCellValueKind;
 use super::spans;
 use crate::document::table::{InMemoryTable, TableCell, TableRow};
 use crate::document::wrapped_pii;
@@ -10,14 +10,14 @@ use crate::document::wrapped_pii;
 #[derive(Debug, Default)]
 pub(super) struct TableFragment {
     pub table: InMemoryTable,
-    pub row_spans: Vec<RowSpan>,
+    pub row_spans: Vec<VerticallyMergedCell>,
     /// The columns in which the last row ends with a full line.
     pub full_columns: Vec<usize>,
 }
 
 /// A cell that is merged downwards.
 #[derive(Debug)]
-pub(super) struct RowSpan {
+pub(super) struct VerticallyMergedCell {
     pub first_column: usize,
     pub rows: Range<usize>,
 }
@@ -100,12 +100,14 @@ impl TableFragment {
         };
         let is_rest = (is_empty_in_rest(0)
             || start.cells.iter().any(|cell| {
-                CellValueKind::of(&cell.text).has_digits() && is_empty_in_rest(cell.columns.start)
+                PdfCellValueKind::of(&cell.text).has_digits()
+                    && is_empty_in_rest(cell.columns.start)
             }))
             && 2 * filled().count() <= rest.cells.len() + 1
             && filled().all(|cell| {
                 self.full_columns.contains(&cell.columns.start)
-                    && (CellValueKind::of(&cell.text) != CellValueKind::Number || ends_number(cell))
+                    && (PdfCellValueKind::of(&cell.text) != PdfCellValueKind::Number
+                        || ends_number(cell))
             });
         if !is_rest || filled().next().is_none() {
             return;

@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use hayro_interpret::kurbo::Rect;
 
-use super::numeric_tables::{self, TrialTableDetection};
+use super::numeric_tables::{self, TentativeNumericTables};
 use super::rulings::{PageRulings, RULING_TOLERANCE_POINTS, RulingLine};
 use super::spans::{self, LayoutPiece, PageGlyph};
 use crate::document::warnings::{WarningCollector, WarningKind};
@@ -139,7 +139,7 @@ impl BorderGrid {
             .iter()
             .any(|grid_cell| implied_borders::holds_whole_column(grid_cell, self.row_edges.len()));
         if has_columns || (crowded_lines > 1 && 2 * crowded_lines >= self.row_edges.len()) {
-            let trial = TrialTableDetection::run(inside.clone(), rulings);
+            let trial = TentativeNumericTables::run(inside.clone(), rulings);
             let text_count = trial
                 .pieces
                 .iter()
@@ -178,7 +178,7 @@ impl BorderGrid {
                 y1: self.row_edges[grid_cell.rows.end],
                 ..self.area()
             };
-            let trial = TrialTableDetection::run(glyphs_in(area, glyphs), rulings);
+            let trial = TentativeNumericTables::run(glyphs_in(area, glyphs), rulings);
             let mut tables = trial.pieces.iter().filter_map(|piece| piece.table.as_ref());
             if tables.any(|fragment| fragment.table.rows[0].is_header) {
                 glyphs.retain(|glyph| !glyph.is_in(area));

@@ -6,10 +6,10 @@ use std::collections::{HashMap, HashSet};
 use hayro_interpret::hayro_syntax::Pdf;
 use hayro_interpret::hayro_syntax::object::{Array, Dict, ObjectIdentifier};
 
-use super::page_flow::{PageElement, PageElementRole, PageLayout};
+use super::page_flow::{PageElementRole, PageLayout, PdfPageElement};
 use super::spans::{self, LayoutPiece};
 use super::{caption, forms};
-use crate::document::headings::{HeadingNeighbours, HeadingStyle, ParagraphMetrics, has_number};
+use crate::document::headings::{HeadingNeighbours, HeadingStyle, ParagraphFontSample, has_number};
 use crate::document::outline::MAX_HEADING_TEXT_CHARS;
 
 /// The most bookmarks that are kept with the same letters and page.
@@ -158,10 +158,10 @@ fn body_style(pages: &[PageLayout]) -> HeadingStyle {
     HeadingStyle::of_body(
         elements
             .filter(|element| element.role == PageElementRole::Body)
-            .map(|PageElement { piece, .. }| {
+            .map(|PdfPageElement { piece, .. }| {
                 let rows = piece.table.iter().flat_map(|fragment| &fragment.table.rows);
                 let length = piece.text.len() + rows.map(|row| row.cells.len()).sum::<usize>();
-                ParagraphMetrics {
+                ParagraphFontSample {
                     size: piece.size,
                     is_bold: piece.is_bold,
                     length,
@@ -171,7 +171,7 @@ fn body_style(pages: &[PageLayout]) -> HeadingStyle {
 }
 
 /// The lines of a title are broken where they look best, not at the margin.
-fn join_title_lines(elements: &mut Vec<PageElement>, body: &HeadingStyle) {
+fn join_title_lines(elements: &mut Vec<PdfPageElement>, body: &HeadingStyle) {
     elements.dedup_by(|next, previous| {
         let style = style_of(&previous.piece);
         let next_style = style_of(&next.piece);
@@ -192,12 +192,18 @@ fn join_title_lines(elements: &mut Vec<PageElement>, body: &HeadingStyle) {
     });
 }
 
-fn neighbours(elements: &[PageElement], index: usize, style: &HeadingStyle) -> HeadingNeighbours {
-    let is_like = |other: &&PageElement| other.is_text() && style_of(&other.piece).is_like(style);
+fn neighbours(
+    elements: &[PdfPageElement],
+    index: usize,
+    style: &HeadingStyle,
+) -> HeadingNeighbours {
+    let is_like =
+        |other: &&PdfPageElement| other.is_text() && style_of(&other.piece).is_like(style);
     let before = elements[..index].iter().rev().take(2).take_while(is_like);
     let after = elements[index + 1..].iter().take(2).take_while(is_like);
-    let is_table =
-        |next: &PageElement| next.piece.table.is_some() || next.role == PageElementRole::Caption(2);
+    let is_table = |next: &PdfPageElement| {
+        next.piece.table.is_some() || next.role == PageElementRole::Caption(2)
+    };
     HeadingNeighbours {
         similar_lines: before.chain(after).count(),
         is_above_table: elements.get(index + 1).is_some_and(is_table),

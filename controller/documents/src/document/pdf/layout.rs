@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use hayro_interpret::kurbo::Rect;
 
-use super::cell_value::CellValueKind;
+use super::cell_value::PdfCellValueKind;
 use super::rulings::PageRulings;
 use super::spans::{self, LayoutPiece};
 use super::{borderless, columns, numeric_tables};
@@ -146,7 +146,8 @@ fn mixes_two_texts(strips: &[HorizontalStrip]) -> bool {
 
 /// Whether a strip has numbers side by side, like the row of a table.
 fn has_adjacent_numbers(strip: &HorizontalStrip) -> bool {
-    let is_number = |piece: &&LayoutPiece| CellValueKind::of(&piece.text) == CellValueKind::Number;
+    let is_number =
+        |piece: &&LayoutPiece| PdfCellValueKind::of(&piece.text) == PdfCellValueKind::Number;
     strip.pieces.len() > 2 && strip.pieces.iter().filter(is_number).count() > 1
 }
 

@@ -11,10 +11,10 @@ use crate::document::wrapped_pii;
 /// The furthest that a cell's next line is below the last, in multiples of the font's size.
 const MAX_LEADING_EM: f64 = 1.8;
 /// The most pieces that a search around one piece examines: several lines of a wide table.
-const MAX_NEIGHBOUR_PIECES: usize = 128;
+const MAX_SEARCHED_LAYOUT_PIECES: usize = 128;
 
 /// The pieces of a page, indexed by their vertical position.
-struct VerticalPieceIndex<'a> {
+struct TopDownLayoutPieces<'a> {
     pieces: &'a [LayoutPiece],
     top_down: Vec<usize>,
     /// The draw orders of all pieces, sorted.
@@ -22,7 +22,7 @@ struct VerticalPieceIndex<'a> {
 }
 
 pub(super) fn join_wrapped_values(pieces: &mut Vec<LayoutPiece>) {
-    let piece_index = VerticalPieceIndex::new(pieces);
+    let piece_index = TopDownLayoutPieces::new(pieces);
     let mut is_removed = vec![false; pieces.len()];
     let mut values = Vec::new();
     for &first in &piece_index.top_down {
@@ -54,7 +54,7 @@ pub(super) fn join_wrapped_values(pieces: &mut Vec<LayoutPiece>) {
     pieces.retain(|_| is_removed.next() == Some(false));
 }
 
-impl<'a> VerticalPieceIndex<'a> {
+impl<'a> TopDownLayoutPieces<'a> {
     fn new(pieces: &'a [LayoutPiece]) -> Self {
         let mut top_down: Vec<_> = (0..pieces.len()).collect();
         top_down.sort_by(|a, b| centre_y(&pieces[*a]).total_cmp(&centre_y(&pieces[*b])));
@@ -136,7 +136,7 @@ impl<'a> VerticalPieceIndex<'a> {
         let below = self.top_down[start..]
             .iter()
             .copied()
-            .take(MAX_NEIGHBOUR_PIECES);
+            .take(MAX_SEARCHED_LAYOUT_PIECES);
         below.take_while(move |index| centre_y(&self.pieces[*index]) < height.end)
     }
 }

@@ -15,7 +15,7 @@ use std::ops::Range;
 use hayro_interpret::kurbo::Rect;
 
 use super::borderless::MAX_ROW_GAP_EM;
-use super::cell_value::CellValueKind;
+use super::cell_value::PdfCellValueKind;
 use super::columns::has_prose_width;
 use super::rulings::{PageRulings, RulingLine};
 use super::spans::{self, LayoutPiece, PageGlyph};
@@ -25,7 +25,7 @@ use columns::NumericTableColumns;
 use line::TableCandidateLine;
 
 /// The numeric tables of a part of a page, for a caller that may still prefer another reading of it.
-pub(super) struct TrialTableDetection {
+pub(super) struct TentativeNumericTables {
     pub pieces: Vec<LayoutPiece>,
     is_doubtful: bool,
 }
@@ -76,7 +76,7 @@ pub(super) fn count_crowded_lines(pieces: &[LayoutPiece]) -> usize {
         line.is_data
             && line.chunks[1..]
                 .iter()
-                .any(|chunk| chunk.kind == CellValueKind::Number)
+                .any(|chunk| chunk.kind == PdfCellValueKind::Number)
     };
     line::group_into_lines(pieces.iter())
         .iter()
@@ -84,7 +84,7 @@ pub(super) fn count_crowded_lines(pieces: &[LayoutPiece]) -> usize {
         .count()
 }
 
-impl TrialTableDetection {
+impl TentativeNumericTables {
     pub fn run(glyphs: Vec<PageGlyph>, rulings: &PageRulings) -> Self {
         let mut pieces = spans::join_glyphs(glyphs);
         let mut warnings = WarningCollector::default();
@@ -172,7 +172,7 @@ impl<'a> NumericTableFinder<'a> {
             return None;
         }
 
-        let last_line = header::find(self, header, &mut columns);
+        let column_names = header::find(self, header, &mut columns);
         // The line right above the columns may be the start of their headers.
         let is_header_cut = above.contains(&top.wrapping_sub(1)) && {
             let line = &self.lines[top - 1];
@@ -182,11 +182,11 @@ impl<'a> NumericTableFinder<'a> {
                 && self.lines[top].gap_above(line) < 0.5
                 && !self.has_rulings_above(top, &columns.ranges()[1..])
         };
-        if last_line.is_doubtful || is_header_cut {
+        if column_names.is_doubtful || is_header_cut {
             warnings.add_page(WarningKind::UnclearLayout);
         }
         let mut table = InMemoryTable::default();
-        table.rows.extend(last_line.row);
+        table.rows.extend(column_names.row);
         table.rows.extend(rows::find(self, body, &columns));
 
         let chunks = || header.iter().chain(body).flat_map(|line| &line.chunks);

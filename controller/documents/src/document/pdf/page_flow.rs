@@ -20,10 +20,10 @@ use crate::excerpt;
 pub(super) const PAGE_MARGIN_SHARE: f64 = 0.085;
 
 /// The same for running headers and footers that are recognized by their repetition.
-const WIDE_PAGE_MARGIN_SHARE: f64 = 0.15;
+const REPEATED_HEADER_MARGIN_SHARE: f64 = 0.15;
 
 /// The most characters that a page takes from its neighbour to complete a sentence.
-const MAX_BORROWED_SENTENCE_CHARS: usize = 400;
+const MAX_CROSS_PAGE_SENTENCE_CHARS: usize = 400;
 
 /// The most paragraphs between a table and its title.
 const MAX_PARAGRAPHS_TO_TABLE_TITLE: usize = 4;
@@ -33,12 +33,12 @@ pub(super) struct PageLayout {
     /// The page's bounds, rotated like its text.
     pub area: Rect,
     /// In reading order.
-    pub elements: Vec<PageElement>,
+    pub elements: Vec<PdfPageElement>,
     /// Whether it takes neither headings nor a sentence from its neighbours.
     pub stands_alone: bool,
 }
 
-pub(super) struct PageElement {
+pub(super) struct PdfPageElement {
     pub piece: LayoutPiece,
     pub role: PageElementRole,
     /// The level of a heading whose section ends here, although no other begins.
@@ -61,7 +61,7 @@ pub(super) enum PageElementRole {
 
 /// Where an element is in the document. Sorts in reading order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct PageElementIndex {
+pub(super) struct ReadingOrderPosition {
     pub page_index: usize,
     /// The element's index on its page.
     pub index: usize,
@@ -71,12 +71,12 @@ pub(super) struct PageElementIndex {
 struct PageBlockWriter {
     blocks: Vec<ParsedBlock>,
     /// The tables that continue the one before them, in order.
-    continued_tables: Vec<PageElementIndex>,
+    continued_tables: Vec<ReadingOrderPosition>,
     /// The captions that stand below their tables, by the position of the table.
-    captions_below: HashMap<PageElementIndex, String>,
+    captions_below: HashMap<ReadingOrderPosition, String>,
     /// The captions of the next table.
     captions: Vec<TableCaption>,
-    last_table: WrittenTable,
+    last_table: PreviousTableCarryover,
 }
 
 struct TableCaption {
@@ -86,7 +86,7 @@ struct TableCaption {
 
 /// What a table passes on to the one that continues it.
 #[derive(Default)]
-struct WrittenTable {
+struct PreviousTableCarryover {
     continuation: TableContinuation,
     captions: Vec<TableCaption>,
 }
@@ -136,7 +136,7 @@ impl PageBlockWriter {
         let mut above = Vec::new();
         let mut below = Vec::new();
         for (index, element) in page.elements.into_iter().enumerate() {
-            let PageElement {
+            let PdfPageElement {
                 piece,
                 role,
                 ends_heading,
@@ -145,7 +145,7 @@ impl PageBlockWriter {
                 .extend(ends_heading.map(ParsedBlock::EndHeading));
             match (piece.table, role) {
                 (Some(fragment), _) => {
-                    let position = PageElementIndex { page_index, index };
+                    let position = ReadingOrderPosition { page_index, index };
                     self.write_table(fragment.table, position, warnings)?
                 }
                 (None, PageElementRole::Heading(level)) => {
@@ -187,7 +187,7 @@ impl PageBlockWriter {
     fn write_table(
         &mut self,
         mut table: InMemoryTable,
-        position: PageElementIndex,
+        position: ReadingOrderPosition,
         warnings: &mut WarningCollector,
     ) -> Result<(), Error> {
         let mut captions = std::mem::take(&mut self.captions);
@@ -206,7 +206,7 @@ impl PageBlockWriter {
             .iter()
             .map(|caption| ParsedBlock::Caption(caption.level, caption.text.clone()));
         self.blocks.extend(caption_blocks);
-        self.last_table = WrittenTable {
+        self.last_table = PreviousTableCarryover {
             continuation: table.write(&mut self.blocks, warnings)?,
             captions,
         };
@@ -215,7 +215,7 @@ impl PageBlockWriter {
     }
 }
 
-impl PageElement {
+impl PdfPageElement {
     pub fn new(piece: LayoutPiece, role: PageElementRole) -> Self {
         Self {
             piece,
@@ -271,7 +271,7 @@ impl PageLayout {
     }
 
     fn complete_sentence(&mut self, next: &mut Self) {
-        let is_content = |page: &Self, element: &PageElement| {
+        let is_content = |page: &Self, element: &PdfPageElement| {
             element.role != PageElementRole::Artifact
                 && (element.piece.table.is_some() || !is_pagination_note(&element.piece.text))
                 && (!page.is_in_margin(&element.piece, PAGE_MARGIN_SHARE)
@@ -286,7 +286,7 @@ impl PageLayout {
         };
         let rest = &next.elements[first];
         // Footnotes are smaller.
-        let is_last = |element: &PageElement| {
+        let is_last = |element: &PdfPageElement| {
             (is_content(self, element)
                 || (element.is_text() && element.piece.area.width() > 0.5 * self.area.width()))
                 && element.piece.size > 0.93 * rest.piece.size
@@ -318,13 +318,15 @@ impl PageLayout {
 
 /// A running header or footer stands in the margin of nearby pages, and only its numbers change.
 fn mark_running_headers(pages: &mut [PageLayout]) {
-    let mut last_seen: HashMap<String, PageElementIndex> = HashMap::new();
+    let mut last_seen: HashMap<String, ReadingOrderPosition> = HashMap::new();
     for page_index in 0..pages.len() {
         for index in 0..pages[page_index].elements.len() {
             let page = &pages[page_index];
             let element = &pages[page_index].elements[index];
             let text = &element.piece.text;
-            if !element.is_text() || !page.is_in_margin(&element.piece, WIDE_PAGE_MARGIN_SHARE) {
+            if !element.is_text()
+                || !page.is_in_margin(&element.piece, REPEATED_HEADER_MARGIN_SHARE)
+            {
                 if element.is_text()
                     && is_pagination_note(text)
                     && text.contains(char::is_alphabetic)
@@ -337,7 +339,7 @@ fn mark_running_headers(pages: &mut [PageLayout]) {
             let is_outer =
                 page.is_in_margin(&element.piece, PAGE_MARGIN_SHARE) && !is_chapter(text);
             let key = text.replace(|c: char| is_outer && c.is_ascii_digit(), "");
-            let is_repeated = |seen: &PageElementIndex| {
+            let is_repeated = |seen: &ReadingOrderPosition| {
                 let other = &pages[seen.page_index].elements[seen.index].piece;
                 (1..=2).contains(&(page_index - seen.page_index))
                     && (other.area.y0 - element.piece.area.y0).abs() < 2.0
@@ -348,7 +350,7 @@ fn mark_running_headers(pages: &mut [PageLayout]) {
                             || text.ends_with(['。', '.'])))
             };
             let earlier = last_seen
-                .insert(key, PageElementIndex { page_index, index })
+                .insert(key, ReadingOrderPosition { page_index, index })
                 .filter(is_repeated);
             if earlier.is_some() || is_pagination_note(text) {
                 pages[page_index].elements[index].role = PageElementRole::Artifact;
@@ -362,14 +364,14 @@ fn mark_running_headers(pages: &mut [PageLayout]) {
 }
 
 /// Returns the positions of the tables that continue the one before them, in order.
-fn link_continued_tables(pages: &mut [PageLayout]) -> Vec<PageElementIndex> {
+fn link_continued_tables(pages: &mut [PageLayout]) -> Vec<ReadingOrderPosition> {
     let mut continued = Vec::new();
     let mut open_table: Option<(usize, &mut LayoutPiece)> = None;
     for (page_index, page) in pages.iter_mut().enumerate() {
         let body = page
             .area
             .inflate(0.0, -PAGE_MARGIN_SHARE * page.area.height());
-        for (index, PageElement { piece, role, .. }) in page.elements.iter_mut().enumerate() {
+        for (index, PdfPageElement { piece, role, .. }) in page.elements.iter_mut().enumerate() {
             let Some(fragment) = &mut piece.table else {
                 let is_between = match role {
                     PageElementRole::Body => {
@@ -397,7 +399,7 @@ fn link_continued_tables(pages: &mut [PageLayout]) -> Vec<PageElementIndex> {
                 && (area.width() / piece.area.width() - 1.0).abs() < 0.2
             {
                 earlier.repair_split_cells(fragment);
-                continued.push(PageElementIndex { page_index, index });
+                continued.push(ReadingOrderPosition { page_index, index });
             }
             open_table = Some((page_index, piece));
         }
@@ -407,7 +409,7 @@ fn link_continued_tables(pages: &mut [PageLayout]) -> Vec<PageElementIndex> {
 
 fn first_sentence(text: &str) -> String {
     let sentence = &text[..sentence_ends(text).next().unwrap_or(text.len())];
-    match sentence.char_indices().nth(MAX_BORROWED_SENTENCE_CHARS) {
+    match sentence.char_indices().nth(MAX_CROSS_PAGE_SENTENCE_CHARS) {
         Some((end, _)) => excerpt::cut_after(sentence, end),
         None => sentence.to_owned(),
     }
@@ -417,7 +419,7 @@ fn last_sentence(text: &str) -> String {
     let sentence = text[sentence_ends(text).last().unwrap_or(0)..].trim_start();
     match sentence
         .char_indices()
-        .nth_back(MAX_BORROWED_SENTENCE_CHARS)
+        .nth_back(MAX_CROSS_PAGE_SENTENCE_CHARS)
     {
         Some((start @ 1.., _)) => excerpt::cut_before(sentence, start),
         _ => sentence.to_owned(),
@@ -467,7 +469,7 @@ mod tests {
             "by Ann B. Lee today."
         );
         assert_eq!(last_sentence("It is over. Dr. Lee has"), "Dr. Lee has");
-        let long = "文".repeat(MAX_BORROWED_SENTENCE_CHARS - 5);
+        let long = "文".repeat(MAX_CROSS_PAGE_SENTENCE_CHARS - 5);
         assert_eq!(
             first_sentence(&format!("{long}13800138000")),
             format!("{long}…")

@@ -28,13 +28,13 @@ struct PageRasterizer {
     clips: Vec<skia::Mask>,
     /// The opacity and blend mode of each open transparency group, combined with those of the groups around it. They
     /// are applied to the group's objects one by one.
-    groups: Vec<Compositing>,
+    groups: Vec<OpacityAndBlendMode>,
     is_damaged: bool,
 }
 
 /// How something is combined with what lies below it.
 #[derive(Clone, Copy)]
-struct Compositing {
+struct OpacityAndBlendMode {
     opacity: f32,
     blend: BlendMode,
 }
@@ -89,8 +89,8 @@ pub(super) fn rasterize_page<'a>(
 
 impl PageRasterizer {
     /// The opacity and blending of something that is drawn in the open groups.
-    fn apply_groups(&self, opacity: f32, blend: BlendMode) -> Compositing {
-        let outer = self.groups.last().unwrap_or(&Compositing {
+    fn apply_groups(&self, opacity: f32, blend: BlendMode) -> OpacityAndBlendMode {
+        let outer = self.groups.last().unwrap_or(&OpacityAndBlendMode {
             opacity: 1.0,
             blend: BlendMode::Normal,
         });
@@ -98,14 +98,14 @@ impl PageRasterizer {
             BlendMode::Normal => outer.blend,
             mode => mode,
         };
-        Compositing {
+        OpacityAndBlendMode {
             opacity: opacity * outer.opacity,
             blend,
         }
     }
 
     fn brush<'s>(&self, mut shader: skia::Shader<'s>, blend: BlendMode) -> skia::Paint<'s> {
-        let Compositing { opacity, blend } = self.apply_groups(1.0, blend);
+        let OpacityAndBlendMode { opacity, blend } = self.apply_groups(1.0, blend);
         shader.apply_opacity(opacity);
         skia::Paint {
             shader,

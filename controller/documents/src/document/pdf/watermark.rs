@@ -9,7 +9,7 @@ use super::spans::{self, PageGlyph};
 
 /// The fewest tiles, and the fewest bytes of one. A table may have pale zeros and dashes.
 const MIN_WATERMARK_TILES: usize = 3;
-const MIN_WATERMARK_TILE_BYTES: usize = 5;
+const MIN_TILED_WATERMARK_TEXT_BYTES: usize = 5;
 
 /// The most different texts of a tiled watermark, including those that the page's edge cuts.
 const MAX_WATERMARK_TEXTS: usize = 32;
@@ -43,7 +43,7 @@ pub(super) fn extract(glyphs: &mut Vec<PageGlyph>) -> Vec<String> {
             && distinct.len() <= MAX_WATERMARK_TEXTS.min(lines.len() / 2)
             && distinct
                 .iter()
-                .any(|text| text.len() >= MIN_WATERMARK_TILE_BYTES)
+                .any(|text| text.len() >= MIN_TILED_WATERMARK_TEXT_BYTES)
             && lines
                 .iter()
                 .any(|line| (line.area.y0 - lines[0].area.y0).abs() > line.size);

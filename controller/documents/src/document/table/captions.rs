@@ -2,14 +2,14 @@
 //!
 //! A caption that outlasts its rows states something false, so in doubt the earlier caption ends.
 
-use super::header::PrecedingRows;
+use super::header::PrecedingRowsSummary;
 use super::words::{self, CHINESE_NUMERALS};
 use super::{TableCell, TableRow};
 use crate::document::caption;
 use crate::document::outline::ParsedBlock;
 
 /// Lower levels are for what stands above a table.
-const FIRST_CAPTION_LEVEL: usize = 10;
+const FIRST_CAPTION_HEADING_LEVEL: usize = 10;
 
 /// More single-cell rows than these are a list, not titles.
 const MAX_TABLE_TITLES: usize = 3;
@@ -84,7 +84,7 @@ impl TableCaptions {
         &mut self,
         cells: Vec<TableCell>,
         rows: &[TableRow],
-        above: PrecedingRows,
+        above: PrecedingRowsSummary,
         blocks: &mut Vec<ParsedBlock>,
     ) -> bool {
         let next = &rows[0].cells[0];
@@ -183,13 +183,13 @@ impl TableCaptions {
             .count();
         if unchanged == captions.len() && unchanged < self.emitted.len() {
             blocks.push(ParsedBlock::Caption(
-                FIRST_CAPTION_LEVEL + unchanged,
+                FIRST_CAPTION_HEADING_LEVEL + unchanged,
                 String::new(),
             ));
         }
         for (index, text) in captions.iter().enumerate().skip(unchanged) {
             blocks.push(ParsedBlock::Caption(
-                FIRST_CAPTION_LEVEL + index,
+                FIRST_CAPTION_HEADING_LEVEL + index,
                 text.clone(),
             ));
         }

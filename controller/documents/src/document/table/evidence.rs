@@ -12,7 +12,7 @@ const BODY_SAMPLE_ROWS: usize = 24;
 const MAX_EMPHASIZED_ROWS: usize = 8;
 
 /// The longest name of a column that is neither bold nor marked.
-const MAX_PLAIN_COLUMN_NAME_BYTES: usize = 120;
+const MAX_UNEMPHASIZED_COLUMN_NAME_BYTES: usize = 120;
 
 /// How a document sets a row apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,7 +120,7 @@ impl<'a> TableBodySample<'a> {
     pub fn has_values(&self, row: &TableRow) -> bool {
         self.has_numbers(row)
             || row.texts().any(|text| {
-                text.len() > MAX_PLAIN_COLUMN_NAME_BYTES
+                text.len() > MAX_UNEMPHASIZED_COLUMN_NAME_BYTES
                     || text.contains(['。', '☐', '☑', '☒'])
                     || words::has_inline_label(text)
             })

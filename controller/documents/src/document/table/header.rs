@@ -17,7 +17,7 @@ use super::{TableCell, TableRow, header_levels, labels, words};
 #[derive(Debug, Clone)]
 pub(super) struct TableHeader {
     pub levels: Vec<TableRow>,
-    pub evidence: HeaderEvidence,
+    pub evidence: TableHeaderEvidence,
     /// Whether a person should check the header.
     pub is_doubtful: bool,
     /// Whether the first name is a label of the header's own row, and so does not name its column.
@@ -32,7 +32,7 @@ pub(super) struct TableHeader {
 
 /// Why rows are taken for a header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum HeaderEvidence {
+pub(super) enum TableHeaderEvidence {
     Emphasis,
     Content,
     /// Only their position, so they may also be data. They give no names.
@@ -41,7 +41,7 @@ pub(super) enum HeaderEvidence {
 
 /// What stands above a row.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct PrecedingRows {
+pub(super) struct PrecedingRowsSummary {
     pub is_blank: bool,
     pub is_title: bool,
     pub is_header: bool,

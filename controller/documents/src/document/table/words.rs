@@ -20,18 +20,18 @@ const COLUMN_NAME_ENDINGS: &str = "名称 姓名 户名 品名 药名 通用名 
     drug patient sex gender age weight height ward bed diagnosis allergy doctor specimen strength route owner role";
 
 /// What people write in place of a number, or tick on a form. These never name a column alone.
-const PLACEHOLDER_VALUES: &str = "- -- --- – — —— / \\ ? . .. ... … * x × √ ✓ n/a na n.a. nd nil null nan none unknown pending tbd \
+const PLACEHOLDER_CELL_VALUES: &str = "- -- --- – — —— / \\ ? . .. ... … * x × √ ✓ n/a na n.a. nd nil null nan none unknown pending tbd \
     negative positive normal avoid contraindicated free waived 无 暂无 未测 未查 未检出 未知 不详 待定 待查 阴性 阳性 禁用 慎用 \
     忌用 停用 遵医嘱 不适用 不推荐 不宜 不宜使用 禁止 禁止使用 酌减 免费 免收 面议 同上";
 
 const MEASUREMENT_UNITS: &str = "% ‰ g kg mg μg ug ml l mmol/l mg/l g/l mg/kg mmhg cm mm m h min days years usd eur cny rmb $ € ¥ \
     元 万元 亿元 千元 百万元 美元 克 毫克 千克 毫升 天 岁 人 次 个 笔 户 例";
 
-const WARNING_FIRST_WORDS: &str = "not never do don't avoid monitor stop see contraindicated warning caution danger 警告 注意 警示";
+const CAUTION_CELL_FIRST_WORDS: &str = "not never do don't avoid monitor stop see contraindicated warning caution danger 警告 注意 警示";
 const PROHIBITION_WORDS: &str = "禁用 慎用 忌用 禁止 严禁 不得 不宜 请勿 切勿 避免";
 
 #[rustfmt::skip]
-const SIGNATURE_LABELS: &[&str] = &[
+const SIGNATURE_FIELD_LABELS: &[&str] = &[
     "签名", "签字", "签章", "盖章", "制表人", "填表人", "signature", "signed", "by",
 ];
 #[rustfmt::skip]
@@ -49,10 +49,10 @@ const CORNER_CELL_LABELS: &[&str] = &[
 
 pub(super) const CHINESE_NUMERALS: &str = "一二三四五六七八九十";
 
-static COLUMN_NAME_SET: LazyLock<HashSet<&str>> =
+static COLUMN_NAME_ENDING_SET: LazyLock<HashSet<&str>> =
     LazyLock::new(|| COLUMN_NAME_ENDINGS.split(' ').collect());
-static PLACEHOLDER_SET: LazyLock<HashSet<&str>> =
-    LazyLock::new(|| PLACEHOLDER_VALUES.split(' ').collect());
+static EMPTY_CELL_PLACEHOLDER_SET: LazyLock<HashSet<&str>> =
+    LazyLock::new(|| PLACEHOLDER_CELL_VALUES.split(' ').collect());
 static MEASUREMENT_UNIT_SET: LazyLock<HashSet<&str>> =
     LazyLock::new(|| MEASUREMENT_UNITS.split(' ').collect());
 
@@ -117,17 +117,17 @@ pub(super) fn is_known_name(text: &str) -> bool {
     let name = text.split(['(', '（']).next().unwrap_or(text).trim_end();
     if name.is_ascii() {
         let last = name.rsplit([' ', '_']).next();
-        return last.is_some_and(|word| contains_ignoring_case(&COLUMN_NAME_SET, word));
+        return last.is_some_and(|word| contains_ignoring_case(&COLUMN_NAME_ENDING_SET, word));
     }
     // Chinese forms stretch short labels with spaces.
     let name = name.replace(' ', "");
     let mut endings = name.char_indices().rev().skip(1).take(2);
-    endings.any(|(at, _)| COLUMN_NAME_SET.contains(&name[at..]))
+    endings.any(|(at, _)| COLUMN_NAME_ENDING_SET.contains(&name[at..]))
 }
 
 /// Whether a word stands in for a number.
 pub(super) fn is_placeholder(text: &str) -> bool {
-    contains_ignoring_case(&PLACEHOLDER_SET, text)
+    contains_ignoring_case(&EMPTY_CELL_PLACEHOLDER_SET, text)
 }
 
 /// Whether a text gives the unit of the name above it.
@@ -149,13 +149,15 @@ pub(super) fn is_warning(text: &str) -> bool {
     let first = text.split([' ', ':', '：']).next().unwrap_or("");
     text.ends_with(['!', '！'])
         || (text.ends_with('.') && text.split(' ').count() > 2)
-        || WARNING_FIRST_WORDS.split(' ').any(|word| word == first)
+        || CAUTION_CELL_FIRST_WORDS
+            .split(' ')
+            .any(|word| word == first)
         || PROHIBITION_WORDS.split(' ').any(|word| text.contains(word))
 }
 
 /// Whether a label asks for a signature, as `医师签名` and `Checked by:` do.
 pub(super) fn is_signature(text: &str) -> bool {
-    label_ends_with(text, SIGNATURE_LABELS)
+    label_ends_with(text, SIGNATURE_FIELD_LABELS)
 }
 
 /// Whether a label is the role of someone who signs a table. A list of steps or duties has these too.

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use super::captions::{self, TableCaptions};
 use super::evidence::{RowEmphasis, TableBodySample};
-use super::header::{HeaderEvidence, PrecedingRows, RowClassification, TableHeader, first, later};
+use super::header::{
+    PrecedingRowsSummary, RowClassification, TableHeader, TableHeaderEvidence, first, later,
+};
 use super::{
     MAX_TABLE_COLUMNS, TableCell, TableRow, header_levels, labels, personal_numbers, row_text,
     words,
@@ -43,7 +45,7 @@ pub struct TableWriter {
     /// How many columns the rows so far have reached.
     width: usize,
     continuation: TableContinuation,
-    above: PrecedingRows,
+    above: PrecedingRowsSummary,
     /// Single-cell rows. The next longer row decides whether they are titles, sections or notes.
     pending_cells: Vec<TableCell>,
     /// Where the cells of the current table begin.
@@ -214,9 +216,9 @@ impl TableWriter {
                         .captions
                         .begin_table(std::mem::take(&mut self.pending_cells), blocks);
                 }
-                self.above = PrecedingRows {
+                self.above = PrecedingRowsSummary {
                     is_header: self.above.is_title,
-                    ..PrecedingRows::default()
+                    ..PrecedingRowsSummary::default()
                 };
                 return Ok(count);
             }
@@ -320,7 +322,7 @@ impl TableWriter {
         let count = header.levels.len();
         let body = TableBodySample::of(&rows[count..]);
         let mut names = header.levels.iter().flat_map(|level| &level.cells);
-        if header.evidence == HeaderEvidence::Position
+        if header.evidence == TableHeaderEvidence::Position
             || header.has_row_label
             || names.any(|name| body.texts_below(name).next().is_none())
         {
@@ -330,9 +332,9 @@ impl TableWriter {
             blocks.extend(lines.map(ParsedBlock::Text));
         }
         self.continuation.header = Some(header);
-        self.above = PrecedingRows {
+        self.above = PrecedingRowsSummary {
             is_header: true,
-            ..PrecedingRows::default()
+            ..PrecedingRowsSummary::default()
         };
         count
     }
@@ -406,7 +408,7 @@ impl TableWriter {
             .as_ref()
             .filter(|header| !header.is_outside_table(row))
         {
-            Some(header) if header.evidence == HeaderEvidence::Position => {
+            Some(header) if header.evidence == TableHeaderEvidence::Position => {
                 let [row_text, first] = [row, &header.levels[0]]
                     .map(|row| row_text::by_position(row, &self.column_starts));
                 self.warn_once(warnings);

@@ -2,7 +2,9 @@
 
 use rand::prelude::*;
 
-use super::{DocumentFormat, Paragraph, ScanPolicy, damage_xml, lines, mail, ofd, read, refusal};
+use super::{
+    DocumentFormat, Paragraph, ScannedPagePolicy, damage_xml, lines, mail, ofd, read, refusal,
+};
 use crate::document::number_format;
 
 const WORD: &str = "<w:wordDocument xmlns:w='w' xmlns:aml='a' xmlns:wx='/auxHint'>\
@@ -113,7 +115,7 @@ fn damaged_exports_are_refused_or_give_clean_paragraphs() {
             _ => damage(outlook.clone(), &mut random),
         };
         let result =
-            std::panic::catch_unwind(|| read(DocumentFormat::Json, ScanPolicy::Omit, &file));
+            std::panic::catch_unwind(|| read(DocumentFormat::Json, ScannedPagePolicy::Omit, &file));
         let result = result.unwrap_or_else(|_| panic!("seed {seed}"));
         for Paragraph { text, .. } in result.into_iter().flat_map(|content| content.paragraphs) {
             assert!(

@@ -254,7 +254,7 @@ fn a_mailbox_names_the_emails_that_it_leaves_out() {
         .concat();
     let content = super::read(
         DocumentFormat::Mail,
-        super::ScanPolicy::Omit,
+        super::ScannedPagePolicy::Omit,
         file.as_bytes(),
     )
     .unwrap();

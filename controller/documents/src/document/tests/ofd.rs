@@ -4,7 +4,7 @@ use std::io::{Cursor, Write};
 
 use zip::write::SimpleFileOptions;
 
-use super::{DocumentFormat, ScanPolicy, lines, read, refusal};
+use super::{DocumentFormat, ScannedPagePolicy, lines, read, refusal};
 
 pub fn archive(entries: &[(&str, &str)]) -> Vec<u8> {
     let mut archive = zip::ZipWriter::new(Cursor::new(Vec::new()));
@@ -62,7 +62,7 @@ fn a_page_fills_in_the_table_of_its_template() {
     ];
     let page = values.map(|(x, y, value)| text(x, y, "", value)).concat();
     let file = file([&page, &text(20, 100, "", "本票据已作废。")], &form(), "");
-    let content = read(DocumentFormat::Text, ScanPolicy::Omit, &file).unwrap();
+    let content = read(DocumentFormat::Text, ScannedPagePolicy::Omit, &file).unwrap();
     let paragraphs: Vec<_> = content
         .paragraphs
         .iter()
@@ -79,7 +79,7 @@ fn a_page_fills_in_the_table_of_its_template() {
     assert_eq!(content.warnings, []);
     assert!(
         DocumentFormat::Text
-            .check_start(ScanPolicy::Omit, &file, || false)
+            .check_start(ScannedPagePolicy::Omit, &file, || false)
             .is_ok()
     );
 }

@@ -5,7 +5,7 @@ use std::io::{Cursor, Write};
 use zip::write::SimpleFileOptions;
 
 use super::{DocumentFormat, lines, numerals};
-use crate::document::{Error, ScanPolicy};
+use crate::document::{Error, ScannedPagePolicy};
 
 /// Each further part is named by its kind, which is also the id of the link to it.
 fn package(folder: &str, main: &str, xml: &str, parts: &[(&str, &str)]) -> Vec<u8> {
@@ -357,6 +357,6 @@ fn an_open_document_with_a_password_is_refused_for_that_reason() {
         archive.write_all(content.as_bytes()).unwrap();
     }
     let file = archive.finish().unwrap().into_inner();
-    let read = crate::document::read(DocumentFormat::Xls, ScanPolicy::Omit, &file);
+    let read = crate::document::read(DocumentFormat::Xls, ScannedPagePolicy::Omit, &file);
     assert!(matches!(read, Err(Error::Password(_))), "{read:?}");
 }

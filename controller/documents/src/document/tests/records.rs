@@ -2,7 +2,7 @@
 
 use rand::prelude::*;
 
-use super::{DocumentFormat, ScanPolicy, lines, office, pdf, read};
+use super::{DocumentFormat, ScannedPagePolicy, lines, office, pdf, read};
 use crate::passage::{self, Passage, PassageSize};
 
 const NAMES: [&str; 5] = ["No", "date", "drug", "notes", "limit"];
@@ -12,7 +12,9 @@ fn count(text: &str) -> usize {
 }
 
 pub(super) fn passages(format: DocumentFormat, file: &[u8], tokens: usize) -> Vec<Passage> {
-    let paragraphs = read(format, ScanPolicy::Omit, file).unwrap().paragraphs;
+    let paragraphs = read(format, ScannedPagePolicy::Omit, file)
+        .unwrap()
+        .paragraphs;
     let size = PassageSize {
         tokens,
         overlap: tokens / 4,

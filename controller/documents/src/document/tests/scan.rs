@@ -5,7 +5,7 @@ use rand::prelude::*;
 
 use super::pdf::{SCAN, file, text};
 use crate::document::scan::{self, OcrPageResult, OcrTranscript};
-use crate::document::{DocumentContent, DocumentFormat, ScanPolicy, read};
+use crate::document::{DocumentContent, DocumentFormat, ScannedPagePolicy, read};
 use crate::image::{self, DecodedPicture};
 
 fn transcribed(pages: impl IntoIterator<Item = (u32, OcrPageResult)>) -> DocumentContent {
@@ -58,7 +58,12 @@ fn scans_with_and_without_stamps_are_listed_and_typed_pages_are_not() {
         &format!("{SCAN}3 Tr {typed}"),
         "",
     ];
-    let content = read(DocumentFormat::Pdf, ScanPolicy::List, &file(&pages, "")).unwrap();
+    let content = read(
+        DocumentFormat::Pdf,
+        ScannedPagePolicy::List,
+        &file(&pages, ""),
+    )
+    .unwrap();
     assert_eq!(content.scans, [2, 3, 5]);
     assert_eq!(content.warnings, []);
 
@@ -120,7 +125,7 @@ fn answers_that_loop_or_end_early_are_left_out_but_a_monotonous_form_is_not() {
 
 #[test]
 fn a_file_of_which_nothing_was_read_is_refused_with_the_reason() {
-    let content = read(DocumentFormat::Text, ScanPolicy::List, &sheet(0, 0)).unwrap();
+    let content = read(DocumentFormat::Text, ScannedPagePolicy::List, &sheet(0, 0)).unwrap();
     assert_eq!(content.scans, [1]);
     let refusal = content.with_scans(transcribed([(1, OcrPageResult::CutOff)]));
     assert!(refusal.unwrap_err().to_string().contains("cut off"));

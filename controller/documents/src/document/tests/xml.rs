@@ -2,7 +2,7 @@
 
 use rand::prelude::*;
 
-use super::{DocumentFormat, ScanPolicy, lines, read, refusal};
+use super::{DocumentFormat, ScannedPagePolicy, lines, read, refusal};
 
 const DATA_SET: &str = "<Set><Table><Drug>&#30002;</Drug><Dose unit='mg'>5</Dose><Days><![CDATA[<10]]></Days></Table>\
     <!-- next --><Table id='2'><Drug>B</Drug><Dose value='7'/></Table></Set>";
@@ -130,7 +130,8 @@ fn no_value_of_a_random_tree_is_lost_or_joined_and_damage_causes_no_panic() {
         let at = random.random_range(0..file.len());
         file[at] = *file.choose(&mut random).unwrap();
         assert!(
-            std::panic::catch_unwind(|| read(DocumentFormat::Xml, ScanPolicy::Omit, &file)).is_ok(),
+            std::panic::catch_unwind(|| read(DocumentFormat::Xml, ScannedPagePolicy::Omit, &file))
+                .is_ok(),
             "seed {seed}"
         );
     }

@@ -10,11 +10,11 @@ use izar_hosted::events::Error;
 use izar_hosted::schema::JsonSchemaValidator;
 use izar_state::filter::{PseudonymTable, TextSyntax};
 
-use crate::input::RequestOptions;
+use crate::input::GenerationOptions;
 use crate::output::AnswerToolCall;
 
 /// The constraints that a hosted model's complete answer must satisfy.
-pub struct AnswerConstraints {
+pub struct HostedAnswerConstraints {
     /// The schema of its text, if that is strict.
     schema: Option<String>,
     /// The tools that it may call, with the schemas of the strict ones.
@@ -22,11 +22,11 @@ pub struct AnswerConstraints {
     tool_choice: ToolChoice,
 }
 
-impl AnswerConstraints {
+impl HostedAnswerConstraints {
     /// The request has passed the gate, which may have put `pseudonyms` into it.
     pub fn new(
         chat: &Conversation,
-        options: &RequestOptions,
+        options: &GenerationOptions,
         pseudonyms: Option<&PseudonymTable>,
     ) -> Self {
         let restore = |text: &str, syntax| match pseudonyms {

@@ -5,18 +5,18 @@ use izar_common::id::DeploymentId;
 use izar_common::image::MessageAttachment;
 use izar_hosted::HostedModel;
 use izar_hosted::body::ThinkingOptions;
-use izar_hosted::flavor::{ProviderRules, ThinkingSwitchStyle};
+use izar_hosted::flavor::{ProviderRequestQuirks, ThinkingSwitchStyle};
 use izar_state::ReplicatedConfig;
 use serde_json::Value;
 
 use crate::admit::images::all_attachments;
-use crate::admit::{TurnClaim, files};
+use crate::admit::{NewOrExistingTurn, files};
 use crate::attachments::AttachmentKind;
 use crate::auth::ApiCaller;
 use crate::error::Error;
 use crate::input::{
-    ConversationTarget, Prompt, REASONING_EFFORTS, ReasoningPlacement, RequestOptions,
-    TemplateVariable,
+    ChatTemplateVariable, ConversationTarget, GenerationOptions, Prompt, REASONING_EFFORTS,
+    ReasoningPlacement,
 };
 use crate::template_variables::{REASONING_EFFORT_VARIABLE, THINKING_SWITCH_NAMES};
 
@@ -27,20 +27,20 @@ pub fn check(
     caller: &ApiCaller,
     model: &HostedModel,
     prompts: &[Prompt],
-    options: &RequestOptions,
-    claim: &TurnClaim,
+    options: &GenerationOptions,
+    turn_kind: &NewOrExistingTurn,
 ) -> Result<Option<&'static str>, Error> {
     let [Prompt::Chat(chat)] = prompts else {
         return Err(only_chats_error(&model.name));
     };
     let document_kind = find_document_kind(chat, options);
     check_access(config, caller, model, document_kind)?;
-    check_claim(&model.name, claim)?;
+    check_claim(&model.name, turn_kind)?;
     if let Some(field) = first_unsupported_field(&model.rules, chat, options) {
         return Err(unsupported_error(model, field));
     }
     for attachment in all_attachments(&chat.messages) {
-        if *options.attached.kind_of(attachment) == AttachmentKind::Image {
+        if *options.attachments.kind_of(attachment) == AttachmentKind::Image {
             check_image(model, attachment)?;
         }
     }
@@ -88,7 +88,7 @@ pub fn check_image(model: &HostedModel, image: &MessageAttachment) -> Result<(),
 }
 
 /// Whether a request continues a stored conversation.
-fn has_history(options: &RequestOptions) -> bool {
+fn has_history(options: &GenerationOptions) -> bool {
     !matches!(
         options.store,
         None | Some(ConversationTarget::New | ConversationTarget::Branch { parent: None, .. })
@@ -98,14 +98,14 @@ fn has_history(options: &RequestOptions) -> bool {
 /// Reads the variables about thinking. There is no chat template here that could take others.
 pub fn parse_thinking(
     model: &HostedModel,
-    options: &RequestOptions,
+    options: &GenerationOptions,
 ) -> Result<ThinkingOptions, Error> {
     // Most of OpenAI's models refuse the field. The thinking is hidden instead, as for local models.
-    let can_follow = |hint: &&TemplateVariable| {
+    let can_follow = |hint: &&ChatTemplateVariable| {
         model.rules.thinking_switch != ThinkingSwitchStyle::ReasoningEffort || hint.value != false
     };
     let mut thinking = ThinkingOptions::default();
-    for TemplateVariable { name, value, field } in options
+    for ChatTemplateVariable { name, value, field } in options
         .template_hints
         .iter()
         .filter(can_follow)
@@ -126,7 +126,7 @@ pub fn parse_thinking(
     Ok(thinking)
 }
 
-fn find_document_kind(chat: &Conversation, options: &RequestOptions) -> Option<&'static str> {
+fn find_document_kind(chat: &Conversation, options: &GenerationOptions) -> Option<&'static str> {
     // Anthropic's documents of plain text are already a part of their messages.
     let has_text_file = || {
         chat.messages
@@ -145,23 +145,23 @@ fn find_document_kind(chat: &Conversation, options: &RequestOptions) -> Option<&
 }
 
 /// Each call of a provider is a turn of its own, with its own record and charge. So no turn runs again.
-pub fn check_claim(model: &DeploymentId, claim: &TurnClaim) -> Result<(), Error> {
+pub fn check_claim(model: &DeploymentId, turn_kind: &NewOrExistingTurn) -> Result<(), Error> {
     let reason = format!("the hosted model `{model}` cannot give an answer again");
-    match claim {
-        TurnClaim::New { .. } => Ok(()),
-        TurnClaim::Resume(_) => Err(Error::unsupported("Last-Event-ID", &reason)),
-        TurnClaim::Repeat(first_turn) if first_turn.closed.is_none() => {
+    match turn_kind {
+        NewOrExistingTurn::New { .. } => Ok(()),
+        NewOrExistingTurn::Resume(_) => Err(Error::unsupported("Last-Event-ID", &reason)),
+        NewOrExistingTurn::Repeat(first_turn) if first_turn.closed.is_none() => {
             Err(Error::IdempotencyInProgress)
         }
-        TurnClaim::Repeat(_) => Err(Error::AnswerLost { reason }),
+        NewOrExistingTurn::Repeat(_) => Err(Error::AnswerLost { reason }),
     }
 }
 
 /// The first field that a provider would ignore, or that needs tokens or a repeatable answer.
 fn first_unsupported_field(
-    rules: &ProviderRules,
+    rules: &ProviderRequestQuirks,
     chat: &Conversation,
-    options: &RequestOptions,
+    options: &GenerationOptions,
 ) -> Option<&'static str> {
     let is_json = matches!(
         options.grammar,

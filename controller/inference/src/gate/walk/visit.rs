@@ -5,23 +5,23 @@ use std::collections::HashMap;
 use izar_common::chat::{ChatMessage, ChatTool, MessageRole, ToolCall};
 use serde_json::Value;
 
-use super::{RequestTexts, TextAge, TextItem};
+use super::{RequestTextOrigin, RequestTextPart, RequestTextsToCheck};
 use crate::error::Error;
 
 /// A parsed schema needs many times its size. A longer one, which no local model takes, is one exact text.
-const MAX_PARSED_SCHEMA_BYTES: usize = 256 << 10;
+const MAX_SCHEMA_BYTES_TO_PARSE: usize = 256 << 10;
 
 /// Where a text is in its request, and what form it has.
 #[derive(Debug, Clone, Copy)]
-pub struct TextPosition<'a> {
+pub struct RequestTextDescriptor<'a> {
     pub field: &'a str,
-    pub age: TextAge,
-    pub form: TextForm,
+    pub age: RequestTextOrigin,
+    pub form: MaskingTextKind,
 }
 
 /// What kind of text it is. That decides whether and how it may be masked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TextForm {
+pub enum MaskingTextKind {
     Prose,
     /// The result of a tool, which is usually JSON.
     ToolResult,
@@ -34,7 +34,8 @@ pub enum TextForm {
 }
 
 /// Returns the new text, if it changes.
-type TextVisitor<'v> = dyn FnMut(TextPosition<'_>, &str) -> Result<Option<String>, Error> + 'v;
+type TextRewriteFn<'v> =
+    dyn FnMut(RequestTextDescriptor<'_>, &str) -> Result<Option<String>, Error> + 'v;
 
 /// The role of a JSON value inside a tool's definition or a schema.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,55 +47,59 @@ enum SchemaNodeKind {
     Literal,
 }
 
-impl RequestTexts<'_> {
-    pub fn visit(&mut self, visitor: &mut TextVisitor<'_>) -> Result<(), Error> {
+impl RequestTextsToCheck<'_> {
+    pub fn visit(&mut self, visitor: &mut TextRewriteFn<'_>) -> Result<(), Error> {
         let field = self.prompt_field.as_str();
-        let prose = |field| TextPosition {
+        let prose = |field| RequestTextDescriptor {
             field,
-            age: TextAge::New,
-            form: TextForm::Prose,
+            age: RequestTextOrigin::New,
+            form: MaskingTextKind::Prose,
         };
-        let exact = |field| prose(field).with_form(TextForm::Exact);
+        let exact = |field| prose(field).with_form(MaskingTextKind::Exact);
         for item in &mut self.items {
             match item {
-                TextItem::Instructions(text) => visit_string(prose("instructions"), text, visitor)?,
-                TextItem::ResponseSchema(text) => {
+                RequestTextPart::Instructions(text) => {
+                    visit_string(prose("instructions"), text, visitor)?
+                }
+                RequestTextPart::ResponseSchema(text) => {
                     visit_schema(exact("response_format"), text, visitor)?
                 }
-                TextItem::TemplateVariable(value) => visit_json(
+                RequestTextPart::TemplateVariable(value) => visit_json(
                     prose("chat_template_kwargs"),
                     SchemaNodeKind::Annotation,
                     value,
                     visitor,
                 )?,
-                TextItem::StopString(text) => visit_string(exact("stop"), text, visitor)?,
-                TextItem::ToolChoiceName(name) => {
+                RequestTextPart::StopString(text) => visit_string(exact("stop"), text, visitor)?,
+                RequestTextPart::ToolChoiceName(name) => {
                     visit_string(exact("tool_choice"), name, visitor)?
                 }
-                TextItem::Tools(tools) => {
+                RequestTextPart::Tools(tools) => {
                     for ChatTool { name, definition } in tools.iter_mut() {
                         visit_string(exact("tools"), name, visitor)?;
                         visit_json(exact("tools"), SchemaNodeKind::Schema, definition, visitor)?;
                     }
                 }
-                TextItem::Message(age, message) => {
-                    let position = TextPosition {
+                RequestTextPart::Message(age, message) => {
+                    let position = RequestTextDescriptor {
                         field,
                         age: *age,
-                        form: TextForm::Prose,
+                        form: MaskingTextKind::Prose,
                     };
                     visit_message(position, message, visitor)?
                 }
-                TextItem::Text(text) => visit_string(prose(field), text, visitor)?,
-                TextItem::Tokens { text, decoded: _ } => visit_string(prose(field), text, visitor)?,
+                RequestTextPart::Text(text) => visit_string(prose(field), text, visitor)?,
+                RequestTextPart::Tokens { text, decoded: _ } => {
+                    visit_string(prose(field), text, visitor)?
+                }
             }
         }
         Ok(())
     }
 }
 
-impl TextPosition<'_> {
-    fn with_form(self, form: TextForm) -> Self {
+impl RequestTextDescriptor<'_> {
+    fn with_form(self, form: MaskingTextKind) -> Self {
         Self { form, ..self }
     }
 }
@@ -118,9 +123,9 @@ impl SchemaNodeKind {
 }
 
 fn visit_message(
-    position: TextPosition<'_>,
+    position: RequestTextDescriptor<'_>,
     message: &mut ChatMessage,
-    visitor: &mut TextVisitor<'_>,
+    visitor: &mut TextRewriteFn<'_>,
 ) -> Result<(), Error> {
     // A provider gets numbers in place of the ids of tool calls. The ids are random, so a word list would match them by
     // chance.
@@ -134,7 +139,7 @@ fn visit_message(
         part_offsets: _,
     } = message;
     let content_position = match role {
-        MessageRole::Tool => position.with_form(TextForm::ToolResult),
+        MessageRole::Tool => position.with_form(MaskingTextKind::ToolResult),
         MessageRole::System
         | MessageRole::Developer
         | MessageRole::User
@@ -155,9 +160,9 @@ fn visit_message(
         id: _,
     } in calls
     {
-        visit_string(position.with_form(TextForm::Exact), name, visitor)?;
+        visit_string(position.with_form(MaskingTextKind::Exact), name, visitor)?;
         visit_string(
-            position.with_form(TextForm::ToolArguments),
+            position.with_form(MaskingTextKind::ToolArguments),
             arguments,
             visitor,
         )?;
@@ -168,10 +173,10 @@ fn visit_message(
 /// Visits a text that has images in it, with a line break for each image. An image ends a word, but a term may still
 /// span it. A line break does both, and masking keeps line breaks.
 fn visit_text_with_images(
-    position: TextPosition<'_>,
+    position: RequestTextDescriptor<'_>,
     content: &mut String,
     mut image_offsets: Vec<&mut usize>,
-    visitor: &mut TextVisitor<'_>,
+    visitor: &mut TextRewriteFn<'_>,
 ) -> Result<(), Error> {
     let mut bounds = vec![0];
     bounds.extend(image_offsets.iter().map(|at| **at));
@@ -198,12 +203,12 @@ fn visit_text_with_images(
 
 /// Visits the texts in a JSON schema. A schema without a change keeps its formatting.
 fn visit_schema(
-    position: TextPosition<'_>,
+    position: RequestTextDescriptor<'_>,
     text: &mut String,
-    visitor: &mut TextVisitor<'_>,
+    visitor: &mut TextRewriteFn<'_>,
 ) -> Result<(), Error> {
     let parsed =
-        (text.len() <= MAX_PARSED_SCHEMA_BYTES).then(|| serde_json::from_str::<Value>(text));
+        (text.len() <= MAX_SCHEMA_BYTES_TO_PARSE).then(|| serde_json::from_str::<Value>(text));
     let Some(Ok(mut value)) = parsed else {
         return visit_string(position, text, visitor);
     };
@@ -221,24 +226,25 @@ fn visit_schema(
 }
 
 fn visit_json(
-    position: TextPosition<'_>,
+    position: RequestTextDescriptor<'_>,
     node_kind: SchemaNodeKind,
     value: &mut Value,
-    visitor: &mut TextVisitor<'_>,
+    visitor: &mut TextRewriteFn<'_>,
 ) -> Result<(), Error> {
     let leaf_position = |exact_form| match node_kind {
-        SchemaNodeKind::Annotation => position.with_form(TextForm::Prose),
+        SchemaNodeKind::Annotation => position.with_form(MaskingTextKind::Prose),
         SchemaNodeKind::Schema | SchemaNodeKind::NamedSchemas | SchemaNodeKind::Literal => {
             position.with_form(exact_form)
         }
     };
     match value {
         Value::Null | Value::Bool(_) => {}
-        Value::String(text) => visit_string(leaf_position(TextForm::Exact), text, visitor)?,
+        Value::String(text) => visit_string(leaf_position(MaskingTextKind::Exact), text, visitor)?,
         Value::Number(number) => {
-            if let Some(changed) =
-                visitor(leaf_position(TextForm::ExactNumber), &number.to_string())?
-            {
+            if let Some(changed) = visitor(
+                leaf_position(MaskingTextKind::ExactNumber),
+                &number.to_string(),
+            )? {
                 *value = changed.into();
             }
         }
@@ -250,7 +256,7 @@ fn visit_json(
         Value::Object(fields) => {
             let mut renamed = HashMap::new();
             for (key, inner) in fields.iter_mut() {
-                if let Some(changed) = visitor(position.with_form(TextForm::Exact), key)? {
+                if let Some(changed) = visitor(position.with_form(MaskingTextKind::Exact), key)? {
                     renamed.insert(key.clone(), changed);
                 }
                 visit_json(position, node_kind.child(key), inner, visitor)?;
@@ -265,9 +271,9 @@ fn visit_json(
 }
 
 fn visit_string(
-    position: TextPosition<'_>,
+    position: RequestTextDescriptor<'_>,
     text: &mut String,
-    visitor: &mut TextVisitor<'_>,
+    visitor: &mut TextRewriteFn<'_>,
 ) -> Result<(), Error> {
     if let Some(changed) = visitor(position, text)? {
         *text = changed;

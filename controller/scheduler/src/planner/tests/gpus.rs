@@ -9,11 +9,11 @@ use izar_common::wire::agent::{
     CudaDeviceDescription, CudaInventory, ModelDiskUsage, WeightQuantization,
 };
 use izar_common::wire::external::{self, ExternalEngineOffer, ExternalEngineSpec};
-use izar_common::wire::{Tagged, level};
+use izar_common::wire::{Extensible, level};
 use izar_sizing::ModelFootprint;
 
 use super::*;
-use crate::sizing::{self, AutoSizedOptions};
+use crate::sizing::{self, AutoSizingFlags};
 
 const GIB: u64 = 1 << 30;
 const MODEL: &str = r#"{"model_type": "qwen2", "hidden_size": 5120, "intermediate_size": 27648, "num_hidden_layers": 64,
@@ -91,8 +91,11 @@ impl Cluster {
 
     /// Plans once, and lets the agents start the new workers. Returns whether the plan has changed.
     fn step(&mut self, now_ms: u64) -> bool {
-        let Some(next) = next_plan(&self.config, &self.fleet, PlanningTimes { now_ms, ..TIMES })
-        else {
+        let Some(next) = next_plan(
+            &self.config,
+            &self.fleet,
+            PlannerTimestamps { now_ms, ..TIMES },
+        ) else {
             return false;
         };
         for (agent, view) in &mut self.fleet.agents {
@@ -135,7 +138,7 @@ impl Cluster {
     fn choice(&self) -> Option<(WeightQuantization, u32, u64)> {
         let deployment = &self.config.deployments["m"];
         let footprint = self.fleet.footprint(&deployment.revision).unwrap();
-        let auto = AutoSizedOptions {
+        let auto = AutoSizingFlags {
             quant: true,
             split: true,
             cache: true,
@@ -150,7 +153,7 @@ impl Cluster {
                 &self.config,
                 &self.fleet,
                 &wanted,
-                CountedWorkers::OtherDeployments,
+                CompetingWorkerScope::OtherDeployments,
             )
         })?;
         Some((
@@ -411,7 +414,7 @@ fn a_model_larger_than_a_gpu_needs_the_server_s_memory_for_its_experts_and_a_dis
         nodes: 1,
         group: None,
     }));
-    cluster.a1().engine_offers.engines = [("sglang".into(), Tagged(offer))].into();
+    cluster.a1().engine_offers.engines = [("sglang".into(), Extensible(offer))].into();
     cluster.report().memory_bytes = 512 * GIB;
     assert!(cluster.blocked().contains("free on cuda:0 of 614400 MiB"));
 

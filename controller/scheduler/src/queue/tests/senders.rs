@@ -3,7 +3,7 @@
 use super::*;
 
 fn from(project: &str, user: u64) -> QueueRequest {
-    let sender = RequestSender {
+    let sender = RequestOriginator {
         project: project.parse().unwrap(),
         user: Some(user),
     };
@@ -78,8 +78,8 @@ fn the_backlog_of_a_script_gets_nobody_else_refused() {
     many(&mut queue, &from("p", 1), 300, now);
     let later = now + 20_000 * MS;
     let hasty = |request| by(later + 2000 * MS, request);
-    let own = refused(queue.admit(hasty(from("p", 1)), room(0), later));
-    assert_eq!(own.reason, RefusalReason::Deadline);
+    let own = refused(queue.try_enqueue(hasty(from("p", 1)), room(0), later));
+    assert_eq!(own.reason, QueueRefusalReason::Deadline);
 
     let others = [from("q", 1), from("p", 2)].map(|it| waits(&mut queue, hasty(it), later));
     assert_eq!(drain(&mut queue, later)[1..3], others);
@@ -97,6 +97,6 @@ fn a_script_that_fills_its_tenants_part_makes_room_for_others() {
         };
         assert_eq!(Some(displaced), script.pop());
     }
-    let own = refused(queue.admit(from("p", 1), room(0), now));
-    assert_eq!(own.reason, RefusalReason::TenantFull);
+    let own = refused(queue.try_enqueue(from("p", 1), room(0), now));
+    assert_eq!(own.reason, QueueRefusalReason::TenantFull);
 }

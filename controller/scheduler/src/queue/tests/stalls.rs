@@ -18,8 +18,8 @@ fn wave(
         max_urgent_jobs: count,
         ..room(count)
     };
-    let offer = |_| match queue.admit(hasty.clone(), capacity, *now) {
-        AdmissionDecision::Dispatched(ticket) => Some(ticket),
+    let offer = |_| match queue.try_enqueue(hasty.clone(), capacity, *now) {
+        EnqueueDecision::Dispatched(ticket) => Some(ticket),
         _ => None,
     };
     let tickets: Vec<_> = (0..count).filter_map(offer).collect();
@@ -75,7 +75,7 @@ fn a_backlog_is_estimated_anew_once_the_workers_are_fast_again() {
     let mut now = Instant::now();
     wave(&mut queue, &mut now, PriorityClass::Interactive, 1, 5000);
     let chat = request(PriorityClass::Interactive, "a");
-    while let AdmissionDecision::Queued { .. } = queue.admit(chat.clone(), room(0), now) {}
+    while let EnqueueDecision::Queued { .. } = queue.try_enqueue(chat.clone(), room(0), now) {}
     assert!(queue.len() < 30);
 
     for _ in 0..5 {

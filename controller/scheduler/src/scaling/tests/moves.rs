@@ -52,7 +52,7 @@ impl Site {
             address: Some([127, 0, 0, 1].into()),
             port: 9000,
         };
-        self.offers.engines.insert("vllm".into(), Tagged(offer));
+        self.offers.engines.insert("vllm".into(), Extensible(offer));
         let mut wanted = deployment("m", 1);
         wanted.engine.external = Some(Box::new(ExternalEngineSpec {
             name: "vllm".into(),
@@ -128,7 +128,8 @@ fn a_replica_that_is_taken_out_adds_no_capacity_and_is_drained_first() {
     let view = site.fleet.agents.get_mut("a1").unwrap();
     view.failing_workers.insert(name("m.0"), "it fails".into());
     let config = site.state.config_snapshot();
-    let sample = LoadSample::measure(&config, &site.fleet, &config.deployments["m"], false);
+    let sample =
+        DeploymentLoadSample::measure(&config, &site.fleet, &config.deployments["m"], false);
     assert_eq!((sample.ready, sample.failing, sample.slots), (1, 1, 4));
     site.jobs = 0;
     assert_eq!(site.follow(100), ["a1 a2", "a2"]);

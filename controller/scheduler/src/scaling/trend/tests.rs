@@ -62,10 +62,10 @@ fn poisson(seed: &mut u64, mean: f64) -> u32 {
 fn day(model: Model, mut seed: u64, load: impl Fn(u32) -> f64) -> Day {
     let answers_per_s = |jobs: f64| jobs / (model.alone_s + model.per_job_s * jobs);
     let capacity = answers_per_s(model.batch.into());
-    let mut sample = LoadSample {
+    let mut sample = DeploymentLoadSample {
         desired: 1,
         ready: 1,
-        ..LoadSample::default()
+        ..DeploymentLoadSample::default()
     };
     let mut trend = LoadTrend::new(sample);
     let mut day = Day {

@@ -19,16 +19,18 @@ use izar_state::items::{ItemCategory, ProjectItem};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{KnowledgeService, SearchIndexState, StaleIndexHits, index_unavailable, offload_io};
+use super::{
+    KnowledgeBaseIndex, KnowledgeService, OrphanedIndexHits, index_unavailable, offload_io,
+};
 
 /// The shortest time between two scans. Changes in between share a segment.
-const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(500);
+const MIN_INDEX_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// With very many knowledge bases, the pause after a scan is this many times as long as the scan.
-const SCAN_PAUSE_FACTOR: u32 = 10;
+const INDEX_MAINTENANCE_PAUSE_FACTOR: u32 = 10;
 
 /// How often indexes are scanned without any change to items, and the backoff after failed work.
-const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_INDEX_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How many knowledge bases are read under the state's lock at once.
 const KNOWLEDGE_BASE_PAGE_SIZE: usize = 256;
@@ -51,26 +53,26 @@ impl KnowledgeService {
         let raft = &self.raft;
         // While the log is replayed, an index may be ahead of the state.
         while raft.read_index().await.is_err() {
-            sleep(MIN_SCAN_INTERVAL).await;
+            sleep(MIN_INDEX_SCAN_INTERVAL).await;
         }
         let mut running = HashMap::<_, AbortOnDropHandle<()>>::new();
         let mut idle_at = None;
         let mut last_scan = Instant::now();
         loop {
-            sleep(MIN_SCAN_INTERVAL).await;
+            sleep(MIN_INDEX_SCAN_INTERVAL).await;
             let (version, erased) = raft.state().read(|state| {
                 let erased = (!state.has_pending_erasures()).then(|| state.last_erasure_index());
                 (state.items_version(), erased)
             });
             let current = Some((version, erased, Arc::as_ptr(&self.config()).addr()));
-            if idle_at == current && last_scan.elapsed() < MAX_SCAN_INTERVAL {
+            if idle_at == current && last_scan.elapsed() < MAX_INDEX_SCAN_INTERVAL {
                 continue;
             }
 
             last_scan = Instant::now();
             running.retain(|_, task| !task.is_finished());
-            let knowledge = self.clone();
-            let scan = tasks::blocking(move || knowledge.scan_indexes()).await;
+            let knowledge_service = self.clone();
+            let scan = tasks::blocking(move || knowledge_service.scan_indexes()).await;
             if let Some(erased) = erased.filter(|_| !scan.has_unpurged_documents) {
                 self.shared
                     .purged_erasure_index
@@ -82,25 +84,28 @@ impl KnowledgeService {
                     AbortOnDropHandle::new(tokio::spawn(tasks::restarting(
                         "index-upkeep",
                         (self.clone(), knowledge_bases),
-                        move |(knowledge, knowledge_bases)| {
-                            knowledge.run_maintenance(task_kind, knowledge_bases)
+                        move |(knowledge_service, knowledge_bases)| {
+                            knowledge_service.run_maintenance(task_kind, knowledge_bases)
                         },
                     )))
                 };
                 running.entry((tenant, task_kind)).or_insert_with(start);
             }
-            sleep(MAX_SCAN_INTERVAL.min(last_scan.elapsed() * SCAN_PAUSE_FACTOR)).await;
+            sleep(
+                MAX_INDEX_SCAN_INTERVAL.min(last_scan.elapsed() * INDEX_MAINTENANCE_PAUSE_FACTOR),
+            )
+            .await;
         }
     }
 
     /// Every index that has a manifest, whether or not it is open.
-    pub(super) async fn all_index_states(&self) -> Result<Vec<Arc<SearchIndexState>>, Error> {
+    pub(super) async fn all_index_states(&self) -> Result<Vec<Arc<KnowledgeBaseIndex>>, Error> {
         self.raft.read_index().await?;
-        let knowledge = self.clone();
+        let knowledge_service = self.clone();
         offload_io(move || {
-            knowledge.discover_knowledge_bases();
-            knowledge.remove_orphan_folders(&knowledge.shared.index_root)?;
-            Ok(knowledge.index_states().values().cloned().collect())
+            knowledge_service.discover_knowledge_bases();
+            knowledge_service.remove_orphan_folders(&knowledge_service.shared.index_root)?;
+            Ok(knowledge_service.index_states().values().cloned().collect())
         })
         .await
     }
@@ -136,7 +141,7 @@ impl KnowledgeService {
         scan
     }
 
-    /// Gives every knowledge base a [`SearchIndexState`].
+    /// Gives every knowledge base a [`KnowledgeBaseIndex`].
     fn discover_knowledge_bases(&self) {
         for project in self.config().projects.keys() {
             let mut after = Bound::Unbounded;
@@ -158,7 +163,7 @@ impl KnowledgeService {
         }
     }
 
-    fn scan_index(&self, state: &SearchIndexState, scan: &mut IndexMaintenanceScan) {
+    fn scan_index(&self, state: &KnowledgeBaseIndex, scan: &mut IndexMaintenanceScan) {
         let knowledge_base = &state.knowledge_base;
         let mut schedule = |task_kind| {
             scan.due_tasks
@@ -189,7 +194,7 @@ impl KnowledgeService {
     }
 
     /// Forgets a removed knowledge base, so that its folders become orphans. Returns false while it is still in use.
-    fn close_index(&self, state: Arc<SearchIndexState>) -> bool {
+    fn close_index(&self, state: Arc<KnowledgeBaseIndex>) -> bool {
         let mut states = self.index_states();
         if Arc::strong_count(&state) > 2 {
             return false;
@@ -237,7 +242,7 @@ impl KnowledgeService {
                 IndexMaintenanceTask::Sync => match state.synced_at.clone().try_lock_owned() {
                     Ok(synced_at) => self
                         .clone()
-                        .sync_index(state, synced_at, StaleIndexHits::default())
+                        .sync_index(state, synced_at, OrphanedIndexHits::default())
                         .await
                         .map(drop),
                     // A search is already syncing the index.
@@ -250,18 +255,18 @@ impl KnowledgeService {
             }
         }
         if has_failed {
-            sleep(MAX_SCAN_INTERVAL).await;
+            sleep(MAX_INDEX_SCAN_INTERVAL).await;
         }
     }
 
     /// Compacts segments until none is due, or the time slice of this index is over.
-    async fn compact_index(&self, state: &SearchIndexState) -> Result<(), Error> {
+    async fn compact_index(&self, state: &KnowledgeBaseIndex) -> Result<(), Error> {
         let Some(index) = state.index.get() else {
             return Ok(());
         };
         let began = Instant::now();
         self.save_index(state, index).await?;
-        while began.elapsed() < MIN_SCAN_INTERVAL {
+        while began.elapsed() < MIN_INDEX_SCAN_INTERVAL {
             let storage = self.segment_folder(&state.knowledge_base);
             if index.is_fully_maintained(storage.as_deref()) {
                 break;

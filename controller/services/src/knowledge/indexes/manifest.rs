@@ -12,17 +12,17 @@ use izar_search::{IndexParams, SearchIndex, folder};
 use izar_state::ReplicatedState;
 use izar_state::items::ProjectItem;
 
-use super::{KnowledgeService, SearchIndexState, offload_io};
+use super::{KnowledgeBaseIndex, KnowledgeService, offload_io};
 
 impl KnowledgeService {
     /// Seals all manifests under the current master key, and returns how many were under another.
     /// Cancellation-safe.
     pub async fn reseal_manifests(&self) -> anyhow::Result<u64> {
-        let knowledge = self.clone();
-        let task = tokio::spawn(tasks::job("index-reseal", async move {
+        let knowledge_service = self.clone();
+        let task = tokio::spawn(tasks::reporting_panic("index-reseal", async move {
             let mut count = 0;
-            for state in knowledge.all_index_states().await? {
-                count += u64::from(knowledge.reseal_manifest(&state).await?);
+            for state in knowledge_service.all_index_states().await? {
+                count += u64::from(knowledge_service.reseal_manifest(&state).await?);
             }
             anyhow::Ok(count)
         }));
@@ -31,7 +31,7 @@ impl KnowledgeService {
 
     pub(super) async fn open_index(
         &self,
-        state: &SearchIndexState,
+        state: &KnowledgeBaseIndex,
     ) -> Result<Arc<SearchIndex>, Error> {
         let _manifest_lock = state.manifest_lock.lock().await;
         let manifest = match read_manifest(state).await? {
@@ -68,7 +68,7 @@ impl KnowledgeService {
     /// Saves the manifest if it has changed, and deletes the segments that it no longer lists.
     pub(super) async fn save_index(
         &self,
-        state: &SearchIndexState,
+        state: &KnowledgeBaseIndex,
         index: &Arc<SearchIndex>,
     ) -> Result<(), Error> {
         let _manifest_lock = state.manifest_lock.lock().await;
@@ -141,7 +141,7 @@ impl KnowledgeService {
         }))
     }
 
-    async fn reseal_manifest(&self, state: &SearchIndexState) -> Result<bool, Error> {
+    async fn reseal_manifest(&self, state: &KnowledgeBaseIndex) -> Result<bool, Error> {
         let _manifest_lock = state.manifest_lock.lock().await;
         let Some(sealed) = read_manifest(state).await? else {
             return Ok(false);
@@ -162,12 +162,12 @@ impl KnowledgeService {
     }
 }
 
-async fn read_manifest(state: &SearchIndexState) -> Result<Option<Vec<u8>>, Error> {
+async fn read_manifest(state: &KnowledgeBaseIndex) -> Result<Option<Vec<u8>>, Error> {
     let index_dir = state.index_dir.clone();
     offload_io(move || folder::read_manifest(&index_dir)).await
 }
 
-async fn write_manifest(state: &SearchIndexState, sealed: Vec<u8>) -> Result<(), Error> {
+async fn write_manifest(state: &KnowledgeBaseIndex, sealed: Vec<u8>) -> Result<(), Error> {
     let index_dir = state.index_dir.clone();
     offload_io(move || folder::write_manifest(&index_dir, &sealed)).await
 }

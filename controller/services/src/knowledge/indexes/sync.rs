@@ -17,10 +17,10 @@ use izar_state::items::knowledge_bases::{ChangeLogCursor, KnowledgeBaseChange, S
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout};
 
-use super::{KnowledgeService, SearchIndexState, index_unavailable, offload_io};
+use super::{KnowledgeBaseIndex, KnowledgeService, index_unavailable, offload_io};
 use crate::knowledge::base::embedding_space_of;
 use crate::knowledge::{
-    DocumentMetadata, IngestOutcome, KnowledgeBaseSettings, file_of, internal_error,
+    DocumentMetadata, IngestedPassagesMetadata, KnowledgeBaseSettings, file_of, internal_error,
 };
 
 /// The changes or documents that are read under the state's lock at once.
@@ -30,11 +30,11 @@ const STATE_READ_PAGE_SIZE: usize = 256;
 const NEW_SEGMENT_TARGET_BYTES: usize = 8 << 20;
 
 /// How long a search waits for an index that is being built.
-const INDEX_BUILD_TIMEOUT: Duration = Duration::from_secs(60);
+const SEARCH_INDEX_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a search has found in an index but not in the state.
 #[derive(Default)]
-pub struct StaleIndexHits {
+pub struct OrphanedIndexHits {
     /// A large erasure hides documents before the change log lists them.
     pub documents: BTreeSet<u128>,
     /// One of the documents still exists, with other passages.
@@ -42,8 +42,8 @@ pub struct StaleIndexHits {
 }
 
 struct IndexSynchronizer<'a> {
-    knowledge: &'a KnowledgeService,
-    state: &'a SearchIndexState,
+    knowledge_service: &'a KnowledgeService,
+    state: &'a KnowledgeBaseIndex,
     knowledge_base: &'a ProjectItem,
     /// The item with the knowledge base's settings.
     settings_item: ProjectItem,
@@ -55,7 +55,7 @@ impl KnowledgeService {
     pub(crate) async fn synced_index(
         &self,
         knowledge_base: &ProjectItem,
-        stale: StaleIndexHits,
+        stale: OrphanedIndexHits,
     ) -> Result<Arc<SearchIndex>, Error> {
         let began = Instant::now();
         let state = self.index_state(knowledge_base);
@@ -70,7 +70,10 @@ impl KnowledgeService {
             return Ok(index);
         }
         let still_building = |_| index_unavailable("it is being built");
-        let synced_at = timeout(INDEX_BUILD_TIMEOUT, state.synced_at.clone().lock_owned());
+        let synced_at = timeout(
+            SEARCH_INDEX_WAIT_TIMEOUT,
+            state.synced_at.clone().lock_owned(),
+        );
         let synced_at = synced_at.await.map_err(still_building)?;
         if let Some(index) =
             trusted_index().filter(|index| *synced_at > Some(began) && index.position().is_some())
@@ -78,12 +81,12 @@ impl KnowledgeService {
             return Ok(index);
         }
         // The work is finished even if the client gives up.
-        let sync_task = tokio::spawn(tasks::job(
+        let sync_task = tokio::spawn(tasks::reporting_panic(
             "index-update",
             self.clone().sync_index(state, synced_at, stale),
         ));
         let ended = timeout(
-            INDEX_BUILD_TIMEOUT.saturating_sub(began.elapsed()),
+            SEARCH_INDEX_WAIT_TIMEOUT.saturating_sub(began.elapsed()),
             sync_task,
         )
         .await;
@@ -92,9 +95,9 @@ impl KnowledgeService {
 
     pub(super) async fn sync_index(
         self,
-        state: Arc<SearchIndexState>,
+        state: Arc<KnowledgeBaseIndex>,
         mut synced_at: OwnedMutexGuard<Option<Instant>>,
-        stale: StaleIndexHits,
+        stale: OrphanedIndexHits,
     ) -> Result<Arc<SearchIndex>, Error> {
         let began = Instant::now();
         let knowledge_base = &state.knowledge_base;
@@ -107,7 +110,7 @@ impl KnowledgeService {
             index.set_position(None);
         }
         let synchronizer = IndexSynchronizer {
-            knowledge: &self,
+            knowledge_service: &self,
             state: &state,
             knowledge_base,
             settings_item: self.settings_item(knowledge_base),
@@ -172,19 +175,19 @@ impl KnowledgeService {
 }
 
 impl IndexSynchronizer<'_> {
-    async fn catch_up(&self, stale: &StaleIndexHits) -> Result<(), Error> {
+    async fn catch_up(&self, stale: &OrphanedIndexHits) -> Result<(), Error> {
         self.drop_damaged().await?;
         self.hide(stale.documents.clone()).await?;
-        let target = self.knowledge.cursor(self.knowledge_base);
+        let target = self.knowledge_service.cursor(self.knowledge_base);
         loop {
             let reached = match self
-                .knowledge
+                .knowledge_service
                 .changes_since(self.knowledge_base, self.index.position())
             {
                 Some((changes, next)) => self.apply_changes(changes).await.map(|()| next)?,
                 None => self.reconcile().await?,
             };
-            self.knowledge.check_exists(self.knowledge_base)?;
+            self.knowledge_service.check_exists(self.knowledge_base)?;
             self.index.set_position(Some(to_position(reached)));
             if reached.sequence >= target.sequence {
                 return Ok(());
@@ -211,7 +214,7 @@ impl IndexSynchronizer<'_> {
         let result = self.add_files(added.into_values().collect()).await;
         if result.is_err()
             && self
-                .knowledge
+                .knowledge_service
                 .has_removals(self.knowledge_base, self.index.position())
         {
             // Reconciling also reaches the removals behind the document that has failed.
@@ -222,14 +225,14 @@ impl IndexSynchronizer<'_> {
 
     /// Compares the index with all documents, and corrects it. Returns the cursor from which to read changes.
     async fn reconcile(&self) -> Result<ChangeLogCursor, Error> {
-        let cursor = self.knowledge.cursor(self.knowledge_base);
+        let cursor = self.knowledge_service.cursor(self.knowledge_base);
         self.index.set_position(None);
         let index = self.index.clone();
         let mut unmatched_ids = offload_io(move || index.document_ids()).await?;
         let mut after = None;
         let mut result = Ok(());
         loop {
-            let state = self.knowledge.raft.state();
+            let state = self.knowledge_service.raft.state();
             let mut page: Vec<_> = state.read(|state| {
                 state
                     .searchable_files(self.knowledge_base, after)
@@ -251,11 +254,11 @@ impl IndexSynchronizer<'_> {
     }
 
     async fn add_files(&self, files: Vec<SearchableFile>) -> Result<(), Error> {
-        let knowledge = &self.knowledge;
+        let knowledge_service = &self.knowledge_service;
         let mut rest = files.into_iter().peekable();
         while rest.peek().is_some() {
             // The indexer's permit also limits how many batches are in memory.
-            let _permit = knowledge
+            let _permit = knowledge_service
                 .budget
                 .pools
                 .indexers
@@ -265,14 +268,18 @@ impl IndexSynchronizer<'_> {
             let mut bytes = 0;
             while let Some(file) = rest.next_if(|_| bytes < NEW_SEGMENT_TARGET_BYTES) {
                 let read = tokio::try_join!(
-                    DocumentMetadata::load(knowledge, &file.document, file.attributes.as_ref()),
-                    IngestOutcome::load(knowledge, &file.passages),
-                    knowledge.items.read_content(&file.passages)
+                    DocumentMetadata::load(
+                        knowledge_service,
+                        &file.document,
+                        file.attributes.as_ref()
+                    ),
+                    IngestedPassagesMetadata::load(knowledge_service, &file.passages),
+                    knowledge_service.items.read_content(&file.passages)
                 );
                 match read {
                     Ok((metadata, outcome, content)) => {
                         bytes += content.len();
-                        batch.push(LoadedFile {
+                        batch.push(FileReadyToIndex {
                             file,
                             metadata,
                             is_in_space: outcome.space == embedding_space_of(&self.settings_item),
@@ -285,9 +292,11 @@ impl IndexSynchronizer<'_> {
             }
 
             let index = self.index.clone();
-            let storage = self.knowledge.segment_folder(self.knowledge_base);
-            let settings: KnowledgeBaseSettings =
-                knowledge.items.read_label(&self.settings_item).await?;
+            let storage = self.knowledge_service.segment_folder(self.knowledge_base);
+            let settings: KnowledgeBaseSettings = knowledge_service
+                .items
+                .read_label(&self.settings_item)
+                .await?;
             let dimensions = settings.dimensions.map(|count| count as usize);
             offload_io(move || {
                 let documents = batch
@@ -318,7 +327,7 @@ impl IndexSynchronizer<'_> {
 }
 
 /// A file, with all that the index needs of it.
-struct LoadedFile {
+struct FileReadyToIndex {
     file: SearchableFile,
     metadata: DocumentMetadata,
     /// Whether its vectors are in the current embedding space.
@@ -330,12 +339,12 @@ struct LoadedFile {
 /// Builds the document for the index. One of another embedding space gets vectors of zeros, so that only its keywords
 /// count.
 fn to_index_document(
-    LoadedFile {
+    FileReadyToIndex {
         file,
         metadata,
         is_in_space,
         content,
-    }: LoadedFile,
+    }: FileReadyToIndex,
     dimensions: Option<usize>,
 ) -> Result<izar_search::IndexDocument, embedded_passages::DamagedPassagesError> {
     let spans = embedded_passages::passage_spans(&content)?;

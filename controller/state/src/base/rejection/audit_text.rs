@@ -5,7 +5,7 @@
 //! [`CommandRejection`], and may be reworded.
 
 use super::{CommandRejection, CrossSiteRejection, QuotaExceeded};
-use crate::base::names::QuotaAccount;
+use crate::base::names::QuotaAccountId;
 
 /// The recorded text of a rejection.
 pub fn of_rejection(rejection: &CommandRejection) -> String {
@@ -142,9 +142,9 @@ fn of_quota(exceeded: &QuotaExceeded) -> String {
             "{} is at its limit of {limit} concurrent requests",
             account_name(account)
         ),
-        QuotaExceeded::Share(need) => format!(
+        QuotaExceeded::Share(transfer_request) => format!(
             "{} has used this site's share of today's quota, and the other site has handed over no more; try the other site",
-            account_name(&need.received.grant.account)
+            account_name(&transfer_request.received.grant.account)
         ),
     }
 }
@@ -163,10 +163,10 @@ fn of_cross_site(rejection: &CrossSiteRejection) -> String {
     }
 }
 
-fn account_name(account: &QuotaAccount) -> String {
+fn account_name(account: &QuotaAccountId) -> String {
     match account {
-        QuotaAccount::Key(_) => "this key".into(),
-        QuotaAccount::Project(id, _) => format!("project {id}"),
+        QuotaAccountId::Key(_) => "this key".into(),
+        QuotaAccountId::Project(id, _) => format!("project {id}"),
     }
 }
 
@@ -176,8 +176,8 @@ mod tests {
 
     use super::*;
     use crate::base::names::{
-        CalendarDay, QuotaTransfer, QuotaTransferId, QuotaTransferRequest, QuotaUnit, SiteLife,
-        SiteLifePair,
+        CalendarDay, CrossSiteQuotaTransfer, QuotaTransferId, QuotaTransferRequest, QuotaUnit,
+        SenderReceiverSiteLives, SiteLife,
     };
 
     #[test]
@@ -307,21 +307,21 @@ mod tests {
         name.parse().unwrap()
     }
 
-    fn account() -> QuotaAccount {
-        QuotaAccount::Project(id("care"), id("ward"))
+    fn account() -> QuotaAccountId {
+        QuotaAccountId::Project(id("care"), id("ward"))
     }
 
     fn need() -> Box<QuotaTransferRequest> {
         let grant = QuotaTransferId {
             day: CalendarDay(1),
-            account: QuotaAccount::Key(id("k")),
+            account: QuotaAccountId::Key(id("k")),
             unit: QuotaUnit::Calls,
-            lives: SiteLifePair {
+            lives: SenderReceiverSiteLives {
                 from: SiteLife(1),
                 to: SiteLife(2),
             },
         };
-        let received = QuotaTransfer {
+        let received = CrossSiteQuotaTransfer {
             grant,
             amount: 1,
             day_began_ms: 1,

@@ -52,12 +52,12 @@ impl Site {
             incarnation: 1,
         };
         let seq = self.proposed[leader];
-        let at = Hlc::from_ms(self.now_ms);
+        let proposed_at = Hlc::from_ms(self.now_ms);
         let batch = CommandBatch {
             origin,
             seq,
-            floor: 0,
-            at,
+            oldest_in_flight_seq: 0,
+            proposed_at,
             commands: vec![command],
         };
         self.state.apply(self.index, &batch).replies.remove(0)
@@ -130,7 +130,7 @@ impl Site {
             },
         )
     }
-    fn end(&mut self, id: u64, outcome: RepairOutcome) -> CommandReply {
+    fn end(&mut self, id: u64, outcome: GpuRepairOutcome) -> CommandReply {
         self.propose(
             0,
             Command::EndRepair {
@@ -165,7 +165,7 @@ proptest! {
         let mut site = Site::new(agents);
         let mut last = 0;
         for (what, number, leader) in steps {
-            let outcome = RepairOutcome::ALL[number % RepairOutcome::ALL.len()];
+            let outcome = GpuRepairOutcome::ALL[number % GpuRepairOutcome::ALL.len()];
             match what {
                 // The leaders alternate, and each repeatedly orders what it thinks is right.
                 0 | 1 => if site.order(leader, number) == CommandReply::Done {
@@ -206,7 +206,10 @@ fn the_budget_is_a_tenth_of_the_agents_but_at_least_one() {
         assert_eq!(done, expected, "{agents} agents");
         assert!(!site.state.config_snapshot().has_repair_budget());
         let first = site.open()[0];
-        assert_eq!(site.end(first, RepairOutcome::Failed), CommandReply::Done);
+        assert_eq!(
+            site.end(first, GpuRepairOutcome::Failed),
+            CommandReply::Done
+        );
         assert_eq!(site.order(1, agents - 1), CommandReply::Done, "room again");
     }
 }
@@ -247,7 +250,7 @@ fn a_gpu_that_is_not_held_as_expected_is_not_repaired() {
         "the next leader orders it again"
     );
     assert_eq!(
-        site.end(7_000, RepairOutcome::Done),
+        site.end(7_000, GpuRepairOutcome::Done),
         refused(CommandRejection::UnknownRepair(7_000))
     );
 }
@@ -259,7 +262,7 @@ fn a_gpu_is_not_repaired_again_after_two_orders_within_a_day() {
     for _ in 0..MAX_REPAIRS_PER_GPU {
         assert_eq!(site.order(0, 0), CommandReply::Done);
         let id = site.open()[0];
-        site.end(id, RepairOutcome::Unknown);
+        site.end(id, GpuRepairOutcome::Unknown);
     }
     assert_eq!(
         site.order(0, 0),
@@ -272,11 +275,11 @@ fn a_gpu_is_not_repaired_again_after_two_orders_within_a_day() {
 #[test]
 fn the_outcome_of_a_repair_releases_keeps_or_quarantines_the_gpu() {
     for (outcome, expected) in [
-        (RepairOutcome::Done, None),
-        (RepairOutcome::Failed, Some(false)),
-        (RepairOutcome::Unknown, Some(false)),
-        (RepairOutcome::Wrong, Some(false)),
-        (RepairOutcome::Late, Some(true)),
+        (GpuRepairOutcome::Done, None),
+        (GpuRepairOutcome::Failed, Some(false)),
+        (GpuRepairOutcome::Unknown, Some(false)),
+        (GpuRepairOutcome::Wrong, Some(false)),
+        (GpuRepairOutcome::Late, Some(true)),
     ] {
         let mut site = Site::new(1);
         site.hold(0, false);
@@ -296,7 +299,7 @@ fn the_outcome_of_a_repair_releases_keeps_or_quarantines_the_gpu() {
     site.order(0, 0);
     site.hold(0, true);
     let id = site.open()[0];
-    site.end(id, RepairOutcome::Done);
+    site.end(id, GpuRepairOutcome::Done);
     assert_eq!(site.held(0), Some(true));
 }
 

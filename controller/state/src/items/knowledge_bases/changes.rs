@@ -16,7 +16,7 @@ use crate::items::index::{item_id, item_key, pack, unpack};
 /// A knowledge base keeps as many changes as it has searchable files, within these limits. A reader that has missed
 /// more compares the whole list, which then costs less than applying what it missed.
 const MIN_RETAINED_CHANGES: u64 = if cfg!(test) { 8 } else { 256 };
-const MAX_RETAINED_CHANGES: u64 = 65_536;
+const MAX_RETAINED_KNOWLEDGE_BASE_CHANGES: u64 = 65_536;
 
 /// A position in the change log of a knowledge base. The default stands for an empty knowledge base.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,7 +126,9 @@ impl ReplicatedState {
             knowledge_base,
             SEARCHABLE_FILES_COUNTER,
         ));
-        while end.sequence - first > files.clamp(MIN_RETAINED_CHANGES, MAX_RETAINED_CHANGES) {
+        while end.sequence - first
+            > files.clamp(MIN_RETAINED_CHANGES, MAX_RETAINED_KNOWLEDGE_BASE_CHANGES)
+        {
             self.bulk.unset(prefix.clone().number(first));
             first += 1;
         }

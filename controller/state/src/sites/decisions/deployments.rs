@@ -7,17 +7,17 @@
 //! a route or an alias at it, both sites go on serving it, until nothing leads to it.
 
 use izar_common::id::{DeploymentId, Hash};
-use izar_common::wire::Tagged;
+use izar_common::wire::Extensible;
 
-use super::fields::{DEPLOYMENT_FIELDS, REMOVED_FIELD};
-use super::{SettingId, SettingValue, VersionedSetting, set_config_row};
+use super::fields::{DEPLOYMENT_MERGE_FIELDS, SETTING_TOMBSTONE_FIELD};
+use super::{SettingId, SiteSyncedSettingValue, VersionedSetting, set_config_row};
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::deployments::Deployment;
 use crate::deployments::options::DeploymentOptions;
 
 /// The options that existed when all options shared one version. It is a stored format, so later ones stay out.
-const LEGACY_OPTION_FIELDS: [&str; 7] = [
+const JOINTLY_VERSIONED_OPTION_FIELDS: [&str; 7] = [
     "max_answer_tokens",
     "exact_prompt",
     "idle_after_s",
@@ -28,7 +28,7 @@ const LEGACY_OPTION_FIELDS: [&str; 7] = [
 ];
 
 /// What the per-field decision about a deployment says.
-struct DecidedDeployment<'a> {
+struct DeploymentSettingValue<'a> {
     deployment: &'a Deployment,
     is_removed: bool,
 }
@@ -36,12 +36,13 @@ struct DecidedDeployment<'a> {
 impl VersionedSetting {
     /// Gives each field of a deployment, or each option, a version of its own.
     pub(super) fn make_per_field(&mut self) {
-        if let SettingValue::Deployment(_, Some(deployment)) = &self.setting {
-            self.setting = SettingValue::of_deployment(deployment, false);
-            self.stamps.expand_to_fields(&DEPLOYMENT_FIELDS);
-        } else if let SettingValue::Options(id, options) = &self.setting {
-            self.setting = SettingValue::OptionFields(id.clone(), options.clone());
-            self.stamps.expand_to_fields(&LEGACY_OPTION_FIELDS);
+        if let SiteSyncedSettingValue::Deployment(_, Some(deployment)) = &self.setting {
+            self.setting = SiteSyncedSettingValue::of_deployment(deployment, false);
+            self.stamps.expand_to_fields(&DEPLOYMENT_MERGE_FIELDS);
+        } else if let SiteSyncedSettingValue::Options(id, options) = &self.setting {
+            self.setting = SiteSyncedSettingValue::OptionFields(id.clone(), options.clone());
+            self.stamps
+                .expand_to_fields(&JOINTLY_VERSIONED_OPTION_FIELDS);
         }
     }
 
@@ -51,21 +52,24 @@ impl VersionedSetting {
         other.make_per_field_like(&self.setting);
     }
 
-    fn make_per_field_like(&mut self, other: &SettingValue) {
-        if let (SettingValue::Deployment(_, None), SettingValue::DeploymentFields { .. }) =
-            (&self.setting, other)
+    fn make_per_field_like(&mut self, other: &SiteSyncedSettingValue) {
+        if let (
+            SiteSyncedSettingValue::Deployment(_, None),
+            SiteSyncedSettingValue::DeploymentFields { .. },
+        ) = (&self.setting, other)
         {
             // Such a tombstone has no values, so only the field `removed` gets its version.
             self.setting = other.in_same_form(&self.setting);
-            self.stamps.expand_to_fields(&[REMOVED_FIELD]);
-        } else if let SettingValue::DeploymentFields { .. } | SettingValue::OptionFields(..) = other
+            self.stamps.expand_to_fields(&[SETTING_TOMBSTONE_FIELD]);
+        } else if let SiteSyncedSettingValue::DeploymentFields { .. }
+        | SiteSyncedSettingValue::OptionFields(..) = other
         {
             self.make_per_field();
         }
     }
 }
 
-impl SettingValue {
+impl SiteSyncedSettingValue {
     /// `new`, in the per-field form if this setting has that form.
     pub(super) fn in_same_form(&self, new: &Self) -> Self {
         match (self, new) {
@@ -118,17 +122,17 @@ impl ReplicatedState {
     }
 
     /// Keeps a new deployment from inheriting the options of a removed one with its name.
-    pub(crate) fn reset_removed_options(&mut self, step: &mut ApplyStep, id: &DeploymentId) {
+    pub(crate) fn reset_removed_options(&mut self, journal: &mut ApplyJournal, id: &DeploymentId) {
         let setting_id = SettingId::Options(id.clone());
         if self.per_field_deployment(id).is_some() && self.sites.decisions.contains_key(&setting_id)
         {
-            self.record_decision(step, setting_id);
+            self.record_setting_change(journal, setting_id);
         }
     }
 
     /// Makes the configuration agree with a per-field deployment, and with what leads to it.
-    pub(super) fn reconcile_deployment(&mut self, step: &mut ApplyStep, id: &DeploymentId) {
-        let Some(DecidedDeployment {
+    pub(super) fn reconcile_deployment(&mut self, journal: &mut ApplyJournal, id: &DeploymentId) {
+        let Some(DeploymentSettingValue {
             deployment,
             is_removed,
         }) = self.per_field_deployment(id)
@@ -139,17 +143,17 @@ impl ReplicatedState {
         let is_served = !is_removed || self.config.routes_and_aliases_to(id).next().is_some();
         let served = is_served.then(|| Box::new(deployment.clone()));
 
-        set_config_row(step, &mut self.config.deployments, id.clone(), served);
+        set_config_row(journal, &mut self.config.deployments, id.clone(), served);
         if !is_served {
-            self.config.set_rollout(step, id, None);
+            self.config.set_rollout(journal, id, None);
         }
-        self.reconcile_options(step, id);
-        revisions.for_each(|revision| self.reconcile_model(step, revision));
+        self.reconcile_options(journal, id);
+        revisions.for_each(|revision| self.reconcile_model(journal, revision));
     }
 
     /// Makes the configuration agree with a deployment's decided options. Those of a removed deployment stay in their
     /// decision.
-    pub(super) fn reconcile_options(&mut self, step: &mut ApplyStep, id: &DeploymentId) {
+    pub(super) fn reconcile_options(&mut self, journal: &mut ApplyJournal, id: &DeploymentId) {
         let is_removed =
             self.per_field_deployment(id).is_some() && !self.config.deployments.contains_key(id);
         let decision = self.sites.decisions.get(&SettingId::Options(id.clone()));
@@ -157,14 +161,15 @@ impl ReplicatedState {
             .filter(|_| !is_removed)
             .map(|decided| &decided.setting)
         {
-            Some(SettingValue::Options(_, options) | SettingValue::OptionFields(_, options)) => {
-                options.clone()
-            }
-            _ => Tagged::default(),
+            Some(
+                SiteSyncedSettingValue::Options(_, options)
+                | SiteSyncedSettingValue::OptionFields(_, options),
+            ) => options.clone(),
+            _ => Extensible::default(),
         };
         let deployment = id.clone();
         self.config.store_options(
-            step,
+            journal,
             DeploymentOptions {
                 deployment,
                 options,
@@ -173,16 +178,16 @@ impl ReplicatedState {
     }
 
     /// A deployment whose decision is per-field.
-    fn per_field_deployment(&self, id: &DeploymentId) -> Option<DecidedDeployment<'_>> {
+    fn per_field_deployment(&self, id: &DeploymentId) -> Option<DeploymentSettingValue<'_>> {
         let decision = self
             .sites
             .decisions
             .get(&SettingId::Deployment(id.clone()))?;
         match &decision.setting {
-            SettingValue::DeploymentFields {
+            SiteSyncedSettingValue::DeploymentFields {
                 deployment,
                 is_removed,
-            } => Some(DecidedDeployment {
+            } => Some(DeploymentSettingValue {
                 deployment,
                 is_removed: *is_removed,
             }),

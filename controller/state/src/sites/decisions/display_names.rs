@@ -1,8 +1,8 @@
 //! The display names of tenants and projects. Only reports read them, so the decision is their only row.
 
-use super::{SettingId, SettingValue};
+use super::{SettingId, SiteSyncedSettingValue};
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
+use crate::base::journal::ApplyJournal;
 use crate::base::names::DisplayNameOwner;
 use crate::base::rejection::CommandRejection;
 
@@ -14,14 +14,14 @@ impl ReplicatedState {
             .decisions
             .get(&SettingId::DisplayName(named.clone()))?;
         match &decision.setting {
-            SettingValue::DisplayName(_, name) => name.as_deref(),
+            SiteSyncedSettingValue::DisplayName(_, name) => name.as_deref(),
             _ => None,
         }
     }
 
     pub(crate) fn set_display_name(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         named: &DisplayNameOwner,
         name: Option<String>,
     ) -> Result<(), CommandRejection> {
@@ -33,8 +33,8 @@ impl ReplicatedState {
                 Err(CommandRejection::UnknownProject(id.to_string()))
             }
             _ => {
-                let setting = SettingValue::DisplayName(named.clone(), name);
-                self.record_decision_value(step, SettingId::DisplayName(named.clone()), setting);
+                let setting = SiteSyncedSettingValue::DisplayName(named.clone(), name);
+                self.record_setting_value(journal, SettingId::DisplayName(named.clone()), setting);
                 Ok(())
             }
         }

@@ -7,7 +7,7 @@ use izar_common::id::SiteId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::SettingValue;
+use super::SiteSyncedSettingValue;
 use crate::access::filters::ProjectWordList;
 use crate::access::keys::{ApiKey, KeyCredential};
 use crate::access::policy::Policy;
@@ -18,14 +18,15 @@ use crate::deployments::options::ServingOptions;
 use crate::partner::bugs::PlantedSiteBug;
 
 /// The field that holds the hash of a bearer key, or a sealed key. Its value must not appear in the audit trail.
-const CREDENTIAL_FIELD: &str = "credential";
+const API_KEY_CREDENTIAL_FIELD: &str = "credential";
 
-pub(super) const REMOVED_FIELD: &str = "removed";
-pub(super) const DEPLOYMENT_FIELDS: [&str; 3] = ["settings", "replicas", REMOVED_FIELD];
+pub(super) const SETTING_TOMBSTONE_FIELD: &str = "removed";
+pub(super) const DEPLOYMENT_MERGE_FIELDS: [&str; 3] =
+    ["settings", "replicas", SETTING_TOMBSTONE_FIELD];
 
 /// The logical time of a change: later than every version that its site had applied or merged. It is not a time of day.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct FieldVersion {
+pub(super) struct SettingFieldWriteStamp {
     pub time: Hlc,
     pub site: SiteId,
 }
@@ -36,22 +37,22 @@ pub(super) struct FieldVersionMap(BTreeMap<String, FieldWriteStamp>);
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct FieldWriteStamp {
-    version: FieldVersion,
+    version: SettingFieldWriteStamp,
     /// The other site's last change of the field that the writer knew.
     seen: Hlc,
 }
 
 /// The same field in two settings: ours, which a merge may overwrite, and theirs.
-trait MergeFieldPair {
+trait MergeableSettingField {
     fn differs(&self) -> bool;
     /// Ours, then theirs.
     fn values(&self) -> [Value; 2];
     fn take_theirs(&mut self);
 }
 
-type FieldVisitor<'a> = dyn FnMut(&'static str, &mut dyn MergeFieldPair) + 'a;
+type MergeFieldVisitor<'a> = dyn FnMut(&'static str, &mut dyn MergeableSettingField) + 'a;
 
-impl<T: Clone + PartialEq + Serialize> MergeFieldPair for (&mut T, &T) {
+impl<T: Clone + PartialEq + Serialize> MergeableSettingField for (&mut T, &T) {
     fn differs(&self) -> bool {
         self.0 != self.1
     }
@@ -66,12 +67,12 @@ impl<T: Clone + PartialEq + Serialize> MergeFieldPair for (&mut T, &T) {
 }
 
 /// Two word lists. A conflict names their versions, because the audit trail has their texts already.
-struct WordListPair<'a>(
+struct WordListMergePair<'a>(
     &'a mut Option<Box<ProjectWordList>>,
     &'a Option<Box<ProjectWordList>>,
 );
 
-impl MergeFieldPair for WordListPair<'_> {
+impl MergeableSettingField for WordListMergePair<'_> {
     fn differs(&self) -> bool {
         self.0 != self.1
     }
@@ -107,9 +108,9 @@ impl FieldVersionMap {
     /// Takes the fields of `new` that differ, and gives them a version.
     pub fn apply_local_change(
         &mut self,
-        setting: &mut SettingValue,
-        new: &SettingValue,
-        version: FieldVersion,
+        setting: &mut SiteSyncedSettingValue,
+        new: &SiteSyncedSettingValue,
+        version: SettingFieldWriteStamp,
     ) {
         let implied = implied_fields(setting, new);
         visit_field_pairs(setting, new, &mut |field, pair| {
@@ -137,8 +138,8 @@ impl FieldVersionMap {
     /// Takes the fields of `other` that have a later version.
     pub fn merge(
         &mut self,
-        setting: &mut SettingValue,
-        other: &SettingValue,
+        setting: &mut SiteSyncedSettingValue,
+        other: &SiteSyncedSettingValue,
         other_stamps: &Self,
     ) -> Vec<MergeConflict> {
         let mut conflicts = Vec::new();
@@ -155,7 +156,7 @@ impl FieldVersionMap {
                 if let (Some(loser), Some(winner)) = (ours.min(theirs), ours.max(theirs))
                     && loser.version.site != winner.version.site
                     && winner.seen < loser.version.time
-                    && field != CREDENTIAL_FIELD
+                    && field != API_KEY_CREDENTIAL_FIELD
                 {
                     conflicts.push(MergeConflict {
                         field: field.to_owned(),
@@ -173,15 +174,18 @@ impl FieldVersionMap {
 }
 
 /// The fields that a change decides even if it leaves their values as they are.
-fn implied_fields(old: &SettingValue, new: &SettingValue) -> &'static [&'static str] {
+fn implied_fields(
+    old: &SiteSyncedSettingValue,
+    new: &SiteSyncedSettingValue,
+) -> &'static [&'static str] {
     match old {
-        SettingValue::DeploymentFields { is_removed, .. } if old != new => {
+        SiteSyncedSettingValue::DeploymentFields { is_removed, .. } if old != new => {
             if *is_removed {
                 // A new deployment takes nothing from the one that had its name.
-                &DEPLOYMENT_FIELDS
+                &DEPLOYMENT_MERGE_FIELDS
             } else {
                 // A change to a deployment also says that it is not removed, so a concurrent removal is a conflict.
-                &[REMOVED_FIELD]
+                &[SETTING_TOMBSTONE_FIELD]
             }
         }
         _ => &[],
@@ -198,43 +202,50 @@ macro_rules! fields {
 }
 
 /// Visits the versioned fields of two settings with the same subject.
-fn visit_field_pairs(ours: &mut SettingValue, theirs: &SettingValue, visit: &mut FieldVisitor<'_>) {
+fn visit_field_pairs(
+    ours: &mut SiteSyncedSettingValue,
+    theirs: &SiteSyncedSettingValue,
+    visit: &mut MergeFieldVisitor<'_>,
+) {
     match (ours, theirs) {
-        (SettingValue::Tenant(ours), SettingValue::Tenant(theirs)) => {
+        (SiteSyncedSettingValue::Tenant(ours), SiteSyncedSettingValue::Tenant(theirs)) => {
             fields!(visit, ours, **theirs, Tenant {
                 weight, time_zone, context_hours, context_mib, storage, replicated, kms_key; id
             });
         }
-        (SettingValue::Project(ours), SettingValue::Project(theirs)) => {
+        (SiteSyncedSettingValue::Project(ours), SiteSyncedSettingValue::Project(theirs)) => {
             fields!(visit, ours, **theirs, Project {
                 tenant, class, deadline_ms, available, replicated, cache, audit_texts; id, policy
             });
             visit_policy_fields(&mut ours.policy, &theirs.policy, visit);
         }
-        (SettingValue::Key(_, Some(ours)), SettingValue::Key(_, Some(theirs))) => {
+        (
+            SiteSyncedSettingValue::Key(_, Some(ours)),
+            SiteSyncedSettingValue::Key(_, Some(theirs)),
+        ) => {
             fields!(visit, ours, **theirs, ApiKey {
                 max_concurrent, note; id, tenant, project, created, status, credential, policy, roles
             });
             visit_policy_fields(&mut ours.policy, &theirs.policy, visit);
             if let KeyCredential::Bearer { .. } = ours.credential {
                 visit(
-                    CREDENTIAL_FIELD,
+                    API_KEY_CREDENTIAL_FIELD,
                     &mut (&mut ours.credential, &theirs.credential),
                 );
             }
         }
         (
-            SettingValue::Model { is_removed, .. },
-            SettingValue::Model {
+            SiteSyncedSettingValue::Model { is_removed, .. },
+            SiteSyncedSettingValue::Model {
                 is_removed: theirs, ..
             },
-        ) => visit(REMOVED_FIELD, &mut (is_removed, theirs)),
+        ) => visit(SETTING_TOMBSTONE_FIELD, &mut (is_removed, theirs)),
         (
-            SettingValue::DeploymentFields {
+            SiteSyncedSettingValue::DeploymentFields {
                 deployment,
                 is_removed,
             },
-            SettingValue::DeploymentFields {
+            SiteSyncedSettingValue::DeploymentFields {
                 deployment: theirs,
                 is_removed: is_removed_there,
             },
@@ -249,80 +260,90 @@ fn visit_field_pairs(ours: &mut SettingValue, theirs: &SettingValue, visit: &mut
                 ..Deployment::clone(theirs)
             };
             visit("settings", &mut (&mut **deployment, &theirs));
-            visit(REMOVED_FIELD, &mut (is_removed, is_removed_there));
+            visit(SETTING_TOMBSTONE_FIELD, &mut (is_removed, is_removed_there));
         }
-        (SettingValue::OptionFields(_, ours), SettingValue::OptionFields(_, theirs)) => {
+        (
+            SiteSyncedSettingValue::OptionFields(_, ours),
+            SiteSyncedSettingValue::OptionFields(_, theirs),
+        ) => {
             fields!(visit, ours.0, theirs.0, ServingOptions {
                 max_answer_tokens, exact_prompt, idle_after_s, truncate_inputs, max_replicas,
                 scale_up_after_s, scale_down_after_s;
             });
         }
-        (SettingValue::Deployment(_, ours), SettingValue::Deployment(_, theirs)) => {
-            visit("settings", &mut (ours, theirs))
-        }
-        (SettingValue::Options(_, ours), SettingValue::Options(_, theirs)) => {
+        (
+            SiteSyncedSettingValue::Deployment(_, ours),
+            SiteSyncedSettingValue::Deployment(_, theirs),
+        ) => visit("settings", &mut (ours, theirs)),
+        (SiteSyncedSettingValue::Options(_, ours), SiteSyncedSettingValue::Options(_, theirs)) => {
             visit("options", &mut (ours, theirs))
         }
-        (SettingValue::Safeguards(ours), SettingValue::Safeguards(theirs)) => {
+        (SiteSyncedSettingValue::Safeguards(ours), SiteSyncedSettingValue::Safeguards(theirs)) => {
             visit("safeguards", &mut (ours, theirs))
         }
-        (SettingValue::Alias(_, ours), SettingValue::Alias(_, theirs)) => {
+        (SiteSyncedSettingValue::Alias(_, ours), SiteSyncedSettingValue::Alias(_, theirs)) => {
             visit("deployment", &mut (ours, theirs))
         }
-        (SettingValue::Filter(_, ours), SettingValue::Filter(_, theirs)) => {
-            visit("list", &mut WordListPair(ours, theirs))
+        (SiteSyncedSettingValue::Filter(_, ours), SiteSyncedSettingValue::Filter(_, theirs)) => {
+            visit("list", &mut WordListMergePair(ours, theirs))
         }
-        (SettingValue::Removal(_, ours), SettingValue::Removal(_, theirs)) => {
-            visit(REMOVED_FIELD, &mut (ours, theirs))
+        (SiteSyncedSettingValue::Removal(_, ours), SiteSyncedSettingValue::Removal(_, theirs)) => {
+            visit(SETTING_TOMBSTONE_FIELD, &mut (ours, theirs))
         }
-        (SettingValue::TextKey(_, Some(ours)), SettingValue::TextKey(_, Some(theirs))) => {
-            visit(CREDENTIAL_FIELD, &mut (&mut ours.sealed, &theirs.sealed))
+        (
+            SiteSyncedSettingValue::TextKey(_, Some(ours)),
+            SiteSyncedSettingValue::TextKey(_, Some(theirs)),
+        ) => visit(
+            API_KEY_CREDENTIAL_FIELD,
+            &mut (&mut ours.sealed, &theirs.sealed),
+        ),
+        (SiteSyncedSettingValue::Carried(_, ours), SiteSyncedSettingValue::Carried(_, theirs)) => {
+            visit(API_KEY_CREDENTIAL_FIELD, &mut (ours, theirs))
         }
-        (SettingValue::Carried(_, ours), SettingValue::Carried(_, theirs)) => {
-            visit(CREDENTIAL_FIELD, &mut (ours, theirs))
-        }
-        (SettingValue::Guard(_, ours), SettingValue::Guard(_, theirs)) => {
+        (SiteSyncedSettingValue::Guard(_, ours), SiteSyncedSettingValue::Guard(_, theirs)) => {
             visit("guard", &mut (ours, theirs))
         }
-        (SettingValue::Provider(.., ours), SettingValue::Provider(.., theirs)) => {
-            visit("access", &mut (ours, theirs))
-        }
-        (SettingValue::Route(_, ours), SettingValue::Route(_, theirs)) => {
+        (
+            SiteSyncedSettingValue::Provider(.., ours),
+            SiteSyncedSettingValue::Provider(.., theirs),
+        ) => visit("access", &mut (ours, theirs)),
+        (SiteSyncedSettingValue::Route(_, ours), SiteSyncedSettingValue::Route(_, theirs)) => {
             visit("route", &mut (ours, theirs))
         }
-        (SettingValue::DisplayName(_, ours), SettingValue::DisplayName(_, theirs)) => {
-            visit("display_name", &mut (ours, theirs))
-        }
-        (SettingValue::Hold(_, ours), SettingValue::Hold(_, theirs)) => {
+        (
+            SiteSyncedSettingValue::DisplayName(_, ours),
+            SiteSyncedSettingValue::DisplayName(_, theirs),
+        ) => visit("display_name", &mut (ours, theirs)),
+        (SiteSyncedSettingValue::Hold(_, ours), SiteSyncedSettingValue::Hold(_, theirs)) => {
             visit("hold", &mut (ours, theirs))
         }
         // These tombstones are final, so they need no version.
-        (SettingValue::Key(..) | SettingValue::TextKey(..), _) => {}
+        (SiteSyncedSettingValue::Key(..) | SiteSyncedSettingValue::TextKey(..), _) => {}
         // One subject has one kind of setting, so these never occur. A new kind needs a rule above.
         (
-            SettingValue::Tenant(..)
-            | SettingValue::Project(..)
-            | SettingValue::Model { .. }
-            | SettingValue::Deployment(..)
-            | SettingValue::Alias(..)
-            | SettingValue::Filter(..)
-            | SettingValue::Hold(..)
-            | SettingValue::Options(..)
-            | SettingValue::Safeguards(..)
-            | SettingValue::Removal(..)
-            | SettingValue::Carried(..)
-            | SettingValue::Guard(..)
-            | SettingValue::Provider(..)
-            | SettingValue::Route(..)
-            | SettingValue::DisplayName(..)
-            | SettingValue::DeploymentFields { .. }
-            | SettingValue::OptionFields(..),
+            SiteSyncedSettingValue::Tenant(..)
+            | SiteSyncedSettingValue::Project(..)
+            | SiteSyncedSettingValue::Model { .. }
+            | SiteSyncedSettingValue::Deployment(..)
+            | SiteSyncedSettingValue::Alias(..)
+            | SiteSyncedSettingValue::Filter(..)
+            | SiteSyncedSettingValue::Hold(..)
+            | SiteSyncedSettingValue::Options(..)
+            | SiteSyncedSettingValue::Safeguards(..)
+            | SiteSyncedSettingValue::Removal(..)
+            | SiteSyncedSettingValue::Carried(..)
+            | SiteSyncedSettingValue::Guard(..)
+            | SiteSyncedSettingValue::Provider(..)
+            | SiteSyncedSettingValue::Route(..)
+            | SiteSyncedSettingValue::DisplayName(..)
+            | SiteSyncedSettingValue::DeploymentFields { .. }
+            | SiteSyncedSettingValue::OptionFields(..),
             _,
         ) => {}
     }
 }
 
-fn visit_policy_fields(ours: &mut Policy, theirs: &Policy, visit: &mut FieldVisitor<'_>) {
+fn visit_policy_fields(ours: &mut Policy, theirs: &Policy, visit: &mut MergeFieldVisitor<'_>) {
     fields!(visit, ours, theirs, Policy {
         operations, models, networks, expires_ms, calls_per_day, tokens_per_day,
         requests_per_second, burst, concurrent_requests;

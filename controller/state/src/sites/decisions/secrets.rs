@@ -5,13 +5,13 @@
 
 use izar_common::clock::Hlc;
 use izar_common::id::Hash;
-use izar_common::manifest::Manifest;
+use izar_common::manifest::ModelManifest;
 use izar_common::seal::WrappedKey;
 
-use super::{KeyPairSecret, SettingValue, VersionedSetting};
+use super::{KeyPairSecret, SiteSyncedSettingValue, VersionedSetting};
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
-use crate::base::names::{RewrappedKeyId, SettingId, SharedRowId};
+use crate::base::journal::ApplyJournal;
+use crate::base::names::{CrossSiteRowId, RewrappedKeyId, SettingId};
 use crate::cluster::master_keys::ResealedSecret;
 
 impl ReplicatedState {
@@ -20,13 +20,13 @@ impl ReplicatedState {
         let first = SettingId::Carried(RewrappedKeyId::Model(Hash([0; 32])));
         let decisions = self.sites.decisions.range(first..);
         decisions.map_while(|(_, decision)| match &decision.setting {
-            SettingValue::Carried(carried, sealed) => Some((carried, &sealed[..])),
+            SiteSyncedSettingValue::Carried(carried, sealed) => Some((carried, &sealed[..])),
             _ => None,
         })
     }
 
     /// The key of an encrypted model, as it is wrapped now.
-    pub fn model_key(&self, revision: Hash, manifest: &Manifest) -> Option<WrappedKey> {
+    pub fn model_key(&self, revision: Hash, manifest: &ModelManifest) -> Option<WrappedKey> {
         let mut wrapped = manifest.encryption.clone()?;
         if let Some(sealed) = self.carried_key(&RewrappedKeyId::Model(revision)) {
             wrapped.bytes = sealed.to_vec();
@@ -39,14 +39,14 @@ impl ReplicatedState {
     pub fn imported_model_keys(&self) -> impl Iterator<Item = (Hash, &WrappedKey)> {
         let decisions = self.sites.decisions.values();
         decisions.filter_map(|decision| match &decision.setting {
-            SettingValue::Model { model, .. } => {
+            SiteSyncedSettingValue::Model { model, .. } => {
                 Some((model.revision, model.manifest.encryption.as_ref()?))
             }
             _ => None,
         })
     }
 
-    pub(crate) fn reseal_secret(&mut self, step: &mut ApplyStep, resealed: &ResealedSecret) {
+    pub(crate) fn reseal_secret(&mut self, journal: &mut ApplyJournal, resealed: &ResealedSecret) {
         let ResealedSecret {
             subject: setting_id,
             was,
@@ -58,8 +58,8 @@ impl ReplicatedState {
                     && decision.reseal_pair(was, sealed)
                 {
                     self.head.version = self.head.version.max(decision.latest_version());
-                    step.queue_for_partner(SharedRowId::Decision(setting_id.clone()));
-                    self.apply_decision(step, decision);
+                    journal.queue_for_partner(CrossSiteRowId::Decision(setting_id.clone()));
+                    self.apply_decision(journal, decision);
                 }
             }
             SettingId::TextKey(id) => {
@@ -67,18 +67,18 @@ impl ReplicatedState {
                     && key.sealed == *was
                 {
                     key.sealed.clone_from(sealed);
-                    self.record_decision_value(
-                        step,
+                    self.record_setting_value(
+                        journal,
                         setting_id.clone(),
-                        SettingValue::TextKey(*id, Some(key.into())),
+                        SiteSyncedSettingValue::TextKey(*id, Some(key.into())),
                     );
                 }
             }
             SettingId::Carried(carried)
                 if self.carried_key(carried).unwrap_or_default() == &was[..] =>
             {
-                let setting = SettingValue::Carried(carried.clone(), sealed.clone());
-                self.record_decision_value(step, setting_id.clone(), setting);
+                let setting = SiteSyncedSettingValue::Carried(carried.clone(), sealed.clone());
+                self.record_setting_value(journal, setting_id.clone(), setting);
             }
             _ => {}
         }
@@ -87,7 +87,7 @@ impl ReplicatedState {
     pub(super) fn carried_key(&self, carried: &RewrappedKeyId) -> Option<&[u8]> {
         let setting_id = SettingId::Carried(carried.clone());
         match &self.sites.decisions.get(&setting_id)?.setting {
-            SettingValue::Carried(_, sealed) => Some(sealed),
+            SiteSyncedSettingValue::Carried(_, sealed) => Some(sealed),
             _ => None,
         }
     }

@@ -1,7 +1,7 @@
 //! Rules whose exact outcome matters, one at a time.
 
 use izar_common::id::Hash;
-use izar_common::wire::{Tagged, level};
+use izar_common::wire::{Extensible, level};
 
 use super::users::{QUOTA, key};
 use super::*;
@@ -57,7 +57,7 @@ fn a_tenant_that_wins_a_project_name_gets_neither_keys_nor_conversations_of_the_
     world.apply(0, Command::CreateKey(key("p", &lost)));
     let mut opening = world.opening(0, "p");
     opening.tenant = lost.tenant.clone();
-    let context = opening.terms.link.unwrap().context;
+    let context = opening.admission_terms.link.unwrap().context;
     world.begin(0, opening, Command::OpenTurn);
     world.end_turn(0);
     assert!(world.sites[0].state.context(&lost.id, context, 0).is_some());
@@ -101,7 +101,7 @@ fn a_shipment_that_would_leave_a_gap_is_refused() {
     world.apply(0, Command::RevokeKey(name("kept")));
     let (mut shipment, _) = world.sites[0]
         .state
-        .next_shipment(ReplicationFeed::Decisions, 0)
+        .next_shipment(PartnerReplicationFeed::Decisions, 0)
         .unwrap();
     shipment.after += 1;
     assert_eq!(
@@ -116,7 +116,7 @@ fn a_long_conversation_travels_in_several_shipments_however_few_its_bytes() {
     let mut previous: Option<(ContextLink, _)> = None;
     for _ in 0..300 {
         let mut opening = world.opening(0, "kept");
-        let link = opening.terms.link.as_mut().unwrap();
+        let link = opening.admission_terms.link.as_mut().unwrap();
         if let Some((earlier, parent)) = previous {
             *link = ContextLink { parent, ..earlier };
         }
@@ -126,7 +126,7 @@ fn a_long_conversation_travels_in_several_shipments_however_few_its_bytes() {
     }
     let next = world.sites[0]
         .state
-        .next_shipment(ReplicationFeed::Traffic, usize::MAX);
+        .next_shipment(PartnerReplicationFeed::Traffic, usize::MAX);
     assert!(!next.unwrap().0.reaches_head);
 
     world.settle().unwrap();
@@ -154,7 +154,7 @@ fn the_backlog_does_not_grow_with_the_number_of_changes() {
     world.apply(0, Command::Expire);
     // The tenant, and one tally.
     assert_eq!(
-        ReplicationFeed::ALL.map(|feed| world.sites[0].state.unacknowledged_count(feed)),
+        PartnerReplicationFeed::ALL.map(|feed| world.sites[0].state.unacknowledged_count(feed)),
         [1, 1, 0]
     );
 }
@@ -163,7 +163,7 @@ fn the_backlog_does_not_grow_with_the_number_of_changes() {
 fn a_late_acknowledgement_does_not_leave_strict_projects_refused() {
     let world = &mut World::new(0).unwrap();
     world.order(0, SiteCommand::StopWaiting(izar_common::id::TurnId(1)));
-    world.ship(0, ReplicationFeed::Traffic, usize::MAX, 100);
+    world.ship(0, PartnerReplicationFeed::Traffic, usize::MAX, 100);
     world.now_ms += 5000;
     while let Some((to, message)) = world.wire.pop() {
         world.receive(to, message).unwrap();
@@ -221,7 +221,7 @@ fn a_tenant_that_loses_a_project_name_erases_nothing_of_the_winner() {
             crate::ReplicatedState::from_rows(state.site().clone(), state.applied_index(), rows)
                 .unwrap();
         let report = crate::reports::usage_report(
-            &crate::SharedState::new(copy),
+            &crate::SharedReplicatedState::new(copy),
             Some(&won.id),
             &Default::default(),
             0,
@@ -284,10 +284,13 @@ fn a_feature_level_is_used_once_both_sites_have_it() {
             members: vec![name("c1")],
         },
     );
-    assert_eq!(world.sites[0].state.usable_level(), level::FEATURE_LEVEL_1);
+    assert_eq!(
+        world.sites[0].state.shared_feature_level(),
+        level::FEATURE_LEVEL_1
+    );
     world.order(0, SiteCommand::Level(level::NEWEST_FEATURE_LEVEL));
     assert_eq!(
-        world.sites[0].state.usable_level(),
+        world.sites[0].state.shared_feature_level(),
         level::NEWEST_FEATURE_LEVEL
     );
 }
@@ -344,7 +347,7 @@ fn a_shipment_needs_the_level_of_its_rows() {
         world.apply(0, command);
         let (shipment, _) = world.sites[0]
             .state
-            .next_shipment(ReplicationFeed::Decisions, 1 << 20)
+            .next_shipment(PartnerReplicationFeed::Decisions, 1 << 20)
             .unwrap();
         Command::Sites(SiteCommand::Merge(shipment.into())).level()
     });
@@ -357,7 +360,7 @@ fn reseal(world: &mut World, at: usize, setting_id: &SettingId, was: &str, seale
         was: was.into(),
         sealed: sealed.into(),
     };
-    world.apply(at, Command::ResealSecrets(vec![Tagged(resealed)]));
+    world.apply(at, Command::ResealSecrets(vec![Extensible(resealed)]));
 }
 
 #[test]
@@ -395,7 +398,7 @@ fn resealing_at_both_sites_neither_doubles_nor_reorders_nor_revives_secrets() {
 fn a_text_key_that_one_site_reseals_and_the_other_destroys_stays_destroyed() {
     let world = &mut World::new(0).unwrap();
     let id = Hash([1; 32]);
-    let key = audit::AuditTextKey {
+    let key = audit::AuditTextEncryptionKey {
         id,
         tenant: name("erased"),
         project: name("erased"),

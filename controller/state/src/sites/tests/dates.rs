@@ -1,9 +1,9 @@
 //! The simulation with sites that have dates.
 
-use izar_common::wire::{Tagged, level};
+use izar_common::wire::{Extensible, level};
 
 use super::*;
-use crate::site_date::{self, ClockTick, SiteDate};
+use crate::site_date::{self, ReplicatedSiteClock, SiteDateTick};
 
 #[test]
 fn no_interleaving_breaks_an_invariant_while_dates_advance() {
@@ -30,7 +30,7 @@ impl World {
     fn tick(&mut self, elapsed_ms: u64) {
         for at in 0..2 {
             let order = match self.sites[at].state.date() {
-                Some(date) => site_date::SiteDateCommand::Tick(Tagged(ClockTick {
+                Some(date) => site_date::SiteDateCommand::Tick(Extensible(SiteDateTick {
                     version: date.version,
                     elapsed_ms,
                     has_gap: false,
@@ -40,7 +40,7 @@ impl World {
                     self.sites[at].state.head.level = level::FEATURE_LEVEL_3;
                     self.order(at, SiteCommand::Level(level::FEATURE_LEVEL_3));
                     site_date::SiteDateCommand::Begin {
-                        date: Tagged(SiteDate::initial(self.now_ms, u64::MAX)),
+                        date: Extensible(ReplicatedSiteClock::initial(self.now_ms, u64::MAX)),
                         unrecorded: 0,
                     }
                 }

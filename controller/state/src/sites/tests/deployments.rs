@@ -1,15 +1,15 @@
 //! Both sites change one deployment, or what leads to it, during a partition.
 
-use izar_common::manifest::Manifest;
-use izar_common::wire::{Tagged, level};
+use izar_common::manifest::ModelManifest;
+use izar_common::wire::{Extensible, level};
 
 use super::*;
 use crate::deployments::Deployment;
 use crate::deployments::routes::ModelRoute;
 use crate::fixture::{allow_scaling, deployment, limit_answers, manifest, name};
 
-fn other_model() -> Manifest {
-    Manifest {
+fn other_model() -> ModelManifest {
+    ModelManifest {
         name: "other".into(),
         ..manifest()
     }
@@ -23,7 +23,7 @@ fn rolled_back(replicas: u32) -> Deployment {
 }
 
 fn route(is_set: bool) -> Command {
-    let route = is_set.then(|| Tagged(ModelRoute::single_target(name("m"))));
+    let route = is_set.then(|| Extensible(ModelRoute::single_target(name("m"))));
     Command::SetRoute {
         name: name("chat"),
         route,

@@ -3,27 +3,27 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
-use izar_common::id::{ContextId, KeyId, TurnId};
+use izar_common::id::{ApiKeyId, ContextId, TurnId};
 use rand::prelude::*;
 
 use super::World;
 use super::site::Site;
 use super::users::QUOTA;
 use crate::access::keys::{ApiKeyStatus, KeyCredential};
-use crate::base::names::{CalendarDay, SharedRowId};
+use crate::base::names::{CalendarDay, CrossSiteRowId};
 use crate::base::text::SealedTextId;
 use crate::fixture::name;
-use crate::partner::ReplicationFeed;
+use crate::partner::PartnerReplicationFeed;
 use crate::sites::SiteCommand;
-use crate::sites::digest::DigestCutoff;
+use crate::sites::digest::DigestExpiryCutoff;
 use crate::sites::feed::ReplicationBacklog;
 use crate::sites::merge::SiteSharedRow;
 
 /// Something that stays true at its site, and at both once it is reported as replicated.
 #[derive(Debug, Clone)]
 pub enum Fact {
-    Revoked(KeyId),
-    Retired(KeyId, Vec<u8>),
+    Revoked(ApiKeyId),
+    Retired(ApiKeyId, Vec<u8>),
     /// No setting has this value any more.
     Replaced(u32),
     /// The conversation has this turn, perhaps without its text.
@@ -100,7 +100,7 @@ impl World {
                 Fact::Stored(_, turn) => {
                     partner.trail_acknowledged >= *record && !state.is_text_unsent(*turn)
                 }
-                _ => state.unacknowledged_count(ReplicationFeed::Decisions) == 0,
+                _ => state.unacknowledged_count(PartnerReplicationFeed::Decisions) == 0,
             };
             self.confirmed.extend(
                 unconfirmed
@@ -184,7 +184,7 @@ impl World {
         let may_need_repair = self.has_wrong_clocks || self.differ_in_expired_turns();
         self.check_equal(!may_need_repair)?;
         for at in 0..2 {
-            let cutoff = DigestCutoff {
+            let cutoff = DigestExpiryCutoff {
                 expires_ms: self.now_ms,
                 day: CalendarDay(0),
             };
@@ -219,7 +219,7 @@ impl World {
                 .filter(|name| !rows[at].contains_key(*name));
             have_expired.extend(lacking.map(|name| {
                 match name {
-                    SharedRowId::Exchange(.., turn) => site
+                    CrossSiteRowId::Exchange(.., turn) => site
                         .disk
                         .former_texts
                         .contains(&SealedTextId::exchange(*turn)),
@@ -251,7 +251,7 @@ impl World {
         &self,
         site: &Site,
         with_brief: bool,
-    ) -> BTreeMap<SharedRowId, Option<SiteSharedRow>> {
+    ) -> BTreeMap<CrossSiteRowId, Option<SiteSharedRow>> {
         let living = |name| match site.state.shared_row(&name)? {
             SiteSharedRow::Exchange(exchange, _) => (exchange.expires_ms > self.now_ms
                 && (with_brief || exchange.project.as_str() != "brief"))

@@ -20,7 +20,7 @@ fn a_shipment_from_before_the_displacement_does_not_stop_the_feed() -> Result<()
     let mut late = Vec::new();
     for _ in 0..3 {
         world.spend(1);
-        world.ship(1, ReplicationFeed::Traffic, usize::MAX, 100);
+        world.ship(1, PartnerReplicationFeed::Traffic, usize::MAX, 100);
         late.append(&mut world.wire);
         world.settle()?;
     }

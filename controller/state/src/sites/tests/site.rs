@@ -71,8 +71,8 @@ impl Site {
         let batch = CommandBatch {
             origin: self.origin(),
             seq: index,
-            floor: index,
-            at: Hlc::from_ms(clock_ms),
+            oldest_in_flight_seq: index,
+            proposed_at: Hlc::from_ms(clock_ms),
             commands: vec![command],
         };
         let mut applied = self.state.apply(index, &batch);
@@ -117,7 +117,7 @@ impl Site {
     }
 
     pub fn restore(&mut self, random: &mut SmallRng, partner: &SiteId) {
-        let incarnation = self.state.incarnation() + 1;
+        let incarnation = self.state.life_number() + 1;
         self.disk = self.backups.choose(random).unwrap().clone();
         self.load();
         self.state.expect_partner(partner);
@@ -140,7 +140,7 @@ impl Site {
     fn record(&mut self, records: &trail::AuditFrameBuffer) {
         for (offset, place) in records.locations() {
             let bytes = &records.bytes()[offset..place.end];
-            let frame = trail::AuditFrame { bytes, offset };
+            let frame = trail::AuditRecordFrame { bytes, offset };
             if frame.is_envelope()
                 && let AuditEvent::Envelope { life, frames } = frame.record().unwrap().what
             {

@@ -1,7 +1,7 @@
 //! What simulated operators and clients do.
 
 use izar_common::id::{ContextId, Hash, ProjectId, TurnId};
-use izar_common::wire::{Tagged, level};
+use izar_common::wire::{Extensible, level};
 use rand::prelude::*;
 
 use super::invariants::Fact;
@@ -150,13 +150,13 @@ impl World {
                     checks_answers: true,
                     fails_open: false,
                 };
-                let guard = is_set.then_some(Tagged(guard));
+                let guard = is_set.then_some(Extensible(guard));
                 Command::SetGuard { project, guard }
             }
             1 => Command::SetProviderAccess {
                 project,
                 provider: "far".into(),
-                access: is_set.then_some(Tagged(ProviderAccess { documents: true })),
+                access: is_set.then_some(Extensible(ProviderAccess { documents: true })),
             },
             2 if is_set => Command::PutFilter(ProjectWordList::new(
                 project,
@@ -165,7 +165,7 @@ impl World {
             2 => Command::RemoveFilter(project),
             3 | 4 => Command::SetRoute {
                 name: name("chat"),
-                route: is_set.then(|| Tagged(ModelRoute::single_target(id))),
+                route: is_set.then(|| Extensible(ModelRoute::single_target(id))),
             },
             5 => {
                 let was = state.config.options_of(&id);
@@ -179,7 +179,7 @@ impl World {
             }
             _ => {
                 // Only then does scaling bring back no value that the other site has replaced.
-                let is_apart = state.usable_level() >= level::FEATURE_LEVEL_4
+                let is_apart = state.shared_feature_level() >= level::FEATURE_LEVEL_4
                     && state
                         .removed_but_served_deployments()
                         .all(|kept| *kept != id);
@@ -314,7 +314,7 @@ impl World {
                 branches: random.random(),
             },
         };
-        let terms = AdmissionTerms {
+        let admission_terms = AdmissionTerms {
             day: CalendarDay((now_ms / DAY_MS) as u32),
             day_began_ms: now_ms / DAY_MS * DAY_MS,
             tokens: 7,
@@ -332,9 +332,9 @@ impl World {
             max_tokens: 4,
             stream: true,
             origin: site.origin(),
-            once: None,
+            idempotency: None,
             provisional: false,
-            terms,
+            admission_terms,
             details: Default::default(),
         }
     }
@@ -345,13 +345,13 @@ impl World {
         let number: u8 = self.random.random_range(0..20);
         match self.random.random_range(0..8) {
             0 => {
-                opening.once = Some(IdempotencyHashes {
-                    name: Hash([number; 32]),
+                opening.idempotency = Some(IdempotencyHashes {
+                    key_hash: Hash([number; 32]),
                     request: Hash([0; 32]),
                 })
             }
             1 => {
-                opening.terms.nonce = Some(RequestNonce {
+                opening.admission_terms.nonce = Some(RequestNonce {
                     signed_ms: self.clock_ms(at),
                     digest: number.into(),
                 })
@@ -374,7 +374,7 @@ impl World {
     pub fn continue_turn(&mut self, at: usize) {
         if let Some(mut opening) = self.sites[1 - at].running.choose(&mut self.random).cloned() {
             opening.origin = self.sites[at].origin();
-            opening.terms.nonce = None;
+            opening.admission_terms.nonce = None;
             self.begin(at, opening, Command::AdoptTurn);
         }
     }
@@ -388,15 +388,18 @@ impl World {
     ) -> bool {
         let is_recorded = |world: &Self| world.sites[at].state.is_own_turn(&opening.turn);
         let was_recorded = is_recorded(self);
-        if let CommandReply::Rejected(CommandRejection::Quota(QuotaExceeded::Share(need))) =
-            self.apply(at, command(opening.clone()))
+        if let CommandReply::Rejected(CommandRejection::Quota(QuotaExceeded::Share(
+            transfer_request,
+        ))) = self.apply(at, command(opening.clone()))
         {
-            self.wire
-                .push((1 - at, Message::Order(SiteCommand::HandOver(*need))));
+            self.wire.push((
+                1 - at,
+                Message::Order(SiteCommand::HandOver(*transfer_request)),
+            ));
         }
         let is_new = !was_recorded && is_recorded(self);
         if is_new {
-            *self.calls.entry(opening.terms.day).or_default() +=
+            *self.calls.entry(opening.admission_terms.day).or_default() +=
                 u64::from(opening.project.as_str() == "quota");
             self.sites[at].running.push(opening);
         }
@@ -411,10 +414,11 @@ impl World {
         let TurnOpening {
             turn,
             project,
-            terms,
+            admission_terms,
             ..
         } = running.swap_remove(which);
-        let (Some(link), Command::CloseTurn { outcome, .. }) = (terms.link, close_turn(turn.0))
+        let (Some(link), Command::CloseTurn { outcome, .. }) =
+            (admission_terms.link, close_turn(turn.0))
         else {
             return drop(self.apply(at, close_turn(turn.0)));
         };

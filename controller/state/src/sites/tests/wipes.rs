@@ -12,7 +12,7 @@ use super::site::Site;
 use super::users::key;
 use super::{DAY_MS, World};
 use crate::access::tenants::{Project, Tenant};
-use crate::audit::{self, AuditTextKey};
+use crate::audit::{self, AuditTextEncryptionKey};
 use crate::base::journal::CommandReply;
 use crate::base::names::ContextLink;
 use crate::base::rejection::CrossSiteRejection;
@@ -20,7 +20,7 @@ use crate::base::text::SealedTextId;
 use crate::command::{self, Command};
 use crate::erasures::ErasureRecord;
 use crate::fixture::{close_turn, name};
-use crate::items::{self, ItemKind, ItemPart, ProjectItem};
+use crate::items::{self, ItemKind, ProjectItem, ProjectItemPart};
 use crate::retention;
 use crate::sites::SiteCommand;
 
@@ -48,7 +48,7 @@ struct Thing {
 #[derive(Debug)]
 enum What {
     Turn(ContextId, TurnId),
-    File(Box<ItemPart>),
+    File(Box<ProjectItemPart>),
     TextKey(Hash),
 }
 
@@ -123,8 +123,8 @@ impl Ward {
     /// Raises the level of a new life, and repeats its list.
     fn follow_life(&mut self, world: &mut World, at: usize) {
         let (known, list) = &mut self.lists[at];
-        let life = world.sites[at].state.incarnation();
-        if std::mem::replace(known, life) == life {
+        let life_number = world.sites[at].state.life_number();
+        if std::mem::replace(known, life_number) == life_number {
             return;
         }
         world.sites[at].state.head.level = level::FEATURE_LEVEL_3;
@@ -171,7 +171,7 @@ impl Ward {
         {
             world.apply(
                 at,
-                command::import_part(&thing.after, ItemPart::clone(part), vec![1]),
+                command::import_part(&thing.after, ProjectItemPart::clone(part), vec![1]),
             );
         }
     }
@@ -214,8 +214,8 @@ impl Thing {
 
 /// Creates the tenant, the project and a key, unless the site has that key. Returns its name.
 fn furnish(world: &mut World, at: usize, project: &ProjectId) -> String {
-    let life = world.sites[at].state.incarnation();
-    let key_name = format!("{project}-{at}-{life}");
+    let life_number = world.sites[at].state.life_number();
+    let key_name = format!("{project}-{at}-{life_number}");
     if !world.sites[at].config.keys.contains_key(key_name.as_str()) {
         let project = Project::new(project.clone(), tenant());
         let tenant = Tenant {
@@ -239,7 +239,7 @@ fn turn(
 ) -> Option<(What, Command)> {
     let mut opening = world.opening(at, project.as_str());
     let continued = opening
-        .terms
+        .admission_terms
         .link
         .filter(|link| link.parent.is_some() && world.random.random());
     let link = continued.unwrap_or(ContextLink {
@@ -250,7 +250,7 @@ fn turn(
     opening.turn = turn;
     opening.tenant = tenant();
     opening.key = name(key);
-    opening.terms.link = Some(link);
+    opening.admission_terms.link = Some(link);
     if world.apply(at, Command::OpenTurn(opening))
         == CommandReply::Rejected(CrossSiteRejection::CatchingUp.into())
     {
@@ -282,7 +282,7 @@ fn file(site: &Site, project: &ProjectId, key: &str, id: TurnId) -> (What, Comma
         parts: 1,
         bytes: 0,
     };
-    let part = ItemPart {
+    let part = ProjectItemPart {
         item,
         index: 0,
         bytes: 1,
@@ -295,7 +295,7 @@ fn file(site: &Site, project: &ProjectId, key: &str, id: TurnId) -> (What, Comma
 }
 
 fn text_key(project: &ProjectId, id: Hash, created_ms: u64) -> (What, Command) {
-    let key = AuditTextKey {
+    let key = AuditTextEncryptionKey {
         id,
         tenant: tenant(),
         project: project.clone(),

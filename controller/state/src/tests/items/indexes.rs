@@ -8,7 +8,7 @@ use rand::seq::SliceRandom;
 use super::*;
 use crate::items::PaginationWindow;
 use crate::items::knowledge_bases::{ChangeLogCursor, DocumentStatus, KnowledgeBaseChange};
-use crate::items::tags::{FileSearchTag, LabelTags};
+use crate::items::tags::{FileLookupTag, FileSearchTags};
 
 const STORE: u128 = 1;
 
@@ -236,15 +236,15 @@ fn a_file_is_a_candidate_until_it_has_tags_under_the_current_key() {
         (2..=7).map(|file| put(file, FILE, &[])).collect(),
     );
     let tag = |file, key, purpose| {
-        let tags = LabelTags {
+        let tags = FileSearchTags {
             key,
             purpose,
-            ..LabelTags::empty_for(&part(file, FILE, &[], (0, 1)).item)
+            ..FileSearchTags::empty_for(&part(file, FILE, &[], (0, 1)).item)
         };
-        Command::Items(ItemCommand::Tag(vec![Tagged(tags)]))
+        Command::Items(ItemCommand::Tag(vec![Extensible(tags)]))
     };
     let candidates = |state: &ReplicatedState| {
-        listed(|window| state.tagged_page(&project, 2, FileSearchTag::Purpose(8), window))
+        listed(|window| state.tagged_page(&project, 2, FileLookupTag::Purpose(8), window))
     };
     apply(
         &mut state,
@@ -272,7 +272,8 @@ fn a_file_is_a_candidate_until_it_has_tags_under_the_current_key() {
     for state in [&state, &rebuilt(&state)] {
         assert_eq!(candidates(state), [2, 5]);
         assert!(state.untagged_projects(2).is_empty());
-        let rows = izar_tables::TableKey::row::<crate::items::tags::LabelTagsRow>().prefix_range();
+        let rows = izar_tables::EncodedTableKey::row::<crate::items::tags::FileSearchTagsRow>()
+            .prefix_range();
         assert_eq!(state.bulk.entries(rows).count(), 5);
     }
 }
@@ -283,13 +284,13 @@ fn an_attribute_finds_a_file_while_any_of_its_documents_may_have_it() {
     let mut state = with_store();
     let project = store().project;
     let tag = |item, attributes: &[u64]| {
-        Command::Items(ItemCommand::Tag(vec![Tagged(LabelTags {
+        Command::Items(ItemCommand::Tag(vec![Extensible(FileSearchTags {
             key: 1,
             attributes: attributes.to_vec(),
-            ..LabelTags::empty_for(&part(item, FILE, &[], (0, 1)).item)
+            ..FileSearchTags::empty_for(&part(item, FILE, &[], (0, 1)).item)
         })]))
     };
-    let wanted = FileSearchTag::Attribute(id(STORE), 8);
+    let wanted = FileLookupTag::Attribute(id(STORE), 8);
     let candidates =
         |state: &ReplicatedState| listed(|window| state.tagged_page(&project, 1, wanted, window));
 

@@ -9,18 +9,18 @@ use std::collections::BTreeMap;
 use izar_common::blob;
 use izar_common::id::ProjectId;
 use izar_common::wire::{self, WireMessage};
-use izar_tables::TableKey;
+use izar_tables::EncodedTableKey;
 use izar_tables::sums::{DigestBucket, DigestRowCategory};
 use serde::{Deserialize, Serialize};
 
 use super::{DailyUsageTally, UsageCounts};
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
-use crate::base::names::{CalendarDay, CalendarMonth, MonthlyUsageId, SharedRowId};
+use crate::base::journal::ApplyJournal;
+use crate::base::names::{CalendarDay, CalendarMonth, CrossSiteRowId, MonthlyUsageId};
 use crate::base::rows::{self, ReplicatedRow};
 
 /// Tallies that are archived for each new one. So an excess shrinks, but no log entry moves a whole day.
-const TALLIES_ARCHIVED_PER_INSERT: usize = 2;
+const USAGE_TALLIES_ARCHIVED_PER_INSERT: usize = 2;
 
 /// The tallies of one key, model and life in one month. Like [`DailyUsageTally`], it can never gain a field.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +51,7 @@ impl MonthlyUsageId {
         DigestRowCategory::Contexts.bucket_by_name(self)
     }
 
-    fn key(&self) -> TableKey {
+    fn key(&self) -> EncodedTableKey {
         let (key, model, life) = &self.line;
         sheet_prefix(self.month, Some(&self.project))
             .name(self.tenant.as_str())
@@ -65,7 +65,7 @@ impl ReplicatedState {
     /// The months that have sheets, oldest first.
     pub(crate) fn archived_months(&self) -> impl Iterator<Item = CalendarMonth> {
         let first_from = |month| {
-            let range = TableKey::row::<MonthlyUsageSheet>()
+            let range = EncodedTableKey::row::<MonthlyUsageSheet>()
                 .prefix_range()
                 .from(sheet_prefix(month, None));
             let first: Option<MonthlyUsageSheet> = self.bulk.rows(range).next();
@@ -90,27 +90,31 @@ impl ReplicatedState {
     }
 
     /// Merges a sheet from the other site, and sends back what that site lacks.
-    pub(crate) fn merge_sheet(&mut self, step: &mut ApplyStep, theirs: &MonthlyUsageSheet) {
-        if self.store_sheet(step, theirs.clone()) != *theirs {
-            step.queue_for_partner(theirs);
+    pub(crate) fn merge_sheet(&mut self, journal: &mut ApplyJournal, theirs: &MonthlyUsageSheet) {
+        if self.store_sheet(journal, theirs.clone()) != *theirs {
+            journal.queue_for_partner(theirs);
         }
     }
 
     /// Moves a few tallies to their sheets if memory is full, but none of `day_in_use`.
-    pub(super) fn archive_oldest_tallies(&mut self, step: &mut ApplyStep, day_in_use: CalendarDay) {
+    pub(super) fn archive_oldest_tallies(
+        &mut self,
+        journal: &mut ApplyJournal,
+        day_in_use: CalendarDay,
+    ) {
         let capacity = if cfg!(feature = "small-ledger") {
             8
         } else {
             self.ledger.capacity
         };
-        for _ in 0..TALLIES_ARCHIVED_PER_INSERT {
+        for _ in 0..USAGE_TALLIES_ARCHIVED_PER_INSERT {
             if self.ledger.tally_count() >= capacity
                 && let Some(tally) = self.ledger.pop_oldest(day_in_use)
             {
-                step.delete(&tally);
-                step.unqueue_for_partner(&tally);
-                let sheet = self.store_sheet(step, MonthlyUsageSheet::from(&tally));
-                step.queue_for_partner(&sheet);
+                journal.delete(&tally);
+                journal.unqueue_for_partner(&tally);
+                let sheet = self.store_sheet(journal, MonthlyUsageSheet::from(&tally));
+                journal.queue_for_partner(&sheet);
             }
         }
     }
@@ -129,7 +133,7 @@ impl ReplicatedState {
     /// Merges a sheet into the stored one, and returns the result.
     fn store_sheet(
         &mut self,
-        step: &mut ApplyStep,
+        journal: &mut ApplyJournal,
         mut sheet: MonthlyUsageSheet,
     ) -> MonthlyUsageSheet {
         if let Some(old) = self.usage_sheet(&sheet.name) {
@@ -140,13 +144,13 @@ impl ReplicatedState {
             self.bulk.toggle_digest_hash(old.digest_term());
         }
         self.bulk.toggle_digest_hash(sheet.digest_term());
-        self.bulk.save(step, &sheet);
+        self.bulk.save(journal, &sheet);
         sheet
     }
 }
 
-fn sheet_prefix(month: CalendarMonth, project: Option<&ProjectId>) -> TableKey {
-    let key = TableKey::row::<MonthlyUsageSheet>().bytes(&month.0.to_be_bytes());
+fn sheet_prefix(month: CalendarMonth, project: Option<&ProjectId>) -> EncodedTableKey {
+    let key = EncodedTableKey::row::<MonthlyUsageSheet>().bytes(&month.0.to_be_bytes());
     match project {
         Some(project) => key.name(project.as_str()),
         None => key,
@@ -167,7 +171,7 @@ impl From<&DailyUsageTally> for MonthlyUsageSheet {
     }
 }
 
-impl From<&MonthlyUsageSheet> for SharedRowId {
+impl From<&MonthlyUsageSheet> for CrossSiteRowId {
     fn from(sheet: &MonthlyUsageSheet) -> Self {
         Self::Sheet(sheet.name.clone())
     }

@@ -3,13 +3,13 @@
 //! Below feature level 3, old days are dropped without a trace. Whether that has happened is inferred from what is
 //! left, and the result is stored when the level rises.
 
-use izar_common::wire::{Tagged, WireMessage, level};
+use izar_common::wire::{Extensible, WireMessage, level};
 use serde::{Deserialize, Serialize};
 
 use super::MIN_USAGE_DAYS_IN_MEMORY;
 use crate::ReplicatedState;
-use crate::base::journal::ApplyStep;
-use crate::base::names::{CalendarDay, SharedRowId};
+use crate::base::journal::ApplyJournal;
+use crate::base::names::{CalendarDay, CrossSiteRowId};
 use crate::base::rows::{self, ReplicatedRow};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ pub(crate) struct LostUsagePeriods {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct LostUsageRow(Tagged<LostUsagePeriods>);
+pub(crate) struct LostUsageRow(Extensible<LostUsagePeriods>);
 
 impl ReplicatedState {
     /// The last day that may have been dropped.
@@ -53,34 +53,34 @@ impl ReplicatedState {
         Some(CalendarDay(first.0.saturating_sub(1)))
     }
 
-    pub(crate) fn record_dropped_through(&mut self, step: &mut ApplyStep, day: CalendarDay) {
+    pub(crate) fn record_dropped_through(&mut self, journal: &mut ApplyJournal, day: CalendarDay) {
         let gaps = &mut self.ledger.gaps;
         if gaps.dropped_through < Some(day) {
             gaps.dropped_through = Some(day);
-            step.save(&LostUsageRow(Tagged(gaps.clone())));
-            step.queue_for_partner(SharedRowId::DroppedDays);
+            journal.save(&LostUsageRow(Extensible(gaps.clone())));
+            journal.queue_for_partner(CrossSiteRowId::DroppedDays);
         }
     }
 
-    /// Notes that the usage since this step's time is lost, unless a partner can bring it back.
-    pub(crate) fn begin_usage_gap(&mut self, step: &mut ApplyStep) {
+    /// Notes that the usage since this batch's time is lost, unless a partner can bring it back.
+    pub(crate) fn begin_usage_gap(&mut self, journal: &mut ApplyJournal) {
         let is_alone = self.partner().is_none() || self.is_partner_lost();
         if is_alone && self.level() >= level::FEATURE_LEVEL_3 {
-            self.end_usage_gap(step);
+            self.end_usage_gap(journal);
             self.ledger
                 .gaps
                 .restores
-                .push((step.proposed_at.ms(), None));
-            step.save(&LostUsageRow(Tagged(self.ledger.gaps.clone())));
+                .push((journal.proposed_at.ms(), None));
+            journal.save(&LostUsageRow(Extensible(self.ledger.gaps.clone())));
         }
     }
 
     /// Notes that a restored site runs again.
-    pub(crate) fn end_usage_gap(&mut self, step: &mut ApplyStep) {
+    pub(crate) fn end_usage_gap(&mut self, journal: &mut ApplyJournal) {
         let gaps = &mut self.ledger.gaps;
         if let Some((from_ms, until_ms @ None)) = gaps.restores.last_mut() {
-            *until_ms = Some(step.proposed_at.ms().max(*from_ms));
-            step.save(&LostUsageRow(Tagged(gaps.clone())));
+            *until_ms = Some(journal.proposed_at.ms().max(*from_ms));
+            journal.save(&LostUsageRow(Extensible(gaps.clone())));
         }
     }
 }
@@ -99,7 +99,7 @@ impl ReplicatedRow for LostUsageRow {
 
     fn for_each_row(state: &ReplicatedState, visit: &mut dyn FnMut(&Self)) {
         if state.ledger.gaps != LostUsagePeriods::default() {
-            visit(&Self(Tagged(state.ledger.gaps.clone())));
+            visit(&Self(Extensible(state.ledger.gaps.clone())));
         }
     }
 

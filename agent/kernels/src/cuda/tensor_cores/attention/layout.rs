@@ -7,7 +7,7 @@
 pub const MAX_WARP_KEY_DIM: usize = 144;
 pub const MAX_WARP_VALUE_DIM: usize = 128;
 /// The consecutive keys that go to the same KV split. `attention.cu` gets it as a macro of this name.
-pub const CHUNK: usize = 128;
+pub const KV_SPLIT_CHUNK_KEYS: usize = 128;
 /// With fewer, tiles could not be cut finely enough to fill a wave.
 const MIN_KV_SPLITS: usize = 8;
 
@@ -62,7 +62,11 @@ impl FlashAttentionTiling {
             tile_heads,
             task_blocks,
             // The lists of sparse attention are short.
-            chunk_keys: if is_sparse { CHUNK / 2 } else { CHUNK },
+            chunk_keys: if is_sparse {
+                KV_SPLIT_CHUNK_KEYS / 2
+            } else {
+                KV_SPLIT_CHUNK_KEYS
+            },
             kv_splits: waves * sm_count / task_blocks,
         }
     }

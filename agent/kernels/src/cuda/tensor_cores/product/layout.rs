@@ -7,22 +7,22 @@
 //!
 //! This file needs only `std`, because `tests/gpu/machine_code` compiles it alone.
 
-use super::SM_COUNT;
+use super::ASSUMED_SM_COUNT;
 
 /// The outputs of a column: the N of a thread block's tile.
 pub const MATMUL_TILE_OUTPUTS: usize = 128;
 /// A shorter K split would write about as much as it reads.
-const MIN_SPLIT_K_INPUTS: usize = 256;
+const MIN_INPUTS_PER_K_SPLIT: usize = 256;
 /// The share of the SMs' time that a grid should use.
 const MIN_SM_UTILIZATION: f32 = 0.85;
 /// Any grid of 551 blocks is balanced. The rest allows for experts that get fewer tiles than expected.
-const ALWAYS_BALANCED_GRID_SIZE: usize = 8 * SM_COUNT;
+const MIN_ALWAYS_BALANCED_GRID_BLOCKS: usize = 8 * ASSUMED_SM_COUNT;
 /// Smaller tiles would read the weights too often for the sake of balance.
-const MIN_HALVED_TILE_ROWS: usize = 16;
+const MIN_BALANCED_TILE_ROWS: usize = 16;
 
 /// A matrix, or a stack of them.
 #[derive(Debug, Clone, Copy)]
-pub struct MatmulShape {
+pub struct MatmulWeightShape {
     pub outputs: usize,
     pub inputs: usize,
     /// The bits of a weight.
@@ -44,7 +44,7 @@ pub struct SplitKLayout {
     pub whole_columns: usize,
 }
 
-impl MatmulShape {
+impl MatmulWeightShape {
     /// The smallest tile that holds these rows, if there is one. Quantized weights need more of the input in a stage,
     /// which leaves shared memory for fewer rows.
     pub fn fitting_tile(self, rows: usize) -> usize {
@@ -69,7 +69,7 @@ impl MatmulShape {
             self.layout(tiles).balance(tiles) >= MIN_SM_UTILIZATION
         };
         std::iter::successors(Some(largest), |tile| Some(tile / 2))
-            .take_while(|tile| *tile >= MIN_HALVED_TILE_ROWS)
+            .take_while(|tile| *tile >= MIN_BALANCED_TILE_ROWS)
             .find(is_balanced)
             .unwrap_or(largest)
     }
@@ -80,7 +80,7 @@ impl MatmulShape {
         smallest
             .with_most_whole_columns(tiles)
             .unwrap_or(SplitKLayout {
-                whole_columns: if smallest.columns * tiles >= SM_COUNT {
+                whole_columns: if smallest.columns * tiles >= ASSUMED_SM_COUNT {
                     smallest.columns
                 } else {
                     smallest.whole_columns
@@ -92,7 +92,7 @@ impl MatmulShape {
     /// The layout for experts, where only the GPU knows how many tiles have rows.
     pub fn layout_for_about(self, tiles: usize) -> SplitKLayout {
         let mut layout = self.single_token_layout();
-        if layout.columns * tiles >= ALWAYS_BALANCED_GRID_SIZE {
+        if layout.columns * tiles >= MIN_ALWAYS_BALANCED_GRID_BLOCKS {
             layout.whole_columns = layout.columns;
         }
         layout
@@ -108,7 +108,7 @@ impl MatmulShape {
             whole_columns: 0,
         };
         let mut best = (with(1), 0.0);
-        for layout in (1..=self.inputs / MIN_SPLIT_K_INPUTS).map(with) {
+        for layout in (1..=self.inputs / MIN_INPUTS_PER_K_SPLIT).map(with) {
             let balance = layout.balance(self.matrices);
             if balance > best.1 {
                 best = (layout, balance);
@@ -152,9 +152,10 @@ impl SplitKLayout {
     /// do while the busiest one runs. Blocks go round-robin to the SMs, whole ones first.
     pub fn balance(self, tiles: usize) -> f32 {
         let blocks = tiles * self.blocks();
-        let waves = blocks.div_ceil(SM_COUNT);
-        let longest = waves + (tiles * self.whole_columns).div_ceil(SM_COUNT) * (self.k_splits - 1);
-        let share = |used: usize, per_sm: usize| used as f32 / (SM_COUNT * per_sm) as f32;
+        let waves = blocks.div_ceil(ASSUMED_SM_COUNT);
+        let longest =
+            waves + (tiles * self.whole_columns).div_ceil(ASSUMED_SM_COUNT) * (self.k_splits - 1);
+        let share = |used: usize, per_sm: usize| used as f32 / (ASSUMED_SM_COUNT * per_sm) as f32;
         share(blocks, waves).min(share(tiles * self.columns * self.k_splits, longest))
     }
 
@@ -187,9 +188,9 @@ mod tests {
     #[test]
     fn every_batch_has_the_same_splits_and_a_balanced_grid() {
         for columns in 1..=600 {
-            let shape = MatmulShape {
+            let shape = MatmulWeightShape {
                 outputs: columns * MATMUL_TILE_OUTPUTS,
-                inputs: SM_COUNT * MIN_SPLIT_K_INPUTS,
+                inputs: ASSUMED_SM_COUNT * MIN_INPUTS_PER_K_SPLIT,
                 bits: 16,
                 group: 32,
                 matrices: 1,

@@ -2,7 +2,7 @@
 
 use super::{CheckpointLayout, DecoderArchitecture, ModelFamily};
 use crate::model::Error;
-use crate::model::config::keys::ConfigKeys;
+use crate::model::config::keys::TrackedConfigObject;
 use crate::model::config::reader::{ConfigReader, GGUF_GATING_SIGMOID, GGUF_GATING_SOFTMAX};
 use crate::model::config::{AttentionSpec, FeedForwardSpec, MlaSpec, MoeSpec, RouterScoring};
 
@@ -86,13 +86,13 @@ pub(super) fn dense_then_moe(
 }
 
 /// In GGUF, only the way experts are scored distinguishes V2 and V3.
-fn has_sigmoid(keys: &ConfigKeys<'_>) -> bool {
+fn has_sigmoid(keys: &TrackedConfigObject<'_>) -> bool {
     keys.get("expert_gating_func")
         .is_some_and(|gating| *gating == GGUF_GATING_SIGMOID)
 }
 
 fn json_attention(
-    keys: &ConfigKeys<'_>,
+    keys: &TrackedConfigObject<'_>,
     version: DeepSeekVersion,
     heads: usize,
 ) -> Result<AttentionSpec, Error> {
@@ -116,7 +116,7 @@ fn json_attention(
 
 /// Source: transformers, `modeling_deepseek_v2.py` and `modeling_deepseek_v3.py`.
 pub(super) fn json_experts(
-    keys: &ConfigKeys<'_>,
+    keys: &TrackedConfigObject<'_>,
     version: DeepSeekVersion,
 ) -> Result<MoeSpec, Error> {
     keys.allow_only("moe_layer_freq", 1)?;
@@ -174,7 +174,7 @@ pub(super) fn json_experts(
 
 /// Newer files describe the KV cache (one head as wide as the latent vector and the RoPE part) and store the sizes of
 /// the real heads under keys that end in `_mla`. Older files describe the real heads.
-fn gguf_attention(keys: &ConfigKeys<'_>, heads: usize) -> Result<AttentionSpec, Error> {
+fn gguf_attention(keys: &TrackedConfigObject<'_>, heads: usize) -> Result<AttentionSpec, Error> {
     let kv_lora_rank = keys.size("attention.kv_lora_rank")?;
     let rope_dim = keys.size("rope.dimension_count")?;
     let query_dim = match keys.optional_size("attention.key_length_mla")? {
@@ -205,7 +205,10 @@ fn gguf_attention(keys: &ConfigKeys<'_>, heads: usize) -> Result<AttentionSpec, 
     }))
 }
 
-fn gguf_experts(keys: &ConfigKeys<'_>, version: DeepSeekVersion) -> Result<MoeSpec, Error> {
+fn gguf_experts(
+    keys: &TrackedConfigObject<'_>,
+    version: DeepSeekVersion,
+) -> Result<MoeSpec, Error> {
     let (scoring, normalized) = match version {
         DeepSeekVersion::V3 => (
             RouterScoring::Sigmoid,

@@ -4,7 +4,7 @@
 use super::deepseek::{self, DEEPSEEK_V2};
 use super::{CheckpointLayout, DecoderArchitecture, ModelFamily};
 use crate::model::Error;
-use crate::model::config::keys::ConfigKeys;
+use crate::model::config::keys::TrackedConfigObject;
 use crate::model::config::reader::ConfigReader;
 
 pub const DEEPSEEK_OCR2: ModelFamily = ModelFamily {
@@ -20,7 +20,7 @@ pub const DEEPSEEK_OCR2: ModelFamily = ModelFamily {
 };
 
 /// The vendor's `config.json` has the `model_type` of an older family, with other vision layers.
-pub(in crate::model) fn is_vendor_config(keys: &ConfigKeys<'_>) -> bool {
+pub(in crate::model) fn is_vendor_config(keys: &TrackedConfigObject<'_>) -> bool {
     let vision = keys.get("vision_config");
     vision.is_some_and(|vision| vision["width"]["qwen2-0-5b"].is_object())
 }

@@ -44,7 +44,7 @@ const V4_CHECKPOINT_LAYOUT: CheckpointLayout = CheckpointLayout {
 };
 
 /// In V4, layers with this ratio have an indexer and overlapping groups.
-const SPARSE_COMPRESSION_RATIO: usize = 4;
+const INDEXER_LAYER_COMPRESSION_RATIO: usize = 4;
 /// GGUF's number for [`RouterScoring::SqrtSoftplus`].
 const GGUF_GATING_SQRT_SOFTPLUS: usize = 4;
 
@@ -156,8 +156,8 @@ fn v4_compression(reader: &ConfigReader<'_>) -> Result<Vec<KvCompressionSpec>, E
     let layer = |ratio| KvCompressionSpec {
         ratio,
         compresses: ratio > 0,
-        selects: ratio == SPARSE_COMPRESSION_RATIO,
-        overlaps: ratio == SPARSE_COMPRESSION_RATIO,
+        selects: ratio == INDEXER_LAYER_COMPRESSION_RATIO,
+        overlaps: ratio == INDEXER_LAYER_COMPRESSION_RATIO,
     };
     Ok(compression_ratios(reader)?.into_iter().map(layer).collect())
 }

@@ -43,7 +43,7 @@ fn read(reader: &ConfigReader<'_>) -> Result<DecoderArchitecture, Error> {
 /// Which layers have no indexer. A list overrides a pattern, and that overrides a frequency.
 fn shared_indexer_layers(reader: &ConfigReader<'_>) -> Result<Vec<bool>, Error> {
     const TOP_K_PATTERN_KEY: &str = "index_topk_pattern";
-    const TOP_K_OFFSET_KEY: &str = "index_skip_topk_offset";
+    const INDEXER_SKIP_OFFSET_KEY: &str = "index_skip_topk_offset";
     let keys = reader.keys;
     let listed = reader.layer_kinds("indexer_types", ["full", "shared"])?;
     let pattern = match keys.get(TOP_K_PATTERN_KEY) {
@@ -52,8 +52,8 @@ fn shared_indexer_layers(reader: &ConfigReader<'_>) -> Result<Vec<bool>, Error> 
     };
     let interval = keys.size_or_zero("index_topk_freq")?.max(1);
     let offset = keys
-        .get(TOP_K_OFFSET_KEY)
-        .map_or(Ok(2), |_| keys.size_or_zero(TOP_K_OFFSET_KEY))?;
+        .get(INDEXER_SKIP_OFFSET_KEY)
+        .map_or(Ok(2), |_| keys.size_or_zero(INDEXER_SKIP_OFFSET_KEY))?;
     let regular = (1..=reader.layers).map(|number| number.saturating_sub(offset) % interval != 0);
     Ok(listed.or(pattern).unwrap_or_else(|| regular.collect()))
 }

@@ -12,7 +12,7 @@ use izar_services::file_tags;
 use izar_services::knowledge::{KnowledgeBase, documents_of, file_of};
 use izar_state::ReplicatedState;
 use izar_state::items::knowledge_bases::DocumentStatus;
-use izar_state::items::tags::FileSearchTag;
+use izar_state::items::tags::FileLookupTag;
 use izar_state::items::{ItemKind, PaginationWindow, ProjectItem};
 use serde::Deserialize;
 use serde_json::Value;
@@ -60,7 +60,7 @@ pub async fn list_store_files(
         filters.matching_objects(
             &deps,
             &base,
-            documents_of(&deps.knowledge, store, file.id),
+            documents_of(&deps.knowledge_service, store, file.id),
             file,
         )
     };
@@ -130,19 +130,19 @@ impl DocumentListFilters {
         &self,
         deps: &VectorStoreRouteDeps,
         store: &ProjectItem,
-    ) -> Option<FileSearchTag> {
+    ) -> Option<FileLookupTag> {
         if let Some(digest) = self.content_digest(deps, store) {
-            return Some(FileSearchTag::Content(digest));
+            return Some(FileLookupTag::Content(digest));
         }
         let digest = |sha256| deps.tags.digest(&store.tenant, sha256);
         let Some(name) = self.filename_sha256.map(digest) else {
-            return Some(FileSearchTag::Attribute(
+            return Some(FileLookupTag::Attribute(
                 store.id,
                 digest(self.attribute_sha256?),
             ));
         };
-        Some(self.file_bytes.map_or(FileSearchTag::Name(name), |bytes| {
-            FileSearchTag::NameAndSize(name, bytes)
+        Some(self.file_bytes.map_or(FileLookupTag::Name(name), |bytes| {
+            FileLookupTag::NameAndSize(name, bytes)
         }))
     }
 

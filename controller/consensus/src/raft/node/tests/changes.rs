@@ -32,9 +32,9 @@ impl Bench {
         let before = self.node.raw_node.raft.raft_log.last_index();
         let conf_change = Some((Bytes::from_static(b"batch"), list));
         self.step(
-            StepInputs {
+            RaftStepInputs {
                 conf_change,
-                ..StepInputs::default()
+                ..RaftStepInputs::default()
             },
             0,
         );
@@ -44,10 +44,10 @@ impl Bench {
 
     fn applies(&mut self, applied_index: u64, list: RaftMembership) {
         self.step(
-            StepInputs {
+            RaftStepInputs {
                 applied_index,
                 membership: Some(list),
-                ..StepInputs::default()
+                ..RaftStepInputs::default()
             },
             0,
         );
@@ -66,7 +66,7 @@ impl Bench {
     /// Lets the election timeout pass, and returns who is asked for a vote.
     fn canvasses(&mut self) -> Vec<u64> {
         let wait = self.node.ticks_to_wait();
-        let sent = self.step(StepInputs::default(), wait).messages;
+        let sent = self.step(RaftStepInputs::default(), wait).messages;
         let asking = sent
             .iter()
             .filter(|one| one.msg_type == MessageType::MsgRequestPreVote);
@@ -149,7 +149,7 @@ fn a_member_campaigns_only_after_it_has_applied_its_changes_even_after_a_restart
 fn a_single_voter_tells_a_learner_nothing_before_its_term_is_on_disk() {
     let mut one = bench(&[1]);
     one.restart(&[1], Some(&list(1, &[1], &[2])));
-    assert!(one.step(StepInputs::default(), 2).messages.is_empty());
+    assert!(one.step(RaftStepInputs::default(), 2).messages.is_empty());
     assert!(one.node.known_leader.is_leader && !one.jobs[0].messages.is_empty());
 
     let mut learner = bench(&[1]);

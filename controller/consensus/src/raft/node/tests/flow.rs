@@ -7,10 +7,10 @@ fn leader_with_backlog() -> Bench {
     let mut leader = bench(&[1, 2, 3]);
     elect(&mut leader);
     let batch = Bytes::from(vec![0; MAX_APPEND_BYTES as usize]);
-    let inputs = StepInputs {
+    let inputs = RaftStepInputs {
         unreachable_peers: [2].into(),
         proposals: vec![batch; 100].into(),
-        ..StepInputs::default()
+        ..RaftStepInputs::default()
     };
     leader.step(inputs, 0);
     leader

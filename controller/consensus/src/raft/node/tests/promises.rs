@@ -46,12 +46,12 @@ fn entries_that_a_later_leader_had_replaced_are_not_committed() {
 #[test]
 fn no_log_below_the_floor_gets_a_vote_not_even_the_own() {
     let mut follower = follower();
-    let election_floor = LogPosition { index: 9, term: 1 };
+    let min_candidate_log_end = LogPosition { index: 9, term: 1 };
     let ticks = follower.node.ticks_to_wait();
     let effects = follower.step(
-        StepInputs {
-            election_floor,
-            ..StepInputs::default()
+        RaftStepInputs {
+            min_candidate_log_end,
+            ..RaftStepInputs::default()
         },
         ticks,
     );
@@ -70,10 +70,10 @@ fn no_log_below_the_floor_gets_a_vote_not_even_the_own() {
 fn a_leader_that_abstains_steps_down_and_stays_silent() {
     let mut leader = bench(&[1, 2, 3]);
     elect(&mut leader);
-    let inputs = StepInputs {
-        must_abstain: true,
+    let inputs = RaftStepInputs {
+        must_stay_silent: true,
         append_messages: [append(2, 1, 0)].into(),
-        ..StepInputs::default()
+        ..RaftStepInputs::default()
     };
     let effects = leader.step(inputs, 100);
     assert_eq!(effects.leader_change.unwrap().leader_id, 0);

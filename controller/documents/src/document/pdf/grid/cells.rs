@@ -3,8 +3,8 @@
 use hayro_interpret::kurbo::Rect;
 use izar_filter::PiiKind;
 
-use super::super::cell_value::{self, CellValueKind};
-use super::super::fragment::{RowSpan, TableFragment};
+use super::super::cell_value::{self, PdfCellValueKind};
+use super::super::fragment::{TableFragment, VerticallyMergedCell};
 use super::super::spans::{self, LayoutPiece};
 use super::{BorderGrid, GridCell};
 use crate::document::table::{TableCell, TableRow};
@@ -12,7 +12,7 @@ use crate::document::warnings::{WarningCollector, WarningKind};
 use crate::document::wrapped_pii;
 
 /// The most rows of a table header.
-const MAX_HEADER_ROWS: usize = 5;
+const MAX_GRID_HEADER_ROWS: usize = 5;
 
 impl BorderGrid {
     /// A form has several tables in one frame. A table ends where the columns change altogether.
@@ -42,7 +42,7 @@ impl BorderGrid {
         for grid_cell in grid_cells {
             let span = grid_cell.rows.clone();
             if span.len() > 1 {
-                merged_cells.push(RowSpan {
+                merged_cells.push(VerticallyMergedCell {
                     first_column: grid_cell.columns.start,
                     rows: span.clone(),
                 });
@@ -66,12 +66,13 @@ impl BorderGrid {
         let mut start = 0;
         for table_rows in rows.chunk_by(|above, below| !have_different_columns(above, below)) {
             let end = start + table_rows.len();
-            let relative_to_table = |RowSpan { first_column, rows }: &RowSpan| {
-                (start <= rows.start && rows.end <= end).then(|| RowSpan {
-                    first_column: *first_column,
-                    rows: rows.start - start..rows.end - start,
-                })
-            };
+            let relative_to_table =
+                |VerticallyMergedCell { first_column, rows }: &VerticallyMergedCell| {
+                    (start <= rows.start && rows.end <= end).then(|| VerticallyMergedCell {
+                        first_column: *first_column,
+                        rows: rows.start - start..rows.end - start,
+                    })
+                };
             let mut fragment = TableFragment {
                 row_spans: merged_cells.iter().filter_map(relative_to_table).collect(),
                 full_columns: full_columns.clone(),
@@ -144,7 +145,7 @@ fn have_different_columns(one: &TableRow, other: &TableRow) -> bool {
             let start = cell.columns.start;
             other
                 .cell_at(start)
-                .is_some_and(|second_ends| second_ends.columns.start != start)
+                .is_some_and(|other_cell| other_cell.columns.start != start)
         })
     };
     let ends = |row: &TableRow| {
@@ -173,7 +174,7 @@ fn have_different_columns(one: &TableRow, other: &TableRow) -> bool {
 fn mark_header_rows(rows: &mut [TableRow]) {
     let is_data = |row: &TableRow| {
         let cells = row.cells[1..].iter().filter(|cell| !cell.text.is_empty());
-        cell_value::are_values(cells.map(|cell| (CellValueKind::of(&cell.text), &*cell.text)))
+        cell_value::are_values(cells.map(|cell| (PdfCellValueKind::of(&cell.text), &*cell.text)))
     };
     let has_only_label = |row: &TableRow| row.cells.iter().skip(1).all(|cell| cell.text.is_empty());
     let start = rows.iter().take_while(|row| has_only_label(row)).count();
@@ -181,7 +182,7 @@ fn mark_header_rows(rows: &mut [TableRow]) {
 
     let mut end = start + 1;
     while let [above, row, _, ..] = &rows[end - 1..]
-        && end - start < MAX_HEADER_ROWS
+        && end - start < MAX_GRID_HEADER_ROWS
         && !has_only_label(row)
     {
         let corner = &above.cells[0].text;

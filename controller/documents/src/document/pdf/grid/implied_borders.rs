@@ -1,13 +1,13 @@
 //! Adds the borders that a table does not draw, but that the alignment of its texts implies.
 
-use super::super::cell_value::{self, CellValueKind};
+use super::super::cell_value::{self, PdfCellValueKind};
 use super::super::layout::occupied_ranges;
 use super::super::rulings::{self, RulingLine};
 use super::super::spans::{self, LayoutPiece, PageGlyph};
 use super::{BorderGrid, GridCell};
 
 /// The names of column groups can only be in this many rows at the top.
-const MAX_COLUMN_GROUP_ROWS: usize = 3;
+const MAX_COLUMN_GROUP_HEADER_ROWS: usize = 3;
 
 impl BorderGrid {
     /// Many tables draw the borders of their columns only in the header. Returns whether it added any.
@@ -39,7 +39,7 @@ impl BorderGrid {
             let borders = separating_edges(
                 &inside,
                 &edges[1..edges.len() - 1],
-                grid_cell.rows.start < MAX_COLUMN_GROUP_ROWS,
+                grid_cell.rows.start < MAX_COLUMN_GROUP_HEADER_ROWS,
             );
             self.rulings
                 .vertical
@@ -60,7 +60,7 @@ impl BorderGrid {
             };
             let is_named = |grid_cell: &GridCell| {
                 grid_cell.lines.first().is_some_and(|name| {
-                    CellValueKind::of(&name.text) == CellValueKind::Text
+                    PdfCellValueKind::of(&name.text) == PdfCellValueKind::Text
                         && (name.area.y1 - first.area.y1).abs() < 0.3 * name.size
                 })
             };
@@ -68,7 +68,7 @@ impl BorderGrid {
                 grid_cell.lines.len() > 1
                     && grid_cell.lines[1..]
                         .iter()
-                        .all(|line| CellValueKind::of(&line.text) == CellValueKind::Number)
+                        .all(|line| PdfCellValueKind::of(&line.text) == PdfCellValueKind::Number)
             };
             let height = self.row_edges[row[0].rows.start + 1] - self.row_edges[row[0].rows.start];
             if height > 6.0 * first.size
@@ -109,7 +109,7 @@ impl BorderGrid {
                 [only] => {
                     numbers.is_some_and(|lines| lines.len() < 3)
                         || (self.row_edges.len() > 4
-                            && CellValueKind::of(&only.text) == CellValueKind::Number)
+                            && PdfCellValueKind::of(&only.text) == PdfCellValueKind::Number)
                 }
                 _ => false,
             };
@@ -214,7 +214,7 @@ pub(super) fn holds_whole_column(grid_cell: &GridCell, edge_count: usize) -> boo
     let numbers = grid_cell
         .lines
         .iter()
-        .filter(|line| CellValueKind::of(&line.text) == CellValueKind::Number)
+        .filter(|line| PdfCellValueKind::of(&line.text) == PdfCellValueKind::Number)
         .count();
     numbers > 4 || (numbers > 3 && edge_count < 5)
 }

@@ -2,15 +2,15 @@
 
 use hayro_interpret::kurbo::Rect;
 
-use super::super::cell_value::{self, CellValueKind};
-use super::super::numeric_tables::TrialTableDetection;
+use super::super::cell_value::{self, PdfCellValueKind};
+use super::super::numeric_tables::TentativeNumericTables;
 use super::super::rulings::{PageRulings, RULING_TOLERANCE_POINTS};
 use super::super::spans::{LayoutPiece, PageGlyph};
 use super::{BorderGrid, GridCell, glyphs_in};
 use crate::document::warnings::WarningCollector;
 
 /// The widest gap between two parts, in points. It may hold the name of a section.
-const MAX_GRID_GAP_POINTS: f64 = 30.0;
+const MAX_STACKED_GRID_GAP_POINTS: f64 = 30.0;
 
 /// The most rows of a header in a box of its own.
 const MAX_BOXED_HEADER_ROWS: usize = 3;
@@ -50,7 +50,12 @@ impl BorderGrid {
         warnings: &mut WarningCollector,
     ) -> Option<LayoutPiece> {
         let area = self.area();
-        let below = Rect::new(area.x0, area.y1, area.x1, area.y1 + MAX_GRID_GAP_POINTS);
+        let below = Rect::new(
+            area.x0,
+            area.y1,
+            area.x1,
+            area.y1 + MAX_STACKED_GRID_GAP_POINTS,
+        );
         let is_digit_below = |glyph: &&PageGlyph| glyph.c.is_ascii_digit() && glyph.is_in(below);
         if self.row_edges.len() > MAX_BOXED_HEADER_ROWS + 1
             || glyphs.iter().filter(is_digit_below).count() < 2
@@ -62,7 +67,7 @@ impl BorderGrid {
             y1: f64::MAX,
             ..area
         };
-        let trial = TrialTableDetection::run(glyphs_in(column, glyphs), rulings);
+        let trial = TentativeNumericTables::run(glyphs_in(column, glyphs), rulings);
         let is_whole_table = |piece: &LayoutPiece| {
             piece.table.is_some() && piece.area.y0 < area.center().y && piece.area.y1 > area.y1
         };
@@ -81,7 +86,7 @@ impl BorderGrid {
         let is_shared = |(edge, edge_above): (&f64, &f64)| {
             (edge - edge_above).abs() < 1.5 * RULING_TOLERANCE_POINTS
         };
-        (0.0..MAX_GRID_GAP_POINTS).contains(&(self.area().y0 - above.area().y1))
+        (0.0..MAX_STACKED_GRID_GAP_POINTS).contains(&(self.area().y0 - above.area().y1))
             && self.column_edges.len() == above.column_edges.len()
             && self
                 .column_edges
@@ -98,7 +103,9 @@ impl BorderGrid {
             let lines = row[1..]
                 .iter()
                 .filter_map(|grid_cell| grid_cell.lines.first());
-            cell_value::are_values(lines.map(|line| (CellValueKind::of(&line.text), &*line.text)))
+            cell_value::are_values(
+                lines.map(|line| (PdfCellValueKind::of(&line.text), &*line.text)),
+            )
         };
         let rows = grid_cells.chunk_by(|a, b| a.rows.start == b.rows.start);
         rows.filter(|row| row.len() > 1)

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use super::super::cell_value::CellValueKind;
-use super::line::{CellCandidate, PositionedWord, TableCandidateLine};
+use super::super::cell_value::PdfCellValueKind;
+use super::line::{PositionedWord, TableCandidateLine, TableCellCandidate};
 
 /// The columns of a table, from left to right. There are at least two.
 pub(super) struct NumericTableColumns(Vec<NumericTableColumn>);
@@ -52,7 +52,7 @@ impl NumericTableColumns {
     }
 
     /// Whether a chunk begins in the first column, or near it.
-    pub fn is_label(&self, chunk: &CellCandidate<'_>) -> bool {
+    pub fn is_label(&self, chunk: &TableCellCandidate<'_>) -> bool {
         let first = &self.0[0].x_range;
         let second = &self.0[1].x_range;
         chunk.x0 < first.end || chunk.middle() < first.end.midpoint(second.start)
@@ -68,19 +68,19 @@ impl NumericTableColumns {
     }
 
     /// The column that a chunk overlaps most, or misses least.
-    pub fn nearest(&self, chunk: &CellCandidate<'_>) -> usize {
+    pub fn nearest(&self, chunk: &TableCellCandidate<'_>) -> usize {
         self.nearest_to(&chunk.x_range())
     }
 
     /// Cuts a chunk wherever its words lie in different columns.
-    pub fn split<'a>(&self, chunk: &CellCandidate<'a>) -> Vec<CellCandidate<'a>> {
+    pub fn split<'a>(&self, chunk: &TableCellCandidate<'a>) -> Vec<TableCellCandidate<'a>> {
         let column = |word: &PositionedWord<'_>| self.nearest_to(&(word.x0..word.x1));
         chunk.split(|left, right| column(left) != column(right))
     }
 
     /// Fits the columns to the headers right above them. A header at the left of a wide column may miss the values at
     /// its right, and a column may have a header but no values.
-    pub fn fit_to_headers(&mut self, headers: &[&CellCandidate<'_>]) {
+    pub fn fit_to_headers(&mut self, headers: &[&TableCellCandidate<'_>]) {
         let has_header = |column: &NumericTableColumn| {
             headers
                 .iter()
@@ -140,7 +140,7 @@ impl NumericTableColumns {
             .unwrap_or(0)
     }
 
-    fn add_chunk(&mut self, line: usize, chunk: &CellCandidate<'_>) {
+    fn add_chunk(&mut self, line: usize, chunk: &TableCellCandidate<'_>) {
         let overlapped = self.overlapping(&chunk.x_range());
         let is_shared = |pair: &[NumericTableColumn]| !pair[0].lines.is_disjoint(&pair[1].lines);
         if overlapped.is_empty() {
@@ -154,7 +154,7 @@ impl NumericTableColumns {
         let column = &mut self.0[overlapped.start];
         column.widen(&chunk.x_range());
         column.lines.insert(line);
-        column.has_numbers |= chunk.kind == CellValueKind::Number;
+        column.has_numbers |= chunk.kind == PdfCellValueKind::Number;
     }
 
     fn merge(&mut self, indices: Range<usize>) {
@@ -169,7 +169,7 @@ impl NumericTableColumns {
 }
 
 impl NumericTableColumn {
-    fn new(chunk: &CellCandidate<'_>) -> Self {
+    fn new(chunk: &TableCellCandidate<'_>) -> Self {
         Self {
             x_range: chunk.x_range(),
             lines: BTreeSet::new(),

@@ -4,10 +4,10 @@ use std::ops::Range;
 
 use super::super::borderless::MAX_ROW_GAP_EM;
 use super::super::caption;
-use super::super::cell_value::{self, CellValueKind};
+use super::super::cell_value::{self, PdfCellValueKind};
 use super::NumericTableFinder;
 use super::columns::NumericTableColumns;
-use super::line::{self, CellCandidate, TableCandidateLine};
+use super::line::{self, TableCandidateLine, TableCellCandidate};
 use crate::document::table;
 
 const MAX_TABLE_HEADER_LINES: usize = 12;
@@ -20,13 +20,17 @@ impl NumericTableFinder<'_> {
     /// values.
     pub(super) fn skip_numeric_header(&self, first: usize) -> usize {
         let line = &self.lines[first];
-        let x_ranges: Vec<_> = line.chunks.iter().map(CellCandidate::x_range).collect();
+        let x_ranges: Vec<_> = line
+            .chunks
+            .iter()
+            .map(TableCellCandidate::x_range)
+            .collect();
         let mut upwards = (first.saturating_sub(MAX_LINES_BETWEEN_ROWS)..first).rev();
         let header_line = upwards.find(|at| self.lines[*at].chunks.len() > 1);
         let values = line
             .chunks
             .iter()
-            .filter(|chunk| chunk.kind != CellValueKind::Text)
+            .filter(|chunk| chunk.kind != PdfCellValueKind::Text)
             .count();
         let has_header_above = header_line.is_some_and(|header_line| {
             !self.lines[header_line].is_data
@@ -44,14 +48,14 @@ impl NumericTableFinder<'_> {
         };
 
         let values = &self.lines[start];
-        let is_header_cell = |chunk: &&CellCandidate<'_>| {
+        let is_header_cell = |chunk: &&TableCellCandidate<'_>| {
             let below = values
                 .chunks
                 .iter()
                 .find(|value| value.overlaps(&chunk.x_range()));
             below.is_some_and(|value| {
                 value.kind.has_digits()
-                    && chunk.kind != CellValueKind::Missing
+                    && chunk.kind != PdfCellValueKind::Missing
                     && !cell_value::have_same_format(&chunk.text, &value.text)
             })
         };
@@ -112,11 +116,13 @@ impl NumericTableFinder<'_> {
         let numbers = || {
             reference_row.chunks[1..]
                 .iter()
-                .filter(|chunk| chunk.kind != CellValueKind::Text)
+                .filter(|chunk| chunk.kind != PdfCellValueKind::Text)
         };
-        let is_named = |value: &&CellCandidate<'_>| {
+        let is_named = |value: &&TableCellCandidate<'_>| {
             let mut names = line.chunks.iter();
-            names.any(|name| name.kind != CellValueKind::Missing && name.overlaps(&value.x_range()))
+            names.any(|name| {
+                name.kind != PdfCellValueKind::Missing && name.overlaps(&value.x_range())
+            })
         };
         let usual_gap = at
             .checked_sub(2)
@@ -126,7 +132,7 @@ impl NumericTableFinder<'_> {
             || line.gap_above(above) > usual_gap.max(0.0) + 0.6
             || line.chunks[1..]
                 .iter()
-                .all(|chunk| chunk.kind == CellValueKind::Period);
+                .all(|chunk| chunk.kind == PdfCellValueKind::Period);
         line.chunks.len() > 1
             && 2 * numbers().filter(is_named).count() > numbers().count()
             && stands_out
@@ -242,7 +248,7 @@ impl NumericTableFinder<'_> {
             {
                 return has_label(line) || self.has_rulings_above(*at, &x_ranges[1..]);
             }
-            let is_continuation = |chunk: &CellCandidate<'_>| {
+            let is_continuation = |chunk: &TableCellCandidate<'_>| {
                 chunk
                     .text
                     .starts_with(|c: char| c.is_lowercase() || "(（".contains(c))
@@ -266,9 +272,9 @@ fn shares_columns(line: &TableCandidateLine<'_>, reference_row: &TableCandidateL
             let start = other.chunks.partition_point(|cell| cell.x1 <= chunk.x0);
             let values = other.chunks[start.max(1).min(other.chunks.len())..].iter();
             let covered = values.take_while(|cell| cell.x0 < chunk.x1);
-            (chunk.words.len() == 1 || chunk.kind == CellValueKind::Text)
+            (chunk.words.len() == 1 || chunk.kind == PdfCellValueKind::Text)
                 && covered
-                    .filter(|cell| cell.kind == CellValueKind::Number)
+                    .filter(|cell| cell.kind == PdfCellValueKind::Number)
                     .count()
                     > 1
         })
@@ -277,8 +283,8 @@ fn shares_columns(line: &TableCandidateLine<'_>, reference_row: &TableCandidateL
 }
 
 /// Whether the cells are consecutive integers, such as the grades 1, 2, 3 and 4.
-fn are_consecutive(cells: &[CellCandidate<'_>]) -> bool {
-    let number = |chunk: &CellCandidate<'_>| {
+fn are_consecutive(cells: &[TableCellCandidate<'_>]) -> bool {
+    let number = |chunk: &TableCellCandidate<'_>| {
         chunk
             .text
             .trim_matches(['(', ')'])
@@ -286,7 +292,7 @@ fn are_consecutive(cells: &[CellCandidate<'_>]) -> bool {
             .ok()
             .map(u32::from)
     };
-    let follows = |pair: &[CellCandidate<'_>]| {
+    let follows = |pair: &[TableCellCandidate<'_>]| {
         number(&pair[0]).is_some_and(|one| number(&pair[1]) == Some(one + 1))
     };
     cells.len() > 2 && cells.windows(2).all(follows)

@@ -9,7 +9,7 @@ use std::ops::Range;
 use super::super::spans;
 use super::NumericTableFinder;
 use super::columns::NumericTableColumns;
-use super::line::{CellCandidate, TableCandidateLine};
+use super::line::{TableCandidateLine, TableCellCandidate};
 use crate::document::table::{TableCell, TableRow};
 
 /// A wider table gets column names, but no groups. Comparing them would take too long.
@@ -24,7 +24,7 @@ pub(super) struct DetectedHeaderRow {
 
 /// A text of the header, and the columns that it names.
 struct ColumnHeaderText<'a> {
-    chunk: CellCandidate<'a>,
+    chunk: TableCellCandidate<'a>,
     y: f64,
     columns: Range<usize>,
 }
@@ -50,7 +50,7 @@ pub(super) fn find(
         return DetectedHeaderRow::default();
     };
     // From the bottom.
-    let mut levels: Vec<(f64, Vec<CellCandidate<'_>>)> = Vec::new();
+    let mut levels: Vec<(f64, Vec<TableCellCandidate<'_>>)> = Vec::new();
     for (index, line) in lines.iter().enumerate().rev() {
         let mut chunks = Vec::new();
         for chunk in &line.chunks {
@@ -73,11 +73,11 @@ pub(super) fn find(
         levels.push((line.middle(), chunks));
     }
     // The lowest text of each column is its own name.
-    let mut lowest: Vec<&CellCandidate<'_>> = Vec::new();
+    let mut lowest: Vec<&TableCellCandidate<'_>> = Vec::new();
     for (index, (_, chunks)) in (0..lines.len()).rev().zip(&levels) {
-        let is_lowest = |chunk: &&CellCandidate<'_>| {
+        let is_lowest = |chunk: &&TableCellCandidate<'_>| {
             let overlapped = columns.overlapping(&chunk.x_range());
-            let is_taken = |lower: &&CellCandidate<'_>| {
+            let is_taken = |lower: &&TableCellCandidate<'_>| {
                 lower.overlaps(&chunk.x_range()) || overlapped.contains(&columns.nearest(lower))
             };
             (index >= last || overlapped.len() == 1) && !lowest.iter().any(is_taken)
@@ -107,13 +107,13 @@ pub(super) fn find(
 
 /// The names of narrow columns are no further apart than words. In the last line, the columns show where to split them.
 fn have_own_columns(
-    parts: &[CellCandidate<'_>],
+    parts: &[TableCellCandidate<'_>],
     line: &TableCandidateLine<'_>,
     columns: &NumericTableColumns,
 ) -> bool {
     parts.iter().all(|part| {
         let overlapped = columns.overlapping(&part.x_range());
-        let is_rival = |other: &CellCandidate<'_>| {
+        let is_rival = |other: &TableCellCandidate<'_>| {
             !other.overlaps(&part.x_range()) && columns.nearest(other) == overlapped.start
         };
         overlapped.len() == 1 && !line.chunks.iter().any(is_rival)
@@ -121,8 +121,11 @@ fn have_own_columns(
 }
 
 /// In earlier lines, the parts are separate names if all are aligned in the same way with the names below.
-fn are_stacked(parts: &[CellCandidate<'_>], lower: &[(f64, Vec<CellCandidate<'_>>)]) -> bool {
-    let is_aligned = |part: &CellCandidate<'_>, edge: usize| {
+fn are_stacked(
+    parts: &[TableCellCandidate<'_>],
+    lower: &[(f64, Vec<TableCellCandidate<'_>>)],
+) -> bool {
+    let is_aligned = |part: &TableCellCandidate<'_>, edge: usize| {
         let mut names = lower.iter().flat_map(|(_, chunks)| chunks);
         names.any(|name| part.alignment_offsets(name)[edge] < 0.35)
     };
@@ -131,7 +134,7 @@ fn are_stacked(parts: &[CellCandidate<'_>], lower: &[(f64, Vec<CellCandidate<'_>
 
 impl HeaderRowBuilder<'_> {
     /// The columns that one of the chunks of a line names.
-    fn column_span(&self, line: &[CellCandidate<'_>], index: usize, y: f64) -> Range<usize> {
+    fn column_span(&self, line: &[TableCellCandidate<'_>], index: usize, y: f64) -> Range<usize> {
         let chunk = &line[index];
         let own_columns = self.columns_below(line, index);
         let is_below = |name: &&ColumnHeaderText<'_>| {
@@ -192,13 +195,13 @@ impl HeaderRowBuilder<'_> {
     }
 
     /// The columns right below a chunk, or on both sides of it. A wide name may touch its neighbour's.
-    fn columns_below(&self, line: &[CellCandidate<'_>], index: usize) -> Range<usize> {
+    fn columns_below(&self, line: &[TableCellCandidate<'_>], index: usize) -> Range<usize> {
         let mut own_columns = self.columns.overlapping(&line[index].x_range());
         if own_columns.is_empty() {
             return own_columns.start.saturating_sub(1)
                 ..self.x_ranges.len().min(own_columns.start + 1);
         }
-        let is_taken = |other: Option<&CellCandidate<'_>>, column| {
+        let is_taken = |other: Option<&TableCellCandidate<'_>>, column| {
             other.is_some_and(|other| self.columns.nearest(other) == column)
         };
         if own_columns.len() > 1 && is_taken(line[..index].last(), own_columns.start) {
@@ -219,7 +222,7 @@ impl HeaderRowBuilder<'_> {
         before(x_range.start).max(1)..before(x_range.end)
     }
 
-    fn range_between_borders(&self, chunk: &CellCandidate<'_>, y: f64) -> Option<Range<f64>> {
+    fn range_between_borders(&self, chunk: &TableCellCandidate<'_>, y: f64) -> Option<Range<f64>> {
         let borders = || {
             let beside = self
                 .finder
@@ -237,7 +240,7 @@ impl HeaderRowBuilder<'_> {
     /// The columns of a range that are about as near to a chunk as to its neighbours.
     fn nearby_columns(
         &self,
-        line: &[CellCandidate<'_>],
+        line: &[TableCellCandidate<'_>],
         index: usize,
         range: Range<usize>,
     ) -> Range<usize> {
@@ -266,7 +269,7 @@ impl HeaderRowBuilder<'_> {
     /// The largest group of columns over which a chunk is centred.
     fn centred_group(
         &self,
-        chunk: &CellCandidate<'_>,
+        chunk: &TableCellCandidate<'_>,
         own_columns: &Range<usize>,
         bounds: &Range<usize>,
     ) -> Option<Range<usize>> {
@@ -282,7 +285,11 @@ impl HeaderRowBuilder<'_> {
     }
 
     /// Where the names below repeat, as in "before, after, before, after", each repetition is a group.
-    fn repeating_group(&self, line: &[CellCandidate<'_>], index: usize) -> Option<Range<usize>> {
+    fn repeating_group(
+        &self,
+        line: &[TableCellCandidate<'_>],
+        index: usize,
+    ) -> Option<Range<usize>> {
         let mut texts = vec![None::<String>; self.x_ranges.len()];
         for name in self.names.iter().filter(|name| name.columns.len() == 1) {
             *texts[name.columns.start].get_or_insert_default() += &name.chunk.text;
@@ -306,7 +313,7 @@ impl HeaderRowBuilder<'_> {
         let start = column - (column - first) % length;
         let group = start..start + length;
 
-        let is_rival = |(other, chunk): (usize, &CellCandidate<'_>)| {
+        let is_rival = |(other, chunk): (usize, &TableCellCandidate<'_>)| {
             other != index
                 && (group.contains(&self.columns.nearest(chunk)) || chunk.text == line[index].text)
         };
@@ -319,7 +326,7 @@ impl HeaderRowBuilder<'_> {
     }
 
     /// Different names above the middle one of every three or five columns are those of groups.
-    fn tiled_group(&self, line: &[CellCandidate<'_>], index: usize) -> Option<Range<usize>> {
+    fn tiled_group(&self, line: &[TableCellCandidate<'_>], index: usize) -> Option<Range<usize>> {
         let middles: Vec<_> = line
             .iter()
             .map(|chunk| self.columns.nearest(chunk))

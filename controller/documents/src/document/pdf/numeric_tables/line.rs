@@ -2,14 +2,14 @@
 
 use std::ops::Range;
 
-use super::super::cell_value::{self, CellValueKind};
+use super::super::cell_value::{self, PdfCellValueKind};
 use super::super::rulings::RulingLine;
 use super::super::spans::{LayoutPiece, MIN_GUTTER_EM, is_chinese};
 
 /// Pieces on one baseline.
 pub(super) struct TableCandidateLine<'a> {
     /// From left to right. There is at least one.
-    pub chunks: Vec<CellCandidate<'a>>,
+    pub chunks: Vec<TableCellCandidate<'a>>,
     pub top: f64,
     pub bottom: f64,
     pub size: f64,
@@ -19,10 +19,10 @@ pub(super) struct TableCandidateLine<'a> {
 
 /// Words that follow each other closely.
 #[derive(Clone)]
-pub(super) struct CellCandidate<'a> {
+pub(super) struct TableCellCandidate<'a> {
     pub words: Vec<PositionedWord<'a>>,
     pub text: String,
-    pub kind: CellValueKind,
+    pub kind: PdfCellValueKind,
     pub x0: f64,
     pub x1: f64,
     pub piece: &'a LayoutPiece,
@@ -64,9 +64,9 @@ pub(super) fn typed_ruling(piece: &LayoutPiece) -> Option<RulingLine> {
 impl<'a> TableCandidateLine<'a> {
     fn new(pieces: &mut [&'a LayoutPiece]) -> Self {
         pieces.sort_by(|a, b| a.area.x0.total_cmp(&b.area.x0));
-        let mut chunks: Vec<CellCandidate<'a>> = Vec::new();
+        let mut chunks: Vec<TableCellCandidate<'a>> = Vec::new();
         for piece in &*pieces {
-            let unsplit = CellCandidate::new(split_words(piece), piece);
+            let unsplit = TableCellCandidate::new(split_words(piece), piece);
             for chunk in unsplit.split(|left, right| are_apart(left, right, piece.size)) {
                 match chunks.pop_if(|last| belong_together(last, &chunk)) {
                     Some(last) => chunks.push(last.join(chunk)),
@@ -77,7 +77,7 @@ impl<'a> TableCandidateLine<'a> {
         let cells = chunks[1..].iter().map(|chunk| (chunk.kind, &*chunk.text));
         let is_dates = chunks
             .iter()
-            .all(|chunk| chunk.kind == CellValueKind::Period);
+            .all(|chunk| chunk.kind == PdfCellValueKind::Period);
         let areas = pieces.iter().map(|piece| piece.area);
         let area = areas.fold(pieces[0].area, |all, one| all.union(one));
         Self {
@@ -119,17 +119,17 @@ impl<'a> TableCandidateLine<'a> {
     /// Whether the line has a labelled field such as `Account: 1234`.
     pub fn has_labelled_field(&self) -> bool {
         let is_label =
-            |chunk: &CellCandidate<'_>| chunk.text.contains('：') || chunk.text.contains(": ");
+            |chunk: &TableCellCandidate<'_>| chunk.text.contains('：') || chunk.text.contains(": ");
         self.chunks.iter().any(is_label)
     }
 }
 
-impl<'a> CellCandidate<'a> {
+impl<'a> TableCellCandidate<'a> {
     fn new(words: Vec<PositionedWord<'a>>, piece: &'a LayoutPiece) -> Self {
         let mut text: String = words.iter().map(|word| word.text).collect();
         text.truncate(text.trim_end().len());
         Self {
-            kind: CellValueKind::of(&text),
+            kind: PdfCellValueKind::of(&text),
             text,
             x0: words[0].x0,
             x1: words[words.len() - 1].x1,
@@ -194,12 +194,12 @@ impl<'a> CellCandidate<'a> {
 }
 
 /// Whether most chunks have labels of their own, as the fields above a report do.
-pub(super) fn are_labelled_fields(chunks: &[CellCandidate<'_>]) -> bool {
-    let is_labelled = |chunk: &&CellCandidate<'_>| {
-        chunk.kind == CellValueKind::Text && chunk.text.contains([':', '：'])
+pub(super) fn are_labelled_fields(chunks: &[TableCellCandidate<'_>]) -> bool {
+    let is_labelled = |chunk: &&TableCellCandidate<'_>| {
+        chunk.kind == PdfCellValueKind::Text && chunk.text.contains([':', '：'])
     };
     let labels = chunks.iter().filter(is_labelled).count();
-    let has_value = |chunk: &CellCandidate<'_>| !chunk.text.ends_with([':', '：']);
+    let has_value = |chunk: &TableCellCandidate<'_>| !chunk.text.ends_with([':', '：']);
     labels > 1 && 2 * labels >= chunks.len() && chunks.iter().filter(is_labelled).any(has_value)
 }
 
@@ -226,7 +226,7 @@ fn split_words(piece: &LayoutPiece) -> Vec<PositionedWord<'_>> {
 
     // The remains of the dot leader between a label and its values.
     let is_leader = |word: &PositionedWord<'_>| word.text.chars().all(|c| ".… ".contains(c));
-    if !CellValueKind::of(words[0].text).has_digits() {
+    if !PdfCellValueKind::of(words[0].text).has_digits() {
         while words.len() > 1 && words.pop_if(|word| is_leader(word)).is_some() {}
     }
     words
@@ -245,20 +245,20 @@ fn are_apart(left: &PositionedWord<'_>, right: &PositionedWord<'_>, size: f64) -
     let digits = |text: &str| text.chars().take_while(char::is_ascii_digit).count();
     let is_thousands = digits(after) == 3 && !before.contains([',', '.']) && before.len() < 5;
     let is_addition = after.starts_with(['(', '[', '±']) || after.contains('/');
-    CellValueKind::of(before).has_digits()
+    PdfCellValueKind::of(before).has_digits()
         && (is_currency(after)
-            || (CellValueKind::of(after).has_digits() && !is_thousands && !is_addition))
+            || (PdfCellValueKind::of(after).has_digits() && !is_thousands && !is_addition))
 }
 
 /// Financial statements put a currency symbol at the left of its column, and `%` or `)` beyond the digits. Chinese
 /// spaces out names of two characters.
-fn belong_together(left: &CellCandidate<'_>, right: &CellCandidate<'_>) -> bool {
-    let is_single = |chunk: &CellCandidate<'_>| {
+fn belong_together(left: &TableCellCandidate<'_>, right: &TableCellCandidate<'_>) -> bool {
+    let is_single = |chunk: &TableCellCandidate<'_>| {
         chunk.text.chars().count() == 1 && chunk.text.starts_with(is_chinese)
     };
     (is_single(left) && is_single(right) && right.x0 - left.x1 < 1.6 * left.piece.size)
-        || (is_currency(&left.text) && right.kind != CellValueKind::Text)
-        || (left.kind == CellValueKind::Number
+        || (is_currency(&left.text) && right.kind != PdfCellValueKind::Text)
+        || (left.kind == PdfCellValueKind::Number
             && matches!(&*right.text, "%" | ")")
             && right.x0 - left.x1 < left.piece.size)
 }

@@ -3,17 +3,17 @@
 //! Each line of numbers is a row. A line of words is part of the row above or below it, or the name of a
 //! section.
 
-use super::super::cell_value::{self, CellValueKind};
+use super::super::cell_value::{self, PdfCellValueKind};
 use super::super::spans;
 use super::NumericTableFinder;
 use super::columns::NumericTableColumns;
-use super::line::{CellCandidate, TableCandidateLine};
+use super::line::{TableCandidateLine, TableCellCandidate};
 use crate::document::table::{TableCell, TableRow};
 
 /// Lines that are further apart, in multiples of their size, do not belong to one cell.
 const MAX_CELL_LINE_GAP_EM: f64 = 0.8;
 
-struct BodyRowBuilder<'a> {
+struct NumericTableRowBuilder<'a> {
     finder: &'a NumericTableFinder<'a>,
     lines: &'a [TableCandidateLine<'a>],
     columns: &'a NumericTableColumns,
@@ -26,7 +26,7 @@ pub(super) fn find(
     lines: &[TableCandidateLine<'_>],
     columns: &NumericTableColumns,
 ) -> Vec<TableRow> {
-    let mut builder = BodyRowBuilder {
+    let mut builder = NumericTableRowBuilder {
         finder,
         lines,
         columns,
@@ -49,7 +49,7 @@ pub(super) fn find(
     rows
 }
 
-impl BodyRowBuilder<'_> {
+impl NumericTableRowBuilder<'_> {
     /// Whether a line belongs to the row that begins at `start`.
     fn continues_row(&self, start: usize, at: usize) -> bool {
         let row = &self.lines[start..at];
@@ -79,7 +79,7 @@ impl BodyRowBuilder<'_> {
         }
         let is_nearer = next.is_none_or(|next| gap < next.gap_above(line) - 0.15);
         if !self.columns.is_label(first) {
-            return first.kind == CellValueKind::Text
+            return first.kind == PdfCellValueKind::Text
                 && !self.columns.has_numbers(self.columns.nearest(first))
                 || line.is_drawn_within(values);
         }
@@ -157,10 +157,10 @@ impl BodyRowBuilder<'_> {
     /// Gives a chunk its column, or several if it has run into the numbers of the next.
     fn assign_columns<'a>(
         &self,
-        chunk: &CellCandidate<'a>,
+        chunk: &TableCellCandidate<'a>,
         has_values: bool,
-    ) -> Vec<(usize, CellCandidate<'a>)> {
-        if !has_values && chunk.kind == CellValueKind::Text {
+    ) -> Vec<(usize, TableCellCandidate<'a>)> {
+        if !has_values && chunk.kind == PdfCellValueKind::Text {
             return vec![(0, chunk.clone())];
         }
         let overlapped = self.columns.overlapping(&chunk.x_range());
@@ -170,7 +170,7 @@ impl BodyRowBuilder<'_> {
         let parts = self.columns.split(chunk);
         if parts[1..]
             .iter()
-            .all(|part| part.kind != CellValueKind::Text)
+            .all(|part| part.kind != PdfCellValueKind::Text)
         {
             parts
                 .into_iter()
@@ -182,7 +182,7 @@ impl BodyRowBuilder<'_> {
     }
 }
 
-fn is_continuation(chunk: &CellCandidate<'_>) -> bool {
+fn is_continuation(chunk: &TableCellCandidate<'_>) -> bool {
     chunk
         .text
         .starts_with(|c: char| c.is_lowercase() || c == '(')
@@ -191,7 +191,7 @@ fn is_continuation(chunk: &CellCandidate<'_>) -> bool {
 
 /// Whether a line has the ends of numbers that were too long for their cells.
 fn has_wrapped_numbers(values: &TableCandidateLine<'_>, line: &TableCandidateLine<'_>) -> bool {
-    let start = |end: &CellCandidate<'_>| {
+    let start = |end: &TableCellCandidate<'_>| {
         values
             .chunks
             .iter()

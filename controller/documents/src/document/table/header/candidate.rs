@@ -1,7 +1,7 @@
 //! Rows that may be a header, together with the rows that they would name.
 
-use super::adjacent_table::{self, AdjacentTable};
-use super::{HeaderEvidence, PrecedingRows, RowClassification, TableHeader};
+use super::adjacent_table::{self, SideBySideVerdict};
+use super::{PrecedingRowsSummary, RowClassification, TableHeader, TableHeaderEvidence};
 use crate::document::table::evidence::{self, RowEmphasis, TableBodySample};
 use crate::document::table::{TableCell, TableRow, header_levels, labels, words};
 
@@ -13,12 +13,12 @@ pub(super) struct HeaderCandidate<'a> {
     /// The next row that may be a header.
     pub rival: Option<&'a TableRow>,
     pub is_rival_next: bool,
-    pub above: PrecedingRows,
+    pub above: PrecedingRowsSummary,
 }
 
 impl<'a> HeaderCandidate<'a> {
     /// Returns `None` if the first row belongs to a form, or has nothing to name.
-    pub fn new(rows: &'a [TableRow], above: PrecedingRows) -> Option<Self> {
+    pub fn new(rows: &'a [TableRow], above: PrecedingRowsSummary) -> Option<Self> {
         let top = &rows[0];
         let emphasis = RowEmphasis::of(rows);
         let has_values = words::has_inline_label(top.first_text())
@@ -93,7 +93,7 @@ impl<'a> HeaderCandidate<'a> {
         self.bottom_row().columns().start > self.body.0[0].columns().start
     }
 
-    pub fn accept(self, evidence: HeaderEvidence) -> RowClassification {
+    pub fn accept(self, evidence: TableHeaderEvidence) -> RowClassification {
         let top = self.top_row();
         let body = &self.body;
         let is_plain = self.emphasis.is_none();
@@ -107,13 +107,15 @@ impl<'a> HeaderCandidate<'a> {
         let adjacent = adjacent_table::find(&self.levels, body);
         RowClassification::Header(TableHeader {
             evidence,
-            is_doubtful: evidence == HeaderEvidence::Position
-                || adjacent == AdjacentTable::Possible
+            is_doubtful: evidence == TableHeaderEvidence::Position
+                || adjacent == SideBySideVerdict::Possible
                 || self.may_hold_form_fields()
                 || header_levels::lacks_groups(&self.levels),
             has_row_label,
             second_table_column: match adjacent {
-                AdjacentTable::AtColumn(column) if evidence != HeaderEvidence::Position => {
+                SideBySideVerdict::AtColumn(column)
+                    if evidence != TableHeaderEvidence::Position =>
+                {
                     Some(column)
                 }
                 _ => None,

@@ -1,7 +1,7 @@
 //! Finds a table's first header, which may stand below details such as a patient's name.
 
 use super::candidate::HeaderCandidate;
-use super::{HeaderEvidence, PrecedingRows, RowClassification};
+use super::{PrecedingRowsSummary, RowClassification, TableHeaderEvidence};
 use crate::document::table::evidence::{self, RowEmphasis, count_known_names, is_mostly_names};
 use crate::document::table::{TableCell, TableRow, labels, words};
 
@@ -14,7 +14,7 @@ const MAX_FORM_ROWS_ABOVE_HEADER: usize = 40;
 /// Classifies the first of the rows.
 pub fn classify(
     rows: &[TableRow],
-    above: PrecedingRows,
+    above: PrecedingRowsSummary,
     expects_header: bool,
 ) -> RowClassification {
     let is_long = above.unlabelled_rows > MAX_DETAIL_ROWS_ABOVE_HEADER
@@ -45,7 +45,8 @@ fn classify_emphasized(candidate: HeaderCandidate<'_>) -> RowClassification {
     if is_detail || is_data {
         return RowClassification::Data;
     }
-    classify_bold_form_row(&candidate).unwrap_or_else(|| candidate.accept(HeaderEvidence::Emphasis))
+    classify_bold_form_row(&candidate)
+        .unwrap_or_else(|| candidate.accept(TableHeaderEvidence::Emphasis))
 }
 
 /// Classifies a bold row that may begin a form, whose first value is often bold too.
@@ -104,15 +105,15 @@ fn classify_plain(candidate: HeaderCandidate<'_>, expects_header: bool) -> RowCl
     let is_first = above.unlabelled_rows == 0;
     if body.has_values(candidate.top_row()) {
         return if is_first && candidate.is_shaded() && evidence::is_numeric_scale(names) {
-            candidate.accept(HeaderEvidence::Content)
+            candidate.accept(TableHeaderEvidence::Content)
         } else if is_first && candidate.lacks_corner() && !labels::is_form_row(names) {
-            candidate.accept(HeaderEvidence::Position)
+            candidate.accept(TableHeaderEvidence::Position)
         } else {
             RowClassification::Data
         };
     }
     if candidate.levels.len() > 1 {
-        return candidate.accept(HeaderEvidence::Content);
+        return candidate.accept(TableHeaderEvidence::Content);
     }
     if candidate.is_rival_next {
         return classify_against_rival(candidate);
@@ -132,13 +133,13 @@ fn classify_plain(candidate: HeaderCandidate<'_>, expects_header: bool) -> RowCl
     if !is_unfit && (candidate.is_shaded() || is_evident_header(&candidate, expects_header)) {
         let may_be_form = !expects_header && !candidate.is_shaded() && may_be_form_row(&candidate);
         return candidate
-            .accept(HeaderEvidence::Content)
+            .accept(TableHeaderEvidence::Content)
             .doubtful_if(may_be_form);
     }
     let is_detail = candidate.rival.is_some() && body.0.len() <= MAX_DETAIL_ROWS_ABOVE_HEADER;
     let is_form = names.cells.len() > 2 && labels::has_pairs(names);
     if is_first && !is_detail && !is_form {
-        candidate.accept(HeaderEvidence::Position)
+        candidate.accept(TableHeaderEvidence::Position)
     } else {
         RowClassification::Data
     }
@@ -186,10 +187,10 @@ fn classify_against_rival(candidate: HeaderCandidate<'_>) -> RowClassification {
     if is_detail {
         RowClassification::Data
     } else if is_rival_data || (is_mostly_names(names) && rival_known == 0 && !has_pairs) {
-        candidate.accept(HeaderEvidence::Content)
+        candidate.accept(TableHeaderEvidence::Content)
     } else if names.cells.len() > 2 && labels::may_be_pairs(names) {
         RowClassification::PossibleHeader
     } else {
-        candidate.accept(HeaderEvidence::Position)
+        candidate.accept(TableHeaderEvidence::Position)
     }
 }

@@ -1,7 +1,7 @@
 //! Distinguishes a second header from a total, from a row that is bold as a warning, and from words among numbers.
 
 use super::candidate::HeaderCandidate;
-use super::{HeaderEvidence, PrecedingRows, RowClassification, TableHeader};
+use super::{PrecedingRowsSummary, RowClassification, TableHeader, TableHeaderEvidence};
 use crate::document::table::evidence::{
     self, count_known_names, has_placeholder, is_mostly_names, is_numeric_scale,
 };
@@ -14,7 +14,7 @@ const HEADER_LOOKAHEAD_ROWS: usize = 5;
 pub fn classify(
     header: &TableHeader,
     rows: &[TableRow],
-    above: PrecedingRows,
+    above: PrecedingRowsSummary,
 ) -> RowClassification {
     if !may_be_header(header, rows, above) || words::is_total(rows[0].first_text()) {
         return RowClassification::Data;
@@ -27,7 +27,8 @@ pub fn classify(
         Some(candidate) if candidate.is_narrow() && !above.is_blank => RowClassification::Data,
         Some(candidate) if candidate.emphasis.is_some() => classify_emphasized(candidate, header),
         Some(candidate)
-            if header.evidence != HeaderEvidence::Position && header.shares_names(&rows[0]) =>
+            if header.evidence != TableHeaderEvidence::Position
+                && header.shares_names(&rows[0]) =>
         {
             classify_with_shared_names(candidate)
         }
@@ -36,7 +37,7 @@ pub fn classify(
 }
 
 /// A cheap test that spares most rows of a large table the full classification.
-fn may_be_header(header: &TableHeader, rows: &[TableRow], above: PrecedingRows) -> bool {
+fn may_be_header(header: &TableHeader, rows: &[TableRow], above: PrecedingRowsSummary) -> bool {
     let row = &rows[0];
     if row.is_header || row.is_bold() || header.shares_names(row) || evidence::has_years(row) {
         true
@@ -61,13 +62,13 @@ fn classify_emphasized(candidate: HeaderCandidate<'_>, header: &TableHeader) -> 
     }
     if names.is_header || header.shares_names(candidate.top_row()) || candidate.has_column_groups()
     {
-        return candidate.accept(HeaderEvidence::Emphasis);
+        return candidate.accept(TableHeaderEvidence::Emphasis);
     }
     if body.has_numbers(names) || (header.has_usual_number(names) && !evidence::has_years(names)) {
         let is_named = words::is_known_name(names.first_text()) || candidate.lacks_corner();
         let is_scale = is_numeric_scale(names);
         return if is_scale && follows_break && is_named {
-            candidate.accept(HeaderEvidence::Emphasis)
+            candidate.accept(TableHeaderEvidence::Emphasis)
         } else if is_scale && (follows_break || names.cells.len() > 3) {
             RowClassification::PossibleHeader
         } else {
@@ -77,7 +78,7 @@ fn classify_emphasized(candidate: HeaderCandidate<'_>, header: &TableHeader) -> 
     if resembles_record(&candidate) {
         RowClassification::Data
     } else if is_bold_header(&candidate, follows_break) {
-        candidate.accept(HeaderEvidence::Emphasis)
+        candidate.accept(TableHeaderEvidence::Emphasis)
     } else {
         RowClassification::PossibleHeader
     }
@@ -111,12 +112,12 @@ fn classify_with_shared_names(candidate: HeaderCandidate<'_>) -> RowClassificati
     if has_values || candidate.above.is_header {
         RowClassification::PossibleHeader
     } else {
-        candidate.accept(HeaderEvidence::Content)
+        candidate.accept(TableHeaderEvidence::Content)
     }
 }
 
 fn classify_plain(candidate: HeaderCandidate<'_>, header: &TableHeader) -> RowClassification {
-    let PrecedingRows {
+    let PrecedingRowsSummary {
         is_blank, is_title, ..
     } = candidate.above;
     let names = candidate.bottom_row();
@@ -137,18 +138,18 @@ fn classify_plain(candidate: HeaderCandidate<'_>, header: &TableHeader) -> RowCl
         || (candidate.levels.len() > 1 && names.texts().any(words::is_column_unit));
     let stands_out = candidate.is_shaded()
         || (is_blank
-            && header.evidence == HeaderEvidence::Content
+            && header.evidence == TableHeaderEvidence::Content
             && (is_title || candidate.lacks_corner()));
     let has_scale = candidate.has_column_groups() && is_numeric_scale(names);
     if has_scale
         || (has_names && (has_contrast || is_blank || is_title))
         || (stands_out && has_contrast)
     {
-        candidate.accept(HeaderEvidence::Content)
-    } else if header.evidence == HeaderEvidence::Content && is_blank && has_contrast {
+        candidate.accept(TableHeaderEvidence::Content)
+    } else if header.evidence == TableHeaderEvidence::Content && is_blank && has_contrast {
         // One guess is as good as the other.
-        candidate.accept(HeaderEvidence::Position)
-    } else if header.evidence != HeaderEvidence::Position
+        candidate.accept(TableHeaderEvidence::Position)
+    } else if header.evidence != TableHeaderEvidence::Position
         && has_weak_evidence(&candidate, header, has_names)
     {
         RowClassification::PossibleHeader
@@ -165,10 +166,10 @@ fn has_weak_evidence(
 ) -> bool {
     let names = candidate.bottom_row();
     let contrast = candidate.contrast();
-    let PrecedingRows {
+    let PrecedingRowsSummary {
         is_blank, is_title, ..
     } = candidate.above;
-    let is_guessed = header.evidence == HeaderEvidence::Content;
+    let is_guessed = header.evidence == TableHeaderEvidence::Content;
     if contrast == 0 {
         // In a list of a database's fields, every row has usual names.
         let stands_out = has_names && !is_mostly_names(candidate.body.0[0]);

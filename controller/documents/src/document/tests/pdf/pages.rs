@@ -1,7 +1,7 @@
 //! Headings, sentences and watermarks across the pages of a PDF, and what is drawn in place of text.
 
 use super::{DocumentFormat, chinese, file, lines, table, text};
-use crate::document::{ScanPolicy, read};
+use crate::document::{ScannedPagePolicy, read};
 
 const BODY: &str = "Take it with food, and never more than once a day.";
 
@@ -11,7 +11,7 @@ fn styled(font: &str, y: usize, words: &str) -> String {
 
 /// Each paragraph with its page and its heading.
 fn cited(file: &[u8]) -> Vec<String> {
-    let paragraphs = read(DocumentFormat::Pdf, ScanPolicy::Omit, file)
+    let paragraphs = read(DocumentFormat::Pdf, ScannedPagePolicy::Omit, file)
         .unwrap()
         .paragraphs;
     let cite = |one: &crate::document::Paragraph| {
@@ -192,9 +192,13 @@ fn a_warning_lists_more_pages_than_its_message() {
     let typed = text(70, 700, BODY);
     let mut pages = [super::SCAN; 13];
     pages[0] = &typed;
-    let warning = &read(DocumentFormat::Pdf, ScanPolicy::Omit, &file(&pages, ""))
-        .unwrap()
-        .warnings[0];
+    let warning = &read(
+        DocumentFormat::Pdf,
+        ScannedPagePolicy::Omit,
+        &file(&pages, ""),
+    )
+    .unwrap()
+    .warnings[0];
     assert_eq!(warning.pages, Vec::from_iter(2..=13));
     assert!(warning.message.contains("10, 11 and more"));
 }

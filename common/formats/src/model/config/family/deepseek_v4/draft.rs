@@ -5,7 +5,7 @@ use crate::model::Error;
 use crate::model::config::draft::{
     DSparkConfig, DraftLayerConfig, DraftLayerKind, mtp_layer_count,
 };
-use crate::model::config::keys::ConfigKeys;
+use crate::model::config::keys::TrackedConfigObject;
 use crate::model::config::tensors::TensorSpecList;
 use crate::model::config::{
     AttentionSpec, DecoderConfig, FeedForwardSpec, KvCompressionSpec, LayerSpec, MAX_DIM_SIZE,
@@ -13,10 +13,10 @@ use crate::model::config::{
 };
 
 /// The most layers of DSpark, and the most tokens in its block. Published models have 3 and 5.
-const MAX_DSPARK_SIZE: usize = 32;
+const MAX_DSPARK_LAYERS_OR_TOKENS: usize = 32;
 
 pub(super) fn read(
-    keys: &ConfigKeys<'_>,
+    keys: &TrackedConfigObject<'_>,
     config: &DecoderConfig,
 ) -> Result<Option<DraftLayerConfig>, Error> {
     let mtp_layers = mtp_layer_count(keys)?;
@@ -49,22 +49,26 @@ pub(super) fn list_layers(
     list.add_v4_output(&format!("{last}."), config, shape.streams);
 }
 
-fn read_dspark(keys: &ConfigKeys<'_>, config: &DecoderConfig) -> Result<DraftLayerConfig, Error> {
+fn read_dspark(
+    keys: &TrackedConfigObject<'_>,
+    config: &DecoderConfig,
+) -> Result<DraftLayerConfig, Error> {
     const NOISE_TOKEN_KEY: &str = "dspark_noise_token_id";
     const TARGET_LAYERS_KEY: &str = "dspark_target_layer_ids";
     let is_v4 = *config.family == DEEPSEEK_V4;
     let block_size = keys.size("dspark_block_size")?;
-    if block_size > MAX_DSPARK_SIZE {
+    if block_size > MAX_DSPARK_LAYERS_OR_TOKENS {
         return Err(keys.error(
             "dspark_block_size",
-            &format!("is more than {MAX_DSPARK_SIZE}"),
+            &format!("is more than {MAX_DSPARK_LAYERS_OR_TOKENS}"),
         ));
     }
     // No key of the published files counts the layers, but each has a ratio.
     let layers = draft_ratios(keys, config)?.len();
-    if !(1..=MAX_DSPARK_SIZE).contains(&layers) {
-        let reason =
-            format!("must end with a ratio for each of 1 to {MAX_DSPARK_SIZE} draft layers");
+    if !(1..=MAX_DSPARK_LAYERS_OR_TOKENS).contains(&layers) {
+        let reason = format!(
+            "must end with a ratio for each of 1 to {MAX_DSPARK_LAYERS_OR_TOKENS} draft layers"
+        );
         return Err(keys.error("compress_ratios", &reason));
     }
     let noise_token = keys.size_or_zero(NOISE_TOKEN_KEY)?;
@@ -96,7 +100,10 @@ fn read_dspark(keys: &ConfigKeys<'_>, config: &DecoderConfig) -> Result<DraftLay
 }
 
 /// A draft layer of V4 or V4.1. It sees only a window, and may have fewer experts than the decoder's.
-fn windowed_layer(keys: &ConfigKeys<'_>, config: &DecoderConfig) -> Result<LayerSpec, Error> {
+fn windowed_layer(
+    keys: &TrackedConfigObject<'_>,
+    config: &DecoderConfig,
+) -> Result<LayerSpec, Error> {
     if draft_ratios(keys, config)?.iter().any(|ratio| *ratio > 0) {
         let reason = "gives a draft layer compressed entries, which is not supported";
         return Err(keys.error("compress_ratios", reason));
@@ -126,7 +133,10 @@ fn windowed_layer(keys: &ConfigKeys<'_>, config: &DecoderConfig) -> Result<Layer
 }
 
 /// The compression ratios of the draft layers, which follow those of the decoder's layers.
-fn draft_ratios(keys: &ConfigKeys<'_>, config: &DecoderConfig) -> Result<Vec<usize>, Error> {
+fn draft_ratios(
+    keys: &TrackedConfigObject<'_>,
+    config: &DecoderConfig,
+) -> Result<Vec<usize>, Error> {
     let all = keys.list("compress_ratios", MAX_DIM_SIZE)?;
     Ok(all.into_iter().skip(config.layers.len()).collect())
 }

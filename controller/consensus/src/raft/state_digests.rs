@@ -26,13 +26,14 @@ const MAX_RECENT_AUDIT_TREES: usize = 1024;
 /// The digests of one member's state, which it publishes to the others.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct StateFingerprints {
+pub struct StateDigests {
     /// The applied index and the digest of the rows at the last audit checkpoints, oldest first.
     pub checkpoints: VecDeque<(u64, Hash)>,
     /// The applied index and the digest of the rows at the last flush. Version 0.1.0 has none.
     pub latest: Option<(u64, Hash)>,
     /// The signer of the last checkpoint, if its audit tree differs from this member's.
-    pub other_trail: Option<NodeId>,
+    #[serde(rename = "other_trail")]
+    pub diverged_signer: Option<NodeId>,
     /// The first audit record on this member's disk, from feature level 3 on.
     pub first_record: Option<u64>,
     /// The last audit record that a replicated command has expired.
@@ -43,11 +44,11 @@ pub struct StateFingerprints {
 #[derive(Debug, Default)]
 pub struct RecentAuditTrees(VecDeque<MerkleFrontier>);
 
-impl StateFingerprints {
+impl StateDigests {
     /// Records the digest of the rows after a flush.
-    pub fn record_flush(&mut self, digest: (u64, Hash), is_checkpoint: bool) {
+    pub fn record_flush(&mut self, digest: (u64, Hash), is_audit_checkpoint: bool) {
         self.latest = Some(digest);
-        if is_checkpoint {
+        if is_audit_checkpoint {
             if self.checkpoints.len() == MAX_CHECKPOINT_DIGESTS {
                 self.checkpoints.pop_front();
             }
@@ -104,8 +105,8 @@ mod tests {
     use super::*;
 
     /// A member that has flushed these indexes. Every tenth is a checkpoint.
-    fn member(indexes: std::ops::RangeInclusive<u8>, wrong_from: u8) -> StateFingerprints {
-        let mut member = StateFingerprints::default();
+    fn member(indexes: std::ops::RangeInclusive<u8>, wrong_from: u8) -> StateDigests {
+        let mut member = StateDigests::default();
         for index in indexes {
             let digest = Hash([if index < wrong_from { index } else { 0 }; 32]);
             member.record_flush((index.into(), digest), index % 10 == 0);
@@ -115,10 +116,10 @@ mod tests {
 
     #[test]
     fn a_trail_may_begin_later_than_another_only_by_what_has_expired() {
-        let trail = |first, expired_records| StateFingerprints {
+        let trail = |first, expired_records| StateDigests {
             first_record: Some(first),
             expired_records,
-            ..StateFingerprints::default()
+            ..StateDigests::default()
         };
         assert_eq!(trail(51, 50).lost_audit_records(&trail(1, 0)), None);
         assert_eq!(trail(51, 0).lost_audit_records(&trail(51, 0)), None);
@@ -137,7 +138,7 @@ mod tests {
             (member(125..=125, 125), Some(false)),
             (member(121..=124, 255), None),
             (member(1..=45, 255), None),
-            (StateFingerprints::default(), None),
+            (StateDigests::default(), None),
         ] {
             assert_eq!(ours.has_same_rows(&theirs), expected, "{theirs:?}");
         }

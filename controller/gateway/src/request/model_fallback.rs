@@ -4,51 +4,49 @@
 use axum::body::Body;
 use axum::http::Response;
 use izar_common::clock::wall_ms;
-use izar_common::id::{KeyId, TurnId};
-use izar_inference::admit::{AdmittedRequest, TurnClaim};
+use izar_common::id::{ApiKeyId, TurnId};
+use izar_inference::admit::{AdmittedRequest, NewOrExistingTurn};
 use izar_inference::error::Error;
 use izar_inference::input::InferenceRequest;
 use izar_inference::internal;
 use izar_inference::output::AnswerMetadata;
 use izar_inference::permits::Permit;
 
-use super::{RawRequest, acquire_intake_permit, respond_with_model};
+use super::{RequestEnvelope, acquire_intake_permit, respond_with_model};
 use crate::Gateway;
 
 /// Responds with the answer of the first model that accepts the request.
 pub(super) async fn respond(
     gateway: &Gateway,
-    raw_request: RawRequest,
+    envelope: RequestEnvelope,
     request: Box<InferenceRequest>,
-    claim: TurnClaim,
-    mut intake_permit: Option<Permit<KeyId>>,
+    turn_kind: NewOrExistingTurn,
+    mut intake_permit: Option<Permit<ApiKeyId>>,
 ) -> Result<Response<Body>, Error> {
-    let attempt = |raw_request: RawRequest, request, claim| {
+    let attempt = |envelope: RequestEnvelope, request, turn_kind| {
         let intake_permit = intake_permit.take();
         async move {
             let intake_permit = match intake_permit {
                 Some(intake_permit) => intake_permit,
-                None => {
-                    acquire_intake_permit(gateway, &raw_request.caller, &raw_request.ctx).await?
-                }
+                None => acquire_intake_permit(gateway, &envelope.caller, &envelope.ctx).await?,
             };
-            respond_with_model(gateway, raw_request, request, claim, Some(intake_permit)).await
+            respond_with_model(gateway, envelope, request, turn_kind, Some(intake_permit)).await
         }
     };
-    try_candidates(gateway, raw_request, request, claim, attempt).await
+    try_candidates(gateway, envelope, request, turn_kind, attempt).await
 }
 
 /// Admits a background request, which is answered later. It waits for its model's queue, however long that is.
 pub(super) async fn admit_background(
     gateway: &Gateway,
-    raw_request: RawRequest,
+    envelope: RequestEnvelope,
     request: Box<InferenceRequest>,
-    claim: TurnClaim,
+    turn_kind: NewOrExistingTurn,
 ) -> Result<(Box<AdmittedRequest>, AnswerMetadata), Error> {
     let attempt =
-        |raw_request, request, claim| super::admit_request(gateway, raw_request, request, claim);
+        |envelope, request, turn_kind| super::admit_request(gateway, envelope, request, turn_kind);
     let (mut admitted, metadata) =
-        try_candidates(gateway, raw_request, request, claim, attempt).await?;
+        try_candidates(gateway, envelope, request, turn_kind, attempt).await?;
     if let Some(route_choice) = &mut admitted.model.route_choice {
         route_choice.has_fallback = false;
     }
@@ -58,22 +56,22 @@ pub(super) async fn admit_background(
 /// Calls `attempt` for each target of the request's route until one succeeds, or once if the request names no route.
 async fn try_candidates<T, F: Future<Output = Result<T, Error>>>(
     gateway: &Gateway,
-    mut raw_request: RawRequest,
+    mut envelope: RequestEnvelope,
     mut request: Box<InferenceRequest>,
-    mut claim: TurnClaim,
-    mut attempt: impl FnMut(RawRequest, Box<InferenceRequest>, TurnClaim) -> F,
+    mut turn_kind: NewOrExistingTurn,
+    mut attempt: impl FnMut(RequestEnvelope, Box<InferenceRequest>, NewOrExistingTurn) -> F,
 ) -> Result<T, Error> {
-    raw_request.ctx = raw_request.ctx.or_user(request.options.user);
+    envelope.ctx = envelope.ctx.or_user(request.options.user);
     let candidates =
         gateway
             .inference
-            .route_candidates(&raw_request.ctx, &raw_request.caller, &request, &claim);
+            .route_candidates(&envelope.ctx, &envelope.caller, &request, &turn_kind);
     let Some(mut candidates) = candidates.await? else {
-        return attempt(raw_request, request, claim).await;
+        return attempt(envelope, request, turn_kind).await;
     };
     let mut is_hosted_retry = false;
     loop {
-        if claim.existing_turn().is_none() {
+        if turn_kind.existing_turn().is_none() {
             candidates.skip_unready();
         }
         let mut route_choice = candidates.current();
@@ -84,8 +82,9 @@ async fn try_candidates<T, F: Future<Output = Result<T, Error>>>(
             request.options.echoed_fields = route_choice.model.as_str().into();
         }
         request.options.route_choice = Some(route_choice);
-        match attempt(raw_request.clone(), request.clone(), claim.clone()).await {
-            // The failed turn has used the key's rate, and the client's own retry would fare no better.
+        match attempt(envelope.clone(), request.clone(), turn_kind.clone()).await {
+            // Waits, and then tries the same target once more. The failed turn of the hosted model has used up the
+            // key's rate limit, so a retry by the client would be refused here again.
             Err(
                 error @ Error::RateLimited {
                     retry_after_s: ..=1,
@@ -96,25 +95,27 @@ async fn try_candidates<T, F: Future<Output = Result<T, Error>>>(
                 internal::wait_retry_after(&error).await;
             }
             Err(error) if has_one_prompt => {
-                crate::call_recorder::note_refusing_target(candidates.current().model);
-                candidates
-                    .fall_back(claim.existing_turn().unwrap_or(raw_request.ctx.turn), error)?
+                crate::call_recorder::note_refusing_target_for_audit(candidates.current().model);
+                candidates.fall_back(
+                    turn_kind.existing_turn().unwrap_or(envelope.ctx.turn_id),
+                    error,
+                )?
             }
             result => return result,
         }
-        if let TurnClaim::New { idempotency } = &mut claim
-            && gateway.turns.is_recorded(raw_request.ctx.turn)
+        if let NewOrExistingTurn::New { idempotency } = &mut turn_kind
+            && gateway.turns.is_recorded(envelope.ctx.turn_id)
         {
             // A hosted model has failed, and its turn has used the id, the nonce and the idempotency key.
             *idempotency =
                 idempotency.map(|idempotency| gateway.turns.skip_failed_hosted_turns(idempotency));
-            raw_request.ctx.turn = follow_up_turn_id(raw_request.ctx.turn);
-            raw_request.caller.nonce = None;
+            envelope.ctx.turn_id = follow_up_turn_id(envelope.ctx.turn_id);
+            envelope.caller.nonce = None;
             is_hosted_retry = true;
         }
         // A worker may have begun some of the choices, and agents keep tokens by their turn.
         if request.options.choice_count > 1 {
-            raw_request.ctx.turn = TurnId::random(wall_ms());
+            envelope.ctx.turn_id = TurnId::random(wall_ms());
         }
     }
 }

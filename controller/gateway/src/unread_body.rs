@@ -1,8 +1,8 @@
 //! Handles the unread part of a request's body after the request is answered, for example of an
 //! upload that was refused.
 //!
-//! An HTTP/1.1 connection can only be reused once the whole body has been read. So a small remainder is read and
-//! discarded. If the remainder is large, the response closes the connection.
+//! An HTTP/1.1 connection can only be reused once the whole body has been read. So a small unread part is read and
+//! discarded. If it is large, the response closes the connection.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -14,10 +14,10 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 
-/// The largest remainder that is read and discarded to keep the connection.
+/// The largest unread part that is read and discarded to keep the connection.
 const MAX_DISCARD_BYTES: u64 = 64 << 10;
-/// How long reading that remainder may take. Usually it has already arrived.
-const DISCARD_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long reading that part may take. Usually it has already arrived.
+const UNREAD_BODY_DISCARD_TIMEOUT: Duration = Duration::from_millis(250);
 /// For how long, and how many bytes, a client may continue to send before its connection is closed, and how
 /// long it may pause. Java's client reads no response before it has sent its whole body, and others lose it if
 /// the kernel resets the connection.
@@ -25,50 +25,50 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_LINGER_BYTES: u64 = 1 << 30;
 const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A body that returns to its [`LeftoverBody`] if it is dropped before its end.
-pub struct ReclaimableBody<B: HttpBody> {
+/// A body that returns to its [`UnreadBodyReceiver`] if it is dropped before its end.
+pub struct TrackedRequestBody<B: HttpBody> {
     body: Option<B>,
     /// The client waits for `100 Continue`, which the first read sends.
     expects_continue: bool,
-    return_slot: BodyReturnSlot<B>,
+    return_slot: UnreadRequestBodySlot<B>,
 }
 
-type BodyReturnSlot<B> = Arc<Mutex<Option<ReturnedBody<B>>>>;
+type UnreadRequestBodySlot<B> = Arc<Mutex<Option<LeftoverRequestBody<B>>>>;
 
 /// A body that was dropped before its end.
-struct ReturnedBody<B> {
+struct LeftoverRequestBody<B> {
     body: B,
     /// The client still waits for `100 Continue`.
     expects_continue: bool,
 }
 
-/// Receives the unread part of a [`ReclaimableBody`].
-pub struct LeftoverBody<B> {
-    return_slot: BodyReturnSlot<B>,
+/// Receives the unread part of a [`TrackedRequestBody`].
+pub struct UnreadBodyReceiver<B> {
+    return_slot: UnreadRequestBodySlot<B>,
 }
 
 /// Splits a body into one for the handler and the handle that receives what the handler leaves.
-pub fn make_reclaimable<B: HttpBody>(
+pub fn track_unread_body<B: HttpBody>(
     body: B,
     head: &request::Parts,
-) -> (ReclaimableBody<B>, LeftoverBody<B>) {
-    let return_slot = BodyReturnSlot::default();
-    let leftover = LeftoverBody {
+) -> (TrackedRequestBody<B>, UnreadBodyReceiver<B>) {
+    let return_slot = UnreadRequestBodySlot::default();
+    let unread_receiver = UnreadBodyReceiver {
         return_slot: return_slot.clone(),
     };
     (
-        ReclaimableBody {
+        TrackedRequestBody {
             body: Some(body),
             // Over HTTP/2, the listener has already sent `100 Continue`.
             expects_continue: head.version < Version::HTTP_2
                 && head.headers.contains_key(header::EXPECT),
             return_slot,
         },
-        leftover,
+        unread_receiver,
     )
 }
 
-impl<B: HttpBody + Unpin> HttpBody for ReclaimableBody<B> {
+impl<B: HttpBody + Unpin> HttpBody for TrackedRequestBody<B> {
     type Data = B::Data;
     type Error = B::Error;
 
@@ -96,13 +96,13 @@ impl<B: HttpBody + Unpin> HttpBody for ReclaimableBody<B> {
     }
 }
 
-impl<B: HttpBody> Drop for ReclaimableBody<B> {
+impl<B: HttpBody> Drop for TrackedRequestBody<B> {
     fn drop(&mut self) {
         if let Some(body) = self.body.take().filter(|body| !body.is_end_stream()) {
             *self
                 .return_slot
                 .lock()
-                .expect("no code panics while it holds this lock") = Some(ReturnedBody {
+                .expect("no code panics while it holds this lock") = Some(LeftoverRequestBody {
                 body,
                 expects_continue: self.expects_continue,
             });
@@ -110,16 +110,16 @@ impl<B: HttpBody> Drop for ReclaimableBody<B> {
     }
 }
 
-impl<B: HttpBody<Data = Bytes> + Unpin> LeftoverBody<B> {
-    /// Reads and discards the remainder of the body, if it is small. Otherwise returns an error: the connection must be
-    /// closed after the response, and the returned body passed to [`linger`].
+impl<B: HttpBody<Data = Bytes> + Unpin> UnreadBodyReceiver<B> {
+    /// Reads and discards the unread part of the body, if it is small. Otherwise returns an error: the connection must
+    /// be closed after the response, and the returned body passed to [`linger`].
     pub async fn discard_if_small(self) -> Result<(), Option<B>> {
         let returned = self
             .return_slot
             .lock()
             .expect("no code panics while it holds this lock")
             .take();
-        let Some(ReturnedBody {
+        let Some(LeftoverRequestBody {
             mut body,
             expects_continue,
         }) = returned
@@ -132,7 +132,12 @@ impl<B: HttpBody<Data = Bytes> + Unpin> LeftoverBody<B> {
         if body.size_hint().lower() > MAX_DISCARD_BYTES {
             return Err(Some(body));
         }
-        match tokio::time::timeout(DISCARD_TIMEOUT, discard(&mut body, MAX_DISCARD_BYTES)).await {
+        match tokio::time::timeout(
+            UNREAD_BODY_DISCARD_TIMEOUT,
+            discard(&mut body, MAX_DISCARD_BYTES),
+        )
+        .await
+        {
             Ok(true) => Ok(()),
             _ => Err(Some(body)),
         }

@@ -24,8 +24,8 @@ use tokio_util::task::TaskTracker;
 use tower::Service;
 
 use crate::headers;
-use crate::leftover::{self, make_reclaimable};
 use crate::response::count_refusal;
+use crate::unread_body::{self, track_unread_body};
 
 /// The response header with the request's id. If the request is recorded, that is the turn's id.
 pub const REQUEST_ID_HEADER: HeaderName = HeaderName::from_static("x-request-id");
@@ -36,7 +36,7 @@ pub struct StreamedResponseMarker;
 
 /// The middleware between the listener and the router, which every request passes.
 #[derive(Clone)]
-pub struct FrontMiddleware {
+pub struct RequestMiddleware {
     pub router: Router,
     /// Returns the metric labels of a path.
     pub metric_labels_for: fn(&str) -> RequestMetricLabels,
@@ -48,7 +48,7 @@ pub struct FrontMiddleware {
     pub tasks: TaskTracker,
 }
 
-impl FrontMiddleware {
+impl RequestMiddleware {
     /// Routes one request, or refuses it if the listener has put an error into `client_address`.
     pub async fn handle_request<B>(
         &self,
@@ -58,10 +58,10 @@ impl FrontMiddleware {
     where
         B: HttpBody<Data = Bytes, Error: Into<axum::BoxError>> + Send + Unpin + 'static,
     {
-        let turn = TurnId::random(wall_ms());
+        let turn_id = TurnId::random(wall_ms());
         let metric_labels = (self.metric_labels_for)(request.uri().path());
         let ctx = RequestContext {
-            turn,
+            turn_id,
             arrived_at: Instant::now(),
             address: client_address.as_ref().ok().copied(),
             metric_labels,
@@ -73,18 +73,18 @@ impl FrontMiddleware {
         parts.extensions.insert(ctx);
         let http_version = parts.version;
         let traceparent = traces::traceparent(None, &parts.headers);
-        let (body, leftover) = make_reclaimable(body, &parts);
+        let (body, unread_receiver) = track_unread_body(body, &parts);
         let request = Request::from_parts(parts, Body::new(body));
         let mut response = match client_address {
             Ok(_) => {
                 let routing = self.router.clone().call(request);
-                match tasks::attempt("request", routing).await {
+                match tasks::catching_panic("request", routing).await {
                     Ok(Ok(response)) => response,
                     Err(panicked) => (self.error_response)(metric_labels, &panicked.into()),
                 }
             }
             Err(refusal) => {
-                // Gives the body back to `leftover`.
+                // Gives the body back to `unread_receiver`.
                 drop(request);
                 count_refusal(&self.metrics, &refusal);
                 (self.error_response)(metric_labels, &refusal)
@@ -93,11 +93,13 @@ impl FrontMiddleware {
         if !response.status().is_success() {
             response = Box::pin(crate::misplaced_keys::redact_error_response(response)).await;
         }
-        if let Err(remainder) = leftover.discard_if_small().await {
+        if let Err(unread_body) = unread_receiver.discard_if_small().await {
             // The client may still be sending. Reading on gives it time to read the response.
-            if let Some(remainder) = remainder {
-                self.tasks
-                    .spawn(tasks::job("linger", leftover::linger(remainder)));
+            if let Some(unread_body) = unread_body {
+                self.tasks.spawn(tasks::reporting_panic(
+                    "linger",
+                    unread_body::linger(unread_body),
+                ));
             }
             if http_version < Version::HTTP_2 {
                 response
@@ -106,7 +108,7 @@ impl FrontMiddleware {
             }
         }
         let request_id =
-            HeaderValue::try_from(ctx.turn.to_string()).expect("a turn id is plain ASCII");
+            HeaderValue::try_from(ctx.turn_id.to_string()).expect("a turn id is plain ASCII");
         // A resumed stream already has the id of its turn.
         response
             .headers_mut()
@@ -143,11 +145,11 @@ impl FrontMiddleware {
 pub fn request_context(extensions: &axum::http::Extensions) -> RequestContext {
     *extensions
         .get()
-        .expect("every request came through the front")
+        .expect("every request came through the request middleware")
 }
 
 /// Where a request to the API's listener comes from.
 pub fn client_address(ctx: &RequestContext) -> IpAddr {
     ctx.address
-        .expect("the front notes every request's address")
+        .expect("the request middleware notes every request's address")
 }

@@ -1,4 +1,4 @@
-//! The ledger (`--ledger`): counts the kernels, bytes and host syncs of this process on its GPUs.
+//! GPU counters, which `--ledger` prints: the kernels, bytes and host syncs of this process on its GPUs.
 //!
 //! A decode step is as fast as the GPU reads memory, unless the host makes the GPU wait. These
 //! counts show both without a GPU. CubeCL reports every kernel, also Burn's own. Bytes are stated
@@ -12,10 +12,10 @@ use std::sync::{Mutex, PoisonError};
 
 use serde::Serialize;
 
-static TOTAL_COUNTERS: Mutex<Option<GpuCounters>> = Mutex::new(None);
-static LAST_STEP_COUNTERS: Mutex<Option<GpuCounters>> = Mutex::new(None);
+static TOTAL_GPU_COUNTERS: Mutex<Option<GpuCounters>> = Mutex::new(None);
+static LAST_STEP_GPU_COUNTERS: Mutex<Option<GpuCounters>> = Mutex::new(None);
 
-thread_local!(static IS_THREAD_UNCOUNTED: Cell<bool> = const { Cell::new(false) });
+thread_local!(static IS_THREAD_EXCLUDED_FROM_LEDGER: Cell<bool> = const { Cell::new(false) });
 
 /// Counts since the start of the process, or between two moments.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
@@ -43,7 +43,7 @@ pub struct GpuCounters {
 
 /// Returns the counts so far.
 pub fn total() -> GpuCounters {
-    let total = TOTAL_COUNTERS
+    let total = TOTAL_GPU_COUNTERS
         .lock()
         .unwrap_or_else(PoisonError::into_inner);
     total.unwrap_or_default()
@@ -51,7 +51,7 @@ pub fn total() -> GpuCounters {
 
 /// Returns the counts of the last step that has ended.
 pub fn last_step() -> GpuCounters {
-    let last = LAST_STEP_COUNTERS
+    let last = LAST_STEP_GPU_COUNTERS
         .lock()
         .unwrap_or_else(PoisonError::into_inner);
     last.unwrap_or_default()
@@ -65,7 +65,7 @@ pub fn measure_step<T>(positions: usize, compute: impl FnOnce() -> T) -> T {
         total.steps += 1;
         total.positions += positions as u64;
     });
-    *LAST_STEP_COUNTERS
+    *LAST_STEP_GPU_COUNTERS
         .lock()
         .unwrap_or_else(PoisonError::into_inner) = Some(total() - before);
     result
@@ -73,19 +73,19 @@ pub fn measure_step<T>(positions: usize, compute: impl FnOnce() -> T) -> T {
 
 /// Sets whether the work of the calling thread is left out of the counts.
 pub fn ignore_thread(is_ignored: bool) {
-    IS_THREAD_UNCOUNTED.set(is_ignored);
+    IS_THREAD_EXCLUDED_FROM_LEDGER.set(is_ignored);
 }
 
 pub fn is_thread_ignored() -> bool {
-    IS_THREAD_UNCOUNTED.get()
+    IS_THREAD_EXCLUDED_FROM_LEDGER.get()
 }
 
 /// Changes the counts.
 pub fn update(change: impl FnOnce(&mut GpuCounters)) {
-    if IS_THREAD_UNCOUNTED.get() {
+    if IS_THREAD_EXCLUDED_FROM_LEDGER.get() {
         return;
     }
-    let mut total = TOTAL_COUNTERS
+    let mut total = TOTAL_GPU_COUNTERS
         .lock()
         .unwrap_or_else(PoisonError::into_inner);
     change(total.get_or_insert_default());

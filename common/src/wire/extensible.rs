@@ -17,12 +17,12 @@ use super::peer::raw_bytes;
 
 /// Wraps a struct with named fields, so that it can gain optional ones. Never rename, reorder or remove a field.
 ///
-/// A nested struct that may grow needs an `Tagged` of its own. In JSON the wrapper is invisible, and fields that are
+/// A nested struct that may grow needs an `Extensible` of its own. In JSON the wrapper is invisible, and fields that are
 /// `None` are left out there too.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Tagged<T>(pub T);
+pub struct Extensible<T>(pub T);
 
-impl<T> Deref for Tagged<T> {
+impl<T> Deref for Extensible<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -30,7 +30,7 @@ impl<T> Deref for Tagged<T> {
     }
 }
 
-impl<T: JsonSchema> JsonSchema for Tagged<T> {
+impl<T: JsonSchema> JsonSchema for Extensible<T> {
     fn schema_name() -> Cow<'static, str> {
         T::schema_name()
     }
@@ -44,7 +44,7 @@ impl<T: JsonSchema> JsonSchema for Tagged<T> {
     }
 }
 
-impl<T: Serialize> Serialize for Tagged<T> {
+impl<T: Serialize> Serialize for Extensible<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if !serializer.is_human_readable() {
             return raw_bytes::serialize(&encode(&self.0).map_err(S::Error::custom)?, serializer);
@@ -57,7 +57,7 @@ impl<T: Serialize> Serialize for Tagged<T> {
     }
 }
 
-impl<'de, T: Serialize + DeserializeOwned> Deserialize<'de> for Tagged<T> {
+impl<'de, T: Serialize + DeserializeOwned> Deserialize<'de> for Extensible<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         if deserializer.is_human_readable() {
             return T::deserialize(deserializer).map(Self);
@@ -110,7 +110,7 @@ mod tests {
     struct New {
         ids: (Hash, TurnId),
         limits: BTreeMap<String, Option<i64>>,
-        added: Option<Tagged<Old>>,
+        added: Option<Extensible<Old>>,
     }
 
     /// In a list, bincode alone would read a new field from the next element.
@@ -122,17 +122,17 @@ mod tests {
         const MAX_PAYLOAD_BYTES: usize = 1 << 20;
     }
 
-    fn old() -> impl Strategy<Value = Tagged<Old>> {
+    fn old() -> impl Strategy<Value = Extensible<Old>> {
         let limits = prop::collection::btree_map(".{0,8}", any::<Option<i64>>(), 0..4);
         (any::<[u8; 32]>(), any::<u128>(), limits).prop_map(|(hash, turn, limits)| {
             let ids = (Hash(hash), TurnId(turn));
-            Tagged(Old { ids, limits })
+            Extensible(Old { ids, limits })
         })
     }
 
-    fn upgraded(old: &Old, added: Option<Tagged<Old>>) -> Tagged<New> {
+    fn upgraded(old: &Old, added: Option<Extensible<Old>>) -> Extensible<New> {
         let Old { ids, limits } = old.clone();
-        Tagged(New { ids, limits, added })
+        Extensible(New { ids, limits, added })
     }
 
     proptest! {
@@ -146,8 +146,8 @@ mod tests {
 
             prop_assert_eq!(&bytes, &wire::to_bytes(&new));
             prop_assert_eq!(serde_json::to_string(&old)?, serde_json::to_string(&new)?);
-            prop_assert_eq!(wire::decode::<List<Tagged<Old>>>(&bytes)?.0, old);
-            prop_assert_eq!(wire::decode::<List<Tagged<New>>>(&bytes)?.0, new);
+            prop_assert_eq!(wire::decode::<List<Extensible<Old>>>(&bytes)?.0, old);
+            prop_assert_eq!(wire::decode::<List<Extensible<New>>>(&bytes)?.0, new);
         }
 
         #[test]
@@ -155,9 +155,9 @@ mod tests {
             let new = List(vec![upgraded(&value, Some(added))]);
             let bytes = wire::to_bytes(&new);
 
-            let error = wire::decode::<List<Tagged<Old>>>(&bytes).unwrap_err();
+            let error = wire::decode::<List<Extensible<Old>>>(&bytes).unwrap_err();
             prop_assert!(error.to_string().contains("this version does not know"), "{}", error);
-            prop_assert_eq!(wire::decode::<List<Tagged<New>>>(&bytes)?.0, new);
+            prop_assert_eq!(wire::decode::<List<Extensible<New>>>(&bytes)?.0, new);
         }
 
         #[test]

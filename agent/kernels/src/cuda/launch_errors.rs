@@ -12,7 +12,7 @@ use super::Error;
 
 /// The cause of each GPU's first refusal, by CubeCL's thread for that GPU. It stays, because a KV cache may now be
 /// wrong.
-static DRIVER_REFUSAL_CAUSES: Mutex<Vec<(ThreadId, String)>> = Mutex::new(Vec::new());
+static FIRST_DRIVER_REFUSAL_BY_GPU: Mutex<Vec<(ThreadId, String)>> = Mutex::new(Vec::new());
 
 /// Fails if any work has been refused. Call it after reading a step's results, and before using them.
 pub fn check() -> Result<(), Error> {
@@ -64,7 +64,7 @@ fn has_refusal(gpu_thread: ThreadId) -> bool {
 }
 
 fn causes() -> MutexGuard<'static, Vec<(ThreadId, String)>> {
-    DRIVER_REFUSAL_CAUSES
+    FIRST_DRIVER_REFUSAL_BY_GPU
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
 }
