@@ -79,7 +79,7 @@ class Translations(Translated):
             self.assert_explained([{"message": text} for text in sentences(block(path, f"pub enum {name}"))])
 
     def test_every_warning_about_a_document_or_a_word_list(self):
-        codes = re.findall(r'=> \(\s*"(\w+)"', block("documents/src/document/warnings.rs", "fn wording"))
+        codes = re.findall(r'code: "(\w+)"', block("documents/src/document/warnings.rs", "fn wording"))
         gaps = [{"code": code, "count": 12, "message": "some: 12 (pages 3, 4 and more); mend it"} for code in codes]
         self.assert_explained(gaps, "rewordedGap")
         self.assertIn("：12（第 3、4 页等）", self.said("rewordedGap", gaps)[0]["message"])

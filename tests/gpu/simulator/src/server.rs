@@ -127,16 +127,16 @@ impl Server {
             match self.streams[until.stream].queue[0] {
                 _ if self.cards[card].has_failed => return true,
                 Work::Wait(other) => {
-                    if !self.run(other) {
+                    let has_run = self.run(other);
+                    if !has_run {
                         return false;
                     }
                 }
                 Work::Sum(part) => {
-                    if self.sum(part.group) {
-                        continue;
-                    } else {
+                    if !self.sum(part.group) {
                         return false;
                     }
+                    continue;
                 }
                 _ => {}
             }
