@@ -6,7 +6,7 @@ use izar_common::wire::agent::ComputeDevice;
 use izar_kernels::cpu::isa::Isa;
 use izar_kernels::cuda::BlockTable;
 use izar_kernels::cuda::check::seeded_values;
-use izar_kernels::{DeviceOps, GpuSamplingParams, KernelChoice, LogitEdit};
+use izar_kernels::{BackendPreference, DeviceOps, GpuSamplingParams, LogitEdit};
 use serde_json::json;
 
 /// The vocabulary of Qwen2.5.
@@ -15,7 +15,7 @@ const VOCAB_SIZE: usize = 152_064;
 fn main() -> Result<()> {
     let ops = DeviceOps::open(
         ComputeDevice::Cuda(0),
-        KernelChoice::Kernels(Isa::Portable),
+        BackendPreference::Kernels(Isa::Portable),
         false,
     )?;
     let gpu = ops.gpu().context("open a card")?;

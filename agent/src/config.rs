@@ -89,7 +89,7 @@ impl Default for ShutdownSettings {
     }
 }
 
-const MAX_DRAIN_MS: u64 = 170_000;
+const MAX_SHUTDOWN_DRAIN_MS: u64 = 170_000;
 
 /// How workers compute, unless the deployment says otherwise.
 #[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
@@ -246,8 +246,8 @@ impl Config {
         }
         let drain = self.stop.drain_ms;
         ensure!(
-            drain <= MAX_DRAIN_MS,
-            "stop.drain_ms: {drain} is more than {MAX_DRAIN_MS}; systemd would cut it short"
+            drain <= MAX_SHUTDOWN_DRAIN_MS,
+            "stop.drain_ms: {drain} is more than {MAX_SHUTDOWN_DRAIN_MS}; systemd would cut it short"
         );
         ensure!(
             self.engine.threads <= 1024,

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 
 use crate::config::Config;
 use crate::gpu::{GpuMonitor, GpuSettings};
-use crate::link::{ControllerLink, MachineFacts, MachineMonitors};
+use crate::link::{ControllerLink, MachineFacts, MachineStateReceivers};
 use crate::probe;
 use crate::repairs::GpuRepairExecutor;
 use crate::worker::disk::ModelDiskMonitor;
@@ -56,7 +56,7 @@ pub struct AgentDaemon {
 }
 
 /// The changing state of the machine, which background tasks update and the link reports.
-struct MachineState {
+struct MachineStatePublishers {
     certificates: Arc<tls::DaemonCertificates>,
     disk_space: Arc<disk::DiskSpaceGauge>,
     cuda_inventory: watch::Sender<Option<CudaInventory>>,
@@ -111,7 +111,7 @@ impl AgentDaemon {
 
         // Connect to the controllers.
         let certificates = Arc::new(tls::DaemonCertificates::new(node_tls, None));
-        let machine = MachineState::new(certificates.clone());
+        let machine = MachineStatePublishers::new(certificates.clone());
         let link = ControllerLink::start(
             endpoint.clone(),
             controllers.clone(),
@@ -195,7 +195,7 @@ impl AgentDaemon {
     }
 }
 
-impl MachineState {
+impl MachineStatePublishers {
     fn new(certificates: Arc<tls::DaemonCertificates>) -> Self {
         Self {
             certificates,
@@ -206,8 +206,8 @@ impl MachineState {
         }
     }
 
-    fn monitors(&self) -> MachineMonitors {
-        MachineMonitors {
+    fn monitors(&self) -> MachineStateReceivers {
+        MachineStateReceivers {
             certificates: self.certificates.clone(),
             disk_space: self.disk_space.clone(),
             cuda_inventory: self.cuda_inventory.subscribe(),

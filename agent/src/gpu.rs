@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use izar_common::clock::wall_ms;
 use izar_common::events;
 use izar_common::health::AssignmentGeneration;
-use izar_common::health::gpu::{GpuRestriction, GpuState, ServerGpuHealth, UnhealthyGpuPolicy};
+use izar_common::health::gpu::{GpuHealthHold, GpuState, ServerGpuHealth, UnhealthyGpuPolicy};
 use izar_common::tasks;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -41,7 +41,7 @@ pub mod xid;
 use health_tracker::{
     GpuHealthChangeNotice, GpuHealthTracker, GpuIdentity, GpuStateTransition, GpuTrackerConfig,
 };
-pub use work_share::{GpuHealthWorkLimiter, WorkerCapacityLimit};
+pub use work_share::{HealthBasedWorkShareRule, WorkerWorkShare};
 
 /// How long NVML waits for an event before the call is repeated.
 const NVML_EVENT_WAIT_MS: u32 = 1_000;
@@ -65,7 +65,7 @@ pub const REPAIR_HELPER_SOCKET: &str = "/run/izar/gpu.sock";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "Guards")]
-pub enum GpuFaultScope {
+pub enum GpuFaultWorkerScope {
     /// The workers that compute on it.
     #[default]
     Own,
@@ -98,7 +98,7 @@ pub struct GpuSettings {
     pub probe: Option<PathBuf>,
     /// `own` (default): a GPU's health affects the workers on it. `all`: it affects every worker of
     /// the server.
-    pub guards: GpuFaultScope,
+    pub guards: GpuFaultWorkerScope,
     /// Limits that degrade a GPU, and how long it is then watched, if they differ from the
     /// defaults.
     pub limits: limits::GpuHealthLimits,
@@ -127,7 +127,7 @@ pub struct GpuMonitor {
 
 struct GpuMonitorShared {
     tracker: Mutex<GpuHealthTracker>,
-    fault_scope: GpuFaultScope,
+    fault_scope: GpuFaultWorkerScope,
     /// The GPUs of attached engines, whose processes cannot be distinguished from foreign ones.
     attached_gpus: BTreeSet<u32>,
     started: Instant,
@@ -190,8 +190,8 @@ impl GpuMonitor {
     }
 
     /// What the current health means for the workers.
-    pub fn work_share_policy(&self) -> GpuHealthWorkLimiter {
-        GpuHealthWorkLimiter::new(self.health(), self.shared.fault_scope)
+    pub fn work_share_policy(&self) -> HealthBasedWorkShareRule {
+        HealthBasedWorkShareRule::new(self.health(), self.shared.fault_scope)
     }
 
     /// Applies the controllers' restrictions on GPUs. Must be called before the assignment that contains them takes
@@ -199,7 +199,7 @@ impl GpuMonitor {
     pub fn apply_restrictions(
         &self,
         generation: AssignmentGeneration,
-        restrictions: &[GpuRestriction],
+        restrictions: &[GpuHealthHold],
     ) {
         self.shared.update_tracker(|tracker, now, wall| {
             tracker.apply_restrictions(generation, restrictions, now, wall)
@@ -554,7 +554,7 @@ fn follow_kernel_log(shared: &GpuMonitorShared, path: Option<PathBuf>) {
                 }
                 shared.stop_journal_process();
                 // Messages that arrive before the log is open again are read then.
-                since = kernel_log::JournalStart::Time(wall_ms() / 1_000 - 1);
+                since = kernel_log::KernelLogStartPosition::Time(wall_ms() / 1_000 - 1);
                 "it ended".to_owned()
             }
             Err(error) => error.to_string(),

@@ -8,7 +8,7 @@ use izar_common::wire::agent::AgentIncidents;
 use izar_common::{blob, incidents, tasks};
 use tokio::sync::watch;
 
-const INCIDENT_POLL_INTERVAL: Duration = Duration::from_secs(5);
+const AGENT_INCIDENT_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A failed disk has a finding for every file.
 const MAX_REPORTED_DAMAGE_FINDINGS: usize = 16;
 
@@ -19,7 +19,7 @@ pub async fn watch(data_dir: PathBuf, sender: watch::Sender<AgentIncidents>) {
         let damage = tasks::blocking(move || damage_findings(&data_dir)).await;
         let panics = incidents::RECENT_TASK_PANICS.recent();
         sender.send_replace(AgentIncidents { panics, damage });
-        tokio::time::sleep(INCIDENT_POLL_INTERVAL).await;
+        tokio::time::sleep(AGENT_INCIDENT_POLL_INTERVAL).await;
     }
 }
 
@@ -36,7 +36,7 @@ fn damage_findings(data_dir: &Path) -> Vec<String> {
     );
     findings.truncate(MAX_REPORTED_DAMAGE_FINDINGS);
     if findings.is_empty() {
-        return incidents::DAMAGE_INCIDENT_LOG.recent();
+        return incidents::RECENT_DATA_DAMAGE_INCIDENTS.recent();
     }
     findings
 }

@@ -22,7 +22,7 @@ use izar_common::tls::DaemonCertificates;
 use izar_common::watchdog::WatchdogHandle;
 use izar_common::wire::agent::{
     AgentIncidents, AgentToController, ControllerToAgent, CudaInventory, KernelFallbacks,
-    WorkerThreadAllocations, WorkersUsedSinceReport,
+    ThreadAllotmentsByWorker, WorkersUsedSinceReport,
 };
 use izar_common::wire::handshake::StreamKind;
 use izar_common::wire::logs::{
@@ -120,7 +120,7 @@ fn parse_total_memory(meminfo: &str) -> Option<u64> {
 
 /// The sources of the changing state that the agent reports about its machine.
 #[derive(Debug, Clone)]
-pub struct MachineMonitors {
+pub struct MachineStateReceivers {
     pub certificates: Arc<DaemonCertificates>,
     pub disk_space: Arc<disk::DiskSpaceGauge>,
     /// `None` until CUDA has answered.
@@ -129,7 +129,7 @@ pub struct MachineMonitors {
     pub model_disk: crate::worker::disk::ModelDiskMonitor,
 }
 
-impl MachineMonitors {
+impl MachineStateReceivers {
     fn machine_status(&self) -> MachineStatus {
         let expiries = self.certificates.expiries();
         let certificate_expires = expiries
@@ -155,12 +155,12 @@ pub struct ControllerLink {
 }
 
 /// What the sessions with all controllers share.
-struct LinkShared {
+struct ControllerLinkShared {
     endpoint: Arc<QuicEndpoint>,
     workers: WorkerSupervisor,
     file_sources: ModelFileSources,
     facts: MachineFacts,
-    monitors: MachineMonitors,
+    monitors: MachineStateReceivers,
     gpu_monitor: GpuMonitor,
     replay_buffer: AnswerReplayBuffer,
     token_counts: JobTokenCounts,
@@ -183,14 +183,14 @@ impl ControllerLink {
         workers: WorkerSupervisor,
         file_sources: ModelFileSources,
         facts: MachineFacts,
-        monitors: MachineMonitors,
+        monitors: MachineStateReceivers,
         gpu_monitor: GpuMonitor,
     ) -> Self {
         let stop = CancellationToken::new();
         let tasks = TaskTracker::new();
         let job_tasks = TaskTracker::new();
         let (session_count_tx, session_count) = watch::channel(0);
-        let shared = Arc::new(LinkShared {
+        let shared = Arc::new(ControllerLinkShared {
             endpoint,
             workers,
             file_sources,
@@ -249,7 +249,7 @@ impl ControllerLink {
 }
 
 /// Keeps a session with each controller, as they come and go.
-async fn maintain_sessions(shared: Arc<LinkShared>) {
+async fn maintain_sessions(shared: Arc<ControllerLinkShared>) {
     let dial = |address| {
         // In a task of its own, so that it closes its session when the agent stops.
         let session_task = shared.tasks.spawn(tasks::process_critical_until_done(
@@ -262,7 +262,7 @@ async fn maintain_sessions(shared: Arc<LinkShared>) {
 }
 
 /// Keeps a session with the controller at `address`, for as long as that address is to be dialled.
-async fn maintain_session(shared: Arc<LinkShared>, address: SocketAddr) {
+async fn maintain_session(shared: Arc<ControllerLinkShared>, address: SocketAddr) {
     let mut backoff = ExponentialBackoff::new(INITIAL_DIAL_BACKOFF, MAX_DIAL_BACKOFF);
     let mut has_logged_outage = false;
     while shared.controllers.addresses_to_dial().contains(&address) {
@@ -323,7 +323,10 @@ async fn maintain_session(shared: Arc<LinkShared>, address: SocketAddr) {
 }
 
 /// Runs a session until it is lost or the agent stops.
-async fn run_session(shared: &Arc<LinkShared>, connection: &PeerConnection) -> anyhow::Result<()> {
+async fn run_session(
+    shared: &Arc<ControllerLinkShared>,
+    connection: &PeerConnection,
+) -> anyhow::Result<()> {
     let (tx, rx) = connection.open_bi(StreamKind::Session).await?;
     let ended = tokio::select! {
         ended = send_reports(shared, connection.level(), tx) => ended.map_err(Into::into),
@@ -342,7 +345,7 @@ async fn run_session(shared: &Arc<LinkShared>, connection: &PeerConnection) -> a
 /// never more often than every [`MIN_REPORT_INTERVAL`]. Other messages follow a report only when they have changed:
 /// each worker's prefix cache sketch and kernel fallbacks, and the state of certificates and disk.
 async fn send_reports(
-    shared: &LinkShared,
+    shared: &ControllerLinkShared,
     feature_level: u16,
     mut tx: StreamSender,
 ) -> std::io::Result<()> {
@@ -398,7 +401,7 @@ async fn send_reports(
         if threads != sent_threads {
             sent_threads.clone_from(&threads);
             updates.push(AgentToController::Threads(Extensible(
-                WorkerThreadAllocations { workers: threads },
+                ThreadAllotmentsByWorker { workers: threads },
             )));
         }
         if *shared.monitors.cuda_inventory.borrow() != sent_inventory {
@@ -469,7 +472,7 @@ fn changed_fallbacks(
         .collect()
 }
 
-fn build_report(shared: &LinkShared) -> AgentReport {
+fn build_report(shared: &ControllerLinkShared) -> AgentReport {
     let MachineFacts {
         pid,
         version,
@@ -496,7 +499,7 @@ fn build_report(shared: &LinkShared) -> AgentReport {
 }
 
 async fn receive_messages(
-    shared: &LinkShared,
+    shared: &ControllerLinkShared,
     connection: &PeerConnection,
     mut rx: StreamReceiver,
 ) -> Result<(), wire::Error> {
@@ -590,7 +593,7 @@ async fn hold_tripwire(workers: WorkerSupervisor, controller: SocketAddr, token:
 /// Accepts the controller's streams and serves each in its own task. The connection's stream limit
 /// bounds them to 4096.
 async fn accept_streams(
-    shared: &Arc<LinkShared>,
+    shared: &Arc<ControllerLinkShared>,
     connection: &PeerConnection,
 ) -> anyhow::Result<()> {
     loop {

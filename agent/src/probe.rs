@@ -34,8 +34,8 @@ const DEVICE_PROBE_TOTAL_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_PROBE_OUTPUT_CHARS: usize = 160;
 
 /// Prefixes of the results that a probe process prints.
-const PROBE_SKIPPED_PREFIX: &str = "skipped: ";
-const PROBE_WRONG_RESULT_PREFIX: &str = "wrong: ";
+const DEVICE_PROBE_SKIPPED_PREFIX: &str = "skipped: ";
+const DEVICE_PROBE_WRONG_RESULT_PREFIX: &str = "wrong: ";
 
 #[derive(Debug, clap::Args)]
 pub struct DeviceProbeArgs {
@@ -56,9 +56,9 @@ pub fn run(args: &DeviceProbeArgs) -> anyhow::Result<()> {
     }
     match izar_kernels::probe::run(args.device) {
         DeviceProbeResult::Passed => println!("ok"),
-        DeviceProbeResult::Skipped(why) => println!("{PROBE_SKIPPED_PREFIX}{why}"),
+        DeviceProbeResult::Skipped(why) => println!("{DEVICE_PROBE_SKIPPED_PREFIX}{why}"),
         DeviceProbeResult::WrongResult(why) => {
-            println!("{PROBE_WRONG_RESULT_PREFIX}{why}");
+            println!("{DEVICE_PROBE_WRONG_RESULT_PREFIX}{why}");
             anyhow::bail!("{why}")
         }
         DeviceProbeResult::Unresponsive(why) => anyhow::bail!("{why}"),
@@ -137,8 +137,8 @@ async fn probe_once(
     };
     let result_line = last_line(&output.stdout);
     match (
-        result_line.strip_prefix(PROBE_SKIPPED_PREFIX),
-        result_line.strip_prefix(PROBE_WRONG_RESULT_PREFIX),
+        result_line.strip_prefix(DEVICE_PROBE_SKIPPED_PREFIX),
+        result_line.strip_prefix(DEVICE_PROBE_WRONG_RESULT_PREFIX),
     ) {
         (_, Some(why)) => {
             DeviceProbeResult::WrongResult(format!("a known answer came out wrong: {why}"))

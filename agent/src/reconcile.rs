@@ -51,7 +51,7 @@ pub fn reconcile(
 pub(crate) mod tests {
     use super::*;
     use izar_common::id::Hash;
-    use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
+    use izar_common::manifest::{ManifestFileEntry, ModelFormat, ModelManifest};
     use izar_common::wire::agent::EngineOptions;
 
     /// Parses words of the form `worker` or `worker/revision`.
@@ -69,7 +69,7 @@ pub(crate) mod tests {
                         next_token_us: 0,
                     },
                     files: Vec::new(),
-                    text: ManifestFile {
+                    text: ManifestFileEntry {
                         name: "text".into(),
                         hash: Hash([0; 32]),
                         bytes: 0,

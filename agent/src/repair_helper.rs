@@ -44,7 +44,7 @@ const MAX_LINGER_BYTES: u64 = 64 << 10;
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a program may run. A reset takes seconds. Less than the unit's `RuntimeMaxSec=`.
-const SUBPROCESS_TIMEOUT: Duration = Duration::from_secs(90);
+const REPAIR_SUBPROCESS_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How long processes may take to end after SIGTERM, before they are killed.
 const REPAIR_SIGTERM_GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -53,7 +53,7 @@ const REPAIR_SIGTERM_GRACE_PERIOD: Duration = Duration::from_secs(5);
 const CONTROLLER_SYSTEMD_UNIT: &str = "izar-controller.service";
 
 /// How often to check whether a process has ended.
-const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const REPAIR_PROCESS_EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The arguments come from the systemd unit, never from a caller.
 #[derive(Debug, clap::Args)]
@@ -263,7 +263,7 @@ fn lock_exclusively(folder: &Path) -> anyhow::Result<Flock<File>> {
     loop {
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(lock) => return Ok(lock),
-            Err((same, Errno::EWOULDBLOCK)) if started.elapsed() < SUBPROCESS_TIMEOUT => {
+            Err((same, Errno::EWOULDBLOCK)) if started.elapsed() < REPAIR_SUBPROCESS_TIMEOUT => {
                 file = same
             }
             Err((_, error)) => bail!(
@@ -271,7 +271,7 @@ fn lock_exclusively(folder: &Path) -> anyhow::Result<Flock<File>> {
                 folder.display()
             ),
         }
-        std::thread::sleep(PROCESS_POLL_INTERVAL);
+        std::thread::sleep(REPAIR_PROCESS_EXIT_POLL_INTERVAL);
     }
 }
 
@@ -296,15 +296,15 @@ fn run_program(program: &Path, arguments: &[&str]) -> anyhow::Result<String> {
         .with_context(|| format!("wait for {name}"))?
         .is_none()
     {
-        if started.elapsed() > SUBPROCESS_TIMEOUT {
+        if started.elapsed() > REPAIR_SUBPROCESS_TIMEOUT {
             // An error means that it has just ended.
             let _ = child.kill();
             bail!(
                 "{name} did not end within {} s",
-                SUBPROCESS_TIMEOUT.as_secs()
+                REPAIR_SUBPROCESS_TIMEOUT.as_secs()
             );
         }
-        std::thread::sleep(PROCESS_POLL_INTERVAL);
+        std::thread::sleep(REPAIR_PROCESS_EXIT_POLL_INTERVAL);
     }
     let output = child
         .wait_with_output()
@@ -356,7 +356,7 @@ fn terminate_processes(pids: &[Pid]) -> anyhow::Result<usize> {
         }
         let started = Instant::now();
         while pids.iter().any(is_alive) && started.elapsed() < timeout {
-            std::thread::sleep(PROCESS_POLL_INTERVAL);
+            std::thread::sleep(REPAIR_PROCESS_EXIT_POLL_INTERVAL);
         }
     }
     let survivors: Vec<String> = pids

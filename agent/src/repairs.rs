@@ -15,7 +15,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use izar_common::clock::wall_ms;
 use izar_common::health::gpu::{
-    GpuRepairOrder, GpuRepairOutcome, GpuRepairReport, GpuState, RepairAction, UnhealthyGpuPolicy,
+    GpuRepairAction, GpuRepairOrder, GpuRepairOutcome, GpuRepairReport, GpuState,
+    UnhealthyGpuPolicy,
 };
 use izar_common::id::GpuId;
 use izar_common::wire::agent::{AgentAssignment, ComputeDevice};
@@ -205,11 +206,13 @@ impl GpuRepairExecutor {
     }
 
     /// Fails if the repair helper is not available or would refuse.
-    async fn check_helper_allows(&self, action: RepairAction) -> Result<(), String> {
+    async fn check_helper_allows(&self, action: GpuRepairAction) -> Result<(), String> {
         helper::check_socket(&self.helper_socket)?;
         match action {
-            RepairAction::Reset => Ok(()),
-            RepairAction::Restart => helper::send_request(&self.helper_socket, "may-reboot").await,
+            GpuRepairAction::Reset => Ok(()),
+            GpuRepairAction::Restart => {
+                helper::send_request(&self.helper_socket, "may-reboot").await
+            }
         }
     }
 
@@ -239,7 +242,7 @@ impl GpuRepairExecutor {
             self.workers.pause(REPAIR_WORKER_STOP_TIMEOUT).await,
             order.action,
         ) {
-            (Err(stuck_workers), RepairAction::Reset) => {
+            (Err(stuck_workers), GpuRepairAction::Reset) => {
                 let stuck_workers: Vec<&str> =
                     stuck_workers.iter().map(|worker| worker.as_str()).collect();
                 let stuck_workers = stuck_workers.join(", ");
@@ -273,8 +276,8 @@ impl GpuRepairExecutor {
         log::warn!(order = order.id, action:% = order.action, gpus = order.gpus.len(); "GPU repair started");
         self.gpu_monitor.begin_repair(order);
         let result = match order.action {
-            RepairAction::Reset => self.reset_gpus(order).await,
-            RepairAction::Restart => self.reboot_server(order).await,
+            GpuRepairAction::Reset => self.reset_gpus(order).await,
+            GpuRepairAction::Restart => self.reboot_server(order).await,
         };
         self.finish_repair(order, result)
     }
@@ -508,7 +511,7 @@ mod tests {
         let gpus = vec!["gpu-1".parse().unwrap(), "gpu-2".parse().unwrap()];
         GpuRepairOrder {
             id,
-            action: RepairAction::Reset,
+            action: GpuRepairAction::Reset,
             gpus,
             begin_by_ms: 1_000,
         }

@@ -6,12 +6,12 @@ use std::path::Path;
 use izar_common::manifest::ModelFormat;
 use izar_common::wire::agent::{ComputeDevice, EngineOptions, WorkerSpec, WorkerThreadAllotment};
 use izar_kernels::cpu::cores::{
-    CLAIMS_FOLDER_ENV_VAR, SHARE_CORES_ENV_VAR, WORKER_THREADS_ENV_VAR,
+    CORE_CLAIMS_FOLDER_ENV_VAR, SHARE_CORES_ENV_VAR, WORKER_THREADS_ENV_VAR,
 };
 
 /// What an agent can give to its workers.
 #[derive(Debug, Clone, Copy)]
-pub struct ThreadBudget {
+pub struct WorkerThreadBudget {
     /// `engine.threads`, or 0.
     pub configured_threads: u32,
     /// Physical cores.
@@ -24,7 +24,7 @@ pub struct ThreadBudget {
 pub fn allocate(
     spec: &WorkerSpec,
     assigned: &[WorkerSpec],
-    budget: ThreadBudget,
+    budget: WorkerThreadBudget,
 ) -> WorkerThreadAllotment {
     let fixed = |count: u32| WorkerThreadAllotment {
         count: count.max(1),
@@ -70,7 +70,7 @@ pub fn environment(
         return Vec::new();
     }
     vec![
-        (CLAIMS_FOLDER_ENV_VAR, folder.into()),
+        (CORE_CLAIMS_FOLDER_ENV_VAR, folder.into()),
         (WORKER_THREADS_ENV_VAR, threads.count.to_string().into()),
         (
             SHARE_CORES_ENV_VAR,
@@ -89,7 +89,7 @@ mod tests {
     use crate::reconcile::tests::specs;
 
     fn first(assigned: &[WorkerSpec], configured_threads: u32) -> (u32, bool) {
-        let budget = ThreadBudget {
+        let budget = WorkerThreadBudget {
             configured_threads,
             cores: 64,
             gpu_count: 8,

@@ -20,7 +20,7 @@ use izar_common::watchdog::WatchdogHandle;
 use izar_common::wire::agent::{AgentAssignment, ComputeDevice, WorkerSpec, WorkerThreadAllotment};
 use izar_common::wire::external::ExternalEngineOffers;
 use izar_common::wire::faults::{
-    JobRequestIdentity, WorkerFaultCommand, WorkerFaultReport, WorkerLoss,
+    JobRequestIdentity, WorkerFaultCommand, WorkerFaultReport, WorkerLostNotice,
 };
 use izar_external::settings;
 use izar_kernels::cpu::{cores, numa};
@@ -30,9 +30,9 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::binding::{self, WorkerResourceNeeds};
-use crate::gpu::{GpuMonitor, WorkerCapacityLimit};
+use crate::gpu::{GpuMonitor, WorkerWorkShare};
 use crate::reconcile::{ReconcileAction, reconcile};
-use crate::threads::{self, ThreadBudget};
+use crate::threads::{self, WorkerThreadBudget};
 
 pub mod crashes;
 pub mod diagnosis;
@@ -47,7 +47,7 @@ mod support;
 pub mod sweep;
 mod tail;
 
-use crashes::CrashHistory;
+use crashes::WorkerCrashHistory;
 use files::ModelFileSources;
 pub use hang_detector::HangDetector;
 pub use jobs::{RunningJob, WorkerJobTable};
@@ -61,7 +61,7 @@ const AGENT_STOPPING_REASON: &str = "the agent is stopping";
 const WORKER_EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long a new worker on a GPU waits for stopped ones, which may hang in the driver.
-const STOPPED_WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+const GPU_PREDECESSOR_EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A worker that keeps failing is moved or replaced. The logs of this many such workers are kept, to explain why.
 const MAX_REMOVED_WORKER_LOGS: usize = 8;
@@ -102,7 +102,7 @@ struct WorkerSupervisorShared {
     assignment: watch::Sender<Option<AgentAssignment>>,
     changed: watch::Sender<()>,
     replicas: Mutex<ReplicaTable>,
-    crashes: Arc<Mutex<CrashHistory>>,
+    crashes: Arc<Mutex<WorkerCrashHistory>>,
     /// The agent is stopping and takes no more jobs.
     is_draining: AtomicBool,
     /// No worker may run, because GPUs are being repaired.
@@ -333,9 +333,9 @@ impl WorkerSupervisor {
         worker: &WorkerId,
         job: WorkerJob,
         origin: JobRequestIdentity,
-    ) -> Result<RunningJob, WorkerLoss> {
+    ) -> Result<RunningJob, WorkerLostNotice> {
         let jobs = self.jobs_for(worker, &job);
-        let jobs = jobs.map_err(|reason| WorkerLoss {
+        let jobs = jobs.map_err(|reason| WorkerLostNotice {
             reason,
             crash: None,
         })?;
@@ -463,7 +463,7 @@ async fn run_reconciler(shared: Arc<WorkerSupervisorShared>) {
 }
 
 impl WorkerSupervisorShared {
-    fn crashes(&self) -> MutexGuard<'_, CrashHistory> {
+    fn crashes(&self) -> MutexGuard<'_, WorkerCrashHistory> {
         self.crashes
             .lock()
             .expect("no panic while the lock is held")
@@ -555,7 +555,7 @@ impl WorkerSupervisorShared {
             [] => cores::count(),
             cpus => cores::count_among(cpus),
         };
-        let budget = ThreadBudget {
+        let budget = WorkerThreadBudget {
             configured_threads: self.options.threads,
             cores: cores as u32,
             gpu_count: self.options.gpu_count,
@@ -568,7 +568,7 @@ impl WorkerSupervisorShared {
         let work_share =
             self.gpu_monitor
                 .get()
-                .map_or(WorkerCapacityLimit::UNRESTRICTED, |gpu_monitor| {
+                .map_or(WorkerWorkShare::UNRESTRICTED, |gpu_monitor| {
                     gpu_monitor
                         .work_share_policy()
                         .share_for(spec.engine.gpus())
@@ -597,7 +597,7 @@ impl WorkerSupervisorShared {
                 // is free.
                 task_stop
                     .run_until_cancelled(
-                        shared.wait_for_stopped_workers(STOPPED_WORKER_EXIT_TIMEOUT),
+                        shared.wait_for_stopped_workers(GPU_PREDECESSOR_EXIT_TIMEOUT),
                     )
                     .await;
             }

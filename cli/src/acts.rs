@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::{GlobalArgs, period, show};
 
 #[derive(Debug, Args)]
-pub struct ActsArgs {
+pub struct AdminActsArgs {
     /// Maximum number of entries to show
     #[arg(long, default_value_t = 50)]
     limit: usize,
@@ -31,7 +31,10 @@ pub async fn whoami(globals: &GlobalArgs) -> anyhow::Result<()> {
     })
 }
 
-pub async fn list(ActsArgs { limit, actor }: ActsArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+pub async fn list(
+    AdminActsArgs { limit, actor }: AdminActsArgs,
+    globals: &GlobalArgs,
+) -> anyhow::Result<()> {
     let filter = actor.map_or_else(String::new, |name| {
         format!("&actor={}", percent_encode(name.trim()))
     });

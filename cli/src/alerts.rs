@@ -3,8 +3,8 @@
 use anyhow::ensure;
 use clap::Subcommand;
 use izar_admin_types::alerts::{
-    AlertId, AlertListing, AlertRuleView, AlertSilence, AlertThreshold, AlertView,
-    ReceiverTestResult,
+    AlertId, AlertListing, AlertReceiverTestResult, AlertRuleView, AlertSilence, AlertThreshold,
+    AlertView,
 };
 use izar_common::clock::wall_ms;
 use serde_json::json;
@@ -24,7 +24,7 @@ pub enum AlertsCommand {
     /// Stop the notifications of a rule at this site for some time
     Silence {
         #[command(flatten)]
-        target: SilenceTargetArgs,
+        target: AlertSilenceTargetArgs,
         /// How long, such as 30m, 2h or 7d; at most 30 days
         #[arg(long = "for", value_name = "TIME", default_value = "2h", value_parser = crate::duration::parse_seconds)]
         seconds: u32,
@@ -33,13 +33,13 @@ pub enum AlertsCommand {
         reason: String,
     },
     /// End a silence early
-    Unsilence(SilenceTargetArgs),
+    Unsilence(AlertSilenceTargetArgs),
     /// Send a test notification from this controller to every receiver
     Test,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct SilenceTargetArgs {
+pub struct AlertSilenceTargetArgs {
     /// The rule, such as IzarGpuBusy
     rule: String,
     /// One subject, as shown by `izar alerts list` [default: all]
@@ -76,7 +76,7 @@ pub async fn run(command: AlertsCommand, globals: &GlobalArgs) -> anyhow::Result
                 )
             })
         }
-        AlertsCommand::Unsilence(SilenceTargetArgs { rule, subject }) => {
+        AlertsCommand::Unsilence(AlertSilenceTargetArgs { rule, subject }) => {
             let body = json!({ "rule": rule, "subject": subject.unwrap_or_default() });
             let name: AlertId = admin.post("/v1/alerts/unsilence", &body).await?;
             show::print(json, &name, |name| {
@@ -84,8 +84,9 @@ pub async fn run(command: AlertsCommand, globals: &GlobalArgs) -> anyhow::Result
             })
         }
         AlertsCommand::Test => {
-            let all: Vec<ReceiverTestResult> = admin.post("/v1/alerts/test", &json!({})).await?;
-            let row = |result: &ReceiverTestResult| {
+            let all: Vec<AlertReceiverTestResult> =
+                admin.post("/v1/alerts/test", &json!({})).await?;
+            let row = |result: &AlertReceiverTestResult| {
                 vec![
                     result.receiver.clone(),
                     result.error.clone().unwrap_or("sent".into()),

@@ -23,8 +23,8 @@ use crate::names::{ResourceKind, warn_if_unknown};
 use crate::{GlobalArgs, period, show};
 
 /// How often `tail` asks for new records, and how many old ones it shows first.
-const TAIL_POLL_INTERVAL: Duration = Duration::from_millis(500);
-const TAIL_INITIAL_RECORDS: usize = 10;
+const AUDIT_TAIL_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const AUDIT_TAIL_INITIAL_RECORDS: usize = 10;
 
 /// How many records a search shows by default.
 const DEFAULT_AUDIT_SEARCH_LIMIT: usize = 50;
@@ -301,7 +301,7 @@ fn proves_names_exist(records: &[AuditSearchEntry]) -> bool {
 async fn tail(filter: &AuditFilterArgs, is_cef: bool, globals: &GlobalArgs) -> anyhow::Result<()> {
     use std::io::Write;
     let mut page = filter
-        .fetch_page(&format!("limit={TAIL_INITIAL_RECORDS}"), globals)
+        .fetch_page(&format!("limit={AUDIT_TAIL_INITIAL_RECORDS}"), globals)
         .await?;
     if !proves_names_exist(&page.records) {
         filter.warn_of_unknown_names(globals).await;
@@ -321,7 +321,7 @@ async fn tail(filter: &AuditFilterArgs, is_cef: bool, globals: &GlobalArgs) -> a
             }
         }
         if !page.is_full {
-            tokio::time::sleep(TAIL_POLL_INTERVAL).await;
+            tokio::time::sleep(AUDIT_TAIL_POLL_INTERVAL).await;
         }
         page = filter
             .fetch_page(

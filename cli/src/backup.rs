@@ -45,7 +45,7 @@ pub use verify::{format_models, missing_segments_warning};
 const BACKUP_CHUNK_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for the first chunk of a backup with weights: version 0.1.0 first reads all of them to find damaged
 /// files.
-const WEIGHTS_FIRST_CHUNK_TIMEOUT: Duration = MODEL_IMPORT_TIMEOUT;
+const WEIGHTS_BACKUP_FIRST_CHUNK_TIMEOUT: Duration = MODEL_IMPORT_TIMEOUT;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -166,10 +166,10 @@ async fn create_backup(args: CreateBackupArgs, globals: &GlobalArgs) -> anyhow::
     }
     copy_audit_segments(&admin, &location).await?;
     let path = backup_request_path(&admin, &args, &status, &location).await?;
-    let mut download_stream = BackupDownload {
+    let mut download_stream = ControllerDownloadStream {
         body: admin.download(&path).await?,
         next_chunk_timeout: if args.with_models {
-            WEIGHTS_FIRST_CHUNK_TIMEOUT
+            WEIGHTS_BACKUP_FIRST_CHUNK_TIMEOUT
         } else {
             BACKUP_CHUNK_READ_TIMEOUT
         },
@@ -436,7 +436,7 @@ async fn store_erasures(
     location: &BackupLocation,
     backup: &BackupHeader,
 ) -> anyhow::Result<String> {
-    let mut download_stream = BackupDownload {
+    let mut download_stream = ControllerDownloadStream {
         body: admin.download("/v1/backup/erasures").await?,
         next_chunk_timeout: BACKUP_CHUNK_READ_TIMEOUT,
     };
@@ -455,7 +455,7 @@ pub async fn download(
     location: &BackupLocation,
     name: &str,
 ) -> anyhow::Result<CompletedUpload> {
-    let mut download_stream = BackupDownload {
+    let mut download_stream = ControllerDownloadStream {
         body: admin.download(path).await?,
         next_chunk_timeout: BACKUP_CHUNK_READ_TIMEOUT,
     };
@@ -470,7 +470,7 @@ pub async fn download(
 /// Writes `prefix` and the rest of the download to `upload`. Completes the upload, or leaves nothing of it.
 async fn store_download(
     prefix: Bytes,
-    download_stream: &mut BackupDownload,
+    download_stream: &mut ControllerDownloadStream,
     mut upload: BackupUpload,
 ) -> anyhow::Result<CompletedUpload> {
     let copied = tokio::select! {
@@ -484,13 +484,13 @@ async fn store_download(
 }
 
 /// A streamed download from the controller: a backup, an audit segment or a list of erasures.
-struct BackupDownload {
+struct ControllerDownloadStream {
     body: Incoming,
     /// How long the next chunk may take.
     next_chunk_timeout: Duration,
 }
 
-impl BackupDownload {
+impl ControllerDownloadStream {
     /// The next chunk, or `None` at the end.
     async fn next_chunk(&mut self) -> anyhow::Result<Option<Bytes>> {
         loop {
@@ -528,7 +528,7 @@ impl BackupDownload {
 
 async fn copy_chunks(
     prefix: Bytes,
-    download_stream: &mut BackupDownload,
+    download_stream: &mut ControllerDownloadStream,
     upload: &mut BackupUpload,
 ) -> anyhow::Result<()> {
     let progress = TransferProgress::start("backing up");

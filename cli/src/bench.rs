@@ -35,7 +35,7 @@ const MAX_GENERATOR_THREADS: usize = 16;
 
 /// Number of different requests in a mixed load. When they repeat, a cache of usual size no longer
 /// has the first ones.
-const MIXED_LOAD_REQUESTS: usize = 2_000;
+const BENCH_MIXED_LOAD_DISTINCT_REQUESTS: usize = 2_000;
 
 /// The maximum number of shared prefixes. More would not fit into any prefix cache.
 const MAX_SHARED_PREFIXES: usize = 1_000;
@@ -57,7 +57,7 @@ pub enum BenchCommand {
     #[command(disable_help_flag = true)]
     Engine(agent::ForwardedBenchArgs),
     /// Measure a word list on a text, whole and as a stream
-    Filter(filter::FilterBenchArgs),
+    Filter(filter::WordFilterBenchArgs),
     /// Measure how fast a large audit trail is searched, exported and verified
     Audit(audit::AuditBenchArgs),
     // These have moved to the program `acceptance`.
@@ -278,7 +278,7 @@ impl ApiBenchArgs {
             let system = |_| generate_prompt(model, self.prefix_tokens, Some(&mut rng));
             let systems: Vec<String> = (0..prefixes).map(system).collect();
             // First each prefix once, then at random.
-            let requests = (0..MIXED_LOAD_REQUESTS.max(prefixes)).map(|i| {
+            let requests = (0..BENCH_MIXED_LOAD_DISTINCT_REQUESTS.max(prefixes)).map(|i| {
                 let system = if i < prefixes {
                     i
                 } else {
@@ -301,7 +301,7 @@ impl ApiBenchArgs {
                 self.max_tokens,
             )];
         }
-        let requests = (0..MIXED_LOAD_REQUESTS).map(|_| {
+        let requests = (0..BENCH_MIXED_LOAD_DISTINCT_REQUESTS).map(|_| {
             let text = generate_prompt(
                 model,
                 rng.random_range(1..=2 * self.prompt_tokens),
@@ -536,7 +536,7 @@ mod tests {
         assert!(first == again && first != all("2"));
         let lengths: std::collections::BTreeSet<usize> = first.iter().map(Vec::len).collect();
         assert!(
-            first.len() == MIXED_LOAD_REQUESTS && lengths.len() > 100,
+            first.len() == BENCH_MIXED_LOAD_DISTINCT_REQUESTS && lengths.len() > 100,
             "{} lengths",
             lengths.len()
         );

@@ -1,7 +1,7 @@
 //! `izar cache`: empties the answer cache.
 
 use clap::Subcommand;
-use izar_admin_types::storage::CacheClearResult;
+use izar_admin_types::storage::AnswerCacheClearResult;
 use izar_common::id::TenantId;
 
 use crate::{GlobalArgs, show};
@@ -23,11 +23,11 @@ pub async fn run(
         Some(tenant) => format!("/v1/tenants/{tenant}/cache"),
         None => "/v1/cache".to_owned(),
     };
-    let cleared: CacheClearResult = globals.admin().delete(&path).await?;
+    let cleared: AnswerCacheClearResult = globals.admin().delete(&path).await?;
     show::print(globals.json, &cleared, format_result)
 }
 
-fn format_result(cleared: &CacheClearResult) -> String {
+fn format_result(cleared: &AnswerCacheClearResult) -> String {
     let mut text = match &cleared.tenant {
         Some(tenant) => format!("cleared the cached answers of tenant {tenant}\n"),
         None => "cleared the cached answers of all tenants\n".to_owned(),

@@ -24,11 +24,11 @@ use izar_dev::discovery;
 use izar_dev::ready_file::ReadyFile;
 
 /// The largest response that is not a stream, such as an error or the list of models.
-const MAX_RESPONSE_BYTES: usize = 1 << 20;
+const MAX_UNSTREAMED_API_RESPONSE_BYTES: usize = 1 << 20;
 
 /// How many times all endpoints are tried, and the backoff between two rounds. An election takes less than a second.
 const MAX_CHAT_RESUME_ROUNDS: usize = 20;
-const RETRY_BACKOFF: Duration = Duration::from_millis(500);
+const CHAT_RESUME_BACKOFF: Duration = Duration::from_millis(500);
 
 /// How to reach the API.
 #[derive(Debug, Args)]
@@ -271,7 +271,7 @@ async fn fetch_default_model(
         .send(Method::GET, "/v1/models", Some(key), Vec::new())
         .await?;
     let status = response.status();
-    let body = izar_http::read_body(response.into_body(), MAX_RESPONSE_BYTES)
+    let body = izar_http::read_body(response.into_body(), MAX_UNSTREAMED_API_RESPONSE_BYTES)
         .await
         .map_err(|e| anyhow::anyhow!("read the list of models: {e}"))?;
     if !status.is_success() {
@@ -397,7 +397,7 @@ impl ChatSession {
                 {
                     return Err(interruption);
                 }
-                tokio::time::sleep(RETRY_BACKOFF).await;
+                tokio::time::sleep(CHAT_RESUME_BACKOFF).await;
             }
         }
     }
@@ -416,9 +416,10 @@ impl ChatSession {
             .await?;
         let status = response.status();
         if !status.is_success() {
-            let body = izar_http::read_body(response.into_body(), MAX_RESPONSE_BYTES)
-                .await
-                .map_err(|e| anyhow::anyhow!("read the error: {e}"))?;
+            let body =
+                izar_http::read_body(response.into_body(), MAX_UNSTREAMED_API_RESPONSE_BYTES)
+                    .await
+                    .map_err(|e| anyhow::anyhow!("read the error: {e}"))?;
             let text = format_api_error(status.as_u16(), &body);
             return if status.is_server_error() {
                 Err(anyhow::anyhow!(text))

@@ -14,7 +14,7 @@ use crate::{GlobalArgs, show};
 const CONTROLLERS_API_PATH: &str = "/v1/controllers";
 /// How long a removal may take. Each new leader gives the controller 20 s to stop.
 const CONTROLLER_REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
-const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const CONTROLLER_REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Subcommand)]
 pub enum ControllersCommand {
@@ -112,7 +112,7 @@ async fn remove(admin: &AdminClient, name: &NodeId) -> anyhow::Result<Controller
             started.elapsed() < CONTROLLER_REMOVAL_TIMEOUT,
             "{name} no longer votes, but is still listed; check that izar status shows a leader"
         );
-        tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
+        tokio::time::sleep(CONTROLLER_REMOVAL_POLL_INTERVAL).await;
         list = admin.get(CONTROLLERS_API_PATH).await?;
     }
     Ok(list)

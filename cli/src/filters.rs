@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context, anyhow};
 use clap::Subcommand;
 use izar_admin_types::filters::{
-    CategoryHit, ProjectWordList, WordListSummaries, WordListSummary, WordListTestResult,
+    CategoryHitCount, ProjectWordList, WordListSummaries, WordListSummary, WordListTestResult,
 };
 use izar_client::admin::percent_encode;
 use izar_documents::word_list;
@@ -18,7 +18,7 @@ use crate::providers::masking_gaps;
 use crate::{GlobalArgs, show};
 
 #[derive(Debug, Subcommand)]
-pub enum FiltersCommand {
+pub enum WordFiltersCommand {
     /// Give a project a word list, or replace its list; running answers keep the old one
     Set {
         /// Name of the project
@@ -47,10 +47,10 @@ pub enum FiltersCommand {
     },
 }
 
-pub async fn run(command: FiltersCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
+pub async fn run(command: WordFiltersCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
     let path = |project: &str| format!("/v1/filters/{}", percent_encode(project));
     match command {
-        FiltersCommand::Set { project, file } => {
+        WordFiltersCommand::Set { project, file } => {
             let body = json!({ "text": read_word_list(&file)?.0 });
             let previous_lists = ResourceKind::WORD_LIST.list(&globals.admin()).await;
             let summary: WordListSummary = globals.admin().put(&path(&project), &body).await?;
@@ -60,28 +60,28 @@ pub async fn run(command: FiltersCommand, globals: &GlobalArgs) -> anyhow::Resul
                     + &format_word_lists(std::slice::from_ref(summary))
             })
         }
-        FiltersCommand::List => {
+        WordFiltersCommand::List => {
             let all: WordListSummaries = globals
                 .admin()
                 .get(&globals.listing_path("/v1/filters"))
                 .await?;
             show::print(globals.json, &all, |all| format_word_lists(&all.filters))
         }
-        FiltersCommand::Show { project } => {
+        WordFiltersCommand::Show { project } => {
             let filter: ProjectWordList = globals
                 .admin()
                 .get(&globals.listing_path(&path(&project)))
                 .await?;
             show::print(globals.json, &filter, |filter| filter.text.to_string())
         }
-        FiltersCommand::Remove { project } => {
+        WordFiltersCommand::Remove { project } => {
             let removed: Value = globals.admin().delete(&path(&project)).await?;
             masking_gaps::warn(&globals.admin(), &project).await;
             show::print(globals.json, &removed, |_| {
                 format!("removed the word list of {project}\n")
             })
         }
-        FiltersCommand::Test { file, text } => {
+        WordFiltersCommand::Test { file, text } => {
             test_word_list(read_word_list(&file)?.1, text, globals)
         }
     }
@@ -142,12 +142,12 @@ fn test_word_list(
 }
 
 /// Lists categories with their verdicts and counts.
-pub fn describe_hits(hits: &[CategoryHit]) -> String {
+pub fn describe_hits(hits: &[CategoryHitCount]) -> String {
     match hits {
         [] => "nothing".to_owned(),
         _ => hits
             .iter()
-            .map(CategoryHit::to_string)
+            .map(CategoryHitCount::to_string)
             .collect::<Vec<_>>()
             .join(", "),
     }

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use izar_admin_types::WithOldFieldNames;
 use izar_admin_types::gpus::{GpuHealthRecord, GpuListing, ReleasedGpu};
 use izar_common::clock::wall_ms;
-use izar_common::health::gpu::{RequiredRepair, UnhealthyGpuPolicy};
+use izar_common::health::gpu::{RequiredGpuRepair, UnhealthyGpuPolicy};
 use serde_json::json;
 
 use crate::{GlobalArgs, show};
@@ -73,7 +73,7 @@ fn format_listing(gpus: &GpuListing) -> String {
                 }
                 _ => "-".to_owned(),
             };
-            let repair = if view.repair == RequiredRepair::None {
+            let repair = if view.repair == RequiredGpuRepair::None {
                 String::new()
             } else {
                 format!(" -> {}", view.repair)

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use clap::Args;
 use izar_admin_types::audit::differences;
 use izar_admin_types::history::{
-    ServingChange, ServingChangeTarget, TrafficBreakdownRow, TrafficReport, TrafficStats,
+    ServingChange, ServingChangeTargetKind, TrafficBreakdownRow, TrafficReport, TrafficStats,
 };
 use izar_admin_types::overview::TableRowsWithTotal;
 use izar_client::admin::percent_encode;
@@ -28,7 +28,7 @@ const TRAFFIC_TABLE_HEADERS: [&str; 8] = [
 ];
 
 #[derive(Debug, Args)]
-pub struct HistoryArgs {
+pub struct TrafficHistoryArgs {
     #[command(flatten)]
     filter: RequestFilterArgs,
     /// Divide the period into about this many steps, of at least five minutes
@@ -79,7 +79,7 @@ impl RequestFilterArgs {
 }
 
 pub async fn run(
-    HistoryArgs { filter, steps }: HistoryArgs,
+    TrafficHistoryArgs { filter, steps }: TrafficHistoryArgs,
     globals: &GlobalArgs,
 ) -> anyhow::Result<()> {
     let path = format!("/v1/history?steps={steps}{}", filter.query_parameters());
@@ -187,8 +187,8 @@ fn format_refusal_causes(total: &TrafficStats) -> String {
 
 fn change_row(change: &ServingChange) -> Vec<String> {
     let kind = match change.kind {
-        ServingChangeTarget::Deployment => "deployment",
-        ServingChangeTarget::Route => "route",
+        ServingChangeTargetKind::Deployment => "deployment",
+        ServingChangeTargetKind::Route => "route",
     };
     vec![
         show::time(change.at_ms),

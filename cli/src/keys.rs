@@ -37,7 +37,7 @@ pub enum KeysCommand {
         #[arg(long, conflicts_with_all = ["roles", "operations"])]
         pending: bool,
         #[command(flatten)]
-        policy: Box<policy::PolicyArgs>,
+        policy: Box<policy::AccessPolicyArgs>,
     },
     /// Let a pending key work; needs the audit role
     Approve {
@@ -61,7 +61,7 @@ pub enum KeysCommand {
         #[arg(long)]
         note: Option<String>,
         #[command(flatten)]
-        policy: Box<policy::PolicyArgs>,
+        policy: Box<policy::AccessPolicyArgs>,
     },
     /// Give a key pair a second secret key; both work until the older one is retired
     Rotate {
@@ -69,7 +69,7 @@ pub enum KeysCommand {
         id: String,
     },
     /// Withdraw the older secret key of a key pair
-    Retire(DestructiveKeyArgs),
+    Retire(IrreversibleApiKeyArgs),
     /// List keys, without their secrets
     List,
     /// Show the key that a secret belongs to
@@ -90,12 +90,12 @@ pub enum KeysCommand {
     },
     /// Remove a revoked key from the list; the records of its requests remain
     #[command(visible_alias = "delete")]
-    Remove(DestructiveKeyArgs),
+    Remove(IrreversibleApiKeyArgs),
 }
 
 /// The key of a command that cannot be undone.
 #[derive(Debug, clap::Args)]
-pub struct DestructiveKeyArgs {
+pub struct IrreversibleApiKeyArgs {
     /// Key id or access key, as shown by `izar keys list`
     id: String,
     /// Only show the key that would be affected
@@ -178,9 +178,9 @@ pub async fn run(command: KeysCommand, globals: &GlobalArgs) -> anyhow::Result<(
             let key = ApiKeyRef::from_argument(&secret)?.find(&admin).await?;
             show::print(globals.json, &key, format_key)
         }
-        KeysCommand::Retire(DestructiveKeyArgs { id, dry_run })
+        KeysCommand::Retire(IrreversibleApiKeyArgs { id, dry_run })
         | KeysCommand::Revoke { id, dry_run, .. }
-        | KeysCommand::Remove(DestructiveKeyArgs { id, dry_run })
+        | KeysCommand::Remove(IrreversibleApiKeyArgs { id, dry_run })
             if dry_run =>
         {
             let key = ApiKeyRef::from_argument(&id)?.find(&admin).await?;
@@ -188,7 +188,7 @@ pub async fn run(command: KeysCommand, globals: &GlobalArgs) -> anyhow::Result<(
                 format!("{}\nNothing was changed.\n", format_key(key))
             })
         }
-        KeysCommand::Retire(DestructiveKeyArgs { id, .. }) => {
+        KeysCommand::Retire(IrreversibleApiKeyArgs { id, .. }) => {
             let view: ApiKeyView = admin.post(&path(&id, "retire"), &json!({})).await?;
             show::print(globals.json, &view, |v| {
                 format!(
@@ -216,7 +216,7 @@ pub async fn run(command: KeysCommand, globals: &GlobalArgs) -> anyhow::Result<(
             );
             Ok(())
         }
-        KeysCommand::Remove(DestructiveKeyArgs { id, .. }) => {
+        KeysCommand::Remove(IrreversibleApiKeyArgs { id, .. }) => {
             let view: ApiKeyView = admin
                 .delete(&format!("/v1/keys/{}", percent_encode(&id)))
                 .await?;

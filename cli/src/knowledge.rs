@@ -26,7 +26,7 @@ use crate::printable;
 use crate::show;
 use crate::{duration, erase, names};
 use pairs::{AttributeFilterArgs, collect_attributes, parse_pair};
-use search::SearchOptions;
+use search::KnowledgeSearchOptions;
 
 /// How often to ask whether a file is indexed.
 const INDEXING_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -351,7 +351,7 @@ async fn execute(args: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow::Re
             reranker,
             attribute_filter,
         } => {
-            let options = SearchOptions {
+            let options = KnowledgeSearchOptions {
                 reranker,
                 attribute_filter,
             };
@@ -364,7 +364,7 @@ async fn execute(args: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow::Re
             reranker,
             attribute_filter,
         } => {
-            let options = SearchOptions {
+            let options = KnowledgeSearchOptions {
                 reranker,
                 attribute_filter,
             };

@@ -43,7 +43,7 @@ pub enum AgentsCommand {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum RequestsCommand {
+pub enum RunningRequestsCommand {
     /// List the requests running on this controller
     List,
 }
@@ -154,8 +154,11 @@ fn format_agents(agents: &AgentList) -> String {
     show::table(&["AGENT / WORKER", "STATE", "PID", "JOBS", "DETAIL"], &rows)
 }
 
-pub async fn run_requests(command: RequestsCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
-    let RequestsCommand::List = command;
+pub async fn run_requests(
+    command: RunningRequestsCommand,
+    globals: &GlobalArgs,
+) -> anyhow::Result<()> {
+    let RunningRequestsCommand::List = command;
     let requests: RunningTurnList = globals.admin().get("/v1/requests").await?;
     show::print(globals.json, &requests, |requests| {
         let now = wall_ms();

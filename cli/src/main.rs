@@ -85,7 +85,7 @@ enum TopLevelCommand {
     /// Watch the site live, and cordon or drain agents
     Top,
     /// Show a week of requests, refusals and latency, with the changes of deployments
-    History(history::HistoryArgs),
+    History(history::TrafficHistoryArgs),
     /// List and silence alerts, and test their receivers
     #[command(subcommand)]
     Alerts(alerts::AlertsCommand),
@@ -102,7 +102,7 @@ enum TopLevelCommand {
     Projects(tenants::ProjectsCommand),
     /// Manage the word lists that filter the prompts and answers of projects
     #[command(subcommand)]
-    Filters(filters::FiltersCommand),
+    Filters(filters::WordFiltersCommand),
     /// Manage the guard services that judge the prompts and answers of projects
     #[command(subcommand)]
     Guards(guards::GuardsCommand),
@@ -114,7 +114,7 @@ enum TopLevelCommand {
     /// Show your name and roles as an administrator
     Whoami,
     /// List what administrators changed, newest first; needs the audit role
-    Acts(acts::ActsArgs),
+    Acts(acts::AdminActsArgs),
     /// Search, export and verify the audit trail; needs the audit role
     #[command(subcommand)]
     Audit(audit::AuditTrailCommand),
@@ -141,7 +141,7 @@ enum TopLevelCommand {
     Gpus(gpus::GpusArgs),
     /// List the requests running on this controller
     #[command(subcommand)]
-    Requests(listings::RequestsCommand),
+    Requests(listings::RunningRequestsCommand),
     /// Show what happened to a request: where it waited, and why it was placed, moved or refused
     Explain {
         /// Request id, from the X-Request-Id header, an answer or a listing
@@ -183,8 +183,8 @@ enum TopLevelCommand {
     /// Create, list and verify backups
     Backup(backup::BackupArgs),
     Restore(restore::RestoreArgs),
-    Recover(restore::RecoverArgs),
-    Migrate(migrate::MigrateArgs),
+    Recover(restore::QuorumLossRecoveryArgs),
+    Migrate(migrate::DataDirMigrateArgs),
     Doctor(doctor::DoctorArgs),
     SupportBundle(bundle::SupportBundleArgs),
     /// Chat with a model in the terminal

@@ -1,14 +1,14 @@
 //! `izar master-key`: shows the progress of the master key's rotation, and what to do next.
 
 use izar_admin_types::master_key::{
-    ControllerMasterKeyStatus, KeyRotationStage, KeyRotationStatus, ResealingProgress,
+    ControllerMasterKeyStatus, MasterKeyRotationStage, MasterKeyRotationStatus, ResealingProgress,
     ResealingStage,
 };
 
 use crate::{GlobalArgs, show};
 
 pub async fn run(globals: &GlobalArgs) -> anyhow::Result<()> {
-    let status: KeyRotationStatus = globals.admin().get("/v1/master-key").await?;
+    let status: MasterKeyRotationStatus = globals.admin().get("/v1/master-key").await?;
     show::print(globals.json, &status, |status| {
         let headers = ["SITE", "CONTROLLER", "KEY", "NEXT", "PREVIOUS", "PROGRESS"];
         let rows: Vec<_> = status.controllers.iter().map(controller_row).collect();
@@ -22,18 +22,18 @@ pub async fn run(globals: &GlobalArgs) -> anyhow::Result<()> {
     })
 }
 
-pub fn describe_stage(status: &KeyRotationStatus) -> String {
+pub fn describe_stage(status: &MasterKeyRotationStatus) -> String {
     match status.stage {
-        KeyRotationStage::Idle => {
+        MasterKeyRotationStage::Idle => {
             format!("the master key {} is not being replaced", status.current)
         }
-        KeyRotationStage::Blocked => format!(
+        MasterKeyRotationStage::Blocked => format!(
             "the replacement waits: {}",
             show::or_dash(status.obstacle.as_ref())
         ),
-        KeyRotationStage::Accepting => "not all controllers accept the new key yet".into(),
-        KeyRotationStage::Switching => "all controllers accept the new key".into(),
-        KeyRotationStage::Resealing => {
+        MasterKeyRotationStage::Accepting => "not all controllers accept the new key yet".into(),
+        MasterKeyRotationStage::Switching => "all controllers accept the new key".into(),
+        MasterKeyRotationStage::Resealing => {
             let reports = status.controllers.iter().flat_map(|it| &it.report);
             let resealings = reports.flat_map(|it| &it.resealing);
             match resealings.min_by_key(|it| (it.problem.is_none(), it.pass, it.checked)) {
@@ -44,33 +44,33 @@ pub fn describe_stage(status: &KeyRotationStatus) -> String {
                 None => "stored data is about to move to the new key".into(),
             }
         }
-        KeyRotationStage::Removable => "the previous key can be removed".into(),
+        MasterKeyRotationStage::Removable => "the previous key can be removed".into(),
     }
 }
 
-pub fn next_step(status: &KeyRotationStatus) -> Option<&'static str> {
+pub fn next_step(status: &MasterKeyRotationStatus) -> Option<&'static str> {
     Some(match status.stage {
-        KeyRotationStage::Idle => return None,
-        KeyRotationStage::Blocked | KeyRotationStage::Resealing => {
+        MasterKeyRotationStage::Idle => return None,
+        MasterKeyRotationStage::Blocked | MasterKeyRotationStage::Resealing => {
             "keep both keys, and watch izar master-key"
         }
-        KeyRotationStage::Accepting if all_have_next_key(status) => {
+        MasterKeyRotationStage::Accepting if all_have_next_key(status) => {
             "every controller has the new key; wait, and watch izar master-key"
         }
-        KeyRotationStage::Accepting => {
+        MasterKeyRotationStage::Accepting => {
             "set the same secrets.next_master_key on every controller, and restart each in turn"
         }
-        KeyRotationStage::Switching => {
+        MasterKeyRotationStage::Switching => {
             "make it secrets.master_key and the old one secrets.previous_master_key, remove secrets.next_master_key, and restart each controller in turn"
         }
-        KeyRotationStage::Removable => {
+        MasterKeyRotationStage::Removable => {
             "remove secrets.previous_master_key, restart each controller in turn, and take a backup; keep the old key for older backups"
         }
     })
 }
 
 /// Whether every controller has the same `secrets.next_master_key`.
-fn all_have_next_key(status: &KeyRotationStatus) -> bool {
+fn all_have_next_key(status: &MasterKeyRotationStatus) -> bool {
     let mut keys = status
         .controllers
         .iter()

@@ -18,7 +18,7 @@ use crate::{GlobalArgs, show};
 
 /// Convert a data directory of format 0; stop all controllers first
 #[derive(Debug, Args)]
-pub struct MigrateArgs {
+pub struct DataDirMigrateArgs {
     #[command(flatten)]
     key: MasterKeyArgs,
     /// With several controllers, first: export this one's data to a folder, and change nothing
@@ -50,7 +50,7 @@ enum DataDirMigrationOutcome {
     Completed,
 }
 
-pub fn run(args: &MigrateArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+pub fn run(args: &DataDirMigrateArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
     let config = Config::load(&args.key.config)?;
     let outcome =
         convert(args, &config).with_context(|| format!("migrate {}", config.data_dir.display()))?;
@@ -59,7 +59,7 @@ pub fn run(args: &MigrateArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
     })
 }
 
-fn convert(args: &MigrateArgs, config: &Config) -> anyhow::Result<DataDirMigrationOutcome> {
+fn convert(args: &DataDirMigrateArgs, config: &Config) -> anyhow::Result<DataDirMigrationOutcome> {
     let options = &RaftOptions::new(config);
     ensure!(
         data_dir_status(options)? != DataDirStatus::Empty,

@@ -7,7 +7,7 @@ use crate::{GlobalArgs, show};
 
 pub const VERSIONED_BUCKET_WARNING: &str =
     "the bucket keeps old versions, so erased data remains there";
-pub const VERSIONED_BUCKET_FIX: &str =
+pub const VERSIONED_BUCKET_ADVICE: &str =
     "suspend its versioning, and delete the old versions; see docs/object-store.md";
 
 #[derive(Debug, Subcommand)]
@@ -47,7 +47,7 @@ fn format_store_status(store: &ObjectStoreStatus) -> String {
     text += &format!("files to delete: {}\n", store.pending_deletions);
     text += &format!("parts to move there: {}\n", store.pending_moves);
     if store.versioned {
-        text += &format!("warning: {VERSIONED_BUCKET_WARNING}; {VERSIONED_BUCKET_FIX}\n");
+        text += &format!("warning: {VERSIONED_BUCKET_WARNING}; {VERSIONED_BUCKET_ADVICE}\n");
     }
     if store.needs_adoption {
         text += "this site was restored; if it replaces the original, run: izar objects adopt\n";

@@ -17,7 +17,7 @@ const MINUTE_MS: u64 = 60_000;
 #[derive(Debug, Args)]
 #[group(id = "policy")]
 #[command(next_help_heading = "Scopes and quotas")]
-pub struct PolicyArgs {
+pub struct AccessPolicyArgs {
     /// Allowed operations, separated by commas (chat, completions, embeddings, models, usage,
     /// files, search, documents, audio, tuning), or `any`
     #[arg(long, value_name = "LIST", value_parser = parse_names)]
@@ -48,7 +48,7 @@ pub struct PolicyArgs {
     concurrent_requests: Option<Value>,
 }
 
-impl PolicyArgs {
+impl AccessPolicyArgs {
     /// The fields that change, as the admin socket expects them.
     pub fn into_changes(self) -> Value {
         // A burst belongs to its rate, so a new rate resets it.

@@ -56,7 +56,7 @@ pub struct RestoreArgs {
 ///
 /// It also shows what may be lost. Copy its data directory first, because this removes incomplete entries
 #[derive(Debug, Args)]
-pub struct RecoverArgs {
+pub struct QuorumLossRecoveryArgs {
     #[command(flatten)]
     key: MasterKeyArgs,
     /// Data directory of the controller [default: data_dir in the configuration]
@@ -146,7 +146,7 @@ fn format_restore_report(report: &RestoreReport, node: &str) -> String {
 
 /// The state of the member, and the backup made from it.
 #[derive(Debug, Serialize)]
-struct RecoveryReport {
+struct QuorumLossRecoveryReport {
     #[serde(flatten)]
     member_progress: StoppedMemberProgress,
     /// Entries at the end of the log that the member did not know to be committed. They are kept.
@@ -160,11 +160,11 @@ struct RecoveryReport {
     coverage: BackupGaps,
 }
 
-pub async fn recover(args: RecoverArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+pub async fn recover(args: QuorumLossRecoveryArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
     let config = Config::load_with_data_dir(&args.key.config, args.data_dir)?;
     ensure!(
         args.to.is_none() || !config.is_drill(),
-        drill::DRILL_COPY_REFUSAL_MESSAGE
+        drill::RESTORE_DRILL_REFUSAL_MESSAGE
     );
     let options = RaftOptions::new(&config);
     let data_dir_text = options.data_dir.display().to_string();
@@ -235,7 +235,7 @@ pub async fn recover(args: RecoverArgs, globals: &GlobalArgs) -> anyhow::Result<
     let undecided = member_progress
         .last
         .saturating_sub(member_progress.committed);
-    let recovered = RecoveryReport {
+    let recovered = QuorumLossRecoveryReport {
         member_progress,
         undecided,
         provisional_bytes,
@@ -246,7 +246,7 @@ pub async fn recover(args: RecoverArgs, globals: &GlobalArgs) -> anyhow::Result<
     coverage::ensure_complete(&recovered.coverage)
 }
 
-fn format_recovery_report(report: &RecoveryReport) -> String {
+fn format_recovery_report(report: &QuorumLossRecoveryReport) -> String {
     let StoppedMemberProgress {
         node,
         committed,
@@ -305,7 +305,7 @@ mod tests {
             last_term: 3,
             latest_ms: 1_795_521_600_000,
         };
-        let text = format_recovery_report(&RecoveryReport {
+        let text = format_recovery_report(&QuorumLossRecoveryReport {
             member_progress,
             undecided: 3,
             provisional_bytes: 5,

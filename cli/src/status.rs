@@ -1,7 +1,7 @@
 //! `izar status`: the state of the cluster, as one controller sees it.
 
 use izar_admin_types::{
-    AnswerCacheStats, ControllerStatus, MAX_RAFT_TERMS_PER_LIFE, RAFT_INDEXES_PER_LIFE,
+    AnswerCacheStats, ControllerStatus, MAX_RAFT_TERMS_PER_SITE_LIFE, RAFT_INDEXES_PER_SITE_LIFE,
 };
 
 use crate::{GlobalArgs, show};
@@ -23,8 +23,8 @@ fn format_status(status: &ControllerStatus) -> String {
         status.node,
         status.life_number,
         // Each life has its own range of numbers.
-        status.term % MAX_RAFT_TERMS_PER_LIFE,
-        status.applied % RAFT_INDEXES_PER_LIFE,
+        status.term % MAX_RAFT_TERMS_PER_SITE_LIFE,
+        status.applied % RAFT_INDEXES_PER_SITE_LIFE,
         members.join(" "),
         status.version,
         format_feature_level(status),

@@ -131,7 +131,7 @@ pub struct ProjectArgs {
     #[arg(long)]
     audit_texts: Option<bool>,
     #[command(flatten)]
-    policy: Box<policy::PolicyArgs>,
+    policy: Box<policy::AccessPolicyArgs>,
 }
 
 #[derive(Debug, Subcommand)]

@@ -191,7 +191,9 @@ impl BlobStore {
     }
 
     fn partial_path(&self, hash: &Hash) -> PathBuf {
-        self.0.dir.join(format!("{hash}{}", sweep::PARTIAL_SUFFIX))
+        self.0
+            .dir
+            .join(format!("{hash}{}", sweep::PARTIAL_BLOB_SUFFIX))
     }
 
     /// Renames a complete file to its hash. Syncs first the content and then the new name to disk.

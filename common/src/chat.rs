@@ -275,15 +275,15 @@ impl fmt::Display for PriorityClass {
 /// The word names no class.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not one of urgent, interactive, batch")]
-pub struct UnknownClassError(pub String);
+pub struct UnknownPriorityClassError(pub String);
 
 impl FromStr for PriorityClass {
-    type Err = UnknownClassError;
-    fn from_str(word: &str) -> Result<Self, UnknownClassError> {
+    type Err = UnknownPriorityClassError;
+    fn from_str(word: &str) -> Result<Self, UnknownPriorityClassError> {
         Self::ALL
             .into_iter()
             .find(|class| class.as_str() == word)
-            .ok_or_else(|| UnknownClassError(word.to_owned()))
+            .ok_or_else(|| UnknownPriorityClassError(word.to_owned()))
     }
 }
 
@@ -498,15 +498,15 @@ pub enum JobEvent {
     },
     /// No worker can answer, because the request contradicts itself or asks for too much.
     Refused { reason: String },
-    /// The response to a tuning job. For any other job it is `TuningResponse::Missing`: the worker lacks the job's
+    /// The response to a tuning job. For any other job it is `FineTuningWorkerResponse::Missing`: the worker lacks the job's
     /// adapter.
-    Tuned(tune::TuningResponse),
+    Tuned(tune::FineTuningWorkerResponse),
     /// How many more draft tokens were accepted and rejected. It precedes those tokens, and is sent only if the
     /// deployment uses speculative decoding.
     Drafted(Extensible<DraftTokenCounts>),
     /// The job's worker is gone. The agent sends this only for watched jobs; for them, `Failed` means that the worker
     /// still works.
-    Lost(Box<Extensible<crate::wire::faults::WorkerLoss>>),
+    Lost(Box<Extensible<crate::wire::faults::WorkerLostNotice>>),
 }
 
 impl JobEvent {

@@ -11,7 +11,7 @@ use crate::health::gpu::UnhealthyGpuPolicy;
 
 /// The result of checking an agent's configuration. Fields are never renamed; new ones may be added.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct AgentConfigReport {
+pub struct AgentConfigCheckReport {
     /// The identity that the certificate must state.
     pub identity: String,
     pub data_dir: PathBuf,

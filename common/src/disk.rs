@@ -17,7 +17,7 @@ const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A disk is nearly full below this much free space, or below a fiftieth of its size. That fraction is capped at
 /// `MAX_LOW_DISK_WARNING_MIB`, which is plenty for any disk.
-const MIN_DISK_RESERVE_MIB: u64 = 1 << 10;
+const MIN_LOW_DISK_WARNING_MIB: u64 = 1 << 10;
 const DISK_RESERVE_DIVISOR: u64 = 50;
 const MAX_LOW_DISK_WARNING_MIB: u64 = 20 << 10;
 
@@ -75,8 +75,8 @@ pub fn is_nearly_full(free_mib: u64, total_mib: u64) -> bool {
 
 /// The free space below which a disk of this size is nearly full.
 pub fn reserve_mib(total_mib: u64) -> u64 {
-    // On a very small disk, `MIN_DISK_RESERVE_MIB` may exceed the total size.
-    let min_mib = MIN_DISK_RESERVE_MIB.min(total_mib / 10);
+    // On a very small disk, `MIN_LOW_DISK_WARNING_MIB` may exceed the total size.
+    let min_mib = MIN_LOW_DISK_WARNING_MIB.min(total_mib / 10);
     min_mib.max((total_mib / DISK_RESERVE_DIVISOR).min(MAX_LOW_DISK_WARNING_MIB))
 }
 

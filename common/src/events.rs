@@ -40,7 +40,7 @@ pub const OTHER_LIFE: &str = "bc16fb9e46584802b1d18b463cf9c045";
 pub const TASK_FAILED: &str = "3f8c1d7e52a94b06a7d4e9b1c60f2a85";
 
 /// Every event's name and id.
-pub const ALL_EVENT_IDS: [(&str, &str); 16] = [
+pub const ALL_LOG_EVENT_IDS: [(&str, &str); 16] = [
     ("NO_QUORUM", NO_QUORUM),
     ("LEADER_CHANGED", LEADER_CHANGED),
     ("AGENT_LOST", AGENT_LOST),
@@ -87,7 +87,7 @@ mod tests {
     #[test]
     fn the_catalog_contains_exactly_our_events_each_with_instructions() {
         let catalog = catalog();
-        for (name, id) in ALL_EVENT_IDS {
+        for (name, id) in ALL_LOG_EVENT_IDS {
             assert!(
                 id.len() == 32 && id.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')),
                 "{name}: {id}"
@@ -100,8 +100,12 @@ mod tests {
                 "{name} does not say what to do"
             );
         }
-        let known: BTreeSet<&str> = ALL_EVENT_IDS.iter().map(|(_, id)| *id).collect();
-        assert_eq!(known.len(), ALL_EVENT_IDS.len(), "two events have one id");
+        let known: BTreeSet<&str> = ALL_LOG_EVENT_IDS.iter().map(|(_, id)| *id).collect();
+        assert_eq!(
+            known.len(),
+            ALL_LOG_EVENT_IDS.len(),
+            "two events have one id"
+        );
         let unknown: Vec<_> = catalog
             .keys()
             .filter(|id| !known.contains(id.as_str()))

@@ -18,7 +18,7 @@ use crate::id::{Hash, ItemId};
 pub const MAX_JOB_PIXEL_BYTES: usize = 256 << 20;
 
 /// The bit that all placeholders have, and no token of a vocabulary.
-const PLACEHOLDER_TOKEN_BIT: TokenId = 1 << 31;
+const IMAGE_PLACEHOLDER_TOKEN_BIT: TokenId = 1 << 31;
 
 /// An image in a message, as the client sent it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,7 +71,7 @@ pub struct JobImages {
 
 /// Whether a token of a prompt stands for a part of an image.
 pub fn is_placeholder(token: TokenId) -> bool {
-    token & PLACEHOLDER_TOKEN_BIT != 0
+    token & IMAGE_PLACEHOLDER_TOKEN_BIT != 0
 }
 
 impl ImageSize {
@@ -123,7 +123,7 @@ impl PreprocessedImage {
         let id = self.id.0;
         (0..self.tokens as usize).map(move |index| {
             let (words, _) = id.as_chunks();
-            TokenId::from_le_bytes(words[index % words.len()]) | PLACEHOLDER_TOKEN_BIT
+            TokenId::from_le_bytes(words[index % words.len()]) | IMAGE_PLACEHOLDER_TOKEN_BIT
         })
     }
 }

@@ -16,14 +16,14 @@ const MAX_INCIDENTS_PER_KIND: usize = 16;
 /// Tasks that have panicked.
 pub static RECENT_TASK_PANICS: RecentIncidents = RecentIncidents::new();
 /// Damage that any read has found.
-pub static DAMAGE_INCIDENT_LOG: RecentIncidents = RecentIncidents::new();
+pub static RECENT_DATA_DAMAGE_INCIDENTS: RecentIncidents = RecentIncidents::new();
 
 /// Messages for operators, each with the time at which it was last recorded.
 pub struct RecentIncidents(Mutex<BTreeMap<String, Instant>>);
 
 /// Records that a stored file is damaged.
 pub fn record_damage(path: &Path) {
-    DAMAGE_INCIDENT_LOG.record(format!("damage was found in {}", path.display()));
+    RECENT_DATA_DAMAGE_INCIDENTS.record(format!("damage was found in {}", path.display()));
 }
 
 impl RecentIncidents {

@@ -45,11 +45,11 @@ const NOISY_LIBRARIES: [&str; 10] = [
 
 /// Modules that are never shown. `tracing` turns its spans into records, which mean nothing without
 /// their events. CubeCL warns that it has no database, which is intended (`vendor/turso`).
-const MUTED_MODULES: [&str; 2] = ["tracing::span", "cubecl_environment::persistence::storage"];
+const MUTED_LOG_MODULES: [&str; 2] = ["tracing::span", "cubecl_environment::persistence::storage"];
 
 /// The key-value that names a record's event (see `events`). It becomes a journal field and is left
 /// out of lines.
-const MESSAGE_ID_KEY: &str = "message_id";
+const JOURNAL_MESSAGE_ID_KEY: &str = "message_id";
 
 /// Set for a child whose standard error is a pipe to a parent under journald. Its records go to both.
 pub const LOG_TO_JOURNAL_ENV: &str = "IZAR_LOG_TO_JOURNAL";
@@ -57,7 +57,7 @@ pub const LOG_TO_JOURNAL_ENV: &str = "IZAR_LOG_TO_JOURNAL";
 /// How long a process that ends or panics waits for its last records to be written.
 const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-static WARNING_HOOK: OnceLock<fn(&Record<'_>)> = OnceLock::new();
+static LOG_WARNING_HOOK: OnceLock<fn(&Record<'_>)> = OnceLock::new();
 static LOG_QUEUE: LogQueue<QueuedLogOutput> = LogQueue::new();
 /// Whether standard error goes through the queue, as the journal's records always do.
 static IS_STDERR_QUEUED: AtomicBool = AtomicBool::new(false);
@@ -125,7 +125,7 @@ pub fn init(level: Option<&str>) {
 /// Passes every warning and error to `hook`, whatever the log's level, because a library may report a failure in no
 /// other way. A process that has not called [`init`] stays silent. Only the first hook counts.
 pub fn set_warning_hook(hook: fn(&Record<'_>)) {
-    WARNING_HOOK.get_or_init(|| hook);
+    LOG_WARNING_HOOK.get_or_init(|| hook);
     init(Some("off"));
     log::set_max_level(log::max_level().max(LevelFilter::Warn));
 }
@@ -170,7 +170,7 @@ impl Log for ProcessLogger {
 
     fn log(&self, record: &Record<'_>) {
         if record.level() <= Level::Warn
-            && let Some(hook) = WARNING_HOOK.get()
+            && let Some(hook) = LOG_WARNING_HOOK.get()
         {
             hook(record);
         }
@@ -232,7 +232,7 @@ fn is_enabled(filter: LevelFilter, level: Level, target: &str) -> bool {
     let noisy = NOISY_LIBRARIES
         .iter()
         .any(|name| library == *name || library.starts_with(&format!("{name}_")));
-    let is_muted = MUTED_MODULES
+    let is_muted = MUTED_LOG_MODULES
         .iter()
         .any(|module| target.starts_with(module));
     level <= filter && !(noisy && level > Level::Warn) && !is_muted
@@ -249,16 +249,16 @@ fn format_line(now_ms: u64, record: &Record<'_>) -> String {
     );
     push_escaped(&mut out, record.args(), false);
     // The visitor never fails; a value that cannot be formatted is left out.
-    let _ = record.key_values().visit(&mut KeyValueFormatter(&mut out));
+    let _ = record.key_values().visit(&mut LogFieldFormatter(&mut out));
     out.push('\n');
     out
 }
 
-struct KeyValueFormatter<'a>(&'a mut String);
+struct LogFieldFormatter<'a>(&'a mut String);
 
-impl<'kvs> VisitSource<'kvs> for KeyValueFormatter<'_> {
+impl<'kvs> VisitSource<'kvs> for LogFieldFormatter<'_> {
     fn visit_pair(&mut self, key: Key<'kvs>, value: Value<'kvs>) -> Result<(), log::kv::Error> {
-        if key.as_str() == MESSAGE_ID_KEY {
+        if key.as_str() == JOURNAL_MESSAGE_ID_KEY {
             return Ok(());
         }
         self.0.push(' ');

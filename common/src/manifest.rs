@@ -24,7 +24,7 @@ pub const WHISPER_ARCHITECTURE: &str = "whisper";
 
 /// A file of a model, identified by its content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ManifestFile {
+pub struct ManifestFileEntry {
     pub name: String,
     pub hash: Hash,
     pub bytes: u64,
@@ -53,10 +53,10 @@ pub struct ModelManifest {
     /// The name it was imported under. Importing again under the same name adds a revision.
     pub name: String,
     pub kind: ModelFormat,
-    pub files: Vec<ManifestFile>,
+    pub files: Vec<ManifestFileEntry>,
     /// Tokenizer, chat template and special tokens (`text::Bundle` as JSON): the only file that
     /// controllers need.
-    pub text: ManifestFile,
+    pub text: ManifestFileEntry,
     /// The model's context length: tokens of prompt and answer together, or of one input if it makes
     /// embeddings.
     pub context: u32,
@@ -140,7 +140,7 @@ impl ModelManifest {
         Hash::of(json.to_string().as_bytes())
     }
     /// All files, including the text bundle.
-    pub fn all_files(&self) -> impl Iterator<Item = &ManifestFile> {
+    pub fn all_files(&self) -> impl Iterator<Item = &ManifestFileEntry> {
         std::iter::once(&self.text).chain(&self.files)
     }
 }

@@ -14,18 +14,18 @@ use crate::seal;
 pub const PREFIX_BLOCK_TOKENS: usize = 16;
 
 /// Identifies the content of a block and everything before it.
-pub type BlockHash = [u8; 16];
+pub type PrefixBlockHash = [u8; 16];
 
 /// Hashes KV-cache blocks for one tenant.
 #[derive(Debug, Clone)]
-pub struct BlockHasher {
+pub struct PrefixBlockHasher {
     salt: [u8; 16],
     key: seal::KeyedHasher,
     /// The parent hash of a sequence's first block.
-    root: BlockHash,
+    root: PrefixBlockHash,
 }
 
-impl BlockHasher {
+impl PrefixBlockHasher {
     pub fn new(salt: [u8; 16]) -> Self {
         let key = seal::KeyedHasher::new(&salt);
         Self {
@@ -38,13 +38,14 @@ impl BlockHasher {
         self.salt
     }
     /// The parent hash of a sequence's first block.
-    pub fn root(&self) -> BlockHash {
+    pub fn root(&self) -> PrefixBlockHash {
         self.root
     }
     /// Hashes the block of these 16 tokens that follows the block with the hash `parent`.
-    pub fn hash_block(&self, parent: BlockHash, tokens: &[TokenId]) -> BlockHash {
+    pub fn hash_block(&self, parent: PrefixBlockHash, tokens: &[TokenId]) -> PrefixBlockHash {
         assert_eq!(tokens.len(), PREFIX_BLOCK_TOKENS, "full blocks have names");
-        let mut text = [0; size_of::<BlockHash>() + PREFIX_BLOCK_TOKENS * size_of::<TokenId>()];
+        let mut text =
+            [0; size_of::<PrefixBlockHash>() + PREFIX_BLOCK_TOKENS * size_of::<TokenId>()];
         text[..parent.len()].copy_from_slice(&parent);
         let slots = text[parent.len()..].chunks_exact_mut(size_of::<TokenId>());
         slots
@@ -53,7 +54,7 @@ impl BlockHasher {
         self.key.hash(&text)
     }
     /// Hashes the full blocks at the start of `tokens`, at most `max_blocks` of them.
-    pub fn hash_blocks(&self, tokens: &[TokenId], max_blocks: usize) -> Vec<BlockHash> {
+    pub fn hash_blocks(&self, tokens: &[TokenId], max_blocks: usize) -> Vec<PrefixBlockHash> {
         let mut parent = self.root;
         let blocks = tokens.chunks_exact(PREFIX_BLOCK_TOKENS).take(max_blocks);
         blocks
@@ -97,7 +98,7 @@ pub struct PrefixSketchSizeError(usize);
 
 impl PrefixCacheSketch {
     /// Creates a sketch of these block hashes.
-    pub fn of<'a>(hashes: impl ExactSizeIterator<Item = &'a BlockHash>) -> Self {
+    pub fn of<'a>(hashes: impl ExactSizeIterator<Item = &'a PrefixBlockHash>) -> Self {
         if hashes.len() == 0 {
             return Self::default();
         }
@@ -116,14 +117,14 @@ impl PrefixCacheSketch {
         sketch
     }
     /// Whether a block is cached; false positives are possible, see above.
-    pub fn may_contain(&self, hash: &BlockHash) -> bool {
+    pub fn may_contain(&self, hash: &PrefixBlockHash) -> bool {
         !self.bits.is_empty()
             && self
                 .bit_positions(hash)
                 .all(|(byte, bit)| self.bits[byte] & bit != 0)
     }
     /// How many of a prompt's first blocks are cached.
-    pub fn cached_prefix_blocks(&self, hashes: &[BlockHash]) -> usize {
+    pub fn cached_prefix_blocks(&self, hashes: &[PrefixBlockHash]) -> usize {
         hashes
             .iter()
             .take_while(|hash| self.may_contain(hash))
@@ -134,7 +135,7 @@ impl PrefixCacheSketch {
         self.bits.len()
     }
     /// The four parts of a block hash serve as bit positions, so it need not be hashed again.
-    fn bit_positions(&self, hash: &BlockHash) -> impl Iterator<Item = (usize, u8)> + use<> {
+    fn bit_positions(&self, hash: &PrefixBlockHash) -> impl Iterator<Item = (usize, u8)> + use<> {
         let hash = *hash;
         let mask = 8 * self.bits.len() - 1;
         (0..BLOOM_HASH_COUNT).map(move |i| {
@@ -172,17 +173,17 @@ impl From<PrefixCacheSketch> for Vec<u8> {
 mod tests {
     use super::*;
 
-    fn names(salt: u8, prompt: u32, blocks: u32) -> Vec<BlockHash> {
+    fn names(salt: u8, prompt: u32, blocks: u32) -> Vec<PrefixBlockHash> {
         let tokens: Vec<TokenId> = (0..blocks)
             .flat_map(|block| [prompt * 1_000_000 + block; PREFIX_BLOCK_TOKENS])
             .collect();
-        BlockHasher::new([salt; 16]).hash_blocks(&tokens, usize::MAX)
+        PrefixBlockHasher::new([salt; 16]).hash_blocks(&tokens, usize::MAX)
     }
 
     #[test]
     fn a_name_depends_on_its_tokens_the_preceding_ones_and_the_tenant() {
-        let a = BlockHasher::new([1; 16]);
-        let b = BlockHasher::new([2; 16]);
+        let a = PrefixBlockHasher::new([1; 16]);
+        let b = PrefixBlockHasher::new([2; 16]);
         let name = a.hash_block(a.root(), &[7; PREFIX_BLOCK_TOKENS]);
         assert_eq!(name, a.hash_block(a.root(), &[7; PREFIX_BLOCK_TOKENS]));
         assert_ne!(name, b.hash_block(b.root(), &[7; PREFIX_BLOCK_TOKENS]));
@@ -194,7 +195,7 @@ mod tests {
 
     #[test]
     fn only_full_blocks_have_names_and_each_includes_the_preceding_ones() {
-        let block_hasher = BlockHasher::new([1; 16]);
+        let block_hasher = PrefixBlockHasher::new([1; 16]);
         let tokens: Vec<TokenId> = (0..50).collect();
         let all = block_hasher.hash_blocks(&tokens, 9);
         assert_eq!(all.len(), 3);

@@ -11,7 +11,7 @@ use thread_priority::{
 
 /// If this environment variable is set, no priority is lowered. Tests set it, because they would starve each other's
 /// long work.
-pub const EQUAL_PRIORITY_ENV: &str = "IZAR_TEST_EQUAL_PRIORITY";
+pub const EQUAL_THREAD_PRIORITY_ENV: &str = "IZAR_TEST_EQUAL_PRIORITY";
 
 /// Nice 10 on the library's scale, which runs from 0 (nice 19) to 99 (nice -20).
 const NICE_10_PRIORITY: u8 = 22;
@@ -31,7 +31,7 @@ pub fn lower_to_idle() {
 }
 
 fn set_priority(policy: NormalThreadSchedulePolicy, priority: ThreadPriority) {
-    if std::env::var_os(EQUAL_PRIORITY_ENV).is_some() {
+    if std::env::var_os(EQUAL_THREAD_PRIORITY_ENV).is_some() {
         return;
     }
     let policy = ThreadSchedulePolicy::Normal(policy);

@@ -7,7 +7,7 @@ use crate::id::{DeploymentId, Hash, TurnId};
 use crate::manifest::ModelManifest;
 
 /// Every vocabulary has these tokens.
-const PROBE_PROMPT: [TokenId; 4] = [10, 11, 12, 13];
+const WORKER_PROBE_PROMPT_TOKENS: [TokenId; 4] = [10, 11, 12, 13];
 
 /// A tenth of a second of audio.
 const PROBE_AUDIO_BYTES: usize = 3_200;
@@ -25,7 +25,7 @@ pub fn job(
         }
         ModelEngineKind::Speech => JobTask::Transcribe(vec![0; PROBE_AUDIO_BYTES]),
         ModelEngineKind::Encoder => JobTask::Embed(EmbeddingInputs {
-            lengths: vec![PROBE_PROMPT.len() as u32],
+            lengths: vec![WORKER_PROBE_PROMPT_TOKENS.len() as u32],
             delivered: 0,
         }),
     };
@@ -36,7 +36,7 @@ pub fn job(
         deployment: deployment.clone(),
         revision,
         task,
-        prompt: PROBE_PROMPT.into(),
+        prompt: WORKER_PROBE_PROMPT_TOKENS.into(),
         delivered: Vec::new(),
         sampling: SamplingOptions {
             max_tokens,
@@ -53,5 +53,7 @@ pub fn job(
 
 /// Whether [`job`] has made this job.
 pub fn is_probe(job: &WorkerJob) -> bool {
-    job.class == PriorityClass::Urgent && job.prompt == PROBE_PROMPT && job.cache_salt == [0; 16]
+    job.class == PriorityClass::Urgent
+        && job.prompt == WORKER_PROBE_PROMPT_TOKENS
+        && job.cache_salt == [0; 16]
 }

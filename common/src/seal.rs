@@ -24,7 +24,7 @@ pub mod file;
 mod rotation;
 pub mod stream;
 
-const SECRET_KEY_BYTES: usize = 32;
+const SYMMETRIC_KEY_BYTES: usize = 32;
 /// The format of a sealed value; a new cipher needs a new number.
 const SEAL_FORMAT_VERSION: u8 = 1;
 const GCM_NONCE_BYTES: usize = 12;
@@ -118,7 +118,7 @@ pub(crate) fn create_private(path: &Path, content: &[u8]) -> std::io::Result<()>
     file.sync_all()
 }
 
-fn load_key(path: &Path) -> Result<[u8; SECRET_KEY_BYTES], Error> {
+fn load_key(path: &Path) -> Result<[u8; SYMMETRIC_KEY_BYTES], Error> {
     let bytes = read_private(path)?;
     let text = std::str::from_utf8(&bytes).unwrap_or_default().trim();
     text.parse::<Hash>()
@@ -128,7 +128,7 @@ fn load_key(path: &Path) -> Result<[u8; SECRET_KEY_BYTES], Error> {
         })
 }
 
-fn store_key(path: &Path, key: &[u8; SECRET_KEY_BYTES]) -> Result<(), Error> {
+fn store_key(path: &Path, key: &[u8; SYMMETRIC_KEY_BYTES]) -> Result<(), Error> {
     create_private(path, format!("{}\n", Hash(*key)).as_bytes()).map_err(|source| Error::Write {
         path: path.to_owned(),
         source,
@@ -151,7 +151,7 @@ fn random_bytes<const N: usize>() -> [u8; N] {
 /// hash or a sealed value of an unknown pepper.
 #[derive(Clone)]
 pub struct HmacPepper {
-    bytes: [u8; SECRET_KEY_BYTES],
+    bytes: [u8; SYMMETRIC_KEY_BYTES],
     key: hmac::Key,
     fingerprint: Hash,
     next: Option<Box<Self>>,
@@ -188,7 +188,7 @@ impl KeyedHasher {
 
 impl HmacPepper {
     /// Creates a pepper from bytes.
-    pub fn from_bytes(bytes: [u8; SECRET_KEY_BYTES]) -> Self {
+    pub fn from_bytes(bytes: [u8; SYMMETRIC_KEY_BYTES]) -> Self {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &bytes);
         let mut pepper = Self {
             bytes,
@@ -299,7 +299,7 @@ impl std::fmt::Debug for HmacPepper {
 /// Nonces are random, so seal fewer than 2^32 values with one key.
 #[derive(Clone)]
 pub struct MasterKey {
-    bytes: [u8; SECRET_KEY_BYTES],
+    bytes: [u8; SYMMETRIC_KEY_BYTES],
     key: aead::LessSafeKey,
     /// Other accepted keys, which open but never seal (see `rotation`). They have no such keys themselves.
     decrypt_only_keys: Vec<Self>,
@@ -307,7 +307,7 @@ pub struct MasterKey {
 
 impl MasterKey {
     /// Creates a key from bytes, for example from a tenant's unsealed data key.
-    pub fn from_bytes(bytes: [u8; SECRET_KEY_BYTES]) -> Self {
+    pub fn from_bytes(bytes: [u8; SYMMETRIC_KEY_BYTES]) -> Self {
         let key =
             aead::UnboundKey::new(&aead::AES_256_GCM, &bytes).expect("AES-256 takes 32 bytes");
         Self {
@@ -391,7 +391,7 @@ impl std::fmt::Debug for MasterKey {
 
 /// A random key for one model or one purpose. It is stored only as a [`WrappedKey`].
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DataKey(pub [u8; SECRET_KEY_BYTES]);
+pub struct DataKey(pub [u8; SYMMETRIC_KEY_BYTES]);
 
 /// A data key, encrypted by the master key or by a key in the KMS.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -10,12 +10,12 @@ use std::ops::Range;
 /// The prefix of a bearer key.
 pub const BEARER_KEY_PREFIX: &str = "sk-izar-";
 /// The prefix of the secret key of a pair.
-pub const SECRET_KEY_PREFIX: &str = "SK_";
+pub const KEY_PAIR_SECRET_PREFIX: &str = "SK_";
 
 /// The fewest of a bearer key's 40 random characters that count as a secret.
-const SECRET_SCAN_MIN_KEY_CHARS: usize = 12;
+const MIN_DETECTED_BEARER_KEY_CHARS: usize = 12;
 /// The same for the secret key of a pair. Its prefix also ends words such as `RISK_`, so it needs more characters.
-const MIN_DETECTED_SECRET_KEY_CHARS: usize = 36;
+const MIN_DETECTED_KEY_PAIR_SECRET_CHARS: usize = 36;
 
 const REDACTION_MARKER: &str = "(redacted)";
 
@@ -49,7 +49,7 @@ fn secret_ranges(text: &[u8]) -> impl Iterator<Item = Range<usize>> {
 
 fn secret_at(text: &[u8], at: usize) -> Option<Range<usize>> {
     let bearer = skip_prefix(text, at, BEARER_KEY_PREFIX);
-    let start = bearer.or_else(|| skip_prefix(text, at, SECRET_KEY_PREFIX))?;
+    let start = bearer.or_else(|| skip_prefix(text, at, KEY_PAIR_SECRET_PREFIX))?;
 
     let mut end = start;
     let mut count = 0;
@@ -63,9 +63,9 @@ fn secret_at(text: &[u8], at: usize) -> Option<Range<usize>> {
         end = next;
     }
     let is_secret = match bearer {
-        Some(_) => count >= SECRET_SCAN_MIN_KEY_CHARS,
+        Some(_) => count >= MIN_DETECTED_BEARER_KEY_CHARS,
         // Hashes and UUIDs, as in `TASK_9f86…`, have letters of one case.
-        None => count >= MIN_DETECTED_SECRET_KEY_CHARS && has_lower && has_upper,
+        None => count >= MIN_DETECTED_KEY_PAIR_SECRET_CHARS && has_lower && has_upper,
     };
     is_secret.then_some(start..end)
 }
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn a_secret_is_found_however_it_is_encoded() {
-        for prefix in [BEARER_KEY_PREFIX, SECRET_KEY_PREFIX] {
+        for prefix in [BEARER_KEY_PREFIX, KEY_PAIR_SECRET_PREFIX] {
             let plain = format!("密钥/{prefix}{RANDOM}/吊销");
             assert_eq!(redact(&plain), format!("密钥/{prefix}(redacted)/吊销"));
             for escape in ["%", "%25", "\\u00"] {

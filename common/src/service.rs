@@ -29,7 +29,7 @@ const MAX_START_STOP_DURATION: Duration = Duration::from_secs(600);
 
 /// How often the running start or stop may still request more time; 0 if none runs.
 static SYSTEMD_TIMEOUT_EXTENSIONS_LEFT: AtomicU64 = AtomicU64::new(0);
-const MAX_TIMEOUT_EXTENSIONS: u64 =
+const MAX_SYSTEMD_TIMEOUT_EXTENSIONS: u64 =
     MAX_START_STOP_DURATION.as_secs() / SYSTEMD_TIMEOUT_EXTENSION_INTERVAL.as_secs();
 
 /// The watchdog timeout without a service manager. The systemd units set the same.
@@ -82,7 +82,7 @@ pub fn notify_stopping(status: &str) {
 pub async fn with_extended_timeout<T>(work: impl Future<Output = T>) -> T {
     let mut extension_task = JoinSet::new();
     if is_managed() {
-        SYSTEMD_TIMEOUT_EXTENSIONS_LEFT.store(MAX_TIMEOUT_EXTENSIONS, Relaxed);
+        SYSTEMD_TIMEOUT_EXTENSIONS_LEFT.store(MAX_SYSTEMD_TIMEOUT_EXTENSIONS, Relaxed);
         extension_task.spawn(tasks::reporting_panic("start-timeout", async {
             while SYSTEMD_TIMEOUT_EXTENSIONS_LEFT
                 .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
@@ -104,7 +104,7 @@ pub async fn with_extended_timeout<T>(work: impl Future<Output = T>) -> T {
 /// Shows the progress of a slow start, and renews its timeout. Does nothing once the start has ended.
 pub fn report_progress(line: &str) {
     if SYSTEMD_TIMEOUT_EXTENSIONS_LEFT.load(Relaxed) > 0 {
-        SYSTEMD_TIMEOUT_EXTENSIONS_LEFT.store(MAX_TIMEOUT_EXTENSIONS, Relaxed);
+        SYSTEMD_TIMEOUT_EXTENSIONS_LEFT.store(MAX_SYSTEMD_TIMEOUT_EXTENSIONS, Relaxed);
         set_status(line);
     }
 }

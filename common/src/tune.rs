@@ -19,7 +19,7 @@ pub const MAX_ADAPTER_BYTES: usize = 1 << 30;
 /// The highest rank of an adapter.
 pub const MAX_LORA_RANK: usize = 128;
 
-/// A job that gets exactly one [`TuningResponse`].
+/// A job that gets exactly one [`FineTuningWorkerResponse`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum FineTuningWorkerRequest {
     /// Uploads a part of an adapter or a checkpoint that has `total` bytes. Parts must come in order.
@@ -99,7 +99,7 @@ pub struct TrainingExample {
 
 /// The result of an [`FineTuningWorkerRequest`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum TuningResponse {
+pub enum FineTuningWorkerResponse {
     /// The worker does not have the adapter or the run. This also ends a job that names an adapter.
     Missing,
     /// `base` is set once the worker needs no more parts. It identifies the weights that the adapter fits.

@@ -18,9 +18,9 @@ const WATCHDOG_GRACE_PERIOD_DIVISOR: u32 = 3;
 const HEARTBEATS_PER_WATCHDOG_TIMEOUT: u32 = 12;
 
 /// The deadline of a loop that waits for others.
-const NO_DEADLINE: u64 = u64::MAX;
+const NO_WATCHDOG_DEADLINE: u64 = u64::MAX;
 
-static START_TIME: LazyLock<Instant> = LazyLock::new(Instant::now);
+static WATCHDOG_CLOCK_ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 static WATCHED_LOOPS: Mutex<Vec<Weak<WatchdogLoopDeadline>>> = Mutex::new(Vec::new());
 /// The watchdog's timeout, once there is a watchdog.
 static WATCHDOG_TIMEOUT: OnceLock<Duration> = OnceLock::new();
@@ -40,7 +40,7 @@ struct WatchdogDeadlineSnapshot {
 
 /// A loop that is later than allowed.
 #[derive(Debug, PartialEq, Eq)]
-struct LateLoop {
+struct WatchdogOverdueLoop {
     name: String,
     late_ms: u64,
 }
@@ -54,7 +54,7 @@ impl WatchdogHandle {
     pub fn new(name: impl Into<String>) -> Self {
         let deadline = Arc::new(WatchdogLoopDeadline {
             name: name.into(),
-            due_ms: AtomicU64::new(NO_DEADLINE),
+            due_ms: AtomicU64::new(NO_WATCHDOG_DEADLINE),
         });
         lock_loops().push(Arc::downgrade(&deadline));
         Self(deadline)
@@ -74,7 +74,7 @@ impl WatchdogHandle {
 
     /// Removes the deadline while the loop waits for others.
     pub fn clear_deadline(&self) {
-        self.0.due_ms.store(NO_DEADLINE, Relaxed);
+        self.0.due_ms.store(NO_WATCHDOG_DEADLINE, Relaxed);
     }
 
     /// Sets the deadline of the next heartbeat, and sleeps until then. For loops that wait for work, so that idle ones
@@ -145,7 +145,7 @@ fn sleep_past_suspension(time: Duration) {
 }
 
 /// Logs each loop once when it starts to hang, and once when it continues.
-fn log_changes(late: &[LateLoop], hanging: &mut Vec<String>) {
+fn log_changes(late: &[WatchdogOverdueLoop], hanging: &mut Vec<String>) {
     hanging.retain(|name| {
         let is_still_late = late.iter().any(|other| other.name == *name);
         if !is_still_late {
@@ -153,7 +153,7 @@ fn log_changes(late: &[LateLoop], hanging: &mut Vec<String>) {
         }
         is_still_late
     });
-    for LateLoop { name, late_ms } in late {
+    for WatchdogOverdueLoop { name, late_ms } in late {
         if !hanging.contains(name) {
             log::error!(message_id = events::WATCHDOG_STARVES, loop_name = name.as_str(), late_ms = *late_ms; "a loop hangs, the watchdog is not fed");
             hanging.push(name.clone());
@@ -162,12 +162,16 @@ fn log_changes(late: &[LateLoop], hanging: &mut Vec<String>) {
 }
 
 /// The loops that are later than allowed, and by how many milliseconds.
-fn late_loops(deadlines: &[WatchdogDeadlineSnapshot], now_ms: u64, grace_ms: u64) -> Vec<LateLoop> {
+fn late_loops(
+    deadlines: &[WatchdogDeadlineSnapshot],
+    now_ms: u64,
+    grace_ms: u64,
+) -> Vec<WatchdogOverdueLoop> {
     let overdue = |due: u64| now_ms.checked_sub(due).filter(|late| *late > grace_ms);
     deadlines
         .iter()
         .filter_map(|deadline| {
-            Some(LateLoop {
+            Some(WatchdogOverdueLoop {
                 name: deadline.name.clone(),
                 late_ms: overdue(deadline.due_ms)?,
             })
@@ -193,11 +197,11 @@ fn lock_loops() -> MutexGuard<'static, Vec<Weak<WatchdogLoopDeadline>>> {
 }
 
 fn now_ms() -> u64 {
-    millis(START_TIME.elapsed())
+    millis(WATCHDOG_CLOCK_ORIGIN.elapsed())
 }
 
 fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(NO_DEADLINE)
+    u64::try_from(time.as_millis()).unwrap_or(NO_WATCHDOG_DEADLINE)
 }
 
 #[cfg(test)]
@@ -209,7 +213,7 @@ mod tests {
             name: name.to_owned(),
             due_ms,
         };
-        let late_loop = |&(name, late_ms): &(&str, u64)| LateLoop {
+        let late_loop = |&(name, late_ms): &(&str, u64)| WatchdogOverdueLoop {
             name: name.to_owned(),
             late_ms,
         };
@@ -221,13 +225,17 @@ mod tests {
     #[test]
     fn a_loop_is_late_after_the_allowed_delay_and_never_while_it_rests() {
         check(&[], 1_000, &[]);
-        check(&[("raft", 950), ("link", NO_DEADLINE)], 1_000, &[]);
+        check(&[("raft", 950), ("link", NO_WATCHDOG_DEADLINE)], 1_000, &[]);
         check(
             &[("raft", 900), ("link", 899), ("net", 5_000)],
             1_000,
             &[("link", 101)],
         );
-        check(&[("raft", NO_DEADLINE)], NO_DEADLINE - 1, &[]);
+        check(
+            &[("raft", NO_WATCHDOG_DEADLINE)],
+            NO_WATCHDOG_DEADLINE - 1,
+            &[],
+        );
     }
 
     #[test]

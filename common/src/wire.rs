@@ -88,7 +88,7 @@ fn codec<const LIMIT: usize>() -> impl bincode::config::Config {
 }
 
 /// Upper bound for all messages; each type's own limit is checked as well.
-const GLOBAL_MAX_PAYLOAD_BYTES: usize = 64 << 20;
+const MAX_FRAME_PAYLOAD_BYTES: usize = 64 << 20;
 
 /// Appends a message's frame to `out`.
 ///
@@ -99,7 +99,7 @@ pub fn encode<M: WireMessage>(message: &M, out: &mut BytesMut) {
     bincode::serde::encode_into_std_write(
         message,
         &mut out.writer(),
-        codec::<GLOBAL_MAX_PAYLOAD_BYTES>(),
+        codec::<MAX_FRAME_PAYLOAD_BYTES>(),
     )
     .expect("writing to memory succeeds and our messages have known lengths");
     let payload = &out[start + FRAME_HEADER_BYTES..];
@@ -129,7 +129,7 @@ pub fn to_bytes<M: WireMessage>(message: &M) -> BytesMut {
 
 /// The bytes of a value without a frame, to hash them.
 fn encode_payload(value: &impl serde::Serialize) -> Vec<u8> {
-    bincode::serde::encode_to_vec(value, codec::<GLOBAL_MAX_PAYLOAD_BYTES>())
+    bincode::serde::encode_to_vec(value, codec::<MAX_FRAME_PAYLOAD_BYTES>())
         .expect("messages can be encoded")
 }
 
@@ -182,7 +182,7 @@ fn decode_payload<M: WireMessage>(payload: &[u8], crc: u32) -> Result<M, Error> 
         return Err(Error::Checksum);
     }
     let (message, consumed) =
-        bincode::serde::decode_from_slice(payload, codec::<GLOBAL_MAX_PAYLOAD_BYTES>())
+        bincode::serde::decode_from_slice(payload, codec::<MAX_FRAME_PAYLOAD_BYTES>())
             .map_err(|error| Error::Payload(error.to_string()))?;
     if consumed == payload.len() {
         Ok(message)

@@ -491,7 +491,7 @@ fn replicated_state_is_deterministic() {
 
 #[test]
 fn every_event_is_logged_by_its_name() {
-    let events: Vec<&str> = izar_common::events::ALL_EVENT_IDS
+    let events: Vec<&str> = izar_common::events::ALL_LOG_EVENT_IDS
         .iter()
         .map(|(name, _)| *name)
         .collect();

@@ -283,7 +283,7 @@ fn rows_of_unfinished_work() -> Vec<EncodedRow> {
             program: ProgramVersion::current(),
             members: vec![name("c1")],
         },
-        Command::Sites(sites::SiteCommand::Repair(
+        Command::Sites(sites::PartnerSiteCommand::Repair(
             serde_json::from_str("[16384]").unwrap(),
         )),
         Command::RepeatErasures(vec![ErasureRecord {

@@ -3,7 +3,7 @@
 use izar_common::id::{ContextId, TurnId};
 use izar_common::wire;
 use izar_common::wire::level::NEWEST_FEATURE_LEVEL;
-use izar_state::conversations::{ContextLink, ConversationExchange};
+use izar_state::conversations::{ConversationExchange, TurnConversationLink};
 use izar_tests::nodes::Site;
 use izar_tests::waiting::until_true;
 use redb::TableDefinition;
@@ -23,7 +23,7 @@ fn store_unindexed(site: &Site, node: &str) {
         let value = wire::to_bytes(&ConversationExchange {
             tenant: name("default"),
             project: name("default"),
-            link: ContextLink {
+            link: TurnConversationLink {
                 context: ContextId(turn),
                 parent: None,
                 branches: false,

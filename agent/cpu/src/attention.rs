@@ -212,7 +212,7 @@ pub fn paged_gqa<T: KvElement>(
     let values = &*values;
     let out = DisjointSlice::new(out);
     let make_tile = |index: usize| {
-        let GqaTileRange {
+        let GqaTileQueryRange {
             span,
             rows,
             kv_head,
@@ -243,7 +243,7 @@ pub fn paged_gqa<T: KvElement>(
             queries: tile_queries,
         }
     };
-    let tile_kv_len = |tile: &GqaTileRange| {
+    let tile_kv_len = |tile: &GqaTileQueryRange| {
         let span = &input.spans[tile.span];
         span.start_position + tile.rows.end - span.rows.start
     };
@@ -272,28 +272,28 @@ fn span_indexes(rows: usize, spans: &[SequenceSpan]) -> Vec<usize> {
 }
 
 /// Describes a tile: the queries of adjacent rows that read the same KV head.
-struct GqaTileRange {
+struct GqaTileQueryRange {
     span: usize,
     rows: Range<usize>,
     kv_head: usize,
 }
 
-fn plan_tiles(spans: &[SequenceSpan], kv_heads: usize, rows_per_tile: usize) -> Vec<GqaTileRange> {
+fn plan_tiles(
+    spans: &[SequenceSpan],
+    kv_heads: usize,
+    rows_per_tile: usize,
+) -> Vec<GqaTileQueryRange> {
     let mut tiles = Vec::new();
     for (index, span) in spans.iter().enumerate() {
         // Head by head, so that a head's keys and values are still in the CPU caches for its next tile.
         for kv_head in 0..kv_heads {
-            tiles.extend(
-                span.rows
-                    .clone()
-                    .step_by(rows_per_tile)
-                    .rev()
-                    .map(|from| GqaTileRange {
-                        span: index,
-                        rows: from..(from + rows_per_tile).min(span.rows.end),
-                        kv_head,
-                    }),
-            );
+            tiles.extend(span.rows.clone().step_by(rows_per_tile).rev().map(|from| {
+                GqaTileQueryRange {
+                    span: index,
+                    rows: from..(from + rows_per_tile).min(span.rows.end),
+                    kv_head,
+                }
+            }));
         }
     }
     // Longest first, so that no thread works alone on a long tile at the end.

@@ -19,7 +19,7 @@ use nix::sched::{CpuSet, sched_getaffinity};
 use nix::unistd::{Pid, getpgrp};
 
 /// The environment variable with the folder on which an agent's workers hold their claims.
-pub const CLAIMS_FOLDER_ENV_VAR: &str = "IZAR_CORES_FOLDER";
+pub const CORE_CLAIMS_FOLDER_ENV_VAR: &str = "IZAR_CORES_FOLDER";
 
 /// The variable with the number of a worker's threads, in all of its processes.
 pub const WORKER_THREADS_ENV_VAR: &str = "IZAR_CORES_THREADS";
@@ -89,7 +89,7 @@ impl Drop for CoreClaimGuard {
 impl CoreClaimTable {
     fn from_environment() -> Option<Self> {
         let threads: usize = std::env::var(WORKER_THREADS_ENV_VAR).ok()?.parse().ok()?;
-        let folder = File::open(std::env::var_os(CLAIMS_FOLDER_ENV_VAR)?).and_then(|folder| {
+        let folder = File::open(std::env::var_os(CORE_CLAIMS_FOLDER_ENV_VAR)?).and_then(|folder| {
             fcntl(
                 &folder,
                 FcntlArg::F_OFD_GETLK(&mut range_lock(libc::F_WRLCK, 0..1)),

@@ -15,7 +15,7 @@ const EXPERT_ROWS_PER_THREAD: usize = 64;
 const MIN_ELEMENTS_PER_TASK: usize = 16 << 10;
 
 /// The minimum number of columns in such a task, so that threads seldom write to the same cache line.
-const MIN_COLUMNS_PER_TASK: usize = 64;
+const MIN_EXPERT_SUM_COLUMNS_PER_TASK: usize = 64;
 
 /// An expert's gated feed-forward block, and the rows that are routed to it.
 pub struct RoutedExpert<'a> {
@@ -98,7 +98,7 @@ fn accumulate_batch(
         hidden_size,
         MIN_ELEMENTS_PER_TASK
             .div_ceil(rows)
-            .max(MIN_COLUMNS_PER_TASK),
+            .max(MIN_EXPERT_SUM_COLUMNS_PER_TASK),
         |from, to| {
             let routed_rows = experts.iter().flat_map(|expert| expert.routed_rows);
             for (RoutedRow { row, weight }, y) in

@@ -21,10 +21,10 @@ pub type F32Lanes = [f32; LANES];
 pub const QUANT_BLOCK_SIZE: usize = 32;
 
 /// The size of a quantized block in a panel of int4 weights: nibbles, scales, minima.
-pub const INT4_BLOCK_BYTES: usize = LANES * QUANT_BLOCK_SIZE / 2 + 2 * LANES * 2;
+pub const INT4_PANEL_BLOCK_BYTES: usize = LANES * QUANT_BLOCK_SIZE / 2 + 2 * LANES * 2;
 
 /// The size without minima, if each is -8 times its scale.
-pub const SYMMETRIC_INT4_BLOCK_BYTES: usize = LANES * QUANT_BLOCK_SIZE / 2 + LANES * 2;
+pub const SYMMETRIC_INT4_PANEL_BLOCK_BYTES: usize = LANES * QUANT_BLOCK_SIZE / 2 + LANES * 2;
 
 /// The size of a quantized block in a panel of int8 weights: values, scales.
 pub const INT8_PANEL_BLOCK_BYTES: usize = LANES * QUANT_BLOCK_SIZE + LANES * 2;

@@ -212,7 +212,7 @@ pub trait CpuBackendExtension: Backend {
     fn copy_kv_blocks(
         kv_cache: FloatTensor<Self>,
         block_len: usize,
-        copies: Vec<BlockCopy>,
+        copies: Vec<KvBlockCopyOrClear>,
     ) -> FloatTensor<Self>;
 }
 
@@ -361,7 +361,7 @@ pub struct CpuKvCache {
 
 /// Overwrites one KV cache block.
 #[derive(Debug, Clone, Copy)]
-pub struct BlockCopy {
+pub struct KvBlockCopyOrClear {
     /// `None` fills the block with zeros.
     from: Option<u32>,
     to: u32,
@@ -388,17 +388,19 @@ impl CpuKvCache {
         }
     }
     pub fn clear_blocks(&mut self, blocks: &[u32]) {
-        let copies = blocks.iter().map(|&to| BlockCopy { from: None, to });
+        let copies = blocks
+            .iter()
+            .map(|&to| KvBlockCopyOrClear { from: None, to });
         self.apply_copies(copies.collect());
     }
     pub fn copy_blocks(&mut self, blocks: &[(u32, u32)]) {
-        let copies = blocks.iter().map(|&(from, to)| BlockCopy {
+        let copies = blocks.iter().map(|&(from, to)| KvBlockCopyOrClear {
             from: Some(from),
             to,
         });
         self.apply_copies(copies.collect());
     }
-    fn apply_copies(&mut self, copies: Vec<BlockCopy>) {
+    fn apply_copies(&mut self, copies: Vec<KvBlockCopyOrClear>) {
         for (pool, block_len) in [
             (&mut self.keys, self.key_block_len),
             (&mut self.values, self.value_block_len),
@@ -684,7 +686,7 @@ impl CpuBackendExtension for Flex {
     fn copy_kv_blocks(
         mut kv_cache: FlexTensor,
         block_len: usize,
-        copies: Vec<BlockCopy>,
+        copies: Vec<KvBlockCopyOrClear>,
     ) -> FlexTensor {
         assert!(kv_cache.is_unique(), "a cache has one owner");
         match kv_cache.dtype() {
@@ -703,8 +705,12 @@ impl CpuBackendExtension for Flex {
     }
 }
 
-fn copy_or_clear_blocks<T: KvElement>(kv_cache: &mut [T], block_len: usize, copies: &[BlockCopy]) {
-    for BlockCopy { from, to } in copies {
+fn copy_or_clear_blocks<T: KvElement>(
+    kv_cache: &mut [T],
+    block_len: usize,
+    copies: &[KvBlockCopyOrClear],
+) {
+    for KvBlockCopyOrClear { from, to } in copies {
         let to = *to as usize * block_len;
         match from {
             Some(from) => kv_cache.copy_within(

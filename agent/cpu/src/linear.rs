@@ -10,10 +10,10 @@ use std::ops::Range;
 
 use super::int16::Int16Activations;
 #[cfg(target_arch = "x86_64")]
-use super::integers::tiles::{self, ActivationTiles, MAX_TILE_ROWS};
+use super::integers::tiles::{self, ActivationTiles, MAX_ACTIVATION_TILE_ROWS};
 use super::integers::{self, Q8ActivationBlock, Q16ActivationBlock, subscaled};
 use super::isa::{
-    F32Lanes, INT4_BLOCK_BYTES, Isa, LANES, SYMMETRIC_INT4_BLOCK_BYTES, Simd, dispatch,
+    F32Lanes, INT4_PANEL_BLOCK_BYTES, Isa, LANES, SYMMETRIC_INT4_PANEL_BLOCK_BYTES, Simd, dispatch,
 };
 use super::memory::ScratchBuffer;
 use super::pack::{PackedWeightFormat, PackedWeights};
@@ -32,7 +32,7 @@ const INPUTS_PER_PARTIAL_SUM: usize = 64;
 const PANELS_PER_ROW_TILE: usize = 4;
 
 /// A matmul with too few outputs for all threads is divided by rows, into pieces of at least this many.
-const MIN_ROWS_PER_TASK: usize = 8;
+const MIN_MATMUL_ROWS_PER_TASK: usize = 8;
 
 /// Up to this many rows, such a matmul in f32 is divided by inputs instead (split-K).
 const MAX_SPLIT_K_ROWS: usize = 32;
@@ -74,7 +74,9 @@ pub fn linear(
     {
         return PreparedMatmul::new(isa, x, weights, terms, epilogue, out).run_split_k();
     }
-    let piece_rows = rows.div_ceil(pieces).next_multiple_of(MIN_ROWS_PER_TASK);
+    let piece_rows = rows
+        .div_ceil(pieces)
+        .next_multiple_of(MIN_MATMUL_ROWS_PER_TASK);
     let pieces = x
         .chunks(piece_rows * inputs)
         .zip(out.chunks_mut(piece_rows * outputs));
@@ -307,10 +309,15 @@ impl<'a> PreparedMatmul<'a> {
                         simd,
                         acts,
                         from..to,
-                        tiles::int4::<SYMMETRIC_INT4_BLOCK_BYTES>,
+                        tiles::int4::<SYMMETRIC_INT4_PANEL_BLOCK_BYTES>,
                     )
                 } else {
-                    self.compute_tiled_avx2(simd, acts, from..to, tiles::int4::<INT4_BLOCK_BYTES>)
+                    self.compute_tiled_avx2(
+                        simd,
+                        acts,
+                        from..to,
+                        tiles::int4::<INT4_PANEL_BLOCK_BYTES>,
+                    )
                 };
             }
             MatmulActivations::Q8(acts) if self.weights.prequantized().is_none() => match self.rows
@@ -378,9 +385,11 @@ impl<'a> PreparedMatmul<'a> {
         // SAFETY: `dispatch!` has checked that the processor has the instruction set.
         unsafe {
             if self.weights.is_symmetric() {
-                integers::int4::<M, G, SYMMETRIC_INT4_BLOCK_BYTES>(self.isa, weights, acts, row)
+                integers::int4::<M, G, SYMMETRIC_INT4_PANEL_BLOCK_BYTES>(
+                    self.isa, weights, acts, row,
+                )
             } else {
-                integers::int4::<M, G, INT4_BLOCK_BYTES>(self.isa, weights, acts, row)
+                integers::int4::<M, G, INT4_PANEL_BLOCK_BYTES>(self.isa, weights, acts, row)
             }
         }
     }
@@ -395,7 +404,7 @@ impl<'a> PreparedMatmul<'a> {
         panels: Range<usize>,
         kernel: unsafe fn(&[[u8; BYTES]], &[T], &mut [F32Lanes]),
     ) {
-        let mut sums = super::memory::CacheAligned([[0.0; LANES]; MAX_TILE_ROWS]);
+        let mut sums = super::memory::CacheAligned([[0.0; LANES]; MAX_ACTIVATION_TILE_ROWS]);
         for first in panels.clone().step_by(PANELS_PER_ROW_TILE) {
             for tile in acts.iter() {
                 let sums = &mut sums.0[..tile.rows];

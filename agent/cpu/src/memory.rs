@@ -182,7 +182,7 @@ pub fn zeros<T: Copy + Default>(count: usize) -> Vec<T> {
 }
 
 /// The maximum number of free buffers that a thread keeps for reuse, unless [`set_reuse_budget`] allows more.
-const MAX_FREE_BUFFERS: usize = 16;
+const MAX_REUSABLE_BUFFERS_PER_THREAD: usize = 16;
 
 /// The bytes that one task of [`parallel_resize`] fills.
 const FILL_BYTES_PER_TASK: usize = 64 << 10;
@@ -285,7 +285,7 @@ impl Drop for ScratchBuffer {
 pub fn recycle_buffer(buffer: Vec<f32>) {
     FREE_BUFFERS.with_borrow_mut(|free_buffers| {
         free_buffers.push(buffer);
-        while free_buffers.len() > MAX_FREE_BUFFERS
+        while free_buffers.len() > MAX_REUSABLE_BUFFERS_PER_THREAD
             && bytes_of(free_buffers) > BUFFER_REUSE_BUDGET_BYTES.get()
         {
             let smallest = (0..free_buffers.len()).min_by_key(|at| free_buffers[*at].capacity());
@@ -370,6 +370,6 @@ mod tests {
             free_buffer_bytes()
         };
         assert_eq!(kept_of_100(50 << 10), 50 << 10);
-        assert_eq!(kept_of_100(0), MAX_FREE_BUFFERS << 10);
+        assert_eq!(kept_of_100(0), MAX_REUSABLE_BUFFERS_PER_THREAD << 10);
     }
 }

@@ -21,7 +21,7 @@ const MAX_HEAD_ROWS_PER_TASK: usize = 32;
 
 /// The arguments of [`join`] that are not tensors.
 #[derive(Debug, Clone)]
-pub struct MlaJoinArgs {
+pub struct MlaPrepareArgs {
     pub isa: Isa,
     pub shape: MlaShape,
     pub epsilon: f32,
@@ -41,7 +41,7 @@ pub trait MlaHeadBackendOps: Backend {
         absorbed: FloatTensor<Self>,
         kv: FloatTensor<Self>,
         norm: FloatTensor<Self>,
-        args: MlaJoinArgs,
+        args: MlaPrepareArgs,
     ) -> (FloatTensor<Self>, FloatTensor<Self>);
 }
 
@@ -52,7 +52,7 @@ pub fn matmul_per_head(isa: Isa, heads: Vec<Arc<PackedLinear>>, x: Tensor<3>) ->
 
 /// See `DeviceOps::prepare_mla`.
 pub fn join(
-    args: MlaJoinArgs,
+    args: MlaPrepareArgs,
     queries: Tensor<3>,
     absorbed: Tensor<3>,
     kv: Tensor<2>,
@@ -108,7 +108,7 @@ impl MlaHeadBackendOps for Flex {
         absorbed: FlexTensor,
         kv: FlexTensor,
         norm: FlexTensor,
-        args: MlaJoinArgs,
+        args: MlaPrepareArgs,
     ) -> (FlexTensor, FlexTensor) {
         let MlaShape {
             heads,
@@ -144,7 +144,7 @@ impl MlaHeadBackendOps for Flex {
     }
 }
 
-impl MlaJoinArgs {
+impl MlaPrepareArgs {
     /// Copies the last channels of `from` to `to`, and applies RoPE for the row's position.
     #[inline(always)]
     fn copy_with_rope(&self, row: usize, from: &[f32], to: &mut [f32]) {

@@ -18,8 +18,8 @@ use izar_formats::model::quantized::QuantizedMatrix;
 use izar_formats::model::weights::RawDtype;
 
 use super::isa::{
-    F32Lanes, INT4_BLOCK_BYTES, INT8_PANEL_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE,
-    SYMMETRIC_INT4_BLOCK_BYTES, f16_at, weight_index,
+    F32Lanes, INT4_PANEL_BLOCK_BYTES, INT8_PANEL_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE,
+    SYMMETRIC_INT4_PANEL_BLOCK_BYTES, f16_at, weight_index,
 };
 use super::memory::HugePageBuffer;
 use super::prequantized::PrequantizedLayout;
@@ -46,8 +46,8 @@ impl PackedWeightFormat {
             Self::F16 => inputs * LANES * 2,
             Self::Int16 => int16::panel_bytes(inputs),
             Self::Int8 => blocks * INT8_PANEL_BLOCK_BYTES,
-            Self::Int4 if symmetric => blocks * SYMMETRIC_INT4_BLOCK_BYTES,
-            Self::Int4 => blocks * INT4_BLOCK_BYTES,
+            Self::Int4 if symmetric => blocks * SYMMETRIC_INT4_PANEL_BLOCK_BYTES,
+            Self::Int4 => blocks * INT4_PANEL_BLOCK_BYTES,
         }
     }
 }
@@ -89,7 +89,7 @@ pub struct PackedWeights {
 }
 
 /// One block of an output's weights in int8 or int4.
-pub struct QuantizedBlock {
+pub struct QuantizedWeightBlock {
     pub values: [u8; QUANT_BLOCK_SIZE],
     pub scale: f32,
     /// 0 for int8.
@@ -248,7 +248,7 @@ impl PackedWeights {
             PackedWeightFormat::Int16 => int16::unpack_row(self.panel(panel), lane, out),
             PackedWeightFormat::Int8 | PackedWeightFormat::Int4 => {
                 for (block, out) in out.chunks_mut(QUANT_BLOCK_SIZE).enumerate() {
-                    let QuantizedBlock {
+                    let QuantizedWeightBlock {
                         values,
                         scale,
                         minimum,
@@ -264,14 +264,14 @@ impl PackedWeights {
         }
     }
     /// Unpacks one block of an output. The format must be int8 or int4.
-    pub fn quantized_block(&self, output: usize, block: usize) -> QuantizedBlock {
+    pub fn quantized_block(&self, output: usize, block: usize) -> QuantizedWeightBlock {
         let panel = self.panel(output / LANES);
         let lane = output % LANES;
         let size = self.format.panel_bytes(QUANT_BLOCK_SIZE, self.symmetric);
         let block = &panel[block * size..][..size];
         if self.format == PackedWeightFormat::Int8 {
             let values = std::array::from_fn(|k| block[weight_index(k, lane)]);
-            return QuantizedBlock {
+            return QuantizedWeightBlock {
                 values,
                 scale: f16_at(block, LANES * QUANT_BLOCK_SIZE + 2 * lane),
                 minimum: 0.0,
@@ -285,7 +285,7 @@ impl PackedWeights {
         };
         let values =
             std::array::from_fn(|k| block[weight_index(k % 16, lane)] >> (k / 16 * 4) & 15);
-        QuantizedBlock {
+        QuantizedWeightBlock {
             values,
             scale,
             minimum,
@@ -360,7 +360,7 @@ fn pack_row(
         (PackedWeightFormat::Int4, WeightRow::F32(row)) => {
             assert_eq!(row.len(), inputs, "a row has a weight for each input");
             for (block, weights) in panel
-                .chunks_exact_mut(INT4_BLOCK_BYTES)
+                .chunks_exact_mut(INT4_PANEL_BLOCK_BYTES)
                 .zip(row.chunks(QUANT_BLOCK_SIZE))
             {
                 let fit = quantize_int4(weights);
@@ -374,9 +374,9 @@ fn pack_row(
                 "a row has a weight for each input"
             );
             let size = if symmetric {
-                SYMMETRIC_INT4_BLOCK_BYTES
+                SYMMETRIC_INT4_PANEL_BLOCK_BYTES
             } else {
-                INT4_BLOCK_BYTES
+                INT4_PANEL_BLOCK_BYTES
             };
             for (block, from) in panel.chunks_exact_mut(size).zip(row.chunks_exact(18)) {
                 let scale = f16::from_le_bytes([from[0], from[1]]);
@@ -394,7 +394,7 @@ fn pack_row(
                 "a row has a weight for each input"
             );
             for (block, from) in panel
-                .chunks_exact_mut(INT4_BLOCK_BYTES)
+                .chunks_exact_mut(INT4_PANEL_BLOCK_BYTES)
                 .zip(row.chunks_exact(20))
             {
                 let scale = f16::from_le_bytes([from[0], from[1]]);

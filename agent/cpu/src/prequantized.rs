@@ -30,7 +30,7 @@ use super::isa::{F32Lanes, Isa, LANES, QUANT_BLOCK_SIZE, Simd};
 use matmul::QuantSimdVector;
 
 /// The size of a vector with 32 bits for each output of a panel.
-const VECTOR_BYTES: usize = 4 * LANES;
+const PREQUANTIZED_PANEL_VECTOR_BYTES: usize = 4 * LANES;
 
 /// The byte layout of a panel of prequantized weights. It is the same for all panels of a matrix.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ struct PanelQuantGroup<'a> {
 
 /// The position of some bits of a quad's codes in a block.
 #[derive(Clone, Copy)]
-struct BitOffset {
+struct QuantCodeBitPosition {
     /// The offset of their vector, in bytes.
     offset: usize,
     /// Their lowest bit in each byte.
@@ -106,11 +106,11 @@ impl PrequantizedLayout {
             };
             for word in &words[..self.factors_per_output()] {
                 or_u32_at(&mut panel[at..], lane, *word);
-                at += VECTOR_BYTES;
+                at += PREQUANTIZED_PANEL_VECTOR_BYTES;
             }
             for codes in codes[span.clone()].chunks(QUANT_BLOCK_SIZE) {
                 self.pack_codes(&mut panel[at..], lane, codes);
-                at += VECTOR_BYTES * self.scheme.code.bits();
+                at += PREQUANTIZED_PANEL_VECTOR_BYTES * self.scheme.code.bits();
                 for pair in multipliers.by_ref().take(self.runs_per_block()) {
                     for multiplier in &pair[..self.factors_per_output()] {
                         panel[at + lane] = multiplier.cast_unsigned();
@@ -171,7 +171,7 @@ impl PrequantizedLayout {
                 #[cfg(target_arch = "x86_64")]
                 Isa::Avx2 if M <= 4 => x86::Avx2QuantVector::<false>::multiply(self, panel, acts),
                 #[cfg(target_arch = "aarch64")]
-                Isa::NeonI8mm | Isa::NeonDot => neon::Neon::multiply(self, panel, acts),
+                Isa::NeonI8mm | Isa::NeonDot => neon::NeonQuantVector::multiply(self, panel, acts),
                 _ => std::array::from_fn(|m| portable::multiply(self, panel, &acts[m * blocks..])),
             }
         }
@@ -238,11 +238,11 @@ impl PrequantizedLayout {
     }
 
     fn header_bytes(&self) -> usize {
-        self.factors_per_output() * VECTOR_BYTES
+        self.factors_per_output() * PREQUANTIZED_PANEL_VECTOR_BYTES
     }
 
     fn block_bytes(&self) -> usize {
-        self.scheme.code.bits() * VECTOR_BYTES
+        self.scheme.code.bits() * PREQUANTIZED_PANEL_VECTOR_BYTES
             + self.runs_per_block() * self.factors_per_output() * LANES
     }
 
@@ -298,7 +298,7 @@ impl PrequantizedLayout {
     #[inline(always)]
     fn code(&self, block: &[u8], lane: usize, k: usize) -> u8 {
         let bits = self.scheme.code.bits();
-        let field = |at: BitOffset| block[at.offset + 4 * lane + k % 4] >> at.shift;
+        let field = |at: QuantCodeBitPosition| block[at.offset + 4 * lane + k % 4] >> at.shift;
         let [low, high] = quad_offsets(bits, k / 4);
         match bits {
             4 => field(low) & 15,
@@ -310,7 +310,11 @@ impl PrequantizedLayout {
     fn header_factors(&self, header: &[u8], lane: usize) -> [f32; 2] {
         let first = u32_at(header, lane);
         if !self.has_short_header() {
-            return [first, u32_at(&header[VECTOR_BYTES..], lane)].map(f32::from_bits);
+            return [
+                first,
+                u32_at(&header[PREQUANTIZED_PANEL_VECTOR_BYTES..], lane),
+            ]
+            .map(f32::from_bits);
         }
         let scale = f32::from_bits(first & !255);
         [scale, -f32::from(first as u8) * scale]
@@ -328,23 +332,24 @@ impl PrequantizedLayout {
     /// Where a block has the multipliers of a run's scales, and those of its offsets.
     #[inline(always)]
     fn multiplier_offsets(&self, bits: usize, run: usize) -> [usize; 2] {
-        let first = bits * VECTOR_BYTES + run * self.factors_per_output() * LANES;
+        let first =
+            bits * PREQUANTIZED_PANEL_VECTOR_BYTES + run * self.factors_per_output() * LANES;
         [first, first + (self.factors_per_output() - 1) * LANES]
     }
 }
 
 /// Where a block has a quad's low nibbles, and where it has the remaining bits.
 #[inline(always)]
-fn quad_offsets(bits: usize, quad: usize) -> [BitOffset; 2] {
+fn quad_offsets(bits: usize, quad: usize) -> [QuantCodeBitPosition; 2] {
     let low = 4 * quad;
     let high = 32 + (bits - 4) * quad;
     [
-        BitOffset {
-            offset: low / 8 * VECTOR_BYTES,
+        QuantCodeBitPosition {
+            offset: low / 8 * PREQUANTIZED_PANEL_VECTOR_BYTES,
             shift: low % 8,
         },
-        BitOffset {
-            offset: high / 8 * VECTOR_BYTES,
+        QuantCodeBitPosition {
+            offset: high / 8 * PREQUANTIZED_PANEL_VECTOR_BYTES,
             shift: high % 8,
         },
     ]

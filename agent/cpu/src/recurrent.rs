@@ -17,9 +17,9 @@ use super::rows::{dot_lanes, exp, horizontal_sum, rms_norm_row, swiglu_row};
 /// The epsilon of the L2 norm of queries and keys. No configuration states it.
 pub const L2_NORM_EPSILON: f32 = 1e-6;
 
-/// A head's state is `[value_dim / STATE_TILE_COLUMNS, key_dim, STATE_TILE_COLUMNS]`. Columns do not depend on each
+/// A head's state is `[value_dim / DELTA_NET_STATE_TILE_COLUMNS, key_dim, DELTA_NET_STATE_TILE_COLUMNS]`. Columns do not depend on each
 /// other, so one such tile processes all tokens while it is in L1.
-const STATE_TILE_COLUMNS: usize = GatedDeltaNetSpec::STATE_COLUMN_ALIGNMENT;
+const DELTA_NET_STATE_TILE_COLUMNS: usize = GatedDeltaNetSpec::STATE_COLUMN_ALIGNMENT;
 
 /// The sizes of one rank's shard of a layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -261,7 +261,7 @@ impl DeltaNetKernel<'_> {
             value_dim,
             ..
         } = shape.sizes;
-        let tiles = value_dim.div_ceil(STATE_TILE_COLUMNS);
+        let tiles = value_dim.div_ceil(DELTA_NET_STATE_TILE_COLUMNS);
         let query = shape.key_head(head) * key_dim;
         let key = query + key_heads * key_dim;
         let scale = 1.0 / (key_dim as f32).sqrt();
@@ -272,8 +272,11 @@ impl DeltaNetKernel<'_> {
             .map(|row| self.beta_and_decay(row, head))
             .collect();
 
-        for (tile, column) in (0..value_dim).step_by(STATE_TILE_COLUMNS).enumerate() {
-            let size = key_dim * STATE_TILE_COLUMNS;
+        for (tile, column) in (0..value_dim)
+            .step_by(DELTA_NET_STATE_TILE_COLUMNS)
+            .enumerate()
+        {
+            let size = key_dim * DELTA_NET_STATE_TILE_COLUMNS;
             let start = shape.conv_state_len() + (head * tiles + tile) * size;
             // SAFETY: only this task uses this head of the sequence's slots, and takes each slot once.
             let tile_in = |slot: u32| unsafe {
@@ -285,11 +288,11 @@ impl DeltaNetKernel<'_> {
                 Some(from) => state.copy_from_slice(tile_in(from)),
                 None => state.fill(0.0),
             }
-            let width = STATE_TILE_COLUMNS.min(value_dim - column);
+            let width = DELTA_NET_STATE_TILE_COLUMNS.min(value_dim - column);
             let value = 2 * key_heads * key_dim + head * value_dim + column;
             for (row, beta_decay) in sequence.rows.clone().zip(&beta_decay) {
                 let qkv = &convolved[row * shape.channels()..];
-                let mut values = [0.0; STATE_TILE_COLUMNS];
+                let mut values = [0.0; DELTA_NET_STATE_TILE_COLUMNS];
                 values[..width].copy_from_slice(&qkv[value..][..width]);
                 let read = delta_rule_step(
                     state.as_chunks_mut().0,
@@ -333,22 +336,23 @@ impl DeltaNetKernel<'_> {
 /// Passes one token through some columns of a state, and returns what its query reads from them.
 #[inline(always)]
 fn delta_rule_step(
-    state: &mut [[f32; STATE_TILE_COLUMNS]],
+    state: &mut [[f32; DELTA_NET_STATE_TILE_COLUMNS]],
     query: &[f32],
     key: &[f32],
-    values: &[f32; STATE_TILE_COLUMNS],
+    values: &[f32; DELTA_NET_STATE_TILE_COLUMNS],
     [beta, decay]: [f32; 2],
-) -> [f32; STATE_TILE_COLUMNS] {
-    let mut recalled = [0.0; STATE_TILE_COLUMNS];
+) -> [f32; DELTA_NET_STATE_TILE_COLUMNS] {
+    let mut recalled = [0.0; DELTA_NET_STATE_TILE_COLUMNS];
     for (row, key) in state.iter().zip(key) {
         for (sum, x) in recalled.iter_mut().zip(row) {
             *sum = x.mul_add(*key, *sum);
         }
     }
-    let delta: [f32; STATE_TILE_COLUMNS] = from_fn(|i| beta * (values[i] - decay * recalled[i]));
-    let mut read = [0.0; STATE_TILE_COLUMNS];
+    let delta: [f32; DELTA_NET_STATE_TILE_COLUMNS] =
+        from_fn(|i| beta * (values[i] - decay * recalled[i]));
+    let mut read = [0.0; DELTA_NET_STATE_TILE_COLUMNS];
     for ((row, &key), &query) in state.iter_mut().zip(key).zip(query) {
-        for i in 0..STATE_TILE_COLUMNS {
+        for i in 0..DELTA_NET_STATE_TILE_COLUMNS {
             row[i] = delta[i].mul_add(key, decay * row[i]);
             read[i] = row[i].mul_add(query, read[i]);
         }

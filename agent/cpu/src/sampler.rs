@@ -12,9 +12,9 @@ use std::cmp::Ordering;
 use izar_common::chat::{TokenId, TokenLogprobs};
 
 /// Logits in a block, whose maximum is kept.
-const LOGITS_PER_BLOCK: usize = 16;
+const SAMPLER_LOGITS_PER_BLOCK: usize = 16;
 /// Logits in a span, whose weights are summed.
-const LOGITS_PER_SPAN: usize = 256;
+const SAMPLER_LOGITS_PER_SUM_SPAN: usize = 256;
 /// A lower temperature counts as 0, because dividing by it would overflow.
 pub const GREEDY_TEMPERATURE_THRESHOLD: f32 = 1e-5;
 /// The search for the candidates of `top_p` starts with weights of at least `TOP_P_INITIAL_CUTOFF`. If that is not
@@ -191,14 +191,14 @@ fn fast_max(a: f32, b: f32) -> f32 {
 #[inline(always)]
 fn compute_block_maxima(row: &[f32], out: &mut Vec<f32>) -> f32 {
     #[inline(always)]
-    fn block_max(block: &[f32; LOGITS_PER_BLOCK]) -> f32 {
-        let clean: [f32; LOGITS_PER_BLOCK] =
+    fn block_max(block: &[f32; SAMPLER_LOGITS_PER_BLOCK]) -> f32 {
+        let clean: [f32; SAMPLER_LOGITS_PER_BLOCK] =
             std::array::from_fn(|i| fast_max(block[i], f32::NEG_INFINITY));
         let eight: [f32; 8] = std::array::from_fn(|i| fast_max(clean[i], clean[i + 8]));
         let four: [f32; 4] = std::array::from_fn(|i| fast_max(eight[i], eight[i + 4]));
         fast_max(fast_max(four[0], four[2]), fast_max(four[1], four[3]))
     }
-    let (blocks, rest) = row.as_chunks::<LOGITS_PER_BLOCK>();
+    let (blocks, rest) = row.as_chunks::<SAMPLER_LOGITS_PER_BLOCK>();
     out.clear();
     out.resize(blocks.len(), 0.0);
     for (block, out) in blocks.iter().zip(out.iter_mut()) {
@@ -207,10 +207,10 @@ fn compute_block_maxima(row: &[f32], out: &mut Vec<f32>) -> f32 {
     if !rest.is_empty() {
         out.push(block_max(&padded(rest)));
     }
-    let (lanes, rest) = out.as_chunks::<LOGITS_PER_BLOCK>();
-    let mut best = padded::<LOGITS_PER_BLOCK>(rest);
+    let (lanes, rest) = out.as_chunks::<SAMPLER_LOGITS_PER_BLOCK>();
+    let mut best = padded::<SAMPLER_LOGITS_PER_BLOCK>(rest);
     for lane in lanes {
-        for i in 0..LOGITS_PER_BLOCK {
+        for i in 0..SAMPLER_LOGITS_PER_BLOCK {
             best[i] = fast_max(lane[i], best[i]);
         }
     }
@@ -231,7 +231,7 @@ fn argmax(row: &[f32], max_logit: f32, maxima: &[f32]) -> TokenId {
         .iter()
         .position(|max| *max == max_logit)
         .expect("a block has the largest");
-    let start = block * LOGITS_PER_BLOCK;
+    let start = block * SAMPLER_LOGITS_PER_BLOCK;
     let inside = row[start..]
         .iter()
         .position(|logit| *logit == max_logit)
@@ -261,7 +261,7 @@ impl LogitToWeightConverter {
     /// Sums the weights of each span.
     #[inline(always)]
     fn sum_spans(&self, row: &[f32], out: &mut Vec<f64>) {
-        let (spans, rest) = row.as_chunks::<LOGITS_PER_SPAN>();
+        let (spans, rest) = row.as_chunks::<SAMPLER_LOGITS_PER_SUM_SPAN>();
         out.clear();
         out.resize(spans.len(), 0.0);
         // Loops instead of closures, because only inlined code is compiled for wide registers.
@@ -273,10 +273,10 @@ impl LogitToWeightConverter {
         }
     }
     #[inline(always)]
-    fn sum_span(&self, span: &[f32; LOGITS_PER_SPAN]) -> f64 {
-        let mut lanes = [0.0_f32; LOGITS_PER_BLOCK];
-        for block in span.as_chunks::<LOGITS_PER_BLOCK>().0 {
-            for i in 0..LOGITS_PER_BLOCK {
+    fn sum_span(&self, span: &[f32; SAMPLER_LOGITS_PER_SUM_SPAN]) -> f64 {
+        let mut lanes = [0.0_f32; SAMPLER_LOGITS_PER_BLOCK];
+        for block in span.as_chunks::<SAMPLER_LOGITS_PER_BLOCK>().0 {
+            for i in 0..SAMPLER_LOGITS_PER_BLOCK {
                 lanes[i] += self.weight(block[i]);
             }
         }
@@ -321,9 +321,13 @@ fn sample_full_row(
             .rposition(|sum| *sum > 0.0)
             .expect("the most probable token has weight 1")
     });
-    let start = span * LOGITS_PER_SPAN;
+    let start = span * SAMPLER_LOGITS_PER_SUM_SPAN;
     let mut token = start;
-    for (i, &logit) in row[start..].iter().take(LOGITS_PER_SPAN).enumerate() {
+    for (i, &logit) in row[start..]
+        .iter()
+        .take(SAMPLER_LOGITS_PER_SUM_SPAN)
+        .enumerate()
+    {
         let weight = f64::from(softmax.weight(logit));
         if weight > 0.0 {
             token = start + i;
@@ -377,8 +381,11 @@ fn for_each_candidate(
     mut visit: impl FnMut(TokenId, f32),
 ) {
     for (block, _) in maxima.iter().enumerate().filter(|(_, max)| **max >= cutoff) {
-        let start = block * LOGITS_PER_BLOCK;
-        let logits = row[start..].iter().take(LOGITS_PER_BLOCK).enumerate();
+        let start = block * SAMPLER_LOGITS_PER_BLOCK;
+        let logits = row[start..]
+            .iter()
+            .take(SAMPLER_LOGITS_PER_BLOCK)
+            .enumerate();
         logits
             .filter(|(_, l)| **l >= cutoff && **l > f32::NEG_INFINITY)
             .for_each(|(i, l)| {

@@ -45,7 +45,7 @@ pub struct ThreadPoolOverhead {
 #[derive(Debug)]
 pub struct ThreadScalingTrace {
     threads: usize,
-    laps: Vec<TraceLap>,
+    laps: Vec<ScalingTraceLap>,
 }
 
 /// Serial work on the caller's thread, or one parallel operation.
@@ -61,14 +61,14 @@ pub struct ThreadScalingPhase {
 
 /// The time of one task, or of the serial work between two operations.
 #[derive(Debug, Clone, Copy)]
-struct TraceLap {
+struct ScalingTraceLap {
     section: Option<ProfileSection>,
     is_task: bool,
     time: Duration,
 }
 
-struct TraceRecorder {
-    laps: Vec<TraceLap>,
+struct ScalingTraceRecorder {
+    laps: Vec<ScalingTraceLap>,
     section: Option<ProfileSection>,
     /// Both clocks at the end of the last lap.
     wall: Instant,
@@ -77,13 +77,13 @@ struct TraceRecorder {
 
 thread_local! {
     static SCALING_TRACE_SIMULATED_THREADS: Cell<Option<usize>> = const { Cell::new(None) };
-    static TRACE_RECORDER: RefCell<Option<TraceRecorder>> = const { RefCell::new(None) };
+    static TRACE_RECORDER: RefCell<Option<ScalingTraceRecorder>> = const { RefCell::new(None) };
 }
 
 /// Runs `work` on this thread, divided as for a pool of `threads`.
 pub fn record<T>(threads: usize, work: impl FnOnce() -> T) -> (T, ThreadScalingTrace) {
     SCALING_TRACE_SIMULATED_THREADS.set(Some(threads));
-    TRACE_RECORDER.set(Some(TraceRecorder {
+    TRACE_RECORDER.set(Some(ScalingTraceRecorder {
         laps: Vec::with_capacity(PREALLOCATED_SCALING_TRACE_LAPS),
         section: None,
         cpu: cpu_time(),
@@ -128,7 +128,7 @@ impl ThreadScalingTrace {
     /// Keeps the shorter time of each lap, since a busy machine only adds to them. If `rerun` was divided into
     /// different tasks, as happens after allocating memory, it replaces this trace.
     pub fn merge_rerun(&mut self, mut rerun: Self) {
-        let kind = |lap: &TraceLap| (lap.section, lap.is_task);
+        let kind = |lap: &ScalingTraceLap| (lap.section, lap.is_task);
         if self.laps.iter().map(kind).eq(rerun.laps.iter().map(kind)) {
             for (rerun, earlier) in rerun.laps.iter_mut().zip(&self.laps) {
                 rerun.time = rerun.time.min(earlier.time);
@@ -139,7 +139,7 @@ impl ThreadScalingTrace {
 
     /// Simulates the run on all threads. As in the thread pool, each task goes to the first thread that is free.
     pub fn simulate(&self, overhead: ThreadPoolOverhead) -> Vec<ThreadScalingPhase> {
-        let phase = |laps: &[TraceLap]| {
+        let phase = |laps: &[ScalingTraceLap]| {
             let serial_time = laps.iter().map(|lap| lap.time).sum();
             let mut phase = ThreadScalingPhase {
                 section: laps[0].section,
@@ -184,7 +184,7 @@ fn record_lap(is_task: bool) {
             recorder.cpu = cpu;
         }
         let section = recorder.section;
-        recorder.laps.push(TraceLap {
+        recorder.laps.push(ScalingTraceLap {
             section,
             is_task,
             time,

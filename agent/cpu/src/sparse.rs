@@ -1,6 +1,6 @@
 //! Sparse attention over the keys that were selected for each token, and the indexer's scores that select them.
 //!
-//! Keys are gathered into panels of f32, `[vectors of channels, KEYS_PER_PANEL]`. Each stage is one flat list of tasks
+//! Keys are gathered into panels of f32, `[vectors of channels, SPARSE_ATTENTION_KEYS_PER_PANEL]`. Each stage is one flat list of tasks
 //! for all rows, so even a single token occupies many threads. A panel has its own softmax, and panels are added from
 //! first to last, so the bits do not depend on the number of threads.
 
@@ -18,16 +18,16 @@ use super::rounding::zero_padded;
 use super::rows::exp;
 
 /// Keys in a panel.
-const KEYS_PER_PANEL: usize = 48;
+const SPARSE_ATTENTION_KEYS_PER_PANEL: usize = 48;
 
 /// The vectors that one tile has for each panel: its weights, followed by the result of their [`softmax`].
-const SOFTMAX_SCRATCH_VECTORS_PER_PANEL: usize = KEYS_PER_PANEL + 2;
+const SOFTMAX_SCRATCH_VECTORS_PER_PANEL: usize = SPARSE_ATTENTION_KEYS_PER_PANEL + 2;
 
 /// Vectors of channels that a task gathers, if there are fewer panels than threads.
 const VECTORS_PER_GATHER_TASK: usize = 8;
 
 /// The maximum number of keys that a task of the indexer scores.
-const MAX_KEYS_PER_INDEXER_TASK: usize = 16 * KEYS_PER_PANEL;
+const MAX_KEYS_PER_INDEXER_TASK: usize = 16 * SPARSE_ATTENTION_KEYS_PER_PANEL;
 
 /// A key in the element type of the KV cache.
 #[derive(Debug, Clone, Copy)]
@@ -46,10 +46,10 @@ pub struct SparseAttentionKeyAccessor<'a, 'b> {
 }
 
 /// One row's memory in [`attend`].
-struct SparseRowScratch<'a> {
+struct SparseAttentionRowScratch<'a> {
     /// `[tiles, channels]`.
     queries: &'a mut [CacheAlignedF32Lanes],
-    /// `[panels, vectors, KEYS_PER_PANEL]`.
+    /// `[panels, vectors, SPARSE_ATTENTION_KEYS_PER_PANEL]`.
     keys: &'a mut [CacheAlignedF32Lanes],
     /// `[panels, tiles, SOFTMAX_SCRATCH_VECTORS_PER_PANEL]`.
     weights: &'a mut [CacheAlignedF32Lanes],
@@ -74,10 +74,10 @@ pub fn attend(
     let tiles = shape.heads.div_ceil(LANES);
     let vectors = shape.key_dim.div_ceil(LANES);
     let sizes = keys.counts.iter().map(|count| {
-        let panels = count.div_ceil(KEYS_PER_PANEL);
+        let panels = count.div_ceil(SPARSE_ATTENTION_KEYS_PER_PANEL);
         [
             tiles * vectors * LANES,
-            panels * vectors * KEYS_PER_PANEL,
+            panels * vectors * SPARSE_ATTENTION_KEYS_PER_PANEL,
             panels * tiles * SOFTMAX_SCRATCH_VECTORS_PER_PANEL,
         ]
     });
@@ -87,7 +87,7 @@ pub fn attend(
     for sizes in sizes {
         let [queries, keys, weights] =
             sizes.map(|size| rest.split_off_mut(..size).expect("the sizes add up"));
-        rows.push(SparseRowScratch {
+        rows.push(SparseAttentionRowScratch {
             queries,
             keys,
             weights,
@@ -154,8 +154,8 @@ pub fn index_scores(
     let keys_per_task = out
         .len()
         .div_ceil(task_count)
-        .next_multiple_of(KEYS_PER_PANEL / 4)
-        .max(KEYS_PER_PANEL);
+        .next_multiple_of(SPARSE_ATTENTION_KEYS_PER_PANEL / 4)
+        .max(SPARSE_ATTENTION_KEYS_PER_PANEL);
     let mut tasks = Vec::with_capacity(task_count + keys.counts.len());
     for (row, count) in keys.counts.iter().enumerate() {
         let scores = out.split_off_mut(..*count).expect("each key has a score");
@@ -167,12 +167,12 @@ pub fn index_scores(
         );
     }
     pool::for_each(&mut tasks, |_, (row, first, out)| {
-        let mut panel = ScratchBuffer::new(channels / LANES * KEYS_PER_PANEL);
+        let mut panel = ScratchBuffer::new(channels / LANES * SPARSE_ATTENTION_KEYS_PER_PANEL);
         let packed_queries = &packed_queries[*row * size..][..size];
         let weights = &weights[*row * heads..][..heads];
         for (first, out) in (*first..)
-            .step_by(KEYS_PER_PANEL)
-            .zip(out.chunks_mut(KEYS_PER_PANEL))
+            .step_by(SPARSE_ATTENTION_KEYS_PER_PANEL)
+            .zip(out.chunks_mut(SPARSE_ATTENTION_KEYS_PER_PANEL))
         {
             gather_keys(isa, keys, *row, first..first + out.len(), 0, &mut panel);
             dispatch!(isa, simd => index_panel(simd, isa, packed_queries, weights, &panel, out));
@@ -200,13 +200,13 @@ fn gather_all(
     shape: MlaShape,
     queries: &[f32],
     keys: SparseAttentionKeyAccessor<'_, '_>,
-    rows: &mut [SparseRowScratch<'_>],
+    rows: &mut [SparseAttentionRowScratch<'_>],
 ) {
     let vectors = shape.key_dim.div_ceil(LANES);
     let panels: usize = keys
         .counts
         .iter()
-        .map(|count| count.div_ceil(KEYS_PER_PANEL))
+        .map(|count| count.div_ceil(SPARSE_ATTENTION_KEYS_PER_PANEL))
         .sum();
     let band = if panels < pool::threads() {
         VECTORS_PER_GATHER_TASK
@@ -219,10 +219,12 @@ fn gather_all(
     for (row, (scratch, queries)) in rows.iter_mut().zip(queries).enumerate() {
         for (panel, lines) in scratch
             .keys
-            .chunks_mut(vectors * KEYS_PER_PANEL)
+            .chunks_mut(vectors * SPARSE_ATTENTION_KEYS_PER_PANEL)
             .enumerate()
         {
-            let bands = lines.chunks_mut(band * KEYS_PER_PANEL).enumerate();
+            let bands = lines
+                .chunks_mut(band * SPARSE_ATTENTION_KEYS_PER_PANEL)
+                .enumerate();
             tasks.extend(bands.map(|(at, lines)| {
                 (
                     SparseAttentionGatherTask::KeyPanel { row, panel },
@@ -243,8 +245,8 @@ fn gather_all(
         let channel = *at * band * LANES;
         match *source {
             SparseAttentionGatherTask::KeyPanel { row, panel } => {
-                let key_range =
-                    panel * KEYS_PER_PANEL..keys.counts[row].min((panel + 1) * KEYS_PER_PANEL);
+                let key_range = panel * SPARSE_ATTENTION_KEYS_PER_PANEL
+                    ..keys.counts[row].min((panel + 1) * SPARSE_ATTENTION_KEYS_PER_PANEL);
                 gather_keys(isa, keys, row, key_range, channel, lines);
             }
             SparseAttentionGatherTask::QueryTile(tile) => {
@@ -255,7 +257,12 @@ fn gather_all(
 }
 
 /// Computes the softmax weights of each panel for each tile.
-fn compute_weights(isa: Isa, shape: MlaShape, counts: &[usize], rows: &mut [SparseRowScratch<'_>]) {
+fn compute_weights(
+    isa: Isa,
+    shape: MlaShape,
+    counts: &[usize],
+    rows: &mut [SparseAttentionRowScratch<'_>],
+) {
     let vectors = shape.key_dim.div_ceil(LANES);
     let mut tasks = Vec::with_capacity(
         rows.iter()
@@ -264,8 +271,13 @@ fn compute_weights(isa: Isa, shape: MlaShape, counts: &[usize], rows: &mut [Spar
     );
     for (row, count) in rows.iter_mut().zip(counts) {
         let mut weights = row.weights.chunks_mut(SOFTMAX_SCRATCH_VECTORS_PER_PANEL);
-        for (panel, keys) in row.keys.chunks(vectors * KEYS_PER_PANEL).enumerate() {
-            let count = KEYS_PER_PANEL.min(count - panel * KEYS_PER_PANEL);
+        for (panel, keys) in row
+            .keys
+            .chunks(vectors * SPARSE_ATTENTION_KEYS_PER_PANEL)
+            .enumerate()
+        {
+            let count = SPARSE_ATTENTION_KEYS_PER_PANEL
+                .min(count - panel * SPARSE_ATTENTION_KEYS_PER_PANEL);
             let tiles = row.queries.chunks(vectors * LANES).zip(&mut weights);
             tasks.extend(tiles.map(|(queries, weights)| (queries, keys, count, weights)));
         }
@@ -274,12 +286,12 @@ fn compute_weights(isa: Isa, shape: MlaShape, counts: &[usize], rows: &mut [Spar
         compute_scores(isa, queries, keys, shape.scale, &mut weights[..*count]);
         dispatch!(isa, _simd => {
             let sums = softmax(&mut weights[..*count]);
-            weights[KEYS_PER_PANEL..].copy_from_slice(&sums);
+            weights[SPARSE_ATTENTION_KEYS_PER_PANEL..].copy_from_slice(&sums);
         });
     });
 }
 
-impl SparseRowScratch<'_> {
+impl SparseAttentionRowScratch<'_> {
     /// The weighted values of a tile in a band of channels, and the sum of the weights.
     #[inline(always)]
     fn accumulate_values<S: Simd>(
@@ -297,12 +309,16 @@ impl SparseRowScratch<'_> {
             .weights
             .as_chunks::<SOFTMAX_SCRATCH_VECTORS_PER_PANEL>()
             .0;
-        let panels = self.keys.as_chunks::<KEYS_PER_PANEL>().0.chunks(vectors);
+        let panels = self
+            .keys
+            .as_chunks::<SPARSE_ATTENTION_KEYS_PER_PANEL>()
+            .0
+            .chunks(vectors);
         let mut max_score = sinks;
         for panel in 0..panels.len() {
             update_max(
                 &mut max_score,
-                &weights[panel * tiles + tile][KEYS_PER_PANEL].0,
+                &weights[panel * tiles + tile][SPARSE_ATTENTION_KEYS_PER_PANEL].0,
             );
         }
 
@@ -311,7 +327,7 @@ impl SparseRowScratch<'_> {
             weight_sum[head] = exp(sinks[head] - max_score[head]);
         }
         let mut sums = [[ZERO_VECTOR; ATTENTION_VALUE_VECTORS_PER_PASS]; LANES];
-        let mut scaled = [ZERO_VECTOR; KEYS_PER_PANEL];
+        let mut scaled = [ZERO_VECTOR; SPARSE_ATTENTION_KEYS_PER_PANEL];
         for (panel, keys) in panels.enumerate() {
             let [weights @ .., panel_max, panel_sum] = &weights[panel * tiles + tile];
             let mut factors = [0.0; LANES];
@@ -319,7 +335,8 @@ impl SparseRowScratch<'_> {
                 factors[head] = exp(panel_max.0[head] - max_score[head]);
                 weight_sum[head] += factors[head] * panel_sum.0[head];
             }
-            let scaled = &mut scaled[..KEYS_PER_PANEL.min(count - panel * KEYS_PER_PANEL)];
+            let scaled = &mut scaled[..SPARSE_ATTENTION_KEYS_PER_PANEL
+                .min(count - panel * SPARSE_ATTENTION_KEYS_PER_PANEL)];
             for (scaled, weights) in scaled.iter_mut().zip(weights) {
                 let product =
                     simd.mul_add(simd.load(&weights.0), simd.load(&factors), simd.splat(0.0));
@@ -344,8 +361,8 @@ fn gather_keys(
     channel: usize,
     panel: &mut [CacheAlignedF32Lanes],
 ) {
-    let panel = panel.as_chunks_mut::<KEYS_PER_PANEL>().0;
-    let mut cached_keys = [AttentionKeySlice::F32(&[]); KEYS_PER_PANEL];
+    let panel = panel.as_chunks_mut::<SPARSE_ATTENTION_KEYS_PER_PANEL>().0;
+    let mut cached_keys = [AttentionKeySlice::F32(&[]); SPARSE_ATTENTION_KEYS_PER_PANEL];
     let cached_keys = &mut cached_keys[..key_range.len()];
     dispatch!(isa, simd => {
         for (key, number) in cached_keys.iter_mut().zip(key_range) {
@@ -370,7 +387,7 @@ fn widen_key<S: Simd, T: KvElement>(
     simd: S,
     key: &[T],
     column: usize,
-    panel: &mut [[CacheAlignedF32Lanes; KEYS_PER_PANEL]],
+    panel: &mut [[CacheAlignedF32Lanes; SPARSE_ATTENTION_KEYS_PER_PANEL]],
 ) {
     let (vectors, tail) = key.as_chunks();
     for (vector, lines) in vectors.iter().zip(&mut *panel) {
@@ -392,11 +409,11 @@ fn index_panel<S: Simd>(
     panel: &[CacheAlignedF32Lanes],
     out: &mut [f32],
 ) {
-    let mut products = [ZERO_VECTOR; KEYS_PER_PANEL];
-    let mut sums = [ZERO_VECTOR; KEYS_PER_PANEL];
+    let mut products = [ZERO_VECTOR; SPARSE_ATTENTION_KEYS_PER_PANEL];
+    let mut sums = [ZERO_VECTOR; SPARSE_ATTENTION_KEYS_PER_PANEL];
     let products = &mut products[..out.len()];
     for (queries, weights) in queries
-        .chunks(panel.len() / KEYS_PER_PANEL * LANES)
+        .chunks(panel.len() / SPARSE_ATTENTION_KEYS_PER_PANEL * LANES)
         .zip(weights.chunks(LANES))
     {
         compute_scores(isa, queries, panel, 1.0, products);
@@ -412,7 +429,7 @@ fn index_panel<S: Simd>(
     }
     // Each round halves the lanes of a key.
     for round in 1..=LANES.ilog2() {
-        for at in 0..KEYS_PER_PANEL >> round {
+        for at in 0..SPARSE_ATTENTION_KEYS_PER_PANEL >> round {
             simd.store(simd.pairwise_add(&sums.as_chunks().0[at]), &mut sums[at].0);
         }
     }
@@ -430,7 +447,7 @@ fn compute_scores(
     out: &mut [CacheAlignedF32Lanes],
 ) {
     dispatch!(isa, simd => {
-        let mut sums = [[ZERO_VECTOR; 2]; KEYS_PER_PANEL];
+        let mut sums = [[ZERO_VECTOR; 2]; SPARSE_ATTENTION_KEYS_PER_PANEL];
         accumulate_qk(simd, queries, panel.as_chunks().0, out.len(), &mut sums, |_| ());
         finish_scores(simd, &sums, factor, out);
     });
@@ -449,7 +466,11 @@ mod tests {
         value_dim: 70,
         scale: 0.2,
     };
-    const COUNTS: [usize; 3] = [2 * KEYS_PER_PANEL + 7, 1, KEYS_PER_PANEL];
+    const COUNTS: [usize; 3] = [
+        2 * SPARSE_ATTENTION_KEYS_PER_PANEL + 7,
+        1,
+        SPARSE_ATTENTION_KEYS_PER_PANEL,
+    ];
 
     /// The attention and the index scores of some rows.
     fn run(isa: Isa, rows: std::ops::Range<usize>) -> [Vec<f32>; 2] {

@@ -34,7 +34,8 @@ use super::checkpoints::StateCheckpointCache;
 use super::images::{self, ImageEncodeResult, SequenceImages};
 use super::sampler::{self, GrammarMaskService, Sampler, SamplingFailure};
 use super::sequence::{
-    self, NewDraftSequence, ScheduledChunk, Sequence, SequenceId, SequenceLimits, SequenceUpdate,
+    self, NewDraftSequence, ScheduledChunk, Sequence, SequenceId, SequenceLimits,
+    SequenceOutputEvents,
 };
 pub use super::step::{PromptLogprobsRequest, PromptLogprobsResult, SamplingResult, ScheduledStep};
 use super::token_budget::{StepWorkload, TokenBudgetPolicy};
@@ -673,7 +674,7 @@ impl BatchScheduler {
         id: SequenceId,
         result: Result<T, SamplingFailure>,
         events: &mut Vec<(u64, JobEvent)>,
-        update_sequence: impl Fn(&mut Sequence, T, &SequenceLimits) -> SequenceUpdate,
+        update_sequence: impl Fn(&mut Sequence, T, &SequenceLimits) -> SequenceOutputEvents,
     ) {
         let Some(index) = self.running.iter().position(|s| s.id == id) else {
             return;

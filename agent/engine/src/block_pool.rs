@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use izar_common::chat::TokenId;
-use izar_common::prefix::{self, BlockHash, BlockHasher, PrefixCacheSketch};
+use izar_common::prefix::{self, PrefixBlockHash, PrefixBlockHasher, PrefixCacheSketch};
 use izar_kernels::BLOCK_TOKENS;
 
 use super::checkpoints::StateCheckpointCache;
@@ -26,7 +26,7 @@ const _: () = assert!(
 );
 
 /// One in this many blocks may be protected from eviction for urgent sequences. Others lose little by that.
-const URGENT_BLOCKS_DIVISOR: usize = 8;
+const URGENT_PROTECTED_KV_BLOCKS_DIVISOR: usize = 8;
 
 /// The index of a block in the KV cache.
 pub type KvBlockId = u32;
@@ -34,9 +34,9 @@ pub type KvBlockId = u32;
 /// Identifies a full block in the prefix cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PrefixCacheEntry {
-    pub hash: BlockHash,
+    pub hash: PrefixBlockHash,
     /// The hash of the block before it.
-    pub parent_hash: BlockHash,
+    pub parent_hash: PrefixBlockHash,
     pub tokens: [TokenId; BLOCK_TOKENS],
 }
 
@@ -59,9 +59,9 @@ struct KvBlockState {
 #[derive(Debug)]
 pub struct KvBlockPool {
     states: Vec<KvBlockState>,
-    by_hash: HashMap<BlockHash, KvBlockId>,
+    by_hash: HashMap<PrefixBlockHash, KvBlockId>,
     /// Cached blocks, by the hash of the block before them.
-    by_parent_hash: HashMap<BlockHash, Vec<KvBlockId>>,
+    by_parent_hash: HashMap<PrefixBlockHash, Vec<KvBlockId>>,
     /// Unreferenced blocks that are not in the prefix cache. They are allocated from the end.
     empty_blocks: Vec<KvBlockId>,
     /// Unreferenced blocks in the prefix cache, by the time at which they were freed.
@@ -102,16 +102,16 @@ impl KvBlockPool {
         self.states.len()
     }
 
-    pub fn is_cached(&self, hash: BlockHash) -> bool {
+    pub fn is_cached(&self, hash: PrefixBlockHash) -> bool {
         self.by_hash.contains_key(&hash)
     }
     /// Finds the cached block after `parent_hash` that shares the longest prefix with `tokens`. Returns its hash and
     /// the number of matching tokens, if any match.
     pub fn find_partial_match(
         &self,
-        parent_hash: BlockHash,
+        parent_hash: PrefixBlockHash,
         tokens: &[TokenId],
-    ) -> Option<(BlockHash, usize)> {
+    ) -> Option<(PrefixBlockHash, usize)> {
         let common_len = |cache_entry: &PrefixCacheEntry| {
             cache_entry
                 .tokens
@@ -141,7 +141,7 @@ impl KvBlockPool {
     }
 
     /// Adds a reference to the cached block with this hash, if there is one.
-    pub fn acquire_cached(&mut self, hash: BlockHash) -> Option<KvBlockId> {
+    pub fn acquire_cached(&mut self, hash: PrefixBlockHash) -> Option<KvBlockId> {
         let block = *self.by_hash.get(&hash)?;
         let state = &mut self.states[block as usize];
         if state.ref_count == 0 {
@@ -152,7 +152,7 @@ impl KvBlockPool {
         Some(block)
     }
     /// Allocates a block to write to, and evicts a cached one if it must. Returns `None` if all are in use.
-    pub fn allocate(&mut self, block_hasher: &BlockHasher) -> Option<KvBlockId> {
+    pub fn allocate(&mut self, block_hasher: &PrefixBlockHasher) -> Option<KvBlockId> {
         let block = match self.empty_blocks.pop() {
             Some(block) => block,
             None => {
@@ -224,7 +224,8 @@ impl KvBlockPool {
                 self.empty_blocks.push(block);
             }
         }
-        while self.evictable_urgent.len() > self.total_count() / URGENT_BLOCKS_DIVISOR {
+        while self.evictable_urgent.len() > self.total_count() / URGENT_PROTECTED_KV_BLOCKS_DIVISOR
+        {
             let (freed_at, block) = self.evictable_urgent.pop_first().expect("it is not empty");
             self.states[block as usize].is_urgent = false;
             self.evictable.insert(freed_at, block);
@@ -242,13 +243,13 @@ mod tests {
 
     use super::*;
 
-    fn names(block_hasher: &BlockHasher, count: u32) -> Vec<BlockHash> {
+    fn names(block_hasher: &PrefixBlockHasher, count: u32) -> Vec<PrefixBlockHash> {
         titles(block_hasher, count)
             .into_iter()
             .map(|cache_entry| cache_entry.hash)
             .collect()
     }
-    fn titles(block_hasher: &BlockHasher, count: u32) -> Vec<PrefixCacheEntry> {
+    fn titles(block_hasher: &PrefixBlockHasher, count: u32) -> Vec<PrefixCacheEntry> {
         let mut before = block_hasher.root();
         let mut cache_entry = |block| {
             let tokens = [block; BLOCK_TOKENS];
@@ -266,7 +267,7 @@ mod tests {
     #[test]
     fn named_blocks_can_be_shared_even_after_their_release() {
         let mut block_pool = KvBlockPool::new(2);
-        let block_hasher = BlockHasher::new([1; 16]);
+        let block_hasher = PrefixBlockHasher::new([1; 16]);
         let cache_entry = titles(&block_hasher, 1).remove(0);
         let name = cache_entry.hash;
         let block = block_pool.allocate(&block_hasher).unwrap();
@@ -285,7 +286,7 @@ mod tests {
     #[test]
     fn unnamed_blocks_are_taken_first_then_the_longest_unused_from_the_end_of_their_sequence() {
         let mut block_pool = KvBlockPool::new(4);
-        let block_hasher = BlockHasher::new([1; 16]);
+        let block_hasher = PrefixBlockHasher::new([1; 16]);
         let names = names(&block_hasher, 4);
         let taken: Vec<KvBlockId> = (0..3)
             .map(|_| block_pool.allocate(&block_hasher).unwrap())
@@ -320,7 +321,7 @@ mod tests {
     #[test]
     fn a_block_with_the_same_beginning_is_found_until_it_is_reused() {
         let mut block_pool = KvBlockPool::new(2);
-        let block_hasher = BlockHasher::new([1; 16]);
+        let block_hasher = PrefixBlockHasher::new([1; 16]);
         for last in [5, 9] {
             let block = block_pool.allocate(&block_hasher).unwrap();
             let tokens = std::array::from_fn(|i| if i < 10 { 7 } else { last });
@@ -351,7 +352,7 @@ mod tests {
             (Some(13), Some(3), None)
         );
         assert_eq!(
-            block_pool.find_partial_match(BlockHasher::new([2; 16]).root(), &nine),
+            block_pool.find_partial_match(PrefixBlockHasher::new([2; 16]).root(), &nine),
             None,
             "another tenant"
         );
@@ -365,8 +366,8 @@ mod tests {
     #[test]
     fn a_block_is_cleared_when_another_tenant_gets_it() {
         let mut block_pool = KvBlockPool::new(1);
-        let a = BlockHasher::new([1; 16]);
-        let b = BlockHasher::new([2; 16]);
+        let a = PrefixBlockHasher::new([1; 16]);
+        let b = PrefixBlockHasher::new([2; 16]);
         for (block_hasher, cleared) in [(&a, 0), (&a, 0), (&b, 1), (&b, 0), (&a, 1)] {
             let block = block_pool.allocate(block_hasher).unwrap();
             assert_eq!(block_pool.take_blocks_to_clear().len(), cleared);
@@ -378,7 +379,7 @@ mod tests {
         #[test]
         fn blocks_are_never_lost_and_never_handed_out_twice(steps in proptest::collection::vec((0_u8..4, 0_usize..8), 0..200)) {
             let mut block_pool = KvBlockPool::new(5);
-            let block_hasher = BlockHasher::new([1; 16]);
+            let block_hasher = PrefixBlockHasher::new([1; 16]);
             let titles = titles(&block_hasher, 8);
             let mut held: Vec<KvBlockId> = Vec::new();
             for (act, pick) in steps {

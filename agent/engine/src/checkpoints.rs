@@ -9,7 +9,7 @@
 
 use std::collections::HashMap;
 
-use izar_common::prefix::BlockHash;
+use izar_common::prefix::PrefixBlockHash;
 use izar_models::state::SequenceStateChange;
 
 /// The state checkpoints that the model holds. Each is identified by the hash of the block that it follows.
@@ -17,10 +17,10 @@ use izar_models::state::SequenceStateChange;
 pub struct StateCheckpointCache {
     max_state_checkpoints: usize,
     /// When each checkpoint was last used, by `lru_clock`.
-    last_used: HashMap<BlockHash, u64>,
+    last_used: HashMap<PrefixBlockHash, u64>,
     lru_clock: u64,
     /// The checkpoints that the current step saves.
-    pending_saves: Vec<BlockHash>,
+    pending_saves: Vec<PrefixBlockHash>,
     /// What the model must do before the next step.
     pending_changes: Vec<SequenceStateChange>,
 }
@@ -34,14 +34,14 @@ impl StateCheckpointCache {
     }
 
     /// The length of the longest prefix that ends at a checkpoint, in blocks.
-    pub fn usable_blocks(&self, block_hashes: &[BlockHash]) -> usize {
+    pub fn usable_blocks(&self, block_hashes: &[PrefixBlockHash]) -> usize {
         block_hashes
             .iter()
             .rposition(|hash| self.last_used.contains_key(hash))
             .map_or(0, |last| last + 1)
     }
 
-    pub fn restore(&mut self, sequence_id: u64, hash: BlockHash) {
+    pub fn restore(&mut self, sequence_id: u64, hash: PrefixBlockHash) {
         self.touch(hash);
         self.pending_changes
             .push(SequenceStateChange::Restore(sequence_id, hash));
@@ -53,7 +53,7 @@ impl StateCheckpointCache {
     }
 
     /// Returns whether the next step shall save this checkpoint. The checkpoint `replaces` is evicted.
-    pub fn try_save(&mut self, hash: BlockHash, replaces: Option<BlockHash>) -> bool {
+    pub fn try_save(&mut self, hash: PrefixBlockHash, replaces: Option<PrefixBlockHash>) -> bool {
         let should_save = self.reserve_slot(hash, replaces);
         self.pending_saves.extend(should_save.then_some(hash));
         should_save
@@ -63,8 +63,8 @@ impl StateCheckpointCache {
     pub fn save_after_step(
         &mut self,
         sequence_id: u64,
-        hash: BlockHash,
-        replaces: Option<BlockHash>,
+        hash: PrefixBlockHash,
+        replaces: Option<PrefixBlockHash>,
     ) {
         if self.reserve_slot(hash, replaces) {
             self.touch(hash);
@@ -78,8 +78,8 @@ impl StateCheckpointCache {
         &mut self,
         sequence_id: u64,
         length: usize,
-        hash: BlockHash,
-        replaces: Option<BlockHash>,
+        hash: PrefixBlockHash,
+        replaces: Option<PrefixBlockHash>,
     ) {
         if self.reserve_slot(hash, replaces) {
             self.touch(hash);
@@ -120,7 +120,7 @@ impl StateCheckpointCache {
 
     /// Makes space for a new checkpoint. Evicts the least recently used one before the save, because the model may have
     /// no memory beyond the limit. Returns false if the new one exists already, or the step saves too many.
-    fn reserve_slot(&mut self, hash: BlockHash, replaces: Option<BlockHash>) -> bool {
+    fn reserve_slot(&mut self, hash: PrefixBlockHash, replaces: Option<PrefixBlockHash>) -> bool {
         if let Some(replaced) = replaces {
             self.evict(replaced);
         }
@@ -144,12 +144,12 @@ impl StateCheckpointCache {
         true
     }
 
-    fn touch(&mut self, hash: BlockHash) {
+    fn touch(&mut self, hash: PrefixBlockHash) {
         self.lru_clock += 1;
         self.last_used.insert(hash, self.lru_clock);
     }
 
-    fn evict(&mut self, hash: BlockHash) {
+    fn evict(&mut self, hash: PrefixBlockHash) {
         if self.last_used.remove(&hash).is_some() {
             self.pending_changes.push(SequenceStateChange::Forget(hash));
         }

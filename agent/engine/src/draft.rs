@@ -36,7 +36,7 @@ use policy::{DecodeStepMeasurement, DraftChain, DraftLengthPolicy};
 const MAX_DRAFT_PREFILL_TOKENS: usize = 256;
 
 /// An answer is expected to go on for as long as it has, and for at least this many tokens.
-const MIN_EXPECTED_REMAINING_TOKENS: usize = 128;
+const MIN_EXPECTED_REMAINING_ANSWER_TOKENS: usize = 128;
 
 /// How an engine drafts.
 pub struct DraftSetup {
@@ -459,7 +459,8 @@ impl SequenceDraftState {
 
     /// Estimates how many more tokens the sequence will have.
     fn expected_remaining_tokens(&self) -> usize {
-        let expected = (self.tokens.len() - self.initial_len).max(MIN_EXPECTED_REMAINING_TOKENS);
+        let expected =
+            (self.tokens.len() - self.initial_len).max(MIN_EXPECTED_REMAINING_ANSWER_TOKENS);
         expected.min(self.max_len.saturating_sub(self.tokens.len()))
     }
 }

@@ -325,19 +325,19 @@ fn read_hold(file: &Path) -> Option<u32> {
 
 /// Returns the word at a position of the answer.
 fn word_at(prompt_hash: u64, position: u32) -> TokenId {
-    let word_count = izar_text::echo::VOCAB_SIZE - izar_text::echo::FIRST_WORD_TOKEN;
-    izar_text::echo::FIRST_WORD_TOKEN
+    let word_count = izar_text::echo::VOCAB_SIZE - izar_text::echo::ECHO_FIRST_WORD_TOKEN;
+    izar_text::echo::ECHO_FIRST_WORD_TOKEN
         + (splitmix64(prompt_hash ^ u64::from(position) << 32) % u64::from(word_count)) as TokenId
 }
 
 /// Returns the embedding of an input: how often each pair of neighbouring tokens occurs, with the
 /// pairs divided among the dimensions by their hashes. So similar texts have similar vectors.
 fn embed(input: &[TokenId]) -> Vec<f32> {
-    let mut counts = [0.0_f32; izar_text::echo::EMBEDDING_DIMENSIONS as usize];
+    let mut counts = [0.0_f32; izar_text::echo::ECHO_EMBEDDING_DIMENSIONS as usize];
     let mut previous = 0;
     for token in input {
         let pair = splitmix64(u64::from(previous) << 32 | u64::from(*token));
-        counts[(pair % u64::from(izar_text::echo::EMBEDDING_DIMENSIONS)) as usize] += 1.0;
+        counts[(pair % u64::from(izar_text::echo::ECHO_EMBEDDING_DIMENSIONS)) as usize] += 1.0;
         previous = *token;
     }
     let length = counts.iter().map(|c| c * c).sum::<f32>().sqrt();
@@ -487,11 +487,9 @@ mod tests {
         assert_eq!((whole.len(), answer(&[1, 2, 3], &[])), (8, whole.clone()));
         assert_ne!(answer(&[1, 2, 4], &[]), whole);
         assert_eq!(answer(&[1, 2, 3], &whole[..3]), whole[3..]);
-        assert!(
-            whole.iter().all(
-                |t| (izar_text::echo::FIRST_WORD_TOKEN..izar_text::echo::VOCAB_SIZE).contains(t)
-            )
-        );
+        assert!(whole.iter().all(|t| {
+            (izar_text::echo::ECHO_FIRST_WORD_TOKEN..izar_text::echo::VOCAB_SIZE).contains(t)
+        }));
     }
 
     #[test]

@@ -14,8 +14,8 @@ use izar_common::chat::{TokenId, WorkerJob};
 use izar_common::id::Hash;
 use izar_common::image::{PreprocessedImage, is_placeholder};
 use izar_models::images::{
-    ChunkImages, IMAGE_FEATURE_CACHE_BYTES, ImageEncodingFuture, ImageFeatures, PlaceholderRange,
-    VisionTower,
+    ChunkImages, IMAGE_FEATURE_CACHE_BYTES, ImageEncodingFuture, ImageFeatures,
+    ImagePlaceholderRange, VisionTower,
 };
 
 /// How long a step without tokens encodes. A new job waits for its end.
@@ -46,14 +46,14 @@ pub struct ImageEncodeResult {
 /// The images of one sequence.
 #[derive(Debug, Default)]
 pub struct SequenceImages {
-    placeholder_ranges: Vec<PlaceholderRange>,
+    placeholder_ranges: Vec<ImagePlaceholderRange>,
     encode_requests: Vec<ImageEncodeRequest>,
-    pinned_features: Option<PinnedFeatures>,
+    pinned_features: Option<RetainedImageFeatures>,
 }
 
 /// The features of one image of a sequence. They stay here even if the cache drops them.
 #[derive(Debug)]
-struct PinnedFeatures {
+struct RetainedImageFeatures {
     image_index: usize,
     features: Arc<ImageFeatures>,
 }
@@ -90,7 +90,7 @@ impl SequenceImages {
             if last + 1 == job.prompt.len() || image.pixels.len() != image.byte_len() {
                 return Err(IMAGE_MISMATCH_MESSAGE.into());
             }
-            images.placeholder_ranges.push(PlaceholderRange {
+            images.placeholder_ranges.push(ImagePlaceholderRange {
                 start,
                 end: last + 1,
                 views: image.views.clone(),
@@ -128,7 +128,7 @@ impl SequenceImages {
                 .encode_requests
                 .get(index)
                 .and_then(|request| cache.get(request.key));
-            self.pinned_features = features.map(|features| PinnedFeatures {
+            self.pinned_features = features.map(|features| RetainedImageFeatures {
                 image_index: index,
                 features,
             });

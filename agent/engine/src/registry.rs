@@ -42,7 +42,7 @@ const ECHO_FAKE_GPU_FALLBACK_ENV: &str = "IZAR_ECHO_FALL_BACK";
 
 /// An environment variable for tests: a folder whose files hold the answers of echo workers. See
 /// [`EchoEngine::with_holds`].
-const ECHO_HOLD_FOLDER_ENV: &str = "IZAR_ECHO_HOLD";
+const ECHO_PAUSE_FILES_FOLDER_ENV: &str = "IZAR_ECHO_HOLD";
 
 /// An environment variable for tests: a worker with a draft proposes all the tokens that it can, whatever they cost.
 const FORCE_FULL_DRAFTS_ENV: &str = "IZAR_EAGER_DRAFT";
@@ -89,7 +89,7 @@ fn start_echo(spec: &split::ModelLoadSpec) -> EngineStartResult {
         next_token_us.saturating_mul(slowdown_factor),
         context as usize,
     );
-    let hold_folder = std::env::var_os(ECHO_HOLD_FOLDER_ENV).map(PathBuf::from);
+    let hold_folder = std::env::var_os(ECHO_PAUSE_FILES_FOLDER_ENV).map(PathBuf::from);
     Ok(Box::new(echo.with_holds(hold_folder)))
 }
 

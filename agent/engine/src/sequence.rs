@@ -9,7 +9,7 @@ use izar_common::chat::{
     TokenLogprobs, TokenUsage, WorkerJob,
 };
 use izar_common::image::is_placeholder;
-use izar_common::prefix::{BlockHash, BlockHasher};
+use izar_common::prefix::{PrefixBlockHash, PrefixBlockHasher};
 use izar_kernels::BLOCK_TOKENS;
 use izar_models::LogitsSelection;
 use izar_models::adapter::LoadedLora;
@@ -64,9 +64,9 @@ pub struct Sequence {
     cached_tokens: Option<usize>,
     /// How many tokens are in the KV cache, including those of the current step.
     computed_tokens: usize,
-    block_hasher: BlockHasher,
+    block_hasher: PrefixBlockHasher,
     /// The hashes of the full blocks in `tokens`, as far as they have been computed.
-    block_hashes: Vec<BlockHash>,
+    block_hashes: Vec<PrefixBlockHash>,
     /// The KV-cache blocks that hold the sequence, in order.
     block_table: Vec<KvBlockId>,
     /// The prompt positions at which a model with state saves checkpoints.
@@ -99,7 +99,7 @@ pub struct ScheduledChunk {
 
 /// The events that follow from a new token, or from prompt log-probabilities.
 #[derive(Debug, Clone, PartialEq)]
-pub struct SequenceUpdate {
+pub struct SequenceOutputEvents {
     /// At most one event with tokens, then at most one that ends the job.
     pub events: Vec<JobEvent>,
     pub is_finished: bool,
@@ -207,7 +207,7 @@ impl Sequence {
             prompt_len,
             cached_tokens: None,
             computed_tokens: 0,
-            block_hasher: BlockHasher::new(job.cache_salt),
+            block_hasher: PrefixBlockHasher::new(job.cache_salt),
             block_hashes: Vec::new(),
             block_table: Vec::new(),
             checkpoint_positions: [0; 3],
@@ -475,7 +475,7 @@ impl Sequence {
     }
 
     /// The checkpoint that a new one replaces: an answer keeps only its newest.
-    fn replaced_checkpoint(&self, position: usize) -> Option<BlockHash> {
+    fn replaced_checkpoint(&self, position: usize) -> Option<PrefixBlockHash> {
         (position > self.prompt_len + BLOCK_TOKENS)
             .then(|| self.parent_hash(position / BLOCK_TOKENS - 1))
     }
@@ -608,7 +608,7 @@ impl Sequence {
             })
     }
     /// The hash of the block before the one at `index`.
-    fn parent_hash(&self, index: usize) -> BlockHash {
+    fn parent_hash(&self, index: usize) -> PrefixBlockHash {
         index
             .checked_sub(1)
             .map_or(self.block_hasher.root(), |parent| self.block_hashes[parent])
@@ -628,7 +628,7 @@ impl Sequence {
         &mut self,
         logprobs: Vec<TokenLogprobs>,
         limits: &SequenceLimits,
-    ) -> SequenceUpdate {
+    ) -> SequenceOutputEvents {
         let position = self.echo_sent as u32;
         let tokens = self.unsent_prompt_tokens(logprobs.len()).to_vec();
         self.echo_sent += tokens.len();
@@ -639,7 +639,7 @@ impl Sequence {
         }];
         let final_event = self.final_event(limits);
         events.extend(final_event.clone());
-        SequenceUpdate {
+        SequenceOutputEvents {
             events,
             is_finished: final_event.is_some(),
         }
@@ -651,7 +651,7 @@ impl Sequence {
         token: TokenId,
         logprobs: Option<TokenLogprobs>,
         limits: &SequenceLimits,
-    ) -> SequenceUpdate {
+    ) -> SequenceOutputEvents {
         let position = (self.echo_len + self.answer_tokens().len()) as u32;
         let mut events = vec![JobEvent::Tokens {
             position,
@@ -663,7 +663,7 @@ impl Sequence {
             let is_sent = self.echo || self.include_stop && self.stop_tokens.contains(&token);
             events.truncate(usize::from(is_sent));
             events.push(self.done_event(FinishReason::Stop));
-            return SequenceUpdate {
+            return SequenceOutputEvents {
                 events,
                 is_finished: true,
             };
@@ -673,7 +673,7 @@ impl Sequence {
         if is_finished {
             events.push(self.done_event(FinishReason::Length));
         }
-        SequenceUpdate {
+        SequenceOutputEvents {
             events,
             is_finished,
         }
@@ -768,14 +768,14 @@ pub mod tests {
             let mut s = sequence(job(&[1, 3], &[], 5));
             assert_eq!(
                 s.append_token(9, None, &limits()),
-                SequenceUpdate {
+                SequenceOutputEvents {
                     events: vec![tokens(0, 9)],
                     is_finished: false
                 }
             );
             assert_eq!(
                 s.append_token(eos, None, &limits()),
-                SequenceUpdate {
+                SequenceOutputEvents {
                     events: vec![done(FinishReason::Stop, 2, 1)],
                     is_finished: true
                 }

@@ -17,11 +17,11 @@ use bytes::{Buf, BytesMut};
 use izar_common::chat::JobEvent;
 use izar_common::health::WorkerLoad;
 use izar_common::id::NumericsId;
-use izar_common::tune::TuningResponse;
+use izar_common::tune::FineTuningWorkerResponse;
 use izar_common::wire::pixels::ReceivedJobPixels;
 use izar_common::wire::worker::{
-    AGENT_ACCEPTS_WARNINGS_ENV, AgentToWorker, MAX_FAILURE_REASON_CHARS, ModelQualityWarning,
-    STARTUP_REPORTS_ENV, WorkerToAgent,
+    AGENT_ACCEPTS_STARTUP_REPORTS_ENV, AGENT_ACCEPTS_WARNINGS_ENV, AgentToWorker,
+    MAX_FAILURE_REASON_CHARS, ModelQualityWarning, WorkerToAgent,
 };
 use izar_common::wire::{self, Extensible, encode};
 use izar_kernels::gpu_counters::{self, GpuCounters};
@@ -309,7 +309,7 @@ fn count_fitting_in_frame(events: &JobEventList) -> usize {
         if let JobEvent::Embeddings { vectors, .. } = event {
             bytes += vectors.iter().map(|v| 4 * v.len() + 4).sum::<usize>();
         }
-        if let JobEvent::Tuned(TuningResponse::Part { bytes: part, .. }) = event {
+        if let JobEvent::Tuned(FineTuningWorkerResponse::Part { bytes: part, .. }) = event {
             bytes += part.len();
         }
         bytes > MAX_FRAME_EVENT_BYTES
@@ -381,7 +381,7 @@ impl AgentFrameWriter {
                 bail!(reason);
             }
         };
-        match std::env::var_os(STARTUP_REPORTS_ENV) {
+        match std::env::var_os(AGENT_ACCEPTS_STARTUP_REPORTS_ENV) {
             Some(_) => self.send(&message),
             None => Ok(()),
         }

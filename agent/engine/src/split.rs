@@ -33,7 +33,7 @@ use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 
 /// If the worker itself has failed, its children die first. It gets this long to report the real reason.
-const CHILD_DEATH_EXIT_DELAY: Duration = Duration::from_millis(100);
+const RANK_DEATH_EXIT_DELAY: Duration = Duration::from_millis(100);
 
 /// What all processes of a worker load.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -51,7 +51,7 @@ pub struct ModelLoadSpec {
 
 /// A message between rank 0 and another rank. Both ends are the same program, so this can change freely.
 #[derive(Debug, Serialize, Deserialize)]
-enum SplitRankMessage {
+enum TensorParallelRankMessage {
     Load {
         rank: usize,
         load: Box<ModelLoadSpec>,
@@ -63,13 +63,13 @@ enum SplitRankMessage {
 }
 
 /// The model of rank 0, which leads the other processes. It cannot abort a step, because they would wait for it.
-struct ProcessSplitLeader {
+struct TensorParallelProcessLeader {
     shard: Box<dyn CausalLm>,
     sockets: Arc<[UnixStream]>,
     adapters: adapters::AdaptersSentToRanks,
 }
 
-impl WireMessage for SplitRankMessage {
+impl WireMessage for TensorParallelRankMessage {
     const MESSAGE_TYPE: u16 = 34;
     const MAX_PAYLOAD_BYTES: usize = 256 << 20;
 }
@@ -151,7 +151,7 @@ impl ModelLoadSpec {
             exit_on_child_death(child, Arc::downgrade(&sockets));
         }
         Ok(LoadedModel {
-            model: Box::new(ProcessSplitLeader {
+            model: Box::new(TensorParallelProcessLeader {
                 shard: loaded.model,
                 adapters: adapters::AdaptersSentToRanks::default(),
                 sockets,
@@ -178,7 +178,7 @@ impl ModelLoadSpec {
             children.push(child.context("start a process")?);
             send(
                 &ours,
-                &SplitRankMessage::Load {
+                &TensorParallelRankMessage::Load {
                     rank,
                     load: self.clone().into(),
                 },
@@ -214,20 +214,23 @@ impl ModelLoadSpec {
     }
 }
 
-impl ProcessSplitLeader {
+impl TensorParallelProcessLeader {
     fn send_adapters(&mut self, batch: &ForwardBatch) -> adapters::ChunkAdapterIds {
         let send_change = |rank: usize, change| {
             // The next all-reduce reports a process that is gone.
-            let _ = send(&self.sockets[rank - 1], &SplitRankMessage::Adapters(change));
+            let _ = send(
+                &self.sockets[rank - 1],
+                &TensorParallelRankMessage::Adapters(change),
+            );
         };
         self.adapters
             .sync_for_batch(batch, self.sockets.len() + 1, send_change)
     }
 }
 
-impl CausalLm for ProcessSplitLeader {
+impl CausalLm for TensorParallelProcessLeader {
     fn forward(&mut self, batch: &ForwardBatch) -> Logits {
-        let step = SplitRankMessage::Step(batch.clone(), self.send_adapters(batch));
+        let step = TensorParallelRankMessage::Step(batch.clone(), self.send_adapters(batch));
         for socket in &*self.sockets {
             // The first all-reduce reports a process that is gone.
             let _ = send(socket, &step);
@@ -249,7 +252,7 @@ impl CausalLm for ProcessSplitLeader {
 pub fn run(socket: UnixStream) -> anyhow::Result<()> {
     // Loading takes minutes, in which nothing reads the socket.
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
-    let SplitRankMessage::Load { rank, load: spec } = receive(&socket)? else {
+    let TensorParallelRankMessage::Load { rank, load: spec } = receive(&socket)? else {
         anyhow::bail!("the first message is not a load");
     };
     let memory = std::io::stdout().as_fd().try_clone_to_owned()?;
@@ -266,7 +269,7 @@ pub fn run(socket: UnixStream) -> anyhow::Result<()> {
     startup::set_listener(move |event| {
         if let ModelStartupEvent::Warning(reason) = event {
             // If the worker has ended, so does this process.
-            let _ = send(&leader, &SplitRankMessage::Warning(reason));
+            let _ = send(&leader, &TensorParallelRankMessage::Warning(reason));
         }
     });
     let group = TensorParallelGroup::new(
@@ -278,7 +281,7 @@ pub fn run(socket: UnixStream) -> anyhow::Result<()> {
     let loaded = spec.load_shard(group).map_err(anyhow::Error::new);
     send(
         &socket,
-        &SplitRankMessage::Loaded(
+        &TensorParallelRankMessage::Loaded(
             loaded
                 .as_ref()
                 .map(drop)
@@ -289,8 +292,8 @@ pub fn run(socket: UnixStream) -> anyhow::Result<()> {
     let mut adapters = adapters::ReceivedAdapterTable::default();
     loop {
         match receive(&socket) {
-            Ok(SplitRankMessage::Adapters(change)) => adapters.apply(rank, change),
-            Ok(SplitRankMessage::Step(mut batch, adapter_ids)) => {
+            Ok(TensorParallelRankMessage::Adapters(change)) => adapters.apply(rank, change),
+            Ok(TensorParallelRankMessage::Step(mut batch, adapter_ids)) => {
                 adapters.attach(&mut batch, adapter_ids);
                 model.forward(&batch);
             }
@@ -303,10 +306,10 @@ pub fn run(socket: UnixStream) -> anyhow::Result<()> {
 fn wait_until_loaded(socket: &UnixStream) -> anyhow::Result<()> {
     loop {
         match receive(socket).context("a process died while loading")? {
-            SplitRankMessage::Warning(reason) => {
+            TensorParallelRankMessage::Warning(reason) => {
                 startup::report(ModelStartupEvent::Warning(reason))
             }
-            SplitRankMessage::Loaded(Err(reason)) => anyhow::bail!(reason),
+            TensorParallelRankMessage::Loaded(Err(reason)) => anyhow::bail!(reason),
             _ => return Ok(()),
         }
     }
@@ -320,7 +323,7 @@ fn exit_on_child_death(mut child: Child, sockets: Weak<[UnixStream]>) {
             && !status.success()
             && sockets.strong_count() > 0
         {
-            std::thread::sleep(CHILD_DEATH_EXIT_DELAY);
+            std::thread::sleep(RANK_DEATH_EXIT_DELAY);
             log::warn!(status:%; "a process of the split model died");
             log::logger().flush();
             std::process::exit(1);
@@ -329,15 +332,16 @@ fn exit_on_child_death(mut child: Child, sockets: Weak<[UnixStream]>) {
 }
 
 /// Frames are length-prefixed, so that a reader never consumes all-reduce bytes on the same socket.
-fn send(mut socket: &UnixStream, message: &SplitRankMessage) -> std::io::Result<()> {
+fn send(mut socket: &UnixStream, message: &TensorParallelRankMessage) -> std::io::Result<()> {
     let frame = wire::to_bytes(message);
     socket.write_all(&[&frame.len().to_ne_bytes(), &frame[..]].concat())
 }
 
-fn receive(mut socket: &UnixStream) -> anyhow::Result<SplitRankMessage> {
+fn receive(mut socket: &UnixStream) -> anyhow::Result<TensorParallelRankMessage> {
     let mut length = [0; size_of::<usize>()];
     socket.read_exact(&mut length)?;
-    let mut frame = vec![0; usize::from_ne_bytes(length).min(SplitRankMessage::MAX_PAYLOAD_BYTES)];
+    let mut frame =
+        vec![0; usize::from_ne_bytes(length).min(TensorParallelRankMessage::MAX_PAYLOAD_BYTES)];
     socket.read_exact(&mut frame)?;
     Ok(wire::decode(&frame)?.0)
 }

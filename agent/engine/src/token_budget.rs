@@ -14,7 +14,7 @@ pub const MIN_PREFILL_TOKENS: usize = 4;
 
 /// With more prefills than this in the batch, steps may be longer in proportion. Then all steps are long, so readers
 /// see no difference between them, and larger chunks are computed faster.
-const LONGER_STEP_PREFILL_COUNT: f64 = 4.0;
+const STEP_STRETCH_PREFILL_THRESHOLD: f64 = 4.0;
 
 /// The rule for a device's prefill token budget, with the step times that it has measured.
 #[derive(Debug, Clone)]

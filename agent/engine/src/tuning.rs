@@ -20,8 +20,8 @@ use izar_common::health::WorkerLoad;
 use izar_common::id::ItemId;
 use izar_common::prefix::PrefixCacheSketch;
 use izar_common::tune::{
-    FineTuningWorkerRequest, MAX_ADAPTER_BYTES, MAX_LORA_RANK, TrainingExample, TuningResponse,
-    TuningUploadKind,
+    FineTuningWorkerRequest, FineTuningWorkerResponse, MAX_ADAPTER_BYTES, MAX_LORA_RANK,
+    TrainingExample, TuningUploadKind,
 };
 use izar_kernels::LoraWeights;
 use izar_models::adapter::LoraBaseModel;
@@ -87,7 +87,7 @@ impl LoraCapableEngine {
         now: Instant,
         job_id: u64,
         request: FineTuningWorkerRequest,
-    ) -> Result<Option<TuningResponse>, String> {
+    ) -> Result<Option<FineTuningWorkerResponse>, String> {
         let base = match &mut self.base_model {
             Some(base) => base,
             None => {
@@ -164,7 +164,7 @@ impl LoraCapableEngine {
                 }
                 None => self
                     .pending_events
-                    .push((job_id, JobEvent::Tuned(TuningResponse::Missing))),
+                    .push((job_id, JobEvent::Tuned(FineTuningWorkerResponse::Missing))),
             }
         }
     }
@@ -234,7 +234,7 @@ impl InferenceEngine for LoraCapableEngine {
                 Err(reason) => Some(JobEvent::Refused { reason }),
             },
             _ => match job.task.adapter().map(|name| self.adapters.get(now, name)) {
-                Some(None) => Some(JobEvent::Tuned(TuningResponse::Missing)),
+                Some(None) => Some(JobEvent::Tuned(FineTuningWorkerResponse::Missing)),
                 adapter => {
                     return self
                         .inner

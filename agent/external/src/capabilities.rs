@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 
 use crate::dialect::{self, EngineProperties};
 use crate::http::{EngineApiError, EngineClient};
-use crate::job::{GrammarSupport, RunningEngine};
+use crate::job::{GrammarEnforcementScope, RunningEngine};
 
 /// Words that no two tokenizers number alike, and that no model writes by chance.
 const CAPABILITY_TRIAL_TEXT: &str = "The hospital opens today";
@@ -117,9 +117,13 @@ pub async fn run_trials(engine: &mut RunningEngine) -> anyhow::Result<()> {
         eprintln!("it holds {tokens} tokens of a prompt and its answer");
     }
     match &engine.grammar_support {
-        GrammarSupport::Always => {}
-        GrammarSupport::AfterThinking => eprintln!("it applies grammars only after the thinking"),
-        GrammarSupport::Never(why) => eprintln!("structured output will be refused: {why}"),
+        GrammarEnforcementScope::Always => {}
+        GrammarEnforcementScope::AfterThinking => {
+            eprintln!("it applies grammars only after the thinking")
+        }
+        GrammarEnforcementScope::Never(why) => {
+            eprintln!("structured output will be refused: {why}")
+        }
     }
     if let Some(why) = &engine.image_refusal {
         eprintln!("images will be refused: {why}");
@@ -127,19 +131,19 @@ pub async fn run_trials(engine: &mut RunningEngine) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn detect_grammar_support(engine: &RunningEngine) -> GrammarSupport {
+async fn detect_grammar_support(engine: &RunningEngine) -> GrammarEnforcementScope {
     let Err(why) = try_grammar(engine, None).await else {
-        return GrammarSupport::Always;
+        return GrammarEnforcementScope::Always;
     };
     if let Some((_, close)) = engine.tokenizer.thinking_tokens()
         && try_grammar(engine, Some(close)).await.is_ok()
     {
-        return GrammarSupport::AfterThinking;
+        return GrammarEnforcementScope::AfterThinking;
     }
     // The refusal names a field of the trial, which no client has sent.
     let why = format!("{why:#}");
     let cause = why.rsplit("`: ").next().unwrap_or_default();
-    GrammarSupport::Never(format!(
+    GrammarEnforcementScope::Never(format!(
         "it failed a trial ({cause}); start it with a backend for grammars"
     ))
 }

@@ -18,10 +18,10 @@ use tokio::time::{sleep, timeout};
 
 const GROUP_MEMBER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// A restart takes minutes, so a short outage of the network must not cause one.
-const MEMBER_SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
+const GROUP_MEMBER_SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the first worker sends in place of a heartbeat until all members have connected.
-const WAITING_FOR_MEMBERS_BYTE: u8 = 0;
+const GROUP_HEARTBEAT_WAITING_BYTE: u8 = 0;
 const GROUP_HEARTBEAT_RUN_BYTE: u8 = 1;
 
 /// Connections to other members, by what they are called in errors.
@@ -72,7 +72,7 @@ impl EngineGroupConnections {
                 members.extend(member.map(|(_, (agent, _))| (agent.to_string(), stream)));
             }
             for (agent, mut stream) in std::mem::take(&mut members) {
-                if stream.write_u8(WAITING_FOR_MEMBERS_BYTE).await.is_ok() {
+                if stream.write_u8(GROUP_HEARTBEAT_WAITING_BYTE).await.is_ok() {
                     members.insert(agent, stream);
                 }
             }
@@ -96,16 +96,19 @@ impl EngineGroupConnections {
 }
 
 async fn join(group: &MultiNodeGroup, greeting: [u8; 32]) -> anyhow::Result<TcpStream> {
-    let mut stream = timeout(MEMBER_SILENCE_TIMEOUT, TcpStream::connect(group.head)).await??;
+    let mut stream =
+        timeout(GROUP_MEMBER_SILENCE_TIMEOUT, TcpStream::connect(group.head)).await??;
     stream.write_all(&greeting).await?;
-    while timeout(MEMBER_SILENCE_TIMEOUT, stream.read_u8()).await?? != GROUP_HEARTBEAT_RUN_BYTE {}
+    while timeout(GROUP_MEMBER_SILENCE_TIMEOUT, stream.read_u8()).await??
+        != GROUP_HEARTBEAT_RUN_BYTE
+    {}
     Ok(stream)
 }
 
 async fn exchange_heartbeats(mut stream: TcpStream) -> anyhow::Result<Infallible> {
     loop {
         stream.write_u8(GROUP_HEARTBEAT_RUN_BYTE).await?;
-        timeout(MEMBER_SILENCE_TIMEOUT, stream.read_u8()).await??;
+        timeout(GROUP_MEMBER_SILENCE_TIMEOUT, stream.read_u8()).await??;
         sleep(GROUP_MEMBER_HEARTBEAT_INTERVAL).await;
     }
 }

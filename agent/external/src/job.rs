@@ -37,7 +37,7 @@ pub struct RunningEngine {
     /// `None` for a model without an end token, whose answers can follow no grammar.
     pub grammar_compiler: Option<Arc<GrammarCompiler>>,
     pub properties: EngineProperties,
-    pub grammar_support: GrammarSupport,
+    pub grammar_support: GrammarEnforcementScope,
     /// Why the engine must not be given images.
     pub image_refusal: Option<String>,
     /// Milliseconds with jobs since the last sign of progress.
@@ -46,7 +46,7 @@ pub struct RunningEngine {
 
 /// When an engine applies a grammar.
 #[derive(Debug, PartialEq, Eq)]
-pub enum GrammarSupport {
+pub enum GrammarEnforcementScope {
     Always,
     /// Only after the token that ends the thinking, in the prompt or in the answer.
     AfterThinking,
@@ -179,7 +179,8 @@ impl RunningEngine {
         };
         match &job.sampling.grammar {
             Some(grammar)
-                if self.grammar_support == GrammarSupport::AfterThinking && !has_thought() =>
+                if self.grammar_support == GrammarEnforcementScope::AfterThinking
+                    && !has_thought() =>
             {
                 let why = "it does so only after thinking; use a chat, or start it without --reasoning-parser";
                 Err(dialect::grammar_refusal(grammar, why))
@@ -190,7 +191,7 @@ impl RunningEngine {
 
     /// Compiles the matcher that checks an answer against its grammar.
     async fn compile_matcher(&self, grammar: &OutputGrammar) -> anyhow::Result<GrammarMatcher> {
-        if let GrammarSupport::Never(why) = &self.grammar_support {
+        if let GrammarEnforcementScope::Never(why) = &self.grammar_support {
             return Err(dialect::grammar_refusal(grammar, why));
         }
         let no_end = || dialect::grammar_refusal(grammar, "the model has no end token");

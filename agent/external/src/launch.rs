@@ -19,7 +19,7 @@ use crate::processes::{is_stopped, was_signalled};
 use crate::settings::Settings;
 
 const ENGINE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-const MAX_UNHEALTHY_POLLS: u32 = 20;
+const MAX_VLLM_STARTUP_UNHEALTHY_POLLS: u32 = 20;
 
 pub fn start(
     settings: &Settings,
@@ -174,7 +174,7 @@ pub async fn wait_until_healthy(
         // The others answer 503 while they load, but vLLM listens only afterwards.
         unhealthy_polls +=
             u32::from(kind == ExternalEngineKind::Vllm && error.is::<EngineApiError>());
-        if unhealthy_polls == MAX_UNHEALTHY_POLLS {
+        if unhealthy_polls == MAX_VLLM_STARTUP_UNHEALTHY_POLLS {
             return Err(error.context("the engine has started, but is not healthy"));
         }
         sleep(ENGINE_POLL_INTERVAL).await;

@@ -51,7 +51,7 @@ pub struct Settings {
 
 /// The most GPUs of a server.
 const MAX_GPUS_PER_HOST: u32 = 64;
-const DEFAULT_GROUP_PORT: u16 = 29_500;
+const DEFAULT_MULTI_NODE_GROUP_PORT: u16 = 29_500;
 pub(crate) const DEFAULT_HANG_TIMEOUT_S: u32 = 120;
 
 impl Settings {
@@ -131,7 +131,7 @@ impl Settings {
                 None => self.options.clone().unwrap_or_else(default_flags),
             },
             address: self.address,
-            port: self.port.unwrap_or(DEFAULT_GROUP_PORT),
+            port: self.port.unwrap_or(DEFAULT_MULTI_NODE_GROUP_PORT),
         }
     }
 }

@@ -8,7 +8,7 @@ use izar_common::chat::{FinishReason, SamplingOptions, TokenId, WorkerJob};
 use izar_text::grammar::ThinkingGrammarParts;
 
 use crate::http::EngineApiError;
-use crate::job::{AnswerRelay, GrammarSupport, RunningEngine};
+use crate::job::{AnswerRelay, GrammarEnforcementScope, RunningEngine};
 
 /// The logit bias that makes a token certain, or with a minus bans it.
 const FORCE_TOKEN_LOGIT_BIAS: f32 = 100.0;
@@ -26,7 +26,9 @@ impl SeparateThinkingRequestPlan {
     /// `None` if the engine can take the job as a whole.
     pub fn for_job(job: &WorkerJob, engine: &RunningEngine) -> Option<Self> {
         let parts = ThinkingGrammarParts::from_grammar(job.sampling.grammar.as_ref()?)?;
-        if parts.budget.is_none() && engine.grammar_support != GrammarSupport::AfterThinking {
+        if parts.budget.is_none()
+            && engine.grammar_support != GrammarEnforcementScope::AfterThinking
+        {
             return None;
         }
         let (open_tokens, close_token) = engine.tokenizer.thinking_tokens()?;
@@ -75,7 +77,7 @@ impl SeparateThinkingRequestPlan {
             return Ok(false);
         }
         // An engine that waits for the end of the thinking would otherwise never apply the grammar.
-        let must_think = answer.engine.grammar_support == GrammarSupport::AfterThinking
+        let must_think = answer.engine.grammar_support == GrammarEnforcementScope::AfterThinking
             && self.parts.answer.is_some();
         if !must_think && !self.would_think(job, answer).await? {
             return Ok(false);

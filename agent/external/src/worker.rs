@@ -29,7 +29,7 @@ use crate::exit_cause::EngineExitCause;
 use crate::files::StoredModelFiles;
 use crate::group::EngineGroupConnections;
 use crate::http::EngineClient;
-use crate::job::{GrammarSupport, RunningEngine};
+use crate::job::{GrammarEnforcementScope, RunningEngine};
 use crate::settings::{DEFAULT_HANG_TIMEOUT_S, Settings};
 use crate::slots::LlamaSlotPool;
 use crate::{capabilities, launch, processes};
@@ -313,7 +313,7 @@ impl ExternalWorker<'_> {
                 .then(|| LlamaSlotPool::new(options.max_batch)),
             grammar_compiler: GrammarCompiler::new(&tokenizer).ok().map(Arc::new),
             properties: EngineProperties::default(),
-            grammar_support: GrammarSupport::Always,
+            grammar_support: GrammarEnforcementScope::Always,
             image_refusal: None,
             silent_ms: 0.into(),
             kind,

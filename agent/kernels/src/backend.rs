@@ -1,6 +1,6 @@
 //! What computes a model: Burn's own operations, our kernels for CPUs, or those for GPUs.
 //!
-//! A caller names a device and a [`KernelChoice`], and [`DeviceOps::open`] turns the two into a [`ComputeBackend`].
+//! A caller names a device and a [`BackendPreference`], and [`DeviceOps::open`] turns the two into a [`ComputeBackend`].
 //! Operations match on it without a wildcard, so one that has no kernel on a GPU must say what runs instead.
 
 use burn::tensor::Device;
@@ -11,7 +11,7 @@ use crate::{DeviceOps, cuda};
 
 /// Which kernels a caller wants on a device that is not open yet. No operation reads it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KernelChoice {
+pub enum BackendPreference {
     /// Burn's own operations.
     Reference,
     /// Our own kernels. The instruction set applies to whatever runs on the CPU.
@@ -32,10 +32,10 @@ pub(crate) enum ComputeBackend {
 
 impl DeviceOps {
     /// Computes on the CPU, with Burn's operations or with our kernels.
-    pub fn cpu(kernel_choice: KernelChoice) -> Self {
+    pub fn cpu(kernel_choice: BackendPreference) -> Self {
         let backend = match kernel_choice {
-            KernelChoice::Reference => ComputeBackend::Reference,
-            KernelChoice::Kernels(isa) => ComputeBackend::Cpu(isa),
+            BackendPreference::Reference => ComputeBackend::Reference,
+            BackendPreference::Kernels(isa) => ComputeBackend::Cpu(isa),
         };
         let device = Device::flex();
         Self { backend, device }
@@ -45,7 +45,7 @@ impl DeviceOps {
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
     pub fn open(
         device_name: agent::ComputeDevice,
-        kernel_choice: KernelChoice,
+        kernel_choice: BackendPreference,
         tensor_cores: bool,
     ) -> Result<Self, cuda::Error> {
         if device_name == agent::ComputeDevice::Cpu {
@@ -53,13 +53,13 @@ impl DeviceOps {
         }
         let device = cuda::open(device_name)?;
         let backend = match kernel_choice {
-            KernelChoice::Reference => ComputeBackend::Reference,
+            BackendPreference::Reference => ComputeBackend::Reference,
             #[cfg(feature = "gpu")]
-            KernelChoice::Kernels(_) => {
+            BackendPreference::Kernels(_) => {
                 ComputeBackend::Gpu(cuda::Gpu::open(device_name, tensor_cores)?)
             }
             #[cfg(not(feature = "gpu"))]
-            KernelChoice::Kernels(_) => unreachable!("this build opens no GPU"),
+            BackendPreference::Kernels(_) => unreachable!("this build opens no GPU"),
         };
         Ok(Self { backend, device })
     }

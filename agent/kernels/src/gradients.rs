@@ -24,8 +24,8 @@ use super::cpu::{as_f32_slice, make_contiguous, pool, recycle_tensor, rows, tens
 use super::host::{add_scaled, inverse_rms};
 pub use attention::{PackedSequences, attend};
 pub use projection::{
-    FrozenLinear, FrozenProjection, LOGIT_CHUNK_ROWS, TrainingThrottleHook, cross_entropy,
-    project_with_lora,
+    FrozenFusedProjections, FrozenLinear, TRAINING_LOGIT_CHUNK_ROWS, TrainingThrottleHook,
+    cross_entropy, project_with_lora,
 };
 
 /// The rows in one task of the thread pool.

@@ -41,8 +41,8 @@ use burn::tensor::{Device, Tensor, s};
 use izar_formats::model::quantized::QuantizedMatrix;
 
 pub use all_reduce::{AllReduce, ShardForward};
+pub use backend::BackendPreference;
 use backend::ComputeBackend;
-pub use backend::KernelChoice;
 pub use cpu::attention::{BLOCK_TOKENS, GqaShape, MlaShape, SequenceSpan};
 use cpu::isa::Isa;
 use cpu::pack::PackedWeights;
@@ -55,7 +55,7 @@ pub use logits::Logits;
 pub use lora::LoraWeights;
 pub use reference::{tensor, values};
 pub use sampling::{GpuSamplingParams, LogitEdit};
-pub use steps::GraphStepRunner;
+pub use steps::DeviceStepRunner;
 pub use unpaged_cache::UnpagedKvCache;
 
 /// The version of the CPU's kernels, part of the numerics id. Increase it with every change that affects
@@ -328,7 +328,7 @@ impl DeviceOps {
         match &self.backend {
             ComputeBackend::Reference => self.prepare_mla_unfused(shape, projections, metadata),
             ComputeBackend::Cpu(isa) => {
-                let call = cpu::mla_heads::MlaJoinArgs {
+                let call = cpu::mla_heads::MlaPrepareArgs {
                     isa: *isa,
                     shape,
                     epsilon: projections.epsilon,
@@ -570,7 +570,7 @@ pub struct AttentionMetadata {
 #[derive(Debug, Clone)]
 #[allow(clippy::large_enum_variant, reason = "a step has only one")]
 enum BackendAttentionMetadata {
-    /// Nothing: the CPU's kernels read them in place, and a GPU gets its copy in [`GraphStepRunner::run`].
+    /// Nothing: the CPU's kernels read them in place, and a GPU gets its copy in [`DeviceStepRunner::run`].
     Host,
     Reference(reference::ReferenceRope),
     #[cfg(feature = "gpu")]
@@ -581,7 +581,7 @@ impl AttentionMetadata {
     pub fn spans(&self) -> &[SequenceSpan] {
         &self.step.spans
     }
-    /// The step's copy on the GPU, which [`cuda::GraphStepRunner`] has made.
+    /// The step's copy on the GPU, which [`cuda::DeviceStepRunner`] has made.
     #[cfg(feature = "gpu")]
     pub fn on_gpu(&self) -> &cuda::GpuAttentionMetadata {
         let BackendAttentionMetadata::Gpu(metadata) = &self.backend else {

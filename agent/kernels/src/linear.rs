@@ -80,9 +80,9 @@ impl Linear {
         device: &Device,
     ) -> Self {
         let layout = if *device == Device::flex() {
-            reference::LinearWeightLayout::per_thread(rayon::current_num_threads())
+            reference::ReferenceLinearLayout::per_thread(rayon::current_num_threads())
         } else {
-            reference::LinearWeightLayout::single_matrix()
+            reference::ReferenceLinearLayout::single_matrix()
         };
         let linear = reference::ReferenceLinear::new(
             &packed.unpacked(),
@@ -207,7 +207,7 @@ impl Linear {
     }
 
     /// Like [`Linear::embed`], for a table that has only the tokens in `vocab_shard`. Others get zeros. Within
-    /// [`super::GraphStepRunner::run`], pass the `metadata`: it has a GPU's copy of the tokens. A GPU adds rows until they
+    /// [`super::DeviceStepRunner::run`], pass the `metadata`: it has a GPU's copy of the tokens. A GPU adds rows until they
     /// fill a bucket.
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
     pub fn embed_tokens(

@@ -8,13 +8,13 @@ use burn::tensor::Device;
 use izar_common::wire::agent::ComputeDevice;
 
 use super::cuda::Error;
-use super::{DeviceOps, KernelChoice, tensor, values};
+use super::{BackendPreference, DeviceOps, tensor, values};
 
 /// The M, N and K of the matmul.
 const PROBE_MATMUL_DIM: usize = 512;
 
 /// The elements of a memory pattern: 64 MiB.
-const MEMORY_PATTERN_ELEMENTS: usize = 16 << 20;
+const PROBE_MEMORY_PATTERN_ELEMENTS: usize = 16 << 20;
 
 /// Spreads neighbouring numbers over all bits: 2^32 divided by the golden ratio (Knuth, TAOCP 3,
 /// 6.4).
@@ -34,9 +34,9 @@ pub enum DeviceProbeResult {
 
 /// Tests a device.
 pub fn run(device: ComputeDevice) -> DeviceProbeResult {
-    match DeviceOps::open(device, KernelChoice::Reference, false) {
+    match DeviceOps::open(device, BackendPreference::Reference, false) {
         Ok(ops) => match check_matmul(ops.device())
-            .and_then(|()| check_memory(ops.device(), MEMORY_PATTERN_ELEMENTS))
+            .and_then(|()| check_memory(ops.device(), PROBE_MEMORY_PATTERN_ELEMENTS))
         {
             Ok(()) => DeviceProbeResult::Passed,
             Err(reason) => DeviceProbeResult::WrongResult(reason),
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn a_cpu_gives_the_known_answers() {
-        let ops = DeviceOps::cpu(KernelChoice::Reference);
+        let ops = DeviceOps::cpu(BackendPreference::Reference);
         assert_eq!(check_matmul(ops.device()), Ok(()));
         assert_eq!(check_memory(ops.device(), 1 << 16), Ok(()));
         let all: Vec<f32> = (0..1000).map(matrix_element).collect();

@@ -134,7 +134,7 @@ impl StateSlotTable {
         }
     }
 
-    /// Sets the state slots of the next step, which has `rows` rows. Call it outside of `GraphStepRunner::run`. A GPU also
+    /// Sets the state slots of the next step, which has `rows` rows. Call it outside of `DeviceStepRunner::run`. A GPU also
     /// accepts no `sequences` at all, and then changes no slot.
     pub fn set(&mut self, sequences: &[RecurrentStateSlots], rows: usize) {
         self.sequences = sequences.to_vec();

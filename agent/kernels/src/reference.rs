@@ -32,18 +32,18 @@ pub fn values<const D: usize>(tensor: Tensor<D>) -> Vec<f32> {
 
 /// The layout of a layer's weights.
 #[derive(Debug, Clone, Copy)]
-pub struct LinearWeightLayout {
+pub struct ReferenceLinearLayout {
     max_stacks: usize,
     /// Outputs in a block; `None` puts all outputs into one.
     block_outputs: Option<usize>,
 }
 
-impl LinearWeightLayout {
+impl ReferenceLinearLayout {
     /// Blocks, with a stack of them for each thread of a CPU.
     pub fn per_thread(threads: usize) -> Self {
         Self {
             max_stacks: threads,
-            block_outputs: Some(WEIGHT_BLOCK_OUTPUTS),
+            block_outputs: Some(REFERENCE_LINEAR_BLOCK_OUTPUTS),
         }
     }
     /// A single matrix.
@@ -70,10 +70,10 @@ pub struct ReferenceLinear {
 /// Outputs in a block: as many as Flex computes at once. Blocks are read from memory sequentially.
 /// A single `[inputs, outputs]` matrix would be read in strides, which is six times slower with 8
 /// rows (Zen 3, 49152 outputs).
-const WEIGHT_BLOCK_OUTPUTS: usize = 16;
+const REFERENCE_LINEAR_BLOCK_OUTPUTS: usize = 16;
 
 /// Fewest weights in a stack. With less work, waking a thread costs more than it saves.
-const MIN_WEIGHTS_PER_THREAD: usize = 64 << 10;
+const MIN_WEIGHTS_PER_REFERENCE_THREAD: usize = 64 << 10;
 
 impl ReferenceLinear {
     /// Creates a layer from weights in the order of checkpoints: `[outputs, inputs]`, row-major.
@@ -81,7 +81,7 @@ impl ReferenceLinear {
         rows: &[f32],
         outputs: usize,
         inputs: usize,
-        layout: LinearWeightLayout,
+        layout: ReferenceLinearLayout,
         device: &Device,
     ) -> Self {
         assert_eq!(rows.len(), outputs * inputs, "weights fill their shape");
@@ -89,7 +89,7 @@ impl ReferenceLinear {
         let blocks = outputs.div_ceil(block_outputs);
         let count = layout
             .max_stacks
-            .min(rows.len() / MIN_WEIGHTS_PER_THREAD)
+            .min(rows.len() / MIN_WEIGHTS_PER_REFERENCE_THREAD)
             .clamp(1, blocks);
         let stack = |range: Range<usize>| {
             let end = (range.end * block_outputs).min(outputs);
@@ -599,9 +599,9 @@ mod tests {
             })
             .collect();
         for (shape, stacks) in [
-            (LinearWeightLayout::per_thread(1), 1),
-            (LinearWeightLayout::per_thread(3), 3),
-            (LinearWeightLayout::single_matrix(), 1),
+            (ReferenceLinearLayout::per_thread(1), 1),
+            (ReferenceLinearLayout::per_thread(3), 3),
+            (ReferenceLinearLayout::single_matrix(), 1),
         ] {
             let linear = ReferenceLinear::new(&rows, outputs, inputs, shape, &device);
             assert_eq!(linear.stacks.len(), stacks);
@@ -626,7 +626,7 @@ mod tests {
             &[1.0, 2.0],
             2,
             1,
-            LinearWeightLayout::single_matrix(),
+            ReferenceLinearLayout::single_matrix(),
             &device,
         )
         .with_bias(vec![10.0, 20.0], &device);

@@ -20,7 +20,7 @@ pub struct RecordedTopKScores(BTreeMap<TopKScorerId, Vec<Vec<f32>>>);
 /// Makes a model replay recorded scores. The CUDA graphs that are captured meanwhile read its memory, so use a newly
 /// loaded model, and drop the model first. Only one may exist for GPUs at a time.
 pub struct TopKScoreReplay {
-    targets: Arc<ExpectedReplayScores>,
+    targets: Arc<ReferenceScoresByScorer>,
     device: ComputeDevice,
 }
 
@@ -48,7 +48,7 @@ pub(crate) struct ScoreReplayCursor {
 }
 
 /// The scores that a replay expects of all scorers.
-pub(crate) struct ExpectedReplayScores {
+pub(crate) struct ReferenceScoresByScorer {
     pub by_scorer: BTreeMap<TopKScorerId, ReferenceTopKScores>,
     routers: usize,
 }
@@ -66,7 +66,7 @@ pub(crate) struct ScoreReplayHook(Option<(ScoreReplayMode, TopKScorerId)>);
 enum ScoreReplayMode {
     Record(Arc<Mutex<RecordedTopKScores>>),
     /// With the recorded row that each row of the step repeats.
-    Replay(Arc<ExpectedReplayScores>, Arc<[usize]>),
+    Replay(Arc<ReferenceScoresByScorer>, Arc<[usize]>),
 }
 
 thread_local! {
@@ -99,7 +99,7 @@ impl TopKScoreReplay {
             };
             (*scorer_id, expected)
         };
-        let targets = ExpectedReplayScores {
+        let targets = ReferenceScoresByScorer {
             by_scorer: scores.0.iter().map(expect).collect(),
             routers: scores.0.keys().filter(|id| id.indexer == 0).count(),
         };
@@ -132,7 +132,7 @@ impl Drop for TopKScoreReplay {
     }
 }
 
-impl ExpectedReplayScores {
+impl ReferenceScoresByScorer {
     /// Like [`ScoreReplayCursor::advance`]. It wraps around after the last router, because a GPU repeats steps.
     pub fn advance(&self, cursor: &mut ScoreReplayCursor, scorer: TopKScorerKind) -> TopKScorerId {
         cursor.routers %= self.routers.max(1);

@@ -9,12 +9,12 @@ use super::cuda;
 use super::{AllReduce, AttentionMetadata, DeviceOps};
 
 /// What a device keeps between the steps of one model.
-pub struct GraphStepRunner {
+pub struct DeviceStepRunner {
     #[cfg(feature = "gpu")]
     gpu: Option<cuda::GpuStepRunner>,
 }
 
-impl GraphStepRunner {
+impl DeviceStepRunner {
     /// With `graph_max_context`, a GPU captures CUDA graphs for sequences of up to that many tokens. A rank of a split
     /// model has a `communicator`.
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]

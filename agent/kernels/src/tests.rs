@@ -5,8 +5,8 @@ use super::*;
 
 fn paths() -> Vec<DeviceOps> {
     isas()
-        .map(|isa| DeviceOps::cpu(KernelChoice::Kernels(isa)))
-        .chain([DeviceOps::cpu(KernelChoice::Reference)])
+        .map(|isa| DeviceOps::cpu(BackendPreference::Kernels(isa)))
+        .chain([DeviceOps::cpu(BackendPreference::Reference)])
         .collect()
 }
 
@@ -23,7 +23,7 @@ pub fn near(a: &[f32], b: &[f32], tolerance: f32) {
 
 /// Runs one computation on every backend and compares the results.
 fn check(tolerance: f32, run: impl Fn(&DeviceOps) -> Vec<f32>) {
-    let expected = run(&DeviceOps::cpu(KernelChoice::Reference));
+    let expected = run(&DeviceOps::cpu(BackendPreference::Reference));
     paths()
         .iter()
         .for_each(|ops| near(&run(ops), &expected, tolerance));
@@ -258,11 +258,11 @@ fn any_number_of_heads_and_chosen_keys_agrees_with_the_reference() {
             );
             [out, ops.index_scores(&queries, &sinks, &keys)].concat()
         };
-        let got = compute(KernelChoice::Kernels(Isa::best()));
-        assert_eq!(got, compute(KernelChoice::Kernels(Isa::Portable)));
+        let got = compute(BackendPreference::Kernels(Isa::best()));
+        assert_eq!(got, compute(BackendPreference::Kernels(Isa::Portable)));
         assert!(
             got.iter()
-                .zip(compute(KernelChoice::Reference))
+                .zip(compute(BackendPreference::Reference))
                 .all(|(a, b)| (a - b).abs() < 1e-4),
             "{heads} heads"
         );

@@ -239,7 +239,7 @@ pub struct MlaAttention {
     spec: config::MlaSpec,
     shape: MlaShape,
     /// Compresses and normalizes the input before the query projection, in models that do so.
-    q_a: Option<QueryCompression>,
+    q_a: Option<MlaQueryDownProjection>,
     query: Linear,
     /// The outputs are the latent vector, then the part of the key that gets rotated.
     kv_a: Linear,
@@ -261,7 +261,7 @@ enum MlaKvCache {
 
 /// The first half of MLA's low-rank query projection.
 #[derive(Debug)]
-struct QueryCompression {
+struct MlaQueryDownProjection {
     projection: Linear,
     norm: Tensor<1>,
 }
@@ -299,7 +299,7 @@ impl MlaAttention {
                 let norm = loader.load_vector(&named("q_a_layernorm.weight"), rank)?;
                 let projection = linear("q_a_proj", rank, hidden)?;
                 (
-                    Some(QueryCompression { projection, norm }),
+                    Some(MlaQueryDownProjection { projection, norm }),
                     query("q_b_proj", rank)?,
                 )
             }
@@ -379,7 +379,7 @@ impl MlaAttention {
         let heads = self.shape.heads;
         let kv = self.kv_a.forward(x.clone());
         let query_input = match &self.q_a {
-            Some(QueryCompression { projection, norm }) => {
+            Some(MlaQueryDownProjection { projection, norm }) => {
                 ops.normed_input(projection.forward(x.clone()), norm, MLA_NORM_EPSILON)
             }
             None => x.clone(),

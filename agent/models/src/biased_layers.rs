@@ -6,7 +6,7 @@ use izar_kernels::{DeviceOps, GqaShape, LayerNorm, Linear, PackedWeightFormat, W
 use super::{Error, quant_loss};
 
 /// Loads the linear layers and layer norms of BERT and Whisper from a checkpoint.
-pub struct BiasedLayerLoader<'a> {
+pub struct BertWhisperLayerLoader<'a> {
     pub source: &'a WeightSource,
     pub ops: &'a DeviceOps,
     /// What the names of all tensors begin with.
@@ -18,7 +18,7 @@ pub struct BiasedLayerLoader<'a> {
     pub norm_epsilon: f32,
 }
 
-impl BiasedLayerLoader<'_> {
+impl BertWhisperLayerLoader<'_> {
     pub fn read_f32(&self, name: &str, shape: &[usize]) -> Result<Vec<f32>, Error> {
         Ok(self
             .source

@@ -14,7 +14,7 @@ use izar_formats::model::config::{self, DecoderConfig, LayerSpec};
 use izar_kernels::experts::MoeLayer;
 use izar_kernels::recurrent::{RecurrentStateSlots, StateSlotTable};
 use izar_kernels::{
-    AttentionMetadata, DeviceOps, GatedMlp, GraphStepRunner, Linear, LinearInput, Logits,
+    AttentionMetadata, DeviceOps, DeviceStepRunner, GatedMlp, Linear, LinearInput, Logits,
     PackedWeightFormat,
 };
 use rayon::prelude::*;
@@ -61,7 +61,7 @@ struct DecoderModel {
     config: DecoderConfig,
     rope: RotaryEmbedding,
     stack: DecoderStack,
-    step_runner: GraphStepRunner,
+    step_runner: DeviceStepRunner,
     /// Its tensor-parallel rank.
     rank: usize,
     /// Only with recurrent layers.

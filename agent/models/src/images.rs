@@ -39,7 +39,7 @@ pub struct ImageFeatures {
 
 /// Where an image's placeholder tokens are in their sequence.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlaceholderRange {
+pub struct ImagePlaceholderRange {
     /// The position of its first placeholder, and the one after its last.
     pub start: usize,
     pub end: usize,
@@ -50,7 +50,7 @@ pub struct PlaceholderRange {
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct ChunkImages {
     /// All images of the sequence, because they can shift the rotary positions of later tokens.
-    pub places: Vec<PlaceholderRange>,
+    pub places: Vec<ImagePlaceholderRange>,
     /// A row for each placeholder among the chunk's tokens. They all belong to one image.
     pub features: ImageFeatures,
 }

@@ -13,7 +13,7 @@ use izar_formats::model::config::DecoderConfig;
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::sparse::SparseKvCache;
 use izar_kernels::{
-    AttentionMetadata, DeviceOps, GatedMlp, GraphStepRunner, Linear, LinearInput,
+    AttentionMetadata, DeviceOps, DeviceStepRunner, GatedMlp, Linear, LinearInput,
     PackedWeightFormat, WeightRow, dry_run,
 };
 use izar_sizing::WeightStoragePolicy;
@@ -202,9 +202,9 @@ impl LayerLoader<'_> {
     }
 
     /// Creates the runner of the model's steps, which may capture CUDA graphs.
-    pub fn new_step_runner(&self) -> GraphStepRunner {
+    pub fn new_step_runner(&self) -> DeviceStepRunner {
         let graph_context = self.options.uses_cuda_graphs.then_some(self.max_context);
-        GraphStepRunner::new(
+        DeviceStepRunner::new(
             &self.ops,
             graph_context,
             self.options.tp_group.communicator(),

@@ -224,7 +224,7 @@ pub struct ModelOptions {
     /// The precision of activations for integer weights, if kernels are used.
     pub activations: ActivationPrecision,
     /// Chooses the backend, together with `device`.
-    pub kernel_choice: izar_kernels::KernelChoice,
+    pub kernel_choice: izar_kernels::BackendPreference,
     /// The format of keys and values.
     pub kv_cache_format: KvCacheFormat,
     /// Memory for keys and values, in bytes. 0 means what is left of an NVIDIA GPU.
@@ -255,7 +255,7 @@ impl Default for ModelOptions {
             uses_cuda_graphs: true,
             graph_all_reduce_bytes: 0,
             activations: ActivationPrecision::Auto,
-            kernel_choice: izar_kernels::KernelChoice::Kernels(Isa::best()),
+            kernel_choice: izar_kernels::BackendPreference::Kernels(Isa::best()),
             kv_cache_format: KvCacheFormat::F16,
             kv_cache_bytes: DEFAULT_KV_CACHE_BYTES,
             max_context: 0,
@@ -274,7 +274,7 @@ impl ModelOptions {
         options.check().map_err(Error::InvalidOptions)?;
         let forced = |isa: Isa| {
             if isa.is_available() {
-                Ok(izar_kernels::KernelChoice::Kernels(isa))
+                Ok(izar_kernels::BackendPreference::Kernels(isa))
             } else {
                 Err(Error::UnsupportedKernels(isa.name()))
             }
@@ -292,8 +292,8 @@ impl ModelOptions {
             graph_all_reduce_bytes: 0,
             weight_format: packed_format_of(options.quant),
             kernel_choice: match options.kernels {
-                KernelBackend::Auto => izar_kernels::KernelChoice::Kernels(Isa::best()),
-                KernelBackend::Reference => izar_kernels::KernelChoice::Reference,
+                KernelBackend::Auto => izar_kernels::BackendPreference::Kernels(Isa::best()),
+                KernelBackend::Reference => izar_kernels::BackendPreference::Reference,
                 KernelBackend::Portable => forced(Isa::Portable)?,
                 KernelBackend::Avx2 => forced(Isa::Avx2)?,
                 KernelBackend::Avx512 => forced(Isa::Avx512)?,

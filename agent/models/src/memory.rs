@@ -20,7 +20,7 @@ use super::{Error, ModelOptions};
 const MAX_SUGGESTED_GPUS: u32 = 8;
 
 /// A refusal names NCCL's memory for CUDA graphs if it is more than this.
-const MIN_REPORTED_GRAPH_BYTES: u64 = 1 << 30;
+const NCCL_GRAPH_BYTES_MENTION_THRESHOLD: u64 = 1 << 30;
 
 /// What a KV cache holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -133,7 +133,7 @@ pub fn kv_cache_budget(
                 mib(state_bytes)
             );
         }
-        if graph_bytes > MIN_REPORTED_GRAPH_BYTES {
+        if graph_bytes > NCCL_GRAPH_BYTES_MENTION_THRESHOLD {
             reason += &format!(
                 "; NCCL takes {} MiB of the steps for graphs, which NCCL_CUMEM_ENABLE=0 or engine.card_graphs = false saves",
                 mib(graph_bytes)
@@ -255,8 +255,8 @@ pub(super) fn engine_options(options: &ModelOptions) -> EngineOptions {
             PackedWeightFormat::Int4 => WeightQuantization::Int4,
         },
         kernels: match options.kernel_choice {
-            izar_kernels::KernelChoice::Reference => KernelBackend::Reference,
-            izar_kernels::KernelChoice::Kernels(_) => KernelBackend::Auto,
+            izar_kernels::BackendPreference::Reference => KernelBackend::Reference,
+            izar_kernels::BackendPreference::Kernels(_) => KernelBackend::Auto,
         },
         cache: match options.kv_cache_format {
             KvCacheFormat::F16 => KvCacheDtype::F16,

@@ -9,7 +9,7 @@
 use izar_formats::model::vision::VisionConfig;
 use izar_kernels::{AttentionMetadata, DeviceOps};
 
-use super::images::PlaceholderRange;
+use super::images::ImagePlaceholderRange;
 use super::layers::LayerLoader;
 use super::{Error, ForwardBatch};
 
@@ -82,7 +82,7 @@ impl RotaryEmbedding {
 
 impl MropeLayout {
     /// The position of a sequence's token: plain, with its row, and with its column.
-    fn positions(&self, images: &[PlaceholderRange], index: usize) -> [usize; 3] {
+    fn positions(&self, images: &[ImagePlaceholderRange], index: usize) -> [usize; 3] {
         let mut skipped_positions = 0;
         for image in images.iter().take_while(|image| image.start <= index) {
             // The tower refuses an image with other views, but possibly only after this step was planned.

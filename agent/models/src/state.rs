@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use izar_common::prefix::BlockHash;
+use izar_common::prefix::PrefixBlockHash;
 use serde::{Deserialize, Serialize};
 
 /// What a chunk does with its sequence's state. Models without state ignore it.
@@ -16,7 +16,7 @@ pub struct ChunkSequenceStatePlan {
     pub sequence: u64,
     /// Checkpoints to save, each after this many tokens of the sequence.
     #[serde(rename = "saves")]
-    pub checkpoints_to_save: Vec<(usize, BlockHash)>,
+    pub checkpoints_to_save: Vec<(usize, PrefixBlockHash)>,
     /// No logits and no checkpoint are needed before this position, in this chunk or a later one.
     pub needed_from: usize,
     /// How many of the chunk's last tokens are draft tokens. Such a chunk saves no checkpoint, and a
@@ -38,14 +38,14 @@ impl ChunkSequenceStatePlan {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SequenceStateChange {
     /// A sequence continues from a checkpoint.
-    Restore(u64, BlockHash),
+    Restore(u64, PrefixBlockHash),
     /// A sequence's state becomes a checkpoint.
-    Save(u64, BlockHash),
+    Save(u64, PrefixBlockHash),
     /// A sequence has ended or was preempted.
     End(u64),
-    Forget(BlockHash),
+    Forget(PrefixBlockHash),
     /// Like `Save`, for the state after this many tokens, which its last chunk has reached.
-    SaveAt(u64, usize, BlockHash),
+    SaveAt(u64, usize, PrefixBlockHash),
     /// A sequence keeps this many tokens. The other draft tokens of its last chunk were rejected.
     Keep(u64, usize),
 }
@@ -56,7 +56,7 @@ pub struct SequenceStateStore<S> {
     running: HashMap<u64, Arc<S>>,
     /// The states before each draft token of a sequence, by their lengths.
     rollbacks: HashMap<u64, HashMap<usize, Arc<S>>>,
-    checkpoints: HashMap<BlockHash, Arc<S>>,
+    checkpoints: HashMap<PrefixBlockHash, Arc<S>>,
 }
 
 impl<S: Default> SequenceStateStore<S> {

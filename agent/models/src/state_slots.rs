@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use izar_common::prefix::BlockHash;
+use izar_common::prefix::PrefixBlockHash;
 use izar_kernels::recurrent::RecurrentStateSlots;
 
 use super::ForwardBatch;
@@ -25,7 +25,7 @@ enum StateSlotOwner {
     Sequence(u64),
     /// A sequence at this length, before one of its draft tokens.
     Rollback(u64, usize),
-    Checkpoint(BlockHash),
+    Checkpoint(PrefixBlockHash),
 }
 
 /// The slots that a step uses.

@@ -19,7 +19,7 @@ use izar_kernels::cpu::memory;
 use izar_kernels::cpu::pack::PackedWeights;
 use izar_kernels::cpu::small_matmul::MatrixView;
 use izar_kernels::gradients::{
-    self, FrozenLinear, FrozenProjection, PackedSequences, TrainingThrottleHook,
+    self, FrozenFusedProjections, FrozenLinear, PackedSequences, TrainingThrottleHook,
 };
 use izar_kernels::{GqaShape, PackedWeightFormat, values};
 
@@ -42,7 +42,7 @@ pub struct FrozenBaseModel {
     embedding: Option<PackedWeights>,
     layer_norms: Vec<DecoderLayerNorms>,
     /// In the order of [`LoraBaseModel::target_shapes`].
-    projections: Vec<Arc<FrozenProjection>>,
+    projections: Vec<Arc<FrozenFusedProjections>>,
     final_norm: Arc<Vec<f32>>,
     lm_head: FrozenLinear,
     /// The most tokens that a micro-batch has had.
@@ -102,7 +102,7 @@ impl FrozenBaseModel {
             largest = largest.max(inputs * outputs);
             activations_per_token += inputs + outputs;
         }
-        let logits = gradients::LOGIT_CHUNK_ROWS * base.config.vocab_size;
+        let logits = gradients::TRAINING_LOGIT_CHUNK_ROWS * base.config.vocab_size;
         TrainingMemoryEstimate {
             weight_bytes: 4 * weights as u64,
             loading_bytes: 8 * largest as u64,
@@ -130,7 +130,7 @@ impl FrozenBaseModel {
                     bias.extend(read(&format!("{name}.bias"), &[*outputs])?);
                 }
             }
-            projections.push(Arc::new(FrozenProjection {
+            projections.push(Arc::new(FrozenFusedProjections {
                 frozen: FrozenLinear::new(isa, &weights, inputs, bias, throttle.clone()),
                 widths: shape.projections.iter().map(|part| part.outputs).collect(),
             }));

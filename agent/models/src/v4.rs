@@ -55,12 +55,12 @@ use super::{
     CausalLm, Error, ForwardBatch, LAYER_PROGRESS_COUNTER, LogitsSelection, SequenceChunk, experts,
 };
 use attention::V4Attention;
-use compressor::CompressedKvCache;
+use compressor::KvCompressorAndCaches;
 use engram::EngramMemory;
 use mtp::{HiddenStateTaps, V4DecoderWithDraft};
 use streams::{HyperConnectionMixer, ResidualStreams};
 use vector::HostDeviceVector;
-use windows::{SequenceLookbackRows, StepWindowUpdate};
+use windows::{SequenceLookbackRows, StepSlidingWindowUpdate};
 
 /// Reads the weights, and allocates the KV cache. A GPU also needs memory for this many state `checkpoints`.
 #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
@@ -110,7 +110,7 @@ struct V4DecoderLayer {
     /// For the attention, then for the experts.
     mixers: [HyperConnectionMixer; 2],
     norms: [HostDeviceVector; 2],
-    compressed_kv: Option<CompressedKvCache>,
+    compressed_kv: Option<KvCompressorAndCaches>,
     attention: V4Attention,
     moe: MoeLayer,
 }
@@ -120,7 +120,7 @@ struct V4StepState<'a> {
     ops: &'a DeviceOps,
     norm_epsilon: f32,
     rows: Vec<V4TokenRow<'a>>,
-    windows: StepWindowUpdate<'a>,
+    windows: StepSlidingWindowUpdate<'a>,
 }
 
 /// One token of a step.
@@ -259,7 +259,7 @@ impl V4DecoderLayer {
         Ok(Self {
             mixers: [mixer("hc_attn")?, mixer("hc_ffn")?],
             norms: [norm("attn_norm.weight")?, norm("ffn_norm.weight")?],
-            compressed_kv: CompressedKvCache::load(loader, &name("attn"), spec)?,
+            compressed_kv: KvCompressorAndCaches::load(loader, &name("attn"), spec)?,
             attention: V4Attention::load(loader, &name("attn"), spec)?,
             moe: experts::load(loader, &name("ffn"), moe_spec)?,
         })
@@ -269,7 +269,7 @@ impl V4DecoderLayer {
         let compressed = self
             .compressed_kv
             .as_ref()
-            .map_or(0, CompressedKvCache::weight_bytes);
+            .map_or(0, KvCompressorAndCaches::weight_bytes);
         2 * self.mixers[0].weight_bytes()
             + compressed
             + self.attention.weight_bytes()
@@ -313,7 +313,7 @@ impl CausalLm for V4Decoder {
             ops,
             norm_epsilon: config.norm_epsilon,
             rows: self.token_rows(batch),
-            windows: StepWindowUpdate::begin(&self.windows, batch),
+            windows: StepSlidingWindowUpdate::begin(&self.windows, batch),
         };
         let lookup = self
             .engram

@@ -26,8 +26,8 @@ use crate::{Error, ModelOptions};
 use loader::VisionLayerLoader;
 
 /// The multiply-adds of a chunk: about 4 ms on two cores, and no longer on a GPU.
-const CPU_MULTIPLY_ADDS_PER_YIELD: usize = 325 << 20;
-const GPU_MULTIPLY_ADDS_PER_YIELD: usize = 256 * CPU_MULTIPLY_ADDS_PER_YIELD;
+const CPU_VISION_CHUNK_MULTIPLY_ADDS: usize = 325 << 20;
+const GPU_VISION_CHUNK_MULTIPLY_ADDS: usize = 256 * CPU_VISION_CHUNK_MULTIPLY_ADDS;
 
 /// Kernels take this many rows at once.
 const MIN_VISION_CHUNK_ROWS: usize = 32;
@@ -61,9 +61,9 @@ fn row_chunks(
     work_per_row: usize,
 ) -> impl Iterator<Item = Range<usize>> + use<> {
     let max_work = if ops.has_gpu() {
-        GPU_MULTIPLY_ADDS_PER_YIELD
+        GPU_VISION_CHUNK_MULTIPLY_ADDS
     } else {
-        CPU_MULTIPLY_ADDS_PER_YIELD
+        CPU_VISION_CHUNK_MULTIPLY_ADDS
     };
     // A GPU pads no power of two, so only the last chunk has padding.
     let chunk_rows = 1

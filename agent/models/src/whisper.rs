@@ -19,7 +19,7 @@ use izar_kernels::cpu::small_matmul::MatrixView;
 use izar_kernels::{DeviceOps, LayerNorm, Linear, UnpagedKvCache, startup, values};
 use izar_text::WhisperTokens;
 
-use super::biased_layers::{BiasedLayerLoader, mha_shape};
+use super::biased_layers::{BertWhisperLayerLoader, mha_shape};
 use super::{Error, LAYER_PROGRESS_COUNTER, ModelOptions, memory, warm_up};
 use mel::LogMelExtractor;
 
@@ -130,7 +130,7 @@ impl WhisperModel {
     ) -> Result<Self, Error> {
         let _step = startup::begin_reading_weights(options.device);
         let hidden_size = config.hidden_size;
-        let loader = BiasedLayerLoader {
+        let loader = BertWhisperLayerLoader {
             source,
             ops: &ops,
             prefix: "model.",
@@ -351,7 +351,7 @@ impl WhisperLayer {
     }
 }
 
-impl BiasedLayerLoader<'_> {
+impl BertWhisperLayerLoader<'_> {
     /// Reads a convolution as a layer whose input is three rows in succession.
     fn load_convolution(&self, name: &str, channels: usize) -> Result<Linear, Error> {
         let weights = self.read_f32(

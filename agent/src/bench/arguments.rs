@@ -12,7 +12,7 @@ const MAX_BENCH_KV_CACHE_MIB: u64 = 1 << 24;
 
 /// How an engine runs its model, regardless of the format of the weights.
 #[derive(Debug, Clone, Args)]
-pub struct BenchEngineArgs {
+pub struct BenchComputeArgs {
     /// Number of threads [default: all cores]
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     pub threads: u32,
@@ -40,7 +40,7 @@ pub struct BenchEngineArgs {
     pub split: u32,
 }
 
-impl BenchEngineArgs {
+impl BenchComputeArgs {
     /// Returns the options for an engine with this many streams.
     pub fn engine_options(&self, quant: WeightQuantization, streams: usize) -> EngineOptions {
         EngineOptions {

@@ -11,7 +11,7 @@ use izar_common::chat::{
 use izar_common::health::WorkerLoad;
 use izar_common::id::{DeploymentId, Hash, ItemId, TurnId};
 use izar_common::tune::{
-    FineTuningWorkerRequest, MAX_ADAPTER_PART_BYTES, TuningResponse, TuningUploadKind,
+    FineTuningWorkerRequest, FineTuningWorkerResponse, MAX_ADAPTER_PART_BYTES, TuningUploadKind,
 };
 use izar_common::wire::agent::EngineOptions;
 use izar_engine::registry;
@@ -23,10 +23,10 @@ use super::local::BenchmarkModelFiles;
 const BENCH_ENGINE_EVENT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long to wait for a model to load. The largest have 700 GB.
-const MODEL_LOAD_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
+const BENCH_MODEL_LOAD_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
 /// A single pending wake-up is enough, because a poll takes everything that has happened.
-const MAX_PENDING_WAKEUPS: usize = 1;
+const MAX_PENDING_BENCH_WAKEUPS: usize = 1;
 
 /// Whether the model's EOS tokens end an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl BenchmarkEngineDriver {
     pub fn start_with(
         start: impl FnOnce(WakeCallback) -> anyhow::Result<Box<dyn InferenceEngine>>,
     ) -> anyhow::Result<Self> {
-        let (wake, wakeups) = sync_channel(MAX_PENDING_WAKEUPS);
+        let (wake, wakeups) = sync_channel(MAX_PENDING_BENCH_WAKEUPS);
         let wake = move || {
             // If a wake-up is already pending, it is enough for both.
             let _ = wake.try_send(());
@@ -72,7 +72,7 @@ impl BenchmarkEngineDriver {
         };
         while *driver.engine.state() != EngineLifecycle::Ready {
             driver
-                .wait_for_wakeup(MODEL_LOAD_TIMEOUT)
+                .wait_for_wakeup(BENCH_MODEL_LOAD_TIMEOUT)
                 .context("wait for the model")?;
             driver.poll()?;
         }
@@ -141,7 +141,7 @@ impl BenchmarkEngineDriver {
             let events = self.next_events()?;
             if !matches!(
                 events[..],
-                [(_, JobEvent::Tuned(TuningResponse::Stored { .. }))]
+                [(_, JobEvent::Tuned(FineTuningWorkerResponse::Stored { .. }))]
             ) {
                 bail!("the engine has not stored the adapter: {events:?}");
             }

@@ -16,7 +16,7 @@ use izar_models::encoder::TextEncoder;
 use izar_text::{ModelTokenizer, TokenizerBundle};
 use serde::Serialize;
 
-use super::arguments::BenchEngineArgs;
+use super::arguments::BenchComputeArgs;
 use super::driver::BenchmarkEngineDriver;
 use super::median;
 
@@ -36,7 +36,7 @@ pub struct EmbeddingBenchArgs {
     #[arg(long, default_value = "int16")]
     pub quant: WeightQuantization,
     #[command(flatten)]
-    pub engine: BenchEngineArgs,
+    pub engine: BenchComputeArgs,
     /// Print JSON, with the vectors, instead of a table
     #[arg(long)]
     pub json: bool,

@@ -20,7 +20,7 @@ use izar_kernels::cuda;
 use izar_kernels::gpu_counters::{self, GpuCounters};
 use serde::Serialize;
 
-use super::arguments::BenchEngineArgs;
+use super::arguments::BenchComputeArgs;
 use super::driver::{BenchmarkEngineDriver, EosPolicy};
 use super::interference::{self, MAX_BENCH_BACKGROUND_PROMPT_TOKENS, PrefillInterference};
 use super::ledger::DecodeStepCost;
@@ -32,7 +32,7 @@ const DEFAULT_BENCH_PROMPT_TOKENS: usize = 128;
 const DEFAULT_BENCH_DECODE_TOKENS: usize = 64;
 
 /// The longest prompt that warms up a CPU: one full step.
-const MAX_CPU_WARM_UP_TOKENS: usize = 512;
+const MAX_BENCH_CPU_WARM_UP_TOKENS: usize = 512;
 
 /// More than any deployment's batch.
 const MAX_BENCH_STREAMS: usize = 1024;
@@ -74,7 +74,7 @@ pub struct EngineBenchArgs {
     #[arg(long, default_value = "int4")]
     pub quant: WeightQuantization,
     #[command(flatten)]
-    pub engine: BenchEngineArgs,
+    pub engine: BenchComputeArgs,
     /// Also print the ledger of a decode step on a card: kernels, bytes and waits
     #[arg(long)]
     pub ledger: bool,
@@ -255,7 +255,7 @@ pub fn measure(args: &EngineBenchArgs) -> anyhow::Result<EngineBenchReport> {
 pub fn measure_decode_only(
     model: &BenchmarkModelFiles,
     batch: &[usize],
-    engine: &BenchEngineArgs,
+    engine: &BenchComputeArgs,
     quant: WeightQuantization,
 ) -> anyhow::Result<Vec<DecodeThroughput>> {
     let prompt = DEFAULT_BENCH_PROMPT_TOKENS;
@@ -371,7 +371,7 @@ impl EngineBench<'_> {
         let mut prompt = self.next_prompt();
         // A GPU compiles further kernels for longer contexts.
         if self.options.engine.device == ComputeDevice::Cpu {
-            prompt.truncate(MAX_CPU_WARM_UP_TOKENS);
+            prompt.truncate(MAX_BENCH_CPU_WARM_UP_TOKENS);
         }
         self.measure_ttft(&prompt)?;
         Ok(())

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use izar_common::chat::TokenId;
 use izar_common::id::Hash;
-use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
+use izar_common::manifest::{ManifestFileEntry, ModelFormat, ModelManifest};
 use izar_common::wire::agent::EngineOptions;
 use izar_engine::split;
 use izar_formats::gguf;
@@ -47,7 +47,7 @@ impl BenchmarkModelFiles {
             ModelFormat::Gguf => gguf::find_shards(path).with_context(context)?,
             _ => list_model_files(path).with_context(context)?,
         };
-        let file = |path: &PathBuf| ManifestFile {
+        let file = |path: &PathBuf| ManifestFileEntry {
             name: path
                 .file_name()
                 .unwrap_or_default()
@@ -61,7 +61,7 @@ impl BenchmarkModelFiles {
             name: "bench".into(),
             kind: format,
             files: files.iter().map(file).collect(),
-            text: ManifestFile {
+            text: ManifestFileEntry {
                 name: "text".into(),
                 hash: Hash([0; 32]),
                 bytes: 0,

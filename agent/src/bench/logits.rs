@@ -8,11 +8,11 @@ use izar_kernels::BLOCK_TOKENS;
 use izar_kernels::cpu::pool;
 use izar_models::{CausalLm, ForwardBatch, LogitsSelection};
 
-use super::arguments::BenchEngineArgs;
+use super::arguments::BenchComputeArgs;
 use super::local::BenchmarkModelFiles;
 
 /// Positions to compute at once. 128 rows of 150,000 logits take 77 MB.
-const LOGITS_CHUNK_TOKENS: usize = 128;
+const BENCH_LOGITS_CHUNK_TOKENS: usize = 128;
 
 /// A loaded model and its threads, which computes logits without an engine.
 pub struct LogitsRunner {
@@ -45,7 +45,7 @@ impl LogitsRunner {
     /// Loads a model without any quantization, as the reference for the other formats.
     pub fn load_f32_reference(
         local: &BenchmarkModelFiles,
-        engine: &BenchEngineArgs,
+        engine: &BenchComputeArgs,
     ) -> anyhow::Result<Self> {
         let options = engine.engine_options(WeightQuantization::F32, 1);
         // f32 takes twice the memory for the same number of tokens.
@@ -79,7 +79,7 @@ impl LogitsRunner {
         );
         let block_table: Vec<u32> = (0..length.div_ceil(BLOCK_TOKENS) as u32).collect();
         let mut start = 0;
-        for chunk in tokens.chunks(LOGITS_CHUNK_TOKENS) {
+        for chunk in tokens.chunks(BENCH_LOGITS_CHUNK_TOKENS) {
             let mut batch = ForwardBatch::default();
             batch.push(start, chunk, LogitsSelection::All, &block_table);
             let logits = self.threads.install(|| self.model.forward(&batch));

@@ -72,9 +72,9 @@ impl SlidingWindowCounter {
 
 /// The last value of one of the driver's counters.
 #[derive(Debug, Clone, Default)]
-pub struct CounterDelta(Option<u64>);
+pub struct GpuCounterBaseline(Option<u64>);
 
-impl CounterDelta {
+impl GpuCounterBaseline {
     /// Returns by how much the counter has grown. Returns 0 for the first value, for a lower one
     /// (the driver was reloaded), and if the driver gives none.
     pub fn advance(&mut self, value: Option<u64>) -> u64 {
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn a_counter_returns_only_growth() {
-        let mut counter = CounterDelta::default();
+        let mut counter = GpuCounterBaseline::default();
         let values = [
             Some(70),
             Some(70),

@@ -5,9 +5,9 @@
 
 use std::collections::VecDeque;
 
-use izar_common::health::gpu::RequiredRepair;
+use izar_common::health::gpu::RequiredGpuRepair;
 
-use super::counters::{CounterDelta, SlidingWindowCounter};
+use super::counters::{GpuCounterBaseline, SlidingWindowCounter};
 use super::limits::{self, GpuHealthLimits};
 use super::xid::{self, XidCategory};
 
@@ -55,7 +55,7 @@ pub enum GpuHealthFinding {
     /// The GPU must not be used. `is_observable` means that later readings will show whether the fault is still there.
     HardFault {
         reason: String,
-        repair: RequiredRepair,
+        repair: RequiredGpuRepair,
         is_observable: bool,
     },
     /// The GPU is broken.
@@ -64,7 +64,7 @@ pub enum GpuHealthFinding {
     Notice(String),
 }
 
-fn hard_fault(reason: impl Into<String>, repair: RequiredRepair) -> GpuHealthFinding {
+fn hard_fault(reason: impl Into<String>, repair: RequiredGpuRepair) -> GpuHealthFinding {
     GpuHealthFinding::HardFault {
         reason: reason.into(),
         repair,
@@ -72,7 +72,7 @@ fn hard_fault(reason: impl Into<String>, repair: RequiredRepair) -> GpuHealthFin
     }
 }
 
-fn observable_fault(reason: impl Into<String>, repair: RequiredRepair) -> GpuHealthFinding {
+fn observable_fault(reason: impl Into<String>, repair: RequiredGpuRepair) -> GpuHealthFinding {
     GpuHealthFinding::HardFault {
         reason: reason.into(),
         repair,
@@ -84,10 +84,10 @@ fn observable_fault(reason: impl Into<String>, repair: RequiredRepair) -> GpuHea
 #[derive(Debug)]
 pub struct GpuFaultHistory {
     limits: GpuHealthLimits,
-    corrected_errors: CounterDelta,
-    uncorrected_errors: CounterDelta,
-    pcie_replays: CounterDelta,
-    nvlink_errors: CounterDelta,
+    corrected_errors: GpuCounterBaseline,
+    uncorrected_errors: GpuCounterBaseline,
+    pcie_replays: GpuCounterBaseline,
+    nvlink_errors: GpuCounterBaseline,
     recent_corrected_errors: SlidingWindowCounter,
     recent_pcie_replays: SlidingWindowCounter,
     recent_nvlink_errors: SlidingWindowCounter,
@@ -123,10 +123,10 @@ struct XidIncident {
 impl GpuFaultHistory {
     pub fn new(limits: GpuHealthLimits) -> Self {
         Self {
-            corrected_errors: CounterDelta::default(),
-            uncorrected_errors: CounterDelta::default(),
-            pcie_replays: CounterDelta::default(),
-            nvlink_errors: CounterDelta::default(),
+            corrected_errors: GpuCounterBaseline::default(),
+            uncorrected_errors: GpuCounterBaseline::default(),
+            pcie_replays: GpuCounterBaseline::default(),
+            nvlink_errors: GpuCounterBaseline::default(),
             recent_corrected_errors: SlidingWindowCounter::new(limits.corrected_errors()),
             recent_pcie_replays: SlidingWindowCounter::new(limits.pcie_replays()),
             recent_nvlink_errors: SlidingWindowCounter::new(limits.nvlink_errors()),
@@ -191,13 +191,13 @@ impl GpuFaultHistory {
         if reading.lost {
             findings.push(observable_fault(
                 "it cannot be reached",
-                RequiredRepair::Restart,
+                RequiredGpuRepair::Restart,
             ));
         }
         if reading.reset_required {
             findings.push(observable_fault(
                 "the driver refuses it until it is reset",
-                RequiredRepair::Reset,
+                RequiredGpuRepair::Reset,
             ));
         }
         self.recovery_action = reading.recovery_action.or(self.recovery_action);
@@ -206,25 +206,25 @@ impl GpuFaultHistory {
             None | Some(0) => {}
             Some(2) => findings.push(observable_fault(
                 "the driver asks for a restart of the server",
-                RequiredRepair::Restart,
+                RequiredGpuRepair::Restart,
             )),
             Some(action @ (1 | 3 | 4)) => {
                 findings.push(observable_fault(
                     format!("the driver asks for a reset (recovery action {action})"),
-                    RequiredRepair::Reset,
+                    RequiredGpuRepair::Reset,
                 ));
             }
             Some(other) => {
                 findings.push(observable_fault(
                     format!("the driver asks for recovery action {other}"),
-                    RequiredRepair::Restart,
+                    RequiredGpuRepair::Restart,
                 ));
             }
         }
         if self.remap_failed == Some(true) {
             findings.push(observable_fault(
                 "its memory has no spare rows left for a bad one",
-                RequiredRepair::Replace,
+                RequiredGpuRepair::Replace,
             ));
         }
         let uncorrected = self.uncorrected_errors.advance(reading.uncorrected_errors);
@@ -233,7 +233,7 @@ impl GpuFaultHistory {
             findings.push(if self.is_contained(now_ms) {
                 GpuHealthFinding::SoftFault(format!("{reason}, which were contained (Xid 94)"))
             } else {
-                hard_fault(reason, RequiredRepair::Reset)
+                hard_fault(reason, RequiredGpuRepair::Reset)
             });
         }
     }
@@ -363,11 +363,11 @@ impl GpuFaultHistory {
         Some(match xid::category(code) {
             XidCategory::Application => self.record_program_error(now_ms),
             XidCategory::NeedsReset => {
-                vec![hard_fault(format!("Xid {code}"), RequiredRepair::Reset)]
+                vec![hard_fault(format!("Xid {code}"), RequiredGpuRepair::Reset)]
             }
             XidCategory::NeedsReboot => vec![hard_fault(
                 format!("Xid {code}: it fell off the bus"),
-                RequiredRepair::Restart,
+                RequiredGpuRepair::Restart,
             )],
             XidCategory::Hardware => vec![GpuHealthFinding::Broken(format!("Xid {code}"))],
             XidCategory::Software => vec![GpuHealthFinding::Notice(format!(
@@ -385,7 +385,7 @@ impl GpuFaultHistory {
             XidCategory::ContextDependent => match code {
                 xid::XID_DOUBLE_BIT_ECC => vec![hard_fault(
                     "Xid 48: an uncorrected memory error",
-                    RequiredRepair::Reset,
+                    RequiredGpuRepair::Reset,
                 )],
                 xid::XID_NVLINK_ERROR => {
                     let before_ms = self.last_nvlink_error_ms.replace(now_ms);
@@ -398,7 +398,10 @@ impl GpuFaultHistory {
                         )]
                     } else {
                         self.was_repaired = false;
-                        vec![hard_fault("Xid 74: an NVLink error", RequiredRepair::Reset)]
+                        vec![hard_fault(
+                            "Xid 74: an NVLink error",
+                            RequiredGpuRepair::Reset,
+                        )]
                     }
                 }
                 xid::XID_PREEMPTIVE_CLEANUP => {
@@ -499,7 +502,7 @@ mod tests {
             .collect()
     }
 
-    fn repair(findings: &[GpuHealthFinding]) -> Option<RequiredRepair> {
+    fn repair(findings: &[GpuHealthFinding]) -> Option<RequiredGpuRepair> {
         match findings {
             [GpuHealthFinding::HardFault { repair, .. }] => Some(*repair),
             [] => None,
@@ -531,29 +534,29 @@ mod tests {
                 lost: true,
                 ..GpuReading::default()
             },
-            Some(RequiredRepair::Restart),
+            Some(RequiredGpuRepair::Restart),
         );
         check(
             GpuReading {
                 reset_required: true,
                 ..GpuReading::default()
             },
-            Some(RequiredRepair::Reset),
+            Some(RequiredGpuRepair::Reset),
         );
         check(
             GpuReading {
                 remap_failed: Some(true),
                 ..GpuReading::default()
             },
-            Some(RequiredRepair::Replace),
+            Some(RequiredGpuRepair::Replace),
         );
         for (action, expected) in [
             (0, None),
-            (1, RequiredRepair::Reset.into()),
-            (2, RequiredRepair::Restart.into()),
-            (3, RequiredRepair::Reset.into()),
-            (4, RequiredRepair::Reset.into()),
-            (9, RequiredRepair::Restart.into()),
+            (1, RequiredGpuRepair::Reset.into()),
+            (2, RequiredGpuRepair::Restart.into()),
+            (3, RequiredGpuRepair::Reset.into()),
+            (4, RequiredGpuRepair::Reset.into()),
+            (9, RequiredGpuRepair::Restart.into()),
         ] {
             check(
                 GpuReading {
@@ -575,7 +578,7 @@ mod tests {
         assert_eq!(history.evaluate_reading(&reading(7), 0), []);
         assert_eq!(
             repair(&history.evaluate_reading(&reading(8), 1000)),
-            Some(RequiredRepair::Reset)
+            Some(RequiredGpuRepair::Reset)
         );
         assert_eq!(history.evaluate_reading(&reading(8), 2000), []);
     }
@@ -868,7 +871,7 @@ mod tests {
     #[test]
     fn an_nvlink_error_needs_a_reset_and_the_next_one_a_new_gpu() {
         let first = |history: &mut GpuFaultHistory, at| {
-            repair(&history.evaluate_xid(74, at).unwrap()) == Some(RequiredRepair::Reset)
+            repair(&history.evaluate_xid(74, at).unwrap()) == Some(RequiredGpuRepair::Reset)
         };
         let mut history = GpuFaultHistory::default();
         // Both sources report a line for each link, and more follow until the GPU is reset.
@@ -900,15 +903,15 @@ mod tests {
         for code in 0..300 {
             let found = GpuFaultHistory::default().evaluate_xid(code, 0).unwrap();
             let right = match xid::category(code) {
-                XidCategory::NeedsReset => repair(&found) == Some(RequiredRepair::Reset),
-                XidCategory::NeedsReboot => repair(&found) == Some(RequiredRepair::Restart),
+                XidCategory::NeedsReset => repair(&found) == Some(RequiredGpuRepair::Reset),
+                XidCategory::NeedsReboot => repair(&found) == Some(RequiredGpuRepair::Restart),
                 XidCategory::Hardware => matches!(found[..], [GpuHealthFinding::Broken(_)]),
                 XidCategory::Software | XidCategory::Unknown => {
                     matches!(found[..], [GpuHealthFinding::Notice(_)])
                 }
                 XidCategory::Application | XidCategory::RecordOnly => found.is_empty(),
                 XidCategory::ContextDependent => match code {
-                    48 | 74 => repair(&found) == Some(RequiredRepair::Reset),
+                    48 | 74 => repair(&found) == Some(RequiredGpuRepair::Reset),
                     _ => found.is_empty(),
                 },
             };

@@ -10,15 +10,15 @@ use std::collections::BTreeMap;
 
 use izar_common::health::AssignmentGeneration;
 use izar_common::health::gpu::{
-    GpuRepairOrder, GpuRepairReport, GpuRestriction, GpuState, GpuStatus, MAX_GPUS_PER_SERVER,
-    RepairAction, RequiredRepair, ServerGpuHealth, UnhealthyGpuPolicy, truncate_reason,
+    GpuHealthHold, GpuRepairAction, GpuRepairOrder, GpuRepairReport, GpuState, GpuStatus,
+    MAX_GPUS_PER_SERVER, RequiredGpuRepair, ServerGpuHealth, UnhealthyGpuPolicy, truncate_reason,
 };
 use izar_common::id::GpuId;
 
 use super::fault_rules::{GpuFaultHistory, GpuHealthFinding, GpuReading};
 use super::limits::{GpuHealthLimits, NVML_CALL_TIMEOUT_MS, REQUIRED_CLEAN_READINGS};
 use super::state_machine::{GpuHealthEvent, next_state};
-use super::{GpuFaultScope, kernel_log};
+use super::{GpuFaultWorkerScope, kernel_log};
 
 /// Identifies a GPU.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,10 +36,11 @@ pub const GPUS_UNREAD_FAULT: &str = "its GPUs have not been read yet";
 pub const GPUS_UNDER_REPAIR_FAULT: &str = "its GPUs are being repaired";
 
 /// Why a GPU is still in the state `unknown` after it has been read.
-const AWAITING_ASSIGNMENT_REASON: &str = "waiting for the controllers to say whether it is held";
+const GPU_AWAITING_ASSIGNMENT_REASON: &str =
+    "waiting for the controllers to say whether it is held";
 
 /// Why a GPU is cordoned that is present but returns no readings.
-const EMPTY_READINGS_REASON: &str = "the driver no longer reports anything about it";
+const EMPTY_GPU_READINGS_CORDON_REASON: &str = "the driver no longer reports anything about it";
 
 /// How the repair of one GPU ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,7 +56,7 @@ pub enum GpuRepairResult {
 #[derive(Debug, Clone)]
 pub struct GpuTrackerConfig {
     pub mode: UnhealthyGpuPolicy,
-    pub fault_scope: GpuFaultScope,
+    pub fault_scope: GpuFaultWorkerScope,
     /// How many GPUs the server must have; `None` accepts any number.
     pub expected_gpus: Option<u32>,
     /// The id of the server's current boot.
@@ -90,7 +91,7 @@ struct TrackedGpu {
     /// its readings show.
     awaits_assignment: bool,
     reason: String,
-    repair: RequiredRepair,
+    repair: RequiredGpuRepair,
     /// Since its cordon, something has required a restart of the server. The PCI bus is not trusted
     /// before that, whatever else is found.
     needs_reboot: bool,
@@ -126,7 +127,7 @@ pub struct GpuHealthTracker {
     timely_calls_needed: u32,
     /// The generation of the assignment with these restrictions; `None` before the first.
     generation: Option<AssignmentGeneration>,
-    restrictions: BTreeMap<GpuId, GpuRestriction>,
+    restrictions: BTreeMap<GpuId, GpuHealthHold>,
     last_repair: Option<GpuRepairReport>,
 }
 
@@ -200,8 +201,8 @@ impl GpuHealthTracker {
         wall_ms: u64,
     ) -> Vec<GpuHealthChangeNotice> {
         let event = match order.action {
-            RepairAction::Reset => GpuHealthEvent::Resetting,
-            RepairAction::Restart => GpuHealthEvent::Rebooting,
+            GpuRepairAction::Reset => GpuHealthEvent::Resetting,
+            GpuRepairAction::Restart => GpuHealthEvent::Rebooting,
         };
         let mut entries = Vec::new();
         for gpu in self
@@ -291,7 +292,7 @@ impl GpuHealthTracker {
         if let Some(gpu) = self.gpus.get_mut(id) {
             let finding = GpuHealthFinding::HardFault {
                 reason: why.to_owned(),
-                repair: RequiredRepair::Reset,
+                repair: RequiredGpuRepair::Reset,
                 is_observable: false,
             };
             gpu.apply_findings(vec![finding], now_ms, wall_ms, &mut entries);
@@ -410,7 +411,7 @@ impl GpuHealthTracker {
     pub fn apply_restrictions(
         &mut self,
         generation: AssignmentGeneration,
-        restrictions: &[GpuRestriction],
+        restrictions: &[GpuHealthHold],
         now_ms: u64,
         wall_ms: u64,
     ) -> Vec<GpuHealthChangeNotice> {
@@ -422,7 +423,7 @@ impl GpuHealthTracker {
         self.gpus
             .values_mut()
             .for_each(|gpu| gpu.awaits_assignment = false);
-        let new: BTreeMap<GpuId, GpuRestriction> = restrictions
+        let new: BTreeMap<GpuId, GpuHealthHold> = restrictions
             .iter()
             .map(|restriction| (restriction.gpu.clone(), restriction.clone()))
             .collect();
@@ -515,8 +516,9 @@ impl GpuHealthTracker {
             gpu.state.work_share_percent() == 0
                 && !(gpu.awaits_assignment && gpu.state == GpuState::Unknown)
         };
-        let affects_server =
-            |gpu: &&TrackedGpu| self.config.fault_scope == GpuFaultScope::All || gpu.needs_reboot;
+        let affects_server = |gpu: &&TrackedGpu| {
+            self.config.fault_scope == GpuFaultWorkerScope::All || gpu.needs_reboot
+        };
         if let Some(gpu) = self
             .gpus
             .values()
@@ -528,8 +530,8 @@ impl GpuHealthTracker {
             ));
         }
         // If a GPU was lost before the agent started, the agent has never seen it.
-        let is_missing = |restriction: &&GpuRestriction| {
-            let needs_restart = restriction.repair == RequiredRepair::Restart
+        let is_missing = |restriction: &&GpuHealthHold| {
+            let needs_restart = restriction.repair == RequiredGpuRepair::Restart
                 && restriction.boot == self.config.boot_id;
             needs_restart && !self.gpus.contains_key(&restriction.gpu)
         };
@@ -569,11 +571,11 @@ impl TrackedGpu {
             state: GpuState::Unknown,
             awaits_assignment,
             reason: if awaits_assignment {
-                AWAITING_ASSIGNMENT_REASON.into()
+                GPU_AWAITING_ASSIGNMENT_REASON.into()
             } else {
                 String::new()
             },
-            repair: RequiredRepair::None,
+            repair: RequiredGpuRepair::None,
             needs_reboot: false,
             since_ms: wall_ms,
             last_fault_ms: 0,
@@ -607,8 +609,8 @@ impl TrackedGpu {
         self.reading = reading;
         if self.empty_readings >= REQUIRED_CLEAN_READINGS {
             findings.push(GpuHealthFinding::HardFault {
-                reason: EMPTY_READINGS_REASON.into(),
-                repair: RequiredRepair::Reset,
+                reason: EMPTY_GPU_READINGS_CORDON_REASON.into(),
+                repair: RequiredGpuRepair::Reset,
                 is_observable: true,
             });
         } else if self.empty_readings > 0 && findings.is_empty() {
@@ -665,7 +667,7 @@ impl TrackedGpu {
 
     /// Records that the GPU fell off the bus. Several signs of the same fall count once.
     fn record_fell_off_bus(&mut self, wall_ms: u64) {
-        if self.repair != RequiredRepair::Restart {
+        if self.repair != RequiredGpuRepair::Restart {
             self.fell_off_bus_ms = Some(wall_ms);
         }
     }
@@ -701,13 +703,13 @@ impl TrackedGpu {
                     } else {
                         self.repair.max(repair)
                     };
-                    self.needs_reboot =
-                        repair == RequiredRepair::Restart || (self.needs_reboot && !is_first_fault);
+                    self.needs_reboot = repair == RequiredGpuRepair::Restart
+                        || (self.needs_reboot && !is_first_fault);
                     self.apply_event(GpuHealthEvent::HardFault, &reason, now_ms, wall_ms, entries);
                 }
                 GpuHealthFinding::Broken(why) => {
                     self.last_fault_ms = now_ms;
-                    self.repair = RequiredRepair::Replace;
+                    self.repair = RequiredGpuRepair::Replace;
                     self.apply_event(GpuHealthEvent::Broken, &why, now_ms, wall_ms, entries);
                 }
                 GpuHealthFinding::Notice(why) => entries.push(self.log_entry(None, why)),
@@ -720,7 +722,7 @@ impl TrackedGpu {
 
     fn apply_restriction(
         &mut self,
-        restriction: &GpuRestriction,
+        restriction: &GpuHealthHold,
         boot_id: &str,
         now_ms: u64,
         wall_ms: u64,
@@ -728,9 +730,9 @@ impl TrackedGpu {
     ) {
         self.is_fault_unacknowledged = false;
         self.needs_reboot |=
-            restriction.repair == RequiredRepair::Restart && restriction.boot == boot_id;
+            restriction.repair == RequiredGpuRepair::Restart && restriction.boot == boot_id;
         if restriction.quarantined {
-            self.repair = self.repair.max(RequiredRepair::Replace);
+            self.repair = self.repair.max(RequiredGpuRepair::Replace);
             self.last_fault_ms = now_ms;
             self.apply_event(
                 GpuHealthEvent::Broken,
@@ -746,7 +748,7 @@ impl TrackedGpu {
             self.repair = self
                 .repair
                 .max(restriction.repair)
-                .max(RequiredRepair::Reset);
+                .max(RequiredGpuRepair::Reset);
             self.apply_event(
                 GpuHealthEvent::HardFault,
                 &restriction.reason,
@@ -797,7 +799,7 @@ impl TrackedGpu {
             self.history.record_repair();
         }
         if after.work_share_percent() > 0 {
-            self.repair = RequiredRepair::None;
+            self.repair = RequiredGpuRepair::None;
             self.needs_reboot = false;
         }
         self.reason = match after {

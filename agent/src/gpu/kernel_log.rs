@@ -61,7 +61,7 @@ pub fn normalize_pci_slot(bus: &str) -> Option<String> {
 
 /// Where to start reading the journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum JournalStart {
+pub enum KernelLogStartPosition {
     Now,
     /// At the server's current boot.
     Boot,
@@ -94,16 +94,16 @@ impl KernelLogCursor {
     /// Returns where to continue. After a reboot, the log is read from the start of that boot.
     /// Without a saved position only new messages are read: older faults may have been repaired by
     /// hand.
-    pub fn start_position(&self) -> JournalStart {
+    pub fn start_position(&self) -> KernelLogStartPosition {
         let saved = std::fs::read_to_string(&self.path).unwrap_or_default();
         match saved
             .trim()
             .split_once(' ')
             .and_then(|(boot, seconds)| Some((boot, seconds.parse().ok()?)))
         {
-            Some((boot, seconds)) if boot == self.boot_id => JournalStart::Time(seconds),
-            Some(_) => JournalStart::Boot,
-            None => JournalStart::Now,
+            Some((boot, seconds)) if boot == self.boot_id => KernelLogStartPosition::Time(seconds),
+            Some(_) => KernelLogStartPosition::Boot,
+            None => KernelLogStartPosition::Now,
         }
     }
 }
@@ -118,7 +118,7 @@ impl KernelLogReader {
     /// Also returns the child process, if there is one.
     pub fn open(
         path: Option<&Path>,
-        since: JournalStart,
+        since: KernelLogStartPosition,
     ) -> std::io::Result<(Self, Option<Child>)> {
         if let Some(path) = path {
             let file = std::fs::File::open(path)?;
@@ -132,9 +132,9 @@ impl KernelLogReader {
         let mut command = Command::new("journalctl");
         command.args(["--dmesg", "--follow", "--output=cat", "--quiet"]);
         match since {
-            JournalStart::Now => command.arg("--lines=0"),
-            JournalStart::Boot => command.arg("--no-tail"),
-            JournalStart::Time(seconds) => {
+            KernelLogStartPosition::Now => command.arg("--lines=0"),
+            KernelLogStartPosition::Boot => command.arg("--no-tail"),
+            KernelLogStartPosition::Time(seconds) => {
                 command.args(["--no-tail", &format!("--since=@{seconds}")])
             }
         };
@@ -246,7 +246,8 @@ mod tests {
             format!("a\n{long}\nNVRM: Xid (PCI:0000:01:00): 13, pid=1\n\u{fffd}"),
         )
         .unwrap();
-        let (mut tail, _) = KernelLogReader::open(Some(&path), JournalStart::Now).unwrap();
+        let (mut tail, _) =
+            KernelLogReader::open(Some(&path), KernelLogStartPosition::Now).unwrap();
         assert_eq!(
             tail.next_xid(),
             Some(LoggedXid {
@@ -261,16 +262,23 @@ mod tests {
     fn the_next_agent_continues_where_the_last_one_stopped() {
         let dir = tempfile::tempdir().unwrap();
         let since = |boot: &str| KernelLogCursor::new(dir.path(), boot.into()).start_position();
-        assert_eq!(since("b1"), JournalStart::Now, "there is no saved position");
+        assert_eq!(
+            since("b1"),
+            KernelLogStartPosition::Now,
+            "there is no saved position"
+        );
         KernelLogCursor::new(dir.path(), "b1".into())
             .save(77)
             .unwrap();
         assert_eq!(
             (since("b1"), since("b2")),
-            (JournalStart::Time(77), JournalStart::Boot)
+            (
+                KernelLogStartPosition::Time(77),
+                KernelLogStartPosition::Boot
+            )
         );
         std::fs::write(dir.path().join("kernel-log"), "b1 7x").unwrap();
-        assert_eq!(since("b1"), JournalStart::Now);
+        assert_eq!(since("b1"), KernelLogStartPosition::Now);
     }
 
     proptest! {

@@ -5,25 +5,25 @@ use std::sync::Arc;
 
 use izar_common::health::gpu::{ServerGpuHealth, UnhealthyGpuPolicy};
 
-use super::GpuFaultScope;
+use super::GpuFaultWorkerScope;
 
 /// Derives the work share of single workers from the GPUs' health at one moment.
 #[derive(Debug, Clone)]
-pub struct GpuHealthWorkLimiter {
+pub struct HealthBasedWorkShareRule {
     health: Arc<ServerGpuHealth>,
-    fault_scope: GpuFaultScope,
+    fault_scope: GpuFaultWorkerScope,
 }
 
 /// How much work a worker may get.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WorkerCapacityLimit {
+pub struct WorkerWorkShare {
     /// Percent of its normal work. At 0 its running jobs move to other workers.
     pub percent: u8,
     /// Why it is less than 100; else empty.
     pub reason: String,
 }
 
-impl WorkerCapacityLimit {
+impl WorkerWorkShare {
     /// No restriction.
     pub const UNRESTRICTED: Self = Self {
         percent: 100,
@@ -31,8 +31,8 @@ impl WorkerCapacityLimit {
     };
 }
 
-impl GpuHealthWorkLimiter {
-    pub fn new(health: Arc<ServerGpuHealth>, fault_scope: GpuFaultScope) -> Self {
+impl HealthBasedWorkShareRule {
+    pub fn new(health: Arc<ServerGpuHealth>, fault_scope: GpuFaultWorkerScope) -> Self {
         Self {
             health,
             fault_scope,
@@ -40,20 +40,20 @@ impl GpuHealthWorkLimiter {
     }
 
     /// Returns how much work a worker on these GPUs may get; see `EngineOptions::gpus`.
-    pub fn share_for(&self, gpus: Range<u16>) -> WorkerCapacityLimit {
+    pub fn share_for(&self, gpus: Range<u16>) -> WorkerWorkShare {
         let health = &self.health;
         if health.mode == UnhealthyGpuPolicy::Observe {
-            return WorkerCapacityLimit::UNRESTRICTED;
+            return WorkerWorkShare::UNRESTRICTED;
         }
         if !health.fault.is_empty() {
-            return WorkerCapacityLimit {
+            return WorkerWorkShare {
                 percent: 0,
                 reason: health.fault.clone(),
             };
         }
         let affects_worker = |cuda: Option<u16>| match self.fault_scope {
-            GpuFaultScope::All => true,
-            GpuFaultScope::Own => cuda.is_some_and(|number| gpus.contains(&number)),
+            GpuFaultWorkerScope::All => true,
+            GpuFaultWorkerScope::Own => cuda.is_some_and(|number| gpus.contains(&number)),
         };
         let worst = health
             .gpus
@@ -61,12 +61,12 @@ impl GpuHealthWorkLimiter {
             .filter(|gpu| affects_worker(gpu.cuda))
             .min_by_key(|gpu| gpu.state.work_share_percent());
         match worst {
-            Some(gpu) if gpu.state.work_share_percent() < 100 => WorkerCapacityLimit {
+            Some(gpu) if gpu.state.work_share_percent() < 100 => WorkerWorkShare {
                 percent: gpu.state.work_share_percent(),
                 reason: format!("GPU {} is {}: {}", gpu.index, gpu.state, gpu.reason),
             },
             // If no GPU matches the device, the worker itself reports that it cannot open it.
-            _ => WorkerCapacityLimit::UNRESTRICTED,
+            _ => WorkerWorkShare::UNRESTRICTED,
         }
     }
 }
@@ -110,7 +110,7 @@ mod tests {
 
     fn fit(
         mode: UnhealthyGpuPolicy,
-        guards: GpuFaultScope,
+        guards: GpuFaultWorkerScope,
         fault: &str,
         states: [GpuState; 2],
         worker_gpus: Range<u16>,
@@ -122,8 +122,8 @@ mod tests {
             gpus,
             ..ServerGpuHealth::default()
         };
-        let WorkerCapacityLimit { percent, reason } =
-            GpuHealthWorkLimiter::new(health.into(), guards).share_for(worker_gpus);
+        let WorkerWorkShare { percent, reason } =
+            HealthBasedWorkShareRule::new(health.into(), guards).share_for(worker_gpus);
         (percent, reason)
     }
 
@@ -133,7 +133,7 @@ mod tests {
         let of = |gpus| {
             fit(
                 UnhealthyGpuPolicy::Advise,
-                GpuFaultScope::Own,
+                GpuFaultWorkerScope::Own,
                 "",
                 states,
                 gpus,
@@ -152,7 +152,7 @@ mod tests {
         assert_eq!(
             fit(
                 UnhealthyGpuPolicy::Advise,
-                GpuFaultScope::All,
+                GpuFaultWorkerScope::All,
                 "",
                 states,
                 0..0
@@ -168,7 +168,7 @@ mod tests {
         assert_eq!(
             fit(
                 UnhealthyGpuPolicy::Advise,
-                GpuFaultScope::Own,
+                GpuFaultWorkerScope::Own,
                 "hangs",
                 states,
                 0..0
@@ -178,7 +178,7 @@ mod tests {
         assert_eq!(
             fit(
                 UnhealthyGpuPolicy::Observe,
-                GpuFaultScope::All,
+                GpuFaultWorkerScope::All,
                 "hangs",
                 states,
                 1..2

@@ -14,8 +14,8 @@ use izar_common::wire::faults::JobRequestIdentity;
 use izar_common::wire::handshake::StreamKind;
 use izar_common::wire::{self, Extensible, WireMessage};
 
-use super::LinkShared;
-use super::replay_buffer::{AnswerReplayBuffer, TAKEOVER_GRACE_PERIOD};
+use super::ControllerLinkShared;
+use super::replay_buffer::{AnswerReplayBuffer, JOB_TAKEOVER_GRACE_PERIOD};
 use super::token_counts::JobTokenCounts;
 use crate::worker::{RunningJob, WorkerSupervisor};
 
@@ -31,15 +31,15 @@ const FINAL_EVENT_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 const EVENT_FLUSH_BYTES: usize = 64 << 10;
 
 /// Serves a job's stream until the job ends or the controller cancels it. If the connection is
-/// lost, the job runs on for [`TAKEOVER_GRACE_PERIOD`], because another controller may take over its turn.
+/// lost, the job runs on for [`JOB_TAKEOVER_GRACE_PERIOD`], because another controller may take over its turn.
 pub(super) async fn serve_job(
     stream_kind: StreamKind,
-    shared: Arc<LinkShared>,
+    shared: Arc<ControllerLinkShared>,
     connection: PeerConnection,
     mut tx: StreamSender,
     mut rx: StreamReceiver,
 ) {
-    let LinkShared {
+    let ControllerLinkShared {
         workers,
         replay_buffer,
         token_counts,
@@ -112,7 +112,7 @@ pub(super) async fn serve_job(
                     }
                 }
             };
-            if tokio::time::timeout(TAKEOVER_GRACE_PERIOD, buffer_remaining)
+            if tokio::time::timeout(JOB_TAKEOVER_GRACE_PERIOD, buffer_remaining)
                 .await
                 .is_err()
             {

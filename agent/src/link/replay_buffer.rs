@@ -1,7 +1,7 @@
 //! Buffers the answers of jobs for a while, so that a controller that takes over a turn can replay its answer from the
 //! beginning. Also keeps the sealed requests that came with the jobs, for a controller that does not have the request.
 //!
-//! An answer is kept while its job runs and for [`TAKEOVER_GRACE_PERIOD`] after its end. If a controller dies, its jobs
+//! An answer is kept while its job runs and for [`JOB_TAKEOVER_GRACE_PERIOD`] after its end. If a controller dies, its jobs
 //! also run on for that long. If a controller cancels a job, the answer is dropped but the sealed request is kept,
 //! because the client may come back. Memory is bounded: the oldest answers are evicted first, and their turns must be
 //! computed again. Nothing here must survive a restart.
@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 
 use izar_common::chat::{JobEvent, TokenId, TokenLogprobs, WorkerJob};
 use izar_common::id::{NumericsId, TurnId, WorkerId};
-use izar_common::tune::TuningResponse;
+use izar_common::tune::FineTuningWorkerResponse;
 use tokio::sync::watch;
 
 /// How long a job runs on without its controller, and how long its answer is kept after its end.
-pub const TAKEOVER_GRACE_PERIOD: Duration = Duration::from_secs(30);
+pub const JOB_TAKEOVER_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Memory for all answers. At 4 bytes a token, this holds everything that a server computes in
 /// several minutes.
@@ -129,14 +129,14 @@ impl AnswerReplayBuffer {
     /// may have been erased.
     pub async fn run_expiry(self) {
         loop {
-            tokio::time::sleep(TAKEOVER_GRACE_PERIOD).await;
+            tokio::time::sleep(JOB_TAKEOVER_GRACE_PERIOD).await;
             let state = &mut *self.lock();
             let now = Instant::now();
             let is_expired = |_: &TurnChoiceKey, entry: &mut Arc<ReplayBufferAnswer>| {
                 entry
                     .log()
                     .ended_at
-                    .is_some_and(|ended_at| ended_at + TAKEOVER_GRACE_PERIOD <= now)
+                    .is_some_and(|ended_at| ended_at + JOB_TAKEOVER_GRACE_PERIOD <= now)
             };
             for (_, entry) in state.entries.extract_if(.., is_expired) {
                 state.bytes -= entry.drop_log();
@@ -182,7 +182,7 @@ impl AnswerReplayBuffer {
     }
 
     /// Drops an answer that is no longer wanted; a controller that is reading it sees a failed job. The sealed request
-    /// stays for [`TAKEOVER_GRACE_PERIOD`], because a client with a broken connection looks like one that left for
+    /// stays for [`JOB_TAKEOVER_GRACE_PERIOD`], because a client with a broken connection looks like one that left for
     /// good.
     pub fn discard_answer(&self, entry: &ReplayBufferAnswer, now: Instant) {
         let mut state = self.lock();
@@ -191,7 +191,7 @@ impl AnswerReplayBuffer {
 }
 
 impl ReplayBufferState {
-    /// Drops answers that ended longer than [`TAKEOVER_GRACE_PERIOD`] ago, and the oldest while memory is over its
+    /// Drops answers that ended longer than [`JOB_TAKEOVER_GRACE_PERIOD`] ago, and the oldest while memory is over its
     /// limit.
     fn evict(&mut self, now: Instant) {
         while let Some((key, entry)) = self.eviction_order.front() {
@@ -202,7 +202,7 @@ impl ReplayBufferState {
             let is_expired = entry
                 .log()
                 .ended_at
-                .is_some_and(|ended_at| ended_at + TAKEOVER_GRACE_PERIOD <= now);
+                .is_some_and(|ended_at| ended_at + JOB_TAKEOVER_GRACE_PERIOD <= now);
             if is_current && !is_expired && self.bytes <= MAX_REPLAY_BUFFER_BYTES {
                 return;
             }
@@ -246,7 +246,7 @@ impl ReplayBufferAnswer {
             }
             // A part of a checkpoint is too large to keep.
             JobEvent::Tuned(_) => {
-                log.final_event = Some(JobEvent::Tuned(TuningResponse::Missing));
+                log.final_event = Some(JobEvent::Tuned(FineTuningWorkerResponse::Missing));
                 log.ended_at = Some(now);
             }
             end => {
@@ -430,12 +430,12 @@ mod tests {
             usage: Default::default(),
         };
         replay_buffer.push(&third, &done, now);
-        begin(&replay_buffer, 4, &[], now + TAKEOVER_GRACE_PERIOD / 2);
+        begin(&replay_buffer, 4, &[], now + JOB_TAKEOVER_GRACE_PERIOD / 2);
         assert_eq!(
             replay_buffer.find(TurnId(3), 0).unwrap().event_after(1),
             Some(done)
         );
-        begin(&replay_buffer, 5, &[], now + TAKEOVER_GRACE_PERIOD);
+        begin(&replay_buffer, 5, &[], now + JOB_TAKEOVER_GRACE_PERIOD);
         assert!(
             replay_buffer.find(TurnId(3), 0).is_none()
                 && replay_buffer.find(TurnId(4), 0).is_some()

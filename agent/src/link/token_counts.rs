@@ -13,11 +13,11 @@ use std::time::Instant;
 use izar_common::chat::JobEvent;
 use izar_common::id::TurnId;
 use izar_common::wire::computed_tokens::{
-    ACTIVE_TURN_GRACE_PERIOD, ComputedTokenCounts, MAX_COMPUTED_TOKENS_QUERY_TURNS,
+    MAX_GENERATED_TOKENS_QUERY_TURNS, TURN_ACTIVE_AFTER_LAST_JOB_PERIOD, TurnGeneratedTokenCounts,
 };
 
 /// Ended jobs that are remembered: 4 MiB, or twenty minutes at a hundred jobs a second.
-const MAX_REMEMBERED_JOBS: usize = 1 << 17;
+const MAX_ENDED_JOB_TOKEN_COUNTS: usize = 1 << 17;
 
 /// The token counts of this agent's running and recent jobs; a handle, cheap to clone.
 #[derive(Debug, Clone)]
@@ -75,10 +75,10 @@ impl JobTokenCounts {
     }
 
     /// Returns what is known about some turns.
-    pub fn computed_tokens(&self, turns: &[TurnId], now: Instant) -> ComputedTokenCounts {
+    pub fn computed_tokens(&self, turns: &[TurnId], now: Instant) -> TurnGeneratedTokenCounts {
         let requested: BTreeSet<_> = turns
             .iter()
-            .take(MAX_COMPUTED_TOKENS_QUERY_TURNS)
+            .take(MAX_GENERATED_TOKENS_QUERY_TURNS)
             .copied()
             .collect();
         let state = self.lock();
@@ -94,14 +94,14 @@ impl JobTokenCounts {
         {
             let tokens = max_tokens.entry((job.turn, job.choice)).or_insert(0);
             *tokens = job.tokens.max(*tokens);
-            if now_ms < job.detached_ms + ACTIVE_TURN_GRACE_PERIOD.as_millis() as u64 {
+            if now_ms < job.detached_ms + TURN_ACTIVE_AFTER_LAST_JOB_PERIOD.as_millis() as u64 {
                 active.insert(job.turn);
             }
         }
         let ended = max_tokens
             .into_iter()
             .map(|((turn, choice), tokens)| (turn, choice, tokens));
-        ComputedTokenCounts {
+        TurnGeneratedTokenCounts {
             remembers_ms: now_ms.saturating_sub(state.complete_since_ms),
             active: active.into_iter().collect(),
             ended: ended.collect(),
@@ -132,7 +132,7 @@ impl Drop for JobTokenCounter {
         if let Some(jobs @ 2..) = state.running_jobs.remove(&self.turn) {
             state.running_jobs.insert(self.turn, jobs - 1);
         }
-        if state.ended_jobs.len() == MAX_REMEMBERED_JOBS
+        if state.ended_jobs.len() == MAX_ENDED_JOB_TOKEN_COUNTS
             && let Some(oldest) = state.ended_jobs.pop_front()
         {
             state.complete_since_ms = state.complete_since_ms.max(oldest.detached_ms);
@@ -168,14 +168,15 @@ mod tests {
         second.detach(now);
         assert_eq!(
             token_counts
-                .computed_tokens(&[TURN], now + ACTIVE_TURN_GRACE_PERIOD)
+                .computed_tokens(&[TURN], now + TURN_ACTIVE_AFTER_LAST_JOB_PERIOD)
                 .active,
             [TURN]
         );
         drop(second);
         assert_eq!(token_counts.computed_tokens(&[TURN], now).active, [TURN]);
 
-        let computed = token_counts.computed_tokens(&[TURN], now + ACTIVE_TURN_GRACE_PERIOD);
+        let computed =
+            token_counts.computed_tokens(&[TURN], now + TURN_ACTIVE_AFTER_LAST_JOB_PERIOD);
         assert!(computed.active.is_empty());
         assert_eq!(computed.ended, [(TURN, 0, 7)]);
     }
@@ -183,9 +184,9 @@ mod tests {
     #[test]
     fn a_reply_does_not_vouch_for_the_time_of_forgotten_jobs() {
         let now = Instant::now();
-        let later = now + ACTIVE_TURN_GRACE_PERIOD;
+        let later = now + TURN_ACTIVE_AFTER_LAST_JOB_PERIOD;
         let token_counts = JobTokenCounts::new(now);
-        (0..MAX_REMEMBERED_JOBS)
+        (0..MAX_ENDED_JOB_TOKEN_COUNTS)
             .for_each(|_| token_counts.start_counting(TURN, 0, 0).detach(later));
         assert_eq!(
             token_counts.computed_tokens(&[], later).remembers_ms,
@@ -193,6 +194,9 @@ mod tests {
         );
         token_counts.start_counting(TURN, 0, 0).detach(later);
         assert_eq!(token_counts.computed_tokens(&[], later).remembers_ms, 0);
-        assert_eq!(token_counts.lock().ended_jobs.len(), MAX_REMEMBERED_JOBS);
+        assert_eq!(
+            token_counts.lock().ended_jobs.len(),
+            MAX_ENDED_JOB_TOKEN_COUNTS
+        );
     }
 }

@@ -10,7 +10,7 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 /// How long a response may take. systemd ends the helper after 120 s.
-const HELPER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(130);
+const REPAIR_HELPER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(130);
 
 /// A response includes the output of a failed program.
 const MAX_REPAIR_RESPONSE_BYTES: u64 = 4096;
@@ -44,7 +44,7 @@ pub async fn send_request(socket: &Path, request: &str) -> Result<(), String> {
             .await?;
         Ok::<_, std::io::Error>(String::from_utf8_lossy(&response).trim().to_owned())
     };
-    match timeout(HELPER_RESPONSE_TIMEOUT, round_trip).await {
+    match timeout(REPAIR_HELPER_RESPONSE_TIMEOUT, round_trip).await {
         Ok(Ok(response)) if response == "ok" || response.starts_with("ok ") => Ok(()),
         Ok(Ok(response)) if response.is_empty() => {
             Err(format!("{request}: {} gave no answer", socket.display()))
@@ -53,7 +53,7 @@ pub async fn send_request(socket: &Path, request: &str) -> Result<(), String> {
         Ok(Err(error)) => Err(format!("{request}: {}: {error}", socket.display())),
         Err(_) => Err(format!(
             "{request}: no answer within {} s",
-            HELPER_RESPONSE_TIMEOUT.as_secs()
+            REPAIR_HELPER_RESPONSE_TIMEOUT.as_secs()
         )),
     }
 }

@@ -9,7 +9,7 @@ use izar_common::id::WorkerId;
 use izar_common::wire::Extensible;
 use izar_common::wire::agent::WorkerSpec;
 use izar_common::wire::faults::{
-    CRASH_SUSPICION_WINDOW_MS, RequestRetryFingerprint, SuspectRequest, WorkerCrash,
+    CRASH_SUSPICION_WINDOW_MS, CrashSuspectRequest, RequestRetryFingerprint, WorkerCrash,
     WorkerFaultReport,
 };
 
@@ -41,7 +41,7 @@ pub enum WorkerExitCause {
 
 /// The recent crashes on this agent.
 #[derive(Debug, Default)]
-pub struct CrashHistory {
+pub struct WorkerCrashHistory {
     entries: VecDeque<CrashRecord>,
     last_number: u64,
 }
@@ -58,7 +58,7 @@ struct CrashRecord {
 impl WorkerExitCause {
     /// Whether this exit counts against a request. The less certain a crash is, the closer it must follow the start of
     /// the request. So a streaming answer survives any number of kills.
-    fn implicates(self, suspect: &SuspectRequest) -> bool {
+    fn implicates(self, suspect: &CrashSuspectRequest) -> bool {
         match self {
             Self::Crashed => true,
             Self::Vanished => suspect.outputs <= 1,
@@ -68,13 +68,13 @@ impl WorkerExitCause {
     }
 }
 
-impl CrashHistory {
+impl WorkerCrashHistory {
     /// Records the end of a worker that had the jobs `candidates`, unless none of them can be the cause.
     pub fn record(
         &mut self,
         spec: &WorkerSpec,
         cause: WorkerExitCause,
-        mut candidates: Vec<SuspectRequest>,
+        mut candidates: Vec<CrashSuspectRequest>,
         load_time: Duration,
         now: Instant,
     ) -> Option<WorkerCrash> {
@@ -184,7 +184,7 @@ mod tests {
 
     /// Records a crash of `m.0`, whose requests had these numbers of outputs. Returns how many are suspects.
     fn crash(
-        crashes: &mut CrashHistory,
+        crashes: &mut WorkerCrashHistory,
         cause: WorkerExitCause,
         outputs: std::ops::Range<u32>,
         now: Instant,
@@ -199,7 +199,7 @@ mod tests {
                 key: "k".repeat(60).parse().unwrap(),
                 suspicion: CrashSuspicionLevel::LastChance,
             };
-            SuspectRequest { origin, outputs }
+            CrashSuspectRequest { origin, outputs }
         };
         let spec = &crate::reconcile::tests::specs("m.0")[0];
         let crash = crashes.record(
@@ -220,14 +220,20 @@ mod tests {
             WorkerExitCause::Signalled,
             WorkerExitCause::Terminated,
         ];
-        let suspects =
-            causes.map(|cause| crash(&mut CrashHistory::default(), cause, 0..9, Instant::now()));
+        let suspects = causes.map(|cause| {
+            crash(
+                &mut WorkerCrashHistory::default(),
+                cause,
+                0..9,
+                Instant::now(),
+            )
+        });
         assert_eq!(suspects, [9, 2, 1, 0]);
     }
 
     #[test]
     fn a_crash_is_the_servers_fault_if_the_worker_does_not_start_again() {
-        let mut crashes = CrashHistory::default();
+        let mut crashes = WorkerCrashHistory::default();
         let now = Instant::now();
         let worker = "m.0".parse().unwrap();
         crash(&mut crashes, WorkerExitCause::Crashed, 0..1, now);
@@ -242,7 +248,7 @@ mod tests {
     #[test]
     fn any_number_of_crashes_fits_a_frame_and_expires() {
         for suspects in [1, 300] {
-            let mut crashes = CrashHistory::default();
+            let mut crashes = WorkerCrashHistory::default();
             let now = Instant::now();
             for _ in 0..2 * MAX_TOTAL_CRASH_SUSPECTS as u32 / suspects {
                 crash(&mut crashes, WorkerExitCause::Crashed, 0..suspects, now);

@@ -13,7 +13,7 @@ pub const WORKER_HEALTH_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Counts the failed probes after a failed job.
 #[derive(Debug, Default)]
-pub struct FailedProbeCounter {
+pub struct FailedWorkerProbeCounter {
     failed_probes: usize,
 }
 
@@ -38,7 +38,7 @@ pub enum WorkerDiagnosisAction {
     MarkBroken,
 }
 
-impl FailedProbeCounter {
+impl FailedWorkerProbeCounter {
     pub fn next_action(&mut self, outcome: WorkerProbeOutcome) -> WorkerDiagnosisAction {
         if outcome == WorkerProbeOutcome::Answered
             || (outcome == WorkerProbeOutcome::TimedOut && self.failed_probes < 2)
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     fn steps<const N: usize>(probes: [WorkerProbeOutcome; N]) -> [WorkerDiagnosisAction; N] {
-        let mut diagnosis = FailedProbeCounter::default();
+        let mut diagnosis = FailedWorkerProbeCounter::default();
         probes.map(|outcome| diagnosis.next_action(outcome))
     }
 

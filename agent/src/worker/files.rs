@@ -13,7 +13,7 @@ use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, TryStreamExt};
 use izar_common::blob::{self, BlobFetchError, BlobStore, DamagedOrMissingBlob};
 use izar_common::id::Hash;
-use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
+use izar_common::manifest::{ManifestFileEntry, ModelFormat, ModelManifest};
 use izar_common::quic::PeerConnection;
 use izar_common::seal::DataKey;
 use izar_common::wire::agent::{ModelKeyRequest, ModelKeyResponse};
@@ -23,12 +23,12 @@ use izar_spread::{AgentSwarm, ModelFileFetcher, is_sent_in_pieces};
 use tokio::sync::Semaphore;
 
 /// How many files an agent fetches at once without splitting them into pieces. They share a connection with answers.
-const MAX_CONCURRENT_WHOLE_FETCHES: usize = 1;
+const MAX_CONCURRENT_WHOLE_FILE_FETCHES: usize = 1;
 /// How many files of a model are requested at once. Controllers hash the later ones while the first
 /// ones arrive.
 const MAX_CONCURRENT_MODEL_FILE_FETCHES: usize = 6;
 /// How many files of a model are hashed at once, each on a thread: enough for a fast disk.
-const MAX_CONCURRENT_FILE_CHECKS: usize = 8;
+const MAX_CONCURRENT_MODEL_FILE_HASHES: usize = 8;
 /// A model up to this size is hashed at every load, which takes about a second. Of a larger one, only
 /// the files are hashed that this agent has not checked yet, or that have changed since.
 const MAX_ALWAYS_HASHED_MODEL_BYTES: u64 = 1 << 30;
@@ -50,7 +50,7 @@ impl Default for ModelFileSources {
     fn default() -> Self {
         Self {
             connections: Arc::default(),
-            whole_fetch_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_WHOLE_FETCHES)),
+            whole_fetch_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_WHOLE_FILE_FETCHES)),
             swarm: None,
         }
     }
@@ -96,7 +96,7 @@ pub enum Error {
 }
 
 /// Checks the free disk space, so that a fetch fails before the first byte, rather than hours later at the last file.
-async fn check_free_space(files: &[&ManifestFile], store: &BlobStore) -> Result<(), Error> {
+async fn check_free_space(files: &[&ManifestFileEntry], store: &BlobStore) -> Result<(), Error> {
     let sizes: BTreeMap<Hash, u64> = files.iter().map(|file| (file.hash, file.bytes)).collect();
     let store = store.clone();
     let check = move || {
@@ -209,7 +209,7 @@ impl ModelFileSources {
 
     async fn fetch_all(
         &self,
-        files: &[&ManifestFile],
+        files: &[&ManifestFileEntry],
         store: &BlobStore,
         report: &(dyn Fn(String) + Sync),
     ) -> Result<(), Error> {
@@ -245,7 +245,7 @@ impl ModelFileSources {
     async fn fetch_one(
         &self,
         fetcher: Option<&ModelFileFetcher>,
-        file: &ManifestFile,
+        file: &ManifestFileEntry,
         store: &BlobStore,
         progress: &(dyn Fn(u64) + Sync),
     ) -> Result<(), Error> {
@@ -300,7 +300,7 @@ struct FetchProgress<'a> {
 }
 
 impl<'a> FetchProgress<'a> {
-    fn new(files: &[&ManifestFile], report: &'a (dyn Fn(String) + Sync)) -> Self {
+    fn new(files: &[&ManifestFileEntry], report: &'a (dyn Fn(String) + Sync)) -> Self {
         Self {
             bytes_per_file: files.iter().map(|_| AtomicU64::new(0)).collect(),
             total_bytes: files.iter().map(|file| file.bytes).sum(),
@@ -334,7 +334,7 @@ async fn verify_files(manifest: &ModelManifest, store: &BlobStore) -> Result<(),
     } else {
         Duration::MAX
     };
-    let thread_permits = &Semaphore::new(MAX_CONCURRENT_FILE_CHECKS);
+    let thread_permits = &Semaphore::new(MAX_CONCURRENT_MODEL_FILE_HASHES);
     let hashes: Vec<Hash> = manifest.all_files().map(|file| file.hash).collect();
     let checks = hashes.into_iter().map(|hash| async move {
         let _permit = thread_permits.acquire().await;

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use izar_common::chat::{JobEvent, WorkerJob};
 use izar_common::wire::Extensible;
 use izar_common::wire::faults::{
-    CrashSuspicionLevel, JobRequestIdentity, SuspectRequest, WorkerCrash, WorkerLoss,
+    CrashSuspectRequest, CrashSuspicionLevel, JobRequestIdentity, WorkerCrash, WorkerLostNotice,
 };
 use izar_common::wire::worker::AgentToWorker;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -102,7 +102,7 @@ impl WorkerJobTable {
         self: &Arc<Self>,
         job: WorkerJob,
         origin: JobRequestIdentity,
-    ) -> Result<RunningJob, WorkerLoss> {
+    ) -> Result<RunningJob, WorkerLostNotice> {
         let permits = match origin.suspicion {
             CrashSuspicionLevel::None => 0,
             CrashSuspicionLevel::Bystander => 1,
@@ -117,10 +117,12 @@ impl WorkerJobTable {
                 .await
                 .ok();
         }
-        let mut running = self.admit(job, Some(origin)).map_err(|reason| WorkerLoss {
-            reason,
-            crash: self.lock().crash.clone().map(Extensible),
-        })?;
+        let mut running = self
+            .admit(job, Some(origin))
+            .map_err(|reason| WorkerLostNotice {
+                reason,
+                crash: self.lock().crash.clone().map(Extensible),
+            })?;
         running.isolation_permit = isolation_permit;
         Ok(running)
     }
@@ -272,7 +274,7 @@ impl WorkerJobTable {
     pub fn fail_all(
         &self,
         reason: &str,
-        blame: impl FnOnce(Vec<SuspectRequest>) -> Option<WorkerCrash>,
+        blame: impl FnOnce(Vec<CrashSuspectRequest>) -> Option<WorkerCrash>,
     ) {
         let state = &mut *self.lock();
         let mut ended = std::mem::take(&mut state.cancelled_suspects);
@@ -294,7 +296,7 @@ impl WorkerJobTable {
             inbox.push(match inbox.origin {
                 Some(_) => {
                     let crash = state.crash.clone().map(Extensible);
-                    JobEvent::Lost(Box::new(Extensible(WorkerLoss { reason, crash })))
+                    JobEvent::Lost(Box::new(Extensible(WorkerLostNotice { reason, crash })))
                 }
                 None => JobEvent::Failed {
                     reason,

@@ -25,7 +25,7 @@ use izar_common::tasks::spawn_blocking;
 use izar_common::watchdog::WatchdogHandle;
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::worker::{
-    AGENT_ACCEPTS_WARNINGS_ENV, AgentToWorker, STARTUP_REPORTS_ENV, WorkerToAgent,
+    AGENT_ACCEPTS_STARTUP_REPORTS_ENV, AGENT_ACCEPTS_WARNINGS_ENV, AgentToWorker, WorkerToAgent,
 };
 use izar_common::wire::{Extensible, FrameReader, FrameWriter, pixels};
 use izar_external::exit_cause::EngineExitCause;
@@ -46,10 +46,10 @@ use super::hang_detector::HangDetector;
 use super::jobs::WorkerJobTable;
 use super::tail::WorkerLogTail;
 
-/// How long a model may take to load, plus a second for each `MIN_LOAD_BYTES_PER_SECOND` bytes. One core converts about
+/// How long a model may take to load, plus a second for each `MIN_MODEL_LOAD_BYTES_PER_SECOND` bytes. One core converts about
 /// 15 MB of FP4 weights to int4 in a second.
-const BASE_MODEL_LOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-const MIN_LOAD_BYTES_PER_SECOND: u64 = 10_000_000;
+const MIN_WORKER_MODEL_LOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const MIN_MODEL_LOAD_BYTES_PER_SECOND: u64 = 10_000_000;
 
 /// How long a worker may take to exit after its socket is closed, before it is killed.
 const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -118,7 +118,7 @@ impl WorkerProcess {
         // calls 0.
         command.env("CUDA_DEVICE_ORDER", "PCI_BUS_ID");
         command
-            .env(STARTUP_REPORTS_ENV, "1")
+            .env(AGENT_ACCEPTS_STARTUP_REPORTS_ENV, "1")
             .env(AGENT_ACCEPTS_WARNINGS_ENV, "1");
         command.env(STARTUP_STAGE_TIMEOUT_ENV, gpu_timeout.as_secs().to_string());
         command.envs(environment);
@@ -206,8 +206,8 @@ impl WorkerProcess {
             return Err(format!("the worker died before it could load: {error}"));
         }
         let bytes: u64 = manifest.files.iter().map(|file| file.bytes).sum();
-        let load_timeout =
-            BASE_MODEL_LOAD_TIMEOUT + Duration::from_secs(bytes / MIN_LOAD_BYTES_PER_SECOND);
+        let load_timeout = MIN_WORKER_MODEL_LOAD_TIMEOUT
+            + Duration::from_secs(bytes / MIN_MODEL_LOAD_BYTES_PER_SECOND);
         let pid = self.pid();
         let load_timeout = load_timeout.max(self.gpu_timeout);
         tokio::select! {
@@ -453,7 +453,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use izar_common::id::Hash;
-    use izar_common::manifest::ManifestFile;
+    use izar_common::manifest::ManifestFileEntry;
     use nix::sys::signal::{Signal, kill};
     use nix::unistd::Pid;
 
@@ -470,7 +470,7 @@ mod tests {
             &exe,
             &WorkerId::new("w.0").unwrap(),
             None,
-            BASE_MODEL_LOAD_TIMEOUT,
+            MIN_WORKER_MODEL_LOAD_TIMEOUT,
             Vec::new(),
             &WorkerLogTail::default(),
             None,
@@ -478,7 +478,7 @@ mod tests {
         .unwrap();
         let pid = process.pid().unwrap();
         kill(Pid::from_raw(pid as i32), Signal::SIGSTOP).unwrap();
-        let text = ManifestFile {
+        let text = ManifestFileEntry {
             name: "text.json".into(),
             hash: Hash([0; 32]),
             bytes: 0,

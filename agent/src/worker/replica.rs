@@ -22,14 +22,14 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::WorkerLaunchOptions;
-use super::crashes::{CrashHistory, WorkerExitCause};
+use super::crashes::{WorkerCrashHistory, WorkerExitCause};
 use super::files::{self, ModelFilePaths, ModelFileSources, until_damaged};
 use super::graphs::CudaGraphMode;
 use super::jobs::WorkerJobTable;
 use super::process::{WorkerProcess, WorkerStartupReport};
 use super::tail::WorkerLogTail;
 use crate::backoff::ExponentialBackoff;
-use crate::gpu::WorkerCapacityLimit;
+use crate::gpu::WorkerWorkShare;
 use crate::threads;
 
 /// The backoff before a restart: short after a single crash, long for a worker that keeps crashing.
@@ -60,7 +60,7 @@ pub struct Replica {
     pub log_tail: WorkerLogTail,
     state: Mutex<ReplicaState>,
     /// The crashes of the whole agent, because they outlast their workers.
-    crashes: Arc<Mutex<CrashHistory>>,
+    crashes: Arc<Mutex<WorkerCrashHistory>>,
     /// Notified whenever a new report would differ.
     changed: watch::Sender<()>,
 }
@@ -76,7 +76,7 @@ struct ReplicaStatus {
     /// Why its last process ended.
     last_failure: Option<String>,
     /// How much work the health of its GPU allows.
-    work_share: WorkerCapacityLimit,
+    work_share: WorkerWorkShare,
 }
 
 struct ReplicaState {
@@ -120,8 +120,8 @@ impl Replica {
         spec: WorkerSpec,
         threads: WorkerThreadAllotment,
         cpus: Vec<u32>,
-        work_share: WorkerCapacityLimit,
-        crashes: Arc<Mutex<CrashHistory>>,
+        work_share: WorkerWorkShare,
+        crashes: Arc<Mutex<WorkerCrashHistory>>,
         changed: watch::Sender<()>,
     ) -> Self {
         let status = ReplicaStatus {
@@ -237,7 +237,7 @@ impl Replica {
 
     /// Sets how much work the worker may get. At a share of 0 its jobs fail at once, so that they
     /// continue on another worker.
-    pub fn set_work_share(&self, work_share: WorkerCapacityLimit) {
+    pub fn set_work_share(&self, work_share: WorkerWorkShare) {
         let mut state = self.lock();
         if state.status.work_share == work_share {
             return;

@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::Path;
 
 use izar_common::wire::logs::{
-    AgentSupportBundle, MAX_BUNDLE_WORKERS, MAX_GPU_KERNEL_REPORT_BYTES, WorkerLogLines,
+    AgentSupportBundle, MAX_GPU_KERNEL_REPORT_BYTES, MAX_SUPPORT_BUNDLE_WORKERS, WorkerLogLines,
 };
 
 use super::WorkerSupervisor;
@@ -33,7 +33,7 @@ impl WorkerSupervisor {
         let mut tails = removed.chain(running);
         let workers = tails
             .by_ref()
-            .take(MAX_BUNDLE_WORKERS)
+            .take(MAX_SUPPORT_BUNDLE_WORKERS)
             .map(|(worker, tail)| WorkerLogLines {
                 worker: worker.clone(),
                 lines: if with_engine_output {

@@ -13,19 +13,19 @@ use izar_common::clock::wall_ms;
 use izar_common::engine_quotes::{self, ENGINE_LOG_LINE_MARKER};
 use izar_common::logging;
 use izar_common::tasks;
-use izar_common::wire::logs::{MAX_LOG_LINE_BYTES, MAX_WORKER_LOG_LINES};
+use izar_common::wire::logs::{MAX_WORKER_LOG_LINE_BYTES, MAX_WORKER_LOG_LINES};
 
 /// A longer line is read in pieces.
-const MAX_LINE_READ_BYTES: u64 = 64 << 10;
+const MAX_WORKER_LOG_LINE_READ_BYTES: u64 = 64 << 10;
 /// How many lines, and how much of each, fit into a report beside a reason.
 const FAILURE_EXCERPT_LINES: usize = 3;
 const FAILURE_EXCERPT_LINE_BYTES: usize = 130;
 
 #[derive(Clone, Default)]
-pub struct WorkerLogTail(Arc<Mutex<VecDeque<(LogLineOrigin, String)>>>);
+pub struct WorkerLogTail(Arc<Mutex<VecDeque<(WorkerLogLineOrigin, String)>>>);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum LogLineOrigin {
+enum WorkerLogLineOrigin {
     Agent,
     Worker,
     /// An external engine that may have had a request.
@@ -52,7 +52,7 @@ impl WorkerLogTail {
     /// Adds a line of the agent's own about the worker.
     pub fn add_note(&self, text: &str) {
         self.push(
-            LogLineOrigin::Agent,
+            WorkerLogLineOrigin::Agent,
             &format!("{} agent: {text}", logging::format_timestamp(wall_ms())),
         );
     }
@@ -67,11 +67,11 @@ impl WorkerLogTail {
         for run in self.lock().make_contiguous().chunk_by(|a, b| a.0 == b.0) {
             let texts = run.iter().map(|(_, line)| line.clone());
             match run[0].0 {
-                LogLineOrigin::Worker => lines.extend(texts),
-                LogLineOrigin::Agent => {
+                WorkerLogLineOrigin::Worker => lines.extend(texts),
+                WorkerLogLineOrigin::Agent => {
                     lines.extend(texts.map(|line| engine_quotes::strip(&line).unwrap_or(line)))
                 }
-                LogLineOrigin::ExposedEngine => {
+                WorkerLogLineOrigin::ExposedEngine => {
                     lines.push(format!("(engine output left out, lines: {})", run.len()))
                 }
             }
@@ -85,7 +85,7 @@ impl WorkerLogTail {
         let written = lines
             .iter()
             .rev()
-            .take_while(|(origin, _)| *origin != LogLineOrigin::Agent)
+            .take_while(|(origin, _)| *origin != WorkerLogLineOrigin::Agent)
             .map(|(_, line)| line);
         let last: Vec<_> = written
             .filter(|line| !line.is_empty())
@@ -112,17 +112,17 @@ impl WorkerLogTail {
         let mut bytes = Vec::new();
         while let Ok(1..) = input
             .by_ref()
-            .take(MAX_LINE_READ_BYTES)
+            .take(MAX_WORKER_LOG_LINE_READ_BYTES)
             .read_until(b'\n', &mut bytes)
         {
             let line = String::from_utf8_lossy(&bytes);
             let (origin, prefix) = if engine_saw_requests.load(SeqCst) {
                 (
-                    LogLineOrigin::ExposedEngine,
+                    WorkerLogLineOrigin::ExposedEngine,
                     format!("engine{ENGINE_LOG_LINE_MARKER}"),
                 )
             } else {
-                (LogLineOrigin::Worker, String::new())
+                (WorkerLogLineOrigin::Worker, String::new())
             };
             // The worker has sent its records to the journal itself, with their fields.
             if !(is_under_journald && logging::is_record(&line)) {
@@ -133,18 +133,18 @@ impl WorkerLogTail {
         }
     }
 
-    fn push(&self, origin: LogLineOrigin, line: &str) {
+    fn push(&self, origin: WorkerLogLineOrigin, line: &str) {
         let mut lines = self.lock();
         if lines.len() == MAX_WORKER_LOG_LINES {
             lines.pop_front();
         }
         lines.push_back((
             origin,
-            line[..line.floor_char_boundary(MAX_LOG_LINE_BYTES)].to_owned(),
+            line[..line.floor_char_boundary(MAX_WORKER_LOG_LINE_BYTES)].to_owned(),
         ));
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<(LogLineOrigin, String)>> {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<(WorkerLogLineOrigin, String)>> {
         self.0.lock().expect("no panic while the lines are held")
     }
 }
@@ -167,7 +167,10 @@ mod tests {
         assert_eq!(output, input);
         assert_eq!(
             log_tail.lines()[MAX_WORKER_LOG_LINES - 2..],
-            ["显".repeat(MAX_LOG_LINE_BYTES / 3), "\u{fffd}end".into()]
+            [
+                "显".repeat(MAX_WORKER_LOG_LINE_BYTES / 3),
+                "\u{fffd}end".into()
+            ]
         );
     }
 

@@ -52,7 +52,7 @@ fn kernels() -> impl Iterator<Item = Isa> {
 fn options(isa: Isa, weight_format: PackedWeightFormat) -> ModelOptions {
     ModelOptions {
         weight_format,
-        kernel_choice: izar_kernels::KernelChoice::Kernels(isa),
+        kernel_choice: izar_kernels::BackendPreference::Kernels(isa),
         kv_cache_bytes: 16 << 20,
         ..ModelOptions::default()
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use izar_common::health::{AssignmentGeneration, WorkerState};
 use izar_common::id::{ClusterId, Hash, NodeIdentity, NodeRole};
-use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
+use izar_common::manifest::{ManifestFileEntry, ModelFormat, ModelManifest};
 use izar_common::quic::{PeerConnection, QuicEndpoint, StreamReceiver, StreamSender};
 use izar_common::tls::{Files, NodeTls, pki};
 use izar_common::wire::agent::{
@@ -136,7 +136,7 @@ fn echo() -> AgentAssignment {
             next_token_us: 100,
         },
         files: Vec::new(),
-        text: ManifestFile {
+        text: ManifestFileEntry {
             name: "text.json".into(),
             hash: Hash([9; 32]),
             bytes: 0,

@@ -13,7 +13,7 @@ use izar_common::chat::{
     EmbeddingInputs, JobEvent, JobTask, PriorityClass, SamplingOptions, TokenId, WorkerJob,
 };
 use izar_common::id::{DeploymentId, Hash, TurnId};
-use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
+use izar_common::manifest::{ManifestFileEntry, ModelFormat, ModelManifest};
 use izar_common::wire::agent::{EngineOptions, WeightQuantization};
 use izar_engine::EngineLifecycle;
 use izar_engine::{registry, split};
@@ -61,7 +61,7 @@ fn bundle() -> TokenizerBundle {
 
 fn load(
     embedding: EmbeddingConfig,
-    kernel_choice: izar_kernels::KernelChoice,
+    kernel_choice: izar_kernels::BackendPreference,
     weight_format: PackedWeightFormat,
 ) -> TextEncoder {
     let source = WeightSource::open(&folder()).unwrap();
@@ -74,11 +74,11 @@ fn load(
     TextEncoder::load(shape, embedding, &source, &options).unwrap()
 }
 
-fn paths() -> Vec<izar_kernels::KernelChoice> {
+fn paths() -> Vec<izar_kernels::BackendPreference> {
     let available = Isa::ALL.into_iter().filter(|isa| isa.is_available());
-    let kernels = available.map(izar_kernels::KernelChoice::Kernels);
+    let kernels = available.map(izar_kernels::BackendPreference::Kernels);
     kernels
-        .chain([izar_kernels::KernelChoice::Reference])
+        .chain([izar_kernels::BackendPreference::Reference])
         .collect()
 }
 
@@ -164,12 +164,12 @@ fn a_vector_has_the_same_bits_alone_and_in_any_batch_and_with_every_instruction_
     ] {
         let portable = load(
             made,
-            izar_kernels::KernelChoice::Kernels(Isa::Portable),
+            izar_kernels::BackendPreference::Kernels(Isa::Portable),
             format,
         )
         .embed(&inputs);
         for isa in Isa::ALL.into_iter().filter(|isa| isa.is_available()) {
-            let mut encoder = load(made, izar_kernels::KernelChoice::Kernels(isa), format);
+            let mut encoder = load(made, izar_kernels::BackendPreference::Kernels(isa), format);
             let alone: Vec<Vec<f32>> = inputs.iter().flat_map(|i| encoder.embed(&[i])).collect();
             assert_eq!(bits(&alone), bits(&portable), "{isa:?} {format:?}");
             let mut reversed: Vec<&[TokenId]> = inputs.iter().rev().copied().collect();
@@ -244,7 +244,7 @@ fn a_cross_encoder_cuts_and_scores_pairs_like_transformers() {
 }
 
 fn manifest(folder: &Path) -> (ModelManifest, Vec<PathBuf>) {
-    let file = |name: &str| ManifestFile {
+    let file = |name: &str| ManifestFileEntry {
         name: name.into(),
         hash: Hash([0; 32]),
         bytes: 0,

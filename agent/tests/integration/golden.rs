@@ -83,7 +83,7 @@ fn checkpoints_in(root: &Path) -> Vec<(PathBuf, Golden)> {
 }
 
 /// Options with everything in f32, for one path.
-fn exact(kernel_choice: izar_kernels::KernelChoice) -> ModelOptions {
+fn exact(kernel_choice: izar_kernels::BackendPreference) -> ModelOptions {
     ModelOptions {
         weight_format: PackedWeightFormat::F32,
         kv_cache_format: KvCacheFormat::F32,
@@ -93,13 +93,13 @@ fn exact(kernel_choice: izar_kernels::KernelChoice) -> ModelOptions {
     }
 }
 
-fn paths() -> Vec<izar_kernels::KernelChoice> {
+fn paths() -> Vec<izar_kernels::BackendPreference> {
     let kernels = Isa::ALL
         .into_iter()
         .filter(|isa| isa.is_available())
-        .map(izar_kernels::KernelChoice::Kernels);
+        .map(izar_kernels::BackendPreference::Kernels);
     kernels
-        .chain([izar_kernels::KernelChoice::Reference])
+        .chain([izar_kernels::BackendPreference::Reference])
         .collect()
 }
 
@@ -252,7 +252,7 @@ fn scored_answers(
     jobs: Vec<WorkerJob>,
 ) -> Vec<(Vec<TokenId>, Vec<TokenLogprobs>)> {
     answers_with(
-        exact(izar_kernels::KernelChoice::Kernels(Isa::best())),
+        exact(izar_kernels::BackendPreference::Kernels(Isa::best())),
         folder,
         limits,
         jobs,
@@ -474,7 +474,7 @@ fn a_split_model_has_the_logits_of_a_whole_one_and_the_same_bits_in_every_member
         let logits = |tp_group| {
             let options = ModelOptions {
                 tp_group,
-                ..exact(izar_kernels::KernelChoice::Kernels(Isa::best()))
+                ..exact(izar_kernels::BackendPreference::Kernels(Isa::best()))
             };
             step(load(&folder, &options).model.as_mut(), &[(0, 0, prompt)])
                 .concat()

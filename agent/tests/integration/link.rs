@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use izar_agent::gpu::GpuMonitor;
-use izar_agent::link::{ControllerLink, MachineFacts, MachineMonitors};
+use izar_agent::link::{ControllerLink, MachineFacts, MachineStateReceivers};
 use izar_agent::worker::files::ModelFileSources;
 use izar_agent::worker::{WorkerLaunchOptions, WorkerSupervisor};
 use izar_common::blob::{self, BlobStore};
 use izar_common::chat::JobEvent;
 use izar_common::health::{AgentReport, AssignmentGeneration, WorkerState};
 use izar_common::id::{ClusterId, Hash, NodeIdentity, NodeRole};
-use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
+use izar_common::manifest::{ManifestFileEntry, ModelFormat, ModelManifest};
 use izar_common::quic::{self, PeerConnection, QuicEndpoint, StreamReceiver, StreamSender};
 use izar_common::tls::{DaemonCertificates, Files, NodeTls, pki};
 use izar_common::wire::agent::{
@@ -66,7 +66,7 @@ impl Agent {
     fn start(dir: &Path, controllers: &[SocketAddr]) -> Self {
         let tls = node_tls(dir, NodeRole::Agent, "a1");
         let endpoint = Arc::new(bind(&tls));
-        let monitors = MachineMonitors {
+        let monitors = MachineStateReceivers {
             certificates: Arc::new(DaemonCertificates::new(tls, None)),
             disk_space: Arc::default(),
             model_disk: Default::default(),
@@ -197,7 +197,7 @@ impl Session {
 }
 
 fn echo(next_token_us: u64) -> ModelManifest {
-    let text = ManifestFile {
+    let text = ManifestFileEntry {
         name: "text.json".into(),
         hash: Hash([9; 32]),
         bytes: 0,
@@ -351,7 +351,7 @@ async fn a_model_is_fetched_from_the_controller_that_has_it() {
         });
     }
     let mut model = echo(100);
-    model.files = vec![ManifestFile {
+    model.files = vec![ManifestFileEntry {
         name: "weights".into(),
         hash,
         bytes: bytes.len() as u64,

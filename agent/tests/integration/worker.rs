@@ -11,7 +11,7 @@ use izar_common::chat::{
 };
 use izar_common::health::{AssignmentGeneration, WorkerReport, WorkerState};
 use izar_common::id::{Hash, TurnId, WorkerId};
-use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
+use izar_common::manifest::{ManifestFileEntry, ModelFormat, ModelManifest};
 use izar_common::wire::agent::{AgentAssignment, EngineOptions, WorkerSpec};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -36,8 +36,8 @@ fn options() -> WorkerLaunchOptions {
     }
 }
 
-fn manifest(kind: ModelFormat, files: Vec<ManifestFile>) -> ModelManifest {
-    let text = ManifestFile {
+fn manifest(kind: ModelFormat, files: Vec<ManifestFileEntry>) -> ModelManifest {
+    let text = ManifestFileEntry {
         name: "text.json".into(),
         hash: Hash([9; 32]),
         bytes: 0,
@@ -315,7 +315,7 @@ async fn a_worker_that_cannot_get_or_load_its_model_reports_the_reason() {
     let hash = agent.store.add_bytes(b"this is no model").unwrap();
     let mut here = manifest(
         ModelFormat::Gguf,
-        vec![ManifestFile {
+        vec![ManifestFileEntry {
             name: "m.gguf".into(),
             hash,
             bytes: 16,
@@ -324,7 +324,7 @@ async fn a_worker_that_cannot_get_or_load_its_model_reports_the_reason() {
     here.text.hash = agent.store.add_bytes(b"{}").unwrap();
     let away = manifest(
         ModelFormat::Gguf,
-        vec![ManifestFile {
+        vec![ManifestFileEntry {
             name: "m.gguf".into(),
             hash: Hash([1; 32]),
             bytes: 16,

@@ -32,10 +32,10 @@ const CONTROLLER_START_TIMEOUT: Duration = Duration::from_secs(60);
 const REPLICAS_READY_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// How long a worker counts as loading after it was last seen loading. A busy controller may miss a poll.
-const LOADING_GRACE_PERIOD: Duration = Duration::from_secs(60);
+const WORKER_LOADING_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The time between two polls.
-const FAST_POLL_INTERVAL: Duration = Duration::from_millis(30);
+const FAST_STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(30);
 
 /// The time between two polls once a start is slow, because the starting daemons need the processor.
 const SLOW_STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -215,7 +215,7 @@ async fn wait_for_nodes(controller: &ControllerAddresses, agents: usize) -> anyh
                 CONTROLLER_START_TIMEOUT.as_secs()
             )));
         }
-        tokio::time::sleep(FAST_POLL_INTERVAL).await;
+        tokio::time::sleep(FAST_STARTUP_POLL_INTERVAL).await;
     }
 }
 
@@ -305,7 +305,7 @@ pub async fn wait_for_replicas(
         tokio::time::sleep(if is_slow {
             SLOW_STARTUP_POLL_INTERVAL
         } else {
-            FAST_POLL_INTERVAL
+            FAST_STARTUP_POLL_INTERVAL
         })
         .await;
     }
@@ -320,7 +320,7 @@ fn next_timeout(timeout: Duration, waited: Duration, states: &[ReplicaState]) ->
     if states.contains(&ReplicaState::Backoff) {
         REPLICAS_READY_TIMEOUT
     } else if states.contains(&ReplicaState::Loading) {
-        timeout.max(waited + LOADING_GRACE_PERIOD)
+        timeout.max(waited + WORKER_LOADING_GRACE_PERIOD)
     } else {
         timeout
     }
@@ -376,7 +376,7 @@ async fn wait_for_readiness(
                 CONTROLLER_START_TIMEOUT.as_secs()
             )));
         }
-        tokio::time::sleep(FAST_POLL_INTERVAL).await;
+        tokio::time::sleep(FAST_STARTUP_POLL_INTERVAL).await;
     }
 }
 

@@ -11,7 +11,7 @@ use izar_client::admin::{AdminClient, MODEL_IMPORT_TIMEOUT};
 use serde_json::json;
 
 use super::bring_up::wait_for_replicas;
-use super::hub_model::CachedHubModel;
+use super::hub_model::HubModelSpec;
 use super::layout::DevClusterLayout;
 
 /// A model beside the first one.
@@ -65,7 +65,7 @@ pub async fn serve(layout: &DevClusterLayout, models: &[ExtraModelDownload], jso
 
 async fn deploy(layout: &DevClusterLayout, extra: &ExtraModelDownload) -> anyhow::Result<()> {
     let name = extra.name;
-    let hub_model = CachedHubModel::pinned(extra.repository, extra.weights_sha256);
+    let hub_model = HubModelSpec::pinned(extra.repository, extra.weights_sha256);
     hub_model
         .fetch(false, |_| ())
         .await

@@ -13,13 +13,13 @@ use crate::discovery::cache_folder;
 
 /// A model on Hugging Face.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CachedHubModel {
+pub struct HubModelSpec {
     pub reference: HubModelRef,
     /// The SHA-256 of its weights, if Izar chose the model. No mirror can then substitute others.
     pub weights_sha256: Option<&'static str>,
 }
 
-impl CachedHubModel {
+impl HubModelSpec {
     /// A model that Izar chooses itself, pinned to the SHA-256 of its weights.
     pub fn pinned(repository: &'static str, weights: &'static str) -> Self {
         Self {

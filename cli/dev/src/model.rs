@@ -8,7 +8,7 @@ use izar_hub::{HubModelRef, resolve_local_path};
 use izar_text::Defaults;
 use serde_json::{Value, json};
 
-use super::hub_model::CachedHubModel;
+use super::hub_model::HubModelSpec;
 use izar_terminal::progress;
 
 /// The default model: 135 million parameters in bf16, Apache-2.0.
@@ -20,25 +20,16 @@ const SMOLLM2_WEIGHTS_SHA256: &str =
 /// A model to serve.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DevModelSource {
-    Hub {
-        source: CachedHubModel,
-        name: String,
-    },
-    Echo {
-        first_us: u64,
-        next_us: u64,
-    },
-    Path {
-        path: PathBuf,
-        name: String,
-    },
+    Hub { source: HubModelSpec, name: String },
+    Echo { first_us: u64, next_us: u64 },
+    Path { path: PathBuf, name: String },
 }
 
 impl DevModelSource {
     /// The default model.
     pub fn smollm2() -> Self {
         Self::Hub {
-            source: CachedHubModel::pinned(SMOLLM2_REPOSITORY, SMOLLM2_WEIGHTS_SHA256),
+            source: HubModelSpec::pinned(SMOLLM2_REPOSITORY, SMOLLM2_WEIGHTS_SHA256),
             name: SMOLLM2_NAME.to_owned(),
         }
     }
@@ -57,7 +48,7 @@ impl DevModelSource {
                 let reference = HubModelRef::parse_unless_file(text).with_context(|| format!("--model {text}: use {SMOLLM2_NAME}, echo, OWNER/NAME, or the path of an existing model"))?;
                 Ok(Self::Hub {
                     name: deployment_name(reference.name()),
-                    source: CachedHubModel {
+                    source: HubModelSpec {
                         reference,
                         weights_sha256: None,
                     },

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::ensure;
 use izar_common::tls::MinTlsVersion;
-use izar_s3::S3Access;
+use izar_s3::S3ConnectionSettings;
 use serde_json::json;
 
 use crate::ready_file::write_private;
@@ -12,7 +12,7 @@ use crate::ready_file::write_private;
 /// Writes the secret into `dir`, and returns the `[objects]` table. Each site gets a prefix of its own.
 pub fn settings_toml(url: &str, site: &str, dir: &Path) -> anyhow::Result<String> {
     izar_config::objects::split_bucket_url(url)?;
-    let access = S3Access::from_environment()?;
+    let access = S3ConnectionSettings::from_environment()?;
     ensure!(
         access.token.is_none(),
         "AWS_SESSION_TOKEN is set, but controllers need a permanent access key"

@@ -9,7 +9,7 @@ use futures_util::TryStreamExt;
 use http_body_util::BodyExt;
 use izar_admin_types::audit::proof::AuditProofBundle;
 use izar_cluster::audit::export::{self, AuditExportManifestEntry};
-use izar_cluster::audit::verify::{self, ExportVerificationReport, TrailVerificationReport};
+use izar_cluster::audit::verify::{self, AuditExportVerificationReport, TrailVerificationReport};
 use izar_common::id::Hash;
 use serde_json::json;
 use tokio_util::io::{StreamReader, SyncIoBridge};
@@ -17,7 +17,7 @@ use tokio_util::io::{StreamReader, SyncIoBridge};
 use super::AuditPeriodArgs;
 use crate::{GlobalArgs, show};
 
-const DOWNLOAD_BUFFER_BYTES: usize = 1 << 20;
+const AUDIT_EXPORT_BUFFER_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Args)]
 pub struct AuditExportArgs {
@@ -49,7 +49,7 @@ pub async fn run(
     let stream = SyncIoBridge::new(StreamReader::new(body.map_err(std::io::Error::other)));
     let receive = move || {
         export::receive(
-            BufReader::with_capacity(DOWNLOAD_BUFFER_BYTES, stream),
+            BufReader::with_capacity(AUDIT_EXPORT_BUFFER_BYTES, stream),
             &to,
             cef,
         )
@@ -116,7 +116,7 @@ fn verify_proofs(path: &Path, trusted_key: Option<Hash>, as_json: bool) -> anyho
     )
 }
 
-fn format_report(report: &ExportVerificationReport) -> String {
+fn format_report(report: &AuditExportVerificationReport) -> String {
     let row = |trail: &TrailVerificationReport| {
         vec![
             trail.name.clone(),

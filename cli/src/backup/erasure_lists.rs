@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 
 use izar_backup::BackupHeader;
 use izar_backup::chain::SiblingFileOpener;
-use izar_backup::erasure_label::{self, ErasureListName};
+use izar_backup::erasure_label::{self, ParsedErasureListFileName};
 use izar_backup::erasures::{self, ErasureListFile};
-use izar_backup::lineage::BackupAncestry;
+use izar_backup::lineage::BackupDescendantChecker;
 use izar_common::seal::MasterKey;
 use izar_store::location::BackupLocation;
 
@@ -41,7 +41,7 @@ pub fn select(
     let stored = runtime.block_on(location.list()).unwrap_or_default();
     let headers =
         || std::iter::once(backup).chain(stored.iter().flat_map(|candidate| &candidate.header));
-    let ancestry = BackupAncestry::new(backup, headers());
+    let ancestry = BackupDescendantChecker::new(backup, headers());
 
     let mut lists = UsableErasureLists::default();
     let mut covered = BTreeSet::new();
@@ -89,10 +89,13 @@ pub fn select(
 }
 
 /// The lists that no other list is known to supersede, newest first.
-fn candidates(files: Vec<String>, backup: &BackupHeader) -> Vec<(ErasureListName, String)> {
+fn candidates(
+    files: Vec<String>,
+    backup: &BackupHeader,
+) -> Vec<(ParsedErasureListFileName, String)> {
     let parse = |file: String| {
         Some((
-            ErasureListName::parse(&file, &backup.cluster, &backup.site)?,
+            ParsedErasureListFileName::parse(&file, &backup.cluster, &backup.site)?,
             file,
         ))
     };

@@ -6,7 +6,7 @@ use izar_store::location::StoredBackup;
 
 const BACKUP_HISTORY_PATH: &str = "/v1/backup/history";
 /// How far the audit record of a backup may be from the time in its header.
-const AUDIT_SEARCH_MARGIN_MS: u64 = 2 * 86_400_000;
+const BACKUP_AUDIT_RECORD_TIME_MARGIN_MS: u64 = 2 * 86_400_000;
 
 /// Returns the lineage that tells which of `backups` are the site's own, or `None` if the controller is older than
 /// version 0.3.0.
@@ -30,8 +30,8 @@ pub async fn fetch_lineage(
         return Ok(Some(lineage));
     };
 
-    let since_ms = first_ms.saturating_sub(AUDIT_SEARCH_MARGIN_MS);
-    let until_ms = last_ms.saturating_add(AUDIT_SEARCH_MARGIN_MS);
+    let since_ms = first_ms.saturating_sub(BACKUP_AUDIT_RECORD_TIME_MARGIN_MS);
+    let until_ms = last_ms.saturating_add(BACKUP_AUDIT_RECORD_TIME_MARGIN_MS);
     let path = format!("{BACKUP_HISTORY_PATH}?since_ms={since_ms}&until_ms={until_ms}");
     // A damaged trail must not stop backups.
     Ok(Some(admin.get(&path).await.unwrap_or_else(|error| {

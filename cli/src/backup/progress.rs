@@ -10,7 +10,7 @@ use crate::show;
 
 /// A terminal gets one line that is rewritten, and a log gets a new line each time.
 const TERMINAL_PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-const LOG_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+const NON_TERMINAL_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const ANSI_CLEAR_LINE: &str = "\r\x1b[K";
 
 /// Prints a transfer's progress from its own thread, until it is dropped.
@@ -38,7 +38,7 @@ impl TransferProgress {
             let (interval, line_start, line_end) = if io::stderr().is_terminal() {
                 (TERMINAL_PROGRESS_INTERVAL, ANSI_CLEAR_LINE, "")
             } else {
-                (LOG_PROGRESS_INTERVAL, "", "\n")
+                (NON_TERMINAL_PROGRESS_INTERVAL, "", "\n")
             };
             // A closed standard error must not end the transfer.
             while stopped.recv_timeout(interval).is_err() {

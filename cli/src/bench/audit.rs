@@ -20,7 +20,8 @@ use izar_state::audit::{AuditCheckpoint, AuditEvent, AuditFrameBuffer, AuditReco
 use izar_state::base::merkle::{self, MerkleFrontier};
 use izar_state::command::ControllerIncarnation;
 use izar_state::turns::{
-    AdmissionTerms, AnswerDetails, RequestDetails, TurnClosing, TurnOpening, TurnOutcome,
+    TurnAnswerAuditDetails, TurnClosing, TurnOpening, TurnOutcome, TurnQuotaCheckInputs,
+    TurnRequestAuditDetails,
 };
 use serde_json::{Map, json};
 
@@ -28,8 +29,8 @@ use crate::show;
 
 /// Turns between two checkpoints. One of them belongs to a rare key, and one fails.
 const BENCH_TURNS_PER_AUDIT_CHECKPOINT: u64 = 5_000;
-const SIMULATED_API_KEYS: u64 = 1_000;
-const SEARCH_PAGE_RECORDS: usize = 100;
+const AUDIT_BENCH_API_KEY_COUNT: u64 = 1_000;
+const AUDIT_BENCH_SEARCH_PAGE_RECORDS: usize = 100;
 
 #[derive(Debug, Args)]
 pub struct AuditBenchArgs {
@@ -64,7 +65,7 @@ pub fn run(args: &AuditBenchArgs, as_json: bool) -> anyhow::Result<()> {
             &indexes,
             &query,
             AuditScanStart::FROM_NEWEST,
-            SEARCH_PAGE_RECORDS,
+            AUDIT_BENCH_SEARCH_PAGE_RECORDS,
         )?;
         let ms = started.elapsed().as_millis() as u64;
         report.insert(
@@ -166,7 +167,7 @@ fn write_trail(
 }
 
 fn turn_events(turn: TurnId, number: u64) -> anyhow::Result<[AuditEvent; 2]> {
-    let owner = rand::random_range(0..SIMULATED_API_KEYS);
+    let owner = rand::random_range(0..AUDIT_BENCH_API_KEY_COUNT);
     let key: ApiKeyId = if number == 0 {
         "rare".parse()?
     } else {
@@ -191,20 +192,20 @@ fn turn_events(turn: TurnId, number: u64) -> anyhow::Result<[AuditEvent; 2]> {
         },
         idempotency: None,
         provisional: false,
-        admission_terms: AdmissionTerms::default(),
-        details: Box::new(RequestDetails {
+        admission_terms: TurnQuotaCheckInputs::default(),
+        details: Box::new(TurnRequestAuditDetails {
             address: Some([192, 0, 2, owner as u8].into()),
             route: "/v1/chat/completions".to_owned(),
             parameters: "temperature=0.7".to_owned(),
             request_digest: Some(Hash(rand::random())),
-            ..RequestDetails::default()
+            ..TurnRequestAuditDetails::default()
         }),
     };
-    let answer_details = Box::new(AnswerDetails {
+    let answer_details = Box::new(TurnAnswerAuditDetails {
         answer_digests: vec![Hash(rand::random())],
         total_ms: rand::random_range(1..9_000),
         agents: vec!["a1".parse()?],
-        ..AnswerDetails::default()
+        ..TurnAnswerAuditDetails::default()
     });
     let outcome = match number {
         1 => TurnOutcome::Abandoned,

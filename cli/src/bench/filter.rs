@@ -19,14 +19,14 @@ const FILTER_BENCH_ROUNDS: usize = 20;
 const FILTER_BENCH_ROUND_CPU_SECONDS: f64 = 0.05;
 
 #[derive(Debug, Args)]
-pub struct FilterBenchArgs {
+pub struct WordFilterBenchArgs {
     /// The word list
     list: PathBuf,
     /// A file with the text; it is checked as an answer
     text: PathBuf,
 }
 
-pub fn run(args: &FilterBenchArgs, as_json: bool) -> anyhow::Result<()> {
+pub fn run(args: &WordFilterBenchArgs, as_json: bool) -> anyhow::Result<()> {
     let (list_source, list) = filters::read_word_list(&args.list)?;
     let name = args.text.display();
     let text = std::fs::read_to_string(&args.text).with_context(|| format!("read {name}"))?;

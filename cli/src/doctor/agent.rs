@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use izar_common::config::credential_name;
-use izar_common::config_check::{AgentConfigReport, GpuConfigCheckReport};
+use izar_common::config_check::{AgentConfigCheckReport, GpuConfigCheckReport};
 use izar_common::health::gpu::UnhealthyGpuPolicy;
 use izar_common::tls;
 use tokio::net::{TcpStream, UdpSocket};
@@ -24,7 +24,7 @@ use izar_client::programs;
 /// How long `izar-agent --check-config` may take. It calls the GPU library, which can hang if a GPU is broken.
 const CHECK_CONFIG_TIMEOUT: Duration = Duration::from_secs(20);
 /// How many lines of the agent's error output to show. An error in the file takes one or two.
-const MAX_STDERR_LINES: usize = 4;
+const MAX_AGENT_CONFIG_CHECK_STDERR_LINES: usize = 4;
 /// How long a controller may take to respond to a probe, and how often the probe is sent, because packets can be lost.
 const CONTROLLER_PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 const MAX_CONTROLLER_PROBE_ATTEMPTS: usize = 3;
@@ -76,7 +76,7 @@ pub async fn run_checks(config: &Path) -> Vec<DoctorFinding> {
     findings
 }
 
-async fn run_check_config(config: &Path) -> anyhow::Result<AgentConfigReport> {
+async fn run_check_config(config: &Path) -> anyhow::Result<AgentConfigCheckReport> {
     let mut agent = Command::new(programs::find_sibling("izar-agent")?);
     agent
         .args(["--check-config", "--json", "--config"])
@@ -93,7 +93,11 @@ async fn run_check_config(config: &Path) -> anyhow::Result<AgentConfigReport> {
     let output = output.context("run izar-agent")?;
     // A crashing library prints far too much.
     let stderr = String::from_utf8_lossy(&output.stderr);
-    let stderr: Vec<&str> = stderr.trim().lines().take(MAX_STDERR_LINES).collect();
+    let stderr: Vec<&str> = stderr
+        .trim()
+        .lines()
+        .take(MAX_AGENT_CONFIG_CHECK_STDERR_LINES)
+        .collect();
     ensure!(output.status.success(), "{}", stderr.join("\n"));
     serde_json::from_slice(&output.stdout)
         .context("parse the output of izar-agent, which may have another version than izar")
@@ -101,7 +105,7 @@ async fn run_check_config(config: &Path) -> anyhow::Result<AgentConfigReport> {
 
 /// Only the agent can read a key that is a systemd credential. The certificate itself is checked
 /// anyway.
-fn check_certificate(report: &AgentConfigReport) -> DoctorFinding {
+fn check_certificate(report: &AgentConfigCheckReport) -> DoctorFinding {
     const CHECK_NAME: &str = "agent certificate";
     let dates = machine::check_certificate_dates(CHECK_NAME, [&report.ca, &report.cert]);
     if dates.is_failure() {

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use izar_admin_types::gpus::{GpuListing, GpuListingRow};
 use izar_admin_types::{
-    AgentDetail, AgentList, ApiKeyList, ApiKeyStatus, ControllerStatus, MAX_RAFT_TERMS_PER_LIFE,
-    PeerControllerList, PeerControllerStatus, Standing,
+    AgentDetail, AgentList, ApiKeyList, ApiKeyStatus, ControllerStatus,
+    MAX_RAFT_TERMS_PER_SITE_LIFE, PeerControllerList, PeerControllerStatus, Standing,
 };
 use izar_client::admin::AdminClient;
 use izar_common::clock::wall_ms;
@@ -181,7 +181,7 @@ fn evaluate_status(status: &ControllerStatus, now_ms: u64) -> Vec<DoctorFinding>
         )
     }];
     findings.push(match &status.leader {
-        Some(leader) => DoctorFinding::ok("quorum", format!("{leader} is the leader in term {}", status.term % MAX_RAFT_TERMS_PER_LIFE)),
+        Some(leader) => DoctorFinding::ok("quorum", format!("{leader} is the leader in term {}", status.term % MAX_RAFT_TERMS_PER_SITE_LIFE)),
         None => {
             let fix = "a majority of the members must be running and connected to each other. Start those that are down; if they are lost for good, see docs/backup.md";
             DoctorFinding::failure("quorum", "no leader: nothing can be changed or recorded", fix)

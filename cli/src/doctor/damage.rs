@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use izar_admin_types::ModelList;
-use izar_admin_types::storage::DamageReport;
+use izar_admin_types::storage::DataDamageReport;
 use izar_client::admin::AdminClient;
 use izar_common::blob;
 use izar_common::scrub::ScrubReport;
@@ -66,10 +66,10 @@ pub fn check_agent(data_dir: &Path) -> Vec<DoctorFinding> {
         let folder = scrub.models_folder.clone();
         let mut findings = evaluate(
             CHECK_NAME,
-            DamageReport {
+            DataDamageReport {
                 files: blob::list_damaged(&folder)?,
                 scrub,
-                ..DamageReport::default()
+                ..DataDamageReport::default()
             },
         );
         if !folder.starts_with(std::path::absolute(data_dir)?) {
@@ -95,7 +95,7 @@ pub fn check_agent(data_dir: &Path) -> Vec<DoctorFinding> {
     }
 }
 
-fn evaluate(check: &str, damage: DamageReport) -> Vec<DoctorFinding> {
+fn evaluate(check: &str, damage: DataDamageReport) -> Vec<DoctorFinding> {
     let mut problems = damage.scrub.errors;
     problems.extend(
         damage

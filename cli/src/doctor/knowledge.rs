@@ -7,7 +7,7 @@ use super::DoctorFinding;
 use crate::models::knowledge_bases::format_names;
 
 const CHECK_NAME: &str = "knowledge";
-const MISSING_MODEL_FIX_HINT: &str = "deploy the earlier weights under that name, or with a key of the project run: izar knowledge reindex ID --model MODEL";
+const KNOWLEDGE_MODEL_MISSING_FIX_HINT: &str = "deploy the earlier weights under that name, or with a key of the project run: izar knowledge reindex ID --model MODEL";
 
 pub async fn run_checks(admin: &AdminClient) -> Vec<DoctorFinding> {
     // An older controller lacks the route, and a lost quorum has its own finding.
@@ -24,7 +24,7 @@ pub async fn run_checks(admin: &AdminClient) -> Vec<DoctorFinding> {
         findings.push(DoctorFinding::failure(
             CHECK_NAME,
             found,
-            MISSING_MODEL_FIX_HINT,
+            KNOWLEDGE_MODEL_MISSING_FIX_HINT,
         ));
     }
     if let Some(names) =
@@ -36,7 +36,7 @@ pub async fn run_checks(admin: &AdminClient) -> Vec<DoctorFinding> {
         findings.push(DoctorFinding::failure(
             CHECK_NAME,
             found,
-            MISSING_MODEL_FIX_HINT,
+            KNOWLEDGE_MODEL_MISSING_FIX_HINT,
         ));
     }
     if let Some(names) = names_matching(|base| base.is_served.is_none()) {

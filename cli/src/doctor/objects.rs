@@ -4,7 +4,7 @@ use izar_admin_types::storage::ObjectStoreStatus;
 use izar_client::admin::AdminClient;
 
 use super::DoctorFinding;
-use crate::objects::{VERSIONED_BUCKET_FIX, VERSIONED_BUCKET_WARNING};
+use crate::objects::{VERSIONED_BUCKET_ADVICE, VERSIONED_BUCKET_WARNING};
 
 const CHECK_NAME: &str = "object store";
 
@@ -33,7 +33,11 @@ pub async fn run_check(admin: &AdminClient) -> Option<DoctorFinding> {
             "if this site replaces the original, run: izar objects adopt",
         )
     } else if store.versioned {
-        DoctorFinding::warning(CHECK_NAME, VERSIONED_BUCKET_WARNING, VERSIONED_BUCKET_FIX)
+        DoctorFinding::warning(
+            CHECK_NAME,
+            VERSIONED_BUCKET_WARNING,
+            VERSIONED_BUCKET_ADVICE,
+        )
     } else if store.read_only {
         DoctorFinding::ok(
             CHECK_NAME,

@@ -42,7 +42,8 @@ pub async fn run_checks(admin: &AdminClient) -> Vec<DoctorFinding> {
 }
 
 async fn check_masking(admin: &AdminClient) -> Vec<DoctorFinding> {
-    let warning = |found| DoctorFinding::warning(CHECK_NAME, found, masking_gaps::MASKING_GAP_FIX);
+    let warning =
+        |found| DoctorFinding::warning(CHECK_NAME, found, masking_gaps::PII_MASKING_GAP_ADVICE);
     match masking_gaps::find(admin, None).await {
         Ok(found) => found.into_iter().map(warning).collect(),
         Err(error) => {

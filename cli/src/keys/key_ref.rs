@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use izar_admin_types::{ApiKeyList, ApiKeyView};
 use izar_client::admin::{AdminClient, percent_encode};
-use izar_common::secret_scan::{BEARER_KEY_PREFIX, SECRET_KEY_PREFIX};
+use izar_common::secret_scan::{BEARER_KEY_PREFIX, KEY_PAIR_SECRET_PREFIX};
 use serde_json::json;
 
 /// The limit of what is read from standard input. A secret has 48 characters.
@@ -31,7 +31,7 @@ impl ApiKeyRef {
         let text = text.trim().to_owned();
         let mut words = text.split(|c: char| !c.is_ascii_alphanumeric());
         if text.contains(BEARER_KEY_PREFIX)
-            || text.contains(SECRET_KEY_PREFIX)
+            || text.contains(KEY_PAIR_SECRET_PREFIX)
             || words.any(|word| word.len() > MAX_KEY_ID_WORD_CHARS)
         {
             return Ok(Self::Secret(text));

@@ -8,7 +8,7 @@ use crate::api::{ApiErrorResponse, InferenceApiClient, json_text};
 use crate::{printable, show};
 
 /// How often the change is tried, if others change the same document at the same time.
-const MAX_UPDATE_ATTEMPTS: usize = 64;
+const MAX_DOCUMENT_UPDATE_ATTEMPTS: usize = 64;
 
 pub async fn run(
     api: &InferenceApiClient,
@@ -27,7 +27,9 @@ pub async fn run(
     let mut attempt = 1;
     let changed = loop {
         match try_change(api, store_id, name, &set, unset).await {
-            Err(error) if is_conflict(&error) && attempt < MAX_UPDATE_ATTEMPTS => attempt += 1,
+            Err(error) if is_conflict(&error) && attempt < MAX_DOCUMENT_UPDATE_ATTEMPTS => {
+                attempt += 1
+            }
             result => break result?,
         }
     };

@@ -8,7 +8,7 @@ use crate::api::{InferenceApiClient, json_text};
 use crate::show;
 
 /// Which documents are searched, and how the passages are sorted.
-pub struct SearchOptions {
+pub struct KnowledgeSearchOptions {
     pub reranker: Option<String>,
     pub attribute_filter: AttributeFilterArgs,
 }
@@ -19,7 +19,7 @@ pub async fn run(
     name: &str,
     query: &str,
     limit: u32,
-    options: &SearchOptions,
+    options: &KnowledgeSearchOptions,
     as_json: bool,
 ) -> anyhow::Result<()> {
     let store = find_store_id(api, name).await?;
@@ -56,7 +56,7 @@ pub async fn ask(
     name: &str,
     question: &str,
     model: Option<String>,
-    options: &SearchOptions,
+    options: &KnowledgeSearchOptions,
     as_json: bool,
 ) -> anyhow::Result<()> {
     let model = match model {

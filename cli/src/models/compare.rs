@@ -27,7 +27,7 @@ use rules::AnswerMatchRule;
 use summary::ModelComparisonSummary;
 
 const MAX_QUESTIONS_FILE_MIB: u64 = 64;
-const PROGRESS_PRINT_INTERVAL: Duration = Duration::from_secs(5);
+const MODEL_COMPARE_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub struct ModelCompareArgs {
@@ -155,7 +155,7 @@ async fn ask_all(
                 }
             }
         });
-        if last_progress.elapsed() >= PROGRESS_PRINT_INTERVAL {
+        if last_progress.elapsed() >= MODEL_COMPARE_PROGRESS_INTERVAL {
             eprintln!("{name}: {} of {}", answers.len(), questions.len());
             last_progress = Instant::now();
         }

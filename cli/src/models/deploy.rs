@@ -2,7 +2,9 @@
 
 use anyhow::ensure;
 use clap::Args;
-use izar_admin_types::{DeployResult, DeploymentPlan, DeploymentView, SettingChange, SplitSetting};
+use izar_admin_types::{
+    DeployResult, DeploymentPlan, DeploymentView, ReplicaSplitSetting, SettingChange,
+};
 use izar_client::admin::{AdminClient, percent_encode};
 use izar_common::wire::agent::{
     ActivationPrecision, ComputeDevice, KernelBackend, KvCacheDtype, WeightQuantization,
@@ -59,7 +61,7 @@ pub struct DeployArgs {
     /// Split each replica over this many processes, or GPUs from --device on, of one agent; each
     /// has its own cache; auto takes the fewest GPUs that fit [default: auto with --device cuda, else 1]
     #[arg(long)]
-    split: Option<SplitSetting>,
+    split: Option<ReplicaSplitSetting>,
     /// Threads of each replica; auto or 0 means the agent's engine.threads, or else all cores, shared with
     /// other busy models [default: auto]
     #[arg(long, value_parser = parse_threads)]

@@ -16,7 +16,7 @@ use crate::names::ResourceKind;
 use crate::{GlobalArgs, show};
 
 /// How often an import's progress is polled.
-const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(2);
+const MODEL_IMPORT_PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub struct ModelImportArgs {
@@ -108,7 +108,7 @@ async fn show_progress(
     shown_percent: &Cell<u64>,
 ) -> std::convert::Infallible {
     loop {
-        tokio::time::sleep(PROGRESS_POLL_INTERVAL).await;
+        tokio::time::sleep(MODEL_IMPORT_PROGRESS_POLL_INTERVAL).await;
         if let Ok(ImportProgress { done, total }) = admin.get("/v1/import").await
             && 100 * done / total.max(1) > shown_percent.get()
         {

@@ -15,7 +15,7 @@ use izar_scheduler::disks::{DiskRequirement, ModelDiskSpace};
 use izar_scheduler::sizing::USABLE_HOST_MEMORY_PERCENT;
 use izar_scheduler::sizing::hardware::ServerDeviceGroup;
 use izar_scheduler::sizing::report::{
-    ReplicaLayout, ServerLayoutOptions, SizingReport, SizingReportOptions,
+    ReplicaLayout, ServerReplicaLayouts, SizingReport, SizingReportOptions,
 };
 use izar_sizing::ModelFootprint;
 use serde_json::Value;
@@ -244,7 +244,7 @@ fn format_disks(requirement: &DiskRequirement) -> String {
     text
 }
 
-fn format_server(server: &ServerLayoutOptions) -> String {
+fn format_server(server: &ServerReplicaLayouts) -> String {
     let hardware = &server.hardware;
     let layouts = &server.layouts;
     let size = |bytes: u64| match bytes >> 30 {

@@ -7,13 +7,13 @@ use izar_admin_types::ModelPruneResult;
 use crate::{GlobalArgs, show};
 
 /// The controller waits for its agents, and deleting a large copy takes time too.
-const PRUNE_TIMEOUT: Duration = Duration::from_secs(120);
+const MODEL_PRUNE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub async fn run(globals: &GlobalArgs) -> anyhow::Result<()> {
     let admin = globals.admin();
     let request = serde_json::json!({});
     let pruned: ModelPruneResult = admin
-        .post_with_timeout("/v1/prune", &request, PRUNE_TIMEOUT)
+        .post_with_timeout("/v1/prune", &request, MODEL_PRUNE_TIMEOUT)
         .await?;
     show::print(globals.json, &pruned, format_prune_result)
 }

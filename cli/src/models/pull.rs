@@ -55,7 +55,7 @@ pub struct ModelPullArgs {
 }
 
 /// A controller as the destination of a download. It checks the hashes when it imports.
-struct ControllerDownloadDestination {
+struct ModelPullControllerSink {
     admin: AdminClient,
     runtime: Handle,
     name: String,
@@ -102,7 +102,7 @@ pub async fn run(args: ModelPullArgs, globals: &GlobalArgs) -> anyhow::Result<()
             "{model} fits on no connected agent, even at 4 bits; `izar models plan {model}` shows what it needs, and --force downloads it anyway"
         );
     }
-    let controller = ControllerDownloadDestination {
+    let controller = ModelPullControllerSink {
         admin: admin.clone(),
         runtime: Handle::current(),
         name: name.to_owned(),
@@ -146,7 +146,7 @@ async fn download<D: DownloadDestination + Send + 'static>(
     .await?
 }
 
-impl DownloadDestination for ControllerDownloadDestination {
+impl DownloadDestination for ModelPullControllerSink {
     fn begin(&mut self, files: &[File]) -> anyhow::Result<Vec<u64>> {
         let request = json!({ "name": self.name, "files": files, "encrypt": self.encrypt });
         // The controller may have to read the files that it already has.

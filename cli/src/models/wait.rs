@@ -16,7 +16,7 @@ use crate::printable;
 const DEPLOYMENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Details such as percentages are printed at most this often.
-const MIN_DETAIL_PRINT_INTERVAL: Duration = Duration::from_secs(2);
+const MIN_DEPLOY_DETAIL_PRINT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long replicas may remain unplaced. Agents may be connecting, or a GPU may just have been freed.
 const UNPLACED_REPLICA_TIMEOUT: Duration = Duration::from_secs(5);
@@ -177,7 +177,7 @@ impl DeployProgressPrinter {
         if states == self.states
             && self
                 .printed_at
-                .is_some_and(|time| time.elapsed() < MIN_DETAIL_PRINT_INTERVAL)
+                .is_some_and(|time| time.elapsed() < MIN_DEPLOY_DETAIL_PRINT_INTERVAL)
         {
             return;
         }

@@ -10,14 +10,14 @@ use izar_admin_types::routes::ProviderView;
 use izar_client::admin::AdminClient;
 use izar_common::id::ProjectId;
 
-pub const MASKING_GAP_FIX: &str = "with izar filters set, give it a list with the line `[personal] pseudonymize id-number bank-card mobile-number email-address`";
+pub const PII_MASKING_GAP_ADVICE: &str = "with izar filters set, give it a list with the line `[personal] pseudonymize id-number bank-card mobile-number email-address`";
 
 /// Prints a warning after a change to a project. The change has been made, so a failed check is no error.
 pub async fn warn(admin: &AdminClient, project: &str) {
     match find(admin, Some(project)).await {
         Ok(found) => found
             .iter()
-            .for_each(|one| eprintln!("izar: warning: {one}; {MASKING_GAP_FIX}")),
+            .for_each(|one| eprintln!("izar: warning: {one}; {PII_MASKING_GAP_ADVICE}")),
         Err(error) => eprintln!("izar: warning: cannot check what {project} masks: {error:#}"),
     }
 }

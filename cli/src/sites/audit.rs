@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use clap::Args;
 use izar_admin_types::audit::{AuditEvent, AuditRecord};
-use izar_admin_types::sites::{AuditRecordPage, AuditRecordRun};
+use izar_admin_types::sites::{AuditRecordRun, SiteAuditSegmentPage};
 use izar_common::blob::Sha256Hasher;
 use izar_common::id::Hash;
 use serde::Serialize;
@@ -34,7 +34,7 @@ pub struct SitesAuditArgs {
 }
 
 #[derive(Debug, Serialize)]
-struct SiteTrailSummary {
+struct SiteAuditTrailSummary {
     /// The site, and for a copy also the life that wrote it.
     trail: String,
     first: u64,
@@ -44,8 +44,8 @@ struct SiteTrailSummary {
 }
 
 /// Checks the numbering of an audit trail while it is read, hashes it, and optionally exports it.
-struct SiteTrailVerifier {
-    summary: SiteTrailSummary,
+struct SiteAuditTrailVerifier {
+    summary: SiteAuditTrailSummary,
     hasher: Sha256Hasher,
     export_file: Option<std::io::BufWriter<File>>,
 }
@@ -56,7 +56,7 @@ pub async fn run(args: SitesAuditArgs, globals: &GlobalArgs) -> anyhow::Result<(
     let mut conflicts = Vec::new();
     let mut next = Some(0);
     while let Some(from) = next {
-        let page: AuditRecordPage = globals
+        let page: SiteAuditSegmentPage = globals
             .admin()
             .get(&globals.listing_path(&format!("/v1/sites/audit?from={from}")))
             .await?;
@@ -70,7 +70,7 @@ pub async fn run(args: SitesAuditArgs, globals: &GlobalArgs) -> anyhow::Result<(
                 }
                 let trail = match trails.entry(life.clone()) {
                     Entry::Occupied(known) => known.into_mut(),
-                    Entry::Vacant(new) => new.insert(SiteTrailVerifier::new(
+                    Entry::Vacant(new) => new.insert(SiteAuditTrailVerifier::new(
                         &record,
                         life.as_deref(),
                         args.export.as_deref(),
@@ -86,7 +86,7 @@ pub async fn run(args: SitesAuditArgs, globals: &GlobalArgs) -> anyhow::Result<(
 
     let trails: Vec<_> = trails
         .into_values()
-        .map(SiteTrailVerifier::finish)
+        .map(SiteAuditTrailVerifier::finish)
         .collect::<Result<_, _>>()?;
     if trails.is_empty() {
         eprintln!("warning: no record lies between --first and --last, so nothing was checked");
@@ -103,7 +103,7 @@ pub async fn run(args: SitesAuditArgs, globals: &GlobalArgs) -> anyhow::Result<(
     Ok(())
 }
 
-impl SiteTrailVerifier {
+impl SiteAuditTrailVerifier {
     fn new(first: &AuditRecord, life: Option<&str>, export: Option<&Path>) -> anyhow::Result<Self> {
         let trail = life.map_or(first.site.to_string(), |life| {
             format!("{}.{life}", first.site)
@@ -116,7 +116,7 @@ impl SiteTrailVerifier {
         };
         Ok(Self {
             export_file: export.map(create).transpose()?.map(std::io::BufWriter::new),
-            summary: SiteTrailSummary {
+            summary: SiteAuditTrailSummary {
                 trail,
                 first: first.seq,
                 last: first.seq.saturating_sub(1),
@@ -137,20 +137,20 @@ impl SiteTrailVerifier {
             .context("write the export")
     }
 
-    fn finish(mut self) -> anyhow::Result<SiteTrailSummary> {
+    fn finish(mut self) -> anyhow::Result<SiteAuditTrailSummary> {
         self.export_file
             .iter_mut()
             .try_for_each(Write::flush)
             .context("write the export")?;
-        Ok(SiteTrailSummary {
+        Ok(SiteAuditTrailSummary {
             sha256: Some(self.hasher.finish()),
             ..self.summary
         })
     }
 }
 
-fn format_trails(trails: &[SiteTrailSummary], conflicts: &[AuditRecord]) -> String {
-    let row = |summary: &SiteTrailSummary| {
+fn format_trails(trails: &[SiteAuditTrailSummary], conflicts: &[AuditRecord]) -> String {
+    let row = |summary: &SiteAuditTrailSummary| {
         vec![
             summary.trail.clone(),
             summary.first.to_string(),

@@ -11,8 +11,8 @@ use crate::api::{ApiErrorResponse, InferenceApiClient, json_text};
 use crate::show;
 
 /// How often the job's progress is polled, and for how long the API may be unreachable meanwhile.
-const JOB_POLL_INTERVAL: Duration = Duration::from_secs(1);
-const API_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
+const TUNING_JOB_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const TUNING_POLL_OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often the estimated finish is shown.
 const ETA_DISPLAY_INTERVAL: Duration = Duration::from_secs(60);
@@ -31,7 +31,7 @@ pub async fn follow(api: &InferenceApiClient, id: &str, as_json: bool) -> anyhow
         match polled {
             Err(error)
                 if is_permanent_error(&error)
-                    || last_response.elapsed() > API_UNREACHABLE_TIMEOUT =>
+                    || last_response.elapsed() > TUNING_POLL_OUTAGE_TIMEOUT =>
             {
                 return Err(error);
             }
@@ -66,7 +66,7 @@ pub async fn follow(api: &InferenceApiClient, id: &str, as_json: bool) -> anyhow
                 }
             }
         }
-        tokio::time::sleep(JOB_POLL_INTERVAL).await;
+        tokio::time::sleep(TUNING_JOB_POLL_INTERVAL).await;
     }
 }
 

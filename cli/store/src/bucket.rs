@@ -12,7 +12,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use hyper::body::Bytes;
 use izar_backup::{BACKUP_EXTENSION, BackupHeader, MAX_HEADER_BYTES};
 use izar_config::objects::split_bucket_url;
-use izar_s3::{S3Access, S3Client};
+use izar_s3::{S3Client, S3ConnectionSettings};
 use object_store::path::Path;
 use object_store::{MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
 use tokio::sync::mpsc;
@@ -41,7 +41,7 @@ impl BackupBucket {
     /// Parses `s3://bucket/prefix`, without connecting to the store.
     pub fn parse(url: &str) -> anyhow::Result<Self> {
         split_bucket_url(url)?;
-        let mut access = S3Access::from_environment()?;
+        let mut access = S3ConnectionSettings::from_environment()?;
         let system_ca = Some(izar_config::system_ca()).filter(|ca| ca.exists());
         access.ca = access.ca.or(system_ca);
         let client = S3Client::new(url, access, MAX_S3_RETRIES)?;

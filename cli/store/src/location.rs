@@ -18,8 +18,8 @@ use super::bucket::{self, BackupBucket};
 
 /// The temporary name of an unfinished backup in a folder is this prefix, random letters and digits, and a suffix.
 const PARTIAL_BACKUP_NAME_PREFIX: &str = ".";
-const PARTIAL_NAME_RANDOM_CHARS: usize = 6;
-const PARTIAL_NAME_SUFFIX: &str = ".partial";
+const PARTIAL_BACKUP_NAME_RANDOM_CHARS: usize = 6;
+const PARTIAL_BACKUP_NAME_SUFFIX: &str = ".partial";
 /// After this long without a write, an unfinished backup is a leftover of a killed process or a
 /// power failure.
 const ABANDONED_PARTIAL_BACKUP_AGE: Duration = Duration::from_secs(24 * 60 * 60);
@@ -91,8 +91,8 @@ impl BackupLocation {
         let mut file = tempfile::Builder::new();
         let file = file
             .prefix(PARTIAL_BACKUP_NAME_PREFIX)
-            .rand_bytes(PARTIAL_NAME_RANDOM_CHARS)
-            .suffix(PARTIAL_NAME_SUFFIX)
+            .rand_bytes(PARTIAL_BACKUP_NAME_RANDOM_CHARS)
+            .suffix(PARTIAL_BACKUP_NAME_SUFFIX)
             .tempfile_in(dir)
             .with_context(context)?;
         // The lock tells `remove_abandoned` that the file is in use, whatever the clocks say. Some file systems have no
@@ -178,9 +178,9 @@ fn is_locked(path: &Path) -> bool {
 fn is_partial(name: &str) -> bool {
     let middle = name
         .strip_prefix(PARTIAL_BACKUP_NAME_PREFIX)
-        .and_then(|rest| rest.strip_suffix(PARTIAL_NAME_SUFFIX));
+        .and_then(|rest| rest.strip_suffix(PARTIAL_BACKUP_NAME_SUFFIX));
     middle.is_some_and(|m| {
-        m.len() == PARTIAL_NAME_RANDOM_CHARS && m.bytes().all(|b| b.is_ascii_alphanumeric())
+        m.len() == PARTIAL_BACKUP_NAME_RANDOM_CHARS && m.bytes().all(|b| b.is_ascii_alphanumeric())
     })
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use izar_backup::BackupHeader;
-use izar_backup::lineage::{BackupAncestry, SiteLineage};
+use izar_backup::lineage::{BackupDescendantChecker, SiteLineage};
 
 use crate::location::StoredBackup;
 
@@ -32,7 +32,7 @@ impl BackupsByOwnership {
     pub fn by_headers(all: Vec<StoredBackup>, latest: &BackupHeader) -> Self {
         Self::new(all, |header, all| {
             let siblings = all.iter().flat_map(|backup| &backup.header);
-            let is_own = || BackupAncestry::new(header, siblings).is_ancestor_of(latest);
+            let is_own = || BackupDescendantChecker::new(header, siblings).is_ancestor_of(latest);
             header.is_same_site(latest).then(is_own)
         })
     }

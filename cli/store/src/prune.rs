@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use izar_backup::erasure_label::{self, ErasureListName};
-use izar_backup::lineage::BackupAncestry;
+use izar_backup::erasure_label::{self, ParsedErasureListFileName};
+use izar_backup::lineage::BackupDescendantChecker;
 use izar_backup::{BackupHeader, segment};
 
 use super::location::{BackupLocation, StoredBackup};
@@ -53,7 +53,7 @@ pub fn foreign_files(
         .headers(&ownership.foreign)
         .filter(|other| {
             !own.iter()
-                .any(|own| BackupAncestry::new(own, []).is_ancestor_of(other))
+                .any(|own| BackupDescendantChecker::new(own, []).is_ancestor_of(other))
         })
         .map(erasure_label::file_name)
         .collect();
@@ -93,7 +93,7 @@ fn replaced_erasure_lists<'a>(
         .map(erasure_label::file_name)
         .collect();
     let is_replaced = |file: &&String| {
-        ErasureListName::parse(file, &latest.cluster, &latest.site).is_some_and(|name| {
+        ParsedErasureListFileName::parse(file, &latest.cluster, &latest.site).is_some_and(|name| {
             let is_own = match name.history {
                 Some(_) => name.history == latest.history_id(),
                 None => unnamed.contains(*file),
@@ -182,7 +182,7 @@ fn is_shared(backup: &BackupHeader, latest: &BackupHeader, foreign: &[&BackupHea
     is_inherited
         && foreign
             .iter()
-            .any(|other| BackupAncestry::new(backup, []).is_ancestor_of(other))
+            .any(|other| BackupDescendantChecker::new(backup, []).is_ancestor_of(other))
 }
 
 /// The name of the full backup that a chain starts with, or `None` if the chain is broken.
@@ -193,8 +193,8 @@ fn full_backup_name(newest: &StoredBackup, all: &[StoredBackup]) -> Option<Strin
 
 #[cfg(test)]
 mod tests {
-    use izar_backup::lineage::{AuditedBackups, SiteLineage};
-    use izar_backup::{SiteBackupLineage, SiteHistoryId};
+    use izar_backup::lineage::{BackupsInAuditTrail, SiteLineage};
+    use izar_backup::{BackupLineageId, SiteBackupLineage};
 
     use super::*;
 
@@ -209,7 +209,7 @@ mod tests {
             cluster: latest.cluster.clone(),
             site: latest.site.clone(),
             history: latest.history.clone(),
-            recorded: Some(AuditedBackups {
+            recorded: Some(BackupsInAuditTrail {
                 names: headers.map(BackupHeader::file_name).collect(),
                 restored: Vec::new(),
             }),
@@ -222,10 +222,10 @@ mod tests {
     }
 
     /// A backup whose number is its last entry.
-    fn named(id: u64, applied: u64, ancestors: &[(SiteHistoryId, u64)]) -> StoredBackup {
+    fn named(id: u64, applied: u64, ancestors: &[(BackupLineageId, u64)]) -> StoredBackup {
         let mut backup = stored("east", applied);
         backup.header.as_mut().unwrap().history = Some(SiteBackupLineage {
-            id: SiteHistoryId(id),
+            id: BackupLineageId(id),
             life_number: 1,
             serial: applied,
             ancestors: ancestors.to_vec(),
@@ -304,7 +304,7 @@ mod tests {
     #[test]
     fn an_inherited_backup_stays_while_another_history_continues_it() {
         let source = named(1, 6, &[]);
-        let copy = named(2, 9, &[(SiteHistoryId(1), 6)]);
+        let copy = named(2, 9, &[(BackupLineageId(1), 6)]);
         let latest = copy.header.clone().unwrap();
         assert_eq!(
             outdated(vec![source.clone(), copy.clone()], &latest, 1),

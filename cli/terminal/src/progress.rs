@@ -7,8 +7,8 @@ use izar_common::blob::ImportProgress;
 use crate::show;
 
 /// A line is printed at each percent, within these intervals. Lines also suit a log.
-const MIN_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-const MAX_PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
+const MIN_PROGRESS_PRINT_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_PROGRESS_PRINT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Returns a function that prints the progress of a download.
 pub fn download_reporter(model: String) -> impl FnMut(ImportProgress) + Send {
@@ -26,9 +26,9 @@ pub fn download_reporter(model: String) -> impl FnMut(ImportProgress) + Send {
             None => eprintln!("resuming {model} at {amount}"),
             Some((last_time, last_done)) => {
                 let interval = if percent(done) > percent(last_done) {
-                    MIN_PROGRESS_INTERVAL
+                    MIN_PROGRESS_PRINT_INTERVAL
                 } else {
-                    MAX_PROGRESS_INTERVAL
+                    MAX_PROGRESS_PRINT_INTERVAL
                 };
                 if last_time.elapsed() < interval && done < total {
                     return;

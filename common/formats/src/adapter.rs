@@ -21,7 +21,7 @@ use streaming::AdapterStreamParser;
 pub const LORA_SCALE: f32 = 2.0;
 
 /// The memory for adapters on a GPU. A served weight takes 2 bytes, so this holds an f32 file of 1 GiB.
-pub const GPU_ADAPTER_BYTES: usize = 512 << 20;
+pub const GPU_ADAPTER_POOL_BYTES: usize = 512 << 20;
 
 /// What PEFT puts before the name of a layer.
 const PEFT_NAME_PREFIX: &str = "base_model.model.";

@@ -5,7 +5,7 @@ use izar_formats::model::Error;
 use izar_formats::model::config::DecoderConfig;
 use izar_formats::model::config::draft::{DraftLayerConfig, DraftLayerKind};
 
-use crate::weights::{CheckpointFormats, WeightFootprint};
+use crate::weights::{CheckpointWeightBits, WeightFootprint};
 use crate::{KvCacheSizing, ModelFootprint};
 
 /// The config and the weight memory of a checkpoint's draft layers.
@@ -21,7 +21,7 @@ impl DraftLayerFootprint {
         draft_result: Result<DraftLayerConfig, Error>,
         config: &DecoderConfig,
         decoder: &WeightFootprint,
-        formats: &CheckpointFormats<'_>,
+        formats: &CheckpointWeightBits<'_>,
     ) -> Result<Self, String> {
         let draft = draft_result.map_err(|error| error.to_string())?;
         Ok(Self {

@@ -18,7 +18,7 @@ const RESERVED_STATE_CHECKPOINTS: u64 = 4;
 pub const EXTRA_SEQUENCE_SLOTS: u64 = 5;
 
 /// The most memory for state checkpoints of sliding windows, on all GPUs of a worker together.
-const MAX_WINDOW_CHECKPOINT_BYTES: u64 = 4 << 30;
+const MAX_SLIDING_WINDOW_CHECKPOINT_BYTES: u64 = 4 << 30;
 
 /// The CPU's kernels store values in whole SIMD vectors of this many elements.
 const CPU_SIMD_LANES: usize = 16;
@@ -156,7 +156,7 @@ impl KvCacheSizing {
 
     fn max_checkpoint_bytes(&self) -> u64 {
         if self.is_on_gpu && self.recurrent_sequences == 0 {
-            MAX_WINDOW_CHECKPOINT_BYTES / self.split
+            MAX_SLIDING_WINDOW_CHECKPOINT_BYTES / self.split
         } else {
             u64::MAX
         }

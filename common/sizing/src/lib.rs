@@ -39,7 +39,7 @@ pub use steps::{
 use storage::CheckpointPrecision;
 pub use storage::WeightStoragePolicy;
 pub use vision::{IMAGE_FEATURE_CACHE_BYTES, vision_quant};
-use weights::{CheckpointFormats, WeightFootprint};
+use weights::{CheckpointWeightBits, WeightFootprint};
 pub use windows::LookbackWindow;
 
 /// The weight formats that every device supports, from the smallest to the largest.
@@ -82,7 +82,7 @@ impl ModelFootprint {
         let draft = source.check_draft(config);
         Self {
             vision: source.check_vision().ok().flatten(),
-            ..Self::from_formats(config.clone(), &CheckpointFormats::read(source), draft)
+            ..Self::from_formats(config.clone(), &CheckpointWeightBits::read(source), draft)
         }
     }
 
@@ -115,13 +115,13 @@ impl ModelFootprint {
         Ok(Self {
             // If the vision layers are unsupported, the model can still be served as text.
             vision: VisionConfig::from_json(file, text).ok().flatten(),
-            ..Self::from_formats(config, &CheckpointFormats::from_config(text), draft)
+            ..Self::from_formats(config, &CheckpointWeightBits::from_config(text), draft)
         })
     }
 
     fn from_formats(
         config: DecoderConfig,
-        formats: &CheckpointFormats<'_>,
+        formats: &CheckpointWeightBits<'_>,
         draft: Result<DraftLayerConfig, Error>,
     ) -> Self {
         let weights = WeightFootprint::new(&config, formats);

@@ -9,7 +9,7 @@ use crate::weights::INT16_BITS_PER_WEIGHT;
 pub const IMAGE_FEATURE_CACHE_BYTES: usize = 256 << 20;
 
 /// The hidden states of a view, its queries, keys and values, and a copy of the last two.
-const VIT_ACTIVATION_TENSORS: usize = 6;
+const VIT_ACTIVATION_TENSOR_COUNT: usize = 6;
 
 /// The format of the vision encoder's matrices in a deployment with `quant`. They are a small part of a large model,
 /// and quantizing them to fewer than 16 bits blurs small print.
@@ -53,5 +53,5 @@ pub fn step_bytes(vision: &VisionConfig) -> u64 {
     } else {
         1
     };
-    (4 * VIT_ACTIVATION_TENSORS * copies * stack.max_patches * stack.hidden_size) as u64
+    (4 * VIT_ACTIVATION_TENSOR_COUNT * copies * stack.max_patches * stack.hidden_size) as u64
 }

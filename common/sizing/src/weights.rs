@@ -77,7 +77,7 @@ struct TensorSharding {
 }
 
 /// What is known about the formats in a model's files.
-pub enum CheckpointFormats<'a> {
+pub enum CheckpointWeightBits<'a> {
     /// The bits of each tensor's weights on a GPU, and the width of an FP8 tile, to which rows are padded.
     FromHeaders(&'a WeightSource, HashMap<String, f64>, Option<usize>),
     /// The bits that `config.json` implies.
@@ -93,7 +93,7 @@ pub enum CheckpointFormats<'a> {
 }
 
 impl WeightFootprint {
-    pub fn new(config: &DecoderConfig, formats: &CheckpointFormats<'_>) -> Self {
+    pub fn new(config: &DecoderConfig, formats: &CheckpointWeightBits<'_>) -> Self {
         let precision =
             CheckpointPrecision::of(config, |name, shape| formats.scheme(config, name, shape));
         let layer_of = |name: &str| {
@@ -108,7 +108,7 @@ impl WeightFootprint {
         &self,
         config: &DecoderConfig,
         draft: &DraftLayerConfig,
-        formats: &CheckpointFormats<'_>,
+        formats: &CheckpointWeightBits<'_>,
     ) -> Self {
         let tensors = draft.tensors(config);
         let layer_of = |_: &str| Some(draft.layer);
@@ -118,7 +118,7 @@ impl WeightFootprint {
     /// `layer_of` finds the layer that a tensor belongs to.
     fn from_tensors(
         config: &DecoderConfig,
-        formats: &CheckpointFormats<'_>,
+        formats: &CheckpointWeightBits<'_>,
         precision: CheckpointPrecision,
         tensors: Vec<TensorSpec>,
         layer_of: impl Fn(&str) -> Option<LayerSpec>,
@@ -278,7 +278,7 @@ pub fn largest_shard(groups: usize, units: usize, split: usize) -> usize {
     }
 }
 
-impl<'a> CheckpointFormats<'a> {
+impl<'a> CheckpointWeightBits<'a> {
     pub fn read(source: &'a WeightSource) -> Self {
         let WeightSource::Safetensors(folder) = source else {
             // A GGUF matrix without a quantization scheme becomes f16.

@@ -17,14 +17,14 @@ use crate::pieces::{PieceHashList, PieceLayout};
 
 /// Where the bytes of a file came from.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct DownloadedBytes {
+pub struct DownloadedBytesBySource {
     /// From an earlier download.
     pub from_earlier_download: u64,
     pub from_controllers: u64,
     pub from_agents: u64,
 }
 
-impl DownloadedBytes {
+impl DownloadedBytesBySource {
     pub fn total(self) -> u64 {
         self.from_earlier_download + self.from_controllers + self.from_agents
     }
@@ -33,7 +33,7 @@ impl DownloadedBytes {
 /// Which pieces of a download are on disk.
 pub struct DownloadProgress {
     has_piece: Vec<bool>,
-    received: DownloadedBytes,
+    received: DownloadedBytesBySource,
     /// Why a piece could not be written. It ends the download.
     write_error: Option<io::Error>,
 }
@@ -64,7 +64,7 @@ impl FileDownload {
             picker: Mutex::new(PiecePicker::new(0..layout.piece_count())),
             progress: watch::Sender::new(DownloadProgress {
                 has_piece: vec![false; layout.piece_count() as usize],
-                received: DownloadedBytes::default(),
+                received: DownloadedBytesBySource::default(),
                 write_error: None,
             }),
             is_suspect: AtomicBool::new(false),
@@ -116,7 +116,7 @@ impl FileDownload {
     }
 
     /// What has arrived so far, or why the rest cannot be stored.
-    pub fn downloaded_bytes(&self) -> io::Result<DownloadedBytes> {
+    pub fn downloaded_bytes(&self) -> io::Result<DownloadedBytesBySource> {
         let progress = self.progress.borrow();
         match &progress.write_error {
             Some(error) => Err(io::Error::new(error.kind(), error.to_string())),

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use izar_common::id::NodeRole;
-use izar_common::manifest::ManifestFile;
+use izar_common::manifest::ManifestFileEntry;
 use izar_common::quic::{PeerConnection, bulk};
 use izar_common::tasks;
 use rand::seq::SliceRandom;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use crate::download::{DownloadedBytes, FileDownload};
+use crate::download::{DownloadedBytesBySource, FileDownload};
 use crate::pieces::{PieceHashList, PieceLayout};
 use crate::protocol::{PieceRequest, PieceResponse, SwarmPeer, send_request};
 use crate::source::{PieceSource, PieceSourceError, REDIAL_BACKOFF};
@@ -61,15 +61,15 @@ impl ModelFileFetcher {
     /// Brings a file into the store. `progress` gets the bytes that are here. Cancellation-safe.
     pub async fn fetch(
         &self,
-        file: &ManifestFile,
+        file: &ManifestFileEntry,
         progress: &(dyn Fn(u64) + Sync),
-    ) -> Result<DownloadedBytes, Error> {
+    ) -> Result<DownloadedBytesBySource, Error> {
         let store = &self.swarm.store;
         let piece_hashes = self.fetch_piece_hashes(file).await?;
         let Some(sparse) = store.open_sparse(file.hash, file.bytes).await? else {
-            return Ok(DownloadedBytes {
+            return Ok(DownloadedBytesBySource {
                 from_earlier_download: file.bytes,
-                ..DownloadedBytes::default()
+                ..DownloadedBytesBySource::default()
             });
         };
         let download = Arc::new(FileDownload::new(
@@ -97,7 +97,7 @@ impl ModelFileFetcher {
         {
             return Err(io::Error::other("it was damaged on this disk").into());
         }
-        let DownloadedBytes {
+        let DownloadedBytesBySource {
             from_earlier_download,
             from_controllers,
             from_agents,
@@ -106,7 +106,7 @@ impl ModelFileFetcher {
         Ok(received)
     }
 
-    async fn fetch_piece_hashes(&self, file: &ManifestFile) -> Result<PieceHashList, Error> {
+    async fn fetch_piece_hashes(&self, file: &ManifestFileEntry) -> Result<PieceHashList, Error> {
         // All agents ask the same controller first, so that only that one reads the whole file.
         let mut sessions = self.swarm.controller_sessions();
         let first = file.hash.short() as usize % sessions.len().max(1);
@@ -131,7 +131,7 @@ impl ModelFileFetcher {
         &self,
         download: &Arc<FileDownload>,
         progress: &(dyn Fn(u64) + Sync),
-    ) -> Result<DownloadedBytes, Error> {
+    ) -> Result<DownloadedBytesBySource, Error> {
         let mut download_progress = download.progress.subscribe();
         let mut pulls = ActivePiecePulls::default();
         let mut searches = JoinSet::new();
@@ -277,7 +277,7 @@ fn peer_of(session: &PeerConnection) -> SwarmPeer {
 /// Waits for a file's piece hashes for as long as the controller makes progress. `None` if it lacks the file.
 async fn request_piece_hashes(
     connection: &PeerConnection,
-    file: &ManifestFile,
+    file: &ManifestFileEntry,
 ) -> anyhow::Result<Option<PieceHashList>> {
     let mut last_progress = None;
     loop {

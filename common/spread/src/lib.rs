@@ -29,7 +29,7 @@ mod tests;
 mod tracker;
 mod upload;
 
-pub use download::DownloadedBytes;
+pub use download::DownloadedBytesBySource;
 pub use fetch::{Error, ModelFileFetcher};
 pub use pieces::is_sent_in_pieces;
 pub use seed::ControllerSeeder;

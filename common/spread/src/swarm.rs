@@ -30,7 +30,7 @@ use crate::upload::PieceUploader;
 use crate::{lock, offload_io};
 
 /// Files that an agent downloads at once, so that the end of one does not leave the link idle.
-const MAX_CONCURRENT_DOWNLOADS: usize = 3;
+const MAX_CONCURRENT_FILE_DOWNLOADS: usize = 3;
 
 /// How agents pass model files on to each other.
 #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
@@ -85,7 +85,7 @@ impl AgentSwarm {
             uploader: PieceUploader::new(store.clone()),
             store,
             between_agents: settings.between_agents,
-            download_permits: Semaphore::new(MAX_CONCURRENT_DOWNLOADS),
+            download_permits: Semaphore::new(MAX_CONCURRENT_FILE_DOWNLOADS),
             downloads: Mutex::default(),
             sessions: Mutex::default(),
         });

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use izar_common::blob::{self, BlobStore};
 use izar_common::id::{NodeIdentity, NodeRole};
-use izar_common::manifest::ManifestFile;
+use izar_common::manifest::ManifestFileEntry;
 use izar_common::quic::{ConnectionProfile, PeerConnection, QuicEndpoint};
 use izar_common::tls::{self, NodeTls, Revocation, pki};
 use izar_common::wire::Extensible;
@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::protocol::{AgentSharedFiles, PieceRequest, PieceResponse, send_request};
 use crate::{
-    AgentSwarm, ControllerSeeder, DownloadedBytes, Error, ModelFileFetcher, SpreadSettings,
+    AgentSwarm, ControllerSeeder, DownloadedBytesBySource, Error, ModelFileFetcher, SpreadSettings,
 };
 
 const LIMIT: Duration = Duration::from_secs(80);
@@ -24,7 +24,7 @@ const PIECE: usize = 128 << 10;
 struct Site {
     dir: tempfile::TempDir,
     content: Vec<u8>,
-    file: ManifestFile,
+    file: ManifestFileEntry,
 }
 
 struct Node {
@@ -43,7 +43,7 @@ impl Site {
         let dir = tempfile::tempdir().unwrap();
         pki::init(dir.path(), &"dev".parse().unwrap()).unwrap();
         let content = (0..251).collect::<Vec<u8>>().repeat(17_000);
-        let file = ManifestFile {
+        let file = ManifestFileEntry {
             name: "weights".into(),
             hash: blob::hash(&content),
             bytes: content.len() as u64,
@@ -144,14 +144,14 @@ impl Site {
         .unwrap();
     }
 
-    async fn try_fetch(&self, agent: &Agent) -> Result<DownloadedBytes, Error> {
+    async fn try_fetch(&self, agent: &Agent) -> Result<DownloadedBytesBySource, Error> {
         let fetcher = ModelFileFetcher::new(agent.swarm.clone());
         timeout(LIMIT, fetcher.fetch(&self.file, &|_| ()))
             .await
             .expect("the fetch ends")
     }
 
-    async fn fetch(&self, agent: &Agent) -> DownloadedBytes {
+    async fn fetch(&self, agent: &Agent) -> DownloadedBytesBySource {
         let received = self.try_fetch(agent).await.unwrap();
         assert!(std::fs::read(agent.node.store.path(&self.file.hash)).unwrap() == self.content);
         received

@@ -24,7 +24,7 @@ use crate::protocol::{PieceRequest, PieceResponse, STREAM_STALL_TIMEOUT, send_re
 use crate::{lock, offload_io};
 
 /// Pieces that are sent at once. After `UPLOAD_SLOT_HOLD_TIMEOUT`, a slow receiver no longer occupies a slot.
-const MAX_CONCURRENT_UPLOADS: usize = 8;
+const MAX_CONCURRENT_PIECE_UPLOADS: usize = 8;
 const UPLOAD_SLOT_HOLD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pieces in memory, including those for slow receivers: at most 128 MiB.
 const MAX_BUFFERED_PIECES: usize = 32;
@@ -55,7 +55,7 @@ impl PieceUploader {
     pub fn new(store: BlobStore) -> Self {
         Self {
             store,
-            upload_slots: Semaphore::new(MAX_CONCURRENT_UPLOADS),
+            upload_slots: Semaphore::new(MAX_CONCURRENT_PIECE_UPLOADS),
             buffer_permits: Semaphore::new(MAX_BUFFERED_PIECES),
             send_counts: Mutex::default(),
             verifying: Arc::default(),

@@ -18,7 +18,7 @@ use super::transfer::blocking_io;
 use super::{BlobStore, Sha256Hasher, hash_reader};
 use crate::id::Hash;
 
-pub(super) const DAMAGED_SUFFIX: &str = ".damaged";
+pub(super) const DAMAGED_BLOB_SUFFIX: &str = ".damaged";
 /// The most loss events that wait for a busy subscriber. A missed loss is reported again when the file is needed.
 pub(super) const MAX_QUEUED_BLOB_LOSS_EVENTS: usize = 1024;
 /// How much is hashed in one blocking call. A check can be cancelled between two calls.
@@ -42,7 +42,7 @@ pub(super) struct LastIntactCheck {
 pub fn list_damaged(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path()));
     let mut paths = entries.collect::<io::Result<Vec<_>>>()?;
-    paths.retain(|path| path.to_string_lossy().ends_with(DAMAGED_SUFFIX));
+    paths.retain(|path| path.to_string_lossy().ends_with(DAMAGED_BLOB_SUFFIX));
     paths.sort();
     Ok(paths)
 }
@@ -96,7 +96,7 @@ impl BlobStore {
 
     /// The path that a file gets if it is damaged.
     pub fn damaged_path(&self, hash: &Hash) -> PathBuf {
-        self.0.dir.join(format!("{hash}{DAMAGED_SUFFIX}"))
+        self.0.dir.join(format!("{hash}{DAMAGED_BLOB_SUFFIX}"))
     }
 
     pub(super) fn record_intact(&self, hash: &Hash, metadata: &Metadata) {

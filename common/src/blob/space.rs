@@ -12,12 +12,12 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 
 use super::BlobStore;
-use super::sweep::PARTIAL_SUFFIX;
+use super::sweep::PARTIAL_BLOB_SUFFIX;
 use crate::disk;
 use crate::id::{Hash, NodeIdentity};
 
 /// Free space for the state, texts and the audit trail, in addition to the Raft log.
-const DISK_MARGIN_MIB: u64 = 1 << 10;
+const BLOB_STORE_DISK_MARGIN_MIB: u64 = 1 << 10;
 /// On a small disk, the log and the margin together get at most the disk's size divided by this.
 const SMALL_DISK_RESERVE_DIVISOR: u64 = 4;
 
@@ -52,7 +52,7 @@ impl BlobStore {
             )
         })?;
         let reserve_mib = log_mib
-            .saturating_add(DISK_MARGIN_MIB)
+            .saturating_add(BLOB_STORE_DISK_MARGIN_MIB)
             .min(total_mib / SMALL_DISK_RESERVE_DIVISOR)
             + disk::reserve_mib(total_mib);
         Self::with_reserve(dir, reserve_mib.saturating_add(extra_mib))
@@ -71,7 +71,7 @@ impl BlobStore {
             let name = entry?.file_name();
             if let Ok(hash) = name
                 .to_string_lossy()
-                .trim_end_matches(PARTIAL_SUFFIX)
+                .trim_end_matches(PARTIAL_BLOB_SUFFIX)
                 .parse()
             {
                 sizes.insert(hash, self.allocated_bytes(&hash));

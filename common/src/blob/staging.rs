@@ -20,9 +20,9 @@ use super::{
 use crate::id::Hash;
 use crate::seal::{self, DataKey};
 
-const STAGED_EXTENSION: &str = "staged";
+const STAGED_BLOB_EXTENSION: &str = "staged";
 /// A copy is synced after each step of this size, so a power cut can only damage the last step.
-const COPY_SYNC_BYTES: u64 = if cfg!(test) { 1000 } else { 64 << 20 };
+const BLOB_COPY_FSYNC_INTERVAL_BYTES: u64 = if cfg!(test) { 1000 } else { 64 << 20 };
 
 /// An import's progress, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -98,7 +98,9 @@ impl BlobStore {
                     total,
                 });
                 // Others write to this disk meanwhile.
-                self.check_free_space(COPY_SYNC_BYTES.min(bytes.saturating_sub(done)))
+                self.check_free_space(
+                    BLOB_COPY_FSYNC_INTERVAL_BYTES.min(bytes.saturating_sub(done)),
+                )
             };
             let new_blob = match key {
                 Some(key) => encrypt(path, &copy, key, &advance),
@@ -136,7 +138,7 @@ impl BlobStore {
         let mut bytes = 0;
         for entry in std::fs::read_dir(&self.0.dir)? {
             let old = entry?.path();
-            if old.extension() == Some(STAGED_EXTENSION.as_ref()) && !should_keep(&old) {
+            if old.extension() == Some(STAGED_BLOB_EXTENSION.as_ref()) && !should_keep(&old) {
                 bytes += old.metadata()?.len();
                 std::fs::remove_file(old)?;
             }
@@ -161,7 +163,7 @@ impl BlobStore {
             .as_bytes(),
         );
         Ok((
-            self.0.dir.join(format!("{stamp}.{STAGED_EXTENSION}")),
+            self.0.dir.join(format!("{stamp}.{STAGED_BLOB_EXTENSION}")),
             file.len(),
         ))
     }
@@ -236,7 +238,8 @@ fn resume_copy(
         .write(true)
         .truncate(false)
         .open(copy)?;
-    let synced_bytes = to.metadata()?.len().saturating_sub(1) / COPY_SYNC_BYTES * COPY_SYNC_BYTES;
+    let synced_bytes = to.metadata()?.len().saturating_sub(1) / BLOB_COPY_FSYNC_INTERVAL_BYTES
+        * BLOB_COPY_FSYNC_INTERVAL_BYTES;
     to.set_len(synced_bytes)?;
     from.seek(SeekFrom::Start(synced_bytes))?;
     to.seek(SeekFrom::Start(synced_bytes))?;
@@ -247,10 +250,13 @@ fn resume_copy(
     loop {
         if done >= synced_bytes {
             // The kernel copies the bytes, or shares their blocks if the file system supports that.
-            io::copy(&mut (&from).take(COPY_SYNC_BYTES), &mut to)?;
+            io::copy(&mut (&from).take(BLOB_COPY_FSYNC_INTERVAL_BYTES), &mut to)?;
             to.sync_data()?;
         }
-        match hash_reader(&mut (&copied).take(COPY_SYNC_BYTES), &mut digest)? {
+        match hash_reader(
+            &mut (&copied).take(BLOB_COPY_FSYNC_INTERVAL_BYTES),
+            &mut digest,
+        )? {
             0 => return Ok(digest_to_hash(digest.finish())),
             bytes => done += bytes,
         }

@@ -8,7 +8,7 @@ use std::io;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
 
 use super::BlobStore;
-use super::check::DAMAGED_SUFFIX;
+use super::check::DAMAGED_BLOB_SUFFIX;
 use super::sparse::PIECE_LIST_SUFFIX;
 use crate::id::Hash;
 
@@ -52,8 +52,8 @@ impl BlobStore {
             let name = name.to_string_lossy();
             // A partial or damaged file is removed together with its hash.
             hashes.extend(
-                name.trim_end_matches(PARTIAL_SUFFIX)
-                    .trim_end_matches(DAMAGED_SUFFIX)
+                name.trim_end_matches(PARTIAL_BLOB_SUFFIX)
+                    .trim_end_matches(DAMAGED_BLOB_SUFFIX)
                     .trim_end_matches(PIECE_LIST_SUFFIX)
                     .parse::<Hash>()
                     .ok(),
@@ -70,7 +70,7 @@ impl BlobStore {
 }
 
 /// The extension of a file that has not arrived completely.
-pub(super) const PARTIAL_SUFFIX: &str = ".partial";
+pub(super) const PARTIAL_BLOB_SUFFIX: &str = ".partial";
 
 impl BlobSweep {
     /// Removes every file of the sweep that is not `needed`. Blocks on disk I/O.

@@ -1,6 +1,6 @@
 //! Transfers a file by its hash over a stream: `BlobRequest`, `BlobResponse`, then the raw bytes.
 //!
-//! A separate thread writes to disk (`PartialFileWriter`), fed through a short queue, so that network and
+//! A separate thread writes to disk (`PartialBlobWriter`), fed through a short queue, so that network and
 //! disk do not wait for each other at every piece.
 
 use std::fs::{File, OpenOptions};
@@ -60,7 +60,7 @@ pub enum BlobFetchError {
 /// fetch the same file, the second one waits.
 pub async fn fetch(
     conn: &PeerConnection,
-    file: &manifest::ManifestFile,
+    file: &manifest::ManifestFileEntry,
     store: &BlobStore,
     progress: impl Fn(u64) + Send,
 ) -> Result<(), BlobFetchError> {
@@ -76,7 +76,7 @@ pub async fn fetch(
     let target = store.clone();
     let writer = blocking_io(move || {
         target.check_free_space(expected.saturating_sub(target.received_bytes(&hash)))?;
-        PartialFileWriter::open(path, expected, fetch_guard)
+        PartialBlobWriter::open(path, expected, fetch_guard)
     })
     .await
     .map_err(disk)?;
@@ -119,7 +119,7 @@ pub(super) async fn blocking_io<T: Send + 'static>(
 /// peer disconnected.
 async fn receive(
     conn: &PeerConnection,
-    file: &manifest::ManifestFile,
+    file: &manifest::ManifestFileEntry,
     received_bytes: &mut u64,
     progress: &(impl Fn(u64) + Send),
     pieces: mpsc::Sender<Bytes>,
@@ -197,7 +197,7 @@ async fn receive(
 }
 
 /// A partial file that is being completed.
-struct PartialFileWriter {
+struct PartialBlobWriter {
     path: PathBuf,
     file: File,
     digest: digest::Context,
@@ -206,7 +206,7 @@ struct PartialFileWriter {
     _fetch_guard: OwnedMutexGuard<()>,
 }
 
-impl PartialFileWriter {
+impl PartialBlobWriter {
     /// Opens the partial file and hashes its content. If it is longer than `expected`, it belongs
     /// to another file and starts again from nothing.
     fn open(path: PathBuf, expected: u64, fetch_guard: OwnedMutexGuard<()>) -> io::Result<Self> {

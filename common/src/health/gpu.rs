@@ -2,7 +2,7 @@
 //! server.
 //!
 //! The agent decides about a GPU's state, because it is closest and can react fast. Controllers
-//! remember what must outlive the agent (`GpuRestriction`). Counters are those of the driver; values that it
+//! remember what must outlive the agent (`GpuHealthHold`). Counters are those of the driver; values that it
 //! does not know are absent.
 
 use std::fmt;
@@ -108,7 +108,7 @@ impl fmt::Display for GpuState {
 )]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "common.health.gpu.Repair")]
-pub enum RequiredRepair {
+pub enum RequiredGpuRepair {
     None,
     /// Reset the GPU.
     Reset,
@@ -118,7 +118,7 @@ pub enum RequiredRepair {
     Replace,
 }
 
-impl fmt::Display for RequiredRepair {
+impl fmt::Display for RequiredGpuRepair {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::None => "nothing",
@@ -149,14 +149,14 @@ pub enum UnhealthyGpuPolicy {
 )]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "common.health.gpu.Action")]
-pub enum RepairAction {
+pub enum GpuRepairAction {
     /// Reset each of the GPUs.
     Reset,
     /// Restart their server.
     Restart,
 }
 
-impl RepairAction {
+impl GpuRepairAction {
     pub const ALL: [Self; 2] = [Self::Reset, Self::Restart];
 
     pub fn as_str(self) -> &'static str {
@@ -167,7 +167,7 @@ impl RepairAction {
     }
 }
 
-impl fmt::Display for RepairAction {
+impl fmt::Display for GpuRepairAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.as_str())
     }
@@ -178,7 +178,7 @@ impl fmt::Display for RepairAction {
 pub struct GpuRepairOrder {
     /// Index of the log entry that ordered it. It is unique, and increases with each order.
     pub id: u64,
-    pub action: RepairAction,
+    pub action: GpuRepairAction,
     pub gpus: Vec<GpuId>,
     /// The agent must not start the repair after this time (Unix milliseconds), when the leader
     /// counts it as failed.
@@ -253,7 +253,7 @@ pub struct GpuStatus {
     pub state: GpuState,
     /// Why it is in that state; empty while it is healthy.
     pub reason: String,
-    pub repair: RequiredRepair,
+    pub repair: RequiredGpuRepair,
     /// Whether the reason is visible in the GPU's readings. The state then ends when the readings
     /// are normal again.
     pub standing: bool,
@@ -291,7 +291,7 @@ impl GpuStatus {
             nvlink: Vec::new(),
             state,
             reason: String::new(),
-            repair: RequiredRepair::None,
+            repair: RequiredGpuRepair::None,
             standing: false,
             since_ms: 0,
             temperature_c: None,
@@ -350,13 +350,13 @@ impl ServerGpuHealth {
 /// outlives the agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "common.health.gpu.Hold")]
-pub struct GpuRestriction {
+pub struct GpuHealthHold {
     pub gpu: GpuId,
     /// Whether only an operator can lift it. Otherwise, a restart of the server also does.
     pub quarantined: bool,
     pub reason: String,
     /// The repair that the GPU needs.
-    pub repair: RequiredRepair,
+    pub repair: RequiredGpuRepair,
     /// Whether normal readings also lift it.
     pub standing: bool,
     /// The server's start during which it began.

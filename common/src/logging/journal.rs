@@ -4,7 +4,7 @@ use log::kv::{Key, Value, VisitSource};
 use log::{Level, Record};
 use systemd_journal_logger::JournalLog;
 
-use super::MESSAGE_ID_KEY;
+use super::JOURNAL_MESSAGE_ID_KEY;
 
 pub struct OwnedLogRecord {
     level: Level,
@@ -35,7 +35,7 @@ impl OwnedLogRecord {
     /// Any field may hold the secret, so the redacted line replaces them all.
     pub fn redact(&mut self, line: &str) {
         self.message = line.trim_end().to_owned();
-        self.fields.retain(|(key, _)| key == MESSAGE_ID_KEY);
+        self.fields.retain(|(key, _)| key == JOURNAL_MESSAGE_ID_KEY);
     }
 
     /// Blocks while journald does not read.

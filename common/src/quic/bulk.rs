@@ -17,10 +17,10 @@ const MAX_BULK_TRANSFER_THREADS: usize = 8;
 /// The most time that packets should spend in queues.
 const BULK_TARGET_PACKET_DELAY: Duration = Duration::from_millis(5);
 /// How often the window is adjusted, unless a round trip takes longer.
-const SEND_WINDOW_ADJUST_INTERVAL: Duration = Duration::from_millis(20);
+const BULK_SEND_WINDOW_ADJUST_INTERVAL: Duration = Duration::from_millis(20);
 /// Limits of unacknowledged bytes. The lower one keeps a transfer going on a link that others fill.
-const MIN_SEND_WINDOW_BYTES: u64 = 16 << 10;
-const MAX_SEND_WINDOW_BYTES: u64 = 16 << 20;
+const MIN_BULK_SEND_WINDOW_BYTES: u64 = 16 << 10;
+const MAX_BULK_SEND_WINDOW_BYTES: u64 = 16 << 20;
 
 /// The threads for large transfers, including blocking ones. They start at the first call.
 pub fn runtime() -> &'static Handle {
@@ -53,12 +53,12 @@ pub(super) fn is_marked(id: &ConnectionId) -> bool {
 
 /// Delay-based congestion control: adjusts a connection's send window until the peer closes it or is gone.
 pub(super) async fn adjust_send_window(connection: quinn::Connection) {
-    let mut window = MIN_SEND_WINDOW_BYTES;
+    let mut window = MIN_BULK_SEND_WINDOW_BYTES;
     let mut min_rtt = connection.rtt();
     let mut sent_bytes = 0;
     while connection.close_reason().is_none() {
         connection.set_send_window(window);
-        tokio::time::sleep(connection.rtt().max(SEND_WINDOW_ADJUST_INTERVAL)).await;
+        tokio::time::sleep(connection.rtt().max(BULK_SEND_WINDOW_ADJUST_INTERVAL)).await;
 
         let stats = connection.stats();
         min_rtt = min_rtt.min(stats.path.rtt);
@@ -74,7 +74,7 @@ pub(super) async fn adjust_send_window(connection: quinn::Connection) {
 fn next_window(window: u64, min_rtt: Duration, rtt: Duration) -> u64 {
     let factor = (min_rtt + BULK_TARGET_PACKET_DELAY).div_duration_f64(rtt);
     ((window as f64 * factor.clamp(0.5, 2.0)) as u64)
-        .clamp(MIN_SEND_WINDOW_BYTES, MAX_SEND_WINDOW_BYTES)
+        .clamp(MIN_BULK_SEND_WINDOW_BYTES, MAX_BULK_SEND_WINDOW_BYTES)
 }
 
 #[cfg(test)]
@@ -86,7 +86,7 @@ mod tests {
         for (bytes_per_s, base_us) in [(12.5e6, 200), (1.25e9, 100), (125e6, 30_000)] {
             let base = Duration::from_micros(base_us);
             let rtt = |window| base.max(Duration::from_secs_f64(window as f64 / bytes_per_s));
-            for first in [MIN_SEND_WINDOW_BYTES, MAX_SEND_WINDOW_BYTES] {
+            for first in [MIN_BULK_SEND_WINDOW_BYTES, MAX_BULK_SEND_WINDOW_BYTES] {
                 let window = (0..50).fold(first, |now, _| next_window(now, base, rtt(now)));
                 let queued = rtt(window) - base;
                 assert!(queued > Duration::ZERO && queued < 2 * BULK_TARGET_PACKET_DELAY);

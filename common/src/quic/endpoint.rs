@@ -35,12 +35,12 @@ const MAX_CONCURRENT_HANDSHAKES: usize = 64;
 /// The most connections that wait for `accept`.
 const QUIC_ACCEPT_QUEUE_CAPACITY: usize = 16;
 /// How long to wait for a refusal to reach the peer before the connection is closed.
-const REFUSAL_SEND_TIMEOUT: Duration = Duration::from_millis(500);
+const HANDSHAKE_REFUSAL_SEND_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for the last packets when an endpoint closes.
 const ENDPOINT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest reason that is sent or logged. It must fit into `HandshakeResponse`, and a peer's text may be
 /// long.
-const MAX_HANDSHAKE_REASON_CHARS: usize = 200;
+const MAX_HANDSHAKE_REFUSAL_CHARS: usize = 200;
 /// QUIC requires a server name. It is never sent; the identity in the certificate is checked
 /// instead.
 const PLACEHOLDER_SERVER_NAME: &str = "izar.invalid";
@@ -332,7 +332,7 @@ pub(super) fn describe_close(error: &ConnectionError) -> String {
 }
 
 fn truncate_reason(text: &str) -> String {
-    text.chars().take(MAX_HANDSHAKE_REASON_CHARS).collect()
+    text.chars().take(MAX_HANDSHAKE_REFUSAL_CHARS).collect()
 }
 
 /// Handles each incoming connection in its own task, so that slow peers delay nobody.
@@ -552,7 +552,7 @@ async fn refuse(quinn: &quinn::Connection, mut tx: StreamSender, reason: String)
             super::stopped(&mut tx).await;
         }
     };
-    let _ = timeout(REFUSAL_SEND_TIMEOUT, send_refusal).await;
+    let _ = timeout(HANDSHAKE_REFUSAL_SEND_TIMEOUT, send_refusal).await;
     quinn.close(close_code::CLOSE_REFUSED.into(), reason.as_bytes());
 }
 

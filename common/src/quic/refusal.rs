@@ -51,11 +51,11 @@ impl PeerRefusalKind {
 #[derive(Debug, Default)]
 pub(super) struct PeerRefusalLog {
     count: AtomicU64,
-    logged: Mutex<HashSet<LoggedRefusal>>,
+    logged: Mutex<HashSet<RefusalLogDedupKey>>,
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct LoggedRefusal {
+struct RefusalLogDedupKey {
     kind: PeerRefusalKind,
     from: IpAddr,
     node: Option<NodeId>,
@@ -106,7 +106,7 @@ impl PeerRefusalLog {
         if logged.len() >= MAX_REFUSAL_LOG_DEDUP_ENTRIES {
             logged.clear();
         }
-        logged.insert(LoggedRefusal {
+        logged.insert(RefusalLogDedupKey {
             kind,
             from,
             node: node.cloned(),

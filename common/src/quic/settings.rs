@@ -30,7 +30,7 @@ const SEND_WINDOW_BYTES: u64 = 32 << 20;
 const INITIAL_RTT: Duration = Duration::from_millis(100);
 /// The idle timeout of the accepting side. The dialling side proposes a shorter one, and the
 /// shorter one applies.
-const SERVER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+const QUIC_SERVER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most handshakes of unknown peers that wait to be processed; each holds at most
 /// `MAX_HANDSHAKE_BUFFER_BYTES`.
 const MAX_PENDING_HANDSHAKES: usize = 256;
@@ -65,7 +65,7 @@ pub(super) fn server(tls: &NodeTls) -> anyhow::Result<ServerConfig> {
     let crypto = QuicServerConfig::try_from(tls.quic_server()?)?;
     let mut config = ServerConfig::with_crypto(Arc::new(crypto));
     config
-        .transport_config(transport(SERVER_IDLE_TIMEOUT, None))
+        .transport_config(transport(QUIC_SERVER_IDLE_TIMEOUT, None))
         .migration(false)
         .max_incoming(MAX_PENDING_HANDSHAKES)
         .incoming_buffer_size(MAX_HANDSHAKE_BUFFER_BYTES)
@@ -84,7 +84,7 @@ pub(super) fn client(
     let (idle, keep_alive) = match profile {
         ConnectionProfile::Raft => (Duration::from_secs(3), Duration::from_millis(500)),
         ConnectionProfile::Requests => (Duration::from_secs(5), Duration::from_secs(1)),
-        ConnectionProfile::Bulk => (SERVER_IDLE_TIMEOUT, Duration::from_secs(1)),
+        ConnectionProfile::Bulk => (QUIC_SERVER_IDLE_TIMEOUT, Duration::from_secs(1)),
     };
     let mut config = ClientConfig::new(Arc::new(crypto));
     config.transport_config(transport(idle, Some(keep_alive)));

@@ -19,8 +19,9 @@ use crate::read_at::ReadAt;
 const SEALED_FILE_MAGIC: &[u8; 8] = b"izarsf01";
 const SEALED_FILE_HEADER_BYTES: usize = SEALED_FILE_MAGIC.len() + 16;
 /// Small enough to decrypt one for a single row of a table, large enough that system calls do not count.
-const PLAIN_CHUNK_BYTES: u64 = 32 << 10;
-const SEALED_CHUNK_BYTES: u64 = PLAIN_CHUNK_BYTES + GCM_TAG_BYTES as u64;
+const SEALED_FILE_CHUNK_PLAINTEXT_BYTES: u64 = 32 << 10;
+const SEALED_FILE_CHUNK_CIPHERTEXT_BYTES: u64 =
+    SEALED_FILE_CHUNK_PLAINTEXT_BYTES + GCM_TAG_BYTES as u64;
 const FILE_KEY_DERIVATION_LABEL: &str = "file";
 
 /// A sealed file that is open for reading.
@@ -51,7 +52,8 @@ pub fn seal(
     let mut writer = SealedFileWriter::new(key, out)?;
     let last = last_chunk_index(bytes);
     for chunk_index in 0..=last {
-        let length = PLAIN_CHUNK_BYTES.min(bytes - chunk_index * PLAIN_CHUNK_BYTES);
+        let length = SEALED_FILE_CHUNK_PLAINTEXT_BYTES
+            .min(bytes - chunk_index * SEALED_FILE_CHUNK_PLAINTEXT_BYTES);
         writer.chunk.resize(length as usize, 0);
         plain.read_exact(&mut writer.chunk)?;
         writer.write_chunk(chunk_index == last)?;
@@ -74,7 +76,8 @@ impl<W: Write> SealedFileWriter<W> {
     /// Appends to the content. After an error, the file is lost.
     pub fn write(&mut self, mut plain: &[u8]) -> io::Result<()> {
         loop {
-            let free_bytes = (PLAIN_CHUNK_BYTES as usize).saturating_sub(self.chunk.len());
+            let free_bytes =
+                (SEALED_FILE_CHUNK_PLAINTEXT_BYTES as usize).saturating_sub(self.chunk.len());
             let (fitting, rest) = plain.split_at(free_bytes.min(plain.len()));
             self.chunk.extend_from_slice(fitting);
             if rest.is_empty() {
@@ -125,13 +128,14 @@ impl SealedFile {
             .saturating_sub(SEALED_FILE_HEADER_BYTES as u64);
         let sealed = Self {
             key: key.cipher().stream_key(FILE_KEY_DERIVATION_LABEL, &header),
-            plain_bytes: stored
-                .saturating_sub(stored.div_ceil(SEALED_CHUNK_BYTES) * GCM_TAG_BYTES as u64),
+            plain_bytes: stored.saturating_sub(
+                stored.div_ceil(SEALED_FILE_CHUNK_CIPHERTEXT_BYTES) * GCM_TAG_BYTES as u64,
+            ),
             file,
         };
         sealed.read_chunk(
             last_chunk_index(sealed.plain_bytes),
-            &mut [0; SEALED_CHUNK_BYTES as usize],
+            &mut [0; SEALED_FILE_CHUNK_CIPHERTEXT_BYTES as usize],
         )?;
         Ok(sealed)
     }
@@ -145,13 +149,13 @@ impl SealedFile {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         // Chunks are decrypted where they belong; each overwrites the tag of the one before.
-        let mut plain = vec![0; (bytes + SEALED_CHUNK_BYTES) as usize];
+        let mut plain = vec![0; (bytes + SEALED_FILE_CHUNK_CIPHERTEXT_BYTES) as usize];
         let mut filled = 0;
         while filled < bytes {
             let at = offset + filled;
             let rest = &mut plain[filled as usize..];
-            let length = self.read_chunk(at / PLAIN_CHUNK_BYTES, rest)?;
-            let skipped = at % PLAIN_CHUNK_BYTES;
+            let length = self.read_chunk(at / SEALED_FILE_CHUNK_PLAINTEXT_BYTES, rest)?;
+            let skipped = at % SEALED_FILE_CHUNK_PLAINTEXT_BYTES;
             if skipped > 0 {
                 rest.copy_within(skipped as usize..length as usize, 0);
             }
@@ -163,20 +167,25 @@ impl SealedFile {
 
     /// Locates the sealed chunk that holds a plaintext offset.
     pub fn locate(&self, offset: u64) -> SealedChunkLocation<'_> {
-        let at = SEALED_FILE_HEADER_BYTES as u64 + offset / PLAIN_CHUNK_BYTES * SEALED_CHUNK_BYTES;
+        let at = SEALED_FILE_HEADER_BYTES as u64
+            + offset / SEALED_FILE_CHUNK_PLAINTEXT_BYTES * SEALED_FILE_CHUNK_CIPHERTEXT_BYTES;
         SealedChunkLocation {
             file: &*self.file,
             offset: at,
-            bytes: SEALED_CHUNK_BYTES,
+            bytes: SEALED_FILE_CHUNK_CIPHERTEXT_BYTES,
         }
     }
 
     /// Decrypts a chunk to the beginning of `buffer`; returns its length.
     fn read_chunk(&self, chunk_index: u64, buffer: &mut [u8]) -> io::Result<u64> {
-        let length = PLAIN_CHUNK_BYTES.min(self.plain_bytes - chunk_index * PLAIN_CHUNK_BYTES);
+        let length = SEALED_FILE_CHUNK_PLAINTEXT_BYTES
+            .min(self.plain_bytes - chunk_index * SEALED_FILE_CHUNK_PLAINTEXT_BYTES);
         let stored = &mut buffer[..length as usize + GCM_TAG_BYTES];
-        self.file
-            .read_range(stored, self.locate(chunk_index * PLAIN_CHUNK_BYTES).offset)?;
+        self.file.read_range(
+            stored,
+            self.locate(chunk_index * SEALED_FILE_CHUNK_PLAINTEXT_BYTES)
+                .offset,
+        )?;
         let nonce = nonce(
             chunk_index,
             chunk_index == last_chunk_index(self.plain_bytes),
@@ -189,7 +198,7 @@ impl SealedFile {
 }
 
 fn last_chunk_index(bytes: u64) -> u64 {
-    bytes.saturating_sub(1) / PLAIN_CHUNK_BYTES
+    bytes.saturating_sub(1) / SEALED_FILE_CHUNK_PLAINTEXT_BYTES
 }
 
 #[cfg(test)]
@@ -214,9 +223,9 @@ mod tests {
         for bytes in [
             0,
             1,
-            PLAIN_CHUNK_BYTES,
-            PLAIN_CHUNK_BYTES + 1,
-            3 * PLAIN_CHUNK_BYTES,
+            SEALED_FILE_CHUNK_PLAINTEXT_BYTES,
+            SEALED_FILE_CHUNK_PLAINTEXT_BYTES + 1,
+            3 * SEALED_FILE_CHUNK_PLAINTEXT_BYTES,
         ] {
             let plain: Vec<u8> = (0..bytes).map(|at| (at % 251) as u8).collect();
             let mut writer = SealedFileWriter::new(&key, tempfile::tempfile().unwrap()).unwrap();
@@ -231,7 +240,7 @@ mod tests {
     #[test]
     fn every_range_reads_as_it_was_written() {
         let key = DataKey::generate();
-        let chunk = PLAIN_CHUNK_BYTES;
+        let chunk = SEALED_FILE_CHUNK_PLAINTEXT_BYTES;
         let edges = [0, 1, chunk - 1, chunk, chunk + 1, 2 * chunk, 3 * chunk + 7];
         for length in edges {
             let plain: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
@@ -249,8 +258,11 @@ mod tests {
     #[test]
     fn a_wrong_key_and_changed_moved_or_missing_chunks_are_refused() {
         let key = DataKey::generate();
-        let size = SEALED_CHUNK_BYTES as usize;
-        let good = sealed(&key, &vec![7; 3 * PLAIN_CHUNK_BYTES as usize]);
+        let size = SEALED_FILE_CHUNK_CIPHERTEXT_BYTES as usize;
+        let good = sealed(
+            &key,
+            &vec![7; 3 * SEALED_FILE_CHUNK_PLAINTEXT_BYTES as usize],
+        );
         let is_refused = |key, sealed: &[u8]| {
             let read = open(key, sealed).and_then(|file| file.read(0, file.plain_bytes));
             read.is_err()

@@ -45,7 +45,7 @@ mod tests {
     use std::io::{Read, Write};
 
     use super::*;
-    use crate::seal::stream::MAX_SEALED_CHUNK_PLAINTEXT_BYTES;
+    use crate::seal::stream::MAX_SEALED_STREAM_CHUNK_PLAINTEXT_BYTES;
 
     fn key(byte: u8) -> MasterKey {
         MasterKey::from_bytes([byte; 32])
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn a_stream_opens_with_any_accepted_key_but_not_with_a_mix() {
-        let plain = vec![7; MAX_SEALED_CHUNK_PLAINTEXT_BYTES + 1];
+        let plain = vec![7; MAX_SEALED_STREAM_CHUNK_PLAINTEXT_BYTES + 1];
         let streams = [1, 2, 3, 4].map(|byte| {
             let mut sealing = key(byte).seal_stream("test", b"", Vec::new());
             sealing.write_all(&plain).unwrap();
@@ -85,7 +85,7 @@ mod tests {
         };
         assert_eq!(streams.each_ref().map(opens), [true, true, true, false]);
 
-        let second = 4 + MAX_SEALED_CHUNK_PLAINTEXT_BYTES + 16;
+        let second = 4 + MAX_SEALED_STREAM_CHUNK_PLAINTEXT_BYTES + 16;
         let mixed = [&streams[0][..second], &streams[1][second..]].concat();
         assert!(!opens(&mixed));
     }

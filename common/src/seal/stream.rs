@@ -17,8 +17,8 @@ use ring::{aead, hmac};
 use super::{GCM_TAG_BYTES, MasterKey, nonce_of};
 
 /// The most plain bytes in a chunk.
-pub const MAX_SEALED_CHUNK_PLAINTEXT_BYTES: usize = 1 << 20;
-const LAST_CHUNK_FLAG: u32 = 1 << 31;
+pub const MAX_SEALED_STREAM_CHUNK_PLAINTEXT_BYTES: usize = 1 << 20;
+const SEALED_STREAM_LAST_CHUNK_FLAG: u32 = 1 << 31;
 
 /// Why a stream does not open. It is the inner error of an `io::Error`.
 #[derive(Debug, thiserror::Error)]
@@ -58,7 +58,7 @@ impl MasterKey {
         SealedStreamWriter {
             key: self.stream_key(purpose, header),
             chunk_index: 0,
-            plain: Vec::with_capacity(MAX_SEALED_CHUNK_PLAINTEXT_BYTES),
+            plain: Vec::with_capacity(MAX_SEALED_STREAM_CHUNK_PLAINTEXT_BYTES),
             out,
         }
     }
@@ -134,7 +134,12 @@ impl<W: Write> SealedStreamWriter<W> {
 
     fn write_chunk(&mut self, is_last: bool) -> io::Result<()> {
         let mut chunk = std::mem::take(&mut self.plain);
-        let length = chunk.len() as u32 | if is_last { LAST_CHUNK_FLAG } else { 0 };
+        let length = chunk.len() as u32
+            | if is_last {
+                SEALED_STREAM_LAST_CHUNK_FLAG
+            } else {
+                0
+            };
         self.key
             .seal_in_place_append_tag(
                 nonce(self.chunk_index, is_last),
@@ -153,12 +158,12 @@ impl<W: Write> SealedStreamWriter<W> {
 
 impl<W: Write> Write for SealedStreamWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.plain.len() == MAX_SEALED_CHUNK_PLAINTEXT_BYTES {
+        if self.plain.len() == MAX_SEALED_STREAM_CHUNK_PLAINTEXT_BYTES {
             self.write_chunk(false)?;
         }
         let count = bytes
             .len()
-            .min(MAX_SEALED_CHUNK_PLAINTEXT_BYTES - self.plain.len());
+            .min(MAX_SEALED_STREAM_CHUNK_PLAINTEXT_BYTES - self.plain.len());
         self.plain.extend_from_slice(&bytes[..count]);
         Ok(count)
     }
@@ -187,9 +192,9 @@ impl<R: Read> SealedStreamReader<R> {
         let mut length = [0; 4];
         self.read_exact_or_truncated(&mut length)?;
         let length = u32::from_be_bytes(length);
-        let is_last = length & LAST_CHUNK_FLAG != 0;
-        let length = (length & !LAST_CHUNK_FLAG) as usize;
-        if length > MAX_SEALED_CHUNK_PLAINTEXT_BYTES {
+        let is_last = length & SEALED_STREAM_LAST_CHUNK_FLAG != 0;
+        let length = (length & !SEALED_STREAM_LAST_CHUNK_FLAG) as usize;
+        if length > MAX_SEALED_STREAM_CHUNK_PLAINTEXT_BYTES {
             return Err(SealedStreamError::Damaged(self.chunk_index).into());
         }
         let mut chunk = std::mem::take(&mut self.plain);
@@ -279,7 +284,8 @@ mod tests {
         let mut rest = sealed;
         while let Some((length, _)) = rest.split_first_chunk::<4>() {
             let (chunk, after) = rest.split_at(
-                4 + (u32::from_be_bytes(*length) & !LAST_CHUNK_FLAG) as usize + GCM_TAG_BYTES,
+                4 + (u32::from_be_bytes(*length) & !SEALED_STREAM_LAST_CHUNK_FLAG) as usize
+                    + GCM_TAG_BYTES,
             );
             chunks.push(chunk.to_vec());
             rest = after;
@@ -292,10 +298,10 @@ mod tests {
         for length in [
             0,
             1,
-            MAX_SEALED_CHUNK_PLAINTEXT_BYTES - 1,
-            MAX_SEALED_CHUNK_PLAINTEXT_BYTES,
-            MAX_SEALED_CHUNK_PLAINTEXT_BYTES + 1,
-            3 * MAX_SEALED_CHUNK_PLAINTEXT_BYTES,
+            MAX_SEALED_STREAM_CHUNK_PLAINTEXT_BYTES - 1,
+            MAX_SEALED_STREAM_CHUNK_PLAINTEXT_BYTES,
+            MAX_SEALED_STREAM_CHUNK_PLAINTEXT_BYTES + 1,
+            3 * MAX_SEALED_STREAM_CHUNK_PLAINTEXT_BYTES,
         ] {
             let plain: Vec<u8> = (0..length).map(|i| (i * 31 / 8) as u8).collect();
             assert!(open(&seal(&plain)).unwrap() == plain, "{length} bytes");
@@ -304,7 +310,10 @@ mod tests {
 
     #[test]
     fn swapped_repeated_missing_and_truncated_chunks_are_detected() {
-        let whole = chunks(&seal(&vec![5; 3 * MAX_SEALED_CHUNK_PLAINTEXT_BYTES + 9]));
+        let whole = chunks(&seal(&vec![
+            5;
+            3 * MAX_SEALED_STREAM_CHUNK_PLAINTEXT_BYTES + 9
+        ]));
         let [a, b, c, d] = &whole[..] else {
             panic!("{} chunks", whole.len())
         };

@@ -25,7 +25,7 @@ use crate::seal::read_private;
 const CERTIFICATE_RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Files younger than this wait for the next check, because a certificate and its key are not
 /// written in one step.
-const MIN_RELOAD_FILE_AGE: Duration = Duration::from_secs(2);
+const MIN_CERTIFICATE_RELOAD_FILE_AGE: Duration = Duration::from_secs(2);
 
 /// A value that is loaded from files, and reloaded when they change.
 pub(super) struct ReloadableFromFiles<T> {
@@ -74,7 +74,7 @@ impl<T> ReloadableFromFiles<T> {
             && last_check.checked_at.elapsed() >= CERTIFICATE_RELOAD_CHECK_INTERVAL
         {
             last_check.checked_at = Instant::now();
-            self.reload_if_changed(&mut last_check, MIN_RELOAD_FILE_AGE);
+            self.reload_if_changed(&mut last_check, MIN_CERTIFICATE_RELOAD_FILE_AGE);
         }
         self.value.load_full()
     }

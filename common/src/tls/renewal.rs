@@ -16,10 +16,10 @@ use crate::{clock, events};
 /// How often the expiry dates are checked, and how many days before expiry the warnings begin:
 /// renewal needs people, and people take holidays.
 const CERTIFICATE_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-const EXPIRY_WARNING_DAYS: i64 = 30;
+const CERTIFICATE_EXPIRY_WARNING_DAYS: i64 = 30;
 
 /// From this many days before expiry, the warning is an error.
-const EXPIRY_ERROR_DAYS: i64 = 7;
+const CERTIFICATE_EXPIRY_ERROR_DAYS: i64 = 7;
 
 const SECONDS_PER_DAY: i64 = 24 * 3600;
 
@@ -109,8 +109,8 @@ fn now_s() -> i64 {
 /// The log level for a certificate with this many days left, if it is worth a record.
 fn expiry_log_level(days: i64) -> Option<log::Level> {
     match days {
-        ..EXPIRY_ERROR_DAYS => Some(log::Level::Error),
-        EXPIRY_ERROR_DAYS..EXPIRY_WARNING_DAYS => Some(log::Level::Warn),
+        ..CERTIFICATE_EXPIRY_ERROR_DAYS => Some(log::Level::Error),
+        CERTIFICATE_EXPIRY_ERROR_DAYS..CERTIFICATE_EXPIRY_WARNING_DAYS => Some(log::Level::Warn),
         _ => None,
     }
 }

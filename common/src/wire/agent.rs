@@ -14,10 +14,10 @@ use super::external::{ExternalEngineOffers, ExternalEngineSpec, MultiNodeGroup};
 use super::{Extensible, WireMessage, level};
 use crate::chat::{JobEvent, MAX_SEALED_REQUEST_BYTES, WorkerJob};
 use crate::draft::DraftMethod;
-use crate::health::gpu::{GpuRepairOrder, GpuRestriction};
+use crate::health::gpu::{GpuHealthHold, GpuRepairOrder};
 use crate::health::{AgentReport, AssignmentGeneration, MachineStatus};
 use crate::id::{DeploymentId, Hash, NumericsId, TurnId, WorkerId};
-use crate::manifest::{ManifestFile, ModelManifest};
+use crate::manifest::{ManifestFileEntry, ModelManifest};
 use crate::prefix::PrefixCacheSketch;
 use crate::seal::DataKey;
 use crate::tls::Revocation;
@@ -50,7 +50,7 @@ pub enum AgentToController {
     ModelDisk(Extensible<ModelDiskUsage>),
     Faults(Extensible<super::faults::WorkerFaultReport>),
     /// Sent when it changes.
-    Threads(Extensible<WorkerThreadAllocations>),
+    Threads(Extensible<ThreadAllotmentsByWorker>),
 }
 impl WireMessage for AgentToController {
     const MESSAGE_TYPE: u16 = 16;
@@ -92,7 +92,7 @@ impl ModelDiskUsage {
     pub const MAX_LISTED_FILES: usize = 40_000;
 
     /// How many bytes of these files the agent still has to fetch. Each file counts once.
-    pub fn missing_bytes<'a>(&self, files: impl IntoIterator<Item = &'a ManifestFile>) -> u64 {
+    pub fn missing_bytes<'a>(&self, files: impl IntoIterator<Item = &'a ManifestFileEntry>) -> u64 {
         let sizes = files
             .into_iter()
             .map(|file| (file.hash.short(), file.bytes));
@@ -105,7 +105,7 @@ impl ModelDiskUsage {
 
 /// The threads of an agent's workers that compute on CPUs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WorkerThreadAllocations {
+pub struct ThreadAllotmentsByWorker {
     pub workers: BTreeMap<WorkerId, WorkerThreadAllotment>,
 }
 
@@ -213,7 +213,7 @@ pub struct AgentAssignment {
     pub generation: AssignmentGeneration,
     pub workers: Vec<WorkerSpec>,
     /// Restrictions on the agent's GPUs that controllers remember.
-    pub holds: Vec<GpuRestriction>,
+    pub holds: Vec<GpuHealthHold>,
     /// The repair that the agent should carry out on its GPUs.
     pub order: Option<GpuRepairOrder>,
     /// The files of all registered models, as sorted [`Hash::short`] values. Any other file that

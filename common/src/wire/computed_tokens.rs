@@ -9,26 +9,26 @@ use super::{Extensible, WireMessage};
 use crate::id::TurnId;
 
 /// The most turns in one request.
-pub const MAX_COMPUTED_TOKENS_QUERY_TURNS: usize = 512;
+pub const MAX_GENERATED_TOKENS_QUERY_TURNS: usize = 512;
 
 /// An agent reports a turn as active for this long after it last had a job's stream, because the turn's controller may
 /// be moving the job to another worker.
-pub const ACTIVE_TURN_GRACE_PERIOD: Duration = Duration::from_secs(30);
+pub const TURN_ACTIVE_AFTER_LAST_JOB_PERIOD: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ComputedTokensRequest(pub Extensible<ComputedTokensQuery>);
+pub struct ComputedTokensRequest(pub Extensible<GeneratedTokensQuery>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ComputedTokensQuery {
+pub struct GeneratedTokensQuery {
     pub turns: Vec<TurnId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ComputedTokensResponse(pub Extensible<ComputedTokenCounts>);
+pub struct ComputedTokensResponse(pub Extensible<TurnGeneratedTokenCounts>);
 
 /// What one agent knows about the requested turns.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ComputedTokenCounts {
+pub struct TurnGeneratedTokenCounts {
     /// The agent knows every job that it has had within this time.
     pub remembers_ms: u64,
     /// Turns that may still get more tokens.
@@ -39,7 +39,7 @@ pub struct ComputedTokenCounts {
 
 impl WireMessage for ComputedTokensRequest {
     const MESSAGE_TYPE: u16 = 40;
-    const MAX_PAYLOAD_BYTES: usize = MAX_COMPUTED_TOKENS_QUERY_TURNS * 64;
+    const MAX_PAYLOAD_BYTES: usize = MAX_GENERATED_TOKENS_QUERY_TURNS * 64;
 }
 
 impl WireMessage for ComputedTokensResponse {

@@ -70,11 +70,11 @@ pub struct WorkerCrash {
     /// The worker is not ready yet, but is still expected back.
     pub is_awaited: bool,
     /// The worker's requests, each listed once.
-    pub suspects: Vec<SuspectRequest>,
+    pub suspects: Vec<CrashSuspectRequest>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SuspectRequest {
+pub struct CrashSuspectRequest {
     pub origin: JobRequestIdentity,
     /// Tokens or vectors that the request had received from this worker.
     pub outputs: u32,
@@ -82,7 +82,7 @@ pub struct SuspectRequest {
 
 /// Ends a watched job whose worker is gone or takes no jobs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WorkerLoss {
+pub struct WorkerLostNotice {
     pub reason: String,
     /// The controller must know this before it places the job again, which is sooner than the next [`WorkerFaultReport`].
     pub crash: Option<Extensible<WorkerCrash>>,
@@ -136,7 +136,7 @@ impl RequestRetryFingerprint {
 }
 
 impl WorkerCrash {
-    pub fn find_suspect(&self, request: &RequestRetryFingerprint) -> Option<&SuspectRequest> {
+    pub fn find_suspect(&self, request: &RequestRetryFingerprint) -> Option<&CrashSuspectRequest> {
         let mut suspects = self.suspects.iter();
         suspects.find(|suspect| suspect.origin.request.matches(request))
     }

@@ -8,9 +8,9 @@ use crate::id::WorkerId;
 
 /// How many lines an agent keeps for each worker, and how much of each.
 pub const MAX_WORKER_LOG_LINES: usize = 200;
-pub const MAX_LOG_LINE_BYTES: usize = 2048;
+pub const MAX_WORKER_LOG_LINE_BYTES: usize = 2048;
 /// How many workers' lines, and how much of the kernels' report, an agent adds to a bundle.
-pub const MAX_BUNDLE_WORKERS: usize = 32;
+pub const MAX_SUPPORT_BUNDLE_WORKERS: usize = 32;
 pub const MAX_GPU_KERNEL_REPORT_BYTES: usize = 512 << 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +60,7 @@ impl WireMessage for SupportBundleRequest {
 impl WireMessage for SupportBundleResponse {
     const MESSAGE_TYPE: u16 = 39;
     const MAX_PAYLOAD_BYTES: usize =
-        MAX_BUNDLE_WORKERS * MAX_WORKER_LOG_LINES * (MAX_LOG_LINE_BYTES + 64)
+        MAX_SUPPORT_BUNDLE_WORKERS * MAX_WORKER_LOG_LINES * (MAX_WORKER_LOG_LINE_BYTES + 64)
             + 4 * MAX_GPU_KERNEL_REPORT_BYTES;
 }
 
@@ -71,5 +71,5 @@ impl WireMessage for WorkerLogRequest {
 
 impl WireMessage for WorkerLogResponse {
     const MESSAGE_TYPE: u16 = 31;
-    const MAX_PAYLOAD_BYTES: usize = 2 * MAX_WORKER_LOG_LINES * MAX_LOG_LINE_BYTES;
+    const MAX_PAYLOAD_BYTES: usize = 2 * MAX_WORKER_LOG_LINES * MAX_WORKER_LOG_LINE_BYTES;
 }

@@ -20,7 +20,7 @@ pub const MAX_FAILURE_REASON_CHARS: usize = 1000;
 
 /// An agent sets this environment variable if it understands `Starting` and `FellBack`. After an
 /// upgrade, an older agent can start a newer worker.
-pub const STARTUP_REPORTS_ENV: &str = "IZAR_WORKER_REPORTS";
+pub const AGENT_ACCEPTS_STARTUP_REPORTS_ENV: &str = "IZAR_WORKER_REPORTS";
 
 /// The same for `Warning`.
 pub const AGENT_ACCEPTS_WARNINGS_ENV: &str = "IZAR_WORKER_WARNINGS";
@@ -74,9 +74,9 @@ pub enum WorkerToAgent {
     },
     /// Which prompt prefixes the KV cache holds, sent when that changes.
     Sketch(PrefixCacheSketch),
-    /// A step of starting up on a GPU has begun. See [`STARTUP_REPORTS_ENV`].
+    /// A step of starting up on a GPU has begun. See [`AGENT_ACCEPTS_STARTUP_REPORTS_ENV`].
     Starting { step: String },
-    /// A fast path has failed its check, and a slower one replaces it. See [`STARTUP_REPORTS_ENV`].
+    /// A fast path has failed its check, and a slower one replaces it. See [`AGENT_ACCEPTS_STARTUP_REPORTS_ENV`].
     FellBack { reason: String },
     /// Comes before `Ready`. See [`AGENT_ACCEPTS_WARNINGS_ENV`].
     Warning(Extensible<ModelQualityWarning>),

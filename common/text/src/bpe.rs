@@ -85,7 +85,7 @@ struct PreTokenizerRule {
 }
 
 /// Shared by Llama 3 and Qwen 2, which differ only in how many digits form a number.
-const WORDS_REGEX: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|";
+const PRE_TOKENIZER_WORDS_REGEX: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|";
 const PUNCTUATION_AND_SPACE_REGEX: &str = r"| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 
 /// Qwen 2's rule, in which combining marks count as letters.
@@ -163,7 +163,7 @@ impl PreTokenizerRule {
                 ignore_merges: true,
                 ..rule(vec![
                     split(&format!(
-                        r"{WORDS_REGEX}\p{{N}}{{1,3}}{PUNCTUATION_AND_SPACE_REGEX}"
+                        r"{PRE_TOKENIZER_WORDS_REGEX}\p{{N}}{{1,3}}{PUNCTUATION_AND_SPACE_REGEX}"
                     )),
                     bytes(false),
                 ])
@@ -172,7 +172,7 @@ impl PreTokenizerRule {
                 normalizer: json!({"type": "NFC"}),
                 ..rule(vec![
                     split(&format!(
-                        r"{WORDS_REGEX}\p{{N}}{PUNCTUATION_AND_SPACE_REGEX}"
+                        r"{PRE_TOKENIZER_WORDS_REGEX}\p{{N}}{PUNCTUATION_AND_SPACE_REGEX}"
                     )),
                     bytes(false),
                 ])

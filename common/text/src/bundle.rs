@@ -244,7 +244,7 @@ impl TokenizerBundle {
                     name: "tokenizer.json",
                 };
                 tiktoken::build_tokenizer(
-                    &read_text_file(folder, tiktoken::RANKS_FILE)?.ok_or(missing)?,
+                    &read_text_file(folder, tiktoken::TIKTOKEN_RANKS_FILE)?.ok_or(missing)?,
                     &tokenizer_config,
                 )?
             }
@@ -342,8 +342,9 @@ impl TokenizerBundle {
             ToolCallFormat::Kimi => &["<|im_end|>"],
             ToolCallFormat::Harmony => {
                 // In other families this token ends the answer; here it ends the thinking.
-                self.eos
-                    .retain(|id| Some(*id) != find_token_id(tokenizer, harmony::END_MARKER));
+                self.eos.retain(|id| {
+                    Some(*id) != find_token_id(tokenizer, harmony::HARMONY_END_MARKER)
+                });
                 &["<|return|>", "<|call|>"]
             }
             _ => &[],

@@ -21,7 +21,7 @@ const MAX_VOCAB_SIZE: u32 = 1 << 20;
 
 /// What happens to spaces at the start of an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum LeadingSpaces {
+pub(super) enum LeadingSpaceHandling {
     Keep,
     StripOne,
     StripAll,
@@ -33,13 +33,13 @@ pub(super) struct TokenBytesTable {
     bytes: Vec<u8>,
     /// Where each token's bytes end. They begin where the previous token's end.
     ends: Vec<u32>,
-    leading_spaces: LeadingSpaces,
+    leading_spaces: LeadingSpaceHandling,
 }
 
 impl TokenBytesTable {
     pub(super) fn from_pieces(
         pieces: impl Iterator<Item = Vec<u8>>,
-        leading_spaces: LeadingSpaces,
+        leading_spaces: LeadingSpaceHandling,
     ) -> Self {
         let mut bytes = Vec::new();
         let mut ends = Vec::new();
@@ -61,7 +61,7 @@ impl TokenBytesTable {
         decoder: &Value,
         hidden: &[TokenId],
     ) -> Result<Self, Error> {
-        let steps = DecoderSteps::new(decoder)?;
+        let steps = DetokenizerSteps::new(decoder)?;
         let vocabulary = tokenizer.get_vocab(true);
         let count = vocabulary
             .values()
@@ -124,13 +124,13 @@ const WORDPIECE_CLEANUP_RULES: [(&str, &str); 11] = [
 ];
 
 /// A tokenizer's decoder, reduced to what it does with each single token.
-struct DecoderSteps {
+struct DetokenizerSteps {
     byte_level: Option<HashMap<char, u8>>,
     byte_fallback: bool,
     replacements: Vec<TextReplacement>,
     /// The prefix of tokens that continue a word (`##`). All others begin one, after a space.
     subword_prefix: Option<String>,
-    leading_spaces: LeadingSpaces,
+    leading_spaces: LeadingSpaceHandling,
 }
 
 struct TextReplacement {
@@ -138,14 +138,14 @@ struct TextReplacement {
     to: String,
 }
 
-impl DecoderSteps {
+impl DetokenizerSteps {
     fn new(decoder: &Value) -> Result<Self, Error> {
         let mut steps = Self {
             byte_level: None,
             byte_fallback: false,
             replacements: Vec::new(),
             subword_prefix: None,
-            leading_spaces: LeadingSpaces::Keep,
+            leading_spaces: LeadingSpaceHandling::Keep,
         };
         match decoder["type"].as_str() {
             Some("Sequence") => {
@@ -178,14 +178,14 @@ impl DecoderSteps {
                 let prefix = text("prepend_scheme") != "never"
                     && decoder["add_prefix_space"] != Value::Bool(false);
                 self.leading_spaces = if prefix {
-                    LeadingSpaces::StripAll
+                    LeadingSpaceHandling::StripAll
                 } else {
-                    LeadingSpaces::Keep
+                    LeadingSpaceHandling::Keep
                 };
             }
             "WordPiece" => {
                 self.subword_prefix = Some(text("prefix").to_owned());
-                self.leading_spaces = LeadingSpaces::StripOne;
+                self.leading_spaces = LeadingSpaceHandling::StripOne;
                 if decoder["cleanup"] == Value::Bool(true) {
                     let cleaned = WORDPIECE_CLEANUP_RULES.map(|(from, to)| TextReplacement {
                         from: from.to_owned(),
@@ -195,7 +195,7 @@ impl DecoderSteps {
                 }
             }
             "Strip" if text("content") == " " && decoder["start"] == 1 && decoder["stop"] == 0 => {
-                self.leading_spaces = LeadingSpaces::StripOne;
+                self.leading_spaces = LeadingSpaceHandling::StripOne;
             }
             "Strip" if decoder["start"] == 0 && decoder["stop"] == 0 => {}
             _ => {
@@ -271,7 +271,7 @@ pub struct Detokenizer {
     /// The bytes of an incomplete character, at most three.
     pending: Vec<u8>,
     /// Whether a leading space may still come.
-    leading_spaces: LeadingSpaces,
+    leading_spaces: LeadingSpaceHandling,
     /// Special tokens that add their names.
     markers: AnswerDelimiterTokens,
     shown_special: ShownSpecialTokens,
@@ -310,7 +310,7 @@ impl Detokenizer {
     /// For an answer that continues a text: keeps a space at its beginning, which separates the
     /// two.
     pub fn keep_leading_space(mut self) -> Self {
-        self.leading_spaces = LeadingSpaces::Keep;
+        self.leading_spaces = LeadingSpaceHandling::Keep;
         self
     }
     /// Adds a token and returns the text that it completes, which is often empty. Special tokens
@@ -332,14 +332,14 @@ impl Detokenizer {
         {
             bytes = name.as_bytes();
         }
-        if self.leading_spaces != LeadingSpaces::Keep && !bytes.is_empty() {
+        if self.leading_spaces != LeadingSpaceHandling::Keep && !bytes.is_empty() {
             let spaces = bytes.iter().take_while(|b| **b == b' ').count();
-            bytes = &bytes[if self.leading_spaces == LeadingSpaces::StripOne {
+            bytes = &bytes[if self.leading_spaces == LeadingSpaceHandling::StripOne {
                 spaces.min(1)
             } else {
                 spaces
             }..];
-            self.leading_spaces = LeadingSpaces::Keep;
+            self.leading_spaces = LeadingSpaceHandling::Keep;
         }
         if self.pending.is_empty() {
             self.pending = decode_complete_chars(bytes, out).to_vec();
@@ -392,7 +392,7 @@ mod tests {
 
     use super::*;
 
-    fn text(pieces: Vec<Vec<u8>>, leading: LeadingSpaces) -> Arc<ModelTokenizer> {
+    fn text(pieces: Vec<Vec<u8>>, leading: LeadingSpaceHandling) -> Arc<ModelTokenizer> {
         let token_table = TokenBytesTable::from_pieces(pieces.into_iter(), leading);
         Arc::new(ModelTokenizer {
             prompt_format: crate::PromptTemplateAndTokens {
@@ -421,7 +421,7 @@ mod tests {
     fn a_split_character_is_released_whole() {
         let euro = text(
             vec![vec![0xe2], vec![0x82], vec![0xac, b'!']],
-            LeadingSpaces::Keep,
+            LeadingSpaceHandling::Keep,
         );
         assert_eq!(stream(&euro, [0, 1, 2]), ["", "", "€!", ""]);
         assert_eq!(stream(&euro, [0, 1]), ["", "", "\u{fffd}"]);
@@ -441,10 +441,10 @@ mod tests {
                 expected
             );
         };
-        check(LeadingSpaces::Keep, "  a b");
-        check(LeadingSpaces::StripOne, " a b");
-        check(LeadingSpaces::StripAll, "a b");
-        let mut goes_on = text(pieces.clone(), LeadingSpaces::StripAll)
+        check(LeadingSpaceHandling::Keep, "  a b");
+        check(LeadingSpaceHandling::StripOne, " a b");
+        check(LeadingSpaceHandling::StripAll, "a b");
+        let mut goes_on = text(pieces.clone(), LeadingSpaceHandling::StripAll)
             .detokenizer()
             .keep_leading_space();
         assert_eq!([0, 1, 2].map(|token| goes_on.push(token)).concat(), "  a b");
@@ -452,7 +452,7 @@ mod tests {
 
     #[test]
     fn sentencepiece_tokens_become_spaces_and_bytes() {
-        let steps = DecoderSteps::new(&json!({"type": "Sequence", "decoders": [
+        let steps = DetokenizerSteps::new(&json!({"type": "Sequence", "decoders": [
             {"type": "Replace", "pattern": {"String": "▁"}, "content": " "},
             {"type": "ByteFallback"}, {"type": "Fuse"},
             {"type": "Strip", "content": " ", "start": 1, "stop": 0}]}))
@@ -460,17 +460,17 @@ mod tests {
         assert_eq!(steps.apply("▁the▁"), b" the ");
         assert_eq!(steps.apply("<0xE2>"), [0xe2]);
         assert_eq!(steps.apply("<0xZZ>"), b"<0xZZ>");
-        assert_eq!(steps.leading_spaces, LeadingSpaces::StripOne);
+        assert_eq!(steps.leading_spaces, LeadingSpaceHandling::StripOne);
     }
 
     #[test]
     fn an_unknown_decoder_is_refused_by_name() {
-        let error = DecoderSteps::new(&json!({"type": "CTC"}))
+        let error = DetokenizerSteps::new(&json!({"type": "CTC"}))
             .err()
             .unwrap()
             .to_string();
         assert!(error.contains("CTC"), "{error}");
-        assert!(DecoderSteps::new(&Value::Null).is_err());
+        assert!(DetokenizerSteps::new(&Value::Null).is_err());
     }
 
     #[test]
@@ -494,7 +494,7 @@ mod tests {
             pieces.extend(words.concat().as_bytes().chunks(2).map(<[u8]>::to_vec));
             let whole = pieces.concat();
             let count = pieces.len() as TokenId;
-            let streamed = stream(&text(pieces, LeadingSpaces::Keep), 0..count).concat();
+            let streamed = stream(&text(pieces, LeadingSpaceHandling::Keep), 0..count).concat();
             prop_assert_eq!(streamed, String::from_utf8_lossy(&whole));
         }
     }

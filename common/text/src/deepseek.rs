@@ -26,10 +26,10 @@ use tokenizers::{AddedVocabulary, Tokenizer};
 
 use crate::{Error, check_prefix_length, probe_prefix, special};
 
-const THINKING_VARIABLE: &str = "thinking";
-const EFFORT_VARIABLE: &str = "reasoning_effort";
+const THINKING_TEMPLATE_VARIABLE: &str = "thinking";
+const REASONING_EFFORT_TEMPLATE_VARIABLE: &str = "reasoning_effort";
 
-static DEEPSEEK_V4_CHAT_ENCODER: LazyLock<DeepseekV4Encoding> =
+static DEEPSEEK_V4_PROMPT_ENCODER: LazyLock<DeepseekV4Encoding> =
     LazyLock::new(DeepseekV4Encoding::new);
 static DEEPSEEK_V41_PROMPT_ENCODER: LazyLock<DeepseekV41Encoding> =
     LazyLock::new(DeepseekV41Encoding::new);
@@ -64,7 +64,8 @@ impl DeepSeekPromptFormat {
     }
 
     pub(super) fn reads_variable(self, name: &str) -> bool {
-        name == THINKING_VARIABLE || (name == EFFORT_VARIABLE && self != Self::V32)
+        name == THINKING_TEMPLATE_VARIABLE
+            || (name == REASONING_EFFORT_TEMPLATE_VARIABLE && self != Self::V32)
     }
 
     /// See [`crate::ModelTokenizer::encode_chat_with_limit`].
@@ -102,7 +103,7 @@ impl DeepSeekPromptFormat {
         let conversation = to_vendor_conversation(chat)?;
         let rendered = match self {
             Self::V32 => return Ok(v32::render(conversation, &chat.tools).into_parts()),
-            Self::V4 => DEEPSEEK_V4_CHAT_ENCODER.render_conversation(&conversation),
+            Self::V4 => DEEPSEEK_V4_PROMPT_ENCODER.render_conversation(&conversation),
             Self::V41 => DEEPSEEK_V41_PROMPT_ENCODER.render_conversation(&conversation),
         };
         let mut images = rendered.image_sources.iter().zip(0..);
@@ -118,13 +119,16 @@ impl DeepSeekPromptFormat {
 fn to_vendor_conversation(chat: &Conversation) -> Result<vendor::Conversation, Error> {
     let thinks = chat
         .template_variables
-        .get(THINKING_VARIABLE)
+        .get(THINKING_TEMPLATE_VARIABLE)
         .map_or(Some(true), Value::as_bool);
-    let thinks = thinks
-        .ok_or_else(|| Error::Refused(format!("`{THINKING_VARIABLE}` must be true or false")))?;
+    let thinks = thinks.ok_or_else(|| {
+        Error::Refused(format!(
+            "`{THINKING_TEMPLATE_VARIABLE}` must be true or false"
+        ))
+    })?;
     let effort = match chat
         .template_variables
-        .get(EFFORT_VARIABLE)
+        .get(REASONING_EFFORT_TEMPLATE_VARIABLE)
         .map_or(Some("high"), Value::as_str)
     {
         Some("minimal" | "low") => ReasoningEffort::Low,
@@ -132,7 +136,7 @@ fn to_vendor_conversation(chat: &Conversation) -> Result<vendor::Conversation, E
         Some("max") => ReasoningEffort::Max,
         _ => {
             return Err(Error::Refused(format!(
-                "`{EFFORT_VARIABLE}` must be low, high or max"
+                "`{REASONING_EFFORT_TEMPLATE_VARIABLE}` must be low, high or max"
             )));
         }
     };

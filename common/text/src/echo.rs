@@ -3,12 +3,12 @@
 
 use izar_common::chat::{ChatMessage, MessageRole, TokenId};
 
-use crate::decode::{LeadingSpaces, TokenBytesTable};
+use crate::decode::{LeadingSpaceHandling, TokenBytesTable};
 
 /// The first token that is a word; lower ones are bytes.
-pub const FIRST_WORD_TOKEN: TokenId = 256;
+pub const ECHO_FIRST_WORD_TOKEN: TokenId = 256;
 
-/// The words of answers; token `FIRST_WORD_TOKEN + i` decodes to a space and `ECHO_VOCABULARY_WORDS[i]`.
+/// The words of answers; token `ECHO_FIRST_WORD_TOKEN + i` decodes to a space and `ECHO_VOCABULARY_WORDS[i]`.
 #[rustfmt::skip]
 pub const ECHO_VOCABULARY_WORDS: [&str; 256] = [
     "the", "of", "and", "to", "in", "is", "you", "that", "it", "he", "was", "for", "on", "are", "as", "with",
@@ -30,10 +30,10 @@ pub const ECHO_VOCABULARY_WORDS: [&str; 256] = [
 ];
 
 /// The length of the echo model's embeddings.
-pub const EMBEDDING_DIMENSIONS: u32 = 16;
+pub const ECHO_EMBEDDING_DIMENSIONS: u32 = 16;
 
 /// The total number of tokens.
-pub const VOCAB_SIZE: u32 = FIRST_WORD_TOKEN + ECHO_VOCABULARY_WORDS.len() as u32;
+pub const VOCAB_SIZE: u32 = ECHO_FIRST_WORD_TOKEN + ECHO_VOCABULARY_WORDS.len() as u32;
 
 /// A prompt's bytes.
 pub fn encode(text: &str) -> Vec<TokenId> {
@@ -65,7 +65,7 @@ pub(super) fn token_table() -> TokenBytesTable {
                 .iter()
                 .map(|word| format!(" {word}").into_bytes()),
         ),
-        LeadingSpaces::Keep,
+        LeadingSpaceHandling::Keep,
     )
 }
 
@@ -95,8 +95,8 @@ mod tests {
             Arc::new(crate::ModelTokenizer::new(&crate::TokenizerBundle::echo()).unwrap());
         let mut decoder = tokenizer.detokenizer();
         let tokens = tokenizer.encode("é").unwrap().into_iter().chain([
-            FIRST_WORD_TOKEN,
-            FIRST_WORD_TOKEN + 255,
+            ECHO_FIRST_WORD_TOKEN,
+            ECHO_FIRST_WORD_TOKEN + 255,
             VOCAB_SIZE,
         ]);
         assert_eq!(

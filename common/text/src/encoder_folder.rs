@@ -13,9 +13,9 @@ use crate::bundle::{find_token_id, read_json_file, read_text_file};
 use crate::{EmbeddingConfig, EmbeddingPrompts, Error, PoolingMode, TokenizerBundle, wordpiece};
 
 const MODEL_CONFIG_FILE: &str = "config.json";
-const MODULES_FILE: &str = "modules.json";
-const SENTENCE_CONFIG_FILE: &str = "sentence_bert_config.json";
-const LEGACY_SENTENCE_CONFIG_FILE: &str = "sentence_xlm-roberta_config.json";
+const SENTENCE_TRANSFORMERS_MODULES_FILE: &str = "modules.json";
+const SENTENCE_BERT_CONFIG_FILE: &str = "sentence_bert_config.json";
+const LEGACY_SENTENCE_BERT_CONFIG_FILE: &str = "sentence_xlm-roberta_config.json";
 const PROMPTS_CONFIG_FILE: &str = "config_sentence_transformers.json";
 const TOKENIZER_FILE: &str = "tokenizer.json";
 const TOKENIZER_CONFIG_FILE: &str = "tokenizer_config.json";
@@ -32,11 +32,11 @@ const QWEN3_RERANKER_TEMPLATE: &str = "<|im_start|>system\nJudge whether the Doc
 struct SentenceTransformersFolder<'a> {
     path: &'a Path,
     config: Value,
-    modules: Vec<EncoderModule>,
+    modules: Vec<SentenceTransformersModule>,
 }
 
 /// An entry of `modules.json`.
-struct EncoderModule {
+struct SentenceTransformersModule {
     /// The last part of its type, such as `Pooling`.
     kind: String,
     folder: String,
@@ -59,14 +59,16 @@ impl TokenizerBundle {
         let mut tokenizer = match read_json_file(path, TOKENIZER_FILE)? {
             Some(tokenizer) => tokenizer,
             None => {
-                let words = read_text_file(path, wordpiece::VOCAB_FILE)?.ok_or(Error::Missing {
-                    name: TOKENIZER_FILE,
-                })?;
+                let words = read_text_file(path, wordpiece::WORDPIECE_VOCAB_FILE)?.ok_or(
+                    Error::Missing {
+                        name: TOKENIZER_FILE,
+                    },
+                )?;
                 wordpiece::build_tokenizer(&words, &tokenizer_config)?
             }
         };
-        let sentence_config = read_json_file(path, SENTENCE_CONFIG_FILE)?
-            .or(read_json_file(path, LEGACY_SENTENCE_CONFIG_FILE)?)
+        let sentence_config = read_json_file(path, SENTENCE_BERT_CONFIG_FILE)?
+            .or(read_json_file(path, LEGACY_SENTENCE_BERT_CONFIG_FILE)?)
             .unwrap_or_default();
         if sentence_config["processing_kwargs"]
             .as_object()
@@ -74,7 +76,7 @@ impl TokenizerBundle {
             && !folder.is_bidirectional()
         {
             return Err(Error::Unsupported(format!(
-                "`processing_kwargs` in {SENTENCE_CONFIG_FILE}"
+                "`processing_kwargs` in {SENTENCE_BERT_CONFIG_FILE}"
             )));
         }
         if sentence_config["do_lower_case"] == true && tokenizer["normalizer"]["lowercase"] != true
@@ -166,13 +168,13 @@ impl<'a> SentenceTransformersFolder<'a> {
 
     fn refuse_unsupported(&self) -> Result<(), Error> {
         let known = ["Transformer", "Pooling", "Normalize", "LogitScore"];
-        if let Some(EncoderModule { kind, .. }) = self
+        if let Some(SentenceTransformersModule { kind, .. }) = self
             .modules
             .iter()
             .find(|module| !known.contains(&module.kind.as_str()))
         {
             return Err(Error::Unsupported(format!(
-                "the module {kind} in {MODULES_FILE}"
+                "the module {kind} in {SENTENCE_TRANSFORMERS_MODULES_FILE}"
             )));
         }
         if self
@@ -183,7 +185,7 @@ impl<'a> SentenceTransformersFolder<'a> {
             > 1
         {
             return Err(Error::Unsupported(format!(
-                "a second module Pooling in {MODULES_FILE}"
+                "a second module Pooling in {SENTENCE_TRANSFORMERS_MODULES_FILE}"
             )));
         }
         // Such code usually lets each token see the later ones.
@@ -232,13 +234,16 @@ impl<'a> SentenceTransformersFolder<'a> {
             // whose folder cannot have lost its modules.
             let architecture = self.config["architectures"][0].as_str().unwrap_or_default();
             return match as_u32(&self.config["hidden_size"]) {
-                _ if !self.modules.is_empty() => {
-                    Err(malformed(MODULES_FILE, "it has no module for pooling"))
-                }
+                _ if !self.modules.is_empty() => Err(malformed(
+                    SENTENCE_TRANSFORMERS_MODULES_FILE,
+                    "it has no module for pooling",
+                )),
                 Some(hidden) if architecture.ends_with("ForMaskedLM") => {
                     Ok((hidden, PoolingMode::Mean))
                 }
-                _ => Err(Error::Missing { name: MODULES_FILE }),
+                _ => Err(Error::Missing {
+                    name: SENTENCE_TRANSFORMERS_MODULES_FILE,
+                }),
             };
         };
         let config = self.read_required(&name)?;
@@ -317,15 +322,16 @@ impl<'a> SentenceTransformersFolder<'a> {
 }
 
 /// Reads [`SentenceTransformersFolder::modules`]. Rerankers often have none.
-fn read_modules(folder: &Path) -> Result<Vec<EncoderModule>, Error> {
-    let text = read_text_file(folder, MODULES_FILE)?.unwrap_or_else(|| "[]".into());
-    let modules: Vec<Value> =
-        serde_json::from_str(&text).map_err(|error| malformed(MODULES_FILE, &error.to_string()))?;
+fn read_modules(folder: &Path) -> Result<Vec<SentenceTransformersModule>, Error> {
+    let text =
+        read_text_file(folder, SENTENCE_TRANSFORMERS_MODULES_FILE)?.unwrap_or_else(|| "[]".into());
+    let modules: Vec<Value> = serde_json::from_str(&text)
+        .map_err(|error| malformed(SENTENCE_TRANSFORMERS_MODULES_FILE, &error.to_string()))?;
     let word = |value: &Value| value.as_str().map(str::to_owned);
     let parse_module = |module: &Value| {
         let kind = word(&module["type"])?;
         let kind = kind.rsplit('.').next().unwrap_or_default().to_owned();
-        Some(EncoderModule {
+        Some(SentenceTransformersModule {
             kind,
             folder: word(&module["path"])?,
         })
@@ -334,7 +340,12 @@ fn read_modules(folder: &Path) -> Result<Vec<EncoderModule>, Error> {
         .iter()
         .map(parse_module)
         .collect::<Option<_>>()
-        .ok_or_else(|| malformed(MODULES_FILE, "a module has no `type` or `path`"))
+        .ok_or_else(|| {
+            malformed(
+                SENTENCE_TRANSFORMERS_MODULES_FILE,
+                "a module has no `type` or `path`",
+            )
+        })
 }
 
 /// Reads the pooling: a flag for each kind, or one word in newer files.
@@ -383,7 +394,7 @@ mod tests {
         let module = |kind: &str, path: &str| json!({"type": format!("sentence_transformers.models.{kind}"), "path": path});
         for (name, mut value) in [
             (
-                MODULES_FILE,
+                SENTENCE_TRANSFORMERS_MODULES_FILE,
                 json!([
                     module("Transformer", ""),
                     module("Pooling", "1_Pooling"),
@@ -395,7 +406,7 @@ mod tests {
                 json!({"word_embedding_dimension": 384, "pooling_mode_cls_token": false, "pooling_mode_mean_tokens": true}),
             ),
             (
-                SENTENCE_CONFIG_FILE,
+                SENTENCE_BERT_CONFIG_FILE,
                 json!({"max_seq_length": 256, "do_lower_case": false}),
             ),
             (
@@ -424,7 +435,7 @@ mod tests {
         };
         assert_eq!(read_changed(|_, _| {}), Ok(whole));
         let first = read_changed(|name, value| match name {
-            MODULES_FILE => drop(value.as_array_mut().unwrap().pop()),
+            SENTENCE_TRANSFORMERS_MODULES_FILE => drop(value.as_array_mut().unwrap().pop()),
             "1_Pooling/config.json" => {
                 *value = json!({"embedding_dimension": 8, "pooling_mode": "cls"})
             }
@@ -460,7 +471,7 @@ mod tests {
         );
         for kind in ["Dense", "Pooling"] {
             let bundle = read_changed(|name, value| {
-                if name == MODULES_FILE {
+                if name == SENTENCE_TRANSFORMERS_MODULES_FILE {
                     value[2]["type"] = format!("sentence_transformers.models.{kind}").into();
                 }
             });

@@ -38,7 +38,7 @@ pub const MAX_REGEX_BYTES: usize = 4 << 10;
 /// contains the schemas of all tools.
 pub const MAX_LARK_BYTES: usize = 256 << 10;
 /// The most work to build a grammar's lexer; about 20 ms.
-const MAX_COMPILE_FUEL: u64 = 1_000_000;
+const MAX_GRAMMAR_COMPILE_FUEL: u64 = 1_000_000;
 /// The most symbols in a compiled grammar. The largest useful schemas known have twice as many, in
 /// megabytes of JSON.
 const MAX_GRAMMAR_SYMBOLS: usize = 100_000;
@@ -54,7 +54,7 @@ const MAX_MASK_PARSER_ITEMS: usize = 50_000;
 const JSON_WHITESPACE_REGEX: &str = r"[\x20\x0A\x0D\x09]{1,40}";
 /// How many bytes of an answer [`check`] writes: past the first bracket, where an object's
 /// properties begin.
-const GRAMMAR_CHECK_ANSWER_BYTES: usize = 4;
+const GRAMMAR_DRY_RUN_OUTPUT_BYTES: usize = 4;
 /// The most characters of the compiler's reason that clients see.
 const MAX_GRAMMAR_ERROR_CHARS: usize = 400;
 
@@ -146,7 +146,7 @@ impl GrammarCompiler {
         let mut factory = ParserFactory::new_simple(&tokens).map_err(|e| to_refusal(&e))?;
         factory.quiet();
         *factory.limits_mut() = ParserLimits {
-            initial_lexer_fuel: MAX_COMPILE_FUEL,
+            initial_lexer_fuel: MAX_GRAMMAR_COMPILE_FUEL,
             max_grammar_size: MAX_GRAMMAR_SYMBOLS,
             max_lexer_states: MAX_LEXER_STATES,
             step_lexer_fuel: MAX_MASK_LEXER_FUEL,
@@ -177,7 +177,7 @@ pub fn check(grammar: &OutputGrammar) -> Result<(), Error> {
     let compiler = BYTE_LEVEL_COMPILER
         .get_or_init(|| GrammarCompiler::from_token_env(ApproximateTokEnv::single_byte_env()));
     let mut matcher = compiler.as_ref().map_err(Clone::clone)?.compile(grammar)?;
-    for _ in 0..GRAMMAR_CHECK_ANSWER_BYTES {
+    for _ in 0..GRAMMAR_DRY_RUN_OUTPUT_BYTES {
         let mask = matcher.compute_mask()?;
         let Some(byte) = (0..=TokenId::from(u8::MAX)).find(|byte| mask.contains(*byte)) else {
             break;

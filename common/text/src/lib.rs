@@ -103,9 +103,9 @@ impl From<gguf::Error> for Error {
 
 /// A text with more bytes per allowed token than this is probably too long, so a prefix of it is encoded first to find
 /// out. English has 4 to 5 bytes per token, source code fewer.
-pub const LONG_TEXT_BYTES_PER_TOKEN: usize = 8;
+pub const LENGTH_PROBE_THRESHOLD_BYTES_PER_TOKEN: usize = 8;
 /// The length of that prefix, in bytes per allowed token.
-const LENGTH_PROBE_BYTES_PER_TOKEN: usize = 6;
+const LENGTH_PROBE_PREFIX_BYTES_PER_TOKEN: usize = 6;
 /// Words at the end of that prefix, which may be tokenized differently in the whole text.
 const LENGTH_PROBE_MARGIN_WORDS: u32 = 8;
 
@@ -473,7 +473,7 @@ impl ModelTokenizer {
         let is_harmony = model.call_format == ToolCallFormat::Harmony;
         let start = model
             .tokenizer
-            .token_to_id(harmony::START_MARKER)
+            .token_to_id(harmony::HARMONY_START_MARKER)
             .filter(|_| is_harmony);
         let is_marker = |token: &TokenId| {
             start.map_or_else(|| model.escaper.is_marker(*token), |start| start == *token)
@@ -590,7 +590,7 @@ impl ModelTokenizer {
     /// text and makes embeddings.
     pub fn embedding_dimensions(&self) -> Option<u32> {
         match &self.backend {
-            TokenizerBackend::Echo => Some(echo::EMBEDDING_DIMENSIONS),
+            TokenizerBackend::Echo => Some(echo::ECHO_EMBEDDING_DIMENSIONS),
             TokenizerBackend::Model(model) => Some(model.embedding?.dimensions),
         }
     }
@@ -716,9 +716,10 @@ fn detect_call_format(template: Option<&ChatTemplate>, bundle: &TokenizerBundle)
 
 /// The prefix to encode first, if the text is probably longer than `max_tokens`.
 fn probe_prefix(text: &str, max_tokens: usize) -> Option<&str> {
-    let is_long = text.len() / LONG_TEXT_BYTES_PER_TOKEN > max_tokens;
-    is_long
-        .then(|| &text[..text.floor_char_boundary(LENGTH_PROBE_BYTES_PER_TOKEN * max_tokens + 64)])
+    let is_long = text.len() / LENGTH_PROBE_THRESHOLD_BYTES_PER_TOKEN > max_tokens;
+    is_long.then(|| {
+        &text[..text.floor_char_boundary(LENGTH_PROBE_PREFIX_BYTES_PER_TOKEN * max_tokens + 64)]
+    })
 }
 
 /// Refuses a text if its `prefix` alone has too many tokens. Tokenizers split text into words from left to right and

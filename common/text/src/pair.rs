@@ -9,7 +9,7 @@ use tokenizers::PostProcessor;
 use crate::{Error, LoadedTokenizer, ModelTokenizer, PoolingMode, TokenizerBackend};
 
 /// The markers of BERT's `[CLS] query [SEP] document [SEP]`. RoBERTa has two separators in the middle.
-const BERT_PAIR_SPECIAL_TOKENS: usize = 3;
+const BERT_PAIR_SPECIAL_TOKEN_COUNT: usize = 3;
 
 /// In a template, the ends of both texts can merge with their neighbours, which saves about this many tokens.
 const RERANK_PAIR_SLACK_TOKENS: usize = 4;
@@ -75,8 +75,8 @@ impl ModelTokenizer {
         query.empty_pair = self.encode("")?;
         query
             .empty_pair
-            .resize(markers.max(BERT_PAIR_SPECIAL_TOKENS), separator);
-        if markers <= BERT_PAIR_SPECIAL_TOKENS {
+            .resize(markers.max(BERT_PAIR_SPECIAL_TOKEN_COUNT), separator);
+        if markers <= BERT_PAIR_SPECIAL_TOKEN_COUNT {
             // Workers find BERT's document by the first separator.
             query.text.tokens.retain(|token| token.id != separator);
         }

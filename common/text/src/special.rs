@@ -20,8 +20,8 @@ use crate::deepseek::ocr;
 use crate::{Error, TokenizerBundle};
 
 /// The first private-use character of planes 15 and 16. Templates neither use nor strip these.
-pub(super) const FIRST_STAND_IN_CHAR: char = '\u{f0000}';
-const LAST_STAND_IN_CHAR: char = '\u{10fffd}';
+pub(super) const FIRST_PRIVATE_USE_ESCAPE_CHAR: char = '\u{f0000}';
+const LAST_PRIVATE_USE_ESCAPE_CHAR: char = '\u{10fffd}';
 
 /// The longest text, in bytes, that a template is expected to search for in messages.
 const MAX_TEMPLATE_SEARCH_STRING_BYTES: usize = 100;
@@ -189,9 +189,10 @@ pub(super) fn unused_private_chars<'a>(
 ) -> impl Iterator<Item = char> {
     let used: HashSet<char> = texts
         .flat_map(str::chars)
-        .filter(|c| *c >= FIRST_STAND_IN_CHAR)
+        .filter(|c| *c >= FIRST_PRIVATE_USE_ESCAPE_CHAR)
         .collect();
-    (FIRST_STAND_IN_CHAR..=LAST_STAND_IN_CHAR).filter(move |c| !used.contains(c))
+    (FIRST_PRIVATE_USE_ESCAPE_CHAR..=LAST_PRIVATE_USE_ESCAPE_CHAR)
+        .filter(move |c| !used.contains(c))
 }
 
 pub(super) fn no_private_chars_left() -> Error {
@@ -267,7 +268,7 @@ impl SpecialTokenEscapes<'_> {
 
     /// The character that the stand-in `c` replaces.
     fn unescape_char(&self, c: char) -> char {
-        if c < FIRST_STAND_IN_CHAR {
+        if c < FIRST_PRIVATE_USE_ESCAPE_CHAR {
             return c;
         }
         self.stand_ins
@@ -334,7 +335,7 @@ mod tests {
         shown
             .chars()
             .map(|c| {
-                if c >= FIRST_STAND_IN_CHAR && !text.contains(c) {
+                if c >= FIRST_PRIVATE_USE_ESCAPE_CHAR && !text.contains(c) {
                     '·'
                 } else {
                     c

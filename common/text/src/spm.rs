@@ -18,7 +18,7 @@ const METASPACE_CHAR: &str = "▁";
 
 /// The most characters of a token. A longer one would add too many merges; the longest known have
 /// some hundred.
-const MAX_VOCAB_TOKEN_CHARS: usize = 512;
+const MAX_SENTENCEPIECE_TOKEN_CHARS: usize = 512;
 
 /// GGUF's `token_type` for ordinary text.
 const TOKEN_TYPE_NORMAL: u32 = 1;
@@ -97,10 +97,12 @@ fn derive_merges(tokens: &[&str], types: &[u32], scores: &[f32]) -> Result<Vec<V
     let mut merges = Vec::new();
     for merged_id in normal {
         let text = tokens[merged_id];
-        if text.chars().count() > MAX_VOCAB_TOKEN_CHARS {
+        if text.chars().count() > MAX_SENTENCEPIECE_TOKEN_CHARS {
             return Err(malformed(
                 "tokens",
-                format!("token {merged_id} is longer than {MAX_VOCAB_TOKEN_CHARS} characters"),
+                format!(
+                    "token {merged_id} is longer than {MAX_SENTENCEPIECE_TOKEN_CHARS} characters"
+                ),
             ));
         }
         for (at, _) in text.char_indices().skip(1) {

@@ -32,7 +32,7 @@ use message::map_strings;
 /// The template's name in minijinja's error messages.
 const TEMPLATE_NAME: &str = "chat_template";
 /// The most steps of one rendering. A conversation of 1,000 messages takes about 50,000.
-const MAX_RENDER_STEPS: u64 = 20_000_000;
+const MAX_TEMPLATE_RENDER_STEPS: u64 = 20_000_000;
 /// The most steps of each small conversation that is rendered when a template is compiled.
 const MAX_PROBE_RENDER_STEPS: u64 = 200_000;
 
@@ -104,7 +104,9 @@ impl ChatTemplate {
         let mut template = Self::compile(source, bos, eos)?;
         template.needs_content_parts = capabilities::needs_content_parts(&template);
         template.profile = capabilities::detect_profile(&template)?;
-        template.environment.set_fuel(Some(MAX_RENDER_STEPS));
+        template
+            .environment
+            .set_fuel(Some(MAX_TEMPLATE_RENDER_STEPS));
         Ok(template)
     }
 

@@ -11,21 +11,21 @@ use serde_json::{Value, json};
 
 use crate::{Error, bpe, decode, ggml};
 
-pub const RANKS_FILE: &str = "tiktoken.model";
+pub const TIKTOKEN_RANKS_FILE: &str = "tiktoken.model";
 /// How many ids after the last rank belong to added tokens, at most.
-const MAX_ADDED_TOKENS: usize = 258;
+const MAX_TIKTOKEN_ADDED_TOKENS: usize = 258;
 /// The longest token in bytes. Finding its merges takes quadratic time.
-const MAX_TOKEN_BYTES: usize = 1024;
+const MAX_TIKTOKEN_TOKEN_BYTES: usize = 1024;
 
 /// Builds the `tokenizer.json`. `tokenizer_config` is the model's `tokenizer_config.json`.
 pub fn build_tokenizer(ranks: &str, tokenizer_config: &Value) -> Result<Value, Error> {
     let invalid = |reason: String| Error::Malformed {
-        name: RANKS_FILE.to_owned(),
+        name: TIKTOKEN_RANKS_FILE.to_owned(),
         reason,
     };
     if tokenizer_config["tokenizer_class"] != "TikTokenTokenizer" {
         return Err(Error::Tokenizer(format!(
-            "{RANKS_FILE} does not say how text is split, and tokenizer_config.json does not name Kimi's \
+            "{TIKTOKEN_RANKS_FILE} does not say how text is split, and tokenizer_config.json does not name Kimi's \
              `TikTokenTokenizer`; convert it to a tokenizer.json with transformers"
         )));
     }
@@ -38,8 +38,8 @@ pub fn build_tokenizer(ranks: &str, tokenizer_config: &Value) -> Result<Value, E
         let bytes = line
             .strip_suffix(&format!(" {rank}"))
             .and_then(|token| BASE64_STANDARD.decode(token).ok());
-        let bytes = bytes.filter(|bytes| (1..=MAX_TOKEN_BYTES).contains(&bytes.len())).ok_or_else(|| {
-            invalid(format!("line {} must have 1 to {MAX_TOKEN_BYTES} bytes in Base64 and the rank {rank}; download the file again", rank + 1))
+        let bytes = bytes.filter(|bytes| (1..=MAX_TIKTOKEN_TOKEN_BYTES).contains(&bytes.len())).ok_or_else(|| {
+            invalid(format!("line {} must have 1 to {MAX_TIKTOKEN_TOKEN_BYTES} bytes in Base64 and the rank {rank}; download the file again", rank + 1))
         })?;
         tokens.push(bytes.iter().map(|byte| alphabet[byte]).collect());
     }
@@ -52,7 +52,7 @@ pub fn build_tokenizer(ranks: &str, tokenizer_config: &Value) -> Result<Value, E
         let number = id
             .parse::<usize>()
             .ok()
-            .filter(|id| (first_added_id..first_added_id + MAX_ADDED_TOKENS).contains(id));
+            .filter(|id| (first_added_id..first_added_id + MAX_TIKTOKEN_ADDED_TOKENS).contains(id));
         let misplaced = || {
             invalid(format!(
                 "its {first_added_id} tokens do not fit the added token {id}; download the file again"

@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 
 use crate::Error;
 
-pub const VOCAB_FILE: &str = "vocab.txt";
+pub const WORDPIECE_VOCAB_FILE: &str = "vocab.txt";
 
 /// Builds the `tokenizer.json`. `tokenizer_config` is the model's `tokenizer_config.json`.
 pub fn build_tokenizer(words: &str, tokenizer_config: &Value) -> Result<Value, Error> {
@@ -25,7 +25,7 @@ pub fn build_tokenizer(words: &str, tokenizer_config: &Value) -> Result<Value, E
     let mut added = Vec::new();
     for marker in ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]"] {
         let id = ids.get(marker).ok_or_else(|| Error::Malformed {
-            name: VOCAB_FILE.to_owned(),
+            name: WORDPIECE_VOCAB_FILE.to_owned(),
             reason: format!("it has no token {marker}"),
         })?;
         added.push(

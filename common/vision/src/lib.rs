@@ -90,7 +90,7 @@ impl ImageProcessor {
     /// All that the chat template writes for an image: the marker, and any tokens around it.
     pub fn template_text(&self) -> &'static str {
         match self {
-            Self::Qwen(_) => qwen::IMAGE_TEMPLATE_TEXT,
+            Self::Qwen(_) => qwen::QWEN_IMAGE_PLACEHOLDER,
             _ => self.marker(),
         }
     }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::{Error, MAX_IMAGE_SIDE_PIXELS};
 
 /// The most fraction bits of a fixed-point weight, so that a weighted sum of bytes fits into 32 bits.
-const MAX_WEIGHT_FRACTION_BITS: u32 = 22;
+const MAX_RESAMPLE_WEIGHT_FRACTION_BITS: u32 = 22;
 
 /// The value of each channel in the padding around a picture that does not fill a view.
 pub(crate) const PADDING_GREY_LEVEL: u8 = 127;
@@ -166,15 +166,15 @@ impl ResampleWeights {
             (weight * f64::from(1 << fraction_bits)).round() as i32
         };
         let fraction_bits = match rounding {
-            ResampleRounding::Pillow => MAX_WEIGHT_FRACTION_BITS,
+            ResampleRounding::Pillow => MAX_RESAMPLE_WEIGHT_FRACTION_BITS,
             ResampleRounding::Torch => {
                 let all = exact.iter().flat_map(|window| &window.weights);
                 let largest = all.copied().fold(0.0, f64::max);
                 let overflows =
                     |fraction_bits: &u32| fixed(largest, fraction_bits + 1) > i16::MAX.into();
-                (1..MAX_WEIGHT_FRACTION_BITS)
+                (1..MAX_RESAMPLE_WEIGHT_FRACTION_BITS)
                     .find(overflows)
-                    .unwrap_or(MAX_WEIGHT_FRACTION_BITS)
+                    .unwrap_or(MAX_RESAMPLE_WEIGHT_FRACTION_BITS)
             }
         };
         let windows = exact.into_iter().map(|ResampleWindow { first, weights }| {

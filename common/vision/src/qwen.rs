@@ -7,7 +7,7 @@ use crate::settings::read_integer;
 use crate::{Error, ProcessorConfigFiles, ResampleFilter, ResampleRounding, RgbPicture};
 
 pub(crate) const IMAGE_MARKER: &str = "<|image_pad|>";
-pub(crate) const IMAGE_TEMPLATE_TEXT: &str = "<|vision_start|><|image_pad|><|vision_end|>";
+pub(crate) const QWEN_IMAGE_PLACEHOLDER: &str = "<|vision_start|><|image_pad|><|vision_end|>";
 
 /// The most tokens of an image: an A4 page at 200 dpi. Checkpoints allow four times as many, which
 /// would take sixteen times as long to encode.

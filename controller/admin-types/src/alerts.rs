@@ -92,7 +92,7 @@ pub struct AlertRuleView {
 /// An element of `POST /v1/alerts/test`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.alerts.Tested")]
-pub struct ReceiverTestResult {
+pub struct AlertReceiverTestResult {
     pub receiver: String,
     pub error: Option<String>,
 }

@@ -7,7 +7,7 @@ pub mod proof;
 use std::net::IpAddr;
 
 use izar_common::id::TurnId;
-use izar_state::audit::acts::AdminAct;
+use izar_state::audit::acts::AdminCallAuditRecord;
 pub use izar_state::audit::{AuditEvent, AuditRecord, AuditTrailPosition, LegalHold};
 pub use izar_state::turns::facts::RequestRoutingFacts;
 use schemars::JsonSchema;
@@ -30,7 +30,7 @@ pub struct AdminActRecord {
     pub seq: u64,
     pub at_ms: u64,
     #[serde(flatten)]
-    pub act: Box<AdminAct>,
+    pub act: Box<AdminCallAuditRecord>,
 }
 
 pub const MAX_AUDIT_PAGE_RECORDS: u32 = 1_000;

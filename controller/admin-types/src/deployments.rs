@@ -217,13 +217,13 @@ pub struct DeploymentPlan {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", expecting = "expected a number or auto")]
 #[schemars(rename = "admin_types.deployments.Split")]
-pub enum SplitSetting {
+pub enum ReplicaSplitSetting {
     Auto,
     #[serde(untagged)]
     Parts(u32),
 }
 
-impl std::str::FromStr for SplitSetting {
+impl std::str::FromStr for ReplicaSplitSetting {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {

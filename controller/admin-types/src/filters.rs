@@ -5,7 +5,7 @@ use std::sync::Arc;
 use izar_common::id::{Hash, ProjectId};
 use izar_common::seal::KeyedHasher;
 pub use izar_state::access::filters::ProjectWordList;
-pub use izar_state::filter::{CategoryHit, FilterDirection, FilterVerdict, WordList};
+pub use izar_state::filter::{CategoryHitCount, FilterDirection, FilterVerdict, WordList};
 use izar_state::filter::{FilterFindings, MaskLabeler, PseudonymTable, TextFilter, TextSyntax};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -41,7 +41,7 @@ pub struct WordListTestResult {
     /// What a provider gets, with made-up labels and placeholders. Only for a prompt, if the list pseudonymizes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hosted: Option<String>,
-    pub hits: Vec<CategoryHit>,
+    pub hits: Vec<CategoryHitCount>,
     /// The verdict that ends the request.
     pub stop: Option<FilterVerdict>,
 }

@@ -10,7 +10,7 @@ use crate::audit::differences::AuditedFieldChange;
 use crate::overview::TableRowsWithTotal;
 
 /// The name under which quiet projects or models are counted together when the history is full.
-pub const OTHERS_GROUP_NAME: &str = "(others)";
+pub const OTHER_TRAFFIC_GROUP_NAME: &str = "(others)";
 
 /// `GET /v1/history`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -21,7 +21,7 @@ pub struct TrafficReport {
     pub step_ms: u64,
     pub total: TrafficStats,
     /// Oldest first. The first and the last one may be shorter than `step_ms`.
-    pub steps: Vec<TrafficInterval>,
+    pub steps: Vec<TrafficIntervalStats>,
     /// The 100 busiest of each.
     pub models: TableRowsWithTotal<TrafficBreakdownRow>,
     pub projects: TableRowsWithTotal<TrafficBreakdownRow>,
@@ -36,7 +36,7 @@ pub struct TrafficReport {
 /// The requests that arrived in one step.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Step")]
-pub struct TrafficInterval {
+pub struct TrafficIntervalStats {
     /// Its beginning.
     pub at_ms: u64,
     #[serde(flatten)]
@@ -93,7 +93,7 @@ pub struct ServingChange {
     pub at_ms: u64,
     /// Where it was made.
     pub site: SiteId,
-    pub kind: ServingChangeTarget,
+    pub kind: ServingChangeTargetKind,
     pub name: String,
     /// The administrator; `None` for autoscaling.
     pub actor: Option<String>,
@@ -104,7 +104,7 @@ pub struct ServingChange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "ChangeKind")]
-pub enum ServingChangeTarget {
+pub enum ServingChangeTargetKind {
     Deployment,
     Route,
 }

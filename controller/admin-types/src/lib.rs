@@ -40,11 +40,11 @@ use izar_common::seal::{HmacPepper, PepperRotationSlot};
 use izar_common::wire::peer::ControllerLifecycle;
 use izar_state::ApiKey;
 pub use izar_state::access::keys::access_key;
-use izar_state::access::keys::{AdminRole, KeyCredential};
+use izar_state::access::keys::{AdminRole, ApiKeyCredential};
 pub use izar_state::access::policy::Policy;
 use izar_state::cluster::last_backup::LastBackup;
 use izar_state::cluster::level::ProgramVersion;
-pub use izar_state::cluster::new_life::{MAX_RAFT_TERMS_PER_LIFE, RAFT_INDEXES_PER_LIFE};
+pub use izar_state::cluster::new_life::{MAX_RAFT_TERMS_PER_SITE_LIFE, RAFT_INDEXES_PER_SITE_LIFE};
 pub use izar_state::reports::{
     ConversationListEntry, ConversationListPage, DailyQuotaUsage, UsageGap, UsageGapReason,
     UsageLine,
@@ -58,13 +58,13 @@ pub use agents::{AgentDetail, AgentList, AgentSummary, Standing, agent_state};
 pub use deployments::{
     AgentFilePruneResult, AutoscalingView, DeployResult, DeploymentList, DeploymentPlan,
     DeploymentView, FailedDeploymentChange, ModelList, ModelPruneResult, ModelPullUploadSession,
-    ModelView, ReplicaState, ReplicaView, SamplingDefaultsView, ServingOptions, SettingChange,
-    SplitSetting,
+    ModelView, ReplicaSplitSetting, ReplicaState, ReplicaView, SamplingDefaultsView,
+    ServingOptions, SettingChange,
 };
 pub use old_names::WithOldFieldNames;
 pub use requests::{
-    ControllerTrace, MAX_RETAINED_CLOSED_TURNS, RunningTurnList, RunningTurnView, TurnExplanation,
-    TurnList, TurnStage, TurnView,
+    ControllerRequestTrace, MAX_RETAINED_CLOSED_TURNS, RunningTurnList, RunningTurnView,
+    TurnExplanation, TurnList, TurnStage, TurnView,
 };
 
 /// `GET /v1/status`. Also works without a quorum; then `leader` is null.
@@ -115,7 +115,7 @@ pub struct ControllerStatus {
     pub last_backup: Option<LastBackup>,
     /// Set while another member copies this one's state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub sending_state: Option<SnapshotProgress>,
+    pub sending_state: Option<SnapshotTransferProgress>,
     /// Refused connections since the start: `peers` with a wrong certificate, role or protocol
     /// version, and callers of this socket (`admin`).
     pub refused: BTreeMap<String, u64>,
@@ -139,7 +139,7 @@ pub struct AnswerCacheStats {
 /// How far another member has got with copying the state.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.SendingState")]
-pub struct SnapshotProgress {
+pub struct SnapshotTransferProgress {
     pub to: NodeId,
     pub bytes: u64,
 }
@@ -333,8 +333,8 @@ impl ApiKeyView {
             None => (None, None),
         };
         let (pepper, access_key, secrets) = match &key.credential {
-            KeyCredential::Bearer { pepper: name, .. } => (pepper.generation_of(*name), None, 1),
-            KeyCredential::Pair { secrets } => (
+            ApiKeyCredential::Bearer { pepper: name, .. } => (pepper.generation_of(*name), None, 1),
+            ApiKeyCredential::Pair { secrets } => (
                 PepperRotationSlot::Current,
                 Some(access_key(&key.id)),
                 secrets.len(),

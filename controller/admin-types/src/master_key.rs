@@ -63,10 +63,10 @@ pub struct ControllerMasterKeyStatus {
 /// How far the replacement of the master key is, at both sites.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.rotation.rules.Replacement")]
-pub struct KeyRotationStatus {
+pub struct MasterKeyRotationStatus {
     /// The key that the answering controller seals with.
     pub current: String,
-    pub stage: KeyRotationStage,
+    pub stage: MasterKeyRotationStage,
     /// What keeps any step from being taken.
     pub obstacle: Option<String>,
     pub controllers: Vec<ControllerMasterKeyStatus>,
@@ -76,7 +76,7 @@ pub struct KeyRotationStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "cluster.rotation.rules.KeyStage")]
-pub enum KeyRotationStage {
+pub enum MasterKeyRotationStage {
     /// There is only one key.
     Idle,
     /// There is an obstacle.
@@ -102,7 +102,7 @@ impl MasterKeyReport {
     }
 }
 
-impl KeyRotationStatus {
+impl MasterKeyRotationStatus {
     /// Whether all controllers of both sites use one key, and are at least this far.
     pub fn have_reached(&self, pass: ResealingStage) -> bool {
         let has_reached = |report: &MasterKeyReport| {

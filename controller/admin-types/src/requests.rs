@@ -3,9 +3,9 @@
 use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::clock::Hlc;
 use izar_common::id::{ApiKeyId, DeploymentId, Hash, NodeId, ProjectId, SiteId, TurnId, WorkerId};
-use izar_state::filter::CategoryHit;
+use izar_state::filter::CategoryHitCount;
 pub use izar_state::turns::MAX_RETAINED_CLOSED_TURNS;
-use izar_state::turns::{RequestDetails, TurnOutcome, TurnRecord};
+use izar_state::turns::{TurnOutcome, TurnRecord, TurnRequestAuditDetails};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -63,7 +63,7 @@ pub struct TurnExplanation {
     /// `None` if the request was refused, or if its record has expired.
     pub record: Option<TurnView>,
     /// Oldest first
-    pub stories: Vec<ControllerTrace>,
+    pub stories: Vec<ControllerRequestTrace>,
     /// Controllers that did not answer.
     pub unreachable: Vec<NodeId>,
     /// The other site, if none of its controllers answered.
@@ -73,7 +73,7 @@ pub struct TurnExplanation {
 /// What happened to a request on one controller.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.requests.Story")]
-pub struct ControllerTrace {
+pub struct ControllerRequestTrace {
     pub node: NodeId,
     #[serde(flatten)]
     pub trace: RequestTrace,
@@ -118,9 +118,9 @@ pub struct TurnView {
     /// The answer continued on a worker with another numerics id.
     pub inexact: bool,
     #[serde(flatten)]
-    pub details: Box<RequestDetails>,
+    pub details: Box<TurnRequestAuditDetails>,
     /// What the word filter found in the answer.
-    pub answer_hits: Vec<CategoryHit>,
+    pub answer_hits: Vec<CategoryHitCount>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]

@@ -56,7 +56,7 @@ pub struct SiteDigestComparison {
 /// `GET /v1/sites/audit`: the audit records in one segment, with their checksums verified.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.sites.Page")]
-pub struct AuditRecordPage {
+pub struct SiteAuditSegmentPage {
     pub runs: Vec<AuditRecordRun>,
     /// The value of `from` for the next page, if there is one.
     pub next: Option<u64>,
@@ -72,7 +72,7 @@ pub struct AuditRecordRun {
     pub lines: String,
 }
 
-impl AuditRecordPage {
+impl SiteAuditSegmentPage {
     pub fn push(
         &mut self,
         life: Option<String>,

@@ -67,7 +67,7 @@ pub struct RestoreObjectAdoptionRequest {
 /// What was emptied.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.storage.Cleared")]
-pub struct CacheClearResult {
+pub struct AnswerCacheClearResult {
     /// `None` means all tenants.
     pub tenant: Option<TenantId>,
     /// The other site has a cache of its own, which stays.
@@ -118,7 +118,7 @@ pub struct ErasureProgress {
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "consensus.scrub.Damage")]
-pub struct DamageReport {
+pub struct DataDamageReport {
     pub scrub: ScrubReport,
     /// Files that are kept although they are damaged.
     pub files: Vec<PathBuf>,

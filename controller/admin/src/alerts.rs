@@ -32,15 +32,15 @@ use izar_state::cluster::alerts::{Alert, AlertCommand, AlertTable};
 use izar_state::command::Command;
 use izar_state::reports;
 
-use crate::monitor::{MONITOR_POLL_INTERVAL, SiteHealthSnapshot, SiteMonitor};
+use crate::monitor::{HEALTH_SNAPSHOT_INTERVAL, SiteHealthMonitor, SiteHealthSnapshot};
 use evaluator::{AlertEvaluator, AlertTransitions};
 use notification::{AlertNotification, MAX_ALERTS_PER_NOTIFICATION};
-use rules::{AlertRuleInputs, NO_LEADER_RULE};
+use rules::{AlertRuleInputs, NO_LEADER_ALERT_NAME};
 
 /// The longest time for one notification. Mail takes many round trips.
 const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(120);
 /// The longest wait for one response of a receiver.
-const RECEIVER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+const ALERT_RECEIVER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The backoff after a failed notification doubles, up to this.
 const MAX_NOTIFY_BACKOFF: Duration = Duration::from_secs(60);
 /// The delay after a notification. Chat bots block senders of more than 20 messages a minute.
@@ -50,7 +50,7 @@ const MIN_NOTIFICATION_INTERVAL: Duration = Duration::from_secs(4);
 pub struct AlertServiceDeps {
     pub raft: RaftHandle,
     pub partner_link: PartnerSiteLink,
-    pub monitor: SiteMonitor,
+    pub monitor: SiteHealthMonitor,
     pub problems: ProblemRegistry,
     pub cluster: ClusterId,
     pub site: SiteId,
@@ -211,8 +211,8 @@ impl AlertService {
     }
 
     /// Sends a test notification to every receiver.
-    pub async fn test_receivers(&self) -> Vec<alerts::ReceiverTestResult> {
-        let test = async |receiver: &Arc<AlertReceiver>| alerts::ReceiverTestResult {
+    pub async fn test_receivers(&self) -> Vec<alerts::AlertReceiverTestResult> {
+        let test = async |receiver: &Arc<AlertReceiver>| alerts::AlertReceiverTestResult {
             receiver: receiver.name.clone(),
             error: self.send(receiver, Vec::new()).await.unwrap_or_else(Some),
         };
@@ -275,7 +275,7 @@ impl AlertService {
 
         let mut local_alerts = lock(&self.local_alerts);
         let mut transitions =
-            evaluator.transitions(&local_alerts, now_ms, |rule| rule == NO_LEADER_RULE);
+            evaluator.transitions(&local_alerts, now_ms, |rule| rule == NO_LEADER_ALERT_NAME);
         // Of the controllers that can reach each other, only the first one fires the local alert.
         let first_node = snapshot.readings().next().map(|(node, _)| node);
         transitions
@@ -285,11 +285,13 @@ impl AlertService {
         local_alerts.update(&transitions.fire, &transitions.resolve, now_ms);
         local_alerts.remove_expired(now_ms);
 
-        evaluator.transitions(&replicated_alerts, now_ms, |rule| rule != NO_LEADER_RULE)
+        evaluator.transitions(&replicated_alerts, now_ms, |rule| {
+            rule != NO_LEADER_ALERT_NAME
+        })
     }
 
     async fn run_notification_loop(&self, receiver: &Arc<AlertReceiver>) {
-        let mut backoff = MONITOR_POLL_INTERVAL;
+        let mut backoff = HEALTH_SNAPSHOT_INTERVAL;
         loop {
             let result = self.notify(receiver).await;
             let describe = |error| format!("cannot notify {}: {error}", receiver.name);
@@ -300,11 +302,11 @@ impl AlertService {
                 problem,
             );
             let delay = match result {
-                Ok(0) => MONITOR_POLL_INTERVAL / 4,
+                Ok(0) => HEALTH_SNAPSHOT_INTERVAL / 4,
                 Ok(_) => MIN_NOTIFICATION_INTERVAL,
                 Err(_) => backoff,
             };
-            backoff = (2 * delay).clamp(MONITOR_POLL_INTERVAL, MAX_NOTIFY_BACKOFF);
+            backoff = (2 * delay).clamp(HEALTH_SNAPSHOT_INTERVAL, MAX_NOTIFY_BACKOFF);
             tokio::time::sleep(delay).await;
         }
     }
@@ -342,7 +344,7 @@ impl AlertService {
             let alerts = changes;
             let command = AlertCommand::Notified { receiver, alerts };
             while !self.propose(command.clone()).await {
-                tokio::time::sleep(MONITOR_POLL_INTERVAL / 4).await;
+                tokio::time::sleep(HEALTH_SNAPSHOT_INTERVAL / 4).await;
             }
         }
         Ok(count)

@@ -83,7 +83,7 @@ use izar_cluster::metrics::ControllerMetrics;
 use izar_cluster::objects::ObjectStore;
 use izar_cluster::rotation::MasterKeyRotation;
 use izar_cluster::sites::PartnerSiteLink;
-use izar_cluster::upgrade::UpgradeAgreementReporter;
+use izar_cluster::upgrade::FeatureLevelVoter;
 use izar_common::id::ClusterId;
 use izar_common::seal::{HmacPepper, MasterKey};
 use izar_common::tasks::spawn_blocking;
@@ -94,7 +94,7 @@ use izar_inference::contexts::ConversationStore;
 use izar_inference::guards::GuardServiceRegistry;
 use izar_inference::health::ControllerReadinessService;
 use izar_inference::items::ProjectItemStore;
-use izar_inference::keys::KeyAuthenticator;
+use izar_inference::keys::ApiKeyAuthenticator;
 use izar_inference::models::ModelResolver;
 use izar_inference::turns::TurnFinder;
 use izar_services::knowledge::KnowledgeService;
@@ -105,7 +105,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::alerts::AlertService;
-use crate::monitor::SiteMonitor;
+use crate::monitor::SiteHealthMonitor;
 use error::Error;
 pub use routes::openapi_document;
 pub use socket::{AdminSocketListener, bind_socket, inherit_socket};
@@ -125,12 +125,12 @@ const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(200);
 /// What a [`ControlApi`] is built from.
 pub struct ControlApiDeps {
     pub raft: RaftHandle,
-    pub dates: izar_cluster::dates::SiteDateTracker,
+    pub dates: izar_cluster::dates::SiteClockTracker,
     pub partner_link: PartnerSiteLink,
     pub agents: AgentConnectionPool,
     pub health: Arc<ControllerReadinessService>,
     pub guards: Arc<GuardServiceRegistry>,
-    pub keys: Arc<KeyAuthenticator>,
+    pub keys: Arc<ApiKeyAuthenticator>,
     pub turns: Arc<TurnFinder>,
     pub models: Arc<ModelResolver>,
     pub contexts: Arc<ConversationStore>,
@@ -142,8 +142,8 @@ pub struct ControlApiDeps {
     pub audit: AuditTrail,
     pub keyring: Keyring,
     pub rotation: MasterKeyRotation,
-    pub monitor: SiteMonitor,
-    pub upgrade: UpgradeAgreementReporter,
+    pub monitor: SiteHealthMonitor,
+    pub upgrade: FeatureLevelVoter,
     pub alerts: Arc<AlertService>,
     pub data_dir: std::path::PathBuf,
     /// Storage for imported files.

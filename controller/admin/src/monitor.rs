@@ -22,7 +22,7 @@ use izar_cluster::metrics::ControllerMetrics;
 use izar_cluster::objects::ObjectStore;
 use izar_cluster::problems::{ProblemRegistry, RaisedAlarms, ServiceOutage};
 use izar_cluster::rotation::MasterKeyRotation;
-use izar_cluster::upgrade::{UpgradeAgreementReporter, UpgradeBlockers};
+use izar_cluster::upgrade::{FeatureLevelVoter, UpgradeBlockers};
 use izar_common::clock::wall_ms;
 use izar_common::health::MachineStatus;
 use izar_common::id::NodeId;
@@ -40,7 +40,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use history::{RecentTrafficHistory, TrafficCounters};
 
 /// The time between two snapshots.
-pub const MONITOR_POLL_INTERVAL: Duration = Duration::from_secs(2);
+pub const HEALTH_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
 /// A controller that takes longer to respond is missing from that snapshot.
 const PEER_HEALTH_FETCH_TIMEOUT: Duration = Duration::from_millis(1500);
 
@@ -84,8 +84,8 @@ pub struct SiteHealthSnapshot {
     pub history: RecentTrafficHistory,
 }
 
-/// What a [`SiteMonitor`] is built from, and reads.
-pub struct SiteMonitorDeps {
+/// What a [`SiteHealthMonitor`] is built from, and reads.
+pub struct SiteHealthMonitorDeps {
     pub raft: RaftHandle,
     pub agents: AgentConnectionPool,
     pub health: Arc<ControllerReadinessService>,
@@ -97,19 +97,19 @@ pub struct SiteMonitorDeps {
     pub disk: Arc<disk::DiskSpaceGauge>,
     pub clock_ahead_ms: Arc<AtomicU64>,
     pub problems: ProblemRegistry,
-    pub upgrade: UpgradeAgreementReporter,
+    pub upgrade: FeatureLevelVoter,
     pub rotation: MasterKeyRotation,
 }
 
 /// A handle to the monitor. Cheap to clone.
 #[derive(Clone)]
-pub struct SiteMonitor {
-    deps: Arc<SiteMonitorDeps>,
+pub struct SiteHealthMonitor {
+    deps: Arc<SiteHealthMonitorDeps>,
     snapshots: watch::Sender<Arc<SiteHealthSnapshot>>,
 }
 
-impl SiteMonitor {
-    pub fn new(deps: SiteMonitorDeps) -> Self {
+impl SiteHealthMonitor {
+    pub fn new(deps: SiteHealthMonitorDeps) -> Self {
         Self {
             deps: Arc::new(deps),
             snapshots: watch::Sender::default(),
@@ -123,7 +123,7 @@ impl SiteMonitor {
 
     /// Takes snapshots for ever. Cancellation-safe.
     pub async fn run(self) {
-        let mut ticks = tokio::time::interval(MONITOR_POLL_INTERVAL);
+        let mut ticks = tokio::time::interval(HEALTH_SNAPSHOT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_tick = Instant::now();
         loop {

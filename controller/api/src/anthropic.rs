@@ -10,7 +10,7 @@ use izar_common::chat::{FinishReason, TokenUsage};
 use izar_gateway::dialect::{ApiDialect, RequestCredential};
 use izar_gateway::response::status_code;
 use izar_gateway::{body, headers};
-use izar_inference::error::{Error, ProviderFault};
+use izar_inference::error::{Error, ProviderFailureClass};
 use izar_inference::input::InferenceRequest;
 use izar_inference::output::{
     self, AnswerChoice, AnswerMetadata, ChoiceEnding, CompleteAnswer, StreamEventWriter,
@@ -131,7 +131,7 @@ fn error_message(error: &Error) -> String {
         ),
         Error::Provider {
             fault:
-                ProviderFault::PromptTooLong {
+                ProviderFailureClass::PromptTooLong {
                     max_context,
                     prompt_tokens,
                 },

@@ -46,7 +46,7 @@ use crate::paths;
 use clients::ClientConnectionLimiter;
 use expect::{ExpectContinueSocket, PendingHttp2Streams};
 use goaway::GoawaySender;
-use head_timeout::{ConnectionRequestCounts, HeadTimeoutStream, RunningRequestGuard};
+use head_timeout::{ConnectionRequestCounts, RequestHeadTimeoutStream, RunningRequestGuard};
 use source::ConnectionSource;
 
 mod clients;
@@ -380,7 +380,7 @@ impl ConnectionAcceptor {
         };
         let limits = &self.middleware.limits;
         let header_timeout = (!is_http2).then(|| limits.header_timeout());
-        let stream = HeadTimeoutStream::new(stream, request_counts.clone(), header_timeout);
+        let stream = RequestHeadTimeoutStream::new(stream, request_counts.clone(), header_timeout);
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
 
         let mut stop = pin!(self.stop.cancelled());
@@ -494,7 +494,8 @@ impl ConnectionRequestHandler {
     fn handle(
         &self,
         mut request: Request<Incoming>,
-    ) -> impl Future<Output = Result<Response<TrackedResponseBody>, Infallible>> + use<> {
+    ) -> impl Future<Output = Result<Response<RunningRequestResponseBody>, Infallible>> + use<>
+    {
         if let Some(pending_streams) = &self.pending_streams {
             pending_streams.on_request_delivered(request.headers());
         }
@@ -519,7 +520,7 @@ impl ConnectionRequestHandler {
                     .headers_mut()
                     .insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
-            Ok(response.map(|body| TrackedResponseBody {
+            Ok(response.map(|body| RunningRequestResponseBody {
                 body,
                 _running_request: running_request,
                 _client_permit: client_permit,
@@ -544,7 +545,7 @@ fn connection_builder(limits: &ApiLimits) -> auto::Builder<TokioExecutor> {
     builder
         .http1()
         .timer(TokioTimer::new())
-        // `HeadTimeoutStream` does this.
+        // `RequestHeadTimeoutStream` does this.
         .header_read_timeout(None)
         .max_buf_size(limits.header_bytes);
     builder
@@ -570,14 +571,14 @@ trait ConnectionIo: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> ConnectionIo for S {}
 
 /// The body of a response, which keeps its connection from counting as idle.
-struct TrackedResponseBody {
+struct RunningRequestResponseBody {
     body: Body,
     _running_request: RunningRequestGuard,
     /// Counts a forwarded request for its client.
     _client_permit: Option<Permit<IpAddr>>,
 }
 
-impl HttpBody for TrackedResponseBody {
+impl HttpBody for RunningRequestResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 

@@ -94,7 +94,7 @@ const EXTRA_METRIC_LABEL_PATHS: [&str; 8] = [
 ];
 
 /// Path prefixes under which all paths share one label in metrics.
-const LABELED_PATH_PREFIXES: [&str; 8] = [
+const METRIC_LABEL_PATH_PREFIXES: [&str; 8] = [
     batches::BATCHES_ROUTE,
     "/v1/files",
     "/v1/vector_stores",
@@ -112,7 +112,7 @@ pub fn route_label(path: &str) -> Option<&'static str> {
         .map(|(route, _)| *route)
         .chain(EXTRA_METRIC_LABEL_PATHS);
     routes.find(|route| *route == path).or_else(|| {
-        LABELED_PATH_PREFIXES
+        METRIC_LABEL_PATH_PREFIXES
             .into_iter()
             .find(|prefix| path.starts_with(prefix))
     })

@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 use http_body_util::BodyExt;
 use izar_gateway::dialect::ApiDialect;
 use izar_inference::error::Error;
-use izar_state::access::tenants::MAX_DEADLINE_MS;
+use izar_state::access::tenants::MAX_REQUEST_DEADLINE_MS;
 use serde_json::{Value, json};
 
 pub use schema::{FieldDoc, NO_UPPER_LIMIT, OpenApiFieldConstraint, field_doc};
@@ -56,12 +56,12 @@ const SIGNATURE_HEADER_DOCS: &[FieldDoc] = &[
 ];
 
 /// Headers that every route with a model reads.
-const URGENCY_HEADER_DOCS: &[FieldDoc] = &[
+const DEADLINE_AND_PRIORITY_HEADER_DOCS: &[FieldDoc] = &[
     field_doc(
         "X-Izar-Deadline-Ms",
         "The milliseconds within which you need the whole answer. If that is impossible, the request is refused at once.",
     )
-    .constrained(&[OpenApiFieldConstraint::Range(1.0, MAX_DEADLINE_MS as f64)]),
+    .constrained(&[OpenApiFieldConstraint::Range(1.0, MAX_REQUEST_DEADLINE_MS as f64)]),
     field_doc(
         "X-Izar-Class",
         "How urgent the request is, up to what its project allows.",
@@ -121,14 +121,14 @@ pub struct RouteDoc {
     /// The schema and an example of the response, by media type.
     responses: BTreeMap<&'static str, Value>,
     /// A status other than 200 that has the same kind of body.
-    other_status: Option<StatusDoc>,
+    other_status: Option<HttpStatusDoc>,
     error_set: RouteErrorSet,
     write_error: fn(&Error) -> Response<Body>,
 }
 
 /// An HTTP status of a route, and what it means.
 #[derive(Clone, Copy)]
-struct StatusDoc {
+struct HttpStatusDoc {
     status: u16,
     description: &'static str,
 }
@@ -284,11 +284,11 @@ impl RouteDoc {
         }
 
         let responses = &mut operation["responses"];
-        let success = StatusDoc {
+        let success = HttpStatusDoc {
             status: 200,
             description: "The answer.",
         };
-        for StatusDoc {
+        for HttpStatusDoc {
             status,
             description,
         } in [success].into_iter().chain(self.other_status)
@@ -338,7 +338,9 @@ impl RouteDoc {
             } else {
                 DIALECT_HEADER_DOCS
             };
-            let headers = URGENCY_HEADER_DOCS.iter().chain(dialect_headers);
+            let headers = DEADLINE_AND_PRIORITY_HEADER_DOCS
+                .iter()
+                .chain(dialect_headers);
             parameters.extend(headers.map(|field_doc| parameter_object(field_doc, "header")));
         }
         parameters
@@ -434,7 +436,7 @@ pub fn operational_routes(write_error: fn(&Error) -> Response<Body>) -> Vec<Rout
     let get = |path, summary, error_set| RouteDoc::get(path, summary, error_set, write_error);
     let health_summary = "Says whether the process is running";
     let health = |path| RouteDoc {
-        other_status: Some(StatusDoc {
+        other_status: Some(HttpStatusDoc {
             status: 503,
             description: "One of the controller's loops hangs.",
         }),
@@ -452,7 +454,7 @@ pub fn operational_routes(write_error: fn(&Error) -> Response<Body>) -> Vec<Rout
         health("/healthz"),
         health("/health"),
         RouteDoc {
-            other_status: Some(StatusDoc {
+            other_status: Some(HttpStatusDoc {
                 status: 503,
                 description: "The controller cannot generate answers now.",
             }),

@@ -18,7 +18,7 @@ use izar_gateway::response::typed_response;
 use izar_gateway::{Gateway, headers, middleware};
 use izar_inference::error::Error;
 use izar_inference::health::ControllerReadinessService;
-use izar_inference::keys::KeyAuthenticator;
+use izar_inference::keys::ApiKeyAuthenticator;
 use izar_inference::request_context::RequestMetricLabels;
 use izar_inference::{InferenceHandles, auth};
 use izar_state::access::policy::ApiOperationScope;
@@ -218,7 +218,7 @@ async fn healthz() -> (StatusCode, String) {
 /// Without an API key, only the status is returned, which is enough for load balancers. With a key,
 /// the body lists the deployments and what is missing.
 async fn readyz(
-    State((keys, health)): State<(Arc<KeyAuthenticator>, Arc<ControllerReadinessService>)>,
+    State((keys, health)): State<(Arc<ApiKeyAuthenticator>, Arc<ControllerReadinessService>)>,
     request: Request,
 ) -> Response<Body> {
     let mut is_unconfirmed = false;

@@ -31,7 +31,7 @@ use crate::routes::{front_error_response, metric_label, router};
 
 /// When the daemon stops, turns that are still running are interrupted. This is the time to send
 /// their clients an error and to record how they ended.
-const INTERRUPT_GRACE_PERIOD: Duration = Duration::from_millis(1500);
+const SHUTDOWN_INTERRUPT_GRACE_PERIOD: Duration = Duration::from_millis(1500);
 
 /// What the server is built from, besides the `InferenceHandles`.
 pub struct ApiServerDeps {
@@ -184,7 +184,7 @@ impl ListeningApiServer {
 
 impl ClosingApiServer {
     /// Lets running requests finish, until `limits.shutdown_ms` after the drain began. Then the remaining turns are
-    /// interrupted, their clients get an error, and their ends are recorded, all within `INTERRUPT_GRACE_PERIOD`.
+    /// interrupted, their clients get an error, and their ends are recorded, all within `SHUTDOWN_INTERRUPT_GRACE_PERIOD`.
     /// Whatever else begins turns must have ended before this is called.
     pub async fn finish(self) {
         let ListeningApiServer {
@@ -208,7 +208,7 @@ impl ClosingApiServer {
         {
             log::warn!(running = server.turns.list_running().len(); "interrupting requests that are still running");
             server.abort.cancel();
-            let _ = tokio::time::timeout(INTERRUPT_GRACE_PERIOD, wait_until_idle()).await;
+            let _ = tokio::time::timeout(SHUTDOWN_INTERRUPT_GRACE_PERIOD, wait_until_idle()).await;
         }
         abort.cancel();
         let _ = dispatch_task.await;

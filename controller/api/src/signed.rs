@@ -46,11 +46,11 @@ mod document;
 /// The name of this API in metrics.
 pub const SIGNED_API_METRIC_LABEL: &str = "signed";
 
-const EMBEDDINGS_ROUTE: &str = "/api/v1/embeddings";
-const MODELS_ROUTE: &str = "/api/v1/models";
-const USAGE_ROUTE: &str = "/api/v1/usage";
-const CONVERSATION_LIST_ROUTE: &str = "/api/v1/contexts";
-const CONTEXT_BY_ID_ROUTE: &str = "/api/v1/contexts/{id}";
+const SIGNED_EMBEDDINGS_ROUTE: &str = "/api/v1/embeddings";
+const SIGNED_MODELS_ROUTE: &str = "/api/v1/models";
+const SIGNED_USAGE_ROUTE: &str = "/api/v1/usage";
+const SIGNED_CONVERSATION_LIST_ROUTE: &str = "/api/v1/contexts";
+const SIGNED_CONVERSATION_BY_ID_ROUTE: &str = "/api/v1/contexts/{id}";
 
 /// The dependencies of the signed API's routes.
 pub struct SignedRouteDeps {
@@ -71,13 +71,13 @@ struct SignedApiResponseEnvelope<'a, T> {
 /// The route of a path in metrics, if the path belongs to this API.
 pub fn route_label(path: &str) -> Option<&'static str> {
     if path.strip_prefix("/api/v1/")?.starts_with("contexts/") {
-        return Some(CONTEXT_BY_ID_ROUTE);
+        return Some(SIGNED_CONVERSATION_BY_ID_ROUTE);
     }
     let mut routes = [
-        EMBEDDINGS_ROUTE,
-        MODELS_ROUTE,
-        USAGE_ROUTE,
-        CONVERSATION_LIST_ROUTE,
+        SIGNED_EMBEDDINGS_ROUTE,
+        SIGNED_MODELS_ROUTE,
+        SIGNED_USAGE_ROUTE,
+        SIGNED_CONVERSATION_LIST_ROUTE,
     ]
     .into_iter();
     Some(routes.find(|route| *route == path).unwrap_or("other"))
@@ -88,7 +88,7 @@ pub fn routes(deps: Arc<SignedRouteDeps>) -> Router<Gateway> {
     let embed = |gateway, request| vectors::respond(gateway, request, parse_embeddings_request);
     Router::new()
         .route(
-            EMBEDDINGS_ROUTE,
+            SIGNED_EMBEDDINGS_ROUTE,
             post(
                 AuthorizingRouteHandler::with_gateway(
                     &SignedChatDialect,
@@ -99,7 +99,7 @@ pub fn routes(deps: Arc<SignedRouteDeps>) -> Router<Gateway> {
             ),
         )
         .route(
-            MODELS_ROUTE,
+            SIGNED_MODELS_ROUTE,
             get(endpoint_without_turn(
                 &deps,
                 ApiOperationScope::Models,
@@ -107,7 +107,7 @@ pub fn routes(deps: Arc<SignedRouteDeps>) -> Router<Gateway> {
             )),
         )
         .route(
-            USAGE_ROUTE,
+            SIGNED_USAGE_ROUTE,
             get(endpoint_without_turn(
                 &deps,
                 ApiOperationScope::Usage,
@@ -115,7 +115,7 @@ pub fn routes(deps: Arc<SignedRouteDeps>) -> Router<Gateway> {
             )),
         )
         .route(
-            CONVERSATION_LIST_ROUTE,
+            SIGNED_CONVERSATION_LIST_ROUTE,
             get(endpoint_without_turn(
                 &deps,
                 ApiOperationScope::Chat,
@@ -123,7 +123,7 @@ pub fn routes(deps: Arc<SignedRouteDeps>) -> Router<Gateway> {
             )),
         )
         .route(
-            CONTEXT_BY_ID_ROUTE,
+            SIGNED_CONVERSATION_BY_ID_ROUTE,
             get(endpoint_without_turn(
                 &deps,
                 ApiOperationScope::Chat,

@@ -22,7 +22,7 @@ const FORBIDDEN_TOOL_NAME_CHARS: &str = "\"\\`<>[]{}|｜";
 
 /// Collects the tools of a request.
 #[derive(Debug, Default)]
-pub struct RequestTools {
+pub struct RequestToolCollector {
     definitions: Vec<ChatTool>,
     /// The path of each tool in the body, by the tool's name.
     paths: HashMap<String, String>,
@@ -30,7 +30,7 @@ pub struct RequestTools {
     json_value_count: usize,
 }
 
-impl RequestTools {
+impl RequestToolCollector {
     /// Parses a part of a tool's definition, which the client sent in `field`.
     pub fn parse_json(&mut self, field: &str, json: &RawValue) -> Result<Value, Error> {
         self.json_value_count += count_json_values(json.get());
@@ -130,19 +130,20 @@ mod tests {
 
     #[test]
     fn a_definition_that_would_need_too_much_memory_is_not_parsed() {
-        let mut tools = RequestTools::default();
+        let mut tools = RequestToolCollector::default();
         // Parsing this number would fail with another error.
         let many = raw(&format!("[{}1e999]", "0,".repeat(MAX_TOOL_JSON_VALUES)));
         let error = tools.parse_json("tools[3]", &many).unwrap_err();
         assert!(error.to_string().contains("at most 50000"), "{error}");
         assert_eq!(error.field(), Some("tools[3]"));
-        let cut = RequestTools::default().parse_json("tools[0]", &raw(r#"{"a": "\ud83d"}"#));
+        let cut =
+            RequestToolCollector::default().parse_json("tools[0]", &raw(r#"{"a": "\ud83d"}"#));
         assert_eq!(cut.unwrap_err().field(), Some("tools[0]"));
     }
 
     #[test]
     fn names_are_unique() {
-        let mut tools = RequestTools::default();
+        let mut tools = RequestToolCollector::default();
         tools.add("tools[0].name", "a", Value::Null).unwrap();
         tools.add("tools[1].name", "b", Value::Null).unwrap();
         let error = tools.add("tools[2].name", "a", Value::Null).unwrap_err();
@@ -151,7 +152,8 @@ mod tests {
 
     #[test]
     fn a_name_is_any_word_that_models_can_write_in_a_call() {
-        let add = |name: &str| RequestTools::default().add("tools[0].name", name, Value::Null);
+        let add =
+            |name: &str| RequestToolCollector::default().add("tools[0].name", name, Value::Null);
         for good in [
             "a",
             "get_weather-2",

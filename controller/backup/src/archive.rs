@@ -38,20 +38,20 @@ use super::{
 };
 
 const ROW_TAG: u8 = 1;
-const SEGMENT_TAG: u8 = 2;
-const FILE_TAG: u8 = 3;
+const AUDIT_SEGMENT_TAG: u8 = 2;
+const MODEL_FILE_ENTRY_TAG: u8 = 3;
 const AUDIT_SEGMENT_REFERENCE_TAG: u8 = 4;
 const SEALED_TEXT_TAG: u8 = 5;
 const DEDUP_GROUP_TAG: u8 = 6;
-const INHERITED_GROUP_TAG: u8 = 7;
+const INHERITED_DEDUP_GROUP_TAG: u8 = 7;
 const AUDIT_SEGMENT_SLICE_TAG: u8 = 8;
-const END_TAG: u8 = 9;
+const ARCHIVE_END_TAG: u8 = 9;
 
 /// Longest row; the state has the same limit.
 const MAX_ROW_BYTES: usize = 8 << 20;
 const MAX_SUMMARY_BYTES: usize = 4 << 10;
 /// Segments and files are split into pieces of this size.
-const READ_PIECE_BYTES: usize = 1 << 20;
+const ARCHIVE_READ_CHUNK_BYTES: usize = 1 << 20;
 const UNUSABLE_BACKUP_MESSAGE: &str = "the backup is unusable: try another copy or an earlier backup; if the site still runs, take a full backup";
 
 /// Identifies a deduplication group by the hash of its content.
@@ -155,7 +155,7 @@ impl<W: Write> ArchiveWriter<W> {
     /// Writes a reference to a group of a base backup. `rows` is the number of rows in that group.
     pub fn write_inherited_group(&mut self, id: DedupGroupId, rows: u64) -> io::Result<()> {
         self.summary.rows += rows;
-        self.out.write_all(&[INHERITED_GROUP_TAG])?;
+        self.out.write_all(&[INHERITED_DEDUP_GROUP_TAG])?;
         self.out.write_all(&id)
     }
 
@@ -199,7 +199,7 @@ impl<W: Write> ArchiveWriter<W> {
     pub fn write_segment(&mut self, number: u64, bytes: u64, input: impl Read) -> io::Result<()> {
         self.summary.segments += 1;
         self.summary.audit_bytes += bytes;
-        self.out.write_all(&[SEGMENT_TAG])?;
+        self.out.write_all(&[AUDIT_SEGMENT_TAG])?;
         self.out.write_all(&number.to_be_bytes())?;
         self.write_body(bytes, input)
     }
@@ -215,7 +215,7 @@ impl<W: Write> ArchiveWriter<W> {
     pub fn write_file(&mut self, hash: &Hash, bytes: u64, input: impl Read) -> io::Result<()> {
         self.summary.files += 1;
         self.summary.file_bytes += bytes;
-        self.out.write_all(&[FILE_TAG])?;
+        self.out.write_all(&[MODEL_FILE_ENTRY_TAG])?;
         self.out.write_all(&hash.0)?;
         self.write_body(bytes, input)
     }
@@ -232,7 +232,7 @@ impl<W: Write> ArchiveWriter<W> {
     pub fn finish(mut self, digest: Hash) -> io::Result<(W, BackupSummary)> {
         self.summary.digest = digest;
         let json = serde_json::to_vec(&self.summary)?;
-        self.out.write_all(&[END_TAG])?;
+        self.out.write_all(&[ARCHIVE_END_TAG])?;
         self.out.write_all(&(json.len() as u32).to_be_bytes())?;
         self.out.write_all(&json)?;
         Ok((self.out.finish()?, self.summary))
@@ -305,8 +305,8 @@ impl<R: Read> ArchiveReader<R> {
 
     fn read_item(&mut self) -> anyhow::Result<Option<BackupArchiveEntry>> {
         if self.remaining_bytes > 0 {
-            let piece =
-                self.read_bytes(self.remaining_bytes.min(READ_PIECE_BYTES as u64) as usize)?;
+            let piece = self
+                .read_bytes(self.remaining_bytes.min(ARCHIVE_READ_CHUNK_BYTES as u64) as usize)?;
             self.remaining_bytes -= piece.len() as u64;
             return Ok(Some(BackupArchiveEntry::Piece(piece)));
         }
@@ -325,7 +325,7 @@ impl<R: Read> ArchiveReader<R> {
                 id: SealedTextId(self.read_array()?),
                 sealed: self.read_length_prefixed(MAX_ROW_BYTES)?.into(),
             }),
-            SEGMENT_TAG => {
+            AUDIT_SEGMENT_TAG => {
                 let number = u64::from_be_bytes(self.read_array()?);
                 self.remaining_bytes = u64::from_be_bytes(self.read_array()?);
                 BackupArchiveEntry::Segment {
@@ -337,7 +337,7 @@ impl<R: Read> ArchiveReader<R> {
                 let frame = self.read_length_prefixed(2 * SealedAuditSegment::MAX_PAYLOAD_BYTES)?;
                 BackupArchiveEntry::ListedSegment(wire::decode::<SealedAuditSegment>(&frame)?.0)
             }
-            FILE_TAG => {
+            MODEL_FILE_ENTRY_TAG => {
                 let hash = Hash(self.read_array()?);
                 self.remaining_bytes = u64::from_be_bytes(self.read_array()?);
                 BackupArchiveEntry::File {
@@ -346,13 +346,13 @@ impl<R: Read> ArchiveReader<R> {
                 }
             }
             DEDUP_GROUP_TAG => BackupArchiveEntry::Group(self.read_array()?),
-            INHERITED_GROUP_TAG => BackupArchiveEntry::InheritedGroup(self.read_array()?),
+            INHERITED_DEDUP_GROUP_TAG => BackupArchiveEntry::InheritedGroup(self.read_array()?),
             AUDIT_SEGMENT_SLICE_TAG => BackupArchiveEntry::SegmentSlice {
                 number: u64::from_be_bytes(self.read_array()?),
                 offset: u64::from_be_bytes(self.read_array()?),
-                frames: self.read_length_prefixed(READ_PIECE_BYTES)?,
+                frames: self.read_length_prefixed(ARCHIVE_READ_CHUNK_BYTES)?,
             },
-            END_TAG => {
+            ARCHIVE_END_TAG => {
                 self.has_ended = true;
                 BackupArchiveEntry::End(
                     serde_json::from_slice(&self.read_length_prefixed(MAX_SUMMARY_BYTES)?)

@@ -13,20 +13,20 @@ use anyhow::{Context, ensure};
 use izar_common::blob;
 use izar_common::id::{ClusterId, SiteId};
 
-use super::{BackupHeader, MAX_HEADER_BYTES, SiteHistoryId};
+use super::{BackupHeader, BackupLineageId, MAX_HEADER_BYTES};
 
-const ERASURE_LABEL_MAGIC: &[u8] = b"izar.ers";
+const ERASURE_LIST_HEADER_MAGIC: &[u8] = b"izar.ers";
 const ERASURE_LIST_EXTENSION: &str = ".izarerased";
 
 /// The parsed file name of a list of erasures. Within a history and a life, a later list replaces the earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ErasureListName {
+pub struct ParsedErasureListFileName {
     pub life_number: u64,
     pub applied: u64,
-    pub history: Option<SiteHistoryId>,
+    pub history: Option<BackupLineageId>,
 }
 
-impl ErasureListName {
+impl ParsedErasureListFileName {
     /// `None` unless the file is a list of this cluster and site.
     pub fn parse(file: &str, cluster: &ClusterId, site: &SiteId) -> Option<Self> {
         let mut parts = file
@@ -68,7 +68,13 @@ pub fn encode(backup: &BackupHeader) -> Vec<u8> {
     }
     let json = serde_json::to_vec(backup).expect("a header is JSON");
     let length = (json.len() as u32).to_be_bytes();
-    [ERASURE_LABEL_MAGIC, &length, &json, &blob::hash(&json).0].concat()
+    [
+        ERASURE_LIST_HEADER_MAGIC,
+        &length,
+        &json,
+        &blob::hash(&json).0,
+    ]
+    .concat()
 }
 
 /// Reads the label of a list, if it has one. Also returns the sealed content.
@@ -78,8 +84,8 @@ pub fn read(mut input: Box<dyn Read>) -> anyhow::Result<(Option<BackupHeader>, B
         input.read_exact(&mut bytes).context("it is too short")?;
         anyhow::Ok(bytes)
     };
-    let magic = read_bytes(ERASURE_LABEL_MAGIC.len())?;
-    if magic != ERASURE_LABEL_MAGIC {
+    let magic = read_bytes(ERASURE_LIST_HEADER_MAGIC.len())?;
+    if magic != ERASURE_LIST_HEADER_MAGIC {
         return Ok((None, Box::new(Cursor::new(magic).chain(input))));
     }
     let length = u32::from_be_bytes(read_bytes(4)?.try_into().expect("four bytes")) as usize;

@@ -23,7 +23,7 @@ const TARGET_DEDUP_GROUP_COUNT: u64 = 1 << 18;
 const MIN_DEDUP_GROUP_BYTES: u64 = 16 << 10;
 /// The most group ids in an inventory, 16 MiB. Further groups are stored again by every backup.
 const MAX_INVENTORY_DEDUP_GROUPS: usize = 1 << 20;
-const GROUP_IDS_PER_RECORD: usize = 4096;
+const DEDUP_GROUP_IDS_PER_INVENTORY_RECORD: usize = 4096;
 /// A chain ends after this time, because erased data stays in its files until all are removed.
 const MAX_CHAIN_AGE_DAYS: u64 = 7;
 
@@ -163,7 +163,7 @@ impl BackupInventory {
         let file = File::create(inventory_path(data_dir, &self.header.nonce)?)?;
         let mut list = sealed_records::SealedRecordWriter::begin(file, key, INVENTORY_KEY_PURPOSE)?;
         list.push(&serde_json::to_vec(self)?)?;
-        for ids in self.group_ids.chunks(GROUP_IDS_PER_RECORD) {
+        for ids in self.group_ids.chunks(DEDUP_GROUP_IDS_PER_INVENTORY_RECORD) {
             list.push(ids.as_flattened())?;
         }
         list.finish()?;

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use izar_common::id::{ClusterId, NodeId, SiteId};
-pub use izar_state::cluster::histories::{SiteBackupLineage, SiteHistoryId};
+pub use izar_state::cluster::histories::{BackupLineageId, SiteBackupLineage};
 use serde::{Deserialize, Serialize};
 
 pub mod archive;
@@ -190,7 +190,7 @@ impl BackupHeader {
         (self.life_number, self.applied)
     }
 
-    pub fn history_id(&self) -> Option<SiteHistoryId> {
+    pub fn history_id(&self) -> Option<BackupLineageId> {
         self.history.as_ref().map(|history| history.id)
     }
 

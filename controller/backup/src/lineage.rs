@@ -1,7 +1,7 @@
 //! Decides which backups belong to one history. Pure.
 //!
 //! A running site knows its own history ([`SiteLineage`]). Without a running site, the headers decide
-//! ([`BackupAncestry`]): exactly if they name their history, and otherwise by their order.
+//! ([`BackupDescendantChecker`]): exactly if they name their history, and otherwise by their order.
 
 use std::collections::BTreeSet;
 
@@ -20,13 +20,13 @@ pub struct SiteLineage {
     /// `None` before its first backup at feature level 3.
     pub history: Option<SiteBackupLineage>,
     /// `None` if the audit trail was not searched.
-    pub recorded: Option<AuditedBackups>,
+    pub recorded: Option<BackupsInAuditTrail>,
 }
 
 /// The backups that a site's audit trail mentions.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "consensus.backup.lineage.Recorded")]
-pub struct AuditedBackups {
+pub struct BackupsInAuditTrail {
     /// The file names of those that it made.
     pub names: BTreeSet<String>,
     /// The last entries of those that it was restored from.
@@ -34,7 +34,7 @@ pub struct AuditedBackups {
 }
 
 /// Decides which backups descend from a given one.
-pub struct BackupAncestry<'a> {
+pub struct BackupDescendantChecker<'a> {
     ancestor: &'a BackupHeader,
     /// When a site of the same name was first seen at an earlier position, which means that it had started from
     /// scratch.
@@ -61,7 +61,7 @@ impl SiteLineage {
     }
 }
 
-impl<'a> BackupAncestry<'a> {
+impl<'a> BackupDescendantChecker<'a> {
     /// `siblings` are the backups in the same location.
     pub fn new<'b>(
         ancestor: &'a BackupHeader,

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use izar_common::clock::wall_ms;
-use izar_state::audit::acts::AdminCall;
+use izar_state::audit::acts::AdminCallActorAndRequest;
 use izar_state::calendar::format_time;
 use izar_state::command::{AdminCallEffect, Command};
 use nix::unistd::{Uid, User};
@@ -54,7 +54,7 @@ pub async fn record(raft: RaftHandle, data_dir: PathBuf) -> anyhow::Result<()> {
     };
     let receipt: RestoreReceipt =
         serde_json::from_slice(&json).with_context(|| format!("read {}", path.display()))?;
-    let call = AdminCall {
+    let call = AdminCallActorAndRequest {
         actor: receipt.actor,
         request: "izar restore".into(),
     };

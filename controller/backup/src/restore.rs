@@ -21,7 +21,7 @@ use izar_config::drill;
 use izar_disk::InitialAuditSegments;
 use izar_state::ReplicatedConfig;
 use izar_state::base::text::SealedTextChange;
-use izar_state::cluster::new_life::MAX_LIFE_NUMBER;
+use izar_state::cluster::new_life::MAX_SITE_LIFE_NUMBER;
 use serde::{Deserialize, Serialize};
 
 use super::archive::BackupArchiveEntry;
@@ -95,8 +95,8 @@ pub fn restore<R: Read>(
         reader.header.life_number
     );
     ensure!(
-        life_number <= MAX_LIFE_NUMBER,
-        "--incarnation: {life_number} is above {MAX_LIFE_NUMBER}: take the next number after the last life's"
+        life_number <= MAX_SITE_LIFE_NUMBER,
+        "--incarnation: {life_number} is above {MAX_SITE_LIFE_NUMBER}: take the next number after the last life's"
     );
     ensure!(
         restore_options

@@ -12,7 +12,7 @@ use izar_common::seal::stream::{SealedStreamReader, SealedStreamWriter};
 use super::BACKUP_STREAM_HEARTBEAT_INTERVAL;
 
 /// The longest record; no log entry can hold more.
-const MAX_RECORD_BYTES: usize = 8 << 20;
+const MAX_SEALED_RECORD_BYTES: usize = 8 << 20;
 
 pub struct SealedRecordWriter<W: Write> {
     out: SealedStreamWriter<W>,
@@ -67,8 +67,8 @@ impl<R: Read> SealedRecordReader<R> {
         self.0.read_exact(&mut length[1..])?;
         let length = u32::from_be_bytes(length) as usize;
         ensure!(
-            length <= MAX_RECORD_BYTES,
-            "an item has {length} bytes; the limit is {MAX_RECORD_BYTES}"
+            length <= MAX_SEALED_RECORD_BYTES,
+            "an item has {length} bytes; the limit is {MAX_SEALED_RECORD_BYTES}"
         );
         let mut bytes = vec![0; length];
         self.0.read_exact(&mut bytes)?;

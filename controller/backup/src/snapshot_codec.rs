@@ -19,7 +19,7 @@ use izar_state::base::text::SealedText;
 use crate::archive::{ArchiveReader, BackupArchiveEntry};
 use crate::chain::{self, BackupChain};
 use crate::restore::unpack;
-use crate::take::PendingBackup;
+use crate::take::PreparedBackup;
 
 /// Writes and reads snapshots in the format of backups.
 pub const SNAPSHOT_CODEC: SnapshotCodec = SnapshotCodec {
@@ -35,7 +35,7 @@ fn write(
     files: &blob::BlobStore,
     out: &mut BlockingChannelWriter,
 ) -> anyhow::Result<()> {
-    let backup = PendingBackup::new(snapshot, cluster, key, false).with_segments_listed();
+    let backup = PreparedBackup::new(snapshot, cluster, key, false).with_segments_listed();
     backup.write(files, out).map(drop)
 }
 

@@ -25,7 +25,7 @@ use izar_consensus::raft::RaftHandle;
 use izar_consensus::texts::PinnedTextReader;
 
 /// A backup of a running member that is prepared, but not written yet.
-pub struct PendingBackup {
+pub struct PreparedBackup {
     origin: BackupOrigin,
     key: Arc<MasterKey>,
     audit_trail: AuditTrailSnapshot,
@@ -47,7 +47,7 @@ pub struct IncrementalBackupOptions {
     pub base_nonces: Option<String>,
 }
 
-impl PendingBackup {
+impl PreparedBackup {
     /// Prepares a backup of what a running member has on disk now.
     pub async fn prepare(
         raft: &RaftHandle,

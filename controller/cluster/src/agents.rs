@@ -13,7 +13,7 @@ use std::time::Duration;
 use izar_common::blob::BlobStore;
 use izar_common::chat::WorkerJob;
 use izar_common::clock::wall_ms;
-use izar_common::health::gpu::{GpuRepairOutcome, RepairAction};
+use izar_common::health::gpu::{GpuRepairAction, GpuRepairOutcome};
 use izar_common::id::{DeploymentId, Hash, NodeId, TurnId, WorkerId};
 use izar_common::quic::PeerConnection;
 use izar_common::tasks;
@@ -47,9 +47,9 @@ mod tripwire;
 
 pub use izar_scheduler::routing::RoutingError;
 
-pub use job::{CrashWatch, JobEventStream, JobLocation, JobLostError};
+pub use job::{JobEventStream, JobLocation, JobLostError, RequestCrashAttribution};
 use registry::AgentRegistry;
-use tripwire::AgentDeathDetector;
+use tripwire::LivenessTripwireRegistry;
 
 /// A handle that accepts the connections of agents and sends jobs to their workers.
 #[derive(Clone)]
@@ -65,11 +65,11 @@ struct AgentPoolShared {
     keyring: Keyring,
     registry: Arc<AgentRegistry>,
     /// Accepts the TCP connections (tripwires) that break the moment an agent's process dies.
-    liveness_server: Arc<AgentDeathDetector>,
+    liveness_server: Arc<LivenessTripwireRegistry>,
     /// The number of sessions that were closed because their agent seemed to have failed.
     presumed_dead_count: AtomicU64,
     /// GPU repairs that ended while this controller led.
-    repair_counts: Mutex<BTreeMap<(RepairAction, GpuRepairOutcome), u64>>,
+    repair_counts: Mutex<BTreeMap<(GpuRepairAction, GpuRepairOutcome), u64>>,
     /// Marked as changed when an operator asks to prune the agents' disks.
     prune_signal: tokio::sync::watch::Sender<()>,
     queued_deployments: OnceLock<scaling::QueuedDeploymentsFn>,
@@ -78,7 +78,7 @@ struct AgentPoolShared {
 }
 
 impl AgentPoolShared {
-    fn count_repair(&self, action: RepairAction, outcome: GpuRepairOutcome) {
+    fn count_repair(&self, action: GpuRepairAction, outcome: GpuRepairOutcome) {
         let mut counts = self
             .repair_counts
             .lock()
@@ -92,7 +92,7 @@ impl AgentConnectionPool {
     /// files that agents fetch.
     pub fn start(raft: RaftHandle, blob_store: BlobStore, keyring: Keyring) -> Self {
         let registry = Arc::new(AgentRegistry::new(raft.config()));
-        let liveness_server = Arc::new(AgentDeathDetector::default());
+        let liveness_server = Arc::new(LivenessTripwireRegistry::default());
         let shared = AgentPoolShared {
             raft,
             seeder: ControllerSeeder::new(blob_store.clone()),
@@ -150,7 +150,7 @@ impl AgentConnectionPool {
     pub async fn submit(
         &self,
         job: WorkerJob,
-        crash_watch: &CrashWatch,
+        crash_watch: &RequestCrashAttribution,
     ) -> Result<JobEventStream, RoutingError> {
         self.shared
             .registry
@@ -164,7 +164,7 @@ impl AgentConnectionPool {
         &self,
         job: WorkerJob,
         avoid: &[WorkerId],
-        crash_watch: Option<&CrashWatch>,
+        crash_watch: Option<&RequestCrashAttribution>,
     ) -> Result<JobEventStream, RoutingError> {
         self.shared.registry.submit(job, avoid, crash_watch).await
     }
@@ -174,7 +174,7 @@ impl AgentConnectionPool {
         &self,
         location: &JobLocation,
         job: WorkerJob,
-        crash_watch: Option<&CrashWatch>,
+        crash_watch: Option<&RequestCrashAttribution>,
     ) -> JobEventStream {
         self.shared
             .registry
@@ -183,7 +183,10 @@ impl AgentConnectionPool {
     }
 
     /// Fails for a request that is known to crash workers.
-    pub fn check_not_crashing(&self, crash_watch: &CrashWatch) -> Result<(), RoutingError> {
+    pub fn check_not_crashing(
+        &self,
+        crash_watch: &RequestCrashAttribution,
+    ) -> Result<(), RoutingError> {
         let evaluate = |fleet: &mut FleetView| fleet.suspects.evaluate(&crash_watch.fingerprint);
         self.shared.registry.with_fleet(evaluate).map(drop)
     }
@@ -191,7 +194,7 @@ impl AgentConnectionPool {
     /// Records that `worker` has finished a request on which `failed_live_workers` had failed.
     pub fn record_finished(
         &self,
-        crash_watch: &CrashWatch,
+        crash_watch: &RequestCrashAttribution,
         worker: &WorkerId,
         failed_live_workers: &[WorkerId],
     ) {
@@ -227,7 +230,7 @@ impl AgentConnectionPool {
     }
 
     /// GPU repairs that ended while this controller led.
-    pub fn repair_counts(&self) -> BTreeMap<(RepairAction, GpuRepairOutcome), u64> {
+    pub fn repair_counts(&self) -> BTreeMap<(GpuRepairAction, GpuRepairOutcome), u64> {
         self.shared
             .repair_counts
             .lock()

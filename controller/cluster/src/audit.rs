@@ -47,8 +47,8 @@ use crate::problems::ProblemRegistry;
 const AUDIT_MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// A record is signed after this time, or when this many are unsigned. A checkpoint is as large as two
 /// records, and a proof reads all records between two of them.
-const MAX_UNSIGNED_AGE: Duration = Duration::from_secs(30);
-const MAX_UNSIGNED_RECORDS: u64 = 10_000;
+const MAX_UNSIGNED_AUDIT_RECORD_AGE: Duration = Duration::from_secs(30);
+const MAX_UNSIGNED_AUDIT_RECORDS: u64 = 10_000;
 /// The free space that is reserved by default. On a small disk, it is at most the disk's size over the divisor.
 const DEFAULT_DISK_RESERVE_MIB: u64 = 256;
 const DISK_RESERVE_DIVISOR: u64 = 20;
@@ -64,7 +64,7 @@ struct AuditTrailShared {
     keyring: Keyring,
     data_dir: PathBuf,
     calls: calls::AuditedCallQueue,
-    refusals: refusals::RefusalCounter,
+    refusals: refusals::RefusedRequestCounter,
     /// `None` until it is first needed.
     history: Mutex<Option<TrafficHistory>>,
     is_full: watch::Sender<bool>,
@@ -79,7 +79,7 @@ impl AuditTrail {
             keyring,
             data_dir: data_dir.to_owned(),
             calls: calls::AuditedCallQueue::default(),
-            refusals: refusals::RefusalCounter::default(),
+            refusals: refusals::RefusedRequestCounter::default(),
             history: Mutex::default(),
             is_full: watch::Sender::new(false),
         }))
@@ -135,7 +135,7 @@ impl AuditTrail {
         };
         let record_refusals = async {
             loop {
-                tokio::time::sleep(refusals::REFUSAL_FLUSH_INTERVAL).await;
+                tokio::time::sleep(refusals::REFUSAL_COUNT_AUDIT_FLUSH_INTERVAL).await;
                 if self.may_record() {
                     self.0.refusals.flush(&self.0.raft).await;
                 }
@@ -200,8 +200,8 @@ impl AuditTrail {
                 continue;
             }
             let since = unsigned_since.get_or_insert_with(Instant::now);
-            let is_due =
-                since.elapsed() >= MAX_UNSIGNED_AGE || written - signed >= MAX_UNSIGNED_RECORDS;
+            let is_due = since.elapsed() >= MAX_UNSIGNED_AUDIT_RECORD_AGE
+                || written - signed >= MAX_UNSIGNED_AUDIT_RECORDS;
             let is_leader = raft.leadership().borrow().is_leader;
             if is_due && is_leader && self.sign().await.is_ok() {
                 unsigned_since = None;

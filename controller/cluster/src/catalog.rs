@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use izar_common::blob;
 use izar_common::id::{Hash, NodeId, NodeRole};
-use izar_common::manifest::ManifestFile;
+use izar_common::manifest::ManifestFileEntry;
 use izar_common::quic::{self, ConnectionProfile, QuicEndpoint};
 use izar_common::tasks::{self, spawn_blocking};
 use izar_state::ReplicatedConfig;
@@ -36,7 +36,7 @@ use fetch_queue::{ModelFetchQueue, NextModelFetchAction};
 
 /// Failed attempts at a file before a warning is logged. They take about a second and a half, in
 /// which a peer may be starting.
-const FETCH_FAILURES_BEFORE_WARNING: u32 = 3;
+const MODEL_FETCH_FAILURES_BEFORE_WARNING: u32 = 3;
 
 /// Whether one part of a model is on this controller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -311,7 +311,7 @@ impl ModelCatalog {
         kind: ModelFetchQueueKind,
         queue: &mut ModelFetchQueue,
         revision: Hash,
-        file: &ManifestFile,
+        file: &ManifestFileEntry,
         is_needed: bool,
     ) {
         let result = match self.ensure_stored(kind, file, is_needed).await {
@@ -334,7 +334,8 @@ impl ModelCatalog {
                         || self.0.partner.as_ref().is_some_and(|partner_link| {
                             !is_needed || !partner_link.may_fetch_files()
                         });
-                if queue.record_failure(&revision, Instant::now()) == FETCH_FAILURES_BEFORE_WARNING
+                if queue.record_failure(&revision, Instant::now())
+                    == MODEL_FETCH_FAILURES_BEFORE_WARNING
                     && !is_expected
                 {
                     log::warn!(revision:%, file = file.name, reason; "model file cannot be fetched yet");
@@ -353,7 +354,7 @@ impl ModelCatalog {
     async fn ensure_stored(
         &self,
         kind: ModelFetchQueueKind,
-        file: &ManifestFile,
+        file: &ManifestFileEntry,
         is_needed: bool,
     ) -> Result<(), ModelFileError> {
         let _sweep_guard = self.0.store.block_sweeps().await;
@@ -392,7 +393,7 @@ impl ModelCatalog {
         &self,
         node: &NodeId,
         address: SocketAddr,
-        file: &ManifestFile,
+        file: &ManifestFileEntry,
     ) -> Result<(), String> {
         let profile = if izar_spread::is_sent_in_pieces(file.bytes) {
             ConnectionProfile::Bulk
@@ -413,7 +414,7 @@ impl ModelCatalog {
     async fn load_tokenizer(
         &self,
         revision: Hash,
-        file: &ManifestFile,
+        file: &ManifestFileEntry,
     ) -> Result<(), ModelFileError> {
         let path = self.0.store.path(&file.hash);
         match self.0.store.verify(file.hash, Duration::MAX).await {

@@ -20,8 +20,8 @@ use izar_state::ReplicatedState;
 use izar_state::calendar::format_time;
 use izar_state::command::Command;
 use izar_state::site_date::{
-    CLOCK_TOLERANCE_MS, DAILY_DOWNTIME_ALLOWANCE_MS, MAX_TICK_INTERVAL_MS, ReplicatedSiteClock,
-    SiteDateCommand, SiteDateTick,
+    CLOCK_TOLERANCE_MS, DAILY_DOWNTIME_ALLOWANCE_MS, MAX_SITE_CLOCK_TICK_INTERVAL_MS,
+    ReplicatedSiteClock, SiteClockOrAuditExpiryCommand, SiteClockTick,
 };
 
 use crate::peers;
@@ -38,7 +38,7 @@ const CLOCK_AGREEMENT_TOLERANCE_MS: u64 = 60_000;
 
 /// A handle to the site's date. Cheap to clone.
 #[derive(Clone)]
-pub struct SiteDateTracker {
+pub struct SiteClockTracker {
     raft: RaftHandle,
     /// How long audit records are kept.
     audit_retention_ms: u64,
@@ -62,8 +62,8 @@ pub struct ClockComparison {
 
 /// Since when this process has known a version of the date.
 #[derive(Debug, Clone, Copy)]
-struct ObservedSiteDateVersion {
-    version: Option<SiteDateVersion>,
+struct ObservedSiteClockVersion {
+    version: Option<SiteClockVersion>,
     since: Instant,
     /// Whether this process proposed the version, so that no time has passed unmeasured.
     is_own: bool,
@@ -71,7 +71,7 @@ struct ObservedSiteDateVersion {
 
 /// Identifies one version of the date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct SiteDateVersion {
+struct SiteClockVersion {
     /// False while each controller keeps its own date in memory.
     is_replicated: bool,
     number: u64,
@@ -85,7 +85,7 @@ struct LeadershipAndFeatureLevel {
     feature_level: u16,
 }
 
-impl SiteDateTracker {
+impl SiteClockTracker {
     /// Keeps in `ahead_ms` how far the fastest other clock is ahead of this one.
     pub fn new(raft: RaftHandle, audit_retention_ms: u64, ahead_ms: Arc<AtomicU64>) -> Self {
         Self {
@@ -220,7 +220,11 @@ impl SiteDateTracker {
         self.raft.state().read(|state| state.date().cloned())
     }
 
-    fn is_comparison_due(&self, last: &ClockComparison, observed: ObservedSiteDateVersion) -> bool {
+    fn is_comparison_due(
+        &self,
+        last: &ClockComparison,
+        observed: ObservedSiteClockVersion,
+    ) -> bool {
         let waited = last.at.elapsed();
         if waited >= CLOCK_COMPARISON_INTERVAL || last.has_jumped_since() {
             return true;
@@ -246,7 +250,7 @@ impl SiteDateTracker {
     async fn advance(
         &self,
         clocks: &ClockComparison,
-        observed: &mut ObservedSiteDateVersion,
+        observed: &mut ObservedSiteClockVersion,
     ) -> anyhow::Result<()> {
         let state = self.raft.state();
         if self.date().is_none() {
@@ -260,7 +264,7 @@ impl SiteDateTracker {
             return Ok(());
         }
         let elapsed = clocks.at.saturating_duration_since(observed.since);
-        let tick = SiteDateTick {
+        let tick = SiteClockTick {
             version: version.number,
             elapsed_ms: elapsed.as_millis() as u64,
             has_gap: !observed.is_own,
@@ -273,11 +277,11 @@ impl SiteDateTracker {
             if self.is_leader() && state.read(ReplicatedState::level) >= level::FEATURE_LEVEL_3 {
                 let unrecorded = self.read_trail_outline().await?.first_seq - 1;
                 let date = Extensible(next.clone());
-                self.propose(SiteDateCommand::Begin { date, unrecorded })
+                self.propose(SiteClockOrAuditExpiryCommand::Begin { date, unrecorded })
                     .await?;
             }
         } else if self.is_leader() && self.should_propose_tick(&date, tick, &next) {
-            self.propose(SiteDateCommand::Tick(Extensible(tick)))
+            self.propose(SiteClockOrAuditExpiryCommand::Tick(Extensible(tick)))
                 .await?;
         } else {
             return Ok(());
@@ -285,7 +289,7 @@ impl SiteDateTracker {
 
         let current = self.observe_version();
         if self.date().as_ref() == Some(&next) {
-            *observed = ObservedSiteDateVersion {
+            *observed = ObservedSiteClockVersion {
                 since: clocks.at,
                 is_own: true,
                 ..current
@@ -297,14 +301,15 @@ impl SiteDateTracker {
     fn should_propose_tick(
         &self,
         date: &ReplicatedSiteClock,
-        tick: SiteDateTick,
+        tick: SiteClockTick,
         next: &ReplicatedSiteClock,
     ) -> bool {
         let expected_ms = date.clock_ms.map_or(0, |ms| ms + tick.elapsed_ms);
         let clock_ms = self.raft.clock().now().ms();
         let has_expired = |state: &ReplicatedState| state.has_expired_at(Some(next), clock_ms);
         tick.has_gap
-            || tick.elapsed_ms + CLOCK_COMPARISON_INTERVAL.as_millis() as u64 > MAX_TICK_INTERVAL_MS
+            || tick.elapsed_ms + CLOCK_COMPARISON_INTERVAL.as_millis() as u64
+                > MAX_SITE_CLOCK_TICK_INTERVAL_MS
             || next.is_trusted != date.is_trusted
             || expected_ms.abs_diff(tick.clock_ms.unwrap_or(0)) > CLOCK_AGREEMENT_TOLERANCE_MS
             || self.raft.state().read(has_expired)
@@ -330,14 +335,14 @@ impl SiteDateTracker {
         Ok(())
     }
 
-    fn observe_version(&self) -> ObservedSiteDateVersion {
+    fn observe_version(&self) -> ObservedSiteClockVersion {
         let version = |state: &ReplicatedState| {
-            Some(SiteDateVersion {
+            Some(SiteClockVersion {
                 is_replicated: state.has_replicated_date(),
                 number: state.date()?.version,
             })
         };
-        ObservedSiteDateVersion {
+        ObservedSiteClockVersion {
             version: self.raft.state().read(version),
             since: Instant::now(),
             is_own: false,
@@ -357,7 +362,7 @@ impl SiteDateTracker {
         self.raft.leadership().borrow().is_leader
     }
 
-    async fn propose(&self, command: SiteDateCommand) -> anyhow::Result<()> {
+    async fn propose(&self, command: SiteClockOrAuditExpiryCommand) -> anyhow::Result<()> {
         self.raft.propose(Command::Ageing(command)).await?;
         Ok(())
     }

@@ -5,7 +5,7 @@
 //! provide has no sample.
 
 use izar_common::health::gpu::{
-    GpuRepairOutcome, GpuState, GpuStatus, RepairAction, ServerGpuHealth,
+    GpuRepairAction, GpuRepairOutcome, GpuState, GpuStatus, ServerGpuHealth,
 };
 use izar_scheduler::fleet::FleetView;
 
@@ -195,7 +195,7 @@ fn register_repair_metrics(
     let help = "GPU repairs that ended while this controller led.";
     metrics.register_labeled(total, help, MetricKind::Counter, move |samples| {
         let ended = pool.repair_counts();
-        for action in RepairAction::ALL {
+        for action in GpuRepairAction::ALL {
             for outcome in GpuRepairOutcome::ALL {
                 let count = ended.get(&(action, outcome)).copied().unwrap_or(0);
                 samples(
@@ -212,7 +212,7 @@ fn register_repair_metrics(
         MetricKind::Gauge,
         move |samples| {
             let open = pool.open_repairs();
-            for action in RepairAction::ALL {
+            for action in GpuRepairAction::ALL {
                 let count = open.iter().filter(|repair| repair.action == action).count();
                 samples(&[("verb", action.as_str())], count as f64);
             }

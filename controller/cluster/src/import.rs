@@ -18,8 +18,8 @@ use izar_common::blob;
 use izar_common::chat::{ChatMessage, MAX_EMBEDDING_DIMENSIONS, MessageRole};
 use izar_common::id::{self, DeploymentId, Hash};
 use izar_common::manifest::{
-    BERT_ARCHITECTURE, EMBEDDING_ARCHITECTURE_SUFFIX, ManifestFile, ModelFormat, ModelManifest,
-    VISION_ARCHITECTURE_SUFFIX, WHISPER_ARCHITECTURE,
+    BERT_ARCHITECTURE, EMBEDDING_ARCHITECTURE_SUFFIX, ManifestFileEntry, ModelFormat,
+    ModelManifest, VISION_ARCHITECTURE_SUFFIX, WHISPER_ARCHITECTURE,
 };
 use izar_common::seal::{DataKey, WrappedKey};
 use izar_formats::model::config::DecoderConfig;
@@ -31,12 +31,12 @@ use izar_formats::{gguf, hub_files, model};
 use izar_text::{ModelTokenizer, PoolingMode, TokenizerBundle};
 use tokio::sync::watch;
 
-pub use peers::PeerDiskSpace;
+pub use peers::PeerModelDiskSpace;
 
 /// The name of the tokenizer bundle in a manifest.
 const TOKENIZER_BUNDLE_FILE: &str = "text.json";
 /// Context length of the echo model; it needs no memory for it.
-const ECHO_CONTEXT_TOKENS: u32 = 32_768;
+const ECHO_MODEL_CONTEXT_TOKENS: u32 = 32_768;
 /// Limit for `config.json` and for the index of weights; the largest known index has 12 MB.
 const MAX_CONFIG_FILE_BYTES: u64 = 64 << 20;
 
@@ -108,7 +108,7 @@ pub struct ModelImportOptions {
     /// Whether the files are those of a pull, which are moved instead of copied.
     pub is_pulled: bool,
     /// The free space of the other controllers, which will fetch the files.
-    pub peer_space: PeerDiskSpace,
+    pub peer_space: PeerModelDiskSpace,
     /// Where the import reports its progress.
     pub progress: watch::Sender<blob::ImportProgress>,
 }
@@ -176,7 +176,7 @@ pub fn import_echo(
         },
         files: Vec::new(),
         text: store_tokenizer(Path::new("the echo model"), &TokenizerBundle::echo(), store)?,
-        context: ECHO_CONTEXT_TOKENS,
+        context: ECHO_MODEL_CONTEXT_TOKENS,
         vocabulary: izar_text::echo::VOCAB_SIZE,
         architecture: "echo".to_owned(),
         encryption: None,
@@ -451,7 +451,7 @@ fn build_manifest(
     path: &Path,
     name: &str,
     kind: ModelFormat,
-    files: Vec<ManifestFile>,
+    files: Vec<ManifestFileEntry>,
     bundle: &TokenizerBundle,
     shape: ImportedModelShape,
     store: &blob::BlobStore,
@@ -586,7 +586,7 @@ fn store_files(
     paths: &[PathBuf],
     options: &ModelImportOptions,
     store: &blob::BlobStore,
-) -> Result<Vec<ManifestFile>, Error> {
+) -> Result<Vec<ManifestFileEntry>, Error> {
     let store_error = |source| Error::Store {
         path: model.to_owned(),
         source,
@@ -623,7 +623,7 @@ fn store_files(
             .unwrap_or_default()
             .to_string_lossy()
             .into_owned();
-        Ok(ManifestFile {
+        Ok(ManifestFileEntry {
             name,
             hash: copy.hash,
             bytes: copy.bytes,
@@ -636,10 +636,10 @@ fn store_tokenizer(
     path: &Path,
     bundle: &TokenizerBundle,
     store: &blob::BlobStore,
-) -> Result<ManifestFile, Error> {
+) -> Result<ManifestFileEntry, Error> {
     let json = serde_json::to_vec(bundle).expect("a bundle has only string keys");
     match store.add_bytes(&json) {
-        Ok(hash) => Ok(ManifestFile {
+        Ok(hash) => Ok(ManifestFileEntry {
             name: TOKENIZER_BUNDLE_FILE.to_owned(),
             hash,
             bytes: json.len() as u64,

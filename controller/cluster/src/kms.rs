@@ -39,7 +39,7 @@ const DATA_KEY_CACHE_TTL: Duration = Duration::from_secs(600);
 /// Unwrapped keys in memory. Each start of a controller makes one more for each tenant.
 const MAX_CACHED_DATA_KEYS: usize = 10_000;
 /// The longest label of a key, in bytes.
-pub const MAX_KEY_LABEL_BYTES: usize = 100;
+pub const MAX_KMS_KEY_LABEL_BYTES: usize = 100;
 /// The first byte of a text that begins with its wrapped key. Others begin with a small version number.
 const KMS_ENVELOPE_MARKER: u8 = 0x80;
 /// The associated data under which the master key seals a data key.

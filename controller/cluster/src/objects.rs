@@ -19,7 +19,7 @@ use izar_common::wire::level;
 use izar_consensus::raft::{RaftHandle, RaftUnavailableError};
 use izar_state::ReplicatedState;
 use izar_state::command::{Command, CommandRejection, CommandReply};
-use izar_state::items::objects::{ObjectSpaceId, ObjectStoreCommand, ObjectStoreTaskKind};
+use izar_state::items::objects::{ObjectStoreCommand, ObjectStoreNamespaceId, ObjectStoreTaskKind};
 use tokio::sync::OnceCell;
 
 use crate::audit::AuditTrail;
@@ -53,7 +53,7 @@ pub struct ObjectStore {
     audit: AuditTrail,
     health: ObjectStoreHealth,
     /// This life's space, once this controller has seen its marker.
-    own_space: OnceCell<ObjectSpaceId>,
+    own_space: OnceCell<ObjectStoreNamespaceId>,
     runtime: tokio::runtime::Handle,
 }
 
@@ -135,14 +135,14 @@ impl ObjectStore {
     }
 
     /// Returns this life's space, and opens it if there is none yet.
-    async fn own_space(&self) -> Result<ObjectSpaceId, Error> {
+    async fn own_space(&self) -> Result<ObjectStoreNamespaceId, Error> {
         self.own_space
             .get_or_try_init(|| self.open_space())
             .await
             .copied()
     }
 
-    async fn open_space(&self) -> Result<ObjectSpaceId, Error> {
+    async fn open_space(&self) -> Result<ObjectStoreNamespaceId, Error> {
         let bucket = self.bucket()?;
         self.raft.read_index().await?;
         loop {
@@ -150,7 +150,7 @@ impl ObjectStore {
                 bucket.check_marker(space).await?;
                 return Ok(space);
             }
-            let new = ObjectSpaceId(rand::random());
+            let new = ObjectStoreNamespaceId(rand::random());
             bucket.write_marker(new).await?;
             self.propose(ObjectStoreCommand::Open(new)).await?;
             // Another controller may have been first.
@@ -165,12 +165,12 @@ impl ObjectStore {
         }
     }
 
-    fn space_ids(&self) -> Vec<ObjectSpaceId> {
+    fn space_ids(&self) -> Vec<ObjectStoreNamespaceId> {
         let ids = |state: &ReplicatedState| state.spaces().iter().map(|space| space.id).collect();
         self.raft.state().read(ids)
     }
 
-    fn owns(&self, space: ObjectSpaceId) -> bool {
+    fn owns(&self, space: ObjectStoreNamespaceId) -> bool {
         self.raft.state().read(|state| state.owns_space(space))
     }
 

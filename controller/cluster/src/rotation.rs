@@ -17,7 +17,9 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use futures_util::future::BoxFuture;
-use izar_admin_types::master_key::{ControllerMasterKeyStatus, KeyRotationStatus, MasterKeyReport};
+use izar_admin_types::master_key::{
+    ControllerMasterKeyStatus, MasterKeyReport, MasterKeyRotationStatus,
+};
 use izar_common::id::NodeId;
 use izar_common::seal::MasterKey;
 use izar_common::tasks::spawn_blocking;
@@ -35,12 +37,13 @@ use crate::sites::PartnerSiteLink;
 use crate::sites::protocol::PartnerStatusQuery;
 
 /// The backoff before something that failed or had to wait is tried again.
-const ROTATION_RETRY_BACKOFF: Duration = Duration::from_secs(1);
+const KEY_ROTATION_RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// Secrets in one command; each takes a few hundred bytes.
-const MAX_SECRETS_PER_COMMAND: usize = 200;
+const MAX_RESEALED_SECRETS_PER_COMMAND: usize = 200;
 
 /// Reseals this controller's search indexes, and counts those that needed it.
-pub type ResealIndexesFn = Box<dyn Fn() -> BoxFuture<'static, anyhow::Result<u64>> + Send + Sync>;
+pub type ResealSearchIndexesFn =
+    Box<dyn Fn() -> BoxFuture<'static, anyhow::Result<u64>> + Send + Sync>;
 
 /// What key rotation needs from the rest of the controller.
 pub struct KeyRotationDeps {
@@ -51,7 +54,7 @@ pub struct KeyRotationDeps {
     pub keyring: Keyring,
     pub problems: ProblemRegistry,
     pub data_dir: PathBuf,
-    pub reseal_indexes: ResealIndexesFn,
+    pub reseal_indexes: ResealSearchIndexesFn,
 }
 
 /// A handle to this controller's part in rotating the master key. Cheap to clone.
@@ -102,7 +105,7 @@ impl MasterKeyRotation {
     }
 
     /// The progress of the rotation at both sites.
-    pub async fn status(&self) -> KeyRotationStatus {
+    pub async fn status(&self) -> MasterKeyRotationStatus {
         let (usable_level, partner) = self.deps.raft.state().read(|state| {
             let partner = state.partner().filter(|_| !state.is_partner_lost());
             (
@@ -156,7 +159,7 @@ impl MasterKeyRotation {
             // its disk.
             let keys = config.borrow().master_keys.clone();
             while keys.round > 0 && raft.wait_for_flush().await.is_err() {
-                tokio::time::sleep(ROTATION_RETRY_BACKOFF).await;
+                tokio::time::sleep(KEY_ROTATION_RETRY_BACKOFF).await;
             }
             self.own_report.send_replace(MasterKeyReport {
                 held: fingerprints.clone(),
@@ -225,7 +228,7 @@ impl MasterKeyRotation {
             let stale = self
                 .run_blocking(|deps| Ok(secrets::reseal(deps).stale))
                 .await?;
-            for batch in stale.chunks(MAX_SECRETS_PER_COMMAND) {
+            for batch in stale.chunks(MAX_RESEALED_SECRETS_PER_COMMAND) {
                 let batch = batch.iter().cloned().map(Extensible).collect();
                 self.propose(Command::ResealSecrets(batch)).await?;
             }

@@ -22,14 +22,14 @@ use anyhow::Context;
 use futures_util::future;
 use izar_common::controllers::KnownControllers;
 use izar_common::id::NodeId;
-use izar_common::manifest::ManifestFile;
+use izar_common::manifest::ManifestFileEntry;
 use izar_common::seal::{HmacPepper, MasterKey};
 use izar_common::tls::NodeTls;
 use izar_common::{blob, quic, tasks};
 use izar_config::partner::Settings;
 use izar_consensus::raft::RaftHandle;
 use izar_state::command::{Command, CommandRejection, CommandReply};
-use izar_state::sites::SiteCommand;
+use izar_state::sites::PartnerSiteCommand;
 use serde::de::DeserializeOwned;
 
 use crate::objects::ObjectStore;
@@ -195,7 +195,10 @@ impl PartnerSiteLink {
     }
 
     /// Fetches a model file from any controller of the partner, continuing where an earlier attempt stopped.
-    pub async fn fetch_model_file(&self, file: &ManifestFile) -> Result<(), PartnerRequestError> {
+    pub async fn fetch_model_file(
+        &self,
+        file: &ManifestFileEntry,
+    ) -> Result<(), PartnerRequestError> {
         let link = self.link()?;
         let mut failure = PartnerRequestError::Unreachable;
         for contact in link.contacts.by_node().into_values() {
@@ -213,7 +216,10 @@ impl PartnerSiteLink {
 }
 
 /// Proposes a command, and waits until this controller has applied it.
-async fn propose(raft: &RaftHandle, command: SiteCommand) -> Result<(), PartnerRequestError> {
+async fn propose(
+    raft: &RaftHandle,
+    command: PartnerSiteCommand,
+) -> Result<(), PartnerRequestError> {
     match raft
         .propose(Command::Sites(command))
         .await

@@ -33,7 +33,7 @@ pub const FEATURE_LEVEL_HOLD_FILE: &str = "hold-level";
 /// else shows that they exist. An agent dials at least every four seconds.
 const AGENT_RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How often the hold and the agents are checked.
-const UPGRADE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const UPGRADE_BLOCKER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What keeps one controller from agreeing to the newest level that it knows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ pub struct UpgradeBlockers {
 
 /// A handle to this controller's part in an upgrade. Cheap to clone.
 #[derive(Clone)]
-pub struct UpgradeAgreementReporter(Arc<FeatureLevelVoterShared>);
+pub struct FeatureLevelVoter(Arc<FeatureLevelVoterShared>);
 
 struct FeatureLevelVoterShared {
     raft: RaftHandle,
@@ -61,7 +61,7 @@ struct FeatureLevelVoterShared {
     reported: Mutex<Option<ProgramVersion>>,
 }
 
-impl UpgradeAgreementReporter {
+impl FeatureLevelVoter {
     pub fn new(options: &raft::RaftOptions, raft: RaftHandle, agents: AgentConnectionPool) -> Self {
         Self(Arc::new(FeatureLevelVoterShared {
             raft,
@@ -87,13 +87,13 @@ impl UpgradeAgreementReporter {
                 log::debug!(error:%; "could not report this node's version to the group yet");
             }
             tokio::select! {
-                () = tokio::time::sleep(UPGRADE_CHECK_INTERVAL) => {}
+                () = tokio::time::sleep(UPGRADE_BLOCKER_CHECK_INTERVAL) => {}
                 Ok(()) = leadership.changed() => {}
             }
         }
     }
 
-    /// Creates or removes the hold, durably. It takes effect with the next [`UpgradeAgreementReporter::report_level`].
+    /// Creates or removes the hold, durably. It takes effect with the next [`FeatureLevelVoter::report_level`].
     pub async fn set_hold(&self, is_held: bool) -> anyhow::Result<()> {
         let path = self.0.data_dir.join(FEATURE_LEVEL_HOLD_FILE);
         let change = async {

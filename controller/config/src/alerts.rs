@@ -16,7 +16,7 @@ use rules::Change;
 /// Each receiver has a task, and its name is stored with every alert.
 const MAX_ALERT_RECEIVERS: usize = 16;
 /// The longest `for_s` and `keep_firing_s`: a week.
-const MAX_ALERT_DELAY_S: u64 = 7 * 86_400;
+const MAX_ALERT_FIRE_OR_RESOLVE_DELAY_S: u64 = 7 * 86_400;
 
 /// Rules and receivers. Without receivers, alerts are only listed.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
@@ -72,8 +72,8 @@ impl AlertSettings {
             "alerts.window_s: {window_s} is not in 2..=600"
         );
         ensure!(
-            (4..=MAX_ALERT_DELAY_S).contains(&keep_firing_s),
-            "alerts.keep_firing_s: {keep_firing_s} is not in 4..={MAX_ALERT_DELAY_S}"
+            (4..=MAX_ALERT_FIRE_OR_RESOLVE_DELAY_S).contains(&keep_firing_s),
+            "alerts.keep_firing_s: {keep_firing_s} is not in 4..={MAX_ALERT_FIRE_OR_RESOLVE_DELAY_S}"
         );
         ensure!(
             self.mail.len() + self.webhooks.len() <= MAX_ALERT_RECEIVERS,

@@ -7,23 +7,23 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
-const DRILL_MARKER_FILE: &str = "drill";
-const DRILL_MARKER_CONTENT: &[u8] =
+const RESTORE_DRILL_MARKER_FILE: &str = "drill";
+const RESTORE_DRILL_MARKER_CONTENT: &[u8] =
     b"izar restore --drill made this copy. Do not remove this file.\n";
 
 /// Why a copy refuses a command.
-pub const DRILL_COPY_REFUSAL_MESSAGE: &str = "this controller is a copy for a drill, so it writes no backups and changes no \
+pub const RESTORE_DRILL_REFUSAL_MESSAGE: &str = "this controller is a copy for a drill, so it writes no backups and changes no \
     objects; use the real site, or restore again without --drill";
 
 /// Whether a data directory belongs to a drill.
 pub fn is_marked(data_dir: &Path) -> bool {
-    data_dir.join(DRILL_MARKER_FILE).exists()
+    data_dir.join(RESTORE_DRILL_MARKER_FILE).exists()
 }
 
 /// Marks a data directory, durably.
 pub fn mark(data_dir: &Path) -> io::Result<()> {
-    let mut file = File::create_new(data_dir.join(DRILL_MARKER_FILE))?;
-    file.write_all(DRILL_MARKER_CONTENT)?;
+    let mut file = File::create_new(data_dir.join(RESTORE_DRILL_MARKER_FILE))?;
+    file.write_all(RESTORE_DRILL_MARKER_CONTENT)?;
     file.sync_all()?;
     File::open(data_dir)?.sync_all()
 }

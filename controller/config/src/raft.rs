@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 /// Bytes of log entries that are kept for a disconnected member, unless the configuration sets another limit.
-pub const DEFAULT_RAFT_LOG_BYTES: u64 = 1 << 30;
+pub const DEFAULT_RAFT_LOG_RETENTION_BYTES: u64 = 1 << 30;
 
 /// Timing and log size of Raft.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
@@ -33,7 +33,7 @@ impl Default for RaftSettings {
             tick_ms: 20,
             election_ticks: 25,
             heartbeat_ticks: 2,
-            log_mib: DEFAULT_RAFT_LOG_BYTES >> 20,
+            log_mib: DEFAULT_RAFT_LOG_RETENTION_BYTES >> 20,
         }
     }
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use izar_common::durable;
 use izar_common::wire::Extensible;
-use izar_state::audit::acts::AdminCall;
+use izar_state::audit::acts::AdminCallActorAndRequest;
 use izar_state::cluster::members::{RaftMemberStage, RaftMembership};
 use izar_state::command::{AdminCallEffect, Command, CommandReply};
 use tokio::time::sleep;
@@ -27,7 +27,7 @@ const LEAVER_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a leaving member may take to stop: twice what it gives its requests.
 const LEAVER_STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a learner warns that it has not caught up.
-const LEARNER_WARNING_INTERVAL: Duration = Duration::from_secs(30);
+const LEARNER_LAG_WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Takes this controller's steps in every membership change. Cancellation-safe.
 pub async fn complete_changes(raft: RaftHandle) {
@@ -103,7 +103,7 @@ async fn advance_change(raft: &RaftHandle, membership: &RaftMembership) {
                     format!("{node} has caught up"),
                 )
                 .await;
-            } else if last_warning_at.elapsed() >= LEARNER_WARNING_INTERVAL {
+            } else if last_warning_at.elapsed() >= LEARNER_LAG_WARNING_INTERVAL {
                 last_warning_at = Instant::now();
                 log::warn!(applied = raft.state().applied(); "this controller has not caught up with a leader yet, and cannot vote");
             }
@@ -124,7 +124,7 @@ async fn advance_change(raft: &RaftHandle, membership: &RaftMembership) {
 
 /// Proposes a membership, with a record in the audit trail.
 async fn propose_membership(raft: &RaftHandle, membership: RaftMembership, event: String) {
-    let call = AdminCall {
+    let call = AdminCallActorAndRequest {
         actor: format!("controller:{}", raft.origin().node),
         request: event,
     };

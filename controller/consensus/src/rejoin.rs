@@ -59,16 +59,16 @@ use decide::{
     PeerRaftStatus, PeerStatusResponse, RejoinDecision, SnapshotFetchFailure, decide_rejoin,
     is_up_to_date,
 };
-pub use snapshot_sender::SnapshotSender;
+pub use snapshot_sender::RejoinRequestServer;
 pub use transfer::SnapshotSendProgress;
 use transfer::receive_snapshot;
 
 /// The timeouts of the attempts to connect to another member. A daemon that is just starting is soon tried again, and a
 /// busy one gets more time. After the last attempt, three seconds in all, the member counts as unreachable.
-const CONNECT_TIMEOUTS_MS: [u64; 5] = [100, 200, 400, 800, 1_600];
+const REJOIN_CONNECT_TIMEOUTS_MS: [u64; 5] = [100, 200, 400, 800, 1_600];
 /// How long the response may take once the last attempt has connected. A leader first confirms its leadership with a
 /// read index, for up to five seconds.
-const STATUS_RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
+const REJOIN_PEER_STATUS_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The backoff before all members are queried again.
 const REJOIN_RETRY_BACKOFF: Duration = Duration::from_millis(500);
@@ -369,14 +369,14 @@ pub(crate) async fn query_term(endpoint: &QuicEndpoint, member: &RaftPeer) -> Op
 /// Queries a member for its term and leader. If this member must install a snapshot, that also renews its compaction
 /// hold there.
 async fn query_status(endpoint: &QuicEndpoint, member: &RaftPeer) -> PeerStatusResponse {
-    for timeout_ms in CONNECT_TIMEOUTS_MS {
+    for timeout_ms in REJOIN_CONNECT_TIMEOUTS_MS {
         let deadline = Instant::now() + Duration::from_millis(timeout_ms);
-        let is_last_attempt = CONNECT_TIMEOUTS_MS.last() == Some(&timeout_ms);
+        let is_last_attempt = REJOIN_CONNECT_TIMEOUTS_MS.last() == Some(&timeout_ms);
         let round_trip = async {
             let requesting = send_request(endpoint, member, RejoinRequest::Standing);
             let (_connection, _, mut rx) = timeout_at(deadline, requesting).await??;
             let deadline = if is_last_attempt {
-                deadline + STATUS_RESPONSE_TIMEOUT
+                deadline + REJOIN_PEER_STATUS_TIMEOUT
             } else {
                 deadline
             };

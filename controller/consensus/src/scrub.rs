@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use izar_admin_types::storage::DamageReport;
+use izar_admin_types::storage::DataDamageReport;
 use izar_common::blob;
 use izar_common::scrub::{DiskScrubSettings, ScrubReport};
 use izar_common::tasks::spawn_blocking;
@@ -43,7 +43,7 @@ pub async fn collect_damage(
     raft: RaftHandle,
     data_dir: PathBuf,
     models: blob::BlobStore,
-) -> anyhow::Result<DamageReport> {
+) -> anyhow::Result<DataDamageReport> {
     let collect = move || {
         let reader = raft.disk_reader();
         let mut files = raft.text_store().damaged_files();
@@ -56,7 +56,7 @@ pub async fn collect_damage(
                 blob::list_damaged(dir).with_context(|| format!("list {}", dir.display()))?,
             );
         }
-        Ok(DamageReport {
+        Ok(DataDamageReport {
             scrub: ScrubReport::read(&data_dir).unwrap_or_default(),
             files,
             missing_texts: text_repair::missing_text_counts(&raft)

@@ -52,7 +52,7 @@ struct FinishedTextFetch {
     finished_at: Instant,
 }
 
-struct RepairRoundOutcome {
+struct TextRepairRoundOutcome {
     still_missing: MissingTexts,
     /// Whether every member has responded to a request for all of these texts.
     all_responded: bool,
@@ -105,7 +105,7 @@ impl TextRepairer {
             while self.raft.wait_for_flush().await.is_err() {
                 sleep(MIN_TEXT_REPAIR_BACKOFF).await;
             }
-            let RepairRoundOutcome {
+            let TextRepairRoundOutcome {
                 still_missing,
                 all_responded,
             } = self.repair_round(&mut fetch_history).await;
@@ -135,7 +135,10 @@ impl TextRepairer {
     }
 
     /// Fetches from one member after the other.
-    async fn repair_round(&self, fetch_history: &mut LastTextFetchByMember) -> RepairRoundOutcome {
+    async fn repair_round(
+        &self,
+        fetch_history: &mut LastTextFetchByMember,
+    ) -> TextRepairRoundOutcome {
         let mut still_missing = list_missing_texts(&self.raft).await;
         let mut all_responded = true;
         for member in &self.raft.peers() {
@@ -165,7 +168,7 @@ impl TextRepairer {
                 .get(&member.id)
                 .is_some_and(|fetch| fetch.covers(&still_missing));
         }
-        RepairRoundOutcome {
+        TextRepairRoundOutcome {
             still_missing,
             all_responded,
         }

@@ -30,7 +30,7 @@ use tokio::sync::Notify;
 
 pub use folders::check_storage;
 pub(crate) use index::TEXT_INDEX_FILE as INDEX_FILE;
-use index::{TextIndex, TextLocation, TextSegmentId};
+use index::{TextLocation, TextLocationIndex, TextSegmentId};
 pub use pin::PinnedTextReader;
 pub use writer::SealedTextStoreWriter;
 
@@ -42,13 +42,13 @@ const TEXT_INDEX_PAGE_ENTRIES: usize = 4096;
 pub struct SealedTextStore {
     /// Texts that are applied but not yet on disk. The flusher's queue limits them.
     staged: Arc<Mutex<HashMap<SealedTextId, Bytes>>>,
-    index: Arc<RwLock<TextIndex>>,
+    index: Arc<RwLock<TextLocationIndex>>,
     /// The segment files that can be read. Those in storage that was unavailable at the start are not among them.
     segment_paths: Arc<Mutex<HashMap<TextSegmentId, PathBuf>>>,
     replacements: SyncSender<TextReplacement>,
     is_storage_impaired: Arc<AtomicBool>,
     texts_dir: Arc<PathBuf>,
-    pins: Arc<Mutex<Vec<Weak<Mutex<pin::ErasedTextCopies>>>>>,
+    pins: Arc<Mutex<Vec<Weak<Mutex<pin::ErasedTextsKeptForBackup>>>>>,
     damage: Arc<Mutex<TextSegmentDamageState>>,
     /// Wakes `text_repair` when a text may be missing.
     pub(crate) repair_signal: Arc<Notify>,
@@ -83,7 +83,7 @@ pub fn is_corruption(error: &std::io::Error) -> bool {
 }
 
 impl SealedTextStore {
-    fn new(home: PathBuf, index: TextIndex) -> (Self, Receiver<TextReplacement>) {
+    fn new(home: PathBuf, index: TextLocationIndex) -> (Self, Receiver<TextReplacement>) {
         let (replacements, receiver) = sync_channel(1);
         let text_store = Self {
             staged: Arc::default(),
@@ -233,7 +233,7 @@ impl SealedTextStore {
 
     fn locate(
         &self,
-        index: &TextIndex,
+        index: &TextLocationIndex,
         id: SealedTextId,
     ) -> anyhow::Result<Option<(TextSegmentId, PathBuf, segment::TextRecordSpan)>> {
         let Some(TextLocation::Stored(segment_id, span)) = index.get(id)? else {
@@ -275,11 +275,11 @@ impl SealedTextStore {
             .expect("no panic while the texts are held")
     }
 
-    fn index(&self) -> RwLockReadGuard<'_, TextIndex> {
+    fn index(&self) -> RwLockReadGuard<'_, TextLocationIndex> {
         self.index.read().expect("no panic while the index is held")
     }
 
-    fn index_mut(&self) -> RwLockWriteGuard<'_, TextIndex> {
+    fn index_mut(&self) -> RwLockWriteGuard<'_, TextLocationIndex> {
         self.index
             .write()
             .expect("no panic while the index is held")

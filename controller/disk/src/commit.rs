@@ -51,11 +51,11 @@ pub struct StateDatabase {
 #[derive(Debug)]
 pub struct OpenReadTransaction {
     opened_at: Instant,
-    reader: Weak<VerifyingCommitReader>,
+    reader: Weak<VerifyingReadTransaction>,
 }
 
 /// A read transaction on one commit, which verifies every entry that it returns.
-pub struct VerifyingCommitReader {
+pub struct VerifyingReadTransaction {
     rows: ReadOnlyTable<RawBytes, RawBytes>,
     indexes: ReadOnlyTable<RawBytes, RawBytes>,
     /// A negative cache: pairs of keys with nothing between them. Ids grow with time, so most lookups of a new one end
@@ -66,14 +66,14 @@ pub struct VerifyingCommitReader {
 
 /// An iterator over the entries of a key range. It ends after an error.
 pub struct VerifyingRangeScan<'a> {
-    commit: &'a VerifyingCommitReader,
+    commit: &'a VerifyingReadTransaction,
     range: KeyRange,
     direction: ScanDirection,
-    position: Option<ScanPosition<'a>>,
+    position: Option<RangeScanCursor<'a>>,
     has_ended: bool,
 }
 
-struct ScanPosition<'a> {
+struct RangeScanCursor<'a> {
     cursor: Cursor<'a, RawBytes, RawBytes>,
     /// The last key that the cursor has passed.
     last_key: Bytes,
@@ -107,7 +107,7 @@ impl StateDatabase {
     }
 }
 
-impl VerifyingCommitReader {
+impl VerifyingReadTransaction {
     pub fn new(state_db: Arc<StateDatabase>, transaction: &ReadTransaction) -> Result<Arc<Self>> {
         let commit = Arc::new(Self {
             rows: transaction.open_table(ROWS_TABLE)?,
@@ -205,7 +205,7 @@ impl VerifyingCommitReader {
     }
 }
 
-impl DatabaseSnapshotReader for VerifyingCommitReader {
+impl DatabaseSnapshotReader for VerifyingReadTransaction {
     fn value(&self, key: &EncodedTableKey) -> Option<Bytes> {
         self.unwrap_or_poison(self.get(key))
     }
@@ -218,7 +218,7 @@ impl DatabaseSnapshotReader for VerifyingCommitReader {
     }
 }
 
-impl fmt::Debug for VerifyingCommitReader {
+impl fmt::Debug for VerifyingReadTransaction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.state_db.path.display())
     }
@@ -226,7 +226,7 @@ impl fmt::Debug for VerifyingCommitReader {
 
 impl VerifyingRangeScan<'_> {
     fn read_next(&mut self) -> Result<Option<TableEntry>> {
-        let Some(ScanPosition { cursor, last_key }) = &mut self.position else {
+        let Some(RangeScanCursor { cursor, last_key }) = &mut self.position else {
             return self.seek();
         };
         let found = self.commit.verify_entry(match self.direction {
@@ -271,7 +271,7 @@ impl VerifyingRangeScan<'_> {
 
         let mut neighbours = below.iter().chain(&above);
         if let Some(first) = neighbours.find(|entry| self.range.contains(&entry.key)) {
-            self.position = Some(ScanPosition {
+            self.position = Some(RangeScanCursor {
                 cursor,
                 last_key: first.key.clone(),
             });

@@ -18,8 +18,8 @@ use redb::{Database, ReadableDatabase, ReadableTable};
 
 use super::trail::{seal_segment, segment_path};
 use super::{
-    ROWS_TABLE, SEALED_SEGMENTS_DIR, STATE_DATABASE_CACHE_BYTES, SealedAuditSegment, StoreHeader,
-    write_full_state,
+    ROWS_TABLE, SEALED_AUDIT_SEGMENTS_DIR, STATE_DATABASE_CACHE_BYTES, SealedAuditSegment,
+    StoreHeader, write_full_state,
 };
 
 /// Bytes of rows in one transaction of an import.
@@ -143,7 +143,7 @@ fn seal_plain_segments(
     audit_dir: &Path,
     open_number: u64,
 ) -> anyhow::Result<Vec<SealedAuditSegment>> {
-    let sealed_store = blob::BlobStore::open(audit_dir.join(SEALED_SEGMENTS_DIR))?;
+    let sealed_store = blob::BlobStore::open(audit_dir.join(SEALED_AUDIT_SEGMENTS_DIR))?;
     let mut plain_files = BTreeMap::new();
     for entry in fs::read_dir(audit_dir)? {
         let path = entry?.path();

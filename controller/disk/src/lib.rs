@@ -21,7 +21,7 @@ use izar_common::wire::{self, WireMessage};
 use izar_state::audit::AuditFrameBuffer;
 use izar_state::base::rows::EncodedRow;
 use izar_state::{ReplicatedState, RowChange};
-use izar_tables::SecondaryIndex;
+use izar_tables::SecondaryIndexKind;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::{Deserialize, Serialize};
 
@@ -49,20 +49,20 @@ pub use trail::{AuditSegment, MAX_ACCEPTED_AUDIT_SEGMENT_BYTES, SealedAuditSegme
 
 const STORE_META_TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 /// Sealed audit segments by their numbers.
-const SEALED_SEGMENTS_TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("sealed");
+const SEALED_AUDIT_SEGMENTS_TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("sealed");
 const STORE_HEADER_KEY: &str = "head";
 
 /// The folder of sealed segments, inside that of the open one.
-pub const SEALED_SEGMENTS_DIR: &str = "sealed";
+pub const SEALED_AUDIT_SEGMENTS_DIR: &str = "sealed";
 /// redb's own cache, for the upper levels of its trees. The kernel's page cache holds the rest.
 const STATE_DATABASE_CACHE_BYTES: usize = 16 << 20;
 /// A file up to this size is checked completely at each start. Tests need the other case.
-const MAX_INTEGRITY_CHECK_BYTES: u64 = if cfg!(test) { 0 } else { 64 << 20 };
+const MAX_DATABASE_BYTES_FOR_FULL_CHECK: u64 = if cfg!(test) { 0 } else { 64 << 20 };
 
 /// Each commit writes redb's map of free pages, about 256 KiB for this much of the file.
 const REDB_REGION_BYTES: u64 = 4 << 30;
 /// A row snapshot that is older than this belongs to a long job, such as a backup.
-const LONG_READ_THRESHOLD: Duration = Duration::from_secs(30);
+const LONG_READ_TRANSACTION_AGE: Duration = Duration::from_secs(30);
 /// See [`StateStore::flush_interval_factor`].
 const MAX_FLUSH_INTERVAL_FACTOR: u64 = 10;
 
@@ -126,7 +126,7 @@ impl StateStore {
             let mut database = database::open_with_check_limit(
                 path,
                 STATE_DATABASE_CACHE_BYTES,
-                MAX_INTEGRITY_CHECK_BYTES,
+                MAX_DATABASE_BYTES_FOR_FULL_CHECK,
             )?;
             let header = match read_header(&database)? {
                 Some(header) => header,
@@ -148,8 +148,11 @@ impl StateStore {
         let (state_db, header, state, row_digest) = database::catch_redb_panic(open)
             .with_context(|| format!("open the state {}", path.display()))?;
         let open = || -> anyhow::Result<(AuditTrailWriter, blob::BlobStore)> {
-            let sealed_store = blob::BlobStore::open(audit_dir.join(SEALED_SEGMENTS_DIR))?;
-            remove_unlisted_segments(&state_db.database, &audit_dir.join(SEALED_SEGMENTS_DIR))?;
+            let sealed_store = blob::BlobStore::open(audit_dir.join(SEALED_AUDIT_SEGMENTS_DIR))?;
+            remove_unlisted_segments(
+                &state_db.database,
+                &audit_dir.join(SEALED_AUDIT_SEGMENTS_DIR),
+            )?;
             Ok((
                 AuditTrailWriter::open(
                     audit_dir,
@@ -200,7 +203,7 @@ impl StateStore {
     /// file, and each one grows the file while an older one is being read.
     pub fn flush_interval_factor(&self) -> u32 {
         let factor = match self.state_db.oldest_read_since() {
-            Some(since) if since.elapsed() > LONG_READ_THRESHOLD => MAX_FLUSH_INTERVAL_FACTOR,
+            Some(since) if since.elapsed() > LONG_READ_TRANSACTION_AGE => MAX_FLUSH_INTERVAL_FACTOR,
             _ => self.state_db.path.metadata().map_or(0, |file| file.len()) / REDB_REGION_BYTES,
         };
         factor.clamp(1, MAX_FLUSH_INTERVAL_FACTOR) as u32
@@ -261,7 +264,7 @@ impl StateStore {
         let trail_end = self.trail_writer.position();
         self.header.segment = trail_end.segment;
         self.header.segment_bytes = trail_end.valid_bytes;
-        let index_changes = rows.split_off(&SecondaryIndex::Stamp.key().0);
+        let index_changes = rows.split_off(&SecondaryIndexKind::Stamp.key().0);
         let commit = || -> anyhow::Result<()> {
             let transaction = database::begin_write(&self.state_db.database)?;
             {
@@ -309,7 +312,7 @@ impl StateStore {
             let transaction = database::begin_write(&self.state_db.database)?;
             let mut expired = Vec::new();
             {
-                let mut table = transaction.open_table(SEALED_SEGMENTS_TABLE)?;
+                let mut table = transaction.open_table(SEALED_AUDIT_SEGMENTS_TABLE)?;
                 for row in table.iter()? {
                     let sealed = wire::decode::<SealedAuditSegment>(row?.1.value())?.0;
                     if sealed.number > through {
@@ -369,7 +372,7 @@ fn insert_sealed_segments(
     transaction: &redb::WriteTransaction,
     newly_sealed: &[SealedAuditSegment],
 ) -> anyhow::Result<()> {
-    let mut table = transaction.open_table(SEALED_SEGMENTS_TABLE)?;
+    let mut table = transaction.open_table(SEALED_AUDIT_SEGMENTS_TABLE)?;
     for sealed in newly_sealed {
         table.insert(sealed.number, &*wire::to_bytes(sealed))?;
     }
@@ -379,22 +382,24 @@ fn insert_sealed_segments(
 /// Removes the files of sealed segments that the database does not list: after a crash, they may have been sealed but
 /// not yet listed, or expired but not yet removed.
 fn remove_unlisted_segments(database: &Database, dir: &Path) -> anyhow::Result<()> {
-    let listed_hashes: BTreeSet<String> =
-        match database.begin_read()?.open_table(SEALED_SEGMENTS_TABLE) {
-            Ok(table) => {
-                let sealed = table.iter()?.map(|row| {
-                    anyhow::Ok(
-                        wire::decode::<SealedAuditSegment>(row?.1.value())?
-                            .0
-                            .hash
-                            .to_string(),
-                    )
-                });
-                sealed.collect::<Result<_, _>>()?
-            }
-            Err(redb::TableError::TableDoesNotExist(_)) => BTreeSet::new(),
-            Err(error) => return Err(error.into()),
-        };
+    let listed_hashes: BTreeSet<String> = match database
+        .begin_read()?
+        .open_table(SEALED_AUDIT_SEGMENTS_TABLE)
+    {
+        Ok(table) => {
+            let sealed = table.iter()?.map(|row| {
+                anyhow::Ok(
+                    wire::decode::<SealedAuditSegment>(row?.1.value())?
+                        .0
+                        .hash
+                        .to_string(),
+                )
+            });
+            sealed.collect::<Result<_, _>>()?
+        }
+        Err(redb::TableError::TableDoesNotExist(_)) => BTreeSet::new(),
+        Err(error) => return Err(error.into()),
+    };
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         // A file that is still being fetched has its final name as its stem, so it stays.

@@ -15,7 +15,8 @@ use super::commit::StateDatabase;
 use super::trail::{read_first_location, segment_path};
 use super::{
     AuditSegment, AuditTrailPin, AuditTrailPinCounter, DatabaseReadSnapshot, ROWS_TABLE,
-    SEALED_SEGMENTS_TABLE, STORE_HEADER_KEY, STORE_META_TABLE, SealedAuditSegment, StoreHeader,
+    SEALED_AUDIT_SEGMENTS_TABLE, STORE_HEADER_KEY, STORE_META_TABLE, SealedAuditSegment,
+    StoreHeader,
 };
 
 /// A handle that reads the state on disk. Cheap to clone; any thread may use one.
@@ -45,9 +46,11 @@ impl AuditTrailSnapshot {
             .state_head_row
             .as_ref()
             .context("the state has no rows")?;
-        Ok(wire::decode::<izar_state::base::head::StateHeadRow>(head)?
-            .0
-            .audit)
+        Ok(
+            wire::decode::<izar_state::base::head::StateCountersRow>(head)?
+                .0
+                .audit,
+        )
     }
 
     /// The number of the first record, or of the next one if there is none. Blocks on the disk.
@@ -150,7 +153,7 @@ impl StoreReader {
         &self,
         transaction: &redb::ReadTransaction,
     ) -> anyhow::Result<Vec<SealedAuditSegment>> {
-        let table = transaction.open_table(SEALED_SEGMENTS_TABLE)?;
+        let table = transaction.open_table(SEALED_AUDIT_SEGMENTS_TABLE)?;
         let sealed = table
             .iter()?
             .map(|row| anyhow::Ok(wire::decode::<SealedAuditSegment>(row?.1.value())?.0));

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use izar_common::service;
 use izar_state::ReplicatedState;
-use izar_tables::{EncodedTableKey, INDEX_LAYOUT_VERSION, KeyRange, SecondaryIndex};
+use izar_tables::{EncodedTableKey, INDEX_LAYOUT_VERSION, KeyRange, SecondaryIndexKind};
 use redb::{Database, ReadableDatabase, ReadableTableMetadata, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
@@ -49,7 +49,7 @@ impl IndexVersionStamp {
     }
 
     pub fn read(snapshot: &DatabaseReadSnapshot) -> Result<Option<Self>> {
-        let json = snapshot.commit.get(&SecondaryIndex::Stamp.key())?;
+        let json = snapshot.commit.get(&SecondaryIndexKind::Stamp.key())?;
         Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
     }
 
@@ -61,7 +61,7 @@ impl IndexVersionStamp {
     ) -> Result<()> {
         let mut table = transaction.open_table(SECONDARY_INDEX_TABLE)?;
         let stamp_entry = (
-            SecondaryIndex::Stamp.key().0,
+            SecondaryIndexKind::Stamp.key().0,
             Some(serde_json::to_vec(self)?),
         );
         for (key, value) in changes.into_iter().chain([stamp_entry]) {
@@ -157,7 +157,7 @@ fn check_with_progress(database: &mut Database) -> Result<bool> {
 
 /// The stamp, unless it is missing or unreadable.
 fn read_stored_stamp(database: &Database) -> Result<Option<IndexVersionStamp>> {
-    let key = SecondaryIndex::Stamp.key().0;
+    let key = SecondaryIndexKind::Stamp.key().0;
     let found = match database.begin_read()?.open_table(SECONDARY_INDEX_TABLE) {
         Ok(table) => table.get(&*key)?.map(|value| value.value().to_vec()),
         Err(redb::TableError::TableDoesNotExist(_)) => None,

@@ -17,7 +17,7 @@ use izar_state::{ReplicatedState, StateDigest};
 use izar_tables::{EncodedTableKey, KeyRange, ScanDirection};
 use redb::{ReadTransaction, ReadableDatabase};
 
-use super::commit::{StateDatabase, VerifyingCommitReader};
+use super::commit::{StateDatabase, VerifyingReadTransaction};
 use super::reindex::IndexVersionStamp;
 use super::row_digest::XorRowDigest;
 use super::{STORE_HEADER_KEY, STORE_META_TABLE, StoreHeader};
@@ -25,7 +25,7 @@ use super::{STORE_HEADER_KEY, STORE_META_TABLE, StoreHeader};
 /// Cheap to take and to clone. It keeps the database open. Its methods block on the disk.
 #[derive(Debug, Clone)]
 pub struct DatabaseReadSnapshot {
-    pub(super) commit: Arc<VerifyingCommitReader>,
+    pub(super) commit: Arc<VerifyingReadTransaction>,
     applied_index: u64,
 }
 
@@ -53,7 +53,7 @@ impl DatabaseReadSnapshot {
         let header = header.context("the state has no record of the last applied entry")?;
         Ok(Self {
             applied_index: wire::decode::<StoreHeader>(header.value())?.0.applied,
-            commit: VerifyingCommitReader::new(state_db.clone(), transaction)?,
+            commit: VerifyingReadTransaction::new(state_db.clone(), transaction)?,
         })
     }
 
@@ -177,10 +177,10 @@ impl DatabaseReadSnapshot {
         entries.map(|entry| entry.map(EncodedRow::from))
     }
 
-    fn state_head_row(&self) -> Result<izar_state::base::head::StateHeadRow> {
-        let frame = self
-            .commit
-            .get(&EncodedTableKey::row::<izar_state::base::head::StateHeadRow>())?;
+    fn state_head_row(&self) -> Result<izar_state::base::head::StateCountersRow> {
+        let frame = self.commit.get(&EncodedTableKey::row::<
+            izar_state::base::head::StateCountersRow,
+        >())?;
         Ok(wire::decode(&frame.ok_or(rows::Error::NoHead)?)?.0)
     }
 

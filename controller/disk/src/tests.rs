@@ -34,7 +34,7 @@ impl Place {
         fs::read(segment_path(&self.audit(), 1)).unwrap()
     }
     fn sealed(&self) -> Vec<String> {
-        let mut names: Vec<String> = fs::read_dir(self.audit().join(SEALED_SEGMENTS_DIR))
+        let mut names: Vec<String> = fs::read_dir(self.audit().join(SEALED_AUDIT_SEGMENTS_DIR))
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .collect();

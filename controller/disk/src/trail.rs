@@ -24,9 +24,9 @@ use serde::{Deserialize, Serialize};
 /// Length at which a segment is sealed, short enough that sealing delays nothing, and the age of
 /// its first record at which it is sealed. Records are therefore kept up to a week longer than
 /// configured.
-const SEAL_SEGMENT_AT_BYTES: u64 = 16 << 20;
-const SEAL_SEGMENT_AFTER_MS: u64 = 7 * 86_400_000;
-/// Longest segment that is accepted: far above `SEAL_SEGMENT_AT_BYTES`, because a rebuilt member's last
+const SEAL_AUDIT_SEGMENT_AT_BYTES: u64 = 16 << 20;
+const SEAL_AUDIT_SEGMENT_AFTER_MS: u64 = 7 * 86_400_000;
+/// Longest segment that is accepted: far above `SEAL_AUDIT_SEGMENT_AT_BYTES`, because a rebuilt member's last
 /// segment also holds what was only in its log.
 pub const MAX_ACCEPTED_AUDIT_SEGMENT_BYTES: u64 = 1 << 30;
 /// Sealed files are LZ4 frames with independent blocks of this plain size, after a header of this size.
@@ -279,8 +279,9 @@ impl AuditTrailWriter {
         let frame_bytes = frames.bytes();
         for (record_start, location) in frames.locations() {
             let is_full = self.first_record.is_some_and(|first| {
-                self.open_bytes + (location.end - unwritten_start) as u64 > SEAL_SEGMENT_AT_BYTES
-                    || location.ms >= first.ms + SEAL_SEGMENT_AFTER_MS
+                self.open_bytes + (location.end - unwritten_start) as u64
+                    > SEAL_AUDIT_SEGMENT_AT_BYTES
+                    || location.ms >= first.ms + SEAL_AUDIT_SEGMENT_AFTER_MS
                     || (location.ms < first.ms
                         && is_segment_begun_event(&frame_bytes[record_start..location.end]))
             });
@@ -329,7 +330,7 @@ impl AuditTrailWriter {
 fn is_segment_begun_event(frame: &[u8]) -> bool {
     let frame = audit::frames(frame).flatten().next();
     frame
-        .and_then(|frame| audit::AuditRecordPrefix::parse(frame.payload()))
+        .and_then(|frame| audit::AuditRecordLeadingFields::parse(frame.payload()))
         .is_some_and(|prefix| prefix.event == "segment_begun")
 }
 

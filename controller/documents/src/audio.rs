@@ -27,7 +27,7 @@ use opus::OpusTrackDecoder;
 pub use silence::may_have_speech;
 
 /// The sample rate of the decoded output.
-const OUTPUT_SAMPLE_RATE_HZ: u32 = 16_000;
+const DECODED_AUDIO_SAMPLE_RATE_HZ: u32 = 16_000;
 
 /// The longest recording, in seconds. Its samples take 230 MB.
 const MAX_RECORDING_SECONDS: usize = 2 * 3600;

@@ -178,7 +178,7 @@ pub fn read(
         &mut scanned_pages,
         &mut warnings,
     )?;
-    if scanned_pages.len() > scan::MAX_SCANNED_PAGES {
+    if scanned_pages.len() > scan::MAX_OCR_PAGES_PER_DOCUMENT {
         return Err(Error::TooLarge("2,000 scanned pages"));
     }
 

@@ -12,7 +12,7 @@ const MAX_IDENTIFYING_FIELD_CHARS: usize = 100;
 pub(crate) const MAX_IDENTIFYING_FIELDS_CHARS: usize = 160;
 
 /// This many fields at a record's start may identify it, whatever their names.
-const LEADING_RECORD_ID_FIELDS: usize = 4;
+const LEADING_IDENTIFYING_FIELD_COUNT: usize = 4;
 
 /// A longer text before a colon is not a field name.
 const MAX_RECORD_FIELD_NAME_BYTES: usize = 200;
@@ -36,7 +36,7 @@ const ID_FIELD_ENDINGS: &[&str] = &[
     "id", "no", "number", "code", "ref", "reference", "case", "account", "contract", "policy", "号", "码",
 ];
 
-pub(crate) struct RecordTextField<'a> {
+pub(crate) struct ParsedRecordField<'a> {
     /// Without the separator after it.
     pub span: Range<usize>,
     /// May be empty.
@@ -51,7 +51,7 @@ pub(crate) struct RecordIdentifyingField {
     pub text: String,
 }
 
-pub(crate) fn parse(text: &str) -> impl Iterator<Item = RecordTextField<'_>> {
+pub(crate) fn parse(text: &str) -> impl Iterator<Item = ParsedRecordField<'_>> {
     let mut parts = text.split("; ").peekable();
     let mut next = 0;
     std::iter::from_fn(move || {
@@ -64,7 +64,7 @@ pub(crate) fn parse(text: &str) -> impl Iterator<Item = RecordTextField<'_>> {
         next = span.end + 2;
         let value = &text[span.start + name.map_or(0, |name| name.len() + 2)..span.end];
         let name = name.unwrap_or("");
-        Some(RecordTextField { span, name, value })
+        Some(ParsedRecordField { span, name, value })
     })
 }
 
@@ -84,11 +84,11 @@ pub(crate) fn choose_identifying(
         .take(2)
         .chain(worded().take(1))
         .chain(numbers.take(2))
-        .chain(filled().take(LEADING_RECORD_ID_FIELDS));
+        .chain(filled().take(LEADING_IDENTIFYING_FIELD_COUNT));
 
     let mut chosen: Vec<RecordIdentifyingField> = Vec::new();
     let mut chars_left = MAX_IDENTIFYING_FIELDS_CHARS;
-    for RecordTextField { mut span, .. } in candidates {
+    for ParsedRecordField { mut span, .. } in candidates {
         if chosen.iter().any(|field| field.span.start == span.start) {
             continue;
         }

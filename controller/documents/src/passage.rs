@@ -46,7 +46,7 @@ struct UnsplittableParagraphPiece<'a> {
 }
 
 /// The pieces of the passage that is being filled.
-struct PassageWindow<'a> {
+struct PassageInProgress<'a> {
     pieces: Vec<UnsplittableParagraphPiece<'a>>,
     tokens: usize,
     max_tokens: usize,
@@ -130,7 +130,7 @@ pub fn split<E>(
         let heading = truncate_heading(&first.heading);
         // A long heading loses its start, which is the title.
         let title = first.heading.split(" > ").next();
-        let window = PassageWindow {
+        let window = PassageInProgress {
             pieces: Vec::new(),
             tokens: 0,
             max_tokens: size
@@ -182,7 +182,7 @@ fn truncate_heading(heading: &str) -> &str {
 /// `emit` gets what each passage repeats of its record, and its own text, which may be empty.
 fn split_section<'a, E>(
     section: &'a [Paragraph],
-    mut window: PassageWindow<'a>,
+    mut window: PassageInProgress<'a>,
     count_tokens: &dyn Fn(&str) -> usize,
     emit: &mut dyn FnMut(&str, &str) -> Result<(), E>,
 ) -> Result<(), E> {
@@ -266,7 +266,7 @@ fn sentence_ends(text: &str) -> impl Iterator<Item = usize> {
     pairs.filter_map(end).filter(move |at| *at < text.len())
 }
 
-impl<'a> PassageWindow<'a> {
+impl<'a> PassageInProgress<'a> {
     /// Adds a piece. If that begins a new passage, returns the text of the previous one.
     fn push(&mut self, piece: UnsplittableParagraphPiece<'a>) -> Option<String> {
         let full = (self.tokens + piece.tokens > self.max_tokens).then(|| self.text());

@@ -54,7 +54,7 @@ const CPU_LIMIT_MESSAGE: &str =
 const READER_OUTPUT_CHUNK_BYTES: usize = 256 << 10;
 
 /// Memory for each byte of a document's JSON: itself, and the paragraphs that it becomes.
-const MEMORY_PER_JSON_BYTE: usize = 3;
+const MEMORY_PER_READER_OUTPUT_BYTE: usize = 3;
 
 /// Why a file was not read.
 #[derive(Debug, thiserror::Error)]
@@ -69,14 +69,14 @@ pub enum Error {
 
 /// What a reader process can do on this server, and what it is kept from doing.
 #[derive(Debug, Clone, Copy)]
-pub struct ReaderCapabilities {
+pub struct ReaderProcessCapabilities {
     pub sandbox: SandboxStatus,
     pub has_libreoffice: bool,
 }
 
 /// The argument of a process, as JSON.
 #[derive(Serialize, Deserialize)]
-enum ReaderTask {
+enum ReaderProcessTask {
     Document(DocumentFormat, ScannedPagePolicy, Option<LibreOfficePaths>),
     Page(u32),
     Transcript,
@@ -93,9 +93,9 @@ struct LibreOfficePaths {
 }
 
 /// Kills a process and all that it has started when it is dropped.
-struct KillGroupOnDrop(Pid);
+struct KillProcessGroupOnDrop(Pid);
 
-impl Drop for KillGroupOnDrop {
+impl Drop for KillProcessGroupOnDrop {
     fn drop(&mut self) {
         // It fails if all have ended.
         let _ = killpg(self.0, Signal::SIGKILL);
@@ -136,7 +136,7 @@ pub async fn read_document<E: From<Error>>(
             scratch: scratch.path().to_owned(),
         });
     }
-    let task = ReaderTask::Document(
+    let task = ReaderProcessTask::Document(
         DocumentFormat::from_file_name(name).unwrap_or_default(),
         scan_policy,
         conversion,
@@ -151,7 +151,7 @@ pub async fn render_page<E: From<Error>>(
     page: u32,
     reserve: impl FnMut(usize) -> Result<(), E>,
 ) -> Result<Option<Vec<u8>>, E> {
-    let png = run_process(ReaderTask::Page(page), file, reserve).await?;
+    let png = run_process(ReaderProcessTask::Page(page), file, reserve).await?;
     Ok(Some(png).filter(|png| !png.is_empty()))
 }
 
@@ -162,7 +162,7 @@ pub async fn read_transcript<E: From<Error>>(
     reserve: impl FnMut(usize) -> Result<(), E>,
 ) -> Result<DocumentContent, E> {
     let json = serde_json::to_vec(transcript).expect("strings and numbers are JSON");
-    run_for_content(ReaderTask::Transcript, &json, reserve).await
+    run_for_content(ReaderProcessTask::Transcript, &json, reserve).await
 }
 
 /// Decodes an image of one page, and scales it for a model. `reserve` is called before memory is allocated for the
@@ -173,7 +173,7 @@ pub async fn decode_image<E: From<Error>>(
     reserve: impl FnMut(usize) -> Result<(), E>,
 ) -> Result<PreprocessedImage, E> {
     crate::image::check_start(file).map_err(|error| Error::BadFile(error.to_string()))?;
-    let output = run_process(ReaderTask::Image(processor.clone()), file, reserve).await?;
+    let output = run_process(ReaderProcessTask::Image(processor.clone()), file, reserve).await?;
     Ok(parse_blocking(move || parse_image(output.into())).await?)
 }
 
@@ -183,30 +183,33 @@ pub async fn decode_recording<E: From<Error>>(
     file: &[u8],
     reserve: impl FnMut(usize) -> Result<(), E>,
 ) -> Result<Vec<u8>, E> {
-    run_process(ReaderTask::Recording, file, reserve).await
+    run_process(ReaderProcessTask::Recording, file, reserve).await
 }
 
 /// Starts a process that probes its sandbox. The result reflects the kernel, and the systemd unit or container that the
 /// process is in.
-pub async fn probe_capabilities() -> Result<ReaderCapabilities, Error> {
-    let json = run_process(ReaderTask::Probe, &[], |_| Ok::<_, Error>(())).await?;
-    Ok(ReaderCapabilities {
+pub async fn probe_capabilities() -> Result<ReaderProcessCapabilities, Error> {
+    let json = run_process(ReaderProcessTask::Probe, &[], |_| Ok::<_, Error>(())).await?;
+    Ok(ReaderProcessCapabilities {
         sandbox: serde_json::from_slice(&json).map_err(std::io::Error::from)?,
         has_libreoffice: libreoffice::find_installation().is_some(),
     })
 }
 
 async fn run_for_content<E: From<Error>>(
-    task: ReaderTask,
+    task: ReaderProcessTask,
     file: &[u8],
     mut reserve: impl FnMut(usize) -> Result<(), E>,
 ) -> Result<DocumentContent, E> {
-    let json = run_process(task, file, |bytes| reserve(MEMORY_PER_JSON_BYTE * bytes)).await?;
+    let json = run_process(task, file, |bytes| {
+        reserve(MEMORY_PER_READER_OUTPUT_BYTE * bytes)
+    })
+    .await?;
     Ok(parse_blocking(move || Ok(serde_json::from_slice(&json)?)).await?)
 }
 
 async fn run_process<E: From<Error>>(
-    task: ReaderTask,
+    task: ReaderProcessTask,
     file: &[u8],
     mut reserve: impl FnMut(usize) -> Result<(), E>,
 ) -> Result<Vec<u8>, E> {
@@ -217,7 +220,7 @@ async fn run_process<E: From<Error>>(
         .env_clear()
         .envs(
             std::env::vars_os()
-                .filter(|(name, _)| name == izar_common::priority::EQUAL_PRIORITY_ENV),
+                .filter(|(name, _)| name == izar_common::priority::EQUAL_THREAD_PRIORITY_ENV),
         )
         .current_dir("/")
         .process_group(0)
@@ -229,7 +232,7 @@ async fn run_process<E: From<Error>>(
         .map_err(Error::from)?;
     let _group = child
         .id()
-        .map(|id| KillGroupOnDrop(Pid::from_raw(id as i32)));
+        .map(|id| KillProcessGroupOnDrop(Pid::from_raw(id as i32)));
     let mut stdout = child.stdout.take().expect("it is piped");
     let mut stdin = child.stdin.take().expect("it is piped");
     let finished = tokio::time::timeout(READER_PROCESS_TIMEOUT, async move {

@@ -14,7 +14,7 @@ use crate::encoding;
 use line::ParsedWordListLine;
 
 /// The lines that a warning names. Others are only counted.
-const MAX_LINES_PER_WARNING: usize = 5;
+const MAX_LINE_NUMBERS_PER_WARNING: usize = 5;
 
 /// A word list in the strict form.
 #[derive(Debug, Default)]
@@ -222,13 +222,16 @@ fn term_column(section: &[ParsedWordListLine<'_>]) -> Option<usize> {
 fn format_line_numbers(lines: &BTreeSet<usize>) -> String {
     let shown: Vec<String> = lines
         .iter()
-        .take(MAX_LINES_PER_WARNING)
+        .take(MAX_LINE_NUMBERS_PER_WARNING)
         .map(usize::to_string)
         .collect();
     let shown = shown.join(", ");
     match lines.len() {
         1 => format!("line {shown}"),
-        2..=MAX_LINES_PER_WARNING => format!("lines {shown}"),
-        count => format!("lines {shown} and {} more", count - MAX_LINES_PER_WARNING),
+        2..=MAX_LINE_NUMBERS_PER_WARNING => format!("lines {shown}"),
+        count => format!(
+            "lines {shown} and {} more",
+            count - MAX_LINE_NUMBERS_PER_WARNING
+        ),
     }
 }

@@ -13,8 +13,8 @@ use icu_normalizer::DecomposingNormalizerBorrowed;
 use icu_properties::props::{DefaultIgnorableCodePoint, GeneralCategory, Script};
 use icu_properties::{CodePointMapData, CodePointSetData};
 
-const FOLD_PAGE_CHARS: usize = 256;
-const FOLD_PAGE_COUNT: usize = (char::MAX as usize + 1) / FOLD_PAGE_CHARS;
+const CHARS_PER_FOLD_TABLE_PAGE: usize = 256;
+const FOLD_TABLE_PAGE_COUNT: usize = (char::MAX as usize + 1) / CHARS_PER_FOLD_TABLE_PAGE;
 
 /// One character of the folded form of a character. Invisible characters and accents fold to none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,15 +28,15 @@ pub enum FoldedChar {
     Separator,
 }
 
-type FoldTablePage = [Box<[FoldedChar]>; FOLD_PAGE_CHARS];
+type FoldTablePage = [Box<[FoldedChar]>; CHARS_PER_FOLD_TABLE_PAGE];
 
 /// The folded form of a character: one item for most, several for `ﬁ`.
 #[inline]
 pub fn fold(c: char) -> &'static [FoldedChar] {
-    static FOLD_TABLE_PAGES: [OnceLock<Box<FoldTablePage>>; FOLD_PAGE_COUNT] =
-        [const { OnceLock::new() }; FOLD_PAGE_COUNT];
-    let page = c as usize / FOLD_PAGE_CHARS;
-    let index = c as usize % FOLD_PAGE_CHARS;
+    static FOLD_TABLE_PAGES: [OnceLock<Box<FoldTablePage>>; FOLD_TABLE_PAGE_COUNT] =
+        [const { OnceLock::new() }; FOLD_TABLE_PAGE_COUNT];
+    let page = c as usize / CHARS_PER_FOLD_TABLE_PAGE;
+    let index = c as usize % CHARS_PER_FOLD_TABLE_PAGE;
     &FOLD_TABLE_PAGES[page].get_or_init(|| build_page(page))[index]
 }
 
@@ -67,7 +67,7 @@ pub fn unescape_json(text: &str, is_end: bool) -> Option<(char, usize)> {
 
 fn build_page(page: usize) -> Box<FoldTablePage> {
     Box::new(std::array::from_fn(|index| {
-        char::from_u32((page * FOLD_PAGE_CHARS + index) as u32)
+        char::from_u32((page * CHARS_PER_FOLD_TABLE_PAGE + index) as u32)
             .map_or_else(Box::default, fold_uncached)
     }))
 }

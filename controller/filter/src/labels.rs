@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::PiiKind;
 
 /// 51 bits: two of a thousand numbers share a label once in eight billion times.
-const LABEL_HASH_LETTERS: usize = 12;
+const PII_MASK_LABEL_HASH_LETTERS: usize = 12;
 
 type KeyedHashFn = dyn Fn(&[u8]) -> [u8; 16] + Send + Sync;
 
@@ -29,7 +29,7 @@ impl MaskLabeler {
         format!(
             "[{}{}]",
             kind.short_name(),
-            encode_as_consonants(hash, LABEL_HASH_LETTERS)
+            encode_as_consonants(hash, PII_MASK_LABEL_HASH_LETTERS)
         )
     }
 }

@@ -82,7 +82,7 @@ pub struct WordListCategory {
 /// How often the terms of a category were found. Records never say which terms.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "filter.Hit")]
-pub struct CategoryHit {
+pub struct CategoryHitCount {
     pub category: String,
     pub verdict: FilterVerdict,
     pub count: u32,
@@ -116,10 +116,10 @@ impl FilterFindings {
         self
     }
 
-    pub fn hits(&self, list: &WordList) -> Vec<CategoryHit> {
+    pub fn hits(&self, list: &WordList) -> Vec<CategoryHitCount> {
         let hit = |(category, count): (&usize, &u32)| {
             let WordListCategory { name, verdict, .. } = &list.categories()[*category];
-            CategoryHit {
+            CategoryHitCount {
                 category: name.clone(),
                 verdict: *verdict,
                 count: *count,
@@ -150,7 +150,7 @@ impl FilterVerdict {
     }
 }
 
-impl std::fmt::Display for CategoryHit {
+impl std::fmt::Display for CategoryHitCount {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let verdict = self.verdict.as_str();
         write!(f, "{} ({verdict}, {})", self.category, self.count)

@@ -27,7 +27,7 @@ const MAX_TERM_LETTERS: usize = 100;
 const MAX_CATEGORIES: usize = 32;
 const MAX_CATEGORY_NAME_BYTES: usize = 32;
 /// The most errors that are described; others are only counted.
-const MAX_REPORTED_ERRORS: usize = 10;
+const MAX_REPORTED_WORD_LIST_ERRORS: usize = 10;
 
 /// The section of phrases in which terms do not count.
 const ALLOW_SECTION_NAME: &str = "allow";
@@ -409,8 +409,8 @@ fn heading_usage() -> String {
 }
 
 fn format_errors(errors: &[String]) -> String {
-    let shown = errors[..errors.len().min(MAX_REPORTED_ERRORS)].join("\n");
-    match errors.len().saturating_sub(MAX_REPORTED_ERRORS) {
+    let shown = errors[..errors.len().min(MAX_REPORTED_WORD_LIST_ERRORS)].join("\n");
+    match errors.len().saturating_sub(MAX_REPORTED_WORD_LIST_ERRORS) {
         0 => shown,
         more => format!("{shown}\nand {more} more"),
     }

@@ -19,13 +19,13 @@ use serde::de::IgnoredAny;
 
 use super::{FilterVerdict, TextSyntax};
 use crate::terms::CategoryRule;
-use crate::view::{MAX_WORD_BYTES, ZeroPaddedPartialText, find_byte, is_word_byte};
+use crate::view::{MAX_PII_SCAN_RUN_BYTES, ZeroPaddedPartialText, find_byte, is_word_byte};
 use digits::PiiSpan;
 pub use kind::PiiKind;
 use narrow::AsciiFoldedText;
 
 /// No rule looks further back.
-const MAX_LOOKBEHIND_BYTES: usize = 2 * MAX_WORD_BYTES;
+const MAX_PII_LOOKBEHIND_BYTES: usize = 2 * MAX_PII_SCAN_RUN_BYTES;
 
 /// A kind that a list looks for, with its verdict and category.
 #[derive(Debug, Clone, Copy)]
@@ -107,12 +107,12 @@ pub struct PiiScanner {
     next_offset: usize,
     /// The end of the last number. Some of its groups may look like another.
     last_match_end: usize,
-    json_state: ScannerJsonState,
+    json_state: PiiScannerJsonState,
 }
 
 /// Where a search is in JSON.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ScannerJsonState {
+enum PiiScannerJsonState {
     Start,
     OutsideString,
     InString,
@@ -127,8 +127,8 @@ impl PiiScanner {
             next_offset: 0,
             last_match_end: 0,
             json_state: match syntax {
-                TextSyntax::Plain => ScannerJsonState::NotJson,
-                TextSyntax::Json => ScannerJsonState::Start,
+                TextSyntax::Plain => PiiScannerJsonState::NotJson,
+                TextSyntax::Json => PiiScannerJsonState::Start,
             },
         }
     }
@@ -147,8 +147,8 @@ impl PiiScanner {
         rules: &[PiiRule],
         found: &mut Vec<PiiMatch>,
     ) -> usize {
-        if self.next_offset > 8 * MAX_LOOKBEHIND_BYTES {
-            let unused = self.next_offset - MAX_LOOKBEHIND_BYTES;
+        if self.next_offset > 8 * MAX_PII_LOOKBEHIND_BYTES {
+            let unused = self.next_offset - MAX_PII_LOOKBEHIND_BYTES;
             self.text.discard_prefix(unused);
             self.next_offset -= unused;
             self.last_match_end = self.last_match_end.saturating_sub(unused);
@@ -167,8 +167,8 @@ impl PiiScanner {
         let rest = &self.text.bytes()[self.next_offset..];
         let is_candidate = |byte: u8| (byte.wrapping_sub(b'0') < 10) | (byte == b'@');
         let skipped = match self.json_state {
-            ScannerJsonState::Start => rest.iter().position(|byte| !byte.is_ascii_whitespace()),
-            ScannerJsonState::NotJson => find_byte(rest, is_candidate),
+            PiiScannerJsonState::Start => rest.iter().position(|byte| !byte.is_ascii_whitespace()),
+            PiiScannerJsonState::NotJson => find_byte(rest, is_candidate),
             _ => find_byte(rest, |byte| is_candidate(byte) | (byte == b'"')),
         };
         self.next_offset += skipped.unwrap_or(rest.len());
@@ -222,12 +222,12 @@ impl PiiScanner {
             }));
         }
         self.json_state = match (self.json_state, view.at(at)) {
-            (ScannerJsonState::Start, b'{' | b'[') | (ScannerJsonState::InString, b'"') => {
-                ScannerJsonState::OutsideString
+            (PiiScannerJsonState::Start, b'{' | b'[') | (PiiScannerJsonState::InString, b'"') => {
+                PiiScannerJsonState::OutsideString
             }
-            (ScannerJsonState::Start, b'-') => ScannerJsonState::Start,
-            (ScannerJsonState::Start, _) => ScannerJsonState::NotJson,
-            (ScannerJsonState::OutsideString, b'"') => ScannerJsonState::InString,
+            (PiiScannerJsonState::Start, b'-') => PiiScannerJsonState::Start,
+            (PiiScannerJsonState::Start, _) => PiiScannerJsonState::NotJson,
+            (PiiScannerJsonState::OutsideString, b'"') => PiiScannerJsonState::InString,
             (same, _) => same,
         };
         self.next_offset += view.digit_count(at).max(1);
@@ -242,14 +242,14 @@ impl PiiScanner {
     ) -> Option<Range<usize>> {
         if matches!(
             self.json_state,
-            ScannerJsonState::InString | ScannerJsonState::NotJson
+            PiiScannerJsonState::InString | PiiScannerJsonState::NotJson
         ) {
             return None;
         }
         let word = view.run_start(span.start, is_word_byte)..view.run_end(span.end, is_word_byte);
         let after = view.at(view.run_end(word.end, |byte| byte.is_ascii_whitespace()));
         let is_value = after == 0
-            || self.json_state == ScannerJsonState::OutsideString && b",]}".contains(&after);
+            || self.json_state == PiiScannerJsonState::OutsideString && b",]}".contains(&after);
         let is_number = serde_json::from_slice::<IgnoredAny>(view.slice(word.clone())).is_ok();
         (is_value && is_number).then_some(word)
     }

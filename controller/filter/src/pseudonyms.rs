@@ -12,8 +12,8 @@ use crate::view::ZeroPaddedPartialText;
 use crate::{PiiKind, TextSyntax};
 
 /// 34 bits.
-const PLACEHOLDER_TAG_LENGTH: usize = 8;
-const TERM_PLACEHOLDER_NOUN: &str = "term";
+const PSEUDONYM_REQUEST_TAG_CHARS: usize = 8;
+const TERM_PSEUDONYM_NOUN: &str = "term";
 
 /// The values behind the placeholders of one request. The request's size limits their number.
 #[derive(Clone)]
@@ -36,7 +36,7 @@ struct PseudonymEntry {
 pub struct PseudonymRestorer {
     table: Arc<PseudonymTable>,
     pending: String,
-    json_state: RestorerJsonState,
+    json_state: PseudonymRestorerJsonState,
 }
 
 /// The start of a text, with its values put back.
@@ -47,7 +47,7 @@ struct DepseudonymizedPrefix {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum RestorerJsonState {
+enum PseudonymRestorerJsonState {
     NotJson,
     OutsideString,
     InString,
@@ -58,7 +58,8 @@ impl PseudonymTable {
     /// `random` must be fresh for each request.
     pub fn new(random: u64) -> Self {
         Self {
-            tag: encode_as_consonants(random.into(), PLACEHOLDER_TAG_LENGTH).to_ascii_lowercase(),
+            tag: encode_as_consonants(random.into(), PSEUDONYM_REQUEST_TAG_CHARS)
+                .to_ascii_lowercase(),
             values: Vec::new(),
             counters: HashMap::new(),
         }
@@ -70,7 +71,7 @@ impl PseudonymTable {
 
     /// Puts the values back into a whole text.
     pub fn restore(&self, text: &str, syntax: TextSyntax) -> String {
-        self.restore_prefix(text, true, &mut RestorerJsonState::new(syntax))
+        self.restore_prefix(text, true, &mut PseudonymRestorerJsonState::new(syntax))
             .text
     }
 
@@ -85,7 +86,7 @@ impl PseudonymTable {
             // In a text that is checked twice, a placeholder can be the local part of a mail address.
             let value = self.restore(spelling, TextSyntax::Plain);
             self.values.push(PseudonymEntry {
-                noun: kind.map_or(TERM_PLACEHOLDER_NOUN, PiiKind::short_name),
+                noun: kind.map_or(TERM_PSEUDONYM_NOUN, PiiKind::short_name),
                 value,
             });
             self.counters
@@ -101,7 +102,7 @@ impl PseudonymTable {
         &self,
         text: &str,
         is_end: bool,
-        json_state: &mut RestorerJsonState,
+        json_state: &mut PseudonymRestorerJsonState,
     ) -> DepseudonymizedPrefix {
         if self.is_empty() {
             return DepseudonymizedPrefix {
@@ -113,12 +114,13 @@ impl PseudonymTable {
         let mut rest = text;
         while let Some(c) = rest.chars().next() {
             let view = ZeroPaddedPartialText::new(rest.as_bytes());
-            let may_begin = c.is_ascii() && *json_state != RestorerJsonState::AfterBackslash;
+            let may_begin =
+                c.is_ascii() && *json_state != PseudonymRestorerJsonState::AfterBackslash;
             match may_begin.then(|| self.parse_placeholder(&view)).flatten() {
                 Some((value, bytes)) => {
                     let is_integer =
                         !value.starts_with('0') && value.bytes().all(|byte| byte.is_ascii_digit());
-                    if *json_state == RestorerJsonState::OutsideString && !is_integer {
+                    if *json_state == PseudonymRestorerJsonState::OutsideString && !is_integer {
                         restored.extend(["\"", value, "\""])
                     } else {
                         restored.push_str(value)
@@ -144,7 +146,7 @@ impl PseudonymTable {
         let mut nouns = PiiKind::ALL
             .into_iter()
             .map(PiiKind::short_name)
-            .chain([TERM_PLACEHOLDER_NOUN]);
+            .chain([TERM_PSEUDONYM_NOUN]);
         let (noun, mut end) = nouns.find_map(|noun| Some((noun, match_word(view, 0, noun)?)))?;
         let mut counter = 0;
         while let Some((digit @ b'0'..=b'9', next)) = unescaped_byte_at(view, end) {
@@ -164,7 +166,7 @@ impl PseudonymRestorer {
         Self {
             table,
             pending: String::new(),
-            json_state: RestorerJsonState::new(syntax),
+            json_state: PseudonymRestorerJsonState::new(syntax),
         }
     }
 
@@ -188,7 +190,7 @@ impl PseudonymRestorer {
     }
 }
 
-impl RestorerJsonState {
+impl PseudonymRestorerJsonState {
     fn new(syntax: TextSyntax) -> Self {
         match syntax {
             TextSyntax::Plain => Self::NotJson,

@@ -57,7 +57,7 @@ pub fn check_with(written: &str, syntax: TextSyntax, text: &str) -> (String, Str
         let hits: Vec<_> = findings
             .hits(&list)
             .iter()
-            .map(CategoryHit::to_string)
+            .map(CategoryHitCount::to_string)
             .collect();
         (shown.concat(), hits.join(" "))
     };

@@ -22,7 +22,7 @@ use super::numbers::{PiiMatch, PiiScanner};
 use super::terms::{CategoryRule, TermMatcher};
 use super::{FilterDirection, FilterFindings, FilterVerdict, TextSyntax, WordList, escape};
 pub use cuts::{complete_passage, trim_cut_end, trim_cut_start};
-use folded_text::{EscapeDecoding, FoldedLetter, FoldedText};
+use folded_text::{EscapeDecodingMode, FoldedLetter, FoldedText};
 use prompt::covering_span;
 pub use redaction::RedactedText;
 
@@ -40,7 +40,7 @@ pub struct TextFilter {
     raw: FoldedText,
     /// The decoded form of the text, only while it differs from `raw`.
     decoded: Option<FoldedText>,
-    mode: MatchHandlingMode,
+    mode: FilterPassPurpose,
     /// The matches that the modes for whole texts collect.
     collected: Vec<ConfirmedMatch>,
     /// Terms that end here or earlier are inside an allowed phrase.
@@ -57,7 +57,7 @@ pub struct TextFilter {
 
 /// What happens to the values that are found.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum MatchHandlingMode {
+enum FilterPassPurpose {
     /// Masked values become stars at once.
     Stream,
     /// Masked values are collected, for a prompt that stays on site.
@@ -97,7 +97,7 @@ impl TextFilter {
             released_bytes: 0,
             raw: FoldedText::default(),
             decoded: None,
-            mode: MatchHandlingMode::Stream,
+            mode: FilterPassPurpose::Stream,
             collected: Vec::new(),
             allowed_until: 0,
             masks: VecDeque::new(),
@@ -158,7 +158,7 @@ impl TextFilter {
     /// Returns a whole text as it is, up to any stop, and its values in the order in which they begin.
     fn collect(
         mut self,
-        mode: MatchHandlingMode,
+        mode: FilterPassPurpose,
         text: &str,
         findings: &mut FilterFindings,
     ) -> (String, Vec<ConfirmedMatch>) {
@@ -272,14 +272,14 @@ impl TextFilter {
             self.decoded = Some(self.raw.clone());
         }
         let decoding = match self.syntax {
-            TextSyntax::Plain => EscapeDecoding::None,
-            TextSyntax::Json => EscapeDecoding::Json,
+            TextSyntax::Plain => EscapeDecodingMode::None,
+            TextSyntax::Json => EscapeDecodingMode::Json,
         };
         self.raw.push(rest, decoding, is_end);
         if let Some(decoded) = &mut self.decoded {
             decoded.push(
                 &self.pending[decoded.consumed_bytes - self.released_bytes..],
-                EscapeDecoding::All,
+                EscapeDecodingMode::All,
                 is_end,
             );
         }
@@ -332,7 +332,7 @@ impl TextFilter {
         if verdict == FilterVerdict::Pseudonymize
             && matches!(
                 self.mode,
-                MatchHandlingMode::Stream | MatchHandlingMode::OnSite
+                FilterPassPurpose::Stream | FilterPassPurpose::OnSite
             )
         {
             return;
@@ -346,11 +346,11 @@ impl TextFilter {
         match verdict {
             FilterVerdict::Flag => {}
             FilterVerdict::Block | FilterVerdict::Refuse
-                if self.mode != MatchHandlingMode::Locate =>
+                if self.mode != FilterPassPurpose::Locate =>
             {
                 findings.stopped_by = Some(category)
             }
-            FilterVerdict::Mask if self.mode == MatchHandlingMode::Stream => {
+            FilterVerdict::Mask if self.mode == FilterPassPurpose::Stream => {
                 self.mask(&letters, pii.and_then(|pii| pii.json_literal))
             }
             FilterVerdict::Block

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::ops::Range;
 
 /// The longest run that is followed. It is also the longest local part or domain label in a mail address.
-pub const MAX_WORD_BYTES: usize = 64;
+pub const MAX_PII_SCAN_RUN_BYTES: usize = 64;
 
 /// The part of a text that has arrived so far. Bytes before and after it read as zeros.
 pub struct ZeroPaddedPartialText<'a> {
@@ -50,7 +50,7 @@ impl<'a> ZeroPaddedPartialText<'a> {
 
     /// The end of the run that begins at an offset.
     pub fn run_end(&self, offset: usize, belongs: impl Fn(u8) -> bool) -> usize {
-        let limit = offset + MAX_WORD_BYTES;
+        let limit = offset + MAX_PII_SCAN_RUN_BYTES;
         (offset..limit)
             .find(|at| !belongs(self.at(*at)))
             .unwrap_or(limit)
@@ -58,7 +58,7 @@ impl<'a> ZeroPaddedPartialText<'a> {
 
     /// The beginning of the run that ends before an offset.
     pub fn run_start(&self, offset: usize, belongs: impl Fn(u8) -> bool) -> usize {
-        let before = self.bytes[offset.saturating_sub(MAX_WORD_BYTES)..offset].iter();
+        let before = self.bytes[offset.saturating_sub(MAX_PII_SCAN_RUN_BYTES)..offset].iter();
         offset - before.rev().take_while(|byte| belongs(**byte)).count()
     }
 

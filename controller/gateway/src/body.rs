@@ -24,9 +24,9 @@ pub use streaming::StreamingRequestBody;
 /// Initial capacity for a body of several chunks, whatever length its head announces.
 const INITIAL_BODY_BUFFER_BYTES: usize = 16 << 10;
 /// Once this much has arrived, the buffer grows to the whole length that the head announces.
-const PREALLOCATE_AFTER_BYTES: usize = 1 << 20;
+const BODY_PREALLOCATION_THRESHOLD_BYTES: usize = 1 << 20;
 /// The minimum transfer rate does not apply for this long. Most bodies arrive together with their heads.
-const MIN_RATE_GRACE_PERIOD: Duration = Duration::from_secs(5);
+const BODY_MIN_TRANSFER_RATE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// How much of a body is read before it is throttled again. Copying it into new pages takes about 0.2 ms.
 const BODY_BYTES_BETWEEN_THROTTLES: usize = 128 << 10;
 
@@ -66,7 +66,7 @@ fn time_allowed_for(bytes: usize, limits: &ApiLimits) -> Duration {
     let transfer_time = Duration::from_millis(bytes as u64 * 1000 / limits.body_bytes_per_s.max(1));
     limits
         .body_timeout()
-        .min(MIN_RATE_GRACE_PERIOD + transfer_time)
+        .min(BODY_MIN_TRANSFER_RATE_GRACE_PERIOD + transfer_time)
 }
 
 async fn collect_frames(
@@ -109,7 +109,7 @@ async fn collect_frames(
         }
         // Growing by doubling would leave as much memory again with the allocator. Pages take no memory until they are
         // written.
-        if buffer.len() >= PREALLOCATE_AFTER_BYTES {
+        if buffer.len() >= BODY_PREALLOCATION_THRESHOLD_BYTES {
             buffer.reserve(data.len() + body.size_hint().lower() as usize);
         }
         buffer.extend_from_slice(&data);
@@ -152,11 +152,11 @@ pub fn parse_json_noting_unknown<T: DeserializeOwned>(
 }
 
 type JsonDeserializer<'a> = serde_json::Deserializer<serde_json::de::SliceRead<'a>>;
-type JsonPathError = serde_path_to_error::Error<serde_json::Error>;
+type JsonErrorWithPath = serde_path_to_error::Error<serde_json::Error>;
 
 fn parse_json_with<T>(
     body: &[u8],
-    deserialize: impl FnOnce(&mut JsonDeserializer<'_>) -> Result<T, JsonPathError>,
+    deserialize: impl FnOnce(&mut JsonDeserializer<'_>) -> Result<T, JsonErrorWithPath>,
 ) -> Result<T, Error> {
     // serde would accept an array and assign its elements to the fields of `T` in order.
     if body.trim_ascii_start().first() == Some(&b'[') {
@@ -172,7 +172,7 @@ fn parse_json_with<T>(
 }
 
 /// Converts a parser's error into one that tells the client where the mistake in its body is.
-fn explain_json_error(body: &[u8], error: JsonPathError) -> Error {
+fn explain_json_error(body: &[u8], error: JsonErrorWithPath) -> Error {
     let path = error.path().to_string();
     let cause = error.into_inner();
     match cause.classify() {

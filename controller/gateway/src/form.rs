@@ -16,12 +16,12 @@ use crate::body::StreamingRequestBody;
 
 /// The maximum number of fields in a form, and the maximum size of each besides the file.
 const MAX_FORM_FIELDS: usize = 64;
-const MAX_FIELD_BYTES: usize = 64 << 10;
+const MAX_FORM_FIELD_BYTES: usize = 64 << 10;
 
 /// The longest name of a file, in bytes.
 const MAX_FILENAME_BYTES: usize = 512;
 /// The longest `Content-Disposition` of a field: enough for a whole path in two encodings.
-const MAX_DISPOSITION_BYTES: usize = 8 << 10;
+const MAX_CONTENT_DISPOSITION_BYTES: usize = 8 << 10;
 
 /// How much of a body that is already in memory is parsed at a time.
 const FORM_PARSE_CHUNK_BYTES: usize = 1 << 20;
@@ -123,7 +123,7 @@ impl MultipartReader {
         let name = part.name().unwrap_or_default().to_owned();
         let disposition = part.headers().get(header::CONTENT_DISPOSITION);
         let disposition = disposition.map_or(&[][..], |value| value.as_bytes());
-        if disposition.len() > MAX_DISPOSITION_BYTES {
+        if disposition.len() > MAX_CONTENT_DISPOSITION_BYTES {
             return Err(invalid_form_error(format!(
                 "the header of `{name:.40}` is too long"
             )));
@@ -137,14 +137,14 @@ impl MultipartReader {
         }
 
         let mut bytes = Vec::new();
-        while bytes.len() <= MAX_FIELD_BYTES
+        while bytes.len() <= MAX_FORM_FIELD_BYTES
             && let Some(chunk) = part.chunk().await.map_err(convert_multer_error)?
         {
             bytes.extend_from_slice(&chunk);
         }
         if name == "file"
             || self.form.fields.len() == MAX_FORM_FIELDS
-            || bytes.len() > MAX_FIELD_BYTES
+            || bytes.len() > MAX_FORM_FIELD_BYTES
         {
             return Err(invalid_form_error(format!(
                 "`{name:.40}` is repeated or too long"

@@ -13,7 +13,7 @@ use izar_config::limits::ApiLimits;
 use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::contexts::ConversationStore;
 use izar_inference::error::Error;
-use izar_inference::keys::KeyAuthenticator;
+use izar_inference::keys::ApiKeyAuthenticator;
 use izar_inference::models::ModelResolver;
 use izar_inference::permits::KeyedSemaphore;
 use izar_inference::quota::QuotaAccounting;
@@ -48,7 +48,7 @@ pub struct GatewayDeps {
 /// The services that handling a request needs. Routes cannot reach them: they get dependencies of their own.
 pub struct GatewayShared {
     pub(crate) inference: Arc<InferenceService>,
-    pub(crate) keys: Arc<KeyAuthenticator>,
+    pub(crate) keys: Arc<ApiKeyAuthenticator>,
     pub(crate) quotas: Arc<QuotaAccounting>,
     pub(crate) models: Arc<ModelResolver>,
     pub(crate) turns: Arc<TurnFinder>,

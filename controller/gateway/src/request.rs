@@ -18,8 +18,8 @@ use izar_common::clock::wall_ms;
 use izar_common::id::{ApiKeyId, ItemId, TurnId};
 use izar_common::seal::MasterKey;
 use izar_inference::admit::images::{all_attachments, attachment_item_id};
-use izar_inference::admit::{AdmissionRequest, AdmittedRequest, NewOrExistingTurn};
-use izar_inference::auth::{ApiCaller, CheckedRequestAccess};
+use izar_inference::admit::{AdmittedRequest, NewOrExistingTurn, PromptAwaitingAdmission};
+use izar_inference::auth::{AccessRecheckInputs, ApiCaller};
 use izar_inference::cursor::StreamCursor;
 use izar_inference::error::Error;
 use izar_inference::input::{InferenceRequest, Prompt};
@@ -60,7 +60,7 @@ const LAST_EVENT_ID_HEADER: HeaderName = HeaderName::from_static("last-event-id"
 /// `true`: the client wants event ids as `id:` lines instead of in the JSON.
 const SSE_ID_LINES_REQUEST_HEADER: HeaderName = HeaderName::from_static("x-izar-event-ids");
 /// Has the value `estimated` on an answer whose provider has not reported its usage.
-const USAGE_HEADER: HeaderName = HeaderName::from_static("x-izar-usage");
+const USAGE_ESTIMATED_HEADER: HeaderName = HeaderName::from_static("x-izar-usage");
 /// Marks the answer to a repeated request.
 const IDEMPOTENT_REPLAYED_HEADER: HeaderName = HeaderName::from_static("idempotent-replayed");
 
@@ -69,7 +69,7 @@ const IDEMPOTENT_REPLAYED_HEADER: HeaderName = HeaderName::from_static("idempote
 const MAX_IDEMPOTENCY_ATTEMPTS: usize = 3;
 /// How often a request is admitted while other requests reserve the quota that it has counted on. Each attempt halves
 /// the remaining quota.
-const MAX_QUOTA_ATTEMPTS: usize = 8;
+const MAX_QUOTA_RESERVATION_ATTEMPTS: usize = 8;
 
 /// Why a stream cannot be resumed by its id alone.
 const RESUME_REQUEST_GONE_REASON: &str = "no agent has the request any more (agents keep it for 30 s after the end of the answer, or after the loss of the controller), or another API key sent it";
@@ -78,7 +78,7 @@ const TOO_LONG_TO_RESUME_REASON: &str = "the request was too long to be kept";
 /// An authorized request with its unparsed body. It accompanies the parsed request, because admission audits and seals
 /// the body, and retries parse it again.
 #[derive(Clone)]
-struct RequestEnvelope {
+struct AuthorizedRawRequest {
     dialect: &'static dyn ApiDialect,
     ctx: RequestContext,
     event_id_placement: EventIdPlacement,
@@ -130,14 +130,14 @@ async fn parse_and_respond(
         parse_request(dialect, &body).inspect_err(|_| note_invalid_body_for_audit(&body))?;
     note_user_and_model_for_audit(request.options.user, &request.model);
 
-    let mut envelope = RequestEnvelope {
+    let mut envelope = AuthorizedRawRequest {
         dialect,
         ctx,
         event_id_placement,
         caller,
         body,
     };
-    if let Some(replica_name) = headers.get(replica::REPLICA_HEADER) {
+    if let Some(replica_name) = headers.get(replica::PINNED_REPLICA_REQUEST_HEADER) {
         replica::pin_request(gateway, replica_name, &request, &mut envelope)?;
     }
     if request.prompts.is_empty() {
@@ -206,7 +206,7 @@ async fn parse_and_respond(
 /// Starts a new turn, or repeats the earlier one that has the same `Idempotency-Key`.
 async fn start_turn(
     gateway: &Gateway,
-    envelope: RequestEnvelope,
+    envelope: AuthorizedRawRequest,
     request: Box<InferenceRequest>,
     idempotency: Option<IdempotencyHashes>,
     intake_permit: Option<Permit<ApiKeyId>>,
@@ -239,13 +239,13 @@ async fn start_turn(
 /// first, this one is admitted again, and gets a lower limit.
 async fn start_turn_within_quota(
     gateway: &Gateway,
-    mut envelope: RequestEnvelope,
+    mut envelope: AuthorizedRawRequest,
     mut request: Box<InferenceRequest>,
     idempotency: Option<IdempotencyHashes>,
     intake_permit: Permit<ApiKeyId>,
 ) -> Result<Response<Body>, Error> {
     let mut intake_permit = Some(intake_permit);
-    let mut retries = 1..MAX_QUOTA_ATTEMPTS;
+    let mut retries = 1..MAX_QUOTA_RESERVATION_ATTEMPTS;
     loop {
         let tokens_left_before = gateway.quotas.tokens_left(&envelope.caller);
         let has_one_prompt = request.prompts.len() == 1;
@@ -302,7 +302,7 @@ fn parse_request(dialect: &dyn ApiDialect, body: &[u8]) -> Result<Box<InferenceR
 fn read_idempotency_hashes(
     gateway: &Gateway,
     headers: &HeaderMap,
-    envelope: &RequestEnvelope,
+    envelope: &AuthorizedRawRequest,
 ) -> Result<Option<IdempotencyHashes>, Error> {
     let key_id = &envelope.caller.key.id;
     let route = envelope.dialect.path();
@@ -323,7 +323,7 @@ fn read_idempotency_hashes(
 /// received that. If this is the first one, it runs normally.
 async fn respond_idempotently(
     gateway: &Gateway,
-    mut envelope: RequestEnvelope,
+    mut envelope: AuthorizedRawRequest,
     request: Box<InferenceRequest>,
     idempotency: IdempotencyHashes,
     intake_permit: Option<Permit<ApiKeyId>>,
@@ -425,7 +425,7 @@ async fn resume_from_sealed_request(
         reason: RESUME_REQUEST_GONE_REASON,
     })?;
     let dialect = dialect.variant_for_client(headers).unwrap_or(dialect);
-    let grant = CheckedRequestAccess {
+    let grant = AccessRecheckInputs {
         operation: Some(dialect.operation()),
         address,
         secret_index: None,
@@ -433,7 +433,7 @@ async fn resume_from_sealed_request(
     caller.authorize(grant, wall_ms())?;
     gateway.quotas.count_request(&mut caller).await?;
     let request = parse_request(dialect, &body)?;
-    let envelope = RequestEnvelope {
+    let envelope = AuthorizedRawRequest {
         dialect,
         ctx,
         event_id_placement,
@@ -448,7 +448,7 @@ async fn resume_from_sealed_request(
 /// `intake_permit` is released as soon as the request is admitted.
 async fn admit_and_respond(
     gateway: &Gateway,
-    envelope: RequestEnvelope,
+    envelope: AuthorizedRawRequest,
     request: Box<InferenceRequest>,
     turn_kind: NewOrExistingTurn,
     intake_permit: Option<Permit<ApiKeyId>>,
@@ -470,7 +470,7 @@ async fn admit_and_respond(
 /// Like [`admit_and_respond`], once it is settled which model answers.
 async fn respond_with_model(
     gateway: &Gateway,
-    envelope: RequestEnvelope,
+    envelope: AuthorizedRawRequest,
     request: Box<InferenceRequest>,
     turn_kind: NewOrExistingTurn,
     intake_permit: Option<Permit<ApiKeyId>>,
@@ -506,9 +506,10 @@ async fn respond_with_model(
         let answer = gateway.inference.answer(admitted).await?;
         let mut response = json_response(dialect.write_answer(&metadata, &answer));
         if answer.usage.is_estimate {
-            response
-                .headers_mut()
-                .insert(USAGE_HEADER, HeaderValue::from_static("estimated"));
+            response.headers_mut().insert(
+                USAGE_ESTIMATED_HEADER,
+                HeaderValue::from_static("estimated"),
+            );
         }
         response
     };
@@ -528,7 +529,7 @@ async fn respond_with_model(
 /// that a stream can be resumed.
 async fn admit_request(
     gateway: &Gateway,
-    envelope: RequestEnvelope,
+    envelope: AuthorizedRawRequest,
     mut request: Box<InferenceRequest>,
     turn_kind: NewOrExistingTurn,
 ) -> Result<(Box<AdmittedRequest>, AnswerMetadata), Error> {
@@ -544,7 +545,7 @@ async fn admit_request(
         ));
     }
 
-    let RequestEnvelope {
+    let AuthorizedRawRequest {
         dialect,
         ctx,
         event_id_placement,
@@ -577,7 +578,7 @@ async fn admit_request(
         _ => None,
     };
     let source_items = checked_source_items(gateway, &turn_kind, &request, passages.as_deref())?;
-    let admission_request = AdmissionRequest {
+    let admission_request = PromptAwaitingAdmission {
         audited_body: gateway.inference.audited_body(&caller, &body),
         ctx,
         caller,

@@ -10,10 +10,10 @@ use futures_util::StreamExt;
 use hyper::body::Frame;
 use izar_cluster::metrics::ControllerMetrics;
 use izar_inference::error::Error;
-use izar_inference::stream_buffer::{StreamClosedError, StreamingBody};
+use izar_inference::stream_buffer::{StreamBufferReader, StreamClosedError};
 
 /// A streamed answer as a body. It knows that it has ended, so a short answer leaves in one write.
-pub struct EventStreamBody(pub StreamingBody);
+pub struct EventStreamBody(pub StreamBufferReader);
 
 impl hyper::body::Body for EventStreamBody {
     type Data = Bytes;

@@ -14,7 +14,7 @@ use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
 use izar_state::access::keys;
 use izar_state::access::nonces::{MAX_SIGNATURE_SKEW_MS, RequestNonce};
-use izar_state::{KeyCredential, ReplicatedConfig, calendar};
+use izar_state::{ApiKeyCredential, ReplicatedConfig, calendar};
 
 const NONCE_LENGTH_RANGE: RangeInclusive<usize> = 16..=64;
 
@@ -76,7 +76,7 @@ impl<'a> RequestSignature<'a> {
         }
         let id = self.key_id().ok_or(Error::InvalidApiKey)?;
         let mut caller = ApiCaller::from_key_id(&id, config)?;
-        if !matches!(caller.key.credential, KeyCredential::Pair { .. }) {
+        if !matches!(caller.key.credential, ApiKeyCredential::Pair { .. }) {
             return Err(Error::InvalidApiKey);
         }
         let digest = blob::hash(format!("{id} {}", self.nonce).as_bytes()).short();
@@ -95,7 +95,7 @@ impl<'a> RequestSignature<'a> {
         http_head: &request::Parts,
         body: &[u8],
     ) -> Result<usize, Error> {
-        let KeyCredential::Pair { secrets } = &caller.key.credential else {
+        let ApiKeyCredential::Pair { secrets } = &caller.key.credential else {
             return Err(Error::InvalidApiKey);
         };
         let canonical = CanonicalStringToSign::new(SignedRequestParts {

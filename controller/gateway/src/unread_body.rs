@@ -15,7 +15,7 @@ use http_body_util::BodyExt;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 
 /// The largest unread part that is read and discarded to keep the connection.
-const MAX_DISCARD_BYTES: u64 = 64 << 10;
+const MAX_UNREAD_BODY_DISCARD_BYTES: u64 = 64 << 10;
 /// How long reading that part may take. Usually it has already arrived.
 const UNREAD_BODY_DISCARD_TIMEOUT: Duration = Duration::from_millis(250);
 /// For how long, and how many bytes, a client may continue to send before its connection is closed, and how
@@ -129,12 +129,12 @@ impl<B: HttpBody<Data = Bytes> + Unpin> UnreadBodyReceiver<B> {
         if expects_continue {
             return Err(None);
         }
-        if body.size_hint().lower() > MAX_DISCARD_BYTES {
+        if body.size_hint().lower() > MAX_UNREAD_BODY_DISCARD_BYTES {
             return Err(Some(body));
         }
         match tokio::time::timeout(
             UNREAD_BODY_DISCARD_TIMEOUT,
-            discard(&mut body, MAX_DISCARD_BYTES),
+            discard(&mut body, MAX_UNREAD_BODY_DISCARD_BYTES),
         )
         .await
         {

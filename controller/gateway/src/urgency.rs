@@ -6,7 +6,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use izar_common::chat::PriorityClass;
 use izar_inference::error::Error;
 use izar_inference::request_context::RequestUrgency;
-use izar_state::access::tenants::MAX_DEADLINE_MS;
+use izar_state::access::tenants::MAX_REQUEST_DEADLINE_MS;
 use tokio::time::Instant;
 
 /// The time for the whole answer, in milliseconds, counted from the arrival of the request's head.
@@ -28,11 +28,11 @@ pub fn from_headers(
                 .to_str()
                 .ok()
                 .and_then(|text| text.trim().parse::<u64>().ok());
-            ms.filter(|ms| (1..=u64::from(MAX_DEADLINE_MS)).contains(ms))
+            ms.filter(|ms| (1..=u64::from(MAX_REQUEST_DEADLINE_MS)).contains(ms))
                 .ok_or_else(|| {
                     let message = format!(
                         "X-Izar-Deadline-Ms: `{}` is not a number of milliseconds from 1 to \
-                         {MAX_DEADLINE_MS}",
+                         {MAX_REQUEST_DEADLINE_MS}",
                         value_excerpt(value)
                     );
                     Error::invalid("X-Izar-Deadline-Ms", message)
@@ -161,7 +161,10 @@ mod tests {
         assert_eq!(deadline(" 250 "), Ok((PriorityClass::Interactive, 250)));
         assert_eq!(
             deadline("86400000"),
-            Ok((PriorityClass::Interactive, u64::from(MAX_DEADLINE_MS)))
+            Ok((
+                PriorityClass::Interactive,
+                u64::from(MAX_REQUEST_DEADLINE_MS)
+            ))
         );
         for bad in [
             "0",

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use izar_admin_types::history::ServingChange;
 use izar_common::id::TurnId;
 use izar_state::audit::refusals::RefusalCounts;
-use izar_state::audit::{AuditEvent, AuditRecordFrame, AuditRecordPrefix};
+use izar_state::audit::{AuditEvent, AuditRecordFrame, AuditRecordLeadingFields};
 use izar_state::turns::MAX_OPEN_TURNS;
 use serde::{Deserialize, Serialize};
 
@@ -36,12 +36,12 @@ pub struct TrafficAggregator {
     /// By the hours since 1970. They lack the counts in `pending` until [`TrafficAggregator::flush`].
     pub hours: BTreeMap<u64, PackedHour>,
     pending: BTreeMap<u64, HourCountersBuilder>,
-    pub metadata: OpenTurnsAndChanges,
+    pub metadata: OpenTurnsAndServingChanges,
 }
 
 /// What the aggregator holds besides its hourly counters.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct OpenTurnsAndChanges {
+pub struct OpenTurnsAndServingChanges {
     /// Oldest first.
     pub changes: VecDeque<ServingChange>,
     /// The model of each open turn, which the record of its end lacks.
@@ -53,7 +53,7 @@ impl TrafficAggregator {
     /// Counts the traffic of `site`. Changes count from both sites, because they share their deployments.
     pub fn add(&mut self, site: &str, frame: &AuditRecordFrame<'_>) -> Option<()> {
         let json = frame.payload();
-        let prefix = AuditRecordPrefix::parse(json)?;
+        let prefix = AuditRecordLeadingFields::parse(json)?;
         match prefix.event {
             "administered" => self.add_change(changes::from_record(frame.record().ok()?)?),
             _ if prefix.site != site => {}

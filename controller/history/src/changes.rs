@@ -3,13 +3,13 @@
 use std::borrow::Cow;
 
 use izar_admin_types::audit::differences::{self, AuditedFieldChange};
-use izar_admin_types::history::{ServingChange, ServingChangeTarget};
-use izar_state::audit::acts::AdminAct;
+use izar_admin_types::history::{ServingChange, ServingChangeTargetKind};
+use izar_state::audit::acts::AdminCallAuditRecord;
 use izar_state::audit::{AuditEvent, AuditRecord};
 use percent_encoding::percent_decode_str;
 
 /// The project whose settings, keys or data an act was about.
-pub fn project_of(act: &AdminAct) -> Option<String> {
+pub fn project_of(act: &AdminCallAuditRecord) -> Option<String> {
     match path_segments(act)[..] {
         ["projects" | "filters" | "guards", name, ..] | ["providers", _, "projects", name] => {
             Some(percent_decode(name).into_owned())
@@ -25,14 +25,14 @@ pub(crate) fn from_record(record: AuditRecord) -> Option<ServingChange> {
         AuditEvent::Administered { act } if act.refused.is_none() => {
             let (kind, name) = match path_segments(&act)[..] {
                 ["deployments", name, ..] => {
-                    (ServingChangeTarget::Deployment, percent_decode(name))
+                    (ServingChangeTargetKind::Deployment, percent_decode(name))
                 }
                 ["deployments"] => (
-                    ServingChangeTarget::Deployment,
+                    ServingChangeTargetKind::Deployment,
                     string_field(&act, "id").unwrap_or("").into(),
                 ),
                 ["routes" | "aliases", name, ..] => {
-                    (ServingChangeTarget::Route, percent_decode(name))
+                    (ServingChangeTargetKind::Route, percent_decode(name))
                 }
                 _ => return None,
             };
@@ -51,7 +51,7 @@ pub(crate) fn from_record(record: AuditRecord) -> Option<ServingChange> {
                 after: Some(to.to_string()),
             };
             (
-                ServingChangeTarget::Deployment,
+                ServingChangeTargetKind::Deployment,
                 deployment.into(),
                 None,
                 vec![replicas],
@@ -70,7 +70,7 @@ pub(crate) fn from_record(record: AuditRecord) -> Option<ServingChange> {
 }
 
 /// The segments of an act's request path after `/v1`.
-fn path_segments(act: &AdminAct) -> Vec<&str> {
+fn path_segments(act: &AdminCallAuditRecord) -> Vec<&str> {
     let call = act.call.request.split('?').next().unwrap_or_default();
     call.split('/').skip(2).collect()
 }
@@ -79,6 +79,6 @@ fn percent_decode(part: &str) -> Cow<'_, str> {
     percent_decode_str(part).decode_utf8_lossy()
 }
 
-fn string_field<'a>(act: &'a AdminAct, name: &str) -> Option<&'a str> {
+fn string_field<'a>(act: &'a AdminCallAuditRecord, name: &str) -> Option<&'a str> {
     act.after[name].as_str().or(act.before[name].as_str())
 }

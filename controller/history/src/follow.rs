@@ -16,7 +16,7 @@ use izar_disk::AuditSegment;
 use izar_state::audit::{self, AuditRecordFrame};
 use serde::{Deserialize, Serialize};
 
-use crate::aggregator::{OpenTurnsAndChanges, TrafficAggregator};
+use crate::aggregator::{OpenTurnsAndServingChanges, TrafficAggregator};
 use crate::hour::HOUR_MS;
 use crate::packed::PackedHour;
 use crate::{HISTORY_RETENTION_MS, TrafficQuery};
@@ -30,14 +30,14 @@ const HISTORY_FILE_VERSION: u32 = 1;
 pub struct TrafficHistory {
     site: SiteId,
     aggregator: TrafficAggregator,
-    progress: TrailReadProgress,
+    progress: AuditTrailReadProgress,
     /// The bytes of the trail that the file lacks.
     unsaved_bytes: usize,
     is_behind: bool,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-struct TrailReadProgress {
+struct AuditTrailReadProgress {
     /// The segment and the offset at which reading continues.
     segment: u64,
     offset: usize,
@@ -53,8 +53,8 @@ struct TrailReadProgress {
 #[derive(Serialize, Deserialize)]
 struct HistoryFileHeader {
     version: u32,
-    progress: TrailReadProgress,
-    notes: OpenTurnsAndChanges,
+    progress: AuditTrailReadProgress,
+    notes: OpenTurnsAndServingChanges,
     hours: Vec<u64>,
 }
 impl WireMessage for HistoryFileHeader {
@@ -68,7 +68,7 @@ impl TrafficHistory {
         Self {
             site,
             aggregator: TrafficAggregator::default(),
-            progress: TrailReadProgress::default(),
+            progress: AuditTrailReadProgress::default(),
             unsaved_bytes: 0,
             is_behind: true,
         }

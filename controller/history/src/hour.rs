@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use izar_admin_types::history::OTHERS_GROUP_NAME;
+use izar_admin_types::history::OTHER_TRAFFIC_GROUP_NAME;
 
 pub const HOUR_MS: u64 = 3_600_000;
 /// The resolution of the history.
@@ -76,7 +76,7 @@ impl HourCounters {
         &self.names[name as usize]
     }
 
-    /// Merges the quieter half of the projects into [`OTHERS_GROUP_NAME`]; once no project is left, the quieter half of
+    /// Merges the quieter half of the projects into [`OTHER_TRAFFIC_GROUP_NAME`]; once no project is left, the quieter half of
     /// the models. Totals stay exact. Returns false if there is nothing to fold.
     pub fn fold(&mut self) -> bool {
         let projects = self.quieter_half(|series| series.project);
@@ -86,7 +86,7 @@ impl HourCounters {
             BTreeSet::new()
         };
         let others = self.names.len() as InternedNameId;
-        self.names.push(OTHERS_GROUP_NAME.to_owned());
+        self.names.push(OTHER_TRAFFIC_GROUP_NAME.to_owned());
         for series in &mut self.series {
             if projects.contains(&series.project) {
                 series.project = others;
@@ -107,7 +107,7 @@ impl HourCounters {
     ) -> BTreeSet<InternedNameId> {
         let mut requests = BTreeMap::<InternedNameId, u64>::new();
         for series in &self.series {
-            if self.name(name_of(series)) != OTHERS_GROUP_NAME {
+            if self.name(name_of(series)) != OTHER_TRAFFIC_GROUP_NAME {
                 *requests.entry(name_of(series)).or_default() += series.requests();
             }
         }

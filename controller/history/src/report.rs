@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
 use izar_admin_types::history::{
-    OTHERS_GROUP_NAME, ServingChange, ServingChangeTarget, TrafficBreakdownRow, TrafficInterval,
-    TrafficReport, TrafficStats,
+    OTHER_TRAFFIC_GROUP_NAME, ServingChange, ServingChangeTargetKind, TrafficBreakdownRow,
+    TrafficIntervalStats, TrafficReport, TrafficStats,
 };
 use izar_admin_types::overview::TableRowsWithTotal;
 
@@ -103,7 +103,10 @@ impl TrafficAggregator {
         for (begin_ms, hour) in self.matching_hours(&query) {
             let slots = (begin_ms..begin_ms + HOUR_MS).step_by(TIME_SLOT_MS as usize);
             let step_of_slot: Vec<u64> = slots.map(|ms| ms / step_ms).collect();
-            is_folded |= hour.names.iter().any(|name| name == OTHERS_GROUP_NAME);
+            is_folded |= hour
+                .names
+                .iter()
+                .any(|name| name == OTHER_TRAFFIC_GROUP_NAME);
             for series in &hour.series {
                 for counter in &series.counters {
                     let step = step_of_slot[usize::from(counter.slot)] - first_step;
@@ -120,7 +123,7 @@ impl TrafficAggregator {
         let step = |(number, totals): (u64, TrafficTotals)| {
             let at_ms = (number * step_ms).max(query.since_ms);
             let length_ms = ((number + 1) * step_ms).min(end_ms) - at_ms;
-            TrafficInterval {
+            TrafficIntervalStats {
                 at_ms,
                 figures: totals.into_stats(length_ms),
             }
@@ -148,7 +151,8 @@ impl TrafficAggregator {
                 .model
                 .as_ref()
                 .is_some_and(|model| *model != change.name);
-            query.covers(change.at_ms) && (change.kind == ServingChangeTarget::Route || !is_other)
+            query.covers(change.at_ms)
+                && (change.kind == ServingChangeTargetKind::Route || !is_other)
         };
         let newest_first = self.metadata.changes.iter().rev();
         let mut changes: Vec<ServingChange> = newest_first.filter(is_wanted).cloned().collect();

@@ -2,18 +2,18 @@
 
 use std::fs;
 
-use izar_admin_types::history::{OTHERS_GROUP_NAME, TrafficReport};
+use izar_admin_types::history::{OTHER_TRAFFIC_GROUP_NAME, TrafficReport};
 use izar_common::blob;
 use izar_common::chat::TokenUsage;
 use izar_common::clock::Hlc;
 use izar_common::id::TurnId;
 use izar_disk::AuditSegment;
-use izar_state::audit::acts::{AdminAct, AdminCall};
+use izar_state::audit::acts::{AdminCallActorAndRequest, AdminCallAuditRecord};
 use izar_state::audit::refusals::{RefusalCounts, RefusalGroup, RefusalGroupCount};
 use izar_state::audit::{self, AuditEvent, AuditRecord};
 use izar_state::command::Command;
 use izar_state::fixture::{self, name};
-use izar_state::turns::{AnswerDetails, TurnClosing, TurnOpening, TurnOutcome};
+use izar_state::turns::{TurnAnswerAuditDetails, TurnClosing, TurnOpening, TurnOutcome};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::json;
@@ -98,9 +98,9 @@ fn closing(opening: &TurnOpening, outcome: TurnOutcome) -> AuditEvent {
     })
 }
 
-fn act(request: &str) -> Box<AdminAct> {
-    Box::new(AdminAct {
-        call: AdminCall {
+fn act(request: &str) -> Box<AdminCallAuditRecord> {
+    Box::new(AdminCallAuditRecord {
+        call: AdminCallActorAndRequest {
             actor: "unix:alice (1000)".into(),
             request: request.into(),
         },
@@ -168,10 +168,10 @@ fn fields_are_found_whatever_the_texts_around_them_say() {
                 completion_tokens: tokens,
                 ..TokenUsage::default()
             },
-            details: Box::new(AnswerDetails {
+            details: Box::new(TurnAnswerAuditDetails {
                 first_token_ms,
                 total_ms,
-                ..AnswerDetails::default()
+                ..TurnAnswerAuditDetails::default()
             }),
         };
         let turn = opening.turn;
@@ -354,7 +354,7 @@ fn a_full_history_drops_old_hours_and_folds_quiet_projects() {
     assert_eq!(after.projects.rows[0].figures.requests, 168 + 9);
     assert_eq!(
         after.projects.rows[1].name.as_deref(),
-        Some(OTHERS_GROUP_NAME)
+        Some(OTHER_TRAFFIC_GROUP_NAME)
     );
 }
 

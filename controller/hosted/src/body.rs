@@ -46,7 +46,7 @@ pub struct HostedChatRequest<'a> {
     pub conversation: &'a Conversation,
     pub tool_choice: &'a ToolChoice,
     pub parallel_calls: bool,
-    pub format: Option<ProviderResponseFormat>,
+    pub format: Option<RequestedJsonFormat>,
     pub stops: &'a [String],
     pub temperature: Option<f32>,
     pub top_p: Option<f32>,
@@ -60,7 +60,7 @@ pub struct HostedChatRequest<'a> {
 }
 
 /// The form that an answer must have.
-pub enum ProviderResponseFormat {
+pub enum RequestedJsonFormat {
     JsonObject,
     JsonSchema { schema: Value, is_strict: bool },
 }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::estimate::TokenEstimate;
 use crate::events::{self, AnswerUpdate, ChatStreamParser};
-use crate::refusal::ProviderRefusal;
+use crate::refusal::ProviderErrorResponse;
 use crate::{Error, HostedModel};
 
 /// How much of a refusal is searched for its cause, and how long that may take to arrive.
@@ -140,8 +140,10 @@ fn next_idle_deadline(model: &HostedModel) -> Instant {
     Instant::now() + Duration::from_millis(model.settings.silence_ms.into())
 }
 
-fn parse_refusal(parser: &ChatStreamParser) -> ProviderRefusal {
-    ProviderRefusal::parse(&parser.error_body[..parser.error_body.len().min(MAX_ERROR_BODY_BYTES)])
+fn parse_refusal(parser: &ChatStreamParser) -> ProviderErrorResponse {
+    ProviderErrorResponse::parse(
+        &parser.error_body[..parser.error_body.len().min(MAX_ERROR_BODY_BYTES)],
+    )
 }
 
 fn build_request(model: &HostedModel, body: Bytes) -> Request<izar_http::RequestBody> {

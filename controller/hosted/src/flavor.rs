@@ -61,7 +61,7 @@ pub enum JsonSchemaSupport {
     InPrompt,
 }
 
-const OPENAI_RULES: ProviderRequestQuirks = ProviderRequestQuirks {
+const OPENAI_REQUEST_QUIRKS: ProviderRequestQuirks = ProviderRequestQuirks {
     max_tokens_field: "max_completion_tokens",
     max_tokens_must_fit: false,
     thinking_switch: ThinkingSwitchStyle::ReasoningEffort,
@@ -78,21 +78,21 @@ const OPENAI_RULES: ProviderRequestQuirks = ProviderRequestQuirks {
     key_prefix: "Bearer ",
 };
 
-const OPENAI_COMPATIBLE_RULES: ProviderRequestQuirks = ProviderRequestQuirks {
+const OPENAI_COMPATIBLE_REQUEST_QUIRKS: ProviderRequestQuirks = ProviderRequestQuirks {
     max_tokens_field: "max_tokens",
     reasoning_history: ReasoningHistoryPolicy::IfKnown,
-    ..OPENAI_RULES
+    ..OPENAI_REQUEST_QUIRKS
 };
 
 impl ProviderRequestQuirks {
     pub fn for_flavor(flavor: ProviderFlavor) -> Self {
         match flavor {
-            ProviderFlavor::Openai => OPENAI_RULES,
+            ProviderFlavor::Openai => OPENAI_REQUEST_QUIRKS,
             ProviderFlavor::Azure => Self {
                 max_stop_strings: 4,
                 key_header: "api-key",
                 key_prefix: "",
-                ..OPENAI_RULES
+                ..OPENAI_REQUEST_QUIRKS
             },
             ProviderFlavor::Deepseek => Self {
                 thinking_switch: ThinkingSwitchStyle::ThinkingType,
@@ -101,7 +101,7 @@ impl ProviderRequestQuirks {
                 refused_while_thinking: &["tool_choice"],
                 ignored_while_thinking: &["temperature", "top_p"],
                 max_stop_strings: 16,
-                ..OPENAI_COMPATIBLE_RULES
+                ..OPENAI_COMPATIBLE_REQUEST_QUIRKS
             },
             ProviderFlavor::Bailian => Self {
                 thinking_switch: ThinkingSwitchStyle::EnableThinking,
@@ -110,11 +110,11 @@ impl ProviderRequestQuirks {
                 refused_while_thinking: &["tool_choice", "response_format"],
                 rate_limit_code: Some("insufficient_quota"),
                 extra_sampling_fields: &["top_k"],
-                ..OPENAI_COMPATIBLE_RULES
+                ..OPENAI_COMPATIBLE_REQUEST_QUIRKS
             },
             ProviderFlavor::Volcengine => Self {
                 thinking_switch: ThinkingSwitchStyle::ThinkingType,
-                ..OPENAI_COMPATIBLE_RULES
+                ..OPENAI_COMPATIBLE_REQUEST_QUIRKS
             },
             ProviderFlavor::Siliconflow => Self {
                 max_tokens_must_fit: true,
@@ -122,7 +122,7 @@ impl ProviderRequestQuirks {
                 schema_support: JsonSchemaSupport::InPrompt,
                 extra_sampling_fields: &["top_k"],
                 max_stop_strings: 4,
-                ..OPENAI_COMPATIBLE_RULES
+                ..OPENAI_COMPATIBLE_REQUEST_QUIRKS
             },
             ProviderFlavor::Vllm => Self {
                 max_tokens_must_fit: true,
@@ -130,7 +130,7 @@ impl ProviderRequestQuirks {
                 schema_support: JsonSchemaSupport::Any,
                 needs_json_word: false,
                 extra_sampling_fields: &["top_k", "min_p", "repetition_penalty"],
-                ..OPENAI_COMPATIBLE_RULES
+                ..OPENAI_COMPATIBLE_REQUEST_QUIRKS
             },
         }
     }

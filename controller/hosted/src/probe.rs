@@ -13,9 +13,7 @@ use izar_common::image::{AttachmentSource, MessageAttachment};
 use izar_text::answer_parser::AnswerPartKind;
 use serde_json::{Value, json};
 
-use crate::body::{
-    HostedChatRequest, ProviderRequestBody, ProviderResponseFormat, ThinkingOptions,
-};
+use crate::body::{HostedChatRequest, ProviderRequestBody, RequestedJsonFormat, ThinkingOptions};
 use crate::events::{self, MAX_ANSWER_BYTES_PER_TOKEN};
 use crate::flavor::ThinkingSwitchStyle;
 use crate::schema::JsonSchemaValidator;
@@ -220,7 +218,7 @@ impl HostedModel {
             },
             parallel_calls: true,
             format: (kind == ProviderCapabilityProbe::Schema).then(|| {
-                ProviderResponseFormat::JsonSchema {
+                RequestedJsonFormat::JsonSchema {
                     schema: city_schema(),
                     is_strict: true,
                 }

@@ -79,7 +79,7 @@ const GENERIC_ERROR_CODES: [&str; 3] = [
 
 /// A provider's error. It is not `Debug`, because it can quote the prompt or the key.
 #[derive(Default)]
-pub struct ProviderRefusal {
+pub struct ProviderErrorResponse {
     code: Option<String>,
     kind: Option<String>,
     request_id: Option<String>,
@@ -88,7 +88,7 @@ pub struct ProviderRefusal {
     message: String,
 }
 
-impl ProviderRefusal {
+impl ProviderErrorResponse {
     pub fn parse(body: &[u8]) -> Self {
         let root: Value = serde_json::from_slice(body).unwrap_or_default();
         let error = root.get("error").unwrap_or(&root);
@@ -273,7 +273,7 @@ mod tests {
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(name, value.parse().unwrap());
-            let cause = ProviderRefusal::parse(b"").classify(
+            let cause = ProviderErrorResponse::parse(b"").classify(
                 &ProviderRequestQuirks::for_flavor(ProviderFlavor::Azure),
                 429,
                 &headers,
@@ -291,7 +291,7 @@ mod tests {
             let error = json!({"code": format!("Throttling.{text}"), "message": text, "param": text});
             let body = json!({"error": error, "request_id": text}).to_string().into_bytes();
             for body in [&body[..], &body[..cut.index(body.len())]] {
-                let (refusal, headers) = (ProviderRefusal::parse(body), HeaderMap::new());
+                let (refusal, headers) = (ProviderErrorResponse::parse(body), HeaderMap::new());
                 let cause = refusal.classify(&ProviderRequestQuirks::for_flavor(ProviderFlavor::Bailian), status, &headers, SystemTime::UNIX_EPOCH);
                 prop_assert!(!cause.to_string().contains(&text));
                 prop_assert_eq!(refusal.support_reference(&headers, &[&text]), "");

@@ -9,11 +9,11 @@ use serde_json::Value;
 
 /// How deep a schema may be nested, and how deep a check may go. Both protect the stack.
 const MAX_SCHEMA_NESTING: usize = 40;
-const MAX_VALIDATION_DEPTH: usize = 100;
+const MAX_SCHEMA_VALIDATION_DEPTH: usize = 100;
 /// Unoptimized, the validator needs more for these depths than the usual 2 MiB.
 const VALIDATOR_STACK_BYTES: usize = 64 << 20;
 /// The most work of a check, in pairs of a schema and a value. A failed pair takes some hundred bytes.
-const MAX_VALIDATION_STEPS: usize = 200_000;
+const MAX_SCHEMA_VALIDATION_STEPS: usize = 200_000;
 /// So many bytes of a string, or elements of a list, count as another step.
 const VALUE_LENGTH_PER_VALIDATION_STEP: usize = 32;
 /// The most regex patterns of a schema, and the largest compiled size of each.
@@ -89,7 +89,7 @@ impl JsonSchemaValidator {
         *steps += 1
             + (size(value) + size(&schema["enum"]) + size(&schema["required"]))
                 / VALUE_LENGTH_PER_VALIDATION_STEP;
-        if *steps > MAX_VALIDATION_STEPS || depth > MAX_VALIDATION_DEPTH {
+        if *steps > MAX_SCHEMA_VALIDATION_STEPS || depth > MAX_SCHEMA_VALIDATION_DEPTH {
             return false;
         }
         let mut visit = |schema: &Value, value: &Value| {
@@ -238,7 +238,7 @@ mod tests {
         }
         let lists = compile(json!({"items": {"$ref": "#"}})).unwrap();
         let accepts = |depth: usize| lists.accepts(&("[".repeat(depth) + &"]".repeat(depth)));
-        assert!(accepts(MAX_VALIDATION_DEPTH / 2) && !accepts(MAX_VALIDATION_DEPTH));
+        assert!(accepts(MAX_SCHEMA_VALIDATION_DEPTH / 2) && !accepts(MAX_SCHEMA_VALIDATION_DEPTH));
     }
 
     #[test]

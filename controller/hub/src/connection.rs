@@ -24,7 +24,7 @@ const MAX_REDIRECTS: usize = 10;
 /// The longest time without a byte. A caching mirror may be silent while it fetches a file itself.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The most that one request asks for. Hugging Face's storage refuses to send a very large file at once.
-const MAX_RANGE_BYTES: u64 = 4 << 30;
+const MAX_HTTP_RANGE_REQUEST_BYTES: u64 = 4 << 30;
 /// The largest page of a listing. 3,000 files take about 2 MB.
 const MAX_LISTING_PAGE_BYTES: u64 = 16 << 20;
 
@@ -119,14 +119,14 @@ impl HubClient {
         })
     }
 
-    /// Reads a file of `bytes` from `offset` on. It may end after [`MAX_RANGE_BYTES`].
+    /// Reads a file of `bytes` from `offset` on. It may end after [`MAX_HTTP_RANGE_REQUEST_BYTES`].
     pub fn open_range(
         &self,
         url: &Url,
         offset: u64,
         bytes: u64,
     ) -> anyhow::Result<impl Read + use<>> {
-        let range = offset..bytes.min(offset + MAX_RANGE_BYTES);
+        let range = offset..bytes.min(offset + MAX_HTTP_RANGE_REQUEST_BYTES);
         let response = self.get(url, Some(range).filter(|range| !range.is_empty()))?;
         // ModelScope ignores ranges of small files, and may answer a range with status 200.
         let start = match header(&response, "content-range").strip_prefix("bytes ") {

@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The longest path in a repository. With a suffix, it still fits the 255 bytes of a file name.
-const MAX_PATH_BYTES: usize = 240;
+const MAX_REPOSITORY_PATH_BYTES: usize = 240;
 
 /// `OWNER/NAME`, and after a colon a GGUF file or its quantization.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,8 +92,8 @@ impl TryFrom<String> for ModelFilePath {
 
     fn try_from(path: String) -> anyhow::Result<Self> {
         ensure!(
-            path.len() <= MAX_PATH_BYTES,
-            "a file's path has {} bytes; the limit is {MAX_PATH_BYTES}",
+            path.len() <= MAX_REPOSITORY_PATH_BYTES,
+            "a file's path has {} bytes; the limit is {MAX_REPOSITORY_PATH_BYTES}",
             path.len()
         );
         let escapes_folder = path.split('/').any(|part| matches!(part, "" | "." | ".."));

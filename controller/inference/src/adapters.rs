@@ -4,11 +4,13 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use izar_cluster::agents::{AgentConnectionPool, CrashWatch, JobLocation, JobLostError};
+use izar_cluster::agents::{
+    AgentConnectionPool, JobLocation, JobLostError, RequestCrashAttribution,
+};
 use izar_common::chat::{JobEvent, JobTask, PriorityClass, SamplingOptions, WorkerJob};
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, ItemId, NodeId, TurnId, WorkerId};
-use izar_common::tune::{FineTuningWorkerRequest, TuningResponse, TuningUploadKind};
+use izar_common::tune::{FineTuningWorkerRequest, FineTuningWorkerResponse, TuningUploadKind};
 use izar_common::wire::faults::RequestRetryFingerprint;
 use izar_consensus::raft::RaftHandle;
 use izar_state::items::{MAX_ITEM_PART_BYTES, ProjectItem};
@@ -24,10 +26,10 @@ const ADAPTER_SAVE_SLEEP_FACTOR: u32 = 9;
 const MAX_ADAPTER_SAVE_SLEEP: Duration = Duration::from_millis(200);
 
 /// The reason with which agents of version 0.3.0 and before refuse every tuning request for a split model.
-const SPLIT_UNSUPPORTED_REASON: &str = "adapters need a deployment that is not split";
+const SPLIT_MODEL_TUNING_REFUSAL_MESSAGE: &str = "adapters need a deployment that is not split";
 
 /// What a [`TuningWorkerSession`] needs to move adapters between workers and storage.
-pub struct AdapterTransfers {
+pub struct AdapterTransferService {
     pub(crate) raft: RaftHandle,
     pub(crate) agents: AgentConnectionPool,
     pub(crate) items: Arc<ProjectItemStore>,
@@ -50,16 +52,16 @@ struct TuningCheckpointPart {
 
 /// A series of tuning requests to the same worker.
 pub struct TuningWorkerSession<'a> {
-    adapters: &'a AdapterTransfers,
+    adapters: &'a AdapterTransferService,
     model: &'a ResolvedModel,
     /// `None` until the scheduler has chosen the worker.
     pub location: Option<JobLocation>,
     /// Workers that should not be chosen.
     pub avoided_workers: Vec<WorkerId>,
-    crash_watch: Option<CrashWatch>,
+    crash_watch: Option<RequestCrashAttribution>,
 }
 
-impl AdapterTransfers {
+impl AdapterTransferService {
     /// The workers whose agents are too old for a tuning request.
     pub fn workers_too_old_for(&self, request: &FineTuningWorkerRequest) -> Vec<WorkerId> {
         let fleet = self.agents.fleet();
@@ -91,7 +93,7 @@ impl AdapterTransfers {
 
 impl<'a> TuningWorkerSession<'a> {
     pub fn new(
-        adapters: &'a AdapterTransfers,
+        adapters: &'a AdapterTransferService,
         model: &'a ResolvedModel,
         location: Option<JobLocation>,
     ) -> Self {
@@ -112,7 +114,7 @@ impl<'a> TuningWorkerSession<'a> {
             work: job.id.0.0 as u64,
             body: None,
         };
-        self.crash_watch = Some(CrashWatch::new(fingerprint, job.key.clone()));
+        self.crash_watch = Some(RequestCrashAttribution::new(fingerprint, job.key.clone()));
         self
     }
 
@@ -120,7 +122,7 @@ impl<'a> TuningWorkerSession<'a> {
     pub async fn call(
         &mut self,
         request: FineTuningWorkerRequest,
-    ) -> Result<TuningResponse, Error> {
+    ) -> Result<FineTuningWorkerResponse, Error> {
         let job = WorkerJob {
             turn: TurnId::random(wall_ms()),
             choice: 0,
@@ -157,12 +159,12 @@ impl<'a> TuningWorkerSession<'a> {
         };
         self.location = Some(stream.location());
         match stream.next().await {
-            Ok(JobEvent::Tuned(TuningResponse::Missing)) => {
+            Ok(JobEvent::Tuned(FineTuningWorkerResponse::Missing)) => {
                 Err(interrupted("the worker has lost the adapter"))
             }
             Ok(JobEvent::Tuned(response)) => Ok(response),
             // Another replica may be on a newer agent.
-            Ok(JobEvent::Refused { reason }) if reason == SPLIT_UNSUPPORTED_REASON => {
+            Ok(JobEvent::Refused { reason }) if reason == SPLIT_MODEL_TUNING_REFUSAL_MESSAGE => {
                 Err(interrupted(
                     "the agent is too old for adapters on a split model; ask an operator to upgrade it",
                 ))
@@ -238,7 +240,7 @@ impl<'a> TuningWorkerSession<'a> {
             })
             .await?
         {
-            TuningResponse::Stored { base } => Ok(base),
+            FineTuningWorkerResponse::Stored { base } => Ok(base),
             _ => Err(unexpected_response()),
         }
     }
@@ -288,7 +290,7 @@ impl<'a> TuningWorkerSession<'a> {
             .call(FineTuningWorkerRequest::Get { run, offset })
             .await?
         {
-            TuningResponse::Part { total, bytes } => Ok(TuningCheckpointPart {
+            FineTuningWorkerResponse::Part { total, bytes } => Ok(TuningCheckpointPart {
                 total_bytes: total as usize,
                 bytes,
             }),
@@ -298,7 +300,7 @@ impl<'a> TuningWorkerSession<'a> {
 }
 
 /// Runs a background step, and then sleeps, so that client requests can use the agent's connection and the Raft log.
-async fn throttle<T>(adapters: &AdapterTransfers, step: impl Future<Output = T>) -> T {
+async fn throttle<T>(adapters: &AdapterTransferService, step: impl Future<Output = T>) -> T {
     let applied_index = || *adapters.raft.watch_applied_index().borrow();
     let began = Instant::now();
     let index_before = applied_index();

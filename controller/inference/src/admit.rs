@@ -53,7 +53,7 @@ pub use tokenize::prompt_bytes;
 use tokenize::tokenize;
 
 /// One prompt that a client wants answered, before admission.
-pub struct AdmissionRequest {
+pub struct PromptAwaitingAdmission {
     pub ctx: RequestContext,
     pub caller: ApiCaller,
     /// The model's name as the client wrote it.
@@ -121,7 +121,7 @@ impl InferenceService {
     /// Checks a request, tokenizes its prompt, and resolves its sampling options.
     pub async fn admit(
         &self,
-        mut request: AdmissionRequest,
+        mut request: PromptAwaitingAdmission,
     ) -> Result<Box<AdmittedRequest>, Error> {
         let model = self.resolve_text_model(&request)?;
         if let Some(hosted_model) = model.hosted.clone() {
@@ -244,8 +244,11 @@ impl InferenceService {
     }
 
     /// Finds the requested model, and refuses a local one that generates no text.
-    fn resolve_text_model(&self, request: &AdmissionRequest) -> Result<ResolvedModel, Error> {
-        let AdmissionRequest {
+    fn resolve_text_model(
+        &self,
+        request: &PromptAwaitingAdmission,
+    ) -> Result<ResolvedModel, Error> {
+        let PromptAwaitingAdmission {
             caller,
             model_name,
             options,
@@ -270,13 +273,13 @@ impl InferenceService {
     async fn read_attachments(
         &self,
         model: &ResolvedModel,
-        request: &mut AdmissionRequest,
+        request: &mut PromptAwaitingAdmission,
         memory: &mut MemoryReservation,
     ) -> Result<AttachmentProvenance, Error> {
         if !request.options.references.is_empty() {
             Box::pin(references::resolve(self, request, memory)).await?;
         }
-        let AdmissionRequest {
+        let PromptAwaitingAdmission {
             caller,
             prompt,
             options,

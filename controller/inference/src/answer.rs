@@ -27,7 +27,7 @@ use crate::InferenceService;
 use crate::admit::AdmittedRequest;
 use crate::error::Error;
 use crate::output::{CompleteAnswer, NON_TEXT_EVENTS_PER_CHOICE, StreamEventWriter};
-use crate::stream_buffer::{StreamingBody, new_stream_buffer};
+use crate::stream_buffer::{StreamBufferReader, new_stream_buffer};
 use client::ClientSink;
 use turn::TurnTask;
 
@@ -51,7 +51,7 @@ impl InferenceService {
         self: &Arc<Self>,
         request: Box<AdmittedRequest>,
         event_writer: Box<dyn StreamEventWriter>,
-    ) -> Result<StreamingBody, Error> {
+    ) -> Result<StreamBufferReader, Error> {
         let (status_sender, status) = oneshot::channel();
         // The whole answer fits into the buffer, so a slow client never slows down a worker.
         // A provider may cut its answer anywhere.

@@ -4,7 +4,7 @@
 use std::fmt::Write;
 
 use bytes::Bytes;
-use izar_cluster::audit::texts::AuditedTextOwner;
+use izar_cluster::audit::texts::AuditedTextTurnRef;
 use izar_common::blob::{self, Sha256Hasher};
 use izar_common::chat::SamplingOptions;
 use izar_common::id::{Hash, TenantId, TurnId};
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::InferenceService;
 use crate::auth::ApiCaller;
 use crate::error::Error;
-use crate::generation::AnswerPiece;
+use crate::generation::StreamEventContent;
 use crate::offload::offload_if_large;
 use crate::output::AnswerChoice;
 
@@ -52,10 +52,10 @@ impl AuditedAnswer {
         }
     }
 
-    pub fn push(&mut self, piece: AnswerPiece<'_>) {
+    pub fn push(&mut self, piece: StreamEventContent<'_>) {
         self.hasher.update(piece.text.as_bytes());
         if let Some(text) = &mut self.full_text {
-            text.push(AnswerPiece {
+            text.push(StreamEventContent {
                 scored_tokens: &[],
                 ..piece
             });
@@ -93,7 +93,7 @@ pub(crate) async fn record_audit_text(
     is_answer: bool,
     text: &[u8],
 ) -> Result<(), Error> {
-    let owner = AuditedTextOwner {
+    let owner = AuditedTextTurnRef {
         tenant: &caller.tenant,
         project: &caller.project.id,
         turn,

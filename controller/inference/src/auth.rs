@@ -11,7 +11,7 @@ use izar_state::access::nonces::RequestNonce;
 use izar_state::access::policy::{ApiOperationScope, Policy};
 use izar_state::command::Command;
 use izar_state::sites::{CrossSiteRejection, PartnerReplicationMode};
-use izar_state::{ApiKey, ApiKeyStatus, KeyCredential, Project, ReplicatedConfig};
+use izar_state::{ApiKey, ApiKeyCredential, ApiKeyStatus, Project, ReplicatedConfig};
 
 use crate::error::Error;
 use crate::request_context::RequestContext;
@@ -32,7 +32,7 @@ pub struct ApiCaller {
     pub nonce: Option<RequestNonce>,
     /// The scopes that were checked for a client's request; `None` for background work, which has a `BackgroundJobAuthorization`
     /// instead.
-    pub grant: Option<CheckedRequestAccess>,
+    pub grant: Option<AccessRecheckInputs>,
     /// The replica that an administrator has chosen for this request.
     pub pinned_replica: Option<Box<PinnedReplica>>,
     /// The Raft index of the configuration in which the key was found.
@@ -48,7 +48,7 @@ pub struct PinnedReplica {
 
 /// What was checked when a request arrived, so that `keys` can check it again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CheckedRequestAccess {
+pub struct AccessRecheckInputs {
     /// `None`: any valid key may call.
     pub operation: Option<ApiOperationScope>,
     pub address: IpAddr,
@@ -102,7 +102,7 @@ impl ApiCaller {
     }
 
     /// Checks the scopes that a request needs, and remembers them.
-    pub fn authorize(&mut self, grant: CheckedRequestAccess, now_ms: u64) -> Result<(), Error> {
+    pub fn authorize(&mut self, grant: AccessRecheckInputs, now_ms: u64) -> Result<(), Error> {
         self.grant = Some(grant);
         match grant.operation {
             Some(operation) => self.check_scopes(operation, grant.address, now_ms),
@@ -214,7 +214,7 @@ fn check_caught_up(config: &ReplicatedConfig) -> Result<(), CrossSiteRejection> 
 /// The command that stores a key's hash under the current pepper, if it is still under the previous
 /// one.
 pub fn rehash_command(secret: &str, pepper: &HmacPepper, key: &ApiKey) -> Option<Command> {
-    let KeyCredential::Bearer {
+    let ApiKeyCredential::Bearer {
         pepper: pepper_fingerprint,
         ..
     } = key.credential
@@ -255,7 +255,7 @@ pub(super) mod tests {
             tenant: tenant.clone(),
             id: ApiKeyId::new("k1").unwrap(),
             project: project.clone(),
-            credential: KeyCredential::Bearer {
+            credential: ApiKeyCredential::Bearer {
                 secret_hash: pepper.keyed_hash(SECRET),
                 pepper: pepper.fingerprint(),
             },
@@ -300,7 +300,7 @@ pub(super) mod tests {
             pepper,
         };
         assert_eq!(rehash_command(SECRET, &current, &key), Some(rehash));
-        key.credential = KeyCredential::Bearer {
+        key.credential = ApiKeyCredential::Bearer {
             secret_hash,
             pepper,
         };

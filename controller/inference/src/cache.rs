@@ -56,7 +56,7 @@ pub struct AnswerCacheKey {
 }
 
 /// The result of a lookup.
-pub enum CacheLookup {
+pub enum AnswerCacheLookupResult {
     /// The answer, which may still be running or even waiting.
     Hit(CachedAnswerReader),
     /// The caller computes the answer, and writes it for equal requests.
@@ -149,14 +149,18 @@ impl AnswerCache {
     }
 
     /// Looks for an answer. Cancellation-safe.
-    pub async fn look_up(&self, key: AnswerCacheKey, class: PriorityClass) -> CacheLookup {
+    pub async fn look_up(
+        &self,
+        key: AnswerCacheKey,
+        class: PriorityClass,
+    ) -> AnswerCacheLookupResult {
         if let Some(answer) = self.get_from_memory(&key) {
-            return CacheLookup::Hit(CachedAnswerReader::from_finished(answer));
+            return AnswerCacheLookupResult::Hit(CachedAnswerReader::from_finished(answer));
         }
         let writer = {
             let mut running = self.lock_in_flight();
             if let Some(answer) = running.get(&(key.id, class)) {
-                return CacheLookup::Hit(CachedAnswerReader::following(answer.clone()));
+                return AnswerCacheLookupResult::Hit(CachedAnswerReader::following(answer.clone()));
             }
             let (answer, receiver) = watch::channel(CachedAnswer::default());
             running.insert((key.id, class), receiver);
@@ -177,9 +181,11 @@ impl AnswerCache {
         match cached {
             Some(answer) => {
                 writer.answer.send_replace(answer);
-                CacheLookup::Hit(CachedAnswerReader::following(writer.answer.subscribe()))
+                AnswerCacheLookupResult::Hit(CachedAnswerReader::following(
+                    writer.answer.subscribe(),
+                ))
             }
-            None => CacheLookup::Miss(writer),
+            None => AnswerCacheLookupResult::Miss(writer),
         }
     }
 
@@ -272,8 +278,8 @@ mod tests {
 
     async fn is_hit(cache: &AnswerCache, number: u8) -> bool {
         match cache.look_up(key(number), PriorityClass::Batch).await {
-            CacheLookup::Hit(_) => true,
-            CacheLookup::Miss(writer) => {
+            AnswerCacheLookupResult::Hit(_) => true,
+            AnswerCacheLookupResult::Miss(writer) => {
                 writer.publish(&[100_000; 10_000], None);
                 writer.finish(FinishReason::Length, 10_000);
                 false
@@ -300,7 +306,7 @@ mod tests {
     async fn a_reader_notices_that_its_recording_has_failed() {
         let cache = AnswerCache::new(&AnswerCacheSettings::default()).unwrap();
         let look_up = || cache.look_up(key(1), PriorityClass::Batch);
-        let (CacheLookup::Miss(writer), CacheLookup::Hit(cache_reader)) =
+        let (AnswerCacheLookupResult::Miss(writer), AnswerCacheLookupResult::Hit(cache_reader)) =
             (look_up().await, look_up().await)
         else {
             panic!("the second request follows the first");

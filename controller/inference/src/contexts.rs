@@ -13,7 +13,7 @@ use izar_common::id::{ContextId, ProjectId, TenantId, TurnId};
 use izar_consensus::raft::RaftHandle;
 use izar_state::base::text::SealedTextId;
 use izar_state::command::{Command, CommandReply};
-use izar_state::conversations::{ContextLink, ConversationExchange};
+use izar_state::conversations::{ConversationExchange, TurnConversationLink};
 use izar_state::{ReplicatedState, reports};
 use izar_text::answer_parser::AnswerPartKind;
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::auth::ApiCaller;
 use crate::budget::MemoryAndThreadBudget;
 use crate::error::Error;
-use crate::generation::AnswerPiece;
+use crate::generation::StreamEventContent;
 use crate::memory::MemoryReservation;
 use crate::output::{AnswerChoice, AnswerMetadata, ChoiceEnding, tool_call_id};
 use crate::sealed_texts::StoredTextCipher;
@@ -29,7 +29,7 @@ use crate::sealed_texts::StoredTextCipher;
 /// A turn that is added to a context if it finishes.
 #[derive(Debug)]
 pub struct PendingConversationExchange {
-    pub link: ContextLink,
+    pub link: TurnConversationLink,
     /// What the client says in this turn.
     pub messages: Vec<ChatMessage>,
     /// Set if the client can fetch the answer again.
@@ -40,13 +40,13 @@ pub struct PendingConversationExchange {
 
 /// The pieces of an answer, without log-probabilities.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct AnswerPieces(Vec<(AnswerPartKind, String)>);
+pub struct StoredAnswerParts(Vec<(AnswerPartKind, String)>);
 
 /// The text of an exchange, as it is sealed and stored: the client's messages and the answer.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct StoredExchange {
     pub messages: Vec<ChatMessage>,
-    pub answer: AnswerPieces,
+    pub answer: StoredAnswerParts,
     /// What else is needed to write the response again.
     pub receipt: Option<(AnswerMetadata, ChoiceEnding, TokenUsage)>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -66,7 +66,7 @@ pub struct PastTurn {
 impl PendingConversationExchange {
     /// Adds a piece to what is stored of the answer. The pieces of a background request stay apart, so
     /// that its events can be replayed.
-    pub fn collect_piece(&self, answer: &mut AnswerPieces, piece: AnswerPiece<'_>) {
+    pub fn collect_piece(&self, answer: &mut StoredAnswerParts, piece: StreamEventContent<'_>) {
         let is_replayed = self
             .metadata
             .as_ref()
@@ -82,7 +82,7 @@ impl PendingConversationExchange {
     /// Completes the exchange with its answer.
     pub fn into_stored(
         self,
-        answer: AnswerPieces,
+        answer: StoredAnswerParts,
         ending: &ChoiceEnding,
         usage: TokenUsage,
     ) -> StoredExchange {
@@ -100,9 +100,9 @@ impl PendingConversationExchange {
     }
 }
 
-impl AnswerPieces {
-    pub fn iter(&self) -> impl Iterator<Item = AnswerPiece<'_>> {
-        self.0.iter().map(|(kind, text)| AnswerPiece {
+impl StoredAnswerParts {
+    pub fn iter(&self) -> impl Iterator<Item = StreamEventContent<'_>> {
+        self.0.iter().map(|(kind, text)| StreamEventContent {
             kind: *kind,
             text,
             scored_tokens: &[],

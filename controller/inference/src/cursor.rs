@@ -28,7 +28,7 @@ pub struct StreamCursorMac(u64);
 
 /// A turn and everything that determines its answer.
 #[derive(Debug, Serialize)]
-pub struct StreamIdentity<'a> {
+pub struct StreamCursorMacInputs<'a> {
     pub turn: TurnId,
     pub key: &'a ApiKeyId,
     /// Identifies the model's revision together with the adapter, if any.
@@ -61,7 +61,7 @@ pub struct StreamIdentity<'a> {
 
 impl StreamCursorMac {
     /// Computes the MAC of a request.
-    pub fn compute(pepper: &HmacPepper, identity: &StreamIdentity<'_>) -> Self {
+    pub fn compute(pepper: &HmacPepper, identity: &StreamCursorMacInputs<'_>) -> Self {
         let identity =
             serde_json::to_string(identity).expect("numbers, strings and hashes are JSON");
         // API keys are hashed with the same pepper, but none contains a space.
@@ -167,7 +167,7 @@ mod tests {
         let stop_strings = &["x".to_owned()];
         StreamCursorMac::compute(
             &pepper,
-            &StreamIdentity {
+            &StreamCursorMacInputs {
                 turn,
                 key,
                 weights_hash,

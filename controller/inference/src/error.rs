@@ -19,7 +19,7 @@ use crate::memory::MemoryBudgetError;
 use crate::permits::PermitTimeoutError;
 
 /// A message lists at most this many models.
-const MAX_LISTED_MODELS: usize = 50;
+const MAX_MODELS_LISTED_IN_ERROR: usize = 50;
 
 /// Why a request was refused or failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -225,7 +225,7 @@ pub enum Error {
     #[error("{message}")]
     Provider {
         message: String,
-        fault: ProviderFault,
+        fault: ProviderFailureClass,
     },
     #[error(
         "this project may not send {content_kind} to the hosted provider {provider}; ask a security administrator"
@@ -252,7 +252,7 @@ pub enum Error {
 
 /// What a hosted model's error means for clients, routes and batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ProviderFault {
+pub enum ProviderFailureClass {
     /// The provider takes no request now, and bills none.
     Down,
     /// It failed before its first token, perhaps because of this request.
@@ -297,9 +297,9 @@ pub async fn catch_panic<T>(
 fn describe_models(models: &[String]) -> String {
     match models.len() {
         0 => "no model is deployed".to_owned(),
-        n if n > MAX_LISTED_MODELS => format!(
+        n if n > MAX_MODELS_LISTED_IN_ERROR => format!(
             "{n} models are available, including: {}",
-            models[..MAX_LISTED_MODELS].join(", ")
+            models[..MAX_MODELS_LISTED_IN_ERROR].join(", ")
         ),
         _ => format!("available: {}", models.join(", ")),
     }
@@ -356,13 +356,13 @@ impl Error {
     }
 
     /// `reason` continues a sentence that begins with the provider.
-    pub fn provider(model: &DeploymentId, fault: ProviderFault, reason: &str) -> Self {
+    pub fn provider(model: &DeploymentId, fault: ProviderFailureClass, reason: &str) -> Self {
         let message = format!("the hosted provider of {model} {reason}");
         Self::Provider { message, fault }
     }
 
     /// Set if it is a hosted model's error.
-    pub fn provider_fault(&self) -> Option<ProviderFault> {
+    pub fn provider_fault(&self) -> Option<ProviderFailureClass> {
         match self {
             Self::Provider { fault, .. } => Some(*fault),
             _ => None,
@@ -588,27 +588,27 @@ impl Error {
                 None,
             ),
             Error::Provider { fault, .. } => match *fault {
-                ProviderFault::Down
-                | ProviderFault::FailedBeforeOutput
-                | ProviderFault::FailedMidStream => {
+                ProviderFailureClass::Down
+                | ProviderFailureClass::FailedBeforeOutput
+                | ProviderFailureClass::FailedMidStream => {
                     spec(503, ERROR_TYPE_SERVER, "provider_unavailable", Some(2))
                 }
-                ProviderFault::RateLimited { retry_after_s } => spec(
+                ProviderFailureClass::RateLimited { retry_after_s } => spec(
                     429,
                     "rate_limit_error",
                     "rate_limit_exceeded",
                     Some(retry_after_s),
                 ),
-                ProviderFault::PromptTooLong { .. } => spec(
+                ProviderFailureClass::PromptTooLong { .. } => spec(
                     400,
                     ERROR_TYPE_INVALID_REQUEST,
                     "context_length_exceeded",
                     None,
                 ),
-                ProviderFault::Filtered => {
+                ProviderFailureClass::Filtered => {
                     spec(400, ERROR_TYPE_INVALID_REQUEST, "content_filter", None)
                 }
-                ProviderFault::Rejected(_) => {
+                ProviderFailureClass::Rejected(_) => {
                     spec(400, ERROR_TYPE_INVALID_REQUEST, "invalid_value", None)
                 }
             },
@@ -635,11 +635,11 @@ impl Error {
             Error::PromptTooLong { field, .. } => Some(field),
             Error::InputTooLong { field, .. } => Some(field),
             Error::Provider {
-                fault: ProviderFault::Rejected(field),
+                fault: ProviderFailureClass::Rejected(field),
                 ..
             } => *field,
             Error::Provider {
-                fault: ProviderFault::PromptTooLong { .. },
+                fault: ProviderFailureClass::PromptTooLong { .. },
                 ..
             } => Some("messages"),
             Error::UnknownModel { .. } => Some("model"),

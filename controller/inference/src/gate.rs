@@ -26,13 +26,13 @@ use crate::InferenceService;
 use crate::admit::embedding_inputs::EmbedOrRerankRequest;
 use crate::auth::ApiCaller;
 use crate::error::Error;
-use crate::guards::GuardCheck;
-use crate::word_lists::WordListCheck;
+use crate::guards::RequestGuardChecker;
+use crate::word_lists::WordListWithPromptFindings;
 use masker::PromptMasker;
 pub use moderation::ModerationResult;
-use purpose::{ContentGateRules, GuardCheckScope, WordListEnforcementMode};
+use purpose::{ContentCheckModes, GuardCheckScope, WordListEnforcementMode};
 pub use purpose::{GatedTextPurpose, ModelLocation};
-pub use training::{TrainingFileFilter, TrainingFileFilterHits};
+pub use training::{TrainingFileWordFilter, TrainingFileWordFilterHits};
 use walk::RequestTextsToCheck;
 
 /// The omission kind of a text that the project's rules keep from the model.
@@ -40,9 +40,9 @@ const CONTENT_FILTER_OMISSION_KIND: &str = "content_filter";
 
 /// The word list and the guard that apply to the texts of one request.
 pub struct RequestContentGate {
-    rules: ContentGateRules,
+    rules: ContentCheckModes,
     masker: Option<Box<PromptMasker>>,
-    guard_check: Option<Box<GuardCheck>>,
+    guard_check: Option<Box<RequestGuardChecker>>,
 }
 
 /// Proves that the texts of a request have been through the gate.
@@ -53,8 +53,8 @@ pub struct ContentCheckProof(());
 /// admitted, so that its turn is recorded.
 pub(crate) struct ContentGateResult {
     pub gate_proof: ContentCheckProof,
-    pub word_list_check: Option<WordListCheck>,
-    pub guard_check: Option<Box<GuardCheck>>,
+    pub word_list_check: Option<WordListWithPromptFindings>,
+    pub guard_check: Option<Box<RequestGuardChecker>>,
     /// Set if personal data in the prompt was replaced by placeholders.
     pub pseudonyms: Option<Arc<PseudonymTable>>,
 }
@@ -71,9 +71,9 @@ impl InferenceService {
         let rules = purpose.rules();
         let guard_check = match rules.guard {
             GuardCheckScope::Off => None,
-            GuardCheckScope::PromptAndAnswer => GuardCheck::new(self, caller, turn, model),
+            GuardCheckScope::PromptAndAnswer => RequestGuardChecker::new(self, caller, turn, model),
             GuardCheckScope::Prompt => {
-                GuardCheck::new(self, caller, turn, model).map(|mut guard_check| {
+                RequestGuardChecker::new(self, caller, turn, model).map(|mut guard_check| {
                     guard_check.settings.checks_answers = false;
                     guard_check
                 })
@@ -95,9 +95,9 @@ impl InferenceService {
     async fn begin_word_list_check(
         &self,
         project: &ProjectId,
-        rules: ContentGateRules,
+        rules: ContentCheckModes,
         is_guarded: bool,
-    ) -> Result<Option<WordListCheck>, Error> {
+    ) -> Result<Option<WordListWithPromptFindings>, Error> {
         match rules.word_list {
             WordListEnforcementMode::Off => Ok(None),
             WordListEnforcementMode::GuardCopyOnly if !is_guarded => Ok(None),
@@ -220,7 +220,7 @@ impl RequestContentGate {
         if let Some(rejecting_category) = gate_result
             .word_list_check
             .as_ref()
-            .and_then(WordListCheck::rejecting_category)
+            .and_then(WordListWithPromptFindings::rejecting_category)
         {
             let category = rejecting_category.name.clone();
             return Err(Error::BlockedByWordList { category });

@@ -19,8 +19,8 @@ use izar_common::chat::{FinishReason, JobEvent, TokenId, TokenLogprobs, TokenUsa
 use izar_text::answer_parser::{AnswerParser, AnswerPart, AnswerPartKind};
 use izar_text::{Detokenizer, ModelTokenizer, ShownSpecialTokens, StopMatcher};
 
-pub use delta::{AnswerDelta, AnswerPiece, ScoredToken, TopLogprob};
-use echo::DecodedEcho;
+pub use delta::{AnswerDelta, StreamEventContent, TokenWithLogprobs, TopLogprob};
+use echo::DecodedEchoPrompt;
 pub use echo::EchoPrompt;
 use vectors::VectorCollector;
 pub use word_filter::AnswerWordFilter;
@@ -35,7 +35,7 @@ pub const WORKER_LOSSES_PER_JOB_FAILURE: u32 = 3;
 
 /// The result of one event from a worker.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct GenerationOutput {
+pub struct WorkerEventOutput {
     /// New text for the client.
     pub delta: AnswerDelta,
     pub end: Option<JobEnd>,
@@ -109,14 +109,14 @@ pub struct ChoiceGeneration {
     /// `WORKER_LOSSES_PER_JOB_FAILURE`.
     failure_score: u32,
     /// Tokens with log-probabilities whose text has not been emitted yet.
-    pending_logprobs: Vec<ScoredToken>,
+    pending_logprobs: Vec<TokenWithLogprobs>,
     /// How many characters were decoded, and how many of them were emitted. Only counted to know which of
     /// `pending_logprobs` to emit.
     decoded_chars: usize,
     emitted_chars: usize,
     /// The echoed prompt, until it is emitted. It is emitted in one piece, so that the events are the same whichever
     /// worker computes them.
-    pending_echo: Option<DecodedEcho>,
+    pending_echo: Option<DecodedEchoPrompt>,
     /// How many tokens of the prompt the worker sends.
     echo_token_count: usize,
     has_tool_calls: bool,
@@ -129,10 +129,10 @@ impl ChoiceGeneration {
         let pending_echo = settings
             .echo
             .as_ref()
-            .map(|echo| DecodedEcho::new(&tokenizer, echo));
+            .map(|echo| DecodedEchoPrompt::new(&tokenizer, echo));
         let scored_echo = settings.echo.as_ref().filter(|_| settings.has_logprobs);
         let first_token = scored_echo.and_then(|echo| echo.tokens.first());
-        let first_token = first_token.map(|token| ScoredToken {
+        let first_token = first_token.map(|token| TokenWithLogprobs {
             token: tokenizer.token_name(*token),
             logprob: None,
             top_logprobs: Vec::new(),
@@ -215,7 +215,7 @@ impl ChoiceGeneration {
     }
 
     /// Handles the next event of the job. Must not be called again after an `end` other than [`JobEnd::Retry`].
-    pub fn handle_event(&mut self, event: JobEvent) -> GenerationOutput {
+    pub fn handle_event(&mut self, event: JobEvent) -> WorkerEventOutput {
         match event {
             JobEvent::Tokens {
                 position,
@@ -226,7 +226,7 @@ impl ChoiceGeneration {
                 Ok(()) => {
                     self.retries_without_progress = 0;
                     self.failure_score = 0;
-                    GenerationOutput::default()
+                    WorkerEventOutput::default()
                 }
                 Err(reason) => protocol_failure(reason),
             },
@@ -234,30 +234,30 @@ impl ChoiceGeneration {
                 Ok(()) => self.handle_done(finish, usage),
                 Err(reason) => protocol_failure(reason),
             },
-            JobEvent::Failed { reason, retryable } => GenerationOutput {
+            JobEvent::Failed { reason, retryable } => WorkerEventOutput {
                 end: Some(self.retry_or_fail(reason, retryable, WORKER_LOSSES_PER_JOB_FAILURE)),
-                ..GenerationOutput::default()
+                ..WorkerEventOutput::default()
             },
             JobEvent::Drafted(drafted) => {
                 self.usage.drafted += *drafted;
-                GenerationOutput::default()
+                WorkerEventOutput::default()
             }
             JobEvent::Lost(loss) => self.handle_job_lost(loss.0.reason),
             JobEvent::Tuned(_) => {
                 protocol_failure("the worker does not keep the adapter".to_owned())
             }
-            JobEvent::Refused { reason } => GenerationOutput {
+            JobEvent::Refused { reason } => WorkerEventOutput {
                 end: Some(JobEnd::Refused { reason }),
-                ..GenerationOutput::default()
+                ..WorkerEventOutput::default()
             },
         }
     }
 
     /// Handles the loss of the job's agent.
-    pub fn handle_job_lost(&mut self, reason: String) -> GenerationOutput {
-        GenerationOutput {
+    pub fn handle_job_lost(&mut self, reason: String) -> WorkerEventOutput {
+        WorkerEventOutput {
             end: Some(self.retry_or_fail(reason, true, 1)),
-            ..GenerationOutput::default()
+            ..WorkerEventOutput::default()
         }
     }
 
@@ -266,7 +266,7 @@ impl ChoiceGeneration {
         position: u32,
         tokens: &[TokenId],
         logprobs: Vec<TokenLogprobs>,
-    ) -> GenerationOutput {
+    ) -> WorkerEventOutput {
         if position as usize != self.tokens_from_workers.len() {
             let reason = format!(
                 "the worker sent tokens for position {position}, but {} was expected",
@@ -300,7 +300,7 @@ impl ChoiceGeneration {
             // Workers stop at `max_tokens` by themselves. This is for one that does not.
             if self.usage.completion_tokens >= self.settings.max_tokens {
                 let finish_reason = self.flush(&mut delta, FinishReason::Length);
-                return GenerationOutput {
+                return WorkerEventOutput {
                     delta,
                     end: Some(JobEnd::Finished(finish_reason)),
                 };
@@ -319,7 +319,7 @@ impl ChoiceGeneration {
                 self.decoded_chars += text.chars().count();
             }
             if self.parse_and_emit(&mut delta, text) {
-                return GenerationOutput {
+                return WorkerEventOutput {
                     delta,
                     end: Some(JobEnd::Finished(FinishReason::Stop)),
                 };
@@ -328,7 +328,7 @@ impl ChoiceGeneration {
                 self.usage.reasoning_tokens += 1;
             }
         }
-        GenerationOutput { delta, end: None }
+        WorkerEventOutput { delta, end: None }
     }
 
     /// Emits the echoed prompt, once all of its tokens have arrived.
@@ -336,7 +336,7 @@ impl ChoiceGeneration {
         if self.tokens_from_workers.len() < self.echo_token_count {
             return;
         }
-        if let Some(DecodedEcho {
+        if let Some(DecodedEchoPrompt {
             text, detokenizer, ..
         }) = self.pending_echo.take()
         {
@@ -417,7 +417,7 @@ impl ChoiceGeneration {
         delta.push_part(kind, text, self.pending_logprobs.drain(..token_count));
     }
 
-    fn scored_token(&self, token: TokenId, logprobs: TokenLogprobs) -> ScoredToken {
+    fn scored_token(&self, token: TokenId, logprobs: TokenLogprobs) -> TokenWithLogprobs {
         let token_name = |token| self.tokenizer.token_name(token);
         let top_logprobs = logprobs
             .top
@@ -432,7 +432,7 @@ impl ChoiceGeneration {
             .pending_echo
             .as_ref()
             .and_then(|decoded_echo| decoded_echo.offsets.get(self.tokens_from_workers.len() + 1));
-        ScoredToken {
+        TokenWithLogprobs {
             token: token_name(token),
             logprob: Some(logprobs.logprob),
             top_logprobs,
@@ -440,14 +440,14 @@ impl ChoiceGeneration {
         }
     }
 
-    fn handle_done(&mut self, finish_reason: FinishReason, usage: TokenUsage) -> GenerationOutput {
+    fn handle_done(&mut self, finish_reason: FinishReason, usage: TokenUsage) -> WorkerEventOutput {
         // The worker also counts the end-of-text token, which it may not have sent.
         self.usage.completion_tokens = self.usage.completion_tokens.max(usage.completion_tokens);
         self.cached_tokens = Some(usage.cached_tokens.min(self.settings.prompt_tokens));
         let mut delta = AnswerDelta::default();
         self.emit_echo(&mut delta);
         let final_reason = self.flush(&mut delta, finish_reason);
-        GenerationOutput {
+        WorkerEventOutput {
             delta,
             end: Some(JobEnd::Finished(final_reason)),
         }
@@ -485,13 +485,13 @@ impl ChoiceGeneration {
 }
 
 /// Fails an answer whose worker has violated the protocol. It is not retried, because another worker would do the same.
-fn protocol_failure(reason: String) -> GenerationOutput {
-    GenerationOutput {
+fn protocol_failure(reason: String) -> WorkerEventOutput {
+    WorkerEventOutput {
         end: Some(JobEnd::Failed {
             reason,
             retryable: false,
         }),
-        ..GenerationOutput::default()
+        ..WorkerEventOutput::default()
     }
 }
 

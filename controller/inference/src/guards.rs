@@ -19,7 +19,7 @@ use izar_common::clock::wall_ms;
 use izar_common::id::{ApiKeyId, ProjectId, TenantId, TurnId};
 use izar_state::ReplicatedConfig;
 use izar_state::access::external_services::ProjectGuardRule;
-use izar_state::filter::{self, CategoryHit, FilterDirection};
+use izar_state::filter::{self, CategoryHitCount, FilterDirection};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -31,9 +31,9 @@ use crate::offload::offload_if_large;
 use crate::permits::KeyedSemaphore;
 use contract::GuardResponse;
 pub use contract::GuardVerdict;
-pub(crate) use contract::{GuardContent, json_strings_mut};
+pub(crate) use contract::{GuardInputContent, json_strings_mut};
 pub(crate) use copy::GuardWordListRedactor;
-use copy::OriginalGuardContent;
+use copy::UnmaskedGuardContent;
 use health::GuardHealth;
 
 /// What the category of a guard's hit begins with. No category of a word list has a colon.
@@ -48,7 +48,7 @@ const TEXT_COPIES_PER_GUARD_CHECK: usize = 4;
 
 /// A guard's response may be this many times as long as its request, because many libraries escape all but ASCII, and
 /// have `GUARD_RESPONSE_SLACK_BYTES` more.
-const MAX_GUARD_RESPONSE_FACTOR: usize = 4;
+const MAX_GUARD_RESPONSE_SIZE_RATIO: usize = 4;
 const GUARD_RESPONSE_SLACK_BYTES: usize = 64 << 10;
 
 /// The guard services of this controller.
@@ -69,7 +69,7 @@ struct GuardService {
 }
 
 /// The project's guard as it applies to one request: to its prompt, and perhaps to its answer.
-pub struct GuardCheck {
+pub struct RequestGuardChecker {
     services: Arc<GuardServiceRegistry>,
     pub(crate) settings: ProjectGuardRule,
     tenant: TenantId,
@@ -81,7 +81,7 @@ pub struct GuardCheck {
     pub(crate) prompt_verdict: GuardVerdict,
 }
 
-impl GuardCheck {
+impl RequestGuardChecker {
     /// Begins to guard one request, if its project has a guard. Only the gate calls this.
     pub(crate) fn new(
         inference: &InferenceService,
@@ -119,7 +119,7 @@ impl GuardCheck {
     }
 
     /// Adds the guard and its verdict on the prompt to a turn's record.
-    pub(crate) fn add_to_record(&self, details: &mut izar_state::turns::RequestDetails) {
+    pub(crate) fn add_to_record(&self, details: &mut izar_state::turns::TurnRequestAuditDetails) {
         let ProjectGuardRule {
             service,
             checks_answers,
@@ -136,7 +136,7 @@ impl GuardCheck {
     }
 
     /// Converts a verdict into the form in which a turn's record holds the hits of a word list.
-    pub(crate) fn to_hit(&self, verdict: &GuardVerdict) -> Option<CategoryHit> {
+    pub(crate) fn to_hit(&self, verdict: &GuardVerdict) -> Option<CategoryHitCount> {
         let (verdict, suffix) = match verdict {
             GuardVerdict::Passed => return None,
             GuardVerdict::Flagged => (filter::FilterVerdict::Flag, ""),
@@ -144,7 +144,7 @@ impl GuardCheck {
             GuardVerdict::Blocked { .. } => (filter::FilterVerdict::Block, ""),
             GuardVerdict::Skipped => (filter::FilterVerdict::Flag, ":skipped"),
         };
-        Some(CategoryHit {
+        Some(CategoryHitCount {
             category: format!("{GUARD_CATEGORY_PREFIX}{}{suffix}", self.settings.service),
             verdict,
             count: 1,
@@ -157,7 +157,7 @@ impl GuardCheck {
         &self,
         direction: FilterDirection,
         redactor: Option<GuardWordListRedactor>,
-        content: &mut GuardContent<'_>,
+        content: &mut GuardInputContent<'_>,
     ) -> Result<GuardVerdict, Error> {
         let bytes = content.estimated_bytes();
         let swapped = offload_if_large(bytes, || {
@@ -168,7 +168,7 @@ impl GuardCheck {
                     .iter()
                     .try_for_each(|text| filter::check_escape_depth(text))?;
             }
-            Ok::<_, filter::EscapesTooDeep>(OriginalGuardContent::swap_out(content, redactor))
+            Ok::<_, filter::EscapesTooDeep>(UnmaskedGuardContent::swap_out(content, redactor))
         });
         let originals = match swapped {
             Ok(originals) => originals,
@@ -188,7 +188,7 @@ impl GuardCheck {
     async fn evaluate_copy(
         &self,
         direction: FilterDirection,
-        content: &mut GuardContent<'_>,
+        content: &mut GuardInputContent<'_>,
     ) -> Result<GuardVerdict, Error> {
         let bytes = content.estimated_bytes();
         if bytes == 0 {
@@ -270,8 +270,8 @@ impl GuardServiceRegistry {
     ) -> anyhow::Result<GuardVerdict> {
         let envelope =
             contract::request_envelope(FilterDirection::Input, TurnId::random(wall_ms()));
-        let mut content = GuardContent::from_texts(vec![text]);
-        let originals = OriginalGuardContent::swap_out(&mut content, None);
+        let mut content = GuardInputContent::from_texts(vec![text]);
+        let originals = UnmaskedGuardContent::swap_out(&mut content, None);
         let response = self.send_request(service, None, envelope, &content).await?;
         let verdict = response.apply(&mut content)?;
         originals.restore(&mut content, verdict == GuardVerdict::Changed);
@@ -283,7 +283,7 @@ impl GuardServiceRegistry {
         name: &str,
         project: Option<ProjectId>,
         mut envelope: Value,
-        content: &GuardContent<'_>,
+        content: &GuardInputContent<'_>,
     ) -> anyhow::Result<GuardResponse> {
         let found = self.services.get(name);
         let GuardService { client, health } = found.context(GUARD_NOT_CONFIGURED_MESSAGE)?;
@@ -300,7 +300,7 @@ impl GuardServiceRegistry {
                 content.to_request_body(envelope)
             });
             let max_response_bytes =
-                MAX_GUARD_RESPONSE_FACTOR * json.len() + GUARD_RESPONSE_SLACK_BYTES;
+                MAX_GUARD_RESPONSE_SIZE_RATIO * json.len() + GUARD_RESPONSE_SLACK_BYTES;
             let response = client.post(json, max_response_bytes).await?;
             offload_if_large(response.len(), || GuardResponse::parse(&response))
         };

@@ -15,14 +15,14 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::adapters::AdapterTransfers;
+use crate::adapters::AdapterTransferService;
 use crate::budget::MemoryAndThreadBudget;
 use crate::cache::AnswerCache;
 use crate::contexts::ConversationStore;
 use crate::error::Error;
 use crate::guards::GuardServiceRegistry;
 use crate::items::ProjectItemStore;
-use crate::keys::KeyAuthenticator;
+use crate::keys::ApiKeyAuthenticator;
 use crate::models::ModelResolver;
 use crate::permits::KeyedSemaphore;
 use crate::provisional::NoQuorumTurnLog;
@@ -43,12 +43,12 @@ pub struct InferenceService {
     pub(crate) provisional_log: NoQuorumTurnLog,
     pub(crate) answer_cache: AnswerCache,
 
-    pub(crate) adapters: Arc<AdapterTransfers>,
+    pub(crate) adapters: Arc<AdapterTransferService>,
     pub(crate) budget: Arc<MemoryAndThreadBudget>,
     pub(crate) contexts: Arc<ConversationStore>,
     pub(crate) guards: Arc<GuardServiceRegistry>,
     pub(crate) items: Arc<ProjectItemStore>,
-    pub(crate) keys: Arc<KeyAuthenticator>,
+    pub(crate) keys: Arc<ApiKeyAuthenticator>,
     pub(crate) models: Arc<ModelResolver>,
     pub(crate) quotas: Arc<QuotaAccounting>,
     pub(crate) sealed_texts: Arc<StoredTextCipher>,

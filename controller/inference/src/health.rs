@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use crate::cache::AnswerCache;
 use crate::cache_stats;
-use crate::keys::KeyAuthenticator;
+use crate::keys::ApiKeyAuthenticator;
 use crate::provisional::NoQuorumTurnLog;
 use crate::queues::RequestQueues;
 use crate::ready::{self, ReadinessReport};
@@ -38,7 +38,7 @@ pub struct ControllerReadinessService {
     pub(crate) hosted_models: izar_hosted::HostedModelRegistry,
     pub(crate) audit: AuditTrail,
     pub(crate) provisional_log: NoQuorumTurnLog,
-    pub(crate) keys: Arc<KeyAuthenticator>,
+    pub(crate) keys: Arc<ApiKeyAuthenticator>,
     pub(crate) queues: RequestQueues,
     pub(crate) answer_cache: AnswerCache,
     pub(crate) metrics: Arc<ControllerMetrics>,

@@ -18,11 +18,11 @@ use crate::models::ResolvedModel;
 /// The cache may take `limits.memory_bytes` divided by this, in addition to that limit.
 const IMAGE_CACHE_MEMORY_DIVISOR: usize = 4;
 /// Roughly what the key of an entry and its bookkeeping take in memory.
-const IMAGE_ENTRY_OVERHEAD_BYTES: usize = 512;
+const IMAGE_CACHE_ENTRY_OVERHEAD_BYTES: usize = 512;
 /// How long an image is kept after its last use.
 const CACHED_IMAGE_IDLE_TTL: Duration = Duration::from_secs(600);
 /// How often old and erased images are dropped.
-const IMAGE_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const IMAGE_CACHE_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The decoded images of all tenants.
 pub struct DecodedImageCache(moka::sync::Cache<ImageCacheKey, PreprocessedImage>);
@@ -42,7 +42,7 @@ impl DecodedImageCache {
         let cache = moka::sync::Cache::builder()
             .max_capacity((memory_bytes / IMAGE_CACHE_MEMORY_DIVISOR) as u64)
             .weigher(|_, image: &PreprocessedImage| {
-                (IMAGE_ENTRY_OVERHEAD_BYTES + image.pixels.len()) as u32
+                (IMAGE_CACHE_ENTRY_OVERHEAD_BYTES + image.pixels.len()) as u32
             })
             .eviction_policy(EvictionPolicy::lru())
             .time_to_idle(CACHED_IMAGE_IDLE_TTL);
@@ -102,7 +102,7 @@ pub async fn get_or_decode<F: AsRef<[u8]>>(
 pub async fn run_sweeper(inference: &InferenceService) {
     let cache = &inference.decoded_images.0;
     loop {
-        tokio::time::sleep(IMAGE_SWEEP_INTERVAL).await;
+        tokio::time::sleep(IMAGE_CACHE_SWEEP_INTERVAL).await;
         for (key, _) in cache {
             if key.epoch != cache_epoch(inference, &key.tenant) {
                 cache.invalidate(&*key);

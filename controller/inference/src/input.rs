@@ -15,7 +15,7 @@ use crate::attachments::AttachmentKindsAndErrors;
 use crate::end_user::EndUserNameHash;
 use crate::error::Error;
 use crate::omissions::OmittedRequestFields;
-use crate::routes::RouteChoice;
+use crate::routes::ChosenRouteTarget;
 
 /// A chat or completion request, as a dialect (the adapter for one client API) has parsed it.
 #[derive(Debug, Clone, PartialEq)]
@@ -54,7 +54,7 @@ pub fn is_blank(message: &ChatMessage) -> bool {
 
 /// Which part of a prompt is kept if it is too long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PromptTruncation {
+pub struct PromptTruncationOptions {
     /// How many tokens; `None`: as many as leave room for one token of the answer.
     pub max_tokens: Option<u32>,
     /// Keeps the beginning of the prompt instead of its end.
@@ -97,7 +97,7 @@ pub struct GenerationOptions {
     /// alternatives nor log-probabilities.
     pub logprobs: Option<u8>,
     /// `None`: prompts that are too long are refused.
-    pub truncation: Option<PromptTruncation>,
+    pub truncation: Option<PromptTruncationOptions>,
     pub overflow: PromptOverflowPolicy,
     pub pixel_limits: ImagePixelLimits,
     /// The answer includes the names of special tokens.
@@ -162,7 +162,7 @@ pub struct GenerationOptions {
     /// A system message for this turn alone: later turns of a stored conversation do not have it.
     pub instructions: String,
     /// The model that is being tried, if the request names a route. No dialect sets it.
-    pub route_choice: Option<RouteChoice>,
+    pub route_choice: Option<ChosenRouteTarget>,
     /// The request is a line of a batch that has time left, and so uses no hosted fall-back.
     pub can_wait: bool,
     /// The request is stored and acknowledged, and its answer is fetched later.

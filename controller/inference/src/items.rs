@@ -16,8 +16,8 @@ use izar_consensus::raft::RaftHandle;
 use izar_state::base::text::SealedTextId;
 use izar_state::command::{Command, CommandRejection, CommandReply};
 use izar_state::items::{
-    ItemCategory, ItemCommand, ItemKind, MAX_ITEM_PART_BYTES, PaginationWindow, ProjectItem,
-    ProjectItemPart,
+    ItemCommand, ItemKind, ItemKindDiscriminant, MAX_ITEM_PART_BYTES, PaginationWindow,
+    ProjectItem, ProjectItemPart,
 };
 use izar_state::preconditions::{CommandPrecondition, MAX_ATTEMPTS_ON_CONFLICT};
 use izar_state::{ReplicatedConfig, ReplicatedState};
@@ -48,7 +48,7 @@ const TENANT_ACTIVITY_WINDOW_TURNS: usize = 64;
 
 /// The label of a [`ItemKind::File`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct UploadedFileLabel {
+pub struct UploadedFileMetadata {
     pub name: String,
     pub purpose: String,
     /// How long it is kept, if it expires.
@@ -58,7 +58,7 @@ pub struct UploadedFileLabel {
 
 /// The label of a [`ItemKind::Failure`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum StoredJobFailureReason {
+pub enum IngestOrTuningFailureReason {
     Cancelled,
     /// Something is wrong with the file or the settings.
     Invalid(String),
@@ -248,7 +248,7 @@ impl ProjectItemStore {
     pub fn adapter_trained_on(&self, file: &ProjectItem) -> Option<DeploymentId> {
         self.raft.state().read(|state| {
             state
-                .owned_items(file, ItemCategory::Adapter)
+                .owned_items(file, ItemKindDiscriminant::Adapter)
                 .find_map(|owned| match &owned.kind {
                     ItemKind::Adapter { name, .. } => Some(name.clone()),
                     _ => None,
@@ -260,7 +260,7 @@ impl ProjectItemStore {
     pub fn is_in_knowledge_base(&self, file: &ProjectItem) -> bool {
         let has_document = |state: &ReplicatedState| {
             state
-                .owned_items(file, ItemCategory::Document)
+                .owned_items(file, ItemKindDiscriminant::Document)
                 .next()
                 .is_some()
         };

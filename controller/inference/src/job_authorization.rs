@@ -8,11 +8,11 @@ use izar_state::access::policy::ApiOperationScope;
 
 use crate::auth::ApiCaller;
 use crate::error::Error;
-use crate::keys::KeyAuthenticator;
+use crate::keys::ApiKeyAuthenticator;
 use crate::models;
 
 /// How soon an expiry is noticed. A change to the key or its project is noticed at once.
-const KEY_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const JOB_API_KEY_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The key, operation and model that a background job was started with.
 pub struct BackgroundJobAuthorization {
@@ -23,7 +23,7 @@ pub struct BackgroundJobAuthorization {
 
 impl BackgroundJobAuthorization {
     /// The caller, unless the key is revoked, has expired, or has lost the operation or the model.
-    pub fn authorized_caller(&self, keys: &KeyAuthenticator) -> Result<ApiCaller, Error> {
+    pub fn authorized_caller(&self, keys: &ApiKeyAuthenticator) -> Result<ApiCaller, Error> {
         let config = keys.config();
         let caller = ApiCaller::from_key_id(&self.key, &config)?;
         caller.check_background_scopes(self.operation, wall_ms())?;
@@ -34,7 +34,7 @@ impl BackgroundJobAuthorization {
     /// Runs `work`, and drops it when the key no longer allows it.
     pub async fn run_while_authorized<T>(
         &self,
-        keys: &KeyAuthenticator,
+        keys: &ApiKeyAuthenticator,
         work: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         tokio::select! {
@@ -44,7 +44,7 @@ impl BackgroundJobAuthorization {
         }
     }
 
-    async fn wait_until_withdrawn(&self, keys: &KeyAuthenticator) -> Error {
+    async fn wait_until_withdrawn(&self, keys: &ApiKeyAuthenticator) -> Error {
         let mut config = keys.config.clone();
         loop {
             // A site that is catching up knows nothing new about the key.
@@ -54,7 +54,7 @@ impl BackgroundJobAuthorization {
                 return error;
             }
             if let Ok(Err(_)) =
-                tokio::time::timeout(KEY_EXPIRY_CHECK_INTERVAL, config.changed()).await
+                tokio::time::timeout(JOB_API_KEY_EXPIRY_CHECK_INTERVAL, config.changed()).await
             {
                 return Error::ShuttingDown;
             }

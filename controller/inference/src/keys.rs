@@ -30,7 +30,7 @@ pub use authority::StateFreshness;
 const MAX_CONCURRENT_KEY_REHASHES: usize = 4;
 
 /// Authenticates callers, and checks that they may still act.
-pub struct KeyAuthenticator {
+pub struct ApiKeyAuthenticator {
     raft: RaftHandle,
     leadership: watch::Receiver<LeadershipStatus>,
     pepper: Arc<HmacPepper>,
@@ -42,7 +42,7 @@ pub struct KeyAuthenticator {
     rehash_permits: Arc<Semaphore>,
 }
 
-impl KeyAuthenticator {
+impl ApiKeyAuthenticator {
     pub(crate) fn new(
         raft: RaftHandle,
         pepper: Arc<HmacPepper>,

@@ -3,7 +3,7 @@
 //! a [`request_context::RequestContext`].
 //!
 //! Each subject that requests share with HTTP routes and services has a narrow handle of its own, such as
-//! [`keys::KeyAuthenticator`], [`items::ProjectItemStore`] or [`models::ModelResolver`]. [`InferenceHandles`] lists them. To
+//! [`keys::ApiKeyAuthenticator`], [`items::ProjectItemStore`] or [`models::ModelResolver`]. [`InferenceHandles`] lists them. To
 //! give an HTTP route something new, add a method to the handle of that subject.
 //!
 //! Uses `izar-cluster` and what is below it. It uses no HTTP library, and sees no connection or header.

@@ -27,26 +27,26 @@ pub const BODY_COPIES_IN_MEMORY: usize = 3;
 pub const TOKENIZER_BYTES_PER_INPUT_BYTE: usize = 128;
 
 /// Memory for each token of the prompt: one copy in the request, one in the job that is sent.
-pub const BYTES_PER_PROMPT_TOKEN: usize = 8;
+pub const MEMORY_BYTES_PER_PROMPT_TOKEN: usize = 8;
 
 /// Memory for each token of the answer. Tokens are kept in case the answer has to continue on
 /// another worker.
-pub const BYTES_PER_ANSWER_TOKEN: usize = 4;
+pub const MEMORY_BYTES_PER_ANSWER_TOKEN: usize = 4;
 /// Memory for each token of the answer, with the log-probabilities of all alternatives.
-pub const BYTES_PER_LOGPROBS_TOKEN: usize = 512;
+pub const MEMORY_BYTES_PER_LOGPROBS_TOKEN: usize = 512;
 
 /// The share of the budget that one document or training file may take: a little less than a key's third.
 const MAX_FILE_MEMORY_PERCENT: usize = 30;
 
 /// Work on files leaves the budget divided by this to the requests of its own key, including those that it needs to
 /// finish.
-const FILE_WORK_HEADROOM_DIVISOR: usize = 64;
+const FILE_WORK_MEMORY_HEADROOM_DIVISOR: usize = 64;
 
 /// Refusals can come by the thousand, so they are logged at most once in this time.
-const REFUSAL_LOG_INTERVAL_MS: u64 = 60_000;
+const MEMORY_REFUSAL_LOG_INTERVAL_MS: u64 = 60_000;
 
 /// How many accounts are kept before those that hold nothing are removed.
-const IDLE_ACCOUNT_SWEEP_THRESHOLD: usize = 1024;
+const IDLE_MEMORY_ACCOUNT_SWEEP_THRESHOLD: usize = 1024;
 
 /// The memory budget that all requests share.
 #[derive(Debug)]
@@ -88,7 +88,7 @@ pub enum MemoryBudgetError {
 impl MemoryBudget {
     pub fn new(limit_bytes: usize) -> Arc<Self> {
         let accounts = Mutex::new(MemoryAccountTable {
-            sweep_threshold: IDLE_ACCOUNT_SWEEP_THRESHOLD,
+            sweep_threshold: IDLE_MEMORY_ACCOUNT_SWEEP_THRESHOLD,
             ..MemoryAccountTable::default()
         });
         Arc::new(Self {
@@ -108,7 +108,7 @@ impl MemoryBudget {
     fn log_refusal(&self, used: usize) {
         let now = wall_ms();
         let last = self.last_warned_ms.load(Relaxed);
-        let is_due = now.saturating_sub(last) >= REFUSAL_LOG_INTERVAL_MS;
+        let is_due = now.saturating_sub(last) >= MEMORY_REFUSAL_LOG_INTERVAL_MS;
         // Of several threads that get here at once, only one wins the exchange.
         if is_due
             && self
@@ -150,7 +150,7 @@ impl MemoryAccountTable {
                 .retain(|_, account| Arc::strong_count(account) > 1);
             self.tenants
                 .retain(|_, account| Arc::strong_count(account) > 1);
-            self.sweep_threshold = IDLE_ACCOUNT_SWEEP_THRESHOLD.max(2 * self.keys.len());
+            self.sweep_threshold = IDLE_MEMORY_ACCOUNT_SWEEP_THRESHOLD.max(2 * self.keys.len());
         }
         let tenant = self.tenants.entry(tenant.clone()).or_default().clone();
         let account = Arc::new(MemoryAccount {
@@ -237,7 +237,7 @@ impl MemoryReservation {
         self.grow(bytes)?;
         let headroom = self
             .new_for_same_key()
-            .grow(self.budget.limit_bytes / FILE_WORK_HEADROOM_DIVISOR);
+            .grow(self.budget.limit_bytes / FILE_WORK_MEMORY_HEADROOM_DIVISOR);
         headroom.inspect_err(|_| self.shrink(bytes))
     }
 
@@ -341,10 +341,10 @@ mod tests {
         let memory = MemoryBudget::new(1 << 20);
         let mut held = open(&memory, "t", "held");
         held.grow(7).unwrap();
-        for key in 0..3 * IDLE_ACCOUNT_SWEEP_THRESHOLD {
+        for key in 0..3 * IDLE_MEMORY_ACCOUNT_SWEEP_THRESHOLD {
             open(&memory, "t", &format!("k{key}")).grow(1).unwrap();
         }
-        assert!(memory.accounts.lock().unwrap().keys.len() <= IDLE_ACCOUNT_SWEEP_THRESHOLD);
+        assert!(memory.accounts.lock().unwrap().keys.len() <= IDLE_MEMORY_ACCOUNT_SWEEP_THRESHOLD);
         assert_eq!(
             open(&memory, "t", "held").account.used_bytes.load(Relaxed),
             7

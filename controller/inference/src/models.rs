@@ -20,15 +20,15 @@ use izar_text::{Defaults, ModelTokenizer, TokenizerBundle};
 use tokio::sync::watch;
 
 use crate::auth::ApiCaller;
-use crate::error::{Error, ProviderFault};
-use crate::routes::RouteChoice;
+use crate::error::{Error, ProviderFailureClass};
+use crate::routes::ChosenRouteTarget;
 use crate::sampling;
 
 /// The most models that an error suggests.
 const MAX_SUGGESTED_MODELS: usize = 5;
 
 /// Stands in for the unknown tokenizer of a hosted model: each byte is a token.
-static BYTE_TOKENIZER: LazyLock<Arc<ModelTokenizer>> = LazyLock::new(|| {
+static HOSTED_MODEL_BYTE_TOKENIZER: LazyLock<Arc<ModelTokenizer>> = LazyLock::new(|| {
     Arc::new(ModelTokenizer::new(&TokenizerBundle::echo()).expect("it is built in"))
 });
 
@@ -53,7 +53,7 @@ pub struct ResolvedModel {
     pub sampling_defaults: Defaults,
     pub adapter: Option<Arc<ProjectItem>>,
     /// Set if a route has chosen this model.
-    pub route_choice: Option<RouteChoice>,
+    pub route_choice: Option<ChosenRouteTarget>,
     /// Set if it is a hosted model instead of a deployment.
     pub hosted: Option<Arc<izar_hosted::HostedModel>>,
 }
@@ -69,8 +69,8 @@ impl ResolvedModel {
             skips_prompt_adaptation: true,
             truncates_inputs: false,
             vocab_size: 0,
-            tokenizer: BYTE_TOKENIZER.clone(),
-            sampling_defaults: *BYTE_TOKENIZER.sampling_defaults(),
+            tokenizer: HOSTED_MODEL_BYTE_TOKENIZER.clone(),
+            sampling_defaults: *HOSTED_MODEL_BYTE_TOKENIZER.sampling_defaults(),
             adapter: None,
             route_choice: None,
             hosted: Some(model),
@@ -202,12 +202,12 @@ impl ModelResolver {
         &self,
         caller: &ApiCaller,
         name: &str,
-        route_choice: Option<&RouteChoice>,
+        route_choice: Option<&ChosenRouteTarget>,
     ) -> Result<ResolvedModel, Error> {
         let Some(route_choice) = route_choice else {
             return self.resolve(caller, name);
         };
-        let RouteChoice { route, model, .. } = route_choice;
+        let ChosenRouteTarget { route, model, .. } = route_choice;
         let is_local = self.config().deployments.contains_key(model)
             || self.hosted_models.get(model).is_none();
         let mut resolved = if is_local {
@@ -233,7 +233,7 @@ impl ModelResolver {
         self.hosted_models.get(model).cloned().ok_or_else(|| {
             Error::provider(
                 model,
-                ProviderFault::Down,
+                ProviderFailureClass::Down,
                 "is not in this controller's settings",
             )
         })
@@ -346,7 +346,7 @@ impl ModelResolver {
             let rest = (after, Bound::Unbounded);
             let item = state.read(|state| {
                 state
-                    .items(project, items::ItemCategory::Adapter, rest)
+                    .items(project, items::ItemKindDiscriminant::Adapter, rest)
                     .next()
             })?;
             after = Bound::Excluded(item.id);
@@ -580,14 +580,14 @@ pub fn unknown_model_error(config: &ReplicatedConfig, caller: &ApiCaller, name: 
 #[cfg(test)]
 mod tests {
     use izar_common::clock::Hlc;
-    use izar_common::manifest::{ManifestFile, ModelFormat};
+    use izar_common::manifest::{ManifestFileEntry, ModelFormat};
     use izar_common::wire::agent::EngineOptions;
 
     use super::*;
     use crate::auth::tests::caller;
 
     fn config(max_context: u32) -> ReplicatedConfig {
-        let text = ManifestFile {
+        let text = ManifestFileEntry {
             name: "text.json".into(),
             hash: Hash([1; 32]),
             bytes: 1,

@@ -8,13 +8,13 @@ use std::thread;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// Parsing or writing this much JSON takes about a millisecond.
-const OFFLOAD_THRESHOLD_BYTES: usize = 256 << 10;
+const JSON_THREAD_OFFLOAD_THRESHOLD_BYTES: usize = 256 << 10;
 
 const OFFLOAD_THREAD_NAME: &str = "background";
 
 /// Does work on this many bytes of JSON: with [`offload()`] if it takes long, and otherwise inline.
 pub fn offload_if_large<T: Send>(bytes: usize, work: impl FnOnce() -> T + Send) -> T {
-    if bytes > OFFLOAD_THRESHOLD_BYTES {
+    if bytes > JSON_THREAD_OFFLOAD_THRESHOLD_BYTES {
         offload(work)
     } else {
         work()
@@ -58,11 +58,11 @@ mod tests {
     async fn only_long_work_gets_a_thread_and_only_one() {
         let here = thread::current().id();
         assert_eq!(
-            offload_if_large(OFFLOAD_THRESHOLD_BYTES, thread::current).id(),
+            offload_if_large(JSON_THREAD_OFFLOAD_THRESHOLD_BYTES, thread::current).id(),
             here
         );
 
-        let (outer, inner) = offload_if_large(OFFLOAD_THRESHOLD_BYTES + 1, || {
+        let (outer, inner) = offload_if_large(JSON_THREAD_OFFLOAD_THRESHOLD_BYTES + 1, || {
             (thread::current(), offload(thread::current))
         });
         assert_eq!(

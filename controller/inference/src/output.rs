@@ -14,7 +14,7 @@ use serde_json::{Map, Value};
 
 use crate::cursor::StreamCursor;
 use crate::error::Error;
-use crate::generation::{AnswerPiece, ScoredToken};
+use crate::generation::{StreamEventContent, TokenWithLogprobs};
 use crate::input::ReasoningPlacement;
 
 /// What a dialect needs to know about a request to write its answer: ids, the model, and the parameters that the
@@ -81,7 +81,7 @@ pub struct AnswerChoice {
     /// The tools that it calls.
     pub tool_calls: Vec<AnswerToolCall>,
     /// Its tokens with their log-probabilities, if the client asked for them.
-    pub scored_tokens: Vec<ScoredToken>,
+    pub scored_tokens: Vec<TokenWithLogprobs>,
     /// A vector for each input, if the client asked for them instead of text.
     pub vectors: Vec<Vec<f32>>,
     /// The tokens of a transcript, with its timestamps.
@@ -91,7 +91,7 @@ pub struct AnswerChoice {
 
 impl AnswerChoice {
     /// Appends a piece of the answer.
-    pub fn push(&mut self, piece: AnswerPiece<'_>) {
+    pub fn push(&mut self, piece: StreamEventContent<'_>) {
         match piece.kind {
             AnswerPartKind::Text => self.text.push_str(piece.text),
             AnswerPartKind::Reasoning => self.reasoning.push_str(piece.text),
@@ -109,14 +109,14 @@ impl AnswerChoice {
     }
 
     /// The pieces of a whole answer.
-    pub fn pieces(&self) -> impl Iterator<Item = AnswerPiece<'_>> {
-        let piece = |kind, text| AnswerPiece {
+    pub fn pieces(&self) -> impl Iterator<Item = StreamEventContent<'_>> {
+        let piece = |kind, text| StreamEventContent {
             kind,
             text,
             scored_tokens: &[],
         };
         let reasoning = Some(piece(AnswerPartKind::Reasoning, &*self.reasoning));
-        let text = Some(AnswerPiece {
+        let text = Some(StreamEventContent {
             scored_tokens: &self.scored_tokens,
             ..piece(AnswerPartKind::Text, &*self.text)
         });
@@ -126,8 +126,9 @@ impl AnswerChoice {
                 piece(AnswerPartKind::Arguments(index), &*call.arguments),
             ]
         });
-        let has_content =
-            |piece: &AnswerPiece<'_>| !piece.text.is_empty() || !piece.scored_tokens.is_empty();
+        let has_content = |piece: &StreamEventContent<'_>| {
+            !piece.text.is_empty() || !piece.scored_tokens.is_empty()
+        };
         reasoning
             .into_iter()
             .chain(text)
@@ -217,7 +218,7 @@ pub trait StreamEventWriter: Send + Sync {
         &mut self,
         choice: u32,
         id: Option<&StreamCursor>,
-        piece: AnswerPiece<'_>,
+        piece: StreamEventContent<'_>,
         out: &mut BytesMut,
     );
 

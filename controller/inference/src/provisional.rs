@@ -44,7 +44,7 @@ const MAX_DEFERRED_TURN_ENDS: usize = 10_000;
 /// here.
 const MAX_TIME_WITHOUT_QUORUM: Duration = Duration::from_secs(300);
 /// Pause between attempts to record.
-const TURN_RECORDING_RETRY_BACKOFF: Duration = Duration::from_millis(500);
+const NO_QUORUM_TURN_COMMIT_BACKOFF: Duration = Duration::from_millis(500);
 
 /// One entry of the file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -80,7 +80,7 @@ pub enum NoQuorumRefusalReason {
 
 /// A turn that is waiting to be recorded.
 #[derive(Debug, Clone, PartialEq)]
-struct UnrecordedTurn {
+struct TurnAwaitingRaftCommit {
     /// `None` once the replicated state has it.
     opening: Option<TurnOpening>,
     /// `None` while the turn runs.
@@ -90,7 +90,7 @@ struct UnrecordedTurn {
 /// The turns that are waiting to be recorded, and what is in the file.
 #[derive(Debug, Default)]
 struct NoQuorumTurnLogState {
-    turns: BTreeMap<TurnId, UnrecordedTurn>,
+    turns: BTreeMap<TurnId, TurnAwaitingRaftCommit>,
     /// How many openings the file has, including those that are recorded by now.
     opening_count: usize,
     /// How many ends of normally opened turns the file has.
@@ -135,7 +135,7 @@ impl NoQuorumTurnLogState {
         self.opening_count += 1;
         self.turns.insert(
             opening.turn,
-            UnrecordedTurn {
+            TurnAwaitingRaftCommit {
                 opening: Some(opening),
                 outcome: None,
             },
@@ -146,7 +146,7 @@ impl NoQuorumTurnLogState {
         self.deferred_end_count += 1;
         self.turns.insert(
             turn,
-            UnrecordedTurn {
+            TurnAwaitingRaftCommit {
                 opening: None,
                 outcome: Some(outcome),
             },
@@ -162,10 +162,10 @@ impl NoQuorumTurnLogState {
 
 /// A handle to the log of turns that are not in the replicated state yet. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct NoQuorumTurnLog(Arc<ProvisionalLogShared>);
+pub struct NoQuorumTurnLog(Arc<NoQuorumTurnLogShared>);
 
 #[derive(Debug)]
-struct ProvisionalLogShared {
+struct NoQuorumTurnLogShared {
     state: Mutex<NoQuorumTurnLogState>,
     /// Locked while an entry is written, and while the file is truncated.
     file: Mutex<File>,
@@ -190,7 +190,7 @@ impl NoQuorumTurnLog {
         if !state.turns.is_empty() {
             log::info!(turns = state.turns.len(); "found turns from before the restart that must still be recorded");
         }
-        Ok(Self(Arc::new(ProvisionalLogShared {
+        Ok(Self(Arc::new(NoQuorumTurnLogShared {
             state: Mutex::new(state),
             file: Mutex::new(file),
             appended: Notify::new(),
@@ -301,7 +301,7 @@ impl NoQuorumTurnLog {
                     changed = leadership.changed() => if changed.is_err() { return },
                     Ok(()) = is_full.changed() => {}
                     () = self.0.appended.notified() => {}
-                    () = tokio::time::sleep(TURN_RECORDING_RETRY_BACKOFF), if failed => {}
+                    () = tokio::time::sleep(NO_QUORUM_TURN_COMMIT_BACKOFF), if failed => {}
                 }
             }
         };
@@ -320,13 +320,13 @@ impl NoQuorumTurnLog {
 
     /// Proposes all logged turns to Raft. An error means that there is no quorum after all.
     async fn record_all(&self, raft: &RaftHandle) -> Result<(), RaftUnavailableError> {
-        let unrecorded: Vec<(TurnId, UnrecordedTurn)> = self
+        let unrecorded: Vec<(TurnId, TurnAwaitingRaftCommit)> = self
             .state()
             .turns
             .iter()
             .map(|(id, unrecorded)| (*id, unrecorded.clone()))
             .collect();
-        for (turn, UnrecordedTurn { opening, outcome }) in unrecorded {
+        for (turn, TurnAwaitingRaftCommit { opening, outcome }) in unrecorded {
             if let Some(opening) = opening {
                 // The entry may be from an earlier process. This one is responsible for the turn now.
                 let opening = TurnOpening {
@@ -478,7 +478,7 @@ mod tests {
         let second = NoQuorumTurnLog::open(dir.path()).unwrap();
         assert_eq!(
             second.state().turns[&TurnId(7)],
-            UnrecordedTurn {
+            TurnAwaitingRaftCommit {
                 opening: None,
                 outcome: Some(cancelled())
             }

@@ -21,7 +21,7 @@ use izar_common::id::{DeploymentId, Hash};
 use izar_scheduler::queue::latency_model::JobMeasurement;
 use izar_scheduler::queue::{
     DeploymentQueue, EnqueueDecision, MAX_WAITING_PER_TENANT, QueueRefusal, QueueRefusalReason,
-    QueueRequest, QueueTicket, WaitOutcome,
+    QueueRequest, QueueTicket, QueueWaitOutcome,
 };
 use serde::Serialize;
 use tokio::sync::{Notify, oneshot};
@@ -34,7 +34,7 @@ const IDLE_QUEUE_SWEEP_THRESHOLD: usize = 1024;
 
 /// How long a request waited and why it was refused, for `izar explain`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-pub struct QueueWait {
+pub struct QueueWaitTrace {
     pub class: PriorityClass,
     /// How many requests of its class or of more urgent ones were waiting when it arrived.
     pub ahead: u32,
@@ -47,7 +47,7 @@ pub struct QueueWait {
     pub expected_ms: Option<u64>,
 }
 
-impl QueueWait {
+impl QueueWaitTrace {
     /// Whether it had to wait at all.
     pub fn has_waited(&self) -> bool {
         self.ahead > 0 || self.waited_ms > 0
@@ -83,7 +83,7 @@ struct RevisionRequestQueue {
 #[derive(Default)]
 struct RevisionRequestQueueState {
     queue: DeploymentQueue,
-    waiters: HashMap<QueueTicket, oneshot::Sender<WaitOutcome>>,
+    waiters: HashMap<QueueTicket, oneshot::Sender<QueueWaitOutcome>>,
     /// When the deployment lost its last replica.
     no_replica_since: Option<Instant>,
 }
@@ -99,7 +99,7 @@ pub enum EnqueueOutcome {
 #[derive(Debug)]
 pub struct RefusedQueueRequest {
     pub error: Error,
-    pub queue_wait: QueueWait,
+    pub queue_wait: QueueWaitTrace,
 }
 
 impl RevisionRequestQueue {
@@ -232,9 +232,9 @@ impl RequestQueues {
         let deadline = request.deadline;
         let mut state = revision_queue.lock();
         let capacity = self.0.agents.dispatch_capacity(deployment, revision);
-        let queue_wait = QueueWait {
+        let queue_wait = QueueWaitTrace {
             class,
-            ..QueueWait::default()
+            ..QueueWaitTrace::default()
         };
         let new_permit = |ticket| {
             revision_queue.wait_histograms[class as usize].observe(Duration::ZERO);
@@ -270,7 +270,7 @@ impl RequestQueues {
                 state.send_outcomes();
                 drop(state);
                 self.0.wake_dispatcher.notify_one();
-                let queue_wait = QueueWait {
+                let queue_wait = QueueWaitTrace {
                     ahead,
                     ..queue_wait
                 };
@@ -340,7 +340,7 @@ impl RequestQueues {
         &self,
         revision_queue: &RevisionRequestQueue,
         refusal: QueueRefusal,
-        queue_wait: QueueWait,
+        queue_wait: QueueWaitTrace,
     ) -> RefusedQueueRequest {
         let reason = refusal.reason.as_str();
         let class = queue_wait.class;
@@ -353,7 +353,7 @@ impl RequestQueues {
         let error = refusal_error(&revision_queue.deployment, class, &refusal, expected_ms);
         RefusedQueueRequest {
             error,
-            queue_wait: QueueWait {
+            queue_wait: QueueWaitTrace {
                 refusal_reason: Some(reason),
                 expected_ms: Some(expected_ms),
                 ..queue_wait
@@ -444,9 +444,9 @@ pub struct QueuedRequest {
     revision_queue: Arc<RevisionRequestQueue>,
     queues: RequestQueues,
     ticket: QueueTicket,
-    outcome: oneshot::Receiver<WaitOutcome>,
+    outcome: oneshot::Receiver<QueueWaitOutcome>,
     deadline: Option<Instant>,
-    queue_wait: QueueWait,
+    queue_wait: QueueWaitTrace,
     enqueued_at: Instant,
 }
 
@@ -460,12 +460,12 @@ impl QueuedRequest {
         let now = Instant::now();
         let ticket = std::mem::take(&mut self.ticket);
         let waited = now - self.enqueued_at;
-        let queue_wait = QueueWait {
+        let queue_wait = QueueWaitTrace {
             waited_ms: waited.as_millis() as u64,
             ..self.queue_wait
         };
         match outcome {
-            WaitOutcome::Dispatched => {
+            QueueWaitOutcome::Dispatched => {
                 self.revision_queue.wait_histograms[queue_wait.class as usize].observe(waited);
                 Ok(WorkerDispatchPermit::new(
                     self.revision_queue.clone(),
@@ -476,7 +476,7 @@ impl QueuedRequest {
                     now,
                 ))
             }
-            WaitOutcome::Refused(refusal) => {
+            QueueWaitOutcome::Refused(refusal) => {
                 Err(self
                     .queues
                     .refuse(&self.revision_queue, refusal, queue_wait))
@@ -515,7 +515,7 @@ pub struct WorkerDispatchPermit {
     first_token_at: OnceLock<Instant>,
     /// At least one of its jobs had to move to another worker.
     has_failed_over: AtomicBool,
-    queue_wait: QueueWait,
+    queue_wait: QueueWaitTrace,
 }
 
 impl WorkerDispatchPermit {
@@ -524,7 +524,7 @@ impl WorkerDispatchPermit {
         queues: RequestQueues,
         ticket: Option<QueueTicket>,
         deadline: Option<Instant>,
-        queue_wait: QueueWait,
+        queue_wait: QueueWaitTrace,
         dispatched_at: Instant,
     ) -> Self {
         let first_token_at = OnceLock::new();
@@ -541,7 +541,7 @@ impl WorkerDispatchPermit {
         }
     }
 
-    pub fn queue_wait(&self) -> QueueWait {
+    pub fn queue_wait(&self) -> QueueWaitTrace {
         self.queue_wait
     }
 

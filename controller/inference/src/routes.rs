@@ -20,7 +20,7 @@ use crate::InferenceService;
 use crate::admit::embedding_inputs::EmbedOrRerankRequest;
 use crate::admit::{NewOrExistingTurn, hosted};
 use crate::auth::ApiCaller;
-use crate::error::{Error, ProviderFault};
+use crate::error::{Error, ProviderFailureClass};
 use crate::input::InferenceRequest;
 use crate::models::{self, ModelResolver, ModelTask};
 use crate::request_context::RequestContext;
@@ -28,7 +28,7 @@ use refusals::{ModelFallbackReason, ModelRouteRefusals};
 
 /// The model that a route has chosen for one attempt of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RouteChoice {
+pub struct ChosenRouteTarget {
     pub route: DeploymentId,
     pub model: DeploymentId,
     /// Another model takes the request if this one cannot, so it need not wait for a replica.
@@ -206,7 +206,7 @@ impl ModelResolver {
         caller: &ApiCaller,
         name: &DeploymentId,
         route: &ModelRoute,
-    ) -> Result<RouteChoice, Error> {
+    ) -> Result<ChosenRouteTarget, Error> {
         let affinity = rendezvous::RouteAffinity::Hashed(caller.key.id.as_str().into());
         let candidates = local_candidates(config, caller, name, route, &affinity);
         let model = candidates
@@ -216,7 +216,7 @@ impl ModelResolver {
         let model = model.ok_or_else(|| {
             hosted_only_chats_error(route).unwrap_or_else(|| no_model_error(name))
         })?;
-        Ok(RouteChoice {
+        Ok(ChosenRouteTarget {
             route: name.clone(),
             model: model.clone(),
             has_fallback: false,
@@ -267,15 +267,15 @@ impl<'a> RouteCandidates<'a> {
         match models.hosted_models.get(id) {
             Some(model) => Some(Error::provider(
                 id,
-                ProviderFault::Down,
+                ProviderFailureClass::Down,
                 &model.last_probe()?.err()?,
             )),
             None => Some(not_ready_error(id)),
         }
     }
 
-    pub fn current(&self) -> RouteChoice {
-        RouteChoice {
+    pub fn current(&self) -> ChosenRouteTarget {
+        ChosenRouteTarget {
             route: self.route.clone(),
             model: self.models[0].clone(),
             has_fallback: self.models.len() > 1 || self.deferred_fallback.is_some(),
@@ -325,7 +325,7 @@ impl<'a> RouteCandidates<'a> {
     }
 }
 
-impl RouteChoice {
+impl ChosenRouteTarget {
     pub(crate) fn count_request(&self, metrics: &ControllerMetrics, outcome: &str) {
         let labels = [self.route.as_str(), self.model.as_str(), outcome];
         metrics.route_requests.with_labels(&labels).add(1);
@@ -386,7 +386,7 @@ fn hosted_only_chats_error(route: &ModelRoute) -> Option<Error> {
 fn deferred_fallback_error(model: &DeploymentId) -> Error {
     Error::provider(
         model,
-        ProviderFault::Down,
+        ProviderFailureClass::Down,
         "gets a batch only in the last quarter of its window",
     )
 }

@@ -65,7 +65,7 @@ fn lock(shared: &SharedStreamBufferState) -> MutexGuard<'_, StreamBufferState> {
 pub fn new_stream_buffer(
     max_events: usize,
     reservation: MemoryReservation,
-) -> (StreamBufferWriter, StreamingBody) {
+) -> (StreamBufferWriter, StreamBufferReader) {
     let buffer = BytesMut::with_capacity(INITIAL_STREAM_BUFFER_BYTES);
     let state = StreamBufferState {
         buffer,
@@ -82,7 +82,7 @@ pub fn new_stream_buffer(
             shared: shared.clone(),
             max_events,
         },
-        StreamingBody { shared },
+        StreamBufferReader { shared },
     )
 }
 
@@ -222,11 +222,11 @@ impl Drop for StreamBufferWriter {
 
 /// The end of the buffer that the connection reads from: the body of the HTTP response.
 #[derive(Debug)]
-pub struct StreamingBody {
+pub struct StreamBufferReader {
     shared: SharedStreamBufferState,
 }
 
-impl StreamingBody {
+impl StreamBufferReader {
     /// Whether the whole answer has been read.
     pub fn is_ended(&self) -> bool {
         let state = lock(&self.shared);
@@ -234,7 +234,7 @@ impl StreamingBody {
     }
 }
 
-impl Stream for StreamingBody {
+impl Stream for StreamBufferReader {
     type Item = Result<Bytes, StreamClosedError>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -270,7 +270,7 @@ impl Stream for StreamingBody {
     }
 }
 
-impl Drop for StreamingBody {
+impl Drop for StreamBufferReader {
     fn drop(&mut self) {
         let writer = {
             let mut state = lock(&self.shared);
@@ -293,15 +293,15 @@ mod tests {
     use futures_util::StreamExt;
 
     use super::{
-        INITIAL_STREAM_BUFFER_BYTES, StreamBufferWriter, StreamClosedError, StreamingBody,
+        INITIAL_STREAM_BUFFER_BYTES, StreamBufferReader, StreamBufferWriter, StreamClosedError,
     };
     use crate::memory;
 
     /// An outlet with memory for `bytes` beyond the initial capacity.
-    fn outlet_within(limit: usize, bytes: usize) -> (StreamBufferWriter, StreamingBody) {
+    fn outlet_within(limit: usize, bytes: usize) -> (StreamBufferWriter, StreamBufferReader) {
         super::new_stream_buffer(limit, memory::test_reservation(bytes))
     }
-    fn outlet(limit: usize) -> (StreamBufferWriter, StreamingBody) {
+    fn outlet(limit: usize) -> (StreamBufferWriter, StreamBufferReader) {
         outlet_within(limit, 0)
     }
 

@@ -18,14 +18,14 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::adapters::AdapterTransfers;
+use crate::adapters::AdapterTransferService;
 use crate::budget::MemoryAndThreadBudget;
 use crate::cache::AnswerCache;
 use crate::contexts::ConversationStore;
 use crate::guards::GuardServiceRegistry;
 use crate::health::ControllerReadinessService;
 use crate::items::ProjectItemStore;
-use crate::keys::KeyAuthenticator;
+use crate::keys::ApiKeyAuthenticator;
 use crate::memory::MemoryBudget;
 use crate::models::ModelResolver;
 use crate::permits::KeyedSemaphore;
@@ -59,12 +59,12 @@ pub struct InferenceDeps {
 pub struct InferenceHandles {
     pub inference: Arc<InferenceService>,
     pub health: Arc<ControllerReadinessService>,
-    pub adapters: Arc<AdapterTransfers>,
+    pub adapters: Arc<AdapterTransferService>,
     pub budget: Arc<MemoryAndThreadBudget>,
     pub contexts: Arc<ConversationStore>,
     pub guards: Arc<GuardServiceRegistry>,
     pub items: Arc<ProjectItemStore>,
-    pub keys: Arc<KeyAuthenticator>,
+    pub keys: Arc<ApiKeyAuthenticator>,
     pub models: Arc<ModelResolver>,
     pub quotas: Arc<QuotaAccounting>,
     pub sealed_texts: Arc<StoredTextCipher>,
@@ -138,14 +138,14 @@ impl InferenceHandles {
             texts: sealed_texts.clone(),
             budget: budget.clone(),
         });
-        let adapters = Arc::new(AdapterTransfers {
+        let adapters = Arc::new(AdapterTransferService {
             raft: raft.clone(),
             agents: agents.clone(),
             items: items.clone(),
             in_flight: Default::default(),
         });
 
-        let keys = Arc::new(KeyAuthenticator::new(
+        let keys = Arc::new(ApiKeyAuthenticator::new(
             raft.clone(),
             pepper.clone(),
             keyring,

@@ -9,7 +9,9 @@ use std::sync::{Arc, Mutex};
 use izar_common::id::{Hash, ProjectId};
 use izar_common::tasks::spawn_blocking;
 use izar_state::ReplicatedConfig;
-use izar_state::filter::{CategoryHit, FilterFindings, TextSyntax, WordList, WordListCategory};
+use izar_state::filter::{
+    CategoryHitCount, FilterFindings, TextSyntax, WordList, WordListCategory,
+};
 use tokio::sync::OnceCell;
 
 use crate::error::Error;
@@ -19,7 +21,7 @@ use crate::error::Error;
 pub struct WordListCache(Mutex<HashMap<Hash, Arc<OnceCell<Arc<WordList>>>>>);
 
 /// The word list of one request, and what it has found in the prompt.
-pub struct WordListCheck {
+pub struct WordListWithPromptFindings {
     pub version: Hash,
     pub list: Arc<WordList>,
     pub findings: FilterFindings,
@@ -34,7 +36,7 @@ impl WordListCache {
         &self,
         config: &ReplicatedConfig,
         project: &ProjectId,
-    ) -> Result<Option<WordListCheck>, Error> {
+    ) -> Result<Option<WordListWithPromptFindings>, Error> {
         let Some(filter) = config.filters.get(project) else {
             return Ok(None);
         };
@@ -49,7 +51,7 @@ impl WordListCache {
             }
         };
         let cell = self.cell(config, filter.version);
-        Ok(Some(WordListCheck {
+        Ok(Some(WordListWithPromptFindings {
             version: filter.version,
             list: cell.get_or_try_init(compile).await?.clone(),
             findings: FilterFindings::default(),
@@ -66,13 +68,13 @@ impl WordListCache {
     }
 }
 
-impl WordListCheck {
+impl WordListWithPromptFindings {
     /// The category that has blocked or refused the prompt, if any.
     pub fn rejecting_category(&self) -> Option<&WordListCategory> {
         self.findings.rejecting_category(&self.list)
     }
 
-    pub fn hits(&self) -> Vec<CategoryHit> {
+    pub fn hits(&self) -> Vec<CategoryHitCount> {
         self.findings.hits(&self.list)
     }
 }

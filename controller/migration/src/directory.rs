@@ -7,7 +7,7 @@ use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use izar_common::durable;
-use izar_disk::{SEALED_SEGMENTS_DIR, database};
+use izar_disk::{SEALED_AUDIT_SEGMENTS_DIR, database};
 use redb::{
     Database, DatabaseError, ReadOnlyDatabase, ReadableDatabase, ReadableTable, TableDefinition,
 };
@@ -26,7 +26,7 @@ pub const BLOBS_FOLDER: &str = "blobs";
 pub const PROVISIONAL_LOG_FILE: &str = "provisional.log";
 
 const FORMAT0_STATE_ROWS_TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
-const META_TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
+const FORMAT0_STATE_METADATA_TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 /// The frame type of [`Format0StatePosition`].
 const STATE_POSITION_FRAME_TYPE: u16 = 66;
 /// redb's cache. Each database is read once.
@@ -81,7 +81,10 @@ pub fn is_needed(options: &RaftOptions) -> anyhow::Result<bool> {
         return Ok(true);
     }
     // Only later formats have this folder, so their state need not be copied at every start.
-    let is_later_format = dir.join(AUDIT_FOLDER).join(SEALED_SEGMENTS_DIR).exists();
+    let is_later_format = dir
+        .join(AUDIT_FOLDER)
+        .join(SEALED_AUDIT_SEGMENTS_DIR)
+        .exists();
     if is_later_format
         || !dir.join(STATE_DATABASE_FILE).exists()
         || raft::data_dir_status(options)? != DataDirStatus::Initialized
@@ -142,7 +145,9 @@ pub fn sync_folder(folder: &Path) -> anyhow::Result<()> {
 fn read_state(path: &Path) -> anyhow::Result<(Format0StatePosition, Vec<Vec<u8>>)> {
     with_database_copy(path, |database, _| {
         let transaction = database.begin_read()?;
-        let head = transaction.open_table(META_TABLE)?.get("head")?;
+        let head = transaction
+            .open_table(FORMAT0_STATE_METADATA_TABLE)?
+            .get("head")?;
         let position =
             decode::<STATE_POSITION_FRAME_TYPE, _>(head.context("it has no head")?.value())?;
         let mut rows = Vec::new();

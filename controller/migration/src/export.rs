@@ -21,7 +21,7 @@ use super::directory::{
 use super::replay;
 use izar_backup::archive::ArchiveWriter;
 use izar_backup::format0::site::Format0SiteState;
-use izar_backup::format0::trail::{AuditTrailConverter, ConvertedSegment};
+use izar_backup::format0::trail::{ConvertedAuditSegment, Format0AuditTrailConverter};
 use izar_backup::{BACKUP_EXTENSION, BackupHeader};
 use izar_consensus::raft::RaftOptions;
 
@@ -59,7 +59,7 @@ pub fn export(
         .and_then(|()| NamedTempFile::new_in(folder))
         .with_context(|| format!("create a file in {}", folder.display()))?;
     let mut writer = ArchiveWriter::begin(file.as_file(), &header, key)?;
-    let trail = AuditTrailConverter::new(options.site.clone(), key);
+    let trail = Format0AuditTrailConverter::new(options.site.clone(), key);
     let state = write_trail(&options.data_dir, &member, site, trail, &mut writer)?;
     for row in state.rows() {
         writer.write_row(&row.value)?;
@@ -82,7 +82,7 @@ fn write_trail(
     dir: &Path,
     member: &Format0MemberContents,
     mut site: Format0SiteState,
-    mut trail: AuditTrailConverter,
+    mut trail: Format0AuditTrailConverter,
     writer: &mut ArchiveWriter<&File>,
 ) -> anyhow::Result<ReplicatedState> {
     for number in 1..=member.position.segment {
@@ -135,10 +135,10 @@ fn read_segment(
 }
 
 fn write_segments(
-    trail: &mut AuditTrailConverter,
+    trail: &mut Format0AuditTrailConverter,
     writer: &mut ArchiveWriter<&File>,
 ) -> anyhow::Result<()> {
-    for ConvertedSegment { number, frames } in trail.complete_segments.drain(..) {
+    for ConvertedAuditSegment { number, frames } in trail.complete_segments.drain(..) {
         writer
             .write_segment(number, frames.bytes().len() as u64, frames.bytes())
             .context("write the export")?;

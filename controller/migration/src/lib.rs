@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use izar_common::seal::HmacPepper;
-use izar_state::KeyCredential;
+use izar_state::ApiKeyCredential;
 use izar_state::command::Command;
 
 pub use directory::{ensure_migrated, is_needed};
@@ -48,7 +48,7 @@ pub async fn record_pepper_id(raft: RaftHandle, pepper: Arc<HmacPepper>) {
     for id in ids {
         // Another controller may record this key's pepper first.
         let hash_without_pepper_id = || match config.borrow().keys.get(&id)?.credential {
-            KeyCredential::Bearer {
+            ApiKeyCredential::Bearer {
                 secret_hash,
                 pepper: FORMAT0_PEPPER_ID,
             } => Some(secret_hash),

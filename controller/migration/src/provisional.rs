@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use izar_backup::format0::{TypedFrame, encode, types};
 
 /// The frame type of a record in the file.
-const PROVISIONAL_LOG_FRAME_TYPE: u16 = 71;
+const NO_QUORUM_TURN_FRAME_TYPE: u16 = 71;
 /// Where a frame's checksum begins. Its payload follows the checksum.
 const FRAME_CHECKSUM_OFFSET: usize = 12;
 
@@ -21,8 +21,8 @@ enum NoQuorumTurnRecord<Begin, End> {
     Closed(TurnId, End),
 }
 
-type Format0ProvisionalFrame = TypedFrame<
-    PROVISIONAL_LOG_FRAME_TYPE,
+type Format0NoQuorumTurnFrame = TypedFrame<
+    NO_QUORUM_TURN_FRAME_TYPE,
     NoQuorumTurnRecord<types::Format0TurnOpening, types::Format0TurnOutcome>,
 >;
 
@@ -31,7 +31,7 @@ pub fn convert(old: &[u8]) -> anyhow::Result<Vec<u8>> {
     let mut new = Vec::new();
     let mut offset = 0;
     while offset < old.len() {
-        let (TypedFrame(record), length) = match wire::decode::<Format0ProvisionalFrame>(
+        let (TypedFrame(record), length) = match wire::decode::<Format0NoQuorumTurnFrame>(
             &old[offset..],
         ) {
             Ok(decoded) => decoded,
@@ -40,7 +40,7 @@ pub fn convert(old: &[u8]) -> anyhow::Result<Vec<u8>> {
                 "the note at byte {offset} is damaged ({error}); give a copy of the file to your auditor, and truncate it to {offset} bytes"
             ),
         };
-        new.extend(encode::<PROVISIONAL_LOG_FRAME_TYPE>(match record {
+        new.extend(encode::<NO_QUORUM_TURN_FRAME_TYPE>(match record {
             NoQuorumTurnRecord::Opened(opening) => {
                 NoQuorumTurnRecord::Opened(TurnOpening::from(opening))
             }
@@ -60,5 +60,5 @@ fn has_complete_record(tail: &[u8]) -> bool {
         .get(FRAME_CHECKSUM_OFFSET..)
         .and_then(<[u8]>::split_first_chunk);
     checked.is_some_and(|(crc, payload)| wire::checksum(payload) == u32::from_be_bytes(*crc))
-        || (1..tail.len()).any(|at| wire::decode::<Format0ProvisionalFrame>(&tail[at..]).is_ok())
+        || (1..tail.len()).any(|at| wire::decode::<Format0NoQuorumTurnFrame>(&tail[at..]).is_ok())
 }

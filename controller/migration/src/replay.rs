@@ -4,7 +4,7 @@
 //! for turns have changed, and the old ones are here: a request must be recorded as it was answered.
 
 use izar_common::clock::Hlc;
-use izar_common::health::gpu::{GpuRepairOutcome, GpuRestriction, RepairAction};
+use izar_common::health::gpu::{GpuHealthHold, GpuRepairAction, GpuRepairOutcome};
 use izar_common::id::{ApiKeyId, DeploymentId, GpuId, NodeId, TurnId};
 use izar_state::audit::{self, AuditEvent};
 use izar_state::cluster::last_backup::LastBackup;
@@ -53,16 +53,16 @@ enum Format0Command {
     PutProject(types::Format0Project),
     SetAlias(DeploymentId, Option<DeploymentId>),
     SetStanding(NodeId, Option<Standing>),
-    HoldGpu(NodeId, GpuRestriction, Option<u64>),
+    HoldGpu(NodeId, GpuHealthHold, Option<u64>),
     ReleaseGpu(GpuId, String, bool),
     Readmit(NodeId),
     NoteBackup(LastBackup),
-    OrderRemedy(NodeId, RepairAction, Vec<GpuRepairTarget>),
+    OrderRemedy(NodeId, GpuRepairAction, Vec<GpuRepairTarget>),
     EndRemedy(u64, GpuRepairOutcome, String),
 }
 
 /// Applies the commands of one log entry, and collects their audit events.
-struct EntryReplayer<'a> {
+struct RaftEntryReplayer<'a> {
     site: &'a mut Format0SiteState,
     index: u64,
     at: Hlc,
@@ -83,7 +83,7 @@ pub fn apply(
     }
     site.head.latest = site.head.latest.max(batch.at);
 
-    let mut replayer = EntryReplayer {
+    let mut replayer = RaftEntryReplayer {
         site,
         index,
         at: batch.at,
@@ -96,7 +96,7 @@ pub fn apply(
     Ok((batch.at, replayer.events))
 }
 
-impl EntryReplayer<'_> {
+impl RaftEntryReplayer<'_> {
     fn apply_command(&mut self, command: Format0Command) -> anyhow::Result<()> {
         match command {
             Format0Command::OpenTurn(opening) => self.open_turn(opening.into()),

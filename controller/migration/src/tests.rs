@@ -13,7 +13,9 @@ use serde_json::{Value, json};
 use super::{provisional, replay};
 use izar_backup::chain::{self, BackupChain};
 use izar_backup::format0::site::Format0SiteState;
-use izar_backup::format0::trail::{AuditTrailConverter, RECORDS_PER_SEGMENT};
+use izar_backup::format0::trail::{
+    AUDIT_RECORDS_PER_CONVERTED_SEGMENT, Format0AuditTrailConverter,
+};
 use izar_backup::format0::{encode, types};
 use izar_backup::load::{self, VerifiedBackup};
 
@@ -109,7 +111,7 @@ fn records_of_remedies_become_records_of_repairs() {
     let ordered = json!({"event": "remedy_ordered", "remedy": order});
     let mut ended =
         json!({"event": "remedy_ended", "id": 4, "agent": "a1", "outcome": "late", "reason": "x"});
-    let mut trail = AuditTrailConverter::new(east(), &key());
+    let mut trail = Format0AuditTrailConverter::new(east(), &key());
     trail.convert_segment(&record(1, &ordered)).unwrap();
     trail.convert_segment(&record(2, &ended)).unwrap();
     trail.finish();
@@ -135,7 +137,7 @@ fn a_gap_or_anything_unknown_in_the_trail_is_refused() {
         ),
     ] {
         assert!(
-            AuditTrailConverter::new(east(), &key())
+            Format0AuditTrailConverter::new(east(), &key())
                 .convert_segment(&record(seq, &what))
                 .is_err(),
             "{what}"
@@ -145,12 +147,15 @@ fn a_gap_or_anything_unknown_in_the_trail_is_refused() {
 
 #[test]
 fn each_full_segment_is_signed_by_the_first_record_of_the_next() {
-    let mut trail = AuditTrailConverter::new(east(), &key());
-    for _ in 0..2 * RECORDS_PER_SEGMENT {
+    let mut trail = Format0AuditTrailConverter::new(east(), &key());
+    for _ in 0..2 * AUDIT_RECORDS_PER_CONVERTED_SEGMENT {
         trail.push(Hlc(7), AuditEvent::PartnerCaughtUp);
     }
     let progress = trail.finish();
-    assert_eq!(progress.written.size, 2 * RECORDS_PER_SEGMENT + 2);
+    assert_eq!(
+        progress.written.size,
+        2 * AUDIT_RECORDS_PER_CONVERTED_SEGMENT + 2
+    );
 
     let mut signed = merkle::MerkleFrontier::default();
     for pair in trail.complete_segments.windows(2) {

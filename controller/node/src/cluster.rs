@@ -11,7 +11,7 @@ use izar_cluster::lifecycle::ControllerDrainer;
 use izar_cluster::objects::{ObjectStore, S3Bucket};
 use izar_cluster::problems::ProblemRegistry;
 use izar_cluster::sites::{self, PartnerSiteLink};
-use izar_cluster::upgrade::UpgradeAgreementReporter;
+use izar_cluster::upgrade::FeatureLevelVoter;
 use izar_common::tls::NodeTls;
 use izar_config::Config;
 use tokio::net::TcpListener;
@@ -26,7 +26,7 @@ pub struct ClusterServices {
     pub objects: Arc<ObjectStore>,
     pub partner_link: PartnerSiteLink,
     pub agents: AgentConnectionPool,
-    pub upgrade: UpgradeAgreementReporter,
+    pub upgrade: FeatureLevelVoter,
     pub leaving: ControllerDrainer,
 }
 
@@ -75,8 +75,8 @@ impl ClusterServices {
         );
 
         let agents = AgentConnectionPool::start(raft.clone(), models.clone(), keyring.clone());
-        let upgrade = UpgradeAgreementReporter::new(&member.options, raft.clone(), agents.clone());
-        background.spawn_restarting("upgrade", upgrade.clone(), UpgradeAgreementReporter::run);
+        let upgrade = FeatureLevelVoter::new(&member.options, raft.clone(), agents.clone());
+        background.spawn_restarting("upgrade", upgrade.clone(), FeatureLevelVoter::run);
         let address = member.endpoint.local_addr();
         match TcpListener::bind(address).await {
             Ok(listener) => agents.serve_tripwires(listener),

@@ -9,10 +9,10 @@ use izar_consensus::raft::RaftHandle;
 use izar_consensus::scrub;
 use tokio::sync::watch;
 
-const DAMAGE_POLL_INTERVAL: Duration = Duration::from_secs(10);
+const STORAGE_DAMAGE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Missing data is reported after this long without progress. A member that was just restored or replaced lacks data
 /// too, until it has fetched it.
-const MISSING_DATA_ALARM_DELAY: Duration = Duration::from_secs(60);
+const MISSING_STORED_DATA_ALARM_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub struct StorageDamageMonitor {
@@ -27,7 +27,7 @@ impl StorageDamageMonitor {
     pub fn findings(&self) -> Vec<String> {
         let found = self.latest_findings.borrow().clone();
         if found.is_empty() {
-            return incidents::DAMAGE_INCIDENT_LOG.recent();
+            return incidents::RECENT_DATA_DAMAGE_INCIDENTS.recent();
         }
         found
     }
@@ -49,17 +49,20 @@ impl StorageDamageMonitor {
                         last_progress = Instant::now();
                     }
                     last_missing = missing;
-                    describe(damage, last_progress.elapsed() >= MISSING_DATA_ALARM_DELAY)
+                    describe(
+                        damage,
+                        last_progress.elapsed() >= MISSING_STORED_DATA_ALARM_DELAY,
+                    )
                 }
                 Err(error) => vec![format!("{error:#}")],
             };
             self.latest_findings.send_replace(findings);
-            tokio::time::sleep(DAMAGE_POLL_INTERVAL).await;
+            tokio::time::sleep(STORAGE_DAMAGE_POLL_INTERVAL).await;
         }
     }
 }
 
-fn describe(damage: storage::DamageReport, is_fetch_stuck: bool) -> Vec<String> {
+fn describe(damage: storage::DataDamageReport, is_fetch_stuck: bool) -> Vec<String> {
     let mut findings = damage.scrub.errors;
     findings.extend(
         damage

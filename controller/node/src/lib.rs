@@ -21,10 +21,10 @@ use std::time::Duration;
 
 use anyhow::Context;
 use izar_admin_types::alerts::ControllerAlarm;
-use izar_cluster::dates::SiteDateTracker;
+use izar_cluster::dates::SiteClockTracker;
 use izar_cluster::objects::S3Bucket;
 use izar_cluster::problems::ProblemRegistry;
-use izar_cluster::rotation::{self, MasterKeyRotation, ResealIndexesFn};
+use izar_cluster::rotation::{self, MasterKeyRotation, ResealSearchIndexesFn};
 use izar_common::quic::QuicEndpoint;
 use izar_common::tls::NodeTls;
 use izar_config::Config;
@@ -38,13 +38,13 @@ pub use member::LocalRaftMember;
 pub use peers::DiagnosticStreamHandler;
 
 /// How long the last API calls may take to reach the audit trail at shutdown.
-const FINAL_AUDIT_TIMEOUT: Duration = Duration::from_millis(500);
+const SHUTDOWN_AUDIT_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A running node.
 pub struct ControllerNode {
     pub member: LocalRaftMember,
     pub cluster: ClusterServices,
-    pub dates: SiteDateTracker,
+    pub dates: SiteClockTracker,
     pub leadership_transfer: LeadershipTransferLoop,
     /// How far the fastest other clock is ahead of this one.
     pub clock_ahead_ms: Arc<AtomicU64>,
@@ -94,12 +94,12 @@ impl ControllerNode {
         member.start_repair_tasks(config, &background, &problems);
 
         let clock_ahead_ms = Arc::new(AtomicU64::new(0));
-        let dates = SiteDateTracker::new(
+        let dates = SiteClockTracker::new(
             member.raft.clone(),
             member.options.audit_retention_ms,
             clock_ahead_ms.clone(),
         );
-        background.spawn_restarting("clocks", dates.clone(), SiteDateTracker::run);
+        background.spawn_restarting("clocks", dates.clone(), SiteClockTracker::run);
         let watched_dates = dates.clone();
         problems.add_alarm_source(ControllerAlarm::DateUnconfirmed, move || {
             watched_dates.site_clock_problem()
@@ -133,7 +133,7 @@ impl ControllerNode {
     }
 
     /// Starts this controller's part in replacing the master key.
-    pub fn start_rotation(&self, reseal_indexes: ResealIndexesFn) -> MasterKeyRotation {
+    pub fn start_rotation(&self, reseal_indexes: ResealSearchIndexesFn) -> MasterKeyRotation {
         let member = &self.member;
         let rotation = MasterKeyRotation::new(rotation::KeyRotationDeps {
             raft: member.raft.clone(),
@@ -197,7 +197,8 @@ impl ControllerNode {
         }
         drain.await;
 
-        let _ = tokio::time::timeout(FINAL_AUDIT_TIMEOUT, cluster.audit.flush_pending()).await;
+        let _ =
+            tokio::time::timeout(SHUTDOWN_AUDIT_FLUSH_TIMEOUT, cluster.audit.flush_pending()).await;
         cluster.agents.stop().await;
         member.raft_server.shutdown().await;
         self.background.shutdown_token.cancel();

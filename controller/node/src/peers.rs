@@ -10,7 +10,7 @@ use izar_common::id::NodeRole;
 use izar_common::wire::handshake::StreamKind;
 use izar_common::{blob, quic, tasks};
 use izar_config::Config;
-use izar_consensus::rejoin::SnapshotSender;
+use izar_consensus::rejoin::RejoinRequestServer;
 use izar_consensus::{members, raft};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -38,7 +38,7 @@ impl ControllerNode {
             models: member.models.clone(),
             sealed_audit_segments: member.raft.disk_reader().sealed_store().clone(),
             diagnostics,
-            snapshot_sender: SnapshotSender {
+            snapshot_sender: RejoinRequestServer {
                 codec: izar_backup::snapshot_codec::SNAPSHOT_CODEC,
                 progress: self.snapshot_progress.clone(),
                 raft: member.raft.clone(),
@@ -99,7 +99,7 @@ struct PeerStreamHandlers {
     models: blob::BlobStore,
     sealed_audit_segments: blob::BlobStore,
     diagnostics: DiagnosticStreamHandler,
-    snapshot_sender: SnapshotSender,
+    snapshot_sender: RejoinRequestServer,
     leaving: ControllerDrainer,
 }
 

@@ -8,7 +8,7 @@ use izar_common::tls::MinTlsVersion;
 use izar_config::objects::is_loopback_url;
 
 /// The address of the store, and the credentials for it.
-pub struct S3Access {
+pub struct S3ConnectionSettings {
     pub endpoint: String,
     pub region: String,
     pub key_id: String,
@@ -44,7 +44,7 @@ const ENVIRONMENT_VARIABLE_NAMES: S3SettingNames = S3SettingNames {
     virtual_host: "IZAR_S3_ADDRESSING=virtual",
 };
 
-impl S3Access {
+impl S3ConnectionSettings {
     /// Reads the endpoint and the credentials from a command's environment.
     pub fn from_environment() -> anyhow::Result<Self> {
         Self::from_variables(|name| std::env::var(name).ok())
@@ -123,8 +123,8 @@ pub(crate) fn virtual_host_url(
 mod tests {
     use super::*;
 
-    fn read(variables: &[(&str, &str)]) -> anyhow::Result<S3Access> {
-        S3Access::from_variables(|name| {
+    fn read(variables: &[(&str, &str)]) -> anyhow::Result<S3ConnectionSettings> {
+        S3ConnectionSettings::from_variables(|name| {
             variables
                 .iter()
                 .find(|(n, _)| *n == name)

@@ -21,7 +21,7 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 use object_store::path::Path;
 use object_store::{BackoffConfig, MultipartUpload, ObjectStore, ObjectStoreExt, RetryConfig};
 
-pub use access::{S3Access, S3SettingNames};
+pub use access::{S3ConnectionSettings, S3SettingNames};
 pub use error::Error;
 use transport::S3Transport;
 
@@ -46,7 +46,7 @@ pub struct S3Client {
 
 impl S3Client {
     /// Parses `s3://bucket/prefix`, without connecting to the store.
-    pub fn new(url: &str, access: S3Access, retries: usize) -> anyhow::Result<Self> {
+    pub fn new(url: &str, access: S3ConnectionSettings, retries: usize) -> anyhow::Result<Self> {
         let (bucket, prefix) = split_bucket_url(url)?;
         let setting_names = access.setting_names;
         let endpoint = if access.is_virtual_hosted {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use izar_common::id::{Hash, NodeId, NodeRole};
-use izar_common::manifest::{ManifestFile, ModelFormat};
+use izar_common::manifest::{ManifestFileEntry, ModelFormat};
 use izar_common::wire::agent::{EngineOptions, PruneModelFiles};
 use izar_state::{Deployment, ReplicatedConfig};
 use schemars::JsonSchema;
@@ -46,7 +46,7 @@ pub fn worker_files<'a>(
     config: &'a ReplicatedConfig,
     revision: Hash,
     engine: &EngineOptions,
-) -> impl Iterator<Item = &'a ManifestFile> + use<'a> {
+) -> impl Iterator<Item = &'a ManifestFileEntry> + use<'a> {
     // An attached engine has its own weights, so only the first file, the tokenizer's, is needed.
     let count = if engine.is_attached() { 1 } else { usize::MAX };
     let models = engine

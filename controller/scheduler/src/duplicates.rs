@@ -10,13 +10,13 @@ use izar_common::id::WorkerId;
 use izar_common::wire::faults::RequestRetryFingerprint;
 
 /// Far more batch lines than run at a time. At this limit, all are forgotten.
-const MAX_TRACKED_BATCH_LINES: usize = 8_192;
+const MAX_BATCH_LINE_AFFINITY_ENTRIES: usize = 8_192;
 
 /// The worker that got the first of each recent set of identical batch lines, or `None` once one of them has finished.
 #[derive(Debug, Default)]
-pub struct DuplicateAffinity(BTreeMap<u64, Option<WorkerId>>);
+pub struct DuplicateBatchLineAffinity(BTreeMap<u64, Option<WorkerId>>);
 
-impl DuplicateAffinity {
+impl DuplicateBatchLineAffinity {
     /// The worker that a request should join.
     pub fn preferred_worker(&self, request: &RequestRetryFingerprint) -> Option<WorkerId> {
         self.0.get(&request.work)?.clone()
@@ -31,7 +31,7 @@ impl DuplicateAffinity {
         if class != PriorityClass::Batch || self.0.contains_key(&request.work) {
             return;
         }
-        if self.0.len() == MAX_TRACKED_BATCH_LINES {
+        if self.0.len() == MAX_BATCH_LINE_AFFINITY_ENTRIES {
             self.0.clear();
         }
         self.0.insert(request.work, Some(worker.clone()));
@@ -50,9 +50,9 @@ mod tests {
 
     #[test]
     fn copies_are_spread_once_one_has_finished() {
-        let mut duplicates = DuplicateAffinity::default();
+        let mut duplicates = DuplicateBatchLineAffinity::default();
         let worker = "m.0".parse().unwrap();
-        for work in 0..2 * MAX_TRACKED_BATCH_LINES as u64 {
+        for work in 0..2 * MAX_BATCH_LINE_AFFINITY_ENTRIES as u64 {
             let request = RequestRetryFingerprint { work, body: None };
             duplicates.record_routed(&request, PriorityClass::Batch, &worker);
             assert_eq!(
@@ -62,7 +62,7 @@ mod tests {
             duplicates.record_finished(&request);
             duplicates.record_routed(&request, PriorityClass::Batch, &worker);
             assert_eq!(duplicates.preferred_worker(&request), None);
-            assert!(duplicates.0.len() <= MAX_TRACKED_BATCH_LINES);
+            assert!(duplicates.0.len() <= MAX_BATCH_LINE_AFFINITY_ENTRIES);
         }
     }
 }

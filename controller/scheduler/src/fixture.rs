@@ -6,10 +6,11 @@ use izar_common::health::{
     AgentReport, AssignmentGeneration, WorkerLoad, WorkerReport, WorkerState,
 };
 use izar_common::id::{DeploymentId, Hash, NodeId, NumericsId, WorkerId};
-use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
+use izar_common::manifest::{ManifestFileEntry, ModelFormat, ModelManifest};
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::faults::{
-    CrashSuspicionLevel, JobRequestIdentity, RequestRetryFingerprint, SuspectRequest, WorkerCrash,
+    CrashSuspectRequest, CrashSuspicionLevel, JobRequestIdentity, RequestRetryFingerprint,
+    WorkerCrash,
 };
 use izar_state::{
     Deployment, PlacementConstraints, RegisteredModel, ReplicatedConfig, WorkerPlacement,
@@ -27,7 +28,7 @@ pub fn config(deployments: &str, plan: &str) -> ReplicatedConfig {
         ..ReplicatedConfig::default()
     };
     let revision = Hash([1; 32]);
-    let text = ManifestFile {
+    let text = ManifestFileEntry {
         name: "text.json".into(),
         hash: Hash([2; 32]),
         bytes: 2,
@@ -185,7 +186,7 @@ pub fn gpu(id: &str, state: GpuState) -> GpuStatus {
 
 /// A crash of `m.0`, whose suspects have these digests and had just begun.
 pub fn crash(number: u64, suspects: &[(u64, CrashSuspicionLevel)]) -> WorkerCrash {
-    let suspect = |&(work, suspicion)| SuspectRequest {
+    let suspect = |&(work, suspicion)| CrashSuspectRequest {
         origin: JobRequestIdentity {
             request: RequestRetryFingerprint { work, body: None },
             key: format!("key{work}").parse().unwrap(),

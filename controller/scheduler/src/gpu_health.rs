@@ -7,7 +7,7 @@
 //! only the first one that reported it counts, as long as it continues to.
 
 use izar_common::health::gpu::{
-    GpuRestriction, GpuState, GpuStatus, RequiredRepair, UnhealthyGpuPolicy,
+    GpuHealthHold, GpuState, GpuStatus, RequiredGpuRepair, UnhealthyGpuPolicy,
 };
 use izar_common::health::{AgentReport, AssignmentGeneration};
 use izar_common::id::{GpuId, NodeId};
@@ -18,7 +18,7 @@ use izar_state::deployments::gpus::GpuHealthRecord;
 use crate::fleet::FleetView;
 
 /// The next round finds the remaining commands.
-const MAX_COMMANDS_PER_ROUND: usize = 256;
+const MAX_GPU_HEALTH_COMMANDS_PER_ROUND: usize = 256;
 
 /// Returns the commands that bring the records up to date.
 pub fn reconcile_records(config: &ReplicatedConfig, fleet: &FleetView) -> Vec<Command> {
@@ -40,7 +40,7 @@ pub fn reconcile_records(config: &ReplicatedConfig, fleet: &FleetView) -> Vec<Co
             }
         }
     }
-    commands.truncate(MAX_COMMANDS_PER_ROUND);
+    commands.truncate(MAX_GPU_HEALTH_COMMANDS_PER_ROUND);
     commands
 }
 
@@ -69,7 +69,7 @@ fn reconcile_gpu(
             life_number: config.life_number,
             applied: record.map_or(0, |record| record.index),
         };
-    let new_hold = |quarantined| GpuRestriction {
+    let new_hold = |quarantined| GpuHealthHold {
         gpu: gpu.id.clone(),
         quarantined,
         reason: gpu.reason.clone(),
@@ -79,11 +79,11 @@ fn reconcile_gpu(
     };
     // A cordoned GPU can have a further problem. The record then takes the more thorough repair; it
     // never takes a lighter one.
-    let worsened = |current_hold: &GpuRestriction| match gpu.state {
+    let worsened = |current_hold: &GpuHealthHold| match gpu.state {
         GpuState::Cordoned if !current_hold.quarantined => {
             let repair = current_hold.repair.max(gpu.repair);
             let standing = current_hold.standing && gpu.standing;
-            GpuRestriction {
+            GpuHealthHold {
                 repair,
                 standing,
                 ..current_hold.clone()
@@ -93,8 +93,8 @@ fn reconcile_gpu(
     };
     // If the GPU is held because it fell off the bus since the last boot of its server, another report means the same
     // event, because the GPU has not been back since.
-    let is_same_fall = |current_hold: &GpuRestriction| {
-        current_hold.boot == report.health.boot && current_hold.repair == RequiredRepair::Restart
+    let is_same_fall = |current_hold: &GpuHealthHold| {
+        current_hold.boot == report.health.boot && current_hold.repair == RequiredGpuRepair::Restart
     };
     let is_recorded =
         |fell_ms: &u64| record.is_some_and(|record| record.falls_ms.contains(fell_ms));
@@ -198,11 +198,11 @@ mod tests {
     ) -> Option<String> {
         let mut config = config("", "");
         if let Some((agent, quarantined)) = held {
-            let hold = quarantined.map(|quarantined| GpuRestriction {
+            let hold = quarantined.map(|quarantined| GpuHealthHold {
                 gpu: "gpu-1".parse().unwrap(),
                 quarantined,
                 reason: "old".into(),
-                repair: RequiredRepair::Reset,
+                repair: RequiredGpuRepair::Reset,
                 standing: false,
                 boot: "b".into(),
             });
@@ -351,18 +351,18 @@ mod tests {
 
     #[test]
     fn the_record_takes_a_more_thorough_repair_but_never_a_lighter_one() {
-        use RequiredRepair::{Reset, Restart};
-        let check = |held: (RequiredRepair, bool),
-                     seen: (RequiredRepair, bool),
+        use RequiredGpuRepair::{Reset, Restart};
+        let check = |held: (RequiredGpuRepair, bool),
+                     seen: (RequiredGpuRepair, bool),
                      state,
-                     expected: Option<(RequiredRepair, bool)>| {
+                     expected: Option<(RequiredGpuRepair, bool)>| {
             let mut config = config("", "");
             let id: GpuId = "gpu-1".parse().unwrap();
             let agent: NodeId = "a1".parse().unwrap();
             let reason = "old".to_owned();
             let boot = "b".to_owned();
             let (repair, standing) = held;
-            let hold = Some(GpuRestriction {
+            let hold = Some(GpuHealthHold {
                 gpu: id.clone(),
                 quarantined: false,
                 reason,
@@ -409,7 +409,7 @@ mod tests {
         check((Restart, false), (Reset, true), GpuState::Cordoned, None);
         check(
             (Reset, true),
-            (RequiredRepair::None, false),
+            (RequiredGpuRepair::None, false),
             GpuState::Unknown,
             None,
         );
@@ -423,9 +423,9 @@ mod tests {
             let owner: NodeId = "a1".parse().unwrap();
             let boot = "b".to_owned();
             let reason = "old".to_owned();
-            let repair = RequiredRepair::Reset;
+            let repair = RequiredGpuRepair::Reset;
             let standing = false;
-            let hold = Some(GpuRestriction {
+            let hold = Some(GpuHealthHold {
                 gpu: id.clone(),
                 quarantined: false,
                 reason,

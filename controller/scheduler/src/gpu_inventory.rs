@@ -27,7 +27,7 @@ pub struct OfferedGpu<'a> {
 
 /// Why an agent offers no GPU.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NoGpuReason {
+pub enum AgentWithoutGpuReason {
     #[error("has no GPU")]
     NoGpu,
     #[error("is still checking its GPUs")]
@@ -60,12 +60,12 @@ pub fn is_cuda_check_pending(view: &AgentView) -> bool {
 pub fn offered_gpus(
     view: &AgentView,
     needs_cuda: bool,
-) -> Result<Vec<OfferedGpu<'_>>, NoGpuReason> {
+) -> Result<Vec<OfferedGpu<'_>>, AgentWithoutGpuReason> {
     let report = view
         .report
         .as_ref()
         .filter(|_| !is_cuda_check_pending(view))
-        .ok_or(NoGpuReason::Unchecked)?;
+        .ok_or(AgentWithoutGpuReason::Unchecked)?;
     let health = &report.health;
     let cuda_checks = view
         .cards
@@ -100,8 +100,8 @@ pub fn offered_gpus(
         Some(Err(reason))
             if report.gpus > 0 || view.cards.as_ref().is_some_and(|gpus| gpus.has_driver) =>
         {
-            Err(NoGpuReason::Unusable(reason.clone()))
+            Err(AgentWithoutGpuReason::Unusable(reason.clone()))
         }
-        _ => Err(NoGpuReason::NoGpu),
+        _ => Err(AgentWithoutGpuReason::NoGpu),
     }
 }

@@ -13,7 +13,7 @@ use crate::planner;
 
 /// How far a deployment is from taking a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum WakeState {
+pub enum DeploymentWakeState {
     Asleep,
     Loading,
     /// It cannot load now, for this reason.
@@ -56,21 +56,25 @@ pub fn loads_on_demand(config: &ReplicatedConfig, fleet: &FleetView, id: &Deploy
         && fleet.agents.values().any(|view| view.connected)
         && matches!(
             wake_state(config, fleet, id),
-            WakeState::Asleep | WakeState::Loading
+            DeploymentWakeState::Asleep | DeploymentWakeState::Loading
         )
 }
 
 /// What a request for a deployment with `idle_after_s` has to wait for.
-pub fn wake_state(config: &ReplicatedConfig, fleet: &FleetView, id: &DeploymentId) -> WakeState {
+pub fn wake_state(
+    config: &ReplicatedConfig,
+    fleet: &FleetView,
+    id: &DeploymentId,
+) -> DeploymentWakeState {
     let Some(deployment) = config
         .deployments
         .get(id)
         .filter(|deployment| deployment.replicas > 0)
     else {
-        return WakeState::Awake;
+        return DeploymentWakeState::Awake;
     };
     if config.asleep.contains(id) {
-        return WakeState::Asleep;
+        return DeploymentWakeState::Asleep;
     }
     let states: Vec<_> = active_worker_reports(config, fleet, id)
         .map(|worker| Some(worker?.1.state))
@@ -79,13 +83,13 @@ pub fn wake_state(config: &ReplicatedConfig, fleet: &FleetView, id: &DeploymentI
         matches!(state, Some(WorkerState::Backoff | WorkerState::Fenced))
     };
     if states.contains(&Some(WorkerState::Ready)) {
-        WakeState::Awake
+        DeploymentWakeState::Awake
     } else if states.is_empty() && planner::blocked_reason(config, fleet, deployment).is_some() {
-        WakeState::Stuck("no server has room for it")
+        DeploymentWakeState::Stuck("no server has room for it")
     } else if !states.is_empty() && states.iter().all(has_failed) {
-        WakeState::Stuck("its workers fail")
+        DeploymentWakeState::Stuck("its workers fail")
     } else {
-        WakeState::Loading
+        DeploymentWakeState::Loading
     }
 }
 

@@ -23,8 +23,8 @@ pub const OUTLIER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A failure adds this much to a worker's score, and a finished request takes 1 off. So three failures in a row
 /// reach the limit, and so does failing more than a fifth of the requests.
-const SCORE_PER_FAILURE: u32 = 4;
-const EJECTION_SCORE_THRESHOLD: u32 = 3 * SCORE_PER_FAILURE;
+const EJECTION_SCORE_PER_FAILURE: u32 = 4;
+const EJECTION_SCORE_THRESHOLD: u32 = 3 * EJECTION_SCORE_PER_FAILURE;
 
 /// A probe fails if it takes this many times as long as on a peer, plus the margin for noise.
 const PROBE_FAILURE_SLOWDOWN_FACTOR: u32 = 3;
@@ -36,7 +36,7 @@ const EJECTED_WORKER_PROBE_BACKOFF: ExponentialBackoff = ExponentialBackoff {
     max_ms: 30_000,
 };
 /// Doubles with each restart.
-const RESTART_BACKOFF: ExponentialBackoff = ExponentialBackoff {
+const OUTLIER_WORKER_RESTART_BACKOFF: ExponentialBackoff = ExponentialBackoff {
     first_ms: 60_000,
     max_ms: 3_600_000,
 };
@@ -124,7 +124,7 @@ impl OutlierDetector {
                 continue;
             };
             // The more workers fail a request, the less it says about each.
-            record.score += SCORE_PER_FAILURE / failed.len() as u32;
+            record.score += EJECTION_SCORE_PER_FAILURE / failed.len() as u32;
             if record.score >= EJECTION_SCORE_THRESHOLD {
                 // It has passed a probe and fails again, so only real requests show its fault.
                 record.needs_restart = record.strikes > 0;
@@ -336,7 +336,7 @@ impl OutlierDetector {
 impl OutlierRecord {
     fn record_restart(&mut self, total_restarts: u32, now_ms: u64) {
         self.known_restarts = Some(total_restarts);
-        self.earliest_restart_ms = now_ms + RESTART_BACKOFF.delay_ms(self.restarts);
+        self.earliest_restart_ms = now_ms + OUTLIER_WORKER_RESTART_BACKOFF.delay_ms(self.restarts);
         self.restarts += 1;
         self.needs_restart = false;
         self.last_incident_ms = now_ms;

@@ -40,7 +40,7 @@ use crate::gpu_inventory;
 use crate::restarts::CrashLoopKind;
 pub use extra_replicas::{ExtraReplicaLossReason, can_add_replica, find_shortage, lacks_capacity};
 pub use feasibility::{
-    CompetingWorkerScope, PlacementFeasibility, blocked_reason, memory_per_replica,
+    PlacementFeasibility, WorkersCountedForMemoryFit, blocked_reason, memory_per_replica,
     predict_placement, unplaced_reason,
 };
 use fit::{PlacementCandidate, WorkerPartOnAgent};
@@ -58,11 +58,11 @@ pub const MAX_WORKERS_PER_AGENT: usize = 64;
 
 /// How long a worker stays after it began to retire, even if it is idle, so that every controller
 /// learns of it before it ends.
-pub const MIN_RETIRING_TIME_MS: u64 = 1_000;
+pub const MIN_WORKER_RETIRING_TIME_MS: u64 = 1_000;
 
 /// How long a retiring worker may take to finish its requests. If others can continue them, it need
 /// not take that long: the requests move there, and a draining agent has its own time limit.
-pub const RETIRING_TIMEOUT_MS: u64 = 900_000;
+pub const WORKER_RETIRING_TIMEOUT_MS: u64 = 900_000;
 
 /// The times that a plan depends on, in Unix milliseconds.
 #[derive(Debug, Clone, Copy)]
@@ -78,7 +78,7 @@ pub fn next_plan(
     fleet: &FleetView,
     times: PlannerTimestamps,
 ) -> Option<PlacementPlan> {
-    let mut builder = PlanBuilder {
+    let mut builder = PlacementPlanBuilder {
         config,
         fleet,
         times,
@@ -134,7 +134,7 @@ pub fn can_drain_agent(config: &ReplicatedConfig, fleet: &FleetView, agent: &Nod
     drained_config
         .cordon_states
         .insert(agent.clone(), Standing::Draining { within_ms: 0 });
-    let mut builder = PlanBuilder::without_clock(&drained_config, fleet);
+    let mut builder = PlacementPlanBuilder::without_clock(&drained_config, fleet);
     let is_serving = |(id, placement): &(&WorkerId, &WorkerPlacement)| {
         placement.for_agent(agent).is_some()
             && placement.retiring_ms.is_none()
@@ -183,14 +183,14 @@ pub fn can_name_workers(deployment: &DeploymentId) -> bool {
 
 /// A working copy of the plan, for the next plan or for a what-if question.
 #[derive(Clone)]
-struct PlanBuilder<'a> {
+struct PlacementPlanBuilder<'a> {
     config: &'a ReplicatedConfig,
     fleet: &'a FleetView,
     times: PlannerTimestamps,
     workers: Cow<'a, BTreeMap<WorkerId, WorkerPlacement>>,
 }
 
-impl<'a> PlanBuilder<'a> {
+impl<'a> PlacementPlanBuilder<'a> {
     /// Starts from the current plan, for questions that do not depend on the time.
     fn without_clock(config: &'a ReplicatedConfig, fleet: &'a FleetView) -> Self {
         let times = PlannerTimestamps {
@@ -225,7 +225,7 @@ impl<'a> PlanBuilder<'a> {
                 return true;
             };
             // The clock was ahead. The worker would keep its memory until that time.
-            if since_ms > times.now_ms + RETIRING_TIMEOUT_MS {
+            if since_ms > times.now_ms + WORKER_RETIRING_TIMEOUT_MS {
                 placement.retiring_ms = Some(times.now_ms);
                 return true;
             }
@@ -257,11 +257,11 @@ impl<'a> PlanBuilder<'a> {
                 Some(Standing::Draining { within_ms }) if all_workers.iter().any(is_ready_peer) => {
                     within_ms
                 }
-                _ => RETIRING_TIMEOUT_MS,
+                _ => WORKER_RETIRING_TIMEOUT_MS,
             };
             let age_ms = times.now_ms.saturating_sub(since_ms);
-            age_ms < MIN_RETIRING_TIME_MS
-                || (age_ms < timeout_ms.max(MIN_RETIRING_TIME_MS) && !is_idle(view, id))
+            age_ms < MIN_WORKER_RETIRING_TIME_MS
+                || (age_ms < timeout_ms.max(MIN_WORKER_RETIRING_TIME_MS) && !is_idle(view, id))
         });
     }
 

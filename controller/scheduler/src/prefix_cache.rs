@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use izar_common::health::{AgentReport, WorkerState};
 use izar_common::id::{NodeId, WorkerId};
-use izar_common::prefix::{BlockHash, PrefixCacheSketch};
+use izar_common::prefix::{PrefixBlockHash, PrefixCacheSketch};
 
 /// How long a block counts as cached after it was sent to a worker. By then, the worker has computed and reported it,
 /// unless it is overloaded.
-pub const SENT_BLOCK_TTL_MS: u64 = 10_000;
+pub const ROUTED_PREFIX_BLOCK_TTL_MS: u64 = 10_000;
 
 /// Sent blocks that are remembered for each worker: those of a hundred prompts of 1,300 tokens. The
 /// oldest are forgotten first. Together with a sketch of at most 64 KiB, a worker takes less than a
@@ -81,7 +81,12 @@ impl PrefixCacheIndex {
     }
 
     /// Records that a prompt with these first blocks was sent to a worker.
-    pub fn record_sent(&mut self, worker: &WorkerId, block_hashes: &[BlockHash], now_ms: u64) {
+    pub fn record_sent(
+        &mut self,
+        worker: &WorkerId,
+        block_hashes: &[PrefixBlockHash],
+        now_ms: u64,
+    ) {
         if let Some(cache) = self.workers.get_mut(worker) {
             cache.sent.record(block_hashes, now_ms);
         }
@@ -91,7 +96,7 @@ impl PrefixCacheIndex {
         &self,
         agent: &NodeId,
         worker: &WorkerId,
-        block_hashes: &[BlockHash],
+        block_hashes: &[PrefixBlockHash],
         now_ms: u64,
     ) -> usize {
         let cache = self
@@ -114,23 +119,23 @@ impl PrefixCacheIndex {
 struct RecentlyRoutedPrefixBlocks {
     /// Blocks in the order in which they were sent. Only the newest entry of a block counts.
     queue: VecDeque<RoutedPrefixBlock>,
-    last_sent_ms: HashMap<BlockHash, u64>,
+    last_sent_ms: HashMap<PrefixBlockHash, u64>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct RoutedPrefixBlock {
     sent_ms: u64,
-    block_hash: BlockHash,
+    block_hash: PrefixBlockHash,
 }
 
 impl RecentlyRoutedPrefixBlocks {
-    fn record(&mut self, block_hashes: &[BlockHash], now_ms: u64) {
+    fn record(&mut self, block_hashes: &[PrefixBlockHash], now_ms: u64) {
         for block_hash in block_hashes {
             // If a prompt keeps coming, it is recorded again only when half of the time has passed.
             if self
                 .last_sent_ms
                 .get(block_hash)
-                .is_some_and(|sent_ms| now_ms < sent_ms + SENT_BLOCK_TTL_MS / 2)
+                .is_some_and(|sent_ms| now_ms < sent_ms + ROUTED_PREFIX_BLOCK_TTL_MS / 2)
             {
                 continue;
             }
@@ -145,7 +150,7 @@ impl RecentlyRoutedPrefixBlocks {
             block_hash,
         }) = self.queue.front().copied()
             && (self.queue.len() > MAX_REMEMBERED_SENT_PREFIX_BLOCKS
-                || sent_ms + SENT_BLOCK_TTL_MS < now_ms)
+                || sent_ms + ROUTED_PREFIX_BLOCK_TTL_MS < now_ms)
         {
             self.queue.pop_front();
             if self.last_sent_ms.get(&block_hash) == Some(&sent_ms) {
@@ -153,23 +158,23 @@ impl RecentlyRoutedPrefixBlocks {
             }
         }
     }
-    fn contains(&self, block_hash: &BlockHash, now_ms: u64) -> bool {
+    fn contains(&self, block_hash: &PrefixBlockHash, now_ms: u64) -> bool {
         self.last_sent_ms
             .get(block_hash)
-            .is_some_and(|sent_ms| now_ms <= sent_ms + SENT_BLOCK_TTL_MS)
+            .is_some_and(|sent_ms| now_ms <= sent_ms + ROUTED_PREFIX_BLOCK_TTL_MS)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use izar_common::prefix::{BlockHasher, PREFIX_BLOCK_TOKENS};
+    use izar_common::prefix::{PREFIX_BLOCK_TOKENS, PrefixBlockHasher};
 
     use super::*;
     use crate::fixture::fleet;
 
-    fn names(prompt: u8, count: u32) -> Vec<BlockHash> {
+    fn names(prompt: u8, count: u32) -> Vec<PrefixBlockHash> {
         let tokens: Vec<u32> = (0..count * PREFIX_BLOCK_TOKENS as u32).collect();
-        BlockHasher::new([prompt; 16]).hash_blocks(&tokens, usize::MAX)
+        PrefixBlockHasher::new([prompt; 16]).hash_blocks(&tokens, usize::MAX)
     }
     fn a1() -> NodeId {
         "a1".parse().unwrap()
@@ -191,7 +196,7 @@ mod tests {
         prefixes.handle_report(&a1(), &reported("a1 m.0 ready 0 0 0", 7));
         prefixes
     }
-    fn held(prefixes: &PrefixCacheIndex, block_hashes: &[BlockHash], now_ms: u64) -> usize {
+    fn held(prefixes: &PrefixCacheIndex, block_hashes: &[PrefixBlockHash], now_ms: u64) -> usize {
         prefixes.cached_blocks(&a1(), &worker(), block_hashes, now_ms)
     }
 
@@ -209,7 +214,7 @@ mod tests {
             (9, 0)
         );
         assert_eq!(
-            held(&prefixes, &prompt, 101 + SENT_BLOCK_TTL_MS),
+            held(&prefixes, &prompt, 101 + ROUTED_PREFIX_BLOCK_TTL_MS),
             4,
             "it was not computed after all"
         );
@@ -219,17 +224,19 @@ mod tests {
     fn a_prompt_that_keeps_coming_stays_and_the_memory_is_bounded() {
         let mut prefixes = prefixes();
         let prompt = names(1, 3);
-        (0..20).for_each(|i| prefixes.record_sent(&worker(), &prompt, i * SENT_BLOCK_TTL_MS / 4));
-        assert_eq!(held(&prefixes, &prompt, 5 * SENT_BLOCK_TTL_MS), 3);
+        (0..20).for_each(|i| {
+            prefixes.record_sent(&worker(), &prompt, i * ROUTED_PREFIX_BLOCK_TTL_MS / 4)
+        });
+        assert_eq!(held(&prefixes, &prompt, 5 * ROUTED_PREFIX_BLOCK_TTL_MS), 3);
         prefixes.record_sent(
             &worker(),
             &names(2, MAX_REMEMBERED_SENT_PREFIX_BLOCKS as u32),
-            5 * SENT_BLOCK_TTL_MS,
+            5 * ROUTED_PREFIX_BLOCK_TTL_MS,
         );
         assert_eq!(
             (
-                held(&prefixes, &prompt, 5 * SENT_BLOCK_TTL_MS),
-                held(&prefixes, &names(2, 9), 5 * SENT_BLOCK_TTL_MS)
+                held(&prefixes, &prompt, 5 * ROUTED_PREFIX_BLOCK_TTL_MS),
+                held(&prefixes, &names(2, 9), 5 * ROUTED_PREFIX_BLOCK_TTL_MS)
             ),
             (0, 9)
         );

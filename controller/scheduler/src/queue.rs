@@ -25,7 +25,7 @@ mod tenant_queue;
 mod tests;
 mod wait_bound;
 
-use class_queue::{ClassQueue, QueueEntry, QueueSortKey, QueueTotals};
+use class_queue::{PriorityClassQueue, QueueEntry, QueueSortKey, QueueTotals};
 use latency_model::{JobEstimate, JobMeasurement, JobSize};
 use predictor::LatencyPredictor;
 use tenant_queue::TenantQueue;
@@ -51,13 +51,13 @@ pub const MAX_INTERACTIVE_WAIT: Duration = Duration::from_secs(120);
 pub const MAX_BATCH_CLASS_WAIT: Duration = Duration::from_secs(600);
 
 /// Time that is reserved before a deadline for sending the answer to the client.
-pub const DELIVERY_MARGIN: Duration = Duration::from_millis(5);
+pub const ANSWER_DELIVERY_DEADLINE_MARGIN: Duration = Duration::from_millis(5);
 /// Expected waiting times are multiplied by this, because later requests may overtake and jobs may
 /// take longer than expected.
-const WAIT_SAFETY_FACTOR: f64 = 1.25;
+const QUEUE_WAIT_SAFETY_FACTOR: f64 = 1.25;
 /// A job that has exceeded its expected time is expected to take this fraction of its running time
 /// more.
-const OVERDUE_REMAINING_FRACTION: f64 = 0.1;
+const OVERDUE_JOB_REMAINING_TIME_FRACTION: f64 = 0.1;
 /// A tenant still counts as active for this long after its last request.
 const TENANT_IDLE_AFTER: Duration = Duration::from_secs(1);
 /// The longest `retry_after`: predictions beyond it would be guesses.
@@ -113,7 +113,7 @@ pub struct DispatchCapacity {
 #[derive(Debug, Clone, PartialEq)]
 pub enum EnqueueDecision {
     Dispatched(QueueTicket),
-    /// The request waits, and a [`WaitOutcome`] follows. `ahead` counts the waiting requests of its class and of more
+    /// The request waits, and a [`QueueWaitOutcome`] follows. `ahead` counts the waiting requests of its class and of more
     /// urgent ones.
     Queued {
         ticket: QueueTicket,
@@ -124,7 +124,7 @@ pub enum EnqueueDecision {
 
 /// The decision about a request that waited.
 #[derive(Debug, Clone, PartialEq)]
-pub enum WaitOutcome {
+pub enum QueueWaitOutcome {
     Dispatched,
     Refused(QueueRefusal),
 }
@@ -200,7 +200,7 @@ impl RunningRequest {
     /// Expected seconds until it ends.
     fn remaining_s(&self, now: Instant) -> f64 {
         let elapsed_s = (now - self.dispatched_at).as_secs_f64();
-        (self.estimate.expected_s - elapsed_s).max(OVERDUE_REMAINING_FRACTION * elapsed_s)
+        (self.estimate.expected_s - elapsed_s).max(OVERDUE_JOB_REMAINING_TIME_FRACTION * elapsed_s)
     }
 }
 
@@ -208,7 +208,7 @@ impl RunningRequest {
 #[derive(Debug, Default)]
 pub struct DeploymentQueue {
     last_ticket: QueueTicket,
-    class_queues: [ClassQueue; 3],
+    class_queues: [PriorityClassQueue; 3],
     positions: HashMap<QueueTicket, QueuePosition>,
     /// The latest time at which each request must be dispatched.
     dispatch_deadlines: BTreeSet<(Instant, QueueTicket)>,
@@ -231,7 +231,7 @@ pub struct DeploymentQueue {
     predictor: LatencyPredictor,
     /// Urgent jobs have their own predictor. Other jobs pause for them, so their times say nothing about urgent ones.
     urgent_predictor: LatencyPredictor,
-    outcomes: Vec<(QueueTicket, WaitOutcome)>,
+    outcomes: Vec<(QueueTicket, QueueWaitOutcome)>,
 }
 
 /// Where a waiting request is in the class queues.
@@ -259,7 +259,7 @@ impl DeploymentQueue {
         self.class_queues[class as usize].totals().entries
     }
     /// Returns the outcomes since the last call. Each waiting request gets one.
-    pub fn take_outcomes(&mut self) -> Vec<(QueueTicket, WaitOutcome)> {
+    pub fn take_outcomes(&mut self) -> Vec<(QueueTicket, QueueWaitOutcome)> {
         std::mem::take(&mut self.outcomes)
     }
     /// When to call `dispatch_waiting` again at the latest.
@@ -296,7 +296,7 @@ impl DeploymentQueue {
                 estimate.upper_bound_s
             };
             let is_late = request.deadline.is_some_and(|deadline| {
-                now + clamped_duration(needed_s) + DELIVERY_MARGIN > deadline
+                now + clamped_duration(needed_s) + ANSWER_DELIVERY_DEADLINE_MARGIN > deadline
             });
             if is_late && !self.predictor_mut(request.class).admit_probe(now) {
                 return EnqueueDecision::Refused(self.refusal(
@@ -472,7 +472,8 @@ impl DeploymentQueue {
                 ..entry.request
             };
             let refusal = self.refusal(reason, &request, &entry.estimate, wait_s, &capacity, now);
-            self.outcomes.push((ticket, WaitOutcome::Refused(refusal)));
+            self.outcomes
+                .push((ticket, QueueWaitOutcome::Refused(refusal)));
         }
         if !self.is_empty() {
             self.record_contention(now);
@@ -482,7 +483,7 @@ impl DeploymentQueue {
             self.class_queues[*class as usize].advance_round_robin(tenant);
             let entry = self.remove_waiting(ticket);
             self.record_dispatch(ticket, entry.request, entry.estimate, false, &capacity, now);
-            self.outcomes.push((ticket, WaitOutcome::Dispatched));
+            self.outcomes.push((ticket, QueueWaitOutcome::Dispatched));
         }
     }
 
@@ -497,7 +498,8 @@ impl DeploymentQueue {
                 retry_after: Duration::from_secs(1),
                 expected_duration: Duration::ZERO,
             };
-            self.outcomes.push((ticket, WaitOutcome::Refused(refusal)));
+            self.outcomes
+                .push((ticket, QueueWaitOutcome::Refused(refusal)));
         }
     }
 
@@ -690,7 +692,8 @@ impl DeploymentQueue {
         });
         let wait_s = estimator.wait_s(ahead);
         let finish_time = |wait_s: f64, upper_bound_s: f64| {
-            now + clamped_duration(wait_s * WAIT_SAFETY_FACTOR + upper_bound_s) + DELIVERY_MARGIN
+            now + clamped_duration(wait_s * QUEUE_WAIT_SAFETY_FACTOR + upper_bound_s)
+                + ANSWER_DELIVERY_DEADLINE_MARGIN
         };
         if request
             .deadline
@@ -810,7 +813,7 @@ impl DeploymentQueue {
             now,
         );
         self.outcomes
-            .push((victim_ticket, WaitOutcome::Refused(refusal)));
+            .push((victim_ticket, QueueWaitOutcome::Refused(refusal)));
         Ok(())
     }
 
@@ -878,7 +881,7 @@ impl DeploymentQueue {
     ) -> QueueRefusal {
         let remaining_s = request.deadline.map(|deadline| {
             deadline
-                .saturating_duration_since(now + DELIVERY_MARGIN)
+                .saturating_duration_since(now + ANSWER_DELIVERY_DEADLINE_MARGIN)
                 .as_secs_f64()
         });
         let retry_s = match (reason, remaining_s) {
@@ -886,7 +889,7 @@ impl DeploymentQueue {
             (QueueRefusalReason::Deadline, Some(remaining_s))
                 if estimate.upper_bound_s <= remaining_s =>
             {
-                wait_s * WAIT_SAFETY_FACTOR + estimate.upper_bound_s - remaining_s
+                wait_s * QUEUE_WAIT_SAFETY_FACTOR + estimate.upper_bound_s - remaining_s
             }
             // It would be late even without waiting. It may be faster when no other jobs run beside
             // it.
@@ -940,7 +943,7 @@ fn dispatch_deadline(request: &QueueRequest, estimate: &JobEstimate, now: Instan
     let wait_limit = now + max_wait(request, estimate);
     let latest_start = |deadline: Instant| {
         deadline
-            .checked_sub(clamped_duration(estimate.expected_s) + DELIVERY_MARGIN)
+            .checked_sub(clamped_duration(estimate.expected_s) + ANSWER_DELIVERY_DEADLINE_MARGIN)
             .unwrap_or(now)
     };
     request.deadline.map_or(wait_limit, |deadline| {

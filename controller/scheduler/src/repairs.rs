@@ -8,13 +8,13 @@
 //! by then no longer starts it, so its slot in the budget is really free.
 
 use izar_common::health::gpu::{
-    GpuRepairOutcome, GpuState, RepairAction, RequiredRepair, UnhealthyGpuPolicy,
+    GpuRepairAction, GpuRepairOutcome, GpuState, RequiredGpuRepair, UnhealthyGpuPolicy,
 };
 use izar_common::health::{AgentReport, AssignmentGeneration};
 use izar_common::id::NodeId;
 use izar_state::command::Command;
 use izar_state::deployments::repairs::{
-    GpuRepairTarget, MAX_REPAIRS_PER_GPU, OpenGpuRepair, REPAIR_START_TIMEOUT_MS,
+    GPU_REPAIR_START_TIMEOUT_MS, GpuRepairTarget, MAX_REPAIRS_PER_GPU, OpenGpuRepair,
     has_reached_repair_limit,
 };
 use izar_state::{GpuHealthRecord, ReplicatedConfig};
@@ -24,8 +24,8 @@ use crate::planner;
 
 /// Timeouts of repairs. A reset may take five minutes to start, three for the privileged helper, and ninety seconds for
 /// its program to stop. A server with much memory tests it for a quarter of an hour when it restarts.
-const GPU_RESET_TIMEOUT_MS: u64 = REPAIR_START_TIMEOUT_MS + 5 * 60 * 1_000;
-const SERVER_RESTART_TIMEOUT_MS: u64 = REPAIR_START_TIMEOUT_MS + 25 * 60 * 1_000;
+const GPU_RESET_TIMEOUT_MS: u64 = GPU_REPAIR_START_TIMEOUT_MS + 5 * 60 * 1_000;
+const HOST_REBOOT_TIMEOUT_MS: u64 = GPU_REPAIR_START_TIMEOUT_MS + 25 * 60 * 1_000;
 
 /// The backoff between two repairs of the same GPU, during which other GPUs can be repaired.
 const GPU_REPAIR_BACKOFF_MS: u64 = 15 * 60 * 1_000;
@@ -98,8 +98,8 @@ fn end_command(fleet: &FleetView, repair: &OpenGpuRepair, open_ms: u64) -> Optio
         });
     }
     let timeout_ms = match repair.action {
-        RepairAction::Reset => GPU_RESET_TIMEOUT_MS,
-        RepairAction::Restart => SERVER_RESTART_TIMEOUT_MS,
+        GpuRepairAction::Reset => GPU_RESET_TIMEOUT_MS,
+        GpuRepairAction::Restart => HOST_REBOOT_TIMEOUT_MS,
     };
     let reason = || {
         format!(
@@ -120,7 +120,7 @@ fn repairable_gpus<'a>(
     config: &'a ReplicatedConfig,
     agent: &NodeId,
     report: &AgentReport,
-) -> Vec<(&'a GpuHealthRecord, RepairAction)> {
+) -> Vec<(&'a GpuHealthRecord, GpuRepairAction)> {
     let of_agent = config.gpus.values().filter(|record| record.agent == *agent);
     let repairable = of_agent.filter_map(|record| {
         let hold = record.hold.as_ref().filter(|hold| !hold.quarantined)?;
@@ -140,9 +140,9 @@ fn repairable_gpus<'a>(
             None => return None,
         };
         match needed {
-            RequiredRepair::Reset => Some((record, RepairAction::Reset)),
-            RequiredRepair::Restart => Some((record, RepairAction::Restart)),
-            RequiredRepair::None | RequiredRepair::Replace => None,
+            RequiredGpuRepair::Reset => Some((record, GpuRepairAction::Reset)),
+            RequiredGpuRepair::Restart => Some((record, GpuRepairAction::Restart)),
+            RequiredGpuRepair::None | RequiredGpuRepair::Replace => None,
         }
     });
     repairable.collect()
@@ -151,14 +151,14 @@ fn repairable_gpus<'a>(
 /// Returns an order for those of an agent's GPUs whose backoff has passed.
 fn repair_candidate(
     agent: &NodeId,
-    repairable: &[(&GpuHealthRecord, RepairAction)],
+    repairable: &[(&GpuHealthRecord, GpuRepairAction)],
     now_ms: u64,
 ) -> Option<GpuRepairCandidate> {
     let last_ms = |record: &GpuHealthRecord| record.ordered_ms.last().copied();
-    let due = |(record, _): &&(&GpuHealthRecord, RepairAction)| {
+    let due = |(record, _): &&(&GpuHealthRecord, GpuRepairAction)| {
         last_ms(record).is_none_or(|last_ms| now_ms.abs_diff(last_ms) >= GPU_REPAIR_BACKOFF_MS)
     };
-    let due: Vec<&(&GpuHealthRecord, RepairAction)> = repairable.iter().filter(due).collect();
+    let due: Vec<&(&GpuHealthRecord, GpuRepairAction)> = repairable.iter().filter(due).collect();
     // Restarting the server resets all GPUs, so the most thorough repair covers the others.
     let action = due.iter().map(|(_, action)| *action).max()?;
     let gpus = due
@@ -201,7 +201,7 @@ fn quarantine_command(record: &GpuHealthRecord) -> Option<Command> {
 
 #[cfg(test)]
 mod tests {
-    use izar_common::health::gpu::{GpuRepairReport, GpuRestriction};
+    use izar_common::health::gpu::{GpuHealthHold, GpuRepairReport};
     use izar_state::Standing;
 
     use super::*;
@@ -225,7 +225,7 @@ mod tests {
                 site.report(agent, |report| report.health.mode = UnhealthyGpuPolicy::Act);
             }
             sick.iter().for_each(|agent| {
-                site.fall_sick(agent, &format!("gpu-{agent}"), RequiredRepair::Reset)
+                site.fall_sick(agent, &format!("gpu-{agent}"), RequiredGpuRepair::Reset)
             });
             site
         }
@@ -244,11 +244,11 @@ mod tests {
         fn record(&mut self, gpu: &str) -> &mut GpuHealthRecord {
             self.config.gpus.get_mut(gpu).unwrap()
         }
-        fn fall_sick(&mut self, agent: &str, id: &str, repair: RequiredRepair) {
+        fn fall_sick(&mut self, agent: &str, id: &str, repair: RequiredGpuRepair) {
             let reason = "Xid 95".to_owned();
             let boot = String::new();
             let gpu_id: izar_common::id::GpuId = id.parse().unwrap();
-            let hold = Some(GpuRestriction {
+            let hold = Some(GpuHealthHold {
                 gpu: gpu_id.clone(),
                 quarantined: false,
                 reason,
@@ -278,7 +278,7 @@ mod tests {
             });
         }
         /// Records an earlier order.
-        fn ordered(&mut self, agent: &str, action: RepairAction, ago_ms: u64) {
+        fn ordered(&mut self, agent: &str, action: GpuRepairAction, ago_ms: u64) {
             let gpus = vec![GpuRepairTarget {
                 gpu: format!("gpu-{agent}").parse().unwrap(),
                 index: 5,
@@ -336,7 +336,7 @@ mod tests {
     fn two_servers_are_repaired_one_after_the_other() {
         let mut site = Site::new(&["a1", "a2"]);
         assert_eq!(site.said(), "reset gpu-a1 of a1");
-        site.ordered("a1", RepairAction::Reset, 1_000);
+        site.ordered("a1", GpuRepairAction::Reset, 1_000);
         assert_eq!(site.said(), "");
         site.config.repairs.clear();
         // This GPU had its turn.
@@ -384,7 +384,7 @@ mod tests {
         assert_eq!(site.said(), "", "it is back");
         let mut site = Site::new(&["a1"]);
         site.report("a1", |report| {
-            report.health.gpus[0].repair = RequiredRepair::Replace
+            report.health.gpus[0].repair = RequiredGpuRepair::Replace
         });
         assert_eq!(site.said(), "", "nothing that can be ordered repairs it");
     }
@@ -392,7 +392,7 @@ mod tests {
     #[test]
     fn a_restart_of_the_server_repairs_all_of_its_gpus() {
         let mut site = Site::new(&["a1"]);
-        site.fall_sick("a1", "gpu-b", RequiredRepair::Restart);
+        site.fall_sick("a1", "gpu-b", RequiredGpuRepair::Restart);
         assert_eq!(site.said(), "restart gpu-a1 gpu-b of a1");
         // A GPU that was lost before its agent started is in no report.
         site.report("a1", |report| drop(report.health.gpus.pop()));
@@ -423,7 +423,7 @@ mod tests {
     #[test]
     fn a_repair_ends_with_its_agents_report_or_after_a_time_limit() {
         let mut site = Site::new(&["a1"]);
-        site.ordered("a1", RepairAction::Reset, GPU_RESET_TIMEOUT_MS - 1);
+        site.ordered("a1", GpuRepairAction::Reset, GPU_RESET_TIMEOUT_MS - 1);
         let ended = |id| {
             Some(GpuRepairReport {
                 id,
@@ -437,8 +437,8 @@ mod tests {
         assert_eq!(site.said(), "end 9 failed in use");
         site.report("a1", |report| report.health.last_repair = None);
         for (action, limit_ms, minutes) in [
-            (RepairAction::Reset, GPU_RESET_TIMEOUT_MS, 10),
-            (RepairAction::Restart, SERVER_RESTART_TIMEOUT_MS, 30),
+            (GpuRepairAction::Reset, GPU_RESET_TIMEOUT_MS, 10),
+            (GpuRepairAction::Restart, HOST_REBOOT_TIMEOUT_MS, 30),
         ] {
             site.ordered("a1", action, limit_ms);
             let expected = format!(

@@ -16,7 +16,7 @@ use izar_admin_types::trace::{RoutingCandidate, RoutingDecision};
 use izar_common::chat::PriorityClass;
 use izar_common::health::{WorkerReport, WorkerState};
 use izar_common::id::{DeploymentId, Hash, NodeId, NumericsId, WorkerId};
-use izar_common::prefix::{BlockHash, PREFIX_BLOCK_TOKENS};
+use izar_common::prefix::{PREFIX_BLOCK_TOKENS, PrefixBlockHash};
 use izar_common::wire::faults::{CrashSuspicionLevel, RequestRetryFingerprint};
 use izar_state::{Deployment, ReplicatedConfig};
 
@@ -39,7 +39,7 @@ pub const EXTRA_URGENT_JOBS_PER_AGENT: u32 = 32;
 
 /// Agents report at least once a second. One that has been silent for longer than this may have
 /// failed, although its connection has not timed out yet, so others are preferred.
-pub const REPORT_LATE_AFTER_MS: u64 = 1_500;
+pub const AGENT_REPORT_LATE_AFTER_MS: u64 = 1_500;
 
 /// After three missing reports, the health of an agent's GPUs counts as unknown.
 pub const GPU_HEALTH_STALE_AFTER_MS: u64 = 3_000;
@@ -57,7 +57,7 @@ pub const FULL_BATCH_ROUTING_PENALTY_TOKENS: u64 = 4_096;
 
 /// Workers within this many tokens of the lowest cost count as equal. It is the cost of one more
 /// job in a batch of 32, which is about how inaccurate reports are.
-pub const COST_TOLERANCE_TOKENS: u64 = 128;
+pub const ROUTING_COST_TOLERANCE_TOKENS: u64 = 128;
 
 /// The requirements of a job.
 #[derive(Debug, Clone, Copy)]
@@ -83,7 +83,7 @@ pub struct JobRoutingRequirements<'a> {
     /// Tokens that are already known: the prompt, and the part of the answer that was delivered.
     pub known_tokens: u32,
     /// Hashes of their first full blocks, at most [`MAX_PREFIX_BLOCKS`].
-    pub block_hashes: &'a [BlockHash],
+    pub block_hashes: &'a [PrefixBlockHash],
     pub now_ms: u64,
     /// A different number for each call; it decides between equal workers.
     pub seed: u64,
@@ -125,13 +125,13 @@ pub struct ChosenWorker {
 /// Workers of a lower tier always come first: exact ones, and among them those that are likely
 /// to work.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct RoutingTier {
+struct WorkerPreferenceTier {
     inexact: bool,
     is_last_resort: bool,
 }
 
-fn tier(candidate: &RoutingCandidate) -> RoutingTier {
-    RoutingTier {
+fn tier(candidate: &RoutingCandidate) -> WorkerPreferenceTier {
+    WorkerPreferenceTier {
         inexact: candidate.inexact,
         is_last_resort: candidate.is_last_resort,
     }
@@ -179,7 +179,7 @@ pub fn choose_worker(
             },
         });
     };
-    let max_cost = best_cost + COST_TOLERANCE_TOKENS;
+    let max_cost = best_cost + ROUTING_COST_TOLERANCE_TOKENS;
     let tied: Vec<usize> = (0..candidates.len())
         .filter(|i| tier(&candidates[*i].0) == best_tier && candidates[*i].0.cost <= max_cost)
         .collect();
@@ -396,7 +396,8 @@ fn score_worker(
     let cached_tokens = ((cached_blocks * PREFIX_BLOCK_TOKENS) as u32)
         .min(requirements.known_tokens.saturating_sub(1));
     let load_cost = u64::from(jobs) * FULL_BATCH_ROUTING_PENALTY_TOKENS / u64::from(max_batch);
-    let is_late = requirements.now_ms.saturating_sub(view.last_report_ms) > REPORT_LATE_AFTER_MS;
+    let is_late =
+        requirements.now_ms.saturating_sub(view.last_report_ms) > AGENT_REPORT_LATE_AFTER_MS;
     let is_leaving = config.cordon_state(agent).is_some()
         || config
             .plan

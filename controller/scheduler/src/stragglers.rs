@@ -29,13 +29,13 @@ const STRAGGLER_MEASUREMENT_WINDOW_S: u64 = 30;
 /// however many streams there are.
 const MIN_STRAGGLER_MEASURED_TIME: Duration = Duration::from_secs(3);
 const MIN_STRAGGLER_MEASUREMENTS: u32 = 8;
-const MIN_DISTINCT_SECONDS_MEASURED: usize = 5;
-const MIN_MEASUREMENT_SPAN_S: u64 = 5;
+const MIN_STRAGGLER_DISTINCT_SECONDS: usize = 5;
+const MIN_STRAGGLER_MEASUREMENT_SPAN_S: u64 = 5;
 
 /// A worker that produces a token only every few seconds gives sparse measurements. For it, these totals are enough.
 const MIN_SPARSE_THROUGHPUT_MEASURED_TIME: Duration = Duration::from_secs(20);
 const MIN_SPARSE_THROUGHPUT_MEASUREMENTS: u32 = 3;
-const MIN_SPARSE_MEASUREMENT_SPAN_S: u64 = 10;
+const MIN_SPARSE_THROUGHPUT_SPAN_S: u64 = 10;
 
 /// Longer gaps between tokens count as this long. A sequence that waited minutes for blocks of the KV cache says
 /// nothing about the speed of its worker.
@@ -48,7 +48,7 @@ const MIN_STRAGGLER_BASELINE_TOKENS: u64 = 20;
 const MAX_COMPARABLE_PEER_LOAD_RATIO: f64 = 2.0;
 
 /// The minimum time between two comparisons of a worker. It has many streams, and each comparison reads all peers.
-const PEER_COMPARISON_INTERVAL_MS: u64 = 1_000;
+const STRAGGLER_COMPARISON_INTERVAL_MS: u64 = 1_000;
 
 /// At this limit, the workers without recent tokens are forgotten first.
 const MAX_STRAGGLER_TRACKED_WORKERS: usize = 8_192;
@@ -136,7 +136,7 @@ impl StragglerDetector {
     ) -> Option<String> {
         let history = self.workers.get_mut(worker)?;
         let is_throttled = history.compared_ms.is_some_and(|compared_ms| {
-            now_ms.saturating_sub(compared_ms) < PEER_COMPARISON_INTERVAL_MS
+            now_ms.saturating_sub(compared_ms) < STRAGGLER_COMPARISON_INTERVAL_MS
         });
         if is_throttled {
             return None;
@@ -217,12 +217,12 @@ impl ThroughputHistory {
             .map_or(0, |(first, last)| last.unix_s - first.unix_s);
         let has_dense_measurements = capped_time >= MIN_STRAGGLER_MEASURED_TIME
             && measurements >= MIN_STRAGGLER_MEASUREMENTS
-            && buckets.len() >= MIN_DISTINCT_SECONDS_MEASURED
-            && span_s >= MIN_MEASUREMENT_SPAN_S;
+            && buckets.len() >= MIN_STRAGGLER_DISTINCT_SECONDS
+            && span_s >= MIN_STRAGGLER_MEASUREMENT_SPAN_S;
         has_dense_measurements
             || (total_time >= MIN_SPARSE_THROUGHPUT_MEASURED_TIME
                 && measurements >= MIN_SPARSE_THROUGHPUT_MEASUREMENTS
-                && span_s >= MIN_SPARSE_MEASUREMENT_SPAN_S)
+                && span_s >= MIN_SPARSE_THROUGHPUT_SPAN_S)
     }
 }
 
@@ -334,14 +334,14 @@ mod tests {
         (0..500).for_each(|_| give(&mut stragglers, "m.0", 1_000, 1, 20, 20));
         assert!(!slow(
             &mut stragglers,
-            20_000 + PEER_COMPARISON_INTERVAL_MS / 2
+            20_000 + STRAGGLER_COMPARISON_INTERVAL_MS / 2
         ));
         assert!(!slow(
             &mut stragglers,
-            20_000 + PEER_COMPARISON_INTERVAL_MS - 1
+            20_000 + STRAGGLER_COMPARISON_INTERVAL_MS - 1
         ));
         assert!(
-            slow(&mut stragglers, 20_000 + PEER_COMPARISON_INTERVAL_MS),
+            slow(&mut stragglers, 20_000 + STRAGGLER_COMPARISON_INTERVAL_MS),
             "however often it was asked meanwhile"
         );
     }
@@ -430,7 +430,7 @@ mod tests {
                 .check_worker(
                     &id("m.0"),
                     [id("m.1")].iter(),
-                    now_ms + PEER_COMPARISON_INTERVAL_MS
+                    now_ms + STRAGGLER_COMPARISON_INTERVAL_MS
                 )
                 .is_none()
         );

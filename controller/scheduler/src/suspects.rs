@@ -18,19 +18,19 @@ use crate::routing_error::RoutingError;
 pub const MAX_CRASHES_PER_REQUEST: usize = 3;
 
 /// Most bad requests crash a worker during their prefill or their first decode steps.
-const EARLY_CRASH_OUTPUT_THRESHOLD: u32 = 8;
+const EARLY_CRASH_OUTPUT_COUNT_THRESHOLD: u32 = 8;
 
 /// The recent crashes of all agents, with their suspected requests. The agents limit their number.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CrashSuspects {
     crashes: BTreeMap<NodeId, Vec<WorkerCrash>>,
     /// The suspects that have each digest.
-    by_digest: BTreeMap<u64, Vec<CrashSuspectIndex>>,
+    by_digest: BTreeMap<u64, Vec<CrashSuspectPosition>>,
 }
 
 /// Where a suspect is in [`CrashSuspects::crashes`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct CrashSuspectIndex {
+struct CrashSuspectPosition {
     agent: NodeId,
     crash_index: usize,
     suspect_index: usize,
@@ -99,7 +99,7 @@ impl CrashSuspects {
         match crashes[..] {
             [] => Ok(CrashSuspicionLevel::None),
             [(crash, suspect_index)]
-                if crash.suspects[suspect_index].outputs < EARLY_CRASH_OUTPUT_THRESHOLD =>
+                if crash.suspects[suspect_index].outputs < EARLY_CRASH_OUTPUT_COUNT_THRESHOLD =>
             {
                 Ok(CrashSuspicionLevel::Likely)
             }
@@ -144,7 +144,7 @@ impl CrashSuspects {
         let mut found: Vec<_> = listed.flatten().collect();
         found.sort();
         found.dedup_by_key(|&mut location| (&location.agent, location.crash_index));
-        let look_up = |location: &CrashSuspectIndex| {
+        let look_up = |location: &CrashSuspectPosition| {
             let crash = &self.crashes[&location.agent][location.crash_index];
             (crash, location.suspect_index)
         };
@@ -165,7 +165,7 @@ impl CrashSuspects {
                 for (suspect_index, suspect) in crash.suspects.iter().enumerate() {
                     for digest in digests(&suspect.origin.request) {
                         let entry = self.by_digest.entry(digest).or_default();
-                        entry.push(CrashSuspectIndex {
+                        entry.push(CrashSuspectPosition {
                             agent: agent.clone(),
                             crash_index,
                             suspect_index,

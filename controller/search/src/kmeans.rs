@@ -20,7 +20,7 @@ const KMEANS_ITERATIONS: usize = 5;
 const KMEANS_SAMPLE_DIVISOR: usize = 3;
 
 /// A list is cut at this many times the mean length. Many equal vectors would make one without a limit.
-const MAX_LIST_LENGTH_FACTOR: usize = 8;
+const MAX_IVF_LIST_LENGTH_FACTOR: usize = 8;
 
 /// The rows of each list.
 pub type IvfLists = Vec<Vec<u32>>;
@@ -46,7 +46,7 @@ pub fn build_lists(rows: VectorRecordSlice<'_>, mean_length: usize) -> io::Resul
     let lists = assign_to_centroids(rows, &lists, 0..count as u32)?;
     let cut = lists
         .iter()
-        .flat_map(|list| list.chunks(MAX_LIST_LENGTH_FACTOR * mean_length));
+        .flat_map(|list| list.chunks(MAX_IVF_LIST_LENGTH_FACTOR * mean_length));
     Ok(cut.map(<[u32]>::to_vec).collect())
 }
 

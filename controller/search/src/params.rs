@@ -14,7 +14,7 @@ pub struct IndexParams {
 }
 
 /// Beyond this many times [`IndexParams::max_exact_passages`] passages, a search grows with their square root.
-const SQRT_SEARCH_BUDGET_FACTOR: usize = 25;
+const SQRT_SCAN_BUDGET_THRESHOLD_FACTOR: usize = 25;
 
 /// Segments are cheap to merge if together they are smaller than the largest size divided by this.
 const CHEAP_MERGE_SIZE_DIVISOR: usize = 256;
@@ -33,7 +33,8 @@ impl Default for IndexParams {
 impl IndexParams {
     /// How many vectors a search among these passages compares.
     pub(crate) fn comparison_budget(&self, passages: usize) -> usize {
-        let grown = (passages * self.max_exact_passages / SQRT_SEARCH_BUDGET_FACTOR).isqrt();
+        let grown =
+            (passages * self.max_exact_passages / SQRT_SCAN_BUDGET_THRESHOLD_FACTOR).isqrt();
         grown.max(self.max_exact_passages).min(passages)
     }
 

@@ -27,7 +27,7 @@ use crate::keywords::{KeywordIndex, TantivyFileLayout};
 use crate::vectors::{VectorRecord, VectorRecordSlice};
 
 /// Rows that are read and cached together.
-const ROWS_PER_CACHE_PAGE: u32 = 64;
+const PASSAGE_ROWS_PER_CACHE_PAGE: u32 = 64;
 
 /// A passage counts at least this much towards a segment's size, which limits the time for clustering.
 const MIN_COUNTED_PASSAGE_BYTES: usize = 1024;
@@ -144,12 +144,14 @@ impl IndexSegment {
         rows: Range<u32>,
         mut visit: impl FnMut(VectorRecord<'_>),
     ) -> io::Result<()> {
-        for page in rows.start / ROWS_PER_CACHE_PAGE..rows.end.div_ceil(ROWS_PER_CACHE_PAGE) {
-            let first = page * ROWS_PER_CACHE_PAGE;
+        for page in
+            rows.start / PASSAGE_ROWS_PER_CACHE_PAGE..rows.end.div_ceil(PASSAGE_ROWS_PER_CACHE_PAGE)
+        {
+            let first = page * PASSAGE_ROWS_PER_CACHE_PAGE;
             let bytes = self.file.read_cached(
-                self.byte_range(&self.meta.rows, first..first + ROWS_PER_CACHE_PAGE),
+                self.byte_range(&self.meta.rows, first..first + PASSAGE_ROWS_PER_CACHE_PAGE),
             )?;
-            for row in rows.start.max(first)..rows.end.min(first + ROWS_PER_CACHE_PAGE) {
+            for row in rows.start.max(first)..rows.end.min(first + PASSAGE_ROWS_PER_CACHE_PAGE) {
                 visit(self.records(&bytes).get(row - first));
             }
         }

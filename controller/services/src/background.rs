@@ -1,7 +1,7 @@
 //! Background responses: requests that no client waits for. Any controller stores the request, and the leader runs it
 //! (`runner`).
 //!
-//! The body is stored as the client sent it. Only [`BackgroundAdmissionCallback`] knows how to parse it.
+//! The body is stored as the client sent it. Only [`BackgroundRequestAdmitFn`] knows how to parse it.
 
 mod runner;
 
@@ -23,7 +23,7 @@ use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::end_user::EndUserNameHash;
 use izar_inference::error::Error;
 use izar_inference::items::ProjectItemStore;
-use izar_inference::keys::KeyAuthenticator;
+use izar_inference::keys::ApiKeyAuthenticator;
 use izar_inference::memory::{BODY_COPIES_IN_MEMORY, MemoryReservation};
 use izar_inference::output::{AnswerMetadata, UnansweredBackgroundStatus};
 use izar_inference::sealed_texts::StoredTextCipher;
@@ -47,12 +47,12 @@ pub struct BackgroundRequestService {
     inference: Arc<InferenceService>,
     items: Arc<ProjectItemStore>,
     texts: Arc<StoredTextCipher>,
-    keys: Arc<KeyAuthenticator>,
+    keys: Arc<ApiKeyAuthenticator>,
     budget: Arc<MemoryAndThreadBudget>,
 }
 
 /// Admits a stored request as if its client had sent it again.
-pub type BackgroundAdmissionCallback = Arc<
+pub type BackgroundRequestAdmitFn = Arc<
     dyn Fn(LoadedBackgroundRequest) -> BoxFuture<'static, Result<Box<AdmittedRequest>, Error>>
         + Send
         + Sync,

@@ -1,7 +1,7 @@
 //! Batches: files of requests that are answered when workers have spare capacity.
 //!
 //! Any controller stores a batch (`labels`), and the leader runs it (`runner`). The leader reads the file (`input`,
-//! `parser`), runs each `line`, and saves the `results`, which finally become the `output`. Only a [`BatchLineRoute`] knows
+//! `parser`), runs each `line`, and saves the `results`, which finally become the `output`. Only a [`BatchLineHandler`] knows
 //! how to parse and answer the body of a line.
 
 mod buffered_writer;
@@ -30,16 +30,16 @@ use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::end_user::EndUserNameHash;
 use izar_inference::error::Error;
 use izar_inference::items::ProjectItemStore;
-use izar_inference::keys::KeyAuthenticator;
+use izar_inference::keys::ApiKeyAuthenticator;
 use izar_inference::request_context::RequestContext;
 use izar_state::access::policy::ApiOperationScope;
 use izar_state::items::batches::MAX_UNFINISHED_BATCHES;
-use izar_state::items::{ItemCategory, ItemKind, ProjectItem};
+use izar_state::items::{ItemKind, ItemKindDiscriminant, ProjectItem};
 use izar_state::turns::TurnRecord;
 use serde::de::IgnoredAny;
 
-use labels::BatchResultsLabel;
-pub use labels::{BatchOutcome, BatchProgress, BatchSpec, BatchStopOrEnd, BatchStopReason};
+use labels::SavedResultChunkMetadata;
+pub use labels::{BatchOutcome, BatchProgress, BatchSpec, BatchStopReason, TimestampedBatchEvent};
 pub use runner::run;
 
 /// What the id of a batch begins with.
@@ -49,7 +49,7 @@ pub const BATCH_ID_PREFIX: &str = "batch_";
 pub struct BatchService {
     raft: RaftHandle,
     items: Arc<ProjectItemStore>,
-    keys: Arc<KeyAuthenticator>,
+    keys: Arc<ApiKeyAuthenticator>,
     budget: Arc<MemoryAndThreadBudget>,
     limits: Arc<ApiLimits>,
     endpoints: BatchApiHooks,
@@ -58,13 +58,13 @@ pub struct BatchService {
 /// What batches need from the API.
 pub struct BatchApiHooks {
     /// The routes that a batch may name.
-    pub routes: Vec<Box<dyn BatchLineRoute>>,
+    pub routes: Vec<Box<dyn BatchLineHandler>>,
     /// Writes the body of a line that has failed.
     pub write_error: fn(&Error) -> Vec<u8>,
 }
 
 /// Answers the lines for one endpoint as if a client had sent them.
-pub trait BatchLineRoute: Send + Sync {
+pub trait BatchLineHandler: Send + Sync {
     /// The `endpoint` of its batches.
     fn path(&self) -> &'static str;
 
@@ -94,8 +94,8 @@ pub struct BatchLineAttempt {
 pub struct StoredBatchRecord {
     pub spec: BatchSpec,
     pub progress: BatchProgress,
-    pub stop: Option<BatchStopOrEnd<BatchStopReason>>,
-    pub end: Option<BatchStopOrEnd<BatchOutcome>>,
+    pub stop: Option<TimestampedBatchEvent<BatchStopReason>>,
+    pub end: Option<TimestampedBatchEvent<BatchOutcome>>,
 }
 
 impl BatchService {
@@ -189,7 +189,7 @@ impl BatchService {
     async fn progress(&self, batch: &ProjectItem) -> Result<BatchProgress, Error> {
         let newest = self.raft.state().read(|state| {
             state
-                .owned_items(batch, ItemCategory::BatchResults)
+                .owned_items(batch, ItemKindDiscriminant::BatchResults)
                 .next_back()
         });
         let Some(newest) = newest else {
@@ -197,7 +197,7 @@ impl BatchService {
         };
         match self
             .items
-            .read_label::<BatchResultsLabel<IgnoredAny>>(&newest)
+            .read_label::<SavedResultChunkMetadata<IgnoredAny>>(&newest)
             .await
         {
             // The batch has just ended.
@@ -214,7 +214,7 @@ impl BatchService {
     }
 
     /// Finds the route that a batch names.
-    fn find_route(&self, endpoint: &str) -> Result<&dyn BatchLineRoute, Error> {
+    fn find_route(&self, endpoint: &str) -> Result<&dyn BatchLineHandler, Error> {
         let routes = &self.endpoints.routes;
         let found = routes.iter().find(|route| route.path() == endpoint);
         found.map(Box::as_ref).ok_or_else(|| {

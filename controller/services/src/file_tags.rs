@@ -15,10 +15,10 @@ use izar_consensus::raft::RaftHandle;
 use izar_documents::attribute;
 use izar_inference::InferenceHandles;
 use izar_inference::error::Error;
-use izar_inference::items::{ProjectItemStore, UploadedFileLabel};
+use izar_inference::items::{ProjectItemStore, UploadedFileMetadata};
 use izar_state::ReplicatedState;
 use izar_state::command::Command;
-use izar_state::items::tags::FileSearchTags;
+use izar_state::items::tags::FileMetadataDigests;
 use izar_state::items::{ItemCommand, ItemKind, PaginationWindow};
 use serde_json::{Map, Value};
 use tokio::time::{Instant, sleep};
@@ -127,12 +127,16 @@ impl FileLookupTagIndexer {
         }
     }
 
-    async fn compute_tags(&self, project: &ProjectId, id: ItemId) -> Result<FileSearchTags, Error> {
+    async fn compute_tags(
+        &self,
+        project: &ProjectId,
+        id: ItemId,
+    ) -> Result<FileMetadataDigests, Error> {
         let item = self.items.find(project, id, |_| true)?;
         let tag = |sha256| self.digest(&item.tenant, sha256);
-        let mut tags = FileSearchTags {
+        let mut tags = FileMetadataDigests {
             key: self.key_id(),
-            ..FileSearchTags::empty_for(&item)
+            ..FileMetadataDigests::empty_for(&item)
         };
         match item.kind {
             ItemKind::Document => {
@@ -144,7 +148,7 @@ impl FileLookupTagIndexer {
                 tags.attributes = attribute_hashes(&attributes).map(tag).collect();
             }
             _ => {
-                let label: UploadedFileLabel = self.items.read_label(&item).await?;
+                let label: UploadedFileMetadata = self.items.read_label(&item).await?;
                 tags.purpose = tag(blob::hash(label.purpose.as_bytes()));
                 tags.name = tag(blob::hash(label.name.as_bytes()));
                 tags.lifetime_ms = label.lifetime_s.map(|seconds| seconds * 1000);

@@ -3,7 +3,7 @@
 //! starts their loops; `runner` is the one for documents and tuning jobs.
 //!
 //! Uses `izar-inference` and what is below it, such as `izar-documents` and `izar-search`. It knows no
-//! HTTP and no dialect: stored requests are parsed behind [`batches::BatchLineRoute`] and [`background::BackgroundAdmissionCallback`].
+//! HTTP and no dialect: stored requests are parsed behind [`batches::BatchLineHandler`] and [`background::BackgroundRequestAdmitFn`].
 #![forbid(unsafe_code)]
 
 pub mod background;

@@ -12,8 +12,8 @@ use izar_consensus::raft::RaftHandle;
 use izar_inference::error::{Error, catch_panic};
 use izar_inference::health::ControllerReadinessService;
 use izar_inference::internal;
-use izar_inference::items::{ProjectItemStore, StoredJobFailureReason};
-use izar_state::items::{ItemCategory, ItemKind, ProjectItem};
+use izar_inference::items::{IngestOrTuningFailureReason, ProjectItemStore};
+use izar_state::items::{ItemKind, ItemKindDiscriminant, ProjectItem};
 use izar_state::{ReplicatedState, SharedReplicatedState};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
@@ -103,8 +103,8 @@ async fn run_backlog(runner: Arc<IngestAndJobRunner>) {
 fn due_items(state: &SharedReplicatedState) -> Vec<ProjectItem> {
     let mut due = Vec::new();
     for (category, max_concurrent) in [
-        (ItemCategory::Document, MAX_CONCURRENT_INGESTS),
-        (ItemCategory::Job, MAX_CONCURRENT_TUNING_JOBS),
+        (ItemKindDiscriminant::Document, MAX_CONCURRENT_INGESTS),
+        (ItemKindDiscriminant::Job, MAX_CONCURRENT_TUNING_JOBS),
     ] {
         let mut candidates = Vec::new();
         for tenant in state.read(|state| state.tenants_with_backlog(category)) {
@@ -146,12 +146,12 @@ async fn run_with_retries(
         if !error.http_spec().is_retryable || failing_since.elapsed() > ITEM_BACKLOG_RETRY_TIMEOUT {
             let failure = match &error {
                 Error::Invalid { .. } | Error::Unsupported { .. } => {
-                    StoredJobFailureReason::Invalid(error.to_string())
+                    IngestOrTuningFailureReason::Invalid(error.to_string())
                 }
-                Error::InvalidApiKey => StoredJobFailureReason::Server(
+                Error::InvalidApiKey => IngestOrTuningFailureReason::Server(
                     "the API key that ordered it was revoked".to_owned(),
                 ),
-                _ => StoredJobFailureReason::Server(error.to_string()),
+                _ => IngestOrTuningFailureReason::Server(error.to_string()),
             };
             let failure_item = runner.items.new_child_item(&item, ItemKind::Failure);
             if runner.items.put(failure_item, &failure, &[]).await.is_ok() {

@@ -32,7 +32,7 @@ use izar_inference::{InferenceHandles, InferenceService, internal};
 use izar_text::WhisperTokens;
 
 /// The samples between two timestamps.
-const SAMPLES_PER_TIMESTAMP: usize = AUDIO_CHUNK_SAMPLES / WHISPER_ENCODER_POSITIONS;
+const AUDIO_SAMPLES_PER_TIMESTAMP: usize = AUDIO_CHUNK_SAMPLES / WHISPER_ENCODER_POSITIONS;
 
 /// The samples in a frame of the spectrogram: 10 ms.
 const SAMPLES_PER_MEL_FRAME: usize = SAMPLE_RATE_HZ / 100;
@@ -41,7 +41,7 @@ const SAMPLES_PER_MEL_FRAME: usize = SAMPLE_RATE_HZ / 100;
 const MIN_AUDIO_CHUNK_SAMPLES: usize = SAMPLE_RATE_HZ / 10;
 
 /// By how much the temperature rises for each further attempt at a chunk, up to 1.
-const FALLBACK_TEMPERATURE_STEP: f32 = 0.2;
+const TRANSCRIPTION_RETRY_TEMPERATURE_STEP: f32 = 0.2;
 
 /// How long a turn after the first is retried.
 const AUDIO_CHUNK_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -127,7 +127,7 @@ pub struct TranscriptConfidence {
 }
 
 /// A segment in a chunk. Its samples count from the start of the chunk.
-struct TimedTokenSpan<'a> {
+struct TranscriptSegmentTokens<'a> {
     start_sample: usize,
     end_sample: usize,
     text_tokens: &'a [TokenId],
@@ -262,17 +262,18 @@ impl TranscriptionSession {
             .into_iter()
             .zip(texts)
             .filter(|(_, tokens)| !tokens.is_empty());
-        let segment = |(span, tokens): (TimedTokenSpan<'_>, Vec<TokenId>)| TranscriptSegment {
-            start: samples_to_seconds(first_sample + span.start_sample),
-            end: samples_to_seconds(first_sample + span.end_sample),
-            text: self.detokenize(&tokens),
-            tokens,
-            seek: first_sample / SAMPLES_PER_MEL_FRAME,
-            temperature: decoded.temperature,
-            compression_ratio,
-            is_looping,
-            confidence: decoded.confidence,
-        };
+        let segment =
+            |(span, tokens): (TranscriptSegmentTokens<'_>, Vec<TokenId>)| TranscriptSegment {
+                start: samples_to_seconds(first_sample + span.start_sample),
+                end: samples_to_seconds(first_sample + span.end_sample),
+                text: self.detokenize(&tokens),
+                tokens,
+                seek: first_sample / SAMPLES_PER_MEL_FRAME,
+                temperature: decoded.temperature,
+                compression_ratio,
+                is_looping,
+                confidence: decoded.confidence,
+            };
         Ok(Some(nonempty.map(segment).collect()))
     }
 
@@ -300,7 +301,7 @@ impl TranscriptionSession {
         if !repetition::is_looping(&self.detokenize(&first.tokens)) {
             return Ok(first);
         }
-        let steps = (1..=5_u8).map(|step| f32::from(step) * FALLBACK_TEMPERATURE_STEP);
+        let steps = (1..=5_u8).map(|step| f32::from(step) * TRANSCRIPTION_RETRY_TEMPERATURE_STEP);
         for temperature in steps.filter(|temperature| *temperature > first.temperature) {
             let decoded = self.decode_with_retries(chunk, temperature, None).await?;
             if !repetition::is_looping(&self.detokenize(&decoded.tokens)) {
@@ -486,7 +487,7 @@ fn split_at_timestamps(
     tokens: &[TokenId],
     first_timestamp: TokenId,
     samples: usize,
-) -> (Vec<TimedTokenSpan<'_>>, usize) {
+) -> (Vec<TranscriptSegmentTokens<'_>>, usize) {
     let mut segments = Vec::new();
     let mut start = 0;
     let mut from = 0;
@@ -495,9 +496,9 @@ fn split_at_timestamps(
         .enumerate()
         .filter(|(_, token)| **token >= first_timestamp)
     {
-        let time = samples.min((token - first_timestamp) as usize * SAMPLES_PER_TIMESTAMP);
+        let time = samples.min((token - first_timestamp) as usize * AUDIO_SAMPLES_PER_TIMESTAMP);
         if at > from {
-            segments.push(TimedTokenSpan {
+            segments.push(TranscriptSegmentTokens {
                 start_sample: start,
                 end_sample: time,
                 text_tokens: &tokens[from..at],
@@ -513,7 +514,7 @@ fn split_at_timestamps(
         // What follows was cut off, and is decoded again with the next chunk.
         Some(end) if end > 0 => (segments, end),
         _ => {
-            segments.extend((from < tokens.len()).then(|| TimedTokenSpan {
+            segments.extend((from < tokens.len()).then(|| TranscriptSegmentTokens {
                 start_sample: start,
                 end_sample: samples,
                 text_tokens: &tokens[from..],
@@ -534,11 +535,12 @@ mod tests {
     #[test]
     fn the_next_chunk_begins_after_the_last_whole_segment() {
         let decoded = |tokens: &[TokenId]| {
-            let (segments, done) = split_at_timestamps(tokens, 100, 50 * SAMPLES_PER_TIMESTAMP);
+            let (segments, done) =
+                split_at_timestamps(tokens, 100, 50 * AUDIO_SAMPLES_PER_TIMESTAMP);
             let ends = segments
                 .iter()
-                .map(|segment| segment.end_sample / SAMPLES_PER_TIMESTAMP);
-            (ends.collect::<Vec<_>>(), done / SAMPLES_PER_TIMESTAMP)
+                .map(|segment| segment.end_sample / AUDIO_SAMPLES_PER_TIMESTAMP);
+            (ends.collect::<Vec<_>>(), done / AUDIO_SAMPLES_PER_TIMESTAMP)
         };
         assert_eq!(decoded(&[100, 1, 110, 110, 2, 120]), (vec![10, 20], 50));
         assert_eq!(decoded(&[100, 1, 110, 112]), (vec![10], 10));

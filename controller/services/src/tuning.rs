@@ -17,14 +17,14 @@ use std::sync::Arc;
 use izar_common::id::{DeploymentId, ItemId, NodeId, ProjectId, TenantId};
 use izar_common::tune::TrainingExample;
 use izar_consensus::raft::RaftHandle;
-use izar_inference::adapters::{AdapterTransfers, unexpected_response};
+use izar_inference::adapters::{AdapterTransferService, unexpected_response};
 use izar_inference::auth::ApiCaller;
 use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::error::Error;
-use izar_inference::gate::{TrainingFileFilter, TrainingFileFilterHits};
+use izar_inference::gate::{TrainingFileWordFilter, TrainingFileWordFilterHits};
 use izar_inference::items::ProjectItemStore;
 use izar_inference::job_authorization::BackgroundJobAuthorization;
-use izar_inference::keys::KeyAuthenticator;
+use izar_inference::keys::ApiKeyAuthenticator;
 use izar_inference::memory::MemoryReservation;
 use izar_inference::models::{self, ModelResolver, ModelTask, ResolvedModel};
 use izar_inference::permits::KeyedSemaphore;
@@ -39,7 +39,7 @@ use run::{
     TUNING_CHECKPOINT_INTERVAL_RANGE, TuningJobRunner, TuningTimeSlice, TuningTimeSliceOutcome,
 };
 use slots::TuningJobSlots;
-use storage::StorageClaimRegistry;
+use storage::TuningStorageClaimRegistry;
 use validation::{TuningValidationSummary, ValidationSet};
 
 /// The most steps of a job. Their losses must fit into a label.
@@ -80,7 +80,7 @@ pub struct TuningJobProgress {
     pub saved: usize,
     /// What the project's word list found when the job began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub screened: Option<TrainingFileFilterHits>,
+    pub screened: Option<TrainingFileWordFilterHits>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub validation: Option<TuningValidationSummary>,
     /// How long the rest will take at the speed so far.
@@ -92,19 +92,19 @@ pub struct TuningJobProgress {
 pub struct TuningService {
     raft: RaftHandle,
     inference: Arc<InferenceService>,
-    adapters: Arc<AdapterTransfers>,
+    adapters: Arc<AdapterTransferService>,
     items: Arc<ProjectItemStore>,
-    keys: Arc<KeyAuthenticator>,
+    keys: Arc<ApiKeyAuthenticator>,
     models: Arc<ModelResolver>,
     budget: Arc<MemoryAndThreadBudget>,
     import_permits: KeyedSemaphore<TenantId>,
-    storage_claims: StorageClaimRegistry,
+    storage_claims: TuningStorageClaimRegistry,
 }
 
 /// The tokenized examples of a file.
 struct TokenizedDataset {
     examples: Vec<TrainingExample>,
-    file_findings: Option<TrainingFileFilterHits>,
+    file_findings: Option<TrainingFileWordFilterHits>,
     memory: MemoryReservation,
 }
 
@@ -113,7 +113,7 @@ struct PreparedTuningJob {
     plan: TrainingExampleSchedule,
     validation_set: Option<ValidationSet>,
     provenance: AdapterProvenance,
-    file_findings: Option<TrainingFileFilterHits>,
+    file_findings: Option<TrainingFileWordFilterHits>,
     /// Covers the plan.
     _memory: MemoryReservation,
 }
@@ -128,7 +128,7 @@ impl TuningService {
             keys: handles.keys.clone(),
             models: handles.models.clone(),
             budget: handles.budget.clone(),
-            storage_claims: StorageClaimRegistry::default(),
+            storage_claims: TuningStorageClaimRegistry::default(),
             import_permits: KeyedSemaphore::new(import::MAX_CONCURRENT_ADAPTER_IMPORTS),
         })
     }
@@ -173,7 +173,7 @@ impl TuningService {
     pub async fn training_file_filter(
         &self,
         project: &ProjectId,
-    ) -> Result<Option<TrainingFileFilter>, Error> {
+    ) -> Result<Option<TrainingFileWordFilter>, Error> {
         self.inference.training_file_filter(project).await
     }
 
@@ -299,7 +299,7 @@ impl TuningService {
             memory.shrink(file.bytes as usize);
             Ok(TokenizedDataset {
                 examples,
-                file_findings: file_filter.map(TrainingFileFilter::finish),
+                file_findings: file_filter.map(TrainingFileWordFilter::finish),
                 memory,
             })
         };

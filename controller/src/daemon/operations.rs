@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use izar_admin::alerts::{self, AlertService};
 use izar_admin::control::{self, ControlApi};
-use izar_admin::monitor::{self, SiteMonitor};
+use izar_admin::monitor::{self, SiteHealthMonitor};
 use izar_admin_types::alerts::ControllerAlarm;
 use izar_cluster::audit::AuditTrail;
 use izar_cluster::rotation::MasterKeyRotation;
@@ -28,7 +28,7 @@ pub struct AdminAndMonitoringDeps<'a> {
 
 /// The components for operators, while the daemon starts.
 pub struct AdminAndMonitoringComponents<'a> {
-    monitor: SiteMonitor,
+    monitor: SiteHealthMonitor,
     deps: AdminAndMonitoringDeps<'a>,
     rotation: MasterKeyRotation,
     disk: Arc<disk::DiskSpaceGauge>,
@@ -59,7 +59,7 @@ impl<'a> AdminAndMonitoringComponents<'a> {
         });
 
         let disk = Arc::new(disk::DiskSpaceGauge::default());
-        let monitor = SiteMonitor::new(monitor::SiteMonitorDeps {
+        let monitor = SiteHealthMonitor::new(monitor::SiteHealthMonitorDeps {
             upgrade: cluster.upgrade.clone(),
             rotation: rotation.clone(),
             raft: raft.clone(),
@@ -199,7 +199,7 @@ impl<'a> AdminAndMonitoringComponents<'a> {
             cluster.audit.clone(),
             AuditTrail::follow_history,
         );
-        background.spawn_restarting("monitor", self.monitor, SiteMonitor::run);
+        background.spawn_restarting("monitor", self.monitor, SiteHealthMonitor::run);
         background.spawn_restarting("alerts", alerts, AlertService::run);
         background.spawn_restarting("certificates", certificates.clone(), |dates| async move {
             dates.watch_expiry().await

@@ -8,7 +8,7 @@ use izar_cluster::problems::ProblemRegistry;
 use izar_consensus::raft::reports::SecretFingerprints;
 use izar_consensus::raft::{NotReadyReason, RaftHandle};
 use izar_inference::health::ControllerReadinessService;
-use izar_inference::keys::KeyAuthenticator;
+use izar_inference::keys::ApiKeyAuthenticator;
 use izar_node::LeadershipTransferLoop;
 
 /// The time between two checks, unless the configuration changes.
@@ -20,7 +20,7 @@ const MIN_READINESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub struct ReadinessChecker {
     raft: RaftHandle,
-    keys: Arc<KeyAuthenticator>,
+    keys: Arc<ApiKeyAuthenticator>,
     master_key_fingerprint: String,
     succession: LeadershipTransferLoop,
 }
@@ -29,7 +29,7 @@ impl ReadinessChecker {
     /// Checks the secrets for the first time, and registers the alarms.
     pub fn new(
         raft: RaftHandle,
-        keys: Arc<KeyAuthenticator>,
+        keys: Arc<ApiKeyAuthenticator>,
         health: Arc<ControllerReadinessService>,
         secrets: SecretFingerprints,
         leadership_transfer: LeadershipTransferLoop,

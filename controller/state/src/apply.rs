@@ -295,7 +295,7 @@ impl ReplicatedState {
             }
             Command::Items(items::ItemCommand::Import(part, sealed)) => self.import_part(
                 journal,
-                &erasures::WipesAppliedAtSource::default(),
+                &erasures::WipesAppliedByCopySource::default(),
                 part,
                 sealed,
             ),

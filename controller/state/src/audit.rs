@@ -25,15 +25,15 @@ use crate::base::names::SettingId;
 use crate::base::rejection::{CommandRejection, check_capacity};
 use crate::base::rows::{self, ReplicatedRow};
 pub use crate::base::trail::{
-    AuditFrameBuffer, AuditRecord, AuditRecordFrame, AuditRecordLocation, AuditRecordPrefix,
+    AuditFrameBuffer, AuditRecord, AuditRecordFrame, AuditRecordLeadingFields, AuditRecordLocation,
     AuditTrailPosition, Error, MAX_AUDIT_ENVELOPE_BYTES, MAX_AUDIT_RECORD_BYTES, compress_frames,
     decode, decompress_frames, encode, first_and_last_location, first_location, flattened_frames,
     frames,
 };
 use crate::erasures::ErasureRecord;
-use crate::site_date::{AuditTrailExpiry, ReplicatedSiteClock};
+use crate::site_date::{AuditSegmentExpiryCommand, ReplicatedSiteClock};
 use crate::turns::facts::RequestRoutingFacts;
-use crate::turns::usage::UsageEstimate;
+use crate::turns::usage::UnreportedProviderUsage;
 use crate::{ReplicatedConfig, ReplicatedState};
 
 /// Legal holds per site.
@@ -71,7 +71,7 @@ pub enum AuditCommand {
         calls: Vec<(AuditedApiCall, Extensible<RequestRoutingFacts>)>,
         omitted: u64,
     },
-    NoteEstimate(Extensible<UsageEstimate>),
+    NoteEstimate(Extensible<UnreportedProviderUsage>),
     Refusals(Extensible<refusals::RefusalCounts>),
 }
 
@@ -195,9 +195,9 @@ impl ReplicatedState {
     /// The last of these segments that has expired at `date`, together with all before it.
     pub fn last_expired_segment(
         &self,
-        segments: &[AuditTrailExpiry],
+        segments: &[AuditSegmentExpiryCommand],
         date: &ReplicatedSiteClock,
-    ) -> Option<AuditTrailExpiry> {
+    ) -> Option<AuditSegmentExpiryCommand> {
         self.last_expired_unheld_segment(segments, date, self.config.held_since_ms())
     }
 

@@ -24,7 +24,7 @@ use last_backup::LastBackup;
 
 /// The rows about this site that are not part of [`ReplicatedConfig`](crate::Config).
 #[derive(Debug, Default)]
-pub(crate) struct SiteBookkeepingRows {
+pub(crate) struct LocalSiteOperationalState {
     /// The program version that runs on each controller.
     programs: BTreeMap<NodeId, ProgramVersion>,
     proposer_sessions: ProposerSessionTable,

@@ -6,7 +6,7 @@
 pub(crate) mod footprint;
 
 use izar_common::clock::Hlc;
-use izar_common::health::gpu::{GpuRepairOutcome, GpuRestriction, RepairAction};
+use izar_common::health::gpu::{GpuHealthHold, GpuRepairAction, GpuRepairOutcome};
 use izar_common::id::{ApiKeyId, DeploymentId, GpuId, Hash, NodeId, ProjectId, TenantId, TurnId};
 use izar_common::manifest::ModelManifest;
 use izar_common::tls::Revocation;
@@ -22,10 +22,10 @@ use crate::access::keys::ApiKey;
 use crate::access::policy::Policy;
 use crate::access::safeguards::AdminSafeguards;
 use crate::access::tenants::{Project, Tenant};
-use crate::audit::acts::AdminCall;
+use crate::audit::acts::AdminCallActorAndRequest;
 use crate::base::head::ProgramVersion;
 pub use crate::base::journal::CommandReply;
-use crate::base::names::{DisplayNameOwner, TenantOrProjectRemoval};
+use crate::base::names::{DisplayNameOwner, RemovedTenantOrProjectId};
 pub use crate::base::rejection::CommandRejection;
 use crate::cluster::last_backup::LastBackup;
 use crate::cluster::members::RaftMembership;
@@ -42,11 +42,11 @@ use crate::deployments::scaling::ScalingChange;
 use crate::erasures::ErasureRecord;
 use crate::items::{self, ProjectItemPart};
 use crate::preconditions::CommandPrecondition;
-use crate::sites::SiteCommand;
+use crate::sites::PartnerSiteCommand;
 pub use crate::turns::ControllerIncarnation;
-use crate::turns::release::ReservationRelease;
+use crate::turns::release::TurnTokenReservationRelease;
 use crate::turns::user::EndUserDigest;
-use crate::turns::{AnswerDetails, TurnOpening, TurnOutcome, quota};
+use crate::turns::{TurnAnswerAuditDetails, TurnOpening, TurnOutcome, quota};
 use crate::{audit, retention};
 
 /// Commands of one controller that are committed together, as one Raft entry.
@@ -123,7 +123,7 @@ pub enum Command {
     /// leader.
     HoldGpu {
         agent: NodeId,
-        hold: GpuRestriction,
+        hold: GpuHealthHold,
         fell_ms: Option<u64>,
     },
     /// Releases a GPU. Only an operator can release one from quarantine.
@@ -143,7 +143,7 @@ pub enum Command {
     /// Orders an agent to repair GPUs; refused beyond the budget. Proposed by the leader.
     OrderRepair {
         agent: NodeId,
-        action: RepairAction,
+        action: GpuRepairAction,
         gpus: Vec<GpuRepairTarget>,
     },
     /// Ends a repair, with the outcome that its agent reported or because no report came.
@@ -226,12 +226,12 @@ pub enum Command {
     },
     /// Carries out and records a call of the admin API.
     Administer {
-        call: AdminCall,
+        call: AdminCallActorAndRequest,
         effect: AdminCallEffect,
     },
     /// Like `ResumeTurn`, for a turn that began at the other site.
     AdoptTurn(TurnOpening),
-    Sites(SiteCommand),
+    Sites(PartnerSiteCommand),
     Alerts(alerts::AlertCommand),
     /// Gives a project a word list, or replaces its list.
     PutFilter(ProjectWordList),
@@ -250,7 +250,7 @@ pub enum Command {
         key: ApiKeyId,
         note: String,
     },
-    Remove(TenantOrProjectRemoval),
+    Remove(RemovedTenantOrProjectId),
     /// Unloads an idle deployment at this site, or loads it again.
     SetAsleep {
         deployment: DeploymentId,
@@ -262,9 +262,9 @@ pub enum Command {
     SetMembers(Extensible<RaftMembership>),
     Objects(crate::items::objects::ObjectStoreCommand),
     Erasures(crate::retention::ErasureCommand),
-    History(crate::cluster::histories::SiteHistoryCommand),
+    History(crate::cluster::histories::BackupLineageCommand),
     /// Advances or confirms the site's date, by which stored data expires.
-    Ageing(crate::site_date::SiteDateCommand),
+    Ageing(crate::site_date::SiteClockOrAuditExpiryCommand),
     /// Runs `command` only if the caller's key still allows it at `now_ms`, the proposer's wall clock.
     Authorized {
         authority: Extensible<CallerAndRequiredScope>,
@@ -302,7 +302,7 @@ pub enum Command {
         name: Option<String>,
     },
     /// Gives back the tokens that an abandoned turn cannot have used. Proposed by the leader.
-    ReleaseTokens(Extensible<ReservationRelease>),
+    ReleaseTokens(Extensible<TurnTokenReservationRelease>),
     /// Records whether a deployment's changes have started at this site; `None` removes the record.
     SetRollout {
         deployment: DeploymentId,
@@ -467,7 +467,9 @@ impl Command {
             Command::Ageing(command) => command.is_site_local(),
             Command::SetRollout { .. } => true,
             Command::History(_)
-            | Command::Sites(SiteCommand::NoteRival(_) | SiteCommand::TakeBack(_)) => true,
+            | Command::Sites(PartnerSiteCommand::NoteRival(_) | PartnerSiteCommand::TakeBack(_)) => {
+                true
+            }
             Command::Administer {
                 effect: AdminCallEffect::Change(command),
                 ..
@@ -507,7 +509,7 @@ impl Command {
                 .sum()
         };
         let outcome_bytes = |outcome: &TurnOutcome| {
-            let name_count = |answer_details: &AnswerDetails| {
+            let name_count = |answer_details: &TurnAnswerAuditDetails| {
                 answer_details.hits.len()
                     + answer_details.answer_digests.len()
                     + answer_details.agents.len()

@@ -20,12 +20,12 @@ use serde::{Deserialize, Serialize};
 use crate::ReplicatedState;
 use crate::base::journal::ApplyJournal;
 use crate::base::names::CrossSiteRowId;
-pub use crate::base::names::{ContextLink, QualifiedConversationId};
+pub use crate::base::names::{QualifiedConversationId, TurnConversationLink};
 use crate::base::rejection::CommandRejection;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::base::text::SealedTextId;
 use crate::items::ProjectItem;
-use crate::turns::{ConversationLocks, FirstCloseOrCorrection, TurnOpening, TurnOutcome};
+use crate::turns::{ConversationLocks, TurnEndReportEffect, TurnOpening, TurnOutcome};
 
 /// A context takes no further turn once it has this many, or this many bytes. Every turn decrypts
 /// all earlier ones, and agents repeat long lists of tools in each.
@@ -38,7 +38,7 @@ pub const MAX_BYTES_PER_CONVERSATION: usize = 16 << 20;
 pub struct ConversationExchange {
     pub tenant: TenantId,
     pub project: ProjectId,
-    pub link: ContextLink,
+    pub link: TurnConversationLink,
     pub turn: TurnId,
     /// Orders the exchanges of a context at this site. The last one is its head.
     pub place: u32,
@@ -206,7 +206,7 @@ impl ReplicatedState {
         &self,
         project: &ProjectId,
         turn: TurnId,
-        link: ContextLink,
+        link: TurnConversationLink,
     ) -> Result<Vec<ConversationExchange>, CommandRejection> {
         let is_stopped = self
             .background_request(project, turn)
@@ -235,9 +235,9 @@ impl ReplicatedState {
     ) -> Result<(), CommandRejection> {
         let turn = self.turn(&id).ok_or(CommandRejection::UnknownTurn(id))?;
         let end = match turn.closed {
-            None => FirstCloseOrCorrection::First,
+            None => TurnEndReportEffect::First,
             Some((_, TurnOutcome::Finished { .. })) => return Ok(()),
-            Some(_) => FirstCloseOrCorrection::Correction,
+            Some(_) => TurnEndReportEffect::Correction,
         };
         let opening = &turn.opening;
         let link = opening
@@ -246,7 +246,7 @@ impl ReplicatedState {
             .ok_or(CommandRejection::UnknownTurn(id))?;
         let chain = match self.check_link(&opening.project, id, link) {
             // The other site has finished the same turn. Its text may not have arrived.
-            Err(CommandRejection::TurnExists(_)) if end == FirstCloseOrCorrection::First => {
+            Err(CommandRejection::TurnExists(_)) if end == TurnEndReportEffect::First => {
                 journal.put_text(&opening.tenant, SealedTextId::exchange(id), sealed);
                 return self.close_turn(journal, id, outcome.clone(), end);
             }
@@ -273,7 +273,7 @@ impl ReplicatedState {
         if let Some(removed) = opening.details.sources.iter().find(is_removed) {
             return Err(CommandRejection::UnknownItem(*removed));
         }
-        if end == FirstCloseOrCorrection::Correction {
+        if end == TurnEndReportEffect::Correction {
             // The turn has released its lock, and perhaps its reservation.
             let key = opening.key.clone();
             let origin = opening.origin.clone();
@@ -359,7 +359,7 @@ fn check_successor(
     locks: &ConversationLocks,
     chain: &[ConversationExchange],
     turn: TurnId,
-    link: ContextLink,
+    link: TurnConversationLink,
 ) -> Result<(), CommandRejection> {
     let is_parent = |other: &ConversationExchange| {
         Some(other.turn) == link.parent && other.link.branches == link.branches

@@ -21,9 +21,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
 use crate::base::names;
-pub use crate::base::names::{ErasureId, ErasureScope};
+pub use crate::base::names::{ErasureId, ErasureKeyScope};
 use crate::base::rows::{self, ReplicatedRow};
-pub(crate) use copies::WipesAppliedAtSource;
+pub(crate) use copies::WipesAppliedByCopySource;
 pub(crate) use marks::ErasureBookkeepingEntry;
 pub(crate) use sweeps::ErasureSweep;
 pub use target::ErasureTarget;
@@ -51,8 +51,8 @@ pub struct ErasureRecord {
 impl ErasureRecord {
     pub fn erasure_id(&self) -> ErasureId {
         let scope = self.turn.map_or_else(
-            || ErasureScope::All(self.tenant.clone()),
-            ErasureScope::Turn,
+            || ErasureKeyScope::All(self.tenant.clone()),
+            ErasureKeyScope::Turn,
         );
         (self.project.clone(), scope)
     }

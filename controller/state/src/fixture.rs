@@ -3,11 +3,11 @@
 use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::clock::Hlc;
 use izar_common::id::{Hash, NodeId, TurnId};
-use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
+use izar_common::manifest::{ManifestFileEntry, ModelFormat, ModelManifest};
 use izar_common::wire::Extensible;
 
 use crate::ReplicatedState;
-use crate::access::keys::{ApiKey, ApiKeyStatus, KeyCredential};
+use crate::access::keys::{ApiKey, ApiKeyCredential, ApiKeyStatus};
 use crate::audit::{self, refusals};
 use crate::base::journal::{ApplyOutput, StateWriteBatch};
 use crate::base::trail;
@@ -30,7 +30,7 @@ pub fn create_key(id: &str) -> Command {
         tenant: "default".parse().unwrap(),
         id: name(id),
         project,
-        credential: KeyCredential::Bearer {
+        credential: ApiKeyCredential::Bearer {
             secret_hash,
             pepper: Hash([0; 32]),
         },
@@ -97,7 +97,7 @@ pub fn close_turn(turn: u128) -> Command {
 }
 
 pub fn manifest() -> ModelManifest {
-    let text = ManifestFile {
+    let text = ManifestFileEntry {
         name: "text.json".into(),
         hash: Hash([1; 32]),
         bytes: 10,
@@ -215,7 +215,7 @@ pub fn register_model_write(
 ) -> StateWriteBatch {
     let mut manifest = manifest();
     manifest.text.hash = text;
-    manifest.files.push(ManifestFile {
+    manifest.files.push(ManifestFileEntry {
         name: "weights".into(),
         hash: file,
         bytes: 7,

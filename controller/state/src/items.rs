@@ -36,12 +36,12 @@ use crate::base::names;
 use crate::base::rejection::CommandRejection;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::base::text::SealedTextId;
-use crate::erasures::WipesAppliedAtSource;
+use crate::erasures::WipesAppliedByCopySource;
 use crate::{AuditEvent, ReplicatedState};
-pub use kind::{AdapterProvenance, ItemCategory, ItemKind};
+pub use kind::{AdapterProvenance, ItemKind, ItemKindDiscriminant};
 pub use lifetimes::FileExpiry;
 pub use lists::{CLIENT_LISTABLE_ITEM_CATEGORIES, PaginationWindow};
-use storage::ROW_OVERHEAD_BYTES;
+use storage::STORAGE_CHARGE_PER_ROW_BYTES;
 
 /// The most bytes of content in a part.
 pub const MAX_ITEM_PART_BYTES: usize = 1 << 20;
@@ -94,7 +94,7 @@ pub enum ItemCommand {
         item: ItemId,
     },
     /// Stores the tags of some files.
-    Tag(Vec<Extensible<tags::FileSearchTags>>),
+    Tag(Vec<Extensible<tags::FileMetadataDigests>>),
 }
 
 /// Identifies an item.
@@ -176,7 +176,7 @@ impl ProjectItemPart {
     }
 
     fn charged_bytes(&self) -> i64 {
-        ROW_OVERHEAD_BYTES + i64::from(self.bytes)
+        STORAGE_CHARGE_PER_ROW_BYTES + i64::from(self.bytes)
     }
 }
 
@@ -222,7 +222,7 @@ impl ReplicatedState {
     pub fn owned_items<'a>(
         &'a self,
         owner: &'a ProjectItem,
-        category: ItemCategory,
+        category: ItemKindDiscriminant,
     ) -> impl DoubleEndedIterator<Item = ProjectItem> {
         // Otherwise, all that a removed store still owns would be read in vain.
         let ids = (!self.is_hidden(owner))
@@ -283,7 +283,7 @@ impl ReplicatedState {
     pub(crate) fn import_part(
         &mut self,
         journal: &mut ApplyJournal,
-        source_wipes: &WipesAppliedAtSource,
+        source_wipes: &WipesAppliedByCopySource,
         part: &ProjectItemPart,
         sealed: &[u8],
     ) -> Result<(), CommandRejection> {
@@ -410,7 +410,7 @@ impl ReplicatedState {
         self.drop_replaced_results(journal, item);
 
         if item.kind.completes_parent() && self.is_item_complete(&item.project, item.id) {
-            self.drop_siblings(journal, item, ItemCategory::Checkpoint);
+            self.drop_siblings(journal, item, ItemKindDiscriminant::Checkpoint);
         }
         true
     }
@@ -420,7 +420,7 @@ impl ReplicatedState {
         &mut self,
         journal: &mut ApplyJournal,
         item: &ProjectItem,
-        category: ItemCategory,
+        category: ItemKindDiscriminant,
     ) {
         let Some(&parent) = item.owners.last() else {
             return;

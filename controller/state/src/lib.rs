@@ -71,17 +71,17 @@ use serde::{Deserialize, Serialize};
 
 use access::filters::ProjectWordList;
 use access::keys::ApiKeyTable;
-pub use access::keys::{ApiKey, ApiKeyStatus, KeyCredential};
+pub use access::keys::{ApiKey, ApiKeyCredential, ApiKeyStatus};
 use access::policy::Policy;
 use access::safeguards::AdminSafeguards;
 pub use access::tenants::{Project, Tenant};
-use audit::acts::AdminAct;
+use audit::acts::AdminCallAuditRecord;
 use audit::{AuditTextEncryptionKey, AuditedApiCall, AuditedTextPart, LegalHold};
-use base::head::StateHeadRow;
+use base::head::StateCountersRow;
 pub use base::journal::{ApplyOutput, RowChange, StateWriteBatch};
 use base::merkle::AuditCheckpoint;
 use base::names::{
-    FailureDrill, MergeConflict, SettingId, SiteLife, SiteLossPeriod, TenantOrProjectRemoval,
+    DeclaredSiteOutage, FailureDrill, MergeConflict, RemovedTenantOrProjectId, SettingId, SiteLife,
 };
 use cluster::last_backup::LastBackup;
 use cluster::master_keys::MasterKeyFingerprints;
@@ -102,26 +102,26 @@ use turns::{TurnClosing, TurnOpening, TurnRecord};
 /// memory.
 #[derive(Debug)]
 pub struct ReplicatedState {
-    head: StateHeadRow,
+    head: StateCountersRow,
     /// The stored rows only; [`ReplicatedState::config_snapshot`] adds what is computed from them.
     config: ReplicatedConfig,
     bulk: BulkRowTable,
-    site_date: site_date::SiteDateState,
+    site_date: site_date::SiteClockState,
     partner: Option<partner::PartnerSite>,
-    losses: partner::losses::SiteLossTable,
+    losses: partner::losses::DeclaredSiteOutageTable,
     nonces: access::nonces::RecentNonces,
-    cache_epochs: BTreeMap<TenantId, access::caching::CacheEpoch>,
+    cache_epochs: BTreeMap<TenantId, access::caching::TenantAnswerCacheEpoch>,
     turns: turns::TurnTable,
     context_locks: turns::ConversationLocks,
     partner_turns: turns::remote::PartnerTurnMirror,
     ledger: turns::usage::UsageLedger,
-    meters: turns::quota::AccountMeters,
+    meters: turns::quota::RateLimitAndActivityMeters,
     quota_grants: turns::quota_shares::QuotaTransferTable,
-    cluster: cluster::SiteBookkeepingRows,
+    cluster: cluster::LocalSiteOperationalState,
     items: items::ItemChangeCounter,
     storage_usage: items::storage::TenantStorageUsage,
     objects: items::objects::ObjectStoreState,
-    chain_cache: conversations::chains::ContextChainCache,
+    chain_cache: conversations::chains::ConversationExchangeCache,
     background_requests: conversations::background::BackgroundRequestTable,
     sites: sites::SiteMergeState,
     /// Index of the last entry that was applied. Not part of the rows: the store keeps it.
@@ -139,7 +139,7 @@ impl ReplicatedState {
             tenant.id.clone(),
         );
         Self {
-            head: StateHeadRow::new(site),
+            head: StateCountersRow::new(site),
             config: ReplicatedConfig {
                 tenants: BTreeMap::from([(tenant.id.clone(), tenant)]),
                 projects: BTreeMap::from([(project.id.clone(), project)]),
@@ -239,7 +239,7 @@ extern crate self as izar_state;
 pub struct ReplicatedConfig {
     pub tenants: BTreeMap<TenantId, Tenant>,
     pub projects: BTreeMap<ProjectId, Project>,
-    pub removals: BTreeSet<TenantOrProjectRemoval>,
+    pub removals: BTreeSet<RemovedTenantOrProjectId>,
     pub filters: BTreeMap<ProjectId, ProjectWordList>,
     pub external_services: access::external_services::GuardAndProviderRules,
     pub legal_holds: BTreeMap<LegalHoldId, LegalHold>,
@@ -323,7 +323,7 @@ pub enum AuditEvent {
         count: u64,
     },
     Administered {
-        act: Box<AdminAct>,
+        act: Box<AdminCallAuditRecord>,
     },
     KeyRevoked {
         key: ApiKeyId,
@@ -436,7 +436,7 @@ pub enum AuditEvent {
     PartnerCaughtUp,
     /// A site was declared lost, or has come back.
     SiteLoss {
-        loss: SiteLossPeriod,
+        loss: DeclaredSiteOutage,
     },
     Conflict {
         subject: SettingId,
@@ -512,7 +512,7 @@ pub enum AuditEvent {
         to: u32,
         reason: String,
     },
-    UsageEstimated(turns::usage::UsageEstimate),
+    UsageEstimated(turns::usage::UnreportedProviderUsage),
     RefusalsCounted(audit::refusals::RefusalCounts),
 }
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::ReplicatedState;
 use crate::access::policy::Policy;
 use crate::access::tenants::{Project, Tenant};
-use crate::base::names::TenantOrProjectRemoval;
+use crate::base::names::RemovedTenantOrProjectId;
 use crate::deployments::Deployment;
 use crate::deployments::options::ServingOptions;
 use crate::deployments::routes::ModelRoute;
@@ -32,7 +32,7 @@ pub enum CommandPrecondition {
     /// An alias counts as a route with one target.
     Route(DeploymentId, Extensible<ModelRoute>),
     /// A tenant has no projects, or a project has neither active keys nor data.
-    Empty(TenantOrProjectRemoval),
+    Empty(RemovedTenantOrProjectId),
     NoSafeguards,
     /// The item that has the label of a knowledge base.
     StoreSettings(items::QualifiedItemId, ItemId),
@@ -58,10 +58,10 @@ impl ReplicatedState {
             CommandPrecondition::Route(name, was) => {
                 config.route_or_alias(name).as_ref() == Some(&was.0)
             }
-            CommandPrecondition::Empty(TenantOrProjectRemoval::Tenant(id)) => {
+            CommandPrecondition::Empty(RemovedTenantOrProjectId::Tenant(id)) => {
                 config.any_remaining_project(id).is_none()
             }
-            CommandPrecondition::Empty(TenantOrProjectRemoval::Project(id)) => {
+            CommandPrecondition::Empty(RemovedTenantOrProjectId::Project(id)) => {
                 let has_conversations =
                     |project: &Project| self.count_erasable(&project.tenant, id) > 0;
                 config.any_active_key(id).is_none()

@@ -16,33 +16,33 @@ use serde_json::{Value, json};
 use crate::base::journal::ApplyJournal;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedState};
-pub use audit_expiry::{AuditRetentionTimeline, AuditTrailExpiry, AuditTrailStart};
+pub use audit_expiry::{AuditRetentionTimeline, AuditSegmentExpiryCommand, AuditTrailStart};
 pub use date::{
-    CLOCK_TOLERANCE_MS, ClockConfirmation, DAILY_DOWNTIME_ALLOWANCE_MS, MAX_TICK_INTERVAL_MS,
-    ReplicatedSiteClock, SiteDateTick,
+    CLOCK_TOLERANCE_MS, ClockConfirmation, DAILY_DOWNTIME_ALLOWANCE_MS,
+    MAX_SITE_CLOCK_TICK_INTERVAL_MS, ReplicatedSiteClock, SiteClockTick,
 };
-pub(crate) use provisional_deadlines::ProvisionalExpiryRow;
+pub(crate) use provisional_deadlines::UnconfirmedClockExpiryRow;
 
 pub(crate) const HOUR_MS: u64 = 3_600_000;
 pub const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// A command about the site's date, or about the expiry of the audit trail. An outdated command has no effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SiteDateCommand {
+pub enum SiteClockOrAuditExpiryCommand {
     /// Gives the site its first date. The first `unrecorded` records of the audit trail are already gone.
     Begin {
         date: Extensible<ReplicatedSiteClock>,
         unrecorded: u64,
     },
-    Tick(Extensible<SiteDateTick>),
+    Tick(Extensible<SiteClockTick>),
     Confirm(Extensible<ClockConfirmation>),
-    ExpireTrail(Extensible<AuditTrailExpiry>),
+    ExpireTrail(Extensible<AuditSegmentExpiryCommand>),
     /// Ends an audit segment whose first record is dated in the future.
     BeginSegment,
 }
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SiteDateState {
+pub(crate) struct SiteClockState {
     pub date: Option<ReplicatedSiteClock>,
     audit_ages: AuditRetentionTimeline,
     /// This controller's own date, below level 3. It is not replicated, so no command may read it.
@@ -50,28 +50,28 @@ pub(crate) struct SiteDateState {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) enum SiteDateRow {
+pub(crate) enum SiteClockOrAuditTimelineRow {
     Date(Extensible<ReplicatedSiteClock>),
     Trail(Extensible<AuditRetentionTimeline>),
 }
 
 /// The times that decide how long closed turns are remembered for idempotent retries.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct TurnIdempotencyTimes {
+pub(crate) struct IdempotencyExpiryClocks {
     /// The closing time of a turn that closes now.
     pub closed: Hlc,
     /// The time that the closing times of older turns are compared with.
     pub now: Hlc,
 }
 
-impl SiteDateCommand {
+impl SiteClockOrAuditExpiryCommand {
     /// Whether the other site sees no effect of the command that needs its feature level.
     pub fn is_site_local(&self) -> bool {
         !matches!(self, Self::ExpireTrail(_) | Self::BeginSegment)
     }
 }
 
-impl SiteDateState {
+impl SiteClockState {
     /// Describes the date for the audit record of a confirmation.
     pub(crate) fn describe(&self) -> Value {
         json!(self.date.as_ref().map(|date| json!({
@@ -108,11 +108,11 @@ impl SiteDateState {
         }
     }
 
-    pub(crate) fn turn_retention_times(&self, at: Hlc) -> TurnIdempotencyTimes {
+    pub(crate) fn turn_retention_times(&self, at: Hlc) -> IdempotencyExpiryClocks {
         let now = |date: &ReplicatedSiteClock| {
             Hlc::from_ms(date.to_unix_ms(date.without_recent_jumps(date.ms, DAY_MS)))
         };
-        TurnIdempotencyTimes {
+        IdempotencyExpiryClocks {
             closed: self.plausible_time(at),
             now: self.date.as_ref().map_or(at, now),
         }
@@ -162,26 +162,30 @@ impl ReplicatedState {
     pub(crate) fn apply_date_command(
         &mut self,
         journal: &mut ApplyJournal,
-        command: &SiteDateCommand,
+        command: &SiteClockOrAuditExpiryCommand,
         held_since_ms: Option<u64>,
     ) -> bool {
         let life_number = self.life_number();
         let next = match (command, &self.site_date.date) {
-            (SiteDateCommand::Begin { date, unrecorded }, None) => {
+            (SiteClockOrAuditExpiryCommand::Begin { date, unrecorded }, None) => {
                 self.site_date.audit_ages.start.unrecorded = *unrecorded;
                 date.0.clone()
             }
-            (SiteDateCommand::Tick(tick), Some(date)) if tick.version == date.version => {
+            (SiteClockOrAuditExpiryCommand::Tick(tick), Some(date))
+                if tick.version == date.version =>
+            {
                 date.after_tick(tick.0, life_number)
             }
-            (SiteDateCommand::Confirm(confirmation), Some(date)) if !date.is_trusted => {
+            (SiteClockOrAuditExpiryCommand::Confirm(confirmation), Some(date))
+                if !date.is_trusted =>
+            {
                 date.after_confirmation(confirmation.0, life_number)
             }
-            (SiteDateCommand::ExpireTrail(expiry), Some(_)) => {
+            (SiteClockOrAuditExpiryCommand::ExpireTrail(expiry), Some(_)) => {
                 self.expire_audit_trail(journal, expiry, held_since_ms);
                 return false;
             }
-            (SiteDateCommand::BeginSegment, _) => {
+            (SiteClockOrAuditExpiryCommand::BeginSegment, _) => {
                 self.audit(journal, AuditEvent::SegmentBegun);
                 return false;
             }
@@ -189,13 +193,15 @@ impl ReplicatedState {
         };
 
         let seq = self.audit_seq();
-        let SiteDateState {
+        let SiteClockState {
             date, audit_ages, ..
         } = &mut self.site_date;
         if audit_ages.update_milestones(date.as_ref().unwrap_or(&next), &next, seq) {
-            journal.save(&SiteDateRow::Trail(Extensible(audit_ages.clone())));
+            journal.save(&SiteClockOrAuditTimelineRow::Trail(Extensible(
+                audit_ages.clone(),
+            )));
         }
-        journal.save(&SiteDateRow::Date(Extensible(next.clone())));
+        journal.save(&SiteClockOrAuditTimelineRow::Date(Extensible(next.clone())));
         *date = Some(next);
         true
     }
@@ -234,12 +240,12 @@ impl ReplicatedState {
     }
 }
 
-impl WireMessage for SiteDateRow {
+impl WireMessage for SiteClockOrAuditTimelineRow {
     const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 48;
     const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl ReplicatedRow for SiteDateRow {
+impl ReplicatedRow for SiteClockOrAuditTimelineRow {
     const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {

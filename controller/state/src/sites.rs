@@ -26,7 +26,7 @@ use izar_tables::sums;
 use serde::{Deserialize, Serialize};
 
 use crate::base::journal::ApplyJournal;
-use crate::base::names::{self, CrossSiteRowId, QualifiedConversationId, SiteLossPeriod};
+use crate::base::names::{self, CrossSiteRowId, DeclaredSiteOutage, QualifiedConversationId};
 pub use crate::base::names::{
     DrillFault, FailureDrill, PartnerReplicationMode, SenderReceiverSiteLives, SiteLife,
 };
@@ -34,14 +34,14 @@ use crate::base::rejection::CommandRejection;
 pub use crate::base::rejection::CrossSiteRejection;
 use crate::conversations::head_branch_first;
 use crate::{AuditEvent, ReplicatedState};
-use feed::{CrossSiteRowBatch, PartnerShipmentAck};
+use feed::{CrossSiteRowBatch, CrossSiteRowBatchAck};
 
 /// How long a client waits for the partner's acknowledgement.
 pub const PARTNER_ACK_TIMEOUT_MS: u64 = 2_000;
 
 /// The commands that concern the other site.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum SiteCommand {
+pub enum PartnerSiteCommand {
     /// Names the partner, and gives this site a life if it has none.
     Pair {
         partner: SiteId,
@@ -55,11 +55,11 @@ pub enum SiteCommand {
         first_met: Option<SiteLife>,
     },
     Merge(Box<CrossSiteRowBatch>),
-    Acknowledge(PartnerShipmentAck),
+    Acknowledge(CrossSiteRowBatchAck),
     /// Sends whole conversations again, because the partner lacks earlier turns.
     Resend(Vec<QualifiedConversationId>),
     /// Resends the rows of buckets whose digests differ.
-    Repair(BTreeSet<sums::DigestBucket>),
+    Repair(BTreeSet<sums::AntiEntropyBucket>),
     /// Gives the partner a part of this site's share of a quota.
     HandOver(names::QuotaTransferRequest),
     /// A turn got no acknowledgement in time. No turn waits until the partner has caught up.
@@ -82,7 +82,7 @@ pub(crate) struct SiteMergeState {
     conflicts: Vec<Extensible<conflicts::RecentCrossSiteConflict>>,
 }
 
-impl SiteCommand {
+impl PartnerSiteCommand {
     /// The feature level that the command needs.
     pub(crate) fn level(&self) -> u16 {
         match self {
@@ -121,29 +121,31 @@ impl ReplicatedState {
     pub(crate) fn apply_site_command(
         &mut self,
         journal: &mut ApplyJournal,
-        command: &SiteCommand,
+        command: &PartnerSiteCommand,
     ) -> Result<(), CommandRejection> {
         let was_catching_up = self.is_catching_up();
         let result = match command {
-            SiteCommand::Pair { partner, life } => self.pair_with_partner(journal, partner, *life),
-            SiteCommand::Meet {
+            PartnerSiteCommand::Pair { partner, life } => {
+                self.pair_with_partner(journal, partner, *life)
+            }
+            PartnerSiteCommand::Meet {
                 was,
                 life,
                 first_met,
             } => self.meet_partner_life(journal, *was, *life, *first_met),
-            SiteCommand::NoteRival(life) => self.record_rival_life(journal, *life),
-            SiteCommand::TakeBack(life) => self.reaccept_life(journal, *life),
-            SiteCommand::Merge(shipment) => self.merge_shipment(journal, shipment),
-            SiteCommand::Acknowledge(ack) => self.apply_shipment_ack(journal, ack),
-            SiteCommand::Resend(contexts) => self.resend_contexts(journal, contexts),
-            SiteCommand::Repair(buckets) => self.resend_buckets(journal, buckets),
-            SiteCommand::HandOver(transfer_request) => {
+            PartnerSiteCommand::NoteRival(life) => self.record_rival_life(journal, *life),
+            PartnerSiteCommand::TakeBack(life) => self.reaccept_life(journal, *life),
+            PartnerSiteCommand::Merge(shipment) => self.merge_shipment(journal, shipment),
+            PartnerSiteCommand::Acknowledge(ack) => self.apply_shipment_ack(journal, ack),
+            PartnerSiteCommand::Resend(contexts) => self.resend_contexts(journal, contexts),
+            PartnerSiteCommand::Repair(buckets) => self.resend_buckets(journal, buckets),
+            PartnerSiteCommand::HandOver(transfer_request) => {
                 self.hand_over_quota(journal, transfer_request)
             }
-            SiteCommand::StopWaiting(turn) => self.stop_waiting_for_partner(journal, *turn),
-            SiteCommand::DeclareLost(site) => self.declare_lost(journal, site),
-            SiteCommand::Drill(drill) => self.plan_drill(journal, *drill),
-            SiteCommand::Level(level) => {
+            PartnerSiteCommand::StopWaiting(turn) => self.stop_waiting_for_partner(journal, *turn),
+            PartnerSiteCommand::DeclareLost(site) => self.declare_lost(journal, site),
+            PartnerSiteCommand::Drill(drill) => self.plan_drill(journal, *drill),
+            PartnerSiteCommand::Level(level) => {
                 if self.ledger.gaps.dropped_through.is_some() {
                     journal.queue_for_partner(CrossSiteRowId::DroppedDays);
                 }
@@ -268,7 +270,7 @@ impl ReplicatedState {
         partner.is_catching_up = false;
         partner.is_behind = true;
         if !self.is_partner_lost() {
-            let loss = SiteLossPeriod {
+            let loss = DeclaredSiteOutage {
                 site: site.clone(),
                 from_ms: journal.proposed_at.ms(),
                 until_ms: None,

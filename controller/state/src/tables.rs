@@ -5,13 +5,13 @@ use izar_common::id::{Hash, SiteId, TenantId};
 use izar_common::wire::{self, WireMessage};
 use izar_tables::{EncodedTableKey, KeyRange};
 
-use crate::access::caching::CacheEpoch;
+use crate::access::caching::TenantAnswerCacheEpoch;
 use crate::access::filters::ProjectWordList;
 use crate::access::keys::ApiKey;
 use crate::access::tenants::{Project, Tenant};
 use crate::audit::{AuditTextEncryptionKey, LegalHold};
-use crate::base::head::StateHeadRow;
-use crate::base::names::{self, RequestNonce, TenantOrProjectRemoval};
+use crate::base::head::StateCountersRow;
+use crate::base::names::{self, RemovedTenantOrProjectId, RequestNonce};
 use crate::base::rows::{
     self, EncodedRow, Error, FIRST_ROW_WIRE_TYPE, ReplicatedRow, SealedTextRef,
 };
@@ -38,7 +38,7 @@ use crate::{ReplicatedState, partner, sites};
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
 static ROW_KINDS: [RowKindVtable; 58] = [
-    RowKindVtable::of::<StateHeadRow>(),
+    RowKindVtable::of::<StateCountersRow>(),
     RowKindVtable::of::<Tenant>(),
     RowKindVtable::of::<Project>(),
     RowKindVtable::of::<ApiKey>(),
@@ -64,36 +64,36 @@ static ROW_KINDS: [RowKindVtable; 58] = [
     RowKindVtable::of::<sites::decisions::VersionedSetting>(),
     RowKindVtable::of::<sites::outbox::OutboxEntry>(),
     RowKindVtable::of::<names::CrossSiteQuotaTransfer>(),
-    RowKindVtable::of::<names::SiteLossPeriod>(),
+    RowKindVtable::of::<names::DeclaredSiteOutage>(),
     RowKindVtable::of::<remote::PartnerTurnRow>(),
     RowKindVtable::of::<Alert>(),
     RowKindVtable::of::<AlertSilence>(),
     RowKindVtable::of::<ProjectWordList>(),
-    RowKindVtable::of::<CacheEpoch>(),
+    RowKindVtable::of::<TenantAnswerCacheEpoch>(),
     RowKindVtable::of::<LegalHold>(),
     RowKindVtable::of::<AuditTextEncryptionKey>(),
     RowKindVtable::of::<ProjectItemPart>(),
     RowKindVtable::of::<DeploymentOptions>(),
     RowKindVtable::of::<crate::access::safeguards::AdminSafeguardsRow>(),
-    RowKindVtable::of::<TenantOrProjectRemoval>(),
+    RowKindVtable::of::<RemovedTenantOrProjectId>(),
     RowKindVtable::of::<SleepingDeploymentRow>(),
     RowKindVtable::of::<crate::erasures::ErasureSweep>(),
     RowKindVtable::of::<sites::resync::FeedResyncRow>(),
     RowKindVtable::of::<crate::cluster::master_keys::MasterKeysRow>(),
     RowKindVtable::of::<crate::cluster::members::RaftMembershipRow>(),
-    RowKindVtable::of::<crate::items::tags::FileSearchTagsRow>(),
-    RowKindVtable::of::<crate::items::objects::ObjectStoreContentRow>(),
+    RowKindVtable::of::<crate::items::tags::FileMetadataDigestsRow>(),
+    RowKindVtable::of::<crate::items::objects::ObjectNamespaceOrModelFileRow>(),
     RowKindVtable::of::<crate::items::objects::ObjectStoreTask>(),
     RowKindVtable::of::<crate::erasures::ErasureBookkeepingEntry>(),
-    RowKindVtable::of::<crate::cluster::histories::SiteHistoryRow>(),
-    RowKindVtable::of::<crate::site_date::SiteDateRow>(),
-    RowKindVtable::of::<crate::site_date::ProvisionalExpiryRow>(),
+    RowKindVtable::of::<crate::cluster::histories::SiteLineageRow>(),
+    RowKindVtable::of::<crate::site_date::SiteClockOrAuditTimelineRow>(),
+    RowKindVtable::of::<crate::site_date::UnconfirmedClockExpiryRow>(),
     RowKindVtable::of::<crate::access::external_services::GuardOrProviderRow>(),
     RowKindVtable::of::<crate::deployments::routes::ModelRouteRow>(),
     RowKindVtable::of::<crate::deployments::scaling::AutoscalingRow>(),
     RowKindVtable::of::<crate::turns::usage::archive::MonthlyUsageSheet>(),
     RowKindVtable::of::<crate::turns::usage::gaps::LostUsageRow>(),
-    RowKindVtable::of::<crate::turns::last_use::KeyLastUseRow>(),
+    RowKindVtable::of::<crate::turns::last_use::ApiKeyLastUseRow>(),
     RowKindVtable::of::<crate::deployments::rollouts::RolloutStatusRow>(),
     RowKindVtable::of::<sites::conflicts::RecentConflictsRow>(),
 ];
@@ -113,12 +113,12 @@ struct RowKindVtable {
     wire_type: u16,
     is_bulk: bool,
     resident_rows: fn(&ReplicatedState) -> Vec<EncodedRow>,
-    texts: fn(&ReplicatedState) -> TextReferenceIter<'_>,
+    texts: fn(&ReplicatedState) -> SealedTextRefIter<'_>,
     load: fn(&mut ReplicatedState, &[u8]) -> Result<(), Error>,
     describe: fn(&[u8]) -> Result<StoredRowMetadata, Error>,
 }
 
-type TextReferenceIter<'a> = Box<dyn Iterator<Item = SealedTextRef> + 'a>;
+type SealedTextRefIter<'a> = Box<dyn Iterator<Item = SealedTextRef> + 'a>;
 
 /// A fingerprint of the state at an index of the log. It is the same on all members that have
 /// applied the log up to there.
@@ -192,7 +192,7 @@ impl RowKindVtable {
     }
 }
 
-fn named_texts<T: ReplicatedRow + 'static>(state: &ReplicatedState) -> TextReferenceIter<'_> {
+fn named_texts<T: ReplicatedRow + 'static>(state: &ReplicatedState) -> SealedTextRefIter<'_> {
     let Some(text) = T::TEXT_REF_OF_ROW else {
         return Box::new(std::iter::empty());
     };
@@ -246,7 +246,7 @@ impl ReplicatedState {
         state.applied_index = applied;
         for (index, value) in values.into_iter().enumerate() {
             let frame = value.as_ref();
-            if index == 0 && wire::type_of(frame)? != StateHeadRow::MESSAGE_TYPE {
+            if index == 0 && wire::type_of(frame)? != StateCountersRow::MESSAGE_TYPE {
                 return Err(Error::NoHead);
             }
             if is_bulk_row(frame)? {

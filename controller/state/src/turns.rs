@@ -29,11 +29,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
-use crate::base::names::{CalendarDay, ContextLink, PartnerReplicationMode, RequestNonce};
+use crate::base::names::{CalendarDay, PartnerReplicationMode, RequestNonce, TurnConversationLink};
 use crate::base::rejection::CommandRejection;
 use crate::base::rows::{self, ReplicatedRow};
-use crate::filter::CategoryHit;
-use crate::site_date::TurnIdempotencyTimes;
+use crate::filter::CategoryHitCount;
+use crate::site_date::IdempotencyExpiryClocks;
 use idempotency::{IDEMPOTENCY_TTL_MS, IdempotentTurnQueue};
 use usage::TurnBill;
 
@@ -75,14 +75,14 @@ pub struct TurnOpening {
     /// Whether it was answered while there was no quorum, and is recorded afterwards.
     pub provisional: bool,
     #[serde(rename = "terms")]
-    pub admission_terms: AdmissionTerms,
-    pub details: Box<RequestDetails>,
+    pub admission_terms: TurnQuotaCheckInputs,
+    pub details: Box<TurnRequestAuditDetails>,
 }
 
 /// Where a request came from, and what the word filter and the cache did with it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.turns.Details")]
-pub struct RequestDetails {
+pub struct TurnRequestAuditDetails {
     /// The client's address. Behind a proxy that is not trusted, that is the proxy's.
     pub address: Option<IpAddr>,
     pub route: String,
@@ -92,7 +92,7 @@ pub struct RequestDetails {
     pub request_digest: Option<Hash>,
     /// The version of the project's word list, and what it found in the prompt.
     pub filter: Option<Hash>,
-    pub hits: Vec<CategoryHit>,
+    pub hits: Vec<CategoryHitCount>,
     /// Whether the answer came from the cache.
     pub cached: bool,
     /// Its seed, if the cache has chosen one.
@@ -105,7 +105,7 @@ pub struct RequestDetails {
 
 /// What decides whether a turn may open.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AdmissionTerms {
+pub struct TurnQuotaCheckInputs {
     /// The day that it is charged to.
     pub day: CalendarDay,
     /// When that day began, in Unix milliseconds.
@@ -117,7 +117,7 @@ pub struct AdmissionTerms {
     /// Set if the request is signed.
     pub nonce: Option<RequestNonce>,
     /// Set if the turn belongs to a stored conversation.
-    pub link: Option<ContextLink>,
+    pub link: Option<TurnConversationLink>,
     /// Whether it waits for the other site.
     pub replicated: PartnerReplicationMode,
 }
@@ -135,12 +135,12 @@ pub struct IdempotencyHashes {
 
 /// How an answer was produced: its digests, its latency and its agents.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AnswerDetails {
+pub struct TurnAnswerAuditDetails {
     /// The keyed digest of each choice's text, as far as it was computed.
     #[serde(rename = "answers")]
     pub answer_digests: Vec<Hash>,
     /// What the word filter found in it.
-    pub hits: Vec<CategoryHit>,
+    pub hits: Vec<CategoryHitCount>,
     /// Times since the request arrived.
     pub first_token_ms: Option<u32>,
     pub total_ms: u32,
@@ -163,13 +163,13 @@ pub enum TurnOutcome {
         /// The numerics that computed it, if known; `NumericsId::NOT_REPRODUCIBLE` if they changed.
         numerics: Option<NumericsId>,
         #[serde(rename = "course")]
-        details: Box<AnswerDetails>,
+        details: Box<TurnAnswerAuditDetails>,
     },
     /// The client disconnected; `usage` is what was computed until then.
     Cancelled {
         usage: TokenUsage,
         #[serde(rename = "course")]
-        details: Box<AnswerDetails>,
+        details: Box<TurnAnswerAuditDetails>,
     },
     Failed {
         reason: String,
@@ -177,7 +177,7 @@ pub enum TurnOutcome {
         status: u16,
         usage: TokenUsage,
         #[serde(rename = "course")]
-        details: Box<AnswerDetails>,
+        details: Box<TurnAnswerAuditDetails>,
     },
     /// Its controller failed, or could not be reached for so long that it seemed to have failed. If
     /// that controller still reports how the turn ended, its report replaces this.
@@ -186,7 +186,7 @@ pub enum TurnOutcome {
 
 /// What a report of a turn's end changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FirstCloseOrCorrection {
+pub(crate) enum TurnEndReportEffect {
     /// It closes the turn.
     First,
     /// It replaces the end of a turn that was closed as abandoned.
@@ -332,7 +332,7 @@ impl TurnTable {
                         &opening.tenant,
                         at,
                         share,
-                        idempotency::SPARE_IDEMPOTENCY_KEYS,
+                        idempotency::IDEMPOTENCY_KEY_BORROWING_THRESHOLD,
                     )
                     .unwrap_or_default(),
             );
@@ -387,7 +387,7 @@ impl TurnTable {
                 &opening.tenant,
                 at,
                 share,
-                idempotency::SPARE_IDEMPOTENCY_KEYS,
+                idempotency::IDEMPOTENCY_KEY_BORROWING_THRESHOLD,
             )?;
             forgotten = self.forget(oldest);
         }
@@ -434,7 +434,7 @@ impl TurnTable {
         id: &TurnId,
         proposer: &ControllerIncarnation,
         outcome: &TurnOutcome,
-    ) -> Option<FirstCloseOrCorrection> {
+    ) -> Option<TurnEndReportEffect> {
         let TurnRecord {
             opening: TurnOpening { origin, .. },
             closed,
@@ -445,9 +445,9 @@ impl TurnTable {
             return None;
         }
         match closed {
-            None => Some(FirstCloseOrCorrection::First),
+            None => Some(TurnEndReportEffect::First),
             Some((_, TurnOutcome::Abandoned)) if *outcome != TurnOutcome::Abandoned => {
-                Some(FirstCloseOrCorrection::Correction)
+                Some(TurnEndReportEffect::Correction)
             }
             Some(_) => None,
         }
@@ -459,7 +459,7 @@ impl TurnTable {
         id: TurnId,
         outcome: TurnOutcome,
         at: Hlc,
-        times: TurnIdempotencyTimes,
+        times: IdempotencyExpiryClocks,
         order: u64,
     ) -> Result<Vec<TurnRow>, CommandRejection> {
         if self
@@ -542,7 +542,7 @@ impl TurnTable {
 }
 
 impl TurnOutcome {
-    pub fn answer_details(&self) -> Option<&AnswerDetails> {
+    pub fn answer_details(&self) -> Option<&TurnAnswerAuditDetails> {
         match self {
             Self::Finished {
                 details: answer_details,

@@ -13,7 +13,7 @@ const ROW_INDEX_BOUNDARY_BYTE: u8 = 0x7f;
 /// All secondary indexes and counters. Each comment lists the fields of the key, and then what an entry means.
 #[derive(Debug, Clone, Copy)]
 #[repr(u8)]
-pub enum SecondaryIndex {
+pub enum SecondaryIndexKind {
     /// Which rows the indexes belong to. It stays the first.
     Stamp = ROW_INDEX_BOUNDARY_BYTE + 1,
     /// Tenant: counts its bytes.
@@ -105,7 +105,7 @@ pub fn is_index_key(key: &[u8]) -> bool {
         .is_some_and(|first| *first >= ROW_INDEX_BOUNDARY_BYTE)
 }
 
-impl SecondaryIndex {
+impl SecondaryIndexKind {
     pub fn key(self) -> EncodedTableKey {
         EncodedTableKey::new(self as u8)
     }

@@ -21,7 +21,7 @@ use izar_common::id::TenantId;
 use izar_common::wire::{self, WireMessage};
 
 pub use commit::{DatabaseSnapshotReader, ScanDirection, TableEntryIter};
-pub use key::{EncodedTableKey, KeyRange, SecondaryIndex, TableEntry, is_index_key};
+pub use key::{EncodedTableKey, KeyRange, SecondaryIndexKind, TableEntry, is_index_key};
 
 mod commit;
 mod key;
@@ -132,13 +132,13 @@ impl BulkRowTable {
     /// Changes what a tenant's bulk rows count against its limit.
     pub fn charge(&mut self, tenant: &TenantId, bytes: i64) {
         self.add_to_counter(
-            SecondaryIndex::TenantBytes.key().name(tenant.as_str()),
+            SecondaryIndexKind::TenantBytes.key().name(tenant.as_str()),
             bytes,
         );
     }
 
     pub fn charged_bytes(&self, tenant: &TenantId) -> u64 {
-        self.count(&SecondaryIndex::TenantBytes.key().name(tenant.as_str()))
+        self.count(&SecondaryIndexKind::TenantBytes.key().name(tenant.as_str()))
     }
 
     /// Ends the log entry at `position`. Returns its changes to indexes, if a store needs them.

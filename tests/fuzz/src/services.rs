@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::borrowed::events::{AnswerUpdate, ChatStreamParser, Error};
 use crate::first_line;
-use contract::{GuardContent, GuardResponse, GuardVerdict};
+use contract::{GuardInputContent, GuardResponse, GuardVerdict};
 
 /// The first line names the service.
 pub fn services(input: &[u8]) {
@@ -36,7 +36,7 @@ fn guard(reply: &[u8]) {
     let sent = (texts.clone(), calls.clone(), tools.clone());
 
     let [greeting, question, result] = &mut texts;
-    let mut content = GuardContent::default();
+    let mut content = GuardInputContent::default();
     content.add_message(MessageRole::User, None, [greeting, question], &mut []);
     content.add_message(MessageRole::Assistant, None, [], &mut calls);
     content.add_message(MessageRole::Tool, Some("1"), [result], &mut []);

@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use izar_agent::worker::RunningJob;
-use izar_agent::worker::crashes::CrashHistory;
+use izar_agent::worker::crashes::WorkerCrashHistory;
 use izar_common::chat::{JobEvent, WorkerJob};
 use izar_common::health::{WorkerLoad, WorkerState};
 use izar_common::id::{NodeId, WorkerId};
 use izar_common::wire::Extensible;
 use izar_common::wire::agent::WorkerSpec;
 use izar_common::wire::faults::{
-    JobRequestIdentity, WorkerFaultCommand, WorkerFaultReport, WorkerLoss,
+    JobRequestIdentity, WorkerFaultCommand, WorkerFaultReport, WorkerLostNotice,
 };
 use izar_scheduler::fixture::empty_report;
 use rand::Rng;
@@ -44,11 +44,11 @@ pub struct Server {
     pub name: NodeId,
     /// Every new process gets it.
     pub ailment: Option<Ailment>,
-    crashes: CrashHistory,
+    crashes: WorkerCrashHistory,
 }
 
 enum Stream {
-    Entering(LocalBoxFuture<'static, Result<RunningJob, WorkerLoss>>),
+    Entering(LocalBoxFuture<'static, Result<RunningJob, WorkerLostNotice>>),
     Running(RunningJob),
 }
 
@@ -59,7 +59,7 @@ impl Agent {
             server: Server {
                 name: world.servers[index].clone(),
                 ailment: None,
-                crashes: CrashHistory::default(),
+                crashes: WorkerCrashHistory::default(),
             },
             replica: None,
             plan_version: 0,
@@ -128,7 +128,7 @@ impl Agent {
             .filter(|one| one.spec.worker == *worker);
         let jobs = replica.and_then(Replica::jobs);
         let entering = async move {
-            let lost = |reason| WorkerLoss {
+            let lost = |reason| WorkerLostNotice {
                 reason,
                 crash: None,
             };

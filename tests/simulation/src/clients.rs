@@ -11,16 +11,16 @@ use izar_common::wire::Extensible;
 use izar_common::wire::level;
 use izar_consensus::raft::on_behalf_of;
 use izar_state::access::authority::CallerAndRequiredScope;
-use izar_state::audit::acts::AdminCall;
+use izar_state::audit::acts::AdminCallActorAndRequest;
 use izar_state::command::{AdminCallEffect, Command, CommandReply};
-use izar_state::conversations::ContextLink;
+use izar_state::conversations::TurnConversationLink;
 use izar_state::fixture::{self, name};
-use izar_state::items::tags::FileSearchTags;
+use izar_state::items::tags::FileMetadataDigests;
 use izar_state::items::{self, ItemKind, ProjectItem, ProjectItemPart};
 use izar_state::sites::PartnerReplicationMode;
 use izar_state::turns::usage::CalendarDay;
 use izar_state::turns::user::EndUserDigest;
-use izar_state::turns::{AdmissionTerms, TurnOpening, TurnOutcome};
+use izar_state::turns::{TurnOpening, TurnOutcome, TurnQuotaCheckInputs};
 use izar_state::{ReplicatedState, Standing, Tenant, retention};
 use rand::prelude::*;
 
@@ -180,7 +180,7 @@ async fn chat(controller: &Controller) -> anyhow::Result<()> {
         turns.len() - 1
     };
     opening.deployment = name(&model(number));
-    opening.admission_terms.link = is_stored.then(|| ContextLink {
+    opening.admission_terms.link = is_stored.then(|| TurnConversationLink {
         context: ContextId(first.as_ref().map_or(turn, |it| it.id)),
         parent: first.as_ref().map(|it| it.id),
         branches: true,
@@ -261,11 +261,13 @@ async fn upload(controller: &Controller, is_large: bool) -> anyhow::Result<()> {
 
 /// What the leader proposes once it has read a file's label.
 pub fn tag(file: &ProjectItem, lifetime_ms: Option<u64>) -> Command {
-    Command::Items(items::ItemCommand::Tag(vec![Extensible(FileSearchTags {
-        key: rand::random_range(1..3),
-        lifetime_ms,
-        ..FileSearchTags::empty_for(file)
-    })]))
+    Command::Items(items::ItemCommand::Tag(vec![Extensible(
+        FileMetadataDigests {
+            key: rand::random_range(1..3),
+            lifetime_ms,
+            ..FileMetadataDigests::empty_for(file)
+        },
+    )]))
 }
 
 async fn read(controller: &Controller) -> anyhow::Result<()> {
@@ -519,7 +521,7 @@ impl Controller {
 
     /// The same as an administrator's act, which the audit trail records.
     pub async fn administer(&self, request: String, command: Command) -> anyhow::Result<()> {
-        let call = AdminCall {
+        let call = AdminCallActorAndRequest {
             actor: "unix:root".into(),
             request,
         };
@@ -538,12 +540,12 @@ impl Controller {
             tenant: name(owner),
             project: name(owner),
             origin: self.raft.origin().clone(),
-            admission_terms: AdmissionTerms {
+            admission_terms: TurnQuotaCheckInputs {
                 day: CalendarDay((now_ms / DAY_MS) as u32),
                 day_began_ms: now_ms / DAY_MS * DAY_MS,
                 rate_ms: now_ms,
                 tokens: u64::from(opening.prompt_tokens + opening.max_tokens),
-                ..AdmissionTerms::default()
+                ..TurnQuotaCheckInputs::default()
             },
             ..opening
         }

@@ -8,13 +8,13 @@ mod draw;
 
 use izar_state::audit::AuditCommand;
 use izar_state::cluster::alerts::AlertCommand;
-use izar_state::cluster::histories::SiteHistoryCommand;
+use izar_state::cluster::histories::BackupLineageCommand;
 use izar_state::command::{AdminCallEffect, Command, CommandBatch, CommandReply};
 use izar_state::items::ItemCommand;
 use izar_state::items::objects::ObjectStoreCommand;
 use izar_state::retention::ErasureCommand;
-use izar_state::site_date::SiteDateCommand;
-use izar_state::sites::SiteCommand;
+use izar_state::site_date::SiteClockOrAuditExpiryCommand;
+use izar_state::sites::PartnerSiteCommand;
 use rand::seq::IndexedRandom;
 
 use crate::controller::Controller;
@@ -129,11 +129,11 @@ commands! {
     Erasures(ErasureCommand::User) => Drawn(Draw::erase_user),
     Erasures(ErasureCommand::ImportExchanges) => Drawn(Draw::import_turn),
     Erasures(ErasureCommand::ImportPart) => Drawn(Draw::import_file),
-    Ageing(SiteDateCommand::Begin) => Source::Controller,
-    Ageing(SiteDateCommand::Tick) => Source::Controller,
-    Ageing(SiteDateCommand::Confirm) => Operator,
-    Ageing(SiteDateCommand::ExpireTrail) => Source::Controller,
-    Ageing(SiteDateCommand::BeginSegment) => Source::Controller,
+    Ageing(SiteClockOrAuditExpiryCommand::Begin) => Source::Controller,
+    Ageing(SiteClockOrAuditExpiryCommand::Tick) => Source::Controller,
+    Ageing(SiteClockOrAuditExpiryCommand::Confirm) => Operator,
+    Ageing(SiteClockOrAuditExpiryCommand::ExpireTrail) => Source::Controller,
+    Ageing(SiteClockOrAuditExpiryCommand::BeginSegment) => Source::Controller,
 
     Audit(AuditCommand::Checkpoint) => Source::Controller,
     Audit(AuditCommand::Calls) => Drawn(Draw::record_call),
@@ -160,22 +160,22 @@ commands! {
     SetMembers => Operator,
     RevokeCertificates => Drawn(Draw::revoke_certificates),
     NoteBackup => Operator,
-    History(SiteHistoryCommand::BeginBackup) => Operator,
-    History(SiteHistoryCommand::NoteForeign) => Drawn(Draw::note_foreign_backups),
+    History(BackupLineageCommand::BeginBackup) => Operator,
+    History(BackupLineageCommand::NoteForeign) => Drawn(Draw::note_foreign_backups),
 
-    Sites(SiteCommand::Pair) => Source::Controller,
-    Sites(SiteCommand::Meet) => Source::Controller,
-    Sites(SiteCommand::Merge) => Source::Controller,
-    Sites(SiteCommand::Acknowledge) => Source::Controller,
-    Sites(SiteCommand::Level) => Source::Controller,
-    Sites(SiteCommand::StopWaiting) => Source::Controller,
-    Sites(SiteCommand::HandOver) => Drawn(Draw::spend_quota),
-    Sites(SiteCommand::Resend) => Drawn(Draw::resend),
-    Sites(SiteCommand::Repair) => Drawn(Draw::repair),
-    Sites(SiteCommand::Drill) => Drawn(Draw::plan_drill),
-    Sites(SiteCommand::NoteRival) => Drawn(Draw::note_rival),
-    Sites(SiteCommand::TakeBack) => Drawn(Draw::take_back),
-    Sites(SiteCommand::DeclareLost) => Operator,
+    Sites(PartnerSiteCommand::Pair) => Source::Controller,
+    Sites(PartnerSiteCommand::Meet) => Source::Controller,
+    Sites(PartnerSiteCommand::Merge) => Source::Controller,
+    Sites(PartnerSiteCommand::Acknowledge) => Source::Controller,
+    Sites(PartnerSiteCommand::Level) => Source::Controller,
+    Sites(PartnerSiteCommand::StopWaiting) => Source::Controller,
+    Sites(PartnerSiteCommand::HandOver) => Drawn(Draw::spend_quota),
+    Sites(PartnerSiteCommand::Resend) => Drawn(Draw::resend),
+    Sites(PartnerSiteCommand::Repair) => Drawn(Draw::repair),
+    Sites(PartnerSiteCommand::Drill) => Drawn(Draw::plan_drill),
+    Sites(PartnerSiteCommand::NoteRival) => Drawn(Draw::note_rival),
+    Sites(PartnerSiteCommand::TakeBack) => Drawn(Draw::take_back),
+    Sites(PartnerSiteCommand::DeclareLost) => Operator,
 }
 
 pub fn names() -> impl Iterator<Item = &'static str> {

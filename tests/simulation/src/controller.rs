@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use izar_admin_types::master_key::MasterKeyReport;
-use izar_cluster::dates::SiteDateTracker;
+use izar_cluster::dates::SiteClockTracker;
 use izar_cluster::kms::Keyring;
 use izar_cluster::problems::ProblemRegistry;
 use izar_cluster::rotation::MasterKeyRotation;
 use izar_cluster::sites::PartnerSiteLink;
-use izar_cluster::upgrade::UpgradeAgreementReporter;
+use izar_cluster::upgrade::FeatureLevelVoter;
 use izar_common::id::NodeId;
 use izar_common::quic::QuicEndpoint;
 use izar_common::seal::MasterKey;
@@ -71,9 +71,9 @@ pub struct Controller {
     pub keyring: Keyring,
     pub master_key: Arc<MasterKey>,
     pub models: blob::BlobStore,
-    pub dates: SiteDateTracker,
+    pub dates: SiteClockTracker,
     pub rotation: MasterKeyRotation,
-    pub upgrade: UpgradeAgreementReporter,
+    pub upgrade: FeatureLevelVoter,
 }
 
 type Call = Box<dyn FnOnce(Controller) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send>;

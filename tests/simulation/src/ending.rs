@@ -11,7 +11,7 @@ use izar_common::id::ContextId;
 use izar_common::wire::Extensible;
 use izar_state::ReplicatedState;
 use izar_state::command::Command;
-use izar_state::site_date::{ClockConfirmation, SiteDateCommand};
+use izar_state::site_date::{ClockConfirmation, SiteClockOrAuditExpiryCommand};
 use izar_state::sites::feed::CrossSiteRowId;
 
 use crate::checks::{data, register, trail};
@@ -143,7 +143,9 @@ async fn confirm_date(controller: Controller) -> anyhow::Result<()> {
         clock_ms,
         keeps_ages: false,
     };
-    let command = Command::Ageing(SiteDateCommand::Confirm(Extensible(confirmation)));
+    let command = Command::Ageing(SiteClockOrAuditExpiryCommand::Confirm(Extensible(
+        confirmation,
+    )));
     controller
         .administer("confirm the date".into(), command)
         .await

@@ -10,7 +10,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use izar_admin_types::master_key::KeyRotationStage;
+use izar_admin_types::master_key::MasterKeyRotationStage;
 use izar_cluster::peers;
 use izar_common::id::NodeId;
 use izar_common::wire::{Extensible, level};
@@ -237,9 +237,9 @@ fn await_stage(world: &World, site: usize, node: NodeId, wanted: Option<RaftMemb
 /// Steps 2 to 4 of master-key.md.
 fn replace_master_key(world: &World) {
     let steps = [
-        (0, Some(1), None, KeyRotationStage::Switching),
-        (1, None, Some(0), KeyRotationStage::Removable),
-        (1, None, None, KeyRotationStage::Idle),
+        (0, Some(1), None, MasterKeyRotationStage::Switching),
+        (1, None, Some(0), MasterKeyRotationStage::Removable),
+        (1, None, None, MasterKeyRotationStage::Idle),
     ];
     for (current, next, previous, awaited) in steps {
         let keys = MasterKeys {

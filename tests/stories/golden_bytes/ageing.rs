@@ -4,21 +4,22 @@ use izar_common::id::ContextId;
 use izar_common::wire::Extensible;
 use izar_state::base::rows::EncodedRow;
 use izar_state::command::Command;
-use izar_state::conversations::ContextLink;
+use izar_state::conversations::TurnConversationLink;
 use izar_state::site_date::{
-    AuditTrailExpiry, ClockConfirmation, ReplicatedSiteClock, SiteDateCommand, SiteDateTick,
+    AuditSegmentExpiryCommand, ClockConfirmation, ReplicatedSiteClock,
+    SiteClockOrAuditExpiryCommand, SiteClockTick,
 };
 use izar_state::{ReplicatedState, fixture};
 
 use super::samples::name;
 
-pub fn label(order: &SiteDateCommand) -> &'static str {
+pub fn label(order: &SiteClockOrAuditExpiryCommand) -> &'static str {
     match order {
-        SiteDateCommand::Begin { .. } => "date-begin",
-        SiteDateCommand::Tick(_) => "date-tick",
-        SiteDateCommand::Confirm(_) => "date-confirm",
-        SiteDateCommand::ExpireTrail(_) => "trail-expire",
-        SiteDateCommand::BeginSegment => "trail-begin-segment",
+        SiteClockOrAuditExpiryCommand::Begin { .. } => "date-begin",
+        SiteClockOrAuditExpiryCommand::Tick(_) => "date-tick",
+        SiteClockOrAuditExpiryCommand::Confirm(_) => "date-confirm",
+        SiteClockOrAuditExpiryCommand::ExpireTrail(_) => "trail-expire",
+        SiteClockOrAuditExpiryCommand::BeginSegment => "trail-begin-segment",
     }
 }
 
@@ -29,27 +30,27 @@ pub fn commands() -> [Command; 5] {
         ..ReplicatedSiteClock::initial(1 << 40, 1 << 41)
     };
     [
-        SiteDateCommand::Begin {
+        SiteClockOrAuditExpiryCommand::Begin {
             date: Extensible(date),
             unrecorded: 9,
         },
-        SiteDateCommand::Tick(Extensible(SiteDateTick {
+        SiteClockOrAuditExpiryCommand::Tick(Extensible(SiteClockTick {
             version: 3,
             elapsed_ms: 300,
             has_gap: true,
             clock_ms: Some(1 << 40),
         })),
-        SiteDateCommand::Confirm(Extensible(ClockConfirmation {
+        SiteClockOrAuditExpiryCommand::Confirm(Extensible(ClockConfirmation {
             clock_ms: 1 << 40,
             keeps_ages: true,
         })),
-        SiteDateCommand::ExpireTrail(Extensible(AuditTrailExpiry {
+        SiteClockOrAuditExpiryCommand::ExpireTrail(Extensible(AuditSegmentExpiryCommand {
             segment: 2,
             last: 300,
             last_ms: 1 << 40,
             retention_ms: 1 << 34,
         })),
-        SiteDateCommand::BeginSegment,
+        SiteClockOrAuditExpiryCommand::BeginSegment,
     ]
     .map(Command::Ageing)
 }
@@ -61,7 +62,7 @@ pub fn rows() -> Vec<EncodedRow> {
     else {
         unreachable!("they open and close a turn")
     };
-    opening.admission_terms.link = Some(ContextLink {
+    opening.admission_terms.link = Some(TurnConversationLink {
         context: ContextId(turn),
         parent: None,
         branches: true,

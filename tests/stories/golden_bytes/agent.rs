@@ -8,8 +8,8 @@ use izar_common::chat::{
 };
 use izar_common::draft::{DraftMethod, DraftModel, DraftTokenCounts};
 use izar_common::health::gpu::{
-    GpuRepairOrder, GpuRepairOutcome, GpuRepairReport, GpuState, GpuStatus, RepairAction,
-    RequiredRepair, ServerGpuHealth, UnhealthyGpuPolicy,
+    GpuRepairAction, GpuRepairOrder, GpuRepairOutcome, GpuRepairReport, GpuState, GpuStatus,
+    RequiredGpuRepair, ServerGpuHealth, UnhealthyGpuPolicy,
 };
 use izar_common::health::{
     AgentReport, AssignmentGeneration, MachineStatus, WorkerLoad, WorkerReport, WorkerState,
@@ -20,8 +20,8 @@ use izar_common::image::{ImageSize, PreprocessedImage};
 use izar_common::manifest::ModelFormat;
 use izar_common::seal::DataKey;
 use izar_common::tune::{
-    FineTuningWorkerRequest, LossEvaluationBatch, TrainingExample, TrainingMemoryFit,
-    TrainingMemoryQuery, TrainingStepRequest, TuningResponse, TuningUploadKind,
+    FineTuningWorkerRequest, FineTuningWorkerResponse, LossEvaluationBatch, TrainingExample,
+    TrainingMemoryFit, TrainingMemoryQuery, TrainingStepRequest, TuningUploadKind,
 };
 use izar_common::wire::Extensible;
 use izar_common::wire::agent::{
@@ -29,11 +29,11 @@ use izar_common::wire::agent::{
     ControllerToAgent, CudaDeviceDescription, CudaInventory, EngineOptions,
     FetchSealedRequestResponse, KernelBackend, KernelFallbacks, KvCacheDtype, ModelDiskUsage,
     ModelKeyRequest, ModelKeyResponse, PruneModelFiles, ResumeJobRequest, ResumeJobResponse,
-    SealedRequestLookup, SubmitJob, WeightQuantization, WorkerSpec, WorkerThreadAllocations,
+    SealedRequestLookup, SubmitJob, ThreadAllotmentsByWorker, WeightQuantization, WorkerSpec,
     WorkerThreadAllotment, WorkersUsedSinceReport,
 };
 use izar_common::wire::computed_tokens::{
-    self, ComputedTokenCounts, ComputedTokensRequest, ComputedTokensResponse,
+    self, ComputedTokensRequest, ComputedTokensResponse, TurnGeneratedTokenCounts,
 };
 use izar_common::wire::external::{
     self, ExternalEngineOffer, ExternalEngineOffers, ExternalEngineSpec, MultiNodeGroup,
@@ -156,7 +156,7 @@ pub fn agent(frames: &mut Frames) {
             ],
             split_problem: Some("no NCCL".into()),
         })),
-        AgentToController::Threads(Extensible(WorkerThreadAllocations {
+        AgentToController::Threads(Extensible(ThreadAllotmentsByWorker {
             workers: [(
                 name("echo.1"),
                 WorkerThreadAllotment {
@@ -257,7 +257,7 @@ pub fn agent(frames: &mut Frames) {
         holds: vec![hold()],
         order: Some(GpuRepairOrder {
             id: 300,
-            action: RepairAction::Restart,
+            action: GpuRepairAction::Restart,
             gpus: vec![hold().gpu],
             begin_by_ms: 1 << 40,
         }),
@@ -329,13 +329,14 @@ pub fn agent(frames: &mut Frames) {
     }));
     frames.check("support-reply", "plain", &reply);
     let turns = vec![job().turn];
-    let reply = ComputedTokensResponse(Extensible(ComputedTokenCounts {
+    let reply = ComputedTokensResponse(Extensible(TurnGeneratedTokenCounts {
         remembers_ms: 90_000,
         active: turns.clone(),
         ended: vec![(job().turn, 1, 300)],
     }));
     frames.check("computed-reply", "plain", &reply);
-    let request = ComputedTokensRequest(Extensible(computed_tokens::ComputedTokensQuery { turns }));
+    let request =
+        ComputedTokensRequest(Extensible(computed_tokens::GeneratedTokensQuery { turns }));
     frames.check("computed-request", "plain", &request);
     frames.check("recall", "plain", &SealedRequestLookup { turn: job().turn });
     for (variant, sealed_request) in [("found", Some(b"sealed".to_vec())), ("missing", None)] {
@@ -464,10 +465,10 @@ pub fn agent(frames: &mut Frames) {
 /// One GPU in every state, with every repair.
 fn health() -> ServerGpuHealth {
     let repairs = [
-        RequiredRepair::None,
-        RequiredRepair::Reset,
-        RequiredRepair::Restart,
-        RequiredRepair::Replace,
+        RequiredGpuRepair::None,
+        RequiredGpuRepair::Reset,
+        RequiredGpuRepair::Restart,
+        RequiredGpuRepair::Replace,
     ];
     let gpu = |(index, state): (u32, GpuState)| GpuStatus {
         id: name(&format!("gpu-{index}")),
@@ -672,10 +673,12 @@ pub fn job_events(frames: &mut Frames) {
         accepted: 300,
         rejected: 2,
     }));
-    let checked = JobEvent::Tuned(TuningResponse::Checked(Extensible(TrainingMemoryFit {
-        checkpoint_bytes: 300,
-        shortage: Some("why".into()),
-    })));
+    let checked = JobEvent::Tuned(FineTuningWorkerResponse::Checked(Extensible(
+        TrainingMemoryFit {
+            checkpoint_bytes: 300,
+            shortage: Some("why".into()),
+        },
+    )));
     for event in all_job_events().into_iter().chain([drafted, checked]) {
         frames.check("job-event", job_event(&event), &event);
     }
@@ -698,23 +701,23 @@ fn job_event(event: &JobEvent) -> &'static str {
         JobEvent::Refused { .. } => "refused",
         JobEvent::Drafted(_) => "drafted",
         JobEvent::Lost(_) => "lost",
-        JobEvent::Tuned(TuningResponse::Missing) => "missing",
-        JobEvent::Tuned(TuningResponse::Stored { .. }) => "stored",
-        JobEvent::Tuned(TuningResponse::Part { .. }) => "part",
-        JobEvent::Tuned(TuningResponse::Trained { .. }) => "trained",
-        JobEvent::Tuned(TuningResponse::Checked(_)) => "checked",
+        JobEvent::Tuned(FineTuningWorkerResponse::Missing) => "missing",
+        JobEvent::Tuned(FineTuningWorkerResponse::Stored { .. }) => "stored",
+        JobEvent::Tuned(FineTuningWorkerResponse::Part { .. }) => "part",
+        JobEvent::Tuned(FineTuningWorkerResponse::Trained { .. }) => "trained",
+        JobEvent::Tuned(FineTuningWorkerResponse::Checked(_)) => "checked",
     }
 }
 
 fn all_job_events() -> [JobEvent; 11] {
     [
-        JobEvent::Tuned(TuningResponse::Missing),
-        JobEvent::Tuned(TuningResponse::Stored { base: None }),
-        JobEvent::Tuned(TuningResponse::Part {
+        JobEvent::Tuned(FineTuningWorkerResponse::Missing),
+        JobEvent::Tuned(FineTuningWorkerResponse::Stored { base: None }),
+        JobEvent::Tuned(FineTuningWorkerResponse::Part {
             total: 300,
             bytes: vec![1, 255],
         }),
-        JobEvent::Tuned(TuningResponse::Trained { loss: 0.5 }),
+        JobEvent::Tuned(FineTuningWorkerResponse::Trained { loss: 0.5 }),
         JobEvent::Tokens {
             position: 1000,
             tokens: vec![0, 250, 251, 100_000],

@@ -7,8 +7,8 @@ use izar_state::cluster::level::ProgramVersion;
 use izar_state::command::Command;
 use izar_state::sites::feed::CrossSiteRowBatch;
 use izar_state::sites::merge::SiteSharedRow;
-use izar_state::sites::{SiteCommand, SiteLife};
-use izar_state::turns::release::ReservationRelease;
+use izar_state::sites::{PartnerSiteCommand, SiteLife};
+use izar_state::turns::release::TurnTokenReservationRelease;
 use izar_state::turns::usage::archive::MonthlyUsageSheet;
 use izar_state::turns::usage::{CalendarDay, DailyUsageTally, UsageCounts};
 use izar_state::{ReplicatedState, fixture};
@@ -23,7 +23,7 @@ pub fn set_display_name() -> Command {
 }
 
 pub fn release_tokens() -> Command {
-    Command::ReleaseTokens(Extensible(ReservationRelease {
+    Command::ReleaseTokens(Extensible(TurnTokenReservationRelease {
         turn: job().turn,
         closing: 7,
         most_tokens: 300,
@@ -67,7 +67,7 @@ pub fn rows() -> Vec<EncodedRow> {
         fixture::open_turn(1, "k", 1),
     ];
     commands.extend(super::sites::pairing().map(Command::Sites));
-    commands.push(Command::Sites(SiteCommand::Merge(shipment())));
+    commands.push(Command::Sites(PartnerSiteCommand::Merge(shipment())));
     fixture::apply(&mut state, commands);
     state.forget_partner();
     state.begin_life(2);

@@ -2,7 +2,7 @@
 
 use izar_common::chat::{FinishReason, PriorityClass};
 use izar_common::clock::Hlc;
-use izar_common::health::gpu::{GpuRepairOutcome, RepairAction};
+use izar_common::health::gpu::{GpuRepairAction, GpuRepairOutcome};
 use izar_common::id::{
     ApiKeyId, ContextId, DeploymentId, Hash, ItemId, NodeId, NumericsId, ProjectId, TenantId,
     TurnId,
@@ -16,31 +16,31 @@ use izar_state::access::filters::ProjectWordList;
 use izar_state::access::keys::AdminRole;
 use izar_state::access::nonces::RequestNonce;
 use izar_state::access::policy::{ApiOperationScope, Policy};
-use izar_state::access::removals::TenantOrProjectRemoval;
+use izar_state::access::removals::RemovedTenantOrProjectId;
 use izar_state::access::safeguards::AdminSafeguards;
-use izar_state::audit::acts::AdminCall;
+use izar_state::audit::acts::AdminCallActorAndRequest;
 use izar_state::base::merkle::MerkleFrontier;
 use izar_state::cluster::last_backup::LastBackup;
 use izar_state::cluster::level::ProgramVersion;
 use izar_state::cluster::{alerts, master_keys};
 use izar_state::command::{AdminCallEffect, Command, CommandBatch, ControllerIncarnation};
 use izar_state::conversations::background::{BackgroundRequest, BackgroundRequestStopReason};
-use izar_state::conversations::{ContextLink, ConversationExchange};
+use izar_state::conversations::{ConversationExchange, TurnConversationLink};
 use izar_state::deployments::SamplingDefaults as Sampled;
 use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
 use izar_state::deployments::repairs::GpuRepairTarget;
 use izar_state::erasures::ErasureRecord;
-use izar_state::filter::{CategoryHit, FilterVerdict};
+use izar_state::filter::{CategoryHitCount, FilterVerdict};
 use izar_state::sites::PartnerReplicationMode;
 use izar_state::sites::decisions::{RewrappedKeyId, SettingId};
 use izar_state::turns::usage::CalendarDay;
 use izar_state::turns::{
-    AdmissionTerms, AnswerDetails, IdempotencyHashes, RequestDetails, TurnOpening, TurnOutcome,
-    quota,
+    IdempotencyHashes, TurnAnswerAuditDetails, TurnOpening, TurnOutcome, TurnQuotaCheckInputs,
+    TurnRequestAuditDetails, quota,
 };
 use izar_state::{
-    ApiKey, ApiKeyStatus, Deployment, KeyCredential, PlacementConstraints, PlacementPlan, Project,
-    Standing, Tenant, WorkerPlacement, audit, items,
+    ApiKey, ApiKeyCredential, ApiKeyStatus, Deployment, PlacementConstraints, PlacementPlan,
+    Project, Standing, Tenant, WorkerPlacement, audit, items,
 };
 
 use super::Frames;
@@ -113,14 +113,14 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::Remove(_) => "remove",
         Command::AdoptTurn(_) => "adopt-turn",
         Command::Objects(order) => super::objects::label(order),
-        Command::History(izar_state::cluster::histories::SiteHistoryCommand::BeginBackup {
+        Command::History(izar_state::cluster::histories::BackupLineageCommand::BeginBackup {
             ..
         }) => "begin-backup",
-        Command::History(izar_state::cluster::histories::SiteHistoryCommand::NoteForeign(_)) => {
+        Command::History(izar_state::cluster::histories::BackupLineageCommand::NoteForeign(_)) => {
             "note-foreign"
         }
-        Command::Sites(izar_state::sites::SiteCommand::NoteRival(_)) => "note-rival",
-        Command::Sites(izar_state::sites::SiteCommand::TakeBack(_)) => "take-back",
+        Command::Sites(izar_state::sites::PartnerSiteCommand::NoteRival(_)) => "note-rival",
+        Command::Sites(izar_state::sites::PartnerSiteCommand::TakeBack(_)) => "take-back",
         Command::Ageing(order) => super::ageing::label(order),
         Command::Sites(_) => "sites",
         Command::PutFilter(_) => "put-filter",
@@ -244,7 +244,7 @@ pub(super) fn commands(frames: &mut Frames) {
             usage: usage(),
             inexact: true,
             numerics: Some(NumericsId(7)),
-            details: Box::new(AnswerDetails {
+            details: Box::new(TurnAnswerAuditDetails {
                 answer_digests: vec![hash(16)],
                 hits: hits(),
                 first_token_ms: Some(20),
@@ -279,8 +279,8 @@ pub(super) fn commands(frames: &mut Frames) {
         );
     }
 
-    let mut answer_details = Box::<AnswerDetails>::default();
-    answer_details.hits.push(CategoryHit {
+    let mut answer_details = Box::<TurnAnswerAuditDetails>::default();
+    answer_details.hits.push(CategoryHitCount {
         category: "names".into(),
         verdict: FilterVerdict::Pseudonymize,
         count: 1,
@@ -383,7 +383,7 @@ pub fn all_commands(origin: &ControllerIncarnation) -> Vec<Command> {
         tenant: "default".parse().unwrap(),
         id: name::<ApiKeyId>("key-1"),
         project: name::<ProjectId>("default"),
-        credential: KeyCredential::Bearer {
+        credential: ApiKeyCredential::Bearer {
             secret_hash: hash(8),
             pepper: hash(13),
         },
@@ -424,20 +424,20 @@ pub fn all_commands(origin: &ControllerIncarnation) -> Vec<Command> {
             request: hash(12),
         }),
         provisional: true,
-        admission_terms: AdmissionTerms {
+        admission_terms: TurnQuotaCheckInputs {
             day_began_ms: 1 << 39,
             replicated: PartnerReplicationMode::Available,
             day: CalendarDay(20_261_124),
             tokens: 316,
             rate_ms: 1 << 40,
             nonce: Some(nonce),
-            link: Some(ContextLink {
+            link: Some(TurnConversationLink {
                 branches: false,
                 context,
                 parent: None,
             }),
         },
-        details: Box::new(RequestDetails {
+        details: Box::new(TurnRequestAuditDetails {
             address: Some([192, 0, 2, 7].into()),
             route: "/v1/responses".into(),
             parameters: "temperature=0.5".into(),
@@ -546,7 +546,7 @@ pub fn all_commands(origin: &ControllerIncarnation) -> Vec<Command> {
         }),
         Command::OrderRepair {
             agent: name("a1"),
-            action: RepairAction::Reset,
+            action: GpuRepairAction::Reset,
             gpus: vec![GpuRepairTarget {
                 gpu: hold().gpu,
                 index: 1,
@@ -622,7 +622,7 @@ pub fn all_commands(origin: &ControllerIncarnation) -> Vec<Command> {
                 after_erasure_ms: 0,
                 tenant: name("default"),
                 project: name("default"),
-                link: ContextLink {
+                link: TurnConversationLink {
                     context,
                     parent: Some(TurnId(7)),
                     branches: true,
@@ -657,7 +657,7 @@ pub fn all_commands(origin: &ControllerIncarnation) -> Vec<Command> {
             },
         },
         Command::Administer {
-            call: AdminCall {
+            call: AdminCallActorAndRequest {
                 actor: "unix:alice (1000)".into(),
                 request: "POST /v1/drain".into(),
             },
@@ -681,8 +681,8 @@ pub fn all_commands(origin: &ControllerIncarnation) -> Vec<Command> {
     ]
 }
 
-fn hits() -> Vec<CategoryHit> {
-    vec![CategoryHit {
+fn hits() -> Vec<CategoryHitCount> {
+    vec![CategoryHitCount {
         category: "names".into(),
         verdict: FilterVerdict::Mask,
         count: 2,
@@ -735,7 +735,7 @@ pub fn item_commands() -> [Command; 4] {
 }
 
 pub fn tag_file() -> Command {
-    let tags = items::tags::FileSearchTags {
+    let tags = items::tags::FileMetadataDigests {
         project: name("default"),
         item: ItemId(TurnId(18)),
         key: 1,
@@ -803,5 +803,5 @@ pub fn set_options(deployment: DeploymentId) -> Command {
 }
 
 pub fn remove() -> Command {
-    Command::Remove(TenantOrProjectRemoval::Project(name("old")))
+    Command::Remove(RemovedTenantOrProjectId::Project(name("old")))
 }

@@ -2,13 +2,13 @@
 
 use izar_common::id::{ItemId, TurnId};
 use izar_common::wire::Extensible;
-use izar_state::access::removals::TenantOrProjectRemoval;
+use izar_state::access::removals::RemovedTenantOrProjectId;
 use izar_state::base::head::ProgramVersion;
 use izar_state::base::rows::EncodedRow;
 use izar_state::command::Command;
 use izar_state::deployments::routes::ModelRoute;
 use izar_state::preconditions::CommandPrecondition;
-use izar_state::sites::SiteCommand;
+use izar_state::sites::PartnerSiteCommand;
 use izar_state::sites::feed::CrossSiteRowBatch;
 use izar_state::{Project, ReplicatedState, Tenant, fixture};
 
@@ -28,7 +28,7 @@ pub fn if_unchanged() -> Command {
                 name("chat"),
                 Extensible(ModelRoute::single_target(name("m"))),
             ),
-            CommandPrecondition::Empty(TenantOrProjectRemoval::Project(name("desk"))),
+            CommandPrecondition::Empty(RemovedTenantOrProjectId::Project(name("desk"))),
             CommandPrecondition::NoSafeguards,
             CommandPrecondition::StoreSettings((name("desk"), owner), item),
             CommandPrecondition::Attributes((name("desk"), owner), Some(item)),
@@ -52,7 +52,7 @@ pub fn rows() -> Vec<EncodedRow> {
     let mut state = scaled("east", 3);
     let orders = super::sites::pairing()
         .into_iter()
-        .chain([SiteCommand::Merge(shipment())]);
+        .chain([PartnerSiteCommand::Merge(shipment())]);
     fixture::apply(&mut state, orders.map(Command::Sites).collect());
     state.rows().collect()
 }

@@ -6,7 +6,7 @@ use izar_state::base::rows::EncodedRow;
 use izar_state::cluster::level::ProgramVersion;
 use izar_state::command::Command;
 use izar_state::conversations::background::BackgroundRequest;
-use izar_state::conversations::{ContextLink, ConversationExchange};
+use izar_state::conversations::{ConversationExchange, TurnConversationLink};
 use izar_state::erasures::ErasureRecord;
 use izar_state::items::{self, ItemKind, ProjectItem, ProjectItemPart};
 use izar_state::retention::ErasureCommand;
@@ -30,7 +30,7 @@ pub fn commands() -> impl Iterator<Item = Command> {
     let exchange = ConversationExchange {
         tenant: name("default"),
         project: name("default"),
-        link: ContextLink {
+        link: TurnConversationLink {
             context: ContextId(TurnId(8)),
             parent: None,
             branches: true,

@@ -4,7 +4,7 @@ use izar_common::chat::JobEvent;
 use izar_common::wire::Extensible;
 use izar_common::wire::agent::AgentToController;
 use izar_common::wire::faults::{
-    CrashSuspicionLevel, RestartWorker, WorkerFaultCommand, WorkerFaultReport, WorkerLoss,
+    CrashSuspicionLevel, RestartWorker, WorkerFaultCommand, WorkerFaultReport, WorkerLostNotice,
 };
 
 use super::Frames;
@@ -48,7 +48,7 @@ pub fn messages(frames: &mut Frames) {
         "faults",
         &AgentToController::Faults(Extensible(faults)),
     );
-    let loss = WorkerLoss {
+    let loss = WorkerLostNotice {
         reason: "the worker died".into(),
         crash: Some(Extensible(crash)),
     };

@@ -2,7 +2,7 @@
 
 use izar_common::wire::level;
 use izar_state::base::rows::EncodedRow;
-use izar_state::cluster::histories::{SiteHistoryCommand, SiteHistoryId};
+use izar_state::cluster::histories::{BackupLineageCommand, BackupLineageId};
 use izar_state::cluster::level::ProgramVersion;
 use izar_state::command::Command;
 use izar_state::sites::{self, SiteLife};
@@ -12,13 +12,13 @@ use super::samples::name;
 
 pub fn commands() -> [Command; 4] {
     [
-        Command::History(SiteHistoryCommand::BeginBackup {
-            new_id: SiteHistoryId(1 << 60),
+        Command::History(BackupLineageCommand::BeginBackup {
+            new_id: BackupLineageId(1 << 60),
             seen: 300,
         }),
-        Command::History(SiteHistoryCommand::NoteForeign(300)),
-        Command::Sites(sites::SiteCommand::NoteRival(SiteLife(300))),
-        Command::Sites(sites::SiteCommand::TakeBack(SiteLife(2))),
+        Command::History(BackupLineageCommand::NoteForeign(300)),
+        Command::Sites(sites::PartnerSiteCommand::NoteRival(SiteLife(300))),
+        Command::Sites(sites::PartnerSiteCommand::TakeBack(SiteLife(2))),
     ]
 }
 
@@ -26,7 +26,7 @@ pub fn commands() -> [Command; 4] {
 pub fn rows() -> Vec<EncodedRow> {
     let meet = |was, life| {
         let first_met = None;
-        Command::Sites(sites::SiteCommand::Meet {
+        Command::Sites(sites::PartnerSiteCommand::Meet {
             was,
             life,
             first_met,
@@ -40,14 +40,14 @@ pub fn rows() -> Vec<EncodedRow> {
             },
             members: vec![name("c1")],
         },
-        Command::Sites(sites::SiteCommand::Pair {
+        Command::Sites(sites::PartnerSiteCommand::Pair {
             partner: name("west"),
             life: SiteLife(1),
         }),
         meet(None, SiteLife(2)),
         meet(Some(SiteLife(2)), SiteLife(3)),
-        Command::History(SiteHistoryCommand::BeginBackup {
-            new_id: SiteHistoryId(7),
+        Command::History(BackupLineageCommand::BeginBackup {
+            new_id: BackupLineageId(7),
             seen: 0,
         }),
     ];

@@ -4,7 +4,7 @@ use izar_common::id::Hash;
 use izar_state::base::rows::EncodedRow;
 use izar_state::command::Command;
 use izar_state::items::objects::{
-    ObjectSpaceId, ObjectStoreCommand, ObjectStoreFolder, ObjectStoreTask,
+    ObjectStoreCommand, ObjectStoreFolder, ObjectStoreNamespaceId, ObjectStoreTask,
 };
 use izar_state::{ReplicatedState, fixture, items};
 
@@ -32,12 +32,12 @@ pub fn commands() -> [Command; 10] {
     };
     let hash = Hash([5; 32]);
     [
-        ObjectStoreCommand::Open(ObjectSpaceId(7)),
+        ObjectStoreCommand::Open(ObjectStoreNamespaceId(7)),
         ObjectStoreCommand::BeginModelFile { hash, bytes: 9 },
         ObjectStoreCommand::DropModelFiles,
         ObjectStoreCommand::CompleteModelFile { hash, began: 1 },
         ObjectStoreCommand::Adopt {
-            lost: vec![ObjectSpaceId(7)],
+            lost: vec![ObjectStoreNamespaceId(7)],
         },
         ObjectStoreCommand::Done(ObjectStoreTask::Move(name("default"), part.item.id, 1)),
         ObjectStoreCommand::Done(ObjectStoreTask::Delete(ObjectStoreFolder::of_item(

@@ -7,7 +7,7 @@ use izar_state::base::rows::EncodedRow;
 use izar_state::command::Command;
 use izar_state::deployments::routes::ModelRoute;
 use izar_state::turns::facts::RequestRoutingFacts;
-use izar_state::turns::usage::{CalendarDay, UsageEstimate};
+use izar_state::turns::usage::{CalendarDay, UnreportedProviderUsage};
 use izar_state::{ReplicatedState, fixture};
 
 use super::samples::name;
@@ -85,7 +85,7 @@ pub fn of_level_4() -> [Command; 2] {
         also_hosted: [name("far/chat")].into(),
         ..ModelRoute::single_target(name("far/chat"))
     };
-    let estimate = UsageEstimate {
+    let estimate = UnreportedProviderUsage {
         turn: izar_common::id::TurnId(7),
         project: name("desk"),
         key: name("key-1"),

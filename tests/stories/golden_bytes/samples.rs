@@ -3,9 +3,9 @@
 use izar_common::chat::{
     JobTask, OutputGrammar, PriorityClass, SamplingOptions, TokenUsage, WorkerJob,
 };
-use izar_common::health::gpu::{GpuRestriction, RequiredRepair};
+use izar_common::health::gpu::{GpuHealthHold, RequiredGpuRepair};
 use izar_common::id::{Hash, NodeRole, NumericsId, TurnId};
-use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
+use izar_common::manifest::{ManifestFileEntry, ModelFormat, ModelManifest};
 use izar_common::prefix::PrefixCacheSketch;
 use izar_common::tls::Revocation;
 use izar_common::wire::agent::{
@@ -22,7 +22,7 @@ pub fn hash(byte: u8) -> Hash {
 }
 
 pub fn manifest(kind: ModelFormat) -> ModelManifest {
-    let file = |name: &str, byte, bytes| ManifestFile {
+    let file = |name: &str, byte, bytes| ManifestFileEntry {
         name: name.into(),
         hash: hash(byte),
         bytes,
@@ -115,15 +115,15 @@ pub fn sketch() -> PrefixCacheSketch {
     PrefixCacheSketch::of([[7; 16], std::array::from_fn(|i| i as u8)].iter())
 }
 
-pub fn hold() -> GpuRestriction {
+pub fn hold() -> GpuHealthHold {
     let gpu = name("gpu-8a5b");
     let reason = "Xid 54".into();
     let boot = "b7".into();
-    GpuRestriction {
+    GpuHealthHold {
         gpu,
         quarantined: true,
         reason,
-        repair: RequiredRepair::Replace,
+        repair: RequiredGpuRepair::Replace,
         standing: true,
         boot,
     }

@@ -8,11 +8,12 @@ use izar_common::id::{ContextId, TurnId};
 use izar_state::audit::{self, AuditEvent, AuditRecord};
 use izar_state::command::{Command, ControllerIncarnation};
 use izar_state::partner::PartnerReplicationFeed;
-use izar_state::sites::digest::DigestExpiryCutoff;
+use izar_state::sites::digest::AntiEntropyExpiryCutoff;
 use izar_state::sites::feed::{CrossSiteRowBatch, ReplicationBacklog};
 use izar_state::sites::merge::SiteSharedRow;
 use izar_state::sites::{
-    CrossSiteRejection, DrillFault, FailureDrill, SenderReceiverSiteLives, SiteCommand, SiteLife,
+    CrossSiteRejection, DrillFault, FailureDrill, PartnerSiteCommand, SenderReceiverSiteLives,
+    SiteLife,
 };
 use izar_state::turns::TurnOpening;
 use izar_state::turns::quota_shares::{
@@ -52,7 +53,7 @@ pub(super) fn messages(frames: &mut Frames) {
         received: rights(),
         missing: 300,
     };
-    let cutoff = DigestExpiryCutoff {
+    let cutoff = AntiEntropyExpiryCutoff {
         expires_ms: 1 << 40,
         day: CalendarDay(20_261_124),
     };
@@ -64,14 +65,14 @@ pub(super) fn messages(frames: &mut Frames) {
     };
     let mut orders = Vec::from(pairing());
     orders.extend([
-        SiteCommand::Merge(shipment.clone()),
-        SiteCommand::Acknowledge(shipment.to_ack(&(1..=2), 1 << 40, 2)),
-        SiteCommand::Resend(vec![(name("desk"), ContextId(TurnId(7)))]),
-        SiteCommand::Repair(serde_json::from_str("[300]").unwrap()),
-        SiteCommand::HandOver(need.clone()),
-        SiteCommand::StopWaiting(TurnId(7)),
-        SiteCommand::Level(300),
-        SiteCommand::Drill(FailureDrill {
+        PartnerSiteCommand::Merge(shipment.clone()),
+        PartnerSiteCommand::Acknowledge(shipment.to_ack(&(1..=2), 1 << 40, 2)),
+        PartnerSiteCommand::Resend(vec![(name("desk"), ContextId(TurnId(7)))]),
+        PartnerSiteCommand::Repair(serde_json::from_str("[300]").unwrap()),
+        PartnerSiteCommand::HandOver(need.clone()),
+        PartnerSiteCommand::StopWaiting(TurnId(7)),
+        PartnerSiteCommand::Level(300),
+        PartnerSiteCommand::Drill(FailureDrill {
             fault: DrillFault::Site,
             from_ms: 1 << 40,
             until_ms: 1 << 41,
@@ -144,7 +145,7 @@ pub fn commands(opening: TurnOpening) -> impl Iterator<Item = Command> {
         },
         &mut frames,
     );
-    let merge = SiteCommand::Merge(shipment(
+    let merge = PartnerSiteCommand::Merge(shipment(
         vec![SiteSharedRow::Rights(rights())],
         audit::compress_frames(&frames),
     ));
@@ -185,18 +186,18 @@ pub fn shipment(rows: Vec<SiteSharedRow>, trail: Vec<u8>) -> Box<CrossSiteRowBat
     })
 }
 
-pub fn pairing() -> [SiteCommand; 3] {
+pub fn pairing() -> [PartnerSiteCommand; 3] {
     [
-        SiteCommand::Pair {
+        PartnerSiteCommand::Pair {
             partner: name("west"),
             life: LIVES.to,
         },
-        SiteCommand::Meet {
+        PartnerSiteCommand::Meet {
             was: None,
             life: LIVES.from,
             first_met: Some(LIVES.to),
         },
-        SiteCommand::DeclareLost(name("west")),
+        PartnerSiteCommand::DeclareLost(name("west")),
     ]
 }
 

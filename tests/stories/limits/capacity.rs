@@ -7,12 +7,12 @@ use izar_common::chat::PriorityClass;
 use izar_common::clock::Hlc;
 use izar_common::health::AgentReport;
 use izar_common::id::{Hash, TurnId};
-use izar_common::manifest::{ManifestFile, ModelFormat, ModelManifest};
+use izar_common::manifest::{ManifestFileEntry, ModelFormat, ModelManifest};
 use izar_scheduler::fleet::FleetView;
 use izar_scheduler::planner::{self, PlannerTimestamps};
 use izar_scheduler::queue::latency_model::JobSize;
 use izar_scheduler::queue::{
-    self, DeploymentQueue, DispatchCapacity, EnqueueDecision, QueueRefusalReason, WaitOutcome,
+    self, DeploymentQueue, DispatchCapacity, EnqueueDecision, QueueRefusalReason, QueueWaitOutcome,
 };
 use izar_state::access::nonces::RequestNonce;
 use izar_state::command::{
@@ -21,7 +21,7 @@ use izar_state::command::{
 use izar_state::conversations::background::BackgroundRequest;
 use izar_state::turns::{IdempotencyHashes, TurnOpening, TurnOutcome, quota};
 use izar_state::{
-    ApiKey, ApiKeyStatus, Deployment, KeyCredential, Project, ReplicatedConfig, ReplicatedState,
+    ApiKey, ApiKeyCredential, ApiKeyStatus, Deployment, Project, ReplicatedConfig, ReplicatedState,
     WorkerPlacement,
 };
 
@@ -134,7 +134,7 @@ fn the_wait_of_each_class_is_limited() {
         assert_eq!(queue.take_outcomes(), []);
         queue.dispatch_waiting(NO_ROOM, end + Duration::from_millis(1));
         assert!(
-            matches!(queue.take_outcomes()[..], [(_, WaitOutcome::Refused(refusal))] if refusal.reason == QueueRefusalReason::WaitTooLong)
+            matches!(queue.take_outcomes()[..], [(_, QueueWaitOutcome::Refused(refusal))] if refusal.reason == QueueRefusalReason::WaitTooLong)
         );
     }
 }
@@ -266,7 +266,7 @@ fn key(n: u64) -> Command {
         id: name(format!("k{n}")),
         tenant: name("default"),
         project: name("default"),
-        credential: KeyCredential::Bearer {
+        credential: ApiKeyCredential::Bearer {
             secret_hash: hash(n),
             pepper: hash(0),
         },
@@ -307,7 +307,7 @@ fn manifest(n: u64) -> ModelManifest {
         },
         encryption: None,
         files: Vec::new(),
-        text: ManifestFile {
+        text: ManifestFileEntry {
             name: "text.json".into(),
             hash: hash(n),
             bytes: 1,

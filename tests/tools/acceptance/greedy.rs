@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use izar_agent::bench::arguments::BenchEngineArgs;
+use izar_agent::bench::arguments::BenchComputeArgs;
 use izar_agent::bench::driver::{BenchmarkEngineDriver, EosPolicy};
 use izar_agent::bench::local::BenchmarkModelFiles;
 use izar_agent::bench::logits::LogitsRunner;
@@ -43,7 +43,7 @@ pub struct Options {
     #[arg(long, default_value = "int4")]
     quant: WeightQuantization,
     #[command(flatten)]
-    engine: BenchEngineArgs,
+    engine: BenchComputeArgs,
 }
 
 /// A prompt and the other program's answer, which includes the end token.

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use izar_agent::bench::arguments::BenchEngineArgs;
+use izar_agent::bench::arguments::BenchComputeArgs;
 use izar_agent::bench::engine;
 use izar_agent::bench::local::BenchmarkModelFiles;
 use izar_agent::bench::logits::LogitsRunner;
@@ -42,7 +42,7 @@ pub struct Options {
     #[arg(long, value_delimiter = ',', default_value = "1,32")]
     batch: Vec<usize>,
     #[command(flatten)]
-    engine: BenchEngineArgs,
+    engine: BenchComputeArgs,
 }
 
 /// The result of `acceptance quality`.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use izar_agent::bench::arguments::BenchEngineArgs;
+use izar_agent::bench::arguments::BenchComputeArgs;
 use izar_agent::bench::driver::{BenchmarkEngineDriver, EosPolicy};
 use izar_agent::bench::local::BenchmarkModelFiles;
 use izar_common::chat::{JobEvent, PriorityClass};
@@ -63,7 +63,7 @@ pub struct Options {
     #[arg(long, default_value = "int4")]
     quant: WeightQuantization,
     #[command(flatten)]
-    engine: BenchEngineArgs,
+    engine: BenchComputeArgs,
 }
 
 /// The result of `acceptance urgent`.

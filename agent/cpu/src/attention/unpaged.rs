@@ -13,12 +13,12 @@ use super::tile::{HeadQuery, PagedKvHead};
 pub struct UnpagedKvCache {
     head_dim: usize,
     positions: usize,
-    heads: Vec<HeadKv>,
+    heads: Vec<UnpagedHeadKv>,
 }
 
 /// The keys and values of one head.
 #[derive(Debug, Clone, Default)]
-struct HeadKv {
+struct UnpagedHeadKv {
     /// `[blocks, head_dim, BLOCK_TOKENS]`.
     keys: Vec<f16>,
     /// `[blocks, BLOCK_TOKENS, head_dim]`.
@@ -31,7 +31,7 @@ impl UnpagedKvCache {
         Self {
             head_dim,
             positions: 0,
-            heads: vec![HeadKv::default(); heads],
+            heads: vec![UnpagedHeadKv::default(); heads],
         }
     }
 
@@ -44,7 +44,7 @@ impl UnpagedKvCache {
         let hidden_size = self.heads.len() * head_dim;
         self.positions += rows.len() / (2 * hidden_size);
         let padded_len = self.positions.next_multiple_of(BLOCK_TOKENS) * head_dim;
-        pool::for_each(&mut self.heads, |head, HeadKv { keys, values }| {
+        pool::for_each(&mut self.heads, |head, UnpagedHeadKv { keys, values }| {
             keys.resize(padded_len, f16::ZERO);
             values.resize(padded_len, f16::ZERO);
             let mut key = vec![f16::ZERO; head_dim];
@@ -68,7 +68,7 @@ impl UnpagedKvCache {
         let scaled: Vec<f32> = query.iter().map(|q| q / (head_dim as f32).sqrt()).collect();
         let mut out = vec![0.0; query.len()];
         pool::for_each_chunk(&mut out, head_dim, |head, out| {
-            let HeadKv { keys, values } = &self.heads[head];
+            let UnpagedHeadKv { keys, values } = &self.heads[head];
             let kv = PagedKvHead {
                 keys,
                 values,

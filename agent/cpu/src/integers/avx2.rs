@@ -8,7 +8,7 @@ use std::arch::x86_64::*;
 
 use super::{Q8ActivationBlock, Q16ActivationBlock, four_bytes, rows};
 use crate::isa::{
-    F32Lanes, INT8_PANEL_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE, SYMMETRIC_INT4_BLOCK_BYTES,
+    F32Lanes, INT8_PANEL_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE, SYMMETRIC_INT4_PANEL_BLOCK_BYTES,
 };
 
 /// Accumulates integer dot products. This is assembly, because the compiler would first compute all products of a block
@@ -169,8 +169,8 @@ pub unsafe fn int8<D: IntegerDotProduct, const M: usize>(
 pub fn scale_and_minimum<const BYTES: usize>(block: &[u8; BYTES], half: usize) -> (__m256, __m256) {
     let scale = widen(&block[LANES * QUANT_BLOCK_SIZE / 2 + half * LANES..]);
     let minimum = match BYTES {
-        SYMMETRIC_INT4_BLOCK_BYTES => _mm256_mul_ps(scale, _mm256_set1_ps(-8.0)),
-        _ => widen(&block[SYMMETRIC_INT4_BLOCK_BYTES + half * LANES..]),
+        SYMMETRIC_INT4_PANEL_BLOCK_BYTES => _mm256_mul_ps(scale, _mm256_set1_ps(-8.0)),
+        _ => widen(&block[SYMMETRIC_INT4_PANEL_BLOCK_BYTES + half * LANES..]),
     };
     (scale, minimum)
 }
@@ -229,7 +229,7 @@ mod tests {
 
     use super::*;
     use crate::integers::{portable, quantize_q8, quantize_q16};
-    use crate::isa::{INT4_BLOCK_BYTES, Isa};
+    use crate::isa::{INT4_PANEL_BLOCK_BYTES, Isa};
     use crate::pack::{PackedWeightFormat, PackedWeights};
     use crate::tests::numbers;
 
@@ -278,7 +278,7 @@ mod tests {
         // SAFETY: the processor has AVX2, and the model needs nothing else.
         unsafe {
             assert_eq!(
-                int4::<Model, 2, 1, INT4_BLOCK_BYTES>([four], &narrow)[0],
+                int4::<Model, 2, 1, INT4_PANEL_BLOCK_BYTES>([four], &narrow)[0],
                 [0, 3].map(|at| portable::int4(four, &narrow[at..]))
             );
             assert_eq!(

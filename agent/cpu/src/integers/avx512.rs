@@ -7,7 +7,7 @@ use super::avx2::prefetch;
 use super::{Q8ActivationBlock, Q16ActivationBlock, four_bytes, rows};
 use crate::isa::x86::add_pairs;
 use crate::isa::{
-    F32Lanes, INT8_PANEL_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE, SYMMETRIC_INT4_BLOCK_BYTES,
+    F32Lanes, INT8_PANEL_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE, SYMMETRIC_INT4_PANEL_BLOCK_BYTES,
 };
 
 #[target_feature(enable = "avx512f,avx512bw,avx512vnni")]
@@ -52,8 +52,8 @@ unsafe fn int4<const M: usize, const G: usize, const BYTES: usize, const VNNI: b
                 }
                 let scale = widen(&block[LANES * QUANT_BLOCK_SIZE / 2..]);
                 let minimum = match BYTES {
-                    SYMMETRIC_INT4_BLOCK_BYTES => _mm512_mul_ps(scale, _mm512_set1_ps(-8.0)),
-                    _ => widen(&block[SYMMETRIC_INT4_BLOCK_BYTES..]),
+                    SYMMETRIC_INT4_PANEL_BLOCK_BYTES => _mm512_mul_ps(scale, _mm512_set1_ps(-8.0)),
+                    _ => widen(&block[SYMMETRIC_INT4_PANEL_BLOCK_BYTES..]),
                 };
                 for m in 0..M {
                     // Two sums, so that one instruction need not wait for the other.

@@ -10,11 +10,11 @@ use std::arch::asm;
 use super::{Q8ActivationBlock, Q16ActivationBlock, rows};
 use crate::isa::arm::{lanes, widen_four};
 use crate::isa::{
-    F32Lanes, INT8_PANEL_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE, SYMMETRIC_INT4_BLOCK_BYTES,
+    F32Lanes, INT8_PANEL_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE, SYMMETRIC_INT4_PANEL_BLOCK_BYTES,
 };
 
 /// The weights of a block for four outputs: four inputs in each register.
-type Quarter = [int8x16_t; QUANT_BLOCK_SIZE / 4];
+type NeonFourOutputWeights = [int8x16_t; QUANT_BLOCK_SIZE / 4];
 /// A block of activations.
 type Row = [int8x16_t; 2];
 
@@ -38,8 +38,8 @@ pub unsafe fn int4<const I8MM: bool, const M: usize, const BYTES: usize>(
             }
             let scale = widen_four(&block[LANES * QUANT_BLOCK_SIZE / 2 + quarter * 8..]);
             let minimum = match BYTES {
-                SYMMETRIC_INT4_BLOCK_BYTES => vmulq_n_f32(scale, -8.0),
-                _ => widen_four(&block[SYMMETRIC_INT4_BLOCK_BYTES + quarter * 8..]),
+                SYMMETRIC_INT4_PANEL_BLOCK_BYTES => vmulq_n_f32(scale, -8.0),
+                _ => widen_four(&block[SYMMETRIC_INT4_PANEL_BLOCK_BYTES + quarter * 8..]),
             };
             // SAFETY: by this function's condition.
             let exact = unsafe { products::<I8MM, M>(&w, values) };
@@ -115,7 +115,7 @@ fn split(act: &Q16ActivationBlock) -> [Row; 2] {
 #[inline]
 #[target_feature(enable = "neon,dotprod")]
 unsafe fn products<const I8MM: bool, const M: usize>(
-    w: &Quarter,
+    w: &NeonFourOutputWeights,
     rows: [Row; M],
 ) -> [int32x4_t; M] {
     let mut sums = [vdupq_n_s32(0); M];
@@ -152,7 +152,7 @@ unsafe fn products<const I8MM: bool, const M: usize>(
 /// The processor has I8MM.
 #[inline]
 #[target_feature(enable = "neon")]
-unsafe fn matrices(w: &Quarter, [first, second]: &[Row; 2]) -> [int32x4_t; 2] {
+unsafe fn matrices(w: &NeonFourOutputWeights, [first, second]: &[Row; 2]) -> [int32x4_t; 2] {
     let mut left = vdupq_n_s32(0);
     let mut right = vdupq_n_s32(0);
     for eight in 0..4 {

@@ -2,8 +2,8 @@
 
 use super::{Q8ActivationBlock, Q16ActivationBlock};
 use crate::isa::{
-    F32Lanes, INT8_PANEL_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE, SYMMETRIC_INT4_BLOCK_BYTES, f16_at,
-    weight_index,
+    F32Lanes, INT8_PANEL_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE, SYMMETRIC_INT4_PANEL_BLOCK_BYTES,
+    f16_at, weight_index,
 };
 
 #[inline(never)]
@@ -19,8 +19,8 @@ pub fn int4<const BYTES: usize>(weights: &[[u8; BYTES]], acts: &[Q8ActivationBlo
             }
             let scale = f16_at(block, LANES * QUANT_BLOCK_SIZE / 2 + 2 * lane);
             let minimum = match BYTES {
-                SYMMETRIC_INT4_BLOCK_BYTES => -8.0 * scale,
-                _ => f16_at(block, SYMMETRIC_INT4_BLOCK_BYTES + 2 * lane),
+                SYMMETRIC_INT4_PANEL_BLOCK_BYTES => -8.0 * scale,
+                _ => f16_at(block, SYMMETRIC_INT4_PANEL_BLOCK_BYTES + 2 * lane),
             };
             *out = (sum as f32).mul_add(scale * act.scale, *out);
             *out = minimum.mul_add(act.sum, *out);

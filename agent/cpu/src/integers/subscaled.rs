@@ -21,7 +21,7 @@ const MAX_SCALED_ACTIVATION: f32 = 32_000.0;
 
 /// The limits for a set before rounding, which adds up to 1/2 for each input.
 const MAX_ACTIVATION_PAIR_SUM: f32 = 127.0;
-const MAX_ACTIVATION_SET_SUM: f32 = 251.0;
+const MAX_SUBSCALE_SET_ACTIVATION_SUM: f32 = 251.0;
 
 /// A quantized block of 8-bit activations with a sub-scale for each set. Each half has two sets: the first two inputs
 /// of every four, and the last two.
@@ -68,7 +68,7 @@ impl SubscaledQ8Block {
         let mut inverses = [0.0; 8];
         for i in 0..8 {
             let for_pairs = fast_max(peaks[i], peaks[i ^ 1]) * (1.0 / MAX_ACTIVATION_PAIR_SUM);
-            let for_set = (sums[i] + sums[i ^ 1]) * (1.0 / MAX_ACTIVATION_SET_SUM);
+            let for_set = (sums[i] + sums[i ^ 1]) * (1.0 / MAX_SUBSCALE_SET_ACTIVATION_SUM);
             factors[i] = fast_max(fast_max(for_pairs, for_set).ceil(), 1.0);
             inverses[i] = 1.0 / factors[i];
         }

@@ -13,7 +13,7 @@ use crate::pool::{self, DisjointSlice};
 use crate::rounding::zero_padded;
 
 /// The maximum number of rows in a tile.
-pub const MAX_TILE_ROWS: usize = 24;
+pub const MAX_ACTIVATION_TILE_ROWS: usize = 24;
 
 /// Quantized activations, in tiles of `[blocks, tile_rows]`. The last tile may have fewer rows.
 pub struct ActivationTiles<T> {
@@ -59,7 +59,9 @@ impl<T: Copy + Default + Send + Sync> ActivationTiles<T> {
         let rows = x.len() / inputs;
         let blocks = inputs.div_ceil(QUANT_BLOCK_SIZE);
         // Tiles have about equally many rows, because a tile with few rows is slow.
-        let tile_rows = rows.div_ceil(rows.div_ceil(MAX_TILE_ROWS).max(1)).max(1);
+        let tile_rows = rows
+            .div_ceil(rows.div_ceil(MAX_ACTIVATION_TILE_ROWS).max(1))
+            .max(1);
         let mut acts = Vec::new();
         crate::memory::parallel_resize(&mut acts, rows * blocks, T::default());
         let parts = DisjointSlice::new(&mut acts);
@@ -101,7 +103,7 @@ pub fn int4<const BYTES: usize>(
 ) {
     let zeros = [_mm256_setzero_si256(); 2];
     // A pair is at most 2 * 15 * 127, so the eight of a block fit into 16 bits.
-    let pairs = &mut [zeros; MAX_TILE_ROWS][..sums.len()];
+    let pairs = &mut [zeros; MAX_ACTIVATION_TILE_ROWS][..sums.len()];
     for (block, acts) in weights.iter().zip(tile.chunks_exact(sums.len())) {
         prefetch(block);
         let w = load_nibbles::<0>(block);
@@ -137,7 +139,7 @@ pub fn int8(
     tile: &[SubscaledQ8Block],
     sums: &mut [F32Lanes],
 ) {
-    let mut firsts = [[_mm256_setzero_si256(); 2]; MAX_TILE_ROWS];
+    let mut firsts = [[_mm256_setzero_si256(); 2]; MAX_ACTIVATION_TILE_ROWS];
     let firsts = &mut firsts[..sums.len()];
     for (block, acts) in weights.iter().zip(tile.chunks_exact(sums.len())) {
         prefetch(block);

@@ -3,7 +3,7 @@
 //! It computes as `integers` does for int4, run by run. Codes of 8 bits are multiplied as two nibbles,
 //! because AVX2 would saturate and NEON would take them for signed.
 
-use super::{PanelQuantGroup, PrequantizedLayout, VECTOR_BYTES, quad_offsets};
+use super::{PREQUANTIZED_PANEL_VECTOR_BYTES, PanelQuantGroup, PrequantizedLayout, quad_offsets};
 use crate::integers::{Q8ActivationBlock, four_bytes, rows};
 use crate::isa::{F32Lanes, LANES, QUANT_BLOCK_SIZE};
 
@@ -110,7 +110,7 @@ pub unsafe fn matmul_panel<
 unsafe fn header_factors<K: QuantSimdVector>(layout: &PrequantizedLayout, header: &[u8]) -> [K; 2] {
     let first = load::<K>(header);
     if !layout.has_short_header() {
-        return [first, load(&header[VECTOR_BYTES..])];
+        return [first, load(&header[PREQUANTIZED_PANEL_VECTOR_BYTES..])];
     }
     // SAFETY: by the condition of `matmul_panel`.
     unsafe {
@@ -132,10 +132,14 @@ unsafe fn add_run<K: QuantSimdVector, const M: usize, const BITS: usize, const R
 ) {
     // SAFETY: by the condition of `matmul_panel`.
     unsafe {
-        let codes = &block[..BITS * VECTOR_BYTES];
+        let codes = &block[..BITS * PREQUANTIZED_PANEL_VECTOR_BYTES];
         let mut int_sums = integer_sums::<K, M, BITS, RUN>(codes, acts, run);
         if BITS == 8 {
-            let high = integer_sums::<K, M, BITS, RUN>(&codes[4 * VECTOR_BYTES..], acts, run);
+            let high = integer_sums::<K, M, BITS, RUN>(
+                &codes[4 * PREQUANTIZED_PANEL_VECTOR_BYTES..],
+                acts,
+                run,
+            );
             for m in 0..M {
                 int_sums[m] = int_sums[m].add(high[m].shift(4));
             }
@@ -198,9 +202,14 @@ unsafe fn integer_sums<K: QuantSimdVector, const M: usize, const BITS: usize, co
 
 #[inline(always)]
 fn load<K: QuantSimdVector>(bytes: &[u8]) -> K {
-    const { assert!(size_of::<K>() == VECTOR_BYTES) };
+    const { assert!(size_of::<K>() == PREQUANTIZED_PANEL_VECTOR_BYTES) };
     // SAFETY: reads the bytes of the slice into registers, for which any bits are valid.
-    unsafe { bytes[..VECTOR_BYTES].as_ptr().cast::<K>().read_unaligned() }
+    unsafe {
+        bytes[..PREQUANTIZED_PANEL_VECTOR_BYTES]
+            .as_ptr()
+            .cast::<K>()
+            .read_unaligned()
+    }
 }
 
 #[inline(always)]

@@ -8,7 +8,7 @@ use super::matmul::kernel;
 
 #[derive(Clone, Copy)]
 #[repr(transparent)]
-pub struct Neon([int32x4_t; 4]);
+pub struct NeonQuantVector([int32x4_t; 4]);
 
 /// Applies an instruction for floats to each register.
 macro_rules! floats {
@@ -18,7 +18,7 @@ macro_rules! floats {
 }
 
 kernel! {
-    Neon, features: "neon,dotprod", pairs: false;
+    NeonQuantVector, features: "neon,dotprod", pairs: false;
 
     fn splat(bits: u32) {
         Self([vdupq_n_s32(bits.cast_signed()); 4])

@@ -27,7 +27,7 @@ struct Gpu {
     stalls: u64,
 }
 
-const USUAL: Gpu = Gpu {
+const TYPICAL_SIMULATED_GPU: Gpu = Gpu {
     decode: 0.025,
     token: 3e-4,
     pair: 0.0,
@@ -47,7 +47,7 @@ struct Worker {
 
 /// The steps of a prompt, without their stalls.
 #[derive(Debug, Default)]
-struct Timed {
+struct PacingTestPrefillTimes {
     seconds: f64,
     longest_step: f64,
     chunks: Vec<usize>,
@@ -75,7 +75,7 @@ impl Worker {
         let mut worker = Self::new(gpu, context);
         worker.submit(prompt, u32::MAX);
         for _ in 0..10 {
-            worker.step(&mut Timed::default());
+            worker.step(&mut PacingTestPrefillTimes::default());
         }
         worker
     }
@@ -91,15 +91,15 @@ impl Worker {
     }
 
     /// Computes a prompt, up to its first token.
-    fn prompt(&mut self, tokens: usize) -> Timed {
+    fn prompt(&mut self, tokens: usize) -> PacingTestPrefillTimes {
         self.submit(tokens, 1);
-        let mut timed = Timed::default();
+        let mut timed = PacingTestPrefillTimes::default();
         while !self.step(&mut timed) {}
         timed
     }
 
     /// Returns whether a job has ended.
-    fn step(&mut self, timed: &mut Timed) -> bool {
+    fn step(&mut self, timed: &mut PacingTestPrefillTimes) -> bool {
         let step = self.batcher.schedule().expect("a job runs");
         let gpu = self.gpu;
         let mut tokens = 0;
@@ -180,7 +180,7 @@ fn check_beside_an_answer(gpu: Gpu, first_prompt: usize) {
 
 #[test]
 fn beside_an_answer_a_prompt_takes_at_most_twice_its_time_and_pauses_are_short() {
-    for gpu in with_fixed_costs(USUAL, 0..=100) {
+    for gpu in with_fixed_costs(TYPICAL_SIMULATED_GPU, 0..=100) {
         check_beside_an_answer(gpu, 8);
         check_beside_an_answer(gpu, 3000);
     }
@@ -191,7 +191,7 @@ fn noise_and_stalls_do_not_disturb_the_pace() {
     let rough = Gpu {
         noise: 0.03,
         stalls: 20,
-        ..USUAL
+        ..TYPICAL_SIMULATED_GPU
     };
     for gpu in with_fixed_costs(rough, 0..=100) {
         check_beside_an_answer(gpu, 200);
@@ -204,7 +204,7 @@ fn a_larger_model_gets_smaller_chunks() {
         decode: 0.04,
         token: 1e-3,
         noise: 0.03,
-        ..USUAL
+        ..TYPICAL_SIMULATED_GPU
     };
     for gpu in with_fixed_costs(large, (0..=60).step_by(10)) {
         check_beside_an_answer(gpu, 200);
@@ -217,7 +217,7 @@ fn chunks_shrink_as_the_context_grows_and_recover_with_the_next_prompt() {
     let attending = Gpu {
         pair: 2e-8,
         noise: 0.03,
-        ..USUAL
+        ..TYPICAL_SIMULATED_GPU
     };
     for gpu in with_fixed_costs(attending, [0, 50].into_iter()) {
         let mut worker = Worker::answering(gpu, 2 * LONG, 200);
@@ -237,7 +237,7 @@ fn a_prompt_does_not_starve_if_no_step_is_as_short_as_a_pause() {
         let gpu = Gpu {
             decode,
             fixed: 0.1,
-            ..USUAL
+            ..TYPICAL_SIMULATED_GPU
         };
         let mut worker = Worker::answering(gpu, 2 * PROMPT, 200);
         worker.prompt(PROMPT);
@@ -249,7 +249,7 @@ fn a_prompt_does_not_starve_if_no_step_is_as_short_as_a_pause() {
 
 #[test]
 fn a_gpu_that_slows_down_is_measured_again() {
-    let mut worker = Worker::answering(USUAL, 2 * PROMPT, 200);
+    let mut worker = Worker::answering(TYPICAL_SIMULATED_GPU, 2 * PROMPT, 200);
     worker.prompt(PROMPT);
     worker.gpu.token *= 2.0;
     worker.prompt(PROMPT);
@@ -259,12 +259,14 @@ fn a_gpu_that_slows_down_is_measured_again() {
 
 #[test]
 fn chunks_are_largest_alone_or_with_a_small_model() {
-    let chunks = Worker::new(USUAL, 2 * PROMPT).prompt(PROMPT).chunks;
+    let chunks = Worker::new(TYPICAL_SIMULATED_GPU, 2 * PROMPT)
+        .prompt(PROMPT)
+        .chunks;
     assert_eq!(chunks, [MAX_GPU_PREFILL_TOKENS; 2]);
 
     let small = Gpu {
         token: 4e-5,
-        ..USUAL
+        ..TYPICAL_SIMULATED_GPU
     };
     let mut worker = Worker::answering(small, 2 * PROMPT, 200);
     worker.prompt(PROMPT);
@@ -280,7 +282,7 @@ fn chunks_are_largest_alone_or_with_a_small_model() {
 fn a_step_with_an_adapter_has_half_the_rows_whoever_uses_it() {
     let small = Gpu {
         token: 4e-5,
-        ..USUAL
+        ..TYPICAL_SIMULATED_GPU
     };
     let adapted = |prompt, max_tokens| {
         let mut worker = Worker::new(small, 2 * PROMPT);
@@ -293,7 +295,7 @@ fn a_step_with_an_adapter_has_half_the_rows_whoever_uses_it() {
     };
 
     let mut worker = adapted(PROMPT, 1);
-    let mut timed = Timed::default();
+    let mut timed = PacingTestPrefillTimes::default();
     while !worker.step(&mut timed) {}
     assert_eq!(timed.chunks, [MAX_GPU_PREFILL_TOKENS / 2; 4]);
     assert_eq!(worker.prompt(PROMPT).chunks, [MAX_GPU_PREFILL_TOKENS; 2]);
@@ -313,7 +315,7 @@ fn chunks_at_the_end_of_a_very_long_prompt_keep_to_the_memory_for_steps() {
     let tokens = 2 * MAX_GPU_QUERY_KEY_PAIRS / MAX_GPU_PREFILL_TOKENS;
     let quick = Gpu {
         token: 1e-5,
-        ..USUAL
+        ..TYPICAL_SIMULATED_GPU
     };
     let mut end = 0;
     for chunk in Worker::new(quick, tokens + 16).prompt(tokens).chunks {

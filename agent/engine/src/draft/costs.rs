@@ -20,13 +20,13 @@ const INITIAL_COST_EXPONENT_VARIANCE: f64 = 0.2;
 const COST_EXPONENT_DRIFT_VARIANCE: f64 = 0.00005;
 
 /// The variance of the logarithm of a measured ratio.
-const MEASUREMENT_NOISE_VARIANCE: f64 = 0.005;
+const STEP_COST_LOG_NOISE_VARIANCE: f64 = 0.005;
 
 /// The largest residual that counts in full, in standard deviations.
-const STEP_COST_OUTLIER_SIGMAS: f64 = 2.0;
+const FORWARD_COST_OUTLIER_SIGMAS: f64 = 2.0;
 
 /// A step that takes this many times as long as expected was probably interrupted.
-const MAX_MEASURED_STEP_TIME_FACTOR: f64 = 2.0;
+const INTERRUPTED_STEP_TIME_FACTOR: f64 = 2.0;
 
 /// One more row can begin a tile, and then costs more than its share.
 const MAX_STEP_COST_EXPONENT: f64 = 4.0;
@@ -93,11 +93,11 @@ impl ForwardCostModel {
         let spans = log_spans(last_step.rows, rows);
         let terms = spans.iter().zip(self.variances);
         let total_variance =
-            MEASUREMENT_NOISE_VARIANCE + terms.map(|(span, v)| span * span * v).sum::<f64>();
+            STEP_COST_LOG_NOISE_VARIANCE + terms.map(|(span, v)| span * span * v).sum::<f64>();
         let residual = (seconds / expected).ln();
         // An outlier counts as a noisier measurement.
-        let total_variance =
-            total_variance.max(total_variance.sqrt() * residual.abs() / STEP_COST_OUTLIER_SIGMAS);
+        let total_variance = total_variance
+            .max(total_variance.sqrt() * residual.abs() / FORWARD_COST_OUTLIER_SIGMAS);
         for (range, span) in spans.into_iter().enumerate() {
             let exponent = &mut self.exponents[range];
             let variance = &mut self.variances[range];
@@ -112,7 +112,7 @@ impl ForwardCostModel {
         }
         self.reset_baseline(
             rows,
-            seconds.min(self.estimate_seconds(rows) * MAX_MEASURED_STEP_TIME_FACTOR),
+            seconds.min(self.estimate_seconds(rows) * INTERRUPTED_STEP_TIME_FACTOR),
         );
     }
 

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 
 use izar_common::chat::TokenId;
 use izar_common::image::is_placeholder;
-use izar_common::prefix::BlockHash;
+use izar_common::prefix::PrefixBlockHash;
 use izar_kernels::{BLOCK_TOKENS, Logits};
 use izar_models::state::SequenceStateChange;
 use izar_models::{CausalLm, ForwardBatch, LoadedModel, SequenceChunk};
@@ -141,6 +141,6 @@ impl DraftModelRunner {
 }
 
 /// The key of a sequence's checkpoint.
-fn checkpoint_key(sequence_id: u64) -> BlockHash {
+fn checkpoint_key(sequence_id: u64) -> PrefixBlockHash {
     u128::from(sequence_id).to_le_bytes()
 }

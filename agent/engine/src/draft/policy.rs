@@ -20,7 +20,7 @@ const MIN_DRAFT_EXPLORATION_COST_STEPS: f64 = 0.5;
 const DRAFT_PLANNING_HORIZON_PASSES: usize = 4;
 
 /// A step's weight in the recent rate shrinks by this factor with each later step.
-const TOKEN_RATE_DECAY: f64 = 0.95;
+const DRAFT_SPEEDUP_DECAY: f64 = 0.95;
 
 /// The draft tokens that may be proposed for one sequence.
 #[derive(Debug, Clone, Default)]
@@ -55,22 +55,22 @@ pub struct DraftLengthPolicy {
     target_step_costs: ForwardCostModel,
     /// The number of sequences in the last step.
     last_sequence_count: usize,
-    recent_rate: RecentTokenRate,
+    recent_rate: RecentDraftSpeedup,
     /// The seconds of exploration that later steps have not paid for yet.
     exploration_debt: f64,
-    exploration: Option<DraftExploration>,
+    exploration: Option<DraftExplorationMode>,
 }
 
-/// Sums over recent steps, which decay by [`TOKEN_RATE_DECAY`].
+/// Sums over recent steps, which decay by [`DRAFT_SPEEDUP_DECAY`].
 #[derive(Debug, Default)]
-struct RecentTokenRate {
+struct RecentDraftSpeedup {
     tokens_per_sequence: f64,
     /// The time that these tokens took, counted in steps without drafting.
     baseline_steps: f64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum DraftExploration {
+enum DraftExplorationMode {
     WithoutDraft,
     HalfPrice,
 }
@@ -127,7 +127,7 @@ impl DraftLengthPolicy {
 
     /// Whether the next step tries what has seemed too expensive.
     pub fn is_half_price(&self) -> bool {
-        self.exploration == Some(DraftExploration::HalfPrice)
+        self.exploration == Some(DraftExplorationMode::HalfPrice)
     }
 
     /// Records a step. Returns the share of its time that it would have taken without drafting.
@@ -149,11 +149,11 @@ impl DraftLengthPolicy {
         let tokens_per_sequence = step.sampled_tokens as f64 / step.sequence_count as f64;
         let rate = &mut self.recent_rate;
         rate.tokens_per_sequence =
-            rate.tokens_per_sequence * TOKEN_RATE_DECAY + tokens_per_sequence;
-        rate.baseline_steps = rate.baseline_steps * TOKEN_RATE_DECAY + slowdown;
+            rate.tokens_per_sequence * DRAFT_SPEEDUP_DECAY + tokens_per_sequence;
+        rate.baseline_steps = rate.baseline_steps * DRAFT_SPEEDUP_DECAY + slowdown;
 
         let has_drafted = step.proposed_tokens > 0 || step.draft_seconds > 0.0;
-        let has_explored = self.exploration == Some(DraftExploration::WithoutDraft)
+        let has_explored = self.exploration == Some(DraftExplorationMode::WithoutDraft)
             || self.is_half_price() && has_drafted;
         if has_explored || is_first {
             self.exploration_debt = (total_seconds - baseline_seconds)
@@ -163,9 +163,9 @@ impl DraftLengthPolicy {
         self.exploration = if self.exploration_debt > 0.0 {
             None
         } else if has_drafted {
-            Some(DraftExploration::WithoutDraft)
+            Some(DraftExplorationMode::WithoutDraft)
         } else {
-            Some(DraftExploration::HalfPrice)
+            Some(DraftExplorationMode::HalfPrice)
         };
         1.0 / slowdown
     }
@@ -212,7 +212,7 @@ impl DraftLengthPolicy {
             gain: 0.0,
         };
         let is_measuring = self.last_sequence_count == 0
-            || self.exploration == Some(DraftExploration::WithoutDraft);
+            || self.exploration == Some(DraftExplorationMode::WithoutDraft);
         if total_capacity == 0 || is_measuring && !self.is_eager {
             return best;
         }

@@ -152,7 +152,7 @@ mod tests {
     use izar_common::wire::agent::ComputeDevice;
     use izar_kernels::cpu::isa::Isa;
     use izar_kernels::cuda::check::seeded_values;
-    use izar_kernels::{DeviceOps, KernelChoice, gpu_counters};
+    use izar_kernels::{BackendPreference, DeviceOps, gpu_counters};
 
     use super::*;
     use crate::sampler::GrammarMaskService;
@@ -166,7 +166,8 @@ mod tests {
         let alone = GPU.lock().unwrap_or_else(PoisonError::into_inner);
         let device =
             std::env::var("IZAR_DEVICE").map_or(ComputeDevice::Wgpu, |word| word.parse().unwrap());
-        let ops = DeviceOps::open(device, KernelChoice::Kernels(Isa::Portable), false).unwrap();
+        let ops =
+            DeviceOps::open(device, BackendPreference::Kernels(Isa::Portable), false).unwrap();
         (alone, ops)
     }
 

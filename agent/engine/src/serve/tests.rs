@@ -6,7 +6,7 @@ use std::time::Duration;
 use izar_common::chat::{FinishReason, JobEvent, OutputGrammar, TokenId, TokenUsage};
 use izar_common::id::Hash;
 use izar_common::manifest::{self, ModelFormat, ModelManifest};
-use izar_common::prefix::BlockHasher;
+use izar_common::prefix::PrefixBlockHasher;
 use izar_common::wire::agent::{ComputeDevice, EngineOptions, KvCacheDtype, WeightQuantization};
 
 use super::*;
@@ -104,7 +104,7 @@ impl Agent {
 }
 
 fn manifest(kind: ModelFormat, architecture: &str, files: &[&str]) -> ModelManifest {
-    let file = |name: &str| manifest::ManifestFile {
+    let file = |name: &str| manifest::ManifestFileEntry {
         name: name.into(),
         hash: Hash([0; 32]),
         bytes: 0,
@@ -446,7 +446,7 @@ fn a_changed_cache_is_reported() {
     agent.send(&load_llama());
     assert!(matches!(agent.next(), WorkerToAgent::Ready { .. }));
     let prompt: Vec<TokenId> = (10..50).collect();
-    let names = BlockHasher::new([0; 16]).hash_blocks(&prompt, usize::MAX);
+    let names = PrefixBlockHasher::new([0; 16]).hash_blocks(&prompt, usize::MAX);
     let mut held_after = |id, prompt: &[TokenId]| {
         agent.submit(id, prompt, 1);
         loop {
@@ -458,8 +458,9 @@ fn a_changed_cache_is_reported() {
     assert_eq!(held_after(1, &prompt).cached_prefix_blocks(&names), 2);
     let longer: Vec<TokenId> = (10..70).collect();
     assert_eq!(
-        held_after(2, &longer)
-            .cached_prefix_blocks(&BlockHasher::new([0; 16]).hash_blocks(&longer, usize::MAX)),
+        held_after(2, &longer).cached_prefix_blocks(
+            &PrefixBlockHasher::new([0; 16]).hash_blocks(&longer, usize::MAX)
+        ),
         3
     );
     agent.leave().unwrap();

@@ -17,7 +17,7 @@ use rayon::prelude::*;
 use super::ModelLoadSpec;
 
 /// The model of the first GPU, and a channel to the thread of each other one.
-struct GpuSplitLeader {
+struct TensorParallelGpuLeader {
     shard: Box<dyn CausalLm>,
     other_ranks: Vec<SyncSender<Arc<ForwardBatch>>>,
 }
@@ -73,7 +73,7 @@ pub fn load_shards(spec: &ModelLoadSpec) -> Result<LoadedModel, Error> {
         other_ranks.push(spawn_rank_thread(shard.model, *device)?);
     }
     Ok(LoadedModel {
-        model: Box::new(GpuSplitLeader {
+        model: Box::new(TensorParallelGpuLeader {
             shard: first.model,
             other_ranks,
         }),
@@ -81,7 +81,7 @@ pub fn load_shards(spec: &ModelLoadSpec) -> Result<LoadedModel, Error> {
     })
 }
 
-impl CausalLm for GpuSplitLeader {
+impl CausalLm for TensorParallelGpuLeader {
     fn forward(&mut self, batch: &ForwardBatch) -> Logits {
         let shared = Arc::new(batch.clone());
         for other in &self.other_ranks {

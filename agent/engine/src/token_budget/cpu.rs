@@ -5,17 +5,17 @@
 //! machines and models, so it is measured. Decode-only steps give the line `a + b * decodes`. The time that other steps
 //! take beyond this line, divided by their prefill tokens, is the cost of one.
 
-use super::{LONGER_STEP_PREFILL_COUNT, MIN_PREFILL_TOKENS};
+use super::{MIN_PREFILL_TOKENS, STEP_STRETCH_PREFILL_THRESHOLD};
 
 /// With prefill, a step may take at most this many times as long as without it.
-const MAX_STEP_SLOWDOWN_FACTOR: f64 = 2.0;
+const MAX_STEP_SLOWDOWN_BY_PREFILL: f64 = 2.0;
 
 /// A step may also take at most this many times the typical time between two tokens, because readers compare a pause
 /// with the others in the same answer.
 const MAX_STEP_INTER_TOKEN_RATIO: f64 = 2.0;
 
 /// However fast the model is, a step may take this many seconds for each prefill in the batch, up to
-/// [`LONGER_STEP_PREFILL_COUNT`] of them. Answers still come faster than people read. Shorter steps would spend much of
+/// [`STEP_STRETCH_PREFILL_THRESHOLD`] of them. Answers still come faster than people read. Shorter steps would spend much of
 /// their time on fetching the weights, and answers would end before the next ones could share their steps.
 const STEP_SECONDS_ALLOWED_PER_PREFILL: f64 = 0.04;
 
@@ -34,10 +34,10 @@ const INITIAL_PREFILL_TOKENS: usize = 32;
 
 /// A step's weight shrinks by this factor with each later step of its kind, so that the last few
 /// hundred count.
-const STEP_TIME_DECAY: f64 = 0.995;
+const CPU_STEP_TIME_SAMPLE_DECAY: f64 = 0.995;
 
 /// How many steps of each kind are needed before the measurements are used.
-const MIN_MEASURED_STEPS: u32 = 8;
+const MIN_CPU_STEP_TIME_SAMPLES: u32 = 8;
 
 /// Predicts the duration of a step on a CPU. All times are in seconds.
 #[derive(Debug, Clone, Default)]
@@ -82,7 +82,8 @@ impl CpuStepTimeModel {
         if prefill_tokens > 0 {
             let token_seconds = (seconds - self.decode_only_seconds(k)) / p;
             self.seconds_per_prefill_token += (token_seconds - self.seconds_per_prefill_token)
-                * (1.0 / f64::from(self.measured_steps[kind])).max(1.0 - STEP_TIME_DECAY);
+                * (1.0 / f64::from(self.measured_steps[kind]))
+                    .max(1.0 - CPU_STEP_TIME_SAMPLE_DECAY);
             return;
         }
         for (sum, x) in self
@@ -90,7 +91,7 @@ impl CpuStepTimeModel {
             .iter_mut()
             .zip([1.0, k, k * k, seconds, seconds * k])
         {
-            *sum = *sum * STEP_TIME_DECAY + x;
+            *sum = *sum * CPU_STEP_TIME_SAMPLE_DECAY + x;
         }
     }
 
@@ -101,12 +102,13 @@ impl CpuStepTimeModel {
             return INITIAL_PREFILL_TOKENS.max(2 * decodes);
         }
         let decode_seconds = self.decode_only_seconds(decodes as f64);
-        let backlog_factor = (prefills as f64 / LONGER_STEP_PREFILL_COUNT).max(1.0);
+        let backlog_factor = (prefills as f64 / STEP_STRETCH_PREFILL_THRESHOLD).max(1.0);
         let max_seconds = backlog_factor
-            * (MAX_STEP_SLOWDOWN_FACTOR * decode_seconds)
+            * (MAX_STEP_SLOWDOWN_BY_PREFILL * decode_seconds)
                 .min(MAX_STEP_INTER_TOKEN_RATIO * self.typical_inter_token);
         let max_seconds = max_seconds.max(
-            STEP_SECONDS_ALLOWED_PER_PREFILL * (prefills as f64).min(LONGER_STEP_PREFILL_COUNT),
+            STEP_SECONDS_ALLOWED_PER_PREFILL
+                * (prefills as f64).min(STEP_STRETCH_PREFILL_THRESHOLD),
         );
         // If the measured cost of a prefill token is 0, the quotient is infinite and becomes `MAX_CPU_PREFILL_TOKENS`.
         (((max_seconds - decode_seconds) / self.seconds_per_prefill_token.max(0.0)) as usize)
@@ -116,7 +118,7 @@ impl CpuStepTimeModel {
     fn is_calibrated(&self) -> bool {
         self.measured_steps
             .iter()
-            .all(|steps| *steps >= MIN_MEASURED_STEPS)
+            .all(|steps| *steps >= MIN_CPU_STEP_TIME_SAMPLES)
     }
 
     /// Estimates the duration of a decode-only step: a line fitted through the measured ones, or their mean if all had

@@ -12,35 +12,35 @@ use std::ops::Range;
 
 use izar_sizing::{MAX_GPU_PREFILL_TOKENS, MAX_GPU_QUERY_KEY_PAIRS};
 
-use super::{LONGER_STEP_PREFILL_COUNT, StepWorkload};
+use super::{STEP_STRETCH_PREFILL_THRESHOLD, StepWorkload};
 
 /// The longest time between two tokens of an answer.
 const TARGET_INTER_TOKEN_SECONDS: f64 = 0.25;
 
 /// If the fixed cost takes most of [`TARGET_INTER_TOKEN_SECONDS`], prefill would starve. So a step may always take this
-/// many times its fixed cost, for up to [`ANTI_STARVATION_PREFILL_TOKENS`] tokens.
-const ANTI_STARVATION_SLOWDOWN_FACTOR: f64 = 1.75;
-const ANTI_STARVATION_PREFILL_TOKENS: usize = 256;
+/// many times its fixed cost, for up to [`MAX_GUARANTEED_GPU_PREFILL_TOKENS`] tokens.
+const GUARANTEED_PREFILL_SLOWDOWN_FACTOR: f64 = 1.75;
+const MAX_GUARANTEED_GPU_PREFILL_TOKENS: usize = 256;
 
 /// The fewest prefill tokens beside decodes. A GPU takes about as long for fewer.
-const MIN_GPU_PREFILL_CHUNK_TOKENS: usize = 16;
+const MIN_GPU_MIXED_STEP_PREFILL_TOKENS: usize = 16;
 
 /// Beside decodes, a chunk is at most this many times the largest so far. While the GPU is faster than the launches,
 /// more tokens seem to cost nothing.
-const MAX_CHUNK_GROWTH_FACTOR: usize = 2;
+const MAX_PREFILL_CHUNK_GROWTH_FACTOR: usize = 2;
 
-/// Without decodes, chunks shrink until a step takes this long, but not below [`MIN_THROUGHPUT_PREFILL_CHUNK_TOKENS`]. A new job waits
+/// Without decodes, chunks shrink until a step takes this long, but not below [`MIN_PREFILL_ONLY_CHUNK_TOKENS`]. A new job waits
 /// for the end of the step, even if it is urgent.
 const MAX_PREFILL_STEP_SECONDS: f64 = 1.0;
-const MIN_THROUGHPUT_PREFILL_CHUNK_TOKENS: usize = MAX_GPU_PREFILL_TOKENS / 4;
+const MIN_PREFILL_ONLY_CHUNK_TOKENS: usize = MAX_GPU_PREFILL_TOKENS / 4;
 
-/// A GPU pads a step of more than [`MIN_THROUGHPUT_PREFILL_CHUNK_TOKENS`] rows to a multiple of this.
+/// A GPU pads a step of more than [`MIN_PREFILL_ONLY_CHUNK_TOKENS`] rows to a multiple of this.
 const ROW_PADDING_MULTIPLE: usize = 64;
 
 /// The costs before any measurement, and their standard deviations, in the order of [`cost_terms`]. They are estimates
 /// for 32 billion parameters on an A100.
 const INITIAL_STEP_COSTS: StepCostVector = [0.08, 3e-4, 5e-9, 1e-7];
-const INITIAL_COST_STD_DEVS: StepCostVector = [0.07, 5e-4, 5e-9, 1e-7];
+const INITIAL_STEP_COST_STD_DEVS: StepCostVector = [0.07, 5e-4, 5e-9, 1e-7];
 
 /// The standard deviation of a step's duration, and that of the change in each cost from one step to
 /// the next, both relative.
@@ -50,26 +50,26 @@ const STEP_COST_DRIFT_STD_DEV: f64 = 0.005;
 /// The true cost is not linear: launching overlaps with computing, and a few rows reach only a few experts. So if a
 /// step's duration differs from [`TARGET_INTER_TOKEN_SECONDS`] by more than [`STEP_TIME_LINEAR_RANGE_SHARE`] of it, this share of
 /// the excess counts as further noise.
-const NONLINEARITY_NOISE_SHARE: f64 = 0.5;
+const STEP_TIME_NONLINEARITY_NOISE_SHARE: f64 = 0.5;
 const STEP_TIME_LINEAR_RANGE_SHARE: f64 = 0.4;
 
 /// A step's duration is planned with a margin of this many standard deviations.
 const STEP_TIME_MARGIN_SIGMAS: f64 = 1.75;
 
 /// A duration that is this many standard deviations from its estimate is not noise.
-const STEP_TIME_OUTLIER_SIGMAS: f64 = 3.0;
+const GPU_STEP_TIME_OUTLIER_SIGMAS: f64 = 3.0;
 
 /// Up to this many unexpectedly long steps in a row are ignored as stalls, caused by other work on the server.
 const MAX_IGNORED_STALLS: u32 = 2;
 
-const COST_TERM_COUNT: usize = 4;
-type StepCostVector = [f64; COST_TERM_COUNT];
+const GPU_STEP_COST_TERM_COUNT: usize = 4;
+type StepCostVector = [f64; GPU_STEP_COST_TERM_COUNT];
 
 /// Predicts the duration of a step on a GPU. The costs are in seconds.
 #[derive(Debug, Clone)]
 pub struct GpuStepTimeModel {
     costs: StepCostVector,
-    covariance: [StepCostVector; COST_TERM_COUNT],
+    covariance: [StepCostVector; GPU_STEP_COST_TERM_COUNT],
     /// The most prefill tokens in a step so far.
     largest_prefill: usize,
     /// How many steps in a row took unexpectedly long.
@@ -90,7 +90,7 @@ impl Default for GpuStepTimeModel {
             largest_prefill: 0,
             slow_streak: 0,
         };
-        time_model.add_uncertainty(INITIAL_COST_STD_DEVS);
+        time_model.add_uncertainty(INITIAL_STEP_COST_STD_DEVS);
         time_model
     }
 }
@@ -100,24 +100,24 @@ impl GpuStepTimeModel {
     pub fn budget_with_decodes(&self, decodes: StepWorkload, prefills: &[Range<usize>]) -> usize {
         let fixed_seconds = self.estimate(decodes).mean;
         let max_seconds = TARGET_INTER_TOKEN_SECONDS
-            * (prefills.len() as f64 / LONGER_STEP_PREFILL_COUNT).max(1.0);
+            * (prefills.len() as f64 / STEP_STRETCH_PREFILL_THRESHOLD).max(1.0);
         max_prefill_tokens(decodes, prefills, |workload| {
             let StepTimeEstimate { mean, std_dev } = self.estimate(workload);
             let upper_bound = mean + STEP_TIME_MARGIN_SIGMAS * std_dev;
-            let is_fair = workload.prefill_tokens <= ANTI_STARVATION_PREFILL_TOKENS
-                && upper_bound <= ANTI_STARVATION_SLOWDOWN_FACTOR * fixed_seconds;
+            let is_fair = workload.prefill_tokens <= MAX_GUARANTEED_GPU_PREFILL_TOKENS
+                && upper_bound <= GUARANTEED_PREFILL_SLOWDOWN_FACTOR * fixed_seconds;
             let is_short = upper_bound <= max_seconds
                 && workload.prefill_tokens
-                    <= ANTI_STARVATION_PREFILL_TOKENS
-                        .max(MAX_CHUNK_GROWTH_FACTOR * self.largest_prefill);
-            workload.prefill_tokens <= MIN_GPU_PREFILL_CHUNK_TOKENS || is_fair || is_short
+                    <= MAX_GUARANTEED_GPU_PREFILL_TOKENS
+                        .max(MAX_PREFILL_CHUNK_GROWTH_FACTOR * self.largest_prefill);
+            workload.prefill_tokens <= MIN_GPU_MIXED_STEP_PREFILL_TOKENS || is_fair || is_short
         })
     }
 
     /// Like [`GpuStepTimeModel::budget_with_decodes`], if nobody would notice a pause between two tokens.
     pub fn budget_for_throughput(&self, decodes: StepWorkload, prefills: &[Range<usize>]) -> usize {
         max_prefill_tokens(decodes, prefills, |workload| {
-            workload.prefill_tokens <= MIN_THROUGHPUT_PREFILL_CHUNK_TOKENS
+            workload.prefill_tokens <= MIN_PREFILL_ONLY_CHUNK_TOKENS
                 || self.estimate(workload).mean <= MAX_PREFILL_STEP_SECONDS
         })
     }
@@ -129,14 +129,14 @@ impl GpuStepTimeModel {
         }
         self.largest_prefill = self.largest_prefill.max(workload.prefill_tokens);
         let nonlinearity = |seconds: f64| {
-            NONLINEARITY_NOISE_SHARE
+            STEP_TIME_NONLINEARITY_NOISE_SHARE
                 * ((seconds - TARGET_INTER_TOKEN_SECONDS).abs()
                     - STEP_TIME_LINEAR_RANGE_SHARE * TARGET_INTER_TOKEN_SECONDS)
                     .max(0.0)
         };
         let StepTimeEstimate { mean, std_dev } = self.estimate(workload);
         let z_score = (seconds - mean) / std_dev.hypot(nonlinearity(mean));
-        self.slow_streak = if z_score > STEP_TIME_OUTLIER_SIGMAS {
+        self.slow_streak = if z_score > GPU_STEP_TIME_OUTLIER_SIGMAS {
             self.slow_streak.saturating_add(1)
         } else {
             0
@@ -145,17 +145,17 @@ impl GpuStepTimeModel {
             return;
         }
         // The costs are wrong, and the filter would be slow to correct them.
-        if z_score.abs() > STEP_TIME_OUTLIER_SIGMAS {
+        if z_score.abs() > GPU_STEP_TIME_OUTLIER_SIGMAS {
             let error = (seconds - mean).abs() / seconds.max(mean);
             self.add_uncertainty(from_fn(|i| {
-                error * INITIAL_COST_STD_DEVS[i].max(self.costs[i])
+                error * INITIAL_STEP_COST_STD_DEVS[i].max(self.costs[i])
             }));
         }
         let noise = nonlinearity(seconds)
             .max(nonlinearity(mean))
             .hypot(RELATIVE_STEP_TIME_NOISE * seconds);
         self.kalman_update(cost_terms(workload), seconds, noise);
-        for i in 0..COST_TERM_COUNT {
+        for i in 0..GPU_STEP_COST_TERM_COUNT {
             self.project_to_non_negative(i);
         }
         self.costs = self.costs.map(|cost| cost.max(0.0));
@@ -229,7 +229,7 @@ fn max_prefill_tokens(
     };
     let capacity = max_rows
         .saturating_sub(decodes.decode_count)
-        .max(MIN_THROUGHPUT_PREFILL_CHUNK_TOKENS);
+        .max(MIN_PREFILL_ONLY_CHUNK_TOKENS);
     let mut fitting = 1;
     let mut too_many = waiting_tokens.min(capacity) + 1;
     while fitting + 1 < too_many {
@@ -240,9 +240,7 @@ fn max_prefill_tokens(
             too_many = middle;
         }
     }
-    if fitting < waiting_tokens
-        && fitting >= MIN_THROUGHPUT_PREFILL_CHUNK_TOKENS + ROW_PADDING_MULTIPLE
-    {
+    if fitting < waiting_tokens && fitting >= MIN_PREFILL_ONLY_CHUNK_TOKENS + ROW_PADDING_MULTIPLE {
         fitting - (decodes.decode_count + fitting) % ROW_PADDING_MULTIPLE
     } else {
         fitting

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use izar_common::chat::JobEvent;
 use izar_common::id::{Hash, ItemId};
-use izar_common::tune::TuningResponse;
+use izar_common::tune::FineTuningWorkerResponse;
 use izar_models::adapter::{LoadedLora, LoraBaseModel, LoraLoader};
 
-use super::run_store::{ADAPTER_IDLE_TIMEOUT, AdapterUploadPart};
+use super::run_store::{ADAPTER_AND_RUN_IDLE_TIMEOUT, AdapterUploadPart};
 use crate::JobEventList;
 
 /// How long an adapter waits for memory: enough for most running answers to end.
@@ -41,7 +41,7 @@ pub struct AdapterCache {
     usable_bytes: usize,
     rank_count: usize,
     entries: HashMap<ItemId, AdapterCacheEntry>,
-    waiting: VecDeque<WaitingAdapter>,
+    waiting: VecDeque<AdapterAwaitingMemory>,
     last_poll: Option<Instant>,
 }
 
@@ -58,15 +58,15 @@ enum AdapterWeightsState {
 }
 
 /// An adapter that waits for memory.
-struct WaitingAdapter {
+struct AdapterAwaitingMemory {
     name: ItemId,
     loader: Box<LoraLoader>,
     first_part: Vec<u8>,
-    jobs: Vec<WaitingAdapterUpload>,
+    jobs: Vec<WaitingAdapterUploadJob>,
 }
 
 /// A job that has sent the first part of an adapter, and waits for the response.
-struct WaitingAdapterUpload {
+struct WaitingAdapterUploadJob {
     id: u64,
     deadline: Instant,
 }
@@ -101,13 +101,13 @@ impl AdapterCache {
         job_id: u64,
         name: ItemId,
         part: AdapterUploadPart,
-    ) -> Result<Option<TuningResponse>, String> {
+    ) -> Result<Option<FineTuningWorkerResponse>, String> {
         if part.offset > 0 || self.stays_cached(now, name) {
             return self
                 .append_part(now, base.fingerprint, name, part.offset, &part.bytes)
                 .map(Some);
         }
-        let job = WaitingAdapterUpload {
+        let job = WaitingAdapterUploadJob {
             id: job_id,
             deadline: now + ADAPTER_ADMISSION_TIMEOUT,
         };
@@ -129,7 +129,7 @@ impl AdapterCache {
                 self.budget_bytes >> 20
             ));
         }
-        self.waiting.push_back(WaitingAdapter {
+        self.waiting.push_back(AdapterAwaitingMemory {
             name,
             loader,
             first_part: part.bytes,
@@ -158,10 +158,10 @@ impl AdapterCache {
     pub fn expire(&mut self, now: Instant) -> bool {
         let count_before = self.entries.len();
         self.entries.retain(|_, entry| {
-            if now >= entry.last_used + ADAPTER_IDLE_TIMEOUT && entry.is_pinned(now) {
+            if now >= entry.last_used + ADAPTER_AND_RUN_IDLE_TIMEOUT && entry.is_pinned(now) {
                 entry.last_used = now;
             }
-            now < entry.last_used + ADAPTER_IDLE_TIMEOUT
+            now < entry.last_used + ADAPTER_AND_RUN_IDLE_TIMEOUT
         });
         self.entries.len() < count_before
     }
@@ -205,7 +205,7 @@ impl AdapterCache {
         } else {
             self.entries
                 .values()
-                .map(|entry| entry.last_used + ADAPTER_IDLE_TIMEOUT)
+                .map(|entry| entry.last_used + ADAPTER_AND_RUN_IDLE_TIMEOUT)
                 .min()
         }
     }
@@ -218,13 +218,13 @@ impl AdapterCache {
         name: ItemId,
         offset: usize,
         bytes: &[u8],
-    ) -> Result<TuningResponse, String> {
+    ) -> Result<FineTuningWorkerResponse, String> {
         let Some(entry) = self.entries.get_mut(&name) else {
-            return Ok(TuningResponse::Missing);
+            return Ok(FineTuningWorkerResponse::Missing);
         };
         if let AdapterWeightsState::Receiving(loader) = &mut entry.weights {
             let Some(overlap) = loader.received_bytes().checked_sub(offset) else {
-                return Ok(TuningResponse::Missing);
+                return Ok(FineTuningWorkerResponse::Missing);
             };
             entry.last_used = now;
             match loader.push(bytes.get(overlap..).unwrap_or_default()) {
@@ -240,7 +240,7 @@ impl AdapterCache {
             }
         }
         let base = entry.lora().map(|_| fingerprint);
-        Ok(TuningResponse::Stored { base })
+        Ok(FineTuningWorkerResponse::Stored { base })
     }
 
     /// Fails the jobs that cannot wait any longer. Another worker may have enough memory.

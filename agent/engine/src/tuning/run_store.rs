@@ -4,12 +4,12 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use izar_common::id::ItemId;
-use izar_common::tune::{MAX_ADAPTER_BYTES, MAX_ADAPTER_PART_BYTES, TuningResponse};
+use izar_common::tune::{FineTuningWorkerResponse, MAX_ADAPTER_BYTES, MAX_ADAPTER_PART_BYTES};
 use izar_models::adapter::LoraBaseModel;
 use izar_models::training::LoraTrainingState;
 
 /// How long a run or an adapter is kept after its last use.
-pub const ADAPTER_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+pub const ADAPTER_AND_RUN_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Beyond this many bytes, the least recently used run is evicted.
 const MAX_TRAINING_RUN_STORE_BYTES: usize = 2 * MAX_ADAPTER_BYTES;
@@ -25,12 +25,12 @@ pub struct AdapterUploadPart {
 }
 
 struct TrainingRunEntry {
-    state: TrainingRunState,
+    state: StoredTrainingRunContent,
     bytes: usize,
     last_used: Instant,
 }
 
-enum TrainingRunState {
+enum StoredTrainingRunContent {
     Receiving(Vec<u8>),
     Ready(Box<LoraTrainingState>),
 }
@@ -43,11 +43,11 @@ impl TrainingRunStore {
         base: &LoraBaseModel,
         name: ItemId,
         part: AdapterUploadPart,
-    ) -> Result<TuningResponse, String> {
+    ) -> Result<FineTuningWorkerResponse, String> {
         let mut bytes = match self.0.get_mut(&name).map(|entry| &mut entry.state) {
-            Some(TrainingRunState::Receiving(bytes)) => std::mem::take(bytes),
+            Some(StoredTrainingRunContent::Receiving(bytes)) => std::mem::take(bytes),
             Some(_) => {
-                return Ok(TuningResponse::Stored {
+                return Ok(FineTuningWorkerResponse::Stored {
                     base: Some(base.fingerprint),
                 });
             }
@@ -55,7 +55,7 @@ impl TrainingRunStore {
         };
         self.0.remove(&name);
         if part.offset > bytes.len() || part.total > MAX_ADAPTER_BYTES {
-            return Ok(TuningResponse::Missing);
+            return Ok(FineTuningWorkerResponse::Missing);
         }
         if part.offset == bytes.len() {
             bytes.extend(part.bytes);
@@ -63,9 +63,11 @@ impl TrainingRunStore {
 
         let is_complete = bytes.len() >= part.total;
         let state = if is_complete {
-            TrainingRunState::Ready(LoraTrainingState::from_checkpoint(base, &bytes)?.into())
+            StoredTrainingRunContent::Ready(
+                LoraTrainingState::from_checkpoint(base, &bytes)?.into(),
+            )
         } else {
-            TrainingRunState::Receiving(bytes)
+            StoredTrainingRunContent::Receiving(bytes)
         };
         self.0.insert(
             name,
@@ -75,7 +77,7 @@ impl TrainingRunStore {
                 last_used: now,
             },
         );
-        Ok(TuningResponse::Stored {
+        Ok(FineTuningWorkerResponse::Stored {
             base: is_complete.then_some(base.fingerprint),
         })
     }
@@ -86,12 +88,12 @@ impl TrainingRunStore {
         now: Instant,
         name: ItemId,
         offset: usize,
-    ) -> TuningResponse {
-        let Some(TrainingRunState::Ready(run)) = self.touch(now, name) else {
-            return TuningResponse::Missing;
+    ) -> FineTuningWorkerResponse {
+        let Some(StoredTrainingRunContent::Ready(run)) = self.touch(now, name) else {
+            return FineTuningWorkerResponse::Missing;
         };
         let part = run.checkpoint_range(offset..offset + MAX_ADAPTER_PART_BYTES);
-        TuningResponse::Part {
+        FineTuningWorkerResponse::Part {
             total: part.total_len as u32,
             bytes: part.bytes,
         }
@@ -99,14 +101,14 @@ impl TrainingRunStore {
 
     pub fn take_run(&mut self, name: ItemId) -> Option<LoraTrainingState> {
         match self.0.remove(&name)?.state {
-            TrainingRunState::Ready(run) => Some(*run),
+            StoredTrainingRunContent::Ready(run) => Some(*run),
             _ => None,
         }
     }
 
     pub fn return_run(&mut self, now: Instant, name: ItemId, run: LoraTrainingState) {
         let bytes = 12 * run.adapter.weights().count();
-        let state = TrainingRunState::Ready(run.into());
+        let state = StoredTrainingRunContent::Ready(run.into());
         self.0.insert(
             name,
             TrainingRunEntry {
@@ -120,7 +122,7 @@ impl TrainingRunStore {
     /// Evicts the runs that have expired, or that exceed the memory limit.
     pub fn evict(&mut self, now: Instant) {
         self.0
-            .retain(|_, entry| now < entry.last_used + ADAPTER_IDLE_TIMEOUT);
+            .retain(|_, entry| now < entry.last_used + ADAPTER_AND_RUN_IDLE_TIMEOUT);
         while self.0.values().map(|entry| entry.bytes).sum::<usize>() > MAX_TRAINING_RUN_STORE_BYTES
         {
             let oldest = self.0.iter().min_by_key(|(_, entry)| entry.last_used);
@@ -133,11 +135,11 @@ impl TrainingRunStore {
     pub fn next_expiry(&self) -> Option<Instant> {
         self.0
             .values()
-            .map(|entry| entry.last_used + ADAPTER_IDLE_TIMEOUT)
+            .map(|entry| entry.last_used + ADAPTER_AND_RUN_IDLE_TIMEOUT)
             .min()
     }
 
-    fn touch(&mut self, now: Instant, name: ItemId) -> Option<&mut TrainingRunState> {
+    fn touch(&mut self, now: Instant, name: ItemId) -> Option<&mut StoredTrainingRunContent> {
         let entry = self.0.get_mut(&name)?;
         entry.last_used = now;
         Some(&mut entry.state)

@@ -6,7 +6,8 @@ use std::sync::atomic::AtomicBool;
 
 use izar_common::chat::JobEvent;
 use izar_common::tune::{
-    TrainingExample, TrainingMemoryFit, TrainingMemoryQuery, TrainingStepRequest, TuningResponse,
+    FineTuningWorkerResponse, TrainingExample, TrainingMemoryFit, TrainingMemoryQuery,
+    TrainingStepRequest,
 };
 use izar_common::wire::Extensible;
 use izar_kernels::cpu::memory;
@@ -28,7 +29,7 @@ pub type TrainingTaskResult = Result<TrainingTaskOutput, JobEvent>;
 pub struct TrainingTaskOutput {
     /// The run, if the task had one.
     pub run: Option<LoraTrainingState>,
-    pub response: TuningResponse,
+    pub response: FineTuningWorkerResponse,
 }
 
 /// A tuning request, with the run that it names.
@@ -65,7 +66,9 @@ impl<'a> TrainingTaskRunner<'a> {
         match task {
             TuningWorkerRequest::Check(query) => Ok(TrainingTaskOutput {
                 run: None,
-                response: TuningResponse::Checked(Extensible(self.check_memory(base, &query)?)),
+                response: FineTuningWorkerResponse::Checked(Extensible(
+                    self.check_memory(base, &query)?,
+                )),
             }),
             TuningWorkerRequest::Train(mut run, step) => {
                 let frozen_model = self.load_if_memory_allows(base, &run, &step.examples)?;
@@ -75,7 +78,7 @@ impl<'a> TrainingTaskRunner<'a> {
                 let loss = if is_finite { loss } else { f32::NAN };
                 Ok(TrainingTaskOutput {
                     run: Some(run),
-                    response: TuningResponse::Trained { loss },
+                    response: FineTuningWorkerResponse::Trained { loss },
                 })
             }
             TuningWorkerRequest::Evaluate(run, examples) => {
@@ -85,7 +88,7 @@ impl<'a> TrainingTaskRunner<'a> {
                     .ok_or_else(cancelled)?;
                 Ok(TrainingTaskOutput {
                     run: Some(run),
-                    response: TuningResponse::Trained { loss },
+                    response: FineTuningWorkerResponse::Trained { loss },
                 })
             }
         }

@@ -1,7 +1,7 @@
 //! Paged attention: the portable kernel for GQA, MLA and sparse attention, in prefill and in decode.
 //!
 //! A warp takes a few heads of one row, and reads its keys in tiles: first each thread scores one key, then each
-//! accumulates some columns of the tile's values. The tiles go round-robin to [`KV_SPLITS`] partial softmaxes, which
+//! accumulates some columns of the tile's values. The tiles go round-robin to [`PORTABLE_ATTENTION_KV_SPLITS`] partial softmaxes, which
 //! are merged in order. With few rows, each KV split has its own warp and a second kernel merges them; with many, one
 //! warp does it all. Both give the same bits.
 //!
@@ -17,16 +17,16 @@ use super::step::GpuAttentionMetadata;
 use crate::{GqaShape, MlaShape, QkNorms, gpu_counters};
 
 /// Enough to give each SM of an A100 several warps, with one row and 32 heads.
-const KV_SPLITS: usize = 32;
+const PORTABLE_ATTENTION_KV_SPLITS: usize = 32;
 
 /// With more partial results than this, there are enough rows to fill the GPU without KV splits.
-const MAX_KV_SPLIT_BYTES: usize = 32 << 20;
+const MAX_KV_SPLIT_PARTIAL_RESULT_BYTES: usize = 32 << 20;
 
 /// With more heads than this in a step, a warp takes several, which share each key that it reads.
-const MAX_UNTILED_HEADS_PER_STEP: usize = 128;
+const ONE_WARP_PER_HEAD_MAX_STEP_HEADS: usize = 128;
 
 /// The most accumulators that a thread keeps. More would not fit into its registers twice.
-const MAX_THREAD_ACCUMULATORS: usize = 32;
+const MAX_ATTENTION_THREAD_ACCUMULATORS: usize = 32;
 
 /// The result of attention over earlier keys, or the sinks. It is merged as if it were one more key.
 pub struct PriorKeysAttentionResult {
@@ -181,8 +181,8 @@ impl GpuKvCache {
         let lse = gpu.empty(total_heads);
         let (splits, partials) = if config.splits_kv {
             (
-                KV_SPLITS,
-                gpu.empty(total_heads * KV_SPLITS * (shape.value_dim + 2)),
+                PORTABLE_ATTENTION_KV_SPLITS,
+                gpu.empty(total_heads * PORTABLE_ATTENTION_KV_SPLITS * (shape.value_dim + 2)),
             )
         } else {
             (1, out.clone())
@@ -242,8 +242,8 @@ impl GpuKvCache {
 /// The fewest rows that are computed without KV splits, and the fewest with several heads in a warp.
 pub fn row_thresholds(heads: usize, value_dim: usize) -> [usize; 2] {
     [
-        MAX_KV_SPLIT_BYTES / (4 * KV_SPLITS * (value_dim + 2)),
-        MAX_UNTILED_HEADS_PER_STEP,
+        MAX_KV_SPLIT_PARTIAL_RESULT_BYTES / (4 * PORTABLE_ATTENTION_KV_SPLITS * (value_dim + 2)),
+        ONE_WARP_PER_HEAD_MAX_STEP_HEADS,
     ]
     .map(|limit| limit / heads + 1)
 }
@@ -270,7 +270,7 @@ impl AttentionKernelConfig {
         let max_heads = if block_table.rows < min_tiled_rows {
             1
         } else {
-            (MAX_THREAD_ACCUMULATORS / (thread_vectors * vector_size)).clamp(1, 8)
+            (MAX_ATTENTION_THREAD_ACCUMULATORS / (thread_vectors * vector_size)).clamp(1, 8)
         };
         let group_size = shape.heads / shape.kv_heads;
         Self {
@@ -320,7 +320,7 @@ impl OnlineSoftmax {
     }
 }
 
-/// Writes to `out`: the result, or `[rows, heads, KV_SPLITS, value_dim + 2]` for [`merge`].
+/// Writes to `out`: the result, or `[rows, heads, PORTABLE_ATTENTION_KV_SPLITS, value_dim + 2]` for [`merge`].
 #[cube(launch_unchecked)]
 fn attend<C: Float, V: Size>(
     queries: &[Vector<f32, V>],
@@ -343,7 +343,7 @@ fn attend<C: Float, V: Size>(
     let first_head = row * shape.heads + warp % tiles * config.heads_per_warp;
     let splits = key_count(table, row)
         .div_ceil(config.warp_size)
-        .min(KV_SPLITS);
+        .min(PORTABLE_ATTENTION_KV_SPLITS);
 
     if config.splits_kv {
         let split = warp / tiles;
@@ -351,7 +351,8 @@ fn attend<C: Float, V: Size>(
             let partial = attend_kv_split(queries, cache, table, first_head, split, scale, config);
             #[unroll]
             for h in 0..config.heads_per_warp {
-                let start = ((first_head + h) * KV_SPLITS + split) * (shape.value_dim + 2);
+                let start = ((first_head + h) * PORTABLE_ATTENTION_KV_SPLITS + split)
+                    * (shape.value_dim + 2);
                 out[start + shape.value_dim] = partial.max_logit[h];
                 out[start + shape.value_dim + 1] = partial.weight_sum[h];
                 #[unroll]
@@ -439,7 +440,7 @@ fn attend_kv_split<C: Float, V: Size>(
     for begin in range_stepped(
         split * config.warp_size,
         count,
-        KV_SPLITS * config.warp_size,
+        PORTABLE_ATTENTION_KV_SPLITS * config.warp_size,
     ) {
         let slot = key_slot(table, row, (begin + lane).min(count - 1), config.block_size);
         let key = (slot * shape.kv_heads + kv_head) * comptime!(shape.head_stride / size);
@@ -519,14 +520,14 @@ fn merge(
     let head = CUBE_POS;
     let splits = key_count(table, CUBE_POS_Y as usize)
         .div_ceil(warp_size)
-        .min(KV_SPLITS);
+        .min(PORTABLE_ATTENTION_KV_SPLITS);
     for column in range_stepped(UNIT_POS as usize, value_dim, CUBE_DIM as usize) {
         let prior = prior_weight(prior_lse, head);
         let mut max_logit = prior.0;
         let mut weight_sum = prior.1;
         let mut sum = prior_value(prior_values, head * value_dim + column);
         for split in 0..splits {
-            let start = (head * KV_SPLITS + split) * (value_dim + 2);
+            let start = (head * PORTABLE_ATTENTION_KV_SPLITS + split) * (value_dim + 2);
             let (new_max, old_scale, new_scale) =
                 rescale_factors(max_logit, partials[start + value_dim]);
             max_logit = new_max;

@@ -21,7 +21,7 @@ const REQUIRED_CUDA_HEADERS: [&str; 3] = ["cuda_fp16.h", "crt/mma.h", "cuda/barr
 const MIN_COMPUTE_CAPABILITY: i32 = 6;
 
 /// Environment variables that are set unless the operator has set them.
-const DEFAULT_ENV_VARS: [(&str, &str); 5] = [
+const CUDA_NCCL_ENV_DEFAULTS: [(&str, &str); 5] = [
     // Number the GPUs as NVML does.
     ("CUDA_DEVICE_ORDER", "PCI_BUS_ID"),
     // All GPUs are in one process, and the systemd unit may forbid the server's other addresses.
@@ -35,7 +35,7 @@ const DEFAULT_ENV_VARS: [(&str, &str); 5] = [
 ];
 
 pub fn set_environment() {
-    for (name, value) in DEFAULT_ENV_VARS {
+    for (name, value) in CUDA_NCCL_ENV_DEFAULTS {
         if std::env::var_os(name).is_none() {
             // SAFETY: `main` calls this first, when no other thread can read the environment.
             unsafe { std::env::set_var(name, value) };

@@ -32,7 +32,7 @@ pub const NO_INDEX: u32 = u32::MAX;
 pub const MIN_LOGIT: f32 = -1e30;
 
 /// Weights pass through pinned memory in chunks of this size, while the next are read.
-const UPLOAD_CHUNK_BYTES: usize = 32 << 20;
+const WEIGHT_UPLOAD_CHUNK_BYTES: usize = 32 << 20;
 /// The workspace for the partial results of attention. It is a part of the memory that `izar-sizing` keeps spare.
 const ATTENTION_WORKSPACE_BYTES: usize = 128 << 20;
 
@@ -177,10 +177,10 @@ impl Gpu {
     pub(super) fn upload(&self, bytes: &[u8]) -> GpuBuffer {
         let buffer = self.alloc_persistent(bytes.len());
         let bytes = if dry_run::is_on() { &[] } else { bytes };
-        for (index, chunk) in bytes.chunks(UPLOAD_CHUNK_BYTES).enumerate() {
+        for (index, chunk) in bytes.chunks(WEIGHT_UPLOAD_CHUNK_BYTES).enumerate() {
             let mut chunk = Bytes::from_bytes_vec(chunk.to_vec());
             self.client.staging(std::iter::once(&mut chunk), false);
-            let at = (index * UPLOAD_CHUNK_BYTES) as u64;
+            let at = (index * WEIGHT_UPLOAD_CHUNK_BYTES) as u64;
             self.client
                 .write(&buffer.handle.clone().offset_start(at), chunk);
         }

@@ -48,7 +48,7 @@ pub struct GpuStepInputs {
 }
 
 /// Where the parts of a step's inputs begin in their buffer, in words.
-struct InputOffsets {
+struct StepInputOffsets {
     /// Each of the `row_floats`, then each block table.
     starts: Vec<usize>,
     lists_start: usize,
@@ -123,7 +123,7 @@ impl HostStepInputs {
         bucket_rows(self.tokens.len())
     }
 
-    fn offsets(&self) -> InputOffsets {
+    fn offsets(&self) -> StepInputOffsets {
         let size = |width: usize| {
             (self.padded_rows() * width).next_multiple_of(STEP_INPUT_ALIGNMENT_WORDS)
         };
@@ -137,14 +137,14 @@ impl HostStepInputs {
             starts.push(end);
             end += size(width);
         }
-        InputOffsets {
+        StepInputOffsets {
             starts,
             lists_start: end,
         }
     }
 
     fn to_words(&self) -> Vec<u32> {
-        let InputOffsets {
+        let StepInputOffsets {
             starts,
             lists_start,
         } = self.offsets();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use burn::tensor::{Bytes, DType, Tensor};
 use cubecl::prelude::*;
 use half::f16;
-use izar_formats::adapter::{GPU_ADAPTER_BYTES, LORA_SCALE};
+use izar_formats::adapter::{GPU_ADAPTER_POOL_BYTES, LORA_SCALE};
 
 use super::gpu::{Gpu, GpuBuffer, WARPS_PER_BLOCK, grid};
 use super::nvidia::converge;
@@ -15,7 +15,7 @@ use crate::lora::{LoraSegment, LoraWeights};
 use crate::{LinearInput, gpu_counters};
 
 /// Every device can bind a part of a buffer that begins at a multiple of this.
-const BUFFER_ALIGNMENT_BYTES: usize = 256;
+const LORA_BUFFER_ALIGNMENT_BYTES: usize = 256;
 
 /// The memory for adapters. It is filled from its start, and emptied when it is full. The adapters that
 /// are still in use are then copied again; the engine's budget ensures that they fit together.
@@ -111,7 +111,9 @@ impl Gpu {
         }
         let mut a_and_b = [&lora.a[..], &lora.b].concat();
         a_and_b.resize(
-            a_and_b.len().next_multiple_of(BUFFER_ALIGNMENT_BYTES / 2),
+            a_and_b
+                .len()
+                .next_multiple_of(LORA_BUFFER_ALIGNMENT_BYTES / 2),
             f16::ZERO,
         );
         let bytes = 2 * a_and_b.len();
@@ -119,7 +121,7 @@ impl Gpu {
         let mut arena = self.lora_arena.lock().expect("a panic ends the worker");
         let allocate = || {
             self.alloc_persistent(
-                LoraWeights::memory_budget(GPU_ADAPTER_BYTES)
+                LoraWeights::memory_budget(GPU_ADAPTER_POOL_BYTES)
                     .min(self.max_buffer_bytes(2) as usize),
             )
         };

@@ -20,7 +20,7 @@ use crate::{LinearInput, host, values};
 const MATMUL_CHECK_SAMPLE_ROWS: usize = 17;
 const MATMUL_CHECK_SAMPLE_OUTPUTS: usize = 33;
 
-const CHECK_NORM_EPSILON: f32 = 1e-6;
+const MATMUL_CHECK_NORM_EPSILON: f32 = 1e-6;
 
 /// Seeded inputs sometimes reach this limit.
 const MATMUL_CHECK_SWIGLU_CLAMP: f32 = 2.0;
@@ -155,7 +155,7 @@ impl GpuMatrix {
             rows: gpu.tensor(x.clone(), [rows, width]),
             norm: norm_weight.clone().map(|norm_weight| PendingNorm {
                 weight: gpu.tensor(norm_weight, [width]),
-                epsilon: CHECK_NORM_EPSILON,
+                epsilon: MATMUL_CHECK_NORM_EPSILON,
             }),
         };
         let epilogue = match residual.clone() {
@@ -166,7 +166,7 @@ impl GpuMatrix {
         let result = self.launch_for_check(kernel, input, epilogue, whole_columns);
 
         if let Some(norm_weight) = norm_weight {
-            host::rms_norm(&mut x, &norm_weight, CHECK_NORM_EPSILON);
+            host::rms_norm(&mut x, &norm_weight, MATMUL_CHECK_NORM_EPSILON);
         }
         let bias = self.bias.as_ref().map(|bias| gpu.read(bias));
         let mut weights = std::collections::HashMap::new();

@@ -14,7 +14,7 @@ use rayon::prelude::*;
 use super::gpu::{Gpu, GpuBuffer, element_type, grid};
 use super::prequantized::InputPermutation;
 use crate::cpu::isa::QUANT_BLOCK_SIZE;
-use crate::cpu::pack::{PackedWeights, QuantizedBlock};
+use crate::cpu::pack::{PackedWeights, QuantizedWeightBlock};
 use crate::{PackedWeightFormat, WeightRow, dry_run};
 
 /// The weights that a thread reads at once.
@@ -40,7 +40,7 @@ pub struct GpuMatrix {
 }
 
 /// The buffers with the first and the second half of a matrix's outputs, as arguments of a kernel.
-pub(super) struct MatrixHalvesKernelArgs {
+pub(super) struct MatrixHalfBufferArgs {
     pub first: BufferArg,
     pub second: BufferArg,
     /// The packs that the second buffer lacks at its start.
@@ -187,15 +187,15 @@ impl GpuMatrix {
     }
 
     /// A matrix in one buffer returns that buffer for both halves.
-    pub(super) fn half_args(&self) -> MatrixHalvesKernelArgs {
+    pub(super) fn half_args(&self) -> MatrixHalfBufferArgs {
         let arg = |part: &GpuBuffer| part.sized_arg(self.encoding.element_types()[0].size());
         match &self.codes[..] {
-            [first, second] => MatrixHalvesKernelArgs {
+            [first, second] => MatrixHalfBufferArgs {
                 first: arg(first),
                 second: arg(second),
                 skipped_packs: self.outputs.div_ceil(2) * self.row_packs(),
             },
-            whole => MatrixHalvesKernelArgs {
+            whole => MatrixHalfBufferArgs {
                 first: arg(&whole[0]),
                 second: arg(&whole[0]),
                 skipped_packs: 0,
@@ -420,7 +420,7 @@ fn encode_floats(
 /// Copies a row from the CPU's layout, so that both compute with the same integers.
 fn encode_integers(packed: &PackedWeights, output: usize, codes: &mut [u8], scales: &mut [u8]) {
     for block in 0..packed.inputs().div_ceil(QUANT_BLOCK_SIZE) {
-        let QuantizedBlock {
+        let QuantizedWeightBlock {
             values,
             scale,
             minimum,

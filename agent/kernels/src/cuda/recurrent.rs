@@ -21,11 +21,11 @@ use crate::{KvCacheFormat, gpu_counters};
 
 /// The words of a row in [`GpuStateSlotTable`]. The first row of a sequence has the number of its rows, and the slots
 /// that it reads and writes. Any row may have a slot for a checkpoint.
-const SEQUENCE_ROW_COUNT_WORD_INDEX: usize = 0;
-const READ_SLOT_WORD_INDEX: usize = 1;
+const STATE_TABLE_ROW_COUNT_WORD_INDEX: usize = 0;
+const STATE_READ_SLOT_WORD_INDEX: usize = 1;
 const STATE_WRITE_SLOT_WORD_INDEX: usize = 2;
-const CHECKPOINT_SLOT_WORD_INDEX: usize = 3;
-const SLOT_TABLE_ROW_WORDS: usize = 4;
+const STATE_CHECKPOINT_SLOT_WORD_INDEX: usize = 3;
+const STATE_SLOT_TABLE_ROW_WORDS: usize = 4;
 
 /// The most columns of a state for one warp, which share the work on the query and the key.
 const MAX_WARP_STATE_COLUMNS: usize = 4;
@@ -44,7 +44,7 @@ pub struct GpuDeltaRule {
     state_slots: GpuKvCache,
 }
 
-/// The state slots that each row of a step reads and writes, `[rows, SLOT_TABLE_ROW_WORDS]`.
+/// The state slots that each row of a step reads and writes, `[rows, STATE_SLOT_TABLE_ROW_WORDS]`.
 #[derive(Debug)]
 pub struct GpuStateSlotTable {
     gpu: Gpu,
@@ -72,7 +72,8 @@ struct DeltaRuleKernelConfig {
 
 impl GpuStateSlotTable {
     pub fn new(gpu: &Gpu) -> Self {
-        let graph_table = gpu.alloc_persistent(4 * SLOT_TABLE_ROW_WORDS * MAX_CUDA_GRAPH_ROWS);
+        let graph_table =
+            gpu.alloc_persistent(4 * STATE_SLOT_TABLE_ROW_WORDS * MAX_CUDA_GRAPH_ROWS);
         Self {
             gpu: gpu.clone(),
             table: graph_table.clone(),
@@ -91,14 +92,14 @@ impl GpuStateSlotTable {
         } in sequences
         {
             table[rows.clone()].fill([0, read_slot.unwrap_or(NO_INDEX), *write_slot, NO_INDEX]);
-            table[rows.start][SEQUENCE_ROW_COUNT_WORD_INDEX] = rows.len() as u32;
+            table[rows.start][STATE_TABLE_ROW_COUNT_WORD_INDEX] = rows.len() as u32;
             for (row, slot) in checkpoints {
-                table[*row][CHECKPOINT_SLOT_WORD_INDEX] = *slot;
+                table[*row][STATE_CHECKPOINT_SLOT_WORD_INDEX] = *slot;
             }
         }
         self.table = match table.len() {
             ..=MAX_CUDA_GRAPH_ROWS => self.graph_table.clone(),
-            rows => self.gpu.empty(SLOT_TABLE_ROW_WORDS * rows),
+            rows => self.gpu.empty(STATE_SLOT_TABLE_ROW_WORDS * rows),
         };
         let words = Bytes::from_elems(table.into_flattened());
         self.gpu.client.write(&self.table.handle, words);
@@ -209,12 +210,13 @@ fn convolve(
     #[comptime] config: DeltaRuleKernelConfig,
 ) {
     let (first_row, channel) = (CUBE_POS_Y as usize, ABSOLUTE_POS_X as usize);
-    let count =
-        slot_table[SLOT_TABLE_ROW_WORDS * first_row + SEQUENCE_ROW_COUNT_WORD_INDEX] as usize;
+    let count = slot_table
+        [STATE_SLOT_TABLE_ROW_WORDS * first_row + STATE_TABLE_ROW_COUNT_WORD_INDEX]
+        as usize;
     if channel >= config.channels || count == 0 {
         terminate!();
     }
-    let from = slot_table[SLOT_TABLE_ROW_WORDS * first_row + READ_SLOT_WORD_INDEX];
+    let from = slot_table[STATE_SLOT_TABLE_ROW_WORDS * first_row + STATE_READ_SLOT_WORD_INDEX];
     let newest = comptime!(config.taps - 1);
     let mut window = Array::<f32>::new(config.taps);
     #[unroll]
@@ -243,14 +245,14 @@ fn convolve(
         store_window(
             &window,
             slots,
-            slot_table[SLOT_TABLE_ROW_WORDS * row + CHECKPOINT_SLOT_WORD_INDEX],
+            slot_table[STATE_SLOT_TABLE_ROW_WORDS * row + STATE_CHECKPOINT_SLOT_WORD_INDEX],
             config,
         );
     }
     store_window(
         &window,
         slots,
-        slot_table[SLOT_TABLE_ROW_WORDS * first_row + STATE_WRITE_SLOT_WORD_INDEX],
+        slot_table[STATE_SLOT_TABLE_ROW_WORDS * first_row + STATE_WRITE_SLOT_WORD_INDEX],
         config,
     );
 }
@@ -285,8 +287,9 @@ fn delta_rule(
     #[comptime] config: DeltaRuleKernelConfig,
 ) {
     let first_row = CUBE_POS_Y as usize;
-    let count =
-        slot_table[SLOT_TABLE_ROW_WORDS * first_row + SEQUENCE_ROW_COUNT_WORD_INDEX] as usize;
+    let count = slot_table
+        [STATE_SLOT_TABLE_ROW_WORDS * first_row + STATE_TABLE_ROW_COUNT_WORD_INDEX]
+        as usize;
     // The warp's first column among those of all heads.
     let output = ABSOLUTE_POS_X as usize / config.warp_size * config.warp_columns;
     let head = output / config.value_dim;
@@ -295,7 +298,7 @@ fn delta_rule(
     }
     let lane = UNIT_POS as usize % config.warp_size;
     let start = output * config.key_dim + comptime!((config.taps - 1) * config.channels);
-    let from = slot_table[SLOT_TABLE_ROW_WORDS * first_row + READ_SLOT_WORD_INDEX];
+    let from = slot_table[STATE_SLOT_TABLE_ROW_WORDS * first_row + STATE_READ_SLOT_WORD_INDEX];
     let mut state = Array::<f32>::new(comptime!(config.warp_columns * config.thread_elements));
     #[unroll]
     for index in 0..comptime!(config.warp_columns * config.thread_elements) {
@@ -361,7 +364,7 @@ fn delta_rule(
         store_state(
             &state,
             slots,
-            slot_table[SLOT_TABLE_ROW_WORDS * row + CHECKPOINT_SLOT_WORD_INDEX],
+            slot_table[STATE_SLOT_TABLE_ROW_WORDS * row + STATE_CHECKPOINT_SLOT_WORD_INDEX],
             start,
             config,
         );
@@ -369,7 +372,7 @@ fn delta_rule(
     store_state(
         &state,
         slots,
-        slot_table[SLOT_TABLE_ROW_WORDS * first_row + STATE_WRITE_SLOT_WORD_INDEX],
+        slot_table[STATE_SLOT_TABLE_ROW_WORDS * first_row + STATE_WRITE_SLOT_WORD_INDEX],
         start,
         config,
     );

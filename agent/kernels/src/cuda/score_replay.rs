@@ -9,14 +9,14 @@ use cubecl::prelude::*;
 use super::gpu::{Gpu, GpuBuffer, grid};
 use super::step::bucket_rows;
 use crate::score_replay::{
-    ExpectedReplayScores, ReferenceTopKScores, ScoreReplayCursor, TopKScorerId, TopKScorerKind,
+    ReferenceScoresByScorer, ReferenceTopKScores, ScoreReplayCursor, TopKScorerId, TopKScorerKind,
 };
 
 /// The GPUs of a split model have their own threads, so this cannot be local to the test's thread.
 static ACTIVE_TEST_SCORE_REPLAY: Mutex<Option<GpuTopKReplay>> = Mutex::new(None);
 
 struct GpuTopKReplay {
-    targets: Arc<ExpectedReplayScores>,
+    targets: Arc<ReferenceScoresByScorer>,
     /// The recorded row that each row of the step repeats.
     rows: Vec<usize>,
     ranks: Vec<GpuScoreReplayBuffers>,
@@ -36,7 +36,7 @@ struct GpuReplayReferenceScores {
 }
 
 /// Gives the GPUs the scores for the next step.
-pub fn prepare(targets: &Arc<ExpectedReplayScores>, rows: &[usize]) {
+pub fn prepare(targets: &Arc<ReferenceScoresByScorer>, rows: &[usize]) {
     let mut replay = lock();
     let ranks = replay.take().map_or_else(Vec::new, |old| old.ranks);
     for GpuScoreReplayBuffers { gpu, buffers, .. } in &ranks {

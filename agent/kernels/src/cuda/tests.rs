@@ -23,7 +23,11 @@ pub fn gpu(tensor_cores: bool) -> (MutexGuard<'static, ()>, DeviceOps) {
     let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     let device =
         std::env::var("IZAR_DEVICE").map_or(ComputeDevice::Wgpu, |word| word.parse().unwrap());
-    let ops = DeviceOps::open(device, KernelChoice::Kernels(Isa::Portable), tensor_cores);
+    let ops = DeviceOps::open(
+        device,
+        BackendPreference::Kernels(Isa::Portable),
+        tensor_cores,
+    );
     (turn, ops.unwrap_or_else(|error| panic!("{error}")))
 }
 
@@ -33,7 +37,7 @@ fn check(ops: &DeviceOps, tolerance: f32, run: impl Fn(&DeviceOps) -> Vec<f32>) 
     assert!(got.iter().all(|number| number.is_finite()));
     near(
         &got,
-        &run(&DeviceOps::cpu(KernelChoice::Reference)),
+        &run(&DeviceOps::cpu(BackendPreference::Reference)),
         tolerance,
     );
 }
@@ -213,7 +217,7 @@ fn a_matrix_beyond_one_buffer_is_stored_in_halves() {
     let (_turn, ops) = gpu(true);
     let shape = [8201, 8200];
     let x = |ops: &DeviceOps, rows| matrix(ops, [rows, shape[1]], 2);
-    let kernels = DeviceOps::cpu(KernelChoice::Kernels(Isa::best()));
+    let kernels = DeviceOps::cpu(BackendPreference::Kernels(Isa::best()));
     let expected =
         values(layer(&kernels, PackedWeightFormat::F16, shape, true).forward(x(&kernels, 9)));
     let linear = layer(&ops, PackedWeightFormat::F16, shape, true);
@@ -410,7 +414,7 @@ fn attention_over_sinks_a_window_and_entries_agrees() {
             .map(|(source, slot)| &stored[source][slot * 22..][..22])
             .collect();
         let mut expected = vec![0.0; 66];
-        DeviceOps::cpu(KernelChoice::Reference).attend_selected(
+        DeviceOps::cpu(BackendPreference::Reference).attend_selected(
             shape,
             queries,
             &keys,
@@ -434,7 +438,7 @@ fn the_indexer_scores_like_the_reference_and_ties_go_to_the_lowest_position() {
             matrix(&ops, [1, 11], 3),
             &block_table,
         ));
-        let reference = DeviceOps::cpu(KernelChoice::Reference);
+        let reference = DeviceOps::cpu(BackendPreference::Reference);
         near(
             &got,
             &reference.index_scores(

@@ -16,7 +16,7 @@ use crate::cpu::small_matmul::{MatrixView, matmul_add, matmul_transposed};
 use crate::cpu::{PackedLinear, pool};
 
 /// The rows whose logits are in memory at once.
-pub const LOGIT_CHUNK_ROWS: usize = 128;
+pub const TRAINING_LOGIT_CHUNK_ROWS: usize = 128;
 
 /// Called before each large matmul. It may block, to leave the CPU to other work.
 pub type TrainingThrottleHook = Arc<dyn Fn() + Send + Sync>;
@@ -30,7 +30,7 @@ pub struct FrozenLinear {
 }
 
 /// One or more layers with the same input, whose outputs follow each other.
-pub struct FrozenProjection {
+pub struct FrozenFusedProjections {
     pub frozen: FrozenLinear,
     /// The number of outputs of each layer.
     pub widths: Vec<usize>,
@@ -86,7 +86,7 @@ impl FrozenLinear {
     }
 }
 
-impl FrozenProjection {
+impl FrozenFusedProjections {
     /// The range of outputs of each layer.
     pub fn output_ranges(&self) -> impl Iterator<Item = Range<usize>> {
         self.widths.iter().scan(0, |end, width| {
@@ -101,7 +101,7 @@ impl FrozenProjection {
 /// `x` is `[rows, inputs]`. `a` is `[layers * rank, inputs]`, and `b` is `[rank, outputs]`: the layers'
 /// matrices B, transposed and side by side.
 pub fn project_with_lora(
-    projection: &Arc<FrozenProjection>,
+    projection: &Arc<FrozenFusedProjections>,
     x: Tensor<2>,
     a: Tensor<2>,
     b: Tensor<2>,
@@ -220,7 +220,7 @@ pub fn cross_entropy(head: &FrozenLinear, x: Tensor<2>, targets: &[(usize, Token
     let forward = |[x]: [&[f32]; 1]| {
         let mut loss = 0.0;
         let mut grad_x = vec![0.0; x.len()];
-        for chunk in targets.chunks(LOGIT_CHUNK_ROWS) {
+        for chunk in targets.chunks(TRAINING_LOGIT_CHUNK_ROWS) {
             let rows = chunk.iter().flat_map(|(row, _)| &x[row * width..][..width]);
             let mut logits = head.forward(&rows.copied().collect::<Vec<_>>());
             let mut tasks: Vec<_> = logits

@@ -20,8 +20,8 @@ use crate::dry_run::ignore_failure;
 use crate::experts::{MoeLayer, MoeRouter};
 use crate::startup;
 use crate::{
-    DeviceOps, GatedMlp, GpuSamplingParams, KernelChoice, Linear, LogitEdit, PackedWeightFormat,
-    PerHeadLinear, WeightRow, values,
+    BackendPreference, DeviceOps, GatedMlp, GpuSamplingParams, Linear, LogitEdit,
+    PackedWeightFormat, PerHeadLinear, WeightRow, values,
 };
 
 /// The tolerance of sums in f32, relative to the largest result.
@@ -64,7 +64,7 @@ impl SelfTestShapes {
                 layer: case.layer,
                 gpu_ops,
                 gpu: gpu_ops.gpu().expect("only GPUs are checked"),
-                cpu_ops: DeviceOps::cpu(KernelChoice::Kernels(Isa::best())),
+                cpu_ops: DeviceOps::cpu(BackendPreference::Kernels(Isa::best())),
             };
             let _step = startup::begin_stage(device, &format!("checking {}", case.subject));
             let result = catch_kernel_panic(|| {
@@ -184,7 +184,7 @@ impl GpuSelfTest<'_> {
         // The CPU's kernels would round the input for integer weights.
         compare(
             &run(self.gpu_ops),
-            &run(&DeviceOps::cpu(KernelChoice::Reference)),
+            &run(&DeviceOps::cpu(BackendPreference::Reference)),
             F32_SUM_TOLERANCE,
         )?;
         // Adapters and weights in act-order apply a norm with a kernel of its own.

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use izar_common::chat::TokenId;
-use izar_common::prefix::BlockHash;
+use izar_common::prefix::PrefixBlockHash;
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::cpu::isa::Isa;
 use izar_kernels::cpu::scaling::{
@@ -26,7 +26,7 @@ use izar_models::{CausalLm, ForwardBatch, LogitsSelection, ModelOptions};
 
 /// The length of the prompt whose keys fill the KV caches, and the name of the state checkpoint after it.
 const PROMPT_TOKENS: usize = 256;
-const PROMPT_CHECKPOINT_HASH: BlockHash = [0; _];
+const PROMPT_CHECKPOINT_HASH: PrefixBlockHash = [0; _];
 
 const DECODE_BATCH_SIZES: [usize; 3] = [1, 2, 8];
 const CONTEXT_LENGTHS: [usize; 2] = [8192, 32768];

@@ -21,13 +21,13 @@ use crate::tensor_parallel::{TensorParallelGroup, channel_range};
 pub struct LoraLoader {
     parser: AdapterStreamParser,
     /// For each adapted projection, the slice of each rank.
-    slices: BTreeMap<String, Vec<LoraRankSlice>>,
+    slices: BTreeMap<String, Vec<LoraProjectionShardRange>>,
     shards: Vec<LoraShard>,
     max_shard_bytes: usize,
 }
 
 /// The part of an adapted projection that one rank computes.
-struct LoraRankSlice {
+struct LoraProjectionShardRange {
     /// The index of its matmul in a [`LoraShard`].
     matmul_index: usize,
     inputs: Range<usize>,
@@ -50,7 +50,7 @@ impl LoraLoader {
         let shapes = shapes.map(|(name, shape)| (&name[..], [shape.outputs, shape.inputs]));
         base.check_shapes(parser.base, shapes.collect())?;
 
-        let mut slices: BTreeMap<String, Vec<LoraRankSlice>> = BTreeMap::new();
+        let mut slices: BTreeMap<String, Vec<LoraProjectionShardRange>> = BTreeMap::new();
         let mut max_shard_bytes = 0;
         for tp_group in TensorParallelGroup::all_ranks(tp_size) {
             let mut bytes = 0;
@@ -100,7 +100,7 @@ impl LoraLoader {
     }
 }
 
-impl LoraRankSlice {
+impl LoraProjectionShardRange {
     fn extract(&self, pair: &LoraPair) -> LoraWeights {
         let rows = pair.a.chunks_exact(pair.inputs());
         let a: Vec<&[f32]> = rows.map(|row| &row[self.inputs.clone()]).collect();
@@ -117,7 +117,7 @@ impl LoraRankSlice {
 fn slices_for_rank(
     config: &DecoderConfig,
     tp_group: &TensorParallelGroup,
-) -> Result<Vec<(String, LoraRankSlice)>, Error> {
+) -> Result<Vec<(String, LoraProjectionShardRange)>, Error> {
     let mut slices = Vec::new();
     for (layer, spec) in config.layers.iter().enumerate() {
         let head_shard = tp_group.shard_heads(spec.kv_heads(), spec.heads)?;
@@ -135,7 +135,7 @@ fn slices_for_rank(
             let mut output_offset = 0;
             let projections = target.shape(config, layer).projections;
             for (projection, outputs) in projections.into_iter().zip(output_ranges) {
-                let slice = LoraRankSlice {
+                let slice = LoraProjectionShardRange {
                     matmul_index: target.matmul_index(layer),
                     inputs: inputs.clone(),
                     outputs: outputs.clone(),

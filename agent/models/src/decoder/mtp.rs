@@ -17,7 +17,7 @@ use std::sync::atomic::AtomicBool;
 use burn::tensor::Tensor;
 use izar_formats::model::config::draft::{DraftLayerConfig, MtpTensorNames};
 use izar_kernels::host::rms_norm;
-use izar_kernels::{BLOCK_TOKENS, GraphStepRunner, Linear, Logits, values};
+use izar_kernels::{BLOCK_TOKENS, DeviceStepRunner, Linear, Logits, values};
 
 use super::{DecoderLayer, DecoderModel, DecoderStack};
 use crate::attention::AttentionStepState;
@@ -34,7 +34,7 @@ pub struct DecoderWithMtp {
     projection: Linear,
     layer: DecoderLayer,
     output_norm: Vec<f32>,
-    step_runner: GraphStepRunner,
+    step_runner: DeviceStepRunner,
     /// The decoder's last output for each sequence, normalized.
     last_hidden_states: SequenceStateStore<Vec<f32>>,
     /// The layer's own last output for each sequence of a round, normalized.
@@ -69,7 +69,7 @@ impl DecoderWithMtp {
             )?,
             layer: DecoderLayer::load(&draft_loader, &draft.layer_prefixes[0], &draft.layer)?,
             output_norm: norm(&tensor_names.output_norm)?,
-            step_runner: GraphStepRunner::new(&loader.ops, None, None),
+            step_runner: DeviceStepRunner::new(&loader.ops, None, None),
             last_hidden_states: SequenceStateStore::default(),
             round_hidden_states: HashMap::new(),
         })

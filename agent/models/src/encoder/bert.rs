@@ -15,7 +15,7 @@ use izar_kernels::{DeviceOps, LayerNorm, Linear, startup, values};
 use izar_text::PoolingMode;
 use rayon::prelude::*;
 
-use crate::biased_layers::{BiasedLayerLoader, mha_shape};
+use crate::biased_layers::{BertWhisperLayerLoader, mha_shape};
 use crate::{Error, LAYER_PROGRESS_COUNTER, MAX_ENCODER_STEP_ROWS, ModelOptions};
 
 pub struct BertModel {
@@ -63,7 +63,7 @@ impl BertModel {
             .map_err(Error::Device)?;
 
         let _step = startup::begin_reading_weights(options.device);
-        let loader = BiasedLayerLoader {
+        let loader = BertWhisperLayerLoader {
             source,
             ops: &ops,
             prefix: "",
@@ -80,7 +80,7 @@ impl BertModel {
         };
         let classifier = || {
             let host_ops = DeviceOps::cpu(options.kernel_choice);
-            let loader = BiasedLayerLoader {
+            let loader = BertWhisperLayerLoader {
                 ops: &host_ops,
                 ..loader
             };
@@ -192,7 +192,7 @@ impl BertModel {
 
 impl BertLayer {
     fn load(
-        loader: &BiasedLayerLoader<'_>,
+        loader: &BertWhisperLayerLoader<'_>,
         index: usize,
         intermediate_size: usize,
     ) -> Result<Self, Error> {

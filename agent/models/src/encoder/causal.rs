@@ -14,7 +14,7 @@ use izar_formats::model::encoder::CausalLmEncoderConfig;
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::self_test::SelfTestShapes;
 use izar_kernels::{
-    AttentionMetadata, BLOCK_TOKENS, DeviceOps, GatedMlp, GqaShape, GraphStepRunner, KvCache,
+    AttentionMetadata, BLOCK_TOKENS, DeviceOps, DeviceStepRunner, GatedMlp, GqaShape, KvCache,
     KvCacheFormat, Linear, PackedWeightFormat, QkNorms, startup, values,
 };
 use izar_text::PoolingMode;
@@ -35,7 +35,7 @@ pub struct CausalLmEncoder {
     layers: Vec<CausalLmEncoderLayer>,
     kv_cache: KvCache,
     kv_blocks: usize,
-    step_runner: GraphStepRunner,
+    step_runner: DeviceStepRunner,
     /// The final norm runs on the host.
     host_ops: DeviceOps,
     final_norm: Tensor<1>,
@@ -143,7 +143,7 @@ impl CausalLmEncoder {
                 [hidden_size],
             ),
             kv_cache: ops.new_gqa_cache(attention_shape, cache_format, kv_blocks),
-            step_runner: GraphStepRunner::new(&ops, None, None),
+            step_runner: DeviceStepRunner::new(&ops, None, None),
             config: config.clone(),
             attention_shape,
             kv_blocks,

@@ -10,11 +10,11 @@ use crate::ForwardBatch;
 
 /// The placeholder rows of a step, with their features. Every tensor-parallel rank has all of them.
 pub struct ImagePlaceholderRows<'a> {
-    runs: Vec<PlaceholderRun<'a>>,
+    runs: Vec<ImagePlaceholderRowRun<'a>>,
 }
 
 /// Consecutive placeholders.
-struct PlaceholderRun<'a> {
+struct ImagePlaceholderRowRun<'a> {
     rows: Range<usize>,
     /// `[rows, width]`.
     features: &'a [f32],
@@ -33,7 +33,7 @@ impl<'a> ImagePlaceholderRows<'a> {
             for run in tokens.chunk_by(|a, b| is_placeholder(*a) == is_placeholder(*b)) {
                 if is_placeholder(run[0]) {
                     let features = rest.split_off(..run.len() * width).filter(|_| width > 0);
-                    runs.push(PlaceholderRun {
+                    runs.push(ImagePlaceholderRowRun {
                         rows: row..row + run.len(),
                         features: features.expect("each placeholder has features"),
                         width,
@@ -77,7 +77,7 @@ impl<'a> ImagePlaceholderRows<'a> {
     }
 }
 
-impl PlaceholderRun<'_> {
+impl ImagePlaceholderRowRun<'_> {
     /// Returns the features for the hidden states after `depth` layers, `[rows, hidden]`.
     fn features_at(&self, ops: &DeviceOps, depth: usize, hidden: usize) -> Tensor<2> {
         let rows = self.features.chunks_exact(self.width);

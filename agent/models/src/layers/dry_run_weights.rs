@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use izar_formats::model::Error;
-use izar_formats::model::weights::{RawMatrix, WeightSource};
+use izar_formats::model::weights::{NativeDtypeMatrix, WeightSource};
 
 /// What the same matrix has in common in all layers and experts.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -19,10 +19,11 @@ pub fn read_raw(
     source: &WeightSource,
     name: &str,
     shape: [usize; 2],
-) -> Result<Option<RawMatrix>, Error> {
-    static DRY_RUN_MATRIX_CACHE: Mutex<BTreeMap<LayerAgnosticMatrixKey, Option<RawMatrix>>> =
-        Mutex::new(BTreeMap::new());
-    let zeroed = |raw: &RawMatrix| RawMatrix {
+) -> Result<Option<NativeDtypeMatrix>, Error> {
+    static DRY_RUN_MATRIX_CACHE: Mutex<
+        BTreeMap<LayerAgnosticMatrixKey, Option<NativeDtypeMatrix>>,
+    > = Mutex::new(BTreeMap::new());
+    let zeroed = |raw: &NativeDtypeMatrix| NativeDtypeMatrix {
         bytes: vec![0; raw.bytes.len()],
         scales: vec![0.0; raw.scales.len()],
         ..*raw

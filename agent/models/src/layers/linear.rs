@@ -5,7 +5,7 @@ use std::ops::Range;
 use izar_common::wire::agent::ActivationPrecision;
 use izar_formats::gguf::GgmlType;
 use izar_formats::model::quantized::{GroupScaleFormat, QUANT_BLOCK_SIZE, QuantizedMatrix};
-use izar_formats::model::weights::{GgmlMatrix, RawMatrix};
+use izar_formats::model::weights::{GgmlMatrix, NativeDtypeMatrix};
 use izar_kernels::{Linear, PackedWeightFormat, WeightRow, dry_run};
 use izar_sizing::WeightStoragePolicy;
 
@@ -29,17 +29,17 @@ pub(super) enum LinearRole {
 /// The weights of one projection of a fused linear layer.
 enum ProjectionWeights {
     /// These rows of a whole matrix.
-    Rows(CheckpointMatrix, Range<usize>),
+    Rows(CheckpointWeightMatrix, Range<usize>),
     /// In the checkpoint's own quantization, and already sharded.
     Prequantized(QuantizedMatrix),
 }
 
-enum CheckpointMatrix {
+enum CheckpointWeightMatrix {
     Floats(Vec<f32>),
     /// Quantized blocks of ggml that are used without conversion.
     Ggml(GgmlMatrix),
     /// Floats that a GPU uses without conversion.
-    Raw(RawMatrix),
+    Raw(NativeDtypeMatrix),
 }
 
 impl LayerLoader<'_> {
@@ -116,11 +116,11 @@ impl LayerLoader<'_> {
                     && inputs.range.end.is_multiple_of(QUANT_BLOCK_SIZE) =>
             {
                 let blocks = self.source.read_ggml(self.config, &name, &shape)?;
-                blocks.map(CheckpointMatrix::Ggml).map(select_rows)
+                blocks.map(CheckpointWeightMatrix::Ggml).map(select_rows)
             }
             None if self.options.keeps_native_format => {
                 // Kernels read eight weights at once, with one scale.
-                let is_aligned = |raw: &RawMatrix| {
+                let is_aligned = |raw: &NativeDtypeMatrix| {
                     raw.scales.is_empty() || raw.tile[1].is_multiple_of(8) && starts_at(raw.tile[1])
                 };
                 let raw = if dry_run::is_on() {
@@ -129,7 +129,7 @@ impl LayerLoader<'_> {
                     self.source.read_raw(&name, shape)?
                 };
                 raw.filter(is_aligned)
-                    .map(CheckpointMatrix::Raw)
+                    .map(CheckpointWeightMatrix::Raw)
                     .map(select_rows)
             }
             _ => None,
@@ -169,7 +169,7 @@ impl LayerLoader<'_> {
         )?;
         self.check_quantization_loss(layer, self.format_for(role), &floats, inputs.full_len);
         Ok(ProjectionWeights::Rows(
-            CheckpointMatrix::Floats(floats),
+            CheckpointWeightMatrix::Floats(floats),
             outputs.range.clone(),
         ))
     }
@@ -199,7 +199,9 @@ impl LayerLoader<'_> {
                     .ops
                     .linear_from_quantized(matrix, bias, activation_terms);
             }
-            ProjectionWeights::Rows(CheckpointMatrix::Ggml(blocks), _) => format_of_blocks(blocks),
+            ProjectionWeights::Rows(CheckpointWeightMatrix::Ggml(blocks), _) => {
+                format_of_blocks(blocks)
+            }
             ProjectionWeights::Rows(..) => self.format_for(role),
         };
         let mut rows = Vec::new();
@@ -230,7 +232,10 @@ impl ProjectionWeights {
     fn has_floats(&self) -> bool {
         matches!(
             self,
-            Self::Rows(CheckpointMatrix::Floats(_) | CheckpointMatrix::Raw(_), _)
+            Self::Rows(
+                CheckpointWeightMatrix::Floats(_) | CheckpointWeightMatrix::Raw(_),
+                _
+            )
         )
     }
 
@@ -240,11 +245,11 @@ impl ProjectionWeights {
             return false;
         };
         match (matrix, other) {
-            (CheckpointMatrix::Floats(_), CheckpointMatrix::Floats(_)) => true,
-            (CheckpointMatrix::Ggml(a), CheckpointMatrix::Ggml(b)) => {
+            (CheckpointWeightMatrix::Floats(_), CheckpointWeightMatrix::Floats(_)) => true,
+            (CheckpointWeightMatrix::Ggml(a), CheckpointWeightMatrix::Ggml(b)) => {
                 format_of_blocks(a) == format_of_blocks(b)
             }
-            (CheckpointMatrix::Raw(a), CheckpointMatrix::Raw(b)) => {
+            (CheckpointWeightMatrix::Raw(a), CheckpointWeightMatrix::Raw(b)) => {
                 a.dtype == b.dtype && a.tile[1] == b.tile[1]
             }
             _ => false,
@@ -252,7 +257,7 @@ impl ProjectionWeights {
     }
 }
 
-impl CheckpointMatrix {
+impl CheckpointWeightMatrix {
     fn row(&self, index: usize, inputs: &AxisShard) -> WeightRow<'_> {
         match self {
             Self::Floats(rows) => {

@@ -15,7 +15,7 @@ use izar_kernels::host::{inverse_rms, rms_norm, top_k_indexes};
 use izar_kernels::sparse::{IndexerProjections, KvEntrySubset, SparseKvCache, VisibleKeys};
 use izar_kernels::{DeviceOps, Linear, MlaShape};
 
-use super::compressor::CompressedKvCache;
+use super::compressor::KvCompressorAndCaches;
 use super::vector::HostDeviceVector;
 use super::{IndexerCandidateBlocks, V4StepState, V4TokenRow, windowed_spec};
 use crate::Error;
@@ -111,7 +111,7 @@ impl V4Attention {
         &self,
         step: &mut V4StepState<'_>,
         x: Vec<f32>,
-        kv_source: Option<&CompressedKvCache>,
+        kv_source: Option<&KvCompressorAndCaches>,
     ) -> Vec<f32> {
         let ops = step.ops;
         let epsilon = step.norm_epsilon;

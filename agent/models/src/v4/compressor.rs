@@ -15,7 +15,7 @@ use crate::layers::{AxisShard, LayerLoader};
 use crate::{Error, ForwardBatch};
 
 /// The KV entries that one layer writes, and their compressor.
-pub struct CompressedKvCache {
+pub struct KvCompressorAndCaches {
     pub compressor: KvCompressor,
     pub entries: SparseKvCache,
     pub indexer_cache: Option<IndexerKeyCache>,
@@ -44,7 +44,7 @@ pub struct KvCompressor {
     pub norm: HostDeviceVector,
 }
 
-impl CompressedKvCache {
+impl KvCompressorAndCaches {
     /// `name` is that of the attention. Returns `None` for a layer that writes no entries.
     pub fn load(
         loader: &LayerLoader<'_>,

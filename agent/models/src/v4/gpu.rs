@@ -14,20 +14,20 @@ use std::sync::atomic::Ordering::Relaxed;
 use burn::tensor::Tensor;
 use izar_formats::model::config::family::deepseek_v4::DEEPSEEK_V41;
 use izar_kernels::cuda::{BlockTable, Gpu, GpuStepInputs};
-use izar_kernels::{GraphStepRunner, LinearInput, Logits};
+use izar_kernels::{DeviceStepRunner, LinearInput, Logits};
 
 use super::engram::EngramTable;
 use super::mtp::HiddenStateTaps;
 use super::streams::HyperConnectionMixer;
 use super::vector::HostDeviceVector;
-use super::windows::StepWindowUpdate;
+use super::windows::StepSlidingWindowUpdate;
 use super::{V4Decoder, V4DecoderLayer, V4StepState, V4TokenRow, receptive_field};
 use crate::images::ImagePlaceholderRows;
 use crate::layers::LayerLoader;
 use crate::{CausalLm, ForwardBatch, LAYER_PROGRESS_COUNTER};
 use attention::{GroupedOutputProjection, V4GpuLayerState};
 use layout::V4GpuStepLayout;
-use pages::WindowPageAllocator;
+use pages::SlidingWindowPageAllocator;
 
 /// A model whose weights are on a GPU, with all else that the GPU keeps for it.
 pub struct V4GpuDecoder {
@@ -38,8 +38,8 @@ pub struct V4GpuDecoder {
     draft_outputs: Vec<GroupedOutputProjection>,
     /// `[streams * hidden]`: the weight of the norm before a mixer.
     ones: Tensor<1>,
-    pages: WindowPageAllocator,
-    step_runner: GraphStepRunner,
+    pages: SlidingWindowPageAllocator,
+    step_runner: DeviceStepRunner,
     max_context: usize,
     weight_bytes: usize,
 }
@@ -72,7 +72,8 @@ impl V4GpuDecoder {
         checkpoints: usize,
     ) -> Self {
         let weight_bytes = model.weight_bytes();
-        let pages = WindowPageAllocator::new(loader.config, loader.options.max_batch, checkpoints);
+        let pages =
+            SlidingWindowPageAllocator::new(loader.config, loader.options.max_batch, checkpoints);
         let layer_state =
             |layer| V4GpuLayerState::new(gpu, &pages, loader.options.kv_cache_format, layer);
         let width = model.hc_spec.streams * model.config.hidden_size;
@@ -97,7 +98,7 @@ impl V4GpuDecoder {
             ops: &self.model.ops,
             norm_epsilon: model.config.norm_epsilon,
             rows: model.token_rows(batch),
-            windows: StepWindowUpdate::begin(&model.windows, batch),
+            windows: StepSlidingWindowUpdate::begin(&model.windows, batch),
         };
         let lookup = model
             .engram

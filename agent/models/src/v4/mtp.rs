@@ -19,13 +19,13 @@ use izar_kernels::{LinearInput, Logits, values};
 
 use super::streams::{HyperConnectionMixer, ResidualStreams};
 use super::vector::HostDeviceVector;
-use super::windows::{SequenceLookbackRows, StepWindowUpdate};
+use super::windows::{SequenceLookbackRows, StepSlidingWindowUpdate};
 use super::{V4Decoder, V4DecoderLayer, V4StepState, V4TokenRow, needs_logits};
 use crate::layers::LayerLoader;
 use crate::state::SequenceStateStore;
 use crate::{CausalLm, Error, ForwardBatch};
 use dspark::DSparkProposer;
-use next_token::NextTokenProposer;
+use next_token::MtpProposer;
 
 /// A decoder with its draft layers.
 pub struct V4DecoderWithDraft<T> {
@@ -72,7 +72,7 @@ pub struct DraftLayerStack {
 }
 
 enum V4DraftProposer {
-    NextToken(Box<NextTokenProposer>),
+    NextToken(Box<MtpProposer>),
     DSpark(Box<DSparkProposer>),
 }
 
@@ -103,7 +103,7 @@ impl V4DraftModule {
             draft::DraftLayerKind::DSpark(block) => {
                 V4DraftProposer::DSpark(DSparkProposer::load(loader, first, block)?.into())
             }
-            _ => V4DraftProposer::NextToken(NextTokenProposer::load(loader, first)?.into()),
+            _ => V4DraftProposer::NextToken(MtpProposer::load(loader, first)?.into()),
         };
         let proposer_bytes = match &proposer {
             V4DraftProposer::NextToken(next) => next.weight_bytes(),
@@ -258,7 +258,7 @@ impl<T: DraftTargetModel> CausalLm for V4DecoderWithDraft<T> {
             }
         }
 
-        let mut windows = StepWindowUpdate::begin(&self.states, batch);
+        let mut windows = StepSlidingWindowUpdate::begin(&self.states, batch);
         match proposer {
             _ if rows.is_empty() => {}
             V4DraftProposer::NextToken(next) => {
@@ -316,7 +316,7 @@ impl DraftTargetModel for V4Decoder {
             ops,
             norm_epsilon: self.config.norm_epsilon,
             rows: input.rows,
-            windows: StepWindowUpdate::default(),
+            windows: StepSlidingWindowUpdate::default(),
         };
         let mut streams =
             ResidualStreams::from_values(ops, &self.config, &self.hc_spec, input.streams);

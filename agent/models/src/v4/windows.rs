@@ -12,7 +12,7 @@ pub type SequenceLookbackRows = Vec<Vec<Arc<[f32]>>>;
 
 /// The new windows of a step's chunks, until they are committed.
 #[derive(Default)]
-pub struct StepWindowUpdate<'a>(Vec<ChunkSlidingWindowUpdate<'a>>);
+pub struct StepSlidingWindowUpdate<'a>(Vec<ChunkSlidingWindowUpdate<'a>>);
 
 struct ChunkSlidingWindowUpdate<'a> {
     chunk: &'a SequenceChunk,
@@ -27,7 +27,7 @@ pub struct SlidingWindowRows {
     first_position: usize,
 }
 
-impl<'a> StepWindowUpdate<'a> {
+impl<'a> StepSlidingWindowUpdate<'a> {
     pub fn begin(
         states: &SequenceStateStore<SequenceLookbackRows>,
         batch: &'a ForwardBatch,

@@ -11,20 +11,20 @@ use std::sync::Arc;
 
 use izar_common::image::PreprocessedImage;
 use izar_formats::model::vision::deepseek_ocr2::{
-    DeepSeekOcr2VisionConfig, OCR_VIEW_SIDES_QUERY_TENSORS, SPATIAL_MERGE_SIZE,
+    DeepSeekOcr2VisionConfig, OCR_QUERY_TENSORS_BY_GRID_SIDE, SPATIAL_MERGE_SIZE,
     VIEW_SEPARATOR_TENSOR,
 };
 
 use super::WRONG_IMAGE_PROCESSOR_MESSAGE;
 use super::loader::VisionLayerLoader;
-use super::view::ImageView;
+use super::view::ImageViewPixels;
 use crate::Error;
 use crate::images::{ImageEncodingFuture, ImageFeatures, VisionTower};
 use queries::OcrQueryEncoder;
 use sam::SamEncoder;
 
-/// Indexes into [`OCR_VIEW_SIDES_QUERY_TENSORS`].
-const OVERVIEW_VIEW_INDEX: usize = 0;
+/// Indexes into [`OCR_QUERY_TENSORS_BY_GRID_SIDE`].
+const OCR_OVERVIEW_VIEW_INDEX: usize = 0;
 const OCR_TILE_VIEW_INDEX: usize = 1;
 
 pub struct DeepSeekOcr2Tower {
@@ -39,7 +39,7 @@ pub struct DeepSeekOcr2Tower {
 /// A tile or the overview.
 struct OcrImageCrop<'a> {
     kind: usize,
-    view: ImageView<'a>,
+    view: ImageViewPixels<'a>,
     corner: [usize; 2],
 }
 
@@ -60,15 +60,15 @@ impl DeepSeekOcr2Tower {
 
     /// The tiles, row by row, and then the overview.
     fn crops<'a>(&self, image: &'a PreprocessedImage) -> Result<Vec<OcrImageCrop<'a>>, String> {
-        let views = ImageView::all_of(image)?;
+        let views = ImageViewPixels::all_of(image)?;
         let mut crops = Vec::new();
         for (index, &view) in views.iter().enumerate() {
             let kind = if index + 1 == views.len() {
-                OVERVIEW_VIEW_INDEX
+                OCR_OVERVIEW_VIEW_INDEX
             } else {
                 OCR_TILE_VIEW_INDEX
             };
-            let side = OCR_VIEW_SIDES_QUERY_TENSORS[kind].0 * self.patch_size;
+            let side = OCR_QUERY_TENSORS_BY_GRID_SIDE[kind].0 * self.patch_size;
             if !view.width.is_multiple_of(side) || !view.height.is_multiple_of(side) {
                 return Err(WRONG_IMAGE_PROCESSOR_MESSAGE.to_owned());
             }
@@ -79,7 +79,7 @@ impl DeepSeekOcr2Tower {
         }
         let tokens = crops
             .iter()
-            .map(|crop| (OCR_VIEW_SIDES_QUERY_TENSORS[crop.kind].0 / SPATIAL_MERGE_SIZE).pow(2));
+            .map(|crop| (OCR_QUERY_TENSORS_BY_GRID_SIDE[crop.kind].0 / SPATIAL_MERGE_SIZE).pow(2));
         if tokens.sum::<usize>() + 1 == image.tokens as usize {
             Ok(crops)
         } else {

@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use izar_common::image::PreprocessedImage;
 use izar_formats::model::vision::deepseek_v41::{
-    ALIGNER_TENSORS, DeepSeekV41VisionConfig, FINAL_NORM_TENSOR, IMAGE_DELIMITER_TENSORS,
-    PATCH_EMBED_TENSOR,
+    ALIGNER_TENSORS, DeepSeekV41VisionConfig, IMAGE_DELIMITER_TENSORS, PATCH_EMBED_TENSOR,
+    V41_VIT_FINAL_NORM_TENSOR,
 };
 use izar_kernels::Linear;
 
 use super::grid::{self, PatchFeatureGrid};
 use super::loader::{VisionLayerLoader, VisionNorm};
-use super::view::ImageView;
+use super::view::ImageViewPixels;
 use super::vit::VisionTransformer;
 use super::{WRONG_IMAGE_PROCESSOR_MESSAGE, forward_in_chunks, padded_tensor};
 use crate::Error;
@@ -51,7 +51,7 @@ impl DeepSeekV41Tower {
             )?,
             vit: VisionTransformer::load(loader, vit_config)?,
             final_norm: loader.load_norm(
-                FINAL_NORM_TENSOR,
+                V41_VIT_FINAL_NORM_TENSOR,
                 vit_config.norm,
                 vit_config.hidden_size,
                 vit_config.norm_epsilon,
@@ -62,11 +62,11 @@ impl DeepSeekV41Tower {
         })
     }
 
-    fn single_view<'a>(&self, image: &'a PreprocessedImage) -> Result<ImageView<'a>, String> {
+    fn single_view<'a>(&self, image: &'a PreprocessedImage) -> Result<ImageViewPixels<'a>, String> {
         let patch = self.config.patch_size;
         let squares = |side: usize| side.div_ceil(patch * self.config.merge_size);
-        match ImageView::all_of(image)?[..] {
-            [view @ ImageView { width, height, .. }]
+        match ImageViewPixels::all_of(image)?[..] {
+            [view @ ImageViewPixels { width, height, .. }]
                 if width.is_multiple_of(patch)
                     && height.is_multiple_of(patch)
                     && squares(height) * (squares(width) + 1) + 2 == image.tokens as usize
@@ -79,7 +79,7 @@ impl DeepSeekV41Tower {
     }
 
     /// Returns `[squares, width]`, row by row.
-    async fn encode_squares(&self, view: ImageView<'_>) -> Vec<f32> {
+    async fn encode_squares(&self, view: ImageViewPixels<'_>) -> Vec<f32> {
         let ops = &self.vit.ops;
         let vit_config = &self.config.vit;
         let patch = self.config.patch_size;

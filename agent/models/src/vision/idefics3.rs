@@ -9,12 +9,12 @@ use std::sync::Arc;
 use izar_common::image::PreprocessedImage;
 use izar_formats::model::vision::idefics3::{
     Idefics3VisionConfig, PATCH_EMBED_TENSOR, POSITION_EMBED_TENSOR, PROJECTOR_TENSOR,
-    VISION_FINAL_NORM_TENSOR,
+    SIGLIP_FINAL_NORM_TENSOR,
 };
 use izar_kernels::Linear;
 
 use super::loader::{VisionLayerLoader, VisionNorm};
-use super::view::ImageView;
+use super::view::ImageViewPixels;
 use super::vit::VisionTransformer;
 use super::{WRONG_IMAGE_PROCESSOR_MESSAGE, forward_in_chunks, padded_tensor};
 use crate::Error;
@@ -34,7 +34,7 @@ pub struct Idefics3Tower {
 /// A square part of a view.
 #[derive(Clone, Copy)]
 struct ImageTile<'a> {
-    view: ImageView<'a>,
+    view: ImageViewPixels<'a>,
     /// The top left corner, as `[x, y]`.
     corner: [usize; 2],
 }
@@ -57,7 +57,7 @@ impl Idefics3Tower {
                 .read_f32(&format!("{POSITION_EMBED_TENSOR}.weight"), &table_shape)?,
             vit: VisionTransformer::load(loader, vit_config)?,
             final_norm: loader.load_norm(
-                VISION_FINAL_NORM_TENSOR,
+                SIGLIP_FINAL_NORM_TENSOR,
                 vit_config.norm,
                 vit_config.hidden_size,
                 vit_config.norm_epsilon,
@@ -75,7 +75,7 @@ impl Idefics3Tower {
     fn tiles<'a>(&self, image: &'a PreprocessedImage) -> Result<Vec<ImageTile<'a>>, String> {
         let side = self.config.tile_size;
         let mut tiles = Vec::new();
-        for view in ImageView::all_of(image)? {
+        for view in ImageViewPixels::all_of(image)? {
             if !view.width.is_multiple_of(side) || !view.height.is_multiple_of(side) {
                 return Err(WRONG_IMAGE_PROCESSOR_MESSAGE.to_owned());
             }

@@ -14,7 +14,7 @@ use izar_kernels::Linear;
 use izar_kernels::host::add_scaled;
 
 use super::loader::{VisionLayerLoader, VisionNorm};
-use super::view::ImageView;
+use super::view::ImageViewPixels;
 use super::vit::{PatchHiddenStates, VisionTransformer};
 use super::{WRONG_IMAGE_PROCESSOR_MESSAGE, forward_in_chunks, grid, padded_tensor};
 use crate::Error;
@@ -77,11 +77,11 @@ impl QwenVisionTower {
         })
     }
 
-    fn single_view<'a>(&self, image: &'a PreprocessedImage) -> Result<ImageView<'a>, String> {
+    fn single_view<'a>(&self, image: &'a PreprocessedImage) -> Result<ImageViewPixels<'a>, String> {
         let patch = self.config.patch_size;
         let token_side = self.config.patch_size * self.config.merge_size;
-        match ImageView::all_of(image)?[..] {
-            [view @ ImageView { width, height, .. }]
+        match ImageViewPixels::all_of(image)?[..] {
+            [view @ ImageViewPixels { width, height, .. }]
                 if width.is_multiple_of(token_side)
                     && height.is_multiple_of(token_side)
                     && width * height == image.tokens as usize * token_side * token_side
@@ -93,7 +93,7 @@ impl QwenVisionTower {
         }
     }
 
-    async fn embed_patches(&self, view: ImageView<'_>) -> PatchHiddenStates {
+    async fn embed_patches(&self, view: ImageViewPixels<'_>) -> PatchHiddenStates {
         let QwenVisionConfig {
             patch_size,
             temporal_patch_size,

@@ -6,13 +6,13 @@ use super::WRONG_IMAGE_PROCESSOR_MESSAGE;
 
 /// The pixels of one view of an image.
 #[derive(Clone, Copy)]
-pub struct ImageView<'a> {
+pub struct ImageViewPixels<'a> {
     pub width: usize,
     pub height: usize,
     rgb: &'a [u8],
 }
 
-impl<'a> ImageView<'a> {
+impl<'a> ImageViewPixels<'a> {
     /// Fails if the pixels do not fill the views.
     pub fn all_of(image: &'a PreprocessedImage) -> Result<Vec<Self>, String> {
         if image.pixels.len() != image.byte_len() || image.views.iter().any(|v| v.pixels() == 0) {

@@ -37,9 +37,9 @@ pub struct VitBlock {
 }
 
 /// The hidden states of a view's patches.
-pub struct PatchHiddenStates(Vec<PatchChunk>);
+pub struct PatchHiddenStates(Vec<PatchHiddenStateChunk>);
 
-struct PatchChunk {
+struct PatchHiddenStateChunk {
     rows: Range<usize>,
     /// `[rows, hidden]`, perhaps followed by padding.
     x: Tensor<2>,
@@ -77,7 +77,7 @@ impl VisionTransformer {
         for rows in row_chunks(&self.ops, count, work_per_row) {
             let x = embed(rows.clone());
             let rope = None;
-            chunks.push(PatchChunk { rows, x, rope });
+            chunks.push(PatchHiddenStateChunk { rows, x, rope });
             yield_now().await;
         }
         PatchHiddenStates(chunks)

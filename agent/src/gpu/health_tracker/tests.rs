@@ -2,7 +2,7 @@
 
 use izar_common::health::AssignmentGeneration;
 use izar_common::health::gpu::{
-    GpuRepairOrder, GpuRestriction, GpuState, RepairAction, RequiredRepair, UnhealthyGpuPolicy,
+    GpuHealthHold, GpuRepairAction, GpuRepairOrder, GpuState, RequiredGpuRepair, UnhealthyGpuPolicy,
 };
 use proptest::prelude::*;
 
@@ -15,7 +15,7 @@ const PROBATION_MS: u64 = 30 * 60_000;
 fn terms() -> GpuTrackerConfig {
     GpuTrackerConfig {
         mode: UnhealthyGpuPolicy::Advise,
-        fault_scope: GpuFaultScope::Own,
+        fault_scope: GpuFaultWorkerScope::Own,
         expected_gpus: None,
         boot_id: BOOT.into(),
         limits: GpuHealthLimits::default(),
@@ -80,16 +80,16 @@ impl Server {
     /// Applies an assignment, with a hold on the second GPU or without.
     fn assign(&mut self, hold: Option<(bool, &str)>) {
         self.assign_what(
-            hold.map(|(quarantined, boot)| (quarantined, boot, RequiredRepair::Reset, false)),
+            hold.map(|(quarantined, boot)| (quarantined, boot, RequiredGpuRepair::Reset, false)),
         );
     }
-    fn assign_what(&mut self, hold: Option<(bool, &str, RequiredRepair, bool)>) {
+    fn assign_what(&mut self, hold: Option<(bool, &str, RequiredGpuRepair, bool)>) {
         self.applied += 1;
         let generation = AssignmentGeneration {
             life_number: 1,
             applied: self.applied,
         };
-        let hold = hold.map(|(quarantined, boot, repair, standing)| GpuRestriction {
+        let hold = hold.map(|(quarantined, boot, repair, standing)| GpuHealthHold {
             gpu: "gpu-1".parse().unwrap(),
             quarantined,
             reason: "Xid 95".into(),
@@ -150,7 +150,7 @@ fn fewer_gpus_than_expected_are_a_fault_of_the_server() {
     assert_eq!(server.fault(), "1 of 2 expected GPUs found");
     assert_eq!(
         (server.state(), server.second().repair),
-        (GpuState::Cordoned, RequiredRepair::Restart)
+        (GpuState::Cordoned, RequiredGpuRepair::Restart)
     );
 }
 
@@ -209,7 +209,7 @@ fn a_fault_in_readings_is_repaired_once_they_no_longer_show_it() {
     );
     assert_eq!(
         (server.state(), server.second().repair),
-        (GpuState::Cordoned, RequiredRepair::Reset)
+        (GpuState::Cordoned, RequiredGpuRepair::Reset)
     );
     assert_eq!(server.fault(), "", "the other GPU works");
     server.read(2, &well());
@@ -302,17 +302,17 @@ fn a_gpu_that_falls_off_the_bus_too_often_keeps_its_server_stopped() {
     server.xid(79);
     // The controllers count falls. The second one is a quarantine, and the hold says that a restart
     // is needed.
-    server.assign_what(Some((true, BOOT, RequiredRepair::Restart, false)));
+    server.assign_what(Some((true, BOOT, RequiredGpuRepair::Restart, false)));
     assert_eq!(
         (server.state(), server.second().repair),
-        (GpuState::Quarantined, RequiredRepair::Replace)
+        (GpuState::Quarantined, RequiredGpuRepair::Replace)
     );
     assert_eq!(server.fault(), "GPU 1 is quarantined: Xid 95");
     // It also applies to an agent that has started since, but no longer after a restart of the
     // server.
     for (boot, fault) in [(BOOT, "GPU 1 is quarantined: Xid 95"), ("first", "")] {
         let mut next = Server::new(terms());
-        next.assign_what(Some((true, boot, RequiredRepair::Restart, false)));
+        next.assign_what(Some((true, boot, RequiredGpuRepair::Restart, false)));
         next.read(2, &well());
         assert_eq!(
             (next.state(), next.fault().as_str()),
@@ -346,7 +346,7 @@ fn an_nvlink_error_that_returns_after_a_reset_is_a_hardware_fault() {
     );
     let order = GpuRepairOrder {
         id: 7,
-        action: RepairAction::Reset,
+        action: GpuRepairAction::Reset,
         gpus: vec![second()],
         begin_by_ms: 0,
     };
@@ -367,7 +367,7 @@ fn an_nvlink_error_that_returns_after_a_reset_is_a_hardware_fault() {
 #[test]
 fn with_guards_all_one_gpu_stops_every_worker() {
     let mut server = Server::new(GpuTrackerConfig {
-        fault_scope: GpuFaultScope::All,
+        fault_scope: GpuFaultWorkerScope::All,
         ..terms()
     });
     server.read(2, &well());
@@ -422,8 +422,8 @@ fn a_cordon_outlives_the_agent_until_its_server_is_restarted() {
 fn the_repair_that_a_cordon_needs_outlives_the_agent() {
     for early in [true, false] {
         for (repair, standing) in [
-            (RequiredRepair::Restart, false),
-            (RequiredRepair::Reset, true),
+            (RequiredGpuRepair::Restart, false),
+            (RequiredGpuRepair::Reset, true),
         ] {
             let mut server = Server::new(terms());
             if early {
@@ -433,7 +433,7 @@ fn the_repair_that_a_cordon_needs_outlives_the_agent() {
                 server.read(1, &well());
                 server.assign_what(Some((false, BOOT, repair, standing)));
             }
-            let fault = if repair == RequiredRepair::Restart {
+            let fault = if repair == RequiredGpuRepair::Restart {
                 "GPU 1 is cordoned: Xid 95"
             } else {
                 ""
@@ -466,11 +466,11 @@ fn a_good_reading_does_not_end_a_cordon_with_other_reasons() {
         },
     );
     assert!(server.second().standing);
-    server.assign_what(Some((false, BOOT, RequiredRepair::Restart, false)));
+    server.assign_what(Some((false, BOOT, RequiredGpuRepair::Restart, false)));
     server.read(5, &well());
     assert_eq!(
         (server.state(), server.second().repair),
-        (GpuState::Cordoned, RequiredRepair::Restart)
+        (GpuState::Cordoned, RequiredGpuRepair::Restart)
     );
 }
 
@@ -478,16 +478,16 @@ fn a_good_reading_does_not_end_a_cordon_with_other_reasons() {
 fn a_lost_gpu_that_a_new_agent_never_saw_is_a_fault_until_the_server_is_restarted() {
     for (hold, expected) in [
         (
-            (false, BOOT, RequiredRepair::Restart, false),
+            (false, BOOT, RequiredGpuRepair::Restart, false),
             "GPU gpu-1 is missing: Xid 95",
         ),
-        ((false, "first", RequiredRepair::Restart, false), ""),
-        ((false, BOOT, RequiredRepair::Reset, false), ""),
+        ((false, "first", RequiredGpuRepair::Restart, false), ""),
+        ((false, BOOT, RequiredGpuRepair::Reset, false), ""),
         (
-            (true, BOOT, RequiredRepair::Restart, false),
+            (true, BOOT, RequiredGpuRepair::Restart, false),
             "GPU gpu-1 is missing: Xid 95",
         ),
-        ((true, BOOT, RequiredRepair::Reset, false), ""),
+        ((true, BOOT, RequiredGpuRepair::Reset, false), ""),
     ] {
         let mut server = Server::new(terms());
         server
@@ -568,7 +568,7 @@ fn a_gpu_without_readings_is_cordoned_and_silence_does_not_lift_a_cordon() {
     server.read(1, &GpuReading::default());
     assert_eq!(
         (server.state(), server.second().reason.as_str()),
-        (GpuState::Cordoned, EMPTY_READINGS_REASON)
+        (GpuState::Cordoned, EMPTY_GPU_READINGS_CORDON_REASON)
     );
     server.read(u64::from(REQUIRED_CLEAN_READINGS), &well());
     assert_eq!(server.state(), GpuState::Probation);
@@ -619,10 +619,10 @@ fn an_old_hold_does_not_bring_back_a_cordon_that_has_ended() {
             ..well()
         },
     );
-    server.assign_what(Some((false, BOOT, RequiredRepair::Reset, true)));
+    server.assign_what(Some((false, BOOT, RequiredGpuRepair::Reset, true)));
     server.read(3, &well());
     assert_eq!(server.state(), GpuState::Probation);
-    server.assign_what(Some((false, BOOT, RequiredRepair::Reset, true)));
+    server.assign_what(Some((false, BOOT, RequiredGpuRepair::Reset, true)));
     assert_eq!(
         server.state(),
         GpuState::Probation,
@@ -639,7 +639,7 @@ fn resetting() -> Server {
     server.xid(95);
     let order = GpuRepairOrder {
         id: 7,
-        action: RepairAction::Reset,
+        action: GpuRepairAction::Reset,
         gpus: vec![second()],
         begin_by_ms: 0,
     };
@@ -685,7 +685,7 @@ fn a_gpu_needs_good_readings_after_its_reset() {
     );
     assert_eq!(
         (server.state(), server.second().repair),
-        (GpuState::Probation, RequiredRepair::None)
+        (GpuState::Probation, RequiredGpuRepair::None)
     );
     assert_eq!(server.second().reason, "it was reset; before: Xid 95");
     assert_eq!(
@@ -741,7 +741,7 @@ fn a_gpu_that_comes_back_is_tested_once_and_a_wrong_answer_cordons_it() {
         .record_probe_failure(&second(), "5 for 4", server.now_ms, server.now_ms);
     assert_eq!(
         (server.state(), server.second().repair),
-        (GpuState::Cordoned, RequiredRepair::Reset)
+        (GpuState::Cordoned, RequiredGpuRepair::Reset)
     );
     server.read(10, &well());
     assert_eq!(
@@ -769,14 +769,14 @@ fn before_the_first_assignment_no_gpu_works() {
             server.read(2, &reading);
             assert_eq!(
                 (server.state(), server.second().reason.as_str()),
-                (GpuState::Unknown, AWAITING_ASSIGNMENT_REASON)
+                (GpuState::Unknown, GPU_AWAITING_ASSIGNMENT_REASON)
             );
             server.assign(hold);
             assert_eq!(server.state(), expected);
         }
     }
     let mut server = Server::unassigned(GpuTrackerConfig {
-        fault_scope: GpuFaultScope::All,
+        fault_scope: GpuFaultWorkerScope::All,
         ..terms()
     });
     server.read(1, &well());

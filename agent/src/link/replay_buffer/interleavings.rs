@@ -9,7 +9,7 @@ use super::*;
 use crate::fixtures::job;
 
 /// A number of tokens that fills the memory after a few times.
-const BIG: usize = 3 << 20;
+const REPLAY_TEST_LARGE_ANSWER_TOKENS: usize = 3 << 20;
 
 #[derive(Debug, Clone, Copy)]
 enum Act {
@@ -233,7 +233,7 @@ fn compare(replay_buffer: &AnswerReplayBuffer, all: &[Given], before: &[bool], n
         let is_replaced = all[at + 1..].iter().any(|later| later.turn == given.turn);
         let is_expired = given
             .ended
-            .is_some_and(|ended| ended + TAKEOVER_GRACE_PERIOD <= now);
+            .is_some_and(|ended| ended + JOB_TAKEOVER_GRACE_PERIOD <= now);
         let is_wanted = !given.cancelled && !is_replaced && !is_expired;
         let was_just_dropped = given.forgotten() && !before.get(at).copied().unwrap_or(false);
         if was_just_dropped && (is_wanted || pressed > 0) {
@@ -276,7 +276,7 @@ fn acts() -> impl Strategy<Value = Act> {
     let job = 0..8_usize;
     prop_oneof![
         3 => (0..4_u128, 0..4_usize, any::<bool>()).prop_map(|(turn, delivered, scored)| Act::Begin { turn, delivered, scored }),
-        6 => (job.clone(), prop_oneof![6 => 0..700_usize, 1 => Just(BIG)]).prop_map(|(job, count)| Act::Give { job, count }),
+        6 => (job.clone(), prop_oneof![6 => 0..700_usize, 1 => Just(REPLAY_TEST_LARGE_ANSWER_TOKENS)]).prop_map(|(job, count)| Act::Give { job, count }),
         2 => (job.clone(), prop::bool::weighted(0.8)).prop_map(|(job, well)| Act::End { job, well }),
         1 => job.prop_map(|job| Act::Cancel { job }),
         2 => (1..20_u64).prop_map(Act::Wait),
@@ -290,7 +290,10 @@ fn a_replaced_attempt_takes_room_until_the_answers_before_it_are_dropped() {
         delivered: 0,
         scored: false,
     };
-    let give = |job| Act::Give { job, count: BIG };
+    let give = |job| Act::Give {
+        job,
+        count: REPLAY_TEST_LARGE_ANSWER_TOKENS,
+    };
     let mut acts = vec![begin(0), begin(1), begin(1)];
     acts.extend([give(0); 5]);
     acts.push(give(1));

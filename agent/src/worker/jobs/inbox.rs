@@ -9,7 +9,7 @@ use izar_common::chat::{
 };
 use izar_common::draft::DraftTokenCounts;
 use izar_common::wire::Extensible;
-use izar_common::wire::faults::{JobRequestIdentity, SuspectRequest};
+use izar_common::wire::faults::{CrashSuspectRequest, JobRequestIdentity};
 use izar_common::wire::worker::MAX_FAILURE_REASON_CHARS;
 use tokio::sync::Notify;
 
@@ -85,8 +85,8 @@ impl JobEventInbox {
         }
     }
 
-    pub fn to_suspect(&self) -> Option<SuspectRequest> {
-        Some(SuspectRequest {
+    pub fn to_suspect(&self) -> Option<CrashSuspectRequest> {
+        Some(CrashSuspectRequest {
             origin: self.origin.clone()?,
             outputs: self.lock().next_position - self.start_position,
         })

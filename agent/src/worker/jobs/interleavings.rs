@@ -43,7 +43,7 @@ enum Act {
 
 /// A frame for the worker, by the id of its job.
 #[derive(Debug, PartialEq, Eq)]
-enum SentFrame {
+enum ExpectedWorkerFrame {
     Submit(u64),
     Cancel(u64),
 }
@@ -153,7 +153,7 @@ fn check(acts: &[Act]) {
                 assert!(!dead, "a dead worker takes nothing");
                 let id = running.id;
                 let next = delivered as u32;
-                expected.push(SentFrame::Submit(id));
+                expected.push(ExpectedWorkerFrame::Submit(id));
                 let running = Some(running);
                 all.push(Model {
                     id,
@@ -242,7 +242,7 @@ fn check(acts: &[Act]) {
                     continue;
                 };
                 if model.lives() {
-                    expected.push(SentFrame::Cancel(model.id));
+                    expected.push(ExpectedWorkerFrame::Cancel(model.id));
                 }
                 model.running = None;
             }
@@ -272,11 +272,11 @@ fn check(acts: &[Act]) {
 
 /// The worker must receive each job once, and one cancellation if the job was dropped before its
 /// end.
-fn compare(jobs: &WorkerJobTable, expected: &mut Vec<SentFrame>) {
+fn compare(jobs: &WorkerJobTable, expected: &mut Vec<ExpectedWorkerFrame>) {
     let frames = std::mem::take(&mut jobs.lock().outbox);
     let sent = frames.iter().map(|frame| match frame {
-        AgentToWorker::Submit { id, .. } => SentFrame::Submit(*id),
-        AgentToWorker::Cancel { id } => SentFrame::Cancel(*id),
+        AgentToWorker::Submit { id, .. } => ExpectedWorkerFrame::Submit(*id),
+        AgentToWorker::Cancel { id } => ExpectedWorkerFrame::Cancel(*id),
         other => panic!("{other:?}"),
     });
     assert_eq!(sent.collect::<Vec<_>>(), std::mem::take(expected));

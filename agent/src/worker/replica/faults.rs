@@ -6,19 +6,20 @@ use std::time::{Duration, Instant};
 use izar_common::chat::JobEvent;
 use izar_common::health::WorkerState;
 use izar_common::probe;
-use izar_common::wire::faults::{RestartWorker, SuspectRequest, WorkerCrash};
+use izar_common::wire::faults::{CrashSuspectRequest, RestartWorker, WorkerCrash};
 use tokio::time::{sleep, timeout};
 
 use super::Replica;
-use crate::worker::crashes::{CrashHistory, WorkerExitCause};
+use crate::worker::crashes::{WorkerCrashHistory, WorkerExitCause};
 use crate::worker::diagnosis::{
-    FailedProbeCounter, WORKER_HEALTH_PROBE_TIMEOUT, WorkerDiagnosisAction, WorkerProbeOutcome,
+    FailedWorkerProbeCounter, WORKER_HEALTH_PROBE_TIMEOUT, WorkerDiagnosisAction,
+    WorkerProbeOutcome,
 };
 use crate::worker::jobs::WorkerJobTable;
 
 /// Controllers restart broken workers one at a time. A worker that no controller restarts within this time restarts by
 /// itself.
-const BROKEN_WORKER_RESTART_TIMEOUT: Duration = Duration::from_secs(600);
+const BROKEN_WORKER_SELF_RESTART_DELAY: Duration = Duration::from_secs(600);
 
 /// The first token comes from prefill, and the second from decoding.
 const PROBE_OUTPUT_TOKENS: u32 = 2;
@@ -40,7 +41,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn crashes(&self) -> MutexGuard<'_, CrashHistory> {
+    pub(super) fn crashes(&self) -> MutexGuard<'_, WorkerCrashHistory> {
         self.crashes
             .lock()
             .expect("no panic while the crashes are held")
@@ -49,7 +50,7 @@ impl Replica {
     pub(super) fn record_crash(
         &self,
         cause: WorkerExitCause,
-        candidates: Vec<SuspectRequest>,
+        candidates: Vec<CrashSuspectRequest>,
         load_time: Duration,
     ) -> Option<WorkerCrash> {
         self.crashes()
@@ -68,7 +69,7 @@ impl Replica {
         loop {
             let failed_count = jobs.wait_for_failed_jobs().await;
             let started = Instant::now();
-            let mut diagnosis = FailedProbeCounter::default();
+            let mut diagnosis = FailedWorkerProbeCounter::default();
             let mut last_output_count = None;
             let mut saved_detail = None;
             loop {
@@ -84,7 +85,7 @@ impl Replica {
                 match diagnosis.next_action(outcome) {
                     WorkerDiagnosisAction::Resume => break,
                     WorkerDiagnosisAction::ProbeAgain
-                        if can_restart && started.elapsed() > BROKEN_WORKER_RESTART_TIMEOUT =>
+                        if can_restart && started.elapsed() > BROKEN_WORKER_SELF_RESTART_DELAY =>
                     {
                         return reason;
                     }

@@ -46,7 +46,7 @@ fn compare(options: &ModelOptions, tolerance: f32) {
             tolerance * largest,
             name,
         );
-        if options.kernel_choice != izar_kernels::KernelChoice::Reference {
+        if options.kernel_choice != izar_kernels::BackendPreference::Reference {
             let alone: Vec<_> = inputs
                 .iter()
                 .flat_map(|one| encoder.embed(&[one]))

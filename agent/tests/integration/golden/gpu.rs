@@ -24,7 +24,7 @@ pub fn gpu() -> (MutexGuard<'static, ()>, ModelOptions) {
         device: std::env::var("IZAR_DEVICE")
             .map_or(ComputeDevice::Wgpu, |word| word.parse().unwrap()),
         kv_cache_bytes: 8 << 20,
-        ..exact(izar_kernels::KernelChoice::Kernels(Isa::best()))
+        ..exact(izar_kernels::BackendPreference::Kernels(Isa::best()))
     };
     (turn(), options)
 }

@@ -145,12 +145,14 @@ pub(super) fn check_answers(options: &ModelOptions) {
 
 #[test]
 fn prompts_logits_and_answers_agree() {
-    check_answers(&exact(izar_kernels::KernelChoice::Kernels(Isa::best())));
+    check_answers(&exact(
+        izar_kernels::BackendPreference::Kernels(Isa::best()),
+    ));
 }
 
 #[test]
 fn the_reference_operations_agree_too() {
-    check_answers(&exact(izar_kernels::KernelChoice::Reference));
+    check_answers(&exact(izar_kernels::BackendPreference::Reference));
 }
 
 #[test]
@@ -196,7 +198,7 @@ fn features_have_the_same_bits_on_every_processor_and_are_close_in_every_format(
         let features = |weight_format, isa| {
             let options = ModelOptions {
                 weight_format,
-                ..exact(izar_kernels::KernelChoice::Kernels(isa))
+                ..exact(izar_kernels::BackendPreference::Kernels(isa))
             };
             encode(&folder, &options, image).unwrap().values
         };
@@ -215,7 +217,7 @@ fn features_have_the_same_bits_on_every_processor_and_are_close_in_every_format(
 #[test]
 fn an_image_for_another_model_is_refused() {
     for (folder, questions) in questions() {
-        let options = exact(izar_kernels::KernelChoice::Kernels(Isa::best()));
+        let options = exact(izar_kernels::BackendPreference::Kernels(Isa::best()));
         let good = &questions[0].1[0];
         let width = 7;
         let height = 1;

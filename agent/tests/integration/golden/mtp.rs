@@ -71,7 +71,7 @@ fn checkpoints_with_draft_layers() -> Vec<(PathBuf, Reference)> {
 }
 
 fn kernels() -> ModelOptions {
-    exact(izar_kernels::KernelChoice::Kernels(Isa::best()))
+    exact(izar_kernels::BackendPreference::Kernels(Isa::best()))
 }
 
 fn drafting(folder: &Path, options: &ModelOptions) -> Box<dyn CausalLm> {
@@ -194,7 +194,7 @@ fn check_rejections(options: &ModelOptions) {
 #[test]
 fn proposals_agree_with_the_reference() {
     for kernel_choice in [
-        izar_kernels::KernelChoice::Reference,
+        izar_kernels::BackendPreference::Reference,
         kernels().kernel_choice,
     ] {
         check_all_rounds(&exact(kernel_choice));

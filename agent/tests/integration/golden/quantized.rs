@@ -79,7 +79,7 @@ fn f32_has_their_exact_values() {
         check(
             &path,
             &cases,
-            &exact(izar_kernels::KernelChoice::Kernels(Isa::best())),
+            &exact(izar_kernels::BackendPreference::Kernels(Isa::best())),
             TOLERANCE,
         );
     }

@@ -11,7 +11,7 @@ pub fn checkpoint() -> (PathBuf, Case, ModelOptions) {
     (
         folder,
         golden.cases.pop().unwrap(),
-        exact(izar_kernels::KernelChoice::Kernels(Isa::best())),
+        exact(izar_kernels::BackendPreference::Kernels(Isa::best())),
     )
 }
 

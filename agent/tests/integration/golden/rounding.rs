@@ -48,7 +48,7 @@ impl Reference {
                 int4_experts: options.int4_experts,
                 tp_group,
                 kv_cache_bytes: 8 << 20,
-                ..exact(izar_kernels::KernelChoice::Reference)
+                ..exact(izar_kernels::BackendPreference::Reference)
             };
             let mut model = load(folder, &options).model;
             RecordedTopKScores::record(|| step(model.as_mut(), &chunks).concat())

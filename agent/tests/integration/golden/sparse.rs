@@ -19,7 +19,7 @@ fn logits_agree_in_any_batch_and_a_decode_step_waits_once() {
         let case = golden.cases.last().unwrap();
         let mut cpu = load(
             &folder,
-            &exact(izar_kernels::KernelChoice::Kernels(Isa::best())),
+            &exact(izar_kernels::BackendPreference::Kernels(Isa::best())),
         );
         let expected = step(cpu.model.as_mut(), &[(0, 0, &case.prompt)]).remove(0);
         for split in [1, 3] {

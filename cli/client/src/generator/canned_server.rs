@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
 /// The name of the server's thread.
-pub const SERVER_THREAD_NAME: &str = "bench-server";
+pub const CANNED_SERVER_THREAD_NAME: &str = "bench-server";
 
 /// Largest request. Those of the load generator are much smaller.
 const MAX_CANNED_SERVER_REQUEST_BYTES: usize = 16 << 10;
@@ -50,7 +50,7 @@ impl CannedAnswerServer {
             .context("start a runtime")?;
         let body = move || runtime.block_on(serve(listener, TlsAcceptor::from(tls), pieces));
         std::thread::Builder::new()
-            .name(SERVER_THREAD_NAME.to_owned())
+            .name(CANNED_SERVER_THREAD_NAME.to_owned())
             .spawn(body)
             .context("start a thread")?;
         Ok(Self {

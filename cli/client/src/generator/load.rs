@@ -25,7 +25,7 @@ use super::stats::LoadStats;
 const MAX_QUEUED_REQUESTS: usize = 100_000;
 
 /// Pause after a failure, so that an unreachable server does not cause a busy loop.
-const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
+const FAILED_REQUEST_BACKOFF: Duration = Duration::from_millis(10);
 
 /// The time between opening the last connection and sending the first request.
 const LOAD_START_DELAY: Duration = Duration::from_millis(10);
@@ -207,7 +207,7 @@ fn watch_cpu(
     };
     let read_own_cpu = || {
         cpu::process_seconds(std::process::id()).unwrap_or(0.0)
-            - cpu::own_thread_seconds(super::canned_server::SERVER_THREAD_NAME)
+            - cpu::own_thread_seconds(super::canned_server::CANNED_SERVER_THREAD_NAME)
     };
     sleep_until(window.warmup_end);
     let before = read_watched_cpu();
@@ -399,7 +399,7 @@ async fn run_connection(
             }
         }
         if result.is_err() {
-            tokio::time::sleep(FAILURE_BACKOFF).await;
+            tokio::time::sleep(FAILED_REQUEST_BACKOFF).await;
         }
     }
     stats

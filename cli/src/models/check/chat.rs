@@ -35,7 +35,7 @@ struct ChatTemplateFindings {
 }
 
 #[derive(Debug, PartialEq)]
-enum AnswerEnding {
+enum ChatCheckEndingVerdict {
     Proper {
         has_thought: bool,
     },
@@ -67,14 +67,14 @@ pub async fn run(
             )
             .await?,
         );
-        if matches!(endings.last(), Some(AnswerEnding::Wrong(_))) {
+        if matches!(endings.last(), Some(ChatCheckEndingVerdict::Wrong(_))) {
             break;
         }
     }
 
     let ended = endings
         .iter()
-        .filter(|ending| matches!(ending, AnswerEnding::Proper { .. }))
+        .filter(|ending| matches!(ending, ChatCheckEndingVerdict::Proper { .. }))
         .count();
     let chats = measurements
         .chats
@@ -129,7 +129,7 @@ async fn ask_question(
     enable_thinking: bool,
     max_tokens: u64,
     end_token: Option<&str>,
-) -> anyhow::Result<AnswerEnding> {
+) -> anyhow::Result<ChatCheckEndingVerdict> {
     let mut body = json!({
         "messages": [{ "role": "user", "content": question }],
         "max_tokens": MAX_PLAIN_ANSWER_TOKENS,
@@ -169,12 +169,12 @@ async fn ask_question(
             && !stop_token.is_empty()
             && !is_special_token(stop_token)
         {
-            return Ok(AnswerEnding::Wrong(format!(
+            return Ok(ChatCheckEndingVerdict::Wrong(format!(
                 "an answer stops at the ordinary text `{stop_token}`; check the model's end token"
             )));
         }
     }
-    Ok(AnswerEnding::classify(&answer, end_token))
+    Ok(ChatCheckEndingVerdict::classify(&answer, end_token))
 }
 
 fn is_bad_request(error: &anyhow::Error) -> bool {
@@ -187,7 +187,7 @@ fn is_special_token(token: &str) -> bool {
     token.len() > 2 && token.starts_with(['<', '['])
 }
 
-impl AnswerEnding {
+impl ChatCheckEndingVerdict {
     fn classify(answer: &ModelAnswer, end_token: Option<&str>) -> Self {
         if let Some(end) = end_token.filter(|end| answer.text.contains(*end)) {
             return Self::Wrong(format!(
@@ -215,16 +215,18 @@ impl AnswerEnding {
 }
 
 fn evaluate(
-    endings: &[AnswerEnding],
+    endings: &[ChatCheckEndingVerdict],
     ours: &ChatCheckMeasurements,
     reference: Option<&ChatCheckMeasurements>,
 ) -> ModelCheckPartResult {
-    let count =
-        |expected: AnswerEnding| endings.iter().filter(|ending| **ending == expected).count();
+    let count = |expected: ChatCheckEndingVerdict| {
+        endings.iter().filter(|ending| **ending == expected).count()
+    };
     let question_count = endings.len();
     let ended = ours.ended;
-    let thinking_count = count(AnswerEnding::Proper { has_thought: true });
-    let faulty_count = count(AnswerEnding::Endless) + count(AnswerEnding::Empty);
+    let thinking_count = count(ChatCheckEndingVerdict::Proper { has_thought: true });
+    let faulty_count =
+        count(ChatCheckEndingVerdict::Endless) + count(ChatCheckEndingVerdict::Empty);
     let (verdict, remark) = match reference {
         Some(theirs) if theirs.ended == 0 && faulty_count == question_count => (
             ModelCheckVerdict::NotJudged,
@@ -255,13 +257,17 @@ fn evaluate(
     }
     for ending in endings {
         match ending {
-            AnswerEnding::Proper { .. } => {}
-            AnswerEnding::Endless => part_result.details.push(format!(
+            ChatCheckEndingVerdict::Proper { .. } => {}
+            ChatCheckEndingVerdict::Endless => part_result.details.push(format!(
                 "an answer did not end within {MAX_PLAIN_ANSWER_TOKENS} tokens"
             )),
-            AnswerEnding::Empty => part_result.details.push("an answer was empty".into()),
-            AnswerEnding::Inconclusive(why) => part_result.add(ModelCheckVerdict::NotJudged, *why),
-            AnswerEnding::Wrong(why) => part_result.add(ModelCheckVerdict::Failed, why.as_str()),
+            ChatCheckEndingVerdict::Empty => part_result.details.push("an answer was empty".into()),
+            ChatCheckEndingVerdict::Inconclusive(why) => {
+                part_result.add(ModelCheckVerdict::NotJudged, *why)
+            }
+            ChatCheckEndingVerdict::Wrong(why) => {
+                part_result.add(ModelCheckVerdict::Failed, why.as_str())
+            }
         }
     }
     part_result.details.dedup();
@@ -293,8 +299,8 @@ mod tests {
             completion_tokens: cut_at.unwrap_or(5),
             ..ModelAnswer::default()
         };
-        let ending = AnswerEnding::classify(&answer, Some("<end>"));
-        let ended = usize::from(matches!(ending, AnswerEnding::Proper { .. }));
+        let ending = ChatCheckEndingVerdict::classify(&answer, Some("<end>"));
+        let ended = usize::from(matches!(ending, ChatCheckEndingVerdict::Proper { .. }));
         evaluate(
             &[ending],
             &ChatCheckMeasurements {

@@ -11,7 +11,7 @@ use super::report::{ModelCheckMeasurements, ModelCheckPartResult, ModelCheckVerd
 use super::scores::{MIN_SCORED_POSITIONS, NextTokenLogprobs, TextLogprobs};
 
 #[derive(Debug, Serialize)]
-pub struct PredictionDistance {
+pub struct NextTokenDivergence {
     pub distance: f64,
     positions: usize,
     /// The share of positions with the same likeliest token.
@@ -56,7 +56,7 @@ pub fn evaluate(
             is_inconclusive = true;
             continue;
         };
-        let Some(measured) = PredictionDistance::between(scores, theirs) else {
+        let Some(measured) = NextTokenDivergence::between(scores, theirs) else {
             part_result.add(
                 ModelCheckVerdict::NotJudged,
                 format!("{name}: too few positions have log-probabilities"),
@@ -178,7 +178,7 @@ fn quantization_between_checkpoints(
     }
 }
 
-impl PredictionDistance {
+impl NextTokenDivergence {
     /// `None` if the two have too few positions in common.
     pub fn between(ours: &TextLogprobs, theirs: &TextLogprobs) -> Option<Self> {
         let pairs: Vec<(&NextTokenLogprobs, &NextTokenLogprobs)> = (ours.predictions.iter())
@@ -207,7 +207,7 @@ impl PredictionDistance {
     }
 }
 
-impl std::fmt::Display for PredictionDistance {
+impl std::fmt::Display for NextTokenDivergence {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,

@@ -16,7 +16,7 @@ use crate::models::evaluation::{EvaluationUnavailableError, ModelAnswer, ModelEv
 const INVARIANCE_CHECK_PROMPT_TOKENS: usize = 70;
 const INVARIANCE_CHECK_ANSWER_TOKENS: usize = 8;
 /// Requests that are sent at once. Every second one has another prompt, so that a mix-up of batch rows shows.
-const EQUALITY_CHECK_BATCH_REQUESTS: usize = 8;
+const INVARIANCE_CHECK_BATCH_REQUESTS: usize = 8;
 /// A busy worker may drop the prefix between two requests.
 const PREFIX_CACHE_CHECK_ATTEMPTS: usize = 3;
 
@@ -78,7 +78,7 @@ async fn check_replica(
 
     let mut batch_verdict = ModelCheckVerdict::NotJudged;
     if has_batches {
-        let prompts = (0..EQUALITY_CHECK_BATCH_REQUESTS).map(|row| {
+        let prompts = (0..INVARIANCE_CHECK_BATCH_REQUESTS).map(|row| {
             if row % 2 == 0 {
                 prompt
             } else {

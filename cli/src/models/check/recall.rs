@@ -25,7 +25,7 @@ const MAX_WORDS_FOR_FAILED_RECALL: usize = 1;
 
 /// The first length shows whether the model can copy at all. Each further one is four times as long.
 const MIN_RECALL_TEST_TOKENS: usize = 256;
-const ANSWER_TOKENS_PER_WORD: usize = 3;
+const RECALL_ANSWER_TOKENS_PER_WORD: usize = 3;
 /// The end of each length is left free for the answer.
 const RECALL_RESERVED_ANSWER_TOKENS: usize = 64;
 
@@ -206,12 +206,13 @@ impl RecallPromptParts {
         let mut next_word = 0;
         while next_word < NEEDLE_WORDS.len() {
             let prompt = [context.as_slice(), self.cues[next_word].as_slice()].concat();
-            let max_tokens = ANSWER_TOKENS_PER_WORD * (NEEDLE_WORDS.len() - next_word);
+            let max_tokens = RECALL_ANSWER_TOKENS_PER_WORD * (NEEDLE_WORDS.len() - next_word);
             let answer = model
                 .complete(json!({ "prompt": prompt, "max_tokens": max_tokens, "stop": ["."] }))
                 .await?;
             ensure!(
-                !answer.is_truncated || answer.completion_tokens >= ANSWER_TOKENS_PER_WORD as u64,
+                !answer.is_truncated
+                    || answer.completion_tokens >= RECALL_ANSWER_TOKENS_PER_WORD as u64,
                 EvaluationUnavailableError(
                     "the deployment's limit leaves no room for an answer".into()
                 )

@@ -4,7 +4,7 @@ use izar_admin_types::ReplicaState;
 use serde_json::json;
 
 use super::deployment::{DeploymentUnderTest, QuantizationCoarseness};
-use super::distance::{PredictionDistance, must_be_bit_identical};
+use super::distance::{NextTokenDivergence, must_be_bit_identical};
 use super::print_progress;
 use super::report::{ModelCheckMeasurements, ModelCheckPartResult, ModelCheckVerdict};
 use super::scores::{EvaluationText, TextLogprobs};
@@ -68,7 +68,7 @@ fn compare_replicas(
         if must_be_bit_identical(one, other) {
             Some(one == other)
         } else {
-            PredictionDistance::between(one, other).map(|found| found.distance <= max_distance)
+            NextTokenDivergence::between(one, other).map(|found| found.distance <= max_distance)
         }
     };
     let count_agreeing = |one: &TextLogprobs| {
@@ -79,7 +79,7 @@ fn compare_replicas(
     };
     let deviation = |one: &TextLogprobs| match reference {
         Some(theirs) => {
-            PredictionDistance::between(one, theirs).map_or(f64::MAX, |found| found.distance)
+            NextTokenDivergence::between(one, theirs).map_or(f64::MAX, |found| found.distance)
         }
         None => one.loss().unwrap_or(f64::MAX),
     };
@@ -105,7 +105,7 @@ fn compare_replicas(
             Some((name, twin)) if twin != scores && agree(twin, best) == Some(true) => (name, twin),
             _ => (best_name, best),
         };
-        let distance = PredictionDistance::between(scores, other);
+        let distance = NextTokenDivergence::between(scores, other);
         let (verdict, relation) = match agree(scores, other) {
             Some(true) if scores == other => (ModelCheckVerdict::Passed, "equals"),
             Some(true) => (ModelCheckVerdict::Passed, "is within rounding of"),

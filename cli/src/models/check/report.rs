@@ -21,7 +21,7 @@ use crate::models::evaluation::{self, EvaluationUnavailableError};
 
 const MODEL_CHECK_REPORT_VERSION: u64 = 1;
 /// A report with the most texts has about 20 MiB.
-const MAX_REPORT_FILE_MIB: u64 = 64;
+const MAX_MODEL_CHECK_REPORT_MIB: u64 = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
@@ -178,7 +178,7 @@ impl ModelCheckReport {
         let name = path.display();
         let not_a_report =
             || format!("{name} is not a complete report of `izar models check --save`");
-        let text = evaluation::read_text(path, MAX_REPORT_FILE_MIB)?;
+        let text = evaluation::read_text(path, MAX_MODEL_CHECK_REPORT_MIB)?;
         let mut file: Value = serde_json::from_str(&text).with_context(not_a_report)?;
         let format = file["format"].as_u64().with_context(not_a_report)?;
         ensure!(

@@ -23,7 +23,7 @@ const MAX_SCORED_TEXT_BYTES: usize = 16 * MAX_SCORED_TOKENS;
 pub const MIN_SCORED_POSITIONS: usize = 16;
 /// Limits of `--text`.
 const MAX_EVALUATION_TEXT_FILES: usize = 16;
-const MAX_TEXT_FILE_MIB: u64 = 64;
+const MAX_EVALUATION_TEXT_FILE_MIB: u64 = 64;
 /// The likeliest tokens that are compared at each position. vLLM allows 20.
 const COMPARED_TOP_LOGPROBS: u8 = 10;
 /// An engine that cannot score a prompt gets about this many requests for each text.
@@ -70,7 +70,7 @@ impl EvaluationText {
             let name = file.file_name().unwrap_or_default().to_string_lossy();
             Ok(Self::new(
                 &name,
-                &evaluation::read_text(file, MAX_TEXT_FILE_MIB)?,
+                &evaluation::read_text(file, MAX_EVALUATION_TEXT_FILE_MIB)?,
             ))
         };
         files.iter().map(read).collect()

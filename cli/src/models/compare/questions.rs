@@ -20,12 +20,12 @@ const SINGLE_COLUMN_CSV_DELIMITER: u8 = 0;
 /// The accepted names of each column, without case, spaces and punctuation.
 const QUESTION_COLUMN_NAMES: &str =
     "question questions prompt query input instruction q 问题 問題 题目 提问";
-const EXPECTED_COLUMN_NAMES: &str = "expected expectedanswer expectedanswers expectedoutput answer answers correctanswer \
+const EXPECTED_ANSWER_COLUMN_NAMES: &str = "expected expectedanswer expectedanswers expectedoutput answer answers correctanswer \
     reference referenceanswer target ideal output groundtruth expectedresponse expectedresult \
     预期结果 期望结果 预期输出 期望输出 參考答案 標準答案 答案 预期答案 期望答案 参考答案 标准答案 正确答案";
 const SYSTEM_PROMPT_COLUMN_NAMES: &str = "system systemprompt systemmessage 系统提示 系统提示词";
 /// What a row of totals has in the place of a question.
-const REJECTED_TOTAL_ROW_LABELS: &str = "total totals 合计 总计";
+const CSV_TOTALS_ROW_LABELS: &str = "total totals 合计 总计";
 
 #[derive(Debug, PartialEq, Serialize)]
 pub struct ComparisonQuestion {
@@ -90,7 +90,7 @@ fn parse_json_object(json: &str) -> anyhow::Result<ComparisonQuestion> {
     };
 
     let mut expected = Vec::new();
-    if let Some(at) = find_column(&names, EXPECTED_COLUMN_NAMES)? {
+    if let Some(at) = find_column(&names, EXPECTED_ANSWER_COLUMN_NAMES)? {
         match values[at] {
             Value::Array(all) => {
                 expected = all
@@ -123,7 +123,7 @@ fn parse_csv(text: &str) -> anyhow::Result<Vec<ComparisonQuestion>> {
     let names = Vec::from_iter(header.iter().map(str::trim));
     let columns = [
         find_column(&names, QUESTION_COLUMN_NAMES)?,
-        find_column(&names, EXPECTED_COLUMN_NAMES)?,
+        find_column(&names, EXPECTED_ANSWER_COLUMN_NAMES)?,
         find_column(&names, SYSTEM_PROMPT_COLUMN_NAMES)?,
     ];
     let column_count = names
@@ -189,7 +189,7 @@ fn parse_csv(text: &str) -> anyhow::Result<Vec<ComparisonQuestion>> {
             continue;
         }
         ensure!(
-            !is_named(question, REJECTED_TOTAL_ROW_LABELS),
+            !is_named(question, CSV_TOTALS_ROW_LABELS),
             "line {}: it is a row of totals; remove it",
             line()
         );
@@ -233,7 +233,7 @@ fn find_header(text: &str) -> anyhow::Result<QuestionsCsvLayout> {
                 };
                 let filled = record.iter().filter(|name| !name.trim().is_empty()).count();
                 let rank = (
-                    has(EXPECTED_COLUMN_NAMES),
+                    has(EXPECTED_ANSWER_COLUMN_NAMES),
                     filled > 1,
                     std::cmp::Reverse(row),
                     record.len(),

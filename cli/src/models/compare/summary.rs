@@ -9,7 +9,7 @@ use crate::show;
 
 const SIGNIFICANCE_LEVEL: f64 = 0.05;
 /// How many questions of each kind a terminal shows, and how much of each text.
-const MAX_SHOWN_QUESTIONS: usize = 10;
+const MAX_SHOWN_COMPARISON_QUESTIONS: usize = 10;
 const MAX_EXCERPT_CHARS: usize = 100;
 
 #[derive(Serialize)]
@@ -98,13 +98,13 @@ impl ModelComparisonSummary {
             rows.sort_by_key(|row| row.answers[0].met == row.answers[1].met);
             text.extend(
                 rows.iter()
-                    .take(MAX_SHOWN_QUESTIONS)
+                    .take(MAX_SHOWN_COMPARISON_QUESTIONS)
                     .map(|row| row.to_text()),
             );
-            if rows.len() > MAX_SHOWN_QUESTIONS {
+            if rows.len() > MAX_SHOWN_COMPARISON_QUESTIONS {
                 text += &format!(
                     "and {} more; --csv FILE has all answers\n\n",
-                    rows.len() - MAX_SHOWN_QUESTIONS
+                    rows.len() - MAX_SHOWN_COMPARISON_QUESTIONS
                 );
             }
         }

@@ -8,15 +8,15 @@ use super::{Error, GgmlType, GgufTensor, GgufValue, types};
 /// The most metadata values in a file, including elements of arrays. The largest vocabularies have
 /// 260,000 tokens and need about 800,000 values. A value takes up to 32 bytes in memory, but may
 /// take only one in the file.
-const MAX_METADATA_VALUES: u64 = 4 << 20;
+const MAX_GGUF_METADATA_VALUES: u64 = 4 << 20;
 /// The longest string in bytes. Chat templates reach 20 KB.
 const MAX_GGUF_STRING_BYTES: u64 = 16 << 20;
 /// The longest key or tensor name in bytes. ggml itself allows 64 for names.
 const MAX_GGUF_NAME_BYTES: u64 = 1 << 10;
 /// The deepest nesting of arrays. No known file nests them, and ggml itself refuses it.
-const MAX_ARRAY_DEPTH: u32 = 4;
+const MAX_GGUF_ARRAY_DEPTH: u32 = 4;
 /// The most tensors in a file. The largest mixture-of-experts models have some thousands.
-const MAX_TENSORS: u64 = 1 << 18;
+const MAX_GGUF_TENSORS: u64 = 1 << 18;
 /// The most axes of a tensor (`GGML_MAX_DIMS`).
 const MAX_GGUF_DIMS: u32 = 4;
 /// Alignment of tensor data if the file does not state one.
@@ -71,9 +71,9 @@ fn parse(input: impl Read, length: u64, is_lenient: bool) -> Result<GgufHeader, 
         }
         metadata.insert(key, value);
     }
-    if tensor_count > MAX_TENSORS {
+    if tensor_count > MAX_GGUF_TENSORS {
         return Err(corrupt(format!(
-            "{tensor_count} tensors are more than the limit of {MAX_TENSORS}"
+            "{tensor_count} tensors are more than the limit of {MAX_GGUF_TENSORS}"
         )));
     }
     let mut directory = Vec::new();
@@ -164,7 +164,7 @@ struct GgufHeaderReader<R> {
     input: R,
     position: u64,
     length: u64,
-    /// Number of values read so far; limited by `MAX_METADATA_VALUES`.
+    /// Number of values read so far; limited by `MAX_GGUF_METADATA_VALUES`.
     value_count: u64,
 }
 
@@ -206,9 +206,9 @@ impl<R: Read> GgufHeaderReader<R> {
     }
     fn value(&mut self, type_id: u32, key: &str, depth: u32) -> Result<GgufValue, Error> {
         self.value_count += 1;
-        if self.value_count > MAX_METADATA_VALUES {
+        if self.value_count > MAX_GGUF_METADATA_VALUES {
             return Err(corrupt(format!(
-                "more than {MAX_METADATA_VALUES} metadata values, at key `{key}`"
+                "more than {MAX_GGUF_METADATA_VALUES} metadata values, at key `{key}`"
             )));
         }
         Ok(match type_id {
@@ -241,9 +241,9 @@ impl<R: Read> GgufHeaderReader<R> {
         })
     }
     fn list(&mut self, key: &str, depth: u32) -> Result<GgufValue, Error> {
-        if depth == MAX_ARRAY_DEPTH {
+        if depth == MAX_GGUF_ARRAY_DEPTH {
             return Err(corrupt(format!(
-                "metadata key `{key}` nests lists deeper than {MAX_ARRAY_DEPTH}"
+                "metadata key `{key}` nests lists deeper than {MAX_GGUF_ARRAY_DEPTH}"
             )));
         }
         let type_id = self.u32(key)?;
@@ -251,9 +251,9 @@ impl<R: Read> GgufHeaderReader<R> {
         // Each element takes at least one byte, so a count that exceeds the file is refused before
         // memory is allocated.
         self.check_remaining(count, key)?;
-        if count > MAX_METADATA_VALUES - self.value_count {
+        if count > MAX_GGUF_METADATA_VALUES - self.value_count {
             return Err(corrupt(format!(
-                "more than {MAX_METADATA_VALUES} metadata values, at key `{key}`"
+                "more than {MAX_GGUF_METADATA_VALUES} metadata values, at key `{key}`"
             )));
         }
         let mut list = Vec::new();

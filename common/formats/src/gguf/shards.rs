@@ -11,12 +11,12 @@ use super::parse::GgufHeader;
 use super::{Error, GgufTensor, GgufValue, open_shard};
 
 /// The metadata keys for the number of shards, the index of this one (from 0), and the total number of tensors.
-const SHARD_COUNT_KEY: &str = "split.count";
-const SHARD_INDEX_KEY: &str = "split.no";
-const TENSOR_COUNT_KEY: &str = "split.tensors.count";
+const GGUF_SHARD_COUNT_KEY: &str = "split.count";
+const GGUF_SHARD_NUMBER_KEY: &str = "split.no";
+const GGUF_TOTAL_TENSOR_COUNT_KEY: &str = "split.tensors.count";
 
 /// The most shards of a model; the largest known models have some tens.
-const MAX_SHARDS: u64 = 1000;
+const MAX_GGUF_SHARDS: u64 = 1000;
 
 impl GgufHeader {
     fn number(&self, key: &str) -> Option<u64> {
@@ -24,10 +24,10 @@ impl GgufHeader {
     }
     /// How many shards the model has.
     fn shard_count(&self) -> Result<usize, Error> {
-        match self.number(SHARD_COUNT_KEY).unwrap_or(1) {
-            count @ 0..=MAX_SHARDS => Ok(count.max(1) as usize),
+        match self.number(GGUF_SHARD_COUNT_KEY).unwrap_or(1) {
+            count @ 0..=MAX_GGUF_SHARDS => Ok(count.max(1) as usize),
             count => Err(Error::InconsistentShards(format!(
-                "`{SHARD_COUNT_KEY}` is {count}, over the limit of {MAX_SHARDS}"
+                "`{GGUF_SHARD_COUNT_KEY}` is {count}, over the limit of {MAX_GGUF_SHARDS}"
             ))),
         }
     }
@@ -43,7 +43,7 @@ pub fn find_shards(path: &Path) -> Result<Vec<PathBuf>, Error> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let suffix = format!(
         "-{:05}-of-{count:05}.gguf",
-        header.number(SHARD_INDEX_KEY).unwrap_or(0) + 1
+        header.number(GGUF_SHARD_NUMBER_KEY).unwrap_or(0) + 1
     );
     let Some(stem) = name.strip_suffix(&suffix) else {
         let reason = format!(
@@ -74,9 +74,9 @@ pub(super) fn merge_headers(headers: Vec<GgufHeader>) -> Result<GgufHeader, Erro
                 "the model is in {count} files, and {file_count} are here"
             )));
         }
-        if count > 1 && header.number(SHARD_INDEX_KEY) != Some(index as u64) {
+        if count > 1 && header.number(GGUF_SHARD_NUMBER_KEY) != Some(index as u64) {
             return Err(Error::InconsistentShards(format!(
-                "file {} of {count} has another position according to `{SHARD_INDEX_KEY}`",
+                "file {} of {count} has another position according to `{GGUF_SHARD_NUMBER_KEY}`",
                 index + 1
             )));
         }
@@ -104,7 +104,7 @@ pub(super) fn merge_headers(headers: Vec<GgufHeader>) -> Result<GgufHeader, Erro
             duplicate.name
         )));
     }
-    match merged.number(TENSOR_COUNT_KEY) {
+    match merged.number(GGUF_TOTAL_TENSOR_COUNT_KEY) {
         Some(expected) if file_count > 1 && expected != merged.tensors.len() as u64 => {
             Err(Error::InconsistentShards(format!(
                 "the files have {} tensors together, not {expected}",
@@ -125,9 +125,9 @@ mod tests {
     fn split(dir: &Path) -> Vec<PathBuf> {
         let shard = |number: u32| {
             GgufWriter::default()
-                .key(SHARD_COUNT_KEY, 3_u32)
-                .key(SHARD_INDEX_KEY, number)
-                .key(TENSOR_COUNT_KEY, 2_u32)
+                .key(GGUF_SHARD_COUNT_KEY, 3_u32)
+                .key(GGUF_SHARD_NUMBER_KEY, number)
+                .key(GGUF_TOTAL_TENSOR_COUNT_KEY, 2_u32)
         };
         let files = [
             shard(0).key("general.architecture", "llama"),

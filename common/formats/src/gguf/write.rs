@@ -6,7 +6,7 @@
 use super::{GgmlType, GgufValue};
 
 /// The alignment of tensor data.
-const TENSOR_ALIGNMENT: usize = 32;
+const GGUF_WRITER_TENSOR_ALIGNMENT: usize = 32;
 
 /// Builds a GGUF file.
 #[derive(Debug, Clone, Default)]
@@ -38,8 +38,12 @@ impl GgufWriter {
     pub fn tensor(mut self, name: &str, dims: &[u64], ggml_type: GgmlType, bytes: &[u8]) -> Self {
         let offset = self.data.len() as u64;
         self.data.extend(bytes);
-        self.data
-            .resize(self.data.len().next_multiple_of(TENSOR_ALIGNMENT), 0);
+        self.data.resize(
+            self.data
+                .len()
+                .next_multiple_of(GGUF_WRITER_TENSOR_ALIGNMENT),
+            0,
+        );
         self.raw_tensor(name, dims, ggml_type.id(), offset)
     }
     /// Adds a tensor of f32. `shape` starts with the outermost axis.
@@ -71,7 +75,7 @@ impl GgufWriter {
         out.extend(self.key_count.to_le_bytes());
         out.extend(self.keys);
         out.extend(self.directory);
-        out.resize(out.len().next_multiple_of(TENSOR_ALIGNMENT), 0);
+        out.resize(out.len().next_multiple_of(GGUF_WRITER_TENSOR_ALIGNMENT), 0);
         out.extend(self.data);
         out.extend(trailing_bytes);
         out

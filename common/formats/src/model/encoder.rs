@@ -17,7 +17,7 @@ use super::config::keys::{self, TrackedConfigObject};
 use super::config::tensors::{TensorSpec, TensorSpecList};
 
 /// Keys of `config.json` that do not affect the computation.
-const IGNORED_ENCODER_KEYS: &[&str] = &[
+const IGNORED_ENCODER_CONFIG_KEYS: &[&str] = &[
     "directionality",
     "pooler_fc_size",
     "pooler_num_attention_heads",
@@ -136,7 +136,7 @@ impl EncoderConfig {
         }
         keys.allow_only("hidden_act", "gelu")?;
         keys.allow_only("position_embedding_type", "absolute")?;
-        keys.refuse_unknown(IGNORED_ENCODER_KEYS)?;
+        keys.refuse_unknown(IGNORED_ENCODER_CONFIG_KEYS)?;
         Ok(Some(encoder))
     }
 

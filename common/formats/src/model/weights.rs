@@ -29,7 +29,7 @@ use crate::byte_source::ModelFileLocation;
 use crate::gguf::{self, GgmlType};
 use crate::hub_files;
 use crate::safetensors::SHARD_INDEX_FILE;
-pub use disk_matrix::{OnDiskMatrix, RawDtype, RawMatrix};
+pub use disk_matrix::{NativeDtypeMatrix, OnDiskMatrix, RawDtype};
 pub use folder::CheckpointFolder;
 use gguf_weights::GgufWeights;
 
@@ -424,7 +424,11 @@ impl WeightSource {
 
     /// Reads a matrix without converting it. Returns `None` if it is not in a safetensors file, or has a value that
     /// [`WeightSource::read_f32`] would refuse; use that then.
-    pub fn read_raw(&self, name: &str, shape: [usize; 2]) -> Result<Option<RawMatrix>, Error> {
+    pub fn read_raw(
+        &self,
+        name: &str,
+        shape: [usize; 2],
+    ) -> Result<Option<NativeDtypeMatrix>, Error> {
         let Self::Safetensors(folder) = self else {
             return Ok(None);
         };

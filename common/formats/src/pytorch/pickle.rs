@@ -10,7 +10,7 @@ use crate::tensor::Dtype;
 
 /// The most axes of a tensor, and the most bytes of a name. Both are copied for each tensor.
 const MAX_PYTORCH_DIMS: usize = 8;
-const MAX_TENSOR_NAME_BYTES: usize = 1024;
+const MAX_PYTORCH_TENSOR_NAME_BYTES: usize = 1024;
 
 /// Where a tensor lies in its storage, counted in elements.
 #[derive(Debug)]
@@ -206,7 +206,7 @@ impl<'a> PickleMachine<'a> {
 
     fn text(&self, id: PickleObjectId) -> Option<&'a str> {
         match self.objects[id] {
-            PickleObject::Text(text) if text.len() <= MAX_TENSOR_NAME_BYTES => Some(text),
+            PickleObject::Text(text) if text.len() <= MAX_PYTORCH_TENSOR_NAME_BYTES => Some(text),
             _ => None,
         }
     }

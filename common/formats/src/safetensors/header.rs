@@ -16,7 +16,7 @@ const MAX_SAFETENSORS_HEADER_BYTES: u64 = 100_000_000;
 /// The most axes of a tensor. Models have at most four.
 const MAX_SAFETENSORS_DIMS: usize = 8;
 /// The only entry that is not a tensor.
-const HEADER_METADATA_KEY: &str = "__metadata__";
+const SAFETENSORS_METADATA_KEY: &str = "__metadata__";
 
 /// Reads and checks the header of a file that is `length` bytes long. Returns the tensors in the
 /// order of their data.
@@ -159,7 +159,7 @@ impl<'de, V: Deserialize<'de>> Deserialize<'de> for UniqueKeyMap<V> {
                 let mut names = std::collections::HashSet::new();
                 let mut pairs = Vec::new();
                 while let Some(name) = map.next_key::<String>()? {
-                    if name == HEADER_METADATA_KEY {
+                    if name == SAFETENSORS_METADATA_KEY {
                         map.next_value::<IgnoredAny>()?;
                         continue;
                     }

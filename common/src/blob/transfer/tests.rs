@@ -61,7 +61,7 @@ async fn world_at(rate: Option<u64>) -> World {
 }
 
 impl World {
-    async fn fetch(&self, file: &manifest::ManifestFile) -> Result<Vec<u64>, BlobFetchError> {
+    async fn fetch(&self, file: &manifest::ManifestFileEntry) -> Result<Vec<u64>, BlobFetchError> {
         let heard = std::sync::Mutex::new(Vec::new());
         timeout(
             LIMIT,
@@ -79,8 +79,8 @@ fn content(bytes: usize) -> Vec<u8> {
     (0..bytes).map(|i| (i / 251 + i * 7) as u8).collect()
 }
 
-fn file(content: &[u8]) -> manifest::ManifestFile {
-    manifest::ManifestFile {
+fn file(content: &[u8]) -> manifest::ManifestFileEntry {
+    manifest::ManifestFileEntry {
         name: "model.gguf".into(),
         hash: super::super::hash(content),
         bytes: content.len() as u64,
@@ -231,7 +231,7 @@ async fn a_transfer_is_no_faster_than_its_rate() {
 #[tokio::test]
 async fn a_file_that_does_not_fit_is_not_requested() {
     let world = world().await;
-    let huge = manifest::ManifestFile {
+    let huge = manifest::ManifestFileEntry {
         bytes: 1 << 60,
         ..file(b"huge")
     };

@@ -9,9 +9,11 @@ use std::sync::Arc;
 use izar_common::chat::ChatTool;
 use serde_json::Value;
 
-use super::cursor::{AnswerParseResult, AnswerTextCursor, JsonValueScanner, PrefixMatchFailure};
+use super::cursor::{
+    AnswerParseResult, AnswerTextCursor, JsonValueScanner, TextPrefixMatchFailure,
+};
 use super::elements::XmlArgumentsParser;
-use super::format::{self, ArgumentsEncoding, ToolCallFormat, ToolCallHeader, ToolCallTrailer};
+use super::format::{self, ToolArgumentsSyntax, ToolCallFormat, ToolCallHeader, ToolCallTrailer};
 use super::{AnswerPart, AnswerPartKind, nested};
 
 /// The longest header of a call in bytes, up to its arguments. A longer one stays text, so that no answer is held back
@@ -136,7 +138,7 @@ impl ToolCallParser {
                 end.is_some()
             }
             &mut CallParserState::Nested(tool, trailer) => {
-                let Some(end) = self.pending.find(nested::INVOKE_END_TAG) else {
+                let Some(end) = self.pending.find(nested::MINIMAX_INVOKE_END_TAG) else {
                     return false;
                 };
                 let schema = tool.map_or(&Value::Null, |tool| &self.tools[tool].parameters);
@@ -186,7 +188,7 @@ impl ToolCallParser {
                 let checkpoint = *input;
                 let is_tool = |name: &str| parser.tools.iter().any(|tool| tool.name == name);
                 match parser.format.parse_empty_block(&mut *input) {
-                    Err(PrefixMatchFailure::NoMatch) => *input = checkpoint,
+                    Err(TextPrefixMatchFailure::NoMatch) => *input = checkpoint,
                     other => return other.map(|()| None),
                 }
                 parser
@@ -204,11 +206,11 @@ impl ToolCallParser {
                     }
                     return true;
                 }
-                Err(PrefixMatchFailure::Incomplete) => {
+                Err(TextPrefixMatchFailure::Incomplete) => {
                     self.emit_text_before(at, out);
                     return false;
                 }
-                Err(PrefixMatchFailure::NoMatch) => from = at + 1,
+                Err(TextPrefixMatchFailure::NoMatch) => from = at + 1,
             }
         }
         self.emit_text_before(self.pending.len(), out);
@@ -220,8 +222,8 @@ impl ToolCallParser {
         if trailer.has_object_rest {
             match self.parse_at(0, |_, input| format::skip_rest_of_object(input)) {
                 Ok(((), consumed)) => drop(self.pending.drain(..consumed)),
-                Err(PrefixMatchFailure::Incomplete) => return false,
-                Err(PrefixMatchFailure::NoMatch) => {}
+                Err(TextPrefixMatchFailure::Incomplete) => return false,
+                Err(TextPrefixMatchFailure::NoMatch) => {}
             }
             trailer.has_object_rest = false;
             self.state = CallParserState::Trailer(trailer);
@@ -243,8 +245,8 @@ impl ToolCallParser {
                     self.start_call(header, out);
                     return true;
                 }
-                Err(PrefixMatchFailure::Incomplete) => return false,
-                Err(PrefixMatchFailure::NoMatch) => {}
+                Err(TextPrefixMatchFailure::Incomplete) => return false,
+                Err(TextPrefixMatchFailure::NoMatch) => {}
             }
         }
         let marker = self.parse_at(0, |_, input| {
@@ -254,7 +256,7 @@ impl ToolCallParser {
                     return Ok(at);
                 }
             }
-            Err(PrefixMatchFailure::NoMatch)
+            Err(TextPrefixMatchFailure::NoMatch)
         });
         match marker {
             Ok((at, consumed)) => {
@@ -264,8 +266,8 @@ impl ToolCallParser {
                     ..ToolCallTrailer::default()
                 });
             }
-            Err(PrefixMatchFailure::Incomplete) => return false,
-            Err(PrefixMatchFailure::NoMatch) => self.state = CallParserState::Text,
+            Err(TextPrefixMatchFailure::Incomplete) => return false,
+            Err(TextPrefixMatchFailure::NoMatch) => self.state = CallParserState::Text,
         }
         true
     }
@@ -282,8 +284,8 @@ impl ToolCallParser {
         let mut input = AnswerTextCursor(window);
         match parse(self, &mut input) {
             Ok(found) => Ok((found, window.len() - input.0.len())),
-            Err(PrefixMatchFailure::Incomplete) if pending.len() >= MAX_CALL_HEADER_BYTES => {
-                Err(PrefixMatchFailure::NoMatch)
+            Err(TextPrefixMatchFailure::Incomplete) if pending.len() >= MAX_CALL_HEADER_BYTES => {
+                Err(TextPrefixMatchFailure::NoMatch)
             }
             Err(failure) => Err(failure),
         }
@@ -301,12 +303,14 @@ impl ToolCallParser {
         self.is_at_start = true;
         self.emit(AnswerPartKind::Call(index), name, out);
         self.state = match arguments {
-            ArgumentsEncoding::Json => CallParserState::Json(JsonValueScanner::default(), trailer),
-            ArgumentsEncoding::Elements(tag_style) => {
+            ToolArgumentsSyntax::Json => {
+                CallParserState::Json(JsonValueScanner::default(), trailer)
+            }
+            ToolArgumentsSyntax::Elements(tag_style) => {
                 CallParserState::Elements(XmlArgumentsParser::new(tag_style), tool, trailer)
             }
-            ArgumentsEncoding::Nested => CallParserState::Nested(tool, trailer),
-            ArgumentsEncoding::Complete(arguments) => {
+            ToolArgumentsSyntax::Nested => CallParserState::Nested(tool, trailer),
+            ToolArgumentsSyntax::Complete(arguments) => {
                 self.emit(AnswerPartKind::Arguments(index), arguments, out);
                 CallParserState::Trailer(trailer)
             }

@@ -5,14 +5,14 @@
 
 /// Why something was not found at the beginning of a text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PrefixMatchFailure {
+pub enum TextPrefixMatchFailure {
     /// It is not there.
     NoMatch,
     /// It may be there once the text is longer.
     Incomplete,
 }
 
-pub type AnswerParseResult<T> = Result<T, PrefixMatchFailure>;
+pub type AnswerParseResult<T> = Result<T, TextPrefixMatchFailure>;
 
 /// A text that is read from front to back.
 #[derive(Debug, Clone, Copy)]
@@ -21,7 +21,10 @@ pub struct AnswerTextCursor<'a>(pub &'a str);
 impl<'a> AnswerTextCursor<'a> {
     /// The next character.
     pub fn peek(&self) -> AnswerParseResult<char> {
-        self.0.chars().next().ok_or(PrefixMatchFailure::Incomplete)
+        self.0
+            .chars()
+            .next()
+            .ok_or(TextPrefixMatchFailure::Incomplete)
     }
 
     pub fn skip_blanks(&mut self) {
@@ -34,8 +37,8 @@ impl<'a> AnswerTextCursor<'a> {
                 self.0 = rest;
                 Ok(())
             }
-            None if word.starts_with(self.0) => Err(PrefixMatchFailure::Incomplete),
-            None => Err(PrefixMatchFailure::NoMatch),
+            None if word.starts_with(self.0) => Err(TextPrefixMatchFailure::Incomplete),
+            None => Err(TextPrefixMatchFailure::NoMatch),
         }
     }
 
@@ -44,7 +47,7 @@ impl<'a> AnswerTextCursor<'a> {
         let (before, rest) = self
             .0
             .split_once(end)
-            .ok_or(PrefixMatchFailure::Incomplete)?;
+            .ok_or(TextPrefixMatchFailure::Incomplete)?;
         self.0 = rest;
         Ok(before)
     }
@@ -53,7 +56,7 @@ impl<'a> AnswerTextCursor<'a> {
     pub fn take_json_value(&mut self) -> AnswerParseResult<&'a str> {
         let end = JsonValueScanner::default()
             .find_end(self.0)
-            .ok_or(PrefixMatchFailure::Incomplete)?;
+            .ok_or(TextPrefixMatchFailure::Incomplete)?;
         let (value, rest) = self.0.split_at(end);
         self.0 = rest;
         Ok(value)
@@ -62,9 +65,9 @@ impl<'a> AnswerTextCursor<'a> {
     /// A JSON string.
     pub fn take_json_string(&mut self) -> AnswerParseResult<String> {
         if self.peek()? != '"' {
-            return Err(PrefixMatchFailure::NoMatch);
+            return Err(TextPrefixMatchFailure::NoMatch);
         }
-        serde_json::from_str(self.take_json_value()?).map_err(|_| PrefixMatchFailure::NoMatch)
+        serde_json::from_str(self.take_json_value()?).map_err(|_| TextPrefixMatchFailure::NoMatch)
     }
 }
 
@@ -128,7 +131,7 @@ mod tests {
             assert_eq!(AnswerTextCursor(text).take_json_value(), Ok(value));
             assert_eq!(
                 AnswerTextCursor(&value[..value.len() - 1]).take_json_value(),
-                Err(PrefixMatchFailure::Incomplete)
+                Err(TextPrefixMatchFailure::Incomplete)
             );
         }
     }
@@ -138,17 +141,17 @@ mod tests {
         let mut input = AnswerTextCursor("<tool_call>");
         assert_eq!(
             input.expect("<tool_calls>"),
-            Err(PrefixMatchFailure::NoMatch)
+            Err(TextPrefixMatchFailure::NoMatch)
         );
         assert_eq!(
             AnswerTextCursor("<tool").expect("<tool_call>"),
-            Err(PrefixMatchFailure::Incomplete)
+            Err(TextPrefixMatchFailure::Incomplete)
         );
         assert_eq!(input.expect("<tool_call>"), Ok(()));
-        assert_eq!(input.peek(), Err(PrefixMatchFailure::Incomplete));
+        assert_eq!(input.peek(), Err(TextPrefixMatchFailure::Incomplete));
         assert_eq!(
             AnswerTextCursor("x\"").take_json_string(),
-            Err(PrefixMatchFailure::NoMatch)
+            Err(TextPrefixMatchFailure::NoMatch)
         );
     }
 }

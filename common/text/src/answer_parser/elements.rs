@@ -8,7 +8,7 @@ use std::collections::HashSet;
 
 use serde_json::Value;
 
-use super::cursor::{AnswerTextCursor, PrefixMatchFailure};
+use super::cursor::{AnswerTextCursor, TextPrefixMatchFailure};
 use super::format::skip;
 use super::{find_first_marker, longest_partial_marker};
 
@@ -116,8 +116,8 @@ impl XmlArgumentsParser {
                 XmlArgumentsState::BetweenElements => {
                     match self.start_element(pending, schema, out) {
                         Ok(consumed) => drop(pending.drain(..consumed)),
-                        Err(PrefixMatchFailure::Incomplete) => return false,
-                        Err(PrefixMatchFailure::NoMatch) => {
+                        Err(TextPrefixMatchFailure::Incomplete) => return false,
+                        Err(TextPrefixMatchFailure::NoMatch) => {
                             out.push('}');
                             return true;
                         }
@@ -168,7 +168,7 @@ impl XmlArgumentsParser {
         pending: &str,
         schema: &Value,
         out: &mut String,
-    ) -> Result<usize, PrefixMatchFailure> {
+    ) -> Result<usize, TextPrefixMatchFailure> {
         let mut input = AnswerTextCursor(pending);
         input.skip_blanks();
         input.expect(self.tag_style.opening_tag())?;

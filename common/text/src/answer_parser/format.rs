@@ -1,7 +1,7 @@
 //! The tool call formats: one function for each model family that parses the header of a call, which is everything up
 //! to its arguments.
 
-use super::cursor::{AnswerParseResult, AnswerTextCursor, PrefixMatchFailure};
+use super::cursor::{AnswerParseResult, AnswerTextCursor, TextPrefixMatchFailure};
 use super::elements::ArgumentTagStyle;
 use super::{THINK_CLOSE_TAG, THINK_OPEN_TAG, harmony, nested};
 use crate::DeepSeekPromptFormat;
@@ -91,13 +91,13 @@ static DEEPSEEK_TRAILER_MARKERS: [&str; 3] = ["```", "<｜tool▁call▁end｜>"
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ToolCallHeader {
     pub name: String,
-    pub arguments: ArgumentsEncoding,
+    pub arguments: ToolArgumentsSyntax,
     pub trailer: ToolCallTrailer,
 }
 
 /// How the arguments of a call are written.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ArgumentsEncoding {
+pub enum ToolArgumentsSyntax {
     /// A JSON object follows.
     Json,
     /// One element for each argument follows.
@@ -114,14 +114,14 @@ pub struct ToolCallTrailer {
     /// The rest of the JSON object that is the call.
     pub has_object_rest: bool,
     /// Other calls as JSON objects.
-    pub further_calls: Option<JsonCallPolicy>,
+    pub further_calls: Option<JsonToolCallDetection>,
     /// Markers, each at most once and in this order.
     pub markers: &'static [&'static str],
 }
 
 /// Which JSON objects are calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum JsonCallPolicy {
+pub enum JsonToolCallDetection {
     /// All that have a name, because a marker says that calls follow.
     AnyNamed,
     /// Those of known tools that have nothing but a name and arguments. Others are text.
@@ -216,7 +216,7 @@ impl ToolCallFormat {
             Self::Kimi => &[THINK_CLOSE_TAG, "<|tool_calls_section_begin|>"],
             Self::MiniMaxM2 => &[THINK_CLOSE_TAG, "<minimax:tool_call>"],
             Self::MiniMaxM3 => &["</mm:think>"],
-            Self::Harmony => &[harmony::END_MARKER],
+            Self::Harmony => &[harmony::HARMONY_END_MARKER],
             _ => &[THINK_CLOSE_TAG],
         }
     }
@@ -230,7 +230,7 @@ impl ToolCallFormat {
                 return input.expect(&block[1..]);
             }
         }
-        Err(PrefixMatchFailure::NoMatch)
+        Err(TextPrefixMatchFailure::NoMatch)
     }
 
     /// Parses the header of a call. `on_new_line`: no other text comes before it in its line.
@@ -251,7 +251,7 @@ impl ToolCallFormat {
                 input.skip_blanks();
                 parse_json_call(
                     input,
-                    JsonCallPolicy::AnyNamed,
+                    JsonToolCallDetection::AnyNamed,
                     &MINIMAX_M1_CALL_MARKERS[1..],
                     is_tool,
                 )
@@ -259,7 +259,7 @@ impl ToolCallFormat {
             Self::MiniMaxM2 => {
                 let name = parse_invoke_name(input, MINIMAX_M2_CALL_MARKERS[0], "<invoke name=")?;
                 json_header_or(
-                    ArgumentsEncoding::Elements(ArgumentTagStyle::MiniMax),
+                    ToolArgumentsSyntax::Elements(ArgumentTagStyle::MiniMax),
                     input,
                     name,
                     &["</invoke>", "</minimax:tool_call>"],
@@ -272,21 +272,21 @@ impl ToolCallFormat {
                     "]<]minimax[>[<invoke name=",
                 )?;
                 json_header_or(
-                    ArgumentsEncoding::Nested,
+                    ToolArgumentsSyntax::Nested,
                     input,
                     name,
-                    &[nested::INVOKE_END_TAG, "]<]minimax[>[</tool_call>"],
+                    &[nested::MINIMAX_INVOKE_END_TAG, "]<]minimax[>[</tool_call>"],
                 )
             }
             // Its calls are messages, not a part of the text.
-            Self::Harmony => Err(PrefixMatchFailure::NoMatch),
+            Self::Harmony => Err(TextPrefixMatchFailure::NoMatch),
             Self::Hermes | Self::Qwen3Coder | Self::Llama => match input.peek()? {
                 '<' => parse_tagged_call(input),
                 '`' if on_new_line => parse_fenced_call(input, is_tool),
                 '{' if on_new_line => {
-                    parse_json_call(input, JsonCallPolicy::DeclaredOnly, &[], is_tool)
+                    parse_json_call(input, JsonToolCallDetection::DeclaredOnly, &[], is_tool)
                 }
-                _ => Err(PrefixMatchFailure::NoMatch),
+                _ => Err(TextPrefixMatchFailure::NoMatch),
             },
         }
     }
@@ -296,14 +296,14 @@ impl ToolCallFormat {
 fn parse_tagged_call(input: &mut AnswerTextCursor<'_>) -> AnswerParseResult<ToolCallHeader> {
     if skip(input, LLAMA_CALL_MARKERS[0])? {
         input.skip_blanks();
-        return parse_json_call(input, JsonCallPolicy::AnyNamed, &[], &|_| true);
+        return parse_json_call(input, JsonToolCallDetection::AnyNamed, &[], &|_| true);
     }
     if skip(input, HERMES_CALL_MARKERS[0])? {
         input.skip_blanks();
         if input.peek()? == '{' {
             return parse_json_call(
                 input,
-                JsonCallPolicy::AnyNamed,
+                JsonToolCallDetection::AnyNamed,
                 &HERMES_CALL_MARKERS[1..],
                 &|_| true,
             );
@@ -314,7 +314,7 @@ fn parse_tagged_call(input: &mut AnswerTextCursor<'_>) -> AnswerParseResult<Tool
     let name = parse_tool_name(input.take_until(">")?)?;
     input.skip_blanks();
     json_header_or(
-        ArgumentsEncoding::Elements(ArgumentTagStyle::Qwen),
+        ToolArgumentsSyntax::Elements(ArgumentTagStyle::Qwen),
         input,
         name,
         &["</function>", "</tool_call>"],
@@ -327,7 +327,7 @@ fn parse_glm_call(input: &mut AnswerTextCursor<'_>) -> AnswerParseResult<ToolCal
     if input.peek()? == '{' {
         return parse_json_call(
             input,
-            JsonCallPolicy::AnyNamed,
+            JsonToolCallDetection::AnyNamed,
             &HERMES_CALL_MARKERS[1..],
             &|_| true,
         );
@@ -336,7 +336,7 @@ fn parse_glm_call(input: &mut AnswerTextCursor<'_>) -> AnswerParseResult<ToolCal
         input
             .0
             .find(['<', '{'])
-            .ok_or(PrefixMatchFailure::Incomplete)?,
+            .ok_or(TextPrefixMatchFailure::Incomplete)?,
     );
     let name = parse_tool_name(before)?;
     input.0 = rest;
@@ -344,7 +344,7 @@ fn parse_glm_call(input: &mut AnswerTextCursor<'_>) -> AnswerParseResult<ToolCal
         AnswerTextCursor(rest).expect(GLM_CALL_MARKERS[2])?;
     }
     json_header_or(
-        ArgumentsEncoding::Elements(ArgumentTagStyle::Glm),
+        ToolArgumentsSyntax::Elements(ArgumentTagStyle::Glm),
         input,
         name,
         &HERMES_CALL_MARKERS[1..],
@@ -361,7 +361,7 @@ fn parse_kimi_call(input: &mut AnswerTextCursor<'_>) -> AnswerParseResult<ToolCa
     let name = parse_tool_name(id.rsplit_once(':').map_or(id, |(name, _)| name))?;
     input.skip_blanks();
     json_header_or(
-        ArgumentsEncoding::Complete("{}".to_owned()),
+        ToolArgumentsSyntax::Complete("{}".to_owned()),
         input,
         name,
         &KIMI_CALL_MARKERS[3..],
@@ -391,10 +391,15 @@ fn parse_fenced_call(
     input.expect("```")?;
     let language = input.take_until("\n")?;
     if !matches!(language.trim(), "" | "json" | "tool_call") {
-        return Err(PrefixMatchFailure::NoMatch);
+        return Err(TextPrefixMatchFailure::NoMatch);
     }
     input.skip_blanks();
-    parse_json_call(input, JsonCallPolicy::DeclaredOnly, &["```"], is_tool)
+    parse_json_call(
+        input,
+        JsonToolCallDetection::DeclaredOnly,
+        &["```"],
+        is_tool,
+    )
 }
 
 fn parse_mistral_call(input: &mut AnswerTextCursor<'_>) -> AnswerParseResult<ToolCallHeader> {
@@ -404,11 +409,13 @@ fn parse_mistral_call(input: &mut AnswerTextCursor<'_>) -> AnswerParseResult<Too
     input.skip_blanks();
     if input.peek()? == '{' {
         let markers: &'static [&'static str] = if is_list { &["]"] } else { &[] };
-        return parse_json_call(input, JsonCallPolicy::AnyNamed, markers, &|_| true);
+        return parse_json_call(input, JsonToolCallDetection::AnyNamed, markers, &|_| true);
     }
     // The name may be followed by `[CALL_ID]` with an id.
     let end = input.0.find(|c: char| c == '{' || c.is_whitespace());
-    let (before, rest) = input.0.split_at(end.ok_or(PrefixMatchFailure::Incomplete)?);
+    let (before, rest) = input
+        .0
+        .split_at(end.ok_or(TextPrefixMatchFailure::Incomplete)?);
     input.0 = rest;
     let name = parse_tool_name(before.split('[').next().unwrap_or_default())?;
     input.skip_blanks();
@@ -455,12 +462,12 @@ fn parse_dsml_call(input: &mut AnswerTextCursor<'_>) -> AnswerParseResult<ToolCa
     let is_empty = skip(input, "/")?;
     input.expect(">")?;
     let arguments = if is_empty {
-        ArgumentsEncoding::Complete("{}".to_owned())
+        ToolArgumentsSyntax::Complete("{}".to_owned())
     } else {
         input.skip_blanks();
         match input.peek()? {
-            '{' => ArgumentsEncoding::Json,
-            _ => ArgumentsEncoding::Elements(tag_style),
+            '{' => ToolArgumentsSyntax::Json,
+            _ => ToolArgumentsSyntax::Elements(tag_style),
         }
     };
     Ok(ToolCallHeader {
@@ -486,14 +493,14 @@ fn json_header(
     markers: &'static [&'static str],
 ) -> AnswerParseResult<ToolCallHeader> {
     if input.peek()? != '{' {
-        return Err(PrefixMatchFailure::NoMatch);
+        return Err(TextPrefixMatchFailure::NoMatch);
     }
-    json_header_or(ArgumentsEncoding::Json, input, name, markers)
+    json_header_or(ToolArgumentsSyntax::Json, input, name, markers)
 }
 
 /// The header of a call whose arguments follow as a JSON object, or else in the `fallback` encoding.
 fn json_header_or(
-    fallback: ArgumentsEncoding,
+    fallback: ToolArgumentsSyntax,
     input: &AnswerTextCursor<'_>,
     name: String,
     markers: &'static [&'static str],
@@ -501,7 +508,7 @@ fn json_header_or(
     Ok(ToolCallHeader {
         name,
         arguments: match input.peek()? {
-            '{' => ArgumentsEncoding::Json,
+            '{' => ToolArgumentsSyntax::Json,
             _ => fallback,
         },
         trailer: ToolCallTrailer {
@@ -514,7 +521,7 @@ fn json_header_or(
 /// Parses a call that is a JSON object with a name and arguments.
 pub fn parse_json_call(
     input: &mut AnswerTextCursor<'_>,
-    policy: JsonCallPolicy,
+    policy: JsonToolCallDetection,
     markers: &'static [&'static str],
     is_tool: &dyn Fn(&str) -> bool,
 ) -> AnswerParseResult<ToolCallHeader> {
@@ -535,8 +542,8 @@ pub fn parse_json_call(
         match &*key {
             "name" | "tool_name" | "function" => {
                 let text = parse_tool_name(&input.take_json_string()?)?;
-                if policy == JsonCallPolicy::DeclaredOnly && !is_tool(&text) {
-                    return Err(PrefixMatchFailure::NoMatch);
+                if policy == JsonToolCallDetection::DeclaredOnly && !is_tool(&text) {
+                    return Err(TextPrefixMatchFailure::NoMatch);
                 }
                 tool_name = Some(text);
             }
@@ -547,7 +554,7 @@ pub fn parse_json_call(
                     trailer.has_object_rest = true;
                     return Ok(ToolCallHeader {
                         name,
-                        arguments: ArgumentsEncoding::Json,
+                        arguments: ToolArgumentsSyntax::Json,
                         trailer,
                     });
                 }
@@ -556,7 +563,9 @@ pub fn parse_json_call(
             "id" | "type" => {
                 input.take_json_value()?;
             }
-            _ if policy == JsonCallPolicy::DeclaredOnly => return Err(PrefixMatchFailure::NoMatch),
+            _ if policy == JsonToolCallDetection::DeclaredOnly => {
+                return Err(TextPrefixMatchFailure::NoMatch);
+            }
             _ => {
                 input.take_json_value()?;
             }
@@ -569,12 +578,12 @@ pub fn parse_json_call(
     input.expect("}")?;
     let arguments = match early_arguments {
         Some(arguments) => arguments,
-        None if policy == JsonCallPolicy::AnyNamed => "{}".to_owned(),
-        None => return Err(PrefixMatchFailure::NoMatch),
+        None if policy == JsonToolCallDetection::AnyNamed => "{}".to_owned(),
+        None => return Err(TextPrefixMatchFailure::NoMatch),
     };
     Ok(ToolCallHeader {
-        name: tool_name.ok_or(PrefixMatchFailure::NoMatch)?,
-        arguments: ArgumentsEncoding::Complete(arguments),
+        name: tool_name.ok_or(TextPrefixMatchFailure::NoMatch)?,
+        arguments: ToolArgumentsSyntax::Complete(arguments),
         trailer,
     })
 }
@@ -589,7 +598,7 @@ fn parse_complete_arguments(input: &mut AnswerTextCursor<'_>) -> AnswerParseResu
     match &*text {
         "null" | "" => Ok("{}".to_owned()),
         _ if text.starts_with('{') => Ok(text),
-        _ => Err(PrefixMatchFailure::NoMatch),
+        _ => Err(TextPrefixMatchFailure::NoMatch),
     }
 }
 
@@ -612,8 +621,8 @@ pub fn skip_rest_of_object(input: &mut AnswerTextCursor<'_>) -> AnswerParseResul
 pub fn skip(input: &mut AnswerTextCursor<'_>, literal: &str) -> AnswerParseResult<bool> {
     match input.expect(literal) {
         Ok(()) => Ok(true),
-        Err(PrefixMatchFailure::NoMatch) => Ok(false),
-        Err(PrefixMatchFailure::Incomplete) => Err(PrefixMatchFailure::Incomplete),
+        Err(TextPrefixMatchFailure::NoMatch) => Ok(false),
+        Err(TextPrefixMatchFailure::Incomplete) => Err(TextPrefixMatchFailure::Incomplete),
     }
 }
 
@@ -621,7 +630,7 @@ pub fn skip(input: &mut AnswerTextCursor<'_>, literal: &str) -> AnswerParseResul
 fn parse_tool_name(text: &str) -> AnswerParseResult<String> {
     let text = text.trim();
     if text.is_empty() || text.contains(char::is_whitespace) {
-        return Err(PrefixMatchFailure::NoMatch);
+        return Err(TextPrefixMatchFailure::NoMatch);
     }
     Ok(text.to_owned())
 }

@@ -7,19 +7,19 @@
 use super::cursor::JsonValueScanner;
 use super::{AnswerPart, AnswerPartKind, ThinkingMode, find_first_marker, longest_partial_marker};
 
-pub const START_MARKER: &str = "<|start|>";
+pub const HARMONY_START_MARKER: &str = "<|start|>";
 const HARMONY_MESSAGE_MARKER: &str = "<|message|>";
-pub const END_MARKER: &str = "<|end|>";
-const CHANNEL_MARKER: &str = "<|channel|>";
+pub const HARMONY_END_MARKER: &str = "<|end|>";
+const HARMONY_CHANNEL_MARKER: &str = "<|channel|>";
 pub const HARMONY_MARKERS: [&str; 5] = [
-    START_MARKER,
-    CHANNEL_MARKER,
+    HARMONY_START_MARKER,
+    HARMONY_CHANNEL_MARKER,
     "<|constrain|>",
     HARMONY_MESSAGE_MARKER,
-    END_MARKER,
+    HARMONY_END_MARKER,
 ];
 /// What stands between two messages of an answer.
-pub const MESSAGE_SEPARATOR: &str = "<|end|><|start|>assistant";
+pub const HARMONY_MESSAGE_SEPARATOR: &str = "<|end|><|start|>assistant";
 
 #[derive(Debug, Clone)]
 pub struct HarmonyParser {
@@ -68,7 +68,7 @@ impl HarmonyParser {
     /// Ends the answer. A header that was cut off is dropped.
     pub fn finish(&mut self, out: &mut Vec<AnswerPart>) {
         if let HarmonyParserState::Body(kind) = self.state
-            && !self.pending.starts_with(END_MARKER)
+            && !self.pending.starts_with(HARMONY_END_MARKER)
         {
             self.emit(kind, self.pending.len(), out);
         }
@@ -90,9 +90,9 @@ impl HarmonyParser {
             &mut HarmonyParserState::Body(kind) => {
                 // Text may quote a marker.
                 let ends = [if kind == AnswerPartKind::Text {
-                    MESSAGE_SEPARATOR
+                    HARMONY_MESSAGE_SEPARATOR
                 } else {
-                    END_MARKER
+                    HARMONY_END_MARKER
                 }];
                 let end = find_first_marker(&self.pending, &ends).map(|(at, _)| at);
                 let certain_len = end.unwrap_or_else(|| {
@@ -121,7 +121,7 @@ impl HarmonyParser {
         let Some(recipient) =
             word_after("to=").filter(|to| !["assistant", "user", "all"].contains(to))
         else {
-            let thinks = word_after(CHANNEL_MARKER) == Some("analysis");
+            let thinks = word_after(HARMONY_CHANNEL_MARKER) == Some("analysis");
             return Some(HarmonyParserState::Body(if thinks {
                 AnswerPartKind::Reasoning
             } else {

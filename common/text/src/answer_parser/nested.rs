@@ -6,7 +6,7 @@ use super::elements::{allowed_types, reachable_schemas, to_json_value};
 
 /// What every tag begins with.
 const MINIMAX_TAG_PREFIX: &str = "]<]minimax[>[<";
-pub const INVOKE_END_TAG: &str = "]<]minimax[>[</invoke>";
+pub const MINIMAX_INVOKE_END_TAG: &str = "]<]minimax[>[</invoke>";
 /// Elements below this depth are read as if they stood beside their parent.
 const MAX_XML_ARGUMENT_DEPTH: u32 = 64;
 

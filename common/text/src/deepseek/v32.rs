@@ -14,17 +14,17 @@ use serde_json::{Map, json};
 
 use crate::answer_parser::{DSML_MARKER, THINK_CLOSE_TAG, THINK_OPEN_TAG};
 
-const TOOLS_PREAMBLE: &str = include_str!("v32-tools.txt");
+const DEEPSEEK_V32_TOOLS_PREAMBLE: &str = include_str!("v32-tools.txt");
 const RESPONSE_FORMAT_PREAMBLE: &str =
     "\n\n## Response Format:\n\nYou MUST strictly adhere to the following schema to reply:\n";
-const BOS_MARKER: &str = "<｜begin▁of▁sentence｜>";
+const DEEPSEEK_BOS_TOKEN: &str = "<｜begin▁of▁sentence｜>";
 const DEEPSEEK_EOS_TOKEN: &str = "<｜end▁of▁sentence｜>";
-const USER_MARKER: &str = "<｜User｜>";
+const DEEPSEEK_USER_TOKEN: &str = "<｜User｜>";
 const DEEPSEEK_ASSISTANT_TOKEN: &str = "<｜Assistant｜>";
 
 /// `tools` are shown as the client wrote them.
 pub fn render(chat: Conversation, tools: &[ChatTool]) -> Prompt {
-    let mut out = Prompt::special(BOS_MARKER);
+    let mut out = Prompt::special(DEEPSEEK_BOS_TOKEN);
     let mut messages = &chat.messages[..];
     if let [InputMessage::System { content, .. }, rest @ ..] = messages {
         out += content;
@@ -51,7 +51,7 @@ pub fn render(chat: Conversation, tools: &[ChatTool]) -> Prompt {
         match &run[0] {
             InputMessage::System { content, .. } => out += content,
             InputMessage::User { content, .. } => {
-                out.push_special(USER_MARKER);
+                out.push_special(DEEPSEEK_USER_TOKEN);
                 out += content;
                 out.push_special(DEEPSEEK_ASSISTANT_TOKEN);
                 out.push_special(thinking_tag);
@@ -89,7 +89,7 @@ pub fn render(chat: Conversation, tools: &[ChatTool]) -> Prompt {
 fn push_instructions(out: &mut Prompt, tools: &[ChatTool], format: &ResponseFormat) {
     if !tools.is_empty() {
         out.push_plain("\n\n");
-        push_markup(out, TOOLS_PREAMBLE);
+        push_markup(out, DEEPSEEK_V32_TOOLS_PREAMBLE);
         tools
             .iter()
             .for_each(|tool| out.push_plain(to_json(&tool.definition["function"]) + "\n"));

@@ -412,7 +412,7 @@ fn write_lark(
 /// What gpt-oss writes after its thinking. With free text, it may announce its call or make none.
 fn harmony_start_rule(style: &ToolAndThinkingSyntax<'_>, has_free_text: bool) -> String {
     let [next, announcement] = [
-        harmony::MESSAGE_SEPARATOR,
+        harmony::HARMONY_MESSAGE_SEPARATOR,
         "<|channel|>commentary<|message|>",
     ]
     .map(|text| lark_sequence(text, style));

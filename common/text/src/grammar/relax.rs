@@ -13,7 +13,7 @@ use super::Error;
 const WHOLE_SCHEMA_LABEL: &str = "schema";
 
 /// Keywords that the compiler does not support.
-pub const UNSUPPORTED_KEYWORDS: [&str; 19] = [
+pub const UNSUPPORTED_SCHEMA_KEYWORDS: [&str; 19] = [
     "$dynamicAnchor",
     "$dynamicRef",
     "$recursiveAnchor",
@@ -36,7 +36,7 @@ pub const UNSUPPORTED_KEYWORDS: [&str; 19] = [
 ];
 
 /// Keywords that the compiler supports only for some values.
-pub const PARTLY_SUPPORTED_KEYWORDS: [&str; 4] = [
+pub const PARTLY_SUPPORTED_SCHEMA_KEYWORDS: [&str; 4] = [
     "maxProperties",
     "minProperties",
     "multipleOf",
@@ -48,15 +48,15 @@ const UNSUPPORTED_REGEX_SYNTAX: [&str; 9] = [
     "(?=", "(?!", "(?<=", "(?<!", r"\b", r"\B", r"\1", r"\2", r"\k<",
 ];
 
-type SchemaKeywords = Map<String, Value>;
+type JsonSchemaObject = Map<String, Value>;
 
 /// Finds what to leave out of one schema. The second argument is the document that contains it.
-type SchemaRelaxationRound = fn(&SchemaKeywords, &Value) -> Vec<&'static str>;
+type SchemaRelaxationRound = fn(&JsonSchemaObject, &Value) -> Vec<&'static str>;
 
 const SCHEMA_RELAXATION_ROUNDS: [SchemaRelaxationRound; 4] = [
     unenforceable_keywords,
     |_, _| vec!["oneOf"],
-    |_, _| PARTLY_SUPPORTED_KEYWORDS.to_vec(),
+    |_, _| PARTLY_SUPPORTED_SCHEMA_KEYWORDS.to_vec(),
     |_, _| vec!["pattern"],
 ];
 
@@ -88,10 +88,10 @@ pub fn until_compilable(
     )
 }
 
-fn unenforceable_keywords(keywords: &SchemaKeywords, document: &Value) -> Vec<&'static str> {
+fn unenforceable_keywords(keywords: &JsonSchemaObject, document: &Value) -> Vec<&'static str> {
     let text = |keyword| keywords.get(keyword).and_then(Value::as_str);
     let target = |reference: &str| document.pointer(reference.strip_prefix('#')?);
-    let mut found = UNSUPPORTED_KEYWORDS.to_vec();
+    let mut found = UNSUPPORTED_SCHEMA_KEYWORDS.to_vec();
     if text("pattern").is_some_and(|pattern| {
         UNSUPPORTED_REGEX_SYNTAX
             .iter()
@@ -106,7 +106,7 @@ fn unenforceable_keywords(keywords: &SchemaKeywords, document: &Value) -> Vec<&'
 }
 
 /// Returns whether the keyword was there.
-fn remove_keyword(keywords: &mut SchemaKeywords, keyword: &str) -> bool {
+fn remove_keyword(keywords: &mut JsonSchemaObject, keyword: &str) -> bool {
     let Some(value) = keywords.shift_remove(keyword) else {
         return false;
     };
@@ -131,7 +131,7 @@ fn remove_keyword(keywords: &mut SchemaKeywords, keyword: &str) -> bool {
 }
 
 /// Visits a schema and those in it that the compiler reads, but no values or names of the client.
-pub fn for_each_subschema(schema: &mut Value, visit: &mut dyn FnMut(&mut SchemaKeywords)) {
+pub fn for_each_subschema(schema: &mut Value, visit: &mut dyn FnMut(&mut JsonSchemaObject)) {
     let keywords = match schema {
         Value::Object(keywords) => keywords,
         Value::Array(all) => {

@@ -16,7 +16,7 @@ use super::Error;
 /// depth. Chains through nested groups go deepest, with about 1.3 KiB for each byte. Only the part of a
 /// stack that is used takes memory.
 const STACK_BYTES_PER_GRAMMAR_BYTE: usize = 4 << 10;
-const MIN_COMPILE_STACK_BYTES: usize = 2 << 20;
+const MIN_GRAMMAR_COMPILE_STACK_BYTES: usize = 2 << 20;
 
 /// The most pairs of optional regex parts that may follow each other without a required part between them: one run of
 /// about 450, or many shorter ones.
@@ -31,7 +31,7 @@ pub fn compile(
 ) -> Result<Matcher, Error> {
     let builder = thread::Builder::new()
         .name("grammar".to_owned())
-        .stack_size(MIN_COMPILE_STACK_BYTES + STACK_BYTES_PER_GRAMMAR_BYTE * source_bytes);
+        .stack_size(MIN_GRAMMAR_COMPILE_STACK_BYTES + STACK_BYTES_PER_GRAMMAR_BYTE * source_bytes);
     thread::scope(|scope| {
         let compile_thread = builder
             .spawn_scoped(scope, || compile_on_this_thread(factory, grammar))

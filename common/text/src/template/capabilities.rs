@@ -24,14 +24,14 @@ pub(super) struct TemplateCapabilities {
     pub supports_tools: bool,
     /// The template shows earlier calls and their results.
     pub supports_tool_calls: bool,
-    pub arguments_form: ToolArgumentsForm,
+    pub arguments_form: TemplateToolArgumentsForm,
     /// The template refuses ids of calls that are not nine letters and digits.
     pub needs_short_ids: bool,
 }
 
 /// The form of a call's arguments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ToolArgumentsForm {
+pub(super) enum TemplateToolArgumentsForm {
     Object,
     /// JSON text.
     Text,
@@ -44,7 +44,7 @@ impl Default for TemplateCapabilities {
             supports_system: true,
             supports_tools: true,
             supports_tool_calls: true,
-            arguments_form: ToolArgumentsForm::Object,
+            arguments_form: TemplateToolArgumentsForm::Object,
             needs_short_ids: false,
         }
     }
@@ -83,7 +83,7 @@ const PROBE_TOOL_RESULT: &str = "31 degrees";
 const EXAMPLE_TOOL_NAME: &str = "tool_name";
 
 /// The date of the samples: 2026-01-01.
-const PROBE_TIMESTAMP_MS: u64 = 1_767_225_600_000;
+const TEMPLATE_PROBE_TIMESTAMP_MS: u64 = 1_767_225_600_000;
 
 /// Whether a template shows a message's content only if that is a list of parts, as SmolVLM's does.
 pub(super) fn needs_content_parts(template: &ChatTemplate) -> bool {
@@ -99,7 +99,7 @@ pub(super) fn needs_content_parts(template: &ChatTemplate) -> bool {
             &[],
             &chat,
             &no_escaping,
-            PROBE_TIMESTAMP_MS,
+            TEMPLATE_PROBE_TIMESTAMP_MS,
         ));
         prompt.is_ok_and(|prompt| prompt.contains(PROBE_ARGUMENT_VALUE))
     };
@@ -159,7 +159,7 @@ impl TemplateProbe<'_> {
             &chat.tools,
             chat,
             &no_escaping,
-            PROBE_TIMESTAMP_MS,
+            TEMPLATE_PROBE_TIMESTAMP_MS,
         );
         let read_variables = self.read_variables.clone();
         let context = Value::from_object(VariableReadTracker {
@@ -221,10 +221,10 @@ impl TemplateProbe<'_> {
         };
         chat.messages.extend([message_with_call(call), result]);
         let candidates = [
-            (ToolArgumentsForm::Object, false),
-            (ToolArgumentsForm::Object, true),
-            (ToolArgumentsForm::Text, false),
-            (ToolArgumentsForm::Text, true),
+            (TemplateToolArgumentsForm::Object, false),
+            (TemplateToolArgumentsForm::Object, true),
+            (TemplateToolArgumentsForm::Text, false),
+            (TemplateToolArgumentsForm::Text, true),
         ];
         let candidates = candidates.map(|(arguments_form, needs_short_ids)| {
             let capabilities = TemplateCapabilities {
@@ -244,7 +244,7 @@ impl TemplateProbe<'_> {
             .rev()
             .max_by_key(|(quality, _)| *quality);
         let (_, capabilities) =
-            best.filter(|(quality, _)| *quality > CallRenderQuality::Missing)?;
+            best.filter(|(quality, _)| *quality > ToolCallRenderQuality::Missing)?;
         match self.example_call(&capabilities) {
             Some(example) => Some((capabilities, example)),
             // A template that shows the tools also says how to call them.
@@ -304,24 +304,24 @@ fn no_escaping(text: &str) -> Cow<'_, str> {
 
 /// How a prompt shows the call and the result of the sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum CallRenderQuality {
+enum ToolCallRenderQuality {
     Missing,
     /// The arguments are JSON inside a JSON string, or a Python dictionary.
     Garbled,
     Good,
 }
 
-fn rate_rendering(prompt: &str) -> CallRenderQuality {
+fn rate_rendering(prompt: &str) -> ToolCallRenderQuality {
     let garbled = [
         format!("\\\"{PROBE_PARAMETER_NAME}\\\""),
         format!("'{PROBE_PARAMETER_NAME}':"),
     ];
     if !prompt.contains(PROBE_ARGUMENT_VALUE) || !prompt.contains(PROBE_TOOL_RESULT) {
-        CallRenderQuality::Missing
+        ToolCallRenderQuality::Missing
     } else if garbled.iter().any(|garbled| prompt.contains(garbled)) {
-        CallRenderQuality::Garbled
+        ToolCallRenderQuality::Garbled
     } else {
-        CallRenderQuality::Good
+        ToolCallRenderQuality::Good
     }
 }
 

@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::{Value as JsonValue, json};
 
 use super::SpecialTokenEscapeFn;
-use super::capabilities::{TemplateCapabilities, ToolArgumentsForm};
+use super::capabilities::{TemplateCapabilities, TemplateToolArgumentsForm};
 
 /// The length of an id that Mistral's templates accept.
 const MISTRAL_CALL_ID_LEN: usize = 9;
@@ -32,11 +32,11 @@ pub(super) struct TemplateMessage<'a> {
 pub(super) struct TemplateToolCall<'a> {
     id: Cow<'a, str>,
     r#type: &'static str,
-    function: TemplateCallFunction<'a>,
+    function: TemplateToolCallFunction<'a>,
 }
 
 #[derive(Debug, Serialize)]
-struct TemplateCallFunction<'a> {
+struct TemplateToolCallFunction<'a> {
     name: Cow<'a, str>,
     arguments: JsonValue,
 }
@@ -62,7 +62,7 @@ pub(super) fn convert_all<'a>(
     let call = |call: &'a ToolCall| TemplateToolCall {
         id: convert_call_id(&call.id, hide, capabilities),
         r#type: "function",
-        function: TemplateCallFunction {
+        function: TemplateToolCallFunction {
             name: hide(&call.name),
             arguments: convert_arguments(call, hide, capabilities.arguments_form),
         },
@@ -130,12 +130,12 @@ pub(super) fn convert_without_calls<'a>(
 fn convert_arguments(
     call: &ToolCall,
     hide: SpecialTokenEscapeFn<'_>,
-    form: ToolArgumentsForm,
+    form: TemplateToolArgumentsForm,
 ) -> JsonValue {
     let text = arguments_text(call);
     match form {
-        ToolArgumentsForm::Text => hide(text).into(),
-        ToolArgumentsForm::Object => match serde_json::from_str(text) {
+        TemplateToolArgumentsForm::Text => hide(text).into(),
+        TemplateToolArgumentsForm::Object => match serde_json::from_str(text) {
             Ok(arguments) => map_strings(&arguments, hide),
             Err(_) => hide(text).into(),
         },

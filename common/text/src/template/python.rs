@@ -8,12 +8,12 @@ use std::fmt::Write as _;
 use minijinja::value::{Kwargs, Value, ValueKind, from_args};
 use minijinja::{Error, ErrorKind};
 
-use crate::special::FIRST_STAND_IN_CHAR;
+use crate::special::FIRST_PRIVATE_USE_ESCAPE_CHAR;
 
 /// The deepest nesting of values; deeper ones would exhaust the stack.
-const MAX_VALUE_DEPTH: usize = 200;
+const MAX_TEMPLATE_VALUE_DEPTH: usize = 200;
 /// The longest text of a value in bytes. A request has at most 4 MiB.
-const MAX_FORMATTED_VALUE_BYTES: usize = 16 << 20;
+const MAX_RENDERED_TEMPLATE_VALUE_BYTES: usize = 16 << 20;
 /// The most blanks of one indentation step; no template uses more.
 const MAX_TEMPLATE_INDENT_SPACES: usize = 16;
 
@@ -67,11 +67,11 @@ fn write_repr(out: &mut String, value: &Value, depth: usize) -> Result<(), Error
 /// many times.
 fn check_limits(out: &str, depth: usize) -> Result<(), Error> {
     let reason = match () {
-        () if depth > MAX_VALUE_DEPTH => {
-            format!("a value is nested deeper than {MAX_VALUE_DEPTH} levels")
+        () if depth > MAX_TEMPLATE_VALUE_DEPTH => {
+            format!("a value is nested deeper than {MAX_TEMPLATE_VALUE_DEPTH} levels")
         }
-        () if out.len() > MAX_FORMATTED_VALUE_BYTES => {
-            format!("a value is longer than {MAX_FORMATTED_VALUE_BYTES} bytes as text")
+        () if out.len() > MAX_RENDERED_TEMPLATE_VALUE_BYTES => {
+            format!("a value is longer than {MAX_RENDERED_TEMPLATE_VALUE_BYTES} bytes as text")
         }
         () => return Ok(()),
     };
@@ -300,7 +300,7 @@ impl JsonDumpsOptions {
                 '\0'..'\x20' => write!(out, "\\u{:04x}", c as u32).expect("a string takes all"),
                 // Stand-ins replace ASCII characters of a user's text (see `special`), so they are
                 // not escaped.
-                '\x7f'..FIRST_STAND_IN_CHAR if self.ensure_ascii => {
+                '\x7f'..FIRST_PRIVATE_USE_ESCAPE_CHAR if self.ensure_ascii => {
                     for unit in c.encode_utf16(&mut [0; 2]) {
                         write!(out, "\\u{unit:04x}").expect("a string takes all");
                     }
@@ -355,6 +355,6 @@ mod tests {
     fn endlessly_nested_values_are_an_error() {
         let deep = (0..1000).fold(Value::from(1), |inner, _| Value::from(vec![inner]));
         assert!(str(&deep).is_err() && to_json(&deep, &[]).is_err());
-        assert!(check_limits(&" ".repeat(MAX_FORMATTED_VALUE_BYTES + 1), 0).is_err());
+        assert!(check_limits(&" ".repeat(MAX_RENDERED_TEMPLATE_VALUE_BYTES + 1), 0).is_err());
     }
 }

@@ -2,14 +2,14 @@
 
 use std::fmt;
 
-use izar_state::audit::acts::AdminAct;
+use izar_state::audit::acts::AdminCallAuditRecord;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// The limits for the differences of one act, and for the characters of a name or value. The act's record has
 /// everything.
-const MAX_DIFFERENCES_PER_ACT: usize = 24;
+const MAX_FIELD_CHANGES_PER_ADMIN_ACT: usize = 24;
 const MAX_EXCERPT_CHARS: usize = 100;
 
 /// A field that has changed.
@@ -24,7 +24,7 @@ pub struct AuditedFieldChange {
 }
 
 /// Compares an act's subject before and after.
-pub fn of_act(act: &AdminAct) -> Vec<AuditedFieldChange> {
+pub fn of_act(act: &AdminCallAuditRecord) -> Vec<AuditedFieldChange> {
     between(&act.before, &act.after)
 }
 
@@ -60,7 +60,7 @@ fn between(before: &Value, after: &Value) -> Vec<AuditedFieldChange> {
         ),
         _ => compare("", before, after, &mut differences),
     }
-    differences.truncate(MAX_DIFFERENCES_PER_ACT);
+    differences.truncate(MAX_FIELD_CHANGES_PER_ADMIN_ACT);
     differences
 }
 

@@ -25,7 +25,7 @@ pub struct AuditProofBundle {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.audit.proof.Endorsement")]
 pub struct EndorsedSignerList {
-    pub signers: Vec<CheckpointSignerPublicKey>,
+    pub signers: Vec<AuditCheckpointSignerKey>,
     pub signature: AuditSignature,
 }
 
@@ -42,7 +42,7 @@ pub struct InclusionProof {
 /// A key that may have signed checkpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "cluster.audit.signers.Signer")]
-pub struct CheckpointSignerPublicKey {
+pub struct AuditCheckpointSignerKey {
     pub public_key: Hash,
     /// A replaced key signs nothing after these records. A site only knows the number in its own trail.
     pub until: BTreeMap<SiteId, u64>,
@@ -52,7 +52,7 @@ impl AuditProofBundle {
     pub fn new(
         proofs: Vec<InclusionProof>,
         key: &AuditKey,
-        signers: Vec<CheckpointSignerPublicKey>,
+        signers: Vec<AuditCheckpointSignerKey>,
     ) -> Self {
         let endorsement = (!signers.is_empty()).then(|| EndorsedSignerList {
             signature: key.sign(&EndorsedSignerList::signed_message(&signers)),
@@ -84,7 +84,7 @@ impl AuditProofBundle {
 }
 
 impl EndorsedSignerList {
-    fn signed_message(signers: &[CheckpointSignerPublicKey]) -> String {
+    fn signed_message(signers: &[AuditCheckpointSignerKey]) -> String {
         format!("izar audit signers\n{}\n", serde_json::json!(signers))
     }
 }
@@ -94,9 +94,9 @@ impl InclusionProof {
     pub fn verify(
         &self,
         public_key: Hash,
-        endorsed: &[CheckpointSignerPublicKey],
+        endorsed: &[AuditCheckpointSignerKey],
     ) -> anyhow::Result<AuditRecord> {
-        let signers = CheckpointSignerPublicKey::all(public_key, endorsed);
+        let signers = AuditCheckpointSignerKey::all(public_key, endorsed);
         let record: AuditRecord = serde_json::from_str(&self.record).context("read a record")?;
         let seq = record.seq;
         let leaf = merkle::leaf_hash(self.record.as_bytes());
@@ -115,7 +115,7 @@ impl InclusionProof {
     }
 }
 
-impl CheckpointSignerPublicKey {
+impl AuditCheckpointSignerKey {
     /// The trusted key, followed by those that it vouches for.
     pub fn all(public_key: Hash, endorsed: &[Self]) -> Vec<Self> {
         let until = BTreeMap::new();

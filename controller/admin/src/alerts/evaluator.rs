@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use izar_state::cluster::alerts::{AlertId, AlertTable};
 
 use super::rules::{
-    AlertRule, AlertRuleInputs, AlertSubjectProcess, RuleFindings, counts_recurrences,
+    AlertRule, AlertRuleFindings, AlertRuleInputs, AlertSubjectProcess, counts_recurrences,
 };
 use super::streak::FailureStreak;
 
@@ -43,7 +43,7 @@ pub struct ObservedAlertCondition {
 /// The recent failures of one rule's subjects.
 #[derive(Debug, Default)]
 struct RecurringFailures {
-    /// [`RuleFindings::run_ids`] of the last evaluation.
+    /// [`AlertRuleFindings::run_ids`] of the last evaluation.
     run_ids: BTreeMap<AlertSubjectProcess, u64>,
     streaks: BTreeMap<String, FailureStreak>,
     recurring: Vec<RepeatedlyFailingSubject>,
@@ -144,7 +144,7 @@ impl AlertEvaluator {
             .is_some_and(|(rule, since_ms)| condition.last_held_ms >= since_ms + rule.for_s * 1000)
     }
 
-    fn update_conditions(&mut self, results: Vec<(&str, RuleFindings)>, now_ms: u64) {
+    fn update_conditions(&mut self, results: Vec<(&str, AlertRuleFindings)>, now_ms: u64) {
         let mut old_conditions = std::mem::take(&mut self.conditions);
         // The clock may have gone back. Nothing would fire or resolve until it had caught up.
         self.started_ms = self.started_ms.min(now_ms);
@@ -159,7 +159,7 @@ impl AlertEvaluator {
                 let recurrences = self.recurrences.entry(rule.to_owned()).or_default();
                 recurrences.update_findings(&mut findings, now_ms);
             }
-            let RuleFindings {
+            let AlertRuleFindings {
                 failing, no_data, ..
             } = findings;
             let name = |subject| AlertId {
@@ -193,7 +193,7 @@ impl AlertEvaluator {
 
 impl RecurringFailures {
     /// Counts the failures in `findings`, and adds the subjects that are between two recurring failures.
-    fn update_findings(&mut self, findings: &mut RuleFindings, now_ms: u64) {
+    fn update_findings(&mut self, findings: &mut AlertRuleFindings, now_ms: u64) {
         let restarted = self.detect_restarts(std::mem::take(&mut findings.run_ids));
         self.streaks.retain(|_, streak| !streak.is_over(now_ms));
         for subject in findings.failing.keys().chain(&restarted) {
@@ -295,7 +295,7 @@ mod tests {
             .extend(is_firing.then(|| (name.clone(), alert.clone())));
 
         let step = |(now_ms, input)| {
-            let mut findings = RuleFindings::default();
+            let mut findings = AlertRuleFindings::default();
             match input {
                 'x' => drop(findings.failing.insert(name.subject.clone(), String::new())),
                 '?' => drop(findings.no_data.insert(name.subject.clone(), Some("why"))),

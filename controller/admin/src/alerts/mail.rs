@@ -20,7 +20,7 @@ use lettre::transport::smtp::client::{
 use lettre::transport::smtp::extension::ClientId;
 
 use super::notification::AlertNotification;
-use super::{RECEIVER_RESPONSE_TIMEOUT, lock};
+use super::{ALERT_RECEIVER_RESPONSE_TIMEOUT, lock};
 
 /// The port of SMTP over TLS, and that of submission with STARTTLS (RFC 8314).
 const SMTP_TLS_PORT: u16 = 465;
@@ -194,7 +194,7 @@ impl MailSender {
         let implicit = self.is_implicit_tls.then_some(&self.tls);
         let mut connection = SmtpConnection::connect(
             address,
-            Some(RECEIVER_RESPONSE_TIMEOUT),
+            Some(ALERT_RECEIVER_RESPONSE_TIMEOUT),
             &self.hello_name,
             implicit,
             None,
@@ -220,7 +220,7 @@ impl MailSender {
             ),
             None if is_timeout(error) => anyhow!(
                 "{server} did not answer within {} s; check the server, port and implicit_tls",
-                RECEIVER_RESPONSE_TIMEOUT.as_secs()
+                ALERT_RECEIVER_RESPONSE_TIMEOUT.as_secs()
             ),
             None => anyhow!(
                 "cannot talk to {server} ({error}); check host, port and ca{}",

@@ -28,10 +28,10 @@ mod table;
 pub use table::ALERT_RULES;
 
 /// The rule that cannot use the replicated state, because it fires when nothing can be replicated.
-pub const NO_LEADER_RULE: &str = "IzarNoLeader";
+pub const NO_LEADER_ALERT_NAME: &str = "IzarNoLeader";
 
 /// The rules for which recurring failures count as one lasting failure, besides those about external services.
-const RECURRING_FAILURE_RULES: &[&str] = &[
+const RECURRING_FAILURE_ALERT_NAMES: &[&str] = &[
     "IzarErrorRateHigh",
     "IzarQueueRefuses",
     "IzarControllerDown",
@@ -66,7 +66,7 @@ pub struct AlertRule {
     pub title: [&'static str; 2],
     /// What to do first, likewise.
     pub advice: [&'static str; 2],
-    check: fn(&AlertRuleInputs<'_>, f64, &mut RuleFindings),
+    check: fn(&AlertRuleInputs<'_>, f64, &mut AlertRuleFindings),
 }
 
 /// Everything that rules look at.
@@ -91,7 +91,7 @@ pub struct AlertRuleInputs<'a> {
 
 /// The result of one rule. Subjects that appear nowhere are fine.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct RuleFindings {
+pub struct AlertRuleFindings {
     /// The subjects for which the condition holds, each with its value or reason.
     pub failing: BTreeMap<String, String>,
     /// The subjects without data. They keep their state. A reason is given if an operator can fix it.
@@ -116,8 +116,8 @@ struct ReportedGpu<'a> {
 }
 
 impl AlertRule {
-    pub fn evaluate(&self, inputs: &AlertRuleInputs<'_>) -> RuleFindings {
-        let mut findings = RuleFindings::default();
+    pub fn evaluate(&self, inputs: &AlertRuleInputs<'_>) -> AlertRuleFindings {
+        let mut findings = AlertRuleFindings::default();
         let limit = match self.threshold {
             AlertThreshold::None => 0.0,
             AlertThreshold::Seconds(limit) | AlertThreshold::Ratio(limit) => limit,
@@ -151,7 +151,7 @@ pub fn enabled_rules(settings: &AlertSettings) -> Vec<AlertRule> {
 
 /// Whether failures that recur make a rule fire, although none of them lasts.
 pub fn counts_recurrences(rule: &str) -> bool {
-    RECURRING_FAILURE_RULES.contains(&rule) || ExternalServiceKind::of_rule(rule).is_some()
+    RECURRING_FAILURE_ALERT_NAMES.contains(&rule) || ExternalServiceKind::of_rule(rule).is_some()
 }
 
 /// The agent that an alert is about, if its subject is an agent or a GPU.
@@ -160,7 +160,7 @@ pub fn agent_of(name: &AlertId) -> Option<&str> {
     name.subject.split('/').next().filter(|_| is_about_agent)
 }
 
-impl RuleFindings {
+impl AlertRuleFindings {
     fn add(&mut self, subject: impl ToString, detail: impl AsRef<str>) {
         let detail = detail.as_ref().chars().take(MAX_ALERT_DETAIL_CHARS);
         let plain = detail.map(|c| if c.is_control() { ' ' } else { c });
@@ -209,7 +209,7 @@ fn gpu_name(agent: &NodeId, gpu: &GpuStatus) -> String {
     format!("{agent}/gpu{}", gpu.index)
 }
 
-fn slow_first_token(inputs: &AlertRuleInputs<'_>, limit_s: f64, findings: &mut RuleFindings) {
+fn slow_first_token(inputs: &AlertRuleInputs<'_>, limit_s: f64, findings: &mut AlertRuleFindings) {
     for (deployment, latencies) in inputs
         .traffic
         .iter()
@@ -221,7 +221,7 @@ fn slow_first_token(inputs: &AlertRuleInputs<'_>, limit_s: f64, findings: &mut R
     }
 }
 
-fn high_error_rate(inputs: &AlertRuleInputs<'_>, limit: f64, findings: &mut RuleFindings) {
+fn high_error_rate(inputs: &AlertRuleInputs<'_>, limit: f64, findings: &mut AlertRuleFindings) {
     if let Some(traffic) = inputs.traffic {
         let rate = traffic.errors as f64 / traffic.answers.max(1) as f64;
         if rate > limit && traffic.errors >= MIN_ERRORS_TO_ALERT {
@@ -230,13 +230,13 @@ fn high_error_rate(inputs: &AlertRuleInputs<'_>, limit: f64, findings: &mut Rule
     }
 }
 
-fn refusing_queue(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+fn refusing_queue(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut AlertRuleFindings) {
     if inputs.traffic.is_some_and(|traffic| traffic.refused > 0) {
         findings.add(inputs.site, "");
     }
 }
 
-fn busy_gpu(inputs: &AlertRuleInputs<'_>, limit: f64, findings: &mut RuleFindings) {
+fn busy_gpu(inputs: &AlertRuleInputs<'_>, limit: f64, findings: &mut AlertRuleFindings) {
     const NO_GPU_UTILIZATION_REASON: &str =
         "the driver does not report its utilization; check it with nvidia-smi, or disable the rule";
     let connected = inputs.gpus().filter(|reported| reported.is_agent_connected);
@@ -253,14 +253,14 @@ fn busy_gpu(inputs: &AlertRuleInputs<'_>, limit: f64, findings: &mut RuleFinding
     }
 }
 
-fn gpus_in_state(state: GpuState, inputs: &AlertRuleInputs<'_>, findings: &mut RuleFindings) {
+fn gpus_in_state(state: GpuState, inputs: &AlertRuleInputs<'_>, findings: &mut AlertRuleFindings) {
     let in_state = inputs.gpus().filter(|reported| reported.gpu.state == state);
     for ReportedGpu { agent, gpu, .. } in in_state {
         findings.add(gpu_name(agent, gpu), &gpu.reason);
     }
 }
 
-fn faulty_server(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+fn faulty_server(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut AlertRuleFindings) {
     for (agent, view) in inputs.connected_agents() {
         let fault = view.report.as_ref().map(|report| &report.health.fault);
         if let Some(fault) = fault.filter(|fault| !fault.is_empty()) {
@@ -269,18 +269,18 @@ fn faulty_server(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindin
     }
 }
 
-fn no_leader(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+fn no_leader(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut AlertRuleFindings) {
     if !inputs.has_leader {
         findings.add(inputs.node, "");
     }
 }
 
 /// No single election is a fault, so this rule fires only when elections recur.
-fn recurring_elections(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+fn recurring_elections(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut AlertRuleFindings) {
     findings.add_run_id(inputs.site, "", inputs.term);
 }
 
-fn unreachable_controller(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+fn unreachable_controller(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut AlertRuleFindings) {
     for (node, reading) in &inputs.snapshot.controllers {
         match reading {
             Some(reading) => findings.add_run_id(node, "", reading.incarnation),
@@ -289,7 +289,7 @@ fn unreachable_controller(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut R
     }
 }
 
-fn disconnected_agent(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+fn disconnected_agent(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut AlertRuleFindings) {
     for (agent, view) in inputs.connected_agents() {
         if let Some(report) = &view.report
             && !inputs.config.cordon_states.contains_key(agent)
@@ -305,7 +305,7 @@ fn disconnected_agent(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleF
     }
 }
 
-fn missing_replicas(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+fn missing_replicas(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut AlertRuleFindings) {
     for (deployment, ready) in planner::ready_replica_counts(inputs.config, &inputs.snapshot.fleet)
     {
         if ready < inputs.config.min_replicas(deployment) {
@@ -315,7 +315,7 @@ fn missing_replicas(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFin
 }
 
 /// A worker that keeps failing alternates between loading and waiting, and starts afresh after a move.
-fn failing_workers(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+fn failing_workers(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut AlertRuleFindings) {
     for placement in inputs.config.plan.workers.values() {
         if inputs.is_agent_missing(placement.agent.as_str()) {
             findings
@@ -341,7 +341,7 @@ fn failing_workers(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFind
     }
 }
 
-fn failed_change(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+fn failed_change(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut AlertRuleFindings) {
     for id in inputs.config.deployments.keys() {
         if let Some(failure) = inputs.config.failed_change(id) {
             findings.add(id, &failure.reason);
@@ -349,7 +349,7 @@ fn failed_change(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindin
     }
 }
 
-fn cloned_agent(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+fn cloned_agent(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut AlertRuleFindings) {
     for (agent, _) in inputs
         .connected_agents()
         .filter(|(_, view)| view.is_cloned())
@@ -358,7 +358,7 @@ fn cloned_agent(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFinding
     }
 }
 
-fn slow_worker(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+fn slow_worker(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut AlertRuleFindings) {
     for (worker, reason) in inputs
         .connected_agents()
         .flat_map(|(_, view)| &view.slow_workers)
@@ -367,7 +367,7 @@ fn slow_worker(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings
     }
 }
 
-fn worker_failing_requests(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+fn worker_failing_requests(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut AlertRuleFindings) {
     for (worker, reason) in inputs
         .connected_agents()
         .flat_map(|(_, view)| &view.failing_workers)
@@ -376,7 +376,7 @@ fn worker_failing_requests(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut 
     }
 }
 
-fn crashing_request(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+fn crashing_request(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut AlertRuleFindings) {
     let mut crashed: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for (key, deployment) in inputs.snapshot.fleet.suspects.refused_keys() {
         crashed.entry(key).or_default().push(deployment.as_str());
@@ -386,7 +386,7 @@ fn crashing_request(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFin
     }
 }
 
-fn avoided_server(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+fn avoided_server(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut AlertRuleFindings) {
     for (agent, view) in inputs.connected_agents() {
         let failed: Vec<_> = view
             .restarts
@@ -399,7 +399,7 @@ fn avoided_server(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindi
     }
 }
 
-fn old_backup(inputs: &AlertRuleInputs<'_>, limit_s: f64, findings: &mut RuleFindings) {
+fn old_backup(inputs: &AlertRuleInputs<'_>, limit_s: f64, findings: &mut AlertRuleFindings) {
     let age_ms = inputs
         .now_ms
         .saturating_sub(inputs.last_backup_ms.unwrap_or(0));
@@ -408,7 +408,7 @@ fn old_backup(inputs: &AlertRuleInputs<'_>, limit_s: f64, findings: &mut RuleFin
     }
 }
 
-fn controllers_differ(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+fn controllers_differ(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut AlertRuleFindings) {
     let comparison = inputs.snapshot.compare_fingerprints();
     if !comparison.differences.is_empty() {
         findings.add(inputs.site, comparison.differences.join("; "));
@@ -421,7 +421,7 @@ fn controllers_differ(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleF
 fn external_service_down(
     kind: ExternalServiceKind,
     inputs: &AlertRuleInputs<'_>,
-    findings: &mut RuleFindings,
+    findings: &mut AlertRuleFindings,
 ) {
     for (node, reading) in inputs.snapshot.readings() {
         for outage in reading.outages_of(kind) {
@@ -434,7 +434,7 @@ fn external_service_down(
 fn controller_lacks_service(
     kind: ExternalServiceKind,
     inputs: &AlertRuleInputs<'_>,
-    findings: &mut RuleFindings,
+    findings: &mut AlertRuleFindings,
 ) {
     for (node, reading) in &inputs.snapshot.controllers {
         let Some(reading) = reading else {
@@ -455,7 +455,7 @@ fn controller_lacks_service(
 fn controller_alarm(
     alarm: ControllerAlarm,
     inputs: &AlertRuleInputs<'_>,
-    findings: &mut RuleFindings,
+    findings: &mut AlertRuleFindings,
 ) {
     for (node, reading) in &inputs.snapshot.controllers {
         match reading
@@ -470,7 +470,11 @@ fn controller_alarm(
 }
 
 /// One alert for a condition that several controllers may report.
-fn site_alarm(alarm: ControllerAlarm, inputs: &AlertRuleInputs<'_>, findings: &mut RuleFindings) {
+fn site_alarm(
+    alarm: ControllerAlarm,
+    inputs: &AlertRuleInputs<'_>,
+    findings: &mut AlertRuleFindings,
+) {
     let mut readings = inputs.snapshot.readings();
     if let Some(cause) = readings.find_map(|(_, reading)| reading.alarms.get(alarm.name())) {
         findings.add(inputs.site, cause);
@@ -480,7 +484,7 @@ fn site_alarm(alarm: ControllerAlarm, inputs: &AlertRuleInputs<'_>, findings: &m
 fn agent_incidents(
     causes: fn(&AgentIncidents) -> &[String],
     inputs: &AlertRuleInputs<'_>,
-    findings: &mut RuleFindings,
+    findings: &mut AlertRuleFindings,
 ) {
     for (agent, view) in inputs.connected_agents() {
         let causes = causes(&view.troubles);
@@ -490,7 +494,7 @@ fn agent_incidents(
     }
 }
 
-fn clock_skew(inputs: &AlertRuleInputs<'_>, limit_s: f64, findings: &mut RuleFindings) {
+fn clock_skew(inputs: &AlertRuleInputs<'_>, limit_s: f64, findings: &mut AlertRuleFindings) {
     let readings = inputs.snapshot.readings();
     let max_skew_ms = readings.map(|(_, reading)| reading.clock_ahead_ms).max();
     if let Some(ms) = max_skew_ms.filter(|ms| *ms as f64 / 1000.0 > limit_s) {
@@ -505,7 +509,7 @@ fn check_controllers(
     check: MachineAlertRuleFn,
     inputs: &AlertRuleInputs<'_>,
     limit: f64,
-    findings: &mut RuleFindings,
+    findings: &mut AlertRuleFindings,
 ) {
     for (node, reading) in &inputs.snapshot.controllers {
         match reading.as_ref().and_then(|reading| reading.machine) {
@@ -521,7 +525,7 @@ fn check_agents(
     check: MachineAlertRuleFn,
     inputs: &AlertRuleInputs<'_>,
     limit: f64,
-    findings: &mut RuleFindings,
+    findings: &mut AlertRuleFindings,
 ) {
     for (agent, view) in &inputs.snapshot.fleet.agents {
         if let Some(detail) = view
@@ -555,7 +559,7 @@ fn disk_nearly_full(
 
 fn check_partner(
     inputs: &AlertRuleInputs<'_>,
-    findings: &mut RuleFindings,
+    findings: &mut AlertRuleFindings,
     is_failing: impl Fn(&PartnerSiteReport) -> bool,
 ) {
     if let Some(partner) = inputs.partner.filter(|partner| is_failing(partner)) {
@@ -563,7 +567,7 @@ fn check_partner(
     }
 }
 
-fn recent_conflicts(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut RuleFindings) {
+fn recent_conflicts(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut AlertRuleFindings) {
     for conflict in inputs.conflicts {
         if inputs.now_ms.abs_diff(conflict.at_ms) < SITE_CONFLICT_ALERT_DURATION_MS {
             // The strings in its JSON are its kind and its names, as in `deployment/prod`.
@@ -578,7 +582,7 @@ fn replication_lag_s(partner: &PartnerSiteReport) -> f64 {
     partner.outgoing.lag_ms as f64 / 1000.0
 }
 
-fn nearly_used_quota(inputs: &AlertRuleInputs<'_>, ratio: f64, findings: &mut RuleFindings) {
+fn nearly_used_quota(inputs: &AlertRuleInputs<'_>, ratio: f64, findings: &mut AlertRuleFindings) {
     for DailyQuotaUsage {
         project,
         key,

@@ -10,7 +10,7 @@ use izar_common::signature::hmac_sha256;
 use izar_config::alerts::webhook::{Settings, WebhookFormat};
 use serde_json::{Value, json};
 
-use super::RECEIVER_RESPONSE_TIMEOUT;
+use super::ALERT_RECEIVER_RESPONSE_TIMEOUT;
 use super::notification::AlertNotification;
 
 /// Sends notifications to one webhook receiver.
@@ -46,7 +46,11 @@ impl WebhookSender {
             (_, secret) => secret.map(String::into_bytes),
         };
         Ok(Self {
-            client: OutboundHttpClient::for_url(&url, &settings.ca, RECEIVER_RESPONSE_TIMEOUT)?,
+            client: OutboundHttpClient::for_url(
+                &url,
+                &settings.ca,
+                ALERT_RECEIVER_RESPONSE_TIMEOUT,
+            )?,
             format: settings.format,
             url,
             signing_key,

@@ -14,7 +14,7 @@ use super::error::Error;
 use super::listings::{QueryParams, parse_query};
 
 /// Acts on one page.
-const ACTS_PER_PAGE: usize = 100;
+const ADMIN_ACTS_PER_PAGE: usize = 100;
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
@@ -50,7 +50,13 @@ pub(super) async fn list(
     let indexes = control.deps.audit.indexes();
     read_blocking(move || {
         let start = before.map_or(AuditScanStart::FROM_NEWEST, AuditScanStart::Before);
-        let page = search::find_page(&store_reader, &indexes, &search_query, start, ACTS_PER_PAGE)?;
+        let page = search::find_page(
+            &store_reader,
+            &indexes,
+            &search_query,
+            start,
+            ADMIN_ACTS_PER_PAGE,
+        )?;
         let mut acts = Vec::new();
         for entry in &page.records {
             let AuditRecord { seq, at, what, .. } = serde_json::from_str(entry.record.get())?;

@@ -3,7 +3,7 @@
 use axum::extract::State;
 use axum::{Extension, Json};
 use izar_admin_types::access::AdminIdentity;
-use izar_admin_types::alerts::{AlertListing, AlertRuleView, ReceiverTestResult};
+use izar_admin_types::alerts::{AlertListing, AlertReceiverTestResult, AlertRuleView};
 use izar_state::cluster::alerts::{AlertCommand, AlertId, AlertSilence};
 use izar_state::command::Command;
 use schemars::JsonSchema;
@@ -15,9 +15,9 @@ use super::proposals::{UnreadJsonBody, check_range, read_json};
 use crate::alerts::rules::ALERT_RULES;
 
 /// The longest silence: 30 days. To switch a rule off for good, disable it.
-const MAX_SILENCE_DURATION_S: u32 = 30 * 86_400;
+const MAX_ALERT_SILENCE_DURATION_S: u32 = 30 * 86_400;
 /// The longest subject or reason.
-const MAX_SILENCE_TEXT_BYTES: usize = 256;
+const MAX_ALERT_SILENCE_TEXT_BYTES: usize = 256;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -55,7 +55,7 @@ pub(super) async fn silence(
     body: UnreadJsonBody<SetSilence>,
 ) -> Result<Json<AlertSilence>, Error> {
     let request = read_json(body).await?;
-    let seconds = check_range("seconds", request.seconds, 1, MAX_SILENCE_DURATION_S)?;
+    let seconds = check_range("seconds", request.seconds, 1, MAX_ALERT_SILENCE_DURATION_S)?;
     let silence = AlertSilence {
         name: parse_alert_id(request.rule, request.subject)?,
         until_ms: control.deps.raft.clock().now().ms() + u64::from(seconds) * 1000,
@@ -80,7 +80,7 @@ pub(super) async fn unsilence(
 
 pub(super) async fn test(
     State(control): ControlApiState,
-) -> Result<Json<Vec<ReceiverTestResult>>, Error> {
+) -> Result<Json<Vec<AlertReceiverTestResult>>, Error> {
     let results = control.deps.alerts.test_receivers().await;
     if results.is_empty() {
         return Err(Error::Conflict(
@@ -102,9 +102,9 @@ fn parse_alert_id(rule: String, subject: String) -> Result<AlertId, Error> {
 }
 
 fn check_single_line(field: &str, text: String) -> Result<String, Error> {
-    if text.len() > MAX_SILENCE_TEXT_BYTES || text.contains(char::is_control) {
+    if text.len() > MAX_ALERT_SILENCE_TEXT_BYTES || text.contains(char::is_control) {
         return Err(Error::Invalid(format!(
-            "{field}: use one line of at most {MAX_SILENCE_TEXT_BYTES} bytes"
+            "{field}: use one line of at most {MAX_ALERT_SILENCE_TEXT_BYTES} bytes"
         )));
     }
     Ok(text)

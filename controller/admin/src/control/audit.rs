@@ -32,7 +32,7 @@ use super::{ControlApi, ControlApiState, backup, explain};
 /// The default number of records on a page.
 const DEFAULT_AUDIT_PAGE_RECORDS: u32 = 100;
 /// The longest reason of a legal hold, in bytes.
-const MAX_HOLD_REASON_BYTES: u32 = 500;
+const MAX_LEGAL_HOLD_REASON_BYTES: u32 = 500;
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
@@ -312,7 +312,7 @@ pub(super) async fn place_hold(
         "the length of reason",
         reason.len() as u32,
         1,
-        MAX_HOLD_REASON_BYTES,
+        MAX_LEGAL_HOLD_REASON_BYTES,
     )?;
     let hold = LegalHold {
         name: parse_field("name", &name)?,

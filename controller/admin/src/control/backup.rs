@@ -19,12 +19,12 @@ use bytes::Bytes;
 use futures_util::stream;
 use izar_admin_types::storage::{AuditSegmentNames, Kept, SentBackupReport};
 use izar_backup::contents::IncludedTenants;
-use izar_backup::take::{IncrementalBackupOptions, PendingBackup};
+use izar_backup::take::{IncrementalBackupOptions, PreparedBackup};
 use izar_backup::{BackupHeader, segment};
 use izar_common::tasks::spawn_blocking;
 use izar_consensus::chunk_pipe;
 use izar_consensus::store::SealedAuditSegment;
-use izar_state::cluster::histories::{SiteHistoryCommand, SiteHistoryId};
+use izar_state::cluster::histories::{BackupLineageCommand, BackupLineageId};
 use izar_state::cluster::last_backup::{LastBackup, MAX_BACKUP_LOCATION_BYTES};
 use izar_state::command::Command;
 use schemars::JsonSchema;
@@ -80,16 +80,16 @@ pub async fn create_backup(
     }) = query.map_err(|error| Error::Invalid(error.body_text()))?;
     control.refuse_in_drill()?;
     let permit = control.try_acquire_backup_permit()?;
-    let new_id = SiteHistoryId(rand::random());
+    let new_id = BackupLineageId(rand::random());
     control
-        .propose_history_change(SiteHistoryCommand::BeginBackup { new_id, seen })
+        .propose_history_change(BackupLineageCommand::BeginBackup { new_id, seen })
         .await?;
     control.try_record_local_act("idle", "backup started").await;
     let texts_pin = control.deps.raft.text_store().pin();
     let store = control.deps.raft.wait_for_flush().await?;
     let deps = &control.deps;
     let backup =
-        PendingBackup::prepare(&deps.raft, store, &deps.cluster, &deps.master_key, models).await;
+        PreparedBackup::prepare(&deps.raft, store, &deps.cluster, &deps.master_key, models).await;
     let backup = backup.map_err(|error| Error::Internal(format!("{error:#}")))?;
     let data_dir = deps.data_dir.clone();
     let backup = backup
@@ -248,7 +248,7 @@ pub async fn record_stored_backup(
     control.propose(Command::NoteBackup(backup.clone())).await?;
     if let Some(count) = foreign {
         control
-            .propose_history_change(SiteHistoryCommand::NoteForeign(count))
+            .propose_history_change(BackupLineageCommand::NoteForeign(count))
             .await?;
     }
     Ok(Json(backup))

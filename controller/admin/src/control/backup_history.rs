@@ -4,13 +4,13 @@
 
 use axum::Json;
 use axum::extract::State;
-use izar_backup::lineage::{AuditedBackups, SiteLineage};
+use izar_backup::lineage::{BackupsInAuditTrail, SiteLineage};
 use izar_cluster::audit::search::{self, AuditScanStart, AuditSearchQuery};
 use izar_common::wire::level;
 use izar_config::drill;
 use izar_state::ReplicatedState;
 use izar_state::audit::{AuditEvent, AuditRecord};
-use izar_state::cluster::histories::SiteHistoryCommand;
+use izar_state::cluster::histories::BackupLineageCommand;
 use izar_state::command::{Command, CommandReply};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -70,7 +70,7 @@ impl ControlApi {
     /// level 3.
     pub(super) async fn propose_history_change(
         &self,
-        command: SiteHistoryCommand,
+        command: BackupLineageCommand,
     ) -> Result<(), Error> {
         let raft = &self.deps.raft;
         raft.read_index().await?;
@@ -90,7 +90,7 @@ impl ControlApi {
     /// Refuses, during a drill, the calls whose results end up in a backup folder or an object store.
     pub(super) fn refuse_in_drill(&self) -> Result<(), Error> {
         if self.is_drill() {
-            return Err(Error::Conflict(drill::DRILL_COPY_REFUSAL_MESSAGE.into()));
+            return Err(Error::Conflict(drill::RESTORE_DRILL_REFUSAL_MESSAGE.into()));
         }
         Ok(())
     }
@@ -100,7 +100,7 @@ async fn find_audited_backups(
     control: &ControlApi,
     site: String,
     period: BackupHistoryQuery,
-) -> Result<AuditedBackups, Error> {
+) -> Result<BackupsInAuditTrail, Error> {
     let restores = AuditSearchQuery {
         site: Some(site),
         event: Some("cluster_rebuilt".to_owned()),
@@ -115,7 +115,7 @@ async fn find_audited_backups(
     let store_reader = control.audit_reader(false).await?;
     let indexes = control.deps.audit.indexes();
     read_blocking(move || {
-        let mut recorded = AuditedBackups::default();
+        let mut recorded = BackupsInAuditTrail::default();
         for search_query in [restores, backups] {
             for entry in search::find_page(
                 &store_reader,

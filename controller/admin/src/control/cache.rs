@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::{Path, State};
-use izar_admin_types::storage::CacheClearResult;
+use izar_admin_types::storage::AnswerCacheClearResult;
 use izar_common::id::TenantId;
 use izar_state::command::Command;
 
@@ -12,7 +12,7 @@ use super::{ControlApi, ControlApiState, storage};
 /// `DELETE /v1/cache`.
 pub(super) async fn clear_all(
     State(control): ControlApiState,
-) -> Result<Json<CacheClearResult>, Error> {
+) -> Result<Json<AnswerCacheClearResult>, Error> {
     clear(&control, None).await
 }
 
@@ -20,7 +20,7 @@ pub(super) async fn clear_all(
 pub(super) async fn clear_tenant(
     State(control): ControlApiState,
     Path(name): Path<String>,
-) -> Result<Json<CacheClearResult>, Error> {
+) -> Result<Json<AnswerCacheClearResult>, Error> {
     let (tenant, _) = storage::find_tenant(&control, &name).await?;
     clear(&control, Some(tenant)).await
 }
@@ -28,10 +28,10 @@ pub(super) async fn clear_tenant(
 async fn clear(
     control: &ControlApi,
     tenant: Option<TenantId>,
-) -> Result<Json<CacheClearResult>, Error> {
+) -> Result<Json<AnswerCacheClearResult>, Error> {
     control.propose(Command::ClearCache(tenant.clone())).await?;
     let state = control.deps.raft.state();
-    Ok(Json(CacheClearResult {
+    Ok(Json(AnswerCacheClearResult {
         tenant,
         has_other_site: state.read(|state| state.partner().is_some()),
     }))

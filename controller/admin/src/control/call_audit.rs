@@ -20,7 +20,7 @@ use izar_state::audit::AuditedApiCall;
 use super::ControlApi;
 
 /// The console repeats its reads every few seconds. Equal ones are recorded once in this time.
-const READ_DEDUP_WINDOW: Duration = Duration::from_secs(60);
+const AUDITED_READ_DEDUP_WINDOW: Duration = Duration::from_secs(60);
 /// How many different reads are remembered. Beyond that, some are recorded more often.
 const MAX_REMEMBERED_AUDITED_READS: usize = 4_096;
 
@@ -31,19 +31,19 @@ pub(super) struct InFlightAdminCall {
     method: Method,
     uri: Uri,
     route: Option<MatchedPath>,
-    act_recorded: ActRecordedFlag,
+    act_recorded: AdminCallAuditedFlag,
 }
 
 /// Set once the audit trail has an act of a call, so that the call is not recorded a second time.
 #[derive(Debug, Clone, Default)]
-pub(super) struct ActRecordedFlag(Arc<AtomicBool>);
+pub(super) struct AdminCallAuditedFlag(Arc<AtomicBool>);
 
 /// The reads that were recorded lately, so that equal ones are recorded only once.
 #[derive(Default)]
-pub(super) struct AuditedReadDeduplicator(Mutex<ReadDedupWindow>);
+pub(super) struct AuditedReadDeduplicator(Mutex<AuditedReadDedupState>);
 
 #[derive(Default)]
-struct ReadDedupWindow {
+struct AuditedReadDedupState {
     since: Option<Instant>,
     recorded: HashSet<AuditedReadDedupKey>,
 }
@@ -58,10 +58,10 @@ struct AuditedReadDedupKey {
 }
 
 impl InFlightAdminCall {
-    /// Also adds an [`ActRecordedFlag`] to the request.
+    /// Also adds an [`AdminCallAuditedFlag`] to the request.
     pub fn begin(head: &mut Parts) -> Self {
         let ctx = middleware::request_context(&head.extensions);
-        let act_recorded = ActRecordedFlag::default();
+        let act_recorded = AdminCallAuditedFlag::default();
         head.extensions.insert(act_recorded.clone());
         Self {
             address: middleware::client_address(&ctx).to_canonical(),
@@ -111,7 +111,7 @@ impl InFlightAdminCall {
     }
 }
 
-impl ActRecordedFlag {
+impl AdminCallAuditedFlag {
     pub fn set(&self) {
         self.0.store(true, Relaxed);
     }
@@ -122,7 +122,7 @@ impl AuditedReadDeduplicator {
         let mut reads = self.0.lock().expect("no panic while the reads are held");
         if reads
             .since
-            .is_none_or(|since| now - since >= READ_DEDUP_WINDOW)
+            .is_none_or(|since| now - since >= AUDITED_READ_DEDUP_WINDOW)
             || reads.recorded.len() >= MAX_REMEMBERED_AUDITED_READS
         {
             reads.since = Some(now);
@@ -155,7 +155,7 @@ mod tests {
         let now = Instant::now();
         assert!(reads.insert_if_new(&from(0), now) && !reads.insert_if_new(&from(0), now));
 
-        let later = now + READ_DEDUP_WINDOW;
+        let later = now + AUDITED_READ_DEDUP_WINDOW;
         assert!(
             (0..=MAX_REMEMBERED_AUDITED_READS as u32)
                 .all(|address| reads.insert_if_new(&from(address), later))

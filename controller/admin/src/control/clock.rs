@@ -11,7 +11,9 @@ use izar_common::wire::Extensible;
 use izar_state::ReplicatedState;
 use izar_state::calendar::{format_time, parse_time};
 use izar_state::command::{AdminCallEffect, Command};
-use izar_state::site_date::{ClockConfirmation, ReplicatedSiteClock, SiteDateCommand};
+use izar_state::site_date::{
+    ClockConfirmation, ReplicatedSiteClock, SiteClockOrAuditExpiryCommand,
+};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -81,7 +83,9 @@ pub(super) async fn confirm(
         .state()
         .read(ReplicatedState::has_replicated_date)
     {
-        let command = Command::Ageing(SiteDateCommand::Confirm(Extensible(confirmation)));
+        let command = Command::Ageing(SiteClockOrAuditExpiryCommand::Confirm(Extensible(
+            confirmation,
+        )));
         control.propose(command).await?;
     } else {
         control.confirm_locally(confirmation, view.date_ms).await?;

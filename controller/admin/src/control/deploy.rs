@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json;
 use axum::extract::{Path, State};
-use izar_admin_types::{DeployResult, SettingChange, SplitSetting};
+use izar_admin_types::{DeployResult, ReplicaSplitSetting, SettingChange};
 use izar_common::engines::ModelEngineKind;
 use izar_common::id::{DeploymentId, MAX_ID_NAME_BYTES, SiteId};
 use izar_common::wire::agent::{
@@ -68,7 +68,7 @@ pub struct Deploy {
     kernels: Option<KernelBackend>,
     cache_type: Option<KvCacheDtype>,
     cache_bytes: Option<u64>,
-    split: Option<SplitSetting>,
+    split: Option<ReplicaSplitSetting>,
     /// The threads of each worker; 0 lets its agent decide.
     threads: Option<u32>,
     /// What proposes tokens: `ngram`, `mtp`, `none`, or the name or revision of a draft model.
@@ -391,7 +391,7 @@ fn build_deployment(
     engine.draft = draft::choose_method(request, old, model, &engine, config, feature_level)?;
     let is_built_in = engine.external.is_none();
     let is_new = old.is_none_or(|old| old.engine.external.is_some());
-    let is_auto = request.split == Some(SplitSetting::Auto) && engine.device.is_cuda();
+    let is_auto = request.split == Some(ReplicaSplitSetting::Auto) && engine.device.is_cuda();
     // `native` cannot follow a deployment that leaves a GPU's kernels.
     let loses_quant = engine.quant == WeightQuantization::Native && engine.check().is_err();
     let auto = AutoSizingFlags {
@@ -484,8 +484,10 @@ fn build_engine_options(
         draft: None,
         split: match request.split {
             None => base.split,
-            Some(SplitSetting::Auto) => 1,
-            Some(SplitSetting::Parts(ranks)) => check_range("split", ranks, 1, MAX_SPLIT_RANKS)?,
+            Some(ReplicaSplitSetting::Auto) => 1,
+            Some(ReplicaSplitSetting::Parts(ranks)) => {
+                check_range("split", ranks, 1, MAX_SPLIT_RANKS)?
+            }
         },
         device: request.device.unwrap_or(base.device),
         quant: request.quant.unwrap_or(base.quant),

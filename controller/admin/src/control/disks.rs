@@ -6,9 +6,9 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use izar_admin_types::{AgentFilePruneResult, ModelPruneResult};
-use izar_cluster::import::PeerDiskSpace;
+use izar_cluster::import::PeerModelDiskSpace;
 use izar_common::id::{Hash, NodeId, NodeRole};
-use izar_common::manifest::ManifestFile;
+use izar_common::manifest::ManifestFileEntry;
 use izar_common::tasks;
 use izar_scheduler::disks::{self, ModelDiskSpace};
 use izar_scheduler::fleet::AgentView;
@@ -19,16 +19,16 @@ use super::error::Error;
 use super::{ControlApi, ControlApiState};
 
 /// How long the agents get to delete their files, and how often their reports are polled.
-const AGENT_PRUNE_TIMEOUT: Duration = Duration::from_secs(20);
-const PRUNE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const AGENT_FILE_PRUNE_TIMEOUT: Duration = Duration::from_secs(20);
+const AGENT_FILE_PRUNE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl ControlApi {
-    pub(super) async fn peer_disk_space(&self) -> PeerDiskSpace {
-        PeerDiskSpace::query(&self.deps.raft, &self.deps.blob_store).await
+    pub(super) async fn peer_disk_space(&self) -> PeerModelDiskSpace {
+        PeerModelDiskSpace::query(&self.deps.raft, &self.deps.blob_store).await
     }
 
     /// The disks whose free space is known, each with what it lacks of a registered model's `files`.
-    pub(super) async fn model_disks(&self, files: &[ManifestFile]) -> Vec<ModelDiskSpace> {
+    pub(super) async fn model_disks(&self, files: &[ManifestFileEntry]) -> Vec<ModelDiskSpace> {
         let store = self.deps.blob_store.clone();
         let local_spare = tasks::blocking(move || store.spare_bytes()).await;
         let local_spare = local_spare.map(|spare| (self.deps.raft.origin().node.clone(), spare));
@@ -110,10 +110,10 @@ async fn prune_agents(
     };
     let before = unused();
     control.deps.agents.prune_disks();
-    let deadline = Instant::now() + AGENT_PRUNE_TIMEOUT;
+    let deadline = Instant::now() + AGENT_FILE_PRUNE_TIMEOUT;
     let mut after = unused();
     while after.values().any(|bytes| *bytes > Some(0)) && Instant::now() < deadline {
-        sleep(PRUNE_POLL_INTERVAL).await;
+        sleep(AGENT_FILE_PRUNE_POLL_INTERVAL).await;
         after = unused();
     }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use axum::Json;
 use axum::extract::State;
-use izar_cluster::import::{PeerDiskSpace, pulls};
+use izar_cluster::import::{PeerModelDiskSpace, pulls};
 use izar_common::blob::{BlobStore, ImportProgress};
 use izar_common::id::{Hash, NodeId};
 use izar_common::tasks;
@@ -82,7 +82,7 @@ struct HubModelSource {
 /// This controller's store as the destination of a download.
 struct BlobStoreDownloadDestination {
     store: BlobStore,
-    peer_space: PeerDiskSpace,
+    peer_space: PeerModelDiskSpace,
     encrypt: bool,
     cancel: CancellationToken,
     pull_id: Option<Hash>,
@@ -90,7 +90,7 @@ struct BlobStoreDownloadDestination {
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub(super) struct DownloadPlanResponse {
+pub(super) struct DownloadSizingResponse {
     bytes: u64,
     plan: Option<SizingReport>,
 }
@@ -105,7 +105,7 @@ pub(super) struct DownloadStatusResponse {
 pub(super) async fn plan(
     State(control): ControlApiState,
     body: UnreadJsonBody<Order>,
-) -> Result<Json<DownloadPlanResponse>, Error> {
+) -> Result<Json<DownloadSizingResponse>, Error> {
     let source = HubModelSource::from_request(&read_json(body).await?)?;
     let download_plan = run_on_detached_thread(move || source.fetch_plan()).await?;
     let servers = ServerDeviceGroup::of_fleet(&control.deps.agents.fleet());
@@ -124,7 +124,7 @@ pub(super) async fn plan(
         .transpose()
         .map_err(Error::Invalid)?;
     let bytes = checksums::total_bytes(download_plan.files());
-    Ok(Json(DownloadPlanResponse { bytes, plan }))
+    Ok(Json(DownloadSizingResponse { bytes, plan }))
 }
 
 /// `POST /v1/download`. It responds before the hub is contacted.

@@ -10,7 +10,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 use futures_util::future;
 use izar_admin_types::trace::RequestTrace;
-use izar_admin_types::{ControllerTrace, TurnExplanation, TurnView};
+use izar_admin_types::{ControllerRequestTrace, TurnExplanation, TurnView};
 use izar_cluster::sites::protocol::PartnerStatusQuery;
 use izar_common::id::{NodeId, NodeRole, TurnId};
 use izar_common::quic::{self, ConnectionProfile, StreamReceiver, StreamSender};
@@ -22,7 +22,7 @@ use super::error::Error;
 use super::{ControlApi, ControlApiState, traffic};
 
 /// Longest wait for another controller, because an operator is waiting, too.
-const PEER_EXPLAIN_TIMEOUT: Duration = Duration::from_secs(2);
+const PEER_TRACE_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Parses a request id in any form that clients and listings show.
 pub(super) fn parse_request_id(id: &str) -> Result<TurnId, Error> {
@@ -57,15 +57,18 @@ pub async fn explain(
         .partner_site()
         .ok()
         .filter(|_| partner_traces.is_empty());
-    let local_trace = deps.turns.explain(turn).map(|trace| ControllerTrace {
-        node: deps.raft.origin().node.clone(),
-        trace,
-    });
-    let mut traces: Vec<ControllerTrace> = local_trace.into_iter().collect();
+    let local_trace = deps
+        .turns
+        .explain(turn)
+        .map(|trace| ControllerRequestTrace {
+            node: deps.raft.origin().node.clone(),
+            trace,
+        });
+    let mut traces: Vec<ControllerRequestTrace> = local_trace.into_iter().collect();
     let mut unreachable: Vec<NodeId> = Vec::new();
     for ((node, _), response) in others.iter().zip(responses) {
         match response {
-            Some(trace) => traces.extend(trace.map(|trace| ControllerTrace {
+            Some(trace) => traces.extend(trace.map(|trace| ControllerRequestTrace {
                 node: node.clone(),
                 trace,
             })),
@@ -73,7 +76,7 @@ pub async fn explain(
         }
     }
     traces.extend(partner_traces.into_iter().filter_map(|(node, trace)| {
-        Some(ControllerTrace {
+        Some(ControllerRequestTrace {
             node,
             trace: trace?,
         })
@@ -141,7 +144,7 @@ async fn fetch_peer_trace(
             .transpose()
             .ok()
     };
-    tokio::time::timeout(PEER_EXPLAIN_TIMEOUT, fetching)
+    tokio::time::timeout(PEER_TRACE_FETCH_TIMEOUT, fetching)
         .await
         .ok()?
 }
@@ -153,7 +156,7 @@ pub async fn serve_peer(
     mut rx: StreamReceiver,
 ) -> anyhow::Result<()> {
     let ExplainTurnRequest { turn } =
-        tokio::time::timeout(PEER_EXPLAIN_TIMEOUT, rx.expect()).await??;
+        tokio::time::timeout(PEER_TRACE_FETCH_TIMEOUT, rx.expect()).await??;
     let trace = turns
         .explain(turn)
         .map(|trace| serde_json::to_string(&trace))

@@ -44,7 +44,7 @@ pub(super) struct FilterOrGuardRemovalResponse {
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub(super) struct TestFilterResponse {
+pub(super) struct TestWordFilterResponse {
     terms: usize,
     /// The kinds of personal numbers that the list looks for.
     numbers: Vec<&'static str>,
@@ -111,12 +111,12 @@ pub(super) async fn remove(
 /// `POST /v1/filter-test`: like `izar filters test`. It stores nothing.
 pub(super) async fn test(
     body: UnreadJsonBody<TestFilter>,
-) -> Result<Json<TestFilterResponse>, Error> {
+) -> Result<Json<TestWordFilterResponse>, Error> {
     let TestFilter { list, text } = read_json_up_to(body, MAX_WORD_LIST_BODY_BYTES).await?;
     tokio::task::block_in_place(|| {
         let (normalized, list) = parse_word_list(&list)?;
         let list = Arc::new(list);
-        Ok(Json(TestFilterResponse {
+        Ok(Json(TestWordFilterResponse {
             terms: list.term_count(),
             numbers: list.pii_kind_names(),
             warnings: normalized.warnings(),

@@ -7,8 +7,8 @@ use axum::{Extension, Json};
 use izar_admin_types::access::AdminIdentity;
 use izar_admin_types::{ApiKeyView, CreatedApiKey};
 use izar_common::id::{ApiKeyId, ProjectId, SiteId};
-use izar_common::secret_scan::{BEARER_KEY_PREFIX, SECRET_KEY_PREFIX};
-use izar_state::access::keys::{self, KeyCredential};
+use izar_common::secret_scan::{BEARER_KEY_PREFIX, KEY_PAIR_SECRET_PREFIX};
+use izar_state::access::keys::{self, ApiKeyCredential};
 use izar_state::access::policy::Policy;
 use izar_state::access::tenants::DEFAULT_TENANT_AND_PROJECT;
 use izar_state::command::{Command, CommandRejection};
@@ -22,7 +22,7 @@ use super::error::Error;
 use super::policy::{self, AccessPolicyPatch};
 use super::proposals::{UnreadJsonBody, check_range, read_json, retry_on_conflict};
 use super::roles::AdminRole;
-use super::separation::{OPERATIONS_WITHOUT_DATA_ACCESS, grants_data_access, pending_policy};
+use super::separation::{API_SCOPES_WITHOUT_DATA_ACCESS, grants_data_access, pending_policy};
 use super::{ControlApi, ControlApiState};
 
 /// How many requests of one key may run at the same time, for each controller: the default and the
@@ -77,7 +77,7 @@ pub async fn create_key(
         let secrets = vec![sealed];
         (
             secret,
-            KeyCredential::Pair { secrets },
+            ApiKeyCredential::Pair { secrets },
             Policy::for_new_key_pair(),
         )
     } else {
@@ -88,7 +88,7 @@ pub async fn create_key(
             .map_err(Error::Conflict)?;
         let secret = new_secret(BEARER_KEY_PREFIX);
         let pepper = &control.deps.pepper;
-        let credential = KeyCredential::Bearer {
+        let credential = ApiKeyCredential::Bearer {
             secret_hash: pepper.keyed_hash(&secret),
             pepper: pepper.fingerprint(),
         };
@@ -105,7 +105,7 @@ pub async fn create_key(
     if request.pending {
         defaults.operations = pending_policy().operations;
     } else if !request.roles.is_empty() && control.has_duty_separation() {
-        defaults.operations = Some(OPERATIONS_WITHOUT_DATA_ACCESS.into());
+        defaults.operations = Some(API_SCOPES_WITHOUT_DATA_ACCESS.into());
     }
     let key = ApiKey {
         id,
@@ -329,7 +329,7 @@ async fn find_key(control: &ControlApi, name: &str) -> Result<ApiKeyView, Error>
 
 /// Returns a new secret key for a pair, in plain text and sealed.
 fn new_signing_secret(control: &ControlApi, id: &ApiKeyId) -> (String, Vec<u8>) {
-    let secret = new_secret(SECRET_KEY_PREFIX);
+    let secret = new_secret(KEY_PAIR_SECRET_PREFIX);
     let access_key = keys::access_key(id);
     let sealed = control
         .deps

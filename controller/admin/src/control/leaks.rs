@@ -6,10 +6,10 @@ use axum::Json;
 use axum::extract::State;
 use izar_admin_types::ApiKeyView;
 use izar_common::blob;
-use izar_common::secret_scan::{BEARER_KEY_PREFIX, SECRET_KEY_PREFIX};
+use izar_common::secret_scan::{BEARER_KEY_PREFIX, KEY_PAIR_SECRET_PREFIX};
 use izar_inference::auth;
 use izar_state::access::keys::access_key;
-use izar_state::{ApiKey, KeyCredential};
+use izar_state::{ApiKey, ApiKeyCredential};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -20,7 +20,7 @@ use super::proposals::UnreadJsonBody;
 use super::{ControlApi, ControlApiState};
 
 /// Largest body. A secret has 48 characters.
-const MAX_LEAK_REPORT_BYTES: usize = 1 << 10;
+const MAX_LEAKED_KEY_REPORT_BYTES: usize = 1 << 10;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -49,7 +49,7 @@ pub(super) async fn revoke(
 
 /// Unlike `read_json`, this accepts a secret, and its error never quotes the body.
 async fn read_secret_body(body: UnreadJsonBody<Leaked>) -> Result<Leaked, Error> {
-    let bytes = axum::body::to_bytes(body.0, MAX_LEAK_REPORT_BYTES)
+    let bytes = axum::body::to_bytes(body.0, MAX_LEAKED_KEY_REPORT_BYTES)
         .await
         .ok();
     let leaked = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
@@ -67,10 +67,10 @@ async fn find_key_by_secret(control: &ControlApi, pasted: &str) -> Result<ApiKey
 
     // Pairs have no index. They are compared by hash, so the timing reveals nothing about a secret.
     let keyring = control.deps.keyring.clone();
-    let secret_hash = blob::hash(format!("{SECRET_KEY_PREFIX}{random}").as_bytes());
+    let secret_hash = blob::hash(format!("{KEY_PAIR_SECRET_PREFIX}{random}").as_bytes());
     let has_secret = move |key: &&ApiKey| match &key.credential {
-        KeyCredential::Bearer { .. } => false,
-        KeyCredential::Pair { secrets } => secrets
+        ApiKeyCredential::Bearer { .. } => false,
+        ApiKeyCredential::Pair { secrets } => secrets
             .iter()
             .filter_map(|sealed| keyring.open_pair_secret(&access_key(&key.id), sealed))
             .any(|secret| blob::hash(&secret) == secret_hash),
@@ -96,7 +96,7 @@ fn extract_random_part(pasted: &str) -> Result<&str, Error> {
     match found[..] {
         [one] => Ok(one),
         [] => Err(Error::Invalid(format!(
-            "secret: it is incomplete; {KEY_SECRET_RANDOM_CHARS} letters and digits follow {BEARER_KEY_PREFIX} or {SECRET_KEY_PREFIX}"
+            "secret: it is incomplete; {KEY_SECRET_RANDOM_CHARS} letters and digits follow {BEARER_KEY_PREFIX} or {KEY_PAIR_SECRET_PREFIX}"
         ))),
         // Taking only the first of a list would leave the others working.
         _ => Err(Error::Invalid("secret: give one key at a time".into())),

@@ -16,7 +16,7 @@ use izar_admin_types::access::RevokedCertificates;
 use izar_admin_types::{
     AgentList, ApiKeyList, ApiKeyView, ControllerStatus, DeploymentList, DeploymentSummary,
     ModelList, ModelView, PeerControllerList, ProjectList, RaftMemberView, RunningTurnList,
-    SnapshotProgress, TenantList, UnreachableMember, WithOldFieldNames,
+    SnapshotTransferProgress, TenantList, UnreachableMember, WithOldFieldNames,
 };
 use izar_cluster::peers::query_all;
 use izar_common::id::NodeId;
@@ -138,7 +138,8 @@ impl ControlApi {
                     .read(|state| state.latest_change_time().ms()),
             ),
             last_backup: deps.raft.state().read(|state| state.last_backup().cloned()),
-            sending_state: snapshot_progress.map(|(to, bytes)| SnapshotProgress { to, bytes }),
+            sending_state: snapshot_progress
+                .map(|(to, bytes)| SnapshotTransferProgress { to, bytes }),
             refused,
             cache: deps.health.answer_cache_stats(),
             alarms: deps.monitor.alarms(),

@@ -352,7 +352,7 @@ pub(super) fn find_model<'a>(
 #[cfg(test)]
 pub(super) mod tests {
     use izar_common::clock::Hlc;
-    use izar_common::manifest::{ManifestFile, ModelFormat};
+    use izar_common::manifest::{ManifestFileEntry, ModelFormat};
 
     use super::*;
     use crate::control::proposals::parse_json;
@@ -368,7 +368,7 @@ pub(super) mod tests {
                     next_token_us: 0,
                 },
                 files: Vec::new(),
-                text: ManifestFile {
+                text: ManifestFileEntry {
                     name: "text.json".into(),
                     hash: Hash([0; 32]),
                     bytes: 2,

@@ -23,7 +23,7 @@ use jwks::JwksCache;
 use membership::OidcGroupMembership;
 
 /// How far the provider's clock may be from ours.
-const TOKEN_CLOCK_LEEWAY_S: u64 = 30;
+const JWT_CLOCK_LEEWAY_S: u64 = 30;
 
 /// Verifies OIDC tokens, and maps their groups to roles.
 pub struct OidcAuthenticator {
@@ -85,7 +85,7 @@ impl OidcAuthenticator {
         validation.set_issuer(&[&self.settings.issuer]);
         validation.set_audience(&[&self.settings.audience]);
         validation.validate_nbf = true;
-        validation.leeway = TOKEN_CLOCK_LEEWAY_S;
+        validation.leeway = JWT_CLOCK_LEEWAY_S;
         validation
     }
 

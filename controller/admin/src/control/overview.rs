@@ -28,7 +28,7 @@ use crate::monitor::history::TrafficBetweenSnapshots;
 const DEFAULT_OVERVIEW_ROWS: u32 = 50;
 const MAX_OVERVIEW_ROWS: u32 = 1_000;
 /// How many of the newest requests `find` searches. No Raft log entry is applied meanwhile.
-const MAX_SEARCHED_REQUESTS: usize = 1_000;
+const MAX_OVERVIEW_SEARCHED_REQUESTS: usize = 1_000;
 /// The time over which the current figures are averaged.
 const CURRENT_TRAFFIC_WINDOW: Duration = Duration::from_secs(10);
 
@@ -80,7 +80,7 @@ impl ControlApi {
         let intervals = snapshot.history.intervals();
 
         let (site, requests, usage) = deps.raft.state().read(|state| {
-            let newest = state.turns().rev().take(MAX_SEARCHED_REQUESTS);
+            let newest = state.turns().rev().take(MAX_OVERVIEW_SEARCHED_REQUESTS);
             let found = newest.filter(|turn| {
                 let names = &turn.opening;
                 filter.matches(&[

@@ -17,20 +17,20 @@ use izar_common::secret_scan;
 use izar_consensus::raft::on_behalf_of;
 use izar_scheduler::planner;
 use izar_state::access::authority::CallerAndRequiredScope;
-use izar_state::audit::acts::AdminCall;
+use izar_state::audit::acts::AdminCallActorAndRequest;
 use izar_state::command::{AdminCallEffect, Command, CommandRejection, CommandReply};
 use izar_state::preconditions::{CommandPrecondition, MAX_ATTEMPTS_ON_CONFLICT};
 use izar_state::{MAX_DEPLOYMENT_REPLICAS, ReplicatedConfig, ReplicatedState};
 use serde::de::DeserializeOwned;
 
 use super::ControlApi;
-use super::call_audit::ActRecordedFlag;
+use super::call_audit::AdminCallAuditedFlag;
 use super::error::Error;
 
 /// Largest request body. Bodies have a few fields; the longest is a path, with up to 4 KiB.
 const MAX_JSON_BODY_BYTES: usize = 64 << 10;
 /// How long an act that needs no quorum waits for its audit record to commit.
-const ACT_RECORD_TIMEOUT: Duration = Duration::from_secs(1);
+const ADMIN_ACT_AUDIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
     /// The call that is being handled. `roles::authorize` sets it, so that no handler can forget it.
@@ -40,10 +40,10 @@ tokio::task_local! {
 /// An admin call, and the authority of its caller. Every proposal of the call carries both.
 #[derive(Clone)]
 pub(super) struct AdminCallContext {
-    pub call: AdminCall,
+    pub call: AdminCallActorAndRequest,
     /// `None` on the admin socket.
     pub authority: Option<CallerAndRequiredScope>,
-    pub act_recorded: ActRecordedFlag,
+    pub act_recorded: AdminCallAuditedFlag,
 }
 
 /// A request body that has not been read yet, and should be a `T`. The handler reads it, so that it
@@ -202,9 +202,10 @@ impl ControlApi {
     /// Records an act that changes nothing replicated, and ignores a failure. Without a quorum, only this controller's
     /// own log has it.
     pub(super) async fn try_record_act(&self, effect: AdminCallEffect) {
-        let AdminCall { actor, request } = CURRENT_ADMIN_CALL.get().call;
+        let AdminCallActorAndRequest { actor, request } = CURRENT_ADMIN_CALL.get().call;
         log::info!(actor, request, effect:?; "administrative act");
-        let _ = tokio::time::timeout(ACT_RECORD_TIMEOUT, self.propose_admin_call(effect)).await;
+        let _ =
+            tokio::time::timeout(ADMIN_ACT_AUDIT_TIMEOUT, self.propose_admin_call(effect)).await;
     }
 
     /// Like `try_record_act`, for a local act that succeeded. The two texts describe what it changed.

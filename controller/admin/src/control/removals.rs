@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::{Path, State};
-use izar_state::access::removals::TenantOrProjectRemoval;
+use izar_state::access::removals::RemovedTenantOrProjectId;
 use izar_state::access::tenants::DEFAULT_TENANT_AND_PROJECT;
 use izar_state::command::Command;
 use izar_state::preconditions::CommandPrecondition;
@@ -35,7 +35,7 @@ pub async fn remove_tenant(
     propose_removal(
         &control,
         &name,
-        TenantOrProjectRemoval::Tenant(tenant.id.clone()),
+        RemovedTenantOrProjectId::Tenant(tenant.id.clone()),
         blocker,
     )
     .await
@@ -59,7 +59,7 @@ pub async fn remove_project(
     propose_removal(
         &control,
         &name,
-        TenantOrProjectRemoval::Project(project.id.clone()),
+        RemovedTenantOrProjectId::Project(project.id.clone()),
         blocker,
     )
     .await
@@ -89,7 +89,7 @@ fn project_removal_blocker(
 async fn propose_removal(
     control: &ControlApi,
     name: &str,
-    removal: TenantOrProjectRemoval,
+    removal: RemovedTenantOrProjectId,
     blocker: Option<String>,
 ) -> Result<Json<TenantOrProjectRemovalResponse>, Error> {
     let is_default = (name == DEFAULT_TENANT_AND_PROJECT)

@@ -16,7 +16,7 @@ use izar_common::secret_scan::{has_secret, redact};
 use izar_config::admin::Groups;
 use izar_consensus::raft::on_behalf_of;
 pub use izar_state::access::keys::AdminRole;
-use izar_state::audit::acts::AdminCall;
+use izar_state::audit::acts::AdminCallActorAndRequest;
 use izar_state::command::AdminCallEffect;
 
 use super::ControlApi;
@@ -50,7 +50,7 @@ pub(super) async fn authorize(
         .path_and_query()
         .map_or("", |target| target.as_str());
     let call_context = AdminCallContext {
-        call: AdminCall {
+        call: AdminCallActorAndRequest {
             actor: name.clone(),
             request: format!("{:.10} {:.300}", request.method().as_str(), redact(target)),
         },

@@ -24,7 +24,7 @@ use super::roles::AdminRole;
 use super::{ControlApi, ControlApiState};
 
 /// The operations that reach nothing of what a project has stored, not even through an adapter.
-pub(super) const OPERATIONS_WITHOUT_DATA_ACCESS: [ApiOperationScope; 2] =
+pub(super) const API_SCOPES_WITHOUT_DATA_ACCESS: [ApiOperationScope; 2] =
     [ApiOperationScope::Models, ApiOperationScope::Usage];
 
 /// How long the first key of a cluster waits for the feature level, which rises just after the start.
@@ -80,7 +80,7 @@ pub(super) fn grants_data_access(before: &Policy, after: &Policy) -> bool {
         (None, _) => false,
         (Some(_), None) => true,
         (Some(_), Some(new)) => new.iter().any(|operation| {
-            !before.allows(*operation) && !OPERATIONS_WITHOUT_DATA_ACCESS.contains(operation)
+            !before.allows(*operation) && !API_SCOPES_WITHOUT_DATA_ACCESS.contains(operation)
         }),
     }
 }

@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 use izar_admin_types::ControllerStatus;
 use izar_admin_types::sites::{
-    AuditRecordPage, MAX_DRILL_DURATION_S, SiteDigestComparison, SitesOverview,
+    MAX_DRILL_DURATION_S, SiteAuditSegmentPage, SiteDigestComparison, SitesOverview,
 };
 use izar_cluster::sites::protocol::PartnerStatusQuery;
 use izar_common::id::SiteId;
@@ -14,7 +14,7 @@ use izar_consensus::store::StoreReader;
 use izar_state::audit::{self, AuditEvent};
 use izar_state::command::{Command, CommandRejection};
 use izar_state::sites::{
-    CrossSiteRejection, DrillFault, PartnerReplicationMode, SiteCommand, SiteLife,
+    CrossSiteRejection, DrillFault, PartnerReplicationMode, PartnerSiteCommand, SiteLife,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -48,7 +48,7 @@ pub(super) struct DeclareSiteLostResponse {
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub(super) struct AdoptSiteLifeResponse {
+pub(super) struct AdoptPartnerSiteLifeResponse {
     site: String,
     life: String,
 }
@@ -98,7 +98,9 @@ pub(super) async fn declare_lost(
         )));
     }
     control
-        .propose(Command::Sites(SiteCommand::DeclareLost(site.clone())))
+        .propose(Command::Sites(PartnerSiteCommand::DeclareLost(
+            site.clone(),
+        )))
         .await?;
     log::warn!(site:%; "the other site was declared lost");
     Ok(Json(DeclareSiteLostResponse { lost: site.into() }))
@@ -108,7 +110,7 @@ pub(super) async fn declare_lost(
 pub(super) async fn adopt(
     State(control): ControlApiState,
     Path(digits): Path<String>,
-) -> Result<Json<AdoptSiteLifeResponse>, Error> {
+) -> Result<Json<AdoptPartnerSiteLifeResponse>, Error> {
     const LIST_SITE_LIVES_HINT: &str = "izar sites lists the lives that wait to be adopted";
     let site = control.partner_site()?;
     let life = u64::from_str_radix(&digits, 16)
@@ -125,7 +127,7 @@ pub(super) async fn adopt(
     })?;
     control.propose(Command::Sites(request)).await?;
     log::warn!(site:%, life:%; "an operator adopted a life of the other site");
-    Ok(Json(AdoptSiteLifeResponse {
+    Ok(Json(AdoptPartnerSiteLifeResponse {
         site: site.into(),
         life: life.to_string(),
     }))
@@ -153,7 +155,7 @@ pub(super) async fn start_drill(
 pub(super) async fn audit_segment(
     State(control): ControlApiState,
     query: QueryParams<AuditSegmentQuery>,
-) -> Result<Json<AuditRecordPage>, Error> {
+) -> Result<Json<SiteAuditSegmentPage>, Error> {
     let AuditSegmentQuery { from, stale } = parse_query(query)?;
     let store_reader = control.audit_reader(stale).await?;
     super::audit::read_blocking(move || read_segment_page(&store_reader, from))
@@ -213,9 +215,12 @@ impl ControlApi {
     }
 }
 
-fn read_segment_page(store_reader: &StoreReader, from: u64) -> anyhow::Result<AuditRecordPage> {
+fn read_segment_page(
+    store_reader: &StoreReader,
+    from: u64,
+) -> anyhow::Result<SiteAuditSegmentPage> {
     let trail = store_reader.audit_trail()?;
-    let mut page = AuditRecordPage::default();
+    let mut page = SiteAuditSegmentPage::default();
     let mut segments = trail
         .segments
         .iter()

@@ -14,7 +14,7 @@ use izar_common::wire::level;
 use izar_scheduler::disks::{DiskRequirement, ModelDiskSpace};
 use izar_scheduler::fleet::{AgentView, FleetView, UnknownFootprintReason};
 use izar_scheduler::gpu_inventory;
-use izar_scheduler::planner::{self, CompetingWorkerScope};
+use izar_scheduler::planner::{self, WorkersCountedForMemoryFit};
 use izar_scheduler::sizing::hardware::ServerDeviceGroup;
 use izar_scheduler::sizing::report::{SizingReport, SizingReportOptions};
 use izar_scheduler::sizing::{self, AutoSizingFlags, FittedEngineOptions, advice};
@@ -217,8 +217,8 @@ pub(super) fn choose_engine_options(
         footprint,
     };
     let choice = sizer
-        .choose(auto, CompetingWorkerScope::OtherDeployments)
-        .or_else(|| sizer.choose(auto, CompetingWorkerScope::Nothing));
+        .choose(auto, WorkersCountedForMemoryFit::OtherDeployments)
+        .or_else(|| sizer.choose(auto, WorkersCountedForMemoryFit::Nothing));
     if let Some(choice) = choice {
         let notes = [
             sizer.quantization_note(&choice),
@@ -233,7 +233,7 @@ pub(super) fn choose_engine_options(
         ..engine.clone()
     };
     if !sizer
-        .memory_per_replica(&unsplit, CompetingWorkerScope::Nothing)
+        .memory_per_replica(&unsplit, WorkersCountedForMemoryFit::Nothing)
         .is_empty()
     {
         return failed(engine, sizer.describe_shortfall(auto));
@@ -264,7 +264,7 @@ impl DeploymentSizer<'_> {
     fn memory_per_replica(
         &self,
         engine: &EngineOptions,
-        counted: CompetingWorkerScope,
+        counted: WorkersCountedForMemoryFit,
     ) -> Vec<u64> {
         let deployment = Deployment {
             engine: engine.clone(),
@@ -276,7 +276,7 @@ impl DeploymentSizer<'_> {
     fn choose(
         &self,
         auto: AutoSizingFlags,
-        counted: CompetingWorkerScope,
+        counted: WorkersCountedForMemoryFit,
     ) -> Option<FittedEngineOptions> {
         sizing::choose_options(self.footprint, &self.deployment.engine, auto, |engine| {
             self.memory_per_replica(engine, counted)
@@ -341,9 +341,9 @@ impl DeploymentSizer<'_> {
                 "--cache-mib {}",
                 kv_cache.bytes_for(context).div_ceil(1 << 20)
             )
-        } else if let Some(split) = split(CompetingWorkerScope::OtherDeployments) {
+        } else if let Some(split) = split(WorkersCountedForMemoryFit::OtherDeployments) {
             format!("--split {split}")
-        } else if let Some(split) = split(CompetingWorkerScope::Nothing) {
+        } else if let Some(split) = split(WorkersCountedForMemoryFit::Nothing) {
             format!("--split {split}, once that many GPUs are free")
         } else {
             "more GPU memory than a connected server has".to_owned()
@@ -360,8 +360,9 @@ impl DeploymentSizer<'_> {
 
     /// Says that the model fits no server, by how much, and what would.
     fn describe_shortfall(&self, auto: AutoSizingFlags) -> String {
-        let available_memory =
-            |engine: &EngineOptions| self.memory_per_replica(engine, CompetingWorkerScope::Nothing);
+        let available_memory = |engine: &EngineOptions| {
+            self.memory_per_replica(engine, WorkersCountedForMemoryFit::Nothing)
+        };
         let why = advice::describe_shortfall(
             self.footprint,
             &self.deployment.engine,

@@ -10,8 +10,8 @@ use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::response::Response;
 use futures_util::StreamExt;
-use izar_admin_types::master_key::KeyRotationStatus;
-use izar_admin_types::storage::{DamageReport, ErasureProgress, TenantRestoreResult};
+use izar_admin_types::master_key::MasterKeyRotationStatus;
+use izar_admin_types::storage::{DataDamageReport, ErasureProgress, TenantRestoreResult};
 use izar_backup::{erasures, tenant};
 use izar_cluster::kms;
 use izar_cluster::sites::protocol::PartnerStatusQuery;
@@ -22,7 +22,7 @@ use izar_consensus::chunk_pipe::{BlockingChannelReader, spawn_chunk_writer};
 use izar_consensus::scrub;
 use izar_state::base::text::SealedTextId;
 use izar_state::command::{CommandRejection, import_exchanges, import_part};
-use izar_state::items::ItemCategory;
+use izar_state::items::ItemKindDiscriminant;
 use izar_state::items::objects::ObjectStoreTaskKind;
 use tokio::sync::mpsc;
 
@@ -34,7 +34,9 @@ use super::{ControlApi, ControlApiState};
 const RESTORE_UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `GET /v1/damage`.
-pub(super) async fn damage(State(control): ControlApiState) -> Result<Json<DamageReport>, Error> {
+pub(super) async fn damage(
+    State(control): ControlApiState,
+) -> Result<Json<DataDamageReport>, Error> {
     let deps = &control.deps;
     let found = scrub::collect_damage(
         deps.raft.clone(),
@@ -48,7 +50,7 @@ pub(super) async fn damage(State(control): ControlApiState) -> Result<Json<Damag
 }
 
 /// `GET /v1/master-key`.
-pub(super) async fn master_key(State(control): ControlApiState) -> Json<KeyRotationStatus> {
+pub(super) async fn master_key(State(control): ControlApiState) -> Json<MasterKeyRotationStatus> {
     Json(control.deps.rotation.status().await)
 }
 
@@ -151,12 +153,12 @@ pub(super) async fn backup_tenant(
 }
 
 /// The items that a restore counts: as for an erasure, those that users see as a whole.
-const RESTORE_COUNTED_CATEGORIES: [ItemCategory; 5] = [
-    ItemCategory::File,
-    ItemCategory::Store,
-    ItemCategory::Job,
-    ItemCategory::Adapter,
-    ItemCategory::BatchJob,
+const RESTORE_COUNTED_CATEGORIES: [ItemKindDiscriminant; 5] = [
+    ItemKindDiscriminant::File,
+    ItemKindDiscriminant::Store,
+    ItemKindDiscriminant::Job,
+    ItemKindDiscriminant::Adapter,
+    ItemKindDiscriminant::BatchJob,
 ];
 
 /// `PUT /v1/tenants/{name}/backup`. If it fails halfway, it can be repeated.

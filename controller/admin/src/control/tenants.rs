@@ -9,7 +9,7 @@ use izar_common::id::{ProjectId, TenantId};
 use izar_state::access::caching::AnswerCacheMode;
 use izar_state::access::policy::Policy;
 use izar_state::access::tenants::{
-    DEFAULT_TENANT_AND_PROJECT, DisplayNameOwner, MAX_DEADLINE_MS, MAX_TENANT_WEIGHT,
+    DEFAULT_TENANT_AND_PROJECT, DisplayNameOwner, MAX_REQUEST_DEADLINE_MS, MAX_TENANT_WEIGHT,
 };
 use izar_state::command::Command;
 use izar_state::preconditions::CommandPrecondition;
@@ -24,7 +24,7 @@ use super::proposals::{UnreadJsonBody, check_range, read_json, retry_on_conflict
 use super::{ControlApi, ControlApiState};
 
 /// The longest time that conversations can be kept: ten years.
-const MAX_CONTEXT_RETENTION_HOURS: u32 = 87_600;
+const MAX_CONVERSATION_RETENTION_HOURS: u32 = 87_600;
 
 // A patch: fields that are left out keep their values, whereas `Command::PutTenant` has the whole row. Errors about the
 // body quote the name of this type.
@@ -101,7 +101,8 @@ async fn change_tenant(
         tenant.time_zone = calendar::canonical_zone_name(&zone).ok_or(Error::Invalid(unknown))?;
     }
     if let Some(hours) = request.context_hours {
-        tenant.context_hours = check_range("context_hours", hours, 1, MAX_CONTEXT_RETENTION_HOURS)?;
+        tenant.context_hours =
+            check_range("context_hours", hours, 1, MAX_CONVERSATION_RETENTION_HOURS)?;
     }
     if let Some(mib) = request.context_mib {
         tenant.context_mib = mib;
@@ -114,7 +115,7 @@ async fn change_tenant(
             "the length of kms_key",
             label.len() as u32,
             1,
-            kms::MAX_KEY_LABEL_BYTES as u32,
+            kms::MAX_KMS_KEY_LABEL_BYTES as u32,
         )?;
         tenant.kms_key = (label != "none").then_some(label);
         if let Some(label) = &tenant.kms_key {
@@ -199,7 +200,7 @@ fn build_project(
         project.class = class;
     }
     if let Some(deadline_ms) = request.deadline_ms {
-        project.deadline_ms = check_range("deadline_ms", deadline_ms, 0, MAX_DEADLINE_MS)?;
+        project.deadline_ms = check_range("deadline_ms", deadline_ms, 0, MAX_REQUEST_DEADLINE_MS)?;
     }
     if let Some(available) = request.available {
         project.available = available;

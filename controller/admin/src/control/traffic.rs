@@ -10,10 +10,10 @@ use std::ops::Range;
 use axum::Json;
 use axum::extract::State;
 use izar_admin_types::history::{
-    ServingChange, ServingChangeList, ServingChangeTarget, TrafficReport,
+    ServingChange, ServingChangeList, ServingChangeTargetKind, TrafficReport,
 };
 use izar_admin_types::{TurnList, TurnView};
-use izar_cluster::audit::turns::{self, TurnSearchFilter};
+use izar_cluster::audit::turns::{self, AuditTurnSearchFilter};
 use izar_common::clock::wall_ms;
 use izar_common::id::{DeploymentId, TurnId};
 use izar_history::{HISTORY_RETENTION_MS, TrafficHistory, TrafficQuery};
@@ -116,7 +116,7 @@ pub(super) async fn turns(
     }
     let texts = [&query.since, &query.until, &query.model, &query.project];
     let is_search = texts.iter().any(|it| it.is_some()) || query.min_duration_ms.is_some();
-    let filter = TurnSearchFilter {
+    let filter = AuditTurnSearchFilter {
         arrived_ms: parse_period(query.since, query.until)?,
         model: query.model,
         project: query.project,
@@ -149,7 +149,7 @@ pub(super) async fn find_audited_turn(
     control: &ControlApi,
     turn: TurnId,
 ) -> Result<Option<TurnView>, Error> {
-    let filter = TurnSearchFilter {
+    let filter = AuditTurnSearchFilter {
         arrived_ms: turn.ms()..turn.ms() + 1,
         model: None,
         project: None,
@@ -162,7 +162,7 @@ pub(super) async fn find_audited_turn(
 
 async fn search_audited_turns(
     control: &ControlApi,
-    mut filter: TurnSearchFilter,
+    mut filter: AuditTurnSearchFilter,
     limit: usize,
     stale: bool,
 ) -> Result<TurnList, Error> {
@@ -247,7 +247,7 @@ fn relevant_changes(
         .filter(names_model);
     let named: BTreeSet<String> = naming.map(|change| change.name).collect();
     changes.retain(|it| {
-        it.kind != ServingChangeTarget::Route
+        it.kind != ServingChangeTargetKind::Route
             || named.contains(&it.name)
             || leads_to_model(&it.name)
     });

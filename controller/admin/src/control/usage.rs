@@ -9,7 +9,7 @@ use izar_common::tasks::spawn_blocking;
 use izar_common::wire::level;
 use izar_state::command::{Command, CommandRejection};
 use izar_state::erasures::{ERASE_ALL_ITEMS_ID, ErasureRecord};
-use izar_state::items::ItemCategory;
+use izar_state::items::ItemKindDiscriminant;
 use izar_state::reports::{self, ConversationListPage, UsageGranularity, UsageReportRange};
 use izar_state::turns::facts::provider_of;
 use izar_state::{ReplicatedConfig, ReplicatedState};
@@ -68,7 +68,7 @@ pub async fn usage(
     };
     let state = control.deps.raft.state().clone();
     let now_ms = control.deps.raft.clock().now().ms();
-    let scope = estimates::UsageReportScope::new(project.as_ref(), &period);
+    let scope = estimates::UsageReportAuditFilter::new(project.as_ref(), &period);
     let mut report =
         spawn_blocking(move || reports::usage_report(&state, project.as_ref(), &period, now_ms))
             .await
@@ -282,11 +282,11 @@ pub async fn erase_tenant(
 
 fn count_items(state: &ReplicatedState, project: &ProjectId, summary: &mut ErasureSummary) {
     let count = |category| state.item_count(project, category) as usize;
-    summary.files += count(ItemCategory::File);
-    summary.knowledge_bases += count(ItemCategory::Store);
-    summary.tuning_jobs += count(ItemCategory::Job);
-    summary.adapters += count(ItemCategory::Adapter);
-    summary.batch_jobs += count(ItemCategory::BatchJob);
+    summary.files += count(ItemKindDiscriminant::File);
+    summary.knowledge_bases += count(ItemKindDiscriminant::Store);
+    summary.tuning_jobs += count(ItemKindDiscriminant::Job);
+    summary.adapters += count(ItemKindDiscriminant::Adapter);
+    summary.batch_jobs += count(ItemKindDiscriminant::BatchJob);
 }
 
 fn add_audit_texts_and_holds(

@@ -4,7 +4,7 @@ use super::SiteHealthSnapshot;
 
 /// How the controllers' copies of the replicated state relate.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct FingerprintComparison {
+pub struct StateFingerprintComparison {
     /// A sentence for each pair that differs.
     pub differences: Vec<String>,
     /// Whether every pair was compared. Otherwise an earlier difference may still exist.
@@ -13,7 +13,7 @@ pub struct FingerprintComparison {
 
 impl SiteHealthSnapshot {
     /// Compares each controller with every other one.
-    pub fn compare_fingerprints(&self) -> FingerprintComparison {
+    pub fn compare_fingerprints(&self) -> StateFingerprintComparison {
         let mut differences = Vec::new();
         let mut is_complete = self.readings().count() == self.controllers.len().max(1);
         for (node, ours) in self.readings() {
@@ -39,7 +39,7 @@ impl SiteHealthSnapshot {
                 }
             }
         }
-        FingerprintComparison {
+        StateFingerprintComparison {
             differences,
             is_complete,
         }

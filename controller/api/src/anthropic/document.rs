@@ -12,7 +12,7 @@ use crate::openapi::{
     FieldDoc, NO_UPPER_LIMIT, OpenApiFieldConstraint, RouteDoc, RouteErrorSet, field_doc,
 };
 
-const MESSAGES_FIELD_DOCS: &[FieldDoc] = &[
+const ANTHROPIC_REQUEST_FIELD_DOCS: &[FieldDoc] = &[
     field_doc("model", "The name of a model, as `/v1/models` lists it.")
         .constrained(&[OpenApiFieldConstraint::StringLength(1, NO_UPPER_LIMIT)])
         .required(),
@@ -66,11 +66,11 @@ pub fn route_docs() -> Vec<RouteDoc> {
     let messages_route = RouteDoc::post_for_dialect(&AnthropicDialect, summary, &[], write_error)
         .request_body(
             &AnthropicDialect::body_shape(),
-            MESSAGES_FIELD_DOCS,
+            ANTHROPIC_REQUEST_FIELD_DOCS,
             json!({"model": "smollm2-135m", "max_tokens": 50, "messages": hello}),
         );
     let summary = "Counts the tokens of a conversation, in Anthropic's format";
-    let field_docs: Vec<_> = MESSAGES_FIELD_DOCS
+    let field_docs: Vec<_> = ANTHROPIC_REQUEST_FIELD_DOCS
         .iter()
         .copied()
         .filter(|field_doc| field_doc.path != "max_tokens")

@@ -7,7 +7,7 @@ use bytes::{BufMut, BytesMut};
 use izar_common::chat::TokenUsage;
 use izar_inference::cursor::StreamCursor;
 use izar_inference::error::Error;
-use izar_inference::generation::AnswerPiece;
+use izar_inference::generation::StreamEventContent;
 use izar_inference::output::{
     self, AnswerMetadata, ChoiceEnding, EventIdPlacement, StreamEventWriter,
 };
@@ -123,7 +123,7 @@ impl StreamEventWriter for AnthropicEventWriter {
         &mut self,
         choice: u32,
         id: Option<&StreamCursor>,
-        piece: AnswerPiece<'_>,
+        piece: StreamEventContent<'_>,
         out: &mut BytesMut,
     ) {
         let text = piece.text;

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use super::messages::{self, MessageIn, Piece};
 use crate::content::TextOrParts;
 use crate::schema;
-use crate::tools::RequestTools;
+use crate::tools::RequestToolCollector;
 use crate::user_field::EndUserFieldValue;
 
 /// The values of `output_config.effort`.
@@ -278,7 +278,7 @@ impl Body {
 
     /// Reads the tools, and how the model may use them.
     fn read_tools(&mut self, options: &mut GenerationOptions) -> Result<Vec<ChatTool>, Error> {
-        let mut tools = RequestTools::default();
+        let mut tools = RequestToolCollector::default();
         for (i, tool) in self.tools.take().into_iter().flatten().enumerate() {
             let path_of = |field: &str| format!("tools[{i}].{field}");
             if let Some(kind) = tool.r#type.filter(|kind| kind != "custom") {

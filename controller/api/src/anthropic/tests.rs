@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 use izar_common::chat::{Conversation, MessageRole, OutputGrammar, ToolChoice};
-use izar_inference::generation::AnswerPiece;
+use izar_inference::generation::StreamEventContent;
 use izar_inference::input::{Prompt, ReasoningPlacement};
 use izar_inference::output::{AnswerToolCall, EventIdPlacement};
 use izar_text::answer_parser::AnswerPartKind;
@@ -309,7 +309,7 @@ fn stream(pieces: &[(AnswerPartKind, &str)], ending: &ChoiceEnding) -> Vec<(Stri
         events.write_piece(
             0,
             None,
-            AnswerPiece {
+            StreamEventContent {
                 kind,
                 text,
                 scored_tokens,

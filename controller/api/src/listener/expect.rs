@@ -13,7 +13,8 @@ use axum::http::{HeaderMap, header};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::frames::{
-    END_HEADERS_FLAG, HEADERS_FRAME, HTTP2_CONTINUATION_FRAME, Http2FrameScanner, RST_STREAM_FRAME,
+    END_HEADERS_FLAG, HTTP2_CONTINUATION_FRAME, HTTP2_HEADERS_FRAME, HTTP2_RST_STREAM_FRAME,
+    Http2FrameScanner,
 };
 
 /// `:status: 100` as a literal that HPACK does not index, so that hyper's table stays right.
@@ -94,7 +95,7 @@ impl<S: AsyncWrite + Unpin> ExpectContinueSocket<S> {
                     0,
                     0,
                     HPACK_STATUS_100.len() as u8,
-                    HEADERS_FRAME,
+                    HTTP2_HEADERS_FRAME,
                     END_HEADERS_FLAG,
                 ]);
                 self.unsent.extend(stream.to_be_bytes());
@@ -112,9 +113,9 @@ impl<S: AsyncWrite + Unpin> ExpectContinueSocket<S> {
 
     fn on_bytes_sent(&mut self, bytes: &[u8]) {
         self.outgoing.scan(bytes, |kind, flags, stream| {
-            self.is_in_headers = matches!(kind, HEADERS_FRAME | HTTP2_CONTINUATION_FRAME)
+            self.is_in_headers = matches!(kind, HTTP2_HEADERS_FRAME | HTTP2_CONTINUATION_FRAME)
                 && flags & END_HEADERS_FLAG == 0;
-            if matches!(kind, HEADERS_FRAME | RST_STREAM_FRAME) {
+            if matches!(kind, HTTP2_HEADERS_FRAME | HTTP2_RST_STREAM_FRAME) {
                 self.streams.lock().remove(stream);
             }
         });
@@ -132,12 +133,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for ExpectContinueSocket<S> {
         ready!(Pin::new(&mut this.socket).poll_read(cx, buf))?;
         this.incoming
             .scan(&buf.filled()[before..], |kind, _, stream| match kind {
-                HEADERS_FRAME if stream > this.last_stream_id => {
+                HTTP2_HEADERS_FRAME if stream > this.last_stream_id => {
                     this.last_stream_id = stream;
                     this.streams.lock().undelivered.push_back(stream);
                 }
                 // hyper still delivers its request.
-                RST_STREAM_FRAME => this
+                HTTP2_RST_STREAM_FRAME => this
                     .streams
                     .lock()
                     .awaiting_continue
@@ -189,7 +190,7 @@ mod tests {
 
     use super::*;
     use crate::listener::frames::tests::frame;
-    use crate::listener::frames::{DATA_FRAME, HTTP2_PREFACE_BYTES};
+    use crate::listener::frames::{HTTP2_DATA_FRAME, HTTP2_PREFACE_BYTES};
 
     #[tokio::test]
     async fn only_the_stream_that_waits_is_invited_and_only_between_frames() {
@@ -200,12 +201,12 @@ mod tests {
         opened.extend(
             [1, 3, 5]
                 .into_iter()
-                .flat_map(|stream| frame(HEADERS_FRAME, END_HEADERS_FLAG, stream, b"x")),
+                .flat_map(|stream| frame(HTTP2_HEADERS_FRAME, END_HEADERS_FLAG, stream, b"x")),
         );
         client.write_all(&opened).await.unwrap();
         server.read_exact(&mut opened).await.unwrap();
 
-        let data = frame(DATA_FRAME, 0, 1, b"answer");
+        let data = frame(HTTP2_DATA_FRAME, 0, 1, b"answer");
         let expects = HeaderMap::from_iter([(header::EXPECT, "100-Continue".parse().unwrap())]);
         server.write_all(&data[..11]).await.unwrap();
         for headers in [HeaderMap::new(), expects, HeaderMap::new()] {
@@ -221,7 +222,7 @@ mod tests {
             received,
             [
                 data,
-                frame(HEADERS_FRAME, END_HEADERS_FLAG, 3, HPACK_STATUS_100)
+                frame(HTTP2_HEADERS_FRAME, END_HEADERS_FLAG, 3, HPACK_STATUS_100)
             ]
             .concat()
         );

@@ -4,9 +4,9 @@
 pub const HTTP2_PREFACE_BYTES: usize = 24;
 
 // Types of frames.
-pub const DATA_FRAME: u8 = 0;
-pub const HEADERS_FRAME: u8 = 1;
-pub const RST_STREAM_FRAME: u8 = 3;
+pub const HTTP2_DATA_FRAME: u8 = 0;
+pub const HTTP2_HEADERS_FRAME: u8 = 1;
+pub const HTTP2_RST_STREAM_FRAME: u8 = 3;
 pub const HTTP2_CONTINUATION_FRAME: u8 = 9;
 /// A flag of DATA and HEADERS frames.
 pub const END_STREAM_FLAG: u8 = 1;
@@ -73,9 +73,9 @@ pub mod tests {
     #[test]
     fn frames_are_found_however_the_bytes_are_split() {
         let bytes = [
-            frame(HEADERS_FRAME, 4, 1, b"abc"),
-            frame(DATA_FRAME, END_STREAM_FLAG, 3, b""),
-            frame(DATA_FRAME, 0, 5, &[7; 40]),
+            frame(HTTP2_HEADERS_FRAME, 4, 1, b"abc"),
+            frame(HTTP2_DATA_FRAME, END_STREAM_FLAG, 3, b""),
+            frame(HTTP2_DATA_FRAME, 0, 5, &[7; 40]),
         ]
         .concat();
         for size in 1..=bytes.len() {
@@ -89,9 +89,9 @@ pub mod tests {
             assert_eq!(
                 seen,
                 [
-                    (HEADERS_FRAME, 4, 1),
-                    (DATA_FRAME, END_STREAM_FLAG, 3),
-                    (DATA_FRAME, 0, 5)
+                    (HTTP2_HEADERS_FRAME, 4, 1),
+                    (HTTP2_DATA_FRAME, END_STREAM_FLAG, 3),
+                    (HTTP2_DATA_FRAME, 0, 5)
                 ],
                 "in pieces of {size} bytes"
             );

@@ -21,7 +21,8 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 
 use super::frames::{
-    DATA_FRAME, END_STREAM_FLAG, HEADERS_FRAME, Http2FrameScanner, RST_STREAM_FRAME,
+    END_STREAM_FLAG, HTTP2_DATA_FRAME, HTTP2_HEADERS_FRAME, HTTP2_RST_STREAM_FRAME,
+    Http2FrameScanner,
 };
 
 /// Knows whether a connection has open streams, and sends GOAWAY once hyper has dropped it.
@@ -121,11 +122,11 @@ impl<S> Http2StreamCountingSocket<S> {
         let open = &mut self.open_streams;
         let last_stream_id = &self.shared.last_stream_id;
         self.incoming.scan(bytes, |kind, _, stream| match kind {
-            HEADERS_FRAME if stream > last_stream_id.load(Relaxed) => {
+            HTTP2_HEADERS_FRAME if stream > last_stream_id.load(Relaxed) => {
                 last_stream_id.store(stream, Relaxed);
                 open.push(stream);
             }
-            RST_STREAM_FRAME => open.retain(|open| *open != stream),
+            HTTP2_RST_STREAM_FRAME => open.retain(|open| *open != stream),
             _ => {}
         });
         self.update_is_quiet();
@@ -134,8 +135,9 @@ impl<S> Http2StreamCountingSocket<S> {
     fn on_bytes_sent(&mut self, bytes: &[u8]) {
         let open = &mut self.open_streams;
         self.outgoing.scan(bytes, |kind, flags, stream| {
-            if kind == RST_STREAM_FRAME
-                || (matches!(kind, DATA_FRAME | HEADERS_FRAME) && flags & END_STREAM_FLAG != 0)
+            if kind == HTTP2_RST_STREAM_FRAME
+                || (matches!(kind, HTTP2_DATA_FRAME | HTTP2_HEADERS_FRAME)
+                    && flags & END_STREAM_FLAG != 0)
             {
                 open.retain(|open| *open != stream);
             }
@@ -224,21 +226,21 @@ mod tests {
         assert!(goaway.is_quiet() && !goaway.has_seen_request());
         watched.on_bytes_received(
             &[
-                frame(HEADERS_FRAME, 4, 1, b"x"),
-                frame(HEADERS_FRAME, 4, 3, b"x"),
+                frame(HTTP2_HEADERS_FRAME, 4, 1, b"x"),
+                frame(HTTP2_HEADERS_FRAME, 4, 3, b"x"),
             ]
             .concat(),
         );
-        watched.on_bytes_sent(&frame(DATA_FRAME, END_STREAM_FLAG, 1, b"answer"));
+        watched.on_bytes_sent(&frame(HTTP2_DATA_FRAME, END_STREAM_FLAG, 1, b"answer"));
         assert!(!goaway.is_quiet(), "the other stream is open");
-        let end = frame(DATA_FRAME, END_STREAM_FLAG, 3, b"answer");
+        let end = frame(HTTP2_DATA_FRAME, END_STREAM_FLAG, 3, b"answer");
         watched.on_bytes_sent(&end[..12]);
         assert!(!goaway.is_quiet(), "its last frame is partly sent");
         watched.on_bytes_sent(&end[12..]);
         assert!(goaway.is_quiet());
-        watched.on_bytes_received(&frame(HEADERS_FRAME, 4, 5, b"x"));
+        watched.on_bytes_received(&frame(HTTP2_HEADERS_FRAME, 4, 5, b"x"));
         assert!(!goaway.is_quiet());
-        watched.on_bytes_received(&frame(RST_STREAM_FRAME, 0, 5, &[0; 4]));
+        watched.on_bytes_received(&frame(HTTP2_RST_STREAM_FRAME, 0, 5, &[0; 4]));
         assert!(goaway.is_quiet(), "the client has cancelled its stream");
     }
 }

@@ -45,7 +45,7 @@ impl Drop for RunningRequestGuard {
 }
 
 /// A stream that fails if the head of a request takes too long to arrive.
-pub struct HeadTimeoutStream<S> {
+pub struct RequestHeadTimeoutStream<S> {
     stream: S,
     request_counts: Arc<ConnectionRequestCounts>,
     /// `None`: no limit. HTTP/2 uses this.
@@ -59,7 +59,7 @@ pub struct HeadTimeoutStream<S> {
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
-impl<S> HeadTimeoutStream<S> {
+impl<S> RequestHeadTimeoutStream<S> {
     pub fn new(
         stream: S,
         request_counts: Arc<ConnectionRequestCounts>,
@@ -76,7 +76,7 @@ impl<S> HeadTimeoutStream<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for HeadTimeoutStream<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for RequestHeadTimeoutStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -112,7 +112,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for HeadTimeoutStream<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for HeadTimeoutStream<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for RequestHeadTimeoutStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

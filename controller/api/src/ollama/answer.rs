@@ -5,7 +5,7 @@ use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::clock::wall_ms;
 use izar_inference::cursor::StreamCursor;
 use izar_inference::error::Error;
-use izar_inference::generation::AnswerPiece;
+use izar_inference::generation::StreamEventContent;
 use izar_inference::output::{
     self, AnswerChoice, AnswerMetadata, AnswerToolCall, ChoiceEnding, CompleteAnswer,
     StreamEventWriter,
@@ -159,7 +159,7 @@ impl StreamEventWriter for OllamaAnswerWriter {
         &mut self,
         _: u32,
         id: Option<&StreamCursor>,
-        piece: AnswerPiece<'_>,
+        piece: StreamEventContent<'_>,
         out: &mut BytesMut,
     ) {
         self.first_piece_ms.get_or_insert_with(wall_ms);

@@ -33,7 +33,7 @@ struct OllamaEmbedResponse {
 }
 
 #[derive(Serialize)]
-struct SingleEmbeddingResponse {
+struct OllamaSingleEmbeddingResponse {
     embedding: Vec<f32>,
 }
 
@@ -62,7 +62,7 @@ pub fn parse_single(json: &[u8]) -> Result<ParsedEmbedOrRerankBody, Error> {
     let mut fields: Fields = body::parse_json(json)?;
     let texts = read_prompts("prompt", fields.prompt.take(), 1)?;
     let write_response = Box::new(|_: &AnswerMetadata, vectors: Vec<Vec<f32>>| {
-        to_json(&SingleEmbeddingResponse {
+        to_json(&OllamaSingleEmbeddingResponse {
             embedding: vectors.concat(),
         })
     });

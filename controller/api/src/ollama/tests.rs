@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 use izar_common::chat::{FinishReason, OutputGrammar, TokenUsage};
-use izar_inference::generation::AnswerPiece;
+use izar_inference::generation::StreamEventContent;
 use izar_inference::input::{Prompt, PromptOverflowPolicy, ReasoningPlacement};
 use izar_inference::output::ChoiceEnding;
 use izar_text::answer_parser::AnswerPartKind;
@@ -113,7 +113,7 @@ fn a_stream_has_each_call_whole_and_leaves_out_one_that_is_cut() {
         events.write_piece(
             0,
             None,
-            AnswerPiece {
+            StreamEventContent {
                 kind,
                 text,
                 scored_tokens: &[],

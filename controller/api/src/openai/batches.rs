@@ -11,16 +11,17 @@ use izar_common::id::ItemId;
 use izar_gateway::dialect::ApiDialect;
 use izar_gateway::middleware::client_address;
 use izar_gateway::request::AuthorizedRequest;
-use izar_gateway::request::batch_line::{EmbedRerankBatchRoute, TextGenerationBatchRoute};
+use izar_gateway::request::batch_line::{EmbedRerankBatchLineHandler, GenerationBatchLineHandler};
 use izar_gateway::{Gateway, body};
 use izar_inference::error::Error;
-use izar_inference::items::{ProjectItemStore, UploadedFileLabel};
+use izar_inference::items::{ProjectItemStore, UploadedFileMetadata};
 use izar_services::batches::{
-    BatchApiHooks, BatchLineRoute, BatchService, BatchStopOrEnd, BatchStopReason, StoredBatchRecord,
+    BatchApiHooks, BatchLineHandler, BatchService, BatchStopReason, StoredBatchRecord,
+    TimestampedBatchEvent,
 };
 use izar_services::file_tags::FileLookupTagIndexer;
 use izar_state::access::policy::ApiOperationScope;
-use izar_state::items::{ItemCategory, ProjectItem};
+use izar_state::items::{ItemKindDiscriminant, ProjectItem};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -42,7 +43,7 @@ pub const BATCH_FILE_PURPOSE: &str = "batch";
 const BATCH_COMPLETION_WINDOW: &str = "24h";
 
 /// The longest request to create a batch: enough for the largest `metadata`, with every character escaped.
-const MAX_CREATE_BATCH_BYTES: usize = 128 << 10;
+const MAX_CREATE_BATCH_BODY_BYTES: usize = 128 << 10;
 
 #[derive(Deserialize)]
 struct Creation {
@@ -77,14 +78,14 @@ pub fn endpoints(gateway: &Gateway) -> BatchApiHooks {
         &OpenAiCompletionsDialect,
         &ResponsesDialect,
     ];
-    let mut routes: Vec<Box<dyn BatchLineRoute>> = Vec::new();
+    let mut routes: Vec<Box<dyn BatchLineHandler>> = Vec::new();
     for dialect in dialects {
         let gateway = gateway.clone();
-        routes.push(Box::new(TextGenerationBatchRoute { gateway, dialect }));
+        routes.push(Box::new(GenerationBatchLineHandler { gateway, dialect }));
     }
     for (path, parse) in EMBEDDING_AND_RERANK_ROUTES {
         let gateway = gateway.clone();
-        routes.push(Box::new(EmbedRerankBatchRoute {
+        routes.push(Box::new(EmbedRerankBatchLineHandler {
             gateway,
             path,
             parse,
@@ -98,9 +99,9 @@ pub fn endpoints(gateway: &Gateway) -> BatchApiHooks {
 
 async fn create(deps: Arc<BatchRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
     deps.batches.check_level()?;
-    if request.body.len() > MAX_CREATE_BATCH_BYTES {
+    if request.body.len() > MAX_CREATE_BATCH_BODY_BYTES {
         return Err(Error::BodyTooLarge {
-            limit: MAX_CREATE_BATCH_BYTES,
+            limit: MAX_CREATE_BATCH_BODY_BYTES,
         });
     }
     let create_request: Creation = body::parse_json(&request.body)?;
@@ -127,7 +128,7 @@ async fn create(deps: Arc<BatchRouteDeps>, request: AuthorizedRequest) -> Handle
     )?;
     if deps
         .items
-        .read_label::<UploadedFileLabel>(&file)
+        .read_label::<UploadedFileMetadata>(&file)
         .await?
         .purpose
         != BATCH_FILE_PURPOSE
@@ -158,7 +159,7 @@ async fn list(deps: Arc<BatchRouteDeps>, request: AuthorizedRequest) -> HandlerR
     let mut page = PageQuery::from_request(&request)?;
     // As in OpenAI's API. A batch with its metadata and errors can have 50 KB.
     page.limit = page.limit.map(|limit| limit.min(100));
-    let all = objects::ids_in_category(&request, ItemCategory::BatchJob);
+    let all = objects::ids_in_category(&request, ItemKindDiscriminant::BatchJob);
     let to_json = |item: ProjectItem| async move { batch_json(deps, &item).await.map(Some) };
     page.list(
         &deps.items,
@@ -236,14 +237,14 @@ async fn batch_json(deps: &BatchRouteDeps, item: &ProjectItem) -> Result<Value, 
         "output_tokens": tokens.output, "output_tokens_details": {"reasoning_tokens": tokens.reasoning},
         "total_tokens": tokens.input + tokens.output,
     });
-    if let Some(BatchStopOrEnd {
+    if let Some(TimestampedBatchEvent {
         at_s,
         label: BatchStopReason::Cancelled,
     }) = stop
     {
         object["cancelling_at"] = at_s.into();
     }
-    let Some(BatchStopOrEnd { at_s, label: end }) = end else {
+    let Some(TimestampedBatchEvent { at_s, label: end }) = end else {
         return Ok(object);
     };
 

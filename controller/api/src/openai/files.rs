@@ -14,7 +14,7 @@ use izar_gateway::request::{AuthorizedRequest, AuthorizingRouteHandler, parse_qu
 use izar_gateway::response::typed_response;
 use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::error::Error;
-use izar_inference::items::{ProjectItemStore, UploadedFileLabel};
+use izar_inference::items::{ProjectItemStore, UploadedFileMetadata};
 use izar_inference::memory::{MemoryReservation, attach_reservation};
 use izar_services::batches::BatchService;
 use izar_services::file_tags::FileLookupTagIndexer;
@@ -23,7 +23,7 @@ use izar_state::ReplicatedState;
 use izar_state::access::policy::ApiOperationScope;
 use izar_state::items::tags::FileLookupTag;
 use izar_state::items::{
-    ItemCategory, ItemKind, MAX_ITEM_PART_BYTES, PaginationWindow, ProjectItem,
+    ItemKind, ItemKindDiscriminant, MAX_ITEM_PART_BYTES, PaginationWindow, ProjectItem,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -35,15 +35,15 @@ use super::objects::{
 use super::{batches, lifetime};
 
 /// The purpose of a training file.
-pub const TRAINING_PURPOSE: &str = "fine-tune";
+pub const TRAINING_FILE_PURPOSE: &str = "fine-tune";
 
-const VISION_PURPOSE: &str = "vision";
+const VISION_FILE_PURPOSE: &str = "vision";
 const FILE_PURPOSES: [&str; 5] = [
     "assistants",
     "user_data",
-    VISION_PURPOSE,
+    VISION_FILE_PURPOSE,
     batches::BATCH_FILE_PURPOSE,
-    TRAINING_PURPOSE,
+    TRAINING_FILE_PURPOSE,
 ];
 
 /// Larger items are streamed part by part. The output of a batch can exceed the whole memory budget.
@@ -97,7 +97,7 @@ async fn create(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> Handler
     if purpose == batches::BATCH_FILE_PURPOSE {
         deps.batches.check_level()?;
     }
-    if purpose == VISION_PURPOSE {
+    if purpose == VISION_FILE_PURPOSE {
         let checked = izar_documents::image::check_start(&form.file);
         checked.map_err(|error| Error::invalid("file", format!("`file`: {error}")))?;
     }
@@ -106,7 +106,7 @@ async fn create(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> Handler
         "expires_after",
         form.get_object("expires_after"),
     )?;
-    if lifetime_s.is_some() && purpose == TRAINING_PURPOSE {
+    if lifetime_s.is_some() && purpose == TRAINING_FILE_PURPOSE {
         return Err(Error::unsupported(
             "expires_after",
             "a training file cannot expire, because the models that were trained on it would go with it",
@@ -114,7 +114,7 @@ async fn create(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> Handler
     }
 
     let file = form.file.clone();
-    let is_training = purpose == TRAINING_PURPOSE;
+    let is_training = purpose == TRAINING_FILE_PURPOSE;
     let file_filter = if is_training {
         deps.tuning.training_file_filter(&caller.project.id).await?
     } else {
@@ -130,7 +130,7 @@ async fn create(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> Handler
     let digest = deps
         .items
         .digest(&caller.tenant, hashing.await?.ok_or(Error::ShuttingDown)??);
-    let label = UploadedFileLabel {
+    let label = UploadedFileMetadata {
         name: form.filename,
         purpose,
         lifetime_s,
@@ -162,14 +162,14 @@ async fn list(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> HandlerRe
             FileLookupTag::Purpose(purpose),
             window,
         ),
-        None => state.item_page(&caller.project.id, ItemCategory::File, window),
+        None => state.item_page(&caller.project.id, ItemKindDiscriminant::File, window),
     };
     let FileListFilters { unused } = parse_query(&request.http_head.uri)?;
     let to_object = |item: ProjectItem| async move {
         if unused && deps.items.is_in_knowledge_base(&item) {
             return Ok(None);
         }
-        let label: UploadedFileLabel = deps.items.read_label(&item).await?;
+        let label: UploadedFileMetadata = deps.items.read_label(&item).await?;
         let has_purpose = page
             .purpose
             .as_ref()
@@ -285,7 +285,7 @@ fn file_from_path(deps: &FileRouteDeps, request: &AuthorizedRequest) -> Result<P
     Err(Error::UnknownItem { id: id.to_owned() })
 }
 
-fn file_object(item: &ProjectItem, label: &UploadedFileLabel) -> Value {
+fn file_object(item: &ProjectItem, label: &UploadedFileMetadata) -> Value {
     json!({
         "id": format!("{FILE_ID_PREFIX}{}", item.id), "object": "file", "bytes": item.bytes,
         "created_at": objects::created_at(item), "filename": label.name, "purpose": label.purpose,

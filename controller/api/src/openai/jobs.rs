@@ -14,7 +14,7 @@ use izar_gateway::request::{AuthorizedRequest, AuthorizingRouteHandler, parse_qu
 use izar_gateway::{Gateway, body, form};
 use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::error::Error;
-use izar_inference::items::{ProjectItemStore, StoredJobFailureReason, UploadedFileLabel};
+use izar_inference::items::{IngestOrTuningFailureReason, ProjectItemStore, UploadedFileMetadata};
 use izar_inference::models::ModelResolver;
 use izar_services::file_tags::FileLookupTagIndexer;
 use izar_services::tuning::import::PeftConfig;
@@ -23,13 +23,13 @@ use izar_services::tuning::{
     dataset, plan, validation,
 };
 use izar_state::access::policy::ApiOperationScope;
-use izar_state::items::{ItemCategory, ItemKind, ProjectItem};
+use izar_state::items::{ItemKind, ItemKindDiscriminant, ProjectItem};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use super::files::{self, TRAINING_PURPOSE};
+use super::files::{self, TRAINING_FILE_PURPOSE};
 use super::objects::{
     self, FILE_ID_PREFIX, HandlerResult, PageQuery, ScopedRouteBuilder, TUNING_JOB_ID_PREFIX,
     json_response,
@@ -39,7 +39,7 @@ use super::objects::{
 const DEFAULT_LORA_RANK: usize = 8;
 
 /// The memory to reserve for each training step while the events of a job are listed.
-const EVENT_MEMORY_PER_TRAINING_STEP: usize = 1536;
+const TUNING_EVENT_LIST_BYTES_PER_STEP: usize = 1536;
 
 /// The longest suffix of an adapter's name.
 const MAX_ADAPTER_SUFFIX_BYTES: usize = 64;
@@ -85,7 +85,7 @@ struct TuningHyperparameters {
 }
 
 /// A condition that a job's metadata must meet for the job to be listed.
-enum JobMetadataFilter {
+enum TuningJobMetadataFilter {
     Has { key: String, value: String },
     Empty,
 }
@@ -214,10 +214,10 @@ async fn check_dataset_file(
     let file = objects::find(&deps.items, request, FILE_ID_PREFIX, id)?;
     if deps
         .items
-        .read_label::<UploadedFileLabel>(&file)
+        .read_label::<UploadedFileMetadata>(&file)
         .await?
         .purpose
-        != TRAINING_PURPOSE
+        != TRAINING_FILE_PURPOSE
     {
         return Err(Error::invalid(
             "training_file",
@@ -277,15 +277,17 @@ fn check_suffix(suffix: Option<&str>) -> Result<(), Error> {
 }
 
 async fn list(deps: Arc<TuningRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
-    let next_ids = objects::ids_in_category(&request, ItemCategory::Job);
+    let next_ids = objects::ids_in_category(&request, ItemKindDiscriminant::Job);
     let deps = &deps;
     let filters = &parse_metadata_filters(&request)?;
     let to_object = |item: ProjectItem| async move {
         let job = job_object(deps, &item).await?;
         let metadata = &job["metadata"];
         let matches_filters = filters.iter().all(|filter| match filter {
-            JobMetadataFilter::Has { key, value } => metadata[key] == *value,
-            JobMetadataFilter::Empty => metadata.as_object().is_none_or(|pairs| pairs.is_empty()),
+            TuningJobMetadataFilter::Has { key, value } => metadata[key] == *value,
+            TuningJobMetadataFilter::Empty => {
+                metadata.as_object().is_none_or(|pairs| pairs.is_empty())
+            }
         });
         Ok(matches_filters.then_some(job))
     };
@@ -303,17 +305,19 @@ async fn list(deps: Arc<TuningRouteDeps>, request: AuthorizedRequest) -> Handler
 
 /// Parses the metadata filters of a list. An invalid filter is refused and not ignored, because scripts cancel the jobs
 /// that they list.
-fn parse_metadata_filters(request: &AuthorizedRequest) -> Result<Vec<JobMetadataFilter>, Error> {
+fn parse_metadata_filters(
+    request: &AuthorizedRequest,
+) -> Result<Vec<TuningJobMetadataFilter>, Error> {
     let query: Vec<(String, String)> = parse_query(&request.http_head.uri)?;
     let parse_filter = |(name, value): (String, String)| {
         let key = name
             .strip_prefix("metadata[")
             .and_then(|rest| rest.strip_suffix(']'));
         match key.map(str::to_owned) {
-            Some(key) => Ok(JobMetadataFilter::Has { key, value }),
+            Some(key) => Ok(TuningJobMetadataFilter::Has { key, value }),
             // Some clients write null as an empty value.
             None if name == "metadata" && matches!(&*value, "null" | "") => {
-                Ok(JobMetadataFilter::Empty)
+                Ok(TuningJobMetadataFilter::Empty)
             }
             None => Err(Error::invalid(
                 "metadata",
@@ -338,7 +342,7 @@ async fn cancel(deps: Arc<TuningRouteDeps>, request: AuthorizedRequest) -> Handl
         .items
         .new_item(&request.caller, ItemKind::Failure, item.lineage());
     deps.items
-        .put(cancellation, &StoredJobFailureReason::Cancelled, &[])
+        .put(cancellation, &IngestOrTuningFailureReason::Cancelled, &[])
         .await?;
     json_response(&job_object(&deps, &item).await?)
 }
@@ -351,7 +355,7 @@ async fn list_events(deps: Arc<TuningRouteDeps>, request: AuthorizedRequest) -> 
     let key_id = &request.caller.key.id;
     let memory = (
         deps.budget.new_reservation(&item.tenant, key_id),
-        EVENT_MEMORY_PER_TRAINING_STEP * log.steps.len(),
+        TUNING_EVENT_LIST_BYTES_PER_STEP * log.steps.len(),
     );
     let response = deps.budget.run_blocking(key_id, Some(memory), move || {
         events::list(&item, &log, &page)
@@ -540,9 +544,9 @@ async fn job_object(deps: &TuningRouteDeps, item: &ProjectItem) -> Result<Value,
             ("succeeded", Value::Null)
         }
         Some(failure) => match deps.items.read_label(failure).await? {
-            StoredJobFailureReason::Cancelled => ("cancelled", Value::Null),
-            StoredJobFailureReason::Invalid(message) => failed("invalid_job", message),
-            StoredJobFailureReason::Server(message) => failed("server_error", message),
+            IngestOrTuningFailureReason::Cancelled => ("cancelled", Value::Null),
+            IngestOrTuningFailureReason::Invalid(message) => failed("invalid_job", message),
+            IngestOrTuningFailureReason::Server(message) => failed("server_error", message),
         },
     };
     object["status"] = status.into();

@@ -1,6 +1,6 @@
 //! Log-probabilities of tokens, in OpenAI's two formats: one for chats, one for completions.
 
-use izar_inference::generation::{ScoredToken, TopLogprob};
+use izar_inference::generation::{TokenWithLogprobs, TopLogprob};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -10,7 +10,7 @@ use super::CompletionKind;
 const MIN_LOGPROB: f32 = -9999.0;
 
 /// Writes the log-probabilities of a piece of an answer, or `null` if it has none.
-pub fn to_json(kind: CompletionKind, scored_tokens: &[ScoredToken]) -> Value {
+pub fn to_json(kind: CompletionKind, scored_tokens: &[TokenWithLogprobs]) -> Value {
     if scored_tokens.is_empty() {
         return Value::Null;
     }
@@ -28,7 +28,7 @@ pub fn to_json(kind: CompletionKind, scored_tokens: &[ScoredToken]) -> Value {
 }
 
 /// Writes the log-probabilities of a piece as a list, in the format of the Responses API.
-pub fn to_token_list(scored_tokens: &[ScoredToken]) -> Value {
+pub fn to_token_list(scored_tokens: &[TokenWithLogprobs]) -> Value {
     let tokens: Vec<_> = scored_tokens
         .iter()
         .map(TokenWithTopLogprobs::from)
@@ -69,8 +69,8 @@ fn token_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-impl<'a> From<&'a ScoredToken> for TokenWithTopLogprobs<'a> {
-    fn from(scored: &'a ScoredToken) -> Self {
+impl<'a> From<&'a TokenWithLogprobs> for TokenWithTopLogprobs<'a> {
+    fn from(scored: &'a TokenWithLogprobs) -> Self {
         Self {
             token: token_logprob(&scored.token, scored.logprob.unwrap_or(MIN_LOGPROB)),
             top_logprobs: scored
@@ -91,7 +91,7 @@ struct CompletionLogprobs {
     text_offset: Vec<usize>,
 }
 
-fn completion_logprobs(scored_tokens: &[ScoredToken]) -> CompletionLogprobs {
+fn completion_logprobs(scored_tokens: &[TokenWithLogprobs]) -> CompletionLogprobs {
     CompletionLogprobs {
         tokens: scored_tokens.iter().map(|s| token_text(&s.token)).collect(),
         token_logprobs: scored_tokens
@@ -104,7 +104,7 @@ fn completion_logprobs(scored_tokens: &[ScoredToken]) -> CompletionLogprobs {
 }
 
 /// The most probable tokens, and the sampled one if it is not among them.
-fn top_logprobs(scored: &ScoredToken) -> Option<Map<String, Value>> {
+fn top_logprobs(scored: &TokenWithLogprobs) -> Option<Map<String, Value>> {
     let mut map = Map::new();
     let sampled = TopLogprob {
         token: scored.token.clone(),
@@ -124,7 +124,7 @@ mod tests {
 
     use super::*;
 
-    fn scored() -> Vec<ScoredToken> {
+    fn scored() -> Vec<TokenWithLogprobs> {
         let top_logprobs = vec![
             TopLogprob {
                 token: b" b".to_vec(),
@@ -135,14 +135,14 @@ mod tests {
                 logprob: f32::NEG_INFINITY,
             },
         ];
-        let half = ScoredToken {
+        let half = TokenWithLogprobs {
             token: vec![0xc3],
             logprob: Some(-2.0),
             top_logprobs: vec![],
             char_offset: 2,
         };
         vec![
-            ScoredToken {
+            TokenWithLogprobs {
                 token: b" a".to_vec(),
                 logprob: Some(-1.5),
                 top_logprobs,
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn the_first_token_of_a_prompt_has_no_log_probability() {
-        let first = ScoredToken {
+        let first = TokenWithLogprobs {
             token: b"a".to_vec(),
             logprob: None,
             top_logprobs: Vec::new(),

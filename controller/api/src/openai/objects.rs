@@ -16,7 +16,7 @@ use izar_services::batches;
 use izar_services::file_tags::FileLookupTagIndexer;
 use izar_state::ReplicatedState;
 use izar_state::access::policy::ApiOperationScope;
-use izar_state::items::{ItemCategory, ItemKind, PaginationWindow, ProjectItem};
+use izar_state::items::{ItemKind, ItemKindDiscriminant, PaginationWindow, ProjectItem};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -40,7 +40,7 @@ pub const MAX_PAGE_SIZE: usize = 10_000;
 const DEFAULT_PAGE_SIZE: usize = 20;
 
 /// The most files that a filtered list skips while their search tags are still being computed.
-const MAX_SKIPPED_UNTAGGED_FILES: usize = if cfg!(test) { 256 } else { 100_000 };
+const MAX_UNINDEXED_FILES_SKIPPED_IN_LIST: usize = if cfg!(test) { 256 } else { 100_000 };
 
 /// The most pairs in `metadata` and `attributes`, and the longest key and value, as in OpenAI's API.
 const MAX_METADATA_PAIRS: usize = 16;
@@ -197,7 +197,7 @@ impl PageQuery {
         let mut data = Vec::new();
         let mut examined = 0;
         'pages: loop {
-            if examined >= MAX_SKIPPED_UNTAGGED_FILES + data.len()
+            if examined >= MAX_UNINDEXED_FILES_SKIPPED_IN_LIST + data.len()
                 && tags.has_pending_tags(project, &window)
             {
                 return Err(Error::Indexing);
@@ -297,7 +297,7 @@ impl PageQuery {
 /// Finds the ids of all items of a category, for [`PageQuery::list`].
 pub fn ids_in_category(
     request: &AuthorizedRequest,
-    category: ItemCategory,
+    category: ItemKindDiscriminant,
 ) -> impl Fn(&ReplicatedState, &PaginationWindow) -> Vec<ItemId> {
     move |state, window| state.item_page(&request.caller.project.id, category, window)
 }

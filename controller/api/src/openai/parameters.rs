@@ -14,7 +14,7 @@ use izar_common::chat::{MAX_TOP_LOGPROBS, TokenId, ToolChoice};
 use izar_gateway::body;
 use izar_inference::error::Error;
 use izar_inference::input::{
-    self, ChatTemplateVariable, GenerationOptions, PromptTruncation, check_range,
+    self, ChatTemplateVariable, GenerationOptions, PromptTruncationOptions, check_range,
 };
 use izar_inference::omissions::OmittedRequestFields;
 use schemars::JsonSchema;
@@ -362,7 +362,7 @@ pub fn parse_top_k(JsonInteger(top_k): JsonInteger) -> Result<u32, Error> {
 fn parse_truncation(
     max_tokens: Option<JsonInteger>,
     side: Option<String>,
-) -> Result<Option<PromptTruncation>, Error> {
+) -> Result<Option<PromptTruncationOptions>, Error> {
     let keeps_beginning = match side.as_deref() {
         None | Some("left") => false,
         Some("right") => true,
@@ -384,7 +384,7 @@ fn parse_truncation(
             }
         },
     };
-    Ok(Some(PromptTruncation {
+    Ok(Some(PromptTruncationOptions {
         max_tokens,
         keeps_beginning,
     }))

@@ -35,7 +35,7 @@ use crate::user_field::EndUserFieldValue;
 pub const MAX_RERANK_DOCUMENTS: usize = 1000;
 
 /// What the model reads in place of a blank document, so that the others keep their indexes.
-const BLANK_DOCUMENT_PLACEHOLDER: &str = "-";
+const BLANK_RERANK_DOCUMENT_PLACEHOLDER: &str = "-";
 
 /// The schema skips the fields of other servers that are only read to refuse them.
 #[derive(Debug, FromJson, JsonSchema)]
@@ -127,7 +127,7 @@ pub fn parse(json: &[u8]) -> Result<ParsedEmbedOrRerankBody, Error> {
         .collect();
     let model_texts = documents.iter().zip(&blanks).map(|(text, is_blank)| {
         if *is_blank {
-            BLANK_DOCUMENT_PLACEHOLDER
+            BLANK_RERANK_DOCUMENT_PLACEHOLDER
         } else {
             text
         }

@@ -14,7 +14,7 @@ use izar_common::chat::TokenUsage;
 use izar_common::id::TurnId;
 use izar_inference::cursor::StreamCursor;
 use izar_inference::error::Error;
-use izar_inference::generation::AnswerPiece;
+use izar_inference::generation::StreamEventContent;
 use izar_inference::output::{
     self, AnswerMetadata, ChoiceEnding, EventIdPlacement, StreamEventWriter,
 };
@@ -162,7 +162,7 @@ impl StreamEventWriter for OpenAiChunkWriter {
         &mut self,
         choice: u32,
         cursor: Option<&StreamCursor>,
-        piece: AnswerPiece<'_>,
+        piece: StreamEventContent<'_>,
         out: &mut BytesMut,
     ) {
         let mut call_prefix = String::new();
@@ -257,7 +257,7 @@ impl StreamEventWriter for OpenAiChunkWriter {
             EventIdPlacement::Field => self.write_piece(
                 choice,
                 None,
-                AnswerPiece {
+                StreamEventContent {
                     kind: answer_parser::AnswerPartKind::Text,
                     text: "",
                     scored_tokens: &[],
@@ -305,7 +305,7 @@ fn write_json_escaped(text: &str, out: &mut BytesMut) {
 mod tests {
     use izar_common::chat::FinishReason;
     use izar_common::id::{DeploymentId, TurnId};
-    use izar_inference::generation::ScoredToken;
+    use izar_inference::generation::TokenWithLogprobs;
     use proptest::prelude::*;
     use serde_json::json;
 
@@ -338,8 +338,8 @@ mod tests {
         ID.parse().unwrap()
     }
 
-    fn piece(text: &str) -> AnswerPiece<'_> {
-        AnswerPiece {
+    fn piece(text: &str) -> StreamEventContent<'_> {
+        StreamEventContent {
             kind: answer_parser::AnswerPartKind::Text,
             text,
             scored_tokens: &[],
@@ -446,7 +446,7 @@ mod tests {
 
     #[test]
     fn every_event_has_the_index_of_its_choice_and_the_requested_log_probabilities() {
-        let scored = [ScoredToken {
+        let scored = [TokenWithLogprobs {
             token: b"null".to_vec(),
             logprob: Some(-0.5),
             top_logprobs: Vec::new(),
@@ -461,7 +461,7 @@ mod tests {
                 events.write_piece(
                     7,
                     Some(&id()),
-                    AnswerPiece {
+                    StreamEventContent {
                         kind: answer_parser::AnswerPartKind::Text,
                         text: "null",
                         scored_tokens: &scored,

@@ -19,7 +19,7 @@ use izar_services::knowledge::{
     self, EmbeddingModelChange, KnowledgeBase, KnowledgeBaseSettings, KnowledgeService, reindex,
 };
 use izar_state::access::policy::ApiOperationScope;
-use izar_state::items::{ItemCategory, ItemKind, ProjectItem};
+use izar_state::items::{ItemKind, ItemKindDiscriminant, ProjectItem};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
@@ -33,7 +33,7 @@ const VECTOR_STORE_LIST_PERMISSIONS: &[ApiOperationScope] =
     &[ApiOperationScope::Documents, ApiOperationScope::Search];
 
 /// The longest name or prefix, in bytes.
-const MAX_STORE_TEXT_FIELD_BYTES: usize = 1024;
+const MAX_VECTOR_STORE_STRING_FIELD_BYTES: usize = 1024;
 
 #[derive(Deserialize)]
 struct Creation {
@@ -128,7 +128,7 @@ async fn create(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> 
 }
 
 async fn list(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
-    let next_ids = objects::ids_in_category(&request, ItemCategory::Store);
+    let next_ids = objects::ids_in_category(&request, ItemKindDiscriminant::Store);
     let deps = &deps;
     let to_object = |item: ProjectItem| async move { store_object(deps, &item).await.map(Some) };
     PageQuery::from_request(&request)?
@@ -198,9 +198,10 @@ fn refuse_expiry(expires_after: Option<IgnoredAny>) -> Result<(), Error> {
 fn check_text_length(field: &str, value: Option<String>) -> Result<Option<String>, Error> {
     if value
         .as_ref()
-        .is_some_and(|text| text.len() > MAX_STORE_TEXT_FIELD_BYTES)
+        .is_some_and(|text| text.len() > MAX_VECTOR_STORE_STRING_FIELD_BYTES)
     {
-        let message = format!("`{field}` is longer than {MAX_STORE_TEXT_FIELD_BYTES} bytes");
+        let message =
+            format!("`{field}` is longer than {MAX_VECTOR_STORE_STRING_FIELD_BYTES} bytes");
         return Err(Error::invalid(field, message));
     }
     Ok(value)

@@ -13,7 +13,7 @@ use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-use crate::tools::RequestTools;
+use crate::tools::RequestToolCollector;
 
 /// The value of `tool_choice`: a word or an object.
 #[derive(Debug, JsonSchema)]
@@ -68,7 +68,7 @@ pub fn parse_tools(
     choice: Option<ChatToolChoice>,
     options: &mut GenerationOptions,
 ) -> Result<(Vec<ChatTool>, ToolChoice), Error> {
-    let mut tools = RequestTools::default();
+    let mut tools = RequestToolCollector::default();
     for (i, json) in definitions.iter().enumerate() {
         add_definition(
             &mut tools,
@@ -94,7 +94,7 @@ pub fn parse_tools(
 
 /// Checks a definition and adds it.
 fn add_definition(
-    tools: &mut RequestTools,
+    tools: &mut RequestToolCollector,
     path: &str,
     json: &RawValue,
     omissions: &mut OmittedRequestFields,
@@ -147,7 +147,7 @@ fn check_parameters(function: &Map<String, Value>, path: &str) -> Result<(), Err
 
 /// Applies `tool_choice`. Returns `None` if the model must not call any tool.
 fn resolve_tool_choice(
-    tools: &mut RequestTools,
+    tools: &mut RequestToolCollector,
     choice: ChatToolChoice,
 ) -> Result<Option<ToolChoice>, Error> {
     match choice {
@@ -190,7 +190,7 @@ fn parse_mode(field: &str, mode: &str) -> Result<Option<ToolChoice>, Error> {
 
 /// Returns the name of the chosen function, and checks that `tools` has it.
 fn chosen_function_name(
-    tools: &RequestTools,
+    tools: &RequestToolCollector,
     object: ToolChoiceObject,
     field: &str,
 ) -> Result<String, Error> {

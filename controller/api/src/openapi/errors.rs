@@ -78,7 +78,7 @@ fn inference_errors() -> Vec<Error> {
             message:
                 "the hosted provider of lab/chat cut its stream before the answer was complete"
                     .into(),
-            fault: izar_inference::error::ProviderFault::FailedMidStream,
+            fault: izar_inference::error::ProviderFailureClass::FailedMidStream,
         },
         Error::BodyTooSlow {
             bytes: 512,

@@ -6,7 +6,7 @@ use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::draft::DraftTokenCounts;
 use izar_common::id::{ContextId, DeploymentId, TurnId};
 use izar_gateway::dialect::ApiDialect;
-use izar_inference::generation::{ScoredToken, TopLogprob};
+use izar_inference::generation::{TokenWithLogprobs, TopLogprob};
 use izar_inference::output::{
     AnswerChoice, AnswerMetadata, AnswerToolCall, ChoiceEnding, CompleteAnswer, EventIdPlacement,
     UnansweredBackgroundStatus,
@@ -78,7 +78,7 @@ fn text_choice() -> AnswerChoice {
 
 /// An answer with everything that a request can ask for.
 fn full_choice() -> AnswerChoice {
-    let scored = |text: &str| ScoredToken {
+    let scored = |text: &str| TokenWithLogprobs {
         token: text.into(),
         logprob: Some(-0.25),
         top_logprobs: vec![TopLogprob {

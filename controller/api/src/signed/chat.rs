@@ -15,7 +15,7 @@ use izar_gateway::signature::RequestSignature;
 use izar_inference::attachments::{AttachmentKind, AttachmentKindsAndErrors};
 use izar_inference::cursor::StreamCursor;
 use izar_inference::error::Error;
-use izar_inference::generation::AnswerPiece;
+use izar_inference::generation::StreamEventContent;
 use izar_inference::input::{
     ConversationTarget, GenerationOptions, InferenceRequest, Prompt, check_range,
     check_stop_strings,
@@ -276,7 +276,7 @@ impl StreamEventWriter for SignedChatEventWriter {
         &mut self,
         _choice: u32,
         id: Option<&StreamCursor>,
-        piece: AnswerPiece<'_>,
+        piece: StreamEventContent<'_>,
         out: &mut BytesMut,
     ) {
         let mut data = SignedApiChatAnswer::empty(&self.metadata);

@@ -6,8 +6,9 @@ use schemars::JsonSchema;
 use serde_json::{Value, json};
 
 use super::{
-    CONTEXT_BY_ID_ROUTE, CONVERSATION_LIST_ROUTE, EMBEDDINGS_ROUTE, EmbeddingFields, MODELS_ROUTE,
-    SignedChatDialect, USAGE_ROUTE, chat, error_response,
+    EmbeddingFields, SIGNED_CONVERSATION_BY_ID_ROUTE, SIGNED_CONVERSATION_LIST_ROUTE,
+    SIGNED_EMBEDDINGS_ROUTE, SIGNED_MODELS_ROUTE, SIGNED_USAGE_ROUTE, SignedChatDialect, chat,
+    error_response,
 };
 use crate::openapi::{
     FieldDoc, OpenApiFieldConstraint, OpenApiFieldTypes, RouteDoc, RouteErrorSet, field_doc,
@@ -66,12 +67,12 @@ const USAGE_QUERY_DOCS: &[FieldDoc] = &[
     field_doc("by", "`month` adds up the days of each month."),
 ];
 
-const CONTEXT_EXPORT_QUERY_DOCS: &[FieldDoc] = &[field_doc(
+const CONVERSATION_EXPORT_QUERY_DOCS: &[FieldDoc] = &[field_doc(
     "image",
     "A number from a message's `images`: returns only that image.",
 )];
 
-const CONTEXT_LIST_QUERY_DOCS: &[FieldDoc] =
+const CONVERSATION_LIST_QUERY_DOCS: &[FieldDoc] =
     &[field_doc("after", "The `next` of the previous page.")];
 
 /// Describes every route of this API.
@@ -120,31 +121,31 @@ pub fn route_docs() -> Vec<RouteDoc> {
             CHAT_FIELD_DOCS,
             json!({"model_id": "smollm2-135m", "prompt": "Hello!", "max_tokens": 50}),
         ),
-        post(EMBEDDINGS_ROUTE, "Makes a vector of each text", &[vectors]).request_body(
+        post(SIGNED_EMBEDDINGS_ROUTE, "Makes a vector of each text", &[vectors]).request_body(
             &body_shape::<EmbeddingFields>(),
             EMBEDDINGS_FIELD_DOCS,
             json!({"model_id": "embedder", "input": "Hello!"}),
         ),
         get(
-            MODELS_ROUTE,
+            SIGNED_MODELS_ROUTE,
             "Lists the models",
             &[
                 json!({"models": [{"model_id": "smollm2-135m", "context_length": 8192, "input_modalities": ["text"]}]}),
             ],
         ),
-        get(USAGE_ROUTE, "Lists the project's usage", &[usage]).with_query(USAGE_QUERY_DOCS),
-        get(CONVERSATION_LIST_ROUTE, "Lists the conversations", &[page, last_page]).with_query(CONTEXT_LIST_QUERY_DOCS),
+        get(SIGNED_USAGE_ROUTE, "Lists the project's usage", &[usage]).with_query(USAGE_QUERY_DOCS),
+        get(SIGNED_CONVERSATION_LIST_ROUTE, "Lists the conversations", &[page, last_page]).with_query(CONVERSATION_LIST_QUERY_DOCS),
         get(
-            CONTEXT_BY_ID_ROUTE,
+            SIGNED_CONVERSATION_BY_ID_ROUTE,
             "Returns a conversation",
             &[
                 json!({"context_id": "ctx_…", "messages": [messages[1], messages[0], message_with_image]}),
                 image,
             ],
         )
-        .with_query(CONTEXT_EXPORT_QUERY_DOCS),
+        .with_query(CONVERSATION_EXPORT_QUERY_DOCS),
         delete(
-            CONTEXT_BY_ID_ROUTE,
+            SIGNED_CONVERSATION_BY_ID_ROUTE,
             "Erases a conversation",
             &[json!({"context_id": "ctx_…", "deleted": true})],
         ),

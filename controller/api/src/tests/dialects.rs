@@ -5,7 +5,7 @@ use izar_common::chat::{FinishReason, TokenUsage};
 use izar_config::limits::ApiLimits;
 use izar_gateway::dialect::ApiDialect;
 use izar_gateway::response::SSE_MEDIA_TYPE;
-use izar_inference::generation::AnswerPiece;
+use izar_inference::generation::StreamEventContent;
 use izar_inference::output::{AnswerMetadata, ChoiceEnding, EventIdPlacement};
 use izar_text::answer_parser::AnswerPartKind;
 use serde_json::{Value, json};
@@ -57,7 +57,7 @@ fn rest(dialect: &dyn ApiDialect, had: u32) -> String {
     events.begin_choice(0, if had > 0 { &mut old } else { &mut new });
     for (number, &(kind, text)) in (1..).zip(&PIECES) {
         let scored_tokens = &[];
-        let piece = AnswerPiece {
+        let piece = StreamEventContent {
             kind,
             text,
             scored_tokens,

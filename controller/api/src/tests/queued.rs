@@ -3,7 +3,7 @@
 use izar_admin_types::TurnStage;
 use izar_config::limits::ApiLimits;
 use izar_state::command::{Command, CommandReply};
-use izar_state::{ApiKey, Deployment, KeyCredential};
+use izar_state::{ApiKey, ApiKeyCredential, Deployment};
 use serde_json::json;
 
 use super::world::{KEY, LIMIT, MODEL, Response, World, chat_body, until};
@@ -27,7 +27,7 @@ async fn narrow() -> World {
     let secret_hash = world.pepper.keyed_hash(OTHER_KEY);
     let key = ApiKey {
         id: "k3".parse().unwrap(),
-        credential: KeyCredential::Bearer {
+        credential: ApiKeyCredential::Bearer {
             secret_hash,
             pepper: world.pepper.fingerprint(),
         },

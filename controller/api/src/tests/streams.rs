@@ -15,7 +15,7 @@ use izar_inference::error::Error;
 use izar_inference::generation::AnswerDelta;
 use izar_inference::memory;
 use izar_inference::output::{AnswerMetadata, EventIdPlacement, StreamEventWriter};
-use izar_inference::stream_buffer::{StreamingBody, new_stream_buffer};
+use izar_inference::stream_buffer::{StreamBufferReader, new_stream_buffer};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -35,7 +35,7 @@ const USAGE: TokenUsage = TokenUsage {
 fn stream() -> (
     ClientSink,
     oneshot::Receiver<Result<(), Error>>,
-    StreamingBody,
+    StreamBufferReader,
 ) {
     choices(1)
 }
@@ -45,7 +45,7 @@ fn choices(
 ) -> (
     ClientSink,
     oneshot::Receiver<Result<(), Error>>,
-    StreamingBody,
+    StreamBufferReader,
 ) {
     let (tx, rx) = oneshot::channel();
     let (stream_buffer, body) = new_stream_buffer(40, memory::large_test_reservation());
@@ -64,7 +64,7 @@ fn shown(text: &str) -> AnswerDelta {
     AnswerDelta::from(text.to_owned())
 }
 
-async fn all(body: StreamingBody) -> String {
+async fn all(body: StreamBufferReader) -> String {
     String::from_utf8(body.map(Result::unwrap).collect::<Vec<_>>().await.concat()).unwrap()
 }
 

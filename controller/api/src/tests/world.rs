@@ -52,7 +52,7 @@ use izar_services::tuning::TuningService;
 use izar_state::cluster::level::ProgramVersion;
 use izar_state::command::{Command, CommandReply};
 use izar_state::turns::TurnRecord;
-use izar_state::{ApiKey, ApiKeyStatus, Deployment, KeyCredential};
+use izar_state::{ApiKey, ApiKeyCredential, ApiKeyStatus, Deployment};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -311,7 +311,7 @@ impl World {
             tenant: "default".parse().unwrap(),
             id: ApiKeyId::new(id).unwrap(),
             project: ProjectId::new("default").unwrap(),
-            credential: KeyCredential::Bearer {
+            credential: ApiKeyCredential::Bearer {
                 secret_hash: pepper.keyed_hash(secret),
                 pepper: pepper.fingerprint(),
             },

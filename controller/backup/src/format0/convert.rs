@@ -10,7 +10,7 @@ use izar_disk::MAX_ACCEPTED_AUDIT_SEGMENT_BYTES;
 use crate::BackupHeader;
 use crate::archive::{BackupArchiveEntry, BackupSummary};
 use crate::format0::site::{self, Format0SiteState};
-use crate::format0::trail::{AuditTrailConverter, ConvertedSegment};
+use crate::format0::trail::{ConvertedAuditSegment, Format0AuditTrailConverter};
 
 /// Takes the items of format 0 in order, and produces items of format 1.
 pub struct Format0Converter {
@@ -18,7 +18,7 @@ pub struct Format0Converter {
     rows: Vec<Vec<u8>>,
     /// The old audit segment that is being read.
     segment: Option<Vec<u8>>,
-    trail: AuditTrailConverter,
+    trail: Format0AuditTrailConverter,
 }
 
 impl Format0Converter {
@@ -32,7 +32,7 @@ impl Format0Converter {
             header: header.clone(),
             rows: Vec::new(),
             segment: None,
-            trail: AuditTrailConverter::new(header.site.clone(), key),
+            trail: Format0AuditTrailConverter::new(header.site.clone(), key),
         })
     }
 
@@ -92,7 +92,7 @@ impl Format0Converter {
     }
 
     fn emit_segments(&mut self, out: &mut VecDeque<BackupArchiveEntry>) {
-        for ConvertedSegment { number, frames } in self.trail.complete_segments.drain(..) {
+        for ConvertedAuditSegment { number, frames } in self.trail.complete_segments.drain(..) {
             let bytes = frames.bytes().len() as u64;
             out.push_back(BackupArchiveEntry::Segment { number, bytes });
             out.push_back(BackupArchiveEntry::Piece(frames.bytes().to_vec()));

@@ -28,7 +28,7 @@ const STATE_HEAD_ROW_TYPE: u16 = 0x100;
 const TURN_ROW_TYPE: u16 = 0x107;
 const PROPOSER_ROW_TYPE: u16 = 0x108;
 const ALIAS_ROW_TYPE: u16 = 0x109;
-const AGENT_STANDING_ROW_TYPE: u16 = 0x10a;
+const AGENT_CORDON_STATE_ROW_TYPE: u16 = 0x10a;
 
 /// The state of a site while it is migrated.
 pub struct Format0SiteState {
@@ -208,7 +208,7 @@ impl Format0SiteState {
                 encode::<ALIAS_ROW_TYPE>((alias, deployment))
             }
             Format0Row::Standing(agent, cordon_state) => {
-                encode::<AGENT_STANDING_ROW_TYPE>((agent, cordon_state))
+                encode::<AGENT_CORDON_STATE_ROW_TYPE>((agent, cordon_state))
             }
             Format0Row::Gpu(record) => encode_row(record),
             Format0Row::LastBackup(backup) => encode_row(backup),

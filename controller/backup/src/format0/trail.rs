@@ -24,7 +24,7 @@ use serde_json::Value;
 use super::types;
 
 /// Records of a segment: as many as a busy leader signs at once, and about 7 MB.
-pub const RECORDS_PER_SEGMENT: u64 = 10_000;
+pub const AUDIT_RECORDS_PER_CONVERTED_SEGMENT: u64 = 10_000;
 /// Events that have the same JSON in both formats.
 const FORMAT0_COMPATIBLE_AUDIT_EVENTS: [&str; 12] = [
     "turn_resumed",
@@ -42,7 +42,7 @@ const FORMAT0_COMPATIBLE_AUDIT_EVENTS: [&str; 12] = [
 ];
 
 /// Converts the old audit records, and holds the new trail as far as it is written.
-pub struct AuditTrailConverter {
+pub struct Format0AuditTrailConverter {
     site: SiteId,
     key: AuditKey,
     progress: AuditTrailProgress,
@@ -54,11 +54,11 @@ pub struct AuditTrailConverter {
     /// The number of the last complete segment.
     last_segment_number: u64,
     /// The caller takes them as they appear.
-    pub complete_segments: Vec<ConvertedSegment>,
+    pub complete_segments: Vec<ConvertedAuditSegment>,
 }
 
 /// A complete segment of the new trail.
-pub struct ConvertedSegment {
+pub struct ConvertedAuditSegment {
     pub number: u64,
     pub frames: AuditFrameBuffer,
 }
@@ -75,7 +75,7 @@ struct Format0AuditRecord {
 /// The audit events whose JSON differs between the formats.
 #[derive(Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case", deny_unknown_fields)]
-enum Format0ChangedEvent {
+enum Format0IncompatibleAuditEvent {
     TurnOpened {
         opening: types::Format0TurnOpening,
     },
@@ -104,7 +104,7 @@ enum Format0ChangedEvent {
     },
 }
 
-impl AuditTrailConverter {
+impl Format0AuditTrailConverter {
     pub fn new(site: SiteId, key: &MasterKey) -> Self {
         Self {
             site,
@@ -152,7 +152,7 @@ impl AuditTrailConverter {
         let AuditTrailProgress {
             written, signed, ..
         } = &mut self.progress;
-        if written.size - signed.size == RECORDS_PER_SEGMENT {
+        if written.size - signed.size == AUDIT_RECORDS_PER_CONVERTED_SEGMENT {
             let before = std::mem::replace(signed, written.clone());
             let checkpoint = AuditCheckpoint::new(&self.site, before, written, &self.key);
             self.end_segment();
@@ -169,7 +169,7 @@ impl AuditTrailConverter {
 
     fn end_segment(&mut self) {
         self.last_segment_number += 1;
-        self.complete_segments.push(ConvertedSegment {
+        self.complete_segments.push(ConvertedAuditSegment {
             number: self.last_segment_number,
             frames: std::mem::take(&mut self.open_segment),
         });
@@ -196,31 +196,31 @@ impl AuditTrailConverter {
             ensure!(serde_json::to_value(&event)? == old, "it has other fields");
             return Ok(event);
         }
-        Ok(match Format0ChangedEvent::deserialize(old)? {
-            Format0ChangedEvent::TurnOpened { opening } => {
+        Ok(match Format0IncompatibleAuditEvent::deserialize(old)? {
+            Format0IncompatibleAuditEvent::TurnOpened { opening } => {
                 let opening = TurnOpening::from(opening);
                 let owner = (opening.project.clone(), opening.key.clone());
                 self.turn_owners.insert(opening.turn, owner);
                 AuditEvent::TurnOpened { opening }
             }
-            Format0ChangedEvent::TurnClosed { turn, outcome } => {
+            Format0IncompatibleAuditEvent::TurnClosed { turn, outcome } => {
                 self.convert_turn_closed(turn, outcome.into())?
             }
-            Format0ChangedEvent::KeyCreated { key, project } => AuditEvent::KeyCreated {
+            Format0IncompatibleAuditEvent::KeyCreated { key, project } => AuditEvent::KeyCreated {
                 key,
                 project,
                 policy: Default::default(),
             },
-            Format0ChangedEvent::TenantSet { tenant } => AuditEvent::TenantSet {
+            Format0IncompatibleAuditEvent::TenantSet { tenant } => AuditEvent::TenantSet {
                 tenant: tenant.into(),
             },
-            Format0ChangedEvent::ProjectSet { project } => AuditEvent::ProjectSet {
+            Format0IncompatibleAuditEvent::ProjectSet { project } => AuditEvent::ProjectSet {
                 project: project.into(),
             },
-            Format0ChangedEvent::RemedyOrdered { remedy } => {
+            Format0IncompatibleAuditEvent::RemedyOrdered { remedy } => {
                 AuditEvent::RepairOrdered { repair: remedy }
             }
-            Format0ChangedEvent::RemedyEnded {
+            Format0IncompatibleAuditEvent::RemedyEnded {
                 id,
                 agent,
                 outcome,

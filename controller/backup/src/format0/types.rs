@@ -10,7 +10,7 @@ use izar_common::clock::{Hlc, civil_from_days};
 use izar_common::id::{
     ApiKeyId, DeploymentId, Hash, NodeId, NumericsId, ProjectId, TenantId, TurnId, WorkerId,
 };
-use izar_common::manifest::{self, ManifestFile, ModelFormat};
+use izar_common::manifest::{self, ManifestFileEntry, ModelFormat};
 use izar_common::wire::agent::{
     ActivationPrecision, ComputeDevice, EngineOptions, KernelBackend, KvCacheDtype,
     WeightQuantization,
@@ -18,15 +18,15 @@ use izar_common::wire::agent::{
 use izar_state::access::keys::FORMAT0_PEPPER_ID;
 use izar_state::command::ControllerIncarnation;
 use izar_state::turns::usage::CalendarDay;
-use izar_state::turns::{self, AdmissionTerms, IdempotencyHashes};
-use izar_state::{ApiKeyStatus, KeyCredential};
+use izar_state::turns::{self, IdempotencyHashes, TurnQuotaCheckInputs};
+use izar_state::{ApiKeyCredential, ApiKeyStatus};
 use serde::{Deserialize, Serialize};
 
 const DAY_MS: u64 = 86_400_000;
 /// What `cache_bytes = 0` meant on every device in format 0. On an NVIDIA GPU it now means all free memory.
 const FORMAT0_DEFAULT_KV_CACHE_BYTES: u64 = 512 << 20;
 /// Format 0 did not record the HTTP status of a failed turn.
-const FAILED_TURN_HTTP_STATUS: u16 = 500;
+const FORMAT0_FAILED_TURN_HTTP_STATUS: u16 = 500;
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -60,8 +60,8 @@ pub struct Format0ApiKey {
 pub struct Format0Manifest {
     name: String,
     kind: ModelFormat,
-    files: Vec<ManifestFile>,
-    text: ManifestFile,
+    files: Vec<ManifestFileEntry>,
+    text: ManifestFileEntry,
     context: u32,
     vocabulary: u32,
     architecture: String,
@@ -178,7 +178,7 @@ impl Format0ApiKey {
             id: self.id,
             tenant,
             project: self.project,
-            credential: KeyCredential::Bearer {
+            credential: ApiKeyCredential::Bearer {
                 secret_hash: self.secret_hash,
                 pepper: FORMAT0_PEPPER_ID,
             },
@@ -278,11 +278,11 @@ impl From<Format0TurnOpening> for turns::TurnOpening {
         // Migrated tenants count their days in UTC.
         let days = old.turn.ms() / DAY_MS;
         let (year, month, day) = civil_from_days(days as i64);
-        let admission_terms = AdmissionTerms {
+        let admission_terms = TurnQuotaCheckInputs {
             day: CalendarDay(year as u32 * 10_000 + month as u32 * 100 + day as u32),
             day_began_ms: days * DAY_MS,
             tokens: u64::from(old.prompt_tokens) + u64::from(old.max_tokens),
-            ..AdmissionTerms::default()
+            ..TurnQuotaCheckInputs::default()
         };
         Self {
             turn: old.turn,
@@ -325,7 +325,7 @@ impl From<Format0TurnOutcome> for turns::TurnOutcome {
             },
             Format0TurnOutcome::Failed { reason, usage } => Self::Failed {
                 reason,
-                status: FAILED_TURN_HTTP_STATUS,
+                status: FORMAT0_FAILED_TURN_HTTP_STATUS,
                 usage: usage.into(),
                 details: answer_details,
             },

@@ -4,7 +4,7 @@ use izar_admin_types::storage::SentBackupReport;
 use izar_common::id::{ContextId, TurnId};
 use izar_state::base::text::{SealedTextChange, SealedTextId};
 use izar_state::command::Command;
-use izar_state::conversations::{ContextLink, ConversationExchange};
+use izar_state::conversations::{ConversationExchange, TurnConversationLink};
 use izar_state::erasures::ErasureRecord;
 use izar_state::fixture::{apply, name};
 use rand::rngs::StdRng;
@@ -119,7 +119,7 @@ fn store(turns: impl IntoIterator<Item = u128>) -> Command {
     let exchange = |turn| ConversationExchange {
         tenant: name("default"),
         project: name("default"),
-        link: ContextLink {
+        link: TurnConversationLink {
             context: ContextId(turn),
             parent: None,
             branches: false,

@@ -16,7 +16,7 @@ const MAX_MODEL_FILES_PER_ASSIGNMENT: usize = 8 * 1024;
 
 /// Files of registered models that an agent is told about, so that it keeps them: 1 MiB of its
 /// frame. An agent fetches files beyond this limit again when it needs them.
-const MAX_ASSIGNMENT_KEEP_FILES: usize = 128 * 1024;
+const MAX_KEPT_MODEL_FILES_PER_ASSIGNMENT: usize = 128 * 1024;
 
 /// Returns the whole assignment of an agent, whose connection has this feature `level`.
 ///
@@ -72,7 +72,7 @@ pub fn build_assignment(config: &ReplicatedConfig, agent: &NodeId, level: u16) -
     let mut files: Vec<u64> = all_files.map(|file| file.hash.short()).collect();
     files.sort_unstable();
     files.dedup();
-    files.truncate(MAX_ASSIGNMENT_KEEP_FILES);
+    files.truncate(MAX_KEPT_MODEL_FILES_PER_ASSIGNMENT);
     AgentAssignment {
         generation,
         workers,
@@ -95,7 +95,7 @@ fn resolve_draft(config: &ReplicatedConfig, engine: &EngineOptions) -> Option<Dr
 
 #[cfg(test)]
 mod tests {
-    use izar_common::health::gpu::{GpuRestriction, RequiredRepair};
+    use izar_common::health::gpu::{GpuHealthHold, RequiredGpuRepair};
     use izar_scheduler::fixture::config;
 
     use super::*;
@@ -134,9 +134,9 @@ mod tests {
             let agent = agent.parse().unwrap();
             let reason = "Xid 54".to_owned();
             let boot = String::new();
-            let repair = RequiredRepair::Replace;
+            let repair = RequiredGpuRepair::Replace;
             let standing = false;
-            let hold = held.then(|| GpuRestriction {
+            let hold = held.then(|| GpuHealthHold {
                 gpu: gpu.clone(),
                 quarantined: true,
                 reason,

@@ -19,8 +19,8 @@ use izar_state::RegisteredModel;
 use super::AgentPoolShared;
 
 /// How often to poll for files that are still being fetched, and to retry those that could not be read.
-const MISSING_FILE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-const FOOTPRINT_READ_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+const MISSING_MODEL_FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const MODEL_FOOTPRINT_READ_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs until the controller stops.
 pub(super) async fn run(shared: &AgentPoolShared) {
@@ -48,9 +48,9 @@ pub(super) async fn run(shared: &AgentPoolShared) {
             match get_or_read(shared, model).await {
                 Ok(_) => {}
                 Err(UnknownFootprintReason::Unreadable(_)) => {
-                    retry_after = retry_after.min(FOOTPRINT_READ_RETRY_INTERVAL)
+                    retry_after = retry_after.min(MODEL_FOOTPRINT_READ_RETRY_INTERVAL)
                 }
-                Err(_) => retry_after = MISSING_FILE_RETRY_INTERVAL,
+                Err(_) => retry_after = MISSING_MODEL_FILE_POLL_INTERVAL,
             }
         }
         if let Ok(Err(_)) = tokio::time::timeout(retry_after, config_rx.changed()).await {

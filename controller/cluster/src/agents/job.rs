@@ -13,7 +13,7 @@ use izar_common::quic::{self, StreamReceiver, StreamSender};
 use izar_common::wire;
 use izar_common::wire::agent::SubmitJob;
 use izar_common::wire::faults::{
-    CrashSuspicionLevel, JobRequestIdentity, RequestRetryFingerprint, WorkerLoss,
+    CrashSuspicionLevel, JobRequestIdentity, RequestRetryFingerprint, WorkerLostNotice,
 };
 use izar_common::wire::pixels::{self, MissingImages};
 
@@ -47,7 +47,7 @@ pub struct JobEventStream {
 /// It is passive. The agent does the watching: a job that is sent with a [`JobRequestIdentity`] made from this is
 /// *crash-watched*, and the agent reports it as a suspect if its worker crashes.
 #[derive(Debug)]
-pub struct CrashWatch {
+pub struct RequestCrashAttribution {
     pub(super) fingerprint: RequestRetryFingerprint,
     key: ApiKeyId,
     /// The worker that got the request's first choice (of `n`).
@@ -56,7 +56,7 @@ pub struct CrashWatch {
     pub pinned_worker: Option<WorkerId>,
 }
 
-impl CrashWatch {
+impl RequestCrashAttribution {
     pub fn new(fingerprint: RequestRetryFingerprint, key: ApiKeyId) -> Self {
         Self {
             fingerprint,
@@ -264,7 +264,7 @@ impl JobEventStream {
         in_flight.prefill_tokens = None;
         match last {
             JobEvent::Lost(loss) => {
-                let WorkerLoss { reason, crash } = loss.0;
+                let WorkerLostNotice { reason, crash } = loss.0;
                 if let Some(crash) = crash {
                     in_flight.registry.record_crash(&self.agent, crash.0);
                 }

@@ -20,10 +20,10 @@ use super::AgentPoolShared;
 
 /// How often the leader checks even if no event has woken it: agents become lost, and workers
 /// finish retiring, merely because time passes.
-const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
+const PLACEMENT_RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause after a round, for each agent. A large fleet always has changes, and each round examines the whole fleet.
-const RECONCILE_PAUSE_PER_AGENT: Duration = Duration::from_micros(500);
+const PLACEMENT_RECONCILE_PAUSE_PER_AGENT: Duration = Duration::from_micros(500);
 
 /// After this time without a connection to a controller, its open turns are closed. By then, their
 /// clients have resumed elsewhere or given up. A controller that returns earlier closes them
@@ -51,7 +51,7 @@ pub(super) async fn run(shared: &AgentPoolShared) {
         if let Some(leader_since_ms) = leader_since_ms {
             let config = config.borrow_and_update().clone();
             let fleet = shared.registry.fleet();
-            let pause = RECONCILE_PAUSE_PER_AGENT * fleet.agents.len() as u32;
+            let pause = PLACEMENT_RECONCILE_PAUSE_PER_AGENT * fleet.agents.len() as u32;
             let times = PlannerTimestamps {
                 now_ms: wall_ms(),
                 leader_since_ms,
@@ -88,7 +88,7 @@ pub(super) async fn run(shared: &AgentPoolShared) {
             changed = leadership.changed() => if changed.is_err() { return },
             changed = config.changed(), if is_leader => if changed.is_err() { return },
             () = shared.registry.fleet_changed.notified(), if is_leader => {}
-            () = tokio::time::sleep(RECONCILE_INTERVAL), if is_leader => {}
+            () = tokio::time::sleep(PLACEMENT_RECONCILE_INTERVAL), if is_leader => {}
         }
     }
 }

@@ -15,7 +15,9 @@ use izar_common::health::gpu::ServerGpuHealth;
 use izar_common::health::{AgentReport, WorkerReport};
 use izar_common::id::{DeploymentId, Hash, NodeId, TurnId, WorkerId};
 use izar_common::manifest::ModelFormat;
-use izar_common::prefix::{BlockHash, BlockHasher, PREFIX_BLOCK_TOKENS, PrefixCacheSketch};
+use izar_common::prefix::{
+    PREFIX_BLOCK_TOKENS, PrefixBlockHash, PrefixBlockHasher, PrefixCacheSketch,
+};
 use izar_common::quic::{self, PeerConnection};
 use izar_common::wire::agent::{
     FetchSealedRequestResponse, KernelFallbacks, ResumeJobRequest, ResumeJobResponse,
@@ -25,7 +27,7 @@ use izar_common::wire::faults::{CrashSuspicionLevel, JobRequestIdentity, Request
 use izar_common::wire::handshake::StreamKind;
 use izar_common::wire::level;
 use izar_scheduler::capacity;
-use izar_scheduler::duplicates::DuplicateAffinity;
+use izar_scheduler::duplicates::DuplicateBatchLineAffinity;
 use izar_scheduler::fleet::{AgentView, FleetView};
 use izar_scheduler::outliers::OutlierDetector;
 use izar_scheduler::prefix_cache::PrefixCacheIndex;
@@ -37,7 +39,7 @@ use izar_scheduler::stragglers::StragglerDetector;
 use izar_state::{Deployment, ReplicatedConfig};
 use tokio::sync::{Notify, watch};
 
-use super::job::{CrashWatch, InFlightJobGuard, JobEventStream, JobLocation};
+use super::job::{InFlightJobGuard, JobEventStream, JobLocation, RequestCrashAttribution};
 
 /// How long agents may take to say whether they still have a job's answer or request. The client is waiting, and the
 /// answer can be computed again.
@@ -66,7 +68,7 @@ struct AgentRegistryState {
     /// Measures the prefill, which lasts until a job's first output.
     prefill_stragglers: StragglerDetector,
     outliers: OutlierDetector,
-    duplicates: DuplicateAffinity,
+    duplicates: DuplicateBatchLineAffinity,
     /// Suspect requests that have finished without a crash, and the agents that must still be notified. There is at
     /// most one entry for each suspect.
     cleared_suspects: Vec<(NodeId, RequestRetryFingerprint)>,
@@ -101,7 +103,7 @@ impl AgentRegistry {
             decode_stragglers: StragglerDetector::default(),
             prefill_stragglers: StragglerDetector::default(),
             outliers: OutlierDetector::default(),
-            duplicates: DuplicateAffinity::default(),
+            duplicates: DuplicateBatchLineAffinity::default(),
             cleared_suspects: Vec::new(),
             sessions: HashMap::new(),
         };
@@ -317,7 +319,7 @@ impl AgentRegistry {
         self: &Arc<Self>,
         job: &WorkerJob,
         avoid: &[WorkerId],
-        crash_watch: Option<&CrashWatch>,
+        crash_watch: Option<&RequestCrashAttribution>,
     ) -> Result<(InFlightJobGuard, PeerConnection, CrashSuspicionLevel), RoutingError> {
         let config = self.config.borrow().clone();
         let block_hashes = prefix_block_hashes(job, &config);
@@ -502,7 +504,7 @@ impl AgentRegistry {
         self: &Arc<Self>,
         job: WorkerJob,
         avoid: &[WorkerId],
-        crash_watch: Option<&CrashWatch>,
+        crash_watch: Option<&RequestCrashAttribution>,
     ) -> Result<JobEventStream, RoutingError> {
         let (in_flight, connection, suspicion) = self.route_job(&job, avoid, crash_watch)?;
         let origin = crash_watch.map(|crash_watch| crash_watch.origin(suspicion));
@@ -514,7 +516,7 @@ impl AgentRegistry {
         self: &Arc<Self>,
         location: &JobLocation,
         job: WorkerJob,
-        crash_watch: Option<&CrashWatch>,
+        crash_watch: Option<&RequestCrashAttribution>,
     ) -> JobEventStream {
         let origin = crash_watch.map(|crash_watch| {
             let suspicion = self
@@ -602,7 +604,7 @@ async fn send_job(
 
 /// Hashes the part of a job that a worker can have in its prefix cache: the known tokens, in full blocks. Embeddings
 /// and the echo model use no KV cache.
-fn prefix_block_hashes(job: &WorkerJob, config: &ReplicatedConfig) -> Vec<BlockHash> {
+fn prefix_block_hashes(job: &WorkerJob, config: &ReplicatedConfig) -> Vec<PrefixBlockHash> {
     let format = config
         .models
         .get(&job.revision)
@@ -616,6 +618,6 @@ fn prefix_block_hashes(job: &WorkerJob, config: &ReplicatedConfig) -> Vec<BlockH
         .chain(&job.delivered)
         .copied()
         .take(MAX_PREFIX_BLOCKS * PREFIX_BLOCK_TOKENS);
-    BlockHasher::new(job.cache_salt)
+    PrefixBlockHasher::new(job.cache_salt)
         .hash_blocks(&known_tokens.collect::<Vec<_>>(), MAX_PREFIX_BLOCKS)
 }

@@ -26,12 +26,12 @@ const READ_INDEX_RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Ticks without a report after which an agent with jobs counts as failed. Such an agent reports
 /// four times a second, and no load delays it this long.
-const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-const SILENT_CHECKS_UNTIL_DEAD: u32 = 5;
+const AGENT_SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const SILENT_CHECKS_UNTIL_AGENT_DEAD: u32 = 5;
 
 /// After a tripwire breaks: the time for messages that are still in transit, and then for a sign of life.
-const IN_TRANSIT_MESSAGE_GRACE: Duration = Duration::from_millis(30);
-const BROKEN_TRIPWIRE_REPORT_TIMEOUT: Duration = Duration::from_millis(200);
+const AGENT_CRASH_MESSAGE_DRAIN_DELAY: Duration = Duration::from_millis(30);
+const AGENT_CRASH_CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Serves a connection until it ends or the controller is stopping.
 pub(super) async fn serve(agents: &AgentConnectionPool, connection: PeerConnection) {
@@ -228,7 +228,7 @@ impl AgentSilenceDetector {
             0
         };
         self.message_count = message_count;
-        self.silent_ticks >= SILENT_CHECKS_UNTIL_DEAD
+        self.silent_ticks >= SILENT_CHECKS_UNTIL_AGENT_DEAD
     }
 }
 
@@ -243,7 +243,7 @@ async fn detect_failure(
     let mut silence = AgentSilenceDetector::new(message_count.load(Relaxed));
     loop {
         tokio::select! {
-            () = tokio::time::sleep(SILENCE_CHECK_INTERVAL) => {
+            () = tokio::time::sleep(AGENT_SILENCE_CHECK_INTERVAL) => {
                 if silence.tick(message_count.load(Relaxed), shared.registry.jobs_in_flight(agent) > 0) {
                     return "it has jobs and does not report";
                 }
@@ -251,9 +251,9 @@ async fn detect_failure(
             () = tripwire.wait_until_broken() => {
                 // Messages that the agent sent before it failed may still arrive. An agent that is alive reports when
                 // its tripwire breaks.
-                tokio::time::sleep(IN_TRANSIT_MESSAGE_GRACE).await;
+                tokio::time::sleep(AGENT_CRASH_MESSAGE_DRAIN_DELAY).await;
                 let before = message_count.load(Relaxed);
-                tokio::time::sleep(BROKEN_TRIPWIRE_REPORT_TIMEOUT).await;
+                tokio::time::sleep(AGENT_CRASH_CONFIRMATION_TIMEOUT).await;
                 if message_count.load(Relaxed) == before {
                     // An agent also drops its tripwire if this controller was silent for too long.
                     return "its process died or it ended the session";
@@ -366,8 +366,8 @@ mod tests {
             let (mut silence, mut message_count) = (AgentSilenceDetector::new(7), 7);
             for at in 0..ticks.len() {
                 message_count += ticks[at].0;
-                let last = &ticks[(at + 1).saturating_sub(SILENT_CHECKS_UNTIL_DEAD as usize)..=at];
-                let dead = last.len() == SILENT_CHECKS_UNTIL_DEAD as usize && last.iter().all(|(reports, busy)| *reports == 0 && *busy);
+                let last = &ticks[(at + 1).saturating_sub(SILENT_CHECKS_UNTIL_AGENT_DEAD as usize)..=at];
+                let dead = last.len() == SILENT_CHECKS_UNTIL_AGENT_DEAD as usize && last.iter().all(|(reports, busy)| *reports == 0 && *busy);
                 prop_assert_eq!(silence.tick(message_count, ticks[at].1), dead, "tick {}", at);
             }
         }

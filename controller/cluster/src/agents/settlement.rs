@@ -11,8 +11,8 @@ use izar_common::clock::wall_ms;
 use izar_common::id::{NodeId, TurnId};
 use izar_common::quic;
 use izar_common::wire::computed_tokens::{
-    ComputedTokenCounts, ComputedTokensQuery, ComputedTokensRequest, ComputedTokensResponse,
-    MAX_COMPUTED_TOKENS_QUERY_TURNS,
+    ComputedTokensRequest, ComputedTokensResponse, GeneratedTokensQuery,
+    MAX_GENERATED_TOKENS_QUERY_TURNS, TurnGeneratedTokenCounts,
 };
 use izar_common::wire::handshake::StreamKind;
 use izar_common::wire::{Extensible, level};
@@ -20,7 +20,7 @@ use izar_scheduler::fleet::FleetView;
 use izar_state::ReplicatedConfig;
 use izar_state::command::Command;
 use izar_state::turns::TurnOpening;
-use izar_state::turns::release::ReservationRelease;
+use izar_state::turns::release::TurnTokenReservationRelease;
 
 use super::AgentPoolShared;
 
@@ -33,7 +33,7 @@ const SETTLEMENT_AGENT_GONE_AFTER_MS: u64 = 300_000;
 
 /// What the agents' responses prove about a turn's token usage.
 #[derive(Debug, PartialEq, Eq)]
-enum TurnUsageVerdict {
+enum TurnQuotaSettlementVerdict {
     /// It has used at most this many tokens, which is less than it reserves.
     AtMost(u64),
     Inconclusive,
@@ -66,11 +66,11 @@ pub(super) async fn run(shared: &AgentPoolShared) {
                     Some(turn.opening.turn) > cursor && !final_closings.contains(closing)
                 })
                 .map(|(closing, turn)| (closing, turn.opening.clone()))
-                .take(MAX_COMPUTED_TOKENS_QUERY_TURNS)
+                .take(MAX_GENERATED_TOKENS_QUERY_TURNS)
                 .collect()
         });
         cursor = turns
-            .get(MAX_COMPUTED_TOKENS_QUERY_TURNS - 1)
+            .get(MAX_GENERATED_TOKENS_QUERY_TURNS - 1)
             .map(|(_, opening)| opening.turn);
         if !turns.is_empty() {
             final_closings.extend(settle(shared, &turns).await);
@@ -102,8 +102,8 @@ async fn settle(shared: &AgentPoolShared, turns: &[(u64, TurnOpening)]) -> Vec<u
             &responses,
             now_ms,
         ) {
-            TurnUsageVerdict::AtMost(most_tokens) => {
-                let release = ReservationRelease {
+            TurnQuotaSettlementVerdict::AtMost(most_tokens) => {
+                let release = TurnTokenReservationRelease {
                     turn: opening.turn,
                     closing: *closing,
                     most_tokens,
@@ -114,8 +114,8 @@ async fn settle(shared: &AgentPoolShared, turns: &[(u64, TurnOpening)]) -> Vec<u
                         .propose(Command::ReleaseTokens(Extensible(release))),
                 );
             }
-            TurnUsageVerdict::Inconclusive => {}
-            TurnUsageVerdict::KeepReservation => final_closings.push(*closing),
+            TurnQuotaSettlementVerdict::Inconclusive => {}
+            TurnQuotaSettlementVerdict::KeepReservation => final_closings.push(*closing),
         }
     }
     // Without a quorum, a later round repeats them.
@@ -130,7 +130,7 @@ async fn query_computed_tokens(
     shared: &AgentPoolShared,
     agent: &NodeId,
     turns: &[TurnId],
-) -> Option<(NodeId, ComputedTokenCounts)> {
+) -> Option<(NodeId, TurnGeneratedTokenCounts)> {
     let connection = shared.registry.connection(agent)?;
     if connection.level() < level::FEATURE_LEVEL_4 {
         return None;
@@ -138,7 +138,7 @@ async fn query_computed_tokens(
     let round_trip = async {
         let (mut tx, mut rx) = connection.open_bi(StreamKind::Computed).await.ok()?;
         let turns = turns.to_vec();
-        tx.send(&ComputedTokensRequest(Extensible(ComputedTokensQuery {
+        tx.send(&ComputedTokensRequest(Extensible(GeneratedTokensQuery {
             turns,
         })))
         .await
@@ -179,15 +179,15 @@ fn involved_agents<'a>(
 fn evaluate_usage(
     opening: &TurnOpening,
     involved_agents: &[&NodeId],
-    responses: &BTreeMap<NodeId, ComputedTokenCounts>,
+    responses: &BTreeMap<NodeId, TurnGeneratedTokenCounts>,
     now_ms: u64,
-) -> TurnUsageVerdict {
+) -> TurnQuotaSettlementVerdict {
     let age_ms = now_ms.saturating_sub(opening.turn.ms());
     for agent in involved_agents {
         match responses.get(*agent) {
-            None => return TurnUsageVerdict::Inconclusive,
+            None => return TurnQuotaSettlementVerdict::Inconclusive,
             Some(response) if response.remembers_ms < age_ms => {
-                return TurnUsageVerdict::KeepReservation;
+                return TurnQuotaSettlementVerdict::KeepReservation;
             }
             Some(_) => {}
         }
@@ -196,7 +196,7 @@ fn evaluate_usage(
         .values()
         .any(|response| response.active.contains(&opening.turn))
     {
-        return TurnUsageVerdict::Inconclusive;
+        return TurnQuotaSettlementVerdict::Inconclusive;
     }
 
     // A choice that no agent knows keeps its share of the reservation. It may have come from the cache or a hosted
@@ -210,8 +210,10 @@ fn evaluate_usage(
     }
     let unused = |tokens: &u32| u64::from(opening.max_tokens.saturating_sub(*tokens));
     match tokens_by_choice.values().map(unused).sum() {
-        0 => TurnUsageVerdict::KeepReservation,
-        unused => TurnUsageVerdict::AtMost(opening.admission_terms.tokens.saturating_sub(unused)),
+        0 => TurnQuotaSettlementVerdict::KeepReservation,
+        unused => TurnQuotaSettlementVerdict::AtMost(
+            opening.admission_terms.tokens.saturating_sub(unused),
+        ),
     }
 }
 
@@ -223,8 +225,8 @@ mod tests {
 
     const TURN: TurnId = TurnId(1);
 
-    fn reply(choice: u32, tokens: u32) -> ComputedTokenCounts {
-        ComputedTokenCounts {
+    fn reply(choice: u32, tokens: u32) -> TurnGeneratedTokenCounts {
+        TurnGeneratedTokenCounts {
             remembers_ms: 2000,
             active: Vec::new(),
             ended: vec![(TURN, choice, tokens), (TurnId(2), 0, 99)],
@@ -232,7 +234,7 @@ mod tests {
     }
 
     /// Judges a turn of 3 + 2 * 100 tokens. One of its two agents has computed 10 of the first choice.
-    fn with(second: Option<ComputedTokenCounts>) -> TurnUsageVerdict {
+    fn with(second: Option<TurnGeneratedTokenCounts>) -> TurnQuotaSettlementVerdict {
         let Command::OpenTurn(mut opening) = fixture::open_turn(TURN.0, "k", 1) else {
             unreachable!("the fixture opens a turn")
         };
@@ -247,27 +249,36 @@ mod tests {
     fn each_choice_keeps_what_its_furthest_job_has_computed() {
         assert_eq!(
             with(Some(reply(1, 20))),
-            TurnUsageVerdict::AtMost(3 + 10 + 20)
+            TurnQuotaSettlementVerdict::AtMost(3 + 10 + 20)
         );
         assert_eq!(
             with(Some(reply(0, 20))),
-            TurnUsageVerdict::AtMost(3 + 20 + 100)
+            TurnQuotaSettlementVerdict::AtMost(3 + 20 + 100)
         );
-        assert_eq!(with(Some(reply(0, 100))), TurnUsageVerdict::KeepReservation);
+        assert_eq!(
+            with(Some(reply(0, 100))),
+            TurnQuotaSettlementVerdict::KeepReservation
+        );
     }
 
     #[test]
     fn nothing_is_released_while_another_agent_may_have_computed_more() {
-        let running = ComputedTokenCounts {
+        let running = TurnGeneratedTokenCounts {
             active: vec![TURN],
             ..reply(1, 0)
         };
-        let restarted = ComputedTokenCounts {
+        let restarted = TurnGeneratedTokenCounts {
             remembers_ms: 500,
             ..reply(1, 0)
         };
-        assert_eq!(with(None), TurnUsageVerdict::Inconclusive);
-        assert_eq!(with(Some(running)), TurnUsageVerdict::Inconclusive);
-        assert_eq!(with(Some(restarted)), TurnUsageVerdict::KeepReservation);
+        assert_eq!(with(None), TurnQuotaSettlementVerdict::Inconclusive);
+        assert_eq!(
+            with(Some(running)),
+            TurnQuotaSettlementVerdict::Inconclusive
+        );
+        assert_eq!(
+            with(Some(restarted)),
+            TurnQuotaSettlementVerdict::KeepReservation
+        );
     }
 }

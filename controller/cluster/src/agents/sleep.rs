@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use izar_common::clock::wall_ms;
 use izar_common::id::DeploymentId;
-use izar_scheduler::idle::{self, WakeState};
+use izar_scheduler::idle::{self, DeploymentWakeState};
 use izar_state::command::{Command, CommandReply};
 use tokio::time::{Instant, sleep};
 
@@ -17,7 +17,7 @@ const MODEL_WAKE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a request waits while its model cannot load. A GPU that was just freed still looks full.
 const BLOCKED_MODEL_WAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MODEL_WAKE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl AgentConnectionPool {
     /// Whether a request must call [`AgentConnectionPool::wake`] before it looks for a worker.
@@ -30,7 +30,7 @@ impl AgentConnectionPool {
             .options_of(deployment)
             .idle_after_s
             .is_some();
-        may_sleep && self.wake_state(deployment) != WakeState::Awake
+        may_sleep && self.wake_state(deployment) != DeploymentWakeState::Awake
     }
 
     /// Wakes a deployment, and waits for its first replica. The error is a reason for clients. The
@@ -45,32 +45,30 @@ impl AgentConnectionPool {
         let mut stuck_for = Duration::ZERO;
         loop {
             match self.wake_state(deployment) {
-                WakeState::Awake => return Ok(()),
-                WakeState::Loading => {}
-                WakeState::Asleep => {
-                    set_asleep(&self.shared, deployment, false)
-                        .await
-                        .map_err(|reason| {
-                            format!("{deployment} is asleep, and cannot be woken: {reason}")
-                        })?
-                }
-                WakeState::Stuck(reason) if stuck_for >= BLOCKED_MODEL_WAKE_TIMEOUT => {
+                DeploymentWakeState::Awake => return Ok(()),
+                DeploymentWakeState::Loading => {}
+                DeploymentWakeState::Asleep => set_asleep(&self.shared, deployment, false)
+                    .await
+                    .map_err(|reason| {
+                        format!("{deployment} is asleep, and cannot be woken: {reason}")
+                    })?,
+                DeploymentWakeState::Stuck(reason) if stuck_for >= BLOCKED_MODEL_WAKE_TIMEOUT => {
                     return Err(format!(
                         "{deployment} cannot be loaded, because {reason}; its operator finds the cause in `izar models list`"
                     ));
                 }
-                WakeState::Stuck(_) => stuck_for += WAKE_POLL_INTERVAL,
+                DeploymentWakeState::Stuck(_) => stuck_for += MODEL_WAKE_POLL_INTERVAL,
             }
-            if Instant::now() + WAKE_POLL_INTERVAL >= give_up_at {
+            if Instant::now() + MODEL_WAKE_POLL_INTERVAL >= give_up_at {
                 return Err(format!(
                     "{deployment} was idle, and is still loading; retry later"
                 ));
             }
-            sleep(WAKE_POLL_INTERVAL).await;
+            sleep(MODEL_WAKE_POLL_INTERVAL).await;
         }
     }
 
-    fn wake_state(&self, deployment: &DeploymentId) -> WakeState {
+    fn wake_state(&self, deployment: &DeploymentId) -> DeploymentWakeState {
         let config = self.shared.raft.config().borrow().clone();
         self.shared
             .registry

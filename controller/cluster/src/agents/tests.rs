@@ -10,7 +10,7 @@ use izar_common::chat::{
 use izar_common::health::{AgentReport, WorkerState};
 use izar_common::id::{ClusterId, Hash, NodeId, NodeIdentity, NodeRole, TurnId};
 use izar_common::manifest::ModelFormat;
-use izar_common::prefix::{BlockHasher, PrefixCacheSketch};
+use izar_common::prefix::{PrefixBlockHasher, PrefixCacheSketch};
 use izar_common::quic::{
     self, ConnectionProfile, PeerConnection, QuicEndpoint, StreamReceiver, StreamSender,
 };
@@ -324,7 +324,7 @@ async fn a_job_comes_with_the_reasons_for_its_place_and_cached_prefixes_count() 
     let (_newer_agent, newer) = dial(&pair.controller, &pair.agent).await;
     assert!(pair.roster.add_session(&a1(), &newer));
     pair.roster.handle_report(&a1(), &newer, report());
-    let names = BlockHasher::new([0; 16]).hash_blocks(&prompt, 9);
+    let names = PrefixBlockHasher::new([0; 16]).hash_blocks(&prompt, 9);
     pair.roster.update_prefix_sketch(
         &a1(),
         &pair.controller_side,

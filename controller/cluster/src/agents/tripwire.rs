@@ -25,11 +25,11 @@ pub type LivenessTripwireToken = [u8; 16];
 const MAX_LIVENESS_TRIPWIRE_CONNECTIONS: usize = 2048;
 
 /// How long a new connection may take to send its token.
-const TRIPWIRE_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+const LIVENESS_TRIPWIRE_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// All tripwires of this controller.
 #[derive(Debug, Default)]
-pub struct AgentDeathDetector {
+pub struct LivenessTripwireRegistry {
     armed: Mutex<HashMap<LivenessTripwireToken, Arc<Notify>>>,
 }
 
@@ -38,10 +38,10 @@ pub struct AgentDeathDetector {
 pub struct AgentLivenessTripwire {
     pub token: LivenessTripwireToken,
     broken: Arc<Notify>,
-    server: Arc<AgentDeathDetector>,
+    server: Arc<LivenessTripwireRegistry>,
 }
 
-impl AgentDeathDetector {
+impl LivenessTripwireRegistry {
     fn armed(&self) -> MutexGuard<'_, HashMap<LivenessTripwireToken, Arc<Notify>>> {
         self.armed
             .lock()
@@ -91,7 +91,11 @@ impl AgentDeathDetector {
     /// Waits until a connection breaks, and notifies the session that it belongs to.
     async fn watch_connection(&self, mut stream: TcpStream) {
         let mut token = LivenessTripwireToken::default();
-        match tokio::time::timeout(TRIPWIRE_HANDSHAKE_TIMEOUT, stream.read_exact(&mut token)).await
+        match tokio::time::timeout(
+            LIVENESS_TRIPWIRE_HANDSHAKE_TIMEOUT,
+            stream.read_exact(&mut token),
+        )
+        .await
         {
             Ok(Ok(_)) => {}
             _ => return,
@@ -125,7 +129,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_broken_tripwire_notifies_its_own_session_only() {
-        let wires = Arc::new(AgentDeathDetector::default());
+        let wires = Arc::new(LivenessTripwireRegistry::default());
         let stop = CancellationToken::new();
         let tasks = TaskTracker::new();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -20,12 +20,12 @@ const MAX_USAGE_ESTIMATE_AUDIT_RECORDS: usize = 200_000;
 const DAY_MS: u64 = 86_400_000;
 
 /// The records that belong to a report.
-pub struct UsageReportScope {
+pub struct UsageReportAuditFilter {
     query: AuditSearchQuery,
     days: RangeInclusive<CalendarDay>,
 }
 
-impl UsageReportScope {
+impl UsageReportAuditFilter {
     pub fn new(project: Option<&ProjectId>, period: &UsageReportRange) -> Self {
         let start_ms =
             |day: &Option<String>| calendar::parse_operator_time(day.as_deref()?, |_| None);
@@ -49,7 +49,7 @@ impl UsageReportScope {
 pub fn add_estimated_tokens(
     disk: &StoreReader,
     indexes: &AuditIndexStore,
-    scope: &UsageReportScope,
+    scope: &UsageReportAuditFilter,
     lines: &mut [UsageLine],
 ) -> anyhow::Result<()> {
     let mut sums = BTreeMap::new();

@@ -12,14 +12,15 @@ use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use izar_admin_types::audit::cef;
-use izar_admin_types::audit::proof::CheckpointSignerPublicKey;
+use izar_admin_types::audit::proof::AuditCheckpointSignerKey;
 use izar_common::blob::Sha256Hasher;
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, SiteId};
 use izar_common::seal::audit::{AuditKey, AuditSignature};
 use izar_consensus::store::{AuditSegment, SealedAuditSegment, StoreReader};
 use izar_state::audit::{
-    self, AuditEvent, AuditFrameBuffer, AuditRecordPrefix, AuditTrailPosition, AuditTrailProgress,
+    self, AuditEvent, AuditFrameBuffer, AuditRecordLeadingFields, AuditTrailPosition,
+    AuditTrailProgress,
 };
 use izar_state::base::merkle;
 use izar_state::sites::SiteLife;
@@ -28,8 +29,8 @@ use serde_json::{Value, json};
 
 use super::search;
 
-pub const EXPORT_MANIFEST_FILE: &str = "manifest.json";
-const EXPORT_BUFFER_BYTES: usize = 1 << 20;
+pub const AUDIT_EXPORT_MANIFEST_FILE: &str = "manifest.json";
+const AUDIT_EXPORT_IO_BUFFER_BYTES: usize = 1 << 20;
 
 /// What an export contains. Later versions may add optional fields.
 #[derive(Debug, Serialize, Deserialize)]
@@ -40,7 +41,7 @@ pub struct AuditExportManifest {
     pub trails: BTreeMap<String, AuditExportManifestEntry>,
     /// Keys that signed checkpoints before the master key was replaced, or meanwhile.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub other_signers: Vec<CheckpointSignerPublicKey>,
+    pub other_signers: Vec<AuditCheckpointSignerKey>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -66,10 +67,10 @@ pub struct RetainedTrailStart {
     pub unrecorded: u64,
 }
 
-/// The content of [`EXPORT_MANIFEST_FILE`].
+/// The content of [`AUDIT_EXPORT_MANIFEST_FILE`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct SignedExportManifest {
+pub struct SignedAuditExportManifest {
     /// A [`AuditExportManifest`] as it was written, with the fields that this version does not know.
     manifest: Value,
     pub public_key: Hash,
@@ -81,7 +82,7 @@ pub struct SignedExportManifest {
 enum AuditExportControlLine {
     /// The following records belong to this trail.
     Trail(String),
-    End(SignedExportManifest),
+    End(SignedAuditExportManifest),
     Failed(String),
 }
 
@@ -103,13 +104,13 @@ struct TrailExportProgress {
 }
 
 /// The files of a trail.
-struct ExportedTrailFiles {
+struct AuditExportFileWriters {
     lines: BufWriter<File>,
     leaves: BufWriter<File>,
     cef: Option<BufWriter<File>>,
 }
 
-impl SignedExportManifest {
+impl SignedAuditExportManifest {
     pub(super) fn new(manifest: Value, key: &AuditKey) -> Self {
         Self {
             signature: key.sign(&Self::signed_message(&manifest)),
@@ -130,10 +131,12 @@ impl SignedExportManifest {
         ensure!(
             is_signed(&self.manifest)
                 || in_order.is_some_and(|json| json == self.manifest && is_signed(&json)),
-            "{EXPORT_MANIFEST_FILE} was changed, or was not signed with the key {public_key}"
+            "{AUDIT_EXPORT_MANIFEST_FILE} was changed, or was not signed with the key {public_key}"
         );
         manifest.with_context(|| {
-            format!("{EXPORT_MANIFEST_FILE} is from a later version; verify it with that version")
+            format!(
+                "{AUDIT_EXPORT_MANIFEST_FILE} is from a later version; verify it with that version"
+            )
         })
     }
 
@@ -148,11 +151,11 @@ pub fn send(
     site: &SiteId,
     period: (u64, u64),
     key: &AuditKey,
-    other_signers: Vec<CheckpointSignerPublicKey>,
+    other_signers: Vec<AuditCheckpointSignerKey>,
     out: impl Write,
 ) -> std::io::Result<()> {
     let mut writer = AuditExportWriter {
-        out: BufWriter::with_capacity(EXPORT_BUFFER_BYTES, out),
+        out: BufWriter::with_capacity(AUDIT_EXPORT_IO_BUFFER_BYTES, out),
         current_trail: String::new(),
         site,
         trails: BTreeMap::new(),
@@ -167,7 +170,7 @@ pub fn send(
                 trails,
                 other_signers,
             };
-            AuditExportControlLine::End(SignedExportManifest::new(json!(manifest), key))
+            AuditExportControlLine::End(SignedAuditExportManifest::new(json!(manifest), key))
         }
     };
     writer.write_control_line(&control_line)?;
@@ -191,7 +194,7 @@ pub fn receive(
             "the controller stopped before the end of the export"
         );
         let Some(control_line) = line.strip_prefix(b"#") else {
-            let files: &mut ExportedTrailFiles = trails
+            let files: &mut AuditExportFileWriters = trails
                 .get_mut(&current_trail)
                 .context("a record has no trail")?;
             files.append_record(&line)?;
@@ -202,7 +205,7 @@ pub fn receive(
                 if !trails.contains_key(&name) {
                     trails.insert(
                         name.clone(),
-                        ExportedTrailFiles::create(folder, &name, has_cef)?,
+                        AuditExportFileWriters::create(folder, &name, has_cef)?,
                     );
                 }
                 current_trail = name;
@@ -213,9 +216,9 @@ pub fn receive(
             AuditExportControlLine::End(signed) => {
                 trails
                     .into_values()
-                    .try_for_each(ExportedTrailFiles::finish)?;
+                    .try_for_each(AuditExportFileWriters::finish)?;
                 std::fs::write(
-                    folder.join(EXPORT_MANIFEST_FILE),
+                    folder.join(AUDIT_EXPORT_MANIFEST_FILE),
                     serde_json::to_vec_pretty(&signed)?,
                 )?;
                 return Ok(serde_json::from_value(signed.manifest)?);
@@ -302,7 +305,7 @@ impl<W: Write> AuditExportWriter<'_, W> {
                 self.write_frames(&frames, Some(life))?;
                 continue;
             }
-            let prefix = AuditRecordPrefix::parse(frame.payload())
+            let prefix = AuditRecordLeadingFields::parse(frame.payload())
                 .ok_or(audit::Error::Damaged(frame.offset))?;
             ensure!(
                 life.is_some() || prefix.site == self.site.as_str(),
@@ -350,14 +353,14 @@ fn is_misdated(sealed: &SealedAuditSegment, segments: &[AuditSegment]) -> bool {
     segments.iter().any(goes_back)
 }
 
-impl ExportedTrailFiles {
+impl AuditExportFileWriters {
     fn create(folder: &Path, name: &str, has_cef: bool) -> anyhow::Result<Self> {
         ensure!(!name.contains('/'), "`{name}` is not the name of a trail");
         let create = |extension| {
             let path = folder.join(format!("{name}.{extension}"));
             let file =
                 File::create_new(&path).with_context(|| format!("create {}", path.display()))?;
-            anyhow::Ok(BufWriter::with_capacity(EXPORT_BUFFER_BYTES, file))
+            anyhow::Ok(BufWriter::with_capacity(AUDIT_EXPORT_IO_BUFFER_BYTES, file))
         };
         Ok(Self {
             lines: create("jsonl")?,
@@ -398,9 +401,10 @@ mod tests {
     #[test]
     fn the_signature_covers_the_stored_manifest_with_its_unknown_fields() {
         let key = AuditKey::new(&MasterKey::generate());
-        let stored = |manifest: Value| -> SignedExportManifest {
+        let stored = |manifest: Value| -> SignedAuditExportManifest {
             let text =
-                serde_json::to_string_pretty(&SignedExportManifest::new(manifest, &key)).unwrap();
+                serde_json::to_string_pretty(&SignedAuditExportManifest::new(manifest, &key))
+                    .unwrap();
             serde_json::from_str(&text).unwrap()
         };
 

@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use izar_common::blob;
 use izar_common::id::{NodeId, NodeRole};
-use izar_common::manifest::ManifestFile;
+use izar_common::manifest::ManifestFileEntry;
 use izar_common::quic::{ConnectionProfile, QuicEndpoint};
 use izar_consensus::raft::RaftHandle;
 use izar_consensus::store::{SealedAuditSegment, StoreReader};
 
 /// The shortest and the longest backoff before the others are asked again for segments that none of them had. It
 /// doubles with each attempt.
-const SEGMENT_FETCH_BACKOFF_RANGE: (Duration, Duration) =
+const AUDIT_SEGMENT_FETCH_BACKOFF_RANGE: (Duration, Duration) =
     (Duration::from_secs(1), Duration::from_secs(64));
 
 /// Fetches missing segments after the start, and whenever one is lost. Cancellation-safe.
@@ -32,7 +32,7 @@ pub async fn run(raft: RaftHandle, endpoint: Arc<QuicEndpoint>) {
 
 /// Fetches segments until none is missing. A member that has all of them seals later ones itself.
 async fn fetch_missing_segments(disk: &StoreReader, endpoint: &QuicEndpoint, raft: &RaftHandle) {
-    let mut backoff = SEGMENT_FETCH_BACKOFF_RANGE.0;
+    let mut backoff = AUDIT_SEGMENT_FETCH_BACKOFF_RANGE.0;
     let mut has_warned = false;
     loop {
         let missing = match disk.missing_segments() {
@@ -53,12 +53,12 @@ async fn fetch_missing_segments(disk: &StoreReader, endpoint: &QuicEndpoint, raf
             log::info!(segments = fetched; "fetched audit segments from other controllers");
         }
         // At first, the other controllers may still be starting.
-        if unavailable > 0 && backoff == SEGMENT_FETCH_BACKOFF_RANGE.1 && !has_warned {
+        if unavailable > 0 && backoff == AUDIT_SEGMENT_FETCH_BACKOFF_RANGE.1 && !has_warned {
             has_warned = true;
             log::warn!(segments = unavailable; "audit segments are missing here, and no other controller has them");
         }
         tokio::time::sleep(backoff).await;
-        backoff = (2 * backoff).min(SEGMENT_FETCH_BACKOFF_RANGE.1);
+        backoff = (2 * backoff).min(AUDIT_SEGMENT_FETCH_BACKOFF_RANGE.1);
     }
 }
 
@@ -68,7 +68,7 @@ async fn try_fetch_segment(
     peers: &[(NodeId, SocketAddr)],
     sealed: &SealedAuditSegment,
 ) -> bool {
-    let file = ManifestFile {
+    let file = ManifestFileEntry {
         name: format!("audit segment {}", sealed.number),
         hash: sealed.hash,
         bytes: sealed.bytes,

@@ -14,10 +14,10 @@ use super::AuditTrail;
 /// How often new records are read. A query reads the rest.
 const TRAFFIC_HISTORY_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the trail is read at a time. After that, a query is answered with what has been counted.
-const AUDIT_HISTORY_READ_BUDGET: Duration = Duration::from_secs(2);
+const TRAFFIC_HISTORY_AUDIT_SCAN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the history may be saved or started again, and how much of the trail makes saving worthwhile.
-const HISTORY_MAINTENANCE_INTERVAL: Duration = Duration::from_secs(300);
-const UNSAVED_HISTORY_THRESHOLD_BYTES: usize = 32 << 20;
+const TRAFFIC_HISTORY_MAINTENANCE_INTERVAL: Duration = Duration::from_secs(300);
+const TRAFFIC_HISTORY_SAVE_AFTER_AUDIT_BYTES: usize = 32 << 20;
 
 impl AuditTrail {
     /// Runs for ever. Cancellation-safe.
@@ -39,9 +39,9 @@ impl AuditTrail {
                 log::debug!(error = format!("{error:#}"); "cannot read the history of traffic");
             }
             if is_due {
-                next_maintenance = started + HISTORY_MAINTENANCE_INTERVAL;
+                next_maintenance = started + TRAFFIC_HISTORY_MAINTENANCE_INTERVAL;
             }
-            if started.elapsed() < AUDIT_HISTORY_READ_BUDGET {
+            if started.elapsed() < TRAFFIC_HISTORY_AUDIT_SCAN_TIMEOUT {
                 tokio::time::sleep(TRAFFIC_HISTORY_UPDATE_INTERVAL).await;
             }
         }
@@ -63,9 +63,9 @@ impl AuditTrail {
         let segments = &trail.segments;
         // It is taken out, so that a panic leaves no half-counted history behind.
         let mut history = guard.take().unwrap_or_else(|| self.load_history(segments));
-        while history.advance(segments, wall_ms()) && started.elapsed() < AUDIT_HISTORY_READ_BUDGET
-        {
-        }
+        while history.advance(segments, wall_ms())
+            && started.elapsed() < TRAFFIC_HISTORY_AUDIT_SCAN_TIMEOUT
+        {}
         let result = visit(&mut history, segments);
         *guard = Some(history);
         Ok(result)
@@ -81,7 +81,7 @@ impl AuditTrail {
 
     fn maintain_history(&self, history: &mut TrafficHistory, trail: &[AuditSegment]) {
         history.reset_if_stale(trail, wall_ms());
-        if history.unsaved_bytes() >= UNSAVED_HISTORY_THRESHOLD_BYTES
+        if history.unsaved_bytes() >= TRAFFIC_HISTORY_SAVE_AFTER_AUDIT_BYTES
             && !self.is_full()
             && let Err(error) = history.save(&self.history_file(), wall_ms())
         {

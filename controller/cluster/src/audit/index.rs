@@ -22,7 +22,7 @@ use super::search_fields::AuditSearchFields;
 
 const MAX_AUDIT_SEGMENT_BLOCKS: usize = u128::BITS as usize;
 /// How many indexes one call of `build_missing` builds, so that it never delays a shutdown for long.
-const MAX_INDEX_BUILDS_PER_PASS: usize = 16;
+const MAX_AUDIT_INDEX_BUILDS_PER_PASS: usize = 16;
 
 /// The folder of indexes.
 #[derive(Debug, Clone)]
@@ -32,7 +32,7 @@ pub struct AuditIndexStore(PathBuf);
 struct AuditSegmentIndex {
     stretches: Vec<AuditIndexBlock>,
     /// For each key, a bitmap with a bit for each block.
-    kinds: Vec<(AuditIndexKey, u128)>,
+    kinds: Vec<(AuditIndexFieldChecksums, u128)>,
 }
 impl WireMessage for AuditSegmentIndex {
     const MESSAGE_TYPE: u16 = 76;
@@ -48,7 +48,7 @@ struct AuditIndexBlock {
 }
 
 /// Checksums of site, event, project and key, and the status. A collision only makes a search read more.
-type AuditIndexKey = ([u32; 4], Option<u16>);
+type AuditIndexFieldChecksums = ([u32; 4], Option<u16>);
 
 impl AuditIndexStore {
     pub fn new(data_dir: &Path) -> Self {
@@ -63,7 +63,7 @@ impl AuditIndexStore {
         for segment in disk.audit_trail()?.segments.iter().rev() {
             if let AuditSegment::Sealed { sealed, path } = segment
                 && !unused.remove(&OsString::from(sealed.hash.to_string()))
-                && built < MAX_INDEX_BUILDS_PER_PASS
+                && built < MAX_AUDIT_INDEX_BUILDS_PER_PASS
                 && path.exists()
             {
                 built += usize::from(self.build_and_save(segment, sealed).is_ok());
@@ -114,7 +114,7 @@ impl AuditSegmentIndex {
     fn build(segment: &[u8]) -> Result<Self, audit::Error> {
         let min_block_bytes = segment.len().div_ceil(MAX_AUDIT_SEGMENT_BLOCKS);
         let mut blocks = Vec::<AuditIndexBlock>::new();
-        let mut bitmaps = BTreeMap::<AuditIndexKey, u128>::new();
+        let mut bitmaps = BTreeMap::<AuditIndexFieldChecksums, u128>::new();
         for frame in audit::flattened_frames(segment) {
             let frame = frame?;
             let fields = AuditSearchFields::parse(&frame)?;
@@ -163,7 +163,7 @@ impl AuditSegmentIndex {
             wanted[1] = Some(act);
         }
         let word_list = checksum("filter_set");
-        let is_wanted = |(names, status): &AuditIndexKey| {
+        let is_wanted = |(names, status): &AuditIndexFieldChecksums| {
             // Indexes that older versions made lack the projects and keys of these events.
             let may_lack = names[1] == act || names[1] == word_list;
             let mut pairs = wanted.iter().zip(*names);

@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use izar_admin_types::audit::AuditSearchEntry;
 use izar_admin_types::audit::proof::InclusionProof;
 use izar_consensus::store::StoreReader;
-use izar_state::audit::{AuditEvent, AuditRecordPrefix};
+use izar_state::audit::{AuditEvent, AuditRecordLeadingFields};
 use izar_state::base::merkle;
 
 use super::index::AuditIndexStore;
@@ -58,7 +58,7 @@ pub fn prove(
             if next_seq == checkpoint.before.size {
                 return Ok(ControlFlow::Break(()));
             }
-            if AuditRecordPrefix::parse(frame.payload())
+            if AuditRecordLeadingFields::parse(frame.payload())
                 .is_some_and(|prefix| prefix.seq == next_seq)
             {
                 leaves.push(merkle::leaf_hash(frame.payload()));

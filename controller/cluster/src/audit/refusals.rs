@@ -12,14 +12,14 @@ use izar_state::audit::refusals::{RefusalCounts, RefusalGroup, RefusalGroupCount
 use izar_state::command::Command;
 
 /// How often the counts are recorded. A controller that crashes loses those of this time.
-pub const REFUSAL_FLUSH_INTERVAL: Duration = Duration::from_secs(5);
+pub const REFUSAL_COUNT_AUDIT_FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 /// The counts that may wait for a quorum. From half of that on, new ones lose their project and model.
 const MAX_PENDING_REFUSAL_GROUPS: usize = 20_000;
 /// The counts in one record.
 const MAX_REFUSAL_GROUPS_PER_RECORD: usize = 250;
 
 #[derive(Debug, Default)]
-pub struct RefusalCounter(Mutex<PendingRefusalCounts>);
+pub struct RefusedRequestCounter(Mutex<PendingRefusalCounts>);
 
 #[derive(Debug, Default)]
 struct PendingRefusalCounts {
@@ -29,7 +29,7 @@ struct PendingRefusalCounts {
     proposed: Option<RefusalCounts>,
 }
 
-impl RefusalCounter {
+impl RefusedRequestCounter {
     pub fn add(&self, refusal: RefusalGroup) {
         self.lock().add(refusal);
     }

@@ -10,17 +10,17 @@ use izar_common::id::TurnId;
 use izar_consensus::store::{AuditSegment, StoreReader};
 use izar_state::audit::{self, AuditEvent, AuditRecord, AuditRecordFrame, AuditTrailPosition};
 use izar_state::erasures::{ErasureTarget, WipeScope};
-use izar_state::filter::CategoryHit;
+use izar_state::filter::CategoryHitCount;
 use izar_state::turns::TurnOutcome;
 use izar_state::turns::facts::RequestRoutingFacts;
 use serde_json::Value;
 
 use super::index::AuditIndexStore;
 use super::search_fields::AuditSearchFields;
-use super::users::EndUserMatcher;
+use super::users::EndUserAuditRecordMatcher;
 
 /// A page ends after this many bytes of records, however few they are.
-const MAX_SEARCH_PAGE_BYTES: usize = 8 << 20;
+const MAX_AUDIT_SEARCH_PAGE_BYTES: usize = 8 << 20;
 
 /// What a record must match. Fields that are not set match everything.
 #[derive(Debug, Clone, Default)]
@@ -39,7 +39,7 @@ pub struct AuditSearchQuery {
     /// Only the records of requests that arrived in this time.
     pub arrived_ms: Option<Range<u64>>,
     /// These four match `turn_opened` and `called` records. With `event`, the first also finds a user's erasures.
-    pub user: Option<EndUserMatcher>,
+    pub user: Option<EndUserAuditRecordMatcher>,
     pub route: Option<String>,
     pub provider: Option<String>,
     pub guard: Option<String>,
@@ -71,7 +71,7 @@ pub fn find_page(
     page.end = scan(disk, indexes, query, start, |position, frame| {
         page.records.push(to_search_entry(position, frame)?);
         bytes += frame.bytes.len();
-        page.is_full = page.records.len() >= limit || bytes >= MAX_SEARCH_PAGE_BYTES;
+        page.is_full = page.records.len() >= limit || bytes >= MAX_AUDIT_SEARCH_PAGE_BYTES;
         Ok(if page.is_full {
             ControlFlow::Break(())
         } else {
@@ -204,7 +204,7 @@ impl AuditSearchQuery {
         let is = |expected: &Option<String>, name: &Option<String>| {
             expected.is_none() || expected == name
         };
-        let is_user = |matcher: &EndUserMatcher| {
+        let is_user = |matcher: &EndUserAuditRecordMatcher| {
             let tenant = match event {
                 AuditEvent::TurnOpened { opening } => Some(&opening.tenant),
                 _ => matcher.tenant_of(project),
@@ -328,8 +328,9 @@ fn routing_facts(event: &AuditEvent) -> RequestRoutingFacts {
 }
 
 fn summarize_event(event: &AuditEvent) -> String {
-    let describe_hits = |hits: &[CategoryHit]| -> String {
-        let describe = |hit: &CategoryHit| format!("; {} {}", hit.verdict.as_str(), hit.category);
+    let describe_hits = |hits: &[CategoryHitCount]| -> String {
+        let describe =
+            |hit: &CategoryHitCount| format!("; {} {}", hit.verdict.as_str(), hit.category);
         hits.iter().map(describe).collect()
     };
     match event {

@@ -40,15 +40,15 @@ struct PartlyParsedAuditEvent<'a> {
     opening: Option<PartlyParsedTurnOpening<'a>>,
     turn: Option<TurnId>,
     #[serde(borrow)]
-    project: Option<ProjectNameOrSettings<'a>>,
+    project: Option<PartlyParsedAuditProjectField<'a>>,
     key: Option<&'a str>,
     status: Option<u16>,
     #[serde(borrow)]
-    act: Option<PartialAdminAct<'a>>,
+    act: Option<PartlyParsedAdminAuditEvent<'a>>,
 }
 
 #[derive(Deserialize)]
-struct PartialAdminAct<'a> {
+struct PartlyParsedAdminAuditEvent<'a> {
     /// A person's name may have escapes.
     #[serde(borrow)]
     actor: Cow<'a, str>,
@@ -63,7 +63,7 @@ struct PartlyParsedTurnOpening<'a> {
 
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum ProjectNameOrSettings<'a> {
+enum PartlyParsedAuditProjectField<'a> {
     Name(&'a str),
     Settings { id: &'a str },
 }
@@ -72,9 +72,10 @@ impl<'a> AuditSearchFields<'a> {
     pub fn parse(frame: &AuditRecordFrame<'a>) -> Result<Self, Error> {
         let PartlyParsedAuditRecord { site, at, what } =
             serde_json::from_slice(frame.payload()).map_err(|_| Error::Damaged(frame.offset))?;
-        let project = what
-            .project
-            .map(|(ProjectNameOrSettings::Name(id) | ProjectNameOrSettings::Settings { id })| id);
+        let project = what.project.map(
+            |(PartlyParsedAuditProjectField::Name(id)
+             | PartlyParsedAuditProjectField::Settings { id })| id,
+        );
         let (request, project, key) = match what.opening {
             Some(PartlyParsedTurnOpening { turn, project, key }) => {
                 (Some(turn), Some(project), Some(key))

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use izar_admin_types::audit::proof::CheckpointSignerPublicKey;
+use izar_admin_types::audit::proof::AuditCheckpointSignerKey;
 use izar_common::id::{Hash, TenantId};
 use izar_common::seal::DataKey;
 use izar_common::seal::audit::AuditKey;
@@ -15,7 +15,7 @@ use crate::kms::rewrapped_key_aad;
 
 impl AuditTrail {
     /// The keys besides [`AuditTrail::key`] that may have signed checkpoints.
-    pub fn other_signers(&self) -> Vec<CheckpointSignerPublicKey> {
+    pub fn other_signers(&self) -> Vec<AuditCheckpointSignerKey> {
         let (site, keys) = self
             .0
             .raft
@@ -23,7 +23,7 @@ impl AuditTrail {
             .read(|state| (state.site().clone(), state.master_keys().clone()));
         let signer = |(fingerprint, (public_key, _)): (String, (Hash, DataKey))| {
             let last = keys.retired.get(&fingerprint);
-            CheckpointSignerPublicKey {
+            AuditCheckpointSignerKey {
                 public_key,
                 until: last.map(|last| (site.clone(), *last)).into_iter().collect(),
             }

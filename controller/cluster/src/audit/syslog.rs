@@ -11,7 +11,7 @@ use izar_admin_types::alerts::ExternalServiceKind;
 use izar_admin_types::audit::{AuditSearchEntry, cef};
 use izar_common::tasks::spawn_blocking;
 use izar_common::tls;
-use izar_config::audit::syslog::{Settings, SyslogFormat, SyslogFraming};
+use izar_config::audit::syslog::{Settings, SyslogFraming, SyslogPayloadFormat};
 use izar_consensus::raft::RaftHandle;
 use izar_state::audit::AuditCommand;
 use izar_state::calendar;
@@ -172,8 +172,8 @@ impl SyslogForwarder<'_> {
     /// Formats a record as a syslog message, with its framing.
     fn format_message(&self, entry: &AuditSearchEntry) -> String {
         let body = match self.settings.format {
-            SyslogFormat::Json => entry.record.get().to_owned(),
-            SyslogFormat::Cef => cef::format_line(entry),
+            SyslogPayloadFormat::Json => entry.record.get().to_owned(),
+            SyslogPayloadFormat::Cef => cef::format_line(entry),
         };
         let time = calendar::format_time(entry.at_ms);
         let node = &self.raft.origin().node;

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use izar_admin_types::TurnView;
-use izar_admin_types::audit::proof::CheckpointSignerPublicKey;
+use izar_admin_types::audit::proof::AuditCheckpointSignerKey;
 use izar_admin_types::audit::{AuditSearchEntry, cef};
 use izar_common::clock::Hlc;
 use izar_common::id::TurnId;
@@ -34,7 +34,7 @@ struct Site {
     store: StateStore,
     state: ReplicatedState,
     key: AuditKey,
-    other_signers: Vec<CheckpointSignerPublicKey>,
+    other_signers: Vec<AuditCheckpointSignerKey>,
 }
 
 impl Site {
@@ -168,7 +168,7 @@ fn the_trail_shows_turns_as_the_state_does_even_across_segments() {
         (0..50, 1, "m", 2),
         (0..50, 0, "other", 0),
     ] {
-        let filter = turns::TurnSearchFilter {
+        let filter = turns::AuditTurnSearchFilter {
             arrived_ms: days.start * DAY_MS..days.end * DAY_MS,
             model: Some(model.into()),
             project: Some("default".into()),
@@ -354,10 +354,12 @@ fn the_export_of_a_period_ends_with_checkpoints_for_it() {
 fn a_beginning_that_is_missing_without_having_expired_is_a_fault() {
     let mut site = Site::new(|_| ());
     let date = izar_common::wire::Extensible::default();
-    let begin = Command::Ageing(izar_state::site_date::SiteDateCommand::Begin {
-        date,
-        unrecorded: 0,
-    });
+    let begin = Command::Ageing(
+        izar_state::site_date::SiteClockOrAuditExpiryCommand::Begin {
+            date,
+            unrecorded: 0,
+        },
+    );
     let changes = izar_state::fixture::apply(&mut site.state, vec![begin]).changes;
     site.store.put(StateWriteBatch {
         applied_index: site.state.applied_index(),
@@ -391,9 +393,9 @@ fn only_a_copy_may_begin_within_its_first_checkpoint() {
     let faults_at = |exporter: &str| {
         let trail = json!({"runs": [[2, 1220]], "signed": 1219, "leaves": hash});
         let manifest = json!({"site": exporter, "created_ms": 0, "trails": {"a": trail}});
-        let signed = json!(export::SignedExportManifest::new(manifest, &site.key));
+        let signed = json!(export::SignedAuditExportManifest::new(manifest, &site.key));
         fs::write(
-            folder.path().join(export::EXPORT_MANIFEST_FILE),
+            folder.path().join(export::AUDIT_EXPORT_MANIFEST_FILE),
             signed.to_string(),
         )
         .unwrap();
@@ -441,7 +443,7 @@ fn a_replaced_key_counts_only_if_it_is_listed_and_only_until_it_was_retired() {
 
     let last = site.state.audit_seq();
     for (until, is_intact) in [(last, true), (last - 2, false)] {
-        site.other_signers = vec![CheckpointSignerPublicKey {
+        site.other_signers = vec![AuditCheckpointSignerKey {
             public_key: old.public_key(),
             until: [(name("a"), until)].into(),
         }];

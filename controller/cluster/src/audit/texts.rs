@@ -18,7 +18,7 @@ const AUDITED_TEXT_PART_BYTES: usize = 512 << 10;
 
 /// The turn that a text belongs to.
 #[derive(Debug, Clone, Copy)]
-pub struct AuditedTextOwner<'a> {
+pub struct AuditedTextTurnRef<'a> {
     pub tenant: &'a TenantId,
     pub project: &'a ProjectId,
     pub turn: TurnId,
@@ -28,7 +28,7 @@ impl AuditTrail {
     /// Returns once the text is committed.
     pub async fn record_text(
         &self,
-        owner: AuditedTextOwner<'_>,
+        owner: AuditedTextTurnRef<'_>,
         is_answer: bool,
         plain: &[u8],
     ) -> anyhow::Result<()> {
@@ -86,7 +86,7 @@ impl AuditTrail {
     /// A key's id therefore begins with the fingerprint of the master key under which it was created.
     async fn text_key(
         &self,
-        owner: AuditedTextOwner<'_>,
+        owner: AuditedTextTurnRef<'_>,
     ) -> anyhow::Result<AuditTextEncryptionKey> {
         let config = self.0.raft.config().borrow().clone();
         let keys = config.text_keys.values();

@@ -8,18 +8,18 @@ use izar_admin_types::{TurnList, TurnView};
 use izar_common::id::TurnId;
 use izar_consensus::store::StoreReader;
 use izar_history::fields::{TurnClosedFields, TurnOpenedFields};
-use izar_state::audit::{AuditEvent, AuditRecord, AuditRecordPrefix};
+use izar_state::audit::{AuditEvent, AuditRecord, AuditRecordLeadingFields};
 use izar_state::turns::{MAX_OPEN_TURNS, TurnRecord};
 
 use super::index::AuditIndexStore;
 use super::search::{self, AuditScanStart, AuditSearchQuery};
 
 /// A search ends after this time, before clients give up, and says how far back it got.
-const TURN_SEARCH_TIMEOUT: Duration = Duration::from_secs(4);
+const AUDIT_TURN_SEARCH_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// What a turn must match.
 #[derive(Debug, Clone)]
-pub struct TurnSearchFilter {
+pub struct AuditTurnSearchFilter {
     pub arrived_ms: Range<u64>,
     pub model: Option<String>,
     pub project: Option<String>,
@@ -28,7 +28,7 @@ pub struct TurnSearchFilter {
     pub now_ms: u64,
 }
 
-impl TurnSearchFilter {
+impl AuditTurnSearchFilter {
     pub fn matches(&self, turn: &TurnRecord) -> bool {
         let opened = TurnOpenedFields {
             turn: turn.opening.turn,
@@ -60,7 +60,7 @@ impl TurnSearchFilter {
 pub fn find(
     disk: &StoreReader,
     indexes: &AuditIndexStore,
-    filter: &TurnSearchFilter,
+    filter: &AuditTurnSearchFilter,
     limit: usize,
 ) -> anyhow::Result<TurnList> {
     let query = AuditSearchQuery {
@@ -79,7 +79,7 @@ pub fn find(
         AuditScanStart::FROM_NEWEST,
         |_, frame| {
             let json = frame.payload();
-            let Some(prefix) = AuditRecordPrefix::parse(json) else {
+            let Some(prefix) = AuditRecordLeadingFields::parse(json) else {
                 return Ok(ControlFlow::Continue(()));
             };
             if matches!(prefix.event, "turn_closed" | "turn_corrected")
@@ -102,7 +102,7 @@ pub fn find(
                 found.turns.extend(to_turn_view(frame.record()?, end));
             }
 
-            if started.elapsed() > TURN_SEARCH_TIMEOUT || ends.len() > 2 * MAX_OPEN_TURNS {
+            if started.elapsed() > AUDIT_TURN_SEARCH_TIMEOUT || ends.len() > 2 * MAX_OPEN_TURNS {
                 found.searched_since_ms = Some(prefix.ms);
             }
             Ok(

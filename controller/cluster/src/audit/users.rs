@@ -25,7 +25,7 @@ pub struct EndUserNameHash(pub [u8; 32]);
 
 /// Finds an end user's records under every master key that the cluster has had.
 #[derive(Debug, Clone)]
-pub struct EndUserMatcher {
+pub struct EndUserAuditRecordMatcher {
     user: EndUserNameHash,
     keys: Vec<DataKey>,
     /// For the records that name only a project.
@@ -46,7 +46,7 @@ impl AuditTrail {
     }
 
     /// Builds the matcher for a user's records, as far as this controller has applied the log.
-    pub fn user_matcher(&self, user: EndUserNameHash) -> EndUserMatcher {
+    pub fn user_matcher(&self, user: EndUserNameHash) -> EndUserAuditRecordMatcher {
         let others = self.other_keys().into_values().map(|(_, key)| key);
         let keys = others.chain([self.key().digest_key()]).collect();
         let config = self.0.raft.config().borrow().clone();
@@ -54,7 +54,7 @@ impl AuditTrail {
         let tenants = projects
             .map(|project| (project.id.clone(), project.tenant.clone()))
             .collect();
-        EndUserMatcher {
+        EndUserAuditRecordMatcher {
             user,
             keys,
             tenants,
@@ -62,7 +62,7 @@ impl AuditTrail {
     }
 }
 
-impl EndUserMatcher {
+impl EndUserAuditRecordMatcher {
     pub(super) fn tenant_of(&self, project: &str) -> Option<&TenantId> {
         self.tenants.get(project)
     }

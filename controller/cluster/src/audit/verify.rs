@@ -10,26 +10,29 @@ use std::io::{BufRead, BufReader, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use izar_admin_types::audit::proof::CheckpointSignerPublicKey;
+use izar_admin_types::audit::proof::AuditCheckpointSignerKey;
 use izar_common::blob;
 use izar_common::id::Hash;
-use izar_state::audit::{AuditEvent, AuditRecord, AuditRecordPrefix, MAX_AUDIT_RECORD_BYTES};
+use izar_state::audit::{
+    AuditEvent, AuditRecord, AuditRecordLeadingFields, MAX_AUDIT_RECORD_BYTES,
+};
 use izar_state::base::merkle::{self, MerkleFrontier};
 use serde::Serialize;
 
 use super::export::{
-    AuditExportManifestEntry, EXPORT_MANIFEST_FILE, RetainedTrailStart, SignedExportManifest,
+    AUDIT_EXPORT_MANIFEST_FILE, AuditExportManifestEntry, RetainedTrailStart,
+    SignedAuditExportManifest,
 };
 
 /// Faults that are listed for one trail. Checking stops after them.
 const MAX_REPORTED_AUDIT_FAULTS: usize = 100;
 /// Records that may wait for their checkpoint: 128 MiB, and minutes at the highest rate.
-const MAX_BUFFERED_UNVERIFIED_RECORDS: usize = 4 << 20;
+const MAX_UNVERIFIED_AUDIT_RECORDS: usize = 4 << 20;
 const AUDIT_VERIFY_BUFFER_BYTES: usize = 1 << 20;
 
 /// The result for an export.
 #[derive(Debug, Serialize)]
-pub struct ExportVerificationReport {
+pub struct AuditExportVerificationReport {
     pub public_key: Hash,
     pub created_ms: u64,
     pub trails: Vec<TrailVerificationReport>,
@@ -54,7 +57,7 @@ pub struct TrailVerificationReport {
 }
 
 /// Compares lines with the hashes that the manifest signs.
-struct LeafHashVerifier<'a> {
+struct AuditLeafHashVerifier<'a> {
     runs: &'a [(u64, u64)],
     leaves: BufReader<File>,
     /// The index in `leaves` of the line that should come next.
@@ -63,7 +66,7 @@ struct LeafHashVerifier<'a> {
 
 /// Compares lines with the checkpoints among them.
 #[derive(Default)]
-struct CheckpointVerifier {
+struct AuditCheckpointVerifier {
     /// The hashes of consecutive records that wait for their checkpoint, and the number before the first.
     pending: VecDeque<Hash>,
     seq_before_pending: u64,
@@ -80,10 +83,10 @@ struct CheckpointVerifier {
 pub fn verify_export(
     folder: &Path,
     trusted_key: Option<Hash>,
-) -> anyhow::Result<ExportVerificationReport> {
-    let path = folder.join(EXPORT_MANIFEST_FILE);
+) -> anyhow::Result<AuditExportVerificationReport> {
+    let path = folder.join(AUDIT_EXPORT_MANIFEST_FILE);
     let read = || anyhow::Ok(serde_json::from_slice(&std::fs::read(&path)?)?);
-    let signed: SignedExportManifest =
+    let signed: SignedAuditExportManifest =
         read().with_context(|| format!("read {}", path.display()))?;
     let public_key = trusted_key.unwrap_or(signed.public_key);
     let manifest = signed.verify(public_key)?;
@@ -96,7 +99,7 @@ pub fn verify_export(
         );
     }
 
-    let signers = CheckpointSignerPublicKey::all(public_key, &manifest.other_signers);
+    let signers = AuditCheckpointSignerKey::all(public_key, &manifest.other_signers);
     let mut trails = Vec::new();
     for (name, trail) in &manifest.trails {
         let mut report = TrailVerificationReport {
@@ -110,7 +113,7 @@ pub fn verify_export(
         }
         trails.push(report);
     }
-    Ok(ExportVerificationReport {
+    Ok(AuditExportVerificationReport {
         public_key,
         created_ms: manifest.created_ms,
         trails,
@@ -123,7 +126,7 @@ impl TrailVerificationReport {
         folder: &Path,
         trail: &AuditExportManifestEntry,
         is_copy: bool,
-        signers: &[CheckpointSignerPublicKey],
+        signers: &[AuditCheckpointSignerKey],
     ) -> anyhow::Result<()> {
         if let Some(beginning) = trail.beginning {
             let removed = beginning.expired.max(beginning.unrecorded);
@@ -148,7 +151,7 @@ impl TrailVerificationReport {
             let file = File::open(folder.join(name)).with_context(|| format!("open {name}"))?;
             anyhow::Ok(BufReader::with_capacity(AUDIT_VERIFY_BUFFER_BYTES, file))
         };
-        let mut leaf_verifier = Some(LeafHashVerifier {
+        let mut leaf_verifier = Some(AuditLeafHashVerifier {
             runs: &trail.runs,
             leaves: open(&leaves)?,
             next_index: 0,
@@ -160,9 +163,9 @@ impl TrailVerificationReport {
 
         let mut lines = open(&lines)?;
         let mut line = Vec::new();
-        let mut checkpoints = CheckpointVerifier {
+        let mut checkpoints = AuditCheckpointVerifier {
             may_begin_late: is_copy || trail.beginning.is_some_and(|start| start.unrecorded == 0),
-            ..CheckpointVerifier::default()
+            ..AuditCheckpointVerifier::default()
         };
         while (&mut lines)
             .take(MAX_AUDIT_RECORD_BYTES as u64)
@@ -176,7 +179,7 @@ impl TrailVerificationReport {
             );
             self.records += 1;
             let json = line.strip_suffix(b"\n").unwrap_or(&line);
-            if let Some(prefix) = AuditRecordPrefix::parse(json) {
+            if let Some(prefix) = AuditRecordLeadingFields::parse(json) {
                 let leaf = merkle::leaf_hash(json);
                 if let Some(leaf_verifier) = &mut leaf_verifier {
                     leaf_verifier.check(prefix.seq, leaf, &mut self.faults)?;
@@ -217,7 +220,7 @@ impl TrailVerificationReport {
     }
 }
 
-impl LeafHashVerifier<'_> {
+impl AuditLeafHashVerifier<'_> {
     fn check(&mut self, seq: u64, leaf: Hash, faults: &mut Vec<String>) -> std::io::Result<()> {
         let expected = self.seq_at(self.next_index);
         if expected != Some(seq) {
@@ -264,10 +267,10 @@ impl LeafHashVerifier<'_> {
     }
 }
 
-impl CheckpointVerifier {
+impl AuditCheckpointVerifier {
     fn push(&mut self, seq: u64, leaf: Hash) {
         let before = seq.saturating_sub(1);
-        if self.pending.len() == MAX_BUFFERED_UNVERIFIED_RECORDS
+        if self.pending.len() == MAX_UNVERIFIED_AUDIT_RECORDS
             || self.seq_before_pending + self.pending.len() as u64 != before
         {
             self.pending.clear();
@@ -282,7 +285,7 @@ impl CheckpointVerifier {
         &mut self,
         json: &[u8],
         seq: u64,
-        signers: &[CheckpointSignerPublicKey],
+        signers: &[AuditCheckpointSignerKey],
     ) -> Result<(), String> {
         let previous = self.signed_tree.take();
         let checkpoint = match serde_json::from_slice(json) {

@@ -5,19 +5,19 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use izar_common::id::Hash;
-use izar_common::manifest::ManifestFile;
+use izar_common::manifest::ManifestFileEntry;
 use tokio::time::Instant;
 
 /// The backoff after the first failure. It doubles up to the maximum.
-const INITIAL_FETCH_BACKOFF: Duration = Duration::from_millis(200);
-const MAX_FETCH_BACKOFF: Duration = Duration::from_secs(5);
+const INITIAL_MODEL_FETCH_BACKOFF: Duration = Duration::from_millis(200);
+const MAX_MODEL_FETCH_BACKOFF: Duration = Duration::from_secs(5);
 
 /// What to do now.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum NextModelFetchAction {
     Fetch {
         revision: Hash,
-        file: ManifestFile,
+        file: ManifestFileEntry,
     },
     WaitUntil(Instant),
     /// Nothing, until the models change.
@@ -26,7 +26,7 @@ pub(super) enum NextModelFetchAction {
 
 #[derive(Debug)]
 struct ModelFetchProgress {
-    remaining: VecDeque<ManifestFile>,
+    remaining: VecDeque<ManifestFileEntry>,
     /// Consecutive failed attempts.
     failures: u32,
     not_before: Option<Instant>,
@@ -39,7 +39,7 @@ pub(super) struct ModelFetchQueue(BTreeMap<Hash, ModelFetchProgress>);
 
 impl ModelFetchQueue {
     /// Adds new models and drops removed ones. Returns whether anything changed.
-    pub fn sync_models(&mut self, models: BTreeMap<Hash, Vec<ManifestFile>>) -> bool {
+    pub fn sync_models(&mut self, models: BTreeMap<Hash, Vec<ManifestFileEntry>>) -> bool {
         let before = self.0.len();
         self.0.retain(|revision, _| models.contains_key(revision));
         let mut changed = self.0.len() != before;
@@ -57,7 +57,7 @@ impl ModelFetchQueue {
         changed
     }
     /// Queues a file once more. Returns false if it is already waiting.
-    pub fn requeue(&mut self, revision: &Hash, file: &ManifestFile) -> bool {
+    pub fn requeue(&mut self, revision: &Hash, file: &ManifestFileEntry) -> bool {
         let Some(progress) = self
             .0
             .get_mut(revision)
@@ -109,9 +109,9 @@ impl ModelFetchQueue {
         let Some(progress) = self.0.get_mut(revision) else {
             return 0;
         };
-        let backoff = INITIAL_FETCH_BACKOFF
+        let backoff = INITIAL_MODEL_FETCH_BACKOFF
             .saturating_mul(1 << progress.failures.min(10))
-            .min(MAX_FETCH_BACKOFF);
+            .min(MAX_MODEL_FETCH_BACKOFF);
         progress.failures = progress.failures.saturating_add(1);
         progress.not_before = Some(now + backoff);
         progress.failures
@@ -128,8 +128,8 @@ impl ModelFetchQueue {
 mod tests {
     use super::*;
 
-    fn file(n: u8) -> ManifestFile {
-        ManifestFile {
+    fn file(n: u8) -> ManifestFileEntry {
+        ManifestFileEntry {
             name: format!("f{n}"),
             hash: Hash([n; 32]),
             bytes: 1,
@@ -140,7 +140,7 @@ mod tests {
         assert!(lane.sync_models(wanted(models)));
         lane
     }
-    fn wanted(models: &[(u8, &[u8])]) -> BTreeMap<Hash, Vec<ManifestFile>> {
+    fn wanted(models: &[(u8, &[u8])]) -> BTreeMap<Hash, Vec<ManifestFileEntry>> {
         models
             .iter()
             .map(|(m, files)| (Hash([*m; 32]), files.iter().map(|f| file(*f)).collect()))

@@ -7,12 +7,12 @@ use izar_common::tasks::spawn_blocking;
 use izar_state::ReplicatedState;
 use izar_state::site_date::ClockConfirmation;
 
-use super::{ClockComparison, SiteDateTracker};
+use super::{ClockComparison, SiteClockTracker};
 
 /// How many conversations and files are checked, starting with those that expire first.
-const MAX_OVERDUE_CHECK_CANDIDATES: usize = 1000;
+const MAX_ITEMS_PER_OVERDUE_EXPIRY_CHECK: usize = 1000;
 
-impl SiteDateTracker {
+impl SiteClockTracker {
     /// Says that data is overdue, for an alert. Only the leader reports it.
     pub fn overdue_data_problem(&self) -> Option<String> {
         let cause = "by the clocks, stored data has passed its retention; see: izar clock";
@@ -49,8 +49,8 @@ impl SiteDateTracker {
             return Ok(true);
         }
         let check = move || {
-            state.count_expiring_contexts(&next, MAX_OVERDUE_CHECK_CANDIDATES) > 0
-                || state.has_overdue_file(next.ms, clock_ms, MAX_OVERDUE_CHECK_CANDIDATES)
+            state.count_expiring_contexts(&next, MAX_ITEMS_PER_OVERDUE_EXPIRY_CHECK) > 0
+                || state.has_overdue_file(next.ms, clock_ms, MAX_ITEMS_PER_OVERDUE_EXPIRY_CHECK)
         };
         Ok(spawn_blocking(check).await?)
     }

@@ -5,9 +5,11 @@ use izar_common::tasks::spawn_blocking;
 use izar_common::wire::{Extensible, level};
 use izar_consensus::store::AuditSegment;
 use izar_state::ReplicatedState;
-use izar_state::site_date::{AuditTrailExpiry, DAY_MS, ReplicatedSiteClock, SiteDateCommand};
+use izar_state::site_date::{
+    AuditSegmentExpiryCommand, DAY_MS, ReplicatedSiteClock, SiteClockOrAuditExpiryCommand,
+};
 
-use super::SiteDateTracker;
+use super::SiteClockTracker;
 
 /// How long after their retention older versions kept records: a segment spans a week, and an idle
 /// site removed nothing.
@@ -17,12 +19,12 @@ const LEGACY_AUDIT_RETENTION_SLACK_MS: u64 = 14 * DAY_MS;
 pub(super) struct LocalAuditSegmentDates {
     /// The number of its first record.
     pub first_seq: u64,
-    sealed_segments: Vec<AuditTrailExpiry>,
+    sealed_segments: Vec<AuditSegmentExpiryCommand>,
     /// The time in the first record of the open segment.
     open_segment_ms: Option<u64>,
 }
 
-impl SiteDateTracker {
+impl SiteClockTracker {
     /// How many audit records would expire at once if the date were `next`.
     pub async fn count_expiring_records(&self, next: &ReplicatedSiteClock) -> anyhow::Result<u64> {
         let outline = self.read_trail_outline().await?;
@@ -48,12 +50,15 @@ impl SiteDateTracker {
         if let Some(expiry) =
             state.read(|state| state.last_expired_segment(&outline.sealed_segments, date))
         {
-            self.propose(SiteDateCommand::ExpireTrail(Extensible(expiry)))
-                .await?;
+            self.propose(SiteClockOrAuditExpiryCommand::ExpireTrail(Extensible(
+                expiry,
+            )))
+            .await?;
         }
         // A segment that begins in the future would stay open, and so could not expire, until a week after that time.
         if date.is_trusted && outline.open_segment_ms > Some(date.to_unix_ms(date.ms) + DAY_MS) {
-            self.propose(SiteDateCommand::BeginSegment).await?;
+            self.propose(SiteClockOrAuditExpiryCommand::BeginSegment)
+                .await?;
         }
         Ok(())
     }
@@ -83,7 +88,7 @@ impl SiteDateTracker {
         let read = move || {
             let trail = disk.audit_trail()?;
             let sealed = trail.segments.iter().filter_map(|segment| match segment {
-                AuditSegment::Sealed { sealed, .. } => Some(AuditTrailExpiry {
+                AuditSegment::Sealed { sealed, .. } => Some(AuditSegmentExpiryCommand {
                     segment: sealed.number,
                     last: sealed.last,
                     last_ms: sealed.last_ms,

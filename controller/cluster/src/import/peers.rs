@@ -9,7 +9,7 @@ use izar_consensus::raft::RaftHandle;
 
 /// The free space of the other controllers at one moment. The default lists no controller.
 #[derive(Debug, Clone, Default)]
-pub struct PeerDiskSpace {
+pub struct PeerModelDiskSpace {
     /// How many more bytes of model files each can take.
     pub spare_bytes: Vec<(NodeId, u64)>,
     /// The files of registered models, which need no further space.
@@ -18,7 +18,7 @@ pub struct PeerDiskSpace {
     lost_bytes: u64,
 }
 
-impl PeerDiskSpace {
+impl PeerModelDiskSpace {
     /// With an object store, controllers do not copy weights from each other.
     pub async fn query(raft: &RaftHandle, store: &BlobStore) -> Self {
         if store.moves_files_to_remote() {
@@ -45,7 +45,7 @@ impl PeerDiskSpace {
         self.check_bytes(BTreeMap::from_iter(new).values().sum())
     }
 
-    /// Like [`PeerDiskSpace::check_files`], for files that this controller lacks, and whose hashes are not known yet.
+    /// Like [`PeerModelDiskSpace::check_files`], for files that this controller lacks, and whose hashes are not known yet.
     pub(super) fn check_unhashed_bytes(&self, bytes: u64) -> anyhow::Result<()> {
         self.check_bytes(bytes.saturating_sub(self.lost_bytes))
     }

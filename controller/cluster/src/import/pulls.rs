@@ -17,15 +17,15 @@ use izar_common::blob::{self, BlobStore, ImportProgress, StagedBlob};
 use izar_common::id::Hash;
 use izar_hub::{File, MAX_MODEL_FILES, ModelFilePath, checksums};
 
-use super::PeerDiskSpace;
+use super::PeerModelDiskSpace;
 
 /// A pull that has received nothing for this long is removed when another begins.
-const ABANDONED_PULL_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
+const ABANDONED_MODEL_PULL_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Begins or resumes a pull, if every controller has disk space for it. Encrypting needs space for a copy.
 pub fn begin(
     store: &BlobStore,
-    peer_space: &PeerDiskSpace,
+    peer_space: &PeerModelDiskSpace,
     files: &[File],
     encrypt: bool,
 ) -> anyhow::Result<ModelPullUploadSession> {
@@ -157,7 +157,7 @@ fn unfinished_pulls(store: &BlobStore) -> Vec<PathBuf> {
 fn is_abandoned(dir: &Path) -> bool {
     let age = |path: PathBuf| path.metadata().ok()?.modified().ok()?.elapsed().ok();
     let mut paths = entries(dir).chain([dir.to_owned()]);
-    paths.all(|path| age(path) > Some(ABANDONED_PULL_TIMEOUT))
+    paths.all(|path| age(path) > Some(ABANDONED_MODEL_PULL_TIMEOUT))
 }
 
 fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> {

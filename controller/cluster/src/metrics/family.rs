@@ -72,7 +72,7 @@ impl<M: Metric + TypedMetric + Clone> MetricFamily<M> {
             visit(
                 &label_set
                     .values
-                    .split(LABEL_VALUE_SEPARATOR)
+                    .split(METRIC_LABEL_VALUE_SEPARATOR)
                     .collect::<Vec<_>>(),
                 series,
             );
@@ -87,7 +87,7 @@ impl<M: Metric + TypedMetric + Clone> MetricFamily<M> {
 }
 
 /// Separates label values. It occurs in none, because no client chooses them.
-const LABEL_VALUE_SEPARATOR: char = '\0';
+const METRIC_LABEL_VALUE_SEPARATOR: char = '\0';
 
 /// Names and values of labels. The values are one string, so that looking up a series allocates
 /// once.
@@ -102,7 +102,7 @@ impl MetricLabelSet {
         let mut joined = String::with_capacity(96);
         for (i, value) in values.iter().enumerate() {
             if i > 0 {
-                joined.push(LABEL_VALUE_SEPARATOR);
+                joined.push(METRIC_LABEL_VALUE_SEPARATOR);
             }
             joined.push_str(value);
         }
@@ -132,7 +132,7 @@ impl EncodeLabelSet for MetricLabelSet {
             .names
             .iter()
             .copied()
-            .zip(self.values.split(LABEL_VALUE_SEPARATOR))
+            .zip(self.values.split(METRIC_LABEL_VALUE_SEPARATOR))
         {
             EncodeLabel::encode(&label, encoder.encode_label())?;
         }

@@ -12,7 +12,7 @@ use futures_util::future::{BoxFuture, try_join_all};
 use izar_config::drill;
 use izar_config::objects::Settings;
 use izar_s3::{Error, S3Client};
-use izar_state::items::objects::ObjectSpaceId;
+use izar_state::items::objects::ObjectStoreNamespaceId;
 use tokio::sync::{Notify, Semaphore};
 
 /// Requests at the same time. Each has its own connection; others wait, within their time limit.
@@ -20,7 +20,8 @@ const MAX_CONCURRENT_S3_REQUESTS: usize = 64;
 /// How many objects of a folder are deleted concurrently, and how many are listed at a time.
 const MAX_CONCURRENT_OBJECT_DELETES: usize = 4;
 const OBJECT_LISTING_PAGE_SIZE: usize = 1000;
-const MARKER_OBJECT_CONTENT: &[u8] = b"Izar keeps objects in this folder. Do not change it.\n";
+const BUCKET_MARKER_OBJECT_CONTENT: &[u8] =
+    b"Izar keeps objects in this folder. Do not change it.\n";
 /// The reason of the error for a missing marker.
 pub(super) const MISSING_BUCKET_MARKER_REASON: &str = "it lacks this site's objects";
 
@@ -112,20 +113,20 @@ impl S3Bucket {
         }
     }
 
-    pub(super) async fn write_marker(&self, space: ObjectSpaceId) -> Result<(), Error> {
-        self.put(&marker_name(space), MARKER_OBJECT_CONTENT.into())
+    pub(super) async fn write_marker(&self, space: ObjectStoreNamespaceId) -> Result<(), Error> {
+        self.put(&marker_name(space), BUCKET_MARKER_OBJECT_CONTENT.into())
             .await
     }
 
-    pub(super) async fn delete_marker(&self, space: ObjectSpaceId) -> Result<(), Error> {
+    pub(super) async fn delete_marker(&self, space: ObjectStoreNamespaceId) -> Result<(), Error> {
         self.delete(marker_name(space)).await
     }
 
-    pub(super) async fn has_marker(&self, space: ObjectSpaceId) -> Result<bool, Error> {
+    pub(super) async fn has_marker(&self, space: ObjectStoreNamespaceId) -> Result<bool, Error> {
         Ok(self.get(&marker_name(space), 0..1).await?.is_some())
     }
 
-    pub(super) async fn check_marker(&self, space: ObjectSpaceId) -> Result<(), Error> {
+    pub(super) async fn check_marker(&self, space: ObjectStoreNamespaceId) -> Result<(), Error> {
         if self.has_marker(space).await? {
             return Ok(());
         }
@@ -167,7 +168,7 @@ impl S3Bucket {
         if self.settings.is_read_only {
             return Err(Error::new(
                 "a drill only reads it",
-                drill::DRILL_COPY_REFUSAL_MESSAGE,
+                drill::RESTORE_DRILL_REFUSAL_MESSAGE,
             ));
         }
         Ok(())
@@ -195,6 +196,6 @@ impl S3Bucket {
     }
 }
 
-fn marker_name(space: ObjectSpaceId) -> String {
+fn marker_name(space: ObjectStoreNamespaceId) -> String {
     format!("{space}/marker")
 }

@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use izar_config::objects::Settings;
-use izar_s3::{S3Access, S3Client, S3SettingNames};
+use izar_s3::{S3Client, S3ConnectionSettings, S3SettingNames};
 
 use crate::outbound;
 
@@ -22,7 +22,7 @@ const S3_SETTING_NAMES: S3SettingNames = S3SettingNames {
 /// Checks the settings and reads their files, without connecting to the store.
 pub fn build_client(settings: &Settings) -> anyhow::Result<S3Client> {
     settings.check()?;
-    let access = S3Access {
+    let access = S3ConnectionSettings {
         endpoint: settings.endpoint.clone(),
         region: settings.region.clone(),
         key_id: settings.access_key_id.clone(),

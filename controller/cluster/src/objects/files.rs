@@ -12,7 +12,7 @@ use izar_common::id::Hash;
 use izar_common::seal::DataKey;
 use izar_state::base::text::SealedTextId;
 use izar_state::command::CommandRejection;
-use izar_state::items::objects::{ObjectSpaceId, ObjectStoreCommand, ObjectStoreFolder};
+use izar_state::items::objects::{ObjectStoreCommand, ObjectStoreFolder, ObjectStoreNamespaceId};
 use izar_state::items::{ItemKind, MAX_ITEM_PART_BYTES, ProjectItem, ProjectItemPart};
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +26,7 @@ const MAX_SEAL_OVERHEAD_BYTES: usize = 2 << 10;
 /// pass for one.
 #[derive(Serialize, Deserialize)]
 struct ObjectStorePointer {
-    space: ObjectSpaceId,
+    space: ObjectStoreNamespaceId,
     key: Hash,
 }
 
@@ -246,7 +246,7 @@ mod tests {
     #[test]
     fn a_pointer_is_read_back_for_content_of_any_length_and_no_content_passes_for_one() {
         for bytes in 0..256 {
-            let space = ObjectSpaceId(u64::MAX >> (bytes / 4));
+            let space = ObjectStoreNamespaceId(u64::MAX >> (bytes / 4));
             let key = blob::hash(&[bytes as u8]);
             let pointer = ObjectStorePointer { space, key };
             for bytes in [bytes, pointer.encode(0).len()] {
@@ -261,7 +261,7 @@ mod tests {
     #[test]
     fn a_pointer_keeps_its_format() {
         let pointer = ObjectStorePointer {
-            space: ObjectSpaceId(7),
+            space: ObjectStoreNamespaceId(7),
             key: Hash([0x11; 32]),
         };
         let golden = format!(r#"{{"space":7,"key":"{}"}}"#, "1".repeat(64));

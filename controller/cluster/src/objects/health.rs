@@ -18,8 +18,8 @@ use super::{Error, ObjectStore, S3Bucket};
 use crate::metrics::{ControllerMetrics, MetricKind};
 
 /// The shortest time between two probes, and what is added to it while nothing fails.
-const MIN_STORE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-const HEALTHY_STORE_PROBE_DELAY: Duration = Duration::from_secs(10);
+const MIN_OBJECT_STORE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const HEALTHY_OBJECT_STORE_PROBE_DELAY: Duration = Duration::from_secs(10);
 
 /// The uses of the store that can fail independently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -141,11 +141,14 @@ impl ObjectStore {
                 self.health
                     .record(ObjectStoreActivityKind::Writing, written);
             }
-            sleep(MIN_STORE_PROBE_INTERVAL).await;
+            sleep(MIN_OBJECT_STORE_PROBE_INTERVAL).await;
             if !is_suspect {
-                is_suspect = timeout(HEALTHY_STORE_PROBE_DELAY, bucket.request_failed.notified())
-                    .await
-                    .is_ok();
+                is_suspect = timeout(
+                    HEALTHY_OBJECT_STORE_PROBE_DELAY,
+                    bucket.request_failed.notified(),
+                )
+                .await
+                .is_ok();
             }
         }
     }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use izar_common::blob::{self, RemoteBlobStore};
 use izar_common::id::Hash;
-use izar_common::manifest::ManifestFile;
+use izar_common::manifest::ManifestFileEntry;
 use izar_common::read_at::ReadAt;
 use izar_common::tasks::spawn_blocking;
 use izar_state::items::objects::{ModelFileObject, ObjectStoreCommand};
@@ -25,12 +25,12 @@ use super::{Error, ObjectStore, S3Bucket};
 /// How often the disk is searched for files to move.
 const MODEL_UPLOAD_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Each chunk that is being moved is in memory twice.
-const MAX_CONCURRENT_CHUNK_UPLOADS: usize = 4;
+const MAX_CONCURRENT_MODEL_CHUNK_UPLOADS: usize = 4;
 /// A file is hashed before it moves, unless that was done this recently, as by its import.
 const SKIP_MODEL_REHASH_WITHIN: Duration = Duration::from_secs(3600);
 
 /// Files that are in the store, but still on this disk.
-type ModelFilesInBucket = HashMap<Hash, ModelFileObject>;
+type UploadedModelFilesStillOnDisk = HashMap<Hash, ModelFileObject>;
 
 impl RemoteBlobStore for ObjectStore {
     fn open(&self, hash: &Hash) -> Option<Arc<dyn ReadAt>> {
@@ -50,7 +50,7 @@ impl RemoteBlobStore for ObjectStore {
 
 impl ObjectStore {
     pub(super) async fn move_models(&self, bucket: &S3Bucket, disk: &blob::BlobStore) {
-        let mut uploaded = ModelFilesInBucket::new();
+        let mut uploaded = UploadedModelFilesStillOnDisk::new();
         loop {
             tokio::time::sleep(MODEL_UPLOAD_POLL_INTERVAL).await;
             if self.accepts_new_files() {
@@ -64,11 +64,11 @@ impl ObjectStore {
         &self,
         bucket: &S3Bucket,
         disk: &blob::BlobStore,
-        uploaded: &mut ModelFilesInBucket,
+        uploaded: &mut UploadedModelFilesStillOnDisk,
     ) -> Result<(), Error> {
         let config = self.raft.config().borrow().clone();
         let owned_disk = disk.clone();
-        let local_files: Vec<ManifestFile> = run_blocking(move || {
+        let local_files: Vec<ManifestFileEntry> = run_blocking(move || {
             let files = config
                 .models
                 .values()
@@ -98,9 +98,9 @@ impl ObjectStore {
         &self,
         bucket: &S3Bucket,
         disk: &blob::BlobStore,
-        file: &ManifestFile,
+        file: &ManifestFileEntry,
     ) -> Result<Option<ModelFileObject>, Error> {
-        let ManifestFile { hash, bytes, .. } = *file;
+        let ManifestFileEntry { hash, bytes, .. } = *file;
         self.check_writable()?;
         self.own_space().await?;
         if self.model_file(&hash).is_none() {
@@ -125,7 +125,7 @@ impl ObjectStore {
         let source = Arc::new(run_blocking(move || std::fs::File::open(path)).await?);
         stream::iter(0..bytes.div_ceil(MODEL_OBJECT_CHUNK_BYTES))
             .map(|number| self.upload_chunk(bucket, source.clone(), &stored, number))
-            .buffer_unordered(MAX_CONCURRENT_CHUNK_UPLOADS)
+            .buffer_unordered(MAX_CONCURRENT_MODEL_CHUNK_UPLOADS)
             .try_collect::<()>()
             .await?;
         self.propose(ObjectStoreCommand::CompleteModelFile {
@@ -179,7 +179,7 @@ impl ObjectStore {
     async fn delete_local_copies(
         &self,
         disk: &blob::BlobStore,
-        uploaded: &mut ModelFilesInBucket,
+        uploaded: &mut UploadedModelFilesStillOnDisk,
     ) -> Result<(), Error> {
         if uploaded.is_empty() {
             return Ok(());

@@ -23,12 +23,12 @@ pub(super) struct S3ModelFileReader {
     bucket: Arc<S3Bucket>,
     file: ModelFileObject,
     runtime: Handle,
-    window: Mutex<ReadAheadWindow>,
+    window: Mutex<ObjectReadAheadBuffer>,
 }
 
 /// The last response of the store.
 #[derive(Debug, Default)]
-struct ReadAheadWindow {
+struct ObjectReadAheadBuffer {
     /// The offset of `bytes` in the file.
     start: u64,
     bytes: Bytes,
@@ -91,7 +91,7 @@ impl ReadAt for S3ModelFileReader {
             .window
             .lock()
             .expect("no panic while the window is held");
-        let ReadAheadWindow { start, bytes } = &mut *window;
+        let ObjectReadAheadBuffer { start, bytes } = &mut *window;
         while !into.is_empty() {
             let end = *start + bytes.len() as u64;
             if !(*start..end).contains(&offset) {

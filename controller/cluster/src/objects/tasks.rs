@@ -28,7 +28,7 @@ const MAX_CONCURRENT_OBJECT_TASKS: usize = 8;
 /// Pause after a round that finished no task.
 const OBJECT_STORE_TASK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A write that was given up is assumed to take effect within this many timeouts, or never.
-const ABANDONED_WRITE_WAIT_FACTOR: u64 = 15;
+const ABANDONED_S3_WRITE_TIMEOUT_MULTIPLIER: u64 = 15;
 
 impl ObjectStore {
     /// Works whenever this controller leads.
@@ -99,7 +99,7 @@ impl ObjectStore {
         let mut page = self.raft.state().read(|state| {
             state.object_tasks(queue, cursor.as_ref(), OBJECT_STORE_TASKS_PER_PAGE + 1)
         });
-        let wait_ms = 1000 * ABANDONED_WRITE_WAIT_FACTOR * bucket.settings.timeout_s;
+        let wait_ms = 1000 * ABANDONED_S3_WRITE_TIMEOUT_MULTIPLIER * bucket.settings.timeout_s;
         let now_ms = self.raft.clock().now().ms();
         let has_passed = |ms| {
             self.raft

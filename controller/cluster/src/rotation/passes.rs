@@ -15,7 +15,7 @@ use izar_state::ReplicatedState;
 use izar_state::base::text::{SealedText, SealedTextId};
 use serde::{Deserialize, Serialize};
 
-use super::{KeyRotationDeps, MasterKeyRotation, ROTATION_RETRY_BACKOFF};
+use super::{KEY_ROTATION_RETRY_BACKOFF, KeyRotationDeps, MasterKeyRotation};
 
 const RESEAL_CURSOR_FILE: &str = "resealing.json";
 /// A batch ends at either limit. They bound the memory, and how long other writes wait for it.
@@ -73,7 +73,7 @@ impl MasterKeyRotation {
                 Ok(next) => cursor = next,
                 Err(error) => {
                     cursor.progress.problem = Some(format!("{error:#}"));
-                    tokio::time::sleep(ROTATION_RETRY_BACKOFF).await;
+                    tokio::time::sleep(KEY_ROTATION_RETRY_BACKOFF).await;
                 }
             }
         }
@@ -84,7 +84,7 @@ impl MasterKeyRotation {
         cursor.progress.problem = None;
         if cursor.progress.pass == ResealingStage::Waiting {
             while !self.status().await.have_reached(ResealingStage::Waiting) {
-                tokio::time::sleep(ROTATION_RETRY_BACKOFF).await;
+                tokio::time::sleep(KEY_ROTATION_RETRY_BACKOFF).await;
             }
             cursor.begin_checking_pass();
         } else if !self.reseal_batch(&mut cursor).await? {

@@ -3,7 +3,8 @@
 
 use anyhow::{bail, ensure};
 use izar_admin_types::master_key::{
-    ControllerMasterKeyStatus, KeyRotationStage, KeyRotationStatus, MasterKeyReport, ResealingStage,
+    ControllerMasterKeyStatus, MasterKeyReport, MasterKeyRotationStage, MasterKeyRotationStatus,
+    ResealingStage,
 };
 use izar_common::id::SiteId;
 use izar_config::secrets::HeldMasterKeyIds;
@@ -62,12 +63,12 @@ pub(super) fn rotation_status(
     own_report: &MasterKeyReport,
     controllers: Vec<ControllerMasterKeyStatus>,
     obstacle: Option<String>,
-) -> KeyRotationStatus {
+) -> MasterKeyRotationStatus {
     let silent = controllers.iter().find(|holder| holder.report.is_none());
     let silent = silent.map(|holder| format!("controller {} does not answer", holder.node));
-    let mut status = KeyRotationStatus {
+    let mut status = MasterKeyRotationStatus {
         current: own_report.held.current.clone(),
-        stage: KeyRotationStage::Idle,
+        stage: MasterKeyRotationStage::Idle,
         obstacle: obstacle.or(silent),
         controllers,
     };
@@ -79,7 +80,7 @@ pub(super) fn rotation_status(
 
 /// The next change of a site's row, if one is due.
 pub(super) fn next_update(
-    status: &KeyRotationStatus,
+    status: &MasterKeyRotationStatus,
     site: &SiteId,
     keys: &MasterKeyFingerprints,
 ) -> Option<MasterKeyFingerprintsUpdate> {
@@ -114,21 +115,21 @@ pub(super) fn next_update(
     })
 }
 
-fn running_stage(status: &KeyRotationStatus) -> KeyRotationStage {
+fn running_stage(status: &MasterKeyRotationStatus) -> MasterKeyRotationStage {
     let sealing_keys = status.sealing_keys();
     if status.obstacle.is_some() {
-        KeyRotationStage::Blocked
+        MasterKeyRotationStage::Blocked
     } else if !status
         .reports()
         .all(|it| it.in_use.is_superset(&sealing_keys))
     {
-        KeyRotationStage::Accepting
+        MasterKeyRotationStage::Accepting
     } else if !status.have_switched() {
-        KeyRotationStage::Switching
+        MasterKeyRotationStage::Switching
     } else if status.reports().all(MasterKeyReport::needs_only_current) {
-        KeyRotationStage::Removable
+        MasterKeyRotationStage::Removable
     } else {
-        KeyRotationStage::Resealing
+        MasterKeyRotationStage::Resealing
     }
 }
 
@@ -163,7 +164,7 @@ mod tests {
         keys: &MasterKeyFingerprints,
         here: &str,
         there: Option<(&str, ResealingStage)>,
-    ) -> KeyRotationStatus {
+    ) -> MasterKeyRotationStatus {
         let report = |(letters, pass): (&str, ResealingStage)| MasterKeyReport {
             held: held(letters),
             round: 0,
@@ -208,7 +209,7 @@ mod tests {
 
     #[test]
     fn each_step_waits_for_every_controller_of_both_sites() {
-        use KeyRotationStage::{Accepting, Blocked, Idle, Removable, Switching};
+        use MasterKeyRotationStage::{Accepting, Blocked, Idle, Removable, Switching};
         let check = |keys: &MasterKeyFingerprints,
                      here,
                      there,
@@ -226,7 +227,7 @@ mod tests {
         let [none, old, both, new] = ["", "a", "ab", "b"].map(|keys| row(keys, None));
         let moving = row("ab", Some("b"));
         let done = |letters| Some((letters, ResealingStage::Done));
-        let resealing = KeyRotationStage::Resealing;
+        let resealing = MasterKeyRotationStage::Resealing;
 
         check(&none, "-a-", done("-b-"), Idle, None);
         check(&none, "-a-", done("-a-"), Idle, Some(&old));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use izar_common::seal::audit::AuditKey;
-use izar_state::KeyCredential;
+use izar_state::ApiKeyCredential;
 use izar_state::access::keys;
 use izar_state::cluster::master_keys::ResealedSecret;
 use izar_state::sites::decisions::{RewrappedKeyId, SettingId};
@@ -37,7 +37,7 @@ pub(super) fn reseal(deps: &KeyRotationDeps) -> ResealSecretsOutcome {
 
     let mut outcome = ResealSecretsOutcome::default();
     for key in config.keys.values() {
-        let KeyCredential::Pair { secrets } = &key.credential else {
+        let ApiKeyCredential::Pair { secrets } = &key.credential else {
             continue;
         };
         for secret in secrets {

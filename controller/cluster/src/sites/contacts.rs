@@ -36,7 +36,7 @@ const PARTNER_REDIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// Accepted connections: seven controllers, and room for those that are about to time out.
 const MAX_INBOUND_PARTNER_CONNECTIONS: usize = 32;
 /// A problem that has not recurred for this long is over. All retry intervals are shorter.
-const LINK_PROBLEM_TTL: Duration = Duration::from_secs(4);
+const PARTNER_LINK_PROBLEM_TTL: Duration = Duration::from_secs(4);
 
 /// A connection to a controller that shares this site's secrets.
 #[derive(Clone)]
@@ -139,7 +139,7 @@ impl PartnerSiteConnections {
             },
         );
         let is_new = before.is_none_or(|old| {
-            old.message != problem || old.reported_at.elapsed() > 10 * LINK_PROBLEM_TTL
+            old.message != problem || old.reported_at.elapsed() > 10 * PARTNER_LINK_PROBLEM_TTL
         });
         if is_new {
             log::warn!(activity, problem; "problem with the other site");
@@ -151,7 +151,7 @@ impl PartnerSiteConnections {
         let current = history
             .problems
             .iter()
-            .filter(|(_, problem)| problem.reported_at.elapsed() < LINK_PROBLEM_TTL);
+            .filter(|(_, problem)| problem.reported_at.elapsed() < PARTNER_LINK_PROBLEM_TTL);
         current
             .map(|(activity, problem)| format!("{activity}: {}", problem.message))
             .collect()

@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use izar_admin_types::sites::MAX_DRILL_DURATION_S;
 use izar_common::clock::wall_ms;
-use izar_state::sites::{DrillFault, FailureDrill, SiteCommand};
+use izar_state::sites::{DrillFault, FailureDrill, PartnerSiteCommand};
 use tokio::time::sleep;
 
 use super::protocol::{PartnerRequest, PartnerRequestError};
 use super::{PartnerLinkShared, PartnerSiteLink, propose};
 
 /// Time for every controller to store the plan before the fault begins.
-const DRILL_START_DELAY_MS: u64 = 1_000;
+const FAILURE_DRILL_START_DELAY_MS: u64 = 1_000;
 /// How often a controller checks whether a drill has begun or ended.
-const DRILL_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const FAILURE_DRILL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// `EX_TEMPFAIL`, so that the supervisor starts the controller again.
-const DRILL_EXIT_STATUS: i32 = 75;
+const FAILURE_DRILL_EXIT_STATUS: i32 = 75;
 
 impl PartnerSiteLink {
     /// Asks the partner for a drill, and waits until its fault begins.
@@ -29,7 +29,7 @@ impl PartnerSiteLink {
             .contacts
             .request(&PartnerRequest::Drill { fault, seconds })
             .await?;
-        sleep(Duration::from_millis(DRILL_START_DELAY_MS)).await;
+        sleep(Duration::from_millis(FAILURE_DRILL_START_DELAY_MS)).await;
         Ok(())
     }
 }
@@ -45,11 +45,11 @@ impl PartnerLinkShared {
                 "the other site allows no drills; if it is a staging site, set partner.drills = true there",
             ));
         }
-        let from_ms = wall_ms() + DRILL_START_DELAY_MS;
+        let from_ms = wall_ms() + FAILURE_DRILL_START_DELAY_MS;
         let until_ms = from_ms + seconds.min(MAX_DRILL_DURATION_S) * 1000;
         propose(
             &self.raft,
-            SiteCommand::Drill(FailureDrill {
+            PartnerSiteCommand::Drill(FailureDrill {
                 fault,
                 from_ms,
                 until_ms,
@@ -64,13 +64,13 @@ impl PartnerLinkShared {
         self.wait_for_fault(|fault| fault == DrillFault::Site).await;
         log::warn!("exiting for a drill");
         log::logger().flush();
-        std::process::exit(DRILL_EXIT_STATUS);
+        std::process::exit(FAILURE_DRILL_EXIT_STATUS);
     }
 
     /// Waits until the site is no longer stopped for a drill.
     pub(super) async fn wait_for_site_drill_end(&self) {
         while self.active_fault() == Some(DrillFault::Site) {
-            sleep(DRILL_POLL_INTERVAL).await;
+            sleep(FAILURE_DRILL_POLL_INTERVAL).await;
         }
     }
 
@@ -84,7 +84,7 @@ impl PartnerLinkShared {
             return std::future::pending().await;
         }
         while !self.active_fault().is_some_and(matches) {
-            sleep(DRILL_POLL_INTERVAL).await;
+            sleep(FAILURE_DRILL_POLL_INTERVAL).await;
         }
     }
 

@@ -12,8 +12,8 @@ use izar_common::clock::wall_ms;
 use izar_common::tasks::spawn_blocking;
 use izar_state::ReplicatedState;
 use izar_state::partner::{PartnerReplicationFeed, PartnerSite};
-use izar_state::sites::SiteCommand;
-use izar_state::sites::digest::{AntiEntropyDigest, DigestBucket, DigestExpiryCutoff};
+use izar_state::sites::PartnerSiteCommand;
+use izar_state::sites::digest::{AntiEntropyBucket, AntiEntropyDigest, AntiEntropyExpiryCutoff};
 use tokio::time::sleep;
 
 use super::protocol::{PartnerRequest, PartnerRequestError, PartnerResponse};
@@ -56,7 +56,7 @@ impl PartnerLinkShared {
     /// This site's digest, with everything that was committed before this call.
     pub(super) async fn local_digest(
         &self,
-        cutoff: DigestExpiryCutoff,
+        cutoff: AntiEntropyExpiryCutoff,
     ) -> Result<AntiEntropyDigest, PartnerRequestError> {
         self.raft
             .read_index()
@@ -88,7 +88,7 @@ impl PartnerLinkShared {
                 .await
                 .map(|[ours, theirs]| ours.differences(&theirs))
                 .unwrap_or_default();
-            let buckets: BTreeSet<DigestBucket> = differences
+            let buckets: BTreeSet<AntiEntropyBucket> = differences
                 .intersection(&previous_differences)
                 .map(|(bucket, _)| *bucket)
                 .collect();
@@ -96,7 +96,7 @@ impl PartnerLinkShared {
             if !buckets.is_empty() {
                 log::warn!(buckets = buckets.len(); "the sites have different rows; sending them again");
                 // If this fails, the next comparison finds them again.
-                let _ = propose(&self.raft, SiteCommand::Repair(buckets)).await;
+                let _ = propose(&self.raft, PartnerSiteCommand::Repair(buckets)).await;
             }
         }
     }
@@ -115,7 +115,7 @@ impl PartnerLinkShared {
                 "the sites are not paired yet; see: izar sites",
             ));
         }
-        let cutoff = DigestExpiryCutoff {
+        let cutoff = AntiEntropyExpiryCutoff {
             expires_ms: wall_ms() + SITE_COMPARISON_EXPIRY_MARGIN_MS,
             day: report::recent_day(),
         };

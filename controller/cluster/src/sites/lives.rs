@@ -10,7 +10,7 @@ use std::time::Duration;
 use izar_common::wire::level;
 use izar_state::ReplicatedState;
 use izar_state::partner::PartnerSite;
-use izar_state::sites::{SiteCommand, SiteLife};
+use izar_state::sites::{PartnerSiteCommand, SiteLife};
 use tokio::time::{Instant, sleep};
 
 use super::contacts::PartnerConnection;
@@ -19,9 +19,9 @@ use super::{PartnerLinkShared, PartnerSiteLink, propose};
 
 /// How long a new life must respond before it is adopted. After a restart or a partition, a copy may connect first, so
 /// the accepted life gets the time for two connection attempts or a few elections.
-const PARTNER_LIFE_ADOPTION_DELAY: Duration = Duration::from_secs(5);
+const REBUILT_PARTNER_ADOPTION_DELAY: Duration = Duration::from_secs(5);
 /// How often the partner's running lives are evaluated.
-const PARTNER_LIFE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const PARTNER_SPLIT_BRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A controller of the partner that knows a leader.
 #[derive(Debug, Clone, Copy)]
@@ -35,7 +35,7 @@ struct PartnerControllerSighting {
 
 /// What to do about the lives that are running.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct PartnerLifeDecision {
+struct RebuiltPartnerAdoptionDecision {
     new_rivals: BTreeSet<SiteLife>,
     /// The lives that wait for an operator.
     unconfirmed: BTreeSet<SiteLife>,
@@ -54,7 +54,7 @@ impl PartnerSiteLink {
     pub async fn prepare_adoption(
         &self,
         life: SiteLife,
-    ) -> Result<Option<SiteCommand>, PartnerRequestError> {
+    ) -> Result<Option<PartnerSiteCommand>, PartnerRequestError> {
         self.raft
             .read_index()
             .await
@@ -64,7 +64,7 @@ impl PartnerSiteLink {
             return Ok(None);
         };
         if partner.met.contains(&life) {
-            return Ok(Some(SiteCommand::TakeBack(life)));
+            return Ok(Some(PartnerSiteCommand::TakeBack(life)));
         }
         Ok(Some(meet_command(&partner, life, &contact)))
     }
@@ -79,14 +79,14 @@ impl PartnerLinkShared {
             {
                 self.contacts.report_problem("pairing", failure);
             }
-            sleep(PARTNER_LIFE_CHECK_INTERVAL).await;
+            sleep(PARTNER_SPLIT_BRAIN_CHECK_INTERVAL).await;
         }
     }
 
     /// Records rivals. Every controller does so, because a copy may reach only one. Cancellation-safe.
     pub(super) async fn watch_rivals(&self) {
         loop {
-            sleep(PARTNER_LIFE_CHECK_INTERVAL).await;
+            sleep(PARTNER_SPLIT_BRAIN_CHECK_INTERVAL).await;
             for life in self.evaluate_lives().new_rivals {
                 self.contacts.history().unrecorded_rivals.insert(life);
                 log::warn!(life:%; "a second cluster runs as the other site, and is ignored; see: izar sites");
@@ -94,7 +94,7 @@ impl PartnerLinkShared {
             let unrecorded = self.contacts.history().unrecorded_rivals.first().copied();
             if let Some(life) = unrecorded
                 && self.raft.state().read(ReplicatedState::level) >= level::FEATURE_LEVEL_3
-                && propose(&self.raft, SiteCommand::NoteRival(life))
+                && propose(&self.raft, PartnerSiteCommand::NoteRival(life))
                     .await
                     .is_ok()
             {
@@ -134,7 +134,7 @@ impl PartnerLinkShared {
         let contact = self.contacts.best()?;
         let own_life = self.partner()?.own_life?;
         let is_rejected = contact.status.lives?.to != own_life
-            && contact.life_seen_since.elapsed() > 2 * PARTNER_LIFE_ADOPTION_DELAY;
+            && contact.life_seen_since.elapsed() > 2 * REBUILT_PARTNER_ADOPTION_DELAY;
         is_rejected.then(|| {
             format!(
                 "site {} works with another life of this site. If this cluster is a copy, stop it. \
@@ -144,11 +144,11 @@ impl PartnerLinkShared {
         })
     }
 
-    fn next_command(&self) -> Option<SiteCommand> {
+    fn next_command(&self) -> Option<PartnerSiteCommand> {
         let site = &self.settings.site;
         let is_paired = |partner: &PartnerSite| partner.site == *site && partner.own_life.is_some();
         let Some(partner) = self.partner().filter(is_paired) else {
-            return Some(SiteCommand::Pair {
+            return Some(PartnerSiteCommand::Pair {
                 partner: site.clone(),
                 life: SiteLife(rand::random_range(1..=u64::MAX)),
             });
@@ -157,10 +157,10 @@ impl PartnerLinkShared {
             return Some(meet_command(&partner, life, &self.contact_of(life)?));
         }
         let level = self.contact_of(*partner.met.last()?)?.status.level;
-        (level != partner.level).then_some(SiteCommand::Level(level))
+        (level != partner.level).then_some(PartnerSiteCommand::Level(level))
     }
 
-    fn evaluate_lives(&self) -> PartnerLifeDecision {
+    fn evaluate_lives(&self) -> RebuiltPartnerAdoptionDecision {
         let mut rivals = self.contacts.history().unrecorded_rivals.clone();
         let met = self.raft.state().read(|state| {
             rivals.extend(state.rival_lives());
@@ -200,8 +200,12 @@ impl PartnerLinkShared {
     }
 }
 
-fn meet_command(partner: &PartnerSite, life: SiteLife, contact: &PartnerConnection) -> SiteCommand {
-    SiteCommand::Meet {
+fn meet_command(
+    partner: &PartnerSite,
+    life: SiteLife,
+    contact: &PartnerConnection,
+) -> PartnerSiteCommand {
+    PartnerSiteCommand::Meet {
         was: partner.met.last().copied(),
         life,
         first_met: contact.status.first_met,
@@ -213,11 +217,11 @@ fn decide(
     met: &[SiteLife],
     rivals: &BTreeSet<SiteLife>,
     running: &[PartnerControllerSighting],
-) -> PartnerLifeDecision {
+) -> RebuiltPartnerAdoptionDecision {
     let (accepted, others): (Vec<&PartnerControllerSighting>, Vec<_>) = running
         .iter()
         .partition(|controller| met.last() == Some(&controller.life));
-    let mut decision = PartnerLifeDecision::default();
+    let mut decision = RebuiltPartnerAdoptionDecision::default();
     let mut candidates = Vec::new();
     for other in others {
         if met.contains(&other.life) || rivals.contains(&other.life) {
@@ -239,7 +243,7 @@ fn decide(
         .collect();
     let has_waited = met.is_empty()
         || candidates.iter().any(|controller| {
-            controller.polled_at >= controller.life_seen_since + PARTNER_LIFE_ADOPTION_DELAY
+            controller.polled_at >= controller.life_seen_since + REBUILT_PARTNER_ADOPTION_DELAY
         });
     if lives.len() > 1 {
         decision.unconfirmed.extend(lives);
@@ -254,7 +258,7 @@ mod tests {
     use super::*;
 
     /// Life 1 was displaced, 2 is accepted, and 3 is a rival. Each sighting is a life and two times in seconds.
-    fn judged(running: &[(u64, u64, u64)]) -> PartnerLifeDecision {
+    fn judged(running: &[(u64, u64, u64)]) -> RebuiltPartnerAdoptionDecision {
         let start = Instant::now();
         let sighting =
             |&(life_number, since_s, asked_s): &(u64, u64, u64)| PartnerControllerSighting {
@@ -270,7 +274,7 @@ mod tests {
     fn a_life_is_a_rival_only_if_the_accepted_one_answers_after_it_appeared() {
         assert_eq!(
             judged(&[(2, 0, 9), (4, 10, 20)]),
-            PartnerLifeDecision::default()
+            RebuiltPartnerAdoptionDecision::default()
         );
         let decision = judged(&[(2, 0, 11), (4, 10, 20)]);
         assert_eq!(decision.new_rivals, [SiteLife(4)].into());

@@ -12,7 +12,7 @@ use izar_common::wire::handshake::StreamKind;
 use izar_common::wire::peer::ControllerAddressList;
 use izar_common::wire::{Extensible, WireMessage};
 use izar_state::partner::PartnerReplicationFeed;
-use izar_state::sites::digest::{AntiEntropyDigest, DigestExpiryCutoff};
+use izar_state::sites::digest::{AntiEntropyDigest, AntiEntropyExpiryCutoff};
 use izar_state::sites::feed::{CrossSiteRowBatch, ReplicationBacklog};
 use izar_state::sites::{CrossSiteRejection, DrillFault, SenderReceiverSiteLives, SiteLife};
 use izar_state::turns::quota_shares::QuotaTransferRequest;
@@ -29,7 +29,7 @@ pub enum PartnerRequest {
     Standing,
     Merge(Box<CrossSiteRowBatch>),
     HandOver(QuotaTransferRequest),
-    Digest(DigestExpiryCutoff),
+    Digest(AntiEntropyExpiryCutoff),
     Inquire(PartnerStatusQuery),
     Drill {
         fault: DrillFault,

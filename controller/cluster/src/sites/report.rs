@@ -18,7 +18,7 @@ const PARTNER_LIVENESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Clocks that differ by more are reported.
 const CLOCK_SKEW_WARNING_MS: u64 = 500;
 /// Covers today and yesterday in every time zone.
-const SITE_REPORT_LOOKBACK_MS: u64 = 2 * 86_400_000;
+const SITE_REPORT_QUOTA_LOOKBACK_MS: u64 = 2 * 86_400_000;
 /// The most dangling references that are listed.
 const MAX_LISTED_DANGLING_REFERENCES: usize = 100;
 
@@ -192,7 +192,10 @@ impl PartnerLinkShared {
 /// A day that is over in every time zone.
 pub(super) fn recent_day() -> CalendarDay {
     ZonedDayCache::default()
-        .today("UTC", wall_ms().saturating_sub(SITE_REPORT_LOOKBACK_MS))
+        .today(
+            "UTC",
+            wall_ms().saturating_sub(SITE_REPORT_QUOTA_LOOKBACK_MS),
+        )
         .day
 }
 
@@ -209,7 +212,7 @@ fn describe_unsent_texts(state: &ReplicatedState) -> Option<String> {
 fn describe_overdrafts(state: &ReplicatedState) -> Vec<String> {
     if state.losses().all(|loss| {
         loss.until_ms
-            .is_some_and(|until_ms| until_ms + SITE_REPORT_LOOKBACK_MS < wall_ms())
+            .is_some_and(|until_ms| until_ms + SITE_REPORT_QUOTA_LOOKBACK_MS < wall_ms())
     }) {
         return Vec::new();
     }

@@ -16,7 +16,7 @@ use izar_state::base::text::SealedTextId;
 use izar_state::partner::PartnerReplicationFeed;
 use izar_state::sites::feed::{CrossSiteRowBatch, ReplicationBacklog};
 use izar_state::sites::merge::SiteSharedRow;
-use izar_state::sites::{CrossSiteRejection, SiteCommand};
+use izar_state::sites::{CrossSiteRejection, PartnerSiteCommand};
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::timeout;
 
@@ -97,7 +97,7 @@ impl PartnerLinkShared {
             }
             PartnerRequest::Merge(shipment) => self.merge_shipment(shipment).await,
             PartnerRequest::HandOver(transfer) => {
-                propose(&self.raft, SiteCommand::HandOver(transfer))
+                propose(&self.raft, PartnerSiteCommand::HandOver(transfer))
                     .await
                     .map(|()| PartnerResponse::Done)
             }
@@ -206,7 +206,7 @@ impl PartnerLinkShared {
             None
         };
         let lives = shipment.lives.reversed();
-        propose(&self.raft, SiteCommand::Merge(shipment)).await?;
+        propose(&self.raft, PartnerSiteCommand::Merge(shipment)).await?;
         self.raft.state().read(|state| match state.partner() {
             Some(partner) if partner.lives() == Some(lives) => Ok(PartnerResponse::Merged {
                 trail: partner.trail_received,

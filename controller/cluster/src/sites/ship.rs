@@ -10,12 +10,12 @@ use izar_state::base::text::SealedTextId;
 use izar_state::partner::PartnerReplicationFeed;
 use izar_state::sites::feed::CrossSiteRowBatch;
 use izar_state::sites::merge::SiteSharedRow;
-use izar_state::sites::{CrossSiteRejection, SiteCommand};
+use izar_state::sites::{CrossSiteRejection, PartnerSiteCommand};
 use izar_state::{ReplicatedState, audit};
 use tokio::time::{sleep, timeout};
 
 use super::protocol::{PartnerRequest, PartnerRequestError, PartnerResponse};
-use super::trail::OutgoingAuditReader;
+use super::trail::PartnerShipmentAuditReader;
 use super::{PartnerLinkShared, propose, wait};
 
 /// How long changes that nobody waits for are collected. Each shipment costs a commit at both sites.
@@ -23,7 +23,7 @@ const PARTNER_SHIPMENT_BATCHING_DELAY: Duration = Duration::from_millis(200);
 /// Pause after a failure.
 const PARTNER_SHIPMENT_RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// Pause after texts or audit records could not be read.
-const UNREADABLE_DATA_RETRY_BACKOFF: Duration = Duration::from_secs(3);
+const PARTNER_SHIPMENT_READ_ERROR_BACKOFF: Duration = Duration::from_secs(3);
 /// Bytes of rows in a shipment, and so in one round trip. They must fit into a command of 4 MiB together with
 /// the audit records, even if compression makes those larger.
 const MAX_PARTNER_SHIPMENT_BYTES: usize = (4 << 20) - audit::MAX_AUDIT_ENVELOPE_BYTES * 9 / 8;
@@ -44,7 +44,7 @@ impl PartnerLinkShared {
             PartnerReplicationFeed::Traffic => state.is_trail_awaited(),
             PartnerReplicationFeed::Texts => false,
         };
-        let mut trail_reader = OutgoingAuditReader::default();
+        let mut trail_reader = PartnerShipmentAuditReader::default();
         loop {
             match self.ship(feed, &mut trail_reader).await {
                 Ok(true) => drop(
@@ -64,7 +64,7 @@ impl PartnerLinkShared {
                 ) => sleep(PARTNER_SHIPMENT_RETRY_BACKOFF).await,
                 Err(PartnerRequestError::Refused(CrossSiteRejection::MissingTurns(contexts))) => {
                     // If this fails, the next shipment is refused in the same way.
-                    let _ = propose(&self.raft, SiteCommand::Resend(contexts)).await;
+                    let _ = propose(&self.raft, PartnerSiteCommand::Resend(contexts)).await;
                     sleep(PARTNER_SHIPMENT_RETRY_BACKOFF).await;
                 }
                 Err(failure) => {
@@ -79,7 +79,7 @@ impl PartnerLinkShared {
     async fn ship(
         &self,
         feed: PartnerReplicationFeed,
-        trail_reader: &mut OutgoingAuditReader,
+        trail_reader: &mut PartnerShipmentAuditReader,
     ) -> Result<bool, PartnerRequestError> {
         self.contacts
             .best()
@@ -99,7 +99,7 @@ impl PartnerLinkShared {
             // Acknowledgements must be committed in order, because each names the texts that its shipment lacked.
             let prepare_next = async {
                 if let Some(receipt) = pending_ack.take() {
-                    propose(&self.raft, SiteCommand::Acknowledge(receipt)).await?;
+                    propose(&self.raft, PartnerSiteCommand::Acknowledge(receipt)).await?;
                 }
                 let following = |state: &ReplicatedState| {
                     state.following_shipment(shipment, MAX_PARTNER_SHIPMENT_BYTES)
@@ -129,9 +129,9 @@ impl PartnerLinkShared {
                         && receipt.trail < *records.start()
                 }
             };
-            propose(&self.raft, SiteCommand::Acknowledge(receipt)).await?;
+            propose(&self.raft, PartnerSiteCommand::Acknowledge(receipt)).await?;
             if is_stuck {
-                sleep(UNREADABLE_DATA_RETRY_BACKOFF).await;
+                sleep(PARTNER_SHIPMENT_READ_ERROR_BACKOFF).await;
             }
             return Ok(is_complete);
         }
@@ -141,7 +141,7 @@ impl PartnerLinkShared {
     async fn prepare_shipment(
         &self,
         choose: impl FnOnce(&ReplicatedState) -> Option<(CrossSiteRowBatch, RangeInclusive<u64>)>,
-        trail_reader: &mut OutgoingAuditReader,
+        trail_reader: &mut PartnerShipmentAuditReader,
     ) -> Result<Option<PreparedPartnerShipment>, PartnerRequestError> {
         let created_ms = self.raft.clock().now().ms();
         let Some((mut shipment, records)) = self.raft.state().read(choose) else {

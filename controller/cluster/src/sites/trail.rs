@@ -12,17 +12,17 @@ use izar_state::audit;
 
 /// How long a segment may be unreadable before it is skipped. A new member needs time to fetch old
 /// segments, but one that is lost must not stop replication for good.
-const UNREADABLE_SEGMENT_TIMEOUT: Duration = Duration::from_secs(300);
+const UNREADABLE_AUDIT_SEGMENT_SKIP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Reads this site's own records.
 #[derive(Debug, Default)]
-pub(super) struct OutgoingAuditReader {
+pub(super) struct PartnerShipmentAuditReader {
     /// The rest of the segment that was read last.
     segment: ConsecutiveAuditRecordBuffer,
     failing_since: Option<Instant>,
 }
 
-impl OutgoingAuditReader {
+impl PartnerShipmentAuditReader {
     /// Returns the first frames of a range. They begin later if older records have expired or are lost.
     pub async fn read(
         &mut self,
@@ -41,7 +41,7 @@ impl OutgoingAuditReader {
             .failing_since
             .get_or_insert_with(Instant::now)
             .elapsed()
-            > UNREADABLE_SEGMENT_TIMEOUT;
+            > UNREADABLE_AUDIT_SEGMENT_SKIP_TIMEOUT;
         let disk = raft.disk_reader();
         let first = *range.start();
         let (first, segment) =

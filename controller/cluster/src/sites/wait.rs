@@ -11,7 +11,7 @@ use izar_state::items::ProjectItem;
 use izar_state::sites::decisions::SettingId;
 use izar_state::sites::feed::CrossSiteRowId;
 use izar_state::sites::{
-    CrossSiteRejection, PARTNER_ACK_TIMEOUT_MS, PartnerReplicationMode, SiteCommand,
+    CrossSiteRejection, PARTNER_ACK_TIMEOUT_MS, PartnerReplicationMode, PartnerSiteCommand,
 };
 use izar_state::turns::quota_shares::QuotaTransferRequest;
 use tokio::time::{Instant, sleep, timeout};
@@ -113,7 +113,7 @@ impl PartnerSiteLink {
         }
 
         // Without a quorum, the next turn tries again.
-        let _ = propose(&self.raft, SiteCommand::StopWaiting(turn)).await;
+        let _ = propose(&self.raft, PartnerSiteCommand::StopWaiting(turn)).await;
         match replication {
             PartnerReplicationMode::Strict => Err(CrossSiteRejection::Unacknowledged),
             _ => Ok(()),

@@ -6,7 +6,7 @@ use anyhow::{Context, bail, ensure};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::MAX_ALERT_DELAY_S;
+use super::MAX_ALERT_FIRE_OR_RESOLVE_DELAY_S;
 
 /// What is different from a rule's defaults.
 #[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
@@ -118,8 +118,8 @@ impl Change {
             rule_defaults(name).context("there is no such rule; see izar alerts rules")?;
         ensure!(
             self.for_s
-                .is_none_or(|seconds| seconds <= MAX_ALERT_DELAY_S),
-            "for_s must be at most {MAX_ALERT_DELAY_S}"
+                .is_none_or(|seconds| seconds <= MAX_ALERT_FIRE_OR_RESOLVE_DELAY_S),
+            "for_s must be at most {MAX_ALERT_FIRE_OR_RESOLVE_DELAY_S}"
         );
         let Some(threshold) = self.threshold else {
             return Ok(());

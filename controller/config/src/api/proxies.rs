@@ -18,12 +18,12 @@ pub struct TrustedProxies {
     /// the end of `X-Forwarded-For`. Default: none.
     #[serde(default)]
     #[schemars(with = "Vec<String>")]
-    forwarded_for: Vec<ProxyNetwork>,
+    forwarded_for: Vec<TrustedProxyCidr>,
     /// Addresses or networks of proxies that begin every connection with a header of the PROXY
     /// protocol, version 1 or 2. Default: none.
     #[serde(default)]
     #[schemars(with = "Vec<String>")]
-    proxy_protocol: Vec<ProxyNetwork>,
+    proxy_protocol: Vec<TrustedProxyCidr>,
 }
 
 /// How a proxy passes on its client's address.
@@ -35,13 +35,14 @@ pub enum ClientAddressForwarding {
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(try_from = "String")]
-struct ProxyNetwork(IpNet);
+struct TrustedProxyCidr(IpNet);
 
 impl TrustedProxies {
     /// What an address is trusted for, if it is a proxy's.
     pub fn mechanism(&self, address: IpAddr) -> Option<ClientAddressForwarding> {
         let address = address.to_canonical();
-        let is_in = |list: &[ProxyNetwork]| list.iter().any(|network| network.0.contains(&address));
+        let is_in =
+            |list: &[TrustedProxyCidr]| list.iter().any(|network| network.0.contains(&address));
         if is_in(&self.forwarded_for) {
             return Some(ClientAddressForwarding::ForwardedFor);
         }
@@ -49,8 +50,8 @@ impl TrustedProxies {
     }
 
     pub(super) fn check(&self) -> anyhow::Result<()> {
-        for ProxyNetwork(forwarded) in &self.forwarded_for {
-            for ProxyNetwork(proxied) in &self.proxy_protocol {
+        for TrustedProxyCidr(forwarded) in &self.forwarded_for {
+            for TrustedProxyCidr(proxied) in &self.proxy_protocol {
                 ensure!(
                     !forwarded.contains(proxied) && !proxied.contains(forwarded),
                     "api.trusted_proxies: {forwarded} in forwarded_for overlaps {proxied} in \
@@ -62,7 +63,7 @@ impl TrustedProxies {
     }
 }
 
-impl TryFrom<String> for ProxyNetwork {
+impl TryFrom<String> for TrustedProxyCidr {
     type Error = anyhow::Error;
 
     fn try_from(text: String) -> anyhow::Result<Self> {

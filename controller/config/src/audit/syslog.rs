@@ -19,7 +19,7 @@ pub struct Settings {
     pub ca: Option<PathBuf>,
     /// `json` (default) or `cef`.
     #[serde(default)]
-    pub format: SyslogFormat,
+    pub format: SyslogPayloadFormat,
     /// `octet-counting` (default) or `newline`.
     #[serde(default)]
     pub framing: SyslogFraming,
@@ -43,7 +43,7 @@ pub enum SyslogFraming {
 #[derive(Debug, Clone, Copy, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "Format")]
-pub enum SyslogFormat {
+pub enum SyslogPayloadFormat {
     #[default]
     Json,
     Cef,

@@ -25,7 +25,7 @@ use tokio::time::{sleep, timeout};
 use crate::raft::{RaftHandle, RaftOptions, RaftPeer, membership};
 
 /// The time between two gossip rounds, and also the timeout of each exchange.
-const GOSSIP_INTERVAL: Duration = Duration::from_secs(2);
+const MEMBERSHIP_GOSSIP_INTERVAL: Duration = Duration::from_secs(2);
 /// The associated data with which memberships are sealed.
 const MEMBERSHIP_SEAL_CONTEXT: &[u8] = b"members";
 
@@ -105,7 +105,7 @@ async fn gossip_loop(
         });
         let responses = future::join_all(exchanges).await;
         confirmed_versions.extend(responses.into_iter().flatten());
-        sleep(GOSSIP_INTERVAL).await;
+        sleep(MEMBERSHIP_GOSSIP_INTERVAL).await;
     }
 }
 
@@ -116,7 +116,7 @@ pub async fn serve(
     mut tx: StreamSender,
     mut rx: StreamReceiver,
 ) -> anyhow::Result<()> {
-    if let Some(membership) = timeout(GOSSIP_INTERVAL, receive(key, &mut rx)).await?? {
+    if let Some(membership) = timeout(MEMBERSHIP_GOSSIP_INTERVAL, receive(key, &mut rx)).await?? {
         raft.on_gossiped_membership(&membership);
     }
     send(key, raft.complete_membership().as_deref(), &mut tx).await
@@ -213,7 +213,7 @@ async fn exchange(
         send(key, own_membership, &mut tx).await?;
         receive(key, &mut rx).await
     };
-    timeout(GOSSIP_INTERVAL, round_trip)
+    timeout(MEMBERSHIP_GOSSIP_INTERVAL, round_trip)
         .await
         .ok()?
         .unwrap_or_else(|error| {

@@ -34,7 +34,7 @@ use crate::texts::SealedTextStore;
 /// loop waits: a node whose state is that far behind would be a poor leader.
 pub const APPLY_QUEUE_CAPACITY: usize = 64;
 /// Entries that are applied under one write lock of the state. Readers wait that long, a few milliseconds at most.
-const MAX_ENTRIES_PER_LOCK: usize = 16;
+const MAX_ENTRIES_APPLIED_PER_STATE_LOCK: usize = 16;
 
 static APPLY_OBSERVER: OnceLock<fn(&CommandBatch, &[CommandReply])> = OnceLock::new();
 
@@ -79,7 +79,7 @@ impl EntryApplier {
         let watchdog = WatchdogHandle::new("raft-apply");
         while let Ok(entries) = apply_queue.recv() {
             watchdog.begin_work();
-            for entries in entries.chunks(MAX_ENTRIES_PER_LOCK) {
+            for entries in entries.chunks(MAX_ENTRIES_APPLIED_PER_STATE_LOCK) {
                 let decoded = entries.iter().map(|entry| {
                     Ok(DecodedEntry {
                         index: entry.index,

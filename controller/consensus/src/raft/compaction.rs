@@ -9,7 +9,7 @@ const CATCH_UP_RESERVE_ENTRIES: u64 = 10_000;
 /// Entries that are compacted at once; fewer are not worth a `CompactLog` entry.
 const MIN_COMPACTION_ENTRIES: u64 = 10_000;
 /// Entries that are retained for an unreachable member. Applying more would take longer than installing a snapshot.
-const MAX_RETAINED_ENTRIES: u64 = 1 << 20;
+const MAX_ENTRIES_KEPT_FOR_UNREACHABLE_MEMBER: u64 = 1 << 20;
 
 /// The index range and the size of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,8 +43,8 @@ pub fn index_to_propose(
     let entries_within_limit =
         u128::from(entry_count) * u128::from(max_log_bytes) / u128::from(extent.bytes.max(1));
     let max_entries = u64::try_from(entries_within_limit)
-        .unwrap_or(MAX_RETAINED_ENTRIES)
-        .clamp(4, MAX_RETAINED_ENTRIES);
+        .unwrap_or(MAX_ENTRIES_KEPT_FOR_UNREACHABLE_MEMBER)
+        .clamp(4, MAX_ENTRIES_KEPT_FOR_UNREACHABLE_MEMBER);
     let reserve = CATCH_UP_RESERVE_ENTRIES.min(max_entries / 2);
     let min_step = MIN_COMPACTION_ENTRIES.min(max_entries / 4);
     let min_match_index = |members: &mut dyn Iterator<Item = &MemberProgress>| {
@@ -72,7 +72,7 @@ pub fn index_to_propose(
 
 #[cfg(test)]
 mod tests {
-    use izar_config::raft::DEFAULT_RAFT_LOG_BYTES;
+    use izar_config::raft::DEFAULT_RAFT_LOG_RETENTION_BYTES;
 
     use super::*;
     use proptest::prelude::*;
@@ -101,11 +101,11 @@ mod tests {
     fn entries_that_every_member_has_are_dropped_except_for_a_reserve() {
         let all = voters(&[50_000, 40_000, 50_000]);
         assert_eq!(
-            index_to_propose(held(50_000), 50_000, &all, DEFAULT_RAFT_LOG_BYTES),
+            index_to_propose(held(50_000), 50_000, &all, DEFAULT_RAFT_LOG_RETENTION_BYTES),
             Some(30_000)
         );
         assert_eq!(
-            index_to_propose(held(50_000), 35_000, &all, DEFAULT_RAFT_LOG_BYTES),
+            index_to_propose(held(50_000), 35_000, &all, DEFAULT_RAFT_LOG_RETENTION_BYTES),
             Some(25_000),
             "entries that are not applied yet are needed here"
         );
@@ -114,7 +114,7 @@ mod tests {
                 held(50_000),
                 50_000,
                 &voters(&[50_000, 15_000, 50_000]),
-                DEFAULT_RAFT_LOG_BYTES
+                DEFAULT_RAFT_LOG_RETENTION_BYTES
             ),
             None,
             "too little"
@@ -125,18 +125,33 @@ mod tests {
     fn entries_that_are_being_dropped_are_not_dropped_twice() {
         let mut all = voters(&[900_000, 7, 900_000]);
         all[1].is_unreachable = true;
-        let through_half =
-            index_to_propose(held(900_000), 900_000, &all, DEFAULT_RAFT_LOG_BYTES / 2).unwrap();
+        let through_half = index_to_propose(
+            held(900_000),
+            900_000,
+            &all,
+            DEFAULT_RAFT_LOG_RETENTION_BYTES / 2,
+        )
+        .unwrap();
         let extent = |last| LogExtent {
             proposed_compactable_index: through_half,
             ..held(last)
         };
         assert_eq!(
-            index_to_propose(extent(905_000), 905_000, &all, DEFAULT_RAFT_LOG_BYTES / 2),
+            index_to_propose(
+                extent(905_000),
+                905_000,
+                &all,
+                DEFAULT_RAFT_LOG_RETENTION_BYTES / 2
+            ),
             None
         );
         assert_eq!(
-            index_to_propose(extent(920_000), 920_000, &all, DEFAULT_RAFT_LOG_BYTES / 2),
+            index_to_propose(
+                extent(920_000),
+                920_000,
+                &all,
+                DEFAULT_RAFT_LOG_RETENTION_BYTES / 2
+            ),
             Some(through_half + 20_000)
         );
     }
@@ -146,21 +161,41 @@ mod tests {
         let mut all = voters(&[900_000, 7, 890_000]);
         all[1].is_unreachable = true;
         assert_eq!(
-            index_to_propose(held(900_000), 900_000, &all, DEFAULT_RAFT_LOG_BYTES),
+            index_to_propose(
+                held(900_000),
+                900_000,
+                &all,
+                DEFAULT_RAFT_LOG_RETENTION_BYTES
+            ),
             None
         );
         assert_eq!(
-            index_to_propose(held(900_000), 900_000, &all, DEFAULT_RAFT_LOG_BYTES / 2),
+            index_to_propose(
+                held(900_000),
+                900_000,
+                &all,
+                DEFAULT_RAFT_LOG_RETENTION_BYTES / 2
+            ),
             Some(900_000 - (1 << 19))
         );
         all[1].is_unreachable = false;
         assert_eq!(
-            index_to_propose(held(900_000), 900_000, &all, DEFAULT_RAFT_LOG_BYTES / 2),
+            index_to_propose(
+                held(900_000),
+                900_000,
+                &all,
+                DEFAULT_RAFT_LOG_RETENTION_BYTES / 2
+            ),
             None,
             "it catches up"
         );
         assert_eq!(
-            index_to_propose(held(900_000), 900_000, &all, DEFAULT_RAFT_LOG_BYTES / 4),
+            index_to_propose(
+                held(900_000),
+                900_000,
+                &all,
+                DEFAULT_RAFT_LOG_RETENTION_BYTES / 4
+            ),
             Some(900_000 - (1 << 19)),
             "it never does"
         );
@@ -177,7 +212,7 @@ mod tests {
             let longest = mib << 20;
             let through = index_to_propose(held(last), last, &all, longest).unwrap_or(0);
             let left = last - through;
-            let most = (longest >> 10).min(MAX_RETAINED_ENTRIES);
+            let most = (longest >> 10).min(MAX_ENTRIES_KEPT_FOR_UNREACHABLE_MEMBER);
             prop_assert!(left <= 2 * most + most / 4 + 1, "{left} entries are left of {most}");
             for member in all.iter().filter(|member| !member.is_unreachable && last - member.match_index <= 2 * most) {
                 prop_assert!(through <= member.match_index, "{member:?} follows, and the log begins after {through}");

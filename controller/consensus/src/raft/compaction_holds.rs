@@ -11,7 +11,7 @@ use super::compaction::MemberProgress;
 /// tick.
 const COMPACTION_HOLD_TIMEOUT_TICKS: usize = 90_000;
 /// The log may grow to this multiple of its usual limit, so that a stuck member cannot fill the disks.
-const MAX_LOG_GROWTH_FACTOR: u64 = 16;
+const COMPACTION_HOLD_MAX_LOG_GROWTH_FACTOR: u64 = 16;
 /// A member that lags by no more than this has caught up. Under load, it may never have the last entry.
 const MAX_CAUGHT_UP_LAG_ENTRIES: u64 = 32;
 
@@ -56,7 +56,8 @@ impl CompactionHolds {
 
     /// Whether a log of `log_bytes`, whose usual limit is `max_log_bytes`, must keep all of its entries.
     pub fn blocks_compaction(&self, log_bytes: u64, max_log_bytes: u64) -> bool {
-        !self.0.is_empty() && log_bytes < max_log_bytes.saturating_mul(MAX_LOG_GROWTH_FACTOR)
+        !self.0.is_empty()
+            && log_bytes < max_log_bytes.saturating_mul(COMPACTION_HOLD_MAX_LOG_GROWTH_FACTOR)
     }
 }
 
@@ -96,8 +97,8 @@ mod tests {
         let mut holds = CompactionHolds::default();
         holds.renew(2);
         assert!(
-            holds.blocks_compaction(MAX_LOG_GROWTH_FACTOR - 1, 1)
-                && !holds.blocks_compaction(MAX_LOG_GROWTH_FACTOR, 1)
+            holds.blocks_compaction(COMPACTION_HOLD_MAX_LOG_GROWTH_FACTOR - 1, 1)
+                && !holds.blocks_compaction(COMPACTION_HOLD_MAX_LOG_GROWTH_FACTOR, 1)
         );
         holds.tick(COMPACTION_HOLD_TIMEOUT_TICKS);
         assert!(!holds.blocks_compaction(0, 1));

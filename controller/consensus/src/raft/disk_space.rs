@@ -33,7 +33,7 @@ const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// One of a member's disks.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum MemberDiskKind {
+pub enum MemberDiskRole {
     Data,
     Models,
     /// A tenant's own storage, by its path.
@@ -43,7 +43,7 @@ pub enum MemberDiskKind {
 /// A measurement of the free space above a disk's reserve.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct FreeSpace {
-    disk: MemberDiskKind,
+    disk: MemberDiskRole,
     bytes: u64,
     /// Everything through this entry was on the disk, or is counted in `unfetched`.
     #[serde(rename = "durable")]
@@ -60,7 +60,7 @@ pub struct FreeSpace {
 )]
 pub struct DiskFullError {
     node: NodeId,
-    disk: MemberDiskKind,
+    disk: MemberDiskRole,
     free_mib: u64,
 }
 
@@ -154,7 +154,7 @@ impl RaftHandle {
         let started_at = Instant::now();
         loop {
             let (_, mut measurements) =
-                self.voter_measurements(|disk| *disk == MemberDiskKind::Models);
+                self.voter_measurements(|disk| *disk == MemberDiskRole::Models);
             measurements.retain(|(node, _)| *node != self.origin.node);
             let is_fresh = measurements
                 .iter()
@@ -174,7 +174,7 @@ impl RaftHandle {
     /// The disks that are so full that data is refused now.
     pub fn full_disks(&self) -> Vec<DiskFullError> {
         let (voter_count, measurements) =
-            self.voter_measurements(|disk| *disk != MemberDiskKind::Models);
+            self.voter_measurements(|disk| *disk != MemberDiskRole::Models);
         let refusal =
             |measurement| ensure_fits(measurement, |_| voter_count * DISK_FULL_ALERT_BYTES).err();
         measurements.chunks(1).filter_map(refusal).collect()
@@ -183,9 +183,9 @@ impl RaftHandle {
     /// Measures all disks of this member.
     pub async fn measure_free_space(&self) -> Vec<FreeSpace> {
         let config = self.config.borrow().clone();
-        let mut disks = vec![MemberDiskKind::Data, MemberDiskKind::Models];
+        let mut disks = vec![MemberDiskRole::Data, MemberDiskRole::Models];
         for tenant in config.tenants.values() {
-            disks.extend(tenant.storage.clone().map(MemberDiskKind::Storage));
+            disks.extend(tenant.storage.clone().map(MemberDiskRole::Storage));
         }
         self.disk_space.gauge.keep_only(&disks);
         self.refresh_free_space(&disks).await;
@@ -193,17 +193,17 @@ impl RaftHandle {
     }
 
     /// The disks that a tenant's data reaches.
-    fn disks_of(&self, tenant: Option<&TenantId>) -> Vec<MemberDiskKind> {
+    fn disks_of(&self, tenant: Option<&TenantId>) -> Vec<MemberDiskRole> {
         let storage = tenant.and_then(|id| self.config.borrow().tenants.get(id)?.storage.clone());
-        let mut disks = vec![MemberDiskKind::Data];
-        disks.extend(storage.map(MemberDiskKind::Storage));
+        let mut disks = vec![MemberDiskRole::Data];
+        disks.extend(storage.map(MemberDiskRole::Storage));
         disks
     }
 
     /// The number of voters, and the measurements of the reachable ones.
     fn voter_measurements(
         &self,
-        includes_disk: impl Fn(&MemberDiskKind) -> bool,
+        includes_disk: impl Fn(&MemberDiskRole) -> bool,
     ) -> (u64, Vec<(NodeId, FreeSpace)>) {
         let membership = self.transport.membership();
         let own_measurements = self.disk_space.gauge.latest(&includes_disk).into_iter();
@@ -236,7 +236,7 @@ fn ensure_fits(
     incoming_bytes: impl Fn(&FreeSpace) -> u64,
 ) -> Result<(), DiskFullError> {
     for (node, free_space) in measurements {
-        let amplification = if free_space.disk == MemberDiskKind::Data {
+        let amplification = if free_space.disk == MemberDiskRole::Data {
             DATA_DISK_SPACE_AMPLIFICATION
         } else {
             1
@@ -271,7 +271,7 @@ impl Drop for DiskSpaceReservation {
     }
 }
 
-impl std::fmt::Display for MemberDiskKind {
+impl std::fmt::Display for MemberDiskRole {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Data => "the data directory",

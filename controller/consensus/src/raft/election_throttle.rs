@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 /// How long the clock stays slow after a late heartbeat or a failed election: a minute at 20 ms per tick.
-const ELECTION_CLOCK_SLOWDOWN_TICKS: usize = 3_000;
+const ELECTION_CLOCK_THROTTLE_DURATION_TICKS: usize = 3_000;
 /// The clock's speed is halved at most this often, which makes the default timeout 10 s.
 const MAX_ELECTION_CLOCK_HALVINGS: u32 = 3;
 
@@ -64,7 +64,7 @@ impl ElectionClockThrottle {
             && last.tick >= self.grace_until
             && self.current_tick - last.tick > self.max_gap_ticks
         {
-            self.throttled_until = self.current_tick + ELECTION_CLOCK_SLOWDOWN_TICKS;
+            self.throttled_until = self.current_tick + ELECTION_CLOCK_THROTTLE_DURATION_TICKS;
         }
     }
 
@@ -85,7 +85,7 @@ impl ElectionClockThrottle {
         if self.failed_terms > 1 {
             self.halvings = (self.halvings + u32::from(self.current_tick <= self.throttled_until))
                 .min(MAX_ELECTION_CLOCK_HALVINGS);
-            self.throttled_until = self.current_tick + ELECTION_CLOCK_SLOWDOWN_TICKS;
+            self.throttled_until = self.current_tick + ELECTION_CLOCK_THROTTLE_DURATION_TICKS;
         }
     }
 
@@ -136,8 +136,8 @@ mod tests {
         }
         throttle.record_heartbeat(1, 7);
         assert_eq!(
-            counted(&mut throttle, ELECTION_CLOCK_SLOWDOWN_TICKS),
-            ELECTION_CLOCK_SLOWDOWN_TICKS / 5 * 2
+            counted(&mut throttle, ELECTION_CLOCK_THROTTLE_DURATION_TICKS),
+            ELECTION_CLOCK_THROTTLE_DURATION_TICKS / 5 * 2
         );
         assert_eq!(counted(&mut throttle, 100), 100);
     }
@@ -155,7 +155,7 @@ mod tests {
             10,
             "the new leader needs it too"
         );
-        counted(&mut throttle, ELECTION_CLOCK_SLOWDOWN_TICKS);
+        counted(&mut throttle, ELECTION_CLOCK_THROTTLE_DURATION_TICKS);
         assert_eq!(counted(&mut throttle, 200), 200);
     }
 

@@ -28,7 +28,7 @@ pub use queue::{FlushQueueReceiver, FlushQueueSender, flush_queue};
 /// takes.
 const STATE_FLUSH_INTERVAL: Duration = Duration::from_millis(100);
 /// Changes are flushed earlier if they reach this size.
-const FLUSH_THRESHOLD_BYTES: usize = 4 << 20;
+const STATE_FLUSH_THRESHOLD_BYTES: usize = 4 << 20;
 /// How long the log writer may take to persist the commit index before the flusher warns and requests it again.
 const COMMIT_PERSIST_WARNING_DELAY: Duration = Duration::from_secs(5);
 
@@ -127,7 +127,7 @@ impl StateFlusher {
                 .try_for_each(|change| self.text_writer.apply(change))
                 .unwrap_or_else(|error| abort_process("store texts", &error));
             if changes.is_audit_checkpoint
-                || self.store.pending_bytes() >= FLUSH_THRESHOLD_BYTES
+                || self.store.pending_bytes() >= STATE_FLUSH_THRESHOLD_BYTES
                 || self.text_writer.needs_flush()
             {
                 return changes;

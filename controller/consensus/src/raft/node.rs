@@ -45,7 +45,7 @@ const UNREACHABLE_AFTER_TICKS: usize = 250;
 /// A group is idle after this many ticks with nothing but heartbeats: 5 s at 20 ms per tick. An idle leader sends only
 /// every other heartbeat, which halves the work of an idle node. A group with proposals or reads in progress is never
 /// idle.
-const IDLE_AFTER_TICKS: usize = 250;
+const RAFT_GROUP_IDLE_AFTER_TICKS: usize = 250;
 /// Heartbeats that an idle leader must still send within the shortest election timeout.
 const MIN_HEARTBEATS_PER_TIMEOUT: usize = 2;
 
@@ -80,7 +80,7 @@ pub struct LeaderAndTerm {
 
 /// What the caller must do after a step, in this order.
 #[derive(Debug, Default)]
-pub struct StepEffects {
+pub struct RaftStepOutputs {
     /// Messages to send at once.
     pub messages: Vec<Message>,
     /// Writes for the log writer, in order.
@@ -254,8 +254,8 @@ impl RaftNode {
 
     /// Takes the inputs and the ticks that have passed, at most `ticks_to_wait`, and returns what
     /// to do.
-    pub fn step(&mut self, inputs: RaftStepInputs, ticks: usize) -> StepEffects {
-        let mut effects = StepEffects::default();
+    pub fn step(&mut self, inputs: RaftStepInputs, ticks: usize) -> RaftStepOutputs {
+        let mut effects = RaftStepOutputs::default();
         self.min_candidate_log_end = self.min_candidate_log_end.max(inputs.min_candidate_log_end);
         if inputs.was_suspended {
             self.election_throttle
@@ -387,7 +387,7 @@ impl RaftNode {
     }
 
     /// Tells raft-rs what the log writer has persisted and the applier has applied, then compacts and purges the log.
-    fn record_local_progress(&mut self, inputs: &RaftStepInputs, effects: &mut StepEffects) {
+    fn record_local_progress(&mut self, inputs: &RaftStepInputs, effects: &mut RaftStepOutputs) {
         if inputs.persisted_ready > self.persisted_ready {
             self.persisted_ready = inputs.persisted_ready;
             self.raw_node.on_persist_ready(inputs.persisted_ready);
@@ -420,7 +420,7 @@ impl RaftNode {
     }
 
     /// Sends a `MsgSnapshot` without data to followers that need compacted entries. It says where the log begins.
-    fn send_snapshot_notices(&mut self, effects: &mut StepEffects) {
+    fn send_snapshot_notices(&mut self, effects: &mut RaftStepOutputs) {
         let lagging_followers = self.raw_node.mut_store().take_snapshot_requests();
         if self.raw_node.raft.state != StateRole::Leader {
             return;
@@ -447,7 +447,7 @@ impl RaftNode {
     fn handle_snapshot_notice(
         &self,
         mut message: Message,
-        effects: &mut StepEffects,
+        effects: &mut RaftStepOutputs,
     ) -> Option<Message> {
         if message.msg_type != MessageType::MsgSnapshot {
             return Some(message);
@@ -498,7 +498,7 @@ impl RaftNode {
     }
 
     /// Turns one `Ready` into effects, and holds back the messages that must wait for its log write.
-    fn handle_ready(&mut self, effects: &mut StepEffects) {
+    fn handle_ready(&mut self, effects: &mut RaftStepOutputs) {
         let mut ready = self.raw_node.ready();
         let ready_number = ready.number();
         let mut leader_messages = ready.take_messages();
@@ -566,13 +566,13 @@ impl RaftNode {
         }
     }
 
-    fn submit_log_write(&mut self, effects: &mut StepEffects, log_write: LogWrite) {
+    fn submit_log_write(&mut self, effects: &mut RaftStepOutputs, log_write: LogWrite) {
         self.submitted_ready = log_write.ready_number;
         effects.log_writes.push(log_write);
     }
 
     /// Skips every other heartbeat of an idle group, except for one that carries a read-index request.
-    fn skip_idle_heartbeats(&mut self, effects: &mut StepEffects) {
+    fn skip_idle_heartbeats(&mut self, effects: &mut RaftStepOutputs) {
         if !(effects.committed_entries.is_empty()
             && effects.log_writes.is_empty()
             && effects.read_states.is_empty())
@@ -583,7 +583,7 @@ impl RaftNode {
             |m: &Message| m.msg_type == MessageType::MsgHeartbeat && m.context.is_empty();
         let timeout_allows_skipping = self.timeouts.election_ticks
             >= (2 * MIN_HEARTBEATS_PER_TIMEOUT + 1) * self.timeouts.heartbeat_ticks;
-        if self.idle_ticks < IDLE_AFTER_TICKS
+        if self.idle_ticks < RAFT_GROUP_IDLE_AFTER_TICKS
             || !timeout_allows_skipping
             || !effects.messages.iter().any(is_plain_heartbeat)
         {
@@ -595,7 +595,7 @@ impl RaftNode {
         }
     }
 
-    fn detect_leader_change(&mut self, effects: &mut StepEffects) {
+    fn detect_leader_change(&mut self, effects: &mut RaftStepOutputs) {
         let raft = &self.raw_node.raft;
         let current = LeaderAndTerm {
             leader_id: raft.leader_id,
@@ -609,7 +609,7 @@ impl RaftNode {
     }
 
     /// On the leader, reports how far all members have replicated the log, and how far it may be compacted.
-    fn plan_compaction(&mut self, ticks: usize, effects: &mut StepEffects) {
+    fn plan_compaction(&mut self, ticks: usize, effects: &mut RaftStepOutputs) {
         if !self.known_leader.is_leader {
             return self.silent_ticks.clear();
         }

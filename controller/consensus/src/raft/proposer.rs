@@ -30,22 +30,22 @@ use super::{LeadershipStatus, RaftUnavailableError};
 /// refused at once.
 pub const PROPOSAL_QUEUE_CAPACITY: usize = 16_384;
 /// Commands in a batch.
-const MAX_BATCH_COMMANDS: usize = 1024;
+const MAX_PROPOSAL_BATCH_COMMANDS: usize = 1024;
 /// Bytes of commands in a batch; a single larger command is allowed.
-const MAX_BATCH_BYTES: usize = 1 << 20;
+const MAX_PROPOSAL_BATCH_BYTES: usize = 1 << 20;
 /// Bytes of a single command; a log entry may have more.
 pub const MAX_COMMAND_BYTES: usize = 4 << 20;
 /// Batches in flight, if they are large or slow: enough to keep disk and network busy.
 const MAX_IN_FLIGHT_PROPOSAL_BATCHES: usize = 4;
 /// How long a small batch in flight delays the next one: longer than a commit usually takes, and much shorter than
 /// [`PROPOSAL_BATCH_RESEND_INTERVAL`], so that a lost batch delays only its own commands.
-const MAX_NEXT_BATCH_DELAY: Duration = Duration::from_millis(20);
+const MAX_NEXT_PROPOSAL_BATCH_DELAY: Duration = Duration::from_millis(20);
 /// How long commands that end turns linger for other commands. Every batch that this saves also saves an fsync on each
 /// member.
-const BATCH_LINGER_TIME: Duration = Duration::from_millis(10);
+const PROPOSAL_BATCH_LINGER_TIME: Duration = Duration::from_millis(10);
 /// A batch is sent again if it is not applied after this time.
 const PROPOSAL_BATCH_RESEND_INTERVAL: Duration = Duration::from_millis(500);
-/// The same for a batch of [`MAX_BATCH_BYTES`] or more, such as a part of a file. The leader writes every
+/// The same for a batch of [`MAX_PROPOSAL_BATCH_BYTES`] or more, such as a part of a file. The leader writes every
 /// copy, so quick repeats would slow down a disk that is already behind.
 const LARGE_PROPOSAL_RESEND_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a caller waits, and for how long a batch is sent again.
@@ -83,7 +83,7 @@ struct InFlightProposalBatch {
 
 impl InFlightProposalBatch {
     fn is_small(&self) -> bool {
-        self.frame.len() < MAX_BATCH_BYTES
+        self.frame.len() < MAX_PROPOSAL_BATCH_BYTES
     }
 
     /// When it is sent again, unless the leader changes.
@@ -109,7 +109,7 @@ impl InFlightProposalBatches {
         match batches.values().next_back() {
             _ if batches.len() >= MAX_IN_FLIGHT_PROPOSAL_BATCHES => None,
             Some(newest) if newest.is_small() => {
-                Some(now.max(newest.first_sent_at + MAX_NEXT_BATCH_DELAY))
+                Some(now.max(newest.first_sent_at + MAX_NEXT_PROPOSAL_BATCH_DELAY))
             }
             _ => Some(now),
         }
@@ -194,13 +194,13 @@ impl BatchProposer {
                         linger_until = None;
                     }
                 }
-                count = self.proposals.recv_many(&mut arrived, MAX_BATCH_COMMANDS), if backlog.is_empty() || linger_until.is_some() => {
+                count = self.proposals.recv_many(&mut arrived, MAX_PROPOSAL_BATCH_COMMANDS), if backlog.is_empty() || linger_until.is_some() => {
                     if count == 0 {
                         break;
                     }
                     let all_can_linger = arrived.iter().all(|proposal| proposal.command.can_wait_for_next_batch());
-                    let is_batch_full = backlog.len() + arrived.len() >= MAX_BATCH_COMMANDS;
-                    linger_until = (all_can_linger && !is_batch_full).then(|| linger_until.unwrap_or_else(|| Instant::now() + BATCH_LINGER_TIME));
+                    let is_batch_full = backlog.len() + arrived.len() >= MAX_PROPOSAL_BATCH_COMMANDS;
+                    linger_until = (all_can_linger && !is_batch_full).then(|| linger_until.unwrap_or_else(|| Instant::now() + PROPOSAL_BATCH_LINGER_TIME));
                     backlog.extend(arrived.drain(..));
                 }
             }
@@ -221,7 +221,7 @@ impl BatchProposer {
                 return Some(send_at);
             }
             // These arrived while the backlog waited, without waking this task.
-            while backlog.len() < MAX_BATCH_COMMANDS
+            while backlog.len() < MAX_PROPOSAL_BATCH_COMMANDS
                 && let Ok(proposal) = self.proposals.try_recv()
             {
                 backlog.push_back(proposal);
@@ -250,8 +250,8 @@ impl BatchProposer {
             let command_bytes = command.estimated_bytes();
             if !commands.is_empty()
                 && (timestamp.is_some()
-                    || bytes + command_bytes > MAX_BATCH_BYTES
-                    || commands.len() == MAX_BATCH_COMMANDS)
+                    || bytes + command_bytes > MAX_PROPOSAL_BATCH_BYTES
+                    || commands.len() == MAX_PROPOSAL_BATCH_COMMANDS)
             {
                 backlog.push_front(QueuedProposal {
                     command,
@@ -417,15 +417,15 @@ mod tests {
         let zero = Duration::ZERO;
         assert_eq!(delay(&[], zero), Some(zero));
         assert_eq!(
-            delay(&[100], MAX_NEXT_BATCH_DELAY / 4),
-            Some(MAX_NEXT_BATCH_DELAY * 3 / 4)
+            delay(&[100], MAX_NEXT_PROPOSAL_BATCH_DELAY / 4),
+            Some(MAX_NEXT_PROPOSAL_BATCH_DELAY * 3 / 4)
         );
         assert_eq!(
             delay(&[100], PROPOSAL_BATCH_RESEND_INTERVAL / 10),
             Some(zero),
             "it may be lost"
         );
-        assert_eq!(delay(&[100, MAX_BATCH_BYTES], zero), Some(zero));
+        assert_eq!(delay(&[100, MAX_PROPOSAL_BATCH_BYTES], zero), Some(zero));
         assert_eq!(
             delay(
                 &[100; MAX_IN_FLIGHT_PROPOSAL_BATCHES],

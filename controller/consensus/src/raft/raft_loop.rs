@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use super::LeadershipStatus;
 use super::inbox::RaftInbox;
 use super::log_writer::LogWrite;
-use super::node::{LeaderAndTerm, RaftNode, StepEffects};
+use super::node::{LeaderAndTerm, RaftNode, RaftStepOutputs};
 use super::read_index::{self, ReadIndexResponse};
 use super::reports::PeerReportExchange;
 use super::rollback::DiskRollbackRecovery;
@@ -94,7 +94,7 @@ impl RaftLoop {
         }
     }
 
-    fn execute_effects(&self, effects: StepEffects) {
+    fn execute_effects(&self, effects: RaftStepOutputs) {
         if let Some(index) = effects.lost_acknowledged_index {
             self.rollback_recovery.report_evidence(format!(
                 "this controller has acknowledged entry {index} to the leader, but lacks it"

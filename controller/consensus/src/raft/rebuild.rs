@@ -14,7 +14,7 @@ use izar_common::durable;
 use izar_common::id::{Hash, NodeId};
 use izar_disk::{AuditSegment, InitialAuditSegments, StateStore};
 use izar_state::ReplicatedState;
-use izar_state::cluster::new_life::{MAX_RAFT_TERMS_PER_LIFE, NewSiteLife};
+use izar_state::cluster::new_life::{MAX_RAFT_TERMS_PER_SITE_LIFE, RestoredSiteStartValues};
 
 use super::applier::decode_batch;
 use super::log::{self, LogPosition, VoteState};
@@ -121,7 +121,7 @@ pub fn claim_for_restore(options: &RaftOptions) -> anyhow::Result<()> {
         let name = entry
             .with_context(|| format!("list {}", dir.display()))?
             .file_name();
-        let is_allowed = ALLOWED_EXISTING_FILES
+        let is_allowed = FILES_ALLOWED_IN_NEW_DATA_DIR
             .iter()
             .any(|allowed| name == *allowed);
         ensure!(
@@ -147,7 +147,7 @@ pub fn abort_restore(options: &RaftOptions, existed: bool) -> anyhow::Result<()>
         .and_then(|entries| entries.collect::<std::io::Result<Vec<_>>>())
         .with_context(|| format!("list {}", dir.display()))?;
     entries.retain(|entry| {
-        !ALLOWED_EXISTING_FILES
+        !FILES_ALLOWED_IN_NEW_DATA_DIR
             .iter()
             .any(|allowed| entry.file_name() == *allowed)
     });
@@ -237,7 +237,7 @@ pub fn refuse_links(path: &Path) -> anyhow::Result<()> {
 }
 
 /// What a new member's directory may already contain.
-const ALLOWED_EXISTING_FILES: [&str; 2] = [MODEL_BLOBS_DIR, "provisional.log"];
+const FILES_ALLOWED_IN_NEW_DATA_DIR: [&str; 2] = [MODEL_BLOBS_DIR, "provisional.log"];
 /// The folder of model files.
 const MODEL_BLOBS_DIR: &str = "blobs";
 
@@ -246,7 +246,7 @@ pub fn sealed_segments_dir(options: &RaftOptions) -> std::path::PathBuf {
     options
         .data_dir
         .join(AUDIT_SEGMENTS_DIR)
-        .join(izar_disk::SEALED_SEGMENTS_DIR)
+        .join(izar_disk::SEALED_AUDIT_SEGMENTS_DIR)
 }
 
 /// Writes texts into a claimed directory. The daemon moves them to their tenants' storage.
@@ -276,7 +276,7 @@ pub fn audit_segment_path(options: &RaftOptions, number: u64) -> std::path::Path
 pub fn finish_restore(
     options: &RaftOptions,
     state: &ReplicatedState,
-    new_life: &NewSiteLife,
+    new_life: &RestoredSiteStartValues,
     segments: &InitialAuditSegments,
 ) -> anyhow::Result<()> {
     let base = LogPosition {
@@ -428,7 +428,7 @@ pub(crate) fn install_staged_snapshot(options: &RaftOptions) -> anyhow::Result<b
     // Existing sealed segments stay; the next start removes those that the new state does not list.
     for folder in [
         Path::new(AUDIT_SEGMENTS_DIR),
-        &Path::new(AUDIT_SEGMENTS_DIR).join(izar_disk::SEALED_SEGMENTS_DIR),
+        &Path::new(AUDIT_SEGMENTS_DIR).join(izar_disk::SEALED_AUDIT_SEGMENTS_DIR),
         Path::new(MODEL_BLOBS_DIR),
         Path::new(TEXT_STORE_DIR),
     ] {
@@ -481,7 +481,7 @@ fn write_state_and_log(
 
 /// The first term of a life, above every term of the lives before.
 fn first_term(life_number: u64) -> u64 {
-    life_number.saturating_mul(MAX_RAFT_TERMS_PER_LIFE)
+    life_number.saturating_mul(MAX_RAFT_TERMS_PER_SITE_LIFE)
 }
 
 #[cfg(test)]

@@ -129,7 +129,7 @@ struct ReceivedPeerReport {
 }
 
 /// Why a peer has sent no report.
-pub(super) enum ReportExchangeError {
+pub(super) enum PeerReportExchangeError {
     OldVersion,
     Unreachable,
 }
@@ -359,10 +359,10 @@ async fn exchange_loop(raft: &RaftHandle, peer: &RaftPeer) {
     loop {
         match exchange(raft, peer).await {
             Ok(report) => raft.handle_report(peer.id, &peer.node, report),
-            Err(ReportExchangeError::OldVersion) => {
+            Err(PeerReportExchangeError::OldVersion) => {
                 raft.handle_report(peer.id, &peer.node, MemberStatusReport::default())
             }
-            Err(ReportExchangeError::Unreachable) => {}
+            Err(PeerReportExchangeError::Unreachable) => {}
         }
         // A new connection may lead to a new process, whose report must arrive before Raft relies on it.
         let due = async {
@@ -382,19 +382,19 @@ async fn exchange_loop(raft: &RaftHandle, peer: &RaftPeer) {
 pub(super) async fn exchange(
     raft: &RaftHandle,
     peer: &RaftPeer,
-) -> Result<MemberStatusReport, ReportExchangeError> {
+) -> Result<MemberStatusReport, PeerReportExchangeError> {
     let connected = timeout(PEER_REPORT_TIMEOUT, raft.connection_to(&peer.node)).await;
     let connection = connected
         .ok()
         .flatten()
-        .ok_or(ReportExchangeError::Unreachable)?;
+        .ok_or(PeerReportExchangeError::Unreachable)?;
     exchange_on(&connection, &raft.build_report(peer.id, &peer.node).await).await
 }
 
 async fn connect(
     endpoint: &QuicEndpoint,
     peer: &RaftPeer,
-) -> Result<PeerConnection, ReportExchangeError> {
+) -> Result<PeerConnection, PeerReportExchangeError> {
     let connecting = endpoint.connect(
         peer.address,
         NodeRole::Controller,
@@ -405,15 +405,15 @@ async fn connect(
     connected
         .ok()
         .and_then(Result::ok)
-        .ok_or(ReportExchangeError::Unreachable)
+        .ok_or(PeerReportExchangeError::Unreachable)
 }
 
 async fn exchange_on(
     connection: &PeerConnection,
     own_report: &MemberStatusReport,
-) -> Result<MemberStatusReport, ReportExchangeError> {
+) -> Result<MemberStatusReport, PeerReportExchangeError> {
     if connection.level() < level::FEATURE_LEVEL_3 {
-        return Err(ReportExchangeError::OldVersion);
+        return Err(PeerReportExchangeError::OldVersion);
     }
     let round_trip = async {
         let (mut tx, mut rx) = connection.open_bi(StreamKind::Report).await?;
@@ -424,7 +424,7 @@ async fn exchange_on(
     response
         .ok()
         .and_then(Result::ok)
-        .ok_or(ReportExchangeError::Unreachable)
+        .ok_or(PeerReportExchangeError::Unreachable)
 }
 
 async fn send(report: &MemberStatusReport, tx: &mut StreamSender) -> anyhow::Result<()> {

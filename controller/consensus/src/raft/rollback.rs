@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::reports::{self, ReportExchangeError};
+use super::reports::{self, PeerReportExchangeError};
 use super::terms::life_number_of_term;
 use super::{LogPosition, RaftHandle, RaftPeer, abort_process};
 use crate::rejoin;
@@ -337,7 +337,7 @@ async fn query_peer(
             starts: report.receiver_incarnation,
         }),
         // An old version reports only its term, so only a log of a later term is sure to be complete.
-        Err(ReportExchangeError::OldVersion) => {
+        Err(PeerReportExchangeError::OldVersion) => {
             let term = rejoin::query_term(endpoint, member).await?;
             let floor = LogPosition {
                 index: u64::MAX,
@@ -350,7 +350,7 @@ async fn query_peer(
             })
         }
         // A member that has lost its disk sends no reports, and may be waiting for this one.
-        Err(ReportExchangeError::Unreachable) => {
+        Err(PeerReportExchangeError::Unreachable) => {
             let term = rejoin::query_term(endpoint, member).await?;
             (term == 0).then(RollbackRecoveryBounds::default)
         }

@@ -13,7 +13,7 @@ use izar_common::clock::HybridClock;
 use izar_common::durable;
 use izar_common::quic::QuicEndpoint;
 use izar_common::tasks;
-use izar_disk::{SEALED_SEGMENTS_DIR, StateStore, StoreReader, database};
+use izar_disk::{SEALED_AUDIT_SEGMENTS_DIR, StateStore, StoreReader, database};
 use izar_state::ReplicatedConfig;
 use izar_state::command::{Command, ControllerIncarnation};
 use tokio::sync::{mpsc, watch};
@@ -124,7 +124,12 @@ pub fn open(options: &RaftOptions) -> anyhow::Result<OpenedDataDir> {
 fn sync_folders(data_dir: &Path) -> anyhow::Result<()> {
     let audit = data_dir.join(AUDIT_SEGMENTS_DIR);
     let texts = data_dir.join(TEXT_STORE_DIR);
-    for folder in [&audit.join(SEALED_SEGMENTS_DIR), &audit, &texts, data_dir] {
+    for folder in [
+        &audit.join(SEALED_AUDIT_SEGMENTS_DIR),
+        &audit,
+        &texts,
+        data_dir,
+    ] {
         durable::sync_folder(folder).with_context(|| format!("sync {}", folder.display()))?;
     }
     match durable::sync_parent(data_dir) {

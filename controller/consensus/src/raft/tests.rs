@@ -8,7 +8,7 @@ use izar_common::id::{Hash, NodeIdentity, NodeRole, TurnId};
 use izar_common::tls::{Files, NodeTls, pki};
 use izar_state::fixture::limit_answers;
 use izar_state::turns::TurnOpening;
-use izar_state::{ApiKey, ApiKeyStatus, KeyCredential, StateDigest};
+use izar_state::{ApiKey, ApiKeyCredential, ApiKeyStatus, StateDigest};
 
 use super::*;
 
@@ -256,7 +256,7 @@ fn key(id: &str) -> Command {
         tenant: "default".parse().unwrap(),
         id: name(id),
         project,
-        credential: KeyCredential::Bearer {
+        credential: ApiKeyCredential::Bearer {
             secret_hash,
             pepper,
         },

@@ -69,7 +69,7 @@ struct PeerOutbox {
     connection: watch::Sender<Option<PeerConnection>>,
     /// Since when there has been no connection.
     unreachable_since: Mutex<Option<Instant>>,
-    control_queue: Mutex<ControlMessageQueue>,
+    control_queue: Mutex<OutboxControlMessageQueue>,
     control_queued: Notify,
     appends: Mutex<OutboxAppendQueue>,
     appends_queued: Notify,
@@ -87,7 +87,7 @@ impl Drop for ClearConnectionOnDrop<'_> {
 }
 
 #[derive(Debug, Default)]
-struct ControlMessageQueue {
+struct OutboxControlMessageQueue {
     heartbeat: Option<Message>,
     heartbeat_response: Option<Message>,
     votes: VecDeque<Message>,
@@ -348,7 +348,7 @@ impl PeerOutbox {
     }
 
     fn take_control(&self) -> Vec<Message> {
-        let ControlMessageQueue {
+        let OutboxControlMessageQueue {
             heartbeat,
             heartbeat_response,
             votes,

@@ -24,7 +24,7 @@ const REJOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves the rejoin requests of members that have not started, and of members that lack texts.
 #[derive(Clone)]
-pub struct SnapshotSender {
+pub struct RejoinRequestServer {
     pub raft: RaftHandle,
     pub models: blob::BlobStore,
     pub master_key: Arc<MasterKey>,
@@ -40,11 +40,11 @@ struct PreparedSnapshot {
     /// The term of its last entry.
     term: u64,
     snapshot: RaftSnapshot,
-    /// Holds [`SnapshotSender::transfer_slot`] until the snapshot has been written.
+    /// Holds [`RejoinRequestServer::transfer_slot`] until the snapshot has been written.
     permit: OwnedSemaphorePermit,
 }
 
-impl SnapshotSender {
+impl RejoinRequestServer {
     /// Responds on a stream that `peer` opened with `StreamKind::Rejoin`.
     pub async fn serve(
         &self,

@@ -18,7 +18,7 @@ use izar_state::Tenant;
 
 const TEXT_FOLDER_LIST_FILE: &str = "folders.json";
 /// How long a folder is left alone after an error.
-const STORAGE_RETRY_BACKOFF: Duration = Duration::from_secs(10);
+const TEXT_FOLDER_RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
 /// The folders in which one controller stores texts.
 #[derive(Debug)]
@@ -110,7 +110,7 @@ impl TextStoreFolders {
     pub fn is_failing(&self, folder: &Path) -> bool {
         self.failed_at
             .get(folder)
-            .is_some_and(|at| at.elapsed() < STORAGE_RETRY_BACKOFF)
+            .is_some_and(|at| at.elapsed() < TEXT_FOLDER_RETRY_BACKOFF)
     }
 
     /// Reports an error of a tenant's storage, and gives up its claim. An error of the data directory is

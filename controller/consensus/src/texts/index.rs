@@ -26,14 +26,17 @@ const TEXT_INDEX_CACHE_BYTES: usize = 4 << 20;
 
 type TextIndexLookupKey = &'static [u8; 17];
 /// Segment, offset and size; or only the tenant, if the text is missing.
-type StoredTextLocation<'a> = (TextSegmentId, u32, u32, &'a str);
+type TextLocationsTableValue<'a> = (TextSegmentId, u32, u32, &'a str);
 
-const TEXT_LOCATIONS_TABLE: TableDefinition<'_, TextIndexLookupKey, StoredTextLocation<'static>> =
-    TableDefinition::new("entries");
+const TEXT_LOCATIONS_TABLE: TableDefinition<
+    '_,
+    TextIndexLookupKey,
+    TextLocationsTableValue<'static>,
+> = TableDefinition::new("entries");
 /// A [`TextSegmentSummary`] of each segment, as JSON.
-const SEGMENT_SUMMARIES_TABLE: TableDefinition<'_, TextSegmentId, &[u8]> =
+const TEXT_SEGMENT_SUMMARIES_TABLE: TableDefinition<'_, TextSegmentId, &[u8]> =
     TableDefinition::new("segments");
-/// The [`TextIndexHeader`], as JSON.
+/// The [`TextLocationIndexHeader`], as JSON.
 const TEXT_INDEX_HEADER_TABLE: TableDefinition<'_, (), &[u8]> = TableDefinition::new("head");
 
 /// Identifies a segment file of texts.
@@ -58,7 +61,7 @@ pub struct TextSegmentSummary {
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct TextIndexHeader {
+struct TextLocationIndexHeader {
     /// The incarnation of the controller that uses the index; `None` until it lists all referenced texts.
     start: Option<u64>,
     /// The number of missing texts of each tenant that has any.
@@ -67,15 +70,15 @@ struct TextIndexHeader {
 
 /// The index with its latest changes.
 #[derive(Debug)]
-pub struct TextIndex {
-    header: TextIndexHeader,
+pub struct TextLocationIndex {
+    header: TextLocationIndexHeader,
     /// Changes since the last commit; `None` for a text that was erased.
     uncommitted: BTreeMap<SealedTextId, Option<TextLocation>>,
-    committed_table: ReadOnlyTable<TextIndexLookupKey, StoredTextLocation<'static>>,
+    committed_table: ReadOnlyTable<TextIndexLookupKey, TextLocationsTableValue<'static>>,
     database: Database,
 }
 
-impl TextIndex {
+impl TextLocationIndex {
     /// Opens the index that the previous incarnation has left, or else an empty one.
     pub fn open(texts_dir: &Path, incarnation: u64) -> anyhow::Result<Self> {
         let path = texts_dir.join(TEXT_INDEX_FILE);
@@ -109,10 +112,10 @@ impl TextIndex {
         let mut transaction = database.begin_write()?;
         transaction.set_durability(redb::Durability::None)?;
         transaction.open_table(TEXT_LOCATIONS_TABLE)?;
-        transaction.open_table(SEGMENT_SUMMARIES_TABLE)?;
+        transaction.open_table(TEXT_SEGMENT_SUMMARIES_TABLE)?;
         let header = match transaction.open_table(TEXT_INDEX_HEADER_TABLE)?.get(())? {
             Some(json) => serde_json::from_slice(json.value())?,
-            None => TextIndexHeader::default(),
+            None => TextLocationIndexHeader::default(),
         };
         transaction.commit()?;
         Ok(Self {
@@ -197,7 +200,7 @@ impl TextIndex {
         let table = self
             .database
             .begin_read()?
-            .open_table(SEGMENT_SUMMARIES_TABLE)?;
+            .open_table(TEXT_SEGMENT_SUMMARIES_TABLE)?;
         let rows = table.iter()?.map(|row| {
             let (id, json) = row?;
             Ok((id.value(), serde_json::from_slice(json.value())?))
@@ -225,7 +228,7 @@ impl TextIndex {
                     None => entries.remove(&id.0)?,
                 };
             }
-            let mut summaries = transaction.open_table(SEGMENT_SUMMARIES_TABLE)?;
+            let mut summaries = transaction.open_table(TEXT_SEGMENT_SUMMARIES_TABLE)?;
             for (id, summary) in segments {
                 match summary {
                     Some(summary) => summaries.insert(id, &*serde_json::to_vec(summary)?)?,
@@ -257,7 +260,7 @@ fn builder() -> redb::Builder {
     builder
 }
 
-fn encode(entry: &TextLocation) -> StoredTextLocation<'_> {
+fn encode(entry: &TextLocation) -> TextLocationsTableValue<'_> {
     match entry {
         TextLocation::Stored(segment, span) => (*segment, span.offset, span.bytes, ""),
         TextLocation::Missing(tenant) => (0, 0, 0, tenant.as_str()),
@@ -265,7 +268,7 @@ fn encode(entry: &TextLocation) -> StoredTextLocation<'_> {
 }
 
 fn decode(
-    (segment, offset, bytes, tenant): StoredTextLocation<'_>,
+    (segment, offset, bytes, tenant): TextLocationsTableValue<'_>,
 ) -> anyhow::Result<TextLocation> {
     Ok(match tenant {
         "" => TextLocation::Stored(segment, TextRecordSpan { offset, bytes }),

@@ -18,21 +18,21 @@ use super::SealedTextStore;
 use super::segment::TextRecordSpan;
 
 /// If more than this is erased during a backup, that backup may be incomplete.
-const MAX_BACKUP_PINNED_TEXT_BYTES: u32 = 1 << 30;
+const MAX_ERASED_TEXT_BYTES_KEPT_FOR_BACKUP: u32 = 1 << 30;
 /// The same for the number of texts, which then take 30 MiB of memory.
-const MAX_BACKUP_PINNED_TEXTS: usize = 900_000;
+const MAX_ERASED_TEXTS_KEPT_FOR_BACKUP: usize = 900_000;
 const POISONED_LOCK_MESSAGE: &str = "no panic while pinned texts are held";
 
 /// A reader of all texts that exist when it is made, or later.
 #[derive(Debug, Default)]
 pub struct PinnedTextReader {
     text_store: Option<SealedTextStore>,
-    erased: Arc<Mutex<ErasedTextCopies>>,
+    erased: Arc<Mutex<ErasedTextsKeptForBackup>>,
 }
 
 /// Copies of the texts that were erased since a pin was made.
 #[derive(Debug, Default)]
-pub(super) struct ErasedTextCopies {
+pub(super) struct ErasedTextsKeptForBackup {
     spans: HashMap<SealedTextId, TextRecordSpan>,
     bytes: u32,
     file: Option<(File, MasterKey)>,
@@ -56,8 +56,8 @@ impl SealedTextStore {
         let pins = self.pins.lock().expect(POISONED_LOCK_MESSAGE).clone();
         for pin in pins.iter().filter_map(|pin| pin.upgrade()) {
             let mut erased = pin.lock().expect(POISONED_LOCK_MESSAGE);
-            if erased.bytes < MAX_BACKUP_PINNED_TEXT_BYTES
-                && erased.spans.len() < MAX_BACKUP_PINNED_TEXTS
+            if erased.bytes < MAX_ERASED_TEXT_BYTES_KEPT_FOR_BACKUP
+                && erased.spans.len() < MAX_ERASED_TEXTS_KEPT_FOR_BACKUP
                 && let Ok(Some(sealed)) = self.read(id)
             {
                 // If this fails, the backup reports the text as missing.
@@ -75,7 +75,7 @@ impl PinnedTextReader {
     }
 }
 
-impl ErasedTextCopies {
+impl ErasedTextsKeptForBackup {
     fn store(&mut self, folder: &Path, id: SealedTextId, text: &[u8]) -> std::io::Result<()> {
         let (file, key) = match &mut self.file {
             Some(open) => open,

@@ -8,20 +8,20 @@ use izar_state::base::text::SealedTextId;
 
 use super::segment::{TextRecordSpan, decode_record};
 
-const RECORD_LENGTH_PREFIX_BYTES: usize = 4;
+const TEXT_RECORD_LENGTH_PREFIX_BYTES: usize = 4;
 /// A record's id follows its length and its checksum.
 const TEXT_RECORD_ID_OFFSET: usize = 8;
 
 /// What a segment holds besides erased records.
 #[derive(Debug, Default)]
 pub struct TextSegmentScan {
-    pub records: Vec<TextRecord>,
-    pub unreadable: Vec<UnreadableSpan>,
+    pub records: Vec<TextSegmentRecord>,
+    pub unreadable: Vec<UnreadableTextSegmentSpan>,
 }
 
 /// An intact record.
 #[derive(Debug)]
-pub struct TextRecord {
+pub struct TextSegmentRecord {
     pub span: TextRecordSpan,
     pub id: SealedTextId,
     pub sealed: Bytes,
@@ -29,7 +29,7 @@ pub struct TextRecord {
 
 /// Bytes that are damaged, in an unknown layout, or were cut off by a crash.
 #[derive(Debug)]
-pub struct UnreadableSpan {
+pub struct UnreadableTextSegmentSpan {
     pub span: TextRecordSpan,
     /// The text that they were, if its id and length have survived.
     pub id: Option<SealedTextId>,
@@ -58,14 +58,14 @@ pub fn scan_segment(file: &Bytes, is_referenced: impl Fn(SealedTextId) -> bool) 
         let end = record_end(file, at)
             .filter(|end| (at + TEXT_RECORD_ID_OFFSET..=next_record).contains(end));
         if let Some((id, end)) = referenced_id_at(at).zip(end) {
-            scan.unreadable.push(UnreadableSpan {
-                span: span(at + RECORD_LENGTH_PREFIX_BYTES, end),
+            scan.unreadable.push(UnreadableTextSegmentSpan {
+                span: span(at + TEXT_RECORD_LENGTH_PREFIX_BYTES, end),
                 id: Some(id),
             });
             at = end;
         } else {
             if skip_erased(&file[..next_record], at).is_some() {
-                scan.unreadable.push(UnreadableSpan {
+                scan.unreadable.push(UnreadableTextSegmentSpan {
                     span: span(at, next_record),
                     id: None,
                 });
@@ -80,7 +80,7 @@ pub fn scan_segment(file: &Bytes, is_referenced: impl Fn(SealedTextId) -> bool) 
 fn skip_erased(file: &[u8], mut at: usize) -> Option<usize> {
     loop {
         let end = record_end(file, at)?.min(file.len());
-        if file[at + RECORD_LENGTH_PREFIX_BYTES..end]
+        if file[at + TEXT_RECORD_LENGTH_PREFIX_BYTES..end]
             .iter()
             .any(|byte| *byte != 0)
         {
@@ -90,11 +90,11 @@ fn skip_erased(file: &[u8], mut at: usize) -> Option<usize> {
     }
 }
 
-fn record_at(file: &Bytes, at: usize) -> Option<TextRecord> {
-    let start = at + RECORD_LENGTH_PREFIX_BYTES;
+fn record_at(file: &Bytes, at: usize) -> Option<TextSegmentRecord> {
+    let start = at + TEXT_RECORD_LENGTH_PREFIX_BYTES;
     let end = record_end(file, at)?.min(file.len());
     let (id, sealed) = decode_record(&file.slice(start..end))?;
-    Some(TextRecord {
+    Some(TextSegmentRecord {
         span: span(start, end),
         id,
         sealed,
@@ -104,7 +104,7 @@ fn record_at(file: &Bytes, at: usize) -> Option<TextRecord> {
 /// Where the record at `at` ends, according to its length.
 fn record_end(file: &[u8], at: usize) -> Option<usize> {
     let length = u32::from_be_bytes(*file[at..].first_chunk()?);
-    Some(at + RECORD_LENGTH_PREFIX_BYTES + length as usize)
+    Some(at + TEXT_RECORD_LENGTH_PREFIX_BYTES + length as usize)
 }
 
 fn span(start: usize, end: usize) -> TextRecordSpan {

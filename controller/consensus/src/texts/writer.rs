@@ -17,15 +17,15 @@ use izar_state::ReplicatedConfig;
 use izar_state::base::text::{SealedText, SealedTextChange, SealedTextId};
 
 use super::folders::TextStoreFolders;
-use super::index::{TextIndex, TextLocation, TextSegmentId, TextSegmentSummary};
-use super::scan::{TextRecord, TextSegmentScan, UnreadableSpan, scan_segment};
+use super::index::{TextLocation, TextLocationIndex, TextSegmentId, TextSegmentSummary};
+use super::scan::{TextSegmentRecord, TextSegmentScan, UnreadableTextSegmentSpan, scan_segment};
 use super::segment::{self, TextRecordSpan};
 use super::{SealedTextStore, TextReplacement};
 
 /// A segment takes no more texts from this size on. Moving one delays the state's flush by some milliseconds.
 const TEXT_SEGMENT_TARGET_BYTES: u32 = 4 << 20;
 /// Changes to the index that may wait in memory for a commit.
-const MAX_UNCOMMITTED_INDEX_CHANGES: usize = 50_000;
+const MAX_UNCOMMITTED_TEXT_INDEX_CHANGES: usize = 50_000;
 
 /// The half of the text store that changes files.
 #[derive(Debug)]
@@ -63,7 +63,7 @@ struct TextStoreSegmentFile {
     live_bytes: u32,
     /// Records that are waiting to be overwritten.
     stale: Vec<TextRecordSpan>,
-    unreadable: Vec<UnreadableSpan>,
+    unreadable: Vec<UnreadableTextSegmentSpan>,
     /// Whether its intact records must move to another segment.
     is_damaged: bool,
     /// See [`TextSegmentSummary::settled_at`]; as it was at the start.
@@ -109,8 +109,8 @@ impl SealedTextStoreWriter {
     ) -> anyhow::Result<Self> {
         let folders = TextStoreFolders::open(texts_dir.clone(), folder_name)?;
         let index = match incarnation {
-            Some(incarnation) => TextIndex::open(&texts_dir, incarnation)?,
-            None => TextIndex::temporary(&texts_dir)?,
+            Some(incarnation) => TextLocationIndex::open(&texts_dir, incarnation)?,
+            None => TextLocationIndex::temporary(&texts_dir)?,
         };
         let (text_store, replacements) = SealedTextStore::new(texts_dir, index);
         Ok(Self {
@@ -160,7 +160,7 @@ impl SealedTextStoreWriter {
     /// Whether enough has been collected for a `flush`.
     pub fn needs_flush(&self) -> bool {
         self.pending_bytes >= TEXT_SEGMENT_TARGET_BYTES as usize
-            || self.text_store.index().uncommitted_len() >= MAX_UNCOMMITTED_INDEX_CHANGES
+            || self.text_store.index().uncommitted_len() >= MAX_UNCOMMITTED_TEXT_INDEX_CHANGES
     }
 
     /// Writes new texts and overwrites erased ones. Fails only if the data directory does.
@@ -284,7 +284,7 @@ impl SealedTextStoreWriter {
             log::warn!(path:% = self.segments[&id].path.display(); "stored texts are damaged");
             izar_common::incidents::record_damage(&self.segments[&id].path);
         }
-        for TextRecord { id, sealed, .. } in live {
+        for TextSegmentRecord { id, sealed, .. } in live {
             // A copy that is waiting already is newer.
             if !self.pending.contains_key(&id) {
                 let tenant = tenant.clone();
@@ -304,8 +304,8 @@ impl SealedTextStoreWriter {
     fn partition_live(
         &self,
         id: TextSegmentId,
-        records: Vec<TextRecord>,
-    ) -> anyhow::Result<(Vec<TextRecord>, Vec<TextRecord>)> {
+        records: Vec<TextSegmentRecord>,
+    ) -> anyhow::Result<(Vec<TextSegmentRecord>, Vec<TextSegmentRecord>)> {
         let mut live = Vec::new();
         let mut stale = Vec::new();
         for record in records {
@@ -385,7 +385,7 @@ impl SealedTextStoreWriter {
     }
 
     fn commit_index_if_large(&mut self) -> anyhow::Result<()> {
-        if self.text_store.index().uncommitted_len() >= MAX_UNCOMMITTED_INDEX_CHANGES {
+        if self.text_store.index().uncommitted_len() >= MAX_UNCOMMITTED_TEXT_INDEX_CHANGES {
             self.commit_index()?;
         }
         Ok(())
@@ -497,7 +497,7 @@ impl TextStoreSegmentFile {
     }
 
     /// Whether the index expects more live bytes in it than these records have.
-    fn has_lost_records(&self, intact: &[TextRecord]) -> bool {
+    fn has_lost_records(&self, intact: &[TextSegmentRecord]) -> bool {
         self.live_bytes > intact.iter().map(|record| record.span.bytes).sum()
     }
 

@@ -11,7 +11,7 @@ use izar_state::fixture::{apply, name};
 use izar_state::partner::PartnerReplicationFeed;
 use izar_state::sites::feed::CrossSiteRowBatch;
 use izar_state::sites::merge::SiteSharedRow;
-use izar_state::sites::{SiteCommand, SiteLife};
+use izar_state::sites::{PartnerSiteCommand, SiteLife};
 use izar_state::turns::usage::{CalendarDay, DailyUsageTally};
 use izar_tables::{EncodedTableKey, KeyRange, TableEntry};
 use rand::prelude::*;
@@ -50,7 +50,7 @@ fn random_orders(state: &ReplicatedState, random: &mut SmallRng) -> Vec<Command>
     );
     let orders = match shipment.filter(|_| random.random_bool(0.9)) {
         Some((shipment, _)) if state.level() >= 3 && random.random() => {
-            vec![SiteCommand::Merge(Box::new(CrossSiteRowBatch {
+            vec![PartnerSiteCommand::Merge(Box::new(CrossSiteRowBatch {
                 lives: shipment.lives.reversed(),
                 after: 0,
                 through: state.applied_index(),
@@ -60,14 +60,16 @@ fn random_orders(state: &ReplicatedState, random: &mut SmallRng) -> Vec<Command>
             }))]
         }
         Some((shipment, records)) => {
-            vec![SiteCommand::Acknowledge(shipment.to_ack(&records, 0, 0))]
+            vec![PartnerSiteCommand::Acknowledge(
+                shipment.to_ack(&records, 0, 0),
+            )]
         }
         None => vec![
-            SiteCommand::Pair {
+            PartnerSiteCommand::Pair {
                 partner: name("west"),
                 life: SiteLife(1),
             },
-            SiteCommand::Meet {
+            PartnerSiteCommand::Meet {
                 was: state.lives().map(|lives| lives.to),
                 life: SiteLife(random.random()),
                 first_met: None,
@@ -290,7 +292,7 @@ fn a_new_partner_is_sent_every_row_page_by_page_across_restarts() {
             receipt.unread.clear();
             store(
                 &mut disk,
-                vec![Command::Sites(SiteCommand::Acknowledge(receipt))],
+                vec![Command::Sites(PartnerSiteCommand::Acknowledge(receipt))],
             );
             disk.store.flush().unwrap();
             drop(disk);

@@ -7,10 +7,10 @@
 const GSM_BLOCK_BYTES: usize = 65;
 const GSM_FRAME_SAMPLES: usize = 160;
 const GSM_SUBFRAME_SAMPLES: usize = 40;
-const MAX_PITCH_LAG_SAMPLES: usize = 120;
+const GSM_MAX_PITCH_LAG_SAMPLES: usize = 120;
 
 /// For each log-area ratio: its bits, its offset, and the inverse of its scale.
-const LOG_AREA_RATIO_CODING: [(usize, i16, i16); 8] = [
+const GSM_LOG_AREA_RATIO_CODING: [(usize, i16, i16); 8] = [
     (6, 0, 13107),
     (6, 0, 13107),
     (5, 2048, 13107),
@@ -21,11 +21,11 @@ const LOG_AREA_RATIO_CODING: [(usize, i16, i16); 8] = [
     (3, -1144, 29708),
 ];
 const GSM_PITCH_GAINS: [i16; 4] = [3277, 11469, 21299, 32767];
-const DEEMPHASIS_COEFFICIENT: i16 = 28180;
+const GSM_DEEMPHASIS_COEFFICIENT: i16 = 28180;
 
 struct GsmDecoder {
     /// The end of the previous frame's excitation, then that of this one.
-    excitation: [i16; MAX_PITCH_LAG_SAMPLES + GSM_FRAME_SAMPLES],
+    excitation: [i16; GSM_MAX_PITCH_LAG_SAMPLES + GSM_FRAME_SAMPLES],
     lag: usize,
     /// The log-area ratios of the previous frame.
     previous_ratios: [i16; 8],
@@ -60,12 +60,12 @@ pub fn decode<E>(
 
 impl GsmDecoder {
     fn decode_frame(&mut self, bits: &mut GsmBitReader<'_>) -> [f32; GSM_FRAME_SAMPLES] {
-        let ratios = LOG_AREA_RATIO_CODING.map(|(width, offset, scale)| {
+        let ratios = GSM_LOG_AREA_RATIO_CODING.map(|(width, offset, scale)| {
             let signed = bits.read(width) - (1 << (width - 1));
             multiply_q15(scale, (signed << 10).saturating_sub(2 * offset)).saturating_mul(2)
         });
         self.excitation.copy_within(GSM_FRAME_SAMPLES.., 0);
-        for start in (MAX_PITCH_LAG_SAMPLES..MAX_PITCH_LAG_SAMPLES + GSM_FRAME_SAMPLES)
+        for start in (GSM_MAX_PITCH_LAG_SAMPLES..GSM_MAX_PITCH_LAG_SAMPLES + GSM_FRAME_SAMPLES)
             .step_by(GSM_SUBFRAME_SAMPLES)
         {
             self.decode_excitation(start, bits);
@@ -73,7 +73,7 @@ impl GsmDecoder {
 
         let previous = std::mem::replace(&mut self.previous_ratios, ratios);
         std::array::from_fn(|at| {
-            let mut sample = self.excitation[MAX_PITCH_LAG_SAMPLES + at];
+            let mut sample = self.excitation[GSM_MAX_PITCH_LAG_SAMPLES + at];
             for stage in (0..8).rev() {
                 let factor = reflection_coefficient(previous[stage], ratios[stage], at);
                 let delayed = self.lattice[stage];
@@ -82,7 +82,7 @@ impl GsmDecoder {
             }
             self.lattice[0] = sample;
             self.last_sample =
-                sample.saturating_add(multiply_q15(self.last_sample, DEEMPHASIS_COEFFICIENT));
+                sample.saturating_add(multiply_q15(self.last_sample, GSM_DEEMPHASIS_COEFFICIENT));
             f32::from(self.last_sample.saturating_mul(2) & !7) / 32_768.0
         })
     }
@@ -90,7 +90,7 @@ impl GsmDecoder {
     /// A subframe's excitation is an echo of the earlier one, plus a pulse at every third sample.
     fn decode_excitation(&mut self, start: usize, bits: &mut GsmBitReader<'_>) {
         let lag = bits.read(7) as usize;
-        if (GSM_SUBFRAME_SAMPLES..=MAX_PITCH_LAG_SAMPLES).contains(&lag) {
+        if (GSM_SUBFRAME_SAMPLES..=GSM_MAX_PITCH_LAG_SAMPLES).contains(&lag) {
             self.lag = lag;
         }
         let gain = GSM_PITCH_GAINS[bits.read(2) as usize];

@@ -3,7 +3,7 @@
 use rubato::audioadapter_buffers::direct::InterleavedSlice;
 use rubato::{Async, FixedAsync, Indexing, Resampler, SincInterpolationParameters};
 
-use super::{Error, MAX_RECORDING_SECONDS, OUTPUT_SAMPLE_RATE_HZ, damaged};
+use super::{DECODED_AUDIO_SAMPLE_RATE_HZ, Error, MAX_RECORDING_SECONDS, damaged};
 
 /// The number of samples that are resampled at once.
 const RESAMPLER_CHUNK_SAMPLES: usize = 4096;
@@ -23,7 +23,7 @@ pub struct MonoDownmixer {
     difference_energy: f32,
 }
 
-/// Resamples one channel to [`OUTPUT_SAMPLE_RATE_HZ`] as it arrives, because a long one would not fit into memory.
+/// Resamples one channel to [`DECODED_AUDIO_SAMPLE_RATE_HZ`] as it arrives, because a long one would not fit into memory.
 struct SampleRateConverter {
     input_rate: u32,
     /// `None` if the input already has the output's rate.
@@ -52,7 +52,7 @@ impl MonoDownmixer {
             _ => frame.iter().sum::<f32>() / channels as f32,
         }))?;
         if self.earlier_samples.len() + converter.samples.len()
-            > MAX_RECORDING_SECONDS * OUTPUT_SAMPLE_RATE_HZ as usize
+            > MAX_RECORDING_SECONDS * DECODED_AUDIO_SAMPLE_RATE_HZ as usize
         {
             return Err(Error::TooLong);
         }
@@ -86,7 +86,7 @@ impl SampleRateConverter {
         if !(4_000..=384_000).contains(&input_rate) {
             return Err(damaged(format!("it claims {input_rate} samples a second")));
         }
-        let ratio = f64::from(OUTPUT_SAMPLE_RATE_HZ) / f64::from(input_rate);
+        let ratio = f64::from(DECODED_AUDIO_SAMPLE_RATE_HZ) / f64::from(input_rate);
         let filter = SincInterpolationParameters::default();
         let new = || {
             Async::new_sinc(
@@ -100,7 +100,7 @@ impl SampleRateConverter {
         };
         Ok(Self {
             input_rate,
-            resampler: (input_rate != OUTPUT_SAMPLE_RATE_HZ)
+            resampler: (input_rate != DECODED_AUDIO_SAMPLE_RATE_HZ)
                 .then(new)
                 .transpose()
                 .map_err(damaged)?,

@@ -3,10 +3,10 @@
 use rusty_opus::OpusDecoder;
 
 use super::mono::MonoDownmixer;
-use super::{Error, OUTPUT_SAMPLE_RATE_HZ, damaged};
+use super::{DECODED_AUDIO_SAMPLE_RATE_HZ, Error, damaged};
 
 /// The longest packet has 120 ms.
-const MAX_OPUS_SAMPLES_PER_CHANNEL: usize = OUTPUT_SAMPLE_RATE_HZ as usize * 120 / 1000;
+const MAX_OPUS_SAMPLES_PER_CHANNEL: usize = DECODED_AUDIO_SAMPLE_RATE_HZ as usize * 120 / 1000;
 
 pub struct OpusTrackDecoder {
     decoder: OpusDecoder,
@@ -32,11 +32,12 @@ impl OpusTrackDecoder {
             return Err(Error::Codec);
         }
         let channels = usize::from(channels);
-        let decoder = OpusDecoder::new(OUTPUT_SAMPLE_RATE_HZ as i32, channels);
+        let decoder = OpusDecoder::new(DECODED_AUDIO_SAMPLE_RATE_HZ as i32, channels);
         Ok(Self {
             decoder: decoder.map_err(|_| Error::Codec)?,
             channels,
-            pre_skip: usize::from(pre_skip_at_48_khz) * OUTPUT_SAMPLE_RATE_HZ as usize / 48_000,
+            pre_skip: usize::from(pre_skip_at_48_khz) * DECODED_AUDIO_SAMPLE_RATE_HZ as usize
+                / 48_000,
             interleaved: vec![0.0; MAX_OPUS_SAMPLES_PER_CHANNEL * channels],
         })
     }
@@ -52,6 +53,6 @@ impl OpusTrackDecoder {
         let dropped = frames.min(self.pre_skip);
         self.pre_skip -= dropped;
         let samples = &self.interleaved[dropped * self.channels..frames * self.channels];
-        downmixer.push(OUTPUT_SAMPLE_RATE_HZ, self.channels, samples)
+        downmixer.push(DECODED_AUDIO_SAMPLE_RATE_HZ, self.channels, samples)
     }
 }

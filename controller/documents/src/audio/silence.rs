@@ -24,7 +24,7 @@ const MIN_SPEECH_TO_NOISE_RATIO: f32 = 20.0;
 const MIN_SPEECH_BIN_POWER: f32 = 2000.0;
 
 /// Beyond this many bins, a tone leaks less than this share of its power.
-const TONE_HALF_WIDTH_BINS: usize = 3;
+const AUDIO_TONE_HALF_WIDTH_FFT_BINS: usize = 3;
 const MAX_TONE_LEAKAGE_POWER_RATIO: f32 = 1e-3;
 
 /// The frames of a short syllable: 80 ms. A click spans three frames.
@@ -77,7 +77,7 @@ fn is_broadband(spectrum: &PowerSpectrum, thresholds: &PowerSpectrum) -> bool {
             return false;
         };
         loud_bins.retain(|bin| {
-            bin.abs_diff(tone) > TONE_HALF_WIDTH_BINS
+            bin.abs_diff(tone) > AUDIO_TONE_HALF_WIDTH_FFT_BINS
                 && spectrum[*bin] > MAX_TONE_LEAKAGE_POWER_RATIO * spectrum[tone]
         });
     }

@@ -11,7 +11,7 @@ use super::*;
 const REPORT: &[u8] = include_bytes!("../../../../docs/examples/night-report.mp3")
     .split_at(8000)
     .0;
-const SECOND: usize = OUTPUT_SAMPLE_RATE_HZ as usize;
+const SECOND: usize = DECODED_AUDIO_SAMPLE_RATE_HZ as usize;
 
 fn tone(hertz: usize, rate: u32, at: usize) -> f32 {
     let turn = (at * hertz % rate as usize) as f32 / rate as f32;
@@ -73,7 +73,7 @@ fn webm() -> Vec<u8> {
 #[track_caller]
 fn assert_tone(samples: &[i16]) {
     for (at, sample) in (1000..).zip(&samples[1000..15_000]) {
-        let error = (f32::from(*sample) - tone(200, OUTPUT_SAMPLE_RATE_HZ, at)).abs();
+        let error = (f32::from(*sample) - tone(200, DECODED_AUDIO_SAMPLE_RATE_HZ, at)).abs();
         // What a shift by two samples changes.
         assert!(error < 1600.0, "{error} at {at}");
     }
@@ -187,11 +187,12 @@ fn a_word_is_told_from_silence_noise_and_the_tones_of_a_telephone() {
     let backgrounds: [&dyn Fn(usize) -> f32; 6] = [
         &|_| 8.0,
         &|at| noise[at],
-        &|at| tone(50, OUTPUT_SAMPLE_RATE_HZ, at).clamp(-300.0, 300.0),
-        &|at| pulse(at, 5000) * tone(450, OUTPUT_SAMPLE_RATE_HZ, at) + noise[at] / 10.0,
+        &|at| tone(50, DECODED_AUDIO_SAMPLE_RATE_HZ, at).clamp(-300.0, 300.0),
+        &|at| pulse(at, 5000) * tone(450, DECODED_AUDIO_SAMPLE_RATE_HZ, at) + noise[at] / 10.0,
         &|at| {
             pulse(at, 3000)
-                * (tone(697, OUTPUT_SAMPLE_RATE_HZ, at) + tone(1209, OUTPUT_SAMPLE_RATE_HZ, at))
+                * (tone(697, DECODED_AUDIO_SAMPLE_RATE_HZ, at)
+                    + tone(1209, DECODED_AUDIO_SAMPLE_RATE_HZ, at))
         },
         &|at| pulse(at, 100) * noise[at] * 20.0,
     ];

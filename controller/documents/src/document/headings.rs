@@ -15,7 +15,7 @@ const MIN_HEADING_SIZE_RATIO: f64 = 1.12;
 /// The length limit of a heading that is recognized only by its number.
 const MAX_UNSTYLED_NUMBERED_HEADING_BYTES: usize = 75;
 
-const CHINESE_DIGITS: &str = "〇零一二三四五六七八九十百";
+const CHINESE_HEADING_NUMERALS: &str = "〇零一二三四五六七八九十百";
 
 /// The ways to number a heading, in the order in which they are usually nested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,7 +51,7 @@ pub(super) struct ParagraphFontSample {
 }
 
 /// What stands around a line.
-pub(super) struct HeadingNeighbours {
+pub(super) struct HeadingCandidateContext {
     /// How many of the two lines on each side have its style. Such lines are a list, or a table of contents.
     pub similar_lines: usize,
     pub is_above_table: bool,
@@ -102,8 +102,13 @@ impl HeadingStyle {
         }
     }
 
-    pub fn is_heading(&self, text: &str, body_style: &Self, neighbours: HeadingNeighbours) -> bool {
-        let HeadingNeighbours {
+    pub fn is_heading(
+        &self,
+        text: &str,
+        body_style: &Self,
+        neighbours: HeadingCandidateContext,
+    ) -> bool {
+        let HeadingCandidateContext {
             similar_lines,
             is_above_table,
         } = neighbours;
@@ -237,7 +242,7 @@ impl HeadingStyle {
 
 impl HeadingNumberingStyle {
     fn detect(text: &str) -> Option<Self> {
-        let is_digit = |c: char| c.is_ascii_digit() || CHINESE_DIGITS.contains(c);
+        let is_digit = |c: char| c.is_ascii_digit() || CHINESE_HEADING_NUMERALS.contains(c);
         if let Some(rest) = text.strip_prefix('第') {
             let word = rest.trim_start_matches(|c| is_digit(c) || c == ' ');
             return match word.chars().next().filter(|_| word.len() < rest.len())? {

@@ -17,10 +17,10 @@ use crate::fields::{self, MAX_IDENTIFYING_FIELDS_CHARS};
 const MAX_JSON_DEPTH: usize = 64;
 
 /// A record stays in one piece up to this length, which fits a passage.
-const MAX_UNSPLIT_RECORD_CHARS: usize = 300;
+const MAX_UNSPLIT_JSON_RECORD_CHARS: usize = 300;
 
 /// Longer JSON is not tried as one piece. Escapes and indentation make it longer than its text.
-const MAX_UNSPLIT_JSON_BYTES: usize = 16 * MAX_UNSPLIT_RECORD_CHARS;
+const MAX_UNSPLIT_JSON_BYTES: usize = 16 * MAX_UNSPLIT_JSON_RECORD_CHARS;
 
 /// An object with more keys is a dictionary, whose entries have nothing to do with each other, unless it is in a
 /// list.
@@ -100,7 +100,7 @@ impl<'a> JsonRecordWriter<'a> {
         {
             let mut warnings = WarningCollector::default();
             let line = value.to_line(depth, &mut warnings)?;
-            if line.chars().count() <= MAX_UNSPLIT_RECORD_CHARS {
+            if line.chars().count() <= MAX_UNSPLIT_JSON_RECORD_CHARS {
                 self.warnings.merge_nested(warnings);
                 return self.push(path, &line);
             }
@@ -141,7 +141,7 @@ impl<'a> JsonRecordWriter<'a> {
         for (LossyJsonString(key), raw) in &members.0 {
             // As in `patient: {name: A}`.
             let is_subject = raw.get().starts_with('{')
-                && raw.get().len() <= MAX_UNSPLIT_RECORD_CHARS
+                && raw.get().len() <= MAX_UNSPLIT_JSON_RECORD_CHARS
                 && fields::is_subject_name(key);
             let field = (is_scalar(raw) || is_subject)
                 .then(|| format_field(key, raw, depth, self.warnings));

@@ -16,7 +16,7 @@ use super::warnings::{WarningCollector, WarningKind};
 use section::{NumberFormatSection, NumberFormatSectionKind, NumberFormatToken};
 
 /// Excel's limit on the length of a format code.
-const MAX_FORMAT_CODE_CHARS: usize = 255;
+const MAX_NUMBER_FORMAT_CODE_CHARS: usize = 255;
 
 /// Literals that say nothing about a number's sign.
 const CURRENCY_AND_UNIT_CHARS: &str = "¥￥$€£%元万亿千百KMkm.,";
@@ -36,7 +36,7 @@ impl CellNumberFormat {
     pub fn new(code: &str, counts_from_1904: bool) -> Self {
         let mut sections = match code.chars().count() {
             0 => Vec::new(),
-            1..=MAX_FORMAT_CODE_CHARS => section::parse(code),
+            1..=MAX_NUMBER_FORMAT_CODE_CHARS => section::parse(code),
             _ => vec![NumberFormatSection::default()],
         };
         let has_fourth = sections.len() == 4;

@@ -12,7 +12,7 @@ use roxmltree::{Document, Node};
 
 use super::outline::ParsedBlock;
 use super::package::{XmlNodeExt, ZipPackage, parse};
-use super::pdf::{PageDrawing, PageLayoutCollector};
+use super::pdf::{PageLayoutCollector, RecordedPageContent};
 use super::warnings::{WarningCollector, WarningKind};
 use super::{Error, ScannedPagePolicy, damaged};
 use crate::document::pdf::kurbo::{Affine, Rect};
@@ -108,7 +108,7 @@ impl OfdDocument<'_, '_> {
         &self,
         entry: Node<'_, '_>,
         warnings: &mut WarningCollector,
-    ) -> Result<PageDrawing, Error> {
+    ) -> Result<RecordedPageContent, Error> {
         let part = self
             .part
             .open_linked(self.package, entry.attr("BaseLoc").unwrap_or(""))?;

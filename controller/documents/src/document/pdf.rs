@@ -48,7 +48,7 @@ use crate::image::DecodedPicture;
 use fonts::PdfFontCache;
 use headings::BookmarkIndex;
 use page_flow::{PageElementRole, PageLayout, PdfPageElement};
-pub(super) use recorder::PageDrawing;
+pub(super) use recorder::RecordedPageContent;
 use spans::LayoutPiece;
 pub(super) use spans::PageGlyph;
 pub(super) use spans::is_chinese;
@@ -71,7 +71,7 @@ pub(super) struct PageLayoutCollector {
 }
 
 /// What distinguishes a scanned page from a typed one.
-struct ScanEvidence {
+struct ScannedPageEvidence {
     character_count: usize,
     /// The share of the page that pictures cover.
     picture_coverage: f64,
@@ -121,7 +121,7 @@ impl PageLayoutCollector {
     /// Reads the next page, and returns whether a vision model has to read it too.
     pub fn push(
         &mut self,
-        drawing: PageDrawing,
+        drawing: RecordedPageContent,
         scan_policy: ScannedPagePolicy,
         warnings: &mut WarningCollector,
     ) -> bool {
@@ -130,7 +130,7 @@ impl PageLayoutCollector {
         self.character_count += text.chars().count();
         count_doubtful_characters(&text, warnings);
 
-        let evidence = ScanEvidence::of(&drawing, &text);
+        let evidence = ScannedPageEvidence::of(&drawing, &text);
         let is_listed = scan_policy == ScannedPagePolicy::List
             && evidence
                 .warning_kind()
@@ -224,8 +224,8 @@ fn count_doubtful_characters(text: &str, warnings: &mut WarningCollector) {
     warnings.add(WarningKind::RightToLeft, text.matches(|c| matches!(c, '\u{590}'..='\u{8ff}' | '\u{fb1d}'..='\u{fdcf}' | '\u{fe70}'..='\u{fefc}')).count());
 }
 
-impl ScanEvidence {
-    fn of(drawing: &PageDrawing, text: &str) -> Self {
+impl ScannedPageEvidence {
+    fn of(drawing: &RecordedPageContent, text: &str) -> Self {
         Self {
             character_count: text.chars().count(),
             picture_coverage: drawing.pictures.iter().map(Rect::area).sum::<f64>()
@@ -270,7 +270,7 @@ fn is_slide(page: Rect) -> bool {
         .any(|ratio| (page.width() / page.height() - ratio).abs() < 0.01)
 }
 
-fn read_page(mut drawing: PageDrawing, warnings: &mut WarningCollector) -> PageLayout {
+fn read_page(mut drawing: RecordedPageContent, warnings: &mut WarningCollector) -> PageLayout {
     let mut page = PageLayout {
         area: drawing.page_area,
         ..PageLayout::default()

@@ -12,7 +12,7 @@ use super::{DocumentContent, DocumentFormat, Error, html, markdown, pdf};
 use crate::image::{self, DecodedPicture};
 
 /// The most scanned pages of a document. A model takes seconds for each, and a new leader starts over.
-pub(super) const MAX_SCANNED_PAGES: usize = 2000;
+pub(super) const MAX_OCR_PAGES_PER_DOCUMENT: usize = 2000;
 
 /// The most pixels that a model gets of a page: A4 at 200 dots an inch.
 const MAX_OCR_PAGE_PIXELS: f64 = 4e6;
@@ -24,7 +24,7 @@ const INK_TILE_SIDE_PIXELS: usize = 4;
 const MIN_INK_CONTRAST: u32 = 24;
 
 /// A blank page has ink in at most one of this many tiles: on A4, less than a digit.
-const BLANK_PAGE_TILES_PER_SPECK: usize = 20_000;
+const BLANK_PAGE_MIN_TILES_PER_INKED_TILE: usize = 20_000;
 
 /// An answer loops if a sequence of up to `MAX_OCR_LOOP_PERIOD` letters and digits occurs `MIN_OCR_LOOP_REPEATS` times
 /// in a row, and the repetitions have at least `MIN_OCR_LOOP_CHARS` characters.
@@ -155,5 +155,5 @@ fn is_blank(picture: &DecodedPicture) -> bool {
         .map_or(0, |(level, _)| level);
     let inked = levels().filter(|(level, _)| level.abs_diff(paper) > MIN_INK_CONTRAST);
     inked.map(|(_, count)| count).sum::<usize>()
-        <= histogram.iter().sum::<usize>() / BLANK_PAGE_TILES_PER_SPECK
+        <= histogram.iter().sum::<usize>() / BLANK_PAGE_MIN_TILES_PER_INKED_TILE
 }

@@ -24,7 +24,7 @@ use super::Error;
 use super::outline::ParsedBlock;
 use super::warnings::WarningCollector;
 pub(super) use words::{is_note, is_prose, is_title, is_unit_caption};
-pub(super) use writer::{TableContinuation, TableWriter};
+pub(super) use writer::{TableHeaderAndCaptions, TableWriter};
 
 /// As many columns as Excel has.
 pub(super) const MAX_TABLE_COLUMNS: usize = 16_384;
@@ -54,7 +54,7 @@ pub(super) struct InMemoryTable {
     /// Whether its format usually has a header row, as CSV does.
     pub expects_header: bool,
     /// Set it to continue a table from the previous page.
-    pub continuation: TableContinuation,
+    pub continuation: TableHeaderAndCaptions,
 }
 
 impl TableCell {
@@ -126,7 +126,7 @@ impl InMemoryTable {
         self,
         blocks: &mut Vec<ParsedBlock>,
         warnings: &mut WarningCollector,
-    ) -> Result<TableContinuation, Error> {
+    ) -> Result<TableHeaderAndCaptions, Error> {
         let mut writer = TableWriter::new(self.expects_header);
         writer.resume(self.continuation, blocks);
         for row in self.rows {

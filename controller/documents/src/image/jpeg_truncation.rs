@@ -9,7 +9,7 @@ use super::{Error, ImageFormat};
 
 /// 64 set bits, with the stuffed zero bytes that distinguish them from markers: more than the rest of a code, its value
 /// and another code.
-const JPEG_TRUNCATION_TRAP_BYTES: &[u8] = b"\xff\0\xff\0\xff\0\xff\0\xff\0\xff\0\xff\0\xff\0";
+const JPEG_TRUNCATION_SENTINEL: &[u8] = b"\xff\0\xff\0\xff\0\xff\0\xff\0\xff\0\xff\0\xff\0";
 
 const JPEG_SOF_BASELINE: u8 = 0xc0;
 const JPEG_SOF_PROGRESSIVE: u8 = 0xc2;
@@ -52,7 +52,7 @@ pub(super) fn with_sentinels(file: &[u8], stated_height: Option<u16>) -> Result<
         let (data, marker) = next_marker(&mut rest);
         if is_in_scan {
             output.extend_from_slice(data);
-            output.extend_from_slice(JPEG_TRUNCATION_TRAP_BYTES);
+            output.extend_from_slice(JPEG_TRUNCATION_SENTINEL);
         }
         // Some programs omit the EOI marker. In a progressive scan, the sentinel could pass for missing bits.
         let marker = marker.or((is_in_scan && !frame.is_progressive).then_some(JPEG_EOI));

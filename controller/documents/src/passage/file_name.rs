@@ -14,7 +14,7 @@ const GENERIC_FILE_NAME_WORDS: &str = "scan scanned img image dsc photo picture 
     word excel docx xlsx pdf";
 
 /// Longer ones come first.
-const GENERIC_CHINESE_FILE_WORDS: &str = "扫描全能王 演示文稿 扫描件 工作簿 工作表 未命名 无标题 扫描 新建 文本 文档 文件 副本 附件 微信 图片 照片 截图";
+const GENERIC_CHINESE_FILE_NAME_WORDS: &str = "扫描全能王 演示文稿 扫描件 工作簿 工作表 未命名 无标题 扫描 新建 文本 文档 文件 副本 附件 微信 图片 照片 截图";
 
 /// Returns the words with spaces between them. A meaningless name has none.
 pub fn words(filename: &str) -> String {
@@ -46,7 +46,7 @@ pub fn words(filename: &str) -> String {
 
 fn is_generic(word: &str) -> bool {
     let letters = word.to_lowercase().replace(char::is_numeric, "");
-    let rest = GENERIC_CHINESE_FILE_WORDS
+    let rest = GENERIC_CHINESE_FILE_NAME_WORDS
         .split(' ')
         .fold(letters, |rest, generic| rest.replace(generic, ""));
     rest.len() <= 1

@@ -10,20 +10,20 @@ use std::ops::RangeInclusive;
 use crate::fields::is_party_name;
 
 /// The lengths of names, and the usual one.
-const CHINESE_NAME_LENGTHS: RangeInclusive<usize> = 2..=4;
-const USUAL_CHINESE_NAME_CHARS: usize = 3;
+const CHINESE_PERSON_NAME_LENGTHS: RangeInclusive<usize> = 2..=4;
+const USUAL_CHINESE_PERSON_NAME_LENGTH: usize = 3;
 
 /// How much of a query is tried. Each character costs three look-ups in each segment.
-const MAX_NAME_SEARCH_QUERY_CHARS: usize = 200;
+const MAX_QUERY_CHARS_SCANNED_FOR_PERSON_NAMES: usize = 200;
 
 const COLON_CHARS: [char; 2] = [':', '：'];
 
 /// A query with its keywords.
 pub fn with_keywords(query: &str) -> String {
-    let chars = Vec::from_iter(query.chars().take(MAX_NAME_SEARCH_QUERY_CHARS));
+    let chars = Vec::from_iter(query.chars().take(MAX_QUERY_CHARS_SCANNED_FOR_PERSON_NAMES));
     let mut text = query.to_owned();
     for run in chars.split(|c| !is_chinese(*c)) {
-        for length in CHINESE_NAME_LENGTHS {
+        for length in CHINESE_PERSON_NAME_LENGTHS {
             text.extend(run.windows(length).map(name_to_keyword));
         }
     }
@@ -39,11 +39,13 @@ pub(super) fn of_passage(filename: &str, subject: &str, text: &str) -> String {
             .filter(|part| !part.ends_with(COLON_CHARS))
             .map(leading_chinese_chars)
         {
-            if CHINESE_NAME_LENGTHS.contains(&run.len()) {
+            if CHINESE_PERSON_NAME_LENGTHS.contains(&run.len()) {
                 keywords.insert(name_to_keyword(&run));
             } else {
                 // As in `张秀华出院记录`.
-                let mut names = run.windows(USUAL_CHINESE_NAME_CHARS).map(name_to_keyword);
+                let mut names = run
+                    .windows(USUAL_CHINESE_PERSON_NAME_LENGTH)
+                    .map(name_to_keyword);
                 keywords.extend(names.next());
                 keywords.extend(names.next_back());
             }
@@ -52,7 +54,7 @@ pub(super) fn of_passage(filename: &str, subject: &str, text: &str) -> String {
     for (at, colon) in text.match_indices(COLON_CHARS) {
         let value = leading_chinese_chars(text[at + colon.len()..].trim_start());
         let label = text[..at].rsplit(|c: char| !c.is_alphabetic()).next();
-        if CHINESE_NAME_LENGTHS.contains(&value.len()) && label.is_some_and(is_party_name) {
+        if CHINESE_PERSON_NAME_LENGTHS.contains(&value.len()) && label.is_some_and(is_party_name) {
             keywords.insert(name_to_keyword(&value));
         }
     }

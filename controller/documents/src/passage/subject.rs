@@ -23,13 +23,13 @@ const MAX_PAGE_HEADER_LINES: usize = 3;
 const MAX_TITLE_LINES: usize = 3;
 
 /// The longest label, name of a person, or unit after a number.
-const MAX_DOCUMENT_SUBJECT_LABEL_BYTES: usize = 40;
+const MAX_SUBJECT_LINE_LABEL_OR_NAME_BYTES: usize = 40;
 
 /// The fewest digits of a number that identifies something.
-const MIN_ID_NUMBER_DIGITS: usize = 3;
+const MIN_DOCUMENT_IDENTIFIER_DIGITS: usize = 3;
 
 /// The most lines of a signature, with the closing above it.
-const MAX_SIGNATURE_LINES: usize = 4;
+const MAX_LETTER_SIGNATURE_LINES: usize = 4;
 
 #[rustfmt::skip]
 const LETTER_CLOSINGS: &[&str] = &[
@@ -46,7 +46,7 @@ struct DocumentSubjectCandidate<'a> {
 
 /// What a line is. The best evidence for a subject comes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum SubjectEvidenceKind {
+enum DocumentSubjectLineKind {
     /// Its words say that it has a name or a number.
     Identifier,
     Title,
@@ -58,7 +58,7 @@ enum SubjectEvidenceKind {
 /// A line that may become a part of the subject. The best ones sort first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct RankedDocumentSubjectLine<'a> {
-    kind: SubjectEvidenceKind,
+    kind: DocumentSubjectLineKind,
     /// Lines count from 1. The first heading has 0.
     position: usize,
     text: &'a str,
@@ -93,7 +93,7 @@ pub(super) fn find(paragraphs: &[Paragraph]) -> Vec<&str> {
         }
         let kind = line.kind();
         // A page header above the title may be a sentence.
-        if kind == SubjectEvidenceKind::Body
+        if kind == DocumentSubjectLineKind::Body
             && at < MAX_PAGE_HEADER_LINES
             && line.heading.is_empty()
             && !first_heading.is_empty()
@@ -114,7 +114,7 @@ pub(super) fn find(paragraphs: &[Paragraph]) -> Vec<&str> {
         if is_greeted && (has_peers || !line.is_reference()) {
             break;
         }
-        if kind == SubjectEvidenceKind::Body
+        if kind == DocumentSubjectLineKind::Body
             || (has_peers && line.is_record)
             || is_first_subheading(&lines[at..])
         {
@@ -122,8 +122,8 @@ pub(super) fn find(paragraphs: &[Paragraph]) -> Vec<&str> {
         }
         is_collection |= has_peers && split_label(line.text).is_some();
         if !has_peers
-            && (kind == SubjectEvidenceKind::Identifier
-                || (kind < SubjectEvidenceKind::Quantity && !is_in_section))
+            && (kind == DocumentSubjectLineKind::Identifier
+                || (kind < DocumentSubjectLineKind::Quantity && !is_in_section))
         {
             candidates.push(RankedDocumentSubjectLine {
                 kind,
@@ -139,7 +139,7 @@ pub(super) fn find(paragraphs: &[Paragraph]) -> Vec<&str> {
         || headings().all(|one| one.starts_with(first_heading) || !has_id_number(one));
     if !heads_all && !is_chapter && has_id_number(first_heading) && is_only_code() {
         candidates.push(RankedDocumentSubjectLine {
-            kind: SubjectEvidenceKind::Title,
+            kind: DocumentSubjectLineKind::Title,
             position: 0,
             text: first_heading,
         });
@@ -158,7 +158,8 @@ pub(super) fn identifier_spans(subject: &[&str], text: &str) -> Vec<Range<usize>
         line.split(move |c: char| ";；,，|\t".contains(c) || (is_chinese && c.is_whitespace()))
     });
     let identifies = |(name, value): &(&str, &str)| {
-        (is_party_name(name) || is_id_name(name)) && value.len() <= MAX_DOCUMENT_SUBJECT_LABEL_BYTES
+        (is_party_name(name) || is_id_name(name))
+            && value.len() <= MAX_SUBJECT_LINE_LABEL_OR_NAME_BYTES
     };
     let span = |(_, value): (&str, &str)| {
         let start = value.as_ptr().addr() - text.as_ptr().addr();
@@ -175,11 +176,11 @@ pub(super) fn identifier_spans(subject: &[&str], text: &str) -> Vec<Range<usize>
 fn drop_entries(candidates: &mut Vec<RankedDocumentSubjectLine<'_>>, is_collection: bool) {
     let titles = candidates
         .iter()
-        .filter(|line| line.kind == SubjectEvidenceKind::Title);
+        .filter(|line| line.kind == DocumentSubjectLineKind::Title);
     let is_list = titles.count() > MAX_TITLE_LINES;
     candidates.retain(|line| match line.kind {
-        SubjectEvidenceKind::Identifier => true,
-        SubjectEvidenceKind::Title => has_id_number(line.text) || !(is_collection || is_list),
+        DocumentSubjectLineKind::Identifier => true,
+        DocumentSubjectLineKind::Title => has_id_number(line.text) || !(is_collection || is_list),
         _ => has_id_number(line.text) || !is_collection,
     });
 }
@@ -217,8 +218,8 @@ fn signer_line(lines: &[DocumentSubjectCandidate<'_>]) -> Option<usize> {
             .any(|phrase| phrase.eq_ignore_ascii_case(words))
     })?;
     let name = lines.get(closing + 1)?;
-    let ends_letter =
-        lines.len() - closing <= MAX_SIGNATURE_LINES && name.heading == lines[closing].heading;
+    let ends_letter = lines.len() - closing <= MAX_LETTER_SIGNATURE_LINES
+        && name.heading == lines[closing].heading;
     (ends_letter && !has_id_number(name.text)).then_some(closing + 1)
 }
 
@@ -226,7 +227,7 @@ impl DocumentSubjectCandidate<'_> {
     fn is_greeting(&self) -> bool {
         (self.text.starts_with("Dear ") || self.text.starts_with("尊敬的"))
             && self.text.ends_with([',', ':', '：'])
-            && self.kind() == SubjectEvidenceKind::Body
+            && self.kind() == DocumentSubjectLineKind::Body
     }
 
     /// Whether its label says that it names what a letter is about.
@@ -236,26 +237,28 @@ impl DocumentSubjectCandidate<'_> {
         })
     }
 
-    fn kind(&self) -> SubjectEvidenceKind {
+    fn kind(&self) -> DocumentSubjectLineKind {
         let text = self.text;
         if text.chars().nth(MAX_DOCUMENT_SUBJECT_CHARS).is_some() {
-            return SubjectEvidenceKind::Body;
+            return DocumentSubjectLineKind::Body;
         }
         let is_sentence = text.ends_with(['.', '!', '?', ':', ',', ';', '：', '！', '？', '；'])
             || text.contains('。');
         let mut words = text.split(|c: char| !c.is_alphabetic() || "为是".contains(c));
         let has_number = has_id_number(text) && words.any(is_id_name);
         match split_label(text) {
-            None if self.is_record && text.matches("; ").count() > 1 => SubjectEvidenceKind::Body,
-            _ if has_number => SubjectEvidenceKind::Identifier,
-            Some((name, _)) if is_subject_name(name) || is_id_name(name) => {
-                SubjectEvidenceKind::Identifier
+            None if self.is_record && text.matches("; ").count() > 1 => {
+                DocumentSubjectLineKind::Body
             }
-            _ if is_sentence => SubjectEvidenceKind::Body,
-            Some((_, value)) if is_quantity(value) => SubjectEvidenceKind::Quantity,
-            Some(_) => SubjectEvidenceKind::Labelled,
-            None if self.is_record => SubjectEvidenceKind::Body,
-            None => SubjectEvidenceKind::Title,
+            _ if has_number => DocumentSubjectLineKind::Identifier,
+            Some((name, _)) if is_subject_name(name) || is_id_name(name) => {
+                DocumentSubjectLineKind::Identifier
+            }
+            _ if is_sentence => DocumentSubjectLineKind::Body,
+            Some((_, value)) if is_quantity(value) => DocumentSubjectLineKind::Quantity,
+            Some(_) => DocumentSubjectLineKind::Labelled,
+            None if self.is_record => DocumentSubjectLineKind::Body,
+            None => DocumentSubjectLineKind::Title,
         }
     }
 }
@@ -265,7 +268,10 @@ fn is_first_subheading(lines: &[DocumentSubjectCandidate<'_>]) -> bool {
     let heads_text = |pair: &[DocumentSubjectCandidate<'_>]| {
         pair.iter().all(|line| line.heading == lines[0].heading)
             && (pair[0].kind(), pair[1].kind())
-                == (SubjectEvidenceKind::Title, SubjectEvidenceKind::Body)
+                == (
+                    DocumentSubjectLineKind::Title,
+                    DocumentSubjectLineKind::Body,
+                )
     };
     let mut pairs = lines.windows(2);
     pairs.next().is_some_and(heads_text) && !has_id_number(lines[0].text) && pairs.any(heads_text)
@@ -298,8 +304,9 @@ fn are_peers(one: &str, other: &str) -> bool {
 /// The label that a line begins with, and the rest.
 fn split_label(text: &str) -> Option<(&str, &str)> {
     let (name, value) = text.split_once([':', '：'])?;
-    let is_label =
-        name.len() <= MAX_DOCUMENT_SUBJECT_LABEL_BYTES && !name.contains("; ") && !value.is_empty();
+    let is_label = name.len() <= MAX_SUBJECT_LINE_LABEL_OR_NAME_BYTES
+        && !name.contains("; ")
+        && !value.is_empty();
     is_label.then(|| (name.trim(), value.trim()))
 }
 
@@ -307,7 +314,7 @@ fn split_label(text: &str) -> Option<(&str, &str)> {
 fn is_quantity(value: &str) -> bool {
     let unit = value.trim_start_matches(|c: char| c.is_numeric() || "., ".contains(c));
     unit.len() < value.len()
-        && unit.len() <= MAX_DOCUMENT_SUBJECT_LABEL_BYTES
+        && unit.len() <= MAX_SUBJECT_LINE_LABEL_OR_NAME_BYTES
         && !has_id_number(value)
 }
 
@@ -326,7 +333,7 @@ fn has_id_number(text: &str) -> bool {
                 digits = run + 1;
                 return false;
             }
-            run >= MIN_ID_NUMBER_DIGITS
+            run >= MIN_DOCUMENT_IDENTIFIER_DIGITS
                 && !QUANTITY_UNIT_SUFFIXES
                     .iter()
                     .any(|unit| text[at..].trim_start().starts_with(unit))

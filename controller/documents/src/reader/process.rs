@@ -8,7 +8,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use super::{
     FILE_REFUSED_EXIT_CODE, LibreOfficePaths, MAX_READER_CPU_SECONDS, MAX_READER_MEMORY_BYTES,
-    ReaderTask, libreoffice, sandbox,
+    ReaderProcessTask, libreoffice, sandbox,
 };
 use crate::document::{self, DocumentContent, DocumentFormat, MAX_DOCUMENT_TEXT_BYTES, scan};
 use crate::{audio, image};
@@ -35,7 +35,9 @@ pub fn main() -> anyhow::Result<()> {
     // A client waits for an image or a recording, but not for a document.
     if matches!(
         task,
-        ReaderTask::Document(..) | ReaderTask::Page(_) | ReaderTask::Transcript
+        ReaderProcessTask::Document(..)
+            | ReaderProcessTask::Page(_)
+            | ReaderProcessTask::Transcript
     ) {
         izar_common::priority::lower();
     }
@@ -53,25 +55,27 @@ pub fn main() -> anyhow::Result<()> {
     })
 }
 
-fn run_task(task: ReaderTask, mut file: Vec<u8>) -> anyhow::Result<Vec<u8>> {
-    if let ReaderTask::Document(_, _, Some(conversion)) = &task {
+fn run_task(task: ReaderProcessTask, mut file: Vec<u8>) -> anyhow::Result<Vec<u8>> {
+    if let ReaderProcessTask::Document(_, _, Some(conversion)) = &task {
         file = convert(conversion, file)?;
     }
     let sandbox_status = sandbox::restrict_fully();
     match task {
-        ReaderTask::Probe => Ok(serde_json::to_vec(&sandbox_status)?),
-        ReaderTask::Image(processor) => {
+        ReaderProcessTask::Probe => Ok(serde_json::to_vec(&sandbox_status)?),
+        ReaderProcessTask::Image(processor) => {
             let picture = image::decode(&file)?;
             let image = processor.preprocess(picture.size, &picture.rgb)?;
             let header = serde_json::to_vec(&(&image.views, image.tokens))?;
             Ok([&header[..], b"\n", &image.pixels].concat())
         }
-        ReaderTask::Recording => audio::decode(file).map_err(|error| anyhow::anyhow!("{error}")),
-        ReaderTask::Document(named_format, scan_policy, _) => {
+        ReaderProcessTask::Recording => {
+            audio::decode(file).map_err(|error| anyhow::anyhow!("{error}"))
+        }
+        ReaderProcessTask::Document(named_format, scan_policy, _) => {
             to_json(&document::read(named_format, scan_policy, &file)?)
         }
-        ReaderTask::Page(page) => Ok(scan::page_to_png(&file, page)?.unwrap_or_default()),
-        ReaderTask::Transcript => {
+        ReaderProcessTask::Page(page) => Ok(scan::page_to_png(&file, page)?.unwrap_or_default()),
+        ReaderProcessTask::Transcript => {
             to_json(&scan::parse_transcript(&serde_json::from_slice(&file)?)?)
         }
     }

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use super::amount::is_amount;
 use super::{PiiKind, notations};
-use crate::view::{MAX_WORD_BYTES, ZeroPaddedPartialText};
+use crate::view::{MAX_PII_SCAN_RUN_BYTES, ZeroPaddedPartialText};
 
 /// The digits of a mobile number, and of the longest bank card number.
 pub const MIN_PII_DIGITS: usize = 11;
@@ -64,7 +64,7 @@ pub fn find_at(
             Vec::new()
         }
         ..=MAX_PII_DIGITS => Vec::from_iter(longest_match(view, start, is_enabled)),
-        MAX_WORD_BYTES => Vec::new(),
+        MAX_PII_SCAN_RUN_BYTES => Vec::new(),
         _ => split_joined_numbers(view, start).unwrap_or_default(),
     };
     if !found.is_empty() && is_in_hash(view, start) {

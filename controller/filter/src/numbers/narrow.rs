@@ -16,11 +16,11 @@ pub struct AsciiFoldedText {
     bytes: Vec<u8>,
     /// Offsets in `bytes` with their positions in the whole text: the first, and one after each change. An offset with
     /// invisible characters has an anchor before them and one after them.
-    anchors: Vec<SourceAnchor>,
+    anchors: Vec<FoldedToSourceOffset>,
     consumed_bytes: usize,
 }
 
-struct SourceAnchor {
+struct FoldedToSourceOffset {
     /// In the normalized bytes.
     offset: usize,
     /// In the whole text.
@@ -31,7 +31,7 @@ impl AsciiFoldedText {
     pub fn new() -> Self {
         Self {
             bytes: Vec::new(),
-            anchors: vec![SourceAnchor {
+            anchors: vec![FoldedToSourceOffset {
                 offset: 0,
                 position: 0,
             }],
@@ -110,7 +110,7 @@ impl AsciiFoldedText {
 
     /// Drops the first bytes, so that all offsets move.
     pub fn discard_prefix(&mut self, count: usize) {
-        let first = SourceAnchor {
+        let first = FoldedToSourceOffset {
             offset: 0,
             position: self.source_position(count),
         };
@@ -141,7 +141,7 @@ impl AsciiFoldedText {
     }
 
     fn push_anchor(&mut self) {
-        self.anchors.push(SourceAnchor {
+        self.anchors.push(FoldedToSourceOffset {
             offset: self.bytes.len(),
             position: self.consumed_bytes,
         });

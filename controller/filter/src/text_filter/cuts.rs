@@ -6,9 +6,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::folded_text::{EscapeDecoding, FoldedText};
+use super::folded_text::{EscapeDecodingMode, FoldedText};
 use super::prompt::covering_span;
-use super::{MatchHandlingMode, TextFilter};
+use super::{FilterPassPurpose, TextFilter};
 use crate::terms::TermMatcher;
 use crate::{FilterDirection, FilterFindings, TextSyntax, WordList};
 
@@ -83,7 +83,7 @@ fn terms_and_texts<'a>(
     let directions = [FilterDirection::Input, FilterDirection::Output].into_iter();
     let terms = directions.filter_map(move |direction| list.rules_for(direction)?.terms.as_ref());
     terms.flat_map(move |terms| {
-        [EscapeDecoding::None, EscapeDecoding::All].map(|decoding| {
+        [EscapeDecodingMode::None, EscapeDecodingMode::All].map(|decoding| {
             let mut folded_text = FoldedText::default();
             folded_text.push(text, decoding, false);
             (terms, folded_text)
@@ -147,7 +147,7 @@ fn value_spans(list: &Arc<WordList>, text: &str) -> Vec<Range<usize>> {
             let text_filter = TextFilter::new(list.clone(), direction, TextSyntax::Plain);
             text_filter
                 .collect(
-                    MatchHandlingMode::Locate,
+                    FilterPassPurpose::Locate,
                     text,
                     &mut FilterFindings::default(),
                 )

@@ -8,7 +8,7 @@ use crate::terms::{TermMatcher, WordListTerm};
 
 /// Which escapes count as the characters that they stand for.
 #[derive(Clone, Copy)]
-pub enum EscapeDecoding {
+pub enum EscapeDecodingMode {
     None,
     /// One layer, in a text that is known to be JSON.
     Json,
@@ -38,11 +38,11 @@ pub struct FoldedLetter {
 
 impl FoldedText {
     /// Takes the text from `consumed_bytes` on.
-    pub fn push(&mut self, mut rest: &str, decoding: EscapeDecoding, is_end: bool) {
+    pub fn push(&mut self, mut rest: &str, decoding: EscapeDecodingMode, is_end: bool) {
         while let Some(raw) = rest.chars().next() {
             let decoded = match (raw, decoding) {
-                ('\\', EscapeDecoding::Json) => unescape_json(rest, is_end),
-                ('\\' | '%' | '&' | '=', EscapeDecoding::All) => {
+                ('\\', EscapeDecodingMode::Json) => unescape_json(rest, is_end),
+                ('\\' | '%' | '&' | '=', EscapeDecodingMode::All) => {
                     escape::decode_at_start(rest, is_end, &escape::never_literal)
                         .map(|escape| (escape.c, escape.bytes))
                 }

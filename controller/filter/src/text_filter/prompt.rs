@@ -5,7 +5,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use super::{ConfirmedMatch, MatchHandlingMode, TextFilter};
+use super::{ConfirmedMatch, FilterPassPurpose, TextFilter};
 use crate::decoded_copy::decode_all;
 use crate::numbers::PiiMatch;
 use crate::{FilterFindings, FilterVerdict, MaskLabeler, PiiKind, PseudonymTable};
@@ -13,7 +13,7 @@ use crate::{FilterFindings, FilterVerdict, MaskLabeler, PiiKind, PseudonymTable}
 /// The longest gap between two letters of one value, and the longest spelling of a number that is kept.
 /// Both limit how much a placeholder adds to an answer.
 const MAX_PSEUDONYMIZED_LETTER_GAP_BYTES: usize = 6;
-const MAX_PII_SPELLING_BYTES: usize = 256;
+const MAX_PSEUDONYMIZED_NUMBER_TEXT_BYTES: usize = 256;
 
 /// Some bytes of the text, and what replaces them.
 struct TextEdit {
@@ -41,8 +41,8 @@ impl TextFilter {
         findings: &mut FilterFindings,
     ) -> String {
         let mode = match pseudonyms {
-            Some(_) => MatchHandlingMode::ForProvider,
-            None => MatchHandlingMode::OnSite,
+            Some(_) => FilterPassPurpose::ForProvider,
+            None => FilterPassPurpose::OnSite,
         };
         let (unchanged, matches) = self.collect(mode, text, findings);
         if findings.stopped_by.is_some() {
@@ -152,11 +152,12 @@ fn number_placeholder_edit(text: &str, pii: &PiiMatch, table: &mut PseudonymTabl
             || "\"\\,;|\u{fffd}".contains(c)
             || pii.kind != PiiKind::Email && "eE".contains(c)
     };
-    let spelling: &str = if decoded.len() > MAX_PII_SPELLING_BYTES || decoded.contains(is_layout) {
-        &pii.value
-    } else {
-        &decoded
-    };
+    let spelling: &str =
+        if decoded.len() > MAX_PSEUDONYMIZED_NUMBER_TEXT_BYTES || decoded.contains(is_layout) {
+            &pii.value
+        } else {
+            &decoded
+        };
     let placeholder = table.issue(Some(pii.kind), &pii.value, spelling);
     let Some(literal) = pii.json_literal.clone() else {
         return TextEdit::new(span, placeholder);

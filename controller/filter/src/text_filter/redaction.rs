@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::prompt::rewrite;
-use super::{MatchHandlingMode, TextFilter};
+use super::{FilterPassPurpose, TextFilter};
 use crate::{FilterFindings, FilterVerdict, MaskLabeler, PseudonymTable};
 
 /// A text without the values of a list.
@@ -22,7 +22,7 @@ impl TextFilter {
         pseudonyms: Option<&mut PseudonymTable>,
     ) -> RedactedText {
         let (_, mut matches) = self.collect(
-            MatchHandlingMode::Locate,
+            FilterPassPurpose::Locate,
             text,
             &mut FilterFindings::default(),
         );

@@ -17,7 +17,7 @@ use super::{
 };
 
 /// The longest pause of a client. The minimum transfer rate alone would let one that has sent much stall for an hour.
-const READ_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const BODY_READ_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The unread part of a request's body, with the limits for its size and time.
 pub struct StreamingRequestBody {
@@ -59,7 +59,8 @@ impl StreamingRequestBody {
                 .saturating_sub(self.time_waited);
             let body = self.body.get_mut().expect("it is never locked");
             let started_at = Instant::now();
-            let frame = tokio::time::timeout(time_left.min(READ_IDLE_TIMEOUT), body.frame()).await;
+            let frame =
+                tokio::time::timeout(time_left.min(BODY_READ_IDLE_TIMEOUT), body.frame()).await;
             self.time_waited += started_at.elapsed();
             let frame = frame.map_err(|_| Error::BodyTooSlow {
                 bytes: self.received_bytes,

@@ -7,7 +7,7 @@ use izar_common::clock::wall_ms;
 use izar_common::secret_scan::BEARER_KEY_PREFIX;
 use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
-use izar_inference::keys::KeyAuthenticator;
+use izar_inference::keys::ApiKeyAuthenticator;
 use izar_state::ApiKey;
 
 use crate::call_recorder::ApiCallRecorder;
@@ -15,7 +15,7 @@ use crate::dialect::RequestCredential;
 
 /// Returns the caller, if its key is active and may connect from `address`. `call_recorder` gets the key in any case.
 pub async fn authenticate_caller(
-    keys: &KeyAuthenticator,
+    keys: &ApiKeyAuthenticator,
     credential: &RequestCredential<'_>,
     address: IpAddr,
     call_recorder: &mut ApiCallRecorder,
@@ -36,7 +36,7 @@ pub async fn authenticate_caller(
 }
 
 /// The key that a request names, even if it is revoked.
-fn claimed_key(keys: &KeyAuthenticator, credential: &RequestCredential<'_>) -> Option<ApiKey> {
+fn claimed_key(keys: &ApiKeyAuthenticator, credential: &RequestCredential<'_>) -> Option<ApiKey> {
     match credential {
         RequestCredential::Signed(signature) => {
             keys.config().keys.get(&signature.key_id()?).cloned()
@@ -46,7 +46,7 @@ fn claimed_key(keys: &KeyAuthenticator, credential: &RequestCredential<'_>) -> O
 }
 
 fn look_up_caller(
-    keys: &KeyAuthenticator,
+    keys: &ApiKeyAuthenticator,
     credential: &RequestCredential<'_>,
     address: IpAddr,
 ) -> Result<ApiCaller, Error> {
@@ -66,7 +66,7 @@ fn look_up_caller(
 
 /// Catches up and looks up the caller again, because a refused key may be new, extended or rotated.
 async fn look_up_after_catch_up(
-    keys: &KeyAuthenticator,
+    keys: &ApiKeyAuthenticator,
     credential: &RequestCredential<'_>,
     address: IpAddr,
     refusal: Error,

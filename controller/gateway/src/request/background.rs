@@ -14,17 +14,17 @@ use izar_inference::input::InferenceRequest;
 use izar_inference::omissions::OmittedRequestFields;
 use izar_inference::output::{AnswerMetadata, EventIdPlacement};
 use izar_inference::request_context::{RequestContext, RequestMetricLabels, RequestUrgency};
-use izar_services::background::{self, BackgroundAdmissionCallback, LoadedBackgroundRequest};
+use izar_services::background::{self, BackgroundRequestAdmitFn, LoadedBackgroundRequest};
 use izar_state::turns::IdempotencyHashes;
 use tokio::time::Instant;
 
 use super::model_fallback::admit_background;
-use super::{RequestEnvelope, parse_request};
+use super::{AuthorizedRawRequest, parse_request};
 use crate::Gateway;
 use crate::middleware::client_address;
 
 /// Returns the callback with which the runner of background responses admits a stored request.
-pub fn admission_callback(gateway: Gateway) -> BackgroundAdmissionCallback {
+pub fn admission_callback(gateway: Gateway) -> BackgroundRequestAdmitFn {
     Arc::new(move |loaded| {
         let gateway = gateway.clone();
         Box::pin(async move { Ok(admit_stored(&gateway, loaded, false).await?.0) })
@@ -35,11 +35,11 @@ pub fn admission_callback(gateway: Gateway) -> BackgroundAdmissionCallback {
 /// what is left out of it.
 pub(super) async fn submit(
     gateway: &Gateway,
-    envelope: RequestEnvelope,
+    envelope: AuthorizedRawRequest,
     request: Box<InferenceRequest>,
     idempotency: Option<IdempotencyHashes>,
 ) -> Result<(TurnId, OmittedRequestFields), Error> {
-    let RequestEnvelope {
+    let AuthorizedRawRequest {
         dialect,
         ctx,
         caller,
@@ -131,7 +131,7 @@ pub(super) async fn admit_stored(
     };
     admit_background(
         gateway,
-        RequestEnvelope {
+        AuthorizedRawRequest {
             dialect,
             ctx,
             caller,

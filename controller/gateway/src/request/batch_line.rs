@@ -8,28 +8,30 @@ use futures_util::future::BoxFuture;
 use izar_common::id::TurnId;
 use izar_inference::admit::NewOrExistingTurn;
 use izar_inference::error::Error;
-use izar_services::batches::{BatchLineAttempt, BatchLineRoute};
+use izar_services::batches::{BatchLineAttempt, BatchLineHandler};
 use izar_state::access::policy::ApiOperationScope;
 
-use super::{RequestEnvelope, acquire_intake_permit, admit_and_respond, parse_request, vectors};
+use super::{
+    AuthorizedRawRequest, acquire_intake_permit, admit_and_respond, parse_request, vectors,
+};
 use crate::Gateway;
 use crate::dialect::ApiDialect;
 use crate::middleware::REQUEST_ID_HEADER;
 
 /// Answers the lines of a batch that generate text.
-pub struct TextGenerationBatchRoute {
+pub struct GenerationBatchLineHandler {
     pub gateway: Gateway,
     pub dialect: &'static dyn ApiDialect,
 }
 
 /// Answers the lines of a batch that request embeddings or rankings.
-pub struct EmbedRerankBatchRoute {
+pub struct EmbedRerankBatchLineHandler {
     pub gateway: Gateway,
     pub path: &'static str,
     pub parse: vectors::EmbedOrRerankParser,
 }
 
-impl BatchLineRoute for TextGenerationBatchRoute {
+impl BatchLineHandler for GenerationBatchLineHandler {
     fn path(&self) -> &'static str {
         self.dialect.path()
     }
@@ -47,7 +49,7 @@ impl BatchLineRoute for TextGenerationBatchRoute {
     }
 }
 
-impl BatchLineRoute for EmbedRerankBatchRoute {
+impl BatchLineHandler for EmbedRerankBatchLineHandler {
     fn path(&self) -> &'static str {
         self.path
     }
@@ -97,7 +99,7 @@ async fn answer_text(
         Some(turn) if request.prompts.len() == 1 => NewOrExistingTurn::Repeat(Box::new(turn)),
         _ => NewOrExistingTurn::New { idempotency: None },
     };
-    let envelope = RequestEnvelope {
+    let envelope = AuthorizedRawRequest {
         dialect,
         ctx,
         event_id_placement: Default::default(),

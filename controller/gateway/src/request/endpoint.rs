@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use izar_common::clock::wall_ms;
 use izar_common::id::ApiKeyId;
-use izar_inference::auth::{ApiCaller, CheckedRequestAccess};
+use izar_inference::auth::{AccessRecheckInputs, ApiCaller};
 use izar_inference::body_size::is_within_limit;
 use izar_inference::error::Error;
 use izar_inference::keys::on_behalf_of;
@@ -339,7 +339,7 @@ impl AuthorizingRouteHandler {
             };
             let operation = self.operation_for(caller);
             caller.authorize(
-                CheckedRequestAccess {
+                AccessRecheckInputs {
                     operation,
                     address,
                     secret_index,

@@ -12,18 +12,18 @@ use izar_inference::internal;
 use izar_inference::output::AnswerMetadata;
 use izar_inference::permits::Permit;
 
-use super::{RequestEnvelope, acquire_intake_permit, respond_with_model};
+use super::{AuthorizedRawRequest, acquire_intake_permit, respond_with_model};
 use crate::Gateway;
 
 /// Responds with the answer of the first model that accepts the request.
 pub(super) async fn respond(
     gateway: &Gateway,
-    envelope: RequestEnvelope,
+    envelope: AuthorizedRawRequest,
     request: Box<InferenceRequest>,
     turn_kind: NewOrExistingTurn,
     mut intake_permit: Option<Permit<ApiKeyId>>,
 ) -> Result<Response<Body>, Error> {
-    let attempt = |envelope: RequestEnvelope, request, turn_kind| {
+    let attempt = |envelope: AuthorizedRawRequest, request, turn_kind| {
         let intake_permit = intake_permit.take();
         async move {
             let intake_permit = match intake_permit {
@@ -39,7 +39,7 @@ pub(super) async fn respond(
 /// Admits a background request, which is answered later. It waits for its model's queue, however long that is.
 pub(super) async fn admit_background(
     gateway: &Gateway,
-    envelope: RequestEnvelope,
+    envelope: AuthorizedRawRequest,
     request: Box<InferenceRequest>,
     turn_kind: NewOrExistingTurn,
 ) -> Result<(Box<AdmittedRequest>, AnswerMetadata), Error> {
@@ -56,10 +56,10 @@ pub(super) async fn admit_background(
 /// Calls `attempt` for each target of the request's route until one succeeds, or once if the request names no route.
 async fn try_candidates<T, F: Future<Output = Result<T, Error>>>(
     gateway: &Gateway,
-    mut envelope: RequestEnvelope,
+    mut envelope: AuthorizedRawRequest,
     mut request: Box<InferenceRequest>,
     mut turn_kind: NewOrExistingTurn,
-    mut attempt: impl FnMut(RequestEnvelope, Box<InferenceRequest>, NewOrExistingTurn) -> F,
+    mut attempt: impl FnMut(AuthorizedRawRequest, Box<InferenceRequest>, NewOrExistingTurn) -> F,
 ) -> Result<T, Error> {
     envelope.ctx = envelope.ctx.or_user(request.options.user);
     let candidates =

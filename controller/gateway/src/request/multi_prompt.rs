@@ -17,7 +17,7 @@ use futures_util::stream::{self, BoxStream};
 use izar_common::chat::{SamplingOptions, TokenUsage};
 use izar_common::clock::wall_ms;
 use izar_common::id::{NumericsId, TurnId};
-use izar_inference::admit::{AdmissionRequest, NewOrExistingTurn};
+use izar_inference::admit::{NewOrExistingTurn, PromptAwaitingAdmission};
 use izar_inference::audit_content::AuditedRequestBody;
 use izar_inference::error::Error;
 use izar_inference::input::{GenerationOptions, InferenceRequest, Prompt};
@@ -26,13 +26,13 @@ use izar_inference::output::{AnswerChoice, AnswerMetadata, CompleteAnswer, Strea
 use izar_inference::request_context::{RequestContext, RequestUrgency};
 use tokio::time::Instant;
 
-use super::RequestEnvelope;
+use super::AuthorizedRawRequest;
 use crate::Gateway;
 use crate::dialect::ApiDialect;
 use crate::response::{json_response, sse_response};
 
 /// How many prompts are computed at once, if the key allows as many concurrent requests.
-const MAX_CONCURRENT_PROMPTS: usize = 8;
+const MAX_CONCURRENT_PROMPTS_PER_REQUEST: usize = 8;
 /// For how long after its arrival a request retries prompts that are refused for lack of capacity.
 const MULTI_PROMPT_BUSY_RETRY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long the HTTP head of a streamed response waits for the first prompt's answer.
@@ -43,18 +43,18 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Memory for a choice, in addition to its text.
 const CHOICE_OVERHEAD_BYTES: usize = 200;
 /// Memory for a token with a log-probability, in addition to its alternatives.
-const LOGPROB_TOKEN_BYTES: usize = 100;
+const MEMORY_BYTES_PER_LOGPROB_TOKEN: usize = 100;
 /// Memory for each alternative of such a token.
-const TOP_LOGPROB_BYTES: usize = 50;
+const MEMORY_BYTES_PER_TOP_LOGPROB: usize = 50;
 
-type CompleteAnswerStream = BoxStream<'static, Result<CompleteAnswer, Error>>;
+type PerPromptAnswerStream = BoxStream<'static, Result<CompleteAnswer, Error>>;
 
 /// What all prompts of a request have in common.
 #[derive(Clone)]
 struct MultiPromptSharedState {
     gateway: Gateway,
     /// Also keeps the body, whose memory stays reserved until the last prompt is answered.
-    envelope: RequestEnvelope,
+    envelope: AuthorizedRawRequest,
     audited_body: AuditedRequestBody,
     model_name: String,
     prompt_field: &'static str,
@@ -64,7 +64,7 @@ struct MultiPromptSharedState {
 /// Answers all prompts of a request.
 pub async fn respond(
     gateway: &Gateway,
-    mut envelope: RequestEnvelope,
+    mut envelope: AuthorizedRawRequest,
     request: InferenceRequest,
     turn_kind: &NewOrExistingTurn,
 ) -> Result<Response<Body>, Error> {
@@ -99,7 +99,7 @@ pub async fn respond(
     let memory = gateway
         .budget
         .new_reservation(&envelope.caller.tenant, &key.id);
-    let concurrency = MAX_CONCURRENT_PROMPTS
+    let concurrency = MAX_CONCURRENT_PROMPTS_PER_REQUEST
         .min(key.max_concurrent as usize)
         .max(1);
     let dialect = envelope.dialect;
@@ -119,7 +119,7 @@ pub async fn respond(
             ..request.options
         },
     };
-    let answers: CompleteAnswerStream = Box::pin(
+    let answers: PerPromptAnswerStream = Box::pin(
         stream::iter(request.prompts)
             .enumerate()
             .map(move |(index, prompt)| shared.clone().answer_prompt(index, prompt))
@@ -157,7 +157,7 @@ impl MultiPromptSharedState {
         ctx: RequestContext,
         prompt: Prompt,
     ) -> Result<CompleteAnswer, Error> {
-        let request = AdmissionRequest {
+        let request = PromptAwaitingAdmission {
             ctx,
             caller: self.envelope.caller,
             model_name: self.model_name,
@@ -201,7 +201,7 @@ where
 
 /// Joins all answers into one response. `memory` grows by their size.
 async fn joined_response(
-    mut answers: CompleteAnswerStream,
+    mut answers: PerPromptAnswerStream,
     dialect: &dyn ApiDialect,
     metadata: &AnswerMetadata,
     mut memory: MemoryReservation,
@@ -238,16 +238,15 @@ fn add_usage(sum: &mut TokenUsage, usage: TokenUsage) {
 }
 
 fn choice_memory_bytes(choice: &AnswerChoice) -> usize {
-    let scored = choice
-        .scored_tokens
-        .iter()
-        .map(|scored| LOGPROB_TOKEN_BYTES + TOP_LOGPROB_BYTES * scored.top_logprobs.len());
+    let scored = choice.scored_tokens.iter().map(|scored| {
+        MEMORY_BYTES_PER_LOGPROB_TOKEN + MEMORY_BYTES_PER_TOP_LOGPROB * scored.top_logprobs.len()
+    });
     CHOICE_OVERHEAD_BYTES + choice.text.len() + scored.sum::<usize>()
 }
 
 /// The state of a response that streams the answers to several prompts.
 struct MultiPromptStream {
-    answers: CompleteAnswerStream,
+    answers: PerPromptAnswerStream,
     event_writer: Box<dyn StreamEventWriter>,
     choices_written: u32,
     usage: TokenUsage,
@@ -256,10 +255,10 @@ struct MultiPromptStream {
 
 /// Streams the answers. If the first one fails early, its error becomes the status of the response.
 async fn streaming_response(
-    mut answers: CompleteAnswerStream,
+    mut answers: PerPromptAnswerStream,
     event_writer: Box<dyn StreamEventWriter>,
 ) -> Result<Response<Body>, Error> {
-    let answers: CompleteAnswerStream =
+    let answers: PerPromptAnswerStream =
         match tokio::time::timeout(STREAM_HEAD_MAX_WAIT, answers.next()).await {
             Ok(first) => {
                 let first = first.transpose()?.map(Ok);

@@ -8,17 +8,18 @@ use izar_inference::error::Error;
 use izar_inference::input::InferenceRequest;
 use izar_state::access::keys::AdminRole;
 
-use super::RequestEnvelope;
+use super::AuthorizedRawRequest;
 use crate::Gateway;
 
-pub(super) const REPLICA_HEADER: HeaderName = HeaderName::from_static("x-izar-replica");
+pub(super) const PINNED_REPLICA_REQUEST_HEADER: HeaderName =
+    HeaderName::from_static("x-izar-replica");
 
 /// Pins a request to the replica with this name.
 pub(super) fn pin_request(
     gateway: &Gateway,
     replica_name: &HeaderValue,
     request: &InferenceRequest,
-    envelope: &mut RequestEnvelope,
+    envelope: &mut AuthorizedRawRequest,
 ) -> Result<(), Error> {
     let invalid =
         |reason: &str| Error::invalid("X-Izar-Replica", format!("X-Izar-Replica {reason}"));

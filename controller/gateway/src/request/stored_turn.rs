@@ -13,10 +13,10 @@ use izar_common::chat::TokenUsage;
 use izar_common::id::TurnId;
 use izar_common::tasks;
 use izar_inference::auth::ApiCaller;
-use izar_inference::contexts::AnswerPieces;
+use izar_inference::contexts::StoredAnswerParts;
 use izar_inference::cursor::StreamCursor;
 use izar_inference::error::Error;
-use izar_inference::generation::AnswerPiece;
+use izar_inference::generation::StreamEventContent;
 use izar_inference::memory::{self, MemoryReservation};
 use izar_inference::output::{
     AnswerChoice, AnswerMetadata, ChoiceEnding, CompleteAnswer, StreamEventWriter,
@@ -39,7 +39,7 @@ const RUNNING_ANSWER_REJOIN_BACKOFF: std::time::Duration = std::time::Duration::
 
 /// A turn's [`BackgroundTurnStatus`], with its text.
 enum BackgroundTurnContent {
-    Answered(AnswerPieces, ChoiceEnding, TokenUsage),
+    Answered(StoredAnswerParts, ChoiceEnding, TokenUsage),
     Unanswered(Box<BackgroundRequest>, UnansweredBackgroundStatus),
 }
 
@@ -327,7 +327,7 @@ impl StreamEventWriter for ReplayableEventWriter {
         &mut self,
         choice: u32,
         _: Option<&StreamCursor>,
-        piece: AnswerPiece<'_>,
+        piece: StreamEventContent<'_>,
         out: &mut BytesMut,
     ) {
         self.0.write_piece(choice, None, piece, out);

@@ -18,7 +18,7 @@ use izar_inference::offload::offload_if_large;
 use izar_inference::output::AnswerMetadata;
 use izar_inference::permits::Permit;
 use izar_inference::request_context::RequestContext;
-use izar_inference::routes::RouteChoice;
+use izar_inference::routes::ChosenRouteTarget;
 use izar_state::turns::TurnRecord;
 
 use super::{AuthorizedRequest, REQUEST_ID_HEADER, acquire_intake_permit, request_id_value};
@@ -32,12 +32,13 @@ const MEMORY_BYTES_PER_VECTOR_ELEMENT: usize = 20;
 pub type EmbedOrRerankParser = fn(&[u8]) -> Result<ParsedEmbedOrRerankBody, Error>;
 
 /// Writes the body of a response, from a vector for each input.
-pub type VectorResponseWriter = Box<dyn FnOnce(&AnswerMetadata, Vec<Vec<f32>>) -> Vec<u8> + Send>;
+pub type EmbedOrRerankResponseWriter =
+    Box<dyn FnOnce(&AnswerMetadata, Vec<Vec<f32>>) -> Vec<u8> + Send>;
 
 /// A request for embeddings or rankings, as its route has parsed it.
 pub struct ParsedEmbedOrRerankBody {
     pub inputs: EmbedOrRerankRequest,
-    pub write_response: VectorResponseWriter,
+    pub write_response: EmbedOrRerankResponseWriter,
     pub user: Option<EndUserNameHash>,
 }
 
@@ -45,7 +46,7 @@ pub struct ParsedEmbedOrRerankBody {
 struct RouteTargetAttempt {
     request: ParsedEmbedOrRerankBody,
     intake_permit: Permit<ApiKeyId>,
-    route_choice: Option<RouteChoice>,
+    route_choice: Option<ChosenRouteTarget>,
 }
 
 /// Parses a request with `parse` and responds with its vectors.

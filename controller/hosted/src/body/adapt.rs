@@ -4,19 +4,19 @@
 
 use serde_json::{Value, json};
 
-use super::{FieldAdaptations, ProviderResponseFormat, ThinkingOptions};
+use super::{FieldAdaptations, RequestedJsonFormat, ThinkingOptions};
 use crate::flavor::{JsonSchemaSupport, ProviderRequestQuirks, ThinkingSwitchStyle};
 use crate::schema::is_closed;
 
 /// Sets the form of the answer. Returns what the prompt must say about it.
 pub fn set_response_format(
     body: &mut Value,
-    format: &ProviderResponseFormat,
+    format: &RequestedJsonFormat,
     rules: &ProviderRequestQuirks,
     adaptations: &mut FieldAdaptations,
 ) -> Option<String> {
     let form = match format {
-        ProviderResponseFormat::JsonObject => {
+        RequestedJsonFormat::JsonObject => {
             body["response_format"] = json!({"type": "json_object"});
             let mut messages = body["messages"].as_array().into_iter().flatten();
             if !rules.needs_json_word || messages.any(asks_for_json) {
@@ -24,7 +24,7 @@ pub fn set_response_format(
             }
             "a JSON object.".to_owned()
         }
-        ProviderResponseFormat::JsonSchema { schema, .. }
+        RequestedJsonFormat::JsonSchema { schema, .. }
             if rules.schema_support == JsonSchemaSupport::InPrompt =>
         {
             // JSON mode gives only objects.
@@ -33,7 +33,7 @@ pub fn set_response_format(
             }
             format!("JSON alone, without a code fence, with this schema: {schema}")
         }
-        ProviderResponseFormat::JsonSchema { schema, is_strict } => {
+        RequestedJsonFormat::JsonSchema { schema, is_strict } => {
             let strict =
                 *is_strict && (rules.schema_support == JsonSchemaSupport::Any || is_closed(schema));
             if strict != *is_strict {

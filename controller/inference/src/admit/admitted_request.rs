@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
 
-use izar_cluster::agents::CrashWatch;
+use izar_cluster::agents::RequestCrashAttribution;
 use izar_common::chat::{JobTask, SamplingOptions, TokenId};
 use izar_common::id::{ApiKeyId, DeploymentId, Hash, ItemId};
 use izar_state::filter::{FilterVerdict, WordListCategory};
@@ -15,7 +15,7 @@ use izar_text::answer_parser::AnswerParser;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::NewOrExistingTurn;
-use super::hosted::HostedRequest;
+use super::hosted::PreparedProviderRequest;
 use super::identity::check_repeatable;
 use crate::audit_content::AuditedRequestBody;
 use crate::auth::ApiCaller;
@@ -25,14 +25,14 @@ use crate::cursor::{StreamCursor, StreamCursorMac};
 use crate::error::Error;
 use crate::gate::ContentCheckProof;
 use crate::generation::EchoPrompt;
-use crate::guards::GuardCheck;
+use crate::guards::RequestGuardChecker;
 use crate::memory::MemoryReservation;
 use crate::models::ResolvedModel;
 use crate::omissions::OmittedRequestFields;
 use crate::permits::Permit;
-use crate::queues::{QueueWait, WorkerDispatchPermit};
+use crate::queues::{QueueWaitTrace, WorkerDispatchPermit};
 use crate::request_context::RequestContext;
-use crate::word_lists::WordListCheck;
+use crate::word_lists::WordListWithPromptFindings;
 
 /// A request that has passed all checks and may run as soon as there is capacity.
 ///
@@ -59,7 +59,7 @@ pub struct WorkerJobSpec {
     /// The encrypted request. Agents keep it, so that a stream can be resumed from its event id alone.
     pub(crate) sealed_request: Vec<u8>,
     /// Set if a hosted model answers instead. `prompt` is empty then.
-    pub(crate) hosted_request: Option<Box<HostedRequest>>,
+    pub(crate) hosted_request: Option<Box<PreparedProviderRequest>>,
 }
 
 /// The permits and the memory that a request holds. `answer::wait` adds all but the memory.
@@ -70,12 +70,12 @@ pub struct RequestResources {
     /// The permit from the deployment's queue.
     pub(crate) queue_permit: Option<WorkerDispatchPermit>,
     /// How long the request waited for that permit.
-    pub(crate) queue_wait: Option<QueueWait>,
+    pub(crate) queue_wait: Option<QueueWaitTrace>,
     /// Counts against the controller's limit of open requests. Held until the turn's end is recorded, so that it also
     /// limits the closing turns that wait for a quorum.
     pub(crate) controller_permit: Option<OwnedSemaphorePermit>,
     /// Identifies the request if a worker crashes. Set when it first needs a worker.
-    pub(crate) crash_watch: OnceLock<CrashWatch>,
+    pub(crate) crash_watch: OnceLock<RequestCrashAttribution>,
     /// Memory for its tokens and everything that belongs to them.
     pub memory: MemoryReservation,
 }
@@ -99,9 +99,9 @@ pub struct AnswerDeliveryOptions {
     /// The answer may have only one tool call.
     pub(crate) single_tool_call: bool,
     /// Set if its project has a word list.
-    pub(crate) word_list_check: Option<WordListCheck>,
+    pub(crate) word_list_check: Option<WordListWithPromptFindings>,
     /// Set if its project has a guard.
-    pub(crate) guard_check: Option<Box<GuardCheck>>,
+    pub(crate) guard_check: Option<Box<RequestGuardChecker>>,
     /// Set if it uses the answer cache.
     pub cacheable: Option<CacheableRequest>,
     /// What was left out of the request.
@@ -241,7 +241,7 @@ impl AdmittedRequest {
     }
 
     /// The guard that must check the answer before the client gets any of it.
-    pub(crate) fn answer_guard(&self) -> Option<&GuardCheck> {
+    pub(crate) fn answer_guard(&self) -> Option<&RequestGuardChecker> {
         let guard_check = self.delivery.guard_check.as_deref()?;
         guard_check.settings.checks_answers.then_some(guard_check)
     }

@@ -1,7 +1,7 @@
 //! Completes a prompt, in the same steps for local and hosted models: adds the stored turns, and applies the word list
 //! and the guard (`gate`).
 
-use super::AdmissionRequest;
+use super::PromptAwaitingAdmission;
 use super::history::ConversationHistory;
 use crate::InferenceService;
 use crate::contexts::PendingConversationExchange;
@@ -14,7 +14,7 @@ use crate::models::ResolvedModel;
 pub async fn assemble_prompt(
     inference: &InferenceService,
     model: &ResolvedModel,
-    request: &mut AdmissionRequest,
+    request: &mut PromptAwaitingAdmission,
     memory: &mut MemoryReservation,
 ) -> Result<(ContentGateResult, Option<PendingConversationExchange>), Error> {
     let purpose = if request.options.is_document_scan {

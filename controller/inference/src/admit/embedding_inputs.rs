@@ -19,7 +19,7 @@ use crate::request_context::RequestContext;
 use crate::{InferenceService, memory};
 
 /// The most tokens of all inputs together, the limit of OpenAI's API. A CPU needs about a minute for them.
-pub const MAX_TOTAL_INPUT_TOKENS: usize = 300_000;
+pub const MAX_EMBEDDING_REQUEST_TOKENS: usize = 300_000;
 
 /// The texts that a client wants embedded or reranked.
 pub struct EmbedOrRerankRequest {
@@ -161,7 +161,9 @@ impl InferenceService {
                 })
             })?
         };
-        memory.grow(memory::TURN_OVERHEAD_BYTES + memory::BYTES_PER_PROMPT_TOKEN * prompt.len())?;
+        memory.grow(
+            memory::TURN_OVERHEAD_BYTES + memory::MEMORY_BYTES_PER_PROMPT_TOKEN * prompt.len(),
+        )?;
 
         let task = JobTask::Embed(chat::EmbeddingInputs {
             lengths,
@@ -258,7 +260,7 @@ fn bytes_to_encode(model: &ResolvedModel, inputs: &EmbedOrRerankRequest) -> Resu
             template.len() + instruction + inputs.texts.first().map_or(0, prompt_bytes);
     }
     // Encoding stops at the limit of a request.
-    let repeated = (bytes_per_input * inputs.texts.len()).min(MAX_TOTAL_INPUT_TOKENS);
+    let repeated = (bytes_per_input * inputs.texts.len()).min(MAX_EMBEDDING_REQUEST_TOKENS);
     Ok(inputs.texts.iter().map(prompt_bytes).sum::<usize>() + instruction + repeated)
 }
 
@@ -386,9 +388,9 @@ fn tokenize_inputs(
         }
         lengths.push(tokens.len() as u32);
         all_tokens.extend(tokens);
-        if all_tokens.len() > MAX_TOTAL_INPUT_TOKENS {
+        if all_tokens.len() > MAX_EMBEDDING_REQUEST_TOKENS {
             let message = format!(
-                "the inputs up to `{}` have {} tokens together; at most {MAX_TOTAL_INPUT_TOKENS} are allowed \
+                "the inputs up to `{}` have {} tokens together; at most {MAX_EMBEDDING_REQUEST_TOKENS} are allowed \
                  in a request",
                 field(),
                 all_tokens.len()

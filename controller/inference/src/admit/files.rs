@@ -20,7 +20,7 @@ use crate::attachments::{self, AttachmentKind, AttachmentOmissionReason};
 use crate::auth::ApiCaller;
 use crate::error::Error;
 use crate::input::GenerationOptions;
-use crate::items::UploadedFileLabel;
+use crate::items::UploadedFileMetadata;
 use crate::memory::MemoryReservation;
 use crate::omissions::OmittedRequestFields;
 use crate::parts::{self, MessagePart};
@@ -33,14 +33,14 @@ const MAX_FILE_TEXT_BYTES: usize = 8 << 20;
 /// How much of a file's start shows its format.
 const FORMAT_SNIFF_BYTES: usize = 2048;
 /// What office programs write at the start of a document in XML.
-const OFFICE_XML_MARKERS: [&str; 4] = [
+const OFFICE_XML_SNIFF_STRINGS: [&str; 4] = [
     "mso-application",
     "urn:schemas-microsoft-com:office",
     "<pkg:package",
     "<office:document",
 ];
 
-pub(super) const FILE_END_MARKER: &str = "[file content end]";
+pub(super) const PROMPT_FILE_END_MARKER: &str = "[file content end]";
 
 /// Reads the files of one request.
 #[derive(Clone, Copy)]
@@ -181,7 +181,7 @@ impl FileAttachmentReader<'_> {
         let item =
             images::find_stored_file(self.inference, self.caller, attachment, is_upload).await?;
         memory.grow_for_file(item.bytes as usize)?;
-        let label: UploadedFileLabel = self.inference.items.read_label(&item).await?;
+        let label: UploadedFileMetadata = self.inference.items.read_label(&item).await?;
         Ok(LoadedAttachment {
             name: label.name,
             content: self.inference.items.read_content(&item).await?.into(),
@@ -268,7 +268,7 @@ impl FileAttachmentReader<'_> {
             ))]);
         }
         scan_parts.insert(0, MessagePart::Text(file_header(&file.name) + &text));
-        scan_parts.push(MessagePart::Text(FILE_END_MARKER.to_owned()));
+        scan_parts.push(MessagePart::Text(PROMPT_FILE_END_MARKER.to_owned()));
         Ok(scan_parts)
     }
 
@@ -290,7 +290,7 @@ impl FileAttachmentReader<'_> {
 /// A file's text between the markers that DeepSeek recommends for uploads.
 pub fn with_file_markers(name: &str, text: &str) -> String {
     format!(
-        "{}{}\n{FILE_END_MARKER}",
+        "{}{}\n{PROMPT_FILE_END_MARKER}",
         file_header(name),
         text.trim_end()
     )
@@ -326,7 +326,10 @@ fn plain_text(name: &str, file: &[u8]) -> Option<String> {
     let start = text[..text.floor_char_boundary(FORMAT_SNIFF_BYTES)].trim_start();
     // Without a name, tags are more likely those of a page than of a program.
     let is_document = start.starts_with('<')
-        && (!name.contains('.') || OFFICE_XML_MARKERS.iter().any(|mark| start.contains(mark)));
+        && (!name.contains('.')
+            || OFFICE_XML_SNIFF_STRINGS
+                .iter()
+                .any(|mark| start.contains(mark)));
     let is_binary = text
         .bytes()
         .any(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace());

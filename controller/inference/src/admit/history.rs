@@ -11,12 +11,12 @@ use izar_common::image::AttachmentSource;
 use izar_common::wire::level;
 use izar_state::ReplicatedState;
 use izar_state::command::CommandRejection;
-use izar_state::conversations::{ContextLink, ConversationExchange};
+use izar_state::conversations::{ConversationExchange, TurnConversationLink};
 use izar_state::turns::TurnOutcome;
 
 use super::images::{self, all_attachments, pixel_bytes};
 use super::tokenize::{chat_bytes, message_bytes};
-use super::{AdmissionRequest, trim};
+use super::{PromptAwaitingAdmission, trim};
 use crate::InferenceService;
 use crate::auth::ApiCaller;
 use crate::contexts::{PastTurn, PendingConversationExchange};
@@ -41,7 +41,7 @@ enum SystemMessageRetention {
 /// The stored turns before a request, from when they are read until they have passed the gate.
 pub(crate) struct ConversationHistory {
     /// Set if the turn is stored.
-    link: Option<ContextLink>,
+    link: Option<TurnConversationLink>,
     past: Vec<PastTurn>,
     /// This many of the oldest turns are known not to fit.
     skipped_turns: usize,
@@ -55,7 +55,7 @@ impl ConversationHistory {
     pub(super) async fn load(
         inference: &InferenceService,
         model: &ResolvedModel,
-        request: &mut AdmissionRequest,
+        request: &mut PromptAwaitingAdmission,
         memory: &MemoryReservation,
     ) -> Result<Option<Self>, Error> {
         let (Some(store), Prompt::Chat(new_chat)) = (request.options.store, &request.prompt) else {
@@ -92,7 +92,7 @@ impl ConversationHistory {
         &mut self,
         inference: &InferenceService,
         model: &ResolvedModel,
-        request: &AdmissionRequest,
+        request: &PromptAwaitingAdmission,
         memory: &MemoryReservation,
     ) -> Result<(), Error> {
         if let (Prompt::Chat(new_chat), false) = (&request.prompt, self.past.is_empty()) {
@@ -123,7 +123,7 @@ impl ConversationHistory {
         mut self,
         inference: &InferenceService,
         model: &ResolvedModel,
-        request: &mut AdmissionRequest,
+        request: &mut PromptAwaitingAdmission,
         memory: &mut MemoryReservation,
         _: ContentCheckProof,
     ) -> Result<Option<PendingConversationExchange>, Error> {
@@ -256,10 +256,10 @@ fn inline_image_bytes(
 /// Returns the turn's link in its context if it is to be stored, and the exchanges before it.
 async fn find_link_and_ancestors(
     inference: &InferenceService,
-    request: &AdmissionRequest,
+    request: &PromptAwaitingAdmission,
     store: ConversationTarget,
     bytes: usize,
-) -> Result<(Option<ContextLink>, Vec<ConversationExchange>), Error> {
+) -> Result<(Option<TurnConversationLink>, Vec<ConversationExchange>), Error> {
     let caller = &request.caller;
     let turn = request.ctx.turn_id;
     let is_new = request.turn_kind.existing_turn().is_none();
@@ -319,7 +319,7 @@ async fn find_link_and_ancestors(
         recorded_link(inference, request)?
     } else if should_store.unwrap_or_else(can_store) {
         match check_disk_space(inference, request, bytes).await {
-            Ok(()) => Some(ContextLink {
+            Ok(()) => Some(TurnConversationLink {
                 context,
                 parent,
                 branches,
@@ -344,7 +344,7 @@ async fn find_link_and_ancestors(
 /// Checks that the disks have space for the turn. A background request was checked when it was accepted.
 async fn check_disk_space(
     inference: &InferenceService,
-    request: &AdmissionRequest,
+    request: &PromptAwaitingAdmission,
     bytes: usize,
 ) -> Result<(), Error> {
     let caller = &request.caller;
@@ -368,8 +368,8 @@ async fn check_disk_space(
 /// A repeated or resumed turn keeps its recorded link, whatever has followed it since.
 fn recorded_link(
     inference: &InferenceService,
-    request: &AdmissionRequest,
-) -> Result<Option<ContextLink>, Error> {
+    request: &PromptAwaitingAdmission,
+) -> Result<Option<TurnConversationLink>, Error> {
     let id = request.ctx.turn_id;
     let turn = inference
         .raft
@@ -450,7 +450,7 @@ fn prepend_instructions(messages: &mut Vec<ChatMessage>, instructions: &str) {
 async fn fit_to_context(
     inference: &InferenceService,
     model: &ResolvedModel,
-    request: &AdmissionRequest,
+    request: &PromptAwaitingAdmission,
     history: &ConversationHistory,
     new_chat: &Conversation,
     memory: &MemoryReservation,

@@ -16,7 +16,7 @@ use izar_common::chat::{Conversation, JobTask, OutputGrammar};
 use izar_common::id::{Hash, ItemId};
 use izar_common::image::AttachmentSource;
 use izar_hosted::HostedModel;
-use izar_hosted::body::{HostedChatRequest, ProviderRequestBody, ProviderResponseFormat};
+use izar_hosted::body::{HostedChatRequest, ProviderRequestBody, RequestedJsonFormat};
 use izar_hosted::estimate::TokenEstimate;
 use izar_state::access::external_services::ProjectGuardRule;
 use izar_state::filter::PseudonymTable;
@@ -26,7 +26,9 @@ use serde_json::Value;
 use super::images::{self, all_attachments};
 use super::sampling::resolve_sampling;
 use super::tokenize::chat_bytes;
-use super::{AdmissionRequest, AdmittedRequest, assemble, files, quota_limit, references, trim};
+use super::{
+    AdmittedRequest, PromptAwaitingAdmission, assemble, files, quota_limit, references, trim,
+};
 use crate::error::Error;
 use crate::gate::ContentCheckProof;
 use crate::input::{GenerationOptions, Prompt, PromptOverflowPolicy, ReasoningPlacement};
@@ -40,10 +42,10 @@ pub use limits::{check, check_access, check_claim, only_chats_error};
 /// An estimate of the remaining context never lowers `max_tokens` below this.
 const ESTIMATED_MAX_TOKENS_FLOOR: u32 = 256;
 /// What a server's chat template may add, such as a system message or how to call tools.
-const TEMPLATE_OVERHEAD_TOKENS: u32 = 256;
+const HOSTED_TEMPLATE_OVERHEAD_TOKENS: u32 = 256;
 
 /// The request that a provider gets, and what was assumed when its body was written.
-pub struct HostedRequest {
+pub struct PreparedProviderRequest {
     pub model: Arc<HostedModel>,
     pub body: Bytes,
     /// The tokens that are reserved for the prompt. `estimate` is what it probably has.
@@ -64,7 +66,7 @@ pub(super) async fn admit(
     inference: &InferenceService,
     model: ResolvedModel,
     hosted_model: Arc<HostedModel>,
-    mut request: AdmissionRequest,
+    mut request: PromptAwaitingAdmission,
 ) -> Result<Box<AdmittedRequest>, Error> {
     let config = inference.models.config();
     let prompts = std::slice::from_ref(&request.prompt);
@@ -115,7 +117,7 @@ pub(super) async fn admit(
         &mut memory,
     )?;
     let max_tokens = resolve_max_tokens(inference, &hosted_model, &mut request, &body).await;
-    let hosted_request = HostedRequest {
+    let hosted_request = PreparedProviderRequest {
         reserved_prompt_tokens: body.reserved_tokens,
         estimate: body.prompt_estimate,
         has_first_token: AtomicBool::new(false),
@@ -128,7 +130,7 @@ pub(super) async fn admit(
         _gate_proof: gate_result.gate_proof,
     };
 
-    let AdmissionRequest {
+    let PromptAwaitingAdmission {
         ctx,
         caller,
         options,
@@ -180,7 +182,7 @@ fn expect_chat(prompt: &mut Prompt) -> &mut Conversation {
 /// Puts the texts of stored answers and of files into the request's own messages. Returns the uploads that it uses.
 async fn resolve_references_and_files(
     inference: &InferenceService,
-    request: &mut AdmissionRequest,
+    request: &mut PromptAwaitingAdmission,
     memory: &mut MemoryReservation,
 ) -> Result<BTreeSet<ItemId>, Error> {
     if !request.options.references.is_empty() {
@@ -215,7 +217,7 @@ async fn resolve_references_and_files(
 async fn load_images(
     inference: &InferenceService,
     hosted_model: &HostedModel,
-    request: &mut AdmissionRequest,
+    request: &mut PromptAwaitingAdmission,
     memory: &mut MemoryReservation,
 ) -> Result<Vec<Hash>, Error> {
     let caller = &request.caller;
@@ -258,11 +260,11 @@ fn build_body(
         tool_choice: &options.tool_choice,
         parallel_calls: options.parallel_tool_calls,
         format: match &options.grammar {
-            Some(OutputGrammar::JsonSchema(text)) => Some(ProviderResponseFormat::JsonSchema {
+            Some(OutputGrammar::JsonSchema(text)) => Some(RequestedJsonFormat::JsonSchema {
                 schema: parse_schema(text)?,
                 is_strict: !options.is_schema_loose,
             }),
-            other => other.as_ref().map(|_| ProviderResponseFormat::JsonObject),
+            other => other.as_ref().map(|_| RequestedJsonFormat::JsonObject),
         },
         stops: &options.stop_strings,
         temperature: options.temperature,
@@ -309,15 +311,16 @@ fn parse_schema(text: &str) -> Result<Value, Error> {
 async fn resolve_max_tokens(
     inference: &InferenceService,
     hosted_model: &HostedModel,
-    request: &mut AdmissionRequest,
+    request: &mut PromptAwaitingAdmission,
     body: &ProviderRequestBody,
 ) -> u32 {
     let max_context = hosted_model.settings.context;
     let mut limit = hosted_model.settings.max_answer_tokens;
     // Beyond the context, either the provider refuses the prompt, or the setting is too low.
     if hosted_model.rules.max_tokens_must_fit && body.prompt_estimate.tokens() < max_context {
-        let remaining = max_context
-            .saturating_sub(body.prompt_estimate.tokens_with_margin() + TEMPLATE_OVERHEAD_TOKENS);
+        let remaining = max_context.saturating_sub(
+            body.prompt_estimate.tokens_with_margin() + HOSTED_TEMPLATE_OVERHEAD_TOKENS,
+        );
         limit = limit.min(remaining.max(ESTIMATED_MAX_TOKENS_FLOOR));
     }
     let limit = u64::from(limit);
@@ -325,7 +328,7 @@ async fn resolve_max_tokens(
         request.options.omissions.add("max_tokens", "lowered");
     }
     let max_tokens = request.options.max_tokens.unwrap_or(limit).min(limit) as u32;
-    let requested_tokens = quota_limit::RequestedTokens {
+    let requested_tokens = quota_limit::QuotaTokenDemand {
         prompt_tokens: body.reserved_tokens as usize,
         max_tokens,
         options: &request.options,

@@ -5,7 +5,7 @@ use izar_common::seal::HmacPepper;
 
 use super::prompt::TokenizedPrompt;
 use super::sampling::SamplingAndParsingPlan;
-use super::{AdmissionRequest, NewOrExistingTurn};
+use super::{NewOrExistingTurn, PromptAwaitingAdmission};
 use crate::InferenceService;
 use crate::cacheable::{self, AnswerCacheKeyInputs, CacheableRequest};
 use crate::cursor::{self, StreamCursor, StreamCursorMac};
@@ -13,10 +13,10 @@ use crate::error::Error;
 use crate::gate::ContentGateResult;
 use crate::input::ReasoningPlacement;
 use crate::models::ResolvedModel;
-use crate::word_lists::WordListCheck;
+use crate::word_lists::WordListWithPromptFindings;
 
 /// What an answer is recognized by, in the answer cache and in a stream.
-pub struct CacheAndStreamIdentity {
+pub struct CacheKeyAndStreamCursor {
     /// Set if the request uses the answer cache.
     pub cacheable: Option<CacheableRequest>,
     /// The sampling seed, if the answer cache has chosen it.
@@ -29,12 +29,12 @@ pub struct CacheAndStreamIdentity {
 pub fn resolve_seed_and_identity(
     inference: &InferenceService,
     model: &ResolvedModel,
-    request: &mut AdmissionRequest,
+    request: &mut PromptAwaitingAdmission,
     gate_result: &ContentGateResult,
     prompt: &TokenizedPrompt,
     generation_plan: &mut SamplingAndParsingPlan,
-) -> Result<CacheAndStreamIdentity, Error> {
-    let AdmissionRequest {
+) -> Result<CacheKeyAndStreamCursor, Error> {
+    let PromptAwaitingAdmission {
         ctx,
         caller,
         turn_kind,
@@ -45,7 +45,7 @@ pub fn resolve_seed_and_identity(
     let word_list_check = gate_result.word_list_check.as_ref();
     let word_list_version = word_list_check.map(|check| check.version);
     let is_prompt_rejected = word_list_check
-        .and_then(WordListCheck::rejecting_category)
+        .and_then(WordListWithPromptFindings::rejecting_category)
         .is_some();
     let uses_cache = ctx.may_use_cache
         && !is_prompt_rejected
@@ -75,7 +75,7 @@ pub fn resolve_seed_and_identity(
     // The default seed is derived from the turn id, so that a repeated request samples the same tokens.
     sampling.seed = options.seed.or(cache_seed).unwrap_or(ctx.turn_id.seed());
 
-    let stream_identity = cursor::StreamIdentity {
+    let stream_identity = cursor::StreamCursorMacInputs {
         turn: ctx.turn_id,
         key: &caller.key.id,
         weights_hash: model.weights_hash(),
@@ -113,7 +113,7 @@ pub fn resolve_seed_and_identity(
         sampling.max_tokens,
     )?;
 
-    Ok(CacheAndStreamIdentity {
+    Ok(CacheKeyAndStreamCursor {
         cacheable: cacheable.filter(|_| turn_kind.existing_turn().is_none()),
         cache_seed,
         cursor,
@@ -137,7 +137,7 @@ fn choose_cache_seed(
 /// Finds where the client is in its stream. Refuses to resume a stream that another request began.
 fn resolve_cursor(
     pepper: &HmacPepper,
-    identity: &cursor::StreamIdentity<'_>,
+    identity: &cursor::StreamCursorMacInputs<'_>,
     is_streaming: bool,
     turn_kind: &NewOrExistingTurn,
 ) -> Result<StreamCursor, Error> {

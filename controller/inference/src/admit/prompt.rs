@@ -6,7 +6,7 @@ use izar_common::chat::TokenId;
 use izar_common::image::PreprocessedImage;
 
 use super::tokenize::{tokenize, truncate};
-use super::{AdmissionRequest, adapt, trim};
+use super::{PromptAwaitingAdmission, adapt, trim};
 use crate::error::Error;
 use crate::input::{GenerationOptions, Prompt, PromptOverflowPolicy};
 use crate::memory::MemoryReservation;
@@ -37,7 +37,7 @@ impl TokenizedPrompt {
 pub async fn tokenize_prompt(
     inference: &InferenceService,
     model: &ResolvedModel,
-    request: &mut AdmissionRequest,
+    request: &mut PromptAwaitingAdmission,
     memory: &mut MemoryReservation,
 ) -> Result<TokenizedPrompt, Error> {
     template_variables::infer_thinking_from_name(&request.model_name, &mut request.options);
@@ -134,7 +134,7 @@ mod tests {
 
     use super::*;
     use crate::admit::tokenize::{MAX_INLINE_TOKENIZE_BYTES, prompt_bytes};
-    use crate::input::PromptTruncation;
+    use crate::input::PromptTruncationOptions;
 
     #[test]
     fn many_empty_messages_are_a_long_prompt() {
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn a_long_prompt_keeps_its_end_or_its_beginning() {
         let kept = |max_tokens, keeps_beginning| {
-            let truncation = PromptTruncation {
+            let truncation = PromptTruncationOptions {
                 max_tokens,
                 keeps_beginning,
             };

@@ -9,7 +9,7 @@ use crate::auth::ApiCaller;
 use crate::input::GenerationOptions;
 
 /// The tokens that a request would reserve from a daily quota.
-pub struct RequestedTokens<'a> {
+pub struct QuotaTokenDemand<'a> {
     pub prompt_tokens: usize,
     pub max_tokens: u32,
     pub options: &'a GenerationOptions,
@@ -21,7 +21,7 @@ pub async fn lowered_max_tokens(
     inference: &InferenceService,
     caller: &ApiCaller,
     turn_kind: &NewOrExistingTurn,
-    requested: RequestedTokens<'_>,
+    requested: QuotaTokenDemand<'_>,
 ) -> Option<u32> {
     if requested.options.max_tokens.is_some() {
         return None;
@@ -40,7 +40,7 @@ pub async fn lowered_max_tokens(
     share_of_quota(tokens_left?, &requested)
 }
 
-fn share_of_quota(tokens_left: u64, requested: &RequestedTokens<'_>) -> Option<u32> {
+fn share_of_quota(tokens_left: u64, requested: &QuotaTokenDemand<'_>) -> Option<u32> {
     let prompt_tokens = requested.prompt_tokens as u64;
     let choices = u64::from(requested.options.choice_count);
     if prompt_tokens + choices * u64::from(requested.max_tokens) <= tokens_left {
@@ -73,7 +73,7 @@ mod tests {
             };
             share_of_quota(
                 tokens_left,
-                &RequestedTokens {
+                &QuotaTokenDemand {
                     prompt_tokens,
                     max_tokens: 8_000,
                     options,

@@ -7,13 +7,13 @@ use izar_common::chat::{ChatMessage, ToolCall};
 use izar_common::id::TurnId;
 use izar_text::answer_parser::AnswerPartKind;
 
-use super::AdmissionRequest;
+use super::PromptAwaitingAdmission;
 use crate::InferenceService;
 use crate::auth::ApiCaller;
-use crate::contexts::AnswerPieces;
+use crate::contexts::StoredAnswerParts;
 use crate::conversation_builder::append_line;
 use crate::error::Error;
-use crate::generation::AnswerPiece;
+use crate::generation::StreamEventContent;
 use crate::input::{AnswerItemReference, Prompt};
 use crate::memory::{self, MemoryReservation};
 use crate::output::tool_call_id;
@@ -23,7 +23,7 @@ const MAX_REFERENCED_ANSWER_BYTES: usize = 4 << 20;
 
 /// One output item of a stored answer: text, thinking, or a tool call.
 #[derive(Debug, Default, PartialEq)]
-struct OutputItem {
+struct StoredAnswerOutputItem {
     kind: AnswerPartKind,
     /// For a call, the name of its tool.
     text: String,
@@ -33,7 +33,7 @@ struct OutputItem {
 /// Adds the items that a request refers to. Only answers of the caller's project are found.
 pub async fn resolve(
     inference: &InferenceService,
-    request: &mut AdmissionRequest,
+    request: &mut PromptAwaitingAdmission,
     memory: &mut MemoryReservation,
 ) -> Result<(), Error> {
     let Prompt::Chat(chat) = &mut request.prompt else {
@@ -54,7 +54,7 @@ pub async fn resolve(
                 Err(Error::UnknownContext) => return Err(unknown_item(references[0])),
                 Err(error) => return Err(error),
             };
-        memory.grow(items.iter().map(OutputItem::bytes).sum())?;
+        memory.grow(items.iter().map(StoredAnswerOutputItem::bytes).sum())?;
         answers.insert(turn, items);
     }
 
@@ -86,7 +86,7 @@ async fn read_answer(
     caller: &ApiCaller,
     turn: TurnId,
     mut memory: MemoryReservation,
-) -> Result<AnswerPieces, Error> {
+) -> Result<StoredAnswerParts, Error> {
     let tree = inference.contexts.find_tree(caller, turn)?;
     let exchange = tree
         .iter()
@@ -103,9 +103,9 @@ async fn read_answer(
 /// The items of an answer in the order in which the client got them. A non-streaming answer has all text before its
 /// calls, and a stream has the model's order. Which one it was is not stored, so the references decide.
 fn items_in_client_order(
-    answer: &AnswerPieces,
+    answer: &StoredAnswerParts,
     references: &[&AnswerItemReference],
-) -> Vec<OutputItem> {
+) -> Vec<StoredAnswerOutputItem> {
     let non_streaming = group_into_items(answer.to_choice().pieces());
     if references
         .iter()
@@ -116,15 +116,17 @@ fn items_in_client_order(
     group_into_items(answer.iter())
 }
 
-fn group_into_items<'a>(pieces: impl Iterator<Item = AnswerPiece<'a>>) -> Vec<OutputItem> {
-    let mut items: Vec<OutputItem> = Vec::new();
-    for AnswerPiece { kind, text, .. } in pieces {
+fn group_into_items<'a>(
+    pieces: impl Iterator<Item = StreamEventContent<'a>>,
+) -> Vec<StoredAnswerOutputItem> {
+    let mut items: Vec<StoredAnswerOutputItem> = Vec::new();
+    for StreamEventContent { kind, text, .. } in pieces {
         match items.last_mut() {
             Some(last) if matches!(kind, AnswerPartKind::Arguments(_)) => {
                 last.arguments.push_str(text)
             }
             Some(last) if last.kind == kind => last.text.push_str(text),
-            _ => items.push(OutputItem {
+            _ => items.push(StoredAnswerOutputItem {
                 kind,
                 text: text.to_owned(),
                 arguments: String::new(),
@@ -133,20 +135,20 @@ fn group_into_items<'a>(pieces: impl Iterator<Item = AnswerPiece<'a>>) -> Vec<Ou
     }
     // An empty answer has an empty message.
     if items.is_empty() {
-        items.push(OutputItem::default());
+        items.push(StoredAnswerOutputItem::default());
     }
     items
 }
 
 fn find_item<'a>(
-    items: &'a [OutputItem],
+    items: &'a [StoredAnswerOutputItem],
     reference: &AnswerItemReference,
-) -> Option<&'a OutputItem> {
+) -> Option<&'a StoredAnswerOutputItem> {
     let item = items.get(reference.index)?;
     (discriminant(&item.kind) == discriminant(&reference.kind)).then_some(item)
 }
 
-impl OutputItem {
+impl StoredAnswerOutputItem {
     fn bytes(&self) -> usize {
         self.text.len() + self.arguments.len()
     }

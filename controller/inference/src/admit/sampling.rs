@@ -5,7 +5,7 @@ use izar_text::answer_parser::AnswerParser;
 
 use super::prompt::TokenizedPrompt;
 use super::tokenize::truncate;
-use super::{AdmissionRequest, grammars, quota_limit, word_tokens};
+use super::{PromptAwaitingAdmission, grammars, quota_limit, word_tokens};
 use crate::InferenceService;
 use crate::error::Error;
 use crate::input::{GenerationOptions, Prompt, ReasoningPlacement};
@@ -25,11 +25,11 @@ pub struct SamplingAndParsingPlan {
 pub async fn plan_generation(
     inference: &InferenceService,
     model: &ResolvedModel,
-    request: &mut AdmissionRequest,
+    request: &mut PromptAwaitingAdmission,
     prompt: &TokenizedPrompt,
     memory: &mut MemoryReservation,
 ) -> Result<SamplingAndParsingPlan, Error> {
-    let AdmissionRequest {
+    let PromptAwaitingAdmission {
         caller,
         turn_kind,
         options,
@@ -41,7 +41,7 @@ pub async fn plan_generation(
     let prompt_tokens = prompt.token_ids.len();
     let max_tokens = resolve_max_tokens(model.context_len, prompt_tokens, options.max_tokens)?;
     let max_tokens = max_tokens.min(model.max_answer_tokens.unwrap_or(u32::MAX));
-    let requested_tokens = quota_limit::RequestedTokens {
+    let requested_tokens = quota_limit::QuotaTokenDemand {
         prompt_tokens,
         max_tokens,
         options,
@@ -126,15 +126,15 @@ fn resolve_max_tokens(
 /// An upper bound on the memory that a turn needs for its prompt and all its choices.
 fn max_turn_bytes(prompt_tokens: usize, max_tokens: u32, options: &GenerationOptions) -> usize {
     let bytes_per_token = if options.logprobs.is_some() {
-        memory::BYTES_PER_LOGPROBS_TOKEN
+        memory::MEMORY_BYTES_PER_LOGPROBS_TOKEN
     } else {
-        memory::BYTES_PER_ANSWER_TOKEN
+        memory::MEMORY_BYTES_PER_ANSWER_TOKEN
     };
     // An echoed prompt counts as a part of the answer.
     let echoed_tokens = if options.echo { prompt_tokens } else { 0 };
     let output_tokens = (echoed_tokens + max_tokens as usize) * options.choice_count as usize;
     memory::TURN_OVERHEAD_BYTES
-        + memory::BYTES_PER_PROMPT_TOKEN * prompt_tokens
+        + memory::MEMORY_BYTES_PER_PROMPT_TOKEN * prompt_tokens
         + bytes_per_token * output_tokens
 }
 

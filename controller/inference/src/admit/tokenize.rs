@@ -8,7 +8,7 @@ use izar_common::id::ApiKeyId;
 use crate::InferenceService;
 use crate::body_size::json_bytes;
 use crate::error::Error;
-use crate::input::{Prompt, PromptTruncation};
+use crate::input::{Prompt, PromptTruncationOptions};
 use crate::memory::{self, MemoryReservation};
 use crate::models::ResolvedModel;
 
@@ -36,8 +36,8 @@ pub async fn tokenize(
         return encode(model, prompt, field, max_prompt_tokens);
     }
     // If a prompt is far too long, only its beginning is tokenized.
-    let bytes_to_encode =
-        bytes.min(izar_text::LONG_TEXT_BYTES_PER_TOKEN.saturating_mul(max_prompt_tokens));
+    let bytes_to_encode = bytes
+        .min(izar_text::LENGTH_PROBE_THRESHOLD_BYTES_PER_TOKEN.saturating_mul(max_prompt_tokens));
     let encoding_memory = (
         memory.new_for_same_key(),
         memory::TOKENIZER_BYTES_PER_INPUT_BYTE * bytes_to_encode,
@@ -60,7 +60,7 @@ pub async fn tokenize(
 /// Shortens a prompt that is too long, if the client wants that.
 pub fn truncate(
     mut prompt: Vec<TokenId>,
-    truncation: Option<PromptTruncation>,
+    truncation: Option<PromptTruncationOptions>,
     max_context: u32,
 ) -> Vec<TokenId> {
     let Some(truncation) = truncation else {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use izar_common::chat::{ChatMessage, Conversation, MessageRole};
 use izar_hosted::estimate::TokenEstimate;
 
-use super::AdmissionRequest;
+use super::PromptAwaitingAdmission;
 use super::tokenize::{chat_bytes, tokenize};
 use crate::error::Error;
 use crate::input::Prompt;
@@ -24,7 +24,7 @@ const MAX_CHAT_TEMPLATE_OVERHEAD_TOKENS: usize = 1024;
 pub async fn trim_to_fit(
     inference: &InferenceService,
     model: &ResolvedModel,
-    request: &mut AdmissionRequest,
+    request: &mut PromptAwaitingAdmission,
     memory: &MemoryReservation,
 ) -> Result<(), Error> {
     let Prompt::Chat(chat) = &request.prompt else {
@@ -45,7 +45,7 @@ pub async fn trim_to_fit(
 }
 
 /// The most tokens of a prompt that leave room for the answer.
-pub fn prompt_token_limit(model: &ResolvedModel, request: &AdmissionRequest) -> usize {
+pub fn prompt_token_limit(model: &ResolvedModel, request: &PromptAwaitingAdmission) -> usize {
     let max_context = u64::from(model.context_len);
     let answer_tokens = request.options.max_tokens.unwrap_or(max_context / 4);
     (max_context - answer_tokens.min(max_context / 2)) as usize
@@ -55,7 +55,7 @@ pub fn prompt_token_limit(model: &ResolvedModel, request: &AdmissionRequest) -> 
 pub async fn first_fitting_candidate(
     inference: &InferenceService,
     model: &ResolvedModel,
-    request: &AdmissionRequest,
+    request: &PromptAwaitingAdmission,
     last: usize,
     candidate: impl Fn(usize) -> Conversation + Sync,
     memory: &MemoryReservation,

@@ -8,22 +8,22 @@ use std::pin::pin;
 use izar_cluster::agents::JobEventStream;
 use izar_common::chat::{FinishReason, ToolCall};
 use izar_common::id::TurnId;
-use izar_state::filter::{self, CategoryHit, FilterDirection};
-use izar_state::turns::{AnswerDetails, TurnOutcome};
+use izar_state::filter::{self, CategoryHitCount, FilterDirection};
+use izar_state::turns::{TurnAnswerAuditDetails, TurnOutcome};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
 use super::client::ClientSink;
-use super::outcome::{PendingOutcome, TurnTotals};
+use super::outcome::{PendingTurnOutcome, TurnTotals};
 use super::pump::pump_tokens;
 use super::wait::{AnswerTokenSource, WAITING_KEEP_ALIVE_DELAY};
 use crate::InferenceService;
 use crate::admit::{AdmittedRequest, NewOrExistingTurn};
 use crate::audit_content::AuditedAnswer;
-use crate::contexts::AnswerPieces;
+use crate::contexts::StoredAnswerParts;
 use crate::error::Error;
 use crate::generation::AnswerDelta;
-use crate::guards::{GUARD_CATEGORY_PREFIX, GuardCheck, GuardContent, GuardVerdict};
+use crate::guards::{GUARD_CATEGORY_PREFIX, GuardInputContent, GuardVerdict, RequestGuardChecker};
 use crate::output::{AnswerChoice, AnswerToolCall, ChoiceEnding, tool_call_id};
 use crate::running_turns::RunningTurnHandle;
 
@@ -35,7 +35,7 @@ pub async fn pump_and_check(
     job_streams: Vec<JobEventStream>,
     token_source: AnswerTokenSource,
     client: &mut ClientSink,
-) -> (PendingOutcome, TurnTotals) {
+) -> (PendingTurnOutcome, TurnTotals) {
     let (sender, receiver) = oneshot::channel();
     let mut buffer = ClientSink::non_streaming(sender, request.job_spec.choice_count);
     let (mut pending_outcome, mut totals) = {
@@ -52,12 +52,12 @@ pub async fn pump_and_check(
             () = keep_alive_until_disconnect(request, client) => {
                 // The pump then sees that its client has left.
                 drop(receiver);
-                return (PendingOutcome::Cancelled, pumping.await.1);
+                return (PendingTurnOutcome::Cancelled, pumping.await.1);
             }
         }
     };
     let (
-        PendingOutcome::Finished {
+        PendingTurnOutcome::Finished {
             last_choice,
             ending,
             numerics,
@@ -93,7 +93,7 @@ pub async fn pump_and_check(
             || (choice_index != *last_choice
                 && client.end_choice(choice_index, choice.ending).is_err())
         {
-            return (PendingOutcome::Cancelled, totals);
+            return (PendingTurnOutcome::Cancelled, totals);
         }
     }
     (pending_outcome, totals)
@@ -104,7 +104,7 @@ pub async fn pump_and_check(
 pub fn check_verdict_unchanged(
     inference: &InferenceService,
     request: &AdmittedRequest,
-    current: Option<&AnswerDetails>,
+    current: Option<&TurnAnswerAuditDetails>,
 ) -> Result<(), Error> {
     let first_turn = request
         .turn_kind
@@ -119,11 +119,12 @@ pub fn check_verdict_unchanged(
     else {
         return Ok(());
     };
-    let alters = |hit: &CategoryHit| {
+    let alters = |hit: &CategoryHitCount| {
         hit.category.starts_with(GUARD_CATEGORY_PREFIX)
             && hit.verdict != filter::FilterVerdict::Flag
     };
-    let is_altered = |answer_details: &AnswerDetails| answer_details.hits.iter().any(alters);
+    let is_altered =
+        |answer_details: &TurnAnswerAuditDetails| answer_details.hits.iter().any(alters);
     let differs = current.is_none_or(|current| current.answer_digests != recorded.answer_digests);
     if !differs || !(is_altered(&recorded) || current.is_some_and(is_altered)) {
         return Ok(());
@@ -159,7 +160,7 @@ async fn wait_for_verdict(
     client: &mut ClientSink,
     choices: &mut [AnswerChoice],
     totals: &mut TurnTotals,
-) -> Result<(), PendingOutcome> {
+) -> Result<(), PendingTurnOutcome> {
     if let Some(queue_permit) = request.resources.queue_permit.take() {
         queue_permit.finish(Some(totals.usage));
     }
@@ -168,8 +169,8 @@ async fn wait_for_verdict(
         .answer_guard()
         .expect("only guarded answers are held");
     let verdict = tokio::select! {
-        verdict = apply_guard(guard_check, request.ctx.turn_id, choices) => verdict.map_err(PendingOutcome::Failed),
-        () = keep_alive_until_disconnect(request, client) => Err(PendingOutcome::Cancelled),
+        verdict = apply_guard(guard_check, request.ctx.turn_id, choices) => verdict.map_err(PendingTurnOutcome::Failed),
+        () = keep_alive_until_disconnect(request, client) => Err(PendingTurnOutcome::Cancelled),
         () = inference.abort.cancelled() => Err(Error::ShuttingDown.into()),
     };
     let hit = verdict.map(|verdict| guard_check.to_hit(&verdict));
@@ -185,7 +186,7 @@ async fn wait_for_verdict(
 
 /// Has the guard check and change all choices at once. A block leaves them empty.
 async fn apply_guard(
-    guard_check: &GuardCheck,
+    guard_check: &RequestGuardChecker,
     turn: TurnId,
     choices: &mut [AnswerChoice],
 ) -> Result<GuardVerdict, Error> {
@@ -203,7 +204,7 @@ async fn apply_guard(
                 .collect(),
         );
     }
-    let mut content = GuardContent::default();
+    let mut content = GuardInputContent::default();
     for (choice, calls) in choices.iter_mut().zip(&mut calls) {
         content.add([&mut choice.reasoning, &mut choice.text], calls);
     }
@@ -237,8 +238,8 @@ fn rewrite_record(
     request: &AdmittedRequest,
     choices: &[AnswerChoice],
     totals: &mut TurnTotals,
-) -> AnswerPieces {
-    let mut pieces = AnswerPieces::default();
+) -> StoredAnswerParts {
+    let mut pieces = StoredAnswerParts::default();
     let mut texts = Vec::new();
     totals.details.answer_digests.clear();
     for choice in choices {

@@ -12,37 +12,37 @@ use izar_common::wire::{Extensible, level};
 use izar_hosted::ProviderCall;
 use izar_hosted::events::{self, AnswerUpdate, MAX_ANSWER_BYTES_PER_TOKEN};
 use izar_state::command::Command;
-use izar_state::turns::AnswerDetails;
-use izar_state::turns::usage::UsageEstimate;
+use izar_state::turns::TurnAnswerAuditDetails;
+use izar_state::turns::usage::UnreportedProviderUsage;
 use izar_state::{ReplicatedState, audit};
 use izar_text::answer_parser::AnswerPartKind;
 use tokio::time::{Instant, sleep_until};
 
 use super::client::ClientSink;
-use super::outcome::{PendingOutcome, TurnTotals};
+use super::outcome::{PendingTurnOutcome, TurnTotals};
 use super::pseudonyms::AnswerPseudonymRestorer;
 use crate::InferenceService;
 use crate::admit::AdmittedRequest;
-use crate::admit::hosted::{HostedRequest, check_access};
+use crate::admit::hosted::{PreparedProviderRequest, check_access};
 use crate::audit_content::AuditedAnswer;
-use crate::contexts::AnswerPieces;
-use crate::error::{Error, ProviderFault};
-use crate::generation::{AnswerWordFilter, GenerationOutput, JobEnd};
+use crate::contexts::StoredAnswerParts;
+use crate::error::{Error, ProviderFailureClass};
+use crate::generation::{AnswerWordFilter, JobEnd, WorkerEventOutput};
 use crate::memory::{self, MemoryReservation};
 use crate::output::{AnswerToolCall, ChoiceEnding};
 use crate::running_turns::RunningTurnHandle;
 
 /// Relays a hosted model's answer to the client while it arrives.
-struct HostedRelay<'a> {
+struct HostedAnswerRelay<'a> {
     inference: &'a InferenceService,
     provider_call: ProviderCall<'a>,
     request: &'a AdmittedRequest,
-    hosted_request: &'a HostedRequest,
+    hosted_request: &'a PreparedProviderRequest,
     running_turn: &'a RunningTurnHandle,
     restorer: Option<AnswerPseudonymRestorer>,
     word_filter: Option<AnswerWordFilter>,
     answer_audit: AuditedAnswer,
-    pieces: AnswerPieces,
+    pieces: StoredAnswerParts,
     memory: MemoryReservation,
     has_tool_calls: bool,
     received_bytes: usize,
@@ -57,7 +57,7 @@ pub async fn relay_answer(
     request: &AdmittedRequest,
     running_turn: &RunningTurnHandle,
     client: &mut ClientSink,
-) -> (PendingOutcome, TurnTotals) {
+) -> (PendingTurnOutcome, TurnTotals) {
     let hosted_request = request
         .job_spec
         .hosted_request
@@ -70,7 +70,7 @@ pub async fn relay_answer(
         .pseudonyms
         .as_ref()
         .zip(request.delivery.word_list_check.as_ref());
-    let mut relay = HostedRelay {
+    let mut relay = HostedAnswerRelay {
         inference,
         provider_call: ProviderCall::new(&hosted_request.model, hosted_request.body.clone()),
         request,
@@ -85,7 +85,7 @@ pub async fn relay_answer(
             .as_ref()
             .and_then(AnswerWordFilter::new),
         answer_audit: AuditedAnswer::new(&request.caller),
-        pieces: AnswerPieces::default(),
+        pieces: StoredAnswerParts::default(),
         memory: request.resources.memory.new_for_same_key(),
         has_tool_calls: false,
         received_bytes: 0,
@@ -100,7 +100,7 @@ pub async fn relay_answer(
         };
         tokio::select! {
             biased;
-            () = client.disconnected() => break PendingOutcome::Cancelled,
+            () = client.disconnected() => break PendingTurnOutcome::Cancelled,
             () = inference.abort.cancelled() => break Error::ShuttingDown.into(),
             update = relay.provider_call.next_update() => {
                 if let Err(pending_outcome) = relay.forward_update(update, client).await {
@@ -135,7 +135,7 @@ async fn record_estimate(inference: &InferenceService, request: &AdmittedRequest
     let Some(opening) = turn.map(|turn| turn.opening) else {
         return;
     };
-    let command = audit::AuditCommand::NoteEstimate(Extensible(UsageEstimate {
+    let command = audit::AuditCommand::NoteEstimate(Extensible(UnreportedProviderUsage {
         turn: opening.turn,
         project: opening.project,
         key: opening.key,
@@ -157,7 +157,7 @@ async fn record_estimate(inference: &InferenceService, request: &AdmittedRequest
 async fn check_still_allowed(
     inference: &InferenceService,
     request: &AdmittedRequest,
-    hosted_request: &HostedRequest,
+    hosted_request: &PreparedProviderRequest,
 ) -> Result<(), Error> {
     let caller = inference.keys.confirm_caller(&request.caller).await?;
     let config = inference.models.config();
@@ -195,13 +195,13 @@ async fn check_still_allowed(
     Ok(())
 }
 
-impl HostedRelay<'_> {
+impl HostedAnswerRelay<'_> {
     /// Sends a provider's update to the client. `Err` means that the turn has ended, and says how.
     async fn forward_update(
         &mut self,
         update: Result<AnswerUpdate, izar_hosted::Error>,
         client: &mut ClientSink,
-    ) -> Result<(), PendingOutcome> {
+    ) -> Result<(), PendingTurnOutcome> {
         let mut update = match update {
             // As with the word list, an answer that has begun ends as filtered.
             Err(izar_hosted::Error::Filtered) if self.received_bytes > 0 => AnswerUpdate {
@@ -254,7 +254,7 @@ impl HostedRelay<'_> {
         if !generated.delta.is_empty() {
             client
                 .send_text(0, &generated.delta, Instant::now())
-                .map_err(|_| PendingOutcome::Cancelled)?;
+                .map_err(|_| PendingTurnOutcome::Cancelled)?;
         }
         let Some(JobEnd::Finished(finish)) = generated.end else {
             return Ok(());
@@ -264,7 +264,7 @@ impl HostedRelay<'_> {
                 .word_filter
                 .as_ref()
                 .is_some_and(AnswerWordFilter::has_ended);
-        Err(PendingOutcome::Finished {
+        Err(PendingTurnOutcome::Finished {
             last_choice: 0,
             ending: ChoiceEnding {
                 has_tool_calls: self.has_tool_calls && finish == FinishReason::Stop && !filtered,
@@ -315,9 +315,9 @@ impl HostedRelay<'_> {
     }
 
     /// What the client may see of an update.
-    fn filter_update(&mut self, update: AnswerUpdate) -> GenerationOutput {
+    fn filter_update(&mut self, update: AnswerUpdate) -> WorkerEventOutput {
         let delivery = &self.request.delivery;
-        let mut generated = GenerationOutput::default();
+        let mut generated = WorkerEventOutput::default();
         for (kind, text) in update.pieces {
             match kind {
                 AnswerPartKind::Reasoning if delivery.hides_reasoning => {}
@@ -344,14 +344,14 @@ impl HostedRelay<'_> {
 
         let model = &self.hosted_request.model;
         let fault = match &error {
-            _ if self.received_bytes > 0 => ProviderFault::FailedMidStream,
-            HostedError::Filtered => ProviderFault::Filtered,
-            HostedError::ContextTooLong => ProviderFault::PromptTooLong {
+            _ if self.received_bytes > 0 => ProviderFailureClass::FailedMidStream,
+            HostedError::Filtered => ProviderFailureClass::Filtered,
+            HostedError::ContextTooLong => ProviderFailureClass::PromptTooLong {
                 max_context: model.settings.context,
                 prompt_tokens: self.hosted_request.estimate.tokens(),
             },
-            HostedError::Invalid(field) => ProviderFault::Rejected(*field),
-            HostedError::RateLimited(wait_s) => ProviderFault::RateLimited {
+            HostedError::Invalid(field) => ProviderFailureClass::Rejected(*field),
+            HostedError::RateLimited(wait_s) => ProviderFailureClass::RateLimited {
                 retry_after_s: *wait_s,
             },
             HostedError::Unreachable(_)
@@ -361,11 +361,11 @@ impl HostedRelay<'_> {
             | HostedError::UnknownModel
             | HostedError::Unpaid
             | HostedError::Status(300..400 | 502 | 503 | 529)
-            | HostedError::Stream(events::Error::Overloaded) => ProviderFault::Down,
+            | HostedError::Stream(events::Error::Overloaded) => ProviderFailureClass::Down,
             HostedError::ConnectionClosed(_)
             | HostedError::Status(_)
             | HostedError::IdleTimeout(_)
-            | HostedError::Stream(_) => ProviderFault::FailedBeforeOutput,
+            | HostedError::Stream(_) => ProviderFailureClass::FailedBeforeOutput,
         };
         let cause = self.provider_call.describe_error(&error);
         log::warn!(turn:% = self.request.ctx.turn_id, model:% = model.name, cause:%; "a hosted model gave no whole answer");
@@ -384,11 +384,11 @@ impl HostedRelay<'_> {
         });
         TurnTotals {
             usage,
-            details: Box::new(AnswerDetails {
+            details: Box::new(TurnAnswerAuditDetails {
                 answer_digests: vec![self.answer_audit.digest(inference, &request.caller)],
                 hits: hits.unwrap_or_default(),
                 first_token_ms: self.time_to_first_token.map(|time| time.as_millis() as u32),
-                ..AnswerDetails::default()
+                ..TurnAnswerAuditDetails::default()
             }),
             audit_text: self
                 .answer_audit
@@ -398,9 +398,9 @@ impl HostedRelay<'_> {
     }
 
     /// The usage that is charged, which is never more than was reserved, and how many of these tokens are estimates.
-    fn charged_usage(&self, pending_outcome: &PendingOutcome) -> (TokenUsage, u32) {
+    fn charged_usage(&self, pending_outcome: &PendingTurnOutcome) -> (TokenUsage, u32) {
         let (usage, estimated_tokens) = self.provider_call.usage(self.hosted_request.estimate);
-        if matches!(pending_outcome, PendingOutcome::Failed(_))
+        if matches!(pending_outcome, PendingTurnOutcome::Failed(_))
             && self.received_bytes == 0
             && estimated_tokens > 0
         {

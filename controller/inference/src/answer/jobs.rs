@@ -6,7 +6,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::{FutureExt, MaybeDone};
-use izar_cluster::agents::{CrashWatch, JobEventStream, JobLocation, RoutingError};
+use izar_cluster::agents::{JobEventStream, JobLocation, RequestCrashAttribution, RoutingError};
 use izar_common::chat::WorkerJob;
 use izar_common::id::WorkerId;
 use izar_common::tune::TuningUploadKind;
@@ -75,7 +75,7 @@ pub fn submit_choice<'a>(
 pub fn crash_watch<'a>(
     inference: &InferenceService,
     request: &'a AdmittedRequest,
-) -> &'a CrashWatch {
+) -> &'a RequestCrashAttribution {
     let AdmittedRequest {
         caller,
         model,
@@ -94,7 +94,7 @@ pub fn crash_watch<'a>(
             (&job_spec.task, &job_spec.prompt, &job_spec.sampling),
             is_routed.then_some(record.audited_body.digest),
         );
-        let mut crash_watch = CrashWatch::new(fingerprint, caller.key.id.clone());
+        let mut crash_watch = RequestCrashAttribution::new(fingerprint, caller.key.id.clone());
         // A request may also use other deployments, such as the one that embeds its question.
         if let Some(replica) = &caller.pinned_replica
             && replica.deployment == model.deployment

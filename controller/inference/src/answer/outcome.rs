@@ -3,15 +3,15 @@
 use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::draft::DraftTokenCounts;
 use izar_common::id::NumericsId;
-use izar_state::turns::{AnswerDetails, TurnOutcome};
+use izar_state::turns::{TurnAnswerAuditDetails, TurnOutcome};
 
-use crate::contexts::AnswerPieces;
+use crate::contexts::StoredAnswerParts;
 use crate::error::Error;
 use crate::output::ChoiceEnding;
 
 /// How a turn ended, before the client is notified and the end is recorded as a [`TurnOutcome`].
 #[derive(Debug)]
-pub enum PendingOutcome {
+pub enum PendingTurnOutcome {
     /// All choices have ended. The client has not received the `ending` of `last_choice` yet. `overall_finish`
     /// summarizes all choices for the record.
     Finished {
@@ -21,7 +21,7 @@ pub enum PendingOutcome {
         is_inexact: bool,
         numerics: Option<NumericsId>,
         /// The answer, if it is to be stored.
-        pieces: AnswerPieces,
+        pieces: StoredAnswerParts,
     },
     /// The client has disconnected.
     Cancelled,
@@ -32,12 +32,12 @@ pub enum PendingOutcome {
 #[derive(Debug, Clone, Default)]
 pub struct TurnTotals {
     pub usage: TokenUsage,
-    pub details: Box<AnswerDetails>,
+    pub details: Box<TurnAnswerAuditDetails>,
     /// The choices as JSON, if the project keeps full texts.
     pub audit_text: Option<String>,
 }
 
-impl PendingOutcome {
+impl PendingTurnOutcome {
     pub fn to_outcome(&self, totals: &TurnTotals) -> TurnOutcome {
         // A command must equal what other controllers decode.
         let usage = TokenUsage {
@@ -47,7 +47,7 @@ impl PendingOutcome {
         };
         let details = totals.details.clone();
         match self {
-            PendingOutcome::Finished {
+            PendingTurnOutcome::Finished {
                 overall_finish,
                 is_inexact,
                 numerics,
@@ -59,8 +59,8 @@ impl PendingOutcome {
                 numerics: *numerics,
                 details,
             },
-            PendingOutcome::Cancelled => TurnOutcome::Cancelled { usage, details },
-            PendingOutcome::Failed(error) => TurnOutcome::Failed {
+            PendingTurnOutcome::Cancelled => TurnOutcome::Cancelled { usage, details },
+            PendingTurnOutcome::Failed(error) => TurnOutcome::Failed {
                 reason: izar_common::secret_scan::redact(&error.to_string()).into_owned(),
                 status: error.http_spec().status,
                 usage,
@@ -72,23 +72,23 @@ impl PendingOutcome {
     /// Whether the turn failed through Izar's fault, and not because the request was wrong.
     pub fn is_server_failure(&self) -> bool {
         match self {
-            PendingOutcome::Failed(Error::CrashesWorkers | Error::ReplicasFull { .. }) => true,
-            PendingOutcome::Failed(error) => error.http_spec().status >= 500,
-            PendingOutcome::Finished { .. } | PendingOutcome::Cancelled => false,
+            PendingTurnOutcome::Failed(Error::CrashesWorkers | Error::ReplicasFull { .. }) => true,
+            PendingTurnOutcome::Failed(error) => error.http_spec().status >= 500,
+            PendingTurnOutcome::Finished { .. } | PendingTurnOutcome::Cancelled => false,
         }
     }
 
     /// The name in metrics and in `izar turns list`.
     pub fn label(&self) -> &'static str {
         match self {
-            PendingOutcome::Finished { .. } => "finished",
-            PendingOutcome::Cancelled => "cancelled",
-            PendingOutcome::Failed(_) => "failed",
+            PendingTurnOutcome::Finished { .. } => "finished",
+            PendingTurnOutcome::Cancelled => "cancelled",
+            PendingTurnOutcome::Failed(_) => "failed",
         }
     }
 }
 
-impl From<Error> for PendingOutcome {
+impl From<Error> for PendingTurnOutcome {
     fn from(error: Error) -> Self {
         Self::Failed(error)
     }

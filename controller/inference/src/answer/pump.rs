@@ -20,12 +20,12 @@ use izar_common::draft::DraftTokenCounts;
 use izar_common::id::{NumericsId, WorkerId};
 use izar_common::wire::Extensible;
 use izar_state::filter::FilterFindings;
-use izar_state::turns::AnswerDetails;
+use izar_state::turns::TurnAnswerAuditDetails;
 use tokio::time::Instant;
 
 use super::client::ClientSink;
 use super::jobs::{JOB_RETRY_BACKOFF, build_job, crash_watch, resubmit, send_adapter_and_resubmit};
-use super::outcome::{PendingOutcome, TurnTotals};
+use super::outcome::{PendingTurnOutcome, TurnTotals};
 use super::record;
 use super::reservation::QuotaReservationLapseDetector;
 use super::wait::AnswerTokenSource;
@@ -34,7 +34,7 @@ use crate::admit::AdmittedRequest;
 use crate::audit_content::AuditedAnswer;
 use crate::cache::AnswerCacheWriter;
 use crate::cacheable::CacheableRequest;
-use crate::contexts::AnswerPieces;
+use crate::contexts::StoredAnswerParts;
 use crate::error::Error;
 use crate::generation::{
     AnswerWordFilter, ChoiceGeneration, JobEnd, MAX_JOB_ATTEMPTS, OutputProcessingSettings,
@@ -43,7 +43,7 @@ use crate::output::ChoiceEnding;
 use crate::running_turns::RunningTurnHandle;
 
 /// The most agents that the record of a turn names.
-const MAX_RECORDED_AGENTS: usize = 16;
+const MAX_AGENTS_PER_TURN_RECORD: usize = 16;
 
 /// Passes on tokens until every choice has ended, and retries failed jobs. Returns how the turn
 /// ended.
@@ -54,7 +54,7 @@ pub async fn pump_tokens(
     job_streams: Vec<JobEventStream>,
     token_source: AnswerTokenSource,
     client: &mut ClientSink,
-) -> (PendingOutcome, TurnTotals) {
+) -> (PendingTurnOutcome, TurnTotals) {
     if let AnswerTokenSource::Hosted = token_source {
         return Box::pin(super::hosted::relay_answer(
             inference,
@@ -82,11 +82,11 @@ pub async fn pump_tokens(
             () = client.disconnected(), if !pump.is_client_gone => {
                 pump.is_client_gone = true;
                 if !pump.has_cache_readers() {
-                    return (PendingOutcome::Cancelled, pump.totals());
+                    return (PendingTurnOutcome::Cancelled, pump.totals());
                 }
                 continue;
             }
-            () = &mut abort => return (PendingOutcome::Failed(Error::ShuttingDown), pump.totals()),
+            () = &mut abort => return (PendingTurnOutcome::Failed(Error::ShuttingDown), pump.totals()),
             () = &mut tick => {
                 let now = Instant::now();
                 let find_silent = |(index, choice): (usize, &RunningChoice<'_>)| Some((index, choice.silence_failure(silence_timeout, now)?));
@@ -103,7 +103,7 @@ pub async fn pump_tokens(
             let reason = "another connection to the same answer has ended it, or it was abandoned"
                 .to_owned();
             return (
-                PendingOutcome::Failed(Error::Interrupted { reason }),
+                PendingTurnOutcome::Failed(Error::Interrupted { reason }),
                 pump.totals(),
             );
         }
@@ -115,7 +115,7 @@ pub async fn pump_tokens(
                 if let Err(error) =
                     Box::pin(quota_watch.confirm(inference, request.ctx.turn_id)).await
                 {
-                    return (PendingOutcome::Failed(error), pump.totals());
+                    return (PendingTurnOutcome::Failed(error), pump.totals());
                 }
             }
             _ => {}
@@ -127,7 +127,7 @@ pub async fn pump_tokens(
             }
         };
         if pump.is_client_gone && (pending_outcome.is_some() || !pump.has_cache_readers()) {
-            return (PendingOutcome::Cancelled, pump.totals());
+            return (PendingTurnOutcome::Cancelled, pump.totals());
         }
         if let Some(pending_outcome) = pending_outcome {
             return (pending_outcome, pump.totals());
@@ -326,13 +326,13 @@ struct TokenPump<'a> {
     /// A choice has just lost its worker, so the client needs keep-alives more often.
     failover_started: bool,
     /// The answer so far, if it is to be stored.
-    pieces: AnswerPieces,
+    pieces: StoredAnswerParts,
     /// Set if the answer is to be cached. It then has one choice.
     cache_writer: Option<AnswerCacheWriter>,
     /// Once the client is gone, the answer goes on only while equal requests read it from the cache.
     is_client_gone: bool,
     /// Times, agents and moves so far.
-    details: AnswerDetails,
+    details: TurnAnswerAuditDetails,
 }
 
 impl<'a> TokenPump<'a> {
@@ -345,7 +345,7 @@ impl<'a> TokenPump<'a> {
     ) -> Self {
         let settings = generation_settings(request);
         let first_job_sent = job_streams.iter().map(|stream| stream.sent_at).min();
-        let mut details = AnswerDetails::default();
+        let mut details = TurnAnswerAuditDetails::default();
         job_streams
             .iter()
             .for_each(|stream| record_agent(&mut details, stream));
@@ -419,7 +419,7 @@ impl<'a> TokenPump<'a> {
             overall_finish: FinishReason::Stop,
             is_inexact,
             failover_started: false,
-            pieces: AnswerPieces::default(),
+            pieces: StoredAnswerParts::default(),
             cache_writer,
             is_client_gone: false,
             details,
@@ -517,7 +517,7 @@ impl<'a> TokenPump<'a> {
             .collect();
         TurnTotals {
             usage: self.usage(),
-            details: Box::new(AnswerDetails {
+            details: Box::new(TurnAnswerAuditDetails {
                 answer_digests: answer_audits
                     .map(|audit| audit.digest(self.inference, &self.request.caller))
                     .collect(),
@@ -560,7 +560,7 @@ impl<'a> TokenPump<'a> {
         index: usize,
         event: Result<JobEvent, JobLostError>,
         client: &mut ClientSink,
-    ) -> Option<PendingOutcome> {
+    ) -> Option<PendingTurnOutcome> {
         let now = Instant::now();
         // A worker answers a generation job with `Tuned` only if it lacks the job's adapter.
         if let (Ok(JobEvent::Tuned(_)), ChoiceEventSource::Worker(stream)) =
@@ -633,18 +633,20 @@ impl<'a> TokenPump<'a> {
         }
         match generated.end? {
             JobEnd::Finished(finish) => self.finish_choice(index, finish, client),
-            JobEnd::Refused { reason } => Some(PendingOutcome::Failed(Error::Invalid {
+            JobEnd::Refused { reason } => Some(PendingTurnOutcome::Failed(Error::Invalid {
                 field: None,
                 message: reason,
             })),
             JobEnd::Failed {
                 reason,
                 retryable: true,
-            } => Some(PendingOutcome::Failed(Error::Interrupted { reason })),
-            JobEnd::Failed { reason, .. } => Some(PendingOutcome::Failed(Error::Failed { reason })),
+            } => Some(PendingTurnOutcome::Failed(Error::Interrupted { reason })),
+            JobEnd::Failed { reason, .. } => {
+                Some(PendingTurnOutcome::Failed(Error::Failed { reason }))
+            }
             JobEnd::Retry { reason, attempt } => {
                 if let Err(error) = self.restart_if_needed(index, attempt, client) {
-                    return Some(PendingOutcome::Failed(error));
+                    return Some(PendingTurnOutcome::Failed(error));
                 }
                 client.mark_failover();
                 self.failover_started = true;
@@ -677,7 +679,7 @@ impl<'a> TokenPump<'a> {
         index: usize,
         finish: FinishReason,
         client: &mut ClientSink,
-    ) -> Option<PendingOutcome> {
+    ) -> Option<PendingTurnOutcome> {
         let choice = &mut self.choices[index];
         if let ChoiceEventSource::Worker(stream) = &choice.source {
             let watch = crash_watch(self.inference, self.request);
@@ -726,7 +728,7 @@ impl<'a> TokenPump<'a> {
             let overall_finish = self.overall_finish;
             let is_inexact = self.is_inexact;
             let numerics = self.numerics();
-            return Some(PendingOutcome::Finished {
+            return Some(PendingTurnOutcome::Finished {
                 last_choice: choice_index,
                 ending,
                 overall_finish,
@@ -738,7 +740,7 @@ impl<'a> TokenPump<'a> {
         client
             .end_choice(choice_index, ending)
             .err()
-            .map(|_| PendingOutcome::Cancelled)
+            .map(|_| PendingTurnOutcome::Cancelled)
     }
 
     /// An external engine cannot start a grammar in its middle. So such a choice starts over, unless the
@@ -774,7 +776,7 @@ impl<'a> TokenPump<'a> {
             .and_then(AnswerWordFilter::new);
         choice.answer_audit = AuditedAnswer::new(&request.caller);
         choice.token_count = 0;
-        self.pieces = AnswerPieces::default();
+        self.pieces = StoredAnswerParts::default();
         self.cache_writer = None;
         Ok(())
     }
@@ -831,10 +833,10 @@ impl<'a> TokenPump<'a> {
         index: usize,
         submitted: Result<Box<JobEventStream>, Error>,
         client: &mut ClientSink,
-    ) -> Option<PendingOutcome> {
+    ) -> Option<PendingTurnOutcome> {
         let stream = match submitted {
             Ok(stream) => stream,
-            Err(error) => return Some(PendingOutcome::Failed(error)),
+            Err(error) => return Some(PendingTurnOutcome::Failed(error)),
         };
         self.running_turn.record_placement(
             self.choices[index].index,
@@ -848,7 +850,7 @@ impl<'a> TokenPump<'a> {
         if self.request.must_repeat_exactly()
             && stream.numerics != self.request.delivery.cursor.numerics
         {
-            return Some(PendingOutcome::Failed(super::repeat::no_exact_replica()));
+            return Some(PendingTurnOutcome::Failed(super::repeat::no_exact_replica()));
         }
         if self.choices[index].switch_numerics(stream.numerics) {
             // No worker could continue or repeat such an answer exactly.
@@ -883,8 +885,9 @@ fn generation_settings(request: &AdmittedRequest) -> OutputProcessingSettings {
     }
 }
 
-fn record_agent(details: &mut AnswerDetails, stream: &JobEventStream) {
-    if details.agents.len() < MAX_RECORDED_AGENTS && !details.agents.contains(&stream.agent) {
+fn record_agent(details: &mut TurnAnswerAuditDetails, stream: &JobEventStream) {
+    if details.agents.len() < MAX_AGENTS_PER_TURN_RECORD && !details.agents.contains(&stream.agent)
+    {
         details.agents.push(stream.agent.clone());
     }
 }

@@ -11,23 +11,25 @@ use izar_consensus::raft::RaftUnavailableError;
 use izar_consensus::raft::disk_space::DISK_RESERVATION_THRESHOLD_BYTES;
 use izar_state::base::text::SealedTextId;
 use izar_state::command::{Command, CommandRejection, CommandReply};
-use izar_state::conversations::ContextLink;
+use izar_state::conversations::TurnConversationLink;
 use izar_state::sites::PartnerReplicationMode;
 use izar_state::turns::quota::QuotaExceeded;
-use izar_state::turns::{AdmissionTerms, RequestDetails, TurnOpening, TurnOutcome, TurnRecord};
+use izar_state::turns::{
+    TurnOpening, TurnOutcome, TurnQuotaCheckInputs, TurnRecord, TurnRequestAuditDetails,
+};
 use tokio::time::Instant;
 
 use crate::admit::{AdmittedRequest, NewOrExistingTurn};
 use crate::cacheable::CacheableRequest;
 use crate::contexts::StoredExchange;
 use crate::error::Error;
-use crate::word_lists::WordListCheck;
+use crate::word_lists::WordListWithPromptFindings;
 use crate::{InferenceService, audit_content};
 
 /// Backoff after the first failed attempt to record the end of a turn. It doubles after each further one, up to
-/// `MAX_RECORD_BACKOFF`.
-const INITIAL_RECORD_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_RECORD_BACKOFF: Duration = Duration::from_secs(2);
+/// `MAX_TURN_END_COMMIT_BACKOFF`.
+const INITIAL_TURN_END_COMMIT_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_TURN_END_COMMIT_BACKOFF: Duration = Duration::from_secs(2);
 /// How many times a request asks the other site for more quota. A key and its project have two daily quotas
 /// each, and other requests may use up what arrives.
 const MAX_QUOTA_GRANT_ATTEMPTS: usize = 8;
@@ -220,7 +222,7 @@ fn build_opening(inference: &InferenceService, request: &AdmittedRequest) -> Tur
             None
         },
         provisional: false,
-        admission_terms: AdmissionTerms {
+        admission_terms: TurnQuotaCheckInputs {
             day: today.day,
             day_began_ms: today.span_ms.start,
             replicated: request.replication(),
@@ -233,7 +235,7 @@ fn build_opening(inference: &InferenceService, request: &AdmittedRequest) -> Tur
                 .as_ref()
                 .map(|pending_exchange| pending_exchange.link),
         },
-        details: Box::new(RequestDetails {
+        details: Box::new(TurnRequestAuditDetails {
             address: request.ctx.address.map(|address| address.to_canonical()),
             route: request.ctx.metric_labels.route.to_owned(),
             parameters: format_parameters(inference, request),
@@ -241,7 +243,9 @@ fn build_opening(inference: &InferenceService, request: &AdmittedRequest) -> Tur
             sources: request.record.source_items.iter().copied().collect(),
             request_digest: Some(request.record.audited_body.digest),
             filter: word_list_check.map(|word_list_check| word_list_check.version),
-            hits: word_list_check.map(WordListCheck::hits).unwrap_or_default(),
+            hits: word_list_check
+                .map(WordListWithPromptFindings::hits)
+                .unwrap_or_default(),
             cached: request
                 .delivery
                 .cacheable
@@ -366,7 +370,7 @@ pub(super) fn is_aborted(inference: &InferenceService, turn: TurnId) -> bool {
 pub(super) async fn append_exchange(
     inference: &InferenceService,
     request: &AdmittedRequest,
-    link: ContextLink,
+    link: TurnConversationLink,
     mut exchange: StoredExchange,
     outcome: TurnOutcome,
 ) -> Result<(), Error> {
@@ -416,7 +420,7 @@ pub(crate) async fn record_end(inference: &InferenceService, turn: TurnId, outco
     if inference.provisional_log.contains(turn) {
         return inference.provisional_log.close_turn(turn, outcome).await;
     }
-    let mut backoff = INITIAL_RECORD_BACKOFF;
+    let mut backoff = INITIAL_TURN_END_COMMIT_BACKOFF;
     while !try_record_end(inference, turn, &outcome).await {
         if inference
             .provisional_log
@@ -426,7 +430,7 @@ pub(crate) async fn record_end(inference: &InferenceService, turn: TurnId, outco
             return;
         }
         tokio::select! {
-            () = tokio::time::sleep(backoff) => backoff = (2 * backoff).min(MAX_RECORD_BACKOFF),
+            () = tokio::time::sleep(backoff) => backoff = (2 * backoff).min(MAX_TURN_END_COMMIT_BACKOFF),
             () = inference.abort.cancelled() => {
                 return log::warn!(turn:%; "stopped before the end of a turn was recorded");
             }

@@ -28,10 +28,10 @@ const IDEMPOTENT_REPLAY_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 const IDEMPOTENT_REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long the first request's controller may take to record an end that this controller has seen.
-const END_RECORD_TIMEOUT: Duration = Duration::from_secs(1);
+const TURN_END_COMMIT_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What has become of the first request's answer.
-pub enum IdempotentAnswerState {
+pub enum OriginalAnswerAvailability {
     /// These job streams deliver it. The first request records the turn.
     Readable(Vec<JobEventStream>),
     /// No controller works on it any more.
@@ -81,14 +81,14 @@ pub(super) async fn find_first_answer(
     inference: &InferenceService,
     request: &AdmittedRequest,
     first_turn: &TurnRecord,
-) -> Result<IdempotentAnswerState, Error> {
+) -> Result<OriginalAnswerAvailability, Error> {
     match turn_status(first_turn) {
-        OriginalRequestTurnStatus::Aborted => Ok(IdempotentAnswerState::Abandoned),
+        OriginalRequestTurnStatus::Aborted => Ok(OriginalAnswerAvailability::Abandoned),
         OriginalRequestTurnStatus::Finished => {
             let replays = (0..request.job_spec.choice_count)
                 .map(|choice| attach_or_recompute(inference, request, choice));
             let streams: Result<_, Error> = future::join_all(replays).await.into_iter().collect();
-            Ok(IdempotentAnswerState::Readable(streams?))
+            Ok(OriginalAnswerAvailability::Readable(streams?))
         }
         OriginalRequestTurnStatus::Running => {
             attach_to_running(inference, request, first_turn).await
@@ -100,7 +100,7 @@ async fn attach_to_running(
     inference: &InferenceService,
     request: &AdmittedRequest,
     first_turn: &TurnRecord,
-) -> Result<IdempotentAnswerState, Error> {
+) -> Result<OriginalAnswerAvailability, Error> {
     let turn = request.ctx.turn_id;
     let deadline = Instant::now() + IDEMPOTENT_REPLAY_WAIT_TIMEOUT;
     loop {
@@ -109,7 +109,7 @@ async fn attach_to_running(
         let resumed_jobs: Option<Vec<_>> =
             future::join_all(resumed_jobs).await.into_iter().collect();
         if let Some(streams) = resumed_jobs {
-            return Ok(IdempotentAnswerState::Readable(streams));
+            return Ok(OriginalAnswerAvailability::Readable(streams));
         }
         if inference
             .raft
@@ -126,7 +126,7 @@ async fn attach_to_running(
             may_be_alive(inference, &first_turn.opening.origin)
         };
         if !is_running {
-            return Ok(IdempotentAnswerState::Abandoned);
+            return Ok(OriginalAnswerAvailability::Abandoned);
         }
         if Instant::now() >= deadline {
             return Err(Error::IdempotencyInProgress);
@@ -191,7 +191,7 @@ pub(super) async fn ensure_end_recorded(
     }
     let turn = request.ctx.turn_id;
     let is_finished = |turn: &TurnRecord| turn_status(turn) == OriginalRequestTurnStatus::Finished;
-    let deadline = Instant::now() + END_RECORD_TIMEOUT;
+    let deadline = Instant::now() + TURN_END_COMMIT_WAIT_TIMEOUT;
     loop {
         let is_recorded = inference
             .raft

@@ -1,13 +1,13 @@
 //! Keeps an answer within its token quota if the leader has declared this controller dead.
 //!
-//! The leader releases a turn's quota reservation once no agent has had a job of it for `ACTIVE_TURN_GRACE_PERIOD`. An
+//! The leader releases a turn's quota reservation once no agent has had a job of it for `TURN_ACTIVE_AFTER_LAST_JOB_PERIOD`. An
 //! answer that keeps running, or fails over sooner, needs no quorum. After a longer gap it must check its reservation
 //! before it continues.
 
 use std::time::Duration;
 
 use izar_common::id::TurnId;
-use izar_common::wire::computed_tokens::ACTIVE_TURN_GRACE_PERIOD;
+use izar_common::wire::computed_tokens::TURN_ACTIVE_AFTER_LAST_JOB_PERIOD;
 use izar_state::turns::TurnOutcome;
 use tokio::time::Instant;
 
@@ -18,7 +18,7 @@ use crate::error::Error;
 /// The longest gap between events that needs no check. Leaves time for the last event to arrive, and for the next job
 /// to reach its agent.
 const QUOTA_RECHECK_AFTER_SILENCE: Duration =
-    ACTIVE_TURN_GRACE_PERIOD.saturating_sub(Duration::from_secs(5));
+    TURN_ACTIVE_AFTER_LAST_JOB_PERIOD.saturating_sub(Duration::from_secs(5));
 
 /// Watches the gaps between a turn's events, to know whether its quota reservation may have been released.
 pub(super) struct QuotaReservationLapseDetector {

@@ -13,21 +13,21 @@ use izar_cluster::agents::{JobEventStream, RoutingError};
 use izar_common::chat::TokenUsage;
 use izar_common::clock::wall_ms;
 use izar_common::tasks;
-use izar_state::filter::CategoryHit;
+use izar_state::filter::CategoryHitCount;
 use izar_state::sites::PartnerReplicationMode;
 use izar_state::turns::TurnOutcome;
 
 use super::client::ClientSink;
 use super::holdback;
 use super::jobs::{first_routing_error, resume_choices, submit_choice};
-use super::outcome::{PendingOutcome, TurnTotals};
+use super::outcome::{PendingTurnOutcome, TurnTotals};
 use super::pump::pump_tokens;
 use super::record::{self, TurnOpeningError};
-use super::repeat::{self, IdempotentAnswerState};
+use super::repeat::{self, OriginalAnswerAvailability};
 use super::wait::{self, AnswerTokenSource};
 use crate::admit::{AdmittedRequest, NewOrExistingTurn};
 use crate::error::Error;
-use crate::queues::{QueueWait, WorkerDispatchPermit};
+use crate::queues::{QueueWaitTrace, WorkerDispatchPermit};
 use crate::running_turns::{self, RunningTurnDetails, RunningTurnHandle};
 use crate::stream_buffer::StreamBufferWriter;
 use crate::trace;
@@ -35,7 +35,7 @@ use crate::{InferenceService, audit_content, guards};
 
 /// Backoff before a job that no worker had capacity for is submitted again. It is long enough for another job to end,
 /// and clients hardly notice it.
-const SUBMIT_RETRY_BACKOFF: Duration = Duration::from_millis(20);
+const JOB_NO_CAPACITY_RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// The task that drives a request from its admission until its end is recorded.
 pub struct TurnTask {
@@ -44,12 +44,12 @@ pub struct TurnTask {
     client: ClientSink,
     running_turn: RunningTurnHandle,
     /// Becomes `ThisTask` as soon as this task's opening is committed, or may still be.
-    end_recorder: EndRecorder,
+    end_recorder: TurnEndRecordingOwner,
 }
 
 /// Which task records the end of a turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum EndRecorder {
+enum TurnEndRecordingOwner {
     ThisTask,
     /// The task of an earlier request, which runs the same turn; or none, because the turn never
     /// began.
@@ -71,7 +71,7 @@ impl TurnTask {
             inference,
             request,
             client,
-            end_recorder: EndRecorder::EarlierTaskOrNone,
+            end_recorder: TurnEndRecordingOwner::EarlierTaskOrNone,
         };
 
         let answering = async {
@@ -87,7 +87,7 @@ impl TurnTask {
             .await
             .unwrap_or_else(|panicked| {
                 (
-                    PendingOutcome::Failed(panicked.into()),
+                    PendingTurnOutcome::Failed(panicked.into()),
                     TurnTotals::default(),
                 )
             });
@@ -95,7 +95,9 @@ impl TurnTask {
     }
 
     /// Waits for capacity, records the opening, and returns the job stream of each choice.
-    async fn open(&mut self) -> Result<(Vec<JobEventStream>, AnswerTokenSource), PendingOutcome> {
+    async fn open(
+        &mut self,
+    ) -> Result<(Vec<JobEventStream>, AnswerTokenSource), PendingTurnOutcome> {
         if self.request.answer_guard().is_none() {
             holdback::check_verdict_unchanged(&self.inference, &self.request, None)?;
         }
@@ -125,8 +127,8 @@ impl TurnTask {
             NewOrExistingTurn::Resume(_) => self.take_over().await?,
             NewOrExistingTurn::Repeat(first_turn) => {
                 match repeat::find_first_answer(&self.inference, &self.request, first_turn).await? {
-                    IdempotentAnswerState::Readable(job_streams) => job_streams,
-                    IdempotentAnswerState::Abandoned => self.take_over().await?,
+                    OriginalAnswerAvailability::Readable(job_streams) => job_streams,
+                    OriginalAnswerAvailability::Abandoned => self.take_over().await?,
                 }
             }
         };
@@ -134,7 +136,7 @@ impl TurnTask {
     }
 
     /// Records a new turn and submits its jobs at the same time.
-    async fn open_new(&mut self) -> Result<Vec<JobEventStream>, PendingOutcome> {
+    async fn open_new(&mut self) -> Result<Vec<JobEventStream>, PendingTurnOutcome> {
         let Self {
             inference,
             request,
@@ -164,14 +166,14 @@ impl TurnTask {
                 _ => false,
             };
             if !(may_wait && is_transient) {
-                return Err(PendingOutcome::Failed(routing_error.into()));
+                return Err(PendingTurnOutcome::Failed(routing_error.into()));
             }
             drop(submissions);
             // Another controller was faster and filled the worker, or a request that is suspected of crashing workers
             // waits for a second replica. This request keeps its queue position and tries again before later ones.
             tokio::select! {
-                () = tokio::time::sleep(SUBMIT_RETRY_BACKOFF) => {}
-                () = client.disconnected() => return Err(PendingOutcome::Cancelled),
+                () = tokio::time::sleep(JOB_NO_CAPACITY_RETRY_BACKOFF) => {}
+                () = client.disconnected() => return Err(PendingTurnOutcome::Cancelled),
                 () = inference.abort.cancelled() => return Err(Error::ShuttingDown.into()),
             }
         };
@@ -196,7 +198,7 @@ impl TurnTask {
                     .expect("all jobs were waited for")
             })
             .collect();
-        job_streams.map_err(|routing_error| PendingOutcome::Failed(routing_error.into()))
+        job_streams.map_err(|routing_error| PendingTurnOutcome::Failed(routing_error.into()))
     }
 
     /// Makes this controller responsible for a turn and continues its answer.
@@ -231,12 +233,12 @@ impl TurnTask {
     }
 
     /// Traces for `izar explain` how long the turn waited, and why it did not open.
-    fn trace_opening(&self, pending_outcome: Option<&PendingOutcome>) {
+    fn trace_opening(&self, pending_outcome: Option<&PendingTurnOutcome>) {
         if let Some(queue_wait) = self
             .request
             .resources
             .queue_wait
-            .filter(QueueWait::has_waited)
+            .filter(QueueWaitTrace::has_waited)
         {
             self.running_turn.record_event(TraceEventKind::Waited {
                 class: queue_wait.class,
@@ -244,7 +246,7 @@ impl TurnTask {
                 waited_ms: queue_wait.waited_ms,
             });
         }
-        if let Some(PendingOutcome::Failed(error)) = pending_outcome {
+        if let Some(PendingTurnOutcome::Failed(error)) = pending_outcome {
             self.running_turn.record_event(TraceEventKind::Refused {
                 code: error.http_spec().code.to_owned(),
                 reason: trace::shorten_reason(&error.to_string()),
@@ -257,7 +259,7 @@ impl TurnTask {
         &mut self,
         job_streams: Vec<JobEventStream>,
         token_source: AnswerTokenSource,
-    ) -> (PendingOutcome, TurnTotals) {
+    ) -> (PendingTurnOutcome, TurnTotals) {
         if let Err(error) = self.record_body_then_reject_if_blocked().await {
             return (error.into(), TurnTotals::default());
         }
@@ -306,18 +308,18 @@ impl TurnTask {
     }
 
     /// Releases the queue permit, sends the last event, and records the turn's end.
-    async fn close(mut self, mut pending_outcome: PendingOutcome, mut totals: TurnTotals) {
+    async fn close(mut self, mut pending_outcome: PendingTurnOutcome, mut totals: TurnTotals) {
         match (self.request.resources.queue_permit.take(), &pending_outcome) {
-            (Some(queue_permit), PendingOutcome::Finished { .. }) => {
+            (Some(queue_permit), PendingTurnOutcome::Finished { .. }) => {
                 queue_permit.finish(Some(totals.usage))
             }
-            (Some(queue_permit), PendingOutcome::Failed(_)) => queue_permit.finish(None),
+            (Some(queue_permit), PendingTurnOutcome::Failed(_)) => queue_permit.finish(None),
             _ => {}
         }
         self.running_turn.set_stage(TurnStage::Closing);
         let closing_started = Instant::now();
-        if self.end_recorder == EndRecorder::ThisTask && !self.running_turn.is_current() {
-            self.end_recorder = EndRecorder::ResumingTask;
+        if self.end_recorder == TurnEndRecordingOwner::ThisTask && !self.running_turn.is_current() {
+            self.end_recorder = TurnEndRecordingOwner::ResumingTask;
         }
         totals.details.total_ms = self.request.ctx.arrived_at.elapsed().as_millis() as u32;
         let has_output = totals.usage.completion_tokens > 0;
@@ -351,7 +353,7 @@ impl TurnTask {
             inference, request, ..
         } = self;
         let falls_back = request.may_fall_back()
-            && matches!(&pending_outcome, PendingOutcome::Failed(error) if crate::routes::allows_fallback(error));
+            && matches!(&pending_outcome, PendingTurnOutcome::Failed(error) if crate::routes::allows_fallback(error));
         let unsent = send_last_event(
             &inference,
             &request,
@@ -362,7 +364,7 @@ impl TurnTask {
         );
 
         match self.end_recorder {
-            EndRecorder::ThisTask => {
+            TurnEndRecordingOwner::ThisTask => {
                 inference.metrics.turns.with_labels(&[outcome_label]).add(1);
                 record_filter_metrics(&inference, &request, &totals.details.hits);
                 record_route_metrics(&inference, &request, &outcome, falls_back);
@@ -370,10 +372,10 @@ impl TurnTask {
                     record::record_end(&inference, request.ctx.turn_id, outcome).await;
                 }
             }
-            EndRecorder::EarlierTaskOrNone => {
+            TurnEndRecordingOwner::EarlierTaskOrNone => {
                 repeat::ensure_end_recorded(&inference, &request, outcome).await
             }
-            EndRecorder::ResumingTask => {}
+            TurnEndRecordingOwner::ResumingTask => {}
         }
         drop((self.running_turn, request));
         if let Some(unsent) = unsent {
@@ -385,10 +387,10 @@ impl TurnTask {
     /// Returns whether that included the turn's end.
     async fn record_before_last_event(
         &mut self,
-        pending_outcome: &mut PendingOutcome,
+        pending_outcome: &mut PendingTurnOutcome,
         totals: &mut TurnTotals,
     ) -> bool {
-        let is_recorder = self.end_recorder == EndRecorder::ThisTask;
+        let is_recorder = self.end_recorder == TurnEndRecordingOwner::ThisTask;
         let Self {
             inference, request, ..
         } = self;
@@ -401,14 +403,15 @@ impl TurnTask {
                 text.as_bytes(),
             )
             .await;
-            if let (Err(error), PendingOutcome::Finished { .. }) = (recorded, &pending_outcome) {
+            if let (Err(error), PendingTurnOutcome::Finished { .. }) = (recorded, &pending_outcome)
+            {
                 *pending_outcome = error.into();
             }
         }
 
         let is_stored = request.record.pending_exchange.is_some();
         let outcome = pending_outcome.to_outcome(totals);
-        if let (Some(pending_exchange), PendingOutcome::Finished { pieces, ending, .. }) = (
+        if let (Some(pending_exchange), PendingTurnOutcome::Finished { pieces, ending, .. }) = (
             request.record.pending_exchange.take(),
             &mut *pending_outcome,
         ) {
@@ -441,7 +444,7 @@ impl TurnTask {
         {
             return Ok(());
         }
-        if self.end_recorder == EndRecorder::EarlierTaskOrNone {
+        if self.end_recorder == TurnEndRecordingOwner::EarlierTaskOrNone {
             Box::pin(repeat::ensure_end_recorded(
                 &self.inference,
                 &self.request,
@@ -454,7 +457,7 @@ impl TurnTask {
     }
 }
 
-impl EndRecorder {
+impl TurnEndRecordingOwner {
     /// Makes this task the recorder if the opening is committed, or may still be.
     fn update(&mut self, opened: Result<(), TurnOpeningError>) -> Result<(), Error> {
         if opened
@@ -473,13 +476,13 @@ fn send_last_event(
     inference: &InferenceService,
     request: &AdmittedRequest,
     client: ClientSink,
-    pending_outcome: PendingOutcome,
+    pending_outcome: PendingTurnOutcome,
     usage: TokenUsage,
     closing_started: Instant,
 ) -> Option<StreamBufferWriter> {
     let metrics = &inference.metrics;
     let unsent = match pending_outcome {
-        PendingOutcome::Finished {
+        PendingTurnOutcome::Finished {
             last_choice,
             ending,
             ..
@@ -488,8 +491,8 @@ fn send_last_event(
             metrics.ending_seconds.observe(closing_started.elapsed());
             unsent
         }
-        PendingOutcome::Cancelled => None,
-        PendingOutcome::Failed(error) => {
+        PendingTurnOutcome::Cancelled => None,
+        PendingTurnOutcome::Failed(error) => {
             log::debug!(turn:% = request.ctx.turn_id, error:%; "a turn failed");
             if client.has_sent_status() {
                 metrics.failed_streams.add(1);
@@ -572,7 +575,7 @@ fn record_route_metrics(
 fn record_filter_metrics(
     inference: &InferenceService,
     request: &AdmittedRequest,
-    output_hits: &[CategoryHit],
+    output_hits: &[CategoryHitCount],
 ) {
     let Some(word_list_check) = &request.delivery.word_list_check else {
         return;
@@ -599,7 +602,7 @@ fn record_filter_metrics(
 fn must_record_end_first(
     inference: &InferenceService,
     request: &AdmittedRequest,
-    pending_outcome: &PendingOutcome,
+    pending_outcome: &PendingTurnOutcome,
     is_stored: bool,
 ) -> bool {
     let is_replicated = request.replication() != PartnerReplicationMode::Async
@@ -609,12 +612,14 @@ fn must_record_end_first(
         .iter()
         .any(|policy| policy.concurrent_requests.is_some());
     match pending_outcome {
-        PendingOutcome::Finished { .. } => {
+        PendingTurnOutcome::Finished { .. } => {
             holds_quota_slot || request.turn_kind.is_idempotent() || is_replicated
         }
-        PendingOutcome::Cancelled | PendingOutcome::Failed(Error::Unavailable { .. }) => false,
+        PendingTurnOutcome::Cancelled | PendingTurnOutcome::Failed(Error::Unavailable { .. }) => {
+            false
+        }
         // The request may go on to another model, with the same quota and idempotency key.
-        PendingOutcome::Failed(Error::Provider { .. }) => true,
-        PendingOutcome::Failed(_) => holds_quota_slot || is_stored,
+        PendingTurnOutcome::Failed(Error::Provider { .. }) => true,
+        PendingTurnOutcome::Failed(_) => holds_quota_slot || is_stored,
     }
 }

@@ -15,10 +15,10 @@ use izar_scheduler::queue::{
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::client::ClientSink;
-use super::outcome::PendingOutcome;
+use super::outcome::PendingTurnOutcome;
 use crate::InferenceService;
 use crate::admit::AdmittedRequest;
-use crate::cache::{self, AnswerCacheWriter, CacheLookup, CachedAnswerReader};
+use crate::cache::{self, AnswerCacheLookupResult, AnswerCacheWriter, CachedAnswerReader};
 use crate::cacheable::CacheableRequest;
 use crate::error::Error;
 use crate::queues::{EnqueueOutcome, RefusedQueueRequest, WorkerDispatchPermit};
@@ -38,11 +38,11 @@ pub(super) async fn wait_for_capacity(
     request: &mut AdmittedRequest,
     running_turn: &RunningTurnHandle,
     client: &mut ClientSink,
-) -> Result<AnswerTokenSource, PendingOutcome> {
+) -> Result<AnswerTokenSource, PendingTurnOutcome> {
     inference
         .precheck_opening(request)
         .await
-        .map_err(PendingOutcome::Failed)?;
+        .map_err(PendingTurnOutcome::Failed)?;
     let key_wait = wait_for_key_permit(inference, request, running_turn, client).await?;
     acquire_controller_permit(inference, request)?;
     if request.is_prompt_rejected() {
@@ -90,10 +90,10 @@ pub(super) async fn wait_for_capacity(
 fn acquire_controller_permit(
     inference: &InferenceService,
     request: &mut AdmittedRequest,
-) -> Result<(), PendingOutcome> {
+) -> Result<(), PendingTurnOutcome> {
     let permit = inference.controller_permits.clone().try_acquire_owned();
     request.resources.controller_permit =
-        Some(permit.map_err(|_| PendingOutcome::Failed(Error::Overloaded))?);
+        Some(permit.map_err(|_| PendingTurnOutcome::Failed(Error::Overloaded))?);
     Ok(())
 }
 
@@ -103,7 +103,7 @@ async fn wake_deployment(
     request: &mut AdmittedRequest,
     running_turn: &RunningTurnHandle,
     client: &mut ClientSink,
-) -> Result<(), PendingOutcome> {
+) -> Result<(), PendingTurnOutcome> {
     // Loading can take minutes, in which requests for other models need the controller's permits. The limits of the key
     // and of the tenant's memory still bound the waiting requests.
     request.resources.controller_permit = None;
@@ -116,7 +116,7 @@ async fn wake_deployment(
         .or(request.ctx.urgency.deadline);
     let awake = inference.agents.wake(&request.model.deployment, deadline);
     let awake = while_connected(inference, request, client, awake).await?;
-    awake.map_err(|reason| PendingOutcome::Failed(Error::NoReplica { reason }))?;
+    awake.map_err(|reason| PendingTurnOutcome::Failed(Error::NoReplica { reason }))?;
     running_turn.set_stage(TurnStage::Opening);
     acquire_controller_permit(inference, request)
 }
@@ -142,14 +142,16 @@ async fn look_up_cache(
             .look_up(cache_key.clone(), class)
             .await
         {
-            CacheLookup::Miss(cache_writer) => {
+            AnswerCacheLookupResult::Miss(cache_writer) => {
                 return AnswerTokenSource::Workers(Some(cache_writer));
             }
-            CacheLookup::Hit(cache_reader) if cache_reader.has_begun() => {
+            AnswerCacheLookupResult::Hit(cache_reader) if cache_reader.has_begun() => {
                 return AnswerTokenSource::Precomputed(cache_reader);
             }
-            CacheLookup::Hit(_) if deadline.is_some() => return AnswerTokenSource::Workers(None),
-            CacheLookup::Hit(mut cache_reader) => {
+            AnswerCacheLookupResult::Hit(_) if deadline.is_some() => {
+                return AnswerTokenSource::Workers(None);
+            }
+            AnswerCacheLookupResult::Hit(mut cache_reader) => {
                 match timeout_at(wait_deadline, cache_reader.wait_for_start()).await {
                     Ok(true) => return AnswerTokenSource::Precomputed(cache_reader),
                     // The equal request has ended without a token, so one of its readers computes the answer instead.
@@ -175,7 +177,7 @@ async fn wait_for_key_permit(
     request: &mut AdmittedRequest,
     running_turn: &RunningTurnHandle,
     client: &mut ClientSink,
-) -> Result<Duration, PendingOutcome> {
+) -> Result<Duration, PendingTurnOutcome> {
     let key_id = &request.caller.key.id;
     let limit = request.caller.key.max_concurrent;
     if let Some(permit) = inference.key_permits.try_acquire(key_id, limit) {
@@ -199,7 +201,7 @@ async fn wait_for_key_permit(
     )
     .await?;
     request.resources.key_permit = Some(permit.map_err(|timeout_error| {
-        PendingOutcome::Failed(Error::too_many_requests(limit, timeout_error))
+        PendingTurnOutcome::Failed(Error::too_many_requests(limit, timeout_error))
     })?);
     running_turn.set_stage(TurnStage::Opening);
     Ok(began.elapsed())
@@ -212,7 +214,7 @@ async fn wait_for_queue_permit(
     request: &mut AdmittedRequest,
     running_turn: &RunningTurnHandle,
     client: &mut ClientSink,
-) -> Result<(), PendingOutcome> {
+) -> Result<(), PendingTurnOutcome> {
     if !request.is_new_turn() {
         return Ok(());
     }
@@ -263,15 +265,15 @@ async fn while_connected<T>(
     request: &AdmittedRequest,
     client: &mut ClientSink,
     future: impl Future<Output = T>,
-) -> Result<T, PendingOutcome> {
+) -> Result<T, PendingTurnOutcome> {
     let mut future = pin!(future);
     let mut next_keep_alive = Instant::now() + WAITING_KEEP_ALIVE_DELAY;
     loop {
         tokio::select! {
             biased;
             output = &mut future => return Ok(output),
-            () = client.disconnected() => return Err(PendingOutcome::Cancelled),
-            () = inference.abort.cancelled() => return Err(PendingOutcome::Failed(Error::ShuttingDown)),
+            () = client.disconnected() => return Err(PendingTurnOutcome::Cancelled),
+            () = inference.abort.cancelled() => return Err(PendingTurnOutcome::Failed(Error::ShuttingDown)),
             () = sleep_until(next_keep_alive), if !request.model.has_fallback() => {
                 let now = Instant::now();
                 next_keep_alive = client.keep_alive_if_due(now).unwrap_or(now + WAITING_KEEP_ALIVE_DELAY);
@@ -317,7 +319,7 @@ fn end_user_hash(request: &AdmittedRequest) -> Option<u64> {
 fn store_queue_permit(
     request: &mut AdmittedRequest,
     queue_permit: WorkerDispatchPermit,
-) -> Result<(), PendingOutcome> {
+) -> Result<(), PendingTurnOutcome> {
     request.resources.queue_wait = Some(queue_permit.queue_wait());
     request.resources.queue_permit = Some(queue_permit);
     Ok(())
@@ -326,9 +328,9 @@ fn store_queue_permit(
 fn fail_with_refusal(
     request: &mut AdmittedRequest,
     refusal: RefusedQueueRequest,
-) -> Result<(), PendingOutcome> {
+) -> Result<(), PendingTurnOutcome> {
     request.resources.queue_wait = Some(refusal.queue_wait);
-    Err(PendingOutcome::Failed(refusal.error))
+    Err(PendingTurnOutcome::Failed(refusal.error))
 }
 
 /// Where the tokens of a turn come from.

@@ -28,7 +28,7 @@ const REDIS_COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most entries that wait to be written. Further ones stay in this controller's memory alone.
 const MAX_PENDING_REDIS_WRITES: usize = 256;
 /// How many keys a new connection tries. A node of Redis Cluster refuses those of other nodes.
-const REDIS_CLUSTER_DETECTION_KEYS: usize = 16;
+const REDIS_CLUSTER_PROBE_KEY_COUNT: usize = 16;
 
 type RedisWriteQueue = mpsc::Receiver<redis::Cmd>;
 
@@ -159,7 +159,7 @@ impl RedisCache {
         if let Err(reason) = with_timeout(ping.exec_async(&mut connection)).await {
             return reason;
         }
-        for number in 0..REDIS_CLUSTER_DETECTION_KEYS {
+        for number in 0..REDIS_CLUSTER_PROBE_KEY_COUNT {
             if let Err(reason) = self.write(&mut connection, &probe_command(number)).await {
                 return reason;
             }

@@ -14,12 +14,12 @@ use izar_common::tasks;
 use izar_common::wire::level;
 use izar_state::base::text::SealedTextId;
 use izar_state::command::{Command, CommandReply};
-use izar_state::conversations::{ContextLink, ConversationExchange};
+use izar_state::conversations::{ConversationExchange, TurnConversationLink};
 use izar_state::turns::facts::NO_MODEL_REVISION;
-use izar_state::turns::{AdmissionTerms, RequestDetails, TurnOpening, TurnOutcome};
+use izar_state::turns::{TurnOpening, TurnOutcome, TurnQuotaCheckInputs, TurnRequestAuditDetails};
 use serde::{Deserialize, Serialize};
 
-use super::{AnswerPieces, ConversationStore, StoredExchange};
+use super::{ConversationStore, StoredAnswerParts, StoredExchange};
 use crate::InferenceService;
 use crate::admit::history::MAX_STORED_TURN_BYTES;
 use crate::admit::{files, images, message_bytes};
@@ -31,7 +31,7 @@ use crate::gate::{ContentCheckProof, GatedTextPurpose};
 use crate::input::GenerationOptions;
 use crate::memory::MemoryReservation;
 use crate::request_context::RequestContext;
-use crate::word_lists::WordListCheck;
+use crate::word_lists::WordListWithPromptFindings;
 
 /// What records and usage name as the model of an entry that no model has answered.
 const UNANSWERED_ENTRY_MODEL_NAME: &str = "conversations";
@@ -61,7 +61,7 @@ impl NewConversationEntry {
     fn take_exchange(&mut self, _: ContentCheckProof) -> StoredExchange {
         StoredExchange {
             messages: std::mem::take(&mut self.messages),
-            answer: AnswerPieces::default(),
+            answer: StoredAnswerParts::default(),
             receipt: None,
             images: Vec::new(),
             entry: Some(std::mem::take(&mut self.entry)),
@@ -116,7 +116,7 @@ impl InferenceService {
             Some(id) => self.contexts.entry_exchanges(caller, id).await?.pop(),
             None => None,
         };
-        let link = ContextLink {
+        let link = TurnConversationLink {
             context: ContextId(new_entry.conversation.unwrap_or(ctx.turn_id)),
             parent: parent.map(|parent| parent.turn),
             branches: true,
@@ -126,7 +126,7 @@ impl InferenceService {
         let (checked_details, gate_proof) = self
             .check_entry(caller, ctx.turn_id, new_entry, &mut memory)
             .await?;
-        let mut details = RequestDetails {
+        let mut details = TurnRequestAuditDetails {
             address: ctx.address.map(|address| address.to_canonical()),
             route: ctx.metric_labels.route.to_owned(),
             request_digest: Some(audited_body.digest),
@@ -162,7 +162,7 @@ impl InferenceService {
         turn: TurnId,
         new_entry: &mut NewConversationEntry,
         memory: &mut MemoryReservation,
-    ) -> Result<(RequestDetails, ContentCheckProof), Error> {
+    ) -> Result<(TurnRequestAuditDetails, ContentCheckProof), Error> {
         let NewConversationEntry {
             messages, options, ..
         } = new_entry;
@@ -193,11 +193,13 @@ impl InferenceService {
         check_size(messages)?;
 
         let word_list_check = gate_result.word_list_check.as_ref();
-        let mut details = RequestDetails {
+        let mut details = TurnRequestAuditDetails {
             sources: sources.into_iter().collect(),
             filter: word_list_check.map(|word_list_check| word_list_check.version),
-            hits: word_list_check.map(WordListCheck::hits).unwrap_or_default(),
-            ..RequestDetails::default()
+            hits: word_list_check
+                .map(WordListWithPromptFindings::hits)
+                .unwrap_or_default(),
+            ..TurnRequestAuditDetails::default()
         };
         if let Some(guard_check) = &gate_result.guard_check {
             guard_check.add_to_record(&mut details);
@@ -209,8 +211,8 @@ impl InferenceService {
         &self,
         caller: &ApiCaller,
         turn: TurnId,
-        link: ContextLink,
-        details: RequestDetails,
+        link: TurnConversationLink,
+        details: TurnRequestAuditDetails,
     ) -> TurnOpening {
         let (today, _) = self.quotas.today(caller);
         TurnOpening {
@@ -226,7 +228,7 @@ impl InferenceService {
             origin: self.raft.origin().clone(),
             idempotency: None,
             provisional: false,
-            admission_terms: AdmissionTerms {
+            admission_terms: TurnQuotaCheckInputs {
                 day: today.day,
                 day_began_ms: today.span_ms.start,
                 replicated: caller

@@ -3,7 +3,7 @@
 
 use izar_common::id::{ItemId, TurnId};
 use izar_common::image::{AttachmentSource, MessageAttachment};
-use izar_state::conversations::ContextLink;
+use izar_state::conversations::TurnConversationLink;
 use izar_state::items::ItemKind;
 use izar_state::items::attachments::owners;
 use serde::{Deserialize, Serialize};
@@ -32,7 +32,7 @@ impl StoredExchange {
         inference: &InferenceService,
         caller: &ApiCaller,
         turn: TurnId,
-        link: ContextLink,
+        link: TurnConversationLink,
     ) -> Result<(), Error> {
         for (index, message) in self.messages.iter().enumerate() {
             for attachment in &message.attachments {

@@ -6,7 +6,7 @@ use izar_state::filter::{FilterDirection, TextSyntax};
 use super::walk::RequestTextsToCheck;
 use super::{CONTENT_FILTER_OMISSION_KIND, ContentGateResult, RequestContentGate, masker};
 use crate::admit::history::ConversationHistory;
-use crate::admit::{AdmissionRequest, fit_tokens_to_context};
+use crate::admit::{PromptAwaitingAdmission, fit_tokens_to_context};
 use crate::error::Error;
 use crate::guards::GuardVerdict;
 use crate::input::{GenerationOptions, Prompt};
@@ -17,7 +17,7 @@ impl RequestContentGate {
     pub(crate) async fn check_prompt(
         mut self,
         model: &ResolvedModel,
-        request: &mut AdmissionRequest,
+        request: &mut PromptAwaitingAdmission,
         history: Option<&mut ConversationHistory>,
     ) -> Result<ContentGateResult, Error> {
         if !self.has_no_checks() {
@@ -29,10 +29,10 @@ impl RequestContentGate {
     async fn run_prompt_checks(
         &mut self,
         model: &ResolvedModel,
-        request: &mut AdmissionRequest,
+        request: &mut PromptAwaitingAdmission,
         mut history: Option<&mut ConversationHistory>,
     ) -> Result<(), Error> {
-        let AdmissionRequest {
+        let PromptAwaitingAdmission {
             prompt,
             prompt_field,
             options,

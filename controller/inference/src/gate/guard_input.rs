@@ -5,13 +5,15 @@ use izar_state::filter::FilterDirection;
 
 use super::walk::{RequestTextPart, RequestTextsToCheck};
 use crate::error::Error;
-use crate::guards::{GuardCheck, GuardContent, GuardWordListRedactor, json_strings_mut};
+use crate::guards::{
+    GuardInputContent, GuardWordListRedactor, RequestGuardChecker, json_strings_mut,
+};
 use crate::parts::{self, MessagePart};
 
 /// Runs the guard on a prompt, and applies its changes. A block is stored in `guard_check` and is not an error, so that
 /// the turn can be recorded.
 pub async fn run_guard(
-    guard_check: &mut GuardCheck,
+    guard_check: &mut RequestGuardChecker,
     redactor: Option<GuardWordListRedactor>,
     texts: &mut RequestTextsToCheck<'_>,
 ) -> Result<(), Error> {
@@ -39,8 +41,8 @@ pub async fn run_guard(
 fn collect_content<'a>(
     items: &'a mut [RequestTextPart<'_>],
     message_parts: &'a mut [Vec<MessagePart>],
-) -> GuardContent<'a> {
-    let mut content = GuardContent::default();
+) -> GuardInputContent<'a> {
+    let mut content = GuardInputContent::default();
     for (item, parts) in items.iter_mut().zip(message_parts) {
         match item {
             RequestTextPart::Instructions(text) => {

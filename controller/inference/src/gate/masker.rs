@@ -10,18 +10,20 @@ use izar_state::filter::{
 };
 
 use super::ModelLocation;
-use super::walk::{MaskingTextKind, RequestTextDescriptor, RequestTextOrigin, RequestTextsToCheck};
+use super::walk::{
+    MaskingTextKind, RequestTextDescriptor, RequestTextRecency, RequestTextsToCheck,
+};
 use crate::error::Error;
 use crate::guards::GuardWordListRedactor;
 use crate::offload::offload;
-use crate::word_lists::WordListCheck;
+use crate::word_lists::WordListWithPromptFindings;
 
 /// Checking this much takes about a millisecond. More would delay the streams of other requests.
-const MAX_INLINE_CHECK_BYTES: usize = 128 << 10;
+const MAX_INLINE_WORD_FILTER_BYTES: usize = 128 << 10;
 
 /// Applies a word list to the prompt of one request, and collects the findings.
 pub struct PromptMasker {
-    pub word_list_check: WordListCheck,
+    pub word_list_check: WordListWithPromptFindings,
     /// Set if the request goes to a provider, and the word list pseudonymizes.
     pub pseudonyms: Option<PseudonymTable>,
     labeler: MaskLabeler,
@@ -40,7 +42,7 @@ pub fn mask_texts(
     mut masker: Option<&mut PromptMasker>,
     texts: &mut RequestTextsToCheck<'_>,
 ) -> Result<Vec<String>, Error> {
-    let is_long = texts.bytes() > MAX_INLINE_CHECK_BYTES;
+    let is_long = texts.bytes() > MAX_INLINE_WORD_FILTER_BYTES;
     let mut withheld_fields = Vec::new();
     let mut mask_all = || {
         // A pseudonym is restored in the spelling that was seen first, so exact values are visited first.
@@ -57,7 +59,7 @@ pub fn mask_texts(
         texts.visit(&mut |position, text| {
             let outcome = match (check_escape_depth(text), &mut masker) {
                 // The client could not repair a stored turn, so the text is withheld instead of failing the request.
-                (Err(_), _) if position.age == RequestTextOrigin::Stored => {
+                (Err(_), _) if position.age == RequestTextRecency::Stored => {
                     WordListMaskOutcome::Stopped
                 }
                 (Err(error), _) => {
@@ -97,7 +99,7 @@ fn is_exact(form: MaskingTextKind) -> bool {
 
 impl PromptMasker {
     pub fn new(
-        word_list_check: WordListCheck,
+        word_list_check: WordListWithPromptFindings,
         labeler: MaskLabeler,
         location: ModelLocation,
     ) -> Box<Self> {
@@ -113,7 +115,7 @@ impl PromptMasker {
 
     /// A masker with the same word list, as it applies to a local model, and without findings.
     pub fn for_local_model(&self) -> Box<Self> {
-        let word_list_check = WordListCheck {
+        let word_list_check = WordListWithPromptFindings {
             list: self.word_list_check.list.clone(),
             findings: FilterFindings::default(),
             ..self.word_list_check
@@ -139,9 +141,9 @@ impl PromptMasker {
         if text.is_empty() {
             return WordListMaskOutcome::Unchanged;
         }
-        let may_stop = position.age == RequestTextOrigin::New
+        let may_stop = position.age == RequestTextRecency::New
             && self.word_list_check.rejecting_category().is_none();
-        let WordListCheck { list, findings, .. } = &mut self.word_list_check;
+        let WordListWithPromptFindings { list, findings, .. } = &mut self.word_list_check;
         let mut separate_findings = FilterFindings::default();
         let target_findings = if may_stop {
             &mut *findings
@@ -209,10 +211,10 @@ impl WordListMaskOutcome {
             (Self::Unchanged, _) => return None,
             (Self::Changed(text), _) => return Some(text),
             // The request goes no further, but its schemas must stay readable until it is recorded.
-            (Self::Stopped, RequestTextOrigin::New) if is_exact(position.form) => return None,
-            (Self::Stopped, RequestTextOrigin::New) => None,
-            (Self::Stopped, RequestTextOrigin::Earlier) => Some(position.field),
-            (Self::Stopped, RequestTextOrigin::Stored) => Some("stored_turns"),
+            (Self::Stopped, RequestTextRecency::New) if is_exact(position.form) => return None,
+            (Self::Stopped, RequestTextRecency::New) => None,
+            (Self::Stopped, RequestTextRecency::Earlier) => Some(position.field),
+            (Self::Stopped, RequestTextRecency::Stored) => Some("stored_turns"),
         };
         if let Some(field) =
             field.filter(|field| !withheld_fields.iter().any(|known| known == field))

@@ -1,7 +1,7 @@
 //! Reports what a project's word list and guard find in a text if it is a prompt. No model runs.
 
 use izar_common::id::TurnId;
-use izar_state::filter::CategoryHit;
+use izar_state::filter::CategoryHitCount;
 
 use super::GatedTextPurpose;
 use super::walk::RequestTextsToCheck;
@@ -15,7 +15,7 @@ use crate::guards::GuardVerdict;
 pub struct ModerationResult {
     /// Which of `word_list` and `guard` have checked the text.
     pub checked_by: Vec<&'static str>,
-    pub hits: Vec<CategoryHit>,
+    pub hits: Vec<CategoryHitCount>,
     /// Why the guard blocks the text.
     pub block_reason: Option<String>,
 }

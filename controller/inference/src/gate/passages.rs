@@ -10,7 +10,7 @@ use izar_state::filter::{
 use super::walk::RequestTextsToCheck;
 use super::{CONTENT_FILTER_OMISSION_KIND, RequestContentGate, masker};
 use crate::error::Error;
-use crate::guards::{GuardContent, GuardVerdict};
+use crate::guards::{GuardInputContent, GuardVerdict};
 use crate::input::GenerationOptions;
 use crate::offload::offload_if_large;
 
@@ -72,7 +72,7 @@ impl RequestContentGate {
                 self.masker.as_ref().map(|masker| masker.guard_redactor()),
             )
         };
-        let mut content = GuardContent::from_texts(texts);
+        let mut content = GuardInputContent::from_texts(texts);
         if let GuardVerdict::Blocked { .. } = guard_check
             .evaluate(direction, redactor, &mut content)
             .await?

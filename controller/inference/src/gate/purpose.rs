@@ -30,7 +30,7 @@ pub enum ModelLocation {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ContentGateRules {
+pub(super) struct ContentCheckModes {
     pub word_list: WordListEnforcementMode,
     pub guard: GuardCheckScope,
     pub location: ModelLocation,
@@ -55,7 +55,7 @@ pub(super) enum GuardCheckScope {
 }
 
 impl GatedTextPurpose {
-    pub(super) fn rules(self) -> ContentGateRules {
+    pub(super) fn rules(self) -> ContentCheckModes {
         let (word_list, guard, location) = match self {
             Self::Chat(location) => (
                 WordListEnforcementMode::Enforced,
@@ -89,7 +89,7 @@ impl GatedTextPurpose {
                 ModelLocation::Local,
             ),
         };
-        ContentGateRules {
+        ContentCheckModes {
             word_list,
             guard,
             location,

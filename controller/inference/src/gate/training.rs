@@ -6,26 +6,26 @@
 use izar_common::id::{Hash, ProjectId};
 use izar_documents::training::TrainingRecord;
 use izar_state::filter::{
-    CategoryHit, FilterDirection, FilterFindings, TextFilter, TextSyntax, check_escape_depth,
+    CategoryHitCount, FilterDirection, FilterFindings, TextFilter, TextSyntax, check_escape_depth,
 };
 use serde::{Deserialize, Serialize};
 
 use super::GatedTextPurpose;
 use crate::InferenceService;
 use crate::error::Error;
-use crate::word_lists::WordListCheck;
+use crate::word_lists::WordListWithPromptFindings;
 
 /// Applies a word list to one training file, and collects the findings.
-pub struct TrainingFileFilter {
-    prompt_check: WordListCheck,
+pub struct TrainingFileWordFilter {
+    prompt_check: WordListWithPromptFindings,
     answer_findings: FilterFindings,
 }
 
 /// What a word list has found in a file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct TrainingFileFilterHits {
+pub struct TrainingFileWordFilterHits {
     pub version: Hash,
-    pub hits: Vec<CategoryHit>,
+    pub hits: Vec<CategoryHitCount>,
 }
 
 impl InferenceService {
@@ -33,18 +33,18 @@ impl InferenceService {
     pub async fn training_file_filter(
         &self,
         project: &ProjectId,
-    ) -> Result<Option<TrainingFileFilter>, Error> {
+    ) -> Result<Option<TrainingFileWordFilter>, Error> {
         let word_list_check = self
             .begin_word_list_check(project, GatedTextPurpose::Training.rules(), false)
             .await?;
-        Ok(word_list_check.map(|prompt_check| TrainingFileFilter {
+        Ok(word_list_check.map(|prompt_check| TrainingFileWordFilter {
             prompt_check,
             answer_findings: FilterFindings::default(),
         }))
     }
 }
 
-impl TrainingFileFilter {
+impl TrainingFileWordFilter {
     /// Masks a record, or says why it must not be trained on. The reason quotes nothing of it.
     pub fn mask_record(&mut self, record: &mut TrainingRecord) -> Result<(), String> {
         match record {
@@ -68,7 +68,7 @@ impl TrainingFileFilter {
         }
     }
 
-    pub fn finish(self) -> TrainingFileFilterHits {
+    pub fn finish(self) -> TrainingFileWordFilterHits {
         let mut hits = self.prompt_check.hits();
         for hit in self.answer_findings.hits(&self.prompt_check.list) {
             // A category for both directions has counted every text already.
@@ -76,7 +76,7 @@ impl TrainingFileFilter {
                 hits.push(hit);
             }
         }
-        TrainingFileFilterHits {
+        TrainingFileWordFilterHits {
             version: self.prompt_check.version,
             hits,
         }
@@ -92,7 +92,7 @@ impl TrainingFileFilter {
         } else {
             TextSyntax::Plain
         };
-        let WordListCheck { list, findings, .. } = &mut self.prompt_check;
+        let WordListWithPromptFindings { list, findings, .. } = &mut self.prompt_check;
         *text = TextFilter::new(list.clone(), FilterDirection::Input, syntax).check(text, findings);
         if is_learned {
             *text = TextFilter::new(list.clone(), FilterDirection::Output, syntax)

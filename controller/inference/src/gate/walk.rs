@@ -43,7 +43,7 @@ pub enum RequestTextPart<'a> {
     ToolChoiceName(&'a mut String),
     Tools(&'a mut Vec<ChatTool>),
     /// A message whose parts have been joined.
-    Message(RequestTextOrigin, &'a mut ChatMessage),
+    Message(RequestTextRecency, &'a mut ChatMessage),
     Text(&'a mut String),
     /// The detokenized text of a prompt of tokens. `text` is checked, and must stay equal to `decoded`.
     Tokens {
@@ -54,7 +54,7 @@ pub enum RequestTextPart<'a> {
 
 /// Which turn a text belongs to. Only a new one can stop a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RequestTextOrigin {
+pub enum RequestTextRecency {
     /// The user's last message and all after it, instructions, and tools.
     New,
     /// History that the client has sent again.
@@ -76,7 +76,7 @@ impl<'a> RequestTextsToCheck<'a> {
         texts.items.extend(
             stored
                 .into_iter()
-                .map(|message| RequestTextPart::Message(RequestTextOrigin::Stored, message)),
+                .map(|message| RequestTextPart::Message(RequestTextRecency::Stored, message)),
         );
         texts.add_prompt(prompt, tokenizer)?;
         Ok(texts)
@@ -117,7 +117,7 @@ impl<'a> RequestTextsToCheck<'a> {
             field,
             messages
                 .iter_mut()
-                .map(|message| RequestTextPart::Message(RequestTextOrigin::New, message)),
+                .map(|message| RequestTextPart::Message(RequestTextRecency::New, message)),
         )
     }
 
@@ -289,14 +289,14 @@ impl<'a> RequestTextsToCheck<'a> {
             .rposition(|message| message.role == MessageRole::User);
         for (at, message) in messages.iter_mut().enumerate() {
             let age = match message.role {
-                MessageRole::System | MessageRole::Developer => RequestTextOrigin::New,
+                MessageRole::System | MessageRole::Developer => RequestTextRecency::New,
                 MessageRole::User | MessageRole::Assistant | MessageRole::Tool
                     if Some(at) < last_user_index =>
                 {
-                    RequestTextOrigin::Earlier
+                    RequestTextRecency::Earlier
                 }
                 MessageRole::User | MessageRole::Assistant | MessageRole::Tool => {
-                    RequestTextOrigin::New
+                    RequestTextRecency::New
                 }
             };
             self.items.push(RequestTextPart::Message(age, message));

@@ -4,7 +4,7 @@ use izar_text::answer_parser::AnswerPartKind;
 
 /// A token of the answer and its log-probability, for the client.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ScoredToken {
+pub struct TokenWithLogprobs {
     /// Its bytes, or a special token's name.
     pub token: Vec<u8>,
     /// `None` for the first token of a prompt: there is no context to predict it from.
@@ -38,18 +38,18 @@ pub struct AnswerDelta {
     /// The part of the answer that each piece belongs to. Pieces beyond the end of this list are plain text.
     piece_kinds: Vec<AnswerPartKind>,
     /// The tokens of all pieces, if the client wants log-probabilities.
-    scored_tokens: Vec<ScoredToken>,
+    scored_tokens: Vec<TokenWithLogprobs>,
     /// Where the tokens of each piece end in `scored_tokens`.
     scored_ends: Vec<usize>,
 }
 
 /// The content of one stream event.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct AnswerPiece<'a> {
+pub struct StreamEventContent<'a> {
     pub kind: AnswerPartKind,
     pub text: &'a str,
     /// Its tokens, if the client wants log-probabilities.
-    pub scored_tokens: &'a [ScoredToken],
+    pub scored_tokens: &'a [TokenWithLogprobs],
 }
 
 impl AnswerDelta {
@@ -59,7 +59,7 @@ impl AnswerDelta {
         &self.text
     }
     #[cfg(test)]
-    pub fn scored_tokens(&self) -> &[ScoredToken] {
+    pub fn scored_tokens(&self) -> &[TokenWithLogprobs] {
         &self.scored_tokens
     }
     pub fn is_empty(&self) -> bool {
@@ -74,7 +74,7 @@ impl AnswerDelta {
         }
     }
     /// The pieces in order. Each one has text, tokens, or both.
-    pub fn pieces(&self) -> impl Iterator<Item = AnswerPiece<'_>> {
+    pub fn pieces(&self) -> impl Iterator<Item = StreamEventContent<'_>> {
         // The range of piece `i` in a list of length `len`. `ends` may be shorter than the number of pieces; the last
         // range then extends to the end of the list.
         let piece_range = |ends: &[usize], i: usize, len: usize| {
@@ -85,7 +85,7 @@ impl AnswerDelta {
             };
             begin..ends.get(i).copied().unwrap_or(len)
         };
-        (0..self.len()).map(move |i| AnswerPiece {
+        (0..self.len()).map(move |i| StreamEventContent {
             kind: self.piece_kinds.get(i).copied().unwrap_or_default(),
             text: &self.text[piece_range(&self.piece_starts, i, self.text.len())],
             scored_tokens: &self.scored_tokens
@@ -97,7 +97,7 @@ impl AnswerDelta {
     pub(super) fn push_text(
         &mut self,
         piece: String,
-        scored: impl IntoIterator<Item = ScoredToken>,
+        scored: impl IntoIterator<Item = TokenWithLogprobs>,
     ) {
         self.push_part(AnswerPartKind::Text, piece, scored);
     }
@@ -107,7 +107,7 @@ impl AnswerDelta {
         &mut self,
         kind: AnswerPartKind,
         piece: String,
-        scored: impl IntoIterator<Item = ScoredToken>,
+        scored: impl IntoIterator<Item = TokenWithLogprobs>,
     ) {
         let tokens_before = self.scored_tokens.len();
         self.scored_tokens.extend(scored);

@@ -18,7 +18,7 @@ pub struct EchoPrompt {
 
 /// An echoed prompt as the client sees it.
 #[derive(Debug)]
-pub struct DecodedEcho {
+pub struct DecodedEchoPrompt {
     pub text: String,
     /// How many characters come before each token.
     pub offsets: Vec<usize>,
@@ -27,7 +27,7 @@ pub struct DecodedEcho {
     pub detokenizer: Detokenizer,
 }
 
-impl DecodedEcho {
+impl DecodedEchoPrompt {
     pub fn new(tokenizer: &Arc<ModelTokenizer>, echo: &EchoPrompt) -> Self {
         let mut detokenizer = tokenizer.detokenizer();
         let mut decoded_text = String::new();
@@ -76,7 +76,7 @@ mod tests {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/llama");
         let tokenizer =
             Arc::new(ModelTokenizer::new(&TokenizerBundle::from_folder(&folder).unwrap()).unwrap());
-        let decoded_echo = DecodedEcho::new(
+        let decoded_echo = DecodedEchoPrompt::new(
             &tokenizer,
             &EchoPrompt {
                 tokens,

@@ -44,7 +44,7 @@ enum Act {
 /// Everything that a client sees of a choice.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Seen {
-    pieces: Vec<(String, Vec<ScoredToken>)>,
+    pieces: Vec<(String, Vec<TokenWithLogprobs>)>,
     end: Option<FinishReason>,
     usage: TokenUsage,
 }
@@ -184,7 +184,7 @@ impl Answer {
 }
 
 fn bytes(token: TokenId) -> Vec<u8> {
-    match token.checked_sub(echo::FIRST_WORD_TOKEN) {
+    match token.checked_sub(echo::ECHO_FIRST_WORD_TOKEN) {
         None => vec![token as u8],
         Some(word) => format!(" {}", echo::ECHO_VOCABULARY_WORDS[word as usize]).into_bytes(),
     }
@@ -315,7 +315,7 @@ fn tokens() -> impl Strategy<Value = Vec<TokenId>> {
     let some = prop_oneof![
         8 => character.prop_map(|c| c.bytes().map(TokenId::from).collect::<Vec<_>>()),
         1 => any::<u8>().prop_map(|byte| vec![TokenId::from(byte)]),
-        2 => (0..4_u32).prop_map(|word| vec![echo::FIRST_WORD_TOKEN + word]),
+        2 => (0..4_u32).prop_map(|word| vec![echo::ECHO_FIRST_WORD_TOKEN + word]),
     ];
     prop::collection::vec(some, 0..24).prop_map(|parts: Vec<Vec<TokenId>>| parts.concat())
 }
@@ -371,7 +371,7 @@ proptest! {
         let seen = answer.undisturbed();
         prop_assert_eq!((seen.text(), seen.end.unwrap()), answer.reference());
         if answer.scored {
-            let scored: Vec<&ScoredToken> = seen.pieces.iter().flat_map(|(_, scored)| scored).collect();
+            let scored: Vec<&TokenWithLogprobs> = seen.pieces.iter().flat_map(|(_, scored)| scored).collect();
             let places: Vec<i32> = scored.iter().map(|scored| -scored.logprob.unwrap() as i32).collect();
             prop_assert_eq!(&places, &(0..scored.len() as i32).collect::<Vec<_>>(), "each token appears once, in order");
         }

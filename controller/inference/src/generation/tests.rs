@@ -53,16 +53,16 @@ fn done(tokens: u32) -> JobEvent {
     }
 }
 
-fn shown(text: &str) -> GenerationOutput {
+fn shown(text: &str) -> WorkerEventOutput {
     ended(text, None)
 }
 
 /// A step that shows `text`, with `|` between its pieces.
-fn ended(text: &str, end: Option<JobEnd>) -> GenerationOutput {
+fn ended(text: &str, end: Option<JobEnd>) -> WorkerEventOutput {
     let mut delta = AnswerDelta::default();
     text.split('|')
         .for_each(|piece| delta.push_text(piece.into(), []));
-    GenerationOutput { delta, end }
+    WorkerEventOutput { delta, end }
 }
 
 fn lost() -> JobEvent {
@@ -287,7 +287,7 @@ fn scored(position: u32, bytes: &[u8]) -> JobEvent {
 }
 
 /// The text of each piece, and the positions of its tokens.
-fn pieces(generated: &GenerationOutput) -> Vec<(&str, Vec<i32>)> {
+fn pieces(generated: &WorkerEventOutput) -> Vec<(&str, Vec<i32>)> {
     generated
         .delta
         .pieces()

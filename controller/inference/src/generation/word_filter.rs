@@ -13,8 +13,8 @@ use izar_state::filter::{
 };
 use izar_text::answer_parser::AnswerPartKind;
 
-use super::{AnswerDelta, ChoiceGeneration, GenerationOutput, JobEnd};
-use crate::word_lists::WordListCheck;
+use super::{AnswerDelta, ChoiceGeneration, JobEnd, WorkerEventOutput};
+use crate::word_lists::WordListWithPromptFindings;
 
 /// Masks or ends one choice of an answer as the project's word list demands.
 pub struct AnswerWordFilter {
@@ -45,7 +45,7 @@ enum JsonStringState {
 
 impl AnswerWordFilter {
     /// Returns `None` if the word list has not refused the prompt and does not apply to answers.
-    pub fn new(word_list_check: &WordListCheck) -> Option<Self> {
+    pub fn new(word_list_check: &WordListWithPromptFindings) -> Option<Self> {
         let list = &word_list_check.list;
         let refusal = word_list_check.rejecting_category().cloned();
         (refusal.is_some() || list.applies_to(FilterDirection::Output)).then(|| Self {
@@ -79,7 +79,7 @@ impl AnswerWordFilter {
         &mut self,
         generation: &mut ChoiceGeneration,
         event: JobEvent,
-    ) -> GenerationOutput {
+    ) -> WorkerEventOutput {
         let mut delta = AnswerDelta::default();
         let end = match event {
             // One at a time, so that the usage of a blocked answer does not depend on how many tokens
@@ -98,14 +98,18 @@ impl AnswerWordFilter {
     }
 
     /// Like [`Self::handle_event`], for a hosted model's answer, which arrives as text.
-    pub fn filter_step(&mut self, generated: GenerationOutput) -> GenerationOutput {
+    pub fn filter_step(&mut self, generated: WorkerEventOutput) -> WorkerEventOutput {
         let mut delta = AnswerDelta::default();
         let end = self.filter_pieces(generated, &mut delta);
         self.finish_step(delta, end)
     }
 
     /// If the answer has ended, adds what was held back, and the reply of a refusal.
-    fn finish_step(&mut self, mut delta: AnswerDelta, mut end: Option<JobEnd>) -> GenerationOutput {
+    fn finish_step(
+        &mut self,
+        mut delta: AnswerDelta,
+        mut end: Option<JobEnd>,
+    ) -> WorkerEventOutput {
         if let Some(JobEnd::Finished(finish)) = &mut end {
             self.flush_part(&mut delta);
             if self.has_ended() {
@@ -119,7 +123,7 @@ impl AnswerWordFilter {
                 delta.push_text(format!("{gap}{}", refusal.reply), []);
             }
         }
-        GenerationOutput { delta, end }
+        WorkerEventOutput { delta, end }
     }
 
     fn rejecting_category(&self) -> Option<&WordListCategory> {
@@ -131,7 +135,7 @@ impl AnswerWordFilter {
     /// Filters the pieces of a step into `delta`. Returns how the choice ends, if it does.
     fn filter_pieces(
         &mut self,
-        generated: GenerationOutput,
+        generated: WorkerEventOutput,
         delta: &mut AnswerDelta,
     ) -> Option<JobEnd> {
         for piece in generated.delta.pieces() {
@@ -205,13 +209,13 @@ mod tests {
     /// What the client sees of these pieces, and whether the answer ends.
     fn check(pieces: &[(AnswerPartKind, &str)]) -> (Vec<(AnswerPartKind, String)>, bool) {
         let list = WordList::parse("[names] mask\n夜莺\n4711\n[secret] block\nmerger").unwrap();
-        let word_list_check = WordListCheck {
+        let word_list_check = WordListWithPromptFindings {
             version: Hash([0; 32]),
             list: list.into(),
             findings: FilterFindings::default(),
             answer_syntax: TextSyntax::Plain,
         };
-        let mut generated = GenerationOutput::default();
+        let mut generated = WorkerEventOutput::default();
         let mut delta = AnswerDelta::default();
         for (kind, text) in pieces {
             generated.delta.push_part(*kind, text.to_string(), []);

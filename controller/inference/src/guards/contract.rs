@@ -21,11 +21,11 @@ use crate::body_size::json_bytes;
 const MAX_BLOCK_REASON_CHARS: usize = 500;
 
 /// About how much memory a text or a tool call takes as a JSON value, besides its characters.
-const JSON_ITEM_OVERHEAD_BYTES: usize = 128;
+const GUARD_JSON_VALUE_OVERHEAD_BYTES: usize = 128;
 
 /// What a guard sees and may change, borrowed from a request or an answer.
 #[derive(Default)]
-pub struct GuardContent<'a> {
+pub struct GuardInputContent<'a> {
     /// Contains no empty text.
     pub texts: Vec<&'a mut String>,
     tool_calls: Vec<&'a mut ToolCall>,
@@ -33,7 +33,7 @@ pub struct GuardContent<'a> {
     messages: Vec<GuardMessageSpan<'a>>,
 }
 
-/// A message, as index ranges into the texts and tool calls of a [`GuardContent`].
+/// A message, as index ranges into the texts and tool calls of a [`GuardInputContent`].
 struct GuardMessageSpan<'a> {
     role: MessageRole,
     call_id: Option<&'a str>,
@@ -72,7 +72,7 @@ pub fn request_envelope(direction: FilterDirection, turn: TurnId) -> Value {
     })
 }
 
-impl<'a> GuardContent<'a> {
+impl<'a> GuardInputContent<'a> {
     pub fn from_texts(texts: Vec<&'a mut String>) -> Self {
         let mut content = Self::default();
         content.add(texts, &mut []);
@@ -125,9 +125,9 @@ impl<'a> GuardContent<'a> {
             .chain(calls)
             .chain(self.tool_definitions().map(json_bytes));
         items
-            .map(|bytes| bytes + JSON_ITEM_OVERHEAD_BYTES)
+            .map(|bytes| bytes + GUARD_JSON_VALUE_OVERHEAD_BYTES)
             .sum::<usize>()
-            + self.messages.len() * JSON_ITEM_OVERHEAD_BYTES
+            + self.messages.len() * GUARD_JSON_VALUE_OVERHEAD_BYTES
     }
 
     /// The request body of a check. API keys that a user has pasted are redacted.
@@ -188,7 +188,7 @@ impl GuardResponse {
     }
 
     /// Applies the response's changes, even if its action is `NONE`. After an error, the content must not be used.
-    pub fn apply(&self, content: &mut GuardContent<'_>) -> anyhow::Result<GuardVerdict> {
+    pub fn apply(&self, content: &mut GuardInputContent<'_>) -> anyhow::Result<GuardVerdict> {
         let response = &self.0;
         if response["action"] == "BLOCKED" {
             let reason = response["blocked_reason"].as_str().unwrap_or_default();
@@ -248,7 +248,7 @@ struct GuardRewrittenToolCall<'r> {
 impl<'r> GuardResponseEdits<'r> {
     fn diff_texts(
         &mut self,
-        content: &GuardContent<'_>,
+        content: &GuardInputContent<'_>,
         indexes: Range<usize>,
         returned: Vec<&'r Value>,
     ) -> anyhow::Result<()> {
@@ -266,7 +266,7 @@ impl<'r> GuardResponseEdits<'r> {
 
     fn diff_calls(
         &mut self,
-        content: &GuardContent<'_>,
+        content: &GuardInputContent<'_>,
         indexes: Range<usize>,
         returned: &'r [Value],
     ) -> anyhow::Result<()> {
@@ -294,7 +294,7 @@ impl<'r> GuardResponseEdits<'r> {
 
     fn diff_messages(
         &mut self,
-        content: &GuardContent<'_>,
+        content: &GuardInputContent<'_>,
         returned: &'r [Value],
     ) -> anyhow::Result<()> {
         check_count("messages", returned.len(), content.messages.len())?;
@@ -320,7 +320,7 @@ impl<'r> GuardResponseEdits<'r> {
     }
 
     /// Writes the changes into the content. Returns whether there were any.
-    fn apply_to(&self, content: &mut GuardContent<'_>) -> bool {
+    fn apply_to(&self, content: &mut GuardInputContent<'_>) -> bool {
         for (&at, &text) in &self.texts {
             *content.texts[at] = text.to_owned();
         }
@@ -357,7 +357,7 @@ fn check_call_id(returned: &Value, sent: &str) -> anyhow::Result<()> {
 }
 
 /// A guard may change or drop tools. It may add none, because the client could not run that.
-fn replace_tools(content: &mut GuardContent<'_>, returned: &[Value]) -> Option<()> {
+fn replace_tools(content: &mut GuardInputContent<'_>, returned: &[Value]) -> Option<()> {
     let tools = content.tools.as_deref_mut()?;
     let mut names: HashSet<_> = tools.iter().map(|tool| tool.name.clone()).collect();
     let tool = |definition: &Value| {
@@ -434,7 +434,7 @@ mod tests {
             edit in select(vec![json!(7), json!("[777]"), json!(["[777]"]), json!([{}]), json!({})]),
         ) {
             let mut calls = [ToolCall { id: "1".into(), name: "f".into(), arguments: "{}".into() }];
-            let mut content = GuardContent::default();
+            let mut content = GuardInputContent::default();
             content.add_message(MessageRole::Assistant, None, &mut texts, &mut calls);
             let mut response = GuardResponse::parse(&content.to_request_body(json!({"action": "NONE"}))).unwrap();
             prop_assert_eq!(response.apply(&mut content).unwrap(), GuardVerdict::Passed);

@@ -14,7 +14,7 @@ use izar_state::filter::{
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use super::GuardContent;
+use super::GuardInputContent;
 
 /// Masks a guard's copy with the project's word list.
 pub struct GuardWordListRedactor {
@@ -23,10 +23,10 @@ pub struct GuardWordListRedactor {
     pub pseudonyms: Option<PseudonymTable>,
 }
 
-/// The texts and tools of a [`GuardContent`] before they were replaced by the guard's copy.
-pub struct OriginalGuardContent {
+/// The texts and tools of a [`GuardInputContent`] before they were replaced by the guard's copy.
+pub struct UnmaskedGuardContent {
     copier: GuardInputMasker,
-    /// One for each of [`GuardContent::strings_mut`]; `None` if the copy is the same.
+    /// One for each of [`GuardInputContent::strings_mut`]; `None` if the copy is the same.
     strings: Vec<Option<String>>,
     tools: Vec<ChatTool>,
 }
@@ -34,10 +34,10 @@ pub struct OriginalGuardContent {
 /// Makes the guard's copy of a text or a JSON value. The same text always gets the same copy.
 struct GuardInputMasker(Option<GuardWordListRedactor>);
 
-impl OriginalGuardContent {
+impl UnmaskedGuardContent {
     /// Replaces the content by the guard's copy, and returns the originals.
     pub fn swap_out(
-        content: &mut GuardContent<'_>,
+        content: &mut GuardInputContent<'_>,
         redactor: Option<GuardWordListRedactor>,
     ) -> Self {
         let mut copier = GuardInputMasker(redactor);
@@ -63,7 +63,7 @@ impl OriginalGuardContent {
     }
 
     /// Puts the originals back, with the guard's changes if it has made any.
-    pub fn restore(self, content: &mut GuardContent<'_>, is_changed: bool) {
+    pub fn restore(self, content: &mut GuardInputContent<'_>, is_changed: bool) {
         let Self {
             mut copier,
             strings,

@@ -10,11 +10,11 @@ use std::time::Duration;
 use izar_common::clock::wall_ms;
 use izar_state::access::authority::CallerAndRequiredScope;
 use izar_state::access::keys;
-use izar_state::{ApiKey, ApiKeyStatus, KeyCredential};
+use izar_state::{ApiKey, ApiKeyCredential, ApiKeyStatus};
 
-use super::KeyAuthenticator;
+use super::ApiKeyAuthenticator;
 use crate::admit::AdmittedRequest;
-use crate::auth::{ApiCaller, CheckedRequestAccess};
+use crate::auth::{AccessRecheckInputs, ApiCaller};
 use crate::error::Error;
 use crate::models;
 
@@ -33,7 +33,7 @@ pub enum StateFreshness {
     NoQuorum,
 }
 
-impl KeyAuthenticator {
+impl ApiKeyAuthenticator {
     /// Catches up, and returns the caller as it is now, if it may still make its request.
     pub async fn confirm_caller(&self, caller: &ApiCaller) -> Result<ApiCaller, Error> {
         self.raft.read_index().await?;
@@ -160,7 +160,7 @@ impl KeyAuthenticator {
             };
             let secret_index = grant.secret_index.map(find).transpose()?;
             current.authorize(
-                CheckedRequestAccess {
+                AccessRecheckInputs {
                     secret_index,
                     ..grant
                 },
@@ -194,7 +194,7 @@ impl KeyAuthenticator {
 
     /// The index in `current` of the secret that `earlier` has at `at`; `None` if it was retired.
     fn find_secret_index(&self, earlier: &ApiKey, at: usize, current: &ApiKey) -> Option<usize> {
-        let (KeyCredential::Pair { secrets: before }, KeyCredential::Pair { secrets }) =
+        let (ApiKeyCredential::Pair { secrets: before }, ApiKeyCredential::Pair { secrets }) =
             (&earlier.credential, &current.credential)
         else {
             return None;

@@ -7,9 +7,9 @@
 use izar_common::seal::PepperRotationSlot;
 use izar_state::access::keys::FORMAT0_PEPPER_ID;
 use izar_state::cluster::members::RaftMemberStage;
-use izar_state::{ApiKeyStatus, KeyCredential};
+use izar_state::{ApiKeyCredential, ApiKeyStatus};
 
-use super::KeyAuthenticator;
+use super::ApiKeyAuthenticator;
 use crate::error::Error;
 
 const PEPPER_MISMATCH_MESSAGE: &str = "this controller has another pepper than the other controllers, so it refuses clients; give it their secrets.pepper, and restart it";
@@ -24,7 +24,7 @@ struct PepperMismatchEvidence {
     is_outvoted: bool,
 }
 
-impl KeyAuthenticator {
+impl ApiKeyAuthenticator {
     /// Compares the secrets again. `master_key` is the fingerprint of this controller's.
     pub fn check_secrets(&self, master_key: &str) {
         let pepper_problem = self.pepper_evidence().problem();
@@ -86,7 +86,7 @@ impl KeyAuthenticator {
         let is_unknown = |name| self.pepper.generation_of(name) == PepperRotationSlot::Unknown;
         let mut evidence = PepperMismatchEvidence::default();
         for key in self.config().keys.values() {
-            if let KeyCredential::Bearer { pepper, .. } = key.credential
+            if let ApiKeyCredential::Bearer { pepper, .. } = key.credential
                 && key.status == ApiKeyStatus::Active
                 && pepper != FORMAT0_PEPPER_ID
             {

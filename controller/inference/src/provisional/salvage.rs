@@ -14,7 +14,7 @@ use izar_common::{blob, wire};
 use super::NoQuorumTurnEntry;
 
 /// Where a frame's checksum begins. Its payload follows the checksum.
-const PROVISIONAL_FRAME_CHECKSUM_OFFSET: usize = 12;
+const NO_QUORUM_LOG_CHECKSUM_OFFSET: usize = 12;
 
 /// Returns every readable entry, and leaves only those in the file.
 pub(super) fn read_and_repair(path: &Path) -> io::Result<Vec<NoQuorumTurnEntry>> {
@@ -58,7 +58,7 @@ pub(super) fn read_and_repair(path: &Path) -> io::Result<Vec<NoQuorumTurnEntry>>
 /// Whether these bytes are the beginning of an entry, and not a whole one with a wrong length.
 fn is_torn(end: &[u8]) -> bool {
     let checked = end
-        .get(PROVISIONAL_FRAME_CHECKSUM_OFFSET..)
+        .get(NO_QUORUM_LOG_CHECKSUM_OFFSET..)
         .and_then(<[u8]>::split_first_chunk);
     let is_whole =
         checked.is_some_and(|(crc, payload)| wire::checksum(payload) == u32::from_be_bytes(*crc));

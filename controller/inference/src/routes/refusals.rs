@@ -1,7 +1,7 @@
 //! Decides whether a model's refusal lets a request fall back, and which error the client gets if no model takes it.
 //! Pure.
 
-use crate::error::{Error, ProviderFault};
+use crate::error::{Error, ProviderFailureClass};
 
 /// Why a model has not taken a request that another may take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,12 +56,14 @@ impl ModelRouteRefusals {
                 ModelFallbackReason::MissingFeature
             }
             Error::Provider { fault, .. } => match fault {
-                ProviderFault::Down
-                | ProviderFault::FailedBeforeOutput
-                | ProviderFault::RateLimited { .. } => ModelFallbackReason::Busy,
-                ProviderFault::PromptTooLong { .. } => ModelFallbackReason::Unsuitable,
-                ProviderFault::Rejected(_) => ModelFallbackReason::MissingFeature,
-                ProviderFault::FailedMidStream | ProviderFault::Filtered => return None,
+                ProviderFailureClass::Down
+                | ProviderFailureClass::FailedBeforeOutput
+                | ProviderFailureClass::RateLimited { .. } => ModelFallbackReason::Busy,
+                ProviderFailureClass::PromptTooLong { .. } => ModelFallbackReason::Unsuitable,
+                ProviderFailureClass::Rejected(_) => ModelFallbackReason::MissingFeature,
+                ProviderFailureClass::FailedMidStream | ProviderFailureClass::Filtered => {
+                    return None;
+                }
             },
             _ => return None,
         };
@@ -90,9 +92,9 @@ impl ModelRouteRefusals {
             .rfind(|error| error.provider_fault().is_some());
         if let Some(busy) = provider_error.or(self.errors_of_kind(ModelFallbackReason::Busy).next())
         {
-            let is_outage = self
-                .errors_of_kind(ModelFallbackReason::Busy)
-                .any(|error| error.provider_fault() != Some(ProviderFault::FailedBeforeOutput));
+            let is_outage = self.errors_of_kind(ModelFallbackReason::Busy).any(|error| {
+                error.provider_fault() != Some(ProviderFailureClass::FailedBeforeOutput)
+            });
             let mut client_error = busy.clone();
             match &mut client_error {
                 Error::NoReplica { reason } | Error::QueueFull { reason, .. } if busy != last => {
@@ -100,9 +102,9 @@ impl ModelRouteRefusals {
                 }
                 // A batch must wait for the model that is down.
                 Error::Provider { fault, .. }
-                    if *fault == ProviderFault::FailedBeforeOutput && is_outage =>
+                    if *fault == ProviderFailureClass::FailedBeforeOutput && is_outage =>
                 {
-                    *fault = ProviderFault::Down
+                    *fault = ProviderFailureClass::Down
                 }
                 _ => {}
             }
@@ -125,7 +127,7 @@ impl ModelRouteRefusals {
                     message: format!(
                         "no model of the route can take the request now ({missing_feature})"
                     ),
-                    fault: ProviderFault::FailedBeforeOutput,
+                    fault: ProviderFailureClass::FailedBeforeOutput,
                 },
                 _ => last.clone(),
             },

@@ -23,16 +23,16 @@ const STUCK_LEADER_LAG: LeaderFitnessLagThreshold = LeaderFitnessLagThreshold {
 };
 /// A leader transfers leadership if it was stuck in this many of the last 32 checks. A failing disk catches up now and
 /// then.
-const STUCK_CHECKS_BEFORE_TRANSFER: u32 = 8;
+const STUCK_CHECKS_BEFORE_LEADER_TRANSFER: u32 = 8;
 /// Checks in a row in which another member must be better connected than the leader. Members notice a lost connection
 /// some seconds apart.
-const ISOLATED_CHECKS_BEFORE_TRANSFER: u32 = 10;
+const ISOLATED_CHECKS_BEFORE_LEADER_TRANSFER: u32 = 10;
 /// After a transfer attempt, a member makes no other for this many checks, and declines leadership for twice as many.
 /// Each further attempt doubles both, which slows a fault that follows the leader around.
-const MIN_TRANSFER_BACKOFF_CHECKS: u64 = 10;
-const MAX_TRANSFER_BACKOFF_CHECKS: u64 = 160;
+const MIN_LEADER_TRANSFER_BACKOFF_CHECKS: u64 = 10;
+const MAX_LEADER_TRANSFER_BACKOFF_CHECKS: u64 = 160;
 /// The backoff starts over if the last attempt was this many checks ago.
-const TRANSFER_BACKOFF_RESET_CHECKS: u64 = 600;
+const LEADER_TRANSFER_BACKOFF_RESET_CHECKS: u64 = 600;
 
 /// Another voter, and the fitness that it reports.
 #[derive(Debug, Clone)]
@@ -154,9 +154,10 @@ impl LeadershipTransferPolicy {
         let (reason, target_fitness) = if local.has_pepper_mismatch {
             // Without an eligible peer, this picks the members of older versions, which report no fitness.
             (LeadershipTransferReason::PepperMismatch, best)
-        } else if is_stuck && self.stuck_checks.count_ones() >= STUCK_CHECKS_BEFORE_TRANSFER {
+        } else if is_stuck && self.stuck_checks.count_ones() >= STUCK_CHECKS_BEFORE_LEADER_TRANSFER
+        {
             (LeadershipTransferReason::StuckApplying, best)
-        } else if self.isolated_checks < ISOLATED_CHECKS_BEFORE_TRANSFER {
+        } else if self.isolated_checks < ISOLATED_CHECKS_BEFORE_LEADER_TRANSFER {
             return None;
         } else if better_connected?.agents > local.reachable_agents {
             (LeadershipTransferReason::FewerAgents, better_connected)
@@ -181,12 +182,14 @@ impl LeadershipTransferPolicy {
     }
 
     fn record_attempt(&mut self) {
-        if self.current_check > self.last_attempt + TRANSFER_BACKOFF_RESET_CHECKS {
+        if self.current_check > self.last_attempt + LEADER_TRANSFER_BACKOFF_RESET_CHECKS {
             self.backoff_checks = 0;
         }
         self.last_attempt = self.current_check;
-        self.backoff_checks = (2 * self.backoff_checks)
-            .clamp(MIN_TRANSFER_BACKOFF_CHECKS, MAX_TRANSFER_BACKOFF_CHECKS);
+        self.backoff_checks = (2 * self.backoff_checks).clamp(
+            MIN_LEADER_TRANSFER_BACKOFF_CHECKS,
+            MAX_LEADER_TRANSFER_BACKOFF_CHECKS,
+        );
         self.decline_for(2 * self.backoff_checks);
     }
 

@@ -10,7 +10,9 @@ use std::collections::BTreeMap;
 use izar_common::id::{DeploymentId, NodeId, WorkerId};
 use izar_state::{Deployment, ReplicatedConfig, WorkerPlacement};
 
-use super::{PlanBuilder, PlannerTimestamps, is_agent_lost, matches_deployment, worker_number};
+use super::{
+    PlacementPlanBuilder, PlannerTimestamps, is_agent_lost, matches_deployment, worker_number,
+};
 use crate::fleet::FleetView;
 
 /// Why a deployment must give up an extra replica.
@@ -23,7 +25,7 @@ pub enum ExtraReplicaLossReason {
 }
 
 /// The deployments with extra replicas, each with its minimum.
-type ScaledUpDeployments<'a> = BTreeMap<&'a DeploymentId, usize>;
+type ScaledUpDeploymentMinimums<'a> = BTreeMap<&'a DeploymentId, usize>;
 
 /// Workers that must stop, each with the deployment that needs its capacity.
 type PreemptedWorkers = Vec<(WorkerId, DeploymentId)>;
@@ -34,9 +36,9 @@ pub fn find_shortage<'a>(
     fleet: &'a FleetView,
     times: PlannerTimestamps,
 ) -> Option<(&'a Deployment, ExtraReplicaLossReason)> {
-    let mut trial = PlanBuilder {
+    let mut trial = PlacementPlanBuilder {
         times,
-        ..PlanBuilder::without_clock(config, fleet)
+        ..PlacementPlanBuilder::without_clock(config, fleet)
     };
     let scaled_up = trial.scaled_up_deployments();
     if let Some((worker, by)) = trial.place_minimums(&scaled_up).into_iter().next() {
@@ -64,9 +66,9 @@ pub fn can_add_replica(
     times: PlannerTimestamps,
     deployment: &Deployment,
 ) -> bool {
-    let mut trial = PlanBuilder {
+    let mut trial = PlacementPlanBuilder {
         times,
-        ..PlanBuilder::without_clock(config, fleet)
+        ..PlacementPlanBuilder::without_clock(config, fleet)
     };
     let mut scaled_up = trial.scaled_up_deployments();
     scaled_up.insert(&deployment.id, deployment.replicas as usize);
@@ -80,12 +82,12 @@ pub fn lacks_capacity(
     fleet: &FleetView,
     deployment: &Deployment,
 ) -> bool {
-    PlanBuilder::without_clock(config, fleet)
+    PlacementPlanBuilder::without_clock(config, fleet)
         .best_candidate(deployment)
         .is_none()
 }
 
-impl<'a> PlanBuilder<'a> {
+impl<'a> PlacementPlanBuilder<'a> {
     /// Whether a deployment without capacity will get some when extra replicas stop.
     pub(super) fn awaits_preemption(&self, deployment: &Deployment) -> bool {
         let scaled = &self.config.scaled;
@@ -110,7 +112,7 @@ impl<'a> PlanBuilder<'a> {
         self.remove_extras(&self.scaled_up_deployments(), None);
     }
 
-    fn scaled_up_deployments(&self) -> ScaledUpDeployments<'a> {
+    fn scaled_up_deployments(&self) -> ScaledUpDeploymentMinimums<'a> {
         let config = self.config;
         let deployments = config.deployments.values();
         deployments
@@ -120,7 +122,7 @@ impl<'a> PlanBuilder<'a> {
     }
 
     /// Places the missing replicas of every minimum, and returns the extra replicas that were preempted for them.
-    fn place_minimums(&mut self, scaled_up: &ScaledUpDeployments<'_>) -> PreemptedWorkers {
+    fn place_minimums(&mut self, scaled_up: &ScaledUpDeploymentMinimums<'_>) -> PreemptedWorkers {
         let mut preemptions = PreemptedWorkers::new();
         if scaled_up.is_empty() {
             return preemptions;
@@ -147,7 +149,7 @@ impl<'a> PlanBuilder<'a> {
         &mut self,
         deployment: &Deployment,
         count: usize,
-        scaled_up: &ScaledUpDeployments<'_>,
+        scaled_up: &ScaledUpDeploymentMinimums<'_>,
         preemptions: &mut PreemptedWorkers,
     ) {
         let ids = self.free_ids(deployment, count);
@@ -167,7 +169,7 @@ impl<'a> PlanBuilder<'a> {
     fn select_victims(
         &self,
         deployment: &Deployment,
-        scaled_up: &ScaledUpDeployments<'_>,
+        scaled_up: &ScaledUpDeploymentMinimums<'_>,
     ) -> Option<Vec<WorkerId>> {
         let mut without_scaled_up = self.clone();
         without_scaled_up.remove_where(|placement| scaled_up.contains_key(&placement.deployment));
@@ -199,7 +201,7 @@ impl<'a> PlanBuilder<'a> {
     /// that are not ready go first, then the highest numbers.
     fn remove_extras(
         &mut self,
-        scaled_up: &ScaledUpDeployments<'_>,
+        scaled_up: &ScaledUpDeploymentMinimums<'_>,
         agent: Option<&NodeId>,
     ) -> Vec<WorkerId> {
         let mut removed = Vec::new();

@@ -5,17 +5,17 @@ use std::collections::BTreeSet;
 use izar_common::wire::agent::ComputeDevice;
 use izar_state::{Deployment, ReplicatedConfig, WorkerPlacement};
 
-use super::PlanBuilder;
-use super::fit::FitError;
+use super::PlacementPlanBuilder;
+use super::fit::AgentPlacementRejection;
 use crate::fleet::{FleetView, UnknownFootprintReason};
-use crate::gpu_inventory::NoGpuReason;
+use crate::gpu_inventory::AgentWithoutGpuReason;
 
 /// Further reasons of one explanation are only counted.
 const MAX_LISTED_INFEASIBILITY_REASONS: usize = 16;
 
 /// Which other workers count as using memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CompetingWorkerScope {
+pub enum WorkersCountedForMemoryFit {
     OtherDeployments,
     Nothing,
 }
@@ -42,7 +42,7 @@ pub fn unplaced_reason(
     fleet: &FleetView,
     deployment: &Deployment,
 ) -> Option<String> {
-    let builder = PlanBuilder::without_clock(config, fleet);
+    let builder = PlacementPlanBuilder::without_clock(config, fleet);
     let missing = builder.missing_replicas(deployment, config.desired_replicas(deployment));
     (missing > 0 && builder.best_candidate(deployment).is_none())
         .then(|| builder.explain_unplaced(deployment, missing).reason)
@@ -55,9 +55,9 @@ pub fn blocked_reason(
     fleet: &FleetView,
     deployment: &Deployment,
 ) -> Option<String> {
-    match PlanBuilder::without_clock(config, fleet).into_outcome(deployment) {
+    match PlacementPlanBuilder::without_clock(config, fleet).into_outcome(deployment) {
         PlacementFeasibility::Blocked(reason)
-            if !PlanBuilder::without_clock(config, fleet).needs_preemption(deployment) =>
+            if !PlacementPlanBuilder::without_clock(config, fleet).needs_preemption(deployment) =>
         {
             Some(reason)
         }
@@ -71,7 +71,7 @@ pub fn predict_placement(
     fleet: &FleetView,
     deployment: &Deployment,
 ) -> PlacementFeasibility {
-    let mut builder = PlanBuilder::without_clock(config, fleet);
+    let mut builder = PlacementPlanBuilder::without_clock(config, fleet);
     builder.remove_all_extras();
     builder.into_outcome(deployment)
 }
@@ -82,9 +82,9 @@ pub fn memory_per_replica(
     config: &ReplicatedConfig,
     fleet: &FleetView,
     deployment: &Deployment,
-    counted: CompetingWorkerScope,
+    counted: WorkersCountedForMemoryFit,
 ) -> Vec<u64> {
-    let mut builder = PlanBuilder::without_clock(config, fleet);
+    let mut builder = PlacementPlanBuilder::without_clock(config, fleet);
     // A temporary load must not cost another deployment its precision.
     builder.remove_all_extras();
     let replicas = u64::from(deployment.replicas.max(1));
@@ -98,7 +98,7 @@ pub fn memory_per_replica(
     for agent in builder.available_agents() {
         let mut placements = by_agent.remove(agent).unwrap_or_default();
         placements.retain(|placement| {
-            counted == CompetingWorkerScope::OtherDeployments
+            counted == WorkersCountedForMemoryFit::OtherDeployments
                 && is_other_deployment(placement, deployment)
         });
         let candidates = builder
@@ -123,7 +123,7 @@ fn is_other_deployment(placement: &WorkerPlacement, deployment: &Deployment) -> 
     placement.deployment != deployment.id && placement.retiring_ms.is_none()
 }
 
-impl PlanBuilder<'_> {
+impl PlacementPlanBuilder<'_> {
     fn into_outcome(mut self, deployment: &Deployment) -> PlacementFeasibility {
         let missing = self.missing_replicas(deployment, self.config.min_replicas(deployment));
         if missing == 0 {
@@ -168,7 +168,8 @@ impl PlanBuilder<'_> {
         for agent in self.available_agents() {
             let placements = placements.remove(agent).unwrap_or_default();
             if let Err(error) = self.best_candidate_on(agent, &placements, deployment) {
-                is_transient |= error == FitError::NoGpus(NoGpuReason::Unchecked);
+                is_transient |=
+                    error == AgentPlacementRejection::NoGpus(AgentWithoutGpuReason::Unchecked);
                 reasons.push(format!("{agent}: {error}"));
             }
         }

@@ -13,9 +13,9 @@ use izar_common::wire::external::MultiNodeGroup;
 use izar_common::wire::level;
 use izar_state::{Deployment, Standing, WorkerPlacement};
 
-use super::{MAX_WORKERS_PER_AGENT, PlanBuilder, matches_deployment};
+use super::{MAX_WORKERS_PER_AGENT, PlacementPlanBuilder, matches_deployment};
 use crate::fleet::{AgentView, FleetView};
-use crate::gpu_inventory::{self, GPU_OVERHEAD_BYTES, NoGpuReason, OfferedGpu};
+use crate::gpu_inventory::{self, AgentWithoutGpuReason, GPU_OVERHEAD_BYTES, OfferedGpu};
 use crate::{disks, gpu_health, offload, sizing};
 
 /// What one agent runs of a worker.
@@ -55,7 +55,7 @@ pub struct PlacementPenalty {
 
 /// Why a worker cannot go to an agent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum FitError {
+pub enum AgentPlacementRejection {
     #[error("is cordoned")]
     Cordoned,
     #[error("is being drained")]
@@ -94,7 +94,7 @@ pub enum FitError {
     #[error("lacks {0} free and healthy GPUs in a row, of one type")]
     NoAdjacentGpus(u32),
     #[error(transparent)]
-    NoGpus(#[from] NoGpuReason),
+    NoGpus(#[from] AgentWithoutGpuReason),
     #[error("{0}")]
     ExternalEngine(String),
     #[error("is too old for the format {0}; upgrade it")]
@@ -108,14 +108,14 @@ pub enum FitError {
     Unhealthy(String),
 }
 
-impl PlanBuilder<'_> {
+impl PlacementPlanBuilder<'_> {
     /// Returns the best candidate on an agent that already has `placements`.
     pub(super) fn best_candidate_on(
         &self,
         agent: &NodeId,
         placements: &[WorkerPartOnAgent<'_>],
         deployment: &Deployment,
-    ) -> Result<PlacementCandidate, FitError> {
+    ) -> Result<PlacementCandidate, AgentPlacementRejection> {
         let candidates = self.candidates_on(agent, placements, deployment)?;
         let Deployment {
             id,
@@ -126,7 +126,7 @@ impl PlanBuilder<'_> {
         let free = self.host_free_bytes(agent, placements);
         let needed = self.needed_host_bytes(id, revision, engine);
         if needed > free {
-            return Err(FitError::HostMemory { free, needed });
+            return Err(AgentPlacementRejection::HostMemory { free, needed });
         }
         self.check_disk(agent, placements, deployment)?;
 
@@ -144,7 +144,7 @@ impl PlanBuilder<'_> {
             .min_by_key(|candidate| (needed.saturating_sub(free(candidate)), candidate.penalty));
         let best = best.expect("an agent has a spot or a misfit");
         match free(&best) {
-            free if free < needed => Err(FitError::GpuMemory {
+            free if free < needed => Err(AgentPlacementRejection::GpuMemory {
                 device: best.device,
                 free,
                 needed,
@@ -159,7 +159,7 @@ impl PlanBuilder<'_> {
         agent: &NodeId,
         placements: &[WorkerPartOnAgent<'_>],
         deployment: &Deployment,
-    ) -> Result<(), FitError> {
+    ) -> Result<(), AgentPlacementRejection> {
         let view = self.fleet.agents.get(agent);
         let Some(disk) = view.and_then(|view| view.model_disk.as_deref()) else {
             return Ok(());
@@ -176,7 +176,7 @@ impl PlanBuilder<'_> {
             disks::worker_files(self.config, placement.revision, &placement.engine)
         });
         match disk.missing_bytes(model_files().chain(other_files)) {
-            needed if needed > spare => Err(FitError::DiskSpace { spare, needed }),
+            needed if needed > spare => Err(AgentPlacementRejection::DiskSpace { spare, needed }),
             _ => Ok(()),
         }
     }
@@ -187,34 +187,41 @@ impl PlanBuilder<'_> {
         agent: &NodeId,
         placements: &[WorkerPartOnAgent<'_>],
         deployment: &Deployment,
-    ) -> Result<Vec<PlacementCandidate>, FitError> {
+    ) -> Result<Vec<PlacementCandidate>, AgentPlacementRejection> {
         if self.config.repair_of(agent).is_some() {
-            return Err(FitError::UnderRepair);
+            return Err(AgentPlacementRejection::UnderRepair);
         }
         match self.config.cordon_states.get(agent) {
-            Some(Standing::Cordoned) => return Err(FitError::Cordoned),
-            Some(Standing::Draining { .. }) => return Err(FitError::Draining),
+            Some(Standing::Cordoned) => return Err(AgentPlacementRejection::Cordoned),
+            Some(Standing::Draining { .. }) => return Err(AgentPlacementRejection::Draining),
             None => check_constraints(self.fleet, agent, deployment)?,
         }
-        let view = self.fleet.agents.get(agent).ok_or(NoGpuReason::Unchecked)?;
-        let report = view.report.as_ref().ok_or(NoGpuReason::Unchecked)?;
+        let view = self
+            .fleet
+            .agents
+            .get(agent)
+            .ok_or(AgentWithoutGpuReason::Unchecked)?;
+        let report = view
+            .report
+            .as_ref()
+            .ok_or(AgentWithoutGpuReason::Unchecked)?;
         if let Some(reason) = gpu_health::unhealthy_reason(report, deployment.engine.gpus()) {
-            return Err(FitError::Unhealthy(reason));
+            return Err(AgentPlacementRejection::Unhealthy(reason));
         }
         if let Some(external) = &deployment.engine.external {
             view.engine_offers
                 .find(external)
-                .map_err(FitError::ExternalEngine)?;
+                .map_err(AgentPlacementRejection::ExternalEngine)?;
         }
         if placements.len() >= MAX_WORKERS_PER_AGENT {
-            return Err(FitError::TooManyWorkers);
+            return Err(AgentPlacementRejection::TooManyWorkers);
         }
         let replicas = placements
             .iter()
             .filter(|placement| matches_deployment(placement, deployment))
             .count();
         if (deployment.constraints.apart || deployment.engine.is_attached()) && replicas > 0 {
-            return Err(FitError::HasReplica);
+            return Err(AgentPlacementRejection::HasReplica);
         }
         let others = placements
             .iter()
@@ -223,7 +230,7 @@ impl PlanBuilder<'_> {
             .saturating_sub(others.map(|other| other.constraints.gpus).sum());
         let needed = deployment.constraints.gpus;
         if needed > free {
-            return Err(FitError::TooFewGpus { free, needed });
+            return Err(AgentPlacementRejection::TooFewGpus { free, needed });
         }
 
         let device = deployment.engine.device;
@@ -257,7 +264,7 @@ impl PlanBuilder<'_> {
             .map(|gpu_range| self.gpu_candidate(&base, view, gpu_range, placements, deployment))
             .collect();
         if candidates.is_empty() {
-            Err(FitError::NoAdjacentGpus(split))
+            Err(AgentPlacementRejection::NoAdjacentGpus(split))
         } else {
             Ok(candidates)
         }
@@ -269,7 +276,7 @@ impl PlanBuilder<'_> {
         view: &'v AgentView,
         revision: &Hash,
         engine: &EngineOptions,
-    ) -> Result<Vec<OfferedGpu<'v>>, FitError> {
+    ) -> Result<Vec<OfferedGpu<'v>>, AgentPlacementRejection> {
         let is_native_engine = engine.external.is_none();
         let mut gpus = gpu_inventory::offered_gpus(
             view,
@@ -280,13 +287,13 @@ impl PlanBuilder<'_> {
             .as_ref()
             .and_then(|gpus| gpus.split_problem.as_ref());
         if let Some(problem) = split_problem.filter(|_| is_native_engine && engine.split > 1) {
-            return Err(NoGpuReason::Unusable(problem.clone()).into());
+            return Err(AgentWithoutGpuReason::Unusable(problem.clone()).into());
         }
         if let Some(missing) = engine
             .gpus()
             .find(|cuda_index| gpus.iter().all(|gpu| gpu.cuda_index != *cuda_index))
         {
-            return Err(FitError::UnusableGpu(missing));
+            return Err(AgentPlacementRejection::UnusableGpu(missing));
         }
         gpus.retain(|gpu| {
             engine.device == ComputeDevice::AnyCuda || engine.gpus().contains(&gpu.cuda_index)
@@ -300,7 +307,7 @@ impl PlanBuilder<'_> {
         view: &'v AgentView,
         placements: &[WorkerPartOnAgent<'_>],
         deployment: &Deployment,
-    ) -> Result<Vec<OfferedGpu<'v>>, FitError> {
+    ) -> Result<Vec<OfferedGpu<'v>>, AgentPlacementRejection> {
         let Deployment {
             revision, engine, ..
         } = deployment;
@@ -313,14 +320,14 @@ impl PlanBuilder<'_> {
         };
         if let Some((gpu, placement)) = engine.gpus().find_map(|gpu| Some((gpu, owner(gpu)?))) {
             let by = placement.deployment.clone();
-            return Err(FitError::GpuTaken { gpu, by });
+            return Err(AgentPlacementRejection::GpuTaken { gpu, by });
         }
         let unhealthy = gpus.extract_if(.., |gpu| gpu.capacity_percent == 0).count();
         let taken = gpus
             .extract_if(.., |gpu| owner(gpu.cuda_index).is_some())
             .count();
         if gpus.is_empty() {
-            Err(FitError::NoGpuLeft { taken, unhealthy })
+            Err(AgentPlacementRejection::NoGpuLeft { taken, unhealthy })
         } else {
             Ok(gpus)
         }
@@ -517,18 +524,18 @@ pub(super) fn check_constraints(
     fleet: &FleetView,
     agent: &NodeId,
     deployment: &Deployment,
-) -> Result<(), FitError> {
+) -> Result<(), AgentPlacementRejection> {
     let view = fleet.agents.get(agent);
     let Some((view, report)) = view.and_then(|view| Some((view, view.report.as_ref()?))) else {
         return Ok(());
     };
     let quant = deployment.engine.quant;
     if quant == WeightQuantization::Int4Experts && view.level < level::FEATURE_LEVEL_3 {
-        return Err(FitError::UnsupportedFormat(quant));
+        return Err(AgentPlacementRejection::UnsupportedFormat(quant));
     }
     let mut labels = deployment.constraints.labels.iter();
     match labels.find(|(key, value)| report.labels.get(*key) != Some(value)) {
-        Some((key, value)) => Err(FitError::MissingLabel {
+        Some((key, value)) => Err(AgentPlacementRejection::MissingLabel {
             key: key.clone(),
             value: value.clone(),
         }),

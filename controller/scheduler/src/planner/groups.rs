@@ -8,9 +8,9 @@ use izar_common::wire::external::{ExternalEngineSpec, MultiNodeGroup, PORTS_PER_
 use izar_state::{Deployment, WorkerPlacement};
 
 use super::fit::PlacementCandidate;
-use super::{PlanBuilder, is_agent_lost};
+use super::{PlacementPlanBuilder, is_agent_lost};
 
-impl PlanBuilder<'_> {
+impl PlacementPlanBuilder<'_> {
     /// Forms a group from the best of `candidates`, one for each agent with capacity, if there are enough.
     pub(super) fn form_group(
         &self,

@@ -6,12 +6,12 @@ use izar_common::id::{NodeId, WorkerId};
 use izar_state::Deployment;
 
 use super::fit::PlacementCandidate;
-use super::{MAX_DEPLOYMENT_REPLICAS, MAX_PLANNED_WORKERS, PlanBuilder, worker_id};
+use super::{MAX_DEPLOYMENT_REPLICAS, MAX_PLANNED_WORKERS, PlacementPlanBuilder, worker_id};
 
 /// The best candidate of each agent that has capacity for a deployment's next worker.
 type CandidatesByAgent = BTreeMap<NodeId, PlacementCandidate>;
 
-impl PlanBuilder<'_> {
+impl PlacementPlanBuilder<'_> {
     /// Returns the best candidate for the next worker of a deployment; `None` if no agent has capacity.
     pub(super) fn best_candidate(&self, deployment: &Deployment) -> Option<PlacementCandidate> {
         self.choose_candidate(&self.candidates_by_agent(deployment), deployment)

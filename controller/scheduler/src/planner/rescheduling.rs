@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use izar_common::id::{NodeId, WorkerId};
 use izar_state::Deployment;
 
-use super::PlanBuilder;
+use super::PlacementPlanBuilder;
 use super::fit::PlacementCandidate;
 use crate::restarts::{CrashLoopKind, MAX_CRASH_LOOP_BACKOFF_MS, exponential_backoff_ms};
 
@@ -19,7 +19,7 @@ const RESCHEDULE_BACKOFF_MS: u64 = 5_000;
 /// The longest backoff before trying another server while a replica is healthy, which shows that the model works.
 const PROVEN_MODEL_RESCHEDULE_BACKOFF_MS: u64 = 15_000;
 
-impl PlanBuilder<'_> {
+impl PlacementPlanBuilder<'_> {
     /// A worker's crash loop, if it has one. The members of a group restart together, so the worst of them counts.
     pub(super) fn crash_loop(&self, id: &WorkerId) -> Option<CrashLoopKind> {
         let agents = self.workers.get(id)?.agents();

@@ -12,7 +12,9 @@ use izar_common::wire::Extensible;
 use izar_state::deployments::rollouts::{RolloutFailure, RolloutStatus};
 use izar_state::{Deployment, ReplicatedConfig};
 
-use super::{PlacementFeasibility, PlanBuilder, blocked_reason, is_outdated, predict_placement};
+use super::{
+    PlacementFeasibility, PlacementPlanBuilder, blocked_reason, is_outdated, predict_placement,
+};
 use crate::fleet::FleetView;
 use crate::restarts::CrashLoopKind;
 
@@ -45,7 +47,7 @@ impl BlockedRolloutTracker {
         fleet: &FleetView,
         now_ms: u64,
     ) -> Vec<RolloutUpdate> {
-        let builder = PlanBuilder::without_clock(config, fleet);
+        let builder = PlacementPlanBuilder::without_clock(config, fleet);
         let previously_blocked = std::mem::take(&mut self.blocked_since_ms);
         let changed = config.deployments.iter().filter_map(|(id, running)| {
             let is_blocked_too_long = || {
@@ -76,12 +78,12 @@ pub fn causes_downtime(
     fleet: &FleetView,
     deployment: &Deployment,
 ) -> bool {
-    let is_serving = |builder: &PlanBuilder<'_>| {
+    let is_serving = |builder: &PlacementPlanBuilder<'_>| {
         builder
             .active_workers(deployment)
             .any(|(id, _)| builder.is_worker_ready(id))
     };
-    let mut builder = PlanBuilder::without_clock(config, fleet);
+    let mut builder = PlacementPlanBuilder::without_clock(config, fleet);
     if !is_serving(&builder) {
         return false;
     }
@@ -99,7 +101,7 @@ pub fn causes_downtime(
     }
 }
 
-impl PlanBuilder<'_> {
+impl PlacementPlanBuilder<'_> {
     /// Returns a deployment's new rollout record, or `None` if the present one is up to date.
     fn evaluate_rollout(
         &self,

@@ -146,13 +146,13 @@ fn a_retired_worker_ends_when_it_is_idle_and_every_controller_knows() {
     };
     let idle = "a1 m.0 ready 0 0 0\na2 m.1 ready 0 0 0";
     let busy = "a1 m.0 ready 0 0 0\na2 m.1 ready 1 0 0";
-    assert_eq!(at(MIN_RETIRING_TIME_MS - 1, idle), "same");
-    assert_eq!(at(MIN_RETIRING_TIME_MS, idle), "m.0@a1");
-    assert_eq!(at(RETIRING_TIMEOUT_MS - 1, busy), "same");
-    assert_eq!(at(RETIRING_TIMEOUT_MS, busy), "m.0@a1");
+    assert_eq!(at(MIN_WORKER_RETIRING_TIME_MS - 1, idle), "same");
+    assert_eq!(at(MIN_WORKER_RETIRING_TIME_MS, idle), "m.0@a1");
+    assert_eq!(at(WORKER_RETIRING_TIMEOUT_MS - 1, busy), "same");
+    assert_eq!(at(WORKER_RETIRING_TIMEOUT_MS, busy), "m.0@a1");
     assert_eq!(
         at(
-            MIN_RETIRING_TIME_MS,
+            MIN_WORKER_RETIRING_TIME_MS,
             "a1 m.0 ready 0 0 0\na2 m.1 ready 0 0 1"
         ),
         "same",
@@ -608,14 +608,14 @@ fn a_cordoned_gpu_gets_no_worker_and_does_not_count_as_free() {
 
 #[test]
 fn an_agent_whose_gpus_are_repaired_counts_as_drained_and_only_as_long() {
-    use izar_common::health::gpu::RepairAction;
+    use izar_common::health::gpu::GpuRepairAction;
     use izar_state::deployments::repairs::OpenGpuRepair;
     let both = "a1 m.0 ready 0 0 0\na2 n.0 ready 0 0 0";
     let mut config = config("m 1, n 1", "m.0@a1 n.0@a2");
     let repair = OpenGpuRepair {
         id: 9,
         agent: "a1".parse().unwrap(),
-        action: RepairAction::Reset,
+        action: GpuRepairAction::Reset,
         gpus: vec![],
         ordered_ms: NOW,
     };

@@ -100,12 +100,12 @@ impl QueueTotals {
 
 /// All entries of one class.
 #[derive(Debug, Default)]
-pub struct ClassQueue {
+pub struct PriorityClassQueue {
     tenants: BTreeMap<TenantId, TenantQueue>,
     totals: QueueTotals,
 }
 
-impl ClassQueue {
+impl PriorityClassQueue {
     pub fn totals(&self) -> QueueTotals {
         self.totals
     }

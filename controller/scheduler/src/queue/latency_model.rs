@@ -12,7 +12,7 @@ use std::time::Duration;
 /// Weight that older observations keep with each new one, so that about the last thirty jobs count.
 /// With fewer, single long answers would dominate; with more, the estimate would lag behind changes
 /// of the load.
-const FORGETTING_FACTOR: f64 = 0.97;
+const LATENCY_MODEL_FORGETTING_FACTOR: f64 = 0.97;
 
 /// Mean deviations that the upper bound adds to the expected time. Two and a half of them are two standard deviations
 /// of a normal distribution, which 97 of 100 jobs stay within.
@@ -188,8 +188,9 @@ impl MovingAverage {
         }
         self.count = self.count.saturating_add(1);
         // The first few values have equal weight.
-        let weight = (1.0 - FORGETTING_FACTOR).max(1.0 / f64::from(self.count));
-        self.deviation += (1.0 - FORGETTING_FACTOR) * ((x - self.value).abs() - self.deviation);
+        let weight = (1.0 - LATENCY_MODEL_FORGETTING_FACTOR).max(1.0 / f64::from(self.count));
+        self.deviation +=
+            (1.0 - LATENCY_MODEL_FORGETTING_FACTOR) * ((x - self.value).abs() - self.deviation);
         self.value += weight * (x - self.value);
     }
 }
@@ -213,7 +214,7 @@ impl LinearRegression {
             (&mut self.sum_xx, x * x),
             (&mut self.sum_xy, x * y),
         ] {
-            *sum = FORGETTING_FACTOR * *sum + term;
+            *sum = LATENCY_MODEL_FORGETTING_FACTOR * *sum + term;
         }
     }
 

@@ -92,7 +92,7 @@ fn drain(queue: &mut DeploymentQueue, now: Instant) -> Vec<QueueTicket> {
     while !queue.is_empty() {
         queue.dispatch_waiting(room(1), now);
         for (ticket, outcome) in queue.take_outcomes() {
-            assert_eq!(outcome, WaitOutcome::Dispatched);
+            assert_eq!(outcome, QueueWaitOutcome::Dispatched);
             queue.finish(ticket, None, now);
             order.push(ticket);
         }
@@ -121,7 +121,7 @@ fn a_request_is_dispatched_at_once_if_there_is_room_and_waits_otherwise() {
     assert_eq!(queue.take_outcomes(), []);
     queue.mark_counted_as_load(first);
     queue.dispatch_waiting(room(1), now);
-    assert_eq!(queue.take_outcomes(), [(2, WaitOutcome::Dispatched)]);
+    assert_eq!(queue.take_outcomes(), [(2, QueueWaitOutcome::Dispatched)]);
     queue.finish(first, None, now);
     queue.finish(2, None, now);
     assert!(queue.is_idle());
@@ -243,7 +243,7 @@ fn a_full_queue_refuses_and_says_when_there_is_room() {
     // The two tenants have half of the queue each; a third one has less than both.
     let third = queue.try_enqueue(request(PriorityClass::Batch, "c"), room(0), now);
     assert!(matches!(third, EnqueueDecision::Queued { .. }), "{third:?}");
-    let [(displaced, WaitOutcome::Refused(refusal))] = queue.take_outcomes()[..] else {
+    let [(displaced, QueueWaitOutcome::Refused(refusal))] = queue.take_outcomes()[..] else {
         panic!("one is displaced")
     };
     assert_eq!(refusal.reason, QueueRefusalReason::Displaced);
@@ -265,7 +265,7 @@ fn a_more_urgent_request_displaces_the_same_tenants_newest_batch() {
         now,
     );
     waits(&mut queue, request(PriorityClass::Interactive, "a"), now);
-    let [(displaced, WaitOutcome::Refused(refusal))] = queue.take_outcomes()[..] else {
+    let [(displaced, QueueWaitOutcome::Refused(refusal))] = queue.take_outcomes()[..] else {
         panic!("one is displaced")
     };
     assert_eq!(
@@ -420,7 +420,7 @@ fn a_waiting_request_is_refused_once_it_can_no_longer_be_in_time() {
     queue.dispatch_waiting(room(1), due + MS);
     let verdicts = queue.take_outcomes();
     assert!(
-        matches!(&verdicts[..], [(found, WaitOutcome::Refused(QueueRefusal { reason: QueueRefusalReason::Deadline, .. }))] if *found == ticket),
+        matches!(&verdicts[..], [(found, QueueWaitOutcome::Refused(QueueRefusal { reason: QueueRefusalReason::Deadline, .. }))] if *found == ticket),
         "{verdicts:?}"
     );
     assert_eq!((queue.len(), queue.next_deadline()), (0, None));
@@ -753,7 +753,7 @@ mod overload {
             for (ticket, outcome) in queue.take_outcomes() {
                 *seen.verdicts.entry(ticket).or_default() += 1;
                 match outcome {
-                    WaitOutcome::Dispatched => {
+                    QueueWaitOutcome::Dispatched => {
                         begin_job(
                             ticket,
                             &requests[&ticket],
@@ -764,7 +764,7 @@ mod overload {
                         );
                         queue.mark_counted_as_load(ticket);
                     }
-                    WaitOutcome::Refused(_) => {
+                    QueueWaitOutcome::Refused(_) => {
                         let request = requests.remove(&ticket).unwrap();
                         seen.refused_later += u32::from(request.deadline.is_some());
                     }

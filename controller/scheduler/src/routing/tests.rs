@@ -8,7 +8,7 @@ const NOW: u64 = 100_000;
 /// A prompt of 125 blocks.
 const TOKENS: u32 = 2_000;
 
-fn names() -> Vec<BlockHash> {
+fn names() -> Vec<PrefixBlockHash> {
     (0..TOKENS / 16)
         .map(|block| std::array::from_fn(|i| (block as usize * 31 + i * 7) as u8))
         .collect()
@@ -46,7 +46,7 @@ fn placed(
     let config = config(wanted, plan);
     let mut fleet = fleet(said, NOW);
     if let Some(view) = fleet.agents.get_mut("late") {
-        view.last_report_ms = NOW - REPORT_LATE_AFTER_MS - 1;
+        view.last_report_ms = NOW - AGENT_REPORT_LATE_AFTER_MS - 1;
     }
     let deployment = "m".parse().unwrap();
     let names = names();
@@ -67,7 +67,7 @@ fn required(wanted: &str, plan: &str, said: &str, avoid: &[&str], seed: u64) -> 
     let config = config(wanted, plan);
     let mut fleet = fleet(said, NOW);
     if let Some(view) = fleet.agents.get_mut("late") {
-        view.last_report_ms = NOW - REPORT_LATE_AFTER_MS - 1;
+        view.last_report_ms = NOW - AGENT_REPORT_LATE_AFTER_MS - 1;
     }
     let required = JobRoutingRequirements {
         numerics: Some(NumericsId(1)),

@@ -13,7 +13,7 @@ use super::{
 const CONTEXT_LENGTH_ROUNDING_TOKENS: u32 = 256;
 
 /// The options that come closest to fitting.
-struct ClosestFit {
+struct ClosestFitEngineOptions {
     engine: EngineOptions,
     needed_bytes: u64,
     free_bytes: u64,
@@ -58,7 +58,7 @@ pub fn describe_shortfall(
         auto,
         &available_memory,
     ));
-    let missing = match ClosestFit::find(footprint, engine, auto, &available_memory) {
+    let missing = match ClosestFitEngineOptions::find(footprint, engine, auto, &available_memory) {
         Some(closest) => {
             remedies.extend(match engine.cache_bytes {
                 0 => closest.suggest_shorter_context(footprint),
@@ -120,7 +120,7 @@ fn with_more_gpus(engine: &EngineOptions) -> impl Iterator<Item = EngineOptions>
         .filter(|engine| engine.check().is_ok())
 }
 
-impl ClosestFit {
+impl ClosestFitEngineOptions {
     fn find(
         footprint: &ModelFootprint,
         engine: &EngineOptions,

@@ -24,7 +24,7 @@ pub struct SizingReport {
     /// The length of the requests that [`Layout::requests`] counts.
     pub request_tokens: u64,
     pub max_batch: u32,
-    pub servers: Vec<ServerLayoutOptions>,
+    pub servers: Vec<ServerReplicaLayouts>,
     /// Missing if the size of its files is not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disks: Option<DiskRequirement>,
@@ -33,7 +33,7 @@ pub struct SizingReport {
 /// The layouts on one kind of server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "scheduler.sizing.report.Server")]
-pub struct ServerLayoutOptions {
+pub struct ServerReplicaLayouts {
     #[serde(flatten)]
     pub hardware: ServerDeviceGroup,
     /// By the number of cards, and then from the best precision down.
@@ -130,7 +130,7 @@ fn size_server(
     engine: &EngineOptions,
     auto: AutoSizingFlags,
     request_tokens: u64,
-) -> ServerLayoutOptions {
+) -> ServerReplicaLayouts {
     let device = if hardware.gpus == 0 {
         ComputeDevice::Cpu
     } else {
@@ -196,7 +196,7 @@ fn size_server(
         .map(layout)
         .collect();
     let has_shortfall = default.is_none() && !layouts.is_empty();
-    ServerLayoutOptions {
+    ServerReplicaLayouts {
         hardware,
         layouts,
         full_context_split,

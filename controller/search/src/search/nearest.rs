@@ -10,7 +10,7 @@ use crate::params::IndexParams;
 use crate::vectors::{QuantizedQueryVector, VECTOR_RECORD_HEADER_BYTES, VectorRecord, quantize};
 
 /// A segment proposes this many times its share of the lists, because a topic may be in few segments.
-const CANDIDATE_LIST_OVERSAMPLING: f64 = 4.0;
+const IVF_LIST_OVERSAMPLING_FACTOR: f64 = 4.0;
 
 /// How many times more lists a search reads if its filter excludes most of the nearest ones.
 const PROBE_BUDGET_GROWTH_FACTOR: usize = 4;
@@ -126,7 +126,7 @@ fn candidate_lists<'a>(
         let share = fraction * centroids.records().count() as f64;
         let nearest = centroids.nearest(
             VectorRecord(&query),
-            (CANDIDATE_LIST_OVERSAMPLING * share).ceil() as usize,
+            (IVF_LIST_OVERSAMPLING_FACTOR * share).ceil() as usize,
         )?;
         lists.extend(nearest.into_iter().enumerate().map(
             |(rank, ScoredCentroid { cosine, number })| CandidateIvfList {

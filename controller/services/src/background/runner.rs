@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    BackgroundAdmissionCallback, BackgroundRequestService, MIN_BACKGROUND_RESPONSE_POLL_INTERVAL,
+    BackgroundRequestAdmitFn, BackgroundRequestService, MIN_BACKGROUND_RESPONSE_POLL_INTERVAL,
 };
 
 /// The most requests of a project that run at once. The others wait in the state, where they cost little.
@@ -32,7 +32,7 @@ const MAX_BACKGROUND_ANSWER_INTERRUPTIONS: usize = 5;
 /// Runs stored requests whenever this controller leads. Dropping the future cancels them on this controller.
 pub async fn run(
     background_service: Arc<BackgroundRequestService>,
-    admit: BackgroundAdmissionCallback,
+    admit: BackgroundRequestAdmitFn,
 ) {
     let mut applied = background_service.raft.watch_applied_index();
     let mut running = BTreeMap::new();
@@ -83,7 +83,7 @@ fn due_requests(state: &ReplicatedState) -> BTreeSet<(ProjectId, TurnId)> {
 /// Retries a request while this controller leads, until it has an answer or cannot get one.
 async fn run_with_retries(
     background_service: Arc<BackgroundRequestService>,
-    admit: BackgroundAdmissionCallback,
+    admit: BackgroundRequestAdmitFn,
     (project, turn): (ProjectId, TurnId),
 ) {
     let Some(request) = background_service

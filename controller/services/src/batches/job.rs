@@ -22,11 +22,11 @@ use super::labels::BatchSpec;
 const MAX_RUNNING_BATCHES_PER_PROJECT: u32 = 4;
 
 /// The most tenants that have a whole file validated or written at once.
-const MAX_CONCURRENT_FILE_PASSES: usize = 4;
+const MAX_CONCURRENT_BATCH_FILE_PASSES: usize = 4;
 
 /// How long a step waits for memory. After that, the batch releases all that it holds, and restarts from its saved
 /// results.
-const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+const BATCH_MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct RunningBatch {
     pub service: Arc<BatchService>,
@@ -54,12 +54,12 @@ pub struct SharedBatchSemaphores {
 /// The permits that a line holds while it runs.
 pub struct BatchLinePermits {
     _key: Permit<ApiKeyId>,
-    _guarded: Option<GuardedBatchLinePermits>,
+    _guarded: Option<BatchLineGuardServicePermits>,
     _tenant: Permit<TenantId>,
 }
 
 /// The additional permits that a line holds if its project has a guard.
-struct GuardedBatchLinePermits {
+struct BatchLineGuardServicePermits {
     _project: Permit<ProjectId>,
     _tenant: Permit<TenantId>,
 }
@@ -68,8 +68,8 @@ impl SharedBatchSemaphores {
     pub fn new(max_lines: u32) -> Self {
         Self {
             running_batches: KeyedSemaphore::new(usize::MAX),
-            file_passes: KeyedSemaphore::new(MAX_CONCURRENT_FILE_PASSES),
-            unanswered_listings: KeyedSemaphore::new(MAX_CONCURRENT_FILE_PASSES),
+            file_passes: KeyedSemaphore::new(MAX_CONCURRENT_BATCH_FILE_PASSES),
+            unanswered_listings: KeyedSemaphore::new(MAX_CONCURRENT_BATCH_FILE_PASSES),
             tenant_lines: KeyedSemaphore::new(max_lines as usize),
             tenant_guarded_lines: KeyedSemaphore::new(three_quarters(max_lines) as usize),
             project_guarded_lines: KeyedSemaphore::new(usize::MAX),
@@ -156,12 +156,12 @@ impl RunningBatch {
 
     /// A line keeps its permit while it waits for the guard's verdict. So a project with a guard gets half of its
     /// tenant's permits, and all such projects leave a quarter of their tenant's and of the site's permits to others.
-    async fn acquire_guard_permits(&self) -> Option<GuardedBatchLinePermits> {
+    async fn acquire_guard_permits(&self) -> Option<BatchLineGuardServicePermits> {
         let permits = &self.permits;
         let item = &self.item;
         let lines = self.max_concurrent_lines();
         self.service.keys.config().guard_of(&item.project)?;
-        Some(GuardedBatchLinePermits {
+        Some(BatchLineGuardServicePermits {
             _project: acquire(
                 &permits.project_guarded_lines,
                 &item.project,
@@ -187,9 +187,9 @@ impl RunningBatch {
         Ok(reservation)
     }
 
-    /// Like [`Self::reserve_memory`], but retries for up to [`MEMORY_WAIT_TIMEOUT`].
+    /// Like [`Self::reserve_memory`], but retries for up to [`BATCH_MEMORY_WAIT_TIMEOUT`].
     pub async fn wait_for_memory(&self, bytes: usize) -> Result<MemoryReservation, Error> {
-        internal::retry_turn(MEMORY_WAIT_TIMEOUT, || {
+        internal::retry_turn(BATCH_MEMORY_WAIT_TIMEOUT, || {
             std::future::ready(self.reserve_memory(bytes))
         })
         .await

@@ -36,7 +36,7 @@ pub struct BatchSpec {
 
 /// The label of a [`ItemKind::BatchResults`]. The content has a line of output for each entry.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct BatchResultsLabel<E = Vec<BatchResultEntry>> {
+pub struct SavedResultChunkMetadata<E = Vec<BatchResultEntry>> {
     /// The progress of the whole batch, including these results.
     pub progress: BatchProgress,
     pub entries: E,
@@ -101,7 +101,7 @@ pub struct BatchOutcome {
 }
 
 /// The stop or the end of a batch.
-pub struct BatchStopOrEnd<T> {
+pub struct TimestampedBatchEvent<T> {
     /// When it was stored, in Unix seconds.
     pub at_s: u64,
     pub label: T,
@@ -157,12 +157,12 @@ pub async fn read_marker<T: DeserializeOwned + Send + 'static>(
     batches: &BatchService,
     batch: &ProjectItem,
     kind: ItemKind,
-) -> Result<Option<BatchStopOrEnd<T>>, Error> {
+) -> Result<Option<TimestampedBatchEvent<T>>, Error> {
     let state = batches.raft.state();
     let Some(marker) = state.read(|state| state.batch_marker(batch, &kind)) else {
         return Ok(None);
     };
-    Ok(Some(BatchStopOrEnd {
+    Ok(Some(TimestampedBatchEvent {
         at_s: marker.id.0.ms() / 1000,
         label: batches.items.read_label(&marker).await?,
     }))

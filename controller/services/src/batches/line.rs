@@ -12,7 +12,7 @@ use bytes::Bytes;
 use izar_common::blob;
 use izar_common::clock::wall_ms;
 use izar_common::id::{ItemId, TurnId};
-use izar_inference::error::{Error, ProviderFault};
+use izar_inference::error::{Error, ProviderFailureClass};
 use izar_inference::internal;
 use izar_inference::memory::{BODY_COPIES_IN_MEMORY, MemoryReservation, attach_reservation};
 use izar_inference::request_context::RequestContext;
@@ -45,7 +45,7 @@ const MAX_BATCH_TURN_REPLAYS: usize = 30;
 const MAX_INLINE_BATCH_PARSE_BYTES: usize = 64 << 10;
 
 /// The most bytes that the JSON envelope of an output line adds to an answer.
-pub const MAX_OUTPUT_ENVELOPE_BYTES: usize = 4 << 10;
+pub const MAX_BATCH_OUTPUT_ENVELOPE_BYTES: usize = 4 << 10;
 
 /// A line of the output file or of the error file.
 pub struct BatchOutputLine {
@@ -55,7 +55,7 @@ pub struct BatchOutputLine {
 }
 
 /// Retries a request until it has an answer or a permanent error. Only errors that concern the whole batch are returned
-/// as errors. `envelope_memory` covers [`MAX_OUTPUT_ENVELOPE_BYTES`].
+/// as errors. `envelope_memory` covers [`MAX_BATCH_OUTPUT_ENVELOPE_BYTES`].
 pub async fn run_with_retries(
     batch: &RunningBatch,
     mut request: BatchInputRequest,
@@ -101,7 +101,8 @@ pub async fn run_with_retries(
             error,
             Error::Interrupted { .. }
                 | Error::Provider {
-                    fault: ProviderFault::FailedBeforeOutput | ProviderFault::FailedMidStream,
+                    fault: ProviderFailureClass::FailedBeforeOutput
+                        | ProviderFailureClass::FailedMidStream,
                     ..
                 }
         ));
@@ -144,7 +145,7 @@ pub async fn run_with_retries(
         if error
             .provider_fault()
             .map_or(was_hosted == Some(true), |fault| {
-                fault != ProviderFault::FailedMidStream
+                fault != ProviderFailureClass::FailedMidStream
             })
         {
             backoff = (2 * backoff)

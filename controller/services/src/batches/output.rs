@@ -5,27 +5,27 @@ use std::ops::Range;
 use izar_common::blob::Sha256Hasher;
 use izar_common::id::ItemId;
 use izar_inference::error::Error;
-use izar_inference::items::UploadedFileLabel;
+use izar_inference::items::UploadedFileMetadata;
 use izar_state::items::{ItemKind, MAX_ITEM_PART_BYTES, ProjectItem};
 
 use super::BATCH_ID_PREFIX;
 use super::buffered_writer::BufferedItemWriter;
 use super::job::RunningBatch;
 use super::labels::{self, BatchOutcome};
-use super::results::{OutputLineRanges, SavedBatchResults, SavedResultChunk};
+use super::results::{BatchResultByteRanges, SavedBatchResults, SavedResultChunk};
 
 /// The purpose of both files.
-const OUTPUT_FILE_PURPOSE: &str = "batch_output";
+const BATCH_OUTPUT_FILE_PURPOSE: &str = "batch_output";
 
 /// A part is in memory both sealed and plain while it is read, and again while it is written. One more part covers the
 /// byte ranges of the lines.
-const MAX_FILE_PARTS_IN_MEMORY: usize = 5;
+const BATCH_OUTPUT_PARTS_IN_MEMORY: usize = 5;
 
 pub async fn finish_batch(batch: &RunningBatch) -> Result<(), Error> {
     let RunningBatch { service, item, .. } = batch;
     let _file_permit = batch.acquire_file_permit().await;
     let _memory = batch
-        .wait_for_memory(MAX_FILE_PARTS_IN_MEMORY * MAX_ITEM_PART_BYTES)
+        .wait_for_memory(BATCH_OUTPUT_PARTS_IN_MEMORY * MAX_ITEM_PART_BYTES)
         .await?;
     let results = SavedBatchResults::load(batch).await?;
     let output = write_file(batch, &results, "output", |ranges| &ranges.output).await?;
@@ -53,7 +53,7 @@ async fn write_file(
     batch: &RunningBatch,
     results: &SavedBatchResults,
     name: &str,
-    select_lines: fn(&OutputLineRanges) -> &[Range<usize>],
+    select_lines: fn(&BatchResultByteRanges) -> &[Range<usize>],
 ) -> Result<Option<ItemId>, Error> {
     let RunningBatch {
         service,
@@ -92,9 +92,9 @@ async fn write_file(
 
     let file = service.items.new_child_item(batch_item, kind);
     let id = file.id;
-    let label = UploadedFileLabel {
+    let label = UploadedFileMetadata {
         name: format!("{BATCH_ID_PREFIX}{}_{name}.jsonl", batch_item.id),
-        purpose: OUTPUT_FILE_PURPOSE.to_owned(),
+        purpose: BATCH_OUTPUT_FILE_PURPOSE.to_owned(),
         lifetime_s: batch.spec.output_lifetime_s,
     };
     let mut writer = BufferedItemWriter::begin(&service.items, file, &label, bytes).await?;

@@ -19,7 +19,7 @@ const MAX_BATCH_REQUESTS: u16 = 50_000;
 const MAX_CUSTOM_ID_BYTES: usize = 512;
 
 /// Parsing stops after this many errors.
-const MAX_INPUT_ERRORS: usize = 100;
+const MAX_BATCH_INPUT_ERRORS: usize = 100;
 
 /// A line of the file.
 #[derive(Debug, PartialEq)]
@@ -87,7 +87,7 @@ impl BatchInputParser {
                 Err(error) => self.errors.push(error),
             }
             self.line_count += usize::from(text.ends_with(b"\n"));
-            self.has_given_up |= self.errors.len() == MAX_INPUT_ERRORS;
+            self.has_given_up |= self.errors.len() == MAX_BATCH_INPUT_ERRORS;
         }
         if is_last && self.custom_id_lines.is_empty() && self.errors.is_empty() {
             self.errors.push(BatchErrorDetail {
@@ -323,6 +323,6 @@ mod tests {
             );
         }
         assert_eq!(read(b"\n \n", 7).1[0].code, "empty_file");
-        assert_eq!(read(&b"x\n".repeat(500), 7).1.len(), MAX_INPUT_ERRORS);
+        assert_eq!(read(&b"x\n".repeat(500), 7).1.len(), MAX_BATCH_INPUT_ERRORS);
     }
 }

@@ -12,7 +12,7 @@ use izar_state::items::{ItemKind, MAX_ITEM_PART_BYTES, ProjectItem};
 
 use super::buffered_writer::BufferedItemWriter;
 use super::job::RunningBatch;
-use super::labels::{BatchProgress, BatchResultsLabel};
+use super::labels::{BatchProgress, SavedResultChunkMetadata};
 use super::line::BatchOutputLine;
 
 /// The most results that are saved together, so that their label fits into a part.
@@ -20,7 +20,7 @@ const MAX_RESULTS_PER_SAVE: usize = 2000;
 
 /// Each save stays in the state until the batch ends, so the interval between saves grows with their number.
 const INITIAL_RESULTS_SAVE_INTERVAL: Duration = Duration::from_millis(500);
-const SAVE_INTERVAL_INCREMENT: Duration = Duration::from_millis(20);
+const RESULTS_SAVE_INTERVAL_INCREMENT: Duration = Duration::from_millis(20);
 const MAX_RESULTS_SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The saved results of a batch, with only the first one of each request.
@@ -35,12 +35,12 @@ pub struct SavedBatchResults {
 /// The item of one save, and where its lines are in the item's content.
 pub struct SavedResultChunk {
     pub item: ProjectItem,
-    pub ranges: OutputLineRanges,
+    pub ranges: BatchResultByteRanges,
 }
 
 /// The byte ranges of the output lines and the error lines in the content of a [`ItemKind::BatchResults`].
 #[derive(Debug, Default, PartialEq)]
-pub struct OutputLineRanges {
+pub struct BatchResultByteRanges {
     pub output: Vec<Range<usize>>,
     pub errors: Vec<Range<usize>>,
 }
@@ -68,14 +68,14 @@ impl SavedBatchResults {
         Ok(results)
     }
 
-    fn add_save(&mut self, label: &BatchResultsLabel) -> OutputLineRanges {
+    fn add_save(&mut self, label: &SavedResultChunkMetadata) -> BatchResultByteRanges {
         let progress = &mut self.progress;
         progress.total = label.progress.total;
         progress.began_s = progress.began_s.or(label.progress.began_s);
         progress.complete_s = progress.complete_s.or(label.progress.complete_s);
         self.has_result.resize(progress.total, false);
 
-        let mut ranges = OutputLineRanges::default();
+        let mut ranges = BatchResultByteRanges::default();
         let mut at = 0;
         for entry in &label.entries {
             let range = at..at + entry.bytes;
@@ -114,7 +114,7 @@ impl<'a> BatchResultWriter<'a> {
 
     /// How long a result may stay unsaved.
     pub fn save_interval(&self) -> Duration {
-        (INITIAL_RESULTS_SAVE_INTERVAL + SAVE_INTERVAL_INCREMENT * self.save_count)
+        (INITIAL_RESULTS_SAVE_INTERVAL + RESULTS_SAVE_INTERVAL_INCREMENT * self.save_count)
             .min(MAX_RESULTS_SAVE_INTERVAL)
     }
 
@@ -149,7 +149,7 @@ impl<'a> BatchResultWriter<'a> {
         self.progress.complete_s = self.progress.is_complete().then(|| wall_ms() / 1000);
         self.unsaved
             .sort_by_key(|output_line| output_line.entry.index);
-        let label: BatchResultsLabel = BatchResultsLabel {
+        let label: SavedResultChunkMetadata = SavedResultChunkMetadata {
             progress: self.progress,
             entries: self
                 .unsaved
@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     /// Also pins the stored form.
-    fn saved(entries: &[(u16, bool)]) -> BatchResultsLabel {
+    fn saved(entries: &[(u16, bool)]) -> SavedResultChunkMetadata {
         let tokens = serde_json::json!({"input": 3, "cached": 0, "output": 1, "reasoning": 0});
         let entry = |(index, is_ok): &(u16, bool)| serde_json::json!({"index": index, "bytes": 10, "tokens": is_ok.then_some(&tokens)});
         let label = serde_json::json!({

@@ -26,14 +26,14 @@ use super::results::{BatchResultWriter, SavedBatchResults};
 use super::{BatchService, output};
 
 /// The shortest and the longest time between two polls for new batches.
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MIN_BATCH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_BATCH_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How often a batch checks whether it must stop.
-const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const BATCH_STOP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The backoff after an error that needs an operator, such as a full disk.
-const PERSISTENT_ERROR_BACKOFF: Duration = Duration::from_secs(30);
+const BATCH_PERSISTENT_ERROR_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The bytes of a batch's requests that run or wait for a permit, unless one alone has more.
 const MAX_BATCH_IN_FLIGHT_BYTES: usize = 4 << 20;
@@ -64,7 +64,7 @@ pub async fn run(batches: Arc<BatchService>) {
                 running.insert(item.id, task);
             }
         });
-        sleep(MIN_POLL_INTERVAL).await;
+        sleep(MIN_BATCH_POLL_INTERVAL).await;
         if running.is_empty()
             && matches!(
                 timeout(MAX_BATCH_POLL_INTERVAL, applied.changed()).await,
@@ -90,7 +90,7 @@ async fn run_with_retries(
             internal::wait_retry_after(&error).await;
         } else {
             log::warn!(batch:% = item.id, error:%; "a batch cannot store its output");
-            sleep(PERSISTENT_ERROR_BACKOFF).await;
+            sleep(BATCH_PERSISTENT_ERROR_BACKOFF).await;
         }
     }
 }
@@ -167,7 +167,7 @@ async fn wait_for_stop(batch: &RunningBatch) -> Result<BatchStopReason, Error> {
         }
         batch.caller()?;
         input::find_input_file(batch)?;
-        sleep(STOP_CHECK_INTERVAL).await;
+        sleep(BATCH_STOP_CHECK_INTERVAL).await;
     }
 }
 
@@ -244,7 +244,7 @@ async fn start_lines(
                 .clamp(min_weight, MAX_BATCH_IN_FLIGHT_BYTES) as u32;
             let permit = in_flight_bytes.clone().acquire_many_owned(weight).await;
             let envelope_memory = batch
-                .wait_for_memory(line::MAX_OUTPUT_ENVELOPE_BYTES)
+                .wait_for_memory(line::MAX_BATCH_OUTPUT_ENVELOPE_BYTES)
                 .await?;
             let memory = batch.wait_for_memory(request.body.len()).await?;
             let batch = batch.clone();

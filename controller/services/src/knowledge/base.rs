@@ -16,7 +16,7 @@ use izar_inference::models::ResolvedModel;
 use izar_inference::request_context::RequestContext;
 use izar_state::ReplicatedState;
 use izar_state::items::knowledge_bases::SearchableFile;
-use izar_state::items::{ItemCategory, ItemKind, ProjectItem};
+use izar_state::items::{ItemKind, ItemKindDiscriminant, ProjectItem};
 use izar_state::preconditions::CommandPrecondition;
 
 use super::indexes::EmbeddingCompatibilityKey;
@@ -27,7 +27,7 @@ use super::{
 
 /// The lowest cosine at which a stored vector and a new one count as the same. Quantization changes a vector less, and
 /// further training far more.
-const MIN_SAME_VECTOR_COSINE: f32 = 0.998;
+const MIN_COSINE_FOR_COMPATIBLE_EMBEDDER: f32 = 0.998;
 
 /// How many documents are sampled, because a knowledge base can have millions.
 const EMBEDDER_CHECK_SAMPLE_DOCUMENTS: usize = 64;
@@ -56,7 +56,7 @@ pub struct EmbeddingModelChange {
 pub fn all_knowledge_bases(knowledge_service: &KnowledgeService) -> Vec<ProjectItem> {
     let state = knowledge_service.raft.state();
     let of_project = |project: &ProjectId| {
-        state.read(|state| Vec::from_iter(state.items(project, ItemCategory::Store, ..)))
+        state.read(|state| Vec::from_iter(state.items(project, ItemKindDiscriminant::Store, ..)))
     };
     knowledge_service
         .models
@@ -351,5 +351,5 @@ fn is_same_direction(stored: &[i8], new: &[f32]) -> bool {
     let stored = Vec::from_iter(stored.iter().copied().map(f32::from));
     let dot = |a: &[f32], b: &[f32]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f32>();
     let lengths = (dot(&stored, &stored) * dot(new, new)).sqrt();
-    stored.len() == new.len() && dot(&stored, new) > MIN_SAME_VECTOR_COSINE * lengths
+    stored.len() == new.len() && dot(&stored, new) > MIN_COSINE_FOR_COMPATIBLE_EMBEDDER * lengths
 }

@@ -11,10 +11,10 @@ use serde_json::Value;
 const MAX_ATTRIBUTE_FILTER_BYTES: usize = 64 << 10;
 
 /// How deeply `and` and `or` may nest. Parsing copies a condition once for each level above it.
-const MAX_FILTER_DEPTH: usize = 16;
+const MAX_ATTRIBUTE_FILTER_DEPTH: usize = 16;
 
 /// Memory for each byte of a filter once it is parsed.
-const FILTER_MEMORY_FACTOR: usize = 64;
+const ATTRIBUTE_FILTER_MEMORY_FACTOR: usize = 64;
 
 /// How many times longer a filter takes to parse than other JSON of its size, at least.
 const SEARCH_FILTER_PARSE_TIME_FACTOR: usize = 8;
@@ -27,13 +27,13 @@ pub fn parse(json: &str, memory: &mut MemoryReservation) -> Result<Filter, Error
             "it is longer than {MAX_ATTRIBUTE_FILTER_BYTES} bytes"
         )));
     }
-    memory.grow(FILTER_MEMORY_FACTOR * json.len())?;
+    memory.grow(ATTRIBUTE_FILTER_MEMORY_FACTOR * json.len())?;
     offload_if_large(SEARCH_FILTER_PARSE_TIME_FACTOR * json.len(), || {
         let value: Value =
             serde_json::from_str(json).map_err(|error| invalid(error.to_string()))?;
-        if depth(&value) > MAX_FILTER_DEPTH {
+        if depth(&value) > MAX_ATTRIBUTE_FILTER_DEPTH {
             return Err(invalid(format!(
-                "it has more than {MAX_FILTER_DEPTH} levels"
+                "it has more than {MAX_ATTRIBUTE_FILTER_DEPTH} levels"
             )));
         }
         Filter::deserialize(value).map_err(|error| invalid(error.to_string()))
@@ -75,7 +75,8 @@ mod tests {
             )
         };
         assert!(
-            read(&nested(MAX_FILTER_DEPTH)).is_ok() && read(&nested(MAX_FILTER_DEPTH + 1)).is_err()
+            read(&nested(MAX_ATTRIBUTE_FILTER_DEPTH)).is_ok()
+                && read(&nested(MAX_ATTRIBUTE_FILTER_DEPTH + 1)).is_err()
         );
     }
 

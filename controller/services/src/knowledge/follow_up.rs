@@ -22,11 +22,11 @@ const FOLLOW_UP_SEARCH_WEIGHT_EXPONENT: i32 = 4;
 const QUESTION_AGE_DECAY: f32 = 0.8;
 
 /// A passage gains less if it has under this share of the best score for the question itself.
-const MIN_SCORE_RATIO_FOR_FULL_BOOST: f32 = 0.4;
+const FOLLOW_UP_FULL_BOOST_MIN_SCORE_RATIO: f32 = 0.4;
 
 /// A question needs no subject if its best passage has this score, and this many times that of the next.
 const STANDALONE_QUESTION_MIN_SCORE: f32 = 0.5;
-const STANDALONE_QUESTION_MIN_LEAD: f32 = 1.3;
+const STANDALONE_QUESTION_MIN_SCORE_RATIO: f32 = 1.3;
 
 /// What to search for: the question, and then the same after each earlier one, newest first.
 pub fn query_texts(question: &str, earlier: &[String]) -> Vec<String> {
@@ -48,7 +48,8 @@ pub fn rank(own_hits: Vec<SearchHit>, joint: &[Vec<SearchHit>]) -> (Vec<SearchHi
     let score_at = |hits: &[SearchHit], at: usize| hits.get(at).map_or(0.0, |hit| hit.score);
     let highest = score_at(&own_hits, 0);
     let is_standalone = highest
-        >= STANDALONE_QUESTION_MIN_SCORE.max(STANDALONE_QUESTION_MIN_LEAD * score_at(&own_hits, 1));
+        >= STANDALONE_QUESTION_MIN_SCORE
+            .max(STANDALONE_QUESTION_MIN_SCORE_RATIO * score_at(&own_hits, 1));
     if joint.is_empty() || highest == 0.0 || is_standalone {
         return (own_hits, 0);
     }
@@ -74,7 +75,7 @@ pub fn rank(own_hits: Vec<SearchHit>, joint: &[Vec<SearchHit>]) -> (Vec<SearchHi
     let boost = |hit: SearchHit| {
         let weighted = joint_scores(&hit).into_iter().zip(&weights);
         let gain: f32 = weighted.map(|(score, weight)| score * weight).sum();
-        let relevance = (hit.score / (MIN_SCORE_RATIO_FOR_FULL_BOOST * highest)).min(1.0);
+        let relevance = (hit.score / (FOLLOW_UP_FULL_BOOST_MIN_SCORE_RATIO * highest)).min(1.0);
         (hit.score + relevance * gain, hit)
     };
     let mut boosted: Vec<_> = own_hits.into_iter().map(boost).collect();

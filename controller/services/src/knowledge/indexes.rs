@@ -21,7 +21,7 @@ use izar_consensus::raft::RaftHandle;
 use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::error::Error;
 use izar_inference::items::ProjectItemStore;
-use izar_inference::keys::KeyAuthenticator;
+use izar_inference::keys::ApiKeyAuthenticator;
 use izar_inference::models::ModelResolver;
 use izar_inference::{InferenceHandles, InferenceService};
 use izar_search::{IndexSyncPosition, SearchIndex, SegmentCache};
@@ -42,7 +42,7 @@ pub struct KnowledgeService {
     pub(super) raft: RaftHandle,
     pub(super) inference: Arc<InferenceService>,
     pub(super) items: Arc<ProjectItemStore>,
-    pub(super) keys: Arc<KeyAuthenticator>,
+    pub(super) keys: Arc<ApiKeyAuthenticator>,
     pub(super) models: Arc<ModelResolver>,
     pub(super) budget: Arc<MemoryAndThreadBudget>,
     keyring: Keyring,

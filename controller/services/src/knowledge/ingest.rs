@@ -19,7 +19,7 @@ use izar_state::access::policy::ApiOperationScope;
 use izar_state::items::{ItemKind, ProjectItem};
 
 use super::ocr::DocumentOcr;
-use super::reindex::INGEST_EDITION_WITH_SUBJECTS;
+use super::reindex::INGEST_EDITION_WITH_PASSAGE_CONTEXT;
 use super::{
     DocumentMetadata, IngestedPassagesMetadata, KnowledgeBase, KnowledgeBaseSettings,
     KnowledgeService, file_of,
@@ -107,7 +107,7 @@ pub async fn ingest(
             },
             memory,
         ) = read_content(knowledge_service, document, &base.settings, &metadata).await?;
-        let has_subjects = metadata.edition >= Some(INGEST_EDITION_WITH_SUBJECTS);
+        let has_subjects = metadata.edition >= Some(INGEST_EDITION_WITH_PASSAGE_CONTEXT);
         let (passages, memory) = threads
             .run_at_low_priority(tenant, move || {
                 split_into_passages(paragraphs, size, has_subjects, &model, memory)

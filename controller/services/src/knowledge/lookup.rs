@@ -148,7 +148,10 @@ impl KnowledgeBaseSearch<'_> {
     ) -> Result<f32, Error> {
         if self.retrieval.keyword_weight.is_none() && results.has_folded_documents {
             let samples = self
-                .load_sources(results.top_hits(1.0, ranking::SCRIPT_CHECK_PASSAGES), stale)
+                .load_sources(
+                    results.top_hits(1.0, ranking::LANGUAGE_SUPPORT_SAMPLE_PASSAGES),
+                    stale,
+                )
                 .await?;
             let model = self.model.clone();
             let text = self.queries[0].text.clone();

@@ -10,7 +10,7 @@ use izar_common::wire::level;
 use izar_documents::document::DocumentContent;
 use izar_documents::document::scan::{OcrPageResult, OcrTranscript};
 use izar_documents::reader;
-use izar_inference::admit::{AdmissionRequest, NewOrExistingTurn};
+use izar_inference::admit::{NewOrExistingTurn, PromptAwaitingAdmission};
 use izar_inference::audit_content::AuditedRequestBody;
 use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
@@ -185,7 +185,7 @@ impl DocumentOcr<'_> {
             field: "file".to_owned(),
             source: AttachmentSource::Data(png),
         });
-        let request = AdmissionRequest {
+        let request = PromptAwaitingAdmission {
             ctx: RequestContext::internal("/v1/vector_stores"),
             caller,
             model_name: model.to_owned(),

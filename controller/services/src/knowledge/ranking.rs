@@ -21,8 +21,8 @@ pub const UNSUPPORTED_LANGUAGE_KEYWORD_WEIGHT: f32 = 0.999;
 pub const MIN_RERANK_CANDIDATES: usize = 30;
 
 /// How many passages show whether a model can read a knowledge base, and how much of each is examined.
-pub const SCRIPT_CHECK_PASSAGES: usize = 3;
-const SCRIPT_CHECK_TEXT_BYTES: usize = 512;
+pub const LANGUAGE_SUPPORT_SAMPLE_PASSAGES: usize = 3;
+const LANGUAGE_SUPPORT_SAMPLE_BYTES: usize = 512;
 
 /// A model cannot read texts in which this share of the tokens is unknown.
 const MAX_UNKNOWN_TOKEN_RATIO: f32 = 0.1;
@@ -34,12 +34,12 @@ const MAX_SINGLE_LETTER_TOKEN_RATIO: f32 = 0.7;
 pub fn can_read_script(model: &ResolvedModel, query: &str, sources: &[PassageSearchHit]) -> bool {
     let passages = sources
         .iter()
-        .take(SCRIPT_CHECK_PASSAGES)
+        .take(LANGUAGE_SUPPORT_SAMPLE_PASSAGES)
         .map(|source| &*source.passage.text);
     let mut tokens = Vec::new();
     for text in passages.chain([query]) {
         // Check boxes and other symbols say nothing about a language.
-        let words = text[..text.floor_char_boundary(SCRIPT_CHECK_TEXT_BYTES)]
+        let words = text[..text.floor_char_boundary(LANGUAGE_SUPPORT_SAMPLE_BYTES)]
             .replace(|c: char| !c.is_alphabetic(), " ");
         tokens.extend(model.tokenizer.encode_fragment(&words).unwrap_or_default());
     }

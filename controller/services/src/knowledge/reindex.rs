@@ -10,7 +10,7 @@ use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
 use izar_inference::items::ordered_after;
 use izar_state::ReplicatedState;
-use izar_state::items::{ItemCategory, ItemKind, ProjectItem};
+use izar_state::items::{ItemKind, ItemKindDiscriminant, ProjectItem};
 
 use super::{
     DocumentMetadata, IngestedPassagesMetadata, KnowledgeBase, KnowledgeBaseSettings,
@@ -20,13 +20,13 @@ use super::{
 /// The feature level of each ingestion edition, newest first. Add one when the parsers have improved so much that
 /// stored documents are worth reindexing. What version 0.1.0 stored has no edition, and keeps its texts and scores.
 const INGEST_EDITION_FEATURE_LEVELS: [(u16, u16); 3] = [
-    (level::FEATURE_LEVEL_4, INGEST_EDITION_WITH_SUBJECTS),
+    (level::FEATURE_LEVEL_4, INGEST_EDITION_WITH_PASSAGE_CONTEXT),
     (level::FEATURE_LEVEL_3, 2),
     (level::FEATURE_LEVEL_2, 1),
 ];
 
 /// From this edition on, a passage knows its document and its record.
-pub(super) const INGEST_EDITION_WITH_SUBJECTS: u16 = 3;
+pub(super) const INGEST_EDITION_WITH_PASSAGE_CONTEXT: u16 = 3;
 
 /// Earlier editions may have misread tables, so their documents need reindexing. Later ones only gain from it.
 const MIN_EDITION_WITHOUT_REINDEX: u16 = 2;
@@ -60,7 +60,7 @@ pub async fn edition_for_new_document(
         .edition;
     let newest = |state: &ReplicatedState| {
         state
-            .owned_items(knowledge_base, ItemCategory::Document)
+            .owned_items(knowledge_base, ItemKindDiscriminant::Document)
             .next_back()
     };
     if latest.is_none()

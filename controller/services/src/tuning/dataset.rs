@@ -7,7 +7,7 @@ use izar_common::chat::{ChatMessage, Conversation, MessageRole, TokenId};
 use izar_common::tune::TrainingExample;
 use izar_documents::training::{self, TrainingFileText, TrainingRecord};
 use izar_inference::error::Error;
-use izar_inference::gate::TrainingFileFilter;
+use izar_inference::gate::TrainingFileWordFilter;
 use izar_inference::memory::{MemoryReservation, TOKENIZER_BYTES_PER_INPUT_BYTE};
 use izar_inference::models::ResolvedModel;
 use izar_text::answer_parser::{AnswerPartKind, THINK_CLOSE_TAG};
@@ -16,12 +16,12 @@ use izar_text::answer_parser::{AnswerPartKind, THINK_CLOSE_TAG};
 const MAX_TRAINING_FILE_TOKENS: usize = 64 << 20;
 
 /// Memory for an example besides its tokens: its vector, and its index in a shuffled epoch.
-const EXAMPLE_OVERHEAD_BYTES: usize = 96;
+const TRAINING_EXAMPLE_OVERHEAD_BYTES: usize = 96;
 
 /// Checks every record, and returns the number of examples.
 pub fn validate(
     file: &[u8],
-    mut file_filter: Option<TrainingFileFilter>,
+    mut file_filter: Option<TrainingFileWordFilter>,
     mut memory: MemoryReservation,
 ) -> Result<usize, Error> {
     let mut count = 0;
@@ -50,7 +50,7 @@ pub fn validate(
 pub fn tokenize(
     file: &[u8],
     model: &ResolvedModel,
-    mut file_filter: Option<&mut TrainingFileFilter>,
+    mut file_filter: Option<&mut TrainingFileWordFilter>,
     memory: &mut MemoryReservation,
 ) -> Result<Vec<TrainingExample>, Error> {
     let mut decoding_memory = memory.new_for_same_key();
@@ -68,7 +68,7 @@ pub fn tokenize(
         }
         let encoded = tokenize_record(record, model, end_token, |example| {
             total_tokens += example.tokens.len();
-            reserved = memory.grow_for_file(EXAMPLE_OVERHEAD_BYTES + size_of_val(&example.tokens[..]));
+            reserved = memory.grow_for_file(TRAINING_EXAMPLE_OVERHEAD_BYTES + size_of_val(&example.tokens[..]));
             let fits = example.tokens.len() <= model.context_len as usize
                 && total_tokens <= MAX_TRAINING_FILE_TOKENS
                 && reserved.is_ok();

@@ -33,7 +33,7 @@ pub(super) const MAX_CONCURRENT_ADAPTER_IMPORTS: usize = 8;
 const MAX_ADAPTER_IMPORTS_PER_TENANT: u32 = 2;
 
 /// How long a further import waits for a permit.
-const IMPORT_PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
+const ADAPTER_IMPORT_PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Memory for the form, the file's header and the parts on their way.
 const ADAPTER_IMPORT_MEMORY_BYTES: usize = 16 << 20;
@@ -62,7 +62,7 @@ impl TuningService {
         let permit = self.import_permits.acquire(
             &caller.tenant,
             MAX_ADAPTER_IMPORTS_PER_TENANT,
-            IMPORT_PERMIT_TIMEOUT,
+            ADAPTER_IMPORT_PERMIT_TIMEOUT,
         );
         let permit = permit.await.map_err(|_| Error::QueueFull {
             reason: "too many adapters are being imported".to_owned(),

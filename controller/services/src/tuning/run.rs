@@ -6,8 +6,8 @@ use std::time::Duration;
 use izar_common::clock::wall_ms;
 use izar_common::id::ItemId;
 use izar_common::tune::{
-    FineTuningWorkerRequest, LossEvaluationBatch, TrainingExample, TrainingMemoryQuery,
-    TrainingStepRequest, TuningResponse, TuningUploadKind, batches,
+    FineTuningWorkerRequest, FineTuningWorkerResponse, LossEvaluationBatch, TrainingExample,
+    TrainingMemoryQuery, TrainingStepRequest, TuningUploadKind, batches,
 };
 use izar_common::wire::Extensible;
 use izar_inference::adapters::{TuningWorkerSession, unexpected_response};
@@ -32,7 +32,7 @@ pub const TUNING_CHECKPOINT_INTERVAL_RANGE: [Duration; 2] =
     [Duration::from_secs(5), Duration::from_secs(300)];
 
 /// The shortest time between two reports of progress.
-const MIN_PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_TUNING_PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A job has diverged if this many steps in a row have a mean loss above twice the first one, and above
 /// what a model reaches that knows only how common each token is.
@@ -40,7 +40,7 @@ const DIVERGENCE_WINDOW_STEPS: usize = 5;
 const DIVERGENCE_LOSS_THRESHOLD: f32 = 6.0;
 
 /// How often in a row workers may fail without a new step.
-const MAX_FAILURES_WITHOUT_PROGRESS: usize = 8;
+const MAX_TUNING_FAILURES_WITHOUT_PROGRESS: usize = 8;
 
 /// The most validation tokens in one request to the worker. Another job on the same worker waits for no more than
 /// these.
@@ -119,7 +119,7 @@ impl<'a> TuningJobRunner<'a> {
         loop {
             match self.run_on_worker().await {
                 Err(Error::Interrupted { reason })
-                    if self.failures_without_progress >= MAX_FAILURES_WITHOUT_PROGRESS =>
+                    if self.failures_without_progress >= MAX_TUNING_FAILURES_WITHOUT_PROGRESS =>
                 {
                     return Err(Error::Failed { reason });
                 }
@@ -221,7 +221,7 @@ impl<'a> TuningJobRunner<'a> {
         let location = self.session.location.as_ref();
         let outdated_location = location.filter(|location| too_old.contains(&location.worker));
         let fit = match (response, outdated_location) {
-            (Ok(TuningResponse::Checked(fit)), _) => fit.0,
+            (Ok(FineTuningWorkerResponse::Checked(fit)), _) => fit.0,
             (Ok(_), _) => return Err(unexpected_response()),
             (Err(error), None) => return Err(error),
             // Such a worker still checks each step.
@@ -255,7 +255,7 @@ impl<'a> TuningJobRunner<'a> {
     /// The error for a worker that cannot take the job. Once others were tried too, a new job fails. One
     /// that has begun has work to lose, so it waits as it would for a replica.
     fn unsuitable_worker_error(&self, reason: String, has_begun: bool) -> Error {
-        if self.failures_without_progress < MAX_FAILURES_WITHOUT_PROGRESS {
+        if self.failures_without_progress < MAX_TUNING_FAILURES_WITHOUT_PROGRESS {
             Error::Interrupted { reason }
         } else if has_begun {
             Error::NoReplica { reason }
@@ -417,13 +417,13 @@ impl TrainingRun {
     /// A long log is written less often.
     fn is_report_due(&self) -> bool {
         self.last_report.elapsed()
-            >= MIN_PROGRESS_REPORT_INTERVAL * (1 + self.log.steps.len() as u32 / 1000)
+            >= MIN_TUNING_PROGRESS_REPORT_INTERVAL * (1 + self.log.steps.len() as u32 / 1000)
     }
 }
 
-fn loss_of(response: TuningResponse) -> Result<f32, Error> {
+fn loss_of(response: FineTuningWorkerResponse) -> Result<f32, Error> {
     match response {
-        TuningResponse::Trained { loss } => Ok(loss),
+        FineTuningWorkerResponse::Trained { loss } => Ok(loss),
         _ => Err(unexpected_response()),
     }
 }

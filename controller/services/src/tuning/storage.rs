@@ -12,7 +12,7 @@ use izar_inference::error::Error;
 use super::{TuningJobSpec, TuningService};
 
 /// How often a job checks whether the tenant's other job has freed storage.
-const FREE_STORAGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const TUNING_STORAGE_WAIT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The most that a step and an epoch add to a log.
 const TRAINING_LOG_BYTES_PER_STEP: usize = 32;
@@ -20,7 +20,7 @@ const TRAINING_LOG_BYTES_PER_EPOCH: usize = 64;
 
 /// The claims of the jobs that have a slot.
 #[derive(Default)]
-pub struct StorageClaimRegistry(Mutex<Vec<Weak<TuningStorageClaim>>>);
+pub struct TuningStorageClaimRegistry(Mutex<Vec<Weak<TuningStorageClaim>>>);
 
 /// The storage that a job counts on, until this is dropped.
 pub struct TuningStorageClaim {
@@ -60,7 +60,7 @@ pub async fn claim(
         .storage_claims
         .try_add(&claim, free_bytes(tuning, tenant))?
     {
-        tokio::time::sleep(FREE_STORAGE_POLL_INTERVAL).await;
+        tokio::time::sleep(TUNING_STORAGE_WAIT_POLL_INTERVAL).await;
     }
     if !tuning.raft.has_disk_space(tenant, bytes).await {
         return Err(claim.insufficient_storage("a controller's disk has too little room; use a lower rank, or ask an operator to make room"));
@@ -81,7 +81,7 @@ fn free_bytes(tuning: &TuningService, tenant: &TenantId) -> u64 {
     (u64::from(mib) << 20).saturating_sub(used)
 }
 
-impl StorageClaimRegistry {
+impl TuningStorageClaimRegistry {
     /// Returns false if the claim has to wait for another one.
     fn try_add(&self, claim: &Arc<TuningStorageClaim>, free_bytes: u64) -> Result<bool, Error> {
         let mut claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 
 use izar_common::tune::TrainingExample;
 use izar_inference::error::Error;
-use izar_inference::gate::TrainingFileFilterHits;
+use izar_inference::gate::TrainingFileWordFilterHits;
 use izar_inference::memory::MemoryReservation;
 use serde::{Deserialize, Serialize};
 
@@ -24,7 +24,7 @@ pub struct TuningValidationSummary {
     pub examples: usize,
     /// How many of them the training file has too.
     pub shared: usize,
-    pub screened: Option<TrainingFileFilterHits>,
+    pub screened: Option<TrainingFileWordFilterHits>,
     pub losses: Vec<ValidationLoss>,
     /// The number of steps after which the file was found to be deleted.
     pub deleted_after: Option<usize>,

@@ -28,7 +28,7 @@ pub enum AnswerCacheMode {
 /// The time of a tenant's last erasure. It is part of every cache key, so an erasure makes the tenant's
 /// cached answers unreachable on all controllers and in Redis.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CacheEpoch {
+pub(crate) struct TenantAnswerCacheEpoch {
     tenant: TenantId,
     began: Hlc,
 }
@@ -61,7 +61,7 @@ impl ReplicatedState {
     }
 
     pub(crate) fn begin_cache_epoch(&mut self, journal: &mut ApplyJournal, tenant: &TenantId) {
-        let epoch = CacheEpoch {
+        let epoch = TenantAnswerCacheEpoch {
             tenant: tenant.clone(),
             began: journal.change_time,
         };
@@ -70,12 +70,12 @@ impl ReplicatedState {
     }
 }
 
-impl WireMessage for CacheEpoch {
+impl WireMessage for TenantAnswerCacheEpoch {
     const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 31;
     const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl ReplicatedRow for CacheEpoch {
+impl ReplicatedRow for TenantAnswerCacheEpoch {
     const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {

@@ -5,9 +5,9 @@ use izar_common::id::{ApiKeyId, ProjectId, TenantId};
 use izar_common::wire::Extensible;
 use serde_json::{Value, json};
 
-use super::keys::KeyCredential;
+use super::keys::ApiKeyCredential;
 use crate::ReplicatedConfig;
-use crate::base::names::TenantOrProjectRemoval;
+use crate::base::names::RemovedTenantOrProjectId;
 
 impl ReplicatedConfig {
     pub(crate) fn describe_key(&self, id: &ApiKeyId) -> Value {
@@ -15,8 +15,8 @@ impl ReplicatedConfig {
             return Value::Null;
         };
         let secret_count = match &key.credential {
-            KeyCredential::Bearer { .. } => 1,
-            KeyCredential::Pair { secrets } => secrets.len(),
+            ApiKeyCredential::Bearer { .. } => 1,
+            ApiKeyCredential::Pair { secrets } => secrets.len(),
         };
         json!({
             "id": id, "project": key.project, "status": key.status, "secrets": secret_count,
@@ -32,7 +32,7 @@ impl ReplicatedConfig {
         json!(self.projects.get(id))
     }
 
-    pub(crate) fn describe_removal(&self, removal: &TenantOrProjectRemoval) -> Value {
+    pub(crate) fn describe_removal(&self, removal: &RemovedTenantOrProjectId) -> Value {
         json!({"removed": self.removals.contains(removal)})
     }
 

@@ -30,7 +30,7 @@ pub struct ApiKey {
     pub id: ApiKeyId,
     pub tenant: TenantId,
     pub project: ProjectId,
-    pub credential: KeyCredential,
+    pub credential: ApiKeyCredential,
     pub policy: Policy,
     /// Requests that may run at once through one controller.
     pub max_concurrent: u32,
@@ -44,7 +44,7 @@ pub struct ApiKey {
 
 /// How a client proves that it has a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum KeyCredential {
+pub enum ApiKeyCredential {
     /// The client sends the key itself.
     Bearer {
         /// HMAC-SHA256 of the key under the cluster's pepper.
@@ -108,8 +108,8 @@ impl ApiKeyTable {
     /// The bearer key whose secret has this hash.
     pub fn id_by_hash(&self, hash: &Hash) -> Option<&ApiKeyId> {
         let bearers = self.by_id.values().filter_map(|key| match key.credential {
-            KeyCredential::Bearer { secret_hash, .. } => Some((secret_hash, key.id.clone())),
-            KeyCredential::Pair { .. } => None,
+            ApiKeyCredential::Bearer { secret_hash, .. } => Some((secret_hash, key.id.clone())),
+            ApiKeyCredential::Pair { .. } => None,
         });
         self.by_hash.get_or_init(|| bearers.collect()).get(hash)
     }
@@ -123,7 +123,7 @@ impl ApiKeyTable {
         pepper: Hash,
     ) -> Result<(), CommandRejection> {
         let key = self.key_mut(id)?;
-        let rehashed = KeyCredential::Bearer {
+        let rehashed = ApiKeyCredential::Bearer {
             secret_hash,
             pepper,
         };
@@ -312,8 +312,8 @@ impl ReplicatedState {
     fn secrets_mut(&mut self, id: &ApiKeyId) -> Result<&mut Vec<Vec<u8>>, CommandRejection> {
         self.check_key_active(id)?;
         match &mut self.config.keys.key_mut(id)?.credential {
-            KeyCredential::Pair { secrets } => Ok(secrets),
-            KeyCredential::Bearer { .. } => Err(CommandRejection::NotPair(id.clone())),
+            ApiKeyCredential::Pair { secrets } => Ok(secrets),
+            ApiKeyCredential::Bearer { .. } => Err(CommandRejection::NotPair(id.clone())),
         }
     }
 }

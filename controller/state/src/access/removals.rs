@@ -9,21 +9,21 @@ use izar_common::wire::WireMessage;
 use super::keys::{ApiKey, ApiKeyStatus};
 use super::tenants::Project;
 use crate::base::journal::ApplyJournal;
+pub use crate::base::names::RemovedTenantOrProjectId;
 use crate::base::names::SettingId;
-pub use crate::base::names::TenantOrProjectRemoval;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{ReplicatedConfig, ReplicatedState};
 
 impl ReplicatedConfig {
     pub fn is_tenant_removed(&self, id: &TenantId) -> bool {
         self.removals
-            .contains(&TenantOrProjectRemoval::Tenant(id.clone()))
+            .contains(&RemovedTenantOrProjectId::Tenant(id.clone()))
             && self.any_remaining_project(id).is_none()
     }
 
     pub fn is_project_removed(&self, id: &ProjectId) -> bool {
         self.removals
-            .contains(&TenantOrProjectRemoval::Project(id.clone()))
+            .contains(&RemovedTenantOrProjectId::Project(id.clone()))
             && self.any_active_key(id).is_none()
     }
 
@@ -44,7 +44,7 @@ impl ReplicatedConfig {
     pub(crate) fn store_removal(
         &mut self,
         journal: &mut ApplyJournal,
-        removal: TenantOrProjectRemoval,
+        removal: RemovedTenantOrProjectId,
         is_removed: bool,
     ) {
         if is_removed {
@@ -61,7 +61,7 @@ impl ReplicatedState {
     pub(crate) fn undo_removal(
         &mut self,
         journal: &mut ApplyJournal,
-        removal: TenantOrProjectRemoval,
+        removal: RemovedTenantOrProjectId,
     ) {
         if self.config.removals.contains(&removal) {
             self.config.store_removal(journal, removal.clone(), false);
@@ -70,12 +70,12 @@ impl ReplicatedState {
     }
 }
 
-impl WireMessage for TenantOrProjectRemoval {
+impl WireMessage for RemovedTenantOrProjectId {
     const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 37;
     const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl ReplicatedRow for TenantOrProjectRemoval {
+impl ReplicatedRow for RemovedTenantOrProjectId {
     fn id(&self) -> impl AsRef<[u8]> {
         rows::json_id(self)
     }

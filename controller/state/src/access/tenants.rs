@@ -10,7 +10,7 @@ use super::caching::AnswerCacheMode;
 use super::policy::Policy;
 use crate::base::journal::ApplyJournal;
 pub use crate::base::names::DisplayNameOwner;
-use crate::base::names::{PartnerReplicationMode, TenantOrProjectRemoval};
+use crate::base::names::{PartnerReplicationMode, RemovedTenantOrProjectId};
 use crate::base::rejection::{CommandRejection, check_capacity};
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedState};
@@ -27,7 +27,7 @@ pub const MAX_DISPLAY_NAME_CHARS: usize = 100;
 /// The highest weight of a tenant; the lowest is 1.
 pub const MAX_TENANT_WEIGHT: u32 = 1_000;
 /// The longest deadline that a project or a request may have: a day.
-pub const MAX_DEADLINE_MS: u32 = 86_400_000;
+pub const MAX_REQUEST_DEADLINE_MS: u32 = 86_400_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.tenants.Tenant")]
@@ -157,7 +157,7 @@ impl ReplicatedState {
         journal: &mut ApplyJournal,
         tenant: &Tenant,
     ) -> Result<(), CommandRejection> {
-        self.undo_removal(journal, TenantOrProjectRemoval::Tenant(tenant.id.clone()));
+        self.undo_removal(journal, RemovedTenantOrProjectId::Tenant(tenant.id.clone()));
         let tenants = &mut self.config.tenants;
         match tenants.get(&tenant.id) {
             Some(same) if same == tenant => return Ok(()),
@@ -188,7 +188,10 @@ impl ReplicatedState {
             .get(&project.id)
             .is_some_and(|old| old.tenant == project.tenant)
         {
-            self.undo_removal(journal, TenantOrProjectRemoval::Project(project.id.clone()));
+            self.undo_removal(
+                journal,
+                RemovedTenantOrProjectId::Project(project.id.clone()),
+            );
         }
         let projects = &mut self.config.projects;
         match projects.get(&project.id) {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::access::authority::CallerAndRequiredScope;
 use crate::access::filters::ProjectWordList;
-use crate::audit::acts::{AdminAct, AdminCall};
+use crate::audit::acts::{AdminCallActorAndRequest, AdminCallAuditRecord};
 use crate::base::journal::ApplyJournal;
 use crate::base::rejection::{CommandRejection, audit_text};
 use crate::command::{AdminCallEffect, Command};
@@ -56,7 +56,7 @@ impl ReplicatedState {
         &mut self,
         journal: &mut ApplyJournal,
         proposer: &ControllerIncarnation,
-        call: &AdminCall,
+        call: &AdminCallActorAndRequest,
         effect: &AdminCallEffect,
         address: Option<IpAddr>,
     ) -> Result<(), CommandRejection> {
@@ -78,7 +78,7 @@ impl ReplicatedState {
             AdminCallEffect::Local { before, after } => (json!(before), json!(after), None),
             AdminCallEffect::Refused(reason) => (Value::Null, Value::Null, Some(reason.clone())),
         };
-        let act = AdminAct {
+        let act = AdminCallAuditRecord {
             call: call.clone(),
             node: proposer.node.clone(),
             before,

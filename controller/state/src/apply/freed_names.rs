@@ -9,7 +9,7 @@ use izar_common::wire::level;
 use crate::access::external_services::GuardAndProviderRules;
 use crate::access::tenants::{MAX_PROJECTS, Project};
 use crate::base::journal::ApplyJournal;
-use crate::base::names::{QuotaAccountId, SettingId, TenantOrProjectRemoval};
+use crate::base::names::{QuotaAccountId, RemovedTenantOrProjectId, SettingId};
 use crate::{ReplicatedConfig, ReplicatedState};
 
 impl ReplicatedState {
@@ -79,7 +79,7 @@ impl ReplicatedState {
             .cloned()
             .collect();
 
-        self.undo_removal(journal, TenantOrProjectRemoval::Project(id.clone()));
+        self.undo_removal(journal, RemovedTenantOrProjectId::Project(id.clone()));
         if has_filter && self.remove_filter(journal, id).is_ok() {
             self.record_setting_change(journal, SettingId::Filter(id.clone()));
         }

@@ -10,7 +10,7 @@ use serde_json::Value;
 /// A call of the admin API.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.acts.Call")]
-pub struct AdminCall {
+pub struct AdminCallActorAndRequest {
     /// Such as `unix:alice (1000)` or `oidc:alice (SUBJECT)`.
     pub actor: String,
     /// The method and the path.
@@ -20,9 +20,9 @@ pub struct AdminCall {
 /// The record of a call.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.acts.Act")]
-pub struct AdminAct {
+pub struct AdminCallAuditRecord {
     #[serde(flatten)]
-    pub call: AdminCall,
+    pub call: AdminCallActorAndRequest,
     /// The controller that took the call.
     pub node: NodeId,
     /// Null if the thing did not exist.

@@ -17,7 +17,7 @@ use crate::ReplicatedState;
 
 /// The first row: counters and log indices of the whole state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StateHeadRow {
+pub struct StateCountersRow {
     pub site: SiteId,
     /// The number of the site's current life: 1 at first, and higher after each restore.
     #[serde(rename = "incarnation")]
@@ -66,7 +66,7 @@ pub struct ProgramVersion {
     pub level: u16,
 }
 
-impl StateHeadRow {
+impl StateCountersRow {
     pub fn new(site: SiteId) -> Self {
         Self {
             site,
@@ -163,12 +163,12 @@ impl ReplicatedState {
     }
 }
 
-impl WireMessage for StateHeadRow {
+impl WireMessage for StateCountersRow {
     const MESSAGE_TYPE: u16 = FIRST_ROW_WIRE_TYPE;
     const MAX_PAYLOAD_BYTES: usize = MAX_ROW_BYTES;
 }
 
-impl ReplicatedRow for StateHeadRow {
+impl ReplicatedRow for StateCountersRow {
     const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {

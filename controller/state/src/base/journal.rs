@@ -17,7 +17,7 @@ use crate::{AuditEvent, ReplicatedState};
 
 /// The most stored rows that one entry removes, so that it takes only milliseconds. A context or an item is never
 /// split. Tests need many batches.
-pub(crate) const REMOVAL_BATCH_ROWS: usize = if cfg!(test) { 4 } else { 200 };
+pub(crate) const MAX_ROWS_REMOVED_PER_LOG_ENTRY: usize = if cfg!(test) { 4 } else { 200 };
 
 /// A changed row: one element of the feed of changes.
 ///
@@ -66,7 +66,7 @@ pub(crate) struct ApplyJournal {
     /// The time of this batch's changes.
     pub change_time: Hlc,
     pub config_changed: bool,
-    /// What is left of [`REMOVAL_BATCH_ROWS`] for erasures.
+    /// What is left of [`MAX_ROWS_REMOVED_PER_LOG_ENTRY`] for erasures.
     pub removal_budget: usize,
     /// Changes to the feeds for the other site; `None` without a partner.
     pub feed_updates: Option<Vec<ReplicationFeedRowChange>>,
@@ -105,7 +105,7 @@ impl ApplyJournal {
             // A proposer's clock may be behind those of others.
             change_time: proposed_at.max(Hlc(latest.0 + 1)),
             config_changed: false,
-            removal_budget: REMOVAL_BATCH_ROWS,
+            removal_budget: MAX_ROWS_REMOVED_PER_LOG_ENTRY,
             feed_updates: None,
             output: ApplyOutput::default(),
         }

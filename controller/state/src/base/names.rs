@@ -88,7 +88,7 @@ pub enum SettingId {
     TextKey(Hash),
     Options(DeploymentId),
     Safeguards,
-    Removal(TenantOrProjectRemoval),
+    Removal(RemovedTenantOrProjectId),
     Carried(RewrappedKeyId),
     Guard(ProjectId),
     /// A project's permission to reach a hosted provider.
@@ -130,7 +130,7 @@ pub struct MergeConflict {
 
 /// A period in which a site counts as switched off. Times are Unix milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SiteLossPeriod {
+pub struct DeclaredSiteOutage {
     pub site: SiteId,
     pub from_ms: u64,
     /// `None` until the site is back. The later end wins a merge.
@@ -182,7 +182,7 @@ pub type QualifiedConversationId = (ProjectId, ContextId);
 
 /// The position of a turn in a context.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ContextLink {
+pub struct TurnConversationLink {
     pub context: ContextId,
     /// The turn that it follows; `None` if it begins the context.
     pub parent: Option<TurnId>,
@@ -192,14 +192,14 @@ pub struct ContextLink {
 
 /// What an erasure covers in its project.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum ErasureScope {
+pub enum ErasureKeyScope {
     /// During a partition, two sites can give the same project name to different tenants.
     All(TenantId),
     Turn(TurnId),
 }
 
 /// Identifies an erasure.
-pub type ErasureId = (ProjectId, ErasureScope);
+pub type ErasureId = (ProjectId, ErasureKeyScope);
 
 /// A date in the tenant's time zone, as the number `YYYYMMDD`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -240,7 +240,7 @@ pub struct RequestNonce {
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum TenantOrProjectRemoval {
+pub enum RemovedTenantOrProjectId {
     Tenant(TenantId),
     Project(ProjectId),
 }

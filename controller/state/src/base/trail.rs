@@ -33,7 +33,7 @@ pub struct AuditRecord {
 
 /// The first fields of a record's JSON, read without parsing the rest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AuditRecordPrefix<'a> {
+pub struct AuditRecordLeadingFields<'a> {
     pub site: &'a str,
     pub seq: u64,
     pub ms: u64,
@@ -68,7 +68,7 @@ pub struct AuditFrameBuffer {
     locations: Vec<AuditRecordLocation>,
 }
 
-impl<'a> AuditRecordPrefix<'a> {
+impl<'a> AuditRecordLeadingFields<'a> {
     pub fn parse(json: &'a [u8]) -> Option<Self> {
         let mut rest = json;
         let mut field = |before: &str, end: u8| {
@@ -269,7 +269,7 @@ pub fn flattened_frames(bytes: &[u8]) -> impl Iterator<Item = Result<AuditRecord
         let json = bytes
             .get(at + AUDIT_FRAME_HEADER_BYTES..)
             .unwrap_or_default();
-        if AuditRecordPrefix::parse(json).is_some_and(|prefix| prefix.event == "envelope")
+        if AuditRecordLeadingFields::parse(json).is_some_and(|prefix| prefix.event == "envelope")
             && let Some(newline) = json.iter().position(|byte| *byte == b'\n')
         {
             at += AUDIT_FRAME_HEADER_BYTES + newline + 1;

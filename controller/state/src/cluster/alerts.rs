@@ -9,7 +9,7 @@ use izar_common::wire::{WireMessage, level};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::SiteBookkeepingRows;
+use super::LocalSiteOperationalState;
 use crate::base::journal::ApplyJournal;
 use crate::base::rejection::{CommandRejection, check_capacity};
 use crate::base::rows::{self, ReplicatedRow};
@@ -216,7 +216,7 @@ impl AlertTable {
     }
 }
 
-impl SiteBookkeepingRows {
+impl LocalSiteOperationalState {
     pub(crate) fn expire_alerts(&mut self, journal: &mut ApplyJournal, now_ms: u64) {
         let AlertTable { alerts, silences } = self.alerts.remove_expired(now_ms);
         alerts.values().for_each(|alert| journal.delete(alert));

@@ -12,7 +12,7 @@ use izar_common::planted_bugs::PlantedBug;
 use izar_common::wire::WireMessage;
 use serde::{Deserialize, Serialize};
 
-use super::SiteBookkeepingRows;
+use super::LocalSiteOperationalState;
 use crate::base::journal::ApplyJournal;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::turns::ControllerIncarnation;
@@ -138,7 +138,7 @@ impl ProposerSessionTable {
     }
 }
 
-impl SiteBookkeepingRows {
+impl LocalSiteOperationalState {
     /// Records a batch in its proposer's row; returns whether it must be applied.
     pub(crate) fn record_batch(
         &mut self,

@@ -4,7 +4,7 @@
 use izar_common::tls::Revocation;
 use serde_json::{Value, json};
 
-use super::SiteBookkeepingRows;
+use super::LocalSiteOperationalState;
 use super::alerts::{AlertCommand, AlertSilence, AlertTable};
 use crate::ReplicatedConfig;
 
@@ -19,7 +19,7 @@ impl ReplicatedConfig {
     }
 }
 
-impl SiteBookkeepingRows {
+impl LocalSiteOperationalState {
     pub(crate) fn describe_backup(&self) -> Value {
         json!(self.last_backup)
     }

@@ -12,7 +12,7 @@ use izar_common::wire::{Extensible, WireMessage};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::SiteBookkeepingRows;
+use super::LocalSiteOperationalState;
 use crate::ReplicatedState;
 use crate::base::journal::ApplyJournal;
 use crate::base::names::{SenderReceiverSiteLives, SiteLife};
@@ -27,30 +27,30 @@ const MAX_BACKUP_LINEAGE_ANCESTORS: usize = 32;
 )]
 #[serde(try_from = "String", into = "String")]
 #[schemars(rename = "state.histories.HistoryId")]
-pub struct SiteHistoryId(pub u64);
+pub struct BackupLineageId(pub u64);
 
 /// A history up to one of its backups.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "state.histories.History")]
 pub struct SiteBackupLineage {
-    pub id: SiteHistoryId,
+    pub id: BackupLineageId,
     /// The life in which it got its id.
     #[serde(rename = "life")]
     pub life_number: u64,
     /// The number of its latest backup.
     pub serial: u64,
     /// The histories that it continues, oldest first, each with the last backup that they share.
-    pub ancestors: Vec<(SiteHistoryId, u64)>,
+    pub ancestors: Vec<(BackupLineageId, u64)>,
     /// Up to this entry, it may have made backups without an id; 0 if it made none.
     pub unnamed_until: u64,
 }
 
 /// The commands about this site's history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SiteHistoryCommand {
+pub enum BackupLineageCommand {
     /// Numbers a backup. `seen` is the highest number of this history at the backup's destination, and `new_id` is used
     /// if a history begins here.
-    BeginBackup { new_id: SiteHistoryId, seen: u64 },
+    BeginBackup { new_id: BackupLineageId, seen: u64 },
     /// The destination of the latest backup holds this many backups of other histories.
     NoteForeign(u64),
 }
@@ -75,7 +75,7 @@ pub(crate) struct SiteLineageState {
 
 /// One row for each field of [`SiteLineageState`].
 #[derive(Serialize, Deserialize)]
-pub(crate) enum SiteHistoryRow {
+pub(crate) enum SiteLineageRow {
     Own(Extensible<SiteBackupLineage>),
     ForeignBackups(u64),
     OtherLives(Extensible<OtherPartnerLives>),
@@ -90,7 +90,7 @@ impl SiteBackupLineage {
     }
 
     /// Continues under a new id.
-    fn branch(&mut self, id: SiteHistoryId, life_number: u64) {
+    fn branch(&mut self, id: BackupLineageId, life_number: u64) {
         if self.ancestors.len() == MAX_BACKUP_LINEAGE_ANCESTORS {
             self.ancestors.remove(0);
         }
@@ -100,7 +100,7 @@ impl SiteBackupLineage {
     }
 }
 
-impl SiteBookkeepingRows {
+impl LocalSiteOperationalState {
     pub(crate) fn other_lives(&self) -> Option<&OtherPartnerLives> {
         self.histories.other_lives.as_ref()
     }
@@ -112,7 +112,7 @@ impl SiteBookkeepingRows {
     ) {
         let lives = self.histories.other_lives.get_or_insert_default();
         change(lives);
-        journal.save(&SiteHistoryRow::OtherLives(Extensible(lives.clone())));
+        journal.save(&SiteLineageRow::OtherLives(Extensible(lives.clone())));
     }
 }
 
@@ -130,15 +130,15 @@ impl ReplicatedState {
     pub(crate) fn apply_history_command(
         &mut self,
         journal: &mut ApplyJournal,
-        command: &SiteHistoryCommand,
+        command: &BackupLineageCommand,
     ) {
         match *command {
-            SiteHistoryCommand::BeginBackup { new_id, seen } => {
+            BackupLineageCommand::BeginBackup { new_id, seen } => {
                 self.begin_backup(journal, new_id, seen)
             }
-            SiteHistoryCommand::NoteForeign(count) => {
+            BackupLineageCommand::NoteForeign(count) => {
                 self.cluster.histories.foreign_backups = Some(count);
-                journal.save(&SiteHistoryRow::ForeignBackups(count));
+                journal.save(&SiteLineageRow::ForeignBackups(count));
             }
         }
     }
@@ -146,7 +146,7 @@ impl ReplicatedState {
     fn begin_backup(
         &mut self,
         journal: &mut ApplyJournal,
-        new_id: SiteHistoryId,
+        new_id: BackupLineageId,
         highest_serial: u64,
     ) {
         let life_number = self.life_number();
@@ -168,23 +168,23 @@ impl ReplicatedState {
                 unnamed_until: if has_backups { journal.index } else { 0 },
             });
         history.serial += 1;
-        journal.save(&SiteHistoryRow::Own(Extensible(history.clone())));
+        journal.save(&SiteLineageRow::Own(Extensible(history.clone())));
     }
 }
 
-impl fmt::Display for SiteHistoryId {
+impl fmt::Display for BackupLineageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)
     }
 }
 
-impl From<SiteHistoryId> for String {
-    fn from(id: SiteHistoryId) -> Self {
+impl From<BackupLineageId> for String {
+    fn from(id: BackupLineageId) -> Self {
         id.to_string()
     }
 }
 
-impl TryFrom<String> for SiteHistoryId {
+impl TryFrom<String> for BackupLineageId {
     type Error = std::num::ParseIntError;
 
     fn try_from(digits: String) -> Result<Self, Self::Error> {
@@ -192,12 +192,12 @@ impl TryFrom<String> for SiteHistoryId {
     }
 }
 
-impl WireMessage for SiteHistoryRow {
+impl WireMessage for SiteLineageRow {
     const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 47;
     const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl ReplicatedRow for SiteHistoryRow {
+impl ReplicatedRow for SiteLineageRow {
     const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {
@@ -241,8 +241,8 @@ mod tests {
     use crate::tests::state;
 
     fn back_up(state: &mut ReplicatedState, new_id: u64, seen: u64) -> SiteBackupLineage {
-        let new_id = SiteHistoryId(new_id);
-        let order = SiteHistoryCommand::BeginBackup { new_id, seen };
+        let new_id = BackupLineageId(new_id);
+        let order = BackupLineageCommand::BeginBackup { new_id, seen };
         apply(state, vec![Command::History(order)]);
         state.history().unwrap().clone()
     }
@@ -258,7 +258,7 @@ mod tests {
 
         let later = back_up(&mut original, 2, shared.serial);
         let branch = back_up(&mut copy, 3, later.serial);
-        assert_eq!((later.id, branch.id), (shared.id, SiteHistoryId(3)));
+        assert_eq!((later.id, branch.id), (shared.id, BackupLineageId(3)));
         assert!(later.includes(&shared) && branch.includes(&shared));
         assert!(!later.includes(&branch) && !branch.includes(&later));
     }

@@ -14,7 +14,7 @@ use izar_common::wire::level::FEATURE_LEVEL_3;
 pub use izar_common::wire::level::{FEATURE_LEVEL_1, NEWEST_FEATURE_LEVEL};
 use serde::{Deserialize, Serialize};
 
-use super::SiteBookkeepingRows;
+use super::LocalSiteOperationalState;
 pub use crate::base::head::ProgramVersion;
 use crate::base::journal::ApplyJournal;
 use crate::base::rows::{self, ReplicatedRow};
@@ -27,7 +27,7 @@ pub(crate) struct ProgramVersionRow {
     program: ProgramVersion,
 }
 
-impl SiteBookkeepingRows {
+impl LocalSiteOperationalState {
     pub(super) fn forget_program(&mut self, journal: &mut ApplyJournal, node: &NodeId) {
         if let Some((node, program)) = self.programs.remove_entry(node) {
             journal.delete(&ProgramVersionRow { node, program });

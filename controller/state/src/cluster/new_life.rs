@@ -10,24 +10,24 @@ use izar_common::health::gpu;
 
 use crate::base::journal::ApplyJournal;
 use crate::base::trail::AuditFrameBuffer;
-use crate::turns::{FirstCloseOrCorrection, TurnOutcome};
+use crate::turns::{TurnEndReportEffect, TurnOutcome};
 use crate::{AuditEvent, ReplicatedState};
 
 /// Starts of one controller within a life: far more than can happen.
-const MAX_CONTROLLER_STARTS_PER_LIFE: u64 = 1 << 20;
+const MAX_CONTROLLER_STARTS_PER_SITE_LIFE: u64 = 1 << 20;
 /// Entries of one life: 10,000 a second for three years. A life begins above every index of the
 /// lives before it, because a member that was left over from one is responsible for whatever it
 /// committed, up to that index (`raft/rebuild`). One backup can begin several lives, so their
 /// indices depend on the number of the life and not only on the backup.
-pub const RAFT_INDEXES_PER_LIFE: u64 = 1 << 40;
+pub const RAFT_INDEXES_PER_SITE_LIFE: u64 = 1 << 40;
 /// Elections within one life: one every 200 ms for 27 years.
-pub const MAX_RAFT_TERMS_PER_LIFE: u64 = 1 << 32;
+pub const MAX_RAFT_TERMS_PER_SITE_LIFE: u64 = 1 << 32;
 /// The highest number of a life, so that indices, starts and terms stay far from overflowing.
-pub const MAX_LIFE_NUMBER: u64 = 1 << 23;
+pub const MAX_SITE_LIFE_NUMBER: u64 = 1 << 23;
 
 /// The values that a new life begins with, apart from the state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NewSiteLife {
+pub struct RestoredSiteStartValues {
     /// The index that the state now has; no log contains it.
     pub applied_index: u64,
     /// The starts of every controller are counted from here, so that none has a number that was
@@ -40,19 +40,19 @@ pub struct NewSiteLife {
 }
 
 impl ReplicatedState {
-    /// Begins the life with `life_number`, which must be higher than the state's own, and `MAX_LIFE_NUMBER` at most.
-    pub fn begin_life(&mut self, life_number: u64) -> NewSiteLife {
+    /// Begins the life with `life_number`, which must be higher than the state's own, and `MAX_SITE_LIFE_NUMBER` at most.
+    pub fn begin_life(&mut self, life_number: u64) -> RestoredSiteStartValues {
         assert!(
             life_number > self.head.life_number,
             "a new life has a new number"
         );
         assert!(
-            life_number <= MAX_LIFE_NUMBER,
+            life_number <= MAX_SITE_LIFE_NUMBER,
             "the number of a life has a limit"
         );
         let old_index = self.applied_index;
-        self.applied_index =
-            (life_number - 1).max(old_index / RAFT_INDEXES_PER_LIFE + 1) * RAFT_INDEXES_PER_LIFE;
+        self.applied_index = (life_number - 1).max(old_index / RAFT_INDEXES_PER_SITE_LIFE + 1)
+            * RAFT_INDEXES_PER_SITE_LIFE;
         let now = self.clamp_future_time(Hlc(self.head.latest_change_time.0 + 1));
         let mut journal = ApplyJournal::new(self.applied_index, now, self.head.latest_change_time);
         let open_turns = self.turns.open_turn_ids();
@@ -61,7 +61,7 @@ impl ReplicatedState {
                 &mut journal,
                 *turn,
                 TurnOutcome::Abandoned,
-                FirstCloseOrCorrection::First,
+                TurnEndReportEffect::First,
             )
             .expect("the turn is open");
         }
@@ -89,15 +89,16 @@ impl ReplicatedState {
             },
         );
         let starts = (life_number - 1).max(
-            self.cluster.proposer_sessions.newest_incarnation() / MAX_CONTROLLER_STARTS_PER_LIFE
+            self.cluster.proposer_sessions.newest_incarnation()
+                / MAX_CONTROLLER_STARTS_PER_SITE_LIFE
                 + 1,
-        ) * MAX_CONTROLLER_STARTS_PER_LIFE;
+        ) * MAX_CONTROLLER_STARTS_PER_SITE_LIFE;
         self.cluster.proposer_sessions.fence_below(starts);
         self.head.life_number = life_number;
         self.head.latest_change_time = journal.change_time;
         self.head.config_index = journal.index;
         self.head.compactable_index = journal.index;
-        NewSiteLife {
+        RestoredSiteStartValues {
             applied_index: self.applied_index,
             starts,
             abandoned_turns: open_turns.len(),
@@ -137,16 +138,16 @@ mod tests {
         assert_eq!(one.digest(), other.digest());
         assert_eq!(
             (one.life_number(), one.applied_index()),
-            (incarnation + 1, RAFT_INDEXES_PER_LIFE)
+            (incarnation + 1, RAFT_INDEXES_PER_SITE_LIFE)
         );
         assert_eq!(one.config_snapshot().life_number, incarnation + 1);
         assert_eq!(
             (new_life.applied_index, one.compactable_index()),
-            (RAFT_INDEXES_PER_LIFE, RAFT_INDEXES_PER_LIFE)
+            (RAFT_INDEXES_PER_SITE_LIFE, RAFT_INDEXES_PER_SITE_LIFE)
         );
         assert_eq!(
             one.begin_life(incarnation + 2).applied_index,
-            2 * RAFT_INDEXES_PER_LIFE
+            2 * RAFT_INDEXES_PER_SITE_LIFE
         );
         let mut one = lived();
         one.begin_life(incarnation + 1);
@@ -173,17 +174,20 @@ mod tests {
 
     #[test]
     fn lives_that_begin_from_one_state_share_no_index_and_no_start() {
-        let lives = [2, 3, MAX_LIFE_NUMBER].map(|incarnation| lived().begin_life(incarnation));
+        let lives = [2, 3, MAX_SITE_LIFE_NUMBER].map(|incarnation| lived().begin_life(incarnation));
         for (one, next) in lives.iter().zip(&lives[1..]) {
             assert!(
-                one.applied_index + RAFT_INDEXES_PER_LIFE <= next.applied_index
-                    && one.starts + MAX_CONTROLLER_STARTS_PER_LIFE <= next.starts,
+                one.applied_index + RAFT_INDEXES_PER_SITE_LIFE <= next.applied_index
+                    && one.starts + MAX_CONTROLLER_STARTS_PER_SITE_LIFE <= next.starts,
                 "{one:?} {next:?}"
             );
         }
         assert_eq!(
             (lives[0].applied_index, lives[0].starts),
-            (RAFT_INDEXES_PER_LIFE, MAX_CONTROLLER_STARTS_PER_LIFE),
+            (
+                RAFT_INDEXES_PER_SITE_LIFE,
+                MAX_CONTROLLER_STARTS_PER_SITE_LIFE
+            ),
             "the second life begins where the first one can end"
         );
     }
@@ -218,8 +222,8 @@ mod tests {
         };
         let reason = "Xid 95".into();
         let boot = "b".into();
-        let repair = gpu::RequiredRepair::Reset;
-        let hold = gpu::GpuRestriction {
+        let repair = gpu::RequiredGpuRepair::Reset;
+        let hold = gpu::GpuHealthHold {
             gpu: id.clone(),
             quarantined: false,
             reason,
@@ -239,7 +243,7 @@ mod tests {
             },
             Command::OrderRepair {
                 agent,
-                action: gpu::RepairAction::Reset,
+                action: gpu::GpuRepairAction::Reset,
                 gpus,
             },
         ];

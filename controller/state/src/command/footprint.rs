@@ -30,7 +30,7 @@ pub(crate) enum SealedTextsInCommand<'a> {
     Keys,
 }
 
-const EMPTY_COMMAND_FOOTPRINT: CommandSideEffects<'static> = CommandSideEffects {
+const NO_COMMAND_SIDE_EFFECTS: CommandSideEffects<'static> = CommandSideEffects {
     setting: None,
     texts: None,
 };
@@ -51,7 +51,7 @@ impl Command {
             Command::Administer {
                 effect: AdminCallEffect::Local { .. } | AdminCallEffect::Refused(_),
                 ..
-            } => EMPTY_COMMAND_FOOTPRINT,
+            } => NO_COMMAND_SIDE_EFFECTS,
 
             Command::PutTenant(tenant) => with_setting(SettingId::Tenant(tenant.id.clone())),
             Command::PutProject(project) => with_setting(SettingId::Project(project.id.clone())),
@@ -67,7 +67,7 @@ impl Command {
             Command::PutFilter(ProjectWordList { project, .. })
             | Command::RemoveFilter(project) => with_setting(SettingId::Filter(project.clone())),
             Command::SetGuard { .. } if PlantedSiteBug::GuardNotShared.is_planted() => {
-                EMPTY_COMMAND_FOOTPRINT
+                NO_COMMAND_SIDE_EFFECTS
             }
             Command::SetGuard { project, .. } => with_setting(SettingId::Guard(project.clone())),
             Command::SetProviderAccess {
@@ -85,7 +85,7 @@ impl Command {
             }
             Command::SetAlias { alias, .. } => with_setting(SettingId::Alias(alias.clone())),
             // These share their settings themselves.
-            Command::SetRoute { .. } | Command::SetDisplayName { .. } => EMPTY_COMMAND_FOOTPRINT,
+            Command::SetRoute { .. } | Command::SetDisplayName { .. } => NO_COMMAND_SIDE_EFFECTS,
             Command::ResealSecrets(_) => with_texts(SealedTextsInCommand::Keys),
 
             Command::AppendTurn { .. } | Command::Submit { .. } | Command::SubmitForUser { .. } => {
@@ -131,7 +131,7 @@ impl Command {
             | Command::SetMembers(..)
             | Command::History(..)
             | Command::Ageing(..)
-            | Command::Scale(..) => EMPTY_COMMAND_FOOTPRINT,
+            | Command::Scale(..) => NO_COMMAND_SIDE_EFFECTS,
         }
     }
 }
@@ -145,14 +145,14 @@ fn of_audit(command: &audit::AuditCommand) -> CommandSideEffects<'_> {
             texts: Some(SealedTextsInCommand::Keys),
         },
         // An audited text is erased by destroying its key.
-        audit::AuditCommand::Text(_) => EMPTY_COMMAND_FOOTPRINT,
+        audit::AuditCommand::Text(_) => NO_COMMAND_SIDE_EFFECTS,
         audit::AuditCommand::Checkpoint { .. }
         | audit::AuditCommand::Calls { .. }
         | audit::AuditCommand::DescribedCalls { .. }
         | audit::AuditCommand::NoteEstimate(_)
         | audit::AuditCommand::Refusals(..)
         | audit::AuditCommand::Forwarded(..)
-        | audit::AuditCommand::NoteModelKey { .. } => EMPTY_COMMAND_FOOTPRINT,
+        | audit::AuditCommand::NoteModelKey { .. } => NO_COMMAND_SIDE_EFFECTS,
     }
 }
 
@@ -162,7 +162,7 @@ fn of_items(command: &items::ItemCommand) -> CommandSideEffects<'_> {
         items::ItemCommand::Import(..) => with_texts(SealedTextsInCommand::Imported(1)),
         items::ItemCommand::Abandon(..)
         | items::ItemCommand::Remove { .. }
-        | items::ItemCommand::Tag(..) => EMPTY_COMMAND_FOOTPRINT,
+        | items::ItemCommand::Tag(..) => NO_COMMAND_SIDE_EFFECTS,
     }
 }
 
@@ -176,20 +176,20 @@ fn of_objects(command: &objects::ObjectStoreCommand) -> CommandSideEffects<'_> {
         | objects::ObjectStoreCommand::Done(..)
         | objects::ObjectStoreCommand::BeginModelFile { .. }
         | objects::ObjectStoreCommand::CompleteModelFile { .. }
-        | objects::ObjectStoreCommand::DropModelFiles => EMPTY_COMMAND_FOOTPRINT,
+        | objects::ObjectStoreCommand::DropModelFiles => NO_COMMAND_SIDE_EFFECTS,
     }
 }
 
 fn of_erasures(command: &retention::ErasureCommand) -> CommandSideEffects<'_> {
     match command.text_count() {
-        0 => EMPTY_COMMAND_FOOTPRINT,
+        0 => NO_COMMAND_SIDE_EFFECTS,
         count => with_texts(SealedTextsInCommand::Imported(count)),
     }
 }
 
-fn of_sites(command: &sites::SiteCommand) -> CommandSideEffects<'_> {
+fn of_sites(command: &sites::PartnerSiteCommand) -> CommandSideEffects<'_> {
     match command {
-        sites::SiteCommand::Merge(shipment) => {
+        sites::PartnerSiteCommand::Merge(shipment) => {
             if shipment
                 .rows
                 .iter()
@@ -197,21 +197,21 @@ fn of_sites(command: &sites::SiteCommand) -> CommandSideEffects<'_> {
             {
                 with_texts(SealedTextsInCommand::Shipped(&shipment.rows))
             } else {
-                EMPTY_COMMAND_FOOTPRINT
+                NO_COMMAND_SIDE_EFFECTS
             }
         }
-        sites::SiteCommand::Pair { .. }
-        | sites::SiteCommand::Meet { .. }
-        | sites::SiteCommand::Acknowledge(..)
-        | sites::SiteCommand::Resend(..)
-        | sites::SiteCommand::Repair(..)
-        | sites::SiteCommand::HandOver(..)
-        | sites::SiteCommand::StopWaiting(..)
-        | sites::SiteCommand::DeclareLost(..)
-        | sites::SiteCommand::Drill(..)
-        | sites::SiteCommand::Level(..)
-        | sites::SiteCommand::NoteRival(..)
-        | sites::SiteCommand::TakeBack(..) => EMPTY_COMMAND_FOOTPRINT,
+        sites::PartnerSiteCommand::Pair { .. }
+        | sites::PartnerSiteCommand::Meet { .. }
+        | sites::PartnerSiteCommand::Acknowledge(..)
+        | sites::PartnerSiteCommand::Resend(..)
+        | sites::PartnerSiteCommand::Repair(..)
+        | sites::PartnerSiteCommand::HandOver(..)
+        | sites::PartnerSiteCommand::StopWaiting(..)
+        | sites::PartnerSiteCommand::DeclareLost(..)
+        | sites::PartnerSiteCommand::Drill(..)
+        | sites::PartnerSiteCommand::Level(..)
+        | sites::PartnerSiteCommand::NoteRival(..)
+        | sites::PartnerSiteCommand::TakeBack(..) => NO_COMMAND_SIDE_EFFECTS,
     }
 }
 

@@ -15,7 +15,7 @@ use crate::base::rejection::{CommandRejection, check_capacity};
 use crate::base::rows::{self, ReplicatedRow};
 use crate::base::text::SealedTextId;
 use crate::erasures::ErasureBookkeepingEntry;
-use crate::items::storage::ROW_OVERHEAD_BYTES;
+use crate::items::storage::STORAGE_CHARGE_PER_ROW_BYTES;
 use crate::turns::IdempotencyHashes;
 
 /// Background requests per project, including stopped ones. Every erasure scans them.
@@ -232,7 +232,7 @@ impl ReplicatedState {
             self.drop_request_body(journal, &request.project, request.turn);
             self.storage_usage.charge(
                 &request.tenant,
-                -ROW_OVERHEAD_BYTES - i64::from(request.bytes),
+                -STORAGE_CHARGE_PER_ROW_BYTES - i64::from(request.bytes),
             );
             self.background_requests.unfinished.remove(&id);
             self.background_requests
@@ -245,7 +245,7 @@ impl ReplicatedState {
         let id = (request.project.clone(), request.turn);
         self.storage_usage.charge(
             &request.tenant,
-            ROW_OVERHEAD_BYTES + i64::from(request.bytes),
+            STORAGE_CHARGE_PER_ROW_BYTES + i64::from(request.bytes),
         );
         if request.stop.is_none() {
             self.background_requests.unfinished.insert(id.clone());

@@ -6,26 +6,26 @@ use std::ops::Bound;
 use std::sync::{Mutex, MutexGuard};
 
 use izar_common::id::{ContextId, ItemId, ProjectId, TenantId, TurnId};
-use izar_tables::sums::{DigestBucket, DigestRowCategory};
-use izar_tables::{EncodedTableKey, KeyRange, SecondaryIndex};
+use izar_tables::sums::{AntiEntropyBucket, CrossSiteRowCategory};
+use izar_tables::{EncodedTableKey, KeyRange, SecondaryIndexKind};
 
 use super::ConversationExchange;
 use crate::ReplicatedState;
 use crate::base::journal::ApplyJournal;
 use crate::base::names::QualifiedConversationId;
 use crate::base::text::SealedTextId;
-use crate::items::storage::ROW_OVERHEAD_BYTES;
+use crate::items::storage::STORAGE_CHARGE_PER_ROW_BYTES;
 
 /// Contexts in the cache: about 12 MB if all have the most turns.
 const MAX_CACHED_CONVERSATIONS: usize = 64;
 /// Shorter contexts are read quickly enough without the cache.
-const MIN_CACHED_CONTEXT_TURNS: usize = if cfg!(test) { 3 } else { 16 };
+const MIN_TURNS_TO_CACHE_CONVERSATION: usize = if cfg!(test) { 3 } else { 16 };
 
 /// The most recently used long contexts. Each turn reads its context several times.
 #[derive(Debug, Default)]
-pub(crate) struct ContextChainCache(Mutex<VecDeque<Vec<ConversationExchange>>>);
+pub(crate) struct ConversationExchangeCache(Mutex<VecDeque<Vec<ConversationExchange>>>);
 
-impl ContextChainCache {
+impl ConversationExchangeCache {
     fn get(&self, project: &ProjectId, id: ContextId) -> Option<Vec<ConversationExchange>> {
         let chains = self.lock();
         let found = chains.iter().find(|chain| chain[0].is_in(project, id));
@@ -35,7 +35,7 @@ impl ContextChainCache {
     fn put(&self, project: &ProjectId, id: ContextId, chain: &[ConversationExchange]) {
         let mut chains = self.lock();
         chains.retain(|other| !other[0].is_in(project, id));
-        if chain.len() >= MIN_CACHED_CONTEXT_TURNS {
+        if chain.len() >= MIN_TURNS_TO_CACHE_CONVERSATION {
             chains.push_front(chain.to_vec());
             chains.truncate(MAX_CACHED_CONVERSATIONS);
         }
@@ -48,8 +48,8 @@ impl ContextChainCache {
 
 impl ConversationExchange {
     /// What the exchange adds to the digest that sites compare.
-    pub(crate) fn digest_contribution(&self) -> (DigestBucket, u64) {
-        let bucket = DigestRowCategory::Contexts.bucket(self.link.context.0.seed());
+    pub(crate) fn digest_contribution(&self) -> (AntiEntropyBucket, u64) {
+        let bucket = CrossSiteRowCategory::Contexts.bucket(self.link.context.0.seed());
         (bucket, self.turn.seed())
     }
 
@@ -88,7 +88,12 @@ impl ReplicatedState {
     ) -> Option<Vec<ConversationExchange>> {
         let branch = self
             .bulk
-            .entries(SecondaryIndex::BranchTurns.key().id(turn.0).prefix_range())
+            .entries(
+                SecondaryIndexKind::BranchTurns
+                    .key()
+                    .id(turn.0)
+                    .prefix_range(),
+            )
             .next();
         let first = branch.map_or(turn, |entry| TurnId(entry.last_id()));
         Some(self.chain(project, ContextId(first))).filter(|chain| !chain.is_empty())
@@ -139,7 +144,7 @@ impl ReplicatedState {
         ids: std::ops::Range<u128>,
     ) -> impl Iterator<Item = Vec<ConversationExchange>> + use<'_> {
         let prefix = || {
-            SecondaryIndex::BackdatedContexts
+            SecondaryIndexKind::BackdatedContexts
                 .key()
                 .name(project.as_str())
         };
@@ -157,7 +162,7 @@ impl ReplicatedState {
         &self,
         ms: u64,
     ) -> impl Iterator<Item = QualifiedConversationId> {
-        let index = SecondaryIndex::ContextExpiry;
+        let index = SecondaryIndexKind::ContextExpiry;
         let range = index.key().prefix_range().through(index.key().number(ms));
         self.bulk.entries(range).map(|entry| {
             let mut fields = entry.fields();
@@ -173,7 +178,7 @@ impl ReplicatedState {
         source: ItemId,
         from: u128,
     ) -> impl Iterator<Item = ContextId> + use<'_> {
-        let prefix = SecondaryIndex::CitingTurns
+        let prefix = SecondaryIndexKind::CitingTurns
             .key()
             .name(project.as_str())
             .id(source.0.0);
@@ -190,7 +195,7 @@ impl ReplicatedState {
 
     /// The first item, from the id `from` on, whose passages any turn contains.
     pub(crate) fn next_cited_item(&self, project: &ProjectId, from: u128) -> Option<ItemId> {
-        let prefix = SecondaryIndex::CitingTurns.key().name(project.as_str());
+        let prefix = SecondaryIndexKind::CitingTurns.key().name(project.as_str());
         let entry = self
             .bulk
             .entries(prefix.clone().prefix_range().from(prefix.id(from)))
@@ -328,15 +333,15 @@ impl ReplicatedState {
     fn index_exchange(&mut self, exchange: &ConversationExchange, sign: i64) {
         let context = exchange.link.context.0.0;
         let turn = exchange.turn.0;
-        let cost = ROW_OVERHEAD_BYTES + i64::from(exchange.bytes);
+        let cost = STORAGE_CHARGE_PER_ROW_BYTES + i64::from(exchange.bytes);
         self.bulk.charge(&exchange.tenant, sign * cost);
         self.bulk.toggle_digest_hash(exchange.digest_contribution());
         if exchange.link.branches && exchange.link.parent.is_some() {
-            let key = SecondaryIndex::BranchTurns.key().id(turn).id(context);
+            let key = SecondaryIndexKind::BranchTurns.key().id(turn).id(context);
             self.bulk.set_presence(key, sign > 0);
         }
         for source in &exchange.sources {
-            let prefix = SecondaryIndex::CitingTurns
+            let prefix = SecondaryIndexKind::CitingTurns
                 .key()
                 .name(exchange.project.as_str());
             let key = prefix.id(source.0.0).id(context).id(turn);
@@ -352,13 +357,15 @@ impl ReplicatedState {
     ) {
         let ContextId(id) = first.link.context;
         let with_context = |key: EncodedTableKey| key.name(first.project.as_str()).id(id.0);
-        let expiry = SecondaryIndex::ContextExpiry.key().number(head.expires_ms);
+        let expiry = SecondaryIndexKind::ContextExpiry
+            .key()
+            .number(head.expires_ms);
         self.bulk.set_presence(with_context(expiry), sign > 0);
         self.bulk
             .add_to_counter(context_counter_key(&first.tenant, &first.project), sign);
         if first.after_erasure_ms > id.ms() {
             self.bulk.set_presence(
-                with_context(SecondaryIndex::BackdatedContexts.key()),
+                with_context(SecondaryIndexKind::BackdatedContexts.key()),
                 sign > 0,
             );
         }
@@ -418,6 +425,6 @@ fn context_key(project: &ProjectId, id: ContextId) -> EncodedTableKey {
 }
 
 fn context_counter_key(tenant: &TenantId, project: &ProjectId) -> EncodedTableKey {
-    let prefix = SecondaryIndex::ContextCount.key();
+    let prefix = SecondaryIndexKind::ContextCount.key();
     prefix.name(project.as_str()).name(tenant.as_str())
 }

@@ -4,7 +4,7 @@ use izar_common::id::{ContextId, ProjectId, TenantId, TurnId};
 
 use super::ConversationExchange;
 use crate::ReplicatedState;
-use crate::base::journal::{ApplyJournal, REMOVAL_BATCH_ROWS};
+use crate::base::journal::{ApplyJournal, MAX_ROWS_REMOVED_PER_LOG_ENTRY};
 use crate::base::names::QualifiedConversationId;
 use crate::site_date::{HOUR_MS, ReplicatedSiteClock};
 
@@ -55,7 +55,7 @@ impl ReplicatedState {
     pub(crate) fn settle_deadlines(&mut self, journal: &mut ApplyJournal) {
         let rows: Vec<_> = self
             .deadlines_to_settle(journal.proposed_at.ms())
-            .take(REMOVAL_BATCH_ROWS)
+            .take(MAX_ROWS_REMOVED_PER_LOG_ENTRY)
             .collect();
         for row in rows {
             self.settle_deadline(journal, &row.project, row.turn);

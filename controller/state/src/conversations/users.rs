@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use izar_common::id::{ContextId, ItemId, ProjectId, TurnId};
 use izar_common::wire::level;
-use izar_tables::SecondaryIndex;
+use izar_tables::SecondaryIndexKind;
 
 use super::ConversationExchange;
 use super::background::BackgroundRequest;
@@ -93,7 +93,7 @@ impl ReplicatedState {
 
     /// The highest version of a user's erasure that any exchange of a project refers to.
     pub(crate) fn highest_cited_version(&self, project: &ProjectId) -> Option<u64> {
-        let prefix = || SecondaryIndex::CitingTurns.key().name(project.as_str());
+        let prefix = || SecondaryIndexKind::CitingTurns.key().name(project.as_str());
         let key_of = |version| prefix().id(ExchangeErasureLink::Version(version).id().0.0);
         let span = prefix()
             .prefix_range()

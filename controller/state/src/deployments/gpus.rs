@@ -4,7 +4,7 @@
 //! Part of the replicated state, so it reads no clock: times come with the command. Agents receive
 //! the holds on their GPUs with every assignment.
 
-use izar_common::health::gpu::{GpuRestriction, RequiredRepair, truncate_reason};
+use izar_common::health::gpu::{GpuHealthHold, RequiredGpuRepair, truncate_reason};
 use izar_common::id::{GpuId, NodeId};
 use izar_common::wire::WireMessage;
 use schemars::JsonSchema;
@@ -19,14 +19,14 @@ use crate::{AuditEvent, ReplicatedConfig, ReplicatedState};
 pub const MAX_GPU_RECORDS: usize = 4_096;
 
 /// A GPU that falls off the bus twice within this time is quarantined.
-pub const BUS_FALL_WINDOW_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
+pub const GPU_OFF_BUS_QUARANTINE_WINDOW_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
 
 /// If two agents see the same GPU, each reports a fall with its own time. Falls that are closer
 /// together than this count as one.
-const BUS_FALL_DEDUPE_MS: u64 = 60_000;
+const GPU_OFF_BUS_DEDUPE_MS: u64 = 60_000;
 
 /// Falls that are remembered for each GPU. The newest two are enough for a decision.
-const MAX_REMEMBERED_BUS_FALLS: usize = 4;
+const MAX_REMEMBERED_GPU_OFF_BUS_EVENTS: usize = 4;
 
 /// The record of one GPU.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -35,7 +35,7 @@ pub struct GpuHealthRecord {
     pub gpu: GpuId,
     /// The agent on the GPU's server.
     pub agent: NodeId,
-    pub hold: Option<GpuRestriction>,
+    pub hold: Option<GpuHealthHold>,
     /// Index of the log entry that last changed the hold. An agent whose assignment is older does
     /// not know the hold yet.
     pub index: u64,
@@ -76,7 +76,7 @@ impl ReplicatedState {
         &mut self,
         journal: &mut ApplyJournal,
         agent: &NodeId,
-        hold: &GpuRestriction,
+        hold: &GpuHealthHold,
         fell_ms: Option<u64>,
     ) -> Result<(), CommandRejection> {
         let id = &hold.gpu;
@@ -98,25 +98,26 @@ impl ReplicatedState {
         });
         let is_other_agent = record.agent != *agent;
         record.agent = agent.clone();
-        let mut hold = GpuRestriction {
+        let mut hold = GpuHealthHold {
             reason: truncate_reason(hold.reason.clone()),
             ..hold.clone()
         };
         // An agent that starts while the GPU is off the bus reports that fall again, possibly with
         // another time, before it learns of the hold.
-        let is_same_fall = |old_hold: &GpuRestriction| {
-            old_hold.boot == hold.boot && old_hold.repair == RequiredRepair::Restart
+        let is_same_fall = |old_hold: &GpuHealthHold| {
+            old_hold.boot == hold.boot && old_hold.repair == RequiredGpuRepair::Restart
         };
         let fell_ms =
             fell_ms.filter(|_| is_other_agent || !record.hold.as_ref().is_some_and(is_same_fall));
         if let Some(fell_ms) = fell_ms.filter(|fell_ms| !record.falls_ms.contains(fell_ms)) {
             let min_gap_ms = if is_other_agent {
-                BUS_FALL_DEDUPE_MS
+                GPU_OFF_BUS_DEDUPE_MS
             } else {
                 0
             };
-            let is_repeat =
-                |other: &u64| (min_gap_ms..BUS_FALL_WINDOW_MS).contains(&fell_ms.abs_diff(*other));
+            let is_repeat = |other: &u64| {
+                (min_gap_ms..GPU_OFF_BUS_QUARANTINE_WINDOW_MS).contains(&fell_ms.abs_diff(*other))
+            };
             if record.falls_ms.iter().any(is_repeat) {
                 hold.quarantined = true;
                 hold.reason = truncate_reason(format!(
@@ -129,7 +130,7 @@ impl ReplicatedState {
             let excess = record
                 .falls_ms
                 .len()
-                .saturating_sub(MAX_REMEMBERED_BUS_FALLS);
+                .saturating_sub(MAX_REMEMBERED_GPU_OFF_BUS_EVENTS);
             record.falls_ms.drain(..excess);
         }
         match &record.hold {
@@ -240,8 +241,8 @@ mod tests {
         fn hold_since(&mut self, boot: &str, agent: &str, quarantined: bool, fell_ms: Option<u64>) {
             let reason = "Xid 79".into();
             let boot = boot.into();
-            let repair = RequiredRepair::Restart;
-            let hold = GpuRestriction {
+            let repair = RequiredGpuRepair::Restart;
+            let hold = GpuHealthHold {
                 gpu: gpu(),
                 quarantined,
                 reason,
@@ -299,15 +300,15 @@ mod tests {
     fn a_fall_that_two_agents_report_counts_once() {
         let mut site = Site::new();
         site.hold_by("a1", false, Some(DAY_MS));
-        site.hold_by("a2", false, Some(DAY_MS + BUS_FALL_DEDUPE_MS - 1));
-        site.hold_by("a2", false, Some(DAY_MS + BUS_FALL_DEDUPE_MS - 1));
+        site.hold_by("a2", false, Some(DAY_MS + GPU_OFF_BUS_DEDUPE_MS - 1));
+        site.hold_by("a2", false, Some(DAY_MS + GPU_OFF_BUS_DEDUPE_MS - 1));
         site.hold_by("a1", false, Some(DAY_MS));
         assert_eq!(site.quarantined(), Some(false));
         site.hold_since(
             "another boot",
             "a1",
             false,
-            Some(DAY_MS + 2 * BUS_FALL_DEDUPE_MS),
+            Some(DAY_MS + 2 * GPU_OFF_BUS_DEDUPE_MS),
         );
         assert_eq!(site.quarantined(), Some(true), "the second");
     }

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use izar_common::health::gpu::{
-    GpuRepairOrder, GpuRepairOutcome, GpuRestriction, MAX_GPUS_PER_SERVER, RepairAction,
+    GpuHealthHold, GpuRepairAction, GpuRepairOrder, GpuRepairOutcome, MAX_GPUS_PER_SERVER,
     truncate_reason,
 };
 use izar_common::id::{GpuId, NodeId};
@@ -28,11 +28,11 @@ pub const MAX_REPAIRS_PER_GPU: usize = 2;
 pub const GPU_REPAIR_WINDOW_MS: u64 = 24 * 60 * 60 * 1_000;
 
 /// How long an agent may take to start a repair. Its workers move to other agents first.
-pub const REPAIR_START_TIMEOUT_MS: u64 = 5 * 60 * 1_000;
+pub const GPU_REPAIR_START_TIMEOUT_MS: u64 = 5 * 60 * 1_000;
 
 /// How long answers may continue on an agent that must be drained for a repair, once other workers can take them. After
 /// that, they are moved.
-pub const REPAIR_DRAIN_TIMEOUT_MS: u64 = 30 * 1_000;
+pub const GPU_REPAIR_DRAIN_TIMEOUT_MS: u64 = 30 * 1_000;
 
 /// One of this many working agents may repair GPUs at the same time.
 const AGENTS_PER_CONCURRENT_REPAIR: usize = 10;
@@ -43,7 +43,7 @@ const AGENTS_PER_CONCURRENT_REPAIR: usize = 10;
 pub struct OpenGpuRepair {
     pub id: u64,
     pub agent: NodeId,
-    pub action: RepairAction,
+    pub action: GpuRepairAction,
     pub gpus: Vec<GpuRepairTarget>,
     pub ordered_ms: u64,
 }
@@ -66,7 +66,7 @@ impl OpenGpuRepair {
             id: self.id,
             action: self.action,
             gpus,
-            begin_by_ms: self.ordered_ms + REPAIR_START_TIMEOUT_MS,
+            begin_by_ms: self.ordered_ms + GPU_REPAIR_START_TIMEOUT_MS,
         }
     }
 }
@@ -100,7 +100,7 @@ impl ReplicatedConfig {
         match self.cordon_states.get(agent) {
             Some(draining @ Standing::Draining { .. }) => Some(*draining),
             _ if self.repair_of(agent).is_some() => Some(Standing::Draining {
-                within_ms: REPAIR_DRAIN_TIMEOUT_MS,
+                within_ms: GPU_REPAIR_DRAIN_TIMEOUT_MS,
             }),
             other => other.copied(),
         }
@@ -136,7 +136,7 @@ impl ReplicatedState {
         &mut self,
         journal: &mut ApplyJournal,
         agent: &NodeId,
-        action: RepairAction,
+        action: GpuRepairAction,
         gpus: &[GpuRepairTarget],
     ) -> Result<(), CommandRejection> {
         let ordered_ms = journal.proposed_at.ms();
@@ -242,7 +242,7 @@ impl ReplicatedState {
                     self.hold_gpu(
                         journal,
                         &agent,
-                        &GpuRestriction {
+                        &GpuHealthHold {
                             quarantined: true,
                             reason,
                             ..hold

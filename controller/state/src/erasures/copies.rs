@@ -21,9 +21,9 @@ pub(crate) struct DataOwner {
 
 /// The wipes that the source of a copy had applied, with their versions.
 #[derive(Debug, Default)]
-pub(crate) struct WipesAppliedAtSource(BTreeMap<ErasureId, u64>);
+pub(crate) struct WipesAppliedByCopySource(BTreeMap<ErasureId, u64>);
 
-impl WipesAppliedAtSource {
+impl WipesAppliedByCopySource {
     pub(crate) fn new<'a>(wipes: impl IntoIterator<Item = &'a ErasureRecord>) -> Self {
         let versions = wipes
             .into_iter()
@@ -42,7 +42,7 @@ impl ReplicatedState {
     pub(crate) fn is_copy_wiped(
         &self,
         owner: &DataOwner,
-        source_wipes: &WipesAppliedAtSource,
+        source_wipes: &WipesAppliedByCopySource,
     ) -> bool {
         self.wipes_covering(owner)
             .any(|wipe| !source_wipes.has_applied(&wipe))

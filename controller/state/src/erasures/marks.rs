@@ -12,10 +12,10 @@ use crate::base::rows::{self, ReplicatedRow};
 use crate::turns::user::EndUserDigest;
 
 /// The first byte of the id of each kind of mark.
-const SPARED_ERASURE_MARK_PREFIX: u8 = 0;
+const SPARED_FROM_WIPE_MARK_PREFIX: u8 = 0;
 const INTERRUPTED_TURN_MARK_PREFIX: u8 = 1;
-const DISCARDED_ERASURE_MARK_PREFIX: u8 = 2;
-const SUBMITTER_ERASURE_MARK_PREFIX: u8 = 3;
+const DISCARDED_TEXT_MARK_PREFIX: u8 = 2;
+const REQUEST_SUBMITTER_MARK_PREFIX: u8 = 3;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ErasureBookkeepingEntry {
@@ -79,7 +79,7 @@ impl ReplicatedState {
 
     /// The end user of a background request.
     pub(crate) fn submitter(&self, project: &ProjectId, turn: TurnId) -> Option<EndUserDigest> {
-        let key = kind_prefix(SUBMITTER_ERASURE_MARK_PREFIX)
+        let key = kind_prefix(REQUEST_SUBMITTER_MARK_PREFIX)
             .name(project.as_str())
             .id(turn.0);
         match self.bulk.get(&key) {
@@ -89,7 +89,7 @@ impl ReplicatedState {
     }
 
     fn last_discarded_index(&self) -> u64 {
-        match self.bulk.get(&kind_prefix(DISCARDED_ERASURE_MARK_PREFIX)) {
+        match self.bulk.get(&kind_prefix(DISCARDED_TEXT_MARK_PREFIX)) {
             Some(ErasureBookkeepingEntry::Discarded(index)) => index,
             _ => 0,
         }
@@ -105,7 +105,7 @@ impl ReplicatedState {
 
 /// The key prefix of the marks of a sweep.
 pub(crate) fn spared_prefix(sweep: &[u8]) -> EncodedTableKey {
-    kind_prefix(SPARED_ERASURE_MARK_PREFIX).bytes(sweep)
+    kind_prefix(SPARED_FROM_WIPE_MARK_PREFIX).bytes(sweep)
 }
 
 fn kind_prefix(kind: u8) -> EncodedTableKey {
@@ -123,16 +123,16 @@ impl ReplicatedRow for ErasureBookkeepingEntry {
 
     fn id(&self) -> impl AsRef<[u8]> {
         let EncodedTableKey(id) = match self {
-            Self::Spared(sweep, round, id) => EncodedTableKey::new(SPARED_ERASURE_MARK_PREFIX)
+            Self::Spared(sweep, round, id) => EncodedTableKey::new(SPARED_FROM_WIPE_MARK_PREFIX)
                 .bytes(sweep)
                 .number(*round)
                 .id(id.0),
             Self::Interrupted(project, turn) => EncodedTableKey::new(INTERRUPTED_TURN_MARK_PREFIX)
                 .name(project.as_str())
                 .id(turn.0),
-            Self::Discarded(_) => EncodedTableKey::new(DISCARDED_ERASURE_MARK_PREFIX),
+            Self::Discarded(_) => EncodedTableKey::new(DISCARDED_TEXT_MARK_PREFIX),
             Self::Submitter(project, turn, _) => {
-                EncodedTableKey::new(SUBMITTER_ERASURE_MARK_PREFIX)
+                EncodedTableKey::new(REQUEST_SUBMITTER_MARK_PREFIX)
                     .name(project.as_str())
                     .id(turn.0)
             }

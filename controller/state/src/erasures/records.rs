@@ -3,32 +3,32 @@
 use izar_common::blob;
 use izar_common::id::{ItemId, ProjectId, TenantId, TurnId};
 use izar_common::wire::{self, level};
-use izar_tables::sums::{DigestBucket, DigestRowCategory};
-use izar_tables::{EncodedTableKey, SecondaryIndex};
+use izar_tables::sums::{AntiEntropyBucket, CrossSiteRowCategory};
+use izar_tables::{EncodedTableKey, SecondaryIndexKind};
 
 use super::{DAY_MS, ERASE_ALL_ITEMS_ID, ErasureRecord};
 use crate::ReplicatedState;
 use crate::base::journal::ApplyJournal;
-use crate::base::names::{self, ErasureId, ErasureScope};
+use crate::base::names::{self, ErasureId, ErasureKeyScope};
 use crate::base::rows::ReplicatedRow;
 
 /// What an erasure counts against its tenant's storage limit, which thereby limits the number of erasures.
 const CHARGED_BYTES_PER_ERASURE: i64 = 200;
 /// For how many days an erasure counts against the storage limit if it is remembered for ever, as that of an item is.
 /// The limit then bounds how fast such erasures grow.
-const ERASURE_CHARGE_DAYS: u64 = 30;
+const ERASURE_STORAGE_CHARGE_DAYS: u64 = 30;
 
 impl ErasureRecord {
     /// What the erasure adds to the digest that sites compare.
-    pub(crate) fn digest_contribution(&self) -> (DigestBucket, u64) {
+    pub(crate) fn digest_contribution(&self) -> (AntiEntropyBucket, u64) {
         let hash = blob::hash(&wire::to_bytes(self)).short();
         (Self::digest_bucket(&self.erasure_id()), hash)
     }
 
-    pub(crate) fn digest_bucket(erasure_id: &ErasureId) -> DigestBucket {
+    pub(crate) fn digest_bucket(erasure_id: &ErasureId) -> AntiEntropyBucket {
         match erasure_id.1 {
-            ErasureScope::Turn(turn) => DigestRowCategory::Erasures.bucket(turn.seed()),
-            ErasureScope::All(_) => DigestRowCategory::Erasures
+            ErasureKeyScope::Turn(turn) => CrossSiteRowCategory::Erasures.bucket(turn.seed()),
+            ErasureKeyScope::All(_) => CrossSiteRowCategory::Erasures
                 .bucket_by_name(&names::CrossSiteRowId::Erasure(erasure_id.clone())),
         }
     }
@@ -44,8 +44,8 @@ impl ReplicatedState {
     pub(crate) fn erasure(&self, (project, scope): &ErasureId) -> Option<ErasureRecord> {
         let prefix = EncodedTableKey::row::<ErasureRecord>().name(project.as_str());
         self.bulk.get(&match scope {
-            ErasureScope::All(tenant) => prefix.id(0).bytes(tenant.as_str().as_bytes()),
-            ErasureScope::Turn(turn) => prefix.id(turn.0),
+            ErasureKeyScope::All(tenant) => prefix.id(0).bytes(tenant.as_str().as_bytes()),
+            ErasureKeyScope::Turn(turn) => prefix.id(turn.0),
         })
     }
 
@@ -61,7 +61,7 @@ impl ReplicatedState {
         tenant: &TenantId,
         project: &ProjectId,
     ) -> Option<ErasureRecord> {
-        self.erasure(&(project.clone(), ErasureScope::All(tenant.clone())))
+        self.erasure(&(project.clone(), ErasureKeyScope::All(tenant.clone())))
     }
 
     /// Whether an item was erased, alone or with all of its project.
@@ -77,7 +77,7 @@ impl ReplicatedState {
     /// The earliest time for the id of a new item. An erasure from before feature level 3 covers items by
     /// that time, and its clock may have been ahead.
     pub fn earliest_item_ms(&self, project: &ProjectId) -> u64 {
-        let erasure = self.erasure(&(project.clone(), ErasureScope::Turn(ERASE_ALL_ITEMS_ID)));
+        let erasure = self.erasure(&(project.clone(), ErasureKeyScope::Turn(ERASE_ALL_ITEMS_ID)));
         erasure.map_or(0, |erasure| erasure.at_ms + 1)
     }
 
@@ -87,7 +87,7 @@ impl ReplicatedState {
         project: &ProjectId,
         id: ItemId,
     ) -> Option<ErasureRecord> {
-        let erasure_of = |turn| self.erasure(&(project.clone(), ErasureScope::Turn(turn)));
+        let erasure_of = |turn| self.erasure(&(project.clone(), ErasureKeyScope::Turn(turn)));
         let covers =
             |erasure: &ErasureRecord| erasure.tenant == *tenant && id.0.ms() <= erasure.at_ms;
         erasure_of(id.0).or_else(|| erasure_of(ERASE_ALL_ITEMS_ID).filter(covers))
@@ -95,7 +95,7 @@ impl ReplicatedState {
 
     /// The erasures that expire at `ms` or earlier, oldest first.
     pub(crate) fn erasures_expiring_by(&self, ms: u64) -> impl Iterator<Item = ErasureRecord> {
-        let index = SecondaryIndex::ErasureExpiry;
+        let index = SecondaryIndexKind::ErasureExpiry;
         let span = index.key().prefix_range().through(index.key().number(ms));
         self.bulk.entries(span).filter_map(|entry| {
             let mut fields = entry.fields();
@@ -108,7 +108,7 @@ impl ReplicatedState {
     /// The bytes of a tenant's erasures that no longer count against its limit.
     pub(crate) fn refunded_erasure_bytes(&self, tenant: &TenantId) -> u64 {
         let permanent = self.bulk.count(
-            &SecondaryIndex::PermanentErasures
+            &SecondaryIndexKind::PermanentErasures
                 .key()
                 .name(tenant.as_str()),
         );
@@ -117,8 +117,8 @@ impl ReplicatedState {
         }
         let first_charged_day = (self.clamp_future_time(self.head.latest_change_time).ms()
             / DAY_MS)
-            .saturating_sub(ERASURE_CHARGE_DAYS);
-        let days = SecondaryIndex::PermanentErasuresByDay
+            .saturating_sub(ERASURE_STORAGE_CHARGE_DAYS);
+        let days = SecondaryIndexKind::PermanentErasuresByDay
             .key()
             .name(tenant.as_str());
         let recent = days
@@ -153,13 +153,17 @@ impl ReplicatedState {
         self.bulk.toggle_digest_hash(erasure.digest_contribution());
         if erasure.expires_ms == u64::MAX {
             let tenant = erasure.tenant.as_str();
-            let days = SecondaryIndex::PermanentErasuresByDay.key().name(tenant);
+            let days = SecondaryIndexKind::PermanentErasuresByDay
+                .key()
+                .name(tenant);
             self.bulk
                 .add_to_counter(days.number(erasure.at_ms / DAY_MS), sign);
-            self.bulk
-                .add_to_counter(SecondaryIndex::PermanentErasures.key().name(tenant), sign);
+            self.bulk.add_to_counter(
+                SecondaryIndexKind::PermanentErasures.key().name(tenant),
+                sign,
+            );
         } else {
-            let time = SecondaryIndex::ErasureExpiry
+            let time = SecondaryIndexKind::ErasureExpiry
                 .key()
                 .number(erasure.expires_ms);
             self.bulk

@@ -8,7 +8,7 @@ use izar_tables::EncodedTableKey;
 use serde::{Deserialize, Serialize};
 
 use super::{ERASE_ALL_ITEMS_ID, ErasureBookkeepingEntry, ErasureRecord, marks};
-use crate::base::names::ErasureScope;
+use crate::base::names::ErasureKeyScope;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedState};
 
@@ -91,7 +91,7 @@ impl ReplicatedState {
     pub(crate) fn hidden_items_through(&self, project: &ProjectId) -> Option<ItemId> {
         let tenant = &self.config.projects.get(project)?.tenant;
         let by_time = self
-            .pending_erasure(project, ErasureScope::Turn(ERASE_ALL_ITEMS_ID))
+            .pending_erasure(project, ErasureKeyScope::Turn(ERASE_ALL_ITEMS_ID))
             .filter(|erasure| erasure.tenant == *tenant)
             .map(|erasure| lowest_id_at(erasure.at_ms.saturating_add(1)));
         let below = by_time.max(self.wiped_below(tenant, project, WipeRoundDataKind::Items))?;
@@ -104,12 +104,16 @@ impl ReplicatedState {
         tenant: &TenantId,
         project: &ProjectId,
     ) -> Option<u128> {
-        let erasure = self.pending_erasure(project, ErasureScope::All(tenant.clone()));
+        let erasure = self.pending_erasure(project, ErasureKeyScope::All(tenant.clone()));
         let by_time = erasure.map(|erasure| lowest_id_at(erasure.at_ms));
         by_time.max(self.wiped_below(tenant, project, WipeRoundDataKind::Contexts))
     }
 
-    fn pending_erasure(&self, project: &ProjectId, scope: ErasureScope) -> Option<ErasureRecord> {
+    fn pending_erasure(
+        &self,
+        project: &ProjectId,
+        scope: ErasureKeyScope,
+    ) -> Option<ErasureRecord> {
         let erasure = self.erasure(&(project.clone(), scope));
         erasure.filter(|erasure| self.bulk.has(&sweep_key(erasure)))
     }

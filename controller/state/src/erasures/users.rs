@@ -9,13 +9,13 @@
 
 use izar_common::id::{ItemId, ProjectId, TurnId};
 
-use super::{ErasureRecord, ErasureScope};
+use super::{ErasureKeyScope, ErasureRecord};
 use crate::ReplicatedState;
 use crate::turns::user::EndUserDigest;
 
 /// The first two bytes of the reserved ids. No timestamp reaches them, and those of wipes are higher.
-const ERASURE_VERSION_SOURCE_ID_PREFIX: u16 = 0xfffd;
-const END_USER_SOURCE_ID_PREFIX: u16 = 0xfffe;
+const ERASURE_VERSION_LINK_ID_PREFIX: u16 = 0xfffd;
+const END_USER_ERASURE_LINK_ID_PREFIX: u16 = 0xfffe;
 
 /// What one of an exchange's sources stands for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,15 +27,15 @@ pub(crate) enum ExchangeErasureLink {
 
 /// Whether an id is reserved for end users or wipes. Only an exchange that names a user has one among its sources.
 pub fn is_reserved_id(id: TurnId) -> bool {
-    id.0 >> 112 >= u128::from(ERASURE_VERSION_SOURCE_ID_PREFIX)
+    id.0 >> 112 >= u128::from(ERASURE_VERSION_LINK_ID_PREFIX)
 }
 
 impl ExchangeErasureLink {
     pub(crate) fn decode(id: ItemId) -> Self {
         let ItemId(TurnId(bits)) = id;
         match (bits >> 112) as u16 {
-            END_USER_SOURCE_ID_PREFIX => Self::User(EndUserDigest::from_bits(bits)),
-            ERASURE_VERSION_SOURCE_ID_PREFIX => Self::Version(bits as u64),
+            END_USER_ERASURE_LINK_ID_PREFIX => Self::User(EndUserDigest::from_bits(bits)),
+            ERASURE_VERSION_LINK_ID_PREFIX => Self::Version(bits as u64),
             _ => Self::Item(id),
         }
     }
@@ -44,8 +44,8 @@ impl ExchangeErasureLink {
         let reserved = |kind: u16, bits: u128| ItemId(TurnId(u128::from(kind) << 112 | bits));
         match self {
             Self::Item(id) => id,
-            Self::User(user) => reserved(END_USER_SOURCE_ID_PREFIX, user.bits()),
-            Self::Version(version) => reserved(ERASURE_VERSION_SOURCE_ID_PREFIX, version.into()),
+            Self::User(user) => reserved(END_USER_ERASURE_LINK_ID_PREFIX, user.bits()),
+            Self::Version(version) => reserved(ERASURE_VERSION_LINK_ID_PREFIX, version.into()),
         }
     }
 
@@ -73,7 +73,7 @@ impl ReplicatedState {
     ) -> Option<ErasureRecord> {
         self.erasure(&(
             project.clone(),
-            ErasureScope::Turn(ExchangeErasureLink::User(user).id().0),
+            ErasureKeyScope::Turn(ExchangeErasureLink::User(user).id().0),
         ))
     }
 }

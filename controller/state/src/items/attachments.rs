@@ -12,11 +12,11 @@ use izar_common::id::{ItemId, ProjectId, TenantId, TurnId};
 use super::{ItemKind, ProjectItem, ProjectItemPart};
 use crate::ReplicatedState;
 use crate::base::journal::ApplyJournal;
-use crate::base::names::ContextLink;
+use crate::base::names::TurnConversationLink;
 
 /// The owners of a turn's images: the first turn of its context, its parent and itself. These are the
 /// turns whose erasures cover its exchange.
-pub fn owners(turn: TurnId, link: ContextLink) -> Vec<ItemId> {
+pub fn owners(turn: TurnId, link: TurnConversationLink) -> Vec<ItemId> {
     let turns = [link.context.0]
         .into_iter()
         .chain(link.parent)

@@ -1,10 +1,10 @@
 //! The work queue of documents and tuning jobs: those that have neither a result nor a failure, by tenant and age.
 
 use izar_common::id::{ItemId, ProjectId, SiteId, TenantId};
-use izar_tables::{EncodedTableKey, SecondaryIndex, TableEntry};
+use izar_tables::{EncodedTableKey, SecondaryIndexKind, TableEntry};
 
 use super::index::item_id;
-use super::{ItemCategory, ItemKind, ProjectItem};
+use super::{ItemKind, ItemKindDiscriminant, ProjectItem};
 use crate::ReplicatedState;
 
 /// How many hidden items one read of a backlog skips. Work behind more of them waits until they are dropped.
@@ -22,16 +22,16 @@ impl ReplicatedState {
     /// The result of a document or a job, or else its failure.
     pub fn result_or_failure(&self, item: &ProjectItem) -> Option<ProjectItem> {
         [
-            ItemCategory::Passages,
-            ItemCategory::Adapter,
-            ItemCategory::Failure,
+            ItemKindDiscriminant::Passages,
+            ItemKindDiscriminant::Adapter,
+            ItemKindDiscriminant::Failure,
         ]
         .into_iter()
         .find_map(|category| self.children(&item.project, item.id, category).next())
     }
 
     /// The tenants that have unfinished documents, or jobs.
-    pub fn tenants_with_backlog(&self, category: ItemCategory) -> Vec<TenantId> {
+    pub fn tenants_with_backlog(&self, category: ItemKindDiscriminant) -> Vec<TenantId> {
         self.distinct_field_values(
             &backlog_prefix(category),
             |entry| parse_backlog_key(entry).tenant,
@@ -42,7 +42,7 @@ impl ReplicatedState {
     /// A tenant's oldest documents, or jobs, that this site has to work on.
     pub fn backlog(
         &self,
-        category: ItemCategory,
+        category: ItemKindDiscriminant,
         tenant: &TenantId,
         limit: usize,
     ) -> Vec<ProjectItem> {
@@ -98,8 +98,8 @@ impl ReplicatedState {
     }
 }
 
-fn backlog_prefix(category: ItemCategory) -> EncodedTableKey {
-    SecondaryIndex::Backlog.key().bytes(&[category as u8])
+fn backlog_prefix(category: ItemKindDiscriminant) -> EncodedTableKey {
+    SecondaryIndexKind::Backlog.key().bytes(&[category as u8])
 }
 
 fn backlog_key(item: &ProjectItem) -> EncodedTableKey {

@@ -5,10 +5,10 @@
 //! sites and every restore keep the same ones.
 
 use izar_common::id::{ItemId, ProjectId};
-use izar_tables::SecondaryIndex;
+use izar_tables::SecondaryIndexKind;
 
 use super::index::{item_key, last_id};
-use super::{ItemCategory, ItemKind, ProjectItem};
+use super::{ItemKind, ItemKindDiscriminant, ProjectItem};
 use crate::ReplicatedState;
 use crate::base::journal::ApplyJournal;
 use crate::base::rejection::CommandRejection;
@@ -21,7 +21,7 @@ impl ReplicatedState {
     pub fn unfinished_batches(&self) -> impl Iterator<Item = ProjectItem> {
         let entries = self
             .bulk
-            .entries(SecondaryIndex::UnfinishedBatches.key().prefix_range());
+            .entries(SecondaryIndexKind::UnfinishedBatches.key().prefix_range());
         let batches = entries.filter_map(|entry| {
             let project = entry.fields().name();
             self.item(&project, last_id(entry))
@@ -39,7 +39,8 @@ impl ReplicatedState {
         let (ItemKind::BatchEnd, Some(batch)) = (&item.kind, item.owners.last()) else {
             return;
         };
-        let results = self.owned_ids_in_category(&item.project, *batch, ItemCategory::BatchResults);
+        let results =
+            self.owned_ids_in_category(&item.project, *batch, ItemKindDiscriminant::BatchResults);
         for id in results.collect::<Vec<_>>() {
             self.drop_item(journal, &(item.project.clone(), id));
         }
@@ -48,7 +49,7 @@ impl ReplicatedState {
     /// Checks that a new item may be a batch, or may be added to one.
     pub(super) fn check_batch(&self, item: &ProjectItem) -> Result<(), CommandRejection> {
         if item.kind == ItemKind::BatchJob {
-            let unfinished = SecondaryIndex::UnfinishedBatches
+            let unfinished = SecondaryIndexKind::UnfinishedBatches
                 .key()
                 .name(item.project.as_str());
             if self.bulk.entries(unfinished.prefix_range()).count() >= MAX_UNFINISHED_BATCHES {
@@ -71,7 +72,7 @@ impl ReplicatedState {
     pub(super) fn is_batch_output(&self, item: &ProjectItem) -> bool {
         let is_batch = |id: &ItemId| {
             self.bulk.has(&item_key(
-                SecondaryIndex::UnfinishedBatches,
+                SecondaryIndexKind::UnfinishedBatches,
                 &item.project,
                 *id,
             ))
@@ -96,7 +97,7 @@ impl ReplicatedState {
             .is_some();
         let is_unfinished = self.is_item_complete(&item.project, batch) && !has_ended;
         self.bulk.set_presence(
-            item_key(SecondaryIndex::UnfinishedBatches, &item.project, batch),
+            item_key(SecondaryIndexKind::UnfinishedBatches, &item.project, batch),
             is_unfinished,
         );
     }

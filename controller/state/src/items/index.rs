@@ -6,9 +6,9 @@
 use std::ops::{Bound, RangeBounds};
 
 use izar_common::id::{ItemId, ProjectId, TurnId};
-use izar_tables::{EncodedTableKey, KeyRange, SecondaryIndex, TableEntry};
+use izar_tables::{EncodedTableKey, KeyRange, SecondaryIndexKind, TableEntry};
 
-use super::{ItemCategory, ProjectItem, ProjectItemPart, QualifiedItemId};
+use super::{ItemKindDiscriminant, ProjectItem, ProjectItemPart, QualifiedItemId};
 use crate::ReplicatedState;
 
 /// An item that expires, unless its other parts or the turn that it is attached to arrive.
@@ -22,7 +22,7 @@ pub(super) struct IncompleteProjectItem {
 
 impl IncompleteProjectItem {
     fn key_by_time(&self, item: &ProjectItem) -> EncodedTableKey {
-        let prefix = SecondaryIndex::PendingItemsByTime
+        let prefix = SecondaryIndexKind::PendingItemsByTime
             .key()
             .number(self.last_part_ms);
         prefix.name(item.project.as_str()).id(item.id.0.0)
@@ -98,7 +98,7 @@ impl ReplicatedState {
 
     pub(super) fn is_item_complete(&self, project: &ProjectId, id: ItemId) -> bool {
         self.bulk
-            .has(&item_key(SecondaryIndex::CompleteItems, project, id))
+            .has(&item_key(SecondaryIndexKind::CompleteItems, project, id))
     }
 
     /// An item that has all its parts, even if it is hidden.
@@ -116,7 +116,7 @@ impl ReplicatedState {
         owner: ItemId,
     ) -> impl Iterator<Item = ItemId> + use<'_> {
         self.bulk
-            .entries(item_key(SecondaryIndex::OwnedItems, project, owner).prefix_range())
+            .entries(item_key(SecondaryIndexKind::OwnedItems, project, owner).prefix_range())
             .map(last_id)
     }
 
@@ -125,9 +125,10 @@ impl ReplicatedState {
         &self,
         project: &ProjectId,
         owner: ItemId,
-        category: ItemCategory,
+        category: ItemKindDiscriminant,
     ) -> impl DoubleEndedIterator<Item = ItemId> + use<'_> {
-        let prefix = item_key(SecondaryIndex::OwnedItems, project, owner).bytes(&[category as u8]);
+        let prefix =
+            item_key(SecondaryIndexKind::OwnedItems, project, owner).bytes(&[category as u8]);
         self.bulk.entries(prefix.prefix_range()).map(last_id)
     }
 
@@ -136,7 +137,7 @@ impl ReplicatedState {
         &'a self,
         project: &'a ProjectId,
         parent: ItemId,
-        category: ItemCategory,
+        category: ItemKindDiscriminant,
     ) -> impl DoubleEndedIterator<Item = ProjectItem> {
         self.owned_ids_in_category(project, parent, category)
             .filter_map(move |id| self.complete_item(project, id))
@@ -147,7 +148,7 @@ impl ReplicatedState {
     pub(super) fn unclaimed_ids(&self, project: &ProjectId) -> impl Iterator<Item = ItemId> {
         self.bulk
             .entries(
-                SecondaryIndex::PendingItems
+                SecondaryIndexKind::PendingItems
                     .key()
                     .name(project.as_str())
                     .prefix_range(),
@@ -158,7 +159,7 @@ impl ReplicatedState {
 
     /// The pending items whose latest part arrived at `ms` or earlier, oldest first.
     pub(super) fn pending_items_since(&self, ms: u64) -> impl Iterator<Item = QualifiedItemId> {
-        let index = SecondaryIndex::PendingItemsByTime;
+        let index = SecondaryIndexKind::PendingItemsByTime;
         let range = index.key().prefix_range().through(index.key().number(ms));
         self.bulk.entries(range).map(|entry| {
             let mut fields = entry.fields();
@@ -174,7 +175,7 @@ impl ReplicatedState {
     ) -> Option<IncompleteProjectItem> {
         let value = self
             .bulk
-            .value(&item_key(SecondaryIndex::PendingItems, project, id))?;
+            .value(&item_key(SecondaryIndexKind::PendingItems, project, id))?;
         Some(IncompleteProjectItem::from_value(&value))
     }
 
@@ -186,7 +187,7 @@ impl ReplicatedState {
                 pending.last_part_ms.into(),
                 pending.is_unclaimed.into(),
             ];
-            let key = item_key(SecondaryIndex::PendingItems, &item.project, item.id);
+            let key = item_key(SecondaryIndexKind::PendingItems, &item.project, item.id);
             self.bulk.set(key, &pack(value));
             self.bulk.set_presence(pending.key_by_time(item), true);
         }
@@ -195,7 +196,7 @@ impl ReplicatedState {
     fn unset_pending(&mut self, item: &ProjectItem) {
         if let Some(pending) = self.pending_item(&item.project, item.id) {
             self.bulk.unset(item_key(
-                SecondaryIndex::PendingItems,
+                SecondaryIndexKind::PendingItems,
                 &item.project,
                 item.id,
             ));
@@ -234,12 +235,14 @@ impl ReplicatedState {
     }
 
     fn index_owners(&mut self, item: &ProjectItem, is_present: bool) {
-        let project_prefix = SecondaryIndex::ItemCount.key().name(item.project.as_str());
+        let project_prefix = SecondaryIndexKind::ItemCount
+            .key()
+            .name(item.project.as_str());
         let change = if is_present { 1 } else { -1 };
         self.bulk
             .add_to_counter(project_prefix.name(item.tenant.as_str()), change);
         for owner in &item.owners {
-            let prefix = item_key(SecondaryIndex::OwnedItems, &item.project, *owner)
+            let prefix = item_key(SecondaryIndexKind::OwnedItems, &item.project, *owner)
                 .bytes(&[item.kind.category() as u8]);
             self.bulk.set_presence(prefix.id(item.id.0.0), is_present);
         }
@@ -247,7 +250,7 @@ impl ReplicatedState {
 
     fn index_complete_item(&mut self, item: &ProjectItem, is_present: bool) {
         self.bulk.set_presence(
-            item_key(SecondaryIndex::CompleteItems, &item.project, item.id),
+            item_key(SecondaryIndexKind::CompleteItems, &item.project, item.id),
             is_present,
         );
         if item.kind.is_exported() {
@@ -286,7 +289,11 @@ fn row_prefix(project: &ProjectId) -> EncodedTableKey {
 }
 
 /// The key of an item in an index, or the prefix of its entries there.
-pub(super) fn item_key(index: SecondaryIndex, project: &ProjectId, id: ItemId) -> EncodedTableKey {
+pub(super) fn item_key(
+    index: SecondaryIndexKind,
+    project: &ProjectId,
+    id: ItemId,
+) -> EncodedTableKey {
     index.key().name(project.as_str()).id(id.0.0)
 }
 

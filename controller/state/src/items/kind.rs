@@ -72,7 +72,7 @@ pub struct AdapterProvenance {
 
 /// An [`ItemKind`] without its fields. Indexes on disk hold its number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ItemCategory {
+pub enum ItemKindDiscriminant {
     File,
     Store,
     Document,
@@ -96,28 +96,28 @@ pub enum ItemCategory {
 }
 
 impl ItemKind {
-    pub fn category(&self) -> ItemCategory {
+    pub fn category(&self) -> ItemKindDiscriminant {
         match self {
-            Self::File { .. } => ItemCategory::File,
-            Self::Store => ItemCategory::Store,
-            Self::Document => ItemCategory::Document,
-            Self::Batch => ItemCategory::Batch,
-            Self::Passages => ItemCategory::Passages,
-            Self::Job => ItemCategory::Job,
-            Self::Progress => ItemCategory::Progress,
-            Self::Checkpoint => ItemCategory::Checkpoint,
-            Self::Adapter { .. } => ItemCategory::Adapter,
-            Self::Failure => ItemCategory::Failure,
-            Self::BatchJob => ItemCategory::BatchJob,
-            Self::BatchResults => ItemCategory::BatchResults,
-            Self::BatchStop => ItemCategory::BatchStop,
-            Self::BatchEnd => ItemCategory::BatchEnd,
-            Self::Image { .. } => ItemCategory::Image,
-            Self::Request => ItemCategory::Request,
-            Self::Attributes => ItemCategory::Attributes,
-            Self::Replacement => ItemCategory::Replacement,
-            Self::Settings { .. } => ItemCategory::Settings,
-            Self::Withdrawal { .. } => ItemCategory::Withdrawal,
+            Self::File { .. } => ItemKindDiscriminant::File,
+            Self::Store => ItemKindDiscriminant::Store,
+            Self::Document => ItemKindDiscriminant::Document,
+            Self::Batch => ItemKindDiscriminant::Batch,
+            Self::Passages => ItemKindDiscriminant::Passages,
+            Self::Job => ItemKindDiscriminant::Job,
+            Self::Progress => ItemKindDiscriminant::Progress,
+            Self::Checkpoint => ItemKindDiscriminant::Checkpoint,
+            Self::Adapter { .. } => ItemKindDiscriminant::Adapter,
+            Self::Failure => ItemKindDiscriminant::Failure,
+            Self::BatchJob => ItemKindDiscriminant::BatchJob,
+            Self::BatchResults => ItemKindDiscriminant::BatchResults,
+            Self::BatchStop => ItemKindDiscriminant::BatchStop,
+            Self::BatchEnd => ItemKindDiscriminant::BatchEnd,
+            Self::Image { .. } => ItemKindDiscriminant::Image,
+            Self::Request => ItemKindDiscriminant::Request,
+            Self::Attributes => ItemKindDiscriminant::Attributes,
+            Self::Replacement => ItemKindDiscriminant::Replacement,
+            Self::Settings { .. } => ItemKindDiscriminant::Settings,
+            Self::Withdrawal { .. } => ItemKindDiscriminant::Withdrawal,
         }
     }
 }

@@ -7,12 +7,12 @@ mod changes;
 mod versions;
 
 use izar_common::id::{ItemId, ProjectId};
-use izar_tables::{EncodedTableKey, SecondaryIndex};
+use izar_tables::{EncodedTableKey, SecondaryIndexKind};
 
 use super::index::{self, item_id, item_key, last_id, pack, unpack};
-use super::{ItemCategory, ItemKind, PaginationWindow, ProjectItem};
+use super::{ItemKind, ItemKindDiscriminant, PaginationWindow, ProjectItem};
 use crate::ReplicatedState;
-pub use changes::{ChangeLogCursor, KnowledgeBaseChange};
+pub use changes::{KnowledgeBaseChange, KnowledgeBaseChangeCursor};
 
 /// How far the indexing of a document is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,13 +43,13 @@ pub struct KnowledgeBaseTotals {
     /// The number of its [`SearchableFile`] files, and the size of their passages.
     pub searchable: u64,
     pub searchable_bytes: u64,
-    pub cursor: ChangeLogCursor,
+    pub cursor: KnowledgeBaseChangeCursor,
 }
 
 /// The numbers of a knowledge base's counters. They follow those of the statuses.
-const PASSAGE_BYTES_COUNTER: u8 = 3;
-const SEARCHABLE_FILES_COUNTER: u8 = 4;
-const SEARCHABLE_BYTES_COUNTER: u8 = 5;
+const PASSAGE_BYTES_COUNTER_ID: u8 = 3;
+const SEARCHABLE_FILES_COUNTER_ID: u8 = 4;
+const SEARCHABLE_BYTES_COUNTER_ID: u8 = 5;
 
 /// What one file adds to the totals of its knowledge base.
 #[derive(Debug, Default, PartialEq)]
@@ -117,9 +117,9 @@ impl ReplicatedState {
             in_progress: count(DocumentStatus::InProgress as u8),
             completed: count(DocumentStatus::Completed as u8),
             failed: count(DocumentStatus::Failed as u8),
-            bytes: count(PASSAGE_BYTES_COUNTER),
-            searchable: count(SEARCHABLE_FILES_COUNTER),
-            searchable_bytes: count(SEARCHABLE_BYTES_COUNTER),
+            bytes: count(PASSAGE_BYTES_COUNTER_ID),
+            searchable: count(SEARCHABLE_FILES_COUNTER_ID),
+            searchable_bytes: count(SEARCHABLE_BYTES_COUNTER_ID),
             cursor: self.change_log_cursor(knowledge_base),
         }
     }
@@ -138,7 +138,7 @@ impl ReplicatedState {
         let prefix = match status {
             Some(status) => status_prefix(project, knowledge_base.id, status),
             None => item_key(
-                SecondaryIndex::KnowledgeBaseFiles,
+                SecondaryIndexKind::KnowledgeBaseFiles,
                 project,
                 knowledge_base.id,
             ),
@@ -163,16 +163,24 @@ impl ReplicatedState {
 
     /// The latest change of a document's attributes.
     pub fn newest_attributes(&self, original: &ProjectItem) -> Option<ProjectItem> {
-        self.children(&original.project, original.id, ItemCategory::Attributes)
-            .next_back()
+        self.children(
+            &original.project,
+            original.id,
+            ItemKindDiscriminant::Attributes,
+        )
+        .next_back()
     }
 
     /// The latest [`ItemKind::Withdrawal`] of a file in a knowledge base. It also covers an original that the other
     /// site has added meanwhile.
     pub fn newest_withdrawal(&self, originals: &[ProjectItem]) -> Option<ProjectItem> {
         let newest = |original: &ProjectItem| {
-            self.children(&original.project, original.id, ItemCategory::Withdrawal)
-                .next_back()
+            self.children(
+                &original.project,
+                original.id,
+                ItemKindDiscriminant::Withdrawal,
+            )
+            .next_back()
         };
         originals
             .iter()
@@ -189,19 +197,23 @@ impl ReplicatedState {
     /// The item with the current label of a knowledge base.
     pub fn knowledge_base_settings(&self, knowledge_base: &ProjectItem) -> ProjectItem {
         let newest = self
-            .owned_items(knowledge_base, ItemCategory::Settings)
+            .owned_items(knowledge_base, ItemKindDiscriminant::Settings)
             .next_back();
         newest.unwrap_or_else(|| knowledge_base.clone())
     }
 
     /// The document that counts: the newest with passages, or else the original.
     pub fn current_document(&self, original: &ProjectItem) -> ProjectItem {
-        self.children(&original.project, original.id, ItemCategory::Document)
-            .rfind(|document| {
-                DocumentStatus::of(self.result_or_failure(document).as_ref())
-                    == DocumentStatus::Completed
-            })
-            .unwrap_or_else(|| original.clone())
+        self.children(
+            &original.project,
+            original.id,
+            ItemKindDiscriminant::Document,
+        )
+        .rfind(|document| {
+            DocumentStatus::of(self.result_or_failure(document).as_ref())
+                == DocumentStatus::Completed
+        })
+        .unwrap_or_else(|| original.clone())
     }
 
     /// What can be searched in a knowledge base, by the ids of its files.
@@ -249,7 +261,7 @@ impl ReplicatedState {
         match (&item.kind, &item.owners[..]) {
             (ItemKind::Store, _) => self.clear_unused_changes(project, item.id),
             (ItemKind::File { .. }, _) => {
-                let documents = self.children(project, item.id, ItemCategory::Document);
+                let documents = self.children(project, item.id, ItemKindDiscriminant::Document);
                 for knowledge_base in documents
                     .map(|document| document.owners[0])
                     .collect::<Vec<_>>()
@@ -271,7 +283,7 @@ impl ReplicatedState {
                 if item.kind == ItemKind::Passages {
                     let bytes = item.bytes as i64;
                     self.bulk.add_to_counter(
-                        counter_key(project, knowledge_base, PASSAGE_BYTES_COUNTER),
+                        counter_key(project, knowledge_base, PASSAGE_BYTES_COUNTER_ID),
                         if is_present { bytes } else { -bytes },
                     );
                 }
@@ -305,8 +317,12 @@ impl ReplicatedState {
         if old == new {
             return;
         }
-        let key =
-            item_key(SecondaryIndex::KnowledgeBaseFiles, project, knowledge_base).id(file.0.0);
+        let key = item_key(
+            SecondaryIndexKind::KnowledgeBaseFiles,
+            project,
+            knowledge_base,
+        )
+        .id(file.0.0);
         if new == KnowledgeFileTotals::default() {
             self.bulk.unset(key)
         } else {
@@ -329,11 +345,11 @@ impl ReplicatedState {
             let files = i64::from(new.searchable.is_some()) - i64::from(old.searchable.is_some());
             let bytes = new.searchable_bytes - old.searchable_bytes;
             self.bulk.add_to_counter(
-                counter_key(project, knowledge_base, SEARCHABLE_FILES_COUNTER),
+                counter_key(project, knowledge_base, SEARCHABLE_FILES_COUNTER_ID),
                 files,
             );
             self.bulk.add_to_counter(
-                counter_key(project, knowledge_base, SEARCHABLE_BYTES_COUNTER),
+                counter_key(project, knowledge_base, SEARCHABLE_BYTES_COUNTER_ID),
                 bytes,
             );
             self.log_change(
@@ -353,7 +369,12 @@ impl ReplicatedState {
         file: ItemId,
     ) -> KnowledgeFileTotals {
         let value = self.bulk.value(
-            &item_key(SecondaryIndex::KnowledgeBaseFiles, project, knowledge_base).id(file.0.0),
+            &item_key(
+                SecondaryIndexKind::KnowledgeBaseFiles,
+                project,
+                knowledge_base,
+            )
+            .id(file.0.0),
         );
         value
             .map(|value| KnowledgeFileTotals::from_value(&value))
@@ -404,7 +425,12 @@ fn xor_ids(one: ItemId, other: ItemId) -> ItemId {
 }
 
 fn originals_prefix(project: &ProjectId, knowledge_base: ItemId, file: ItemId) -> EncodedTableKey {
-    item_key(SecondaryIndex::OriginalDocuments, project, knowledge_base).id(file.0.0)
+    item_key(
+        SecondaryIndexKind::OriginalDocuments,
+        project,
+        knowledge_base,
+    )
+    .id(file.0.0)
 }
 
 fn status_prefix(
@@ -413,7 +439,7 @@ fn status_prefix(
     status: DocumentStatus,
 ) -> EncodedTableKey {
     item_key(
-        SecondaryIndex::KnowledgeBaseFilesByStatus,
+        SecondaryIndexKind::KnowledgeBaseFilesByStatus,
         project,
         knowledge_base,
     )
@@ -422,7 +448,7 @@ fn status_prefix(
 
 fn counter_key(project: &ProjectId, knowledge_base: ItemId, counter: u8) -> EncodedTableKey {
     item_key(
-        SecondaryIndex::KnowledgeBaseCounters,
+        SecondaryIndexKind::KnowledgeBaseCounters,
         project,
         knowledge_base,
     )

@@ -4,7 +4,7 @@
 //! file's arrival, by its own date, so no clock can shorten it. The first site to reach the end erases the
 //! file at both.
 
-use izar_tables::SecondaryIndex;
+use izar_tables::SecondaryIndexKind;
 use serde::{Deserialize, Serialize};
 
 use super::index::item_id;
@@ -24,7 +24,7 @@ pub struct FileExpiry {
 impl ReplicatedState {
     /// The files whose lifetime has ended by a date, oldest first.
     pub(crate) fn expired_files(&self, now_ms: u64) -> impl Iterator<Item = QualifiedItemId> {
-        let index = SecondaryIndex::FileExpiry;
+        let index = SecondaryIndexKind::FileExpiry;
         let range = index
             .key()
             .prefix_range()
@@ -102,7 +102,7 @@ impl ReplicatedState {
         expires_ms: u64,
         is_present: bool,
     ) {
-        let key = SecondaryIndex::FileExpiry.key().number(expires_ms);
+        let key = SecondaryIndexKind::FileExpiry.key().number(expires_ms);
         self.bulk
             .set_presence(key.name(file.project.as_str()).id(file.id.0.0), is_present);
     }

@@ -4,19 +4,19 @@ use std::cmp::Ordering;
 use std::ops::{Bound, RangeBounds};
 
 use izar_common::id::{ItemId, ProjectId};
-use izar_tables::{EncodedTableKey, SecondaryIndex};
+use izar_tables::{EncodedTableKey, SecondaryIndexKind};
 
 use super::index::{self, item_id, last_id};
-use super::{ItemCategory, ProjectItem};
+use super::{ItemKindDiscriminant, ProjectItem};
 use crate::ReplicatedState;
 
 /// The categories that clients list. Every other item belongs to one of these, or to a turn.
-pub const CLIENT_LISTABLE_ITEM_CATEGORIES: [ItemCategory; 5] = [
-    ItemCategory::File,
-    ItemCategory::Store,
-    ItemCategory::Job,
-    ItemCategory::Adapter,
-    ItemCategory::BatchJob,
+pub const CLIENT_LISTABLE_ITEM_CATEGORIES: [ItemKindDiscriminant; 5] = [
+    ItemKindDiscriminant::File,
+    ItemKindDiscriminant::Store,
+    ItemKindDiscriminant::Job,
+    ItemKindDiscriminant::Adapter,
+    ItemKindDiscriminant::BatchJob,
 ];
 
 /// The most ids in a page, so that reading it holds the state's lock only briefly.
@@ -80,12 +80,12 @@ impl ReplicatedState {
     pub fn items<'a>(
         &'a self,
         project: &'a ProjectId,
-        category: ItemCategory,
+        category: ItemKindDiscriminant,
         ids: impl RangeBounds<ItemId>,
     ) -> impl DoubleEndedIterator<Item = ProjectItem> {
         let hidden_through = self.hidden_items_through(project);
         let range = index::id_range(
-            list_prefix(SecondaryIndex::ListedItems, project, category),
+            list_prefix(SecondaryIndexKind::ListedItems, project, category),
             ids,
             hidden_through,
         );
@@ -98,23 +98,23 @@ impl ReplicatedState {
     pub fn item_page(
         &self,
         project: &ProjectId,
-        category: ItemCategory,
+        category: ItemKindDiscriminant,
         window: &PaginationWindow,
     ) -> Vec<ItemId> {
         self.index_page(
             project,
-            list_prefix(SecondaryIndex::ListedItems, project, category),
+            list_prefix(SecondaryIndexKind::ListedItems, project, category),
             window,
         )
     }
 
     /// The number of [`ReplicatedState::items`].
-    pub fn item_count(&self, project: &ProjectId, category: ItemCategory) -> u64 {
+    pub fn item_count(&self, project: &ProjectId, category: ItemKindDiscriminant) -> u64 {
         match self.hidden_items_through(project) {
             // Only what was added during the erasure is left.
             Some(_) => self.items(project, category, ..).count() as u64,
             None => self.bulk.count(&list_prefix(
-                SecondaryIndex::ListedItemCount,
+                SecondaryIndexKind::ListedItemCount,
                 project,
                 category,
             )),
@@ -154,10 +154,12 @@ impl ReplicatedState {
         let category = item.kind.category();
         if CLIENT_LISTABLE_ITEM_CATEGORIES.contains(&category) {
             self.bulk.set_presence(
-                list_prefix(SecondaryIndex::ListedItems, &item.project, category).id(item.id.0.0),
+                list_prefix(SecondaryIndexKind::ListedItems, &item.project, category)
+                    .id(item.id.0.0),
                 is_present,
             );
-            let counter_key = list_prefix(SecondaryIndex::ListedItemCount, &item.project, category);
+            let counter_key =
+                list_prefix(SecondaryIndexKind::ListedItemCount, &item.project, category);
             self.bulk
                 .add_to_counter(counter_key, if is_present { 1 } else { -1 });
         }
@@ -165,9 +167,9 @@ impl ReplicatedState {
 }
 
 fn list_prefix(
-    index: SecondaryIndex,
+    index: SecondaryIndexKind,
     project: &ProjectId,
-    category: ItemCategory,
+    category: ItemKindDiscriminant,
 ) -> EncodedTableKey {
     index.key().name(project.as_str()).bytes(&[category as u8])
 }

@@ -13,7 +13,7 @@ use std::fmt;
 use izar_common::id::{Hash, ItemId, ProjectId};
 use izar_common::wire::peer::raw_bytes;
 use izar_common::wire::{Extensible, WireMessage};
-use izar_tables::{EncodedTableKey, SecondaryIndex};
+use izar_tables::{EncodedTableKey, SecondaryIndexKind};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -25,12 +25,12 @@ use crate::base::rows::{self, ReplicatedRow};
 
 /// The random name of a space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ObjectSpaceId(pub u64);
+pub struct ObjectStoreNamespaceId(pub u64);
 
 /// The folder of one life in the object store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LifeObjectStoreRoot {
-    pub id: ObjectSpaceId,
+pub struct ObjectStoreNamespace {
+    pub id: ObjectStoreNamespaceId,
     #[serde(rename = "life")]
     pub life_number: u64,
     /// The only life that may change it.
@@ -42,7 +42,7 @@ pub struct LifeObjectStoreRoot {
 pub struct ModelFileObject {
     pub hash: Hash,
     pub bytes: u64,
-    pub space: ObjectSpaceId,
+    pub space: ObjectStoreNamespaceId,
     /// The index of the log entry that began the upload. So a model that is removed and imported again gets another
     /// folder.
     pub began: u64,
@@ -81,10 +81,10 @@ pub enum ObjectStoreTaskKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ObjectStoreCommand {
     /// Gives this life its space, unless it has one.
-    Open(ObjectSpaceId),
+    Open(ObjectStoreNamespaceId),
     /// Makes this life the owner of all spaces. The objects of the listed ones are gone.
     Adopt {
-        lost: Vec<ObjectSpaceId>,
+        lost: Vec<ObjectStoreNamespaceId>,
     },
     /// Stores a new part whose text is the sealed pointer to its object.
     Put(ProjectItemPart, #[serde(with = "raw_bytes")] Vec<u8>),
@@ -105,8 +105,8 @@ pub enum ObjectStoreCommand {
 
 /// The row of a space or of a model's file.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum ObjectStoreContentRow {
-    Space(Extensible<LifeObjectStoreRoot>),
+pub(crate) enum ObjectNamespaceOrModelFileRow {
+    Space(Extensible<ObjectStoreNamespace>),
     ModelFile(Extensible<ModelFileObject>),
 }
 
@@ -114,13 +114,13 @@ pub(crate) enum ObjectStoreContentRow {
 #[derive(Debug, Default)]
 pub(crate) struct ObjectStoreState {
     /// Oldest first.
-    spaces: Vec<LifeObjectStoreRoot>,
+    spaces: Vec<ObjectStoreNamespace>,
     model_files: BTreeMap<Hash, ModelFileObject>,
 }
 
 impl ObjectStoreTaskKind {
     fn counter_key(self) -> EncodedTableKey {
-        SecondaryIndex::ObjectTasks.key().bytes(&[self as u8])
+        SecondaryIndexKind::ObjectTasks.key().bytes(&[self as u8])
     }
 }
 
@@ -171,18 +171,18 @@ impl ObjectStoreState {
 
 impl ReplicatedState {
     /// Oldest first. There is none unless the site has used an object store.
-    pub fn spaces(&self) -> &[LifeObjectStoreRoot] {
+    pub fn spaces(&self) -> &[ObjectStoreNamespace] {
         &self.objects.spaces
     }
 
     /// Where this life puts new objects.
-    pub fn own_space(&self) -> Option<ObjectSpaceId> {
+    pub fn own_space(&self) -> Option<ObjectStoreNamespaceId> {
         let newest = self.spaces().last()?;
         (newest.life_number == self.life_number()).then_some(newest.id)
     }
 
     /// Whether this life may write and delete in a space.
-    pub fn owns_space(&self, id: ObjectSpaceId) -> bool {
+    pub fn owns_space(&self, id: ObjectStoreNamespaceId) -> bool {
         self.spaces()
             .iter()
             .any(|space| space.id == id && space.owner == self.life_number())
@@ -247,12 +247,14 @@ impl ReplicatedState {
             ObjectStoreCommand::Open(_) if self.own_space().is_some() => {}
             ObjectStoreCommand::Open(id) => {
                 let life_number = self.life_number();
-                let space = LifeObjectStoreRoot {
+                let space = ObjectStoreNamespace {
                     id: *id,
                     life_number,
                     owner: life_number,
                 };
-                journal.save(&ObjectStoreContentRow::Space(Extensible(space.clone())));
+                journal.save(&ObjectNamespaceOrModelFileRow::Space(Extensible(
+                    space.clone(),
+                )));
                 self.objects.spaces.push(space);
             }
             ObjectStoreCommand::Adopt { lost } => self.adopt_spaces(journal, lost),
@@ -284,7 +286,7 @@ impl ReplicatedState {
                         began: journal.index,
                         is_complete: false,
                     };
-                    journal.save(&ObjectStoreContentRow::from(&file));
+                    journal.save(&ObjectNamespaceOrModelFileRow::from(&file));
                     self.objects.model_files.insert(hash, file);
                 }
             }
@@ -293,13 +295,13 @@ impl ReplicatedState {
                     && file.began == *began
                 {
                     file.is_complete = true;
-                    journal.save(&ObjectStoreContentRow::from(&*file));
+                    journal.save(&ObjectNamespaceOrModelFileRow::from(&*file));
                 }
             }
             ObjectStoreCommand::DropModelFiles => {
                 for file in self.unused_model_files() {
                     self.objects.model_files.remove(&file.hash);
-                    journal.delete(&ObjectStoreContentRow::from(&file));
+                    journal.delete(&ObjectNamespaceOrModelFileRow::from(&file));
                     self.add_object_task(journal, ObjectStoreTask::Delete(file.folder()));
                 }
             }
@@ -356,15 +358,17 @@ impl ReplicatedState {
         }
     }
 
-    fn adopt_spaces(&mut self, journal: &mut ApplyJournal, lost: &[ObjectSpaceId]) {
+    fn adopt_spaces(&mut self, journal: &mut ApplyJournal, lost: &[ObjectStoreNamespaceId]) {
         for space in &mut self.objects.spaces {
             space.owner = self.head.life_number;
-            journal.save(&ObjectStoreContentRow::Space(Extensible(space.clone())));
+            journal.save(&ObjectNamespaceOrModelFileRow::Space(Extensible(
+                space.clone(),
+            )));
         }
         let files = self.objects.model_files.values_mut();
         for file in files.filter(|file| lost.contains(&file.space)) {
             file.is_complete = false;
-            journal.save(&ObjectStoreContentRow::from(&*file));
+            journal.save(&ObjectNamespaceOrModelFileRow::from(&*file));
         }
     }
 
@@ -386,7 +390,7 @@ impl ReplicatedState {
     }
 }
 
-impl fmt::Display for ObjectSpaceId {
+impl fmt::Display for ObjectStoreNamespaceId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)
     }
@@ -401,18 +405,18 @@ impl fmt::Display for ObjectStoreFolder {
     }
 }
 
-impl From<&ModelFileObject> for ObjectStoreContentRow {
+impl From<&ModelFileObject> for ObjectNamespaceOrModelFileRow {
     fn from(file: &ModelFileObject) -> Self {
         Self::ModelFile(Extensible(file.clone()))
     }
 }
 
-impl WireMessage for ObjectStoreContentRow {
+impl WireMessage for ObjectNamespaceOrModelFileRow {
     const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 44;
     const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl ReplicatedRow for ObjectStoreContentRow {
+impl ReplicatedRow for ObjectNamespaceOrModelFileRow {
     const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {

@@ -8,7 +8,7 @@ use crate::ReplicatedState;
 use crate::base::rejection::CommandRejection;
 
 /// What a row and its index entries count against a limit, without its text.
-pub(crate) const ROW_OVERHEAD_BYTES: i64 = 500;
+pub(crate) const STORAGE_CHARGE_PER_ROW_BYTES: i64 = 500;
 
 /// What the rows in memory count against the tenants' storage limits; the bulk table counts its own. It is derived.
 #[derive(Debug, Default)]

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use izar_common::id::{Hash, ItemId, ProjectId};
 use izar_common::wire::{Extensible, WireMessage};
-use izar_tables::{EncodedTableKey, SecondaryIndex, TableEntry};
+use izar_tables::{EncodedTableKey, SecondaryIndexKind, TableEntry};
 use serde::{Deserialize, Serialize};
 
 use super::index::last_id;
@@ -20,7 +20,7 @@ use crate::base::rows::{self, ReplicatedRow};
 
 /// The digests of a label. They stay at their site, and go with its item.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileSearchTags {
+pub struct FileMetadataDigests {
     pub project: ProjectId,
     /// A file, one of its original documents, or their later attributes.
     #[serde(rename = "file")]
@@ -56,9 +56,9 @@ pub enum FileLookupTag {
 const UNTAGGED_DIGEST_KEY_ID: u64 = 0;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct FileSearchTagsRow(Extensible<FileSearchTags>);
+pub(crate) struct FileMetadataDigestsRow(Extensible<FileMetadataDigests>);
 
-impl FileSearchTags {
+impl FileMetadataDigests {
     /// The tags of an item, without any value yet.
     pub fn empty_for(item: &ProjectItem) -> Self {
         Self {
@@ -83,7 +83,7 @@ impl FileLookupTag {
             Self::Content(digest) => (3, digest.short()),
             Self::Attribute(knowledge_base, attribute) => (4, knowledge_base.0.seed() ^ attribute),
         };
-        SecondaryIndex::FilesByTag
+        SecondaryIndexKind::FilesByTag
             .key()
             .name(project.as_str())
             .bytes(&[field])
@@ -154,7 +154,7 @@ impl ReplicatedState {
     }
 
     fn other_tag_keys(&self, key: u64) -> impl Iterator<Item = u64> {
-        let prefix = SecondaryIndex::FilesByTagKey.key();
+        let prefix = SecondaryIndexKind::FilesByTagKey.key();
         let tag_keys = self.distinct_field_values(
             &prefix,
             |entry| entry.fields().number(),
@@ -169,7 +169,7 @@ impl ReplicatedState {
     pub(crate) fn set_tags(
         &mut self,
         journal: &mut ApplyJournal,
-        tags: &Extensible<FileSearchTags>,
+        tags: &Extensible<FileMetadataDigests>,
     ) {
         let item = self.item(&tags.project, tags.item);
         if let Some(item) = item.filter(|item| tagged_file(item).is_some()) {
@@ -191,11 +191,11 @@ impl ReplicatedState {
         &mut self,
         journal: &mut ApplyJournal,
         item: &ProjectItem,
-        tags: FileSearchTags,
+        tags: FileMetadataDigests,
     ) {
         self.index_by_tags(item, false);
         self.bulk
-            .save(journal, &FileSearchTagsRow(Extensible(tags)));
+            .save(journal, &FileMetadataDigestsRow(Extensible(tags)));
         self.index_by_tags(item, true);
     }
 
@@ -203,7 +203,7 @@ impl ReplicatedState {
     pub(super) fn drop_tags(&mut self, journal: &mut ApplyJournal, item: &ProjectItem) {
         if let Some(tags) = self.tags_of(item) {
             self.bulk
-                .delete(journal, &FileSearchTagsRow(Extensible(tags)));
+                .delete(journal, &FileMetadataDigestsRow(Extensible(tags)));
         }
     }
 
@@ -228,9 +228,9 @@ impl ReplicatedState {
         }
     }
 
-    pub(super) fn tags_of(&self, item: &ProjectItem) -> Option<FileSearchTags> {
-        let row = EncodedTableKey::row::<FileSearchTagsRow>().name(item.project.as_str());
-        let FileSearchTagsRow(Extensible(tags)) = self.bulk.get(&row.id(item.id.0.0))?;
+    pub(super) fn tags_of(&self, item: &ProjectItem) -> Option<FileMetadataDigests> {
+        let row = EncodedTableKey::row::<FileMetadataDigestsRow>().name(item.project.as_str());
+        let FileMetadataDigestsRow(Extensible(tags)) = self.bulk.get(&row.id(item.id.0.0))?;
         Some(tags)
     }
 }
@@ -245,7 +245,7 @@ fn tagged_file(item: &ProjectItem) -> Option<ItemId> {
 }
 
 /// All tags by which this item makes its file findable.
-fn all_tags(item: &ProjectItem, tags: Option<&FileSearchTags>) -> Vec<FileLookupTag> {
+fn all_tags(item: &ProjectItem, tags: Option<&FileMetadataDigests>) -> Vec<FileLookupTag> {
     match (&item.kind, tags) {
         (ItemKind::File { digest }, None) => vec![FileLookupTag::Content(*digest)],
         (ItemKind::File { digest }, Some(tags)) => vec![
@@ -263,20 +263,20 @@ fn all_tags(item: &ProjectItem, tags: Option<&FileSearchTags>) -> Vec<FileLookup
 }
 
 fn tag_key_prefix(key: u64) -> EncodedTableKey {
-    SecondaryIndex::FilesByTagKey.key().number(key)
+    SecondaryIndexKind::FilesByTagKey.key().number(key)
 }
 
-impl WireMessage for FileSearchTagsRow {
+impl WireMessage for FileMetadataDigestsRow {
     const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 43;
     const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl ReplicatedRow for FileSearchTagsRow {
+impl ReplicatedRow for FileMetadataDigestsRow {
     const IS_CONFIG_ROW: bool = false;
     const IS_BULK_ROW: bool = true;
 
     fn id(&self) -> impl AsRef<[u8]> {
-        let FileSearchTags { project, item, .. } = &*self.0;
+        let FileMetadataDigests { project, item, .. } = &*self.0;
         [project.as_str().as_bytes(), &[0], &item.0.0.to_be_bytes()].concat()
     }
 

@@ -11,16 +11,16 @@ use izar_common::wire::WireMessage;
 use super::bugs::PlantedSiteBug;
 use crate::base::journal::ApplyJournal;
 use crate::base::names::CrossSiteRowId;
-pub use crate::base::names::SiteLossPeriod;
+pub use crate::base::names::DeclaredSiteOutage;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{AuditEvent, ReplicatedState};
 
 /// All declarations, by the lost site and their beginning.
 #[derive(Debug, Default)]
-pub(crate) struct SiteLossTable(BTreeMap<(SiteId, u64), SiteLossPeriod>);
+pub(crate) struct DeclaredSiteOutageTable(BTreeMap<(SiteId, u64), DeclaredSiteOutage>);
 
-impl SiteLossTable {
-    pub fn get(&self, site: &SiteId, from_ms: u64) -> Option<&SiteLossPeriod> {
+impl DeclaredSiteOutageTable {
+    pub fn get(&self, site: &SiteId, from_ms: u64) -> Option<&DeclaredSiteOutage> {
         self.0.get(&(site.clone(), from_ms))
     }
 
@@ -35,15 +35,15 @@ impl SiteLossTable {
     }
 }
 
-impl From<&SiteLossPeriod> for CrossSiteRowId {
-    fn from(loss: &SiteLossPeriod) -> Self {
+impl From<&DeclaredSiteOutage> for CrossSiteRowId {
+    fn from(loss: &DeclaredSiteOutage) -> Self {
         Self::Loss(loss.site.clone(), loss.from_ms)
     }
 }
 
 impl ReplicatedState {
     /// All losses that were ever declared, of either site.
-    pub fn losses(&self) -> impl Iterator<Item = &SiteLossPeriod> {
+    pub fn losses(&self) -> impl Iterator<Item = &DeclaredSiteOutage> {
         self.losses.0.values()
     }
 
@@ -64,7 +64,7 @@ impl ReplicatedState {
         }
     }
 
-    pub(crate) fn merge_loss(&mut self, journal: &mut ApplyJournal, loss: &SiteLossPeriod) {
+    pub(crate) fn merge_loss(&mut self, journal: &mut ApplyJournal, loss: &DeclaredSiteOutage) {
         let id = (loss.site.clone(), loss.from_ms);
         if self
             .losses
@@ -84,18 +84,18 @@ impl ReplicatedState {
         }
     }
 
-    fn ongoing_partner_loss(&self) -> Option<&SiteLossPeriod> {
+    fn ongoing_partner_loss(&self) -> Option<&DeclaredSiteOutage> {
         self.losses()
             .find(|loss| loss.site != *self.site() && loss.until_ms.is_none())
     }
 }
 
-impl WireMessage for SiteLossPeriod {
+impl WireMessage for DeclaredSiteOutage {
     const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 26;
     const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl ReplicatedRow for SiteLossPeriod {
+impl ReplicatedRow for DeclaredSiteOutage {
     const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {

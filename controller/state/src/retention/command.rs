@@ -8,7 +8,7 @@ use crate::ReplicatedState;
 use crate::base::journal::ApplyJournal;
 use crate::base::rejection::CommandRejection;
 use crate::conversations::ConversationExchange;
-use crate::erasures::{ErasureRecord, WipesAppliedAtSource};
+use crate::erasures::{ErasureRecord, WipesAppliedByCopySource};
 use crate::items::ProjectItemPart;
 use crate::turns::user::EndUserDigest;
 
@@ -76,7 +76,7 @@ impl ReplicatedState {
                 self.import_exchanges(journal, wipes, exchanges)
             }
             ErasureCommand::ImportPart(wipes, part, sealed) => {
-                self.import_part(journal, &WipesAppliedAtSource::new(wipes), part, sealed)
+                self.import_part(journal, &WipesAppliedByCopySource::new(wipes), part, sealed)
             }
         }
     }
@@ -87,7 +87,7 @@ impl ReplicatedState {
         wipes: &[ErasureRecord],
         exchanges: &[(ConversationExchange, Vec<u8>)],
     ) -> Result<(), CommandRejection> {
-        let source_wipes = WipesAppliedAtSource::new(wipes);
+        let source_wipes = WipesAppliedByCopySource::new(wipes);
         for (exchange, sealed) in exchanges {
             if !self.is_copy_wiped(&exchange.into(), &source_wipes) {
                 self.import_exchange(journal, exchange, sealed)?;

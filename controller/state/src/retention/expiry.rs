@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use izar_common::wire::level;
 
 use crate::ReplicatedState;
-use crate::base::journal::{ApplyJournal, REMOVAL_BATCH_ROWS};
+use crate::base::journal::{ApplyJournal, MAX_ROWS_REMOVED_PER_LOG_ENTRY};
 use crate::conversations::ConversationExchange;
 use crate::site_date::{DAY_MS, HOUR_MS, ReplicatedSiteClock};
 
 /// Things of each kind that one command removes, so that it takes only milliseconds. From feature
-/// level 2 on, [`REMOVAL_BATCH_ROWS`] limits those on disk.
+/// level 2 on, [`MAX_ROWS_REMOVED_PER_LOG_ENTRY`] limits those on disk.
 const MAX_EXPIRED_PER_COMMAND: usize = 2_000;
 
 /// The limit for files is lower, because each expired file is a whole erasure.
@@ -65,7 +65,7 @@ impl ReplicatedState {
         let cutoffs = self.expiry_cutoffs(self.site_date.date.as_ref(), journal.proposed_at.ms());
         let is_batched = self.level() >= level::FEATURE_LEVEL_2;
         let limit = if is_batched {
-            REMOVAL_BATCH_ROWS
+            MAX_ROWS_REMOVED_PER_LOG_ENTRY
         } else {
             MAX_EXPIRED_PER_COMMAND
         };
@@ -89,7 +89,7 @@ impl ReplicatedState {
                 .map(ConversationExchange::removal_cost)
                 .sum::<usize>();
             self.remove_turns(journal, &project, id.0);
-            if is_batched && work >= REMOVAL_BATCH_ROWS {
+            if is_batched && work >= MAX_ROWS_REMOVED_PER_LOG_ENTRY {
                 break;
             }
         }

@@ -8,7 +8,7 @@ use izar_common::id::{ItemId, ProjectId, TurnId};
 use izar_common::wire::{self, Extensible};
 use izar_tables::EncodedTableKey;
 
-use crate::base::journal::{ApplyJournal, REMOVAL_BATCH_ROWS};
+use crate::base::journal::{ApplyJournal, MAX_ROWS_REMOVED_PER_LOG_ENTRY};
 use crate::base::rows::ReplicatedRow;
 use crate::conversations::ConversationExchange;
 use crate::erasures::sweeps::{ErasureSweepCursor, sweep_key};
@@ -55,7 +55,9 @@ impl ReplicatedState {
 
     /// Removes the next batch. It is smaller than the first, because any request may have to wait behind one.
     pub(super) fn continue_sweeps(&mut self, journal: &mut ApplyJournal) {
-        journal.removal_budget = journal.removal_budget.min(REMOVAL_BATCH_ROWS / 4);
+        journal.removal_budget = journal
+            .removal_budget
+            .min(MAX_ROWS_REMOVED_PER_LOG_ENTRY / 4);
         while journal.removal_budget > 0 {
             let Some(ErasureSweep(Extensible(mut cursor))) = self.next_sweep(journal.index) else {
                 return;

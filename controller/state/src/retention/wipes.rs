@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use izar_common::blob;
 use izar_common::id::{ProjectId, TenantId, TurnId};
-use izar_tables::SecondaryIndex;
+use izar_tables::SecondaryIndexKind;
 
 use crate::ReplicatedState;
 use crate::base::journal::ApplyJournal;
@@ -170,14 +170,17 @@ impl ReplicatedState {
                     .is_some()
         };
         let known = self.config.projects.keys().filter(is_used).cloned();
-        let counted = [SecondaryIndex::ContextCount, SecondaryIndex::ItemCount]
-            .into_iter()
-            .flat_map(|index| self.bulk.entries(index.key().prefix_range()))
-            .filter_map(|counter| {
-                let mut fields = counter.fields();
-                let project: ProjectId = fields.name();
-                (fields.name::<TenantId>() == *tenant).then_some(project)
-            });
+        let counted = [
+            SecondaryIndexKind::ContextCount,
+            SecondaryIndexKind::ItemCount,
+        ]
+        .into_iter()
+        .flat_map(|index| self.bulk.entries(index.key().prefix_range()))
+        .filter_map(|counter| {
+            let mut fields = counter.fields();
+            let project: ProjectId = fields.name();
+            (fields.name::<TenantId>() == *tenant).then_some(project)
+        });
         known.chain(counted).collect()
     }
 }

@@ -6,12 +6,12 @@
 use izar_common::wire::Extensible;
 use serde::{Deserialize, Serialize};
 
-use super::{CLOCK_TOLERANCE_MS, DAY_MS, ReplicatedSiteClock, SiteDateRow};
+use super::{CLOCK_TOLERANCE_MS, DAY_MS, ReplicatedSiteClock, SiteClockOrAuditTimelineRow};
 use crate::base::journal::ApplyJournal;
 use crate::{AuditEvent, ReplicatedState};
 
 /// More than the days of the longest retention. Beyond it, the oldest periods are merged.
-const MAX_AUDIT_MILESTONES: usize = 40_000;
+const MAX_AUDIT_RETENTION_TIMESTAMPS: usize = 40_000;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditRetentionTimeline {
@@ -32,7 +32,7 @@ pub struct AuditTrailStart {
 
 /// Removes the completed segments up to and including `segment`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AuditTrailExpiry {
+pub struct AuditSegmentExpiryCommand {
     pub segment: u64,
     /// The number of that segment's last record.
     pub last: u64,
@@ -76,7 +76,7 @@ impl AuditRetentionTimeline {
             .last()
             .is_none_or(|last| date.ms >= last.ms + DAY_MS || date.skew_ms != last.skew_ms);
         if is_due {
-            if self.milestones.len() == MAX_AUDIT_MILESTONES {
+            if self.milestones.len() == MAX_AUDIT_RETENTION_TIMESTAMPS {
                 self.milestones.remove(1);
             }
             self.milestones.push(AuditSequenceTimestamp {
@@ -90,7 +90,7 @@ impl AuditRetentionTimeline {
     }
 
     /// A date by which a segment was complete.
-    fn completed_by_ms(&self, segment: &AuditTrailExpiry, now_ms: u64) -> u64 {
+    fn completed_by_ms(&self, segment: &AuditSegmentExpiryCommand, now_ms: u64) -> u64 {
         // Copies of the other site's records can follow the last record, so only a later milestone is an upper bound.
         let later = self
             .milestones
@@ -126,13 +126,13 @@ impl ReplicatedState {
     /// Like [`ReplicatedState::last_expired_segment`], given the earliest time that a legal hold keeps.
     pub(crate) fn last_expired_unheld_segment(
         &self,
-        segments: &[AuditTrailExpiry],
+        segments: &[AuditSegmentExpiryCommand],
         date: &ReplicatedSiteClock,
         held_since_ms: Option<u64>,
-    ) -> Option<AuditTrailExpiry> {
+    ) -> Option<AuditSegmentExpiryCommand> {
         let mut trail = self.site_date.audit_ages.clone();
         trail.update_milestones(self.date()?, date, self.audit_seq());
-        let has_expired = |segment: &&AuditTrailExpiry| {
+        let has_expired = |segment: &&AuditSegmentExpiryCommand| {
             let complete_ms = trail.completed_by_ms(segment, date.ms);
             complete_ms.saturating_add(segment.retention_ms) < date.ms
                 && held_since_ms.is_none_or(|since_ms| date.to_unix_ms(complete_ms) < since_ms)
@@ -146,7 +146,7 @@ impl ReplicatedState {
     pub(super) fn expire_audit_trail(
         &mut self,
         journal: &mut ApplyJournal,
-        expiry: &AuditTrailExpiry,
+        expiry: &AuditSegmentExpiryCommand,
         held_since_ms: Option<u64>,
     ) {
         // A legal hold may have come first.
@@ -166,7 +166,9 @@ impl ReplicatedState {
         trail
             .milestones
             .drain(..expired_milestones.saturating_sub(1));
-        journal.save(&SiteDateRow::Trail(Extensible(trail.clone())));
+        journal.save(&SiteClockOrAuditTimelineRow::Trail(Extensible(
+            trail.clone(),
+        )));
 
         let event = AuditEvent::TrailExpired {
             last: expiry.last,

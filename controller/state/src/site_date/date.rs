@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 use super::DAY_MS;
 
 /// The longest time between two ticks of a healthy site.
-pub const MAX_TICK_INTERVAL_MS: u64 = 60_000;
+pub const MAX_SITE_CLOCK_TICK_INTERVAL_MS: u64 = 60_000;
 /// How far clocks may be adjusted in a day, and how far a proposer's clock may be from the date.
 pub const CLOCK_TOLERANCE_MS: u64 = 5 * 60_000;
 /// How long a site may be down in a day. Servers restart within it, and a wrong time zone exceeds it.
 pub const DAILY_DOWNTIME_ALLOWANCE_MS: u64 = 30 * 60_000;
 /// The most elapsed time that counts if no wall clock confirms it. A monotonic clock can jump, too.
-const MAX_UNCONFIRMED_CLOCK_ADVANCE_MS: u64 = 3 * MAX_TICK_INTERVAL_MS;
+const MAX_UNCONFIRMED_CLOCK_ADVANCE_MS: u64 = 3 * MAX_SITE_CLOCK_TICK_INTERVAL_MS;
 
 /// The replicated time by which a site's data expires. It follows the clocks only while they are plausible.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,7 +52,7 @@ pub struct ReplicatedSiteClock {
 
 /// What a controller has measured since it saw a version of the date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SiteDateTick {
+pub struct SiteClockTick {
     pub version: u64,
     /// The time since then, by the controller's monotonic clock.
     pub elapsed_ms: u64,
@@ -83,7 +83,7 @@ impl ReplicatedSiteClock {
     }
 
     /// The date after a tick.
-    pub fn after_tick(&self, tick: SiteDateTick, life_number: u64) -> Self {
+    pub fn after_tick(&self, tick: SiteClockTick, life_number: u64) -> Self {
         let clock_date_ms = tick.clock_ms.map(|ms| self.to_date_ms(ms));
         let has_run_from = |from_ms: u64| {
             let reached_ms = from_ms.saturating_add(tick.elapsed_ms);
@@ -147,7 +147,7 @@ impl ReplicatedSiteClock {
         if self.agrees_with_clock(clock_ms) {
             self.to_date_ms(clock_ms)
         } else {
-            self.ms + MAX_TICK_INTERVAL_MS
+            self.ms + MAX_SITE_CLOCK_TICK_INTERVAL_MS
         }
     }
 
@@ -192,7 +192,7 @@ impl ReplicatedSiteClock {
         let min_downtime_ms = -self.stopped_ms.cast_signed();
         let max_downtime_ms = if self.has_gap {
             signed_difference(
-                DAILY_DOWNTIME_ALLOWANCE_MS + MAX_TICK_INTERVAL_MS,
+                DAILY_DOWNTIME_ALLOWANCE_MS + MAX_SITE_CLOCK_TICK_INTERVAL_MS,
                 self.stopped_ms,
             )
         } else {
@@ -206,7 +206,8 @@ impl ReplicatedSiteClock {
         }
 
         // Every restart loses the time since the last tick, so that part is free.
-        let charged_ms = downtime_ms - downtime_ms.clamp(0, MAX_TICK_INTERVAL_MS.cast_signed());
+        let charged_ms =
+            downtime_ms - downtime_ms.clamp(0, MAX_SITE_CLOCK_TICK_INTERVAL_MS.cast_signed());
         self.stopped_ms = self.stopped_ms.saturating_add_signed(charged_ms);
         self.adjusted_ms = adjusted_ms;
         true

@@ -14,15 +14,15 @@ use crate::base::journal::ApplyJournal;
 use crate::base::rows::{self, ReplicatedRow};
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct ProvisionalExpiryRow {
+pub(crate) struct UnconfirmedClockExpiryRow {
     pub project: ProjectId,
     /// The first turn of a context, or a background request.
     pub turn: TurnId,
-    deadline: Extensible<ProvisionalDeadlineTime>,
+    deadline: Extensible<UnconfirmedClockExpiryTime>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct ProvisionalDeadlineTime {
+struct UnconfirmedClockExpiryTime {
     ms: u64,
     /// The date's sum of clock jumps when the deadline was set.
     leapt_ms: u64,
@@ -42,10 +42,10 @@ impl ReplicatedState {
             && self.provisional_deadline_ms(project, turn) < Some(ms)
         {
             let leapt_ms = date.leapt_ms;
-            let row = ProvisionalExpiryRow {
+            let row = UnconfirmedClockExpiryRow {
                 project: project.clone(),
                 turn,
-                deadline: Extensible(ProvisionalDeadlineTime { ms, leapt_ms }),
+                deadline: Extensible(UnconfirmedClockExpiryTime { ms, leapt_ms }),
             };
             self.bulk.save(journal, &row);
         }
@@ -59,12 +59,12 @@ impl ReplicatedState {
     pub(crate) fn deadlines_to_settle(
         &self,
         clock_ms: u64,
-    ) -> impl Iterator<Item = ProvisionalExpiryRow> {
+    ) -> impl Iterator<Item = UnconfirmedClockExpiryRow> {
         let date = self.site_date.date.iter();
         date.filter(move |date| date.agrees_with_clock(clock_ms))
             .flat_map(|_| {
                 self.bulk
-                    .rows(EncodedTableKey::row::<ProvisionalExpiryRow>().prefix_range())
+                    .rows(EncodedTableKey::row::<UnconfirmedClockExpiryRow>().prefix_range())
             })
     }
 
@@ -84,10 +84,10 @@ impl ReplicatedState {
         &self,
         project: &ProjectId,
         turn: TurnId,
-    ) -> Option<(ProvisionalExpiryRow, u64)> {
+    ) -> Option<(UnconfirmedClockExpiryRow, u64)> {
         let date = self.site_date.date.as_ref()?;
-        let key = EncodedTableKey::row::<ProvisionalExpiryRow>().bytes(&row_id(project, turn));
-        let row: ProvisionalExpiryRow = self.bulk.get(&key)?;
+        let key = EncodedTableKey::row::<UnconfirmedClockExpiryRow>().bytes(&row_id(project, turn));
+        let row: UnconfirmedClockExpiryRow = self.bulk.get(&key)?;
         let jumped_ms = date.leapt_ms - row.deadline.leapt_ms;
         let ms = row.deadline.ms.saturating_add(jumped_ms);
         Some((row, ms))
@@ -98,12 +98,12 @@ fn row_id(project: &ProjectId, turn: TurnId) -> Vec<u8> {
     [&turn.0.to_be_bytes(), project.as_str().as_bytes()].concat()
 }
 
-impl WireMessage for ProvisionalExpiryRow {
+impl WireMessage for UnconfirmedClockExpiryRow {
     const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 49;
     const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl ReplicatedRow for ProvisionalExpiryRow {
+impl ReplicatedRow for UnconfirmedClockExpiryRow {
     const IS_CONFIG_ROW: bool = false;
     const IS_BULK_ROW: bool = true;
 

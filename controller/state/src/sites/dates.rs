@@ -13,7 +13,7 @@ use crate::conversations::ConversationExchange;
 use crate::site_date::CLOCK_TOLERANCE_MS;
 
 /// A received exchange with its deadline at this site.
-pub(super) struct ExchangeWithLocalDeadline {
+pub(super) struct PartnerExchangeWithLocalExpiry {
     pub exchange: ConversationExchange,
     pub has_expired: bool,
 }
@@ -53,10 +53,10 @@ impl ReplicatedState {
         journal: &mut ApplyJournal,
         theirs: &ConversationExchange,
         from_ms: Option<u64>,
-    ) -> ExchangeWithLocalDeadline {
+    ) -> PartnerExchangeWithLocalExpiry {
         let mut ours = theirs.clone();
         let Some(date) = &self.site_date.date else {
-            return ExchangeWithLocalDeadline {
+            return PartnerExchangeWithLocalExpiry {
                 exchange: ours,
                 has_expired: theirs.expires_ms <= journal.proposed_at.ms(),
             };
@@ -80,7 +80,7 @@ impl ReplicatedState {
             );
         }
         let has_expired = ours.expires_ms <= now_ms;
-        ExchangeWithLocalDeadline {
+        PartnerExchangeWithLocalExpiry {
             exchange: ours,
             has_expired,
         }

@@ -21,12 +21,12 @@ use serde::{Deserialize, Serialize};
 use crate::ReplicatedState;
 use crate::access::external_services::{ProjectGuardRule, ProviderAccess};
 use crate::access::filters::ProjectWordList;
-use crate::access::keys::{ApiKey, KeyCredential};
+use crate::access::keys::{ApiKey, ApiKeyCredential};
 use crate::access::safeguards::AdminSafeguards;
 use crate::access::tenants::{Project, Tenant};
 use crate::audit::{AuditTextEncryptionKey, LegalHold};
 use crate::base::journal::ApplyJournal;
-use crate::base::names::{CrossSiteRowId, DisplayNameOwner, TenantOrProjectRemoval};
+use crate::base::names::{CrossSiteRowId, DisplayNameOwner, RemovedTenantOrProjectId};
 pub use crate::base::names::{MergeConflict, RewrappedKeyId, SettingId};
 use crate::base::rows::{self, ReplicatedRow};
 use crate::deployments::models::RegisteredModel;
@@ -64,7 +64,7 @@ enum SiteSyncedSettingValue {
     TextKey(Hash, Option<Box<AuditTextEncryptionKey>>),
     Options(DeploymentId, Extensible<ServingOptions>),
     Safeguards(Extensible<AdminSafeguards>),
-    Removal(TenantOrProjectRemoval, bool),
+    Removal(RemovedTenantOrProjectId, bool),
     Carried(RewrappedKeyId, Vec<u8>),
     Guard(ProjectId, Option<Extensible<ProjectGuardRule>>),
     Provider(ProjectId, String, Option<Extensible<ProviderAccess>>),
@@ -250,7 +250,7 @@ impl VersionedSetting {
             },
         );
         if let SiteSyncedSettingValue::Key(_, Some(key)) = new
-            && let KeyCredential::Pair { secrets } = &key.credential
+            && let ApiKeyCredential::Pair { secrets } = &key.credential
         {
             for secret in self.secrets.values_mut() {
                 if matches!(secret, KeyPairSecret::Valid { sealed, .. } if !secrets.contains(sealed))
@@ -310,7 +310,7 @@ impl VersionedSetting {
                 SiteSyncedSettingValue::Key(_, Some(theirs)),
             ) => {
                 key.status = key.status.max(theirs.status);
-                if let KeyCredential::Pair { secrets } = &mut key.credential {
+                if let ApiKeyCredential::Pair { secrets } = &mut key.credential {
                     let mut valid: Vec<_> = self
                         .secrets
                         .values()

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::{blob, wire};
-pub use izar_tables::sums::DigestBucket;
-use izar_tables::sums::DigestRowCategory;
+pub use izar_tables::sums::AntiEntropyBucket;
+use izar_tables::sums::CrossSiteRowCategory;
 use serde::{Deserialize, Serialize};
 
 use crate::base::journal::ApplyJournal;
@@ -16,11 +16,11 @@ use crate::partner::PartnerReplicationFeed;
 use crate::{AuditEvent, ReplicatedState, SharedReplicatedState};
 
 /// A feed with more names than this leaves hardly any bucket to compare, so they are not read.
-const DIGEST_SKIP_BACKLOG_ROWS: usize = 50_000;
+const MAX_BACKLOG_ROWS_FOR_ANTI_ENTROPY: usize = 50_000;
 
 /// The cutoff that keeps rows out of a digest if one site may have expired them already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DigestExpiryCutoff {
+pub struct AntiEntropyExpiryCutoff {
     /// Rows count if they expire after this time.
     pub expires_ms: u64,
     /// Usage and rights count from this day on.
@@ -29,23 +29,23 @@ pub struct DigestExpiryCutoff {
 
 /// The XOR of the row hashes in each bucket; `None` while one of its rows is unacknowledged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AntiEntropyDigest(BTreeMap<DigestBucket, Option<u64>>);
+pub struct AntiEntropyDigest(BTreeMap<AntiEntropyBucket, Option<u64>>);
 
 impl CrossSiteRowId {
     /// Nonces have no bucket: they expire before a repair could help.
-    pub(super) fn bucket(&self) -> Option<DigestBucket> {
+    pub(super) fn bucket(&self) -> Option<AntiEntropyBucket> {
         Some(match self {
             CrossSiteRowId::Decision(_) | CrossSiteRowId::Loss(..) => {
-                DigestRowCategory::Decisions.bucket_by_name(self)
+                CrossSiteRowCategory::Decisions.bucket_by_name(self)
             }
             CrossSiteRowId::Erasure(name) => ErasureRecord::digest_bucket(name),
-            CrossSiteRowId::Rights(_) => DigestRowCategory::Rights.bucket_by_name(self),
-            CrossSiteRowId::Tally(..) => DigestRowCategory::Tallies.bucket_by_name(self),
+            CrossSiteRowId::Rights(_) => CrossSiteRowCategory::Rights.bucket_by_name(self),
+            CrossSiteRowId::Tally(..) => CrossSiteRowCategory::Tallies.bucket_by_name(self),
             // Ids are random. A whole conversation is in one bucket, so that parents are sent first.
             CrossSiteRowId::Exchange(_, context, _) => {
-                DigestRowCategory::Contexts.bucket(context.0.seed())
+                CrossSiteRowCategory::Contexts.bucket(context.0.seed())
             }
-            CrossSiteRowId::Part(_, item, _) => DigestRowCategory::Items.bucket(item.0.seed()),
+            CrossSiteRowId::Part(_, item, _) => CrossSiteRowCategory::Items.bucket(item.0.seed()),
             CrossSiteRowId::Sheet(name) => name.bucket(),
             CrossSiteRowId::Nonce(_) | CrossSiteRowId::Text(..) | CrossSiteRowId::DroppedDays => {
                 return None;
@@ -56,15 +56,18 @@ impl CrossSiteRowId {
 
 impl PartnerReplicationFeed {
     /// The categories of its rows. The rows of the first one are on disk.
-    fn row_categories(self) -> &'static [DigestRowCategory] {
+    fn row_categories(self) -> &'static [CrossSiteRowCategory] {
         match self {
             Self::Decisions => &[
-                DigestRowCategory::Erasures,
-                DigestRowCategory::Decisions,
-                DigestRowCategory::Rights,
+                CrossSiteRowCategory::Erasures,
+                CrossSiteRowCategory::Decisions,
+                CrossSiteRowCategory::Rights,
             ],
-            Self::Traffic => &[DigestRowCategory::Contexts, DigestRowCategory::Tallies],
-            Self::Texts => &[DigestRowCategory::Items],
+            Self::Traffic => &[
+                CrossSiteRowCategory::Contexts,
+                CrossSiteRowCategory::Tallies,
+            ],
+            Self::Texts => &[CrossSiteRowCategory::Items],
         }
     }
 }
@@ -72,8 +75,8 @@ impl PartnerReplicationFeed {
 impl AntiEntropyDigest {
     /// The buckets that differ, each with a hash of the difference. That stays the same while other rows
     /// in the bucket change.
-    pub fn differences(&self, other: &Self) -> BTreeSet<(DigestBucket, u64)> {
-        let difference = |bucket: &DigestBucket| {
+    pub fn differences(&self, other: &Self) -> BTreeSet<(AntiEntropyBucket, u64)> {
+        let difference = |bucket: &AntiEntropyBucket| {
             let [ours, theirs] =
                 [self, other].map(|digest| digest.0.get(bucket).copied().unwrap_or(Some(0)));
             (ours? != theirs?).then_some((*bucket, ours? ^ theirs?))
@@ -90,7 +93,7 @@ impl AntiEntropyDigest {
         self.0.values().filter(|hash| hash.is_none()).count()
     }
 
-    fn toggle(&mut self, (bucket, hash): (DigestBucket, u64)) {
+    fn toggle(&mut self, (bucket, hash): (AntiEntropyBucket, u64)) {
         if let Some(sum) = self.0.entry(bucket).or_insert(Some(0)) {
             *sum ^= hash;
         }
@@ -102,14 +105,14 @@ impl AntiEntropyDigest {
         }
     }
 
-    fn mark_incomparable(&mut self, buckets: impl Iterator<Item = DigestBucket>) {
+    fn mark_incomparable(&mut self, buckets: impl Iterator<Item = AntiEntropyBucket>) {
         self.0.extend(buckets.map(|bucket| (bucket, None)));
     }
 }
 
 impl SharedReplicatedState {
     /// Like [`ReplicatedState::shared_digest`], but it reads the disk without the lock.
-    pub fn shared_digest(&self, cutoff: DigestExpiryCutoff) -> AntiEntropyDigest {
+    pub fn shared_digest(&self, cutoff: AntiEntropyExpiryCutoff) -> AntiEntropyDigest {
         let (digest, detached) =
             self.read(|state| (state.digest_of_resident_rows(cutoff), state.detached_copy()));
         detached.add_bulk_rows_to_digest(digest, cutoff)
@@ -119,14 +122,14 @@ impl SharedReplicatedState {
 impl ReplicatedState {
     /// The digest of the shared rows. Of the bulk rows, it reads only those that are queued or expire before the
     /// cutoff.
-    pub fn shared_digest(&self, cutoff: DigestExpiryCutoff) -> AntiEntropyDigest {
+    pub fn shared_digest(&self, cutoff: AntiEntropyExpiryCutoff) -> AntiEntropyDigest {
         self.add_bulk_rows_to_digest(self.digest_of_resident_rows(cutoff), cutoff)
     }
 
     fn add_bulk_rows_to_digest(
         &self,
         mut digest: AntiEntropyDigest,
-        cutoff: DigestExpiryCutoff,
+        cutoff: AntiEntropyExpiryCutoff,
     ) -> AntiEntropyDigest {
         let date = self.site_date.date.as_ref();
         let cutoff_ms = date.map_or(cutoff.expires_ms, |date| date.to_date_ms(cutoff.expires_ms));
@@ -142,12 +145,12 @@ impl ReplicatedState {
         digest.0.retain(|_, sum| *sum != Some(0));
         if date.is_some_and(|date| !date.is_trusted) {
             // The sites need not agree on what has expired.
-            digest.mark_incomparable(DigestRowCategory::Contexts.buckets());
+            digest.mark_incomparable(CrossSiteRowCategory::Contexts.buckets());
         }
 
         for feed in PartnerReplicationFeed::ALL {
             if self.is_filling_feed(feed)
-                || self.unacknowledged_count(feed) > DIGEST_SKIP_BACKLOG_ROWS
+                || self.unacknowledged_count(feed) > MAX_BACKLOG_ROWS_FOR_ANTI_ENTROPY
             {
                 digest.mark_incomparable(
                     feed.row_categories()
@@ -163,15 +166,15 @@ impl ReplicatedState {
         }
         if self.has_pending_erasures() {
             digest.mark_incomparable(
-                DigestRowCategory::Contexts
+                CrossSiteRowCategory::Contexts
                     .buckets()
-                    .chain(DigestRowCategory::Items.buckets()),
+                    .chain(CrossSiteRowCategory::Items.buckets()),
             );
         }
         digest
     }
 
-    fn digest_of_resident_rows(&self, cutoff: DigestExpiryCutoff) -> AntiEntropyDigest {
+    fn digest_of_resident_rows(&self, cutoff: AntiEntropyExpiryCutoff) -> AntiEntropyDigest {
         let mut digest = AntiEntropyDigest::default();
         for (setting_id, decision) in &self.sites.decisions {
             digest.add_row(CrossSiteRowId::Decision(setting_id.clone()), decision);
@@ -196,7 +199,7 @@ impl ReplicatedState {
     pub(super) fn resend_buckets(
         &mut self,
         journal: &mut ApplyJournal,
-        buckets: &BTreeSet<DigestBucket>,
+        buckets: &BTreeSet<AntiEntropyBucket>,
     ) -> Result<(), CrossSiteRejection> {
         self.partner_mut()?.repairs += 1;
         let differs = |name: &CrossSiteRowId| {

@@ -26,14 +26,14 @@ use crate::partner::{PartnerFeedProgress, PartnerReplicationFeed};
 use crate::{AuditEvent, ReplicatedState};
 
 /// The backfill keeps this many names in the feed: a few shipments. Tests need many rounds of it.
-const MAX_FEED_BACKFILL_NAMES: usize = if cfg!(test) { 8 } else { 10_000 };
+const MAX_QUEUED_FEED_BACKFILL_ROWS: usize = if cfg!(test) { 8 } else { 10_000 };
 
 /// The stored rows that one entry reads to fill a feed, from feature level 2 on.
 pub(super) const FEED_BACKFILL_ROWS_PER_ENTRY: usize = if cfg!(test) { 5 } else { 500 };
 /// The most names in a shipment. Their rows are read under the state's lock.
-const MAX_ROWS_PER_SHIPMENT: usize = 4_000;
+const MAX_ROWS_PER_REPLICATION_BATCH: usize = 4_000;
 /// Both sites read a whole context for each of its names. This many of its turns count as another name.
-const TURNS_COUNTED_AS_SHIPMENT_ROW: usize = 16;
+const TURNS_PER_REPLICATION_BATCH_ROW: usize = 16;
 
 /// A batch for the partner: the rows of a feed between two positions.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -52,7 +52,7 @@ pub struct CrossSiteRowBatch {
 
 /// Acknowledges that the partner has committed a shipment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PartnerShipmentAck {
+pub struct CrossSiteRowBatchAck {
     pub lives: SenderReceiverSiteLives,
     pub feed: PartnerReplicationFeed,
     pub through: u64,
@@ -93,7 +93,7 @@ impl CrossSiteRowBatch {
         records: &RangeInclusive<u64>,
         made_ms: u64,
         trail: u64,
-    ) -> PartnerShipmentAck {
+    ) -> CrossSiteRowBatchAck {
         let unread: Vec<_> = self
             .rows
             .iter()
@@ -108,7 +108,7 @@ impl CrossSiteRowBatch {
         let is_complete = self.reaches_head
             && (self.feed != PartnerReplicationFeed::Texts || unread.is_empty())
             && (records.is_empty() || trail >= *records.end());
-        PartnerShipmentAck {
+        CrossSiteRowBatchAck {
             lives: self.lives,
             feed: self.feed,
             through: self.through,
@@ -186,7 +186,7 @@ impl ReplicatedState {
                 .map(SiteSharedRow::weight)
                 .sum::<usize>();
             let is_full = row.is_some() && weight > max_bytes && !shipment.rows.is_empty();
-            if is_full || cost >= MAX_ROWS_PER_SHIPMENT {
+            if is_full || cost >= MAX_ROWS_PER_REPLICATION_BATCH {
                 shipment.through = position - 1;
                 shipment.reaches_head = false;
                 break;
@@ -202,7 +202,7 @@ impl ReplicatedState {
         Some((shipment, partner.trail_acknowledged + 1..=last))
     }
 
-    /// What a name counts against [`MAX_ROWS_PER_SHIPMENT`].
+    /// What a name counts against [`MAX_ROWS_PER_REPLICATION_BATCH`].
     fn shipping_cost(&self, name: &CrossSiteRowId) -> usize {
         let (CrossSiteRowId::Exchange(project, id, _) | CrossSiteRowId::Text(project, id, _)) =
             name
@@ -214,7 +214,7 @@ impl ReplicatedState {
             // Each turn is then looked up among the erasures.
             1 + turns
         } else {
-            1 + turns / TURNS_COUNTED_AS_SHIPMENT_ROW
+            1 + turns / TURNS_PER_REPLICATION_BATCH_ROW
         }
     }
 
@@ -289,7 +289,7 @@ impl ReplicatedState {
             }
             _ => true,
         });
-        let mut free_slots = MAX_FEED_BACKFILL_NAMES.saturating_sub(outbox::queue_length(
+        let mut free_slots = MAX_QUEUED_FEED_BACKFILL_ROWS.saturating_sub(outbox::queue_length(
             &self.bulk,
             PartnerReplicationFeed::Traffic,
         ));
@@ -362,7 +362,7 @@ impl ReplicatedState {
     pub(super) fn apply_shipment_ack(
         &mut self,
         journal: &mut ApplyJournal,
-        ack: &PartnerShipmentAck,
+        ack: &CrossSiteRowBatchAck,
     ) -> Result<(), CrossSiteRejection> {
         let audit_seq = self.audit_seq();
         let partner = self.partner_for_lives(ack.lives)?;

@@ -17,7 +17,7 @@ use crate::ReplicatedState;
 use crate::audit::AuditTextEncryptionKey;
 use crate::base::journal::ApplyJournal;
 use crate::base::names::{
-    CalendarDay, CrossSiteQuotaTransfer, CrossSiteRowId, RequestNonce, SiteLossPeriod,
+    CalendarDay, CrossSiteQuotaTransfer, CrossSiteRowId, DeclaredSiteOutage, RequestNonce,
 };
 use crate::base::rejection::CrossSiteRejection;
 use crate::base::text::SealedTextId;
@@ -31,7 +31,7 @@ use crate::turns::usage::archive::MonthlyUsageSheet;
 /// An upper bound for the names and numbers in any row of a fixed size.
 const MAX_FIXED_ROW_BYTES: usize = 320;
 /// An upper bound for one day of a usage sheet.
-const MAX_SHEET_DAY_BYTES: usize = 50;
+const MAX_USAGE_SHEET_BYTES_PER_DAY: usize = 50;
 
 /// A row on its way to the partner.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -39,7 +39,7 @@ pub enum SiteSharedRow {
     Decision(Box<VersionedSetting>),
     Erasure(ErasureRecord),
     Rights(CrossSiteQuotaTransfer),
-    Loss(SiteLossPeriod),
+    Loss(DeclaredSiteOutage),
     Tally(DailyUsageTally),
     Nonce(RequestNonce),
     /// With its sealed text, which is empty if the sender cannot read it.
@@ -100,7 +100,9 @@ impl SiteSharedRow {
                 MAX_FIXED_ROW_BYTES + sealed.len().max(exchange.bytes as usize)
             }
             Self::Part(part, _) => 3 * MAX_FIXED_ROW_BYTES + part.bytes as usize,
-            Self::Sheet(sheet) => MAX_FIXED_ROW_BYTES + sheet.days.len() * MAX_SHEET_DAY_BYTES,
+            Self::Sheet(sheet) => {
+                MAX_FIXED_ROW_BYTES + sheet.days.len() * MAX_USAGE_SHEET_BYTES_PER_DAY
+            }
             _ => MAX_FIXED_ROW_BYTES,
         }
     }

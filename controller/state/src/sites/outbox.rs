@@ -2,7 +2,7 @@
 //! weeks.
 
 use izar_common::wire::{self, WireMessage};
-use izar_tables::{BulkRowTable, EncodedTableKey, SecondaryIndex};
+use izar_tables::{BulkRowTable, EncodedTableKey, SecondaryIndexKind};
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
@@ -150,12 +150,12 @@ fn outbox_key(name: &CrossSiteRowId) -> EncodedTableKey {
 }
 
 fn positions_prefix(feed: PartnerReplicationFeed) -> EncodedTableKey {
-    SecondaryIndex::FeedPositions.key().bytes(&[feed as u8])
+    SecondaryIndexKind::FeedPositions.key().bytes(&[feed as u8])
 }
 
 /// Erasures and unread texts are reported to operators, so they are counted apart.
 fn counter_key(feed: PartnerReplicationFeed, is_reported: bool) -> EncodedTableKey {
-    SecondaryIndex::OutboxCount
+    SecondaryIndexKind::OutboxCount
         .key()
         .bytes(&[feed as u8, is_reported.into()])
 }

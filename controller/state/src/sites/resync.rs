@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use izar_common::wire::{Extensible, WireMessage};
 use izar_tables::EncodedTableKey;
-use izar_tables::sums::DigestBucket;
+use izar_tables::sums::AntiEntropyBucket;
 use serde::{Deserialize, Serialize};
 
 use super::feed::FEED_BACKFILL_ROWS_PER_ENTRY;
@@ -31,7 +31,7 @@ struct FeedResyncCursor {
     /// The key of the row to continue at.
     next: Vec<u8>,
     /// What a repair sends; `None` after a pairing, which sends all.
-    buckets: Option<BTreeSet<DigestBucket>>,
+    buckets: Option<BTreeSet<AntiEntropyBucket>>,
 }
 
 /// The key of a row, and the names to send for it.
@@ -52,7 +52,7 @@ impl ReplicatedState {
         &mut self,
         journal: &mut ApplyJournal,
         feed: PartnerReplicationFeed,
-        buckets: Option<BTreeSet<DigestBucket>>,
+        buckets: Option<BTreeSet<AntiEntropyBucket>>,
     ) {
         if self.stored_resync(feed).is_none() {
             let next = match (feed, &buckets) {

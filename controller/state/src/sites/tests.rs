@@ -18,7 +18,7 @@ use std::ops::RangeInclusive;
 use anyhow::{Context, Result, bail};
 use rand::prelude::*;
 
-use super::SiteCommand;
+use super::PartnerSiteCommand;
 use super::feed::CrossSiteRowBatch;
 use super::merge::SiteSharedRow;
 use crate::base::journal::CommandReply;
@@ -59,7 +59,7 @@ struct World {
 
 #[derive(Clone)]
 enum Message {
-    Order(SiteCommand),
+    Order(PartnerSiteCommand),
     /// With those that were made ahead, each of which leaves when the one before it is merged.
     Shipments(Vec<Parcel>),
 }
@@ -203,7 +203,7 @@ impl World {
         self.sites[at].apply(clock_ms, command)
     }
 
-    fn order(&mut self, at: usize, command: SiteCommand) -> CommandReply {
+    fn order(&mut self, at: usize, command: PartnerSiteCommand) -> CommandReply {
         self.apply(at, Command::Sites(command))
     }
 
@@ -216,7 +216,7 @@ impl World {
         self.now_ms += 5000;
         self.order(
             1 - at,
-            SiteCommand::DeclareLost(self.sites[at].state.site().clone()),
+            PartnerSiteCommand::DeclareLost(self.sites[at].state.site().clone()),
         );
     }
 
@@ -233,10 +233,10 @@ impl World {
             (None, _) => {
                 let partner = self.sites[1 - at].state.site().clone();
                 let life = SiteLife(self.random.random());
-                self.order(at, SiteCommand::Pair { partner, life });
+                self.order(at, PartnerSiteCommand::Pair { partner, life });
             }
             (Some(ours), Some(theirs)) if ours.met.last() != theirs.own_life.as_ref() => {
-                let meet = SiteCommand::Meet {
+                let meet = PartnerSiteCommand::Meet {
                     was: ours.met.last().copied(),
                     life: theirs.own_life.unwrap(),
                     first_met: theirs.met.first().copied(),
@@ -304,21 +304,23 @@ impl World {
             Message::Order(command) => drop(self.order(at, command)),
             Message::Shipments(mut parcels) => {
                 let (shipment, records, made_ms) = parcels.remove(0);
-                let answer = match self.order(at, SiteCommand::Merge(shipment.clone().into())) {
-                    CommandReply::Done => SiteCommand::Acknowledge(shipment.to_ack(
-                        &records,
-                        made_ms,
-                        self.sites[at].state.partner().unwrap().trail_received,
-                    )),
-                    CommandReply::Rejected(CommandRejection::Sites(
-                        CrossSiteRejection::MissingTurns(contexts),
-                    )) => SiteCommand::Resend(contexts),
-                    CommandReply::Rejected(CommandRejection::Sites(
-                        CrossSiteRejection::OtherLife,
-                    )) => return Ok(()),
-                    CommandReply::Rejected(other) => bail!("a shipment was refused: {other:?}"),
-                };
-                let has_next = matches!(answer, SiteCommand::Acknowledge(_)) && !parcels.is_empty();
+                let answer =
+                    match self.order(at, PartnerSiteCommand::Merge(shipment.clone().into())) {
+                        CommandReply::Done => PartnerSiteCommand::Acknowledge(shipment.to_ack(
+                            &records,
+                            made_ms,
+                            self.sites[at].state.partner().unwrap().trail_received,
+                        )),
+                        CommandReply::Rejected(CommandRejection::Sites(
+                            CrossSiteRejection::MissingTurns(contexts),
+                        )) => PartnerSiteCommand::Resend(contexts),
+                        CommandReply::Rejected(CommandRejection::Sites(
+                            CrossSiteRejection::OtherLife,
+                        )) => return Ok(()),
+                        CommandReply::Rejected(other) => bail!("a shipment was refused: {other:?}"),
+                    };
+                let has_next =
+                    matches!(answer, PartnerSiteCommand::Acknowledge(_)) && !parcels.is_empty();
                 if has_next
                     && self.random.random()
                     && self.order(1 - at, answer.clone()) == CommandReply::Done
@@ -328,7 +330,7 @@ impl World {
                 }
                 // The next one also leaves if the receipt fails, but is then never acknowledged.
                 if has_next && self.random.random() {
-                    let merge = SiteCommand::Merge(parcels.remove(0).0.into());
+                    let merge = PartnerSiteCommand::Merge(parcels.remove(0).0.into());
                     self.wire.push((at, Message::Order(merge)));
                 }
                 self.wire.push((1 - at, Message::Order(answer)));

@@ -8,7 +8,7 @@ use super::feed::CrossSiteRowBatch;
 use super::merge::SiteSharedRow;
 use crate::ReplicatedState;
 use crate::base::journal::ApplyJournal;
-use crate::erasures::WipesAppliedAtSource;
+use crate::erasures::WipesAppliedByCopySource;
 use crate::erasures::copies::DataOwner;
 use crate::partner::bugs::PlantedSiteBug;
 use crate::site_date::CLOCK_TOLERANCE_MS;
@@ -70,7 +70,7 @@ impl ReplicatedState {
             SiteSharedRow::Erasure(erasure) if erasure.is_wipe() => Some(erasure),
             _ => None,
         });
-        let source_wipes = WipesAppliedAtSource::new(wipes.clone());
+        let source_wipes = WipesAppliedByCopySource::new(wipes.clone());
         for wipe in wipes {
             self.merge_wipe(journal, wipe);
         }

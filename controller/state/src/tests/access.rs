@@ -3,11 +3,11 @@
 use izar_common::id::ContextId;
 
 use super::*;
-use crate::base::names::{CalendarDay, ContextLink, QuotaAccountId, RequestNonce};
+use crate::base::names::{CalendarDay, QuotaAccountId, RequestNonce, TurnConversationLink};
 use crate::base::text::{SealedTextChange, SealedTextId};
 use crate::conversations::background::{BackgroundRequest, BackgroundRequestStopReason};
-use crate::turns::release::ReservationRelease;
-use crate::turns::{AdmissionTerms, quota};
+use crate::turns::release::TurnTokenReservationRelease;
+use crate::turns::{TurnQuotaCheckInputs, quota};
 
 const CONTEXT: ContextId = ContextId(TurnId(1));
 const HOUR_MS: u64 = 3_600_000;
@@ -20,11 +20,11 @@ fn limited(policy: Policy) -> ReplicatedState {
 }
 
 /// Opens a turn of 3 prompt tokens and at most 4 more.
-fn open_on(turn: u128, day: u32, link: Option<ContextLink>) -> Command {
+fn open_on(turn: u128, day: u32, link: Option<TurnConversationLink>) -> Command {
     let Command::OpenTurn(mut opening) = open_turn(turn, "k", 1) else {
         unreachable!()
     };
-    opening.admission_terms = AdmissionTerms {
+    opening.admission_terms = TurnQuotaCheckInputs {
         day_began_ms: 0,
         replicated: Default::default(),
         day: CalendarDay(day),
@@ -36,8 +36,8 @@ fn open_on(turn: u128, day: u32, link: Option<ContextLink>) -> Command {
     Command::OpenTurn(opening)
 }
 
-fn after(parent: Option<TurnId>) -> Option<ContextLink> {
-    Some(ContextLink {
+fn after(parent: Option<TurnId>) -> Option<TurnConversationLink> {
+    Some(TurnConversationLink {
         context: CONTEXT,
         parent,
         branches: false,
@@ -91,7 +91,7 @@ fn branch(turn: u128) -> Command {
     open_on(
         turn,
         1,
-        Some(ContextLink {
+        Some(TurnConversationLink {
             context: CONTEXT,
             parent,
             branches: true,
@@ -280,7 +280,7 @@ fn released_tokens_serve_others_and_must_be_reserved_again_to_resume() {
         ..Policy::default()
     }));
     let release = |closing| {
-        Command::ReleaseTokens(izar_common::wire::Extensible(ReservationRelease {
+        Command::ReleaseTokens(izar_common::wire::Extensible(TurnTokenReservationRelease {
             turn: TurnId(1),
             closing,
             most_tokens: 4,

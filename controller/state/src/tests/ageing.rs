@@ -12,11 +12,11 @@ use crate::cluster::alerts;
 use crate::cluster::last_backup::LastBackup;
 use crate::command::{Command, CommandBatch};
 use crate::fixture::{name, origin};
-use crate::items::tags::FileSearchTags;
+use crate::items::tags::FileMetadataDigests;
 use crate::items::{self, ItemKind, ProjectItem};
 use crate::site_date::{
-    AuditTrailExpiry, ClockConfirmation, DAY_MS as DAY, ReplicatedSiteClock, SiteDateCommand,
-    SiteDateTick,
+    AuditSegmentExpiryCommand, ClockConfirmation, DAY_MS as DAY, ReplicatedSiteClock,
+    SiteClockOrAuditExpiryCommand, SiteClockTick,
 };
 
 const MINUTE: u64 = 60_000;
@@ -34,7 +34,7 @@ impl Site {
         let state = ReplicatedState::new(name("east"));
         let mut site = Self { state, clock_ms };
         site.apply(set_up(level::FEATURE_LEVEL_3));
-        site.order(SiteDateCommand::Begin {
+        site.order(SiteClockOrAuditExpiryCommand::Begin {
             date: Extensible(ReplicatedSiteClock::initial(clock_ms, u64::MAX)),
             unrecorded: 0,
         });
@@ -54,7 +54,7 @@ impl Site {
         self.state.apply(seq, &batch);
     }
 
-    fn order(&mut self, order: SiteDateCommand) {
+    fn order(&mut self, order: SiteClockOrAuditExpiryCommand) {
         self.apply(vec![Command::Ageing(order)]);
     }
 
@@ -63,12 +63,14 @@ impl Site {
     }
 
     fn tick(&mut self, elapsed_ms: u64, has_gap: bool) {
-        self.order(SiteDateCommand::Tick(Extensible(SiteDateTick {
-            version: self.date().version,
-            elapsed_ms,
-            has_gap,
-            clock_ms: Some(self.clock_ms),
-        })));
+        self.order(SiteClockOrAuditExpiryCommand::Tick(Extensible(
+            SiteClockTick {
+                version: self.date().version,
+                elapsed_ms,
+                has_gap,
+                clock_ms: Some(self.clock_ms),
+            },
+        )));
         while self.state.has_expired(self.clock_ms) {
             self.apply(vec![Command::Expire]);
         }
@@ -90,10 +92,12 @@ impl Site {
 
     fn confirm(&mut self, keeps_ages: bool) {
         let clock_ms = self.clock_ms;
-        self.order(SiteDateCommand::Confirm(Extensible(ClockConfirmation {
-            clock_ms,
-            keeps_ages,
-        })));
+        self.order(SiteClockOrAuditExpiryCommand::Confirm(Extensible(
+            ClockConfirmation {
+                clock_ms,
+                keeps_ages,
+            },
+        )));
     }
 
     fn chat(&mut self) -> TurnId {
@@ -123,9 +127,9 @@ impl Site {
     }
 
     /// Ends a segment that is kept for two days.
-    fn seal(&mut self) -> AuditTrailExpiry {
+    fn seal(&mut self) -> AuditSegmentExpiryCommand {
         self.chat();
-        let segment = AuditTrailExpiry {
+        let segment = AuditSegmentExpiryCommand {
             segment: 1,
             last: self.state.audit_seq(),
             last_ms: self.clock_ms,
@@ -135,8 +139,10 @@ impl Site {
         segment
     }
 
-    fn drops(&mut self, segment: AuditTrailExpiry) -> bool {
-        self.order(SiteDateCommand::ExpireTrail(Extensible(segment)));
+    fn drops(&mut self, segment: AuditSegmentExpiryCommand) -> bool {
+        self.order(SiteClockOrAuditExpiryCommand::ExpireTrail(Extensible(
+            segment,
+        )));
         self.state.audit_trail_start().unwrap().expired == segment.last
     }
 }
@@ -376,10 +382,10 @@ impl Site {
     }
 
     fn tag(&mut self, file: &ProjectItem, lifetime_ms: Option<u64>) {
-        let tags = FileSearchTags {
+        let tags = FileMetadataDigests {
             key: self.state.applied_index(),
             lifetime_ms,
-            ..FileSearchTags::empty_for(file)
+            ..FileMetadataDigests::empty_for(file)
         };
         self.apply(vec![Command::Items(items::ItemCommand::Tag(vec![
             Extensible(tags),
@@ -447,7 +453,7 @@ fn a_date_that_was_read_just_before_a_leap_expires_no_records() {
     let earlier = site.date();
     site.stop_for(90 * DAY);
     site.confirm(false);
-    let segment = AuditTrailExpiry {
+    let segment = AuditSegmentExpiryCommand {
         segment: 1,
         last: 1,
         last_ms: START,

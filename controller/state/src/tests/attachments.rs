@@ -4,7 +4,7 @@ use izar_common::id::ContextId;
 
 use super::items::part;
 use super::*;
-use crate::base::names::ContextLink;
+use crate::base::names::TurnConversationLink;
 use crate::conversations::background::BackgroundRequest;
 use crate::items::attachments::owners;
 use crate::items::{ItemCommand, ItemKind, ProjectItemPart};
@@ -12,8 +12,8 @@ use crate::items::{ItemCommand, ItemKind, ProjectItemPart};
 const DAY_MS: u64 = 86_400_000;
 
 /// The turns 1, 2 and 3 follow each other, and 4 is another child of 1.
-fn link(turn: u128) -> ContextLink {
-    ContextLink {
+fn link(turn: u128) -> TurnConversationLink {
+    TurnConversationLink {
         context: ContextId(TurnId(1)),
         parent: [None, Some(1), Some(2), Some(1)][turn as usize - 1].map(TurnId),
         branches: true,

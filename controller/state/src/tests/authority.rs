@@ -3,7 +3,7 @@
 use super::workload::{id, upload, visible_items};
 use super::*;
 use crate::access::policy::ApiOperationScope;
-use crate::audit::acts::AdminCall;
+use crate::audit::acts::AdminCallActorAndRequest;
 use crate::command::AdminCallEffect;
 use crate::fixture::authorized;
 
@@ -18,8 +18,8 @@ fn check_withdrawn(withdrawal: Command, expected: CommandRejection) {
     assert_eq!(state.head.last_text_index, state.applied_index());
 }
 
-fn act(state: &mut ReplicatedState, effect: AdminCallEffect) -> AdminAct {
-    let call = AdminCall {
+fn act(state: &mut ReplicatedState, effect: AdminCallEffect) -> AdminCallAuditRecord {
+    let call = AdminCallActorAndRequest {
         actor: "key:k".into(),
         request: "POST /v1/keys".into(),
     };

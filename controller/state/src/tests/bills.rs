@@ -7,15 +7,15 @@ use izar_common::wire::{Extensible, level};
 
 use super::workload::set_up;
 use crate::access::external_services::ProviderAccess;
-use crate::base::names::{CalendarDay, DisplayNameOwner, SiteLife, TenantOrProjectRemoval};
+use crate::base::names::{CalendarDay, DisplayNameOwner, RemovedTenantOrProjectId, SiteLife};
 use crate::calendar::{self, ZonedDayCache};
 use crate::command::{Command, CommandBatch, CommandReply};
 use crate::fixture::{close_turn, create_key, name, open_turn, origin};
 use crate::partner::PartnerReplicationFeed;
 use crate::reports::{self, UsageGapReason, UsageGranularity, UsageReport, UsageReportRange};
 use crate::site_date::DAY_MS;
-use crate::sites::SiteCommand;
-use crate::sites::digest::DigestExpiryCutoff;
+use crate::sites::PartnerSiteCommand;
+use crate::sites::digest::AntiEntropyExpiryCutoff;
 use crate::turns::last_use::ApiKeyLastUse;
 use crate::turns::{ControllerIncarnation, TurnOutcome};
 use crate::{Project, ReplicatedState, SharedReplicatedState, Tenant};
@@ -169,14 +169,14 @@ fn connect(sites: [(&Site, u64); 2]) {
             .state
             .read(|state| state.partner()?.met.last().copied());
         let mut orders = vec![
-            SiteCommand::Pair {
+            PartnerSiteCommand::Pair {
                 partner,
                 life: SiteLife(own),
             },
-            SiteCommand::Level(level),
+            PartnerSiteCommand::Level(level),
         ];
         let life = SiteLife(theirs);
-        orders.extend((was != Some(life)).then_some(SiteCommand::Meet {
+        orders.extend((was != Some(life)).then_some(PartnerSiteCommand::Meet {
             was,
             life,
             first_met: None,
@@ -189,14 +189,14 @@ fn connect(sites: [(&Site, u64); 2]) {
                 site.state.read(|state| state.next_shipment(feed, 1 << 20))
             {
                 let ack = shipment.to_ack(&records, site.now_ms, *records.end());
-                let merge = Command::Sites(SiteCommand::Merge(shipment.into()));
+                let merge = Command::Sites(PartnerSiteCommand::Merge(shipment.into()));
                 assert!(merge.level() <= other.state.read(ReplicatedState::level));
                 other.run(vec![merge]);
-                site.run(vec![Command::Sites(SiteCommand::Acknowledge(ack))]);
+                site.run(vec![Command::Sites(PartnerSiteCommand::Acknowledge(ack))]);
             }
         }
     }
-    let cutoff = DigestExpiryCutoff {
+    let cutoff = AntiEntropyExpiryCutoff {
         expires_ms: 0,
         day: CalendarDay(u32::MAX),
     };
@@ -387,7 +387,7 @@ fn the_last_use_recovers_from_a_wrong_clock_and_goes_with_its_key() {
 #[test]
 fn only_an_unused_removed_project_frees_its_name_and_passes_nothing_on() {
     let put = |id, tenant| vec![Command::PutProject(Project::new(name(id), name(tenant)))];
-    let remove = |id| vec![Command::Remove(TenantOrProjectRemoval::Project(name(id)))];
+    let remove = |id| vec![Command::Remove(RemovedTenantOrProjectId::Project(name(id)))];
     let named = |tenant| DisplayNameOwner::Project(name("risk"), name(tenant));
     let mut east = Site::new("east", level::FEATURE_LEVEL_2);
     east.run(vec![Command::PutTenant(Tenant::new(name("bank")))]);

@@ -3,7 +3,7 @@
 mod indexes;
 
 use super::*;
-use crate::items::{ItemCategory, ItemCommand, ItemKind, ProjectItem, ProjectItemPart};
+use crate::items::{ItemCommand, ItemKind, ItemKindDiscriminant, ProjectItem, ProjectItemPart};
 
 fn id(number: u128) -> ItemId {
     ItemId(TurnId(number))
@@ -94,14 +94,14 @@ fn a_removed_file_takes_all_that_it_owns_and_no_copy_brings_any_back() {
     );
     assert_eq!(
         state
-            .backlog(ItemCategory::Document, &name("default"), 9)
+            .backlog(ItemKindDiscriminant::Document, &name("default"), 9)
             .len(),
         1
     );
     check(&mut state, put(4, ItemKind::Passages, &[2, 1, 3]), Ok(()));
     assert_eq!(
         state
-            .backlog(ItemCategory::Document, &name("default"), 9)
+            .backlog(ItemKindDiscriminant::Document, &name("default"), 9)
             .len(),
         0
     );
@@ -191,7 +191,9 @@ fn a_job_keeps_one_checkpoint_until_it_ends_once() {
     let rows: Vec<_> = state.rows().map(|row| row.value).collect();
     let mut state = ReplicatedState::from_rows(name("east"), state.applied_index(), rows).unwrap();
     assert_eq!(
-        state.backlog(ItemCategory::Job, &name("default"), 9).len(),
+        state
+            .backlog(ItemKindDiscriminant::Job, &name("default"), 9)
+            .len(),
         1
     );
     check(&mut state, put(5, ItemKind::Failure, &[1, 2]), Ok(()));

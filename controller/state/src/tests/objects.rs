@@ -4,7 +4,8 @@ use super::items::part;
 use super::*;
 use crate::base::journal::ApplyJournal;
 use crate::items::objects::{
-    ObjectSpaceId, ObjectStoreCommand, ObjectStoreFolder, ObjectStoreTask, ObjectStoreTaskKind,
+    ObjectStoreCommand, ObjectStoreFolder, ObjectStoreNamespaceId, ObjectStoreTask,
+    ObjectStoreTaskKind,
 };
 use crate::items::{ItemCommand as Items, ItemKind, ProjectItemPart};
 
@@ -26,7 +27,10 @@ fn order(state: &mut ReplicatedState, command: ObjectStoreCommand) {
 /// A site with a space, and the label of a file.
 fn uploading() -> ReplicatedState {
     let mut state = state();
-    order(&mut state, ObjectStoreCommand::Open(ObjectSpaceId(7)));
+    order(
+        &mut state,
+        ObjectStoreCommand::Open(ObjectStoreNamespaceId(7)),
+    );
     check(
         &mut state,
         Command::Items(Items::Put(file(0), vec![1])),
@@ -124,7 +128,10 @@ fn every_restore_gives_up_all_spaces_until_they_are_adopted() {
     for life_number in [2, 3] {
         state.begin_life(life_number);
         assert_eq!(
-            (state.own_space(), state.owns_space(ObjectSpaceId(7))),
+            (
+                state.own_space(),
+                state.owns_space(ObjectStoreNamespaceId(7))
+            ),
             (None, false)
         );
         let mut journal = ApplyJournal::new(
@@ -133,15 +140,18 @@ fn every_restore_gives_up_all_spaces_until_they_are_adopted() {
             state.latest_change_time(),
         );
         for command in [
-            ObjectStoreCommand::Open(ObjectSpaceId(life_number)),
-            ObjectStoreCommand::Open(ObjectSpaceId(9)),
+            ObjectStoreCommand::Open(ObjectStoreNamespaceId(life_number)),
+            ObjectStoreCommand::Open(ObjectStoreNamespaceId(9)),
             ObjectStoreCommand::Adopt { lost: Vec::new() },
         ] {
             state.apply_object_command(&mut journal, &command).unwrap();
         }
         assert_eq!(
-            (state.own_space(), state.owns_space(ObjectSpaceId(7))),
-            (Some(ObjectSpaceId(life_number)), true)
+            (
+                state.own_space(),
+                state.owns_space(ObjectStoreNamespaceId(7))
+            ),
+            (Some(ObjectStoreNamespaceId(life_number)), true)
         );
     }
 }

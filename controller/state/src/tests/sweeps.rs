@@ -5,7 +5,7 @@ use izar_common::id::{ContextId, ItemId};
 use rand::prelude::*;
 
 use super::workload::*;
-use crate::base::journal::REMOVAL_BATCH_ROWS;
+use crate::base::journal::MAX_ROWS_REMOVED_PER_LOG_ENTRY;
 use crate::command::{Command, CommandBatch};
 use crate::fixture::{apply, name, origin};
 use crate::items::ItemCommand;
@@ -63,7 +63,7 @@ fn no_entry_removes_more_than_a_batch_and_the_audit_trail_counts_all() {
                 commands: vec![command],
             };
             let applied = state.apply(seq, &batch);
-            assert!(applied.text_changes.len() <= REMOVAL_BATCH_ROWS);
+            assert!(applied.text_changes.len() <= MAX_ROWS_REMOVED_PER_LOG_ENTRY);
             assert_eq!(
                 state.context(&name("default"), ContextId(id(30)), at_ms),
                 None

@@ -6,7 +6,7 @@ use rand::prelude::*;
 
 use super::workload::*;
 use crate::audit::{self, AuditTextEncryptionKey, AuditedTextPart, LegalHold};
-use crate::base::journal::{CommandReply, REMOVAL_BATCH_ROWS};
+use crate::base::journal::{CommandReply, MAX_ROWS_REMOVED_PER_LOG_ENTRY};
 use crate::base::rejection::CommandRejection;
 use crate::command::{self, Command};
 use crate::erasures::{ERASE_ALL_ITEMS_ID, ErasureBookkeepingEntry, ErasureRecord};
@@ -71,7 +71,9 @@ fn add_text_key(created_ms: u64) -> Command {
 fn a_wipe_hides_data_from_the_future_at_once_and_spares_later_data_from_the_past() {
     let state = &mut state();
     (0..20).for_each(|at| store(state, FUTURE_MS + 2 * at));
-    assert!(apply(state, vec![erase_tenant()]).text_changes.len() <= REMOVAL_BATCH_ROWS);
+    assert!(
+        apply(state, vec![erase_tenant()]).text_changes.len() <= MAX_ROWS_REMOVED_PER_LOG_ENTRY
+    );
     assert_eq!(counts(state), [0, 0]);
 
     store(state, 1);

@@ -4,12 +4,12 @@ use izar_common::id::{ContextId, Hash, ItemId, TurnId};
 use izar_state::ReplicatedState;
 use izar_state::cluster::level::ProgramVersion;
 use izar_state::command::Command;
-use izar_state::conversations::{ContextLink, ConversationExchange};
+use izar_state::conversations::{ConversationExchange, TurnConversationLink};
 use izar_state::erasures::{ERASE_ALL_ITEMS_ID, ErasureRecord};
 use izar_state::fixture::{authorized, close_turn, create_key, name, open_turn};
 use izar_state::items::{self, ItemKind};
 use izar_state::turns::user::EndUserDigest;
-use izar_tables::{KeyRange, SecondaryIndex, TableEntry};
+use izar_tables::{KeyRange, SecondaryIndexKind, TableEntry};
 use rand::prelude::*;
 
 pub fn set_up(level: u16) -> Vec<Command> {
@@ -37,7 +37,7 @@ pub fn chat(
         unreachable!()
     };
     opening.details.sources = sources;
-    opening.admission_terms.link = Some(ContextLink {
+    opening.admission_terms.link = Some(TurnConversationLink {
         context: parent.map_or(ContextId(turn), |parent| parent.link.context),
         parent: parent.map(|parent| parent.turn),
         branches: true,
@@ -114,12 +114,12 @@ pub fn exchanges(state: &ReplicatedState) -> Vec<ConversationExchange> {
 
 pub fn visible_items(state: &ReplicatedState) -> Vec<items::ProjectItem> {
     state
-        .items(&name("default"), items::ItemCategory::File, ..)
+        .items(&name("default"), items::ItemKindDiscriminant::File, ..)
         .collect()
 }
 
 pub fn indexes(state: &mut ReplicatedState) -> Vec<TableEntry> {
-    let range = KeyRange::indexes().after(SecondaryIndex::Stamp.key());
+    let range = KeyRange::indexes().after(SecondaryIndexKind::Stamp.key());
     state.bulk_mut().entries(range).collect()
 }
 

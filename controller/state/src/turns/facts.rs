@@ -34,7 +34,7 @@ pub struct RequestRoutingFacts {
 }
 
 impl RequestRoutingFacts {
-    /// Decodes all but the provider from `RequestDetails::parameters`.
+    /// Decodes all but the provider from `TurnRequestAuditDetails::parameters`.
     pub fn from_parameters(parameters: &str) -> Self {
         let value = |name: &str| {
             parameters

@@ -21,9 +21,9 @@ pub const MIN_IDEMPOTENCY_TTL_MS: u64 = 11 * 60_000;
 /// Keys that are guaranteed to the tenants of a site, in equal shares.
 pub const GUARANTEED_IDEMPOTENCY_KEYS: usize = 200_000;
 /// While a site has fewer keys than this, tenants may exceed their shares. So there are never more than
-/// `GUARANTEED_IDEMPOTENCY_KEYS + SPARE_IDEMPOTENCY_KEYS`; with their turns they take about 300 MB of memory on every
+/// `GUARANTEED_IDEMPOTENCY_KEYS + IDEMPOTENCY_KEY_BORROWING_THRESHOLD`; with their turns they take about 300 MB of memory on every
 /// controller.
-pub const SPARE_IDEMPOTENCY_KEYS: usize = GUARANTEED_IDEMPOTENCY_KEYS / 2;
+pub const IDEMPOTENCY_KEY_BORROWING_THRESHOLD: usize = GUARANTEED_IDEMPOTENCY_KEYS / 2;
 /// Expired turns that are forgotten with each closed one: more than are added, so that they never
 /// pile up.
 const IDEMPOTENCY_EVICTIONS_PER_TURN: usize = 2;

@@ -14,7 +14,7 @@ use crate::base::names::CalendarDay;
 use crate::base::rows::{self, ReplicatedRow};
 
 /// A key's row changes at most this often.
-const LAST_USE_PRECISION_MS: u64 = 60_000;
+const API_KEY_LAST_USE_PRECISION_MS: u64 = 60_000;
 
 /// When a key was last used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,7 +26,7 @@ pub enum ApiKeyLastUse {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct KeyLastUseRow(pub ApiKeyId, pub ApiKeyLastUse);
+pub(crate) struct ApiKeyLastUseRow(pub ApiKeyId, pub ApiKeyLastUse);
 
 impl ReplicatedState {
     /// When a key was last used, at either site.
@@ -47,7 +47,8 @@ impl ReplicatedState {
         let needs_update = match self.last_use(key) {
             // A time in the future came from a wrong clock, and must not hide later uses.
             Some(ApiKeyLastUse::At(ms)) => {
-                at_ms >= ms + LAST_USE_PRECISION_MS || ms > now_ms + LAST_USE_PRECISION_MS
+                at_ms >= ms + API_KEY_LAST_USE_PRECISION_MS
+                    || ms > now_ms + API_KEY_LAST_USE_PRECISION_MS
             }
             _ => self.config.keys.contains_key(key),
         };
@@ -55,7 +56,7 @@ impl ReplicatedState {
             self.meters
                 .last_uses
                 .insert(key.clone(), ApiKeyLastUse::At(at_ms));
-            journal.save(&KeyLastUseRow(key.clone(), ApiKeyLastUse::At(at_ms)));
+            journal.save(&ApiKeyLastUseRow(key.clone(), ApiKeyLastUse::At(at_ms)));
         }
     }
 
@@ -80,16 +81,16 @@ impl ReplicatedState {
             last_uses.insert(tally.key.clone(), ApiKeyLastUse::On(tally.day));
         }
         self.meters.last_uses = last_uses;
-        KeyLastUseRow::for_each_row(self, &mut |row| journal.save(row));
+        ApiKeyLastUseRow::for_each_row(self, &mut |row| journal.save(row));
     }
 }
 
-impl WireMessage for KeyLastUseRow {
+impl WireMessage for ApiKeyLastUseRow {
     const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 55;
     const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;
 }
 
-impl ReplicatedRow for KeyLastUseRow {
+impl ReplicatedRow for ApiKeyLastUseRow {
     const IS_CONFIG_ROW: bool = false;
 
     fn id(&self) -> impl AsRef<[u8]> {

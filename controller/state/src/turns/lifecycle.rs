@@ -4,7 +4,7 @@ use izar_common::clock::Hlc;
 use izar_common::id::{ApiKeyId, NodeId, TurnId};
 
 use super::{
-    ControllerIncarnation, FirstCloseOrCorrection, TurnOpening, TurnOutcome, TurnRow, idempotency,
+    ControllerIncarnation, TurnEndReportEffect, TurnOpening, TurnOutcome, TurnRow, idempotency,
 };
 use crate::base::journal::ApplyJournal;
 use crate::base::rejection::{CommandRejection, QuotaExceeded};
@@ -96,7 +96,7 @@ impl ReplicatedState {
         journal: &mut ApplyJournal,
         turn: TurnId,
         outcome: TurnOutcome,
-        close_kind: FirstCloseOrCorrection,
+        close_kind: TurnEndReportEffect,
     ) -> Result<(), CommandRejection> {
         let outcome = outcome.truncate_reason();
         let order = self.head.closed_turns + 1;
@@ -119,8 +119,8 @@ impl ReplicatedState {
         self.head.closed_turns = order;
         self.save_turn(journal, turn, &forgotten);
         let event = match close_kind {
-            FirstCloseOrCorrection::First => AuditEvent::TurnClosed(closing),
-            FirstCloseOrCorrection::Correction => AuditEvent::TurnCorrected(closing),
+            TurnEndReportEffect::First => AuditEvent::TurnClosed(closing),
+            TurnEndReportEffect::Correction => AuditEvent::TurnCorrected(closing),
         };
         self.audit(journal, event);
         self.await_partner_ack(journal, turn);
@@ -162,7 +162,7 @@ impl ReplicatedState {
                 journal,
                 turn,
                 TurnOutcome::Abandoned,
-                FirstCloseOrCorrection::First,
+                TurnEndReportEffect::First,
             )?;
         }
         Ok(())

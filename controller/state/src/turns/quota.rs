@@ -25,7 +25,7 @@ use crate::{ReplicatedConfig, ReplicatedState};
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 /// A bucket that is overdrawn by more than this was last used by a clock that ran ahead, or under a
 /// much larger burst. It counts as full, so that its account is not locked out.
-const MAX_BUCKET_OVERDRAFT_NS: u64 = 3 * NANOS_PER_SECOND;
+const MAX_RATE_LIMIT_OVERDRAFT_NS: u64 = 3 * NANOS_PER_SECOND;
 
 /// A request that opens no turn but counts against rate limits: it repeats an answer, which may have
 /// to be computed again, or it is signed, so that its nonce takes up memory.
@@ -47,14 +47,14 @@ pub(crate) struct RateLimitBucket {
 
 /// What is measured of keys and projects besides the ledger: rate limits, open turns and last uses.
 #[derive(Debug, Default)]
-pub(crate) struct AccountMeters {
+pub(crate) struct RateLimitAndActivityMeters {
     buckets: BTreeMap<QuotaAccountId, RateLimitBucket>,
     /// The number of open turns; derived from the turns.
     running_turns: HashMap<QuotaAccountId, u64>,
     pub(super) last_uses: BTreeMap<ApiKeyId, ApiKeyLastUse>,
 }
 
-impl AccountMeters {
+impl RateLimitAndActivityMeters {
     /// Counts a turn that opens (1) or closes (-1).
     pub fn count_running(&mut self, opening: &TurnOpening, change: i64) {
         for account in
@@ -70,7 +70,7 @@ impl AccountMeters {
         let account = QuotaAccountId::Key(key.clone());
         self.running_turns.remove(&account);
         if let Some(last_use) = self.last_uses.remove(key) {
-            journal.delete(&last_use::KeyLastUseRow(key.clone(), last_use));
+            journal.delete(&last_use::ApiKeyLastUseRow(key.clone(), last_use));
         }
         if let Some(bucket) = self.buckets.remove(&account) {
             journal.delete(&bucket);
@@ -92,7 +92,7 @@ impl AccountMeters {
         let capacity_ns = interval_ns.saturating_mul(policy.burst.unwrap_or(limit));
         let bucket = self.buckets.get(&account);
         let mut used_ns = bucket.map_or(0, |bucket| bucket.full_ns.saturating_sub(now_ns));
-        if used_ns > capacity_ns.saturating_add(MAX_BUCKET_OVERDRAFT_NS) {
+        if used_ns > capacity_ns.saturating_add(MAX_RATE_LIMIT_OVERDRAFT_NS) {
             used_ns = 0;
         }
         if used_ns + interval_ns > capacity_ns {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use izar_common::wire::WireMessage;
 
-use super::AdmissionTerms;
+use super::TurnQuotaCheckInputs;
 use super::usage::UsageCounts;
 use crate::ReplicatedState;
 use crate::access::policy::Policy;
@@ -107,7 +107,7 @@ impl ReplicatedState {
     pub(super) fn check_share(
         &self,
         account: &QuotaAccountId,
-        admission_terms: &AdmissionTerms,
+        admission_terms: &TurnQuotaCheckInputs,
         unit: QuotaUnit,
         amount: u64,
     ) -> Result<(), QuotaExceeded> {

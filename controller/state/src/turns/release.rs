@@ -13,7 +13,7 @@ use crate::base::rejection::CommandRejection;
 
 /// Lowers a closed turn's reservation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReservationRelease {
+pub struct TurnTokenReservationRelease {
     pub turn: TurnId,
     /// The number of the turn's closing. It changes if the turn is resumed, and may compute more.
     pub closing: u64,
@@ -55,7 +55,7 @@ impl ReplicatedState {
     pub(crate) fn release_tokens(
         &mut self,
         journal: &mut ApplyJournal,
-        release: &ReservationRelease,
+        release: &TurnTokenReservationRelease,
     ) -> Result<(), CommandRejection> {
         let id = release.turn;
         let matches_release = |row: &TurnRow| {

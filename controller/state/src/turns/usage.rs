@@ -56,7 +56,7 @@ pub struct DailyUsageTally {
 
 /// The part of a turn's usage that its provider has not reported. Only the audit trail has it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UsageEstimate {
+pub struct UnreportedProviderUsage {
     pub turn: TurnId,
     pub project: ProjectId,
     pub key: ApiKeyId,

@@ -20,7 +20,7 @@ impl EndUserDigest {
         u128::from_str_radix(digits, 16).ok().map(Self::from_bits)
     }
 
-    /// Adds it to `RequestDetails::parameters`.
+    /// Adds it to `TurnRequestAuditDetails::parameters`.
     pub fn add_to(self, parameters: &mut String) {
         let space = if parameters.is_empty() { "" } else { " " };
         *parameters += &format!("{space}{END_USER_DIGEST_PREFIX}{self}");

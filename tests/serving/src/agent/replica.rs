@@ -8,7 +8,8 @@ use futures_util::FutureExt;
 use izar_agent::backoff::ExponentialBackoff;
 use izar_agent::worker::crashes::WorkerExitCause;
 use izar_agent::worker::diagnosis::{
-    FailedProbeCounter, WORKER_HEALTH_PROBE_TIMEOUT, WorkerDiagnosisAction, WorkerProbeOutcome,
+    FailedWorkerProbeCounter, WORKER_HEALTH_PROBE_TIMEOUT, WorkerDiagnosisAction,
+    WorkerProbeOutcome,
 };
 use izar_agent::worker::{HangDetector, RunningJob, WorkerJobTable};
 use izar_common::chat::JobEvent;
@@ -53,7 +54,7 @@ struct Process {
 #[derive(Default)]
 struct Examination {
     failed: usize,
-    diagnosis: FailedProbeCounter,
+    diagnosis: FailedWorkerProbeCounter,
     outputs: Option<u64>,
     probe: Option<RunningJob>,
     /// When the probe times out, or the next one begins.

@@ -13,7 +13,8 @@ use izar_inference::generation::{
 };
 use izar_scheduler::queue::latency_model::JobMeasurement;
 use izar_scheduler::queue::{
-    DeploymentQueue, EnqueueDecision, QueueRefusal, QueueRefusalReason, QueueTicket, WaitOutcome,
+    DeploymentQueue, EnqueueDecision, QueueRefusal, QueueRefusalReason, QueueTicket,
+    QueueWaitOutcome,
 };
 use izar_scheduler::routing::RoutingError;
 use izar_text::{ModelTokenizer, TokenizerBundle};
@@ -34,7 +35,7 @@ static TEXT: LazyLock<Arc<ModelTokenizer>> = LazyLock::new(|| {
 
 pub struct Turn {
     pub call: usize,
-    pub verdict: Option<WaitOutcome>,
+    pub verdict: Option<QueueWaitOutcome>,
     /// Which of the route's models it tries.
     target: usize,
     stage: Stage,
@@ -174,7 +175,9 @@ impl Turn {
         }
         (self.ticket, self.verdict) = match queue.try_enqueue(call.entry(world), room, world.now())
         {
-            EnqueueDecision::Dispatched(ticket) => (Some(ticket), Some(WaitOutcome::Dispatched)),
+            EnqueueDecision::Dispatched(ticket) => {
+                (Some(ticket), Some(QueueWaitOutcome::Dispatched))
+            }
             EnqueueDecision::Queued { ticket, .. } => (Some(ticket), None),
             EnqueueDecision::Refused(refusal) => return Err(refused(refusal)),
         };
@@ -184,14 +187,14 @@ impl Turn {
 
     fn wait(&mut self, roster: &Roster, world: &World) -> Result<(), Error> {
         match self.verdict.take() {
-            Some(WaitOutcome::Dispatched) => {
+            Some(QueueWaitOutcome::Dispatched) => {
                 self.dispatched = world.now();
                 self.stage = Stage::Placing {
                     from_ms: world.now_ms,
                 };
                 Ok(())
             }
-            Some(WaitOutcome::Refused(refusal)) => Err(refused(refusal)),
+            Some(QueueWaitOutcome::Refused(refusal)) => Err(refused(refusal)),
             None if self.has_fallback(world)
                 && world.now_ms.is_multiple_of(REPLICA_CHECK_MS)
                 && roster.room(self.target, world).ready_replicas == 0 =>

@@ -1,6 +1,8 @@
 //! Generators of the commands whose effect no client checks. They use few names, so that commands meet.
 
-use izar_common::health::gpu::{GpuRepairOutcome, GpuRestriction, RepairAction, RequiredRepair};
+use izar_common::health::gpu::{
+    GpuHealthHold, GpuRepairAction, GpuRepairOutcome, RequiredGpuRepair,
+};
 use izar_common::id::{ContextId, DeploymentId, Hash, ItemId, NodeRole, ProjectId, TurnId};
 use izar_common::tls::Revocation;
 use izar_common::wire::Extensible;
@@ -9,14 +11,14 @@ use izar_state::access::filters::ProjectWordList;
 use izar_state::access::keys;
 use izar_state::access::nonces::RequestNonce;
 use izar_state::access::policy::{ApiOperationScope, Policy};
-use izar_state::access::removals::TenantOrProjectRemoval;
+use izar_state::access::removals::RemovedTenantOrProjectId;
 use izar_state::access::safeguards::AdminSafeguards;
 use izar_state::access::tenants::DisplayNameOwner;
 use izar_state::base::text::SealedTextId;
 use izar_state::cluster::{alerts, histories};
 use izar_state::command::{Command, CommandRejection, import_exchanges, import_part};
 use izar_state::conversations::background::{BackgroundRequest, BackgroundRequestStopReason};
-use izar_state::conversations::{ContextLink, ConversationExchange};
+use izar_state::conversations::{ConversationExchange, TurnConversationLink};
 use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
 use izar_state::deployments::repairs::GpuRepairTarget;
 use izar_state::deployments::rollouts::{RolloutFailure, RolloutStatus};
@@ -24,17 +26,17 @@ use izar_state::deployments::routes::ModelRoute;
 use izar_state::deployments::scaling::ScalingChange;
 use izar_state::erasures::ErasureRecord;
 use izar_state::fixture::{self, name};
-use izar_state::items::objects::{self, ObjectSpaceId, ObjectStoreTaskKind};
-use izar_state::items::{self, ItemCategory, ItemKind, ProjectItem, ProjectItemPart};
+use izar_state::items::objects::{self, ObjectStoreNamespaceId, ObjectStoreTaskKind};
+use izar_state::items::{self, ItemKind, ItemKindDiscriminant, ProjectItem, ProjectItemPart};
 use izar_state::preconditions::CommandPrecondition;
 use izar_state::sites::{self, DrillFault, FailureDrill, SiteLife};
 use izar_state::turns::facts::RequestRoutingFacts;
 use izar_state::turns::quota::{QuotaExceeded, TurnlessRateLimitCharge};
-use izar_state::turns::release::ReservationRelease;
+use izar_state::turns::release::TurnTokenReservationRelease;
 use izar_state::turns::user::EndUserDigest;
 use izar_state::turns::{IdempotencyHashes, TurnOpening, TurnOutcome};
 use izar_state::{
-    ApiKey, Deployment, KeyCredential, Project, ReplicatedConfig, ReplicatedState, Tenant, audit,
+    ApiKey, ApiKeyCredential, Deployment, Project, ReplicatedConfig, ReplicatedState, Tenant, audit,
 };
 use rand::seq::IteratorRandom;
 use rand::{random, random_range};
@@ -121,7 +123,7 @@ impl Draw {
         else {
             unreachable!("it creates a key");
         };
-        key.credential = KeyCredential::Pair {
+        key.credential = ApiKeyCredential::Pair {
             secrets: vec![self.secret(&key)],
         };
         one(Command::CreateKey(key))
@@ -206,7 +208,7 @@ impl Draw {
     pub fn remove_project(&self) -> Drawn {
         let project = either("project");
         self.config.projects.get(&project)?;
-        one(Command::Remove(TenantOrProjectRemoval::Project(project)))
+        one(Command::Remove(RemovedTenantOrProjectId::Project(project)))
     }
 
     pub fn set_display_name(&self) -> Drawn {
@@ -402,11 +404,11 @@ impl Draw {
     }
 
     pub fn hold_gpu(&self) -> Drawn {
-        let hold = GpuRestriction {
+        let hold = GpuHealthHold {
             gpu: either("gpu"),
             quarantined: rand::random_bool(0.2),
             reason: "it is too hot".into(),
-            repair: RequiredRepair::Reset,
+            repair: RequiredGpuRepair::Reset,
             standing: false,
             boot: "first".into(),
         };
@@ -429,7 +431,7 @@ impl Draw {
         let record = any(self.config.gpus.values())?;
         one(Command::OrderRepair {
             agent: record.agent.clone(),
-            action: RepairAction::Reset,
+            action: GpuRepairAction::Reset,
             gpus: vec![GpuRepairTarget {
                 gpu: record.gpu.clone(),
                 index: record.index,
@@ -475,7 +477,7 @@ impl Draw {
             .details
             .sources
             .extend(self.file().map(|file| file.id).filter(|_| random()));
-        opening.admission_terms.link = Some(ContextLink {
+        opening.admission_terms.link = Some(TurnConversationLink {
             context: parent
                 .as_ref()
                 .map_or(ContextId(turn), |it| it.link.context),
@@ -512,7 +514,7 @@ impl Draw {
             let turns = state
                 .unsettled_turns()
                 .filter(|(_, it)| it.opening.project == self.project);
-            any(turns).map(|(closing, it)| ReservationRelease {
+            any(turns).map(|(closing, it)| TurnTokenReservationRelease {
                 turn: it.opening.turn,
                 closing,
                 most_tokens: random_range(0..=it.opening.admission_terms.tokens),
@@ -644,7 +646,7 @@ impl Draw {
 /// Files and the object store.
 impl Draw {
     fn file(&self) -> Option<ProjectItem> {
-        self.state(|state| any(state.items(&self.project, ItemCategory::File, ..)))
+        self.state(|state| any(state.items(&self.project, ItemKindDiscriminant::File, ..)))
     }
 
     fn new_part(&self) -> (ProjectItemPart, Vec<u8>) {
@@ -666,13 +668,15 @@ impl Draw {
         };
         // It goes into a knowledge base, where it replaces a document, and both get changed.
         let file = put(None, &[]);
-        let known = self.state(|state| any(state.items(&self.project, ItemCategory::Store, ..)));
+        let known =
+            self.state(|state| any(state.items(&self.project, ItemKindDiscriminant::Store, ..)));
         let store = known
             .as_ref()
             .map_or_else(|| put(Some(ItemKind::Store), &[]), ProjectItem::lineage);
         let document = put(Some(ItemKind::Document), &[&store, &file]);
-        let old = known
-            .and_then(|it| self.state(|state| any(state.owned_items(&it, ItemCategory::Document))));
+        let old = known.and_then(|it| {
+            self.state(|state| any(state.owned_items(&it, ItemKindDiscriminant::Document)))
+        });
         if let Some(old) = old {
             put(
                 Some(ItemKind::Replacement),
@@ -727,7 +731,7 @@ impl Draw {
 
     pub fn open_space(&self) -> Drawn {
         one(Command::Objects(objects::ObjectStoreCommand::Open(
-            ObjectSpaceId(random()),
+            ObjectStoreNamespaceId(random()),
         )))
     }
 
@@ -831,7 +835,7 @@ impl Draw {
     }
 
     pub fn note_estimate(&self) -> Drawn {
-        let estimate = izar_state::turns::usage::UsageEstimate {
+        let estimate = izar_state::turns::usage::UnreportedProviderUsage {
             turn: TurnId::random(self.now_ms),
             project: self.project.clone(),
             key: name("key-1"),
@@ -935,7 +939,7 @@ impl Draw {
 
 /// The cluster and the other site.
 impl Draw {
-    fn to_partner(&self, command: sites::SiteCommand) -> Drawn {
+    fn to_partner(&self, command: sites::PartnerSiteCommand) -> Drawn {
         self.state(ReplicatedState::lives)?;
         one(Command::Sites(command))
     }
@@ -950,24 +954,24 @@ impl Draw {
 
     pub fn note_foreign_backups(&self) -> Drawn {
         one(Command::History(
-            histories::SiteHistoryCommand::NoteForeign(random_range(0..3)),
+            histories::BackupLineageCommand::NoteForeign(random_range(0..3)),
         ))
     }
 
     pub fn resend(&self) -> Drawn {
-        self.to_partner(sites::SiteCommand::Resend(vec![
+        self.to_partner(sites::PartnerSiteCommand::Resend(vec![
             self.exchange()?.qualified_context_id(),
         ]))
     }
 
     /// It names no bucket, because sending rows again would hide those that replication has lost.
     pub fn repair(&self) -> Drawn {
-        self.to_partner(sites::SiteCommand::Repair(Default::default()))
+        self.to_partner(sites::PartnerSiteCommand::Repair(Default::default()))
     }
 
     /// The configuration allows no drills, so only the row is written.
     pub fn plan_drill(&self) -> Drawn {
-        self.to_partner(sites::SiteCommand::Drill(FailureDrill {
+        self.to_partner(sites::PartnerSiteCommand::Drill(FailureDrill {
             fault: DrillFault::Link,
             from_ms: self.now_ms,
             until_ms: self.now_ms + 1_000,
@@ -975,7 +979,7 @@ impl Draw {
     }
 
     pub fn note_rival(&self) -> Drawn {
-        self.to_partner(sites::SiteCommand::NoteRival(SiteLife(random())))
+        self.to_partner(sites::PartnerSiteCommand::NoteRival(SiteLife(random())))
     }
 
     /// An operator may do so only for a life that is running, which is certain while none was replaced.
@@ -984,6 +988,6 @@ impl Draw {
             .state(ReplicatedState::lives)
             .filter(|_| crate::ledger::ledger().restore.is_none())?
             .to;
-        self.to_partner(sites::SiteCommand::TakeBack(life))
+        self.to_partner(sites::PartnerSiteCommand::TakeBack(life))
     }
 }

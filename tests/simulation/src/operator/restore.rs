@@ -10,8 +10,8 @@ use anyhow::Context;
 use izar_backup::chain::BackupChain;
 use izar_backup::erasures::{self, ErasureListFile};
 use izar_backup::restore::{RestoreOptions, restore};
-use izar_backup::take::PendingBackup;
-use izar_backup::{BackupHeader, SiteHistoryId};
+use izar_backup::take::PreparedBackup;
+use izar_backup::{BackupHeader, BackupLineageId};
 use izar_config::Config;
 use izar_consensus::raft::RaftOptions;
 use izar_state::ReplicatedState;
@@ -19,7 +19,7 @@ use izar_state::cluster::histories;
 use izar_state::cluster::last_backup::LastBackup;
 use izar_state::command::Command;
 use izar_state::fixture::name;
-use izar_state::sites::SiteCommand;
+use izar_state::sites::PartnerSiteCommand;
 
 use super::pause;
 use crate::controller::Controller;
@@ -70,7 +70,7 @@ pub fn back_up_and_restore(world: &World, site: usize) {
     });
     if world.sites().len() == 2 && rand::random_bool(0.3) {
         world.insist(1 - site, async move |controller| {
-            let command = SiteCommand::DeclareLost(name(site_name));
+            let command = PartnerSiteCommand::DeclareLost(name(site_name));
             controller
                 .administer("declare a site lost".into(), Command::Sites(command))
                 .await
@@ -105,14 +105,14 @@ async fn take(controller: Controller) -> anyhow::Result<Backup> {
         ..
     } = &controller;
     let began = kernel::now();
-    let new_id = SiteHistoryId(rand::random());
+    let new_id = BackupLineageId(rand::random());
     controller
         .propose(Command::History(
-            histories::SiteHistoryCommand::BeginBackup { new_id, seen: 0 },
+            histories::BackupLineageCommand::BeginBackup { new_id, seen: 0 },
         ))
         .await?;
     let disk = raft.wait_for_flush().await?;
-    let backup = PendingBackup::prepare(raft, disk, &config.cluster, master_key, false).await?;
+    let backup = PreparedBackup::prepare(raft, disk, &config.cluster, master_key, false).await?;
     let mut pieces = backup.start(controller.models.clone(), |_, _| {});
     let mut bytes = Vec::new();
     loop {

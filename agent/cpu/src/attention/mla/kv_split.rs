@@ -19,11 +19,11 @@ pub const MLA_KV_SPLIT_TOKENS: usize = 288;
 pub const MAX_QUERY_TILES_PER_GROUP: usize = 4;
 
 /// The size of a key panel: this many tokens, and this many vectors of channels of each.
-const KEY_PANEL_TOKENS: usize = 24;
-const KEY_PANEL_DEPTH_VECTORS: usize = 6;
+const MLA_KEY_PANEL_TOKENS: usize = 24;
+const MLA_KEY_PANEL_DEPTH_VECTORS: usize = 6;
 
 /// The tokens in a value panel.
-const VALUE_PANEL_TOKENS: usize = 96;
+const MLA_VALUE_PANEL_TOKENS: usize = 96;
 
 pub struct MlaKvSplit<'a, T> {
     pub isa: Isa,
@@ -34,20 +34,20 @@ pub struct MlaKvSplit<'a, T> {
 }
 
 /// Receives the indexes of a tile and of a band, the result of the tile's [`softmax`], and its weighted values.
-pub type BandResultCallback<'a> =
+pub type MlaValueBandCallback<'a> =
     dyn FnMut(usize, usize, &[CacheAlignedF32Lanes; 2], &ValueBandAccumulators) + 'a;
 
 impl<T: KvElement> MlaKvSplit<'_, T> {
     /// Passes the results to `on_band`, band after band, for the tiles that see any row.
-    pub fn attend(&self, queries: &[CacheAlignedF32Lanes], on_band: &mut BandResultCallback<'_>) {
+    pub fn attend(&self, queries: &[CacheAlignedF32Lanes], on_band: &mut MlaValueBandCallback<'_>) {
         let tiles = self.kv_lens.len();
         let mut scratch = ScratchBuffer::new(
-            tiles * (MLA_KV_SPLIT_TOKENS + 2 * KEY_PANEL_TOKENS.max(LANES))
-                + (KEY_PANEL_TOKENS * KEY_PANEL_DEPTH_VECTORS)
-                    .max(VALUE_PANEL_TOKENS * ATTENTION_VALUE_VECTORS_PER_PASS),
+            tiles * (MLA_KV_SPLIT_TOKENS + 2 * MLA_KEY_PANEL_TOKENS.max(LANES))
+                + (MLA_KEY_PANEL_TOKENS * MLA_KEY_PANEL_DEPTH_VECTORS)
+                    .max(MLA_VALUE_PANEL_TOKENS * ATTENTION_VALUE_VECTORS_PER_PASS),
         );
         let (weights, rest) = scratch.split_at_mut(tiles * MLA_KV_SPLIT_TOKENS);
-        let (sums, panel) = rest.split_at_mut(tiles * 2 * KEY_PANEL_TOKENS.max(LANES));
+        let (sums, panel) = rest.split_at_mut(tiles * 2 * MLA_KEY_PANEL_TOKENS.max(LANES));
         let weights = weights.as_chunks_mut().0;
         let sums = sums.as_chunks_mut().0;
 
@@ -72,21 +72,21 @@ impl<T: KvElement> MlaKvSplit<'_, T> {
         &self,
         simd: S,
         queries: &[CacheAlignedF32Lanes],
-        panel: &mut [[CacheAlignedF32Lanes; KEY_PANEL_TOKENS]],
-        sums: &mut [[EvenOddChannelVectors; KEY_PANEL_TOKENS]],
+        panel: &mut [[CacheAlignedF32Lanes; MLA_KEY_PANEL_TOKENS]],
+        sums: &mut [[EvenOddChannelVectors; MLA_KEY_PANEL_TOKENS]],
         scores: &mut [[CacheAlignedF32Lanes; MLA_KV_SPLIT_TOKENS]],
     ) {
         let vectors = self.shape.padded_key_dim() / LANES;
         // The next rows arrive from memory while these are multiplied.
-        let mut next_row = KEY_PANEL_TOKENS;
+        let mut next_row = MLA_KEY_PANEL_TOKENS;
         let mut next_vector = 0;
         for (first, rows) in (0..)
-            .step_by(KEY_PANEL_TOKENS)
-            .zip(self.rows.chunks(KEY_PANEL_TOKENS))
+            .step_by(MLA_KEY_PANEL_TOKENS)
+            .zip(self.rows.chunks(MLA_KEY_PANEL_TOKENS))
         {
             sums.as_flattened_mut().fill([ZERO_VECTOR; 2]);
-            for from in (0..vectors).step_by(KEY_PANEL_DEPTH_VECTORS) {
-                let panel = &mut panel[..KEY_PANEL_DEPTH_VECTORS.min(vectors - from)];
+            for from in (0..vectors).step_by(MLA_KEY_PANEL_DEPTH_VECTORS) {
+                let panel = &mut panel[..MLA_KEY_PANEL_DEPTH_VECTORS.min(vectors - from)];
                 for (key, row) in rows.iter().enumerate() {
                     for (lines, vector) in panel.iter_mut().zip(&row[from..]) {
                         simd.store(T::widen(simd, vector), &mut lines[key].0);
@@ -135,7 +135,8 @@ impl<T: KvElement> MlaKvSplit<'_, T> {
         simd: S,
         band: usize,
         weights: &[[CacheAlignedF32Lanes; MLA_KV_SPLIT_TOKENS]],
-        panel: &mut [[CacheAlignedF32Lanes; VALUE_PANEL_TOKENS]; ATTENTION_VALUE_VECTORS_PER_PASS],
+        panel: &mut [[CacheAlignedF32Lanes; MLA_VALUE_PANEL_TOKENS];
+                 ATTENTION_VALUE_VECTORS_PER_PASS],
         sums: &mut [ValueBandAccumulators],
     ) {
         sums.as_flattened_mut()
@@ -146,8 +147,8 @@ impl<T: KvElement> MlaKvSplit<'_, T> {
                 .min(self.shape.padded_key_dim() / LANES - 1)
         });
         for (first, rows) in (0..)
-            .step_by(VALUE_PANEL_TOKENS)
-            .zip(self.rows.chunks(VALUE_PANEL_TOKENS))
+            .step_by(MLA_VALUE_PANEL_TOKENS)
+            .zip(self.rows.chunks(MLA_VALUE_PANEL_TOKENS))
         {
             for (key, row) in rows.iter().enumerate() {
                 for (lines, vector) in panel.iter_mut().zip(vectors) {
@@ -155,7 +156,8 @@ impl<T: KvElement> MlaKvSplit<'_, T> {
                 }
             }
             for ((weights, count), sums) in weights.iter().zip(&self.kv_lens).zip(&mut *sums) {
-                let weights = &weights[first..(*count).clamp(first, first + VALUE_PANEL_TOKENS)];
+                let weights =
+                    &weights[first..(*count).clamp(first, first + MLA_VALUE_PANEL_TOKENS)];
                 accumulate_pv(simd, weights, [&panel[0], &panel[1]], sums);
             }
         }

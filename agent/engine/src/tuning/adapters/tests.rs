@@ -34,7 +34,11 @@ impl Bench {
         }
     }
 
-    fn send(&mut self, number: u64, range: Range<usize>) -> Result<Option<TuningResponse>, String> {
+    fn send(
+        &mut self,
+        number: u64,
+        range: Range<usize>,
+    ) -> Result<Option<FineTuningWorkerResponse>, String> {
         let part = AdapterUploadPart {
             offset: range.start,
             total: self.file.len(),
@@ -57,7 +61,9 @@ impl Bench {
         self.now += time;
         self.cache.expire(self.now);
         let word = |event: JobEvent| match event {
-            JobEvent::Tuned(TuningResponse::Stored { base }) => base.map_or("begun", |_| "stored"),
+            JobEvent::Tuned(FineTuningWorkerResponse::Stored { base }) => {
+                base.map_or("begun", |_| "stored")
+            }
             JobEvent::Failed {
                 retryable: true, ..
             } => "retry",
@@ -119,11 +125,14 @@ fn an_abandoned_transfer_loses_its_room() {
     assert_eq!(bench.send(1, 0..total - 9), Ok(None));
     assert_eq!(bench.put(2), [(1, "begun")]);
     let repeated = bench.send(1, 0..total - 9);
-    assert_eq!(repeated, Ok(Some(TuningResponse::Stored { base: None })));
+    assert_eq!(
+        repeated,
+        Ok(Some(FineTuningWorkerResponse::Stored { base: None }))
+    );
     assert_eq!(bench.after(PARTIAL_ADAPTER_EVICTION_GRACE), [(2, "stored")]);
     assert_eq!(
         bench.send(1, total - 9..total),
-        Ok(Some(TuningResponse::Missing))
+        Ok(Some(FineTuningWorkerResponse::Missing))
     );
 }
 
@@ -133,10 +142,10 @@ fn an_adapter_expires_only_after_its_last_sequence() {
     bench.put(1);
     let running = bench.get(1).unwrap();
     let weak = running.downgrade();
-    bench.after(ADAPTER_IDLE_TIMEOUT);
+    bench.after(ADAPTER_AND_RUN_IDLE_TIMEOUT);
     drop(running);
     assert!(!weak.is_dropped());
-    bench.after(ADAPTER_IDLE_TIMEOUT);
+    bench.after(ADAPTER_AND_RUN_IDLE_TIMEOUT);
     assert!(weak.is_dropped());
 }
 

@@ -12,7 +12,7 @@ use crate::{startup, values};
 const ALL_REDUCE_CHECK_SHAPES: [[usize; 2]; 2] = [[1, 7], [2, 1 << 18]];
 
 /// The all-reduces whose memory is measured. The driver counts in units of 2 MiB.
-const MEMORY_PROBE_ALL_REDUCES: u64 = 64;
+const NCCL_GRAPH_MEMORY_PROBE_ALL_REDUCES: u64 = 64;
 
 /// No NCCL takes more for a call in a graph. Anything beyond was taken by another process on the GPU.
 const MAX_NCCL_GRAPH_OVERHEAD_BYTES: u64 = 3 << 20;
@@ -103,14 +103,14 @@ impl NcclCommunicator {
             || cuda::memory_stats(self.gpu().device_name).map_or(0, |memory| memory.free_bytes);
         let mut graphs = Vec::new();
         let mut used_bytes = Vec::new();
-        for extra_all_reduces in [0, 0, MEMORY_PROBE_ALL_REDUCES] {
+        for extra_all_reduces in [0, 0, NCCL_GRAPH_MEMORY_PROBE_ALL_REDUCES] {
             let before = free();
             graphs.push(self.capture_graph(extra_all_reduces)?);
             used_bytes.push(before.saturating_sub(free()));
         }
         let bytes_each = used_bytes[2]
             .saturating_sub(used_bytes[1])
-            .div_ceil(MEMORY_PROBE_ALL_REDUCES);
+            .div_ceil(NCCL_GRAPH_MEMORY_PROBE_ALL_REDUCES);
         Some(bytes_each.min(MAX_NCCL_GRAPH_OVERHEAD_BYTES * self.rounds().count() as u64))
     }
 

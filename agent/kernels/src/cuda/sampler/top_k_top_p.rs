@@ -17,7 +17,7 @@ use crate::cuda::rows::block_reduce_sum;
 pub const HISTOGRAM_BIN_WORDS: usize = 3;
 
 /// The largest weight is 1, whose f32 encoding has this many significant bits.
-const PROBABILITY_RADIX_BITS: u32 = 30;
+const RADIX_SELECT_PROBABILITY_KEY_BITS: u32 = 30;
 
 /// Empties the thread's bin.
 #[cube]
@@ -64,7 +64,7 @@ pub fn logits_to_weights(
                     bins,
                     weight,
                     0u32,
-                    PROBABILITY_RADIX_BITS.runtime(),
+                    RADIX_SELECT_PROBABILITY_KEY_BITS.runtime(),
                     warp_size,
                 );
             }
@@ -88,7 +88,12 @@ pub fn apply(
     shared: &mut [f32],
     #[comptime] warp_size: usize,
 ) -> (u32, f32, f32) {
-    let (count, mass) = take_bin(bins, 0u32, PROBABILITY_RADIX_BITS.runtime(), warp_size);
+    let (count, mass) = take_bin(
+        bins,
+        0u32,
+        RADIX_SELECT_PROBABILITY_KEY_BITS.runtime(),
+        warp_size,
+    );
     let mut threshold = 0u32;
     let mut ties = 0.0f32;
     let mut kept_weight = total;
@@ -131,7 +136,7 @@ fn find_threshold(
     let mut count = first_count;
     let mut mass = first_mass;
     let mut remaining = target;
-    let mut open_bits = PROBABILITY_RADIX_BITS.runtime();
+    let mut open_bits = RADIX_SELECT_PROBABILITY_KEY_BITS.runtime();
     let mut threshold = 0u32;
     let mut ties = 0.0f32;
     let mut kept_weight = 0.0f32;

@@ -11,7 +11,7 @@ use crate::values;
 /// The most tiles of 16 by 16 numbers of a row's queries that fit into the registers of a warp.
 const MAX_INDEXER_QUERY_TILES: usize = 32;
 /// With fewer keys, a thread block would mostly read queries.
-const MIN_THREAD_BLOCK_KEYS: usize = 256;
+const MIN_INDEXER_KEYS_PER_THREAD_BLOCK: usize = 256;
 /// The keys that a thread block takes at a time.
 const INDEXER_KEYS_PER_STAGE: usize = 64;
 
@@ -93,7 +93,7 @@ impl GpuKvCache {
 /// The thread blocks that share a row's keys. If they can, all blocks together fill their waves to 85 %.
 fn blocks_per_row(rows: usize, max_keys: usize) -> usize {
     let enough = max_keys
-        .div_ceil(MIN_THREAD_BLOCK_KEYS)
+        .div_ceil(MIN_INDEXER_KEYS_PER_THREAD_BLOCK)
         .min((8 * ASSUMED_SM_COUNT).div_ceil(rows));
     let is_balanced = |parts: &usize| {
         let blocks = parts * rows;

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// With more than 1,024 keys, a KV split has several tiles.
-const TEST_SEQUENCE_TOKENS: usize = 1100;
+const ATTENTION_TEST_SEQUENCE_TOKENS: usize = 1100;
 
 /// The keys in each list of sparse attention: more than a tile.
 const TEST_SPARSE_KEYS: usize = 40;
@@ -150,7 +150,7 @@ impl GpuSelfTest<'_> {
         attend: impl Fn(&DeviceOps, &mut KvCache, &AttentionMetadata, usize, u32) -> Tensor<2> + Sync,
     ) -> SelfTestResult {
         let shapes = self.shapes;
-        let length = TEST_SEQUENCE_TOKENS
+        let length = ATTENTION_TEST_SEQUENCE_TOKENS
             .min(shapes.max_context.max(shapes.max_rows))
             .min(shapes.kv_blocks * BLOCK_TOKENS);
         // The CPU keeps keys and values in f32.

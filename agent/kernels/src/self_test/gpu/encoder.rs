@@ -7,10 +7,10 @@ use izar_common::wire::agent::ComputeDevice;
 use super::{F32_SUM_TOLERANCE, seeded_tensor};
 use crate::cpu::isa::Isa;
 use crate::cuda::check::{catch_kernel_panic, compare};
-use crate::{DeviceOps, GqaShape, KernelChoice, LayerNorm, cuda, startup, values};
+use crate::{BackendPreference, DeviceOps, GqaShape, LayerNorm, cuda, startup, values};
 
 /// The length of each input: more keys than a warp reads at once.
-const TEST_INPUT_TOKENS: usize = 37;
+const ENCODER_TEST_INPUT_TOKENS: usize = 37;
 
 /// See [`DeviceOps::self_test_encoder`].
 pub fn check(
@@ -24,8 +24,8 @@ pub fn check(
     let width = shape.heads * shape.head_dim;
     let run = |ops: &DeviceOps, rows: usize| {
         let lengths = (0..rows)
-            .step_by(TEST_INPUT_TOKENS)
-            .map(|first| TEST_INPUT_TOKENS.min(rows - first));
+            .step_by(ENCODER_TEST_INPUT_TOKENS)
+            .map(|first| ENCODER_TEST_INPUT_TOKENS.min(rows - first));
         let attended = ops.encoder_attention(
             shape,
             seeded_tensor(ops, [rows, 3 * width], 1),
@@ -38,9 +38,9 @@ pub fn check(
         };
         values(ops.gelu(ops.layer_norm(attended, &norm)))
     };
-    let cpu = DeviceOps::cpu(KernelChoice::Kernels(Isa::best()));
+    let cpu = DeviceOps::cpu(BackendPreference::Kernels(Isa::best()));
     let [min_unsplit_rows, _] = cuda::attention_thresholds(shape.heads, shape.head_dim);
-    let mut sizes = [TEST_INPUT_TOKENS + 2]
+    let mut sizes = [ENCODER_TEST_INPUT_TOKENS + 2]
         .into_iter()
         .chain((min_unsplit_rows <= max_rows).then_some(min_unsplit_rows));
     let result = catch_kernel_panic(|| {

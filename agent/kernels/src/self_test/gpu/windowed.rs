@@ -11,7 +11,7 @@ use crate::sparse::SparseKvCache;
 use crate::{KvCacheFormat, values};
 
 const TEST_STEP_ROWS: usize = 2;
-const TEST_NORM_EPSILON: f32 = 1e-6;
+const SELF_TEST_NORM_EPSILON: f32 = 1e-6;
 
 impl GpuSelfTest<'_> {
     /// Expands the residual streams, adds a memory, passes a block, and reads them as at the model's end.
@@ -32,7 +32,7 @@ impl GpuSelfTest<'_> {
             &mut got,
             memory,
             seeded_tensor(ops, [width], 3),
-            TEST_NORM_EPSILON,
+            SELF_TEST_NORM_EPSILON,
         );
         let mut expected: [_; TEST_STEP_ROWS] = std::array::from_fn(|row| {
             let mut streams = row_of(row, hidden, 1).repeat(count);
@@ -41,7 +41,7 @@ impl GpuSelfTest<'_> {
                 &mut streams,
                 &memory,
                 &seeded_values(width, 3),
-                TEST_NORM_EPSILON,
+                SELF_TEST_NORM_EPSILON,
             );
             streams
         });
@@ -92,11 +92,11 @@ impl GpuSelfTest<'_> {
             (InPlaceRopeOp::Forward, None),
             (InPlaceRopeOp::Inverse, None),
             (
-                InPlaceRopeOp::NormThenForward(TEST_NORM_EPSILON, None),
+                InPlaceRopeOp::NormThenForward(SELF_TEST_NORM_EPSILON, None),
                 Some(vec![1.0; dim]),
             ),
             (
-                InPlaceRopeOp::NormThenForward(TEST_NORM_EPSILON, Some(&norm_weight)),
+                InPlaceRopeOp::NormThenForward(SELF_TEST_NORM_EPSILON, Some(&norm_weight)),
                 Some(seeded_values(dim, 2)),
             ),
         ] {
@@ -104,7 +104,7 @@ impl GpuSelfTest<'_> {
             self.gpu.rope_in_place(&mut got, dim, &on_gpu, mode);
             let mut expected = seeded_values(TEST_STEP_ROWS * heads * dim, 3);
             if let Some(norm) = norm {
-                rms_norm(&mut expected, &norm, TEST_NORM_EPSILON);
+                rms_norm(&mut expected, &norm, SELF_TEST_NORM_EPSILON);
             }
             for (row, angles) in expected.chunks_mut(heads * dim).zip(&angles) {
                 match mode {

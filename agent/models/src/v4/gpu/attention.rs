@@ -9,10 +9,12 @@ use izar_sizing::LookbackWindow;
 
 use super::V4GpuForward;
 use super::layout::V4GpuStepLayout;
-use super::pages::WindowPageAllocator;
+use super::pages::SlidingWindowPageAllocator;
 use crate::v4::V4DecoderLayer;
 use crate::v4::attention::V4Attention;
-use crate::v4::compressor::{CompressedKvCache, IndexerKeyCache, IndexerKeySource, KvCompressor};
+use crate::v4::compressor::{
+    IndexerKeyCache, IndexerKeySource, KvCompressor, KvCompressorAndCaches,
+};
 use crate::v4::vector::HostDeviceVector;
 
 /// What only a GPU keeps for a layer.
@@ -42,7 +44,7 @@ impl GroupedOutputProjection {
 impl V4GpuLayerState {
     pub fn new(
         gpu: &Gpu,
-        pages: &WindowPageAllocator,
+        pages: &SlidingWindowPageAllocator,
         format: KvCacheFormat,
         layer: &mut V4DecoderLayer,
     ) -> Self {
@@ -89,7 +91,7 @@ impl V4GpuForward<'_> {
     /// Stores the entries of the groups that end in this step.
     pub(super) fn store_entries(
         &mut self,
-        compressed: &CompressedKvCache,
+        compressed: &KvCompressorAndCaches,
         layer_state: &V4GpuLayerState,
         x: LinearInput,
     ) {
@@ -127,7 +129,7 @@ impl V4GpuForward<'_> {
         attention: &V4Attention,
         layer_state: &V4GpuLayerState,
         x: LinearInput,
-        kv_source: Option<&CompressedKvCache>,
+        kv_source: Option<&KvCompressorAndCaches>,
     ) -> Tensor<2> {
         let gpu = self.gpu;
         let kv_source = kv_source.filter(|_| attention.compress_ratio > 0);

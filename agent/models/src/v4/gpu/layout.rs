@@ -10,7 +10,7 @@ use izar_kernels::host::RopeAngles;
 use izar_kernels::sparse::SparseKvCache;
 use izar_sizing::LookbackWindow;
 
-use super::pages::{WindowPageAllocator, WindowPageTable};
+use super::pages::{SlidingWindowPageAllocator, SlidingWindowPageTable};
 use crate::ForwardBatch;
 use crate::v4::{V4Decoder, V4TokenRow};
 
@@ -23,14 +23,14 @@ pub struct V4GpuStepLayout<'a> {
     /// The model's compression ratios, in ascending order.
     compress_ratios: Vec<usize>,
     /// A page table for each chunk, in ascending order of the lookbacks.
-    page_tables: Vec<(LookbackWindow, Vec<WindowPageTable>)>,
+    page_tables: Vec<(LookbackWindow, Vec<SlidingWindowPageTable>)>,
 }
 
 impl<'a> V4GpuStepLayout<'a> {
     pub fn new(
         model: &'a V4Decoder,
         batch: &'a ForwardBatch,
-        pages: &mut WindowPageAllocator,
+        pages: &mut SlidingWindowPageAllocator,
         max_context: usize,
     ) -> Self {
         let compress_ratios = model

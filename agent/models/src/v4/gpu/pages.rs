@@ -14,28 +14,28 @@ use crate::SequenceChunk;
 use crate::state::{SequenceStateChange, SequenceStateStore};
 
 /// The page pools of a model, one for each lookback window.
-pub struct WindowPageAllocator(BTreeMap<LookbackWindow, WindowPagePool>);
+pub struct SlidingWindowPageAllocator(BTreeMap<LookbackWindow, SlidingWindowPagePool>);
 
 /// A sequence's pages for consecutive positions.
 #[derive(Clone, Default)]
-pub struct WindowPageTable {
+pub struct SlidingWindowPageTable {
     /// How many pages of the sequence come before them.
     skipped_pages: usize,
-    pages: Vec<Arc<WindowPage>>,
+    pages: Vec<Arc<SlidingWindowPage>>,
 }
 
-struct WindowPagePool {
+struct SlidingWindowPagePool {
     page_count: usize,
     free: Arc<Mutex<Vec<usize>>>,
-    page_tables: SequenceStateStore<WindowPageTable>,
+    page_tables: SequenceStateStore<SlidingWindowPageTable>,
 }
 
-struct WindowPage {
+struct SlidingWindowPage {
     number: usize,
     free: Arc<Mutex<Vec<usize>>>,
 }
 
-impl WindowPageAllocator {
+impl SlidingWindowPageAllocator {
     pub fn new(config: &DecoderConfig, max_batch: usize, checkpoints: usize) -> Self {
         let mut pools = BTreeMap::new();
         for spec in config.layers.iter().filter_map(|layer| layer.windowed()) {
@@ -47,7 +47,7 @@ impl WindowPageAllocator {
                 let count = lookback.max_pages(max_batch, checkpoints);
                 pools
                     .entry(lookback)
-                    .or_insert_with(|| WindowPagePool::new(count));
+                    .or_insert_with(|| SlidingWindowPagePool::new(count));
             }
         }
         Self(pools)
@@ -68,8 +68,8 @@ impl WindowPageAllocator {
     pub fn advance(
         &mut self,
         chunks: &[SequenceChunk],
-    ) -> Vec<(LookbackWindow, Vec<WindowPageTable>)> {
-        let advance = |(&lookback, pool): (&LookbackWindow, &mut WindowPagePool)| {
+    ) -> Vec<(LookbackWindow, Vec<SlidingWindowPageTable>)> {
+        let advance = |(&lookback, pool): (&LookbackWindow, &mut SlidingWindowPagePool)| {
             let page_tables = chunks.iter().map(|chunk| pool.advance(lookback, chunk));
             (lookback, page_tables.collect())
         };
@@ -77,7 +77,7 @@ impl WindowPageAllocator {
     }
 }
 
-impl WindowPageTable {
+impl SlidingWindowPageTable {
     pub fn slot(&self, lookback: LookbackWindow, position: usize) -> u32 {
         let page_tokens = lookback.page_tokens();
         (self.pages[position / page_tokens - self.skipped_pages].number * page_tokens
@@ -96,7 +96,7 @@ impl WindowPageTable {
     }
 }
 
-impl WindowPagePool {
+impl SlidingWindowPagePool {
     fn new(page_count: usize) -> Self {
         Self {
             page_count,
@@ -105,9 +105,14 @@ impl WindowPagePool {
         }
     }
 
-    fn advance(&mut self, lookback: LookbackWindow, chunk: &SequenceChunk) -> WindowPageTable {
-        let mut page_table =
-            WindowPageTable::clone(&self.page_tables.state_before(&chunk.state, chunk.start));
+    fn advance(
+        &mut self,
+        lookback: LookbackWindow,
+        chunk: &SequenceChunk,
+    ) -> SlidingWindowPageTable {
+        let mut page_table = SlidingWindowPageTable::clone(
+            &self.page_tables.state_before(&chunk.state, chunk.start),
+        );
         let end = chunk.start + chunk.token_count;
         let count = end.div_ceil(lookback.page_tokens()) - page_table.skipped_pages;
         page_table.pages.resize_with(count, || self.allocate());
@@ -118,9 +123,9 @@ impl WindowPagePool {
         page_table
     }
 
-    fn allocate(&self) -> Arc<WindowPage> {
+    fn allocate(&self) -> Arc<SlidingWindowPage> {
         let mut free = self.free.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::new(WindowPage {
+        Arc::new(SlidingWindowPage {
             number: free
                 .pop()
                 .expect("the engine keeps to its batch and its checkpoints"),
@@ -129,7 +134,7 @@ impl WindowPagePool {
     }
 }
 
-impl Drop for WindowPage {
+impl Drop for SlidingWindowPage {
     fn drop(&mut self) {
         let mut free = self.free.lock().unwrap_or_else(PoisonError::into_inner);
         free.push(self.number);
@@ -170,7 +175,7 @@ mod tests {
 
     /// Each step has a prompt, which saves a checkpoint or begins at one, and five answers.
     fn churn(lookback: LookbackWindow) {
-        let mut pool = WindowPagePool::new(lookback.max_pages(1, CHECKPOINTS));
+        let mut pool = SlidingWindowPagePool::new(lookback.max_pages(1, CHECKPOINTS));
         let mut slots = vec![0; pool.page_count * lookback.page_tokens()];
         let mut sequences = vec![Vec::new(); SEQUENCES];
         let mut saved = vec![Vec::new(); CHECKPOINTS];

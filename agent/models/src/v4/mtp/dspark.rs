@@ -14,7 +14,7 @@ use super::{DraftLayerStack, DraftStackInput, DraftTargetModel};
 use crate::layers::{AxisShard, EmbeddingAndLmHead, LayerLoader};
 use crate::state::SequenceStateStore;
 use crate::v4::streams::ResidualStreams;
-use crate::v4::windows::{SequenceLookbackRows, StepWindowUpdate};
+use crate::v4::windows::{SequenceLookbackRows, StepSlidingWindowUpdate};
 use crate::v4::{V4Decoder, V4TokenRow};
 use crate::{Error, ForwardBatch};
 
@@ -61,7 +61,7 @@ impl DSparkProposer {
         &self,
         model: &V4Decoder,
         stack: &DraftLayerStack,
-        windows: &mut StepWindowUpdate<'_>,
+        windows: &mut StepSlidingWindowUpdate<'_>,
         rows: &[V4TokenRow<'_>],
         tapped: &[f32],
     ) {

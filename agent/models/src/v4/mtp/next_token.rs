@@ -12,15 +12,15 @@ use super::{DraftLayerStack, DraftStackInput, DraftTargetModel};
 use crate::layers::{AxisShard, LayerLoader};
 use crate::state::SequenceStateStore;
 use crate::v4::streams::ResidualStreams;
-use crate::v4::windows::{SequenceLookbackRows, StepWindowUpdate};
+use crate::v4::windows::{SequenceLookbackRows, StepSlidingWindowUpdate};
 use crate::v4::{V4Decoder, V4TokenRow};
 use crate::{Error, ForwardBatch};
 
 /// Indexes into a sequence's windows: its last streams, and the keys of the layer.
-const RESIDUAL_STREAMS_WINDOW_INDEX: usize = 0;
-const ATTENTION_KEYS_WINDOW_INDEX: usize = 1;
+const MTP_STREAMS_LOOKBACK_INDEX: usize = 0;
+const MTP_KEYS_LOOKBACK_INDEX: usize = 1;
 
-pub struct NextTokenProposer {
+pub struct MtpProposer {
     embedding_proj: NormedProjection,
     streams_proj: NormedProjection,
     /// The state of each sequence of a round, after its proposals so far.
@@ -32,7 +32,7 @@ struct NormedProjection {
     linear: Linear,
 }
 
-impl NextTokenProposer {
+impl MtpProposer {
     pub fn load(loader: &LayerLoader<'_>, name: &str) -> Result<Self, Error> {
         let hidden = loader.config.hidden_size;
         let full = || AxisShard::full(hidden);
@@ -54,7 +54,7 @@ impl NextTokenProposer {
         &self,
         model: &V4Decoder,
         stack: &DraftLayerStack,
-        windows: &mut StepWindowUpdate<'_>,
+        windows: &mut StepSlidingWindowUpdate<'_>,
         mut rows: Vec<V4TokenRow<'_>>,
         tapped: &[f32],
     ) {
@@ -96,12 +96,12 @@ impl NextTokenProposer {
                 _ => self.round_windows[&chunk.state.sequence].clone(),
             };
             // After a single token there are no keys yet.
-            state.resize(ATTENTION_KEYS_WINDOW_INDEX + 1, Vec::new());
+            state.resize(MTP_KEYS_LOOKBACK_INDEX + 1, Vec::new());
             sequence_windows.push(state);
         }
         let previous_streams: Vec<_> = sequence_windows
             .iter()
-            .map(|state| &state[RESIDUAL_STREAMS_WINDOW_INDEX][0][..])
+            .map(|state| &state[MTP_STREAMS_LOOKBACK_INDEX][0][..])
             .collect();
         let rows = model.token_rows(batch);
         let input = self.project_input(model, &rows, previous_streams.concat());
@@ -112,7 +112,7 @@ impl NextTokenProposer {
             windows: vec![
                 sequence_windows
                     .iter()
-                    .map(|state| &state[ATTENTION_KEYS_WINDOW_INDEX][..])
+                    .map(|state| &state[MTP_KEYS_LOOKBACK_INDEX][..])
                     .collect(),
             ],
         };
@@ -125,10 +125,10 @@ impl NextTokenProposer {
             .chunks(width)
             .zip(keys.chunks(attention.shape.key_dim));
         for (state, (streams, key)) in sequence_windows.iter_mut().zip(new) {
-            state[RESIDUAL_STREAMS_WINDOW_INDEX] = vec![Arc::from(streams)];
-            state[ATTENTION_KEYS_WINDOW_INDEX].push(Arc::from(key));
-            if state[ATTENTION_KEYS_WINDOW_INDEX].len() == attention.window_tokens {
-                state[ATTENTION_KEYS_WINDOW_INDEX].remove(0);
+            state[MTP_STREAMS_LOOKBACK_INDEX] = vec![Arc::from(streams)];
+            state[MTP_KEYS_LOOKBACK_INDEX].push(Arc::from(key));
+            if state[MTP_KEYS_LOOKBACK_INDEX].len() == attention.window_tokens {
+                state[MTP_KEYS_LOOKBACK_INDEX].remove(0);
             }
         }
         let sequences = batch.chunks.iter().map(|chunk| chunk.state.sequence);

@@ -9,8 +9,8 @@ use burn::tensor::{Tensor, activation, s};
 use izar_formats::model::config::RopeScaling;
 use izar_formats::model::vision::NormKind;
 use izar_formats::model::vision::deepseek_ocr2::{
-    DeepSeekOcr2VisionConfig, OCR_VIEW_SIDES_QUERY_TENSORS, OcrQwen2Config, PROJECTOR_TENSOR,
-    QWEN2_TENSOR_PREFIX, SPATIAL_MERGE_SIZE,
+    DeepSeekOcr2VisionConfig, OCR_QUERY_TENSORS_BY_GRID_SIDE, OCR_QWEN2_ENCODER_TENSOR_PREFIX,
+    OcrQwen2EncoderConfig, PROJECTOR_TENSOR, SPATIAL_MERGE_SIZE,
 };
 use izar_kernels::host::add_scaled;
 use izar_kernels::reference::ReferenceRope;
@@ -24,7 +24,7 @@ use crate::{Error, LAYER_PROGRESS_COUNTER};
 
 pub struct OcrQueryEncoder {
     ops: DeviceOps,
-    config: OcrQwen2Config,
+    config: OcrQwen2EncoderConfig,
     /// `[queries, hidden]` for each kind of view.
     learned_queries: Vec<Vec<f32>>,
     layers: Vec<OcrQueryLayer>,
@@ -48,12 +48,12 @@ impl OcrQueryEncoder {
         loader: &VisionLayerLoader<'_>,
         tower: &DeepSeekOcr2VisionConfig,
     ) -> Result<Self, Error> {
-        let config @ OcrQwen2Config {
+        let config @ OcrQwen2EncoderConfig {
             hidden_size,
             norm_epsilon,
             ..
         } = tower.qwen;
-        let queries = OCR_VIEW_SIDES_QUERY_TENSORS.map(|(side, name)| {
+        let queries = OCR_QUERY_TENSORS_BY_GRID_SIDE.map(|(side, name)| {
             loader.read_f32(name, &[(side / SPATIAL_MERGE_SIZE).pow(2), hidden_size])
         });
         let layers = (0..config.layers).into_par_iter();
@@ -64,7 +64,7 @@ impl OcrQueryEncoder {
             learned_queries: queries.into_iter().collect::<Result<_, _>>()?,
             layers: layers.collect::<Result<_, _>>()?,
             final_norm: loader.load_norm(
-                &format!("{QWEN2_TENSOR_PREFIX}.norm"),
+                &format!("{OCR_QWEN2_ENCODER_TENSOR_PREFIX}.norm"),
                 NormKind::Rms,
                 hidden_size,
                 norm_epsilon,
@@ -80,7 +80,7 @@ impl OcrQueryEncoder {
 
     /// `x` is `[tokens, hidden]`, from SAM. Returns `[tokens, text_hidden_size]`.
     pub async fn encode(&self, kind: usize, mut x: Vec<f32>) -> Vec<f32> {
-        let OcrQwen2Config {
+        let OcrQwen2EncoderConfig {
             hidden_size,
             intermediate_size,
             ..
@@ -156,7 +156,7 @@ impl OcrQueryEncoder {
 
     /// There are so few rows that Burn's own operations suffice. Returns `[rows, hidden]`.
     async fn attend(&self, qkv: Vec<f32>, rope: &ReferenceRope, mask: &Tensor<2>) -> Vec<f32> {
-        let OcrQwen2Config {
+        let OcrQwen2EncoderConfig {
             heads, kv_heads, ..
         } = self.config;
         let rows = mask.dims()[0];
@@ -186,12 +186,12 @@ impl OcrQueryEncoder {
 impl OcrQueryLayer {
     fn load(
         loader: &VisionLayerLoader<'_>,
-        config: OcrQwen2Config,
+        config: OcrQwen2EncoderConfig,
         index: usize,
     ) -> Result<Self, Error> {
         let hidden = config.hidden_size;
         let intermediate = config.intermediate_size;
-        let name = |part: &str| format!("{QWEN2_TENSOR_PREFIX}.layers.{index}.{part}");
+        let name = |part: &str| format!("{OCR_QWEN2_ENCODER_TENSOR_PREFIX}.layers.{index}.{part}");
         let norm = |part| loader.load_norm(&name(part), NormKind::Rms, hidden, config.norm_epsilon);
         let keys_and_values = ["self_attn.k_proj", "self_attn.v_proj"].map(name);
         Ok(Self {

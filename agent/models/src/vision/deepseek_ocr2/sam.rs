@@ -10,14 +10,14 @@ use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 
 use izar_formats::model::vision::deepseek_ocr2::{
-    DeepSeekOcr2VisionConfig, NECK_NORM_TENSORS, OCR_VIEW_SIDES_QUERY_TENSORS, PATCH_EMBED_TENSOR,
-    POSITION_EMBED_TENSOR, RELATIVE_POSITION_TENSORS,
+    DeepSeekOcr2VisionConfig, NECK_NORM_TENSORS, OCR_QUERY_TENSORS_BY_GRID_SIDE,
+    PATCH_EMBED_TENSOR, POSITION_EMBED_TENSOR, SAM_RELATIVE_POSITION_TENSORS,
 };
 use izar_kernels::host::add_scaled;
 use izar_kernels::patches::PatchKvCache;
 use izar_kernels::{DeviceOps, GqaShape, Linear};
 
-use super::{OCR_TILE_VIEW_INDEX, OVERVIEW_VIEW_INDEX, OcrImageCrop};
+use super::{OCR_OVERVIEW_VIEW_INDEX, OCR_TILE_VIEW_INDEX, OcrImageCrop};
 use crate::images::yield_now;
 use crate::vision::grid::PatchFeatureGrid;
 use crate::vision::loader::{VisionLayerLoader, VisionNorm};
@@ -53,8 +53,8 @@ impl SamEncoder {
         let vit_config = &config.vit;
         for side in [
             config.window_size,
-            OCR_VIEW_SIDES_QUERY_TENSORS[OVERVIEW_VIEW_INDEX].0,
-            OCR_VIEW_SIDES_QUERY_TENSORS[OCR_TILE_VIEW_INDEX].0,
+            OCR_QUERY_TENSORS_BY_GRID_SIDE[OCR_OVERVIEW_VIEW_INDEX].0,
+            OCR_QUERY_TENSORS_BY_GRID_SIDE[OCR_TILE_VIEW_INDEX].0,
         ] {
             let checked = loader.ops.self_test_encoder(
                 loader.device,
@@ -94,7 +94,7 @@ impl SamEncoder {
         let ops = &self.ops;
         let vit_config = &self.config.vit;
         let hidden = vit_config.hidden_size;
-        let mut side = OCR_VIEW_SIDES_QUERY_TENSORS[crop.kind].0;
+        let mut side = OCR_QUERY_TENSORS_BY_GRID_SIDE[crop.kind].0;
         let mut x = self.embed_patches(crop).await;
         for (index, block) in self.blocks.iter().enumerate() {
             LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
@@ -138,7 +138,7 @@ impl SamEncoder {
     }
 
     async fn embed_patches(&self, crop: &OcrImageCrop<'_>) -> Vec<f32> {
-        let side = OCR_VIEW_SIDES_QUERY_TENSORS[crop.kind].0;
+        let side = OCR_QUERY_TENSORS_BY_GRID_SIDE[crop.kind].0;
         let patch = self.config.patch_size;
         let [left, top] = crop.corner;
         let mut pixels = Vec::new();
@@ -171,7 +171,7 @@ impl SamEncoder {
         // Windows that reach beyond the view are filled with zeros after the norm, and those are keys too.
         let padding_qkv = block.qkv.forward_on_host(ops, &vec![0.0; hidden]);
 
-        let view_side = OCR_VIEW_SIDES_QUERY_TENSORS[kind].0;
+        let view_side = OCR_QUERY_TENSORS_BY_GRID_SIDE[kind].0;
         let side = self.config.window_of(index, view_side);
         let windows_per_side = view_side.div_ceil(side);
         let mut attn_output = vec![0.0; x.len()];
@@ -313,12 +313,12 @@ fn load_relative_positions(
             &config
                 .vit
                 .names
-                .tensor_name(block, RELATIVE_POSITION_TENSORS[axis]),
+                .tensor_name(block, SAM_RELATIVE_POSITION_TENSORS[axis]),
             &size,
         )
     };
     let tables = [table(0)?, table(1)?];
-    Ok(OCR_VIEW_SIDES_QUERY_TENSORS.map(|(side, _)| {
+    Ok(OCR_QUERY_TENSORS_BY_GRID_SIDE.map(|(side, _)| {
         let distances = 2 * config.window_of(block, side) - 1;
         let linear = |distance: f64, _| (1.0 - distance).max(0.0);
         let interpolated = tables
@@ -335,8 +335,8 @@ fn interpolate_positions(positions: &[f32], hidden: usize) -> Vec<f32> {
         x if x < 2.0 => (((x - 5.0) * x + 8.0) * x - 4.0) * -0.5,
         _ => 0.0,
     };
-    let row = OCR_VIEW_SIDES_QUERY_TENSORS[OVERVIEW_VIEW_INDEX].0 * hidden;
-    let side = OCR_VIEW_SIDES_QUERY_TENSORS[OCR_TILE_VIEW_INDEX].0;
+    let row = OCR_QUERY_TENSORS_BY_GRID_SIDE[OCR_OVERVIEW_VIEW_INDEX].0 * hidden;
+    let side = OCR_QUERY_TENSORS_BY_GRID_SIDE[OCR_TILE_VIEW_INDEX].0;
     let rows = interpolate_rows(positions, row, side, cubic);
     let rows = rows.chunks_exact(row);
     rows.flat_map(|row| interpolate_rows(row, hidden, side, cubic))

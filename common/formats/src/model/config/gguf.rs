@@ -20,7 +20,7 @@ const IGNORED_GGUF_KEYS: &[&str] = &[
     "expert_gating_func",
 ];
 
-const GGUF_KEY_NAMES: ConfigKeyNames = ConfigKeyNames {
+const GGUF_CONFIG_KEY_NAMES: ConfigKeyNames = ConfigKeyNames {
     kv_heads: "attention.head_count_kv",
     head_dim: "attention.key_length",
     rope_dim: "rope.dimension_count",
@@ -94,7 +94,9 @@ impl DecoderConfig {
             has_tied_embeddings: file.tensor("output.weight").is_none(),
         };
         keys.refuse_unknown(IGNORED_GGUF_KEYS)?;
-        config.check(&GGUF_KEY_NAMES, |key, reason| keys.error(key, reason))?;
+        config.check(&GGUF_CONFIG_KEY_NAMES, |key, reason| {
+            keys.error(key, reason)
+        })?;
         Ok(config)
     }
 }

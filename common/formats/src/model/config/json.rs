@@ -12,7 +12,7 @@ use super::{AttentionSpec, ConfigKeyNames, DecoderConfig, MAX_DIM_SIZE};
 use crate::model::Error;
 
 /// Keys of `config.json` that do not affect the computation.
-const IGNORED_DECODER_KEYS: &[&str] = &[
+const IGNORED_DECODER_CONFIG_KEYS: &[&str] = &[
     "aux_loss_alpha",
     "classifier_from_token",
     "ep_size",
@@ -108,7 +108,7 @@ impl DecoderConfig {
             require_full_attention(&keys, &config)?;
             accept_redundant_keys(&keys, &config)?;
         }
-        keys.refuse_unknown(IGNORED_DECODER_KEYS)?;
+        keys.refuse_unknown(IGNORED_DECODER_CONFIG_KEYS)?;
         config.check(&CONFIG_JSON_KEY_NAMES, |key, reason| {
             keys.error(key, reason)
         })?;

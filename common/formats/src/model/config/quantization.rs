@@ -14,7 +14,7 @@ use crate::model::quantized::{GroupScaleFormat, QuantCodeType, QuantScheme};
 const QUANTIZATION_CONFIG_KEY: &str = "quantization_config";
 
 /// The side of a tile that covers a whole axis.
-const WHOLE_AXIS_TILE: usize = usize::MAX;
+const WHOLE_AXIS_QUANT_TILE_SIDE: usize = usize::MAX;
 
 /// The most different rules. Every matrix is compared with each, and checkpoints have one to three.
 const MAX_QUANT_RULES: usize = 64;
@@ -69,7 +69,7 @@ impl QuantizationConfig {
             method: QuantMethod::CompressedTensors,
             rules: vec![DeclaredQuantFormat::symmetric(
                 QuantCodeType::Integer(8),
-                [1, WHOLE_AXIS_TILE],
+                [1, WHOLE_AXIS_QUANT_TILE_SIDE],
             )],
             ignored: Vec::new(),
         }
@@ -250,8 +250,10 @@ fn read_weights_rule(keys: &TrackedConfigObject<'_>) -> Result<DeclaredQuantForm
     let strategy = one_of(keys, "strategy", &["tensor", "channel", "group", "block"])?;
     let tile = match (strategy, read_group_size(keys)?) {
         (Some("block"), _) => read_tile(keys, "block_structure")?,
-        (Some("channel"), _) => [1, WHOLE_AXIS_TILE],
-        (Some("tensor"), _) | (None, None) => [WHOLE_AXIS_TILE, WHOLE_AXIS_TILE],
+        (Some("channel"), _) => [1, WHOLE_AXIS_QUANT_TILE_SIDE],
+        (Some("tensor"), _) | (None, None) => {
+            [WHOLE_AXIS_QUANT_TILE_SIDE, WHOLE_AXIS_QUANT_TILE_SIDE]
+        }
         (_, Some(group)) => [1, group],
         (_, None) => return Err(keys.error("group_size", "is missing")),
     };
@@ -301,7 +303,7 @@ fn read_integer_code(
 
 fn read_group_size(keys: &TrackedConfigObject<'_>) -> Result<Option<usize>, Error> {
     match keys.get("group_size") {
-        Some(size) if size == -1 => Ok(Some(WHOLE_AXIS_TILE)),
+        Some(size) if size == -1 => Ok(Some(WHOLE_AXIS_QUANT_TILE_SIDE)),
         _ => keys.optional_size("group_size"),
     }
 }

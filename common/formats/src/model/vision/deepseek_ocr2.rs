@@ -13,14 +13,14 @@ pub const PATCH_EMBED_TENSOR: &str = "model.sam_model.patch_embed.proj";
 pub const POSITION_EMBED_TENSOR: &str = "model.sam_model.pos_embed";
 pub const NECK_NORM_TENSORS: [&str; 2] = ["model.sam_model.neck.1", "model.sam_model.neck.3"];
 /// In a block of SAM: the relative positions of rows, and of columns.
-pub const RELATIVE_POSITION_TENSORS: [&str; 2] = ["attn.rel_pos_h", "attn.rel_pos_w"];
-pub const QWEN2_TENSOR_PREFIX: &str = "model.qwen2_model.model.model";
+pub const SAM_RELATIVE_POSITION_TENSORS: [&str; 2] = ["attn.rel_pos_h", "attn.rel_pos_w"];
+pub const OCR_QWEN2_ENCODER_TENSOR_PREFIX: &str = "model.qwen2_model.model.model";
 pub const PROJECTOR_TENSOR: &str = "model.projector.layers";
 /// The embedding after an image, in the vendor's spelling.
 pub const VIEW_SEPARATOR_TENSOR: &str = "model.view_seperator";
 
 /// For the overview and for a tile: the patches on a side, and the name of the tensor with the learned queries.
-pub const OCR_VIEW_SIDES_QUERY_TENSORS: [(usize, &str); 2] = [
+pub const OCR_QUERY_TENSORS_BY_GRID_SIDE: [(usize, &str); 2] = [
     (64, "model.qwen2_model.query_1024.weight"),
     (48, "model.qwen2_model.query_768.weight"),
 ];
@@ -68,13 +68,13 @@ pub struct DeepSeekOcr2VisionConfig {
     pub global_layers: Vec<usize>,
     /// The channels after SAM's neck, and after the first of the two convolutions that halve it.
     pub channels: [usize; 2],
-    pub qwen: OcrQwen2Config,
+    pub qwen: OcrQwen2EncoderConfig,
     /// The decoder's hidden size.
     pub text_hidden_size: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct OcrQwen2Config {
+pub struct OcrQwen2EncoderConfig {
     pub layers: usize,
     pub hidden_size: usize,
     pub heads: usize,
@@ -104,7 +104,7 @@ impl DeepSeekOcr2VisionConfig {
             return Ok(None);
         };
         let sam = required_object(&keys, "sam_config")?;
-        let qwen = OcrQwen2Config::read(&required_object(&keys, "encoder_config")?)?;
+        let qwen = OcrQwen2EncoderConfig::read(&required_object(&keys, "encoder_config")?)?;
         let patch_size = bounded_size(&sam, "patch_size", 16, 32)?;
         let hidden_size = sam.size("hidden_size")?;
         let vit = VitConfig {
@@ -121,14 +121,22 @@ impl DeepSeekOcr2VisionConfig {
         };
         let vision = Self {
             patch_size,
-            window_size: bounded_size(&sam, "window_size", 14, OCR_VIEW_SIDES_QUERY_TENSORS[0].0)?,
+            window_size: bounded_size(
+                &sam,
+                "window_size",
+                14,
+                OCR_QUERY_TENSORS_BY_GRID_SIDE[0].0,
+            )?,
             global_layers: sam.list("global_attn_indexes", vit.layers)?,
             channels: [sam.size("output_channels")?, halved],
             vit,
             qwen,
             text_hidden_size: required_object(outer, "text_config")?.size("hidden_size")?,
         };
-        sam.allow_only("image_size", OCR_VIEW_SIDES_QUERY_TENSORS[0].0 * patch_size)?;
+        sam.allow_only(
+            "image_size",
+            OCR_QUERY_TENSORS_BY_GRID_SIDE[0].0 * patch_size,
+        )?;
         sam.allow_only("num_channels", 3)?;
         for key in ["qkv_bias", "use_abs_pos", "use_rel_pos"] {
             sam.allow_only(key, true)?;
@@ -142,7 +150,7 @@ impl DeepSeekOcr2VisionConfig {
         let parts = required_object(&required_object(outer, "vision_config")?, "width")?;
         let sam = required_object(&parts, "sam_vit_b")?;
         let vit = read_sam(&sam, ["layers", "width", "heads"])?;
-        let qwen = OcrQwen2Config {
+        let qwen = OcrQwen2EncoderConfig {
             layers: 24,
             hidden_size: 896,
             heads: 14,
@@ -171,8 +179,8 @@ impl DeepSeekOcr2VisionConfig {
     pub fn positions_shape(&self) -> [usize; 4] {
         [
             1,
-            OCR_VIEW_SIDES_QUERY_TENSORS[0].0,
-            OCR_VIEW_SIDES_QUERY_TENSORS[0].0,
+            OCR_QUERY_TENSORS_BY_GRID_SIDE[0].0,
+            OCR_QUERY_TENSORS_BY_GRID_SIDE[0].0,
             self.vit.hidden_size,
         ]
     }
@@ -186,9 +194,9 @@ impl DeepSeekOcr2VisionConfig {
         }
     }
 
-    /// The shape of each table in [`RELATIVE_POSITION_TENSORS`].
+    /// The shape of each table in [`SAM_RELATIVE_POSITION_TENSORS`].
     pub fn relative_shape(&self, block: usize) -> [usize; 2] {
-        let distances = 2 * self.window_of(block, OCR_VIEW_SIDES_QUERY_TENSORS[0].0) - 1;
+        let distances = 2 * self.window_of(block, OCR_QUERY_TENSORS_BY_GRID_SIDE[0].0) - 1;
         [distances, self.vit.hidden_size / self.vit.heads]
     }
 
@@ -211,7 +219,7 @@ impl DeepSeekOcr2VisionConfig {
         list.add(POSITION_EMBED_TENSOR.to_owned(), &self.positions_shape());
         self.vit.list_tensors(list);
         for block in 0..self.vit.layers {
-            for part in RELATIVE_POSITION_TENSORS {
+            for part in SAM_RELATIVE_POSITION_TENSORS {
                 list.add(
                     SAM_TENSOR_NAMES.tensor_name(block, part),
                     &self.relative_shape(block),
@@ -226,7 +234,7 @@ impl DeepSeekOcr2VisionConfig {
         }
 
         self.qwen.list_tensors(list);
-        for (side, queries) in OCR_VIEW_SIDES_QUERY_TENSORS {
+        for (side, queries) in OCR_QUERY_TENSORS_BY_GRID_SIDE {
             list.add(
                 queries.to_owned(),
                 &[(side / SPATIAL_MERGE_SIZE).pow(2), self.qwen.hidden_size],
@@ -241,7 +249,7 @@ impl DeepSeekOcr2VisionConfig {
     }
 }
 
-impl OcrQwen2Config {
+impl OcrQwen2EncoderConfig {
     fn read(keys: &TrackedConfigObject<'_>) -> Result<Self, Error> {
         let qwen = Self {
             layers: bounded_size(keys, "num_hidden_layers", 32, MAX_VISION_LAYERS)?,
@@ -295,14 +303,14 @@ impl OcrQwen2Config {
         for layer in 0..self.layers {
             for (part, shape, has_bias) in parts {
                 list.add_module(
-                    &format!("{QWEN2_TENSOR_PREFIX}.layers.{layer}.{part}"),
+                    &format!("{OCR_QWEN2_ENCODER_TENSOR_PREFIX}.layers.{layer}.{part}"),
                     shape,
                     has_bias,
                 );
             }
         }
         list.add_module(
-            &format!("{QWEN2_TENSOR_PREFIX}.norm"),
+            &format!("{OCR_QWEN2_ENCODER_TENSOR_PREFIX}.norm"),
             &[hidden_size],
             false,
         );
@@ -325,7 +333,7 @@ fn read_sam(
         activation: MlpActivation::Gelu,
         has_attention_bias: true,
         has_mlp_bias: true,
-        max_patches: OCR_VIEW_SIDES_QUERY_TENSORS[0].0.pow(2),
+        max_patches: OCR_QUERY_TENSORS_BY_GRID_SIDE[0].0.pow(2),
     };
     if vit.hidden_size.is_multiple_of(vit.heads) {
         Ok(vit)

@@ -8,7 +8,7 @@ use super::{
 use crate::model::config::reader::layer_count;
 
 pub const PATCH_EMBED_TENSOR: &str = "vision.patch_embed.proj";
-pub const FINAL_NORM_TENSOR: &str = "vision.norm";
+pub const V41_VIT_FINAL_NORM_TENSOR: &str = "vision.norm";
 pub const ALIGNER_TENSORS: [&str; 2] = ["aligner.w1", "aligner.w2"];
 /// The embeddings before an image, after each of its rows, and after it.
 pub const IMAGE_DELIMITER_TENSORS: [&str; 3] = ["image_start", "image_newline", "image_end"];
@@ -98,7 +98,7 @@ impl DeepSeekV41VisionConfig {
     pub(super) fn list_tensors(&self, list: &mut TensorSpecList) {
         list.add_module(PATCH_EMBED_TENSOR, &self.patch_shape(), true);
         self.vit.list_tensors(list);
-        list.add_module(FINAL_NORM_TENSOR, &[self.vit.hidden_size], false);
+        list.add_module(V41_VIT_FINAL_NORM_TENSOR, &[self.vit.hidden_size], false);
         for (name, shape) in ALIGNER_TENSORS.iter().zip(self.aligner_shapes()) {
             list.add_module(name, &shape, true);
         }

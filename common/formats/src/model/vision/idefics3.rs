@@ -6,7 +6,7 @@ use super::{
 
 pub const PATCH_EMBED_TENSOR: &str = "model.vision_model.embeddings.patch_embedding";
 pub const POSITION_EMBED_TENSOR: &str = "model.vision_model.embeddings.position_embedding";
-pub const VISION_FINAL_NORM_TENSOR: &str = "model.vision_model.post_layernorm";
+pub const SIGLIP_FINAL_NORM_TENSOR: &str = "model.vision_model.post_layernorm";
 pub const PROJECTOR_TENSOR: &str = "model.connector.modality_projection.proj";
 
 const SIGLIP_TENSOR_NAMES: VitTensorNames = VitTensorNames {
@@ -28,7 +28,7 @@ const IGNORED_SIGLIP_KEYS: &[&str] = &[
 ];
 
 /// The largest side of a tile in pixels. No image is scaled to a longer side.
-const MAX_TILE_SIDE: usize = 4096;
+const MAX_IMAGE_TILE_SIDE_PIXELS: usize = 4096;
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct Idefics3VisionConfig {
@@ -55,8 +55,8 @@ impl Idefics3VisionConfig {
         let tile_size = size("image_size", 224)?;
         let patch_size = size("patch_size", 32)?;
         let merge_size = outer.optional_size("scale_factor")?.unwrap_or(2);
-        if !(patch_size..=MAX_TILE_SIDE).contains(&tile_size) {
-            let reason = format!("must be from `patch_size` to {MAX_TILE_SIDE}");
+        if !(patch_size..=MAX_IMAGE_TILE_SIDE_PIXELS).contains(&tile_size) {
+            let reason = format!("must be from `patch_size` to {MAX_IMAGE_TILE_SIDE_PIXELS}");
             return Err(keys.error("image_size", &reason));
         }
         if !(tile_size / patch_size).is_multiple_of(merge_size) {
@@ -110,7 +110,7 @@ impl Idefics3VisionConfig {
             false,
         );
         vit.list_tensors(list);
-        list.add_module(VISION_FINAL_NORM_TENSOR, &[vit.hidden_size], true);
+        list.add_module(SIGLIP_FINAL_NORM_TENSOR, &[vit.hidden_size], true);
         list.add_module(PROJECTOR_TENSOR, &self.projection_shape(), false);
     }
 }

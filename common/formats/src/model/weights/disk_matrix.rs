@@ -30,7 +30,7 @@ pub(super) struct TileScales {
 
 /// A row-major matrix in its file's own dtype. All of its values are finite.
 #[derive(Debug, Clone, PartialEq)]
-pub struct RawMatrix {
+pub struct NativeDtypeMatrix {
     pub dtype: RawDtype,
     pub bytes: Vec<u8>,
     /// For FP8 and FP4, the scale of each tile, row by row. Those of FP4 are powers of two.
@@ -39,7 +39,7 @@ pub struct RawMatrix {
     pub tile: [usize; 2],
 }
 
-/// The dtype of a [`RawMatrix`].
+/// The dtype of a [`NativeDtypeMatrix`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RawDtype {
     F32,
@@ -152,7 +152,7 @@ impl OnDiskMatrix {
     }
 
     /// See [`super::WeightSource::read_raw`].
-    pub(super) fn read_raw(&self, rows: usize) -> io::Result<Option<RawMatrix>> {
+    pub(super) fn read_raw(&self, rows: usize) -> io::Result<Option<NativeDtypeMatrix>> {
         let dtype = match self.dtype {
             OnDiskDtype::Ggml(GgmlType::F32) => RawDtype::F32,
             OnDiskDtype::Ggml(GgmlType::F16) => RawDtype::F16,
@@ -173,7 +173,7 @@ impl OnDiskMatrix {
             _ => (448.0 * scale).is_finite(),
         };
         let is_valid = dtype.are_finite(&bytes) && scales.iter().all(is_usable);
-        Ok(is_valid.then_some(RawMatrix {
+        Ok(is_valid.then_some(NativeDtypeMatrix {
             dtype,
             bytes,
             scales,

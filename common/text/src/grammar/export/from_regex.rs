@@ -7,7 +7,7 @@ use super::rules::{GbnfBuilder, GbnfRule, GbnfRuleId, class_excluding};
 
 /// Where a part of an expression stands.
 #[derive(Clone, Copy)]
-struct SubexpressionPosition {
+struct RegexSubexpressionPosition {
     in_json: bool,
     is_first: bool,
     is_last: bool,
@@ -71,7 +71,7 @@ impl GbnfBuilder {
     fn convert_regex(&mut self, hir: &Hir, in_json: bool) -> Result<GbnfRuleId, String> {
         self.convert_part(
             hir,
-            SubexpressionPosition {
+            RegexSubexpressionPosition {
                 in_json,
                 is_first: true,
                 is_last: true,
@@ -82,10 +82,10 @@ impl GbnfBuilder {
     fn convert_part(
         &mut self,
         hir: &Hir,
-        position: SubexpressionPosition,
+        position: RegexSubexpressionPosition,
     ) -> Result<GbnfRuleId, String> {
         self.check_size()?;
-        let inner_position = |is_first: bool, is_last: bool| SubexpressionPosition {
+        let inner_position = |is_first: bool, is_last: bool| RegexSubexpressionPosition {
             is_first: position.is_first && is_first,
             is_last: position.is_last && is_last,
             ..position

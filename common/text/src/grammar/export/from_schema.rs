@@ -10,7 +10,7 @@ use super::rules::{GbnfBuilder, GbnfRuleId, class_excluding};
 use crate::answer_parser::{JSON_TYPE_NAMES, type_of};
 use crate::grammar::{JSON_WHITESPACE_REGEX, check, relax};
 
-const EXPORTABLE_SCHEMA_KEYWORDS: &str = "$ref allOf anyOf oneOf type const enum properties additionalProperties required \
+const GBNF_SUPPORTED_SCHEMA_KEYWORDS: &str = "$ref allOf anyOf oneOf type const enum properties additionalProperties required \
     items prefixItems minItems maxItems pattern format minLength maxLength";
 /// How deeply schemas may be nested, also through references.
 const MAX_SCHEMA_NESTING_DEPTH: u32 = 128;
@@ -19,10 +19,11 @@ const MAX_SCHEMA_NESTING_DEPTH: u32 = 128;
 const JSON_CHARACTER_REGEX: &str =
     r#"[^"\\\x00-\x1F]|\\(["\\bfnrt]|u([0-9a-cefA-CEF][0-9a-fA-F]|[dD][0-7])[0-9a-fA-F]{2})"#;
 const SCHEMA_DATE_FORMAT_REGEX: &str = r"(\d{4}-((0[1-9]|1[0-2])-(0[1-9]|1\d|2[0-8])|(0[13-9]|1[0-2])-(29|30)|(0[13578]|1[02])-31)|(\d\d(0[48]|[2468][048]|[13579][26])|([02468][048]|[13579][26])00)-02-29)";
-const TIME_REGEX: &str = r"([01]\d|2[0-3])(:[0-5]\d){2}(\.\d+)?(Z|[+-]([01]\d|2[0-3]):[0-5]\d)";
+const SCHEMA_TIME_FORMAT_REGEX: &str =
+    r"([01]\d|2[0-3])(:[0-5]\d){2}(\.\d+)?(Z|[+-]([01]\d|2[0-3]):[0-5]\d)";
 const UUID_REGEX: &str = "[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}";
 
-struct SchemaConverter<'a> {
+struct SchemaToGbnfConverter<'a> {
     rules: &'a mut GbnfBuilder,
     document: &'a Value,
     /// The rule for each schema so far, by its text. This ends recursion.
@@ -38,7 +39,7 @@ pub fn convert(rules: &mut GbnfBuilder, document: &Value) -> Result<GbnfRuleId, 
     if text.contains("\"oneOf\":") {
         check(&OutputGrammar::JsonSchema(text)).map_err(|error| error.to_string())?;
     }
-    let mut converter = SchemaConverter {
+    let mut converter = SchemaToGbnfConverter {
         whitespace: rules.regex(&format!("({JSON_WHITESPACE_REGEX})?"))?,
         character: rules.regex(JSON_CHARACTER_REGEX)?,
         rules,
@@ -51,7 +52,7 @@ pub fn convert(rules: &mut GbnfBuilder, document: &Value) -> Result<GbnfRuleId, 
 
 /// The keywords of one schema that restrict its values.
 pub fn constraint_keywords(keywords: &Map<String, Value>) -> impl Iterator<Item = &'static str> {
-    let all = EXPORTABLE_SCHEMA_KEYWORDS
+    let all = GBNF_SUPPORTED_SCHEMA_KEYWORDS
         .split(' ')
         .chain(numbers::NUMBER_BOUND_KEYWORDS)
         .chain(unsupported_keywords());
@@ -74,7 +75,7 @@ pub fn has_type(value: &Value, types: &Value) -> bool {
     }
 }
 
-impl SchemaConverter<'_> {
+impl SchemaToGbnfConverter<'_> {
     fn value_rule(&mut self, schema: &Value) -> Result<GbnfRuleId, String> {
         let mut keywords = Map::new();
         match schema {
@@ -179,10 +180,10 @@ impl SchemaConverter<'_> {
             _ if max.is_some() => Err(unsupported("maxLength")),
             (Some(pattern), None) => self.rules.pattern(pattern),
             (None, Some("date")) => self.rules.pattern(&format!("^{SCHEMA_DATE_FORMAT_REGEX}$")),
-            (None, Some("time")) => self.rules.pattern(&format!("^{TIME_REGEX}$")),
-            (None, Some("date-time")) => self
-                .rules
-                .pattern(&format!("^{SCHEMA_DATE_FORMAT_REGEX}T{TIME_REGEX}$")),
+            (None, Some("time")) => self.rules.pattern(&format!("^{SCHEMA_TIME_FORMAT_REGEX}$")),
+            (None, Some("date-time")) => self.rules.pattern(&format!(
+                "^{SCHEMA_DATE_FORMAT_REGEX}T{SCHEMA_TIME_FORMAT_REGEX}$"
+            )),
             (None, Some("uuid")) => self.rules.regex(UUID_REGEX),
             _ => Err(unsupported("format")),
         }?;
@@ -317,9 +318,9 @@ impl SchemaConverter<'_> {
 }
 
 fn unsupported_keywords() -> impl Iterator<Item = &'static str> {
-    relax::UNSUPPORTED_KEYWORDS
+    relax::UNSUPPORTED_SCHEMA_KEYWORDS
         .into_iter()
-        .chain(relax::PARTLY_SUPPORTED_KEYWORDS)
+        .chain(relax::PARTLY_SUPPORTED_SCHEMA_KEYWORDS)
         .chain(["additionalItems"])
 }
 

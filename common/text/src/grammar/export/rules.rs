@@ -9,7 +9,7 @@ const MAX_REPEATS_PER_RULE: u64 = 1000;
 /// The most rules, characters, ranges and repetitions together. llama.cpp expands them all in memory.
 const MAX_EXPORTED_GBNF_ELEMENTS: u64 = 500_000;
 /// The longest marker that ends a text, in bytes. Its rules take cubic time.
-const MAX_END_MARKER_BYTES: usize = 64;
+const MAX_GBNF_END_MARKER_BYTES: usize = 64;
 /// The longest chain of rules that begin with one another.
 const MAX_RULE_CHAIN_DEPTH: u32 = 1000;
 
@@ -132,9 +132,9 @@ impl GbnfBuilder {
         includes_marker: bool,
     ) -> Result<GbnfRuleId, String> {
         self.check_size()?;
-        if marker.len() > MAX_END_MARKER_BYTES {
+        if marker.len() > MAX_GBNF_END_MARKER_BYTES {
             return Err(format!(
-                "text may end with a marker of at most {MAX_END_MARKER_BYTES} bytes"
+                "text may end with a marker of at most {MAX_GBNF_END_MARKER_BYTES} bytes"
             ));
         }
         let marker: Vec<char> = marker.chars().collect();

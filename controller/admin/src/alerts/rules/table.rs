@@ -20,7 +20,7 @@ struct AlertRuleDefinition {
     severity: AlertSeverity,
     title: [&'static str; 2],
     advice: [&'static str; 2],
-    check: fn(&AlertRuleInputs<'_>, f64, &mut RuleFindings),
+    check: fn(&AlertRuleInputs<'_>, f64, &mut AlertRuleFindings),
 }
 
 impl AlertRuleDefinition {
@@ -80,7 +80,7 @@ static ALERT_RULE_DEFINITIONS: &[AlertRuleDefinition] = &[
         check: refusing_queue,
     },
     AlertRuleDefinition {
-        name: NO_LEADER_RULE,
+        name: NO_LEADER_ALERT_NAME,
         severity: AlertSeverity::Critical,
         title: ["A controller sees no leader", "控制器找不到 Leader"],
         advice: [

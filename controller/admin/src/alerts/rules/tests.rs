@@ -360,7 +360,7 @@ fn a_key_is_named_with_every_deployment_that_it_has_crashed() {
         quotas: &[],
         alerts: &AlertTable::default(),
     };
-    let mut found = RuleFindings::default();
+    let mut found = AlertRuleFindings::default();
     crashing_request(&inputs, 0.0, &mut found);
     assert_eq!(found.failing["key7"], "m, spare");
 }

@@ -12,7 +12,7 @@ use izar_scheduler::fleet::{AgentView, FleetView};
 use izar_scheduler::gpu_inventory;
 use izar_state::RegisteredModel;
 
-use super::{Deploy, Error, SplitSetting, check_range};
+use super::{Deploy, Error, ReplicaSplitSetting, check_range};
 
 /// The name of the built-in engine.
 const BUILT_IN_ENGINE_NAME: &str = "izar";
@@ -132,7 +132,7 @@ pub fn fill_defaults(
     let is_auto = request
         .split
         .map_or(is_new && device == ComputeDevice::AnyCuda, |split| {
-            split == SplitSetting::Auto
+            split == ReplicaSplitSetting::Auto
         });
     let split = match gpus.first().and_then(|gpu| gpu.memory_bytes) {
         _ if external.attached => 1,
@@ -254,7 +254,7 @@ fn check_model(manifest: &ModelManifest, external: &ExternalEngineSpec) -> Resul
         !has_weights,
         "engine: the model was imported without safetensors or GGUF weights, which suits only an engine with a url; import its weights too",
     )?;
-    let has_settings = |file: &manifest::ManifestFile| file.name == "tokenizer_config.json";
+    let has_settings = |file: &manifest::ManifestFileEntry| file.name == "tokenizer_config.json";
     refuse_if(
         manifest.imported_for().is_none()
             && manifest

@@ -3,7 +3,7 @@
 use izar_common::id::DeploymentId;
 use izar_scheduler::fleet::FleetView;
 use izar_scheduler::planner::rollouts;
-use izar_state::items::{ItemCategory, ItemKind};
+use izar_state::items::{ItemKind, ItemKindDiscriminant};
 use izar_state::{Deployment, ReplicatedConfig, ReplicatedState};
 
 /// The warnings for the change of one deployment between two configurations.
@@ -57,7 +57,8 @@ pub fn for_adapters(
         return None;
     }
     let projects = before.projects.keys();
-    let mut adapters = projects.flat_map(|project| state.items(project, ItemCategory::Adapter, ..));
+    let mut adapters =
+        projects.flat_map(|project| state.items(project, ItemKindDiscriminant::Adapter, ..));
     let has_any =
         adapters.any(|item| matches!(&item.kind, ItemKind::Adapter { base, .. } if base == id));
     has_any.then(|| format!(

@@ -5,7 +5,7 @@
 use serde_json::Value;
 
 /// How many groups a refusal lists.
-const MAX_GROUPS_IN_ERROR: usize = 10;
+const MAX_OIDC_GROUPS_IN_ERROR: usize = 10;
 
 /// What a verified token says about groups.
 pub struct OidcGroupMembership<'a> {
@@ -67,7 +67,11 @@ impl<'a> OidcGroupMembership<'a> {
 
 fn format_groups(groups: &[Value]) -> String {
     let show = |group: &Value| format!("{:.100}", group.to_string()).replace(char::is_control, " ");
-    let shown: Vec<_> = groups.iter().take(MAX_GROUPS_IN_ERROR).map(show).collect();
+    let shown: Vec<_> = groups
+        .iter()
+        .take(MAX_OIDC_GROUPS_IN_ERROR)
+        .map(show)
+        .collect();
     let mut text = shown.join(", ");
     if groups.len() > shown.len() {
         text += &format!(" and {} more", groups.len() - shown.len());

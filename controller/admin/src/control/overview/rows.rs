@@ -22,7 +22,7 @@ use crate::describe;
 use crate::monitor::{ControllerHealthReading, SiteHealthSnapshot};
 
 /// The longest explanation in a row. The planner's explanation names every agent.
-const MAX_ROW_DETAIL_CHARS: usize = 300;
+const MAX_OVERVIEW_ROW_DETAIL_CHARS: usize = 300;
 
 /// The replicas of each deployment.
 pub(super) type ReplicasByDeployment<'a> = BTreeMap<&'a DeploymentId, Vec<ReplicaView>>;
@@ -324,5 +324,5 @@ fn all_gpus(fleet: &FleetView) -> impl Iterator<Item = FleetGpu<'_>> {
 }
 
 fn truncate_detail(text: &str) -> String {
-    text.chars().take(MAX_ROW_DETAIL_CHARS).collect()
+    text.chars().take(MAX_OVERVIEW_ROW_DETAIL_CHARS).collect()
 }

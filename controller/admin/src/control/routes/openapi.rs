@@ -14,7 +14,7 @@ use super::{AdminRole, routes_by_role, routes_without_role};
 const ERROR_STATUS_DESCRIPTION: &str = "Status 400 means an invalid request, 401 an invalid key or token, 403 a missing role, 404 an unknown route or object, 409 a conflict, and 503 no quorum or no OIDC provider.";
 
 /// Keywords that follow from the choice of a Rust type, and are no promise to clients.
-const OMITTED_SCHEMA_KEYWORDS: [&str; 6] = [
+const OPENAPI_OMITTED_SCHEMA_KEYWORDS: [&str; 6] = [
     "default",
     "format",
     "maximum",
@@ -65,9 +65,9 @@ fn add_flattened_schemas(generator: &mut SchemaGenerator) {
     generator.subschema_for::<izar_admin_types::trace::TraceEventKind>();
     generator.subschema_for::<izar_admin_types::trace::RequestTrace>();
     generator.subschema_for::<izar_common::health::gpu::GpuStatus>();
-    generator.subschema_for::<izar_state::audit::acts::AdminAct>();
-    generator.subschema_for::<izar_state::audit::acts::AdminCall>();
-    generator.subschema_for::<izar_state::turns::RequestDetails>();
+    generator.subschema_for::<izar_state::audit::acts::AdminCallAuditRecord>();
+    generator.subschema_for::<izar_state::audit::acts::AdminCallActorAndRequest>();
+    generator.subschema_for::<izar_state::turns::TurnRequestAuditDetails>();
 }
 
 fn describe_operation(
@@ -147,7 +147,7 @@ fn simplify(schema: &mut Schema) {
     keywords.retain(|keyword, value| {
         // A later release may add fields.
         let is_closed = keyword == "additionalProperties" && *value == false;
-        !is_closed && !OMITTED_SCHEMA_KEYWORDS.contains(&keyword.as_str())
+        !is_closed && !OPENAPI_OMITTED_SCHEMA_KEYWORDS.contains(&keyword.as_str())
     });
     if let Some(Value::String(comment)) = keywords.get_mut("description") {
         let words: Vec<_> = comment.split_whitespace().collect();

@@ -29,11 +29,11 @@ pub struct AdminHttpRoute {
     pub path: &'static str,
     pub summary: &'static str,
     pub handler: MethodRouter<Arc<ControlApi>>,
-    pub signature: HandlerSignature,
+    pub signature: OpenApiHandlerSignature,
 }
 
 /// What a handler reads and writes.
-pub struct HandlerSignature {
+pub struct OpenApiHandlerSignature {
     pub query: Option<JsonSchemaFn>,
     pub body: Option<OpenApiBodyType>,
     pub answer: OpenApiBodyType,
@@ -75,18 +75,18 @@ methods!(get, post, put, delete);
 
 /// A handler whose arguments and response can be described in OpenAPI.
 pub trait OpenApiHandler<Arguments> {
-    fn signature() -> HandlerSignature;
+    fn signature() -> OpenApiHandlerSignature;
 }
 
 macro_rules! described {
     ($($argument:ident),*) => {
-        impl<H, F, $($argument: HandlerArgument),*> OpenApiHandler<($($argument,)*)> for H
+        impl<H, F, $($argument: OpenApiHandlerArgument),*> OpenApiHandler<($($argument,)*)> for H
         where
             H: FnOnce($($argument),*) -> F,
             F: Future<Output: HandlerResponse>,
         {
-            fn signature() -> HandlerSignature {
-                HandlerSignature {
+            fn signature() -> OpenApiHandlerSignature {
+                OpenApiHandlerSignature {
                     query: None$(.or($argument::QUERY_SCHEMA))*,
                     body: None$(.or($argument::REQUEST_BODY_CONTENT))*,
                     answer: <F::Output as HandlerResponse>::BODY_CONTENT,
@@ -103,32 +103,32 @@ described!(A, B, C);
 described!(A, B, C, D);
 
 /// What a handler may take.
-pub trait HandlerArgument {
+pub trait OpenApiHandlerArgument {
     const QUERY_SCHEMA: Option<JsonSchemaFn> = None;
     const REQUEST_BODY_CONTENT: Option<OpenApiBodyType> = None;
 }
 
-impl HandlerArgument for ControlApiState {}
-impl<T> HandlerArgument for Extension<T> {}
-impl<T> HandlerArgument for Path<T> {}
+impl OpenApiHandlerArgument for ControlApiState {}
+impl<T> OpenApiHandlerArgument for Extension<T> {}
+impl<T> OpenApiHandlerArgument for Path<T> {}
 
-impl<T: JsonSchema> HandlerArgument for QueryParams<T> {
+impl<T: JsonSchema> OpenApiHandlerArgument for QueryParams<T> {
     const QUERY_SCHEMA: Option<JsonSchemaFn> = Some(T::json_schema);
 }
 
-impl<T: JsonSchema> HandlerArgument for UnreadJsonBody<T> {
+impl<T: JsonSchema> OpenApiHandlerArgument for UnreadJsonBody<T> {
     const REQUEST_BODY_CONTENT: Option<OpenApiBodyType> = Some(Json::<T>::BODY_CONTENT);
 }
 
-impl<T: JsonSchema> HandlerArgument for Result<Json<T>, JsonRejection> {
+impl<T: JsonSchema> OpenApiHandlerArgument for Result<Json<T>, JsonRejection> {
     const REQUEST_BODY_CONTENT: Option<OpenApiBodyType> = Some(Json::<T>::BODY_CONTENT);
 }
 
-impl HandlerArgument for Body {
+impl OpenApiHandlerArgument for Body {
     const REQUEST_BODY_CONTENT: Option<OpenApiBodyType> = Some(OCTET_STREAM_CONTENT);
 }
 
-impl HandlerArgument for Bytes {
+impl OpenApiHandlerArgument for Bytes {
     const REQUEST_BODY_CONTENT: Option<OpenApiBodyType> = Some(OCTET_STREAM_CONTENT);
 }
 

@@ -14,7 +14,7 @@ use izar_state::erasures::users::is_reserved_id;
 use super::{ControlApi, Error, ProjectEndUser, read_blocking};
 
 /// A user's turns in one context.
-pub(super) struct UserContextTurns {
+pub(super) struct UserConversationTurns {
     pub context: ContextId,
     /// Sorted by their ids.
     pub turns: Vec<ConversationExchange>,
@@ -38,7 +38,7 @@ impl ProjectEndUser {
         control: &ControlApi,
         state_copy: &Arc<ReplicatedState>,
         after: Option<ContextId>,
-    ) -> Result<Option<UserContextTurns>, Error> {
+    ) -> Result<Option<UserConversationTurns>, Error> {
         let Self { project, digests } = self.clone();
         let state_copy = state_copy.clone();
         let find = move || {
@@ -65,7 +65,7 @@ impl ProjectEndUser {
             }
         }
         turns.sort_by_key(|exchange| exchange.turn);
-        Ok(Some(UserContextTurns {
+        Ok(Some(UserConversationTurns {
             context,
             turns,
             first_turn_owner,

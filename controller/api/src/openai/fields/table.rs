@@ -144,7 +144,7 @@ pub const REQUEST_FIELD_RULES: &[FieldRuleEntry] = &[
     supported("repetition_penalty"),
     ignored("request_id"),
     refused("response_fields", ACCEPTS_OFF_VALUES, ""),
-    nested("response_format", RESPONSE_FORMAT_RULES),
+    nested("response_format", RESPONSE_FORMAT_FIELD_RULES),
     refused("return_cached_tokens_details", ACCEPTS_OFF_VALUES, ""),
     refused(
         "return_flat_raw_output_top_logprobs",
@@ -188,10 +188,10 @@ pub const REQUEST_FIELD_RULES: &[FieldRuleEntry] = &[
     ignored("store"),
     supported("stream"),
     ignored("stream_interval"),
-    nested("stream_options", STREAM_OPTIONS_RULES),
+    nested("stream_options", STREAM_OPTIONS_FIELD_RULES),
     ignored("stream_reasoning"),
     refused("structural_tag", ACCEPTS_OFF_VALUES, ""),
-    nested("structured_outputs", STRUCTURED_OUTPUTS_RULES),
+    nested("structured_outputs", STRUCTURED_OUTPUTS_FIELD_RULES),
     supported("suffix"),
     refused("t_max_predict_ms", ACCEPTS_OFF_VALUES, ""),
     refused("task", ACCEPTS_OFF_VALUES, ""),
@@ -246,7 +246,7 @@ pub const MESSAGE_FIELD_RULES: &[FieldRuleEntry] = &[
 ];
 
 /// The fields of `response_format`.
-pub const RESPONSE_FORMAT_RULES: &[FieldRuleEntry] = &[
+pub const RESPONSE_FORMAT_FIELD_RULES: &[FieldRuleEntry] = &[
     refused("grammar", ACCEPTS_OFF_VALUES, ""),
     supported("json_schema"),
     supported("schema"),
@@ -256,7 +256,7 @@ pub const RESPONSE_FORMAT_RULES: &[FieldRuleEntry] = &[
 ];
 
 /// The fields of `structured_outputs`.
-pub const STRUCTURED_OUTPUTS_RULES: &[FieldRuleEntry] = &[
+pub const STRUCTURED_OUTPUTS_FIELD_RULES: &[FieldRuleEntry] = &[
     supported("choice"),
     refused("disable_additional_properties", ACCEPTS_OFF_VALUES, ""),
     refused("disable_any_whitespace", ACCEPTS_OFF_VALUES, ""),
@@ -269,7 +269,7 @@ pub const STRUCTURED_OUTPUTS_RULES: &[FieldRuleEntry] = &[
 ];
 
 /// The fields of `stream_options`.
-pub const STREAM_OPTIONS_RULES: &[FieldRuleEntry] = &[
+pub const STREAM_OPTIONS_FIELD_RULES: &[FieldRuleEntry] = &[
     // The usage at the end of the stream has the same information.
     ignored("continuous_usage_stats"),
     ignored("include_obfuscation"),

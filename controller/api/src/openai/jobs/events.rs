@@ -1,6 +1,6 @@
 //! The events of a tuning job. They are not stored, but derived from its log.
 
-use izar_inference::gate::TrainingFileFilterHits;
+use izar_inference::gate::TrainingFileWordFilterHits;
 use izar_services::tuning::TuningJobProgress;
 use izar_services::tuning::validation::TuningValidationSummary;
 use izar_state::items::ProjectItem;
@@ -138,7 +138,7 @@ impl TuningEventList {
         &mut self,
         id: &str,
         created_at: u64,
-        file_findings: Option<&TrainingFileFilterHits>,
+        file_findings: Option<&TrainingFileWordFilterHits>,
         location: &str,
     ) {
         if let Some(file_findings) = file_findings.filter(|found| !found.hits.is_empty()) {

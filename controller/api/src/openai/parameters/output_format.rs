@@ -55,7 +55,7 @@ pub struct StructuredOutputs {
 }
 
 /// The request field that constrains the answer (for errors), and the grammar that it asks for.
-pub type FieldAndGrammar = (&'static str, OutputGrammar);
+pub type OutputGrammarWithSourceField = (&'static str, OutputGrammar);
 
 impl OutputFormatFields {
     /// Whether the request says `strict: false`.
@@ -66,7 +66,7 @@ impl OutputFormatFields {
     }
 
     /// Returns the grammar of the answer, if the request sets one.
-    pub fn into_grammar(self) -> Result<Option<FieldAndGrammar>, Error> {
+    pub fn into_grammar(self) -> Result<Option<OutputGrammarWithSourceField>, Error> {
         let outputs = self.structured_outputs.unwrap_or_default();
         let candidates = [
             (

@@ -10,7 +10,7 @@ use bytes::{BufMut, BytesMut};
 use izar_common::chat::TokenUsage;
 use izar_inference::cursor::StreamCursor;
 use izar_inference::error::Error;
-use izar_inference::generation::AnswerPiece;
+use izar_inference::generation::StreamEventContent;
 use izar_inference::output::{AnswerMetadata, ChoiceEnding, EventIdPlacement, StreamEventWriter};
 use izar_text::answer_parser::AnswerPartKind;
 use serde_json::{Value, json};
@@ -245,7 +245,7 @@ impl StreamEventWriter for ResponsesEventWriter {
         &mut self,
         _: u32,
         cursor: Option<&StreamCursor>,
-        piece: AnswerPiece<'_>,
+        piece: StreamEventContent<'_>,
         out: &mut BytesMut,
     ) {
         let starts_item = self.output.starts_new_item(piece.kind);

@@ -4,7 +4,7 @@
 //! items.
 
 use izar_common::chat::{FinishReason, TokenUsage};
-use izar_inference::generation::{AnswerPiece, ScoredToken};
+use izar_inference::generation::{StreamEventContent, TokenWithLogprobs};
 use izar_inference::input::ReasoningPlacement;
 use izar_inference::output::{self, AnswerMetadata, ChoiceEnding, UnansweredBackgroundStatus};
 use izar_state::conversations::background::BackgroundRequestStopReason;
@@ -35,7 +35,7 @@ pub struct ResponseOutputItem {
     /// The tool that is called.
     pub tool: ClientFacingToolName,
     call_id: String,
-    scored: Vec<ScoredToken>,
+    scored: Vec<TokenWithLogprobs>,
     /// The answer reached its token limit, or was filtered, in this item.
     pub is_incomplete: bool,
 }
@@ -93,7 +93,7 @@ impl ResponseOutputBuilder {
     }
 
     /// Adds a piece, and begins an item if it belongs to a new one.
-    pub fn push(&mut self, piece: AnswerPiece<'_>) {
+    pub fn push(&mut self, piece: StreamEventContent<'_>) {
         if self.starts_new_item(piece.kind) {
             let is_call = matches!(piece.kind, AnswerPartKind::Call(_));
             self.begin_item(piece.kind, if is_call { piece.text } else { "" });

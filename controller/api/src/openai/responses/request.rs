@@ -28,11 +28,11 @@ use crate::openai::stores::search::FileSearch;
 use crate::openai::thinking;
 use crate::openai::values::{JsonInteger, StopStringsParam};
 use crate::schema;
-use crate::tools::RequestTools;
+use crate::tools::RequestToolCollector;
 use crate::user_field::EndUserFieldValue;
 
 /// The value in `include` that asks for log-probabilities.
-const INCLUDE_LOGPROBS: &str = "message.output_text.logprobs";
+const LOGPROBS_INCLUDE_VALUE: &str = "message.output_text.logprobs";
 
 /// The most pairs in `metadata`, as in OpenAI's API.
 const MAX_METADATA_PAIRS: usize = 16;
@@ -117,7 +117,7 @@ struct ChosenTool {
 impl ChosenTool {
     /// Finds the tool that the client names in `field`. Returns the model's name for it, and the choice as the response
     /// echoes it.
-    fn resolve(self, tools: &RequestTools, field: &str) -> Result<(String, Value), Error> {
+    fn resolve(self, tools: &RequestToolCollector, field: &str) -> Result<(String, Value), Error> {
         let name = self.name.ok_or_else(|| Error::required(field))?;
         let model_name = tools::qualified_name(self.namespace.as_deref(), &name);
         tools.check_exists(field, &model_name)?;
@@ -453,7 +453,7 @@ impl Body {
         }
         let mut include = self.include.iter().flatten();
         Ok(include
-            .any(|field| field == INCLUDE_LOGPROBS)
+            .any(|field| field == LOGPROBS_INCLUDE_VALUE)
             .then_some(count))
     }
 
@@ -558,7 +558,7 @@ struct ResolvedToolChoice {
 
 /// Applies `tool_choice`.
 fn resolve_tool_choice(
-    mut tools: RequestTools,
+    mut tools: RequestToolCollector,
     choice: Option<ResponsesToolChoice>,
 ) -> Result<ResolvedToolChoice, Error> {
     let (field, mode, echoed) = match choice {

@@ -4,7 +4,7 @@ use bytes::BytesMut;
 use izar_common::chat::{
     Conversation, FinishReason, MessageRole, OutputGrammar, TokenUsage, ToolChoice,
 };
-use izar_inference::generation::AnswerPiece;
+use izar_inference::generation::StreamEventContent;
 use izar_inference::input::{Prompt, ReasoningPlacement};
 use izar_inference::output::{
     AnswerChoice, AnswerToolCall, ChoiceEnding, EventIdPlacement, tool_call_id,
@@ -216,7 +216,7 @@ fn stream(
         events.write_piece(
             0,
             None,
-            AnswerPiece {
+            StreamEventContent {
                 kind,
                 text,
                 scored_tokens,
@@ -365,7 +365,7 @@ fn keep_alives_are_events_that_every_client_knows() {
     let mut out = BytesMut::new();
     events.begin_choice(0, &mut out);
     events.keep_alive(0, &mut out);
-    let piece = AnswerPiece {
+    let piece = StreamEventContent {
         kind: AnswerPartKind::Text,
         text: "a",
         scored_tokens: &[],

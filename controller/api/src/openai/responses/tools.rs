@@ -14,13 +14,13 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::openai::stores::search::Ranking;
-use crate::tools::RequestTools;
+use crate::tools::RequestToolCollector;
 
 /// The type of the tool that searches knowledge bases.
 pub const FILE_SEARCH_TOOL_TYPE: &str = "file_search";
 
 /// The name of the only argument of a custom tool.
-const CUSTOM_TOOL_ARGUMENT: &str = "input";
+const CUSTOM_TOOL_ARGUMENT_NAME: &str = "input";
 
 /// An element of `tools`. Namespaces cannot be nested.
 pub type ResponsesToolDefinition = Definition<Vec<Definition<Box<RawValue>>>>;
@@ -75,8 +75,8 @@ pub struct ClientToolsByName(HashMap<String, ClientFacingToolName>);
 pub fn parse_tools(
     definitions: &mut Vec<ResponsesToolDefinition>,
     omissions: &mut OmittedRequestFields,
-) -> Result<RequestTools, Error> {
-    let mut tools = RequestTools::default();
+) -> Result<RequestToolCollector, Error> {
+    let mut tools = RequestToolCollector::default();
     for (i, tool) in definitions.iter_mut().enumerate() {
         let path = format!("tools[{i}]");
         match tool.r#type.as_deref() {
@@ -127,14 +127,14 @@ pub fn qualified_name(namespace: Option<&str>, name: &str) -> String {
 
 /// The input of a custom tool as the arguments of a function.
 pub fn wrap_custom_input(input: &str) -> String {
-    json!({CUSTOM_TOOL_ARGUMENT: input}).to_string()
+    json!({CUSTOM_TOOL_ARGUMENT_NAME: input}).to_string()
 }
 
 /// The reverse of [`wrap_custom_input`]. Other arguments stay as they are, so that the tool can tell the model what is
 /// wrong.
 pub fn unwrap_custom_input(arguments: &str) -> String {
     let parsed: Value = serde_json::from_str(arguments).unwrap_or_default();
-    parsed[CUSTOM_TOOL_ARGUMENT]
+    parsed[CUSTOM_TOOL_ARGUMENT_NAME]
         .as_str()
         .unwrap_or(arguments)
         .to_owned()
@@ -152,7 +152,7 @@ impl<M> Definition<M> {
     /// Adds this tool to `tools` as a function, or omits it. `namespace_description` is appended to its description.
     fn add_to(
         &self,
-        tools: &mut RequestTools,
+        tools: &mut RequestToolCollector,
         path: &str,
         namespace: Option<&str>,
         namespace_description: Option<String>,
@@ -186,7 +186,7 @@ impl<M> Definition<M> {
             .and_then(|format| format.definition.as_ref())
         {
             paragraphs.push(format!(
-                "`{CUSTOM_TOOL_ARGUMENT}` must follow this grammar:\n{grammar}"
+                "`{CUSTOM_TOOL_ARGUMENT_NAME}` must follow this grammar:\n{grammar}"
             ));
             omissions.add(&field_path("format"), "grammar");
         }
@@ -196,7 +196,7 @@ impl<M> Definition<M> {
 
         let field = field_path("parameters");
         if self.is_custom() {
-            let schema = json!({"type": "object", "properties": {CUSTOM_TOOL_ARGUMENT: {"type": "string"}}, "required": [CUSTOM_TOOL_ARGUMENT]});
+            let schema = json!({"type": "object", "properties": {CUSTOM_TOOL_ARGUMENT_NAME: {"type": "string"}}, "required": [CUSTOM_TOOL_ARGUMENT_NAME]});
             // Parsed like a client's schema, so that it counts towards the same limit.
             let schema = serde_json::value::to_raw_value(&schema).expect("it is JSON");
             function["parameters"] = tools.parse_json(path, &schema)?;

@@ -3,7 +3,7 @@
 use izar_common::id::ItemId;
 use izar_gateway::request::AuthorizedRequest;
 use izar_inference::error::Error;
-use izar_inference::items::{UploadedFileLabel, ordered_after, retry_on_conflict};
+use izar_inference::items::{UploadedFileMetadata, ordered_after, retry_on_conflict};
 use izar_services::knowledge::{
     self, DocumentMetadata, KnowledgeBaseSettings, documents_of, reindex, versions, withdrawals,
 };
@@ -19,7 +19,7 @@ use super::{VectorStoreRouteDeps, refuse_expiry};
 use crate::openai::objects::{self, FILE_ID_PREFIX};
 
 /// The most files in one request, as in OpenAI's API.
-pub const MAX_FILES_PER_REQUEST: usize = 2000;
+pub const MAX_VECTOR_STORE_FILES_PER_REQUEST: usize = 2000;
 
 /// The default size of a passage and of its overlap, in tokens: a paragraph or two.
 const DEFAULT_PASSAGE_TOKENS: usize = 256;
@@ -46,7 +46,7 @@ pub struct Addition {
 }
 
 /// A file that can be added, with the metadata of its document.
-pub struct ValidatedFileAddition {
+pub struct ValidatedVectorStoreFile {
     file: ItemId,
     metadata: DocumentMetadata,
     has_attributes: bool,
@@ -83,7 +83,7 @@ impl Addition {
         // One file too many is enough for `validate_additions` to refuse the request.
         ids.into_iter()
             .flatten()
-            .take(MAX_FILES_PER_REQUEST + 1)
+            .take(MAX_VECTOR_STORE_FILES_PER_REQUEST + 1)
             .map(to_addition)
             .collect()
     }
@@ -128,18 +128,18 @@ pub async fn validate_additions(
     request: &AuthorizedRequest,
     settings: &KnowledgeBaseSettings,
     additions: Vec<Addition>,
-) -> Result<Vec<ValidatedFileAddition>, Error> {
-    if additions.len() > MAX_FILES_PER_REQUEST {
+) -> Result<Vec<ValidatedVectorStoreFile>, Error> {
+    if additions.len() > MAX_VECTOR_STORE_FILES_PER_REQUEST {
         return Err(Error::invalid(
             "file_ids",
-            format!("at most {MAX_FILES_PER_REQUEST} files can be added at once"),
+            format!("at most {MAX_VECTOR_STORE_FILES_PER_REQUEST} files can be added at once"),
         ));
     }
-    let mut validated: Vec<ValidatedFileAddition> = Vec::new();
+    let mut validated: Vec<ValidatedVectorStoreFile> = Vec::new();
     for addition in additions {
         refuse_expiry(addition.expires_after)?;
         let file = objects::find(&deps.items, request, FILE_ID_PREFIX, &addition.file_id)?;
-        let UploadedFileLabel { name: filename, .. } = deps.items.read_label(&file).await?;
+        let UploadedFileMetadata { name: filename, .. } = deps.items.read_label(&file).await?;
         knowledge::check_file(&deps.knowledge_service, settings, &file, &filename).await?;
 
         let replaces = addition
@@ -184,7 +184,7 @@ pub async fn validate_additions(
             overlap,
             edition: None,
         };
-        validated.push(ValidatedFileAddition {
+        validated.push(ValidatedVectorStoreFile {
             file: file.id,
             metadata,
             has_attributes,
@@ -200,7 +200,7 @@ pub async fn add_documents(
     deps: &VectorStoreRouteDeps,
     request: &AuthorizedRequest,
     store: &ProjectItem,
-    additions: Vec<ValidatedFileAddition>,
+    additions: Vec<ValidatedVectorStoreFile>,
 ) -> Result<Vec<ProjectItem>, Error> {
     for addition in &additions {
         check_against_store(deps, store, addition).await?;
@@ -220,7 +220,7 @@ async fn try_add_document(
     deps: &VectorStoreRouteDeps,
     request: &AuthorizedRequest,
     store: &ProjectItem,
-    addition: &ValidatedFileAddition,
+    addition: &ValidatedVectorStoreFile,
 ) -> Result<ProjectItem, Error> {
     let knowledge_service = &deps.knowledge_service;
     let caller = &request.caller;
@@ -285,7 +285,7 @@ async fn try_add_document(
 async fn refuse_withdrawn_copy(
     deps: &VectorStoreRouteDeps,
     store: &ProjectItem,
-    addition: &ValidatedFileAddition,
+    addition: &ValidatedVectorStoreFile,
 ) -> Result<(), Error> {
     if existing_document(deps, store, addition.file).is_some() {
         return Ok(());
@@ -313,7 +313,7 @@ async fn refuse_withdrawn_copy(
 async fn check_against_store(
     deps: &VectorStoreRouteDeps,
     store: &ProjectItem,
-    addition: &ValidatedFileAddition,
+    addition: &ValidatedVectorStoreFile,
 ) -> Result<(), Error> {
     let knowledge_service = &deps.knowledge_service;
     let existing = existing_document(deps, store, addition.file);

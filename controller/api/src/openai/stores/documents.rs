@@ -12,7 +12,7 @@ use izar_documents::passage::Passage;
 use izar_gateway::body;
 use izar_gateway::request::AuthorizedRequest;
 use izar_inference::error::Error;
-use izar_inference::items::{StoredJobFailureReason, UploadedFileLabel};
+use izar_inference::items::{IngestOrTuningFailureReason, UploadedFileMetadata};
 use izar_services::knowledge::{
     IngestedPassagesMetadata, KnowledgeBase, documents_of, file_of, reindex, versions, withdrawals,
 };
@@ -23,7 +23,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::additions::{
-    Addition, Chunking, DocumentAttributes, MAX_FILES_PER_REQUEST, add_documents,
+    Addition, Chunking, DocumentAttributes, MAX_VECTOR_STORE_FILES_PER_REQUEST, add_documents,
     validate_additions,
 };
 use super::{VectorStoreRouteDeps, load_knowledge_base, refuse_expiry, store_from_path};
@@ -316,7 +316,7 @@ async fn create_batch(
             * file_ids
                 .as_ref()
                 .map_or(0, Vec::len)
-                .min(MAX_FILES_PER_REQUEST),
+                .min(MAX_VECTOR_STORE_FILES_PER_REQUEST),
     )?;
     let mut additions = Addition::for_files(file_ids, attributes, chunking_strategy);
     additions.extend(files.into_iter().flatten());
@@ -432,7 +432,7 @@ async fn document_object(
         }
         _ => IngestedPassagesMetadata::default(),
     };
-    let UploadedFileLabel { lifetime_s, .. } = deps.items.read_label(&file).await?;
+    let UploadedFileMetadata { lifetime_s, .. } = deps.items.read_label(&file).await?;
     let lifetime = lifetime_s.map(|seconds| json!({"anchor": "created_at", "seconds": seconds}));
     let size =
         json!({"max_chunk_size_tokens": metadata.tokens, "chunk_overlap_tokens": metadata.overlap});
@@ -456,13 +456,13 @@ async fn last_error(
         return Ok(Value::Null);
     };
     Ok(match deps.items.read_label(failure).await? {
-        StoredJobFailureReason::Invalid(message) => {
+        IngestOrTuningFailureReason::Invalid(message) => {
             json!({"code": "invalid_file", "message": message})
         }
-        StoredJobFailureReason::Server(message) => {
+        IngestOrTuningFailureReason::Server(message) => {
             json!({"code": "server_error", "message": message})
         }
-        StoredJobFailureReason::Cancelled => Value::Null,
+        IngestOrTuningFailureReason::Cancelled => Value::Null,
     })
 }
 

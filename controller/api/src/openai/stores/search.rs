@@ -27,7 +27,7 @@ use crate::openai::objects::{
 };
 
 /// The most knowledge bases that a request searches, and the most results.
-const MAX_SEARCHED_STORES: usize = 8;
+const MAX_SEARCHED_VECTOR_STORES: usize = 8;
 const MAX_SEARCH_RESULTS: usize = 50;
 
 /// The most texts in a query. They are joined, and only their first 8 KiB count.
@@ -81,10 +81,10 @@ pub fn routes(router: Router<Gateway>, deps: Arc<VectorStoreRouteDeps>) -> Route
 
 impl FileSearch {
     pub fn into_retrieval(self) -> Result<RetrievalOptions, Error> {
-        if !(1..=MAX_SEARCHED_STORES).contains(&self.vector_store_ids.len()) {
+        if !(1..=MAX_SEARCHED_VECTOR_STORES).contains(&self.vector_store_ids.len()) {
             return Err(Error::invalid(
                 "vector_store_ids",
-                format!("`vector_store_ids` must have 1 to {MAX_SEARCHED_STORES} ids"),
+                format!("`vector_store_ids` must have 1 to {MAX_SEARCHED_VECTOR_STORES} ids"),
             ));
         }
         let max_passages = self.max_num_results.unwrap_or(DEFAULT_PROMPT_PASSAGES);

@@ -12,7 +12,7 @@ use izar_common::chat::{FinishReason, JobEvent, TokenId};
 use izar_common::id::TurnId;
 use izar_inference::generation::{ChoiceGeneration, JobEnd, OutputProcessingSettings};
 use izar_inference::memory;
-use izar_inference::stream_buffer::{StreamingBody, new_stream_buffer};
+use izar_inference::stream_buffer::{StreamBufferReader, new_stream_buffer};
 use izar_text::{ModelTokenizer, TokenizerBundle, echo};
 use proptest::prelude::*;
 
@@ -173,7 +173,7 @@ fn serve(fixture: &Fixture, from: Option<&StreamCursor>, order: &[(usize, usize)
     unreachable!("every choice ends")
 }
 
-fn everything(mut body: StreamingBody) -> String {
+fn everything(mut body: StreamBufferReader) -> String {
     let mut all = Vec::new();
     let mut cx = Context::from_waker(Waker::noop());
     while let Poll::Ready(Some(frame)) = body.poll_next_unpin(&mut cx) {
@@ -186,7 +186,7 @@ prop_compose! {
     fn fixture()(
         choices in prop::collection::vec(prop::collection::vec(prop_oneof![
             prop::sample::select(vec![b'a', b'b', b'E', 0xc3, 0xa9]).prop_map(TokenId::from),
-            (0..3_u32).prop_map(|word| echo::FIRST_WORD_TOKEN + word),
+            (0..3_u32).prop_map(|word| echo::ECHO_FIRST_WORD_TOKEN + word),
         ], 0..20), 1..4),
         stops in prop::collection::vec("[abE]{2,3}", 0..3),
         usage: bool,

@@ -11,7 +11,7 @@ use izar_common::id::Hash;
 use izar_common::{disk, tasks};
 use izar_state::ReplicatedState;
 
-use super::{DiskSpaceTracker, FreeSpace, MemberDiskKind};
+use super::{DiskSpaceTracker, FreeSpace, MemberDiskRole};
 use crate::raft::RaftHandle;
 
 /// How long a measurement is used.
@@ -21,7 +21,7 @@ const DISK_MEASUREMENT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The latest measurement of each disk.
 #[derive(Debug, Default)]
-pub struct FreeSpaceCache(Mutex<BTreeMap<MemberDiskKind, CachedDiskMeasurement>>);
+pub struct FreeSpaceCache(Mutex<BTreeMap<MemberDiskRole, CachedDiskMeasurement>>);
 
 #[derive(Debug, Default)]
 struct CachedDiskMeasurement {
@@ -32,14 +32,14 @@ struct CachedDiskMeasurement {
 
 impl RaftHandle {
     /// Repeats the measurements of these disks that are too old.
-    pub(super) async fn refresh_free_space(&self, disks: &[MemberDiskKind]) {
+    pub(super) async fn refresh_free_space(&self, disks: &[MemberDiskRole]) {
         let mut running = Vec::new();
         for disk in disks {
             if !self.disk_space.gauge.try_begin_measurement(disk) {
                 continue;
             }
             let (flushed_index, files) = match disk {
-                MemberDiskKind::Models => self
+                MemberDiskRole::Models => self
                     .state()
                     .read(|state| (state.applied_index(), model_files(state))),
                 _ => (*self.durable.flushed_index.borrow(), BTreeMap::new()),
@@ -76,7 +76,7 @@ impl RaftHandle {
 }
 
 impl FreeSpaceCache {
-    pub fn latest(&self, includes_disk: impl Fn(&MemberDiskKind) -> bool) -> Vec<FreeSpace> {
+    pub fn latest(&self, includes_disk: impl Fn(&MemberDiskRole) -> bool) -> Vec<FreeSpace> {
         let measurements = self.lock();
         let included = measurements.iter().filter(|(disk, _)| includes_disk(disk));
         included
@@ -84,13 +84,13 @@ impl FreeSpaceCache {
             .collect()
     }
 
-    pub fn keep_only(&self, disks: &[MemberDiskKind]) {
+    pub fn keep_only(&self, disks: &[MemberDiskRole]) {
         let used = BTreeSet::from_iter(disks);
         self.lock().retain(|disk, _| used.contains(disk));
     }
 
     /// Returns whether the caller is to measure this disk.
-    fn try_begin_measurement(&self, disk: &MemberDiskKind) -> bool {
+    fn try_begin_measurement(&self, disk: &MemberDiskRole) -> bool {
         let mut measurements = self.lock();
         let last = measurements.entry(disk.clone()).or_default();
         let is_due = !last.is_running
@@ -101,7 +101,7 @@ impl FreeSpaceCache {
         is_due
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<MemberDiskKind, CachedDiskMeasurement>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<MemberDiskRole, CachedDiskMeasurement>> {
         self.0
             .lock()
             .expect("no panic while the measurements are held")
@@ -117,17 +117,17 @@ fn model_files(state: &ReplicatedState) -> BTreeMap<Hash, u64> {
 /// The free bytes above a disk's reserve. Some network file systems report no size at all.
 fn measure_free_bytes(
     tracker: &DiskSpaceTracker,
-    disk: &MemberDiskKind,
+    disk: &MemberDiskRole,
     texts_dir: &Path,
 ) -> Option<u64> {
     let settings = tracker.settings.get();
     let (folder, audit_mib) = match disk {
-        MemberDiskKind::Models => return settings?.models.spare_bytes(),
-        MemberDiskKind::Data => (
+        MemberDiskRole::Models => return settings?.models.spare_bytes(),
+        MemberDiskRole::Data => (
             texts_dir,
             settings.map_or(0, |settings| settings.audit_reserve_mib),
         ),
-        MemberDiskKind::Storage(path) => (Path::new(path), 0),
+        MemberDiskRole::Storage(path) => (Path::new(path), 0),
     };
     let (free_mib, total_mib) = disk::free_and_total_mib(folder)?;
     let reserve_mib = disk::reserve_mib(total_mib).saturating_add(audit_mib);

@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 use redb::Database;
 
 /// Freeing this much takes about as long as a commit.
-const RECLAIM_STEP_BYTES: u64 = 1 << 20;
+const GRADUAL_FILE_DELETION_STEP_BYTES: u64 = 1 << 20;
 /// Each step is followed by a pause of this many times its own time.
-const RECLAIM_PAUSE_FACTOR: u32 = 8;
+const GRADUAL_FILE_DELETION_PAUSE_FACTOR: u32 = 8;
 /// After this time, the rest is freed at once, so that files do not pile up on a slow disk.
 const MAX_GRADUAL_FILE_DELETION_TIME: Duration = Duration::from_secs(30);
 /// How often the thread checks whether the last reader has finished.
@@ -48,10 +48,10 @@ fn shrink_gradually(file: &File) -> io::Result<()> {
     let deadline = Instant::now() + MAX_GRADUAL_FILE_DELETION_TIME;
     let mut remaining_bytes = metadata.len();
     while remaining_bytes > 0 && Instant::now() < deadline {
-        remaining_bytes = remaining_bytes.saturating_sub(RECLAIM_STEP_BYTES);
+        remaining_bytes = remaining_bytes.saturating_sub(GRADUAL_FILE_DELETION_STEP_BYTES);
         let step_started_at = Instant::now();
         file.set_len(remaining_bytes)?;
-        sleep(RECLAIM_PAUSE_FACTOR * step_started_at.elapsed());
+        sleep(GRADUAL_FILE_DELETION_PAUSE_FACTOR * step_started_at.elapsed());
     }
     Ok(())
 }

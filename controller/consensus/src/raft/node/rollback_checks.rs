@@ -4,7 +4,7 @@
 
 use raft::eraftpb::{Message, MessageType};
 
-use super::{IndexAckedToLeader, RaftNode, StepEffects};
+use super::{IndexAckedToLeader, RaftNode, RaftStepOutputs};
 use crate::raft::inbox::RaftStepInputs;
 use crate::raft::log::LogPosition;
 use crate::raft::reports::LogProgress;
@@ -44,7 +44,7 @@ impl RaftNode {
     pub(super) fn filter_message(
         &mut self,
         mut message: Message,
-        effects: &mut StepEffects,
+        effects: &mut RaftStepOutputs,
     ) -> Option<Message> {
         let term = self.raw_node.raft.term;
         let log = &self.raw_node.raft.raft_log;

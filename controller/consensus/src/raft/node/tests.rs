@@ -31,7 +31,7 @@ fn bench(voters: &[u64]) -> Bench {
         0,
         None,
         TIMES,
-        izar_config::raft::DEFAULT_RAFT_LOG_BYTES,
+        izar_config::raft::DEFAULT_RAFT_LOG_RETENTION_BYTES,
     )
     .unwrap();
     Bench {
@@ -43,7 +43,7 @@ fn bench(voters: &[u64]) -> Bench {
 }
 
 impl Bench {
-    fn step(&mut self, inputs: RaftStepInputs, ticks: usize) -> StepEffects {
+    fn step(&mut self, inputs: RaftStepInputs, ticks: usize) -> RaftStepOutputs {
         let inputs = RaftStepInputs {
             applied_index: self.node.applied_index.max(inputs.applied_index),
             ..inputs
@@ -53,7 +53,7 @@ impl Bench {
         effects
     }
     /// Completes all waiting writes and reports them to the node.
-    fn persist(&mut self) -> StepEffects {
+    fn persist(&mut self) -> RaftStepOutputs {
         let mut persisted_ready = 0;
         for log_write in self.jobs.drain(..) {
             self.disk
@@ -74,7 +74,7 @@ impl Bench {
             0,
         )
     }
-    fn hears(&mut self, message: Message) -> StepEffects {
+    fn hears(&mut self, message: Message) -> RaftStepOutputs {
         self.step(
             RaftStepInputs {
                 append_messages: [message].into(),
@@ -258,7 +258,7 @@ fn a_quiet_leader_leaves_out_every_other_heartbeat_but_no_read_request() {
     };
     elect(&mut leader);
     assert_eq!(beats(8, &mut leader), 4);
-    leader.node.idle_ticks = IDLE_AFTER_TICKS;
+    leader.node.idle_ticks = RAFT_GROUP_IDLE_AFTER_TICKS;
     assert_eq!(beats(8, &mut leader), 2);
     let read_index_context = Some(b"question".to_vec());
     let effects = leader.step(

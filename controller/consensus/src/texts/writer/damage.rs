@@ -11,13 +11,13 @@ use izar_state::base::text::SealedTextId;
 
 use super::SealedTextStoreWriter;
 use crate::texts::index::{TextLocation, TextSegmentId};
-use crate::texts::scan::UnreadableSpan;
+use crate::texts::scan::UnreadableTextSegmentSpan;
 
 /// Damaged segments, each with the texts that can still be read from it.
 pub type IntactTextsBySegment = BTreeMap<TextSegmentId, BTreeSet<SealedTextId>>;
 
 /// Entries of the index that one step of a search reads, in some milliseconds.
-const LOST_TEXT_SEARCH_BATCH: usize = if cfg!(test) { 2 } else { 50_000 };
+const LOST_TEXT_SEARCH_BATCH_ENTRIES: usize = if cfg!(test) { 2 } else { 50_000 };
 
 /// A search of the whole index for the texts that a damaged segment has lost.
 #[derive(Debug)]
@@ -78,8 +78,10 @@ impl SealedTextStoreWriter {
         let page = self
             .text_store
             .index()
-            .page(after, LOST_TEXT_SEARCH_BATCH)?;
-        let last = page.get(LOST_TEXT_SEARCH_BATCH - 1).map(|(text, _)| *text);
+            .page(after, LOST_TEXT_SEARCH_BATCH_ENTRIES)?;
+        let last = page
+            .get(LOST_TEXT_SEARCH_BATCH_ENTRIES - 1)
+            .map(|(text, _)| *text);
         for (text, entry) in page {
             if let TextLocation::Stored(id, span) = entry
                 && intact.get(&id).is_some_and(|texts| !texts.contains(&text))
@@ -97,7 +99,11 @@ impl SealedTextStoreWriter {
         Ok(last)
     }
 
-    pub(super) fn keep_unreadable(&mut self, id: TextSegmentId, unreadable: Vec<UnreadableSpan>) {
+    pub(super) fn keep_unreadable(
+        &mut self,
+        id: TextSegmentId,
+        unreadable: Vec<UnreadableTextSegmentSpan>,
+    ) {
         let segment = self.segment_mut(id);
         segment.unreadable = unreadable;
         segment.is_damaged = true;

@@ -14,12 +14,12 @@ use izar_state::ReplicatedConfig;
 use izar_state::base::text::SealedTextId;
 
 use super::damage::IntactTextsBySegment;
-use super::{MAX_UNCOMMITTED_INDEX_CHANGES, SealedTextStoreWriter, TextStoreSegmentFile};
+use super::{MAX_UNCOMMITTED_TEXT_INDEX_CHANGES, SealedTextStoreWriter, TextStoreSegmentFile};
 use crate::texts::index::{TextLocation, TextSegmentId};
 use crate::texts::segment;
 
 /// Segments that are read between two progress lines in the log: about 4 GiB.
-const SEGMENTS_PER_PROGRESS_LOG: usize = 1000;
+const TEXT_SEGMENTS_PER_PROGRESS_LOG: usize = 1000;
 
 impl SealedTextStoreWriter {
     /// Fills an empty index. Every text is missing until its file is read.
@@ -28,7 +28,7 @@ impl SealedTextStoreWriter {
         referenced_texts: impl Iterator<Item = (TenantId, SealedTextId)>,
     ) -> anyhow::Result<()> {
         for (done, (tenant, id)) in (1..).zip(referenced_texts) {
-            if done % MAX_UNCOMMITTED_INDEX_CHANGES == 0 {
+            if done % MAX_UNCOMMITTED_TEXT_INDEX_CHANGES == 0 {
                 service::report_progress(&format!("listing stored texts: {done}"));
             }
             self.set_location(id, Some(TextLocation::Missing(tenant)))?;
@@ -134,7 +134,7 @@ impl SealedTextStoreWriter {
                 }
             }
             self.commit_index_if_large()?;
-            if done % SEGMENTS_PER_PROGRESS_LOG == 0 {
+            if done % TEXT_SEGMENTS_PER_PROGRESS_LOG == 0 {
                 log::info!(folder:% = folder.display(), done, files = unread.len(); "indexing stored texts");
                 service::report_progress(&format!(
                     "indexing stored texts: {done} of {} files",

@@ -1,7 +1,7 @@
 //! Finds the headings that were formatted by hand (bold, larger or numbered) instead of with a heading style.
 
 use crate::document::flow::{BufferedParagraphOrTable, FlowParagraph};
-use crate::document::headings::{HeadingNeighbours, HeadingStyle, ParagraphFontSample};
+use crate::document::headings::{HeadingCandidateContext, HeadingStyle, ParagraphFontSample};
 use crate::document::outline::{MAX_HEADING_TEXT_CHARS, ParsedBlock};
 use crate::document::table;
 
@@ -82,7 +82,7 @@ fn is_manual_heading(
         as_body_paragraph(item).is_some_and(|other| line_style.is_like(&style_of(other)))
     };
     let above = before.iter().rev().take(2).take_while(is_like);
-    let neighbours = HeadingNeighbours {
+    let neighbours = HeadingCandidateContext {
         similar_lines: above
             .chain(after.iter().take(2).take_while(is_like))
             .count(),

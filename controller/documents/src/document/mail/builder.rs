@@ -9,7 +9,7 @@ use crate::document::{
 use crate::encoding;
 
 /// A smaller inline picture is taken for a logo.
-const MIN_INLINE_PICTURE_BYTES: usize = 8 << 10;
+const MIN_NON_LOGO_EMAIL_PICTURE_BYTES: usize = 8 << 10;
 
 /// The most attachments of one email that are read.
 const MAX_EMAIL_ATTACHMENTS: usize = 200;
@@ -118,7 +118,7 @@ pub(super) fn add_bytes(bytes: usize, more: usize) -> Result<usize, Error> {
 pub(super) fn count_picture(file: &[u8], warnings: &mut WarningCollector) {
     warnings.add(
         WarningKind::Pictures,
-        (file.len() >= MIN_INLINE_PICTURE_BYTES).into(),
+        (file.len() >= MIN_NON_LOGO_EMAIL_PICTURE_BYTES).into(),
     );
 }
 

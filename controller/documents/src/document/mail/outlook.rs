@@ -25,7 +25,8 @@ const MSG_STREAM_PREFIX: &str = "__substg1.0_";
 
 const PID_MESSAGE_CLASS: &str = "001A";
 const PID_SUBJECT: &str = "0037";
-const ADDRESS_PROPERTY_IDS: [(&str, &str); 3] = [("From", "0C1A"), ("To", "0E04"), ("Cc", "0E03")];
+const MSG_ADDRESS_PROPERTY_IDS: [(&str, &str); 3] =
+    [("From", "0C1A"), ("To", "0E04"), ("Cc", "0E03")];
 const PID_PLAIN_BODY: &str = "1000";
 const PID_RTF_BODY: &str = "1009";
 const PID_HTML_BODY: &str = "1013";
@@ -67,7 +68,7 @@ impl OutlookMsgReader<'_> {
         email.subject = self
             .text_property(storage, PID_SUBJECT, warnings)
             .unwrap_or_default();
-        for (name, id) in ADDRESS_PROPERTY_IDS {
+        for (name, id) in MSG_ADDRESS_PROPERTY_IDS {
             email.add_header(
                 name,
                 &self

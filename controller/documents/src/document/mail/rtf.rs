@@ -9,12 +9,12 @@ use encoding_rs::{BIG5, EUC_KR, Encoding, GBK, SHIFT_JIS, WINDOWS_1252};
 use super::code_pages::encoding_of;
 
 /// The initial dictionary. Compressed data may refer to this text as if it came before the data.
-const RTF_INITIAL_DICTIONARY: &[u8] = b"{\\rtf1\\ansi\\mac\\deff0\\deftab720{\\fonttbl;}{\\f0\\fnil \\froman \\fswiss \
+const COMPRESSED_RTF_INITIAL_DICTIONARY: &[u8] = b"{\\rtf1\\ansi\\mac\\deff0\\deftab720{\\fonttbl;}{\\f0\\fnil \\froman \\fswiss \
     \\fmodern \\fscript \\fdecor MS Sans SerifSymbolArialTimes New RomanCourier{\\colortbl\\red0\\green0\
     \\blue0\r\n\\par \\pard\\plain\\f0\\fs20\\b\\i\\u\\tab\\tx";
 
 /// Back-references are offsets into a ring buffer of this size.
-const RTF_DICTIONARY_BYTES: usize = 4096;
+const COMPRESSED_RTF_DICTIONARY_BYTES: usize = 4096;
 
 /// The state that applies within a pair of braces.
 #[derive(Clone, Copy, Default)]
@@ -75,7 +75,7 @@ fn decompress(stream: &[u8]) -> Option<Vec<u8>> {
     if &header[8..12] == b"MELA" {
         return Some(rest.to_vec());
     }
-    let mut text = RTF_INITIAL_DICTIONARY.to_vec();
+    let mut text = COMPRESSED_RTF_INITIAL_DICTIONARY.to_vec();
     loop {
         let flags = *rest.split_off_first()?;
         for bit in 0..8 {
@@ -85,10 +85,10 @@ fn decompress(stream: &[u8]) -> Option<Vec<u8>> {
                 continue;
             }
             let reference = usize::from(u16::from_be_bytes([first, *rest.split_off_first()?]));
-            let distance =
-                (text.len() + RTF_DICTIONARY_BYTES - (reference >> 4)) % RTF_DICTIONARY_BYTES;
+            let distance = (text.len() + COMPRESSED_RTF_DICTIONARY_BYTES - (reference >> 4))
+                % COMPRESSED_RTF_DICTIONARY_BYTES;
             if distance == 0 {
-                return Some(text.split_off(RTF_INITIAL_DICTIONARY.len()));
+                return Some(text.split_off(COMPRESSED_RTF_INITIAL_DICTIONARY.len()));
             }
             for _ in 0..(reference & 0xf) + 2 {
                 text.push(text[text.len().checked_sub(distance)?]);

@@ -5,7 +5,7 @@ use std::str::Chars;
 
 use ssfmt::ast::Condition;
 
-const FORMAT_COLOUR_NAMES: [&str; 18] = [
+const NUMBER_FORMAT_COLOUR_NAMES: [&str; 18] = [
     "black",
     "blue",
     "cyan",
@@ -223,7 +223,7 @@ impl NumberFormatSection {
                 self.tokens
                     .push(NumberFormatToken::Elapsed(letter, content.len()));
             }
-            _ if FORMAT_COLOUR_NAMES
+            _ if NUMBER_FORMAT_COLOUR_NAMES
                 .iter()
                 .any(|colour| content.starts_with(colour)) => {}
             _ => match parse_condition(&content) {

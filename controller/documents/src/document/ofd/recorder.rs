@@ -7,7 +7,7 @@ use roxmltree::Node;
 use super::{parse_box, parse_number, parse_numbers, text};
 use crate::document::Error;
 use crate::document::package::XmlNodeExt;
-use crate::document::pdf::PageDrawing;
+use crate::document::pdf::RecordedPageContent;
 use crate::document::pdf::kurbo::{Affine, Point, Rect, Size};
 use crate::document::warnings::{WarningCollector, WarningKind};
 
@@ -27,7 +27,7 @@ pub(super) struct OfdPageRecorder<'a> {
     pub warnings: &'a mut WarningCollector,
     /// The resources of the page, and those of its document.
     resources: [&'a OfdResourceMap<'a>; 2],
-    drawing: PageDrawing,
+    drawing: RecordedPageContent,
     depth: usize,
     /// The number of elements, characters and path segments so far.
     steps: usize,
@@ -51,9 +51,9 @@ impl<'a> OfdPageRecorder<'a> {
         Self {
             warnings,
             resources,
-            drawing: PageDrawing {
+            drawing: RecordedPageContent {
                 page_area: size.to_rect(),
-                ..PageDrawing::default()
+                ..RecordedPageContent::default()
             },
             depth: 0,
             steps: 0,
@@ -79,7 +79,7 @@ impl<'a> OfdPageRecorder<'a> {
         Ok(())
     }
 
-    pub fn finish(self) -> PageDrawing {
+    pub fn finish(self) -> RecordedPageContent {
         self.drawing
     }
 

@@ -8,7 +8,7 @@ use crate::document::table::{InMemoryTable, TableCell, TableRow};
 use crate::document::warnings::{WarningCollector, WarningKind};
 
 /// The widest gap between rows, in multiples of the font's size.
-pub(super) const MAX_ROW_GAP_EM: f64 = 2.6;
+pub(super) const MAX_BORDERLESS_TABLE_ROW_GAP_EM: f64 = 2.6;
 
 /// If the first strips are a table, removes them and returns it.
 pub(super) fn take_table(
@@ -171,7 +171,7 @@ fn count_table_strips(strips: &[HorizontalStrip]) -> Option<usize> {
                     })));
         if breaks_columns
             || wider.len() < 2
-            || gap > MAX_ROW_GAP_EM
+            || gap > MAX_BORDERLESS_TABLE_ROW_GAP_EM
             || index > count + 2
             || strip.pieces.iter().any(|piece| piece.table.is_some())
         {

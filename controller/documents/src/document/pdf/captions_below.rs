@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use super::caption;
 use super::caption::sides::{self, CaptionMatchingRole, CaptionSide};
 use super::page_flow::{
-    PAGE_MARGIN_SHARE, PageElementRole, PageLayout, PdfPageElement, ReadingOrderPosition,
+    HEADER_FOOTER_MARGIN_SHARE, PageElementRole, PageLayout, PdfPageElement, ReadingOrderPosition,
     is_pagination_note,
 };
 
@@ -60,8 +60,8 @@ fn captioning_role(page: &PageLayout, index: usize) -> CaptionMatchingRole {
     if piece.table.is_some() {
         return CaptionMatchingRole::Table;
     }
-    let is_in_margin =
-        page.is_in_margin(piece, PAGE_MARGIN_SHARE) && !caption::is_table_caption(&piece.text);
+    let is_in_margin = page.is_in_margin(piece, HEADER_FOOTER_MARGIN_SHARE)
+        && !caption::is_table_caption(&piece.text);
     if *role == PageElementRole::Artifact || is_in_margin || is_pagination_note(&piece.text) {
         return CaptionMatchingRole::Skipped;
     }

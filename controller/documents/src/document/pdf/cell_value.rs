@@ -6,7 +6,7 @@ use crate::document::script;
 const MISSING_VALUE_MARKERS: [&str; 8] = ["n/a", "n.a.", "na", "nd", "ns", "x", "nil", "ref."];
 
 /// The most letters of a unit behind a number.
-const MAX_UNIT_LETTERS: usize = 3;
+const MAX_MEASUREMENT_UNIT_LETTERS: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PdfCellValueKind {
@@ -37,7 +37,7 @@ impl PdfCellValueKind {
         let is_year = |digits: &str| digits.len() == 4 && matches!(digits.parse(), Ok(1900..=2099));
         let has_year = text.split(|c: char| !c.is_ascii_digit()).any(is_year);
         let is_amount = number.len() < text.len() || text.matches(['.', ',']).count() == 1;
-        if text.matches(char::is_alphabetic).count() > MAX_UNIT_LETTERS {
+        if text.matches(char::is_alphabetic).count() > MAX_MEASUREMENT_UNIT_LETTERS {
             Self::Text
         } else if has_year && !is_amount {
             Self::Period

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use super::borderless::MAX_ROW_GAP_EM;
+use super::borderless::MAX_BORDERLESS_TABLE_ROW_GAP_EM;
 use super::layout::{HorizontalStrip, occupied_ranges};
 use super::spans::{self, LayoutPiece};
 use crate::document::warnings::{WarningCollector, WarningKind};
@@ -17,7 +17,7 @@ const MIN_PROSE_COLUMN_WIDTH_EM: f64 = 8.0;
 const MAX_COLUMN_GUTTER_EM: f64 = 5.0;
 
 /// Strips that hold columns of text.
-pub(super) struct ColumnRegion {
+pub(super) struct MultiColumnTextRegion {
     pub strip_count: usize,
     /// An x position between the first two columns.
     pub gutter: f64,
@@ -27,7 +27,7 @@ pub(super) struct ColumnRegion {
 pub(super) fn find(
     strips: &[HorizontalStrip],
     warnings: &mut WarningCollector,
-) -> Option<ColumnRegion> {
+) -> Option<MultiColumnTextRegion> {
     let pieces = in_drawing_order(strips);
     let Some((strip_count, [left, right])) =
         (1..pieces.len()).find_map(|at| detect_column_jump(strips, &pieces, at))
@@ -67,7 +67,7 @@ pub(super) fn find(
     if is_form {
         None
     } else if has_sentences || is_list || !has_rows {
-        Some(ColumnRegion {
+        Some(MultiColumnTextRegion {
             strip_count,
             gutter,
         })
@@ -108,7 +108,7 @@ fn detect_column_jump<'a>(
     let covered: usize = strips[..count].iter().map(|strip| strip.pieces.len()).sum();
     // A cell of several lines causes a jump too, but another row follows it.
     let is_row = |next: &HorizontalStrip| {
-        next.area.y0 - strips[count - 1].area.y1 < MAX_ROW_GAP_EM * top.size
+        next.area.y0 - strips[count - 1].area.y1 < MAX_BORDERLESS_TABLE_ROW_GAP_EM * top.size
             && occupied_ranges(&[], &next.pieces)
                 .windows(2)
                 .any(|pair| pair[0].end < top.area.x1 && pair[1].start > edge)
@@ -118,7 +118,7 @@ fn detect_column_jump<'a>(
 }
 
 /// Like [`find`], by a gap that the first strips share.
-pub(super) fn find_by_gap(strips: &[HorizontalStrip]) -> Option<ColumnRegion> {
+pub(super) fn find_by_gap(strips: &[HorizontalStrip]) -> Option<MultiColumnTextRegion> {
     let mut columns = Vec::new();
     let mut count = 0;
     for strip in strips {
@@ -135,7 +135,7 @@ pub(super) fn find_by_gap(strips: &[HorizontalStrip]) -> Option<ColumnRegion> {
     }
     let pieces = in_drawing_order(&strips[..count]);
     let pair = columns.windows(2).find(|pair| are_prose(&pieces, pair))?;
-    Some(ColumnRegion {
+    Some(MultiColumnTextRegion {
         strip_count: count,
         gutter: pair[1].start,
     })

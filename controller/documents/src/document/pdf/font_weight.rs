@@ -12,7 +12,7 @@ const BOLD_STEM_THRESHOLDS: [(&str, f64); 2] =
     [("bcdhilmnopqrtu", 104.0), ("BDEFHILPRTU01", 120.0)];
 
 /// Where the stem is measured: below the bars of these letters, and above their serifs.
-const STEM_PROBE_HEIGHT: f64 = 220.0;
+const GLYPH_STEM_MEASUREMENT_HEIGHT: f64 = 220.0;
 
 #[derive(Default)]
 pub(super) struct BoldDetector {
@@ -45,10 +45,10 @@ fn stem_width(glyph: &OutlineGlyph) -> f64 {
     const STEM_PROBE_START_X: f64 = -500.0;
     const STEM_PROBE_LENGTH: f64 = 2000.0;
     let across = Line::new(
-        (STEM_PROBE_START_X, STEM_PROBE_HEIGHT + 0.5),
+        (STEM_PROBE_START_X, GLYPH_STEM_MEASUREMENT_HEIGHT + 0.5),
         (
             STEM_PROBE_START_X + STEM_PROBE_LENGTH,
-            STEM_PROBE_HEIGHT + 0.5,
+            GLYPH_STEM_MEASUREMENT_HEIGHT + 0.5,
         ),
     );
     let outline = glyph.outline();

@@ -6,15 +6,15 @@ use hayro_interpret::hayro_syntax::object::{Array, Dict, Name, Object};
 use hayro_interpret::hayro_syntax::page::Page;
 use hayro_interpret::kurbo::{Affine, Rect};
 
-use super::recorder::PageDrawing;
+use super::recorder::RecordedPageContent;
 use super::spans::PageGlyph;
 use crate::document::symbols;
 use crate::document::warnings::{WarningCollector, WarningKind};
 
 /// Flags of annotations and of fields (ISO 32000-1, sections 12.5.3 and 12.7.4).
 const HIDDEN_ANNOTATION_FLAGS: i32 = 1 << 1 | 1 << 5;
-const PASSWORD_FIELD_FLAG: i32 = 1 << 13;
-const PUSH_BUTTON_FIELD_FLAG: i32 = 1 << 16;
+const PDF_PASSWORD_FIELD_FLAG: i32 = 1 << 13;
+const PDF_PUSH_BUTTON_FIELD_FLAG: i32 = 1 << 16;
 
 /// Ends a cycle of fields that inherit from each other.
 const MAX_FORM_FIELD_ANCESTORS: usize = 20;
@@ -27,7 +27,7 @@ pub(super) fn apply_annotations(
     page: &Page<'_>,
     transform: Affine,
     page_glyph_count: usize,
-    drawing: &mut PageDrawing,
+    drawing: &mut RecordedPageContent,
     warnings: &mut WarningCollector,
 ) {
     let Some(annotations) = page.raw().get::<Array<'_>>("Annots") else {
@@ -129,7 +129,7 @@ fn field_value(widget: &Dict<'_>) -> Option<String> {
     let flags = inherited("Ff").and_then(Object::into_i32).unwrap_or(0);
     let value = inherited("V").map(decode_text);
     match &*decode_text(inherited("FT")?) {
-        _ if flags & (PASSWORD_FIELD_FLAG | PUSH_BUTTON_FIELD_FLAG) != 0 => None,
+        _ if flags & (PDF_PASSWORD_FIELD_FLAG | PDF_PUSH_BUTTON_FIELD_FLAG) != 0 => None,
         "Btn" => {
             let state = widget.get("AS").map(decode_text).or(value);
             Some(
@@ -160,7 +160,7 @@ fn field_value(widget: &Dict<'_>) -> Option<String> {
 }
 
 /// Writes on the baseline of the nearest label, so that the value is not taken for a superscript.
-fn place_value(value: &str, area: Rect, drawing: &mut PageDrawing) {
+fn place_value(value: &str, area: Rect, drawing: &mut RecordedPageContent) {
     let beside = drawing
         .glyphs
         .iter()

@@ -9,7 +9,9 @@ use hayro_interpret::hayro_syntax::object::{Array, Dict, ObjectIdentifier};
 use super::page_flow::{PageElementRole, PageLayout, PdfPageElement};
 use super::spans::{self, LayoutPiece};
 use super::{caption, forms};
-use crate::document::headings::{HeadingNeighbours, HeadingStyle, ParagraphFontSample, has_number};
+use crate::document::headings::{
+    HeadingCandidateContext, HeadingStyle, ParagraphFontSample, has_number,
+};
 use crate::document::outline::MAX_HEADING_TEXT_CHARS;
 
 /// The most bookmarks that are kept with the same letters and page.
@@ -196,7 +198,7 @@ fn neighbours(
     elements: &[PdfPageElement],
     index: usize,
     style: &HeadingStyle,
-) -> HeadingNeighbours {
+) -> HeadingCandidateContext {
     let is_like =
         |other: &&PdfPageElement| other.is_text() && style_of(&other.piece).is_like(style);
     let before = elements[..index].iter().rev().take(2).take_while(is_like);
@@ -204,7 +206,7 @@ fn neighbours(
     let is_table = |next: &PdfPageElement| {
         next.piece.table.is_some() || next.role == PageElementRole::Caption(2)
     };
-    HeadingNeighbours {
+    HeadingCandidateContext {
         similar_lines: before.chain(after).count(),
         is_above_table: elements.get(index + 1).is_some_and(is_table),
     }

@@ -9,9 +9,9 @@ use super::spans::LayoutPiece;
 use crate::document::wrapped_pii;
 
 /// The furthest that a cell's next line is below the last, in multiples of the font's size.
-const MAX_LEADING_EM: f64 = 1.8;
+const MAX_CELL_BASELINE_SPACING_EM: f64 = 1.8;
 /// The most pieces that a search around one piece examines: several lines of a wide table.
-const MAX_SEARCHED_LAYOUT_PIECES: usize = 128;
+const MAX_LAYOUT_PIECES_PER_NEIGHBOUR_SEARCH: usize = 128;
 
 /// The pieces of a page, indexed by their vertical position.
 struct TopDownLayoutPieces<'a> {
@@ -73,7 +73,7 @@ impl<'a> TopDownLayoutPieces<'a> {
             return None;
         }
         let column = std::iter::successors(Some(first), |line| {
-            self.adjacent(*line, 0.6..MAX_LEADING_EM)
+            self.adjacent(*line, 0.6..MAX_CELL_BASELINE_SPACING_EM)
         });
         let lines: Vec<_> = column.take(wrapped_pii::MAX_WRAPPED_PII_LINES).collect();
         let texts: Vec<_> = lines.iter().map(|line| &*self.pieces[*line].text).collect();
@@ -106,10 +106,10 @@ impl<'a> TopDownLayoutPieces<'a> {
         let last = lines[lines.len() - 1];
         lines.windows(2).all(|pair| follows(pair[0], pair[1]))
             && !self
-                .adjacent(first, -MAX_LEADING_EM..-0.6)
+                .adjacent(first, -MAX_CELL_BASELINE_SPACING_EM..-0.6)
                 .is_some_and(|above| follows(above, first))
             && !self
-                .adjacent(last, 0.6..MAX_LEADING_EM)
+                .adjacent(last, 0.6..MAX_CELL_BASELINE_SPACING_EM)
                 .is_some_and(|below| follows(last, below))
     }
 
@@ -136,7 +136,7 @@ impl<'a> TopDownLayoutPieces<'a> {
         let below = self.top_down[start..]
             .iter()
             .copied()
-            .take(MAX_SEARCHED_LAYOUT_PIECES);
+            .take(MAX_LAYOUT_PIECES_PER_NEIGHBOUR_SEARCH);
         below.take_while(move |index| centre_y(&self.pieces[*index]) < height.end)
     }
 }

@@ -14,7 +14,7 @@ use std::ops::Range;
 
 use hayro_interpret::kurbo::Rect;
 
-use super::borderless::MAX_ROW_GAP_EM;
+use super::borderless::MAX_BORDERLESS_TABLE_ROW_GAP_EM;
 use super::cell_value::PdfCellValueKind;
 use super::columns::has_prose_width;
 use super::rulings::{PageRulings, RulingLine};
@@ -205,8 +205,14 @@ impl<'a> NumericTableFinder<'a> {
         let above = at.checked_sub(1).map(|above| &self.lines[above]);
         let (top, bottom) = match (above, self.lines.get(at)) {
             (Some(above), Some(line)) => (above.middle(), line.middle()),
-            (None, Some(line)) => (line.top - MAX_ROW_GAP_EM * line.size, line.middle()),
-            (Some(above), None) => (above.middle(), above.bottom + MAX_ROW_GAP_EM * above.size),
+            (None, Some(line)) => (
+                line.top - MAX_BORDERLESS_TABLE_ROW_GAP_EM * line.size,
+                line.middle(),
+            ),
+            (Some(above), None) => (
+                above.middle(),
+                above.bottom + MAX_BORDERLESS_TABLE_ROW_GAP_EM * above.size,
+            ),
             (None, None) => return false,
         };
         let rulings = self.rulings_between(top, bottom);

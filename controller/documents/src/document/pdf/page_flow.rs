@@ -12,12 +12,12 @@ use super::{caption, captions_below, headings};
 use crate::document::Error;
 use crate::document::headings::{has_number, is_chapter};
 use crate::document::outline::{ParsedBlock, shorten_title};
-use crate::document::table::{self, InMemoryTable, TableContinuation};
+use crate::document::table::{self, InMemoryTable, TableHeaderAndCaptions};
 use crate::document::warnings::WarningCollector;
 use crate::excerpt;
 
 /// The share of a page, at its top and at its bottom, that holds running headers and footers.
-pub(super) const PAGE_MARGIN_SHARE: f64 = 0.085;
+pub(super) const HEADER_FOOTER_MARGIN_SHARE: f64 = 0.085;
 
 /// The same for running headers and footers that are recognized by their repetition.
 const REPEATED_HEADER_MARGIN_SHARE: f64 = 0.15;
@@ -87,7 +87,7 @@ struct TableCaption {
 /// What a table passes on to the one that continues it.
 #[derive(Default)]
 struct PreviousTableCarryover {
-    continuation: TableContinuation,
+    continuation: TableHeaderAndCaptions,
     captions: Vec<TableCaption>,
 }
 
@@ -274,7 +274,7 @@ impl PageLayout {
         let is_content = |page: &Self, element: &PdfPageElement| {
             element.role != PageElementRole::Artifact
                 && (element.piece.table.is_some() || !is_pagination_note(&element.piece.text))
-                && (!page.is_in_margin(&element.piece, PAGE_MARGIN_SHARE)
+                && (!page.is_in_margin(&element.piece, HEADER_FOOTER_MARGIN_SHARE)
                     || sentence_ends(&element.piece.text).next().is_some())
         };
         let Some(first) = next
@@ -337,7 +337,7 @@ fn mark_running_headers(pages: &mut [PageLayout]) {
             }
             // Further in, numbered chapters would look the same.
             let is_outer =
-                page.is_in_margin(&element.piece, PAGE_MARGIN_SHARE) && !is_chapter(text);
+                page.is_in_margin(&element.piece, HEADER_FOOTER_MARGIN_SHARE) && !is_chapter(text);
             let key = text.replace(|c: char| is_outer && c.is_ascii_digit(), "");
             let is_repeated = |seen: &ReadingOrderPosition| {
                 let other = &pages[seen.page_index].elements[seen.index].piece;
@@ -370,7 +370,7 @@ fn link_continued_tables(pages: &mut [PageLayout]) -> Vec<ReadingOrderPosition> 
     for (page_index, page) in pages.iter_mut().enumerate() {
         let body = page
             .area
-            .inflate(0.0, -PAGE_MARGIN_SHARE * page.area.height());
+            .inflate(0.0, -HEADER_FOOTER_MARGIN_SHARE * page.area.height());
         for (index, PdfPageElement { piece, role, .. }) in page.elements.iter_mut().enumerate() {
             let Some(fragment) = &mut piece.table else {
                 let is_between = match role {

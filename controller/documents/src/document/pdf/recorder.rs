@@ -33,7 +33,7 @@ const MAX_LINE_THICKNESS_POINTS: f64 = 3.2;
 const MIN_PALE_INK_BRIGHTNESS: f32 = 0.58;
 
 #[derive(Default)]
-pub(in crate::document) struct PageDrawing {
+pub(in crate::document) struct RecordedPageContent {
     pub page_area: Rect,
     pub glyphs: Vec<PageGlyph>,
     /// The horizontal and vertical lines.
@@ -47,7 +47,7 @@ pub(in crate::document) struct PageDrawing {
 }
 
 struct PdfPageRecorder<'a, 'pdf> {
-    drawing: PageDrawing,
+    drawing: RecordedPageContent,
     fonts: &'a mut PdfFontCache<'pdf>,
     clips: Vec<Rect>,
     /// The opacity of each open transparency group, including that of the groups around it.
@@ -77,14 +77,14 @@ pub(super) fn record_page<'a>(
     cache: &InterpreterCache<'a>,
     fonts: &mut PdfFontCache<'_>,
     warnings: &mut WarningCollector,
-) -> PageDrawing {
+) -> RecordedPageContent {
     let (width, height) = page.render_dimensions();
     let area = Rect::new(0.0, 0.0, width.into(), height.into());
     let transform = page.initial_transform(true).to_kurbo();
     let mut recorder = PdfPageRecorder {
-        drawing: PageDrawing {
+        drawing: RecordedPageContent {
             page_area: area,
-            ..PageDrawing::default()
+            ..RecordedPageContent::default()
         },
         fonts,
         clips: Vec::new(),
@@ -153,7 +153,7 @@ fn has_undecodable_content(page: &Page<'_>) -> bool {
     }
 }
 
-impl PageDrawing {
+impl RecordedPageContent {
     /// Separates the glyphs by the direction of their text, the main one first. A slanted watermark then
     /// cannot get between the words below it.
     pub(super) fn into_layers(self) -> Vec<(Vec<PageGlyph>, PageRulings)> {
@@ -182,7 +182,7 @@ impl PdfPageRecorder<'_, '_> {
     }
 
     fn mark_hidden_glyphs(&mut self) {
-        let PageDrawing {
+        let RecordedPageContent {
             glyphs,
             pictures,
             has_ocr_text,

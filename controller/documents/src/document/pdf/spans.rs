@@ -13,7 +13,7 @@ const MIN_SPACE_EM: f64 = 0.14;
 pub(super) const MIN_GUTTER_EM: f64 = 0.8;
 
 /// Typesetters leave up to this much between Chinese and other text, where nobody typed a space.
-const MAX_CHINESE_GLUE_EM: f64 = 0.45;
+const MAX_CHINESE_LATIN_AUTO_SPACING_EM: f64 = 0.45;
 
 /// Baselines that are closer belong to one line.
 const BASELINE_TOLERANCE_EM: f64 = 0.62;
@@ -208,7 +208,9 @@ fn span_to_piece(span: &[PageGlyph]) -> Option<LayoutPiece> {
     for glyph in span {
         let is_apart = previous.is_some_and(|previous| {
             let min_gap = if is_chinese(previous.c) || is_chinese(glyph.c) {
-                min_space.max(MAX_CHINESE_GLUE_EM).max(min_chinese_space)
+                min_space
+                    .max(MAX_CHINESE_LATIN_AUTO_SPACING_EM)
+                    .max(min_chinese_space)
             } else {
                 min_space
             };

@@ -4,7 +4,7 @@
 use super::spans::{PageGlyph, is_chinese};
 
 /// A shorter stack of characters may be the label in a narrow cell, which must stay in its table.
-const MIN_VERTICAL_LINE_CHARS: usize = 10;
+const MIN_VERTICAL_TEXT_LINE_CHARS: usize = 10;
 
 /// Gives such characters the direction and the positions that a vertical font would give them.
 pub(super) fn rotate_stacked_glyphs(glyphs: &mut [PageGlyph]) {
@@ -19,7 +19,7 @@ pub(super) fn rotate_stacked_glyphs(glyphs: &mut [PageGlyph]) {
     for line in glyphs.chunk_by_mut(is_stacked) {
         let first = line[0];
         let pitch = (line[line.len() - 1].y - first.y) / (line.len() - 1).max(1) as f64;
-        let begins = line.len() >= MIN_VERTICAL_LINE_CHARS && pitch < 1.1 * first.size;
+        let begins = line.len() >= MIN_VERTICAL_TEXT_LINE_CHARS && pitch < 1.1 * first.size;
         let continues = line.len() > 1
             && previous_x
                 .is_some_and(|x: f64| (-1.0..3.0).contains(&((x - first.x0) / first.size)));

@@ -14,8 +14,8 @@ use crate::document::{DocumentFormat, Error};
 const CSV_SEPARATORS: &[u8] = b",|;\t";
 
 /// How many records decide on the separator, and from how much of the text.
-const DIALECT_SAMPLE_RECORDS: usize = 200;
-const DIALECT_SAMPLE_BYTES: usize = 1 << 20;
+const CSV_DIALECT_SAMPLE_RECORDS: usize = 200;
+const CSV_DIALECT_SAMPLE_BYTES: usize = 1 << 20;
 
 /// How a table is written.
 #[derive(Clone, Copy)]
@@ -53,11 +53,11 @@ pub(super) fn read(
 /// Tries a separator, and also returns how many records have the usual number of fields.
 fn sniff_dialect(format: DocumentFormat, text: &str, separator: u8) -> Option<(usize, CsvDialect)> {
     let text = trim_before_quotes(
-        &text[..text.floor_char_boundary(DIALECT_SAMPLE_BYTES)],
+        &text[..text.floor_char_boundary(CSV_DIALECT_SAMPLE_BYTES)],
         separator,
     );
     let sample: Vec<_> = parse_records(&text, separator)
-        .take(DIALECT_SAMPLE_RECORDS)
+        .take(CSV_DIALECT_SAMPLE_RECORDS)
         .collect();
     let mut counts = BTreeMap::new();
     for record in sample.iter().filter(|record| record.len() > 1) {

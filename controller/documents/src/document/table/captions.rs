@@ -9,7 +9,7 @@ use crate::document::caption;
 use crate::document::outline::ParsedBlock;
 
 /// Lower levels are for what stands above a table.
-const FIRST_CAPTION_HEADING_LEVEL: usize = 10;
+const FIRST_IN_TABLE_CAPTION_LEVEL: usize = 10;
 
 /// More single-cell rows than these are a list, not titles.
 const MAX_TABLE_TITLES: usize = 3;
@@ -183,13 +183,13 @@ impl TableCaptions {
             .count();
         if unchanged == captions.len() && unchanged < self.emitted.len() {
             blocks.push(ParsedBlock::Caption(
-                FIRST_CAPTION_HEADING_LEVEL + unchanged,
+                FIRST_IN_TABLE_CAPTION_LEVEL + unchanged,
                 String::new(),
             ));
         }
         for (index, text) in captions.iter().enumerate().skip(unchanged) {
             blocks.push(ParsedBlock::Caption(
-                FIRST_CAPTION_HEADING_LEVEL + index,
+                FIRST_IN_TABLE_CAPTION_LEVEL + index,
                 text.clone(),
             ));
         }

@@ -6,10 +6,10 @@ use super::words::{self, differ_only_in_numbers, has_digit, is_number, is_quanti
 use super::{TableCell, TableRow};
 
 /// How many rows are examined.
-const BODY_SAMPLE_ROWS: usize = 24;
+const TABLE_BODY_SAMPLE_ROWS: usize = 24;
 
 /// More bold or marked rows than these are the style of a whole table.
-const MAX_EMPHASIZED_ROWS: usize = 8;
+const MAX_EMPHASIZED_HEADER_ROWS: usize = 8;
 
 /// The longest name of a column that is neither bold nor marked.
 const MAX_UNEMPHASIZED_COLUMN_NAME_BYTES: usize = 120;
@@ -30,7 +30,7 @@ impl RowEmphasis {
         [Self::MarkedAsHeader, Self::Bold]
             .into_iter()
             .find(|emphasis| {
-                let mut next = multi_cell_rows(&rows[1..]).take(MAX_EMPHASIZED_ROWS);
+                let mut next = multi_cell_rows(&rows[1..]).take(MAX_EMPHASIZED_HEADER_ROWS);
                 emphasis.applies_to(&rows[0]) && next.any(|row| !emphasis.applies_to(row))
             })
     }
@@ -45,12 +45,12 @@ impl RowEmphasis {
 
 impl<'a> TableBodySample<'a> {
     pub fn of(rows: &'a [TableRow]) -> Self {
-        Self(multi_cell_rows(rows).take(BODY_SAMPLE_ROWS).collect())
+        Self(multi_cell_rows(rows).take(TABLE_BODY_SAMPLE_ROWS).collect())
     }
 
     pub fn until_blank_row(rows: &'a [TableRow]) -> Self {
         let run = rows.iter().take_while(|row| !row.cells.is_empty());
-        Self::of(&rows[..run.take(BODY_SAMPLE_ROWS).count()])
+        Self::of(&rows[..run.take(TABLE_BODY_SAMPLE_ROWS).count()])
     }
 
     /// The index of the first row that may be another header.

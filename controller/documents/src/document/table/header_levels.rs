@@ -6,12 +6,17 @@ use super::evidence::{self, RowEmphasis, TableBodySample};
 use super::{TableCell, TableRow, labels, words};
 
 /// The most rows of a header.
-const MAX_HEADER_LEVELS: usize = 6;
+const MAX_TABLE_HEADER_LEVELS: usize = 6;
 
 /// Returns the rows of the header, supposing that one begins with the first row.
 pub(super) fn collect(rows: &[TableRow], emphasis: Option<RowEmphasis>) -> Vec<TableRow> {
     let mut levels = vec![rows[0].clone()];
-    for (index, lower) in rows.iter().enumerate().take(MAX_HEADER_LEVELS).skip(1) {
+    for (index, lower) in rows
+        .iter()
+        .enumerate()
+        .take(MAX_TABLE_HEADER_LEVELS)
+        .skip(1)
+    {
         let body = TableBodySample::of(&rows[index + 1..]);
         if lower.cells.is_empty() || body.0.is_empty() {
             break;

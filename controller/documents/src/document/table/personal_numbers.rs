@@ -6,16 +6,18 @@ use super::{TableCell, TableRow};
 use crate::document::wrapped_pii;
 
 /// How many boxes a run may have: from the digits of a mobile number to those of several numbers side by side.
-const DIGIT_BOX_COUNT_RANGE: std::ops::RangeInclusive<usize> = 11..=60;
+const PII_DIGIT_BOX_COUNT_RANGE: std::ops::RangeInclusive<usize> = 11..=60;
 /// Parts of the labels that stand before such boxes.
-const DIGIT_BOX_LABELS: [&str; 8] = [
+const PII_DIGIT_BOX_LABELS: [&str; 8] = [
     "号码", "证号", "卡号", "账号", "电话", "手机", "phone", "card",
 ];
 
 /// `above` has some earlier rows of the table, beginning with its header.
 pub(super) fn join<'a>(row: &mut TableRow, above: impl Iterator<Item = &'a TableRow> + Clone) {
     row.cells.iter_mut().for_each(join_lines);
-    if row.cells.iter().filter(|cell| is_digit_box(cell)).count() < *DIGIT_BOX_COUNT_RANGE.start() {
+    if row.cells.iter().filter(|cell| is_digit_box(cell)).count()
+        < *PII_DIGIT_BOX_COUNT_RANGE.start()
+    {
         return;
     }
     let mut cells: Vec<TableCell> = Vec::new();
@@ -29,10 +31,10 @@ pub(super) fn join<'a>(row: &mut TableRow, above: impl Iterator<Item = &'a Table
                 .last()
                 .map(|cell| cell.text.to_lowercase())
                 .unwrap_or_default();
-            !DIGIT_BOX_LABELS.iter().any(|word| label.contains(word))
+            !PII_DIGIT_BOX_LABELS.iter().any(|word| label.contains(word))
                 && above
                     .clone()
-                    .any(|row| row.overlapping(number).len() >= *DIGIT_BOX_COUNT_RANGE.start())
+                    .any(|row| row.overlapping(number).len() >= *PII_DIGIT_BOX_COUNT_RANGE.start())
         };
         // The row's own number may come first, and a count last.
         let joined = [(0, 0), (1, 0), (0, 1), (1, 1)]
@@ -59,7 +61,7 @@ pub(super) fn join<'a>(row: &mut TableRow, above: impl Iterator<Item = &'a Table
 /// it is.
 fn join_lines(cell: &mut TableCell) {
     let text = &cell.text;
-    if text.len() <= *DIGIT_BOX_COUNT_RANGE.start() || !text.contains(' ') {
+    if text.len() <= *PII_DIGIT_BOX_COUNT_RANGE.start() || !text.contains(' ') {
         return;
     }
     let lines: Vec<_> = text
@@ -83,7 +85,7 @@ fn is_digit_box(cell: &TableCell) -> bool {
 
 /// One cell for each number, if the boxes hold nothing else.
 fn numbers_in_boxes(mut boxes: &[TableCell]) -> Option<Vec<(PiiKind, TableCell)>> {
-    if !DIGIT_BOX_COUNT_RANGE.contains(&boxes.len()) {
+    if !PII_DIGIT_BOX_COUNT_RANGE.contains(&boxes.len()) {
         return None;
     }
     let digits: String = boxes.iter().map(|cell| &*cell.text).collect();

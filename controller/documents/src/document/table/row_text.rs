@@ -9,7 +9,7 @@ use crate::document::record::check_duplicate_names;
 use crate::document::warnings::WarningCollector;
 
 /// The text of a row with its column names, and whether these look wrong.
-pub(super) struct NamedRowText {
+pub(super) struct RowTextWithColumnNames {
     pub text: String,
     pub is_doubtful: bool,
 }
@@ -46,13 +46,13 @@ pub(super) fn by_column_name(
     header: &TableHeader,
     columns: &BTreeSet<usize>,
     warnings: &mut WarningCollector,
-) -> Result<NamedRowText, Error> {
+) -> Result<RowTextWithColumnNames, Error> {
     if row
         .cells
         .iter()
         .any(|cell| straddles_columns(cell, &header.levels))
     {
-        return Ok(NamedRowText {
+        return Ok(RowTextWithColumnNames {
             text: by_position(row, columns),
             is_doubtful: true,
         });
@@ -93,7 +93,7 @@ pub(super) fn by_column_name(
         names.into_iter().map(|name| &text[name]).collect(),
         warnings,
     );
-    Ok(NamedRowText { text, is_doubtful })
+    Ok(RowTextWithColumnNames { text, is_doubtful })
 }
 
 /// Whether a cell reaches into another name's column without filling it, so its row has other columns.

@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use std::sync::LazyLock;
 
 /// The longest text that is looked up, in bytes.
-const MAX_LOOKUP_WORD_BYTES: usize = 48;
+const MAX_TABLE_KEYWORD_LOOKUP_BYTES: usize = 48;
 
 /// Endings that often name a column or a form's field, and hardly ever fill one in.
 const COLUMN_NAME_ENDINGS: &str = "名称 姓名 户名 品名 药名 通用名 英文名 成分 成份 含量 性状 贮藏 包装 本金 利息 内容 说明 描述 备注 摘要 问题 答案 回答 定义 含义 要求 结果 剂量 用法 用量 规格 \
@@ -111,7 +111,7 @@ pub fn is_note(text: &str) -> bool {
 
 /// Whether a text is a usual name of a column or a field.
 pub(super) fn is_known_name(text: &str) -> bool {
-    if text.len() > MAX_LOOKUP_WORD_BYTES {
+    if text.len() > MAX_TABLE_KEYWORD_LOOKUP_BYTES {
         return false;
     }
     let name = text.split(['(', '（']).next().unwrap_or(text).trim_end();
@@ -214,7 +214,7 @@ fn non_numeric_chars(text: &str) -> impl Iterator<Item = char> {
 /// Whether what stands before any colon ends with one of the words.
 fn label_ends_with(text: &str, words: &[&str]) -> bool {
     let label = text.split([':', '：', '(', '（']).next().unwrap_or(text);
-    if label.len() > MAX_LOOKUP_WORD_BYTES {
+    if label.len() > MAX_TABLE_KEYWORD_LOOKUP_BYTES {
         return false;
     }
     let mut words = words.iter().copied();
@@ -227,10 +227,10 @@ fn label_ends_with(text: &str, words: &[&str]) -> bool {
 }
 
 fn contains_ignoring_case(words: &HashSet<&str>, text: &str) -> bool {
-    if text.len() > MAX_LOOKUP_WORD_BYTES {
+    if text.len() > MAX_TABLE_KEYWORD_LOOKUP_BYTES {
         return false;
     }
-    let mut buffer = [0; MAX_LOOKUP_WORD_BYTES];
+    let mut buffer = [0; MAX_TABLE_KEYWORD_LOOKUP_BYTES];
     let word = &mut buffer[..text.len()];
     word.copy_from_slice(text.as_bytes());
     word.make_ascii_lowercase();

@@ -20,18 +20,18 @@ use crate::document::{Error, MAX_DOCUMENT_TEXT_BYTES, caption};
 const MAX_TABLE_ROWS: usize = 1 << 20;
 
 /// When this many rows or bytes are buffered, the first half is written.
-const MAX_BUFFERED_ROWS: usize = 256;
-const MAX_BUFFERED_ROW_BYTES: usize = 32 << 20;
+const MAX_BUFFERED_TABLE_ROWS: usize = 256;
+const MAX_BUFFERED_TABLE_BYTES: usize = 32 << 20;
 
 /// The most single-cell rows that wait to become captions.
 const MAX_PENDING_CAPTION_ROWS: usize = 32;
 
 /// The earlier rows that show whether single digits are boxes or columns.
-const DIGIT_BOX_LOOKBACK_ROWS: usize = 8;
+const PII_DIGIT_BOX_LOOKBACK_ROWS: usize = 8;
 
 /// The header and captions that apply to the next row of a table.
 #[derive(Debug, Clone, Default)]
-pub struct TableContinuation {
+pub struct TableHeaderAndCaptions {
     header: Option<TableHeader>,
     captions: TableCaptions,
 }
@@ -44,7 +44,7 @@ pub struct TableWriter {
     buffered_bytes: usize,
     /// How many columns the rows so far have reached.
     width: usize,
-    continuation: TableContinuation,
+    continuation: TableHeaderAndCaptions,
     above: PrecedingRowsSummary,
     /// Single-cell rows. The next longer row decides whether they are titles, sections or notes.
     pending_cells: Vec<TableCell>,
@@ -76,7 +76,7 @@ impl TableWriter {
     }
 
     /// Continues a table from the previous page.
-    pub fn resume(&mut self, continuation: TableContinuation, blocks: &mut Vec<ParsedBlock>) {
+    pub fn resume(&mut self, continuation: TableHeaderAndCaptions, blocks: &mut Vec<ParsedBlock>) {
         self.continuation = continuation;
         self.continuation.captions.emit(blocks);
     }
@@ -119,7 +119,7 @@ impl TableWriter {
                 self.buffered_rows
                     .iter()
                     .rev()
-                    .take(DIGIT_BOX_LOOKBACK_ROWS),
+                    .take(PII_DIGIT_BOX_LOOKBACK_ROWS),
             ),
         );
         self.width = self.width.max(row.columns().end);
@@ -127,8 +127,8 @@ impl TableWriter {
         row.cells.shrink_to_fit();
         self.buffered_bytes += row_bytes(&row);
         self.buffered_rows.push(row);
-        if self.buffered_rows.len() >= MAX_BUFFERED_ROWS
-            || self.buffered_bytes >= MAX_BUFFERED_ROW_BYTES
+        if self.buffered_rows.len() >= MAX_BUFFERED_TABLE_ROWS
+            || self.buffered_bytes >= MAX_BUFFERED_TABLE_BYTES
         {
             self.flush_rows(self.buffered_rows.len() / 2, blocks, warnings)?;
         }
@@ -140,7 +140,7 @@ impl TableWriter {
         mut self,
         blocks: &mut Vec<ParsedBlock>,
         warnings: &mut WarningCollector,
-    ) -> Result<TableContinuation, Error> {
+    ) -> Result<TableHeaderAndCaptions, Error> {
         self.flush_rows(self.buffered_rows.len(), blocks, warnings)?;
         self.write_notes(blocks);
         self.check_unlabelled_rows(1, warnings);
@@ -307,7 +307,7 @@ impl TableWriter {
         if self.continuation.header.is_some() && (self.above.is_blank || self.above.is_title) {
             self.end_table();
         }
-        self.check_unlabelled_rows(first::MAX_DETAIL_ROWS_ABOVE_HEADER, warnings);
+        self.check_unlabelled_rows(first::MAX_PREAMBLE_ROWS_ABOVE_HEADER, warnings);
         self.continuation
             .captions
             .begin_table(std::mem::take(&mut self.pending_cells), blocks);
@@ -435,7 +435,7 @@ impl TableWriter {
                     self.above.unlabelled_rows += 1;
                     self.above.has_records |= !labels::may_be_pairs(row)
                         || (row.cells.len() == 2
-                            && self.above.unlabelled_rows > first::MAX_DETAIL_ROWS_ABOVE_HEADER);
+                            && self.above.unlabelled_rows > first::MAX_PREAMBLE_ROWS_ABOVE_HEADER);
                     self.has_wide_rows |= row.cells.len() > 2;
                 } else if let Some(unit) =
                     text.split("; ").find(|part| words::is_unit_caption(part))

@@ -131,7 +131,7 @@ fn find_document_kind(chat: &Conversation, options: &GenerationOptions) -> Optio
     let has_text_file = || {
         chat.messages
             .iter()
-            .any(|message| message.content.contains(files::FILE_END_MARKER))
+            .any(|message| message.content.contains(files::PROMPT_FILE_END_MARKER))
     };
     if options.retrieval.is_some() {
         Some("passages of knowledge bases")

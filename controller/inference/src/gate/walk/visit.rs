@@ -5,17 +5,17 @@ use std::collections::HashMap;
 use izar_common::chat::{ChatMessage, ChatTool, MessageRole, ToolCall};
 use serde_json::Value;
 
-use super::{RequestTextOrigin, RequestTextPart, RequestTextsToCheck};
+use super::{RequestTextPart, RequestTextRecency, RequestTextsToCheck};
 use crate::error::Error;
 
 /// A parsed schema needs many times its size. A longer one, which no local model takes, is one exact text.
-const MAX_SCHEMA_BYTES_TO_PARSE: usize = 256 << 10;
+const MAX_SCHEMA_BYTES_PARSED_FOR_MASKING: usize = 256 << 10;
 
 /// Where a text is in its request, and what form it has.
 #[derive(Debug, Clone, Copy)]
 pub struct RequestTextDescriptor<'a> {
     pub field: &'a str,
-    pub age: RequestTextOrigin,
+    pub age: RequestTextRecency,
     pub form: MaskingTextKind,
 }
 
@@ -39,7 +39,7 @@ type TextRewriteFn<'v> =
 
 /// The role of a JSON value inside a tool's definition or a schema.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum SchemaNodeKind {
+enum JsonSchemaNodeRole {
     Schema,
     /// A map from names to schemas. The names may look like keywords.
     NamedSchemas,
@@ -52,7 +52,7 @@ impl RequestTextsToCheck<'_> {
         let field = self.prompt_field.as_str();
         let prose = |field| RequestTextDescriptor {
             field,
-            age: RequestTextOrigin::New,
+            age: RequestTextRecency::New,
             form: MaskingTextKind::Prose,
         };
         let exact = |field| prose(field).with_form(MaskingTextKind::Exact);
@@ -66,7 +66,7 @@ impl RequestTextsToCheck<'_> {
                 }
                 RequestTextPart::TemplateVariable(value) => visit_json(
                     prose("chat_template_kwargs"),
-                    SchemaNodeKind::Annotation,
+                    JsonSchemaNodeRole::Annotation,
                     value,
                     visitor,
                 )?,
@@ -77,7 +77,12 @@ impl RequestTextsToCheck<'_> {
                 RequestTextPart::Tools(tools) => {
                     for ChatTool { name, definition } in tools.iter_mut() {
                         visit_string(exact("tools"), name, visitor)?;
-                        visit_json(exact("tools"), SchemaNodeKind::Schema, definition, visitor)?;
+                        visit_json(
+                            exact("tools"),
+                            JsonSchemaNodeRole::Schema,
+                            definition,
+                            visitor,
+                        )?;
                     }
                 }
                 RequestTextPart::Message(age, message) => {
@@ -104,7 +109,7 @@ impl RequestTextDescriptor<'_> {
     }
 }
 
-impl SchemaNodeKind {
+impl JsonSchemaNodeRole {
     fn child(self, key: &str) -> Self {
         match (self, key) {
             (Self::Annotation | Self::Literal, _) => self,
@@ -207,15 +212,15 @@ fn visit_schema(
     text: &mut String,
     visitor: &mut TextRewriteFn<'_>,
 ) -> Result<(), Error> {
-    let parsed =
-        (text.len() <= MAX_SCHEMA_BYTES_TO_PARSE).then(|| serde_json::from_str::<Value>(text));
+    let parsed = (text.len() <= MAX_SCHEMA_BYTES_PARSED_FOR_MASKING)
+        .then(|| serde_json::from_str::<Value>(text));
     let Some(Ok(mut value)) = parsed else {
         return visit_string(position, text, visitor);
     };
     let mut is_changed = false;
     visit_json(
         position,
-        SchemaNodeKind::Schema,
+        JsonSchemaNodeRole::Schema,
         &mut value,
         &mut |position, text| visitor(position, text).inspect(|new| is_changed |= new.is_some()),
     )?;
@@ -227,15 +232,15 @@ fn visit_schema(
 
 fn visit_json(
     position: RequestTextDescriptor<'_>,
-    node_kind: SchemaNodeKind,
+    node_kind: JsonSchemaNodeRole,
     value: &mut Value,
     visitor: &mut TextRewriteFn<'_>,
 ) -> Result<(), Error> {
     let leaf_position = |exact_form| match node_kind {
-        SchemaNodeKind::Annotation => position.with_form(MaskingTextKind::Prose),
-        SchemaNodeKind::Schema | SchemaNodeKind::NamedSchemas | SchemaNodeKind::Literal => {
-            position.with_form(exact_form)
-        }
+        JsonSchemaNodeRole::Annotation => position.with_form(MaskingTextKind::Prose),
+        JsonSchemaNodeRole::Schema
+        | JsonSchemaNodeRole::NamedSchemas
+        | JsonSchemaNodeRole::Literal => position.with_form(exact_form),
     };
     match value {
         Value::Null | Value::Bool(_) => {}

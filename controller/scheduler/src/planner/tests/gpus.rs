@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use izar_common::health::AgentReport;
 use izar_common::health::gpu::{GpuState, GpuStatus};
-use izar_common::manifest::{ManifestFile, ModelFormat};
+use izar_common::manifest::{ManifestFileEntry, ModelFormat};
 use izar_common::wire::agent::{
     CudaDeviceDescription, CudaInventory, ModelDiskUsage, WeightQuantization,
 };
@@ -119,7 +119,7 @@ impl Cluster {
     /// Plans until nothing changes, and returns each worker's agent and first GPU.
     fn settle(&mut self) -> String {
         assert!(
-            (0..50).any(|round| !self.step(NOW + round * MIN_RETIRING_TIME_MS)),
+            (0..50).any(|round| !self.step(NOW + round * MIN_WORKER_RETIRING_TIME_MS)),
             "the plan never settles"
         );
         let places = self.config.plan.workers.values();
@@ -153,7 +153,7 @@ impl Cluster {
                 &self.config,
                 &self.fleet,
                 &wanted,
-                CompetingWorkerScope::OtherDeployments,
+                WorkersCountedForMemoryFit::OtherDeployments,
             )
         })?;
         Some((
@@ -295,7 +295,7 @@ fn full_gpus_are_renewed_one_at_a_time_and_can_be_joined() {
     cluster.engine().max_batch = 8;
     for round in 0..20 {
         assert_eq!(cluster.blocked(), "");
-        cluster.step(NOW + round * MIN_RETIRING_TIME_MS);
+        cluster.step(NOW + round * MIN_WORKER_RETIRING_TIME_MS);
         assert!(ready_replica_counts(&cluster.config, &cluster.fleet)[0].1 >= 3);
     }
     assert!(
@@ -393,7 +393,7 @@ fn a_cpu_gets_int8_and_a_full_context_as_far_as_its_memory_allows() {
 fn a_model_larger_than_a_gpu_needs_the_server_s_memory_for_its_experts_and_a_disk() {
     let mut cluster = Cluster::new(1, &[&[40]]);
     let manifest = &mut cluster.config.models.values_mut().next().unwrap().manifest;
-    manifest.files.push(ManifestFile {
+    manifest.files.push(ManifestFileEntry {
         name: "model.safetensors".into(),
         hash: Hash([7; 32]),
         bytes: 600 * GIB,

@@ -92,7 +92,7 @@ fn a_script_that_fills_its_tenants_part_makes_room_for_others() {
     let mut script = many(&mut queue, &from("p", 1), MAX_WAITING_PER_TENANT, now);
     for other in [from("q", 1), from("p", 2)] {
         waits(&mut queue, other, now);
-        let [(displaced, WaitOutcome::Refused(_))] = queue.take_outcomes()[..] else {
+        let [(displaced, QueueWaitOutcome::Refused(_))] = queue.take_outcomes()[..] else {
             panic!("one is displaced")
         };
         assert_eq!(Some(displaced), script.pop());

@@ -15,7 +15,7 @@ use izar_common::id::{ItemId, TenantId};
 use izar_common::tasks;
 use izar_inference::error::Error;
 use izar_search::folder;
-use izar_state::items::{ItemCategory, ProjectItem};
+use izar_state::items::{ItemKindDiscriminant, ProjectItem};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -148,7 +148,11 @@ impl KnowledgeService {
             loop {
                 let page: Vec<_> = self.raft.state().read(|state| {
                     state
-                        .items(project, ItemCategory::Store, (after, Bound::Unbounded))
+                        .items(
+                            project,
+                            ItemKindDiscriminant::Store,
+                            (after, Bound::Unbounded),
+                        )
                         .take(KNOWLEDGE_BASE_PAGE_SIZE)
                         .collect()
                 });

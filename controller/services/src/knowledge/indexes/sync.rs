@@ -13,7 +13,9 @@ use izar_documents::passage::name_words;
 use izar_inference::error::Error;
 use izar_search::{IndexSyncPosition, SearchIndex};
 use izar_state::items::ProjectItem;
-use izar_state::items::knowledge_bases::{ChangeLogCursor, KnowledgeBaseChange, SearchableFile};
+use izar_state::items::knowledge_bases::{
+    KnowledgeBaseChange, KnowledgeBaseChangeCursor, SearchableFile,
+};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout};
 
@@ -24,7 +26,7 @@ use crate::knowledge::{
 };
 
 /// The changes or documents that are read under the state's lock at once.
-const STATE_READ_PAGE_SIZE: usize = 256;
+const INDEX_SYNC_READ_PAGE_SIZE: usize = 256;
 
 /// A new segment ends once its stored passages have this size. Indexing takes about four times as much.
 const NEW_SEGMENT_TARGET_BYTES: usize = 8 << 20;
@@ -155,7 +157,7 @@ impl KnowledgeService {
             })
     }
 
-    fn cursor(&self, knowledge_base: &ProjectItem) -> ChangeLogCursor {
+    fn cursor(&self, knowledge_base: &ProjectItem) -> KnowledgeBaseChangeCursor {
         self.raft
             .state()
             .read(|state| state.knowledge_base_totals(knowledge_base).cursor)
@@ -165,12 +167,12 @@ impl KnowledgeService {
         &self,
         knowledge_base: &ProjectItem,
         since: Option<IndexSyncPosition>,
-    ) -> Option<(Vec<KnowledgeBaseChange>, ChangeLogCursor)> {
+    ) -> Option<(Vec<KnowledgeBaseChange>, KnowledgeBaseChangeCursor)> {
         let [sequence, sum] = since?;
-        let since = ChangeLogCursor { sequence, sum };
-        self.raft
-            .state()
-            .read(|state| state.knowledge_base_changes(knowledge_base, since, STATE_READ_PAGE_SIZE))
+        let since = KnowledgeBaseChangeCursor { sequence, sum };
+        self.raft.state().read(|state| {
+            state.knowledge_base_changes(knowledge_base, since, INDEX_SYNC_READ_PAGE_SIZE)
+        })
     }
 }
 
@@ -224,7 +226,7 @@ impl IndexSynchronizer<'_> {
     }
 
     /// Compares the index with all documents, and corrects it. Returns the cursor from which to read changes.
-    async fn reconcile(&self) -> Result<ChangeLogCursor, Error> {
+    async fn reconcile(&self) -> Result<KnowledgeBaseChangeCursor, Error> {
         let cursor = self.knowledge_service.cursor(self.knowledge_base);
         self.index.set_position(None);
         let index = self.index.clone();
@@ -236,7 +238,7 @@ impl IndexSynchronizer<'_> {
             let mut page: Vec<_> = state.read(|state| {
                 state
                     .searchable_files(self.knowledge_base, after)
-                    .take(STATE_READ_PAGE_SIZE)
+                    .take(INDEX_SYNC_READ_PAGE_SIZE)
                     .collect()
             });
             let Some(last) = page.last() else { break };
@@ -376,6 +378,6 @@ fn to_index_document(
     })
 }
 
-fn to_position(cursor: ChangeLogCursor) -> IndexSyncPosition {
+fn to_position(cursor: KnowledgeBaseChangeCursor) -> IndexSyncPosition {
     [cursor.sequence, cursor.sum]
 }

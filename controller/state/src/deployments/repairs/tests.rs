@@ -2,7 +2,7 @@
 //! time.
 
 use izar_common::clock::Hlc;
-use izar_common::health::gpu::RequiredRepair;
+use izar_common::health::gpu::RequiredGpuRepair;
 use izar_common::id::Hash;
 use izar_common::wire::agent::EngineOptions;
 use proptest::prelude::*;
@@ -92,8 +92,8 @@ impl Site {
     fn hold(&mut self, number: usize, quarantined: bool) {
         let reason = "Xid 95".into();
         let boot = "b".into();
-        let repair = RequiredRepair::Reset;
-        let hold = GpuRestriction {
+        let repair = RequiredGpuRepair::Reset;
+        let hold = GpuHealthHold {
             gpu: gpu(number),
             quarantined,
             reason,
@@ -125,7 +125,7 @@ impl Site {
             leader,
             Command::OrderRepair {
                 agent: agent(number),
-                action: RepairAction::Reset,
+                action: GpuRepairAction::Reset,
                 gpus,
             },
         )
@@ -235,7 +235,7 @@ fn a_gpu_that_is_not_held_as_expected_is_not_repaired() {
     }];
     let order = Command::OrderRepair {
         agent: agent(1),
-        action: RepairAction::Reset,
+        action: GpuRepairAction::Reset,
         gpus: old,
     };
     assert_eq!(

@@ -5,22 +5,22 @@
 
 use izar_common::blob;
 use izar_common::id::{ItemId, ProjectId};
-use izar_tables::SecondaryIndex;
+use izar_tables::SecondaryIndexKind;
 use serde::{Deserialize, Serialize};
 
-use super::{SEARCHABLE_FILES_COUNTER, SearchableFile, counter_key};
+use super::{SEARCHABLE_FILES_COUNTER_ID, SearchableFile, counter_key};
 use crate::ReplicatedState;
 use crate::items::ProjectItem;
 use crate::items::index::{item_id, item_key, pack, unpack};
 
 /// A knowledge base keeps as many changes as it has searchable files, within these limits. A reader that has missed
 /// more compares the whole list, which then costs less than applying what it missed.
-const MIN_RETAINED_CHANGES: u64 = if cfg!(test) { 8 } else { 256 };
+const MIN_RETAINED_KNOWLEDGE_BASE_CHANGES: u64 = if cfg!(test) { 8 } else { 256 };
 const MAX_RETAINED_KNOWLEDGE_BASE_CHANGES: u64 = 65_536;
 
 /// A position in the change log of a knowledge base. The default stands for an empty knowledge base.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChangeLogCursor {
+pub struct KnowledgeBaseChangeCursor {
     /// The number of changes before it.
     pub sequence: u64,
     /// A fingerprint of all that was searchable then.
@@ -40,12 +40,12 @@ pub enum KnowledgeBaseChange {
 }
 
 /// Which changes a log has. Each is an entry under the sequence of the cursor before it.
-struct ChangeLogBounds {
+struct KnowledgeBaseChangeLogBounds {
     first: u64,
-    end: ChangeLogCursor,
+    end: KnowledgeBaseChangeCursor,
 }
 
-impl ChangeLogCursor {
+impl KnowledgeBaseChangeCursor {
     fn advance(&mut self, id: u128, passages: u128) {
         self.sequence += 1;
         self.sum ^= blob::hash(&pack([id, passages])).short();
@@ -58,9 +58,9 @@ impl ReplicatedState {
     pub fn knowledge_base_changes(
         &self,
         knowledge_base: &ProjectItem,
-        since: ChangeLogCursor,
+        since: KnowledgeBaseChangeCursor,
         limit: usize,
-    ) -> Option<(Vec<KnowledgeBaseChange>, ChangeLogCursor)> {
+    ) -> Option<(Vec<KnowledgeBaseChange>, KnowledgeBaseChangeCursor)> {
         let project = &knowledge_base.project;
         let end = self.change_log_cursor(knowledge_base);
         let mut changes = Vec::new();
@@ -70,7 +70,7 @@ impl ReplicatedState {
                 break;
             }
             let key = item_key(
-                SecondaryIndex::KnowledgeBaseChanges,
+                SecondaryIndexKind::KnowledgeBaseChanges,
                 project,
                 knowledge_base.id,
             )
@@ -92,7 +92,10 @@ impl ReplicatedState {
         Some((changes, cursor))
     }
 
-    pub(super) fn change_log_cursor(&self, knowledge_base: &ProjectItem) -> ChangeLogCursor {
+    pub(super) fn change_log_cursor(
+        &self,
+        knowledge_base: &ProjectItem,
+    ) -> KnowledgeBaseChangeCursor {
         self.change_log_bounds(&knowledge_base.project, knowledge_base.id)
             .end
     }
@@ -107,11 +110,11 @@ impl ReplicatedState {
         new: Option<[ItemId; 2]>,
     ) {
         let prefix = item_key(
-            SecondaryIndex::KnowledgeBaseChanges,
+            SecondaryIndexKind::KnowledgeBaseChanges,
             project,
             knowledge_base,
         );
-        let ChangeLogBounds { mut first, mut end } =
+        let KnowledgeBaseChangeLogBounds { mut first, mut end } =
             self.change_log_bounds(project, knowledge_base);
         for (is_added, ids) in [(0, old), (1, new)] {
             if let Some([id, passages]) = ids {
@@ -124,10 +127,13 @@ impl ReplicatedState {
         let files = self.bulk.count(&counter_key(
             project,
             knowledge_base,
-            SEARCHABLE_FILES_COUNTER,
+            SEARCHABLE_FILES_COUNTER_ID,
         ));
         while end.sequence - first
-            > files.clamp(MIN_RETAINED_CHANGES, MAX_RETAINED_KNOWLEDGE_BASE_CHANGES)
+            > files.clamp(
+                MIN_RETAINED_KNOWLEDGE_BASE_CHANGES,
+                MAX_RETAINED_KNOWLEDGE_BASE_CHANGES,
+            )
         {
             self.bulk.unset(prefix.clone().number(first));
             first += 1;
@@ -145,13 +151,13 @@ impl ReplicatedState {
             || self.bulk.count(&counter_key(
                 project,
                 knowledge_base,
-                SEARCHABLE_FILES_COUNTER,
+                SEARCHABLE_FILES_COUNTER_ID,
             )) > 0
         {
             return;
         }
         let prefix = item_key(
-            SecondaryIndex::KnowledgeBaseChanges,
+            SecondaryIndexKind::KnowledgeBaseChanges,
             project,
             knowledge_base,
         );
@@ -162,17 +168,21 @@ impl ReplicatedState {
         self.bulk.unset(prefix);
     }
 
-    fn change_log_bounds(&self, project: &ProjectId, knowledge_base: ItemId) -> ChangeLogBounds {
+    fn change_log_bounds(
+        &self,
+        project: &ProjectId,
+        knowledge_base: ItemId,
+    ) -> KnowledgeBaseChangeLogBounds {
         let value = self.bulk.value(&item_key(
-            SecondaryIndex::KnowledgeBaseChanges,
+            SecondaryIndexKind::KnowledgeBaseChanges,
             project,
             knowledge_base,
         ));
         let numbers = value.map_or([0; 3], |value| unpack(&value));
         let [first, sequence, sum] = numbers.map(|number| number as u64);
-        ChangeLogBounds {
+        KnowledgeBaseChangeLogBounds {
             first,
-            end: ChangeLogCursor { sequence, sum },
+            end: KnowledgeBaseChangeCursor { sequence, sum },
         }
     }
 }

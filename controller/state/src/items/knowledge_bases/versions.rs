@@ -10,9 +10,9 @@ use izar_common::id::{ItemId, ProjectId};
 
 use super::DocumentStatus;
 use crate::ReplicatedState;
-use crate::items::{ItemCategory, ProjectItem};
+use crate::items::{ItemKindDiscriminant, ProjectItem};
 
-/// The owners of a [`ItemCategory::Replacement`].
+/// The owners of a [`ItemKindDiscriminant::Replacement`].
 struct DocumentReplacement {
     old_file: ItemId,
     old_document: ItemId,
@@ -72,7 +72,7 @@ impl ReplicatedState {
         project: &'a ProjectId,
         owner: ItemId,
     ) -> impl Iterator<Item = DocumentReplacement> {
-        self.owned_ids_in_category(project, owner, ItemCategory::Replacement)
+        self.owned_ids_in_category(project, owner, ItemKindDiscriminant::Replacement)
             .filter_map(
                 move |id| match self.complete_item(project, id)?.owners[..] {
                     [_store, old_file, old_document, new_file, new_document] => {

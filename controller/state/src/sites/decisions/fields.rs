@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::SiteSyncedSettingValue;
 use crate::access::filters::ProjectWordList;
-use crate::access::keys::{ApiKey, KeyCredential};
+use crate::access::keys::{ApiKey, ApiKeyCredential};
 use crate::access::policy::Policy;
 use crate::access::tenants::{Project, Tenant};
 pub use crate::base::names::MergeConflict;
@@ -33,10 +33,10 @@ pub(super) struct SettingFieldWriteStamp {
 
 /// The last change of each field that was ever changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct FieldVersionMap(BTreeMap<String, FieldWriteStamp>);
+pub(super) struct FieldVersionMap(BTreeMap<String, SettingFieldCausalVersion>);
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-struct FieldWriteStamp {
+struct SettingFieldCausalVersion {
     version: SettingFieldWriteStamp,
     /// The other site's last change of the field that the writer knew.
     seen: Hlc,
@@ -125,7 +125,7 @@ impl FieldVersionMap {
                 };
                 self.0.insert(
                     field.to_owned(),
-                    FieldWriteStamp {
+                    SettingFieldCausalVersion {
                         version: version.clone(),
                         seen,
                     },
@@ -227,7 +227,7 @@ fn visit_field_pairs(
                 max_concurrent, note; id, tenant, project, created, status, credential, policy, roles
             });
             visit_policy_fields(&mut ours.policy, &theirs.policy, visit);
-            if let KeyCredential::Bearer { .. } = ours.credential {
+            if let ApiKeyCredential::Bearer { .. } = ours.credential {
                 visit(
                     API_KEY_CREDENTIAL_FIELD,
                     &mut (&mut ours.credential, &theirs.credential),

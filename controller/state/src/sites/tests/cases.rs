@@ -5,11 +5,11 @@ use izar_common::wire::{Extensible, level};
 
 use super::users::{QUOTA, key};
 use super::*;
-use crate::access::keys::KeyCredential;
+use crate::access::keys::ApiKeyCredential;
 use crate::access::tenants::Project;
 use crate::audit;
 use crate::base::head;
-use crate::base::names::{ContextLink, SettingId};
+use crate::base::names::{SettingId, TurnConversationLink};
 use crate::cluster::master_keys::ResealedSecret;
 use crate::fixture::{deployment, limit_answers, manifest, name};
 
@@ -105,7 +105,7 @@ fn a_shipment_that_would_leave_a_gap_is_refused() {
         .unwrap();
     shipment.after += 1;
     assert_eq!(
-        world.order(1, SiteCommand::Merge(shipment.into())),
+        world.order(1, PartnerSiteCommand::Merge(shipment.into())),
         CommandReply::Rejected(CrossSiteRejection::Outdated.into())
     );
 }
@@ -113,12 +113,12 @@ fn a_shipment_that_would_leave_a_gap_is_refused() {
 #[test]
 fn a_long_conversation_travels_in_several_shipments_however_few_its_bytes() {
     let world = &mut World::new(0).unwrap();
-    let mut previous: Option<(ContextLink, _)> = None;
+    let mut previous: Option<(TurnConversationLink, _)> = None;
     for _ in 0..300 {
         let mut opening = world.opening(0, "kept");
         let link = opening.admission_terms.link.as_mut().unwrap();
         if let Some((earlier, parent)) = previous {
-            *link = ContextLink { parent, ..earlier };
+            *link = TurnConversationLink { parent, ..earlier };
         }
         previous = Some((*link, Some(opening.turn)));
         world.begin(0, opening, Command::OpenTurn);
@@ -162,7 +162,10 @@ fn the_backlog_does_not_grow_with_the_number_of_changes() {
 #[test]
 fn a_late_acknowledgement_does_not_leave_strict_projects_refused() {
     let world = &mut World::new(0).unwrap();
-    world.order(0, SiteCommand::StopWaiting(izar_common::id::TurnId(1)));
+    world.order(
+        0,
+        PartnerSiteCommand::StopWaiting(izar_common::id::TurnId(1)),
+    );
     world.ship(0, PartnerReplicationFeed::Traffic, usize::MAX, 100);
     world.now_ms += 5000;
     while let Some((to, message)) = world.wire.pop() {
@@ -288,7 +291,7 @@ fn a_feature_level_is_used_once_both_sites_have_it() {
         world.sites[0].state.shared_feature_level(),
         level::FEATURE_LEVEL_1
     );
-    world.order(0, SiteCommand::Level(level::NEWEST_FEATURE_LEVEL));
+    world.order(0, PartnerSiteCommand::Level(level::NEWEST_FEATURE_LEVEL));
     assert_eq!(
         world.sites[0].state.shared_feature_level(),
         level::NEWEST_FEATURE_LEVEL
@@ -349,7 +352,7 @@ fn a_shipment_needs_the_level_of_its_rows() {
             .state
             .next_shipment(PartnerReplicationFeed::Decisions, 1 << 20)
             .unwrap();
-        Command::Sites(SiteCommand::Merge(shipment.into())).level()
+        Command::Sites(PartnerSiteCommand::Merge(shipment.into())).level()
     });
     assert_eq!(needed, [1, 2]);
 }
@@ -370,7 +373,7 @@ fn resealing_at_both_sites_neither_doubles_nor_reorders_nor_revives_secrets() {
     let expect = |world: &mut World, secrets: &[&str]| {
         world.settle().unwrap();
         let secrets = secrets.iter().map(|it| it.as_bytes().to_vec()).collect();
-        let expected = KeyCredential::Pair { secrets };
+        let expected = ApiKeyCredential::Pair { secrets };
         for site in &world.sites {
             assert_eq!(site.config.keys["kept"].credential, expected);
         }

@@ -3,7 +3,7 @@
 use izar_common::wire::{Extensible, level};
 
 use super::*;
-use crate::site_date::{self, ReplicatedSiteClock, SiteDateTick};
+use crate::site_date::{self, ReplicatedSiteClock, SiteClockTick};
 
 #[test]
 fn no_interleaving_breaks_an_invariant_while_dates_advance() {
@@ -30,16 +30,18 @@ impl World {
     fn tick(&mut self, elapsed_ms: u64) {
         for at in 0..2 {
             let order = match self.sites[at].state.date() {
-                Some(date) => site_date::SiteDateCommand::Tick(Extensible(SiteDateTick {
-                    version: date.version,
-                    elapsed_ms,
-                    has_gap: false,
-                    clock_ms: Some(self.clock_ms(at)),
-                })),
+                Some(date) => {
+                    site_date::SiteClockOrAuditExpiryCommand::Tick(Extensible(SiteClockTick {
+                        version: date.version,
+                        elapsed_ms,
+                        has_gap: false,
+                        clock_ms: Some(self.clock_ms(at)),
+                    }))
+                }
                 None => {
                     self.sites[at].state.head.level = level::FEATURE_LEVEL_3;
-                    self.order(at, SiteCommand::Level(level::FEATURE_LEVEL_3));
-                    site_date::SiteDateCommand::Begin {
+                    self.order(at, PartnerSiteCommand::Level(level::FEATURE_LEVEL_3));
+                    site_date::SiteClockOrAuditExpiryCommand::Begin {
                         date: Extensible(ReplicatedSiteClock::initial(self.now_ms, u64::MAX)),
                         unrecorded: 0,
                     }

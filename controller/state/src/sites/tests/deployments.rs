@@ -50,7 +50,7 @@ impl World {
 
     pub fn upgrade(&mut self, at: usize) {
         self.sites[at].state.head.level = level::FEATURE_LEVEL_4;
-        self.order(at, SiteCommand::Level(level::FEATURE_LEVEL_4));
+        self.order(at, PartnerSiteCommand::Level(level::FEATURE_LEVEL_4));
     }
 
     /// Applies commands at their sites, a second apart, and only then exchanges everything.
@@ -155,7 +155,7 @@ fn the_later_of_a_change_and_a_removal_wins_whichever_level_the_remover_uses() {
             ([change, removal], None),
         ] {
             let mut world = World::serving();
-            world.order(0, SiteCommand::Level(known_level));
+            world.order(0, PartnerSiteCommand::Level(known_level));
             world.partition(commands);
             world.assert_both(served, [None; 2], &["removed"]);
         }

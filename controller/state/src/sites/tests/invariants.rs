@@ -9,13 +9,13 @@ use rand::prelude::*;
 use super::World;
 use super::site::Site;
 use super::users::QUOTA;
-use crate::access::keys::{ApiKeyStatus, KeyCredential};
+use crate::access::keys::{ApiKeyCredential, ApiKeyStatus};
 use crate::base::names::{CalendarDay, CrossSiteRowId};
 use crate::base::text::SealedTextId;
 use crate::fixture::name;
 use crate::partner::PartnerReplicationFeed;
-use crate::sites::SiteCommand;
-use crate::sites::digest::DigestExpiryCutoff;
+use crate::sites::PartnerSiteCommand;
+use crate::sites::digest::AntiEntropyExpiryCutoff;
 use crate::sites::feed::ReplicationBacklog;
 use crate::sites::merge::SiteSharedRow;
 
@@ -56,7 +56,7 @@ impl Fact {
                 .get(id)
                 .is_none_or(|key| key.status == ApiKeyStatus::Revoked),
             Self::Retired(id, secret) => match config.keys.get(id).map(|key| &key.credential) {
-                Some(KeyCredential::Pair { secrets }) => !secrets.contains(secret),
+                Some(ApiKeyCredential::Pair { secrets }) => !secrets.contains(secret),
                 _ => true,
             },
             Self::Replaced(old) => {
@@ -184,7 +184,7 @@ impl World {
         let may_need_repair = self.has_wrong_clocks || self.differ_in_expired_turns();
         self.check_equal(!may_need_repair)?;
         for at in 0..2 {
-            let cutoff = DigestExpiryCutoff {
+            let cutoff = AntiEntropyExpiryCutoff {
                 expires_ms: self.now_ms,
                 day: CalendarDay(0),
             };
@@ -199,7 +199,7 @@ impl World {
             );
             self.order(
                 at,
-                SiteCommand::Repair(differences.iter().map(|(bucket, _)| *bucket).collect()),
+                PartnerSiteCommand::Repair(differences.iter().map(|(bucket, _)| *bucket).collect()),
             );
             self.settle()?;
         }

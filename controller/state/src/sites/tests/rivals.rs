@@ -35,7 +35,7 @@ fn at_third_level(seed: u64) -> Result<World> {
     let mut world = World::new(seed)?;
     for at in 0..2 {
         world.sites[at].state.head.level = level::FEATURE_LEVEL_3;
-        world.order(at, SiteCommand::Level(level::FEATURE_LEVEL_3));
+        world.order(at, PartnerSiteCommand::Level(level::FEATURE_LEVEL_3));
     }
     Ok(world)
 }
@@ -54,12 +54,12 @@ fn run(seed: u64) -> Result<()> {
 
 fn displace_and_take_back(world: &mut World) -> Result<()> {
     let real = world.sites[0].state.lives().unwrap().to;
-    let meet = SiteCommand::Meet {
+    let meet = PartnerSiteCommand::Meet {
         was: Some(real),
         life: COPY,
         first_met: None,
     };
-    for command in [SiteCommand::NoteRival(COPY), meet] {
+    for command in [PartnerSiteCommand::NoteRival(COPY), meet] {
         assert_eq!(world.order(0, command), CommandReply::Done);
     }
     for at in [0, 1].repeat(5) {
@@ -73,7 +73,7 @@ fn displace_and_take_back(world: &mut World) -> Result<()> {
     assert_eq!(world.sites[0].state.rival_lives(), [COPY]);
 
     assert_eq!(
-        world.order(0, SiteCommand::TakeBack(real)),
+        world.order(0, PartnerSiteCommand::TakeBack(real)),
         CommandReply::Done
     );
     Ok(())

@@ -8,18 +8,18 @@ use super::invariants::Fact;
 use super::{DAY_MS, Message, World};
 use crate::access::external_services::{ProjectGuardRule, ProviderAccess};
 use crate::access::filters::ProjectWordList;
-use crate::access::keys::{ApiKey, ApiKeyStatus, KeyCredential};
+use crate::access::keys::{ApiKey, ApiKeyCredential, ApiKeyStatus};
 use crate::access::policy::Policy;
 use crate::access::tenants::{Project, Tenant};
 use crate::base::journal::CommandReply;
-use crate::base::names::{CalendarDay, ContextLink, RequestNonce};
+use crate::base::names::{CalendarDay, RequestNonce, TurnConversationLink};
 use crate::base::rejection::{CommandRejection, QuotaExceeded};
 use crate::command::Command;
 use crate::deployments::options::DeploymentOptions;
 use crate::deployments::routes::ModelRoute;
 use crate::fixture::{close_turn, deployment, manifest, name};
-use crate::sites::SiteCommand;
-use crate::turns::{AdmissionTerms, IdempotencyHashes, TurnOpening, TurnOutcome};
+use crate::sites::PartnerSiteCommand;
+use crate::turns::{IdempotencyHashes, TurnOpening, TurnOutcome, TurnQuotaCheckInputs};
 
 /// Projects, each with a key of the same name. Conversations are kept, erased, or soon expire; the last
 /// project has a quota.
@@ -32,7 +32,7 @@ pub fn key(id: &str, project: &Project) -> ApiKey {
         id: name(id),
         tenant: project.tenant.clone(),
         project: project.id.clone(),
-        credential: KeyCredential::Pair {
+        credential: ApiKeyCredential::Pair {
             secrets: vec![id.into()],
         },
         policy: Policy::default(),
@@ -206,7 +206,7 @@ impl World {
         else {
             let mut key = key(&format!("x{new}"), config.projects.values().choose(random)?);
             if random.random_bool(0.3) {
-                key.credential = KeyCredential::Bearer {
+                key.credential = ApiKeyCredential::Bearer {
                     secret_hash: Hash([0; 32]),
                     pepper: Hash([0; 32]),
                 };
@@ -230,7 +230,7 @@ impl World {
                 ),
                 None,
             ),
-            (_, KeyCredential::Bearer { .. }) => (
+            (_, ApiKeyCredential::Bearer { .. }) => (
                 Command::RehashKey {
                     key,
                     secret_hash: Hash(random.random()),
@@ -238,14 +238,14 @@ impl World {
                 },
                 None,
             ),
-            (_, KeyCredential::Pair { secrets }) if secrets.len() == 1 => (
+            (_, ApiKeyCredential::Pair { secrets }) if secrets.len() == 1 => (
                 Command::AddSecret {
                     key,
                     sealed: new.to_be_bytes().into(),
                 },
                 None,
             ),
-            (_, KeyCredential::Pair { secrets }) => (
+            (_, ApiKeyCredential::Pair { secrets }) => (
                 Command::RetireSecret(key.clone()),
                 Some(Fact::Retired(key, secrets[0].clone())),
             ),
@@ -300,26 +300,26 @@ impl World {
             .contexts(&name(project), None)
             .filter(|chain| chain.last().unwrap().expires_ms > now_ms);
         let link = match alive.choose(random).filter(|_| random.random_bool(0.8)) {
-            Some(tree) if tree[0].link.branches => ContextLink {
+            Some(tree) if tree[0].link.branches => TurnConversationLink {
                 parent: tree.choose(random).map(|parent| parent.turn),
                 ..tree[0].link
             },
-            Some(chain) => ContextLink {
+            Some(chain) => TurnConversationLink {
                 parent: chain.last().map(|head| head.turn),
                 ..chain[0].link
             },
-            None => ContextLink {
+            None => TurnConversationLink {
                 context: ContextId(turn),
                 parent: None,
                 branches: random.random(),
             },
         };
-        let admission_terms = AdmissionTerms {
+        let admission_terms = TurnQuotaCheckInputs {
             day: CalendarDay((now_ms / DAY_MS) as u32),
             day_began_ms: now_ms / DAY_MS * DAY_MS,
             tokens: 7,
             link: (project != "quota").then_some(link),
-            ..AdmissionTerms::default()
+            ..TurnQuotaCheckInputs::default()
         };
         TurnOpening {
             turn,
@@ -394,7 +394,7 @@ impl World {
         {
             self.wire.push((
                 1 - at,
-                Message::Order(SiteCommand::HandOver(*transfer_request)),
+                Message::Order(PartnerSiteCommand::HandOver(*transfer_request)),
             ));
         }
         let is_new = !was_recorded && is_recorded(self);

@@ -14,7 +14,7 @@ use super::{DAY_MS, World};
 use crate::access::tenants::{Project, Tenant};
 use crate::audit::{self, AuditTextEncryptionKey};
 use crate::base::journal::CommandReply;
-use crate::base::names::ContextLink;
+use crate::base::names::TurnConversationLink;
 use crate::base::rejection::CrossSiteRejection;
 use crate::base::text::SealedTextId;
 use crate::command::{self, Command};
@@ -22,7 +22,7 @@ use crate::erasures::ErasureRecord;
 use crate::fixture::{close_turn, name};
 use crate::items::{self, ItemKind, ProjectItem, ProjectItemPart};
 use crate::retention;
-use crate::sites::SiteCommand;
+use crate::sites::PartnerSiteCommand;
 
 const TENANT: &str = "ward";
 /// The site that first needs a project creates it. A new one is needed after this many things.
@@ -128,7 +128,7 @@ impl Ward {
             return;
         }
         world.sites[at].state.head.level = level::FEATURE_LEVEL_3;
-        world.order(at, SiteCommand::Level(level::FEATURE_LEVEL_3));
+        world.order(at, PartnerSiteCommand::Level(level::FEATURE_LEVEL_3));
         for thing in &mut self.things {
             thing.may_be_lost |= !thing.is_shown(&world.sites[1 - at]);
         }
@@ -242,7 +242,7 @@ fn turn(
         .admission_terms
         .link
         .filter(|link| link.parent.is_some() && world.random.random());
-    let link = continued.unwrap_or(ContextLink {
+    let link = continued.unwrap_or(TurnConversationLink {
         context: ContextId(turn),
         parent: None,
         branches: true,

@@ -7,8 +7,10 @@ use rand::seq::SliceRandom;
 
 use super::*;
 use crate::items::PaginationWindow;
-use crate::items::knowledge_bases::{ChangeLogCursor, DocumentStatus, KnowledgeBaseChange};
-use crate::items::tags::{FileLookupTag, FileSearchTags};
+use crate::items::knowledge_bases::{
+    DocumentStatus, KnowledgeBaseChange, KnowledgeBaseChangeCursor,
+};
+use crate::items::tags::{FileLookupTag, FileMetadataDigests};
 
 const STORE: u128 = 1;
 
@@ -122,7 +124,7 @@ fn compare_with_scan(state: &ReplicatedState) -> BTreeMap<ItemId, ItemId> {
         .map(|one| one.passages.id);
     assert!(found.eq(searchable.values().map(|item| item.id)));
     assert_eq!(
-        state.item_count(&store.project, ItemCategory::File),
+        state.item_count(&store.project, ItemKindDiscriminant::File),
         of_kind(FILE).count() as u64
     );
 
@@ -131,7 +133,7 @@ fn compare_with_scan(state: &ReplicatedState) -> BTreeMap<ItemId, ItemId> {
         .filter(|one| endings().all(|ending| ending.owners.last() != Some(&one.id)));
     assert!(
         open.take(3)
-            .eq(&state.backlog(ItemCategory::Document, &store.tenant, 3))
+            .eq(&state.backlog(ItemKindDiscriminant::Document, &store.tenant, 3))
     );
     searchable
         .into_iter()
@@ -147,7 +149,7 @@ fn counts_lists_and_changes_agree_with_a_scan_in_any_order() {
         commands.shuffle(&mut StdRng::seed_from_u64(seed));
         let mut state = with_store();
         let mut followed = BTreeMap::new();
-        let mut cursor = ChangeLogCursor::default();
+        let mut cursor = KnowledgeBaseChangeCursor::default();
         for command in commands {
             complete(&mut state, command);
             let changes;
@@ -236,10 +238,10 @@ fn a_file_is_a_candidate_until_it_has_tags_under_the_current_key() {
         (2..=7).map(|file| put(file, FILE, &[])).collect(),
     );
     let tag = |file, key, purpose| {
-        let tags = FileSearchTags {
+        let tags = FileMetadataDigests {
             key,
             purpose,
-            ..FileSearchTags::empty_for(&part(file, FILE, &[], (0, 1)).item)
+            ..FileMetadataDigests::empty_for(&part(file, FILE, &[], (0, 1)).item)
         };
         Command::Items(ItemCommand::Tag(vec![Extensible(tags)]))
     };
@@ -272,8 +274,9 @@ fn a_file_is_a_candidate_until_it_has_tags_under_the_current_key() {
     for state in [&state, &rebuilt(&state)] {
         assert_eq!(candidates(state), [2, 5]);
         assert!(state.untagged_projects(2).is_empty());
-        let rows = izar_tables::EncodedTableKey::row::<crate::items::tags::FileSearchTagsRow>()
-            .prefix_range();
+        let rows =
+            izar_tables::EncodedTableKey::row::<crate::items::tags::FileMetadataDigestsRow>()
+                .prefix_range();
         assert_eq!(state.bulk.entries(rows).count(), 5);
     }
 }
@@ -284,10 +287,10 @@ fn an_attribute_finds_a_file_while_any_of_its_documents_may_have_it() {
     let mut state = with_store();
     let project = store().project;
     let tag = |item, attributes: &[u64]| {
-        Command::Items(ItemCommand::Tag(vec![Extensible(FileSearchTags {
+        Command::Items(ItemCommand::Tag(vec![Extensible(FileMetadataDigests {
             key: 1,
             attributes: attributes.to_vec(),
-            ..FileSearchTags::empty_for(&part(item, FILE, &[], (0, 1)).item)
+            ..FileMetadataDigests::empty_for(&part(item, FILE, &[], (0, 1)).item)
         })]))
     };
     let wanted = FileLookupTag::Attribute(id(STORE), 8);

@@ -10,7 +10,7 @@ use izar_common::blob;
 use izar_common::id::ProjectId;
 use izar_common::wire::{self, WireMessage};
 use izar_tables::EncodedTableKey;
-use izar_tables::sums::{DigestBucket, DigestRowCategory};
+use izar_tables::sums::{AntiEntropyBucket, CrossSiteRowCategory};
 use serde::{Deserialize, Serialize};
 
 use super::{DailyUsageTally, UsageCounts};
@@ -39,7 +39,7 @@ impl MonthlyUsageSheet {
         }
     }
 
-    fn digest_term(&self) -> (DigestBucket, u64) {
+    fn digest_term(&self) -> (AntiEntropyBucket, u64) {
         let hash = blob::hash(&wire::to_bytes(self));
         (self.name.bucket(), hash.short())
     }
@@ -47,8 +47,8 @@ impl MonthlyUsageSheet {
 
 impl MonthlyUsageId {
     /// Sheets share their feed, and the resync that repairs them, with conversations.
-    pub(crate) fn bucket(&self) -> DigestBucket {
-        DigestRowCategory::Contexts.bucket_by_name(self)
+    pub(crate) fn bucket(&self) -> AntiEntropyBucket {
+        CrossSiteRowCategory::Contexts.bucket_by_name(self)
     }
 
     fn key(&self) -> EncodedTableKey {

@@ -17,13 +17,13 @@ use crate::cuda::kv_cache::{BlockTable, GpuKvCache};
 use crate::{LinearInput, values};
 
 /// More keys than a chunk, and no whole number of stages.
-const CHECKED_SHORT_ROW_KEYS: usize = KV_SPLIT_CHUNK_KEYS + 37;
-const SELF_CHECK_SHORT_ROW_COUNT: usize = 16;
+const ATTENTION_CHECK_SHORT_ROW_KEYS: usize = KV_SPLIT_CHUNK_KEYS + 37;
+const ATTENTION_CHECK_SHORT_ROW_COUNT: usize = 16;
 /// The fewest keys of the longest row. It has more if no KV split would take a second chunk otherwise.
-const MIN_LONGEST_TEST_ROW_KEYS: usize = 4200;
-/// The last [`CHECKED_SHORT_ROW_KEYS`] keys of the longest row are larger by this factor. Otherwise they would vanish in its
+const ATTENTION_CHECK_MIN_LONG_ROW_KEYS: usize = 4200;
+/// The last [`ATTENTION_CHECK_SHORT_ROW_KEYS`] keys of the longest row are larger by this factor. Otherwise they would vanish in its
 /// average.
-const SELF_TEST_TAIL_KEY_SCALE: f32 = 4.0;
+const ATTENTION_CHECK_TAIL_KEY_SCALE: f32 = 4.0;
 
 impl GpuKvCache {
     pub(super) fn check_flash(
@@ -34,7 +34,7 @@ impl GpuKvCache {
         let gpu = &self.gpu;
         let tiling = shape.flash_tiling(block_size);
         let unscaled_keys = (tiling.kv_splits * tiling.chunk_keys)
-            .max(MIN_LONGEST_TEST_ROW_KEYS - CHECKED_SHORT_ROW_KEYS);
+            .max(ATTENTION_CHECK_MIN_LONG_ROW_KEYS - ATTENTION_CHECK_SHORT_ROW_KEYS);
         let (kv_cache, block_table) = self
             .fixture_with_long_rows(block_size, Some(unscaled_keys.next_multiple_of(block_size)));
         let heads = block_table.rows * shape.heads;
@@ -76,8 +76,9 @@ impl GpuKvCache {
         for (got, expected) in unsplit.iter().zip(&expected) {
             // The long rows differ in magnitude from the others, so each is compared alone.
             let width = got.len() / block_table.rows;
-            let long_rows = (SELF_CHECK_SHORT_ROW_COUNT..block_table.rows).map(|row| row..row + 1);
-            for rows in std::iter::once(0..SELF_CHECK_SHORT_ROW_COUNT).chain(long_rows) {
+            let long_rows =
+                (ATTENTION_CHECK_SHORT_ROW_COUNT..block_table.rows).map(|row| row..row + 1);
+            for rows in std::iter::once(0..ATTENTION_CHECK_SHORT_ROW_COUNT).chain(long_rows) {
                 let range = rows.start * width..rows.end * width;
                 compare(&got[range.clone()], &expected[range], self.tolerance()).map_err(
                     |reason| match rows.start {
@@ -124,11 +125,11 @@ impl GpuKvCache {
         unscaled_keys: Option<usize>,
     ) -> (Self, BlockTable) {
         let gpu = &self.gpu;
-        let items = CHECKED_SHORT_ROW_KEYS.div_ceil(block_size) + 1;
+        let items = ATTENTION_CHECK_SHORT_ROW_KEYS.div_ceil(block_size) + 1;
         let mut numbers = seeded_values(2 * items * block_size * self.slot_len, 1);
         numbers[items * block_size * self.slot_len..]
             .iter_mut()
-            .for_each(|x| *x *= SELF_TEST_TAIL_KEY_SCALE);
+            .for_each(|x| *x *= ATTENTION_CHECK_TAIL_KEY_SCALE);
         let stored = gpu.tensor(numbers, [2 * items * block_size, self.slot_len]);
         let mut kv_cache = Self::from_tensor(gpu, stored.clone());
         kv_cache.buffer = gpu.norm_and_cast(LinearInput::from(stored), self.dtype);
@@ -136,16 +137,16 @@ impl GpuKvCache {
 
         // Each row's number of keys, and the items of the list that it skips.
         let mut rows = vec![
-            (CHECKED_SHORT_ROW_KEYS, 0),
+            (ATTENTION_CHECK_SHORT_ROW_KEYS, 0),
             (KV_SPLIT_CHUNK_KEYS, 1),
             (KV_SPLIT_CHUNK_KEYS + 1, 1),
         ];
-        rows.extend((1..=SELF_CHECK_SHORT_ROW_COUNT - rows.len()).map(|count| (count, 1)));
+        rows.extend((1..=ATTENTION_CHECK_SHORT_ROW_COUNT - rows.len()).map(|count| (count, 1)));
         if let Some(unscaled_keys) = unscaled_keys {
             rows.extend([
                 (unscaled_keys - 2 * block_size - 3, 2),
                 (unscaled_keys + 37, 2),
-                (unscaled_keys + CHECKED_SHORT_ROW_KEYS, 0),
+                (unscaled_keys + ATTENTION_CHECK_SHORT_ROW_KEYS, 0),
             ]);
         }
         let unscaled_items =
@@ -160,7 +161,7 @@ impl GpuKvCache {
             buffer: gpu.upload_words(table.map(|word| word as u32).collect()),
             rows: rows.len(),
             block_size,
-            max_keys: unscaled_keys.unwrap_or(0) + CHECKED_SHORT_ROW_KEYS,
+            max_keys: unscaled_keys.unwrap_or(0) + ATTENTION_CHECK_SHORT_ROW_KEYS,
         };
         (kv_cache, block_table)
     }

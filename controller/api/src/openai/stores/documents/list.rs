@@ -192,7 +192,7 @@ impl DocumentListFilters {
         let Some(filename_hash) = self.filename_sha256 else {
             return Ok(true);
         };
-        let label: items::UploadedFileLabel = deps.items.read_label(file).await?;
+        let label: items::UploadedFileMetadata = deps.items.read_label(file).await?;
         Ok(blob::hash(label.name.as_bytes()) == filename_hash)
     }
 }

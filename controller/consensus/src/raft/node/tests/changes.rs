@@ -82,7 +82,7 @@ impl Bench {
             0,
             list,
             TIMES,
-            izar_config::raft::DEFAULT_RAFT_LOG_BYTES,
+            izar_config::raft::DEFAULT_RAFT_LOG_RETENTION_BYTES,
         )
         .unwrap();
     }

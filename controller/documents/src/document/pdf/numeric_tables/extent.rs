@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::super::borderless::MAX_ROW_GAP_EM;
+use super::super::borderless::MAX_BORDERLESS_TABLE_ROW_GAP_EM;
 use super::super::caption;
 use super::super::cell_value::{self, PdfCellValueKind};
 use super::NumericTableFinder;
@@ -65,7 +65,8 @@ impl NumericTableFinder<'_> {
                 || 2 * cells.iter().filter(is_header_cell).count() > cells.len()
                 || are_consecutive(cells)
         };
-        let is_near = self.lines[ruled].gap_above(&self.lines[ruled - 1]) < MAX_ROW_GAP_EM;
+        let is_near =
+            self.lines[ruled].gap_above(&self.lines[ruled - 1]) < MAX_BORDERLESS_TABLE_ROW_GAP_EM;
         if is_near && self.lines[first..ruled].iter().all(is_header) {
             start
         } else {
@@ -79,7 +80,7 @@ impl NumericTableFinder<'_> {
         let mut reference_row = &self.lines[start];
         for (at, line) in self.lines.iter().enumerate().skip(end) {
             let gap = line.gap_above(&self.lines[at - 1]);
-            if gap > MAX_ROW_GAP_EM
+            if gap > MAX_BORDERLESS_TABLE_ROW_GAP_EM
                 || at > end + MAX_LINES_BETWEEN_ROWS
                 || line.has_table()
                 || caption::is_table_caption(&line.chunks[0].text)
@@ -179,7 +180,7 @@ impl NumericTableFinder<'_> {
             let is_prose = is_label && first.x1 > x_ranges[1].end;
             if (line.is_data && (is_label || !has_headers))
                 || line.has_table()
-                || gap > MAX_ROW_GAP_EM
+                || gap > MAX_BORDERLESS_TABLE_ROW_GAP_EM
                 || line.size > 1.35 * size
                 || line::are_labelled_fields(&line.chunks)
                 || (is_prose && (has_headers || !has_one_chunk || top - at > 1))

@@ -13,7 +13,7 @@ use super::line::{TableCandidateLine, TableCellCandidate};
 use crate::document::table::{TableCell, TableRow};
 
 /// A wider table gets column names, but no groups. Comparing them would take too long.
-const MAX_GROUPED_HEADER_COLUMNS: usize = 64;
+const MAX_TABLE_COLUMNS_FOR_HEADER_GROUPING: usize = 64;
 
 #[derive(Default)]
 pub(super) struct DetectedHeaderRow {
@@ -143,7 +143,7 @@ impl HeaderRowBuilder<'_> {
         let Some(below) = self.names.iter().rev().find(is_below) else {
             return own_columns;
         };
-        if self.x_ranges.len() > MAX_GROUPED_HEADER_COLUMNS {
+        if self.x_ranges.len() > MAX_TABLE_COLUMNS_FOR_HEADER_GROUPING {
             return own_columns;
         }
         let is_within =

@@ -4,7 +4,7 @@ use crate::document::table::evidence::TableBodySample;
 use crate::document::table::{TableCell, TableRow};
 
 #[derive(PartialEq, Eq)]
-pub(super) enum SideBySideVerdict {
+pub(super) enum SideBySideTablesVerdict {
     None,
     /// The columns may also belong to one table.
     Possible,
@@ -14,7 +14,7 @@ pub(super) enum SideBySideVerdict {
 
 /// Each table has a column of labels and at least one more. An empty column between them is some
 /// evidence, and so are names that come again.
-pub(super) fn find(levels: &[TableRow], body: &TableBodySample<'_>) -> SideBySideVerdict {
+pub(super) fn find(levels: &[TableRow], body: &TableBodySample<'_>) -> SideBySideTablesVerdict {
     let names = &levels[levels.len() - 1].cells;
     let follows_gap = |index: usize| {
         let gap = names[index - 1].columns.end..names[index].columns.start;
@@ -33,12 +33,12 @@ pub(super) fn find(levels: &[TableRow], body: &TableBodySample<'_>) -> SideBySid
     if is_mirrored
         && (left[0].text == right[0].text || (follows_gap(left.len()) && has_labels(&right[0])))
     {
-        return SideBySideVerdict::AtColumn(right[0].columns.start);
+        return SideBySideTablesVerdict::AtColumn(right[0].columns.start);
     }
     let mut starts = 2..names.len().saturating_sub(1);
     if starts.any(|index| follows_gap(index) && has_labels(&names[index])) {
-        SideBySideVerdict::Possible
+        SideBySideTablesVerdict::Possible
     } else {
-        SideBySideVerdict::None
+        SideBySideTablesVerdict::None
     }
 }

@@ -1,11 +1,11 @@
 //! Rows that may be a header, together with the rows that they would name.
 
-use super::adjacent_table::{self, SideBySideVerdict};
+use super::adjacent_table::{self, SideBySideTablesVerdict};
 use super::{PrecedingRowsSummary, RowClassification, TableHeader, TableHeaderEvidence};
 use crate::document::table::evidence::{self, RowEmphasis, TableBodySample};
 use crate::document::table::{TableCell, TableRow, header_levels, labels, words};
 
-pub(super) struct HeaderCandidate<'a> {
+pub(super) struct TableHeaderCandidate<'a> {
     pub levels: Vec<TableRow>,
     pub emphasis: Option<RowEmphasis>,
     /// At least one row. It ends before the rival, unless that is its first row.
@@ -16,7 +16,7 @@ pub(super) struct HeaderCandidate<'a> {
     pub above: PrecedingRowsSummary,
 }
 
-impl<'a> HeaderCandidate<'a> {
+impl<'a> TableHeaderCandidate<'a> {
     /// Returns `None` if the first row belongs to a form, or has nothing to name.
     pub fn new(rows: &'a [TableRow], above: PrecedingRowsSummary) -> Option<Self> {
         let top = &rows[0];
@@ -108,12 +108,12 @@ impl<'a> HeaderCandidate<'a> {
         RowClassification::Header(TableHeader {
             evidence,
             is_doubtful: evidence == TableHeaderEvidence::Position
-                || adjacent == SideBySideVerdict::Possible
+                || adjacent == SideBySideTablesVerdict::Possible
                 || self.may_hold_form_fields()
                 || header_levels::lacks_groups(&self.levels),
             has_row_label,
             second_table_column: match adjacent {
-                SideBySideVerdict::AtColumn(column)
+                SideBySideTablesVerdict::AtColumn(column)
                     if evidence != TableHeaderEvidence::Position =>
                 {
                     Some(column)

@@ -1,12 +1,12 @@
 //! Finds a table's first header, which may stand below details such as a patient's name.
 
-use super::candidate::HeaderCandidate;
+use super::candidate::TableHeaderCandidate;
 use super::{PrecedingRowsSummary, RowClassification, TableHeaderEvidence};
 use crate::document::table::evidence::{self, RowEmphasis, count_known_names, is_mostly_names};
 use crate::document::table::{TableCell, TableRow, labels, words};
 
 /// A block of more rows than these is a table, not the details above one.
-pub const MAX_DETAIL_ROWS_ABOVE_HEADER: usize = 4;
+pub const MAX_PREAMBLE_ROWS_ABOVE_HEADER: usize = 4;
 
 /// The same, if the rows have labels.
 const MAX_FORM_ROWS_ABOVE_HEADER: usize = 40;
@@ -17,21 +17,21 @@ pub fn classify(
     above: PrecedingRowsSummary,
     expects_header: bool,
 ) -> RowClassification {
-    let is_long = above.unlabelled_rows > MAX_DETAIL_ROWS_ABOVE_HEADER
+    let is_long = above.unlabelled_rows > MAX_PREAMBLE_ROWS_ABOVE_HEADER
         || above.headerless_rows > MAX_FORM_ROWS_ABOVE_HEADER;
     let stands_out = above.is_blank || above.is_title || RowEmphasis::of(rows).is_some();
     if is_long && !stands_out && !is_mostly_names(&rows[0]) {
         return RowClassification::Data;
     }
-    match HeaderCandidate::new(rows, above) {
+    match TableHeaderCandidate::new(rows, above) {
         None => RowClassification::Data,
         Some(candidate) if candidate.emphasis.is_some() => classify_emphasized(candidate),
         Some(candidate) => classify_plain(candidate, expects_header),
     }
 }
 
-fn classify_emphasized(candidate: HeaderCandidate<'_>) -> RowClassification {
-    let HeaderCandidate { body, above, .. } = &candidate;
+fn classify_emphasized(candidate: TableHeaderCandidate<'_>) -> RowClassification {
+    let TableHeaderCandidate { body, above, .. } = &candidate;
     let names = candidate.bottom_row();
     let is_detail = candidate.is_rival_next
         && candidate
@@ -50,7 +50,7 @@ fn classify_emphasized(candidate: HeaderCandidate<'_>) -> RowClassification {
 }
 
 /// Classifies a bold row that may begin a form, whose first value is often bold too.
-fn classify_bold_form_row(candidate: &HeaderCandidate<'_>) -> Option<RowClassification> {
+fn classify_bold_form_row(candidate: &TableHeaderCandidate<'_>) -> Option<RowClassification> {
     let row = candidate.bottom_row();
     let body = &candidate.body;
     if row.is_header || candidate.levels.len() > 1 || words::is_corner_label(row.first_text()) {
@@ -80,7 +80,7 @@ fn classify_bold_form_row(candidate: &HeaderCandidate<'_>) -> Option<RowClassifi
 }
 
 /// A form with unusual labels looks like a table of two columns, if its other values are numbers.
-fn may_be_form_row(candidate: &HeaderCandidate<'_>) -> bool {
+fn may_be_form_row(candidate: &TableHeaderCandidate<'_>) -> bool {
     let [label, value] = &candidate.bottom_row().cells[..] else {
         return false;
     };
@@ -99,8 +99,8 @@ fn is_column_name(cell: &TableCell) -> bool {
         || text.ends_with([')', '）', '%'])
 }
 
-fn classify_plain(candidate: HeaderCandidate<'_>, expects_header: bool) -> RowClassification {
-    let HeaderCandidate { body, above, .. } = &candidate;
+fn classify_plain(candidate: TableHeaderCandidate<'_>, expects_header: bool) -> RowClassification {
+    let TableHeaderCandidate { body, above, .. } = &candidate;
     let names = candidate.bottom_row();
     let is_first = above.unlabelled_rows == 0;
     if body.has_values(candidate.top_row()) {
@@ -136,7 +136,7 @@ fn classify_plain(candidate: HeaderCandidate<'_>, expects_header: bool) -> RowCl
             .accept(TableHeaderEvidence::Content)
             .doubtful_if(may_be_form);
     }
-    let is_detail = candidate.rival.is_some() && body.0.len() <= MAX_DETAIL_ROWS_ABOVE_HEADER;
+    let is_detail = candidate.rival.is_some() && body.0.len() <= MAX_PREAMBLE_ROWS_ABOVE_HEADER;
     let is_form = names.cells.len() > 2 && labels::has_pairs(names);
     if is_first && !is_detail && !is_form {
         candidate.accept(TableHeaderEvidence::Position)
@@ -146,7 +146,7 @@ fn classify_plain(candidate: HeaderCandidate<'_>, expects_header: bool) -> RowCl
 }
 
 /// Whether the content of a plain row and of its columns says that it names them.
-fn is_evident_header(candidate: &HeaderCandidate<'_>, expects_header: bool) -> bool {
+fn is_evident_header(candidate: &TableHeaderCandidate<'_>, expects_header: bool) -> bool {
     let names = candidate.bottom_row();
     let body = &candidate.body;
     let contrast = candidate.contrast();
@@ -167,7 +167,7 @@ fn is_evident_header(candidate: &HeaderCandidate<'_>, expects_header: bool) -> b
 }
 
 /// Of two rows of words above numbers, the first may be details, or the second may be data.
-fn classify_against_rival(candidate: HeaderCandidate<'_>) -> RowClassification {
+fn classify_against_rival(candidate: TableHeaderCandidate<'_>) -> RowClassification {
     let names = candidate.bottom_row();
     let rival = candidate.body.0[0];
     let known_names = count_known_names(names);

@@ -1,6 +1,6 @@
 //! Distinguishes a second header from a total, from a row that is bold as a warning, and from words among numbers.
 
-use super::candidate::HeaderCandidate;
+use super::candidate::TableHeaderCandidate;
 use super::{PrecedingRowsSummary, RowClassification, TableHeader, TableHeaderEvidence};
 use crate::document::table::evidence::{
     self, count_known_names, has_placeholder, is_mostly_names, is_numeric_scale,
@@ -22,7 +22,7 @@ pub fn classify(
     if header.is_signature_row(&rows[0]) && !is_mostly_names(&rows[0]) && !rows[0].is_header {
         return RowClassification::Data;
     }
-    match HeaderCandidate::new(rows, above) {
+    match TableHeaderCandidate::new(rows, above) {
         None => RowClassification::Data,
         Some(candidate) if candidate.is_narrow() && !above.is_blank => RowClassification::Data,
         Some(candidate) if candidate.emphasis.is_some() => classify_emphasized(candidate, header),
@@ -53,8 +53,11 @@ fn may_be_header(header: &TableHeader, rows: &[TableRow], above: PrecedingRowsSu
     }
 }
 
-fn classify_emphasized(candidate: HeaderCandidate<'_>, header: &TableHeader) -> RowClassification {
-    let HeaderCandidate { body, above, .. } = &candidate;
+fn classify_emphasized(
+    candidate: TableHeaderCandidate<'_>,
+    header: &TableHeader,
+) -> RowClassification {
+    let TableHeaderCandidate { body, above, .. } = &candidate;
     let names = candidate.bottom_row();
     let follows_break = above.is_blank || above.is_title;
     if above.is_header && !follows_break {
@@ -85,7 +88,7 @@ fn classify_emphasized(candidate: HeaderCandidate<'_>, header: &TableHeader) -> 
 }
 
 /// Whether a bold row of words is more like a header than like a warning among the records.
-fn is_bold_header(candidate: &HeaderCandidate<'_>, follows_break: bool) -> bool {
+fn is_bold_header(candidate: &TableHeaderCandidate<'_>, follows_break: bool) -> bool {
     let names = candidate.bottom_row();
     let contrast = candidate.contrast();
     if is_mostly_names(names) || contrast > 1 {
@@ -106,7 +109,7 @@ fn is_bold_header(candidate: &HeaderCandidate<'_>, follows_break: bool) -> bool 
 }
 
 /// Classifies a plain row that has some of the header's names.
-fn classify_with_shared_names(candidate: HeaderCandidate<'_>) -> RowClassification {
+fn classify_with_shared_names(candidate: TableHeaderCandidate<'_>) -> RowClassification {
     let has_values = candidate.body.has_values(candidate.bottom_row())
         && !is_numeric_scale(candidate.bottom_row());
     if has_values || candidate.above.is_header {
@@ -116,7 +119,7 @@ fn classify_with_shared_names(candidate: HeaderCandidate<'_>) -> RowClassificati
     }
 }
 
-fn classify_plain(candidate: HeaderCandidate<'_>, header: &TableHeader) -> RowClassification {
+fn classify_plain(candidate: TableHeaderCandidate<'_>, header: &TableHeader) -> RowClassification {
     let PrecedingRowsSummary {
         is_blank, is_title, ..
     } = candidate.above;
@@ -160,7 +163,7 @@ fn classify_plain(candidate: HeaderCandidate<'_>, header: &TableHeader) -> RowCl
 
 /// Whether a plain row that lacks the evidence for a header still has some of it.
 fn has_weak_evidence(
-    candidate: &HeaderCandidate<'_>,
+    candidate: &TableHeaderCandidate<'_>,
     header: &TableHeader,
     has_names: bool,
 ) -> bool {
@@ -185,7 +188,7 @@ fn has_weak_evidence(
 }
 
 /// Whether a row of words has something in common with the records below it.
-fn resembles_record(candidate: &HeaderCandidate<'_>) -> bool {
+fn resembles_record(candidate: &TableHeaderCandidate<'_>) -> bool {
     let names = candidate.bottom_row();
     let body = &candidate.body;
     has_placeholder(names)
