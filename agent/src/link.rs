@@ -28,6 +28,7 @@ use izar_common::wire::handshake::StreamKind;
 use izar_common::wire::logs::{
     SupportBundleRequest, SupportBundleResponse, WorkerLogRequest, WorkerLogResponse,
 };
+use izar_common::wire::work::AgentWorkReport;
 use izar_common::wire::{self, Extensible};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -360,6 +361,7 @@ async fn send_reports(
     let mut sent_inventory = None;
     let mut sent_threads = BTreeMap::new();
     let mut sent_faults = None;
+    let mut sent_work = AgentWorkReport::default();
     let mut model_disk = shared.monitors.model_disk.usage.subscribe();
     model_disk.mark_changed();
     let mut sent_incidents = AgentIncidents::default();
@@ -396,6 +398,11 @@ async fn send_reports(
         if sent_faults.as_ref() != Some(&faults) {
             sent_faults = Some(faults.clone());
             updates.push(AgentToController::Faults(Extensible(faults)));
+        }
+        let work = shared.workers.work_report();
+        if work != sent_work {
+            sent_work.clone_from(&work);
+            updates.push(AgentToController::Work(Extensible(work)));
         }
         let threads = shared.workers.thread_allocations();
         if threads != sent_threads {
@@ -633,7 +640,7 @@ async fn accept_streams(
                     ))
                 };
                 shared.tasks.spawn(tasks::reporting_panic(
-                    "worker-logs",
+                    "support",
                     job::serve_request(connection.clone(), tx, rx, collect),
                 ));
             }

@@ -17,11 +17,13 @@ use izar_common::id::{NumericsId, WorkerId};
 use izar_common::prefix::PrefixCacheSketch;
 use izar_common::tasks;
 use izar_common::watchdog::WatchdogHandle;
+use izar_common::wire::Extensible;
 use izar_common::wire::agent::{AgentAssignment, ComputeDevice, WorkerSpec, WorkerThreadAllotment};
 use izar_common::wire::external::ExternalEngineOffers;
 use izar_common::wire::faults::{
     JobRequestIdentity, WorkerFaultCommand, WorkerFaultReport, WorkerLostNotice,
 };
+use izar_common::wire::work::AgentWorkReport;
 use izar_external::settings;
 use izar_kernels::cpu::{cores, numa};
 use tokio::sync::watch;
@@ -304,6 +306,16 @@ impl WorkerSupervisor {
             .collect()
     }
 
+    /// The work of the workers that serve.
+    pub fn work_report(&self) -> AgentWorkReport {
+        let replicas = self.shared.replicas();
+        let workers = (replicas.running.iter())
+            .filter_map(|(id, entry)| Some((id.clone(), Extensible(entry.replica.work()?))));
+        AgentWorkReport {
+            workers: workers.collect(),
+        }
+    }
+
     /// The workers that were given a job at or after a time.
     pub fn used_since(&self, time: Instant) -> Vec<WorkerId> {
         let replicas = self.shared.replicas();
@@ -365,9 +377,13 @@ impl WorkerSupervisor {
             .iter()
             .filter(|(_, entry)| entry.replica.is_broken());
         let broken = broken.map(|(id, _)| id.clone()).collect();
+        let starting: Vec<_> = (replicas.running.iter())
+            .filter(|(_, entry)| !entry.replica.has_loaded())
+            .map(|(id, _)| id)
+            .collect();
         self.shared
             .crashes()
-            .report(broken, std::time::Instant::now())
+            .report(broken, &starting, std::time::Instant::now())
     }
 
     /// Applies a controller's remedy: clears a suspect request, or restarts a worker.

@@ -507,6 +507,8 @@ pub enum JobEvent {
     /// The job's worker is gone. The agent sends this only for watched jobs; for them, `Failed` means that the worker
     /// still works.
     Lost(Box<Extensible<crate::wire::faults::WorkerLostNotice>>),
+    /// The job has no output, but its worker makes progress. Level 5.
+    Progress(crate::wire::work::JobStage),
 }
 
 impl JobEvent {

@@ -1,6 +1,8 @@
 //! The health probe: a job that tests whether a worker works. It holds no user's text, and any healthy worker can do
 //! it.
 
+use std::time::Duration;
+
 use crate::chat::{EmbeddingInputs, JobTask, PriorityClass, SamplingOptions, TokenId, WorkerJob};
 use crate::engines::ModelEngineKind;
 use crate::id::{DeploymentId, Hash, TurnId};
@@ -11,6 +13,17 @@ const WORKER_PROBE_PROMPT_TOKENS: [TokenId; 4] = [10, 11, 12, 13];
 
 /// A tenth of a second of audio.
 const PROBE_AUDIO_BYTES: usize = 3_200;
+
+/// Enough tokens to time the decode steps.
+const TIMED_PROBE_TOKENS: u32 = 8;
+
+/// A [`timed_job`] that takes longer has failed.
+pub const TIMED_PROBE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The job by which a worker's speed is compared with a peer's, and with its own after loading.
+pub fn timed_job(deployment: &DeploymentId, revision: Hash, manifest: &ModelManifest) -> WorkerJob {
+    job(deployment, revision, manifest, TIMED_PROBE_TOKENS)
+}
 
 /// A job for `max_tokens` tokens, or for an embedding or a transcript. It is urgent, so that it overtakes a backlog.
 pub fn job(

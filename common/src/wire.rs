@@ -24,6 +24,7 @@ pub mod level;
 pub mod logs;
 pub mod peer;
 pub mod pixels;
+pub mod work;
 pub mod worker;
 
 pub use extensible::Extensible;

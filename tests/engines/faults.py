@@ -22,7 +22,7 @@ LATE_TOKENS = 12
 # The fault `long` fails the prompts that have this many tokens, and `errors` fails all.
 LONG_PROMPT = 8
 # The fault `slow` makes each step take this many times as long.
-SLOWDOWN = 12
+SLOWDOWN = 30
 # The fault `late` makes an idle engine wait this long before its first step.
 LATE_SECONDS = 1
 

@@ -33,6 +33,7 @@ FLAGS: Table = {
     "grammar-backend": s.one_of("llguidance", "xgrammar"),
     "sampling-defaults": s.one_of("openai", "model"),
     "incremental-streaming-output": s.boolean,
+    "enable-metrics": s.boolean,
     "log-level-http": s.one_of("debug", "info", "warning", "error", "critical"),
     "mem-fraction-static": s.positive(1),
     "dtype": s.one_of("auto", "half", "float16", "bfloat16", "float", "float32"),

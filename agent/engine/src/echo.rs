@@ -20,6 +20,7 @@ use izar_common::chat::{
 use izar_common::health::WorkerLoad;
 use izar_common::prefix::PrefixCacheSketch;
 use izar_common::probe::is_probe;
+use izar_common::wire::work::JobProgress;
 
 use crate::sampler::splitmix64;
 use crate::sequence::{self, SequenceLimits};
@@ -424,6 +425,9 @@ impl InferenceEngine for EchoEngine {
     fn progress_count(&self) -> u64 {
         // It computes no steps.
         0
+    }
+    fn job_progress(&self) -> Vec<JobProgress> {
+        Vec::new()
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Instant;
 use izar_common::chat::{JobEvent, TokenId, WorkerJob};
 use izar_common::health::WorkerLoad;
 use izar_common::prefix::PrefixCacheSketch;
+use izar_common::wire::work::JobProgress;
 use izar_kernels::cpu::pool::ThreadPoolConfig;
 use izar_models::Error;
 use izar_models::encoder::TextEncoder;
@@ -166,5 +167,8 @@ impl InferenceEngine for EmbeddingEngine {
     }
     fn progress_count(&self) -> u64 {
         self.progress.count
+    }
+    fn job_progress(&self) -> Vec<JobProgress> {
+        self.queue.job_progress()
     }
 }

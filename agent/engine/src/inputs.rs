@@ -9,6 +9,7 @@ use izar_common::chat::{
     EmbeddingInputs, FinishReason, JobEvent, JobTask, MAX_EMBEDDING_INPUTS, PriorityClass, TokenId,
     TokenUsage, WorkerJob,
 };
+use izar_common::wire::work::{JobProgress, JobStage};
 
 use super::JobEventList;
 use super::sampler::SamplingFailure;
@@ -102,6 +103,16 @@ struct EmbeddingJob {
 }
 
 impl EmbeddingQueue {
+    /// All jobs count as being read, because they take turns.
+    pub fn job_progress(&self) -> Vec<JobProgress> {
+        let progress = |(job_id, job): (&u64, &EmbeddingJob)| JobProgress {
+            job_id: *job_id,
+            stage: JobStage::Reading,
+            unread_tokens: job.inputs.iter().map(Vec::len).sum::<usize>() as u32,
+        };
+        self.jobs.iter().map(progress).collect()
+    }
+
     /// Adds a job, or returns its last event if it ends at once.
     pub fn submit(
         &mut self,

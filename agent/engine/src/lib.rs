@@ -45,6 +45,7 @@ use std::time::{Duration, Instant};
 use izar_common::chat::{JobEvent, PriorityClass, WorkerJob};
 use izar_common::health::WorkerLoad;
 use izar_common::prefix::PrefixCacheSketch;
+use izar_common::wire::work::JobProgress;
 use izar_models::LAYER_PROGRESS_COUNTER;
 use izar_models::adapter::LoadedLora;
 
@@ -90,6 +91,8 @@ pub trait InferenceEngine {
     /// Returns a number that grows with each step, and within long ones. It distinguishes a long prefill from an engine
     /// that hangs.
     fn progress_count(&self) -> u64;
+    /// Returns the jobs that wait, or whose prompts are being read.
+    fn job_progress(&self) -> Vec<JobProgress>;
     /// Returns the memory of a language model's weights in this process, once it is ready.
     fn weight_bytes(&self) -> usize {
         0
@@ -363,6 +366,10 @@ impl InferenceEngine for LanguageModelEngine {
     }
     fn progress_count(&self) -> u64 {
         self.progress.count
+    }
+    fn job_progress(&self) -> Vec<JobProgress> {
+        let scheduler = self.scheduler.as_ref();
+        scheduler.map_or_else(Vec::new, BatchScheduler::job_progress)
     }
     fn weight_bytes(&self) -> usize {
         self.weight_bytes

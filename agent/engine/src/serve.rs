@@ -19,9 +19,10 @@ use izar_common::health::WorkerLoad;
 use izar_common::id::NumericsId;
 use izar_common::tune::FineTuningWorkerResponse;
 use izar_common::wire::pixels::ReceivedJobPixels;
+use izar_common::wire::work::{PROGRESS_REPORT_INTERVAL, WorkerProgress};
 use izar_common::wire::worker::{
-    AGENT_ACCEPTS_STARTUP_REPORTS_ENV, AGENT_ACCEPTS_WARNINGS_ENV, AgentToWorker,
-    MAX_FAILURE_REASON_CHARS, ModelQualityWarning, WorkerToAgent,
+    AGENT_ACCEPTS_PROGRESS_ENV, AGENT_ACCEPTS_STARTUP_REPORTS_ENV, AGENT_ACCEPTS_WARNINGS_ENV,
+    AgentToWorker, MAX_FAILURE_REASON_CHARS, ModelQualityWarning, WorkerToAgent,
 };
 use izar_common::wire::{self, Extensible, encode};
 use izar_kernels::gpu_counters::{self, GpuCounters};
@@ -122,6 +123,7 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
         reported_state: EngineLifecycle::Loading,
         reported_cache_version: 0,
         next_sketch_at: Instant::now(),
+        next_progress_at: std::env::var_os(AGENT_ACCEPTS_PROGRESS_ENV).map(|_| Instant::now()),
         logged_counters: GpuCounters::default(),
         next_counters_log_at: Instant::now(),
     };
@@ -150,6 +152,8 @@ struct WorkerLoop {
     /// The version of the prefix cache in the last sketch, and when the next sketch may be sent.
     reported_cache_version: u64,
     next_sketch_at: Instant,
+    /// When the jobs' progress may be reported again. `None` if the agent does not understand that.
+    next_progress_at: Option<Instant>,
     /// The GPU counters when they were last logged, and when they may be logged again.
     logged_counters: GpuCounters,
     next_counters_log_at: Instant,
@@ -193,7 +197,11 @@ impl WorkerLoop {
                 EngineLifecycle::Loading => 0,
                 _ => self.engine.progress_count(),
             };
+            let has_progressed = progress_count != writer.reported_progress;
             writer.send_events(events, self.engine.load(), progress_count)?;
+            if has_progressed {
+                self.report_progress(writer)?;
+            }
             if !self.report_state(writer)? {
                 return Ok(());
             }
@@ -257,6 +265,22 @@ impl WorkerLoop {
             EngineLifecycle::Broken(reason) => bail!("the engine broke: {reason}"),
         }
         Ok(true)
+    }
+
+    /// Tells the agent which jobs wait or are being read, unless it has just been told.
+    fn report_progress(&mut self, writer: &mut AgentFrameWriter) -> anyhow::Result<()> {
+        let now = Instant::now();
+        if self.next_progress_at.is_none_or(|due_at| now < due_at) {
+            return Ok(());
+        }
+        self.next_progress_at = Some(now + PROGRESS_REPORT_INTERVAL);
+        let jobs = self.engine.job_progress();
+        if jobs.is_empty() {
+            return Ok(());
+        }
+        writer.send(&WorkerToAgent::Progress(Extensible(WorkerProgress {
+            jobs,
+        })))
     }
 
     /// Sends the agent a sketch of the prefix cache if that has changed. If it is too early, returns when to try again.

@@ -9,6 +9,7 @@ use izar_common::chat::{
 };
 use izar_common::health::WorkerLoad;
 use izar_common::prefix::PrefixCacheSketch;
+use izar_common::wire::work::{JobProgress, JobStage};
 use izar_formats::model::whisper::AUDIO_CHUNK_SAMPLES;
 use izar_kernels::cpu::pool::ThreadPoolConfig;
 use izar_models::Error;
@@ -246,5 +247,16 @@ impl InferenceEngine for TranscriptionEngine {
 
     fn progress_count(&self) -> u64 {
         self.progress.count
+    }
+
+    fn job_progress(&self) -> Vec<JobProgress> {
+        let progress = |job_id, stage| JobProgress {
+            job_id,
+            stage,
+            unread_tokens: 0,
+        };
+        let running = (self.running).map(|running| progress(running.job_id, JobStage::Reading));
+        let waiting = (self.waiting.keys()).map(|(_, job_id)| progress(*job_id, JobStage::Waiting));
+        running.into_iter().chain(waiting).collect()
     }
 }

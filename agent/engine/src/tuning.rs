@@ -23,6 +23,7 @@ use izar_common::tune::{
     FineTuningWorkerRequest, FineTuningWorkerResponse, MAX_ADAPTER_BYTES, MAX_LORA_RANK,
     TrainingExample, TuningUploadKind,
 };
+use izar_common::wire::work::JobProgress;
 use izar_kernels::LoraWeights;
 use izar_models::adapter::LoraBaseModel;
 use izar_models::training::LoraTrainingState;
@@ -323,6 +324,10 @@ impl InferenceEngine for LoraCapableEngine {
 
     fn progress_count(&self) -> u64 {
         self.inner.progress_count() + self.progress.count
+    }
+
+    fn job_progress(&self) -> Vec<JobProgress> {
+        self.inner.job_progress()
     }
 
     fn weight_bytes(&self) -> usize {

@@ -19,6 +19,9 @@ use crate::dialect::{self, EngineProperties};
 use crate::http::{EngineApiError, EngineClient};
 use crate::job::{GrammarEnforcementScope, RunningEngine};
 
+/// No job of the agent has this id.
+pub const TRIAL_JOB_ID: u64 = u64::MAX;
+
 /// Words that no two tokenizers number alike, and that no model writes by chance.
 const CAPABILITY_TRIAL_TEXT: &str = "The hospital opens today";
 /// The side of the grey square that is tried as an image.
@@ -189,6 +192,12 @@ async fn try_image(engine: &RunningEngine) -> anyhow::Result<()> {
     run_trial(engine, &job).await.map(drop)
 }
 
+/// Asks the engine for one token, which shows that it does not hang.
+pub async fn probe(engine: &RunningEngine) -> anyhow::Result<()> {
+    let job = trial_job(engine.tokenizer.encode("The")?)?;
+    run_trial(engine, &job).await.map(drop)
+}
+
 /// A job for one token.
 fn trial_job(prompt: Vec<TokenId>) -> anyhow::Result<WorkerJob> {
     Ok(WorkerJob {
@@ -217,7 +226,7 @@ async fn run_trial(engine: &RunningEngine, job: &WorkerJob) -> anyhow::Result<Fi
     let (event_sender, _tokens) =
         mpsc::channel::<(u64, JobEvent)>(job.sampling.max_tokens as usize);
     let answered = engine
-        .start_answer(0, job, &event_sender)
+        .start_answer(TRIAL_JOB_ID, job, &event_sender)
         .run_request(job, None)
         .await;
     answered.map_err(|error| match error.downcast_ref() {

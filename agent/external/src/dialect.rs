@@ -108,8 +108,8 @@ pub struct CompletionEvent {
     /// The length of the prompt, as the engine has read it.
     pub prompt_tokens: Option<usize>,
     pub cached_tokens: Option<u32>,
-    /// More of the prompt was prefilled.
-    pub has_prefill_progress: bool,
+    /// Set if more of the prompt was prefilled: the tokens that are left.
+    pub unread_tokens: Option<u32>,
 }
 
 pub fn for_kind(kind: ExternalEngineKind) -> &'static dyn EngineDialect {

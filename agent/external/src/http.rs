@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use anyhow::{Context, anyhow, ensure};
 use http_body_util::{BodyExt, Limited};
-use hyper::body::Incoming;
+use hyper::body::{Bytes, Incoming};
 use hyper::{Request, Uri, header};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
@@ -130,12 +130,16 @@ impl EngineClient {
 }
 
 impl EngineResponse {
-    pub async fn json(self) -> anyhow::Result<Value> {
+    pub async fn bytes(self) -> anyhow::Result<Bytes> {
         let body = Limited::new(self.body, MAX_ENGINE_RESPONSE_BYTES)
             .collect()
             .await
             .map_err(|error| anyhow!(error))?;
-        serde_json::from_slice(&body.to_bytes()).context("read the engine's reply")
+        Ok(body.to_bytes())
+    }
+
+    pub async fn json(self) -> anyhow::Result<Value> {
+        serde_json::from_slice(&self.bytes().await?).context("read the engine's reply")
     }
 
     /// The data of the next event, or `None` at the end.

@@ -5,9 +5,7 @@
 
 mod scoring;
 
-use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use anyhow::{Context, ensure};
 use izar_common::chat::{
@@ -21,6 +19,7 @@ use tokio::sync::mpsc;
 
 use crate::dialect::{self, CompletionEvent, CompletionRequest, EngineProperties};
 use crate::http::{EngineApiError, EngineClient, EngineResponse};
+use crate::progress::ProgressTracker;
 use crate::slots::{LlamaSlotLease, LlamaSlotPool};
 use crate::thinking::SeparateThinkingRequestPlan;
 
@@ -40,8 +39,7 @@ pub struct RunningEngine {
     pub grammar_support: GrammarEnforcementScope,
     /// Why the engine must not be given images.
     pub image_refusal: Option<String>,
-    /// Milliseconds with jobs since the last sign of progress.
-    pub silent_ms: AtomicU32,
+    pub progress: Mutex<ProgressTracker>,
 }
 
 /// When an engine applies a grammar.
@@ -80,6 +78,10 @@ struct CompletionStream<'a> {
 }
 
 impl RunningEngine {
+    pub fn progress(&self) -> MutexGuard<'_, ProgressTracker> {
+        self.progress.lock().expect("no panic while it is held")
+    }
+
     /// Sends the job's tokens, and returns its last event. Dropping the future cancels the request.
     pub async fn run_job(
         &self,
@@ -286,6 +288,8 @@ impl AnswerRelay<'_> {
         if self.usage.completion_tokens >= job.sampling.max_tokens {
             return Ok(FinishReason::Length);
         }
+        let prompt_tokens = (job.prompt.len() + job.delivered.len()) as u32;
+        engine.progress().record_request(self.job_id, prompt_tokens);
         self.relay(engine.open_stream(job, pause_token, false).await?)
             .await
     }
@@ -304,8 +308,10 @@ impl AnswerRelay<'_> {
                 received_tokens,
                 &engine.tokenizer,
             )?;
-            if event.has_prefill_progress || !event.tokens.is_empty() {
-                engine.silent_ms.store(0, Relaxed);
+            if let Some(unread_tokens) = event.unread_tokens {
+                engine.progress().record_prefill(self.job_id, unread_tokens);
+            } else if !event.tokens.is_empty() {
+                engine.progress().record_output(self.job_id);
             }
             if let Some(engine_count) = event.prompt_tokens {
                 stream.check_prompt_len(engine_count)?;

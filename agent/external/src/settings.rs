@@ -44,8 +44,8 @@ pub struct Settings {
     pub address: Option<IpAddr>,
     /// The first port on that address; each replica takes 16. 1,024 to 60,000. Default 29,500.
     pub port: Option<u16>,
-    /// The engine is restarted when it has requests and makes no token for this many seconds. Must exceed the
-    /// time of the longest prompt. 1 to 86,400. Default 120.
+    /// The engine is restarted when it has requests and makes no progress for this many seconds. Reading a prompt is
+    /// progress, so this must only exceed the longest step. 1 to 86,400. Default 120.
     pub hang_timeout_s: Option<u32>,
 }
 

@@ -4,43 +4,48 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
+use izar_common::chat::{PriorityClass, WorkerJob};
 use izar_common::health::WorkerLoad;
 use izar_common::id::NumericsId;
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::external::ExternalEngineKind;
 use izar_common::wire::pixels::ReceivedJobPixels;
-use izar_common::wire::worker::{AgentToWorker, MAX_FAILURE_REASON_CHARS, WorkerToAgent};
-use izar_common::wire::{FrameReader, FrameWriter};
+use izar_common::wire::work::{PROGRESS_REPORT_INTERVAL, WorkerProgress};
+use izar_common::wire::worker::{
+    AGENT_ACCEPTS_PROGRESS_ENV, AgentToWorker, MAX_FAILURE_REASON_CHARS, WorkerToAgent,
+};
+use izar_common::wire::{Extensible, FrameReader, FrameWriter};
 use izar_text::ModelTokenizer;
 use izar_text::grammar::GrammarCompiler;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixStream;
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::mpsc;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::capabilities::TRIAL_JOB_ID;
 use crate::dialect::{EngineLaunchConfig, EngineProperties, VLLM_IMAGE_INPUT_FLAG};
 use crate::exit_cause::EngineExitCause;
 use crate::files::StoredModelFiles;
 use crate::group::EngineGroupConnections;
 use crate::http::EngineClient;
-use crate::job::{GrammarEnforcementScope, RunningEngine};
+use crate::job::{GrammarEnforcementScope, JobEventSender, RunningEngine};
+use crate::progress::ProgressTracker;
 use crate::settings::{DEFAULT_HANG_TIMEOUT_S, Settings};
 use crate::slots::LlamaSlotPool;
-use crate::{capabilities, launch, processes};
+use crate::{capabilities, launch, metrics, processes};
 
 /// The environment variable that holds a worker's [`ExternalWorkerSetup`] as JSON.
 pub const EXTERNAL_WORKER_SETUP_ENV: &str = "IZAR_EXTERNAL_ENGINE";
 
 /// The most frames, and the most events, that may wait. When a channel is full, its senders stop reading.
 const WORKER_CHANNEL_CAPACITY: usize = 512;
-/// How often the engine's silence is measured.
-const HANG_CHECK_INTERVAL_MS: u32 = 200;
+/// How often an engine with jobs is asked for its metrics.
+const METRICS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What an agent tells its worker at the start.
 #[derive(Serialize, Deserialize)]
@@ -159,15 +164,14 @@ impl ExternalWorker<'_> {
             capabilities::run_trials(&mut engine).await?;
             anyhow::Ok(Arc::new(engine))
         };
-        let hang_timeout = Duration::from_secs(self.hang_timeout_s().into());
-        let engine = timeout(hang_timeout, checked)
+        let engine = timeout(self.hang_timeout(), checked)
             .await
             .ok()
             .context("the server does not answer")??;
         drop(model);
         tokio::select! {
             error = launch::wait_for_disconnect(&engine.client) => Err(error),
-            failed = self.serve_jobs(&engine, options.max_batch) => failed,
+            failed = self.serve_jobs(&engine) => failed,
         }
     }
 
@@ -226,7 +230,7 @@ impl ExternalWorker<'_> {
                     capabilities::fetch_properties(settings.kind, &engine.client).await?;
                 capabilities::run_trials(&mut engine).await?;
             }
-            self.serve_jobs(&Arc::new(engine), options.max_batch).await
+            self.serve_jobs(&Arc::new(engine)).await
         };
         tokio::select! {
             biased;
@@ -237,24 +241,25 @@ impl ExternalWorker<'_> {
     }
 
     /// Runs jobs until the engine hangs.
-    async fn serve_jobs(
-        &mut self,
-        engine: &Arc<RunningEngine>,
-        max_batch: u32,
-    ) -> anyhow::Result<Infallible> {
+    async fn serve_jobs(&mut self, engine: &Arc<RunningEngine>) -> anyhow::Result<Infallible> {
         // No external engine promises the same bits in another batch.
         self.agent
             .send(&WorkerToAgent::Ready {
                 numerics: NumericsId::NOT_REPRODUCIBLE,
             })
             .await?;
+        let reports_progress = std::env::var_os(AGENT_ACCEPTS_PROGRESS_ENV).is_some();
+        let _metrics_task = AbortOnDropHandle::new(tokio::spawn(follow_metrics(engine.clone())));
+        let mut probe_task: Option<AbortOnDropHandle<()>> = None;
         let (event_sender, mut event_receiver) = mpsc::channel(WORKER_CHANNEL_CAPACITY);
         let mut jobs = HashMap::new();
         let mut pixels = ReceivedJobPixels::default();
-        let mut tick = interval(Duration::from_millis(HANG_CHECK_INTERVAL_MS.into()));
+        let mut reported_load = WorkerLoad::default();
+        let mut tick = interval(PROGRESS_REPORT_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let mut events = Vec::new();
+            let has_jobs = engine.progress().has_jobs();
             tokio::select! {
                 frame = self.inbox.recv() => match frame {
                     Some(AgentToWorker::Pixels(part)) => {
@@ -262,39 +267,37 @@ impl ExternalWorker<'_> {
                         continue;
                     }
                     Some(AgentToWorker::Submit { id, job }) => {
-                        let job = pixels.attach_to(job);
-                        let engine = engine.clone();
-                        let event_sender = event_sender.clone();
-                        let answer = async move {
-                            let last_event = engine.run_job(id, &job, &event_sender).await;
-                            event_sender.send((id, last_event)).await
-                        };
-                        jobs.insert(id, AbortOnDropHandle::new(tokio::spawn(answer)));
+                        jobs.insert(id, start_job(engine, id, pixels.attach_to(job), &event_sender));
                         continue;
                     }
-                    Some(AgentToWorker::Cancel { id }) => drop(jobs.remove(&id)),
+                    Some(AgentToWorker::Cancel { id }) => {
+                        jobs.remove(&id);
+                        engine.progress().remove_job(id);
+                        if engine.progress().needs_probe() && probe_task.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
+                            probe_task = Some(start_probe(engine));
+                        }
+                    }
                     _ => bail!("a second load"),
                 },
                 _ = event_receiver.recv_many(&mut events, WORKER_CHANNEL_CAPACITY) => {}
-                // Silences add up, because each client may give up before the limit.
-                _ = tick.tick(), if !jobs.is_empty() => {
-                    let seconds = engine.silent_ms.fetch_add(HANG_CHECK_INTERVAL_MS, Relaxed) / 1000;
-                    ensure!(seconds < self.hang_timeout_s(), "the engine hangs: no token for {seconds} s (hang_timeout_s)");
-                    continue;
+                _ = tick.tick(), if has_jobs => {
+                    let jobs = engine.progress().tick()?;
+                    if reports_progress && !jobs.is_empty() {
+                        self.agent.send(&WorkerToAgent::Progress(Extensible(WorkerProgress { jobs }))).await?;
+                    }
                 }
             }
             for (id, _) in events.iter().filter(|(_, event)| event.is_last()) {
                 jobs.remove(id);
+                engine.progress().remove_job(*id);
             }
-            let running = max_batch.min(jobs.len() as u32);
-            let load = WorkerLoad {
-                running,
-                waiting: jobs.len() as u32 - running,
-                ..WorkerLoad::default()
-            };
-            self.agent
-                .send(&WorkerToAgent::Step { events, load })
-                .await?;
+            let load = engine.progress().load();
+            if !events.is_empty() || load != reported_load {
+                reported_load = load;
+                self.agent
+                    .send(&WorkerToAgent::Step { events, load })
+                    .await?;
+            }
         }
     }
 
@@ -315,7 +318,7 @@ impl ExternalWorker<'_> {
             properties: EngineProperties::default(),
             grammar_support: GrammarEnforcementScope::Always,
             image_refusal: None,
-            silent_ms: 0.into(),
+            progress: ProgressTracker::new(self.hang_timeout(), options.max_batch).into(),
             kind,
             client,
             model_name,
@@ -324,14 +327,54 @@ impl ExternalWorker<'_> {
         }
     }
 
-    fn hang_timeout_s(&self) -> u32 {
-        self.setup
-            .settings
-            .hang_timeout_s
-            .unwrap_or(DEFAULT_HANG_TIMEOUT_S)
+    fn hang_timeout(&self) -> Duration {
+        let seconds = self.setup.settings.hang_timeout_s;
+        Duration::from_secs(seconds.unwrap_or(DEFAULT_HANG_TIMEOUT_S).into())
     }
 
     async fn report_starting(&mut self, step: String) -> std::io::Result<()> {
         self.agent.send(&WorkerToAgent::Starting { step }).await
+    }
+}
+
+fn start_job(
+    engine: &Arc<RunningEngine>,
+    job_id: u64,
+    job: WorkerJob,
+    event_sender: &JobEventSender,
+) -> AbortOnDropHandle<()> {
+    let prompt_tokens = (job.prompt.len() + job.delivered.len()) as u32;
+    engine.progress().add_job(job_id, job.class, prompt_tokens);
+    let engine = engine.clone();
+    let event_sender = event_sender.clone();
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        let last_event = engine.run_job(job_id, &job, &event_sender).await;
+        // Without a receiver, the worker is ending.
+        let _ = event_sender.send((job_id, last_event)).await;
+    }))
+}
+
+fn start_probe(engine: &Arc<RunningEngine>) -> AbortOnDropHandle<()> {
+    (engine.progress()).add_job(TRIAL_JOB_ID, PriorityClass::default(), 1);
+    let engine = engine.clone();
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        // Its token counts as progress. If it fails, the silence stands.
+        let _ = capabilities::probe(&engine).await;
+        engine.progress().remove_job(TRIAL_JOB_ID);
+    }))
+}
+
+/// Passes an engine's metrics to its tracker while it has jobs. Returns if it has no metrics.
+async fn follow_metrics(engine: Arc<RunningEngine>) {
+    let Some(first) = metrics::fetch(engine.kind, &engine.client).await else {
+        return;
+    };
+    engine.progress().record_metrics(first);
+    loop {
+        sleep(METRICS_POLL_INTERVAL).await;
+        let has_jobs = engine.progress().has_jobs();
+        if has_jobs && let Some(metrics) = metrics::fetch(engine.kind, &engine.client).await {
+            engine.progress().record_metrics(metrics);
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! The stream of one job: passes the job to its worker, the events back to the controller, and a
 //! cancellation to the worker. Also the streams on which another controller takes over a job.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,6 +13,7 @@ use izar_common::wire::agent::{
 use izar_common::wire::computed_tokens::{ComputedTokensRequest, ComputedTokensResponse};
 use izar_common::wire::faults::JobRequestIdentity;
 use izar_common::wire::handshake::StreamKind;
+use izar_common::wire::work::{JobStage, PROGRESS_REPORT_INTERVAL};
 use izar_common::wire::{self, Extensible, WireMessage};
 
 use super::ControllerLinkShared;
@@ -66,16 +68,26 @@ pub(super) async fn serve_job(
         reason,
         retryable: true,
     };
+    let reports_progress = connection.level() >= wire::level::FEATURE_LEVEL_5;
     let submitted = match (&fetched, origin) {
         (Err(error), _) => Err(failure(format!("{error:#}"))),
         (Ok(_memory), None) => workers.submit(&worker, job).map_err(failure),
-        (Ok(_memory), Some(origin)) => tokio::select! {
-            biased;
-            result = workers.submit_crash_watched(&worker, job, origin) => {
-                result.map_err(|loss| JobEvent::Lost(Box::new(Extensible(loss))))
+        (Ok(_memory), Some(origin)) => {
+            let mut submitting = pin!(workers.submit_crash_watched(&worker, job, origin));
+            loop {
+                tokio::select! {
+                    biased;
+                    result = &mut submitting => break result.map_err(|loss| JobEvent::Lost(Box::new(Extensible(loss)))),
+                    () = until_cancelled(&mut tx, &mut rx) => return replay_buffer.discard_answer(&buffered, Instant::now()),
+                    // A suspect waits for another one, which is watched for hangs itself.
+                    () = tokio::time::sleep(PROGRESS_REPORT_INTERVAL), if reports_progress => {}
+                }
+                let waiting = JobEvent::Progress(JobStage::Waiting);
+                replay_buffer.push(&buffered, &waiting, Instant::now());
+                // After an error, `until_cancelled` ends the wait.
+                let _ = tx.send(&waiting).await;
             }
-            () = until_cancelled(&mut tx, &mut rx) => return replay_buffer.discard_answer(&buffered, Instant::now()),
-        },
+        }
     };
     let job = match submitted {
         Ok(job) => job,
@@ -87,7 +99,7 @@ pub(super) async fn serve_job(
             return;
         }
     };
-    let forwarded = forward_events(&job, &mut tx, &mut rx, |event| {
+    let forwarded = forward_events(&job, &mut tx, &mut rx, reports_progress, |event| {
         token_counter.count_event(event);
         replay_buffer.push(&buffered, event, Instant::now())
     })
@@ -140,6 +152,7 @@ async fn forward_events(
     job: &RunningJob,
     tx: &mut StreamSender,
     rx: &mut StreamReceiver,
+    reports_progress: bool,
     record: impl Fn(&JobEvent),
 ) -> std::io::Result<bool> {
     loop {
@@ -152,7 +165,9 @@ async fn forward_events(
         while let Some(event) = next {
             is_last = event.is_last();
             record(&event);
-            tx.enqueue(&event);
+            if reports_progress || !matches!(event, JobEvent::Progress(_)) {
+                tx.enqueue(&event);
+            }
             next = if is_last || tx.buffered_bytes() >= EVENT_FLUSH_BYTES {
                 None
             } else {
@@ -220,6 +235,11 @@ pub(super) async fn serve_resume(
                 if tx.buffered_bytes() >= EVENT_FLUSH_BYTES {
                     tx.flush().await?;
                 }
+            }
+            if let Some(stage) = buffered.stage()
+                && connection.level() >= wire::level::FEATURE_LEVEL_5
+            {
+                tx.enqueue(&JobEvent::Progress(stage));
             }
             tx.flush().await?;
             if changes.changed().await.is_err() {

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use izar_common::chat::{JobEvent, TokenId, TokenLogprobs, WorkerJob};
 use izar_common::id::{NumericsId, TurnId, WorkerId};
 use izar_common::tune::FineTuningWorkerResponse;
+use izar_common::wire::work::JobStage;
 use tokio::sync::watch;
 
 /// How long a job runs on without its controller, and how long its answer is kept after its end.
@@ -64,6 +65,8 @@ pub struct ReplayBufferAnswer {
 struct BufferedAnswerContent {
     tokens: Vec<TokenId>,
     logprobs: Vec<TokenLogprobs>,
+    /// Set while the job has no output, although its worker makes progress.
+    stage: Option<JobStage>,
     final_event: Option<JobEvent>,
     ended_at: Option<Instant>,
     sealed_request: Vec<u8>,
@@ -223,6 +226,10 @@ impl ReplayBufferAnswer {
         self.log.lock().expect("no panic while the lock is held")
     }
 
+    pub fn stage(&self) -> Option<JobStage> {
+        self.log().stage
+    }
+
     /// Returns by how many bytes the entry grew.
     fn append(&self, event: &JobEvent, now: Instant) -> usize {
         let mut log = self.log();
@@ -230,7 +237,9 @@ impl ReplayBufferAnswer {
             return 0;
         }
         let before = log.bytes;
+        log.stage = None;
         match event {
+            JobEvent::Progress(stage) => log.stage = Some(*stage),
             JobEvent::Embeddings { .. } | JobEvent::Drafted(_) => {}
             JobEvent::Tokens { .. } if !self.is_replayable => {}
             JobEvent::Tokens {

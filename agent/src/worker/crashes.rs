@@ -51,6 +51,9 @@ struct CrashRecord {
     crash: WorkerCrash,
     crashed_at: Instant,
     restart_wait: Duration,
+    /// The time since the last crash of its suspects, without the time in which its worker was starting.
+    age: Duration,
+    aged_at: Instant,
     /// `None` once the worker has been ready again.
     failed_starts: Option<u32>,
 }
@@ -102,8 +105,16 @@ impl WorkerCrashHistory {
                 crash.suspects.push(suspect);
             }
         }
+        for entry in &mut self.entries {
+            let mut earlier = entry.crash.suspects.iter();
+            if earlier.any(|suspect| crash.find_suspect(&suspect.origin.request).is_some()) {
+                entry.age = Duration::ZERO;
+            }
+        }
         self.entries.push_back(CrashRecord {
             crash: crash.clone(),
+            age: Duration::ZERO,
+            aged_at: now,
             crashed_at: now,
             restart_wait: MIN_WORKER_RECOVERY_TIMEOUT
                 .max(RESTART_WAIT_LOAD_TIME_FACTOR * load_time),
@@ -151,13 +162,22 @@ impl WorkerCrashHistory {
         }
     }
 
-    /// The message for controllers, with the crashes that still count.
-    pub fn report(&mut self, broken: Vec<WorkerId>, now: Instant) -> WorkerFaultReport {
+    /// The message for controllers, with the crashes that still count. `starting` lists the workers that have not
+    /// loaded their models.
+    pub fn report(
+        &mut self,
+        broken: Vec<WorkerId>,
+        starting: &[&WorkerId],
+        now: Instant,
+    ) -> WorkerFaultReport {
         self.entries.retain_mut(|entry| {
-            let age = now - entry.crashed_at;
             let crash = &mut entry.crash;
-            crash.is_awaited &= age < entry.restart_wait;
-            age < Duration::from_millis(CRASH_SUSPICION_WINDOW_MS)
+            let elapsed = now - std::mem::replace(&mut entry.aged_at, now);
+            if !starting.contains(&&crash.worker) {
+                entry.age += elapsed;
+            }
+            crash.is_awaited &= now - entry.crashed_at < entry.restart_wait;
+            entry.age < Duration::from_millis(CRASH_SUSPICION_WINDOW_MS)
                 && (crash.is_awaited || !crash.suspects.is_empty())
         });
         let crashes = self.entries.iter().map(|entry| entry.crash.clone());
@@ -241,8 +261,26 @@ mod tests {
         crash(&mut crashes, WorkerExitCause::Crashed, 0..1, now);
         for left in [2, 1, 1] {
             crashes.record_failed_start(&worker);
-            assert_eq!(crashes.report(Vec::new(), now).crashes.len(), left);
+            assert_eq!(crashes.report(Vec::new(), &[], now).crashes.len(), left);
         }
+    }
+
+    #[test]
+    fn a_crash_is_remembered_during_loads_and_from_the_last_crash_on() {
+        let mut crashes = WorkerCrashHistory::default();
+        let worker = "m.0".parse().unwrap();
+        let mut now = Instant::now();
+        let minutes = |count: u64| Duration::from_secs(60 * count);
+        for count in 1..=3 {
+            crash(&mut crashes, WorkerExitCause::Crashed, 0..1, now);
+            now += minutes(90);
+            crashes.report(Vec::new(), &[&worker], now);
+            crashes.record_restart(&worker);
+            now += minutes(29);
+            assert_eq!(crashes.report(Vec::new(), &[], now).crashes.len(), count);
+        }
+        now += minutes(1);
+        assert_eq!(crashes.report(Vec::new(), &[], now).crashes, []);
     }
 
     #[test]
@@ -253,10 +291,11 @@ mod tests {
             for _ in 0..2 * MAX_TOTAL_CRASH_SUSPECTS as u32 / suspects {
                 crash(&mut crashes, WorkerExitCause::Crashed, 0..suspects, now);
             }
-            let message = AgentToController::Faults(Extensible(crashes.report(Vec::new(), now)));
+            let message =
+                AgentToController::Faults(Extensible(crashes.report(Vec::new(), &[], now)));
             assert!(wire::to_bytes(&message).len() < AgentToController::MAX_PAYLOAD_BYTES * 2 / 3);
             let later = now + Duration::from_millis(CRASH_SUSPICION_WINDOW_MS);
-            assert_eq!(crashes.report(Vec::new(), later).crashes, []);
+            assert_eq!(crashes.report(Vec::new(), &[], later).crashes, []);
         }
     }
 }

@@ -15,6 +15,7 @@ use izar_common::wire::Extensible;
 use izar_common::wire::faults::{
     CrashSuspectRequest, CrashSuspicionLevel, JobRequestIdentity, WorkerCrash, WorkerLostNotice,
 };
+use izar_common::wire::work::{WorkerProgress, WorkerWork};
 use izar_common::wire::worker::AgentToWorker;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
@@ -41,7 +42,7 @@ pub struct WorkerJobTable {
     /// Notified when the worker has failed a watched job.
     job_failed: Notify,
     max_jobs: usize,
-    /// Isolates requests that are suspected of an earlier crash. A weak suspect ([`CrashSuspicionLevel::Bystander`])
+    /// Isolates requests that are suspected of an earlier crash, for their first outputs. A weak suspect ([`CrashSuspicionLevel::Bystander`])
     /// takes one of `max_jobs` permits. A stronger suspect takes all, and so runs beside no other suspect.
     isolation_permits: Arc<Semaphore>,
 }
@@ -60,6 +61,8 @@ struct JobTableState {
     cancelled_suspects: Vec<Arc<JobEventInbox>>,
     /// Counts the outputs for watched jobs.
     output_count: u64,
+    /// The tokens that were read and written.
+    totals: WorkerWork,
     /// The worker's crash, for the suspects that were waiting for an isolation permit.
     crash: Option<WorkerCrash>,
     last_id: u64,
@@ -93,7 +96,7 @@ impl WorkerJobTable {
 
     /// Gives the worker a job, or returns why it cannot take it now.
     pub fn submit(self: &Arc<Self>, job: WorkerJob) -> Result<RunningJob, String> {
-        self.admit(job, None)
+        self.admit(job, None, None)
     }
 
     /// Like [`WorkerJobTable::submit`], for a crash-watched job. A suspect first waits for those that it must not run
@@ -117,25 +120,23 @@ impl WorkerJobTable {
                 .await
                 .ok();
         }
-        let mut running = self
-            .admit(job, Some(origin))
-            .map_err(|reason| WorkerLostNotice {
-                reason,
-                crash: self.lock().crash.clone().map(Extensible),
-            })?;
-        running.isolation_permit = isolation_permit;
-        Ok(running)
+        let admitted = self.admit(job, Some(origin), isolation_permit);
+        admitted.map_err(|reason| WorkerLostNotice {
+            reason,
+            crash: self.lock().crash.clone().map(Extensible),
+        })
     }
 
     /// Gives the worker a job whatever its state and load.
     pub fn submit_probe(self: &Arc<Self>, job: WorkerJob) -> RunningJob {
-        self.enqueue(self.lock(), job, None)
+        self.enqueue(self.lock(), JobEventInbox::new(&job, None, None), job)
     }
 
     fn admit(
         self: &Arc<Self>,
         job: WorkerJob,
         origin: Option<JobRequestIdentity>,
+        isolation_permit: Option<OwnedSemaphorePermit>,
     ) -> Result<RunningJob, String> {
         let state = self.lock();
         let temporary_reason = state
@@ -151,16 +152,17 @@ impl WorkerJobTable {
         if state.outbox.len() >= MAX_WORKER_OUTBOX_FRAMES {
             return Err("the worker takes no jobs at the moment".into());
         }
-        Ok(self.enqueue(state, job, origin))
+        let inbox = JobEventInbox::new(&job, origin, isolation_permit);
+        Ok(self.enqueue(state, inbox, job))
     }
 
     fn enqueue(
         self: &Arc<Self>,
         mut state: MutexGuard<'_, JobTableState>,
+        inbox: JobEventInbox,
         job: WorkerJob,
-        origin: Option<JobRequestIdentity>,
     ) -> RunningJob {
-        let inbox = Arc::new(JobEventInbox::new(&job, origin));
+        let inbox = Arc::new(inbox);
         state.last_id += 1;
         let id = state.last_id;
         state.inboxes.insert(id, inbox.clone());
@@ -171,7 +173,6 @@ impl WorkerJobTable {
             jobs: self.clone(),
             id,
             inbox,
-            isolation_permit: None,
         }
     }
 
@@ -215,10 +216,30 @@ impl WorkerJobTable {
                 state.output_count += 1;
                 state.cancelled_suspects.clear();
             }
-            if inbox.push(event) {
+            if inbox.push_counted(event, &mut state.totals) {
                 state.inboxes.remove(&id);
             }
         }
+    }
+
+    /// Tells the jobs without output what the worker says about them.
+    pub fn deliver_progress(&self, progress: WorkerProgress) {
+        let state = &mut *self.lock();
+        for job in progress.jobs {
+            if let Some(inbox) = state.inboxes.get(&job.job_id) {
+                inbox.push_progress(job, &mut state.totals);
+            }
+        }
+    }
+
+    /// What the worker has done, and has still to do.
+    pub fn work(&self) -> WorkerWork {
+        let state = self.lock();
+        let mut work = state.totals;
+        for inbox in state.inboxes.values() {
+            inbox.add_remaining_work(&mut work);
+        }
+        work
     }
 
     /// A number that grows while the worker answers requests.
@@ -330,7 +351,6 @@ pub struct RunningJob {
     jobs: Arc<WorkerJobTable>,
     id: u64,
     inbox: Arc<JobEventInbox>,
-    isolation_permit: Option<OwnedSemaphorePermit>,
 }
 
 impl RunningJob {
@@ -352,6 +372,7 @@ impl RunningJob {
 impl Drop for RunningJob {
     fn drop(&mut self) {
         self.jobs.cancel(self.id);
+        self.inbox.end_isolation();
     }
 }
 
@@ -360,11 +381,14 @@ mod interleavings;
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
     use izar_common::chat::{EmbeddingInputs, JobTask, TokenId, TokenLogprobs};
 
     use super::*;
     use izar_common::chat::{FinishReason, PriorityClass, SamplingOptions, TokenUsage};
     use izar_common::id::{Hash, TurnId};
+    use izar_common::wire::faults::RequestRetryFingerprint;
+    use izar_common::wire::work::{JobProgress, JobStage};
     use izar_common::wire::{self, WireMessage};
 
     fn job(max_tokens: u32, delivered: usize) -> WorkerJob {
@@ -604,6 +628,72 @@ mod tests {
         );
         jobs.fence(None);
         assert!(jobs.submit(job(3, 0)).is_ok());
+    }
+
+    #[test]
+    fn a_job_without_output_learns_of_progress_and_its_work_is_counted() {
+        let jobs = Arc::new(WorkerJobTable::new(1));
+        let running = [(); 2].map(|()| jobs.submit(job(2_000, 999)).unwrap());
+        let progress = |job_id, stage, unread_tokens| JobProgress {
+            job_id,
+            stage,
+            unread_tokens,
+        };
+        for unread_tokens in [900, 600] {
+            jobs.deliver_progress(WorkerProgress {
+                jobs: vec![
+                    progress(1, JobStage::Reading, unread_tokens),
+                    progress(2, JobStage::Waiting, 1_000),
+                ],
+            });
+        }
+        assert_eq!(drain(&running[1]), [JobEvent::Progress(JobStage::Waiting)]);
+        let mut work = WorkerWork {
+            requests: 2,
+            read_tokens: 400,
+            unread_tokens: 1_600,
+            reading_tokens: 600,
+            ..WorkerWork::default()
+        };
+        assert_eq!(jobs.work(), work);
+
+        jobs.deliver(vec![(1, tokens(999, &[5, 6]))]);
+        assert_eq!(drain(&running[0]), [tokens(999, &[5, 6])]);
+        work.read_tokens = 1_000;
+        work.written_tokens = 2;
+        work.unread_tokens = 1_000;
+        work.reading_tokens = 0;
+        assert_eq!(jobs.work(), work);
+    }
+
+    #[test]
+    fn a_suspect_runs_alone_only_for_its_first_outputs() {
+        use CrashSuspicionLevel::{Bystander, LastChance, Likely};
+        for (suspicion, outputs) in [(Bystander, 8), (Likely, 8), (LastChance, 64)] {
+            let jobs = Arc::new(WorkerJobTable::new(4));
+            let submit = |suspicion| {
+                let origin = JobRequestIdentity {
+                    request: RequestRetryFingerprint {
+                        work: 1,
+                        body: None,
+                    },
+                    key: "k".parse().unwrap(),
+                    suspicion,
+                };
+                let submitting = jobs.submit_crash_watched(job(100, 0), origin);
+                submitting.now_or_never()
+            };
+            let _first = submit(suspicion).unwrap().unwrap();
+            for position in 0..outputs {
+                assert!(submit(Likely).is_none(), "{suspicion:?} at {position}");
+                jobs.deliver(vec![(1, tokens(position, &[1]))]);
+            }
+            assert!(submit(Likely).is_some());
+            jobs.fail_all("it died", |suspects| {
+                assert!(suspects.iter().all(|one| one.origin.suspicion < LastChance));
+                None
+            });
+        }
     }
 
     #[tokio::test]

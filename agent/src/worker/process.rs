@@ -3,6 +3,8 @@
 //! The child's end of the pair is its standard input, which it can inherit without unsafe code. If
 //! the agent dies, the kernel closes the agent's end, and the worker exits.
 
+mod baseline;
+
 use std::ffi::OsString;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
@@ -25,7 +27,8 @@ use izar_common::tasks::spawn_blocking;
 use izar_common::watchdog::WatchdogHandle;
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::worker::{
-    AGENT_ACCEPTS_STARTUP_REPORTS_ENV, AGENT_ACCEPTS_WARNINGS_ENV, AgentToWorker, WorkerToAgent,
+    AGENT_ACCEPTS_PROGRESS_ENV, AGENT_ACCEPTS_STARTUP_REPORTS_ENV, AGENT_ACCEPTS_WARNINGS_ENV,
+    AgentToWorker, WorkerToAgent,
 };
 use izar_common::wire::{Extensible, FrameReader, FrameWriter, pixels};
 use izar_external::exit_cause::EngineExitCause;
@@ -119,7 +122,8 @@ impl WorkerProcess {
         command.env("CUDA_DEVICE_ORDER", "PCI_BUS_ID");
         command
             .env(AGENT_ACCEPTS_STARTUP_REPORTS_ENV, "1")
-            .env(AGENT_ACCEPTS_WARNINGS_ENV, "1");
+            .env(AGENT_ACCEPTS_WARNINGS_ENV, "1")
+            .env(AGENT_ACCEPTS_PROGRESS_ENV, "1");
         command.env(STARTUP_STAGE_TIMEOUT_ENV, gpu_timeout.as_secs().to_string());
         command.envs(environment);
         if logging::is_under_journald() {
@@ -242,7 +246,9 @@ impl WorkerProcess {
                 WorkerToAgent::Unloadable { reason } => {
                     return Err(format!("the model cannot be loaded: {reason}"));
                 }
-                WorkerToAgent::Step { .. } | WorkerToAgent::Sketch(_) => {
+                WorkerToAgent::Step { .. }
+                | WorkerToAgent::Sketch(_)
+                | WorkerToAgent::Progress(_) => {
                     return Err("the worker answered before it was ready".into());
                 }
             }
@@ -277,6 +283,9 @@ impl WorkerProcess {
                         step_count.fetch_add(1, Relaxed);
                         jobs.deliver(events);
                         on_load(load);
+                    }
+                    Ok(Some(WorkerToAgent::Progress(progress))) => {
+                        jobs.deliver_progress(progress.0)
                     }
                     // Not counted as progress: a worker whose step hangs still sends sketches.
                     Ok(Some(WorkerToAgent::Sketch(sketch))) => on_sketch(sketch),

@@ -16,6 +16,7 @@ use izar_common::manifest::ModelManifest;
 use izar_common::prefix::PrefixCacheSketch;
 use izar_common::seal::DataKey;
 use izar_common::wire::agent::{EngineOptions, WorkerSpec, WorkerThreadAllotment};
+use izar_common::wire::work::WorkerWork;
 use izar_external::settings::offers;
 use izar_kernels::startup::CUDA_GRAPHS_ENV_VAR;
 use tokio::sync::{oneshot, watch};
@@ -91,6 +92,8 @@ struct ReplicaState {
     is_broken: bool,
     /// Ends its process, with a reason.
     restart_tx: Option<oneshot::Sender<String>>,
+    /// How long its process took for a probe right after loading.
+    baseline_probe: Option<Duration>,
 }
 
 /// Why one run of the worker ended.
@@ -148,6 +151,7 @@ impl Replica {
                 kernel_fallbacks: Vec::new(),
                 is_broken: false,
                 restart_tx: None,
+                baseline_probe: None,
             }),
             crashes,
             changed,
@@ -215,6 +219,15 @@ impl Replica {
         }
     }
 
+    /// The worker's work, while it has a process that serves.
+    pub fn work(&self) -> Option<WorkerWork> {
+        let state = self.lock();
+        Some(WorkerWork {
+            baseline_probe_us: state.baseline_probe.map(|time| time.as_micros() as u64),
+            ..state.jobs.as_ref()?.work()
+        })
+    }
+
     /// A sketch of the worker's prefix cache, if it has sent one.
     pub fn prefix_sketch(&self) -> Option<Arc<PrefixCacheSketch>> {
         self.lock().prefix_sketch.clone()
@@ -267,6 +280,11 @@ impl Replica {
         }
         let jobs = self.lock().jobs.clone();
         jobs.ok_or_else(|| "the worker is not ready".into())
+    }
+
+    /// Returns whether the worker has a process that has loaded its model.
+    pub fn has_loaded(&self) -> bool {
+        self.lock().jobs.is_some()
     }
 
     /// Returns whether the worker has a job.
@@ -501,11 +519,7 @@ impl Replica {
         if let Some(draft) = draft {
             process.add_draft_model(draft);
         }
-        let WorkerStartupReport {
-            numerics,
-            mut kernel_fallbacks,
-            warning,
-        } = match process
+        let mut startup = match process
             .load(
                 &self.spec.manifest,
                 files,
@@ -522,6 +536,15 @@ impl Replica {
             Ok(report) => report,
             Err(reason) => return WorkerFailure::without_uptime(reason),
         };
+        let baseline_probe = match process.measure_baseline(&self.spec, &mut startup).await {
+            Ok(time) => time,
+            Err(reason) => return WorkerFailure::without_uptime(reason),
+        };
+        let WorkerStartupReport {
+            numerics,
+            mut kernel_fallbacks,
+            warning,
+        } = startup;
         if let Some(reason) = graph_mode.fallback_reason() {
             log::warn!(worker:%, reason; "the worker falls back to slower kernels");
             kernel_fallbacks.push(reason.to_owned());
@@ -538,6 +561,7 @@ impl Replica {
         {
             let mut state = self.lock();
             state.restart_tx = Some(restart_tx);
+            state.baseline_probe = baseline_probe;
             jobs.fence(
                 (state.status.work_share.percent == 0)
                     .then_some(state.status.work_share.reason.as_str()),

@@ -354,6 +354,7 @@ fn a_worker_embeds_jobs_side_by_side_and_refuses_to_write_text() {
                 JobEvent::Tokens { .. }
                 | JobEvent::Tuned(_)
                 | JobEvent::Lost(_)
+                | JobEvent::Progress(_)
                 | JobEvent::Drafted(_) => {
                     panic!("an encoder writes no text")
                 }

@@ -305,7 +305,7 @@ fn answers_with(
                     given[number as usize].0.extend(tokens);
                     given[number as usize].1.extend(logprobs);
                 }
-                JobEvent::Drafted(_) => {}
+                JobEvent::Drafted(_) | JobEvent::Progress(_) => {}
                 JobEvent::Embeddings { .. } | JobEvent::Tuned(_) | JobEvent::Lost(_) => {
                     panic!("job {number} asked for text")
                 }

@@ -51,6 +51,7 @@ pub enum AgentToController {
     Faults(Extensible<super::faults::WorkerFaultReport>),
     /// Sent when it changes.
     Threads(Extensible<ThreadAllotmentsByWorker>),
+    Work(Extensible<super::work::AgentWorkReport>),
 }
 impl WireMessage for AgentToController {
     const MESSAGE_TYPE: u16 = 16;
@@ -67,6 +68,7 @@ impl AgentToController {
             }
             Self::Troubles(_) | Self::ModelDisk(_) => level::FEATURE_LEVEL_3,
             Self::Faults(_) | Self::Threads(_) => level::FEATURE_LEVEL_4,
+            Self::Work(_) => level::FEATURE_LEVEL_5,
         }
     }
 }

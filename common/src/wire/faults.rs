@@ -11,8 +11,15 @@ use crate::chat::{JobTask, SamplingOptions, TokenId};
 use crate::id::{ApiKeyId, DeploymentId, Hash, ProjectId, WorkerId};
 use crate::seal::HmacPepper;
 
-/// How long a crash counts against its suspects. A large model must be able to load three times in it.
+/// How long a crash counts against its suspects, after the last crash that they were in. The time in which the worker
+/// is not ready does not count, so a request reaches its third crash however long a model loads.
 pub const CRASH_SUSPICION_WINDOW_MS: u64 = 30 * 60_000;
+
+/// Most bad requests crash a worker during their prefill, or before they have this many outputs.
+pub const EARLY_CRASH_OUTPUTS: u32 = 8;
+
+/// A request is refused for a crash in its last chance, so that must last long enough to tell it from its neighbours.
+const LAST_CHANCE_OUTPUTS: u32 = 64;
 
 /// Identifies a request across its retries, by keyed digests that differ between projects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +43,8 @@ impl WireMessage for JobRequestIdentity {
     const MAX_PAYLOAD_BYTES: usize = 1 << 10;
 }
 
-/// How strongly a request is suspected of crashing workers, at the time when it is placed.
+/// How strongly a request is suspected of crashing workers, at the time when it is placed. A suspect is isolated only
+/// for its first outputs, because others would wait for all of a long answer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum CrashSuspicionLevel {
     #[default]
@@ -132,6 +140,17 @@ impl RequestRetryFingerprint {
     /// Whether both are the same request.
     pub fn matches(&self, other: &Self) -> bool {
         self.work == other.work || (self.body.is_some() && self.body == other.body)
+    }
+}
+
+impl CrashSuspicionLevel {
+    /// The outputs after which a suspect may run beside any other.
+    pub fn isolated_outputs(self) -> u32 {
+        match self {
+            Self::None => 0,
+            Self::Bystander | Self::Likely => EARLY_CRASH_OUTPUTS,
+            Self::LastChance => LAST_CHANCE_OUTPUTS,
+        }
     }
 }
 

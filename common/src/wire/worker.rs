@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::agent::EngineOptions;
 use super::pixels::PixelChunk;
+use super::work::WorkerProgress;
 use super::{Extensible, WireMessage};
 use crate::chat::{JobEvent, WorkerJob};
 use crate::draft::DraftModel;
@@ -24,6 +25,9 @@ pub const AGENT_ACCEPTS_STARTUP_REPORTS_ENV: &str = "IZAR_WORKER_REPORTS";
 
 /// The same for `Warning`.
 pub const AGENT_ACCEPTS_WARNINGS_ENV: &str = "IZAR_WORKER_WARNINGS";
+
+/// The same for `Progress`.
+pub const AGENT_ACCEPTS_PROGRESS_ENV: &str = "IZAR_WORKER_PROGRESS";
 
 /// From the agent. The first frame is `Load`; the worker exits when the stream ends.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -80,6 +84,8 @@ pub enum WorkerToAgent {
     FellBack { reason: String },
     /// Comes before `Ready`. See [`AGENT_ACCEPTS_WARNINGS_ENV`].
     Warning(Extensible<ModelQualityWarning>),
+    /// See [`AGENT_ACCEPTS_PROGRESS_ENV`].
+    Progress(Extensible<WorkerProgress>),
 }
 impl WireMessage for WorkerToAgent {
     const MESSAGE_TYPE: u16 = 33;

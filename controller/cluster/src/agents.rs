@@ -182,6 +182,18 @@ impl AgentConnectionPool {
             .await
     }
 
+    /// If a job that waits at `worker` could start elsewhere at once, returns the workers that it must avoid to get
+    /// there.
+    pub fn workers_without_room(
+        &self,
+        worker: &WorkerId,
+        known_tokens: u32,
+        numerics: Option<izar_common::id::NumericsId>,
+        crash_watch: &RequestCrashAttribution,
+    ) -> Option<Vec<WorkerId>> {
+        (self.shared.registry).workers_without_room(worker, known_tokens, numerics, crash_watch)
+    }
+
     /// Fails for a request that is known to crash workers.
     pub fn check_not_crashing(
         &self,

@@ -81,8 +81,8 @@ pub struct ApiLimits {
     pub batch_lines: u32,
     /// Milliseconds from the creation of a batch until it expires. Default 86400000.
     pub batch_window_ms: u64,
-    /// Milliseconds without output after which a worker counts as failed. Default 300000, for long
-    /// prompts on slow processors.
+    /// Milliseconds without progress after which a request moves to another worker. Reading its prompt is progress,
+    /// and so is waiting at a worker that works. Default 300000.
     pub worker_silence_ms: u64,
     /// Milliseconds for which a request whose worker failed waits for another replica. Default
     /// 60000: enough to restart a worker and load its model.

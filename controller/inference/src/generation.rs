@@ -199,6 +199,11 @@ impl ChoiceGeneration {
         &self.tokens_from_workers
     }
 
+    /// The number of the job's current attempt, from 0.
+    pub fn attempt(&self) -> u32 {
+        self.attempt
+    }
+
     /// Retries since the last token arrived.
     pub fn retries_without_progress(&self) -> u32 {
         self.retries_without_progress
@@ -242,6 +247,7 @@ impl ChoiceGeneration {
                 self.usage.drafted += *drafted;
                 WorkerEventOutput::default()
             }
+            JobEvent::Progress(_) => WorkerEventOutput::default(),
             JobEvent::Lost(loss) => self.handle_job_lost(loss.0.reason),
             JobEvent::Tuned(_) => {
                 protocol_failure("the worker does not keep the adapter".to_owned())

@@ -4,7 +4,11 @@
 //! Pure. Jobs that other controllers send only show up in the next report, so two controllers may
 //! together send a few jobs too many; these wait in the worker.
 
+use std::time::Duration;
+
 use izar_common::health::WorkerReport;
+use izar_common::id::{NumericsId, WorkerId};
+use izar_common::prefix::PREFIX_BLOCK_TOKENS;
 use izar_state::ReplicatedConfig;
 
 use crate::fleet::{AgentView, FleetView};
@@ -14,6 +18,11 @@ use crate::routing::{self, JobRoutingRequirements, MAX_JOBS_PER_AGENT};
 /// Urgent jobs that a worker may have besides a full batch. It reserves as many batch slots for them; more urgent jobs
 /// would delay each other.
 pub const URGENT_SLOTS_PER_WORKER: u32 = 4;
+
+/// A job that waits at its worker moves after this time. It doubles with each move, up to the maximum, because a replica
+/// that does not report its cache may only seem to have room.
+const FIRST_MOVE_AFTER: Duration = Duration::from_secs(1);
+const MAX_MOVE_AFTER: Duration = Duration::from_secs(30);
 
 /// Number of jobs that are sent beyond the slots of a batch, so that a worker can start the next one right after
 /// another ends, without waiting for the controller. It is small, because more urgent requests cannot overtake jobs
@@ -69,9 +78,55 @@ pub fn can_continue_elsewhere(
     })
 }
 
+/// How long a job must have waited at its worker before it moves, if it has moved this often for that reason.
+pub fn wait_before_move(earlier_moves: u32) -> Duration {
+    (FIRST_MOVE_AFTER * (1 << earlier_moves.min(16))).min(MAX_MOVE_AFTER)
+}
+
+/// Decides whether a job that waits at `current` moves. If another worker could start it at once, returns the workers
+/// that it must avoid to get there. A suspect stays where it was isolated.
+pub fn workers_without_room(
+    fleet: &FleetView,
+    config: &ReplicatedConfig,
+    requirements: &JobRoutingRequirements<'_>,
+    current: &WorkerId,
+) -> Option<Vec<WorkerId>> {
+    let is_suspected = |request| fleet.suspects.is_suspected(request);
+    if requirements.fingerprint.is_some_and(is_suspected) {
+        return None;
+    }
+    let mut avoid = vec![current.clone()];
+    let mut has_target = false;
+    for (agent, view, worker) in routing::ready_workers(fleet, config, requirements) {
+        let is_exact = requirements.numerics.is_none()
+            || NumericsId::continues_exactly(requirements.numerics, worker.numerics);
+        if worker.worker != *current
+            && is_exact
+            && !routing::is_last_resort(config, agent, view, worker, requirements)
+            && has_room(view, worker, requirements.known_tokens)
+        {
+            has_target = true;
+        } else {
+            avoid.push(worker.worker.clone());
+        }
+    }
+    has_target.then_some(avoid)
+}
+
+/// Whether a job with this many tokens would start at once. The cache of an external engine may be of unknown size.
+fn has_room(view: &AgentView, worker: &WorkerReport, tokens: u32) -> bool {
+    let load = worker.load;
+    let free_blocks = load.blocks.saturating_sub(load.blocks_used);
+    let has_cache = load.blocks == 0 || free_blocks > tokens / PREFIX_BLOCK_TOKENS as u32;
+    load.waiting == 0
+        && routing::worker_jobs(view, worker) < worker.batch_slots()
+        && has_cache
+        && !view.is_prefilling(&worker.worker)
+}
+
 #[cfg(test)]
 mod tests {
-    use izar_common::id::{Hash, NumericsId};
+    use izar_common::id::Hash;
 
     use super::*;
     use crate::fixture::{config, fleet};
@@ -130,6 +185,31 @@ mod tests {
         check("ready 0 0 0 other", None, true);
         check("loading 0 0 0", Some(1), false);
         check("ready 0 0 0 x", Some(1), false);
+    }
+
+    #[test]
+    fn a_waiting_job_moves_only_to_a_worker_with_a_free_slot_and_cache() {
+        let config = config("m 3", "m.0@a1 m.1@a2 m.2@a3");
+        let deployment = "m".parse().unwrap();
+        let avoided = |third: &str, free_blocks: u32| {
+            let said = format!("a1 m.0 ready 1 1 2\na2 m.1 ready 4 0 4\na3 m.2 {third}");
+            let mut fleet = fleet(&said, 1000);
+            let view = fleet.agents.values_mut().last().unwrap();
+            let load = &mut std::sync::Arc::make_mut(view.report.as_mut().unwrap()).workers[0].load;
+            load.blocks = 10_000;
+            load.blocks_used = 10_000 - free_blocks;
+            let required = JobRoutingRequirements {
+                known_tokens: 40_000,
+                ..JobRoutingRequirements::any(&deployment, Hash([1; 32]), 1000)
+            };
+            workers_without_room(&fleet, &config, &required, &"m.0".parse().unwrap())
+        };
+        let avoid = avoided("ready 3 0 3", 2_501).unwrap();
+        let is_avoided = |id: &str| avoid.contains(&id.parse().unwrap());
+        assert_eq!(["m.0", "m.1", "m.2"].map(is_avoided), [true, true, false]);
+        assert_eq!(avoided("ready 3 0 3", 2_500), None);
+        assert_eq!(avoided("ready 1 1 2", 9_000), None);
+        assert_eq!(avoided("ready 4 0 4", 9_000), None);
     }
 
     #[test]

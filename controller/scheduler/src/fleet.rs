@@ -15,6 +15,7 @@ use izar_common::wire::agent::{
 };
 use izar_common::wire::external::ExternalEngineOffers;
 use izar_common::wire::faults::{CRASH_SUSPICION_WINDOW_MS, WorkerCrash, WorkerFaultReport};
+use izar_common::wire::work::AgentWorkReport;
 use izar_sizing::ModelFootprint;
 use izar_state::ReplicatedConfig;
 use serde::Serialize;
@@ -22,6 +23,7 @@ use serde::Serialize;
 use crate::restarts::{CrashLoopHistory, RestartTracker};
 use crate::suspects::CrashSuspects;
 use crate::takeovers::AgentSessionTakeoverCount;
+use crate::work::WorkerWorkView;
 
 /// The maximum number of agents that are tracked. Certificates already limit their number; this limits the memory that
 /// many short-lived names can take.
@@ -89,6 +91,9 @@ pub struct AgentView {
     /// The threads of its workers on CPUs.
     #[serde(skip)]
     pub threads: BTreeMap<WorkerId, WorkerThreadAllotment>,
+    /// The work of its workers that serve. Agents before level 5 report none.
+    #[serde(skip)]
+    pub work: BTreeMap<WorkerId, WorkerWorkView>,
     /// Jobs of this controller that have not ended, by worker. Workers without any have no entry.
     pub in_flight: HashMap<WorkerId, u32>,
     /// Its workers that are far slower than their peers, each with the reason.
@@ -131,6 +136,22 @@ impl AgentView {
         self.connected && self.takeovers.is_cloned(self.last_report_ms)
     }
 
+    /// Whether a worker is known to read a long prompt.
+    pub fn is_prefilling(&self, worker: &WorkerId) -> bool {
+        (self.work.get(worker)).is_some_and(WorkerWorkView::is_prefilling)
+    }
+    /// Whether a worker has read a long prompt at or after a time, so that its answers may have paused.
+    pub fn has_prefilled_since(&self, worker: &WorkerId, since_ms: u64) -> bool {
+        (self.work.get(worker)).is_some_and(|view| view.has_prefilled_since(since_ms))
+    }
+
+    pub fn handle_work(&mut self, report: AgentWorkReport, now_ms: u64) {
+        self.work.retain(|id, _| report.workers.contains_key(id));
+        for (id, work) in report.workers {
+            self.work.entry(id).or_default().update(work.0, now_ms);
+        }
+    }
+
     /// Records that workers in its report were given a job.
     pub fn record_use(&mut self, workers: &[WorkerId], now_ms: u64) {
         for (_, used_ms) in self
@@ -163,6 +184,9 @@ impl FleetView {
             view.last_report_ms = view.last_report_ms.min(now_ms);
             for used_ms in view.last_used_ms.values_mut() {
                 *used_ms = now_ms.min(*used_ms);
+            }
+            for work in view.work.values_mut() {
+                work.clamp_timestamps(now_ms);
             }
         }
     }
@@ -237,6 +261,7 @@ impl FleetView {
         view.foreign_jobs.clear();
         view.kernel_fallbacks.clear();
         view.threads.clear();
+        view.work.clear();
         view.broken_workers.clear();
         view.last_crash_number = 0;
         if !self.suspects.crashes_on(agent).is_empty() {

@@ -30,3 +30,4 @@ pub mod sizing;
 pub mod stragglers;
 pub mod suspects;
 pub mod takeovers;
+pub mod work;

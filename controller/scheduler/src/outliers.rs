@@ -2,7 +2,8 @@
 //! return or has them restarted. Pure, and soft state; each controller decides by its own requests.
 //!
 //! A failure counts only once another worker has finished the same request, so bad requests eject nobody. An ejected
-//! worker still gets the jobs that no other can take. A worker that fails even a probe is taken out of service by its
+//! worker still gets the jobs that no other can take. Slowness restarts only a worker that, once empty, is much slower
+//! than it was itself: a restart cures neither load nor slower hardware, and may take many minutes. A worker that fails even a probe is taken out of service by its
 //! agent; this module only decides when it may restart.
 
 use std::collections::BTreeMap;
@@ -26,7 +27,8 @@ pub const OUTLIER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const EJECTION_SCORE_PER_FAILURE: u32 = 4;
 const EJECTION_SCORE_THRESHOLD: u32 = 3 * EJECTION_SCORE_PER_FAILURE;
 
-/// A probe fails if it takes this many times as long as on a peer, plus the margin for noise.
+/// A probe is slow if it takes this many times as long as on a peer, or as right after loading, plus the margin for
+/// noise.
 const PROBE_FAILURE_SLOWDOWN_FACTOR: u32 = 3;
 const PROBE_LATENCY_NOISE_MARGIN: Duration = Duration::from_millis(20);
 
@@ -77,10 +79,11 @@ struct OutlierRecord {
     /// How often it was ejected or has failed a probe, and the time of its last incident.
     strikes: u32,
     last_incident_ms: u64,
-    is_probing: bool,
+    /// Set during a probe.
+    probe: Option<ProbeConditions>,
     /// Its deployment has had requests since the last probe. Probes must not keep an idle model loaded.
     has_traffic: bool,
-    needs_restart: bool,
+    restart_cause: Option<RestartCause>,
     restarts: u32,
     earliest_restart_ms: u64,
     /// Its restarts for any reason, as reported or ordered.
@@ -91,6 +94,21 @@ struct OutlierRecord {
 enum EjectionCause {
     Slow(String),
     Failing,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RestartCause {
+    FailsRequests,
+    SlowerThanItself,
+}
+
+/// What else a worker has done during a probe, by its reports.
+#[derive(Debug, Default)]
+struct ProbeConditions {
+    had_requests: bool,
+    was_busy: bool,
+    /// Its time for the same probe right after loading.
+    baseline: Option<Duration>,
 }
 
 struct ExponentialBackoff {
@@ -127,7 +145,7 @@ impl OutlierDetector {
             record.score += EJECTION_SCORE_PER_FAILURE / failed.len() as u32;
             if record.score >= EJECTION_SCORE_THRESHOLD {
                 // It has passed a probe and fails again, so only real requests show its fault.
-                record.needs_restart = record.strikes > 0;
+                record.restart_cause = (record.strikes > 0).then_some(RestartCause::FailsRequests);
                 record.eject(EjectionCause::Failing);
                 ejected.push(id);
             }
@@ -164,23 +182,20 @@ impl OutlierDetector {
         peer_time: Option<Duration>,
         now_ms: u64,
     ) -> bool {
-        let Some(record) = self
-            .records
-            .get_mut(worker)
-            .filter(|known| known.is_probing)
-        else {
+        let Some(record) = self.records.get_mut(worker) else {
             return false;
         };
-        record.is_probing = false;
+        let Some(conditions) = record.probe.take() else {
+            return false;
+        };
         record.last_incident_ms = now_ms;
-        let passed = worker_time.is_some_and(|worker_time| {
-            peer_time.is_none_or(|peer_time| {
-                worker_time
-                    <= PROBE_FAILURE_SLOWDOWN_FACTOR * peer_time + PROBE_LATENCY_NOISE_MARGIN
-            })
-        });
+        let is_slower_than = |reference: Duration| {
+            let limit = PROBE_FAILURE_SLOWDOWN_FACTOR * reference + PROBE_LATENCY_NOISE_MARGIN;
+            worker_time.is_none_or(|worker_time| worker_time > limit)
+        };
+        let passed = worker_time.is_some() && !peer_time.is_some_and(is_slower_than);
         if std::mem::take(&mut record.is_late) {
-            if !passed && peer_time.is_some() {
+            if !passed && peer_time.is_some() && !conditions.was_busy {
                 record.eject(EjectionCause::Slow(
                     "it answers far later than its peers".into(),
                 ));
@@ -193,7 +208,11 @@ impl OutlierDetector {
         } else {
             record.strikes += 1;
         }
-        record.needs_restart = !passed && peer_time.is_some();
+        let has_degraded = (!conditions.had_requests
+            && conditions.baseline.is_some_and(is_slower_than))
+            || PlantedBug::TakesBusyForSlow.is_planted();
+        record.restart_cause = (!passed && peer_time.is_some() && has_degraded)
+            .then_some(RestartCause::SlowerThanItself);
         passed
     }
 
@@ -247,31 +266,43 @@ impl OutlierDetector {
                 record.record_restart(worker.restarts, now_ms);
             }
             let ready = worker.filter(|worker| worker.state == WorkerState::Ready);
-            let Some(worker) = ready.filter(|_| !record.is_probing) else {
+            let Some((view, worker)) = view.zip(ready) else {
                 continue;
             };
+            let conditions = ProbeConditions::of(view, worker);
+            if let Some(probe) = &mut record.probe {
+                probe.had_requests |= conditions.had_requests;
+                probe.was_busy |= conditions.was_busy;
+                continue;
+            }
             let peer = healthy_peer(fleet, config, worker, now_ms);
             let Some(cause) = &record.ejection else {
+                record.is_late &= !conditions.was_busy;
                 if record.is_late {
-                    record.is_probing = true;
+                    record.probe = Some(conditions);
                     let worker = id.clone();
                     actions.push(OutlierAction::Probe { worker, peer });
                 }
                 continue;
+            };
+            let needs_restart = match record.restart_cause {
+                Some(RestartCause::SlowerThanItself) => !conditions.had_requests,
+                Some(RestartCause::FailsRequests) => true,
+                None => false,
             };
             let may_restart = peer.is_some()
                 && now_ms >= record.earliest_restart_ms
                 && !config.plan.workers[id].engine.is_attached();
             let next_probe_ms =
                 record.last_incident_ms + EJECTED_WORKER_PROBE_BACKOFF.delay_ms(record.strikes - 1);
-            if record.needs_restart
+            if needs_restart
                 && may_restart
                 && let Some(action) = try_restart(&record.agent, worker, cause.reason())
             {
                 actions.push(action);
                 record.record_restart(worker.restarts + 1, now_ms);
             } else if record.has_traffic && now_ms >= next_probe_ms {
-                record.is_probing = true;
+                record.probe = Some(conditions);
                 record.has_traffic = false;
                 let worker = id.clone();
                 actions.push(OutlierAction::Probe { worker, peer });
@@ -318,9 +349,9 @@ impl OutlierDetector {
                 is_late: false,
                 strikes: 0,
                 last_incident_ms: now_ms,
-                is_probing: false,
+                probe: None,
                 has_traffic: true,
-                needs_restart: false,
+                restart_cause: None,
                 restarts: 0,
                 earliest_restart_ms: 0,
                 known_restarts: None,
@@ -338,7 +369,7 @@ impl OutlierRecord {
         self.known_restarts = Some(total_restarts);
         self.earliest_restart_ms = now_ms + OUTLIER_WORKER_RESTART_BACKOFF.delay_ms(self.restarts);
         self.restarts += 1;
-        self.needs_restart = false;
+        self.restart_cause = None;
         self.last_incident_ms = now_ms;
     }
 
@@ -346,6 +377,23 @@ impl OutlierRecord {
         self.ejection = Some(cause);
         self.strikes += 1;
         self.has_traffic = true;
+    }
+}
+
+impl ProbeConditions {
+    fn of(view: &AgentView, worker: &WorkerReport) -> Self {
+        let Some(known) = view.work.get(&worker.worker) else {
+            return Self::default();
+        };
+        if PlantedBug::TakesBusyForSlow.is_planted() {
+            return Self::default();
+        }
+        Self {
+            had_requests: known.work.requests > 0,
+            // An external engine lets a probe wait behind a prompt, or for cache.
+            was_busy: known.is_prefilling() || worker.load.waiting > 0,
+            baseline: known.work.baseline_probe_us.map(Duration::from_micros),
+        }
     }
 }
 

@@ -17,6 +17,8 @@ pub enum PlantedBug {
     StaysOnBrokenServer,
     /// An estimate is a plain average, which a rare probe corrects a little.
     RemembersStall,
+    /// A worker's speed is judged while it reads a long prompt, and only against its peers.
+    TakesBusyForSlow,
 }
 
 static PLANTED_BUG: OnceLock<PlantedBug> = OnceLock::new();

@@ -82,7 +82,9 @@ pub struct JobRoutingRequirements<'a> {
     pub class: PriorityClass,
     /// Tokens that are already known: the prompt, and the part of the answer that was delivered.
     pub known_tokens: u32,
-    /// Hashes of their first full blocks, at most [`MAX_PREFIX_BLOCKS`].
+    /// Whether a part of the answer was delivered.
+    pub has_output: bool,
+    /// Hashes of the known tokens' first full blocks, at most [`MAX_PREFIX_BLOCKS`].
     pub block_hashes: &'a [PrefixBlockHash],
     pub now_ms: u64,
     /// A different number for each call; it decides between equal workers.
@@ -104,6 +106,7 @@ impl<'a> JobRoutingRequirements<'a> {
             pinned_worker: None,
             class,
             known_tokens: 0,
+            has_output: false,
             block_hashes: &[],
             now_ms,
             seed: 0,
@@ -353,7 +356,7 @@ fn is_silent(view: &AgentView, now_ms: u64) -> bool {
 
 /// The jobs of a worker. The report contains our own jobs as well, but later, so the larger number is closer to the
 /// truth.
-fn worker_jobs(view: &AgentView, worker: &WorkerReport) -> u32 {
+pub(crate) fn worker_jobs(view: &AgentView, worker: &WorkerReport) -> u32 {
     let own_jobs = view.in_flight.get(&worker.worker).copied().unwrap_or(0);
     worker.load.jobs().max(own_jobs)
 }
@@ -396,14 +399,6 @@ fn score_worker(
     let cached_tokens = ((cached_blocks * PREFIX_BLOCK_TOKENS) as u32)
         .min(requirements.known_tokens.saturating_sub(1));
     let load_cost = u64::from(jobs) * FULL_BATCH_ROUTING_PENALTY_TOKENS / u64::from(max_batch);
-    let is_late =
-        requirements.now_ms.saturating_sub(view.last_report_ms) > AGENT_REPORT_LATE_AFTER_MS;
-    let is_leaving = config.cordon_state(agent).is_some()
-        || config
-            .plan
-            .workers
-            .get(&worker.worker)
-            .is_some_and(|placement| placement.retiring_ms.is_some());
     Some(RoutingCandidate {
         worker: worker.worker.clone(),
         cached_tokens,
@@ -412,11 +407,30 @@ fn score_worker(
         cost: u64::from(requirements.known_tokens - cached_tokens) + load_cost,
         inexact: requirements.numerics.is_some()
             && !NumericsId::continues_exactly(requirements.numerics, worker.numerics),
-        is_last_resort: is_late
-            || is_leaving
-            || view.is_ejected(&worker.worker)
-            || requirements.avoid.contains(&worker.worker),
+        is_last_resort: is_last_resort(config, agent, view, worker, requirements),
     })
+}
+
+/// Whether a worker gets the job only if no other can take it.
+pub(crate) fn is_last_resort(
+    config: &ReplicatedConfig,
+    agent: &NodeId,
+    view: &AgentView,
+    worker: &WorkerReport,
+    requirements: &JobRoutingRequirements<'_>,
+) -> bool {
+    let is_late =
+        requirements.now_ms.saturating_sub(view.last_report_ms) > AGENT_REPORT_LATE_AFTER_MS;
+    let is_leaving = config.cordon_state(agent).is_some()
+        || config
+            .plan
+            .workers
+            .get(&worker.worker)
+            .is_some_and(|placement| placement.retiring_ms.is_some());
+    is_late
+        || is_leaving
+        || view.is_ejected(&worker.worker)
+        || requirements.avoid.contains(&worker.worker)
 }
 
 /// Counts the states of the replicas when none can take the job.

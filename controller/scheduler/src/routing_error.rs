@@ -24,7 +24,7 @@ pub enum RoutingError {
     )]
     NoSpareReplica {
         deployment: DeploymentId,
-        /// A crashed replica is expected back.
+        /// A crashed replica is expected back, and the job waits for it however long it loads.
         is_replica_expected: bool,
     },
     #[error("this request crashes workers")]

@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::id::{ApiKeyId, DeploymentId, NodeId, WorkerId};
 use izar_common::wire::faults::{
-    CrashSuspicionLevel, JobRequestIdentity, RequestRetryFingerprint, WorkerCrash,
+    CrashSuspicionLevel, EARLY_CRASH_OUTPUTS, JobRequestIdentity, RequestRetryFingerprint,
+    WorkerCrash,
 };
 
 use crate::planted::PlantedBug;
@@ -17,8 +18,8 @@ use crate::routing_error::RoutingError;
 /// A request that was in this many crashes is refused.
 pub const MAX_CRASHES_PER_REQUEST: usize = 3;
 
-/// Most bad requests crash a worker during their prefill or their first decode steps.
-const EARLY_CRASH_OUTPUT_COUNT_THRESHOLD: u32 = 8;
+/// An answer with this many outputs was well under way, and is an unlikely cause of a crash.
+const UNDER_WAY_OUTPUTS: u32 = 2 * EARLY_CRASH_OUTPUTS;
 
 /// The recent crashes of all agents, with their suspected requests. The agents limit their number.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -99,7 +100,7 @@ impl CrashSuspects {
         match crashes[..] {
             [] => Ok(CrashSuspicionLevel::None),
             [(crash, suspect_index)]
-                if crash.suspects[suspect_index].outputs < EARLY_CRASH_OUTPUT_COUNT_THRESHOLD =>
+                if crash.suspects[suspect_index].outputs < EARLY_CRASH_OUTPUTS =>
             {
                 Ok(CrashSuspicionLevel::Likely)
             }
@@ -107,6 +108,15 @@ impl CrashSuspects {
             _ if crashes.len() < MAX_CRASHES_PER_REQUEST => Ok(CrashSuspicionLevel::LastChance),
             _ => Err(RoutingError::CrashesWorkers),
         }
+    }
+
+    /// Whether a request's answer was well under way at each of its crashes, while another one had just begun.
+    pub(crate) fn has_likelier_suspect(&self, request: &RequestRetryFingerprint) -> bool {
+        self.crashes_of(request).iter().all(|(crash, index)| {
+            let mut suspects = crash.suspects.iter();
+            crash.suspects[*index].outputs >= UNDER_WAY_OUTPUTS
+                && suspects.any(|other| other.outputs < EARLY_CRASH_OUTPUTS)
+        })
     }
 
     /// The keys whose requests are refused, each with the deployment that they have crashed.

@@ -43,6 +43,7 @@ use izar_common::wire::logs::{
     WorkerLogLines, WorkerLogQuery, WorkerLogRequest, WorkerLogResponse,
 };
 use izar_common::wire::pixels::{MissingImages, PixelChunk};
+use izar_common::wire::work::{AgentWorkReport, JobProgress, JobStage, WorkerProgress, WorkerWork};
 use izar_common::wire::worker::{AgentToWorker, ModelQualityWarning, WorkerToAgent};
 
 use super::Frames;
@@ -112,6 +113,7 @@ pub fn agent(frames: &mut Frames) {
         AgentToController::ModelDisk(_) => "model-disk",
         AgentToController::Faults(_) => "faults",
         AgentToController::Threads(_) => "threads",
+        AgentToController::Work(_) => "work",
     };
     let machine = MachineStatus {
         certificate_expires: 1_800_000_000,
@@ -163,6 +165,20 @@ pub fn agent(frames: &mut Frames) {
                     count: 16,
                     shared: true,
                 },
+            )]
+            .into(),
+        })),
+        AgentToController::Work(Extensible(AgentWorkReport {
+            workers: [(
+                name("echo.1"),
+                Extensible(WorkerWork {
+                    requests: 3,
+                    read_tokens: 1 << 33,
+                    written_tokens: 300,
+                    unread_tokens: 100_000,
+                    reading_tokens: 60_000,
+                    baseline_probe_us: Some(250_000),
+                }),
             )]
             .into(),
         })),
@@ -631,6 +647,7 @@ pub fn worker(frames: &mut Frames) {
         WorkerToAgent::Starting { .. } => "starting",
         WorkerToAgent::FellBack { .. } => "fell-back",
         WorkerToAgent::Warning(_) => "warning",
+        WorkerToAgent::Progress(_) => "progress",
     };
     let events = all_job_events()
         .into_iter()
@@ -654,6 +671,15 @@ pub fn worker(frames: &mut Frames) {
             },
         },
         WorkerToAgent::Sketch(sketch()),
+        WorkerToAgent::Progress(Extensible(WorkerProgress {
+            jobs: Vec::from(
+                [JobStage::Waiting, JobStage::Reading].map(|stage| JobProgress {
+                    job_id: 300,
+                    stage,
+                    unread_tokens: 100_000,
+                }),
+            ),
+        })),
         WorkerToAgent::Starting {
             step: "opening cuda:0".into(),
         },
@@ -679,7 +705,12 @@ pub fn job_events(frames: &mut Frames) {
             shortage: Some("why".into()),
         },
     )));
-    for event in all_job_events().into_iter().chain([drafted, checked]) {
+    let progress = [JobStage::Waiting, JobStage::Reading].map(JobEvent::Progress);
+    for event in all_job_events()
+        .into_iter()
+        .chain([drafted, checked])
+        .chain(progress)
+    {
         frames.check("job-event", job_event(&event), &event);
     }
 }
@@ -701,6 +732,8 @@ fn job_event(event: &JobEvent) -> &'static str {
         JobEvent::Refused { .. } => "refused",
         JobEvent::Drafted(_) => "drafted",
         JobEvent::Lost(_) => "lost",
+        JobEvent::Progress(JobStage::Waiting) => "waiting",
+        JobEvent::Progress(JobStage::Reading) => "reading",
         JobEvent::Tuned(FineTuningWorkerResponse::Missing) => "missing",
         JobEvent::Tuned(FineTuningWorkerResponse::Stored { .. }) => "stored",
         JobEvent::Tuned(FineTuningWorkerResponse::Part { .. }) => "part",

@@ -50,6 +50,9 @@ struct LlamaTokenLogprob {
 struct LlamaPromptProgress {
     total: usize,
     cache: u32,
+    /// Includes the cached tokens.
+    #[serde(default)]
+    processed: usize,
 }
 
 /// The tokens that hold a part of a character, by their bytes.
@@ -160,11 +163,16 @@ impl EngineDialect for LlamaCppDialect {
     ) -> anyhow::Result<CompletionEvent> {
         let mut chunk: LlamaStreamChunk = serde_json::from_slice(data)?;
         check_error(chunk.error)?;
-        if let Some(LlamaPromptProgress { total, cache }) = chunk.prompt_progress {
+        if let Some(LlamaPromptProgress {
+            total,
+            cache,
+            processed,
+        }) = chunk.prompt_progress
+        {
             return Ok(CompletionEvent {
                 prompt_tokens: Some(total),
                 cached_tokens: Some(cache),
-                has_prefill_progress: true,
+                unread_tokens: Some(total.saturating_sub(processed) as u32),
                 ..CompletionEvent::default()
             });
         }

@@ -85,7 +85,7 @@ impl EngineDialect for SglangDialect {
             "--served-model-name model --host 127.0.0.1 --port {} --tp-size {}
             --context-length {max_context} --max-running-requests {max_batch}
             --enable-priority-scheduling --schedule-low-priority-values-first --grammar-backend llguidance
-            --sampling-defaults openai --incremental-streaming-output --log-level-http warning",
+            --sampling-defaults openai --incremental-streaming-output --enable-metrics --log-level-http warning",
             address.port(), split * options.nodes()
         ));
         let mut external = options.external.iter();

@@ -2,8 +2,6 @@
 //!
 //! They come from a request of their own, so that the answer can be empty, or continue on another worker.
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use anyhow::{Context, ensure};
 use izar_common::chat::{FinishReason, JobEvent, TokenLogprobs, WorkerJob};
 
@@ -65,7 +63,7 @@ impl AnswerRelay<'_> {
                 break;
             }
         }
-        engine.silent_ms.store(0, Relaxed);
+        engine.progress().record_output(self.job_id);
 
         // The last entry belongs to the token that the engine has sampled.
         prompt_logprobs.pop();

@@ -1,4 +1,4 @@
-//! The events of one job that its reader has not taken yet.
+//! The events of one job that its reader has not taken yet, and how far the job has come.
 //!
 //! It merges consecutive tokens and vectors, so it never holds more than one answer.
 
@@ -8,10 +8,12 @@ use izar_common::chat::{
     EmbeddingInputs, JobEvent, JobTask, MAX_EMBEDDING_DIMENSIONS, TokenId, TokenLogprobs, WorkerJob,
 };
 use izar_common::draft::DraftTokenCounts;
+use izar_common::probe;
 use izar_common::wire::Extensible;
-use izar_common::wire::faults::{CrashSuspectRequest, JobRequestIdentity};
+use izar_common::wire::faults::{CrashSuspectRequest, CrashSuspicionLevel, JobRequestIdentity};
+use izar_common::wire::work::{JobProgress, JobStage, WorkerWork};
 use izar_common::wire::worker::MAX_FAILURE_REASON_CHARS;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OwnedSemaphorePermit};
 
 /// These limits keep an event below 64 KiB. A token takes 5 bytes, or 200 with log-probabilities and all alternatives.
 pub const MAX_TOKENS_PER_EVENT: usize = 4096;
@@ -28,6 +30,7 @@ pub struct JobEventInbox {
     pub origin: Option<JobRequestIdentity>,
     /// The position at which the job came to this worker.
     start_position: u32,
+    is_probe: bool,
 }
 
 /// Tokens or vectors that the reader has not taken yet, followed by the end if it has arrived.
@@ -47,10 +50,20 @@ struct PendingJobOutput {
     next_position: u32,
     position_limit: u32,
     final_event: Option<JobEvent>,
+    /// The stage that the worker has reported, until the reader takes it or there is output.
+    new_stage: Option<JobStage>,
+    is_waiting: bool,
+    unread_tokens: u32,
+    /// Keeps other suspects away until the job has enough outputs.
+    isolation_permit: Option<OwnedSemaphorePermit>,
 }
 
 impl JobEventInbox {
-    pub fn new(job: &WorkerJob, origin: Option<JobRequestIdentity>) -> Self {
+    pub fn new(
+        job: &WorkerJob,
+        origin: Option<JobRequestIdentity>,
+        isolation_permit: Option<OwnedSemaphorePermit>,
+    ) -> Self {
         let (next_position, position_limit) = match &job.task {
             JobTask::Tune(_) => (0, 0),
             JobTask::Answer
@@ -76,20 +89,75 @@ impl JobEventInbox {
             next_position,
             position_limit,
             final_event: None,
+            new_stage: None,
+            is_waiting: false,
+            unread_tokens: (job.prompt.len() + job.delivered.len()) as u32,
+            isolation_permit,
         };
         Self {
             pending: Mutex::new(pending),
             filled: Notify::new(),
             origin,
             start_position: next_position,
+            is_probe: probe::is_probe(job),
         }
     }
 
     pub fn to_suspect(&self) -> Option<CrashSuspectRequest> {
-        Some(CrashSuspectRequest {
-            origin: self.origin.clone()?,
-            outputs: self.lock().next_position - self.start_position,
-        })
+        let mut origin = self.origin.clone()?;
+        let outputs = self.lock().next_position - self.start_position;
+        // It has passed its last chance, so this crash does not prove its guilt.
+        if outputs >= origin.suspicion.isolated_outputs() {
+            origin.suspicion = origin.suspicion.min(CrashSuspicionLevel::Likely);
+        }
+        Some(CrashSuspectRequest { origin, outputs })
+    }
+
+    pub fn end_isolation(&self) {
+        self.lock().isolation_permit = None;
+    }
+
+    /// Adds what is left of this job to a worker's work.
+    pub fn add_remaining_work(&self, work: &mut WorkerWork) {
+        let pending = self.lock();
+        work.requests += u32::from(!self.is_probe);
+        work.unread_tokens += u64::from(pending.unread_tokens);
+        if !pending.is_waiting {
+            work.reading_tokens += u64::from(pending.unread_tokens);
+        }
+    }
+
+    /// Records why the job has no output, and adds the tokens that were read to `totals`.
+    pub fn push_progress(&self, progress: JobProgress, totals: &mut WorkerWork) {
+        let mut pending = self.lock();
+        pending.new_stage = Some(progress.stage);
+        pending.is_waiting = progress.stage == JobStage::Waiting;
+        let unread_before = std::mem::replace(&mut pending.unread_tokens, progress.unread_tokens);
+        totals.read_tokens += u64::from(unread_before.saturating_sub(progress.unread_tokens));
+        drop(pending);
+        self.filled.notify_one();
+    }
+
+    /// Like [`JobEventInbox::push`], and adds the tokens that were read and written to `totals`.
+    pub fn push_counted(&self, event: JobEvent, totals: &mut WorkerWork) -> bool {
+        let outputs = match &event {
+            JobEvent::Tokens { tokens, .. } => tokens.len() as u32,
+            JobEvent::Embeddings { vectors, .. } => vectors.len() as u32,
+            _ => return self.push(event),
+        };
+        let has_ended = self.push(event);
+        let mut pending = self.lock();
+        totals.written_tokens += u64::from(outputs);
+        totals.read_tokens += u64::from(std::mem::take(&mut pending.unread_tokens));
+        pending.new_stage = None;
+        pending.is_waiting = false;
+        let suspicion = self.origin.as_ref().map(|origin| origin.suspicion);
+        if pending.next_position - self.start_position
+            >= suspicion.unwrap_or_default().isolated_outputs()
+        {
+            pending.isolation_permit = None;
+        }
+        has_ended
     }
 
     fn lock(&self) -> MutexGuard<'_, PendingJobOutput> {
@@ -142,6 +210,8 @@ impl JobEventInbox {
                 pending.drafted += *drafted;
                 None
             }
+            // Workers report progress in frames of their own.
+            JobEvent::Progress(_) => None,
             JobEvent::Failed { reason, retryable } => Some(JobEvent::Failed {
                 reason: reason.chars().take(MAX_FAILURE_REASON_CHARS).collect(),
                 retryable,
@@ -169,7 +239,8 @@ impl JobEventInbox {
             return Some(JobEvent::Drafted(Extensible(drafted)));
         }
         if pending.tokens.is_empty() {
-            return pending.final_event.take();
+            let progress = pending.new_stage.take().map(JobEvent::Progress);
+            return pending.final_event.take().or(progress);
         }
         let position = pending.next_position - pending.tokens.len() as u32;
         let max_tokens = if pending.has_logprobs {

@@ -83,7 +83,7 @@ pub struct JobLocation {
     pub(super) numerics: Option<NumericsId>,
 }
 
-/// The job's agent or worker is gone or cannot be reached, and why. The job may be placed again.
+/// The job's agent or worker is gone, cannot be reached or is too slow, and why. The job may be placed again.
 #[derive(Debug, Clone, PartialEq)]
 pub struct JobLostError(pub String);
 
@@ -212,6 +212,16 @@ impl JobEventStream {
     /// Waits for the next event. After the last event, or once the agent is lost, every further
     /// call returns a `Failed` that must not be retried. Cancellation-safe.
     pub async fn next(&mut self) -> Result<JobEvent, JobLostError> {
+        loop {
+            match self.next_or_progress().await {
+                Ok(JobEvent::Progress(_)) => {}
+                event => return event,
+            }
+        }
+    }
+
+    /// Like [`JobEventStream::next`], but also returns [`JobEvent::Progress`].
+    pub async fn next_or_progress(&mut self) -> Result<JobEvent, JobLostError> {
         let Some((_, rx)) = &mut self.streams else {
             return self
                 .injected_event
@@ -219,6 +229,11 @@ impl JobEventStream {
                 .unwrap_or_else(|| Ok(failed_event("the job has ended".into(), false)));
         };
         match rx.next::<JobEvent>().await {
+            Ok(Some(progress @ JobEvent::Progress(_))) => {
+                // The pause is explained, so it says nothing about the worker's speed.
+                self.throughput = None;
+                Ok(progress)
+            }
             Ok(Some(event)) if !event.is_last() => {
                 if let Some(in_flight) = &mut self.in_flight
                     && let Some(tokens) = in_flight.prefill_tokens.take()
@@ -229,10 +244,9 @@ impl JobEventStream {
                     && let Some(reason) = self.record_tokens(tokens.len() as u32)
                 {
                     self.cancel();
-                    self.injected_event = Some(Ok(failed_event(
-                        format!("worker {} is slow: {reason}", self.worker),
-                        true,
-                    )));
+                    // Not a failure, which would count against the worker again when the answer ends.
+                    let reason = format!("worker {} is slow: {reason}", self.worker);
+                    self.injected_event = Some(Err(JobLostError(reason)));
                 }
                 Ok(event)
             }

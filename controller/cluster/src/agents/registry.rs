@@ -13,7 +13,7 @@ use izar_common::chat::{JobTask, WorkerJob};
 use izar_common::clock::wall_ms;
 use izar_common::health::gpu::ServerGpuHealth;
 use izar_common::health::{AgentReport, WorkerReport};
-use izar_common::id::{DeploymentId, Hash, NodeId, TurnId, WorkerId};
+use izar_common::id::{DeploymentId, Hash, NodeId, NumericsId, TurnId, WorkerId};
 use izar_common::manifest::ModelFormat;
 use izar_common::prefix::{
     PREFIX_BLOCK_TOKENS, PrefixBlockHash, PrefixBlockHasher, PrefixCacheSketch,
@@ -314,6 +314,32 @@ impl AgentRegistry {
         capacity::dispatch_capacity(&self.lock().fleet, &config, &requirements)
     }
 
+    /// See [`capacity::workers_without_room`]. `numerics` is what the job needs to continue exactly.
+    pub fn workers_without_room(
+        &self,
+        worker: &WorkerId,
+        known_tokens: u32,
+        numerics: Option<NumericsId>,
+        crash_watch: &RequestCrashAttribution,
+    ) -> Option<Vec<WorkerId>> {
+        let config = self.config.borrow().clone();
+        let placement = config.plan.workers.get(worker)?;
+        let state = self.lock();
+        let fingerprint = &crash_watch.fingerprint;
+        if crash_watch.pinned_worker.is_some()
+            || state.duplicates.preferred_worker(fingerprint).is_some()
+        {
+            return None;
+        }
+        let requirements = JobRoutingRequirements {
+            numerics,
+            known_tokens,
+            fingerprint: Some(fingerprint),
+            ..JobRoutingRequirements::any(&placement.deployment, placement.revision, wall_ms())
+        };
+        capacity::workers_without_room(&state.fleet, &config, &requirements, worker)
+    }
+
     /// Chooses a worker, and counts the job as in flight on it.
     fn route_job(
         self: &Arc<Self>,
@@ -341,6 +367,7 @@ impl AgentRegistry {
             pinned_worker,
             class: job.class,
             known_tokens: u32::try_from(job.prompt.len() + job.delivered.len()).unwrap_or(u32::MAX),
+            has_output: !job.delivered.is_empty(),
             block_hashes: &block_hashes,
             now_ms,
             seed: self.routing_seed.fetch_add(1, Ordering::Relaxed),

@@ -182,6 +182,11 @@ async fn read_reports(
                     .registry
                     .update_view(agent, connection, |view| view.threads = threads.0.workers)
             }
+            AgentToController::Work(work) => {
+                (shared.registry).update_view(agent, connection, |view| {
+                    view.handle_work(work.0, wall_ms())
+                })
+            }
             AgentToController::Used(used) => {
                 shared.registry.update_view(agent, connection, |view| {
                     view.record_use(&used.workers, wall_ms())

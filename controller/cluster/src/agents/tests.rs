@@ -406,22 +406,15 @@ async fn a_job_moves_away_from_a_worker_that_is_far_slower_than_its_peers() {
     };
     let giving = give(pair.agent_side.clone(), Duration::from_millis(500));
     let _other = give(second_agent.clone(), Duration::from_millis(10));
-    let failed = within("the slow worker to be noticed", async {
+    let reason = within("the slow worker to be noticed", async {
         loop {
             tokio::select! {
-                event = slow.next() => if let Ok(event @ JobEvent::Failed { .. }) = event { return event },
+                event = slow.next() => if let Err(JobLostError(reason)) = event { return reason },
                 event = fast.next() => assert!(matches!(event, Ok(JobEvent::Tokens { .. })), "{event:?}"),
             }
         }
     })
     .await;
-    let JobEvent::Failed {
-        reason,
-        retryable: true,
-    } = &failed
-    else {
-        panic!("{failed:?}")
-    };
     assert!(
         reason.starts_with("worker m.0 is slow: it produces "),
         "{reason}"

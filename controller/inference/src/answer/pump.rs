@@ -1,9 +1,10 @@
 //! Passes tokens from the workers to the client, until every choice of a turn has ended.
 //!
-//! The choices are computed in parallel, each by its own job. If a worker fails, or is silent for
-//! too long, its job is sent to another replica as soon as one is ready, and continues after the
-//! last token that has arrived. All choices are polled in rotation, so a fast one cannot starve the
-//! others.
+//! The choices are computed in parallel, each by its own job. If a worker fails, or a job makes no progress for too
+//! long, the job is sent to another replica as soon as one is ready, and continues after the last token that has
+//! arrived. All choices are polled in rotation, so a fast one cannot starve the others.
+
+mod waiting;
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -213,6 +214,7 @@ impl TokenMetricsRecorder {
         choice.token_count = total_tokens;
         choice.vector_count = vectors;
         choice.last_event_at = now;
+        choice.last_progress_at = now;
     }
 }
 
@@ -226,6 +228,10 @@ struct RunningChoice<'a> {
     answer_audit: AuditedAnswer,
     /// When its last event arrived, or its job was submitted.
     last_event_at: Instant,
+    /// The same, but its worker's reports of progress count too.
+    last_progress_at: Instant,
+    /// How often it has left a worker at which it had to wait.
+    moves_for_room: u32,
     /// How many tokens or vectors of the answer have arrived.
     token_count: u32,
     vector_count: usize,
@@ -272,10 +278,12 @@ impl RunningChoice<'_> {
     }
 
     /// Polls for the next event. Each call creates a new future, which is fine because
-    /// `JobEventStream::next` is cancellation-safe.
+    /// `JobEventStream::next_or_progress` is cancellation-safe.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<ChoiceEvent> {
         match &mut self.source {
-            ChoiceEventSource::Worker(stream) => pin!(stream.next()).poll(cx).map(ChoiceEvent::Job),
+            ChoiceEventSource::Worker(stream) => pin!(stream.next_or_progress())
+                .poll(cx)
+                .map(ChoiceEvent::Job),
             ChoiceEventSource::Cache(events) => events.poll_next_unpin(cx).map(|event| {
                 let lost = || {
                     JobLostError("the equal request that computed the answer has ended".to_owned())
@@ -287,6 +295,13 @@ impl RunningChoice<'_> {
             }
             ChoiceEventSource::Ended => Poll::Pending,
         }
+    }
+
+    /// A choice that has no tokens yet may start on any replica, whatever its numerics.
+    fn required_numerics(&self, request: &AdmittedRequest) -> Option<NumericsId> {
+        let has_begun = !self.generation.tokens_from_workers().is_empty() || self.vector_count > 0;
+        self.numerics
+            .filter(|_| self.is_resumed || has_begun || request.must_repeat_exactly())
     }
 
     fn is_running(&self) -> bool {
@@ -305,7 +320,7 @@ impl RunningChoice<'_> {
                 silence_timeout.as_millis()
             )
         };
-        (self.last_event_at + silence_timeout <= now).then(|| JobEvent::Failed {
+        (self.last_progress_at + silence_timeout <= now).then(|| JobEvent::Failed {
             reason: reason(),
             retryable: true,
         })
@@ -397,6 +412,8 @@ impl<'a> TokenPump<'a> {
                     .and_then(AnswerWordFilter::new),
                 answer_audit: AuditedAnswer::new(&request.caller),
                 last_event_at: Instant::now(),
+                last_progress_at: Instant::now(),
+                moves_for_room: 0,
                 token_count: 0,
                 vector_count: 0,
                 numerics: initial_numerics,
@@ -543,7 +560,7 @@ impl<'a> TokenPump<'a> {
             .iter()
             .filter(|choice| matches!(choice.source, ChoiceEventSource::Worker(_)));
         let worker_deadline = on_workers
-            .map(|choice| choice.last_event_at)
+            .map(|choice| choice.last_progress_at)
             .min()
             .unwrap_or(now)
             + silence_timeout;
@@ -579,6 +596,10 @@ impl<'a> TokenPump<'a> {
                 tried_workers,
             );
             choice.source = ChoiceEventSource::Resubmitting(Box::pin(submission));
+            return None;
+        }
+        if let Ok(JobEvent::Progress(stage)) = event {
+            self.handle_progress(index, stage, now);
             return None;
         }
         if let Ok(JobEvent::Drafted(drafted)) = event {
@@ -819,11 +840,7 @@ impl<'a> TokenPump<'a> {
         if let JobTask::Embed(inputs) = &mut job.task {
             inputs.delivered = choice.vector_count as u32;
         }
-        // A choice that has no tokens yet may start on any replica, whatever its numerics.
-        job.numerics = choice.numerics.filter(|_| {
-            let has_begun = !job.delivered.is_empty() || choice.vector_count > 0;
-            choice.is_resumed || has_begun || request.must_repeat_exactly()
-        });
+        job.numerics = choice.required_numerics(request);
         job
     }
 
@@ -862,6 +879,7 @@ impl<'a> TokenPump<'a> {
         let choice = &mut self.choices[index];
         // The time limit for silence starts again.
         choice.last_event_at = Instant::now();
+        choice.last_progress_at = choice.last_event_at;
         choice.source = ChoiceEventSource::Worker(stream);
         None
     }

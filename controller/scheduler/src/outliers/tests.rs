@@ -1,5 +1,7 @@
 //! When workers are taken out, return and restart.
 
+use izar_common::wire::work::WorkerWork;
+
 use super::*;
 use crate::fixture::{config, fleet};
 
@@ -10,8 +12,26 @@ fn id(name: &str) -> WorkerId {
     name.parse().unwrap()
 }
 
+/// Sets the work of `m.0`.
+fn report_work(
+    fleet: &mut FleetView,
+    baseline: Option<Duration>,
+    requests: u32,
+    reading_tokens: u64,
+) {
+    let work = WorkerWork {
+        requests,
+        reading_tokens,
+        baseline_probe_us: baseline.map(|time| time.as_micros() as u64),
+        ..WorkerWork::default()
+    };
+    let view = fleet.agents.values_mut().next().unwrap();
+    view.work.entry(id("m.0")).or_default().update(work, 0);
+}
+
 fn site() -> (OutlierDetector, FleetView, ReplicatedConfig) {
-    let fleet = fleet("a1 m.0 ready 0 0 0\na2 m.1 ready 0 0 0", 0);
+    let mut fleet = fleet("a1 m.0 ready 0 0 0\na2 m.1 ready 0 0 0", 0);
+    report_work(&mut fleet, FAST, 0, 0);
     (
         OutlierDetector::default(),
         fleet,
@@ -67,6 +87,49 @@ fn a_slow_worker_restarts_with_back_off_and_returns_once_it_is_fast() {
             .values()
             .all(|view| view.slow_workers.is_empty())
     );
+}
+
+#[test]
+fn a_slow_worker_is_restarted_only_once_empty_and_if_it_was_faster_itself() {
+    for (baseline, requests, restarts) in [
+        (FAST, 0, true),
+        (FAST, 1, false),
+        (SLOW, 0, false),
+        (None, 0, false),
+    ] {
+        let (mut outliers, mut fleet, config) = site();
+        report_work(&mut fleet, baseline, requests, 0);
+        outliers.eject_slow(&config, &id("m.0"), "why", 0);
+        assert_eq!(outliers.due_actions(&fleet, &config, 5_000).len(), 1);
+        assert!(!outliers.record_probe(&id("m.0"), SLOW, FAST, 6_000));
+        report_work(&mut fleet, baseline, 0, 0);
+        let actions = outliers.due_actions(&fleet, &config, 7_000);
+        assert_eq!(
+            matches!(actions[..], [OutlierAction::Restart(..)]),
+            restarts,
+            "{baseline:?} {requests}"
+        );
+    }
+}
+
+#[test]
+fn a_probe_behind_a_long_prompt_takes_nobody_out() {
+    let (mut outliers, mut fleet, config) = site();
+    outliers.record_late(&config, &id("m.0"), 0);
+    assert_eq!(outliers.due_actions(&fleet, &config, 0).len(), 1);
+    report_work(&mut fleet, FAST, 1, 100_000);
+    assert_eq!(outliers.due_actions(&fleet, &config, 500), []);
+    outliers.record_probe(&id("m.0"), None, FAST, 30_000);
+    outliers.mark_ejected(&mut fleet);
+    assert!(
+        fleet
+            .agents
+            .values()
+            .all(|view| view.slow_workers.is_empty())
+    );
+
+    outliers.record_late(&config, &id("m.0"), 31_000);
+    assert_eq!(outliers.due_actions(&fleet, &config, 31_000), []);
 }
 
 #[test]

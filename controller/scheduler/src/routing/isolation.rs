@@ -19,7 +19,8 @@ struct ReplicaHealth<'a> {
     has_crashed: bool,
 }
 
-/// The one worker that a suspect may run on. Of several replicas, one is spared and gets no suspects.
+/// The one worker that a suspect may run on. Of several replicas, one is spared, and gets only running answers
+/// that are probably innocent.
 ///
 /// Duplicates of a request, on any controller, must meet on one worker, so that they cause one crash. So the choice
 /// does not change when a crashed worker returns: the suspect waits for it if there is no better one.
@@ -86,6 +87,16 @@ pub(super) fn worker_for_suspect<'a>(
     });
     let (spared, eligible) = replicas.split_at(spares_one.into());
 
+    // If it is the culprit after all, it takes down the spared replica too. That risk is smaller than the certain harm
+    // of stopping every running answer for a whole load.
+    if let [spared] = spared
+        && spared.is_ready
+        && suspicion == CrashSuspicionLevel::Bystander
+        && fleet.suspects.has_likelier_suspect(fingerprint)
+    {
+        return Ok(&spared.report.worker);
+    }
+
     let penalty = |replica: &ReplicaHealth<'_>| {
         let WorkerReport {
             worker, numerics, ..
@@ -117,7 +128,8 @@ pub(super) fn worker_for_suspect<'a>(
     if chosen.is_ready && spared.iter().all(|replica| replica.is_ready) {
         Ok(&chosen.report.worker)
     } else {
-        Err(no_spare_replica(true))
+        // No client waits a whole load for its next token. Ending the answer lets it ask the other replica.
+        Err(no_spare_replica(!(spares_one && requirements.has_output)))
     }
 }
 

@@ -57,6 +57,37 @@ fn a_suspect_waits_for_the_crashed_replica_and_spares_the_other() {
 }
 
 #[test]
+fn a_running_answer_goes_on_at_the_spared_replica_if_another_suspect_is_likelier() {
+    let deployment = "m".parse().unwrap();
+    let place_answer = |workers: &str, other_outputs: u32| {
+        let mut fleet = fleet(workers, 0);
+        let none = CrashSuspicionLevel::None;
+        let mut crash = crash(1, &[(7, none), (8, none)]);
+        crash.suspects[0].outputs = 500;
+        crash.suspects[1].outputs = other_outputs;
+        fleet.record_crash(&a1(), crash);
+        let required = JobRoutingRequirements {
+            fingerprint: Some(&request(7)),
+            has_output: true,
+            ..JobRoutingRequirements::any(&deployment, Hash([1; 32]), 0)
+        };
+        let config = config("m 2", "m.0@a1 m.1@a1");
+        match routing::choose_worker(&fleet, &PrefixCacheIndex::default(), &config, &required) {
+            Ok(chosen) => chosen.worker.to_string(),
+            Err(RoutingError::NoSpareReplica {
+                is_replica_expected,
+                ..
+            }) => format!("waits for the load: {is_replica_expected}"),
+            Err(error) => panic!("{error}"),
+        }
+    };
+    assert_eq!(place_answer(TWO, 0), "m.1");
+    assert_eq!(place_answer(TWO, 500), "waits for the load: false");
+    let only = "a1 m.0 loading 0 0 0";
+    assert_eq!(place_answer(only, 0), "waits for the load: true");
+}
+
+#[test]
 fn the_third_crash_refuses_the_culprit_and_clears_its_neighbours() {
     let mut fleet = fleet(TWO, 0);
     for (number, suspicion) in [

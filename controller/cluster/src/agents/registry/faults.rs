@@ -24,10 +24,6 @@ use izar_state::{ReplicatedConfig, WorkerPlacement};
 use super::AgentRegistry;
 use crate::agents::job::{InFlightJobGuard, JobLocation};
 
-/// Enough tokens to time the decode steps.
-const PROBE_OUTPUT_TOKENS: u32 = 8;
-const WORKER_PROBE_TIMEOUT: Duration = Duration::from_secs(30);
-
 impl AgentRegistry {
     /// Stores an agent's crashes and broken workers, unless a newer session has replaced this one.
     pub fn handle_faults(
@@ -93,6 +89,9 @@ impl AgentRegistry {
         let now_ms = state.now_ms();
         let view = state.fleet.agents.get(agent)?;
         if !view.is_ejected(worker) {
+            if view.has_prefilled_since(worker, now_ms.saturating_sub(elapsed.as_millis() as u64)) {
+                return None;
+            }
             let jobs = jobs_on(view, worker);
             state
                 .decode_stragglers
@@ -199,12 +198,7 @@ impl AgentRegistry {
         let config = self.config.borrow().clone();
         let placement = config.plan.workers.get(worker)?;
         let manifest = &config.models.get(&placement.revision)?.manifest;
-        let mut job = probe::job(
-            &placement.deployment,
-            placement.revision,
-            manifest,
-            PROBE_OUTPUT_TOKENS,
-        );
+        let mut job = probe::timed_job(&placement.deployment, placement.revision, manifest);
         job.turn = TurnId::random(clock::wall_ms());
         let location = JobLocation {
             agent: placement.agent.clone(),
@@ -227,7 +221,7 @@ impl AgentRegistry {
                 }
             }
         };
-        tokio::time::timeout(WORKER_PROBE_TIMEOUT, timing)
+        tokio::time::timeout(probe::TIMED_PROBE_TIMEOUT, timing)
             .await
             .ok()?
     }

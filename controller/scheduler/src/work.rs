@@ -1,0 +1,48 @@
+//! What a controller concludes from a worker's reports of work. Pure: times are arguments.
+
+use izar_common::wire::work::WorkerWork;
+
+use crate::planted::PlantedBug;
+
+/// A worker that has this many tokens to read pauses its answers, for seconds on a CPU. Its speed then says nothing
+/// about its health.
+const LONG_PREFILL_TOKENS: u64 = 256;
+
+/// The last report of a worker's work, and when it has changed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct WorkerWorkView {
+    pub work: WorkerWork,
+    /// When it has last read or written a token, in Unix milliseconds.
+    pub advanced_ms: u64,
+    /// When it has last finished a long prefill, in Unix milliseconds.
+    prefill_ended_ms: Option<u64>,
+}
+
+impl WorkerWorkView {
+    pub fn update(&mut self, work: WorkerWork, now_ms: u64) {
+        if self.is_prefilling() {
+            self.prefill_ended_ms = Some(now_ms);
+        }
+        let totals = |work: &WorkerWork| (work.read_tokens, work.written_tokens);
+        if totals(&work) != totals(&self.work) {
+            self.advanced_ms = now_ms;
+        }
+        self.work = work;
+    }
+
+    /// Whether the worker reads a long prompt.
+    pub fn is_prefilling(&self) -> bool {
+        self.work.reading_tokens >= LONG_PREFILL_TOKENS
+            && !PlantedBug::TakesBusyForSlow.is_planted()
+    }
+
+    /// Whether it has read a long prompt at or after a time.
+    pub fn has_prefilled_since(&self, since_ms: u64) -> bool {
+        self.is_prefilling() || self.prefill_ended_ms >= Some(since_ms)
+    }
+
+    pub(crate) fn clamp_timestamps(&mut self, now_ms: u64) {
+        self.advanced_ms = self.advanced_ms.min(now_ms);
+        self.prefill_ended_ms = self.prefill_ended_ms.min(Some(now_ms));
+    }
+}
