@@ -41,6 +41,17 @@ class Answer:
     script: list[int]
     tokens: list[int] = field(default_factory=list)
     finish: str | None = None
+    # The tokens of its prompt that were read.
+    read: int = 0
+
+
+@dataclass(frozen=True)
+class Gauges:
+    """The scheduler's state, which changes only with a step."""
+
+    running: int = 0
+    waiting: int = 0
+    used_tokens: int = 0
 
 
 class Engine(ABC):
@@ -73,6 +84,9 @@ class Engine(ABC):
         self.eos: int = (eos[0] if isinstance(eos, list) else eos) or 0
         self.ignores = os.environ.get("MOCK_IGNORES", "").split()
         self.period = float(os.environ.get("MOCK_TOKEN_MS", 5)) / 1000
+        self.chunk = int(os.environ.get("MOCK_CHUNK", 10**9))
+        self.capacity = int(os.environ.get("MOCK_CACHE", 10**9))
+        self.gauges = Gauges()
         self.cache: set[int] = set()
         self.waiting: list[Answer] = []
         self.running: list[Answer] = []
@@ -160,18 +174,29 @@ class Engine(ABC):
         if self.hung or self.is_dead:
             return
         steps = 1 + int((time.monotonic() - due) / self.period) if self.period else 1
-        while self.waiting and len(self.running) < self.batch:
+        while self.waiting and self.has_room_for(self.waiting[0]):
             self.running.append(self.waiting.pop(0))
+        budget = self.chunk
         for answer in self.running:
+            part = min(budget, len(answer.prompt) - answer.read)
+            answer.read += part
+            budget -= part
             if faults.crashes(answer.prompt, len(answer.tokens)):
                 log("crash")
                 print(f"Dumping input data:\nprompt={answer.prompt}", flush=True)
                 os._exit(1)
-            self.advance(answer, steps if answer.tokens else 1)
+            if answer.read == len(answer.prompt):
+                self.advance(answer, steps if answer.tokens else 1)
         self.running = [answer for answer in self.running if not answer.finish]
+        used_tokens = sum(answer.read + len(answer.tokens) for answer in self.running)
+        self.gauges = Gauges(len(self.running), len(self.waiting), used_tokens)
         self.timer = None
         if self.running or self.waiting:
             self.schedule(due + steps * self.period * (faults.SLOWDOWN if faults.current() == "slow" else 1))
+
+    def has_room_for(self, answer: Answer) -> bool:
+        tokens = sum(len(other.prompt) for other in (answer, *self.running))
+        return len(self.running) < self.batch and tokens <= self.capacity
 
     def advance(self, answer: Answer, steps: int) -> None:
         tokens, before = answer.tokens, len(answer.tokens)

@@ -11,6 +11,8 @@ grammar, it follows only the longest literal.
 MOCK_VERSION   the release to imitate: the newest that is supported, unless this names the oldest or an earlier one
 MOCK_IGNORES   what it drops without a word: "grammars", "first-token" (of the prompt)
 MOCK_TOKEN_MS  time for each token (5)
+MOCK_CHUNK     the prompt tokens that it reads in a step (all)
+MOCK_CACHE     the prompt tokens that its running requests may have together (a billion)
 MOCK_LOAD_MS   time before it listens (0)
 MOCK_FAIL      a text to print at the start, before exiting with 1
 MOCK_LOG       a folder for PID.jsonl, whose lines have an "event":

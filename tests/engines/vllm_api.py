@@ -143,6 +143,13 @@ class Vllm(Engine):
     def get(self, path: str, connection: Connection) -> None:
         if path == "/version":
             connection.reply(200, {"version": IMITATED})
+        elif path == "/metrics":
+            gauges = {
+                "num_requests_running": self.gauges.running,
+                "num_requests_waiting": self.gauges.waiting,
+                "kv_cache_usage_perc": self.gauges.used_tokens / self.capacity,
+            }
+            connection.reply_text("".join(f'vllm:{name}{{engine="0"}} {value}\n' for name, value in gauges.items()))
         else:
             super().get(path, connection)
 

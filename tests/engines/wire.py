@@ -60,6 +60,10 @@ class Connection(asyncio.Protocol):
         self._respond(status, f"content-length: {len(body)}\r\n{kind}\r\n{body}")
         self._rest()
 
+    def reply_text(self, body: str) -> None:
+        self._respond(200, f"content-length: {len(body)}\r\ncontent-type: text/plain\r\n\r\n{body}")
+        self._rest()
+
     def begin(self) -> None:
         self._respond(200, "content-type: text/event-stream; charset=utf-8\r\ntransfer-encoding: chunked\r\n\r\n")
 

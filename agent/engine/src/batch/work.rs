@@ -41,3 +41,30 @@ impl BatchScheduler {
         sequence.uncomputed_tokens().len() + in_step
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sampler::GrammarMaskService;
+    use crate::sequence::SequenceLimits;
+    use crate::sequence::tests::job;
+
+    #[test]
+    fn a_prompt_is_unread_until_its_step_ends_and_a_job_without_a_slot_waits() {
+        let limits = SequenceLimits {
+            max_context: 1_000,
+            vocab_size: 100,
+            eos_tokens: vec![2],
+        };
+        let mut scheduler = BatchScheduler::new(limits, 1, 640, GrammarMaskService::new(None));
+        for (job_id, token) in [(1, 7), (2, 8)] {
+            scheduler.submit(job_id, job(&[token; 900], &[], 5));
+        }
+        scheduler.schedule().unwrap();
+        let progress = scheduler.job_progress();
+        assert!(progress.iter().all(|job| job.unread_tokens == 900));
+        assert_eq!(progress[0].stage, JobStage::Reading);
+        assert_eq!(progress[1].stage, JobStage::Waiting);
+        assert_eq!(progress.len(), 2);
+    }
+}
