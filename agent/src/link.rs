@@ -25,6 +25,7 @@ use izar_common::wire::agent::{
     ThreadAllotmentsByWorker, WorkersUsedSinceReport,
 };
 use izar_common::wire::handshake::StreamKind;
+use izar_common::wire::loading::AgentLoadingReport;
 use izar_common::wire::logs::{
     SupportBundleRequest, SupportBundleResponse, WorkerLogRequest, WorkerLogResponse,
 };
@@ -362,6 +363,7 @@ async fn send_reports(
     let mut sent_threads = BTreeMap::new();
     let mut sent_faults = None;
     let mut sent_work = AgentWorkReport::default();
+    let mut sent_loading = AgentLoadingReport::default();
     let mut model_disk = shared.monitors.model_disk.usage.subscribe();
     model_disk.mark_changed();
     let mut sent_incidents = AgentIncidents::default();
@@ -377,8 +379,15 @@ async fn send_reports(
         let fallbacks = shared.workers.kernel_fallbacks();
         let faults = shared.workers.fault_report();
         let report = build_report(shared);
+        // Read after the report and sent before it, so that it has the load time of every ready worker.
+        let loading = shared.workers.loading_report();
         // Sending waits for a slow controller; the watchdog must not take that for a hang.
         watchdog.clear_deadline();
+        if loading != sent_loading && feature_level >= wire::level::FEATURE_LEVEL_5 {
+            sent_loading.clone_from(&loading);
+            tx.send(&AgentToController::Loading(Extensible(loading)))
+                .await?;
+        }
         tx.send(&AgentToController::Report(Box::new(report)))
             .await?;
         for (worker, sketch) in &sketches {

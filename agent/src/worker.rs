@@ -23,6 +23,7 @@ use izar_common::wire::external::ExternalEngineOffers;
 use izar_common::wire::faults::{
     JobRequestIdentity, WorkerFaultCommand, WorkerFaultReport, WorkerLostNotice,
 };
+use izar_common::wire::loading::AgentLoadingReport;
 use izar_common::wire::work::AgentWorkReport;
 use izar_external::settings;
 use izar_kernels::cpu::{cores, numa};
@@ -43,6 +44,7 @@ pub mod files;
 mod graphs;
 mod hang_detector;
 mod jobs;
+mod loading;
 mod process;
 mod replica;
 mod support;
@@ -312,6 +314,18 @@ impl WorkerSupervisor {
         let workers = (replicas.running.iter())
             .filter_map(|(id, entry)| Some((id.clone(), Extensible(entry.replica.work()?))));
         AgentWorkReport {
+            workers: workers.collect(),
+        }
+    }
+
+    /// How the workers get on with loading their models.
+    pub fn loading_report(&self) -> AgentLoadingReport {
+        let replicas = self.shared.replicas();
+        let workers = replicas
+            .running
+            .iter()
+            .map(|(id, entry)| (id.clone(), Extensible(entry.replica.loading.status())));
+        AgentLoadingReport {
             workers: workers.collect(),
         }
     }

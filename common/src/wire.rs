@@ -21,6 +21,7 @@ pub mod external;
 pub mod faults;
 pub mod handshake;
 pub mod level;
+pub mod loading;
 pub mod logs;
 pub mod peer;
 pub mod pixels;

@@ -84,6 +84,7 @@ export const DETAILS = {
   "cannot start {0}: {1}": "无法启动 {0}：{*1}",
   "loading the model": "正在加载模型",
   "the model was not loaded within {0} s": "模型未能在 {0} 秒内加载完成",
+  "loading has made no progress for {0} s": "模型加载已有 {0} 秒没有进展",
   "the model cannot be loaded: {0}": "无法加载模型：{*0}",
   "the model's results are not finite, so it cannot answer: {0}": "模型的计算结果不是有限数值，无法回答：{*0}",
   "deploy it with --cache-type bf16, and if that is not enough, with --quant native or f32":

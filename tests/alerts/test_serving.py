@@ -88,7 +88,7 @@ class Serving(unittest.TestCase):
     def test_agents(self):
         site = self.site
         site.launch(C1, AGENT)
-        with site.proving("IzarAgentDown", "IzarReplicasMissing") as fired:
+        with site.proving("IzarAgentDown", "IzarReplicasMissing", "IzarDeploymentDown") as fired:
             site.kill(AGENT)
             fired()
             site.restart(C1)

@@ -41,6 +41,21 @@ pub fn parent(pid: u32) -> Option<u32> {
     read_stat(pid).map(|stat| stat.parent)
 }
 
+/// Returns `root` and the processes below it. Blocks.
+pub fn with_descendants(root: u32) -> Vec<u32> {
+    let others = other_processes(|_| true).into_iter();
+    let mut parents: Vec<_> = others.map(|pid| (pid, parent(pid))).collect();
+    let mut found = vec![root];
+    while let Some(at) = parents
+        .iter()
+        .position(|(_, parent)| parent.is_some_and(|parent| found.contains(&parent)))
+    {
+        let (child, _) = parents.swap_remove(at);
+        found.push(child);
+    }
+    found
+}
+
 /// Runs a reaper, whose standard input closes when `worker` dies.
 pub fn run_reaper(worker: u32) -> anyhow::Result<()> {
     anyhow::ensure!(

@@ -27,6 +27,7 @@ use super::crashes::{WorkerCrashHistory, WorkerExitCause};
 use super::files::{self, ModelFilePaths, ModelFileSources, until_damaged};
 use super::graphs::CudaGraphMode;
 use super::jobs::WorkerJobTable;
+use super::loading::LoadingMonitor;
 use super::process::{WorkerProcess, WorkerStartupReport};
 use super::tail::WorkerLogTail;
 use crate::backoff::ExponentialBackoff;
@@ -59,6 +60,7 @@ pub struct Replica {
     key: OnceLock<DataKey>,
     draft_key: OnceLock<DataKey>,
     pub log_tail: WorkerLogTail,
+    pub loading: LoadingMonitor,
     state: Mutex<ReplicaState>,
     /// The crashes of the whole agent, because they outlast their workers.
     crashes: Arc<Mutex<WorkerCrashHistory>>,
@@ -144,6 +146,7 @@ impl Replica {
             key: OnceLock::new(),
             draft_key: OnceLock::new(),
             log_tail: WorkerLogTail::default(),
+            loading: LoadingMonitor::default(),
             state: Mutex::new(ReplicaState {
                 status,
                 jobs: None,
@@ -519,20 +522,20 @@ impl Replica {
         if let Some(draft) = draft {
             process.add_draft_model(draft);
         }
-        let mut startup = match process
-            .load(
-                &self.spec.manifest,
-                files,
-                self.key.get().cloned(),
-                engine,
-                self.cpus.clone(),
-                |step| {
-                    self.log_tail.add_note(&step);
-                    self.update_status(|status| status.detail = step);
-                },
-            )
-            .await
-        {
+        let pid = process.pid();
+        let loading = process.load(
+            &self.spec.manifest,
+            files,
+            self.key.get().cloned(),
+            engine,
+            self.cpus.clone(),
+            |step| {
+                self.loading.record_step();
+                self.log_tail.add_note(&step);
+                self.update_status(|status| status.detail = step);
+            },
+        );
+        let mut startup = match self.loading.watch(pid, loading).await {
             Ok(report) => report,
             Err(reason) => return WorkerFailure::without_uptime(reason),
         };
@@ -553,6 +556,7 @@ impl Replica {
             self.record_fallback(reason);
         }
         self.log_tail.add_note("the worker is ready");
+        self.loading.record_ready();
         let ready_at = Instant::now();
         log::info!(worker:%, pid = process.pid(), load_ms = started_at.elapsed().as_millis() as u64, numerics:%; "worker ready");
         let jobs = Arc::new(WorkerJobTable::new(self.spec.engine.max_batch));

@@ -52,6 +52,7 @@ pub enum AgentToController {
     /// Sent when it changes.
     Threads(Extensible<ThreadAllotmentsByWorker>),
     Work(Extensible<super::work::AgentWorkReport>),
+    Loading(Extensible<super::loading::AgentLoadingReport>),
 }
 impl WireMessage for AgentToController {
     const MESSAGE_TYPE: u16 = 16;
@@ -68,7 +69,7 @@ impl AgentToController {
             }
             Self::Troubles(_) | Self::ModelDisk(_) => level::FEATURE_LEVEL_3,
             Self::Faults(_) | Self::Threads(_) => level::FEATURE_LEVEL_4,
-            Self::Work(_) => level::FEATURE_LEVEL_5,
+            Self::Work(_) | Self::Loading(_) => level::FEATURE_LEVEL_5,
         }
     }
 }

@@ -158,8 +158,10 @@ impl AlertService {
             .collect()
     }
 
-    /// Adds the metric of recurring failures, most of which Prometheus would miss between its scrapes.
+    /// Adds the monitor's metric, and that of recurring failures, most of which Prometheus would miss between scrapes.
     pub fn register_metrics(self: &Arc<Self>, metrics: &ControllerMetrics) {
+        self.deps.monitor.register_metrics(metrics);
+
         // The service holds the metrics, through the monitor, so a strong reference would be a cycle.
         let alerts = Arc::downgrade(self);
         let help = "Failures in a row of something that keeps failing and recovering.";

@@ -4,6 +4,7 @@
 //! has its own, so a new leader needs no time to collect one, and it is there without a quorum.
 
 pub mod comparison;
+pub mod downtime;
 pub mod history;
 pub mod latencies;
 pub mod quotas;
@@ -18,7 +19,7 @@ use futures_util::future;
 use izar_admin_types::alerts::{ControllerAlarm, ExternalServiceKind};
 use izar_admin_types::master_key::MasterKeyReport;
 use izar_cluster::agents::AgentConnectionPool;
-use izar_cluster::metrics::ControllerMetrics;
+use izar_cluster::metrics::{ControllerMetrics, MetricKind};
 use izar_cluster::objects::ObjectStore;
 use izar_cluster::problems::{ProblemRegistry, RaisedAlarms, ServiceOutage};
 use izar_cluster::rotation::MasterKeyRotation;
@@ -37,6 +38,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use downtime::DeploymentDowntimes;
 use history::{RecentTrafficHistory, TrafficCounters};
 
 /// The time between two snapshots.
@@ -82,6 +84,7 @@ pub struct SiteHealthSnapshot {
     pub controllers: BTreeMap<NodeId, Option<ControllerHealthReading>>,
     pub fleet: FleetView,
     pub history: RecentTrafficHistory,
+    pub downtimes: DeploymentDowntimes,
 }
 
 /// What a [`SiteHealthMonitor`] is built from, and reads.
@@ -146,11 +149,15 @@ impl SiteHealthMonitor {
             let before = self.snapshots.borrow().clone();
             let mut history = before.history.clone();
             history.add(now_ms, now - last_tick, &before.controllers, &controllers);
+            let fleet = self.deps.agents.fleet();
+            let config = self.deps.raft.config().borrow().clone();
+            let downtimes = downtime::advance(&before.downtimes, now - last_tick, &config, &fleet);
             last_tick = now;
             let snapshot = SiteHealthSnapshot {
                 controllers,
-                fleet: self.deps.agents.fleet(),
+                fleet,
                 history,
+                downtimes,
             };
             let old_differences = before.compare_fingerprints().differences;
             for difference in snapshot.compare_fingerprints().differences {
@@ -160,6 +167,28 @@ impl SiteHealthMonitor {
             }
             self.snapshots.send_replace(Arc::new(snapshot));
         }
+    }
+
+    /// Adds the metric of deployments that are down.
+    pub fn register_metrics(&self, metrics: &ControllerMetrics) {
+        let snapshots = self.snapshots();
+        metrics.register_labeled(
+            "izar_deployment_down",
+            "1 for a deployment that has had no ready replica for longer than a load.",
+            MetricKind::Gauge,
+            move |samples| {
+                let snapshot = snapshots.borrow().clone();
+                for (id, downtime) in &snapshot.downtimes {
+                    let labels = [("deployment", id.as_str())];
+                    match downtime {
+                        None => samples(&labels, 0.0),
+                        Some(downtime) if downtime.is_overdue => samples(&labels, 1.0),
+                        // A controller that has just started must not contradict those that have counted for longer.
+                        Some(_) => {}
+                    }
+                }
+            },
+        );
     }
 
     /// This controller's alarms, at this moment.

@@ -8,6 +8,7 @@ mod family;
 mod instruments;
 
 use std::sync::{LazyLock, Mutex};
+use std::time::Duration;
 
 use prometheus_client::encoding::prometheus_text::encode;
 use prometheus_client::registry::{Metric, Registry};
@@ -38,11 +39,15 @@ const SHORT_LATENCY_BUCKETS: &[f64] = &[
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0,
 ];
 
+/// The time to the first token of a longer prompt is scaled down to this length.
+const REFERENCE_PROMPT_TOKENS: u32 = 1_000;
+
 /// Every metric of a controller. `ControllerMetrics::default` names and describes them.
 pub struct ControllerMetrics {
     pub requests: MetricFamily<Counter>,
     pub request_seconds: MetricFamily<Histogram>,
     pub first_token_seconds: MetricFamily<Histogram>,
+    pub scaled_first_token_seconds: MetricFamily<Histogram>,
     pub between_tokens_seconds: MetricFamily<Histogram>,
     pub tokens: MetricFamily<Counter>,
     pub cached_prompt_tokens: MetricFamily<Counter>,
@@ -98,6 +103,13 @@ impl Default for ControllerMetrics {
                 "From the head of a request to its first token",
                 &["deployment"],
                 || Histogram::with_quantiles(&FINE_LATENCY_BUCKETS),
+            ),
+            scaled_first_token_seconds: MetricFamily::register(
+                page,
+                "izar_scaled_first_token_seconds",
+                "The time to the first token, for each 1,000 tokens of a prompt that has more",
+                &["deployment"],
+                || Histogram::with_quantiles(LONG_LATENCY_BUCKETS),
             ),
             between_tokens_seconds: MetricFamily::register(
                 page,
@@ -276,6 +288,16 @@ fn register<M: Metric + Clone>(registry: &mut Registry, name: &str, help: &str, 
 }
 
 impl ControllerMetrics {
+    /// Records a request's time to its first token, as it is and scaled by the length of its prompt.
+    pub fn record_first_token(&self, deployment: &str, time: Duration, prompt_tokens: u32) {
+        let labels = [deployment];
+        self.first_token_seconds.with_labels(&labels).observe(time);
+        let scaled = time * REFERENCE_PROMPT_TOKENS / prompt_tokens.max(REFERENCE_PROMPT_TOKENS);
+        self.scaled_first_token_seconds
+            .with_labels(&labels)
+            .observe(scaled);
+    }
+
     /// Adds a metric with one value, which `read` returns at each scrape.
     pub fn register_scalar(
         &self,
@@ -323,7 +345,6 @@ impl std::fmt::Debug for ControllerMetrics {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     #[track_caller]
     fn check(metrics: &ControllerMetrics, lines: &[&str]) {

@@ -30,6 +30,8 @@ pub struct AlertSettings {
     pub window_s: u64,
     /// An alert resolves when its condition has been false for this many seconds. Default 30, at least 4.
     pub keep_firing_s: u64,
+    /// Whether `IzarFirstTokenSlow` allows its threshold for each 1,000 tokens of a longer prompt. Default true.
+    pub allow_for_long_prompts: bool,
     /// Changes to the built-in rules, by name.
     pub rules: BTreeMap<String, Change>,
     /// Mail receivers, by name.
@@ -55,6 +57,7 @@ impl Default for AlertSettings {
             language: NotificationLanguage::English,
             window_s: 60,
             keep_firing_s: 30,
+            allow_for_long_prompts: true,
             rules: BTreeMap::new(),
             mail: BTreeMap::new(),
             webhooks: BTreeMap::new(),

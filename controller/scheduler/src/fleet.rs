@@ -10,11 +10,13 @@ use std::sync::Arc;
 
 use izar_common::health::{AgentReport, MachineStatus, WorkerReport, WorkerState};
 use izar_common::id::{DeploymentId, Hash, NodeId, WorkerId};
+use izar_common::wire::Extensible;
 use izar_common::wire::agent::{
     AgentIncidents, CudaInventory, EngineOptions, ModelDiskUsage, WorkerThreadAllotment,
 };
 use izar_common::wire::external::ExternalEngineOffers;
 use izar_common::wire::faults::{CRASH_SUSPICION_WINDOW_MS, WorkerCrash, WorkerFaultReport};
+use izar_common::wire::loading::LoadingStatus;
 use izar_common::wire::work::AgentWorkReport;
 use izar_sizing::ModelFootprint;
 use izar_state::ReplicatedConfig;
@@ -94,6 +96,9 @@ pub struct AgentView {
     /// The work of its workers that serve. Agents before level 5 report none.
     #[serde(skip)]
     pub work: BTreeMap<WorkerId, WorkerWorkView>,
+    /// How its workers get on with loading. Agents before level 5 do not report it.
+    #[serde(skip)]
+    pub loading: BTreeMap<WorkerId, Extensible<LoadingStatus>>,
     /// Jobs of this controller that have not ended, by worker. Workers without any have no entry.
     pub in_flight: HashMap<WorkerId, u32>,
     /// Its workers that are far slower than their peers, each with the reason.
@@ -262,6 +267,7 @@ impl FleetView {
         view.kernel_fallbacks.clear();
         view.threads.clear();
         view.work.clear();
+        view.loading.clear();
         view.broken_workers.clear();
         view.last_crash_number = 0;
         if !self.suspects.crashes_on(agent).is_empty() {

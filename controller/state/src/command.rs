@@ -441,7 +441,9 @@ impl Command {
                 route: Some(route), ..
             } => route.level(),
             Command::SetSafeguards(new) => new.level(),
-            Command::SetRollout { .. } => FEATURE_LEVEL_4,
+            Command::SetRollout { rollout, .. } => rollout
+                .as_ref()
+                .map_or(FEATURE_LEVEL_4, |rollout| rollout.level()),
         }
     }
 

@@ -38,6 +38,7 @@ use izar_common::wire::computed_tokens::{
 use izar_common::wire::external::{
     self, ExternalEngineOffer, ExternalEngineOffers, ExternalEngineSpec, MultiNodeGroup,
 };
+use izar_common::wire::loading::{AgentLoadingReport, LoadingStatus};
 use izar_common::wire::logs::{
     AgentSupportBundle, SupportBundleOptions, SupportBundleRequest, SupportBundleResponse,
     WorkerLogLines, WorkerLogQuery, WorkerLogRequest, WorkerLogResponse,
@@ -114,6 +115,7 @@ pub fn agent(frames: &mut Frames) {
         AgentToController::Faults(_) => "faults",
         AgentToController::Threads(_) => "threads",
         AgentToController::Work(_) => "work",
+        AgentToController::Loading(_) => "loading",
     };
     let machine = MachineStatus {
         certificate_expires: 1_800_000_000,
@@ -178,6 +180,17 @@ pub fn agent(frames: &mut Frames) {
                     unread_tokens: 100_000,
                     reading_tokens: 60_000,
                     baseline_probe_us: Some(250_000),
+                }),
+            )]
+            .into(),
+        })),
+        AgentToController::Loading(Extensible(AgentLoadingReport {
+            workers: [(
+                name("echo.1"),
+                Extensible(LoadingStatus {
+                    loading_ms: 2_700_000,
+                    stalled_ms: 600_000,
+                    last_load_ms: Some(900_000),
                 }),
             )]
             .into(),

@@ -219,6 +219,13 @@ pub(super) fn commands(frames: &mut Frames) {
         assert!(level > 1 && command.level() == level);
         frames.check("batch", label, &batch(&origin, vec![command]));
     }
+    let timed = super::rollouts::set_rollout_with(Some(900_000));
+    assert_eq!(timed.level(), 5);
+    frames.check(
+        "batch",
+        "set-rollout-load-time",
+        &batch(&origin, vec![timed]),
+    );
     let reader = Command::SetPolicy {
         key: name("key-1"),
         policy: Policy {

@@ -9,6 +9,11 @@ use izar_state::{ReplicatedState, fixture};
 use super::samples::name;
 
 pub fn set_rollout() -> Command {
+    set_rollout_with(None)
+}
+
+/// A load time needs level 5.
+pub fn set_rollout_with(load_ms: Option<u64>) -> Command {
     let mut changed = fixture::deployment(1);
     changed.engine.draft = Some(izar_common::draft::DraftMethod::Ngram);
     let rollout = RolloutStatus {
@@ -18,6 +23,7 @@ pub fn set_rollout() -> Command {
             reason: "a1: out of memory".into(),
             is_reverted: true,
         })),
+        load_ms,
     };
     Command::set_rollout(name("m"), Some(rollout))
 }

@@ -4,14 +4,15 @@
 groups:
   - name: izar
     rules:
+      # To hold prompts of any length to 500 ms, use izar_time_to_first_token_seconds_bucket instead.
       - alert: IzarFirstTokenSlow
         expr: >-
           histogram_quantile(0.95, sum by (cluster, site, deployment, le)
-          (rate(izar_time_to_first_token_seconds_bucket[2m]))) > 0.5
+          (rate(izar_scaled_first_token_seconds_bucket[2m]))) > 0.5
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "the first token of {{ $labels.deployment }} takes more than 500 ms (p95)"
+          summary: "the first token of {{ $labels.deployment }} takes more than 500 ms (p95), for each 1,000 tokens of a longer prompt"
       # The wait is longer than the window, in which a single burst of errors stays visible.
       - alert: IzarErrorRateHigh
         expr: >-
@@ -51,6 +52,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.deployment }} has fewer replicas than it should"
+      - alert: IzarDeploymentDown
+        expr: min by (cluster, site, deployment) (izar_deployment_down) == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.deployment }} has had no ready replica for longer than its model takes to load"
       - alert: IzarControllerDown
         expr: >-
           min by (cluster, site, node) (up{job="izar"}) == 0

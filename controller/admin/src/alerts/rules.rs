@@ -23,12 +23,16 @@ use izar_state::sites::conflicts::RecentCrossSiteConflict;
 
 use crate::monitor::SiteHealthSnapshot;
 use crate::monitor::history::TrafficCounters;
+use crate::monitor::latencies::LatencyBucketCounts;
 
 mod table;
 pub use table::ALERT_RULES;
 
 /// The rule that cannot use the replicated state, because it fires when nothing can be replicated.
 pub const NO_LEADER_ALERT_NAME: &str = "IzarNoLeader";
+
+const SLOW_FIRST_TOKEN_RULE: &str = "IzarFirstTokenSlow";
+const DEPLOYMENT_DOWN_RULE: &str = "IzarDeploymentDown";
 
 /// The rules for which recurring failures count as one lasting failure, besides those about external services.
 const RECURRING_FAILURE_ALERT_NAMES: &[&str] = &[
@@ -144,6 +148,9 @@ pub fn enabled_rules(settings: &AlertSettings) -> Vec<AlertRule> {
         if let AlertThreshold::Seconds(limit) | AlertThreshold::Ratio(limit) = &mut rule.threshold {
             *limit = overrides.threshold.unwrap_or(*limit);
         }
+        if rule.name == SLOW_FIRST_TOKEN_RULE && !settings.allow_for_long_prompts {
+            rule.check = slow_first_token;
+        }
         overrides.enabled.unwrap_or(true).then_some(rule)
     };
     ALERT_RULES.iter().filter_map(with_overrides).collect()
@@ -209,12 +216,29 @@ fn gpu_name(agent: &NodeId, gpu: &GpuStatus) -> String {
     format!("{agent}/gpu{}", gpu.index)
 }
 
+/// Reading a long prompt takes a healthy model minutes, so the limit applies to each 1,000 of its tokens.
+fn slow_scaled_first_token(
+    inputs: &AlertRuleInputs<'_>,
+    limit_s: f64,
+    findings: &mut AlertRuleFindings,
+) {
+    if let Some(traffic) = inputs.traffic {
+        high_latencies(&traffic.scaled_first_token, limit_s, findings);
+    }
+}
+
 fn slow_first_token(inputs: &AlertRuleInputs<'_>, limit_s: f64, findings: &mut AlertRuleFindings) {
-    for (deployment, latencies) in inputs
-        .traffic
-        .iter()
-        .flat_map(|traffic| &traffic.first_token)
-    {
+    if let Some(traffic) = inputs.traffic {
+        high_latencies(&traffic.first_token, limit_s, findings);
+    }
+}
+
+fn high_latencies(
+    by_deployment: &BTreeMap<String, LatencyBucketCounts>,
+    limit_s: f64,
+    findings: &mut AlertRuleFindings,
+) {
+    for (deployment, latencies) in by_deployment {
         if let Some(p95) = latencies.quantile(0.95).filter(|p95| *p95 > limit_s) {
             findings.add(deployment, format!("p95 {:.0} ms", p95 * 1000.0));
         }
@@ -310,6 +334,23 @@ fn missing_replicas(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut AlertRu
     {
         if ready < inputs.config.min_replicas(deployment) {
             findings.add(&deployment.id, format!("{ready} / {}", deployment.replicas));
+        }
+    }
+}
+
+fn deployment_down(inputs: &AlertRuleInputs<'_>, _: f64, findings: &mut AlertRuleFindings) {
+    for (id, downtime) in &inputs.snapshot.downtimes {
+        let Some(downtime) = downtime else { continue };
+        let name = AlertId {
+            rule: DEPLOYMENT_DOWN_RULE.to_owned(),
+            subject: id.to_string(),
+        };
+        let alert = inputs.alerts.alerts.get(&name);
+        if downtime.is_overdue {
+            findings.add(id, format!("{} s", downtime.length.as_secs()));
+        } else if alert.is_some_and(|alert| alert.is_firing()) {
+            // Only a ready replica resolves the alert. New settings do not, nor a controller that counts afresh.
+            findings.no_data.insert(name.subject, None);
         }
     }
 }

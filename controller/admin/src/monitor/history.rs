@@ -33,6 +33,9 @@ pub struct TrafficCounters {
     pub first_token: BTreeMap<String, LatencyBucketCounts>,
     #[serde(rename = "first_token")]
     pub coarse_first_token: BTreeMap<String, CoarseLatencyCounts>,
+    /// Those times for each 1,000 tokens of a prompt that has more. Versions before 0.5.0 send none.
+    #[serde(rename = "scaled_first_token_us")]
+    pub scaled_first_token: BTreeMap<String, LatencyBucketCounts>,
     /// By [`RouteTargetCounters::key`].
     pub routed: BTreeMap<String, RouteTargetCounters>,
 }
@@ -153,6 +156,14 @@ impl TrafficCounters {
                     .insert(labels[0].to_owned(), latencies.to_coarse());
                 traffic.first_token.insert(labels[0].to_owned(), latencies);
             });
+        metrics
+            .scaled_first_token_seconds
+            .for_each_series(|labels, histogram| {
+                let latencies = LatencyBucketCounts::from_histogram(histogram);
+                traffic
+                    .scaled_first_token
+                    .insert(labels[0].to_owned(), latencies);
+            });
         metrics.route_requests.for_each_series(|labels, counter| {
             let routed = traffic
                 .routed
@@ -175,11 +186,14 @@ impl TrafficCounters {
         traffic
     }
 
-    /// Fills in the times of a controller that sent only coarse ones.
+    /// Fills in the times of a controller that sent only coarse ones, or no scaled ones.
     pub fn estimate_missing_latencies(&mut self) {
         for (deployment, coarse) in std::mem::take(&mut self.coarse_first_token) {
             let times = self.first_token.entry(deployment);
             times.or_insert_with(|| coarse.estimate());
+        }
+        if self.scaled_first_token.is_empty() {
+            self.scaled_first_token.clone_from(&self.first_token);
         }
         for routed in self.routed.values_mut() {
             if routed.first_token.count() == 0 {
@@ -196,13 +210,6 @@ impl TrafficCounters {
     }
 
     fn delta_since(&self, before: &Self) -> Self {
-        let mut first_token = self.first_token.clone();
-        first_token.retain(|deployment, now| {
-            if let Some(before) = before.first_token.get(deployment) {
-                now.subtract(before);
-            }
-            now.count() > 0
-        });
         let mut routed = self.routed.clone();
         routed.retain(|key, now| {
             if let Some(before) = before.routed.get(key) {
@@ -216,8 +223,12 @@ impl TrafficCounters {
             refused: self.refused.saturating_sub(before.refused),
             tokens: self.tokens.saturating_sub(before.tokens),
             client_errors: self.client_errors.saturating_sub(before.client_errors),
-            first_token,
+            first_token: latencies_since(&self.first_token, &before.first_token),
             coarse_first_token: BTreeMap::new(),
+            scaled_first_token: latencies_since(
+                &self.scaled_first_token,
+                &before.scaled_first_token,
+            ),
             routed,
         }
     }
@@ -231,6 +242,10 @@ impl TrafficCounters {
         for (deployment, latencies) in &other.first_token {
             let sum = self.first_token.entry(deployment.clone()).or_default();
             sum.add(latencies);
+        }
+        for (deployment, latencies) in &other.scaled_first_token {
+            let sum = self.scaled_first_token.entry(deployment.clone());
+            sum.or_default().add(latencies);
         }
         for (key, routed) in &other.routed {
             self.routed.entry(key.clone()).or_default().add(routed);
@@ -257,6 +272,21 @@ impl RouteTargetCounters {
         self.passed_on = self.passed_on.saturating_sub(before.passed_on);
         self.first_token.subtract(&before.first_token);
     }
+}
+
+/// The times that were recorded after `before`, by deployment.
+fn latencies_since(
+    now: &BTreeMap<String, LatencyBucketCounts>,
+    before: &BTreeMap<String, LatencyBucketCounts>,
+) -> BTreeMap<String, LatencyBucketCounts> {
+    let mut new = now.clone();
+    new.retain(|deployment, latencies| {
+        if let Some(before) = before.get(deployment) {
+            latencies.subtract(before);
+        }
+        latencies.count() > 0
+    });
+    new
 }
 
 #[cfg(test)]
@@ -336,6 +366,7 @@ mod tests {
                     .unwrap()
                     * 1e3;
                 assert!((shown_ms / expected_ms - 1.0).abs() < 0.04, "{shown_ms}");
+                assert_eq!(traffic.scaled_first_token, traffic.first_token);
                 sent.as_object_mut().unwrap().remove("first_token_us");
             }
         }

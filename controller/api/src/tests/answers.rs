@@ -73,6 +73,7 @@ async fn an_answer_is_returned_whole_or_streamed_and_recorded_once() {
         r#"izar_tokens_total{kind="completion",deployment="echo"} 14"#,
         r#"izar_tokens_total{kind="prompt",deployment="echo"} 20"#,
         r#"izar_time_to_first_token_seconds_count{deployment="echo"} 2"#,
+        r#"izar_scaled_first_token_seconds_count{deployment="echo"} 2"#,
         r#"izar_turns_total{outcome="finished"} 2"#,
         "izar_admission_seconds_count 2",
         "izar_commit_seconds_count 2",

@@ -56,14 +56,12 @@ pub(super) async fn run(shared: &AgentPoolShared) {
                 now_ms: wall_ms(),
                 leader_since_ms,
             };
-            let can_record = shared
-                .raft
-                .state()
-                .read(|state| state.level() >= level::FEATURE_LEVEL_4);
+            let feature_level = shared.raft.state().read(|state| state.level());
+            let can_record = feature_level >= level::FEATURE_LEVEL_4;
             let (rollout_updates, new_plan);
             (rollout_monitor, rollout_updates, new_plan) = tasks::blocking(move || {
-                let rollout_updates =
-                    can_record.then(|| rollout_monitor.updates(&config, &fleet, times.now_ms));
+                let rollout_updates = can_record
+                    .then(|| rollout_monitor.updates(&config, &fleet, times.now_ms, feature_level));
                 (
                     rollout_monitor,
                     rollout_updates,

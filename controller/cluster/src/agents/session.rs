@@ -187,6 +187,11 @@ async fn read_reports(
                     view.handle_work(work.0, wall_ms())
                 })
             }
+            AgentToController::Loading(loading) => {
+                shared
+                    .registry
+                    .update_view(agent, connection, |view| view.loading = loading.0.workers)
+            }
             AgentToController::Used(used) => {
                 shared.registry.update_view(agent, connection, |view| {
                     view.record_use(&used.workers, wall_ms())

@@ -45,6 +45,7 @@ pub const ALERT_RULE_DEFAULTS: &[(&str, u64, AlertThreshold)] = &[
     ("IzarWorkersFail", 300, AlertThreshold::None),
     ("IzarChangeFailed", 0, AlertThreshold::None),
     ("IzarReplicasMissing", 900, AlertThreshold::None),
+    ("IzarDeploymentDown", 300, AlertThreshold::None),
     ("IzarWorkerSlow", 300, AlertThreshold::None),
     ("IzarWorkerFailsRequests", 0, AlertThreshold::None),
     ("IzarRequestCrashesWorkers", 0, AlertThreshold::None),

@@ -447,10 +447,7 @@ impl HostedAnswerRelay<'_> {
             metrics.tokens.with_labels(&[kind, name]).add(tokens.into());
         }
         if let Some(time) = self.time_to_first_token {
-            metrics
-                .first_token_seconds
-                .with_labels(&[name])
-                .observe(time);
+            metrics.record_first_token(name, time, usage.prompt_tokens);
         }
     }
 }

@@ -188,11 +188,11 @@ impl TokenMetricsRecorder {
         if total_tokens > choice.token_count || vectors > choice.vector_count {
             choice.failed_workers.clear();
             if !self.has_first_token {
-                let time_to_first_token = inference
-                    .metrics
-                    .first_token_seconds
-                    .with_labels(&[request.model.deployment.as_str()]);
-                time_to_first_token.observe(now - request.ctx.arrived_at);
+                inference.metrics.record_first_token(
+                    request.model.deployment.as_str(),
+                    now - request.ctx.arrived_at,
+                    request.prompt_tokens(),
+                );
                 if let Some(sent) = self.first_job_sent.take() {
                     inference
                         .metrics

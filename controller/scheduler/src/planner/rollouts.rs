@@ -1,5 +1,5 @@
 //! Monitors the rollouts of deployments: changed settings are proven once a worker is ready with them, and have failed
-//! if none can start.
+//! if none can start, or if their loading hangs.
 //!
 //! While all previous workers still run, a failed change is retried, because that costs nothing. If some are gone, the
 //! site rolls back to their settings. Another attempt would stop them again, so only an operator starts one.
@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 
 use izar_common::health::WorkerState;
 use izar_common::id::{DeploymentId, WorkerId};
-use izar_common::wire::Extensible;
+use izar_common::wire::loading::LoadingStatus;
+use izar_common::wire::{Extensible, level};
 use izar_state::deployments::rollouts::{RolloutFailure, RolloutStatus};
 use izar_state::{Deployment, ReplicatedConfig};
 
@@ -21,8 +22,15 @@ use crate::restarts::CrashLoopKind;
 /// After this many failed placements, the change is to blame rather than a server.
 const MAX_ROLLOUT_PLACEMENT_FAILURES: u32 = 2;
 
-/// How long a change may leave a deployment without any worker. A GPU that was just freed looks full.
+/// How long a change must be seen to hang, or to leave a deployment without any worker. A GPU that was just freed looks
+/// full, and the servers of one replica do not report at the same moment.
 const BLOCKED_ROLLOUT_TIMEOUT_MS: u64 = 30_000;
+
+/// A load hangs after this many usual load times, if it has shown no progress for a whole one.
+const HUNG_LOAD_FACTOR: u64 = 3;
+
+/// The shortest time without progress. New options may add a silent step, such as capturing CUDA graphs.
+const MIN_HUNG_LOAD_STALL_MS: u64 = 600_000;
 
 /// The longest reason that is stored.
 const MAX_FAILURE_REASON_CHARS: usize = 1_000;
@@ -40,12 +48,13 @@ pub struct BlockedRolloutTracker {
 }
 
 impl BlockedRolloutTracker {
-    /// Returns the rollout records that should change.
+    /// Returns the rollout records that should change, with only the fields that the site's feature level allows.
     pub fn updates(
         &mut self,
         config: &ReplicatedConfig,
         fleet: &FleetView,
         now_ms: u64,
+        feature_level: u16,
     ) -> Vec<RolloutUpdate> {
         let builder = PlacementPlanBuilder::without_clock(config, fleet);
         let previously_blocked = std::mem::take(&mut self.blocked_since_ms);
@@ -57,8 +66,8 @@ impl BlockedRolloutTracker {
                 self.blocked_since_ms.insert(id.clone(), since_ms);
                 now_ms - since_ms >= BLOCKED_ROLLOUT_TIMEOUT_MS
             };
-            let rollout =
-                builder.evaluate_rollout(config.saved_deployment(running), is_blocked_too_long)?;
+            let saved = config.saved_deployment(running);
+            let rollout = builder.evaluate_rollout(saved, feature_level, is_blocked_too_long)?;
             Some((id.clone(), Some(rollout)))
         });
         let removed = config
@@ -106,23 +115,32 @@ impl PlacementPlanBuilder<'_> {
     fn evaluate_rollout(
         &self,
         saved: &Deployment,
+        feature_level: u16,
         is_blocked_too_long: impl FnOnce() -> bool,
     ) -> Option<RolloutStatus> {
         let rollout = self.config.rollouts.get(&saved.id);
         let known_failure = self.config.failed_change(&saved.id);
+        let new_workers = self.workers_with_settings(saved);
+        let load_ms = self
+            .longest_load_ms(&new_workers)
+            .filter(|_| feature_level >= level::FEATURE_LEVEL_5);
         if let Some(rollout) = rollout {
             if rollout.failure.is_some() && known_failure.is_none() {
                 return Some(rollout.without_failure());
             }
             if rollout.proven.has_same_worker_settings(saved) {
-                return None;
+                let has_new_load_time = load_ms.is_some() && load_ms != rollout.load_ms;
+                return has_new_load_time.then(|| RolloutStatus {
+                    load_ms,
+                    ..rollout.clone()
+                });
             }
         }
-        let new_workers = self.workers_with_settings(saved);
         if new_workers.iter().any(|id| self.is_worker_ready(id)) {
             return Some(RolloutStatus {
                 proven: saved.clone(),
                 failure: None,
+                load_ms,
             });
         }
 
@@ -134,7 +152,10 @@ impl PlacementPlanBuilder<'_> {
                 blocked_reason(self.config, self.fleet, saved)
                     .filter(|_| self.must_revert(saved) && is_blocked_too_long())?
             }
-            None => self.start_failure_reason(saved, &new_workers)?,
+            None => self.start_failure_reason(saved, &new_workers).or_else(|| {
+                self.hang_reason(saved, &new_workers)
+                    .filter(|_| is_blocked_too_long())
+            })?,
         };
         let failure = RolloutFailure {
             of: saved.clone(),
@@ -144,6 +165,7 @@ impl PlacementPlanBuilder<'_> {
         (known_failure != Some(&failure)).then(|| RolloutStatus {
             proven: rollout.proven.clone(),
             failure: Some(Extensible(failure)),
+            load_ms: rollout.load_ms,
         })
     }
 
@@ -154,6 +176,16 @@ impl PlacementPlanBuilder<'_> {
             .filter(|(_, placement)| !is_outdated(placement, deployment, self.fleet))
             .map(|(id, _)| id)
             .collect()
+    }
+
+    /// How long the slowest of these workers that are ready took to load.
+    fn longest_load_ms(&self, workers: &[&WorkerId]) -> Option<u64> {
+        let ready = workers.iter().filter(|id| self.is_worker_ready(id));
+        let load_times = ready.filter_map(|id| {
+            let view = self.fleet.agents.get(&self.workers[*id].agent)?;
+            view.loading.get(*id)?.last_load_ms
+        });
+        load_times.max()
     }
 
     fn start_failure_reason(
@@ -180,6 +212,41 @@ impl PlacementPlanBuilder<'_> {
         details.reduce(|all, detail| format!("{all}; {detail}"))
     }
 
+    /// Says which new worker hangs while loading, unless another one may still become ready.
+    fn hang_reason(&self, saved: &Deployment, new_workers: &[&WorkerId]) -> Option<String> {
+        let usual_load_ms = self.config.usual_load_ms(saved);
+        let mut reason = None;
+        for id in new_workers {
+            match self.describe_hang(id, usual_load_ms) {
+                Some(hang) => reason = Some(hang),
+                None if self.is_starting(id) => return None,
+                None => {}
+            }
+        }
+        reason
+    }
+
+    /// The servers of a replica wait for each other, so it hangs only if each of them hangs or is ready.
+    fn describe_hang(&self, id: &WorkerId, usual_load_ms: u64) -> Option<String> {
+        let mut description = None;
+        for agent in self.workers[id].agents() {
+            let view = self.fleet.agents.get(agent).filter(|view| view.connected)?;
+            let worker = view.workers().iter().find(|worker| worker.worker == *id)?;
+            if worker.state == WorkerState::Ready {
+                continue;
+            }
+            let status = view.loading.get(id)?;
+            if worker.state != WorkerState::Loading || !is_load_hung(status, usual_load_ms) {
+                return None;
+            }
+            let stalled_s = status.stalled_ms / 1000;
+            description = Some(format!(
+                "{agent}: loading has made no progress for {stalled_s} s"
+            ));
+        }
+        description
+    }
+
     /// Whether previous workers are missing, and could be placed.
     fn must_revert(&self, saved: &Deployment) -> bool {
         let Some(mut previous) = self.config.with_proven_settings(saved) else {
@@ -200,4 +267,9 @@ impl PlacementPlanBuilder<'_> {
             PlacementFeasibility::Blocked(_)
         )
     }
+}
+
+fn is_load_hung(status: &LoadingStatus, usual_load_ms: u64) -> bool {
+    status.loading_ms >= usual_load_ms.saturating_mul(HUNG_LOAD_FACTOR)
+        && status.stalled_ms >= usual_load_ms.max(MIN_HUNG_LOAD_STALL_MS)
 }

@@ -6,6 +6,8 @@ mod rollouts;
 use izar_common::id::{NodeId, WorkerId};
 use izar_common::wire::Extensible;
 use izar_common::wire::external::ExternalEngineOffers;
+use izar_common::wire::level::NEWEST_FEATURE_LEVEL;
+use izar_common::wire::loading::LoadingStatus;
 use izar_state::ReplicatedState;
 use izar_state::command::{Command, CommandRejection, CommandReply};
 use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
@@ -32,6 +34,9 @@ struct Site {
     broken: Vec<NodeId>,
     /// No worker starts with a batch of this size or more.
     fatal_batch: u32,
+    /// The load times that differ from `LOADING_S`, by the size of the batch.
+    load_s: BTreeMap<u32, u32>,
+    shows_load_progress: bool,
     processes: BTreeMap<(WorkerId, NodeId), Process>,
     now_ms: u64,
     /// The requests for `m`, and how many of them a worker's cache holds.
@@ -50,6 +55,21 @@ impl Process {
     fn restart(&mut self) {
         self.age_s = 0;
         self.restarts += 1;
+    }
+
+    fn loading_status(&self, load_s: u32, shows_progress: bool) -> LoadingStatus {
+        if self.age_s >= load_s {
+            return LoadingStatus {
+                last_load_ms: Some(u64::from(load_s) * 1000),
+                ..LoadingStatus::default()
+            };
+        }
+        let loading_ms = u64::from(self.age_s) * 1000;
+        LoadingStatus {
+            loading_ms,
+            stalled_ms: if shows_progress { 0 } else { loading_ms },
+            last_load_ms: None,
+        }
     }
 }
 
@@ -73,6 +93,8 @@ impl Site {
             offers: ExternalEngineOffers::default(),
             broken: Vec::new(),
             fatal_batch: FATAL_BATCH,
+            load_s: BTreeMap::new(),
+            shows_load_progress: false,
             judge: Default::default(),
             processes: BTreeMap::new(),
             now_ms: 1 << 40,
@@ -119,7 +141,10 @@ impl Site {
             self.now_ms += 1000;
             self.report();
             let config = self.state.config_snapshot();
-            for (id, rollout) in self.judge.updates(&config, &self.fleet, self.now_ms) {
+            let updates =
+                self.judge
+                    .updates(&config, &self.fleet, self.now_ms, NEWEST_FEATURE_LEVEL);
+            for (id, rollout) in updates {
                 self.apply(Command::set_rollout(id, rollout));
             }
             let config = self.state.config_snapshot();
@@ -154,6 +179,7 @@ impl Site {
         let share = self.jobs.div_ceil(self.ready("m").max(1));
         for (agent, gpus) in &self.agents {
             let mut report = fixture::empty_report();
+            let mut loading = BTreeMap::new();
             report.gpus = *gpus;
             report.memory_bytes = 1 << 40;
             report.labels.insert("name".into(), agent.to_string());
@@ -172,9 +198,13 @@ impl Site {
                 {
                     process.restart();
                 }
+                let load_s = self.load_s.get(&place.engine.max_batch);
+                let load_s = load_s.copied().unwrap_or(LOADING_S);
+                let status = process.loading_status(load_s, self.shows_load_progress);
+                loading.insert(id.clone(), Extensible(status));
                 let said = match place.retiring_ms {
                     _ if process.age_s == 0 => "backoff 0 0".to_owned(),
-                    _ if process.age_s < LOADING_S => "loading 0 0".to_owned(),
+                    _ if process.age_s < load_s => "loading 0 0".to_owned(),
                     Some(since_ms) => {
                         format!("ready {} 0", u8::from(self.now_ms < since_ms + 8_000))
                     }
@@ -190,7 +220,9 @@ impl Site {
                 report.workers.push(worker);
             }
             self.fleet.connect(agent, self.now_ms);
-            self.fleet.agents.get_mut(agent).unwrap().engine_offers = self.offers.clone();
+            let view = self.fleet.agents.get_mut(agent).unwrap();
+            view.engine_offers = self.offers.clone();
+            view.loading = loading;
             self.fleet.handle_report(agent, report, self.now_ms);
         }
     }

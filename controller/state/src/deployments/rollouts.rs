@@ -4,7 +4,7 @@
 //! it is the operator's, and may work at the other site. `izar_scheduler::planner::rollouts` decides.
 
 use izar_common::id::DeploymentId;
-use izar_common::wire::{Extensible, WireMessage};
+use izar_common::wire::{Extensible, WireMessage, level};
 use serde::{Deserialize, Serialize};
 
 use super::Deployment;
@@ -12,12 +12,17 @@ use crate::base::journal::ApplyJournal;
 use crate::base::rows::{self, ReplicatedRow};
 use crate::{ReplicatedConfig, ReplicatedState};
 
+/// The load time of a model that has not been timed at this site: the upper estimate for the largest models.
+const ASSUMED_LOAD_MS: u64 = 1_800_000;
+
 /// Whether the changes of one deployment have started at this site.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RolloutStatus {
     /// The newest settings with which a worker became ready.
     pub proven: Deployment,
     pub failure: Option<Extensible<RolloutFailure>>,
+    /// How long the slowest of the ready workers with those settings took to load. Needs level 5.
+    pub load_ms: Option<u64>,
 }
 
 /// A change whose workers cannot start.
@@ -47,6 +52,16 @@ impl RolloutStatus {
         Self {
             proven: self.proven.clone(),
             failure: None,
+            load_ms: self.load_ms,
+        }
+    }
+
+    /// The feature level that a reader needs.
+    pub fn level(&self) -> u16 {
+        if self.load_ms.is_some() {
+            level::FEATURE_LEVEL_5
+        } else {
+            level::FEATURE_LEVEL_4
         }
     }
 }
@@ -67,6 +82,19 @@ impl ReplicatedConfig {
             .of
             .has_same_worker_settings(saved)
             .then_some(failure)
+    }
+
+    /// How long a worker of a deployment is expected to load. Another model may be far larger than the proven one.
+    pub fn usual_load_ms(&self, deployment: &Deployment) -> u64 {
+        let Some(rollout) = self.rollouts.get(&deployment.id) else {
+            return ASSUMED_LOAD_MS;
+        };
+        let load_ms = rollout.load_ms.unwrap_or(ASSUMED_LOAD_MS);
+        if rollout.proven.revision == deployment.revision {
+            load_ms
+        } else {
+            load_ms.max(ASSUMED_LOAD_MS)
+        }
     }
 
     /// A deployment with the worker settings that last started, unless their model was removed.

@@ -389,10 +389,13 @@ impl Draw {
             is_reverted: random(),
         };
         let failure = random::<bool>().then_some(Extensible(failure));
-        one(Command::set_rollout(
-            proven.id.clone(),
-            Some(RolloutStatus { proven, failure }),
-        ))
+        let id = proven.id.clone();
+        let rollout = RolloutStatus {
+            proven,
+            failure,
+            load_ms: any([None, Some(900_000)])?,
+        };
+        one(Command::set_rollout(id, Some(rollout)))
     }
 
     /// There are no agents, so a plan has no workers.

@@ -40,14 +40,14 @@ impl AlertRuleDefinition {
 
 static ALERT_RULE_DEFINITIONS: &[AlertRuleDefinition] = &[
     AlertRuleDefinition {
-        name: "IzarFirstTokenSlow",
+        name: SLOW_FIRST_TOKEN_RULE,
         severity: AlertSeverity::Warning,
         title: ["Time to first token is high", "首 token 延迟过高"],
         advice: [
             "Check the queues with `izar top`. Add replicas, or limit the length of prompts.",
             "用 `izar top` 查看队列；增加模型副本，或限制提示词长度。",
         ],
-        check: slow_first_token,
+        check: slow_scaled_first_token,
     },
     AlertRuleDefinition {
         name: "IzarErrorRateHigh",
@@ -151,6 +151,19 @@ static ALERT_RULE_DEFINITIONS: &[AlertRuleDefinition] = &[
             "执行 `izar models list` 查看原因。",
         ],
         check: missing_replicas,
+    },
+    AlertRuleDefinition {
+        name: DEPLOYMENT_DOWN_RULE,
+        severity: AlertSeverity::Critical,
+        title: [
+            "A deployment has no ready replica",
+            "模型服务没有就绪的模型副本",
+        ],
+        advice: [
+            "Its requests fail. Run `izar models list` to see why.",
+            "该模型服务的请求会失败。执行 `izar models list` 查看原因。",
+        ],
+        check: deployment_down,
     },
     AlertRuleDefinition {
         name: "IzarWorkerSlow",

@@ -1,15 +1,19 @@
 //! Each rule finds its own fault and no other, and agrees with its twin for Prometheus.
 
+use std::time::Duration;
+
+use izar_cluster::metrics::ControllerMetrics;
 use izar_cluster::problems::ServiceOutage;
 use izar_common::wire::Extensible;
 use izar_scheduler::fixture;
 use izar_state::Standing;
+use izar_state::cluster::alerts::Alert;
 use izar_state::deployments::rollouts::{RolloutFailure, RolloutStatus};
 use izar_state::sites::feed::ReplicationBacklog;
 
 use super::*;
 use crate::monitor::ControllerHealthReading;
-use crate::monitor::latencies::LatencyBucketCounts;
+use crate::monitor::downtime::Downtime;
 
 const NOW_MS: u64 = 1_798_200_000_000;
 
@@ -21,6 +25,9 @@ struct World {
     crashes: u64,
     traffic: TrafficCounters,
     config: ReplicatedConfig,
+    downtime: Option<Downtime>,
+    alerts: AlertTable,
+    settings: AlertSettings,
     partner: PartnerSiteReport,
     conflict: RecentCrossSiteConflict,
     last_backup_ms: Option<u64>,
@@ -55,6 +62,9 @@ impl World {
                 ..TrafficCounters::default()
             },
             config: ReplicatedConfig::default(),
+            downtime: None,
+            alerts: AlertTable::default(),
+            settings: AlertSettings::default(),
             partner: PartnerSiteReport {
                 site: "west".parse().unwrap(),
                 connected: true,
@@ -123,13 +133,20 @@ impl World {
     /// How many first tokens took just under 500 ms, and just over.
     fn first_tokens(&mut self, fast: u64, slow: u64) {
         let mut latencies = LatencyBucketCounts::default();
-        latencies.record(std::time::Duration::from_millis(480), fast);
-        latencies.record(std::time::Duration::from_millis(520), slow);
-        self.traffic.first_token.insert("m".into(), latencies);
+        latencies.record(Duration::from_millis(480), fast);
+        latencies.record(Duration::from_millis(520), slow);
+        self.traffic
+            .scaled_first_token
+            .insert("m".into(), latencies);
     }
 
     /// The names of the rules that hold, without `Izar`, each with its subject.
     fn findings(self) -> Vec<String> {
+        self.subjects(|findings| findings.failing.into_keys().collect())
+    }
+
+    /// Like [`World::findings`], for the subjects that `select` takes from each rule's findings.
+    fn subjects(self, select: fn(AlertRuleFindings) -> Vec<String>) -> Vec<String> {
         let node = "c1".parse().unwrap();
         let site = "east".parse().unwrap();
         let mut snapshot = SiteHealthSnapshot::default();
@@ -140,6 +157,7 @@ impl World {
             .fleet
             .agents
             .insert("a1".parse().unwrap(), self.agent);
+        snapshot.downtimes = [("m".parse().unwrap(), self.downtime)].into();
         for number in 1..=self.crashes {
             let crash = fixture::crash(number, &[(7, Default::default())]);
             snapshot.fleet.record_crash(&"a1".parse().unwrap(), crash);
@@ -157,13 +175,15 @@ impl World {
             conflicts: &[self.conflict],
             last_backup_ms: self.last_backup_ms,
             quotas: &[self.quota],
-            alerts: &AlertTable::default(),
+            alerts: &self.alerts,
         };
-        let found = |rule: &'static AlertRule| {
-            let subjects = rule.evaluate(&inputs).failing.into_keys();
-            subjects.map(|subject| format!("{} {subject}", &rule.name[4..]))
-        };
-        ALERT_RULES.iter().flat_map(found).collect()
+        let mut found = Vec::new();
+        for rule in enabled_rules(&self.settings) {
+            for subject in select(rule.evaluate(&inputs)) {
+                found.push(format!("{} {subject}", &rule.name[4..]));
+            }
+        }
+        found
     }
 }
 
@@ -210,12 +230,21 @@ const FAULTS: &[(&str, Fault)] = &[
             reason: "why".into(),
             is_reverted: false,
         }));
-        w.config
-            .rollouts
-            .insert(proven.id.clone(), RolloutStatus { proven, failure });
+        let rollout = RolloutStatus {
+            proven,
+            failure,
+            load_ms: None,
+        };
+        w.config.rollouts.insert(rollout.proven.id.clone(), rollout);
     }),
     ("ReplicasMissing m", |w| {
         w.config = fixture::config("m 2", "m.0@a1")
+    }),
+    ("DeploymentDown m", |w| {
+        w.downtime = Some(Downtime {
+            length: Duration::from_secs(901),
+            is_overdue: true,
+        })
     }),
     ("GpuQuarantined a1/gpu0", |w| {
         w.gpu().state = GpuState::Quarantined
@@ -335,6 +364,49 @@ fn planned_absences_and_stray_errors_raise_no_alert() {
     world.config.cordon_states = [("a1".parse().unwrap(), Standing::Cordoned)].into();
     world.partner.declared_lost = true;
     assert_eq!(world.findings(), [""; 0]);
+}
+
+#[test]
+fn a_long_prompt_gets_more_time_for_its_first_token_unless_that_is_turned_off() {
+    for (prompt_tokens, first_token_ms, allow_for_long_prompts, is_slow) in [
+        (10, 450, true, false),
+        (10, 550, true, true),
+        (100_000, 45_000, true, false),
+        (100_000, 55_000, true, true),
+        (100_000, 450, false, false),
+        (100_000, 550, false, true),
+    ] {
+        let metrics = ControllerMetrics::default();
+        metrics.record_first_token("m", Duration::from_millis(first_token_ms), prompt_tokens);
+        let mut world = World::new();
+        world.traffic = TrafficCounters::from_metrics(&metrics);
+        world.settings.allow_for_long_prompts = allow_for_long_prompts;
+        let expected = Vec::from_iter(is_slow.then_some("FirstTokenSlow m"));
+        assert_eq!(world.findings(), expected, "{first_token_ms} ms");
+    }
+}
+
+#[test]
+fn a_deployment_that_may_still_be_loading_neither_fires_its_alert_nor_resolves_it() {
+    let loading = || {
+        let mut world = World::new();
+        world.downtime = Some(Downtime {
+            length: Duration::ZERO,
+            is_overdue: false,
+        });
+        world
+    };
+    assert_eq!(loading().findings(), [""; 0]);
+
+    let mut world = loading();
+    let name = AlertId {
+        rule: DEPLOYMENT_DOWN_RULE.into(),
+        subject: "m".into(),
+    };
+    let alert = Alert::new(name.clone(), String::new(), 0);
+    world.alerts.alerts.insert(name, alert);
+    let undecided = world.subjects(|findings| findings.no_data.into_keys().collect());
+    assert!(undecided.contains(&"DeploymentDown m".to_owned()));
 }
 
 #[test]

@@ -1,4 +1,6 @@
-//! Changes whose workers cannot start.
+//! Changes whose workers cannot start, or hang while loading.
+
+use izar_common::wire::level::{FEATURE_LEVEL_4, FEATURE_LEVEL_5};
 
 use super::*;
 
@@ -82,6 +84,81 @@ fn a_change_beside_the_previous_workers_succeeds_once_its_cause_is_gone() {
     site.fatal_batch += 1;
     site.run(30);
     assert_eq!((site.servers().as_str(), site.is_reverted()), ("a1", None));
+}
+
+#[test]
+fn a_change_that_hangs_is_undone_after_three_load_times_and_ten_minutes_by_any_leader() {
+    for (usual_s, limit_s) in [(20, 600), (900, 2700)] {
+        let mut site = Site::new(&[1]);
+        site.load_s = [(7, usual_s), (11, u32::MAX)].into();
+        site.apply(Command::Deploy(with_batch(1, 7)));
+        site.run(usual_s + 30);
+        site.apply(Command::Deploy(with_batch(1, 11)));
+        site.run(limit_s);
+        assert_eq!((site.ready("m"), site.is_reverted()), (0, None));
+
+        let rows = site.state.rows().map(|row| row.value);
+        site.state =
+            ReplicatedState::from_rows(name("east"), site.state.applied_index(), rows).unwrap();
+        site.fleet = FleetView::new(site.now_ms);
+        site.judge = Default::default();
+        site.run(60);
+        assert_eq!(site.is_reverted(), Some(true));
+        site.run(usual_s + 30);
+        assert_eq!(site.ready("m"), 1);
+    }
+}
+
+#[test]
+fn a_change_that_hangs_beside_the_previous_worker_is_reported_and_may_still_succeed() {
+    let mut site = Site::new(&[2]);
+    site.load_s = [(7, 700)].into();
+    site.apply(Command::Deploy(with_batch(1, 7)));
+    site.run(660);
+    assert_eq!((site.ready("m"), site.is_reverted()), (1, Some(false)));
+    site.run(60);
+    assert_eq!((site.ready("m"), site.is_reverted()), (1, None));
+}
+
+#[test]
+fn a_slow_load_is_not_undone_if_it_is_short_shows_progress_or_is_of_another_model() {
+    for (load_s, shows_progress, is_other_model) in [
+        (590, false, false),
+        (2000, true, false),
+        (2000, false, true),
+    ] {
+        let mut site = Site::new(&[1]);
+        site.load_s = [(7, load_s)].into();
+        site.shows_load_progress = shows_progress;
+        let mut changed = with_batch(1, 7);
+        if is_other_model {
+            let mut manifest = commands::manifest();
+            manifest.context += 1;
+            changed.revision = manifest.revision();
+            site.apply(Command::RegisterModel(manifest));
+        }
+        site.apply(Command::Deploy(changed.clone()));
+        site.run(load_s + 30);
+        let config = site.state.config_snapshot();
+        assert_eq!(config.rollouts["m"].proven, changed);
+        assert_eq!(config.usual_load_ms(&changed), u64::from(load_s) * 1000);
+    }
+}
+
+#[test]
+fn the_load_time_is_recorded_once_the_feature_level_allows_it() {
+    let mut site = Site::new(&[1]);
+    let mut config = site.state.config_snapshot();
+    config.rollouts.clear();
+    for (level, load_ms) in [(FEATURE_LEVEL_4, None), (FEATURE_LEVEL_5, Some(20_000))] {
+        let mut updates = site.judge.updates(&config, &site.fleet, 0, level);
+        let (id, rollout) = updates.pop().unwrap();
+        let rollout = rollout.unwrap();
+        assert_eq!((rollout.level(), rollout.load_ms), (level, load_ms));
+        config.rollouts.insert(id, rollout);
+        let updates = site.judge.updates(&config, &site.fleet, 0, level);
+        assert!(updates.is_empty());
+    }
 }
 
 #[test]
