@@ -3,15 +3,18 @@
 //!
 //! This is continuous batching with chunked prefill. A job joins as soon as there is a batch slot and the KV cache has
 //! blocks for its prompt, and leaves in the step in which it ends. A step first takes one token of each decoding
-//! sequence, then prefill chunks, oldest first, up to a token budget (`token_budget`). So a long prompt slows down
-//! running answers a little but never stops them. When the KV cache runs out of blocks, the youngest sequence is
-//! preempted: it frees its blocks, waits, and is recomputed later with the same tokens. Cancelled sequences leave at
-//! once, and their tokens from the current step are dropped.
+//! sequence, then prefill chunks up to a token budget (`token_budget`), which the prompts share (`prefill`). So a long
+//! prompt slows down running answers and short questions, but never stops them. When the KV cache runs out of blocks,
+//! the youngest sequence is preempted: it frees its blocks, waits, and is recomputed later with the same tokens.
+//! Cancelled sequences leave at once, and their tokens from the current step are dropped.
 //!
-//! A job's class affects when it is computed, never the result. Waiting jobs are admitted by class, then by age. An
-//! urgent sequence does not wait for others: it has batch slots of its own, may preempt others, and may abort the
-//! current step. While urgent sequences run, steps compute only them (an urgent streak), and the others pause for a
-//! bounded number of steps. For a while after that, steps stay short, so that the next urgent job aborts them sooner.
+//! Waiting jobs are admitted by class, then preempted and resumed ones before new ones, then by age. A short prompt may
+//! overtake a long one that cannot join yet.
+//!
+//! A job's class affects when it is computed, never the result. An urgent sequence does not wait for others: it has
+//! batch slots of its own, may preempt others, and may abort the current step. While urgent sequences run, steps
+//! compute only them (an urgent streak), and the others pause for a bounded number of steps. For a while after that,
+//! steps stay short, so that the next urgent job aborts them sooner.
 //!
 //! Images are encoded in the time that prefill would get, alternating with the prefill of other prompts.
 //!
@@ -20,12 +23,15 @@
 //! which is dropped.
 
 mod drafts;
+mod prefill;
+mod work;
 
 use std::collections::VecDeque;
 
 use izar_common::chat::{JobEvent, PriorityClass, WorkerJob};
 use izar_common::health::WorkerLoad;
 use izar_common::prefix::PrefixCacheSketch;
+use izar_kernels::BLOCK_TOKENS;
 use izar_models::adapter::LoadedLora;
 use izar_models::{ForwardBatch, LogitsSelection};
 
@@ -40,16 +46,21 @@ use super::sequence::{
 pub use super::step::{PromptLogprobsRequest, PromptLogprobsResult, SamplingResult, ScheduledStep};
 use super::token_budget::{StepWorkload, TokenBudgetPolicy};
 use drafts::DraftSchedulingState;
+use prefill::PendingPrefill;
 
 /// The most jobs that wait for a batch slot. The controllers' scheduler spreads the load long before this. Jobs beyond
 /// the limit are refused as retryable: another replica, or a later attempt, is faster than a queue of several minutes.
 ///
-/// Only jobs of the same or a more urgent class count, so that a flood of batch work never keeps
-/// interactive work out.
+/// Only the jobs ahead in the queue count, so that a flood of batch work never keeps interactive work out, nor a flood
+/// of new prompts a resumed answer.
 pub const MAX_WAITING_JOBS: usize = 512;
 
+/// A waiting prompt overtakes only one that is at least this many times as long. So prompts of similar length keep
+/// their order, and a step tries only a few of those that wait.
+const MIN_OVERTAKING_LENGTH_RATIO: usize = 2;
+
 /// The most urgent sequences that run at once, in addition to a full batch. More would delay each other, because their
-/// prompts are prefilled one after another.
+/// prompts share one token budget.
 pub const URGENT_BATCH_SLOTS: usize = 4;
 
 const _: () = assert!(
@@ -85,7 +96,7 @@ pub struct BatchScheduler {
     block_pool: KvBlockPool,
     /// In the order of admission.
     running: Vec<Sequence>,
-    /// By class, then by age.
+    /// By [`WaitingSequence::queue_key`], then by age.
     waiting: VecDeque<WaitingSequence>,
     /// The source blocks of the current step's copies. They stay referenced until the step ends.
     copy_source_blocks: Vec<KvBlockId>,
@@ -136,6 +147,17 @@ struct ScheduledSequence {
     id: SequenceId,
     /// The number of its tokens that were computed before the step.
     computed_tokens: usize,
+}
+
+impl WaitingSequence {
+    /// Whether the sequence has never run, here or on another worker.
+    fn is_new(&self) -> bool {
+        self.sampler.is_some() && !self.sequence.is_resumed
+    }
+
+    fn queue_key(&self) -> (PriorityClass, bool) {
+        (self.sequence.class, self.is_new())
+    }
 }
 
 impl ScheduledSequence {
@@ -218,9 +240,10 @@ impl BatchScheduler {
             }
             Err(reason) => return failed(reason, false),
         }
+        let is_new = job.delivered.is_empty();
         let jobs_ahead = self
             .waiting
-            .partition_point(|w| w.sequence.class <= job.class);
+            .partition_point(|w| w.queue_key() <= (job.class, is_new));
         if jobs_ahead >= MAX_WAITING_JOBS {
             return failed(format!("{MAX_WAITING_JOBS} jobs are already waiting"), true);
         }
@@ -239,12 +262,9 @@ impl BatchScheduler {
         self.next_sequence_id += 1;
         let final_event = sequence.final_event(&self.limits);
         if final_event.is_none() {
-            let index = self
-                .waiting
-                .partition_point(|w| w.sequence.class <= sequence.class);
             let sampler = Some(sampler);
             self.waiting
-                .insert(index, WaitingSequence { sequence, sampler });
+                .insert(jobs_ahead, WaitingSequence { sequence, sampler });
         }
         final_event
     }
@@ -307,6 +327,7 @@ impl BatchScheduler {
     }
     /// Fills an empty step with the next token of each decoding sequence, and then with prefill chunks.
     fn schedule_chunks(&mut self, step: &mut ScheduledStep, is_anti_starvation: bool) {
+        let max_prefill_tokens = self.max_prefill_tokens(is_anti_starvation);
         let is_urgent_only = self.is_urgent_only;
         let eligible = self
             .running
@@ -314,7 +335,7 @@ impl BatchScheduler {
             .filter(|s| !is_urgent_only || s.class == PriorityClass::Urgent);
         let (mut prefills, decodes): (Vec<_>, Vec<_>) =
             eligible.partition(|s| s.uncomputed_tokens().len() > 1);
-        prefills.sort_by_key(|s| s.class);
+        prefills.sort_by_key(|s| (s.class, !s.is_resumed));
         self.workload = StepWorkload {
             is_urgent_or_image_step: is_urgent_only || self.step_encodes_image,
             has_adapters: prefills.iter().chain(&decodes).any(|s| s.adapter.is_some()),
@@ -332,40 +353,36 @@ impl BatchScheduler {
             );
         }
 
-        let mut logprob_rows_left = MAX_PROMPT_LOGPROB_ROWS
-            .min(MAX_PROMPT_LOGPROB_LOGITS / self.limits.vocab_size.max(1))
-            .max(1);
-        let mut prefill_ranges = Vec::new();
-        for sequence in &prefills {
-            let max_tokens = sequence
-                .next_chunk(usize::MAX, logprob_rows_left, &self.limits)
-                .token_count;
-            prefill_ranges
-                .push(sequence.computed_tokens()..sequence.computed_tokens() + max_tokens);
-        }
-        let mut token_budget = if self.step_encodes_image {
-            0
-        } else {
-            self.budget_policy
-                .prefill_budget(self.workload, &prefill_ranges)
-        };
-        if is_anti_starvation {
-            token_budget = token_budget.min(MAX_ANTI_STARVATION_PREFILL_TOKENS);
-        }
-        if !is_urgent_only && self.seconds_since_urgent < URGENT_JOB_ANTICIPATION_SECONDS {
-            token_budget = token_budget.min(self.budget_policy.abortable_budget());
-        }
-        for sequence in prefills {
-            let chunk = sequence.next_chunk(token_budget, logprob_rows_left, &self.limits);
-            if chunk.token_count > 0 {
+        let chunk_lengths = prefill::chunk_lengths(
+            &self.budget_policy,
+            self.workload,
+            &pending_prefills(&prefills, &self.limits),
+            max_prefill_tokens,
+        );
+        for (sequence, length) in prefills.into_iter().zip(chunk_lengths) {
+            if length > 0 {
+                // `pending_prefills` has reserved the rows of logits for the whole chunk.
+                let chunk = sequence.next_chunk(length, length, &self.limits);
                 let start = sequence.computed_tokens();
                 self.workload.add_prefill(start..start + chunk.token_count);
                 self.scheduled.push(ScheduledSequence::new(sequence));
                 push_chunk(step, self.block_pool.checkpoints.as_mut(), sequence, chunk);
-                token_budget -= chunk.token_count;
-                logprob_rows_left -= chunk.logprob_rows.min(logprob_rows_left);
             }
         }
+    }
+    /// The most prefill tokens that images and urgent jobs leave for the next step.
+    fn max_prefill_tokens(&self, is_anti_starvation: bool) -> usize {
+        if self.step_encodes_image {
+            return 0;
+        }
+        let mut max_tokens = usize::MAX;
+        if is_anti_starvation {
+            max_tokens = MAX_ANTI_STARVATION_PREFILL_TOKENS;
+        }
+        if !self.is_urgent_only && self.seconds_since_urgent < URGENT_JOB_ANTICIPATION_SECONDS {
+            max_tokens = max_tokens.min(self.budget_policy.abortable_budget());
+        }
+        max_tokens
     }
     /// Decides whether the next step encodes an image instead of prefilling, and which image.
     fn schedule_image(&mut self, may_encode: bool) -> Option<images::ImageEncodeRequest> {
@@ -540,7 +557,7 @@ impl BatchScheduler {
         Some(index)
     }
     /// Moves waiting sequences into the batch, in order, while there are batch slots and blocks. Skips sequences that
-    /// would only pause.
+    /// would only pause, and lets short prompts overtake one that cannot join yet.
     fn admit_waiting(&mut self, block_copies: &mut Vec<(KvBlockId, KvBlockId)>) {
         let running_urgent = |scheduler: &Self| {
             scheduler
@@ -561,10 +578,49 @@ impl BatchScheduler {
         if self.is_urgent_only {
             return;
         }
-        while self.running.len() - running_urgent(self) < self.max_batch
-            && waiting_urgent(self) < self.waiting.len()
-            && self.try_admit(waiting_urgent(self), block_copies)
-        {}
+
+        let max_running = self.max_batch + running_urgent(self);
+        let mut index = waiting_urgent(self);
+        let mut blocked_index = None;
+        while self.running.len() < max_running && index < self.waiting.len() {
+            if blocked_index.is_some_and(|blocked| !self.may_overtake(index, blocked)) {
+                index += 1;
+            } else if !self.try_admit(index, block_copies) {
+                if !self.may_be_overtaken(&self.waiting[index]) {
+                    return;
+                }
+                blocked_index = Some(index);
+                index += 1;
+            }
+        }
+    }
+    /// Returns whether one waiting sequence is of the same class as another that is blocked, and much shorter.
+    fn may_overtake(&self, index: usize, blocked_index: usize) -> bool {
+        let sequence = &self.waiting[index].sequence;
+        let blocked = &self.waiting[blocked_index].sequence;
+        sequence.class == blocked.class
+            && MIN_OVERTAKING_LENGTH_RATIO * sequence.uncomputed_tokens().len()
+                <= blocked.uncomputed_tokens().len()
+    }
+    /// Returns whether a sequence that cannot join would have to wait even without the younger ones. Once only their
+    /// blocks keep it out, nothing overtakes it any more, so it cannot starve.
+    fn may_be_overtaken(&self, blocked: &WaitingSequence) -> bool {
+        if !blocked.is_new() {
+            return false;
+        }
+        let sequence = &blocked.sequence;
+        let younger_blocks: usize = self
+            .running
+            .iter()
+            .filter(|other| other.id > sequence.id)
+            .map(|other| other.block_table().len())
+            .sum();
+        let needed_blocks = sequence.uncomputed_tokens().len().div_ceil(BLOCK_TOKENS);
+        self.block_pool.free_count() + younger_blocks < needed_blocks
+            || self
+                .running
+                .iter()
+                .any(|other| sequence.should_wait_for_prefix(other, &self.block_pool))
     }
     /// Moves one waiting sequence into the batch, if there are blocks for it.
     fn try_admit(&mut self, index: usize, block_copies: &mut Vec<(KvBlockId, KvBlockId)>) -> bool {
@@ -646,6 +702,9 @@ impl BatchScheduler {
         for scheduled in std::mem::take(&mut self.scheduled) {
             if let Some(sequence) = self.running.iter_mut().find(|s| s.id == scheduled.id) {
                 sequence.cache_full_blocks(&mut self.block_pool, scheduled.computed_tokens);
+                if let Some(checkpoints) = &mut self.block_pool.checkpoints {
+                    sequence.roll_checkpoint(checkpoints);
+                }
             }
         }
         let mut events = Vec::with_capacity(sampled.len() + prompt_logprobs.len());
@@ -726,6 +785,27 @@ impl BatchScheduler {
             blocks: self.block_pool.total_count() as u32,
         }
     }
+}
+
+/// Describes what each of `sequences` could prefill in a step. They get the step's rows for prompt log-probabilities
+/// in order.
+fn pending_prefills(sequences: &[&mut Sequence], limits: &SequenceLimits) -> Vec<PendingPrefill> {
+    let mut logprob_rows_left = MAX_PROMPT_LOGPROB_ROWS
+        .min(MAX_PROMPT_LOGPROB_LOGITS / limits.vocab_size.max(1))
+        .max(1);
+    let mut prefills = Vec::with_capacity(sequences.len());
+    for sequence in sequences {
+        let largest_chunk = sequence.next_chunk(usize::MAX, logprob_rows_left, limits);
+        logprob_rows_left -= largest_chunk.logprob_rows;
+        let start = sequence.computed_tokens();
+        prefills.push(PendingPrefill {
+            class: sequence.class,
+            is_resumed: sequence.is_resumed,
+            tokens_left: sequence.uncomputed_tokens().len(),
+            positions: start..start + largest_chunk.token_count,
+        });
+    }
+    prefills
 }
 
 /// Adds the next chunk of a sequence to a step. With `checkpoints`, the step also saves the checkpoints that are due.

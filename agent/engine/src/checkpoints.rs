@@ -3,14 +3,22 @@
 //!
 //! Such a model cannot continue from cached blocks alone; it also needs the state at their end. That can be as
 //! large as thousands of cached tokens, so it is saved only where another prompt is likely to continue:
-//! at the last full block of a prompt and of an answer, and where a prompt departs from a cached one.
+//! at the last full block of a prompt and of an answer, and where a prompt departs from a cached one. A long prompt
+//! also has one rolling checkpoint, from which it continues after a cancellation or a preemption.
 //!
 //! Source: Pan et al. 2025, "Marconi: Prefix Caching for the Era of Hybrid LLMs".
 
 use std::collections::HashMap;
+use std::ops::Range;
 
 use izar_common::prefix::PrefixBlockHash;
+use izar_kernels::BLOCK_TOKENS;
 use izar_models::state::SequenceStateChange;
+
+/// Rolling checkpoints divide a prompt into at most this many parts, each of at least this many tokens. They are far
+/// apart because V4.1 must pass about 2,400 tokens through its upper layers for each, which it otherwise skips.
+const MAX_ROLLING_CHECKPOINT_INTERVALS: usize = 4;
+const MIN_ROLLING_CHECKPOINT_INTERVAL_TOKENS: usize = 4096;
 
 /// The state checkpoints that the model holds. Each is identified by the hash of the block that it follows.
 #[derive(Debug, Default)]
@@ -23,6 +31,17 @@ pub struct StateCheckpointCache {
     pending_saves: Vec<PrefixBlockHash>,
     /// What the model must do before the next step.
     pending_changes: Vec<SequenceStateChange>,
+}
+
+/// Returns the positions, ascending, at which a prompt saves its rolling checkpoint while it computes the `uncached`
+/// ones. These must begin at a block boundary.
+pub fn rolling_checkpoint_positions(uncached: Range<usize>) -> Vec<usize> {
+    let interval = uncached
+        .len()
+        .div_ceil(MAX_ROLLING_CHECKPOINT_INTERVALS)
+        .max(MIN_ROLLING_CHECKPOINT_INTERVAL_TOKENS)
+        .next_multiple_of(BLOCK_TOKENS);
+    uncached.step_by(interval).skip(1).collect()
 }
 
 impl StateCheckpointCache {
@@ -39,6 +58,22 @@ impl StateCheckpointCache {
             .iter()
             .rposition(|hash| self.last_used.contains_key(hash))
             .map_or(0, |last| last + 1)
+    }
+
+    /// Like [`StateCheckpointCache::usable_blocks`], and marks the checkpoint as recently used.
+    pub fn touch_newest(&mut self, block_hashes: &[PrefixBlockHash]) -> usize {
+        let blocks = self.usable_blocks(block_hashes);
+        if let Some(hash) = block_hashes[..blocks].last() {
+            self.touch(*hash);
+        }
+        blocks
+    }
+
+    /// Drops a checkpoint, if it exists.
+    pub fn evict(&mut self, hash: PrefixBlockHash) {
+        if self.last_used.remove(&hash).is_some() {
+            self.pending_changes.push(SequenceStateChange::Forget(hash));
+        }
     }
 
     pub fn restore(&mut self, sequence_id: u64, hash: PrefixBlockHash) {
@@ -147,11 +182,5 @@ impl StateCheckpointCache {
     fn touch(&mut self, hash: PrefixBlockHash) {
         self.lru_clock += 1;
         self.last_used.insert(hash, self.lru_clock);
-    }
-
-    fn evict(&mut self, hash: PrefixBlockHash) {
-        if self.last_used.remove(&hash).is_some() {
-            self.pending_changes.push(SequenceStateChange::Forget(hash));
-        }
     }
 }

@@ -18,7 +18,7 @@ use izar_models::images::ChunkImages;
 use izar_models::state::ChunkSequenceStatePlan;
 
 use super::block_pool::{KvBlockId, KvBlockPool, PrefixCacheEntry};
-use super::checkpoints::StateCheckpointCache;
+use super::checkpoints::{StateCheckpointCache, rolling_checkpoint_positions};
 use super::images::SequenceImages;
 
 /// A prompt ends with up to this many tokens that the conversation's next prompt does not repeat: chat templates open
@@ -55,6 +55,8 @@ pub struct Sequence {
     pub job_id: u64,
     pub id: SequenceId,
     pub class: PriorityClass,
+    /// Whether another worker has begun the answer.
+    pub is_resumed: bool,
     pub adapter: Option<LoadedLora>,
     pub images: SequenceImages,
     /// The prompt, followed by the answer.
@@ -71,6 +73,8 @@ pub struct Sequence {
     block_table: Vec<KvBlockId>,
     /// The prompt positions at which a model with state saves checkpoints.
     checkpoint_positions: [usize; 3],
+    /// Like `checkpoint_positions`, for checkpoints that are kept only until a later one is saved.
+    rolling_positions: Vec<usize>,
     max_tokens: usize,
     ignore_eos: bool,
     /// More tokens that end the answer, and whether they are sent.
@@ -201,6 +205,7 @@ impl Sequence {
             job_id,
             id,
             class: job.class,
+            is_resumed: !job.delivered.is_empty(),
             adapter: None,
             images: SequenceImages::default(),
             tokens,
@@ -211,6 +216,7 @@ impl Sequence {
             block_hashes: Vec::new(),
             block_table: Vec::new(),
             checkpoint_positions: [0; 3],
+            rolling_positions: Vec::new(),
             max_tokens: max_tokens as usize,
             ignore_eos,
             stop_tokens,
@@ -241,7 +247,7 @@ impl Sequence {
             .then(|| self.done_event(FinishReason::Length))
     }
 
-    /// The tokens that are not in the KV cache yet; never empty.
+    /// The tokens that are not in the KV cache yet. Empty only while a step samples the next token.
     pub fn uncomputed_tokens(&self) -> &[TokenId] {
         &self.tokens[self.computed_tokens..]
     }
@@ -415,6 +421,10 @@ impl Sequence {
                 .expect("enough are there")
         }));
         self.computed_tokens = shared_blocks * BLOCK_TOKENS;
+        self.rolling_positions =
+            rolling_checkpoint_positions(self.computed_tokens..reusable_tokens);
+        self.rolling_positions
+            .retain(|position| !self.checkpoint_positions.contains(position));
         if let Some(checkpoints) = &mut block_pool.checkpoints
             && shared_blocks > 0
         {
@@ -436,15 +446,19 @@ impl Sequence {
     ) -> ChunkSequenceStatePlan {
         self.update_block_hashes();
         let end = self.computed_tokens + token_count;
-        let positions = self
+        let mut positions: Vec<usize> = self
             .checkpoint_positions
             .into_iter()
-            .filter(|position| *position > self.computed_tokens);
+            .chain(self.rolling_positions.iter().copied())
+            .filter(|position| *position > self.computed_tokens)
+            .collect();
+        positions.sort_unstable();
         let block_boundary =
             Some(end).filter(|end| *end == self.tokens.len() && end.is_multiple_of(BLOCK_TOKENS));
         let mut checkpoints_to_save = Vec::new();
         for at in positions
-            .clone()
+            .iter()
+            .copied()
             .filter(|position| *position <= end)
             .chain(block_boundary)
         {
@@ -456,8 +470,33 @@ impl Sequence {
         ChunkSequenceStatePlan {
             sequence: self.id.0,
             checkpoints_to_save,
-            needed_from: positions.fold(self.max_reusable_tokens(), usize::min),
+            needed_from: positions
+                .into_iter()
+                .fold(self.max_reusable_tokens(), usize::min),
             draft_token_count: 0,
+        }
+    }
+
+    /// After a step, protects the prompt's newest checkpoint from eviction, and evicts the rolling one before it.
+    ///
+    /// The older one must outlive the step that saves the newer: if the job is cancelled during that step, its blocks
+    /// never reach the prefix cache, and the newer checkpoint is of no use.
+    pub fn roll_checkpoint(&mut self, checkpoints: &mut StateCheckpointCache) {
+        if self.rolling_positions.is_empty() {
+            return;
+        }
+        let computed_hashes = &self.block_hashes[..self.computed_tokens / BLOCK_TOKENS];
+        let newest_position = checkpoints.touch_newest(computed_hashes) * BLOCK_TOKENS;
+        let superseded = self
+            .rolling_positions
+            .partition_point(|position| *position < newest_position);
+        for position in self.rolling_positions.drain(..superseded) {
+            checkpoints.evict(computed_hashes[position / BLOCK_TOKENS - 1]);
+        }
+
+        let is_prefilled = self.uncomputed_tokens().is_empty();
+        if is_prefilled {
+            self.rolling_positions.clear();
         }
     }
 

@@ -1,4 +1,4 @@
-//! The token budget for chunked prefill: decides how many prompt tokens a step may compute, from measured step times.
+//! The token budget for chunked prefill: decides how much prefill a step may compute, from measured step times.
 //! Pure: times are arguments.
 //!
 //! Large chunks finish a prompt sooner, but running answers pause for as long as a step takes. CPUs and
@@ -6,6 +6,7 @@
 
 mod cpu;
 mod gpu;
+mod prefill_cost;
 
 use std::ops::Range;
 
@@ -50,19 +51,44 @@ impl TokenBudgetPolicy {
         Self::Gpu(Box::default())
     }
 
-    /// Returns how many prefill tokens may join a step that has only its `decodes` so far. `prefills` are the positions
-    /// that each prompt could compute, in the order in which they are scheduled.
-    pub fn prefill_budget(&self, decodes: StepWorkload, prefills: &[Range<usize>]) -> usize {
-        let limits_token_latency = decodes.decode_count > 0 && !decodes.is_urgent_or_image_step;
+    /// Returns the most prefill tokens that may join a step with these `decodes`, however little time they take.
+    pub fn max_prefill_tokens(&self, decodes: StepWorkload) -> usize {
+        match self {
+            Self::Cpu(_) => cpu::MAX_CPU_PREFILL_TOKENS,
+            Self::Gpu(_) => gpu::max_prefill_tokens(decodes),
+        }
+    }
+
+    /// Returns whether a step is within the budget, while `prefill_count` prompts are in the batch.
+    pub fn allows(&self, step: StepWorkload, prefill_count: usize) -> bool {
+        let limits_token_latency = step.decode_count > 0 && !step.is_urgent_or_image_step;
         match self {
             Self::Cpu(time_model) if limits_token_latency => {
-                time_model.budget_with_decodes(decodes.decode_count, prefills.len())
+                time_model.allows_with_decodes(step, prefill_count)
             }
-            Self::Cpu(_) => cpu::MAX_CPU_PREFILL_TOKENS,
+            Self::Cpu(_) => true,
+            Self::Gpu(_) if !gpu::fits_memory(step) => false,
             Self::Gpu(time_model) if limits_token_latency => {
-                time_model.budget_with_decodes(decodes, prefills)
+                time_model.allows_with_decodes(step, prefill_count)
             }
-            Self::Gpu(time_model) => time_model.budget_for_throughput(decodes, prefills),
+            Self::Gpu(time_model) => time_model.allows_for_throughput(step),
+        }
+    }
+
+    /// Returns whether a step may exceed the budget for the chunk of a long prompt. `others` is the step without that
+    /// chunk. On a CPU, decodes take half of a step, so half of the budget would make the prompt four times as slow.
+    pub fn allows_catch_up(&self, others: StepWorkload, step: StepWorkload) -> bool {
+        match self {
+            Self::Cpu(time_model) => time_model.allows_catch_up(others, step),
+            Self::Gpu(_) => false,
+        }
+    }
+
+    /// Rounds a step's prefill tokens down, so that the device need not pad its rows.
+    pub fn aligned_prefill_tokens(&self, step: StepWorkload) -> usize {
+        match self {
+            Self::Cpu(_) => step.prefill_tokens,
+            Self::Gpu(_) => gpu::aligned_prefill_tokens(step),
         }
     }
 
@@ -79,9 +105,7 @@ impl TokenBudgetPolicy {
     pub fn record_step(&mut self, workload: StepWorkload, seconds: f64) {
         match self {
             Self::Cpu(_) if workload.is_urgent_or_image_step => {}
-            Self::Cpu(time_model) => {
-                time_model.record_step(workload.decode_count, workload.prefill_tokens, seconds)
-            }
+            Self::Cpu(time_model) => time_model.record_step(workload, seconds),
             Self::Gpu(time_model) => time_model.record_step(workload, seconds),
         }
     }
@@ -103,5 +127,19 @@ impl StepWorkload {
         self.prefill_tokens += positions.len();
         self.query_key_pairs += positions.len() * (positions.start + positions.end + 1) / 2;
         self.max_sequence_len = self.max_sequence_len.max(positions.end);
+    }
+
+    /// The same step with only its decodes. `max_sequence_len` stays, as an upper bound.
+    pub fn without_prefill(self) -> Self {
+        Self {
+            prefill_tokens: 0,
+            query_key_pairs: 0,
+            ..self
+        }
+    }
+
+    /// The mean number of positions that a prefill token attends to; 0 without prefill.
+    fn mean_prefill_context(self) -> usize {
+        self.query_key_pairs / self.prefill_tokens.max(1)
     }
 }

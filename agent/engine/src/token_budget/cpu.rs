@@ -3,9 +3,10 @@
 //! If a step takes several times as long as the previous ones, people reading an answer notice the pause, while those
 //! waiting for their first token gain little. The cost of a prefill token differs by orders of magnitude between
 //! machines and models, so it is measured. Decode-only steps give the line `a + b * decodes`. The time that other steps
-//! take beyond this line, divided by their prefill tokens, is the cost of one.
+//! take beyond this line, divided by their prefill tokens, is the cost of one at their context (`prefill_cost`).
 
-use super::{MIN_PREFILL_TOKENS, STEP_STRETCH_PREFILL_THRESHOLD};
+use super::prefill_cost::PrefillCostCurve;
+use super::{MIN_PREFILL_TOKENS, STEP_STRETCH_PREFILL_THRESHOLD, StepWorkload};
 
 /// With prefill, a step may take at most this many times as long as without it.
 const MAX_STEP_SLOWDOWN_BY_PREFILL: f64 = 2.0;
@@ -32,11 +33,13 @@ pub const MAX_ABORTABLE_PREFILL_TOKENS: usize = 64;
 /// The prefill tokens in a step before anything is measured; or twice the number of decodes, if that is more.
 const INITIAL_PREFILL_TOKENS: usize = 32;
 
-/// A step's weight shrinks by this factor with each later step of its kind, so that the last few
-/// hundred count.
+/// Before anything is measured, a step has fewer prefill tokens in proportion if their context is longer than this.
+const INITIAL_PREFILL_CONTEXT_TOKENS: usize = 4096;
+
+/// A decode-only step's weight shrinks by this factor with each later one, so that the last few hundred count.
 const CPU_STEP_TIME_SAMPLE_DECAY: f64 = 0.995;
 
-/// How many steps of each kind are needed before the measurements are used.
+/// How many decode-only steps are needed before the measurements are used.
 const MIN_CPU_STEP_TIME_SAMPLES: u32 = 8;
 
 /// Predicts the duration of a step on a CPU. All times are in seconds.
@@ -44,16 +47,16 @@ const MIN_CPU_STEP_TIME_SAMPLES: u32 = 8;
 pub struct CpuStepTimeModel {
     /// Over the decode-only steps, the weighted sums of: 1, decodes, decodes², time, and time × decodes.
     regression_sums: [f64; 5],
-    seconds_per_prefill_token: f64,
-    /// The numbers of measured steps without and with prefill.
-    measured_steps: [u32; 2],
+    decode_only_steps: u32,
+    prefill_cost: PrefillCostCurve,
     /// Approximately the median time between two tokens of an answer; 0 before the first.
     typical_inter_token: f64,
 }
 
 impl CpuStepTimeModel {
-    /// Records the duration of a step with one token for each of `decodes` sequences, and `prefill_tokens` more.
-    pub fn record_step(&mut self, decodes: usize, prefill_tokens: usize, seconds: f64) {
+    /// Records the duration of a step.
+    pub fn record_step(&mut self, step: StepWorkload, seconds: f64) {
+        let decodes = step.decode_count;
         if decodes == 0 || seconds <= 0.0 {
             return;
         }
@@ -67,25 +70,25 @@ impl CpuStepTimeModel {
         } else {
             self.typical_inter_token * adjustment.powi(decodes as i32)
         };
-        let k = decodes as f64;
-        let p = prefill_tokens as f64;
+
         // A much longer step was interrupted by other work on the machine, so only part of its time
         // counts.
-        let expected = self.decode_only_seconds(k) + self.seconds_per_prefill_token.max(0.0) * p;
-        let seconds = if self.is_calibrated() {
-            seconds.min(2.0 * expected)
-        } else {
-            seconds
-        };
-        let kind = usize::from(prefill_tokens > 0);
-        self.measured_steps[kind] = self.measured_steps[kind].saturating_add(1);
-        if prefill_tokens > 0 {
-            let token_seconds = (seconds - self.decode_only_seconds(k)) / p;
-            self.seconds_per_prefill_token += (token_seconds - self.seconds_per_prefill_token)
-                * (1.0 / f64::from(self.measured_steps[kind]))
-                    .max(1.0 - CPU_STEP_TIME_SAMPLE_DECAY);
+        let seconds = self
+            .estimate_seconds(step)
+            .map_or(seconds, |expected| seconds.min(2.0 * expected));
+        let k = decodes as f64;
+        if step.prefill_tokens > 0 {
+            // Without a decode-only step, the time of the decodes would count as prefill.
+            if self.decode_only_steps > 0 {
+                let prefill_seconds = seconds - self.decode_only_seconds(k);
+                let context_tokens = step.mean_prefill_context();
+                self.prefill_cost
+                    .record(step.prefill_tokens, context_tokens, prefill_seconds);
+            }
             return;
         }
+
+        self.decode_only_steps = self.decode_only_steps.saturating_add(1);
         for (sum, x) in self
             .regression_sums
             .iter_mut()
@@ -95,34 +98,48 @@ impl CpuStepTimeModel {
         }
     }
 
-    /// Returns how many prefill tokens a step may compute beside `decodes` decoding sequences, while `prefills` prompts
-    /// are in the batch.
-    pub fn budget_with_decodes(&self, decodes: usize, prefills: usize) -> usize {
-        if !self.is_calibrated() {
-            return INITIAL_PREFILL_TOKENS.max(2 * decodes);
+    /// Returns whether a step with decodes is short enough, while `prefill_count` prompts are in the batch.
+    pub fn allows_with_decodes(&self, step: StepWorkload, prefill_count: usize) -> bool {
+        if step.prefill_tokens <= MIN_PREFILL_TOKENS {
+            return true;
         }
-        let decode_seconds = self.decode_only_seconds(decodes as f64);
-        let backlog_factor = (prefills as f64 / STEP_STRETCH_PREFILL_THRESHOLD).max(1.0);
+        let Some(seconds) = self.estimate_seconds(step) else {
+            let max_tokens = INITIAL_PREFILL_TOKENS.max(2 * step.decode_count);
+            return step.prefill_tokens <= max_tokens
+                && step.query_key_pairs <= max_tokens * INITIAL_PREFILL_CONTEXT_TOKENS;
+        };
+
+        let prefills = prefill_count as f64;
+        let decode_seconds = self.decode_only_seconds(step.decode_count as f64);
+        let backlog_factor = (prefills / STEP_STRETCH_PREFILL_THRESHOLD).max(1.0);
         let max_seconds = backlog_factor
             * (MAX_STEP_SLOWDOWN_BY_PREFILL * decode_seconds)
                 .min(MAX_STEP_INTER_TOKEN_RATIO * self.typical_inter_token);
-        let max_seconds = max_seconds.max(
-            STEP_SECONDS_ALLOWED_PER_PREFILL
-                * (prefills as f64).min(STEP_STRETCH_PREFILL_THRESHOLD),
-        );
-        // If the measured cost of a prefill token is 0, the quotient is infinite and becomes `MAX_CPU_PREFILL_TOKENS`.
-        (((max_seconds - decode_seconds) / self.seconds_per_prefill_token.max(0.0)) as usize)
-            .clamp(MIN_PREFILL_TOKENS, MAX_CPU_PREFILL_TOKENS)
+        let always_allowed_seconds =
+            STEP_SECONDS_ALLOWED_PER_PREFILL * prefills.min(STEP_STRETCH_PREFILL_THRESHOLD);
+        seconds <= max_seconds.max(always_allowed_seconds)
     }
 
-    fn is_calibrated(&self) -> bool {
-        self.measured_steps
-            .iter()
-            .all(|steps| *steps >= MIN_CPU_STEP_TIME_SAMPLES)
+    /// Returns whether a chunk takes no longer than `others`, the rest of its `step`.
+    pub fn allows_catch_up(&self, others: StepWorkload, step: StepWorkload) -> bool {
+        self.estimate_seconds(others)
+            .zip(self.estimate_seconds(step))
+            .is_some_and(|(others_seconds, seconds)| seconds <= 2.0 * others_seconds)
     }
 
-    /// Estimates the duration of a decode-only step: a line fitted through the measured ones, or their mean if all had
-    /// about the same number of decodes.
+    /// Estimates the duration of a step. `None` until steps with and without prefill have been measured.
+    fn estimate_seconds(&self, step: StepWorkload) -> Option<f64> {
+        if self.decode_only_steps < MIN_CPU_STEP_TIME_SAMPLES {
+            return None;
+        }
+        let token_seconds = self
+            .prefill_cost
+            .seconds_per_token(step.mean_prefill_context())?;
+        let decode_seconds = self.decode_only_seconds(step.decode_count as f64);
+        Some(decode_seconds + token_seconds * step.prefill_tokens as f64)
+    }
+
+    /// Estimates the duration of a decode-only step, from a line fitted through the measured ones.
     fn decode_only_seconds(&self, decodes: f64) -> f64 {
         let [n, k, kk, t, tk] = self.regression_sums;
         if n == 0.0 {
@@ -130,7 +147,10 @@ impl CpuStepTimeModel {
         }
         let spread = n * kk - k * k;
         if spread < 1e-3 * n * kk {
-            return t / n;
+            // All measured steps had about the same number of decodes, and no others are measured while a long prompt
+            // runs. Each further decode then counts like a prefill token with a short context.
+            let token_seconds = self.prefill_cost.seconds_per_token(0).unwrap_or(0.0);
+            return t / n + (decodes - k / n).max(0.0) * token_seconds;
         }
         let slope = ((n * tk - k * t) / spread).max(0.0);
         ((t - slope * k) / n).max(0.0) + slope * decodes
@@ -144,6 +164,25 @@ mod tests {
     const FAST: [f64; 3] = [2500.0, 800.0, 600.0];
     const SLOW: [f64; 3] = [50_000.0, 16_000.0, 12_000.0];
 
+    /// A step whose prefill tokens begin their prompts.
+    fn workload(decode_count: usize, prefill_tokens: usize) -> StepWorkload {
+        StepWorkload {
+            decode_count,
+            prefill_tokens,
+            query_key_pairs: prefill_tokens,
+            ..StepWorkload::default()
+        }
+    }
+
+    /// The most prefill tokens that a step may have.
+    fn budget(time_model: &CpuStepTimeModel, decodes: usize, prompts: usize) -> usize {
+        (1..=MAX_CPU_PREFILL_TOKENS)
+            .take_while(|tokens| {
+                time_model.allows_with_decodes(workload(decodes, *tokens), prompts)
+            })
+            .count()
+    }
+
     /// Feeds measurements of a machine that takes `a` microseconds for each step, `b` for each
     /// answer and `c` for each prompt token, with some noise.
     fn learned(time_model: &mut CpuStepTimeModel, [a, b, c]: [f64; 3]) {
@@ -153,8 +192,7 @@ mod tests {
             let noise = 1.0 + (step * 13 % 11) as f64 / 100.0;
             let stall = if step % 50 == 49 { 30.0 } else { 1.0 };
             time_model.record_step(
-                decodes,
-                prompt,
+                workload(decodes, prompt),
                 (a + b * decodes as f64 + c * prompt as f64) * 1e-6 * noise * stall,
             );
         }
@@ -168,7 +206,7 @@ mod tests {
     ) {
         let mut time_model = CpuStepTimeModel::default();
         learned(&mut time_model, machine);
-        let beside = time_model.budget_with_decodes(decodes, prompts);
+        let beside = budget(&time_model, decodes, prompts);
         assert!(
             expected.contains(&beside),
             "{machine:?} with {decodes} and {prompts}: {beside}"
@@ -209,9 +247,9 @@ mod tests {
         learned(&mut time_model, FAST);
         (0..4).for_each(|_| learned(&mut time_model, [20_000.0, 100.0, 100.0]));
         assert!(
-            (60..=300).contains(&time_model.budget_with_decodes(1, 1)),
+            (60..=300).contains(&budget(&time_model, 1, 1)),
             "{}",
-            time_model.budget_with_decodes(1, 1)
+            budget(&time_model, 1, 1)
         );
     }
 
@@ -219,23 +257,20 @@ mod tests {
     fn before_any_measurement_a_fixed_rule_applies() {
         let mut time_model = CpuStepTimeModel::default();
         assert_eq!(
-            (
-                time_model.budget_with_decodes(1, 1),
-                time_model.budget_with_decodes(40, 1)
-            ),
+            (budget(&time_model, 1, 1), budget(&time_model, 40, 1)),
             (32, 80)
         );
-        (0..100).for_each(|_| time_model.record_step(1, 0, 0.1));
+        (0..100).for_each(|_| time_model.record_step(workload(1, 0), 0.1));
         assert_eq!(
-            time_model.budget_with_decodes(1, 1),
+            budget(&time_model, 1, 1),
             32,
             "steps without prompt tokens do not show what those cost"
         );
-        (0..100).for_each(|_| time_model.record_step(1, 32, 0.4));
+        (0..100).for_each(|_| time_model.record_step(workload(1, 32), 0.4));
         assert!(
-            (8..=24).contains(&time_model.budget_with_decodes(1, 1)),
+            (8..=24).contains(&budget(&time_model, 1, 1)),
             "{}",
-            time_model.budget_with_decodes(1, 1)
+            budget(&time_model, 1, 1)
         );
     }
 }

@@ -8,7 +8,6 @@
 //! smaller than later ones.
 
 use std::array::from_fn;
-use std::ops::Range;
 
 use izar_sizing::{MAX_GPU_PREFILL_TOKENS, MAX_GPU_QUERY_KEY_PAIRS};
 
@@ -96,30 +95,26 @@ impl Default for GpuStepTimeModel {
 }
 
 impl GpuStepTimeModel {
-    /// Returns how many prefill tokens a step may compute beside `decodes`.
-    pub fn budget_with_decodes(&self, decodes: StepWorkload, prefills: &[Range<usize>]) -> usize {
-        let fixed_seconds = self.estimate(decodes).mean;
+    /// Returns whether a step with decodes is short enough, while `prefill_count` prompts are in the batch.
+    pub fn allows_with_decodes(&self, step: StepWorkload, prefill_count: usize) -> bool {
+        let fixed_seconds = self.estimate(step.without_prefill()).mean;
         let max_seconds = TARGET_INTER_TOKEN_SECONDS
-            * (prefills.len() as f64 / STEP_STRETCH_PREFILL_THRESHOLD).max(1.0);
-        max_prefill_tokens(decodes, prefills, |workload| {
-            let StepTimeEstimate { mean, std_dev } = self.estimate(workload);
-            let upper_bound = mean + STEP_TIME_MARGIN_SIGMAS * std_dev;
-            let is_fair = workload.prefill_tokens <= MAX_GUARANTEED_GPU_PREFILL_TOKENS
-                && upper_bound <= GUARANTEED_PREFILL_SLOWDOWN_FACTOR * fixed_seconds;
-            let is_short = upper_bound <= max_seconds
-                && workload.prefill_tokens
-                    <= MAX_GUARANTEED_GPU_PREFILL_TOKENS
-                        .max(MAX_PREFILL_CHUNK_GROWTH_FACTOR * self.largest_prefill);
-            workload.prefill_tokens <= MIN_GPU_MIXED_STEP_PREFILL_TOKENS || is_fair || is_short
-        })
+            * (prefill_count as f64 / STEP_STRETCH_PREFILL_THRESHOLD).max(1.0);
+        let StepTimeEstimate { mean, std_dev } = self.estimate(step);
+        let upper_bound = mean + STEP_TIME_MARGIN_SIGMAS * std_dev;
+        let is_fair = step.prefill_tokens <= MAX_GUARANTEED_GPU_PREFILL_TOKENS
+            && upper_bound <= GUARANTEED_PREFILL_SLOWDOWN_FACTOR * fixed_seconds;
+        let is_short = upper_bound <= max_seconds
+            && step.prefill_tokens
+                <= MAX_GUARANTEED_GPU_PREFILL_TOKENS
+                    .max(MAX_PREFILL_CHUNK_GROWTH_FACTOR * self.largest_prefill);
+        step.prefill_tokens <= MIN_GPU_MIXED_STEP_PREFILL_TOKENS || is_fair || is_short
     }
 
-    /// Like [`GpuStepTimeModel::budget_with_decodes`], if nobody would notice a pause between two tokens.
-    pub fn budget_for_throughput(&self, decodes: StepWorkload, prefills: &[Range<usize>]) -> usize {
-        max_prefill_tokens(decodes, prefills, |workload| {
-            workload.prefill_tokens <= MIN_PREFILL_ONLY_CHUNK_TOKENS
-                || self.estimate(workload).mean <= MAX_PREFILL_STEP_SECONDS
-        })
+    /// Like [`GpuStepTimeModel::allows_with_decodes`], if nobody would notice a pause between two tokens.
+    pub fn allows_for_throughput(&self, step: StepWorkload) -> bool {
+        step.prefill_tokens <= MIN_PREFILL_ONLY_CHUNK_TOKENS
+            || self.estimate(step).mean <= MAX_PREFILL_STEP_SECONDS
     }
 
     /// Records the duration of a step.
@@ -202,24 +197,8 @@ impl GpuStepTimeModel {
     }
 }
 
-/// Returns the most prefill tokens with which a step `is_fast_enough`, and fits into the memory for steps.
-fn max_prefill_tokens(
-    decodes: StepWorkload,
-    prefills: &[Range<usize>],
-    is_fast_enough: impl Fn(StepWorkload) -> bool,
-) -> usize {
-    let fits = |tokens: usize| {
-        let mut workload = decodes;
-        let mut remaining = tokens;
-        for prefill in prefills {
-            let chunk_len = remaining.min(prefill.len());
-            workload.add_prefill(prefill.start..prefill.start + chunk_len);
-            remaining -= chunk_len;
-        }
-        workload.prefill_tokens * workload.max_sequence_len <= MAX_GPU_QUERY_KEY_PAIRS
-            && is_fast_enough(workload)
-    };
-    let waiting_tokens: usize = prefills.iter().map(Range::len).sum();
+/// Returns the most prefill tokens for which a step with these `decodes` has rows.
+pub fn max_prefill_tokens(decodes: StepWorkload) -> usize {
     // The warm-up has met no step with more rows than a chunk. Adapters cannot fuse the gate, which doubles
     // the largest tensor of a row. The allocator's pages would grow with it, beyond what a full GPU has left.
     let max_rows = if decodes.has_adapters {
@@ -227,23 +206,23 @@ fn max_prefill_tokens(
     } else {
         MAX_GPU_PREFILL_TOKENS
     };
-    let capacity = max_rows
+    max_rows
         .saturating_sub(decodes.decode_count)
-        .max(MIN_PREFILL_ONLY_CHUNK_TOKENS);
-    let mut fitting = 1;
-    let mut too_many = waiting_tokens.min(capacity) + 1;
-    while fitting + 1 < too_many {
-        let middle = fitting.midpoint(too_many);
-        if fits(middle) {
-            fitting = middle;
-        } else {
-            too_many = middle;
-        }
-    }
-    if fitting < waiting_tokens && fitting >= MIN_PREFILL_ONLY_CHUNK_TOKENS + ROW_PADDING_MULTIPLE {
-        fitting - (decodes.decode_count + fitting) % ROW_PADDING_MULTIPLE
+        .max(MIN_PREFILL_ONLY_CHUNK_TOKENS)
+}
+
+/// Returns whether a step's attention fits into the memory for steps.
+pub fn fits_memory(step: StepWorkload) -> bool {
+    step.prefill_tokens * step.max_sequence_len <= MAX_GPU_QUERY_KEY_PAIRS
+}
+
+/// Rounds a step's prefill tokens down, so that its rows need no padding.
+pub fn aligned_prefill_tokens(step: StepWorkload) -> usize {
+    let tokens = step.prefill_tokens;
+    if tokens >= MIN_PREFILL_ONLY_CHUNK_TOKENS + ROW_PADDING_MULTIPLE {
+        tokens - (step.decode_count + tokens) % ROW_PADDING_MULTIPLE
     } else {
-        fitting
+        tokens
     }
 }
 
