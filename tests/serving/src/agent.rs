@@ -1,55 +1,60 @@
-//! An agent: it follows the plan, passes jobs to its replica, and reports. Follows `link.rs`, `link/job.rs` and
-//! `worker.rs` in `agent/src`.
+//! An agent: it follows the plan, passes jobs to its replica, and reports. Follows `link.rs` and `worker.rs` in
+//! `agent/src`.
 
+mod diagnosis;
 mod replica;
+mod streams;
+mod worker;
 
-use std::collections::BTreeMap;
-
-use futures_util::FutureExt;
-use futures_util::future::LocalBoxFuture;
-use izar_agent::worker::RunningJob;
 use izar_agent::worker::crashes::WorkerCrashHistory;
-use izar_common::chat::{JobEvent, WorkerJob};
-use izar_common::health::{WorkerLoad, WorkerState};
+use izar_common::health::WorkerState;
 use izar_common::id::{NodeId, WorkerId};
+use izar_common::prefix::PrefixCacheSketch;
 use izar_common::wire::Extensible;
 use izar_common::wire::agent::WorkerSpec;
-use izar_common::wire::faults::{
-    JobRequestIdentity, WorkerFaultCommand, WorkerFaultReport, WorkerLostNotice,
-};
+use izar_common::wire::faults::{WorkerFaultCommand, WorkerFaultReport};
+use izar_common::wire::work::AgentWorkReport;
 use izar_scheduler::fixture::empty_report;
 use rand::Rng;
 
-use crate::engine::{Ailment, Engine};
-use crate::world::{Down, StreamId, Up, World};
+use crate::engine::{Engine, FailureMode};
+use crate::world::{AgentUpdate, ToAgent, ToController, World};
 use replica::Replica;
+use streams::JobStreams;
 
-const REPORT_EVERY_MS: u64 = 1_000;
-const REPORT_BUSY_MS: u64 = 250;
+const IDLE_REPORT_INTERVAL_MS: u64 = 1_000;
+const BUSY_REPORT_INTERVAL_MS: u64 = 250;
 
 pub struct Agent {
     pub server: Server,
-    pub replica: Option<Replica>,
+    replica: Option<Replica>,
     plan_version: u64,
-    streams: BTreeMap<StreamId, Stream>,
+    streams: JobStreams,
     /// How late each controller gets its reports. The events of jobs overtake them.
     lags_ms: Vec<u64>,
     report_due_ms: u64,
-    reported: Option<(WorkerState, WorkerLoad, bool)>,
+    reported_status: Option<ReplicaStatus>,
     reported_faults: WorkerFaultReport,
+    reported_work: AgentWorkReport,
+    reported_sketch_blocks: usize,
 }
 
 /// What outlasts a worker.
 pub struct Server {
     pub name: NodeId,
     /// Every new process gets it.
-    pub ailment: Option<Ailment>,
+    pub failure: Option<FailureMode>,
+    /// How many times as long it always takes as a usual server.
+    slowdown_factor: u64,
     crashes: WorkerCrashHistory,
 }
 
-enum Stream {
-    Entering(LocalBoxFuture<'static, Result<RunningJob, WorkerLostNotice>>),
-    Running(RunningJob),
+/// A change of this is reported at once.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ReplicaStatus {
+    state: WorkerState,
+    jobs: u32,
+    is_broken: bool,
 }
 
 impl Agent {
@@ -58,27 +63,39 @@ impl Agent {
         Self {
             server: Server {
                 name: world.servers[index].clone(),
-                ailment: None,
+                failure: None,
+                slowdown_factor: if index == 0 {
+                    scenario.slow_server_factor
+                } else {
+                    1
+                },
                 crashes: WorkerCrashHistory::default(),
             },
             replica: None,
             plan_version: 0,
-            streams: BTreeMap::new(),
+            streams: JobStreams::default(),
             lags_ms: (0..scenario.controllers)
                 .map(|_| world.rng.random_range(0..=scenario.lag_ms))
                 .collect(),
             report_due_ms: 0,
-            reported: None,
+            reported_status: None,
             reported_faults: WorkerFaultReport::default(),
+            reported_work: AgentWorkReport::default(),
+            reported_sketch_blocks: 0,
         }
     }
 
     /// Its engine, if that has loaded the route's first model.
-    pub fn engine(&mut self, world: &World) -> Option<&mut Engine> {
+    pub fn engine(&self, world: &World) -> Option<&Engine> {
+        let replica = self.replica.as_ref();
+        let replica = replica.filter(|one| one.spec.deployment == world.route[0])?;
+        Some(&replica.worker()?.engine)
+    }
+
+    pub fn engine_mut(&mut self, world: &World) -> Option<&mut Engine> {
         let replica = self.replica.as_mut();
-        replica
-            .filter(|one| one.spec.deployment == world.route[0])?
-            .engine()
+        let replica = replica.filter(|one| one.spec.deployment == world.route[0])?;
+        Some(&mut replica.worker_mut()?.engine)
     }
 
     pub fn kill(&mut self, world: &mut World) {
@@ -87,15 +104,19 @@ impl Agent {
         }
     }
 
-    pub fn receive(&mut self, message: Down, world: &mut World) {
+    pub fn receive(&mut self, message: ToAgent, world: &mut World) {
         match message {
-            Down::Submit(id, worker, job, origin) => self.submit(id, &worker, *job, origin),
-            Down::Cancel(id) => drop(self.streams.remove(&id)),
-            Down::Remedy(WorkerFaultCommand::Acquit(request)) => {
+            ToAgent::Submit(id, worker, job, origin) => {
+                let replica = (self.replica.as_ref()).filter(|one| one.spec.worker == worker);
+                let jobs = replica.and_then(Replica::jobs);
+                self.streams.open(id, jobs, *job, origin, world.now_ms);
+            }
+            ToAgent::Cancel(id) => self.streams.cancel(id),
+            ToAgent::Remedy(WorkerFaultCommand::Acquit(request)) => {
                 self.server.crashes.clear_suspect(&request);
                 self.report_due_ms = 0;
             }
-            Down::Remedy(WorkerFaultCommand::Restart(order)) => {
+            ToAgent::Remedy(WorkerFaultCommand::Restart(order)) => {
                 if let Some(replica) = &mut self.replica {
                     replica.restart(&order, &mut self.server, world);
                 }
@@ -107,39 +128,12 @@ impl Agent {
         if self.plan_version != world.config.plan.version {
             self.follow_plan(world);
         }
-        self.forward(world);
+        self.streams.forward_events(world);
         if let Some(replica) = &mut self.replica {
             replica.tick(&mut self.server, world);
         }
-        self.forward(world);
-        self.report(world);
-    }
-
-    fn submit(
-        &mut self,
-        id: StreamId,
-        worker: &WorkerId,
-        job: WorkerJob,
-        origin: Option<JobRequestIdentity>,
-    ) {
-        let replica = self
-            .replica
-            .as_ref()
-            .filter(|one| one.spec.worker == *worker);
-        let jobs = replica.and_then(Replica::jobs);
-        let entering = async move {
-            let lost = |reason| WorkerLostNotice {
-                reason,
-                crash: None,
-            };
-            let jobs = jobs.ok_or_else(|| lost("the worker is not ready".to_owned()))?;
-            match origin {
-                Some(origin) => jobs.submit_crash_watched(job, origin).await,
-                None => jobs.submit(job).map_err(lost),
-            }
-        };
-        self.streams
-            .insert(id, Stream::Entering(entering.boxed_local()));
+        self.streams.forward_events(world);
+        self.report_if_due(world);
     }
 
     fn follow_plan(&mut self, world: &mut World) {
@@ -151,6 +145,7 @@ impl Agent {
             return;
         }
         if let Some(jobs) = self.replica.take().and_then(|old| old.jobs()) {
+            world.facts.exits_ms.push(world.now_ms);
             jobs.close("the worker was stopped");
         }
         // Nothing has to wait for the restart of a worker that is removed.
@@ -168,72 +163,77 @@ impl Agent {
         });
     }
 
-    /// Sends the jobs' events to their controllers.
-    fn forward(&mut self, world: &mut World) {
-        if self.streams.is_empty() {
-            return;
-        }
-        self.streams.retain(|id, stream| {
-            while let Some(event) = stream.next_event() {
-                let is_last = event.is_last();
-                world
-                    .to_controllers
-                    .send(id.controller, world.now_ms, Up::Event(*id, event));
-                if is_last {
-                    return false;
-                }
-            }
-            true
+    fn report_if_due(&mut self, world: &mut World) {
+        let status = self.replica.as_ref().map(|replica| ReplicaStatus {
+            state: replica.state(),
+            jobs: replica.load().jobs(),
+            is_broken: replica.is_broken(),
         });
-    }
-
-    fn report(&mut self, world: &mut World) {
-        let replica = self.replica.as_ref();
-        let status = replica.map(|one| (one.state(), one.load(), one.is_broken()));
-        if status == self.reported && world.now_ms < self.report_due_ms {
+        if status == self.reported_status && world.now_ms < self.report_due_ms {
             return;
         }
-        self.reported = status;
-        self.report_due_ms = world.now_ms
-            + if self.streams.is_empty() {
-                REPORT_EVERY_MS
-            } else {
-                REPORT_BUSY_MS
-            };
+        self.reported_status = status;
+        let interval_ms = if self.streams.is_empty() {
+            IDLE_REPORT_INTERVAL_MS
+        } else {
+            BUSY_REPORT_INTERVAL_MS
+        };
+        self.report_due_ms = world.now_ms + interval_ms;
 
-        let mut report = Box::new(empty_report());
+        let mut report = empty_report();
         report.gpus = 1;
         report.memory_bytes = 1 << 40;
-        report.workers.extend(replica.map(Replica::report));
-        let broken = replica
-            .filter(|one| one.is_broken())
-            .map(|one| one.spec.worker.clone());
-        let faults = self
-            .server
-            .crashes
-            .report(Vec::from_iter(broken), world.now());
-        let news = (faults != self.reported_faults).then(|| faults.clone());
-        self.reported_faults = faults;
+        report
+            .workers
+            .extend(self.replica.as_ref().map(Replica::report));
+        let update = Box::new(AgentUpdate {
+            agent: self.server.name.clone(),
+            report,
+            faults: self.changed_faults(world),
+            work: self.changed_work(),
+            sketch: self.changed_sketch(world),
+        });
         for (controller, lag_ms) in self.lags_ms.iter().enumerate() {
-            let message = Up::Report(self.server.name.clone(), report.clone(), news.clone());
-            world
-                .to_controllers
-                .send(controller, world.now_ms + lag_ms, message);
+            let message = ToController::Report(update.clone());
+            (world.to_controllers).send(controller, world.now_ms + lag_ms, message);
         }
+    }
+
+    fn changed_faults(&mut self, world: &World) -> Option<WorkerFaultReport> {
+        let replica = self.replica.as_ref();
+        let broken = replica.filter(|one| one.is_broken());
+        let broken = Vec::from_iter(broken.map(|one| one.spec.worker.clone()));
+        let starting = replica.filter(|one| one.worker().is_none());
+        let starting = starting.map(|one| &one.spec.worker);
+        let faults = (self.server.crashes).report(broken, starting.as_slice(), world.now());
+        replace_if_changed(&mut self.reported_faults, faults)
+    }
+
+    fn changed_work(&mut self) -> Option<AgentWorkReport> {
+        let mut work = AgentWorkReport::default();
+        if let Some(replica) = &self.replica
+            && let Some(worker) = replica.worker()
+        {
+            let id = replica.spec.worker.clone();
+            work.workers.insert(id, Extensible(worker.work()));
+        }
+        replace_if_changed(&mut self.reported_work, work)
+    }
+
+    fn changed_sketch(&mut self, world: &World) -> Option<(WorkerId, PrefixCacheSketch)> {
+        let replica = self.replica.as_ref()?;
+        let blocks = replica.worker().map_or(0, worker::Worker::sketched_blocks);
+        let blocks = replace_if_changed(&mut self.reported_sketch_blocks, blocks)?;
+        let sketch = PrefixCacheSketch::of(world.shared_blocks[..blocks].iter());
+        Some((replica.spec.worker.clone(), sketch))
     }
 }
 
-impl Stream {
-    fn next_event(&mut self) -> Option<JobEvent> {
-        match self {
-            Self::Running(job) => job.try_next_event(),
-            Self::Entering(entering) => match entering.now_or_never()? {
-                Ok(job) => {
-                    *self = Self::Running(job);
-                    None
-                }
-                Err(loss) => Some(JobEvent::Lost(Box::new(Extensible(loss)))),
-            },
-        }
+/// Returns the current value if it differs from the reported one.
+fn replace_if_changed<T: Clone + PartialEq>(reported: &mut T, current: T) -> Option<T> {
+    if *reported == current {
+        return None;
     }
+    reported.clone_from(&current);
+    Some(current)
 }

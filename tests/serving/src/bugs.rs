@@ -1,4 +1,4 @@
-//! The bugs that `--bug` plants. Izar 0.3.0 had them all.
+//! The bugs that `--bug` plants. Izar 0.3.0 or 0.4.0 had each of them.
 
 use std::fmt;
 
@@ -9,10 +9,21 @@ use izar_scheduler::planted::{self, PlantedBug as Switch};
 pub enum Bug {
     ForgetsCrashes,
     SparesNoReplica,
+    /// Errors are passed on without a probe
     DeadEngineStaysReady,
     IgnoresResults,
     StaysOnBrokenServer,
     RemembersStall,
+    /// A worker's speed is judged beside a long prompt, and only against its peers
+    TakesBusyForSlow,
+    /// Only output counts as progress, for the controller and for an external worker
+    TakesReadingForSilence,
+    /// A job that waits at its worker stays there, and times out
+    TakesWaitingForFailure,
+    /// A likely suspect runs alone until its answer ends
+    IsolatesWholeAnswers,
+    /// A running answer waits for its crashed replica, however long that loads
+    AnswersWaitForLoad,
 }
 
 impl Bug {
@@ -20,11 +31,16 @@ impl Bug {
         let switch = match self {
             Self::ForgetsCrashes => Switch::ForgetsCrashes,
             Self::SparesNoReplica => Switch::SparesNoReplica,
-            // The simulated replica then passes errors on without a probe.
-            Self::DeadEngineStaysReady => return Ok(()),
             Self::IgnoresResults => Switch::IgnoresResults,
             Self::StaysOnBrokenServer => Switch::StaysOnBrokenServer,
             Self::RemembersStall => Switch::RemembersStall,
+            Self::TakesBusyForSlow => Switch::TakesBusyForSlow,
+            // The simulated parts plant these themselves, where they call `World::has_bug`.
+            Self::DeadEngineStaysReady
+            | Self::TakesReadingForSilence
+            | Self::TakesWaitingForFailure
+            | Self::IsolatesWholeAnswers
+            | Self::AnswersWaitForLoad => return Ok(()),
         };
         planted::plant(switch);
         anyhow::ensure!(

@@ -1,30 +1,58 @@
 //! What must hold. The checks judge by what clients were told and by what engines really did, and their limits are
 //! their own, not the constants of the code that they check.
 
-use std::ops::Range;
+mod full_scale;
+mod small_scale;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::clients::{Call, Kind, Outcome, POISON_KEY};
+use crate::agent::Agent;
+use crate::clients::{Call, Outcome, POISON_KEY};
 use crate::controller::Controller;
-use crate::engine::Ailment::*;
-use crate::scenario::{Fault, Scenario, WINDOW_MS};
-use crate::world::{TICK_MS, World};
+use crate::scenario::{Fault, Scale};
+use crate::world::World;
 
-const CRASHES: u32 = 3;
+const MAX_POISON_CRASHES: u32 = 3;
 const REFUSED: Outcome = Outcome::Failed("request_crashes_workers");
 
-/// The requests of one controller that a failing worker may get.
-const ERRORS: usize = 20;
+pub fn at_every_tick(agents: &[Agent], world: &World) -> Result<()> {
+    if let Fault::Poison(_) = world.scenario.fault {
+        check_poison_is_contained(healthy_engines(agents, world), world)?;
+    }
+    match world.scenario.scale {
+        Scale::Small => Ok(()),
+        Scale::Full => full_scale::at_every_tick(agents, world),
+    }
+}
 
-/// A queue probes its estimate only after it has refused a request, which a quiet controller may get late.
-const LATE_REFUSALS: usize = 4;
+/// Holds at the end of a fault that lasts until its servers are repaired.
+pub fn before_repair(agents: &[Agent], world: &World) -> Result<()> {
+    small_scale::before_repair(healthy_engines(agents, world), world)
+}
 
-/// Holds at every moment. `healthy` counts the engines that work.
-pub fn under_poison(healthy: u32, world: &World) -> Result<()> {
+pub fn at_the_end(agents: &[Agent], controllers: &[Controller], world: &World) -> Result<()> {
+    for call in &world.calls {
+        ensure!(
+            call.outcome != Outcome::Pending,
+            "{} never ends",
+            describe(call)
+        );
+    }
+    let healthy = healthy_engines(agents, world);
+    match world.scenario.scale {
+        Scale::Small => small_scale::at_the_end(healthy, controllers, world)?,
+        Scale::Full => full_scale::at_the_end(healthy, world)?,
+    }
+    for (nth, controller) in controllers.iter().enumerate() {
+        check_controller(controller, world).with_context(|| format!("c{nth}, at the end"))?;
+    }
+    Ok(())
+}
+
+fn check_poison_is_contained(healthy: u32, world: &World) -> Result<()> {
     let crashes = world.facts.poisonings;
     ensure!(
-        crashes <= CRASHES,
+        crashes <= MAX_POISON_CRASHES,
         "one request has crashed {crashes} workers"
     );
     ensure!(
@@ -34,215 +62,29 @@ pub fn under_poison(healthy: u32, world: &World) -> Result<()> {
     Ok(())
 }
 
-/// Izar has restarted, moved and added replicas while the fault lasted.
-pub fn before_healing(healthy: u32, world: &World) -> Result<()> {
-    let scenario = &world.scenario;
-    let expected = match scenario.fault {
-        Fault::Stall => 0,
-        Fault::Overload(_) => scenario.max_replicas,
-        // Only a peer shows these faults, and the back-off before a move is longer than a history.
-        Fault::Sick(Crawls | FailsRequests)
-            if scenario.replicas == 1 || scenario.outlasts_restart =>
-        {
-            scenario.replicas - scenario.victims
-        }
-        _ => scenario.replicas,
-    };
-    ensure!(
-        healthy >= expected,
-        "only {healthy} of {expected} replicas work, although healthy servers have room"
-    );
-    Ok(())
-}
-
-pub fn at_the_end(healthy: u32, controllers: &[Controller], world: &World) -> Result<()> {
-    for call in &world.calls {
-        check_call(call, &world.scenario).with_context(|| {
-            format!(
-                "call {} ({:?}, at {} ms)",
-                call.number, call.kind, call.began_ms
-            )
-        })?;
-    }
-    check_service(world).context("during the fault")?;
-    check_remedies(world)?;
-    check_recovery(healthy, world).context("after the fault")?;
-    for (nth, controller) in controllers.iter().enumerate() {
-        check_controller(controller, world).with_context(|| format!("c{nth}, after the fault"))?;
-    }
-    Ok(())
-}
-
-fn check_call(call: &Call, scenario: &Scenario) -> Result<()> {
-    let Call {
-        outcome, took_ms, ..
-    } = *call;
-    ensure!(outcome != Outcome::Pending, "it never ends");
-    if call.kind == Kind::Poison {
-        let is_late = call.began_ms >= scenario.heals_ms() - WINDOW_MS;
-        ensure!(
-            !is_late || (outcome == REFUSED && call.retries == 0),
-            "it is not refused for good: {outcome:?}"
-        );
-        return Ok(());
-    }
-    // Without a healthy replica to spare, a server that keeps crashing cannot be told from requests that crash it.
-    let has_no_witness = scenario.replicas - scenario.victims <= 1 || call.kind == Kind::Bad;
-    let keeps_crashing = scenario.outlasts_restart
-        && matches!(scenario.fault, Fault::Sick(one @ (Crashes | Hangs | FailsEverything)) if !scenario.prevents_start(one));
-    let is_ambiguous = has_no_witness && keeps_crashing;
-    ensure!(
-        outcome != REFUSED || is_ambiguous,
-        "it is refused for crashes that it has not caused"
-    );
-    if !matches!(call.kind, Kind::Ordinary | Kind::Long) || outcome == REFUSED {
-        return Ok(());
-    }
-
-    let has_peer = scenario.replicas > 1;
-    let must_finish = match scenario.fault {
-        Fault::Kills => scenario.has_fallback || call.moves > 0,
-        Fault::Poison(_) => has_peer || call.moves > 0,
-        Fault::Sick(Crawls | FailsRequests) => has_peer,
-        Fault::Stall | Fault::BadRequests | Fault::Overload(None) => true,
-        Fault::Sick(_) | Fault::Overload(Some(_)) => has_peer || scenario.has_fallback,
-    };
-    ensure!(
-        !must_finish || is_answered(call),
-        "it fails beside healthy capacity: {outcome:?}"
-    );
-    if has_peer && scenario.fault != Fault::Kills {
-        ensure!(
-            call.retries == 0,
-            "its client sees an error beside a healthy replica"
-        );
-    }
-    // Only a call that was on a sick worker may have to wait for a restart.
-    let has_room = has_peer
-        && !matches!(
-            scenario.fault,
-            Fault::Sick(Crawls) | Fault::Stall | Fault::Kills | Fault::Overload(_)
-        );
-    if has_room && !(is_ambiguous && call.moves > 0) {
-        let limit_ms = prompt_ms(call)
-            + 5_000
-            + u64::from(call.moves.min(1) * CRASHES) * scenario.restart_ms();
-        ensure!(
-            took_ms <= limit_ms,
-            "it takes {took_ms} ms beside a healthy replica"
-        );
-    }
-    Ok(())
-}
-
-/// Once Izar has had time to act, clients hardly notice the fault.
-fn check_service(world: &World) -> Result<()> {
-    let scenario = &world.scenario;
-    match scenario.fault {
-        Fault::Stall | Fault::Overload(_) => Ok(()),
-        Fault::Sick(Crawls | FailsRequests) if scenario.replicas == 1 => Ok(()),
-        _ => check_promptness(scenario.heals_ms() - WINDOW_MS..scenario.heals_ms(), world),
-    }
-}
-
-fn check_remedies(world: &World) -> Result<()> {
-    let World {
-        facts, scenario, ..
-    } = world;
-    let wronged = Vec::from_iter(facts.blamed.difference(&facts.afflicted));
-    ensure!(
-        wronged.is_empty(),
-        "healthy workers were taken out, on {wronged:?}"
-    );
-    let allowed = ERRORS * scenario.controllers * scenario.victims as usize;
-    ensure!(
-        scenario.replicas == 1 || facts.errors <= allowed,
-        "failing workers got {} requests",
-        facts.errors
-    );
-    for pair in facts.restarts.windows(2) {
-        // Two controllers can each order one before either has the other's report.
-        let known_ms = scenario.lag_ms + 2 * TICK_MS;
-        let gap_ms = pair[1].1 - pair[0].1;
-        ensure!(
-            gap_ms >= scenario.load_ms || (scenario.controllers > 1 && gap_ms <= known_ms),
-            "two replicas were restarted together: {pair:?}"
-        );
-    }
-    Ok(())
-}
-
-fn check_recovery(healthy: u32, world: &World) -> Result<()> {
-    let scenario = &world.scenario;
-    ensure!(healthy >= scenario.replicas, "only {healthy} replicas work");
-    let window = scenario.recovers_ms()..scenario.closes_ms();
-    let mut refusals = 0;
-    for call in good_calls(window.clone(), world) {
-        let is_normal =
-            call.outcome == Outcome::Answered { by_fallback: false } && call.retries == 0;
-        refusals += usize::from(!is_normal);
-        ensure!(
-            is_normal || (call.kind == Kind::Urgent && refusals <= LATE_REFUSALS),
-            "call {} ends as {:?}, after {} retries",
-            call.number,
-            call.outcome,
-            call.retries
-        );
-    }
-    check_promptness(window, world)
-}
-
 fn check_controller(controller: &Controller, world: &World) -> Result<()> {
-    let fleet = &controller.roster.fleet;
     ensure!(
         controller.queues.iter().all(|queue| queue.is_idle()),
         "a queue keeps a request"
     );
-    for view in fleet.agents.values() {
-        for worker in view.workers().iter().map(|report| &report.worker) {
-            ensure!(!view.is_ejected(worker), "{worker} is still taken out");
-        }
-    }
     if let Fault::Poison(_) = world.scenario.fault {
-        let mut keys = Vec::from_iter(
-            fleet
-                .suspects
-                .refused_keys()
-                .into_iter()
-                .map(|(key, _)| key.as_str()),
-        );
+        let refused = controller.registry.fleet.suspects.refused_keys();
+        let mut keys = Vec::from_iter(refused.into_iter().map(|(key, _)| key.as_str()));
         keys.dedup();
         ensure!(keys == [POISON_KEY], "the alert names the keys {keys:?}");
     }
     Ok(())
 }
 
-/// A few calls may be slow, because they arrive in a burst.
-fn check_promptness(window: Range<u64>, world: &World) -> Result<()> {
-    let calls = Vec::from_iter(good_calls(window, world));
-    let slow = calls
-        .iter()
-        .filter(|call| !is_answered(call) || call.took_ms > prompt_ms(call))
-        .count();
-    ensure!(
-        slow <= 2 + calls.len() / 10,
-        "{slow} of {} calls fail or are slow",
-        calls.len()
-    );
-    Ok(())
+/// The engines of the route's first model that really work.
+fn healthy_engines(agents: &[Agent], world: &World) -> u32 {
+    let engines = agents.iter().filter_map(|agent| agent.engine(world));
+    engines.filter(|engine| engine.failure.is_none()).count() as u32
 }
 
-fn good_calls(window: Range<u64>, world: &World) -> impl Iterator<Item = &Call> {
-    world.calls.iter().filter(move |call| {
-        matches!(call.kind, Kind::Ordinary | Kind::Urgent) && window.contains(&call.began_ms)
-    })
-}
-
-fn is_answered(call: &Call) -> bool {
-    matches!(call.outcome, Outcome::Answered { .. })
-}
-
-/// Twice the call's time on an idle worker, and a short wait.
-fn prompt_ms(call: &Call) -> u64 {
-    2 * TICK_MS * u64::from(call.tokens) + 3_000
+fn describe(call: &Call) -> String {
+    format!(
+        "call {} ({:?}, at {} ms)",
+        call.number, call.kind, call.began_ms
+    )
 }

@@ -1,5 +1,8 @@
 //! The applications: they call any controller, retry as the `openai` package does, and note what they are told.
 
+mod full_scale;
+mod small_scale;
+
 use std::time::Duration;
 
 use izar_common::chat::PriorityClass;
@@ -10,27 +13,22 @@ use izar_scheduler::queue::{QueueRequest, RequestOriginator};
 use izar_state::fixture::name;
 use rand::Rng;
 
-use crate::scenario::Fault;
-use crate::world::{Up, World};
+use crate::scenario::Scale;
+use crate::world::{ToController, World};
 
 pub const POISON_KEY: &str = "poison";
 
-const RETRIES: u32 = 2;
-const LONGEST_RETRY_S: u32 = 60;
-const DEADLINE: Duration = Duration::from_secs(2);
-
-/// About how long an ordinary call keeps its place in a batch.
-const CALL_MS: u64 = 650;
-
-/// The poison is sent this often, even while its earlier copies run. The second copy waits for the first crash,
-/// because nothing can be known before it.
-const POISON_EVERY_MS: u64 = 4_000;
+const MAX_RETRIES: u32 = 2;
+const MAX_RETRY_AFTER_S: u32 = 60;
+const URGENT_DEADLINE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Kind {
+pub enum CallKind {
     Ordinary,
-    /// A stream that outlasts several workers.
+    /// Its answer is long.
     Long,
+    /// Its prompt is long.
+    Document,
     /// It has a deadline.
     Urgent,
     /// Its client soon disconnects.
@@ -46,18 +44,40 @@ pub enum Kind {
 #[derive(Debug, Hash)]
 pub struct Call {
     pub number: usize,
-
-    pub kind: Kind,
-    pub tokens: u32,
+    pub kind: CallKind,
+    pub size: CallSize,
     pub began_ms: u64,
     pub took_ms: u64,
+    /// When its client gives up.
     pub leaves_ms: u64,
     pub retries: u32,
     /// How often its job has lost its worker.
-    pub moves: u32,
+    pub failovers: u32,
+    pub interruption: Option<Interruption>,
+    /// The code of the first error that it got after it had passed the queue.
+    pub error_after_admission: Option<&'static str>,
     pub outcome: Outcome,
     /// Stands for its text.
     digest: u64,
+}
+
+#[derive(Debug, Clone, Copy, Hash)]
+pub struct CallSize {
+    pub prompt_tokens: u32,
+    /// The part of the prompt that is the shared prefix.
+    pub shared_tokens: u32,
+    pub answer_tokens: u32,
+}
+
+/// The first crash that a call was in.
+#[derive(Debug, Clone, Copy, Hash)]
+pub struct Interruption {
+    pub at_ms: u64,
+    pub delivered_tokens: u32,
+    /// When it was next given to a worker, or ended.
+    pub placed_ms: Option<u64>,
+    /// When it next got a token, or ended.
+    pub resumed_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -77,72 +97,35 @@ pub fn tick(world: &mut World) {
     if !(scenario.opens_ms()..scenario.closes_ms()).contains(&world.now_ms) {
         return;
     }
-    if world.happens(scenario.call_every_ms) {
-        let kind = match world.rng.random_range(0..40) {
-            0 => Kind::Bad,
-            1 | 2 => Kind::Impatient,
-            10.. if scenario.fault == Fault::Stall => Kind::Urgent,
-            _ => Kind::Ordinary,
-        };
-        call(kind, world);
-    }
-    if world.now_ms + 1_000 == scenario.strikes_ms()
-        && matches!(scenario.fault, Fault::Poison(_) | Fault::Kills)
-    {
-        call(Kind::Long, world);
-    }
-    if !(scenario.strikes_ms()..scenario.heals_ms()).contains(&world.now_ms) {
-        return;
-    }
-
-    let places = u64::from(scenario.replicas * scenario.max_batch);
-    let is_known = |call: &Call| call.kind == Kind::Poison && call.moves > 0;
-    match scenario.fault {
-        Fault::Poison(_) if world.now_ms == scenario.strikes_ms() => call(Kind::Poison, world),
-        Fault::Poison(_) if world.happens(POISON_EVERY_MS) && world.calls.iter().any(is_known) => {
-            call(Kind::Poison, world)
-        }
-        Fault::BadRequests if world.happens(scenario.call_every_ms * 2) => call(Kind::Bad, world),
-        Fault::Overload(_) if world.happens(CALL_MS / places) => {
-            (0..2).for_each(|_| call(Kind::Flood, world))
-        }
-        _ => {}
+    match scenario.scale {
+        Scale::Small => small_scale::tick(world),
+        Scale::Full => full_scale::tick(world),
     }
 }
 
-/// Takes the result of an attempt.
-pub fn hear(number: usize, result: Result<Outcome, Error>, world: &mut World) {
+/// Takes the result of an attempt, and retries if that is worthwhile.
+pub fn handle_result(number: usize, result: Result<Outcome, Error>, world: &mut World) {
     world.trace(format_args!("call {number}: {result:?}"));
     let call = &mut world.calls[number];
     call.took_ms = world.now_ms - call.began_ms;
+    call.record_placement(world.now_ms);
+    call.record_output(world.now_ms);
     match result.map_err(|error| error.http_spec()) {
         Ok(outcome) => call.outcome = outcome,
-        Err(row) if row.is_retryable && row.status >= 429 && call.retries < RETRIES => {
+        Err(spec) if spec.is_retryable && spec.status >= 429 && call.retries < MAX_RETRIES => {
             call.retries += 1;
-            let wait_s = row
-                .retry_after_s
-                .filter(|wait_s| *wait_s <= LONGEST_RETRY_S);
+            let wait_s = (spec.retry_after_s).filter(|wait_s| *wait_s <= MAX_RETRY_AFTER_S);
             send(number, 1_000 * u64::from(wait_s.unwrap_or(1)), world);
         }
-        Err(row) => call.outcome = Outcome::Failed(row.code),
+        Err(spec) => call.outcome = Outcome::Failed(spec.code),
     }
 }
 
-fn call(kind: Kind, world: &mut World) {
+fn begin_call(kind: CallKind, size: CallSize, leaves_ms: u64, world: &mut World) {
     let number = world.calls.len();
-    let tokens = match kind {
-        Kind::Long => 200,
-        Kind::Poison => 100,
-        Kind::Urgent => 3,
-        _ => world.rng.random_range(4..=20),
-    };
-    let timeout_ms = match kind {
-        Kind::Impatient => world.rng.random_range(100..1_000),
-        Kind::Flood => 5_000,
-        _ => 600_000,
-    };
+    world.trace(format_args!("call {number} begins: {kind:?}, {size:?}"));
     let original = match kind {
-        Kind::Poison => world.calls.iter().find(|call| call.kind == kind),
+        CallKind::Poison => world.calls.iter().find(|call| call.kind == kind),
         _ => None,
     };
     // A copy is like a retry: it follows a second after what its client has seen.
@@ -151,29 +134,36 @@ fn call(kind: Kind, world: &mut World) {
     world.calls.push(Call {
         number,
         kind,
-        tokens,
+        size,
         began_ms: world.now_ms,
         took_ms: 0,
-        leaves_ms: world.now_ms + timeout_ms,
+        leaves_ms,
         retries: 0,
-        moves: 0,
+        failovers: 0,
+        interruption: None,
+        error_after_admission: None,
         outcome: Outcome::Pending,
         digest,
     });
     send(number, delay_ms, world);
 }
 
+/// Copies of a poison wait for its first crash, because nothing can be known before that.
+fn has_poison_crashed(world: &World) -> bool {
+    let mut calls = world.calls.iter();
+    calls.any(|call| call.kind == CallKind::Poison && call.failovers > 0)
+}
+
 fn send(number: usize, delay_ms: u64, world: &mut World) {
     let controller = world.rng.random_range(0..world.scenario.controllers);
-    world
-        .to_controllers
-        .send(controller, world.now_ms + delay_ms, Up::Call(number));
+    let message = ToController::Call(number);
+    (world.to_controllers).send(controller, world.now_ms + delay_ms, message);
 }
 
 impl Call {
     pub fn class(&self) -> PriorityClass {
         match self.kind {
-            Kind::Urgent => PriorityClass::Urgent,
+            CallKind::Urgent => PriorityClass::Urgent,
             _ => PriorityClass::Interactive,
         }
     }
@@ -185,7 +175,7 @@ impl Call {
                 work: self.digest ^ target as u64,
                 body: world.scenario.has_fallback.then_some(!self.digest),
             },
-            key: name(if self.kind == Kind::Poison {
+            key: name(if self.kind == CallKind::Poison {
                 POISON_KEY
             } else {
                 "other"
@@ -194,23 +184,54 @@ impl Call {
         }
     }
 
-    /// The call as a queue sees it.
-    pub fn entry(&self, world: &World) -> QueueRequest {
+    pub fn queue_request(&self, world: &World) -> QueueRequest {
         QueueRequest {
             class: self.class(),
-            tenant: name(if self.kind == Kind::Flood {
+            tenant: name(if self.kind == CallKind::Flood {
                 "flood"
             } else {
                 "default"
             }),
             sender: RequestOriginator::default(),
             weight: 1,
-            deadline: (self.kind == Kind::Urgent).then(|| world.now() + DEADLINE),
+            deadline: (self.kind == CallKind::Urgent).then(|| world.now() + URGENT_DEADLINE),
             size: JobSize {
-                prompt_tokens: 1,
-                max_tokens: self.tokens,
+                prompt_tokens: self.size.prompt_tokens,
+                max_tokens: self.size.answer_tokens,
                 choices: 1,
             },
+        }
+    }
+
+    pub fn record_crash(&mut self, delivered_tokens: u32, now_ms: u64) {
+        self.interruption.get_or_insert(Interruption {
+            at_ms: now_ms,
+            delivered_tokens,
+            placed_ms: None,
+            resumed_ms: None,
+        });
+    }
+
+    pub fn record_placement(&mut self, now_ms: u64) {
+        if let Some(interruption) = &mut self.interruption {
+            interruption.placed_ms.get_or_insert(now_ms);
+        }
+    }
+
+    pub fn record_output(&mut self, now_ms: u64) {
+        if let Some(interruption) = &mut self.interruption {
+            interruption.resumed_ms.get_or_insert(now_ms);
+        }
+    }
+}
+
+impl CallSize {
+    /// A call that shares no prefix.
+    fn unique(prompt_tokens: u32, answer_tokens: u32) -> Self {
+        Self {
+            prompt_tokens,
+            shared_tokens: 0,
+            answer_tokens,
         }
     }
 }

@@ -2,8 +2,10 @@
 //! `controller/cluster/src/agents`, and `controller/inference/src/queues.rs`.
 
 mod probes;
-mod roster;
+mod registry;
 mod turn;
+
+use std::time::Duration;
 
 use izar_common::wire::Extensible;
 use izar_scheduler::outliers;
@@ -13,71 +15,76 @@ use izar_scheduler::scaling::{self, Autoscaler};
 use izar_state::command::Command;
 
 use crate::clients;
-use crate::world::{TICK_MS, Up, World};
-use probes::Comparison;
-use roster::Roster;
+use crate::scenario::Scale;
+use crate::world::{FINE_TICK_MS, ToController, World};
+use probes::ProbePair;
+use registry::Registry;
 use turn::Turn;
 
 /// The controllers lead in turn, each for this long.
 const TERM_MS: u64 = 47_000;
 
+/// At full scale, the plan hardly changes, and planning each second would take much of a history's time.
+const FULL_SCALE_PLAN_INTERVAL: Duration = Duration::from_secs(5);
+
 pub struct Controller {
-    pub roster: Roster,
+    pub registry: Registry,
     /// One for each model of the route.
     pub queues: [DeploymentQueue; 2],
     scaler: Autoscaler,
     turns: Vec<Turn>,
-    comparisons: Vec<Comparison>,
+    probes: Vec<ProbePair>,
 }
 
 impl Controller {
     pub fn new(index: usize, world: &World) -> Self {
         Self {
-            roster: Roster::new(index, world),
+            registry: Registry::new(index, world),
             queues: Default::default(),
             scaler: Autoscaler::default(),
             turns: Vec::new(),
-            comparisons: Vec::new(),
+            probes: Vec::new(),
         }
     }
 
-    pub fn receive(&mut self, message: Up, world: &World) {
+    pub fn is_probing(&self) -> bool {
+        !self.probes.is_empty()
+    }
+
+    pub fn receive(&mut self, message: ToController, world: &World) {
         match message {
-            Up::Call(call) => self.turns.push(Turn::new(call, world)),
-            Up::Config(config) => self.roster.config = config,
-            Up::Event(id, event) => self.roster.deliver(id, event),
-            Up::Report(agent, report, faults) => {
-                self.roster
-                    .fleet
-                    .handle_report(&agent, *report, world.now_ms);
-                if let Some(faults) = faults {
-                    self.roster.fleet.handle_faults(&agent, faults);
-                }
-            }
+            ToController::Call(call) => self.turns.push(Turn::new(call, world)),
+            ToController::Config(config) => self.registry.config = config,
+            ToController::Event(id, event) => self.registry.deliver(id, event),
+            ToController::Report(update) => self.registry.handle_update(*update, world),
         }
     }
 
     pub fn tick(&mut self, world: &mut World) {
-        self.give_verdicts(world);
+        self.dispatch_waiting(world);
         self.turns.retain_mut(|turn| {
-            let Some(result) = turn.tick(&mut self.roster, &mut self.queues, world) else {
+            let Some(result) = turn.tick(&mut self.registry, &mut self.queues, world) else {
                 return true;
             };
-            clients::hear(turn.call, result, world);
+            clients::handle_result(turn.call, result, world);
             false
         });
-        self.comparisons
-            .retain_mut(|one| !one.has_ended(&mut self.roster, world));
+        self.probes
+            .retain_mut(|one| !one.has_ended(&mut self.registry, world));
 
         // The controllers' timers are out of step.
-        let own_ms = world.now_ms + 3 * TICK_MS * self.roster.index as u64;
-        if own_ms.is_multiple_of(outliers::OUTLIER_CHECK_INTERVAL.as_millis() as u64) {
-            self.comparisons
-                .extend(probes::treat(&mut self.roster, world));
+        let offset_ms = 3 * FINE_TICK_MS * self.registry.index as u64;
+        if world.is_due(outliers::OUTLIER_CHECK_INTERVAL, offset_ms) {
+            self.probes
+                .extend(probes::run_remedies(&mut self.registry, world));
         }
-        if own_ms.is_multiple_of(scaling::AUTOSCALE_INTERVAL.as_millis() as u64) {
+        let plan_interval = match world.scenario.scale {
+            Scale::Small => scaling::AUTOSCALE_INTERVAL,
+            Scale::Full => FULL_SCALE_PLAN_INTERVAL,
+        };
+        if world.is_due(plan_interval, offset_ms) {
             let term = world.now_ms / TERM_MS;
-            let leads = term as usize % world.scenario.controllers == self.roster.index;
+            let leads = term as usize % world.scenario.controllers == self.registry.index;
             self.scale(leads, world);
             if leads {
                 self.plan(term * TERM_MS, world);
@@ -85,35 +92,35 @@ impl Controller {
         }
     }
 
-    fn give_verdicts(&mut self, world: &World) {
+    fn dispatch_waiting(&mut self, world: &World) {
         for (target, queue) in self.queues.iter_mut().enumerate() {
             if queue.is_empty() {
                 continue;
             }
-            queue.dispatch_waiting(self.roster.room(target, world), world.now());
-            for (ticket, verdict) in queue.take_outcomes() {
+            queue.dispatch_waiting(self.registry.dispatch_capacity(target, world), world.now());
+            for (ticket, wait_outcome) in queue.take_outcomes() {
                 let waiter = self
                     .turns
                     .iter_mut()
                     .find(|turn| turn.holds(target, ticket));
-                waiter.expect("every ticket has a turn").verdict = Some(verdict);
+                waiter.expect("every ticket has a turn").wait_outcome = Some(wait_outcome);
             }
         }
     }
 
     fn scale(&mut self, leads: bool, world: &mut World) {
-        let Roster {
+        let Registry {
             config,
             fleet,
             index,
             ..
-        } = &self.roster;
+        } = &self.registry;
         let queued = &world.route[..usize::from(!self.queues[0].is_empty())];
         self.scaler.observe(config, fleet, queued);
         if let Some(change) = self.scaler.decide(config, fleet, world.now_ms, leads)
             && world.commit(Command::Scale(Extensible(change.clone())))
         {
-            world.tell(format_args!(
+            world.log(format_args!(
                 "c{index} scales to {}: {}",
                 change.to, change.reason
             ));
@@ -121,12 +128,12 @@ impl Controller {
     }
 
     fn plan(&self, leader_since_ms: u64, world: &mut World) {
-        let Roster {
+        let Registry {
             config,
             fleet,
             index,
             ..
-        } = &self.roster;
+        } = &self.registry;
         let times = PlannerTimestamps {
             now_ms: world.now_ms,
             leader_since_ms,
@@ -143,7 +150,7 @@ impl Controller {
             .collect();
         let based_on = config.plan.version;
         if world.commit(Command::SetPlan { based_on, plan }) {
-            world.tell(format_args!("c{index} plans {}", places.join(", ")));
+            world.log(format_args!("c{index} plans {}", places.join(", ")));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One history: a site serves, a fault strikes and lasts, the fault ends, and the site serves on.
+//! One history: a site serves, a fault begins and lasts, the fault ends, and the site serves on.
 
 use anyhow::ensure;
 use izar_common::wire::Extensible;
@@ -9,14 +9,18 @@ use rand::seq::SliceRandom;
 
 use crate::agent::Agent;
 use crate::checks;
-use crate::clients::{self, Kind};
+use crate::clients::{self, CallKind, Outcome};
 use crate::controller::Controller;
-use crate::engine::Ailment;
-use crate::scenario::Fault;
-use crate::world::{TICK_MS, World};
+use crate::engine::{Engine, FailureMode};
+use crate::scenario::{Fault, Scale};
+use crate::world::{FINE_TICK_MS, World};
 
-/// The time for the last calls to end.
-const DRAIN_MS: u64 = 10_000;
+/// The usual tick at full scale. It is the period of the reports of progress, and of the outlier detection.
+const COARSE_TICK_MS: u64 = 500;
+
+/// The tick during the first load, except in its first and last seconds.
+const FIRST_LOAD_TICK_MS: u64 = 5_000;
+const FIRST_LOAD_MARGIN_MS: u64 = 15_000;
 
 /// The operator kills a worker that has given this many tokens to the long stream, which makes four kills.
 const KILL_AFTER_TOKENS: u32 = 45;
@@ -31,20 +35,11 @@ pub fn run(world: &mut World) -> anyhow::Result<()> {
         .map(|nth| Controller::new(nth, world))
         .collect();
 
-    while world.now_ms < scenario.closes_ms() + DRAIN_MS {
-        world.now_ms += TICK_MS;
-        if world.now_ms == scenario.strikes_ms() {
-            strike(&mut agents, world);
-        }
-        if world.now_ms == scenario.heals_ms() {
-            checks::before_healing(healthy(&mut agents, world), world)?;
-            heal(&mut agents, world);
-        }
-        match scenario.fault {
-            Fault::Kills => kill_under_stream(&mut agents, world),
-            Fault::Poison(_) => checks::under_poison(healthy(&mut agents, world), world)?,
-            _ => {}
-        }
+    while !is_over(world) {
+        let tick_ms = next_tick_ms(&controllers, world);
+        world.begin_tick(tick_ms);
+        apply_fault(&mut agents, world)?;
+        checks::at_every_tick(&agents, world)?;
 
         clients::tick(world);
         for (to, message) in world.to_agents.arrived(world.now_ms) {
@@ -58,7 +53,30 @@ pub fn run(world: &mut World) -> anyhow::Result<()> {
             .iter_mut()
             .for_each(|controller| controller.tick(world));
     }
-    checks::at_the_end(healthy(&mut agents, world), &controllers, world)
+    log_outcomes(world);
+    checks::at_the_end(&agents, &controllers, world)
+}
+
+fn is_over(world: &World) -> bool {
+    let scenario = &world.scenario;
+    let is_drained = scenario.scale == Scale::Full
+        && world.now_ms >= scenario.closes_ms()
+        && (world.calls.iter()).all(|call| call.outcome != Outcome::Pending);
+    is_drained || world.now_ms >= scenario.ends_ms()
+}
+
+/// Long ticks keep an hour cheap. They would distort the time of a probe, so probes get short ones.
+fn next_tick_ms(controllers: &[Controller], world: &World) -> u64 {
+    let scenario = &world.scenario;
+    if scenario.scale == Scale::Small || controllers.iter().any(Controller::is_probing) {
+        return FINE_TICK_MS;
+    }
+    let first_load = FIRST_LOAD_MARGIN_MS..scenario.opens_ms() - FIRST_LOAD_MARGIN_MS;
+    if first_load.contains(&world.now_ms) {
+        FIRST_LOAD_TICK_MS
+    } else {
+        COARSE_TICK_MS - world.now_ms % COARSE_TICK_MS
+    }
 }
 
 fn deploy(world: &mut World) -> anyhow::Result<()> {
@@ -96,50 +114,83 @@ fn deploy(world: &mut World) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn strike(agents: &mut [Agent], world: &mut World) {
+fn apply_fault(agents: &mut [Agent], world: &mut World) -> anyhow::Result<()> {
     let scenario = world.scenario;
-    world.tell(format_args!("the fault begins"));
-    let (ailment, victims) = match scenario.fault {
-        Fault::Sick(ailment) | Fault::Overload(Some(ailment)) => (ailment, scenario.victims),
-        Fault::Stall => (Ailment::Hangs, scenario.replicas),
-        _ => return,
-    };
+    if scenario.fault != Fault::None && world.reaches(scenario.fault_begins_ms()) {
+        world.log(format_args!("the fault begins"));
+        match scenario.fault {
+            Fault::Once(failure) => break_busiest_engine(failure, agents, world),
+            Fault::Sick(failure) | Fault::Overload(Some(failure)) => {
+                break_servers(failure, scenario.victims, agents, world)
+            }
+            Fault::Stall => break_servers(FailureMode::Hangs, scenario.replicas, agents, world),
+            _ => {}
+        }
+    }
+    if scenario.scale == Scale::Small && world.reaches(scenario.fault_ends_ms()) {
+        checks::before_repair(agents, world)?;
+        repair_servers(agents, world);
+    }
+    if scenario.fault == Fault::Kills {
+        kill_under_stream(agents, world);
+    }
+    Ok(())
+}
+
+fn break_busiest_engine(failure: FailureMode, agents: &mut [Agent], world: &World) {
+    let engines = agents
+        .iter_mut()
+        .filter_map(|agent| agent.engine_mut(world));
+    let busiest = engines.max_by_key(|engine| engine.batch.jobs());
+    busiest.expect("the site serves").failure = Some(failure);
+}
+
+fn break_servers(failure: FailureMode, count: u32, agents: &mut [Agent], world: &mut World) {
     let mut serving = Vec::from_iter(agents);
-    serving.retain_mut(|agent| agent.engine(world).is_some());
+    serving.retain(|agent| agent.engine(world).is_some());
     serving.shuffle(&mut world.rng);
-    for agent in serving.into_iter().take(victims as usize) {
-        world.tell(format_args!("{}: {ailment:?}", agent.server.name));
-        agent.server.ailment = scenario.outlasts_restart.then_some(ailment);
-        agent.engine(world).expect("it serves").ailment = Some(ailment);
-        if ailment == Ailment::CannotStart {
+    for agent in serving.into_iter().take(count as usize) {
+        world.log(format_args!("{}: {failure:?}", agent.server.name));
+        agent.server.failure = world.scenario.outlasts_restart.then_some(failure);
+        agent.engine_mut(world).expect("it serves").failure = Some(failure);
+        if failure == FailureMode::CannotStart {
             agent.kill(world);
         }
     }
 }
 
-fn heal(agents: &mut [Agent], world: &mut World) {
-    world.tell(format_args!("the fault ends"));
+fn repair_servers(agents: &mut [Agent], world: &mut World) {
+    world.log(format_args!("the fault ends"));
     for agent in agents {
-        agent.server.ailment = None;
-        if let Some(engine) = agent.engine(world) {
-            engine.ailment = None;
+        agent.server.failure = None;
+        if let Some(engine) = agent.engine_mut(world) {
+            engine.failure = None;
         }
     }
 }
 
 fn kill_under_stream(agents: &mut [Agent], world: &mut World) {
+    let long_outputs = |engine: &Engine| engine.outputs_for(CallKind::Long);
     for agent in agents {
-        let outputs = agent
-            .engine(world)
-            .and_then(|engine| engine.outputs_for(Kind::Long));
-        if outputs >= Some(KILL_AFTER_TOKENS) {
+        if agent.engine(world).and_then(long_outputs) >= Some(KILL_AFTER_TOKENS) {
             agent.kill(world);
         }
     }
 }
 
-/// The engines of the route's first model that really work.
-fn healthy(agents: &mut [Agent], world: &World) -> u32 {
-    let engines = agents.iter_mut().filter_map(|agent| agent.engine(world));
-    engines.filter(|engine| engine.ailment.is_none()).count() as u32
+fn log_outcomes(world: &mut World) {
+    let mut answered = 0;
+    let mut failed = 0;
+    let mut abandoned = 0;
+    for call in &world.calls {
+        match call.outcome {
+            Outcome::Answered { .. } => answered += 1,
+            Outcome::Failed(_) => failed += 1,
+            Outcome::Left => abandoned += 1,
+            Outcome::Pending => {}
+        }
+    }
+    world.log(format_args!(
+        "calls: {answered} answered, {failed} refused or failed, {abandoned} given up"
+    ));
 }

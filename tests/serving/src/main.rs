@@ -1,7 +1,8 @@
-//! `simulate-serving`: serves requests with workers that crash, fail, hang and crawl, one history for each seed.
+//! `simulate-serving`: serves requests with workers that are busy, crash, fail, hang and crawl, one history for each
+//! seed.
 //!
 //! ```text
-//! clients ─► controller ─ turn ─► agent ─ replica ─► engine ◄─ history: strikes as the scenario says
+//! clients ─► controller ─ turn ─► agent ─ worker ─► engine ◄─ history: applies the scenario's fault
 //!    └─────── world: the time, the replicated state, messages on their way ───────► checks
 //! ```
 //! The decisions come from the shipped code. `controller` and `agent` stand in for the tasks around it, and name
@@ -26,7 +27,7 @@ use clap::{Parser, ValueEnum};
 use bugs::Bug;
 use world::World;
 
-/// Serve requests with simulated sick workers. Exits with 1 if a check fails.
+/// Serve requests with simulated busy and sick workers. Exits with 1 if a check fails.
 #[derive(Debug, Parser)]
 #[command(name = "tests/simulate-serving")]
 struct Arguments {

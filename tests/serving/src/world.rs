@@ -7,10 +7,12 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use izar_common::chat::{JobEvent, WorkerJob};
+use izar_common::chat::{JobEvent, TokenId, WorkerJob};
 use izar_common::health::AgentReport;
 use izar_common::id::{DeploymentId, NodeId, WorkerId};
+use izar_common::prefix::{PrefixBlockHash, PrefixBlockHasher, PrefixCacheSketch};
 use izar_common::wire::faults::{JobRequestIdentity, WorkerFaultCommand, WorkerFaultReport};
+use izar_common::wire::work::AgentWorkReport;
 use izar_state::command::{Command, CommandReply};
 use izar_state::fixture::{self, name};
 use izar_state::{ReplicatedConfig, ReplicatedState};
@@ -21,23 +23,27 @@ use crate::bugs::Bug;
 use crate::clients::Call;
 use crate::scenario::Scenario;
 
-/// Time passes in these steps.
-pub const TICK_MS: u64 = 50;
+/// The shortest tick, and the only one at small scale.
+pub const FINE_TICK_MS: u64 = 50;
 
 pub struct World {
     pub scenario: Scenario,
     pub bug: Option<Bug>,
     pub rng: StdRng,
+    /// The end of the current tick, and its length.
     pub now_ms: u64,
+    pub tick_ms: u64,
     /// Only differences from it are used.
     epoch: Instant,
     state: ReplicatedState,
     pub config: Rc<ReplicatedConfig>,
-    /// The model that the faults strike, and then its fall-back, if it has one.
+    /// The model that has the faults, and then its fall-back, if it has one.
     pub route: Vec<DeploymentId>,
     pub servers: Vec<NodeId>,
-    pub to_agents: Mail<Down>,
-    pub to_controllers: Mail<Up>,
+    /// The blocks of the system prompt that calls share. The rest of each prompt is unique, so it is never hashed.
+    pub shared_blocks: Vec<PrefixBlockHash>,
+    pub to_agents: MessageQueue<ToAgent>,
+    pub to_controllers: MessageQueue<ToController>,
     pub calls: Vec<Call>,
     pub facts: Facts,
     pub story: String,
@@ -47,16 +53,22 @@ pub struct World {
 /// What has really happened, whatever Izar believes.
 #[derive(Default)]
 pub struct Facts {
-    /// The servers that have had a sick engine.
-    pub afflicted: BTreeSet<NodeId>,
+    /// The servers that have had a failing engine.
+    pub faulty_servers: BTreeSet<NodeId>,
     /// The servers on which Izar has taken out or restarted a worker.
-    pub blamed: BTreeSet<NodeId>,
-    /// The engines that the poison has struck.
+    pub blamed_servers: BTreeSet<NodeId>,
+    /// The engines that the poison has made fail.
     pub poisonings: u32,
     /// The requests that sick engines have failed.
     pub errors: usize,
+    /// The jobs that were failed for making no progress.
+    pub silence_timeouts: u32,
     /// Where and when a worker of the first model was restarted on a controller's order.
     pub restarts: Vec<(NodeId, u64)>,
+    /// When processes that served have ended, for any reason.
+    pub exits_ms: Vec<u64>,
+    /// When a worker last became ready.
+    pub last_ready_ms: u64,
 }
 
 /// Identifies a job's stream.
@@ -66,7 +78,7 @@ pub struct StreamId {
     pub number: u64,
 }
 
-pub enum Down {
+pub enum ToAgent {
     Submit(
         StreamId,
         WorkerId,
@@ -77,17 +89,27 @@ pub enum Down {
     Remedy(WorkerFaultCommand),
 }
 
-pub enum Up {
+pub enum ToController {
     Call(usize),
     Config(Rc<ReplicatedConfig>),
-    Report(NodeId, Box<AgentReport>, Option<WorkerFaultReport>),
+    Report(Box<AgentUpdate>),
     Event(StreamId, JobEvent),
 }
 
-/// Messages with their receivers, by the time of their arrival.
-pub struct Mail<T>(BTreeMap<u64, Vec<(usize, T)>>);
+/// An agent's report, with the messages that follow it if they have changed.
+#[derive(Clone)]
+pub struct AgentUpdate {
+    pub agent: NodeId,
+    pub report: AgentReport,
+    pub faults: Option<WorkerFaultReport>,
+    pub work: Option<AgentWorkReport>,
+    pub sketch: Option<(WorkerId, PrefixCacheSketch)>,
+}
 
-impl<T> Mail<T> {
+/// Messages with their receivers, by the time of their arrival.
+pub struct MessageQueue<T>(BTreeMap<u64, Vec<(usize, T)>>);
+
+impl<T> MessageQueue<T> {
     pub fn send(&mut self, to: usize, arrives_ms: u64, message: T) {
         self.0.entry(arrives_ms).or_default().push((to, message));
     }
@@ -107,11 +129,13 @@ impl World {
         let scenario = Scenario::draw(seed, &mut rng);
         let mut route = vec![name("chat")];
         route.extend(scenario.has_fallback.then(|| name("fallback")));
+        let shared_prefix: Vec<TokenId> = (0..scenario.workload.shared_prefix_tokens).collect();
         Self {
             scenario,
             bug,
             rng,
             now_ms: 0,
+            tick_ms: 0,
             epoch: Instant::now(),
             state: ReplicatedState::new(name("east")),
             config: Rc::default(),
@@ -119,8 +143,9 @@ impl World {
             servers: (0..scenario.servers())
                 .map(|nth| name(&format!("a{nth}")))
                 .collect(),
-            to_agents: Mail(BTreeMap::new()),
-            to_controllers: Mail(BTreeMap::new()),
+            shared_blocks: PrefixBlockHasher::new([0; 16]).hash_blocks(&shared_prefix, usize::MAX),
+            to_agents: MessageQueue(BTreeMap::new()),
+            to_controllers: MessageQueue(BTreeMap::new()),
             calls: Vec::new(),
             facts: Facts::default(),
             story: String::new(),
@@ -128,13 +153,32 @@ impl World {
         }
     }
 
+    pub fn begin_tick(&mut self, tick_ms: u64) {
+        self.tick_ms = tick_ms;
+        self.now_ms += tick_ms;
+    }
+
     pub fn now(&self) -> Instant {
         self.epoch + Duration::from_millis(self.now_ms)
     }
 
+    /// Whether this tick contains a moment.
+    pub fn reaches(&self, at_ms: u64) -> bool {
+        at_ms <= self.now_ms && self.now_ms < at_ms + self.tick_ms
+    }
+
+    /// Whether a periodic timer fires in this tick, on a clock that is ahead by `offset_ms`.
+    pub fn is_due(&self, period: Duration, offset_ms: u64) -> bool {
+        (self.now_ms + offset_ms) % (period.as_millis() as u64) < self.tick_ms
+    }
+
     /// Whether something that happens once in `mean_ms` on average happens in this tick.
     pub fn happens(&mut self, mean_ms: u64) -> bool {
-        self.rng.random_range(0..mean_ms) < TICK_MS
+        self.rng.random_range(0..mean_ms) < self.tick_ms
+    }
+
+    pub fn has_bug(&self, bug: Bug) -> bool {
+        self.bug == Some(bug)
     }
 
     /// Returns whether the state has accepted the command.
@@ -143,27 +187,27 @@ impl World {
         self.config = Rc::new(self.state.config_snapshot());
         for controller in 0..self.scenario.controllers {
             let arrives_ms = self.now_ms + self.scenario.lag_ms * controller as u64 / 2;
-            self.to_controllers
-                .send(controller, arrives_ms, Up::Config(self.config.clone()));
+            let message = ToController::Config(self.config.clone());
+            self.to_controllers.send(controller, arrives_ms, message);
         }
         applied.replies == [CommandReply::Done]
     }
 
-    pub fn send_down(&mut self, agent: &NodeId, message: Down) {
+    pub fn send_to_agent(&mut self, agent: &NodeId, message: ToAgent) {
         let to = self.servers.iter().position(|one| one == agent);
         self.to_agents
             .send(to.expect("the agent exists"), self.now_ms, message);
     }
 
     /// Adds a line to the story.
-    pub fn tell(&mut self, line: fmt::Arguments<'_>) {
+    pub fn log(&mut self, line: fmt::Arguments<'_>) {
         self.story += &format!("{:8.2} s  {line}\n", self.now_ms as f64 / 1000.0);
     }
 
     /// The same, with `--verbose`.
     pub fn trace(&mut self, line: fmt::Arguments<'_>) {
         if self.is_verbose {
-            self.tell(line);
+            self.log(line);
         }
     }
 

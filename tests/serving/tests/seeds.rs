@@ -20,6 +20,13 @@ fn serving_outlasts_each_kind_of_fault() {
 }
 
 #[test]
+fn a_large_model_outlasts_long_prompts_a_crash_and_a_poison() {
+    let (code, output) = simulate("--from 14 --count 3");
+    assert_eq!(code, Some(0), "{output}");
+    assert!(output.contains("histories: 3 passed"), "{output}");
+}
+
+#[test]
 fn an_engine_that_is_never_probed_fails_a_check_and_is_replayed_exactly() {
     let arguments = "--seed 2 --bug dead-engine-stays-ready --verbose";
     let (code, output) = simulate(arguments);

@@ -1,70 +1,80 @@
-//! One attempt of a call: along the route, through the queue, and from worker to worker. Follows `routes.rs`, and
-//! `wait.rs`, `turn.rs`, `jobs.rs` and `pump.rs` in `answer`, all in `controller/inference/src`.
+//! One attempt of a call: along the route, through the queue, and to a worker. Follows `routes.rs`, and `wait.rs`,
+//! `turn.rs` and `jobs.rs` in `answer`, all in `controller/inference/src`.
+
+mod pump;
 
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use izar_common::chat::{JobEvent, WorkerJob};
+use izar_common::chat::WorkerJob;
 use izar_common::id::WorkerId;
+use izar_common::prefix::PREFIX_BLOCK_TOKENS;
 use izar_common::probe;
 use izar_inference::error::Error;
-use izar_inference::generation::{
-    ChoiceGeneration, JobEnd, MAX_JOB_ATTEMPTS, OutputProcessingSettings,
-};
+use izar_inference::generation::{ChoiceGeneration, OutputProcessingSettings};
 use izar_scheduler::queue::latency_model::JobMeasurement;
 use izar_scheduler::queue::{
     DeploymentQueue, EnqueueDecision, QueueRefusal, QueueRefusalReason, QueueTicket,
     QueueWaitOutcome,
 };
-use izar_scheduler::routing::RoutingError;
+use izar_scheduler::routing::{JobRoutingRequirements, RoutingError};
 use izar_text::{ModelTokenizer, TokenizerBundle};
+use rand::Rng;
 
-use super::roster::{Roster, Stream};
+use super::registry::{JobStream, Registry};
+use crate::bugs::Bug;
 use crate::clients::Outcome;
-use crate::engine;
 use crate::world::World;
 
-const RETRY_PAUSE_MS: [u64; 2] = [20, 250];
 const REPLICA_CHECK_MS: u64 = 250;
 const REPLICA_WAIT_MS: u64 = 60_000;
 const WAIT_WITH_FALLBACK_MS: u64 = 10_000;
 
-static TEXT: LazyLock<Arc<ModelTokenizer>> = LazyLock::new(|| {
+static TOKENIZER: LazyLock<Arc<ModelTokenizer>> = LazyLock::new(|| {
     Arc::new(ModelTokenizer::new(&TokenizerBundle::echo()).expect("it is built in"))
 });
 
 pub struct Turn {
     pub call: usize,
-    pub verdict: Option<QueueWaitOutcome>,
+    pub wait_outcome: Option<QueueWaitOutcome>,
     /// Which of the route's models it tries.
     target: usize,
     stage: Stage,
     ticket: Option<QueueTicket>,
     generation: ChoiceGeneration,
-    attempt: u32,
-    dispatched: Instant,
+    dispatched_at: Instant,
     first_token: Option<Duration>,
-    /// The workers that have failed since the last token, and the first ones that answered with an error.
-    failed: Vec<WorkerId>,
-    erred: Vec<WorkerId>,
+    /// When the last event arrived or the job was sent, without and with the reports of progress.
+    last_event_ms: u64,
+    last_progress_ms: u64,
+    /// It has left a worker, for any reason.
+    has_moved: bool,
+    /// How often it has left a worker at which it had to wait.
+    moves_for_room: u32,
+    /// The workers that its next job avoids.
+    avoid: Vec<WorkerId>,
+    /// The workers that have failed since the last token, and the first ones that failed although they were alive.
+    failed_workers: Vec<WorkerId>,
+    failed_live_workers: Vec<WorkerId>,
 }
 
 enum Stage {
     Arrived,
     Queued,
     Placing { from_ms: u64 },
-    Running(Stream),
+    Running(JobStream),
 }
 
 impl Turn {
     pub fn new(call: usize, world: &World) -> Self {
+        let size = world.calls[call].size;
         let settings = OutputProcessingSettings {
             stop_strings: Vec::new(),
             shown_special_tokens: Default::default(),
             include_stop: false,
             min_tokens: 0,
-            prompt_tokens: 1,
-            max_tokens: world.calls[call].tokens,
+            prompt_tokens: size.prompt_tokens,
+            max_tokens: size.answer_tokens,
             has_logprobs: false,
             continues_prompt: false,
             echo: None,
@@ -75,16 +85,20 @@ impl Turn {
         };
         Self {
             call,
-            verdict: None,
+            wait_outcome: None,
             target: 0,
             stage: Stage::Arrived,
             ticket: None,
-            generation: ChoiceGeneration::new(TEXT.clone(), settings),
-            attempt: 0,
-            dispatched: world.now(),
+            generation: ChoiceGeneration::new(TOKENIZER.clone(), settings),
+            dispatched_at: world.now(),
             first_token: None,
-            failed: Vec::new(),
-            erred: Vec::new(),
+            last_event_ms: world.now_ms,
+            last_progress_ms: world.now_ms,
+            has_moved: false,
+            moves_for_room: 0,
+            avoid: Vec::new(),
+            failed_workers: Vec::new(),
+            failed_live_workers: Vec::new(),
         }
     }
 
@@ -95,28 +109,32 @@ impl Turn {
     /// Returns how it has ended, if it has.
     pub fn tick(
         &mut self,
-        roster: &mut Roster,
+        registry: &mut Registry,
         queues: &mut [DeploymentQueue],
         world: &mut World,
     ) -> Option<Result<Outcome, Error>> {
         let queue = &mut queues[self.target];
-        let result = self.advance(roster, queue, world).transpose()?;
+        let result = self.advance(registry, queue, world).transpose()?;
         if let Stage::Running(stream) = &self.stage {
-            roster.close(stream, world);
+            registry.close(stream, world);
         }
         if let Some(ticket) = self.ticket.take() {
-            let is_undisturbed =
-                self.attempt == 0 && matches!(result, Ok(Outcome::Answered { .. }));
+            let is_undisturbed = !self.has_moved && matches!(result, Ok(Outcome::Answered { .. }));
             let measurement = self
                 .first_token
                 .filter(|_| is_undisturbed)
                 .map(|first_token_time| JobMeasurement {
                     answer_tokens: self.generation.usage().completion_tokens,
                     first_token_time,
-                    total_time: world.now() - self.dispatched,
+                    total_time: world.now() - self.dispatched_at,
                 });
             queue.cancel(ticket);
             queue.finish(ticket, measurement, world.now());
+        }
+        let is_admitted = matches!(self.stage, Stage::Placing { .. } | Stage::Running(_));
+        if is_admitted && let Err(error) = &result {
+            let first_error = &mut world.calls[self.call].error_after_admission;
+            first_error.get_or_insert(error.http_spec().code);
         }
 
         let is_busy = matches!(
@@ -127,7 +145,7 @@ impl Turn {
                 | Error::DeadlineUnreachable { .. })
         );
         // A turn is recorded with its first job, and keeps its model from then on.
-        if is_busy && self.attempt == 0 && self.has_fallback(world) {
+        if is_busy && !self.has_moved && self.has_fallback(world) {
             self.target += 1;
             self.stage = Stage::Arrived;
             return None;
@@ -137,7 +155,7 @@ impl Turn {
 
     fn advance(
         &mut self,
-        roster: &mut Roster,
+        registry: &mut Registry,
         queue: &mut DeploymentQueue,
         world: &mut World,
     ) -> Result<Option<Outcome>, Error> {
@@ -145,50 +163,50 @@ impl Turn {
             return Ok(Some(Outcome::Left));
         }
         if let Stage::Arrived = self.stage {
-            self.enter(roster, queue, world)?;
+            self.enter(registry, queue, world)?;
         }
         if let Stage::Queued = self.stage {
-            self.wait(roster, world)?;
+            self.wait(registry, world)?;
         }
         if let Stage::Placing { from_ms } = self.stage
             && let Some(waited_ms) = world.now_ms.checked_sub(from_ms)
         {
-            self.place(waited_ms, roster, queue, world)?;
+            self.place(waited_ms, registry, queue, world)?;
         }
-        self.pump(roster, world)
+        self.pump(registry, world)
     }
 
     fn enter(
         &mut self,
-        roster: &Roster,
+        registry: &Registry,
         queue: &mut DeploymentQueue,
         world: &World,
     ) -> Result<(), Error> {
         let call = &world.calls[self.call];
-        roster
+        registry
             .fleet
             .suspects
             .evaluate(&call.origin(self.target, world).request)?;
-        let room = roster.room(self.target, world);
-        if room.ready_replicas == 0 {
+        let capacity = registry.dispatch_capacity(self.target, world);
+        if capacity.ready_replicas == 0 {
             return Err(no_replica());
         }
-        (self.ticket, self.verdict) = match queue.try_enqueue(call.entry(world), room, world.now())
-        {
-            EnqueueDecision::Dispatched(ticket) => {
-                (Some(ticket), Some(QueueWaitOutcome::Dispatched))
-            }
-            EnqueueDecision::Queued { ticket, .. } => (Some(ticket), None),
-            EnqueueDecision::Refused(refusal) => return Err(refused(refusal)),
-        };
+        (self.ticket, self.wait_outcome) =
+            match queue.try_enqueue(call.queue_request(world), capacity, world.now()) {
+                EnqueueDecision::Dispatched(ticket) => {
+                    (Some(ticket), Some(QueueWaitOutcome::Dispatched))
+                }
+                EnqueueDecision::Queued { ticket, .. } => (Some(ticket), None),
+                EnqueueDecision::Refused(refusal) => return Err(refused(refusal)),
+            };
         self.stage = Stage::Queued;
         Ok(())
     }
 
-    fn wait(&mut self, roster: &Roster, world: &World) -> Result<(), Error> {
-        match self.verdict.take() {
+    fn wait(&mut self, registry: &Registry, world: &World) -> Result<(), Error> {
+        match self.wait_outcome.take() {
             Some(QueueWaitOutcome::Dispatched) => {
-                self.dispatched = world.now();
+                self.dispatched_at = world.now();
                 self.stage = Stage::Placing {
                     from_ms: world.now_ms,
                 };
@@ -197,7 +215,10 @@ impl Turn {
             Some(QueueWaitOutcome::Refused(refusal)) => Err(refused(refusal)),
             None if self.has_fallback(world)
                 && world.now_ms.is_multiple_of(REPLICA_CHECK_MS)
-                && roster.room(self.target, world).ready_replicas == 0 =>
+                && registry
+                    .dispatch_capacity(self.target, world)
+                    .ready_replicas
+                    == 0 =>
             {
                 Err(no_replica())
             }
@@ -208,39 +229,66 @@ impl Turn {
     fn place(
         &mut self,
         waited_ms: u64,
-        roster: &mut Roster,
+        registry: &mut Registry,
         queue: &mut DeploymentQueue,
         world: &mut World,
     ) -> Result<(), Error> {
-        let origin = world.calls[self.call].origin(self.target, world);
-        match roster.submit(&self.job(world), &self.failed, origin, world) {
+        match self.submit(registry, world) {
             Ok(stream) => {
                 queue.mark_counted_as_load(self.ticket.expect("it has passed the queue"));
+                world.calls[self.call].record_placement(world.now_ms);
+                self.last_event_ms = world.now_ms;
+                self.last_progress_ms = world.now_ms;
                 self.stage = Stage::Running(stream);
                 Ok(())
             }
-            Err(no_place) if self.may_wait(&no_place, waited_ms, world) => Ok(()),
-            Err(no_place) => Err(no_place.into()),
+            Err(error) if self.may_wait(&error, waited_ms, world) => Ok(()),
+            Err(error) => Err(error.into()),
         }
     }
 
-    fn may_wait(&self, no_place: &RoutingError, waited_ms: u64, world: &World) -> bool {
-        let is_open = self.attempt > 0;
+    /// Builds the job only once it has a worker, because a turn may try for many minutes.
+    fn submit(
+        &self,
+        registry: &mut Registry,
+        world: &mut World,
+    ) -> Result<JobStream, RoutingError> {
+        let seed = world.rng.random();
+        let call = &world.calls[self.call];
+        let origin = call.origin(self.target, world);
+        let deployment = &world.config.deployments[&world.route[self.target]];
+        let shared_blocks = call.size.shared_tokens as usize / PREFIX_BLOCK_TOKENS;
+        let required = JobRoutingRequirements {
+            avoid: &self.avoid,
+            fingerprint: Some(&origin.request),
+            class: call.class(),
+            known_tokens: self.known_tokens(world),
+            has_output: self.delivered_tokens() > 0 && !world.has_bug(Bug::AnswersWaitForLoad),
+            block_hashes: &world.shared_blocks[..shared_blocks],
+            seed,
+            ..JobRoutingRequirements::any(&deployment.id, deployment.revision, world.now_ms)
+        };
+        let chosen = registry.route(&required)?;
+        let job = self.job(world);
+        Ok(registry.submit(chosen, job, origin, world))
+    }
+
+    fn may_wait(&self, error: &RoutingError, waited_ms: u64, world: &World) -> bool {
         let may_fall_back =
             self.has_fallback(world) && self.generation.tokens_from_workers().is_empty();
         let has_time = waited_ms
-            < if is_open && may_fall_back {
+            < if self.has_moved && may_fall_back {
                 WAIT_WITH_FALLBACK_MS
             } else {
                 REPLICA_WAIT_MS
             };
-        match no_place {
+        match error {
             RoutingError::NoSpareReplica {
                 is_replica_expected: true,
                 ..
-            } => is_open || has_time,
+            } => self.has_moved || has_time,
             RoutingError::NoSpareReplica { .. } | RoutingError::NoReplicaReady { .. } => {
-                is_open && has_time
+                self.has_moved && has_time
             }
             RoutingError::AllFull { .. } => has_time,
             RoutingError::NoDeployment(_)
@@ -249,68 +297,29 @@ impl Turn {
         }
     }
 
-    fn pump(&mut self, roster: &mut Roster, world: &mut World) -> Result<Option<Outcome>, Error> {
-        while let Stage::Running(stream) = &mut self.stage
-            && let Some(event) = roster.next_event(stream, world)
-        {
-            match event {
-                JobEvent::Tokens { .. } => {
-                    self.failed.clear();
-                    self.first_token
-                        .get_or_insert(world.now() - self.dispatched);
-                }
-                JobEvent::Failed { .. } if self.erred.len() < MAX_JOB_ATTEMPTS as usize => {
-                    self.erred.push(stream.worker.clone())
-                }
-                _ => {}
-            }
-            match self.generation.handle_event(event).end {
-                None => {}
-                Some(JobEnd::Retry { attempt, .. }) => {
-                    roster.close(stream, world);
-                    world.calls[self.call].moves += 1;
-                    self.attempt = attempt;
-                    self.failed.push(stream.worker.clone());
-                    let pause_ms =
-                        RETRY_PAUSE_MS[usize::from(self.generation.retries_without_progress() > 1)];
-                    self.stage = Stage::Placing {
-                        from_ms: world.now_ms + pause_ms,
-                    };
-                }
-                Some(JobEnd::Finished(_)) => {
-                    let call = &world.calls[self.call];
-                    let expected: Vec<_> = (0..call.tokens).map(engine::token).collect();
-                    assert_eq!(self.generation.tokens_from_workers(), expected);
-                    let request = call.origin(self.target, world).request;
-                    roster.finished(&request, &stream.worker, &self.erred, world);
-                    return Ok(Some(Outcome::Answered {
-                        by_fallback: self.target > 0,
-                    }));
-                }
-                Some(JobEnd::Failed {
-                    reason,
-                    retryable: true,
-                }) => return Err(Error::Interrupted { reason }),
-                Some(JobEnd::Failed { reason, .. } | JobEnd::Refused { reason }) => {
-                    return Err(Error::Failed { reason });
-                }
-            }
-        }
-        Ok(None)
-    }
-
-    /// The job for the rest of the answer. Its prompt is the number of the call.
+    /// The job for the rest of the answer. Its prompt begins with the number of the call.
     fn job(&self, world: &World) -> WorkerJob {
         let call = &world.calls[self.call];
         let deployment = &world.config.deployments[&world.route[self.target]];
         let manifest = &world.config.models[&deployment.revision].manifest;
+        let mut prompt = vec![0; call.size.prompt_tokens as usize];
+        prompt[0] = self.call as u32;
+        let max_tokens = call.size.answer_tokens;
         WorkerJob {
-            attempt: self.attempt,
-            prompt: [self.call as u32].into(),
+            attempt: self.generation.attempt(),
+            prompt,
             delivered: self.generation.tokens_from_workers().to_vec(),
             class: call.class(),
-            ..probe::job(&deployment.id, deployment.revision, manifest, call.tokens)
+            ..probe::job(&deployment.id, deployment.revision, manifest, max_tokens)
         }
+    }
+
+    fn known_tokens(&self, world: &World) -> u32 {
+        world.calls[self.call].size.prompt_tokens + self.delivered_tokens()
+    }
+
+    fn delivered_tokens(&self) -> u32 {
+        self.generation.tokens_from_workers().len() as u32
     }
 
     fn has_fallback(&self, world: &World) -> bool {

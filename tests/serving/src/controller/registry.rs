@@ -1,0 +1,271 @@
+//! A controller's view of the agents, and its jobs on them. Follows `registry.rs`, `session.rs` and `job.rs` in
+//! `controller/cluster/src/agents`.
+
+mod speeds;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use izar_common::chat::{JobEvent, WorkerJob};
+use izar_common::id::{NodeId, WorkerId};
+use izar_common::wire::Extensible;
+use izar_common::wire::faults::{JobRequestIdentity, RequestRetryFingerprint, WorkerLostNotice};
+use izar_scheduler::capacity;
+use izar_scheduler::fleet::FleetView;
+use izar_scheduler::outliers::OutlierDetector;
+use izar_scheduler::prefix_cache::PrefixCacheIndex;
+use izar_scheduler::queue::DispatchCapacity;
+use izar_scheduler::routing::{self, ChosenWorker, JobRoutingRequirements, RoutingError};
+use izar_scheduler::stragglers::StragglerDetector;
+use izar_state::ReplicatedConfig;
+
+use crate::world::{AgentUpdate, StreamId, ToAgent, World};
+
+pub struct Registry {
+    pub index: usize,
+    pub config: Rc<ReplicatedConfig>,
+    pub fleet: FleetView,
+    pub outliers: OutlierDetector,
+    /// What agents have not been told yet.
+    pub cleared_suspects: Vec<(NodeId, RequestRetryFingerprint)>,
+    prefix_index: PrefixCacheIndex,
+    decode_stragglers: StragglerDetector,
+    prefill_stragglers: StragglerDetector,
+    inboxes: BTreeMap<StreamId, VecDeque<JobEvent>>,
+    opened_streams: u64,
+}
+
+/// A job on an agent, until [`Registry::close`].
+pub struct JobStream {
+    id: StreamId,
+    pub agent: NodeId,
+    pub worker: WorkerId,
+    /// It does not leave a slow worker.
+    is_sticky: bool,
+    /// The uncached tokens of a request's prompt, until its first output.
+    prefill: Option<TokenWindow>,
+    /// The tokens that it has decoded since they were last measured.
+    decode: Option<TokenWindow>,
+}
+
+#[derive(Clone, Copy)]
+struct TokenWindow {
+    tokens: u32,
+    since_ms: u64,
+}
+
+impl Registry {
+    pub fn new(index: usize, world: &World) -> Self {
+        let mut fleet = FleetView::new(0);
+        for agent in &world.servers {
+            fleet.connect(agent, 0);
+        }
+        Self {
+            index,
+            config: world.config.clone(),
+            fleet,
+            outliers: OutlierDetector::default(),
+            cleared_suspects: Vec::new(),
+            prefix_index: PrefixCacheIndex::default(),
+            decode_stragglers: StragglerDetector::default(),
+            prefill_stragglers: StragglerDetector::default(),
+            inboxes: BTreeMap::new(),
+            opened_streams: 0,
+        }
+    }
+
+    pub fn handle_update(&mut self, update: AgentUpdate, world: &World) {
+        let agent = &update.agent;
+        // Without a shared prefix, the index would only cost time.
+        if !world.shared_blocks.is_empty() {
+            self.prefix_index.handle_report(agent, &update.report);
+        }
+        self.fleet.handle_report(agent, update.report, world.now_ms);
+        if let Some((worker, sketch)) = update.sketch {
+            self.prefix_index.update_sketch(agent, &worker, sketch);
+        }
+        if let Some(faults) = update.faults {
+            self.fleet.handle_faults(agent, faults);
+        }
+        if let Some(work) = update.work {
+            let view = self.fleet.agents.get_mut(agent).expect("it is connected");
+            view.handle_work(work, world.now_ms);
+        }
+    }
+
+    /// The capacity of one of the route's models.
+    pub fn dispatch_capacity(&self, target: usize, world: &World) -> DispatchCapacity {
+        let deployment = &self.config.deployments[&world.route[target]];
+        let required =
+            JobRoutingRequirements::any(&deployment.id, deployment.revision, world.now_ms);
+        capacity::dispatch_capacity(&self.fleet, &self.config, &required)
+    }
+
+    /// If a job that waits at `worker` could start elsewhere at once, returns the workers that it must avoid to get
+    /// there.
+    pub fn workers_without_room(
+        &self,
+        worker: &WorkerId,
+        known_tokens: u32,
+        fingerprint: &RequestRetryFingerprint,
+        now_ms: u64,
+    ) -> Option<Vec<WorkerId>> {
+        let placement = self.config.plan.workers.get(worker)?;
+        let required = JobRoutingRequirements {
+            known_tokens,
+            fingerprint: Some(fingerprint),
+            ..JobRoutingRequirements::any(&placement.deployment, placement.revision, now_ms)
+        };
+        capacity::workers_without_room(&self.fleet, &self.config, &required, worker)
+    }
+
+    pub fn route(
+        &mut self,
+        required: &JobRoutingRequirements<'_>,
+    ) -> Result<ChosenWorker, RoutingError> {
+        let chosen =
+            routing::choose_worker(&self.fleet, &self.prefix_index, &self.config, required)?;
+        (self.prefix_index).record_sent(&chosen.worker, required.block_hashes, required.now_ms);
+        Ok(chosen)
+    }
+
+    /// Sends a request's job to the worker that [`Registry::route`] has chosen.
+    pub fn submit(
+        &mut self,
+        chosen: ChosenWorker,
+        job: WorkerJob,
+        mut origin: JobRequestIdentity,
+        world: &mut World,
+    ) -> JobStream {
+        origin.suspicion = chosen.suspicion;
+        world.trace(format_args!(
+            "c{} sends call {} to {}, suspicion: {:?}",
+            self.index, job.prompt[0], chosen.worker, chosen.suspicion
+        ));
+        let is_ejected = self.fleet.agents[&chosen.agent].is_ejected(&chosen.worker);
+        let is_sticky = job.attempt > 0 || is_ejected;
+        let prefill = TokenWindow {
+            tokens: chosen.decision.known_tokens - chosen.decision.chosen.cached_tokens,
+            since_ms: world.now_ms,
+        };
+        JobStream {
+            is_sticky,
+            prefill: Some(prefill),
+            ..self.submit_to(chosen.worker, job, Some(origin), world)
+        }
+    }
+
+    pub fn submit_to(
+        &mut self,
+        worker: WorkerId,
+        job: WorkerJob,
+        origin: Option<JobRequestIdentity>,
+        world: &mut World,
+    ) -> JobStream {
+        self.opened_streams += 1;
+        let id = StreamId {
+            controller: self.index,
+            number: self.opened_streams,
+        };
+        let agent = self.config.plan.workers[&worker].agent.clone();
+        self.fleet.begin_job(&agent, &worker);
+        self.inboxes.insert(id, VecDeque::new());
+        let message = ToAgent::Submit(id, worker.clone(), Box::new(job), origin);
+        world.send_to_agent(&agent, message);
+        JobStream {
+            id,
+            agent,
+            worker,
+            is_sticky: true,
+            prefill: None,
+            decode: None,
+        }
+    }
+
+    pub fn close(&mut self, stream: &JobStream, world: &mut World) {
+        if self.inboxes.remove(&stream.id).is_none() {
+            return;
+        }
+        // A prompt that was given up counts as stalled.
+        if let Some(prefill) = stream.prefill {
+            let stalled = TokenWindow {
+                tokens: 0,
+                ..prefill
+            };
+            self.record_prefill_rate(stream, stalled, world.now_ms);
+        }
+        self.fleet.end_job(&stream.agent, &stream.worker);
+        world.send_to_agent(&stream.agent, ToAgent::Cancel(stream.id));
+    }
+
+    pub fn deliver(&mut self, id: StreamId, event: JobEvent) {
+        if let Some(inbox) = self.inboxes.get_mut(&id) {
+            inbox.push_back(event);
+        }
+    }
+
+    pub fn next_event(&mut self, stream: &mut JobStream, world: &mut World) -> Option<JobEvent> {
+        let event = self.inboxes.get_mut(&stream.id)?.pop_front()?;
+        if event.is_last() {
+            stream.prefill = None;
+        }
+        match &event {
+            // The pause is explained, so it says nothing about the worker's speed.
+            JobEvent::Progress(_) => stream.decode = None,
+            JobEvent::Tokens { tokens, .. } => {
+                // Leaving a slow worker is a loss. A failure would count against that worker again.
+                if let Some(reason) = self.record_tokens(stream, tokens.len() as u32, world) {
+                    let crash = None;
+                    let loss =
+                        JobEvent::Lost(Box::new(Extensible(WorkerLostNotice { reason, crash })));
+                    self.inboxes.insert(stream.id, VecDeque::from([loss]));
+                }
+            }
+            JobEvent::Done { .. } => {
+                if let Some(window) = stream.decode.filter(|window| window.tokens > 0) {
+                    self.record_decode_rate(stream, window, world);
+                }
+            }
+            JobEvent::Lost(loss) => {
+                if let Some(crash) = &loss.crash {
+                    self.fleet.record_crash(&stream.agent, crash.0.clone());
+                }
+            }
+            _ => {}
+        }
+        Some(event)
+    }
+
+    /// Records that `worker` has finished a request that `failed_workers` had failed.
+    pub fn record_finished(
+        &mut self,
+        request: &RequestRetryFingerprint,
+        worker: &WorkerId,
+        failed_workers: &[WorkerId],
+        world: &mut World,
+    ) {
+        let now_ms = world.now_ms;
+        let ejected = (self.outliers).record_finished(&self.config, worker, failed_workers, now_ms);
+        for failing in ejected {
+            self.record_ejection(failing, "it fails requests", world);
+        }
+        if self.fleet.suspects.is_suspected(request) {
+            for agent in Arc::make_mut(&mut self.fleet.suspects).clear_request(request) {
+                self.cleared_suspects.push((agent, *request));
+            }
+        }
+    }
+
+    pub fn jobs_on(&self, agent: &NodeId, worker: &WorkerId) -> u32 {
+        let view = &self.fleet.agents[agent];
+        view.in_flight.get(worker).copied().unwrap_or(0) + view.foreign_jobs_on(worker)
+    }
+
+    fn record_ejection(&mut self, worker: &WorkerId, reason: &str, world: &mut World) {
+        world.log(format_args!("c{} takes out {worker}: {reason}", self.index));
+        let agent = self.config.plan.workers[worker].agent.clone();
+        world.facts.blamed_servers.insert(agent);
+        self.outliers.mark_ejected(&mut self.fleet);
+    }
+}
