@@ -209,6 +209,13 @@ impl BatchScheduler {
         self.block_pool.checkpoints = max_state_checkpoints.map(StateCheckpointCache::new);
         self
     }
+    /// Sets how many tokens a checkpoint within a prompt costs. Call it after [`Self::with_checkpoints`].
+    pub fn with_checkpoint_cost(mut self, tokens: usize) -> Self {
+        if let Some(checkpoints) = &mut self.block_pool.checkpoints {
+            checkpoints.cost_tokens = tokens;
+        }
+        self
+    }
     /// Sets the policy for the token budget of prefill. By default, it is that of a CPU.
     pub fn with_budget_policy(mut self, budget_policy: TokenBudgetPolicy) -> Self {
         self.budget_policy = budget_policy;

@@ -15,15 +15,20 @@ use izar_common::prefix::PrefixBlockHash;
 use izar_kernels::BLOCK_TOKENS;
 use izar_models::state::SequenceStateChange;
 
-/// Rolling checkpoints divide a prompt into at most this many parts, each of at least this many tokens. They are far
-/// apart because V4.1 must pass about 2,400 tokens through its upper layers for each, which it otherwise skips.
+/// Rolling checkpoints divide a prompt into at most this many parts, each of at least this many tokens.
 const MAX_ROLLING_CHECKPOINT_INTERVALS: usize = 4;
 const MIN_ROLLING_CHECKPOINT_INTERVAL_TOKENS: usize = 4096;
+
+/// They are also this many times as far apart as they cost, so that they slow a prompt by less than a tenth. V4.1 must
+/// pass about 2,400 tokens through its upper layers for each.
+const MIN_ROLLING_INTERVAL_PER_COST: usize = 10;
 
 /// The state checkpoints that the model holds. Each is identified by the hash of the block that it follows.
 #[derive(Debug, Default)]
 pub struct StateCheckpointCache {
     max_state_checkpoints: usize,
+    /// See `LoadedModel::checkpoint_cost_tokens`.
+    pub cost_tokens: usize,
     /// When each checkpoint was last used, by `lru_clock`.
     last_used: HashMap<PrefixBlockHash, u64>,
     lru_clock: u64,
@@ -33,23 +38,24 @@ pub struct StateCheckpointCache {
     pending_changes: Vec<SequenceStateChange>,
 }
 
-/// Returns the positions, ascending, at which a prompt saves its rolling checkpoint while it computes the `uncached`
-/// ones. These must begin at a block boundary.
-pub fn rolling_checkpoint_positions(uncached: Range<usize>) -> Vec<usize> {
-    let interval = uncached
-        .len()
-        .div_ceil(MAX_ROLLING_CHECKPOINT_INTERVALS)
-        .max(MIN_ROLLING_CHECKPOINT_INTERVAL_TOKENS)
-        .next_multiple_of(BLOCK_TOKENS);
-    uncached.step_by(interval).skip(1).collect()
-}
-
 impl StateCheckpointCache {
     pub fn new(max_state_checkpoints: usize) -> Self {
         Self {
             max_state_checkpoints,
             ..Self::default()
         }
+    }
+
+    /// Returns the positions, ascending, at which a prompt saves its rolling checkpoint while it computes the
+    /// `uncached` ones. These must begin at a block boundary.
+    pub fn rolling_positions(&self, uncached: Range<usize>) -> Vec<usize> {
+        let interval = uncached
+            .len()
+            .div_ceil(MAX_ROLLING_CHECKPOINT_INTERVALS)
+            .max(MIN_ROLLING_CHECKPOINT_INTERVAL_TOKENS)
+            .max(MIN_ROLLING_INTERVAL_PER_COST * self.cost_tokens)
+            .next_multiple_of(BLOCK_TOKENS);
+        uncached.step_by(interval).skip(1).collect()
     }
 
     /// The length of the longest prefix that ends at a checkpoint, in blocks.
@@ -182,5 +188,18 @@ impl StateCheckpointCache {
     fn touch(&mut self, hash: PrefixBlockHash) {
         self.lru_clock += 1;
         self.last_used.insert(hash, self.lru_clock);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn costly_rolling_checkpoints_are_far_apart() {
+        let mut checkpoints = StateCheckpointCache::new(4);
+        assert_eq!(checkpoints.rolling_positions(0..10_000), [4_096, 8_192]);
+        checkpoints.cost_tokens = 2_400;
+        assert_eq!(checkpoints.rolling_positions(0..50_000), [24_000, 48_000]);
     }
 }

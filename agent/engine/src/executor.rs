@@ -55,6 +55,7 @@ pub struct LanguageModelProperties {
     pub eos_tokens: Vec<TokenId>,
     pub kv_blocks: usize,
     pub max_state_checkpoints: Option<usize>,
+    pub checkpoint_cost_tokens: usize,
     pub weight_bytes: usize,
     pub can_schedule_ahead: bool,
     pub reads_images: bool,

@@ -243,6 +243,7 @@ impl LanguageModelEngine {
                 eos_tokens,
                 kv_blocks,
                 max_state_checkpoints,
+                checkpoint_cost_tokens,
                 weight_bytes,
                 can_schedule_ahead,
                 reads_images,
@@ -264,6 +265,7 @@ impl LanguageModelEngine {
                 )
                 .with_budget_policy(self.budget_policy.clone())
                 .with_checkpoints(max_state_checkpoints)
+                .with_checkpoint_cost(checkpoint_cost_tokens)
                 .with_images(reads_images);
                 self.scheduler = Some(if has_drafter {
                     scheduler.with_drafts(is_recurrent)
@@ -433,6 +435,7 @@ mod tests {
         start(move || {
             Ok(LoadedModel {
                 max_state_checkpoints: None,
+                checkpoint_cost_tokens: 0,
                 model: Box::new(Counter),
                 vision_tower: None,
                 max_context: 100,
@@ -608,6 +611,7 @@ mod tests {
                 eos_tokens: Vec::new(),
                 kv_blocks: 64,
                 max_state_checkpoints: None,
+                checkpoint_cost_tokens: 0,
                 warm_up: WarmUpPlan::NONE,
                 max_draft_tokens: 0,
                 is_recurrent: false,

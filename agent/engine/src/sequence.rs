@@ -18,7 +18,7 @@ use izar_models::images::ChunkImages;
 use izar_models::state::ChunkSequenceStatePlan;
 
 use super::block_pool::{KvBlockId, KvBlockPool, PrefixCacheEntry};
-use super::checkpoints::{StateCheckpointCache, rolling_checkpoint_positions};
+use super::checkpoints::StateCheckpointCache;
 use super::images::SequenceImages;
 
 /// A prompt ends with up to this many tokens that the conversation's next prompt does not repeat: chat templates open
@@ -421,10 +421,12 @@ impl Sequence {
                 .expect("enough are there")
         }));
         self.computed_tokens = shared_blocks * BLOCK_TOKENS;
-        self.rolling_positions =
-            rolling_checkpoint_positions(self.computed_tokens..reusable_tokens);
-        self.rolling_positions
-            .retain(|position| !self.checkpoint_positions.contains(position));
+        if let Some(checkpoints) = &block_pool.checkpoints {
+            let uncached = self.computed_tokens..reusable_tokens;
+            self.rolling_positions = checkpoints.rolling_positions(uncached);
+            self.rolling_positions
+                .retain(|position| !self.checkpoint_positions.contains(position));
+        }
         if let Some(checkpoints) = &mut block_pool.checkpoints
             && shared_blocks > 0
         {

@@ -342,6 +342,8 @@ pub struct LoadedModel {
     pub kv_blocks: usize,
     /// How many state checkpoints fit into the cache's memory, if the model has state.
     pub max_state_checkpoints: Option<usize>,
+    /// How many more tokens of a prompt pass through the upper layers for a checkpoint within it.
+    pub checkpoint_cost_tokens: usize,
     pub warm_up: WarmUpPlan,
     /// Whether the next step is scheduled while one runs. That keeps a GPU busy, but a new job may wait one step
     /// longer, which is too long on a CPU.
@@ -548,6 +550,10 @@ pub fn build(
         vision_tower,
         max_state_checkpoints: (config.state_bytes().is_some() || draft_layers.is_some())
             .then_some(max_state_checkpoints),
+        checkpoint_cost_tokens: match config.residual {
+            ResidualKind::HyperConnections(_) => v4::checkpoint_cost_tokens(config),
+            ResidualKind::Single => 0,
+        },
         max_context,
         vocab_size: config.vocab_size,
         eos_tokens: Vec::new(),

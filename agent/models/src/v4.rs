@@ -226,20 +226,6 @@ impl V4Decoder {
             tapped: Vec::new(),
         }
     }
-
-    /// The last layer that every token of a prompt must reach.
-    fn last_full_layer(&self) -> usize {
-        let last_compressor = self
-            .layers
-            .iter()
-            .rposition(|layer| layer.compressed_kv.is_some());
-        let engram_tables = self.config.engram.iter().flat_map(|engram| &engram.tables);
-        engram_tables
-            .map(|table| table.layer)
-            .chain(last_compressor)
-            .max()
-            .unwrap_or(0)
-    }
 }
 
 impl V4DecoderLayer {
@@ -305,7 +291,7 @@ impl CausalLm for V4Decoder {
         self.prepare_cache(batch);
         let ops = &self.ops;
         let config = &self.config;
-        let last_full_layer = self.last_full_layer();
+        let last_full_layer = last_full_layer(config);
         if batch.chunks.is_empty() {
             return Some(Logits::new(Vec::new(), config.vocab_size));
         }
@@ -407,6 +393,25 @@ fn rope_frequencies(config: &DecoderConfig) -> [Vec<f32>; 2] {
             .rope_scaling
             .frequencies(spec.compress_rope_theta, spec.rope_dim),
     ]
+}
+
+/// How many tokens before a checkpoint must pass through upper layers that they would otherwise skip.
+pub(crate) fn checkpoint_cost_tokens(config: &ModelConfig) -> usize {
+    receptive_field(&config.layers[last_full_layer(config) + 1..])
+}
+
+/// The last layer that every token of a prompt must reach.
+fn last_full_layer(config: &ModelConfig) -> usize {
+    let last_compressor = config
+        .layers
+        .iter()
+        .rposition(|layer| windowed_spec(layer).compression.compresses);
+    let engram_tables = config.engram.iter().flat_map(|engram| &engram.tables);
+    engram_tables
+        .map(|table| table.layer)
+        .chain(last_compressor)
+        .max()
+        .unwrap_or(0)
 }
 
 /// How many positions back these layers see through their sliding windows.

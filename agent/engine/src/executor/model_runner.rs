@@ -61,6 +61,7 @@ impl ModelRunner {
             eos_tokens: loaded.eos_tokens,
             kv_blocks: loaded.kv_blocks,
             max_state_checkpoints: loaded.max_state_checkpoints,
+            checkpoint_cost_tokens: loaded.checkpoint_cost_tokens,
             weight_bytes: loaded.model.weight_bytes() + tower_bytes,
             can_schedule_ahead: loaded.can_schedule_ahead,
             reads_images: loaded.vision_tower.is_some(),

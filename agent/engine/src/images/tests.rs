@@ -116,6 +116,7 @@ impl Bench {
             eos_tokens: Vec::new(),
             kv_blocks: 1000,
             max_state_checkpoints: None,
+            checkpoint_cost_tokens: 0,
             warm_up: WarmUpPlan::NONE,
             can_schedule_ahead: true,
             max_draft_tokens: 0,

@@ -21,7 +21,7 @@ use super::mtp::HiddenStateTaps;
 use super::streams::HyperConnectionMixer;
 use super::vector::HostDeviceVector;
 use super::windows::StepSlidingWindowUpdate;
-use super::{V4Decoder, V4DecoderLayer, V4StepState, V4TokenRow, receptive_field};
+use super::{V4Decoder, V4DecoderLayer, V4StepState, V4TokenRow, last_full_layer, receptive_field};
 use crate::images::ImagePlaceholderRows;
 use crate::layers::LayerLoader;
 use crate::{CausalLm, ForwardBatch, LAYER_PROGRESS_COUNTER};
@@ -175,7 +175,7 @@ impl V4GpuForward<'_> {
         let model = self.model;
         let layout = self.layout;
         let ops = &model.ops;
-        let last_full_layer = model.last_full_layer();
+        let last_full_layer = last_full_layer(&model.config);
         let mut kv_source = None;
         for (index, (layer, layer_state)) in model.layers.iter().zip(layer_states).enumerate() {
             LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
