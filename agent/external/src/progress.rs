@@ -54,6 +54,8 @@ pub struct ProgressTracker {
 #[derive(Debug)]
 struct TrackedJob {
     class: PriorityClass,
+    /// About the length of its prompt and answer, which the engine reads again after a preemption.
+    known_tokens: u32,
     /// 0 once its current request has output.
     unread_tokens: u32,
     /// The ticks since its last progress in which other jobs had output.
@@ -98,6 +100,7 @@ impl ProgressTracker {
     pub fn add_job(&mut self, job_id: u64, class: PriorityClass, prompt_tokens: u32) {
         let job = TrackedJob {
             class,
+            known_tokens: prompt_tokens.max(1),
             unread_tokens: prompt_tokens.max(1),
             passed_ticks: 0,
             reading: None,
@@ -126,6 +129,7 @@ impl ProgressTracker {
         self.has_progressed = true;
         self.has_output = true;
         if let Some(job) = self.jobs.get_mut(&job_id) {
+            job.known_tokens += 1;
             job.unread_tokens = 0;
             job.passed_ticks = 0;
             job.reading = None;
@@ -225,6 +229,7 @@ impl ProgressTracker {
             tokens_ahead += u64::from(job.unread_tokens);
             let stage = if index >= first_waiting {
                 job.reading = None;
+                job.unread_tokens = job.known_tokens;
                 Some(JobStage::Waiting)
             } else {
                 job.continue_reading(self.ticks, tokens_ahead)

@@ -396,12 +396,12 @@ fn rope_frequencies(config: &DecoderConfig) -> [Vec<f32>; 2] {
 }
 
 /// How many tokens before a checkpoint must pass through upper layers that they would otherwise skip.
-pub(crate) fn checkpoint_cost_tokens(config: &ModelConfig) -> usize {
+pub(crate) fn checkpoint_cost_tokens(config: &DecoderConfig) -> usize {
     receptive_field(&config.layers[last_full_layer(config) + 1..])
 }
 
 /// The last layer that every token of a prompt must reach.
-fn last_full_layer(config: &ModelConfig) -> usize {
+fn last_full_layer(config: &DecoderConfig) -> usize {
     let last_compressor = config
         .layers
         .iter()

@@ -43,6 +43,9 @@ const OUTLIER_WORKER_RESTART_BACKOFF: ExponentialBackoff = ExponentialBackoff {
     max_ms: 3_600_000,
 };
 
+/// An engine finishes the current chunk of a cancelled prompt, which can take this long on a CPU.
+const LAST_CHUNK_MS: u64 = 120_000;
+
 /// The time until reports show a restart.
 const RESTART_VISIBILITY_LAG_MS: u64 = 2_000;
 
@@ -269,7 +272,7 @@ impl OutlierDetector {
             let Some((view, worker)) = view.zip(ready) else {
                 continue;
             };
-            let conditions = ProbeConditions::of(view, worker);
+            let conditions = ProbeConditions::of(view, worker, now_ms);
             if let Some(probe) = &mut record.probe {
                 probe.had_requests |= conditions.had_requests;
                 probe.was_busy |= conditions.was_busy;
@@ -381,15 +384,16 @@ impl OutlierRecord {
 }
 
 impl ProbeConditions {
-    fn of(view: &AgentView, worker: &WorkerReport) -> Self {
+    fn of(view: &AgentView, worker: &WorkerReport, now_ms: u64) -> Self {
         let Some(known) = view.work.get(&worker.worker) else {
             return Self::default();
         };
         if PlantedBug::TakesBusyForSlow.is_planted() {
             return Self::default();
         }
+        let has_prefilled = known.has_prefilled_since(now_ms.saturating_sub(LAST_CHUNK_MS));
         Self {
-            had_requests: known.work.requests > 0,
+            had_requests: known.work.requests > 0 || has_prefilled,
             // An external engine lets a probe wait behind a prompt, or for cache.
             was_busy: known.is_prefilling() || worker.load.waiting > 0,
             baseline: known.work.baseline_probe_us.map(Duration::from_micros),

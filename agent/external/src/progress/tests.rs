@@ -121,6 +121,10 @@ fn a_stuck_stream_is_not_excused_but_a_preempted_one_is() {
             last = stages(&mut tracker);
         }
         assert_eq!(last, Vec::from_iter(expected));
+
+        tracker.record_metrics(metrics(2, 0, 99));
+        let is_read_again = stages(&mut tracker) == [(2, Reading)];
+        assert_eq!(is_read_again, expected.is_some());
     }
 }
 

@@ -128,7 +128,7 @@ pub(super) fn worker_for_suspect<'a>(
     if chosen.is_ready && spared.iter().all(|replica| replica.is_ready) {
         Ok(&chosen.report.worker)
     } else {
-        // No client waits a whole load for its next token. Ending the answer lets it ask the other replica.
+        // No client waits a whole load for its next token, so a running answer ends with an error instead.
         Err(no_spare_replica(!(spares_one && requirements.has_output)))
     }
 }
