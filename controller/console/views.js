@@ -6,8 +6,8 @@ import { reworded } from "./messages.js";
 import { plot } from "./plot.js";
 import { date, duration, gibibytes, latency, number, pick, t, time, withUnit } from "./text.js";
 
-/** How long running answers may take to finish in a drain, as in `izar agents drain`. */
-const DRAIN_MS = 30_000;
+/** The maximum, which sets no limit: the drain cuts no answer, like `izar agents drain` without `--within`. */
+const DRAIN_MS = 86_400_000;
 
 const GOOD = ["leader", "follower", "connected", "ready", "healthy", "finished", "resolved", "active", "fits"];
 const BAD = ["unreachable", "disconnected", "agent_away", "backoff", "quarantined", "failed", "abandoned", "firing", "too large"];

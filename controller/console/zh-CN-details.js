@@ -62,6 +62,7 @@ export const DETAILS = {
   "more GPU memory than a connected server has": "显存更大的服务器",
 
   // Workers.
+  "waiting for answers that cannot move: {0}": "正在等待 {0} 个无法迁移的回答生成完毕",
   "still running revision {0}": "仍在运行版本 {0}",
   "it produces {0} tokens/s while its peers produce {1}": "每秒生成 {0} 个 token，其他副本为 {1} 个",
   "no controller is connected": "未连接任何控制器",

@@ -24,8 +24,8 @@ export const REFUSALS = {
   "it is damaged, or was encrypted under another master key": "已损坏，或由其他主密钥加密",
 
   // Warnings about a change.
-  "this stops the only replica of {0}, because there is no room for a second; it is unavailable until the new worker is ready":
-    "资源不足以同时运行新旧 worker，此变更会先停止 {0} 唯一的模型副本；新 worker 就绪前，服务将中断",
+  "this stops the only replica of {0}, because there is no room for a second; requests are refused while the old worker finishes its answers, for up to 15 minutes, and until the new worker is ready":
+    "资源不足以同时运行新旧 worker，此变更会先停止 {0} 唯一的模型副本；旧 worker 完成剩余回答期间（最多 15 分钟）以及新 worker 就绪前，请求会被拒绝",
   "this stops every replica of {0} at this site": "此变更会停止 {0} 在本站点的全部模型副本",
   "there are adapters for the model that {0} served before; unless this one has the same weights, they will fail or answer poorly, so give a merged or retrained model its own --name": "{0} 原先的模型带有 LoRA 适配器；除非新模型的权重与之相同，否则这些适配器会失效或回答质量下降。请为合并或重新训练过的模型另起名称（--name）",
   "{0} changes from {1} to {2}; requests that need the old kind will fail":

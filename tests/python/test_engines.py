@@ -253,6 +253,23 @@ class Faults(Mocked):
         until(lambda: not other.descendants())
 
 
+class Drains(Mocked):
+    def test_a_drain_waits_for_structured_output_unless_it_has_a_limit(self):
+        engines = mock("vllm", more='env = { MOCK_TOKEN_MS = "50" }')
+        self.agents = {name: self.join(name, engines) for name in ("g1", "g2")}
+        self.deploy("novel")
+        stream = self.complete(stream=True, guided_regex="[ w0-9]+", max_tokens=8000)
+        next(stream)
+        [old] = self.deployment()["workers"]
+
+        self.izar(f"agents drain {old['agent']} --no-wait")
+        until(lambda: any("answers that cannot move: 1" in one["detail"] for one in self.deployment()["workers"]))
+
+        self.izar(f"agents drain {old['agent']} --within 0")
+        with self.assertRaisesRegex(openai.APIError, "planned work .* reached its time limit"):
+            list(stream)
+
+
 class Groups(Mocked):
     def replicas(self):
         return [[part["agent"] for part in (one, *one["members"])] for one in self.deployment()["workers"]]

@@ -31,7 +31,7 @@ class FailedStarts(Mocked):
         self.izar("agents cordon g1")
 
         change, outage = "models deploy m --engine broken", "warning: this stops the only replica of m"
-        self.assertIn(outage, self.warnings(f"{change} --dry-run"))
+        self.assertRegex(self.warnings(f"{change} --dry-run"), f"{outage}.*requests are refused.*15 minutes")
         self.assertRegex(self.fails(f"{change} --wait"), f"(?s){outage}.*CUDA out of memory")
         until(lambda: self.workers() == [("g2", "ready", True)])
         self.check_stream(self.openai())

@@ -140,6 +140,52 @@ fn a_new_revision_takes_over_without_a_failed_request() {
 }
 
 #[test]
+fn an_answer_that_cannot_move_is_shown_and_awaited_until_the_operator_sets_a_limit() {
+    let _machine = izar_tests::shared();
+    let cluster = Options::echo(1, 2).start();
+    cluster.deploy_echo("slow", 1, 5, 10);
+    let client = cluster.client();
+    let admin = cluster.admin();
+    let hold = cluster.hold("slow", HELD_AT);
+    let answer = client.stream(CHAT, &body("slow", TOKENS, true)).unwrap();
+    admin.wait_held(1, HELD_AT);
+
+    // Other timing makes another revision, which cannot continue the answer.
+    admin.deploy_echo("slow", 1, 5, 11);
+    let old_worker = until("the old worker to say what it waits for", || {
+        let deployment = deployment(&cluster, "slow")?;
+        let mut workers = deployment["workers"].as_array().into_iter().flatten();
+        let awaited = workers.find(|worker| worker["immovable_answers"] == 1);
+        awaited
+            .cloned()
+            .ok_or_else(|| anyhow::anyhow!("{deployment}"))
+    });
+    assert_eq!(
+        old_worker["detail"],
+        "waiting for answers that cannot move: 1"
+    );
+
+    let agent = old_worker["agent"].as_str().unwrap();
+    let refused = admin
+        .json(&["agents", "drain", agent, "--timeout", "0"])
+        .unwrap_err()
+        .to_string();
+    assert!(
+        refused.contains("slow.0 is waiting for answers that cannot move: 1"),
+        "{refused}"
+    );
+
+    admin
+        .json(&["agents", "drain", agent, "--within", "0"])
+        .unwrap();
+    let error = answer.transcript().unwrap().error.expect("it was cut");
+    assert_eq!(error["code"], "interrupted", "{error}");
+    assert!(error.to_string().contains("planned work"), "{error}");
+    hold.release();
+    cluster.finish(&[]);
+}
+
+#[test]
 fn answers_of_a_drained_agent_continue_elsewhere() {
     let _machine = izar_tests::shared();
     let cluster = Options::echo(1, 2).start();

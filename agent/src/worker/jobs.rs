@@ -667,6 +667,19 @@ mod tests {
     }
 
     #[test]
+    fn jobs_with_a_grammar_are_counted_until_they_end() {
+        let jobs = Arc::new(WorkerJobTable::new(1));
+        let mut structured = job(3, 0);
+        structured.sampling.grammar = Some(izar_common::chat::OutputGrammar::JsonObject);
+        let _running = [structured, job(3, 0)].map(|job| jobs.submit(job).unwrap());
+        let counts = || (jobs.work().requests, jobs.work().structured_requests);
+        assert_eq!(counts(), (2, 1));
+
+        jobs.deliver(vec![(1, done())]);
+        assert_eq!(counts(), (1, 0));
+    }
+
+    #[test]
     fn a_suspect_runs_alone_only_for_its_first_outputs() {
         use CrashSuspicionLevel::{Bystander, LastChance, Likely};
         for (suspicion, outputs) in [(Bystander, 8), (Likely, 8), (LastChance, 64)] {

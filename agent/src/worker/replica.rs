@@ -17,6 +17,7 @@ use izar_common::prefix::PrefixCacheSketch;
 use izar_common::seal::DataKey;
 use izar_common::wire::agent::{EngineOptions, WorkerSpec, WorkerThreadAllotment};
 use izar_common::wire::work::WorkerWork;
+use izar_common::wire::worker::WORKER_STOPPED_REASON;
 use izar_external::settings::offers;
 use izar_kernels::startup::CUDA_GRAPHS_ENV_VAR;
 use tokio::sync::{oneshot, watch};
@@ -431,7 +432,10 @@ impl Replica {
             state.jobs.take()
         };
         if let Some(jobs) = jobs {
-            jobs.close("the worker was stopped");
+            jobs.close(match &failure {
+                Some(failure) => failure.reason.as_str(),
+                None => WORKER_STOPPED_REASON,
+            });
         }
         self.update_status(|status| {
             status.state = WorkerState::Backoff;

@@ -15,15 +15,18 @@ use crate::{GlobalArgs, show};
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait by default while a worker fits nowhere else. An agent that restarts is back by then.
 const DRAIN_NO_CAPACITY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same with `--force`, in seconds, unless `--within` is given.
+const FORCED_DRAIN_NO_CAPACITY_TIMEOUT_S: u64 = 30;
 
 #[derive(Debug, clap::Args)]
 pub struct DrainAgentArgs {
     /// Name of the agent
     agent: String,
     /// Time (seconds, or such as 5m) that running answers may take to finish once replacements are ready; after that,
-    /// they move
-    #[arg(long, value_name = "TIME", default_value_t = 30, value_parser = parse_units::<MS_PER_SECOND, u64>)]
-    within: u64,
+    /// they move, or are cut if they cannot; 1d, the maximum, means the default [default: they move after 30 s, and
+    /// those that cannot are awaited]
+    #[arg(long, value_name = "TIME", value_parser = parse_units::<MS_PER_SECOND, u64>)]
+    within: Option<u64>,
     /// Return at once, without waiting until the agent is empty
     #[arg(long, conflicts_with_all = ["timeout", "force"])]
     no_wait: bool,
@@ -31,7 +34,7 @@ pub struct DrainAgentArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_units::<MS_PER_SECOND, u64>)]
     timeout: Option<u64>,
     /// Instead of failing, stop the remaining workers, even if that leaves a model without a replica; without
-    /// --timeout, workers that fit nowhere else are stopped after --within
+    /// --timeout, workers that fit nowhere else are stopped after --within, or 30 s
     #[arg(long)]
     force: bool,
 }
@@ -47,10 +50,13 @@ struct DrainDelayReasons {
 pub async fn run(args: DrainAgentArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
     let agent = &args.agent;
     let admin = globals.admin();
-    let cordon_state = Some(Standing::Draining {
-        within_ms: args.within.saturating_mul(1_000),
-    });
-    let mut detail = set_cordon_state(agent, cordon_state, &admin).await?;
+    let cordon_state = match args.within {
+        Some(seconds) => Standing::Draining {
+            within_ms: seconds.saturating_mul(MS_PER_SECOND),
+        },
+        None => Standing::DRAINING_WITHOUT_LIMIT,
+    };
+    let mut detail = set_cordon_state(agent, Some(cordon_state), &admin).await?;
     if args.no_wait {
         return show::print(globals.json, &WithOldFieldNames(&detail), |_| {
             format!("agent {agent} is being drained\n")
@@ -89,7 +95,7 @@ pub async fn run(args: DrainAgentArgs, globals: &GlobalArgs) -> anyhow::Result<(
             .find(|detail| detail.agent.as_str() == agent);
         detail = found.with_context(|| format!("agent {agent} is no longer known"))?;
         ensure!(
-            detail.standing == cordon_state,
+            matches!(detail.standing, Some(Standing::Draining { .. })),
             "the drain of agent {agent} was cancelled"
         );
     }
@@ -104,7 +110,9 @@ impl DrainAgentArgs {
     fn is_overdue(&self, waited: Duration, stuck: Duration) -> bool {
         match self.timeout {
             Some(timeout) => waited.as_secs() >= timeout,
-            None if self.force => stuck.as_secs() > self.within,
+            None if self.force => {
+                stuck.as_secs() > self.within.unwrap_or(FORCED_DRAIN_NO_CAPACITY_TIMEOUT_S)
+            }
             None => stuck >= DRAIN_NO_CAPACITY_TIMEOUT,
         }
     }
@@ -116,13 +124,16 @@ fn remaining_workers(agent: &str, deployments: &DeploymentList) -> DrainDelayRea
         for worker in deployment
             .workers
             .iter()
-            .filter(|worker| worker.agent.as_str() == agent)
+            .filter(|worker| worker.parts().any(|part| part.agent.as_str() == agent))
         {
             let name = &worker.worker;
             remaining.is_moving |= worker.retiring || deployment.unmet.is_empty();
             remaining
                 .reasons
                 .push(match (worker.retiring, deployment.unmet.as_str()) {
+                    (true, _) if worker.immovable_answers > 0 => {
+                        format!("{name} is {}", worker.detail)
+                    }
                     (true, _) => format!("{name} is finishing its answers"),
                     (false, "") => format!("{name} is waiting for its replacement"),
                     (false, unmet) => format!("{name} cannot be replaced ({unmet})"),

@@ -172,7 +172,9 @@ struct DeployProgressPrinter {
 
 impl DeployProgressPrinter {
     fn print(&mut self, view: &DeploymentView) {
-        let workers = || replica_parts(view).filter(|worker| worker.is_current());
+        let workers = || {
+            replica_parts(view).filter(|worker| worker.is_current() || worker.immovable_answers > 0)
+        };
         let states: Vec<_> = workers().map(|worker| worker.state).collect();
         if states == self.states
             && self

@@ -7,8 +7,6 @@ use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
 use super::tables::{TopRowTarget, TopTab, TopTable};
 
-/// How long running answers may take to finish in a drain, as in `izar agents drain`.
-const DRAINING_AGENT_STATE: Standing = Standing::Draining { within_ms: 30_000 };
 /// The rows that Page Up and Page Down move.
 const PAGE_SCROLL_ROWS: isize = 10;
 
@@ -128,7 +126,7 @@ impl TopScreenState {
             (KeyCode::Char(letter), Some(TopRowTarget::Agent(agent))) => {
                 let (verb, cordon_state) = match letter {
                     'c' => ("Cordon", Some(Standing::Cordoned)),
-                    'd' => ("Drain", Some(DRAINING_AGENT_STATE)),
+                    'd' => ("Drain", Some(Standing::DRAINING_WITHOUT_LIMIT)),
                     'u' => ("Uncordon", None),
                     _ => return None,
                 };

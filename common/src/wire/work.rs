@@ -51,6 +51,8 @@ pub struct AgentWorkReport {
 pub struct WorkerWork {
     /// Its jobs, without probes.
     pub requests: u32,
+    /// Those of them that have a grammar, which an external engine cannot continue on another worker.
+    pub structured_requests: u32,
     /// Prompt tokens that it has read, or found in its cache.
     pub read_tokens: u64,
     /// Tokens and vectors that it has produced.

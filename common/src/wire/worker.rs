@@ -19,6 +19,10 @@ use crate::seal::DataKey;
 /// The most characters of a reason that are sent, far below the frames' limits.
 pub const MAX_FAILURE_REASON_CHARS: usize = 1000;
 
+/// Why jobs fail when their agent stops a worker that has not failed. Controllers recognize this text, also from
+/// released agents, so it must not change.
+pub const WORKER_STOPPED_REASON: &str = "the worker was stopped";
+
 /// An agent sets this environment variable if it understands `Starting` and `FellBack`. After an
 /// upgrade, an older agent can start a newer worker.
 pub const AGENT_ACCEPTS_STARTUP_REPORTS_ENV: &str = "IZAR_WORKER_REPORTS";

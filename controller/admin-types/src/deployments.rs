@@ -270,6 +270,10 @@ pub struct ReplicaView {
     pub outdated: bool,
     /// It finishes its requests, and gets no new ones.
     pub retiring: bool,
+    /// If it retires or its agent is being drained: its answers that no other replica could continue. Planned work
+    /// waits for them.
+    #[serde(default)]
+    pub immovable_answers: u32,
     /// Known once it is ready. Replicas with the same id give the same results to the last bit.
     pub numerics: Option<NumericsId>,
     /// Present if it computes on CPUs.

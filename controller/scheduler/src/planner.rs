@@ -19,6 +19,7 @@ mod fit;
 mod groups;
 mod placement;
 mod rescheduling;
+mod retirement;
 pub mod rollouts;
 
 use std::borrow::Cow;
@@ -44,6 +45,7 @@ pub use feasibility::{
     predict_placement, unplaced_reason,
 };
 use fit::{PlacementCandidate, WorkerPartOnAgent};
+pub use retirement::immovable_answers;
 
 /// How long an agent may be disconnected before others get its workers. This is longer than a restart of the server's
 /// daemon, because moving a worker means loading its model again.
@@ -60,8 +62,8 @@ pub const MAX_WORKERS_PER_AGENT: usize = 64;
 /// learns of it before it ends.
 pub const MIN_WORKER_RETIRING_TIME_MS: u64 = 1_000;
 
-/// How long a retiring worker may take to finish its requests. If others can continue them, it need
-/// not take that long: the requests move there, and a draining agent has its own time limit.
+/// How long a retiring worker may take to finish its requests. After that it stays only for answers that cannot move,
+/// and only if no missing replica needs its room (`retirement`).
 pub const WORKER_RETIRING_TIMEOUT_MS: u64 = 900_000;
 
 /// The times that a plan depends on, in Unix milliseconds.
@@ -128,8 +130,16 @@ pub fn ready_replica_counts<'a>(
 }
 
 /// Whether all workers that serve on an agent would find capacity elsewhere at the same time. If so, the agent can be
-/// drained without leaving its deployments with fewer serving workers.
+/// drained without leaving its deployments with fewer serving workers. It cannot while a retiring worker there has
+/// answers that cannot move, because they may outlast the time for a repair.
 pub fn can_drain_agent(config: &ReplicatedConfig, fleet: &FleetView, agent: &NodeId) -> bool {
+    let is_awaited = |(id, placement): (&WorkerId, &WorkerPlacement)| {
+        placement.for_agent(agent).is_some() && immovable_answers(config, fleet, id, placement) > 0
+    };
+    if config.plan.workers.iter().any(is_awaited) {
+        return false;
+    }
+
     let mut drained_config = config.clone();
     drained_config
         .cordon_states
@@ -212,57 +222,6 @@ impl<'a> PlacementPlanBuilder<'a> {
                 placement.retiring_ms.get_or_insert(self.times.now_ms);
             }
         }
-    }
-
-    /// Removes retired workers that have finished their requests, or have taken too long.
-    fn remove_retired(&mut self) {
-        let config = self.config;
-        let fleet = self.fleet;
-        let times = self.times;
-        let all_workers = self.workers.clone();
-        self.workers.to_mut().retain(|id, placement| {
-            let Some(since_ms) = placement.retiring_ms else {
-                return true;
-            };
-            // The clock was ahead. The worker would keep its memory until that time.
-            if since_ms > times.now_ms + WORKER_RETIRING_TIMEOUT_MS {
-                placement.retiring_ms = Some(times.now_ms);
-                return true;
-            }
-            let Some(view) = fleet
-                .agents
-                .get(&placement.agent)
-                .filter(|view| view.connected)
-            else {
-                return !is_agent_lost(fleet, times, &placement.agent);
-            };
-            // If another worker gives the same answers, requests can move there. While an operator drains the agent,
-            // they move soon.
-            let is_ready_peer = |(peer_id, peer): (&WorkerId, &WorkerPlacement)| {
-                peer.retiring_ms.is_none()
-                    && peer.deployment == placement.deployment
-                    && peer.revision == placement.revision
-                    && peer.engine.equals_ignoring_placement(&placement.engine)
-                    && fleet
-                        .agents
-                        .get(&peer.agent)
-                        .is_some_and(|view| is_ready(view, peer_id))
-            };
-            let mut cordon_states = placement
-                .agents()
-                .filter_map(|agent| config.cordon_state(agent));
-            let timeout_ms = match cordon_states
-                .find(|cordon_state| *cordon_state != Standing::Cordoned)
-            {
-                Some(Standing::Draining { within_ms }) if all_workers.iter().any(is_ready_peer) => {
-                    within_ms
-                }
-                _ => WORKER_RETIRING_TIMEOUT_MS,
-            };
-            let age_ms = times.now_ms.saturating_sub(since_ms);
-            age_ms < MIN_WORKER_RETIRING_TIME_MS
-                || (age_ms < timeout_ms.max(MIN_WORKER_RETIRING_TIME_MS) && !is_idle(view, id))
-        });
     }
 
     /// A deployment's workers that are not retiring.
@@ -531,7 +490,12 @@ impl<'a> PlacementPlanBuilder<'a> {
         {
             return false;
         }
-        // A successor with more GPUs may need the capacity of several outdated workers.
+        self.fits_instead_of(deployment, placement)
+    }
+
+    /// Whether a deployment's next worker would fit on an agent of `placement`, once its outdated workers are gone. A
+    /// successor with more GPUs may need the capacity of several.
+    fn fits_instead_of(&self, deployment: &Deployment, placement: &WorkerPlacement) -> bool {
         let stays = |other: &WorkerPlacement| {
             other.deployment != deployment.id || matches_deployment(other, deployment)
         };
@@ -669,11 +633,6 @@ fn is_agent_lost(fleet: &FleetView, times: PlannerTimestamps, agent: &NodeId) ->
 fn is_ready(view: &AgentView, id: &WorkerId) -> bool {
     let reported = view.workers().iter().find(|worker| worker.worker == *id);
     view.connected && reported.is_some_and(|worker| worker.state == WorkerState::Ready)
-}
-
-fn is_idle(view: &AgentView, id: &WorkerId) -> bool {
-    let reported = view.workers().iter().find(|worker| worker.worker == *id);
-    !view.in_flight.contains_key(id) && reported.is_none_or(|worker| worker.load.jobs() == 0)
 }
 
 #[cfg(test)]

@@ -36,7 +36,7 @@ class Top(Watched):
         # The row has moved to the top, and the selection with it.
         self.press("d", shows="Drain agent a2?")
         self.press("y", shows="draining")
-        self.assertEqual(self.standings(), {"a1": None, "a2": {"draining": {"within_ms": 30_000}}})
+        self.assertEqual(self.standings(), {"a1": None, "a2": {"draining": {"within_ms": 86_400_000}}})
         # The action ends while a search is being typed.
         self.press("u", "y", "/", "a", shows="2 of 2")
         until(lambda: not any(self.standings().values()))

@@ -95,9 +95,29 @@ class Drain(unittest.TestCase):
         self.assertEqual(drain.watch("spare", 600, 30)["refused"], [])
         self.assertGreater(self.now, 80)
 
+    def test_only_a_limit_of_the_operator_ends_the_wait_for_an_answer_that_cannot_move(self):
+        looks = [model(replica("a1", retiring=True, immovable_answers=2), replica("a2"))] * 1800
+        looks.append(model(replica("a2")))
+        self.assertEqual(self.drain(*looks).watch("spare", None, None, announce=True)["awaited"], ["m (2)"])
+        self.assertEqual(self.drain(*looks).watch("spare", None, None), {"staying": [], "refused": [], "late": []})
+        self.assertEqual(self.now, 1800)
+        self.assertEqual(self.drain(*looks).watch("spare", 600, None, announce=True)["late"], ["m"])
+
+    def test_a_restart_in_place_gives_answers_that_cannot_move_fifteen_minutes(self):
+        busy, idle = (model(replica("a1", immovable_answers=count), blocked=FULL) for count in (1, 0))
+        for looks, within_s, expected_s in (
+            ([idle], None, 30),
+            ([*[busy] * 300, idle], None, 330),
+            ([busy], None, 930),
+            ([busy], 100, 100),
+        ):
+            self.drain(*looks, agents=[agent("a1", running=1)]).watch("all", None, within_s)
+            self.assertAlmostEqual(self.now, expected_s, delta=5)
+
     def test_a_replacement_that_never_gets_ready_is_named_at_the_limit(self):
         drain = self.drain(model(replica("a1"), replica("a2", "backoff")))
-        self.assertEqual(drain.watch("all", 600, 30)["late"], ["m"])
+        self.assertEqual(drain.watch("all", None, None)["late"], ["m"])
+        self.assertEqual(self.now, 600)
 
     def test_the_first_release_s_answers_are_understood(self):
         old = model(replica("a1"), blocked=FULL)

@@ -512,13 +512,49 @@ class Playbooks(unittest.TestCase):
         return status == 0, [words for words in asked if "list" not in words], said
 
     def test_an_unfinished_drain_leaves_the_agent_unchanged(self):
-        ask = "--json agents drain --no-wait --within 30 a1"
+        ask = "--json agents drain --no-wait a1"
         self.assertEqual(self.drained()[:2], (True, [ask]))
+        self.assertEqual(self.drained(agent_within_s=30)[1], ["--json agents drain --no-wait --within 30 a1"])
         ended, asked, said = self.drained(planned=1)
         self.assertEqual((ended, asked), (False, [ask, "agents uncordon a1"]), said)
         self.assertIn("a1: not empty after 1 s, so it was left in service", said)
         self.assertEqual(self.drained(planned=1, agent_takes_back="cordon")[1], [ask, "agents cordon a1"])
         self.assertEqual(self.drained(planned=1, agent_waits=True)[:2], (False, []), "an operator's is waited for")
+
+    def shows_in_turn(self, *listings):
+        """Each listing of `izar` is the next of these, and then always the last. Returns the file with those left."""
+        file = self.folder / "listings"
+        file.write_text("".join(json.dumps(listing) + "\n" for listing in listings))
+        self.izar(f"""case "$*" in *list) head -n 1 {file}; [ "$(wc -l < {file})" = 1 ] || sed -i 1d {file};; esac""")
+        return file
+
+    def test_an_agent_s_drain_shows_and_awaits_answers_that_cannot_move(self):
+        worker = {"agent": "a1", "state": "ready", "retiring": True, "immovable_answers": 2}
+        busy = {"deployments": [{"name": "qwen", "wanted": 1, "blocked": "", "workers": [worker]}]}
+        left = self.shows_in_turn(busy, busy, busy, {"deployments": []})
+        drain = {"ansible.builtin.include_role": {"name": "agent", "tasks_from": "drain"}, "vars": {"agent_speaker": "c1"}}
+        status, said = self.role(inventory({"c1": {}}, {"a1": {}}), "a1", drain)
+        self.assertEqual(status, 0, said)
+        self.assertIn("a1: waiting for answers that cannot move: qwen (2)", said)
+        self.assertNotIn("qwen", left.read_text())
+
+    def test_a_controller_s_drain_awaits_running_answers_unless_it_has_a_limit(self):
+        old, new = ({"requests": [{"turn": turn}]} for turn in ("old", "new"))
+        hosts = inventory({"c1": {"controller_member": 1}}, {})
+        for variables, words, is_awaited in (
+            ({"controller_drain_grace_s": 1}, "c1: waiting for answers that cannot move: old", True),
+            ({"controller_drain_s": 1}, "c1: these answers still run after 1 s, and will be cut: old", False),
+        ):
+            left = self.shows_in_turn(old, old, old, new)
+            drain = {"ansible.builtin.include_role": {"name": "controller", "tasks_from": "drain"}, "vars": variables}
+            status, said = self.role(hosts, "c1", drain)
+            self.assertEqual(status, 0, said)
+            self.assertIn(words, said)
+            self.assertEqual("old" not in left.read_text(), is_awaited)
+        self.izar("exit 1")
+        status, said = self.role(hosts, "c1", {"ansible.builtin.include_role": {"name": "controller", "tasks_from": "drain"}})
+        self.assertEqual(status, 0, said)
+        self.assertNotIn("RETRYING", said, "one that does not answer is not waited for")
 
     def test_a_model_that_cannot_move_stays_only_if_that_is_accepted(self):
         full = {"planned": 1, "blocked": "a2: has no GPU left", "agent_drain_s": 600}

@@ -175,6 +175,7 @@ pub fn agent(frames: &mut Frames) {
                 name("echo.1"),
                 Extensible(WorkerWork {
                     requests: 3,
+                    structured_requests: 2,
                     read_tokens: 1 << 33,
                     written_tokens: 300,
                     unread_tokens: 100_000,

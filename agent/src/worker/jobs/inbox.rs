@@ -31,6 +31,7 @@ pub struct JobEventInbox {
     /// The position at which the job came to this worker.
     start_position: u32,
     is_probe: bool,
+    has_grammar: bool,
 }
 
 /// Tokens or vectors that the reader has not taken yet, followed by the end if it has arrived.
@@ -100,6 +101,7 @@ impl JobEventInbox {
             origin,
             start_position: next_position,
             is_probe: probe::is_probe(job),
+            has_grammar: job.sampling.grammar.is_some(),
         }
     }
 
@@ -121,6 +123,7 @@ impl JobEventInbox {
     pub fn add_remaining_work(&self, work: &mut WorkerWork) {
         let pending = self.lock();
         work.requests += u32::from(!self.is_probe);
+        work.structured_requests += u32::from(self.has_grammar);
         work.unread_tokens += u64::from(pending.unread_tokens);
         if !pending.is_waiting {
             work.reading_tokens += u64::from(pending.unread_tokens);

@@ -14,9 +14,11 @@ agent_gpu_repair: "{{ agent_remediation | default(false) }}"
 agent_networks: []
 # A directory for model files, as in /srv/models. Empty: they are in the data directory.
 agent_models_dir: ""
-# Before an agent stops: seconds for running answers to finish before they move, and for the agent to become empty.
-agent_within_s: 30
-agent_drain_s: 600
+# Before an agent stops: seconds for running answers to finish. Then they move, or are cut if they cannot. Default: they move
+# after 30 s, and those that cannot are awaited.
+agent_within_s: null
+# Seconds for the agent to become empty, or the run fails. Default: 600, which start again while answers are finishing.
+agent_drain_s: null
 # Whether to restart an agent even if a model then has no replica until it has loaded again (-e agent_accept_outage=true).
 # Otherwise such a run is refused.
 agent_accept_outage: false

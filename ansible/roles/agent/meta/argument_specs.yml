@@ -34,10 +34,10 @@ argument_specs:
         description: Networks of the controllers and the other agents; others are blocked.
       agent_within_s:
         type: int
-        description: Seconds for running answers to finish before they move to other agents.
+        description: Seconds for running answers to finish before they move or are cut. By default, those that cannot move are awaited.
       agent_drain_s:
         type: int
-        description: Seconds for the agent to become empty.
+        description: Seconds for the agent to become empty. By default 600, which start again while answers are finishing.
       agent_accept_outage:
         type: bool
         description: Whether to restart an agent even if a model then has no replica until it has loaded again.

@@ -6,15 +6,9 @@
 ---
 - name: Start the drain
   ansible.builtin.command:
-    argv:
-      - izar
-      - --json
-      - agents
-      - drain
-      - --no-wait
-      - --within
-      - "{{ agent_within_s }}"
-      - "{{ cluster_node }}"
+    argv: >-
+      {{ ['izar', '--json', 'agents', 'drain', '--no-wait']
+      + ([] if agent_within_s is none else ['--within', agent_within_s | string]) + [cluster_node] }}
   register: agent_asked_to_drain
   changed_when: agent_asked_to_drain.rc | default(1) == 0
   # An agent that the controllers do not know has nothing to move.
@@ -28,15 +22,19 @@
   # In check mode, no drain was started.
   when: not ansible_check_mode
   block:
-    - name: Wait until all that can move has moved
-      agent_drain:
-        agent: "{{ cluster_node }}"
-        may_stay: "{{ agent_may_stay | default('none') }}"
-        limit_s: "{{ agent_drain_s }}"
-        within_s: "{{ agent_within_s }}"
-      register: agent_emptied
-      failed_when: agent_emptied is failed or agent_emptied.refused + agent_emptied.late != []
-      delegate_to: "{{ agent_speaker | default(inventory_hostname, true) }}"
+    - name: Watch it
+      ansible.builtin.include_tasks: watch.yml
+      vars:
+        agent_announces: true
+    - name: Report the answers that it waits for
+      ansible.builtin.debug:
+        msg: >-
+          {{ inventory_hostname }}: waiting for answers that cannot move: {{ agent_emptied.awaited | join(', ') }}.
+          To cut them after a time, set agent_within_s
+      when: agent_emptied.awaited is defined
+    - name: Watch it until they have ended
+      ansible.builtin.include_tasks: watch.yml
+      when: agent_emptied.awaited is defined
     - name: Report the models that restart in place
       ansible.builtin.debug:
         msg: "{{ inventory_hostname }}: these models cannot move, so they restart in place: {{ agent_emptied.staying | join(', ') }}"
@@ -58,7 +56,7 @@
           {% if 'late' not in agent_emptied %}
           left in service, because its drain could not be watched: {{ agent_emptied.msg }}
           {% elif agent_emptied.late %}
-          not empty after {{ agent_drain_s }} s, so it was left in service. These models were still moving:
+          not empty after {{ 600 if agent_drain_s is none else agent_drain_s }} s, so it was left in service. These models were still moving:
           {{ agent_emptied.late | join(', ') }}. `izar models list` says why; if they load slowly, raise agent_drain_s
           {% elif agent_may_stay is defined %}
           left in service, because {{ agent_outage }}

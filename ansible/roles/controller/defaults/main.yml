@@ -46,7 +46,8 @@ controller_restore_confirm: false
 controller_restore_incarnation: 0
 # Whether to restart a controller even if the others are no majority without it. Clients get no answers until it is back.
 controller_without_majority: false
-# Seconds for running answers to finish before a controller stops. The rest resume on other controllers.
-controller_drain_s: 60
+# Seconds for running answers to finish before a controller stops. The rest are cut. Default: clients get 60 s to move to other
+# controllers, and the answers that still run then are awaited.
+controller_drain_s: null
 # Seconds for a controller to catch up and become ready after a start.
 controller_ready_s: 120

@@ -93,7 +93,7 @@ argument_specs:
         description: Whether to restart a controller even if the others are no majority, so that clients get no answers.
       controller_drain_s:
         type: int
-        description: Seconds for running answers to finish before a stop.
+        description: Seconds for running answers to finish before a stop cuts them. By default they are awaited.
       controller_ready_s:
         type: int
         description: Seconds to become ready after a start.

@@ -10,11 +10,27 @@
     fail_msg: "{{ inventory_hostname }}: no other controller of site {{ cluster_site }} answers and knows a leader"
     quiet: true
 
-- name: Take it out of its site
-  ansible.builtin.command: izar controllers remove {{ cluster_node }}
-  changed_when: true
-  delegate_to: "{{ controller_speaker | default(inventory_hostname, true) }}"
+- name: Drain it, and take it out of its site
   when: controller_listed | length > 0
+  block:
+    - name: Drain it
+      ansible.builtin.include_tasks: drain.yml
+      when: not ansible_check_mode
+
+    - name: Take it out of its site
+      ansible.builtin.command: izar controllers remove {{ cluster_node }}
+      register: controller_taken_out
+      changed_when: true
+      delegate_to: "{{ controller_speaker | default(inventory_hostname, true) }}"
+  rescue:
+    - name: Undo the drain
+      ansible.builtin.command: izar undrain
+      changed_when: true
+      failed_when: false
+
+    - name: Fail because it cannot be taken out
+      ansible.builtin.fail:
+        msg: "{{ inventory_hostname }}: left in service: {{ controller_taken_out.stderr | default('its answers did not end') }}"
 
 - name: Stop it
   ansible.builtin.systemd:

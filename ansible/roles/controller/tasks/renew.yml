@@ -25,26 +25,7 @@
     - controller_old
   block:
     - name: Drain it
-      ansible.builtin.command: izar --json drain
-      register: controller_drained
-      changed_when: true
-      # A controller that does not answer cannot be drained, and needs the restart anyway.
-      failed_when: false
-
-    - name: Let running answers finish
-      when: controller_drained.rc == 0
-      block:
-        - name: Wait until no request is running
-          ansible.builtin.command: izar --json status
-          register: controller_left
-          changed_when: false
-          until: controller_left.rc == 0 and (controller_left.stdout | from_json).running == 0
-          retries: "{{ controller_drain_s }}"
-          delay: 1
-      rescue:
-        - name: Report that some answers will move
-          ansible.builtin.debug:
-            msg: "{{ inventory_hostname }}: some answers are still running after {{ controller_drain_s }} s; they resume on other controllers"
+      ansible.builtin.include_tasks: drain.yml
 
     - name: Make this version the current one
       ansible.builtin.file:

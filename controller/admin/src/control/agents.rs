@@ -14,9 +14,6 @@ use super::error::Error;
 use super::proposals::{UnreadJsonBody, read_json};
 use crate::describe;
 
-/// Longest time that answers on a draining agent may take to finish: a day.
-const MAX_AGENT_DRAIN_MS: u64 = 86_400_000;
-
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "admin.control.agents.SetStanding")]
@@ -47,10 +44,11 @@ pub async fn set_cordon_state(
         standing: cordon_state,
     } = read_json(body).await?;
     if let Some(Standing::Draining { within_ms }) = cordon_state
-        && within_ms > MAX_AGENT_DRAIN_MS
+        && within_ms > Standing::MAX_WITHIN_MS
     {
         return Err(Error::Invalid(format!(
-            "standing.draining.within_ms: {within_ms} is more than {MAX_AGENT_DRAIN_MS}"
+            "standing.draining.within_ms: {within_ms} is more than {}",
+            Standing::MAX_WITHIN_MS
         )));
     }
     let config = control.linearizable_config().await?;

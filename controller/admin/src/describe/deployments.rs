@@ -75,7 +75,7 @@ pub fn deployment(
         .workers
         .iter()
         .filter(|(_, placement)| placement.deployment == desired.id)
-        .map(|(worker, placement)| replica(worker, placement, desired, fleet))
+        .map(|(worker, placement)| replica(worker, placement, desired, config, fleet))
         .collect();
     let is_current = |w: &&ReplicaView| w.is_current();
     let ready = workers
@@ -178,6 +178,7 @@ pub fn replica(
     worker: &WorkerId,
     placement: &WorkerPlacement,
     desired: &Deployment,
+    config: &ReplicatedConfig,
     fleet: &FleetView,
 ) -> ReplicaView {
     let outdated = planner::is_outdated(placement, desired, fleet);
@@ -189,14 +190,20 @@ pub fn replica(
             fleet.agents.get(&placement.agent),
         )
     };
-    ReplicaView {
+    let mut replica = ReplicaView {
+        immovable_answers: planner::immovable_answers(config, fleet, worker, placement),
         members: placement
             .per_agent()
             .skip(1)
             .map(|member| describe(&member))
             .collect(),
         ..describe(placement)
+    };
+    if replica.retiring && replica.immovable_answers > 0 {
+        let count = replica.immovable_answers;
+        replica.detail = format!("waiting for answers that cannot move: {count}");
     }
+    replica
 }
 
 fn replica_on_agent(
@@ -227,6 +234,7 @@ fn replica_on_agent(
         revision: placement.revision,
         outdated,
         retiring: placement.retiring_ms.is_some(),
+        immovable_answers: 0,
         pid: report.and_then(|r| r.pid),
         restarts: report.map_or(0, |r| r.restarts),
         numerics: report.and_then(|r| r.numerics),

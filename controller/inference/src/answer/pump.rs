@@ -4,6 +4,7 @@
 //! long, the job is sent to another replica as soon as one is ready, and continues after the last token that has
 //! arrived. All choices are polled in rotation, so a fast one cannot starve the others.
 
+mod planned_stop;
 mod waiting;
 
 use std::future::poll_fn;
@@ -187,6 +188,7 @@ impl TokenMetricsRecorder {
         let vectors = choice.generation.vectors.len();
         if total_tokens > choice.token_count || vectors > choice.vector_count {
             choice.failed_workers.clear();
+            choice.is_stopped_by_plan = false;
             if !self.has_first_token {
                 inference.metrics.record_first_token(
                     request.model.deployment.as_str(),
@@ -241,6 +243,8 @@ struct RunningChoice<'a> {
     is_resumed: bool,
     /// Workers that have failed since the last token.
     failed_workers: Vec<WorkerId>,
+    /// Planned work has stopped one of them.
+    is_stopped_by_plan: bool,
     /// The workers that failed this choice's job although they were alive, with an error or without any output. Only
     /// the first `MAX_JOB_ATTEMPTS` are kept.
     failed_live_workers: Vec<WorkerId>,
@@ -420,6 +424,7 @@ impl<'a> TokenPump<'a> {
                 is_resumed: initial_numerics.is_some()
                     && request.delivery.cursor.received_events[choice_index as usize] > 0,
                 failed_workers: Vec::new(),
+                is_stopped_by_plan: false,
                 failed_live_workers: Vec::new(),
                 workers_lacking_adapter: Vec::new(),
             };
@@ -666,7 +671,11 @@ impl<'a> TokenPump<'a> {
                 Some(PendingTurnOutcome::Failed(Error::Failed { reason }))
             }
             JobEnd::Retry { reason, attempt } => {
+                if let Err(error) = self.check_planned_stop(index, &reason) {
+                    return Some(PendingTurnOutcome::Failed(error));
+                }
                 if let Err(error) = self.restart_if_needed(index, attempt, client) {
+                    let error = self.choices[index].explain_failure(error);
                     return Some(PendingTurnOutcome::Failed(error));
                 }
                 client.mark_failover();
@@ -853,7 +862,10 @@ impl<'a> TokenPump<'a> {
     ) -> Option<PendingTurnOutcome> {
         let stream = match submitted {
             Ok(stream) => stream,
-            Err(error) => return Some(PendingTurnOutcome::Failed(error)),
+            Err(error) => {
+                let error = self.choices[index].explain_failure(error);
+                return Some(PendingTurnOutcome::Failed(error));
+            }
         };
         self.running_turn.record_placement(
             self.choices[index].index,

@@ -2,6 +2,7 @@
 //! rollout removes a ready worker before its replacement is ready.
 
 mod gpus;
+mod retirement;
 
 use izar_common::id::Hash;
 

@@ -48,8 +48,20 @@ pub enum Standing {
     /// The agent gets no new workers, and jobs only if no other agent can take them.
     Cordoned,
     /// Its workers also move to other agents. Requests that still run `within_ms` after a
-    /// replacement is ready move there.
+    /// replacement is ready move there, or are cut if they cannot. The maximum, a day (86400000), sets no limit:
+    /// requests then move after 30 s, and those that cannot are awaited.
     Draining { within_ms: u64 },
+}
+
+impl Standing {
+    /// The highest `within_ms`, a day, which sets no limit. This type is a released format, so the field cannot be
+    /// optional. Older leaders take the value literally, and so wait too.
+    pub const MAX_WITHIN_MS: u64 = 86_400_000;
+
+    /// A drain for which no operator has given a limit. It cuts no answer.
+    pub const DRAINING_WITHOUT_LIMIT: Self = Self::Draining {
+        within_ms: Self::MAX_WITHIN_MS,
+    };
 }
 
 /// Whether one agent is cordoned or draining.

@@ -30,10 +30,6 @@ pub const GPU_REPAIR_WINDOW_MS: u64 = 24 * 60 * 60 * 1_000;
 /// How long an agent may take to start a repair. Its workers move to other agents first.
 pub const GPU_REPAIR_START_TIMEOUT_MS: u64 = 5 * 60 * 1_000;
 
-/// How long answers may continue on an agent that must be drained for a repair, once other workers can take them. After
-/// that, they are moved.
-pub const GPU_REPAIR_DRAIN_TIMEOUT_MS: u64 = 30 * 1_000;
-
 /// One of this many working agents may repair GPUs at the same time.
 const AGENTS_PER_CONCURRENT_REPAIR: usize = 10;
 
@@ -99,9 +95,7 @@ impl ReplicatedConfig {
     pub fn cordon_state(&self, agent: &NodeId) -> Option<Standing> {
         match self.cordon_states.get(agent) {
             Some(draining @ Standing::Draining { .. }) => Some(*draining),
-            _ if self.repair_of(agent).is_some() => Some(Standing::Draining {
-                within_ms: GPU_REPAIR_DRAIN_TIMEOUT_MS,
-            }),
+            _ if self.repair_of(agent).is_some() => Some(Standing::DRAINING_WITHOUT_LIMIT),
             other => other.copied(),
         }
     }

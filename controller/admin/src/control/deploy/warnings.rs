@@ -34,7 +34,7 @@ pub fn for_change(
     let outage = match after.deployments.get(id) {
         _ if !has_replicas(before) => None,
         Some(new) if has_replicas(after) => rollouts::causes_downtime(after, fleet, new).then(|| format!(
-            "this stops the only replica of {id}, because there is no room for a second; it is unavailable until the new worker is ready"
+            "this stops the only replica of {id}, because there is no room for a second; requests are refused while the old worker finishes its answers, for up to 15 minutes, and until the new worker is ready"
         )),
         _ => Some(format!("this stops every replica of {id} at this site")),
     };

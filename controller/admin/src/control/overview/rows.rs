@@ -46,6 +46,7 @@ pub(super) fn group_replicas<'a>(
                 worker,
                 placement,
                 config.saved_deployment(deployment),
+                config,
                 fleet,
             );
             all.entry(&placement.deployment).or_default().push(replica);
