@@ -9,8 +9,12 @@
 //! clients then repeat their request on another controller and resume the stream. Every stream must
 //! return the same events as without faults; if one does not, the exit status is 1. All random
 //! choices come from the seed, but timing does not.
+//!
+//! With a real model, the report also compares each pause with the time that an idle worker needs
+//! to read the stream's prompt and its answer so far.
 #![forbid(unsafe_code)]
 
+mod idle;
 mod injector;
 mod kinds;
 mod reader;
@@ -294,19 +298,22 @@ fn run(arguments: &Arguments) -> Result<bool> {
         .map(|(_, client)| client)
         .collect();
     let kinds = kinds::undisturbed(&clients[0], &served, arguments.model != "echo")?;
-    let tally = Mutex::default();
+    let mut tally = Tally::default();
+    if arguments.model != "echo" {
+        tally.idle_reads = idle::measure(&clients[0], &served, &kinds, arguments.seed)?;
+    }
     let stop = AtomicBool::new(false);
     let begun = Instant::now();
     let run = Run {
         arguments,
         served: &served,
         kinds,
-        tally,
+        tally: Mutex::new(tally),
         begun,
         stop,
     };
     run.inject_faults(&cluster, far.as_ref(), &clients)?;
-    let mut tally = run.tally();
+    let tally = run.tally();
     let mut report = json!({
         "model": arguments.model, "seed": arguments.seed, "seconds": begun.elapsed().as_secs(),
         "controllers": arguments.controllers, "agents": arguments.agents, "clients": arguments.streams,

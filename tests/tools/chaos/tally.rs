@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+use crate::idle::IdleRead;
 use crate::kinds::Kind;
 use crate::reader::{Event, Recording};
 
@@ -22,6 +23,12 @@ struct Hit {
 pub struct Tally {
     pub streams: u64,
     pub moved: Vec<Duration>,
+    /// By the name of the kind. Empty with the echo model.
+    pub idle_reads: HashMap<&'static str, IdleRead>,
+    /// For each moved stream: how long an idle worker reads its prompt and its answer so far.
+    moved_idle_reads: Vec<Duration>,
+    /// For each moved stream: its pause as a multiple of that time.
+    pause_ratios: Vec<f64>,
     /// Times from a client's first retry to its next event, for answers that an agent kept, and for
     /// those that were lost.
     kept: Vec<Duration>,
@@ -108,45 +115,68 @@ impl Tally {
         let Some(Hit { killed, state, .. }) = self.hit.remove(&recording.turn) else {
             return;
         };
-        self.moved.push(pause(&recording.at, killed));
+        let (paused_at, pause) = longest_gap(&recording.at, killed);
+        self.moved.push(pause);
+        if let Some(idle_read) = self.idle_reads.get(kind.name) {
+            // Events do not count their tokens, so the share of events stands for that of tokens.
+            let delivered = recording.at.partition_point(|at| *at <= paused_at);
+            let alone = idle_read.at(delivered as f64 / recording.at.len().max(1) as f64);
+            self.moved_idle_reads.push(alone);
+            self.pause_ratios.push(pause.div_duration_f64(alone));
+        }
         *self.by_kind.entry(kind.name).or_default() += 1;
         *self.by_state.entry(state).or_default() += 1;
     }
 
     /// The part of the report about streams.
-    pub fn report(&mut self) -> Value {
-        json!({
+    pub fn report(&self) -> Value {
+        let mut report = json!({
             "streams": self.streams, "moved": self.moved.len(), "moved_by_kind": self.by_kind,
             "moved_while": self.by_state, "faults": self.by_fault,
             "different": self.different.len(), "failed": self.failed.len(),
-            "pause_s": percentiles(&mut self.moved),
-            "wait_with_retries_s": percentiles(&mut self.with_retries),
+            "pause_s": percentiles(&self.moved),
+            "wait_with_retries_s": percentiles(&self.with_retries),
             "read_on": self.kept.len() + self.computed_again.len(), "asked_again": self.repeated,
             "after_retry_s": {
-                "kept": percentiles(&mut self.kept), "computed_again": percentiles(&mut self.computed_again),
+                "kept": percentiles(&self.kept), "computed_again": percentiles(&self.computed_again),
                 "computed_again_count": self.computed_again.len(),
             },
-        })
+        });
+        if !self.idle_reads.is_empty() {
+            report["idle_read_s"] = percentiles(&self.moved_idle_reads);
+            report["pause_to_idle_read"] = percentiles_of(self.pause_ratios.clone());
+        }
+        report
     }
 }
 
 /// Events may still have been in transit at the time of the kill, so the pause is the longest gap
 /// after it.
 fn pause(at: &[Instant], killed: Instant) -> Duration {
+    longest_gap(at, killed).1
+}
+
+/// The start and the length of the longest time without an event after the kill.
+fn longest_gap(at: &[Instant], killed: Instant) -> (Instant, Duration) {
     let later = at.iter().copied().filter(|at| *at > killed);
     let starts = std::iter::once(killed).chain(later.clone());
     starts
         .zip(later)
-        .map(|(from, to)| to - from)
-        .max()
-        .unwrap_or_default()
+        .map(|(from, to)| (from, to - from))
+        .max_by_key(|(_, length)| *length)
+        .unwrap_or((killed, Duration::ZERO))
 }
 
-fn percentiles(times: &mut [Duration]) -> Value {
-    times.sort();
+/// In seconds.
+fn percentiles(times: &[Duration]) -> Value {
+    percentiles_of(times.iter().map(Duration::as_secs_f64).collect())
+}
+
+fn percentiles_of(mut values: Vec<f64>) -> Value {
+    values.sort_by(f64::total_cmp);
     let at = |share: f64| {
-        let at = ((times.len() as f64 * share).ceil() as usize).clamp(1, times.len().max(1)) - 1;
-        times.get(at).map_or(0.0, Duration::as_secs_f64)
+        let at = ((values.len() as f64 * share).ceil() as usize).clamp(1, values.len().max(1)) - 1;
+        values.get(at).copied().unwrap_or_default()
     };
     json!({ "p50": at(0.5), "p99": at(0.99), "max": at(1.0) })
 }
@@ -235,14 +265,45 @@ mod tests {
     }
 
     #[test]
+    fn a_pause_is_compared_with_reading_the_prompt_and_the_answer_so_far() {
+        let kind = Kind {
+            name: "greedy",
+            body: Value::Null,
+            expected: Vec::new(),
+        };
+        let mut tally = Tally::default();
+        assert!(tally.report().get("pause_to_idle_read").is_none());
+
+        let idle_read = IdleRead {
+            prompt: Duration::from_secs(1),
+            prompt_and_answer: Duration::from_secs(3),
+        };
+        tally.idle_reads.insert(kind.name, idle_read);
+        let begin = Instant::now();
+        let at = |seconds| begin + Duration::from_secs(seconds);
+        // The second of four events is in transit during the kill.
+        tally.hit("a".into(), "answering".into(), false, at(1));
+        let recording = Recording {
+            turn: "a".into(),
+            at: vec![at(0), at(2), at(8), at(9)],
+            ..Recording::default()
+        };
+        tally.judge(&kind, recording);
+
+        let report = tally.report();
+        assert_eq!(report["idle_read_s"]["p50"], 2.0);
+        assert_eq!(report["pause_to_idle_read"]["p99"], 3.0);
+    }
+
+    #[test]
     fn percentiles_are_observed_values() {
-        let mut times: Vec<_> = (1..=100).rev().map(Duration::from_secs).collect();
+        let times: Vec<_> = (1..=100).rev().map(Duration::from_secs).collect();
         assert_eq!(
-            percentiles(&mut times),
+            percentiles(&times),
             json!({ "p50": 50.0, "p99": 99.0, "max": 100.0 })
         );
         assert_eq!(
-            percentiles(&mut []),
+            percentiles(&[]),
             json!({ "p50": 0.0, "p99": 0.0, "max": 0.0 })
         );
     }
