@@ -1,5 +1,6 @@
 """A worker that reads a long prompt, or has no cache left, is busy and not broken."""
 
+import itertools
 import json
 import os
 import signal
@@ -57,7 +58,9 @@ class FullCache(Busy):
             with self.complete([8], stream=True, max_tokens=7000) as second:
                 next(second)
                 [full] = (agent for agent in self.agents.values() if self.requests(agent, filler))
-                prompt = [7] * 200
-                until(lambda: self.ask(prompt) or self.requests(full, prompt) >= 4)
+                before = len(full.logged("request"))
+                # Routing would send a repeated prompt to the replica that has it cached.
+                prompts = ([token] * 200 for token in itertools.count(10))
+                until(lambda: self.ask(next(prompts)) or len(full.logged("request")) >= before + 4)
         self.assertNotIn("taken out", json.dumps(self.izar("agents list")))
         self.assertEqual([agent.pid() for agent in self.agents.values()], engines)

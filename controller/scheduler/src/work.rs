@@ -8,12 +8,10 @@ use crate::planted::PlantedBug;
 /// about its health.
 const LONG_PREFILL_TOKENS: u64 = 256;
 
-/// The last report of a worker's work, and when it has changed.
+/// The last report of a worker's work.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WorkerWorkView {
     pub work: WorkerWork,
-    /// When it has last read or written a token, in Unix milliseconds.
-    pub advanced_ms: u64,
     /// When it has last finished a long prefill, in Unix milliseconds.
     prefill_ended_ms: Option<u64>,
 }
@@ -22,10 +20,6 @@ impl WorkerWorkView {
     pub fn update(&mut self, work: WorkerWork, now_ms: u64) {
         if self.is_prefilling() {
             self.prefill_ended_ms = Some(now_ms);
-        }
-        let totals = |work: &WorkerWork| (work.read_tokens, work.written_tokens);
-        if totals(&work) != totals(&self.work) {
-            self.advanced_ms = now_ms;
         }
         self.work = work;
     }
@@ -42,7 +36,6 @@ impl WorkerWorkView {
     }
 
     pub(crate) fn clamp_timestamps(&mut self, now_ms: u64) {
-        self.advanced_ms = self.advanced_ms.min(now_ms);
         self.prefill_ended_ms = self.prefill_ended_ms.min(Some(now_ms));
     }
 }

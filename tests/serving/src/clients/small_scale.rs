@@ -3,6 +3,7 @@
 use rand::Rng;
 
 use super::{CallKind, CallSize, begin_call, has_poison_crashed};
+use crate::engine::FailureMode;
 use crate::scenario::Fault;
 use crate::world::World;
 
@@ -17,7 +18,8 @@ pub fn tick(world: &mut World) {
     let call_every_ms = scenario.workload.call_every_ms;
     if world.happens(call_every_ms) {
         let kind = match world.rng.random_range(0..40) {
-            0 => CallKind::Bad,
+            // A bad request is retried on a crawling worker, which then may never be empty for its restart.
+            0 if scenario.fault != Fault::Sick(FailureMode::Crawls) => CallKind::Bad,
             1 | 2 => CallKind::Impatient,
             10.. if scenario.fault == Fault::Stall => CallKind::Urgent,
             _ => CallKind::Ordinary,

@@ -91,8 +91,10 @@ fn a_change_that_hangs_is_undone_after_three_load_times_and_ten_minutes_by_any_l
     for (usual_s, limit_s) in [(20, 600), (900, 2700)] {
         let mut site = Site::new(&[1]);
         site.load_s = [(7, usual_s), (11, u32::MAX)].into();
+        site.shows_load_progress = true;
         site.apply(Command::Deploy(with_batch(1, 7)));
         site.run(usual_s + 30);
+        site.shows_load_progress = false;
         site.apply(Command::Deploy(with_batch(1, 11)));
         site.run(limit_s);
         assert_eq!((site.ready("m"), site.is_reverted()), (0, None));
