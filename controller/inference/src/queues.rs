@@ -556,7 +556,8 @@ impl WorkerDispatchPermit {
                     .map_or(retry_until, |deadline| deadline.min(retry_until))
     }
 
-    /// Tells the queue that the request's jobs were routed, and now count as load of their workers.
+    /// Tells the queue that the request's jobs were routed, and now count as load of their workers. Until then, the
+    /// queue keeps free slots for them.
     pub fn mark_counted_as_load(&self) {
         if let Some(ticket) = self.ticket {
             self.revision_queue

@@ -27,6 +27,12 @@ fn a_large_model_outlasts_long_prompts_a_crash_and_a_poison() {
 }
 
 #[test]
+fn suspects_that_wait_for_a_load_leave_the_spared_replica_to_others() {
+    let (code, output) = simulate("--seed 1213985302");
+    assert_eq!(code, Some(0), "{output}");
+}
+
+#[test]
 fn an_engine_that_is_never_probed_fails_a_check_and_is_replayed_exactly() {
     let arguments = "--seed 2 --bug dead-engine-stays-ready --verbose";
     let (code, output) = simulate(arguments);

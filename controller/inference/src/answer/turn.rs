@@ -169,6 +169,12 @@ impl TurnTask {
                 return Err(PendingTurnOutcome::Failed(routing_error.into()));
             }
             drop(submissions);
+            // A suspect cannot use the free slots of the spared replica, so it must not keep others from them.
+            if let RoutingError::NoSpareReplica { .. } = routing_error
+                && let Some(queue_permit) = &request.resources.queue_permit
+            {
+                queue_permit.mark_counted_as_load();
+            }
             // Another controller was faster and filled the worker, or a request that is suspected of crashing workers
             // waits for a second replica. This request keeps its queue position and tries again before later ones.
             tokio::select! {

@@ -242,7 +242,12 @@ impl Turn {
                 self.stage = Stage::Running(stream);
                 Ok(())
             }
-            Err(error) if self.may_wait(&error, waited_ms, world) => Ok(()),
+            Err(error) if self.may_wait(&error, waited_ms, world) => {
+                if let RoutingError::NoSpareReplica { .. } = error {
+                    queue.mark_counted_as_load(self.ticket.expect("it has passed the queue"));
+                }
+                Ok(())
+            }
             Err(error) => Err(error.into()),
         }
     }
