@@ -175,6 +175,15 @@ fn an_answer_that_cannot_move_is_shown_and_awaited_until_the_operator_sets_a_lim
         "{refused}"
     );
 
+    let refusal = |option: &str, value: &str| {
+        let refused = admin.json(&["agents", "drain", agent, option, value]);
+        refused.unwrap_err().to_string()
+    };
+    assert!(refusal("--within", "2d").contains("--within: at most 1d"));
+    admin.json(&["models", "undeploy", "slow"]).unwrap();
+    let refused = refusal("--timeout", "0");
+    assert!(refused.contains("of removed deployments"), "{refused}");
+
     admin
         .json(&["agents", "drain", agent, "--within", "0"])
         .unwrap();

@@ -3,8 +3,6 @@
 
 use std::time::Duration;
 
-use izar_common::wire::external::ExternalEngineKind;
-
 use crate::http::EngineClient;
 
 /// An engine that takes longer to serve its metrics shows no progress by them.
@@ -22,16 +20,18 @@ pub struct EngineMetrics {
 }
 
 /// `None` if the engine serves no such metrics.
-pub async fn fetch(kind: ExternalEngineKind, client: &EngineClient) -> Option<EngineMetrics> {
-    // llama.cpp reports its progress in each answer's stream.
-    if kind == ExternalEngineKind::LlamaCpp {
-        return None;
-    }
+pub async fn fetch(client: &EngineClient) -> Option<EngineMetrics> {
     let body = async { client.call("/metrics", None).await?.bytes().await };
     let body = tokio::time::timeout(METRICS_TIMEOUT, body).await;
     let body = body.ok()?.ok()?;
     let text = String::from_utf8_lossy(&body);
     parse_vllm(&text).or_else(|| parse_sglang(&text))
+}
+
+/// Tells an engine that only lacks its metrics from one that is frozen.
+pub async fn is_answering(client: &EngineClient) -> bool {
+    let reply = tokio::time::timeout(METRICS_TIMEOUT, client.call("/v1/models", None)).await;
+    reply.is_ok_and(|reply| reply.is_ok())
 }
 
 fn parse_vllm(text: &str) -> Option<EngineMetrics> {

@@ -37,8 +37,8 @@ pub struct ProgressTracker {
     max_batch: u32,
     jobs: BTreeMap<u64, TrackedJob>,
     metrics: Option<EngineMetrics>,
-    /// Whether the engine shows progress while it reads a prompt.
-    reports_reading: bool,
+    /// Whether the engine sends events while it reads a prompt.
+    has_prefill_events: bool,
     /// What has happened since the last tick.
     has_progressed: bool,
     has_output: bool,
@@ -73,7 +73,7 @@ struct Reading {
 
 /// The engine has had jobs, but has made no progress.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the engine hangs: no token for {0} s (hang_timeout_s)")]
+#[error("the engine hangs: no progress for {0} s (hang_timeout_s)")]
 pub struct EngineHang(pub u64);
 
 impl ProgressTracker {
@@ -83,7 +83,7 @@ impl ProgressTracker {
             max_batch,
             jobs: BTreeMap::new(),
             metrics: None,
-            reports_reading: false,
+            has_prefill_events: false,
             has_progressed: false,
             has_output: false,
             ticks: 0,
@@ -139,7 +139,7 @@ impl ProgressTracker {
     /// Records the engine's own word that it has read more of a job's prompt.
     pub fn record_prefill(&mut self, job_id: u64, unread_tokens: u32) {
         self.has_progressed = true;
-        self.reports_reading = true;
+        self.has_prefill_events = true;
         if let Some(job) = self.jobs.get_mut(&job_id) {
             job.unread_tokens = unread_tokens.max(1);
             job.passed_ticks = 0;
@@ -147,10 +147,15 @@ impl ProgressTracker {
     }
 
     pub fn record_metrics(&mut self, metrics: EngineMetrics) {
-        self.reports_reading = true;
         // The queue of an engine that hangs may still grow.
         let state = |metrics: EngineMetrics| (metrics.cache_usage.to_bits(), metrics.running);
-        self.has_progressed |= self.metrics.replace(metrics).map(state) != Some(state(metrics));
+        let before = self.metrics.replace(metrics);
+        self.has_progressed |= before.is_some_and(|before| state(before) != state(metrics));
+    }
+
+    /// Records that the engine answers, but no longer with its metrics.
+    pub fn forget_metrics(&mut self) {
+        self.metrics = None;
     }
 
     pub fn load(&self) -> WorkerLoad {
@@ -189,7 +194,7 @@ impl ProgressTracker {
             return Ok(jobs);
         }
 
-        if !self.reports_reading {
+        if !self.has_prefill_events && self.metrics.is_none() {
             self.excuse_first_prompt();
         }
         self.silence += PROGRESS_REPORT_INTERVAL;

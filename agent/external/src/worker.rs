@@ -44,8 +44,9 @@ pub const EXTERNAL_WORKER_SETUP_ENV: &str = "IZAR_EXTERNAL_ENGINE";
 
 /// The most frames, and the most events, that may wait. When a channel is full, its senders stop reading.
 const WORKER_CHANNEL_CAPACITY: usize = 512;
-/// How often an engine with jobs is asked for its metrics.
+/// How often an engine with jobs is asked for its metrics, and one that has none.
 const METRICS_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const MISSING_METRICS_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What an agent tells its worker at the start.
 #[derive(Serialize, Deserialize)]
@@ -364,17 +365,29 @@ fn start_probe(engine: &Arc<RunningEngine>) -> AbortOnDropHandle<()> {
     }))
 }
 
-/// Passes an engine's metrics to its tracker while it has jobs. Returns if it has no metrics.
+/// Passes an engine's metrics to its tracker, at the start and while it has jobs.
 async fn follow_metrics(engine: Arc<RunningEngine>) {
-    let Some(first) = metrics::fetch(engine.kind, &engine.client).await else {
+    // llama.cpp reports its progress in each answer's stream.
+    if engine.kind == ExternalEngineKind::LlamaCpp {
         return;
-    };
-    engine.progress().record_metrics(first);
+    }
+    let mut has_metrics = true;
     loop {
-        sleep(METRICS_POLL_INTERVAL).await;
-        let has_jobs = engine.progress().has_jobs();
-        if has_jobs && let Some(metrics) = metrics::fetch(engine.kind, &engine.client).await {
+        if let Some(metrics) = metrics::fetch(&engine.client).await {
             engine.progress().record_metrics(metrics);
+            has_metrics = true;
+        } else if has_metrics && metrics::is_answering(&engine.client).await {
+            // `izar models logs` shows this line.
+            eprintln!("its /metrics show no progress, so a hang in a long prompt is noticed late");
+            engine.progress().forget_metrics();
+            has_metrics = false;
+        }
+        if !has_metrics {
+            sleep(MISSING_METRICS_RETRY_INTERVAL).await;
+        }
+        sleep(METRICS_POLL_INTERVAL).await;
+        while !engine.progress().has_jobs() {
+            sleep(METRICS_POLL_INTERVAL).await;
         }
     }
 }

@@ -50,9 +50,13 @@ struct DrainDelayReasons {
 pub async fn run(args: DrainAgentArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
     let agent = &args.agent;
     let admin = globals.admin();
-    let cordon_state = match args.within {
+    ensure!(
+        args.within <= Some(Standing::MAX_WITHIN_MS / MS_PER_SECOND),
+        "--within: at most 1d"
+    );
+    let cordon_state = match args.limit_s() {
         Some(seconds) => Standing::Draining {
-            within_ms: seconds.saturating_mul(MS_PER_SECOND),
+            within_ms: seconds * MS_PER_SECOND,
         },
         None => Standing::DRAINING_WITHOUT_LIMIT,
     };
@@ -69,6 +73,7 @@ pub async fn run(args: DrainAgentArgs, globals: &GlobalArgs) -> anyhow::Result<(
     while detail.planned > 0 {
         let remaining = remaining_workers(
             agent,
+            detail.planned as usize,
             &admin.get(&globals.listing_path("/v1/deployments")).await?,
         );
         let reasons = remaining.reasons.join("; ");
@@ -76,9 +81,14 @@ pub async fn run(args: DrainAgentArgs, globals: &GlobalArgs) -> anyhow::Result<(
             last_moved = Instant::now();
         }
         if args.is_overdue(began.elapsed(), last_moved.elapsed()) {
+            let remedy = if remaining.is_moving {
+                "Wait, limit its answers with --within"
+            } else {
+                "Make room on another agent"
+            };
             ensure!(
                 args.force,
-                "agent {agent} is not empty: {reasons}. It keeps serving, and the drain goes on. Make room on another agent, add --force, or cancel with izar agents uncordon {agent}"
+                "agent {agent} is not empty: {reasons}. It keeps serving, and the drain goes on. {remedy}, add --force, or cancel with izar agents uncordon {agent}"
             );
             let _: Value = admin
                 .delete(&format!("/v1/agents/{}/workers", percent_encode(agent)))
@@ -107,18 +117,29 @@ pub async fn run(args: DrainAgentArgs, globals: &GlobalArgs) -> anyhow::Result<(
 }
 
 impl DrainAgentArgs {
+    /// `--within`, unless it is the maximum, which sets no limit.
+    fn limit_s(&self) -> Option<u64> {
+        self.within
+            .filter(|seconds| *seconds < Standing::MAX_WITHIN_MS / MS_PER_SECOND)
+    }
+
     fn is_overdue(&self, waited: Duration, stuck: Duration) -> bool {
         match self.timeout {
             Some(timeout) => waited.as_secs() >= timeout,
             None if self.force => {
-                stuck.as_secs() > self.within.unwrap_or(FORCED_DRAIN_NO_CAPACITY_TIMEOUT_S)
+                stuck.as_secs() > self.limit_s().unwrap_or(FORCED_DRAIN_NO_CAPACITY_TIMEOUT_S)
             }
             None => stuck >= DRAIN_NO_CAPACITY_TIMEOUT,
         }
     }
 }
 
-fn remaining_workers(agent: &str, deployments: &DeploymentList) -> DrainDelayReasons {
+/// `planned` counts the agent's workers in the plan, which includes those of removed deployments.
+fn remaining_workers(
+    agent: &str,
+    planned: usize,
+    deployments: &DeploymentList,
+) -> DrainDelayReasons {
     let mut remaining = DrainDelayReasons::default();
     for deployment in &deployments.deployments {
         for worker in deployment
@@ -139,6 +160,11 @@ fn remaining_workers(agent: &str, deployments: &DeploymentList) -> DrainDelayRea
                     (false, unmet) => format!("{name} cannot be replaced ({unmet})"),
                 });
         }
+    }
+    if planned > remaining.reasons.len() {
+        remaining.is_moving = true;
+        let reason = "workers of removed deployments are finishing their answers";
+        remaining.reasons.push(reason.to_owned());
     }
     remaining
 }

@@ -59,6 +59,11 @@ fn without_reports_the_limit_grows_with_the_first_prompt_only() {
     assert_eq!(hangs_after(tracker(&[20_480]), |_, _| {}), Some(1_320));
     assert_eq!(hangs_after(tracker(&[20, 99_000]), |_, _| {}), Some(121));
     assert_eq!(stages(&mut tracker(&[20_480])), [(1, Reading)]);
+
+    let mut without_metrics = tracker(&[20_480]);
+    without_metrics.record_metrics(metrics(1, 0, 512));
+    without_metrics.forget_metrics();
+    assert_eq!(hangs_after(without_metrics, |_, _| {}), Some(1_320));
 }
 
 #[test]
@@ -86,6 +91,7 @@ fn a_probe_settles_the_silence_of_clients_that_give_up() {
 #[test]
 fn the_jobs_that_were_not_begun_wait_whatever_their_class() {
     let mut tracker = tracker(&[]);
+    tracker.record_metrics(metrics(0, 0, 0));
     tracker.add_job(1, Batch, 100_000);
     tracker.record_metrics(metrics(1, 0, 2_048));
     assert_eq!(stages(&mut tracker), [(1, Reading)]);
