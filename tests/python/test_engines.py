@@ -228,6 +228,9 @@ class Requests(Mocked):
 
 
 class Faults(Mocked):
+    def running(self):
+        return {one["turn"] for one in self.izar("requests list")["requests"]}
+
     def test_no_token_is_lost_and_no_process_is_left(self):
         engines = mock("vllm", more="hang_timeout_s = 4\nenv = { MOCK_TOKEN_MS = '20' }")
         self.agents = {name: self.join(name, engines) for name in ("g1", "g2")}
@@ -241,6 +244,9 @@ class Faults(Mocked):
                 before = set(agent.descendants())
                 os.kill(agent.pid(word), signal.Signals[name])
                 until(lambda agent=agent, before=before: not before & set(agent.descendants()) and agent.pid())
+                # A stream that was in two crashes would not get the last replica, after the agent's end below.
+                hit = self.running()
+                until(lambda hit=hit: not hit & self.running())
             agent = self.agents[self.busy(2)]
             agent.process.kill()
             until(lambda: not agent.descendants())
