@@ -33,6 +33,12 @@ fn suspects_that_wait_for_a_load_leave_the_spared_replica_to_others() {
 }
 
 #[test]
+fn a_suspect_that_fails_on_its_fall_back_ends() {
+    let (code, output) = simulate("--seed 1984463543");
+    assert_eq!(code, Some(0), "{output}");
+}
+
+#[test]
 fn an_engine_that_is_never_probed_fails_a_check_and_is_replayed_exactly() {
     let arguments = "--seed 2 --bug dead-engine-stays-ready --verbose";
     let (code, output) = simulate(arguments);

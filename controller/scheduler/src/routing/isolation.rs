@@ -61,7 +61,8 @@ pub(super) fn worker_for_suspect<'a>(
                 && (worker.state == WorkerState::Ready || is_failing_probes(worker))
         });
         if replicas.len() == 1 && (first_crash.is_awaited || is_back) {
-            return Err(no_spare_replica(true));
+            // A job that is placed again cannot return to the first model, so it would wait in vain.
+            return Err(no_spare_replica(requirements.avoid.is_empty()));
         }
     }
 

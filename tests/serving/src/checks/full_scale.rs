@@ -1,6 +1,8 @@
 //! What must hold with a large model. Without a fault, no worker is restarted, no request is blamed, and none that was
 //! admitted fails, except by its own deadline. After a crash, the innocent go on.
 
+use std::ops::Range;
+
 use anyhow::{Context, Result, bail, ensure};
 
 use super::{MAX_POISON_CRASHES, REFUSED, describe};
@@ -147,7 +149,7 @@ fn check_call_around_crash(call: &Call, world: &World) -> Result<()> {
     let resumed_ms = interruption.resumed_ms.unwrap_or(world.now_ms);
     let waited_ms = resumed_ms.saturating_sub(has_replica_ms);
     ensure!(
-        waited_ms <= catch_up_ms(world),
+        waited_ms <= catch_up_ms(has_replica_ms..resumed_ms, world),
         "it gets no token for {waited_ms} ms, although a replica can take it"
     );
     Ok(())
@@ -170,15 +172,23 @@ fn check_call_around_poison(call: &Call, world: &World) -> Result<()> {
     Ok(())
 }
 
-/// The time in which one replica gives every suspect its next token, beside its other jobs.
-fn catch_up_ms(world: &World) -> u64 {
+/// The time in which one replica gives every suspect its next token, beside its other jobs. It also reads the
+/// prompts that arrive during `window`, because suspects do not hold up other requests.
+fn catch_up_ms(window: Range<u64>, world: &World) -> u64 {
     let engine = &world.scenario.engine;
     let mut alone_us = 0;
     for (call, interruption) in interrupted_calls(world) {
         let known_tokens = call.size.prompt_tokens + interruption.delivered_tokens;
         alone_us += engine.prefill_duration_us(known_tokens) + ISOLATED_TOKENS * engine.step_us;
     }
-    MINUTE_MS + SHARED_STEPS_FACTOR * alone_us / 1_000
+    let arrivals = world
+        .calls
+        .iter()
+        .filter(|call| window.contains(&call.began_ms));
+    let others_us: u64 = arrivals
+        .map(|call| engine.prefill_duration_us(call.size.prompt_tokens))
+        .sum();
+    MINUTE_MS + (SHARED_STEPS_FACTOR * alone_us + others_us) / 1_000
 }
 
 fn interrupted_calls(world: &World) -> impl Iterator<Item = (&Call, Interruption)> {

@@ -11,8 +11,9 @@ use crate::engine::FailureMode::*;
 use crate::scenario::{Fault, Scenario, WINDOW_MS};
 use crate::world::{FINE_TICK_MS, World};
 
-/// The requests of one controller that a failing worker may get.
-const MAX_ERRORS: usize = 20;
+/// The requests of one controller that a failing worker may get. It passes its probes, and so returns up to five
+/// times. Each time, requests reach it until a peer has finished one that it failed.
+const MAX_ERRORS: usize = 30;
 
 /// A queue probes its estimate only after it has refused a request, which a quiet controller may get late.
 const MAX_LATE_REFUSALS: usize = 4;
