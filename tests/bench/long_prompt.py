@@ -118,7 +118,8 @@ def time_answer(izar: start.Izar, prompt_tokens: int, answer_tokens: int) -> flo
 
     if "error" in answer:
         sys.exit(f"a prompt of {prompt_tokens} tokens failed: {answer['error']}")
-    if cached := answer["usage"]["prompt_tokens_details"]["cached_tokens"]:
+    # Random prompts share their first token or two by chance.
+    if (cached := answer["usage"]["prompt_tokens_details"]["cached_tokens"]) > 2:
         sys.exit(f"{cached} of a prompt's {prompt_tokens} tokens came from the prefix cache")
     return seconds
 

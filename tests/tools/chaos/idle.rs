@@ -90,8 +90,9 @@ fn time_first_token(client: &Client, model: &str, prompt: &[u32]) -> Result<Dura
     let usage = answer.transcript()?.usage;
     let usage = usage.with_context(|| format!("no usage follows the event {first}"))?;
     let cached = &usage["prompt_tokens_details"]["cached_tokens"];
+    // Different prompts may share their first token or two.
     ensure!(
-        cached.as_u64() == Some(0),
+        cached.as_u64().is_some_and(|tokens| tokens <= 2),
         "{cached} tokens came from the prefix cache"
     );
     Ok(time)
