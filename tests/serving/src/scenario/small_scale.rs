@@ -10,7 +10,13 @@ use crate::engine::FailureMode::{CannotStart, Crawls};
 pub fn draw(fault: Fault, rng: &mut StdRng) -> Scenario {
     let is_overload = matches!(fault, Fault::Overload(_));
     let replicas = pick(rng, &[1, 2, 2, 3, 3, 4]);
-    let max_batch = pick(rng, if is_overload { &[1, 2] } else { &[4, 8, 32] });
+    let batch_sizes: &[u32] = match fault {
+        Fault::Overload(_) => &[1, 2],
+        // A bad call is tried nine times, and keeps its slot during each probe. A burst of them overloads four slots.
+        Fault::BadRequests => &[8, 8, 32],
+        _ => &[4, 8, 32],
+    };
+    let max_batch = pick(rng, batch_sizes);
     Scenario {
         scale: Scale::Small,
         fault,
