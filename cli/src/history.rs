@@ -16,7 +16,7 @@ use crate::{GlobalArgs, period, show};
 /// How many models and projects are shown; `--json` has more.
 const MAX_TABLE_ROWS: usize = 10;
 
-const TRAFFIC_TABLE_HEADERS: [&str; 8] = [
+const TRAFFIC_TABLE_HEADERS: [&str; 9] = [
     "REQUESTS",
     "REFUSED",
     "FAILED",
@@ -25,6 +25,7 @@ const TRAFFIC_TABLE_HEADERS: [&str; 8] = [
     "TTFT P95",
     "TOKENS/S",
     "PER ANSWER",
+    "PREFIX HITS",
 ];
 
 #[derive(Debug, Args)]
@@ -163,6 +164,7 @@ fn format_shares(header: &str, table: &TableRowsWithTotal<TrafficBreakdownRow>) 
 
 fn stats_row(name: String, stats: &TrafficStats) -> Vec<String> {
     let time = |ms: Option<u64>| show::or_dash(ms.map(show::latency));
+    let percent = |rate: f64| format!("{:.1} %", 100.0 * rate);
     vec![
         name,
         stats.requests.to_string(),
@@ -173,6 +175,7 @@ fn stats_row(name: String, stats: &TrafficStats) -> Vec<String> {
         time(stats.first_token_p95_ms),
         stats.tokens_per_s.to_string(),
         show::or_dash(stats.answer_tokens_per_s_p50),
+        show::or_dash(stats.prefix_cache_hit_rate.map(percent)),
     ]
 }
 

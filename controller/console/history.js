@@ -7,7 +7,7 @@ import { grid } from "./forms.js";
 import { Loaded, muted } from "./parts.js";
 import { plot } from "./plot.js";
 import { ask, listRequests, selection, zone } from "./requests.js";
-import { date, duration, language, latency, number, t } from "./text.js";
+import { date, duration, language, latency, number, t, withUnit } from "./text.js";
 import { table } from "./views.js";
 import { CODES } from "./zh-CN-codes.js";
 
@@ -94,9 +94,11 @@ function plots({ steps, total, since_ms, until_ms, step_ms, changes }, redraw) {
   // A point is drawn in the middle of its step, so that a change's mark is on the right side of it.
   const points = steps.map((step, i) => ({
     ...step,
+    hit_percent: hitPercent(step),
     from_ms: step.at_ms,
     at_ms: (step.at_ms + (steps[i + 1]?.at_ms ?? until_ms)) / 2,
   }));
+  const current = { ...total, hit_percent: hitPercent(total) };
   const period = { spanMs: Math.max(1, until_ms - since_ms), stepMs: step_ms, marks: changes.map((one) => one.at_ms) };
   const quantiles = (/** @type {string} */ name) => ["p50", "p95"].map((share) => [share, `${name}_${share}_ms`]);
   return [
@@ -117,7 +119,8 @@ function plots({ steps, total, since_ms, until_ms, step_ms, changes }, redraw) {
       ],
     },
     { title: t("Time in the queue (ms)"), series: quantiles("wait") },
-  ].map((one) => plot(one, { points, current: total, now_ms: until_ms }, redraw, period));
+    { title: t("Prefix cache hit rate (%)"), series: [[t("of prompt tokens"), "hit_percent"]] },
+  ].map((one) => plot(one, { points, current, now_ms: until_ms }, redraw, period));
 }
 
 /** @param {(values: Selected) => void} choose @returns {Column<ServingChange>[]} */
@@ -149,7 +152,13 @@ function shareColumns(heading, choose) {
     [t("First token, p95"), (row) => latency(row.first_token_p95_ms), "number"],
     [t("Tokens out"), (row) => number(row.tokens), "number"],
     [t("Tokens/s, p50"), (row) => number(row.answer_tokens_per_s_p50), "number"],
+    [t("Prefix hits"), (row) => withUnit(hitPercent(row), "%"), "number"],
   ];
+}
+
+/** @param {Figures} figures */
+function hitPercent({ prefix_cache_hit_rate: rate }) {
+  return typeof rate === "number" ? 100 * rate : null;
 }
 
 /** @param {Figures} figures */

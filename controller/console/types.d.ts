@@ -357,6 +357,7 @@ interface Figures {
   first_token_p95_ms: number | null;
   tokens: number;
   answer_tokens_per_s_p50: number | null;
+  prefix_cache_hit_rate?: number | null;
 }
 
 interface Share extends Figures {

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 from changing import Changing
-from cluster import HELLO, IZAR, Cluster, until
+from cluster import HELLO, IZAR, ROOT, Cluster, until
 from sites import A, B, Sites
 from waiting import HANG_LIMIT_S
 
@@ -27,8 +27,8 @@ class Traffic(Cluster):
         headers = {"Authorization": f"Bearer {(key or self.ready)['key']}"}
         return self.http.get(f"{self.endpoints[0]}/admin/{path}", headers=headers)
 
-    def text(self, words):
-        line = [IZAR, "--socket", self.config(0).with_name("admin.sock"), *words.split()]
+    def text(self, words, at=0):
+        line = [IZAR, "--socket", self.config(at).with_name("admin.sock"), *words.split()]
         return subprocess.check_output(line, text=True)
 
     def project(self, name, options=""):
@@ -112,6 +112,47 @@ class OneController(Traffic):
             f"--model slow --min-duration {took + 1}ms": [],
         }.items():
             self.assertEqual([one["turn"] for one in self.izar(f"turns list {options}")["turns"]], expected, options)
+
+
+class PrefixCache(Traffic):
+    OPTIONS = "--controllers 3"
+
+    def test_the_hit_rate_sums_the_answers_that_workers_computed_for_all_controllers(self):
+        for name in ("llama", "bert"):
+            self.izar(f"models import {ROOT}/tests/golden/{name} --name {name}")
+            self.serve(name, name, "--cache-mib 32" if name == "llama" else "")
+        self.izar("projects set default --cache repeatable")
+        self.recover()
+
+        def complete(at, length):
+            answer = self.ask("llama", at=at, prompt=list(range(100, 100 + length)), temperature=0, ignore_eos=True)
+            return answer.raise_for_status()
+
+        lengths = (40, 60, 100)
+        usages = [complete(at, length).json()["usage"] for at, length in enumerate(lengths)]
+        hits = sum(usage["prompt_tokens_details"]["cached_tokens"] for usage in usages)
+        misses = sum(lengths) - hits
+        self.assertGreater(hits, 0)
+        self.assertEqual(complete(0, lengths[0]).headers["x-izar-cache"], "hit")
+        self.openai().embeddings.create(model="bert", input="hello")
+        until(lambda: not self.izar("turns list --open")["turns"])
+
+        for at in range(3):
+            report = self.izar("history", at)
+            total = report["total"]
+            self.assertEqual((total["prefix_cache_hit_tokens"], total["prefix_cache_miss_tokens"]), (hits, misses))
+            rates = {row["name"]: row["prefix_cache_hit_rate"] for row in report["models"]["rows"]}
+            self.assertAlmostEqual(rates["llama"], hits / sum(lengths))
+            self.assertIsNone(rates["bert"])
+        self.assertRegex(self.text("history"), rf"\nllama .* {100 * hits / sum(lengths):.1f} %\n")
+        self.assertRegex(self.text("history"), r"\nbert .* -\n")
+
+        counted = Counter()
+        for at in range(3):
+            page = self.text("metrics", at)
+            for result, count in re.findall(r'izar_prefix_cache_tokens_total\{result="(\w+)".* (\d+)', page):
+                counted[result] += int(count)
+        self.assertEqual(counted, {"hit": hits, "miss": misses})
 
 
 class Quantiles(Traffic):

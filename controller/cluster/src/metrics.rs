@@ -51,6 +51,7 @@ pub struct ControllerMetrics {
     pub between_tokens_seconds: MetricFamily<Histogram>,
     pub tokens: MetricFamily<Counter>,
     pub cached_prompt_tokens: MetricFamily<Counter>,
+    pub prefix_cache_tokens: MetricFamily<Counter>,
     pub draft_tokens: MetricFamily<Counter>,
     pub turns: MetricFamily<Counter>,
     pub route_requests: MetricFamily<Counter>,
@@ -131,6 +132,14 @@ impl Default for ControllerMetrics {
                 "izar_prompt_tokens_cached",
                 "Prompt tokens that workers found in their caches",
                 &["deployment"],
+                Counter::default,
+            ),
+            // `result` is `hit` or `miss`.
+            prefix_cache_tokens: MetricFamily::register(
+                page,
+                "izar_prefix_cache_tokens",
+                "Prompt tokens of answers that workers looked for in their prefix caches",
+                &["result", "deployment"],
                 Counter::default,
             ),
             // `outcome` is `accepted` or `rejected`.

@@ -161,7 +161,10 @@ fn turn_events(arrived_ms: u64, random: &mut SmallRng) -> [(u32, AuditEvent); 2]
         ..
     } = &mut outcome
     {
+        usage.prompt_tokens = random.random_range(100..10_000);
+        usage.cached_tokens = random.random_range(0..usage.prompt_tokens);
         usage.completion_tokens = random.random_range(2..2_000);
+        answer_details.agents = vec![name("a1")];
         answer_details.answer_digests = vec![Hash(random.random())];
         answer_details.first_token_ms = Some(first_token_ms);
         answer_details.total_ms = total_ms;

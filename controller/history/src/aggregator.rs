@@ -13,7 +13,7 @@ use izar_state::turns::MAX_OPEN_TURNS;
 use serde::{Deserialize, Serialize};
 
 use crate::distribution::bucket_midpoint;
-use crate::fields::{TurnClosedFields, TurnOpenedFields};
+use crate::fields::{TurnClosedFields, TurnOpenedFields, bypasses_prefix_cache};
 use crate::hour::{CounterKind, HOUR_MS, HourCountersBuilder};
 use crate::packed::PackedHour;
 use crate::{HISTORY_RETENTION_MS, changes};
@@ -44,9 +44,15 @@ pub struct TrafficAggregator {
 pub struct OpenTurnsAndServingChanges {
     /// Oldest first.
     pub changes: VecDeque<ServingChange>,
-    /// The model of each open turn, which the record of its end lacks.
-    open: BTreeMap<TurnId, Box<str>>,
+    open: BTreeMap<TurnId, OpenTurn>,
     refusal_ids: VecDeque<u64>,
+}
+
+/// What the record of a turn's end lacks.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct OpenTurn {
+    model: Box<str>,
+    bypasses_prefix_cache: bool,
 }
 
 impl TrafficAggregator {
@@ -57,7 +63,11 @@ impl TrafficAggregator {
         match prefix.event {
             "administered" => self.add_change(changes::from_record(frame.record().ok()?)?),
             _ if prefix.site != site => {}
-            "turn_opened" => self.count_opened(prefix.ms, TurnOpenedFields::parse(json)?),
+            "turn_opened" => self.count_opened(
+                prefix.ms,
+                TurnOpenedFields::parse(json)?,
+                bypasses_prefix_cache(json),
+            ),
             "turn_closed" => self.count_closed(TurnClosedFields::parse(json)?),
             "scaled" => self.add_change(changes::from_record(frame.record().ok()?)?),
             "refusals_counted" => {
@@ -118,9 +128,18 @@ impl TrafficAggregator {
         self.hours.values().map(|hour| hour.frame().len()).sum()
     }
 
-    fn count_opened(&mut self, opened_ms: u64, opened: TurnOpenedFields<'_>) {
+    fn count_opened(
+        &mut self,
+        opened_ms: u64,
+        opened: TurnOpenedFields<'_>,
+        bypasses_prefix_cache: bool,
+    ) {
         let open = &mut self.metadata.open;
-        open.insert(opened.turn, opened.model.into());
+        let turn = OpenTurn {
+            model: opened.model.into(),
+            bypasses_prefix_cache,
+        };
+        open.insert(opened.turn, turn);
         if open.len() > MAX_OPEN_TURNS {
             open.pop_first();
         }
@@ -139,13 +158,13 @@ impl TrafficAggregator {
     }
 
     fn count_closed(&mut self, closed: TurnClosedFields<'_>) {
-        let Some(model) = self.metadata.open.remove(&closed.turn) else {
+        let Some(turn) = self.metadata.open.remove(&closed.turn) else {
             return;
         };
         let ms = closed.turn.ms();
         let mut add = self
             .pending_hour(ms)
-            .series_adder(ms, &model, closed.project);
+            .series_adder(ms, &turn.model, closed.project);
         add(CounterKind::Failed, u64::from(closed.status >= 500));
         add(CounterKind::Tokens, closed.tokens);
         if let Some(first_ms) = closed.first_token_ms {
@@ -154,6 +173,14 @@ impl TrafficAggregator {
                 let speed = (closed.tokens - 1) * 100_000 / (closed.total_ms - first_ms);
                 add(CounterKind::TokensIn100S(bucket_midpoint(speed)), 1);
             }
+        }
+
+        // Workers report their cached tokens only at the end of an answer. Embeddings and reranking generate no tokens.
+        let is_worker_answer = closed.status == 200 && closed.has_agents && closed.tokens > 0;
+        if is_worker_answer && !turn.bypasses_prefix_cache {
+            let missed_tokens = closed.prompt_tokens.saturating_sub(closed.cached_tokens);
+            add(CounterKind::PrefixHitTokens, closed.cached_tokens);
+            add(CounterKind::PrefixMissTokens, missed_tokens);
         }
     }
 

@@ -25,9 +25,13 @@ pub struct TurnClosedFields<'a> {
     pub turn: TurnId,
     pub project: &'a str,
     pub status: u64,
+    pub prompt_tokens: u64,
+    pub cached_tokens: u64,
     pub tokens: u64,
     pub first_token_ms: Option<u64>,
     pub total_ms: u64,
+    /// Whether it was sent to a worker. Hosted models and the answer cache need none.
+    pub has_agents: bool,
 }
 
 /// The unread rest of a record. Fields must be read in the order in which they are written.
@@ -61,11 +65,24 @@ impl<'a> TurnClosedFields<'a> {
             project: cursor.string(field!("project"))?,
             status: cursor.number(field!("status"))?,
             // An abandoned turn has none of these.
+            prompt_tokens: cursor.number(field!("prompt_tokens")).unwrap_or(0),
+            cached_tokens: cursor.number(field!("cached_tokens")).unwrap_or(0),
             tokens: cursor.number(field!("completion_tokens")).unwrap_or(0),
             first_token_ms: cursor.number(field!("first_token_ms")),
             total_ms: cursor.number(field!("total_ms")).unwrap_or(0),
+            has_agents: cursor
+                .value(field!("agents"))
+                .is_some_and(|list| list != "[]"),
         })
     }
+}
+
+/// Whether a `turn_opened` record is that of a transcription or of a hit in the answer cache. The record of its end can
+/// look like that of any other answer.
+pub fn bypasses_prefix_cache(json: &[u8]) -> bool {
+    let mut cursor = JsonFieldCursor(json);
+    let route = cursor.string(field!("route")).unwrap_or_default();
+    route.starts_with("/v1/audio/") || cursor.value(field!("cached")) == Some("true")
 }
 
 impl<'a> JsonFieldCursor<'a> {

@@ -24,7 +24,7 @@ use crate::{HISTORY_RETENTION_MS, TrafficQuery};
 /// How much of a segment is read at a time.
 const AUDIT_READ_CHUNK_BYTES: u64 = 256 << 10;
 /// Raise it when the file's layout or the way of counting changes.
-const HISTORY_FILE_VERSION: u32 = 1;
+const HISTORY_FILE_VERSION: u32 = 2;
 
 /// A site's traffic history, as far as its audit trail has been read.
 pub struct TrafficHistory {

@@ -1,6 +1,6 @@
 //! The counts of one hour, by model, project and five minutes. Pure.
 //!
-//! Only what occurred is stored, as integers of variable length: about 25 bytes for a request that shares its
+//! Only what occurred is stored, as integers of variable length: about 30 bytes for a request that shares its
 //! counters with no other.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -29,6 +29,9 @@ pub enum CounterKind {
     WaitMs(u32),
     FirstTokenMs(u32),
     TokensIn100S(u32),
+    /// Prompt tokens of answers that workers found in their prefix caches, and those that they had to prefill.
+    PrefixHitTokens,
+    PrefixMissTokens,
 }
 
 /// The unpacked counters of one hour, as queries read them.

@@ -8,6 +8,8 @@ use izar_common::wire::checksum;
 use crate::hour::{CounterKind, HourCounters, InternedNameId, TimeSlotCount, TrafficSeries};
 
 const CHECKSUM_BYTES: usize = 4;
+/// The kinds of counters. With up to ten, a counter's slot and tag share one byte.
+const COUNTER_TAGS: u8 = 9;
 
 /// An hour's counters, as [`PackedHour::pack`] has encoded them.
 pub struct PackedHour(Box<[u8]>);
@@ -29,8 +31,10 @@ impl PackedHour {
                     CounterKind::WaitMs(ms) => (4, Some(ms)),
                     CounterKind::FirstTokenMs(ms) => (5, Some(ms)),
                     CounterKind::TokensIn100S(tokens) => (6, Some(tokens)),
+                    CounterKind::PrefixHitTokens => (7, None),
+                    CounterKind::PrefixMissTokens => (8, None),
                 };
-                write_varint(&mut bytes, u64::from(slot) * 8 + tag);
+                write_varint(&mut bytes, u64::from(slot) * u64::from(COUNTER_TAGS) + tag);
                 if let Some(value) = value {
                     write_varint(&mut bytes, value.into());
                 }
@@ -71,17 +75,19 @@ impl PackedHour {
 
 fn read_counter(rest: &mut &[u8]) -> TimeSlotCount {
     let first = read_varint(rest) as u8;
-    let kind = match first % 8 {
+    let kind = match first % COUNTER_TAGS {
         0 => CounterKind::Requests,
         1 => CounterKind::Failed,
         2 => CounterKind::Tokens,
         3 => CounterKind::Refused(read_varint(rest) as InternedNameId),
         4 => CounterKind::WaitMs(read_varint(rest) as u32),
         5 => CounterKind::FirstTokenMs(read_varint(rest) as u32),
-        _ => CounterKind::TokensIn100S(read_varint(rest) as u32),
+        6 => CounterKind::TokensIn100S(read_varint(rest) as u32),
+        7 => CounterKind::PrefixHitTokens,
+        _ => CounterKind::PrefixMissTokens,
     };
     TimeSlotCount {
-        slot: first / 8,
+        slot: first / COUNTER_TAGS,
         kind,
         count: read_varint(rest),
     }
@@ -129,6 +135,8 @@ mod tests {
                 CounterKind::WaitMs(value),
                 CounterKind::FirstTokenMs(value),
                 CounterKind::TokensIn100S(value),
+                CounterKind::PrefixHitTokens,
+                CounterKind::PrefixMissTokens,
             ];
             let series = (0..seed % 4).map(|_| TrafficSeries {
                 model: number() as InternedNameId,

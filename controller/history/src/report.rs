@@ -43,6 +43,8 @@ struct TrafficTotals {
     wait_ms: ValueHistogram,
     first_token_ms: ValueHistogram,
     tokens_in_100_s: ValueHistogram,
+    prefix_hit_tokens: u64,
+    prefix_miss_tokens: u64,
 }
 
 /// The totals of the busiest models or projects.
@@ -262,6 +264,8 @@ impl TrafficTotals {
             CounterKind::WaitMs(ms) => self.wait_ms.add(ms.into(), count),
             CounterKind::FirstTokenMs(ms) => self.first_token_ms.add(ms.into(), count),
             CounterKind::TokensIn100S(tokens) => self.tokens_in_100_s.add(tokens.into(), count),
+            CounterKind::PrefixHitTokens => self.prefix_hit_tokens += count,
+            CounterKind::PrefixMissTokens => self.prefix_miss_tokens += count,
         }
     }
 
@@ -275,10 +279,13 @@ impl TrafficTotals {
         self.wait_ms.merge(&other.wait_ms);
         self.first_token_ms.merge(&other.first_token_ms);
         self.tokens_in_100_s.merge(&other.tokens_in_100_s);
+        self.prefix_hit_tokens += other.prefix_hit_tokens;
+        self.prefix_miss_tokens += other.prefix_miss_tokens;
     }
 
     fn into_stats(self, length_ms: u64) -> TrafficStats {
         let per_second = |in_100_s: u64| in_100_s as f64 / 100.0;
+        let prompt_tokens = self.prefix_hit_tokens + self.prefix_miss_tokens;
         TrafficStats {
             requests: self.requests,
             failed: self.failed,
@@ -291,6 +298,10 @@ impl TrafficTotals {
             tokens: self.tokens,
             tokens_per_s: per_second(self.tokens.saturating_mul(100_000) / length_ms.max(1)),
             answer_tokens_per_s_p50: self.tokens_in_100_s.quantile(0.5).map(per_second),
+            prefix_cache_hit_tokens: self.prefix_hit_tokens,
+            prefix_cache_miss_tokens: self.prefix_miss_tokens,
+            prefix_cache_hit_rate: (prompt_tokens > 0)
+                .then(|| self.prefix_hit_tokens as f64 / prompt_tokens as f64),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::fs;
 
 use izar_admin_types::history::{OTHER_TRAFFIC_GROUP_NAME, TrafficReport};
 use izar_common::blob;
-use izar_common::chat::TokenUsage;
+use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::clock::Hlc;
 use izar_common::id::TurnId;
 use izar_disk::AuditSegment;
@@ -20,7 +20,7 @@ use serde_json::json;
 
 use crate::aggregator::{MAX_SERVING_CHANGES, TrafficAggregator};
 use crate::changes::project_of;
-use crate::fields::{TurnClosedFields, TurnOpenedFields};
+use crate::fields::{TurnClosedFields, TurnOpenedFields, bypasses_prefix_cache};
 use crate::hour::HOUR_MS;
 use crate::{HISTORY_RETENTION_MS, TrafficHistory, TrafficQuery};
 
@@ -32,6 +32,8 @@ const ALL: TrafficQuery = TrafficQuery {
     project: None,
     steps: 168,
 };
+
+type TurnEdit = fn(&mut TurnOpening, &mut TurnOutcome);
 
 /// The records of a segment.
 #[derive(Default)]
@@ -71,6 +73,15 @@ impl Records {
         self.push(ms + 50, end);
     }
 
+    /// A turn that `edit` may change before it is recorded.
+    fn edited_turn(&mut self, ms: u64, mut outcome: TurnOutcome, edit: TurnEdit) {
+        let mut opening = opening(u128::from(ms) << 80 | self.0.len() as u128);
+        edit(&mut opening, &mut outcome);
+        let end = closing(&opening, outcome);
+        self.push(ms, AuditEvent::TurnOpened { opening });
+        self.push(ms, end);
+    }
+
     fn book(&self, site: &str, now_ms: u64) -> TrafficAggregator {
         let mut aggregator = TrafficAggregator::default();
         for frame in audit::flattened_frames(&self.0) {
@@ -96,6 +107,25 @@ fn closing(opening: &TurnOpening, outcome: TurnOutcome) -> AuditEvent {
         status: outcome.status(),
         outcome,
     })
+}
+
+/// An answer that a worker has finished.
+fn worker_answer(prompt_tokens: u32, cached_tokens: u32) -> TurnOutcome {
+    TurnOutcome::Finished {
+        finish: FinishReason::Stop,
+        usage: TokenUsage {
+            prompt_tokens,
+            cached_tokens,
+            completion_tokens: 2,
+            ..TokenUsage::default()
+        },
+        inexact: false,
+        numerics: None,
+        details: Box::new(TurnAnswerAuditDetails {
+            agents: vec![name("a1"), name("a2")],
+            ..TurnAnswerAuditDetails::default()
+        }),
+    }
 }
 
 fn act(request: &str) -> Box<AdminCallAuditRecord> {
@@ -147,6 +177,7 @@ fn fields_are_found_whatever_the_texts_around_them_say() {
         r#""total_ms":7,"#,
         r#"","provisional":true,"#,
         r#""completion_tokens":9}"#,
+        r#""cached":true,"cached_tokens":9,"agents":["a"],"#,
         "\\",
         "\"",
         "字",
@@ -159,12 +190,16 @@ fn fields_are_found_whatever_the_texts_around_them_say() {
         let mut opening = opening(random.random());
         opening.provisional = random.random();
         opening.details.parameters = text.clone();
+        let is_cached: bool = random.random();
+        opening.details.cached = is_cached;
         let (tokens, total_ms): (u32, u32) = random.random();
         let first_token_ms = random.random_bool(0.5).then(|| random.random::<u32>());
         let outcome = TurnOutcome::Failed {
             reason: text,
             status: 503,
             usage: TokenUsage {
+                prompt_tokens: 40,
+                cached_tokens: 32,
                 completion_tokens: tokens,
                 ..TokenUsage::default()
             },
@@ -186,14 +221,18 @@ fn fields_are_found_whatever_the_texts_around_them_say() {
             turn,
             project,
             status: 503,
+            prompt_tokens: 40,
+            cached_tokens: 32,
             tokens: tokens.into(),
             first_token_ms: first_token_ms.map(u64::from),
             total_ms: total_ms.into(),
+            has_agents: false,
         };
 
         let end = serde_json::to_vec(&closing(&opening, outcome)).unwrap();
         let start = serde_json::to_vec(&AuditEvent::TurnOpened { opening }).unwrap();
         assert_eq!(TurnOpenedFields::parse(&start), Some(opened), "seed {seed}");
+        assert_eq!(bypasses_prefix_cache(&start), is_cached, "seed {seed}");
         assert_eq!(TurnClosedFields::parse(&end), Some(closed), "seed {seed}");
         let cut = TurnClosedFields::parse(&end[..random.random_range(0..end.len())]);
         assert!(cut.is_none_or(|cut| cut.turn == turn), "seed {seed}");
@@ -239,6 +278,86 @@ fn a_request_counts_once_and_only_at_its_own_site() {
     );
     assert_eq!(own.answer_tokens_per_s_p50.unwrap().round(), 50.0);
     assert!(records.book("west", NOW_MS).hours.is_empty());
+}
+
+#[test]
+fn the_prefix_cache_hit_rate_divides_the_sums_of_tokens() {
+    let mut records = Records::default();
+    records.edited_turn(NOW_MS - 2 * HOUR_MS, worker_answer(100, 0), |_, _| {});
+    records.edited_turn(NOW_MS, worker_answer(800, 720), |_, _| {});
+    records.edited_turn(NOW_MS, worker_answer(100, 30), |_, _| {});
+    records.edited_turn(NOW_MS, worker_answer(100, 0), |opening, _| {
+        opening.deployment = name("cold")
+    });
+
+    let aggregator = records.book("east", NOW_MS);
+    let models = aggregator.report(&ALL, NOW_MS, true).models.rows;
+    let rates: Vec<_> = models
+        .iter()
+        .map(|row| row.figures.prefix_cache_hit_rate)
+        .collect();
+    assert_eq!(rates, [Some(0.75), Some(0.0)]);
+
+    let query = TrafficQuery {
+        since_ms: NOW_MS - 2 * HOUR_MS,
+        model: Some("m".to_owned()),
+        steps: 2,
+        ..ALL
+    };
+    let report = aggregator.report(&query, NOW_MS, true);
+    let rates: Vec<_> = report
+        .steps
+        .iter()
+        .map(|step| step.figures.prefix_cache_hit_rate)
+        .collect();
+    assert_eq!(rates, [Some(0.0), None, Some(750.0 / 900.0)]);
+    let total = report.total;
+    assert_eq!(
+        (
+            total.prefix_cache_hit_tokens,
+            total.prefix_cache_miss_tokens
+        ),
+        (750, 250)
+    );
+    assert_eq!(total.prefix_cache_hit_rate, Some(0.75));
+}
+
+#[test]
+fn only_answers_that_workers_finished_have_a_prefix_cache_hit_rate() {
+    let edits: [(&str, TurnEdit); 5] = [
+        ("answer cache", |opening, _| opening.details.cached = true),
+        ("transcription", |opening, _| {
+            opening.details.route = "/v1/audio/transcriptions".into()
+        }),
+        ("embeddings", |_, outcome| {
+            if let TurnOutcome::Finished { usage, .. } = outcome {
+                usage.completion_tokens = 0;
+            }
+        }),
+        ("hosted model", |_, outcome| {
+            if let TurnOutcome::Finished { details, .. } = outcome {
+                details.agents.clear();
+            }
+        }),
+        ("cancelled", |_, outcome| {
+            if let TurnOutcome::Finished { usage, details, .. } = outcome.clone() {
+                *outcome = TurnOutcome::Cancelled { usage, details };
+            }
+        }),
+    ];
+    for (case, edit) in edits {
+        let mut records = Records::default();
+        records.edited_turn(NOW_MS, worker_answer(100, 50), edit);
+        let total = records
+            .book("east", NOW_MS)
+            .report(&ALL, NOW_MS, true)
+            .total;
+        assert_eq!(
+            (total.requests, total.prefix_cache_hit_rate),
+            (1, None),
+            "{case}"
+        );
+    }
 }
 
 #[test]

@@ -58,6 +58,10 @@ class Yesterday(clocks.Shiftable, Single):
         expect(change).to_contain_text("chat")
         busiest = user.row("", "By project")
         expect(busiest.locator("td")).to_contain_text(["crawler", "400", str(refused)])
+        # The echo model has no KV cache.
+        expect(busiest.locator("td").last).to_have_text("0 %")
+        hit_rate = user.front.locator("figure", has_text=user.t("Prefix cache hit rate (%)"))
+        expect(hit_rate.locator(".legend b")).to_have_text("0")
         expect(user.row("", "Refusals by cause")).to_contain_text("insufficient_quota")
         self.assertEqual(user.flaws(f"{locale}-history"), [])
         self.photograph(user.page, f"{locale}-week")

@@ -72,6 +72,8 @@ async fn an_answer_is_returned_whole_or_streamed_and_recorded_once() {
         r#"izar_requests_total{dialect="openai",route="/v1/chat/completions",code="200"} 2"#,
         r#"izar_tokens_total{kind="completion",deployment="echo"} 14"#,
         r#"izar_tokens_total{kind="prompt",deployment="echo"} 20"#,
+        r#"izar_prefix_cache_tokens_total{result="hit",deployment="echo"} 8"#,
+        r#"izar_prefix_cache_tokens_total{result="miss",deployment="echo"} 12"#,
         r#"izar_time_to_first_token_seconds_count{deployment="echo"} 2"#,
         r#"izar_scaled_first_token_seconds_count{deployment="echo"} 2"#,
         r#"izar_turns_total{outcome="finished"} 2"#,

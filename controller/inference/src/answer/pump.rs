@@ -29,6 +29,7 @@ use super::client::ClientSink;
 use super::jobs::{JOB_RETRY_BACKOFF, build_job, crash_watch, resubmit, send_adapter_and_resubmit};
 use super::outcome::{PendingTurnOutcome, TurnTotals};
 use super::record;
+use super::repeat::reads_first_answer;
 use super::reservation::QuotaReservationLapseDetector;
 use super::wait::AnswerTokenSource;
 use crate::InferenceService;
@@ -495,15 +496,9 @@ impl<'a> TokenPump<'a> {
             drafted += usage.drafted.capped_at(usage.completion_tokens);
         }
         let prompt_tokens = self.request.job_spec.prompt.len() as u32;
-        let is_cache_hit = self
-            .request
-            .delivery
-            .cacheable
-            .as_ref()
-            .is_some_and(CacheableRequest::is_hit);
         TokenUsage {
             prompt_tokens,
-            cached_tokens: if is_cache_hit {
+            cached_tokens: if self.is_answer_cache_hit() {
                 prompt_tokens
             } else {
                 cached_tokens
@@ -513,6 +508,11 @@ impl<'a> TokenPump<'a> {
             drafted,
             is_estimate: false,
         }
+    }
+
+    fn is_answer_cache_hit(&self) -> bool {
+        let cacheable = self.request.delivery.cacheable.as_ref();
+        cacheable.is_some_and(CacheableRequest::is_hit)
     }
 
     fn has_cache_readers(&self) -> bool {
@@ -755,6 +755,7 @@ impl<'a> TokenPump<'a> {
                 .cached_prompt_tokens
                 .with_labels(&[deployment])
                 .add(cached);
+            self.record_prefix_cache_tokens();
             let overall_finish = self.overall_finish;
             let is_inexact = self.is_inexact;
             let numerics = self.numerics();
@@ -771,6 +772,30 @@ impl<'a> TokenPump<'a> {
             .end_choice(choice_index, ending)
             .err()
             .map(|_| PendingTurnOutcome::Cancelled)
+    }
+
+    /// Counts the prompt of a finished answer as hits and misses of the prefix cache, if workers computed it for this
+    /// request. They report nothing about an answer that the controller has cut, such as at a stop string.
+    fn record_prefix_cache_tokens(&self) {
+        let is_computed = self.request.job_spec.task.is_answer()
+            && !self.details.agents.is_empty()
+            && !self.is_answer_cache_hit()
+            && !reads_first_answer(self.request);
+        let is_reported = self
+            .choices
+            .iter()
+            .any(|choice| choice.generation.cached_tokens().is_some());
+        if !is_computed || !is_reported {
+            return;
+        }
+
+        let deployment = self.request.model.deployment.as_str();
+        let usage = self.usage();
+        let missed_tokens = usage.prompt_tokens.saturating_sub(usage.cached_tokens);
+        for (result, count) in [("hit", usage.cached_tokens), ("miss", missed_tokens)] {
+            let tokens = &self.inference.metrics.prefix_cache_tokens;
+            tokens.with_labels(&[result, deployment]).add(count.into());
+        }
     }
 
     /// An external engine cannot start a grammar in its middle. So such a choice starts over, unless the
