@@ -75,7 +75,7 @@ def mock(kind: str, name: str = "", more: str = "") -> str:
     return f'[engines.{name or kind}]\nkind = "{kind}"\ncommand = {json.dumps([*MOCK, kind])}\n{more}\n'
 
 
-def write_model(folder: Path, thinks: bool = False, weights: bytes = b"very own weights") -> Path:
+def write_model(folder: Path, thinks: bool = False, weights: bytes = b"very own weights", context: int = 8192) -> Path:
     """A checkpoint that no engine knows. Token N is the word wN, so an answer's text shows its ids."""
     folder.mkdir()
     words = {f"\u2581w{number}": number for number in range(5000)}
@@ -88,8 +88,9 @@ def write_model(folder: Path, thinks: bool = False, weights: bytes = b"very own 
     template = "{% for m in messages %}{{ m.content }} {% endfor %}" + "{# </think> #}<think>" * thinks
     metaspace = {"type": "Metaspace", "replacement": "\u2581", "prepend_scheme": "always", "split": True}
     model = {"type": "WordLevel", "vocab": words, "unk_token": "\u2581w1"}
+    config = {"model_type": "novel", "vocab_size": 5000, "max_position_embeddings": context, "eos_token_id": 0}
     for name, content in {
-        "config.json": {"model_type": "novel", "vocab_size": 5000, "max_position_embeddings": 8192, "eos_token_id": 0},
+        "config.json": config,
         "tokenizer.json": {"added_tokens": markers, "pre_tokenizer": metaspace, "decoder": metaspace, "model": model},
         "tokenizer_config.json": {"chat_template": template},
     }.items():

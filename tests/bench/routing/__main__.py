@@ -5,6 +5,9 @@
 Routers run one after another, each with fresh engines, and everything listens on loopback. A router that is not
 installed is skipped. To install the peers: pip install smg ai-dynamo-runtime pyzmq msgpack
 
+`izar1` and `izar3` are a real site of three controllers, with an agent for each replica. `izar1` sends every request to
+one controller, and `izar3` takes the three in turn.
+
 The client measures from sending a request to its first token, so a router's choice and its queues count. Each router
 gets the form of prompt that it routes by: SMG gets text, and the others get token ids. None of them tokenizes.
 """
@@ -20,7 +23,7 @@ import sys
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
-from . import fleet, mooncake, peers, report
+from . import fleet, izar_site, mooncake, peers, report
 from .client import Measurement, Route
 from .engine import EngineSettings
 from .loads import LOADS, LoadOptions
@@ -132,6 +135,8 @@ def engine_settings(usual: EngineSettings, replicas: int, slow_replicas: int) ->
 
 
 def start_router(router: str, replicas: list[fleet.Replica], izar: Path) -> AbstractAsyncContextManager[Route]:
+    if router.startswith("izar"):
+        return izar_site.started(izar, replicas, controllers_in_use=int(router.removeprefix("izar")))
     return {"round-robin": peers.round_robin, "smg": peers.smg, "dynamo": peers.dynamo}[router](replicas)
 
 

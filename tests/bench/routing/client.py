@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import re
-import ssl
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -29,7 +28,6 @@ class Request:
 class Target:
     port: int
     key: str = "none"
-    tls: ssl.SSLContext | None = None
 
 
 class Measurement:
@@ -65,7 +63,7 @@ async def post(
     """Fills in the measurement. A failure becomes its `error`."""
     try:
         async with asyncio.timeout(ANSWER_TIMEOUT_S):
-            reader, writer = await asyncio.open_connection(LOOPBACK, target.port, ssl=target.tls)
+            reader, writer = await asyncio.open_connection(LOOPBACK, target.port)
             with contextlib.closing(writer):
                 writer.write(request_head(target, len(body)) + body)
                 await read_answer(reader, measurement, on_first_token)
