@@ -5,10 +5,15 @@
 //! computes the same hashes as the worker; nobody else can compute or interpret them. The hashes reveal no tokens, and
 //! a [`PrefixCacheSketch`] contains even less: neither shows any text, or whether two tenants sent the same prompt.
 
+mod prompt;
+
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::chat::TokenId;
 use crate::seal;
+pub use prompt::{PromptBlocks, TOKENS_PER_LANDMARK, is_landmark};
 
 /// Tokens in a block.
 pub const PREFIX_BLOCK_TOKENS: usize = 16;
@@ -66,24 +71,23 @@ impl PrefixBlockHasher {
     }
 }
 
-/// The largest sketch in bytes, which bounds what an agent sends each second. It is enough for
-/// 65,536 blocks (a million tokens) at the error rate that [`PrefixCacheSketch`] states. With twice as many
-/// blocks, one query in six is a false positive.
+/// The largest sketch in bytes, which bounds what an agent sends each second. It holds all blocks of half a million
+/// tokens, or the landmarks of eight million. With sixteen million, one query in forty is a false positive.
 pub const MAX_PREFIX_SKETCH_BYTES: usize = 64 << 10;
 
-/// The least number of bits for each block while the sketch is below its limit; its size is the
-/// next power of two.
-const MIN_BLOOM_BITS_PER_BLOCK: usize = 8;
+/// The shortest time between two sketches of a cache. Under load the cache changes with every step; for this long,
+/// controllers rely on their own memory of what they sent where.
+pub const MIN_PREFIX_SKETCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Bits that each block hash sets: close to the optimum for 8 to 16 bits per block.
+/// The least room for each block while the sketch is below its limit; its size is the next power of two.
+const MIN_SKETCH_BYTES_PER_BLOCK: usize = 2;
+
+/// Bits that each block hash sets. It is part of the format.
 const BLOOM_HASH_COUNT: usize = 4;
 
-/// An approximate set of the blocks that a worker has cached (a Bloom filter; Bloom 1970). Cached
-/// blocks are always found. Others are found wrongly in 0.2 to 2.4 % of cases, depending on how
-/// full the filter is.
-///
-/// Prefixes are matched from their beginning, so a false positive usually adds 16 tokens to a match
-/// and rarely 32. It can cost a better placement, never a correct answer.
+/// An approximate set of the blocks that a worker has cached (a Bloom filter; Bloom 1970). Its
+/// blocks are always found. Others are found wrongly in at most 0.25 % of cases, which can cost a better placement,
+/// never a correct answer.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(try_from = "Vec<u8>", into = "Vec<u8>")]
 pub struct PrefixCacheSketch {
@@ -97,15 +101,21 @@ pub struct PrefixCacheSketch {
 pub struct PrefixSketchSizeError(usize);
 
 impl PrefixCacheSketch {
-    /// Creates a sketch of these block hashes.
+    /// Creates a sketch of these block hashes, or of their landmarks if they are too many.
     pub fn of<'a>(hashes: impl ExactSizeIterator<Item = &'a PrefixBlockHash>) -> Self {
-        if hashes.len() == 0 {
+        let all_fit = hashes.len() * MIN_SKETCH_BYTES_PER_BLOCK <= MAX_PREFIX_SKETCH_BYTES;
+        let kept: Vec<_> = hashes.filter(|hash| all_fit || is_landmark(hash)).collect();
+        if kept.is_empty() {
             return Self::default();
         }
-        let bytes = (hashes.len() * MIN_BLOOM_BITS_PER_BLOCK)
-            .div_ceil(8)
-            .next_power_of_two()
-            .min(MAX_PREFIX_SKETCH_BYTES);
+        Self::with_size(kept.len() * MIN_SKETCH_BYTES_PER_BLOCK, kept)
+    }
+    /// Creates a sketch of at least `bytes`, as far as the limit allows.
+    pub fn with_size<'a>(
+        bytes: usize,
+        hashes: impl IntoIterator<Item = &'a PrefixBlockHash>,
+    ) -> Self {
+        let bytes = bytes.next_power_of_two().min(MAX_PREFIX_SKETCH_BYTES);
         let mut sketch = Self {
             bits: vec![0; bytes],
         };
@@ -254,10 +264,10 @@ mod tests {
             )
         };
         for (blocks, bytes, range) in [
-            (1024, 1024, 0.02..0.03),
-            (1025, 2048, 0.001..0.005),
-            (65_536, MAX_PREFIX_SKETCH_BYTES, 0.02..0.03),
-            (131_072, MAX_PREFIX_SKETCH_BYTES, 0.14..0.18),
+            (1024, 2048, 0.001..0.004),
+            (1025, 4096, 0.0..0.001),
+            (32_768, MAX_PREFIX_SKETCH_BYTES, 0.001..0.004),
+            (100_000, MAX_PREFIX_SKETCH_BYTES / 4, 0.0..0.004),
         ] {
             let (size, rate) = wrong(blocks);
             assert!(
@@ -273,7 +283,7 @@ mod tests {
         let bytes = Vec::from(sketch.clone());
         assert_eq!(
             (bytes.len(), PrefixCacheSketch::try_from(bytes)),
-            (8, Ok(sketch))
+            (16, Ok(sketch))
         );
         assert_eq!(
             PrefixCacheSketch::try_from(Vec::new()),

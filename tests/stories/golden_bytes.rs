@@ -144,6 +144,7 @@ fn no_message_is_without_golden_bytes() {
         "ModelKeyResponse",
         "SubmitJob",
         "JobRequestIdentity",
+        "ExpectedCacheHit",
         "WorkerFaultCommand",
         "MissingImages",
         "PixelChunk",

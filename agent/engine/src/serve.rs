@@ -17,6 +17,7 @@ use bytes::{Buf, BytesMut};
 use izar_common::chat::JobEvent;
 use izar_common::health::WorkerLoad;
 use izar_common::id::NumericsId;
+use izar_common::prefix::MIN_PREFIX_SKETCH_INTERVAL;
 use izar_common::tune::FineTuningWorkerResponse;
 use izar_common::wire::pixels::ReceivedJobPixels;
 use izar_common::wire::work::{PROGRESS_REPORT_INTERVAL, WorkerProgress};
@@ -43,10 +44,6 @@ const MAX_FRAME_EVENT_BYTES: usize = 3 << 20;
 
 /// The size of an event with a token and all its alternatives. Vectors come on top.
 const TOKEN_EVENT_BYTES: usize = 210;
-
-/// The shortest time between two sketches of the prefix cache. Under load the cache changes with every step; for this
-/// long, controllers rely on their own memory of what they sent where.
-const MIN_PREFIX_SKETCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What the main thread waits for.
 enum WorkerLoopInput {

@@ -12,6 +12,7 @@ use izar_common::chat::{
     FinishReason, JobEvent, OutputGrammar, TokenId, TokenLogprobs, TokenUsage, WorkerJob,
 };
 use izar_common::engine_quotes::ENGINE_REFUSAL_MARKER;
+use izar_common::prefix::{PrefixBlockHasher, PromptBlocks};
 use izar_common::wire::external::ExternalEngineKind;
 use izar_text::ModelTokenizer;
 use izar_text::grammar::{GrammarCompiler, GrammarMatcher, export};
@@ -19,6 +20,7 @@ use tokio::sync::mpsc;
 
 use crate::dialect::{self, CompletionEvent, CompletionRequest, EngineProperties};
 use crate::http::{EngineApiError, EngineClient, EngineResponse};
+use crate::prefix_cache::{PrefixCacheEstimate, ReusedTokens};
 use crate::progress::ProgressTracker;
 use crate::slots::{LlamaSlotLease, LlamaSlotPool};
 use crate::thinking::SeparateThinkingRequestPlan;
@@ -40,6 +42,7 @@ pub struct RunningEngine {
     /// Why the engine must not be given images.
     pub image_refusal: Option<String>,
     pub progress: Mutex<ProgressTracker>,
+    pub prefix_cache: Mutex<PrefixCacheEstimate>,
 }
 
 /// When an engine applies a grammar.
@@ -58,6 +61,8 @@ pub struct AnswerRelay<'a> {
     /// The tokens of the answer that the client has.
     pub tokens: Vec<TokenId>,
     usage: TokenUsage,
+    /// Whether the engine has said how many tokens it found in its cache.
+    has_cached_count: bool,
     /// How many tokens of the prompt the client has got before the answer.
     echo_len: u32,
     job_id: u64,
@@ -82,6 +87,10 @@ impl RunningEngine {
         self.progress.lock().expect("no panic while it is held")
     }
 
+    pub fn prefix_cache(&self) -> MutexGuard<'_, PrefixCacheEstimate> {
+        self.prefix_cache.lock().expect("no panic while it is held")
+    }
+
     /// Sends the job's tokens, and returns its last event. Dropping the future cancels the request.
     pub async fn run_job(
         &self,
@@ -90,6 +99,8 @@ impl RunningEngine {
         event_sender: &JobEventSender,
     ) -> JobEvent {
         let mut answer = self.start_answer(job_id, job, event_sender);
+        let mut blocks = PromptBlocks::default();
+        let reused_tokens = self.record_in_cache(job, &job.prompt, &mut blocks);
         let finished = async {
             self.check_supported(job)?;
             // The last worker may have failed between its last token and its end.
@@ -111,6 +122,13 @@ impl RunningEngine {
         };
         let finished = finished.await;
         let usage = answer.usage;
+        if let Some(reused_tokens) = reused_tokens.filter(|_| answer.has_cached_count) {
+            (self.prefix_cache()).correct(reused_tokens, usage.cached_tokens);
+        }
+        // The next turn of a conversation begins with this answer.
+        let conversation = [&job.prompt[..], &answer.tokens].concat();
+        self.record_in_cache(job, &conversation, &mut blocks);
+
         match finished {
             Ok(finish) => JobEvent::Done { finish, usage },
             Err(error) => match error.downcast_ref() {
@@ -128,6 +146,21 @@ impl RunningEngine {
         }
     }
 
+    /// Records that the engine computes a job's `tokens`. `blocks` has those of them that are hashed already.
+    fn record_in_cache(
+        &self,
+        job: &WorkerJob,
+        tokens: &[TokenId],
+        blocks: &mut PromptBlocks,
+    ) -> Option<ReusedTokens> {
+        // An attached llama.cpp could not keep tenants apart, so it is told not to cache.
+        if self.kind == ExternalEngineKind::LlamaCpp && self.slots.is_none() {
+            return None;
+        }
+        blocks.hash_rest(&PrefixBlockHasher::new(job.cache_salt), tokens);
+        self.prefix_cache().record(blocks)
+    }
+
     pub fn start_answer<'a>(
         &'a self,
         job_id: u64,
@@ -143,6 +176,7 @@ impl RunningEngine {
                 completion_tokens: job.answer_tokens().len() as u32,
                 ..TokenUsage::default()
             },
+            has_cached_count: false,
             job_id,
             event_sender,
         }
@@ -322,6 +356,7 @@ impl AnswerRelay<'_> {
                 .filter(|_| job.delivered.is_empty() && self.echo_len == 0)
             {
                 usage.cached_tokens = cached;
+                self.has_cached_count = true;
             }
 
             let stop_index = event

@@ -19,6 +19,7 @@ mod http;
 mod job;
 mod launch;
 mod metrics;
+pub mod prefix_cache;
 pub mod processes;
 pub mod progress;
 pub mod settings;

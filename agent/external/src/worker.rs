@@ -3,13 +3,14 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use izar_common::chat::{PriorityClass, WorkerJob};
 use izar_common::health::WorkerLoad;
 use izar_common::id::NumericsId;
+use izar_common::prefix::MIN_PREFIX_SKETCH_INTERVAL;
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::external::ExternalEngineKind;
 use izar_common::wire::pixels::ReceivedJobPixels;
@@ -258,8 +259,11 @@ impl ExternalWorker<'_> {
         let mut reported_load = WorkerLoad::default();
         let mut tick = interval(PROGRESS_REPORT_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut sketch_tick = interval(MIN_PREFIX_SKETCH_INTERVAL);
+        sketch_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let mut events = Vec::new();
+            let has_new_blocks = engine.prefix_cache().has_changed();
             let has_jobs = engine.progress().has_jobs();
             tokio::select! {
                 frame = self.inbox.recv() => match frame {
@@ -269,7 +273,6 @@ impl ExternalWorker<'_> {
                     }
                     Some(AgentToWorker::Submit { id, job }) => {
                         jobs.insert(id, start_job(engine, id, pixels.attach_to(job), &event_sender));
-                        continue;
                     }
                     Some(AgentToWorker::Cancel { id }) => {
                         jobs.remove(&id);
@@ -281,6 +284,10 @@ impl ExternalWorker<'_> {
                     _ => bail!("a second load"),
                 },
                 _ = event_receiver.recv_many(&mut events, WORKER_CHANNEL_CAPACITY) => {}
+                _ = sketch_tick.tick(), if has_new_blocks => {
+                    let sketch = engine.prefix_cache().take_sketch();
+                    self.agent.send(&WorkerToAgent::Sketch(sketch)).await?;
+                }
                 _ = tick.tick(), if has_jobs => {
                     let jobs = engine.progress().tick()?;
                     if reports_progress && !jobs.is_empty() {
@@ -320,6 +327,7 @@ impl ExternalWorker<'_> {
             grammar_support: GrammarEnforcementScope::Always,
             image_refusal: None,
             progress: ProgressTracker::new(self.hang_timeout(), options.max_batch).into(),
+            prefix_cache: Mutex::default(),
             kind,
             client,
             model_name,
@@ -375,6 +383,9 @@ async fn follow_metrics(engine: Arc<RunningEngine>) {
     loop {
         if let Some(metrics) = metrics::fetch(&engine.client).await {
             engine.progress().record_metrics(metrics);
+            if let Some(tokens) = metrics.cache_tokens {
+                engine.prefix_cache().suggest_capacity(tokens);
+            }
             has_metrics = true;
         } else if has_metrics && metrics::is_answering(&engine.client).await {
             // `izar models logs` shows this line.

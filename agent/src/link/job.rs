@@ -13,7 +13,7 @@ use izar_common::wire::agent::{
 use izar_common::wire::computed_tokens::{ComputedTokensRequest, ComputedTokensResponse};
 use izar_common::wire::faults::JobRequestIdentity;
 use izar_common::wire::handshake::StreamKind;
-use izar_common::wire::work::{JobStage, PROGRESS_REPORT_INTERVAL};
+use izar_common::wire::work::{ExpectedCacheHit, JobStage, PROGRESS_REPORT_INTERVAL};
 use izar_common::wire::{self, Extensible, WireMessage};
 
 use super::ControllerLinkShared;
@@ -48,8 +48,9 @@ pub(super) async fn serve_job(
         pixel_cache,
         ..
     } = &*shared;
-    let (SubmitJob { worker, mut job }, origin) =
-        match tokio::time::timeout(JOB_RECEIVE_TIMEOUT, receive_job(stream_kind, &mut rx)).await {
+    let receiving = receive_job(stream_kind, connection.level(), &mut rx);
+    let (SubmitJob { worker, mut job }, origin, cache_hit) =
+        match tokio::time::timeout(JOB_RECEIVE_TIMEOUT, receiving).await {
             Ok(Ok(submit)) => submit,
             Ok(Err(error)) => {
                 connection.refuse_frame(&error);
@@ -99,6 +100,7 @@ pub(super) async fn serve_job(
             return;
         }
     };
+    job.expect_cache_hit(cache_hit);
     let forwarded = forward_events(&job, &mut tx, &mut rx, reports_progress, |event| {
         token_counter.count_event(event);
         replay_buffer.push(&buffered, event, Instant::now())
@@ -136,13 +138,19 @@ pub(super) async fn serve_job(
 
 async fn receive_job(
     stream_kind: StreamKind,
+    feature_level: u16,
     rx: &mut StreamReceiver,
-) -> Result<(SubmitJob, Option<JobRequestIdentity>), wire::Error> {
+) -> Result<(SubmitJob, Option<JobRequestIdentity>, ExpectedCacheHit), wire::Error> {
     let submit = rx.expect().await?;
-    match stream_kind {
-        StreamKind::WatchedJob => Ok((submit, Some(rx.expect().await?))),
-        _ => Ok((submit, None)),
+    let mut origin = None;
+    let mut cache_hit = ExpectedCacheHit::default();
+    if stream_kind == StreamKind::WatchedJob {
+        origin = Some(rx.expect().await?);
+        if feature_level >= wire::level::FEATURE_LEVEL_5 {
+            cache_hit = rx.expect().await?;
+        }
     }
+    Ok((submit, origin, cache_hit))
 }
 
 /// Sends the job's events to the controller, and passes each to `record` first. Events that are

@@ -6,20 +6,25 @@
 //! the worker fails such a job, the job gets its error only once a probe has shown that the worker still works.
 
 mod inbox;
+mod meter;
 
 use std::collections::HashMap;
+use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Instant;
 
 use izar_common::chat::{JobEvent, WorkerJob};
+use izar_common::probe;
 use izar_common::wire::Extensible;
 use izar_common::wire::faults::{
     CrashSuspectRequest, CrashSuspicionLevel, JobRequestIdentity, WorkerCrash, WorkerLostNotice,
 };
-use izar_common::wire::work::{WorkerProgress, WorkerWork};
+use izar_common::wire::work::{ExpectedCacheHit, WorkerProgress, WorkerWork};
 use izar_common::wire::worker::AgentToWorker;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use inbox::JobEventInbox;
+use meter::WorkMeter;
 
 /// The limit of a worker's jobs, in multiples of its batch size. Each controller stops at 8; the rest allows for
 /// controllers that act on late reports.
@@ -41,10 +46,22 @@ pub struct WorkerJobTable {
     outbox_filled: Notify,
     /// Notified when the worker has failed a watched job.
     job_failed: Notify,
+    /// Notified when a prompt has arrived or has been read.
+    prefills_changed: Notify,
+    clock: Clock,
     max_jobs: usize,
     /// Isolates requests that are suspected of an earlier crash, for their first outputs. A weak suspect ([`CrashSuspicionLevel::Bystander`])
     /// takes one of `max_jobs` permits. A stronger suspect takes all, and so runs beside no other suspect.
     isolation_permits: Arc<Semaphore>,
+}
+
+/// The simulation has a time of its own.
+struct Clock(Box<dyn Fn() -> Instant + Send + Sync>);
+
+impl fmt::Debug for Clock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Clock")
+    }
 }
 
 #[derive(Debug, Default)]
@@ -63,6 +80,7 @@ struct JobTableState {
     output_count: u64,
     /// The tokens that were read and written.
     totals: WorkerWork,
+    meter: WorkMeter,
     /// The worker's crash, for the suspects that were waiting for an isolation permit.
     crash: Option<WorkerCrash>,
     last_id: u64,
@@ -80,11 +98,17 @@ struct DeferredJobFailure {
 impl WorkerJobTable {
     /// `max_batch` is the number of sequences in the worker's batch.
     pub fn new(max_batch: u32) -> Self {
+        Self::with_clock(max_batch, Instant::now)
+    }
+
+    pub fn with_clock(max_batch: u32, clock: impl Fn() -> Instant + Send + Sync + 'static) -> Self {
         let max_jobs = MAX_JOBS_PER_BATCH_SLOT * max_batch.max(1) as usize;
         Self {
             state: Mutex::default(),
             outbox_filled: Notify::new(),
             job_failed: Notify::new(),
+            prefills_changed: Notify::new(),
+            clock: Clock(Box::new(clock)),
             max_jobs,
             isolation_permits: Arc::new(Semaphore::new(max_jobs)),
         }
@@ -92,6 +116,10 @@ impl WorkerJobTable {
 
     fn lock(&self) -> MutexGuard<'_, JobTableState> {
         self.state.lock().expect("no panic while the lock is held")
+    }
+
+    fn now(&self) -> Instant {
+        (self.clock.0)()
     }
 
     /// Gives the worker a job, or returns why it cannot take it now.
@@ -165,6 +193,11 @@ impl WorkerJobTable {
         let inbox = Arc::new(inbox);
         state.last_id += 1;
         let id = state.last_id;
+        if !probe::is_probe(&job) {
+            let known_tokens = (job.prompt.len() + job.delivered.len()) as u32;
+            (state.meter).add_prompt(id, job.turn, known_tokens, self.now());
+            self.prefills_changed.notify_one();
+        }
         state.inboxes.insert(id, inbox.clone());
         state.outbox.push(AgentToWorker::Submit { id, job });
         drop(state);
@@ -196,6 +229,7 @@ impl WorkerJobTable {
     /// Distributes the events of a step. Events of cancelled jobs are dropped.
     pub fn deliver(&self, events: Vec<(u64, JobEvent)>) {
         let state = &mut *self.lock();
+        let now = self.now();
         for (id, event) in events {
             let Some(inbox) = state.inboxes.get(&id) else {
                 continue;
@@ -210,14 +244,23 @@ impl WorkerJobTable {
                         error: event,
                     });
                     state.inboxes.remove(&id);
+                    state.meter.remove_job(id, now);
                     self.job_failed.notify_one();
                     continue;
                 }
                 state.output_count += 1;
                 state.cancelled_suspects.clear();
             }
+            let is_output = matches!(
+                event,
+                JobEvent::Tokens { .. } | JobEvent::Embeddings { .. } | JobEvent::Done { .. }
+            );
+            if is_output && state.meter.record_output(id, now) {
+                self.prefills_changed.notify_one();
+            }
             if inbox.push_counted(event, &mut state.totals) {
                 state.inboxes.remove(&id);
+                state.meter.remove_job(id, now);
             }
         }
     }
@@ -228,6 +271,7 @@ impl WorkerJobTable {
         for job in progress.jobs {
             if let Some(inbox) = state.inboxes.get(&job.job_id) {
                 inbox.push_progress(job, &mut state.totals);
+                (state.meter).record_progress(job.job_id, job.unread_tokens, self.now());
             }
         }
     }
@@ -235,11 +279,17 @@ impl WorkerJobTable {
     /// What the worker has done, and has still to do.
     pub fn work(&self) -> WorkerWork {
         let state = self.lock();
-        let mut work = state.totals;
+        let mut work = state.totals.clone();
         for inbox in state.inboxes.values() {
             inbox.add_remaining_work(&mut work);
         }
+        state.meter.report(&mut work, self.now());
         work
+    }
+
+    /// Waits until a prompt has arrived or has been read, which all controllers should learn at once.
+    pub async fn prefills_changed(&self) {
+        self.prefills_changed.notified().await;
     }
 
     /// A number that grows while the worker answers requests.
@@ -302,6 +352,7 @@ impl WorkerJobTable {
         ended.extend(state.failed_jobs.drain(..).map(|job| job.inbox));
         for (id, inbox) in state.inboxes.drain() {
             ended.push(inbox);
+            state.meter.remove_job(id, self.now());
             state.outbox.push(AgentToWorker::Cancel { id });
         }
         if let Some(crash) = blame(
@@ -331,6 +382,7 @@ impl WorkerJobTable {
     fn cancel(&self, id: u64) {
         let mut state = self.lock();
         if let Some(inbox) = state.inboxes.remove(&id) {
+            state.meter.remove_job(id, self.now());
             // A cancelled job that had outputs has usually reached a stop string.
             let is_unanswered = inbox
                 .to_suspect()
@@ -354,6 +406,11 @@ pub struct RunningJob {
 }
 
 impl RunningJob {
+    /// Takes tokens that the worker probably has cached out of the work that it reports.
+    pub fn expect_cache_hit(&self, hit: ExpectedCacheHit) {
+        self.jobs.lock().meter.expect_cached(self.id, hit.tokens);
+    }
+
     /// Waits for the next event. Never returns after the last one. Cancellation-safe.
     pub async fn next_event(&self) -> JobEvent {
         loop {

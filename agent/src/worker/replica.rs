@@ -600,10 +600,17 @@ impl Replica {
                 }
             })
         };
+        let report_prefills = async {
+            loop {
+                jobs.prefills_changed().await;
+                self.changed.send_replace(());
+            }
+        };
         let load_time = ready_at - started_at;
         let (reason, cause) = tokio::select! {
             ended = process.relay_jobs(&jobs, on_load, on_sketch, on_fallback) => ended,
             reason = self.diagnose_failures(&jobs, load_time) => (reason, WorkerExitCause::Terminated),
+            never = report_prefills => never,
             Ok(reason) = restart_rx => (reason, WorkerExitCause::Terminated),
         };
         jobs.set_probes_only(Some(&reason));

@@ -9,11 +9,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::Extensible;
-use crate::id::WorkerId;
+use super::{Extensible, WireMessage};
+use crate::id::{TurnId, WorkerId};
 
 /// How often a worker that makes progress sends a [`WorkerProgress`].
 pub const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A report lists this many of a worker's unread prompts. The last entry includes the tokens of all further ones.
+pub const MAX_REPORTED_PREFILLS: usize = 64;
 
 /// Why a job gets no output, although its worker makes progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +50,7 @@ pub struct AgentWorkReport {
 }
 
 /// What a worker's process has done, and has still to do. Its free KV cache is in its `WorkerLoad`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerWork {
     /// Its jobs, without probes.
     pub requests: u32,
@@ -62,4 +65,29 @@ pub struct WorkerWork {
     pub reading_tokens: u64,
     /// How long it took for `probe::timed_job` right after loading, if that was measured.
     pub baseline_probe_us: Option<u64>,
+    /// The prompts that a new job would wait behind, the oldest first. `None` if there are none.
+    pub prefills: Option<Vec<PendingPrefill>>,
+    /// How fast it has lately computed prompts, if it has had long enough ones.
+    pub prefill_tokens_per_s: Option<u32>,
+    /// From the first output to the end, for its last jobs.
+    pub mean_answer_ms: Option<u64>,
+}
+
+/// A prompt that has no output yet. Its turn lets a controller recognize its own, which it has counted already.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingPrefill {
+    pub turn: TurnId,
+    /// An estimate of what is left to compute, without the cached tokens.
+    pub tokens: u32,
+}
+
+/// Follows `JobRequestIdentity` on a job's stream: how many of the job's tokens its controller expects in the worker's
+/// cache. So the agent can report the rest at once, before the engine has looked at the prompt.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExpectedCacheHit {
+    pub tokens: u32,
+}
+impl WireMessage for ExpectedCacheHit {
+    const MESSAGE_TYPE: u16 = 92;
+    const MAX_PAYLOAD_BYTES: usize = 16;
 }

@@ -107,6 +107,9 @@ pub struct RoutingCandidate {
     pub worker: WorkerId,
     /// Known tokens that are in its cache.
     pub cached_tokens: u32,
+    /// Tokens of other prompts that it has yet to compute, and that the job waits behind.
+    #[serde(default)]
+    pub queued_tokens: u64,
     /// Jobs that it has, and how many of them can run at once.
     pub jobs: u32,
     pub max_batch: u32,
@@ -117,6 +120,13 @@ pub struct RoutingCandidate {
     /// Whether it failed this job before, its agent is late or gets no new work, or it is retiring.
     #[serde(rename = "doubtful")]
     pub is_last_resort: bool,
+}
+
+impl RoutingDecision {
+    /// The known tokens that the chosen worker must compute.
+    pub fn uncached_tokens(&self) -> u32 {
+        self.known_tokens - self.chosen.cached_tokens
+    }
 }
 
 impl fmt::Display for RoutingDecision {
@@ -142,6 +152,10 @@ impl RoutingCandidate {
             max_batch,
             ..
         } = self;
+        let queued = match self.queued_tokens {
+            0 => String::new(),
+            tokens => format!(", behind {tokens} tokens"),
+        };
         let inexact = if self.inexact {
             ", with other numerics"
         } else {
@@ -153,7 +167,7 @@ impl RoutingCandidate {
             ""
         };
         format!(
-            "{worker} ({cached_tokens} of {tokens} tokens cached, {jobs} jobs for {max_batch} places{inexact}{last_resort_note})"
+            "{worker} ({cached_tokens} of {tokens} tokens cached{queued}, {jobs} jobs for {max_batch} places{inexact}{last_resort_note})"
         )
     }
 }

@@ -31,6 +31,39 @@ fn prefetch_jobs(max_batch: u32) -> u32 {
     (max_batch / 8).max(1)
 }
 
+/// How soon a worker could start a job. The best comes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum StartOutlook {
+    /// It has a batch slot and KV cache for it.
+    AtOnce,
+    /// The job would be among the few that wait for the next free slot, or it would wait for cache.
+    Soon,
+    /// The job should have stayed in the queue.
+    Overfull,
+}
+
+pub(crate) fn start_outlook(
+    view: &AgentView,
+    worker: &WorkerReport,
+    is_external: bool,
+    uncached_tokens: u32,
+) -> StartOutlook {
+    let jobs = view.current_jobs(&worker.worker);
+    let slots = worker.batch_slots();
+    // Izar's engine takes a prompt's blocks when it starts it, and others as they compute it.
+    let reserved_tokens = (view.work.get(&worker.worker))
+        .filter(|_| !is_external)
+        .map_or(0, |known| known.work.reading_tokens);
+    let claimed_tokens = (view.queued_tokens(&worker.worker)).saturating_sub(reserved_tokens);
+    if jobs >= slots + prefetch_jobs(slots) {
+        StartOutlook::Overfull
+    } else if jobs >= slots || !has_cache(worker, claimed_tokens + u64::from(uncached_tokens)) {
+        StartOutlook::Soon
+    } else {
+        StartOutlook::AtOnce
+    }
+}
+
 /// Adds up the capacity of all workers that can take the job. Ejected workers count only if there is no other.
 pub fn dispatch_capacity(
     fleet: &FleetView,
@@ -113,15 +146,18 @@ pub fn workers_without_room(
     has_target.then_some(avoid)
 }
 
-/// Whether a job with this many tokens would start at once. The cache of an external engine may be of unknown size.
+/// Whether a job with this many tokens would start at once.
 fn has_room(view: &AgentView, worker: &WorkerReport, tokens: u32) -> bool {
-    let load = worker.load;
-    let free_blocks = load.blocks.saturating_sub(load.blocks_used);
-    let has_cache = load.blocks == 0 || free_blocks > tokens / PREFIX_BLOCK_TOKENS as u32;
-    load.waiting == 0
+    worker.load.waiting == 0
         && routing::worker_jobs(view, worker) < worker.batch_slots()
-        && has_cache
+        && has_cache(worker, tokens.into())
         && !view.is_prefilling(&worker.worker)
+}
+
+/// The cache of an external engine may be of unknown size.
+fn has_cache(worker: &WorkerReport, tokens: u64) -> bool {
+    let free_blocks = worker.load.blocks.saturating_sub(worker.load.blocks_used);
+    worker.load.blocks == 0 || u64::from(free_blocks) > tokens / PREFIX_BLOCK_TOKENS as u64
 }
 
 #[cfg(test)]

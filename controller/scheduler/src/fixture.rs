@@ -154,8 +154,8 @@ pub fn fleet(reports: &str, now_ms: u64) -> FleetView {
             detail: String::new(),
             share: if words[2].ends_with('!') { 0 } else { 100 },
         });
-        fleet.handle_report(&agent, report, now_ms);
         (0..number(5)).for_each(|_| fleet.begin_job(&agent, &worker));
+        fleet.handle_report(&agent, report, now_ms);
     }
     fleet
 }

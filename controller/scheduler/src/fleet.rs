@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use izar_common::health::{AgentReport, MachineStatus, WorkerReport, WorkerState};
-use izar_common::id::{DeploymentId, Hash, NodeId, WorkerId};
+use izar_common::id::{DeploymentId, Hash, NodeId, TurnId, WorkerId};
 use izar_common::wire::Extensible;
 use izar_common::wire::agent::{
     AgentIncidents, CudaInventory, EngineOptions, ModelDiskUsage, WorkerThreadAllotment,
@@ -17,7 +17,7 @@ use izar_common::wire::agent::{
 use izar_common::wire::external::ExternalEngineOffers;
 use izar_common::wire::faults::{CRASH_SUSPICION_WINDOW_MS, WorkerCrash, WorkerFaultReport};
 use izar_common::wire::loading::LoadingStatus;
-use izar_common::wire::work::AgentWorkReport;
+use izar_common::wire::work::{AgentWorkReport, PendingPrefill};
 use izar_sizing::ModelFootprint;
 use izar_state::ReplicatedConfig;
 use serde::Serialize;
@@ -96,6 +96,9 @@ pub struct AgentView {
     /// The work of its workers that serve. Agents before level 5 report none.
     #[serde(skip)]
     pub work: BTreeMap<WorkerId, WorkerWorkView>,
+    /// This controller's prompts that have no output yet, and were in no report of work.
+    #[serde(skip)]
+    pub unreported_prefills: HashMap<WorkerId, Vec<PendingPrefill>>,
     /// How its workers get on with loading. Agents before level 5 do not report it.
     #[serde(skip)]
     pub loading: BTreeMap<WorkerId, Extensible<LoadingStatus>>,
@@ -153,7 +156,34 @@ impl AgentView {
     pub fn handle_work(&mut self, report: AgentWorkReport, now_ms: u64) {
         self.work.retain(|id, _| report.workers.contains_key(id));
         for (id, work) in report.workers {
+            for prefill in work.prefills.iter().flatten() {
+                self.forget_unreported_prefill(&id, prefill.turn);
+            }
             self.work.entry(id).or_default().update(work.0, now_ms);
+        }
+    }
+
+    /// The prompt tokens that a worker has yet to compute, for all controllers.
+    pub fn queued_tokens(&self, worker: &WorkerId) -> u64 {
+        let reported = (self.work.get(worker)).and_then(|view| view.work.prefills.as_ref());
+        let lists = reported
+            .into_iter()
+            .chain(self.unreported_prefills.get(worker));
+        lists.flatten().map(|one| u64::from(one.tokens)).sum()
+    }
+
+    /// The jobs that a worker has now. Unlike its report, this follows this controller's jobs without a delay.
+    pub fn current_jobs(&self, worker: &WorkerId) -> u32 {
+        let own_jobs = self.in_flight.get(worker).copied().unwrap_or(0);
+        own_jobs + self.foreign_jobs.get(worker).map_or(0, |[last, _]| *last)
+    }
+
+    fn forget_unreported_prefill(&mut self, worker: &WorkerId, turn: TurnId) {
+        if let Some(prefills) = self.unreported_prefills.get_mut(worker) {
+            prefills.retain(|prefill| prefill.turn != turn);
+            if prefills.is_empty() {
+                self.unreported_prefills.remove(worker);
+            }
         }
     }
 
@@ -367,6 +397,27 @@ impl FleetView {
     pub fn begin_job(&mut self, agent: &NodeId, worker: &WorkerId) {
         if let Some(view) = self.agents.get_mut(agent) {
             *view.in_flight.entry(worker.clone()).or_default() += 1;
+        }
+    }
+
+    /// Counts a prompt that is sent to a worker, until [`FleetView::end_prefill`].
+    pub fn begin_prefill(&mut self, agent: &NodeId, worker: &WorkerId, prefill: PendingPrefill) {
+        if let Some(view) = self.agents.get_mut(agent) {
+            let prefills = view.unreported_prefills.entry(worker.clone());
+            prefills.or_default().push(prefill);
+        }
+    }
+
+    /// Records that a job has its first output, or has ended without.
+    pub fn end_prefill(&mut self, agent: &NodeId, worker: &WorkerId, turn: TurnId) {
+        let Some(view) = self.agents.get_mut(agent) else {
+            return;
+        };
+        view.forget_unreported_prefill(worker, turn);
+        if let Some(reported) =
+            (view.work.get_mut(worker)).and_then(|one| one.work.prefills.as_mut())
+        {
+            reported.retain(|prefill| prefill.turn != turn);
         }
     }
 

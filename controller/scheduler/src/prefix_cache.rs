@@ -4,11 +4,16 @@
 //! Soft state, pure: times are arguments. A worker reports once a second, and only blocks that it has computed. Without
 //! the sent prompts, several jobs with the same prefix that arrive together would go to different workers.
 
+mod shared;
+
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use izar_common::health::{AgentReport, WorkerState};
 use izar_common::id::{NodeId, WorkerId};
-use izar_common::prefix::{PrefixBlockHash, PrefixCacheSketch};
+use izar_common::prefix::{PREFIX_BLOCK_TOKENS, PrefixBlockHash, PrefixCacheSketch, PromptBlocks};
+
+use crate::routing::ChosenWorker;
+use shared::SharedPrefixes;
 
 /// How long a block counts as cached after it was sent to a worker. By then, the worker has computed and reported it,
 /// unless it is overloaded.
@@ -19,10 +24,17 @@ pub const ROUTED_PREFIX_BLOCK_TTL_MS: u64 = 10_000;
 /// megabyte here.
 pub const MAX_REMEMBERED_SENT_PREFIX_BLOCKS: usize = 8_192;
 
+/// This many of a sent prompt's first blocks are remembered, besides its summary, so that short shared prefixes match.
+const SENT_LEADING_BLOCKS: usize = 512;
+
+/// The half-life of [`PrefixCacheIndex::recent_fill`]: about as long as a conversation needs its cache.
+const FILL_HALF_LIFE_MS: f64 = 600_000.0;
+
 /// The cached blocks of all workers.
 #[derive(Debug, Default)]
 pub struct PrefixCacheIndex {
     workers: HashMap<WorkerId, WorkerPrefixCache>,
+    pub(crate) shared: SharedPrefixes,
 }
 
 /// The cached blocks of one worker process. A new process starts with none.
@@ -32,6 +44,15 @@ struct WorkerPrefixCache {
     pid: Option<u32>,
     sketch: PrefixCacheSketch,
     sent: RecentlyRoutedPrefixBlocks,
+    /// The uncached blocks that were sent to it, with their weights at `filled_ms`.
+    fill: f64,
+    filled_ms: u64,
+}
+
+impl WorkerPrefixCache {
+    fn fill_at(&self, now_ms: u64) -> f64 {
+        self.fill * (-(now_ms.saturating_sub(self.filled_ms) as f64) / FILL_HALF_LIFE_MS).exp2()
+    }
 }
 
 impl PrefixCacheIndex {
@@ -60,6 +81,8 @@ impl PrefixCacheIndex {
                     pid,
                     sketch: PrefixCacheSketch::default(),
                     sent: RecentlyRoutedPrefixBlocks::default(),
+                    fill: 0.0,
+                    filled_ms: 0,
                 };
                 self.workers.insert(id.clone(), cache);
             }
@@ -80,15 +103,19 @@ impl PrefixCacheIndex {
         self.workers.retain(|_, cache| cache.agent != *agent);
     }
 
-    /// Records that a prompt with these first blocks was sent to a worker.
-    pub fn record_sent(
-        &mut self,
-        worker: &WorkerId,
-        block_hashes: &[PrefixBlockHash],
-        now_ms: u64,
-    ) {
+    /// Records the result of [`crate::routing::choose_worker`].
+    pub fn record_routed(&mut self, chosen: &ChosenWorker, prompt: &PromptBlocks, now_ms: u64) {
+        self.shared.record(prompt, chosen.best_cached_blocks);
+        self.record_sent(&chosen.worker, prompt, now_ms);
+        if let Some(cache) = self.workers.get_mut(&chosen.worker) {
+            let blocks = chosen.decision.uncached_tokens() as usize / PREFIX_BLOCK_TOKENS;
+            cache.fill = cache.fill_at(now_ms) + blocks.min(prompt.hashes().len()) as f64;
+            cache.filled_ms = now_ms;
+        }
+    }
+    pub(crate) fn record_sent(&mut self, worker: &WorkerId, prompt: &PromptBlocks, now_ms: u64) {
         if let Some(cache) = self.workers.get_mut(worker) {
-            cache.sent.record(block_hashes, now_ms);
+            cache.sent.record(prompt, now_ms);
         }
     }
     /// Returns how many of a prompt's first blocks a worker holds, or will hold soon.
@@ -96,7 +123,7 @@ impl PrefixCacheIndex {
         &self,
         agent: &NodeId,
         worker: &WorkerId,
-        block_hashes: &[PrefixBlockHash],
+        prompt: &PromptBlocks,
         now_ms: u64,
     ) -> usize {
         let cache = self
@@ -104,13 +131,14 @@ impl PrefixCacheIndex {
             .get(worker)
             .filter(|cache| cache.agent == *agent);
         cache.map_or(0, |cache| {
-            block_hashes
-                .iter()
-                .take_while(|block_hash| {
-                    cache.sketch.may_contain(block_hash) || cache.sent.contains(block_hash, now_ms)
-                })
-                .count()
+            prompt.cached_blocks(|hash| {
+                cache.sketch.may_contain(hash) || cache.sent.contains(hash, now_ms)
+            })
         })
+    }
+    /// The blocks that this controller has lately added to a worker's cache. The fewer, the longer each stays there.
+    pub(crate) fn recent_fill(&self, worker: &WorkerId, now_ms: u64) -> u64 {
+        (self.workers.get(worker)).map_or(0, |cache| cache.fill_at(now_ms) as u64)
     }
 }
 
@@ -129,8 +157,9 @@ struct RoutedPrefixBlock {
 }
 
 impl RecentlyRoutedPrefixBlocks {
-    fn record(&mut self, block_hashes: &[PrefixBlockHash], now_ms: u64) {
-        for block_hash in block_hashes {
+    fn record(&mut self, prompt: &PromptBlocks, now_ms: u64) {
+        let leading = prompt.hashes().iter().take(SENT_LEADING_BLOCKS);
+        for block_hash in leading.chain(prompt.summary()) {
             // If a prompt keeps coming, it is recorded again only when half of the time has passed.
             if self
                 .last_sent_ms
@@ -176,6 +205,9 @@ mod tests {
         let tokens: Vec<u32> = (0..count * PREFIX_BLOCK_TOKENS as u32).collect();
         PrefixBlockHasher::new([prompt; 16]).hash_blocks(&tokens, usize::MAX)
     }
+    fn blocks(hashes: &[PrefixBlockHash]) -> PromptBlocks {
+        hashes.iter().copied().collect()
+    }
     fn a1() -> NodeId {
         "a1".parse().unwrap()
     }
@@ -197,7 +229,7 @@ mod tests {
         prefixes
     }
     fn held(prefixes: &PrefixCacheIndex, block_hashes: &[PrefixBlockHash], now_ms: u64) -> usize {
-        prefixes.cached_blocks(&a1(), &worker(), block_hashes, now_ms)
+        prefixes.cached_blocks(&a1(), &worker(), &blocks(block_hashes), now_ms)
     }
 
     #[test]
@@ -205,7 +237,7 @@ mod tests {
         let mut prefixes = prefixes();
         let prompt = names(1, 10);
         prefixes.update_sketch(&a1(), &worker(), PrefixCacheSketch::of(prompt[..4].iter()));
-        prefixes.record_sent(&worker(), &prompt[4..9], 100);
+        prefixes.record_sent(&worker(), &blocks(&prompt[4..9]), 100);
         assert_eq!(
             (
                 held(&prefixes, &prompt, 100),
@@ -225,14 +257,17 @@ mod tests {
         let mut prefixes = prefixes();
         let prompt = names(1, 3);
         (0..20).for_each(|i| {
-            prefixes.record_sent(&worker(), &prompt, i * ROUTED_PREFIX_BLOCK_TTL_MS / 4)
+            prefixes.record_sent(
+                &worker(),
+                &blocks(&prompt),
+                i * ROUTED_PREFIX_BLOCK_TTL_MS / 4,
+            )
         });
         assert_eq!(held(&prefixes, &prompt, 5 * ROUTED_PREFIX_BLOCK_TTL_MS), 3);
-        prefixes.record_sent(
-            &worker(),
-            &names(2, MAX_REMEMBERED_SENT_PREFIX_BLOCKS as u32),
-            5 * ROUTED_PREFIX_BLOCK_TTL_MS,
-        );
+        for other in names(2, MAX_REMEMBERED_SENT_PREFIX_BLOCKS as u32).chunks(SENT_LEADING_BLOCKS)
+        {
+            prefixes.record_sent(&worker(), &blocks(other), 5 * ROUTED_PREFIX_BLOCK_TTL_MS);
+        }
         assert_eq!(
             (
                 held(&prefixes, &prompt, 5 * ROUTED_PREFIX_BLOCK_TTL_MS),
@@ -253,7 +288,7 @@ mod tests {
         let check = |expected, change: &dyn Fn(&mut PrefixCacheIndex)| {
             let mut prefixes = prefixes();
             prefixes.update_sketch(&a1(), &worker(), PrefixCacheSketch::of(prompt[..2].iter()));
-            prefixes.record_sent(&worker(), &prompt, 0);
+            prefixes.record_sent(&worker(), &blocks(&prompt), 0);
             change(&mut prefixes);
             assert_eq!(held(&prefixes, &prompt, 0), expected);
         };

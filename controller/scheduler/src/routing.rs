@@ -1,28 +1,32 @@
 //! Load balancing: chooses the worker with the lowest cost for a job among the ready ones with the right model
 //! revision, or returns why there is none.
 //!
-//! The cost of a job on a worker is measured in prompt tokens: those that the worker's prefix cache does not hold, plus
-//! a surcharge for its other jobs. Among workers of about equal cost, two are picked at random and the less loaded one
-//! is chosen (the power of two choices, Mitzenmacher 2001), so that controllers with the same reports do not all send
-//! to the same worker.
+//! Workers that can start the job at once come first. Among them, the cost is the work that the job would wait behind
+//! and cause ([`cost`]). Among workers of about equal cost, two are picked at random and the less loaded one is chosen
+//! (the power of two choices, Mitzenmacher 2001), so that controllers with the same reports do not all send to the same
+//! worker.
 //!
 //! Pure: the fleet, the configuration, the time and the random number are arguments. The fleet
 //! holds the agents' last reports and the jobs that this controller has sent since; jobs of other
 //! controllers appear with the next report.
 
+mod cost;
 mod isolation;
 
 use izar_admin_types::trace::{RoutingCandidate, RoutingDecision};
 use izar_common::chat::PriorityClass;
 use izar_common::health::{WorkerReport, WorkerState};
 use izar_common::id::{DeploymentId, Hash, NodeId, NumericsId, WorkerId};
-use izar_common::prefix::{PREFIX_BLOCK_TOKENS, PrefixBlockHash};
+use izar_common::prefix::{PREFIX_BLOCK_TOKENS, PromptBlocks};
 use izar_common::wire::faults::{CrashSuspicionLevel, RequestRetryFingerprint};
+use izar_common::wire::work::WorkerWork;
 use izar_state::{Deployment, ReplicatedConfig};
 
+use crate::capacity::{self, StartOutlook};
 use crate::fleet::{AgentView, FleetView};
 use crate::prefix_cache::PrefixCacheIndex;
 pub use crate::routing_error::{RoutingError, UnavailableReplicaCounts};
+use cost::CostModel;
 
 /// Jobs that a worker may have for each batch slot: one runs, the others wait. Jobs beyond that would wait longer than
 /// clients do, so the gateway refuses them at once (429), and the client can try another site.
@@ -44,20 +48,8 @@ pub const AGENT_REPORT_LATE_AFTER_MS: u64 = 1_500;
 /// After three missing reports, the health of an agent's GPUs counts as unknown.
 pub const GPU_HEALTH_STALE_AFTER_MS: u64 = 3_000;
 
-/// Blocks at the beginning of a prompt that are looked up in prefix caches: 8,192 tokens. Hashing one takes less than a
-/// microsecond, and a longer shared prefix would hardly change the choice.
-pub const MAX_PREFIX_BLOCKS: usize = 512;
-
-/// Surcharge for a full batch on a worker, in prompt tokens.
-///
-/// With SmolLM2-135M on two cores, an answer of 128 tokens takes 4.2 s longer in a batch of 32 than alone, which is the
-/// time of 7,600 prompt tokens. The surcharge is half of that, because a second prefill of a prompt also slows down all
-/// other jobs on the worker. So a cached prefix of 1,000 tokens outweighs eight more jobs in a batch of 32.
-pub const FULL_BATCH_ROUTING_PENALTY_TOKENS: u64 = 4_096;
-
-/// Workers within this many tokens of the lowest cost count as equal. It is the cost of one more
-/// job in a batch of 32, which is about how inaccurate reports are.
-pub const ROUTING_COST_TOLERANCE_TOKENS: u64 = 128;
+/// Workers within this many tokens of the lowest cost count as equal. It is about how inaccurate reports are.
+const ROUTING_COST_TOLERANCE_TOKENS: u64 = 128;
 
 /// The requirements of a job.
 #[derive(Debug, Clone, Copy)]
@@ -84,8 +76,8 @@ pub struct JobRoutingRequirements<'a> {
     pub known_tokens: u32,
     /// Whether a part of the answer was delivered.
     pub has_output: bool,
-    /// Hashes of the known tokens' first full blocks, at most [`MAX_PREFIX_BLOCKS`].
-    pub block_hashes: &'a [PrefixBlockHash],
+    /// The known tokens, as far as a worker can have them cached.
+    pub blocks: &'a PromptBlocks,
     pub now_ms: u64,
     /// A different number for each call; it decides between equal workers.
     pub seed: u64,
@@ -107,7 +99,7 @@ impl<'a> JobRoutingRequirements<'a> {
             class,
             known_tokens: 0,
             has_output: false,
-            block_hashes: &[],
+            blocks: const { &PromptBlocks::EMPTY },
             now_ms,
             seed: 0,
         }
@@ -123,27 +115,38 @@ pub struct ChosenWorker {
     pub numerics: Option<NumericsId>,
     pub decision: RoutingDecision,
     pub suspicion: CrashSuspicionLevel,
+    /// The most blocks of the job that any worker had cached.
+    pub best_cached_blocks: usize,
 }
 
-/// Workers of a lower tier always come first: exact ones, and among them those that are likely
-/// to work.
+/// A worker that could take a job.
+struct RatedWorker<'a> {
+    agent: &'a NodeId,
+    numerics: Option<NumericsId>,
+    work: Option<&'a WorkerWork>,
+    cached_blocks: usize,
+    outlook: StartOutlook,
+    candidate: RoutingCandidate,
+}
+
+/// Workers of a lower tier always come first: exact ones, among them those that are likely to work, and then those
+/// with room.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct WorkerPreferenceTier {
     inexact: bool,
     is_last_resort: bool,
+    outlook: StartOutlook,
 }
 
-fn tier(candidate: &RoutingCandidate) -> WorkerPreferenceTier {
-    WorkerPreferenceTier {
-        inexact: candidate.inexact,
-        is_last_resort: candidate.is_last_resort,
+impl RatedWorker<'_> {
+    fn rank(&self) -> (WorkerPreferenceTier, u64) {
+        let tier = WorkerPreferenceTier {
+            inexact: self.candidate.inexact,
+            is_last_resort: self.candidate.is_last_resort,
+            outlook: self.outlook,
+        };
+        (tier, self.candidate.cost)
     }
-}
-
-/// Compares the jobs per batch slot, without dividing.
-fn is_less_loaded(candidate: &RoutingCandidate, other: &RoutingCandidate) -> bool {
-    u64::from(candidate.jobs) * u64::from(other.max_batch)
-        < u64::from(other.jobs) * u64::from(candidate.max_batch)
 }
 
 /// Chooses the worker for a job.
@@ -157,22 +160,26 @@ pub fn choose_worker(
         return Err(RoutingError::NoDeployment(requirements.deployment.clone()));
     }
     let (suspicion, required_worker) = suspicion_and_required_worker(fleet, config, requirements)?;
-    let mut candidates = Vec::new();
+    let mut workers = Vec::new();
     let mut full_count = 0;
     for (agent, view, worker) in ready_workers(fleet, config, requirements) {
         if required_worker.is_some_and(|required_worker| *required_worker != worker.worker) {
             continue;
         }
-        match score_worker(config, prefixes, agent, view, worker, requirements) {
-            Some(candidate) => candidates.push((candidate, agent, worker.numerics)),
-            None => full_count += 1,
+        if is_full(view, worker, requirements.class) {
+            full_count += 1;
+        } else {
+            workers.push(rate_worker(
+                config,
+                prefixes,
+                agent,
+                view,
+                worker,
+                requirements,
+            ));
         }
     }
-    let Some((best_tier, best_cost)) = candidates
-        .iter()
-        .map(|(candidate, ..)| (tier(candidate), candidate.cost))
-        .min()
-    else {
+    let Some(best_cached_blocks) = workers.iter().map(|worker| worker.cached_blocks).max() else {
         return Err(match (full_count, requirements.pinned_worker) {
             (0, Some(chosen)) => RoutingError::PinnedReplicaUnavailable(chosen.clone()),
             (0, None) => not_ready_error(fleet, config, requirements),
@@ -182,38 +189,76 @@ pub fn choose_worker(
             },
         });
     };
-    let max_cost = best_cost + ROUTING_COST_TOLERANCE_TOKENS;
-    let tied: Vec<usize> = (0..candidates.len())
-        .filter(|i| tier(&candidates[*i].0) == best_tier && candidates[*i].0.cost <= max_cost)
-        .collect();
-    let (first, second) = pick_two(requirements.seed, tied.len());
-    let first = tied[first];
-    let second = tied[second];
-    let chosen = if is_less_loaded(&candidates[second].0, &candidates[first].0) {
-        second
-    } else {
-        first
-    };
-    let count = candidates.len() as u32;
-    let (chosen, agent, numerics) = candidates.swap_remove(chosen);
-    let runner_up = candidates
-        .into_iter()
-        .map(|(candidate, ..)| candidate)
-        .min_by_key(|candidate| (tier(candidate), candidate.cost));
-    let agent = agent.clone();
-    let worker = chosen.worker.clone();
+    set_costs(&mut workers, best_cached_blocks, prefixes, requirements);
+
+    let count = workers.len() as u32;
+    let chosen = workers.swap_remove(pick_best(&workers, prefixes, requirements));
+    let runner_up = workers.into_iter().min_by_key(RatedWorker::rank);
     Ok(ChosenWorker {
-        agent,
-        worker,
-        numerics,
+        agent: chosen.agent.clone(),
+        worker: chosen.candidate.worker.clone(),
+        numerics: chosen.numerics,
         suspicion,
+        best_cached_blocks,
         decision: RoutingDecision {
             known_tokens: requirements.known_tokens,
-            chosen,
-            runner_up,
+            chosen: chosen.candidate,
+            runner_up: runner_up.map(|worker| worker.candidate),
             candidates: count,
         },
     })
+}
+
+fn set_costs(
+    workers: &mut [RatedWorker<'_>],
+    best_cached_blocks: usize,
+    prefixes: &PrefixCacheIndex,
+    requirements: &JobRoutingRequirements<'_>,
+) {
+    // Sketches differ in how exactly they show the end of a prefix.
+    let holds_prefix =
+        |worker: &&RatedWorker<'_>| 8 * worker.cached_blocks >= 7 * best_cached_blocks;
+    let holders = workers.iter().filter(holds_prefix).count();
+    let prefix = &requirements.blocks.hashes()[..best_cached_blocks];
+    let model = CostModel::new(
+        workers.iter().filter_map(|worker| worker.work),
+        cached_tokens(best_cached_blocks, requirements),
+        prefixes.shared.amortized_tokens(prefix, holders),
+    );
+    for worker in workers {
+        worker.candidate.cost =
+            model.cost(requirements.known_tokens, &worker.candidate, worker.work);
+    }
+}
+
+/// Returns the index of the cheapest worker in the best tier. Of equal ones it prefers the one with fewer jobs for
+/// each batch slot, and then the one whose cache fills more slowly.
+fn pick_best(
+    workers: &[RatedWorker<'_>],
+    prefixes: &PrefixCacheIndex,
+    requirements: &JobRoutingRequirements<'_>,
+) -> usize {
+    let ranks = workers.iter().map(RatedWorker::rank);
+    let (best_tier, best_cost) = ranks.min().expect("there is a worker");
+    let worst_equal_rank = (
+        best_tier,
+        best_cost.saturating_add(ROUTING_COST_TOLERANCE_TOKENS),
+    );
+    let tied: Vec<usize> = (0..workers.len())
+        .filter(|index| workers[*index].rank() <= worst_equal_rank)
+        .collect();
+    let (first, second) = pick_two(requirements.seed, tied.len());
+    let load = |one: usize, other: usize| {
+        let candidate = &workers[tied[one]].candidate;
+        let other_slots = workers[tied[other]].candidate.max_batch;
+        let fill = prefixes.recent_fill(&candidate.worker, requirements.now_ms);
+        (u64::from(candidate.jobs) * u64::from(other_slots), fill)
+    };
+    if load(second, first) < load(first, second) {
+        tied[second]
+    } else {
+        tied[first]
+    }
 }
 
 /// Returns the suspicion against the job's request, and its worker if there is no choice.
@@ -375,40 +420,44 @@ fn is_full(view: &AgentView, worker: &WorkerReport, class: PriorityClass) -> boo
         || view.jobs_in_flight() >= max_agent_jobs
 }
 
-/// Rates a worker for a job; `None` if it is full.
-fn score_worker(
+/// Rates a worker for a job, except for the cost, which depends on the others.
+fn rate_worker<'a>(
     config: &ReplicatedConfig,
     prefixes: &PrefixCacheIndex,
-    agent: &NodeId,
-    view: &AgentView,
+    agent: &'a NodeId,
+    view: &'a AgentView,
     worker: &WorkerReport,
     requirements: &JobRoutingRequirements<'_>,
-) -> Option<RoutingCandidate> {
-    if is_full(view, worker, requirements.class) {
-        return None;
-    }
-    let jobs = worker_jobs(view, worker);
-    let max_batch = worker.batch_slots();
-    let cached_blocks = prefixes.cached_blocks(
+) -> RatedWorker<'a> {
+    let id = &worker.worker;
+    let cached_blocks = prefixes.cached_blocks(agent, id, requirements.blocks, requirements.now_ms);
+    let cached_tokens = cached_tokens(cached_blocks, requirements);
+    let is_external =
+        (config.plan.workers.get(id)).is_some_and(|placement| placement.engine.external.is_some());
+    let uncached_tokens = requirements.known_tokens - cached_tokens;
+    RatedWorker {
         agent,
-        &worker.worker,
-        requirements.block_hashes,
-        requirements.now_ms,
-    );
-    // The last token is always computed, because the next one is sampled from its logits.
-    let cached_tokens = ((cached_blocks * PREFIX_BLOCK_TOKENS) as u32)
-        .min(requirements.known_tokens.saturating_sub(1));
-    let load_cost = u64::from(jobs) * FULL_BATCH_ROUTING_PENALTY_TOKENS / u64::from(max_batch);
-    Some(RoutingCandidate {
-        worker: worker.worker.clone(),
-        cached_tokens,
-        jobs,
-        max_batch,
-        cost: u64::from(requirements.known_tokens - cached_tokens) + load_cost,
-        inexact: requirements.numerics.is_some()
-            && !NumericsId::continues_exactly(requirements.numerics, worker.numerics),
-        is_last_resort: is_last_resort(config, agent, view, worker, requirements),
-    })
+        numerics: worker.numerics,
+        work: view.work.get(id).map(|known| &known.work),
+        cached_blocks,
+        outlook: capacity::start_outlook(view, worker, is_external, uncached_tokens),
+        candidate: RoutingCandidate {
+            worker: id.clone(),
+            cached_tokens,
+            queued_tokens: view.queued_tokens(id),
+            jobs: view.current_jobs(id),
+            max_batch: worker.batch_slots(),
+            cost: 0,
+            inexact: requirements.numerics.is_some()
+                && !NumericsId::continues_exactly(requirements.numerics, worker.numerics),
+            is_last_resort: is_last_resort(config, agent, view, worker, requirements),
+        },
+    }
+}
+
+/// The last token is always computed, because the next one is sampled from its logits.
+fn cached_tokens(cached_blocks: usize, requirements: &JobRoutingRequirements<'_>) -> u32 {
+    ((cached_blocks * PREFIX_BLOCK_TOKENS) as u32).min(requirements.known_tokens.saturating_sub(1))
 }
 
 /// Whether a worker gets the job only if no other can take it.

@@ -9,7 +9,7 @@ use crate::planted::PlantedBug;
 const LONG_PREFILL_TOKENS: u64 = 256;
 
 /// The last report of a worker's work.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WorkerWorkView {
     pub work: WorkerWork,
     /// When it has last finished a long prefill, in Unix milliseconds.

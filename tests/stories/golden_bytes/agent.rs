@@ -44,7 +44,10 @@ use izar_common::wire::logs::{
     WorkerLogLines, WorkerLogQuery, WorkerLogRequest, WorkerLogResponse,
 };
 use izar_common::wire::pixels::{MissingImages, PixelChunk};
-use izar_common::wire::work::{AgentWorkReport, JobProgress, JobStage, WorkerProgress, WorkerWork};
+use izar_common::wire::work::{
+    AgentWorkReport, ExpectedCacheHit, JobProgress, JobStage, PendingPrefill, WorkerProgress,
+    WorkerWork,
+};
 use izar_common::wire::worker::{AgentToWorker, ModelQualityWarning, WorkerToAgent};
 
 use super::Frames;
@@ -102,6 +105,20 @@ pub fn agent(frames: &mut Frames) {
         let up = AgentToController::Report(Box::new(report));
         frames.check("up", &format!("report-{}", state(s)), &up);
     }
+    let measured_work = WorkerWork {
+        prefills: Some(vec![PendingPrefill {
+            turn: TurnId(1 << 100),
+            tokens: 60_000,
+        }]),
+        prefill_tokens_per_s: Some(2_200),
+        mean_answer_ms: Some(1_800_000),
+        ..WorkerWork::default()
+    };
+    let workers = [(name("echo.1"), Extensible(measured_work))].into();
+    let message = AgentToController::Work(Extensible(AgentWorkReport { workers }));
+    frames.check("up", "work-measured", &message);
+    let cache_hit = ExpectedCacheHit { tokens: 100_000 };
+    frames.check("cache-hit", "plain", &cache_hit);
     let up = |message: &AgentToController| match message {
         AgentToController::Report(_) => "report",
         AgentToController::Sketch { .. } => "sketch",
@@ -181,6 +198,7 @@ pub fn agent(frames: &mut Frames) {
                     unread_tokens: 100_000,
                     reading_tokens: 60_000,
                     baseline_probe_us: Some(250_000),
+                    ..WorkerWork::default()
                 }),
             )]
             .into(),

@@ -112,7 +112,7 @@ pub fn revocation() -> Revocation {
 }
 
 pub fn sketch() -> PrefixCacheSketch {
-    PrefixCacheSketch::of([[7; 16], std::array::from_fn(|i| i as u8)].iter())
+    PrefixCacheSketch::with_size(2, &[[7; 16], std::array::from_fn(|i| i as u8)])
 }
 
 pub fn hold() -> GpuHealthHold {

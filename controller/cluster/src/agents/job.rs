@@ -16,6 +16,7 @@ use izar_common::wire::faults::{
     CrashSuspicionLevel, JobRequestIdentity, RequestRetryFingerprint, WorkerLostNotice,
 };
 use izar_common::wire::pixels::{self, MissingImages};
+use izar_common::wire::work::{ExpectedCacheHit, PendingPrefill};
 
 use super::registry::AgentRegistry;
 
@@ -108,13 +109,22 @@ pub(super) struct InFlightJobGuard {
     /// Whether the job stays on its worker even if that is a straggler.
     pub is_sticky: bool,
     /// The uncached prompt tokens that the worker must prefill. `None` after its first output.
-    pub prefill_tokens: Option<u32>,
+    pub prefill: Option<PendingPrefill>,
+}
+
+impl InFlightJobGuard {
+    /// Returns the tokens that the worker had to prefill, unless that has ended before.
+    fn end_prefill(&mut self) -> Option<u32> {
+        let prefill = self.prefill.take()?;
+        (self.registry).end_prefill(&self.agent, &self.worker, prefill.turn);
+        (prefill.tokens > 0).then_some(prefill.tokens)
+    }
 }
 
 impl Drop for InFlightJobGuard {
     fn drop(&mut self) {
         // Report the prefill as stalled: clients may give up on a worker that hangs, long before its agent does.
-        if self.prefill_tokens.is_some() {
+        if self.end_prefill().is_some() {
             self.registry.record_prefill_rate(self, 0);
         }
         self.registry.end_job(&self.agent, &self.worker);
@@ -186,7 +196,12 @@ impl JobEventStream {
     }
 
     /// Sends the job, and the images that the agent lacks.
-    pub(super) async fn submit(&mut self, submit: &SubmitJob, origin: Option<JobRequestIdentity>) {
+    pub(super) async fn submit(
+        &mut self,
+        submit: &SubmitJob,
+        origin: Option<JobRequestIdentity>,
+        feature_level: u16,
+    ) {
         let Some((tx, rx)) = &mut self.streams else {
             return;
         };
@@ -194,6 +209,10 @@ impl JobEventStream {
         if let Some(origin) = &origin {
             tx.enqueue(origin);
             self.is_crash_watched = true;
+            if feature_level >= wire::level::FEATURE_LEVEL_5 {
+                let tokens = (self.decision.as_ref()).map_or(0, |why| why.chosen.cached_tokens);
+                tx.enqueue(&ExpectedCacheHit { tokens });
+            }
         }
         // If a write fails, reading fails too, and returns the reason.
         if tx.flush().await.is_err() {
@@ -236,7 +255,7 @@ impl JobEventStream {
             }
             Ok(Some(event)) if !event.is_last() => {
                 if let Some(in_flight) = &mut self.in_flight
-                    && let Some(tokens) = in_flight.prefill_tokens.take()
+                    && let Some(tokens) = in_flight.end_prefill()
                 {
                     in_flight.registry.record_prefill_rate(in_flight, tokens);
                 }
@@ -275,7 +294,7 @@ impl JobEventStream {
             .in_flight
             .take()
             .expect("a job with streams is counted");
-        in_flight.prefill_tokens = None;
+        in_flight.end_prefill();
         match last {
             JobEvent::Lost(loss) => {
                 let WorkerLostNotice { reason, crash } = loss.0;

@@ -15,9 +15,7 @@ use izar_common::health::gpu::ServerGpuHealth;
 use izar_common::health::{AgentReport, WorkerReport};
 use izar_common::id::{DeploymentId, Hash, NodeId, NumericsId, TurnId, WorkerId};
 use izar_common::manifest::ModelFormat;
-use izar_common::prefix::{
-    PREFIX_BLOCK_TOKENS, PrefixBlockHash, PrefixBlockHasher, PrefixCacheSketch,
-};
+use izar_common::prefix::{PrefixBlockHasher, PrefixCacheSketch, PromptBlocks};
 use izar_common::quic::{self, PeerConnection};
 use izar_common::wire::agent::{
     FetchSealedRequestResponse, KernelFallbacks, ResumeJobRequest, ResumeJobResponse,
@@ -26,15 +24,14 @@ use izar_common::wire::agent::{
 use izar_common::wire::faults::{CrashSuspicionLevel, JobRequestIdentity, RequestRetryFingerprint};
 use izar_common::wire::handshake::StreamKind;
 use izar_common::wire::level;
+use izar_common::wire::work::PendingPrefill;
 use izar_scheduler::capacity;
 use izar_scheduler::duplicates::DuplicateBatchLineAffinity;
 use izar_scheduler::fleet::{AgentView, FleetView};
 use izar_scheduler::outliers::OutlierDetector;
 use izar_scheduler::prefix_cache::PrefixCacheIndex;
 use izar_scheduler::queue::DispatchCapacity;
-use izar_scheduler::routing::{
-    self, ChosenWorker, JobRoutingRequirements, MAX_PREFIX_BLOCKS, RoutingError,
-};
+use izar_scheduler::routing::{self, ChosenWorker, JobRoutingRequirements, RoutingError};
 use izar_scheduler::stragglers::StragglerDetector;
 use izar_state::{Deployment, ReplicatedConfig};
 use tokio::sync::{Notify, watch};
@@ -302,6 +299,10 @@ impl AgentRegistry {
             .map_or(0, |view| view.jobs_in_flight())
     }
 
+    pub(super) fn end_prefill(&self, agent: &NodeId, worker: &WorkerId, turn: TurnId) {
+        self.lock().fleet.end_prefill(agent, worker, turn);
+    }
+
     pub(super) fn end_job(&self, agent: &NodeId, worker: &WorkerId) {
         self.lock().fleet.end_job(agent, worker);
         self.capacity_freed.notify_one();
@@ -348,7 +349,7 @@ impl AgentRegistry {
         crash_watch: Option<&RequestCrashAttribution>,
     ) -> Result<(InFlightJobGuard, PeerConnection, CrashSuspicionLevel), RoutingError> {
         let config = self.config.borrow().clone();
-        let block_hashes = prefix_block_hashes(job, &config);
+        let blocks = prompt_blocks(job, &config);
         let now_ms = wall_ms();
         let mut state = self.lock();
         let pinned_worker = crash_watch.and_then(|crash_watch| crash_watch.pinned_worker.as_ref());
@@ -368,7 +369,7 @@ impl AgentRegistry {
             class: job.class,
             known_tokens: u32::try_from(job.prompt.len() + job.delivered.len()).unwrap_or(u32::MAX),
             has_output: !job.delivered.is_empty(),
-            block_hashes: &block_hashes,
+            blocks: &blocks,
             now_ms,
             seed: self.routing_seed.fetch_add(1, Ordering::Relaxed),
         };
@@ -380,15 +381,19 @@ impl AgentRegistry {
             .expect("a connected agent has a session")
             .clone();
         state.fleet.begin_job(&target.agent, &target.worker);
-        state
-            .prefix_index
-            .record_sent(&target.worker, &block_hashes, requirements.now_ms);
+        let prefill = PendingPrefill {
+            turn: job.turn,
+            tokens: target.decision.uncached_tokens(),
+        };
+        (state.fleet).begin_prefill(&target.agent, &target.worker, prefill);
+        state.prefix_index.record_routed(&target, &blocks, now_ms);
         let ChosenWorker {
             agent,
             worker,
             numerics,
             decision,
             suspicion,
+            ..
         } = target;
         if let Some(crash_watch) = crash_watch {
             crash_watch.first_worker.get_or_init(|| worker.clone());
@@ -409,7 +414,6 @@ impl AgentRegistry {
             || cannot_move
             || pinned_worker.is_some()
             || state.fleet.agents[&agent].is_ejected(&worker);
-        let prefill_tokens = decision.known_tokens - decision.chosen.cached_tokens;
         let registry = self.clone();
         let decision = Some(decision);
         let sent_at = Instant::now();
@@ -422,7 +426,7 @@ impl AgentRegistry {
                 decision,
                 sent_at,
                 is_sticky,
-                prefill_tokens: (prefill_tokens > 0).then_some(prefill_tokens),
+                prefill: Some(prefill),
             },
             connection,
             suspicion,
@@ -517,7 +521,7 @@ impl AgentRegistry {
                 decision,
                 sent_at,
                 is_sticky,
-                prefill_tokens: None,
+                prefill: None,
             },
             tx,
             rx,
@@ -570,7 +574,7 @@ impl AgentRegistry {
             decision: None,
             sent_at,
             is_sticky: true,
-            prefill_tokens: None,
+            prefill: None,
         };
         match connection {
             Some(connection) => send_job(in_flight, &connection, job, origin).await,
@@ -625,26 +629,20 @@ async fn send_job(
         job,
     };
     let mut stream = JobEventStream::running(in_flight, tx, rx);
-    stream.submit(&submit, origin).await;
+    stream.submit(&submit, origin, connection.level()).await;
     stream
 }
 
 /// Hashes the part of a job that a worker can have in its prefix cache: the known tokens, in full blocks. Embeddings
 /// and the echo model use no KV cache.
-fn prefix_block_hashes(job: &WorkerJob, config: &ReplicatedConfig) -> Vec<PrefixBlockHash> {
+fn prompt_blocks(job: &WorkerJob, config: &ReplicatedConfig) -> PromptBlocks {
     let format = config
         .models
         .get(&job.revision)
         .map(|model| &model.manifest.kind);
     if !job.task.is_answer() || matches!(format, None | Some(ModelFormat::Echo { .. })) {
-        return Vec::new();
+        return PromptBlocks::default();
     }
-    let known_tokens = job
-        .prompt
-        .iter()
-        .chain(&job.delivered)
-        .copied()
-        .take(MAX_PREFIX_BLOCKS * PREFIX_BLOCK_TOKENS);
-    PrefixBlockHasher::new(job.cache_salt)
-        .hash_blocks(&known_tokens.collect::<Vec<_>>(), MAX_PREFIX_BLOCKS)
+    let known_tokens = [&job.prompt[..], &job.delivered].concat();
+    PromptBlocks::new(&PrefixBlockHasher::new(job.cache_salt), &known_tokens)
 }

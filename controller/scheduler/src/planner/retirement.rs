@@ -108,7 +108,7 @@ impl PlacementPlanBuilder<'_> {
 
     /// Counts the answers of a worker that cannot move; `None` if it has not reported its work.
     fn count_immovable(&self, id: &WorkerId, placement: &WorkerPlacement) -> Option<u32> {
-        let work = self.reporting_agent(&placement.agent)?.work.get(id)?.work;
+        let work = &self.reporting_agent(&placement.agent)?.work.get(id)?.work;
         let count = if !self.has_ready_peer(placement) {
             work.requests
         } else if placement.engine.external.is_some() {

@@ -1,5 +1,9 @@
 //! Where jobs go, on clusters that are written as words.
 
+mod work;
+
+use izar_common::prefix::PrefixBlockHash;
+
 use super::*;
 use crate::fixture::{config, fleet};
 
@@ -26,7 +30,7 @@ fn prefixes(fleet: &FleetView, held: &str) -> PrefixCacheIndex {
         let (worker, blocks) = word.split_once(':').unwrap();
         prefixes.record_sent(
             &worker.parse().unwrap(),
-            &names()[..blocks.parse().unwrap()],
+            &names().into_iter().take(blocks.parse().unwrap()).collect(),
             NOW,
         );
     }
@@ -49,10 +53,10 @@ fn placed(
         view.last_report_ms = NOW - AGENT_REPORT_LATE_AFTER_MS - 1;
     }
     let deployment = "m".parse().unwrap();
-    let names = names();
+    let blocks = names().into_iter().collect();
     let mut required = JobRoutingRequirements {
         known_tokens: TOKENS,
-        block_hashes: &names,
+        blocks: &blocks,
         ..JobRoutingRequirements::any(&deployment, Hash([1; 32]), NOW)
     };
     required.numerics = Some(NumericsId(1));
@@ -235,17 +239,17 @@ fn a_cached_beginning_outweighs_some_load_but_not_any() {
     check_held(idle, "m.0:20 m.1:60", "m.1");
     // In a batch of four, one job costs 1,024 tokens.
     check_held("a1 m.0 ready 1 0 0\na2 m.1 ready 0 0 0", "m.0:125", "m.0");
-    check_held("a1 m.0 ready 3 0 0\na2 m.1 ready 0 0 0", "m.0:125", "m.1");
+    check_held("a1 m.0 ready 3 0 0\na2 m.1 ready 0 0 0", "m.0:125", "m.0");
+    check_held("a1 m.0 ready 3 0 0\na2 m.1 ready 0 0 0", "m.0:10", "m.1");
     check_held("a1 m.0 ready 3 0 0\na2 m.1 ready 2 0 0", "m.0:125", "m.0");
 }
 
 #[test]
 fn among_nearly_equal_workers_the_less_loaded_one_is_chosen() {
-    // Two more jobs cost 2,048 tokens, and the cache saves 1,999. That is within the slack,
-    // whichever is drawn first.
+    // Two more jobs cost 2,048 tokens, and so do 256 that are computed again.
     let said = "a1 m.0 ready 2 0 0\na2 m.1 ready 0 0 0";
     let chosen = |i| {
-        placed("m 2", "m.0@a1 m.1@a2", said, "m.0:125", |required| {
+        placed("m 2", "m.0@a1 m.1@a2", said, "m.0:16", |required| {
             required.seed = i
         })
         .unwrap()
