@@ -3,9 +3,11 @@
 
 mod diagnosis;
 mod replica;
+mod sketches;
 mod streams;
 mod worker;
 
+use futures_util::FutureExt;
 use izar_agent::worker::crashes::WorkerCrashHistory;
 use izar_common::health::WorkerState;
 use izar_common::id::{NodeId, WorkerId};
@@ -24,6 +26,7 @@ use streams::JobStreams;
 
 const IDLE_REPORT_INTERVAL_MS: u64 = 1_000;
 const BUSY_REPORT_INTERVAL_MS: u64 = 250;
+const MIN_REPORT_INTERVAL_MS: u64 = 50;
 
 pub struct Agent {
     pub server: Server,
@@ -32,11 +35,11 @@ pub struct Agent {
     streams: JobStreams,
     /// How late each controller gets its reports. The events of jobs overtake them.
     lags_ms: Vec<u64>,
+    reported_ms: u64,
     report_due_ms: u64,
     reported_status: Option<ReplicaStatus>,
     reported_faults: WorkerFaultReport,
     reported_work: AgentWorkReport,
-    reported_sketch_blocks: usize,
 }
 
 /// What outlasts a worker.
@@ -64,7 +67,7 @@ impl Agent {
             server: Server {
                 name: world.servers[index].clone(),
                 failure: None,
-                slowdown_factor: if index == 0 {
+                slowdown_factor: if index < scenario.slow_servers {
                     scenario.slow_server_factor
                 } else {
                     1
@@ -77,11 +80,11 @@ impl Agent {
             lags_ms: (0..scenario.controllers)
                 .map(|_| world.rng.random_range(0..=scenario.lag_ms))
                 .collect(),
+            reported_ms: 0,
             report_due_ms: 0,
             reported_status: None,
             reported_faults: WorkerFaultReport::default(),
             reported_work: AgentWorkReport::default(),
-            reported_sketch_blocks: 0,
         }
     }
 
@@ -106,10 +109,10 @@ impl Agent {
 
     pub fn receive(&mut self, message: ToAgent, world: &mut World) {
         match message {
-            ToAgent::Submit(id, worker, job, origin) => {
+            ToAgent::Submit(id, worker, job) => {
                 let replica = (self.replica.as_ref()).filter(|one| one.spec.worker == worker);
                 let jobs = replica.and_then(Replica::jobs);
-                self.streams.open(id, jobs, *job, origin, world.now_ms);
+                self.streams.open(id, jobs, *job, world.now_ms);
             }
             ToAgent::Cancel(id) => self.streams.cancel(id),
             ToAgent::Remedy(WorkerFaultCommand::Acquit(request)) => {
@@ -164,14 +167,22 @@ impl Agent {
     }
 
     fn report_if_due(&mut self, world: &mut World) {
+        if world.now_ms < self.reported_ms + MIN_REPORT_INTERVAL_MS {
+            return;
+        }
+        let sketch = self.changed_sketch(world);
+        let jobs = self.replica.as_ref().and_then(Replica::jobs);
+        let new_prefills = jobs.and_then(|jobs| jobs.prefills_changed().now_or_never());
         let status = self.replica.as_ref().map(|replica| ReplicaStatus {
             state: replica.state(),
             jobs: replica.load().jobs(),
             is_broken: replica.is_broken(),
         });
-        if status == self.reported_status && world.now_ms < self.report_due_ms {
+        let has_news = status != self.reported_status || sketch.is_some() || new_prefills.is_some();
+        if !has_news && world.now_ms < self.report_due_ms {
             return;
         }
+        self.reported_ms = world.now_ms;
         self.reported_status = status;
         let interval_ms = if self.streams.is_empty() {
             IDLE_REPORT_INTERVAL_MS
@@ -191,7 +202,7 @@ impl Agent {
             report,
             faults: self.changed_faults(world),
             work: self.changed_work(),
-            sketch: self.changed_sketch(world),
+            sketch,
         });
         for (controller, lag_ms) in self.lags_ms.iter().enumerate() {
             let message = ToController::Report(update.clone());
@@ -221,10 +232,8 @@ impl Agent {
     }
 
     fn changed_sketch(&mut self, world: &World) -> Option<(WorkerId, PrefixCacheSketch)> {
-        let replica = self.replica.as_ref()?;
-        let blocks = replica.worker().map_or(0, worker::Worker::sketched_blocks);
-        let blocks = replace_if_changed(&mut self.reported_sketch_blocks, blocks)?;
-        let sketch = PrefixCacheSketch::of(world.shared_blocks[..blocks].iter());
+        let replica = self.replica.as_mut()?;
+        let sketch = replica.worker_mut()?.take_sketch(world)?;
         Some((replica.spec.worker.clone(), sketch))
     }
 }

@@ -3,9 +3,13 @@
 mod full_scale;
 mod small_scale;
 
+use std::hash::{Hash, Hasher};
+use std::rc::Rc;
 use std::time::Duration;
 
 use izar_common::chat::PriorityClass;
+use izar_common::id::{NodeId, TurnId};
+use izar_common::prefix::PromptBlocks;
 use izar_common::wire::faults::{CrashSuspicionLevel, JobRequestIdentity, RequestRetryFingerprint};
 use izar_inference::error::Error;
 use izar_scheduler::queue::latency_model::JobSize;
@@ -29,6 +33,8 @@ pub enum CallKind {
     Long,
     /// Its prompt is long.
     Document,
+    /// Its prompt is short, in a load with documents.
+    Question,
     /// It has a deadline.
     Urgent,
     /// Its client soon disconnects.
@@ -41,11 +47,13 @@ pub enum CallKind {
 }
 
 /// A request with all its retries.
-#[derive(Debug, Hash)]
+#[derive(Debug)]
 pub struct Call {
     pub number: usize,
     pub kind: CallKind,
     pub size: CallSize,
+    /// The part of its prompt that other calls may have too.
+    pub blocks: Rc<PromptBlocks>,
     pub began_ms: u64,
     pub took_ms: u64,
     /// When its client gives up.
@@ -57,6 +65,10 @@ pub struct Call {
     /// The code of the first error that it got after it had passed the queue.
     pub error_after_admission: Option<&'static str>,
     pub outcome: Outcome,
+    pub first_token_ms: Option<u64>,
+    /// The server that has finished its answer, and the tokens that it found in its cache.
+    pub finished_on: Option<NodeId>,
+    pub cached_tokens: u32,
     /// Stands for its text.
     digest: u64,
 }
@@ -121,7 +133,22 @@ pub fn handle_result(number: usize, result: Result<Outcome, Error>, world: &mut 
     }
 }
 
+/// Begins a call of a history, which shares at most the system prompt.
 fn begin_call(kind: CallKind, size: CallSize, leaves_ms: u64, world: &mut World) {
+    let blocks = match size.shared_tokens {
+        0 => Rc::default(),
+        _ => world.shared_blocks.clone(),
+    };
+    begin_call_with_blocks(kind, size, blocks, leaves_ms, world);
+}
+
+pub fn begin_call_with_blocks(
+    kind: CallKind,
+    size: CallSize,
+    blocks: Rc<PromptBlocks>,
+    leaves_ms: u64,
+    world: &mut World,
+) {
     let number = world.calls.len();
     world.trace(format_args!("call {number} begins: {kind:?}, {size:?}"));
     let original = match kind {
@@ -135,6 +162,7 @@ fn begin_call(kind: CallKind, size: CallSize, leaves_ms: u64, world: &mut World)
         number,
         kind,
         size,
+        blocks,
         began_ms: world.now_ms,
         took_ms: 0,
         leaves_ms,
@@ -143,6 +171,9 @@ fn begin_call(kind: CallKind, size: CallSize, leaves_ms: u64, world: &mut World)
         interruption: None,
         error_after_admission: None,
         outcome: Outcome::Pending,
+        first_token_ms: None,
+        finished_on: None,
+        cached_tokens: 0,
         digest,
     });
     send(number, delay_ms, world);
@@ -161,6 +192,11 @@ fn send(number: usize, delay_ms: u64, world: &mut World) {
 }
 
 impl Call {
+    /// Probes have the turn 0.
+    pub fn turn(&self) -> TurnId {
+        TurnId(self.number as u128 + 1)
+    }
+
     pub fn class(&self) -> PriorityClass {
         match self.kind {
             CallKind::Urgent => PriorityClass::Urgent,
@@ -222,6 +258,15 @@ impl Call {
         if let Some(interruption) = &mut self.interruption {
             interruption.resumed_ms.get_or_insert(now_ms);
         }
+    }
+}
+
+impl Hash for Call {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        (self.kind, self.size, self.digest, self.began_ms).hash(hasher);
+        (self.took_ms, self.retries, self.failovers).hash(hasher);
+        (self.first_token_ms, &self.finished_on, self.cached_tokens).hash(hasher);
+        (self.interruption, self.error_after_admission, self.outcome).hash(hasher);
     }
 }
 

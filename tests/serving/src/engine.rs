@@ -1,6 +1,8 @@
 //! An inference engine: it computes its batch step by step, in simulated time, unless it fails.
 
 mod batch;
+mod overlapped;
+mod prefix_cache;
 mod profile;
 
 use std::time::Duration;
@@ -10,7 +12,7 @@ use izar_common::chat::{FinishReason, JobEvent, TokenId, TokenUsage, WorkerJob};
 use crate::clients::{Call, CallKind};
 use crate::scenario::{Fault, Scenario};
 use crate::world::World;
-use batch::{Batch, Sequence, Step};
+use batch::{Batch, Chunk, Sequence, Step};
 pub use profile::{CONTEXT_TOKENS, EngineKind, EngineProfile, UNLIMITED_CACHE_TOKENS};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,13 +60,17 @@ impl Engine {
         self.batch.add(Sequence {
             id,
             call_kind: call.map(|call| call.kind),
+            call_number: call.map(|call| call.number),
             class: job.class,
             prompt_tokens: job.prompt.len() as u32,
             shared_tokens: call.map_or(0, |call| call.size.shared_tokens),
+            blocks: call.map(|call| call.blocks.clone()).unwrap_or_default(),
+            cached_tokens: None,
             position: job.delivered.len() as u32,
             max_tokens: job.sampling.max_tokens,
             computed_tokens: 0,
             outputs: 0,
+            decoding_us: 0,
             waiting_since_ms: now_ms,
         });
     }
@@ -102,6 +108,9 @@ impl Engine {
         if self.batch.jobs() > 0 {
             self.last_busy_ms = world.now_ms;
         }
+        if world.scenario.engine.overlaps_prefill {
+            return self.tick_overlapped(world);
+        }
         // Izar's engine takes jobs on another thread than the one that computes.
         if world.scenario.engine.kind == EngineKind::Izar {
             self.batch.admit();
@@ -124,7 +133,9 @@ impl Engine {
             step.remaining_us -= spent_us;
             available_us -= spent_us;
             if step.remaining_us == 0 {
-                self.finish_step(step, &mut events, world);
+                for chunk in step.chunks {
+                    self.finish_chunk(chunk, &mut events, world);
+                }
             } else {
                 self.current_step = Some(step);
             }
@@ -157,17 +168,15 @@ impl Engine {
             && running.iter().any(|one| one.call_kind.is_some());
     }
 
-    fn finish_step(&mut self, step: Step, events: &mut Vec<(u64, JobEvent)>, world: &mut World) {
-        for chunk in step.chunks {
-            let sequence = self.batch.finish_chunk(chunk);
-            let Some(event) = sequence.and_then(|one| sample(one, self.failure, world)) else {
-                continue;
-            };
-            if event.is_last() {
-                self.batch.remove(chunk.id);
-            }
-            events.push((chunk.id, event));
+    fn finish_chunk(&mut self, chunk: Chunk, events: &mut Vec<(u64, JobEvent)>, world: &mut World) {
+        let sequence = self.batch.finish_chunk(chunk);
+        let Some(event) = sequence.and_then(|one| sample(one, self.failure, world)) else {
+            return;
+        };
+        if event.is_last() {
+            self.batch.remove(chunk.id);
         }
+        events.push((chunk.id, event));
     }
 }
 
@@ -196,7 +205,10 @@ fn sample(
     if position == sequence.max_tokens {
         return Some(JobEvent::Done {
             finish: FinishReason::Length,
-            usage: TokenUsage::default(),
+            usage: TokenUsage {
+                cached_tokens: sequence.cached_tokens.unwrap_or(0),
+                ..TokenUsage::default()
+            },
         });
     }
 

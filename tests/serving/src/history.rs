@@ -1,10 +1,5 @@
 //! One history: a site serves, a fault begins and lasts, the fault ends, and the site serves on.
 
-use anyhow::ensure;
-use izar_common::wire::Extensible;
-use izar_state::command::Command;
-use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
-use izar_state::fixture;
 use rand::seq::SliceRandom;
 
 use crate::agent::Agent;
@@ -13,6 +8,7 @@ use crate::clients::{self, CallKind, Outcome};
 use crate::controller::Controller;
 use crate::engine::{Engine, FailureMode};
 use crate::scenario::{Fault, Scale};
+use crate::site::Site;
 use crate::world::{FINE_TICK_MS, World};
 
 /// The usual tick at full scale. It is the period of the reports of progress, and of the outlier detection.
@@ -26,35 +22,17 @@ const FIRST_LOAD_MARGIN_MS: u64 = 15_000;
 const KILL_AFTER_TOKENS: u32 = 45;
 
 pub fn run(world: &mut World) -> anyhow::Result<()> {
-    let scenario = world.scenario;
-    deploy(world)?;
-    let mut agents: Vec<_> = (0..scenario.servers())
-        .map(|nth| Agent::new(nth, world))
-        .collect();
-    let mut controllers: Vec<_> = (0..scenario.controllers)
-        .map(|nth| Controller::new(nth, world))
-        .collect();
-
+    let mut site = Site::deploy(world)?;
     while !is_over(world) {
-        let tick_ms = next_tick_ms(&controllers, world);
+        let tick_ms = next_tick_ms(&site.controllers, world);
         world.begin_tick(tick_ms);
-        apply_fault(&mut agents, world)?;
-        checks::at_every_tick(&agents, world)?;
-
+        apply_fault(&mut site.agents, world)?;
+        checks::at_every_tick(&site.agents, world)?;
         clients::tick(world);
-        for (to, message) in world.to_agents.arrived(world.now_ms) {
-            agents[to].receive(message, world);
-        }
-        agents.iter_mut().for_each(|agent| agent.tick(world));
-        for (to, message) in world.to_controllers.arrived(world.now_ms) {
-            controllers[to].receive(message, world);
-        }
-        controllers
-            .iter_mut()
-            .for_each(|controller| controller.tick(world));
+        site.tick(world);
     }
     log_outcomes(world);
-    checks::at_the_end(&agents, &controllers, world)
+    checks::at_the_end(&site.agents, &site.controllers, world)
 }
 
 fn is_over(world: &World) -> bool {
@@ -77,41 +55,6 @@ fn next_tick_ms(controllers: &[Controller], world: &World) -> u64 {
     } else {
         COARSE_TICK_MS - world.now_ms % COARSE_TICK_MS
     }
-}
-
-fn deploy(world: &mut World) -> anyhow::Result<()> {
-    let scenario = world.scenario;
-    let mut commands = vec![Command::RegisterModel(fixture::manifest())];
-    for (id, replicas) in world.route.iter().zip([scenario.replicas, 1]) {
-        let mut deployment = fixture::deployment(replicas);
-        deployment.id = id.clone();
-        deployment.constraints.gpus = 1;
-        deployment.engine.max_batch = scenario.max_batch;
-        commands.push(Command::Deploy(deployment));
-    }
-    if scenario.max_replicas > scenario.replicas {
-        let options = Extensible(ServingOptions {
-            max_replicas: Some(scenario.max_replicas),
-            scale_up_after_s: Some(10),
-            scale_down_after_s: Some(30),
-            ..ServingOptions::default()
-        });
-        let deployment = world.route[0].clone();
-        commands.push(Command::SetOptions {
-            was: Extensible::default(),
-            new: DeploymentOptions {
-                deployment,
-                options,
-            },
-        });
-    }
-    for command in commands {
-        ensure!(
-            world.commit(command.clone()),
-            "the state refuses {command:?}"
-        );
-    }
-    Ok(())
 }
 
 fn apply_fault(agents: &mut [Agent], world: &mut World) -> anyhow::Result<()> {

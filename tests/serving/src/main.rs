@@ -1,5 +1,5 @@
 //! `simulate-serving`: serves requests with workers that are busy, crash, fail, hang and crawl, one history for each
-//! seed.
+//! seed. With `--load`, it measures the routing on a healthy site instead.
 //!
 //! ```text
 //! clients ─► controller ─ turn ─► agent ─ worker ─► engine ◄─ history: applies the scenario's fault
@@ -16,22 +16,31 @@ mod clients;
 mod controller;
 mod engine;
 mod history;
+mod loads;
 mod scenario;
+mod site;
 mod world;
 
 use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::{Parser, ValueEnum};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
 
 use bugs::Bug;
+use loads::LoadOptions;
+use scenario::Scenario;
 use world::World;
+
+/// A load has a fixed seed, so that two policies get the same requests.
+const DEFAULT_LOAD_SEED: u32 = 1;
 
 /// Serve requests with simulated busy and sick workers. Exits with 1 if a check fails.
 #[derive(Debug, Parser)]
 #[command(name = "tests/simulate-serving")]
 struct Arguments {
-    /// Run only this seed
+    /// Run only this seed [default with --load: 1]
     #[arg(long, conflicts_with_all = ["from", "count", "minutes"])]
     seed: Option<u32>,
     /// The first seed [default: a random one]
@@ -55,6 +64,8 @@ struct Arguments {
     /// Print the names of the bugs that can be planted
     #[arg(long, exclusive = true)]
     list_bugs: bool,
+    #[command(flatten)]
+    routing: LoadOptions,
 }
 
 fn main() -> ExitCode {
@@ -65,11 +76,28 @@ fn main() -> ExitCode {
             .for_each(|bug| println!("{bug}"));
         return ExitCode::SUCCESS;
     }
-    if let Some(Err(error)) = arguments.bug.map(Bug::plant) {
-        eprintln!("simulate-serving: {error}");
-        return ExitCode::from(2);
+    if let Some(load) = arguments.routing.load {
+        let seed = arguments.seed.unwrap_or(DEFAULT_LOAD_SEED);
+        return match loads::run(load, &arguments.routing, seed, arguments.verbose) {
+            Ok(figures) => {
+                print!("{figures}");
+                ExitCode::SUCCESS
+            }
+            Err(error) => refuse(&error),
+        };
     }
+    if let Some(Err(error)) = arguments.bug.map(Bug::plant) {
+        return refuse(&error);
+    }
+    run_histories(&arguments)
+}
 
+fn refuse(error: &anyhow::Error) -> ExitCode {
+    eprintln!("simulate-serving: {error:#}");
+    ExitCode::from(2)
+}
+
+fn run_histories(arguments: &Arguments) -> ExitCode {
     let first = arguments
         .seed
         .or(arguments.from)
@@ -83,7 +111,7 @@ fn main() -> ExitCode {
     let mut passed = 0;
     let mut failed = 0;
     for seed in (0..count).map(|nth| first.wrapping_add(nth)) {
-        if passes(seed, &arguments) {
+        if passes(seed, arguments) {
             passed += 1;
         } else {
             failed += 1;
@@ -100,7 +128,9 @@ fn main() -> ExitCode {
 }
 
 fn passes(seed: u32, arguments: &Arguments) -> bool {
-    let mut world = World::new(seed, arguments.bug, arguments.verbose);
+    let mut rng = StdRng::seed_from_u64(seed.into());
+    let scenario = Scenario::draw(seed, &mut rng);
+    let mut world = World::new(scenario, rng, arguments.bug, arguments.verbose);
     let run = std::panic::AssertUnwindSafe(|| history::run(&mut world));
     let result = std::panic::catch_unwind(run).unwrap_or_else(|_| Err(anyhow::anyhow!("a panic")));
     if result.is_err() || arguments.seed.is_some() {

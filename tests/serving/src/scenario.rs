@@ -74,7 +74,8 @@ pub struct Scenario {
     pub max_batch: u32,
     pub has_fallback: bool,
     pub engine: EngineProfile,
-    /// How many times as long the first server always takes as the others.
+    /// The first servers always take `slow_server_factor` times as long as the others.
+    pub slow_servers: usize,
     pub slow_server_factor: u64,
     /// How many replicas fall sick. Of several, at least one stays healthy.
     pub victims: u32,

@@ -5,25 +5,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use izar_common::chat::{JobEvent, TokenId, WorkerJob};
 use izar_common::health::AgentReport;
 use izar_common::id::{DeploymentId, NodeId, WorkerId};
-use izar_common::prefix::{PrefixBlockHash, PrefixBlockHasher, PrefixCacheSketch};
+use izar_common::prefix::{PrefixBlockHasher, PrefixCacheSketch, PromptBlocks};
 use izar_common::wire::faults::{JobRequestIdentity, WorkerFaultCommand, WorkerFaultReport};
-use izar_common::wire::work::AgentWorkReport;
+use izar_common::wire::work::{AgentWorkReport, ExpectedCacheHit};
 use izar_state::command::{Command, CommandReply};
 use izar_state::fixture::{self, name};
 use izar_state::{ReplicatedConfig, ReplicatedState};
+use rand::Rng;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
 
 use crate::bugs::Bug;
 use crate::clients::Call;
 use crate::scenario::Scenario;
 
-/// The shortest tick, and the only one at small scale.
+/// The shortest tick of a history, and the only one at small scale.
 pub const FINE_TICK_MS: u64 = 50;
 
 pub struct World {
@@ -35,13 +37,15 @@ pub struct World {
     pub tick_ms: u64,
     /// Only differences from it are used.
     epoch: Instant,
+    /// A copy of `now_ms`, for [`World::clock`].
+    clock_ms: Arc<AtomicU64>,
     state: ReplicatedState,
     pub config: Rc<ReplicatedConfig>,
     /// The model that has the faults, and then its fall-back, if it has one.
     pub route: Vec<DeploymentId>,
     pub servers: Vec<NodeId>,
-    /// The blocks of the system prompt that calls share. The rest of each prompt is unique, so it is never hashed.
-    pub shared_blocks: Vec<PrefixBlockHash>,
+    /// The blocks of the system prompt that a history's calls share. The rest of each prompt is unique, so it is never hashed.
+    pub shared_blocks: Rc<PromptBlocks>,
     pub to_agents: MessageQueue<ToAgent>,
     pub to_controllers: MessageQueue<ToController>,
     pub calls: Vec<Call>,
@@ -79,14 +83,16 @@ pub struct StreamId {
 }
 
 pub enum ToAgent {
-    Submit(
-        StreamId,
-        WorkerId,
-        Box<WorkerJob>,
-        Option<JobRequestIdentity>,
-    ),
+    Submit(StreamId, WorkerId, Box<SubmittedJob>),
     Cancel(StreamId),
     Remedy(WorkerFaultCommand),
+}
+
+/// The first messages on a job's stream.
+pub struct SubmittedJob {
+    pub job: WorkerJob,
+    pub origin: Option<JobRequestIdentity>,
+    pub cache_hit: ExpectedCacheHit,
 }
 
 pub enum ToController {
@@ -124,9 +130,7 @@ impl<T> MessageQueue<T> {
 }
 
 impl World {
-    pub fn new(seed: u32, bug: Option<Bug>, is_verbose: bool) -> Self {
-        let mut rng = StdRng::seed_from_u64(seed.into());
-        let scenario = Scenario::draw(seed, &mut rng);
+    pub fn new(scenario: Scenario, rng: StdRng, bug: Option<Bug>, is_verbose: bool) -> Self {
         let mut route = vec![name("chat")];
         route.extend(scenario.has_fallback.then(|| name("fallback")));
         let shared_prefix: Vec<TokenId> = (0..scenario.workload.shared_prefix_tokens).collect();
@@ -137,13 +141,15 @@ impl World {
             now_ms: 0,
             tick_ms: 0,
             epoch: Instant::now(),
+            clock_ms: Arc::default(),
             state: ReplicatedState::new(name("east")),
             config: Rc::default(),
             route,
             servers: (0..scenario.servers())
                 .map(|nth| name(&format!("a{nth}")))
                 .collect(),
-            shared_blocks: PrefixBlockHasher::new([0; 16]).hash_blocks(&shared_prefix, usize::MAX),
+            shared_blocks: PromptBlocks::new(&PrefixBlockHasher::new([0; 16]), &shared_prefix)
+                .into(),
             to_agents: MessageQueue(BTreeMap::new()),
             to_controllers: MessageQueue(BTreeMap::new()),
             calls: Vec::new(),
@@ -156,10 +162,18 @@ impl World {
     pub fn begin_tick(&mut self, tick_ms: u64) {
         self.tick_ms = tick_ms;
         self.now_ms += tick_ms;
+        self.clock_ms.store(self.now_ms, Ordering::Relaxed);
     }
 
     pub fn now(&self) -> Instant {
         self.epoch + Duration::from_millis(self.now_ms)
+    }
+
+    /// [`World::now`], for shipped code that reads the time itself.
+    pub fn clock(&self) -> impl Fn() -> Instant + Send + Sync + use<> {
+        let epoch = self.epoch;
+        let clock_ms = self.clock_ms.clone();
+        move || epoch + Duration::from_millis(clock_ms.load(Ordering::Relaxed))
     }
 
     /// Whether this tick contains a moment.

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use izar_agent::worker::{RunningJob, WorkerJobTable};
-use izar_common::chat::{JobEvent, WorkerJob};
+use izar_common::chat::JobEvent;
 use izar_common::wire::Extensible;
-use izar_common::wire::faults::{CrashSuspicionLevel, JobRequestIdentity, WorkerLostNotice};
+use izar_common::wire::faults::{CrashSuspicionLevel, WorkerLostNotice};
 use izar_common::wire::work::{JobStage, PROGRESS_REPORT_INTERVAL};
 
 use crate::bugs::Bug;
-use crate::world::{StreamId, ToController, World};
+use crate::world::{StreamId, SubmittedJob, ToController, World};
 
 const PROGRESS_REPORT_INTERVAL_MS: u64 = PROGRESS_REPORT_INTERVAL.as_millis() as u64;
 
@@ -44,10 +44,14 @@ impl JobStreams {
         &mut self,
         id: StreamId,
         jobs: Option<Arc<WorkerJobTable>>,
-        job: WorkerJob,
-        origin: Option<JobRequestIdentity>,
+        submitted: SubmittedJob,
         now_ms: u64,
     ) {
+        let SubmittedJob {
+            job,
+            origin,
+            cache_hit,
+        } = submitted;
         let is_isolated =
             (origin.as_ref()).is_some_and(|origin| origin.suspicion >= CrashSuspicionLevel::Likely);
         let admission = async move {
@@ -56,10 +60,12 @@ impl JobStreams {
                 crash: None,
             };
             let jobs = jobs.ok_or_else(|| lost("the worker is not ready".to_owned()))?;
-            match origin {
-                Some(origin) => jobs.submit_crash_watched(job, origin).await,
-                None => jobs.submit(job).map_err(lost),
-            }
+            let job = match origin {
+                Some(origin) => jobs.submit_crash_watched(job, origin).await?,
+                None => jobs.submit(job).map_err(lost)?,
+            };
+            job.expect_cache_hit(cache_hit);
+            Ok(job)
         };
         let stage = StreamStage::Admitting {
             admission: admission.boxed_local(),

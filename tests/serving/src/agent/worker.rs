@@ -9,6 +9,7 @@ use futures_util::FutureExt;
 use izar_agent::worker::{HangDetector, WorkerJobTable};
 use izar_common::chat::{JobEvent, PriorityClass, WorkerJob};
 use izar_common::health::WorkerLoad;
+use izar_common::prefix::PrefixCacheSketch;
 use izar_common::probe;
 use izar_common::wire::agent::WorkerSpec;
 use izar_common::wire::work::{JobProgress, PROGRESS_REPORT_INTERVAL, WorkerProgress, WorkerWork};
@@ -16,6 +17,7 @@ use izar_common::wire::worker::AgentToWorker;
 use izar_external::progress::ProgressTracker;
 
 use super::Server;
+use super::sketches::CacheSketcher;
 use crate::bugs::Bug;
 use crate::engine::{Engine, EngineKind};
 use crate::world::World;
@@ -29,6 +31,7 @@ pub struct Worker {
     pub engine: Engine,
     pub jobs: Arc<WorkerJobTable>,
     monitor: ProgressMonitor,
+    sketcher: CacheSketcher,
     /// It is calculated, so it adds no time to a start.
     baseline_probe: Option<Duration>,
 }
@@ -56,8 +59,12 @@ impl Worker {
         let probe_time = engine.probe_time(&job, scenario);
         Self {
             engine,
-            jobs: Arc::new(WorkerJobTable::new(scenario.max_batch)),
+            jobs: Arc::new(WorkerJobTable::with_clock(
+                scenario.max_batch,
+                world.clock(),
+            )),
             monitor,
+            sketcher: CacheSketcher::new(&scenario.engine, world.now()),
             baseline_probe: probe_time.filter(|time| *time < probe::TIMED_PROBE_TIMEOUT),
         }
     }
@@ -76,12 +83,8 @@ impl Worker {
         }
     }
 
-    /// The blocks of the shared prefix that its sketch contains. External engines send no sketch.
-    pub fn sketched_blocks(&self) -> usize {
-        match self.monitor {
-            ProgressMonitor::Izar(_) => self.engine.batch.cached_prefix_blocks(),
-            ProgressMonitor::External(_) => 0,
-        }
+    pub fn take_sketch(&mut self, world: &World) -> Option<PrefixCacheSketch> {
+        self.sketcher.take_sketch(&self.engine, world.now())
     }
 
     /// Runs for one tick, or returns why the process ends.
@@ -95,6 +98,9 @@ impl Worker {
             }
         }
         let events = self.engine.tick(world);
+        for (id, event) in events.iter().filter(|(_, event)| event.is_last()) {
+            self.sketcher.end_job(*id, Some(event));
+        }
         let progress = self.check_progress(&events, world);
         self.jobs.deliver(events);
         if self.engine.has_exited {
@@ -115,11 +121,15 @@ impl Worker {
             tracker.add_job(id, job.class, prompt_tokens as u32);
         }
         let call = (!probe::is_probe(job)).then(|| &world.calls[job.prompt[0] as usize]);
+        if let Some(call) = call {
+            self.sketcher.add_job(id, job, call.blocks.clone());
+        }
         self.engine.submit(id, job, call, world.now_ms);
     }
 
     fn cancel(&mut self, id: u64, spec: &WorkerSpec, world: &World) {
         self.engine.batch.remove(id);
+        self.sketcher.end_job(id, None);
         let ProgressMonitor::External(tracker) = &mut self.monitor else {
             return;
         };

@@ -7,10 +7,11 @@ use izar_common::id::WorkerId;
 use izar_common::probe;
 use izar_common::wire::Extensible;
 use izar_common::wire::faults::WorkerFaultCommand;
+use izar_common::wire::work::ExpectedCacheHit;
 use izar_scheduler::outliers::OutlierAction;
 
 use super::registry::{JobStream, Registry};
-use crate::world::{ToAgent, World};
+use crate::world::{SubmittedJob, ToAgent, World};
 
 /// The same probe on a sick worker and on its peer.
 pub struct ProbePair {
@@ -87,10 +88,14 @@ impl Probe {
     fn begin(worker: WorkerId, registry: &mut Registry, world: &mut World) -> Self {
         let place = &registry.config.plan.workers[&worker];
         let manifest = &registry.config.models[&place.revision].manifest;
-        let job = probe::timed_job(&place.deployment, place.revision, manifest);
+        let job = SubmittedJob {
+            job: probe::timed_job(&place.deployment, place.revision, manifest),
+            origin: None,
+            cache_hit: ExpectedCacheHit::default(),
+        };
         Self {
             may_wait: registry.jobs_on(&place.agent, &worker) >= place.engine.max_batch,
-            stream: registry.submit_to(worker, job, None, world),
+            stream: registry.submit_to(worker, job, world),
             ends_ms: world.now_ms + probe::TIMED_PROBE_TIMEOUT.as_millis() as u64,
             began_ms: world.now_ms,
             took: None,

@@ -8,9 +8,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use izar_common::chat::{JobEvent, WorkerJob};
-use izar_common::id::{NodeId, WorkerId};
+use izar_common::id::{NodeId, TurnId, WorkerId};
 use izar_common::wire::Extensible;
 use izar_common::wire::faults::{JobRequestIdentity, RequestRetryFingerprint, WorkerLostNotice};
+use izar_common::wire::work::{ExpectedCacheHit, PendingPrefill};
 use izar_scheduler::capacity;
 use izar_scheduler::fleet::FleetView;
 use izar_scheduler::outliers::OutlierDetector;
@@ -20,7 +21,8 @@ use izar_scheduler::routing::{self, ChosenWorker, JobRoutingRequirements, Routin
 use izar_scheduler::stragglers::StragglerDetector;
 use izar_state::ReplicatedConfig;
 
-use crate::world::{AgentUpdate, StreamId, ToAgent, World};
+use crate::scenario::Scale;
+use crate::world::{AgentUpdate, StreamId, SubmittedJob, ToAgent, World};
 
 pub struct Registry {
     pub index: usize,
@@ -41,6 +43,7 @@ pub struct JobStream {
     id: StreamId,
     pub agent: NodeId,
     pub worker: WorkerId,
+    turn: TurnId,
     /// It does not leave a slow worker.
     is_sticky: bool,
     /// The uncached tokens of a request's prompt, until its first output.
@@ -60,6 +63,8 @@ impl Registry {
         let mut fleet = FleetView::new(0);
         for agent in &world.servers {
             fleet.connect(agent, 0);
+            let view = fleet.agents.get_mut(agent).expect("it is connected");
+            view.engine_offers = world.scenario.engine.offers();
         }
         Self {
             index,
@@ -77,8 +82,8 @@ impl Registry {
 
     pub fn handle_update(&mut self, update: AgentUpdate, world: &World) {
         let agent = &update.agent;
-        // Without a shared prefix, the index would only cost time.
-        if !world.shared_blocks.is_empty() {
+        // With prompts of one token, the index would only cost time.
+        if world.scenario.scale == Scale::Full {
             self.prefix_index.handle_report(agent, &update.report);
         }
         self.fleet.handle_report(agent, update.report, world.now_ms);
@@ -126,7 +131,7 @@ impl Registry {
     ) -> Result<ChosenWorker, RoutingError> {
         let chosen =
             routing::choose_worker(&self.fleet, &self.prefix_index, &self.config, required)?;
-        (self.prefix_index).record_sent(&chosen.worker, required.block_hashes, required.now_ms);
+        (self.prefix_index).record_routed(&chosen, required.blocks, required.now_ms);
         Ok(chosen)
     }
 
@@ -146,21 +151,32 @@ impl Registry {
         let is_ejected = self.fleet.agents[&chosen.agent].is_ejected(&chosen.worker);
         let is_sticky = job.attempt > 0 || is_ejected;
         let prefill = TokenWindow {
-            tokens: chosen.decision.known_tokens - chosen.decision.chosen.cached_tokens,
+            tokens: chosen.decision.uncached_tokens(),
             since_ms: world.now_ms,
+        };
+        let pending = PendingPrefill {
+            turn: job.turn,
+            tokens: prefill.tokens,
+        };
+        (self.fleet).begin_prefill(&chosen.agent, &chosen.worker, pending);
+        let submitted = SubmittedJob {
+            job,
+            origin: Some(origin),
+            cache_hit: ExpectedCacheHit {
+                tokens: chosen.decision.chosen.cached_tokens,
+            },
         };
         JobStream {
             is_sticky,
             prefill: Some(prefill),
-            ..self.submit_to(chosen.worker, job, Some(origin), world)
+            ..self.submit_to(chosen.worker, submitted, world)
         }
     }
 
     pub fn submit_to(
         &mut self,
         worker: WorkerId,
-        job: WorkerJob,
-        origin: Option<JobRequestIdentity>,
+        submitted: SubmittedJob,
         world: &mut World,
     ) -> JobStream {
         self.opened_streams += 1;
@@ -171,12 +187,14 @@ impl Registry {
         let agent = self.config.plan.workers[&worker].agent.clone();
         self.fleet.begin_job(&agent, &worker);
         self.inboxes.insert(id, VecDeque::new());
-        let message = ToAgent::Submit(id, worker.clone(), Box::new(job), origin);
+        let turn = submitted.job.turn;
+        let message = ToAgent::Submit(id, worker.clone(), Box::new(submitted));
         world.send_to_agent(&agent, message);
         JobStream {
             id,
             agent,
             worker,
+            turn,
             is_sticky: true,
             prefill: None,
             decode: None,
@@ -189,6 +207,7 @@ impl Registry {
         }
         // A prompt that was given up counts as stalled.
         if let Some(prefill) = stream.prefill {
+            (self.fleet).end_prefill(&stream.agent, &stream.worker, stream.turn);
             let stalled = TokenWindow {
                 tokens: 0,
                 ..prefill
@@ -208,7 +227,7 @@ impl Registry {
     pub fn next_event(&mut self, stream: &mut JobStream, world: &mut World) -> Option<JobEvent> {
         let event = self.inboxes.get_mut(&stream.id)?.pop_front()?;
         if event.is_last() {
-            stream.prefill = None;
+            self.end_prefill(stream);
         }
         match &event {
             // The pause is explained, so it says nothing about the worker's speed.
@@ -260,6 +279,12 @@ impl Registry {
     pub fn jobs_on(&self, agent: &NodeId, worker: &WorkerId) -> u32 {
         let view = &self.fleet.agents[agent];
         view.in_flight.get(worker).copied().unwrap_or(0) + view.foreign_jobs_on(worker)
+    }
+
+    fn end_prefill(&mut self, stream: &mut JobStream) -> Option<TokenWindow> {
+        let prefill = stream.prefill.take()?;
+        (self.fleet).end_prefill(&stream.agent, &stream.worker, stream.turn);
+        Some(prefill)
     }
 
     fn record_ejection(&mut self, worker: &WorkerId, reason: &str, world: &mut World) {

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use izar_common::chat::WorkerJob;
 use izar_common::id::WorkerId;
-use izar_common::prefix::PREFIX_BLOCK_TOKENS;
 use izar_common::probe;
 use izar_inference::error::Error;
 use izar_inference::generation::{ChoiceGeneration, OutputProcessingSettings};
@@ -262,14 +261,13 @@ impl Turn {
         let call = &world.calls[self.call];
         let origin = call.origin(self.target, world);
         let deployment = &world.config.deployments[&world.route[self.target]];
-        let shared_blocks = call.size.shared_tokens as usize / PREFIX_BLOCK_TOKENS;
         let required = JobRoutingRequirements {
             avoid: &self.avoid,
             fingerprint: Some(&origin.request),
             class: call.class(),
             known_tokens: self.known_tokens(world),
             has_output: self.delivered_tokens() > 0 && !world.has_bug(Bug::AnswersWaitForLoad),
-            block_hashes: &world.shared_blocks[..shared_blocks],
+            blocks: &call.blocks,
             seed,
             ..JobRoutingRequirements::any(&deployment.id, deployment.revision, world.now_ms)
         };
@@ -311,6 +309,7 @@ impl Turn {
         prompt[0] = self.call as u32;
         let max_tokens = call.size.answer_tokens;
         WorkerJob {
+            turn: call.turn(),
             attempt: self.generation.attempt(),
             prompt,
             delivered: self.generation.tokens_from_workers().to_vec(),

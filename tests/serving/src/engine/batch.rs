@@ -1,19 +1,25 @@
-//! An engine's scheduler: continuous batching with chunked prefill, over a finite KV cache. It only counts tokens.
+//! An engine's scheduler: continuous batching with chunked prefill, over a finite KV cache.
 //!
 //! A sequence starts when there is a batch slot and cache for its prompt. When the answers outgrow the cache, the
-//! youngest sequence is preempted. Free cache keeps its tokens, and the shared prefix, until others need the space.
+//! youngest sequence is preempted. Free cache keeps its tokens, and earlier prompts, until others need the space.
+
+use std::rc::Rc;
 
 use izar_common::chat::PriorityClass;
 use izar_common::health::WorkerLoad;
-use izar_common::prefix::PREFIX_BLOCK_TOKENS;
+use izar_common::prefix::{PREFIX_BLOCK_TOKENS, PromptBlocks};
 use izar_common::wire::work::{JobProgress, JobStage};
 use izar_external::progress::EngineMetrics;
 use izar_scheduler::capacity::URGENT_SLOTS_PER_WORKER;
 
+use super::prefix_cache::PrefixCache;
 use super::{EngineKind, EngineProfile};
 use crate::clients::CallKind;
 
 const BLOCK_TOKENS: u32 = PREFIX_BLOCK_TOKENS as u32;
+
+/// A prompt enters the prefix cache in parts of this size. Doing so with each chunk would only cost time.
+const STORED_PART_TOKENS: u32 = 4_096;
 
 pub struct Batch {
     profile: EngineProfile,
@@ -22,18 +28,22 @@ pub struct Batch {
     pub running: Vec<Sequence>,
     /// By class, then by age.
     pub waiting: Vec<Sequence>,
-    /// How much of the shared prefix is in the cache.
-    cached_prefix_tokens: u32,
+    pub prefix_cache: PrefixCache,
 }
 
 pub struct Sequence {
     pub id: u64,
-    /// `None` for a probe.
+    /// Both are `None` for a probe.
     pub call_kind: Option<CallKind>,
+    pub call_number: Option<usize>,
     pub class: PriorityClass,
     pub prompt_tokens: u32,
     /// The part of its prompt that is the shared prefix.
     pub shared_tokens: u32,
+    /// The part of its prompt that others may find in the prefix cache.
+    pub blocks: Rc<PromptBlocks>,
+    /// What it has found there itself, once it has looked.
+    pub cached_tokens: Option<u32>,
     /// The length of its answer so far, and in the end.
     pub position: u32,
     pub max_tokens: u32,
@@ -41,6 +51,8 @@ pub struct Sequence {
     pub computed_tokens: u32,
     /// Its tokens from this process.
     pub outputs: u32,
+    /// The time since its last token, on an engine whose sequences do not share steps.
+    pub decoding_us: u64,
     pub waiting_since_ms: u64,
 }
 
@@ -63,7 +75,7 @@ impl Batch {
             max_batch: max_batch as usize,
             running: Vec::new(),
             waiting: Vec::new(),
-            cached_prefix_tokens: 0,
+            prefix_cache: PrefixCache::default(),
         }
     }
 
@@ -83,10 +95,6 @@ impl Batch {
 
     pub fn jobs(&self) -> usize {
         self.running.len() + self.waiting.len()
-    }
-
-    pub fn cached_prefix_blocks(&self) -> usize {
-        (self.cached_prefix_tokens / BLOCK_TOKENS) as usize
     }
 
     /// What Izar's engine reports.
@@ -128,9 +136,7 @@ impl Batch {
         if self.jobs() == 0 {
             return None;
         }
-        self.preempt(now_ms);
-        self.admit();
-        self.evict();
+        self.assign_cache(now_ms);
 
         let mut chunks = self.prefill_chunks();
         let prefill_tokens = chunks.iter().map(|chunk| chunk.tokens).sum();
@@ -155,20 +161,41 @@ impl Batch {
     /// Adds a finished chunk to the cache, and returns its sequence unless that was cancelled.
     pub fn finish_chunk(&mut self, chunk: Chunk) -> Option<&mut Sequence> {
         let sequence = self.running.iter_mut().find(|one| one.id == chunk.id)?;
+        let before = sequence.reusable_tokens();
         sequence.computed_tokens += chunk.tokens;
-        let prefix_tokens = sequence.computed_tokens.min(sequence.shared_tokens);
-        self.cached_prefix_tokens = self.cached_prefix_tokens.max(prefix_tokens);
+        let after = sequence.reusable_tokens();
+        let is_complete = after > before && after == sequence.block_tokens();
+        if is_complete || after / STORED_PART_TOKENS > before / STORED_PART_TOKENS {
+            (self.prefix_cache).store(&sequence.blocks, (after / BLOCK_TOKENS) as usize);
+        }
         Some(sequence)
+    }
+
+    /// Decides which sequences run, and makes room for them.
+    pub fn assign_cache(&mut self, now_ms: u64) {
+        self.preempt(now_ms);
+        self.admit();
+        self.evict();
     }
 
     /// Starts waiting sequences, in order.
     pub fn admit(&mut self) {
         while (self.waiting.first()).is_some_and(|next| self.can_admit(next)) {
             let mut sequence = self.waiting.remove(0);
-            let cached_tokens = sequence.shared_tokens.min(self.cached_prefix_tokens);
-            sequence.computed_tokens = sequence.computed_tokens.max(cached_tokens);
+            // Such an engine looks when it begins to read the prompt.
+            if !self.profile.overlaps_prefill {
+                sequence.use_cache(&mut self.prefix_cache);
+            }
             self.running.push(sequence);
         }
+    }
+
+    /// Whether there is a batch slot and cache for one more sequence.
+    pub fn has_room_for(&self, next: &Sequence) -> bool {
+        // Each running sequence will soon need another block.
+        let needed_tokens = cache_tokens(self.running.iter().chain([next]), Sequence::known_tokens)
+            + BLOCK_TOKENS * self.running.len() as u32;
+        self.running.len() < self.max_batch && needed_tokens <= self.profile.cache_tokens
     }
 
     fn can_admit(&self, next: &Sequence) -> bool {
@@ -182,12 +209,7 @@ impl Batch {
         // An external engine starts a prompt only in a step that has tokens left for it.
         let unread_tokens: u32 = self.running.iter().map(Sequence::unread_tokens).sum();
         let has_budget = is_izar || unread_tokens < self.profile.chunk_tokens;
-        // Each running sequence will soon need another block.
-        let needed_tokens = cache_tokens(self.running.iter().chain([next]), Sequence::known_tokens)
-            + BLOCK_TOKENS * self.running.len() as u32;
-        self.running.len() < self.max_batch
-            && has_budget
-            && needed_tokens <= self.profile.cache_tokens
+        has_budget && self.has_room_for(next)
     }
 
     fn preempt(&mut self, now_ms: u64) {
@@ -210,9 +232,14 @@ impl Batch {
             sequence.computed_tokens = sequence.computed_tokens.min(free_tokens);
             free_tokens -= sequence.computed_tokens;
         }
-        if self.running.iter().all(|one| one.shared_tokens == 0) {
-            self.cached_prefix_tokens = self.cached_prefix_tokens.min(free_tokens);
-        }
+        let used_tokens = cache_tokens(self.running.iter(), Sequence::reusable_tokens);
+        // The room for a prompt that has not looked yet must not cost it its own prefix.
+        let max_tokens = if self.profile.overlaps_prefill {
+            self.profile.cache_tokens
+        } else {
+            used_tokens + free_tokens
+        };
+        (self.prefix_cache).evict_down_to((max_tokens / BLOCK_TOKENS) as usize);
     }
 
     /// One chunk for each prompt that is being read, perhaps an empty one. The oldest prompts come first, but Izar's
@@ -250,11 +277,29 @@ impl Sequence {
         self.prompt_tokens + self.position
     }
 
-    fn unread_tokens(&self) -> u32 {
+    /// Skips the blocks that the prefix cache holds.
+    pub fn use_cache(&mut self, cache: &mut PrefixCache) {
+        let blocks = cache.cached_blocks(&self.blocks);
+        cache.store(&self.blocks, blocks);
+        let tokens = (blocks as u32 * BLOCK_TOKENS).min(self.known_tokens() - 1);
+        self.computed_tokens = self.computed_tokens.max(tokens);
+        self.cached_tokens.get_or_insert(tokens);
+    }
+
+    fn block_tokens(&self) -> u32 {
+        self.blocks.hashes().len() as u32 * BLOCK_TOKENS
+    }
+
+    /// Its computed tokens that others may find.
+    fn reusable_tokens(&self) -> u32 {
+        self.computed_tokens.min(self.block_tokens())
+    }
+
+    pub fn unread_tokens(&self) -> u32 {
         self.known_tokens() - self.computed_tokens
     }
 
-    fn is_prefilling(&self) -> bool {
+    pub fn is_prefilling(&self) -> bool {
         self.unread_tokens() > 1
     }
 }

@@ -1,6 +1,11 @@
 //! What kind of engine a site has, how fast it is, and how much it caches.
 
+use clap::ValueEnum;
+use izar_common::wire::Extensible;
 use izar_common::wire::agent::ComputeDevice;
+use izar_common::wire::external::{
+    ExternalEngineKind, ExternalEngineOffer, ExternalEngineOffers, ExternalEngineSpec,
+};
 
 /// The most tokens of a prompt and its answer, and so the smallest KV cache.
 pub const CONTEXT_TOKENS: u32 = 131_072;
@@ -8,12 +13,14 @@ pub const CONTEXT_TOKENS: u32 = 131_072;
 /// No history fills a KV cache of this size.
 pub const UNLIMITED_CACHE_TOKENS: u32 = 1 << 24;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum EngineKind {
-    /// It reports its jobs' progress, and shares each step between a long prompt and a short one.
+    /// It reports its cache and its jobs' progress
     Izar,
-    /// Like vLLM: it reads the oldest prompt first, and shows that only in its metrics.
+    /// Like vLLM: it shows its work only in its metrics
     ExternalWithMetrics,
+    /// It shows nothing, like the engines of the routing benchmark
+    #[value(name = "external")]
     ExternalWithoutMetrics,
 }
 
@@ -28,6 +35,8 @@ pub struct EngineProfile {
     /// The most prompt tokens in one step.
     pub chunk_tokens: u32,
     pub cache_tokens: u32,
+    /// It reads prompts beside its steps, one at a time, and not within them.
+    pub overlaps_prefill: bool,
 }
 
 impl EngineProfile {
@@ -40,7 +49,36 @@ impl EngineProfile {
         prefill_tokens_per_s: 1_000_000,
         chunk_tokens: CONTEXT_TOKENS,
         cache_tokens: UNLIMITED_CACHE_TOKENS,
+        overlaps_prefill: false,
     };
+
+    /// How a deployment names it, unless it is Izar's own.
+    pub fn external_spec(&self) -> Option<ExternalEngineSpec> {
+        (self.kind != EngineKind::Izar).then(|| ExternalEngineSpec {
+            name: "vllm".to_owned(),
+            kind: ExternalEngineKind::Vllm,
+            attached: false,
+            options: Default::default(),
+            nodes: 1,
+            group: None,
+        })
+    }
+
+    /// How an agent offers it.
+    pub fn offers(&self) -> ExternalEngineOffers {
+        let mut offers = ExternalEngineOffers::default();
+        if let Some(spec) = self.external_spec() {
+            let offer = ExternalEngineOffer {
+                kind: spec.kind,
+                attached: spec.attached,
+                options: Default::default(),
+                address: None,
+                port: 0,
+            };
+            offers.engines.insert(spec.name, Extensible(offer));
+        }
+        offers
+    }
 
     /// The time of a step that decodes some sequences, and reads some tokens of others.
     pub fn step_duration_us(&self, decodes: usize, prefill_tokens: u32) -> u64 {

@@ -69,6 +69,7 @@ pub fn draw(fault: Fault, round: usize, rng: &mut StdRng) -> Scenario {
         },
         has_fallback: false,
         engine: draw_engine(fault, hardware, rng),
+        slow_servers: 1,
         slow_server_factor: if has_fault || replicas == 1 {
             1
         } else {
@@ -129,6 +130,7 @@ fn draw_engine(fault: Fault, hardware: Hardware, rng: &mut StdRng) -> EngineProf
         prefill_tokens_per_s: hardware.prefill_tokens_per_s,
         chunk_tokens,
         cache_tokens,
+        overlaps_prefill: false,
     }
 }
 

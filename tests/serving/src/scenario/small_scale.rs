@@ -26,6 +26,7 @@ pub fn draw(fault: Fault, rng: &mut StdRng) -> Scenario {
         max_batch,
         has_fallback: rng.random(),
         engine: EngineProfile::SMALL_MODEL,
+        slow_servers: 0,
         slow_server_factor: 1,
         victims: if replicas > 2 {
             pick(rng, &[1, 1, 2])

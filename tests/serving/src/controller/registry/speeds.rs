@@ -23,7 +23,7 @@ impl Registry {
         world: &mut World,
     ) -> Option<String> {
         let now_ms = world.now_ms;
-        if let Some(prefill) = stream.prefill.take() {
+        if let Some(prefill) = self.end_prefill(stream) {
             self.record_prefill_rate(stream, prefill, now_ms);
         }
         let next_window = TokenWindow {

@@ -88,7 +88,15 @@ impl Turn {
             JobEvent::Tokens { .. } => {
                 self.failed_workers.clear();
                 (self.first_token).get_or_insert(world.now() - self.dispatched_at);
-                world.calls[self.call].record_output(now_ms);
+                let call = &mut world.calls[self.call];
+                call.first_token_ms.get_or_insert(now_ms);
+                call.record_output(now_ms);
+            }
+            JobEvent::Done { usage, .. } => {
+                let call = &mut world.calls[self.call];
+                let placement = world.config.plan.workers.get(worker);
+                call.finished_on = placement.map(|place| place.agent.clone());
+                call.cached_tokens = usage.cached_tokens;
             }
             JobEvent::Failed { .. }
                 if self.failed_live_workers.len() < MAX_JOB_ATTEMPTS as usize =>
