@@ -133,13 +133,6 @@ impl PrefixCacheSketch {
                 .bit_positions(hash)
                 .all(|(byte, bit)| self.bits[byte] & bit != 0)
     }
-    /// How many of a prompt's first blocks are cached.
-    pub fn cached_prefix_blocks(&self, hashes: &[PrefixBlockHash]) -> usize {
-        hashes
-            .iter()
-            .take_while(|hash| self.may_contain(hash))
-            .count()
-    }
     /// The size in bytes.
     pub fn byte_len(&self) -> usize {
         self.bits.len()
@@ -224,29 +217,17 @@ mod tests {
         let held = names(1, 1, 100);
         let other = names(2, 1, 100);
         let sketch = PrefixCacheSketch::of(held[..60].iter());
-        assert_eq!(
-            (
-                sketch.cached_prefix_blocks(&held[..60]),
-                sketch.cached_prefix_blocks(&held[..7])
-            ),
-            (60, 7)
-        );
-        assert!(
-            (60..=62).contains(&sketch.cached_prefix_blocks(&held)),
-            "{}",
-            sketch.cached_prefix_blocks(&held)
-        );
-        assert!(
-            sketch.cached_prefix_blocks(&other) <= 2,
-            "another tenant has other names"
-        );
-        assert_eq!(
-            (
-                PrefixCacheSketch::default().cached_prefix_blocks(&held),
-                PrefixCacheSketch::of([].iter())
-            ),
-            (0, PrefixCacheSketch::default())
-        );
+        let cached = |hashes: &[PrefixBlockHash]| {
+            PromptBlocks::from_iter(hashes.iter().copied())
+                .cached_blocks(|hash| sketch.may_contain(hash))
+        };
+        assert_eq!((cached(&held[..60]), cached(&held[..7])), (60, 7));
+        assert!((60..=62).contains(&cached(&held)), "{}", cached(&held));
+        assert!(cached(&other) <= 2, "another tenant has other names");
+
+        let empty = PrefixCacheSketch::of([].iter());
+        assert_eq!(empty, PrefixCacheSketch::default());
+        assert!(!empty.may_contain(&held[0]));
     }
 
     #[test]

@@ -445,7 +445,7 @@ mod tests {
     use izar_common::chat::{FinishReason, PriorityClass, SamplingOptions, TokenUsage};
     use izar_common::id::{Hash, TurnId};
     use izar_common::wire::faults::RequestRetryFingerprint;
-    use izar_common::wire::work::{JobProgress, JobStage};
+    use izar_common::wire::work::{JobProgress, JobStage, PendingPrefill};
     use izar_common::wire::{self, WireMessage};
 
     fn job(max_tokens: u32, delivered: usize) -> WorkerJob {
@@ -705,11 +705,14 @@ mod tests {
             });
         }
         assert_eq!(drain(&running[1]), [JobEvent::Progress(JobStage::Waiting)]);
+        let turn = TurnId(1);
+        let prefill = |tokens| PendingPrefill { turn, tokens };
         let mut work = WorkerWork {
             requests: 2,
             read_tokens: 400,
             unread_tokens: 1_600,
             reading_tokens: 600,
+            prefills: Some(vec![prefill(600), prefill(1_000)]),
             ..WorkerWork::default()
         };
         assert_eq!(jobs.work(), work);
@@ -720,6 +723,7 @@ mod tests {
         work.written_tokens = 2;
         work.unread_tokens = 1_000;
         work.reading_tokens = 0;
+        work.prefills = Some(vec![prefill(1_000)]);
         assert_eq!(jobs.work(), work);
     }
 

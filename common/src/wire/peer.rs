@@ -132,7 +132,7 @@ pub struct ExplainTurnResponse {
 }
 impl WireMessage for ExplainTurnResponse {
     const MESSAGE_TYPE: u16 = 53;
-    /// 65 events of at most 700 bytes each.
+    /// 65 events of at most 800 bytes each.
     const MAX_PAYLOAD_BYTES: usize = 1 << 16;
 }
 

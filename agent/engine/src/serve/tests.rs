@@ -6,7 +6,7 @@ use std::time::Duration;
 use izar_common::chat::{FinishReason, JobEvent, OutputGrammar, TokenId, TokenUsage};
 use izar_common::id::Hash;
 use izar_common::manifest::{self, ModelFormat, ModelManifest};
-use izar_common::prefix::PrefixBlockHasher;
+use izar_common::prefix::{PrefixBlockHasher, PromptBlocks};
 use izar_common::wire::agent::{ComputeDevice, EngineOptions, KvCacheDtype, WeightQuantization};
 
 use super::*;
@@ -446,23 +446,18 @@ fn a_changed_cache_is_reported() {
     agent.send(&load_llama());
     assert!(matches!(agent.next(), WorkerToAgent::Ready { .. }));
     let prompt: Vec<TokenId> = (10..50).collect();
-    let names = PrefixBlockHasher::new([0; 16]).hash_blocks(&prompt, usize::MAX);
-    let mut held_after = |id, prompt: &[TokenId]| {
+    let mut cached_blocks_after = |id, prompt: &[TokenId]| {
         agent.submit(id, prompt, 1);
         loop {
             if let WorkerToAgent::Sketch(sketch) = agent.next() {
-                return sketch;
+                let blocks = PromptBlocks::new(&PrefixBlockHasher::new([0; 16]), prompt);
+                return blocks.cached_blocks(|hash| sketch.may_contain(hash));
             }
         }
     };
-    assert_eq!(held_after(1, &prompt).cached_prefix_blocks(&names), 2);
+    assert_eq!(cached_blocks_after(1, &prompt), 2);
     let longer: Vec<TokenId> = (10..70).collect();
-    assert_eq!(
-        held_after(2, &longer).cached_prefix_blocks(
-            &PrefixBlockHasher::new([0; 16]).hash_blocks(&longer, usize::MAX)
-        ),
-        3
-    );
+    assert_eq!(cached_blocks_after(2, &longer), 3);
     agent.leave().unwrap();
 }
 
