@@ -271,7 +271,7 @@ class Benchmark(unittest.TestCase):
         options = ["--routers", "round-robin,izar1", "--izar", "no-such-program", "--replicas", "2", "--json"]
         done = self.replay([json.dumps(self.ROW)] * 4, *options)
         self.assertEqual(done.returncode, 0, done.stderr)
-        self.assertIn("skipping izar1: no-such-program does not exist", done.stderr)
+        self.assertIn("skipping izar1: no-such-program is not a program", done.stderr)
 
         figures = json.loads(done.stdout)
         self.assertEqual((figures["requests"], figures["failed"]), (4, 0))
@@ -284,9 +284,23 @@ class Benchmark(unittest.TestCase):
             ('{"timestamp": 0, "input_le', "expected one JSON object"),
             ('{"timestamp": 0}', "`input_length` is missing"),
             (json.dumps(self.ROW | {"timestamp": "noon"}), "`timestamp` must be a number"),
+            (json.dumps(self.ROW | {"timestamp": 1_800_000_000}), "`timestamp` must be a number from 0 to"),
             (json.dumps(self.ROW | {"hash_ids": [0]}), "`hash_ids` needs an id for every 512"),
+            (json.dumps(self.ROW | {"hash_ids": list(range(64))}), "`hash_ids` needs an id for every 512"),
         ]:
             with self.subTest(reason):
                 done = self.replay([json.dumps(self.ROW), line], "--routers", "round-robin")
                 self.assertEqual((done.returncode, done.stdout), (2, ""))
                 self.assertIn(f"trace.jsonl, line 2: {reason}", done.stderr)
+
+    def test_it_names_the_cause_when_it_cannot_run(self):
+        for options, status, reason in [
+            (["--seconds", "1"], 2, "has no requests to send"),
+            (["--requests", "no-such-folder/requests.jsonl"], 2, "no-such-folder/requests.jsonl"),
+            (["--routers", "izar1", "--izar", "/bin/false"], 1, "dev` exited with status 1"),
+        ]:
+            with self.subTest(reason):
+                done = self.replay([json.dumps(self.ROW | {"timestamp": 5000})], *options)
+                self.assertEqual(done.returncode, status, done.stderr)
+                self.assertIn(reason, done.stderr.splitlines()[-1])
+                self.assertNotIn("Traceback", done.stderr)

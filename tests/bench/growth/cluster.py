@@ -54,6 +54,8 @@ def started(izar: Path, options: str = "") -> Iterator[Cluster]:
         with subprocess.Popen([izar, *words, "--dir", folder], stdout=subprocess.DEVNULL) as dev:
             try:
                 until("izar dev", lambda: (folder / "ready.json").exists() or dev.poll() is not None)
+                if dev.poll() is not None:
+                    raise ChildProcessError(f"`{izar} dev` exited with status {dev.returncode}")
                 yield Cluster(izar, folder)
             finally:
                 dev.send_signal(signal.SIGINT)

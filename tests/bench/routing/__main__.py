@@ -10,6 +10,9 @@ one controller, and `izar3` takes the three in turn.
 
 The client measures from sending a request to its first token, so a router's choice and its queues count. Each router
 gets the form of prompt that it routes by: SMG gets text, and the others get token ids. None of them tokenizes.
+
+A trace's requests are sent up to 3 s after their times, which Mooncake rounds. Ten tokens of an answer take one step of
+the engine, and an answer has at most 100 steps.
 """
 
 import argparse
@@ -18,10 +21,13 @@ import dataclasses
 import gc
 import importlib.util
 import json
+import math
+import os
 import signal
 import sys
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
+from typing import TextIO
 
 from . import fleet, izar_site, mooncake, peers, report
 from .client import Measurement, Route
@@ -41,7 +47,7 @@ SLOWDOWN = 3
 def main() -> int:
     options = parse_options()
     try:
-        trace = mooncake.read(options.trace) if options.trace else []
+        trace = mooncake.read(options.trace, options.seconds) if options.trace else []
     except mooncake.TraceError as error:
         print(f"error: {error}", file=sys.stderr)
         return 2
@@ -63,11 +69,16 @@ def main() -> int:
     gc.disable()
     if not options.json:
         print(report.table_head(), flush=True)
-    for load in options.loads:
-        for router in routers:
-            figures = asyncio.run(measure(load, router, load_options, options))
-            print_figures(load, router, figures, options)
-            gc.collect()
+    try:
+        for load in options.loads:
+            for router in routers:
+                asyncio.run(measure(load, router, load_options, options))
+                gc.collect()
+    except KeyboardInterrupt:
+        return 128 + signal.SIGINT
+    except OSError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 1
     return 0
 
 
@@ -82,10 +93,10 @@ def parse_options() -> argparse.Namespace:
     add("--seconds", type=float, help="for how long requests arrive, except in chats; default: the whole load")
     add("--replicas", type=int, default=4, metavar="N", help="the generated loads grow with it; default: 4")
     add("--slow-replicas", type=int, default=0, metavar="K", help=f"the last K replicas are {SLOWDOWN} times slower")
-    add("--seed", type=int, default=0)
-    add("--izar", type=Path, default=ROOT / "target/release/izar", metavar="PROGRAM")
+    add("--seed", type=int, default=0, help="chooses the prompts and their times; default: 0")
+    add("--izar", type=Path, default=ROOT / "target/release/izar", metavar="PROGRAM", help="default: the release build")
     add("--json", action="store_true", help="print a line of JSON for each run instead of a table")
-    add("--requests", type=Path, metavar="FILE", help="append a line of JSON for each answered request")
+    add("--requests", type=argparse.FileType("a"), metavar="FILE", help="append a line of JSON for each answer")
     options = parser.parse_args()
 
     options.loads = options.loads or [load for load in LOADS if load != "trace" or options.trace]
@@ -99,14 +110,14 @@ def parse_options() -> argparse.Namespace:
         parser.error("--replicas must be at least 1")
     if not 0 <= options.slow_replicas <= options.replicas:
         parser.error("--slow-replicas must be between 0 and --replicas")
-    if options.seconds is not None and not options.seconds > 0:
-        parser.error("--seconds must be more than 0")
+    if options.seconds is not None and not 0 < options.seconds < math.inf:
+        parser.error("--seconds must be a number above 0")
     return options
 
 
 def why_unavailable(router: str, izar: Path) -> str | None:
-    if router.startswith("izar") and not izar.is_file():
-        return f"{izar} does not exist; build it, or name another with --izar"
+    if router.startswith("izar") and not (izar.is_file() and os.access(izar, os.X_OK)):
+        return f"{izar} is not a program; build it, or name another with --izar"
     needed = PACKAGES.get(router, {})
     missing = [package for module, package in needed.items() if not importlib.util.find_spec(module)]
     if missing:
@@ -114,7 +125,7 @@ def why_unavailable(router: str, izar: Path) -> str | None:
     return None
 
 
-async def measure(load: str, router: str, load_options: LoadOptions, options: argparse.Namespace) -> report.Figures:
+async def measure(load: str, router: str, load_options: LoadOptions, options: argparse.Namespace) -> None:
     engines = engine_settings(LOADS[load].engine, options.replicas, options.slow_replicas)
     with fleet.started(engines, cache_events=router == "dynamo") as servers:
         async with start_router(router, servers.replicas, options.izar) as route:
@@ -124,9 +135,9 @@ async def measure(load: str, router: str, load_options: LoadOptions, options: ar
     errors = [one.error for one in measurements if one.error]
     if errors:
         print(f"{load} through {router}: {len(errors)} requests failed, the first with {errors[0]}", file=sys.stderr)
+    print_figures(load, router, report.summarize(answers, len(measurements), options.replicas), options)
     if options.requests:
         append_requests(options.requests, {"load": load, "router": router}, measurements, answers)
-    return report.summarize(answers, len(measurements), options.replicas)
 
 
 def engine_settings(usual: EngineSettings, replicas: int, slow_replicas: int) -> list[EngineSettings]:
@@ -150,21 +161,20 @@ def print_figures(load: str, router: str, figures: report.Figures, options: argp
 
 
 def append_requests(
-    path: Path, run: dict[str, str], measurements: list[Measurement], answers: list[report.Answer]
+    file: TextIO, run: dict[str, str], measurements: list[Measurement], answers: list[report.Answer]
 ) -> None:
     began = min((one.sent for one in measurements), default=0)
-    with path.open("a") as file:
-        for measurement, record in sorted(answers, key=lambda answer: answer[0].sent):
-            line = {
-                "sent_s": round(measurement.sent - began, 4),
-                "replica": record.replica,
-                "prompt_tokens": measurement.prompt_tokens,
-                "cached_tokens": record.cached_tokens,
-                "first_token_s": round(measurement.first_token_s, 4),
-                "first_token_in_engine_s": round(record.first_token_s, 4),
-                "whole_answer_s": round(measurement.whole_answer_s, 4),
-            }
-            print(json.dumps(run | line), file=file)
+    for measurement, record in sorted(answers, key=lambda answer: answer[0].sent):
+        line = {
+            "sent_s": round(measurement.sent - began, 4),
+            "replica": record.replica,
+            "prompt_tokens": measurement.prompt_tokens,
+            "cached_tokens": record.cached_tokens,
+            "first_token_s": round(measurement.first_token_s, 4),
+            "first_token_in_engine_s": round(record.first_token_s, 4),
+            "whole_answer_s": round(measurement.whole_answer_s, 4),
+        }
+        print(json.dumps(run | line), file=file, flush=True)
 
 
 if __name__ == "__main__":

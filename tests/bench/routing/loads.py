@@ -62,8 +62,7 @@ class Load:
 async def trace(route: Route, options: LoadOptions) -> list[Measurement]:
     """Replays a trace at its own speed, whatever the number of replicas."""
     draw = random.Random(options.seed)
-    rows = [row for row in options.trace if options.seconds is None or row.at_s < options.seconds]
-    timed_rows = [(row.at_s + draw.uniform(0, TRACE_RESOLUTION_S), row) for row in rows]
+    timed_rows = [(row.at_s + draw.uniform(0, TRACE_RESOLUTION_S), row) for row in options.trace]
     timed_rows.sort(key=lambda timed: timed[0])
     return await send_on_schedule(route, ((at_s, trace_request(row)) for at_s, row in timed_rows))
 

@@ -139,9 +139,17 @@ fn a_bad_trace_is_refused_with_its_line() {
             "]",
             "`hash_ids` needs an id for every 512 of the 513",
         ),
+        (
+            "2]",
+            "2, 3]",
+            "`hash_ids` needs an id for every 512 of the 513 tokens, but has 3",
+        ),
     ];
     for (right, wrong, message) in mistakes {
-        let trace = Trace(format!("{good}\n\n{}\n", good.replace(right, wrong)));
+        let trace = Trace(format!(
+            "\u{feff}{good}\r\n\n{}\n",
+            good.replace(right, wrong)
+        ));
         assert_refused(&trace.save("bad"), &format!("bad.jsonl, line 3: {message}"));
     }
     assert_refused(&Trace::default().save("empty"), "has no requests");

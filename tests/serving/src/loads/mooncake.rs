@@ -37,6 +37,7 @@ pub fn requests(options: &LoadOptions, rng: &mut StdRng) -> Result<Vec<Request>>
         .context("--load trace needs --trace FILE")?;
     let name = path.display();
     let bytes = std::fs::read(path).with_context(|| format!("cannot read the trace {name}"))?;
+    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
 
     let mut requests = Vec::new();
     for (line, number) in bytes.split(|byte| *byte == b'\n').zip(1..) {
@@ -58,14 +59,16 @@ pub fn requests(options: &LoadOptions, rng: &mut StdRng) -> Result<Vec<Request>>
 
 fn parse_line(line: &[u8]) -> Result<Request> {
     let fields: Map<String, Value> =
-        (serde_json::from_slice(line).ok()).context("expected one JSON object in UTF-8")?;
+        serde_json::from_slice(line).context("expected one JSON object in UTF-8")?;
     let timestamp_ms = number(&fields, "timestamp", 0..=MAX_TIMESTAMP_MS)?;
     let input_tokens = number(&fields, "input_length", 1..=CONTEXT_TOKENS)?;
     let output_tokens = number(&fields, "output_length", 0..=u32::MAX)?;
     let ids = hash_ids(&fields).context("`hash_ids` must be a list of integers")?;
+    // Surplus ids mean that the trace has shorter blocks.
     ensure!(
-        ids.len() >= input_tokens.div_ceil(TOKENS_PER_ID) as usize,
-        "`hash_ids` needs an id for every {TOKENS_PER_ID} of the {input_tokens} tokens"
+        ids.len() == input_tokens.div_ceil(TOKENS_PER_ID) as usize,
+        "`hash_ids` needs an id for every {TOKENS_PER_ID} of the {input_tokens} tokens, but has {}",
+        ids.len()
     );
 
     let mut prompt = Prompt::default();
