@@ -52,7 +52,7 @@ fn main() {
     let choosing = median_time(|| {
         let chosen = choose_worker(&fleet, &prefixes, &config, &requirements);
         let chosen = chosen.expect("every replica has room");
-        prefixes.record_routed(&chosen, &prompt, 0);
+        chosen.record_in(&mut prefixes, &prompt, 0);
     });
     println!("hashing {PROMPT_TOKENS} tokens: {hashing:.2?}");
     println!("choosing among {REPLICAS} replicas: {choosing:.2?}");

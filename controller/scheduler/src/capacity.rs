@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use izar_common::health::WorkerReport;
 use izar_common::id::{NumericsId, WorkerId};
-use izar_common::prefix::PREFIX_BLOCK_TOKENS;
 use izar_state::ReplicatedConfig;
 
 use crate::fleet::{AgentView, FleetView};
 use crate::queue::DispatchCapacity;
+use crate::routing::outlook::{has_cache, prefetch_jobs};
 use crate::routing::{self, JobRoutingRequirements, MAX_JOBS_PER_AGENT};
 
 /// Urgent jobs that a worker may have besides a full batch. It reserves as many batch slots for them; more urgent jobs
@@ -23,46 +23,6 @@ pub const URGENT_SLOTS_PER_WORKER: u32 = 4;
 /// that does not report its cache may only seem to have room.
 const FIRST_MOVE_AFTER: Duration = Duration::from_secs(1);
 const MAX_MOVE_AFTER: Duration = Duration::from_secs(30);
-
-/// Number of jobs that are sent beyond the slots of a batch, so that a worker can start the next one right after
-/// another ends, without waiting for the controller. It is small, because more urgent requests cannot overtake jobs
-/// there.
-fn prefetch_jobs(max_batch: u32) -> u32 {
-    (max_batch / 8).max(1)
-}
-
-/// How soon a worker could start a job. The best comes first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum StartOutlook {
-    /// It has a batch slot and KV cache for it.
-    AtOnce,
-    /// The job would be among the few that wait for the next free slot, or it would wait for cache.
-    Soon,
-    /// The job should have stayed in the queue.
-    Overfull,
-}
-
-pub(crate) fn start_outlook(
-    view: &AgentView,
-    worker: &WorkerReport,
-    is_external: bool,
-    uncached_tokens: u32,
-) -> StartOutlook {
-    let jobs = view.current_jobs(&worker.worker);
-    let slots = worker.batch_slots();
-    // Izar's engine takes a prompt's blocks when it starts it, and others as they compute it.
-    let reserved_tokens = (view.work.get(&worker.worker))
-        .filter(|_| !is_external)
-        .map_or(0, |known| known.work.reading_tokens);
-    let claimed_tokens = (view.queued_tokens(&worker.worker)).saturating_sub(reserved_tokens);
-    if jobs >= slots + prefetch_jobs(slots) {
-        StartOutlook::Overfull
-    } else if jobs >= slots || !has_cache(worker, claimed_tokens + u64::from(uncached_tokens)) {
-        StartOutlook::Soon
-    } else {
-        StartOutlook::AtOnce
-    }
-}
 
 /// Adds up the capacity of all workers that can take the job. Ejected workers count only if there is no other.
 pub fn dispatch_capacity(
@@ -152,12 +112,6 @@ fn has_room(view: &AgentView, worker: &WorkerReport, tokens: u32) -> bool {
         && routing::worker_jobs(view, worker) < worker.batch_slots()
         && has_cache(worker, tokens.into())
         && !view.is_prefilling(&worker.worker)
-}
-
-/// The cache of an external engine may be of unknown size.
-fn has_cache(worker: &WorkerReport, tokens: u64) -> bool {
-    let free_blocks = worker.load.blocks.saturating_sub(worker.load.blocks_used);
-    worker.load.blocks == 0 || u64::from(free_blocks) > tokens / PREFIX_BLOCK_TOKENS as u64
 }
 
 #[cfg(test)]

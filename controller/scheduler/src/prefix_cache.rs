@@ -10,9 +10,8 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use izar_common::health::{AgentReport, WorkerState};
 use izar_common::id::{NodeId, WorkerId};
-use izar_common::prefix::{PREFIX_BLOCK_TOKENS, PrefixBlockHash, PrefixCacheSketch, PromptBlocks};
+use izar_common::prefix::{PrefixBlockHash, PrefixCacheSketch, PromptBlocks};
 
-use crate::routing::ChosenWorker;
 use shared::SharedPrefixes;
 
 /// How long a block counts as cached after it was sent to a worker. By then, the worker has computed and reported it,
@@ -103,13 +102,10 @@ impl PrefixCacheIndex {
         self.workers.retain(|_, cache| cache.agent != *agent);
     }
 
-    /// Records the result of [`crate::routing::choose_worker`].
-    pub fn record_routed(&mut self, chosen: &ChosenWorker, prompt: &PromptBlocks, now_ms: u64) {
-        self.shared.record(prompt, chosen.best_cached_blocks);
-        self.record_sent(&chosen.worker, prompt, now_ms);
-        if let Some(cache) = self.workers.get_mut(&chosen.worker) {
-            let blocks = chosen.decision.uncached_tokens() as usize / PREFIX_BLOCK_TOKENS;
-            cache.fill = cache.fill_at(now_ms) + blocks.min(prompt.hashes().len()) as f64;
+    /// Records that a worker will add this many blocks to its cache.
+    pub(crate) fn record_fill(&mut self, worker: &WorkerId, blocks: usize, now_ms: u64) {
+        if let Some(cache) = self.workers.get_mut(worker) {
+            cache.fill = cache.fill_at(now_ms) + blocks as f64;
             cache.filled_ms = now_ms;
         }
     }

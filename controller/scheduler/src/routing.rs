@@ -12,6 +12,7 @@
 
 mod cost;
 mod isolation;
+pub(crate) mod outlook;
 
 use izar_admin_types::trace::{RoutingCandidate, RoutingDecision};
 use izar_common::chat::PriorityClass;
@@ -22,11 +23,11 @@ use izar_common::wire::faults::{CrashSuspicionLevel, RequestRetryFingerprint};
 use izar_common::wire::work::WorkerWork;
 use izar_state::{Deployment, ReplicatedConfig};
 
-use crate::capacity::{self, StartOutlook};
 use crate::fleet::{AgentView, FleetView};
 use crate::prefix_cache::PrefixCacheIndex;
 pub use crate::routing_error::{RoutingError, UnavailableReplicaCounts};
 use cost::CostModel;
+use outlook::StartOutlook;
 
 /// Jobs that a worker may have for each batch slot: one runs, the others wait. Jobs beyond that would wait longer than
 /// clients do, so the gateway refuses them at once (429), and the client can try another site.
@@ -116,7 +117,18 @@ pub struct ChosenWorker {
     pub decision: RoutingDecision,
     pub suspicion: CrashSuspicionLevel,
     /// The most blocks of the job that any worker had cached.
-    pub best_cached_blocks: usize,
+    best_cached_blocks: usize,
+}
+
+impl ChosenWorker {
+    /// Records that the job's prompt is sent there.
+    pub fn record_in(&self, prefixes: &mut PrefixCacheIndex, prompt: &PromptBlocks, now_ms: u64) {
+        let uncached_blocks = self.decision.uncached_tokens() as usize / PREFIX_BLOCK_TOKENS;
+        let new_blocks = uncached_blocks.min(prompt.hashes().len());
+        prefixes.shared.record(prompt, self.best_cached_blocks);
+        prefixes.record_sent(&self.worker, prompt, now_ms);
+        prefixes.record_fill(&self.worker, new_blocks, now_ms);
+    }
 }
 
 /// A worker that could take a job.
@@ -440,7 +452,7 @@ fn rate_worker<'a>(
         numerics: worker.numerics,
         work: view.work.get(id).map(|known| &known.work),
         cached_blocks,
-        outlook: capacity::start_outlook(view, worker, is_external, uncached_tokens),
+        outlook: outlook::start_outlook(view, worker, is_external, uncached_tokens),
         candidate: RoutingCandidate {
             worker: id.clone(),
             cached_tokens,

@@ -386,7 +386,7 @@ impl AgentRegistry {
             tokens: target.decision.uncached_tokens(),
         };
         (state.fleet).begin_prefill(&target.agent, &target.worker, prefill);
-        state.prefix_index.record_routed(&target, &blocks, now_ms);
+        target.record_in(&mut state.prefix_index, &blocks, now_ms);
         let ChosenWorker {
             agent,
             worker,

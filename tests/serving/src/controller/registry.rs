@@ -131,7 +131,7 @@ impl Registry {
     ) -> Result<ChosenWorker, RoutingError> {
         let chosen =
             routing::choose_worker(&self.fleet, &self.prefix_index, &self.config, required)?;
-        (self.prefix_index).record_routed(&chosen, required.blocks, required.now_ms);
+        chosen.record_in(&mut self.prefix_index, required.blocks, required.now_ms);
         Ok(chosen)
     }
 

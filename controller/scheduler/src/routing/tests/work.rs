@@ -91,7 +91,7 @@ impl Site {
     /// Routes a job that ends at once, and returns its replica.
     fn send(&mut self, prompt: &PromptBlocks) -> usize {
         let chosen = self.choose(prompt);
-        self.prefixes.record_routed(&chosen, prompt, NOW);
+        chosen.record_in(&mut self.prefixes, prompt, NOW);
         self.routed_jobs += 1;
         usize::from(chosen.worker == ids(1).1)
     }
