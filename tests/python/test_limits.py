@@ -839,7 +839,7 @@ class Settings(Calls):
         for search in [filled(" ".join(words(2000 + n))) for n in range(2)] * 2:
             self.assertTrue(search().raise_for_status().json()["data"])
 
-    @exceeds("silence of a worker", 500)
+    @exceeds("a request without progress", 500)
     def test_worker(self, row):
         self.check_refused(row, self.post(CHAT, SLOW), "interrupted")
 
