@@ -15,7 +15,7 @@ suite_units() {
 
 suite_lint() {
     need shellcheck shellcheck
-    need_node
+    check_node
     step "lint"
     cargo fmt --all --check || missed
     .ci/lint || missed
@@ -35,7 +35,7 @@ suite_workflows() {
 }
 
 suite_translations() {
-    need node nodejs
+    check_node
     step "translations"
     PYTHONPATH=tests/manual counted python3 -B -m unittest discover -s tests/deploy/operators -p test_translations.py
 }
@@ -90,7 +90,7 @@ suite_manual() {
 suite_guides() {
     # The suite `tests` has them in its pool.
     [[ " ${pieces[*]} " != *" tests "* || -n $long${IZAR_PROGRAMS:-} ]] || return 0
-    need_node
+    check_node
     need javac default-jdk-headless
     follow_guides guides tests/manual/test_steps.py tests/manual/test_guides.py
 }

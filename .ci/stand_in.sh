@@ -18,6 +18,7 @@ meet() {
 case $call in
     'rustc --version') echo "rustc ${RUST:-1.100.0} (stand-in)" ;;
     'python3 --version') echo "Python ${PYTHON:-3.11.0}" ;;
+    'node --version') echo "v${NODE:-26.0.0}" ;;
     'df --output=size'*) echo 500000 ;;
     'df --output=avail'*) echo "${FREE_MIB:-100000}" ;;
     'id -u') echo 0 ;;

@@ -14,7 +14,7 @@ ROOT = Path(__file__).resolve().parents[1]
 # Only ends a hang.
 TIMEOUT_S = 180
 
-STAND_INS = "apt-get cargo cc df id izar npm nproc python3 rustc update-rc.d"
+STAND_INS = "apt-get cargo cc df id izar node npm nproc python3 rustc update-rc.d"
 REAL = """awk bash cat cmp comm cp cut dirname du env find flock grep install ln mkdir mktemp realpath rm sed
 sha256sum sleep sort stat tail tee touch"""
 SLOW = "[both]\nrust first::\npython test_a.py\n\n[stories]\n# A comment.\nrust second::\n[alone]\npython test_b.py\n"
@@ -29,7 +29,7 @@ class Runner(unittest.TestCase):
         shutil.copytree(ROOT / "tests/harness", self.root / "tests/harness")
         for name in ("run", "requirements.txt", "package.json", "package-lock.json"):
             shutil.copy(ROOT / "tests" / name, self.root / "tests")
-        (self.root / "Cargo.toml").write_text('rust-version = "1.95"\n')
+        (self.root / "Cargo.toml").write_text('rust-version = "1.100"\n')
         (self.root / "tests/slow.txt").write_text(SLOW)
         for folder in ("bin", "usr/sbin", "etc/rc2.d", BOOT):
             (self.root / folder).mkdir(parents=True)
@@ -143,10 +143,19 @@ class Runner(unittest.TestCase):
         (model / "model.safetensors").touch()
         self.assertNotIn("hub", self.run_tests("--strict rust", FAILING="https:", NEEDS="smollm2"))
 
+    def test_an_old_node_stops_a_whole_run_and_otherwise_only_the_tests_that_need_it(self):
+        message = "Node.js 26 or newer is needed, but this machine has"
+        self.assertRegex(self.run_tests("all", 1, NODE="18.20.4"), f"^{message} 18.20.4;.*\n$")
+        self.assertRegex(self.run_tests("all", 1, FAILING="^node"), f"^{message} none;.*\n$")
+        self.assertIn("\n1 passed", self.run_tests("--strict", FAILING="^node"))
+        output = self.run_tests("rust stories", NODE="25.9.0", NEEDS="npm")
+        self.assertIn(f"NOT RUN: a story: {message} 25.9.0;", output)
+        self.assertNotIn("npm ci", self.calls)
+
     def test_an_unfit_machine_gets_one_message_before_anything_is_built_or_installed(self):
         for variables, message in (
-            ({"RUST": "1.94.1"}, "Rust 1.95 or newer is needed, but this machine has 1.94.1;"),
-            ({"FAILING": "^rustc"}, "Rust 1.95 or newer is needed, but this machine has none;"),
+            ({"RUST": "1.99.1"}, "Rust 1.100 or newer is needed, but this machine has 1.99.1;"),
+            ({"FAILING": "^rustc"}, "Rust 1.100 or newer is needed, but this machine has none;"),
             ({"PYTHON": "3.9.2"}, "Python 3.11 or newer is needed, but this machine has 3.9.2;"),
             ({"FREE_MIB": "15000"}, "too little disk space: .* 15000 MiB free, .* 12048 MiB that Izar leaves free"),
             ({"FAILING": "^cargo"}, "Cargo cannot download from crates.io or its mirror.*\nfailed to download"),

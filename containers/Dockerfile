@@ -8,7 +8,7 @@
 
 # Debian or a derivative, with a C library at least as new as BUILDER's.
 ARG BASE=debian:bookworm-slim
-ARG BUILDER=rust:1.95-bookworm
+ARG BUILDER=rust:1.100-bookworm
 
 FROM ${BASE} AS runtime
 # tini reaps orphaned workers, the certificates are for backup stores, and izar-container uses the rest.

@@ -19,7 +19,7 @@ jobs:
     runs-on: ${{ vars.RUNNER || 'ubuntu-24.04' }}
     timeout-minutes: 90
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Tests mount small disks and make network namespaces.
       options: --init --privileged
     steps:
@@ -28,6 +28,9 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/prepare
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       # Built dependencies and Python environments. An older cache still has most of them.
       - uses: actions/cache@v4
         with:

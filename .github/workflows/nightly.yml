@@ -34,7 +34,7 @@ jobs:
     runs-on: ${{ vars.RUNNER || 'ubuntu-24.04' }}
     timeout-minutes: 360
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Suites start servers in containers and network namespaces.
       options: --init --privileged
     steps:
@@ -44,6 +44,9 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/prepare
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       # What ci.yml has kept.
       - uses: actions/cache/restore@v4
         with:

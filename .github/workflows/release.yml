@@ -21,7 +21,7 @@ jobs:
       RELEASE_ARCH: ${{ matrix.arch }}
     runs-on: ${{ vars.RUNNER || 'ubuntu-24.04' }}
     timeout-minutes: 180
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     # Holds the secret RELEASE_KEY.
     environment: release
     steps:

@@ -14,17 +14,13 @@ pub fn path(name: &str) -> PathBuf {
     path
 }
 
-/// Returns `target/<profile>`. `chaos` is in this folder, tests are in `deps/stories-<hash>` below
-/// it.
+/// Returns `target/<profile>`. `chaos` is in this folder, and tests are in `build/<package>/<hash>/out` below it.
 fn profile_folder() -> PathBuf {
     let own = std::env::current_exe().expect("a process knows its own file");
     let folder = own.parent().expect("a file lies in a folder");
-    let folder = if folder.ends_with("deps") {
-        folder.parent().expect("cargo puts deps into the profile")
-    } else {
-        folder
-    };
-    folder.to_owned()
+    let levels_up = if folder.ends_with("out") { 4 } else { 0 };
+    let profile = folder.ancestors().nth(levels_up);
+    profile.expect("cargo builds below the profile").to_owned()
 }
 
 /// Returns the root of the repository.

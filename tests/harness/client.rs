@@ -243,8 +243,7 @@ fn tls_config(ca: &Path) -> Result<Arc<ClientConfig>> {
     for certificate in CertificateDer::pem_file_iter(ca).with_context(read)? {
         roots.add(certificate.with_context(read)?)?;
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider)
+    let config = ClientConfig::builder_with_provider(izar_common::tls::crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_root_certificates(roots)
         .with_no_client_auth();

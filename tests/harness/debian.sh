@@ -24,10 +24,6 @@ need_toolchains() {
     python3 -c 'import ensurepip, pip' 2>/dev/null || install_packages python3-venv python3-pip
 }
 
-need_node() {
-    need node nodejs && need npm npm
-}
-
 # A server does not start because it is installed, neither now nor at the next boot.
 install_packages() {
     echo "installing $*"

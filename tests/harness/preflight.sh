@@ -19,6 +19,13 @@ check_python() {
     check_version Python 3.11 "$found" "put it on the PATH as python3"
 }
 
+check_node() {
+    local needed found
+    needed=$(sed -n 's/^ *"node": ">=\(.*\)"$/\1/p' tests/package.json)
+    found=$(node --version 2>/dev/null) || true
+    check_version Node.js "$needed" "${found#v}" "get it from nodejs.org, and put node and npm on the PATH"
+}
+
 # check_version NAME NEEDED FOUND ADVICE
 check_version() {
     printf '%s\n' "$2" "$3" | sort --version-sort --check=quiet ||
@@ -64,7 +71,7 @@ check_free() {
     [ "$free_mib" -ge "$2" ] || refuse "too little disk space: $1 has $free_mib MiB free, but needs $2 MiB$3"
 }
 
-# What models leave free on a disk of this size (docs/reference/models.md#disks).
+# What models leave free on a disk of this size (docs/model-formats.md#disks).
 reserve_mib() {
     local for_log=$(($1 / 4)) nearly_full=$(($1 / 50))
     ((for_log <= 2048)) || for_log=2048

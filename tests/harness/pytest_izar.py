@@ -22,6 +22,8 @@ DOWNLOADS = {
     "test_guard_services.RealModel": "hub",
     "test_hospital": "hub",
     "test_providers.Proxy": "npm",
+    "test_precision.RoundedDense": "smollm2",
+    "test_precision.RoundedMixture": "hub",
     "test_precision.Trained": "smollm2",
     "test_routes.Llama": "smollm2",
     "test_routes.RealCanary": "smollm2",

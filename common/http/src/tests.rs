@@ -38,7 +38,7 @@ impl Mock {
         let server = mock.clone();
         HTTP_CLIENT_RUNTIME.spawn(async move {
             let listener = TcpListener::from_std(listener).unwrap();
-            for number in 0.. {
+            for number in 0..usize::MAX {
                 let mut stream: Box<dyn ConnectionStream> =
                     Box::new(listener.accept().await.unwrap().0);
                 if let Some(tls) = &tls {

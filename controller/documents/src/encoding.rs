@@ -290,7 +290,7 @@ fn matching_share(chars: impl Iterator<Item = char> + Clone, test: impl Fn(char)
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -395,7 +395,7 @@ mod tests {
 
     #[test]
     fn random_texts_are_split_within_the_size_and_without_loss() {
-        use rand::{Rng, SeedableRng};
+        use rand::{RngExt, SeedableRng};
         let letters = |text: &str| text.split_whitespace().collect::<String>();
         for seed in 0..300 {
             let mut random = rand::rngs::StdRng::seed_from_u64(seed);

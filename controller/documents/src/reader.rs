@@ -6,6 +6,7 @@
 //! once.
 
 mod libreoffice;
+mod lifetime;
 mod process;
 mod sandbox;
 
@@ -83,6 +84,11 @@ enum ReaderProcessTask {
     Image(ImageProcessor),
     Recording,
     Probe,
+    /// Cleans up if the reader with this process id dies during a conversion.
+    Janitor {
+        reader: i32,
+        scratch: PathBuf,
+    },
 }
 
 /// Where LibreOffice is, and where it may write.
@@ -214,7 +220,8 @@ async fn run_process<E: From<Error>>(
     mut reserve: impl FnMut(usize) -> Result<(), E>,
 ) -> Result<Vec<u8>, E> {
     // This path is the running program even after an upgrade has replaced its file.
-    let mut child = Command::new("/proc/self/exe")
+    let mut command = Command::new("/proc/self/exe");
+    command
         .arg0(READER_PROGRAM_NAME)
         .arg(serde_json::to_string(&task).map_err(|error| Error::Process(error.into()))?)
         .env_clear()
@@ -227,9 +234,8 @@ async fn run_process<E: From<Error>>(
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         // The message of a panic may quote the file.
-        .stderr(Stdio::null())
-        .spawn()
-        .map_err(Error::from)?;
+        .stderr(Stdio::null());
+    let (mut child, _parent) = lifetime::start(command).await.map_err(Error::from)?;
     let _group = child
         .id()
         .map(|id| KillProcessGroupOnDrop(Pid::from_raw(id as i32)));

@@ -1,7 +1,7 @@
 //! Decodes recordings that are built here, and the one of the tutorial.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rusty_opus::{Application, OpusEncoder};
 
 use super::container::encode_chunk;

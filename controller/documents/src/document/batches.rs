@@ -10,6 +10,7 @@ use quick_xml::name::QName;
 use roxmltree::Node;
 
 use super::package::{XmlNodeExt, parse};
+use super::xml::describe_error;
 use super::{Error, damaged};
 
 /// A batch ends after this much XML. Its tree stays in the processor's cache.
@@ -126,5 +127,5 @@ fn lenient_reader(xml: &str) -> Reader<&[u8]> {
 }
 
 fn invalid(error: quick_xml::Error) -> Error {
-    damaged("spreadsheet", error)
+    damaged("spreadsheet", describe_error(&error))
 }

@@ -11,8 +11,9 @@ mod rtf;
 
 use std::borrow::Cow;
 
-use mail_parser::decoders::base64::base64_decode;
-use mail_parser::{Address, Message, MessageParser, MessagePart, MimeHeaders, PartType};
+use mail_parser::{
+    AddressList, Charset, Encoding, Message, MessageParser, MessagePart, PartFlags, PartKind,
+};
 
 use super::outline::ParsedBlock;
 use super::warnings::{WarningCollector, WarningKind};
@@ -27,7 +28,6 @@ const MAX_MIME_PART_DEPTH: usize = 20;
 const MBOX_SEPARATOR: &[u8] = b"From ";
 
 struct MimeReader<'a> {
-    message: &'a Message<'a>,
     email: EmailBuilder,
     warnings: &'a mut WarningCollector,
 }
@@ -123,16 +123,25 @@ fn read_message(
     message: &Message<'_>,
     warnings: &mut WarningCollector,
 ) -> Result<EmailBuilder, Error> {
-    let root = message.parts.first();
-    let root = root.ok_or_else(|| damaged("email", "it has no content"))?;
+    // At one of its limits, mail-parser leaves out headers or joins the remaining parts.
+    let limits = PartFlags::LIMIT_REACHED | PartFlags::HEADER_LIMIT;
+    if message.parts().any(|part| part.flags().intersects(limits)) {
+        return Err(Error::TooLarge(
+            "10,000 parts, 64 levels of them or 1 MiB of headers",
+        ));
+    }
+    let root = message.root_part();
     let content_type = media_type(root);
     if content_type == "multipart/encrypted" || content_type.ends_with("pkcs7-mime") {
         return Err(Error::EncryptedMail);
     }
 
     let mut email = EmailBuilder::default();
-    if let Some(headers) = parse_headers(message, root) {
-        warnings.add(WarningKind::UndecodableBytes, count_undecodable(&headers));
+    if let Some(headers) = parse_headers(root) {
+        warnings.add(
+            WarningKind::UndecodableBytes,
+            count_replacement_chars(&shown_text(&headers)),
+        );
         email.subject = headers.subject().unwrap_or("").to_owned();
         // The sender of a web archive is the browser that saved it.
         if content_type != "multipart/related" || headers.to().is_some() {
@@ -146,31 +155,33 @@ fn read_message(
             );
         }
     }
-    let mut reader = MimeReader {
-        message,
-        email,
-        warnings,
-    };
+    let mut reader = MimeReader { email, warnings };
     reader.read_part(root, 0)?;
     Ok(reader.email)
 }
 
 impl MimeReader<'_> {
-    fn read_part(&mut self, part: &MessagePart<'_>, depth: usize) -> Result<(), Error> {
-        let PartType::Multipart(ids) = &part.body else {
+    fn read_part(&mut self, part: MessagePart<'_>, depth: usize) -> Result<(), Error> {
+        if !part.is_multipart() {
             return self.read_leaf_part(part);
-        };
+        }
         if depth == MAX_MIME_PART_DEPTH {
             return Err(Error::TooLarge("20 levels of nested parts"));
         }
+        let mut parts: Vec<_> = part.children().collect();
+        // If the last part is cut off, it is counted when it is read.
+        let lacks_parts = parts
+            .last()
+            .is_none_or(|last| is_cut_off(part) && !is_cut_off(*last));
         self.warnings
-            .add(WarningKind::DamagedParts, ids.is_empty().into());
-        let message = self.message;
-        let mut parts: Vec<_> = ids.iter().filter_map(|id| message.part(*id)).collect();
+            .add(WarningKind::DamagedParts, lacks_parts.into());
         let are_alternatives = media_type(part) == "multipart/alternative";
         if are_alternatives {
             // Only HTML has tables and struck-out text.
-            parts.sort_by_key(|part| (!part.is_multipart(), !part.is_text_html()));
+            parts.sort_by_key(|part| {
+                let is_whole_html = matches!(part.kind(), PartKind::Html) && !is_cut_off(*part);
+                (!part.is_multipart(), !is_whole_html)
+            });
         }
         let before = self.email.text_bytes();
         for part in parts {
@@ -182,25 +193,26 @@ impl MimeReader<'_> {
         Ok(())
     }
 
-    fn read_leaf_part(&mut self, part: &MessagePart<'_>) -> Result<(), Error> {
+    fn read_leaf_part(&mut self, part: MessagePart<'_>) -> Result<(), Error> {
         let content_type = media_type(part);
-        let content =
-            decode_content(self.message, part).filter(|_| !content_type.starts_with("multipart/"));
-        let is_damaged = part.is_encoding_problem || content.is_none();
+        let content = decode_content(part).filter(|_| !content_type.starts_with("multipart/"));
+        let is_damaged = is_cut_off(part) || content.is_none();
         self.warnings
             .add(WarningKind::DamagedParts, is_damaged.into());
         let Some(content) = content else {
             return Ok(());
         };
 
-        let headers = parse_headers(self.message, part);
+        let headers = parse_headers(part);
         let name = headers
             .as_ref()
-            .and_then(|headers| headers.attachment_name());
+            .and_then(|headers| headers.attachment_name())
+            .filter(|name| !name.is_empty());
         let is_attached = part
             .content_disposition()
             .is_some_and(|disposition| disposition.is_attachment());
         let is_file = is_attached || name.is_some();
+        let has_location = part.content_location().is_some_and(|url| !url.is_empty());
         match &*content_type {
             "text/plain" | "text/html" if !is_file => self.read_body(part, &content)?,
             _ if content_type.ends_with("-signature") => {}
@@ -208,7 +220,7 @@ impl MimeReader<'_> {
                 builder::count_picture(&content, self.warnings)
             }
             // A style sheet, script or font of a web page.
-            _ if !is_file && part.content_location().is_some() => {}
+            _ if !is_file && has_location => {}
             _ => {
                 let name = name.unwrap_or("");
                 self.warnings
@@ -224,17 +236,17 @@ impl MimeReader<'_> {
         Ok(())
     }
 
-    fn read_body(&mut self, part: &MessagePart<'_>, content: &[u8]) -> Result<(), Error> {
-        let mut text = match part.text_contents() {
-            // 7-bit encodings, such as ISO-2022-JP, can be recognized only by their declared charset.
-            Some(text) if content.is_ascii() && !part.is_encoding_problem => {
-                text.replace("\r\n", "\n")
-            }
-            _ => builder::decode_text(
-                content,
-                content_type_parameter(part, "charset"),
-                self.warnings,
-            ),
+    fn read_body(&mut self, part: MessagePart<'_>, content: &[u8]) -> Result<(), Error> {
+        let label = content_type_parameter(part, "charset");
+        // 7-bit encodings, such as ISO-2022-JP, can be recognized only by their declared charset.
+        let mut text = if content.is_ascii() {
+            let charset = label.and_then(|label| Charset::from_label(label.as_bytes()));
+            charset
+                .unwrap_or_default()
+                .decode(content)
+                .replace("\r\n", "\n")
+        } else {
+            builder::decode_text(content, label, self.warnings)
         };
         if media_type(part) == "text/html" {
             return self.email.add_body(html::read_mail(&text, self.warnings)?);
@@ -259,8 +271,14 @@ impl MimeReader<'_> {
     }
 }
 
+/// Whether a part ends within its headers, or without the delimiter that should follow it.
+fn is_cut_off(part: MessagePart<'_>) -> bool {
+    let flags = PartFlags::NO_BLANK_LINE | PartFlags::MISSING_DELIMITER | PartFlags::UNTERMINATED;
+    part.flags().intersects(flags)
+}
+
 /// Such as `text/html`.
-fn media_type(part: &MessagePart<'_>) -> String {
+fn media_type(part: MessagePart<'_>) -> String {
     match part.content_type() {
         Some(kind) => format!("{}/{}", kind.ctype(), kind.subtype().unwrap_or("")).to_lowercase(),
         None if part.is_message() => "message/rfc822".to_owned(),
@@ -268,34 +286,27 @@ fn media_type(part: &MessagePart<'_>) -> String {
     }
 }
 
-fn content_type_parameter<'a>(part: &'a MessagePart<'_>, name: &str) -> Option<&'a str> {
+fn content_type_parameter<'a>(part: MessagePart<'a>, name: &str) -> Option<&'a str> {
     part.content_type()?.attribute(name)
 }
 
 /// The headers of a part. If they are not UTF-8, they are taken to be in the encoding of its text.
-fn parse_headers(message: &Message<'_>, part: &MessagePart<'_>) -> Option<Message<'static>> {
-    let range = part.offset_header as usize..part.offset_body as usize;
-    let raw = message.raw_message.get(range)?;
+fn parse_headers(part: MessagePart<'_>) -> Option<Message<'static>> {
+    let raw = part.raw_headers();
     let parsed = MessageParser::new().parse_headers(raw)?;
-    if count_undecodable(&parsed) == 0 {
+    let shown = shown_text(&parsed);
+    if count_replacement_chars(&shown) == 0 && !shown.contains(encoded_words::WORD_END) {
         return Some(parsed.into_owned());
     }
     let decoded = encoding::decode_declared(raw, content_type_parameter(part, "charset")).ok()?;
-    let joined = encoded_words::merge_adjacent(&decoded.text);
+    let joined = encoded_words::normalize(&decoded.text);
     Some(MessageParser::new().parse_headers(&joined)?.into_owned())
 }
 
-/// Counts the broken characters in the headers that are shown.
-fn count_undecodable(headers: &Message<'_>) -> usize {
-    let people = format_addresses(headers.from())
-        + &format_addresses(headers.to())
-        + &format_addresses(headers.cc());
-    let texts = [headers.subject(), headers.attachment_name(), Some(&people)];
-    texts
-        .into_iter()
-        .flatten()
-        .map(count_replacement_chars)
-        .sum()
+/// The values of all headers that are shown.
+fn shown_text(headers: &Message<'_>) -> String {
+    let people = [headers.from(), headers.to(), headers.cc()].map(format_addresses);
+    people.concat() + headers.subject().unwrap_or("") + headers.attachment_name().unwrap_or("")
 }
 
 fn count_replacement_chars(text: &str) -> usize {
@@ -303,26 +314,26 @@ fn count_replacement_chars(text: &str) -> usize {
 }
 
 /// The bytes of a part, without their transfer encoding.
-fn decode_content<'a>(
-    message: &'a Message<'_>,
-    part: &'a MessagePart<'_>,
-) -> Option<Cow<'a, [u8]>> {
-    if part.is_binary() && !part.is_encoding_problem {
-        return Some(part.contents().into());
-    }
-    let range = part.offset_body as usize..part.offset_end as usize;
-    let raw = message.raw_message.get(range)?;
+fn decode_content(part: MessagePart<'_>) -> Option<Cow<'_, [u8]>> {
+    let raw = part.raw_body();
     let transfer = part.content_transfer_encoding().unwrap_or("");
     // Some programs misspell it, as in `8-bit`.
     match transfer.to_ascii_lowercase() {
-        name if name.contains("base64") => base64_decode(raw).map(Cow::from),
+        name if name.contains("base64") => decode_base64(raw),
         name if name.contains("quoted") => Some(decode_quoted_printable(raw).into()),
         name if name.contains("uue") => None,
         _ => Some(raw.into()),
     }
 }
 
-/// Decodes quoted-printable. Like mail programs, and unlike mail-parser, it keeps a stray `=`.
+/// `None` if it has a foreign character. That may have replaced a digit, and skipping it would garble the rest.
+fn decode_base64(digits: &[u8]) -> Option<Cow<'_, [u8]>> {
+    let (bytes, is_malformed) = Encoding::Base64.decode_checked(digits);
+    (!is_malformed).then_some(bytes)
+}
+
+/// Decodes quoted-printable. Like mail programs, it keeps a stray `=`. Unlike mail-parser, it also keeps the spaces at
+/// the end of a line, which mean something in flowed text.
 fn decode_quoted_printable(mut rest: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let digit = |at: Option<&u8>| char::from(*at?).to_digit(16);
@@ -344,8 +355,8 @@ fn decode_quoted_printable(mut rest: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn format_addresses(list: Option<&Address<'_>>) -> String {
-    let people = list.into_iter().flat_map(Address::iter);
+fn format_addresses(list: Option<AddressList<'_>>) -> String {
+    let people = list.into_iter().flat_map(|list| list.mailboxes());
     let written = people.filter_map(|mailbox| match (mailbox.name(), mailbox.address()) {
         (Some(name), Some(address)) => Some(format!("{name} <{address}>")),
         (name, address) => name.or(address).map(str::to_owned),

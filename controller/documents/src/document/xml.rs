@@ -74,10 +74,19 @@ fn check_entities_and_depth(source: &str) -> Result<(), Error> {
             Err(error) => {
                 let before = source.bytes().take(reader.error_position() as usize);
                 let line = before.filter(|byte| *byte == b'\n').count() + 1;
-                return Err(invalid_xml(format!("{error} in line {line}")));
+                return Err(invalid_xml(format!(
+                    "{} in line {line}",
+                    describe_error(&error)
+                )));
             }
         }
     }
+}
+
+/// An error of quick-xml with its causes. The error itself names only a category.
+pub(super) fn describe_error(error: &quick_xml::Error) -> String {
+    let causes = anyhow::Chain::new(error).map(ToString::to_string);
+    causes.collect::<Vec<_>>().join(": ")
 }
 
 impl XmlToJsonConverter<'_> {

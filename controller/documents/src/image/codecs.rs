@@ -8,11 +8,9 @@ use image::metadata::Orientation;
 use izar_common::image::ImageSize;
 use zune_jpeg::JpegDecoder;
 use zune_jpeg::errors::DecodeErrors;
-use zune_jpeg::zune_core::bit_depth::ByteEndian;
 use zune_jpeg::zune_core::bytestream::ZCursor;
 use zune_jpeg::zune_core::colorspace::ColorSpace;
 use zune_jpeg::zune_core::options::DecoderOptions;
-use zune_png::PngDecoder;
 
 use super::samples::PixelLayout;
 use super::{DecodedPicture, Error, ImageFormat, jpeg_truncation};
@@ -24,24 +22,24 @@ pub(super) struct ParsedJpeg {
 }
 
 pub(super) fn decode_png(file: &[u8]) -> Result<DecodedPicture, Error> {
-    let damaged = |error| ImageFormat::Png.damaged(format_args!("{error:?}"));
-    let options = unlimited_size_options()
-        .set_strict_mode(true)
-        .set_byte_endian(ByteEndian::BE);
-    let mut decoder = PngDecoder::new_with_options(ZCursor::new(file), options);
-    decoder.decode_headers().map_err(damaged)?;
-    let (Some(info), Some(colour), Some(depth)) =
-        (decoder.info(), decoder.colorspace(), decoder.depth())
-    else {
-        return Err(ImageFormat::Png.damaged("its header is missing"));
-    };
+    let damaged = |error: png::DecodingError| ImageFormat::Png.damaged(error);
+    let mut options = png::DecodeOptions::default();
+    options.set_ignore_checksums(false);
+    // Such chunks hold the transparent colour and the orientation.
+    options.set_skip_ancillary_crc_failures(false);
+    options.set_ignore_text_chunk(true);
+    options.set_ignore_iccp_chunk(true);
+    let mut decoder = png::Decoder::new_with_options(Cursor::new(file), options);
+    decoder.set_transformations(png::Transformations::EXPAND);
+    let mut reader = decoder.read_info().map_err(damaged)?;
 
-    let layout = PixelLayout::grey_or_rgb(colour.num_components(), 8 * depth.size_of());
-    let dimensions = (info.width as u32, info.height as u32);
-    let size = ImageFormat::Png.check_size(dimensions, layout.channels * layout.bits_per_sample)?;
-    let orientation = exif_orientation(info.exif.as_ref());
-    let mut samples = vec![0; size.pixels() * layout.channels * depth.size_of()];
-    decoder.decode_into(&mut samples).map_err(damaged)?;
+    let (colour, depth) = reader.output_color_type();
+    let layout = PixelLayout::grey_or_rgb(colour.samples(), depth as usize);
+    let bits_per_pixel = layout.channels * layout.bits_per_sample;
+    let size = ImageFormat::Png.check_size(reader.info().size(), bits_per_pixel)?;
+    let orientation = exif_orientation(reader.info().exif_metadata.as_deref());
+    let mut samples = vec![0; size.pixels() * bits_per_pixel / 8];
+    reader.next_frame(&mut samples).map_err(damaged)?;
     layout.check_levels(
         layout
             .to_picture(size, samples)
@@ -53,7 +51,7 @@ pub(super) fn decode_png(file: &[u8]) -> Result<DecodedPicture, Error> {
 pub(super) fn decode_jpeg(file: &[u8]) -> Result<DecodedPicture, Error> {
     let jpeg = ParsedJpeg::open(file)?;
     let size = jpeg.size;
-    let orientation = exif_orientation(jpeg.decoder.exif());
+    let orientation = exif_orientation(jpeg.decoder.exif().map(Vec::as_slice));
     let rgb = jpeg.into_rgb()?;
     Ok(DecodedPicture { size, rgb }.apply_orientation(orientation))
 }
@@ -132,7 +130,7 @@ fn decode_first_frame(
     let mut decoder = decoder.map_err(damaged)?;
     let layout = PixelLayout::grey_or_rgb(decoder.color_type().channel_count().into(), 8);
     let size = format.check_size(decoder.dimensions(), 8 * layout.channels)?;
-    let orientation = exif_orientation(decoder.exif_metadata().map_err(damaged)?.as_ref());
+    let orientation = exif_orientation(decoder.exif_metadata().map_err(damaged)?.as_deref());
     // A GIF's frame has a size of its own, which these limit.
     decoder
         .set_limits(image::Limits::default())
@@ -152,7 +150,7 @@ fn unlimited_size_options() -> DecoderOptions {
         .set_max_height(usize::MAX)
 }
 
-fn exif_orientation(exif: Option<&Vec<u8>>) -> u8 {
+fn exif_orientation(exif: Option<&[u8]>) -> u8 {
     // Some programs copy the prefix that EXIF has in a JPEG into other formats.
     exif.map(|exif| exif.strip_prefix(b"Exif\0\0").unwrap_or(exif))
         .and_then(Orientation::from_exif_chunk)

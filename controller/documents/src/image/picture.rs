@@ -2,10 +2,6 @@
 
 use izar_common::image::ImageSize;
 use izar_vision::{ResampleFilter, ResampleRounding};
-use zune_png::PngEncoder;
-use zune_png::zune_core::bit_depth::BitDepth;
-use zune_png::zune_core::colorspace::ColorSpace;
-use zune_png::zune_core::options::EncoderOptions;
 
 /// An image in RGB.
 #[derive(Clone, PartialEq, Eq)]
@@ -72,14 +68,15 @@ impl DecodedPicture {
     }
 
     pub(crate) fn to_png(&self) -> Vec<u8> {
-        let width = self.size.width as usize;
-        let height = self.size.height as usize;
-        let options = EncoderOptions::new(width, height, ColorSpace::RGB, BitDepth::Eight);
-        let mut png = Vec::new();
-        PngEncoder::new(&self.rgb, options)
-            .encode(&mut png)
+        let mut file = Vec::new();
+        let mut encoder = png::Encoder::new(&mut file, self.size.width, self.size.height);
+        encoder.set_color(png::ColorType::Rgb);
+        encoder.set_compression(png::Compression::Fast);
+        encoder
+            .write_header()
+            .and_then(|mut writer| writer.write_image_data(&self.rgb))
             .expect("the pixels have this size");
-        png
+        file
     }
 
     /// Makes a picture whose pixel at `(x, y)` is ours at `source(x, y)`.

@@ -42,8 +42,7 @@ pub(super) fn convert(
         DocumentFormat::Ppt => ("pptx", "Impress"),
         _ => ("docx", "Writer"),
     };
-    // The controller removes `scratch` if this process is killed, and this process its files if the
-    // controller is.
+    // If this process is killed, the controller or the janitor removes `scratch`.
     let folder = tempfile::tempdir_in(scratch).context("use /dev/shm")?;
     let home = folder.path();
     fs::create_dir(home.join("user"))

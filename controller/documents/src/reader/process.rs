@@ -5,10 +5,12 @@ use std::os::fd::RawFd;
 
 use anyhow::Context;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::unistd::Pid;
 
+use super::lifetime::{self, Janitor};
 use super::{
     FILE_REFUSED_EXIT_CODE, LibreOfficePaths, MAX_READER_CPU_SECONDS, MAX_READER_MEMORY_BYTES,
-    ReaderProcessTask, libreoffice, sandbox,
+    READER_PROGRAM_NAME, ReaderProcessTask, libreoffice, sandbox,
 };
 use crate::document::{self, DocumentContent, DocumentFormat, MAX_DOCUMENT_TEXT_BYTES, scan};
 use crate::{audio, image};
@@ -16,8 +18,12 @@ use crate::{audio, image};
 /// The largest file that LibreOffice may write to its scratch folder.
 const MAX_SCRATCH_FILE_BYTES: u64 = 512 << 20;
 
-/// Does the task in the first argument. Call it before any thread is started.
+/// Does the task in the first argument. If a second one gives the id of its parent, it ends with that process. Call it
+/// before any thread is started.
 pub fn main() -> anyhow::Result<()> {
+    if let Some(parent) = std::env::args().nth(2) {
+        lifetime::end_with_parent(&parent)?;
+    }
     for (resource, limit) in [
         (Resource::RLIMIT_DATA, MAX_READER_MEMORY_BYTES),
         (Resource::RLIMIT_FSIZE, MAX_SCRATCH_FILE_BYTES),
@@ -44,6 +50,12 @@ pub fn main() -> anyhow::Result<()> {
     let mut file = Vec::new();
     std::io::stdin().read_to_end(&mut file)?;
 
+    if let ReaderProcessTask::Janitor { reader, scratch } = &task
+        && file.is_empty()
+    {
+        lifetime::clean_up(Pid::from_raw(*reader), scratch);
+    }
+
     let result = run_task(task, file).map_err(|error| format!("{error:#}"));
     let mut stdout = std::io::stdout();
     stdout.write_all(result.as_deref().unwrap_or_else(String::as_bytes))?;
@@ -62,6 +74,7 @@ fn run_task(task: ReaderProcessTask, mut file: Vec<u8>) -> anyhow::Result<Vec<u8
     let sandbox_status = sandbox::restrict_fully();
     match task {
         ReaderProcessTask::Probe => Ok(serde_json::to_vec(&sandbox_status)?),
+        ReaderProcessTask::Janitor { .. } => Ok(Vec::new()),
         ReaderProcessTask::Image(processor) => {
             let picture = image::decode(&file)?;
             let image = processor.preprocess(picture.size, &picture.rgb)?;
@@ -100,6 +113,11 @@ fn convert(conversion: &LibreOfficePaths, file: Vec<u8>) -> anyhow::Result<Vec<u
         installation,
         scratch,
     } = conversion;
+    let cleanup = ReaderProcessTask::Janitor {
+        reader: Pid::this().as_raw(),
+        scratch: scratch.clone(),
+    };
+    let _janitor = Janitor::start(READER_PROGRAM_NAME, &serde_json::to_string(&cleanup)?)?;
     sandbox::restrict_for_conversion(installation, scratch);
     let format = DocumentFormat::detect_binary(&file)?.unwrap_or_default();
     // Outlook saves emails in the container of Office 97.

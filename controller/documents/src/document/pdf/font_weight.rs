@@ -34,7 +34,7 @@ impl BoldDetector {
             Some((outline, *threshold))
         });
         if let Some((glyph, threshold)) = measurable {
-            let cached = self.is_bold_by_glyph.entry(glyph.identifier().cache_key());
+            let cached = self.is_bold_by_glyph.entry(glyph.identifier().glyph_key());
             self.was_last_bold = *cached.or_insert_with(|| stem_width(glyph) > threshold);
         }
         self.was_last_bold

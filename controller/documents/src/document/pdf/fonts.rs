@@ -38,6 +38,7 @@ pub(super) struct PdfFont {
     symbol_font: Option<SymbolFont>,
     program: Option<FontData>,
     fallback: OnceCell<FallbackUnicodeMap>,
+    has_identity_to_unicode: OnceCell<bool>,
 }
 
 struct FallbackUnicodeMap {
@@ -81,6 +82,7 @@ impl<'a> PdfFontCache<'a> {
                 symbol_font: SymbolFont::from_name(name),
                 program: Some(data.data),
                 fallback: OnceCell::new(),
+                has_identity_to_unicode: OnceCell::new(),
             })
         });
         font.clone()
@@ -112,7 +114,8 @@ impl<'a> PdfFontCache<'a> {
     pub fn push_characters(&self, font: &PdfFont, glyph: &Glyph<'_>, text: &mut String) {
         let declared = glyph
             .as_unicode()
-            .filter(|declared| !matches!(declared, BfString::Char('\0' | UNKNOWN_CHAR)));
+            .filter(|declared| !matches!(declared, BfString::Char('\0' | UNKNOWN_CHAR)))
+            .filter(|declared| !self.is_only_code(font, glyph, declared));
         let found = declared.or_else(|| match glyph {
             Glyph::Outline(glyph) => font
                 .fallback
@@ -137,7 +140,22 @@ impl<'a> PdfFontCache<'a> {
         }
     }
 
-    fn build_fallback(&self, font: &PdfFont) -> FallbackUnicodeMap {
+    /// Whether a glyph's declared character merely repeats its code. Some programs give `Identity-H` as `ToUnicode`,
+    /// although the codes of their embedded font are CIDs or glyph ids.
+    fn is_only_code(&self, font: &PdfFont, glyph: &Glyph<'_>, declared: &BfString) -> bool {
+        let (Glyph::Outline(glyph), BfString::Char(c)) = (glyph, declared) else {
+            return false;
+        };
+        font.program.is_some()
+            && u32::from(*c) == glyph.char_code()
+            && *font.has_identity_to_unicode.get_or_init(|| {
+                let dictionaries = self.composite_dictionaries(font);
+                dictionaries.into_iter().any(to_unicode_has_no_characters)
+            })
+    }
+
+    /// The dictionaries of the composite fonts that have this font's name.
+    fn composite_dictionaries(&self, font: &PdfFont) -> Vec<&Dict<'a>> {
         let composite = self.composite_fonts.get_or_init(|| {
             let all = self
                 .pdf
@@ -151,7 +169,11 @@ impl<'a> PdfFontCache<'a> {
             dict.get::<Name<'_>>("BaseFont")
                 .is_some_and(|name| name.as_str().rsplit('+').next() == Some(&font.name))
         };
-        let mut dictionaries: Vec<_> = composite.iter().filter(has_name).collect();
+        composite.iter().filter(has_name).collect()
+    }
+
+    fn build_fallback(&self, font: &PdfFont) -> FallbackUnicodeMap {
+        let mut dictionaries = self.composite_dictionaries(font);
         dictionaries.dedup_by_key(|dict| {
             (
                 dict.get::<Name<'_>>("Encoding"),
@@ -248,6 +270,18 @@ impl CidCharacterCollection {
         let cid = (1..=4).find_map(|bytes| self.code_to_cid.lookup_cid_code(code, bytes))?;
         self.cid_to_unicode.lookup_bf_string(cid)
     }
+}
+
+/// Whether a font's `ToUnicode` is a CMap that leads to CIDs, and not to characters.
+fn to_unicode_has_no_characters(font: &Dict<'_>) -> bool {
+    const CHARACTER_SECTION_PREFIX: &[u8] = b"beginbf";
+    let Some(stream) = font.get::<Stream<'_>>("ToUnicode") else {
+        return font.get::<Name<'_>>("ToUnicode").is_some();
+    };
+    let cmap = stream.decoded().unwrap_or_default();
+    !cmap
+        .windows(CHARACTER_SECTION_PREFIX.len())
+        .any(|word| word == CHARACTER_SECTION_PREFIX)
 }
 
 fn cid_family(font: &Dict<'_>) -> Option<CidFamily> {

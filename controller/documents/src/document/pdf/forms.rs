@@ -69,7 +69,9 @@ pub(super) fn apply_annotations(
                 for corners in annotation
                     .get::<Vec<f32>>("QuadPoints")
                     .unwrap_or_default()
-                    .chunks_exact(8)
+                    .as_chunks::<8>()
+                    .0
+                    .iter()
                 {
                     let middle = (corners[1] + corners[5]) / 2.0;
                     drawing

@@ -242,7 +242,14 @@ impl<'a> Device<'a> for PageRasterizer {
         self.clips.pop();
     }
 
-    fn push_transparency_group(&mut self, opacity: f32, _: Option<SoftMask<'a>>, blend: BlendMode) {
+    fn push_transparency_group(
+        &mut self,
+        opacity: f32,
+        _: Option<SoftMask<'a>>,
+        blend: BlendMode,
+        _isolated: bool,
+        _knockout: bool,
+    ) {
         self.groups.push(self.apply_groups(opacity, blend));
     }
 

@@ -327,7 +327,14 @@ impl<'a> Device<'a> for PdfPageRecorder<'_, '_> {
         self.clips.pop();
     }
 
-    fn push_transparency_group(&mut self, opacity: f32, _: Option<SoftMask<'a>>, _: BlendMode) {
+    fn push_transparency_group(
+        &mut self,
+        opacity: f32,
+        _: Option<SoftMask<'a>>,
+        _: BlendMode,
+        _isolated: bool,
+        _knockout: bool,
+    ) {
         self.group_opacities
             .push(opacity * self.group_opacities.last().unwrap_or(&1.0));
     }

@@ -285,6 +285,49 @@ fn a_subject_may_be_folded_within_a_character() {
 }
 
 #[test]
+fn a_long_word_and_a_file_name_that_is_folded_within_a_character_are_decoded() {
+    let word = |bytes: &[u8]| format!("=?gb2312?B?{}?=", BASE64_STANDARD.encode(bytes));
+    let subject = "调整剂量".repeat(100);
+    let file = format!("Subject: {}\r\n\r\nText", word(&gbk(&subject)));
+    assert!(lines(DocumentFormat::Mail, file)[0].ends_with(&subject));
+
+    let name = gbk("剂量.txt");
+    let kind = format!(
+        "text/plain; name=\"{}\r\n {}\"",
+        word(&name[..1]),
+        word(&name[1..])
+    );
+    let file = HEADERS.to_owned() + &multipart("mixed", &[&encoded(&kind, b"one")]);
+    assert_eq!(
+        lines(DocumentFormat::Mail, file),
+        [SENDER, "Doses > 剂量.txt|one"]
+    );
+}
+
+#[test]
+fn a_damaged_or_missing_part_does_not_pass_for_complete() {
+    let email = |kind, parts: &[&str]| HEADERS.to_owned() + &multipart(kind, parts);
+    let garbled = encoded("text/plain", b"one two three").replace("b25l", "b2*l");
+    let without_end = email("mixed", &["\r\nfirst"]).replace("--mixed--", "--mixed");
+    for file in [email("mixed", &["\r\nfirst", &garbled]), without_end] {
+        assert_eq!(
+            lines(DocumentFormat::Mail, file),
+            [SENDER, "Doses|first", "!damaged_parts 1"]
+        );
+    }
+
+    let whole = email(
+        "alternative",
+        &["\r\n25 mg", "Content-Type: text/html\r\n\r\n<p>25 mg"],
+    );
+    let cut = &whole[..whole.rfind("5 mg").unwrap()];
+    assert_eq!(lines(DocumentFormat::Mail, cut), [SENDER, "Doses|25 mg"]);
+
+    let endless = email("mixed", &vec!["\r\na"; 10_001]);
+    assert!(refusal(DocumentFormat::Mail, endless).contains("10,000 parts"));
+}
+
+#[test]
 fn outlook_states_the_encoding_of_a_short_text() {
     for (tag, value, encoding, text) in [
         (0x3ffd_0003, 1251, encoding_rs::WINDOWS_1251, "доза"),

@@ -3,6 +3,8 @@
 mod pages;
 mod tables;
 
+use hayro_interpret::font::StandardFont;
+
 use super::{DocumentFormat, lines, refusal};
 
 pub const SCAN: &str = "q 595 0 0 842 0 0 cm BI /W 1 /H 1 /BPC 8 /CS /G ID x EI Q ";
@@ -42,9 +44,14 @@ pub fn file(pages: &[&str], annotations: &str) -> Vec<u8> {
             page.len()
         ));
     }
+    assemble(&objects)
+}
+
+/// Numbers the objects from 1. The first is the catalog.
+fn assemble(objects: &[String]) -> Vec<u8> {
     let mut file = "%PDF-1.7\n".to_owned();
     let mut places = format!("xref\n0 {}\n0000000000 65535 f \n", objects.len() + 1);
-    for (number, object) in (1..).zip(&objects) {
+    for (number, object) in (1..).zip(objects) {
         places += &format!("{:010} 00000 n \n", file.len());
         file += &format!("{number} 0 obj\n{object}\nendobj\n");
     }
@@ -130,6 +137,36 @@ fn what_is_drawn_beside_and_over_a_text_keeps_its_meaning() {
             "{more}"
         );
     }
+}
+
+#[test]
+fn the_glyph_ids_of_an_embedded_font_do_not_pass_for_characters() {
+    let stream = |filter: &str, data: &str| {
+        format!(
+            "<<{filter}/Length {}>>stream\n{data}\nendstream",
+            data.len()
+        )
+    };
+    let (program, _) = StandardFont::Helvetica.get_font_data();
+    let program: &[u8] = (*program).as_ref();
+    let digits = Vec::from_iter(program.iter().map(|byte| format!("{byte:02x}"))).concat();
+    let page = text(70, 700, "x 25") + "BT /E 10 Tf 94 700 Td <0030> Tj ET";
+    let file = assemble(&[
+        "<</Type/Catalog/Pages 2 0 R>>".to_owned(),
+        "<</Type/Pages/Kids[3 0 R]/Count 1/MediaBox[0 0 595 842]>>".to_owned(),
+        "<</Type/Page/Parent 2 0 R/Contents 4 0 R\
+        /Resources<</Font<</L<</Subtype/Type1/BaseFont/Courier>>/E 5 0 R>>>>>>"
+            .to_owned(),
+        stream("", &page),
+        "<</Subtype/Type0/BaseFont/Song/Encoding/Identity-H/ToUnicode/Identity-H\
+        /DescendantFonts[<</Subtype/CIDFontType0/FontDescriptor<</FontFile3 6 0 R>>>>]>>"
+            .to_owned(),
+        stream("/Filter/ASCIIHexDecode", &(digits + ">")),
+    ]);
+    assert_eq!(
+        lines(DocumentFormat::Pdf, file),
+        ["x 25\u{fffd}", "!unmapped_characters 1"]
+    );
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::io::Read;
 
-use hayro_ccitt::{DecodeSettings, DecoderContext, EncodingMode};
+use hayro_ccitt::{DecodeSettings, EncodingMode};
 use weezl::{BitOrder, LzwStatus};
 
 use crate::image::codecs::ParsedJpeg;
@@ -83,7 +83,7 @@ impl TiffCompression {
         shape: TiffChunkShape,
         encoding: EncodingMode,
     ) -> Result<Vec<u8>, Error> {
-        let mut context = DecoderContext::new(DecodeSettings {
+        let settings = DecodeSettings {
             columns: shape.columns as u32,
             rows: shape.rows as u32,
             end_of_block: true,
@@ -91,12 +91,13 @@ impl TiffCompression {
             rows_are_byte_aligned: matches!(self, Self::ModifiedHuffman),
             encoding,
             strict: true,
-        });
+            cancel: None,
+        };
         let mut rows = CcittRowCollector {
             columns: shape.columns,
             bits: Vec::new(),
         };
-        hayro_ccitt::decode(data, &mut rows, &mut context)
+        hayro_ccitt::decode(data, &mut rows, &settings)
             .map_err(|error| ImageFormat::Tiff.damaged(error))?;
         Ok(rows.bits)
     }
