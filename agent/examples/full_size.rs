@@ -6,16 +6,20 @@
 //! after the first kind.
 
 use std::path::Path;
+use std::sync::OnceLock;
+use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::{Context, Result, anyhow, bail};
 use izar_agent::bench::driver::{BenchmarkEngineDriver, EosPolicy};
 use izar_agent::bench::local::BenchmarkModelFiles;
 use izar_common::chat::{JobEvent, PriorityClass, TokenId};
 use izar_common::wire::agent::{ComputeDevice, EngineOptions};
+use izar_common::wire::worker::LOADING_TABLES_STEP;
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::startup::{self, ModelStartupEvent};
 use izar_kernels::{BLOCK_TOKENS, cuda, dry_run, gpu_counters};
 use izar_models::adapter::LoraBaseModel;
+use izar_models::ngram_tables::NGRAM_ROW_COUNTER;
 use izar_models::training;
 use serde_json::{Value, json};
 
@@ -28,6 +32,9 @@ const PROMPT_TOKENS: usize = 4096;
 /// The usual LoRA rank, and enough adapters of it to exceed a GPU's budget.
 const ADAPTER_RANK: usize = 16;
 const ADAPTER_COUNT: usize = 3;
+
+/// What the worker has said of its n-gram tables, if it has any.
+static TABLES_STEP: OnceLock<String> = OnceLock::new();
 
 struct FullSizeDryRun {
     model: BenchmarkModelFiles,
@@ -56,6 +63,11 @@ fn run() -> Result<()> {
     dry_run::begin();
     izar_common::logging::init(Some("warn"));
     startup::set_listener(|event| {
+        if let ModelStartupEvent::Began(step) = &event
+            && step.starts_with(LOADING_TABLES_STEP)
+        {
+            TABLES_STEP.get_or_init(|| step.clone());
+        }
         if let ModelStartupEvent::FellBack(reason) | ModelStartupEvent::Failed(reason) = event {
             eprintln!("{reason}");
             cuda::exit::immediately(1);
@@ -210,6 +222,8 @@ impl FullSizeDryRun {
         line["name"] = name.into();
         line["steps"] = counters.steps.into();
         line["barriers"] = counters.barriers.into();
+        line["table_rows"] = NGRAM_ROW_COUNTER.load(Relaxed).into();
+        line["tables_step"] = json!(TABLES_STEP.get());
         line["sizes"] = json!({
             "weight_bytes": self.drive.weight_bytes(),
             "cache_tokens": self.cache_tokens(),

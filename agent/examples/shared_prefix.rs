@@ -82,7 +82,7 @@ fn load(request: &split::ModelLoadSpec) -> Result<LoadedModel, izar_models::Erro
     let source = request.open_weights()?;
     let loaded = match request.engine.split {
         1 => izar_models::build(&source.check()?, &source, &request.model_options()?)?,
-        _ => request.load_model()?,
+        _ => request.load_model(None)?,
     };
     Ok(LoadedModel {
         warm_up: WarmUpPlan::NONE,

@@ -28,7 +28,7 @@ pub struct InspectedModelProperties {
     pub cache_bytes_per_token: usize,
     /// The state that each running sequence keeps outside of the KV cache.
     pub window_bytes: usize,
-    /// N-gram tables, which are read through the page cache.
+    /// N-gram tables, which a replica keeps in host memory if they fit.
     pub table_bytes: u64,
     pub memory: Vec<WeightMemoryEstimate>,
     /// The number of experts in a layer, and how many of them each token uses; both 0 for dense
@@ -296,7 +296,7 @@ fn format_summary(summary: &InspectedModelProperties) -> String {
     if summary.table_bytes > 0 {
         line(
             "n-gram tables",
-            format!("{} in the page cache", format_bytes(summary.table_bytes)),
+            format!("{} of host memory", format_bytes(summary.table_bytes)),
         );
     }
     for WeightMemoryEstimate {

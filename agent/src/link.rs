@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +32,7 @@ use izar_common::wire::logs::{
 };
 use izar_common::wire::work::AgentWorkReport;
 use izar_common::wire::{self, Extensible};
+use izar_engine::free_memory;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -90,34 +92,12 @@ impl MachineFacts {
             pid: std::process::id(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cores: std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32),
-            memory_bytes: std::fs::read_to_string("/proc/meminfo")
-                .ok()
-                .and_then(|text| parse_total_memory(&text))
-                .map(|bytes| bytes.min(container_memory_limit().unwrap_or(u64::MAX)))
-                .unwrap_or(0),
+            memory_bytes: free_memory::total_bytes(Path::new("/")).unwrap_or(0),
             gpu_count: std::fs::read_dir(NVIDIA_PROC_GPUS_DIR)
                 .map_or(0, |gpus| gpus.count() as u32),
             labels,
         }
     }
-}
-
-/// The memory limit of the container that the agent runs in, if there is one.
-fn container_memory_limit() -> Option<u64> {
-    std::fs::read_to_string("/sys/fs/cgroup/memory.max")
-        .ok()?
-        .trim()
-        .parse()
-        .ok()
-}
-
-/// Finds the machine's memory in the text of `/proc/meminfo`.
-fn parse_total_memory(meminfo: &str) -> Option<u64> {
-    let line = meminfo
-        .lines()
-        .find_map(|line| line.strip_prefix("MemTotal:"))?;
-    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    kib.checked_mul(1024)
 }
 
 /// The sources of the changing state that the agent reports about its machine.
@@ -688,20 +668,5 @@ async fn accept_streams(
                 izar_common::quic::stop(&mut rx);
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn total_memory_is_parsed_from_proc_meminfo() {
-        assert_eq!(
-            parse_total_memory("MemTotal:       16303448 kB\nMemFree: 1 kB\n"),
-            Some(16_303_448 * 1024)
-        );
-        assert_eq!(parse_total_memory("MemFree: 1 kB\n"), None);
-        assert_eq!(parse_total_memory("MemTotal: much\n"), None);
     }
 }

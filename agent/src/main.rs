@@ -14,6 +14,7 @@ use izar_agent::config::Config;
 use izar_agent::config_report::config_report;
 use izar_agent::daemon::AgentDaemon;
 use izar_common::{descriptors, logging, secrecy, service};
+use izar_external::worker::EXTERNAL_WORKER_SETUP_ENV;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
@@ -64,6 +65,9 @@ enum AgentSubcommand {
     /// Compute one part of a split model (started by a worker).
     #[command(hide = true)]
     Shard,
+    /// Calibrate a split model with the cores of all its parts (started by a worker).
+    #[command(hide = true)]
+    Calibrate,
     /// End an external engine once its worker has died (started by that worker).
     #[command(hide = true)]
     Reap { worker: u32 },
@@ -91,25 +95,40 @@ enum AgentSubcommand {
     Bench(izar_agent::bench::BenchCommand),
 }
 
+impl AgentSubcommand {
+    /// Whether this process supervises an external engine, which inherits its environment.
+    fn is_external_worker(&self) -> bool {
+        matches!(self, Self::Worker { .. }) && std::env::var_os(EXTERNAL_WORKER_SETUP_ENV).is_some()
+    }
+}
+
 fn main() {
     secrecy::disable_core_dumps();
-    izar_kernels::cuda::set_environment();
     izar_kernels::cuda::exit::run_and_exit(|| run(AgentArgs::parse()))
 }
 
 fn run(mut args: AgentArgs) -> anyhow::Result<()> {
     izar_kernels::startup::timeout()?;
     izar_kernels::startup::allows_graphs()?;
+    // The daemon has no subcommand, and its environment reaches external engines too.
+    if let Some(command) = &args.command
+        && !command.is_external_worker()
+    {
+        izar_kernels::cuda::set_environment();
+    }
     match args.command.take() {
         Some(AgentSubcommand::Worker { log_level, .. }) => {
             let agent = connect_to_parent(log_level.as_deref())?;
-            match std::env::var(izar_external::worker::EXTERNAL_WORKER_SETUP_ENV) {
+            match std::env::var(EXTERNAL_WORKER_SETUP_ENV) {
                 Ok(setup) => izar_external::worker::run(agent, &setup),
                 Err(_) => izar_engine::serve::run(agent),
             }
         }
         Some(AgentSubcommand::Reap { worker }) => izar_external::processes::run_reaper(worker),
         Some(AgentSubcommand::Shard) => connect_to_parent(None).and_then(izar_engine::split::run),
+        Some(AgentSubcommand::Calibrate) => {
+            connect_to_parent(None).and_then(izar_engine::calibration::run_child)
+        }
         Some(AgentSubcommand::Inspect {
             path,
             agent_memory,

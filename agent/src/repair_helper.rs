@@ -5,7 +5,7 @@
 //! standard input. The request is one line, and so is the response:
 //!
 //! ```text
-//! reset GPU-<uuid>      nvidia-smi --gpu-reset -i GPU-<uuid>
+//! reset GPU-<uuid>      nvidia-smi --gpu-reset -i GPU-<uuid>, with persistence mode off meanwhile
 //! release GPU-<uuid>    ends the processes that compute on the GPU, which a reset needs
 //! reboot                systemctl reboot; refused if a controller runs here, because the
 //!                       leader has only checked the agents
@@ -45,6 +45,9 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a program may run. A reset takes seconds. Less than the unit's `RuntimeMaxSec=`.
 const REPAIR_SUBPROCESS_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// How long persistence mode may take to change. Twice this and a reset are also less than `RuntimeMaxSec=`.
+const PERSISTENCE_MODE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// How long processes may take to end after SIGTERM, before they are killed.
 const REPAIR_SIGTERM_GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -231,8 +234,11 @@ fn execute(request: &RepairHelperRequest, args: &RepairHelperArgs) -> anyhow::Re
     match request {
         RepairHelperRequest::Reset(gpu) => {
             let _lock = lock_exclusively(&args.folder)?;
-            run_program(&args.nvidia_smi, &["--gpu-reset", "-i", &gpu.0])?;
-            Ok("ok".into())
+            // In persistence mode, NVIDIA's daemon keeps the GPU open, and the driver may refuse the reset.
+            set_persistence_mode(&args.nvidia_smi, gpu, false);
+            let reset = run_program(&args.nvidia_smi, &["--gpu-reset", "-i", &gpu.0]);
+            set_persistence_mode(&args.nvidia_smi, gpu, true);
+            reset.map(|_| "ok".into())
         }
         RepairHelperRequest::Release(gpu) => {
             let _lock = lock_exclusively(&args.folder)?;
@@ -252,6 +258,14 @@ fn execute(request: &RepairHelperRequest, args: &RepairHelperArgs) -> anyhow::Re
         }
         RepairHelperRequest::MayReboot => Ok("ok".into()),
         RepairHelperRequest::Idle => lock_exclusively(&args.folder).map(|_| "ok".into()),
+    }
+}
+
+/// A failure is only logged: a faulty GPU may refuse this and still be reset, and it also works without the mode.
+fn set_persistence_mode(nvidia_smi: &Path, gpu: &Gpu, is_on: bool) {
+    let arguments = ["-i", &gpu.0, "-pm", if is_on { "1" } else { "0" }];
+    if let Err(error) = run_program_within(nvidia_smi, &arguments, PERSISTENCE_MODE_TIMEOUT) {
+        log::warn!(gpu:?, is_on, reason = format!("{error:#}"); "cannot change persistence mode");
     }
 }
 
@@ -277,6 +291,14 @@ fn lock_exclusively(folder: &Path) -> anyhow::Result<Flock<File>> {
 
 /// Runs a program and returns its output. Fails with the output if the program fails.
 fn run_program(program: &Path, arguments: &[&str]) -> anyhow::Result<String> {
+    run_program_within(program, arguments, REPAIR_SUBPROCESS_TIMEOUT)
+}
+
+fn run_program_within(
+    program: &Path,
+    arguments: &[&str],
+    timeout: Duration,
+) -> anyhow::Result<String> {
     let name = program.display();
     let mut child = Command::new(program)
         .args(arguments)
@@ -296,13 +318,10 @@ fn run_program(program: &Path, arguments: &[&str]) -> anyhow::Result<String> {
         .with_context(|| format!("wait for {name}"))?
         .is_none()
     {
-        if started.elapsed() > REPAIR_SUBPROCESS_TIMEOUT {
+        if started.elapsed() > timeout {
             // An error means that it has just ended.
             let _ = child.kill();
-            bail!(
-                "{name} did not end within {} s",
-                REPAIR_SUBPROCESS_TIMEOUT.as_secs()
-            );
+            bail!("{name} did not end within {} s", timeout.as_secs());
         }
         std::thread::sleep(REPAIR_PROCESS_EXIT_POLL_INTERVAL);
     }

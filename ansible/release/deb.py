@@ -18,6 +18,7 @@ SCRIPTS = pathlib.Path(__file__).resolve().parent / "debian"
 PLACES = (
     ("bin/", "usr/bin/"),
     ("share/zsh/site-functions/", "usr/share/zsh/vendor-completions/"),
+    ("share/izar/THIRD-PARTY", "usr/share/doc/izar/THIRD-PARTY"),
     ("share/", "usr/share/"),
     ("docs/", "usr/share/doc/izar/docs/"),
     ("README", "usr/share/doc/izar/README"),

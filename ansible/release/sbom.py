@@ -10,6 +10,7 @@ import json
 import time
 import tomllib
 import uuid
+from typing import Any
 
 # The packages whose programs are in a release.
 ROOTS = ("izar", "izar-controller", "izar-agent")
@@ -56,7 +57,7 @@ def document(metadata, lock, target, version, when):
     return body
 
 
-def needed(metadata):
+def needed(metadata: dict[str, Any]) -> dict[str, list[str]]:
     """Returns every package that the roots depend on, with its own dependencies: {id: [id]}."""
     nodes = {node["id"]: node for node in metadata["resolve"]["nodes"]}
     names = {package["id"]: package["name"] for package in metadata["packages"]}

@@ -203,6 +203,17 @@ class Release(unittest.TestCase):
             self.assertIn(dependency["ref"], {main, *components})
             self.assertLessEqual(set(dependency["dependsOn"]), set(components))
 
+    def test_both_packages_have_a_notice_for_every_third_party_component(self):
+        notices = self.member("share/izar/THIRD-PARTY-NOTICES.txt").decode()
+        entries = dict(re.findall(r"(?m)^(\S.*)\n    Licence: .+\n    Authors: .+\n    Source: .+\n    Texts: +(\d.*)$", notices))
+        components = json.loads(self.member("sbom.cdx.json"))["components"]
+        self.assertLessEqual({f"{one['name']} {one['version']}" for one in components if "hashes" in one}, set(entries))
+        self.assertEqual(set(", ".join(entries.values()).split(", ")), set(re.findall(r"(?m)^Text (\d+)$", notices)))
+        for words in ("Copyright (c) Pagefind", "Tokio Contributors", "Mozilla Public License Version 2.0"):
+            self.assertIn(words, notices)
+        self.assertNotIn(str(pathlib.Path.home() / ".cargo"), notices)
+        self.assertIn("./usr/share/doc/izar/THIRD-PARTY-NOTICES.txt", build.output("dpkg-deb", "--contents", self.package).split())
+
     def test_a_program_that_was_not_built_is_named(self):
         empty = self.folder / "empty"
         empty.mkdir()
@@ -240,6 +251,31 @@ class Release(unittest.TestCase):
     def test_a_missing_key_says_how_to_make_one(self):
         with self.assertRaisesRegex(build.Refused, "ssh-keygen -t ed25519"):
             build.release(self.programs, self.folder / "four", self.folder / "nowhere")
+
+
+class Notices(unittest.TestCase):
+    def texts(self, expression, files):
+        folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        for name, text in files.items():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_text(text)
+        package = {"name": "x", "version": "1.0.0", "authors": [], "license": expression, "license_file": None}
+        return build.notices.crate(package | {"manifest_path": folder / "Cargo.toml"}).texts
+
+    def test_a_crate_s_own_texts_are_kept_with_those_of_the_code_that_it_bundles(self):
+        kept = {"LICENSE": "Ann, no warranty", "NOTICE": "Bo", "c/zlib/COPYING": "Cy"}
+        others = {"src/license.rs": "code", "tests/LICENSE": "test data", "README.md": "words"}
+        self.assertEqual(self.texts("MIT", kept | others), list(kept.values()))
+
+    def test_a_crate_without_the_terms_of_its_licence_gets_the_standard_ones(self):
+        for files in ({}, {"LICENSE-MIT": "../../LICENSE-MIT"}, {"c/LICENSE": "Cy, no warranty"}):
+            self.assertIn("Permission is hereby granted", self.texts("Zlib OR MIT", files)[-1])
+        self.assertEqual([len(self.texts(both, {})) for both in ("MIT/Apache-2.0", "MIT AND BSD-3-Clause")], [1, 2])
+
+    def test_a_licence_without_any_text_stops_the_release(self):
+        for expression in ("Zlib", "MIT AND Zlib", "Apache-2.0 WITH LLVM-exception", None):
+            with self.assertRaisesRegex(build.notices.UnknownLicense, "x has no licence file"):
+                self.texts(expression, {})
 
 
 if __name__ == "__main__":

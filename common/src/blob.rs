@@ -20,6 +20,7 @@ use crate::id::Hash;
 
 mod check;
 mod dedup;
+mod derived;
 mod reader;
 mod space;
 mod sparse;
@@ -28,6 +29,7 @@ mod sweep;
 mod transfer;
 
 pub use check::{DamagedOrMissingBlob, list_damaged};
+pub use derived::DerivedFile;
 pub use reader::RemoteBlobStore;
 pub use space::models_folder;
 pub use sparse::RandomAccessBlobWriter;

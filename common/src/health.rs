@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{DeploymentId, Hash, NumericsId, WorkerId};
 
 pub mod gpu;
+pub mod gpu_settings;
 
 /// Orders assignments: the highest wins, and a newer cluster incarnation beats every index of an
 /// older one.

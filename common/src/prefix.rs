@@ -52,7 +52,10 @@ impl PrefixBlockHasher {
         let mut text =
             [0; size_of::<PrefixBlockHash>() + PREFIX_BLOCK_TOKENS * size_of::<TokenId>()];
         text[..parent.len()].copy_from_slice(&parent);
-        let slots = text[parent.len()..].chunks_exact_mut(size_of::<TokenId>());
+        let slots = text[parent.len()..]
+            .as_chunks_mut::<{ size_of::<TokenId>() }>()
+            .0
+            .iter_mut();
         slots
             .zip(tokens)
             .for_each(|(slot, token)| slot.copy_from_slice(&token.to_le_bytes()));
@@ -61,7 +64,11 @@ impl PrefixBlockHasher {
     /// Hashes the full blocks at the start of `tokens`, at most `max_blocks` of them.
     pub fn hash_blocks(&self, tokens: &[TokenId], max_blocks: usize) -> Vec<PrefixBlockHash> {
         let mut parent = self.root;
-        let blocks = tokens.chunks_exact(PREFIX_BLOCK_TOKENS).take(max_blocks);
+        let blocks = tokens
+            .as_chunks::<PREFIX_BLOCK_TOKENS>()
+            .0
+            .iter()
+            .take(max_blocks);
         blocks
             .map(|tokens| {
                 parent = self.hash_block(parent, tokens);

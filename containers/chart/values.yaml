@@ -1,4 +1,4 @@
-# See docs/kubernetes.md.
+# See docs/containers.md.
 
 # Built from containers/Dockerfile and pushed to your registry. With GPUs, build the target `cuda`.
 image: izar:cpu
@@ -30,7 +30,7 @@ controller:
   extraSecrets: []
   # TOML that is appended to the configuration, such as [alerts] or [traces].
   # A collector without TLS needs `allow_http = true` in [traces].
-  # A hosted provider and its proxy go here too, with their key and password in extraSecrets; see docs/hosted.md.
+  # A hosted provider and its proxy go here too, with their key and password in extraSecrets; see docs/engines.md.
   config: ""
   # The SHA-256 of the bearer token for /metrics. Empty: /metrics is off.
   metricsTokenSha256: ""
@@ -76,6 +76,8 @@ agent:
   # Holds a copy of the models that it runs, so that a restart does not fetch them again.
   storage: 100Gi
   storageClass: ""
+  # Izar plans within the memory limit. DeepSeek-V4.1-Flash on GPUs needs 240Gi to hold its n-gram tables; with less,
+  # `izar models deploy` warns that the disk sets the speed.
   resources:
     requests: {cpu: "2", memory: 16Gi}
     limits: {memory: 16Gi}
@@ -100,6 +102,8 @@ backup:
   to: ""
   everySeconds: 3600
   keep: 48
+  # For how many days the first backup of each day is kept too.
+  keepDaily: 0
   # Store only what has changed. Every 24th backup is a full one.
   incremental: false
   # The Secret with AWS_ENDPOINT_URL, AWS_ACCESS_KEY_ID and the other variables in docs/backup.md.

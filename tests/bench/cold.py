@@ -53,7 +53,7 @@ def measure(file):
     times += tokens
     figures["kill -9 to the next token, s"] = max(b - a for a, b in zip(times, times[1:]))
 
-    small = ["models", "deploy", ready["model"], "--quant", "int4", "--cache-mib", "24", "--max-context", "1024", "--max-batch", "2"]
+    small = ["models", "deploy", ready["model"], "--quant", "int4", "--cache-mib", "24", "--max-context", "1024", "--max-batch", "2", "--wait"]
     subprocess.run([IZAR, "--socket", processes("controller")[0]["admin_socket"], *small], check=True, stdout=subprocess.DEVNULL)
     time.sleep(5)
     list(ask(ready, list(range(100, 1000))))

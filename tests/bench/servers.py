@@ -36,7 +36,7 @@ def main() -> None:
     loads = {}
     with tempfile.TemporaryDirectory(prefix="izar-") as name:
         folder = Path(name)
-        with start.izar(options.izar, options.gguf, folder) as izar:
+        with start.izar(options.izar, options.gguf, folder, options.kernels) as izar:
             os.environ["SSL_CERT_FILE"] = izar.ca
             for load in options.loads:
                 rounds = compare(LOADS[load], izar, options, folder)
@@ -54,6 +54,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--izar", type=Path, default=start.ROOT / "target/release/izar")
     parser.add_argument("--gguf", type=Path, default=f"{start.SMOLLM2}.Q8_0.gguf", help="a SmolLM2 of any size")
     parser.add_argument("--peer", type=peer, action="append", default=[], metavar="NAME=COMMAND", help="repeatable")
+    parser.add_argument("--kernels", default="auto", help="Izar's instruction set, such as avx2")
     parser.add_argument("--loads", nargs="+", choices=list(LOADS), default=list(LOADS))
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--scale", type=float, default=1, help="multiplies the number of requests in a round")

@@ -37,7 +37,7 @@ class Izar:
 
 
 @contextlib.contextmanager
-def izar(program: Path, model: Path, folder: Path) -> Iterator[Izar]:
+def izar(program: Path, model: Path, folder: Path, kernels: str = "auto") -> Iterator[Izar]:
     """One controller and one agent, with TLS and the audit trail, and a deployment with the default options."""
     file = folder / "cluster/ready.json"
     line = [str(program), "dev", "--model", "echo", "--api-port", "0", "--dir", str(file.parent)]
@@ -46,7 +46,7 @@ def izar(program: Path, model: Path, folder: Path) -> Iterator[Izar]:
         controller = next(process for process in ready["processes"] if process["role"] == "controller")
         cluster = Izar(program, controller["admin_socket"], controller["endpoint"], ready["ca"], ready["key"])
         cluster.run("models", "import", model.resolve(), "--name", MODEL)
-        cluster.run("models", "deploy", MODEL, "--wait")
+        cluster.run("models", "deploy", MODEL, "--kernels", kernels, "--wait")
         yield cluster
 
 

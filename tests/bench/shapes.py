@@ -60,6 +60,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--earlier", metavar="IZAR", help="another build instead of a peer; also compares peak memory")
     parser.add_argument("--prompts", nargs="+", type=int, default=[128, 2048, 8192], help="their lengths in tokens")
     parser.add_argument("--layers", type=int, choices=range(1, 9), help="fewer make a shorter run")
+    parser.add_argument("--kernels", default="auto", help="Izar's instruction set, such as avx2")
     parser.add_argument("--threads", type=int, default=2)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results there, for shapes_chart.py")
@@ -99,10 +100,10 @@ def compare(options: argparse.Namespace, file: Path, prompt: int) -> list[tuple[
     rounds = []
     for _ in range(options.rounds):
         if options.earlier:
-            peers = [izar_rates(options.earlier, file, options.threads, prompt, streams)]
+            peers = [izar_rates(options.earlier, file, options, prompt, streams)]
         else:
             peers = [peer_rates(command, file, options.threads, prompt, streams) for command in options.peer]
-        rounds.append([izar_rates(options.izar, file, options.threads, prompt, streams), *peers])
+        rounds.append([izar_rates(options.izar, file, options, prompt, streams), *peers])
 
     decoding = [f"{count} stream{'s' * (count > 1)} after {prompt:,}" for count in streams]
     memory = [f"peak MB with {prompt:,}"] if options.earlier else []
@@ -113,9 +114,10 @@ def compare(options: argparse.Namespace, file: Path, prompt: int) -> list[tuple[
     return results
 
 
-def izar_rates(program: str, file: Path, threads: int, prompt: int, streams: list[int]) -> list[float]:
+def izar_rates(program: str, file: Path, options: argparse.Namespace, prompt: int, streams: list[int]) -> list[float]:
     """The rate of the prompt, then that of each number of streams, then the peak memory in MB."""
-    flags = f"--threads {threads} --prompt {prompt} --batch {','.join(map(str, streams))} --tokens {TOKENS} --rounds 1"
+    flags = f"--threads {options.threads} --kernels {options.kernels} --rounds 1"
+    flags += f" --prompt {prompt} --batch {','.join(map(str, streams))} --tokens {TOKENS}"
     report = json.loads(run([program, "bench", "engine", "--json", "--model", str(file), *flags.split()]).stdout)
     decoding = [decode["tokens_per_s"] for decode in report["decode"]]
     return [report["prefill_tokens_per_s"], *decoding, report["resident_peak_bytes"] / 1e6]

@@ -5,7 +5,8 @@
 
 A worker's engine starts, computes prompts, fills its batch and reaches its longest context. A dense model then serves
 adapters. It fails unless every card always has 1 GiB free, less the adapters' budget, and the weights, the cache and
-the memory in use are within 5 % of `izar models plan`.
+the memory in use are within 5 % of `izar models plan`. N-gram tables must have the planned size, and the cards
+must look up a token's rows once.
 
 The counts are the first card's, for each step. `host` is the CPU time of the whole process without the simulator's,
 so it is the work for all cards together, which a server with enough cores does side by side. It leaves out the real
@@ -19,6 +20,7 @@ import dataclasses
 import itertools
 import json
 import os
+import re
 import statistics
 import subprocess
 import sys
@@ -146,6 +148,8 @@ class Deployment:
     max_batch: int = 32
     # With NCCL's costly allocator, as an operator might ask for. The cache must give way.
     has_costly_graphs: bool = False
+    # What `deploy` must choose on eight cards, if the operator names neither a split nor a format.
+    is_default: bool = False
 
 
 DEPLOYMENTS = {
@@ -154,9 +158,9 @@ DEPLOYMENTS = {
     "70B-on-1": Deployment(LLAMA_70B, 1, "int4"),
     "70B-on-4": Deployment(LLAMA_70B, 4),
     "70B-on-4-costly-graphs": Deployment(LLAMA_70B, 4, has_costly_graphs=True),
-    "V4-Flash-on-4": Deployment(V4_FLASH, 4),
-    "V4.1-Flash-on-8": Deployment(V41_FLASH, 8),
-    "R1-on-8": Deployment(R1, 8, "int4-experts"),
+    "V4-Flash-on-4": Deployment(V4_FLASH, 4, is_default=True),
+    "V4.1-Flash-on-8": Deployment(V41_FLASH, 8, is_default=True),
+    "R1-on-8": Deployment(R1, 8, "int4-experts", is_default=True),
 }
 
 
@@ -183,6 +187,14 @@ def plan(deployment: Deployment, model: Path) -> Line:
     return next(layout for layout in layouts if layout["split"] == deployment.cards)
 
 
+def check_default(deployment: Deployment, model: Path) -> None:
+    line = [str(PROGRAMS / "izar"), "models", "plan", str(model), "--json", "--gpus", "8xA100-80GB"]
+    layouts: list[Line] = json.loads(subprocess.check_output(line))["servers"][0]["layouts"]
+    chosen = [(layout["split"], layout["quant"]) for layout in layouts if layout["default"]]
+    if chosen != [(deployment.cards, deployment.quant)]:
+        sys.exit(f"deploy would choose {chosen}, which this run does not cover")
+
+
 def per_step(lines: list[Line]) -> dict[str, Line]:
     """The steps of each kind of work, and the counts for one of them. The start counts as one step."""
     rounds: dict[str, list[Line]] = {}
@@ -207,6 +219,20 @@ def judge(deployment: Deployment, last: Line, planned: Line) -> bool:
     print("  against the plan:", ", ".join(f"{name} {ratio:.3f}" for name, ratio in ratios.items()))
     budget = planned["adapter_bytes"] if last["name"] == "adapters" else 0
     return bool(free + budget >= GIB) and agrees != deployment.has_costly_graphs
+
+
+def judge_tables(deployment: Deployment, lines: list[Line], planned: Line) -> bool:
+    """Prints the host memory and the lookups of the n-gram tables, and returns whether they are as they must be."""
+    config, step = deployment.config, lines[-1]["tables_step"]
+    if "engram_layer_ids" not in config:
+        return step is None and planned["ngram_table_bytes"] == 0
+    table_mib = int(re.findall(r"of (\d+) MiB", step)[0])
+    token_rows = len(config["engram_layer_ids"]) * (config["engram_max_ngram_size"] - 1) * config["engram_n_heads"]
+    prompts = [(before, after) for before, after in itertools.pairwise(lines) if after["name"] == PROMPT]
+    rows = statistics.median(after["table_rows"] - before["table_rows"] for before, after in prompts) / 512
+    print(f"  n-gram tables: {table_mib / 1024:.1f} GiB of host memory; {rows:.0f} rows for each token")
+    planned_mib: int = -(-planned["ngram_table_bytes"] >> 20)
+    return table_mib == planned_mib and round(rows / token_rows) == 1
 
 
 def show(lines: list[Line]) -> None:
@@ -243,11 +269,14 @@ def main() -> None:
         with tempfile.TemporaryDirectory(dir=WORK) as folder:
             model = Path(folder) / "model"
             checkpoints.write(model, deployment.config)
+            if deployment.is_default:
+                check_default(deployment, model)
             # Graphs have taken their memory once the worker has started.
             only = ["prompts"] if deployment.has_costly_graphs else []
             lines = run(deployment, model, PROGRAMS / "examples/full_size", *only)
             show(lines)
-            if not judge(deployment, lines[-1], plan(deployment, model)):
+            planned = plan(deployment, model)
+            if not all([judge(deployment, lines[-1], planned), judge_tables(deployment, lines, planned)]):
                 failed.append(name)
     if failed:
         sys.exit(f"the memory is not as planned: {', '.join(failed)}")

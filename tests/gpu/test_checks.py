@@ -5,6 +5,7 @@ import pathlib
 import re
 import subprocess
 import tempfile
+import time
 import unittest
 
 import openai
@@ -97,9 +98,10 @@ class Workers(Case):
         # No client waits as long as the deadline.
         for _ in range(8):
             self.assertRaises(openai.APIError, self.ask, "card", timeout=5)
-        until(lambda: "a sum over NCCL did not return" in self.cluster.log())
+        advice = "PCIe ACS or the IOMMU can block sums between cards: turn them off, or set NCCL_P2P_DISABLE=1"
+        until(lambda: f"a sum over NCCL did not return within engine.card_timeout_s; {advice}" in self.cluster.log())
         until(lambda: "checking sums over NCCL" in self.cluster.worker("card", "loading")["detail"])
-        until(lambda: "sums over NCCL between 2 cards did not finish within 20 s" in self.cluster.log())
+        until(lambda: f"sums over NCCL between 2 cards did not finish within 20 s; {advice}" in self.cluster.log())
         hang.unlink()
         self.cluster.worker("card", "ready")
         self.assertEqual(self.ask("card"), self.ask("cpu"))
@@ -113,6 +115,22 @@ class Workers(Case):
         self.assertRegex(worker["detail"], "plain launches replace graphs, because the worker hung with them")
         self.assertIn("trying a graph with sums between 2 cards did not finish within 20 s", self.cluster.log())
         self.assertEqual(self.ask("card"), self.ask("cpu"))
+
+    def test_ngram_tables_may_load_for_longer_than_the_deadline_of_a_card(self):
+        model, hold = "deepseek-v4.1-fp4", self.folder / "hold"
+        # Compiles the kernels, so that no other step comes near the deadline.
+        self.passes(*small(model), "--split", "2", FAKE_CARDS=TWO_CARDS)
+        hold.touch()
+        variables = {"FAKE_CARDS": TWO_CARDS, "IZAR_NGRAM_HOLD": str(hold), "IZAR_CARD_TIMEOUT_S": "20"}
+        self.cluster = self.enterContext(dev("--model", "echo", **variables))
+        self.cluster.izar("models", "import", GOLDEN / model, "--name", "card", "--encrypt")
+        self.cluster.izar("models", "deploy", "card", *SMALL, "--device", "cuda:0", "--split", "2")
+        until(lambda: "loading the n-gram tables" in self.cluster.worker("card", "loading")["detail"])
+        pid = self.cluster.worker("card", "loading")["pid"]
+        time.sleep(25)
+        hold.unlink()
+        worker = self.cluster.worker("card", "ready", "backoff")
+        self.assertEqual((worker["state"], worker["pid"], worker["detail"]), ("ready", pid, ""))
 
     def test_an_operator_can_turn_graphs_off(self):
         self.assertEqual(self.deploy(IZAR_CARD_GRAPHS="0")["detail"], "")

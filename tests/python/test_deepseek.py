@@ -1,12 +1,17 @@
 """Small DeepSeek checkpoints in a real cluster: import, prompts, tool calls, and a model that is split."""
 
 import hashlib
+import itertools
 import json
 import os
 import pathlib
+import random
+import re
 import shutil
 import signal
+import struct
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 from cluster import ROOT, Cluster, until
 
@@ -35,8 +40,46 @@ def stat(pid):
     return fields if fields[:1] != ["Z"] else []
 
 
+def family(pid):
+    """A worker, and the other processes of its split."""
+    return [pid, *(int(other) for other in os.listdir("/proc") if other.isdigit() and stat(other)[1:2] == [str(pid)])]
+
+
+def counter(pids, file, name):
+    """The sum of a counter in `/proc` over processes."""
+    return sum(int(re.search(rf"(?m)^{name}:\s*(\d+)", pathlib.Path(f"/proc/{pid}/{file}").read_text())[1]) for pid in pids)
+
+
+def enlarge_tables(folder, bucket_rows):
+    """Gives the checkpoint of V4.1 large n-gram tables with seeded rows. Returns their bytes."""
+    primes = (n for n in itertools.count(bucket_rows) if all(n % divisor for divisor in range(2, int(n**0.5) + 1)))
+    sizes = {layer: sum(itertools.islice(primes, 4)) for layer in (1, 3)}
+    edit(folder / "config.json", lambda config: config["text_config"].update(engram_vocab_size=bucket_rows, engram_num_embeddings=list(sizes.values())))
+    old = (folder / "model.safetensors").read_bytes()
+    start = 8 + struct.unpack("<Q", old[:8])[0]
+    header, data = json.loads(old[8:start]), bytearray()
+    header.pop("__metadata__", None)
+    for name, tensor in sorted(header.items(), key=lambda item: item[1]["data_offsets"]):
+        content = old[start + tensor["data_offsets"][0]:start + tensor["data_offsets"][1]]
+        if ".engram.embed." in name:
+            rows = tensor["shape"][0] = sizes[int(name.split(".")[1])]
+            # These are finite codes of FP8, and scales of 1.
+            codes = random.Random(rows).randbytes(32 * rows).translate(bytes(code & 0xBF for code in range(256)))
+            content = codes if name.endswith("weight") else bytes([127]) * rows
+        tensor["data_offsets"] = [len(data), len(data) + len(content)]
+        data += content
+    text = json.dumps(header).encode()
+    (folder / "model.safetensors").write_bytes(struct.pack("<Q", len(text)) + text + data)
+    return 33 * sum(sizes.values())
+
+
 class DeepSeek(Cluster):
     OPTIONS = "--agents 1"
+
+    @classmethod
+    def start(cls, *arguments):
+        with mock.patch.dict(os.environ, IZAR_NGRAM_HOLD=str(cls.folder / "hold-tables")):
+            super().start(*arguments)
 
     @classmethod
     def setUpClass(cls):
@@ -47,6 +90,10 @@ class DeepSeek(Cluster):
             if name != "v4.1":
                 edit(folder / "config.json", lambda config: config.update(max_position_embeddings=8192))
                 edit(folder / "tokenizer.json", add_markers)
+            # The reference prompts are those of V4-Flash-0731, which this key tells from the first V4-Flash.
+            if name == "v4":
+                shutil.copytree(folder, cls.folder / "v4-preview")
+                edit(folder / "config.json", lambda config: config.update(dspark_block_size=5))
             cls.izar(f"models import {folder} --name {name}")
             cls.deploy(name)
 
@@ -98,6 +145,20 @@ class DeepSeek(Cluster):
                     self.assertEqual(self.post("/tokenize", model=model, **case["request"])["tokens"], expected)
                     usage = self.post("/v1/chat/completions", model=model, max_tokens=1, **case["request"])["usage"]
                     self.assertEqual(usage["prompt_tokens"], len(expected))
+
+    def test_a_v4_without_dspark_is_told_to_think_hardest_only_with_max(self):
+        self.izar(f"models import {self.folder / 'v4-preview'} --name v4-preview")
+        self.deploy("v4-preview")
+        self.addCleanup(self.izar, "models undeploy v4-preview")
+
+        def tokens(model, **fields):
+            return self.post("/tokenize", model=model, messages=[{"role": "user", "content": "Hello"}], **fields)["tokens"]
+
+        plain = tokens("v4", reasoning_effort="low")
+        self.assertEqual(tokens("v4-preview"), plain)
+        self.assertEqual(tokens("v4-preview", reasoning_effort="high"), plain)
+        self.assertEqual(tokens("v4-preview", reasoning_effort="max"), tokens("v4", reasoning_effort="high"))
+        self.assertNotEqual(tokens("v4"), plain)
 
     def test_markers_in_messages_stay_text(self):
         for model in ("v3.2", "v4"):
@@ -159,6 +220,36 @@ class DeepSeek(Cluster):
             self.assertEqual(disturbed.result(), text("split", 600))
         until(lambda: not any(map(stat, [busy, *others])))
         until(lambda: self.deployment("split")["ready"] == 2)
+
+    def test_a_replica_loads_its_tables_once_in_a_named_step_and_then_reads_no_file(self):
+        folder = shutil.copytree(GOLDEN / MODELS["v4.1"], self.folder / "tables")
+        table_bytes = enlarge_tables(folder, 200_000)
+        self.izar(f"models import {folder} --name plain")
+        self.izar(f"models import {folder} --name sealed --encrypt")
+        self.assertEqual(self.izar("models plan sealed")["servers"][0]["layouts"][0]["ngram_table_bytes"], table_bytes)
+        hold = self.folder / "hold-tables"
+        self.addCleanup(hold.unlink, missing_ok=True)
+        prompt = [10 + at * at % 397 for at in range(300)]
+        answers = {}
+        for split, model in itertools.product((1, 4), ("plain", "sealed")):
+            name = f"{model}-{split}"
+            hold.touch()
+            self.assertFalse(self.izar(f"models deploy {model} --name {name} --split {split} --cache-mib 32 --quant f32").get("warnings"))
+            step = f"loading the n-gram tables: 0 of {-(-table_bytes >> 20)} MiB"
+            [worker] = until(lambda: [one for one in self.deployment(name)["workers"] if one["detail"] == step])
+            pids = family(worker["pid"])
+            self.assertEqual(len(pids), split)
+            before_kib = counter(pids, "status", "RssAnon")
+            hold.unlink()
+            until(lambda: self.deployment(name)["ready"])
+            self.assertEqual(round(1024 * (counter(pids, "status", "RssAnon") - before_kib) / table_bytes - 0.25), 1, name)
+
+            # A token's rows have 264 bytes.
+            before = counter(pids, "io", "rchar")
+            answer = self.post("/v1/completions", model=name, prompt=prompt, max_tokens=4, temperature=0, logprobs=1)
+            self.assertLess(counter(pids, "io", "rchar") - before, 33 * len(prompt), name)
+            self.assertEqual(answer["choices"], answers.setdefault(split, answer["choices"]))
+            self.izar(f"models undeploy {name}")
 
     def test_an_import_checks_the_hashes_that_came_with_the_files(self):
         folder = shutil.copytree(GOLDEN / "deepseek-v4", self.folder / "download")

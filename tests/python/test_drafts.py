@@ -119,7 +119,7 @@ class Drafts(Cluster):
         folder = shutil.copytree(GOLDEN / "llama", self.folder / "long")
         edit(folder / "config.json", lambda config: config.update(max_position_embeddings=1 << 20))
         self.izar(f"models import {folder} --name long")
-        self.izar("models deploy long --replicas 0 --cache-type f32")
+        self.izar("models deploy long --replicas 0 --cache-type f32 --max-batch 1")
         changed = self.izar("models deploy long --draft llama")
         self.assertEqual({one["setting"] for one in changed["changes"]}, {"draft", "cache_bytes"})
         [note] = changed["notes"]

@@ -1,5 +1,6 @@
 """External engines, against strict mocks of vLLM and SGLang. tests/engines has the tests with real ones."""
 
+import fcntl
 import hashlib
 import os
 import random
@@ -9,7 +10,7 @@ import subprocess
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import openai
@@ -22,6 +23,23 @@ FAULTS = int(os.environ.get("FAULTS", 6))
 
 def ids(text):
     return [int(word[1:]) for word in text.split()]
+
+
+def network_interface():
+    """The name and the IPv4 address of one of this machine's interfaces. It is `lo` only if there is no other."""
+    get_address = 0x8915  # SIOCGIFADDR
+    with socket.socket(type=socket.SOCK_DGRAM) as handle:
+        for _, name in sorted(socket.if_nameindex(), key=lambda interface: interface[1] == "lo"):
+            with suppress(OSError):
+                return name, socket.inet_ntoa(fcntl.ioctl(handle, get_address, name.encode().ljust(40, b"\0"))[20:24])
+
+
+def network_variables(agent):
+    """What the agent's engine was told about NCCL and Gloo. Empty until it has started."""
+    with suppress(FileNotFoundError):
+        for start in agent.logged("start"):
+            return {name: value for name, value in start["env"].items() if name.startswith(("NCCL_", "GLOO_"))}
+    return {}
 
 
 class Engines(Cluster):
@@ -118,6 +136,7 @@ class Requests(Mocked):
             [start] = self.agent.logged("start")
             self.assertEqual(start["argv"][-2:], ["--dtype", "float16"])
             self.assertEqual((start["env"]["DO_NOT_TRACK"], start["env"]["CUDA_VISIBLE_DEVICES"]), ("1", ""))
+            self.assertEqual(network_variables(self.agent), {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"})
 
             whole = self.complete(max_tokens=16, n=2, logprobs=2, top_k=5, logit_bias={"9": 3}, min_tokens=2, seed=1)
             self.assertEqual([ids(choice.text) for choice in whole.choices], [answer, answer])
@@ -211,6 +230,7 @@ class Requests(Mocked):
             "deploy novel --engine-option enforce-eager=--trust-remote-code": "a number or a word",
             f"deploy novel --engine-option dtype={'x' * 1020}": "the limit is 1024",
             "deploy novel --quant int4": "quant:",
+            "deploy novel --rounding calibrated": "rounding:",
             "deploy novel --nodes 2": "address",
             "deploy novel --nodes 17": "nodes:",
             "deploy echo --engine vllm": "only language models",
@@ -317,3 +337,16 @@ class Groups(Mocked):
         # Only its own cards have room for its successor.
         self.izar("models deploy novel --name m --engine sglang --nodes 2 --replicas 1 --wait")
         self.check_stream(self.openai())
+
+    def test_an_engine_on_two_servers_gets_the_interface_of_its_address_unless_the_operator_names_one(self):
+        interface, address = network_interface()
+        engines = mock("vllm", "wide", f"address = '{address}'\nport = {random.randrange(19_200, 29_000, 16)}")
+        self.agents = {
+            "w1": self.join("w1", engines, gpus=1),
+            "w2": self.join("w2", engines, gpus=1, env={"NCCL_SOCKET_IFNAME": "ib0"}),
+        }
+        self.deploy("novel --engine wide --nodes 2 --split 1")
+        for name, for_nccl in (("w1", interface), ("w2", "ib0")):
+            variables = until(lambda name=name: network_variables(self.agents[name]))
+            self.assertEqual(variables.pop("NCCL_SOCKET_IFNAME").removeprefix("="), for_nccl)
+            self.assertEqual(variables, {"GLOO_SOCKET_IFNAME": interface})

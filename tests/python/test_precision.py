@@ -1,8 +1,10 @@
 """Numbers that do not fit a deployment's formats are noticed, and those of trained weights do fit."""
 
 import re
+import shutil
 import subprocess
 
+import granite
 import numpy as np
 import openai
 from cluster import IZAR, ROOT, Cluster, until
@@ -14,6 +16,9 @@ books at a time, and keep them for three weeks. If a book is returned late, the 
 day. Children have a room of their own on the second floor, where a teacher reads stories every Saturday. Last year \
 the roof was damaged in a storm, and many old maps had to be moved to the town hall. They will come back when the \
 repairs are finished. Until then, anyone who wants to see the maps should ask at the front desk of the town hall."""
+# The calibration has seen none of these.
+PROSE = ROOT / "tests/tools/acceptance/prose.txt"
+ENGLISH, CHINESE = (ROOT / f"cli/src/models/check/{language}.txt" for language in ("english", "chinese"))
 
 
 class Deployments(Cluster):
@@ -41,6 +46,14 @@ class Deployments(Cluster):
     def scores(self, prompt=tuple(range(30, 70))):
         answer = self.openai().completions.create(model=self.name, prompt=prompt, max_tokens=0, echo=True, logprobs=0)
         return np.array(answer.choices[0].logprobs.token_logprobs[1:])
+
+    def perplexity_change(self, model, options, exact):
+        """Deploys a model, and compares it over all tokens with `exact`, the perplexity of each file in f32."""
+        self.deploy(model, options)
+        differences = [-self.scores(file.read_text()) - np.log(perplexity) for file, perplexity in exact.items()]
+        change = np.expm1(np.concatenate(differences).mean())
+        print(f"{model} {options}: perplexity {change:+.1%}")
+        return change
 
     def logs(self):
         return "".join(self.izar(f"models logs {self.name}")["workers"][0]["lines"])
@@ -94,7 +107,7 @@ class Rescaled(Deployments):
             (
                 "llama",
                 {"post_attention": -self.OUTLIER, "gate_proj|up_proj": self.OUTLIER},
-                "--quant int4",
+                "--quant int4 --rounding plain",
                 "gate_proj",
             ),
             ("deepseek-v3", {f"experts.{last}.down": -20}, "--split 2", f"experts.{last}.down_proj"),
@@ -144,3 +157,45 @@ class Trained(Deployments):
             self.assertEqual(answer.choices[0].finish_reason, "stop")
         # The original has neither latent attention nor experts, so it is a reference for both.
         self.assertAlmostEqual(perplexities[1] / perplexities[0], 1, delta=0.08)
+
+
+class RoundedDense(Deployments):
+    MODEL = "smollm2-135m"
+
+    @classmethod
+    def start(cls):
+        super().start(seconds=LONG_WORK_LIMIT_S)
+
+    def test_calibrated_int4_loses_at_most_a_tenth_and_less_than_plain_int4(self):
+        self.deploy(self.MODEL, "--quant f32 --cache-type f32")
+        exact = {file: np.exp(-self.scores(file.read_text()).mean()) for file in (PROSE, ENGLISH, CHINESE)}
+        calibrated = self.perplexity_change(self.MODEL, "--quant int4", exact)
+        self.assertLessEqual(calibrated, 0.10)
+        self.assertLess(calibrated, self.perplexity_change(self.MODEL, "--quant int4 --rounding plain", exact))
+
+
+class RoundedMixture(Deployments):
+    # Of the published checkpoint in f32, so they also check the conversion. tests/golden/perplexities.py prints them.
+    EXACT = {ENGLISH: 8.8695, CHINESE: 16.2985}
+
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        # Without an external engine, a family that Izar cannot run is refused before the download.
+        source = published(granite.REPOSITORY)
+        subprocess.run([IZAR, "models", "pull", granite.REPOSITORY, "--engine", "vllm", "--to", source], check=True)
+        converted = cls.folder / "granite"
+        granite.convert(source, converted)
+        cls.izar(f"models import {converted} --name granite")
+        shutil.rmtree(converted)
+
+    def test_int8_stays_near_f32_whole_and_split(self):
+        for options in ("--quant int8", "--quant int8 --split 2"):
+            with self.subTest(options):
+                self.assertAlmostEqual(self.perplexity_change("granite", options, self.EXACT), 0, delta=0.03)
+
+    def test_calibrated_experts_lose_at_most_six_percent_and_less_than_plain_ones(self):
+        calibrated = self.perplexity_change("granite", "--quant int4-experts", self.EXACT)
+        plain = self.perplexity_change("granite", "--quant int4-experts --rounding plain", self.EXACT)
+        self.assertLessEqual(calibrated, 0.06)
+        self.assertLess(calibrated, plain)

@@ -18,6 +18,9 @@ from numpy.typing import NDArray
 
 Array = NDArray[Any]
 
+# NumPy has no bf16, so integers hold its bits.
+STORED_TYPES = {"F32": "<f4", "F16": "<f2", "BF16": "<u2"}
+
 # Of a key head's pairs of channels, the fastest keep their rotation. The others hardly turn in a short text.
 ROTATED_PAIRS = 24
 # A latent vector so far below the root of its norm's epsilon is only scaled by that norm.
@@ -38,40 +41,59 @@ class Checkpoint:
     @classmethod
     def read(cls, folder: Path) -> "Checkpoint":
         """Reads one file of floats, as f32."""
-        with (folder / "model.safetensors").open("rb") as file:
-            header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
-            data = memoryview(file.read())
-        header.pop("__metadata__", None)
-        tensors = {}
-        for name, entry in header.items():
-            start, end = entry["data_offsets"]
-            values: Array = np.frombuffer(data[start:end], {"F32": "<f4", "F16": "<f2", "BF16": "<u2"}[entry["dtype"]])
-            if entry["dtype"] == "BF16":
-                values = (values.astype(np.uint32) << 16).view(np.float32)
-            tensors[name] = values.astype(np.float32).reshape(entry["shape"])
+        tensors = {name: as_f32(stored) for name, stored in read_tensors(folder).items()}
         return cls(json.loads((folder / "config.json").read_text()), tensors, folder)
 
     def write(self, folder: Path) -> Path:
         """Rounds to bf16, in which models are published."""
         shutil.copytree(self.origin, folder, ignore=shutil.ignore_patterns("*.safetensors", "SHA256SUMS"))
         (folder / "config.json").write_text(json.dumps(self.config))
-        header, end = {}, 0
-        for name, tensor in self.tensors.items():
-            header[name] = {"dtype": "BF16", "shape": tensor.shape, "data_offsets": [end, end + 2 * tensor.size]}
-            end += 2 * tensor.size
-        text = json.dumps(header).encode()
-        with (folder / "model.safetensors").open("wb") as file:
-            file.write(len(text).to_bytes(8, "little") + text)
-            for tensor in self.tensors.values():
-                bits = tensor.astype(np.float32).view(np.uint32)
-                file.write(((bits + 0x8000) >> 16).astype("<u2").tobytes())
+        write_tensors(folder, {name: as_bf16(tensor) for name, tensor in self.tensors.items()})
         return folder
 
 
-def published() -> Path:
-    """The folder into which `izar dev --model smollm2-135m` downloads."""
+def published(repository: str = "HuggingFaceTB/SmolLM2-135M-Instruct") -> Path:
+    """The folder into which `izar dev` downloads a model."""
     cache = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache"))
-    return cache / "izar/models/HuggingFaceTB/SmolLM2-135M-Instruct"
+    return cache / "izar/models" / repository
+
+
+def read_tensors(folder: Path) -> dict[str, Array]:
+    """Maps the tensors of a checkpoint's only file, in their stored types."""
+    content = np.memmap(folder / "model.safetensors", np.uint8, "r")
+    header_end = 8 + int.from_bytes(content[:8].tobytes(), "little")
+    header = json.loads(content[8:header_end].tobytes())
+    header.pop("__metadata__", None)
+    tensors = {}
+    for name, entry in header.items():
+        start, end = entry["data_offsets"]
+        values = np.frombuffer(content[header_end + start : header_end + end].data, STORED_TYPES[entry["dtype"]])
+        tensors[name] = values.reshape(entry["shape"])
+    return tensors
+
+
+def write_tensors(folder: Path, tensors: dict[str, Array]) -> None:
+    type_names = {stored: name for name, stored in STORED_TYPES.items()}
+    header, end = {}, 0
+    for name, tensor in tensors.items():
+        offsets = [end, end + tensor.nbytes]
+        header[name] = {"dtype": type_names[tensor.dtype.str], "shape": tensor.shape, "data_offsets": offsets}
+        end += tensor.nbytes
+    text = json.dumps(header).encode()
+    with (folder / "model.safetensors").open("wb") as file:
+        file.write(len(text).to_bytes(8, "little") + text)
+        file.writelines(tensor.tobytes() for tensor in tensors.values())
+
+
+def as_f32(stored: Array) -> Array:
+    if stored.dtype.str == STORED_TYPES["BF16"]:
+        return (stored.astype(np.uint32) << 16).view(np.float32)
+    return stored.astype(np.float32)
+
+
+def as_bf16(values: Array) -> Array:
+    bits = values.astype(np.float32).view(np.uint32)
+    return ((bits + 0x8000) >> 16).astype(STORED_TYPES["BF16"])
 
 
 def as_deepseek(llama: Checkpoint) -> Checkpoint:

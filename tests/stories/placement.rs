@@ -95,6 +95,9 @@ fn four_replicas_use_four_gpus_and_one_whose_gpu_fails_moves_to_a_fifth() {
     };
 
     izar(&admin, "models import --echo --name m");
+    let said = run(&admin, "models deploy m --dry-run").stderr;
+    let advice = "to use them, add `--device cuda ";
+    assert!(said.contains(advice), "{said}");
     izar(&admin, "models deploy m --device cuda --replicas 4 --wait");
     let (cards, pids) = serving();
     assert_eq!(cards, [0, 1, 2, 3]);
@@ -123,6 +126,8 @@ fn no_weights_go_to_a_server_that_cannot_run_them_on_a_gpu() {
         izar(&admin, "agents list").contains("a1")
     });
 
+    let said = run(&admin, "models deploy tiny --dry-run").stderr;
+    assert!(!said.contains("GPUs are free"), "{said}");
     assert_refused(
         run(&admin, "models deploy tiny --device cuda --split auto"),
         "auto needs a connected server",
@@ -155,11 +160,17 @@ fn no_weights_go_to_a_server_that_cannot_run_them_on_a_gpu() {
     );
 
     let planned = admin.json(&["models", "plan", "tiny"]).unwrap();
-    assert_eq!(planned["servers"][0]["gpus"], 2);
+    assert_eq!(planned["servers"][0]["gpus"], 0);
+    let said = izar(&admin, "models plan tiny");
+    assert!(said.contains("warning: g1: cannot use its GPUs"), "{said}");
     let folder = site.path("tiny").display().to_string();
     assert_eq!(admin.json(&["models", "plan", &folder]).unwrap(), planned);
     let said = izar(&admin, "models deploy tiny --device cpu --wait");
     assert!(said.contains("quant: native -> int8"), "{said}");
+
+    izar(&admin, "agents cordon g1");
+    let said = izar(&admin, "models plan tiny");
+    assert!(said.contains("the GPUs of g1 cannot be used now"), "{said}");
     site.finish(&[]);
 }
 
@@ -181,7 +192,8 @@ fn defaults_keep_the_quality_and_the_context_also_at_feature_level_1() {
     }
     assert_eq!(deployment(&admin), Value::Null);
 
-    let said = izar(&admin, "models deploy tiny --replicas 0 --cache-type f32");
+    let one_context = "models deploy tiny --replicas 0 --cache-type f32 --max-batch 1";
+    let said = izar(&admin, one_context);
     assert!(
         said.contains("int8 on cpu") && !said.contains("note"),
         "{said}"
@@ -189,10 +201,18 @@ fn defaults_keep_the_quality_and_the_context_also_at_feature_level_1() {
     let full_mib = deployment(&admin)["cache_bytes"].as_u64().unwrap() >> 20;
     assert!(full_mib > 512, "{full_mib}");
 
+    assert_refused(
+        run(
+            &admin,
+            "models deploy tiny --quant int4 --rounding calibrated",
+        ),
+        "needs feature level 5",
+    );
     izar(&admin, "models deploy tiny --quant int4 --cache-mib 1");
     let said = izar(&admin, "models deploy tiny --replicas 1 --wait");
     assert!(
-        said.contains("int4 on cpu") && said.contains(&format!("--cache-mib {full_mib}")),
+        said.contains("int4 on cpu, plain rounding")
+            && said.contains(&format!("--cache-mib {full_mib}")),
         "{said}"
     );
     let (_, rest) = said.split_once("a context of about ").unwrap();

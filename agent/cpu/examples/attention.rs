@@ -8,7 +8,9 @@
 use std::time::{Duration, Instant};
 
 use half::f16;
-use izar_cpu::attention::{self, BLOCK_TOKENS, GqaInput, GqaShape, MlaShape, SequenceSpan};
+use izar_cpu::attention::{
+    self, BLOCK_TOKENS, GqaInput, GqaShape, MlaInput, MlaShape, SequenceSpan,
+};
 use izar_cpu::isa::Isa;
 use izar_cpu::tests::numbers;
 use izar_cpu::{pool, scaling};
@@ -77,15 +79,13 @@ fn mla_step(rows: usize) -> AttentionStepFn {
     let new_kv = numbers(rows * shape.key_dim, 2);
     let mut out = vec![0.0; rows * shape.heads * shape.value_dim];
     Box::new(move |spans| {
-        attention::paged_mla(
-            Isa::best(),
-            shape,
-            &queries,
-            &new_kv,
+        let input = MlaInput {
+            queries: &queries,
+            new_kv: &new_kv,
             spans,
-            &mut cache,
-            &mut out,
-        );
+            allows_integers: true,
+        };
+        attention::paged_mla(Isa::best(), shape, input, &mut cache, &mut out);
     })
 }
 

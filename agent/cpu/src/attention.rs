@@ -27,7 +27,7 @@ use super::pool::{self, DisjointSlice};
 use super::rows::{apply_rope, rms_norm_row};
 use super::scaling::ProfileSection;
 pub use encoder::bidirectional;
-pub use mla::{MlaShape, paged_mla};
+pub use mla::{MlaInput, MlaShape, paged_mla};
 pub use patches::ImagePatchKv;
 use tile::{HeadQuery, PagedKvHead};
 pub use unpaged::UnpagedKvCache;
@@ -372,7 +372,7 @@ fn norm_and_rope(
 /// Converts a row to the KV cache's element type, padded with zeros to whole vectors.
 #[inline(always)]
 fn store_row<S: Simd, T: KvElement>(simd: S, from: &[f32], to: &mut [T]) {
-    for (from, to) in from.chunks(LANES).zip(to.chunks_exact_mut(LANES)) {
+    for (from, to) in from.chunks(LANES).zip(to.as_chunks_mut::<LANES>().0) {
         let mut lanes = [0.0; LANES];
         lanes[..from.len()].copy_from_slice(from);
         to.copy_from_slice(&T::narrow(simd, &lanes));

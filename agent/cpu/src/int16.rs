@@ -18,10 +18,10 @@ use super::pool::{self, DisjointSlice};
 use super::rounding::round;
 
 /// How many inputs share a scale.
-const INT16_QUANT_BLOCK_SIZE: usize = 384;
+pub const INT16_QUANT_BLOCK_SIZE: usize = 384;
 
 /// The largest magnitude for which the sum of a block's products fits into 32 bits.
-const MAX_INT16_QUANT_VALUE: f32 = 2364.0;
+pub const MAX_INT16_QUANT_VALUE: f32 = 2364.0;
 
 /// The size of a quad, four inputs, in a panel of weights.
 const INT16_PANEL_QUAD_BYTES: usize = LANES * 4 * 2;
@@ -221,7 +221,24 @@ fn quantize_row(x: &[f32], values: &mut [i16], scales: &mut [f32], corrections: 
     }
 }
 
-impl Int16ActivationsView<'_> {
+impl<'a> Int16ActivationsView<'a> {
+    /// A view of rows that the caller has quantized, each with so many `inputs`.
+    #[inline(always)]
+    pub fn new(
+        values: &'a [i16],
+        scales: &'a [f32],
+        corrections: &'a [i32],
+        inputs: usize,
+    ) -> Self {
+        Self {
+            values,
+            scales,
+            corrections,
+            quads: quad_count(inputs),
+            blocks: inputs.div_ceil(INT16_QUANT_BLOCK_SIZE),
+        }
+    }
+
     /// The quads of a block.
     #[inline(always)]
     fn quads_of(&self, block: usize) -> std::ops::Range<usize> {
@@ -298,7 +315,8 @@ pub mod x86 {
     ///
     /// # Safety
     /// The processor has them.
-    #[inline(always)]
+    #[inline(never)]
+    #[target_feature(enable = "avx2,fma")]
     pub unsafe fn avx2<const M: usize>(
         weights: &[u8],
         acts: &Int16ActivationsView<'_>,

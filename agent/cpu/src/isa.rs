@@ -222,6 +222,50 @@ pub trait Simd: Copy {
         self.load(&std::array::from_fn(|i| number(2 * i) + number(2 * i + 1)))
     }
 
+    /// The larger magnitude in each lane, where `largest` has no sign. NaN counts as the largest.
+    #[inline(always)]
+    fn max_magnitude(
+        self,
+        largest: Self::RegisterVector,
+        x: Self::RegisterVector,
+    ) -> Self::RegisterVector {
+        zip_bits(self, largest, x, |largest, x| largest.max(x & i32::MAX))
+    }
+
+    /// Joins the low 16 bits of each lane of two vectors. The lanes of the result are pairs of words, not floats.
+    #[inline(always)]
+    fn pair_words(
+        self,
+        low: Self::RegisterVector,
+        high: Self::RegisterVector,
+    ) -> Self::RegisterVector {
+        zip_bits(self, low, high, |low, high| low & 0xffff | high << 16)
+    }
+
+    /// Subtracts the dot product of two pairs of words from the 32-bit integer in each lane of `sums`.
+    #[inline(always)]
+    fn sub_word_products(
+        self,
+        sums: Self::RegisterVector,
+        a: Self::RegisterVector,
+        b: Self::RegisterVector,
+    ) -> Self::RegisterVector {
+        let products = zip_bits(self, a, b, |a, b| {
+            ((a << 16 >> 16) * (b << 16 >> 16)).wrapping_add((a >> 16) * (b >> 16))
+        });
+        zip_bits(self, sums, products, i32::wrapping_sub)
+    }
+
+    /// Moves each odd lane to the even one before it, and leaves zeros behind.
+    #[inline(always)]
+    fn odd_lanes(self, x: Self::RegisterVector) -> Self::RegisterVector {
+        let mut lanes = [0.0; LANES];
+        self.store(x, &mut lanes);
+        self.load(&std::array::from_fn(|i| {
+            if i % 2 == 0 { lanes[i + 1] } else { 0.0 }
+        }))
+    }
+
     /// Like [`Simd::prefetch_l1`], but only into L2.
     #[inline(always)]
     fn prefetch_l2<T>(self, x: *const T) {
@@ -257,6 +301,24 @@ pub trait Simd: Copy {
             self.matmul_int16(b, acts, row),
         ]
     }
+}
+
+/// Combines two vectors lane by lane, as 32-bit integers.
+#[inline(always)]
+fn zip_bits<S: Simd>(
+    simd: S,
+    a: S::RegisterVector,
+    b: S::RegisterVector,
+    combine: impl Fn(i32, i32) -> i32,
+) -> S::RegisterVector {
+    let [mut out, mut other] = [[0.0; LANES]; 2];
+    simd.store(a, &mut out);
+    simd.store(b, &mut other);
+    for (a, b) in out.iter_mut().zip(other) {
+        let bits = combine(a.to_bits().cast_signed(), b.to_bits().cast_signed());
+        *a = f32::from_bits(bits.cast_unsigned());
+    }
+    simd.load(&out)
 }
 
 /// Kernels in plain Rust.
@@ -403,6 +465,24 @@ pub mod x86 {
         unsafe { _mm_prefetch(x.cast(), _MM_HINT_T0) }
     }
 
+    /// Evaluates an expression for both halves of some AVX2 vectors, which it sees as integers.
+    macro_rules! on_halves {
+        ($($x:ident),+ => $run:expr) => {
+            [
+                { $(let $x = _mm256_castps_si256($x[0]);)+ _mm256_castsi256_ps($run) },
+                { $(let $x = _mm256_castps_si256($x[1]);)+ _mm256_castsi256_ps($run) },
+            ]
+        };
+    }
+
+    /// The same for AVX-512 vectors.
+    macro_rules! on_integers {
+        ($($x:ident),+ => $run:expr) => {{
+            $(let $x = _mm512_castps_si512($x);)+
+            _mm512_castsi512_ps($run)
+        }};
+    }
+
     impl Simd for Avx2Simd {
         const MATMUL_TILE_ROWS: usize = 4;
 
@@ -440,6 +520,35 @@ pub mod x86 {
                 };
             }
             out
+        }
+        #[inline(always)]
+        fn max_magnitude(self, largest: [__m256; 2], x: [__m256; 2]) -> [__m256; 2] {
+            // SAFETY: as above.
+            unsafe {
+                on_halves!(largest, x => _mm256_max_epi32(largest, _mm256_and_si256(x, _mm256_set1_epi32(i32::MAX))))
+            }
+        }
+        #[inline(always)]
+        fn pair_words(self, low: [__m256; 2], high: [__m256; 2]) -> [__m256; 2] {
+            // SAFETY: as above.
+            unsafe {
+                on_halves!(low, high => _mm256_blend_epi16(low, _mm256_slli_epi32(high, 16), 0xaa))
+            }
+        }
+        #[inline(always)]
+        fn sub_word_products(
+            self,
+            sums: [__m256; 2],
+            a: [__m256; 2],
+            b: [__m256; 2],
+        ) -> [__m256; 2] {
+            // SAFETY: as above.
+            unsafe { on_halves!(sums, a, b => _mm256_sub_epi32(sums, _mm256_madd_epi16(a, b))) }
+        }
+        #[inline(always)]
+        fn odd_lanes(self, x: [__m256; 2]) -> [__m256; 2] {
+            // SAFETY: as above.
+            unsafe { on_halves!(x => _mm256_srli_epi64(x, 32)) }
         }
         #[inline(always)]
         fn load(self, x: &F32Lanes) -> [__m256; 2] {
@@ -546,6 +655,30 @@ pub mod x86 {
                     _mm512_permutex2var_ps(a, odd, b),
                 )
             }
+        }
+        #[inline(always)]
+        fn max_magnitude(self, largest: __m512, x: __m512) -> __m512 {
+            // SAFETY: as above.
+            unsafe {
+                on_integers!(largest, x => _mm512_max_epi32(largest, _mm512_and_si512(x, _mm512_set1_epi32(i32::MAX))))
+            }
+        }
+        #[inline(always)]
+        fn pair_words(self, low: __m512, high: __m512) -> __m512 {
+            // SAFETY: as above.
+            unsafe {
+                on_integers!(low, high => _mm512_mask_blend_epi16(0xaaaa_aaaa, low, _mm512_slli_epi32(high, 16)))
+            }
+        }
+        #[inline(always)]
+        fn sub_word_products(self, sums: __m512, a: __m512, b: __m512) -> __m512 {
+            // SAFETY: as above.
+            unsafe { on_integers!(sums, a, b => _mm512_sub_epi32(sums, _mm512_madd_epi16(a, b))) }
+        }
+        #[inline(always)]
+        fn odd_lanes(self, x: __m512) -> __m512 {
+            // SAFETY: as above.
+            unsafe { on_integers!(x => _mm512_srli_epi64(x, 32)) }
         }
         #[inline(always)]
         fn load(self, x: &F32Lanes) -> __m512 {

@@ -11,6 +11,7 @@
     reason = "kernels use the processor's own instructions, and threads write parts of one result"
 )]
 
+pub mod all_reduce;
 pub mod attention;
 pub mod cores;
 pub mod experts;
@@ -43,7 +44,7 @@ use burn_flex::{FlexTensor, Layout};
 use half::f16;
 use izar_common::wire::agent;
 
-use attention::{GqaInput, GqaShape, KvElement, MlaShape, QkNormsView, SequenceSpan};
+use attention::{GqaInput, GqaShape, KvElement, MlaInput, MlaShape, QkNormsView, SequenceSpan};
 use isa::{Isa, dispatch};
 use linear::{MatmulEpilogue, PreparedMatmul};
 use memory::take_buffer;
@@ -147,6 +148,7 @@ pub struct MlaArgs {
     isa: Isa,
     shape: MlaShape,
     step: Arc<StepPositions>,
+    allows_integers: bool,
 }
 
 /// The arguments of attention in encoders that are not tensors.
@@ -332,6 +334,7 @@ pub fn mla_attention(
         isa,
         shape,
         step: step.clone(),
+        allows_integers: kv_cache.allows_integers,
     };
     let keys = kv_cache
         .keys
@@ -357,6 +360,8 @@ pub struct CpuKvCache {
     key_block_len: usize,
     /// The number of elements in a block of values.
     value_block_len: usize,
+    /// See [`MlaInput::allows_integers`].
+    pub allows_integers: bool,
 }
 
 /// Overwrites one KV cache block.
@@ -376,6 +381,7 @@ impl CpuKvCache {
             values: pool(value_block_len),
             key_block_len,
             value_block_len,
+            allows_integers: false,
         }
     }
     pub fn new_mla(shape: MlaShape, format: KvCacheFormat, blocks: usize, device: &Device) -> Self {
@@ -385,6 +391,7 @@ impl CpuKvCache {
             values: None,
             key_block_len: block_len,
             value_block_len: 0,
+            allows_integers: false,
         }
     }
     pub fn clear_blocks(&mut self, blocks: &[u32]) {
@@ -649,33 +656,22 @@ impl CpuBackendExtension for Flex {
     ) -> (FlexTensor, FlexTensor) {
         let queries = make_contiguous(queries);
         let new_kv = make_contiguous(new_kv);
-        let MlaArgs { isa, shape, step } = args;
+        let MlaArgs { isa, shape, .. } = args;
         let rows = new_kv.layout().shape()[0];
         let mut out = take_buffer(rows * shape.heads * shape.value_dim);
         assert!(kv_cache.is_unique(), "a cache has one owner");
-        let q = as_f32_slice(&queries);
-        let n = as_f32_slice(&new_kv);
-        match kv_cache.dtype() {
-            DType::F16 => {
-                attention::paged_mla(
-                    isa,
-                    shape,
-                    q,
-                    n,
-                    &step.spans,
-                    aligned_elements(kv_cache.storage_mut::<f16>()),
-                    &mut out,
-                );
-            }
-            _ => attention::paged_mla(
-                isa,
-                shape,
-                q,
-                n,
-                &step.spans,
-                aligned_elements(kv_cache.storage_mut::<f32>()),
-                &mut out,
-            ),
+        let input = MlaInput {
+            queries: as_f32_slice(&queries),
+            new_kv: as_f32_slice(&new_kv),
+            spans: &args.step.spans,
+            allows_integers: args.allows_integers,
+        };
+        if kv_cache.dtype() == DType::F16 {
+            let rows = aligned_elements(kv_cache.storage_mut::<f16>());
+            attention::paged_mla(isa, shape, input, rows, &mut out);
+        } else {
+            let rows = aligned_elements(kv_cache.storage_mut::<f32>());
+            attention::paged_mla(isa, shape, input, rows, &mut out);
         }
         [queries, new_kv].into_iter().for_each(recycle_tensor);
         (

@@ -28,7 +28,8 @@ pub fn read_bandwidth(threads: usize) -> f64 {
     let reader = |_: usize| {
         // Each thread writes its buffer first, because the kernel allocates memory near the thread
         // that first uses it.
-        let buffer = super::memory::zeros::<u64>(words);
+        let mut buffer = super::memory::zeros::<u64>(words);
+        buffer.fill(1);
         let mut rounds = Vec::with_capacity(BANDWIDTH_TEST_ROUNDS);
         for _ in 0..BANDWIDTH_TEST_ROUNDS {
             barrier.wait();

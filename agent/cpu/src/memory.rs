@@ -9,9 +9,13 @@
 
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::cell::{Cell, RefCell};
+use std::mem::MaybeUninit;
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use half::f16;
+use half::vec::HalfBitsVecExt;
 
 use super::isa::{F32Lanes, LANES};
 use super::pool;
@@ -32,6 +36,16 @@ pub struct CacheAligned<T>(pub T);
 
 /// A vector that fills a cache line.
 pub type CacheAlignedF32Lanes = CacheAligned<F32Lanes>;
+
+pub fn as_bytes(vectors: &[CacheAlignedF32Lanes]) -> &[u8] {
+    // SAFETY: a vector consists of its floats, without padding, and any bits are integers.
+    unsafe { std::slice::from_raw_parts(vectors.as_ptr().cast(), size_of_val(vectors)) }
+}
+
+pub fn as_words(vectors: &[CacheAlignedF32Lanes]) -> &[i16] {
+    // SAFETY: as above.
+    unsafe { std::slice::from_raw_parts(vectors.as_ptr().cast(), size_of_val(vectors) / 2) }
+}
 
 /// Memory that consists of whole huge pages, unless it is [`HugePageArena::exact`].
 #[derive(Debug)]
@@ -102,11 +116,15 @@ impl HugePageBuffer {
             bump_allocate(bytes)
         };
         // SAFETY: the buffer is inside the arena, and no other buffer overlaps it.
-        let start = unsafe {
-            let start = arena.base.add(at);
-            start.write_bytes(0, bytes);
-            start
+        let start = unsafe { arena.base.add(at) };
+        // SAFETY: as above, and these bytes need not be initialized.
+        let uninitialized = unsafe {
+            std::slice::from_raw_parts_mut(start.cast::<MaybeUninit<u8>>().as_ptr(), bytes)
         };
+        // The first write to a page costs more than filling it, so all threads take part.
+        pool::for_each_chunk(uninitialized, HUGE_PAGE_BYTES, |_, chunk| {
+            chunk.fill(MaybeUninit::new(0));
+        });
         Self {
             start,
             bytes,
@@ -170,14 +188,38 @@ unsafe fn advise_huge_pages(start: NonNull<u8>, bytes: usize) {
     }
 }
 
-/// Returns a vector of zeros, on huge pages where it covers whole ones.
-pub fn zeros<T: Copy + Default>(count: usize) -> Vec<T> {
-    let mut out: Vec<T> = Vec::with_capacity(count);
+/// A number whose vectors of zeros the allocator provides without writing them.
+pub trait ZeroAllocated: Sized {
+    fn allocate_zeros(count: usize) -> Vec<Self>;
+}
+
+impl ZeroAllocated for f32 {
+    fn allocate_zeros(count: usize) -> Vec<Self> {
+        vec![0.0; count]
+    }
+}
+
+impl ZeroAllocated for u64 {
+    fn allocate_zeros(count: usize) -> Vec<Self> {
+        vec![0; count]
+    }
+}
+
+impl ZeroAllocated for f16 {
+    fn allocate_zeros(count: usize) -> Vec<Self> {
+        // `vec!` writes each element, unless it has a primitive type.
+        vec![0_u16; count].reinterpret_into()
+    }
+}
+
+/// Returns a vector of zeros, on huge pages where it covers whole ones. A large one takes memory only as it is
+/// written, so a KV cache of many GiB delays no start.
+pub fn zeros<T: ZeroAllocated>(count: usize) -> Vec<T> {
+    let mut out = T::allocate_zeros(count);
     if let Some(first) = NonNull::new(out.as_mut_ptr()) {
-        // SAFETY: the vector owns this memory, which contains nothing yet.
+        // SAFETY: the vector owns this memory, which has not been used yet.
         unsafe { advise_huge_pages(first.cast(), count * size_of::<T>()) };
     }
-    out.resize(count, T::default());
     out
 }
 
@@ -229,7 +271,7 @@ pub fn parallel_resize<T: Copy + Send + Sync>(vector: &mut Vec<T>, count: usize,
         &mut vector.spare_capacity_mut()[..added],
         chunk_len,
         |_, items| {
-            items.fill(std::mem::MaybeUninit::new(value));
+            items.fill(MaybeUninit::new(value));
         },
     );
     // SAFETY: all added items were just written.
@@ -358,7 +400,7 @@ mod tests {
 
     #[test]
     fn zeros_are_as_many_as_wanted() {
-        assert_eq!(zeros::<u16>(3 << 20), vec![0; 3 << 20]);
+        assert_eq!(zeros::<f16>(3 << 20), vec![f16::ZERO; 3 << 20]);
         assert!(zeros::<f32>(0).is_empty());
     }
 

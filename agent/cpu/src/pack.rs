@@ -13,6 +13,8 @@
 //!
 //! The last panel and the last block are padded with zeros.
 
+mod int4;
+
 use half::f16;
 use izar_formats::model::quantized::QuantizedMatrix;
 use izar_formats::model::weights::RawDtype;
@@ -23,7 +25,6 @@ use super::isa::{
 };
 use super::memory::HugePageBuffer;
 use super::prequantized::PrequantizedLayout;
-use super::rounding::{round, zero_padded};
 use super::{int16, pool};
 
 /// The format of weights.
@@ -56,6 +57,12 @@ impl PackedWeightFormat {
 #[derive(Debug, Clone, Copy)]
 pub enum WeightRow<'a> {
     F32(&'a [f32]),
+    /// Floats with the importance of each input: its mean square, in any unit. Only for int4, whose rounding it
+    /// weights.
+    Weighted {
+        weights: &'a [f32],
+        importance: &'a [f32],
+    },
     /// Blocks with a scale d (f16) and nibbles q, for the weights d (q - 8). Used for int4 without
     /// conversion.
     Q4_0(&'a [u8]),
@@ -72,6 +79,19 @@ pub enum WeightRow<'a> {
         scales: &'a [f32],
         group_size: usize,
     },
+}
+
+impl<'a> WeightRow<'a> {
+    /// [`WeightRow::Weighted`] if there is an `importance`, or else [`WeightRow::F32`].
+    pub fn from_floats(weights: &'a [f32], importance: Option<&'a [f32]>) -> Self {
+        match importance {
+            Some(importance) => Self::Weighted {
+                weights,
+                importance,
+            },
+            None => Self::F32(weights),
+        }
+    }
 }
 
 /// The weights of a linear layer.
@@ -334,13 +354,13 @@ fn pack_row(
     match (format, row) {
         (PackedWeightFormat::F32, WeightRow::F32(row)) => {
             assert_eq!(row.len(), inputs, "a row has a weight for each input");
-            for (to, weight) in panel.chunks_exact_mut(LANES * 4).zip(row) {
+            for (to, weight) in panel.as_chunks_mut::<{ LANES * 4 }>().0.iter_mut().zip(row) {
                 to[lane * 4..][..4].copy_from_slice(&weight.to_le_bytes());
             }
         }
         (PackedWeightFormat::F16, WeightRow::F32(row)) => {
             assert_eq!(row.len(), inputs, "a row has a weight for each input");
-            for (to, weight) in panel.chunks_exact_mut(LANES * 2).zip(row) {
+            for (to, weight) in panel.as_chunks_mut::<{ LANES * 2 }>().0.iter_mut().zip(row) {
                 to[lane * 2..][..2].copy_from_slice(&f16::from_f32_const(*weight).to_le_bytes());
             }
         }
@@ -351,7 +371,9 @@ fn pack_row(
         (PackedWeightFormat::Int8, WeightRow::F32(row)) => {
             assert_eq!(row.len(), inputs, "a row has a weight for each input");
             for (block, weights) in panel
-                .chunks_exact_mut(INT8_PANEL_BLOCK_BYTES)
+                .as_chunks_mut::<INT8_PANEL_BLOCK_BYTES>()
+                .0
+                .iter_mut()
                 .zip(row.chunks(QUANT_BLOCK_SIZE))
             {
                 pack_int8_block(block, lane, weights);
@@ -360,13 +382,41 @@ fn pack_row(
         (PackedWeightFormat::Int4, WeightRow::F32(row)) => {
             assert_eq!(row.len(), inputs, "a row has a weight for each input");
             for (block, weights) in panel
-                .chunks_exact_mut(INT4_PANEL_BLOCK_BYTES)
+                .as_chunks_mut::<INT4_PANEL_BLOCK_BYTES>()
+                .0
+                .iter_mut()
                 .zip(row.chunks(QUANT_BLOCK_SIZE))
             {
-                let fit = quantize_int4(weights);
+                let fit = int4::fit(weights);
                 pack_int4_block(block, lane, fit.scale, Some(fit.minimum), |k| fit.values[k]);
             }
         }
+        (
+            PackedWeightFormat::Int4,
+            WeightRow::Weighted {
+                weights,
+                importance,
+            },
+        ) => {
+            assert!(
+                weights.len() == inputs && importance.len() == inputs,
+                "a row has a weight and an importance for each input"
+            );
+            for (block, (weights, importance)) in panel
+                .as_chunks_mut::<INT4_PANEL_BLOCK_BYTES>()
+                .0
+                .iter_mut()
+                .zip(
+                    weights
+                        .chunks(QUANT_BLOCK_SIZE)
+                        .zip(importance.chunks(QUANT_BLOCK_SIZE)),
+                )
+            {
+                let fit = int4::fit_weighted(weights, importance);
+                pack_int4_block(block, lane, fit.scale, Some(fit.minimum), |k| fit.values[k]);
+            }
+        }
+        (_, WeightRow::Weighted { .. }) => panic!("only int4 is rounded by importance"),
         (PackedWeightFormat::Int4, WeightRow::Q4_0(row)) => {
             assert_eq!(
                 row.len(),
@@ -378,7 +428,7 @@ fn pack_row(
             } else {
                 INT4_PANEL_BLOCK_BYTES
             };
-            for (block, from) in panel.chunks_exact_mut(size).zip(row.chunks_exact(18)) {
+            for (block, from) in panel.chunks_exact_mut(size).zip(row.as_chunks::<18>().0) {
                 let scale = f16::from_le_bytes([from[0], from[1]]);
                 let minimum =
                     (!symmetric).then(|| f16::from_f32_const(-8.0 * scale.to_f32_const()));
@@ -394,8 +444,10 @@ fn pack_row(
                 "a row has a weight for each input"
             );
             for (block, from) in panel
-                .chunks_exact_mut(INT4_PANEL_BLOCK_BYTES)
-                .zip(row.chunks_exact(20))
+                .as_chunks_mut::<INT4_PANEL_BLOCK_BYTES>()
+                .0
+                .iter_mut()
+                .zip(row.as_chunks::<20>().0)
             {
                 let scale = f16::from_le_bytes([from[0], from[1]]);
                 let minimum = f16::from_le_bytes([from[2], from[3]]);
@@ -411,8 +463,10 @@ fn pack_row(
                 "a row has a weight for each input"
             );
             for (block, from) in panel
-                .chunks_exact_mut(INT8_PANEL_BLOCK_BYTES)
-                .zip(row.chunks_exact(34))
+                .as_chunks_mut::<INT8_PANEL_BLOCK_BYTES>()
+                .0
+                .iter_mut()
+                .zip(row.as_chunks::<34>().0)
             {
                 (0..QUANT_BLOCK_SIZE).for_each(|k| block[weight_index(k, lane)] = from[2 + k]);
                 block[LANES * QUANT_BLOCK_SIZE + 2 * lane..][..2].copy_from_slice(&from[..2]);
@@ -459,87 +513,6 @@ fn pack_int4_block(
 
 fn inverse(x: f32) -> f32 {
     if x > 0.0 { 1.0 / x } else { 0.0 }
-}
-
-/// The maximum number of least-squares refits of an int4 block's scale and minimum.
-const MAX_INT4_FIT_ROUNDS: usize = 4;
-
-/// Finds a scale, a minimum and values 0 to 15 for up to [`QUANT_BLOCK_SIZE`] weights.
-///
-/// Starts from the extremes. Then it alternates between quantizing and a least-squares fit of scale and minimum, as
-/// long as the squared error falls.
-fn quantize_int4(weights: &[f32]) -> Int4BlockFit {
-    let (low, high) = weights
-        .iter()
-        .fold((f32::MAX, f32::MIN), |(low, high), weight| {
-            (low.min(*weight), high.max(*weight))
-        });
-    let mut best = quantize_int4_with(weights, (high - low) / 15.0, low);
-    for _ in 0..MAX_INT4_FIT_ROUNDS {
-        let Some((scale, minimum)) = fit_scale_and_minimum(weights, &best.values) else {
-            break;
-        };
-        let next = quantize_int4_with(weights, scale, minimum);
-        if next.squared_error >= best.squared_error {
-            break;
-        }
-        best = next;
-    }
-    best
-}
-
-struct Int4BlockFit {
-    scale: f16,
-    minimum: f16,
-    values: [u8; QUANT_BLOCK_SIZE],
-    squared_error: f32,
-}
-
-fn quantize_int4_with(weights: &[f32], scale: f32, minimum: f32) -> Int4BlockFit {
-    let scale = f16::from_f32_const(scale);
-    let minimum = f16::from_f32_const(minimum);
-    let d = scale.to_f32_const();
-    let m = minimum.to_f32_const();
-    let inverse = inverse(d);
-    // Loading a model spends most of its time here. The errors are added up afterwards, so that this loop
-    // can use vectors.
-    let mut values = [0; QUANT_BLOCK_SIZE];
-    let mut squares = [0.0; QUANT_BLOCK_SIZE];
-    let padded = zero_padded::<QUANT_BLOCK_SIZE>(weights);
-    for i in 0..QUANT_BLOCK_SIZE {
-        let value = round(((padded[i] - m) * inverse).clamp(0.0, 15.0));
-        let deviation = value as f32 * d + m - padded[i];
-        values[i] = value as u8;
-        squares[i] = deviation * deviation;
-    }
-    values[weights.len()..].fill(0);
-    let squared_error = squares[..weights.len()].iter().sum();
-    Int4BlockFit {
-        scale,
-        minimum,
-        values,
-        squared_error,
-    }
-}
-
-/// The least-squares line (scale, minimum) from values to weights. `None` if the values are all equal or the slope is
-/// not positive.
-fn fit_scale_and_minimum(weights: &[f32], values: &[u8; QUANT_BLOCK_SIZE]) -> Option<(f32, f32)> {
-    let count = weights.len() as f32;
-    let mut x = 0.0_f32;
-    let mut y = 0.0_f32;
-    let mut xx = 0.0_f32;
-    let mut xy = 0.0_f32;
-    for (weight, value) in weights.iter().zip(values) {
-        let value = f32::from(*value);
-        x += value;
-        y += weight;
-        xx += value * value;
-        xy += value * weight;
-    }
-    let spread = count * xx - x * x;
-    let slope = (count * xy - x * y) / spread;
-    (spread > 0.0 && slope > 0.0).then(|| (slope, (y - slope * x) / count))
 }
 
 #[cfg(test)]
@@ -620,16 +593,31 @@ mod tests {
     }
 
     #[test]
-    fn fitting_never_makes_it_worse() {
-        let squares =
-            |a: &[f32], b: &[f32]| a.iter().zip(b).map(|(a, b)| (a - b) * (a - b)).sum::<f32>();
-        for seed in 0..50 {
-            let weights = numbers(32, seed);
-            let low = weights.iter().copied().fold(f32::MAX, f32::min);
-            let high = weights.iter().copied().fold(f32::MIN, f32::max);
-            let plain = quantize_int4_with(&weights, (high - low) / 15.0, low).squared_error;
-            let packed = PackedWeights::from_rows(PackedWeightFormat::Int4, &weights, 1, 32);
-            assert!(squares(&packed.unpacked(), &weights) <= plain * 1.0001);
+    fn a_shard_is_rounded_like_its_part_of_the_whole_with_any_threads() {
+        let outputs = 5 * LANES;
+        let inputs = 100;
+        let rows = numbers(outputs * inputs, 1);
+        let importance: Vec<_> = numbers(inputs, 2)
+            .iter()
+            .map(|x| (8.0_f32 * x).exp())
+            .collect();
+        let rounded_from = |first: usize| {
+            let row = |output: usize| {
+                let weights = &rows[output * inputs..][first..inputs];
+                WeightRow::from_floats(weights, Some(&importance[first..]))
+            };
+            PackedWeights::new(PackedWeightFormat::Int4, outputs, inputs - first, row).unpacked()
+        };
+        let whole = rounded_from(0);
+        let plain = PackedWeights::from_rows(PackedWeightFormat::Int4, &rows, outputs, inputs);
+        assert_ne!(whole, plain.unpacked());
+
+        // Inside a task of the pool, one thread packs everything.
+        let firsts = [0, QUANT_BLOCK_SIZE];
+        let shards = pool::map(firsts.into_iter(), rounded_from);
+        for (first, shard) in firsts.into_iter().zip(shards) {
+            let expected = whole.chunks(inputs).flat_map(|row| &row[first..]);
+            assert!(shard.iter().eq(expected), "from input {first}");
         }
     }
 }

@@ -269,7 +269,7 @@ impl PrequantizedLayout {
 
     fn pack_codes(&self, block: &mut [u8], lane: usize, codes: &[u8]) {
         let QuantCodeType::Integer(bits) = self.scheme.code else {
-            for (to, code) in block.chunks_exact_mut(LANES).zip(codes) {
+            for (to, code) in block.as_chunks_mut::<LANES>().0.iter_mut().zip(codes) {
                 to[lane] = *code;
             }
             return;

@@ -231,7 +231,7 @@ pub fn swiglu_row(gate: &[f32], up: &[f32], out: &mut [f32]) {
 pub fn apply_rope(x: &mut [f32], cos: &[f32], sin: &[f32], interleaved: bool) {
     let half = cos.len();
     if interleaved {
-        for (i, pair) in x.chunks_exact_mut(2).enumerate() {
+        for (i, pair) in x.as_chunks_mut::<2>().0.iter_mut().enumerate() {
             (pair[0], pair[1]) = rotate_pair(pair[0], pair[1], cos[i], sin[i]);
         }
     } else {

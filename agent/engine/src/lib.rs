@@ -14,20 +14,24 @@
 //! sequence's [`sampler::Sampler`] picks the token. [`batch::BatchScheduler::finish_step`] appends the token to the
 //! sequence and returns the job's events.
 //!
-//! This crate owns a worker process: [`serve`] talks to the agent, and [`split`] starts the other
-//! processes of a split model. It may use `izar-models`, `izar-kernels` and the crates in `common`.
-//! It has no async runtime, and knows no controller.
+//! This crate owns a worker process: [`serve`] talks to the agent, [`calibration`] prepares the rounding of weights,
+//! and [`split`] starts the other processes of a split model. It may use `izar-models`, `izar-kernels` and the crates
+//! in `common`. It has no async runtime, and knows no controller.
 #![forbid(unsafe_code)]
 
 pub mod batch;
 pub mod block_pool;
+pub mod calibration;
 pub mod checkpoints;
+mod child;
 pub mod draft;
 pub mod echo;
 pub mod embedder;
 pub mod executor;
+pub mod free_memory;
 pub mod images;
 pub mod inputs;
+mod ngram_tables;
 mod numerics;
 pub mod registry;
 pub mod sampler;

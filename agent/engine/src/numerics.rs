@@ -13,9 +13,13 @@ use izar_common::wire::agent::{
 const LIBM_PROBE_COUNT: u16 = 4096;
 
 /// Returns the id of everything that affects results to the last bit: the revision, the formats of
-/// weights and cache, the operations and the C library. Our kernels give the same bits on every processor; the
-/// results of the reference operations depend on its instruction set.
-pub fn numerics_id(manifest: &ModelManifest, options: &EngineOptions) -> NumericsId {
+/// weights and cache, the importance matrix that rounded the weights, the operations and the C library. Our kernels
+/// give the same bits on every processor; the results of the reference operations depend on its instruction set.
+pub fn numerics_id(
+    manifest: &ModelManifest,
+    options: &EngineOptions,
+    importance_digest: Option<&str>,
+) -> NumericsId {
     let quant = options.quant.as_str();
     let cache = options.cache.as_str();
     let uses_tensor_cores =
@@ -68,13 +72,17 @@ pub fn numerics_id(manifest: &ModelManifest, options: &EngineOptions) -> Numeric
     } else {
         operations
     };
+    let operations = match importance_digest {
+        Some(digest) => format!("{operations} calibrated {digest}"),
+        None => operations,
+    };
     let revision = manifest.revision().to_string();
     NumericsId::of(&[&revision, quant, cache, &operations, &libm_digest()])
 }
 
 /// A digest of how the C library rounds. It computes the rotary angles, also for GPUs, and the sines of glibc 2.28
 /// differ from those of 2.36. Its version would also separate the many that agree.
-fn libm_digest() -> String {
+pub fn libm_digest() -> String {
     let results = (1..=LIBM_PROBE_COUNT).flat_map(|step| {
         // The compiler must not compute these itself.
         let x = black_box(f32::from(step) / 409.0);

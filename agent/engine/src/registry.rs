@@ -19,8 +19,9 @@ use izar_kernels::startup::{self, ModelStartupEvent};
 use izar_models::LoadedModel;
 use izar_models::encoder::TextEncoder;
 use izar_models::whisper::WhisperModel;
-use izar_text::{EmbeddingConfig, WhisperTokens};
+use izar_text::{EmbeddingConfig, ModelTokenizer, WhisperTokens};
 
+use crate::calibration::Calibrator;
 use crate::draft::{DraftProposer, DraftSetup};
 use crate::echo::EchoEngine;
 use crate::embedder::{EmbeddingEngine, EmbeddingModelProperties};
@@ -52,15 +53,16 @@ pub type WakeCallback = Arc<dyn Fn() + Send + Sync>;
 
 type EngineStartResult = anyhow::Result<Box<dyn InferenceEngine>>;
 
-/// Creates the engine for a model, which it loads on its own thread.
+/// Creates the engine for a model, which it loads on its own thread. Only language models are calibrated.
 pub fn start(
     spec: split::ModelLoadSpec,
     text_bundle: Option<PathBuf>,
+    calibrator: Calibrator,
     wake: WakeCallback,
 ) -> EngineStartResult {
     let started = match spec.manifest.engine() {
         ModelEngineKind::Echo => start_echo(&spec),
-        ModelEngineKind::Decoder => start_decoder(spec, text_bundle, wake),
+        ModelEngineKind::Decoder => start_decoder(spec, text_bundle, calibrator, wake),
         ModelEngineKind::Encoder => start_encoder(spec, text_bundle, wake),
         ModelEngineKind::Speech => start_speech(spec, text_bundle, wake),
         ModelEngineKind::External => bail!("the model was imported for an external engine"),
@@ -96,6 +98,7 @@ fn start_echo(spec: &split::ModelLoadSpec) -> EngineStartResult {
 fn start_decoder(
     spec: split::ModelLoadSpec,
     text_bundle: Option<PathBuf>,
+    calibrator: Calibrator,
     wake: WakeCallback,
 ) -> EngineStartResult {
     let mut grammar_backend = GrammarMaskService::new(text_bundle.clone());
@@ -104,7 +107,9 @@ fn start_decoder(
     }
     let engine_spec = spec.clone();
     let load = move || {
-        let mut loaded = spec.load_model()?;
+        let importance =
+            calibrator.importance_matrix(&spec, || load_tokenizer(text_bundle.as_deref()))?;
+        let mut loaded = spec.load_model(importance)?;
         if let Some(text_bundle) = text_bundle {
             loaded.eos_tokens.extend(read_eos_tokens(&text_bundle)?);
         }
@@ -246,6 +251,11 @@ fn load_encoder(
         TextEncoder::load(shape, embedding, &source, &options)?,
         properties,
     ))
+}
+
+fn load_tokenizer(text_bundle: Option<&Path>) -> anyhow::Result<ModelTokenizer> {
+    let bundle = read_bundle_section(text_bundle.context("the model has no tokenizer")?)?;
+    Ok(ModelTokenizer::new(&bundle)?)
 }
 
 /// Reads the EOS tokens of a text bundle. The model's own files often name fewer.

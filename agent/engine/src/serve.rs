@@ -3,8 +3,8 @@
 //!
 //! There are three threads: the main thread schedules steps and writes, another reads the socket, and the executor
 //! computes. The other two report to the main thread over a single channel, on which an idle worker sleeps. A worker
-//! stores nothing. When the agent goes away, the socket closes and the worker exits at once, even in the middle of a
-//! step. One `Step` frame carries the events of all jobs in a step.
+//! stores nothing but its calibration. When the agent goes away, the socket closes and the worker exits at once, even
+//! in the middle of a step. One `Step` frame carries the events of all jobs in a step.
 
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -29,6 +29,7 @@ use izar_common::wire::{self, Extensible, encode};
 use izar_kernels::gpu_counters::{self, GpuCounters};
 use izar_kernels::startup::{self, ModelStartupEvent};
 
+use crate::calibration::Calibrator;
 use crate::numerics::numerics_id;
 use crate::{EngineLifecycle, InferenceEngine, JobEventList, registry, split};
 
@@ -68,9 +69,11 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
         .spawn(move || run_reader(read_stream, &reader_sender))?;
     let mut frames = Vec::new().into_iter();
     let mut draft = None;
+    let mut calibration_file = None;
     let load_frame = loop {
         match frames.next() {
             Some(AgentToWorker::DraftModel(model)) => draft = Some(model.0),
+            Some(AgentToWorker::CalibrationFile(file)) => calibration_file = Some(file.0),
             Some(frame) => break frame,
             None => match inputs.recv().context("wait for the load")? {
                 WorkerLoopInput::Frames(more_frames) => frames = more_frames.into_iter(),
@@ -92,11 +95,13 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
     else {
         bail!("the first frame is not a load")
     };
-    // This may ask a GPU for its name, so it waits until the GPU is open.
+    let calibrator = Calibrator::new(calibration_file);
+    // This needs the calibration's digest and may ask a GPU for its name, so it waits until the model is loaded.
     let numerics = {
         let manifest = manifest.clone();
         let engine_options = engine_options.clone();
-        Box::new(move || numerics_id(&manifest, &engine_options))
+        let calibrator = calibrator.clone();
+        Box::new(move || numerics_id(&manifest, &engine_options, calibrator.digest()))
     };
     let startup_sender = input_sender.clone();
     startup::set_listener(move |event| drop(startup_sender.send(WorkerLoopInput::Startup(event))));
@@ -112,7 +117,7 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
         cpus,
         draft,
     };
-    let engine = registry::start(model, text_bundle, Arc::new(wake))?;
+    let engine = registry::start(model, text_bundle, calibrator, Arc::new(wake))?;
     let mut worker = WorkerLoop {
         engine,
         pixels: ReceivedJobPixels::default(),
@@ -236,7 +241,9 @@ impl WorkerLoop {
                     .submit(Instant::now(), id, self.pixels.attach_to(job))
             }
             AgentToWorker::Cancel { id } => self.engine.cancel(id),
-            AgentToWorker::Load { .. } | AgentToWorker::DraftModel(_) => bail!("a second load"),
+            AgentToWorker::Load { .. }
+            | AgentToWorker::DraftModel(_)
+            | AgentToWorker::CalibrationFile(_) => bail!("a second load"),
         }
         Ok(())
     }
@@ -382,6 +389,9 @@ impl AgentFrameWriter {
             ModelStartupEvent::Ended(step, took) => {
                 log::debug!(step, took_ms = took.as_millis() as u64; "a step of starting up ended");
                 return Ok(());
+            }
+            ModelStartupEvent::Calibrating(progress) => {
+                WorkerToAgent::Calibrating(Extensible(progress))
             }
             ModelStartupEvent::FellBack(reason) => {
                 log::warn!(reason; "the worker falls back to slower kernels");

@@ -8,12 +8,11 @@ mod adapters;
 mod gpus;
 
 use std::fs::File;
-use std::io::{Read, Write};
-use std::os::fd::{AsFd, OwnedFd};
+use std::io::Write;
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
-use std::process::{Child, Command};
+use std::process::Child;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -21,16 +20,21 @@ use anyhow::Context;
 use izar_common::draft::DraftModel;
 use izar_common::manifest::ModelManifest;
 use izar_common::seal::DataKey;
+use izar_common::wire::WireMessage;
 use izar_common::wire::agent::{ComputeDevice, EngineOptions};
-use izar_common::wire::{self, WireMessage};
 use izar_kernels::Logits;
-use izar_kernels::cpu::pool::{self, ThreadPoolConfig};
+use izar_kernels::cpu::pool::ThreadPoolConfig;
 use izar_kernels::startup::{self, ModelStartupEvent};
+use izar_models::calibration::ImportanceMatrix;
+use izar_models::ngram_tables::NgramTables;
 use izar_models::tensor_parallel::TensorParallelGroup;
 use izar_models::{CausalLm, Error, ForwardBatch, LoadedModel, ModelOptions, draft};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
+
+use crate::child::{self, receive, receive_bytes, send};
+use crate::ngram_tables;
 
 /// If the worker itself has failed, its children die first. It gets this long to report the real reason.
 const RANK_DEATH_EXIT_DELAY: Duration = Duration::from_millis(100);
@@ -55,6 +59,8 @@ enum TensorParallelRankMessage {
     Load {
         rank: usize,
         load: Box<ModelLoadSpec>,
+        /// The length of the importance matrix that follows, if there is one.
+        importance_bytes: Option<usize>,
     },
     Warning(String),
     Loaded(Result<(), String>),
@@ -90,12 +96,7 @@ impl ModelLoadSpec {
             0 => izar_kernels::cpu::cores::count(),
             threads => threads as usize,
         };
-        // The GPUs of a split model are all in one process.
-        let processes = if self.engine.gpus().is_empty() {
-            self.rank_count()
-        } else {
-            1
-        };
+        let processes = self.process_count();
         let count = (total_threads / processes).max(1);
         let cpus_per_process = self.cpus.len() / processes;
         ThreadPoolConfig {
@@ -128,21 +129,41 @@ impl ModelLoadSpec {
         )?)
     }
 
-    /// Loads the model, and starts the other processes if it is split.
-    pub fn load_model(&self) -> Result<LoadedModel, Error> {
+    /// Loads the model, and starts the other processes if it is split. All ranks round with `importance`.
+    pub fn load_model(
+        &self,
+        importance: Option<Arc<ImportanceMatrix>>,
+    ) -> Result<LoadedModel, Error> {
+        // Only this process holds the tables. Its GPUs share them.
+        let tables = Arc::new(NgramTables::new(self.engine.gpus().len().max(1)));
+        let loaded = self.load_ranks(importance, tables.clone())?;
+        let host_weight_bytes = if self.engine.device == ComputeDevice::Cpu {
+            loaded.model.weight_bytes() * self.rank_count()
+        } else {
+            0
+        };
+        ngram_tables::load(&tables, host_weight_bytes as u64)?;
+        Ok(loaded)
+    }
+
+    fn load_ranks(
+        &self,
+        importance: Option<Arc<ImportanceMatrix>>,
+        tables: Arc<NgramTables>,
+    ) -> Result<LoadedModel, Error> {
         if self.rank_count() == 1 {
-            return self.load_shard(TensorParallelGroup::default());
+            return self.load_shard(TensorParallelGroup::default(), importance, Some(tables));
         }
         if self.engine.gpus().len() > 1 {
-            return gpus::load_shards(self);
+            return gpus::load_shards(self, importance, tables);
         }
         let failed = |error| Error::Split(format!("{error:#}"));
         let SpawnedRanks {
             group,
             sockets,
             children,
-        } = self.spawn_ranks().map_err(failed)?;
-        let loaded = self.load_shard(group)?;
+        } = self.spawn_ranks(importance.as_deref()).map_err(failed)?;
+        let loaded = self.load_shard(group, importance, Some(tables))?;
         for socket in &sockets {
             wait_until_loaded(socket).map_err(failed)?;
         }
@@ -160,30 +181,26 @@ impl ModelLoadSpec {
         })
     }
 
-    fn spawn_ranks(&self) -> anyhow::Result<SpawnedRanks> {
+    fn spawn_ranks(&self, importance: Option<&ImportanceMatrix>) -> anyhow::Result<SpawnedRanks> {
         let memory = File::from(
             memfd_create("izar-split", MFdFlags::MFD_CLOEXEC).context("create shared memory")?,
         );
+        let importance = importance.map(ImportanceMatrix::to_bytes);
         let mut sockets = Vec::new();
         let mut children = Vec::new();
         for rank in 1..self.rank_count() {
-            let (ours, theirs) = UnixStream::pair()?;
-            // This path is the running program even after an upgrade has replaced its file.
-            let child = Command::new("/proc/self/exe")
-                .arg0("izar-agent")
-                .arg("shard")
-                .stdin(OwnedFd::from(theirs))
-                .stdout(memory.try_clone()?)
-                .spawn();
-            children.push(child.context("start a process")?);
+            let (process, mut socket) = child::spawn("shard", memory.try_clone()?.into())?;
+            children.push(process);
             send(
-                &ours,
+                &socket,
                 &TensorParallelRankMessage::Load {
                     rank,
                     load: self.clone().into(),
+                    importance_bytes: importance.as_ref().map(Vec::len),
                 },
             )?;
-            sockets.push(ours);
+            socket.write_all(importance.as_deref().unwrap_or_default())?;
+            sockets.push(socket);
         }
         let group_sockets = sockets
             .iter()
@@ -196,13 +213,20 @@ impl ModelLoadSpec {
         })
     }
 
-    fn load_shard(&self, tp_group: TensorParallelGroup) -> Result<LoadedModel, Error> {
+    fn load_shard(
+        &self,
+        tp_group: TensorParallelGroup,
+        importance: Option<Arc<ImportanceMatrix>>,
+        ngram_tables: Option<Arc<NgramTables>>,
+    ) -> Result<LoadedModel, Error> {
         izar_models::load(
             &self.manifest,
             &self.files,
             self.key.as_ref(),
             &ModelOptions {
                 tp_group,
+                importance,
+                ngram_tables,
                 ..self.model_options()?
             },
         )
@@ -211,6 +235,15 @@ impl ModelLoadSpec {
     /// The number of processes or GPUs.
     pub fn rank_count(&self) -> usize {
         self.engine.split.max(1) as usize
+    }
+
+    /// The number of processes. The GPUs of a split model are all in one.
+    pub fn process_count(&self) -> usize {
+        if self.engine.gpus().is_empty() {
+            self.rank_count()
+        } else {
+            1
+        }
     }
 }
 
@@ -252,18 +285,23 @@ impl CausalLm for TensorParallelProcessLeader {
 pub fn run(socket: UnixStream) -> anyhow::Result<()> {
     // Loading takes minutes, in which nothing reads the socket.
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
-    let TensorParallelRankMessage::Load { rank, load: spec } = receive(&socket)? else {
+    let TensorParallelRankMessage::Load {
+        rank,
+        load: spec,
+        importance_bytes,
+    } = receive(&socket)?
+    else {
         anyhow::bail!("the first message is not a load");
     };
     let memory = std::io::stdout().as_fd().try_clone_to_owned()?;
-    let threads = spec.thread_config(rank);
-    pool::start(&threads);
-    threads.bind(0);
-    let pool = rayon::ThreadPoolBuilder::new()
-        .num_threads(threads.count)
-        .use_current_thread();
-    pool.start_handler(move |index| threads.bind(index))
-        .build_global()?;
+    child::start_threads(spec.thread_config(rank))?;
+    let importance = match importance_bytes {
+        Some(length) => {
+            let bytes = receive_bytes(&socket, length)?;
+            Some(Arc::new(ImportanceMatrix::from_bytes(&bytes)?))
+        }
+        None => None,
+    };
 
     let leader = socket.try_clone()?;
     startup::set_listener(move |event| {
@@ -278,7 +316,9 @@ pub fn run(socket: UnixStream) -> anyhow::Result<()> {
         memory.into(),
         vec![socket.try_clone()?],
     );
-    let loaded = spec.load_shard(group).map_err(anyhow::Error::new);
+    let loaded = spec
+        .load_shard(group, importance, None)
+        .map_err(anyhow::Error::new);
     send(
         &socket,
         &TensorParallelRankMessage::Loaded(
@@ -329,19 +369,4 @@ fn exit_on_child_death(mut child: Child, sockets: Weak<[UnixStream]>) {
             std::process::exit(1);
         }
     });
-}
-
-/// Frames are length-prefixed, so that a reader never consumes all-reduce bytes on the same socket.
-fn send(mut socket: &UnixStream, message: &TensorParallelRankMessage) -> std::io::Result<()> {
-    let frame = wire::to_bytes(message);
-    socket.write_all(&[&frame.len().to_ne_bytes(), &frame[..]].concat())
-}
-
-fn receive(mut socket: &UnixStream) -> anyhow::Result<TensorParallelRankMessage> {
-    let mut length = [0; size_of::<usize>()];
-    socket.read_exact(&mut length)?;
-    let mut frame =
-        vec![0; usize::from_ne_bytes(length).min(TensorParallelRankMessage::MAX_PAYLOAD_BYTES)];
-    socket.read_exact(&mut frame)?;
-    Ok(wire::decode(&frame)?.0)
 }

@@ -5,7 +5,6 @@
 //! give way to other processes too.
 
 mod adapters;
-mod free_memory;
 mod run_store;
 mod task;
 mod trainer;
@@ -31,7 +30,7 @@ use izar_models::training::LoraTrainingState;
 use super::{
     EngineLifecycle, InferenceEngine, JobEventList, LanguageModelEngine, StepProgressTracker,
 };
-use crate::split;
+use crate::{free_memory, split};
 use run_store::TrainingRunStore;
 use trainer::LoraTrainer;
 

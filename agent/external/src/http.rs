@@ -101,7 +101,8 @@ impl EngineClient {
             None => Request::get(path),
         };
         if let Some(key) = &self.api_key {
-            request = request.header(header::AUTHORIZATION, format!("Bearer {key}"));
+            // As text, a header value must be ASCII.
+            request = request.header(header::AUTHORIZATION, format!("Bearer {key}").into_bytes());
         }
         let request = request
             .header(header::HOST, "localhost")
@@ -265,5 +266,27 @@ mod tests {
             }
             prop_assert_eq!(received, sent);
         }
+    }
+
+    #[tokio::test]
+    async fn a_key_need_not_be_ascii() {
+        use std::io::{BufRead, BufReader, Write};
+
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = EngineClient {
+            address: EngineAddress::Tcp(listener.local_addr().unwrap()),
+            api_key: Some("密钥".to_owned()),
+        };
+        let engine = std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            let lines = BufReader::new(&stream).lines().map(Result::unwrap);
+            let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+            stream.write_all(b"HTTP/1.0 200 OK\r\n\r\n").unwrap();
+            head
+        });
+
+        client.call("/health", None).await.unwrap();
+        let head = engine.join().unwrap();
+        assert!(head.iter().any(|line| line == "authorization: Bearer 密钥"));
     }
 }

@@ -21,6 +21,16 @@ use crate::settings::Settings;
 const ENGINE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_VLLM_STARTUP_UNHEALTHY_POLLS: u32 = 20;
 
+const GLOO_INTERFACE_ENV: &str = "GLOO_SOCKET_IFNAME";
+const NCCL_INTERFACE_ENV: &str = "NCCL_SOCKET_IFNAME";
+const LOOPBACK_INTERFACE: &str = "lo";
+
+/// An address of this server, and the network interface that has it.
+struct LocalAddress {
+    interface: String,
+    address: IpAddr,
+}
+
 pub fn start(
     settings: &Settings,
     launch: &EngineLaunchConfig<'_>,
@@ -29,13 +39,13 @@ pub fn start(
     if launch.options.nodes() == 1 {
         // PyTorch's processes would otherwise listen for each other on the network.
         command
-            .env("GLOO_SOCKET_IFNAME", "lo")
-            .env("NCCL_SOCKET_IFNAME", "lo");
-    } else if env::var_os("GLOO_SOCKET_IFNAME").is_none()
-        && let Some(interface) = settings.address.and_then(interface_of)
-    {
-        // Gloo would offer the address of the host's name, which is often a loopback address.
-        command.env("GLOO_SOCKET_IFNAME", interface);
+            .env(GLOO_INTERFACE_ENV, LOOPBACK_INTERFACE)
+            .env(NCCL_INTERFACE_ENV, LOOPBACK_INTERFACE);
+    } else if let Some(address) = settings.address {
+        // Gloo would offer the address of the host's name, which is often a loopback address. NCCL would take the
+        // first interface that it finds, which may be on another network.
+        let variables = interface_variables(address, &local_addresses()).into_iter();
+        command.envs(variables.filter(|(name, _)| env::var_os(name).is_none()));
     }
     let inherited = env::var("CUDA_VISIBLE_DEVICES").ok();
     command.env(
@@ -182,16 +192,46 @@ pub async fn wait_until_healthy(
     Ok(())
 }
 
-/// The network interface that has this address.
-fn interface_of(address: IpAddr) -> Option<String> {
-    nix::ifaddrs::getifaddrs().ok()?.find_map(|interface| {
-        let interface_address = interface.address?;
-        let has_address = match address {
-            IpAddr::V4(address) => interface_address.as_sockaddr_in()?.ip() == address,
-            IpAddr::V6(address) => interface_address.as_sockaddr_in6()?.ip() == address,
-        };
-        has_address.then_some(interface.interface_name)
-    })
+/// The variables that make Gloo and NCCL use the interface that has `address`. Empty if no interface has it.
+fn interface_variables(
+    address: IpAddr,
+    local_addresses: &[LocalAddress],
+) -> Vec<(&'static str, String)> {
+    let Some(own) = local_addresses
+        .iter()
+        .find(|local| local.address == address)
+    else {
+        return Vec::new();
+    };
+    let name = &own.interface;
+    // NCCL reads a name as a prefix, so `eth1` would include `eth10`, unless `=` stands before it.
+    let is_ambiguous = local_addresses
+        .iter()
+        .any(|other| other.interface != *name && other.interface.starts_with(name.as_str()));
+    let exact_mark = if is_ambiguous { "=" } else { "" };
+    vec![
+        (GLOO_INTERFACE_ENV, name.clone()),
+        (NCCL_INTERFACE_ENV, format!("{exact_mark}{name}")),
+    ]
+}
+
+fn local_addresses() -> Vec<LocalAddress> {
+    let entries = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    entries
+        .filter_map(|entry| {
+            let socket_address = entry.address?;
+            let v4 = socket_address
+                .as_sockaddr_in()
+                .map(|v4| IpAddr::V4(v4.ip()));
+            let v6 = socket_address
+                .as_sockaddr_in6()
+                .map(|v6| IpAddr::V6(v6.ip()));
+            Some(LocalAddress {
+                address: v4.or(v6)?,
+                interface: entry.interface_name,
+            })
+        })
+        .collect()
 }
 
 /// Names a worker's GPUs. Their numbers count within the list that the agent itself was given.
@@ -205,12 +245,33 @@ fn visible_devices(gpus: std::ops::Range<u16>, inherited: Option<&str>) -> Strin
 
 #[cfg(test)]
 mod tests {
-    use super::{interface_of, visible_devices};
+    use super::*;
+
+    fn interfaces(address: &str, local_addresses: &[LocalAddress]) -> Vec<String> {
+        let variables = interface_variables(address.parse().unwrap(), local_addresses);
+        variables.into_iter().map(|(_, value)| value).collect()
+    }
 
     #[test]
     fn an_address_names_its_interface() {
-        assert_eq!(interface_of([127, 0, 0, 1].into()).as_deref(), Some("lo"));
-        assert_eq!(interface_of([224, 0, 0, 1].into()), None);
+        assert_eq!(interfaces("127.0.0.1", &local_addresses())[0], "lo");
+        assert!(interfaces("224.0.0.1", &local_addresses()).is_empty());
+    }
+
+    #[test]
+    fn nccl_gets_an_exact_name_if_another_interface_begins_with_it() {
+        let server = [
+            ("eth1", "10.0.1.1"),
+            ("eth10", "10.0.10.1"),
+            ("eth10", "fd00::1"),
+        ];
+        let server = server.map(|(interface, address)| LocalAddress {
+            interface: interface.to_owned(),
+            address: address.parse().unwrap(),
+        });
+        assert_eq!(interfaces("10.0.1.1", &server), ["eth1", "=eth1"]);
+        assert_eq!(interfaces("10.0.10.1", &server), ["eth10", "eth10"]);
+        assert_eq!(interfaces("fd00::1", &server), ["eth10", "eth10"]);
     }
 
     #[test]

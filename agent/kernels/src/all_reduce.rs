@@ -4,7 +4,11 @@ use std::ops::Range;
 
 use burn::tensor::{Tensor, s};
 
-use crate::{DeviceOps, values};
+use crate::cpu::all_reduce::SharedMemoryAllReduce;
+use crate::{ComputeBackend, DeviceOps, cpu, values};
+
+/// The numbers that one task sets to zero. Those of a single token make one task, which wakes no other thread.
+const ZEROED_ELEMENTS_PER_TASK: usize = 16 << 10;
 
 /// Runs one rank's shard of an attention or MLP block, and adds the result to its argument, `[rows, hidden]`.
 pub type ShardForward<'a> = Box<dyn FnOnce(Tensor<2>) -> Tensor<2> + 'a>;
@@ -33,7 +37,7 @@ pub trait AllReduce: std::fmt::Debug + Send + Sync {
         let start = if is_first_rank {
             residual
         } else {
-            residual.zeros_like()
+            replace_by_zeros(ops, residual)
         };
         self.all_reduce(ops, forward(start))
     }
@@ -55,4 +59,25 @@ pub trait AllReduce: std::fmt::Debug + Send + Sync {
     fn communicator(&self) -> Option<&crate::cuda::NcclCommunicator> {
         None
     }
+}
+
+impl AllReduce for SharedMemoryAllReduce {
+    fn all_reduce_in_place(&self, numbers: &mut [f32]) {
+        self.sum_in_place(numbers)
+            .unwrap_or_else(|error| panic!("{error}"));
+    }
+}
+
+/// On a CPU, this reuses the tensor's memory, and all threads clear it.
+fn replace_by_zeros(ops: &DeviceOps, tensor: Tensor<2>) -> Tensor<2> {
+    if !matches!(ops.backend, ComputeBackend::Cpu(_)) {
+        return tensor.zeros_like();
+    }
+    let shape = tensor.dims();
+    cpu::recycle_tensor(cpu::into_host_tensor(tensor));
+    let mut zeros = cpu::memory::take_buffer(shape[0] * shape[1]);
+    cpu::pool::for_each_chunk(&mut zeros, ZEROED_ELEMENTS_PER_TASK, |_, chunk| {
+        chunk.fill(0.0);
+    });
+    ops.tensor(zeros, shape)
 }

@@ -28,6 +28,7 @@ mod compiled;
 mod driver;
 #[cfg(feature = "gpu")]
 mod encoder;
+mod environment;
 pub mod exit;
 #[cfg(feature = "gpu")]
 mod experts;
@@ -85,6 +86,7 @@ use izar_common::wire::agent::{ComputeDevice, CudaInventory};
 
 use crate::AllReduce;
 
+pub use environment::set_environment;
 #[cfg(feature = "gpu")]
 pub use {
     self::nccl::NcclCommunicator,
@@ -171,7 +173,8 @@ pub enum Error {
         reason: String,
     },
     #[error(
-        "device {0}: a known sum over NCCL failed: {1}; set NCCL_DEBUG=WARN to see NCCL's reasons"
+        "device {0}: a known sum over NCCL failed: {1}; NCCL's reasons are in the worker's log, and a probe \
+         prints them with NCCL_DEBUG=WARN"
     )]
     AllReduceFailed(ComputeDevice, String),
     #[error("a card's driver has refused some work: {0}; look at `nvidia-smi` and the kernel log")]
@@ -277,12 +280,6 @@ pub fn describe(device: ComputeDevice) -> Result<String, Error> {
         ));
     }
     Ok(name)
-}
-
-/// Sets the defaults of NVIDIA's libraries. Call it before the process starts a thread.
-pub fn set_environment() {
-    #[cfg(feature = "cuda")]
-    driver::set_environment();
 }
 
 /// Whether a GPU of this process has stopped using its tensor cores, which changes its results.

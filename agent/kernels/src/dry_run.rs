@@ -1,7 +1,7 @@
 //! A dry run, in which simulated GPUs count memory and launches but compute nothing; see `tests/gpu/full_size.py`.
 //!
 //! Everything is allocated, compiled and launched as usual, checks included. But weights are neither
-//! converted nor copied, and neither are the rows of n-gram tables. Wrong numbers fail no check.
+//! converted nor copied, and n-gram tables and their rows are only counted. Wrong numbers fail no check.
 //! Only a build for tests can begin one.
 
 #[cfg(feature = "cuda-tests")]

@@ -20,6 +20,9 @@ use crate::host::{add_scaled, sigmoid, softmax, top_k_indexes};
 use crate::score_replay::{ScoreReplayHook, TopKScorerKind};
 use crate::{ComputeBackend, DeviceOps, GatedMlp, Linear, LinearInput, cpu, values};
 
+/// The rows of a layer's sum to which one task adds an expert's results. An expert has only a few of them.
+const SCATTERED_ROWS_PER_TASK: usize = 64;
+
 /// The router, the routed experts and the shared expert of a layer.
 #[derive(Debug)]
 pub struct MoeLayer {
@@ -61,8 +64,8 @@ struct HostRoutedExperts {
 }
 
 impl MoeLayer {
-    /// Takes this rank's `experts`, from the index `first_expert` on. `make_error` makes an error from the reason why a
-    /// GPU cannot hold them.
+    /// Takes this rank's `experts`, from the index `first_expert` on. On a CPU, they may be a part of each expert's
+    /// width. `make_error` makes an error from the reason why a GPU cannot hold them.
     pub fn new<E>(
         ops: &DeviceOps,
         router: MoeRouter,
@@ -315,21 +318,32 @@ impl HostRoutedExperts {
         }
         for (expert, assignments) in used {
             let mut expert_input = take_buffer(assignments.len() * hidden);
-            for (expert_input, routed) in expert_input.chunks_exact_mut(hidden).zip(assignments) {
-                expert_input.copy_from_slice(&x[routed.row * hidden..][..hidden]);
-            }
+            pool::for_each_chunk(&mut expert_input, hidden, |index, expert_input| {
+                expert_input.copy_from_slice(&x[assignments[index].row * hidden..][..hidden]);
+            });
             let y =
                 values(expert.forward(ops, ops.tensor(expert_input, [assignments.len(), hidden])));
-            for (RoutedRow { row, weight }, y) in assignments.iter().zip(y.chunks_exact(hidden)) {
-                sum[row * hidden..][..hidden]
-                    .iter_mut()
-                    .zip(y)
-                    .for_each(|(sum, y)| *sum += weight * y);
-            }
+            scatter_add(&mut sum, hidden, assignments, &y);
             recycle_buffer(y);
         }
         sum
     }
+}
+
+/// Adds an expert's results `y`, `[assignments, hidden]`, to their rows of `sum`. `assignments` are ordered by row.
+fn scatter_add(sum: &mut [f32], hidden: usize, assignments: &[RoutedRow], y: &[f32]) {
+    pool::for_each_chunk(sum, SCATTERED_ROWS_PER_TASK * hidden, |task, sum| {
+        let first_row = task * SCATTERED_ROWS_PER_TASK;
+        let [from, to] = [first_row, first_row + SCATTERED_ROWS_PER_TASK]
+            .map(|row| assignments.partition_point(|routed| routed.row < row));
+        let results = y[from * hidden..].chunks_exact(hidden);
+        for (RoutedRow { row, weight }, y) in assignments[from..to].iter().zip(results) {
+            sum[(row - first_row) * hidden..][..hidden]
+                .iter_mut()
+                .zip(y)
+                .for_each(|(sum, y)| *sum += weight * y);
+        }
+    });
 }
 
 /// One of the experts that a token is routed to.
@@ -506,6 +520,22 @@ mod tests {
             &[0.0; 4],
         );
         check(chosen, &[(0, 1.0), (1, 1.0)]);
+    }
+
+    #[test]
+    fn each_result_is_added_to_its_own_row() {
+        // A hash table may name an expert twice.
+        let edge = SCATTERED_ROWS_PER_TASK;
+        let rows = [0, edge - 1, edge, edge, 3 * edge];
+        let assignments = rows.map(|row| RoutedRow { row, weight: 2.0 });
+        let y: Vec<f32> = (1..=10_u8).map(f32::from).collect();
+        let mut sum = vec![1.0_f32; (3 * edge + 1) * 2];
+        let mut expected = sum.clone();
+        for (at, y) in y.iter().enumerate() {
+            expected[rows[at / 2] * 2 + at % 2] += 2.0 * y;
+        }
+        scatter_add(&mut sum, 2, &assignments, &y);
+        assert_eq!(sum, expected);
     }
 
     #[test]

@@ -13,6 +13,7 @@
 mod all_reduce;
 mod backend;
 pub mod cuda;
+mod deferred;
 pub mod dry_run;
 pub mod experts;
 mod gates;
@@ -49,6 +50,7 @@ use cpu::pack::PackedWeights;
 pub use cpu::pack::{PackedWeightFormat, WeightRow};
 use cpu::sparse::{AttentionKeySlice, SparseAttentionKeyAccessor};
 pub use cpu::{KvCacheFormat, QkNorms};
+pub use deferred::DeferredLayer;
 pub use izar_cpu as cpu;
 pub use linear::{GatedMlp, Linear, LinearInput, PerHeadLinear};
 pub use logits::Logits;
@@ -60,7 +62,7 @@ pub use unpaged_cache::UnpagedKvCache;
 
 /// The version of the CPU's kernels, part of the numerics id. Increase it with every change that affects
 /// results, even in the last bit.
-pub const CPU_KERNELS_VERSION: u32 = 6;
+pub const CPU_KERNELS_VERSION: u32 = 7;
 
 /// Like [`CPU_KERNELS_VERSION`], for GPUs, so that a change to their kernels leaves the id of CPUs as it is.
 pub const GPU_KERNELS_VERSION: u32 = 5;
@@ -621,6 +623,12 @@ pub enum KvCache {
 }
 
 impl KvCache {
+    /// Lets a CPU compute latent attention over this cache in 16-bit integers.
+    pub fn allow_integers(&mut self) {
+        if let Self::Cpu(_, cache) = self {
+            cache.allows_integers = true;
+        }
+    }
     /// Resets blocks to zero.
     pub fn clear_blocks(&mut self, blocks: &[u32]) {
         match self {

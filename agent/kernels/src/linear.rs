@@ -11,7 +11,7 @@ use super::cpu::isa::Isa;
 use super::cpu::pack::PackedWeights;
 #[cfg(feature = "gpu")]
 use super::cuda::{self, MatmulEpilogue};
-use super::{AttentionMetadata, DeviceOps, cpu, reference, values};
+use super::{AttentionMetadata, DeferredLayer, DeviceOps, cpu, reference, values};
 
 /// A linear layer, `y = x W + b`.
 #[derive(Debug, Clone)]
@@ -28,6 +28,7 @@ pub enum Linear {
     Gpu(Box<cuda::GpuMatrix>),
     /// Layers in different formats, whose outputs follow each other.
     Concatenated(Vec<Linear>),
+    Deferred(DeferredLayer<Linear>),
 }
 
 /// The input of a linear layer: a tensor, or the result of [`DeviceOps::normed_input`].
@@ -50,6 +51,8 @@ pub(super) struct PendingNorm {
 #[derive(Debug)]
 pub enum PerHeadLinear {
     Separate(Vec<Linear>),
+    /// Its inputs are all numbers of all heads.
+    Deferred(DeferredLayer<PerHeadLinear>),
     #[cfg(feature = "gpu")]
     Stacked(Box<cuda::GpuMatrix>),
 }
@@ -136,6 +139,7 @@ impl Linear {
                 let outputs = layers.iter().map(|layer| layer.forward(x.clone()));
                 Tensor::cat(outputs.collect(), 1)
             }
+            Self::Deferred(layer) => layer.load_for(&x.rows).forward(x),
         }
     }
 
@@ -161,6 +165,7 @@ impl Linear {
             #[cfg(feature = "gpu")]
             Self::Gpu(matrix) => matrix.forward(x.into(), MatmulEpilogue::Residual(residual)),
             Self::Concatenated(_) => self.forward(x) + residual,
+            Self::Deferred(layer) => layer.load_for(&x).forward_add_residual(x, residual),
         }
     }
 
@@ -190,7 +195,9 @@ impl Linear {
         let weights = match self {
             Self::Cpu { layer, .. } => &layer.weights,
             Self::Reference { packed, .. } => packed,
-            Self::Concatenated(_) => unreachable!("a table is one matrix"),
+            Self::Concatenated(_) | Self::Deferred(_) => {
+                unreachable!("a table is one matrix in memory")
+            }
             #[cfg(feature = "gpu")]
             Self::Gpu(matrix) => {
                 let indices = indices.map(|index| index as u32).collect();
@@ -273,6 +280,7 @@ impl Linear {
             #[cfg(feature = "gpu")]
             Self::Gpu(matrix) => matrix.bytes(),
             Self::Concatenated(layers) => layers.iter().map(Self::bytes).sum(),
+            Self::Deferred(_) => 0,
         }
     }
 
@@ -283,6 +291,7 @@ impl Linear {
             #[cfg(feature = "gpu")]
             Self::Gpu(matrix) => matrix.inputs(),
             Self::Concatenated(layers) => layers[0].inputs(),
+            Self::Deferred(layer) => layer.inputs,
         }
     }
 }
@@ -324,6 +333,11 @@ impl PerHeadLinear {
     pub fn forward(&self, x: Tensor<3>, inputs: usize) -> Tensor<3> {
         match self {
             Self::Separate(heads) => forward_per_head(heads, x, inputs),
+            Self::Deferred(layer) => {
+                let [rows, heads, width] = x.dims();
+                let loaded = layer.load_for(&x.clone().reshape([rows, heads * width]));
+                loaded.forward(x, inputs)
+            }
             #[cfg(feature = "gpu")]
             Self::Stacked(matrix) => matrix.forward_per_head(x),
         }
@@ -333,6 +347,7 @@ impl PerHeadLinear {
     pub fn bytes(&self) -> usize {
         match self {
             Self::Separate(heads) => heads.iter().map(Linear::bytes).sum(),
+            Self::Deferred(_) => 0,
             #[cfg(feature = "gpu")]
             Self::Stacked(matrix) => matrix.bytes(),
         }

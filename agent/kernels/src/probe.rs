@@ -68,7 +68,12 @@ fn check_matmul(device: &Device) -> Result<(), String> {
         device,
     )));
     let mut expected = vec![0_i32; PROBE_MATMUL_DIM * PROBE_MATMUL_DIM];
-    for (row, out) in expected.chunks_exact_mut(PROBE_MATMUL_DIM).enumerate() {
+    for (row, out) in expected
+        .as_chunks_mut::<PROBE_MATMUL_DIM>()
+        .0
+        .iter_mut()
+        .enumerate()
+    {
         for inner in 0..PROBE_MATMUL_DIM {
             let factor = a[row * PROBE_MATMUL_DIM + inner] as i32;
             for (out, b) in out.iter_mut().zip(&b[inner * PROBE_MATMUL_DIM..]) {

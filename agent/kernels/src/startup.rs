@@ -10,6 +10,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use izar_common::wire::agent::ComputeDevice;
+use izar_common::wire::worker::CalibrationProgress;
 
 /// The environment variable with the timeout in seconds. An agent sets it for its workers.
 pub const STARTUP_STAGE_TIMEOUT_ENV: &str = "IZAR_CARD_TIMEOUT_S";
@@ -22,6 +23,11 @@ pub const CUDA_GRAPHS_ENV_VAR: &str = "IZAR_CARD_GRAPHS";
 pub const GRAPH_CHECK_STAGE_NAME: &str = "trying a graph with sums";
 pub const WARMUP_STAGE_NAME: &str = "warming up";
 pub const STAGE_TIMEOUT_MESSAGE: &str = "did not finish within";
+
+/// How the name of the stage begins in which GPUs first exchange data. A server's PCIe settings can make it hang.
+pub const ALL_REDUCE_CHECK_STAGE_NAME: &str = "checking sums over NCCL";
+const ALL_REDUCE_HANG_ADVICE: &str = "PCIe ACS or the IOMMU can block sums between cards: turn them off, or set \
+     NCCL_P2P_DISABLE=1 for the agent; otherwise, ";
 
 /// Long enough to compile the kernels of a stage, and short enough to report a hang within a minute.
 const DEFAULT_STARTUP_STAGE_TIMEOUT: Duration = Duration::from_secs(50);
@@ -41,9 +47,11 @@ static WEIGHT_UPLOAD_COUNT: AtomicU64 = AtomicU64::new(0);
 pub enum ModelStartupEvent {
     Began(String),
     Ended(String, Duration),
+    /// The calibration has begun or advanced. It runs on the CPU, before any stage.
+    Calibrating(CalibrationProgress),
     /// A fast path has failed its check, and a slower one replaces it.
     FellBack(String),
-    /// The model may answer worse than it should. This also happens on a CPU.
+    /// The model may answer worse or more slowly than it should. This also happens on a CPU.
     Warning(String),
     /// Some thread may never return. The listener must end the process.
     Failed(String),
@@ -120,6 +128,7 @@ pub fn report(event: ModelStartupEvent) {
     match (&*listener, event) {
         (Some(listener), event) => listener(event),
         (None, ModelStartupEvent::Began(_) | ModelStartupEvent::Ended(..)) => {}
+        (None, ModelStartupEvent::Calibrating(_)) => {}
         (None, ModelStartupEvent::FellBack(reason)) => eprintln!("izar-agent: {reason}"),
         (None, ModelStartupEvent::Warning(reason)) => eprintln!("izar-agent: warning: {reason}"),
         (None, ModelStartupEvent::Failed(reason)) => {
@@ -146,8 +155,13 @@ fn begin_with_watchdog(
     };
     let name = format!("{device}: {action}");
     report(ModelStartupEvent::Began(name.clone()));
+    let advice = if action.starts_with(ALL_REDUCE_CHECK_STAGE_NAME) {
+        ALL_REDUCE_HANG_ADVICE
+    } else {
+        ""
+    };
     let timeout_message = format!(
-        "{name} {STAGE_TIMEOUT_MESSAGE} {} s; look for a fault with `nvidia-smi`, or raise \
+        "{name} {STAGE_TIMEOUT_MESSAGE} {} s; {advice}look for a fault with `nvidia-smi`, or raise \
          engine.card_timeout_s ({STARTUP_STAGE_TIMEOUT_ENV})",
         limit.as_secs()
     );

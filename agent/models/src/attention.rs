@@ -1,21 +1,25 @@
 //! The attention of a decoder layer: grouped-query attention (GQA), DeepSeek's multi-head latent attention (MLA), or
 //! `recurrent`.
 
+mod absorbed;
+
 use std::sync::Arc;
 
 use burn::tensor::Tensor;
+use izar_common::wire::agent::ActivationPrecision;
 use izar_formats::model::config::{self, DecoderConfig, LayerSpec};
 use izar_kernels::recurrent::StateSlotTable;
 use izar_kernels::sparse::{SparseMla, TopKPositions};
 use izar_kernels::{
-    AttentionMetadata, DeviceOps, GqaShape, KvCache, Linear, LinearInput, MlaProjectedInputs,
-    MlaShape, PerHeadLinear, QkNorms,
+    AttentionMetadata, DeviceOps, GqaShape, KvCache, KvCacheFormat, Linear, LinearInput,
+    MlaProjectedInputs, MlaShape, PackedWeightFormat, PerHeadLinear, QkNorms,
 };
 
 use super::adapter::{LayerAdapters, LoraTarget};
 use super::layers::{AxisShard, LayerLoader};
 use super::recurrent::DeltaNetAttention;
 use super::{Error, ForwardBatch, sparse};
+use absorbed::AbsorbedProjections;
 
 /// The epsilon of the norms inside latent attention. No configuration file contains it; the value
 /// is the one in transformers.
@@ -259,6 +263,23 @@ enum MlaKvCache {
     Sparse(Box<SparseMla>),
 }
 
+fn new_dense_mla_cache(loader: &LayerLoader<'_>, shape: MlaShape) -> KvCache {
+    let options = loader.options;
+    let mut kv_cache = loader
+        .ops
+        .new_mla_cache(shape, options.kv_cache_format, loader.kv_blocks);
+    // Beside activations of 8 bits, attention loses next to nothing in 16. Whoever asks for an f32 cache wants floats.
+    let has_int8_activations = options.activations != ActivationPrecision::Int16
+        && matches!(
+            options.weight_format,
+            PackedWeightFormat::Int4 | PackedWeightFormat::Int8
+        );
+    if has_int8_activations && options.kv_cache_format == KvCacheFormat::F16 {
+        kv_cache.allow_integers();
+    }
+    kv_cache
+}
+
 /// The first half of MLA's low-rank query projection.
 #[derive(Debug)]
 struct MlaQueryDownProjection {
@@ -304,42 +325,14 @@ impl MlaAttention {
                 )
             }
         };
-        let nope_dim = mla.nope_dim;
         let rank = mla.kv_lora_rank;
-        let value_dim = mla.value_dim;
-        let kv_b = loader.read_f32(
-            &named("kv_b_proj.weight"),
-            &[heads * (nope_dim + value_dim), rank],
-        )?;
-        let derived_format = super::packed_format_of(loader.storage.mla_derived_quant());
-        // Keys and values can differ in magnitude by any factor, so each half is checked alone.
-        for part in [
-            0..nope_dim * rank,
-            nope_dim * rank..(nope_dim + value_dim) * rank,
-        ] {
-            let heads = kv_b.chunks_exact((nope_dim + value_dim) * rank);
-            let rows: Vec<_> = heads.map(|head| &head[part.clone()]).collect();
-            loader.check_quantization_loss(
-                &named("kv_b_proj"),
-                derived_format,
-                &rows.concat(),
-                rank,
-            );
-        }
-        let mut absorb = Vec::with_capacity(heads);
-        let mut expand = Vec::with_capacity(heads);
-        for head in kv_b
-            .chunks_exact((nope_dim + value_dim) * rank)
-            .take(head_shard.end)
-            .skip(head_shard.start)
-        {
-            let (keys, values) = head.split_at(nope_dim * rank);
-            let transposed: Vec<f32> = (0..rank)
-                .flat_map(|r| (0..nope_dim).map(move |n| keys[n * rank + r]))
-                .collect();
-            absorb.push(loader.pack_linear(derived_format, &transposed, rank, nope_dim));
-            expand.push(loader.pack_linear(derived_format, values, value_dim, rank));
-        }
+        let kv_b = AbsorbedProjections {
+            name: named("kv_b_proj"),
+            spec: mla,
+            heads,
+            head_shard: head_shard.clone(),
+        };
+        let [k_absorb, v_up] = kv_b.load(loader)?;
         Ok(Self {
             spec: mla,
             shape,
@@ -347,23 +340,18 @@ impl MlaAttention {
                 Some(q_rank) if spec.indexer.is_some() || spec.reuses_top_k => MlaKvCache::Sparse(
                     sparse::load_sparse_mla(loader, name, shape, spec, q_rank)?.into(),
                 ),
-                _ => MlaKvCache::Dense(
-                    loader
-                        .ops
-                        .new_mla_cache(shape, loader.options.kv_cache_format, loader.kv_blocks)
-                        .into(),
-                ),
+                _ => MlaKvCache::Dense(new_dense_mla_cache(loader, shape).into()),
             },
             q_a,
             query,
             kv_a: linear("kv_a_proj_with_mqa", rank + mla.rope_dim, hidden)?,
             kv_norm: loader.load_vector(&named("kv_a_layernorm.weight"), rank)?,
-            k_absorb: PerHeadLinear::new(absorb),
-            v_up: PerHeadLinear::new(expand),
+            k_absorb,
+            v_up,
             output: loader.load_projection(
                 &named("o_proj"),
                 AxisShard::full(hidden),
-                AxisShard::of_heads(&head_shard, heads, value_dim),
+                AxisShard::of_heads(&head_shard, heads, mla.value_dim),
             )?,
         })
     }

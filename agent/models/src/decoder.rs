@@ -17,7 +17,6 @@ use izar_kernels::{
     AttentionMetadata, DeviceOps, DeviceStepRunner, GatedMlp, Linear, LinearInput, Logits,
     PackedWeightFormat,
 };
-use rayon::prelude::*;
 
 use super::adapter::{LayerAdapters, RowAdapters};
 use super::attention::{AttentionStepState, DecoderAttention};
@@ -98,14 +97,9 @@ impl DecoderModel {
     fn load(loader: &LayerLoader<'_>) -> Result<Self, Error> {
         let config = loader.config;
         let embeddings = EmbeddingAndLmHead::load(loader, "model.embed_tokens", "lm_head")?;
-        let layer =
-            |(index, spec)| DecoderLayer::load(loader, &format!("model.layers.{index}"), spec);
-        let layers = config
-            .layers
-            .par_iter()
-            .enumerate()
-            .map(layer)
-            .collect::<Result<_, _>>()?;
+        let layers = loader.load_layers(|index, spec| {
+            DecoderLayer::load(loader, &format!("model.layers.{index}"), spec)
+        })?;
         Ok(Self {
             rope: RotaryEmbedding::load(loader)?,
             stack: DecoderStack {

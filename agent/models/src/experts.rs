@@ -1,13 +1,50 @@
 //! Loads an MoE layer from a checkpoint: its router, its routed experts and its shared experts.
 
+use std::ops::Range;
+
+use izar_common::wire::agent::ComputeDevice;
 use izar_formats::model::config;
 use izar_kernels::PackedWeightFormat;
 use izar_kernels::experts::{MoeLayer, MoeRouter};
+use izar_sizing::ExpertWidth;
 
 use super::Error;
 use super::layers::{AxisShard, LayerLoader};
+use super::tensor_parallel::{TensorParallelGroup, channel_range};
 
-/// Reads this rank's experts of a layer. `name` is the name of the block.
+/// The routed experts that a rank holds, and the channels that it holds of each.
+#[derive(Debug)]
+pub struct ExpertShard {
+    pub experts: Range<usize>,
+    pub channels: AxisShard,
+}
+
+impl ExpertShard {
+    pub fn new(
+        tp_group: &TensorParallelGroup,
+        device: ComputeDevice,
+        spec: &config::MoeSpec,
+        width: ExpertWidth,
+    ) -> Self {
+        let full_len = spec.intermediate_size;
+        if !width.is_divided(device, tp_group.size()) {
+            return Self {
+                experts: tp_group.shard_range(spec.count),
+                channels: AxisShard::full(full_len),
+            };
+        }
+        let blocks = tp_group.shard_range(width.blocks);
+        Self {
+            experts: 0..spec.count,
+            channels: AxisShard {
+                range: channel_range(&blocks, full_len / width.blocks),
+                full_len,
+            },
+        }
+    }
+}
+
+/// Reads this rank's shard of a layer. `name` is the name of the block.
 pub fn load(
     loader: &LayerLoader<'_>,
     name: &str,
@@ -44,18 +81,21 @@ pub fn load(
             spec.swiglu_limit,
         )?),
     };
-    let local_experts = loader.options.tp_group.shard_range(spec.count);
-    let experts = local_experts.clone().map(|index| {
+    let width = ExpertWidth::of(loader.config, name, spec, |matrix, shape| {
+        loader.source.scheme(loader.config, matrix, shape)
+    });
+    let shard = ExpertShard::new(&loader.options.tp_group, loader.options.device, spec, width);
+    let experts = shard.experts.clone().map(|index| {
         loader.load_expert_mlp(
             &format!("{name}.experts.{index}"),
-            AxisShard::full(spec.intermediate_size),
+            shard.channels.clone(),
             spec.swiglu_limit,
         )
     });
     MoeLayer::new(
         &loader.ops,
         router,
-        local_experts.start,
+        shard.experts.start,
         experts,
         shared,
         |reason| Error::InvalidOptions(format!("the experts of {name} {reason}")),

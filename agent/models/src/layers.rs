@@ -1,26 +1,35 @@
 //! The layers of decoders, and how they are read from a checkpoint.
 
+mod deferred;
 mod dry_run_weights;
 mod input_magnitudes;
 mod linear;
+mod strips;
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use burn::tensor::Tensor;
 use izar_common::chat::TokenId;
 use izar_common::wire::agent::ActivationPrecision;
-use izar_formats::model::config::DecoderConfig;
-use izar_formats::model::weights::WeightSource;
+use izar_formats::model::config::{DecoderConfig, LayerSpec};
+use izar_formats::model::weights::{MatrixReader, WeightSource};
 use izar_kernels::sparse::SparseKvCache;
 use izar_kernels::{
     AttentionMetadata, DeviceOps, DeviceStepRunner, GatedMlp, Linear, LinearInput,
     PackedWeightFormat, WeightRow, dry_run,
 };
 use izar_sizing::WeightStoragePolicy;
+use rayon::prelude::*;
 
+use super::importance::MatrixKey;
 use super::tensor_parallel::{TensorParallelGroup, channel_range};
 use super::{Error, ModelOptions, quant_loss};
+use deferred::DeferredEmbedding;
+pub use deferred::DeferredLoader;
+pub(crate) use deferred::{InputSquares, zero_linear};
 use linear::LinearRole;
+use strips::LazyRows;
 
 /// The token embedding and the LM head, for this rank's shard of the vocabulary.
 #[derive(Debug)]
@@ -28,6 +37,8 @@ pub struct EmbeddingAndLmHead {
     embedding: Linear,
     /// `None` if it is tied to the embedding.
     lm_head: Option<Linear>,
+    /// Replaces `embedding` in a calibration.
+    deferred_embedding: Option<DeferredEmbedding>,
     vocab_shard: AxisShard,
     tp_group: TensorParallelGroup,
 }
@@ -60,10 +71,25 @@ impl EmbeddingAndLmHead {
             range: tp_group.shard_channels(config.vocab_size)?,
             full_len: config.vocab_size,
         };
+        if let Some(deferred) = loader.deferred {
+            return Ok(Self {
+                // As the LM head, it has one output: nobody reads the logits, which would take gigabytes.
+                embedding: zero_linear(&loader.ops, 1, dim),
+                lm_head: None,
+                deferred_embedding: Some(DeferredEmbedding {
+                    loader: deferred.clone(),
+                    name: embedding.to_owned(),
+                    dim,
+                }),
+                vocab_shard,
+                tp_group,
+            });
+        }
         let table = |name: &str| loader.load_token_table(name, &vocab_shard, dim);
         Ok(Self {
             embedding: table(embedding)?,
             lm_head: head.map(table).transpose()?,
+            deferred_embedding: None,
             vocab_shard,
             tp_group,
         })
@@ -76,6 +102,9 @@ impl EmbeddingAndLmHead {
         tokens: &[TokenId],
         metadata: Option<&AttentionMetadata>,
     ) -> Tensor<2> {
+        if let Some(table) = &self.deferred_embedding {
+            return table.embed(tokens);
+        }
         self.embed_with(ops, |table, token_range| {
             table.embed_tokens(ops, tokens, metadata, token_range)
         })
@@ -169,6 +198,8 @@ pub struct LayerLoader<'a> {
     pub options: &'a ModelOptions,
     pub storage: WeightStoragePolicy,
     pub ops: DeviceOps,
+    /// Set in a calibration, whose linear layers read their weights only while they are used.
+    pub deferred: Option<&'a Arc<DeferredLoader>>,
     /// The number of blocks in the KV cache.
     pub kv_blocks: usize,
     /// The number of recurrent states.
@@ -178,6 +209,23 @@ pub struct LayerLoader<'a> {
 }
 
 impl LayerLoader<'_> {
+    /// Calls `load` with the index and the specification of each layer of the model.
+    ///
+    /// For a CPU, that is one layer after another, because all threads share each matrix. For GPUs, each thread takes
+    /// layers of its own: the ranks of a split load at the same time, and only one of them could use the kernels' pool.
+    pub(crate) fn load_layers<T: Send>(
+        &self,
+        load: impl Fn(usize, &LayerSpec) -> Result<T, Error> + Sync,
+    ) -> Result<Vec<T>, Error> {
+        let specs = &self.config.layers;
+        let load_layer = |index: usize| load(index, &specs[index]);
+        if self.ops.has_gpu() {
+            (0..specs.len()).into_par_iter().map(load_layer).collect()
+        } else {
+            (0..specs.len()).map(load_layer).collect()
+        }
+    }
+
     /// Reads a tensor as f32 numbers.
     pub fn read_f32(&self, name: &str, shape: &[usize]) -> Result<Vec<f32>, Error> {
         if dry_run::is_on() {
@@ -185,20 +233,61 @@ impl LayerLoader<'_> {
         }
         Ok(self.source.read_f32(self.config, name, shape)?)
     }
+
+    /// Reads some rows of a matrix as f32 numbers, on all threads.
+    pub fn read_rows(
+        &self,
+        name: &str,
+        rows: &AxisShard,
+        row_len: usize,
+    ) -> Result<Vec<f32>, Error> {
+        if dry_run::is_on() {
+            return Ok(vec![0.0; rows.range.len() * row_len]);
+        }
+        let reader = MatrixReader::open(self.source, self.config, name, [rows.full_len, row_len])?;
+        let mut values = Vec::new();
+        LazyRows::new(&reader, rows.range.clone(), 0..row_len, &mut values).finish()?;
+        Ok(values)
+    }
+
     pub fn load_vector(&self, name: &str, len: usize) -> Result<Tensor<1>, Error> {
         Ok(self.ops.tensor(self.read_f32(name, &[len])?, [len]))
     }
 
-    /// Warns if quantization to `format` loses much of the matrix `name`, whose `weights` are `[outputs, inputs]`.
+    /// The importance of each of these `inputs` of a matrix, if it is rounded to four bits and has been measured.
+    pub(crate) fn importance(
+        &self,
+        format: PackedWeightFormat,
+        key: &MatrixKey,
+        inputs: &AxisShard,
+    ) -> Option<Vec<f32>> {
+        if format != PackedWeightFormat::Int4 {
+            return None;
+        }
+        let matrix = self.options.importance.as_ref()?;
+        let all = matrix.for_matrix(&key.name, key.first_output, inputs.full_len)?;
+        Some(all[inputs.range.clone()].to_vec())
+    }
+
+    /// Warns if quantization to `format` loses much of the matrix `name`, of which `weights` are some rows, with
+    /// this shard of their `inputs` and its `importance`.
     pub(crate) fn check_quantization_loss(
         &self,
         name: &str,
         format: PackedWeightFormat,
         weights: &[f32],
-        inputs: usize,
+        inputs: &AxisShard,
+        importance: Option<&[f32]>,
     ) {
+        // A calibration stores nothing.
+        if self.deferred.is_some() {
+            return;
+        }
         let magnitudes = || self.input_magnitudes(name, inputs);
-        quant_loss::check(&self.ops, name, format, weights, inputs, magnitudes);
+        let width = inputs.range.len();
+        quant_loss::check(
+            &self.ops, name, format, weights, width, importance, magnitudes,
+        );
     }
 
     /// Creates the runner of the model's steps, which may capture CUDA graphs.
@@ -222,19 +311,20 @@ impl LayerLoader<'_> {
         )
     }
 
-    /// Creates a linear layer from weights `[outputs, inputs]`.
+    /// Creates a linear layer from weights `[outputs, inputs]`. Only int4 takes an `importance`.
     pub fn pack_linear(
         &self,
         format: PackedWeightFormat,
         weights: &[f32],
         outputs: usize,
         inputs: usize,
+        importance: Option<&[f32]>,
     ) -> Linear {
         self.ops.linear(
             format,
             outputs,
             inputs,
-            |output| WeightRow::F32(&weights[output * inputs..][..inputs]),
+            |output| WeightRow::from_floats(&weights[output * inputs..][..inputs], importance),
             None,
             1 + usize::from(self.options.activations == ActivationPrecision::Int16),
         )
@@ -321,7 +411,7 @@ impl LayerLoader<'_> {
         )
     }
 
-    /// Reads the MLP of a routed expert.
+    /// Reads some channels of a routed expert's MLP.
     pub fn load_expert_mlp(
         &self,
         name: &str,

@@ -4,7 +4,7 @@
 //! chunk has a block table with the KV blocks that hold its sequence. The batch scheduler owns these tables; a model
 //! knows only blocks, not sequences. `izar_formats::model` reads the model files. Encoders, which make embeddings, have
 //! neither a KV cache nor this interface: see [`encoder`]. Nor has [`whisper`], which transcribes speech. [`adapter`]
-//! serves LoRA adapters, and [`training`] trains them.
+//! serves LoRA adapters, and [`training`] trains them. [`calibration`] measures a model for its rounding to four bits.
 //!
 //! A language model is a list of layer specifications, which its family reads from the checkpoint
 //! (`izar_formats::model::config::family`). [`decoder`] computes the lists on one residual
@@ -18,13 +18,16 @@
 pub mod adapter;
 pub mod attention;
 mod biased_layers;
+pub mod calibration;
 pub mod decoder;
 pub mod draft;
 pub mod encoder;
 pub mod experts;
 pub mod images;
+mod importance;
 pub mod layers;
 pub mod memory;
+pub mod ngram_tables;
 mod quant_loss;
 mod recurrent;
 mod rotary;
@@ -61,7 +64,9 @@ use izar_kernels::{
 use serde::{Deserialize, Serialize};
 
 use images::{ChunkImages, VisionTower};
+use importance::ImportanceMatrix;
 use layers::LayerLoader;
+use ngram_tables::NgramTables;
 use state::{ChunkSequenceStatePlan, SequenceStateChange};
 use tensor_parallel::TensorParallelGroup;
 pub use warm_up::WarmUpPlan;
@@ -215,6 +220,9 @@ pub struct ModelOptions {
     pub keeps_native_format: bool,
     /// Whether routed experts are stored in int4. `weight_format` is then int8.
     pub int4_experts: bool,
+    /// Weights the rounding to four bits. It must be a result of [`calibration::run`] for this very checkpoint, so a
+    /// draft model does not share it. `None` rounds as if all inputs mattered equally.
+    pub importance: Option<Arc<ImportanceMatrix>>,
     /// On a GPU: whether tensor cores are used, which round activations to 16 bits.
     pub uses_tensor_cores: bool,
     /// On a GPU: whether small steps are replayed as CUDA graphs.
@@ -242,6 +250,8 @@ pub struct ModelOptions {
     pub loads_draft_layers: bool,
     /// The draft model, for which memory must be left.
     pub draft_model: Option<Arc<izar_sizing::ModelFootprint>>,
+    /// Where V4.1 keeps its n-gram tables, for the caller to load and share. With `None`, it reads them from disk.
+    pub ngram_tables: Option<Arc<NgramTables>>,
 }
 
 impl Default for ModelOptions {
@@ -251,6 +261,7 @@ impl Default for ModelOptions {
             weight_format: PackedWeightFormat::Int4,
             keeps_native_format: false,
             int4_experts: false,
+            importance: None,
             uses_tensor_cores: false,
             uses_cuda_graphs: true,
             graph_all_reduce_bytes: 0,
@@ -264,6 +275,7 @@ impl Default for ModelOptions {
             has_draft_tokens: false,
             loads_draft_layers: false,
             draft_model: None,
+            ngram_tables: None,
         }
     }
 }
@@ -284,6 +296,7 @@ impl ModelOptions {
             activations: options.activations,
             keeps_native_format: options.quant == WeightQuantization::Native,
             int4_experts: options.quant == WeightQuantization::Int4Experts,
+            importance: None,
             uses_tensor_cores: options.device != ComputeDevice::Cpu
                 && options.kernels == KernelBackend::Auto
                 && options.quant != WeightQuantization::F32,
@@ -306,6 +319,7 @@ impl ModelOptions {
             has_draft_tokens: options.draft.is_some(),
             loads_draft_layers: options.uses_draft_layers(),
             draft_model: None,
+            ngram_tables: None,
         })
     }
     /// The checkpoint's draft layers, if they are used.
@@ -380,6 +394,8 @@ pub enum Error {
     NotFinite(&'static str),
     #[error("draft model {0}")]
     DraftModel(String, #[source] Box<Error>),
+    #[error("calibration: {0}")]
+    Calibration(String),
     #[error("split: {0}")]
     Split(String),
     #[error("kernels {0}: this processor does not support them; use auto")]
@@ -532,6 +548,7 @@ pub fn build(
         source,
         options,
         ops,
+        deferred: None,
         kv_blocks,
         state_slots,
         max_context,

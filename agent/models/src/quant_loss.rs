@@ -3,19 +3,24 @@
 //! Scales are f16, so very small weights vanish. And neighbouring columns share a scale, so a column vanishes beside
 //! much larger ones. That matters if its input is as much larger, but not if training has left it unused. So the *loss*
 //! is the relative error of a matmul whose inputs are independent and have their expected magnitudes. It is estimated
-//! from a few rows, which adds little to the time of loading.
+//! from a few rows, which adds little to the time of loading. With an importance matrix, they are rounded as they are
+//! stored, and the magnitudes are the measured ones.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use izar_kernels::cpu::pack::PackedWeights;
+use izar_kernels::cpu::pool;
 use izar_kernels::startup::{self, ModelStartupEvent};
-use izar_kernels::{DeviceOps, PackedWeightFormat, dry_run};
+use izar_kernels::{DeviceOps, PackedWeightFormat, WeightRow, dry_run};
 
 /// The rows of a matrix from which its loss is estimated.
 const QUANT_LOSS_SAMPLE_ROWS: usize = 32;
 
 /// A prime that spreads the sampled rows over a matrix, and over the channels of its heads.
 const QUANT_LOSS_ROW_STRIDE: usize = 1_000_003;
+
+/// The columns that one task checks. They are whole blocks in every format.
+const QUANT_LOSS_COLUMNS_PER_TASK: usize = 384;
 
 /// The largest losses without a warning. An ordinary matrix loses 0.6% in int8, and 8% in int4;
 /// the worst of SmolLM2-135M loses three times as much.
@@ -28,31 +33,35 @@ const MAX_QUANT_WARNINGS: usize = 8;
 static QUANT_WARNING_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 /// Some rows of a matrix.
-struct SampledWeightRows {
+struct SampledWeightRows<'a> {
     /// `[rows, inputs]`.
     weights: Vec<f32>,
     inputs: usize,
+    /// What weights their rounding to int4.
+    importance: Option<&'a [f32]>,
 }
 
-/// Checks `weights`, `[outputs, inputs]`. `input_magnitudes` is called only if they could matter. Without them, all
-/// columns count as equally important.
+/// Checks `weights`, `[outputs, inputs]`. Without an `importance`, `input_magnitudes` is called if they could
+/// matter. Without those, all columns count as equally important.
 pub(crate) fn check(
     ops: &DeviceOps,
     name: &str,
     format: PackedWeightFormat,
     weights: &[f32],
     inputs: usize,
+    importance: Option<&[f32]>,
     input_magnitudes: impl FnOnce() -> Option<Vec<f32>>,
 ) {
     let is_exact = format == PackedWeightFormat::F32 || weights.is_empty();
     if is_exact || dry_run::is_on() || QUANT_WARNING_COUNT.load(Relaxed) >= MAX_QUANT_WARNINGS {
         return;
     }
-    let sample = SampledWeightRows::from_matrix(weights, inputs);
-    if sample.excessive_loss(format, None).is_none() {
-        return;
-    }
-    let magnitudes = input_magnitudes();
+    let sample = SampledWeightRows::from_matrix(weights, inputs, importance);
+    let magnitudes: Option<Vec<f32>> = match importance {
+        Some(mean_squares) => Some(mean_squares.iter().map(|x| x.sqrt()).collect()),
+        None if sample.excessive_loss(format, None).is_none() => return,
+        None => input_magnitudes(),
+    };
     let loss_in = |format| sample.excessive_loss(format, magnitudes.as_deref());
     let Some(loss) = loss_in(format) else { return };
 
@@ -81,19 +90,26 @@ pub(crate) fn check_with_uniform_inputs(
     weights: &[f32],
     inputs: usize,
 ) {
-    check(ops, name, format, weights, inputs, || {
+    check(ops, name, format, weights, inputs, None, || {
         Some(vec![1.0; inputs])
     });
 }
 
-impl SampledWeightRows {
-    fn from_matrix(weights: &[f32], inputs: usize) -> Self {
+/// The rows that [`check`] looks at in a matrix with this many `outputs`. It needs no others.
+pub(crate) fn sampled_rows(outputs: usize) -> impl Iterator<Item = usize> {
+    (0..QUANT_LOSS_SAMPLE_ROWS.min(outputs))
+        .map(move |index| index * QUANT_LOSS_ROW_STRIDE % outputs)
+}
+
+impl<'a> SampledWeightRows<'a> {
+    fn from_matrix(weights: &[f32], inputs: usize, importance: Option<&'a [f32]>) -> Self {
         let outputs = weights.len() / inputs;
-        let row = |index| &weights[index * QUANT_LOSS_ROW_STRIDE % outputs * inputs..][..inputs];
-        let rows: Vec<_> = (0..QUANT_LOSS_SAMPLE_ROWS.min(outputs)).map(row).collect();
+        let row = |index: usize| &weights[index * inputs..][..inputs];
+        let rows: Vec<_> = sampled_rows(outputs).map(row).collect();
         Self {
             weights: rows.concat(),
             inputs,
+            importance,
         }
     }
 
@@ -126,9 +142,33 @@ impl SampledWeightRows {
 
     /// For each column, the sums of squares of its weights and of their errors.
     fn column_squares(&self, format: PackedWeightFormat) -> Vec<[f64; 2]> {
+        let starts = (0..self.inputs).step_by(QUANT_LOSS_COLUMNS_PER_TASK);
+        let squares = pool::map(starts, |start| {
+            let inputs = QUANT_LOSS_COLUMNS_PER_TASK.min(self.inputs - start);
+            let rows = self.weights.chunks(self.inputs);
+            let rows: Vec<_> = rows.map(|row| &row[start..][..inputs]).collect();
+            let columns = Self {
+                weights: rows.concat(),
+                inputs,
+                importance: self.importance.map(|all| &all[start..][..inputs]),
+            };
+            columns.column_squares_on_one_thread(format)
+        });
+        squares.concat()
+    }
+
+    fn column_squares_on_one_thread(&self, format: PackedWeightFormat) -> Vec<[f64; 2]> {
         let rows = self.weights.len() / self.inputs;
-        let quantized =
-            PackedWeights::from_rows(format, &self.weights, rows, self.inputs).unpacked();
+        let importance = self
+            .importance
+            .filter(|_| format == PackedWeightFormat::Int4);
+        let row = |index: usize| {
+            WeightRow::from_floats(
+                &self.weights[index * self.inputs..][..self.inputs],
+                importance,
+            )
+        };
+        let quantized = PackedWeights::new(format, rows, self.inputs, row).unpacked();
         let mut columns = vec![[0.0; 2]; self.inputs];
         for (exact, quantized) in self
             .weights

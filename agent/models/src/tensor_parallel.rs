@@ -1,28 +1,24 @@
 //! A model that is split over several processes (tensor parallelism): which shard each rank computes, and the
 //! all-reduce that joins their results. `izar_engine::split` starts the processes.
 //!
-//! Each rank has some heads, some experts and a shard of the vocabulary. After every block, the all-reduce adds the
-//! results in the order of the ranks. So all ranks continue with the same bits, on every run. On NVIDIA GPUs the ranks
-//! are threads of one process, and add in pairs (`izar_kernels::cuda::NcclCommunicator`).
+//! Each rank has some heads, a shard of the experts (`izar_sizing::ExpertWidth`) and a shard of the vocabulary. After
+//! every block, the all-reduce adds the results in the order of the ranks. So all ranks continue with the same bits, on
+//! every run. On NVIDIA GPUs the ranks are threads of one process, and add in pairs
+//! (`izar_kernels::cuda::NcclCommunicator`).
 //!
 //! Source: Shoeybi et al. 2019, "Megatron-LM", section 3.
 
 use std::fs::File;
-use std::io::{self, Read, Write};
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use burn::tensor::Tensor;
+use izar_kernels::cpu::all_reduce::SharedMemoryAllReduce;
 use izar_kernels::cpu::isa::QUANT_BLOCK_SIZE;
 use izar_kernels::{AllReduce, DeviceOps};
 
 use super::Error;
-
-/// The numbers that a rank contributes at once: 4 MiB. It has two such slots in shared memory.
-const ALL_REDUCE_SLOT_ELEMENTS: usize = 1 << 20;
 
 /// One rank's view of its group. The default is a process that computes the whole model.
 #[derive(Debug, Clone)]
@@ -30,17 +26,6 @@ pub struct TensorParallelGroup {
     rank: usize,
     size: usize,
     communicator: Option<Arc<dyn AllReduce>>,
-}
-
-/// An all-reduce whose numbers pass through shared memory. The sockets only signal that they are ready, or that a rank
-/// has died.
-#[derive(Debug)]
-struct SharedMemoryAllReduce {
-    rank: usize,
-    size: usize,
-    memory: File,
-    sockets: Vec<UnixStream>,
-    rounds: AtomicU64,
 }
 
 /// A rank's attention heads, and the groups (such as KV heads) that they belong to.
@@ -63,13 +48,7 @@ impl Default for TensorParallelGroup {
 impl TensorParallelGroup {
     /// Rank 0 has a socket to each other rank, and each of those has one to rank 0.
     pub fn new(rank: usize, size: usize, memory: File, sockets: Vec<UnixStream>) -> Self {
-        let communicator = SharedMemoryAllReduce {
-            rank,
-            size,
-            memory,
-            sockets,
-            rounds: AtomicU64::new(0),
-        };
+        let communicator = SharedMemoryAllReduce::new(rank, size, memory, sockets);
         Self::with_communicator(rank, size, Arc::new(communicator))
     }
 
@@ -207,53 +186,6 @@ impl TensorParallelGroup {
             "{} processes cannot share {description}; use fewer",
             self.size
         ))
-    }
-}
-
-impl AllReduce for SharedMemoryAllReduce {
-    fn all_reduce_in_place(&self, numbers: &mut [f32]) {
-        for piece in numbers.chunks_mut(ALL_REDUCE_SLOT_ELEMENTS) {
-            self.reduce(piece).unwrap_or_else(|error| {
-                panic!("another process of the split model is gone: {error}")
-            });
-        }
-    }
-}
-
-impl SharedMemoryAllReduce {
-    fn reduce(&self, numbers: &mut [f32]) -> io::Result<()> {
-        // Slots alternate, because a slow rank may still be reading those of the last round.
-        let half = self.rounds.fetch_add(1, Relaxed) % 2;
-        let slot_offset = |rank| (2 * rank as u64 + half) * 4 * ALL_REDUCE_SLOT_ELEMENTS as u64;
-        let mut bytes: Vec<_> = numbers.iter().map(|number| number.to_ne_bytes()).collect();
-        self.memory
-            .write_all_at(bytes.as_flattened(), slot_offset(self.rank))?;
-
-        let wait = || {
-            self.sockets
-                .iter()
-                .try_for_each(|mut socket| socket.read_exact(&mut [0]))
-        };
-        let signal = || {
-            self.sockets
-                .iter()
-                .try_for_each(|mut socket| socket.write_all(&[0]))
-        };
-        match self.rank {
-            0 => wait().and_then(|()| signal())?,
-            _ => signal().and_then(|()| wait())?,
-        }
-
-        numbers.fill(0.0);
-        for rank in 0..self.size {
-            self.memory
-                .read_exact_at(bytes.as_flattened_mut(), slot_offset(rank))?;
-            numbers
-                .iter_mut()
-                .zip(&bytes)
-                .for_each(|(sum, part)| *sum += f32::from_ne_bytes(*part));
-        }
-        Ok(())
     }
 }
 

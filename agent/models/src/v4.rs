@@ -45,7 +45,6 @@ use izar_formats::model::config::{
 use izar_kernels::experts::MoeLayer;
 use izar_kernels::host::RopeAngles;
 use izar_kernels::{DeviceOps, Logits, values};
-use rayon::prelude::*;
 
 use super::images::ImagePlaceholderRows;
 use super::layers::{EmbeddingAndLmHead, LayerLoader};
@@ -154,9 +153,6 @@ impl V4Decoder {
         taps: Option<HiddenStateTaps>,
     ) -> Result<Self, Error> {
         let config = loader.config;
-        let layer =
-            |(index, spec)| V4DecoderLayer::load(loader, hc_spec, &format!("layers.{index}"), spec);
-        let layers = config.layers.par_iter().enumerate().map(layer);
         let has_mixer = *config.family == DEEPSEEK_V4;
         Ok(Self {
             config: config.clone(),
@@ -165,7 +161,9 @@ impl V4Decoder {
             tp_group: loader.options.tp_group.clone(),
             rope_frequencies: rope_frequencies(config),
             embeddings: EmbeddingAndLmHead::load(loader, "embed", "head")?,
-            layers: layers.collect::<Result<_, _>>()?,
+            layers: loader.load_layers(|index, spec| {
+                V4DecoderLayer::load(loader, hc_spec, &format!("layers.{index}"), spec)
+            })?,
             engram: config
                 .engram
                 .as_ref()
@@ -304,7 +302,10 @@ impl CausalLm for V4Decoder {
         let lookup = self
             .engram
             .as_ref()
-            .map(|engram| engram.prefetch(&mut step));
+            .map(|engram| engram.find_rows(&mut step));
+        if let Some(lookup) = &lookup {
+            lookup.prefetch(&self.tp_group);
+        }
         let x = self.embeddings.embed(ops, &batch.tokens, None);
         let x = values(ImagePlaceholderRows::for_batch(batch).replace_embeddings(ops, x));
         let mut streams = ResidualStreams::from_embeddings(ops, config, &self.hc_spec, &x);
@@ -316,7 +317,7 @@ impl CausalLm for V4Decoder {
             }
             LAYER_PROGRESS_COUNTER.fetch_add(1, Relaxed);
             if let Some(lookup) = &lookup {
-                lookup.add_to_streams(&step, index, &mut streams.values);
+                lookup.add_to_streams(&step, &self.tp_group, index, &mut streams.values);
             }
             if let Some(taps) = &self.taps {
                 taps.tap_stream_means(index, &streams, &mut step.rows);

@@ -3,7 +3,7 @@
 use clap::Args;
 use izar_common::wire::agent::{
     ActivationPrecision, ComputeDevice, EngineOptions, KernelBackend, KvCacheDtype,
-    WeightQuantization,
+    WeightQuantization, WeightRounding,
 };
 use izar_kernels::cpu::isa::Isa;
 
@@ -22,6 +22,9 @@ pub struct BenchComputeArgs {
     /// Precision of activations for int4 and int8 weights: auto, int8 or int16
     #[arg(long, default_value = "auto")]
     pub activations: ActivationPrecision,
+    /// How a language model's weights are rounded to four bits: plain or calibrated
+    #[arg(long, default_value = "plain")]
+    pub rounding: WeightRounding,
     /// The kernels: auto, reference, portable, avx2 or avx512
     #[arg(long, default_value = "auto")]
     pub kernels: KernelBackend,
@@ -56,6 +59,7 @@ impl BenchComputeArgs {
             cache: self.cache_type,
             cache_bytes: self.cache_mb << 20,
             split: self.split,
+            is_calibrated: self.rounding == WeightRounding::Calibrated && quant.has_four_bits(),
         }
     }
     /// The number of threads.

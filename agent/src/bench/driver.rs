@@ -14,6 +14,7 @@ use izar_common::tune::{
     FineTuningWorkerRequest, FineTuningWorkerResponse, MAX_ADAPTER_PART_BYTES, TuningUploadKind,
 };
 use izar_common::wire::agent::EngineOptions;
+use izar_engine::calibration::Calibrator;
 use izar_engine::registry;
 use izar_engine::{EngineLifecycle, InferenceEngine, JobEventList};
 
@@ -51,7 +52,17 @@ pub struct BenchmarkEngineDriver {
 impl BenchmarkEngineDriver {
     /// Starts the engine for a language model and waits until it is ready.
     pub fn start(model: &BenchmarkModelFiles, options: &EngineOptions) -> anyhow::Result<Self> {
-        Self::start_with(|wake| registry::start(model.load_request(options), None, wake.into()))
+        // Only calibrating needs a tokenizer, which a synthetic model may lack.
+        let mut text_bundle = None;
+        if options.is_calibrated {
+            let file = tempfile::NamedTempFile::new().context("create a temporary file")?;
+            std::fs::write(&file, serde_json::to_vec(&model.text_bundle()?)?)
+                .context("write the tokenizer to a temporary file")?;
+            text_bundle = Some(file);
+        }
+        let path = text_bundle.as_ref().map(|file| file.path().to_owned());
+        let spec = model.load_request(options);
+        Self::start_with(|wake| registry::start(spec, path, Calibrator::default(), wake.into()))
     }
 
     /// Starts an engine and waits until it is ready.
@@ -164,7 +175,8 @@ impl BenchmarkEngineDriver {
         )
     }
 
-    fn submit_task(
+    /// Submits any job, and returns its number.
+    pub fn submit_task(
         &mut self,
         class: PriorityClass,
         task: JobTask,

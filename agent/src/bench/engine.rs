@@ -283,7 +283,10 @@ pub fn measure_decode_only(
         .copied()
         .max()
         .context("no number of streams")?;
-    let mut driver = BenchmarkEngineDriver::start(model, &engine.engine_options(quant, streams))?;
+    let mut options = engine.engine_options(quant, streams);
+    // The speed is the same with either rounding.
+    options.is_calibrated = false;
+    let mut driver = BenchmarkEngineDriver::start(model, &options)?;
     let mut bench = EngineBench {
         options: &args,
         model,

@@ -138,14 +138,18 @@ impl BenchmarkModelFiles {
 
     /// Returns the model's tokenizer.
     pub fn tokenizer(&self) -> anyhow::Result<ModelTokenizer> {
+        ModelTokenizer::new(&self.text_bundle()?)
+            .with_context(|| format!("read the tokenizer of {}", self.path.display()))
+    }
+
+    /// Returns the text bundle that an import would make.
+    pub fn text_bundle(&self) -> anyhow::Result<TokenizerBundle> {
         let context = || format!("read the tokenizer of {}", self.path.display());
         let bundle = match WeightSource::open(&self.path).with_context(context)? {
             WeightSource::Gguf { file, .. } => TokenizerBundle::from_gguf(&file),
             WeightSource::Safetensors(_) => TokenizerBundle::from_folder(&self.path),
         };
-        bundle
-            .and_then(|bundle| ModelTokenizer::new(&bundle))
-            .with_context(context)
+        bundle.with_context(context)
     }
 
     /// Returns pseudo-random tokens that are always the same. Prompts of different streams differ

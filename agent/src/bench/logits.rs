@@ -4,6 +4,7 @@
 use anyhow::Context;
 use izar_common::chat::TokenId;
 use izar_common::wire::agent::{EngineOptions, KvCacheDtype, WeightQuantization};
+use izar_engine::calibration::Calibrator;
 use izar_kernels::BLOCK_TOKENS;
 use izar_kernels::cpu::pool;
 use izar_models::{CausalLm, ForwardBatch, LogitsSelection};
@@ -23,7 +24,7 @@ pub struct LogitsRunner {
 }
 
 impl LogitsRunner {
-    /// Loads a model.
+    /// Loads a model, without splitting it.
     pub fn load(local: &BenchmarkModelFiles, options: &EngineOptions) -> anyhow::Result<Self> {
         let context = || format!("load {}", local.path.display());
         pool::start(&pool::ThreadPoolConfig::unpinned(options.threads as usize));
@@ -31,11 +32,16 @@ impl LogitsRunner {
             .num_threads(options.threads as usize)
             .build();
         let threads = threads.context("start threads")?;
-        let load_options =
-            izar_models::ModelOptions::from_engine_options(options).with_context(context)?;
-        let loaded = threads
-            .install(|| izar_models::load(&local.manifest, &local.files, None, &load_options))
-            .with_context(context)?;
+        let spec = local.load_request(&EngineOptions {
+            split: 1,
+            ..options.clone()
+        });
+        let load = || {
+            let importance =
+                Calibrator::default().importance_matrix(&spec, || local.tokenizer())?;
+            spec.load_model(importance)
+        };
+        let loaded = threads.install(load).with_context(context)?;
         Ok(Self {
             model: loaded.model,
             threads,

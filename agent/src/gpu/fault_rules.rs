@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 
 use izar_common::health::gpu::RequiredGpuRepair;
+use izar_common::health::gpu_settings::GpuSettingWarning;
 
 use super::counters::{GpuCounterBaseline, SlidingWindowCounter};
 use super::limits::{self, GpuHealthLimits};
@@ -44,6 +45,17 @@ impl GpuReading {
     /// Whether the driver returned no value and no error.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// The settings that an operator should change. They are no findings, because the GPU works at full speed.
+    pub fn setting_warnings(&self) -> impl Iterator<Item = GpuSettingWarning> {
+        let settings = [
+            (self.ecc_enabled, GpuSettingWarning::EccOff),
+            (self.persistence_mode, GpuSettingWarning::PersistenceModeOff),
+        ];
+        settings
+            .into_iter()
+            .filter_map(|(is_on, warning)| (is_on == Some(false)).then_some(warning))
     }
 }
 
@@ -312,12 +324,6 @@ impl GpuFaultHistory {
         }
         if let Some(pid) = reading.foreign_pid {
             soft(format!("process {pid} uses it but does not belong to Izar"));
-        }
-        if reading.ecc_enabled == Some(false) {
-            soft("ECC is off, so memory errors go unnoticed".into());
-        }
-        if reading.persistence_mode == Some(false) {
-            soft("persistence mode is off".into());
         }
     }
 
@@ -706,20 +712,6 @@ mod tests {
                 ..GpuReading::default()
             },
             "process 77",
-        );
-        check(
-            &|_| GpuReading {
-                ecc_enabled: Some(false),
-                ..GpuReading::default()
-            },
-            "ECC is off",
-        );
-        check(
-            &|_| GpuReading {
-                persistence_mode: Some(false),
-                ..GpuReading::default()
-            },
-            "persistence mode",
         );
         check(
             &|s| GpuReading {

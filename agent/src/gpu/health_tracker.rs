@@ -13,6 +13,7 @@ use izar_common::health::gpu::{
     GpuHealthHold, GpuRepairAction, GpuRepairOrder, GpuRepairReport, GpuState, GpuStatus,
     MAX_GPUS_PER_SERVER, RequiredGpuRepair, ServerGpuHealth, UnhealthyGpuPolicy, truncate_reason,
 };
+use izar_common::health::gpu_settings::GpuSettingWarning;
 use izar_common::id::GpuId;
 
 use super::fault_rules::{GpuFaultHistory, GpuHealthFinding, GpuReading};
@@ -830,6 +831,11 @@ impl TrackedGpu {
     fn status(&self) -> GpuStatus {
         let identity = self.identity.clone();
         let reading = &self.reading;
+        let reason = if self.state == GpuState::Healthy {
+            GpuSettingWarning::join(reading.setting_warnings())
+        } else {
+            self.reason.clone()
+        };
         GpuStatus {
             id: identity.id,
             index: identity.index,
@@ -838,7 +844,7 @@ impl TrackedGpu {
             bus: identity.pci_address,
             nvlink: identity.nvlink_peers,
             state: self.state,
-            reason: self.reason.clone(),
+            reason,
             repair: self.repair,
             standing: self.is_fault_observable && self.state == GpuState::Cordoned,
             since_ms: self.since_ms,

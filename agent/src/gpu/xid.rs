@@ -38,6 +38,10 @@ pub const XID_UNCONTAINED_ECC: u32 = 95;
 
 type XidRanges = &'static [RangeInclusive<u32>];
 
+#[expect(
+    clippy::single_range_in_vec_init,
+    reason = "each category has a list of ranges"
+)]
 const XID_CATEGORIES: [(XidCategory, XidRanges); 7] = [
     (
         XidCategory::Application,

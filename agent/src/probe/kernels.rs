@@ -128,7 +128,8 @@ fn run_checks(options: &EngineOptions, model: Option<&BenchmarkModelFiles>) -> a
             "limits",
             &format!("--max-batch {batch} --max-context {context}"),
         );
-        let mut loaded = model.load_request(options).load_model()?;
+        // Calibrating would change no kernel and no shape.
+        let mut loaded = model.load_request(options).load_model(None)?;
         return Ok(loaded
             .warm_up
             .run(loaded.model.as_mut(), loaded.vocab_size)?);
@@ -154,7 +155,7 @@ fn run_checks(options: &EngineOptions, model: Option<&BenchmarkModelFiles>) -> a
 
 fn print_event(event: ModelStartupEvent) {
     match event {
-        ModelStartupEvent::Began(_) => {}
+        ModelStartupEvent::Began(_) | ModelStartupEvent::Calibrating(_) => {}
         ModelStartupEvent::Ended(step, took) => {
             print_line(&format!("{:.2} s", took.as_secs_f64()), &step)
         }

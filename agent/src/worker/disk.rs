@@ -48,8 +48,12 @@ impl ModelDiskMonitor {
 
 /// Returns `None` if the folder cannot be listed, which the scrub reports.
 fn measure_usage(store: &BlobStore) -> Option<ModelDiskUsage> {
-    let sizes = store.file_sizes().ok()?.into_iter();
-    let files = sizes.map(|(hash, bytes)| (hash.short(), bytes));
+    let mut sizes = store.file_sizes().ok()?;
+    // Pruning frees these together with their source.
+    for file in store.derived_files().ok()? {
+        *sizes.entry(file.source).or_default() += file.bytes;
+    }
+    let files = sizes.into_iter().map(|(hash, bytes)| (hash.short(), bytes));
     Some(ModelDiskUsage {
         files: files.take(ModelDiskUsage::MAX_LISTED_FILES).collect(),
         spare_bytes: store.spare_bytes(),

@@ -1,5 +1,5 @@
 //! A model's files on this server: fetched by hash from controllers and other agents, then kept. The key of
-//! encrypted files is fetched, too, but never stored.
+//! encrypted files is fetched, too, but never stored. A worker keeps the result of calibrating beside them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,6 +19,7 @@ use izar_common::seal::DataKey;
 use izar_common::wire::agent::{ModelKeyRequest, ModelKeyResponse};
 use izar_common::wire::handshake::StreamKind;
 use izar_common::wire::level;
+use izar_common::wire::worker::CalibrationFile;
 use izar_spread::{AgentSwarm, ModelFileFetcher, is_sent_in_pieces};
 use tokio::sync::Semaphore;
 
@@ -109,6 +110,17 @@ async fn check_free_space(files: &[&ManifestFileEntry], store: &BlobStore) -> Re
         .map_err(Error::NoSpace)
 }
 
+/// Where a worker keeps the calibration of a revision. It is derived from the largest file, which holds weights, so
+/// it is removed with them.
+pub async fn calibration_file(manifest: &ModelManifest, store: &BlobStore) -> CalibrationFile {
+    let largest = manifest.files.iter().max_by_key(|file| file.bytes);
+    let source = largest.unwrap_or(&manifest.text).hash;
+    let path = store.derived_path(&source, &format!("calibration-{}", manifest.revision()));
+    let store = store.clone();
+    let spare_bytes = izar_common::tasks::blocking(move || store.spare_bytes()).await;
+    CalibrationFile { path, spare_bytes }
+}
+
 /// Returns the reason to stop a worker, once a file of its models is found to be damaged.
 pub async fn until_damaged(manifests: &[&ModelManifest], store: &BlobStore) -> String {
     let files: Vec<_> = manifests
@@ -168,7 +180,7 @@ impl ModelFileSources {
         progress("checking the model's files".into());
         verify_files(manifest, store).await?;
         let tokenizer_bundle =
-            Some(&manifest.text).filter(|_| !matches!(manifest.kind, ModelFormat::Echo { .. }));
+            (!matches!(manifest.kind, ModelFormat::Echo { .. })).then_some(&manifest.text);
         let mut missing: Vec<_> = manifest.files.iter().chain(tokenizer_bundle).collect();
         missing.retain(|file| !store.has(&file.hash));
         check_free_space(&missing, store).await?;

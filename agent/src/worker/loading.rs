@@ -1,7 +1,8 @@
 //! Measures how long a worker loads its model, and whether it makes progress. Controllers decide what follows.
 //!
-//! Progress is a new step of starting up, or processes that read data or fill memory, as `/proc` shows for any engine.
-//! CPU time and log lines do not count: ranks that wait for each other spin, and say that they wait.
+//! Progress is a new step of starting up, a calibration that advances, or processes that read data or fill memory, as
+//! `/proc` shows for any engine. CPU time and log lines do not count: ranks that wait for each other spin, and say
+//! that they wait.
 
 use std::pin::pin;
 use std::sync::{Mutex, MutexGuard};
@@ -57,6 +58,11 @@ impl LoadingMonitor {
         self.lock().status.stalled_ms = 0;
     }
 
+    /// Records that the calibration has advanced.
+    pub fn record_calibration(&self) {
+        self.lock().record_calibration(Instant::now());
+    }
+
     /// Records that the load has succeeded. Call it before the worker is reported as ready.
     pub fn record_ready(&self) {
         self.lock().finish(Instant::now());
@@ -96,6 +102,14 @@ impl LoadingTracker {
             self.status.stalled_ms = 0;
         } else {
             self.status.stalled_ms += elapsed_ms;
+        }
+    }
+
+    /// The load time predicts later starts, which do not calibrate. So it begins when the calibration ends.
+    fn record_calibration(&mut self, now: Instant) {
+        self.status.stalled_ms = 0;
+        if let Some(attempt) = &mut self.attempt {
+            attempt.began_at = now;
         }
     }
 
@@ -169,6 +183,19 @@ mod tests {
         tracker.record_sample(0, at(1870));
         assert_eq!(tracker.status, status(1860, 60, None));
         tracker.finish(at(2710));
+        assert_eq!(tracker.status, status(0, 0, Some(900)));
+    }
+
+    #[test]
+    fn calibrating_is_progress_but_no_part_of_the_load_time() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut tracker = LoadingTracker::default();
+        tracker.begin(start);
+        tracker.record_sample(0, at(3600));
+        tracker.record_calibration(at(3600));
+        assert_eq!(tracker.status, status(3600, 0, None));
+        tracker.finish(at(4500));
         assert_eq!(tracker.status, status(0, 0, Some(900)));
     }
 

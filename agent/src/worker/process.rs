@@ -4,6 +4,7 @@
 //! the agent dies, the kernel closes the agent's end, and the worker exits.
 
 mod baseline;
+mod deadline;
 
 use std::ffi::OsString;
 use std::os::fd::OwnedFd;
@@ -28,7 +29,7 @@ use izar_common::watchdog::WatchdogHandle;
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::worker::{
     AGENT_ACCEPTS_PROGRESS_ENV, AGENT_ACCEPTS_STARTUP_REPORTS_ENV, AGENT_ACCEPTS_WARNINGS_ENV,
-    AgentToWorker, WorkerToAgent,
+    AgentToWorker, CalibrationFile, CalibrationProgress, LOADING_TABLES_STEP, WorkerToAgent,
 };
 use izar_common::wire::{Extensible, FrameReader, FrameWriter, pixels};
 use izar_external::exit_cause::EngineExitCause;
@@ -48,11 +49,7 @@ use super::files::ModelFilePaths;
 use super::hang_detector::HangDetector;
 use super::jobs::WorkerJobTable;
 use super::tail::WorkerLogTail;
-
-/// How long a model may take to load, plus a second for each `MIN_MODEL_LOAD_BYTES_PER_SECOND` bytes. One core converts about
-/// 15 MB of FP4 weights to int4 in a second.
-const MIN_WORKER_MODEL_LOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-const MIN_MODEL_LOAD_BYTES_PER_SECOND: u64 = 10_000_000;
+use deadline::StartupDeadline;
 
 /// How long a worker may take to exit after its socket is closed, before it is killed.
 const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -65,8 +62,23 @@ const IDLE_LIVENESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// What is added to the reason why a worker has hung while serving: on one GPU, and on several.
 pub const GPU_HANG_REASON_SUFFIXES: [&str; 2] = [
     "; the card did not answer within engine.card_timeout_s",
-    "; a card or a sum over NCCL did not return within engine.card_timeout_s",
+    "; a card or a sum over NCCL did not return within engine.card_timeout_s; \
+     PCIe ACS or the IOMMU can block sums between cards: turn them off, or set NCCL_P2P_DISABLE=1 for the agent",
 ];
+
+/// Puts NCCL's warnings into a worker's log, unless the operator has set these. NCCL would write them to standard
+/// output, which is discarded.
+const NCCL_LOG_ENV_DEFAULTS: [(&str, &str); 2] =
+    [("NCCL_DEBUG", "WARN"), ("NCCL_DEBUG_FILE", "/dev/stderr")];
+
+/// What a worker reports while it starts.
+#[derive(Debug)]
+pub enum WorkerStartupStep {
+    Began(String),
+    Calibrating(CalibrationProgress),
+    /// Says how far the n-gram tables are loaded.
+    LoadingTables(String),
+}
 
 /// What a worker has reported by the time its model is loaded.
 #[derive(Debug)]
@@ -125,6 +137,10 @@ impl WorkerProcess {
             .env(AGENT_ACCEPTS_WARNINGS_ENV, "1")
             .env(AGENT_ACCEPTS_PROGRESS_ENV, "1");
         command.env(STARTUP_STAGE_TIMEOUT_ENV, gpu_timeout.as_secs().to_string());
+        if external.is_none() {
+            let defaults = NCCL_LOG_ENV_DEFAULTS.into_iter();
+            command.envs(defaults.filter(|(name, _)| std::env::var_os(name).is_none()));
+        }
         command.envs(environment);
         if logging::is_under_journald() {
             command.env(logging::LOG_TO_JOURNAL_ENV, "1");
@@ -180,8 +196,14 @@ impl WorkerProcess {
             .enqueue(&AgentToWorker::DraftModel(Extensible(draft)));
     }
 
+    /// Makes the next [`WorkerProcess::load`] reuse or keep a calibration.
+    pub fn add_calibration_file(&mut self, file: CalibrationFile) {
+        self.tx
+            .enqueue(&AgentToWorker::CalibrationFile(Extensible(file)));
+    }
+
     /// Makes the worker load its model. Fails with the reason if it cannot. Calls `on_step` when a
-    /// step of starting up begins.
+    /// step of starting up begins or advances.
     pub async fn load(
         &mut self,
         manifest: &ModelManifest,
@@ -189,7 +211,7 @@ impl WorkerProcess {
         key: Option<DataKey>,
         engine_options: EngineOptions,
         cpus: Vec<u32>,
-        on_step: impl Fn(String),
+        on_step: impl Fn(WorkerStartupStep),
     ) -> Result<WorkerStartupReport, String> {
         self.computes_in_steps =
             engine_options.external.is_none() && !matches!(manifest.kind, ModelFormat::Echo { .. });
@@ -210,30 +232,39 @@ impl WorkerProcess {
             return Err(format!("the worker died before it could load: {error}"));
         }
         let bytes: u64 = manifest.files.iter().map(|file| file.bytes).sum();
-        let load_timeout = MIN_WORKER_MODEL_LOAD_TIMEOUT
-            + Duration::from_secs(bytes / MIN_MODEL_LOAD_BYTES_PER_SECOND);
+        let deadline = StartupDeadline::new(Instant::now(), bytes, self.gpu_timeout);
         let pid = self.pid();
-        let load_timeout = load_timeout.max(self.gpu_timeout);
         tokio::select! {
-            ready = self.wait_until_ready(on_step) => ready,
+            ready = self.wait_until_ready(deadline, on_step) => ready,
             reason = until_stopped(pid, || IDLE_LIVENESS_CHECK_INTERVAL) => Err(reason),
-            () = tokio::time::sleep(load_timeout) => {
-                Err(format!("the model was not loaded within {} s", load_timeout.as_secs()))
-            }
         }
     }
 
     async fn wait_until_ready(
         &mut self,
-        on_step: impl Fn(String),
+        mut deadline: StartupDeadline,
+        on_step: impl Fn(WorkerStartupStep),
     ) -> Result<WorkerStartupReport, String> {
         let mut kernel_fallbacks = Vec::new();
         let mut warning = None;
         loop {
-            let frame = self.rx.next::<WorkerToAgent>().await;
+            let time_left = deadline.time_left(Instant::now());
+            let frame = tokio::time::timeout(time_left, self.rx.next::<WorkerToAgent>()).await;
+            let frame = frame.map_err(|_| deadline.expiry_reason())?;
             let frame = frame.map_err(|error| format!("the worker died while loading: {error}"))?;
             match frame.ok_or("the worker died while loading")? {
-                WorkerToAgent::Starting { step } => on_step(step),
+                WorkerToAgent::Starting { step } if step.starts_with(LOADING_TABLES_STEP) => {
+                    deadline.record_table_loading(Instant::now());
+                    on_step(WorkerStartupStep::LoadingTables(step));
+                }
+                WorkerToAgent::Starting { step } => {
+                    deadline.record_step(Instant::now());
+                    on_step(WorkerStartupStep::Began(step));
+                }
+                WorkerToAgent::Calibrating(progress) => {
+                    deadline.record_calibration(Instant::now());
+                    on_step(WorkerStartupStep::Calibrating(progress.0));
+                }
                 WorkerToAgent::FellBack { reason } => kernel_fallbacks.push(reason),
                 WorkerToAgent::Warning(next) => warning = warning.or(Some(next.0.reason)),
                 WorkerToAgent::Ready { numerics } => {
@@ -298,7 +329,11 @@ impl WorkerProcess {
                         return (reason, Some(cause));
                     }
                     Ok(Some(WorkerToAgent::FellBack { reason })) => on_fallback(reason),
-                    Ok(Some(WorkerToAgent::Starting { .. } | WorkerToAgent::Warning(_))) => {}
+                    Ok(Some(
+                        WorkerToAgent::Starting { .. }
+                        | WorkerToAgent::Calibrating(_)
+                        | WorkerToAgent::Warning(_),
+                    )) => {}
                     Ok(Some(WorkerToAgent::Ready { .. })) => {
                         let reason = "the worker reported twice that it is ready";
                         return (reason.to_owned(), Some(WorkerExitCause::Crashed));
@@ -479,7 +514,7 @@ mod tests {
             &exe,
             &WorkerId::new("w.0").unwrap(),
             None,
-            MIN_WORKER_MODEL_LOAD_TIMEOUT,
+            Duration::from_secs(50),
             Vec::new(),
             &WorkerLogTail::default(),
             None,

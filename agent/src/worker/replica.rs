@@ -17,7 +17,7 @@ use izar_common::prefix::PrefixCacheSketch;
 use izar_common::seal::DataKey;
 use izar_common::wire::agent::{EngineOptions, WorkerSpec, WorkerThreadAllotment};
 use izar_common::wire::work::WorkerWork;
-use izar_common::wire::worker::WORKER_STOPPED_REASON;
+use izar_common::wire::worker::{LOADING_STEP, WORKER_STOPPED_REASON};
 use izar_external::settings::offers;
 use izar_kernels::startup::CUDA_GRAPHS_ENV_VAR;
 use tokio::sync::{oneshot, watch};
@@ -29,7 +29,7 @@ use super::files::{self, ModelFilePaths, ModelFileSources, until_damaged};
 use super::graphs::CudaGraphMode;
 use super::jobs::WorkerJobTable;
 use super::loading::LoadingMonitor;
-use super::process::{WorkerProcess, WorkerStartupReport};
+use super::process::{WorkerProcess, WorkerStartupReport, WorkerStartupStep};
 use super::tail::WorkerLogTail;
 use crate::backoff::ExponentialBackoff;
 use crate::gpu::WorkerWorkShare;
@@ -407,10 +407,13 @@ impl Replica {
                 return failed(format!("cannot start {}: {error}", options.exe.display()));
             }
         };
+        if self.spec.engine.is_calibrated {
+            process.add_calibration_file(files::calibration_file(&self.spec.manifest, store).await);
+        }
         self.update_status(|status| {
             status.state = WorkerState::Loading;
             status.pid = process.pid();
-            status.detail = "loading the model".into();
+            status.detail = LOADING_STEP.into();
         });
         let draft_manifest = self.draft_model().map(|(_, manifest)| manifest);
         let manifests: Vec<_> = draft_manifest
@@ -509,6 +512,26 @@ impl Replica {
         self.lock().status.work_share.reason.clone()
     }
 
+    /// Shows operators and controllers how the start gets on.
+    fn record_startup_step(&self, step: WorkerStartupStep) {
+        let detail = match step {
+            WorkerStartupStep::Began(name) => {
+                self.loading.record_step();
+                self.log_tail.add_note(&name);
+                name
+            }
+            WorkerStartupStep::Calibrating(progress) => {
+                self.loading.record_calibration();
+                progress.describe()
+            }
+            WorkerStartupStep::LoadingTables(progress) => {
+                self.loading.record_step();
+                progress
+            }
+        };
+        self.update_status(|status| status.detail = detail);
+    }
+
     /// Loads the model and serves jobs until the worker fails.
     async fn serve(
         &self,
@@ -533,11 +556,7 @@ impl Replica {
             self.key.get().cloned(),
             engine,
             self.cpus.clone(),
-            |step| {
-                self.loading.record_step();
-                self.log_tail.add_note(&step);
-                self.update_status(|status| status.detail = step);
-            },
+            |step| self.record_startup_step(step),
         );
         let mut startup = match self.loading.watch(pid, loading).await {
             Ok(report) => report,

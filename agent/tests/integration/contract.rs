@@ -24,7 +24,7 @@ use izar_kernels::cpu::pool::ThreadPoolConfig;
 use izar_kernels::{BLOCK_TOKENS, PackedWeightFormat};
 use izar_models::{CausalLm, ForwardBatch, LogitsSelection, ModelOptions};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// How long to wait for the engine's next outcome.
 const LIMIT: Duration = Duration::from_secs(180);

@@ -28,7 +28,7 @@ use izar_models::{LoadedModel, ModelOptions};
 use izar_text::TokenizerBundle;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::golden::load;
 

@@ -16,6 +16,7 @@ use izar_common::id::{DeploymentId, Hash, TurnId};
 use izar_common::manifest::{ManifestFileEntry, ModelFormat, ModelManifest};
 use izar_common::wire::agent::{EngineOptions, WeightQuantization};
 use izar_engine::EngineLifecycle;
+use izar_engine::calibration::Calibrator;
 use izar_engine::{registry, split};
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::PackedWeightFormat;
@@ -287,7 +288,7 @@ fn a_worker_embeds_jobs_side_by_side_and_refuses_to_write_text() {
         engine: options,
         cpus: Vec::new(),
     };
-    let mut engine = registry::start(model, bundle, Arc::new(wake)).unwrap();
+    let mut engine = registry::start(model, bundle, Calibrator::default(), Arc::new(wake)).unwrap();
     while *engine.state() == EngineLifecycle::Loading {
         woken.recv_timeout(LIMIT).expect("the model loads in time");
         engine.poll(Instant::now());

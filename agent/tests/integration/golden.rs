@@ -6,11 +6,13 @@
 //! and with Burn's own operations; continuations also run through the engine. `IZAR_GOLDEN` can
 //! name another folder with such checkpoints. `gpu` does the same with the kernels for GPUs.
 
+mod calibration;
 #[cfg(feature = "cuda-tests")]
 pub mod gpu;
 mod images;
 mod memory;
 mod mtp;
+mod ngram_tables;
 #[cfg(feature = "wgpu-tests")]
 mod pairs;
 mod quantized;
@@ -18,6 +20,7 @@ mod recurrent;
 mod rounding;
 #[cfg(feature = "wgpu-tests")]
 mod sparse;
+mod split;
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};

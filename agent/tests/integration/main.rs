@@ -2,6 +2,7 @@
 //! with references, and worker, link and daemon run as real processes.
 #![forbid(unsafe_code)]
 
+mod calibration;
 mod contract;
 mod daemon;
 mod drafts;

@@ -56,8 +56,14 @@ fn calls(dir: &Path) -> String {
     std::fs::read_to_string(dir.join("calls")).unwrap_or_default()
 }
 
+fn calls_of_a_reset() -> String {
+    format!(
+        "nvidia-smi -i {GPU} -pm 0\nnvidia-smi --gpu-reset -i {GPU}\nnvidia-smi -i {GPU} -pm 1\n"
+    )
+}
+
 #[test]
-fn a_request_runs_one_program_with_these_arguments_and_no_others() {
+fn a_request_runs_its_programs_with_these_arguments_and_no_others() {
     let dir = tempfile::tempdir().unwrap();
     program(dir.path(), "nvidia-smi", "", 0);
     program(dir.path(), "systemctl", "inactive", 0);
@@ -66,7 +72,7 @@ fn a_request_runs_one_program_with_these_arguments_and_no_others() {
     assert_eq!(ask(dir.path(), &user, "reboot\n"), "ok\n");
     assert_eq!(
         calls(dir.path()),
-        format!("nvidia-smi --gpu-reset -i {GPU}\n{ASKED}systemctl reboot\n")
+        format!("{}{ASKED}systemctl reboot\n", calls_of_a_reset())
     );
 }
 
@@ -124,6 +130,8 @@ fn the_output_of_a_failed_program_is_returned() {
         "{answer}"
     );
     assert_eq!(answer.lines().count(), 1);
+    // Neither failure keeps the next call from being made.
+    assert_eq!(calls(dir.path()), calls_of_a_reset());
 }
 
 #[test]

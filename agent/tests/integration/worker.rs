@@ -1,8 +1,11 @@
 //! Tests the supervision of real worker processes: they serve, crash, come back, and leave nothing
 //! behind.
 
+use std::path::Path;
 use std::time::Duration;
 
+use izar_agent::bench::local::BenchmarkModelFiles;
+use izar_agent::worker::disk::ModelDiskMonitor;
 use izar_agent::worker::files::ModelFileSources;
 use izar_agent::worker::{RunningJob, WorkerLaunchOptions, WorkerSupervisor};
 use izar_common::blob::BlobStore;
@@ -12,7 +15,9 @@ use izar_common::chat::{
 use izar_common::health::{AssignmentGeneration, WorkerReport, WorkerState};
 use izar_common::id::{Hash, TurnId, WorkerId};
 use izar_common::manifest::{ManifestFileEntry, ModelFormat, ModelManifest};
-use izar_common::wire::agent::{AgentAssignment, EngineOptions, WorkerSpec};
+use izar_common::wire::agent::{
+    AgentAssignment, EngineOptions, PruneModelFiles, WeightQuantization, WorkerSpec,
+};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -349,5 +354,57 @@ async fn a_worker_that_cannot_get_or_load_its_model_reports_the_reason() {
         all[1].detail
     );
     assert!(agent.submit(job(&echo(1), 1)).is_err());
+    agent.workers.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_calibration_is_counted_and_pruned_with_the_files_of_its_model() {
+    let agent = agent();
+    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/llama");
+    let golden = BenchmarkModelFiles::open(Path::new(folder)).unwrap();
+    let mut model = golden.manifest.clone();
+    let store_as = |file: &mut ManifestFileEntry, content: Vec<u8>| {
+        file.hash = agent.store.add_bytes(&content).unwrap();
+        file.bytes = content.len() as u64;
+    };
+    for (file, path) in model.files.iter_mut().zip(&golden.files) {
+        store_as(file, std::fs::read(path).unwrap());
+    }
+    let bundle = golden.text_bundle().unwrap();
+    store_as(&mut model.text, serde_json::to_vec(&bundle).unwrap());
+    let mut deployed = assignment(1, &[("m.0", model.clone())]);
+    deployed.workers[0].engine = EngineOptions {
+        quant: WeightQuantization::Int4,
+        is_calibrated: true,
+        cache_bytes: 4 << 20,
+        ..EngineOptions::default()
+    };
+    agent.workers.offer_assignment(deployed);
+    agent.ready().await;
+    let kept = agent.store.derived_files().unwrap();
+    assert_eq!(kept.len(), 1, "{kept:?}");
+
+    let monitor = ModelDiskMonitor::default();
+    let mut usage = monitor.usage.subscribe();
+    let assignments = agent.workers.assignments();
+    let task = tokio::spawn(monitor.clone().watch(assignments, agent.store.clone()));
+    let mut until_used = async |bytes: u64| {
+        let wait = usage.wait_for(|usage| {
+            let usage = usage.as_ref();
+            usage.is_some_and(|usage| usage.files.values().sum::<u64>() == bytes)
+        });
+        let limited = tokio::time::timeout(LIMIT, wait).await;
+        assert!(matches!(limited, Ok(Ok(_))), "not reached: {bytes} bytes");
+    };
+    let model_bytes: u64 = model.all_files().map(|file| file.bytes).sum();
+    until_used(model_bytes + kept[0].bytes).await;
+
+    agent.workers.offer_assignment(assignment(2, &[]));
+    monitor
+        .prune_request
+        .send_replace(PruneModelFiles::default());
+    until_used(0).await;
+    assert!(!kept[0].path.exists());
+    task.abort();
     agent.workers.stop().await;
 }

@@ -1,10 +1,13 @@
-//! Where the bytes of a model file are: on disk, plain or encrypted, or in memory for tests and fuzzing.
+//! Where the bytes of a model file are: on disk, plain or encrypted, or in memory.
 //!
 //! Files are read, not mapped. If a mapped file is truncated, the process crashes, and mapping
 //! needs unsafe code.
 
+mod column_major;
+
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -14,6 +17,7 @@ use izar_common::seal::file::SealedFile;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 
 use crate::hub_files;
+pub(crate) use column_major::ColumnMajorMatrix;
 
 /// How much of a file's header is read at once.
 const HEADER_BUFFER_BYTES: usize = 256 << 10;
@@ -39,17 +43,6 @@ pub(crate) enum ByteSource {
     Transposed(Arc<ColumnMajorMatrix>),
 }
 
-/// A matrix that is stored column by column, and read as if it were stored row by row.
-#[derive(Debug)]
-pub(crate) struct ColumnMajorMatrix {
-    pub stored: TensorExtent,
-    pub rows: u64,
-    pub columns: u64,
-    /// The elements from the beginning of one column to the next, at least `rows`.
-    pub stride: u64,
-    pub element_bytes: u64,
-}
-
 /// Where a tensor's bytes are. They stay readable after the rest of the file is dropped.
 #[derive(Debug, Clone)]
 pub(crate) struct TensorExtent {
@@ -68,6 +61,12 @@ impl TensorExtent {
     /// Reads one of its rows, each of which is `bytes` long.
     pub fn read_row(&self, row: u64, bytes: u64) -> io::Result<Vec<u8>> {
         self.source.read(self.offset + row * bytes, bytes)
+    }
+
+    /// Like [`TensorExtent::read_row`], for several rows.
+    pub fn read_rows(&self, rows: Range<usize>, row_bytes: u64) -> io::Result<Vec<u8>> {
+        let start = self.offset + rows.start as u64 * row_bytes;
+        self.source.read(start, rows.len() as u64 * row_bytes)
     }
 
     /// Asks the kernel to fetch a row into the page cache, without waiting for it.
@@ -90,6 +89,31 @@ impl TensorExtent {
             at.cast_signed(),
             bytes.cast_signed(),
             PosixFadviseAdvice::POSIX_FADV_WILLNEED,
+        );
+    }
+
+    /// Asks the kernel to drop some of the tensor's bytes, at least one, from the page cache.
+    pub fn evict(&self, offset: u64, bytes: u64) {
+        let offset = self.offset + offset;
+        let (file, at, bytes) = match &self.source {
+            ByteSource::Plain(file) => (&**file, offset, bytes),
+            ByteSource::Sealed(file) => {
+                let first = file.locate(offset);
+                let last = file.locate(offset + bytes - 1);
+                let bytes = last.offset + last.bytes - first.offset;
+                (first.file, first.offset, bytes)
+            }
+            ByteSource::Memory(_) | ByteSource::Transposed(_) => return,
+        };
+        let Some(file) = file.local_file() else {
+            return;
+        };
+        // Only a hint: the kernel also drops them when it needs the memory.
+        let _ = posix_fadvise(
+            file,
+            at.cast_signed(),
+            bytes.cast_signed(),
+            PosixFadviseAdvice::POSIX_FADV_DONTNEED,
         );
     }
 }
@@ -122,7 +146,7 @@ impl ByteSource {
         match self {
             Self::Memory(all) => Ok(all[offset as usize..(offset + bytes) as usize].to_vec()),
             Self::Sealed(file) => file.read(offset, bytes),
-            Self::Transposed(matrix) => matrix.read(offset, bytes),
+            Self::Transposed(matrix) => matrix.read(offset as usize, bytes as usize),
             Self::Plain(file) => {
                 let mut into = vec![0; bytes as usize];
                 file.read_range(&mut into, offset)?;
@@ -139,21 +163,6 @@ impl ByteSource {
             length,
         };
         BufReader::with_capacity(HEADER_BUFFER_BYTES, reader)
-    }
-}
-
-impl ColumnMajorMatrix {
-    /// Reads whole elements. Each call reads all of the matrix.
-    fn read(&self, offset: u64, bytes: u64) -> io::Result<Vec<u8>> {
-        let size = self.element_bytes;
-        let elements = self.columns.saturating_sub(1) * self.stride + self.rows;
-        let all = self.stored.read_row(0, elements * size)?;
-        let mut out = Vec::with_capacity(bytes as usize);
-        for index in offset / size..(offset + bytes) / size {
-            let stored = index % self.columns * self.stride + index / self.columns;
-            out.extend_from_slice(&all[(stored * size) as usize..][..size as usize]);
-        }
-        Ok(out)
     }
 }
 

@@ -115,16 +115,12 @@ impl SafetensorsFile {
             source: self.source.clone(),
             offset: tensor.offset,
         };
-        let Some(stride) = tensor.column_stride else {
+        let Some(stride) = tensor.column_stride.filter(|_| tensor.bytes > 0) else {
             return stored;
         };
-        let matrix = ColumnMajorMatrix {
-            stored,
-            rows: tensor.shape[0],
-            columns: tensor.shape[1],
-            stride,
-            element_bytes: tensor.dtype.bits() / 8,
-        };
+        let shape = [tensor.shape[0] as usize, tensor.shape[1] as usize];
+        let element_bytes = tensor.dtype.bits() as usize / 8;
+        let matrix = ColumnMajorMatrix::new(stored, shape, stride as usize, element_bytes);
         TensorExtent {
             source: ByteSource::Transposed(matrix.into()),
             offset: 0,

@@ -6,9 +6,12 @@
 #![forbid(unsafe_code)]
 
 mod adapters;
+mod calibration;
 mod draft;
 mod draft_layers;
+mod experts;
 mod kv_cache;
+mod ngram_tables;
 mod steps;
 mod storage;
 mod vision;
@@ -29,8 +32,10 @@ use izar_formats::model::weights::WeightSource;
 use izar_formats::model::whisper::WhisperConfig;
 
 pub use adapters::adapter_budget;
+pub use calibration::calibration_tokens;
 pub use draft::draft_options;
 use draft_layers::DraftLayerFootprint;
+pub use experts::ExpertWidth;
 pub use kv_cache::{EXTRA_SEQUENCE_SLOTS, KvCacheSizing};
 use steps::GPU_HEADROOM_BYTES;
 pub use steps::{
@@ -60,6 +65,7 @@ pub const MAX_MODEL_PARAMETERS: u64 = 100_000_000_000_000;
 pub struct ModelFootprint {
     config: DecoderConfig,
     weights: WeightFootprint,
+    ngram_table_bytes: u64,
     vision: Option<VisionConfig>,
     /// The checkpoint's draft layers, or why it has none.
     draft_layers: Result<DraftLayerFootprint, String>,
@@ -125,7 +131,11 @@ impl ModelFootprint {
         draft: Result<DraftLayerConfig, Error>,
     ) -> Self {
         let weights = WeightFootprint::new(&config, formats);
+        let engram = config.engram.as_ref();
+        let ngram_table_bytes =
+            engram.map_or(0, |engram| ngram_tables::stored_bytes(engram, formats));
         Self {
+            ngram_table_bytes,
             draft_layers: DraftLayerFootprint::new(draft, &config, &weights, formats),
             weights,
             vision: None,
@@ -139,6 +149,10 @@ impl ModelFootprint {
         self.weights.precision == CheckpointPrecision::FourBits
     }
 
+    pub fn layer_count(&self) -> usize {
+        self.config.layers.len()
+    }
+
     /// Whether the model is a mixture of experts.
     pub fn is_moe(&self) -> bool {
         let layers = &self.config.layers;
@@ -149,6 +163,17 @@ impl ModelFootprint {
     pub fn max_split(&self) -> u32 {
         let heads = self.config.layers.iter().map(|layer| layer.heads);
         heads.min().unwrap_or(1) as u32
+    }
+
+    /// Whether `split` ranks get equally many heads and routed experts in every layer. Otherwise all wait for the
+    /// fullest rank, whose memory also limits the KV cache.
+    pub fn is_even_split(&self, split: u32) -> bool {
+        let split = split.max(1) as usize;
+        self.config.layers.iter().all(|layer| {
+            let most_heads = weights::largest_shard(layer.head_groups(), layer.heads, split);
+            let experts = layer.moe().map_or(0, |experts| experts.count);
+            most_heads * split == layer.heads && experts.is_multiple_of(split)
+        })
     }
 
     /// The most tokens of a sequence, if the KV cache is large enough.

@@ -88,7 +88,7 @@ impl ModelFootprint {
     }
 
     /// The activations that a layer holds for each token, without an indexer's scores.
-    fn elements_per_token(&self, engine: &EngineOptions) -> usize {
+    pub(crate) fn elements_per_token(&self, engine: &EngineOptions) -> usize {
         let hidden_size = self.config.hidden_size;
         let experts =
             self.max_over_layers(|layer| layer.moe().map_or(0, |moe| moe.per_token * hidden_size));

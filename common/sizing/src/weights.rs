@@ -12,6 +12,7 @@ use izar_formats::model::quantized::{GroupScaleFormat, QuantScheme};
 use izar_formats::model::weights::{TensorSummary, WeightSource};
 use serde_json::Value;
 
+use super::experts::ExpertWidth;
 use super::storage::{
     CheckpointPrecision, INT4_BITS_PER_WEIGHT, INT8_BITS_PER_WEIGHT, WeightStoragePolicy,
 };
@@ -49,11 +50,21 @@ pub struct WeightFootprint {
 struct MatrixSizingSpec {
     role: MatrixRole,
     sharding: TensorSharding,
+    /// Set for a matrix of a routed expert. It replaces `sharding` if a split divides the width.
+    expert_axis: Option<ExpertWidthAxis>,
     outputs: usize,
     inputs: usize,
     scheme: Option<QuantScheme>,
     /// The bits of a row in `native`, if it has no scheme.
     native_row_bits: u64,
+}
+
+/// The axis of a matrix that runs along an expert's width.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ExpertWidthAxis {
+    width: ExpertWidth,
+    /// Whether that axis is the inputs, as in the down projection.
+    is_inputs: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,7 +80,7 @@ enum MatrixRole {
 }
 
 /// A sharded tensor consists of equal units, such as heads or experts. A split keeps groups of them on one rank
-/// if there are enough groups; see `izar_models::group`.
+/// if there are enough groups; see `izar_models::tensor_parallel`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct TensorSharding {
     groups: usize,
@@ -128,6 +139,22 @@ impl WeightFootprint {
             matrices: BTreeMap::new(),
             other_bytes: 0,
         };
+        let [_, _, down] = config.family.layout.mlp_names;
+        let mut expert_widths = HashMap::new();
+        let mut expert_axis = |name: &str| {
+            let (block, _) = name.split_once(".experts.")?;
+            let layer = layer_of(name)?;
+            let spec = layer.moe()?;
+            let width = expert_widths.entry(block.to_owned()).or_insert_with(|| {
+                ExpertWidth::of(config, block, spec, |name, shape| {
+                    formats.scheme(config, name, shape)
+                })
+            });
+            Some(ExpertWidthAxis {
+                width: *width,
+                is_inputs: name.rsplit('.').nth(1) == Some(down),
+            })
+        };
         for tensor in tensors {
             let name = &tensor.name;
             let is_projection = name.ends_with(".weight")
@@ -138,6 +165,7 @@ impl WeightFootprint {
                 [outputs, inputs] if is_projection => {
                     let matrix = MatrixSizingSpec {
                         role: MatrixRole::of(name),
+                        expert_axis: expert_axis(name),
                         sharding: TensorSharding::of(layer_of(name), name, outputs, inputs),
                         outputs,
                         inputs,
@@ -158,7 +186,7 @@ impl WeightFootprint {
         let bits = self
             .matrices
             .iter()
-            .map(|(matrix, count)| *count as f64 * matrix.bits(storage, split));
+            .map(|(matrix, count)| *count as f64 * matrix.bits(storage, device, split));
         self.other_bytes + (bits.sum::<f64>() / 8.0).ceil() as u64
     }
 
@@ -169,21 +197,65 @@ impl WeightFootprint {
             .matrices
             .iter()
             .filter(|(matrix, _)| matrix.role == MatrixRole::RoutedExpert);
-        let bits = routed.map(|(matrix, count)| *count as f64 * matrix.bits(storage, 1));
+        let bits = routed.map(|(matrix, count)| *count as f64 * matrix.bits(storage, device, 1));
         (bits.sum::<f64>() / 8.0) as u64
+    }
+
+    /// The number of inputs of all matrices that are rounded to int4.
+    pub fn int4_inputs(&self, storage: WeightStoragePolicy) -> u64 {
+        self.matrices
+            .iter()
+            .filter(|(matrix, _)| matrix.is_rounded_to_int4(storage))
+            .map(|(matrix, count)| count * matrix.inputs as u64)
+            .sum()
+    }
+
+    /// The number of weights in the layers' largest dense matrix, and in the largest one of a routed expert.
+    pub fn largest_layer_matrices(&self) -> (u64, u64) {
+        let largest = |is_routed: bool| {
+            let weights = self
+                .matrices
+                .keys()
+                .filter(|matrix| matrix.role != MatrixRole::Embedding)
+                .filter(|matrix| (matrix.role == MatrixRole::RoutedExpert) == is_routed)
+                .map(|matrix| matrix.outputs as u64 * matrix.inputs as u64);
+            weights.max().unwrap_or(0)
+        };
+        (largest(false), largest(true))
     }
 }
 
 impl MatrixSizingSpec {
+    fn is_rounded_to_int4(self, storage: WeightStoragePolicy) -> bool {
+        let storage = match self.role {
+            MatrixRole::Embedding => storage.for_embeddings(),
+            MatrixRole::RoutedExpert => storage.for_routed_experts(),
+            MatrixRole::MlaKvProjection => {
+                return storage.mla_derived_quant() == WeightQuantization::Int4;
+            }
+            MatrixRole::RowParallel | MatrixRole::Other => storage,
+        };
+        let is_kept = self
+            .scheme
+            .is_some_and(|scheme| storage.keeps_scheme(scheme, self.inputs));
+        !is_kept && storage.fallback_quant() == WeightQuantization::Int4
+    }
+
     /// The memory of the largest of `split` shards.
-    fn bits(self, storage: WeightStoragePolicy, split: usize) -> f64 {
+    fn bits(self, storage: WeightStoragePolicy, device: ComputeDevice, split: usize) -> f64 {
         let Self { role, inputs, .. } = self;
         let storage = match role {
             MatrixRole::Embedding => storage.for_embeddings(),
             MatrixRole::RoutedExpert => storage.for_routed_experts(),
             _ => storage,
         };
-        let share = self.sharding.largest_share(split);
+        let (sharding, shards_inputs) = match self.expert_axis {
+            Some(axis) if axis.width.is_divided(device, split) => {
+                (TensorSharding::even(axis.width.blocks), axis.is_inputs)
+            }
+            _ => (self.sharding, role == MatrixRole::RowParallel),
+        };
+        let share = sharding.largest_share(split);
         let rows = self
             .outputs
             .next_multiple_of(CPU_MATRIX_ROW_PADDING_MULTIPLE) as f64;
@@ -192,7 +264,7 @@ impl MatrixSizingSpec {
             .filter(|scheme| storage.keeps_scheme(*scheme, inputs));
         let quant = match (role, kept_scheme) {
             (MatrixRole::MlaKvProjection, _) => storage.mla_derived_quant(),
-            (MatrixRole::RowParallel, Some(scheme)) => {
+            (_, Some(scheme)) if shards_inputs => {
                 let shard_inputs = (inputs as f64 * share).round().max(1.0) as usize;
                 return rows * storage.row_bits(scheme, inputs, shard_inputs);
             }

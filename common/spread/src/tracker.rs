@@ -57,6 +57,6 @@ impl PeerTracker {
                     address: agent.address,
                 })
             })
-            .choose_multiple(&mut rand::rng(), MAX_PEERS_PER_RESPONSE)
+            .sample(&mut rand::rng(), MAX_PEERS_PER_RESPONSE)
     }
 }

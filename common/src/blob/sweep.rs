@@ -73,7 +73,7 @@ impl BlobStore {
 pub(super) const PARTIAL_BLOB_SUFFIX: &str = ".partial";
 
 impl BlobSweep {
-    /// Removes every file of the sweep that is not `needed`. Blocks on disk I/O.
+    /// Removes every file of the sweep that is not `needed`, and what was derived from it. Blocks on disk I/O.
     pub fn keep_only(self, needed: impl Fn(&Hash) -> bool) -> io::Result<BlobSweepStats> {
         let mut removed = BlobSweepStats::default();
         for hash in self.hashes.iter().filter(|hash| !needed(hash)) {
@@ -92,6 +92,16 @@ impl BlobSweep {
             }
             self.store.intact_files().remove(hash);
             removed.files += 1;
+        }
+        for file in self.store.derived_files()? {
+            if needed(&file.source) {
+                continue;
+            }
+            match std::fs::remove_file(&file.path) {
+                Ok(()) => removed.bytes += file.bytes,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
         }
         Ok(removed)
     }

@@ -251,7 +251,7 @@ pub struct GpuStatus {
     /// The indexes of the GPUs that it reaches through NVLink.
     pub nvlink: Vec<u32>,
     pub state: GpuState,
-    /// Why it is in that state; empty while it is healthy.
+    /// Why it is in that state. While it is healthy, the settings that should be changed, if any.
     pub reason: String,
     pub repair: RequiredGpuRepair,
     /// Whether the reason is visible in the GPU's readings. The state then ends when the readings

@@ -41,7 +41,7 @@ impl PromptBlocks {
 
     /// Adds the blocks of `tokens` beyond those that it has. The tokens must begin with those.
     pub fn hash_rest(&mut self, hasher: &PrefixBlockHasher, tokens: &[TokenId]) {
-        let blocks = tokens.chunks_exact(PREFIX_BLOCK_TOKENS);
+        let blocks = tokens.as_chunks::<PREFIX_BLOCK_TOKENS>().0.iter();
         for block in blocks.skip(self.hashes.len()) {
             let parent = self.hashes.last().copied().unwrap_or(hasher.root());
             self.push(hasher.hash_block(parent, block));

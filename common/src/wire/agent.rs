@@ -265,6 +265,9 @@ pub struct EngineOptions {
     pub external: Option<Box<ExternalEngineSpec>>,
     /// What proposes tokens. Never set for an external engine.
     pub draft: Option<DraftMethod>,
+    /// Whether rounding to four bits weights each input by its size on a calibration text. Only for language models
+    /// with `int4` or `int4-experts`. Level 5.
+    pub is_calibrated: bool,
 }
 
 /// The size that `cache_bytes` 0 stands for: 512 MiB.
@@ -285,6 +288,7 @@ impl Default for EngineOptions {
             split: 1,
             external: None,
             draft: None,
+            is_calibrated: false,
         }
     }
 }
@@ -360,9 +364,19 @@ impl EngineOptions {
         std::iter::once(base_revision).chain(self.draft_model())
     }
 
+    /// `is_calibrated`, in the operator's words.
+    pub fn rounding(&self) -> WeightRounding {
+        if self.is_calibrated {
+            WeightRounding::Calibrated
+        } else {
+            WeightRounding::Plain
+        }
+    }
+
     /// The feature level that a reader needs.
     pub fn level(&self) -> u16 {
         match self.device {
+            _ if self.is_calibrated => level::FEATURE_LEVEL_5,
             _ if self.quant == WeightQuantization::Int4Experts => level::FEATURE_LEVEL_3,
             _ if self.external.is_some() || self.draft.is_some() => level::FEATURE_LEVEL_2,
             ComputeDevice::AnyCuda => level::FEATURE_LEVEL_2,
@@ -513,6 +527,23 @@ words! {
         Native = "native",
         /// For a mixture of experts: routed experts as in int4, and everything else as in int8. Level 3.
         Int4Experts = "int4-experts",
+    }
+}
+
+impl WeightQuantization {
+    /// Whether this is `int4` or `int4-experts`.
+    pub fn has_four_bits(self) -> bool {
+        matches!(self, Self::Int4 | Self::Int4Experts)
+    }
+}
+
+words! {
+    /// How weights are rounded to four bits.
+    WeightRounding {
+        /// Most exactly where a calibration text gives the largest inputs. Level 5.
+        Calibrated = "calibrated",
+        /// As if all inputs mattered equally.
+        Plain = "plain",
     }
 }
 words! {

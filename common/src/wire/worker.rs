@@ -23,6 +23,16 @@ pub const MAX_FAILURE_REASON_CHARS: usize = 1000;
 /// released agents, so it must not change.
 pub const WORKER_STOPPED_REASON: &str = "the worker was stopped";
 
+/// The detail of a worker's report while it loads, unless it names a step of that.
+pub const LOADING_STEP: &str = "loading the model";
+
+/// How the detail of a worker's report begins while it calibrates. Controllers recognize this text, so it must not
+/// change.
+pub const CALIBRATING_STEP: &str = "calibrating";
+
+/// The same while it loads n-gram tables. The worker repeats this step in `Starting` whenever it has advanced.
+pub const LOADING_TABLES_STEP: &str = "loading the n-gram tables";
+
 /// An agent sets this environment variable if it understands `Starting` and `FellBack`. After an
 /// upgrade, an older agent can start a newer worker.
 pub const AGENT_ACCEPTS_STARTUP_REPORTS_ENV: &str = "IZAR_WORKER_REPORTS";
@@ -61,6 +71,8 @@ pub enum AgentToWorker {
     Pixels(PixelChunk),
     /// Comes before `Load`, if its options name a draft model.
     DraftModel(Extensible<DraftModel>),
+    /// Comes before `Load`, if its options ask for calibrated rounding.
+    CalibrationFile(Extensible<CalibrationFile>),
 }
 impl WireMessage for AgentToWorker {
     const MESSAGE_TYPE: u16 = 32;
@@ -82,7 +94,7 @@ pub enum WorkerToAgent {
     },
     /// Which prompt prefixes the KV cache holds, sent when that changes.
     Sketch(PrefixCacheSketch),
-    /// A step of starting up on a GPU has begun. See [`AGENT_ACCEPTS_STARTUP_REPORTS_ENV`].
+    /// A step of starting up has begun. See [`AGENT_ACCEPTS_STARTUP_REPORTS_ENV`].
     Starting { step: String },
     /// A fast path has failed its check, and a slower one replaces it. See [`AGENT_ACCEPTS_STARTUP_REPORTS_ENV`].
     FellBack { reason: String },
@@ -90,10 +102,39 @@ pub enum WorkerToAgent {
     Warning(Extensible<ModelQualityWarning>),
     /// See [`AGENT_ACCEPTS_PROGRESS_ENV`].
     Progress(Extensible<WorkerProgress>),
+    /// The calibration has begun or advanced, perhaps within a layer. The next `Starting` ends it. Only agents that
+    /// understand this ask for calibrated rounding.
+    Calibrating(Extensible<CalibrationProgress>),
 }
 impl WireMessage for WorkerToAgent {
     const MESSAGE_TYPE: u16 = 33;
     const MAX_PAYLOAD_BYTES: usize = 4 << 20;
+}
+
+/// Where a worker keeps the result of calibrating.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CalibrationFile {
+    pub path: PathBuf,
+    /// The most that it may write; `None` if the file system reports no size.
+    pub spare_bytes: Option<u64>,
+}
+
+/// How far a calibration has come.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CalibrationProgress {
+    pub done_layers: u32,
+    pub layers: u32,
+}
+
+impl CalibrationProgress {
+    /// The detail of the worker's report.
+    pub fn describe(self) -> String {
+        let Self {
+            done_layers,
+            layers,
+        } = self;
+        format!("{CALIBRATING_STEP}: {done_layers} of {layers} layers")
+    }
 }
 
 /// Why a model that can be served may answer worse than it should.

@@ -5,6 +5,7 @@ use std::io::Read;
 use std::path::Path;
 
 use izar_common::chat::TokenId;
+use izar_common::wire::level::FEATURE_LEVEL_5;
 use izar_formats::gguf::{self, vocabulary};
 use izar_formats::hub_files;
 use izar_vision::{ImageProcessor, ProcessorConfigFiles};
@@ -223,7 +224,15 @@ impl TokenizerBundle {
             deepseek: None,
         }
         .with_family_eos_tokens()
-        .for_architecture(file.str("general.architecture").ok()))
+        .with_prompt_format(DeepSeekPromptFormat::from_gguf(file)))
+    }
+
+    /// The bundle as programs of this feature level can read it. Below level 5, every V4 has the later prompts.
+    pub fn for_feature_level(mut self, level: u16) -> Self {
+        if level < FEATURE_LEVEL_5 && self.deepseek == Some(DeepSeekPromptFormat::V4Preview) {
+            self.deepseek = Some(DeepSeekPromptFormat::V4);
+        }
+        self
     }
 
     /// The model's chat templates.
@@ -329,7 +338,7 @@ impl TokenizerBundle {
         }
         Ok(bundle
             .with_family_eos_tokens()
-            .for_architecture(config["model_type"].as_str()))
+            .with_prompt_format(DeepSeekPromptFormat::from_config(&config)))
     }
 
     /// Some families end a message with one of several EOS tokens, and their files often name only one.
@@ -361,8 +370,8 @@ impl TokenizerBundle {
     /// Replaces the chat template by DeepSeek's prompt encoder where the architecture has one. The templates that
     /// circulate for V4 and V4.1 are not the vendor's, and some are wrong. V3.2-Exp does have a template of its own,
     /// with the tool calls of V3.1.
-    fn for_architecture(self, architecture: Option<&str>) -> Self {
-        match architecture.and_then(DeepSeekPromptFormat::from_architecture) {
+    fn with_prompt_format(self, format: Option<DeepSeekPromptFormat>) -> Self {
+        match format {
             None => self,
             Some(DeepSeekPromptFormat::V32)
                 if self.templates().any(|template| {

@@ -19,6 +19,7 @@ use deepseek_recipe_encoding::PromptEncoding;
 use deepseek_recipe_encoding::v4::dsv4::DeepseekV4Encoding;
 use deepseek_recipe_encoding::v4::dsv41::DeepseekV41Encoding;
 use izar_common::chat::{ChatMessage, ChatTool, Conversation, MessageRole, OutputGrammar, TokenId};
+use izar_formats::gguf::GgufFile;
 use izar_vision::DeepSeekV41Processor;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -42,18 +43,41 @@ pub enum DeepSeekPromptFormat {
     V32,
     V4,
     V41,
+    /// The first V4 checkpoints, which have one level of reasoning effort less. Stored from feature level 5 on.
+    #[serde(rename = "v4-preview")]
+    V4Preview,
 }
 
 impl DeepSeekPromptFormat {
     /// What the vendor puts between the parts of a message.
     pub(super) const PART_SEPARATOR: &str = "\n\n";
 
-    /// Finds the prompt format of a `model_type` or a GGUF architecture.
-    pub(super) fn from_architecture(architecture: &str) -> Option<Self> {
-        match architecture {
-            "deepseek_v32" | "deepseek32" => Some(Self::V32),
-            "deepseek_v4" | "deepseek4" => Some(Self::V4),
-            "deepseek_v41" | "deepseek41" => Some(Self::V41),
+    /// Finds the prompt format of a `config.json`. Only the later V4 checkpoints have DSpark.
+    pub(super) fn from_config(config: &Value) -> Option<Self> {
+        let has_dspark = |config: &Value| config["dspark_block_size"].as_u64() > Some(0);
+        match config["model_type"].as_str()? {
+            "deepseek_v32" => Some(Self::V32),
+            "deepseek_v4" if has_dspark(config) || has_dspark(&config["text_config"]) => {
+                Some(Self::V4)
+            }
+            "deepseek_v4" => Some(Self::V4Preview),
+            "deepseek_v41" => Some(Self::V41),
+            _ => None,
+        }
+    }
+
+    /// Finds the prompt format of a GGUF file. Most converters put DSpark into a file of its own, so a later V4 is
+    /// also known by its template, which has the text of the level that it added.
+    pub(super) fn from_gguf(file: &GgufFile) -> Option<Self> {
+        let has_dspark = ["deepseek4.dspark_block_size", "deepseek4.dspark.block_size"]
+            .iter()
+            .any(|key| file.value(key).is_some());
+        let template = file.str("tokenizer.chat_template").unwrap_or_default();
+        match file.str("general.architecture").ok()? {
+            "deepseek32" => Some(Self::V32),
+            "deepseek4" if has_dspark || template.contains("Beyond maximum") => Some(Self::V4),
+            "deepseek4" => Some(Self::V4Preview),
+            "deepseek41" => Some(Self::V41),
             _ => None,
         }
     }
@@ -100,10 +124,19 @@ impl DeepSeekPromptFormat {
 
     /// The prompt, and where its markers are.
     fn render(self, chat: &Conversation) -> Result<(String, Vec<Range<usize>>), Error> {
-        let conversation = to_vendor_conversation(chat)?;
+        let mut conversation = to_vendor_conversation(chat)?;
+        if self == Self::V4Preview {
+            // The vendor's library writes the later prompts, whose `high` is the preview's `max`. `low` adds no text.
+            conversation.reasoning_effort = Some(match conversation.reasoning_effort {
+                Some(ReasoningEffort::Max) => ReasoningEffort::High,
+                _ => ReasoningEffort::Low,
+            });
+        }
         let rendered = match self {
             Self::V32 => return Ok(v32::render(conversation, &chat.tools).into_parts()),
-            Self::V4 => DEEPSEEK_V4_PROMPT_ENCODER.render_conversation(&conversation),
+            Self::V4 | Self::V4Preview => {
+                DEEPSEEK_V4_PROMPT_ENCODER.render_conversation(&conversation)
+            }
             Self::V41 => DEEPSEEK_V41_PROMPT_ENCODER.render_conversation(&conversation),
         };
         let mut images = rendered.image_sources.iter().zip(0..);
@@ -259,5 +292,51 @@ fn to_vendor_tool(tool: &ChatTool) -> ToolDefinition {
         },
         strict: None,
         defer_loading: false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn prompt(config: &Value, effort: Option<&str>) -> String {
+        let mut chat: Conversation = vec![ChatMessage::new(MessageRole::User, "Hello")].into();
+        if let Some(effort) = effort {
+            chat.template_variables
+                .insert("reasoning_effort".into(), effort.into());
+        }
+        let format = DeepSeekPromptFormat::from_config(config).unwrap();
+        format.render(&chat).unwrap().0
+    }
+
+    #[test]
+    fn each_v4_gets_the_effort_texts_of_its_own_encoder() {
+        let preview = json!({"model_type": "deepseek_v4"});
+        let later = json!({"model_type": "deepseek_v4", "dspark_block_size": 5});
+        let plain = prompt(&later, Some("low"));
+        assert!(!plain.contains("Reasoning Effort"), "{plain}");
+        for effort in [
+            None,
+            Some("low"),
+            Some("medium"),
+            Some("high"),
+            Some("xhigh"),
+        ] {
+            assert_eq!(prompt(&preview, effort), plain, "{effort:?}");
+        }
+
+        let absolute = prompt(&preview, Some("max"));
+        assert!(absolute.contains("Absolute maximum"), "{absolute}");
+        assert_eq!(prompt(&later, None), absolute);
+        assert!(prompt(&later, Some("max")).contains("Beyond maximum"));
+    }
+
+    #[test]
+    fn a_block_size_of_null_or_zero_is_no_dspark() {
+        for size in [json!(null), json!(0)] {
+            let config = json!({"model_type": "deepseek_v4", "dspark_block_size": size});
+            let format = DeepSeekPromptFormat::from_config(&config);
+            assert_eq!(format, Some(DeepSeekPromptFormat::V4Preview));
+        }
     }
 }

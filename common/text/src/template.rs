@@ -21,7 +21,7 @@ mod typescript;
 use std::borrow::Cow;
 
 use izar_common::chat::{ChatTool, Conversation, MessageRole};
-use minijinja::value::Value;
+use minijinja::value::{Serde, Value};
 use minijinja::{Environment, ErrorKind, context};
 use serde_json::Value as JsonValue;
 
@@ -31,7 +31,8 @@ use message::map_strings;
 
 /// The template's name in minijinja's error messages.
 const TEMPLATE_NAME: &str = "chat_template";
-/// The most steps of one rendering. A conversation of 1,000 messages takes about 50,000.
+/// The most steps of one rendering. A conversation of 1,000 messages takes about 50,000, and one more for each
+/// 64 bytes of text that the template creates, searches or writes.
 const MAX_TEMPLATE_RENDER_STEPS: u64 = 20_000_000;
 /// The most steps of each small conversation that is rendered when a template is compiled.
 const MAX_PROBE_RENDER_STEPS: u64 = 200_000;
@@ -249,7 +250,7 @@ impl ChatTemplate {
         hide: SpecialTokenEscapeFn<'_>,
         now_ms: u64,
     ) -> Value {
-        let escaped = |value: &JsonValue| Value::from_serialize(map_strings(value, hide));
+        let escaped = |value: &JsonValue| Value::from(Serde(map_strings(value, hide)));
         let definitions = tools.iter().map(|tool| map_strings(&tool.definition, hide));
         let declared = self
             .reads_typescript
@@ -279,9 +280,8 @@ impl ChatTemplate {
             return values;
         }
         let variables = chat.template_variables.iter();
-        let variables: Value = variables
-            .map(|(name, value)| (name.as_str(), escaped(value)))
-            .collect();
+        let variables = variables.map(|(name, value)| (name.as_str(), escaped(value)));
+        let variables = Value::from_pairs(variables);
         context! { ..values, ..variables }
     }
 
@@ -446,6 +446,15 @@ mod tests {
         let source =
             "{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}";
         assert!(matches!(render(source, &[]), Err(Error::Template(_))));
+    }
+
+    #[test]
+    fn a_template_that_doubles_a_text_runs_out_of_steps() {
+        let source = "{% set all = namespace(text='x') %}\
+            {% for _ in range(64) %}{% set all.text = all.text + all.text %}{% endfor %}";
+        let template = ChatTemplate::compile(source, None, None).unwrap();
+        let error = template.render_context(context! {}).unwrap_err();
+        assert!(error.to_string().contains("out of fuel"), "{error}");
     }
 
     #[test]

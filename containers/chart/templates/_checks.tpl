@@ -13,7 +13,8 @@ reads values calls it first. It also fills in those left blank; with `--reuse-va
     "controller.noticeSeconds" "number" "controller.drainSeconds" "number"
     "controller.extraSecrets" "slice" "controller.clusterIPs" "slice"
     "agent.replicas" "number" "agent.gpus" "number" "agent.env" "slice"
-    "backup.incremental" "switch" "backup.everySeconds" "number" "backup.keep" "number" "backup.restore" "slice" }}
+    "backup.incremental" "switch" "backup.everySeconds" "number" "backup.keep" "number"
+    "backup.keepDaily" "number" "backup.restore" "slice" }}
 {{- range $pods := list "controller" "agent" }}
   {{- $own := dict
       "config" "string" "resources" "map" "nodeSelector" "map" "tolerations" "slice"

@@ -120,6 +120,10 @@ spec:
               value: {{ quote (int $backup.everySeconds) }}
             - name: IZAR_BACKUP_KEEP
               value: {{ quote $backup.keep }}
+            {{- with $backup.keepDaily }}
+            - name: IZAR_BACKUP_KEEP_DAILY
+              value: {{ quote . }}
+            {{- end }}
             {{- if eq (toString $backup.incremental) "true" }}
             - name: IZAR_BACKUP_OPTIONS
               value: --incremental

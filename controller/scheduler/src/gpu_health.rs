@@ -141,9 +141,14 @@ fn reconcile_gpu(
         (GpuState::Probation | GpuState::Healthy | GpuState::Degraded, Some(current_hold))
             if !current_hold.quarantined && has_applied_record =>
         {
+            // What a healthy GPU says about its settings is not why it is released.
+            let reason = match gpu.state {
+                GpuState::Healthy => String::new(),
+                _ => gpu.reason.clone(),
+            };
             Some(Command::ReleaseGpu {
                 gpu: gpu.id.clone(),
-                reason: gpu.reason.clone(),
+                reason,
                 operator: false,
             })
         }

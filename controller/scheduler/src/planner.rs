@@ -17,6 +17,7 @@ mod extra_replicas;
 mod feasibility;
 mod fit;
 mod groups;
+mod ngram_tables;
 mod placement;
 mod rescheduling;
 mod retirement;
@@ -42,9 +43,10 @@ use crate::restarts::CrashLoopKind;
 pub use extra_replicas::{ExtraReplicaLossReason, can_add_replica, find_shortage, lacks_capacity};
 pub use feasibility::{
     PlacementFeasibility, WorkersCountedForMemoryFit, blocked_reason, memory_per_replica,
-    predict_placement, unplaced_reason,
+    neighbouring_cache_to_lower, predict_placement, unplaced_reason,
 };
 use fit::{PlacementCandidate, WorkerPartOnAgent};
+pub use ngram_tables::{NgramTableShortfall, ngram_table_shortfall};
 pub use retirement::immovable_answers;
 
 /// How long an agent may be disconnected before others get its workers. This is longer than a restart of the server's

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use izar_common::health::{AgentReport, WorkerReport, WorkerState};
 use izar_common::id::{DeploymentId, WorkerId};
+use izar_common::wire::worker::{CALIBRATING_STEP, LOADING_TABLES_STEP};
 
 use crate::planted::PlantedBug;
 
@@ -79,6 +80,8 @@ struct FailureStreak {
     /// Since when it loads, and how long its last successful start took.
     loading_since_ms: Option<u64>,
     last_load_duration_ms: Option<u64>,
+    /// The time of the last report, if the worker was loading n-gram tables then.
+    loading_tables_at_ms: Option<u64>,
     is_start_hung: bool,
 }
 
@@ -186,7 +189,21 @@ impl FailureStreak {
             };
             self.failed_starts += failures;
         }
-        let loading_since_ms = self.loading_since_ms.take().filter(|_| failures == 0);
+        // The last start may have reused a calibration, so loading counts from the end of this one. The agent ends a
+        // calibration that hangs.
+        let is_calibrating = worker.detail.starts_with(CALIBRATING_STEP);
+        // Nor does the time for n-gram tables count, because the last start may have left them on disk.
+        let paused_ms = self
+            .loading_tables_at_ms
+            .map_or(0, |at_ms| now_ms.saturating_sub(at_ms));
+        let is_loading_tables =
+            worker.state == WorkerState::Loading && worker.detail.starts_with(LOADING_TABLES_STEP);
+        self.loading_tables_at_ms = is_loading_tables.then_some(now_ms);
+        let loading_since_ms = self
+            .loading_since_ms
+            .take()
+            .filter(|_| failures == 0 && !is_calibrating)
+            .map(|since_ms| since_ms + paused_ms);
         let loaded_for_ms = loading_since_ms.map(|since_ms| now_ms.saturating_sub(since_ms));
         if worker.state == WorkerState::Loading {
             self.loading_since_ms = loading_since_ms.or(Some(now_ms));
@@ -229,4 +246,62 @@ impl FailureStreak {
 
 pub(crate) fn exponential_backoff_ms(first_ms: u64, doublings: u32) -> u64 {
     first_ms.saturating_mul(2_u64.saturating_pow(doublings))
+}
+
+#[cfg(test)]
+mod tests {
+    use izar_common::health::WorkerLoad;
+    use izar_common::id::Hash;
+    use izar_common::wire::worker::{CalibrationProgress, LOADING_STEP};
+
+    use super::*;
+
+    fn report(state: WorkerState, restarts: u32, detail: &str) -> WorkerReport {
+        WorkerReport {
+            worker: "m.0".parse().unwrap(),
+            deployment: "m".parse().unwrap(),
+            revision: Hash([0; 32]),
+            state,
+            pid: Some(1),
+            load: WorkerLoad::default(),
+            max_batch: 1,
+            restarts,
+            numerics: None,
+            detail: detail.into(),
+            share: 100,
+        }
+    }
+
+    #[test]
+    fn the_time_for_tables_does_not_make_a_restart_hang() {
+        let loading = |restarts, detail: &str| report(WorkerState::Loading, restarts, detail);
+        let streak = FailureStreak::default()
+            .updated(&loading(0, LOADING_STEP), 0)
+            .updated(&report(WorkerState::Ready, 0, ""), 10_000)
+            .updated(&loading(1, LOADING_STEP), 20_000)
+            .updated(&loading(1, LOADING_TABLES_STEP), 30_000)
+            .updated(&loading(1, LOADING_TABLES_STEP), 3_600_000)
+            .updated(&loading(1, LOADING_STEP), 3_610_000)
+            .updated(&loading(1, LOADING_STEP), 3_670_000);
+        assert_eq!(streak.crash_loop(), None);
+
+        let streak = streak.updated(&loading(1, LOADING_STEP), 3_680_000);
+        assert_eq!(streak.crash_loop(), Some(CrashLoopKind::Unstable));
+    }
+
+    #[test]
+    fn a_restart_does_not_hang_while_it_calibrates_but_may_afterwards() {
+        let loading = |restarts, detail: &str| report(WorkerState::Loading, restarts, detail);
+        let calibrating = loading(1, &CalibrationProgress::default().describe());
+        let streak = FailureStreak::default()
+            .updated(&loading(0, LOADING_STEP), 0)
+            .updated(&report(WorkerState::Ready, 0, ""), 10_000)
+            .updated(&calibrating, 20_000)
+            .updated(&calibrating, 3_600_000)
+            .updated(&loading(1, LOADING_STEP), 3_610_000);
+        assert_eq!(streak.crash_loop(), None);
+
+        let streak = streak.updated(&loading(1, LOADING_STEP), 3_700_000);
+        assert_eq!(streak.crash_loop(), Some(CrashLoopKind::Unstable));
+    }
 }

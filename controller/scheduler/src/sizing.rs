@@ -1,12 +1,14 @@
 //! Chooses the precision, the split and the KV cache size that an operator has left open.
 //!
-//! Quality comes first: the checkpoint's own precision on more GPUs beats quantized weights on fewer. The choice is
-//! made once, and stored with the deployment, so its answers never change by themselves.
+//! Quality comes first: the checkpoint's own precision on more GPUs beats quantized weights on fewer. Within a
+//! precision, a split that divides the model evenly beats an uneven one on fewer GPUs. The choice is made once, and
+//! stored with the deployment, so its answers never change by themselves.
 
 pub mod advice;
 pub mod hardware;
 pub mod report;
 
+use izar_common::prefix::PREFIX_BLOCK_TOKENS;
 use izar_common::wire::agent::{
     ComputeDevice, DEFAULT_KV_CACHE_BYTES, EngineOptions, KernelBackend, WeightQuantization,
 };
@@ -22,6 +24,9 @@ pub const MIN_CONTEXT_TOKENS: u64 = 4096;
 /// Percentage of an agent's memory that its workers may use. The rest is for the system and the
 /// agent itself.
 pub const USABLE_HOST_MEMORY_PERCENT: u64 = 90;
+
+/// Beyond one context, a CPU's default KV cache takes at most this part of the memory that the weights leave.
+const BATCH_CACHE_MEMORY_DIVISOR: u64 = 4;
 
 /// Which options are chosen automatically, because the operator has not set them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,19 +76,25 @@ fn candidate_options(
         vec![engine.quant]
     };
     // More processes do not give a host more memory.
-    let splits = if auto.split && engine.device.is_cuda() {
-        1..=MAX_SPLIT_RANKS
+    let mut splits = if auto.split && engine.device.is_cuda() {
+        Vec::from_iter(1..=MAX_SPLIT_RANKS)
     } else {
-        engine.split..=engine.split
+        vec![engine.split]
     };
+    splits.sort_by_key(|&split| split_preference(footprint, split));
     let candidates = quants.into_iter().flat_map(|quant| {
-        splits.clone().map(move |split| EngineOptions {
+        splits.iter().map(move |&split| EngineOptions {
             quant,
             split,
             ..engine.clone()
         })
     });
     candidates.filter(|engine| engine.check().is_ok()).collect()
+}
+
+/// A key that is lowest for the best split: even ones come first, and then those with fewer GPUs.
+fn split_preference(footprint: &ModelFootprint, split: u32) -> (bool, u32) {
+    (!footprint.is_even_split(split), split)
 }
 
 /// Sizes the KV cache for a process or GPU with this much memory; `None` if the model does not fit.
@@ -129,6 +140,59 @@ pub fn host_cache_bytes(
     }
 }
 
+/// Grows the default KV cache of a worker on a CPU to a context for each sequence of its batch, as far as a process with
+/// `free_bytes` can spare the memory. This follows [`choose_options`], so that it never costs this deployment
+/// precision.
+pub fn grow_cache_for_batch(
+    footprint: &ModelFootprint,
+    choice: FittedEngineOptions,
+    free_bytes: u64,
+) -> FittedEngineOptions {
+    let engine = &choice.engine;
+    // The reference operations copy the whole KV cache at each step.
+    if engine.device != ComputeDevice::Cpu || engine.kernels == KernelBackend::Reference {
+        return choice;
+    }
+
+    // Sequences share no block.
+    let context = footprint
+        .max_context(engine)
+        .next_multiple_of(PREFIX_BLOCK_TOKENS as u64);
+    let batch_tokens = context.saturating_mul(u64::from(engine.max_batch));
+    let batch_bytes = footprint.kv_cache(engine).bytes_for(batch_tokens);
+
+    let fixed_bytes = footprint.fixed_bytes(engine);
+    let left_bytes = free_bytes.saturating_sub(fixed_bytes);
+    // N-gram tables that fit are worth more than a larger cache.
+    let table_bytes = footprint
+        .ngram_table_bytes()
+        .div_ceil(u64::from(engine.split.max(1)));
+    let left_bytes = left_bytes.checked_sub(table_bytes).unwrap_or(left_bytes);
+    let mut spare_bytes = left_bytes / BATCH_CACHE_MEMORY_DIVISOR;
+    // If a rollout can start the next worker beside this one, that stays so.
+    if min_memory_bytes(footprint, engine) <= free_bytes / 2 {
+        // The rounding is chosen later, and may change.
+        let importance_bytes = footprint.importance_bytes(&EngineOptions {
+            is_calibrated: true,
+            ..engine.clone()
+        });
+        spare_bytes =
+            spare_bytes.min((free_bytes / 2).saturating_sub(fixed_bytes + importance_bytes));
+    }
+
+    let cache_bytes = batch_bytes.div_ceil(1 << 20).min(spare_bytes >> 20) << 20;
+    if cache_bytes <= choice.cache_bytes {
+        return choice;
+    }
+    FittedEngineOptions {
+        engine: EngineOptions {
+            cache_bytes,
+            ..choice.engine
+        },
+        cache_bytes,
+    }
+}
+
 /// The minimum memory of each process or GPU of a worker.
 pub fn min_memory_bytes(footprint: &ModelFootprint, engine: &EngineOptions) -> u64 {
     let cache_bytes = match engine.kv_cache_budget() {
@@ -142,7 +206,8 @@ pub fn min_memory_bytes(footprint: &ModelFootprint, engine: &EngineOptions) -> u
     footprint.fixed_bytes(engine).saturating_add(cache_bytes)
 }
 
-fn min_cache_bytes(footprint: &ModelFootprint, engine: &EngineOptions) -> u64 {
+/// The smallest KV cache with which a model counts as fitting.
+pub(crate) fn min_cache_bytes(footprint: &ModelFootprint, engine: &EngineOptions) -> u64 {
     let tokens = match engine.max_context {
         0 => footprint.max_context(engine).min(MIN_CONTEXT_TOKENS),
         _ => footprint.max_context(engine),

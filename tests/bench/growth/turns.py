@@ -86,7 +86,8 @@ def measure(cluster: Cluster, empty_mib: float, joiner: int) -> dict[str, float]
         figures["joiner_mib"] = join(cluster, joiner) - empty_mib
 
     restart(cluster)
-    question = [str(cluster.izar), "chat", "--ready-file", f"{cluster.folder}/ready.json", "--once", "hello"]
+    question = [str(cluster.izar), "chat", "--ready-file", f"{cluster.folder}/ready.json"]
+    question += ["--max-tokens", "8", "--once", "hello"]
     until("an answer", lambda: subprocess.run(question, capture_output=True, check=False).returncode == 0)
     figures["restart_s"] = age_s(cluster.controller()["pid"])
     return figures

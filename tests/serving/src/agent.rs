@@ -17,7 +17,7 @@ use izar_common::wire::agent::WorkerSpec;
 use izar_common::wire::faults::{WorkerFaultCommand, WorkerFaultReport};
 use izar_common::wire::work::AgentWorkReport;
 use izar_scheduler::fixture::empty_report;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::engine::{Engine, FailureMode};
 use crate::world::{AgentUpdate, ToAgent, ToController, World};

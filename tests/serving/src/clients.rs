@@ -15,7 +15,7 @@ use izar_inference::error::Error;
 use izar_scheduler::queue::latency_model::JobSize;
 use izar_scheduler::queue::{QueueRequest, RequestOriginator};
 use izar_state::fixture::name;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::scenario::Scale;
 use crate::world::{ToController, World};

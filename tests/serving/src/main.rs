@@ -6,7 +6,7 @@
 //!    └─────── world: the time, the replicated state, messages on their way ───────► checks
 //! ```
 //! The decisions come from the shipped code. `controller` and `agent` stand in for the tasks around it, and name
-//! the files that they follow. docs/testing.md says what is checked, and what is left out.
+//! the files that they follow. docs/simulation.md says what is checked, and what is left out.
 #![forbid(unsafe_code)]
 
 mod agent;

@@ -4,7 +4,7 @@ mod full_scale;
 mod small_scale;
 mod timeline;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::engine::EngineProfile;

@@ -18,7 +18,7 @@ use izar_common::wire::work::{AgentWorkReport, ExpectedCacheHit};
 use izar_state::command::{Command, CommandReply};
 use izar_state::fixture::{self, name};
 use izar_state::{ReplicatedConfig, ReplicatedState};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::bugs::Bug;

@@ -194,6 +194,19 @@ fn row(name: &str, layouts: &[Value]) -> String {
 }
 
 #[test]
+fn the_plan_has_the_host_memory_of_tables_and_of_calibrating() {
+    let text = |name| plan(&published(name), "--gpus 8xA100-80GB").stdout;
+    let v41 = text("V4.1-Flash");
+    let line = "the n-gram tables take 188.8 GiB of host memory in each replica; on a server with too little, they \
+                stay on disk, and the disk sets the speed";
+    assert!(v41.contains(line), "{v41}");
+
+    let r1 = text("R1, V3, V3.1");
+    assert!(r1.contains("of host memory, before the weights"), "{r1}");
+    assert!(!r1.contains("n-gram"), "{r1}");
+}
+
+#[test]
 fn the_manual_has_the_current_table_of_what_fits_on_a100s() {
     let mut table =
         "| DeepSeek | 1×A100 | 2×A100 | 4×A100 | 8×A100 |\n| --- | --- | --- | --- | --- |\n"
@@ -245,17 +258,47 @@ fn r1_on_eight_gpus_has_only_its_routed_experts_in_4_bits() {
 }
 
 #[test]
-fn a_plan_names_the_fewest_gpus_that_hold_the_full_context() {
+fn the_default_split_is_even_unless_the_server_has_too_few_gpus() {
+    for (name, gpus, split) in [
+        ("V4-Flash", 8, 4),
+        ("V4-Flash", 3, 3),
+        ("V4.1-Flash", 8, 8),
+        ("R1, V3, V3.1", 8, 8),
+        ("R1, V3, V3.1", 6, 6),
+        ("V3.2", 8, 8),
+    ] {
+        let server = server(&published(name), gpus, "");
+        let mut layouts = server["layouts"].as_array().unwrap().iter();
+        let default = layouts.find(|layout| layout["default"] == true).unwrap();
+        assert_eq!(default["split"], split, "{name} on {gpus} GPUs");
+    }
+}
+
+#[test]
+fn a_plan_prints_the_whole_command_with_the_options_that_it_assumed() {
+    let options = "--max-context 8192 --max-batch 8";
+    let said = plan(&v3(), &format!("--gpus 8xA100-80GB {options}")).stdout;
+    let command =
+        "izar models deploy NAME --device cuda --quant int4-experts --split 8 --cache-mib 0";
+    assert!(said.contains(&format!("{command} {options}\n")), "{said}");
+}
+
+#[test]
+fn a_plan_names_an_even_split_that_holds_the_full_context_if_there_is_one() {
     let config = published("R1-Distill-Llama-70B");
     let said = plan(&config, "--gpus 8xA100-80GB").stdout;
     assert!(said.contains("--quant native --split 2\n"), "{said}");
-    let split = number_after(&said, "the full context needs --split ");
+    let hint = "the full context needs --split ";
+    assert_eq!(number_after(&said, hint), 4);
+    let said = plan(&config, "--gpus 3xA100-80GB").stdout;
+    assert_eq!(number_after(&said, hint), 3);
     let context = |gpus| {
         let server = server(&config, gpus, "--quant native");
         server["layouts"].as_array().unwrap().last().unwrap()["context"].clone()
     };
-    assert_eq!(context(split), 131_072);
-    assert_ne!(context(split - 1), 131_072);
+    assert_eq!(context(4), 131_072);
+    assert_eq!(context(3), 131_072);
+    assert_ne!(context(2), 131_072);
 
     let said = plan(&published("R1-Distill-Qwen-7B"), "--gpus 8xA100-80GB").stdout;
     assert!(!said.contains("context needs"), "{said}");

@@ -5,6 +5,7 @@
 //! first to last. So threads can share the context of a single token, and the bits do not depend on whether they do.
 //! Source: Dao et al. 2023, "Flash-Decoding for long-context inference".
 
+mod integers;
 mod kv_split;
 
 use super::shared_keys::{
@@ -17,7 +18,7 @@ use crate::memory::{CacheAlignedF32Lanes, ScratchBuffer};
 use crate::pool::{self, DisjointSlice};
 use crate::rows::exp;
 use crate::scaling::ProfileSection;
-use kv_split::{MAX_QUERY_TILES_PER_GROUP, MLA_KV_SPLIT_TOKENS, MlaKvSplit};
+use kv_split::{MAX_QUERY_TILES_PER_GROUP, MLA_KV_SPLIT_TOKENS, MlaKvSplit, MlaValueBandCallback};
 
 /// With this many tasks for each thread, little time is lost in waiting for the last one.
 const TASKS_PER_THREAD: usize = 8;
@@ -55,17 +56,32 @@ impl MlaShape {
     }
 }
 
-/// Writes the rows of new positions to the KV cache, and computes MLA. `queries` is `[rows, heads, key_dim]`, `new_kv`
-/// is `[rows, key_dim]`, and `out` is `[rows, heads, value_dim]`.
+/// The input of MLA.
+#[derive(Debug, Clone, Copy)]
+pub struct MlaInput<'a> {
+    /// `[rows, heads, key_dim]`.
+    pub queries: &'a [f32],
+    /// `[rows, key_dim]`.
+    pub new_kv: &'a [f32],
+    pub spans: &'a [SequenceSpan],
+    /// Whether it may be computed in 16-bit integers, which changes results by about a thousandth.
+    pub allows_integers: bool,
+}
+
+/// Writes the rows of new positions to the KV cache, and computes MLA. `out` is `[rows, heads, value_dim]`.
 pub fn paged_mla<T: KvElement>(
     isa: Isa,
     shape: MlaShape,
-    queries: &[f32],
-    new_kv: &[f32],
-    spans: &[SequenceSpan],
+    input: MlaInput<'_>,
     kv_cache: &mut [T],
     out: &mut [f32],
 ) {
+    let MlaInput {
+        queries,
+        new_kv,
+        spans,
+        allows_integers,
+    } = input;
     let _section = ProfileSection::Attention.enter();
     let rows = new_kv.len() / shape.key_dim;
     assert_eq!(
@@ -107,6 +123,7 @@ pub fn paged_mla<T: KvElement>(
         isa,
         shape,
         kv_cache,
+        uses_integers: allows_integers && shape.suits_integers(),
     }
     .attend_tiles(&tiles);
 }
@@ -115,6 +132,7 @@ struct MlaKernel<'a, T> {
     isa: Isa,
     shape: MlaShape,
     kv_cache: &'a [T],
+    uses_integers: bool,
 }
 
 /// Up to [`LANES`] heads of one token. A tile group is adjacent tiles of one sequence, which read keys together.
@@ -178,8 +196,7 @@ impl<T: KvElement> MlaKernel<'_, T> {
         let totals: &mut [ValueBandAccumulators] = totals.as_chunks_mut().0.as_chunks_mut().0;
         let mut online_softmax = [OnlineSoftmax::default(); MAX_QUERY_TILES_PER_GROUP];
         for kv_split in 0..group_kv_splits(group) {
-            self.kv_split(group, kv_split)
-                .attend(&queries, &mut |tile, band, softmax, sums| {
+            self.attend_kv_split(group, kv_split, &queries, &mut |tile, band, softmax, sums| {
                     dispatch!(self.isa, simd => {
                         if band == 0 {
                             online_softmax[tile].merge_stats(kv_split, softmax);
@@ -208,19 +225,23 @@ impl<T: KvElement> MlaKernel<'_, T> {
         let mut tasks = Vec::new();
         for group in groups {
             let queries = queries
-                .split_off(..group.len() * self.shape.padded_key_dim())
+                .split_off(..group.len() * self.query_vectors())
                 .expect("each tile has queries");
             let group_records = rest.split_off_mut(..size(group)).expect("the sizes add up");
             let kv_splits = group_records.chunks_mut(group.len() * record).enumerate();
             tasks.extend(kv_splits.map(|(kv_split, records)| (group, queries, kv_split, records)));
         }
         pool::for_each(&mut tasks, |_, (group, queries, kv_split, records)| {
-            self.kv_split(group, *kv_split)
-                .attend(queries, &mut |tile, band, softmax, sums| {
+            self.attend_kv_split(
+                group,
+                *kv_split,
+                queries,
+                &mut |tile, band, softmax, sums| {
                     let record = &mut records[tile * record..];
                     record[..2].copy_from_slice(softmax);
                     record[2..].as_chunks_mut().0.as_chunks_mut().0[band] = *sums;
-                });
+                },
+            );
         });
 
         let mut rest = &records[..];
@@ -254,17 +275,37 @@ impl<T: KvElement> MlaKernel<'_, T> {
         );
     }
 
-    /// The queries of all tiles, as [`pack_queries`] writes them.
+    /// The size of a tile's packed queries.
+    fn query_vectors(&self) -> usize {
+        if self.uses_integers {
+            self.shape.integer_query_vectors()
+        } else {
+            self.shape.padded_key_dim()
+        }
+    }
+
+    /// The queries of all tiles, in the form that their scores are computed from.
     fn packed_queries(&self, groups: &[&[MlaTile<'_>]]) -> ScratchBuffer {
         let tiles: Vec<_> = groups.iter().copied().flatten().collect();
-        let mut queries = ScratchBuffer::new(tiles.len() * self.shape.padded_key_dim());
-        pool::for_each_chunk(&mut queries, self.shape.padded_key_dim(), |tile, lines| {
-            pack_queries(tiles[tile].queries, self.shape.key_dim, 0, lines);
+        let mut queries = ScratchBuffer::new(tiles.len() * self.query_vectors());
+        pool::for_each_chunk(&mut queries, self.query_vectors(), |tile, lines| {
+            let queries = tiles[tile].queries;
+            if self.uses_integers {
+                dispatch!(self.isa, simd => integers::pack_queries(simd, self.shape, queries, lines));
+            } else {
+                pack_queries(queries, self.shape.key_dim, 0, lines);
+            }
         });
         queries
     }
 
-    fn kv_split(&self, group: &[MlaTile<'_>], kv_split: usize) -> MlaKvSplit<'_, T> {
+    fn attend_kv_split(
+        &self,
+        group: &[MlaTile<'_>],
+        kv_split: usize,
+        queries: &[CacheAlignedF32Lanes],
+        on_band: &mut MlaValueBandCallback<'_>,
+    ) {
         let first = kv_split * MLA_KV_SPLIT_TOKENS;
         let padded_key_dim = self.shape.padded_key_dim();
         let count = |tile: &MlaTile<'_>| tile.kv_len.saturating_sub(first).min(MLA_KV_SPLIT_TOKENS);
@@ -275,13 +316,18 @@ impl<T: KvElement> MlaKernel<'_, T> {
                 .as_chunks()
                 .0
         };
-        MlaKvSplit {
+        let kv_split = MlaKvSplit {
             isa: self.isa,
             shape: self.shape,
             rows: (first..first + group.last().map_or(0, count))
                 .map(row)
                 .collect(),
             kv_lens: group.iter().map(count).collect(),
+        };
+        if self.uses_integers {
+            kv_split.attend_in_integers(queries, on_band);
+        } else {
+            kv_split.attend(queries, on_band);
         }
     }
 }
@@ -364,97 +410,4 @@ impl OnlineSoftmax {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::ops::Range;
-
-    use half::f16;
-
-    use super::*;
-    use crate::tests::{assert_close, isas, numbers};
-
-    /// No size is a whole number of vectors.
-    const SHAPE: MlaShape = MlaShape {
-        heads: 19,
-        key_dim: 104,
-        value_dim: 40,
-        scale: 0.1,
-    };
-    const ROWS: usize = 2 * MLA_KV_SPLIT_TOKENS + 5;
-    const BLOCKS: usize = ROWS.div_ceil(BLOCK_TOKENS);
-
-    fn rows(range: &Range<usize>, width: usize) -> Vec<f32> {
-        numbers(range.end * width, width as _)[range.start * width..].to_vec()
-    }
-
-    /// Computes a sequence in steps with these ends. Its blocks are out of order, and full of `old`.
-    fn run<T: KvElement>(isa: Isa, ends: &[usize], old: T) -> Vec<f32> {
-        let mut cache = vec![old; BLOCKS * SHAPE.block_len()];
-        let mut all = Vec::new();
-        let mut start_position = 0;
-        for &end in ends {
-            let queries = rows(&(start_position..end), SHAPE.heads * SHAPE.key_dim);
-            let new = rows(&(start_position..end), SHAPE.key_dim);
-            let spans = [SequenceSpan {
-                rows: 0..end - start_position,
-                start_position,
-                block_table: (0..BLOCKS as u32).rev().collect(),
-            }];
-            let mut out = vec![f32::NAN; (end - start_position) * SHAPE.heads * SHAPE.value_dim];
-            // The portable kernels would take seconds for the long steps.
-            let isa = if end - start_position > 20 {
-                Isa::best()
-            } else {
-                isa
-            };
-            paged_mla(isa, SHAPE, &queries, &new, &spans, &mut cache, &mut out);
-            all.extend(out);
-            start_position = end;
-        }
-        all
-    }
-
-    #[test]
-    fn pieces_threads_and_instruction_sets_give_the_same_bits() {
-        let bits = |x: Vec<f32>| x.into_iter().map(f32::to_bits).collect::<Vec<_>>();
-        let whole = bits(run(Isa::best(), &[ROWS], f16::ZERO));
-        let ends = [
-            15,
-            16,
-            MLA_KV_SPLIT_TOKENS,
-            MLA_KV_SPLIT_TOKENS + 1,
-            ROWS - 7,
-            ROWS - 1,
-            ROWS,
-        ];
-        for isa in isas() {
-            assert!(whole == bits(run(isa, &ends, f16::NAN)), "{isa:?}");
-        }
-        for threads in [1, 7, 64] {
-            let (out, _) = crate::scaling::record(threads, || run(Isa::best(), &ends, f16::NAN));
-            assert!(whole == bits(out), "{threads} threads");
-        }
-    }
-
-    #[test]
-    fn segments_add_up_to_one_softmax_over_the_first_part_of_rows() {
-        let out = run(Isa::best(), &[ROWS], 0.0_f32);
-        let queries = rows(&(0..ROWS), SHAPE.heads * SHAPE.key_dim);
-        let keys = rows(&(0..ROWS), SHAPE.key_dim);
-        for (index, query) in queries.chunks(SHAPE.key_dim).enumerate().step_by(11) {
-            let mut sums = [0.0; SHAPE.value_dim];
-            let mut total = 0.0;
-            for key in keys.chunks(SHAPE.key_dim).take(index / SHAPE.heads + 1) {
-                let score: f32 = query.iter().zip(key).map(|(q, k)| q * k).sum();
-                let weight = f64::from(SHAPE.scale * score).exp();
-                total += weight;
-                for (sum, value) in sums.iter_mut().zip(key) {
-                    *sum += weight * f64::from(*value);
-                }
-            }
-            assert_close(
-                &out[index * SHAPE.value_dim..][..SHAPE.value_dim],
-                &sums.map(|sum| (sum / total) as f32),
-            );
-        }
-    }
-}
+mod tests;

@@ -51,7 +51,9 @@ impl UnpagedKvCache {
             for (at, row) in (first..).zip(rows.chunks_exact(2 * hidden_size)) {
                 key.convert_from_f32_slice(&row[head * head_dim..][..head_dim]);
                 let block = keys[at / BLOCK_TOKENS * BLOCK_TOKENS * head_dim..]
-                    .chunks_exact_mut(BLOCK_TOKENS);
+                    .as_chunks_mut::<BLOCK_TOKENS>()
+                    .0
+                    .iter_mut();
                 block
                     .zip(&key)
                     .for_each(|(lanes, k)| lanes[at % BLOCK_TOKENS] = *k);

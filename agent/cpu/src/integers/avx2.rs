@@ -11,6 +11,10 @@ use crate::isa::{
     F32Lanes, INT8_PANEL_BLOCK_BYTES, LANES, QUANT_BLOCK_SIZE, SYMMETRIC_INT4_PANEL_BLOCK_BYTES,
 };
 
+/// How far ahead weights are prefetched. They must arrive while a few rows are multiplied by those before them, even
+/// from a busy server's memory, and then still be in L1.
+const PREFETCH_DISTANCE_BYTES: usize = 8 << 10;
+
 /// Accumulates integer dot products. This is assembly, because the compiler would first compute all products of a block
 /// and keep them on the stack. Each method needs the processor to have its instructions.
 pub trait IntegerDotProduct {
@@ -188,7 +192,10 @@ pub fn prefetch_lines(block: &[u8], lines: usize) {
         // SAFETY: a hint, which cannot fault, wherever it points.
         unsafe {
             _mm_prefetch(
-                block.as_ptr().wrapping_add(2048 + 64 * line).cast(),
+                block
+                    .as_ptr()
+                    .wrapping_add(PREFETCH_DISTANCE_BYTES + 64 * line)
+                    .cast(),
                 _MM_HINT_T0,
             )
         }

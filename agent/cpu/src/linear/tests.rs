@@ -156,7 +156,10 @@ fn weights_without_minima_give_the_same_bits() {
         let mut row = bytes[output * inputs / QUANT_BLOCK_SIZE * 18..]
             [..inputs / QUANT_BLOCK_SIZE * 18]
             .to_vec();
-        row.chunks_exact_mut(18).for_each(|block| block[1] = 0x21);
+        row.as_chunks_mut::<18>()
+            .0
+            .iter_mut()
+            .for_each(|block| block[1] = 0x21);
         row
     };
     let rows: Vec<Vec<u8>> = (0..outputs).map(row).collect();

@@ -10,6 +10,8 @@ use izar_formats::model::weights::WeightSource;
 use izar_kernels::cuda::{self, panic_message};
 use izar_kernels::startup::{self, ModelStartupEvent};
 use izar_kernels::{Logits, gpu_counters};
+use izar_models::calibration::ImportanceMatrix;
+use izar_models::ngram_tables::NgramTables;
 use izar_models::tensor_parallel::TensorParallelGroup;
 use izar_models::{CausalLm, Error, ForwardBatch, LoadedModel, ModelOptions, memory};
 use rayon::prelude::*;
@@ -23,9 +25,17 @@ struct TensorParallelGpuLeader {
 }
 
 /// Loads a shard on each GPU, in parallel.
-pub fn load_shards(spec: &ModelLoadSpec) -> Result<LoadedModel, Error> {
+pub fn load_shards(
+    spec: &ModelLoadSpec,
+    importance: Option<Arc<ImportanceMatrix>>,
+    ngram_tables: Arc<NgramTables>,
+) -> Result<LoadedModel, Error> {
     let devices: Vec<_> = spec.engine.gpus().map(ComputeDevice::Cuda).collect();
-    let base_options = spec.model_options()?;
+    let base_options = ModelOptions {
+        importance,
+        ngram_tables: Some(ngram_tables),
+        ..spec.model_options()?
+    };
     let cuda::NcclGroup {
         communicators,
         graph_all_reduce_bytes,

@@ -15,8 +15,7 @@ use izar_kernels::gradients::TrainingThrottleHook;
 use izar_models::adapter::LoraBaseModel;
 use izar_models::training::{FrozenBaseModel, LoraTrainingState};
 
-use super::free_memory;
-use crate::split;
+use crate::{free_memory, split};
 
 /// A new job must leave one part in this many of its memory free. The allocator keeps some of what steps free, which
 /// must not make a later step fail.

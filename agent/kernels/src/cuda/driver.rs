@@ -20,29 +20,6 @@ const REQUIRED_CUDA_HEADERS: [&str; 3] = ["cuda_fp16.h", "crt/mma.h", "cuda/barr
 /// The major version. Data-centre GPUs before it have no f16 arithmetic.
 const MIN_COMPUTE_CAPABILITY: i32 = 6;
 
-/// Environment variables that are set unless the operator has set them.
-const CUDA_NCCL_ENV_DEFAULTS: [(&str, &str); 5] = [
-    // Number the GPUs as NVML does.
-    ("CUDA_DEVICE_ORDER", "PCI_BUS_ID"),
-    // All GPUs are in one process, and the systemd unit may forbid the server's other addresses.
-    ("NCCL_SOCKET_IFNAME", "lo"),
-    // NCCL before 2.23 reads the other GPUs' tensors directly, which their allocator does not allow.
-    ("NCCL_P2P_DIRECT_DISABLE", "1"),
-    // With its other allocator, NCCL 2.21 takes 2 MiB for each call in a graph.
-    ("NCCL_CUMEM_ENABLE", "0"),
-    // Newer NCCL versions would allocate at some later all-reduce, after the KV cache has filled the GPU.
-    ("NCCL_RUNTIME_CONNECT", "0"),
-];
-
-pub fn set_environment() {
-    for (name, value) in CUDA_NCCL_ENV_DEFAULTS {
-        if std::env::var_os(name).is_none() {
-            // SAFETY: `main` calls this first, when no other thread can read the environment.
-            unsafe { std::env::set_var(name, value) };
-        }
-    }
-}
-
 /// By default, no thread may wait for any GPU while one captures a graph. This exempts the calling thread, because the
 /// GPUs of a split model begin and end their captures at different moments.
 pub fn set_thread_local_capture_mode() {

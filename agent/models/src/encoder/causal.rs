@@ -113,6 +113,7 @@ impl CausalLmEncoder {
             source,
             options,
             ops: ops.clone(),
+            deferred: None,
             state_slots: 0,
             kv_blocks,
             max_context,

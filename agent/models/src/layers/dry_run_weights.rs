@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use izar_formats::model::Error;
-use izar_formats::model::weights::{NativeDtypeMatrix, WeightSource};
+use izar_formats::model::weights::NativeDtypeMatrix;
 
 /// What the same matrix has in common in all layers and experts.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -13,12 +13,12 @@ struct LayerAgnosticMatrixKey {
     shape: [usize; 2],
 }
 
-/// Like [`WeightSource::read_raw`], but returns zeros. Only the first matrix with each signature is read, for its
-/// format.
+/// Returns zeros in the format of what `read` returns for the matrix `name`, or for its shard of this `shape`. Only the
+/// first matrix with each signature is read.
 pub fn read_raw(
-    source: &WeightSource,
     name: &str,
     shape: [usize; 2],
+    read: impl FnOnce() -> Result<Option<NativeDtypeMatrix>, Error>,
 ) -> Result<Option<NativeDtypeMatrix>, Error> {
     static DRY_RUN_MATRIX_CACHE: Mutex<
         BTreeMap<LayerAgnosticMatrixKey, Option<NativeDtypeMatrix>>,
@@ -38,7 +38,7 @@ pub fn read_raw(
     if let Some(known) = templates.get(&signature) {
         return Ok(known.as_ref().map(zeroed));
     }
-    let matrix = source.read_raw(name, shape)?;
+    let matrix = read()?;
     templates.insert(signature, matrix.as_ref().map(zeroed));
     Ok(matrix)
 }

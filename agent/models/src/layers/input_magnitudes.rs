@@ -1,7 +1,9 @@
 //! Estimates the relative magnitudes of a matrix's inputs from the weights before it, for the check of quantization
 //! loss.
 
-use super::LayerLoader;
+use izar_kernels::cpu::pool;
+
+use super::{AxisShard, LayerLoader};
 
 /// Matrices that read a norm: a part of their names, and the name of that norm from there on.
 const INPUT_NORM_BY_MATRIX: [(&str, &str); 16] = [
@@ -24,8 +26,8 @@ const INPUT_NORM_BY_MATRIX: [(&str, &str); 16] = [
 ];
 
 impl LayerLoader<'_> {
-    /// Returns a magnitude for each input of the matrix `name`, or `None` if they are unknown.
-    pub(super) fn input_magnitudes(&self, name: &str, inputs: usize) -> Option<Vec<f32>> {
+    /// Returns a magnitude for each of these `inputs` of the matrix `name`, or `None` if they are unknown.
+    pub(super) fn input_magnitudes(&self, name: &str, inputs: &AxisShard) -> Option<Vec<f32>> {
         let [gate, up, down] = self.config.family.layout.mlp_names;
         if let Some(block) = name.strip_suffix(down) {
             let gates = self.row_norms(&format!("{block}{gate}"), inputs)?;
@@ -38,16 +40,17 @@ impl LayerLoader<'_> {
         let norm = |(part, norm): &(&str, &str)| {
             Some(format!("{}{norm}.weight", name.split_once(*part)?.0))
         };
-        self.read_f32(&INPUT_NORM_BY_MATRIX.iter().find_map(norm)?, &[inputs])
-            .ok()
+        let norm = INPUT_NORM_BY_MATRIX.iter().find_map(norm)?;
+        let weights = self.read_f32(&norm, &[inputs.full_len]).ok()?;
+        Some(weights[inputs.range.clone()].to_vec())
     }
 
-    fn row_norms(&self, name: &str, outputs: usize) -> Option<Vec<f32>> {
+    fn row_norms(&self, name: &str, outputs: &AxisShard) -> Option<Vec<f32>> {
         let hidden = self.config.hidden_size;
         let weights = self
-            .read_f32(&format!("{name}.weight"), &[outputs, hidden])
+            .read_rows(&format!("{name}.weight"), outputs, hidden)
             .ok()?;
         let l2_norm = |row: &[f32]| row.iter().map(|x| x * x).sum::<f32>().sqrt();
-        Some(weights.chunks(hidden).map(l2_norm).collect())
+        Some(pool::map(weights.chunks(hidden), l2_norm))
     }
 }

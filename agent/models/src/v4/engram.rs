@@ -1,22 +1,26 @@
 //! V4.1's n-gram memory (Engram): the last few tokens select rows of huge tables, which are added to the residual
 //! streams.
 //!
-//! The tables are never loaded. The rows depend only on the tokens, so the disk fetches them all at once
-//! while the earlier layers are computed. A GPU gets them with the tokens.
+//! `crate::ngram_tables` holds the tables. A replica looks each row up once: on CPUs, rank 0 does so and passes the
+//! rows on; GPUs share them, and get them with the tokens. The rows depend only on the tokens, so a disk fetches them
+//! all at once.
 //!
 //! The tokens of an image have no memory, and an n-gram ends before them as at the start of a text.
 
+use std::sync::Arc;
+
 use izar_common::image::is_placeholder;
 use izar_formats::model::config::EngramConfig;
-use izar_formats::model::weights::OnDiskMatrix;
+use izar_kernels::Linear;
 use izar_kernels::cpu::pool;
 use izar_kernels::host::streams::add_memory;
-use izar_kernels::{Linear, dry_run};
 
 use super::V4StepState;
 use super::vector::HostDeviceVector;
 use crate::Error;
 use crate::layers::{AxisShard, LayerLoader};
+use crate::ngram_tables::{NgramRowIds, NgramTables};
+use crate::tensor_parallel::TensorParallelGroup;
 
 /// The token class of an image's placeholders.
 const ENGRAM_IMAGE_TOKEN_CLASS: f32 = -1.0;
@@ -27,11 +31,11 @@ pub struct EngramMemory {
     hidden_size: usize,
     token_classes: Vec<u32>,
     tables: Vec<EngramTable>,
+    embeddings: Arc<NgramTables>,
 }
 
 /// The n-gram memory of one layer.
 pub struct EngramTable {
-    embeddings: OnDiskMatrix,
     /// From a token's rows to a key for each stream, and one value.
     pub projection: Linear,
     /// `[streams, hidden]`: the product of the norm weights of stream and key.
@@ -41,7 +45,7 @@ pub struct EngramTable {
 /// The row ids that a step needs from each table, `[tokens, columns]`. Those of an image are `None`.
 pub struct EngramLookup<'a> {
     engram: &'a EngramMemory,
-    row_ids: Vec<Vec<Option<u64>>>,
+    row_ids: Vec<NgramRowIds>,
 }
 
 impl EngramMemory {
@@ -51,13 +55,16 @@ impl EngramMemory {
         streams: usize,
     ) -> Result<Self, Error> {
         let hidden_size = loader.config.hidden_size;
+        let shared = loader.options.ngram_tables.clone();
+        let embeddings = shared.unwrap_or_else(|| Arc::new(NgramTables::new(1)));
+        embeddings.attach(loader.source.ngram_tables(shape)?, shape.table_sizes());
+
         let mut tables = Vec::new();
-        for (hashing, embeddings) in shape.tables.iter().zip(loader.source.ngram_tables(shape)?) {
+        for hashing in &shape.tables {
             let name = |part| format!("layers.{}.engram.{part}", hashing.layer);
             let weight = |part| loader.read_f32(&name(part), &[streams, hidden_size]);
             let weight_pairs = weight("q_weight")?.into_iter().zip(weight("k_weight")?);
             tables.push(EngramTable {
-                embeddings,
                 projection: loader.load_projection(
                     &name("wkv"),
                     AxisShard::full((streams + 1) * hidden_size),
@@ -77,11 +84,12 @@ impl EngramMemory {
             hidden_size,
             token_classes,
             tables,
+            embeddings,
         })
     }
 
-    /// Finds the rows for a step, and has the operating system prefetch them.
-    pub fn prefetch(&self, step: &mut V4StepState<'_>) -> EngramLookup<'_> {
+    /// Finds the rows for a step.
+    pub fn find_rows(&self, step: &mut V4StepState<'_>) -> EngramLookup<'_> {
         // Windows hold f32, in which a class is exact.
         let classes: Vec<_> = step
             .rows
@@ -116,18 +124,6 @@ impl EngramMemory {
                 row_ids.extend(ids.map(|row| is_text.then_some(row)));
             }
         }
-        if dry_run::is_on() {
-            return EngramLookup {
-                engram: self,
-                row_ids,
-            };
-        }
-        for (table, row_ids) in self.tables.iter().zip(&row_ids) {
-            row_ids
-                .iter()
-                .flatten()
-                .for_each(|row| table.embeddings.prefetch(*row));
-        }
         EngramLookup {
             engram: self,
             row_ids,
@@ -143,11 +139,35 @@ impl EngramMemory {
 }
 
 impl EngramLookup<'_> {
-    /// Adds the memory of a layer, if it has one, to `streams`, `[rows, streams, hidden]`.
-    pub fn add_to_streams(&self, step: &V4StepState<'_>, layer: usize, streams: &mut [f32]) {
-        let Some((table, embeddings)) = self.read_embeddings(layer) else {
+    /// Starts to fetch the rows, if the tables are on disk and this rank reads them.
+    pub fn prefetch(&self, group: &TensorParallelGroup) {
+        if group.is_first_rank() {
+            self.engram.embeddings.prefetch(&self.row_ids);
+        }
+    }
+
+    /// Adds the memory of a layer, if it has one, to `streams`, `[rows, streams, hidden]`. All ranks must call this.
+    pub fn add_to_streams(
+        &self,
+        step: &V4StepState<'_>,
+        group: &TensorParallelGroup,
+        layer: usize,
+        streams: &mut [f32],
+    ) {
+        let Some(index) = self.table_index(layer) else {
             return;
         };
+        let row_ids = &self.row_ids[index];
+        let head_dim = self.engram.config.head_dim;
+        let mut embeddings = if group.is_first_rank() {
+            self.engram.embeddings.read(index, row_ids, head_dim)
+        } else {
+            vec![0.0; row_ids.len() * head_dim]
+        };
+        // Adding zeros is exact, so this gives every rank the rows of the first.
+        group.all_reduce_in_place(&mut embeddings);
+
+        let table = &self.engram.tables[index];
         let projected = table.projection.forward_on_host(step.ops, &embeddings);
         let width = table.gate.len() + self.engram.hidden_size;
         pool::for_each_chunk(streams, table.gate.len(), |row, streams| {
@@ -160,28 +180,29 @@ impl EngramLookup<'_> {
         });
     }
 
-    /// The table of a layer, if it has one, and the step's rows of it. Panics if the disk fails, which
-    /// restarts the worker.
-    pub fn read_embeddings(&self, layer: usize) -> Option<(&EngramTable, Vec<f32>)> {
-        let EngramMemory { config, tables, .. } = self.engram;
-        let index = config
-            .tables
-            .iter()
-            .position(|table| table.layer == layer)?;
-        let table = &tables[index];
-        let row_ids = &self.row_ids[index];
-        let mut embeddings = vec![0.0; row_ids.len() * config.head_dim];
-        if dry_run::is_on() {
-            return Some((table, embeddings));
-        }
-        pool::for_each_chunk(&mut embeddings, config.head_dim, |at, row| {
-            // Zeros are projected to zeros, which leave the streams as they are.
-            let Some(row_ids) = row_ids[at] else { return };
-            match table.embeddings.read_row(row_ids) {
-                Ok(values) => row.copy_from_slice(&values),
-                Err(error) => panic!("cannot read the n-gram table of layer {layer}: {error}"),
-            }
-        });
-        Some((table, embeddings))
+    /// For each of the model's `layers`: its table, if it has one, and the step's rows of it. Every GPU must call this
+    /// once in each step.
+    #[cfg(feature = "gpu")]
+    pub fn read_for_gpu(&self, layers: usize) -> Vec<Option<(&EngramTable, Vec<f32>)>> {
+        let engram = self.engram;
+        let shared = engram
+            .embeddings
+            .read_once(&self.row_ids, engram.config.head_dim);
+        let of_layer = |layer: usize| {
+            let index = self.table_index(layer)?;
+            // A dry run's zeros cost nothing unless they are touched.
+            let embeddings = if izar_kernels::dry_run::is_on() {
+                vec![0.0; shared[index].len()]
+            } else {
+                shared[index].clone()
+            };
+            Some((&engram.tables[index], embeddings))
+        };
+        (0..layers).map(of_layer).collect()
+    }
+
+    fn table_index(&self, layer: usize) -> Option<usize> {
+        let tables = &self.engram.config.tables;
+        tables.iter().position(|table| table.layer == layer)
     }
 }

@@ -103,16 +103,20 @@ impl V4GpuDecoder {
         let lookup = model
             .engram
             .as_ref()
-            .map(|engram| engram.prefetch(&mut step));
+            .map(|engram| engram.find_rows(&mut step));
         let layout = V4GpuStepLayout::new(model, batch, &mut self.pages, self.max_context);
         let rows: Vec<_> = step.rows.iter().collect();
         let mut inputs = layout.host_inputs(&rows, usize::MAX);
-        let read_engram = |layer| {
-            let (table, numbers) = lookup.as_ref()?.read_embeddings(layer)?;
-            inputs.row_floats.push(numbers);
-            Some((table, inputs.row_floats.len() - 1))
-        };
-        let engram_inputs: Vec<_> = (0..model.layers.len()).map(read_engram).collect();
+        let mut engram_inputs = vec![None; model.layers.len()];
+        if let Some(lookup) = &lookup {
+            let layers = lookup.read_for_gpu(model.layers.len());
+            for (input, layer) in engram_inputs.iter_mut().zip(layers) {
+                if let Some((table, numbers)) = layer {
+                    *input = Some((table, inputs.row_floats.len()));
+                    inputs.row_floats.push(numbers);
+                }
+            }
+        }
 
         let images = ImagePlaceholderRows::for_batch(batch);
         let can_use_graph = images.is_empty() && rows.iter().all(|row| row.is_output);

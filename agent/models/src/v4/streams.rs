@@ -47,7 +47,13 @@ impl HyperConnectionMixer {
             .zip(parts)
             .flat_map(|(scale, size)| vec![*scale; *size]);
         Ok(Self {
-            projection: loader.pack_linear(PackedWeightFormat::F32, &function, outputs, inputs),
+            projection: loader.pack_linear(
+                PackedWeightFormat::F32,
+                &function,
+                outputs,
+                inputs,
+                None,
+            ),
             scales: HostDeviceVector::new(loader, scales.collect()),
             biases: HostDeviceVector::load(loader, &format!("{name}_base"), &[outputs])?,
         })

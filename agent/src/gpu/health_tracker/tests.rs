@@ -379,19 +379,43 @@ fn with_guards_all_one_gpu_stops_every_worker() {
 }
 
 #[test]
+fn a_setting_that_is_off_is_named_and_leaves_the_gpu_healthy() {
+    let values = [Some(false), Some(true), None];
+    let mut server = Server::new(terms());
+    for ecc_enabled in values {
+        for persistence_mode in values {
+            let reading = GpuReading {
+                ecc_enabled,
+                persistence_mode,
+                ..well()
+            };
+            server.read(2, &reading);
+            let gpu = server.second();
+            let expected = [ecc_enabled, persistence_mode].map(|is_on| is_on == Some(false));
+            let reported = GpuSettingWarning::ALL.map(|warning| warning.is_reported_by(&gpu));
+            assert_eq!((gpu.state, reported), (GpuState::Healthy, expected));
+            assert_eq!(gpu.reason.is_empty(), expected == [false; 2]);
+        }
+    }
+}
+
+#[test]
 fn a_degraded_gpu_recovers_after_a_while() {
     let mut server = Server::new(terms());
     server.read(2, &well());
     server.read(
         1,
         &GpuReading {
-            persistence_mode: Some(false),
+            foreign_pid: Some(77),
             ..well()
         },
     );
     assert_eq!(
         (server.state(), server.second().reason.as_str()),
-        (GpuState::Degraded, "persistence mode is off")
+        (
+            GpuState::Degraded,
+            "process 77 uses it but does not belong to Izar"
+        )
     );
     server.read(SOFT_MS / 1000 - 1, &well());
     assert_eq!(server.state(), GpuState::Degraded);
@@ -757,7 +781,7 @@ fn before_the_first_assignment_no_gpu_works() {
     for reading in [
         well(),
         GpuReading {
-            persistence_mode: Some(false),
+            foreign_pid: Some(77),
             ..well()
         },
     ] {

@@ -105,6 +105,24 @@ fn quantized_checkpoints_agree_on_two_gpus() {
     assert!(!izar_kernels::cuda::has_fallen_back());
 }
 
+/// Three GPUs divide neither the four heads, nor their two groups, nor the eight experts.
+#[test]
+fn an_uneven_split_agrees_with_the_reference() {
+    let _turn = gpu::turn();
+    izar_kernels::cuda::configure(true);
+    let mut verdicts = Verdicts::default();
+    for (name, quant) in [
+        ("deepseek-v3", WeightQuantization::Int4Experts),
+        ("deepseek-v4.1-fp4", WeightQuantization::Native),
+    ] {
+        let mut all = checkpoints().into_iter();
+        let (folder, _) = all.find(|(folder, _)| folder.ends_with(name)).unwrap();
+        verdicts.add(name, compare(&folder, &engine(quant, 3), true, 9));
+    }
+    verdicts.assert_all_right();
+    assert!(!izar_kernels::cuda::has_fallen_back());
+}
+
 /// Its kernels are those of int8 and int4, so it needs no pairs of its own.
 #[test]
 fn int4_experts_agree_beside_int8() {
@@ -193,7 +211,7 @@ pub fn on_gpus(folder: &Path, engine: &EngineOptions, uses_cuda_graphs: bool) ->
             cpus: Vec::new(),
             draft: None,
         }
-        .load_model(),
+        .load_model(None),
     };
     loaded.unwrap()
 }

@@ -112,6 +112,7 @@ fn the_default_precision_changes_no_quantized_weight() {
             options: &options,
             storage: izar_sizing::WeightStoragePolicy::new(&config, &source, &engine),
             ops: izar_kernels::DeviceOps::cpu(options.kernel_choice),
+            deferred: None,
             kv_blocks: 1,
             state_slots: 0,
             max_context: 1,

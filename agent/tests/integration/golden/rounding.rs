@@ -46,6 +46,7 @@ impl Reference {
                     options.weight_format
                 },
                 int4_experts: options.int4_experts,
+                importance: options.importance.clone(),
                 tp_group,
                 kv_cache_bytes: 8 << 20,
                 ..exact(izar_kernels::BackendPreference::Reference)
@@ -246,7 +247,7 @@ fn int4_experts_differs_from_int8_only_in_routed_experts() {
     }
 }
 
-/// The activations to try on a CPU, each with its bound. `docs/performance.md` has them too.
+/// The activations to try on a CPU, each with its bound. `docs/numerics.md` has them too.
 fn bounds(folder: &Path, quant: WeightQuantization) -> Vec<(ActivationPrecision, f32)> {
     let layers = WeightSource::open(folder).unwrap().config().unwrap().layers;
     let has = |kind: fn(&AttentionSpec) -> bool| layers.iter().any(|layer| kind(&layer.attention));

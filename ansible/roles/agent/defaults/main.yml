@@ -6,8 +6,11 @@ agent_labels: {}
 agent_log_level: info
 # More tables for agent.toml, as in {engine: {cpus: "0-7"}}. gpu.expected defaults to gpu_expected.
 agent_settings: {}
+# Environment variables of the agent, its workers and its external engines, as in {NCCL_P2P_DISABLE: 1}. Every user of the
+# host can read them, so they must hold no secrets.
+agent_environment: {}
 # Whether to enable izar-gpu.socket on servers with GPUs. Agents need it for automatic GPU repair, which also needs
-# agent_settings: {gpu: {mode: act}} (docs/gpus.md).
+# agent_settings: {gpu: {mode: act}} (docs/operating.md).
 # Its earlier name, agent_remediation, still works.
 agent_gpu_repair: "{{ agent_remediation | default(false) }}"
 # Networks of the controllers and the other agents. Default: those in the unit, which are all private networks.

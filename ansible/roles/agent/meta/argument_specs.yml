@@ -19,6 +19,9 @@ argument_specs:
       agent_settings:
         type: dict
         description: More tables for agent.toml.
+      agent_environment:
+        type: dict
+        description: Environment variables of the agent, its workers and its external engines. They must hold no secrets.
       agent_gpu_repair:
         type: bool
         description: Whether to enable izar-gpu.socket, for automatic GPU repair.
@@ -55,3 +58,4 @@ argument_specs:
   speaker: *agent
   preflight: *agent
   outage: *agent
+  follow: *agent

@@ -37,6 +37,15 @@
     state: absent
   when: agent_networks | length == 0
 
+# The file stays when the last variable goes, because only a newer file makes compare.yml restart the agent.
+- name: Set the environment
+  ansible.builtin.template:
+    src: environment.conf.j2
+    dest: /etc/systemd/system/izar-agent.service.d/environment.conf
+    owner: root
+    group: root
+    mode: "0644"
+
 - name: Install the CUDA libraries
   ansible.builtin.include_role:
     name: gpu
@@ -77,7 +86,7 @@
 - name: Check whether systemd must reload the units
   ansible.builtin.shell:
     cmd: >-
-      for unit in izar-agent.service izar-gpu.socket; do
+      for unit in izar-agent.service izar-gpu.socket izar-nvidia.service; do
       systemctl show -p NeedDaemonReload --value $unit; done
   register: agent_units
   changed_when: false
@@ -101,6 +110,15 @@
     enabled: true
   # In check mode, a new host has no unit yet.
   when: agent_current.stat.exists or not ansible_check_mode
+
+# Each start of the agent does this too, but a running agent may need no restart.
+- name: Turn persistence mode on
+  ansible.builtin.systemd:
+    name: izar-nvidia.service
+    state: started
+  when:
+    - "'persistence mode is off' in gpu_found.stdout | default('')"
+    - not ansible_check_mode
 
 - name: Enable the root helper for GPU repair
   ansible.builtin.systemd:

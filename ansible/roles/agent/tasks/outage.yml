@@ -15,6 +15,7 @@
           {{ cluster_sums }}  /opt/izar/{{ cluster_version }}/SHA256SUMS
           {{ agent_unit | hash('sha256') }}  /etc/systemd/system/izar-agent.service
           {{ lookup('ansible.builtin.template', 'agent.toml.j2') | hash('sha256') }}  /etc/izar/agent.toml
+          {{ lookup('ansible.builtin.template', 'environment.conf.j2') | hash('sha256') }}  /etc/systemd/system/izar-agent.service.d/environment.conf
           {% if agent_networks %}
           {{ lookup('ansible.builtin.template', 'networks.conf.j2') | hash('sha256') }}  /etc/systemd/system/izar-agent.service.d/networks.conf
           {% endif %}

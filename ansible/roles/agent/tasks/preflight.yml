@@ -1,6 +1,20 @@
 # Checks an agent's configuration with the agent's own program, on the control node, before any host is changed. The files that
 # it refers to are on the host and are not checked. Changes nothing.
 ---
+# systemd would skip a wrong name with only a line in its log. Without quotes, YAML would change `on`, `no` and `1.10`.
+- name: Check the environment
+  ansible.builtin.assert:
+    that:
+      - item.key | string is match('[A-Za-z_][A-Za-z0-9_]*$')
+      - item.value is string or item.value is integer
+    fail_msg: >-
+      {{ inventory_hostname }}: agent_environment: {{ item.key }}: a name has only letters, digits and underscores, and a
+      value is a whole number or a text in quotes
+    quiet: true
+  loop: "{{ agent_environment | dict2items }}"
+  loop_control:
+    label: "{{ item.key }}"
+
 - name: Check agent.toml
   ansible.builtin.command:
     argv:

@@ -16,6 +16,13 @@
       changed_when: false
       check_mode: false
 
+    - name: Warn about settings
+      ansible.builtin.debug:
+        msg: "WARNING {{ inventory_hostname }}: {{ item }}"
+      loop: "{{ gpu_found.stdout_lines | default([]) | select('match', 'warning ') | map('regex_replace', '^warning ', '') | list }}"
+      loop_control:
+        label: "{{ item.split(':')[0] }}"
+
     - name: Check the driver's version
       ansible.builtin.assert:
         that: gpu_driver == 'none' or gpu_driver is version(gpu_driver_at_least, '>=')

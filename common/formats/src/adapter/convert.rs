@@ -1,7 +1,7 @@
 //! Converts a trainer's adapter file to the format of [`LoraAdapter::to_bytes`](super::LoraAdapter::to_bytes), one part
 //! at a time. Only the header stays in memory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use izar_common::id::Hash;
@@ -24,6 +24,7 @@ const MAX_ADAPTER_HEADER_BYTES: u64 = 1 << 20;
 pub struct AdapterConverter {
     file: SafetensorsFile,
     header: Vec<u8>,
+    base: Option<Hash>,
     /// The A and B matrices by layer name.
     layers: BTreeMap<String, [ScaledLoraMatrix; 2]>,
 }
@@ -69,8 +70,14 @@ impl AdapterConverter {
         Ok(())
     }
 
+    /// The fingerprint of the base model, which only Izar's own exports have.
+    pub fn base(&self) -> Option<Hash> {
+        self.base
+    }
+
     /// Sets [`LoraAdapter::base`](super::Adapter::base), which changes the length.
     pub fn set_base(&mut self, base: Option<Hash>) -> Result<(), Error> {
+        self.base = base;
         let layers = self.layers.iter();
         self.header = write_header(
             base,
@@ -88,6 +95,26 @@ impl AdapterConverter {
     pub fn ranks(&self) -> impl Iterator<Item = (&str, usize)> {
         let layers = self.layers.iter();
         layers.map(|(name, [a, _])| (name.as_str(), a.shape[0]))
+    }
+
+    /// The number of adapted decoder layers, if they are the first ones without a gap.
+    pub fn leading_layer_count(&self) -> Option<usize> {
+        let index_of = |name: &String| {
+            let (index, _) = name.strip_prefix("model.layers.")?.split_once('.')?;
+            index.parse::<usize>().ok()
+        };
+        let indexes: BTreeSet<usize> = self.layers.keys().filter_map(index_of).collect();
+        (*indexes.last()? == indexes.len() - 1).then_some(indexes.len())
+    }
+
+    /// Whether the adapter changes its model at all. Blocks on the disk, usually only for the start of one layer.
+    pub fn has_effect(&self) -> Result<bool, Error> {
+        for [a, b] in self.layers.values() {
+            if !self.is_zero(b)? && !self.is_zero(a)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// The length of the converted file.
@@ -131,6 +158,22 @@ impl AdapterConverter {
         Ok(part)
     }
 
+    fn is_zero(&self, matrix: &ScaledLoraMatrix) -> Result<bool, Error> {
+        const STEP: usize = MAX_ADAPTER_PART_BYTES / 4;
+        let elements = matrix.bytes() / 4;
+        for from in (0..elements).step_by(STEP) {
+            let to = elements.min(from + STEP);
+            let raw_bytes = self
+                .file
+                .read_elements(&matrix.tensor, from as u64..to as u64);
+            let values = decode_weights(&matrix.tensor, &raw_bytes.map_err(Error::Read)?)?;
+            if values.iter().any(|value| value * matrix.factor != 0.0) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     fn new(file: SafetensorsFile, base: Option<Hash>) -> Result<Self, Error> {
         let mut layers = BTreeMap::new();
         for (layer, shape) in check_shapes(file.tensors())? {
@@ -149,6 +192,7 @@ impl AdapterConverter {
         let mut converter = Self {
             file,
             header: Vec::new(),
+            base,
             layers,
         };
         converter.set_base(base)?;
@@ -200,6 +244,36 @@ mod tests {
         let converted = convert(&adapter(140_001, 3.0).to_bytes(), HALVING).unwrap();
         assert!(converted.len() > 2 * MAX_ADAPTER_PART_BYTES);
         assert!(converted == adapter(140_001, 1.5).to_bytes());
+    }
+
+    fn open(adapter: &LoraAdapter) -> AdapterConverter {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, adapter.to_bytes()).unwrap();
+        let location = ModelFileLocation::Open(std::sync::Arc::new(file.into_file()));
+        AdapterConverter::open(location, None).unwrap()
+    }
+
+    #[test]
+    fn an_untrained_adapter_or_an_alpha_of_zero_has_no_effect() {
+        assert!(!open(&adapter(4, 0.0)).has_effect().unwrap());
+        let mut trained = open(&adapter(4, 1.0));
+        assert!(trained.has_effect().unwrap());
+        let settings = PeftConfig::parse(r#"{"peft_type":"LORA","lora_alpha":0}"#).unwrap();
+        trained.apply_scaling(&settings).unwrap();
+        assert!(!trained.has_effect().unwrap());
+    }
+
+    #[test]
+    fn only_the_first_layers_without_a_gap_are_counted() {
+        for (indexes, expected) in [([0, 1], Some(2)), ([0, 2], None), ([10, 11], None)] {
+            let pair = |index: usize| {
+                let name = format!("model.layers.{index}.mlp.up_proj");
+                (name, LoraPair::initial("", 2, 5, 4))
+            };
+            let pairs = indexes.map(pair).into();
+            let converter = open(&LoraAdapter { base: None, pairs });
+            assert_eq!(converter.leading_layer_count(), expected);
+        }
     }
 
     proptest! {

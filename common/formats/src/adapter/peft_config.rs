@@ -29,6 +29,8 @@ const SUPPORTED_LORA_INITS: [&str; 5] = ["gaussian", "eva", "orthogonal", "mica"
 pub struct PeftConfig {
     /// `base_model_name_or_path`.
     pub base_model: Option<String>,
+    /// Whether `layers_to_transform` leaves layers out on purpose.
+    pub selects_layers: bool,
     /// Set if all layers have this rank.
     rank: Option<f64>,
     /// `target_modules`, if it lists names. Empty for a regular expression.
@@ -57,6 +59,7 @@ impl PeftConfig {
         let targets = targets.filter_map(Value::as_str).map(str::to_owned);
         Ok(Self {
             base_model: base.filter(|name| !name.is_empty()).map(str::to_owned),
+            selects_layers: !is_off(&config["layers_to_transform"]),
             rank: config["r"].as_f64().filter(|_| has_one_rank),
             target_modules: targets.collect(),
             alpha: parse_number("lora_alpha", &config["lora_alpha"])?,

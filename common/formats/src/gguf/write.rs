@@ -84,7 +84,7 @@ impl GgufWriter {
 
 /// Appends values as Q8_0: blocks of 32 bytes, each after its scale.
 pub fn quantize_q8_0(values: &[f32], out: &mut Vec<u8>) {
-    for block in values.chunks_exact(32) {
+    for block in values.as_chunks::<32>().0 {
         let scale = block.iter().fold(0.0, |max, value| value.abs().max(max)) / 127.0;
         out.extend(half::f16::from_f32(scale).to_le_bytes());
         out.extend(

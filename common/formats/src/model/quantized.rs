@@ -35,7 +35,7 @@ pub enum QuantCodeType {
 /// How the [`GroupScale`] of a group is stored, which decides its size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GroupScaleFormat {
-    /// As in Izar's own int4 and int8. Such a matrix is read with `WeightSource::read_ggml`.
+    /// As in Izar's own int4 and int8. Such a matrix is read with `MatrixReader::read_ggml`.
     Builtin,
     /// A scale of 16 bits, and a zero point.
     HalfAndZeroPoint,

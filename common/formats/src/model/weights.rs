@@ -10,6 +10,7 @@ mod canonical;
 mod disk_matrix;
 mod folder;
 mod gguf_weights;
+mod matrix_reader;
 mod packed;
 
 use std::path::{Path, PathBuf};
@@ -22,16 +23,17 @@ use super::Error;
 use super::config::draft::DraftLayerConfig;
 use super::config::{DecoderConfig, EngramConfig, TensorSpec};
 use super::encoder::EncoderConfig;
-use super::quantized::{QuantScheme, QuantizedMatrix};
+use super::quantized::QuantScheme;
 use super::vision::VisionConfig;
 use super::whisper::WhisperConfig;
 use crate::byte_source::ModelFileLocation;
 use crate::gguf::{self, GgmlType};
 use crate::hub_files;
 use crate::safetensors::SHARD_INDEX_FILE;
-pub use disk_matrix::{NativeDtypeMatrix, OnDiskMatrix, RawDtype};
+pub use disk_matrix::{NativeDtypeMatrix, OnDiskMatrix, RawDtype, StoredBytes};
 pub use folder::CheckpointFolder;
 use gguf_weights::GgufWeights;
+pub use matrix_reader::MatrixReader;
 
 /// A folder without any of these does not say how to scale images, and is served as text.
 /// DeepSeek's families need none.
@@ -302,7 +304,7 @@ impl WeightSource {
         }
     }
 
-    /// Reads the tensor with this name and shape as row-major f32.
+    /// Reads the tensor with this name and shape as row-major f32. [`MatrixReader`] reads parts of a matrix.
     pub fn read_f32(
         &self,
         config: &DecoderConfig,
@@ -350,28 +352,6 @@ impl WeightSource {
         }
     }
 
-    /// Reads a matrix in the ggml blocks in which it is stored, so that its scales and integers can be used exactly.
-    /// Returns `None` if it is not stored as Q4_0, Q4_1 or Q8_0; use [`WeightSource::read_f32`] then.
-    pub fn read_ggml(
-        &self,
-        config: &DecoderConfig,
-        name: &str,
-        shape: &[usize],
-    ) -> Result<Option<GgmlMatrix>, Error> {
-        let Self::Gguf {
-            name: file_name,
-            file,
-        } = self
-        else {
-            return Ok(None);
-        };
-        GgufWeights {
-            name: file_name,
-            file,
-        }
-        .read_ggml(config, name, shape)
-    }
-
     /// How a matrix is quantized. Returns `None` for floats, for DeepSeek's FP8 and FP4, and for what
     /// [`WeightSource::check`] refuses.
     pub fn scheme(
@@ -391,52 +371,6 @@ impl WeightSource {
             .scheme(config, name),
             Self::Safetensors(folder) => Some(folder.find_packed(name, &shape).ok()??.scheme()),
         }
-    }
-
-    /// Reads a matrix that has a [scheme](WeightSource::scheme), unless [`WeightSource::read_ggml`] reads it.
-    pub fn read_quantized(
-        &self,
-        config: &DecoderConfig,
-        name: &str,
-        shape: [usize; 2],
-    ) -> Result<Option<QuantizedMatrix>, Error> {
-        let matrix = match self {
-            Self::Gguf {
-                name: file_name,
-                file,
-            } => GgufWeights {
-                name: file_name,
-                file,
-            }
-            .read_quantized(config, name, shape)?,
-            Self::Safetensors(folder) => folder
-                .find_packed(name, &shape)?
-                .map(|packed| packed.read())
-                .transpose()?,
-        };
-        match matrix {
-            Some(matrix) if !matrix.is_finite() => {
-                Err(self.tensor_error(name, "has a scale or a weight that is not finite".into()))
-            }
-            matrix => Ok(matrix),
-        }
-    }
-
-    /// Reads a matrix without converting it. Returns `None` if it is not in a safetensors file, or has a value that
-    /// [`WeightSource::read_f32`] would refuse; use that then.
-    pub fn read_raw(
-        &self,
-        name: &str,
-        shape: [usize; 2],
-    ) -> Result<Option<NativeDtypeMatrix>, Error> {
-        let Self::Safetensors(folder) = self else {
-            return Ok(None);
-        };
-        let raw = folder.check(name, &shape)?.read_raw(shape[0]);
-        raw.map_err(|source| Error::Read {
-            file: folder.file_of(name).to_owned(),
-            source,
-        })
     }
 
     /// Opens the n-gram tables without reading them.

@@ -1,5 +1,5 @@
-//! The encoding of [`EngineOptions`]. Its fields are frozen, so an external engine and speculative decoding are encoded
-//! as further variants of the field `kernels`.
+//! The encoding of [`EngineOptions`]. Its fields are frozen, so an external engine, speculative decoding and
+//! calibrated rounding are encoded as further variants of the field `kernels`.
 
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +35,7 @@ enum WireEngineBackend {
     Avx512,
     External(Extensible<Box<ExternalEngineSpec>>),
     Drafting(Extensible<BackendAndDraftMethod>),
+    Calibrated(Extensible<CalibratedBackend>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -43,10 +44,19 @@ struct BackendAndDraftMethod {
     draft: DraftMethod,
 }
 
+#[derive(Serialize, Deserialize)]
+struct CalibratedBackend {
+    kernels: KernelBackend,
+    draft: Option<DraftMethod>,
+}
+
 impl From<EngineOptions> for EncodedEngineOptions {
     fn from(options: EngineOptions) -> Self {
         let kernels = match (options.external, options.draft, options.kernels) {
             (Some(external), ..) => WireEngineBackend::External(Extensible(external)),
+            (None, draft, kernels) if options.is_calibrated => {
+                WireEngineBackend::Calibrated(Extensible(CalibratedBackend { kernels, draft }))
+            }
             (None, Some(draft), kernels) => {
                 WireEngineBackend::Drafting(Extensible(BackendAndDraftMethod { kernels, draft }))
             }
@@ -73,10 +83,14 @@ impl From<EngineOptions> for EncodedEngineOptions {
 
 impl From<EncodedEngineOptions> for EngineOptions {
     fn from(options: EncodedEngineOptions) -> Self {
+        let is_calibrated = matches!(options.kernels, WireEngineBackend::Calibrated(_));
         let (external, draft, kernels) = match options.kernels {
             WireEngineBackend::External(external) => (Some(external.0), None, KernelBackend::Auto),
             WireEngineBackend::Drafting(Extensible(BackendAndDraftMethod { kernels, draft })) => {
                 (None, Some(draft), kernels)
+            }
+            WireEngineBackend::Calibrated(Extensible(CalibratedBackend { kernels, draft })) => {
+                (None, draft, kernels)
             }
             WireEngineBackend::Auto => (None, None, KernelBackend::Auto),
             WireEngineBackend::Reference => (None, None, KernelBackend::Reference),
@@ -97,6 +111,7 @@ impl From<EncodedEngineOptions> for EngineOptions {
             split: options.split,
             external,
             draft,
+            is_calibrated,
         }
     }
 }

@@ -7,7 +7,7 @@
 //! results become messages of the user, because such templates often know no other roles.
 
 use izar_common::chat::{ChatMessage, ChatTool, MessageRole, ToolCall};
-use minijinja::value::Value;
+use minijinja::value::{Serde, Value};
 
 use super::message::{TemplateMessage, arguments_text, convert_without_calls, map_strings};
 use super::{SpecialTokenEscapeFn, convert_error, python};
@@ -71,7 +71,7 @@ pub(super) fn describe_tools(
 ) -> Result<(), Error> {
     let mut text = "You can call tools. These are their definitions:\n<tools>\n".to_owned();
     for tool in tools {
-        let definition = Value::from_serialize(map_strings(&tool.definition, hide));
+        let definition = Value::from(Serde(map_strings(&tool.definition, hide)));
         text += &to_json_string(&definition)?;
         text.push('\n');
     }

@@ -1,7 +1,8 @@
 //! Makes minijinja behave like Jinja2, with which transformers renders templates, wherever the
 //! difference matters to real templates.
 
-use minijinja::value::{Kwargs, Rest, Value, ValueKind, from_args};
+use minijinja::syntax::SyntaxConfig;
+use minijinja::value::{Kwargs, Rest, Tuple, Value, ValueKind, ValueOrKwargs, from_args};
 use minijinja::{Environment, Error, ErrorKind, State, escape_formatter, filters};
 use minijinja_contrib::pycompat;
 
@@ -11,8 +12,11 @@ use super::python;
 pub(super) fn environment() -> Environment<'static> {
     let mut environment = Environment::new();
     minijinja_contrib::add_to_environment(&mut environment);
-    environment.set_trim_blocks(true);
-    environment.set_lstrip_blocks(true);
+    let syntax = SyntaxConfig::builder()
+        .trim_blocks(true)
+        .lstrip_blocks(true)
+        .build();
+    environment.set_syntax(syntax.expect("the delimiters are the default ones"));
     environment.set_unknown_method_callback(call_python_method);
     environment.set_formatter(|out, state, value| {
         if python::needs_python_formatting(value) {
@@ -21,27 +25,16 @@ pub(super) fn environment() -> Environment<'static> {
             escape_formatter(out, state, value)
         }
     });
-    environment.add_filter("tojson", |value: &Value, arguments: Rest<Value>| {
-        python::to_json(value, &arguments)
+    environment.add_filter("tojson", |value: &Value, arguments: Rest<ValueOrKwargs>| {
+        python::to_json(value, &arguments.into_values())
     });
     environment.add_filter("string", python::str);
     environment.add_filter("join", join);
     environment.add_filter("trim", trim);
     environment.add_filter("replace", replace);
     environment.add_filter("indent", indent);
-    environment.add_filter(
-        "int",
-        |state: &State<'_, '_>, value: &Value, default: Option<Value>| {
-            filters::int(state, value).unwrap_or_else(|_| default.unwrap_or_else(|| Value::from(0)))
-        },
-    );
-    environment.add_filter(
-        "float",
-        |state: &State<'_, '_>, value: &Value, default: Option<Value>| {
-            filters::float(state, value)
-                .unwrap_or_else(|_| default.unwrap_or_else(|| Value::from(0.0)))
-        },
-    );
+    environment.add_filter("int", int);
+    environment.add_filter("float", float);
     environment.add_test("iterable", |value: &Value| {
         !value.is_none() && value.try_iter().is_ok()
     });
@@ -55,8 +48,6 @@ pub(super) fn environment() -> Environment<'static> {
     environment.add_test("number", |value: &Value| {
         matches!(value.kind(), ValueKind::Number | ValueKind::Bool)
     });
-    environment.add_test("lower", |text: &str| is_cased(text, char::is_uppercase));
-    environment.add_test("upper", |text: &str| is_cased(text, char::is_lowercase));
     environment
 }
 
@@ -86,6 +77,22 @@ pub(super) fn remove_generation_tags(source: &str) -> String {
         }
     }
     out + rest
+}
+
+/// What is no number becomes 0, unless the template gives another default.
+fn int(
+    state: &State<'_, '_>,
+    value: &Value,
+    default: Option<Value>,
+    base: Option<u32>,
+    kwargs: Kwargs,
+) -> Value {
+    filters::int(state, value, default, base, kwargs).unwrap_or_else(|_| Value::from(0))
+}
+
+/// Like [`int`].
+fn float(state: &State<'_, '_>, value: &Value, default: Option<Value>, kwargs: Kwargs) -> Value {
+    filters::float(state, value, default, kwargs).unwrap_or_else(|_| Value::from(0.0))
 }
 
 fn trim(value: &Value, chars: Option<&str>) -> Result<String, Error> {
@@ -157,7 +164,7 @@ fn join(items: &Value, separator: Option<String>, kwargs: Kwargs) -> Result<Stri
 
 /// Python methods that minijinja-contrib lacks or implements differently.
 fn call_python_method(
-    state: &State<'_, '_>,
+    state: &mut State<'_, '_>,
     value: &Value,
     name: &str,
     arguments: &[Value],
@@ -165,9 +172,6 @@ fn call_python_method(
     let Some(text) = value.as_str() else {
         return pycompat::unknown_method_callback(state, value, name, arguments);
     };
-    // Python counts characters, not bytes.
-    let char_index =
-        |found: Option<usize>| found.map_or(-1, |at| text[..at].chars().count() as i64);
     match name {
         "strip" | "lstrip" | "rstrip" => {
             let (chars,): (Option<&str>,) = from_args(arguments)?;
@@ -178,10 +182,6 @@ fn call_python_method(
                 name != "lstrip",
             )))
         }
-        "find" => from_args(arguments)
-            .map(|(needle,): (&str,)| Value::from(char_index(text.find(needle)))),
-        "rfind" => from_args(arguments)
-            .map(|(needle,): (&str,)| Value::from(char_index(text.rfind(needle)))),
         "index" => {
             let (needle,): (&str,) = from_args(arguments)?;
             let missing = || {
@@ -190,39 +190,35 @@ fn call_python_method(
                     format!("`{needle}` is not in the text"),
                 )
             };
+            // Python counts characters, not bytes.
             text.find(needle)
-                .map(|at| Value::from(char_index(Some(at))))
+                .map(|at| Value::from(text[..at].chars().count()))
                 .ok_or_else(missing)
         }
         "split" | "rsplit" => split(text, name == "rsplit", arguments),
         "partition" => {
             from_args(arguments).map(|(needle,): (&str,)| match text.split_once(needle) {
-                Some((before, after)) => string_list([before, needle, after]),
-                None => string_list([text, "", ""]),
+                Some((before, after)) => string_tuple([before, needle, after]),
+                None => string_tuple([text, "", ""]),
             })
         }
         "rpartition" => {
             from_args(arguments).map(|(needle,): (&str,)| match text.rsplit_once(needle) {
-                Some((before, after)) => string_list([before, needle, after]),
-                None => string_list(["", "", text]),
+                Some((before, after)) => string_tuple([before, needle, after]),
+                None => string_tuple(["", "", text]),
             })
         }
         "removeprefix" => from_args(arguments)
             .map(|(needle,): (&str,)| Value::from(text.strip_prefix(needle).unwrap_or(text))),
         "removesuffix" => from_args(arguments)
             .map(|(needle,): (&str,)| Value::from(text.strip_suffix(needle).unwrap_or(text))),
-        "islower" => Ok(Value::from(is_cased(text, char::is_uppercase))),
-        "isupper" => Ok(Value::from(is_cased(text, char::is_lowercase))),
-        // For an empty text, Python's answer is always false.
-        "isspace" | "isdigit" | "isnumeric" | "isalnum" | "isalpha" if text.is_empty() => {
-            Ok(Value::from(false))
-        }
         _ => pycompat::unknown_method_callback(state, value, name, arguments),
     }
 }
 
-fn string_list<'a>(texts: impl IntoIterator<Item = &'a str>) -> Value {
-    Value::from_iter(texts)
+/// A tuple never equals a list, so methods must return the same kind as in Python.
+fn string_tuple(texts: [&str; 3]) -> Value {
+    Value::from(Tuple::from(texts.map(Value::from)))
 }
 
 /// Splits a text at a separator or at blanks, at most as often as the limit says, from the left or
@@ -269,7 +265,7 @@ fn split(text: &str, from_right: bool, arguments: &[Value]) -> Result<Value, Err
     if from_right {
         parts.reverse();
     }
-    Ok(string_list(parts))
+    Ok(Value::from_iter(parts))
 }
 
 /// Removes `chars` from the ends, or otherwise what Python treats as blanks.
@@ -293,11 +289,6 @@ pub(super) fn strip<'a>(text: &'a str, chars: Option<&str>, left: bool, right: b
 /// Whether Python treats a character as a blank.
 fn is_blank(c: char) -> bool {
     c.is_whitespace() || ('\x1c'..='\x1f').contains(&c)
-}
-
-/// Whether a text contains letters with a case, but none of the `other` case.
-fn is_cased(text: &str, other: fn(char) -> bool) -> bool {
-    text.chars().any(|c| c.is_lowercase() || c.is_uppercase()) && !text.chars().any(other)
 }
 
 #[cfg(test)]
@@ -355,6 +346,18 @@ mod tests {
         check(
             "{{ [{'a': 1}, {'a': 'b'}]|join('+', attribute='a') }}{{ [1, none]|join }}",
             "1+b1None",
+        );
+    }
+
+    #[test]
+    fn methods_return_tuples_and_lists_as_in_python() {
+        check(
+            "{{ 'a-b'.partition('-') == ('a', '-', 'b') }}{{ 'a-b'.split('-') == ['a', 'b'] }}",
+            "TrueTrue",
+        );
+        check(
+            "{{ {'b': (1, none), 'a': true}.items()|list|tojson }}",
+            r#"[["b", [1, null]], ["a", true]]"#,
         );
     }
 

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use izar_common::chat::{ChatMessage, MessageRole, ToolCall};
-use minijinja::value::Value;
+use minijinja::value::{Serde, Value};
 use serde::Serialize;
 use serde_json::{Value as JsonValue, json};
 
@@ -88,7 +88,7 @@ pub(super) fn to_template_value(
     let value = |message: &TemplateMessage<'_>| {
         let has_images = !images.is_empty() && message.content.contains(images);
         if !has_images && !needs_parts {
-            return Value::from_serialize(message);
+            return Value::from(Serde(message));
         }
         let mut parts = Vec::new();
         for (index, text) in message.content.split(images).enumerate() {
@@ -101,7 +101,7 @@ pub(super) fn to_template_value(
         }
         let mut fields = json!(message);
         fields["content"] = parts.into();
-        Value::from_serialize(fields)
+        Value::from(Serde(fields))
     };
     messages.iter().map(value).collect()
 }

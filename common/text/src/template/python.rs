@@ -1,7 +1,7 @@
 //! Formats values as Python does: `str()`, `repr()` and `json.dumps()`.
 //!
-//! Models were trained on exactly the characters that Jinja2 produced. minijinja formats lists and
-//! floats as Rust does.
+//! Models were trained on exactly the characters that Jinja2 produced. minijinja formats floats
+//! and unusual blanks differently.
 
 use std::fmt::Write as _;
 

@@ -3,7 +3,7 @@
 //!
 //! Every function returns `None` for a schema that the notation cannot express. The template then shows JSON.
 
-use minijinja::Value;
+use minijinja::value::{Serde, Value};
 use serde_json::Value as JsonValue;
 
 use super::python;
@@ -99,7 +99,7 @@ fn object_type(schema: &JsonValue, indent: &str) -> Option<String> {
             JsonValue::Null => None,
             value @ JsonValue::Bool(_) => python_str(value),
             value => Some(
-                python::to_json(&Value::from_serialize(value), &[])
+                python::to_json(&Value::from(Serde(value)), &[])
                     .ok()?
                     .to_string(),
             ),
@@ -162,7 +162,7 @@ fn description(schema: &JsonValue, indent: &str) -> String {
 }
 
 fn python_str(value: &JsonValue) -> Option<String> {
-    python::str(&Value::from_serialize(value)).ok()
+    python::str(&Value::from(Serde(value))).ok()
 }
 
 #[cfg(test)]

@@ -2,7 +2,9 @@
 
 pub(super) mod draft;
 mod external;
+mod free_gpus;
 pub mod preview;
+mod rounding;
 mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,8 +16,9 @@ use izar_common::engines::ModelEngineKind;
 use izar_common::id::{DeploymentId, MAX_ID_NAME_BYTES, SiteId};
 use izar_common::wire::agent::{
     ActivationPrecision, ComputeDevice, EngineOptions, KernelBackend, KvCacheDtype,
-    WeightQuantization,
+    WeightQuantization, WeightRounding,
 };
+use izar_hub::HubModelRef;
 use izar_inference::sampling;
 use izar_scheduler::fleet::FleetView;
 use izar_scheduler::sizing::{AutoSizingFlags, MAX_SPLIT_RANKS, best_precision};
@@ -52,18 +55,22 @@ const MAX_GPUS_PER_WORKER: u32 = 64;
 const MAX_CONSTRAINT_LABELS: usize = 32;
 
 /// Missing fields stay unchanged, or get their default in a new deployment.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "admin.control.deploy.Deploy")]
 pub struct Deploy {
     name: Option<String>,
-    /// A model or a revision; otherwise a deployment or its alias, which keeps its revision.
+    /// A model or a revision; otherwise a deployment or its alias, which keeps its revision. The address of a model on
+    /// a hub stands for `OWNER/NAME`, and pulls nothing.
     model: String,
     replicas: Option<u32>,
     max_batch: Option<u32>,
     max_context: Option<u32>,
     device: Option<ComputeDevice>,
     quant: Option<WeightQuantization>,
+    /// How a language model's weights are rounded to four bits. From feature level 5 on, a deployment that begins to
+    /// round is `calibrated` by default.
+    rounding: Option<WeightRounding>,
     activations: Option<ActivationPrecision>,
     kernels: Option<KernelBackend>,
     cache_type: Option<KvCacheDtype>,
@@ -94,6 +101,24 @@ pub struct Deploy {
 }
 
 impl Deploy {
+    /// Reads a request, and replaces a hub's address by the name that its model has in the cluster.
+    async fn read(control: &ControlApi, body: UnreadJsonBody<Self>) -> Result<Self, Error> {
+        let mut request = read_json(body).await?;
+        if !izar_hub::is_address(&request.model) {
+            return Ok(request);
+        }
+        // A name in the cluster may look like an address.
+        let config = control.linearizable_config().await?;
+        if find_model(&request.model, &config).is_err()
+            && request.named_deployment(&config).is_none()
+        {
+            let model = request.model.parse::<HubModelRef>();
+            let model = model.map_err(|why| Error::Invalid(format!("model: {why}")))?;
+            request.model = model.cluster_name();
+        }
+        Ok(request)
+    }
+
     /// The deployment that this request is about, and its model.
     fn resolve_target<'a>(
         &self,
@@ -138,7 +163,7 @@ impl Deploy {
 }
 
 /// The constraints to change.
-#[derive(Debug, Default, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "admin.control.deploy.SomeConstraints")]
 struct SomeConstraints {
@@ -185,7 +210,7 @@ pub async fn deploy(
     State(control): ControlApiState,
     body: UnreadJsonBody<Deploy>,
 ) -> Result<Json<DeployResult>, Error> {
-    let request = read_json(body).await?;
+    let request = Deploy::read(&control, body).await?;
     let (fleet, level) = prepare_deployment(&control, &request).await?;
     let before = control.linearizable_config().await?;
     let (desired, _) = build_deployment(&request, &before, &fleet, level)?;
@@ -205,6 +230,8 @@ pub async fn deploy(
         .state()
         .read(|state| warnings::for_adapters(state, &before, &desired));
     result.warnings.extend(adapter_warning);
+    let cpu_warning = free_gpus::warning(&request, &desired, &before, &fleet, level);
+    result.warnings.extend(cpu_warning);
     if is_retrying {
         let reset_rollout = before
             .rollouts
@@ -381,6 +408,7 @@ fn build_deployment(
     });
     let mut engine = build_engine_options(request, &base.engine, model)?;
     engine.external = external::choose_engine(request, &base.engine, model, fleet)?;
+    rounding::check_request(request.rounding, model, feature_level)?;
     external::fill_defaults(
         request,
         old.map(|old| &old.engine),
@@ -412,10 +440,8 @@ fn build_deployment(
         0,
         MAX_DEPLOYMENT_REPLICAS,
     )?;
-    options::check_replica_bounds(
-        replicas,
-        &request.options().apply_to(&config.options_of(&base.id))?,
-    )?;
+    let serving_options = request.options().apply_to(&config.options_of(&base.id))?;
+    options::check_replica_bounds(replicas, &serving_options)?;
     let constraints = build_constraints(&request.constraints, &base.constraints)?;
     let sampling = match &request.sampling {
         Some(requested_sampling) => sampling::validate_defaults(requested_sampling)
@@ -432,13 +458,32 @@ fn build_deployment(
     };
     let mut notes = Vec::new();
     if is_built_in && model.manifest.engine() == ModelEngineKind::Decoder {
-        (deployment.engine, notes) =
-            sizing::choose_engine_options(config, fleet, &deployment, auto, is_auto)?;
+        let grow_for_replicas = is_new.then_some(serving_options.max_replicas.unwrap_or(replicas));
+        (deployment.engine, notes) = sizing::choose_engine_options(
+            config,
+            fleet,
+            &deployment,
+            auto,
+            is_auto,
+            grow_for_replicas,
+        )?;
     }
     draft::check_layers(&deployment, old, fleet)?;
     notes.extend(draft::size_note(&deployment, fleet));
+    notes.extend(rounding::choose(
+        request.rounding,
+        &mut deployment,
+        config,
+        fleet,
+        feature_level,
+    ));
     if let Some(old) = old {
-        redeploy::check_revision_intended(&request.model, old, &deployment, config)?;
+        let mut requested = deployment.clone();
+        // A rounding that follows from the new revision is not a change that the operator asked for.
+        if request.rounding.is_none() {
+            requested.engine.is_calibrated = old.engine.is_calibrated;
+        }
+        redeploy::check_revision_intended(&request.model, old, &requested, config)?;
     }
     Ok((deployment, notes))
 }
@@ -463,6 +508,8 @@ fn build_engine_options(
     model: &RegisteredModel,
 ) -> Result<EngineOptions, Error> {
     let max_context = model.manifest.context;
+    let quant = request.quant.unwrap_or(base.quant);
+    let rounding = request.rounding.unwrap_or(base.rounding());
     let engine = EngineOptions {
         max_batch: check_range(
             "max_batch",
@@ -490,7 +537,9 @@ fn build_engine_options(
             }
         },
         device: request.device.unwrap_or(base.device),
-        quant: request.quant.unwrap_or(base.quant),
+        quant,
+        // `rounding::choose` has the last word, once the precision is final.
+        is_calibrated: quant.has_four_bits() && rounding == WeightRounding::Calibrated,
         activations: request.activations.unwrap_or(base.activations),
         kernels: request.kernels.unwrap_or(base.kernels),
         cache: request.cache_type.unwrap_or(base.cache),
@@ -499,7 +548,7 @@ fn build_engine_options(
             bytes if (MIN_KV_CACHE_BYTES..=MAX_KV_CACHE_BYTES).contains(&bytes) => bytes,
             bytes => {
                 return Err(Error::Invalid(format!(
-                    "cache_bytes: {bytes} is not 0 (the default) or in {MIN_KV_CACHE_BYTES}..={MAX_KV_CACHE_BYTES}"
+                    "cache_bytes: {bytes} is not 0 or in {MIN_KV_CACHE_BYTES}..={MAX_KV_CACHE_BYTES}"
                 )));
             }
         },
@@ -674,6 +723,10 @@ mod tests {
             (
                 r#"{"model":"echo","activations":"f16"}"#,
                 "activations: unknown variant `f16`",
+            ),
+            (
+                r#"{"model":"echo","rounding":"best"}"#,
+                "rounding: unknown variant `best`, expected `calibrated` or `plain`",
             ),
             (
                 r#"{"model":"echo","kernels":"sse"}"#,

@@ -139,8 +139,13 @@ pub fn changed_settings(
     new: &Deployment,
     config: &ReplicatedConfig,
 ) -> Vec<SettingChange> {
+    let both_round =
+        describe::has_four_bit_format(old, config) && describe::has_four_bit_format(new, config);
     let mut old = flatten_settings(old, config);
-    let new = flatten_settings(new, config);
+    let mut new = flatten_settings(new, config);
+    if !both_round {
+        new.remove("rounding");
+    }
     let changed = new.into_iter().filter_map(|(setting, to)| {
         let from = old.remove(&setting).unwrap_or_default();
         (from != to).then_some(SettingChange { setting, from, to })
@@ -185,6 +190,7 @@ fn flatten_settings(deployment: &Deployment, config: &ReplicatedConfig) -> Map<S
             .unwrap_or("none".into())
             .into(),
     );
+    flat.insert("rounding".into(), json!(deployment.engine.rounding()));
     flat.insert("nodes".into(), deployment.engine.nodes().into());
     flat
 }

@@ -1,14 +1,16 @@
 //! What-if questions that change no plan: why replicas cannot be placed, and how much memory a deployment would find.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use izar_common::id::DeploymentId;
 use izar_common::wire::agent::ComputeDevice;
 use izar_state::{Deployment, ReplicatedConfig, WorkerPlacement};
 
-use super::PlacementPlanBuilder;
-use super::fit::AgentPlacementRejection;
+use super::fit::{AgentPlacementRejection, WorkerPartOnAgent};
+use super::{PlacementPlanBuilder, matches_deployment};
 use crate::fleet::{FleetView, UnknownFootprintReason};
 use crate::gpu_inventory::AgentWithoutGpuReason;
+use crate::sizing;
 
 /// Further reasons of one explanation are only counted.
 const MAX_LISTED_INFEASIBILITY_REASONS: usize = 16;
@@ -118,6 +120,37 @@ pub fn memory_per_replica(
     memory
 }
 
+/// If a replica of `deployment` would fit a host once other deployments had smaller KV caches, returns the one whose
+/// cache can give up the most.
+pub fn neighbouring_cache_to_lower(
+    config: &ReplicatedConfig,
+    fleet: &FleetView,
+    deployment: &Deployment,
+) -> Option<Deployment> {
+    let mut builder = PlacementPlanBuilder::without_clock(config, fleet);
+    builder.remove_all_extras();
+    let mut by_agent = builder.placements_by_agent();
+    for agent in builder.available_agents() {
+        let mut placements = by_agent.remove(agent).unwrap_or_default();
+        placements.retain(|placement| is_other_deployment(placement, deployment));
+        let neighbours = placements
+            .iter()
+            .filter_map(|placement| config.deployments.get(&placement.deployment));
+        if let Err(AgentPlacementRejection::HostMemory { free, needed }) =
+            builder.best_candidate_on(agent, &placements, deployment)
+            && let Some(owner) = builder.host_cache_to_lower(neighbours, needed - free)
+        {
+            return Some(owner.clone());
+        }
+    }
+    None
+}
+
+fn advise_smaller_cache(owner: &Deployment) -> String {
+    let (id, mib) = (&owner.id, owner.engine.kv_cache_budget() >> 20);
+    format!("to make room, lower --cache-mib of {id} from {mib}")
+}
+
 /// Whether a worker belongs to another deployment, and stays.
 fn is_other_deployment(placement: &WorkerPlacement, deployment: &Deployment) -> bool {
     placement.deployment != deployment.id && placement.retiring_ms.is_none()
@@ -170,7 +203,20 @@ impl PlacementPlanBuilder<'_> {
             if let Err(error) = self.best_candidate_on(agent, &placements, deployment) {
                 is_transient |=
                     error == AgentPlacementRejection::NoGpus(AgentWithoutGpuReason::Unchecked);
-                reasons.push(format!("{agent}: {error}"));
+                let advice = match error {
+                    AgentPlacementRejection::HostMemory { free, needed } => {
+                        self.suggest_smaller_cache(&placements, deployment, needed - free)
+                    }
+                    AgentPlacementRejection::GpuMemory { free, needed, .. } => {
+                        (self.spare_cache_bytes(deployment) >= needed - free)
+                            .then(|| advise_smaller_cache(deployment))
+                    }
+                    _ => None,
+                };
+                reasons.push(match advice {
+                    Some(advice) => format!("{agent}: {error}; {advice}"),
+                    None => format!("{agent}: {error}"),
+                });
             }
         }
         if let nodes @ 2.. = deployment.engine.nodes() {
@@ -194,5 +240,58 @@ impl PlacementPlanBuilder<'_> {
             reason: with_count(reasons.join("; ")),
             is_transient,
         }
+    }
+
+    /// Names the KV cache that can give up the most host memory, if smaller caches would make room for one more worker
+    /// of `deployment` beside `placements`.
+    fn suggest_smaller_cache(
+        &self,
+        placements: &[WorkerPartOnAgent<'_>],
+        deployment: &Deployment,
+        missing_bytes: u64,
+    ) -> Option<String> {
+        let neighbours = placements
+            .iter()
+            .filter(|placement| placement.deployment != deployment.id)
+            .filter_map(|placement| self.config.deployments.get(&placement.deployment));
+        let own_workers = placements
+            .iter()
+            .filter(|placement| matches_deployment(placement, deployment))
+            .count();
+        let own = std::iter::repeat_n(deployment, own_workers + 1);
+        self.host_cache_to_lower(neighbours.chain(own), missing_bytes)
+            .map(advise_smaller_cache)
+    }
+
+    /// The deployment whose KV caches can give up the most host memory, if all together can free `missing_bytes`.
+    /// `owners` has the deployment of each worker on the host.
+    fn host_cache_to_lower<'d>(
+        &self,
+        owners: impl Iterator<Item = &'d Deployment>,
+        missing_bytes: u64,
+    ) -> Option<&'d Deployment> {
+        let mut spares = BTreeMap::<&DeploymentId, (&Deployment, u64)>::new();
+        for owner in owners {
+            if owner.engine.device == ComputeDevice::Cpu && owner.constraints.memory_bytes == 0 {
+                let (_, bytes) = spares.entry(&owner.id).or_insert((owner, 0));
+                *bytes += u64::from(owner.engine.split) * self.spare_cache_bytes(owner);
+            }
+        }
+        let total_bytes: u64 = spares.values().map(|(_, bytes)| bytes).sum();
+        let (owner, _) = spares.into_values().max_by_key(|(_, bytes)| *bytes)?;
+        (total_bytes >= missing_bytes).then_some(owner)
+    }
+
+    /// The memory that each process or GPU of a worker would free with the smallest KV cache that still serves.
+    fn spare_cache_bytes(&self, deployment: &Deployment) -> u64 {
+        let engine = &deployment.engine;
+        let footprint = self
+            .fleet
+            .footprint_with_draft(&deployment.revision, engine)
+            .filter(|_| engine.external.is_none());
+        footprint.map_or(0, |footprint| {
+            let min_bytes = sizing::min_cache_bytes(&footprint, engine);
+            engine.kv_cache_budget().saturating_sub(min_bytes)
+        })
     }
 }

@@ -40,6 +40,8 @@ pub struct PlacementPenalty {
     pub is_avoided: bool,
     replicas_on_agent: usize,
     crash_loops: u32,
+    /// The worker would read its n-gram tables from disk.
+    lacks_table_memory: bool,
     replicas_on_gpus: usize,
     /// A failing worker tries its server's GPUs in order, so it cannot alternate between two bad ones.
     is_already_tried: bool,
@@ -99,6 +101,8 @@ pub enum AgentPlacementRejection {
     ExternalEngine(String),
     #[error("is too old for the format {0}; upgrade it")]
     UnsupportedFormat(WeightQuantization),
+    #[error("is too old for calibrated rounding; upgrade it, or use --rounding plain")]
+    UnsupportedRounding,
     #[error("has one already")]
     HasReplica,
     #[error("has {MAX_WORKERS_PER_AGENT} workers already")]
@@ -247,6 +251,7 @@ impl PlacementPlanBuilder<'_> {
                     .restarts
                     .history(&deployment.id)
                     .map_or(0, |history| history.count),
+                lacks_table_memory: self.lacks_table_memory(agent, placements, deployment),
                 workers_on_agent: placements.len(),
                 ..PlacementPenalty::default()
             },
@@ -449,7 +454,12 @@ impl PlacementPlanBuilder<'_> {
         }
     }
 
-    fn host_free_bytes(&self, agent: &NodeId, placements: &[WorkerPartOnAgent<'_>]) -> u64 {
+    /// The host memory that `placements` leave if they keep their n-gram tables on disk.
+    pub(super) fn unreserved_host_bytes(
+        &self,
+        agent: &NodeId,
+        placements: &[WorkerPartOnAgent<'_>],
+    ) -> u64 {
         let report = self
             .fleet
             .agents
@@ -468,8 +478,8 @@ impl PlacementPlanBuilder<'_> {
         reserved.fold(usable_bytes, u64::saturating_sub)
     }
 
-    /// The host memory that a worker needs.
-    fn needed_host_bytes(
+    /// The host memory that a worker needs, without n-gram tables.
+    pub(super) fn needed_host_bytes(
         &self,
         deployment: &DeploymentId,
         revision: &Hash,
@@ -492,15 +502,31 @@ impl PlacementPlanBuilder<'_> {
             return offloaded_bytes
                 .saturating_add(weight_bytes + u64::from(is_encrypted) * model_bytes);
         }
-        if declared_bytes > 0 || engine.device != ComputeDevice::Cpu {
+        if declared_bytes > 0 {
             return declared_bytes;
+        }
+        let footprint = self.fleet.footprint(revision);
+        let calibration_bytes =
+            footprint.map_or(0, |footprint| footprint.calibration_bytes(engine));
+        // Calibration has ended before the weights are loaded.
+        calibration_bytes.max(self.serving_host_bytes(revision, engine))
+    }
+
+    /// The host memory of a loaded worker of Izar's own engine, without n-gram tables.
+    pub(super) fn serving_host_bytes(&self, revision: &Hash, engine: &EngineOptions) -> u64 {
+        if engine.device != ComputeDevice::Cpu {
+            return 0;
         }
         let ranks = u64::from(engine.split);
         match (
             self.fleet.footprint_with_draft(revision, engine),
             self.engine_kind(revision),
         ) {
-            (Some(footprint), _) => ranks * sizing::min_memory_bytes(&footprint, engine),
+            (Some(footprint), _) => {
+                let process_bytes = sizing::min_memory_bytes(&footprint, engine)
+                    + footprint.importance_bytes(engine);
+                ranks * process_bytes
+            }
             (None, Some(ModelEngineKind::Decoder)) => {
                 self.model_file_bytes(revision) + ranks * engine.kv_cache_budget()
             }
@@ -518,8 +544,8 @@ impl PlacementPlanBuilder<'_> {
     }
 }
 
-/// Whether an agent has the labels and knows the format that a deployment requires. Without a report,
-/// assume that it does.
+/// Whether an agent has the labels and knows the format and the rounding that a deployment requires.
+/// Without a report, assume that it does.
 pub(super) fn check_constraints(
     fleet: &FleetView,
     agent: &NodeId,
@@ -532,6 +558,9 @@ pub(super) fn check_constraints(
     let quant = deployment.engine.quant;
     if quant == WeightQuantization::Int4Experts && view.level < level::FEATURE_LEVEL_3 {
         return Err(AgentPlacementRejection::UnsupportedFormat(quant));
+    }
+    if deployment.engine.is_calibrated && view.level < level::FEATURE_LEVEL_5 {
+        return Err(AgentPlacementRejection::UnsupportedRounding);
     }
     let mut labels = deployment.constraints.labels.iter();
     match labels.find(|(key, value)| report.labels.get(*key) != Some(value)) {

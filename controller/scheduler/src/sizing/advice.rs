@@ -6,7 +6,7 @@ use izar_sizing::ModelFootprint;
 
 use super::{
     AutoSizingFlags, FittedEngineOptions, MAX_SPLIT_RANKS, candidate_options, choose_options,
-    fit_into_memory, host_cache_bytes, min_cache_bytes, min_memory_bytes,
+    fit_into_memory, host_cache_bytes, min_cache_bytes, min_memory_bytes, split_preference,
 };
 
 /// A shorter context is proposed in multiples of this.
@@ -19,8 +19,8 @@ struct ClosestFitEngineOptions {
     free_bytes: u64,
 }
 
-/// The fewest GPUs that hold a full context in the format of `choice`, if its own GPUs do not. `available_memory` is
-/// that of [`choose_options`].
+/// The best split that holds a full context in the format of `choice`, if its own GPUs do not. The order of splits and
+/// `available_memory` are those of [`choose_options`].
 pub fn full_context_split(
     footprint: &ModelFootprint,
     choice: &FittedEngineOptions,
@@ -36,13 +36,14 @@ pub fn full_context_split(
     if choice.engine.kv_cache_budget() > 0 || holds_full_context(choice) {
         return None;
     }
-    let mut larger = with_more_gpus(&choice.engine);
-    let found = larger.find(|engine| {
+    let larger = with_more_gpus(&choice.engine).filter(|engine| {
         let free = available_memory(engine).first().copied();
         let choice = free.and_then(|free| fit_into_memory(footprint, engine, false, free));
         choice.as_ref().is_some_and(holds_full_context)
     });
-    found.map(|engine| engine.split)
+    larger
+        .map(|engine| engine.split)
+        .min_by_key(|&split| split_preference(footprint, split))
 }
 
 /// Says how much memory is missing, and what would fit. For options for which [`choose_options`] finds nothing.
@@ -64,7 +65,7 @@ pub fn describe_shortfall(
                 0 => closest.suggest_shorter_context(footprint),
                 _ => closest.suggest_smaller_cache(footprint),
             });
-            remedies.extend(closest.suggest_smaller_batch(footprint));
+            remedies.extend(closest.suggest_smaller_batch(footprint, auto.cache));
             remedies.extend(closest.suggest_larger_server(footprint, &available_memory));
             closest.describe()
         }
@@ -179,13 +180,17 @@ impl ClosestFitEngineOptions {
         Some(format!("with --max-context {longest}"))
     }
 
-    fn suggest_smaller_batch(&self, footprint: &ModelFootprint) -> Option<String> {
+    fn suggest_smaller_batch(
+        &self,
+        footprint: &ModelFootprint,
+        is_cache_auto: bool,
+    ) -> Option<String> {
         let fits = |&max_batch: &u32| {
             let engine = EngineOptions {
                 max_batch,
                 ..self.engine.clone()
             };
-            fit_into_memory(footprint, &engine, true, self.free_bytes).is_some()
+            fit_into_memory(footprint, &engine, is_cache_auto, self.free_bytes).is_some()
         };
         let halves = (1..u32::BITS).map(|times| self.engine.max_batch >> times);
         let largest = halves.take_while(|batch| *batch > 0).find(fits)?;
@@ -196,7 +201,7 @@ impl ClosestFitEngineOptions {
         let fixed_bytes = footprint.fixed_bytes(&self.engine);
         let mib = self.free_bytes.checked_sub(fixed_bytes)? >> 20;
         (mib << 20 >= min_cache_bytes(footprint, &self.engine))
-            .then(|| format!("with --cache-mib {mib}"))
+            .then(|| format!("with --cache-mib {mib} on an otherwise empty server"))
     }
 
     /// Suggests a server with more GPUs than any present one has.

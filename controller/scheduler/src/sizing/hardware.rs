@@ -37,6 +37,9 @@ pub struct ServerDeviceGroup {
     pub name: String,
     /// Of each card, or of the host.
     pub memory_bytes: u64,
+    /// The memory of the host, if it is known: the least among these servers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_memory_bytes: Option<u64>,
 }
 
 impl ServerDeviceGroup {
@@ -59,6 +62,7 @@ impl ServerDeviceGroup {
                 gpus,
                 name: name.to_owned(),
                 memory_bytes,
+                host_memory_bytes: view.report.as_ref().map(|report| report.memory_bytes),
             }));
         }
         let mut kinds: Vec<Self> = kinds.into_iter().collect();
@@ -121,6 +125,7 @@ impl FromStr for ServerDeviceGroup {
             gpus,
             name: name.trim().to_owned(),
             memory_bytes: mib << 20,
+            host_memory_bytes: None,
         })
     }
 }

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::hardware::ServerDeviceGroup;
 use super::{
-    AutoSizingFlags, MAX_SPLIT_RANKS, MIN_CONTEXT_TOKENS, advice, candidate_precisions,
-    choose_options, fit_into_memory,
+    AutoSizingFlags, MAX_SPLIT_RANKS, MIN_CONTEXT_TOKENS, USABLE_HOST_MEMORY_PERCENT, advice,
+    candidate_precisions, choose_options, fit_into_memory, grow_cache_for_batch,
 };
 use crate::disks::DiskRequirement;
 
@@ -38,7 +38,7 @@ pub struct ServerReplicaLayouts {
     pub hardware: ServerDeviceGroup,
     /// By the number of cards, and then from the best precision down.
     pub layouts: Vec<ReplicaLayout>,
-    /// The fewest cards that hold the full context, if those of the default layout do not.
+    /// The fewest cards that hold the full context, evenly if possible, if those of the default layout do not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub full_context_split: Option<u32>,
     /// If no layout fits: how much memory is missing, and what would fit.
@@ -67,6 +67,15 @@ pub struct ReplicaLayout {
     /// The budget for LoRA adapters, or 0 if the model takes none. On a card, it is part of `step_bytes`.
     #[serde(default)]
     pub adapter_bytes: u64,
+    /// The host memory of a replica while it calibrates, before it loads its weights. 0 if it does not.
+    #[serde(default)]
+    pub calibration_bytes: u64,
+    /// The host memory of a replica's n-gram tables, beside all of the above. 0 if the model has none.
+    #[serde(default)]
+    pub ngram_table_bytes: u64,
+    /// Whether the host has that memory. If not, the disk sets the speed. Missing without tables, or if it is not known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ngram_tables_fit: Option<bool>,
 }
 
 /// The options that are fixed for a report.
@@ -153,10 +162,21 @@ fn size_server(
         .and_then(|choice| advice::full_context_split(footprint, choice, available_memory));
     let default = default.map(|choice| (choice.engine.split, choice.engine.quant));
 
+    let ngram_table_bytes = footprint.ngram_table_bytes();
+    let host_bytes = hardware
+        .host_memory_bytes
+        .filter(|_| ngram_table_bytes > 0)
+        .map(|bytes| bytes / 100 * USABLE_HOST_MEMORY_PERCENT);
+
     let layout = |engine: EngineOptions| {
-        let choice = fit_into_memory(footprint, &engine, true, free_bytes);
+        let choice = fit_into_memory(footprint, &engine, true, free_bytes)
+            .map(|choice| grow_cache_for_batch(footprint, choice, free_bytes));
         let cache_bytes = choice.as_ref().map_or(0, |choice| choice.cache_bytes);
         let cache_tokens = footprint.kv_cache(&engine).tokens(cache_bytes);
+        let serving_host_bytes = match device {
+            ComputeDevice::Cpu => footprint.fixed_bytes(&engine) + cache_bytes,
+            _ => 0,
+        };
         ReplicaLayout {
             split: engine.split,
             quant: engine.quant,
@@ -167,6 +187,13 @@ fn size_server(
             cache_bytes,
             cache_tokens,
             adapter_bytes: footprint.adapter_bytes(&engine),
+            calibration_bytes: footprint.calibration_bytes(&EngineOptions {
+                is_calibrated: auto.feature_level >= level::FEATURE_LEVEL_5,
+                ..engine.clone()
+            }),
+            ngram_table_bytes,
+            ngram_tables_fit: host_bytes
+                .map(|bytes| ngram_table_bytes <= bytes.saturating_sub(serving_host_bytes)),
             context: cache_tokens.min(footprint.max_context(&engine)),
             requests: cache_tokens / request_tokens.next_multiple_of(PREFIX_BLOCK_TOKENS as u64),
         }

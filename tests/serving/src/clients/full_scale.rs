@@ -1,7 +1,7 @@
 //! The calls to a large model: chats, documents and long answers. Most sizes are given as times on an idle engine, so
 //! that they suit GPUs and CPUs.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{CallKind, CallSize, begin_call, has_poison_crashed};
 use crate::engine::CONTEXT_TOKENS;

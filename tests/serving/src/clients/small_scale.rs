@@ -1,6 +1,6 @@
 //! The calls to a small model: one or two each second, with prompts of one token, and those that the fault needs.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{CallKind, CallSize, begin_call, has_poison_crashed};
 use crate::engine::FailureMode;

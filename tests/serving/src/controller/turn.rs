@@ -18,7 +18,7 @@ use izar_scheduler::queue::{
 };
 use izar_scheduler::routing::{JobRoutingRequirements, RoutingError};
 use izar_text::{ModelTokenizer, TokenizerBundle};
-use rand::Rng;
+use rand::RngExt;
 
 use super::registry::{JobStream, Registry};
 use crate::bugs::Bug;

@@ -1,6 +1,6 @@
 //! The generated loads. Follows `tests/bench/routing/loads.py`.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::{LoadOptions, Prompt, Request};

@@ -10,7 +10,7 @@
 use std::ops::RangeInclusive;
 
 use anyhow::{Context, Result, ensure};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use serde_json::{Map, Value};
 

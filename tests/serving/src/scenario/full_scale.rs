@@ -1,7 +1,7 @@
 //! Draws a site with a large model, on GPUs or CPUs, with the shipped timeouts.
 
 use izar_common::wire::agent::ComputeDevice;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::{Fault, MINUTE_MS, Scale, Scenario, Workload, pick};

@@ -1,6 +1,6 @@
 //! Draws a site with a small model, on which a fault and its remedies take a few minutes.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::{Fault, Scale, Scenario, Workload, pick};

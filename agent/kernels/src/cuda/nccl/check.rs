@@ -20,7 +20,8 @@ const MAX_NCCL_GRAPH_OVERHEAD_BYTES: u64 = 3 << 20;
 /// Fails unless all ranks all-reduce and gather correctly.
 pub fn check_collectives(communicators: &[NcclCommunicator]) -> Result<(), Error> {
     let action = format!(
-        "checking sums over NCCL between {} cards",
+        "{} between {} cards",
+        startup::ALL_REDUCE_CHECK_STAGE_NAME,
         communicators.len()
     );
     let _step = startup::begin_stage(communicators[0].gpu().device_name, &action);

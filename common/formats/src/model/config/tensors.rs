@@ -242,7 +242,7 @@ impl TensorSpecList {
 }
 
 impl DecoderConfig {
-    /// Lists every tensor that the decoder loads. N-gram tables stay on disk; see `WeightSource::ngram_tables`.
+    /// Lists every tensor that the decoder loads. N-gram tables are not among them; see `WeightSource::ngram_tables`.
     pub fn tensors(&self) -> Vec<TensorSpec> {
         let mut list = TensorSpecList::default();
         (self.family.layout.list_tensors)(&mut list, self);

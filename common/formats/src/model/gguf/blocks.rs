@@ -218,7 +218,7 @@ fn q5_1(b: &[u8], codes: &mut [u8], _: &mut SubBlockMultipliers) -> GroupScale {
 }
 
 fn q2_k(b: &[u8], codes: &mut [u8], multipliers: &mut SubBlockMultipliers) -> GroupScale {
-    for (sub_block, codes) in codes.chunks_exact_mut(16).enumerate() {
+    for (sub_block, codes) in codes.as_chunks_mut::<16>().0.iter_mut().enumerate() {
         multipliers.push([b[sub_block] & 15, b[sub_block] >> 4].map(u8::cast_signed));
         let (packed, shift) = locate_two_bits(&b[16..80], sub_block);
         unpack_bits(codes, packed, shift, 2, 0);
@@ -228,7 +228,7 @@ fn q2_k(b: &[u8], codes: &mut [u8], multipliers: &mut SubBlockMultipliers) -> Gr
 
 fn q3_k(b: &[u8], codes: &mut [u8], multipliers: &mut SubBlockMultipliers) -> GroupScale {
     let packed_scales = &b[96..108];
-    for (sub_block, codes) in codes.chunks_exact_mut(16).enumerate() {
+    for (sub_block, codes) in codes.as_chunks_mut::<16>().0.iter_mut().enumerate() {
         // Each scale has six bits: four in the first eight bytes and two in the last four.
         let low = packed_scales[sub_block % 8] >> (sub_block / 8 * 4) & 15;
         let high = packed_scales[8 + sub_block % 4] >> (sub_block / 4 * 2) & 3;
@@ -264,7 +264,7 @@ fn iq4_nl(b: &[u8], codes: &mut [u8], _: &mut SubBlockMultipliers) -> GroupScale
 }
 
 fn iq4_xs(b: &[u8], codes: &mut [u8], multipliers: &mut SubBlockMultipliers) -> GroupScale {
-    for (sub_block, codes) in codes.chunks_exact_mut(32).enumerate() {
+    for (sub_block, codes) in codes.as_chunks_mut::<32>().0.iter_mut().enumerate() {
         let low = b[4 + sub_block / 2] >> (sub_block % 2 * 4) & 15;
         let high = b[2 + sub_block / 4] >> (sub_block % 4 * 2) & 3;
         multipliers.push([(low | high << 4).cast_signed() - 32; 2]);
@@ -295,8 +295,10 @@ fn q4_k(b: &[u8], codes: &mut [u8], multipliers: &mut SubBlockMultipliers) -> Gr
         multipliers.push(pair.map(u8::cast_signed));
     }
     for (codes, bytes) in codes
-        .chunks_exact_mut(64)
-        .zip(b[b.len() - 128..].chunks_exact(32))
+        .as_chunks_mut::<64>()
+        .0
+        .iter_mut()
+        .zip(b[b.len() - 128..].as_chunks::<32>().0)
     {
         unpack_nibbles(codes, bytes);
     }
@@ -304,7 +306,7 @@ fn q4_k(b: &[u8], codes: &mut [u8], multipliers: &mut SubBlockMultipliers) -> Gr
 }
 
 fn q5_k(b: &[u8], codes: &mut [u8], multipliers: &mut SubBlockMultipliers) -> GroupScale {
-    for (sub_block, codes) in codes.chunks_exact_mut(32).enumerate() {
+    for (sub_block, codes) in codes.as_chunks_mut::<32>().0.iter_mut().enumerate() {
         unpack_bits(codes, &b[16..48], sub_block, 1, 4);
     }
     q4_k(b, codes, multipliers)
@@ -312,9 +314,9 @@ fn q5_k(b: &[u8], codes: &mut [u8], multipliers: &mut SubBlockMultipliers) -> Gr
 
 fn q6_k(b: &[u8], codes: &mut [u8], multipliers: &mut SubBlockMultipliers) -> GroupScale {
     multipliers.extend(b[192..208].iter().map(|scale| [scale.cast_signed(); 2]));
-    for (half, codes) in codes.chunks_exact_mut(128).enumerate() {
+    for (half, codes) in codes.as_chunks_mut::<128>().0.iter_mut().enumerate() {
         unpack_nibbles(codes, &b[64 * half..][..64]);
-        for (quarter, codes) in codes.chunks_exact_mut(32).enumerate() {
+        for (quarter, codes) in codes.as_chunks_mut::<32>().0.iter_mut().enumerate() {
             unpack_bits(codes, &b[128 + 32 * half..][..32], 2 * quarter, 2, 4);
         }
     }

@@ -233,9 +233,9 @@ impl CheckpointFolder {
 
     pub fn read_f32(&self, name: &str, shape: &[usize]) -> Result<Vec<f32>, Error> {
         if let Some(packed) = self.find_packed(name, shape)? {
-            return Ok(packed.read()?.dequantize());
+            return Ok(packed.open()?.read(0..shape[0])?.dequantize());
         }
-        let values = self.check(name, shape)?.read_all(shape[0]);
+        let values = self.check(name, shape)?.read_rows(0..shape[0]);
         values.map_err(|source| Error::Read {
             file: self.file_of(name).to_owned(),
             source,

@@ -1,15 +1,16 @@
 //! Canonical tensors from a GGUF file, which names, orders and stacks some of them differently.
 
-use half::f16;
+use std::io;
+use std::ops::Range;
 
-use super::GgmlMatrix;
 use super::disk_matrix::{OnDiskDtype, OnDiskMatrix};
+use crate::byte_source::TensorExtent;
 use crate::gguf::{self, GgmlType};
 use crate::model::Error;
 use crate::model::config::{AttentionSpec, DecoderConfig, EngramConfig, LayerSpec, family};
 use crate::model::gguf::blocks::{self, dequantize};
 use crate::model::gguf::{GgufTensorRef, uninterleave};
-use crate::model::quantized::{QuantScheme, QuantizedMatrix};
+use crate::model::quantized::QuantScheme;
 
 /// A GGUF file, and its name in errors.
 pub(super) struct GgufWeights<'a> {
@@ -21,6 +22,32 @@ pub(super) struct GgufWeights<'a> {
 struct RowInterleaving {
     heads: usize,
     row_bytes: usize,
+}
+
+/// Where the rows of a matrix are.
+pub(super) struct GgufMatrix {
+    pub ggml_type: GgmlType,
+    pub row_bytes: usize,
+    extent: TensorExtent,
+    /// The rows of a head, if they must be reordered. See [`uninterleave`].
+    interleaved_head_dim: Option<usize>,
+}
+
+impl GgufMatrix {
+    /// Reads some rows as they are stored, in canonical order.
+    pub fn read(&self, rows: Range<usize>) -> io::Result<Vec<u8>> {
+        let Some(head_dim) = self.interleaved_head_dim else {
+            return self.extent.read_rows(rows, self.row_bytes as u64);
+        };
+        let heads = rows.start / head_dim..rows.end.div_ceil(head_dim);
+        let first_row = heads.start * head_dim;
+        let stored = self
+            .extent
+            .read_rows(first_row..heads.end * head_dim, self.row_bytes as u64)?;
+        let ordered = uninterleave(&stored, heads.len(), self.row_bytes);
+        let skipped = (rows.start - first_row) * self.row_bytes;
+        Ok(ordered[skipped..][..rows.len() * self.row_bytes].to_vec())
+    }
 }
 
 impl GgufWeights<'_> {
@@ -67,49 +94,33 @@ impl GgufWeights<'_> {
         blocks::scheme(self.file.tensor(&tensor_ref.name)?.ggml_type)
     }
 
-    pub fn read_quantized(
+    /// Returns `None` for a matrix that is not stored row by row, which only [`GgufWeights::read_f32`] reads.
+    pub fn find_matrix(
         &self,
         config: &DecoderConfig,
         canonical: &str,
         shape: [usize; 2],
-    ) -> Result<Option<QuantizedMatrix>, Error> {
-        let (ggml_type, bytes) = self.read_bytes(config, canonical, &shape)?;
-        Ok(blocks::unpack(ggml_type, &bytes, shape[1]))
-    }
-
-    pub fn read_ggml(
-        &self,
-        config: &DecoderConfig,
-        canonical: &str,
-        shape: &[usize],
-    ) -> Result<Option<GgmlMatrix>, Error> {
-        let Some(tensor) = (config.family.layout.locate_in_gguf)(canonical)
-            .and_then(|tensor_ref| self.file.tensor(&tensor_ref.name))
-        else {
+    ) -> Result<Option<GgufMatrix>, Error> {
+        let keys = kv_b_half_name(canonical, "attn_k_b");
+        if keys.is_some_and(|name| self.file.tensor(&name).is_some()) {
             return Ok(None);
-        };
-        // The byte offsets of the f16 scale, and of the f16 minimum if any, in a block.
-        let scale_offsets: &[usize] = match tensor.ggml_type {
-            GgmlType::Q4_0 | GgmlType::Q8_0 => &[0],
-            GgmlType::Q4_1 => &[0, 2],
-            _ => return Ok(None),
-        };
-        let (ggml_type, bytes) = self.read_bytes(config, canonical, shape)?;
-        let is_finite = |block: &[u8]| {
-            scale_offsets
-                .iter()
-                .all(|at| f16::from_le_bytes([block[*at], block[at + 1]]).is_finite())
-        };
-        match bytes
-            .chunks_exact(ggml_type.block_bytes() as usize)
-            .position(|block| !is_finite(block))
-        {
-            Some(block) => Err(self.tensor_error(
-                canonical,
-                format!("has a scale that is not finite in block {block}"),
-            )),
-            None => Ok(Some(GgmlMatrix { ggml_type, bytes })),
         }
+        let (tensor_ref, interleaving) = self.locate(config, canonical, &shape)?;
+        let tensor = self.find(&tensor_ref, &shape, expert_count(config))?;
+        let [rows, columns] = shape;
+        let block_elements = tensor.ggml_type.block_elements() as usize;
+        if !columns.is_multiple_of(block_elements) {
+            return Ok(None);
+        }
+        let row_bytes = columns / block_elements * tensor.ggml_type.block_bytes() as usize;
+        let mut extent = self.file.extent(tensor);
+        extent.offset += (tensor_ref.expert.unwrap_or(0) * rows * row_bytes) as u64;
+        Ok(Some(GgufMatrix {
+            ggml_type: tensor.ggml_type,
+            row_bytes,
+            extent,
+            interleaved_head_dim: interleaving.map(|interleaving| rows / interleaving.heads),
+        }))
     }
 
     /// One tensor holds the n-gram tables of all layers.

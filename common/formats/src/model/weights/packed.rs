@@ -8,6 +8,10 @@
 //!
 //! Checked against the formats' own tools; see `tests/golden/quantized/make.py`.
 
+use std::io;
+use std::ops::Range;
+
+use crate::byte_source::ColumnMajorMatrix;
 use crate::gguf::GgmlType;
 use crate::model::Error;
 use crate::model::config::quantization::{DeclaredQuantFormat, QuantMethod, QuantizationConfig};
@@ -31,6 +35,17 @@ pub(super) struct PackedQuantMatrix<'a> {
     scales: &'a CheckpointTensor,
     zero_points: Option<&'a CheckpointTensor>,
     group_indices: Option<&'a CheckpointTensor>,
+}
+
+/// A matrix whose scales, zero points and groups have been read.
+pub(super) struct PackedRowReader<'a> {
+    matrix: PackedQuantMatrix<'a>,
+    /// For each tile, like `zeros`.
+    scales: Vec<f32>,
+    zeros: Vec<u8>,
+    column_groups: Vec<u32>,
+    /// The words of the codes, if they are transposed.
+    pub transposed_codes: Option<ColumnMajorMatrix>,
 }
 
 /// The axis along which neighbouring values are packed into one 32-bit word.
@@ -136,7 +151,7 @@ impl<'a> PackedQuantMatrix<'a> {
         scheme
     }
 
-    pub fn read(&self) -> Result<QuantizedMatrix, Error> {
+    pub fn open(self) -> Result<PackedRowReader<'a>, Error> {
         let tiles @ [tile_rows, groups] = self.tile_counts();
         let scales = self.untranspose(self.read_scales()?, tiles);
         let zeros = match (self.zero_points, self.scheme().code) {
@@ -144,20 +159,17 @@ impl<'a> PackedQuantMatrix<'a> {
             (None, QuantCodeType::Integer(bits)) => vec![1 << (bits - 1); tile_rows * groups],
             (None, QuantCodeType::E4m3) => vec![0; tile_rows * groups],
         };
-        let group_scales = (0..self.shape[0]).flat_map(|row| {
-            let first = row / self.rule.tile[0] * groups;
-            (first..first + groups).map(|at| GroupScale::ZeroPoint {
-                scale: scales[at],
-                zero: zeros[at],
-            })
+        let transposed_codes = self.is_transposed().then(|| {
+            let shape = self.packed_shape(self.codes, self.shape, self.code_packing_axis());
+            let stored = self.checkpoint.extent(self.codes);
+            ColumnMajorMatrix::new(stored, shape, shape[0], size_of::<u32>())
         });
-        Ok(QuantizedMatrix {
-            scheme: self.scheme(),
-            codes: self.unpack(self.codes, self.shape, self.code_packing_axis())?,
+        Ok(PackedRowReader {
+            scales,
+            zeros,
+            transposed_codes,
             column_groups: self.read_groups()?,
-            group_scales: group_scales.collect(),
-            multipliers: Vec::new(),
-            permutation: None,
+            matrix: self,
         })
     }
 
@@ -267,7 +279,8 @@ impl<'a> PackedQuantMatrix<'a> {
     }
 
     fn read_zero_points(&self, tensor: &CheckpointTensor) -> Result<Vec<u8>, Error> {
-        let mut zeros = self.unpack(tensor, self.tile_counts(), PackingAxis::Outputs)?;
+        let bytes = self.read_bytes(tensor)?;
+        let mut zeros = self.unpack(tensor, bytes, self.tile_counts(), PackingAxis::Outputs);
         let bits = self.scheme().code.bits();
         let midpoint = |tensor: &CheckpointTensor| match tensor.dtype {
             Dtype::I8 => 128_u8,
@@ -320,17 +333,17 @@ impl<'a> PackedQuantMatrix<'a> {
         Ok(groups)
     }
 
-    /// Unpacks values of this `shape`, each into a byte. Signed bytes get an offset of 128.
+    /// Unpacks `bytes` of `tensor` to values of this `shape`, each into a byte. Signed bytes get an offset of 128.
     fn unpack(
         &self,
         tensor: &CheckpointTensor,
+        bytes: Vec<u8>,
         shape: [usize; 2],
         axis: PackingAxis,
-    ) -> Result<Vec<u8>, Error> {
-        let bytes = self.read_bytes(tensor)?;
+    ) -> Vec<u8> {
         match tensor.dtype {
-            Dtype::F8_E4M3 => return Ok(bytes),
-            Dtype::I8 => return Ok(bytes.into_iter().map(|byte| byte ^ 128).collect()),
+            Dtype::F8_E4M3 => return bytes,
+            Dtype::I8 => return bytes.into_iter().map(|byte| byte ^ 128).collect(),
             _ => {}
         }
         let packed @ [_, width] = self.packed_shape(tensor, shape, axis);
@@ -359,7 +372,7 @@ impl<'a> PackedQuantMatrix<'a> {
             }
         }
         out.truncate(shape[0] * shape[1]);
-        Ok(out)
+        out
     }
 
     /// Undoes the transposing, if the method has it. The result is `[rows, columns]`.
@@ -381,11 +394,70 @@ impl<'a> PackedQuantMatrix<'a> {
     }
 
     fn read_bytes(&self, tensor: &CheckpointTensor) -> Result<Vec<u8>, Error> {
-        let bytes = self.checkpoint.extent(tensor).read_row(0, tensor.bytes);
-        bytes.map_err(|source| Error::Read {
+        self.read_rows(tensor, 0..1, tensor.bytes)
+    }
+
+    fn read_rows(
+        &self,
+        tensor: &CheckpointTensor,
+        rows: Range<usize>,
+        row_bytes: u64,
+    ) -> Result<Vec<u8>, Error> {
+        let bytes = self.checkpoint.extent(tensor).read_rows(rows, row_bytes);
+        bytes.map_err(|source| self.read_error(tensor, source))
+    }
+
+    fn read_error(&self, tensor: &CheckpointTensor, source: io::Error) -> Error {
+        Error::Read {
             file: self.checkpoint.file_of(&tensor.name).to_owned(),
             source,
+        }
+    }
+}
+
+impl PackedRowReader<'_> {
+    pub fn read(&self, rows: Range<usize>) -> Result<QuantizedMatrix, Error> {
+        let [_, groups] = self.matrix.tile_counts();
+        let group_scales = rows.clone().flat_map(|row| {
+            let first = row / self.matrix.rule.tile[0] * groups;
+            (first..first + groups).map(|at| GroupScale::ZeroPoint {
+                scale: self.scales[at],
+                zero: self.zeros[at],
+            })
+        });
+        Ok(QuantizedMatrix {
+            scheme: self.matrix.scheme(),
+            codes: self.read_codes(rows)?,
+            column_groups: self.column_groups.clone(),
+            group_scales: group_scales.collect(),
+            multipliers: Vec::new(),
+            permutation: None,
         })
+    }
+
+    fn read_codes(&self, rows: Range<usize>) -> Result<Vec<u8>, Error> {
+        let matrix = &self.matrix;
+        let [outputs, inputs] = matrix.shape;
+        let axis = matrix.code_packing_axis();
+        let Some(transposed) = &self.transposed_codes else {
+            let row_bytes = matrix.codes.bytes / outputs as u64;
+            let bytes = matrix.read_rows(matrix.codes, rows.clone(), row_bytes)?;
+            return Ok(matrix.unpack(matrix.codes, bytes, [rows.len(), inputs], axis));
+        };
+
+        let rows_per_word = match axis {
+            PackingAxis::Outputs => 32 / matrix.rule.code.bits(),
+            PackingAxis::Inputs => 1,
+        };
+        let words = rows.start / rows_per_word..rows.end.div_ceil(rows_per_word);
+        let first_row = words.start * rows_per_word;
+        let bytes = transposed
+            .column_parts(words)
+            .map_err(|source| matrix.read_error(matrix.codes, source))?
+            .concat();
+        let mut codes = matrix.unpack(matrix.codes, bytes, [rows.end - first_row, inputs], axis);
+        codes.drain(..(rows.start - first_row) * inputs);
+        Ok(codes)
     }
 }
 

@@ -205,6 +205,14 @@ fn gguf(writer: GgufWriter) -> (tempfile::TempDir, WeightSource) {
     (dir, source)
 }
 
+fn read_ggml(
+    source: &WeightSource,
+    name: &str,
+    shape: [usize; 2],
+) -> Result<Option<GgmlMatrix>, Error> {
+    MatrixReader::open(source, &config(), name, shape)?.read_ggml(0..shape[0])
+}
+
 /// Blocks of Q4_0, one for each row. The scale is the row's number.
 fn q4_0(rows: u16) -> Vec<u8> {
     (0..rows)
@@ -221,13 +229,10 @@ fn blocks_come_with_their_rows_in_canonical_order() {
         GgmlType::Q4_0,
         &q4_0(8),
     ));
-    let blocks = source
-        .read_ggml(&config(), name, &[8, 32])
-        .unwrap()
-        .unwrap();
-    let scale = |block: &[u8]| f16::from_le_bytes([block[0], block[1]]).to_f32();
+    let blocks = read_ggml(&source, name, [8, 32]).unwrap().unwrap();
+    let scale = |block: &[u8; 18]| f16::from_le_bytes([block[0], block[1]]).to_f32();
     // Two heads of four rows, whose halves ggml interleaves.
-    let scales: Vec<f32> = blocks.bytes.chunks_exact(18).map(scale).collect();
+    let scales: Vec<f32> = blocks.bytes.as_chunks::<18>().0.iter().map(scale).collect();
     assert_eq!(
         (blocks.ggml_type, &scales[..]),
         (
@@ -237,11 +242,15 @@ fn blocks_come_with_their_rows_in_canonical_order() {
     );
     let rows = source.read_f32(&config(), name, &[8, 32]).unwrap();
     assert_eq!(
-        rows.chunks_exact(32).map(|row| row[0]).collect::<Vec<_>>(),
+        rows.as_chunks::<32>()
+            .0
+            .iter()
+            .map(|row| row[0])
+            .collect::<Vec<_>>(),
         scales,
         "one is nine less eight"
     );
-    let error = chain(source.read_ggml(&config(), name, &[4, 32]).unwrap_err());
+    let error = chain(read_ggml(&source, name, [4, 32]).unwrap_err());
     assert!(
         error.contains("m.gguf: tensor `blk.0.attn_q.weight` has shape [8, 32]"),
         "{error}"
@@ -262,20 +271,10 @@ fn only_some_types_are_returned_as_blocks() {
             ),
     );
     assert_eq!(
-        source
-            .read_ggml(&config(), "model.layers.0.mlp.up_proj.weight", &[2, 32])
-            .unwrap(),
+        read_ggml(&source, "model.layers.0.mlp.up_proj.weight", [2, 32]).unwrap(),
         None
     );
-    assert_eq!(
-        source
-            .read_ggml(&config(), "model.layers.0.mlp.down_proj.weight", &[2, 32])
-            .unwrap(),
-        None
-    );
-    let blocks = source
-        .read_ggml(&config(), "model.layers.0.mlp.gate_proj.weight", &[1, 32])
-        .unwrap();
+    let blocks = read_ggml(&source, "model.layers.0.mlp.gate_proj.weight", [1, 32]).unwrap();
     assert_eq!(
         blocks,
         Some(GgmlMatrix {
@@ -292,7 +291,7 @@ fn scales_that_are_not_finite_are_refused_by_tensor() {
     let (_dir, source) =
         gguf(GgufWriter::default().tensor("blk.0.ffn_up.weight", &[32, 4], GgmlType::Q4_0, &bytes));
     let name = "model.layers.0.mlp.up_proj.weight";
-    let error = chain(source.read_ggml(&config(), name, &[4, 32]).unwrap_err());
+    let error = chain(read_ggml(&source, name, [4, 32]).unwrap_err());
     assert!(
         error.contains(
             "tensor `model.layers.0.mlp.up_proj.weight` has a scale that is not finite in block 2"
@@ -340,7 +339,7 @@ fn latent_key_and_value_projections_are_joined_head_by_head() {
     let canonical: Vec<f32> = (0..18).map(|n| n as f32).collect();
     let mut keys = Vec::new();
     let mut values = Vec::new();
-    for head in canonical.chunks_exact(9) {
+    for head in canonical.as_chunks::<9>().0 {
         keys.extend((0..3).flat_map(|column| [head[column], head[3 + column]]));
         values.extend_from_slice(&head[6..]);
     }

@@ -48,7 +48,7 @@ const DEEPSEEK_V41_CALL_LAYOUT: ToolCallLayout = ToolCallLayout {
 pub(super) fn dsml_layout(version: DeepSeekPromptFormat) -> &'static ToolCallLayout {
     match version {
         DeepSeekPromptFormat::V32 => &DEEPSEEK_V32_CALL_LAYOUT,
-        DeepSeekPromptFormat::V4 => &DEEPSEEK_V4_CALL_LAYOUT,
+        DeepSeekPromptFormat::V4 | DeepSeekPromptFormat::V4Preview => &DEEPSEEK_V4_CALL_LAYOUT,
         DeepSeekPromptFormat::V41 => &DEEPSEEK_V41_CALL_LAYOUT,
     }
 }

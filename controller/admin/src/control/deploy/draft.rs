@@ -74,7 +74,7 @@ pub fn check_layers(
     }
 }
 
-/// Whether the draft changes while the KV cache has its default size, which should still hold a full context.
+/// Whether the draft changes while the KV cache has the default size for one context, which it should still hold.
 pub fn resizes_kv_cache(old: &Deployment, engine: &EngineOptions, fleet: &FleetView) -> bool {
     let footprint = fleet.footprint_with_draft(&old.revision, &old.engine);
     let default = footprint.map(|footprint| host_cache_bytes(&footprint, &old.engine, u64::MAX));

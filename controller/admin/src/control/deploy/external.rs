@@ -187,6 +187,7 @@ fn check_request(request: &Deploy, external: &ExternalEngineSpec) -> Result<(), 
                 .quant
                 .is_some_and(|quant| quant != WeightQuantization::Native),
         ),
+        ("rounding", request.rounding.is_some()),
         ("activations", request.activations.is_some()),
         ("kernels", request.kernels.is_some()),
         ("cache_type", request.cache_type.is_some()),

@@ -7,16 +7,18 @@ use axum::extract::State;
 use izar_admin_types::{DeployResult, DeploymentPlan};
 use izar_common::engines::ModelEngineKind;
 use izar_common::wire::Extensible;
-use izar_common::wire::agent::EngineOptions;
+use izar_common::wire::agent::{ComputeDevice, EngineOptions};
 use izar_scheduler::planner::{self, PlacementFeasibility};
 use izar_scheduler::sizing::min_memory_bytes;
 use izar_sizing::ModelFootprint;
 use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
 use izar_state::{Deployment, ReplicatedConfig};
 
-use super::{Deploy, build_deployment, changed_options, is_retry, prepare_deployment, warnings};
+use super::{
+    Deploy, build_deployment, changed_options, free_gpus, is_retry, prepare_deployment, warnings,
+};
 use crate::control::error::Error;
-use crate::control::proposals::{UnreadJsonBody, read_json};
+use crate::control::proposals::UnreadJsonBody;
 use crate::control::{ControlApi, ControlApiState, redeploy};
 use crate::describe;
 
@@ -25,7 +27,7 @@ pub async fn plan(
     State(control): ControlApiState,
     body: UnreadJsonBody<Deploy>,
 ) -> Result<Json<DeploymentPlan>, Error> {
-    let request = read_json(body).await?;
+    let request = Deploy::read(&control, body).await?;
     let (fleet, level) = prepare_deployment(&control, &request).await?;
     let config = control.linearizable_config().await?;
     let (deployment, notes) = build_deployment(&request, &config, &fleet, level)?;
@@ -61,15 +63,23 @@ pub async fn plan(
             .map(|footprint| can_start(footprint, engine)),
         Some(PlacementFeasibility::Placed) => Some(true),
     };
+    let mut warnings = warnings::for_change(&config, &after, &fleet, &deployment.id);
+    warnings.extend(free_gpus::warning(
+        &request,
+        &deployment,
+        &config,
+        &fleet,
+        level,
+    ));
     Ok(Json(DeploymentPlan {
         fits,
-        least_bytes: footprint.map(|footprint| min_memory_bytes(&footprint, engine)),
+        least_bytes: footprint.map(|footprint| least_bytes(&footprint, engine)),
         outcome: DeployResult {
             deployment: view,
             created: old.is_none(),
             changes,
             notes,
-            warnings: warnings::for_change(&config, &after, &fleet, &deployment.id),
+            warnings,
         },
     }))
 }
@@ -106,6 +116,17 @@ pub(super) fn config_after(
     };
     after.options.insert(id.clone(), options);
     after
+}
+
+/// The least memory of each process or GPU. Calibrating takes host memory, once for all processes of a replica.
+fn least_bytes(footprint: &ModelFootprint, engine: &EngineOptions) -> u64 {
+    let serving_bytes = min_memory_bytes(footprint, engine);
+    if engine.device != ComputeDevice::Cpu {
+        return serving_bytes;
+    }
+    let ranks = u64::from(engine.split);
+    let calibration_bytes = footprint.calibration_bytes(engine).div_ceil(ranks);
+    (serving_bytes + footprint.importance_bytes(engine)).max(calibration_bytes)
 }
 
 /// A placed worker still fails if it has more ranks than heads, or too little KV cache for the requested context.

@@ -1,8 +1,8 @@
-//! Warns of changes that make requests fail. It refuses nothing, because the operator may mean them.
+//! Warns of changes that make requests fail or slow. It refuses nothing, because the operator may mean them.
 
 use izar_common::id::DeploymentId;
 use izar_scheduler::fleet::FleetView;
-use izar_scheduler::planner::rollouts;
+use izar_scheduler::planner::{self, rollouts};
 use izar_state::items::{ItemKind, ItemKindDiscriminant};
 use izar_state::{Deployment, ReplicatedConfig, ReplicatedState};
 
@@ -36,9 +36,30 @@ pub fn for_change(
         Some(new) if has_replicas(after) => rollouts::causes_downtime(after, fleet, new).then(|| format!(
             "this stops the only replica of {id}, because there is no room for a second; requests are refused while the old worker finishes its answers, for up to 15 minutes, and until the new worker is ready"
         )),
-        _ => Some(format!("this stops every replica of {id} at this site")),
+        _ => Some(format!("this stops every replica of {id}")),
     };
-    kind_warning.into_iter().chain(outage).collect()
+    let tables = after
+        .deployments
+        .get(id)
+        .and_then(|new| for_ngram_tables(after, fleet, new));
+    let warnings = [kind_warning, outage, tables];
+    warnings.into_iter().flatten().collect()
+}
+
+/// Warns if reservations leave a replica too little host memory for its n-gram tables. The worker decides by the
+/// memory that is really free.
+fn for_ngram_tables(
+    config: &ReplicatedConfig,
+    fleet: &FleetView,
+    deployment: &Deployment,
+) -> Option<String> {
+    let shortfall = planner::ngram_table_shortfall(config, fleet, deployment)?;
+    Some(format!(
+        "the n-gram tables need {} MiB of host memory on {}, but {} MiB are free, so they may stay on disk, and then the disk sets the speed",
+        shortfall.needed_bytes.div_ceil(1 << 20),
+        shortfall.agent,
+        shortfall.free_bytes >> 20
+    ))
 }
 
 /// Warns if a deployment with adapters gets another revision. Workers refuse an adapter only if the weights of the last

@@ -6,7 +6,7 @@ use izar_common::health::AgentReport;
 use izar_common::health::gpu::{GpuState, GpuStatus};
 use izar_common::manifest::{ManifestFileEntry, ModelFormat};
 use izar_common::wire::agent::{
-    CudaDeviceDescription, CudaInventory, ModelDiskUsage, WeightQuantization,
+    CudaDeviceDescription, CudaInventory, KernelBackend, ModelDiskUsage, WeightQuantization,
 };
 use izar_common::wire::external::{self, ExternalEngineOffer, ExternalEngineSpec};
 use izar_common::wire::{Extensible, level};
@@ -332,10 +332,37 @@ fn weights_are_rounded_only_if_more_gpus_do_not_help() {
     let choice = |gpus: &[u64]| Cluster::new(1, &[gpus]).choice();
     assert_eq!(choice(&[80; 8]), Some((WeightQuantization::Native, 1, 0)));
     assert_eq!(choice(&[40; 8]), Some((WeightQuantization::Native, 2, 0)));
-    assert_eq!(choice(&[32; 8]), Some((WeightQuantization::Native, 3, 0)));
+    assert_eq!(choice(&[32; 8]), Some((WeightQuantization::Native, 4, 0)));
+    assert_eq!(choice(&[32; 3]), Some((WeightQuantization::Native, 3, 0)));
     assert_eq!(choice(&[48]), Some((WeightQuantization::Int8, 1, 0)));
     assert_eq!(choice(&[32]), Some((WeightQuantization::Int4, 1, 0)));
     assert_eq!(choice(&[16]), None);
+}
+
+#[test]
+fn an_uneven_split_is_chosen_only_if_no_even_one_fits_the_healthy_gpus() {
+    let mut cluster = Cluster::new(1, &[&[32; 4]]);
+    assert_eq!(cluster.choice(), Some((WeightQuantization::Native, 4, 0)));
+    cluster.report().health.gpus[0].state = GpuState::Cordoned;
+    assert_eq!(cluster.choice(), Some((WeightQuantization::Native, 3, 0)));
+}
+
+#[test]
+fn a_split_is_even_if_all_ranks_get_equally_many_heads_and_experts() {
+    let even_splits = |heads: u32, kv_heads: u32, experts: u32| {
+        let config = format!(
+            r#"{{"model_type": "qwen3_moe", "hidden_size": 256, "intermediate_size": 256, "num_hidden_layers": 2,
+            "num_attention_heads": {heads}, "num_key_value_heads": {kv_heads}, "head_dim": 64, "vocab_size": 512,
+            "num_experts": {experts}, "num_experts_per_tok": 2, "moe_intermediate_size": 64,
+            "max_position_embeddings": 4096}}"#
+        );
+        let footprint = ModelFootprint::from_json("config.json", config.as_bytes()).unwrap();
+        Vec::from_iter((1..=16).filter(|&split| footprint.is_even_split(split)))
+    };
+    assert_eq!(even_splits(40, 8, 240), [1, 2, 4, 8]);
+    assert_eq!(even_splits(28, 4, 112), [1, 2, 4]);
+    assert_eq!(even_splits(12, 2, 48), [1, 2, 4, 6, 12]);
+    assert_eq!(even_splits(32, 4, 60), [1, 2, 4]);
 }
 
 #[test]
@@ -387,6 +414,183 @@ fn a_cpu_gets_int8_and_a_full_context_as_far_as_its_memory_allows() {
     assert_eq!(choice(2, 128), Some((WeightQuantization::Int8, 1, 12)));
     assert_eq!(choice(1, 32), Some((WeightQuantization::Int4, 1, 4)));
     assert_eq!(choice(1, 16), None);
+}
+
+#[test]
+fn a_cpu_s_cache_grows_for_the_batch_within_a_quarter_of_the_free_memory() {
+    let footprint = ModelFootprint::from_json("config.json", MODEL.as_bytes()).unwrap();
+    // The weights take 32.4 GiB, and a context 2.
+    let cache_gib = |max_batch, kernels, free_gib: u64| {
+        let engine = EngineOptions {
+            quant: WeightQuantization::Int8,
+            max_context: 8192,
+            max_batch,
+            kernels,
+            ..EngineOptions::default()
+        };
+        let free = free_gib * GIB;
+        let choice = sizing::fit_into_memory(&footprint, &engine, true, free).unwrap();
+        let grown = sizing::grow_cache_for_batch(&footprint, choice, free);
+        assert_eq!(grown.cache_bytes, grown.engine.cache_bytes);
+        grown.cache_bytes / GIB
+    };
+    let auto = KernelBackend::Auto;
+    assert_eq!(cache_gib(32, auto, 512), 64);
+    assert_eq!(cache_gib(1, auto, 512), 2);
+    assert_eq!(cache_gib(32, auto, 130), 24);
+    assert_eq!(cache_gib(32, auto, 76), 5, "a second worker still fits");
+    assert_eq!(cache_gib(32, auto, 60), 6, "a second one never did");
+    assert_eq!(cache_gib(32, auto, 36), 2);
+    assert_eq!(cache_gib(32, KernelBackend::Reference, 512), 2);
+}
+
+#[test]
+fn a_grown_cache_leaves_room_for_the_rollout_of_a_calibrated_deployment() {
+    let footprint = ModelFootprint::from_json("config.json", MODEL.as_bytes()).unwrap();
+    let engine = EngineOptions {
+        quant: WeightQuantization::Int4,
+        max_context: 8192,
+        ..EngineOptions::default()
+    };
+    let free = 2 * (footprint.fixed_bytes(&engine) + 3 * GIB);
+    let choice = sizing::fit_into_memory(&footprint, &engine, true, free).unwrap();
+    let mut grown = sizing::grow_cache_for_batch(&footprint, choice.clone(), free).engine;
+    assert!(grown.cache_bytes > choice.cache_bytes);
+
+    grown.is_calibrated = true;
+    let worker = sizing::min_memory_bytes(&footprint, &grown) + footprint.importance_bytes(&grown);
+    assert!(2 * worker <= free);
+}
+
+#[test]
+fn a_replica_without_memory_names_the_cache_to_lower() {
+    let mut cluster = Cluster::new(1, &[&[]]);
+    cluster.engine().device = ComputeDevice::Cpu;
+    cluster.engine().quant = WeightQuantization::Int8;
+    cluster.engine().cache_bytes = 40 * GIB;
+    cluster.report().memory_bytes = 100 * GIB;
+    assert_eq!(cluster.settle(), "a1:0");
+
+    let mut second = cluster.config.deployments["m"].clone();
+    second.id = "n".parse().unwrap();
+    second.engine.cache_bytes = 2 * GIB;
+    let why = blocked_reason(&cluster.config, &cluster.fleet, &second).unwrap();
+    assert!(why.ends_with("lower --cache-mib of m from 40960"), "{why}");
+
+    second.engine.quant = WeightQuantization::F32;
+    let why = blocked_reason(&cluster.config, &cluster.fleet, &second).unwrap();
+    assert!(why.ends_with("MiB needed"), "no cache would help: {why}");
+}
+
+#[test]
+fn a_cache_that_is_too_large_for_a_gpu_is_named() {
+    let mut cluster = Cluster::new(1, &[&[40]]);
+    cluster.engine().cache_bytes = 40 * GIB;
+    let why = cluster.blocked();
+    assert!(why.ends_with("MiB needed"), "no cache would help: {why}");
+
+    cluster.engine().quant = WeightQuantization::Int4;
+    let why = cluster.blocked();
+    assert!(why.ends_with("lower --cache-mib of m from 40960"), "{why}");
+}
+
+#[test]
+fn calibrating_needs_a_new_agent_and_host_memory_also_for_a_gpu() {
+    let mut cluster = Cluster::new(1, &[&[80]]);
+    cluster.engine().quant = WeightQuantization::Int4;
+    cluster.engine().is_calibrated = true;
+    cluster.report().memory_bytes = GIB;
+    cluster.a1().level = level::FEATURE_LEVEL_4;
+    let why = cluster.blocked();
+    assert!(why.contains("too old for calibrated rounding"), "{why}");
+
+    cluster.a1().level = level::FEATURE_LEVEL_5;
+    let why = cluster.blocked();
+    assert!(why.contains("921 MiB of free memory"), "{why}");
+
+    cluster.report().memory_bytes = 16 * GIB;
+    assert_eq!(cluster.settle(), "a1:0");
+}
+
+/// A small V4.1 with the published n-gram tables, of 188.8 GiB, on servers with one GPU and this many GiB each.
+fn with_ngram_tables(host_gib: &[u64]) -> Cluster {
+    let mut config =
+        include_str!("../../../../../tests/golden/deepseek-v4.1-fp4/config.json").to_owned();
+    for (small, published) in [
+        (
+            r#"engram_vocab_size": 50"#,
+            r#"engram_vocab_size": 16000000"#,
+        ),
+        (
+            r#"engram_max_ngram_size": 3"#,
+            r#"engram_max_ngram_size": 4"#,
+        ),
+        (r#"engram_n_heads": 2"#, r#"engram_n_heads": 8"#),
+        (r#"engram_head_dim": 32"#, r#"engram_head_dim": 256"#),
+        (" 240,\n", " 384006168,\n"),
+        (" 306\n", " 384016682\n"),
+    ] {
+        config = config.replace(small, published);
+    }
+    let footprint = ModelFootprint::from_json("config.json", config.as_bytes());
+
+    let gpus: &[u64] = &[80];
+    let mut cluster = Cluster::new(1, &vec![gpus; host_gib.len()]);
+    let revision = cluster.config.deployments["m"].revision;
+    let footprint = Ok(Arc::new(footprint.unwrap()));
+    cluster.fleet.footprints.insert(revision, footprint);
+    for (view, gib) in cluster.fleet.agents.values_mut().zip(host_gib) {
+        Arc::make_mut(view.report.as_mut().unwrap()).memory_bytes = gib * GIB;
+    }
+    cluster
+}
+
+const NGRAM_TABLE_BYTES: u64 = (384_006_168 + 384_016_682) * 264;
+
+fn table_shortfall(cluster: &Cluster) -> Option<(u64, u64)> {
+    let deployment = &cluster.config.deployments["m"];
+    let shortfall =
+        crate::planner::ngram_table_shortfall(&cluster.config, &cluster.fleet, deployment)?;
+    Some((shortfall.free_bytes / GIB, shortfall.needed_bytes))
+}
+
+#[test]
+fn a_server_without_memory_for_the_tables_gets_a_warning_and_the_worker() {
+    let mut cluster = with_ngram_tables(&[16]);
+    assert_eq!(table_shortfall(&cluster), Some((14, NGRAM_TABLE_BYTES)));
+    assert_eq!(cluster.settle(), "a1:0");
+    assert_eq!(table_shortfall(&cluster), Some((14, NGRAM_TABLE_BYTES)));
+
+    let hardware = sizing::hardware::ServerDeviceGroup::of_fleet(&cluster.fleet);
+    let revision = cluster.config.deployments["m"].revision;
+    let footprint = cluster.fleet.footprint(&revision).unwrap();
+    let options = sizing::report::SizingReportOptions::default();
+    let report = sizing::report::SizingReport::new(footprint, hardware, options).unwrap();
+    for server in report.servers {
+        let layout = server.layouts.iter().find(|layout| layout.default).unwrap();
+        assert_eq!(layout.ngram_table_bytes, NGRAM_TABLE_BYTES);
+        assert_eq!(layout.ngram_tables_fit, Some(false));
+    }
+}
+
+#[test]
+fn a_server_with_memory_for_the_tables_is_preferred_and_keeps_it_for_them() {
+    let mut cluster = with_ngram_tables(&[16, 256, 16]);
+    assert_eq!(table_shortfall(&cluster), None);
+    assert_eq!(cluster.settle(), "a2:0");
+    assert_eq!(table_shortfall(&cluster), None);
+
+    let revision = cluster.config.deployments["m"].revision;
+    let view = cluster.fleet.agents.get_mut("a2").unwrap();
+    let worker = &mut Arc::make_mut(view.report.as_mut().unwrap()).workers[0];
+    worker.deployment = "m".parse().unwrap();
+    worker.revision = revision;
+    let mut other = cluster.config.deployments["m"].clone();
+    other.id = "other".parse().unwrap();
+    other.engine.device = ComputeDevice::Cpu;
+    let counted = crate::planner::WorkersCountedForMemoryFit::OtherDeployments;
+    let free = crate::planner::memory_per_replica(&cluster.config, &cluster.fleet, &other, counted);
+    assert_eq!(free, [256 * GIB / 100 * 90 - NGRAM_TABLE_BYTES]);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use safetensors::tensor::{TensorView, serialize};
 use safetensors::{Dtype, SafeTensors};
 use serde_json::{Value, json};
 
-use crate::model::weights::WeightSource;
+use crate::model::weights::{MatrixReader, WeightSource};
 
 const LAYER: &str = "model.layers.0.self_attn.o_proj";
 const NAMES: [&str; 7] = [
@@ -90,14 +90,10 @@ impl Model {
         let source = self.check()?;
         let config = source.config().unwrap();
         let size = config.hidden_size;
-        let matrix = source
-            .read_quantized(&config, &format!("{LAYER}.weight"), [size; 2])
+        let matrix = MatrixReader::open(&source, &config, &format!("{LAYER}.weight"), [size; 2])
+            .and_then(|reader| reader.read_quantized(0..size, 0..size))
             .map_err(|error| error.to_string())?;
-        Ok(matrix
-            .unwrap()
-            .slice(0..size, 0..size)
-            .unwrap()
-            .dequantize())
+        Ok(matrix.unwrap().dequantize())
     }
 }
 
